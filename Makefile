@@ -109,19 +109,19 @@ chaos: ## Break everything around two replicas for TIME (10m) and check the guar
 
 .PHONY: bench
 bench: build ## Measure everything that docs/performance.md tells, and draw it; 15 minutes with BENCH_TIME=1s
-	$(BUILD) -o '$(BIN)/limits' ./bench/limits
+	$(BUILD) -o '$(BIN)/limits' ./cmd/benchref
 	@bin=$$(deploy/postgres.sh bin); \
-	FANFARE_TEST_POSTGRES_BIN="$$bin" bench/run.sh
+	FANFARE_TEST_POSTGRES_BIN="$$bin" docs/benchmarks/run.sh
 	@$(MAKE) charts
 
 .PHONY: charts
-charts: ## Draw bench/results into docs/charts, and write them as a table
+charts: ## Draw docs/benchmarks/results into docs/charts, and write them as a table
 	mkdir -p docs/charts
 	go build -C bench/charts -o '$(abspath $(BIN))/charts' .
-	'$(BIN)/charts' --out docs/charts $(CHARTED) >bench/results/table.md
+	'$(BIN)/charts' --out docs/charts $(CHARTED) >docs/benchmarks/results/table.md
 
 # In the order of the table.
-CHARTED = $(wildcard $(addprefix bench/results/,sqlite.json postgresql.json postgresql-slow-disk.json))
+CHARTED = $(wildcard $(addprefix docs/benchmarks/results/,sqlite.json postgresql.json postgresql-slow-disk.json))
 
 .PHONY: bench-go
 bench-go: ## Run the Go benchmarks
@@ -168,10 +168,10 @@ checkgenerate: $(GENERATORS) $(WITH_PROTOC) ## Check that gen/ is what the proto
 	$(DESCRIBE) "$$out/gen/openapi"; \
 	diff -r -x __pycache__ "$$out/gen" gen || { echo 'gen/ is out of date: run make generate'; exit 1; }
 
-GENERATE = PATH='$(subst $() ,:,$(dir $(PROTOC_GEN_GO) $(PROTOC_GEN_GO_GRPC) $(PROTOC_GEN_ES)))':"$$PATH" $(WITH_PROTOC) $(BUF) generate
+GENERATE = PATH='$(subst $() ,:,$(dir $(PROTOC_GEN_GO) $(PROTOC_GEN_GO_GRPC) $(PROTOC_GEN_ES)))':"$$PATH" $(WITH_PROTOC) $(BUF) generate --template proto/buf.gen.yaml
 
 # Describes what is served over HTTP, in the directory that follows.
-DESCRIBE = PATH='$(dir $(PROTOC_GEN_OPENAPIV2))':"$$PATH" $(BUF) generate --template buf.gen.openapi.yaml --output '$(BIN)/openapi' && \
+DESCRIBE = PATH='$(dir $(PROTOC_GEN_OPENAPIV2))':"$$PATH" $(BUF) generate --template proto/buf.gen.openapi.yaml --output '$(BIN)/openapi' && \
 	go run -C proto/openapi . ../fanfare/v1/http.yaml document.yaml '$(abspath $(BIN))/openapi/fanfare.swagger.json'
 
 STUBS := $(BIN)/stubs
@@ -183,18 +183,18 @@ checkstubs: ## Check that what the protocol generates for Java and C++ compiles
 	@$(call needs,npm apt-get javac g++)
 	@$(MAKE) '$(STUBS)/compiled'
 
-$(STUBS)/compiled: buf.gen.java-cpp.yaml $(wildcard proto/fanfare/v1/*.proto) | $(BUF) $(WITH_JAVA_CPP)
+$(STUBS)/compiled: proto/buf.gen.java-cpp.yaml $(wildcard proto/fanfare/v1/*.proto) | $(BUF) $(WITH_JAVA_CPP)
 	rm -rf '$(STUBS)'
-	$(WITH_JAVA_CPP) $(BUF) generate --template buf.gen.java-cpp.yaml --output '$(STUBS)'
+	$(WITH_JAVA_CPP) $(BUF) generate --template proto/buf.gen.java-cpp.yaml --output '$(STUBS)'
 	find '$(STUBS)/java' -name '*.java' >'$(STUBS)/sources'
 	$(WITH_JAVA_CPP) javac -nowarn -proc:none -d '$(STUBS)/classes' @'$(STUBS)/sources'
 	cd '$(STUBS)/cpp' && $(WITH_JAVA_CPP) g++ -c -I. fanfare/v1/*.cc
 	touch '$@'
 
-CONSOLE := cmd/fanfare/internal/console/web
+CONSOLE := service/gateway/console/web
 
 .PHONY: console
-console: ## Build the console's page into cmd/fanfare/internal/console/dist
+console: ## Build the console's page into service/gateway/console/dist
 	@$(CONSOLE)/setup.sh
 	cd $(CONSOLE) && node build.mjs
 

@@ -32,12 +32,12 @@ var (
 	ErrPartlyDuplicate = errors.New("some frames of the batch were published before and others were not; nothing was stored")
 	// ErrSequenceExhausted: the stream's head is at the largest sequence.
 	ErrSequenceExhausted = errors.New("the stream has no sequence left; close it to start a new numbering")
-	// ErrOtherServer: a read reached a server that is not the one asked for, or
+	// ErrOriginMismatch: a read reached a server that is not the one asked for, or
 	// one in recovery. What it returned was discarded.
-	ErrOtherServer = errors.New("the read reached another server than the one that announces frames")
-	// ErrNumberingGone: the numbering that a page was asked for has been replaced
+	ErrOriginMismatch = errors.New("the read reached another server than the one that announces frames")
+	// ErrEpochGone: the numbering that a page was asked for has been replaced
 	// or removed, or the row at the position does not carry the position's epoch.
-	ErrNumberingGone = errors.New("the numbering of the stream that the position belongs to is gone")
+	ErrEpochGone = errors.New("the numbering of the stream that the position belongs to is gone")
 	// ErrTrimmed: frames after the position have been deleted.
 	ErrTrimmed = errors.New("frames after the position have been trimmed")
 )

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+
+	"github.com/stretchr/testify/assert"
 )
 
 // Each limit is tested at its edge: the last value that is accepted, and the
@@ -62,9 +64,7 @@ func TestLimits(t *testing.T) {
 
 func TestDefaultPayloadLimit(t *testing.T) {
 	p := &Publication{Stream: StreamName{Channel: "c"}, Payload: make([]byte, DefaultMaxFrameBytes)}
-	if err := p.Validate(0); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, p.Validate(0))
 	p.Payload = append(p.Payload, 0)
 	if err := p.Validate(0); err == nil {
 		t.Error("one byte more was accepted")

@@ -29,8 +29,8 @@ func (l *Loaded) KeepContiguous() {
 // Judge decides, for stores, whether the frames of a page follow the requested
 // position without a break, and ends the page before one that is missing. after
 // is the position at the request's sequence as the store knows it, with epoch 0
-// if it knows none. Errors: ErrNumberingGone, ErrTrimmed.
-func (r *PageRequest) Judge(page *Page, after Position) error {
+// if it knows none. Errors: ErrEpochGone, ErrTrimmed.
+func (r *PageRequest) Resolve(page *Page, after Position) error {
 	err := r.judgeState(&page.State, after)
 	if err == nil {
 		err = r.cutAtHole(page)
@@ -43,19 +43,19 @@ func (r *PageRequest) Judge(page *Page, after Position) error {
 
 func (r *PageRequest) judgeState(state *StreamState, after Position) error {
 	switch {
-	case !state.Exists && r.OwnEpoch == 0 && r.After.IsZero():
+	case !state.Exists && r.StreamEpoch == 0 && r.After.IsZero():
 		return nil
 	case !state.Exists, r.After.Sequence > state.Head.Sequence:
-		return ErrNumberingGone
+		return ErrEpochGone
 	case r.After.Sequence < state.Floor:
 		return ErrTrimmed
 	case r.After.IsZero():
 		// Before the first frame of the first numbering, or of the one that is named.
-		if r.OwnEpoch == 0 && state.EverClosed {
-			return ErrNumberingGone
+		if r.StreamEpoch == 0 && state.EverClosed {
+			return ErrEpochGone
 		}
 	case after.Epoch != r.After.Epoch:
-		return ErrNumberingGone
+		return ErrEpochGone
 	}
 	if !r.Running && r.After.Sequence < state.Base.Sequence {
 		return ErrTrimmed

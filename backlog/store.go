@@ -68,7 +68,7 @@ type Reader interface {
 	// Load reads the state of many streams and their newest frames, each stream
 	// in one snapshot. If origin is not 0 and the server reached has another, or
 	// is in recovery, the result is discarded, the connections are reset and the
-	// error is ErrOtherServer. Results are in the order of the requests, at most
+	// error is ErrOriginMismatch. Results are in the order of the requests, at most
 	// MaxLoadRequests of them.
 	Load(ctx context.Context, origin uint64, requests []LoadRequest) (LoadResult, error)
 
@@ -80,7 +80,7 @@ type Reader interface {
 	Changed(ctx context.Context, origin uint64, known []StreamState) ([]int, error)
 
 	// ReadPage reads frames that follow a position, oldest first. Errors:
-	// ErrNumberingGone, ErrTrimmed, ErrOtherServer.
+	// ErrEpochGone, ErrTrimmed, ErrOriginMismatch.
 	ReadPage(ctx context.Context, origin uint64, request PageRequest) (Page, error)
 
 	// ListStreams returns up to limit (1 to MaxListedStreams) streams in byte order of
@@ -108,8 +108,8 @@ const (
 type StreamState struct {
 	Stream StreamName
 	Exists bool
-	// OwnEpoch is the stream's own epoch; see the package comment.
-	OwnEpoch uint64
+	// StreamEpoch is the stream's own epoch; see the package comment.
+	StreamEpoch uint64
 	// Head is the newest position.
 	Head Position
 	// Base is the position before the oldest frame that a new subscription may
@@ -123,9 +123,9 @@ type StreamState struct {
 	// EverClosed is true if the stream has been closed at least once: 0-0 is then
 	// a position of an earlier numbering.
 	EverClosed bool
-	// PreviousOwnEpoch is the own epoch of the numbering before this one, 0 if
+	// PreviousStreamEpoch is the own epoch of the numbering before this one, 0 if
 	// this is the first.
-	PreviousOwnEpoch uint64
+	PreviousStreamEpoch uint64
 	// Ephemeral is true if the stream has ever carried an ephemeral frame.
 	Ephemeral bool
 	// Backlog is how many of the newest frames a new subscription may replay;
@@ -149,7 +149,7 @@ func (s *StreamState) ChangedFrom(known *StreamState) bool {
 	if s.Head.Sequence > s.Backlog {
 		kept = max(kept, s.Head.Sequence-s.Backlog)
 	}
-	return s.OwnEpoch != known.OwnEpoch || s.Head != known.Head || s.Floor > kept ||
+	return s.StreamEpoch != known.StreamEpoch || s.Head != known.Head || s.Floor > kept ||
 		s.Closed != known.Closed || s.EverClosed != known.EverClosed || s.Ephemeral != known.Ephemeral ||
 		s.Backlog != known.Backlog || s.RetentionAge != known.RetentionAge
 }
@@ -195,10 +195,10 @@ type LoadResult struct {
 // PageRequest asks for the frames that follow After.
 type PageRequest struct {
 	Stream StreamName
-	// OwnEpoch names the numbering; one that was closed or replaced is readable
+	// StreamEpoch names the numbering; one that was closed or replaced is readable
 	// for the grace. 0 means the current one.
-	OwnEpoch uint64
-	After    Position
+	StreamEpoch uint64
+	After       Position
 	// Running reads whatever rows are still there, for a subscription that has
 	// begun. Otherwise frames below the state's Base count as trimmed.
 	Running bool

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
-	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -14,15 +13,15 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"google.golang.org/grpc"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
-
-func inLongForm() bool { return os.Getenv("FANFARE_LONG") != "" }
 
 // slot is an address behind which replicas come and go.
 type slot struct {
@@ -118,7 +117,7 @@ func (f *follower) follow(ctx context.Context, s *clientlib.Subscription, last s
 func TestSubscriptionsSurviveFaults(t *testing.T) {
 	servicetest.OnEachStore(t, servicetest.Needs{servicetest.Replicas}, func(t *testing.T, db servicetest.Database) {
 		faults, streams := 8, 4
-		if inLongForm() {
+		if testenv.Long() {
 			faults, streams = 200, 8
 		}
 		slots := []*slot{newSlot(t, db.URL), newSlot(t, db.URL)}
@@ -239,9 +238,7 @@ func newGroup(t *testing.T) *group {
 
 func (g *group) run(f func(ctx context.Context) error) {
 	g.tasks.Go(func() {
-		if err := f(g.ctx); err != nil {
-			g.t.Error(err)
-		}
+		assert.NoError(g.t, f(g.ctx))
 	})
 }
 

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
@@ -24,25 +25,17 @@ import (
 // none. Cause: every replica was asked for by the name of the list they stand in.
 func TestReplicasAreCalledByTheirNames(t *testing.T) {
 	public, private, err := ed25519.GenerateKey(rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	template := &x509.Certificate{SerialNumber: big.NewInt(1), DNSNames: []string{"localhost"}, NotAfter: time.Now().Add(time.Hour)}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	certificate, err := x509.ParseCertificate(der)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	trusted := x509.NewCertPool()
 	trusted.AddCert(certificate)
 
 	listening, err := net.Listen("tcp", "localhost:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	authorities := make(chan []string, 1)
 	server := grpc.NewServer(
 		grpc.Creds(credentials.NewServerTLSFromCert(&tls.Certificate{Certificate: [][]byte{der}, PrivateKey: private})),
@@ -56,20 +49,16 @@ func TestReplicasAreCalledByTheirNames(t *testing.T) {
 	defer server.Stop()
 
 	_, port, err := net.SplitHostPort(listening.Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	address := net.JoinHostPort("localhost", port)
 	conn, err := clientlib.Connect([]string{address}, grpc.WithTransportCredentials(credentials.NewClientTLSFromCert(trusted, "")))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer conn.Close()
 	client := clientlib.New(conn)
 	defer client.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
-	_, err = client.Publish(ctx, clientlib.NewFrame{Stream: clientlib.Stream{Channel: "c"}})
+	_, err = client.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "c"}})
 	if status.Code(err) != codes.NotFound {
 		t.Fatalf("the call ended with %v", err)
 	}

@@ -44,7 +44,7 @@ func ExampleError() {
 		}
 	}
 	news := clientlib.Stream{Channel: "news"}
-	for _, frame := range []clientlib.NewFrame{
+	for _, frame := range []clientlib.FrameInput{
 		{Stream: news, IdempotencyKey: "first"},
 		{Stream: news, IdempotencyKey: "first", Payload: []byte("another")},
 		{Stream: news, Expected: &clientlib.Expected{Sequence: 7}},
@@ -73,12 +73,12 @@ func ExampleGap() {
 	defer cancel()
 	news := clientlib.Stream{Channel: "news"}
 	for range 2 {
-		if _, err := client.Publish(ctx, clientlib.NewFrame{Stream: news}); err != nil {
+		if _, err := client.Publish(ctx, clientlib.FrameInput{Stream: news}); err != nil {
 			log.Panic(err)
 		}
 	}
 	closeStream(ctx, address, news) // and the next frame begins another numbering
-	if _, err := client.Publish(ctx, clientlib.NewFrame{Stream: news, Payload: []byte("anew")}); err != nil {
+	if _, err := client.Publish(ctx, clientlib.FrameInput{Stream: news, Payload: []byte("anew")}); err != nil {
 		log.Panic(err)
 	}
 

@@ -27,7 +27,7 @@ func Example() {
 	defer cancel()
 
 	order := clientlib.Stream{Channel: "orders", Scope: "4711"}
-	published, err := client.Publish(ctx, clientlib.NewFrame{Stream: order, Payload: []byte("paid"), ContentType: "text/plain"})
+	published, err := client.Publish(ctx, clientlib.FrameInput{Stream: order, Payload: []byte("paid"), ContentType: "text/plain"})
 	if err != nil {
 		log.Panic(err)
 	}
@@ -68,7 +68,7 @@ func ExampleNew() {
 
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	_, err = client.Publish(ctx, clientlib.NewFrame{Stream: clientlib.Stream{Channel: "news"}, Payload: []byte("hello")})
+	_, err = client.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "news"}, Payload: []byte("hello")})
 	fmt.Println(err)
 	// Output: <nil>
 }
@@ -87,7 +87,7 @@ func ExampleConnect() {
 
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	_, err = client.Publish(ctx, clientlib.NewFrame{Stream: clientlib.Stream{Channel: "news"}, Payload: []byte("hello")})
+	_, err = client.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "news"}, Payload: []byte("hello")})
 	fmt.Println(err)
 	// Output: <nil>
 }
@@ -101,7 +101,7 @@ func ExampleClient_Publish_expected() {
 
 	seat := clientlib.Stream{Channel: "seats", Scope: "12F"}
 	book := func(name string) {
-		_, err := client.Publish(ctx, clientlib.NewFrame{Stream: seat, Payload: []byte(name), Expected: &clientlib.Expected{Sequence: 0}})
+		_, err := client.Publish(ctx, clientlib.FrameInput{Stream: seat, Payload: []byte(name), Expected: &clientlib.Expected{Sequence: 0}})
 		var refused *clientlib.Error
 		if errors.As(err, &refused) && refused.Reason == clientlib.ReasonExpectationFailed {
 			fmt.Println(name, "is too late, the head has sequence", refused.Position.Sequence)
@@ -123,7 +123,7 @@ func ExampleClient_Publish_key() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
-	payment := clientlib.NewFrame{Stream: clientlib.Stream{Channel: "payments"}, Payload: []byte("10 €"), IdempotencyKey: "invoice 17"}
+	payment := clientlib.FrameInput{Stream: clientlib.Stream{Channel: "payments"}, Payload: []byte("10 €"), IdempotencyKey: "invoice 17"}
 	for range 2 {
 		published, err := client.Publish(ctx, payment)
 		fmt.Println(published.Position.Sequence, published.Duplicate, err)
@@ -141,7 +141,7 @@ func ExampleWithoutIdempotencyKeys() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
-	_, err := client.Publish(ctx, clientlib.NewFrame{Stream: clientlib.Stream{Channel: "cursors"}, Payload: []byte("3,4"), Ephemeral: true})
+	_, err := client.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "cursors"}, Payload: []byte("3,4"), Ephemeral: true})
 	if errors.Is(err, clientlib.ErrOutcomeUnknown) {
 		err = nil // the next one comes in a moment
 	}
@@ -157,7 +157,7 @@ func ExampleClient_PublishBatch() {
 	defer cancel()
 
 	from, to := clientlib.Stream{Channel: "accounts", Scope: "1"}, clientlib.Stream{Channel: "accounts", Scope: "2"}
-	results, err := client.PublishBatch(ctx, []clientlib.NewFrame{
+	results, err := client.PublishBatch(ctx, []clientlib.FrameInput{
 		{Stream: from, Payload: []byte("-10")}, {Stream: to, Payload: []byte("+10")},
 	})
 	fmt.Println(len(results), err)
@@ -174,7 +174,7 @@ func ExampleClient_NewPublisher() {
 	publisher := client.NewPublisher(ctx, clientlib.WithWindow(100, 1<<20))
 	var pending []*clientlib.Pending
 	for i := range 1000 {
-		p, err := publisher.Publish(ctx, clientlib.NewFrame{Stream: clientlib.Stream{Channel: "samples"}, Payload: fmt.Append(nil, i)})
+		p, err := publisher.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "samples"}, Payload: fmt.Append(nil, i)})
 		if err != nil {
 			log.Panic(err)
 		}
@@ -201,7 +201,7 @@ func ExampleClient_Subscribe() {
 	defer cancel()
 	room := clientlib.Stream{Channel: "chat", Scope: "lobby"}
 	for _, text := range []string{"hi", "anybody here?", "yes"} {
-		if _, err := client.Publish(ctx, clientlib.NewFrame{Stream: room, Payload: []byte(text)}); err != nil {
+		if _, err := client.Publish(ctx, clientlib.FrameInput{Stream: room, Payload: []byte(text)}); err != nil {
 			log.Panic(err)
 		}
 	}
@@ -250,7 +250,7 @@ func ExampleSubscription_Position() {
 	defer cancel()
 	jobs := clientlib.Stream{Channel: "jobs"}
 	for i := range 5 {
-		if _, err := client.Publish(ctx, clientlib.NewFrame{Stream: jobs, Payload: fmt.Append(nil, "job ", i+1)}); err != nil {
+		if _, err := client.Publish(ctx, clientlib.FrameInput{Stream: jobs, Payload: fmt.Append(nil, "job ", i+1)}); err != nil {
 			log.Panic(err)
 		}
 	}
@@ -329,7 +329,7 @@ func ExampleWithTokenSource() {
 	defer end()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	_, err := client.Publish(ctx, clientlib.NewFrame{Stream: clientlib.Stream{Channel: "news"}, Payload: []byte("hello")})
+	_, err := client.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "news"}, Payload: []byte("hello")})
 	fmt.Println(err)
 	// Output: <nil>
 }
@@ -348,7 +348,7 @@ func ExampleClient_FrameContext() {
 
 	ctx, span := traces.Tracer("example").Start(ctx, "request")
 	news := clientlib.Stream{Channel: "news"}
-	if _, err := client.Publish(ctx, clientlib.NewFrame{Stream: news, Payload: []byte("hello")}); err != nil {
+	if _, err := client.Publish(ctx, clientlib.FrameInput{Stream: news, Payload: []byte("hello")}); err != nil {
 		log.Panic(err)
 	}
 	span.End()

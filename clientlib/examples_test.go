@@ -9,6 +9,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/stretchr/testify/require"
 )
 
 // Not called by users of the libraries but through fmt, encoding, errors and grpc.
@@ -44,9 +46,7 @@ func examplesIn(t *testing.T, directory string) string {
 			continue
 		}
 		source, err := os.ReadFile(name)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		text.WriteString(regexp.MustCompile(`(?m)^\s*//.*$`).ReplaceAllString(string(source), ""))
 	}
 	return text.String()
@@ -66,9 +66,7 @@ func exportedIn(t *testing.T, directory string) (names []string) {
 			continue
 		}
 		parsed, err := parser.ParseFile(token.NewFileSet(), file, nil, 0)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		for _, d := range parsed.Decls {
 			switch d := d.(type) {
 			case *ast.FuncDecl:
@@ -104,8 +102,6 @@ func receiver(d *ast.FuncDecl) string {
 func goFiles(t *testing.T, directory string) []string {
 	t.Helper()
 	names, err := filepath.Glob(filepath.Join(directory, "*.go"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return names
 }

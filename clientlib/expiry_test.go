@@ -11,9 +11,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // issuer signs tokens for a server of a test, which takes them until they expire and not
@@ -30,9 +34,7 @@ type issuer struct {
 func newIssuer(t *testing.T, lifetime time.Duration) *issuer {
 	t.Helper()
 	key, err := auth.ParseSecret("", []byte(strings.Repeat("secret", 10)))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return &issuer{key: key, lifetime: lifetime}
 }
 
@@ -40,9 +42,7 @@ func newIssuer(t *testing.T, lifetime time.Duration) *issuer {
 func (i *issuer) verifier(t *testing.T) *auth.Verifier {
 	t.Helper()
 	v, err := auth.NewVerifier(t.Context(), auth.Config{Keys: []auth.Key{i.key}, Leeway: -1})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return v
 }
 
@@ -129,16 +129,12 @@ func TestPublisherGoesOnWithAFreshToken(t *testing.T) {
 			t.Fatalf("%d tokens in a minute: none expired", i.count())
 		}
 		pending, err := p.Publish(t.Context(), frame(s, fmt.Sprint(last)))
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if published, err := pending.Wait(t.Context()); err != nil || published.Position.Sequence != uint64(last) {
 			t.Fatalf("frame %d: %v, %v", last, published, err)
 		}
 	}
-	if err := p.Close(); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, p.Close())
 }
 
 // Scenario S130 for sessions, symptom: all subscriptions of a session were interrupted
@@ -154,7 +150,7 @@ func TestSessionOutlivesItsTokens(t *testing.T) {
 		until[*clientlib.CaughtUp](sub)
 		subs = append(subs, sub)
 	}
-	eventually(t, "five tokens were used", func() bool { return i.count() >= 5 })
+	testenv.Eventually(t, "five tokens were used", func() bool { return i.count() >= 5 })
 	for n, sub := range subs {
 		i.publishTo(t, r, stream(fmt.Sprint(n)), 1, 1)
 		sub.frames(1)
@@ -171,9 +167,7 @@ func TestSessionEndsWithTheOnlyToken(t *testing.T) {
 	i := newIssuer(t, 0)
 	r := i.start(t)
 	only, err := i.sign(3 * time.Second)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	var mu sync.Mutex
 	asked := 0
 	source := func(context.Context, bool) (string, error) {

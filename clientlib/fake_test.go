@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -66,9 +67,7 @@ func (f *fakeServer) Session(s fanfarev1.FanfareService_SessionServer) error {
 func (f *fakeServer) start(t testing.TB, options ...grpc.ServerOption) string {
 	t.Helper()
 	socket, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	server := grpc.NewServer(options...)
 	fanfarev1.RegisterFanfareServiceServer(server, f)
 	var serving sync.WaitGroup

@@ -4,12 +4,12 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// NewFrame is a frame to publish. The server checks its limits; what is outside
+// FrameInput is a frame to publish. The server checks its limits; what is outside
 // them is an [Error] with the code INVALID_ARGUMENT and the field's name.
 //
 // The library only reads a frame's payload and headers. They must not change before
 // the publish has been answered.
-type NewFrame struct {
+type FrameInput struct {
 	// Stream is where to.
 	Stream
 	// Payload is any bytes, up to the server's limit (1 MiB by default); may be nil.
@@ -57,7 +57,7 @@ type Published struct {
 }
 
 // checkText is the error of a text that is not UTF-8, of the frame at path in its request.
-func (f *NewFrame) checkText(path string) *Error {
+func (f *FrameInput) checkText(path string) *Error {
 	e := checkText(path,
 		text{"channel", f.Channel},
 		text{"scope", f.Scope},
@@ -72,8 +72,8 @@ func (f *NewFrame) checkText(path string) *Error {
 	return e
 }
 
-func (f *NewFrame) proto() *fanfarev1.NewFrame {
-	frame := &fanfarev1.NewFrame{
+func (f *FrameInput) proto() *fanfarev1.FrameInput {
+	frame := &fanfarev1.FrameInput{
 		Channel:        f.Channel,
 		Scope:          f.Scope,
 		Payload:        f.Payload,

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -35,9 +36,7 @@ func quick() clientlib.Option {
 func connect(t testing.TB, addresses ...string) *grpc.ClientConn {
 	t.Helper()
 	conn, err := clientlib.Connect(addresses, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { _ = conn.Close() })
 	return conn
 }
@@ -52,11 +51,11 @@ func newClient(t testing.TB, addresses []string, options ...clientlib.Option) *c
 
 func stream(scope string) clientlib.Stream { return clientlib.Stream{Channel: "orders", Scope: scope} }
 
-func frame(s clientlib.Stream, payload string) clientlib.NewFrame {
-	return clientlib.NewFrame{Stream: s, Payload: []byte(payload)}
+func frame(s clientlib.Stream, payload string) clientlib.FrameInput {
+	return clientlib.FrameInput{Stream: s, Payload: []byte(payload)}
 }
 
-func publish(t testing.TB, c *clientlib.Client, frames ...clientlib.NewFrame) (last clientlib.Position) {
+func publish(t testing.TB, c *clientlib.Client, frames ...clientlib.FrameInput) (last clientlib.Position) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
@@ -166,19 +165,5 @@ func (r *reader) ends() error {
 		if _, err := r.next(); err != nil {
 			return err
 		}
-	}
-}
-
-// eventually waits for a condition.
-func eventually(t testing.TB, what string, condition func() bool) {
-	t.Helper()
-	deadline := time.Now().Add(patience)
-	look := time.NewTicker(2 * time.Millisecond)
-	defer look.Stop()
-	for !condition() {
-		if time.Now().After(deadline) {
-			t.Fatalf("not within %s: %s", patience, what)
-		}
-		<-look.C
 	}
 }

@@ -16,12 +16,12 @@ func TestNumbersInUseAreNotUsedAgain(t *testing.T) {
 		m := &member{Subscription: &Subscription{queue: newQueue(1, Position{}), track: newTrack(Stream{}, Oldest())}}
 		s.members[m] = struct{}{}
 		s.enqueueLocked(m)
-		return m, s.next().GetSubscribe().GetNumber()
+		return m, s.next().GetSubscribe().GetSubscriptionId()
 	}
 	left, first := subscribe()
 	_, second := subscribe()
 	s.abandonLocked(left)
-	if got := s.next().GetUnsubscribe().GetNumber(); got != first {
+	if got := s.next().GetUnsubscribe().GetSubscriptionId(); got != first {
 		t.Fatalf("unsubscribes %d, want %d", got, first)
 	}
 	s.last = math.MaxUint32

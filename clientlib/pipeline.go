@@ -149,7 +149,7 @@ func (p *Publisher) finished() bool {
 func (p *Publisher) answer(r *fanfarev1.PublishStreamResponse) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	f := p.sent[r.GetNumber()]
+	f := p.sent[r.GetRequestId()]
 	if f == nil {
 		return
 	}

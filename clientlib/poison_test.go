@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 
 	"github.com/fanfare-io/fanfare/clientlib"
@@ -29,7 +31,7 @@ func TestTextsThatAreNotUTF8(t *testing.T) {
 			mustNameField(t, w.subscribe(bad, clientlib.Oldest()).ends(), field)
 		}
 		publisher := w.client.NewPublisher(t.Context())
-		for field, bad := range map[string]clientlib.NewFrame{
+		for field, bad := range map[string]clientlib.FrameInput{
 			"channel":         {Stream: clientlib.Stream{Channel: "a\xff"}},
 			"scope":           {Stream: clientlib.Stream{Channel: "a", Scope: "\xff"}},
 			"content_type":    {Stream: s, ContentType: "\xff"},
@@ -39,17 +41,14 @@ func TestTextsThatAreNotUTF8(t *testing.T) {
 		} {
 			_, err := w.client.Publish(t.Context(), bad)
 			mustNameField(t, err, "frame."+field)
-			_, err = w.client.PublishBatch(t.Context(), []clientlib.NewFrame{frame(s, "good"), bad})
+			_, err = w.client.PublishBatch(t.Context(), []clientlib.FrameInput{frame(s, "good"), bad})
 			mustNameField(t, err, "frames[1]."+field)
 			_, err = mustTake(t, publisher, bad).Wait(t.Context())
 			mustNameField(t, err, "frame."+field)
 		}
-		if _, err := mustTake(t, publisher, frame(s, "marker")).Wait(t.Context()); err != nil {
-			t.Error(err)
-		}
-		if err := publisher.Close(); err != nil {
-			t.Error(err)
-		}
+		_, err := mustTake(t, publisher, frame(s, "marker")).Wait(t.Context())
+		assert.NoError(t, err)
+		assert.NoError(t, publisher.Close())
 		sibling.expect("1 marker")
 	})
 }
@@ -63,12 +62,10 @@ func mustNameField(t *testing.T, err error, field string) {
 }
 
 // mustTake has a publisher take a frame.
-func mustTake(t *testing.T, p *clientlib.Publisher, f clientlib.NewFrame) *clientlib.Pending {
+func mustTake(t *testing.T, p *clientlib.Publisher, f clientlib.FrameInput) *clientlib.Pending {
 	t.Helper()
 	sent, err := p.Publish(t.Context(), f)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return sent
 }
 
@@ -94,11 +91,9 @@ func TestPublisherGivesUpTheFrameThatEndsItsCalls(t *testing.T) {
 			want = append(want, string(f.Payload))
 			good = append(good, mustTake(t, p, f))
 		}
-		bad = append(bad, mustTake(t, p, clientlib.NewFrame{Stream: stream("s"), Payload: tooLarge}))
+		bad = append(bad, mustTake(t, p, clientlib.FrameInput{Stream: stream("s"), Payload: tooLarge}))
 	}
-	if err := p.Close(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, p.Close())
 	for i, sent := range good {
 		if _, err := sent.Wait(ctx); err != nil {
 			t.Errorf("frame %d: %v", i, err)
@@ -136,9 +131,7 @@ func TestPublisherKeepsItsFramesWhileAProxyRefusesCalls(t *testing.T) {
 	for _, payload := range want {
 		sent = append(sent, mustTake(t, p, frame(stream("s"), payload)))
 	}
-	if err := p.Close(); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, p.Close())
 	for i, s := range sent {
 		if _, err := s.Wait(ctx); err != nil {
 			t.Errorf("frame %d: %v", i+1, err)
@@ -165,8 +158,8 @@ func TestPublisherGivesUpASilentCall(t *testing.T) {
 			if silent {
 				continue
 			}
-			position := &fanfarev1.Position{Epoch: 7, Sequence: r.GetNumber()}
-			if err := call.Send(&fanfarev1.PublishStreamResponse{Number: r.GetNumber(), Outcome: &fanfarev1.PublishStreamResponse_Published{
+			position := &fanfarev1.Position{Epoch: 7, Sequence: r.GetRequestId()}
+			if err := call.Send(&fanfarev1.PublishStreamResponse{RequestId: r.GetRequestId(), Outcome: &fanfarev1.PublishStreamResponse_Published{
 				Published: &fanfarev1.PublishResponse{Position: position},
 			}}); err != nil {
 				return err
@@ -183,7 +176,5 @@ func TestPublisherGivesUpASilentCall(t *testing.T) {
 			t.Errorf("frame %d: %v, %v", i+1, got, err)
 		}
 	}
-	if err := p.Close(); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, p.Close())
 }

@@ -24,8 +24,8 @@ import (
 // at once and else after the try under way, with [ErrClosed]. Other errors are at once: an
 // *[Error] with what the server said, and what a token source failed with. One that is
 // [ErrOutcomeUnknown] leaves open whether the frame was published.
-func (c *Client) Publish(ctx context.Context, frame NewFrame) (Published, error) {
-	ctx, task := c.telemetry.publish(ctx, []NewFrame{frame})
+func (c *Client) Publish(ctx context.Context, frame FrameInput) (Published, error) {
+	ctx, task := c.telemetry.publish(ctx, []FrameInput{frame})
 	var result Published
 	p, err := c.prepare(ctx, "frame", frame)
 	if err == nil {
@@ -46,16 +46,16 @@ func (c *Client) Publish(ctx context.Context, frame NewFrame) (Published, error)
 // returns what became of each, in their order. At most 1,000 frames and 4 MiB. Keys,
 // retries and errors are those of [Client.Publish]; frames of a batch with keys that are
 // partly known are FAILED_PRECONDITION with the reason PARTLY_DUPLICATE.
-func (c *Client) PublishBatch(ctx context.Context, frames []NewFrame) ([]Published, error) {
+func (c *Client) PublishBatch(ctx context.Context, frames []FrameInput) ([]Published, error) {
 	ctx, task := c.telemetry.publish(ctx, frames)
 	results, err := c.publishBatch(ctx, frames)
 	task.end(ctx, err)
 	return results, err
 }
 
-func (c *Client) publishBatch(ctx context.Context, frames []NewFrame) ([]Published, error) {
+func (c *Client) publishBatch(ctx context.Context, frames []FrameInput) ([]Published, error) {
 	batch := make([]prepared, len(frames))
-	request := &fanfarev1.PublishBatchRequest{Frames: make([]*fanfarev1.NewFrame, len(frames))}
+	request := &fanfarev1.PublishBatchRequest{Frames: make([]*fanfarev1.FrameInput, len(frames))}
 	for i, f := range frames {
 		p, err := c.prepare(ctx, "frames["+strconv.Itoa(i)+"]", f)
 		if err != nil {
@@ -81,14 +81,14 @@ func (c *Client) publishBatch(ctx context.Context, frames []NewFrame) ([]Publish
 
 // prepared is a frame as each try sends it.
 type prepared struct {
-	frame *fanfarev1.NewFrame
+	frame *fanfarev1.FrameInput
 	// madeKey is true if the key is the library's.
 	madeKey bool
 }
 
 // prepare gives a frame, which is at path in its request, its key and trace context. The
 // error is that of a text that cannot be sent.
-func (c *Client) prepare(ctx context.Context, path string, f NewFrame) (prepared, error) {
+func (c *Client) prepare(ctx context.Context, path string, f FrameInput) (prepared, error) {
 	if e := f.checkText(path); e != nil {
 		return prepared{frame: f.proto()}, e
 	}

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -23,7 +24,7 @@ type publishes struct {
 	errs []error
 
 	mu   sync.Mutex
-	seen []*fanfarev1.NewFrame
+	seen []*fanfarev1.FrameInput
 	at   []time.Time
 }
 
@@ -45,11 +46,11 @@ func (p *publishes) answer(_ context.Context, r *fanfarev1.PublishRequest) (*fan
 // stored twice. Cause: a policy that went by the code alone. What is tried again is what
 // stored nothing, and with a key what may have.
 func TestPublishIsTriedAgainOnlyWhereThatIsSafe(t *testing.T) {
-	ephemeral := func(f *clientlib.NewFrame) { f.Ephemeral = true }
-	own := func(f *clientlib.NewFrame) { f.IdempotencyKey = "own" }
+	ephemeral := func(f *clientlib.FrameInput) { f.Ephemeral = true }
+	own := func(f *clientlib.FrameInput) { f.IdempotencyKey = "own" }
 	for name, test := range map[string]struct {
 		err    error
-		frame  func(*clientlib.NewFrame)
+		frame  func(*clientlib.FrameInput)
 		noKeys bool
 		again  bool
 		// unknown is true if the caller must be told that the outcome is.
@@ -162,9 +163,8 @@ func TestLostAnswers(t *testing.T) {
 			}
 			proxy := pgtest.Proxy(t, r.Addr)
 			c := newClient(t, []string{proxy.Addr()}, options...)
-			if _, err := c.PublishBatch(t.Context(), []clientlib.NewFrame{frame(stream("warm"), "")}); err != nil {
-				t.Fatal(err)
-			}
+			_, err := c.PublishBatch(t.Context(), []clientlib.FrameInput{frame(stream("warm"), "")})
+			require.NoError(t, err)
 			proxy.Blackhole(pgtest.ToClient)
 			type outcome struct {
 				clientlib.Published
@@ -249,7 +249,7 @@ func TestCloseEndsPublishes(t *testing.T) {
 	if _, err := c.Publish(t.Context(), frame(stream(""), "")); !errors.Is(err, clientlib.ErrClosed) {
 		t.Errorf("Publish afterwards: %v", err)
 	}
-	if _, err := c.PublishBatch(t.Context(), []clientlib.NewFrame{frame(stream(""), "")}); !errors.Is(err, clientlib.ErrClosed) {
+	if _, err := c.PublishBatch(t.Context(), []clientlib.FrameInput{frame(stream(""), "")}); !errors.Is(err, clientlib.ErrClosed) {
 		t.Errorf("PublishBatch afterwards: %v", err)
 	}
 	if tries.Load() != before {
@@ -297,14 +297,14 @@ func TestPublishBatch(t *testing.T) {
 	r := servicetest.Start(t, "sqlite::memory:")
 	c := newClient(t, []string{r.Addr})
 	a, b := stream("a"), stream("b")
-	results, err := c.PublishBatch(t.Context(), []clientlib.NewFrame{frame(a, "1"), frame(b, "2"), frame(a, "3")})
+	results, err := c.PublishBatch(t.Context(), []clientlib.FrameInput{frame(a, "1"), frame(b, "2"), frame(a, "3")})
 	if err != nil || len(results) != 3 || results[0].Position.Sequence != 1 || results[1].Position.Sequence != 1 || results[2].Position.Sequence != 2 {
 		t.Fatalf("got %v, %v", results, err)
 	}
 	bad := frame(a, "")
 	bad.EventType = "fanfare.reserved"
 	var e *clientlib.Error
-	if _, err := c.PublishBatch(t.Context(), []clientlib.NewFrame{frame(a, "4"), bad}); !errors.As(err, &e) || e.Field != "frames[1].event_type" {
+	if _, err := c.PublishBatch(t.Context(), []clientlib.FrameInput{frame(a, "4"), bad}); !errors.As(err, &e) || e.Field != "frames[1].event_type" {
 		t.Errorf("got %v", err)
 	}
 	if p := publish(t, c, frame(a, "4")); p.Sequence != 3 {
@@ -318,12 +318,12 @@ func TestBatchesAreTriedAgainOnlyWhereThatIsSafe(t *testing.T) {
 	ephemeral := frame(stream("b"), "e")
 	ephemeral.Ephemeral = true
 	for name, test := range map[string]struct {
-		frames []clientlib.NewFrame
+		frames []clientlib.FrameInput
 		again  bool
 	}{
-		"durable":   {[]clientlib.NewFrame{frame(stream("a"), "1"), frame(stream("b"), "2")}, true},
-		"mixed":     {[]clientlib.NewFrame{frame(stream("a"), "1"), ephemeral}, true},
-		"ephemeral": {[]clientlib.NewFrame{ephemeral, ephemeral}, false},
+		"durable":   {[]clientlib.FrameInput{frame(stream("a"), "1"), frame(stream("b"), "2")}, true},
+		"mixed":     {[]clientlib.FrameInput{frame(stream("a"), "1"), ephemeral}, true},
+		"ephemeral": {[]clientlib.FrameInput{ephemeral, ephemeral}, false},
 	} {
 		calls := 0
 		address := (&fakeServer{publishBatch: func(_ context.Context, r *fanfarev1.PublishBatchRequest) (*fanfarev1.PublishBatchResponse, error) {

@@ -113,7 +113,7 @@ func (p *Publisher) send(ctx context.Context, call grpc.BidiStreamingClient[fanf
 			_ = call.CloseSend() // receiving knows of failures
 			return nil
 		case f != nil:
-			err := call.Send(&fanfarev1.PublishStreamRequest{Number: f.number, Frame: f.frame})
+			err := call.Send(&fanfarev1.PublishStreamRequest{RequestId: f.number, Frame: f.frame})
 			if errors.Is(err, io.EOF) {
 				return nil
 			}

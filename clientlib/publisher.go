@@ -66,13 +66,13 @@ func (c *Client) NewPublisher(ctx context.Context, options ...PublisherOption) *
 // window is full, until ctx ends; what became of the frame [Pending.Wait] says, and ctx
 // has no part in it. The error is ctx's, [ErrClosed] after Close, or what ended the
 // publisher: then the frame was not published.
-func (p *Publisher) Publish(ctx context.Context, frame NewFrame) (*Pending, error) {
+func (p *Publisher) Publish(ctx context.Context, frame FrameInput) (*Pending, error) {
 	pending := &Pending{size: min(int64(len(frame.Payload)), int64(p.cfg.bytes)), done: make(chan struct{})}
 	if err := p.acquire(ctx, pending.size); err != nil {
 		return nil, err
 	}
 	pending.given = frame
-	ctx, pending.task = p.client.telemetry.publish(ctx, []NewFrame{frame})
+	ctx, pending.task = p.client.telemetry.publish(ctx, []FrameInput{frame})
 	prepared, invalid := p.client.prepare(ctx, "frame", frame)
 	pending.prepared = prepared
 	p.mu.Lock()
@@ -119,7 +119,7 @@ func (p *Publisher) Close() error {
 
 // Pending is a frame that is being published.
 type Pending struct {
-	given NewFrame
+	given FrameInput
 	prepared
 	number uint64
 	size   int64
@@ -154,7 +154,7 @@ func (p *Pending) Wait(ctx context.Context) (Published, error) {
 
 // Frame is what is being published, with its idempotency key: one that failed can be
 // published again under it.
-func (p *Pending) Frame() NewFrame {
+func (p *Pending) Frame() FrameInput {
 	f := p.given
 	f.Headers, f.IdempotencyKey = p.frame.GetHeaders(), p.frame.GetIdempotencyKey()
 	return f

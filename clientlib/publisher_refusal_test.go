@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/types/known/durationpb"
 
@@ -55,9 +57,7 @@ func (h *byHand) serve(call fanfarev1.FanfareService_PublishStreamServer) error 
 func (h *byHand) publish(scope, payload string) *clientlib.Pending {
 	h.t.Helper()
 	sent, err := h.p.Publish(h.t.Context(), frame(stream(scope), payload))
-	if err != nil {
-		h.t.Fatal(err)
-	}
+	require.NoError(h.t, err)
 	return sent
 }
 
@@ -69,7 +69,7 @@ func (h *byHand) next(payload string) uint64 {
 		if got := string(r.GetFrame().GetPayload()); got != payload {
 			h.t.Fatalf("%q came, want %q", got, payload)
 		}
-		return r.GetNumber()
+		return r.GetRequestId()
 	case <-time.After(30 * time.Second):
 		h.t.Fatalf("%q did not come", payload)
 		return 0
@@ -77,13 +77,13 @@ func (h *byHand) next(payload string) uint64 {
 }
 
 func (h *byHand) store(number uint64) {
-	h.answers <- &fanfarev1.PublishStreamResponse{Number: number, Outcome: &fanfarev1.PublishStreamResponse_Published{
+	h.answers <- &fanfarev1.PublishStreamResponse{RequestId: number, Outcome: &fanfarev1.PublishStreamResponse_Published{
 		Published: &fanfarev1.PublishResponse{Position: &fanfarev1.Position{Epoch: 7, Sequence: number}},
 	}}
 }
 
 func (h *byHand) refuse(number uint64, e *fanfarev1.Error) {
-	h.answers <- &fanfarev1.PublishStreamResponse{Number: number, Outcome: &fanfarev1.PublishStreamResponse_Error{Error: e}}
+	h.answers <- &fanfarev1.PublishStreamResponse{RequestId: number, Outcome: &fanfarev1.PublishStreamResponse_Error{Error: e}}
 }
 
 // settle returns when the publisher has taken what was published and answered before.
@@ -91,9 +91,8 @@ func (h *byHand) settle() {
 	h.t.Helper()
 	marker := h.publish("another", "marker")
 	h.store(h.next("marker"))
-	if _, err := marker.Wait(h.t.Context()); err != nil {
-		h.t.Fatal(err)
-	}
+	_, err := marker.Wait(h.t.Context())
+	require.NoError(h.t, err)
 }
 
 // A frame was stored after one that was published later. Cause: the publisher held it for
@@ -123,9 +122,7 @@ func TestPublisherKeepsTheOrderOfWhatItHeld(t *testing.T) {
 			t.Errorf("frame %d: %v", i+2, err)
 		}
 	}
-	if err := h.p.Close(); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, h.p.Close())
 }
 
 // A frame that may have been stored was told to be certainly not. Cause: an answer that
@@ -169,9 +166,7 @@ func TestPublisherRemembersDoubt(t *testing.T) {
 			if _, err := sent.Wait(t.Context()); !errors.Is(err, clientlib.ErrOutcomeUnknown) {
 				t.Errorf("its outcome: %v", err)
 			}
-			if err := h.p.Close(); err != nil {
-				t.Error(err)
-			}
+			assert.NoError(t, h.p.Close())
 		})
 	}
 }

@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/types/known/durationpb"
 
@@ -36,15 +38,11 @@ func TestPublisherOverBrokenConnections(t *testing.T) {
 			}
 			for n := range streams {
 				sent, err := p.Publish(t.Context(), frame(stream(fmt.Sprint("broken ", n)), fmt.Sprint(i)))
-				if err != nil {
-					t.Fatal(err)
-				}
+				require.NoError(t, err)
 				pending[n] = append(pending[n], sent)
 			}
 		}
-		if err := p.Close(); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, p.Close())
 		for n := range streams {
 			s := stream(fmt.Sprint("broken ", n))
 			publish(t, direct, frame(s, "marker"))
@@ -97,7 +95,7 @@ func (a *answers) serve(call fanfarev1.FanfareService_PublishStreamServer) error
 			}
 		}
 		a.mu.Unlock()
-		answer := &fanfarev1.PublishStreamResponse{Number: r.GetNumber()}
+		answer := &fanfarev1.PublishStreamResponse{RequestId: r.GetRequestId()}
 		if e := a.each(payload, times); e != nil {
 			answer.Outcome = &fanfarev1.PublishStreamResponse_Error{Error: e}
 		} else {
@@ -148,15 +146,11 @@ func TestPublisherTriesAgainWhatNothingOvertook(t *testing.T) {
 			var pending []*clientlib.Pending
 			for _, payload := range []string{"1", "2", "3"} {
 				sent, err := p.Publish(t.Context(), frame(stream(""), payload))
-				if err != nil {
-					t.Fatal(err)
-				}
+				require.NoError(t, err)
 				pending = append(pending, sent)
 			}
 			close(gate)
-			if err := p.Close(); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, p.Close())
 			if !slices.Equal(stored, test.stored) {
 				t.Errorf("stored are %q, want %q", stored, test.stored)
 			}
@@ -194,9 +188,7 @@ func TestPublisherHoldsOnlyTheStream(t *testing.T) {
 	p := c.NewPublisher(t.Context())
 	send := func(s, payload string) *clientlib.Pending {
 		sent, err := p.Publish(t.Context(), frame(stream(s), payload))
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		return sent
 	}
 	send("s", "1")
@@ -204,12 +196,9 @@ func TestPublisherHoldsOnlyTheStream(t *testing.T) {
 		t.Fatal(err)
 	}
 	send("s", "2")
-	if _, err := send("t", "other").Wait(t.Context()); err != nil {
-		t.Fatal(err)
-	}
-	if err := p.Close(); err != nil {
-		t.Fatal(err)
-	}
+	_, err := send("t", "other").Wait(t.Context())
+	require.NoError(t, err)
+	require.NoError(t, p.Close())
 	if want := []string{"1", "marker", "other", "1", "2"}; !slices.Equal(a.seen, want) {
 		t.Errorf("the server saw %q, want %q", a.seen, want)
 	}
@@ -241,13 +230,9 @@ func TestPublisherAfterACallThatBroke(t *testing.T) {
 	ephemeral := frame(stream("broken"), "ephemeral")
 	ephemeral.Ephemeral = true
 	lost, err := p.Publish(t.Context(), ephemeral)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	kept, err := p.Publish(t.Context(), frame(stream("broken"), "durable"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	if _, err := lost.Wait(t.Context()); !errors.Is(err, clientlib.ErrOutcomeUnknown) {
 		t.Errorf("without a key: %v", err)
 	}
@@ -257,9 +242,7 @@ func TestPublisherAfterACallThatBroke(t *testing.T) {
 	if kept.Frame().IdempotencyKey == "" || lost.Frame().IdempotencyKey != "" {
 		t.Errorf("the keys are %q and %q", kept.Frame().IdempotencyKey, lost.Frame().IdempotencyKey)
 	}
-	if err := p.Close(); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, p.Close())
 	calls.Wait()
 }
 
@@ -293,7 +276,7 @@ func TestPublisherSendsAgainInOrder(t *testing.T) {
 					continue
 				}
 			}
-			answer := &fanfarev1.PublishStreamResponse{Number: r.GetNumber(), Outcome: &fanfarev1.PublishStreamResponse_Published{
+			answer := &fanfarev1.PublishStreamResponse{RequestId: r.GetRequestId(), Outcome: &fanfarev1.PublishStreamResponse_Published{
 				Published: &fanfarev1.PublishResponse{Position: &fanfarev1.Position{Epoch: 7, Sequence: 1}},
 			}}
 			if err := call.Send(answer); err != nil {
@@ -303,13 +286,10 @@ func TestPublisherSendsAgainInOrder(t *testing.T) {
 	}}).start(t)
 	p := newClient(t, []string{address}).NewPublisher(t.Context())
 	for i := range 100 {
-		if _, err := p.Publish(t.Context(), frame(stream(fmt.Sprint(i%2)), fmt.Sprint(i))); err != nil {
-			t.Fatal(err)
-		}
+		_, err := p.Publish(t.Context(), frame(stream(fmt.Sprint(i%2)), fmt.Sprint(i)))
+		require.NoError(t, err)
 	}
-	if err := p.Close(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, p.Close())
 	mu.Lock()
 	defer mu.Unlock()
 	for n, payloads := range sent {
@@ -337,9 +317,8 @@ func TestPublisherWindow(t *testing.T) {
 			p := c.NewPublisher(t.Context(), window)
 			f := frame(stream("window"), "ten bytes.")
 			for range 2 {
-				if _, err := p.Publish(t.Context(), f); err != nil {
-					t.Fatal(err)
-				}
+				_, err := p.Publish(t.Context(), f)
+				require.NoError(t, err)
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 			defer cancel()
@@ -351,9 +330,7 @@ func TestPublisherWindow(t *testing.T) {
 				t.Errorf("after an answer: %v", err)
 			}
 			close(gate)
-			if err := p.Close(); err != nil {
-				t.Error(err)
-			}
+			assert.NoError(t, p.Close())
 		})
 	}
 }
@@ -368,9 +345,7 @@ func TestPublisherEnds(t *testing.T) {
 		c := newClient(t, []string{refuses(refusal(codes.PermissionDenied, "", 0)).start(t)})
 		p := c.NewPublisher(t.Context())
 		sent, err := p.Publish(t.Context(), frame(stream("ends"), ""))
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		var e *clientlib.Error
 		if _, err := sent.Wait(t.Context()); !errors.As(err, &e) {
 			t.Errorf("its frame: %v", err)
@@ -388,9 +363,7 @@ func TestPublisherEnds(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		p := c.NewPublisher(ctx)
 		sent, err := p.Publish(t.Context(), frame(stream("ends"), ""))
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		cancel()
 		if _, err := sent.Wait(t.Context()); !errors.Is(err, context.Canceled) {
 			t.Errorf("its frame: %v", err)
@@ -403,9 +376,7 @@ func TestPublisherEnds(t *testing.T) {
 		t.Parallel()
 		c := newClient(t, []string{refuses(refusal(codes.Unavailable, "DRAINING", 0)).start(t)})
 		p := c.NewPublisher(t.Context())
-		if err := c.Close(); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, c.Close())
 		if _, err := p.Publish(t.Context(), frame(stream("ends"), "")); !errors.Is(err, clientlib.ErrClosed) {
 			t.Errorf("a frame: %v", err)
 		}
@@ -419,9 +390,7 @@ func TestPublisherEnds(t *testing.T) {
 		c := newClient(t, []string{(&fakeServer{publishStream: a.serve}).start(t)})
 		p := c.NewPublisher(t.Context())
 		for range 2 {
-			if err := p.Close(); err != nil {
-				t.Error(err)
-			}
+			assert.NoError(t, p.Close())
 		}
 		if _, err := p.Publish(t.Context(), frame(stream("ends"), "")); !errors.Is(err, clientlib.ErrClosed) {
 			t.Errorf("a frame: %v", err)

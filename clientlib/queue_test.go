@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
+
+	"github.com/stretchr/testify/require"
 )
 
 func frameItem(sequence uint64, size int) item {
@@ -107,9 +109,8 @@ func TestEndOfAQueue(t *testing.T) {
 
 	q = newQueue(100, Position{7, 0})
 	q.put(frameItem(1, 1), frameItem(2, 1))
-	if _, err := q.take(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	_, err := q.take(t.Context())
+	require.NoError(t, err)
 	q.finish(failed)
 	q.drop(closed)
 	if e, err := q.take(t.Context()); err != closed || q.at() != (Position{7, 1}) {
@@ -129,9 +130,8 @@ func TestCreditIsWhatThereIsRoomFor(t *testing.T) {
 		t.Fatalf("beyond the limit a call begins with %d", got)
 	}
 	take := func() int {
-		if _, err := q.take(t.Context()); err != nil {
-			t.Fatal(err)
-		}
+		_, err := q.take(t.Context())
+		require.NoError(t, err)
 		return q.takenBytes()
 	}
 	if first, second := take(), take(); first != 40 || second != 60 {

@@ -10,9 +10,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // subscribers are those of a stream on the replica.
@@ -33,14 +36,10 @@ func TestNothingIsMissedAfterSubscribed(t *testing.T) {
 			if got := r.frames(1); got[0] != fmt.Sprint(i) {
 				t.Fatalf("got %q, want %d", got, i)
 			}
-			if err := w.client.Subscribe(t.Context(), s, clientlib.Live()).Close(); err != nil {
-				t.Fatal(err)
-			}
-			if err := r.Close(); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, w.client.Subscribe(t.Context(), s, clientlib.Live()).Close())
+			require.NoError(t, r.Close())
 		}
-		eventually(t, "the server has no subscription", func() bool { return w.subscribers(s) == 0 })
+		testenv.Eventually(t, "the server has no subscription", func() bool { return w.subscribers(s) == 0 })
 	})
 }
 
@@ -83,9 +82,7 @@ func TestSubscribingAgainWhileHandlingAFrame(t *testing.T) {
 			handled = append(handled, r.frames(1)...)
 			if len(handled) == 3 {
 				position := r.Position()
-				if err := r.Close(); err != nil {
-					t.Fatal(err)
-				}
+				require.NoError(t, r.Close())
 				r = w.subscribe(s, clientlib.After(position))
 			}
 		}
@@ -115,11 +112,9 @@ func TestReconnectsLeaveNothingBehind(t *testing.T) {
 				t.Fatalf("frame %d is %q", i+1, got)
 			}
 		}
-		eventually(t, "the server has one subscription", func() bool { return w.subscribers(s) == 1 })
-		if err := r.Close(); err != nil {
-			t.Fatal(err)
-		}
-		eventually(t, "the server has none", func() bool { return w.subscribers(s) == 0 })
+		testenv.Eventually(t, "the server has one subscription", func() bool { return w.subscribers(s) == 1 })
+		require.NoError(t, r.Close())
+		testenv.Eventually(t, "the server has none", func() bool { return w.subscribers(s) == 0 })
 	})
 }
 
@@ -196,9 +191,7 @@ func TestEveryInterruptionIsTold(t *testing.T) {
 			until[*clientlib.Interrupted](r)
 		}
 		begun := time.Now()
-		if err := r.Close(); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, r.Close())
 		if took := time.Since(begun); took > 5*time.Second {
 			t.Errorf("Close took %s", took)
 		}
@@ -216,9 +209,7 @@ func TestCloseDropsWhatWasReadAhead(t *testing.T) {
 		w.publishFew(s, 1, 100)
 		r := w.subscribe(s, clientlib.Oldest())
 		r.frames(10)
-		if err := r.Close(); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, r.Close())
 		if e, err := r.next(); !errors.Is(err, io.EOF) {
 			t.Errorf("after Close came %v, %v", e, err)
 		}
@@ -265,15 +256,13 @@ func TestSubscriptionEndsWithItsContextAndItsClient(t *testing.T) {
 		if err := ended.ends(); !errors.Is(err, cause) {
 			t.Errorf("with its context: %v", err)
 		}
-		if err := w.client.Close(); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, w.client.Close())
 		if err := closed.ends(); !errors.Is(err, clientlib.ErrClosed) {
 			t.Errorf("with its client: %v", err)
 		}
 		if err := w.subscribe(s, clientlib.Live()).ends(); !errors.Is(err, clientlib.ErrClosed) {
 			t.Errorf("of a closed client: %v", err)
 		}
-		eventually(t, "the server has no subscription", func() bool { return w.subscribers(s) == 0 })
+		testenv.Eventually(t, "the server has no subscription", func() bool { return w.subscribers(s) == 0 })
 	})
 }

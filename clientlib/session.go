@@ -212,7 +212,7 @@ func (s *session) next() *fanfarev1.SessionRequest {
 		number := s.unsubscribes[0]
 		s.unsubscribes = s.unsubscribes[1:]
 		return &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Unsubscribe{
-			Unsubscribe: &fanfarev1.SessionUnsubscribe{Number: number},
+			Unsubscribe: &fanfarev1.SessionUnsubscribe{SubscriptionId: number},
 		}}
 	}
 	for len(s.credits) > 0 {
@@ -224,7 +224,7 @@ func (s *session) next() *fanfarev1.SessionRequest {
 		}
 		if bytes := m.queue.takenBytes(); bytes > 0 {
 			return &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Credit{
-				Credit: &fanfarev1.SessionCredit{Number: m.number, Bytes: uint64(bytes)},
+				Credit: &fanfarev1.SessionCredit{SubscriptionId: m.number, Bytes: uint64(bytes)},
 			}}
 		}
 	}
@@ -249,7 +249,7 @@ func (s *session) subscribeLocked(m *member) *fanfarev1.SessionRequest {
 	m.phase, m.number = asking, s.last
 	credit := uint64(m.queue.restart())
 	return &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
-		Subscribe: &fanfarev1.SessionSubscribe{Number: m.number, Request: m.track.begin(), Credit: &credit},
+		Subscribe: &fanfarev1.SessionSubscribe{SubscriptionId: m.number, Request: m.track.begin(), Credit: &credit},
 	}}
 }
 

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -16,6 +17,7 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // A server that has no Session, such as an older one, is sent Subscribe. Those that were
@@ -52,14 +54,11 @@ func TestSlowConsumerPausesAlone(t *testing.T) {
 	p := direct.NewPublisher(t.Context())
 	for range frames {
 		for _, s := range []clientlib.Stream{slowStream, fastStream} {
-			if _, err := p.Publish(t.Context(), frame(s, payload)); err != nil {
-				t.Fatal(err)
-			}
+			_, err := p.Publish(t.Context(), frame(s, payload))
+			require.NoError(t, err)
 		}
 	}
-	if err := p.Close(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, p.Close())
 	fast.frames(frames)
 	// Of one number came all, of the other what it may have: its credit, and one message
 	// of 16 KiB.
@@ -74,7 +73,7 @@ func TestSlowConsumerPausesAlone(t *testing.T) {
 	// All that was taken was credited again, but for less than a part of it: otherwise
 	// the subscription would come to a stop sooner or later.
 	slack := int64(readAhead + readAhead/4)
-	eventually(t, "the credit is what was sent, and the read-ahead", func() bool {
+	testenv.Eventually(t, "the credit is what was sent, and the read-ahead", func() bool {
 		meter.mu.Lock()
 		defer meter.mu.Unlock()
 		for number, sent := range meter.sent {
@@ -122,10 +121,10 @@ func (m *creditMeter) relay(call fanfarev1.FanfareService_SessionServer) error {
 			}
 			m.mu.Lock()
 			if s := request.GetSubscribe(); s != nil {
-				m.credit[s.GetNumber()] += int64(s.GetCredit())
+				m.credit[s.GetSubscriptionId()] += int64(s.GetCredit())
 			}
 			if c := request.GetCredit(); c != nil {
-				m.credit[c.GetNumber()] += int64(c.GetBytes())
+				m.credit[c.GetSubscriptionId()] += int64(c.GetBytes())
 			}
 			m.mu.Unlock()
 			if behind.Send(request) != nil {
@@ -139,7 +138,7 @@ func (m *creditMeter) relay(call fanfarev1.FanfareService_SessionServer) error {
 			return err
 		}
 		m.mu.Lock()
-		for _, n := range response.GetNumbers() {
+		for _, n := range response.GetSubscriptionIds() {
 			m.sent[n] += int64(proto.Size(&fanfarev1.SubscribeResponse{Frames: response.GetFrames()}))
 		}
 		m.mu.Unlock()
@@ -174,7 +173,7 @@ func TestManySubscriptionsComeBack(t *testing.T) {
 		for _, r := range readers {
 			r.Close()
 		}
-		eventually(t, "the server has no subscription", func() bool { return w.replica.Hub.Stats().Subscribers == 0 })
+		testenv.Eventually(t, "the server has no subscription", func() bool { return w.replica.Hub.Stats().Subscribers == 0 })
 	})
 }
 
@@ -206,19 +205,19 @@ func (s *sessionScript) next() *fanfarev1.SessionRequest {
 }
 
 func (s *sessionScript) frame(number uint32, sequence uint64) {
-	s.send(&fanfarev1.SessionResponse{Numbers: []uint32{number}, Frames: []*fanfarev1.Frame{
+	s.send(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{number}, Frames: []*fanfarev1.Frame{
 		{Position: &fanfarev1.Position{Epoch: 7, Sequence: sequence}, Payload: fmt.Append(nil, sequence)},
 	}})
 }
 
 func (s *sessionScript) subscribed(number uint32, after uint64) {
-	s.send(&fanfarev1.SessionResponse{Numbers: []uint32{number}, Notice: &fanfarev1.SessionResponse_Subscribed{
+	s.send(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{number}, Notice: &fanfarev1.SessionResponse_Subscribed{
 		Subscribed: &fanfarev1.Subscribed{ResumeAfter: &fanfarev1.Position{Epoch: 7, Sequence: after}, Resumed: true},
 	}})
 }
 
 func (s *sessionScript) ended(number uint32, e *fanfarev1.Error) {
-	s.send(&fanfarev1.SessionResponse{Numbers: []uint32{number}, Notice: &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{Error: e}}})
+	s.send(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{number}, Notice: &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{Error: e}}})
 }
 
 func (s *sessionScript) send(r *fanfarev1.SessionResponse) {
@@ -235,20 +234,20 @@ func TestEndedEndsOneSubscription(t *testing.T) {
 		numbers := map[string]uint32{}
 		for range 3 {
 			r := s.next().GetSubscribe()
-			numbers[r.GetRequest().GetScope()] = r.GetNumber()
-			s.subscribed(r.GetNumber(), 0)
-			s.frame(r.GetNumber(), 1)
+			numbers[r.GetRequest().GetScope()] = r.GetSubscriptionId()
+			s.subscribed(r.GetSubscriptionId(), 0)
+			s.frame(r.GetSubscriptionId(), 1)
 		}
 		s.ended(numbers["slow"], &fanfarev1.Error{
 			Code: int32(codes.ResourceExhausted), Reason: fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER,
 		})
 		s.ended(numbers["bad"], &fanfarev1.Error{Code: int32(codes.PermissionDenied)})
 		again := s.next().GetSubscribe()
-		if again.GetRequest().GetAfter().GetSequence() != 1 || again.GetNumber() == numbers["good"] {
+		if again.GetRequest().GetAfter().GetSequence() != 1 || again.GetSubscriptionId() == numbers["good"] {
 			t.Errorf("the next request is %v", again)
 		}
-		s.subscribed(again.GetNumber(), 1)
-		s.frame(again.GetNumber(), 2)
+		s.subscribed(again.GetSubscriptionId(), 1)
+		s.frame(again.GetSubscriptionId(), 2)
 		s.frame(numbers["good"], 2)
 		s.next()
 		return nil
@@ -269,19 +268,19 @@ func TestEndedEndsOneSubscription(t *testing.T) {
 func TestFramesAfterCloseAreForNobody(t *testing.T) {
 	t.Parallel()
 	client := playSession(t, func(s *sessionScript) error {
-		first := s.next().GetSubscribe().GetNumber()
+		first := s.next().GetSubscribe().GetSubscriptionId()
 		s.subscribed(first, 0)
 		s.frame(first, 1)
-		if got := s.next().GetUnsubscribe().GetNumber(); got != first {
+		if got := s.next().GetUnsubscribe().GetSubscriptionId(); got != first {
 			t.Errorf("unsubscribes %d, want %d", got, first)
 		}
 		s.frame(first, 2)
-		second := s.next().GetSubscribe().GetNumber()
+		second := s.next().GetSubscribe().GetSubscriptionId()
 		if second == first {
 			t.Errorf("number %d is used again before Unsubscribed", second)
 		}
 		s.frame(first, 3)
-		s.send(&fanfarev1.SessionResponse{Numbers: []uint32{first}, Notice: &fanfarev1.SessionResponse_Unsubscribed{Unsubscribed: &fanfarev1.Unsubscribed{}}})
+		s.send(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{first}, Notice: &fanfarev1.SessionResponse_Unsubscribed{Unsubscribed: &fanfarev1.Unsubscribed{}}})
 		s.subscribed(second, 1)
 		s.frame(second, 2)
 		s.next()
@@ -298,19 +297,19 @@ func TestFramesAfterCloseAreForNobody(t *testing.T) {
 func TestHoleInASession(t *testing.T) {
 	t.Parallel()
 	client := playSession(t, func(s *sessionScript) error {
-		first := s.next().GetSubscribe().GetNumber()
+		first := s.next().GetSubscribe().GetSubscriptionId()
 		s.subscribed(first, 0)
 		s.frame(first, 1)
 		s.frame(first, 3)
-		if got := s.next().GetUnsubscribe().GetNumber(); got != first {
+		if got := s.next().GetUnsubscribe().GetSubscriptionId(); got != first {
 			t.Errorf("unsubscribes %d, want %d", got, first)
 		}
 		again := s.next().GetSubscribe()
 		if got := again.GetRequest().GetAfter().GetSequence(); got != 1 {
 			t.Errorf("asks for what follows %d", got)
 		}
-		s.subscribed(again.GetNumber(), 1)
-		s.frame(again.GetNumber(), 2)
+		s.subscribed(again.GetSubscriptionId(), 1)
+		s.frame(again.GetSubscriptionId(), 2)
 		s.next()
 		return nil
 	})
@@ -338,7 +337,7 @@ func TestSessionHonoursClosingAndTokens(t *testing.T) {
 			if got := sentToken(s.call.Context()); got != "Bearer token 1" {
 				t.Errorf("the token is %q", got)
 			}
-			s.subscribed(s.next().GetSubscribe().GetNumber(), 0)
+			s.subscribed(s.next().GetSubscribe().GetSubscriptionId(), 0)
 			closing := &fanfarev1.Closing{RetryIn: durationpb.New(asked)}
 			s.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Closing{Closing: closing}})
 			ended = time.Now()
@@ -347,7 +346,7 @@ func TestSessionHonoursClosingAndTokens(t *testing.T) {
 			if away := time.Since(ended); away < asked {
 				t.Errorf("came back after %s", away)
 			}
-			number := s.next().GetSubscribe().GetNumber()
+			number := s.next().GetSubscribe().GetSubscriptionId()
 			s.subscribed(number, 0)
 			s.frame(number, 1)
 			s.next()
@@ -384,14 +383,14 @@ func TestSessionTakesAnotherTokenWhenOneDoesNotAllowAStream(t *testing.T) {
 	shown := make(chan struct{})
 	client := playSession(t, func(s *sessionScript) error {
 		for range 2 {
-			s.ended(s.next().GetSubscribe().GetNumber(), &fanfarev1.Error{Code: int32(codes.PermissionDenied)})
+			s.ended(s.next().GetSubscribe().GetSubscriptionId(), &fanfarev1.Error{Code: int32(codes.PermissionDenied)})
 		}
 		if s.next().GetAuthenticate().GetToken() != "wide" {
 			return nil // the test waits for it in vain
 		}
 		close(shown)
 		s.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Authenticated{Authenticated: &fanfarev1.Authenticated{}}})
-		number := s.next().GetSubscribe().GetNumber()
+		number := s.next().GetSubscribe().GetSubscriptionId()
 		s.subscribed(number, 0)
 		s.frame(number, 1)
 		s.next()
@@ -405,7 +404,7 @@ func TestSessionTakesAnotherTokenWhenOneDoesNotAllowAStream(t *testing.T) {
 		}
 	}
 	denied()
-	eventually(t, "the source is asked", askedTwice)
+	testenv.Eventually(t, "the source is asked", askedTwice)
 	mu.Lock()
 	token = "wide"
 	mu.Unlock()

@@ -135,16 +135,16 @@ func (s *session) dispatch(response *fanfarev1.SessionResponse, r *recovery) *Er
 		s.authenticatedLocked(response.GetAuthenticated().GetExpires())
 		return nil
 	case response.GetUnsubscribed() != nil:
-		s.unsubscribedLocked(response.GetNumbers())
+		s.unsubscribedLocked(response.GetSubscriptionIds())
 		return nil
 	case response.GetEnded() != nil:
 		return s.refusedLocked(response, r)
 	}
-	for _, m := range s.addresseesLocked(response.GetNumbers()) {
+	for _, m := range s.addresseesLocked(response.GetSubscriptionIds()) {
 		s.deliverLocked(m, response)
 	}
 	if response.GetClosed() != nil {
-		s.freeLocked(response.GetNumbers())
+		s.freeLocked(response.GetSubscriptionIds())
 	}
 	if response.GetSubscribed() != nil {
 		r.acknowledge()
@@ -204,7 +204,7 @@ func (s *session) unsubscribedLocked(numbers []uint32) {
 
 // refusedLocked handles Ended: of a subscription, or of all because of the token.
 func (s *session) refusedLocked(response *fanfarev1.SessionResponse, r *recovery) *Error {
-	for _, n := range response.GetNumbers() {
+	for _, n := range response.GetSubscriptionIds() {
 		m := s.numbers[n]
 		if m == nil {
 			delete(s.numbers, n)

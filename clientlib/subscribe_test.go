@@ -8,6 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -52,9 +54,7 @@ func (w *world) subscribe(s clientlib.Stream, start clientlib.Start, options ...
 func (w *world) closeStream(s clientlib.Stream) {
 	w.t.Helper()
 	_, err := w.replica.Client.CloseStream(w.t.Context(), &fanfarev1.CloseStreamRequest{Channel: s.Channel, Scope: s.Scope})
-	if err != nil {
-		w.t.Fatal(err)
-	}
+	require.NoError(w.t, err)
 }
 
 // publishFew publishes frames first to last, each with its number as payload.
@@ -92,7 +92,7 @@ func TestSubscribeFromEachStart(t *testing.T) {
 func TestAFrameArrivesAsItWasPublished(t *testing.T) {
 	onEachWay(t, func(t *testing.T, w *world) {
 		s := stream("whole")
-		sent := clientlib.NewFrame{
+		sent := clientlib.FrameInput{
 			Stream: s, Payload: []byte{0, 0xff, '\n'}, ContentType: "application/octet-stream", EventType: "paid",
 			Headers: map[string]string{"a": "1", "b": ""},
 		}

@@ -74,7 +74,7 @@ type publishing struct {
 }
 
 // publish begins the span of a publish of frames, at least one.
-func (t *telemetry) publish(ctx context.Context, frames []NewFrame) (context.Context, publishing) {
+func (t *telemetry) publish(ctx context.Context, frames []FrameInput) (context.Context, publishing) {
 	attributes := []attribute.KeyValue{
 		messagingSystem,
 		semconv.MessagingOperationName(publishOperation),
@@ -120,7 +120,7 @@ func errorType(err error) string {
 // inject adds the trace context of ctx to a frame's headers, in a copy. It leaves a
 // frame that has one, one without room for it, and one with a key of the caller's: the
 // digest under a key covers the headers, and another try would have another trace.
-func (t *telemetry) inject(ctx context.Context, f *NewFrame) {
+func (t *telemetry) inject(ctx context.Context, f *FrameInput) {
 	if t.propagator == nil || f.IdempotencyKey != "" {
 		return
 	}

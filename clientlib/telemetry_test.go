@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/attribute"
 	otelcodes "go.opentelemetry.io/otel/codes"
@@ -33,19 +34,14 @@ func TestPublishesAreTraced(t *testing.T) {
 	c := newClient(t, []string{r.Addr}, clientlib.WithTracerProvider(traces), clientlib.WithPropagator(propagation.TraceContext{}))
 	ctx, parent := traces.Tracer("test").Start(t.Context(), "parent")
 	s := stream("traced")
-	if _, err := c.Publish(ctx, frame(s, "12345")); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := c.PublishBatch(ctx, []clientlib.NewFrame{frame(s, ""), frame(s, "")}); err != nil {
-		t.Fatal(err)
-	}
+	_, err := c.Publish(ctx, frame(s, "12345"))
+	require.NoError(t, err)
+	_, err = c.PublishBatch(ctx, []clientlib.FrameInput{frame(s, ""), frame(s, "")})
+	require.NoError(t, err)
 	p := c.NewPublisher(t.Context())
-	if _, err := p.Publish(ctx, frame(s, "")); err != nil {
-		t.Fatal(err)
-	}
-	if err := p.Close(); err != nil {
-		t.Fatal(err)
-	}
+	_, err = p.Publish(ctx, frame(s, ""))
+	require.NoError(t, err)
+	require.NoError(t, p.Close())
 	if _, err := c.Publish(ctx, frame(clientlib.Stream{}, "")); err == nil {
 		t.Fatal("a frame without a channel was published")
 	}
@@ -119,9 +115,8 @@ func TestTraceContextStaysOutWhereItDoesHarm(t *testing.T) {
 	} {
 		f := frame(stream(""), "")
 		f.Headers, f.IdempotencyKey = maps.Clone(test.headers), test.key
-		if _, err := c.Publish(ctx, f); err != nil {
-			t.Fatal(err)
-		}
+		_, err := c.Publish(ctx, f)
+		require.NoError(t, err)
 		got := server.seen[len(server.seen)-1].GetHeaders()
 		if !test.added {
 			if !maps.Equal(got, test.headers) {
@@ -156,9 +151,7 @@ func TestWhatIsCounted(t *testing.T) {
 	until[*clientlib.Subscribed](sub)
 
 	var collected metricdata.ResourceMetrics
-	if err := metrics.Collect(t.Context(), &collected); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, metrics.Collect(t.Context(), &collected))
 	got := map[string]int64{}
 	for _, scope := range collected.ScopeMetrics {
 		for _, m := range scope.Metrics {
@@ -211,9 +204,8 @@ func TestTelemetryIsOffByDefault(t *testing.T) {
 	c := newClient(t, []string{(&fakeServer{publish: server.answer}).start(t)})
 	ctx, span := otel.Tracer("test").Start(t.Context(), "parent")
 	publish(t, c, frame(stream(""), ""))
-	if _, err := c.Publish(ctx, frame(stream(""), "")); err != nil {
-		t.Fatal(err)
-	}
+	_, err := c.Publish(ctx, frame(stream(""), ""))
+	require.NoError(t, err)
 	span.End()
 	if got := len(spans.Ended()); got != 1 || len(server.seen[1].GetHeaders()) != 0 {
 		t.Errorf("%d spans, headers %v", got, server.seen[1].GetHeaders())

@@ -10,6 +10,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 )
@@ -25,7 +27,7 @@ func (s *tokenSeries) token(_ context.Context, refresh bool) (string, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if refresh {
-		elapse(time.Second)
+		time.Sleep(time.Second)
 		s.current++
 		s.fetched++
 	}
@@ -41,9 +43,8 @@ func TestOneNewTokenForAllThatWereRefused(t *testing.T) {
 		var subscriptions [100]access
 		for i := range subscriptions {
 			subscriptions[i].tokens = &cache
-			if _, err := subscriptions[i].authorize(t.Context()); err != nil {
-				t.Fatal(err)
-			}
+			_, err := subscriptions[i].authorize(t.Context())
+			require.NoError(t, err)
 		}
 		var all sync.WaitGroup
 		for i := range subscriptions {
@@ -96,9 +97,8 @@ func TestTokensThatExpireSoonAreRenewed(t *testing.T) {
 			refreshes = append(refreshes, refresh)
 			return test.token, nil
 		})
-		if _, err := cache.get(t.Context(), ""); err != nil {
-			t.Error(err)
-		}
+		_, err := cache.get(t.Context(), "")
+		assert.NoError(t, err)
 		if renewed := len(refreshes) == 2 && refreshes[1]; renewed != test.want {
 			t.Errorf("%s: asked for %v", test.token, refreshes)
 		}

@@ -7,6 +7,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
@@ -21,9 +23,7 @@ import (
 func newClientWith(t *testing.T, address string, options ...grpc.DialOption) *clientlib.Client {
 	t.Helper()
 	conn, err := clientlib.Connect([]string{address}, append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))...)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { _ = conn.Close() })
 	c := clientlib.New(conn, quick())
 	t.Cleanup(func() { _ = c.Close() })
@@ -125,7 +125,7 @@ func TestPublisherGivesUpAloneWhatItsOwnSideDoesNotSend(t *testing.T) {
 				return call.Context().Err()
 			}}).start(t)
 			p := newClientWith(t, address, test.refuses).NewPublisher(ctx)
-			ephemeral := func(payload string) clientlib.NewFrame {
+			ephemeral := func(payload string) clientlib.FrameInput {
 				f := frame(stream("s"), payload)
 				f.Ephemeral = true
 				return f
@@ -133,7 +133,7 @@ func TestPublisherGivesUpAloneWhatItsOwnSideDoesNotSend(t *testing.T) {
 			lost := []*clientlib.Pending{mustTake(t, p, ephemeral("1")), mustTake(t, p, ephemeral("2"))}
 			kept := []*clientlib.Pending{mustTake(t, p, frame(stream("s"), "3"))}
 			<-taken
-			bad := mustTake(t, p, clientlib.NewFrame{Stream: stream("s"), Payload: make([]byte, 2*sendLimit), Ephemeral: true})
+			bad := mustTake(t, p, clientlib.FrameInput{Stream: stream("s"), Payload: make([]byte, 2*sendLimit), Ephemeral: true})
 			kept = append(kept, mustTake(t, p, ephemeral("4")))
 			var e *clientlib.Error
 			if _, err := bad.Wait(ctx); !errors.As(err, &e) || e.Code != test.code || errors.Is(err, clientlib.ErrOutcomeUnknown) {
@@ -149,9 +149,7 @@ func TestPublisherGivesUpAloneWhatItsOwnSideDoesNotSend(t *testing.T) {
 					t.Errorf("frame %d: %v", i+3, err)
 				}
 			}
-			if err := p.Close(); err != nil {
-				t.Error(err)
-			}
+			assert.NoError(t, p.Close())
 			if want := []string{"1", "2", "3", "3", "4"}; !slices.Equal(a.seen, want) {
 				t.Errorf("the server saw %q, want %q", a.seen, want)
 			}
@@ -179,9 +177,7 @@ func TestAFrameThatIsRefusedByItsOwnSideLaterIsStillInDoubt(t *testing.T) {
 	if _, err := mustTake(t, p, frame(stream("s"), "1")).Wait(ctx); !errors.Is(err, clientlib.ErrOutcomeUnknown) {
 		t.Errorf("got %v", err)
 	}
-	if err := p.Close(); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, p.Close())
 }
 
 // A frame that is not sent because the call has ended is tried again.
@@ -199,12 +195,9 @@ func TestPublisherSendsAgainWhatWasNotSentBecauseTheCallEnded(t *testing.T) {
 				}
 				return nil
 			})).NewPublisher(ctx)
-			if _, err := mustTake(t, p, frame(stream("s"), "1")).Wait(ctx); err != nil {
-				t.Error(err)
-			}
-			if err := p.Close(); err != nil {
-				t.Error(err)
-			}
+			_, err := mustTake(t, p, frame(stream("s"), "1")).Wait(ctx)
+			assert.NoError(t, err)
+			assert.NoError(t, p.Close())
 		})
 	}
 }
@@ -225,16 +218,14 @@ func TestPublishesTakeAnswersAboveTheLimitOfTheConnection(t *testing.T) {
 	if _, err := c.Publish(ctx, frame(stream("s"), "1")); err != nil || len(unary.seen) != 1 {
 		t.Errorf("Publish: %d requests, %v", len(unary.seen), err)
 	}
-	if _, err := c.PublishBatch(ctx, []clientlib.NewFrame{frame(stream("s"), "1")}); err != nil || batches != 1 {
+	if _, err := c.PublishBatch(ctx, []clientlib.FrameInput{frame(stream("s"), "1")}); err != nil || batches != 1 {
 		t.Errorf("PublishBatch: %d requests, %v", batches, err)
 	}
 	p := c.NewPublisher(ctx)
-	if _, err := mustTake(t, p, clientlib.NewFrame{Stream: stream("s"), Payload: []byte("1"), Ephemeral: true}).Wait(ctx); err != nil || len(a.seen) != 1 {
+	if _, err := mustTake(t, p, clientlib.FrameInput{Stream: stream("s"), Payload: []byte("1"), Ephemeral: true}).Wait(ctx); err != nil || len(a.seen) != 1 {
 		t.Errorf("a Publisher: it sent %q, %v", a.seen, err)
 	}
-	if err := p.Close(); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, p.Close())
 }
 
 // Symptom: a publish without a key of which nothing was sent was told to be of unknown
@@ -247,7 +238,7 @@ func TestAPublishWhoseHeaderIsTooLargeWasNotSent(t *testing.T) {
 	token := strings.Repeat("t", 4<<10)
 	c := newClient(t, []string{(&fakeServer{publish: server.answer}).start(t, grpc.MaxHeaderListSize(2<<10))},
 		clientlib.WithTokenSource(func(context.Context, bool) (string, error) { return token, nil }))
-	_, err := c.Publish(ctx, clientlib.NewFrame{Stream: stream("s"), Ephemeral: true})
+	_, err := c.Publish(ctx, clientlib.FrameInput{Stream: stream("s"), Ephemeral: true})
 	var e *clientlib.Error
 	if !errors.As(err, &e) || e.Code != codes.Internal || errors.Is(err, clientlib.ErrOutcomeUnknown) || len(server.seen) != 0 {
 		t.Errorf("%d requests, %v", len(server.seen), err)

@@ -11,12 +11,13 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func TestMain(m *testing.M) {
 	code := m.Run()
-	servicetest.RemoveProgram()
 	os.Exit(code)
 }
 
@@ -38,9 +39,7 @@ func documents(t *testing.T) map[string]string {
 		out[filepath.ToSlash(path[len("../"):])] = string(content)
 		return err
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return out
 }
 
@@ -98,10 +97,8 @@ func TestFlagsAreDescribed(t *testing.T) {
 	described := all["docs/operations.md"] + all["docs/security.md"]
 	flags := make(map[string]bool)
 	for _, command := range []string{"serve", "edge", "migrate", "publish", "subscribe", "close", "streams", "token", "health", "bench", "policy", "policy set", "policy get"} {
-		help, err := exec.Command(servicetest.Program(t), append(strings.Fields(command), "--help")...).Output()
-		if err != nil {
-			t.Fatal(err)
-		}
+		help, err := exec.Command(testenv.Build(t, "cmd/fanfare"), append(strings.Fields(command), "--help")...).Output()
+		require.NoError(t, err)
 		found := regexp.MustCompile(`(?m)^ +(?:-\w, )?--([a-z-]+)`).FindAllStringSubmatch(string(help), -1)
 		if len(found) < 2 {
 			t.Fatalf("%s --help names %d flags:\n%s", command, len(found), help)

@@ -8,6 +8,8 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -31,9 +33,7 @@ func opened(t testing.TB, payloads []string) []Envelope {
 	var all []Envelope
 	for _, p := range payloads {
 		e, err := DecodeEnvelope(p)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		all = append(all, e)
 	}
 	return all
@@ -163,7 +163,7 @@ func FuzzSplit(f *testing.F) {
 		if p.Validate(0) != nil {
 			return
 		}
-		want := backlog.Announcement{Kind: backlog.AnnounceEphemeral, Stream: p.Stream, OwnEpoch: epoch >> 1, Origin: 5, Frame: backlog.Frame{
+		want := backlog.Announcement{Kind: backlog.AnnounceEphemeral, Stream: p.Stream, StreamEpoch: epoch >> 1, Origin: 5, Frame: backlog.Frame{
 			Position:  backlog.Position{Epoch: epoch>>1 ^ 7, Sequence: sequence >> 1},
 			Ephemeral: true, ContentType: contentType, EventType: eventType, Headers: p.Headers, Payload: payload,
 			Created: time.UnixMicro(micros).UTC(),

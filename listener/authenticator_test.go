@@ -6,6 +6,8 @@ import (
 	"testing"
 	"unsafe"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -14,7 +16,7 @@ func sameMemory(a, b string) bool { return unsafe.StringData(a) == unsafe.String
 func authenticator(floor uint64) *Authenticator {
 	a := NewAuthenticator()
 	a.SetKeys([]Key{{ID: 3, Secret: []byte("other")}, testKey})
-	a.Connected(Connected{Listening: backlog.Listening{Number: 1, Origin: 5}, OldestTransaction: floor})
+	a.Connected(Connected{Listening: backlog.ListenSession{ID: 1, Origin: 5}, OldestTransaction: floor})
 	return a
 }
 
@@ -88,14 +90,13 @@ func TestForgedEnvelopes(t *testing.T) {
 // server; after a switch to another server transaction ids may be lower.
 func TestMarksAcrossConnections(t *testing.T) {
 	a := authenticator(100)
-	if _, err := a.Open(signed(1, 500, 1)); err != nil {
-		t.Fatal(err)
-	}
-	a.Connected(Connected{Listening: backlog.Listening{Number: 2, Origin: 5}, OldestTransaction: 100})
+	_, err := a.Open(signed(1, 500, 1))
+	require.NoError(t, err)
+	a.Connected(Connected{Listening: backlog.ListenSession{ID: 2, Origin: 5}, OldestTransaction: 100})
 	if _, err := a.Open(signed(1, 500, 1)); !errors.Is(err, ErrReplayed) {
 		t.Fatalf("replayed on the next connection: %v, want ErrReplayed", err)
 	}
-	a.Connected(Connected{Listening: backlog.Listening{Number: 3, Origin: 6}, OldestTransaction: 50})
+	a.Connected(Connected{Listening: backlog.ListenSession{ID: 3, Origin: 6}, OldestTransaction: 50})
 	if _, err := a.Open(signed(1, 60, 1)); err != nil {
 		t.Fatalf("of another server: %v", err)
 	}

@@ -26,31 +26,6 @@ const (
 	maxPassed = 1024
 )
 
-// Sink is what a Bus calls: the hub. Its methods, but for Hears, are called by one
-// goroutine at a time and do not block on a store or a consumer.
-type Sink interface {
-	// Listening says that a new listening is active. Announcements since the one
-	// before may have been lost.
-	Listening(l backlog.Listening)
-	// Lost says that the current listening has ended.
-	Lost(err error)
-	// Hears reports whether what is announced of a stream matters to anybody. What is
-	// not heard need not be announced. It may be called by another goroutine than the rest,
-	// at any time, and blocks on nothing. It keeps nothing of the name.
-	Hears(stream backlog.StreamName) bool
-	// Announce delivers announcements in the order of commit, at least those of
-	// streams that are heard. The sink owns them.
-	Announce(announcements []backlog.Announcement)
-	// Hint says that something may have been announced that could not be read or
-	// is not authentic, or that bounds of streams were changed. It comes at most
-	// once a second.
-	Hint()
-	// Missed is Hint, and says besides that what was announced before may have had
-	// an ephemeral frame, which cannot be read anywhere else. It comes at most once a
-	// second, and unless it has to wait for that, before any later announcement.
-	Missed()
-}
-
 // BusStats counts what a Bus has seen.
 type BusStats struct {
 	// Envelopes were authentic, and carried Announcements, of which Unheard were of
@@ -96,7 +71,7 @@ type Bus struct {
 	// mu guards the fields below.
 	mu sync.Mutex
 	// told is the listening that the sink knows of.
-	told backlog.Listening
+	told backlog.ListenSession
 	// changed is closed and replaced when told changes.
 	changed chan struct{}
 }
@@ -128,13 +103,13 @@ func NewBus(l *Listener, notifyChannel string, keys func(context.Context) ([]Key
 
 // Run passes announcements to sink until ctx ends, and then returns nil. It may
 // be called once.
-func (b *Bus) Run(ctx context.Context, sink Sink) error {
+func (b *Bus) Run(ctx context.Context, sink backlog.Sink) error {
 	b.inbox.open = func(i *item) bool { return b.open(sink, i) }
 	detach, err := b.listener.Attach(b.notifyChannel, b.inbox)
 	if err != nil {
 		return err
 	}
-	defer b.tell(backlog.Listening{})
+	defer b.tell(backlog.ListenSession{})
 	defer detach()
 	wake := time.NewTimer(0)
 	defer wake.Stop()
@@ -160,13 +135,13 @@ func (b *Bus) Run(ctx context.Context, sink Sink) error {
 // Ensure returns the current listening once it includes the bus's notify channel
 // and the sink knows of it. It waits until ctx ends, or for the listener's
 // EnsureTimeout, and then fails with ErrNotListening. Run must be running.
-func (b *Bus) Ensure(ctx context.Context) (backlog.Listening, error) {
+func (b *Bus) Ensure(ctx context.Context) (backlog.ListenSession, error) {
 	return b.listener.await(ctx, b.current)
 }
 
 // Current returns the current listening; Number is 0 if there is none, or the
 // sink does not know of it yet.
-func (b *Bus) Current() backlog.Listening {
+func (b *Bus) Current() backlog.ListenSession {
 	current, _ := b.current()
 	return current
 }
@@ -185,17 +160,17 @@ func (b *Bus) Stats() BusStats {
 
 // current returns what the listener and the sink agree on, and what is closed
 // when the sink is told something else.
-func (b *Bus) current() (backlog.Listening, <-chan struct{}) {
+func (b *Bus) current() (backlog.ListenSession, <-chan struct{}) {
 	b.mu.Lock()
 	told, changed := b.told, b.changed
 	b.mu.Unlock()
 	if told != b.listener.onChannel(b.notifyChannel) {
-		return backlog.Listening{}, changed
+		return backlog.ListenSession{}, changed
 	}
 	return told, changed
 }
 
-func (b *Bus) tell(l backlog.Listening) {
+func (b *Bus) tell(l backlog.ListenSession) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.told = l
@@ -205,7 +180,7 @@ func (b *Bus) tell(l backlog.Listening) {
 
 // pass hands items to the sink in their order, announcements together as far as
 // nothing stands between them.
-func (b *Bus) pass(ctx context.Context, sink Sink, items []item) {
+func (b *Bus) pass(ctx context.Context, sink backlog.Sink, items []item) {
 	var pending []backlog.Announcement
 	flush := func() {
 		if len(pending) > 0 {
@@ -231,21 +206,21 @@ func (b *Bus) pass(ctx context.Context, sink Sink, items []item) {
 	flush()
 }
 
-func (b *Bus) passEvent(ctx context.Context, sink Sink, i item) {
+func (b *Bus) passEvent(ctx context.Context, sink backlog.Sink, i item) {
 	switch i.kind {
 	case itemListening:
 		b.authenticator.Connected(i.connected)
 		b.missed.due = false // the new listening says as much
-		sink.Listening(i.connected.Listening)
+		sink.OnListen(i.connected.Listening)
 		b.tell(i.connected.Listening)
 		if !b.authenticator.HasKeys() {
 			b.reload(ctx) // before the first frame waits for it
 		}
 	case itemLost:
-		b.tell(backlog.Listening{})
+		b.tell(backlog.ListenSession{})
 		// The rest does not come. The next listening says what that means.
 		b.counters.brokenEntries.Add(uint64(b.assembler.interrupt()))
-		sink.Lost(i.err)
+		sink.OnDisconnect(i.err)
 	case itemOverflow:
 		b.counters.overflows.Add(1)
 		b.overflowLogs.log(b.logger, slog.LevelWarn, "too many notifications waited; they were dropped, and the streams are read again", "notify_channel", b.notifyChannel)
@@ -260,8 +235,8 @@ func (b *Bus) passEvent(ctx context.Context, sink Sink, i item) {
 // open judges a notification on the goroutine that received it, and reports whether
 // nothing is left to do, since nobody hears what it announces. It waits for nothing:
 // what takes keys, or is to be told, is left to Run's goroutine.
-func (b *Bus) open(sink Sink, i *item) (done bool) {
-	envelope, err := b.authenticator.open(i.notification, sink.Hears)
+func (b *Bus) open(sink backlog.Sink, i *item) (done bool) {
+	envelope, err := b.authenticator.open(i.notification, sink.IsResident)
 	if err == nil && b.assembler.next == 0 && envelope.tellsNothing() {
 		b.count(&envelope)
 		return true
@@ -283,17 +258,17 @@ func (b *Bus) count(e *Envelope) {
 
 // judge returns the announcements of a notification that are heard, none if it is
 // refused.
-func (b *Bus) judge(ctx context.Context, sink Sink, i item) []backlog.Announcement {
+func (b *Bus) judge(ctx context.Context, sink backlog.Sink, i item) []backlog.Announcement {
 	n := i.notification
 	if i.verdict == nil {
 		i.verdict = &verdict{}
-		i.verdict.envelope, i.verdict.err = b.authenticator.open(n, sink.Hears)
+		i.verdict.envelope, i.verdict.err = b.authenticator.open(n, sink.IsResident)
 	}
 	envelope, err := i.verdict.envelope, i.verdict.err
 	// Known keys may have been replaced under their ids, in a schema made anew.
 	if errors.Is(err, ErrUnknownKey) || errors.Is(err, ErrForged) && !errors.Is(err, errOtherProcess) {
 		if b.reload(ctx) {
-			envelope, err = b.authenticator.open(n, sink.Hears)
+			envelope, err = b.authenticator.open(n, sink.IsResident)
 		} else {
 			b.mayHaveMissed() // it may be signed with a key that could not be got
 		}
@@ -381,14 +356,14 @@ func (b *Bus) log(message string, attributes ...any) {
 
 // hint tells the sink what is due. It returns after how long it wants to be called
 // again, 0 if nothing waits.
-func (b *Bus) hint(sink Sink) time.Duration {
+func (b *Bus) hint(sink backlog.Sink) time.Duration {
 	if b.missed.now() {
 		b.miss(sink)
 	}
 	if b.hints.now() {
 		b.hints.done()
 		b.counters.hints.Add(1)
-		sink.Hint()
+		sink.Resync()
 	}
 	var wait time.Duration
 	sooner := func(d time.Duration) {
@@ -408,9 +383,9 @@ func (b *Bus) hint(sink Sink) time.Duration {
 }
 
 // miss calls Sink.Missed, which is a hint too.
-func (b *Bus) miss(sink Sink) {
+func (b *Bus) miss(sink backlog.Sink) {
 	b.missed.done()
 	b.hints.done()
 	b.counters.missed.Add(1)
-	sink.Missed()
+	sink.OnMissed()
 }

@@ -10,9 +10,11 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 const busChannel = "fanfare_test"
@@ -27,9 +29,9 @@ type sink struct {
 	gate      chan struct{} // Announce waits for it if not nil
 }
 
-func (s *sink) Listening(l backlog.Listening) { s.event(fmt.Sprintf("listening %d", l.Number)) }
-func (s *sink) Hears(backlog.StreamName) bool { return true }
-func (s *sink) Lost(error)                    { s.event("lost") }
+func (s *sink) OnListen(l backlog.ListenSession)   { s.event(fmt.Sprintf("listening %d", l.ID)) }
+func (s *sink) IsResident(backlog.StreamName) bool { return true }
+func (s *sink) OnDisconnect(error)                 { s.event("lost") }
 
 func (s *sink) event(e string) {
 	s.mu.Lock()
@@ -48,13 +50,13 @@ func (s *sink) Announce(all []backlog.Announcement) {
 	}
 }
 
-func (s *sink) Hint() {
+func (s *sink) Resync() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.hints = append(s.hints, time.Now())
 }
 
-func (s *sink) Missed() {
+func (s *sink) OnMissed() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.missed = append(s.missed, time.Now())
@@ -139,20 +141,13 @@ func (p *publisher) publish(sequences ...uint64) string {
 func (p *publisher) send(e Envelope) string {
 	p.t.Helper()
 	tx, err := p.conn.Begin(p.t.Context())
-	if err != nil {
-		p.t.Fatal(err)
-	}
+	require.NoError(p.t, err)
 	e.Origin, e.Index, e.PID = 5, 1, p.conn.PgConn().PID()
-	if err := tx.QueryRow(p.t.Context(), "select pg_current_xact_id()::text::bigint").Scan(&e.Transaction); err != nil {
-		p.t.Fatal(err)
-	}
+	require.NoError(p.t, tx.QueryRow(p.t.Context(), "select pg_current_xact_id()::text::bigint").Scan(&e.Transaction))
 	payload := EncodeEnvelope(p.key, e)
-	if _, err := tx.Exec(p.t.Context(), "select pg_notify($1, $2)", busChannel, payload); err != nil {
-		p.t.Fatal(err)
-	}
-	if err := tx.Commit(p.t.Context()); err != nil {
-		p.t.Fatal(err)
-	}
+	_, err = tx.Exec(p.t.Context(), "select pg_notify($1, $2)", busChannel, payload)
+	require.NoError(p.t, err)
+	require.NoError(p.t, tx.Commit(p.t.Context()))
 	return payload
 }
 
@@ -175,16 +170,15 @@ func newBusTest(t *testing.T, s *sink) *busTest {
 	run(t, func(ctx context.Context) error { return b.bus.Run(ctx, s) })
 	b.pub = &publisher{t: t, conn: pgtest.Dial(t, b.url), key: testKey}
 	b.db = pgtest.Dial(t, b.url)
-	if _, err := b.bus.Ensure(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	_, err := b.bus.Ensure(t.Context())
+	require.NoError(t, err)
 	return b
 }
 
 // expect waits until the sink has exactly these sequences.
 func (b *busTest) expect(t *testing.T, want ...uint64) {
 	t.Helper()
-	eventually(t, fmt.Sprintf("sequences %v", want), func() bool { return len(b.sink.seen()) >= len(want) })
+	testenv.Eventually(t, fmt.Sprintf("sequences %v", want), func() bool { return len(b.sink.seen()) >= len(want) })
 	if got := b.sink.seen(); fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Fatalf("announced %v, want %v", got, want)
 	}

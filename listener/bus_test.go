@@ -10,8 +10,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func TestBusAnnounces(t *testing.T) {
@@ -23,14 +26,13 @@ func TestBusAnnounces(t *testing.T) {
 		t.Fatal("a hint without a reason")
 	}
 	first := b.bus.Current()
-	if first.Number != 1 || first.Origin != 5 {
+	if first.ID != 1 || first.Origin != 5 {
 		t.Fatalf("listening %+v", first)
 	}
 	killListeners(t, b.db)
-	eventually(t, "the next listening", func() bool { return b.bus.Current().Number == 2 })
-	if _, err := b.bus.Ensure(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	testenv.Eventually(t, "the next listening", func() bool { return b.bus.Current().ID == 2 })
+	_, err := b.bus.Ensure(t.Context())
+	require.NoError(t, err)
 	b.pub.publish(4)
 	b.expect(t, 1, 2, 3, 4)
 	if got := b.sink.story(); got != "listening 1, lost, listening 2" {
@@ -47,12 +49,12 @@ func TestBusPassesHints(t *testing.T) {
 	t.Parallel()
 	b := newBusTest(t, &sink{})
 	b.pub.send(Envelope{Hint: true})
-	eventually(t, "a hint", func() bool { return len(b.sink.hintTimes()) == 1 })
+	testenv.Eventually(t, "a hint", func() bool { return len(b.sink.hintTimes()) == 1 })
 	// Frames of the same transaction are announced as ever.
 	b.pub.send(Envelope{Hint: true, Announcements: []backlog.Announcement{frame(1, nil, nil)}})
 	b.pub.send(Envelope{Hint: true})
 	b.expect(t, 1)
-	eventually(t, "one hint for two", func() bool { return len(b.sink.hintTimes()) == 2 })
+	testenv.Eventually(t, "one hint for two", func() bool { return len(b.sink.hintTimes()) == 2 })
 	s := b.bus.Stats()
 	if s.Envelopes != 3 || s.Announcements != 1 || s.Hints != 2 || s.SkippedEntries+s.Forged+s.Unreadable+s.UnknownVersion+s.UnknownKey != 0 {
 		t.Errorf("stats %+v", s)
@@ -83,7 +85,7 @@ func TestBusRefusesForgeries(t *testing.T) {
 	// The first by itself: what comes at once is one hint.
 	begun := time.Now()
 	notify(t, b.db, busChannel, "first")
-	eventually(t, "a hint", func() bool { return len(b.sink.hintTimes()) == 1 })
+	testenv.Eventually(t, "a hint", func() bool { return len(b.sink.hintTimes()) == 1 })
 	for range 20 {
 		for _, payload := range forgeries {
 			notify(t, b.db, busChannel, payload)
@@ -94,7 +96,7 @@ func TestBusRefusesForgeries(t *testing.T) {
 	b.pub.publish(2)
 	b.expect(t, 1, 2)
 	// The version from the future may have had an ephemeral frame.
-	eventually(t, "a hint that frames may have been missed", func() bool { return len(b.sink.missedTimes()) >= 1 })
+	testenv.Eventually(t, "a hint that frames may have been missed", func() bool { return len(b.sink.missedTimes()) >= 1 })
 	s := b.bus.Stats()
 	// How far they are apart is tested where the clock is the test's.
 	seconds := int(time.Since(begun)/hintInterval) + 1
@@ -129,7 +131,7 @@ func TestBusReloadsKeys(t *testing.T) {
 	b.pub.publish(2)
 	b.pub.key = testKey
 	b.pub.publish(3)
-	eventually(t, "the reload to begin", func() bool {
+	testenv.Eventually(t, "the reload to begin", func() bool {
 		b.ring.mu.Lock()
 		defer b.ring.mu.Unlock()
 		return b.ring.loads == 2
@@ -138,7 +140,7 @@ func TestBusReloadsKeys(t *testing.T) {
 	r := attach(t, b.l, "aside")
 	ensure(t, b.l, "aside")
 	notify(t, b.db, "aside", "not held")
-	eventually(t, "another consumer's notification", func() bool { return r.has("not held") })
+	testenv.Eventually(t, "another consumer's notification", func() bool { return r.has("not held") })
 	if got := b.sink.seen(); len(got) != 1 {
 		t.Fatalf("announced %v before the keys were there", got)
 	}
@@ -174,7 +176,7 @@ func TestBusWithoutKeys(t *testing.T) {
 	next := Key{ID: 77, Secret: []byte("next")}
 	b.pub.key = next
 	b.pub.publish(1)
-	eventually(t, "a hint that frames may have been missed", func() bool { return len(b.sink.missedTimes()) >= 1 })
+	testenv.Eventually(t, "a hint that frames may have been missed", func() bool { return len(b.sink.missedTimes()) >= 1 })
 	b.ring.mu.Lock()
 	b.ring.err = nil
 	b.ring.keys = []Key{next}
@@ -203,7 +205,7 @@ func TestBusWithStuckSink(t *testing.T) {
 		pgtest.Exec(t, b.db, "select pg_notify($1, g || $2) from generate_series(1, 100) g", busChannel, big)
 	}
 	notify(t, b.db, "aside", "marker")
-	eventually(t, "another consumer's notification", func() bool { return r.has("marker") })
+	testenv.Eventually(t, "another consumer's notification", func() bool { return r.has("marker") })
 	b.bus.inbox.mu.Lock()
 	bytes, items := b.bus.inbox.bytes, len(b.bus.inbox.items)
 	b.bus.inbox.mu.Unlock()
@@ -216,20 +218,20 @@ func TestBusWithStuckSink(t *testing.T) {
 		t.Fatalf("the listener's session is %q, want ClientRead and no backend_xmin", state)
 	}
 	close(gate)
-	eventually(t, "a hint that frames may have been missed", func() bool { return len(b.sink.missedTimes()) >= 1 })
+	testenv.Eventually(t, "a hint that frames may have been missed", func() bool { return len(b.sink.missedTimes()) >= 1 })
 	if s := b.bus.Stats(); s.Overflows == 0 {
 		t.Fatalf("stats %+v", s)
 	}
 	b.pub.publish(2)
-	eventually(t, "the next announcement", func() bool { got := b.sink.seen(); return got[len(got)-1] == 2 })
-	eventually(t, "an empty queue", func() bool {
+	testenv.Eventually(t, "the next announcement", func() bool { got := b.sink.seen(); return got[len(got)-1] == 2 })
+	testenv.Eventually(t, "an empty queue", func() bool {
 		return pgtest.Query[float64](t, b.db, "select pg_notification_queue_usage()") < 0.001
 	})
 }
 
 func TestInboxKeepsEvents(t *testing.T) {
 	b := newInbox()
-	b.Listening(Connected{Listening: backlog.Listening{Number: 1}})
+	b.Listening(Connected{Listening: backlog.ListenSession{ID: 1}})
 	for range maxHeldNotifications + 1 {
 		b.Notify(Notification{Payload: "x"})
 	}
@@ -251,9 +253,7 @@ func TestInboxKeepsEvents(t *testing.T) {
 
 func TestBusEnsureFails(t *testing.T) {
 	l, err := New(Config{URL: "postgres://127.0.0.1:1/none", EnsureTimeout: 50 * time.Millisecond})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	bus := NewBus(l, busChannel, (&ring{}).load, nil)
 	if _, err := bus.Ensure(t.Context()); !errors.Is(err, ErrNotListening) {
 		t.Fatalf("Ensure = %v, want ErrNotListening", err)
@@ -306,13 +306,13 @@ func TestBusUnderLoad(t *testing.T) {
 	}
 	for range 5 {
 		n := published.Load() + 100
-		eventually(t, "more frames", func() bool { return published.Load() >= n })
+		testenv.Eventually(t, "more frames", func() bool { return published.Load() >= n })
 		killListeners(t, b.db)
 	}
 	close(stop)
 	tasks.Wait()
 	last := published.Load()
-	eventually(t, "a frame after the losses", func() bool {
+	testenv.Eventually(t, "a frame after the losses", func() bool {
 		last++
 		b.pub.publish(last)
 		got := b.sink.seen()

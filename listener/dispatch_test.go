@@ -10,7 +10,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // S85, POSTGRES.md 28: new channels interrupt the wait at once and lose nothing,
@@ -21,9 +24,7 @@ func TestEnsureWhileNotified(t *testing.T) {
 	l, _ := start(t, Config{URL: url})
 	r := &gapless{}
 	detach, err := l.Attach("steady", r)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer detach()
 	ensure(t, l, "steady")
 	stop := make(chan struct{})
@@ -72,11 +73,9 @@ func TestEnsureWhileNotified(t *testing.T) {
 	}
 	close(stop)
 	tasks.Wait()
-	eventually(t, "the last notification", func() bool { return int64(r.seen()) == sent.Load() })
-	if err := r.verdict(); err != nil {
-		t.Fatal(err)
-	}
-	if n := l.Current().Number; n != 1 {
+	testenv.Eventually(t, "the last notification", func() bool { return int64(r.seen()) == sent.Load() })
+	require.NoError(t, r.verdict())
+	if n := l.Current().ID; n != 1 {
 		t.Fatalf("%d connections, want 1: some command met a busy one", n)
 	}
 }
@@ -87,9 +86,7 @@ func TestEnsuresAtBoot(t *testing.T) {
 	db := pgtest.Dial(t, url)
 	for boot := range 10 {
 		l, err := New(Config{URL: url})
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		stop := run(t, l.Run)
 		var callers sync.WaitGroup
 		recorders := make([]*recorder, 200)
@@ -109,7 +106,7 @@ func TestEnsuresAtBoot(t *testing.T) {
 		}
 		callers.Wait()
 		pgtest.Exec(t, db, "select pg_notify('boot_' || i, 'hello') from generate_series(0, 199) i")
-		eventually(t, "all notifications", func() bool {
+		testenv.Eventually(t, "all notifications", func() bool {
 			for _, r := range recorders[:] {
 				if !r.has("hello") {
 					return false
@@ -131,9 +128,7 @@ func TestPausedListener(t *testing.T) {
 	pause := make(chan struct{})
 	paused := &recorder{block: func() { <-pause }}
 	detach, err := l.Attach("flood", paused)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer detach()
 	ensure(t, l, "flood")
 	begun := time.Now()
@@ -146,12 +141,12 @@ func TestPausedListener(t *testing.T) {
 	rest := time.NewTimer(5*time.Second - time.Since(begun))
 	<-rest.C // the pause is what is tested
 	close(pause)
-	eventually(t, "an empty queue", func() bool {
+	testenv.Eventually(t, "an empty queue", func() bool {
 		return pgtest.Query[float64](t, db, "select pg_notification_queue_usage()") < 0.0005
 	})
 	ensure(t, l, "flood")
 	notify(t, db, "flood", "after")
-	eventually(t, "a notification", func() bool { return paused.has("after") })
+	testenv.Eventually(t, "a notification", func() bool { return paused.has("after") })
 }
 
 // POSTGRES.md 22: a listener that stands still for longer does not hold the queue, and
@@ -167,11 +162,9 @@ func TestListenerThatStandsStillIsEnded(t *testing.T) {
 	t.Cleanup(resume) // before the listener is stopped
 	paused := &recorder{block: func() { <-pause }}
 	detach, err := l.Attach("flood", paused)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer detach()
-	number := ensure(t, l, "flood").Number
+	number := ensure(t, l, "flood").ID
 	for range 8 {
 		pgtest.Exec(t, db, "select pg_notify('flood', g || repeat('x', 7900)) from generate_series(1, 1050) g")
 	}
@@ -179,9 +172,9 @@ func TestListenerThatStandsStillIsEnded(t *testing.T) {
 		return listeners(t, db) == 0 && pgtest.Query[float64](t, db, "select pg_notification_queue_usage()") < 0.0005
 	})
 	resume()
-	within(t, time.Minute, "the next listening", func() bool { return l.Current().Number > number })
+	within(t, time.Minute, "the next listening", func() bool { return l.Current().ID > number })
 	notify(t, db, "flood", "after")
-	eventually(t, "a notification", func() bool { return paused.has("after") })
+	testenv.Eventually(t, "a notification", func() bool { return paused.has("after") })
 }
 
 // Pings go on under steady traffic, and state has the use of the queue.
@@ -198,17 +191,15 @@ func TestQueueUsageIsKnown(t *testing.T) {
 	for range 8 {
 		pgtest.Exec(t, db, "select pg_notify('a', g || repeat('x', 7900)) from generate_series(1, 1050) g")
 	}
-	eventually(t, "the usage to be seen", func() bool { return l.State().QueueUsage > 0.005 })
+	testenv.Eventually(t, "the usage to be seen", func() bool { return l.State().QueueUsage > 0.005 })
 	pgtest.Exec(t, idle, "rollback")
-	eventually(t, "the usage to be gone", func() bool { return l.State().QueueUsage < 0.0005 })
+	testenv.Eventually(t, "the usage to be gone", func() bool { return l.State().QueueUsage < 0.0005 })
 }
 
 func TestFillingQueueIsWarnedOfOnce(t *testing.T) {
 	logs := &logBuffer{}
 	l, err := New(Config{URL: "postgres://127.0.0.1:1/none", Logger: slog.New(slog.NewTextHandler(logs, nil))})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	l.noteQueueUsage(0.2)
 	l.noteQueueUsage(0.3)
 	if n := logs.count("notification queue fills up"); n != 1 {

@@ -111,14 +111,14 @@ func encodePart(p Part) string {
 }
 
 func encodeEntry(a backlog.Announcement) string {
-	where := fmt.Sprintf("\t%s\t%s\t%d\t%d\t", a.Stream.Channel, a.Stream.Scope, a.OwnEpoch, a.Frame.Position.Sequence)
+	where := fmt.Sprintf("\t%s\t%s\t%d\t%d\t", a.Stream.Channel, a.Stream.Scope, a.StreamEpoch, a.Frame.Position.Sequence)
 	switch a.Kind {
 	case backlog.AnnouncePointer:
 		return "P" + where + a.RowID
 	case backlog.AnnounceClosed:
 		return "C" + where + strconv.FormatUint(a.Origin, 10)
 	case backlog.AnnounceEphemeral:
-		headOrigin := strconv.FormatUint(a.OwnEpoch^a.Frame.Position.Epoch, 10)
+		headOrigin := strconv.FormatUint(a.StreamEpoch^a.Frame.Position.Epoch, 10)
 		return "E" + where + headOrigin + "\t" + encodeContent(&a.Frame)
 	default:
 		return "D" + where + encodeContent(&a.Frame)

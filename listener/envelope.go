@@ -256,8 +256,8 @@ func parseWhere(kind backlog.AnnouncementKind, fields []string, origin uint64, r
 		RowID:  rowID,
 	}
 	var n numbers
-	a.OwnEpoch = n.parse(fields[3], 63)
-	a.Frame.Position = backlog.Position{Epoch: a.OwnEpoch ^ origin, Sequence: n.parse(fields[4], 63)}
+	a.StreamEpoch = n.parse(fields[3], 63)
+	a.Frame.Position = backlog.Position{Epoch: a.StreamEpoch ^ origin, Sequence: n.parse(fields[4], 63)}
 	if n.failed || a.Stream.Validate() != nil {
 		return backlog.Announcement{}, ErrUnreadable
 	}
@@ -288,7 +288,7 @@ func parseEphemeral(entry string, origin uint64) (backlog.Announcement, error) {
 		return a, err
 	}
 	var n numbers
-	a.Frame.Position.Epoch = a.OwnEpoch ^ n.parse(fields[5], 63)
+	a.Frame.Position.Epoch = a.StreamEpoch ^ n.parse(fields[5], 63)
 	if n.failed {
 		return backlog.Announcement{}, ErrUnreadable
 	}

@@ -19,7 +19,7 @@ func BenchmarkOpen(b *testing.B) {
 		f.Position = backlog.Position{Epoch: 1<<62 ^ e.Origin, Sequence: uint64(i + 1)}
 		e.Announcements = append(e.Announcements, backlog.Announcement{
 			Kind: backlog.AnnounceFrame, Stream: backlog.StreamName{Channel: "bench", Scope: fmt.Sprint("scope-", i)},
-			OwnEpoch: 1 << 62, Origin: e.Origin, Frame: f,
+			StreamEpoch: 1 << 62, Origin: e.Origin, Frame: f,
 		})
 	}
 	payload := EncodeTransaction(key, e)[0]

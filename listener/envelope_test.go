@@ -8,6 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
@@ -23,12 +25,12 @@ func frame(sequence uint64, payload []byte, headers map[string]string) backlog.A
 
 func announcement(kind backlog.AnnouncementKind, origin, sequence uint64, change func(*backlog.Announcement)) backlog.Announcement {
 	a := backlog.Announcement{
-		Kind:     kind,
-		Stream:   backlog.StreamName{Channel: "chat/messages", Scope: "räum 1"},
-		OwnEpoch: 1<<62 + 3,
-		Origin:   origin,
+		Kind:        kind,
+		Stream:      backlog.StreamName{Channel: "chat/messages", Scope: "räum 1"},
+		StreamEpoch: 1<<62 + 3,
+		Origin:      origin,
 	}
-	a.Frame.Position = backlog.Position{Epoch: a.OwnEpoch ^ origin, Sequence: sequence}
+	a.Frame.Position = backlog.Position{Epoch: a.StreamEpoch ^ origin, Sequence: sequence}
 	change(&a)
 	return a
 }
@@ -36,7 +38,7 @@ func announcement(kind backlog.AnnouncementKind, origin, sequence uint64, change
 // ephemeral is an announcement by origin 5 of a frame that follows one of origin 7.
 func ephemeral(sequence uint64, payload []byte) backlog.Announcement {
 	return announcement(backlog.AnnounceEphemeral, 5, sequence, func(a *backlog.Announcement) {
-		a.Frame.Position.Epoch = a.OwnEpoch ^ 7
+		a.Frame.Position.Epoch = a.StreamEpoch ^ 7
 		a.Frame.Ephemeral = true
 		a.Frame.ContentType, a.Frame.EventType, a.Frame.Payload = "text/plain", "grüße", payload
 		a.Frame.Headers = map[string]string{"a": "tab\t line\n quote\" ü"}
@@ -75,9 +77,7 @@ func sample() Envelope {
 func TestEnvelopeRoundTrip(t *testing.T) {
 	want := sample()
 	got, err := DecodeEnvelope(EncodeEnvelope(testKey, want))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	if !reflect.DeepEqual(got, want) {
 		t.Fatalf("decoded\n%+v, want\n%+v", got, want)
 	}
@@ -105,7 +105,7 @@ func TestEnvelopeText(t *testing.T) {
 
 func TestEphemeralText(t *testing.T) {
 	a := announcement(backlog.AnnounceEphemeral, 2, 8, func(a *backlog.Announcement) {
-		a.Frame.Position.Epoch = a.OwnEpoch ^ 6
+		a.Frame.Position.Epoch = a.StreamEpoch ^ 6
 		a.Frame.Ephemeral, a.Frame.Created = true, time.UnixMicro(99).UTC()
 		a.Frame.ContentType, a.Frame.EventType, a.Frame.Headers, a.Frame.Payload = "t", "e", map[string]string{"k": "v"}, []byte("hi")
 	})
@@ -138,9 +138,7 @@ func TestDigestInSQL(t *testing.T) {
 // A newer writer may add fields to lines and kinds of entries.
 func TestNewerEntries(t *testing.T) {
 	got, err := DecodeEnvelope("F1\t1\tdigest\t2\t3\t4\t1\tnew\nZ\twhat ever\nC\tc\ts\t8\t9\t10\tnew\nD\tc\ts\t8\t9\t99\t\t\t\taGk=\tnew\nH\tnew\nHZ\nE\tc\ts\t8\t9\t7\t99\t\t\t\taGk=\tnew\nP\tc\ts\t8\t9\tid\tnew")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	if got.Skipped != 2 || !got.Hint || len(got.Announcements) != 4 || string(got.Announcements[1].Frame.Payload) != "hi" ||
 		string(got.Announcements[2].Frame.Payload) != "hi" || got.Announcements[3].RowID != "id" {
 		t.Fatalf("decoded %+v", got)
@@ -203,9 +201,7 @@ func TestDecodedNamesAreCopies(t *testing.T) {
 	b := []byte(EncodeEnvelope(testKey, sample()))
 	payload := string(b)
 	e, err := DecodeEnvelope(payload)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	within := func(s string) bool {
 		for i := 0; i+len(s) <= len(payload) && s != ""; i++ {
 			if payload[i:i+len(s)] == s && sameMemory(payload[i:i+len(s)], s) {

@@ -12,9 +12,11 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgproto3"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // POSTGRES.md 19, 20: a connection that is dead in any direction looks alive
@@ -31,9 +33,9 @@ func TestHalfOpenConnection(t *testing.T) {
 			r := attach(t, l, "a")
 			before := ensure(t, l, "a")
 			proxy.Blackhole(directions)
-			within(t, form(patience, 8*time.Second), "the loss to be noticed", func() bool { return l.Current().Number == 0 })
+			within(t, form(patience, 8*time.Second), "the loss to be noticed", func() bool { return l.Current().ID == 0 })
 			proxy.Restore()
-			within(t, form(patience, 10*time.Second), "the next listening", func() bool { return l.Current().Number > before.Number })
+			within(t, form(patience, 10*time.Second), "the next listening", func() bool { return l.Current().ID > before.ID })
 			r.hears(t, l, pgtest.Dial(t, url), "a", "after")
 		})
 	}
@@ -60,14 +62,14 @@ func TestHalfOpenConnectionMeetsAnyCommand(t *testing.T) {
 			})
 			ensure(t, l, "a")
 			killListeners(t, pgtest.Dial(t, url))
-			eventually(t, "a connection that has not been probed", func() bool { return l.Current().Number >= 2 })
-			number := l.Current().Number
+			testenv.Eventually(t, "a connection that has not been probed", func() bool { return l.Current().ID >= 2 })
+			number := l.Current().ID
 			proxy.Blackhole(pgtest.ToServer)
 			test.command(l)
 			// Before CommandTimeout, and the ping an hour later.
-			within(t, 40*time.Second, "the loss to be noticed", func() bool { return l.Current().Number == 0 })
+			within(t, 40*time.Second, "the loss to be noticed", func() bool { return l.Current().ID == 0 })
 			proxy.Restore()
-			eventually(t, "the next listening", func() bool { return l.Current().Number > number })
+			testenv.Eventually(t, "the next listening", func() bool { return l.Current().ID > number })
 		})
 	}
 }
@@ -85,7 +87,7 @@ func TestSlowNetworkIsNoLoss(t *testing.T) {
 	for i := range 3 {
 		marker := fmt.Sprint(i)
 		notify(t, db, "a", marker)
-		eventually(t, "a notification over a slow network", func() bool { return r.has(marker) })
+		testenv.Eventually(t, "a notification over a slow network", func() bool { return r.has(marker) })
 	}
 	if got := l.Current(); got != first {
 		t.Fatalf("listening %+v after delays, want still %+v", got, first)
@@ -122,7 +124,7 @@ func TestEveryErrorMeansReconnect(t *testing.T) {
 		before := ensure(t, l, "a")
 		l.Release("a")
 		w.each(breakIt)
-		eventually(t, "the next listening after: "+name, func() bool { return l.Current().Number > before.Number })
+		testenv.Eventually(t, "the next listening after: "+name, func() bool { return l.Current().ID > before.ID })
 		r.hears(t, l, db, "a", name)
 	}
 }
@@ -143,12 +145,12 @@ func TestEveryConnectErrorIsRetried(t *testing.T) {
 			return m
 		})
 		w.each(func(k *wireLink) { _ = k.client.Close() })
-		eventually(t, "the refusal to be logged or known", func() bool {
+		testenv.Eventually(t, "the refusal to be logged or known", func() bool {
 			err := l.State().Err
 			return err != nil && strings.Contains(err.Error(), code)
 		})
 		w.set(nil, nil)
-		eventually(t, "recovery from "+code, func() bool { return l.Current().Number > before.Number })
+		testenv.Eventually(t, "recovery from "+code, func() bool { return l.Current().ID > before.ID })
 	}
 	if logs.count("channel reconnect a") == 0 {
 		t.Fatal("nothing was logged")
@@ -177,8 +179,8 @@ func TestListenFailsForAWhile(t *testing.T) {
 	if err := reasonOf(t, l, "a", "58p01"); !errors.Is(err, ErrNotListening) {
 		t.Fatalf("Ensure = %v, want ErrNotListening", err)
 	}
-	eventually(t, "another LISTEN", func() bool { return listens.Load() >= 2 })
-	if l.Current().Number != 0 {
+	testenv.Eventually(t, "another LISTEN", func() bool { return listens.Load() >= 2 })
+	if l.Current().ID != 0 {
 		t.Fatal("listening although LISTEN failed")
 	}
 	// Attempts become rare after the first second.
@@ -191,7 +193,7 @@ func TestListenFailsForAWhile(t *testing.T) {
 	}
 	w.set(nil, nil)
 	// The pause before the next attempt may be longer than one Ensure waits.
-	eventually(t, "recovery", func() bool {
+	testenv.Eventually(t, "recovery", func() bool {
 		_, err := l.Ensure(t.Context(), "a")
 		return err == nil
 	})
@@ -225,11 +227,11 @@ func TestFirstRoundTripFails(t *testing.T) {
 	if err := reasonOf(t, deaf, "a", "4711"); !errors.Is(err, ErrNotListening) || strings.Contains(err.Error(), "origin") {
 		t.Errorf("Ensure where LISTEN fails = %v", err)
 	}
-	if deaf.Current().Number != 0 || usages.Load() == 0 {
-		t.Errorf("listening %d although LISTEN failed, %d questions for the usage of the queue", deaf.Current().Number, usages.Load())
+	if deaf.Current().ID != 0 || usages.Load() == 0 {
+		t.Errorf("listening %d although LISTEN failed, %d questions for the usage of the queue", deaf.Current().ID, usages.Load())
 	}
 	w.set(nil, nil)
-	eventually(t, "recovery", func() bool { return deaf.Current() == backlog.Listening{Number: 1, Origin: 5} })
+	testenv.Eventually(t, "recovery", func() bool { return deaf.Current() == backlog.ListenSession{ID: 1, Origin: 5} })
 }
 
 // A failing LISTEN for one more channel must not leave the others unheard.
@@ -246,12 +248,12 @@ func TestLaterListenFails(t *testing.T) {
 		}
 		return nil
 	}, nil)
-	if got := ensure(t, l, "b"); got.Number != 2 {
-		t.Fatalf("b is listened to on connection %d, want the second", got.Number)
+	if got := ensure(t, l, "b"); got.ID != 2 {
+		t.Fatalf("b is listened to on connection %d, want the second", got.ID)
 	}
 	ensure(t, l, "a")
 	notify(t, pgtest.Dial(t, url), "a", "heard")
-	eventually(t, "a notification", func() bool { return r.has("heard") })
+	testenv.Eventually(t, "a notification", func() bool { return r.has("heard") })
 }
 
 // A pooler may give the session to somebody else, or something may reset it: the
@@ -269,7 +271,7 @@ func TestLostRegistrationIsNoticed(t *testing.T) {
 		return nil
 	}, nil)
 	ensure(t, l, "b")
-	eventually(t, "the next listening", func() bool { return l.Current().Number >= 2 })
+	testenv.Eventually(t, "the next listening", func() bool { return l.Current().ID >= 2 })
 }
 
 // S55, POSTGRES.md 25: of two hosts the first is a standby. The listener goes to
@@ -296,7 +298,7 @@ func TestStandbyIsRefused(t *testing.T) {
 	// The old primary goes, the standby is promoted: both find it.
 	primary.Stop("immediate")
 	pgtest.Exec(t, pgtest.Dial(t, standby.URL("postgres")), "select pg_promote()")
-	eventually(t, "the switch to the new primary", func() bool { return alone.Current().Number == 1 && l.Current().Number == 2 })
+	testenv.Eventually(t, "the switch to the new primary", func() bool { return alone.Current().ID == 1 && l.Current().ID == 2 })
 }
 
 // A demoted server keeps its connections; the ping asks.
@@ -316,7 +318,7 @@ func TestDemotionIsNoticed(t *testing.T) {
 			&pgproto3.ReadyForQuery{TxStatus: 'I'},
 		}
 	}, nil)
-	eventually(t, "the loss", func() bool {
+	testenv.Eventually(t, "the loss", func() bool {
 		s := l.State()
 		return s.Reconnects > 0 || errors.Is(s.Err, errRecovery)
 	})
@@ -340,7 +342,7 @@ func TestTimeoutsOfTheRole(t *testing.T) {
 	idle := time.NewTimer(1500 * time.Millisecond)
 	<-idle.C // what is tested is that idleness does nothing
 	notify(t, db, "a", "grüße")
-	eventually(t, "a notification", func() bool { return r.has("grüße") })
+	testenv.Eventually(t, "a notification", func() bool { return r.has("grüße") })
 	if got := l.Current(); got != first {
 		t.Fatalf("listening %+v, want still %+v", got, first)
 	}
@@ -356,7 +358,7 @@ func TestTooManyConnections(t *testing.T) {
 	db := pgtest.Dial(t, url)
 	killListeners(t, db)
 	var all []*pgx.Conn
-	eventually(t, "all connections to be taken", func() bool {
+	testenv.Eventually(t, "all connections to be taken", func() bool {
 		conn, err := pgx.Connect(t.Context(), url)
 		if err == nil {
 			all = append(all, conn)
@@ -364,11 +366,9 @@ func TestTooManyConnections(t *testing.T) {
 		killListeners(t, db)
 		return len(all) == 4
 	})
-	eventually(t, "the refusal", func() bool { return logs.count("53300") > 0 || strings.Contains(fmt.Sprint(l.State().Err), "53300") })
+	testenv.Eventually(t, "the refusal", func() bool { return logs.count("53300") > 0 || strings.Contains(fmt.Sprint(l.State().Err), "53300") })
 	for _, conn := range all {
-		if err := conn.Close(t.Context()); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, conn.Close(t.Context()))
 	}
-	eventually(t, "recovery", func() bool { return l.Current().Number > 1 })
+	testenv.Eventually(t, "recovery", func() bool { return l.Current().ID > 1 })
 }

@@ -11,7 +11,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // POSTGRES.md 29: Run returns at once, whatever it is doing.
@@ -33,22 +36,20 @@ func TestShutdown(t *testing.T) {
 		probe func(ctx context.Context, notifyChannel, payload string) error
 		ready func(*Listener) bool
 	}{
-		"waiting":            {url, nil, func(l *Listener) bool { return l.Current().Number > 0 }},
+		"waiting":            {url, nil, func(l *Listener) bool { return l.Current().ID > 0 }},
 		"connecting":         {hole.URL(url), nil, func(*Listener) bool { return hole.Connections() > 0 }},
 		"probing":            {url, probe, func(*Listener) bool { return probing.Load() }},
-		"pinging a dead one": {silent.URL(url), nil, func(l *Listener) bool { return l.Current().Number > 0 }},
+		"pinging a dead one": {silent.URL(url), nil, func(l *Listener) bool { return l.Current().ID > 0 }},
 		"in backoff":         {refusing.URL(url), nil, func(l *Listener) bool { return l.State().Err != nil }},
 	} {
 		l, err := New(Config{URL: test.url, Probe: test.probe, PingInterval: 20 * time.Millisecond, PingTimeout: 10 * time.Second})
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		ctx, cancel := context.WithCancel(t.Context())
 		ended := make(chan error, 1)
 		go func() { ended <- l.Run(ctx) }()
 		ensured := make(chan error, 1)
 		go func() { _, err := l.Ensure(context.Background(), "a"); ensured <- err }()
-		eventually(t, "the state to test: "+name, func() bool { return test.ready(l) })
+		testenv.Eventually(t, "the state to test: "+name, func() bool { return test.ready(l) })
 		if name == "pinging a dead one" {
 			silent.Blackhole(pgtest.BothWays)
 			idle := time.NewTimer(100 * time.Millisecond)
@@ -73,7 +74,7 @@ func TestShutdown(t *testing.T) {
 	db := pgtest.Dial(t, url)
 	silent.Restore()
 	hole.Restore()
-	eventually(t, "all connections to end", func() bool { return listeners(t, db) == 0 })
+	testenv.Eventually(t, "all connections to end", func() bool { return listeners(t, db) == 0 })
 }
 
 // POSTGRES.md 29: so does a bus, also while the keys of a new listening do not come,
@@ -84,10 +85,9 @@ func TestBusShutdown(t *testing.T) {
 	r := &ring{gate: make(chan struct{})}
 	b := NewBus(l, busChannel, r.load, nil)
 	stop := run(t, func(ctx context.Context) error { return b.Run(ctx, &sink{}) })
-	if _, err := b.Ensure(t.Context()); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the keys to be asked for", func() bool {
+	_, err := b.Ensure(t.Context())
+	require.NoError(t, err)
+	testenv.Eventually(t, "the keys to be asked for", func() bool {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		return r.loads > 0
@@ -97,7 +97,7 @@ func TestBusShutdown(t *testing.T) {
 	if took := time.Since(begun); took > form(10*time.Second, time.Second) { // the keys never come
 		t.Errorf("the shutdown took %s", took)
 	}
-	if b.Current().Number != 0 {
+	if b.Current().ID != 0 {
 		t.Error("listening after the end")
 	}
 }
@@ -125,7 +125,7 @@ func TestAbandonedEnsures(t *testing.T) {
 	r := attach(t, l, "a")
 	ensure(t, l, "a")
 	notify(t, db, "a", "alive")
-	eventually(t, "a notification", func() bool { return r.has("alive") })
+	testenv.Eventually(t, "a notification", func() bool { return r.has("alive") })
 	l.mu.Lock()
 	left := len(l.channels)
 	l.mu.Unlock()

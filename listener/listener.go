@@ -10,8 +10,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/fanfare-io/fanfare/backlog"
 )
 
 // ErrNotListening means that no connection listens to the notify channel now.
@@ -29,7 +30,7 @@ type Notification struct {
 
 // Connected describes a new connection on which LISTEN was executed.
 type Connected struct {
-	Listening backlog.Listening
+	Listening backlog.ListenSession
 	// OldestTransaction is the id of the oldest transaction that was running
 	// before LISTEN: whatever is notified from now on comes from it or from later
 	// ones.
@@ -52,7 +53,7 @@ type Consumer interface {
 // State describes a listener at one instant.
 type State struct {
 	// Listening has Number 0 while the listener is down.
-	Listening backlog.Listening
+	Listening backlog.ListenSession
 	// Since is when the listener went up or down; zero before it was ever up.
 	Since time.Time
 	// Err is the last error; nil if there was none since the listener went up.
@@ -148,12 +149,12 @@ func (l *Listener) Run(ctx context.Context) error {
 // from then on is delivered to them, or that listening ends. It waits until ctx ends, or for
 // Config.EnsureTimeout, and then fails with ErrNotListening and without a
 // reference. Each success is to be followed by one Release.
-func (l *Listener) Ensure(ctx context.Context, notifyChannel string) (backlog.Listening, error) {
+func (l *Listener) Ensure(ctx context.Context, notifyChannel string) (backlog.ListenSession, error) {
 	if err := checkNotifyChannel(notifyChannel); err != nil {
-		return backlog.Listening{}, err
+		return backlog.ListenSession{}, err
 	}
 	l.change(func() { l.wantLocked(notifyChannel).references++ })
-	listening, err := l.await(ctx, func() (backlog.Listening, <-chan struct{}) { return l.known(notifyChannel), nil })
+	listening, err := l.await(ctx, func() (backlog.ListenSession, <-chan struct{}) { return l.known(notifyChannel), nil })
 	if err != nil {
 		l.Release(notifyChannel)
 	}
@@ -203,7 +204,7 @@ func (l *Listener) Attach(notifyChannel string, c Consumer) (detach func(), err 
 }
 
 // Current returns the current listening; Number is 0 if there is none.
-func (l *Listener) Current() backlog.Listening {
+func (l *Listener) Current() backlog.ListenSession {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.state.Listening
@@ -243,24 +244,24 @@ func (l *Listener) change(f func()) {
 }
 
 // onChannel returns the current listening if it includes the notify channel.
-func (l *Listener) onChannel(notifyChannel string) backlog.Listening {
+func (l *Listener) onChannel(notifyChannel string) backlog.ListenSession {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if w := l.channels[notifyChannel]; w != nil && w.listening != 0 && w.listening == l.state.Listening.Number {
+	if w := l.channels[notifyChannel]; w != nil && w.listening != 0 && w.listening == l.state.Listening.ID {
 		return l.state.Listening
 	}
-	return backlog.Listening{}
+	return backlog.ListenSession{}
 }
 
 // known is onChannel once all consumers of the channel have been told.
-func (l *Listener) known(notifyChannel string) backlog.Listening {
+func (l *Listener) known(notifyChannel string) backlog.ListenSession {
 	listening := l.onChannel(notifyChannel)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if w := l.channels[notifyChannel]; w != nil {
 		for _, a := range w.attachments {
-			if a.listening != listening.Number {
-				return backlog.Listening{}
+			if a.listening != listening.ID {
+				return backlog.ListenSession{}
 			}
 		}
 	}
@@ -269,7 +270,7 @@ func (l *Listener) known(notifyChannel string) backlog.Listening {
 
 // await waits until current returns a listening. It looks again whenever the
 // listener changes, or the channel that current returned is closed.
-func (l *Listener) await(ctx context.Context, current func() (backlog.Listening, <-chan struct{})) (backlog.Listening, error) {
+func (l *Listener) await(ctx context.Context, current func() (backlog.ListenSession, <-chan struct{})) (backlog.ListenSession, error) {
 	timeout := time.NewTimer(l.config.EnsureTimeout)
 	defer timeout.Stop()
 	for {
@@ -278,18 +279,18 @@ func (l *Listener) await(ctx context.Context, current func() (backlog.Listening,
 		l.mu.Unlock()
 		listening, other := current()
 		switch {
-		case listening.Number != 0:
+		case listening.ID != 0:
 			return listening, nil
 		case stopped:
-			return backlog.Listening{}, fmt.Errorf("%w: %w", ErrNotListening, errStopped)
+			return backlog.ListenSession{}, fmt.Errorf("%w: %w", ErrNotListening, errStopped)
 		}
 		select {
 		case <-changed:
 		case <-other:
 		case <-ctx.Done():
-			return backlog.Listening{}, l.notListening(context.Cause(ctx))
+			return backlog.ListenSession{}, l.notListening(context.Cause(ctx))
 		case <-timeout.C:
-			return backlog.Listening{}, l.notListening(fmt.Errorf("waited %s", l.config.EnsureTimeout))
+			return backlog.ListenSession{}, l.notListening(fmt.Errorf("waited %s", l.config.EnsureTimeout))
 		}
 	}
 }
@@ -311,7 +312,7 @@ func (l *Listener) broadcastLocked() {
 func (l *Listener) up(s *session) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if s.connected.Listening.Number > 1 {
+	if s.connected.Listening.ID > 1 {
 		l.state.Reconnects++
 	}
 	l.state.Listening = s.connected.Listening
@@ -327,10 +328,10 @@ func (l *Listener) admit(s *session) {
 	defer l.mu.Unlock()
 	for name, attachments := range s.listened {
 		if w := l.channels[name]; w != nil {
-			w.listening = s.connected.Listening.Number
+			w.listening = s.connected.Listening.ID
 		}
 		for _, a := range attachments {
-			a.listening = s.connected.Listening.Number
+			a.listening = s.connected.Listening.ID
 		}
 	}
 	l.broadcastLocked()
@@ -341,10 +342,10 @@ func (l *Listener) admit(s *session) {
 func (l *Listener) down(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.state.Listening.Number != 0 {
+	if l.state.Listening.ID != 0 {
 		l.state.Since = time.Now()
 	}
-	l.state.Listening = backlog.Listening{}
+	l.state.Listening = backlog.ListenSession{}
 	l.state.BackendPID = 0
 	l.state.Err = err
 	l.broadcastLocked()

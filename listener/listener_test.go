@@ -9,7 +9,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func TestEnsureNotifyRelease(t *testing.T) {
@@ -17,7 +20,7 @@ func TestEnsureNotifyRelease(t *testing.T) {
 	db := pgtest.Dial(t, url)
 	l, logs := start(t, Config{URL: url, Instance: "röplica-1", OriginSQL: "select 77"})
 	first := ensure(t, l, "a")
-	if first.Number != 1 || first.Origin != 77 {
+	if first.ID != 1 || first.Origin != 77 {
 		t.Fatalf("listening %+v, want number 1 of origin 77", first)
 	}
 	r := attach(t, l, "a")
@@ -25,13 +28,13 @@ func TestEnsureNotifyRelease(t *testing.T) {
 	if got := ensure(t, l, "a"); got != first {
 		t.Fatalf("a second Ensure got %+v, want %+v", got, first)
 	}
-	eventually(t, "both consumers to be told", func() bool {
+	testenv.Eventually(t, "both consumers to be told", func() bool {
 		a, _ := r.lifes()
 		b, _ := other.lifes()
 		return a == 1 && b == 1
 	})
 	notify(t, db, "a", "one")
-	eventually(t, "both consumers to get it", func() bool { return r.has("one") && other.has("one") })
+	testenv.Eventually(t, "both consumers to get it", func() bool { return r.has("one") && other.has("one") })
 
 	if name := pgtest.Query[string](t, db, "select application_name from pg_stat_activity where application_name like 'fanfare-listen/%' and datname = current_database()"); !strings.HasPrefix(name, "fanfare-listen/r") {
 		t.Fatalf("application_name is %q", name)
@@ -54,7 +57,7 @@ func TestNotifyChannelNames(t *testing.T) {
 		r := attach(t, l, name)
 		ensure(t, l, name)
 		notify(t, db, name, "hello")
-		eventually(t, "a notification on "+name, func() bool { return r.has("hello") })
+		testenv.Eventually(t, "a notification on "+name, func() bool { return r.has("hello") })
 	}
 	for _, name := range []string{"", strings.Repeat("x", 64), strings.Repeat("é", 32), "nul\x00", "\xff"} {
 		if _, err := l.Ensure(t.Context(), name); err == nil || errors.Is(err, ErrNotListening) {
@@ -76,13 +79,11 @@ func TestReleaseStopsListening(t *testing.T) {
 	l.Release("goes")
 	r := &recorder{}
 	detach, err := l.Attach("goes", r)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	l.Release("goes")
 	l.Release("goes") // once too often
 	notify(t, db, "goes", "still wanted")
-	eventually(t, "the consumer to keep the channel", func() bool { return r.has("still wanted") })
+	testenv.Eventually(t, "the consumer to keep the channel", func() bool { return r.has("still wanted") })
 	detach()
 	detach()
 
@@ -94,12 +95,10 @@ func TestReleaseStopsListening(t *testing.T) {
 		marker := fmt.Sprintf("flap %d", i)
 		again := &recorder{}
 		detach, err := l.Attach("flaps", again)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		ensure(t, l, "flaps")
 		notify(t, db, "flaps", marker)
-		eventually(t, marker, func() bool { return again.has(marker) })
+		testenv.Eventually(t, marker, func() bool { return again.has(marker) })
 		l.Release("flaps")
 		detach()
 	}
@@ -109,7 +108,7 @@ func TestReleaseStopsListening(t *testing.T) {
 	ensure(t, l, "stays")
 	notify(t, db, "goes", "unwanted")
 	notify(t, db, "stays", "marker")
-	eventually(t, "the marker", func() bool { return stays.has("marker") })
+	testenv.Eventually(t, "the marker", func() bool { return stays.has("marker") })
 	if r.has("unwanted") {
 		t.Fatal("a detached consumer got a notification")
 	}
@@ -126,28 +125,28 @@ func TestReconnectsAfterTermination(t *testing.T) {
 		consumers[name] = attach(t, l, name)
 		ensure(t, l, name)
 	}
-	number := l.Current().Number
+	number := l.Current().ID
 	for round := range 10 {
-		eventually(t, "one listener to terminate", func() bool { return listeners(t, db) == 1 })
+		testenv.Eventually(t, "one listener to terminate", func() bool { return listeners(t, db) == 1 })
 		killListeners(t, db)
 		if round%2 == 1 { // twice in a row
-			eventually(t, "the next connection", func() bool { return l.Current().Number > number })
+			testenv.Eventually(t, "the next connection", func() bool { return l.Current().ID > number })
 			killListeners(t, db)
 			number++
 		}
-		eventually(t, "a new listening", func() bool { return l.Current().Number > number })
+		testenv.Eventually(t, "a new listening", func() bool { return l.Current().ID > number })
 		for _, name := range names {
-			if got := ensure(t, l, name); got.Number <= number {
-				t.Fatalf("round %d: Ensure acknowledged listening %d after its loss", round, got.Number)
+			if got := ensure(t, l, name); got.ID <= number {
+				t.Fatalf("round %d: Ensure acknowledged listening %d after its loss", round, got.ID)
 			}
 			l.Release(name)
 			marker := fmt.Sprintf("round %d on %s", round, name)
 			notify(t, db, name, marker)
-			eventually(t, marker, func() bool { return consumers[name].has(marker) })
+			testenv.Eventually(t, marker, func() bool { return consumers[name].has(marker) })
 		}
-		number = l.Current().Number
+		number = l.Current().ID
 	}
-	eventually(t, "one connection", func() bool { return listeners(t, db) == 1 })
+	testenv.Eventually(t, "one connection", func() bool { return listeners(t, db) == 1 })
 	if n := logs.count("channel reconnect a, b, c"); n == 0 {
 		t.Fatal("no line says that the channels are reconnected")
 	}
@@ -174,10 +173,10 @@ func TestReconnectIsFast(t *testing.T) {
 		begun := time.Now()
 		pgtest.Dial(t, url)
 		dials = append(dials, time.Since(begun))
-		number := l.Current().Number
+		number := l.Current().ID
 		begun = time.Now()
 		killListeners(t, db)
-		eventually(t, "the next listening", func() bool { return l.Current().Number > number })
+		testenv.Eventually(t, "the next listening", func() bool { return l.Current().ID > number })
 		times = append(times, time.Since(begun))
 	}
 	// No pause, and a few round trips: measured by what any connection takes.
@@ -197,9 +196,7 @@ func TestTerminationStorm(t *testing.T) {
 	l, logs := start(t, Config{URL: url})
 	r := &gapless{}
 	detach, err := l.Attach("a", r)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer detach()
 	ensure(t, l, "a")
 
@@ -229,16 +226,14 @@ func TestTerminationStorm(t *testing.T) {
 	}
 	last := <-published
 	// What the last terminated connection was to get is lost with it.
-	eventually(t, "a notification after the storm", func() bool {
+	testenv.Eventually(t, "a notification after the storm", func() bool {
 		last++
 		notify(t, db, "a", fmt.Sprint(last))
 		return r.seen() > 0 && r.seen() >= last-5
 	})
-	if err := r.verdict(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, r.verdict())
 	took := time.Since(begun)
-	if n, limit := l.Current().Number, uint64(took/(100*time.Millisecond))+6; n > limit {
+	if n, limit := l.Current().ID, uint64(took/(100*time.Millisecond))+6; n > limit {
 		t.Fatalf("%d connections in %s, want at most %d", n, took, limit)
 	}
 	if n, limit := len(logs.lines()), int(took/time.Second)*2+12; n > limit {
@@ -265,10 +260,10 @@ func (g *gapless) fail(format string, args ...any) {
 func (g *gapless) Listening(c Connected) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.up || c.Listening.Number != g.number+1 {
-		g.fail("listening %d follows %d (up: %t)", c.Listening.Number, g.number, g.up)
+	if g.up || c.Listening.ID != g.number+1 {
+		g.fail("listening %d follows %d (up: %t)", c.Listening.ID, g.number, g.up)
 	}
-	g.up, g.number, g.fresh = true, c.Listening.Number, true
+	g.up, g.number, g.fresh = true, c.Listening.ID, true
 }
 
 func (g *gapless) Lost(error) {
@@ -320,8 +315,8 @@ func TestServerRestarts(t *testing.T) {
 		before := ensure(t, l, "a")
 		l.Release("a")
 		stop()
-		eventually(t, "the next listening", func() bool { return l.Current().Number > before.Number })
-		r.hears(t, l, pgtest.Dial(t, url), "a", fmt.Sprintf("after %d", before.Number))
+		testenv.Eventually(t, "the next listening", func() bool { return l.Current().ID > before.ID })
+		r.hears(t, l, pgtest.Dial(t, url), "a", fmt.Sprintf("after %d", before.ID))
 	}
 }
 
@@ -335,7 +330,7 @@ func TestServerAway(t *testing.T) {
 	ensure(t, l, "old")
 	server.Stop("fast")
 	begun := time.Now()
-	eventually(t, "the loss", func() bool { return l.Current().Number == 0 })
+	testenv.Eventually(t, "the loss", func() bool { return l.Current().ID == 0 })
 	for time.Since(begun) < 4*time.Second {
 		_, err := l.Ensure(t.Context(), "new")
 		if !errors.Is(err, ErrNotListening) || !strings.Contains(err.Error(), "connect") {
@@ -357,8 +352,8 @@ func TestServerAway(t *testing.T) {
 		t.Fatalf("%d attempts to connect in %s", last, took)
 	}
 	server.StartAgain()
-	eventually(t, "recovery", func() bool { return l.Current().Number > 1 })
+	testenv.Eventually(t, "recovery", func() bool { return l.Current().ID > 1 })
 	for _, name := range []string{"new", "old"} {
-		eventually(t, name, func() bool { _, err := l.Ensure(t.Context(), name); return err == nil })
+		testenv.Eventually(t, name, func() bool { _, err := l.Ensure(t.Context(), name); return err == nil })
 	}
 }

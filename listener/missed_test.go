@@ -11,8 +11,11 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // diary is a Sink that remembers what happened in order.
@@ -30,13 +33,13 @@ func (d *diary) write(entry string) {
 	d.entries = append(d.entries, entry)
 }
 
-func (d *diary) Listening(backlog.Listening) { d.write("listening") }
-func (d *diary) Lost(error)                  { d.write("lost") }
-func (d *diary) Hint()                       { d.write("hint") }
+func (d *diary) OnListen(backlog.ListenSession) { d.write("listening") }
+func (d *diary) OnDisconnect(error)             { d.write("lost") }
+func (d *diary) Resync()                        { d.write("hint") }
 
-func (d *diary) Hears(s backlog.StreamName) bool { return d.unheard == "" || s.Scope != d.unheard }
+func (d *diary) IsResident(s backlog.StreamName) bool { return d.unheard == "" || s.Scope != d.unheard }
 
-func (d *diary) Missed() {
+func (d *diary) OnMissed() {
 	d.write("missed")
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -77,9 +80,7 @@ type offline struct {
 func newOffline(t *testing.T) *offline {
 	t.Helper()
 	l, err := New(Config{URL: "postgres://127.0.0.1:1/none"})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	o := &offline{diary: &diary{}, ring: &ring{keys: []Key{testKey}}, transaction: 100}
 	o.bus = NewBus(l, busChannel, o.ring.load, nil)
 	run(t, func(ctx context.Context) error { return o.bus.Run(ctx, o.diary) })
@@ -92,7 +93,7 @@ func newOffline(t *testing.T) *offline {
 }
 
 func (o *offline) connect() {
-	o.bus.inbox.Listening(Connected{Listening: backlog.Listening{Number: 1, Origin: 5}, OldestTransaction: 100})
+	o.bus.inbox.Listening(Connected{Listening: backlog.ListenSession{ID: 1, Origin: 5}, OldestTransaction: 100})
 }
 
 func (o *offline) notify(payload string) { o.bus.inbox.Notify(Notification{PID: 1, Payload: payload}) }
@@ -172,7 +173,7 @@ func TestBusTellsOfWhatMayBeMissed(t *testing.T) {
 				if s := o.bus.Stats(); test.want == hint && (s.Hints == 1) != hinted || s.Missed > 1 {
 					t.Errorf("stats %+v", s)
 				}
-				elapse(time.Minute)
+				time.Sleep(time.Minute)
 				synctest.Wait()
 				if got := o.diary.story(); got != "" {
 					t.Errorf("and later: %s", got)
@@ -196,7 +197,7 @@ func TestBusMissesNothingByForgery(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newOffline(t)
 		for _, key := range []Key{{ID: 77, Secret: testKey.Secret}, {ID: testKey.ID, Secret: []byte("guess")}} {
-			elapse(2 * reloadInterval)
+			time.Sleep(2 * reloadInterval)
 			o.notify(EncodeEnvelope(key, Envelope{Origin: 5, PID: 1, Transaction: 200, Index: 1}))
 			synctest.Wait()
 			if got := o.diary.story(); got != "hint" {
@@ -239,9 +240,9 @@ func TestBusPacesMissed(t *testing.T) {
 		begun := time.Now()
 		for range 45 {
 			o.notify("F2\tx")
-			elapse(hintInterval / 10)
+			time.Sleep(hintInterval / 10)
 		}
-		elapse(time.Minute)
+		time.Sleep(time.Minute)
 		synctest.Wait()
 		var after []time.Duration
 		for _, at := range o.diary.missed {
@@ -278,15 +279,15 @@ func TestBusGivesUpParts(t *testing.T) {
 		o := newOffline(t)
 		p := o.payloads(large(1))
 		o.notify(p[0])
-		elapse(partPatience - time.Second)
+		time.Sleep(partPatience - time.Second)
 		synctest.Wait()
 		o.notify(p[1])
-		elapse(partPatience - time.Second)
+		time.Sleep(partPatience - time.Second)
 		synctest.Wait()
 		if got := o.diary.story(); got != "" {
 			t.Fatalf("the sink was told: %s", got)
 		}
-		elapse(2 * time.Second)
+		time.Sleep(2 * time.Second)
 		synctest.Wait()
 		if got := o.diary.story(); got != "missed" || o.bus.assembler.text.Cap() != 0 {
 			t.Fatalf("the sink was told: %s; %d bytes are held", got, o.bus.assembler.text.Cap())
@@ -296,7 +297,7 @@ func TestBusGivesUpParts(t *testing.T) {
 			o.notify(rest)
 		}
 		o.publish(large(2))
-		elapse(time.Minute)
+		time.Sleep(time.Minute)
 		synctest.Wait()
 		if got := o.diary.story(); got != "e2" || o.bus.Stats().BrokenEntries != 1 {
 			t.Fatalf("the sink was told: %s; stats %+v", got, o.bus.Stats())
@@ -313,7 +314,7 @@ func TestBusKeepsPartsOverAStuckSink(t *testing.T) {
 		o.notify(p[0])
 		o.notify(p[1])
 		synctest.Wait()
-		elapse(10 * partPatience)
+		time.Sleep(10 * partPatience)
 		synctest.Wait()
 		for _, rest := range p[2:] {
 			o.notify(rest)
@@ -338,7 +339,7 @@ func TestBusLosesConnectionWithinParts(t *testing.T) {
 			o.notify(rest)
 		}
 		o.publish(large(2))
-		elapse(time.Minute)
+		time.Sleep(time.Minute)
 		synctest.Wait()
 		if got := o.diary.story(); got != "lost listening e2" || o.bus.Stats().BrokenEntries != 1 {
 			t.Fatalf("the sink was told: %s; stats %+v", got, o.bus.Stats())
@@ -380,9 +381,8 @@ func TestBusAnnouncesSplitFrames(t *testing.T) {
 	b := newBusTest(t, &sink{})
 	second := NewBus(b.l, busChannel, b.ring.load, nil)
 	run(t, func(ctx context.Context) error { return second.Run(ctx, s) })
-	if _, err := second.Ensure(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	_, err := second.Ensure(t.Context())
+	require.NoError(t, err)
 	s.story()
 	const publishers, rounds = 3, 20
 	var tasks sync.WaitGroup
@@ -408,7 +408,7 @@ func TestBusAnnouncesSplitFrames(t *testing.T) {
 	})
 	tasks.Wait()
 	const want = 4 * publishers * rounds
-	eventually(t, "all frames", func() bool { return second.Stats().Announcements == want && len(b.sink.seen()) == want })
+	testenv.Eventually(t, "all frames", func() bool { return second.Stats().Announcements == want && len(b.sink.seen()) == want })
 	var frames []string
 	for _, entry := range strings.Fields(s.story()) {
 		if entry != "hint" {

@@ -29,7 +29,7 @@ func TestOverflowsDoNotFloodTheLog(t *testing.T) {
 		if n := logs.count(text); n != 1 {
 			t.Errorf("5 overflows made %d lines", n)
 		}
-		elapse(time.Second)
+		time.Sleep(time.Second)
 		overflow(1)
 		lines := logs.lines()
 		if last := lines[len(lines)-1]; logs.count(text) != 2 || !strings.Contains(last, text) || !strings.Contains(last, "suppressed=4") {

@@ -55,7 +55,7 @@ type Poll struct {
 	// mu guards the fields below. Nothing blocks while it is held.
 	mu sync.Mutex
 	// told is the listening that the sink knows of.
-	told    backlog.Listening
+	told    backlog.ListenSession
 	err     error // why there is none; nil if it is not known
 	stopped bool
 	// changed is closed and replaced when Ensure may have got an answer.
@@ -74,7 +74,7 @@ func NewPoll(cfg PollConfig) *Poll {
 // Run tells sink, until ctx ends, whether the server answers: every time that it
 // does after it did not, and every other origin, is a new listening. Then it
 // returns nil. It may be called once.
-func (p *Poll) Run(ctx context.Context, sink Sink) error {
+func (p *Poll) Run(ctx context.Context, sink backlog.Sink) error {
 	defer p.stop()
 	retry := &backoff.ExponentialBackOff{
 		InitialInterval: min(p.config.Interval, maxPollRetry), RandomizationFactor: 0.5, Multiplier: 2, MaxInterval: maxPollRetry,
@@ -100,30 +100,30 @@ func (p *Poll) Run(ctx context.Context, sink Sink) error {
 
 // Ensure returns the current listening once the sink knows of it. It waits until
 // ctx ends, and then fails with ErrNotListening. Run must be running.
-func (p *Poll) Ensure(ctx context.Context) (backlog.Listening, error) {
+func (p *Poll) Ensure(ctx context.Context) (backlog.ListenSession, error) {
 	for {
 		p.mu.Lock()
 		told, err, stopped, changed := p.told, p.err, p.stopped, p.changed
 		p.mu.Unlock()
 		switch {
-		case told.Number != 0:
+		case told.ID != 0:
 			return told, nil
 		case stopped:
-			return backlog.Listening{}, fmt.Errorf("%w: %w", ErrNotListening, errStopped)
+			return backlog.ListenSession{}, fmt.Errorf("%w: %w", ErrNotListening, errStopped)
 		}
 		select {
 		case <-changed:
 		case <-ctx.Done():
 			if err == nil {
-				return backlog.Listening{}, fmt.Errorf("%w: %w", ErrNotListening, context.Cause(ctx))
+				return backlog.ListenSession{}, fmt.Errorf("%w: %w", ErrNotListening, context.Cause(ctx))
 			}
-			return backlog.Listening{}, fmt.Errorf("%w: %w (%w)", ErrNotListening, err, context.Cause(ctx))
+			return backlog.ListenSession{}, fmt.Errorf("%w: %w (%w)", ErrNotListening, err, context.Cause(ctx))
 		}
 	}
 }
 
 // Current returns the current listening; Number is 0 if there is none.
-func (p *Poll) Current() backlog.Listening {
+func (p *Poll) Current() backlog.ListenSession {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.told
@@ -140,36 +140,36 @@ func (p *Poll) ask(ctx context.Context) (uint64, error) {
 }
 
 // answered begins a listening unless there is one of this origin.
-func (p *Poll) answered(sink Sink, origin uint64) {
+func (p *Poll) answered(sink backlog.Sink, origin uint64) {
 	current := p.Current()
-	if current.Number != 0 && current.Origin == origin {
+	if current.ID != 0 && current.Origin == origin {
 		return
 	}
-	if current.Number != 0 {
+	if current.ID != 0 {
 		p.lose(sink, errOtherOrigin)
 	}
 	p.number++
-	l := backlog.Listening{Number: p.number, Origin: origin}
-	sink.Listening(l)
+	l := backlog.ListenSession{ID: p.number, Origin: origin}
+	sink.OnListen(l)
 	p.tell(l, nil)
-	p.logs.log(p.logger, slog.LevelInfo, "channel poll", "listening", l.Number, "origin", l.Origin, "interval", p.config.Interval)
+	p.logs.log(p.logger, slog.LevelInfo, "channel poll", "listening", l.ID, "origin", l.Origin, "interval", p.config.Interval)
 }
 
-func (p *Poll) failed(sink Sink, err error, wait time.Duration) {
+func (p *Poll) failed(sink backlog.Sink, err error, wait time.Duration) {
 	p.lose(sink, err)
 	p.logs.log(p.logger, slog.LevelWarn, "channel poll failed", "error", err, "retry_in", wait)
 }
 
 // lose ends the listening, if there is one, before the sink is told.
-func (p *Poll) lose(sink Sink, err error) {
-	listened := p.Current().Number != 0
-	p.tell(backlog.Listening{}, err)
+func (p *Poll) lose(sink backlog.Sink, err error) {
+	listened := p.Current().ID != 0
+	p.tell(backlog.ListenSession{}, err)
 	if listened {
-		sink.Lost(err)
+		sink.OnDisconnect(err)
 	}
 }
 
-func (p *Poll) tell(l backlog.Listening, err error) {
+func (p *Poll) tell(l backlog.ListenSession, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.told, p.err = l, err
@@ -178,7 +178,7 @@ func (p *Poll) tell(l backlog.Listening, err error) {
 }
 
 func (p *Poll) stop() {
-	p.tell(backlog.Listening{}, errStopped)
+	p.tell(backlog.ListenSession{}, errStopped)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.stopped = true

@@ -15,6 +15,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // origins answers a poll's questions as the test says.
@@ -78,14 +79,14 @@ func TestPollFollowsTheServer(t *testing.T) {
 		}
 		for _, step := range steps {
 			step.do()
-			elapse(step.after)
+			time.Sleep(step.after)
 			synctest.Wait()
 			if got := s.story(); got != step.want {
 				t.Fatalf("%s: the sink was told %q, want %q", step.name, got, step.want)
 			}
 			told := strings.Count(step.want, "listening")
 			up := strings.HasSuffix(step.want, fmt.Sprint("listening ", told)) && told > 0
-			if got := p.Current(); (got.Number != 0) != up || up && got != (backlog.Listening{Number: uint64(told), Origin: o.origin}) {
+			if got := p.Current(); (got.ID != 0) != up || up && got != (backlog.ListenSession{ID: uint64(told), Origin: o.origin}) {
 				t.Fatalf("%s: the current listening is %+v after %q", step.name, got, step.want)
 			}
 		}
@@ -99,12 +100,12 @@ func TestPollIsPaced(t *testing.T) {
 		o, logs := &origins{origin: 5}, &logBuffer{}
 		p := NewPoll(PollConfig{Origin: o.ask, Interval: 100 * time.Millisecond, Logger: slog.New(slog.NewTextHandler(logs, nil))})
 		run(t, func(ctx context.Context) error { return p.Run(ctx, &sink{}) })
-		elapse(10*time.Second + time.Millisecond)
+		time.Sleep(10*time.Second + time.Millisecond)
 		if n := o.questions(); n != 101 {
 			t.Errorf("%d questions in 10 s at an interval of 100 ms", n)
 		}
 		o.set(0, errors.New("connection refused"), false)
-		elapse(time.Minute)
+		time.Sleep(time.Minute)
 		if n := o.questions(); n < 20 || n > 50 {
 			t.Errorf("%d questions in a minute without an answer", n)
 		}
@@ -123,10 +124,10 @@ func TestPollComesBackSoon(t *testing.T) {
 		run(t, func(ctx context.Context) error { return p.Run(ctx, &sink{}) })
 		synctest.Wait()
 		o.set(0, errors.New("connection refused"), false)
-		elapse(time.Hour + time.Millisecond)
+		time.Sleep(time.Hour + time.Millisecond)
 		o.set(5, nil, false)
-		elapse(2 * maxPollRetry)
-		if p.Current().Number != 2 {
+		time.Sleep(2 * maxPollRetry)
+		if p.Current().ID != 2 {
 			t.Errorf("%s after the server is back: the current listening is %+v", 2*maxPollRetry, p.Current())
 		}
 	})
@@ -153,20 +154,20 @@ func TestPollEnsure(t *testing.T) {
 		}
 		ensured := make(chan error, 1)
 		go func() { _, err := p.Ensure(bounded(time.Minute)); ensured <- err }()
-		elapse(10 * time.Second)
+		time.Sleep(10 * time.Second)
 		o.set(5, nil, false)
 		if err := <-ensured; err != nil {
 			t.Errorf("Ensure when the server has come = %v", err)
 		}
 		o.set(0, away, false)
-		elapse(2 * time.Second)
+		time.Sleep(2 * time.Second)
 		go func() { _, err := p.Ensure(context.Background()); ensured <- err }()
 		synctest.Wait()
 		stop()
 		if err := <-ensured; !errors.Is(err, ErrNotListening) || !errors.Is(err, errStopped) {
 			t.Errorf("Ensure at the end of Run = %v", err)
 		}
-		if p.Current().Number != 0 {
+		if p.Current().ID != 0 {
 			t.Error("listening after the end of Run")
 		}
 	})
@@ -190,15 +191,15 @@ func TestPollOnAServer(t *testing.T) {
 	s := &sink{}
 	p := NewPoll(PollConfig{Origin: ask, Interval: 20 * time.Millisecond})
 	run(t, func(ctx context.Context) error { return p.Run(ctx, s) })
-	var last backlog.Listening
+	var last backlog.ListenSession
 	for round, stop := range []string{"", "fast", "immediate"} {
 		if stop != "" {
 			server.Stop(stop)
-			eventually(t, "the loss", func() bool { return p.Current().Number == 0 })
+			testenv.Eventually(t, "the loss", func() bool { return p.Current().ID == 0 })
 			server.StartAgain()
 		}
 		l, err := p.Ensure(t.Context())
-		if err != nil || l.Number != last.Number+1 || l.Origin == last.Origin {
+		if err != nil || l.ID != last.ID+1 || l.Origin == last.Origin {
 			t.Fatalf("round %d: listening %+v after %+v, %v", round, l, last, err)
 		}
 		last = l

@@ -10,8 +10,10 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgproto3"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // POSTGRES.md 26: a transaction pooler hides notifications. The first connection
@@ -29,9 +31,7 @@ func TestTransactionPoolerIsNamed(t *testing.T) {
 		return m
 	})
 	l, err := New(Config{URL: w.url(url), Probe: prober(url), ProbeTimeout: 300 * time.Millisecond})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	ensured := make(chan error, 1)
 	go func() { _, err := l.Ensure(context.Background(), "a"); ensured <- err }()
 	var deaf *ProbeError
@@ -43,7 +43,7 @@ func TestTransactionPoolerIsNamed(t *testing.T) {
 		t.Fatalf("Ensure = %v, want ErrNotListening", err)
 	}
 	db := pgtest.Dial(t, url)
-	eventually(t, "the connection to end", func() bool { return listeners(t, db) == 0 })
+	testenv.Eventually(t, "the connection to end", func() bool { return listeners(t, db) == 0 })
 }
 
 // A pooler in session mode shows another process id too, and works: one warning.
@@ -63,9 +63,9 @@ func TestSessionPoolerIsWarnedOf(t *testing.T) {
 	}
 	db := pgtest.Dial(t, url)
 	for range 2 {
-		before := l.Current().Number
+		before := l.Current().ID
 		killListeners(t, db)
-		eventually(t, "the next listening", func() bool { return l.Current().Number > before })
+		testenv.Eventually(t, "the next listening", func() bool { return l.Current().ID > before })
 	}
 	if n := logs.count("stands between"); n != 1 {
 		t.Fatalf("%d warnings of a pooler, want 1", n)
@@ -77,9 +77,7 @@ func TestOtherDatabaseIsNamed(t *testing.T) {
 	t.Parallel()
 	url, other := pgtest.NewDatabase(t), pgtest.NewDatabase(t)
 	l, err := New(Config{URL: url, Probe: prober(other), ProbeTimeout: 300 * time.Millisecond})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	var deaf *ProbeError
 	if err := l.Run(t.Context()); !errors.As(err, &deaf) || !strings.Contains(err.Error(), "different databases") || !strings.Contains(err.Error(), "--listen-database-url") {
 		t.Fatalf("Run = %v, want a ProbeError that names the databases", err)
@@ -104,7 +102,7 @@ func TestProbeThatCannotCommit(t *testing.T) {
 		t.Fatalf("probe error %v, want the pool's", err)
 	}
 	broken.Store(false)
-	eventually(t, "a probe to get through", func() bool { return l.State().ProbeErr == nil })
+	testenv.Eventually(t, "a probe to get through", func() bool { return l.State().ProbeErr == nil })
 	if l.Current() != first {
 		t.Fatal("probing cost the connection")
 	}
@@ -127,15 +125,15 @@ func TestLaterProbesAreAside(t *testing.T) {
 	wrong.Store(true)
 	db := pgtest.Dial(t, url)
 	killListeners(t, db)
-	eventually(t, "the next listening", func() bool { return l.Current().Number == 2 })
-	eventually(t, "the probe to fail", func() bool { return l.State().ProbeErr != nil })
+	testenv.Eventually(t, "the next listening", func() bool { return l.Current().ID == 2 })
+	testenv.Eventually(t, "the probe to fail", func() bool { return l.State().ProbeErr != nil })
 	notify(t, db, "a", "still heard")
-	eventually(t, "a notification", func() bool { return r.has("still heard") })
-	if n := l.Current().Number; n != 2 || logs.count("probe did not arrive") != 1 {
+	testenv.Eventually(t, "a notification", func() bool { return r.has("still heard") })
+	if n := l.Current().ID; n != 2 || logs.count("probe did not arrive") != 1 {
 		t.Fatalf("connection %d, log %v", n, logs.lines())
 	}
 	// The failure is told before the session has gone on to UNLISTEN.
-	eventually(t, "no session to end with a probe's LISTEN", func() bool {
+	testenv.Eventually(t, "no session to end with a probe's LISTEN", func() bool {
 		return pgtest.Query[int](t, db, "select count(*) from pg_stat_activity where query ilike 'listen %probe%'") == 0
 	})
 }

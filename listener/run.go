@@ -123,7 +123,7 @@ func (s *session) begin(ctx context.Context, number *uint64) error {
 		}
 	}
 	*number++
-	s.connected.Listening.Number = *number
+	s.connected.Listening.ID = *number
 	s.tell()
 	s.listener.up(s)
 	s.listener.admit(s)
@@ -132,12 +132,12 @@ func (s *session) begin(ctx context.Context, number *uint64) error {
 
 // report logs that the listener is up.
 func (l *Listener) report(s *session, gone *outage) {
-	attributes := []any{"listening", s.connected.Listening.Number, "origin", s.connected.Listening.Origin, "backend_pid", s.backendPID}
+	attributes := []any{"listening", s.connected.Listening.ID, "origin", s.connected.Listening.Origin, "backend_pid", s.backendPID}
 	if !gone.since.IsZero() {
 		attributes = append(attributes, "away", time.Since(gone.since), "attempts", gone.attempts)
 	}
 	l.log(slog.LevelInfo, "channel listen "+l.names(), attributes...)
-	if s.pooled && s.connected.Listening.Number == 1 {
+	if s.pooled && s.connected.Listening.ID == 1 {
 		l.logger.Warn("something stands between the listener and PostgreSQL: the process id of the handshake is another than the session's. A pooler in session mode works; if there is none, ignore this; otherwise set --listen-database-url to reach PostgreSQL directly",
 			"handshake_pid", s.conn.PID(), "backend_pid", s.backendPID)
 	}

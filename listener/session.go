@@ -286,7 +286,7 @@ func (s *session) follow(ctx context.Context) error {
 	s.tell()
 	s.listener.admit(s)
 	for _, name := range added {
-		s.listener.logger.Info("channel listen "+name, "listening", s.connected.Listening.Number)
+		s.listener.logger.Info("channel listen "+name, "listening", s.connected.Listening.ID)
 	}
 	return nil
 }

@@ -14,10 +14,12 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func TestMain(m *testing.M) {
@@ -36,16 +38,10 @@ const patience = time.Minute
 // form is the first in tests as they are run by default, and the second in their long
 // forms, which run alone on a quiet machine and may check times.
 func form[T any](short, long T) T {
-	if os.Getenv("FANFARE_LONG") != "" {
+	if testenv.Long() {
 		return long
 	}
 	return short
-}
-
-// eventually waits until condition holds.
-func eventually(t testing.TB, what string, condition func() bool) {
-	t.Helper()
-	within(t, patience, what, condition)
 }
 
 func within(t testing.TB, limit time.Duration, what string, condition func() bool) {
@@ -123,9 +119,7 @@ func start(t testing.TB, config Config) (*Listener, *logBuffer) {
 		config.Instance = "test"
 	}
 	l, err := New(config)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	run(t, l.Run)
 	t.Cleanup(func() {
 		if t.Failed() {
@@ -135,7 +129,7 @@ func start(t testing.TB, config Config) (*Listener, *logBuffer) {
 	return l, logs
 }
 
-func ensure(t testing.TB, l *Listener, name string) backlog.Listening {
+func ensure(t testing.TB, l *Listener, name string) backlog.ListenSession {
 	t.Helper()
 	listening, err := l.Ensure(t.Context(), name)
 	if err != nil {
@@ -155,8 +149,8 @@ func (r *recorder) hears(t testing.TB, l *Listener, conn *pgx.Conn, name, payloa
 		listening := ensure(t, l, name)
 		l.Release(name)
 		notify(t, conn, name, payload)
-		eventually(t, fmt.Sprintf("%q, or another connection", payload), func() bool {
-			return r.has(payload) || l.Current().Number > listening.Number
+		testenv.Eventually(t, fmt.Sprintf("%q, or another connection", payload), func() bool {
+			return r.has(payload) || l.Current().ID > listening.ID
 		})
 	}
 }
@@ -165,7 +159,7 @@ func (r *recorder) hears(t testing.TB, l *Listener, conn *pgx.Conn, name, payloa
 // one Ensure a busy machine may not get that far.
 func reasonOf(t testing.TB, l *Listener, name, part string) (err error) {
 	t.Helper()
-	eventually(t, "Ensure to fail because of "+part, func() bool {
+	testenv.Eventually(t, "Ensure to fail because of "+part, func() bool {
 		if _, err = l.Ensure(t.Context(), name); err == nil {
 			t.Fatal("Ensure did not fail")
 		}
@@ -241,9 +235,7 @@ func attach(t testing.TB, l *Listener, name string) *recorder {
 	t.Helper()
 	r := &recorder{}
 	detach, err := l.Attach(name, r)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(detach)
 	return r
 }
@@ -259,10 +251,5 @@ func median(d []time.Duration) time.Duration {
 func crashBackend(t testing.TB, url string) {
 	t.Helper()
 	pid := pgtest.Query[int](t, pgtest.Dial(t, url), "select pg_backend_pid()")
-	if err := syscall.Kill(pid, syscall.SIGKILL); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, syscall.Kill(pid, syscall.SIGKILL))
 }
-
-// elapse lets the clock of a synctest bubble, which no test waits for, run on.
-func elapse(d time.Duration) { <-time.After(d) }

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
 )
@@ -53,7 +54,7 @@ func TestUnheardAnnouncementsEndWhereTheyArrive(t *testing.T) {
 func TestUnheardIsJudgedLikeWhatIsHeard(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newHalfDeaf(t)
-		elapse(reloadInterval) // so that the keys may be loaded
+		time.Sleep(reloadInterval) // so that the keys may be loaded
 		payload := o.payloads(unheard(1))[0]
 		o.notify(payload)
 		o.notify(payload)
@@ -65,10 +66,10 @@ func TestUnheardIsJudgedLikeWhatIsHeard(t *testing.T) {
 		if s := o.bus.Stats(); s.Envelopes != 1 || s.Replayed != 1 || s.Forged != 1 {
 			t.Errorf("stats %+v", s)
 		}
-		elapse(hintInterval)
+		time.Sleep(hintInterval)
 		for _, entry := range []string{"H", "Z\twhat nobody knows"} {
 			o.notify(o.raw(entry))
-			elapse(hintInterval)
+			time.Sleep(hintInterval)
 			if got := o.diary.story(); !strings.Contains(got, "hint") && !strings.Contains(got, "missed") {
 				t.Errorf("of %q the sink was told %q", entry, got)
 			}

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/jackc/pgx/v5/pgproto3"
+	"github.com/stretchr/testify/require"
 )
 
 // wire is a proxy that understands PostgreSQL's protocol and lies in it: it is
@@ -36,13 +37,9 @@ type wireLink struct {
 func newWire(t testing.TB, databaseURL string) *wire {
 	t.Helper()
 	u, err := url.Parse(databaseURL)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	w := &wire{t: t, listener: l, server: u.Host}
 	w.tasks.Go(func() {
 		for {
@@ -63,9 +60,7 @@ func newWire(t testing.TB, databaseURL string) *wire {
 
 func (w *wire) url(databaseURL string) string {
 	u, err := url.Parse(databaseURL)
-	if err != nil {
-		w.t.Fatal(err)
-	}
+	require.NoError(w.t, err)
 	u.Host = w.listener.Addr().String()
 	return u.String()
 }

@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -27,6 +28,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // lockedBuffer is a log that several goroutines write.
@@ -85,11 +87,11 @@ func with(ctx context.Context, values ...string) context.Context {
 // requests are a good request of each method, to chat lobby where it is to a stream.
 var requests = map[string]proto.Message{
 	fanfarev1.FanfareService_Publish_FullMethodName:       &fanfarev1.PublishRequest{Frame: newLobbyFrame()},
-	fanfarev1.FanfareService_PublishBatch_FullMethodName:  &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.NewFrame{newLobbyFrame()}},
-	fanfarev1.FanfareService_PublishStream_FullMethodName: &fanfarev1.PublishStreamRequest{Number: 1, Frame: newLobbyFrame()},
+	fanfarev1.FanfareService_PublishBatch_FullMethodName:  &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{newLobbyFrame()}},
+	fanfarev1.FanfareService_PublishStream_FullMethodName: &fanfarev1.PublishStreamRequest{RequestId: 1, Frame: newLobbyFrame()},
 	fanfarev1.FanfareService_Subscribe_FullMethodName:     &fanfarev1.SubscribeRequest{Channel: "chat", Scope: "lobby"},
 	fanfarev1.FanfareService_Session_FullMethodName: &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
-		Subscribe: &fanfarev1.SessionSubscribe{Number: 1, Request: &fanfarev1.SubscribeRequest{Channel: "chat", Scope: "lobby"}},
+		Subscribe: &fanfarev1.SessionSubscribe{SubscriptionId: 1, Request: &fanfarev1.SubscribeRequest{Channel: "chat", Scope: "lobby"}},
 	}},
 	fanfarev1.FanfareService_ReadFrames_FullMethodName:   &fanfarev1.ReadFramesRequest{Channel: "chat", Scope: "lobby"},
 	fanfarev1.FanfareService_GetStream_FullMethodName:    &fanfarev1.GetStreamRequest{Channel: "chat", Scope: "lobby"},
@@ -109,8 +111,8 @@ var requests = map[string]proto.Message{
 	},
 }
 
-func newLobbyFrame() *fanfarev1.NewFrame {
-	return &fanfarev1.NewFrame{Channel: "chat", Scope: "lobby", Payload: []byte("hello")}
+func newLobbyFrame() *fanfarev1.FrameInput {
+	return &fanfarev1.FrameInput{Channel: "chat", Scope: "lobby", Payload: []byte("hello")}
 }
 
 // methods are those of everything that a server has registered.
@@ -172,9 +174,7 @@ func (g *guarded) outcome(t *testing.T, ctx context.Context, method string) stri
 
 func itemOutcome[M proto.Message](t *testing.T, answer []byte, m M, itsError func(M) *fanfarev1.Error) string {
 	t.Helper()
-	if err := proto.Unmarshal(answer, m); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, proto.Unmarshal(answer, m))
 	if e := itsError(m); e != nil {
 		return reasonName(e.GetReason())
 	}
@@ -263,7 +263,7 @@ func TestNoMethodAnswersWhoMayNot(t *testing.T) {
 func elapseUntilExpired(t *testing.T, token string) {
 	t.Helper()
 	v := testVerifier(t)
-	eventually(t, "the token has expired", func() bool {
+	testenv.Eventually(t, "the token has expired", func() bool {
 		_, err := v.Verify(t.Context(), token)
 		return errors.Is(err, auth.ErrExpired)
 	})
@@ -343,9 +343,7 @@ func TestHealthAloneIsOpen(t *testing.T) {
 		t.Errorf("Check: %v", err)
 	}
 	watch, err := health.Watch(t.Context(), &grpc_health_v1.HealthCheckRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	if _, err := watch.Recv(); err != nil {
 		t.Errorf("Watch: %v", err)
 	}
@@ -372,15 +370,11 @@ func TestUnixSocketsNeedNoToken(t *testing.T) {
 	g.Register(server)
 	path := filepath.Join(t.TempDir(), "s")
 	socket, err := net.Listen("unix", path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	served := make(chan error, 1)
 	go func() { served <- server.Serve(socket) }()
 	g.conn, err = grpc.NewClient("unix://"+path, insecureOptions()...)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() {
 		_ = g.conn.Close()
 		server.Stop()

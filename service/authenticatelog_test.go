@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
@@ -19,13 +20,9 @@ func TestTokensAreNotInLogsOrErrors(t *testing.T) {
 	g := newGuarded(t)
 	good := signed(t, grant("somebody", "chat"))
 	foreignKey, err := auth.ParseSecret("", bytes.Repeat([]byte("foreign"), 10))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	foreign, err := auth.Sign(foreignKey, grant("somebody", "chat"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	parts := strings.Split(good, ".")
 	tokens := []string{
 		good, foreign, good + "x", good[:len(good)-7], parts[0] + "." + parts[1] + ".", parts[1] + "." + parts[0] + "." + parts[2],
@@ -44,9 +41,7 @@ func TestTokensAreNotInLogsOrErrors(t *testing.T) {
 			fmt.Fprintln(&told, err, status.Convert(err).Details())
 		}
 		session, err := fanfarev1.NewFanfareServiceClient(g.conn).Session(with(t.Context(), "Bearer "+good))
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		err = session.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Authenticate{Authenticate: &fanfarev1.SessionAuthenticate{Token: token}}})
 		if err == nil {
 			_, err = session.Recv()

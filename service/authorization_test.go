@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // Whoever passes calls on is told of a token what the call would be told, and the log
@@ -30,7 +31,7 @@ func TestTokensOfCallsThatArePassedOn(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	eventually(t, "the log tells of refusals", func() bool {
+	testenv.Eventually(t, "the log tells of refusals", func() bool {
 		return strings.Contains(g.log.String(), "a valid token is needed") || strings.Contains(g.log.String(), "a token is needed")
 	})
 	g.Server.cfg.Verifier = nil

@@ -83,15 +83,15 @@ func TestOutageDoesNotFloodTheLog(t *testing.T) {
 		var g sync.WaitGroup
 		for i := range publishers {
 			g.Go(func() {
-				elapse(time.Duration(i) * time.Millisecond)
+				time.Sleep(time.Duration(i) * time.Millisecond)
 				for range int(outage / retry) {
 					w.call(publishMethod, errAway)
-					elapse(retry)
+					time.Sleep(retry)
 				}
 			})
 		}
 		g.Wait()
-		elapse(callLogInterval)
+		time.Sleep(callLogInterval)
 		count, failures := w.logged()
 		if most := int(outage/callLogInterval) + 2; count > most || count < most-3 {
 			t.Errorf("an outage of %s made %d lines", outage, count)
@@ -106,7 +106,7 @@ func TestOutageDoesNotFloodTheLog(t *testing.T) {
 			}
 		}
 		// The next outage is told of at once again.
-		elapse(2 * callLogInterval)
+		time.Sleep(2 * callLogInterval)
 		w.call(publishMethod, errAway)
 		if again, _ := w.logged(); again != count+1 {
 			t.Errorf("the first failure after a while made %d lines", again-count)
@@ -137,7 +137,7 @@ func TestEachKindOfFailureIsLogged(t *testing.T) {
 		if count, _ := w.logged(); count != len(kinds)+2 {
 			t.Errorf("%d lines for %d kinds of failures", count, len(kinds))
 		}
-		elapse(callLogInterval)
+		time.Sleep(callLogInterval)
 		synctest.Wait()
 		if count, failures := w.logged(); count != 2*len(kinds)+1 || failures != 3*len(kinds) {
 			t.Errorf("%d lines tell of %d failures", count, failures)
@@ -155,7 +155,7 @@ func TestFaultsAreLoggedWithinBounds(t *testing.T) {
 		if count, _ := w.logged(); count != errorsAtOnce {
 			t.Errorf("1000 faults made %d lines at once", count)
 		}
-		elapse(callLogInterval)
+		time.Sleep(callLogInterval)
 		synctest.Wait()
 		count, failures := w.logged()
 		line, _ := w.log.last()
@@ -174,7 +174,7 @@ func TestNormalEndsAreNotLogged(t *testing.T) {
 			w.call(fanfarev1.FanfareService_Subscribe_FullMethodName, oldAgeFailure(time.Second))
 			w.call(publishMethod, nil)
 		}
-		elapse(callLogInterval)
+		time.Sleep(callLogInterval)
 		synctest.Wait()
 		w.call(publishMethod, errAway) // the log works
 		if count, _ := w.logged(); count != 1 {
@@ -211,7 +211,7 @@ func TestRefusedFramesDoNotFloodTheLog(t *testing.T) {
 				}
 			}
 		}
-		elapse(callLogInterval)
+		time.Sleep(callLogInterval)
 		synctest.Wait()
 		if count, failures := w.logged(); count != 2 || failures != streams*frames {
 			t.Errorf("%d lines tell of %d failures", count, failures)

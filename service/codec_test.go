@@ -4,6 +4,7 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
@@ -17,9 +18,7 @@ import (
 func invalidUTF8(t *testing.T, m proto.Message) []byte {
 	t.Helper()
 	b, err := proto.Marshal(m)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	found := false
 	for i := range len(b) - 1 {
 		if b[i] == '@' && b[i+1] == '@' {
@@ -37,25 +36,23 @@ func invalidUTF8(t *testing.T, m proto.Message) []byte {
 // the message before validation sees it.
 func TestInvalidUTF8IsNamedByField(t *testing.T) {
 	for name, test := range map[string]struct {
-		frame *fanfarev1.NewFrame
+		frame *fanfarev1.FrameInput
 		field string
 	}{
-		"channel":         {&fanfarev1.NewFrame{Channel: "@@"}, "frame.channel"},
-		"scope":           {&fanfarev1.NewFrame{Channel: "c", Scope: "a@@b"}, "frame.scope"},
-		"content type":    {&fanfarev1.NewFrame{Channel: "c", ContentType: "@@"}, "frame.content_type"},
-		"event type":      {&fanfarev1.NewFrame{Channel: "c", EventType: "@@"}, "frame.event_type"},
-		"idempotency key": {&fanfarev1.NewFrame{Channel: "c", IdempotencyKey: "@@"}, "frame.idempotency_key"},
-		"header name":     {&fanfarev1.NewFrame{Channel: "c", Headers: map[string]string{"@@": "v"}}, "frame.headers"},
-		"header value":    {&fanfarev1.NewFrame{Channel: "c", Headers: map[string]string{"n": "@@"}}, "frame.headers"},
+		"channel":         {&fanfarev1.FrameInput{Channel: "@@"}, "frame.channel"},
+		"scope":           {&fanfarev1.FrameInput{Channel: "c", Scope: "a@@b"}, "frame.scope"},
+		"content type":    {&fanfarev1.FrameInput{Channel: "c", ContentType: "@@"}, "frame.content_type"},
+		"event type":      {&fanfarev1.FrameInput{Channel: "c", EventType: "@@"}, "frame.event_type"},
+		"idempotency key": {&fanfarev1.FrameInput{Channel: "c", IdempotencyKey: "@@"}, "frame.idempotency_key"},
+		"header name":     {&fanfarev1.FrameInput{Channel: "c", Headers: map[string]string{"@@": "v"}}, "frame.headers"},
+		"header value":    {&fanfarev1.FrameInput{Channel: "c", Headers: map[string]string{"n": "@@"}}, "frame.headers"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			encoded := invalidUTF8(t, &fanfarev1.PublishStreamRequest{Number: 9, Frame: test.frame})
+			encoded := invalidUTF8(t, &fanfarev1.PublishStreamRequest{RequestId: 9, Frame: test.frame})
 			var decoded fanfarev1.PublishStreamRequest
-			if err := newCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(encoded)}, &decoded); err != nil {
-				t.Fatal(err)
-			}
-			if decoded.GetNumber() != 9 {
-				t.Errorf("the number was lost: %d", decoded.GetNumber())
+			require.NoError(t, newCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(encoded)}, &decoded))
+			if decoded.GetRequestId() != 9 {
+				t.Errorf("the number was lost: %d", decoded.GetRequestId())
 			}
 			_, err := testServer(t, nil).publication("frame", decoded.GetFrame())
 			var limit *backlog.LimitError
@@ -78,7 +75,7 @@ func TestCodecRefusesGarbage(t *testing.T) {
 // FuzzMarkInvalidText: whatever comes in, the result decodes if anything was
 // marked, and nothing panics.
 func FuzzMarkInvalidText(f *testing.F) {
-	valid, _ := proto.Marshal(&fanfarev1.PublishRequest{Frame: &fanfarev1.NewFrame{Channel: "c", Headers: map[string]string{"a": "b"}}})
+	valid, _ := proto.Marshal(&fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Headers: map[string]string{"a": "b"}}})
 	f.Add(valid)
 	f.Add([]byte{0x0a, 0x04, 0x0a, 0x02, 0xc3, 0x28})
 	descriptor := (&fanfarev1.PublishRequest{}).ProtoReflect().Descriptor()

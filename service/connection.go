@@ -163,7 +163,7 @@ func (s *Server) leave(ctx context.Context, f *inFlight) {
 	f.landWhenForgotten()
 	s.loops.Go(func() {
 		defer s.calls.Add(-1)
-		l.await(landed, s.cfg.UntakenTimeout)
+		l.await(landed, s.cfg.UnreadTimeout)
 	})
 }
 

@@ -36,7 +36,7 @@ func TestNoTurnBlocks(t *testing.T) {
 					synctest.Wait()
 				}
 				if random.IntN(20) == 0 {
-					elapse(w.server.cfg.Heartbeat) // Progress between the frames
+					time.Sleep(w.server.cfg.Heartbeat) // Progress between the frames
 				}
 			}
 			call.isWhole(frames)
@@ -124,16 +124,16 @@ func TestWriteTimeoutOfADelivery(t *testing.T) {
 		s := backlog.StreamName{Channel: "slow"}
 		call := w.subscribe(s, newConnection(noConn{}))
 		for range 3 { // long idle, then almost too slow
-			elapse(w.server.cfg.Heartbeat * 7 / 2)
+			time.Sleep(w.server.cfg.Heartbeat * 7 / 2)
 			call.takeAll()
 			w.publishEach(s, maxInFlight+1)
-			elapse(timeout - time.Nanosecond)
+			time.Sleep(timeout - time.Nanosecond)
 			call.takeAll()
 			synctest.Wait()
 		}
-		elapse(w.server.cfg.Heartbeat / 3)
+		time.Sleep(w.server.cfg.Heartbeat / 3)
 		w.publishEach(s, maxInFlight)
-		elapse(w.server.cfg.Heartbeat / 3)
+		time.Sleep(w.server.cfg.Heartbeat / 3)
 		w.publishEach(s, 3) // the first of them waits
 		blocked, handedOver := time.Now(), w.head(s)-3
 		err := call.end()
@@ -178,7 +178,7 @@ func TestHeartbeatOfAnIdleDelivery(t *testing.T) {
 		random := rand.New(rand.NewPCG(1, 0))
 		const frames = 100
 		for range frames {
-			elapse(time.Duration(random.Int64N(int64(beat))))
+			time.Sleep(time.Duration(random.Int64N(int64(beat))))
 			w.publish(s, 1)
 			call.takeAll()
 		}
@@ -186,11 +186,11 @@ func TestHeartbeatOfAnIdleDelivery(t *testing.T) {
 			t.Fatalf("while frames came: %v", got)
 		}
 		for n := 1; n <= 3; n++ {
-			elapse(beat - time.Nanosecond)
+			time.Sleep(beat - time.Nanosecond)
 			if call.takeAll(); len(call.beats()) != n-1 {
 				t.Errorf("heartbeat %d is early: %v", n, call.beats())
 			}
-			elapse(time.Nanosecond)
+			time.Sleep(time.Nanosecond)
 			call.takeAll()
 			if got := call.beats(); len(got) != n || got[n-1].GetSequence() != frames {
 				t.Errorf("%d times %s after the last frame: %v", n, beat, got)
@@ -231,7 +231,7 @@ func TestDrainOfADelivery(t *testing.T) {
 		call.takeAll()
 		began := time.Now()
 		close(w.server.ending)
-		elapse(10 * time.Millisecond)
+		time.Sleep(10 * time.Millisecond)
 		w.publish(s, 1)
 		f := failureOf(call.end())
 		if took := time.Since(began); took < 50*time.Millisecond || took > 51*time.Millisecond {
@@ -259,7 +259,7 @@ func TestDrainOfAStalledDelivery(t *testing.T) {
 				w.publishEach(s, maxInFlight)
 				if blockedFirst {
 					w.publishEach(s, 1)
-					elapse(w.server.cfg.WriteTimeout / 3)
+					time.Sleep(w.server.cfg.WriteTimeout / 3)
 				}
 				began := time.Now()
 				close(w.server.ending)
@@ -286,7 +286,7 @@ func TestLastWordsAtADrain(t *testing.T) {
 		call.takeAll()
 		w.publishEach(s, maxInFlight)
 		close(w.server.ending)
-		elapse(lastWords)
+		time.Sleep(lastWords)
 		call.takeAll()
 		f := failureOf(call.end())
 		call.takeAll()
@@ -350,7 +350,7 @@ func TestAgeWhileTheBusDoesNotListen(t *testing.T) {
 		w.lose()
 		waiting := w.subscribe(s, newConnection(noConn{}))
 		for range 20 {
-			elapse(age / 2)
+			time.Sleep(age / 2)
 			begun.takeAll()
 		}
 		for _, call := range []*fakeCall{begun, waiting} {
@@ -387,7 +387,7 @@ func TestAgeBeforeSubscribed(t *testing.T) {
 		w := newDeliveryWorld(t, func(c *Config) { c.MaxStreamAge = age })
 		w.store.held = make(chan struct{})
 		call := w.subscribe(backlog.StreamName{Channel: "age"}, newConnection(noConn{}))
-		elapse(3 * age)
+		time.Sleep(3 * age)
 		select {
 		case err := <-call.ended:
 			t.Fatalf("it ended with %v", err)

@@ -10,10 +10,12 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // Symptom: a client that took everything was ended as slow. Cause: a turn with nothing
@@ -25,12 +27,12 @@ func TestAClientThatTookEverythingIsNotSlow(t *testing.T) {
 		s := backlog.StreamName{Channel: "quick"}
 		call := w.subscribe(s, newConnection(noConn{}))
 		call.takeAll()
-		elapse(w.server.cfg.Heartbeat - time.Millisecond)
+		time.Sleep(w.server.cfg.Heartbeat - time.Millisecond)
 		call.takeAll()
 		w.publishEach(s, maxInFlight)
-		elapse(time.Millisecond) // the timer ticks, and finds nothing to do
+		time.Sleep(time.Millisecond) // the timer ticks, and finds nothing to do
 		call.takeAll()
-		elapse(w.server.cfg.WriteTimeout * 2)
+		time.Sleep(w.server.cfg.WriteTimeout * 2)
 		call.goesOn()
 	})
 }
@@ -43,9 +45,9 @@ func TestAClientThatTookProgressIsNotSlow(t *testing.T) {
 		call := w.subscribe(s, newConnection(noConn{}))
 		call.takeAll()
 		w.publishEach(s, maxInFlight-1)
-		elapse(w.server.cfg.Heartbeat)
+		time.Sleep(w.server.cfg.Heartbeat)
 		call.takeAll()
-		elapse(w.server.cfg.WriteTimeout * 2)
+		time.Sleep(w.server.cfg.WriteTimeout * 2)
 		call.goesOn()
 	})
 }
@@ -60,7 +62,7 @@ func TestAClientThatTakesLittleIsNotSlow(t *testing.T) {
 		call.takeAll()
 		w.publishEach(s, 20)
 		for call.count < 20 {
-			elapse(w.server.cfg.WriteTimeout / 3)
+			time.Sleep(w.server.cfg.WriteTimeout / 3)
 			select {
 			case err := <-call.ended:
 				t.Fatalf("it took %d, and ended with %+v", call.count, failureOf(err))
@@ -81,7 +83,7 @@ func TestClosedEndsACall(t *testing.T) {
 		call.takeAll()
 		w.publishEach(s, maxInFlight-1)
 		w.hub.Announce([]backlog.Announcement{{
-			Kind: backlog.AnnounceClosed, Stream: s, OwnEpoch: fakeEpoch,
+			Kind: backlog.AnnounceClosed, Stream: s, StreamEpoch: fakeEpoch,
 			Frame: backlog.Frame{Position: backlog.Position{Epoch: fakeEpoch, Sequence: maxInFlight - 1}},
 		}})
 		synctest.Wait()
@@ -121,7 +123,7 @@ func TestDrainOfAnOldBlockedCall(t *testing.T) {
 		call := w.subscribe(s, newConnection(noConn{}))
 		call.takeAll()
 		w.publishEach(s, maxInFlight+1)
-		elapse(15 * time.Second) // it is old, and has not been told yet
+		time.Sleep(15 * time.Second) // it is old, and has not been told yet
 		began := time.Now()
 		close(w.server.ending)
 		f := failureOf(<-call.ended)
@@ -216,11 +218,11 @@ func TestTakenInTheLastMoment(t *testing.T) {
 		call := w.subscribe(s, newConnection(noConn{}))
 		call.takeAll()
 		w.publishEach(s, maxInFlight+1)
-		elapse(w.server.cfg.WriteTimeout - time.Nanosecond)
+		time.Sleep(w.server.cfg.WriteTimeout - time.Nanosecond)
 		var runs []func()
 		w.server.sender.setSpawn(func(run func()) { runs = append(runs, run) })
-		call.take(maxInFlight)  // wakes it
-		elapse(time.Nanosecond) // so does the timer
+		call.take(maxInFlight)      // wakes it
+		time.Sleep(time.Nanosecond) // so does the timer
 		synctest.Wait()
 		w.server.sender.setSpawn(func(run func()) { go run() })
 		for _, run := range runs {
@@ -239,9 +241,7 @@ func TestLateTickWhileADrainWaits(t *testing.T) {
 		ctx, cancel := context.WithCancel(context.Background())
 		stream := &quotaStream{t: t, ctx: ctx, quota: writeQuota}
 		d, err := w.server.begin(&fanfarev1.SubscribeRequest{Channel: "late"}, stream)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		cancel()
 		_ = d.serve()
 		go d.tick() // as the runtime does, if Stop came too late
@@ -296,7 +296,7 @@ func TestNoSendAfterADeliveryEnded(t *testing.T) {
 			running[i] = w.subscribe(s, c)
 			running[i].stream.takeEverything()
 		}
-		eventually(t, "all calls get frames", func() bool {
+		testenv.Eventually(t, "all calls get frames", func() bool {
 			for _, call := range running {
 				if call.stream.count.Load() < int64(3+round%5) {
 					return false

@@ -8,13 +8,14 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // The place of a call comes back when its client has taken everything, and not
 // before.
 func TestPlaceOfACallWhoseClientTakes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newDeliveryWorld(t, func(c *Config) { c.UntakenTimeout = time.Hour })
+		w := newDeliveryWorld(t, func(c *Config) { c.UnreadTimeout = time.Hour })
 		s := backlog.StreamName{Channel: "places"}
 		call := w.subscribe(s, newConnection(noConn{}))
 		call.takeAll()
@@ -37,7 +38,7 @@ func TestPlaceOfACallWhoseClientTakes(t *testing.T) {
 // Of a call that its client has cancelled grpc keeps nothing.
 func TestPlaceOfACancelledCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newDeliveryWorld(t, func(c *Config) { c.UntakenTimeout = time.Hour })
+		w := newDeliveryWorld(t, func(c *Config) { c.UnreadTimeout = time.Hour })
 		call := w.subscribe(backlog.StreamName{Channel: "places"}, newConnection(noConn{}))
 		synctest.Wait()
 		if n := w.server.calls.Load(); n != 1 || call.inFlight() == 0 {
@@ -62,7 +63,7 @@ func TestPlaceOfACallWhoseClientTakesNothing(t *testing.T) {
 		call.end()
 		ended := time.Now()
 		<-c.gone
-		if took := time.Since(ended); took != w.server.cfg.UntakenTimeout {
+		if took := time.Since(ended); took != w.server.cfg.UnreadTimeout {
 			t.Errorf("the connection was closed after %s", took)
 		}
 		synctest.Wait()
@@ -75,14 +76,14 @@ func TestPlaceOfACallWhoseClientTakesNothing(t *testing.T) {
 // grpc may forget a message without freeing it. Not in a bubble, which cleanups do not
 // belong to.
 func TestPlaceOfACallThatGRPCForgot(t *testing.T) {
-	w := newDeliveryWorld(t, func(c *Config) { c.WriteTimeout, c.UntakenTimeout = 10*time.Millisecond, time.Hour })
+	w := newDeliveryWorld(t, func(c *Config) { c.WriteTimeout, c.UnreadTimeout = 10*time.Millisecond, time.Hour })
 	s := backlog.StreamName{Channel: "places"}
 	call := w.subscribe(s, newConnection(noConn{}))
-	eventually(t, "Subscribed and CaughtUp are in flight", func() bool { return call.inFlight() == 2 })
+	testenv.Eventually(t, "Subscribed and CaughtUp are in flight", func() bool { return call.inFlight() == 2 })
 	w.publish(s, 1)
-	eventually(t, "a frame is in flight", func() bool { return call.inFlight() == 3 })
+	testenv.Eventually(t, "a frame is in flight", func() bool { return call.inFlight() == 3 })
 	w.publish(s, 1)
-	eventually(t, "another is", func() bool { return call.inFlight() == 4 })
+	testenv.Eventually(t, "another is", func() bool { return call.inFlight() == 4 })
 	w.publish(s, 1)
 	if f := failureOf(<-call.ended); f.reason != fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER {
 		t.Errorf("it ended with %+v", f)
@@ -91,7 +92,7 @@ func TestPlaceOfACallThatGRPCForgot(t *testing.T) {
 		t.Errorf("%d places are taken", n)
 	}
 	call.stream.forget()
-	eventually(t, "the place is free", func() bool {
+	testenv.Eventually(t, "the place is free", func() bool {
 		runtime.GC()
 		return w.server.calls.Load() == 0
 	})

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -55,9 +56,7 @@ func TestEncodeFrameEqualsProtoMarshal(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			message := &fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{frameProto(frame)}}
 			want, err := proto.MarshalOptions{Deterministic: true}.Marshal(message)
-			if err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, err)
 			got := EncodeFrame(frame)
 			if !bytes.Equal(got, want) {
 				t.Errorf("EncodeFrame wrote\n%x\nproto.Marshal\n%x", got[:min(len(got), 200)], want[:min(len(want), 200)])
@@ -84,9 +83,7 @@ func FuzzEncodeFrame(f *testing.F) {
 		}
 		want, err := proto.MarshalOptions{Deterministic: true}.Marshal(
 			&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{frameProto(frame)}})
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if got := EncodeFrame(frame); !bytes.Equal(got, want) {
 			t.Errorf("EncodeFrame wrote\n%x\nproto.Marshal\n%x", got, want)
 		}
@@ -100,14 +97,10 @@ func TestCodecPassesEncodedFramesThrough(t *testing.T) {
 		frames = append(frames, EncodeFrame(backlog.Frame{Position: backlog.Position{Epoch: 1, Sequence: uint64(i + 1)}}))
 	}
 	data, err := newCodec().Marshal(&outgoing{frames: frames, flight: newInFlight(newConnection(noConn{}), nil)})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer data.Free()
 	var message fanfarev1.SubscribeResponse
-	if err := newCodec().Unmarshal(data, &message); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, newCodec().Unmarshal(data, &message))
 	if len(message.GetFrames()) != 3 {
 		t.Fatalf("three frames were decoded as %d", len(message.GetFrames()))
 	}

@@ -245,7 +245,7 @@ var storeFailures = []struct {
 		message: storeUnavailable,
 	},
 	{
-		sentinel: backlog.ErrOtherServer, code: codes.Unavailable,
+		sentinel: backlog.ErrOriginMismatch, code: codes.Unavailable,
 		reason: fanfarev1.ErrorReason_ERROR_REASON_STORE_UNAVAILABLE, retryIn: retryStore,
 		message: storeUnavailable,
 	},

@@ -46,7 +46,7 @@ func TestFailureOf(t *testing.T) {
 		"unavailable":        {err: wrapped(backlog.ErrUnavailable), code: codes.Unavailable, reason: "STORE_UNAVAILABLE", retry: true},
 		"unavailable by a deadline of its own": {err: fmt.Errorf("%w: %w", backlog.ErrUnavailable, context.DeadlineExceeded),
 			code: codes.Unavailable, reason: "STORE_UNAVAILABLE", retry: true},
-		"other server":       {err: wrapped(backlog.ErrOtherServer), code: codes.Unavailable, reason: "STORE_UNAVAILABLE", retry: true},
+		"other server":       {err: wrapped(backlog.ErrOriginMismatch), code: codes.Unavailable, reason: "STORE_UNAVAILABLE", retry: true},
 		"queue full":         {err: wrapped(backlog.ErrPublishQueueFull), code: codes.ResourceExhausted, reason: "PUBLISH_QUEUE_FULL", retry: true},
 		"notification queue": {err: wrapped(backlog.ErrNotificationQueueFull), code: codes.ResourceExhausted, reason: "NOTIFICATION_QUEUE_FULL", retry: true},
 		"disk full":          {err: wrapped(backlog.ErrDiskFull), code: codes.ResourceExhausted, reason: "DISK_FULL", retry: true},
@@ -115,7 +115,7 @@ func TestWordsOfAnUnavailableStore(t *testing.T) {
 		{failureOf(err), "the store is not available; nothing was stored", "the store is not available; nothing was stored: load: " + driverText},
 		{readFailureOf(err), "the store is not available", "the store is not available: load: " + driverText},
 		{failureOf(backlog.ErrUnavailable), "the store is not available; nothing was stored", "the store is not available; nothing was stored"},
-		{readFailureOf(backlog.ErrOtherServer), "the store is not available", "the store is not available: " + backlog.ErrOtherServer.Error()},
+		{readFailureOf(backlog.ErrOriginMismatch), "the store is not available", "the store is not available: " + backlog.ErrOriginMismatch.Error()},
 		{failureOf(wrapped(backlog.ErrOutcomeUnknown)), backlog.ErrOutcomeUnknown.Error(), backlog.ErrOutcomeUnknown.Error() + ": publish: " + driverText},
 	} {
 		if got := status.Convert(c.f).Message(); got != c.message {

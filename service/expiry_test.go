@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -33,9 +34,7 @@ func testKey() auth.Key {
 func testVerifier(t *testing.T) *auth.Verifier {
 	t.Helper()
 	v, err := auth.NewVerifier(t.Context(), auth.Config{Keys: []auth.Key{testKey()}, Leeway: testLeeway})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return v
 }
 
@@ -52,9 +51,7 @@ func grant(subject string, channels ...string) auth.Grant {
 func signed(t *testing.T, g auth.Grant) string {
 	t.Helper()
 	token, err := auth.Sign(testKey(), g)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return token
 }
 
@@ -68,9 +65,7 @@ func newExpiryWorld(t *testing.T, channels ...string) *deliveryWorld {
 		c.Verifier = verifier
 	})
 	caller, err := verifier.Verify(t.Context(), signed(t, grant("somebody", channels...)))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	w.caller = caller
 	return w
 }
@@ -95,11 +90,11 @@ func TestSubscriptionEndsWithItsToken(t *testing.T) {
 		call := w.subscribe(chatLobby, newConnection(noConn{}))
 		w.publishEach(chatLobby, 3)
 		call.takeAll()
-		elapse(testLifetime + testLeeway - time.Nanosecond)
+		time.Sleep(testLifetime + testLeeway - time.Nanosecond)
 		w.publish(chatLobby, 1)
 		call.takeAll()
 		call.goesOn()
-		elapse(time.Nanosecond)
+		time.Sleep(time.Nanosecond)
 		hasExpired(t, call.end())
 		if took := time.Since(begun); took != testLifetime+testLeeway {
 			t.Errorf("it ended after %s", took)
@@ -121,7 +116,7 @@ func TestNoFrameFollowsTheEndOfAToken(t *testing.T) {
 				w.store.size = 100 << 10
 			}
 			call := w.subscribe(chatLobby, newConnection(noConn{}))
-			elapse(testLifetime) // below the time in which it must take something
+			time.Sleep(testLifetime) // below the time in which it must take something
 			w.publishEach(chatLobby, 20)
 			if n := call.inFlight(); n < 1 || n > maxInFlight {
 				t.Fatalf("%d messages are in flight", n)
@@ -145,7 +140,7 @@ func TestCallThatHasNotBegunEndsWithItsToken(t *testing.T) {
 		w := newExpiryWorld(t, "chat")
 		w.store.held = make(chan struct{})
 		call := w.subscribe(chatLobby, newConnection(noConn{}))
-		elapse(testLifetime + testLeeway)
+		time.Sleep(testLifetime + testLeeway)
 		hasExpired(t, call.end())
 		close(w.store.held)
 		call.takeAll()
@@ -163,11 +158,11 @@ func TestSessionEndsWithItsToken(t *testing.T) {
 		w.publishEach(chatLobby, 3)
 		s.takeAll()
 		s.isWhole(1, 3)
-		elapse(testLifetime + testLeeway - time.Nanosecond)
+		time.Sleep(testLifetime + testLeeway - time.Nanosecond)
 		w.publish(chatLobby, 1)
 		s.takeAll()
 		s.goesOn()
-		elapse(time.Nanosecond)
+		time.Sleep(time.Nanosecond)
 		hasExpired(t, s.end())
 		w.publish(chatLobby, 1)
 		s.takeAll()
@@ -191,7 +186,7 @@ func TestSessionGoesOnWithAnotherToken(t *testing.T) {
 		s.subscribe(1, chatLobby)
 		s.takeAll()
 		for range 10 {
-			elapse(testLifetime / 2)
+			time.Sleep(testLifetime / 2)
 			s.authenticate(signed(t, grant("somebody", "chat")))
 			responses := s.takeAll()
 			i := slices.IndexFunc(responses, func(r *fanfarev1.SessionResponse) bool { return r.GetAuthenticated() != nil })
@@ -242,7 +237,7 @@ func TestAnotherTokenEndsWhatItDoesNotAllow(t *testing.T) {
 		}
 		ended := map[uint32]bool{}
 		for _, r := range responses[at:] {
-			for _, number := range r.GetNumbers() {
+			for _, number := range r.GetSubscriptionIds() {
 				if number%3 != 2 && r.GetEnded() == nil {
 					t.Errorf("%d was sent %s", number, shortened(r))
 				}
@@ -289,7 +284,7 @@ func TestAnotherTokenEndsWhatHasNotBegun(t *testing.T) {
 		s.authenticate(signed(t, grant("somebody", "b")))
 		for _, r := range s.takeAll() {
 			if e := r.GetEnded().GetError(); e != nil && e.GetReason() != fanfarev1.ErrorReason_ERROR_REASON_PERMISSION_DENIED {
-				t.Errorf("%v ended with %v", r.GetNumbers(), e)
+				t.Errorf("%v ended with %v", r.GetSubscriptionIds(), e)
 			}
 		}
 		if s.subs[1] != nil || s.subs[2] != nil || s.subs[3] == nil {
@@ -340,7 +335,7 @@ func TestExpiredTokenEndsTheSession(t *testing.T) {
 		short := grant("somebody", "chat")
 		short.Lifetime = time.Second
 		token := signed(t, short)
-		elapse(time.Second + testLeeway)
+		time.Sleep(time.Second + testLeeway)
 		s.authenticate(token)
 		hasExpired(t, s.end())
 	})
@@ -393,7 +388,7 @@ func TestCallsWithoutAnEndGoOn(t *testing.T) {
 				w.caller = auth.Trusted()
 				call := w.subscribe(chatLobby, newConnection(noConn{}))
 				call.stream.takeEverything()
-				elapse(24 * time.Hour)
+				time.Sleep(24 * time.Hour)
 				call.goesOn()
 			})
 		})

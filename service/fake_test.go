@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
@@ -146,7 +147,7 @@ func (s *fakeStore) stateLocked(stream backlog.StreamName) backlog.StreamState {
 	return backlog.StreamState{
 		Stream:       stream,
 		Exists:       true,
-		OwnEpoch:     fakeEpoch,
+		StreamEpoch:  fakeEpoch,
 		Head:         s.positionLocked(stream, head),
 		Base:         s.positionLocked(stream, head-min(head, bounds.Backlog)),
 		Backlog:      bounds.Backlog,
@@ -243,11 +244,11 @@ func (*hangingStore) Ping(ctx context.Context) error {
 // fakeBus listens or not, as told.
 type fakeBus struct {
 	mu        sync.Mutex // guards what follows
-	listening backlog.Listening
+	listening backlog.ListenSession
 	changed   chan struct{} // closed by set; nil before anybody waits
 }
 
-func (b *fakeBus) Ensure(ctx context.Context) (backlog.Listening, error) {
+func (b *fakeBus) Ensure(ctx context.Context) (backlog.ListenSession, error) {
 	for {
 		b.mu.Lock()
 		if b.changed == nil {
@@ -255,18 +256,18 @@ func (b *fakeBus) Ensure(ctx context.Context) (backlog.Listening, error) {
 		}
 		listening, changed := b.listening, b.changed
 		b.mu.Unlock()
-		if listening.Number != 0 {
+		if listening.ID != 0 {
 			return listening, nil
 		}
 		select {
 		case <-changed:
 		case <-ctx.Done():
-			return backlog.Listening{}, ctx.Err()
+			return backlog.ListenSession{}, ctx.Err()
 		}
 	}
 }
 
-func (b *fakeBus) Current() backlog.Listening {
+func (b *fakeBus) Current() backlog.ListenSession {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.listening
@@ -275,7 +276,7 @@ func (b *fakeBus) Current() backlog.Listening {
 func (b *fakeBus) set(number uint64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.listening = backlog.Listening{Number: number}
+	b.listening = backlog.ListenSession{ID: number}
 	if b.changed != nil {
 		close(b.changed)
 		b.changed = nil
@@ -303,15 +304,11 @@ func serve(t *testing.T, s *Server) (fanfarev1.FanfareServiceClient, *grpc.Clien
 	g := grpc.NewServer(s.ServerOptions()...)
 	s.Register(g)
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	served := make(chan error, 1)
 	go func() { served <- g.Serve(listener) }()
 	conn, err := grpc.NewClient(listener.Addr().String(), insecureOptions()...)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() {
 		_ = conn.Close()
 		g.Stop()
@@ -324,20 +321,3 @@ func serve(t *testing.T, s *Server) (fanfarev1.FanfareServiceClient, *grpc.Clien
 func insecureOptions() []grpc.DialOption {
 	return []grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials())}
 }
-
-// eventually waits for a condition.
-func eventually(t *testing.T, what string, condition func() bool) {
-	t.Helper()
-	deadline := time.Now().Add(time.Minute)
-	look := time.NewTicker(time.Millisecond)
-	defer look.Stop()
-	for !condition() {
-		if time.Now().After(deadline) {
-			t.Fatalf("it did not come true within a minute that %s", what)
-		}
-		<-look.C
-	}
-}
-
-// elapse lets the clock of a synctest bubble, which no test waits for, run on.
-func elapse(d time.Duration) { <-time.After(d) }

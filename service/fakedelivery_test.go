@@ -124,13 +124,13 @@ func newDeliveryWorldOn(t *testing.T, hubConfig hub.Config, configure func(*Conf
 
 func (w *deliveryWorld) listen(number uint64) {
 	w.bus.set(number)
-	w.hub.Listening(backlog.Listening{Number: number})
+	w.hub.OnListen(backlog.ListenSession{ID: number})
 }
 
 // lose ends the listening.
 func (w *deliveryWorld) lose() {
 	w.bus.set(0)
-	w.hub.Lost(nil)
+	w.hub.OnDisconnect(nil)
 }
 
 func (w *deliveryWorld) head(s backlog.StreamName) uint64 {
@@ -147,10 +147,10 @@ func (w *deliveryWorld) publish(s backlog.StreamName, n int) {
 	for i := range announcements {
 		p := w.store.number(backlog.Publication{Stream: s}).Position
 		announcements[i] = backlog.Announcement{
-			Kind:     backlog.AnnounceFrame,
-			Stream:   s,
-			OwnEpoch: fakeEpoch,
-			Frame:    backlog.Frame{Position: p, Created: time.Now(), Payload: w.store.payload(p.Sequence)},
+			Kind:        backlog.AnnounceFrame,
+			Stream:      s,
+			StreamEpoch: fakeEpoch,
+			Frame:       backlog.Frame{Position: p, Created: time.Now(), Payload: w.store.payload(p.Sequence)},
 		}
 	}
 	w.hub.Announce(announcements)
@@ -164,7 +164,7 @@ func (w *deliveryWorld) publishEphemeral(s backlog.StreamName, n int) {
 	announcements := make([]backlog.Announcement, n)
 	for i := range announcements {
 		announcements[i] = backlog.Announcement{
-			Kind: backlog.AnnounceEphemeral, Stream: s, OwnEpoch: fakeEpoch,
+			Kind: backlog.AnnounceEphemeral, Stream: s, StreamEpoch: fakeEpoch,
 			Frame: backlog.Frame{Position: at, Created: time.Now(), Ephemeral: true},
 		}
 	}

@@ -91,19 +91,19 @@ func (s *fakeSession) subscribeWith(number uint32, name backlog.StreamName, cred
 	}
 	s.subs[number] = m
 	s.requests <- &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{Subscribe: &fanfarev1.SessionSubscribe{
-		Number: number, Request: &fanfarev1.SubscribeRequest{Channel: name.Channel, Scope: name.Scope}, Credit: credit,
+		SubscriptionId: number, Request: &fanfarev1.SubscribeRequest{Channel: name.Channel, Scope: name.Scope}, Credit: credit,
 	}}}
 }
 
 func (s *fakeSession) unsubscribe(number uint32) {
-	s.requests <- &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Unsubscribe{Unsubscribe: &fanfarev1.SessionUnsubscribe{Number: number}}}
+	s.requests <- &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Unsubscribe{Unsubscribe: &fanfarev1.SessionUnsubscribe{SubscriptionId: number}}}
 }
 
 func (s *fakeSession) give(number uint32, credit uint64) {
 	if m := s.subs[number]; m != nil && m.credit != nil {
 		*m.credit += int64(credit)
 	}
-	s.requests <- &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Credit{Credit: &fanfarev1.SessionCredit{Number: number, Bytes: credit}}}
+	s.requests <- &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Credit{Credit: &fanfarev1.SessionCredit{SubscriptionId: number, Bytes: credit}}}
 }
 
 // take has the client take up to n messages, and returns them.
@@ -135,12 +135,12 @@ func (s *fakeSession) takeAll() []*fanfarev1.SessionResponse {
 }
 
 func shortened(r *fanfarev1.SessionResponse) string {
-	return fmt.Sprintf("%d frames, %v for %v", len(r.GetFrames()), r.GetNotice(), r.GetNumbers())
+	return fmt.Sprintf("%d frames, %v for %v", len(r.GetFrames()), r.GetNotice(), r.GetSubscriptionIds())
 }
 
 // check checks a response against what the client knows.
 func (s *fakeSession) check(r *fanfarev1.SessionResponse) error {
-	if len(r.GetNumbers()) == 0 {
+	if len(r.GetSubscriptionIds()) == 0 {
 		switch r.GetNotice().(type) {
 		case *fanfarev1.SessionResponse_Progress, *fanfarev1.SessionResponse_Status, *fanfarev1.SessionResponse_Closing,
 			*fanfarev1.SessionResponse_Authenticated:
@@ -148,13 +148,13 @@ func (s *fakeSession) check(r *fanfarev1.SessionResponse) error {
 		}
 		return errors.New("it has no numbers")
 	}
-	if sorted := slices.Clone(r.GetNumbers()); true {
+	if sorted := slices.Clone(r.GetSubscriptionIds()); true {
 		slices.Sort(sorted)
-		if len(slices.Compact(sorted)) != len(r.GetNumbers()) {
+		if len(slices.Compact(sorted)) != len(r.GetSubscriptionIds()) {
 			return errors.New("it has a number twice")
 		}
 	}
-	for _, number := range r.GetNumbers() {
+	for _, number := range r.GetSubscriptionIds() {
 		m := s.subs[number]
 		if m == nil {
 			return fmt.Errorf("%d is not subscribed", number)

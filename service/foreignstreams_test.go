@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	reflectionv1 "google.golang.org/grpc/reflection/grpc_reflection_v1"
 
@@ -15,29 +16,19 @@ import (
 func TestReflectionEndsWithItsToken(t *testing.T) {
 	g := newGuarded(t)
 	v, err := auth.NewVerifier(t.Context(), auth.Config{Keys: []auth.Key{testKey()}, Leeway: -1})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	g.Server.cfg.Verifier = v
 	ctx := with(t.Context(), "Bearer "+signed(t, auth.Grant{Lifetime: 4 * time.Second, Permissions: auth.Permissions{Admin: true}}))
 	watch, err := grpc_health_v1.NewHealthClient(g.conn).Watch(ctx, &grpc_health_v1.HealthCheckRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := watch.Recv(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
+	_, err = watch.Recv()
+	require.NoError(t, err)
 	call, err := reflectionv1.NewServerReflectionClient(g.conn).ServerReflectionInfo(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	list := &reflectionv1.ServerReflectionRequest{MessageRequest: &reflectionv1.ServerReflectionRequest_ListServices{}}
-	if err := call.Send(list); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := call.Recv(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, call.Send(list))
+	_, err = call.Recv()
+	require.NoError(t, err)
 	ended := make(chan error, 1)
 	go func() {
 		_, err := call.Recv()

@@ -186,7 +186,7 @@ func (h *healthService) askStore(ctx context.Context) error {
 func (h *healthService) watchBus(ctx context.Context) {
 	var before uint64
 	for ctx.Err() == nil {
-		listening := h.bus.Current().Number
+		listening := h.bus.Current().ID
 		changed := listening != before
 		before = listening
 		h.observe(func(s *healthState) {

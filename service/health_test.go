@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -36,9 +37,7 @@ func (w *healthWorld) running(f func()) {
 	go func() { done <- w.run(ctx) }()
 	f()
 	cancel()
-	if err := <-done; err != nil {
-		w.t.Error(err)
-	}
+	assert.NoError(w.t, <-done)
 }
 
 // after lets time pass.
@@ -58,9 +57,7 @@ func (w *healthWorld) want(ready bool) {
 
 func (w *healthWorld) status(name string) bool {
 	answer, err := w.Check(w.t.Context(), &grpc_health_v1.HealthCheckRequest{Service: name})
-	if err != nil {
-		w.t.Error(err)
-	}
+	assert.NoError(w.t, err)
 	return answer.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVING
 }
 

@@ -13,6 +13,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/service/hub"
 )
@@ -50,9 +52,9 @@ func readHealthz(t *testing.T, s *Server) (code int, document healthz) {
 func TestHealthzDocument(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // time is 2000-01-01T00:00:00Z
 		s := healthzServer(t, Config{Version: "v1.2.3", Instance: "db1-17"})
-		elapse(time.Second)
+		time.Sleep(time.Second)
 		makeReady(s, time.Now())
-		elapse(1500 * time.Millisecond)
+		time.Sleep(1500 * time.Millisecond)
 		const want = `{
   "status": "ready",
   "since": "2000-01-01T00:00:01Z",
@@ -100,7 +102,7 @@ func TestHealthzFollowsReadiness(t *testing.T) {
 		// check waits for d and checks what is then said.
 		check := func(d time.Duration, ready bool, since time.Duration, reasons ...string) healthz {
 			t.Helper()
-			elapse(d)
+			time.Sleep(d)
 			w.want(ready)
 			code, document := readHealthz(t, s)
 			status, wantCode := "not ready", http.StatusServiceUnavailable
@@ -161,7 +163,7 @@ func TestHealthzOfAStoreThatHangs(t *testing.T) {
 		s := New(store, hub.New(bus, store, EncodeFrame, hub.Config{}), bus, Config{Logger: slog.New(slog.DiscardHandler)})
 		w := &healthWorld{t: t, healthService: s.health, bus: bus}
 		w.running(func() {
-			elapse(10 * time.Second)
+			time.Sleep(10 * time.Second)
 			code, document := readHealthz(t, s)
 			if want := []string{"the store does not answer within 2s"}; code != http.StatusServiceUnavailable || !slices.Equal(document.Reasons, want) {
 				t.Errorf("%d, %q; want %q", code, document.Reasons, want)
@@ -212,18 +214,12 @@ func TestHealthzOverHTTP(t *testing.T) {
 	call := func(method, path string) (*http.Response, string) {
 		t.Helper()
 		request, err := http.NewRequestWithContext(t.Context(), method, server.URL+path, strings.NewReader(""))
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		answer, err := server.Client().Do(request)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		defer answer.Body.Close() //nolint:errcheck // it was read
 		body, err := io.ReadAll(answer.Body)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if answer.Header.Get("Cache-Control") != "no-store" || answer.Header.Get("X-Content-Type-Options") != "nosniff" {
 			t.Errorf("%s %s has the headers %v", method, path, answer.Header)
 		}

@@ -60,9 +60,9 @@ func TestHeartbeatsOfAConnectionComeTogether(t *testing.T) {
 		var sent []*sendTimes
 		for i := range calls {
 			sent = append(sent, watch(w.subscribe(backlog.StreamName{Channel: "idle", Scope: fmt.Sprint(i)}, c)))
-			elapse(rand.N(2 * beat / calls))
+			time.Sleep(rand.N(2 * beat / calls))
 		}
-		elapse(beats * beat)
+		time.Sleep(beats * beat)
 		moments := map[time.Time]bool{}
 		total := 0
 		for _, s := range sent {
@@ -115,7 +115,7 @@ func TestHeartbeatsAreNeverLate(t *testing.T) {
 			all = all[:len(all)-1]
 		}
 		for range 2000 {
-			elapse(rand.N(beat / 10))
+			time.Sleep(rand.N(beat / 10))
 			switch s := (backlog.StreamName{Channel: "any", Scope: fmt.Sprint(rand.N(10))}); rand.N(4) {
 			case 0:
 				call := w.subscribe(s, connections[rand.N(len(connections))])
@@ -136,6 +136,6 @@ func TestHeartbeatsAreNeverLate(t *testing.T) {
 				t.Errorf("a connection keeps %d calls", n)
 			}
 		}
-		elapse(3 * beat) // no timer looks at nothing
+		time.Sleep(3 * beat) // no timer looks at nothing
 	})
 }

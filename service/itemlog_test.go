@@ -4,6 +4,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
@@ -14,13 +16,9 @@ func TestLinesOfSubscriptionsOfASessionSayWhoCalls(t *testing.T) {
 	s, log := loggedServer(t, nil)
 	client, _, _ := serve(t, s)
 	session, err := client.Session(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	refused := &fanfarev1.SessionSubscribe{Number: 1, Request: &fanfarev1.SubscribeRequest{}}
-	if err := session.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{Subscribe: refused}}); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
+	refused := &fanfarev1.SessionSubscribe{SubscriptionId: 1, Request: &fanfarev1.SubscribeRequest{}}
+	require.NoError(t, session.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{Subscribe: refused}}))
 	if answer, err := session.Recv(); err != nil || answer.GetEnded().GetError().GetField() != "request.channel" {
 		t.Fatalf("got %v, %v", answer, err)
 	}

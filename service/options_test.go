@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/encoding/gzip" // registers a compressor, as a client or another service of the process may
@@ -17,6 +19,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // lines is a log that keeps what was logged.
@@ -79,11 +82,11 @@ func TestCallsAreLogged(t *testing.T) {
 		{func() error { return nil }, codes.OK, "DEBUG", "grpc.code=OK"}, // and the server goes on
 	} {
 		outcome = test.outcome
-		_, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.NewFrame{Channel: "c", Payload: []byte("a secret")}})
+		_, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Payload: []byte("a secret")}})
 		if status.Code(err) != test.code || strings.Contains(fmt.Sprint(err), "10.0.0.7") || strings.Contains(fmt.Sprint(err), "a bug") {
 			t.Errorf("call %d ended with %v", i, err)
 		}
-		eventually(t, "the call is logged", func() bool { _, n := log.last(); return n == i+1 })
+		testenv.Eventually(t, "the call is logged", func() bool { _, n := log.last(); return n == i+1 })
 		line, _ := log.last()
 		if !strings.Contains(line, "level="+test.level) || !strings.Contains(line, test.has) || strings.Contains(line, "a secret") {
 			t.Errorf("call %d was logged as %s", i, line)
@@ -115,23 +118,17 @@ func TestResponsesAreNotCompressed(t *testing.T) {
 	seen := &compressions{}
 	compressing, err := grpc.NewClient(conn.Target(), append(insecureOptions(), grpc.WithStatsHandler(seen),
 		grpc.WithDefaultCallOptions(grpc.UseCompressor(gzip.Name)))...)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer compressing.Close() //nolint:errcheck // the test is over
 	client := fanfarev1.NewFanfareServiceClient(compressing)
-	frame := &fanfarev1.NewFrame{Channel: "c", Payload: make([]byte, 10_000)}
-	if _, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: frame}); err != nil {
-		t.Fatal(err)
-	}
+	frame := &fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, 10_000)}
+	_, err = client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: frame})
+	require.NoError(t, err)
 	stream, err := client.PublishStream(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	mustSend(t, stream, &fanfarev1.PublishStreamRequest{Frame: frame})
-	if _, err := stream.Recv(); err != nil {
-		t.Fatal(err)
-	}
+	_, err = stream.Recv()
+	require.NoError(t, err)
 	seen.mu.Lock()
 	defer seen.mu.Unlock()
 	if len(seen.seen) != 2 || seen.seen[0] != "" && seen.seen[0] != "identity" || seen.seen[1] != "" && seen.seen[1] != "identity" {
@@ -148,13 +145,12 @@ func TestRequestsAtTheLimitsFit(t *testing.T) {
 	}
 	batch := &fanfarev1.PublishBatchRequest{}
 	for range backlog.MaxBatchFrames {
-		batch.Frames = append(batch.Frames, &fanfarev1.NewFrame{Channel: "c", Headers: headers, Payload: make([]byte, backlog.MaxBatchBytes/backlog.MaxBatchFrames-100)})
+		batch.Frames = append(batch.Frames, &fanfarev1.FrameInput{Channel: "c", Headers: headers, Payload: make([]byte, backlog.MaxBatchBytes/backlog.MaxBatchFrames-100)})
 	}
-	if _, err := client.PublishBatch(t.Context(), batch); err != nil {
-		t.Error(err)
-	}
+	_, err := client.PublishBatch(t.Context(), batch)
+	assert.NoError(t, err)
 	// Above the limit the refusal names the field.
-	_, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.NewFrame{Channel: "c", Payload: make([]byte, 5<<20)}})
+	_, err = client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, 5<<20)}})
 	refusedField(t, err, "frame.payload")
 }
 

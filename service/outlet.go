@@ -280,7 +280,7 @@ func (o *outlet) tickLocked(now time.Time) {
 // partDueLocked tells the call to go. One that is too old waits for that while a new
 // one could not begin.
 func (o *outlet) partDueLocked(now time.Time) {
-	if !o.draining && (!o.source.beganLocked() || o.server.bus.Current().Number == 0) {
+	if !o.draining && (!o.source.beganLocked() || o.server.bus.Current().ID == 0) {
 		o.partAt = now.Add(time.Second + rand.N(o.server.cfg.MaxStreamAge/10+1))
 		return
 	}

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/mem"
@@ -16,6 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // read makes a call of ReadFrames through boundUntaken that is answered with page
@@ -47,9 +49,8 @@ func TestFurtherPagesWait(t *testing.T) {
 		untaken := make([]mem.BufferSlice, maxUntakenPages)
 		for i := range untaken {
 			var err error
-			if untaken[i], err = read(ctx, pageOf("x"), nil); err != nil {
-				t.Fatal(err)
-			}
+			untaken[i], err = read(ctx, pageOf("x"), nil)
+			require.NoError(t, err)
 		}
 		given, giveUp := context.WithCancel(ctx)
 		results := make(chan error, 1)
@@ -118,10 +119,8 @@ func TestPlacesOfPagesComeBack(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newConnection(noConn{})
-			if err := call(on(t.Context(), c)); err != nil {
-				t.Fatal(err)
-			}
-			eventually(t, "all places are free", func() bool {
+			require.NoError(t, call(on(t.Context(), c)))
+			testenv.Eventually(t, "all places are free", func() bool {
 				if name == "forgotten by grpc" {
 					runtime.GC()
 				}

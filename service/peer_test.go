@@ -6,12 +6,14 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/test/bufconn"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 type httpAddr string
@@ -30,9 +32,7 @@ func TestLinesSayWhoCalls(t *testing.T) {
 	t.Cleanup(served.Stop)
 	within, err := grpc.NewClient("passthrough:///inside", append(insecureOptions(),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return inside.DialContext(ctx) }))...)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { _ = within.Close() })
 	forwarded := func(addresses ...string) context.Context {
 		ctx := with(t.Context(), "Bearer "+signed(t, grant("somebody", "chat")))
@@ -67,7 +67,7 @@ func TestLinesSayWhoCalls(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			before := len(g.log.String())
 			c.call()
-			eventually(t, "a line that says "+c.want, func() bool { return strings.Contains(g.log.String()[before:], c.want) })
+			testenv.Eventually(t, "a line that says "+c.want, func() bool { return strings.Contains(g.log.String()[before:], c.want) })
 			if line := g.log.String()[before:]; strings.Contains(line, c.not) {
 				t.Errorf("the log says %s", line)
 			}

@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
@@ -19,14 +21,13 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/hub"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func setPolicy(t *testing.T, s *Server, p *fanfarev1.Policy) *fanfarev1.Bounds {
 	t.Helper()
 	answer, err := s.SetPolicy(t.Context(), &fanfarev1.SetPolicyRequest{Policy: p})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return answer.GetEffective()
 }
 
@@ -48,17 +49,13 @@ func TestPolicies(t *testing.T) {
 	get := func(channel string, prefix bool) *fanfarev1.GetPolicyResponse {
 		t.Helper()
 		answer, err := s.GetPolicy(t.Context(), &fanfarev1.GetPolicyRequest{Channel: channel, Prefix: prefix})
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		return answer
 	}
 	list := func() *fanfarev1.ListPoliciesResponse {
 		t.Helper()
 		answer, err := s.ListPolicies(t.Context(), &fanfarev1.ListPoliciesRequest{})
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		return answer
 	}
 	wantProto(t, "what nobody set", get("chat/x", false), &fanfarev1.GetPolicyResponse{
@@ -151,9 +148,7 @@ func TestPolicyRequestsNameTheFieldOutsideItsLimit(t *testing.T) {
 func TestPolicyThatIsNotUTF8(t *testing.T) {
 	encoded := invalidUTF8(t, &fanfarev1.SetPolicyRequest{Policy: &fanfarev1.Policy{Channel: "a@@"}})
 	var request fanfarev1.SetPolicyRequest
-	if err := newCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(encoded)}, &request); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, newCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(encoded)}, &request))
 	_, err := testServer(t, nil).SetPolicy(t.Context(), &request)
 	refusedField(t, err, "policy.channel")
 }
@@ -219,12 +214,10 @@ func runHub(t *testing.T, s *Server, bus *fakeBus) {
 	go func() { done <- s.hub.Run(ctx) }()
 	t.Cleanup(func() {
 		cancel()
-		if err := <-done; err != nil {
-			t.Error(err)
-		}
+		assert.NoError(t, <-done)
 	})
 	bus.set(1)
-	s.hub.Listening(bus.Current())
+	s.hub.OnListen(bus.Current())
 }
 
 // oldest is what a new subscription is told may be replayed.
@@ -233,13 +226,9 @@ func oldest(t *testing.T, client fanfarev1.FanfareServiceClient, channel string)
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
 	stream, err := client.Subscribe(ctx, &fanfarev1.SubscribeRequest{Channel: channel})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	message, err := stream.Recv()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	cancel()
 	for err == nil {
 		_, err = stream.Recv()
@@ -257,15 +246,14 @@ func oldest(t *testing.T, client fanfarev1.FanfareServiceClient, channel string)
 // hub refreshes its tails.
 func TestPolicyReachesEveryAnswer(t *testing.T) {
 	store, bus := &fakeStore{}, &fakeBus{}
-	h := hub.New(bus, store, EncodeFrame, hub.Config{ReReadInterval: time.Hour})
+	h := hub.New(bus, store, EncodeFrame, hub.Config{ResyncInterval: time.Hour})
 	s := New(store, h, bus, Config{Logger: slog.New(slog.DiscardHandler), DrainDelay: -1})
 	runHub(t, s, bus)
-	store.policySet = h.Hint // as a store's bus does
+	store.policySet = h.Resync // as a store's bus does
 	client, _, _ := serve(t, s)
 	for range 10 {
-		if _, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.NewFrame{Channel: "chat/x"}}); err != nil {
-			t.Fatal(err)
-		}
+		_, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "chat/x"}})
+		require.NoError(t, err)
 	}
 	if got := oldest(t, client, "chat/x"); got != 1 {
 		t.Fatalf("a subscription begins with frame %d", got)
@@ -288,6 +276,6 @@ func TestPolicyReachesEveryAnswer(t *testing.T) {
 		if err != nil || uint64(len(page.GetFrames())) != 11-step.oldest {
 			t.Errorf("%v: ReadFrames returns %d frames, %v", step.policy, len(page.GetFrames()), err)
 		}
-		eventually(t, "a subscription begins there", func() bool { return oldest(t, client, "chat/x") == step.oldest })
+		testenv.Eventually(t, "a subscription begins there", func() bool { return oldest(t, client, "chat/x") == step.oldest })
 	}
 }

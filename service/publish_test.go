@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -21,20 +22,18 @@ func TestUnknownOutcomesOfFramesWithoutAKey(t *testing.T) {
 	s := testServer(t, store)
 	stream := openPublishStream(t, store)
 	for name, c := range map[string]struct {
-		frame *fanfarev1.NewFrame
+		frame *fanfarev1.FrameInput
 		want  string
 	}{
-		"with a key":    {&fanfarev1.NewFrame{Channel: "a", IdempotencyKey: "k"}, "retry with the same idempotency key"},
-		"without a key": {&fanfarev1.NewFrame{Channel: "a"}, "without an idempotency key"},
-		"ephemeral":     {&fanfarev1.NewFrame{Channel: "a", Ephemeral: true}, "without an idempotency key"},
+		"with a key":    {&fanfarev1.FrameInput{Channel: "a", IdempotencyKey: "k"}, "retry with the same idempotency key"},
+		"without a key": {&fanfarev1.FrameInput{Channel: "a"}, "without an idempotency key"},
+		"ephemeral":     {&fanfarev1.FrameInput{Channel: "a", Ephemeral: true}, "without an idempotency key"},
 	} {
 		_, single := s.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: c.frame})
-		_, batch := s.PublishBatch(t.Context(), &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.NewFrame{{Channel: "a", IdempotencyKey: "other"}, c.frame}})
+		_, batch := s.PublishBatch(t.Context(), &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{{Channel: "a", IdempotencyKey: "other"}, c.frame}})
 		mustSend(t, stream, &fanfarev1.PublishStreamRequest{Frame: c.frame})
 		answer, err := stream.Recv()
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		for way, message := range map[string]string{
 			"Publish": status.Convert(single).Message(), "PublishBatch": status.Convert(batch).Message(), "PublishStream": answer.GetError().GetMessage(),
 		} {

@@ -135,7 +135,7 @@ func (p *pipeline) receive(ctx context.Context) error {
 // submit waits for room, until ctx ends, and hands one request to the store, which
 // may withdraw it when publishing ends.
 func (p *pipeline) submit(ctx, publishing context.Context, request *fanfarev1.PublishStreamRequest) error {
-	number := request.GetNumber()
+	number := request.GetRequestId()
 	publication, invalid := p.server.publication("frame", request.GetFrame())
 	caller := p.server.caller(p.stream.Context())
 	switch {
@@ -166,8 +166,8 @@ func (p *pipeline) submit(ctx, publishing context.Context, request *fanfarev1.Pu
 			return
 		}
 		p.answers <- answer{weight: weight, response: &fanfarev1.PublishStreamResponse{
-			Number:  number,
-			Outcome: &fanfarev1.PublishStreamResponse_Published{Published: p.server.published(o)},
+			RequestId: number,
+			Outcome:   &fanfarev1.PublishStreamResponse_Published{Published: p.server.published(o)},
 		}}
 	})
 	return nil
@@ -177,8 +177,8 @@ func (p *pipeline) refused(number uint64, weight int64, err error) answer {
 	f := failureOf(err)
 	p.server.logItem(p.stream.Context(), "a frame of PublishStream", "refused a frame of a PublishStream", f)
 	return answer{weight: weight, response: &fanfarev1.PublishStreamResponse{
-		Number:  number,
-		Outcome: &fanfarev1.PublishStreamResponse_Error{Error: f.item()},
+		RequestId: number,
+		Outcome:   &fanfarev1.PublishStreamResponse_Error{Error: f.item()},
 	}}
 }
 

@@ -11,6 +11,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
@@ -20,6 +22,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // heldStore answers publications when the test says so.
@@ -55,24 +58,20 @@ func (s *heldStore) release(i int, sequence uint64) {
 }
 
 func publishRequest(number uint64, channel string) *fanfarev1.PublishStreamRequest {
-	return &fanfarev1.PublishStreamRequest{Number: number, Frame: &fanfarev1.NewFrame{Channel: channel}}
+	return &fanfarev1.PublishStreamRequest{RequestId: number, Frame: &fanfarev1.FrameInput{Channel: channel}}
 }
 
 func openPublishStream(t *testing.T, store backlog.Store) fanfarev1.FanfareService_PublishStreamClient {
 	t.Helper()
 	client, _, _ := serve(t, testServer(t, store))
 	stream, err := client.PublishStream(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return stream
 }
 
 func mustSend(t *testing.T, stream fanfarev1.FanfareService_PublishStreamClient, request *fanfarev1.PublishStreamRequest) {
 	t.Helper()
-	if err := stream.Send(request); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, stream.Send(request))
 }
 
 func TestPublishStreamKeepsOrderAndAnswersAll(t *testing.T) {
@@ -93,10 +92,8 @@ func TestPublishStreamKeepsOrderAndAnswersAll(t *testing.T) {
 		if errors.Is(err, io.EOF) {
 			break
 		}
-		if err != nil {
-			t.Fatal(err)
-		}
-		answers[answer.GetNumber()] = answer.GetPublished().GetPosition().GetSequence()
+		require.NoError(t, err)
+		answers[answer.GetRequestId()] = answer.GetPublished().GetPosition().GetSequence()
 	}
 	if len(answers) != n {
 		t.Fatalf("%d of %d requests were answered", len(answers), n)
@@ -114,28 +111,26 @@ func TestPublishStreamAnswersAsTheyCome(t *testing.T) {
 	stream := openPublishStream(t, store)
 	mustSend(t, stream, publishRequest(1, "a"))
 	mustSend(t, stream, publishRequest(2, "b"))
-	mustSend(t, stream, &fanfarev1.PublishStreamRequest{Number: 3})
+	mustSend(t, stream, &fanfarev1.PublishStreamRequest{RequestId: 3})
 	mustSend(t, stream, publishRequest(4, "a\n"))
-	eventually(t, "two publications wait", func() bool { return store.waiting() == 2 })
+	testenv.Eventually(t, "two publications wait", func() bool { return store.waiting() == 2 })
 	store.release(1, 7)
 	for _, want := range []struct {
 		number uint64
 		field  string
 	}{{3, "frame"}, {4, "frame.channel"}} {
 		answer, err := stream.Recv()
-		if err != nil || answer.GetNumber() == 2 {
+		if err != nil || answer.GetRequestId() == 2 {
 			// The released one may come before or between.
 			answer, err = stream.Recv()
 		}
-		if err != nil || answer.GetNumber() != want.number || answer.GetError().GetField() != want.field ||
+		if err != nil || answer.GetRequestId() != want.number || answer.GetError().GetField() != want.field ||
 			answer.GetError().GetReason() != fanfarev1.ErrorReason_ERROR_REASON_INVALID_FIELD {
 			t.Fatalf("got %v, %v; want an error for number %d", answer, err, want.number)
 		}
 	}
 	store.release(0, 1)
-	if err := stream.CloseSend(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, stream.CloseSend())
 	for {
 		if _, err := stream.Recv(); errors.Is(err, io.EOF) {
 			return
@@ -188,12 +183,11 @@ func TestPublishStreamIsBounded(t *testing.T) {
 			}
 		}
 	}()
-	eventually(t, "the bound is reached", func() bool { return store.waiting() == maxPipelinedFrames })
+	testenv.Eventually(t, "the bound is reached", func() bool { return store.waiting() == maxPipelinedFrames })
 	store.release(0, 1)
-	if _, err := stream.Recv(); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "one more is read", func() bool { return store.waiting() == maxPipelinedFrames+1 })
+	_, err := stream.Recv()
+	require.NoError(t, err)
+	testenv.Eventually(t, "one more is read", func() bool { return store.waiting() == maxPipelinedFrames+1 })
 	if n := len(store.submissions()); n != maxPipelinedFrames+1 {
 		t.Errorf("%d publications were submitted, the bound is %d", n, maxPipelinedFrames)
 	}
@@ -211,11 +205,9 @@ func TestPublishStreamHandsItsCancellationOn(t *testing.T) {
 	client, _, _ := serve(t, testServer(t, store))
 	ctx, cancel := context.WithCancel(t.Context())
 	stream, err := client.PublishStream(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	mustSend(t, stream, publishRequest(1, "a"))
-	eventually(t, "it was submitted", func() bool { return len(store.submissions()) == 1 })
+	testenv.Eventually(t, "it was submitted", func() bool { return len(store.submissions()) == 1 })
 	cancel()
 	select {
 	case <-cancelled:
@@ -273,9 +265,7 @@ func (c *fakePublishCall) SendMsg(message any) error {
 	}
 	defer data.Free()
 	answer := &fanfarev1.PublishStreamResponse{}
-	if err := proto.Unmarshal(data.Materialize(), answer); err != nil {
-		c.t.Error(err)
-	}
+	assert.NoError(c.t, proto.Unmarshal(data.Materialize(), answer))
 	c.answers <- answer
 	return nil
 }
@@ -308,11 +298,11 @@ func TestDrainAnswersWhatIsInFlight(t *testing.T) {
 		call := beginPublishStream(t, s)
 		call.send(1)
 		close(s.ending)
-		elapse(s.cfg.DrainGrace) // it has been told to go
+		time.Sleep(s.cfg.DrainGrace) // it has been told to go
 		call.send(2)
 		call.goesOn()
 		store.release(0, 5)
-		if answer := <-call.answers; answer.GetNumber() != 1 || answer.GetPublished().GetPosition().GetSequence() != 5 {
+		if answer := <-call.answers; answer.GetRequestId() != 1 || answer.GetPublished().GetPosition().GetSequence() != 5 {
 			t.Errorf("it was answered with %v", answer)
 		}
 		if f := failureOf(<-call.ended); f.reason != fanfarev1.ErrorReason_ERROR_REASON_DRAINING {
@@ -336,7 +326,7 @@ func TestDrainOfAFullPublishStream(t *testing.T) {
 		}
 		synctest.Wait()
 		close(s.ending)
-		elapse(s.cfg.DrainGrace) // it has been told to go
+		time.Sleep(s.cfg.DrainGrace) // it has been told to go
 		call.goesOn()
 		if n := store.waiting(); n != maxPipelinedFrames {
 			t.Fatalf("%d publications wait, the bound is %d", n, maxPipelinedFrames)
@@ -363,7 +353,7 @@ func TestPublishStreamOfItsAge(t *testing.T) {
 		s.cfg.MaxStreamAge = time.Hour
 		call := beginPublishStream(t, s)
 		call.send(1)
-		elapse(s.cfg.MaxStreamAge)
+		time.Sleep(s.cfg.MaxStreamAge)
 		call.send(2)
 		call.goesOn()
 		store.release(0, 5)
@@ -388,9 +378,7 @@ func TestDrainEndsHealthWatchers(t *testing.T) {
 	_, conn, g := serve(t, s)
 	makeReady(s, time.Now())
 	watch, err := grpc_health_v1.NewHealthClient(conn).Watch(t.Context(), &grpc_health_v1.HealthCheckRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	if answer, err := watch.Recv(); err != nil || answer.GetStatus() != grpc_health_v1.HealthCheckResponse_SERVING {
 		t.Fatalf("got %v, %v", answer, err)
 	}
@@ -403,9 +391,7 @@ func TestDrainEndsHealthWatchers(t *testing.T) {
 	if _, err := watch.Recv(); status.Code(err) != codes.Unavailable {
 		t.Errorf("the watch ended with %v", err)
 	}
-	if err := <-drained; err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, <-drained)
 	if took := time.Since(began); took > 20*time.Second {
 		t.Errorf("the drain took %s", took)
 	}
@@ -422,15 +408,13 @@ func TestDrainCutShort(t *testing.T) {
 	}
 	ended := make(chan error, 1)
 	go func() {
-		_, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.NewFrame{Channel: "c"}})
+		_, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c"}})
 		ended <- err
 	}()
-	eventually(t, "it was submitted", func() bool { return len(store.submissions()) == 1 })
+	testenv.Eventually(t, "it was submitted", func() bool { return len(store.submissions()) == 1 })
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if err := s.Drain(ctx, g); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, s.Drain(ctx, g))
 	if err := <-ended; err == nil {
 		t.Error("the publish succeeded")
 	}

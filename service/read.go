@@ -71,7 +71,7 @@ func (s *Server) readFrames(ctx context.Context, r frameRead) (*fanfarev1.ReadFr
 	for range maxReadFramesTries {
 		var response *fanfarev1.ReadFramesResponse
 		response, err = s.readFramesOnce(ctx, r)
-		if err == nil || !errors.Is(err, backlog.ErrTrimmed) && !errors.Is(err, backlog.ErrNumberingGone) {
+		if err == nil || !errors.Is(err, backlog.ErrTrimmed) && !errors.Is(err, backlog.ErrEpochGone) {
 			return response, err
 		}
 	}
@@ -84,17 +84,17 @@ func (s *Server) readFramesOnce(ctx context.Context, r frameRead) (*fanfarev1.Re
 		return nil, err
 	}
 	loaded := result.Streams[0]
-	verdict := hub.Judge(r.start, loaded)
+	verdict := hub.ResolveStart(r.start, loaded)
 	response := beginPage(loaded.State, verdict)
 	if verdict.Waits || verdict.After == loaded.State.Head {
 		return response, nil
 	}
 	page, err := s.store.ReadPage(ctx, r.origin, backlog.PageRequest{
-		Stream:    r.load.Stream,
-		OwnEpoch:  loaded.State.OwnEpoch,
-		After:     verdict.After,
-		MaxFrames: r.limit,
-		MaxBytes:  maxPageBytes,
+		Stream:      r.load.Stream,
+		StreamEpoch: loaded.State.StreamEpoch,
+		After:       verdict.After,
+		MaxFrames:   r.limit,
+		MaxBytes:    maxPageBytes,
 	})
 	if err != nil {
 		return nil, err
@@ -107,7 +107,7 @@ func (s *Server) readFramesOnce(ctx context.Context, r frameRead) (*fanfarev1.Re
 }
 
 // beginPage is the answer without frames.
-func beginPage(state backlog.StreamState, verdict hub.Verdict) *fanfarev1.ReadFramesResponse {
+func beginPage(state backlog.StreamState, verdict hub.StartResult) *fanfarev1.ReadFramesResponse {
 	response := &fanfarev1.ReadFramesResponse{
 		Next:   positionProto(verdict.After),
 		Head:   positionProto(state.Head),

@@ -70,7 +70,7 @@ func subscribeStart(req *fanfarev1.SubscribeRequest) (hub.Start, error) {
 
 // publication reads and checks a frame to publish. path is where in the request
 // the frame stands; it begins the names of fields in errors.
-func (s *Server) publication(path string, f *fanfarev1.NewFrame) (backlog.Publication, error) {
+func (s *Server) publication(path string, f *fanfarev1.FrameInput) (backlog.Publication, error) {
 	if f == nil {
 		return backlog.Publication{}, &backlog.LimitError{Field: path, Message: "must be set"}
 	}
@@ -104,7 +104,7 @@ func within(path string, err error) error {
 	return err
 }
 
-func checkPublication(f *fanfarev1.NewFrame, p *backlog.Publication, maxFrameBytes int) error {
+func checkPublication(f *fanfarev1.FrameInput, p *backlog.Publication, maxFrameBytes int) error {
 	if f.ExpectedEpoch != nil && f.ExpectedSequence == nil {
 		return &backlog.LimitError{Field: "expected_epoch", Message: "needs expected_sequence"}
 	}
@@ -127,7 +127,7 @@ func checkPublication(f *fanfarev1.NewFrame, p *backlog.Publication, maxFrameByt
 }
 
 // batch reads and checks the frames of a PublishBatch.
-func (s *Server) batch(frames []*fanfarev1.NewFrame) ([]backlog.Publication, error) {
+func (s *Server) batch(frames []*fanfarev1.FrameInput) ([]backlog.Publication, error) {
 	if len(frames) == 0 || len(frames) > backlog.MaxBatchFrames {
 		return nil, &backlog.LimitError{
 			Field:   "frames",

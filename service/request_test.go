@@ -6,6 +6,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -41,29 +43,29 @@ func TestPublishNamesTheFieldOutsideItsLimit(t *testing.T) {
 	above := uint64(1 << 63)
 	one := uint64(1)
 	for name, test := range map[string]struct {
-		frame *fanfarev1.NewFrame
+		frame *fanfarev1.FrameInput
 		field string
 	}{
 		"no frame":            {nil, "frame"},
-		"no channel":          {&fanfarev1.NewFrame{}, "frame.channel"},
-		"long channel":        {&fanfarev1.NewFrame{Channel: long}, "frame.channel"},
-		"line break":          {&fanfarev1.NewFrame{Channel: "a\nb"}, "frame.channel"},
-		"long scope":          {&fanfarev1.NewFrame{Channel: "c", Scope: long}, "frame.scope"},
-		"NUL in scope":        {&fanfarev1.NewFrame{Channel: "c", Scope: "\x00"}, "frame.scope"},
-		"long content type":   {&fanfarev1.NewFrame{Channel: "c", ContentType: long}, "frame.content_type"},
-		"reserved event type": {&fanfarev1.NewFrame{Channel: "c", EventType: "fanfare.gap"}, "frame.event_type"},
-		"event type with CR":  {&fanfarev1.NewFrame{Channel: "c", EventType: "a\rb"}, "frame.event_type"},
-		"long key":            {&fanfarev1.NewFrame{Channel: "c", IdempotencyKey: long}, "frame.idempotency_key"},
-		"too many headers":    {&fanfarev1.NewFrame{Channel: "c", Headers: manyHeaders}, "frame.headers"},
-		"large headers":       {&fanfarev1.NewFrame{Channel: "c", Headers: map[string]string{"h": strings.Repeat("v", 8<<10)}}, "frame.headers"},
-		"large payload":       {&fanfarev1.NewFrame{Channel: "c", Payload: make([]byte, 1<<20+1)}, "frame.payload"},
-		"expected sequence":   {&fanfarev1.NewFrame{Channel: "c", ExpectedSequence: &above}, "frame.expected_sequence"},
-		"expected epoch":      {&fanfarev1.NewFrame{Channel: "c", ExpectedSequence: &one, ExpectedEpoch: &above}, "frame.expected_epoch"},
-		"ephemeral with key":  {&fanfarev1.NewFrame{Channel: "c", Ephemeral: true, IdempotencyKey: "k"}, "frame.idempotency_key"},
-		"ephemeral at head":   {&fanfarev1.NewFrame{Channel: "c", Ephemeral: true, ExpectedSequence: &one}, "frame.expected_sequence"},
-		"ephemeral at epoch":  {&fanfarev1.NewFrame{Channel: "c", Ephemeral: true, ExpectedEpoch: &one}, "frame.expected_epoch"},
-		"large and ephemeral": {&fanfarev1.NewFrame{Channel: "c", Ephemeral: true, Payload: make([]byte, 1<<20+1)}, "frame.payload"},
-		"epoch alone":         {&fanfarev1.NewFrame{Channel: "c", ExpectedEpoch: &one}, "frame.expected_epoch"},
+		"no channel":          {&fanfarev1.FrameInput{}, "frame.channel"},
+		"long channel":        {&fanfarev1.FrameInput{Channel: long}, "frame.channel"},
+		"line break":          {&fanfarev1.FrameInput{Channel: "a\nb"}, "frame.channel"},
+		"long scope":          {&fanfarev1.FrameInput{Channel: "c", Scope: long}, "frame.scope"},
+		"NUL in scope":        {&fanfarev1.FrameInput{Channel: "c", Scope: "\x00"}, "frame.scope"},
+		"long content type":   {&fanfarev1.FrameInput{Channel: "c", ContentType: long}, "frame.content_type"},
+		"reserved event type": {&fanfarev1.FrameInput{Channel: "c", EventType: "fanfare.gap"}, "frame.event_type"},
+		"event type with CR":  {&fanfarev1.FrameInput{Channel: "c", EventType: "a\rb"}, "frame.event_type"},
+		"long key":            {&fanfarev1.FrameInput{Channel: "c", IdempotencyKey: long}, "frame.idempotency_key"},
+		"too many headers":    {&fanfarev1.FrameInput{Channel: "c", Headers: manyHeaders}, "frame.headers"},
+		"large headers":       {&fanfarev1.FrameInput{Channel: "c", Headers: map[string]string{"h": strings.Repeat("v", 8<<10)}}, "frame.headers"},
+		"large payload":       {&fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, 1<<20+1)}, "frame.payload"},
+		"expected sequence":   {&fanfarev1.FrameInput{Channel: "c", ExpectedSequence: &above}, "frame.expected_sequence"},
+		"expected epoch":      {&fanfarev1.FrameInput{Channel: "c", ExpectedSequence: &one, ExpectedEpoch: &above}, "frame.expected_epoch"},
+		"ephemeral with key":  {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, IdempotencyKey: "k"}, "frame.idempotency_key"},
+		"ephemeral at head":   {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, ExpectedSequence: &one}, "frame.expected_sequence"},
+		"ephemeral at epoch":  {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, ExpectedEpoch: &one}, "frame.expected_epoch"},
+		"large and ephemeral": {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, Payload: make([]byte, 1<<20+1)}, "frame.payload"},
+		"epoch alone":         {&fanfarev1.FrameInput{Channel: "c", ExpectedEpoch: &one}, "frame.expected_epoch"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			store := &fakeStore{}
@@ -77,24 +79,24 @@ func TestPublishNamesTheFieldOutsideItsLimit(t *testing.T) {
 }
 
 func TestPublishBatchLimits(t *testing.T) {
-	frames := func(n, payload int) []*fanfarev1.NewFrame {
-		out := make([]*fanfarev1.NewFrame, n)
+	frames := func(n, payload int) []*fanfarev1.FrameInput {
+		out := make([]*fanfarev1.FrameInput, n)
 		for i := range out {
-			out[i] = &fanfarev1.NewFrame{Channel: "c", Payload: make([]byte, payload)}
+			out[i] = &fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, payload)}
 		}
 		return out
 	}
 	s := testServer(t, nil)
 	for name, test := range map[string]struct {
-		frames []*fanfarev1.NewFrame
+		frames []*fanfarev1.FrameInput
 		field  string
 	}{
 		"none":          {nil, "frames"},
 		"too many":      {frames(1001, 0), "frames"},
 		"too large":     {frames(5, 1<<20-1), "frames"},
-		"one is nil":    {[]*fanfarev1.NewFrame{{Channel: "c"}, nil}, "frames[1]"},
-		"one has a key": {[]*fanfarev1.NewFrame{{Channel: "c"}, {Channel: "c", Ephemeral: true, IdempotencyKey: "k"}}, "frames[1].idempotency_key"},
-		"one is refuse": {[]*fanfarev1.NewFrame{{Channel: "c"}, {Channel: ""}}, "frames[1].channel"},
+		"one is nil":    {[]*fanfarev1.FrameInput{{Channel: "c"}, nil}, "frames[1]"},
+		"one has a key": {[]*fanfarev1.FrameInput{{Channel: "c"}, {Channel: "c", Ephemeral: true, IdempotencyKey: "k"}}, "frames[1].idempotency_key"},
+		"one is refuse": {[]*fanfarev1.FrameInput{{Channel: "c"}, {Channel: ""}}, "frames[1].channel"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := s.PublishBatch(t.Context(), &fanfarev1.PublishBatchRequest{Frames: test.frames})
@@ -207,9 +209,7 @@ func TestListStreamsPages(t *testing.T) {
 		req := &fanfarev1.ListStreamsRequest{PageSize: size}
 		for pages := 0; ; pages++ {
 			answer, err := s.ListStreams(t.Context(), req)
-			if err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, err)
 			for _, stream := range answer.GetStreams() {
 				got = append(got, stream.GetChannel()+"/"+stream.GetScope())
 			}
@@ -228,9 +228,8 @@ func TestListStreamsPages(t *testing.T) {
 
 func TestPageTokens(t *testing.T) {
 	token := pageToken("c", backlog.StreamName{Channel: "c", Scope: "s"})
-	if _, err := parsePageToken("c", token); err != nil {
-		t.Error(err)
-	}
+	_, err := parsePageToken("c", token)
+	assert.NoError(t, err)
 	for name, test := range map[string]struct{ channel, token string }{
 		"of another channel": {"d", token},
 		"garbage":            {"c", "%%%"},
@@ -252,8 +251,8 @@ func TestEphemeralFramesAreRefusedWithoutAnnouncements(t *testing.T) {
 	s := testServer(t, store)
 	s.cfg.RefuseEphemeral = true
 	client, _, _ := serve(t, s)
-	ephemeral := &fanfarev1.NewFrame{Channel: "c", Ephemeral: true}
-	durable := &fanfarev1.NewFrame{Channel: "c"}
+	ephemeral := &fanfarev1.FrameInput{Channel: "c", Ephemeral: true}
+	durable := &fanfarev1.FrameInput{Channel: "c"}
 	want := func(err error, message string) {
 		t.Helper()
 		f := status.Convert(err)
@@ -266,26 +265,22 @@ func TestEphemeralFramesAreRefusedWithoutAnnouncements(t *testing.T) {
 	}
 	_, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: ephemeral})
 	want(err, "this server does not listen")
-	_, err = client.PublishBatch(t.Context(), &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.NewFrame{durable, ephemeral}})
+	_, err = client.PublishBatch(t.Context(), &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{durable, ephemeral}})
 	want(err, "frames[1]: this server does not listen")
 	// What is wrong with the frame itself comes first.
-	_, err = client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.NewFrame{Ephemeral: true}})
+	_, err = client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Ephemeral: true}})
 	refusedField(t, err, "frame.channel")
 	if n := len(store.submissions()); n != 0 {
 		t.Errorf("%d frames reached the store", n)
 	}
 
 	stream, err := client.PublishStream(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	for number, frame := range []*fanfarev1.NewFrame{ephemeral, durable} {
-		if err := stream.Send(&fanfarev1.PublishStreamRequest{Number: uint64(number), Frame: frame}); err != nil {
-			t.Fatal(err)
-		}
+	require.NoError(t, err)
+	for number, frame := range []*fanfarev1.FrameInput{ephemeral, durable} {
+		require.NoError(t, stream.Send(&fanfarev1.PublishStreamRequest{RequestId: uint64(number), Frame: frame}))
 		answer, err := stream.Recv()
 		refused := answer.GetError().GetReason() == fanfarev1.ErrorReason_ERROR_REASON_EPHEMERAL_UNAVAILABLE
-		if err != nil || answer.GetNumber() != uint64(number) || refused != frame.GetEphemeral() {
+		if err != nil || answer.GetRequestId() != uint64(number) || refused != frame.GetEphemeral() {
 			t.Errorf("frame %d: %v, %v", number, answer, err)
 		}
 	}

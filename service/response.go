@@ -65,6 +65,6 @@ func (s *Server) streamProto(state backlog.StreamState) *fanfarev1.Stream {
 		Subscribers: uint32(s.hub.Subscribers(state.Stream)), //nolint:gosec // bounded by memory far below 2^32
 		Created:     timestampProto(state.Created),
 		Updated:     timestampProto(state.Updated),
-		Behind:      s.hub.Behind(&state),
+		Behind:      s.hub.MaxLag(&state),
 	}
 }

@@ -11,6 +11,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
@@ -231,7 +233,7 @@ func TestLookDuringALookEndsNoTurns(t *testing.T) {
 		w := newDeliveryWorld(t, nil)
 		c := newConnection(noConn{})
 		s := w.session(c)
-		elapse(time.Second)
+		time.Sleep(time.Second)
 		o := c.outbox.outlets()[0]
 		o.mu.Lock() // nobody can ask it
 		w.server.sender.look(c)
@@ -247,7 +249,7 @@ func TestLookDuringALookEndsNoTurns(t *testing.T) {
 		w.publish(name, 1)
 		s.takeAll()
 		s.isWhole(1, 1)
-		elapse(w.server.cfg.Heartbeat * 9 / 8)
+		time.Sleep(w.server.cfg.Heartbeat * 9 / 8)
 		if got := s.takeAll(); len(got) != 1 || got[0].GetProgress() == nil {
 			t.Errorf("the heartbeat is %v", got)
 		}
@@ -267,9 +269,7 @@ func TestLandingWhileATurnFindsNoRoom(t *testing.T) {
 	w := newDeliveryWorld(t, nil)
 	w.server.sender.setSpawn(func(func()) {}) // wake-ups are noted, and lead to nothing
 	d, err := w.server.begin(&fanfarev1.SubscribeRequest{Channel: "landing"}, &quotaStream{t: t, ctx: t.Context()})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer d.close()
 	var begun, landed atomic.Int64
 	reaches := func(n *atomic.Int64, round int64) {

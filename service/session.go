@@ -326,8 +326,8 @@ func (s *session) answerLocked(answer *fanfarev1.SessionResponse) {
 	s.answered += answerWeight(answer)
 	if n := len(s.answers); n > 0 && answer.GetUnsubscribed() != nil {
 		last := s.answers[n-1]
-		if last.GetUnsubscribed() != nil && len(last.GetNumbers()) < maxNumbers {
-			last.Numbers = append(last.Numbers, answer.GetNumbers()...)
+		if last.GetUnsubscribed() != nil && len(last.GetSubscriptionIds()) < maxNumbers {
+			last.SubscriptionIds = append(last.SubscriptionIds, answer.GetSubscriptionIds()...)
 			return
 		}
 	}
@@ -338,7 +338,7 @@ func (s *session) answerLocked(answer *fanfarev1.SessionResponse) {
 // answerWeight is for how many subscriptions an answer is; one that is for all counts,
 // too.
 func answerWeight(answer *fanfarev1.SessionResponse) int {
-	return max(1, len(answer.GetNumbers()))
+	return max(1, len(answer.GetSubscriptionIds()))
 }
 
 // census is a map that gives back what it used when it had more entries.

@@ -28,7 +28,7 @@ func (s *session) take(request *fanfarev1.SessionRequest) error {
 	case *fanfarev1.SessionRequest_Subscribe:
 		return s.subscribeLocked(r.Subscribe)
 	case *fanfarev1.SessionRequest_Unsubscribe:
-		return s.unsubscribeLocked(r.Unsubscribe.GetNumber())
+		return s.unsubscribeLocked(r.Unsubscribe.GetSubscriptionId())
 	case *fanfarev1.SessionRequest_Credit:
 		return s.creditLocked(r.Credit)
 	default:
@@ -38,12 +38,12 @@ func (s *session) take(request *fanfarev1.SessionRequest) error {
 
 // subscribeLocked begins a subscription, or answers why not.
 func (s *session) subscribeLocked(r *fanfarev1.SessionSubscribe) error {
-	number := r.GetNumber()
+	number := r.GetSubscriptionId()
 	if err := checkNumber("subscribe", number); err != nil {
 		return err
 	}
 	if s.members.all[number] != nil {
-		return &backlog.LimitError{Field: "subscribe.number", Message: fmt.Sprintf("%d is that of a subscription that has not ended", number)}
+		return &backlog.LimitError{Field: "subscribe.subscription_id", Message: fmt.Sprintf("%d is that of a subscription that has not ended", number)}
 	}
 	if err := s.beginLocked(r); err != nil {
 		s.endedLocked(failureOf(err), number)
@@ -74,7 +74,7 @@ func (s *session) beginLocked(r *fanfarev1.SessionSubscribe) error {
 	if !s.server.admit() {
 		return tooManyCalls(s.server.cfg.MaxSubscriptions)
 	}
-	m := &member{number: r.GetNumber(), limited: r.Credit != nil, credit: int64(r.GetCredit())} //nolint:gosec // checked
+	m := &member{number: r.GetSubscriptionId(), limited: r.Credit != nil, credit: int64(r.GetCredit())} //nolint:gosec // checked
 	s.members.set(m.number, m)
 	c := s.newCohortLocked(s.server.hub.Subscribe(name, start), m)
 	c.paused = !m.mayTake()
@@ -91,8 +91,8 @@ func (s *session) unsubscribeLocked(number uint32) error {
 	if m := s.members.all[number]; m != nil {
 		s.removeLocked(m)
 		s.answerLocked(&fanfarev1.SessionResponse{
-			Notice:  &fanfarev1.SessionResponse_Unsubscribed{Unsubscribed: &fanfarev1.Unsubscribed{}},
-			Numbers: []uint32{number},
+			Notice:          &fanfarev1.SessionResponse_Unsubscribed{Unsubscribed: &fanfarev1.Unsubscribed{}},
+			SubscriptionIds: []uint32{number},
 		})
 	}
 	return nil
@@ -100,10 +100,10 @@ func (s *session) unsubscribeLocked(number uint32) error {
 
 // creditLocked gives a subscription more credit. One that needs none has enough.
 func (s *session) creditLocked(r *fanfarev1.SessionCredit) error {
-	if err := checkNumber("credit", r.GetNumber()); err != nil {
+	if err := checkNumber("credit", r.GetSubscriptionId()); err != nil {
 		return err
 	}
-	m := s.members.all[r.GetNumber()]
+	m := s.members.all[r.GetSubscriptionId()]
 	if m == nil || !m.limited {
 		return nil
 	}
@@ -121,7 +121,7 @@ func (s *session) creditLocked(r *fanfarev1.SessionCredit) error {
 
 func checkNumber(request string, number uint32) error {
 	if number == 0 {
-		return &backlog.LimitError{Field: request + ".number", Message: "must not be 0"}
+		return &backlog.LimitError{Field: request + ".subscription_id", Message: "must not be 0"}
 	}
 	return nil
 }
@@ -138,8 +138,8 @@ func endingOf(sub *hub.Subscription, err error) *failure {
 func (s *session) endedLocked(f *failure, numbers ...uint32) {
 	s.server.logItem(s.stream.Context(), "a subscription of Session", "ended a subscription of a Session", f)
 	s.answerLocked(&fanfarev1.SessionResponse{
-		Notice:  &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{Error: f.item()}},
-		Numbers: numbers,
+		Notice:          &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{Error: f.item()}},
+		SubscriptionIds: numbers,
 	})
 }
 

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
@@ -19,7 +20,7 @@ import (
 
 // ask sends a request that the test's client knows nothing of.
 func (s *fakeSession) ask(r *fanfarev1.SessionSubscribe) {
-	s.subs[r.GetNumber()] = &fakeMember{}
+	s.subs[r.GetSubscriptionId()] = &fakeMember{}
 	s.requests <- &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{Subscribe: r}}
 }
 
@@ -27,7 +28,7 @@ func (s *fakeSession) ask(r *fanfarev1.SessionSubscribe) {
 func (s *fakeSession) endedWith(number uint32) *fanfarev1.Error {
 	s.world.t.Helper()
 	for _, r := range s.takeAll() {
-		if r.GetEnded() != nil && slices.Contains(r.GetNumbers(), number) {
+		if r.GetEnded() != nil && slices.Contains(r.GetSubscriptionIds(), number) {
 			return r.GetEnded().GetError()
 		}
 	}
@@ -46,14 +47,14 @@ func TestRequestsThatEndASession(t *testing.T) {
 		"nothing": {&fanfarev1.SessionRequest{}, "request"},
 		"subscribe 0": {&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
 			Subscribe: &fanfarev1.SessionSubscribe{Request: &fanfarev1.SubscribeRequest{Channel: "c"}},
-		}}, "subscribe.number"},
-		"unsubscribe 0": {&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Unsubscribe{}}, "unsubscribe.number"},
+		}}, "subscribe.subscription_id"},
+		"unsubscribe 0": {&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Unsubscribe{}}, "unsubscribe.subscription_id"},
 		"credit 0": {&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Credit{
 			Credit: &fanfarev1.SessionCredit{Bytes: 1},
-		}}, "credit.number"},
+		}}, "credit.subscription_id"},
 		"a number in use": {&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
-			Subscribe: &fanfarev1.SessionSubscribe{Number: 1, Request: &fanfarev1.SubscribeRequest{Channel: "other"}},
-		}}, "subscribe.number"},
+			Subscribe: &fanfarev1.SessionSubscribe{SubscriptionId: 1, Request: &fanfarev1.SubscribeRequest{Channel: "other"}},
+		}}, "subscribe.subscription_id"},
 	} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -98,7 +99,7 @@ func TestRefusedSubscriptions(t *testing.T) {
 			{&fanfarev1.SessionSubscribe{Request: good, Credit: proto.Uint64(1 << 63)}, "credit"},
 			{&fanfarev1.SessionSubscribe{Request: good, Credit: proto.Uint64(math.MaxUint64)}, "credit"},
 		} {
-			tt.request.Number = 7
+			tt.request.SubscriptionId = 7
 			s.ask(tt.request)
 			if e := s.endedWith(7); e.GetCode() != int32(codes.InvalidArgument) || e.GetReason() != fanfarev1.ErrorReason_ERROR_REASON_INVALID_FIELD || e.GetField() != tt.field {
 				t.Errorf("%v: ended with %v", tt.request, e)
@@ -163,7 +164,7 @@ func TestLimitsOfASession(t *testing.T) {
 			}
 			for range 3 {
 				s.takeAll()
-				s.ask(&fanfarev1.SessionSubscribe{Number: 100, Request: &fanfarev1.SubscribeRequest{Channel: "c"}})
+				s.ask(&fanfarev1.SessionSubscribe{SubscriptionId: 100, Request: &fanfarev1.SubscribeRequest{Channel: "c"}})
 				e := s.endedWith(100)
 				if e.GetCode() != int32(codes.ResourceExhausted) || e.GetReason() != fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED ||
 					!strings.Contains(e.GetMessage(), tt.names) || (e.GetRetryIn() != nil) != tt.retry {
@@ -226,7 +227,7 @@ func TestFloodOfRequests(t *testing.T) {
 		w.publishEach(name, 2*maxInFlight) // so that answers wait, too
 		for i := range rounds {
 			if i%2 == 0 {
-				s.ask(&fanfarev1.SessionSubscribe{Number: 2})
+				s.ask(&fanfarev1.SessionSubscribe{SubscriptionId: 2})
 			} else {
 				s.subscribe(2, name)
 				s.unsubscribe(2)
@@ -240,11 +241,9 @@ func TestFloodOfRequests(t *testing.T) {
 		for len(s.requests) > 0 || s.inFlight() > 0 {
 			for _, message := range s.stream.write(1) {
 				response := &fanfarev1.SessionResponse{}
-				if err := proto.Unmarshal(message, response); err != nil {
-					t.Fatal(err)
-				}
+				require.NoError(t, proto.Unmarshal(message, response))
 				if response.GetEnded() != nil || response.GetUnsubscribed() != nil {
-					answered += len(response.GetNumbers())
+					answered += len(response.GetSubscriptionIds())
 				}
 			}
 			synctest.Wait()
@@ -295,7 +294,7 @@ func TestCredit(t *testing.T) {
 		w.publish(name, 1)
 		s.takeAll() // which they may have had apart
 		w.publish(name, 1)
-		if got := s.takeAll(); len(got) != 1 || len(got[0].GetNumbers()) != 6 {
+		if got := s.takeAll(); len(got) != 1 || len(got[0].GetSubscriptionIds()) != 6 {
 			t.Errorf("all are at one place, and were sent %d messages", len(got))
 		}
 		s.give(5, math.MaxInt64)
@@ -334,15 +333,13 @@ func TestPausedSubscriptionIsEnded(t *testing.T) {
 			synctest.Wait()
 			for _, message := range s.stream.write(s.inFlight()) {
 				response := &fanfarev1.SessionResponse{}
-				if err := proto.Unmarshal(message, response); err != nil {
-					t.Fatal(err)
-				}
+				require.NoError(t, proto.Unmarshal(message, response))
 				got = append(got, response)
 			}
 		}
 		ended := map[uint32]bool{}
 		for _, r := range got {
-			for _, number := range r.GetNumbers() {
+			for _, number := range r.GetSubscriptionIds() {
 				if r.GetEnded() != nil {
 					ended[number] = true
 					e := r.GetEnded().GetError()
@@ -389,7 +386,7 @@ func statusIsToldOnce(t *testing.T, paused uint32) {
 		told := func() (statuses []string) {
 			for _, r := range s.takeAll() {
 				if r.GetStatus() != nil {
-					statuses = append(statuses, fmt.Sprintf("%t for %v", r.GetStatus().GetListening(), r.GetNumbers()))
+					statuses = append(statuses, fmt.Sprintf("%t for %v", r.GetStatus().GetListening(), r.GetSubscriptionIds()))
 				}
 			}
 			return statuses

@@ -120,20 +120,20 @@ func (m *statusModel) learn(responses []*fanfarev1.SessionResponse) {
 	for _, r := range responses {
 		switch r.GetNotice().(type) {
 		case *fanfarev1.SessionResponse_Subscribed:
-			for _, number := range r.GetNumbers() {
+			for _, number := range r.GetSubscriptionIds() {
 				m.believed[number] = true
 			}
 		case *fanfarev1.SessionResponse_Status:
 			for number := range m.believed {
-				if len(r.GetNumbers()) == 0 {
+				if len(r.GetSubscriptionIds()) == 0 {
 					m.believed[number] = r.GetStatus().GetListening()
 				}
 			}
-			for _, number := range r.GetNumbers() {
+			for _, number := range r.GetSubscriptionIds() {
 				m.believed[number] = r.GetStatus().GetListening()
 			}
 		case *fanfarev1.SessionResponse_Unsubscribed, *fanfarev1.SessionResponse_Ended:
-			for _, number := range r.GetNumbers() {
+			for _, number := range r.GetSubscriptionIds() {
 				delete(m.believed, number)
 			}
 		}

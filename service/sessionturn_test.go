@@ -58,7 +58,7 @@ func TestNoTurnOfASessionBlocks(t *testing.T) {
 					synctest.Wait()
 				}
 				if random.IntN(50) == 0 {
-					elapse(w.server.cfg.Heartbeat)
+					time.Sleep(w.server.cfg.Heartbeat)
 				}
 			}
 			for _, name := range names {
@@ -108,7 +108,7 @@ func TestSharedFramesAreSentOnce(t *testing.T) {
 		s.takeAll()
 		for range 20 {
 			w.publish(name, 1)
-			if got := s.takeAll(); len(got) != 1 || len(got[0].GetNumbers()) != members {
+			if got := s.takeAll(); len(got) != 1 || len(got[0].GetSubscriptionIds()) != members {
 				t.Fatalf("a frame for %d was sent as %d messages", members, len(got))
 			}
 		}
@@ -120,7 +120,7 @@ func TestSharedFramesAreSentOnce(t *testing.T) {
 		}
 		s.takeAll()
 		w.publish(name, 1)
-		if got := s.takeAll(); len(got) != 1 || len(got[0].GetNumbers()) != members/2 {
+		if got := s.takeAll(); len(got) != 1 || len(got[0].GetSubscriptionIds()) != members/2 {
 			t.Errorf("after half have left there are %d messages", len(got))
 		}
 		if n := w.hub.Subscribers(name); n != members/2 {
@@ -185,7 +185,7 @@ func TestNumbersAreBounded(t *testing.T) {
 				t.Errorf("a frame for %d subscriptions was sent as %d messages", members, len(got))
 			}
 			for _, r := range got {
-				if n := len(r.GetNumbers()); n > maxNumbers {
+				if n := len(r.GetSubscriptionIds()); n > maxNumbers {
 					t.Errorf("a message has %d numbers", n)
 				}
 			}
@@ -285,10 +285,10 @@ func TestWriteTimeoutOfASession(t *testing.T) {
 		s := w.session(newConnection(noConn{}))
 		s.subscribe(1, name)
 		for range 3 {
-			elapse(w.server.cfg.Heartbeat * 7 / 2)
+			time.Sleep(w.server.cfg.Heartbeat * 7 / 2)
 			s.takeAll()
 			w.publishEach(name, maxInFlight+1)
-			elapse(w.server.cfg.WriteTimeout - time.Nanosecond)
+			time.Sleep(w.server.cfg.WriteTimeout - time.Nanosecond)
 			s.takeAll()
 		}
 		w.publishEach(name, maxInFlight+1)
@@ -310,12 +310,12 @@ func TestHeartbeatOfASession(t *testing.T) {
 		s := w.session(newConnection(noConn{}))
 		for _, subscribes := range []bool{true, false} {
 			for range 3 {
-				elapse(w.server.cfg.Heartbeat - time.Nanosecond)
+				time.Sleep(w.server.cfg.Heartbeat - time.Nanosecond)
 				if got := s.takeAll(); len(got) != 0 {
 					t.Errorf("early: %v", got)
 				}
-				elapse(time.Nanosecond)
-				if got := s.takeAll(); len(got) != 1 || got[0].GetProgress() == nil || got[0].GetProgress().GetPosition() != nil || len(got[0].GetNumbers()) != 0 {
+				time.Sleep(time.Nanosecond)
+				if got := s.takeAll(); len(got) != 1 || got[0].GetProgress() == nil || got[0].GetProgress().GetPosition() != nil || len(got[0].GetSubscriptionIds()) != 0 {
 					t.Errorf("the heartbeat is %v", got)
 				}
 			}
@@ -340,14 +340,14 @@ func TestSessionIsToldToGo(t *testing.T) {
 		began := time.Now()
 		old.subscribe(1, name)
 		for time.Since(began) < age*8/10 {
-			elapse(time.Second)
+			time.Sleep(time.Second)
 			old.takeAll()
 		}
 		young = w.session(newConnection(noConn{}))
 		young.subscribe(1, name)
 		young.takeAll()
 		for ended := false; !ended; {
-			elapse(time.Second)
+			time.Sleep(time.Second)
 			old.takeAll()
 			young.takeAll()
 			select {
@@ -363,7 +363,7 @@ func TestSessionIsToldToGo(t *testing.T) {
 		isToldToGo(t, old, fanfarev1.ErrorReason_ERROR_REASON_MAX_STREAM_AGE)
 		young.goesOn()
 		w.server.endingOnce.Do(func() { close(w.server.ending) })
-		elapse(time.Second)
+		time.Sleep(time.Second)
 		young.takeAll()
 		isToldToGo(t, young, fanfarev1.ErrorReason_ERROR_REASON_DRAINING)
 	})
@@ -376,7 +376,7 @@ func isToldToGo(t *testing.T, s *fakeSession, reason fanfarev1.ErrorReason) {
 		t.Errorf("it ended with %+v", f)
 	}
 	last := s.took[len(s.took)-1]
-	if c := last.GetClosing(); c == nil || c.GetResumeAfter() != nil || c.GetRetryIn().AsDuration() != f.retryIn || len(last.GetNumbers()) != 0 {
+	if c := last.GetClosing(); c == nil || c.GetResumeAfter() != nil || c.GetRetryIn().AsDuration() != f.retryIn || len(last.GetSubscriptionIds()) != 0 {
 		t.Errorf("the last message is %v", last)
 	}
 }

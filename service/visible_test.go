@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -30,9 +31,7 @@ func listing(t *testing.T, states []backlog.StreamState, allowed ...auth.Permiss
 	s.cfg.Verifier = testVerifier(t)
 	token := signed(t, auth.Grant{Lifetime: testLifetime, Permissions: auth.Permissions{Subscribe: allowed}})
 	caller, err := s.cfg.Verifier.Verify(t.Context(), token)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return func(r *fanfarev1.ListStreamsRequest) (*fanfarev1.ListStreamsResponse, error) {
 		return s.ListStreams(auth.NewContext(t.Context(), caller), r)
 	}
@@ -134,16 +133,12 @@ func TestListsGoOnAfterManyHiddenStreams(t *testing.T) {
 func TestListsWaitForEachOther(t *testing.T) {
 	s := testServer(t, &fakeStore{streams: rooms("a", 3)})
 	s.cfg.Verifier = testVerifier(t)
-	if err := s.looking.Acquire(t.Context(), maxLooking); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, s.looking.Acquire(t.Context(), maxLooking))
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 	defer cancel()
 	list := func(ctx context.Context, grant auth.Grant) error {
 		caller, err := s.cfg.Verifier.Verify(t.Context(), signed(t, grant))
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		_, err = s.ListStreams(auth.NewContext(ctx, caller), &fanfarev1.ListStreamsRequest{})
 		return err
 	}

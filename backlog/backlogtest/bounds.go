@@ -41,7 +41,7 @@ func testBacklog(h *harness) {
 	equalAll(h, "page of a running subscription", framePositions(page.Frames), all[6:])
 	// A wrong position is wrong, also below the base.
 	_, err = h.ReadPage(h.context(), 0, pageAfter(stream, backlog.Position{Epoch: all[5].Epoch ^ 1, Sequence: 6}))
-	isError(h, "page after a position of another epoch", err, backlog.ErrNumberingGone)
+	isError(h, "page after a position of another epoch", err, backlog.ErrEpochGone)
 }
 
 // testNoBacklog: with backlog 0 nobody may replay, but frames are stored for
@@ -53,7 +53,7 @@ func testNoBacklog(h *harness) {
 	state := h.state(stream)
 	equal(h, "base", state.Base, p[2])
 	equal(h, "head", state.Head, p[2])
-	equalAll(h, "rows", framePositions(h.page(running(pageAfter(stream, p[0]), state.OwnEpoch)).Frames), p[1:])
+	equalAll(h, "rows", framePositions(h.page(running(pageAfter(stream, p[0]), state.StreamEpoch)).Frames), p[1:])
 	h.hooks.Sweep(h.T, h.Store)
 	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{3}})
 	equal(h, "frames after the grace", len(l.Frames), 0)
@@ -96,7 +96,7 @@ func testTrim(h *harness) {
 	stream := name("trim")
 	h.setBounds(backlog.Bounds{Backlog: 10})
 	p := h.publishMany(stream, 200)
-	epoch := h.state(stream).OwnEpoch
+	epoch := h.state(stream).StreamEpoch
 	equalAll(h, "frames within the grace", framePositions(h.page(running(pageAfter(stream, p[0]), epoch)).Frames), p[1:])
 	h.hooks.Sweep(h.T, h.Store)
 	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 1000, MaxBytes: 1 << 20, Verify: []uint64{100, 189, 190, 191, 200, 201}})

@@ -82,7 +82,7 @@ func testWrongKnowledge(h *harness) {
 		want   bool
 	}{
 		{func(s *backlog.StreamState) { *s = backlog.StreamState{Stream: stream} }, true},
-		{func(s *backlog.StreamState) { s.OwnEpoch ^= 1 }, true},
+		{func(s *backlog.StreamState) { s.StreamEpoch ^= 1 }, true},
 		{func(s *backlog.StreamState) { s.Head.Epoch ^= 1 }, true},
 		{func(s *backlog.StreamState) { s.Head.Sequence-- }, true},
 		{func(s *backlog.StreamState) { s.Head.Sequence++ }, true},
@@ -92,7 +92,7 @@ func testWrongKnowledge(h *harness) {
 		{func(s *backlog.StreamState) { s.Backlog++ }, true},
 		{func(s *backlog.StreamState) { s.RetentionAge = time.Microsecond }, true},
 		{func(s *backlog.StreamState) { s.Base.Sequence = 0 }, false},
-		{func(s *backlog.StreamState) { s.Base.Epoch, s.Floor, s.PreviousOwnEpoch = 0, 0, 0 }, false},
+		{func(s *backlog.StreamState) { s.Base.Epoch, s.Floor, s.PreviousStreamEpoch = 0, 0, 0 }, false},
 		{func(s *backlog.StreamState) { s.Created, s.Updated = time.Time{}, time.Time{} }, false},
 	} {
 		known := h.state(stream)
@@ -134,7 +134,7 @@ func testChangedOtherServer(h *harness) {
 	h.publish(text(stream, "x"))
 	known := []backlog.StreamState{h.state(stream)}
 	_, err := h.Changed(h.context(), h.origin()^1, known)
-	isError(h, "another server", err, backlog.ErrOtherServer)
+	isError(h, "another server", err, backlog.ErrOriginMismatch)
 	changed, err := h.Changed(h.context(), h.origin(), known)
 	isError(h, "this one", err, nil)
 	equalAll(h, "changed", changed, nil)

@@ -63,22 +63,22 @@ func testCloseEpoch(h *harness) {
 func testReopening(h *harness) {
 	stream := name("reopening")
 	old := h.publishMany(stream, 5)
-	oldEpoch := h.state(stream).OwnEpoch
+	oldEpoch := h.state(stream).StreamEpoch
 	h.close(stream)
 	p := h.publish(text(stream, "new"))
 	equal(h, "sequence", p.Sequence, 1)
 	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{1, 5}})
-	if l.State.OwnEpoch == oldEpoch || p.Epoch == old[0].Epoch {
+	if l.State.StreamEpoch == oldEpoch || p.Epoch == old[0].Epoch {
 		h.Error("the new numbering has the old one's epoch")
 	}
 	equal(h, "closed", l.State.Closed, false)
 	equal(h, "ever closed", l.State.EverClosed, true)
-	equal(h, "own epoch of the numbering before", l.State.PreviousOwnEpoch, oldEpoch)
+	equal(h, "own epoch of the numbering before", l.State.PreviousStreamEpoch, oldEpoch)
 	equalAll(h, "payloads", payloads(l.Frames), []string{"new"})
 	equalAll(h, "verified", l.Verified, []backlog.Position{p, {Sequence: 5}})
 	for _, after := range []backlog.Position{old[0], old[4], {}, {Sequence: 1}} {
 		_, err := h.ReadPage(h.context(), 0, pageAfter(stream, after))
-		isError(h, "page after "+after.String(), err, backlog.ErrNumberingGone)
+		isError(h, "page after "+after.String(), err, backlog.ErrEpochGone)
 	}
 	equalAll(h, "page of the new numbering", payloads(h.page(pageAfter(stream, l.State.Base)).Frames), []string{"new"})
 }
@@ -88,31 +88,31 @@ func testReopening(h *harness) {
 func testOldNumbering(h *harness) {
 	stream := name("old")
 	old := h.publishMany(stream, 5)
-	oldEpoch := h.state(stream).OwnEpoch
+	oldEpoch := h.state(stream).StreamEpoch
 	h.close(stream)
 	h.publish(text(stream, "new"))
 	page := h.page(running(pageAfter(stream, old[1]), oldEpoch))
 	equalAll(h, "rest of the old numbering", framePositions(page.Frames), old[2:])
 	equal(h, "its head", page.State.Head, old[4])
-	equal(h, "its epoch", page.State.OwnEpoch, oldEpoch)
+	equal(h, "its epoch", page.State.StreamEpoch, oldEpoch)
 	equal(h, "closed", page.State.Closed, true)
 	equal(h, "page at its head", len(h.page(running(pageAfter(stream, old[4]), oldEpoch)).Frames), 0)
 	equal(h, "its frames from the start", len(h.page(running(pageAfter(stream, backlog.Position{}), oldEpoch)).Frames), 5)
 	_, err := h.ReadPage(h.context(), 0, running(pageAfter(stream, old[1]), oldEpoch^1))
-	isError(h, "a numbering that never was", err, backlog.ErrNumberingGone)
+	isError(h, "a numbering that never was", err, backlog.ErrEpochGone)
 	_, err = h.ReadPage(h.context(), 0, running(pageAfter(name("another"), old[1]), oldEpoch))
-	isError(h, "the numbering of another stream", err, backlog.ErrNumberingGone)
+	isError(h, "the numbering of another stream", err, backlog.ErrEpochGone)
 
 	h.hooks.Sweep(h.T, h.Store)
 	_, err = h.ReadPage(h.context(), 0, running(pageAfter(stream, old[1]), oldEpoch))
-	isError(h, "old numbering after the grace", err, backlog.ErrNumberingGone)
+	isError(h, "old numbering after the grace", err, backlog.ErrEpochGone)
 	equalAll(h, "new numbering after the grace", payloads(h.load(everything(stream)).Frames), []string{"new"})
 }
 
 func testClosedFrames(h *harness) {
 	stream := name("closed")
 	p := h.publishMany(stream, 5)
-	epoch := h.state(stream).OwnEpoch
+	epoch := h.state(stream).StreamEpoch
 	h.close(stream)
 	page := h.page(running(pageAfter(stream, p[1]), epoch))
 	equalAll(h, "frames within the grace", framePositions(page.Frames), p[2:])
@@ -126,7 +126,7 @@ func testStreamRetention(h *harness) {
 	closed, idle, full := name("retention", "closed"), name("retention", "idle"), name("retention", "full")
 	h.setBounds(backlog.Bounds{Backlog: 0, StreamRetention: time.Hour})
 	old := h.publish(text(closed, "x"))
-	oldEpoch := h.state(closed).OwnEpoch
+	oldEpoch := h.state(closed).StreamEpoch
 	h.publish(text(idle, "x"))
 	h.close(closed)
 	h.hooks.Sweep(h.T, h.Store)
@@ -145,7 +145,7 @@ func testStreamRetention(h *harness) {
 		h.Helper()
 		for _, request := range []backlog.PageRequest{pageAfter(closed, old), running(pageAfter(closed, old), oldEpoch)} {
 			_, err := h.ReadPage(h.context(), 0, request)
-			isError(h, when+": a position of the removed stream", err, backlog.ErrNumberingGone)
+			isError(h, when+": a position of the removed stream", err, backlog.ErrEpochGone)
 		}
 	}
 	expectGone("removed")

@@ -61,7 +61,7 @@ func (h *harness) expectEmpty(stream backlog.StreamName) backlog.StreamState {
 	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{0, 1}})
 	s := l.State
 	equal(h, "exists, ephemeral, closed", [3]bool{s.Exists, s.Ephemeral, s.Closed}, [3]bool{true, true, false})
-	start := backlog.Position{Epoch: s.OwnEpoch ^ h.origin()}
+	start := backlog.Position{Epoch: s.StreamEpoch ^ h.origin()}
 	equal(h, "head", s.Head, start)
 	equal(h, "base", s.Base, start)
 	equal(h, "before", l.Before, start)
@@ -99,7 +99,7 @@ func testEphemeralCreates(h *harness) {
 	h.pass(passing(stream, "x"))
 	s := h.expectEmpty(stream)
 	equal(h, "ever closed", s.EverClosed, false)
-	equal(h, "own epoch of the numbering before", s.PreviousOwnEpoch, 0)
+	equal(h, "own epoch of the numbering before", s.PreviousStreamEpoch, 0)
 	if s.Created.IsZero() || s.Updated.Before(s.Created) {
 		h.Errorf("created at %v, updated at %v", s.Created, s.Updated)
 	}
@@ -138,19 +138,19 @@ func testEphemeralChangesOnce(h *harness) {
 func testEphemeralReopens(h *harness) {
 	stream := name("reopened")
 	old := h.publishMany(stream, 3)
-	oldEpoch := h.state(stream).OwnEpoch
+	oldEpoch := h.state(stream).StreamEpoch
 	h.close(stream)
 	h.pass(passing(stream, "x"))
 	s := h.expectEmpty(stream)
 	equal(h, "ever closed", s.EverClosed, true)
-	equal(h, "own epoch of the numbering before", s.PreviousOwnEpoch, oldEpoch)
-	if s.OwnEpoch == oldEpoch {
+	equal(h, "own epoch of the numbering before", s.PreviousStreamEpoch, oldEpoch)
+	if s.StreamEpoch == oldEpoch {
 		h.Error("the new numbering has the old one's epoch")
 	}
 	page := h.page(running(pageAfter(stream, old[0]), oldEpoch))
 	equalAll(h, "rest of the old numbering", framePositions(page.Frames), old[1:])
 	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, old[0]))
-	isError(h, "an old position", err, backlog.ErrNumberingGone)
+	isError(h, "an old position", err, backlog.ErrEpochGone)
 	equal(h, "first position", h.publish(text(stream, "1")), backlog.Position{Epoch: s.Head.Epoch, Sequence: 1})
 	equalAll(h, "payloads", payloads(h.load(everything(stream)).Frames), []string{"1"})
 
@@ -178,13 +178,13 @@ func testCloseEphemeralOnly(h *harness) {
 	equal(h, "head", closed.Head, s.Head)
 	h.pass(passing(stream, "x"))
 	again := h.expectEmpty(stream)
-	equal(h, "own epoch of the numbering before", again.PreviousOwnEpoch, s.OwnEpoch)
-	page := h.page(running(pageAfter(stream, s.Head), s.OwnEpoch))
+	equal(h, "own epoch of the numbering before", again.PreviousStreamEpoch, s.StreamEpoch)
+	page := h.page(running(pageAfter(stream, s.Head), s.StreamEpoch))
 	equal(h, "head of the old numbering", page.State.Head, s.Head)
 	equal(h, "frames of the old numbering", len(page.Frames), 0)
 	h.hooks.Sweep(h.T, h.Store)
-	_, err = h.ReadPage(h.context(), 0, running(pageAfter(stream, s.Head), s.OwnEpoch))
-	isError(h, "the old numbering after the grace", err, backlog.ErrNumberingGone)
+	_, err = h.ReadPage(h.context(), 0, running(pageAfter(stream, s.Head), s.StreamEpoch))
+	isError(h, "the old numbering after the grace", err, backlog.ErrEpochGone)
 	equal(h, "state after the grace", h.expectEmpty(stream), again)
 }
 
@@ -224,7 +224,7 @@ func testEphemeralRetention(h *harness) {
 	equal(h, "empty stream exists after the retention", h.state(stream).Exists, false)
 	equal(h, "stream with frames exists", h.state(full).Exists, true)
 	h.pass(passing(stream, "x"))
-	if h.expectEmpty(stream).OwnEpoch == old.OwnEpoch {
+	if h.expectEmpty(stream).StreamEpoch == old.StreamEpoch {
 		h.Error("the stream came back with its old epoch")
 	}
 }
@@ -332,7 +332,7 @@ func testEphemeralPublishers(h *harness) {
 		l := h.load(everything(name("race", fmt.Sprint(n))))
 		contiguous(h, l.Frames, 1)
 		equal(h, "ephemeral", l.State.Ephemeral, true)
-		equal(h, "epoch", l.State.Head.Epoch, l.State.OwnEpoch^h.origin())
+		equal(h, "epoch", l.State.Head.Epoch, l.State.StreamEpoch^h.origin())
 		total += len(l.Frames)
 	}
 	equal(h, "durable frames", total, publishers/3*2*rounds)

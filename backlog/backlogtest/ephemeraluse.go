@@ -44,7 +44,7 @@ func testEphemeralUse(h *harness) {
 	}
 	after := h.states(streams...)
 	for i, s := range after {
-		equal(h, "own epoch of "+streams[i].Scope, s.OwnEpoch, before[i].OwnEpoch)
+		equal(h, "own epoch of "+streams[i].Scope, s.StreamEpoch, before[i].StreamEpoch)
 		equal(h, "head of "+streams[i].Scope, s.Head, before[i].Head)
 	}
 	equal(h, "closed stream exists", h.state(closed).Exists, false)

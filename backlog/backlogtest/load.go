@@ -153,9 +153,9 @@ func testOtherServer(h *harness) {
 	}
 	wrong := origin ^ 1
 	_, err := h.Load(h.context(), wrong, []backlog.LoadRequest{everything(stream)})
-	isError(h, "load", err, backlog.ErrOtherServer)
+	isError(h, "load", err, backlog.ErrOriginMismatch)
 	_, err = h.ReadPage(h.context(), wrong, pageAfter(stream, backlog.Position{}))
-	isError(h, "page", err, backlog.ErrOtherServer)
+	isError(h, "page", err, backlog.ErrOriginMismatch)
 	// The store is not harmed.
 	if _, err = h.Load(h.context(), origin, []backlog.LoadRequest{everything(stream)}); err != nil {
 		h.Error(err)

@@ -36,7 +36,7 @@ func testFromOne(h *harness) {
 	contiguous(h, l.Frames, 1)
 	equal(h, "frames", len(l.Frames), 3)
 	equal(h, "head", l.State.Head, l.Frames[2].Position)
-	equal(h, "head's epoch", l.State.Head.Epoch, l.State.OwnEpoch^h.origin())
+	equal(h, "head's epoch", l.State.Head.Epoch, l.State.StreamEpoch^h.origin())
 	equal(h, "exists", l.State.Exists, true)
 	equal(h, "closed", l.State.Closed || l.State.EverClosed, false)
 	for _, f := range l.Frames {
@@ -55,7 +55,7 @@ func testIndependentStreams(h *harness) {
 	a, b := name("numbering", "a"), name("numbering", "b")
 	p := positions(h.publishBatch([]backlog.Publication{text(a, "1"), text(b, "1"), text(a, "2")}))
 	equal(h, "sequences", [3]uint64{p[0].Sequence, p[1].Sequence, p[2].Sequence}, [3]uint64{1, 1, 2})
-	if h.state(a).OwnEpoch == h.state(b).OwnEpoch {
+	if h.state(a).StreamEpoch == h.state(b).StreamEpoch {
 		h.Error("two streams have the same epoch")
 	}
 }

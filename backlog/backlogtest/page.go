@@ -76,9 +76,9 @@ func testWrongPositions(h *harness) {
 		"another stream's first": h.before(other),
 	} {
 		_, err := h.ReadPage(h.context(), 0, pageAfter(stream, after))
-		isError(h, what, err, backlog.ErrNumberingGone)
-		_, err = h.ReadPage(h.context(), 0, running(pageAfter(stream, after), h.state(stream).OwnEpoch))
-		isError(h, what+", running", err, backlog.ErrNumberingGone)
+		isError(h, what, err, backlog.ErrEpochGone)
+		_, err = h.ReadPage(h.context(), 0, running(pageAfter(stream, after), h.state(stream).StreamEpoch))
+		isError(h, what+", running", err, backlog.ErrEpochGone)
 	}
 }
 
@@ -88,9 +88,9 @@ func testPageOfNothing(h *harness) {
 	equal(h, "state", page.State, backlog.StreamState{Stream: stream})
 	equal(h, "frames", len(page.Frames), 0)
 	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, backlog.Position{Epoch: 5, Sequence: 3}))
-	isError(h, "a position of a stream that does not exist", err, backlog.ErrNumberingGone)
+	isError(h, "a position of a stream that does not exist", err, backlog.ErrEpochGone)
 	_, err = h.ReadPage(h.context(), 0, running(pageAfter(stream, backlog.Position{}), 7))
-	isError(h, "a numbering of a stream that does not exist", err, backlog.ErrNumberingGone)
+	isError(h, "a numbering of a stream that does not exist", err, backlog.ErrEpochGone)
 }
 
 // testPageOfNewStream: who waited at 0-0 for a stream's first frame reads on
@@ -98,6 +98,6 @@ func testPageOfNothing(h *harness) {
 func testPageOfNewStream(h *harness) {
 	stream := name("new")
 	h.publishMany(stream, 3)
-	page := h.page(running(pageAfter(stream, backlog.Position{}), h.state(stream).OwnEpoch))
+	page := h.page(running(pageAfter(stream, backlog.Position{}), h.state(stream).StreamEpoch))
 	equal(h, "frames", len(page.Frames), 3)
 }

@@ -57,7 +57,7 @@ func testPolicyAtOnce(h *harness) {
 	stream, other := name("a", "s"), name("b", "s")
 	p := h.publishMany(stream, 10)
 	q := h.publishMany(other, 10)
-	epoch := h.state(stream).OwnEpoch
+	epoch := h.state(stream).StreamEpoch
 	for _, n := range []uint64{3, 1, 9, 0, 10, 2} {
 		h.setPolicy(backlogPolicy("a", false, n))
 		state := h.state(stream)

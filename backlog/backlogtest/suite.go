@@ -227,7 +227,7 @@ func pageAfter(stream backlog.StreamName, after backlog.Position) backlog.PageRe
 
 // running makes a page request one of a subscription that has begun.
 func running(r backlog.PageRequest, ownEpoch uint64) backlog.PageRequest {
-	r.Running, r.OwnEpoch = true, ownEpoch
+	r.Running, r.StreamEpoch = true, ownEpoch
 	return r
 }
 

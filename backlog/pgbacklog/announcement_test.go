@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -75,9 +76,8 @@ func TestManyAnnouncementsToAnEnvelope(t *testing.T) {
 		p := publication("s", strings.Repeat("x", i*37%5000))
 		batch = append(batch, p)
 	}
-	if _, err := s.PublishBatch(t.Context(), batch); err != nil {
-		t.Fatal(err)
-	}
+	_, err := s.PublishBatch(t.Context(), batch)
+	require.NoError(t, err)
 	next := 1
 	all := notifications(t, listener, frames)
 	for _, payload := range all {

@@ -9,6 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
@@ -20,18 +23,14 @@ func TestPublishBatch(t *testing.T) {
 	second.Expected = &backlog.Expectation{Sequence: 1} // counts the batch's earlier frames
 	batch := []backlog.Publication{keyed(publication("a", "1"), "k1"), keyed(publication("b", "1"), "k"), second}
 	outcomes, err := s.PublishBatch(t.Context(), batch)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	for i, want := range []uint64{1, 1, 2} {
 		if outcomes[i].Position.Sequence != want || outcomes[i].Duplicate {
 			t.Errorf("frame %d got %+v, want sequence %d", i, outcomes[i], want)
 		}
 	}
 	again, err := s.PublishBatch(t.Context(), batch)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	for i := range again {
 		if !again[i].Duplicate || again[i].Position != outcomes[i].Position {
 			t.Errorf("frame %d of the retry got %+v, want %v", i, again[i], outcomes[i].Position)
@@ -52,9 +51,7 @@ func TestPublishBatch(t *testing.T) {
 		t.Errorf("a wrong expectation ended with %v", err)
 	}
 	_, err = s.PublishBatch(t.Context(), []backlog.Publication{batch[0], keyed(publication("a", "new"), "new")})
-	if !errors.Is(err, backlog.ErrPartlyDuplicate) {
-		t.Errorf("a mixture ended with %v", err)
-	}
+	assert.ErrorIs(t, err, backlog.ErrPartlyDuplicate)
 	for scope, want := range map[string][]string{"a": {"1", "2"}, "b": {"1"}} {
 		if got := stored(t, admin, scope); !slices.Equal(got, want) {
 			t.Errorf("stream %s has %q, want %q", scope, got, want)
@@ -67,9 +64,8 @@ func TestEqualFramesAreAnnouncedEach(t *testing.T) {
 	url := newSchema(t)
 	s, listener := startPublisher(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
-	if _, err := s.PublishBatch(t.Context(), slices.Repeat([]backlog.Publication{publication("s", "same")}, 3)); err != nil {
-		t.Fatal(err)
-	}
+	_, err := s.PublishBatch(t.Context(), slices.Repeat([]backlog.Publication{publication("s", "same")}, 3))
+	require.NoError(t, err)
 	mustPublish(t, s, publication("s", "last"))
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
@@ -114,9 +110,7 @@ func TestPublishBatchWaitsUnderItsDeadline(t *testing.T) {
 		}
 		return errors.Join(errs...)
 	})
-	if err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, err)
 	pgtest.Exec(t, foreign, "rollback")
 	if _, err := s.PublishBatch(t.Context(), []backlog.Publication{publication("free", "x"), publication("held", "x")}); err != nil {
 		t.Errorf("afterwards the batch ended with %v", err)
@@ -210,9 +204,7 @@ func TestCloseWaitsUnderItsDeadline(t *testing.T) {
 		defer cancel()
 		return closeStream(ctx, s, name.Scope)
 	})
-	if !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("the close ended with %v", err)
-	}
+	assert.ErrorIs(t, err, context.DeadlineExceeded)
 	pgtest.Exec(t, foreign, "commit")
 	if o, err := s.CloseStream(t.Context(), name, nil); err != nil || o.Last.Sequence != 1 {
 		t.Errorf("afterwards the close ended with %+v, %v", o, err)
@@ -229,9 +221,7 @@ func TestPublishMeetsClose(t *testing.T) {
 		first := mustPublish(t, s, publication(scope, "1")).Position
 		p := submit(t.Context(), s, publication(scope, "2"))
 		closed, err := s.CloseStream(t.Context(), backlog.StreamName{Channel: "c", Scope: scope}, nil)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		position := p.must(t).Position
 		isClosed := pgtest.Query[bool](t, admin, `select closed from fanfare.streams where scope = $1`, scope)
 		switch {

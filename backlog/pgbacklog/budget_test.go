@@ -6,6 +6,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
 
@@ -49,9 +51,7 @@ func TestOpenWarnsOfConnections(t *testing.T) {
 		}
 		var log bytes.Buffer
 		s, err := Open(t.Context(), Config{URL: step.url, Replicas: step.replicas, Logger: slog.New(slog.NewTextHandler(&log, nil))})
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		s.Close()
 		if warned := strings.Contains(log.String(), "connections"); warned != (step.want != nil) {
 			t.Errorf("%d replicas: the log is %q, want a warning: %v", step.replicas, log.String(), step.want != nil)

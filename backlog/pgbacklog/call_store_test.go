@@ -10,9 +10,12 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // hold publishes to streams in a transaction that stays open.
@@ -68,7 +71,7 @@ func TestCallsForHeldStreamsHoldUpNobodyElse(t *testing.T) {
 	batches := many(callers, func(i int) error {
 		return publishBatch(context.Background(), s, "batch", "shared", []string{"row", "new"}[i%2])
 	})
-	eventually(t, "calls wait in the lanes of what they found held, and of nothing else", func() bool {
+	testenv.Eventually(t, "calls wait in the lanes of what they found held, and of nothing else", func() bool {
 		s.committer.mu.Lock()
 		defer s.committer.mu.Unlock()
 		return s.committer.laned.frames == 2*callers && len(s.committer.lanes) == 2
@@ -112,7 +115,7 @@ func TestCallsForHeldStreamsHoldUpNobodyElse(t *testing.T) {
 	if got := pgtest.Query[int](t, admin, `select head from fanfare.streams where scope = 'shared'`); got != 1+30+30+callers {
 		t.Errorf("the shared stream has %d frames", got)
 	}
-	eventually(t, "nothing is left of the calls", func() bool {
+	testenv.Eventually(t, "nothing is left of the calls", func() bool {
 		s.committer.mu.Lock()
 		defer s.committer.mu.Unlock()
 		return s.committer.queued == load{} && s.committer.laned == load{} && s.committer.calling == load{} && len(s.committer.lanes) == 0
@@ -142,9 +145,7 @@ func TestHastyCallsForAHeldStream(t *testing.T) {
 	var waiting []int
 	for range 60 {
 		began := time.Now()
-		if err := publishBatch(t.Context(), s, "x", "a", "b"); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, publishBatch(t.Context(), s, "x", "a", "b"))
 		times = append(times, time.Since(began))
 		s.committer.mu.Lock()
 		waiting = append(waiting, s.committer.laned.frames)
@@ -152,9 +153,7 @@ func TestHastyCallsForAHeldStream(t *testing.T) {
 	}
 	cancel()
 	for range cap(hasty) {
-		if err := <-hasty; err != nil {
-			t.Error(err)
-		}
+		assert.NoError(t, <-hasty)
 	}
 	slices.Sort(times)
 	// Without the memory all slots are taken for 50 ms, again and again.
@@ -192,13 +191,9 @@ func TestCallsGiveUp(t *testing.T) {
 		}
 		return errors.Join(errs...)
 	})
-	if err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, err)
 	pgtest.Exec(t, foreign, "commit")
-	if err := closeStream(t.Context(), s, "held"); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, closeStream(t.Context(), s, "held"))
 	if got, want := stored(t, foreign, "held"), []string{"0", "foreign"}; !slices.Equal(got, want) {
 		t.Errorf("stored %q, want %q", got, want)
 	}
@@ -235,13 +230,11 @@ func TestCallsEndWithTheirCallers(t *testing.T) {
 			}
 			return errors.Join(errs...)
 		})
-		if err != nil {
-			t.Error(err)
-		}
+		assert.NoError(t, err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	leaving := many(12, func(int) error { return closeStream(ctx, s, "held") })
-	eventually(t, "the closes wait", func() bool {
+	testenv.Eventually(t, "the closes wait", func() bool {
 		s.committer.mu.Lock()
 		defer s.committer.mu.Unlock()
 		return s.committer.laned.frames == cap(leaving)
@@ -332,18 +325,16 @@ func TestBatchMovesToWhatIsHeld(t *testing.T) {
 			return l != nil && l.load.frames == 1
 		}
 	}
-	eventually(t, "the batch waits for one", func() bool { return inLaneOf("b")() || inLaneOf("c")() })
+	testenv.Eventually(t, "the batch waits for one", func() bool { return inLaneOf("b")() || inLaneOf("c")() })
 	mustPublish(t, s, publication("a", "1"))
 	pgtest.Exec(t, first, "commit")
-	eventually(t, "the batch waits for the other", inLaneOf("c"))
+	testenv.Eventually(t, "the batch waits for the other", inLaneOf("c"))
 	for range 5 {
 		mustPublish(t, s, publication("a", "x"))
 		mustPublish(t, s, publication("b", "x"))
 	}
 	pgtest.Exec(t, second, "commit")
-	if err := <-ended; err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, <-ended)
 	for scope, want := range map[string]int{"a": 8, "b": 8, "c": 3} {
 		if got := len(stored(t, second, scope)); got != want {
 			t.Errorf("stream %s has %d frames, want %d", scope, got, want)
@@ -360,7 +351,7 @@ func TestCallsKeepTheOrderInALane(t *testing.T) {
 	waiting := 0
 	inLane := func() {
 		waiting++
-		eventually(t, "it waits in the lane", func() bool {
+		testenv.Eventually(t, "it waits in the lane", func() bool {
 			s.committer.mu.Lock()
 			defer s.committer.mu.Unlock()
 			return s.committer.laned.frames == waiting
@@ -379,9 +370,7 @@ func TestCallsKeepTheOrderInALane(t *testing.T) {
 	next := submit(t.Context(), s, publication("held", "3"))
 	inLane()
 	pgtest.Exec(t, foreign, "commit")
-	if err := errors.Join(<-batch, <-closing); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, errors.Join(<-batch, <-closing))
 	position := first.must(t).Position
 	if reopened := next.must(t).Position; position.Sequence != 2 || last.Last.Sequence != 3 || reopened.Sequence != 1 || reopened.Epoch == position.Epoch {
 		t.Errorf("first %v, closed after %v, next %v", position, last.Last, reopened)
@@ -398,7 +387,7 @@ func TestTurnsWithManyHeldStreams(t *testing.T) {
 	hold(t, other, "freed")
 	held := many(len(scopes), func(i int) error { return closeStream(context.Background(), s, scopes[i]) })
 	freed := many(1, func(int) error { return closeStream(context.Background(), s, "freed") })
-	eventually(t, "all wait", func() bool {
+	testenv.Eventually(t, "all wait", func() bool {
 		s.committer.mu.Lock()
 		defer s.committer.mu.Unlock()
 		return s.committer.laned.frames == len(scopes)+1
@@ -408,17 +397,13 @@ func TestTurnsWithManyHeldStreams(t *testing.T) {
 	}
 	began := time.Now()
 	pgtest.Exec(t, other, "commit")
-	if err := <-freed; err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, <-freed)
 	// Turns of 0.8 s would take 10 s to come round.
 	if elapsed := time.Since(began); elapsed > 8*time.Second {
 		t.Errorf("the turn of the stream that is free came after %v", elapsed)
 	}
 	pgtest.Exec(t, foreign, "commit")
 	for range scopes {
-		if err := <-held; err != nil {
-			t.Error(err)
-		}
+		assert.NoError(t, <-held)
 	}
 }

@@ -84,7 +84,7 @@ func knownArguments(known []backlog.StreamState) []any {
 			continue
 		}
 		for j, number := range [...]int64{
-			bigint(k.OwnEpoch), bigint(k.Head.Sequence), bigint(k.Head.Epoch),
+			bigint(k.StreamEpoch), bigint(k.Head.Sequence), bigint(k.Head.Epoch),
 			flag(k.Closed) + 2*flag(k.EverClosed) + 4*flag(k.Ephemeral),
 			bigint(k.Backlog), k.RetentionAge.Microseconds(), bigint(k.Base.Sequence),
 		} {

@@ -245,6 +245,3 @@ func names(prefix string, first, last int) []string {
 	}
 	return s
 }
-
-// elapse lets the clock of a synctest bubble, which no test waits for, run on.
-func elapse(d time.Duration) { <-time.After(d) }

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -22,14 +23,10 @@ func publishShort(t *testing.T, s *Store, publications ...backlog.Publication) m
 		items = append(items, newItem(p, nil))
 	}
 	conn, err := s.committer.acquire(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer conn.Release()
 	results, err := s.committer.publishBatched(t.Context(), conn, items)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	if s.committer.pinIsolation.Load() {
 		t.Error("the short way was left")
 	}
@@ -50,9 +47,7 @@ func TestShortWayOfStreamsInEveryState(t *testing.T) {
 	for _, scope := range []string{"plain", "held", "closed", "full"} {
 		mustPublish(t, s, publication(scope, "0"))
 	}
-	if err := closeStream(t.Context(), s, "closed"); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, closeStream(t.Context(), s, "closed"))
 	pgtest.Exec(t, admin, `update fanfare.streams set head = $1, floor = $1, stored_bytes = 0 where scope = 'full'`, int64(math.MaxInt64-1))
 	hold(t, foreign, "held", "creating")
 	conn := listen(t, s, url)
@@ -125,9 +120,7 @@ func TestShortWayOfOneFrame(t *testing.T) {
 	for _, scope := range []string{"plain", "held", "closed"} {
 		mustPublish(t, s, publication(scope, "0"))
 	}
-	if err := closeStream(t.Context(), s, "closed"); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, closeStream(t.Context(), s, "closed"))
 	hold(t, foreign, "held", "creating")
 	conn := listen(t, s, url)
 	for _, c := range []struct {

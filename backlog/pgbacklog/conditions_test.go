@@ -9,9 +9,12 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // POSTGRES.md 54, symptom: publishes through a transaction pooler failed with
@@ -44,7 +47,7 @@ func testWithoutPreparedStatements(t *testing.T, mode string) {
 		}
 	})
 	frame := submit(t.Context(), s, publication("s", "2"))
-	eventually(t, "three of them wait", func() bool {
+	testenv.Eventually(t, "three of them wait", func() bool {
 		s.committer.mu.Lock()
 		defer s.committer.mu.Unlock()
 		return s.committer.laned.frames == 3
@@ -53,9 +56,7 @@ func testWithoutPreparedStatements(t *testing.T, mode string) {
 	pgtest.Exec(t, foreign, "commit")
 	frame.must(t)
 	for range cap(calls) {
-		if err := <-calls; err != nil {
-			t.Error(err)
-		}
+		assert.NoError(t, <-calls)
 	}
 	sessions := s.publishing.AcquireAllIdle(t.Context())
 	if len(sessions) == 0 {
@@ -103,9 +104,8 @@ func publishWithoutPreparedStatements(t *testing.T, s *Store, url string) {
 	}
 	batch := []backlog.Publication{ephemeral(publication("mixed", "y")), keyed(publication("mixed", "3"), "k"), ephemeral(publication("mixed", "y"))}
 	for range 2 { // the second is a duplicate
-		if _, err := s.PublishBatch(t.Context(), batch); err != nil {
-			t.Error(err)
-		}
+		_, err := s.PublishBatch(t.Context(), batch)
+		assert.NoError(t, err)
 	}
 	mustPublish(t, s, ephemeral(publication("mixed", "marker")))
 	wantAnnounced(t, conn, "1 1", "~x 1", "~x 1", "2 2", "~y 2", "3 3", "~y 3", "~marker 3")
@@ -137,15 +137,13 @@ func TestNoConnectionLeft(t *testing.T) {
 		}
 	}
 	var err error
-	eventually(t, "the store has no connection", func() bool {
+	testenv.Eventually(t, "the store has no connection", func() bool {
 		pgtest.Exec(t, admin, `select pg_terminate_backend(pid) from pg_stat_activity where application_name like 'fanfare%'`)
 		occupy()
 		_, err = submit(t.Context(), s, publication("s", "lost")).wait(t)
 		return err != nil && hasCode(err, "53300")
 	})
-	if !errors.Is(err, backlog.ErrUnavailable) {
-		t.Errorf("without a connection the publish ended with %v", err)
-	}
+	assert.ErrorIs(t, err, backlog.ErrUnavailable)
 	before := pgtest.Query[int](t, admin, `select count(*) from fanfare.channel_frames`)
 	for range 3 {
 		if err := publishBatch(t.Context(), s, "lost", "s", "t"); !errors.Is(err, backlog.ErrUnavailable) {
@@ -160,9 +158,7 @@ func TestNoConnectionLeft(t *testing.T) {
 	}
 	leave()
 	mustPublishSoon(t, s, publication("s", "1"))
-	if err := publishBatch(t.Context(), s, "1", "s", "t"); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, publishBatch(t.Context(), s, "1", "s", "t"))
 }
 
 // POSTGRES.md 51, symptom: every publish took longer than the one before. Cause:
@@ -172,9 +168,7 @@ func TestNoConnectionLeft(t *testing.T) {
 func TestOldSnapshot(t *testing.T) {
 	url := newSchema(t)
 	s, old := startPublisher(t, url), pgtest.Dial(t, url)
-	if err := s.SetPolicy(t.Context(), backlog.Policy{Channel: "c", Backlog: uint64Of(10)}); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, s.SetPolicy(t.Context(), backlog.Policy{Channel: "c", Backlog: uint64Of(10)}))
 	mustPublish(t, s, publication("s", "x"))
 	pgtest.Exec(t, old, `begin isolation level repeatable read`)
 	pgtest.Exec(t, old, `select from fanfare.streams`)
@@ -191,9 +185,8 @@ func TestOldSnapshot(t *testing.T) {
 			mustPublish(t, s, publication(scope, "x"))
 			publishes[scope] = append(publishes[scope], time.Since(began))
 			began = time.Now()
-			if _, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: publication(scope, "").Stream, MaxFrames: 100, MaxBytes: 1 << 20}}); err != nil {
-				t.Fatal(err)
-			}
+			_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: publication(scope, "").Stream, MaxFrames: 100, MaxBytes: 1 << 20}})
+			require.NoError(t, err)
 			loads[scope] = append(loads[scope], time.Since(began))
 		}
 	}

@@ -4,6 +4,8 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -47,7 +49,5 @@ func TestDiskFull(t *testing.T) {
 	if o := mustPublish(t, s.Store, backlog.Publication{Stream: stream, IdempotencyKey: "k"}); o.Position.Sequence != 2 || o.Duplicate {
 		t.Errorf("the first publish with space again is %v, want sequence 2", o)
 	}
-	if err := s.SetPolicy(t.Context(), backlog.Policy{Channel: "full", Backlog: uint64Of(1)}); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, s.SetPolicy(t.Context(), backlog.Policy{Channel: "full", Backlog: uint64Of(1)}))
 }

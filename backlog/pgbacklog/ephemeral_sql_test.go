@@ -76,7 +76,7 @@ func TestSQLPublishEphemeral(t *testing.T) {
 
 	call("select fanfare.close_stream('orders', '')", "select fanfare.publish_ephemeral('orders', '', 'g')")
 	all := announced(t, conn, 2)
-	if all[0].Kind != backlog.AnnounceClosed || all[1].Kind != backlog.AnnounceEphemeral || all[1].OwnEpoch == all[0].OwnEpoch {
+	if all[0].Kind != backlog.AnnounceClosed || all[1].Kind != backlog.AnnounceEphemeral || all[1].StreamEpoch == all[0].StreamEpoch {
 		t.Errorf("after a close %+v were announced", all)
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -51,9 +52,8 @@ func announced(t *testing.T, conn *pgx.Conn, n int) []backlog.Announcement {
 			if strings.HasPrefix(entry, "S\t") && entry != entries {
 				t.Errorf("a part shares an envelope: %q", entries)
 			}
-			if entry, err = split.join(head, entry); err != nil {
-				t.Fatal(err)
-			}
+			entry, err = split.join(head, entry)
+			require.NoError(t, err)
 			if entry == "" {
 				continue
 			}
@@ -138,22 +138,21 @@ func TestEphemeralFrame(t *testing.T) {
 	durable.Ephemeral = false
 	position := mustPublish(t, s, durable).Position
 	mustPublish(t, s, first)
-	if _, err := s.CloseStream(t.Context(), full.Stream, nil); err != nil {
-		t.Fatal(err)
-	}
+	_, err := s.CloseStream(t.Context(), full.Stream, nil)
+	require.NoError(t, err)
 	mustPublish(t, s, reopened)
 	all := announced(t, conn, 5)
-	own, again := all[0].OwnEpoch, all[4].OwnEpoch
+	own, again := all[0].StreamEpoch, all[4].StreamEpoch
 	if own == again || again != query[uint64](t, url, "select epoch from fanfare.streams") {
 		t.Errorf("the own epoch was %d, is %d", own, again)
 	}
 	o := origin(t, url)
 	for i, want := range []backlog.Announcement{
-		{OwnEpoch: own, Frame: backlog.Frame{Position: backlog.Position{Epoch: own ^ o}, Payload: first.Payload}},
+		{StreamEpoch: own, Frame: backlog.Frame{Position: backlog.Position{Epoch: own ^ o}, Payload: first.Payload}},
 		{},
-		{OwnEpoch: own, Frame: backlog.Frame{Position: position, Payload: first.Payload}},
+		{StreamEpoch: own, Frame: backlog.Frame{Position: position, Payload: first.Payload}},
 		{},
-		{OwnEpoch: again, Frame: backlog.Frame{Position: backlog.Position{Epoch: again ^ o}, Payload: reopened.Payload}},
+		{StreamEpoch: again, Frame: backlog.Frame{Position: backlog.Position{Epoch: again ^ o}, Payload: reopened.Payload}},
 	} {
 		got, f := all[i], all[i].Frame
 		if i%2 == 1 {
@@ -162,7 +161,7 @@ func TestEphemeralFrame(t *testing.T) {
 			}
 			continue
 		}
-		if got.Kind != backlog.AnnounceEphemeral || !f.Ephemeral || got.Origin != o || got.OwnEpoch != want.OwnEpoch || got.Stream != full.Stream ||
+		if got.Kind != backlog.AnnounceEphemeral || !f.Ephemeral || got.Origin != o || got.StreamEpoch != want.StreamEpoch || got.Stream != full.Stream ||
 			f.Position != want.Frame.Position || string(f.Payload) != string(want.Frame.Payload) ||
 			f.ContentType != "a/b" || f.EventType != "t" || len(f.Headers) != 2 || f.Headers["k"] != full.Headers["k"] ||
 			time.Since(f.Created).Abs() > time.Minute {
@@ -180,14 +179,13 @@ func TestEphemeralFrameOnAnotherServer(t *testing.T) {
 	conn := listen(t, s, url)
 	mustPublish(t, s, publication("s", "1"))
 	execute(t, url, `update fanfare.streams set head_origin = 5`)
-	if _, err := s.PublishBatch(t.Context(), []backlog.Publication{ephemeral(publication("s", "x")), publication("s", "2"), ephemeral(publication("s", "y"))}); err != nil {
-		t.Fatal(err)
-	}
+	_, err := s.PublishBatch(t.Context(), []backlog.Publication{ephemeral(publication("s", "x")), publication("s", "2"), ephemeral(publication("s", "y"))})
+	require.NoError(t, err)
 	execute(t, url, `update fanfare.streams set head_origin = 5`)
 	mustPublish(t, s, ephemeral(publication("s", "z")))
 	all, o := announced(t, conn, 5), origin(t, url)
 	for i, want := range []backlog.Position{{Epoch: o, Sequence: 1}, {Epoch: 5, Sequence: 1}, {Epoch: o, Sequence: 2}, {Epoch: o, Sequence: 2}, {Epoch: 5, Sequence: 2}} {
-		want.Epoch ^= all[i].OwnEpoch
+		want.Epoch ^= all[i].StreamEpoch
 		if all[i].Frame.Position != want || all[i].Origin != o {
 			t.Errorf("announcement %d is %+v, want position %s", i, all[i], want)
 		}
@@ -225,9 +223,8 @@ func TestSplitEphemeralFrames(t *testing.T) {
 	for n := range 60 { // around where an entry no longer fits
 		add(ephemeral(publication("edge", "")), 5840+n)
 	}
-	if _, err := s.PublishBatch(t.Context(), batch); err != nil {
-		t.Fatal(err)
-	}
+	_, err := s.PublishBatch(t.Context(), batch)
+	require.NoError(t, err)
 	add(ephemeral(publication("largest", "")), s.MaxFrameBytes())
 	mustPublish(t, s, batch[len(batch)-1])
 	for i, a := range announced(t, conn, len(batch)) {
@@ -273,16 +270,14 @@ func TestOrderOfBothKinds(t *testing.T) {
 		_, err2 := second.wait(t)
 		return errors.Join(err, err2)
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	next := make(map[string]int)
 	var head uint64
 	for i, a := range announced(t, conn, publishers*rounds*2) {
 		if !a.Frame.Ephemeral {
 			head++
 		}
-		if a.Frame.Position != (backlog.Position{Epoch: a.OwnEpoch ^ a.Origin, Sequence: head}) {
+		if a.Frame.Position != (backlog.Position{Epoch: a.StreamEpoch ^ a.Origin, Sequence: head}) {
 			t.Fatalf("announcement %d is %+v, after %d durable ones", i, a, head)
 		}
 		caller, number, _ := strings.Cut(string(a.Frame.Payload), " ")

@@ -5,8 +5,12 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 var failoverStream = backlog.StreamName{Channel: "failover"}
@@ -16,9 +20,7 @@ func (s *testStore) publishPayloads(t *testing.T, payloads ...string) []backlog.
 	var positions []backlog.Position
 	for _, p := range payloads {
 		o, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: failoverStream, Payload: []byte(p)})
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		positions = append(positions, o.Position)
 	}
 	return positions
@@ -28,9 +30,7 @@ func (s *testStore) loadAll(t *testing.T, verify ...uint64) (backlog.Loaded, uin
 	t.Helper()
 	request := backlog.LoadRequest{Stream: failoverStream, MaxFrames: 100, MaxBytes: 1000, Verify: verify}
 	result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{request})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return result.Streams[0], result.Origin
 }
 
@@ -71,7 +71,7 @@ func TestRestartKeepsPositions(t *testing.T) {
 	for _, mode := range []string{"fast", "immediate"} {
 		server.Restart(mode)
 		// Connections of the pools were lost with the server.
-		eventually(t, "the store answers", func() bool { return s.Ping(t.Context()) == nil && loads(t, s) })
+		testenv.Eventually(t, "the store answers", func() bool { return s.Ping(t.Context()) == nil && loads(t, s) })
 	}
 
 	loaded, now := s.loadAll(t, 1, 2, 3)
@@ -82,9 +82,7 @@ func TestRestartKeepsPositions(t *testing.T) {
 		t.Errorf("after the restart positions are %v, the head %s; want %v", loaded.Verified, loaded.State.Head, old)
 	}
 	_, err := s.Load(t.Context(), origin, nil)
-	if !errors.Is(err, backlog.ErrOtherServer) {
-		t.Errorf("a load from the server before the restart: %v, want ErrOtherServer", err)
-	}
+	assert.ErrorIs(t, err, backlog.ErrOriginMismatch)
 	fresh := s.publishPayloads(t, "4", "5")
 	if fresh[0].Sequence != 4 || fresh[0].Epoch == old[2].Epoch {
 		t.Errorf("the next position is %s after %s", fresh[0], old[2])
@@ -96,9 +94,7 @@ func TestRestartKeepsPositions(t *testing.T) {
 	// An expectation names the head as a client knows it.
 	epoch := fresh[1].Epoch
 	_, err = backlog.Publish(t.Context(), s, backlog.Publication{Stream: failoverStream, Expected: &backlog.Expectation{Sequence: 5, Epoch: &epoch}})
-	if err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, err)
 }
 
 func loads(t *testing.T, s *testStore) bool {
@@ -117,12 +113,12 @@ func TestLostFramesAreNoticed(t *testing.T) {
 	_, origin := before.loadAll(t)
 	standby := primary.Standby()
 	u := standby.URL("postgres")
-	eventually(t, "the standby has the first frames", func() bool {
+	testenv.Eventually(t, "the standby has the first frames", func() bool {
 		return query[bool](t, u, "select to_regclass('fanfare.streams') is not null") && query[int](t, u, "select coalesce(max(head), 0) from fanfare.streams") == 3
 	})
 	execute(t, u, "alter system set primary_conninfo = ''")
 	execute(t, u, "select pg_reload_conf()")
-	eventually(t, "the standby no longer follows", func() bool {
+	testenv.Eventually(t, "the standby no longer follows", func() bool {
 		return query[int](t, u, "select count(*) from pg_stat_wal_receiver") == 0
 	})
 	lost := before.publishPayloads(t, "lost 4", "lost 5")
@@ -134,7 +130,7 @@ func TestLostFramesAreNoticed(t *testing.T) {
 	if _, now := after.loadAll(t); now == origin {
 		t.Fatal("the promoted server has the old one's origin")
 	}
-	wantPageError(t, after, lost[0], backlog.ErrNumberingGone) // ahead of the head
+	wantPageError(t, after, lost[0], backlog.ErrEpochGone) // ahead of the head
 	again := after.publishPayloads(t, "other 4", "other 5", "6")
 	if again[0].Sequence != lost[0].Sequence {
 		t.Fatalf("the sequence %d was not given again", lost[0].Sequence)
@@ -147,7 +143,7 @@ func TestLostFramesAreNoticed(t *testing.T) {
 		if loaded.Verified[i+1] == p || loaded.Verified[i+1].Epoch == 0 {
 			t.Errorf("position %s of a lost frame is now %s", p, loaded.Verified[i+1])
 		}
-		wantPageError(t, after, p, backlog.ErrNumberingGone)
+		wantPageError(t, after, p, backlog.ErrEpochGone)
 	}
 	wantPage(t, after, kept[2], "other 4", "other 5", "6")
 }
@@ -170,7 +166,7 @@ func TestRestoredCopyIsNoticed(t *testing.T) {
 	if again[0].Sequence != 3 || again[0] == p[2] {
 		t.Errorf("the position %s was given as %s", p[2], again[0])
 	}
-	wantPageError(t, after, p[2], backlog.ErrNumberingGone)
+	wantPageError(t, after, p[2], backlog.ErrEpochGone)
 	wantPage(t, after, p[1], "other 3")
 }
 
@@ -187,15 +183,12 @@ func TestOtherServerResetsPools(t *testing.T) {
 	_, old := s.loadAll(t)
 	direct := openStoreOn(t, Config{URL: second.URL("postgres")})
 	_, wanted := direct.loadAll(t)
-	if _, err := s.ReadPage(t.Context(), old, backlog.PageRequest{Stream: failoverStream}); err != nil {
-		t.Fatal(err)
-	}
+	_, err := s.ReadPage(t.Context(), old, backlog.PageRequest{Stream: failoverStream})
+	require.NoError(t, err)
 
 	proxy.SetTarget(t, second.URL("postgres")) // for new connections
-	_, err := s.Load(t.Context(), wanted, nil)
-	if !errors.Is(err, backlog.ErrOtherServer) {
-		t.Errorf("a load on an old connection: %v, want ErrOtherServer", err)
-	}
+	_, err = s.Load(t.Context(), wanted, nil)
+	assert.ErrorIs(t, err, backlog.ErrOriginMismatch)
 	if result, err := s.Load(t.Context(), wanted, nil); err != nil || result.Origin != wanted {
 		t.Errorf("the next load: %d, %v", result.Origin, err)
 	}
@@ -221,10 +214,10 @@ func TestStandbyIsAnotherServer(t *testing.T) {
 	proxy.SetTarget(t, standby.URL("postgres"))
 	s.loading.Reset()
 	s.paging.Reset()
-	if _, err := s.Load(t.Context(), 0, nil); !errors.Is(err, backlog.ErrOtherServer) {
+	if _, err := s.Load(t.Context(), 0, nil); !errors.Is(err, backlog.ErrOriginMismatch) {
 		t.Errorf("a load from a standby: %v, want ErrOtherServer", err)
 	}
-	if _, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: failoverStream}); !errors.Is(err, backlog.ErrOtherServer) {
+	if _, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: failoverStream}); !errors.Is(err, backlog.ErrOriginMismatch) {
 		t.Errorf("a page from a standby: %v, want ErrOtherServer", err)
 	}
 	if err := s.Ping(t.Context()); !errors.Is(err, backlog.ErrUnavailable) {

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"os"
 	"slices"
 	"sync"
 	"testing"
@@ -15,6 +14,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // isolationPlan is how TestHeldStreamsLeaveLatenciesAlone measures.
@@ -30,7 +30,7 @@ type isolationPlan struct {
 // The long form measures, on a machine that does nothing else; the short one only tells a queue that waits
 // for locks from one that does not, whatever else the machine does.
 func planIsolation() isolationPlan {
-	if os.Getenv("FANFARE_LONG") != "" {
+	if testenv.Long() {
 		return isolationPlan{rounds: 6, each: 20 * time.Second, limit: 1.5}
 	}
 	return isolationPlan{rounds: 3, each: time.Second, limit: 3, slack: 400 * time.Millisecond} // a lock is waited for for 800 ms

@@ -6,8 +6,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // publishTo publishes n frames to each of the scopes of a channel.
@@ -19,9 +23,8 @@ func (s *testStore) publishTo(t *testing.T, channel string, scopes, n int) {
 		if len(batch) == 0 {
 			return
 		}
-		if _, err := s.PublishBatch(t.Context(), batch); err != nil {
-			t.Fatal(err)
-		}
+		_, err := s.PublishBatch(t.Context(), batch)
+		require.NoError(t, err)
 		batch = batch[:0]
 	}
 	for i := range scopes {
@@ -53,20 +56,16 @@ func TestSweepOfMany(t *testing.T) {
 
 	// Reopened streams leave numberings behind, one of them long.
 	for _, name := range []backlog.StreamName{{Channel: "long", Scope: "0"}, {Channel: "many", Scope: "7"}} {
-		if _, err := s.CloseStream(t.Context(), name, nil); err != nil {
-			t.Fatal(err)
-		}
-		if _, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: name}); err != nil {
-			t.Fatal(err)
-		}
+		_, err := s.CloseStream(t.Context(), name, nil)
+		require.NoError(t, err)
+		_, err = backlog.Publish(t.Context(), s, backlog.Publication{Stream: name})
+		require.NoError(t, err)
 	}
 	execute(t, s.url, `insert into fanfare.retired_streams select n, 'r', n::text, 1, 1, 1, 0, 1, now(), now() from generate_series(1, 3 * $1) n`, sweepRetiredStreams)
 
 	// Within the grace nothing is deleted but the keys.
 	frames := s.count(t, "channel_frames")
-	if err := s.janitor.sweep(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, s.janitor.sweep(t.Context()))
 	if n := s.count(t, "idempotency_keys"); n != 1 {
 		t.Errorf("%d keys are left, want 1", n)
 	}
@@ -140,16 +139,12 @@ func TestOneJanitorAtATime(t *testing.T) {
 	// The janitor of another schema is another one.
 	migrate(t, s.url, "second")
 	execute(t, s.url, `insert into second.idempotency_keys values ('c', '', 'old', '', 1, 1, now() - interval '2 days')`)
-	if err := openStoreOn(t, Config{URL: s.url, Schema: "second"}).janitor.sweep(t.Context()); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, openStoreOn(t, Config{URL: s.url, Schema: "second"}).janitor.sweep(t.Context()))
 	if n := query[int](t, s.url, "select count(*) from second.idempotency_keys"); n != 0 {
 		t.Errorf("%d keys of the second schema are left", n)
 	}
 	pgtest.Exec(t, other, "rollback")
-	if err := s.janitor.sweep(t.Context()); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, s.janitor.sweep(t.Context()))
 	if n := s.count(t, "idempotency_keys"); n != 0 {
 		t.Errorf("%d keys are left", n)
 	}
@@ -165,7 +160,7 @@ func TestJanitorRuns(t *testing.T) {
 	defer cancel()
 	done := make(chan error, 1)
 	go func() { done <- j.run(ctx) }()
-	eventually(t, "the key is removed", func() bool { return s.count(t, "idempotency_keys") == 0 })
+	testenv.Eventually(t, "the key is removed", func() bool { return s.count(t, "idempotency_keys") == 0 })
 	cancel()
 	if err := <-done; err != nil {
 		t.Errorf("run returned %v", err)
@@ -187,9 +182,8 @@ func TestGraceIsBounded(t *testing.T) {
 		s := openStore(t)
 		execute(t, s.url, "select fanfare.set_policy('', true, 10); update fanfare.settings set "+tt.setting)
 		for range 100 {
-			if _, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: failoverStream, Payload: make([]byte, 100)}); err != nil {
-				t.Fatal(err)
-			}
+			_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: failoverStream, Payload: make([]byte, 100)})
+			require.NoError(t, err)
 		}
 		execute(t, s.url, "select fanfare._trim('failover', '')")
 		if floor := query[int](t, s.url, "select floor from fanfare.streams"); floor != tt.floor {
@@ -213,20 +207,14 @@ func TestSweepMeetsUse(t *testing.T) {
 		s.age(t, p.Stream, time.Hour+backlog.UseInterval)
 	}
 	tx, err := s.publishing.Begin(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	page, err := s.janitor.candidates(t.Context(), tx, backlog.StreamName{})
-	if err := tx.Rollback(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, tx.Rollback(t.Context()))
 	if err != nil || len(page.remove) != 2 {
 		t.Fatalf("the janitor saw %+v, %v, want two streams to remove", page, err)
 	}
 	mustPublish(t, s.Store, used)
-	if err := s.janitor.work(t.Context(), page); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, s.janitor.work(t.Context(), page))
 	if got := query[string](t, s.url, `select string_agg(scope, ',') from fanfare.streams`); got != "used" {
 		t.Errorf("%q are left, want the used one", got)
 	}

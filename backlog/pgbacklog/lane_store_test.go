@@ -2,16 +2,18 @@ package pgbacklog
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"testing"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // While an application holds a stream, in whatever way, publishes to other
@@ -79,9 +81,7 @@ func mustPublishRound(t *testing.T, s *Store, round int) {
 		_, err := backlog.Publish(ctx, s, publication(fmt.Sprint("free ", caller), fmt.Sprint(round)))
 		return err
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 }
 
 // A caller's deadline must end its wait for a held stream with the certainty
@@ -101,9 +101,7 @@ func TestDeadlineInALane(t *testing.T) {
 		_, err := early.wait(t)
 		return err
 	})
-	if !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("the deadline ended with %v, want that nothing was stored", err)
-	}
+	assert.ErrorIs(t, err, context.DeadlineExceeded)
 	pgtest.Exec(t, foreign, "commit")
 	for _, p := range late {
 		p.must(t)
@@ -167,7 +165,7 @@ func TestApplicationWinsDeadlocks(t *testing.T) {
 			batch <- err
 		}()
 		other := pgtest.Dial(t, url)
-		eventually(t, "the batch waits for the application", func() bool {
+		testenv.Eventually(t, "the batch waits for the application", func() bool {
 			return pgtest.Query[bool](t, other, `select exists (select from pg_locks where not granted)`)
 		})
 		pgtest.Exec(t, foreign, `select fanfare.publish('c', 'a', 'foreign')`)

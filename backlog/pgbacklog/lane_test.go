@@ -8,6 +8,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -37,7 +39,7 @@ func TestBusyStreamGoesToItsLane(t *testing.T) {
 		f.next().expect(t, "batch: b3").commit()
 		p.waiting("a1", "a2", "a3", "a4")
 		lane.fail(errLock)
-		elapse(maxPause)
+		time.Sleep(maxPause)
 		lane = f.next().expect(t, "lane: a1 a2 a3 a4")
 		p.publish(t.Context(), "a5")
 		lane.commit()
@@ -72,7 +74,7 @@ func TestAnswersBeforeTheStreamMoves(t *testing.T) {
 		submit("3", "k") // of unknown outcome, so that it opens a lane
 		hold.commit()
 		f.next().expect(t, "batch: 2 3").fail(errLost)
-		elapse(maxPause)
+		time.Sleep(maxPause)
 		f.next().expect(t, "lane: 3").commit()
 		submit("4", "")
 		f.next().expect(t, "batch: 4").commit()
@@ -119,7 +121,7 @@ func TestLanesTakeTurns(t *testing.T) {
 			f.none() // two at a time
 			tx := open[0]
 			turns = append(turns, stream(tx))
-			elapse(time.Second) // it waited for the lock
+			time.Sleep(time.Second) // it waited for the lock
 			tx.fail(errLock)
 			open = []*fakeTransaction{open[1], f.next()}
 		}
@@ -180,7 +182,7 @@ func TestLaneEndsBeforeItsCallersDeadlines(t *testing.T) {
 			t.Errorf("lock timeout %v, want %v", lane.lockTimeout, want)
 		}
 		p.publish(t.Context(), "a2")
-		elapse(lane.lockTimeout)
+		time.Sleep(lane.lockTimeout)
 		lane.fail(errLock)
 		p.expect(context.DeadlineExceeded, "a1")
 		lane = f.next().expect(t, "lane: a2")
@@ -227,7 +229,7 @@ func TestUnknownOutcomes(t *testing.T) {
 		batch.fail(errLost)
 		p.expect(backlog.ErrOutcomeUnknown, "a2", "b1")
 		p.waiting("a1k", "a3k")
-		elapse(maxPause)
+		time.Sleep(maxPause)
 		first, second := f.next(), f.next()
 		if first.mode == modeBatch {
 			first, second = second, first
@@ -235,7 +237,7 @@ func TestUnknownOutcomes(t *testing.T) {
 		second.expect(t, "batch: b2").commit()
 		first.expect(t, "lane: a1k a3k a4").fail(serverError("FATAL", "57P01"))
 		p.expect(backlog.ErrOutcomeUnknown, "a4")
-		elapse(maxPause)
+		time.Sleep(maxPause)
 		f.next().expect(t, "lane: a1k a3k").commit()
 		p.expect(nil, "a1k", "a3k")
 	})
@@ -254,10 +256,10 @@ func TestUnknownOutcomeWithoutConnection(t *testing.T) {
 		p.publish(t.Context(), "b1k", "a2")
 		f.dialError = errLost
 		hold.fail(errLost)
-		elapse(time.Second)
+		time.Sleep(time.Second)
 		p.expect(backlog.ErrUnavailable, "a2", "b1k")
 		p.waiting("a1k")
-		elapse(time.Second)
+		time.Sleep(time.Second)
 		p.expect(backlog.ErrOutcomeUnknown, "a1k")
 
 		f.dialError = nil
@@ -265,9 +267,9 @@ func TestUnknownOutcomeWithoutConnection(t *testing.T) {
 		tx := f.next()
 		f.dialError = errLost
 		tx.fail(errLost)
-		elapse(9 * time.Second)
+		time.Sleep(9 * time.Second)
 		p.waiting("c1k")
-		elapse(2 * time.Second)
+		time.Sleep(2 * time.Second)
 		p.expect(backlog.ErrOutcomeUnknown, "c1k")
 	})
 }
@@ -332,7 +334,7 @@ func TestLaneOpenedDuringABatch(t *testing.T) {
 		batch.fail(errLock)
 		f.next().expect(t, "lane: c1").commit()
 		f.next().expect(t, "lane: close").commit()
-		elapse(maxPause)
+		time.Sleep(maxPause)
 		f.next().expect(t, "batch: d1").commit()
 		if err := <-call; err != nil {
 			t.Errorf("the call ended with %v", err)
@@ -345,9 +347,7 @@ func TestLaneOpenedDuringABatch(t *testing.T) {
 func startCall(t *testing.T, c *committer, scope, payload string) (ended chan error) {
 	t.Helper()
 	it := &item{call: &call{}, publication: backlog.Publication{Payload: []byte(payload)}}
-	if err := c.admit(it); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, c.admit(it))
 	ended = make(chan error, 1)
 	go func() { ended <- c.awaitTurn(t.Context(), it, backlog.StreamName{Channel: "c", Scope: scope}) }()
 	return ended

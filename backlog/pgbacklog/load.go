@@ -130,20 +130,20 @@ func (r *row) state(first int) backlog.StreamState {
 	}
 	n := func(which int) int64 { return list[which].Int64 } // 0 for null
 	return backlog.StreamState{
-		Stream:           backlog.StreamName{Channel: r.text(first), Scope: r.text(first + 1)},
-		Exists:           true,
-		OwnEpoch:         uint64(n(stateEpoch)),
-		Head:             backlog.Position{Epoch: uint64(n(stateEpoch) ^ n(stateHeadOrigin)), Sequence: uint64(n(stateHead))},
-		Base:             backlog.Position{Epoch: uint64(n(stateEpoch) ^ n(stateBaseOrigin)), Sequence: uint64(n(stateBase))},
-		Floor:            uint64(n(stateFloor)),
-		Closed:           n(stateClosed) == 1,
-		EverClosed:       n(stateEverClosed) == 1,
-		PreviousOwnEpoch: uint64(n(statePreviousEpoch)),
-		Ephemeral:        n(stateEphemeral) == 1,
-		Backlog:          uint64(n(stateBacklog)),
-		RetentionAge:     microseconds(n(stateRetentionMicroseconds)),
-		Created:          r.time(first + 2),
-		Updated:          r.time(first + 3),
+		Stream:              backlog.StreamName{Channel: r.text(first), Scope: r.text(first + 1)},
+		Exists:              true,
+		StreamEpoch:         uint64(n(stateEpoch)),
+		Head:                backlog.Position{Epoch: uint64(n(stateEpoch) ^ n(stateHeadOrigin)), Sequence: uint64(n(stateHead))},
+		Base:                backlog.Position{Epoch: uint64(n(stateEpoch) ^ n(stateBaseOrigin)), Sequence: uint64(n(stateBase))},
+		Floor:               uint64(n(stateFloor)),
+		Closed:              n(stateClosed) == 1,
+		EverClosed:          n(stateEverClosed) == 1,
+		PreviousStreamEpoch: uint64(n(statePreviousEpoch)),
+		Ephemeral:           n(stateEphemeral) == 1,
+		Backlog:             uint64(n(stateBacklog)),
+		RetentionAge:        microseconds(n(stateRetentionMicroseconds)),
+		Created:             r.time(first + 2),
+		Updated:             r.time(first + 3),
 	}
 }
 
@@ -260,11 +260,11 @@ func (r *row) requested(streams []backlog.Loaded) *backlog.Loaded {
 // loaded decodes a row of kind rowState.
 func (r *row) loaded(l *backlog.Loaded) {
 	l.State = r.state(columnState)
-	l.Before = r.position(l.State.OwnEpoch)
+	l.Before = r.position(l.State.StreamEpoch)
 	var array [4]pgtype.Int8
 	for i, origin := range r.numbers(columnVerified, array[:0]) {
 		if origin.Valid && i < len(l.Verified) {
-			l.Verified[i].Epoch = l.State.OwnEpoch ^ uint64(origin.Int64)
+			l.Verified[i].Epoch = l.State.StreamEpoch ^ uint64(origin.Int64)
 		}
 	}
 	l.Frames = expect(l.Frames, l.State.Head.Sequence-l.Before.Sequence)

@@ -11,9 +11,12 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // TestSchemaVersion: the binary's version is its newest migration's, and that is
@@ -46,9 +49,7 @@ func TestConcurrentMigrations(t *testing.T) {
 	var wg sync.WaitGroup
 	for i := range 12 {
 		wg.Go(func() {
-			if err := Migrate(t.Context(), u, schemas[i%len(schemas)], discard); err != nil {
-				t.Error(err)
-			}
+			assert.NoError(t, Migrate(t.Context(), u, schemas[i%len(schemas)], discard))
 		})
 	}
 	wg.Wait()
@@ -114,12 +115,9 @@ func checkWorks(t *testing.T, cfg Config) *testStore {
 	if keys, err := s.AnnouncementKeys(t.Context()); err != nil || len(keys) != 1 {
 		t.Errorf("%d keys, %v", len(keys), err)
 	}
-	if _, err := s.CloseStream(t.Context(), stream, nil); err != nil {
-		t.Error(err)
-	}
-	if err := s.janitor.sweep(t.Context()); err != nil {
-		t.Error(err)
-	}
+	_, err = s.CloseStream(t.Context(), stream, nil)
+	assert.NoError(t, err)
+	assert.NoError(t, s.janitor.sweep(t.Context()))
 	return s
 }
 
@@ -146,13 +144,9 @@ func TestTwoSchemas(t *testing.T) {
 	}
 	checkWorks(t, Config{URL: u})
 	a, err := first.AnnouncementKeys(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	b, err := openStoreOn(t, Config{URL: u, Schema: "second"}).AnnouncementKeys(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	if string(a[0].Secret) == string(b[0].Secret) {
 		t.Error("two schemas sign with the same key")
 	}
@@ -173,12 +167,10 @@ func TestMigrationGivesWay(t *testing.T) {
 		return query[bool](t, u, `select exists (select from pg_stat_activity where datname = current_database()
 			and application_name = 'fanfare-migrate' and wait_event_type = 'Lock')`)
 	}
-	eventually(t, "the migration waits", waits)
-	eventually(t, "the migration gives way", func() bool { return !waits() })
+	testenv.Eventually(t, "the migration waits", waits)
+	testenv.Eventually(t, "the migration gives way", func() bool { return !waits() })
 	pgtest.Exec(t, foreign, "rollback")
-	if err := <-done; err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, <-done)
 	openStoreOn(t, Config{URL: u})
 }
 
@@ -214,16 +206,14 @@ func TestRoleDefaults(t *testing.T) {
 	migrate(t, u, "")
 	s := checkWorks(t, Config{URL: u})
 	for range 3 {
-		if _, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: backlog.StreamName{Channel: "again"}, IdempotencyKey: "k"}); err != nil {
-			t.Error(err)
-		}
+		_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: backlog.StreamName{Channel: "again"}, IdempotencyKey: "k"})
+		assert.NoError(t, err)
 	}
 	// Read as LATIN1, the name's two bytes would be two characters, and another
 	// stream than the one that announcements and subscribers name.
 	name := backlog.StreamName{Channel: "é"}
-	if _, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: name, Headers: map[string]string{"é": "ü"}}); err != nil {
-		t.Fatal(err)
-	}
+	_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: name, Headers: map[string]string{"é": "ü"}})
+	require.NoError(t, err)
 	if n := query[int](t, u, `select count(*) from fanfare.streams where convert_to(channel, 'UTF8') = decode('c3a9', 'hex')`); n != 1 {
 		t.Error("the name was converted")
 	}

@@ -10,9 +10,11 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // demandStandby makes every commit that writes wait for a standby that does not
@@ -52,15 +54,13 @@ func holdNotifyLock(t *testing.T, url string) (release func()) {
 	enough.Store(true)
 	return func() {
 		free()
-		if err := <-stuck; err != nil {
-			t.Error(err)
-		}
+		assert.NoError(t, <-stuck)
 	}
 }
 
 func awaitStandbyWait(t *testing.T, admin *pgx.Conn) {
 	t.Helper()
-	eventually(t, "a commit waits for the standby", func() bool {
+	testenv.Eventually(t, "a commit waits for the standby", func() bool {
 		return pgtest.Query[bool](t, admin, `select exists (select from pg_stat_activity where wait_event = 'SyncRep')`)
 	})
 }
@@ -80,7 +80,7 @@ func TestNotifyLockHeld(t *testing.T) {
 
 	patient := submit(t.Context(), s, publication("s", "patient"))
 	// What comes later would otherwise be in its transaction.
-	eventually(t, "a commit waits for the lock", func() bool {
+	testenv.Eventually(t, "a commit waits for the lock", func() bool {
 		return pgtest.Query[bool](t, admin, `select exists (select from pg_locks where locktype = 'object' and not granted)`)
 	})
 	ctx, cancel := context.WithTimeout(t.Context(), 6*time.Second)
@@ -152,7 +152,7 @@ func TestNotifyLockHeld(t *testing.T) {
 // awaitCalls waits until there are n calls.
 func awaitCalls(t *testing.T, s *Store, n int) {
 	t.Helper()
-	eventually(t, "all calls have begun", func() bool {
+	testenv.Eventually(t, "all calls have begun", func() bool {
 		s.committer.mu.Lock()
 		defer s.committer.mu.Unlock()
 		return s.committer.calling.frames == n
@@ -199,7 +199,7 @@ func TestCommitDoesNotEnd(t *testing.T) {
 	defer cancel()
 	var inCommit *pending
 	first := 0 // the server applies the setting a little later
-	eventually(t, "the replica's commit waits for the standby", func() bool {
+	testenv.Eventually(t, "the replica's commit waits for the standby", func() bool {
 		if inCommit == nil || !inCommit.waiting() {
 			first++
 			inCommit = submit(ctx, s, keyed(publication("s", fmt.Sprint(first)), fmt.Sprint(first)))

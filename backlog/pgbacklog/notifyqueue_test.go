@@ -9,6 +9,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // POSTGRES.md 36, symptom: every commit of the database failed, and publishers
@@ -77,7 +78,7 @@ func fillNotificationQueue(t *testing.T, url string) (resume func()) {
 		pgtest.Exec(t, flood, `select pg_terminate_backend($1)`, blocker.PgConn().PID())
 		// Asking for the usage makes the server clean up. Listeners ask with every
 		// ping.
-		eventually(t, "the queue is empty", func() bool {
+		testenv.Eventually(t, "the queue is empty", func() bool {
 			return pgtest.Query[float64](t, flood, `select pg_notification_queue_usage()`) == 0
 		})
 	}

@@ -12,8 +12,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // wantError fails the test unless err's message has all the parts.
@@ -33,9 +37,7 @@ func wantError(t *testing.T, err error, parts ...string) {
 func withUser(t *testing.T, databaseURL, user, password string) string {
 	t.Helper()
 	u, err := url.Parse(databaseURL)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	u.User = url.UserPassword(user, password)
 	return u.String()
 }
@@ -116,9 +118,7 @@ func TestOpenWithoutServer(t *testing.T) {
 	t.Parallel()
 	err := openError(t, Config{URL: "postgres://u:secret@127.0.0.1:1/db"})
 	wantError(t, err, "cannot be reached")
-	if !errors.Is(err, backlog.ErrUnavailable) {
-		t.Errorf("%v is not ErrUnavailable", err)
-	}
+	assert.ErrorIs(t, err, backlog.ErrUnavailable)
 	if strings.Contains(err.Error(), "secret") {
 		t.Errorf("the error tells the password: %v", err)
 	}
@@ -143,9 +143,7 @@ func TestConnectionLostDuringAStart(t *testing.T) {
 	} {
 		if tt.trigger == "max_connections" {
 			// From here on the schema is there.
-			if err := migrate(); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, migrate())
 		}
 		for _, end := range []func(){proxy.Cut, proxy.Reset} {
 			held := proxy.HoldReply(tt.trigger)
@@ -171,15 +169,11 @@ func TestOpenRefusesWrongPasswords(t *testing.T) {
 	t.Parallel()
 	// Readable by the server's user, unlike t.TempDir.
 	dir, err := os.MkdirTemp("", "fanfare-hba-")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	file := filepath.Join(dir, "pg_hba.conf")
 	rules := "host all postgres all trust\nhost all locked_out all reject\nhost all all all scram-sha-256\n"
-	if err := errors.Join(os.Chmod(dir, 0o755), os.WriteFile(file, []byte(rules), 0o644)); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, errors.Join(os.Chmod(dir, 0o755), os.WriteFile(file, []byte(rules), 0o644)))
 	server := pgtest.Start(t, "hba_file="+file)
 	u := server.NewDatabase(t)
 	execute(t, u, "create role somebody login password 'right'; create role locked_out login")
@@ -209,9 +203,7 @@ func TestOpenRefusesEncodings(t *testing.T) {
 func TestOpenRefusesReadOnlyRoles(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	if err := s.Ping(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, s.Ping(t.Context()))
 	execute(t, s.url, `do $$ begin execute format('alter database %I set default_transaction_read_only = on', current_database()); end $$`)
 	wantError(t, openError(t, Config{URL: s.url}), "read-only")
 	// New connections of an open store notice, too.
@@ -275,15 +267,12 @@ func TestOpenNamesMissingRights(t *testing.T) {
 
 	s := openStoreOn(t, limited)
 	stream := backlog.StreamName{Channel: "rights"}
-	if _, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream}); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := s.CloseStream(t.Context(), stream, nil); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream, IdempotencyKey: "k"}); err != nil {
-		t.Fatal(err)
-	}
+	_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream})
+	require.NoError(t, err)
+	_, err = s.CloseStream(t.Context(), stream, nil)
+	require.NoError(t, err)
+	_, err = backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream, IdempotencyKey: "k"})
+	require.NoError(t, err)
 	execute(t, u, `update fanfare.settings set grace = '0', idempotency_window = '0'; select fanfare.set_policy('', true, 0, null, '1 microsecond')`)
 	for range 2 { // the first empties the stream, the second removes it
 		if err := s.janitor.sweep(t.Context()); err != nil {
@@ -298,7 +287,7 @@ func TestOpenNamesMissingRights(t *testing.T) {
 	if err := Migrate(t.Context(), limited.URL, "", discard); err != nil {
 		t.Errorf("migrate again: %v", err)
 	}
-	err := Migrate(t.Context(), limited.URL, "another", discard)
+	err = Migrate(t.Context(), limited.URL, "another", discard)
 	wantError(t, err, "CREATE SCHEMA", "AUTHORIZATION")
 }
 
@@ -354,11 +343,10 @@ func TestMaxFrameBytes(t *testing.T) {
 	for limit, cfg := range map[int]Config{10: {URL: u}, 20: {URL: u, MaxFrameBytes: 20}} {
 		s := openStoreOn(t, cfg)
 		p := backlog.Publication{Stream: backlog.StreamName{Channel: "limit"}, Payload: make([]byte, limit)}
-		if _, err := backlog.Publish(t.Context(), s, p); err != nil {
-			t.Error(err)
-		}
-		p.Payload = append(p.Payload, 0)
 		_, err := backlog.Publish(t.Context(), s, p)
+		assert.NoError(t, err)
+		p.Payload = append(p.Payload, 0)
+		_, err = backlog.Publish(t.Context(), s, p)
 		var refused *backlog.LimitError
 		if !errors.As(err, &refused) {
 			t.Errorf("a payload over the limit: %v", err)
@@ -369,7 +357,7 @@ func TestMaxFrameBytes(t *testing.T) {
 func TestRunOnce(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	eventually(t, "Run to begin", s.started.Load)
+	testenv.Eventually(t, "Run to begin", s.started.Load)
 	wantError(t, s.Run(t.Context()), "twice")
 }
 
@@ -378,9 +366,7 @@ func TestNotifyAndKeys(t *testing.T) {
 	s := openStore(t)
 	listener := pgtest.Dial(t, s.url)
 	pgtest.Exec(t, listener, `listen "fanfare_probe"`)
-	if err := s.Notify(t.Context(), "fanfare_probe", "hello"); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, s.Notify(t.Context(), "fanfare_probe", "hello"))
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	n, err := listener.WaitForNotification(ctx)
@@ -400,14 +386,12 @@ func TestNotifyAndKeys(t *testing.T) {
 func TestRunEndsAtOnce(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	eventually(t, "Run to begin", s.started.Load)
+	testenv.Eventually(t, "Run to begin", s.started.Load)
 	began := time.Now()
 	s.stop()
 	if d := time.Since(began); d > 5*time.Second {
 		t.Errorf("the end took %v", d)
 	}
 	_, err := backlog.Publish(context.Background(), s, backlog.Publication{Stream: backlog.StreamName{Channel: "late"}})
-	if !errors.Is(err, backlog.ErrUnavailable) {
-		t.Errorf("a publish after the end returned %v, want ErrUnavailable", err)
-	}
+	assert.ErrorIs(t, err, backlog.ErrUnavailable)
 }

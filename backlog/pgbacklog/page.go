@@ -62,7 +62,7 @@ func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.Pag
 	if err := request.Stream.Validate(); err != nil {
 		return backlog.Page{}, err
 	}
-	args := []any{request.Stream.Channel, request.Stream.Scope, bigint(request.OwnEpoch), bigint(request.After.Sequence),
+	args := []any{request.Stream.Channel, request.Stream.Scope, bigint(request.StreamEpoch), bigint(request.After.Sequence),
 		bigint(request.After.Sequence + min(uint64(max(request.MaxFrames, 0)), math.MaxUint64-request.After.Sequence)), max(request.MaxBytes, 0)}
 	page := backlog.Page{State: backlog.StreamState{Stream: request.Stream}}
 	var after backlog.Position // as the store knows it
@@ -73,7 +73,7 @@ func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.Pag
 	if err != nil {
 		return backlog.Page{}, err
 	}
-	if err := request.Judge(&page, after); err != nil {
+	if err := request.Resolve(&page, after); err != nil {
 		return backlog.Page{}, err
 	}
 	return page, nil
@@ -88,7 +88,7 @@ func collectPage(rows pgx.Rows, request backlog.PageRequest) (who answerer, page
 			who = r.answerer()
 		case rowState:
 			page.State = r.state(columnState)
-			after = r.position(page.State.OwnEpoch)
+			after = r.position(page.State.StreamEpoch)
 			if head := page.State.Head.Sequence; head > after.Sequence {
 				page.Frames = expect(page.Frames, min(head-after.Sequence, uint64(max(request.MaxFrames, 0))))
 			}

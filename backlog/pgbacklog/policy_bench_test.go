@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -84,9 +85,7 @@ func scannedPolicies(t *testing.T, url, sql string, args []any) int {
 	conn := pgtest.Dial(t, url)
 	rows, _ := conn.Query(ctx, "explain (analyze, format json) "+sql, args...)
 	plans, err := pgx.CollectRows(rows, pgx.RowTo[[]struct{ Plan plan }])
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return plans[0][0].Plan.rowsOf("policies")
 }
 

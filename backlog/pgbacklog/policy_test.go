@@ -13,6 +13,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -39,9 +41,7 @@ func TestPolicyIsBoundsOf(t *testing.T) {
 			pgtest.Exec(t, conn, "select fanfare.set_policy($1, $2, $3, $4, $5)", p.Channel, p.Prefix, p.Backlog, p.RetentionAge, p.StreamRetention)
 		}
 		policies, err := s.Policies(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		channels := make([]string, 200)
 		for i := range channels {
 			channels[i] = "a" + name(5)
@@ -108,9 +108,8 @@ func TestPublishesTrimByPolicy(t *testing.T) {
 		for i := range batch {
 			batch[i].Stream = backlog.StreamName{Channel: channel, Scope: "batch"}
 		}
-		if _, err := s.PublishBatch(t.Context(), batch); err != nil {
-			t.Fatal(err)
-		}
+		_, err := s.PublishBatch(t.Context(), batch)
+		require.NoError(t, err)
 	}
 	for channel, want := range map[string]int{"short/1": 64 - 3, "long": 64 - 50, "other": 0} {
 		for _, scope := range []string{"", "batch"} {
@@ -146,9 +145,7 @@ func TestSetPolicyBySQL(t *testing.T) {
 	} {
 		pgtest.Exec(t, app, "select fanfare.set_policy("+c.call+")")
 		policies, err := s.Policies(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if c.want == nil {
 			if len(policies) != 0 {
 				t.Errorf("set_policy(%s): there are %d policies, want none", c.call, len(policies))
@@ -159,9 +156,7 @@ func TestSetPolicyBySQL(t *testing.T) {
 			t.Errorf("set_policy(%s): the policies are %v, want %s", c.call, policies, showPolicy(*c.want))
 		}
 		// Set again by a replica it is the same, and then it is removed.
-		if err := s.SetPolicy(t.Context(), *c.want); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, s.SetPolicy(t.Context(), *c.want))
 		pgtest.Exec(t, app, "select fanfare.set_policy($1, $2)", c.want.Channel, c.want.Prefix)
 	}
 	if n := query[int](t, s.url, "select count(*) from fanfare.policies"); n != 0 {
@@ -253,9 +248,7 @@ func TestSetPolicyIsTransactional(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), patience)
 		n, err := listener.WaitForNotification(ctx)
 		cancel()
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		_, entry, _ := strings.Cut(n.Payload, "\n")
 		kinds = append(kinds, entry[:1])
 		if entry[:1] == "H" && entry != "H" {
@@ -276,9 +269,7 @@ func TestOpenSetsTheBacklog(t *testing.T) {
 	logged := func(n *int64) string {
 		var log bytes.Buffer
 		s, err := Open(t.Context(), Config{URL: u, Backlog: n, Logger: slog.New(slog.NewTextHandler(&log, nil))})
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		s.Close()
 		if !strings.Contains(log.String(), "default backlog") {
 			return ""
@@ -320,7 +311,5 @@ func TestOpenSetsTheBacklog(t *testing.T) {
 
 	execute(t, u, "truncate fanfare.policies; insert into fanfare.policies select n::text, false, 1 from generate_series(1, 1000) n")
 	err := openError(t, Config{URL: u, Backlog: &seven})
-	if !errors.Is(err, backlog.ErrTooManyPolicies) {
-		t.Errorf("with as many policies as may be: %v", err)
-	}
+	assert.ErrorIs(t, err, backlog.ErrTooManyPolicies)
 }

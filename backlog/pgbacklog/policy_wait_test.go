@@ -7,8 +7,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // TestSetPolicyWaitsForApplications: while an application's transaction has set a
@@ -26,9 +29,7 @@ func TestSetPolicyWaitsForApplications(t *testing.T) {
 		defer cancel()
 		return s.SetPolicy(ctx, backlog.Policy{Channel: "late", Backlog: uint64Of(1)})
 	})
-	if !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("a call that gave up returned %v, want the deadline's error", err)
-	}
+	assert.ErrorIs(t, err, context.DeadlineExceeded)
 	mustPublish(t, s.Store, publication("s", "publishing goes on"))
 	waiting := make(chan error, 1)
 	go func() {
@@ -36,7 +37,7 @@ func TestSetPolicyWaitsForApplications(t *testing.T) {
 		defer cancel()
 		waiting <- s.SetPolicy(ctx, backlog.Policy{Channel: "patient", Backlog: uint64Of(1)})
 	}()
-	eventually(t, "the call waits", func() bool {
+	testenv.Eventually(t, "the call waits", func() bool {
 		return query[bool](t, s.url, "select exists (select from pg_locks where locktype = 'advisory' and not granted)")
 	})
 	pgtest.Exec(t, app, "commit")
@@ -67,7 +68,7 @@ func TestSetPoliciesHoldUpNobody(t *testing.T) {
 		}()
 	}
 	const waiting = "select count(*) from pg_locks where locktype = 'advisory' and not granted and database = (select oid from pg_database where datname = current_database())"
-	eventually(t, "a call waits", func() bool { return query[int](t, s.url, waiting) > 0 })
+	testenv.Eventually(t, "a call waits", func() bool { return query[int](t, s.url, waiting) > 0 })
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	for range 20 {
@@ -119,9 +120,7 @@ func TestSetPolicyGivesUp(t *testing.T) {
 		}
 	}
 	pgtest.Exec(t, app, "commit")
-	if err := s.SetPolicy(t.Context(), backlog.Policy{Channel: "later", Backlog: uint64Of(1)}); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, s.SetPolicy(t.Context(), backlog.Policy{Channel: "later", Backlog: uint64Of(1)}))
 	if got := query[string](t, s.url, "select string_agg(channel, ' ' order by channel) from fanfare.policies"); got != "app later" {
 		t.Errorf("there are policies of %q, want those of app and later", got)
 	}

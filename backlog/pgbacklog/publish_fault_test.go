@@ -10,9 +10,11 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // startBehindProxy runs a store behind a proxy, with its connection made.
@@ -37,7 +39,7 @@ func holdAnswer(t *testing.T, proxy *pgtest.ProxyServer, admin *pgx.Conn, payloa
 	case <-time.After(time.Minute):
 		t.Fatalf("%q was not sent", payload)
 	}
-	eventually(t, "the server has committed", func() bool {
+	testenv.Eventually(t, "the server has committed", func() bool {
 		return pgtest.Query[bool](t, admin, `select exists (select from fanfare.channel_frames where payload = $1)`, []byte(payload))
 	})
 }
@@ -120,7 +122,7 @@ func TestDeadlineDuringTheCommit(t *testing.T) {
 func mustPublishSoon(t *testing.T, s *Store, p backlog.Publication) backlog.Outcome {
 	t.Helper()
 	var outcome backlog.Outcome
-	eventually(t, "publishing works again", func() bool {
+	testenv.Eventually(t, "publishing works again", func() bool {
 		var err error
 		outcome, err = submit(t.Context(), s, p).wait(t)
 		if err != nil && !errors.Is(err, backlog.ErrUnavailable) {
@@ -141,7 +143,7 @@ func TestServerAway(t *testing.T) {
 			s := startPublisher(t, url)
 			mustPublish(t, s, publication("s", "0"))
 			server.Stop(mode)
-			eventually(t, "the store has noticed", func() bool {
+			testenv.Eventually(t, "the store has noticed", func() bool {
 				_, err := submit(t.Context(), s, publication("s", "lost")).wait(t)
 				if err == nil {
 					t.Fatal("published on a stopped server")
@@ -185,7 +187,7 @@ func TestAcknowledgedFramesSurviveACrash(t *testing.T) {
 			return err
 		})
 	}()
-	eventually(t, "some frames are acknowledged", func() bool { return acked.Load() > 50 })
+	testenv.Eventually(t, "some frames are acknowledged", func() bool { return acked.Load() > 50 })
 	server.Stop("immediate")
 	<-running
 	server.StartAgain()
@@ -204,7 +206,7 @@ func TestReadOnlyServer(t *testing.T) {
 	pgtest.Exec(t, admin, `alter database `+database+` set default_transaction_read_only = on`)
 	pgtest.Exec(t, admin, `select pg_terminate_backend(pid) from pg_stat_activity where pid <> pg_backend_pid() and datname = current_database()`)
 	var err error
-	eventually(t, "the store reaches a read-only session", func() bool {
+	testenv.Eventually(t, "the store reaches a read-only session", func() bool {
 		_, err = submit(t.Context(), s, publication("s", "lost")).wait(t)
 		return errors.Is(err, backlog.ErrUnavailable)
 	})
@@ -237,12 +239,10 @@ func TestCallersComeAndGo(t *testing.T) {
 		_, err := backlog.Publish(ctx, s, publication(fmt.Sprint("s", caller), "x"))
 		return err
 	})
-	if err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, err)
 	cancel()
 	<-leavers
-	eventually(t, "all sessions are idle", func() bool {
+	testenv.Eventually(t, "all sessions are idle", func() bool {
 		return pgtest.Query[int](t, admin, `select count(*) from pg_stat_activity
 			where datname = current_database() and pid <> pg_backend_pid() and backend_type = 'client backend' and state <> 'idle'`) == 0
 	})
@@ -288,9 +288,8 @@ func TestStalePublishes(t *testing.T) {
 	migrateStatus("integer", "smallint")
 	publish("after another one")
 	for _, conn := range s.publishing.AcquireAllIdle(t.Context()) {
-		if _, err := conn.Conn().PgConn().Exec(t.Context(), "deallocate all").ReadAll(); err != nil {
-			t.Error(err)
-		}
+		_, err := conn.Conn().PgConn().Exec(t.Context(), "deallocate all").ReadAll()
+		assert.NoError(t, err)
 		conn.Release()
 	}
 	publish("without what was prepared")

@@ -4,15 +4,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // newSchema returns the URL of a new, migrated database.
@@ -23,9 +24,7 @@ func newSchema(t testing.TB) string {
 
 func migrated(t testing.TB, url string) string {
 	t.Helper()
-	if err := Migrate(context.Background(), url, DefaultSchema, nil); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, Migrate(context.Background(), url, DefaultSchema, nil))
 	return url
 }
 
@@ -34,9 +33,7 @@ func migrated(t testing.TB, url string) string {
 func startPublisher(t testing.TB, url string, tune ...func(*committerConfig)) *Store {
 	t.Helper()
 	s, err := Open(t.Context(), Config{URL: url})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	for _, f := range tune {
 		f(&s.committer.cfg)
 	}
@@ -59,7 +56,7 @@ func startPublisher(t testing.TB, url string, tune ...func(*committerConfig)) *S
 // form is the first in tests as they are run by default, and the second in their long
 // forms, which run alone on a quiet machine and may check times.
 func form[T any](short, long T) T {
-	if os.Getenv("FANFARE_LONG") != "" {
+	if testenv.Long() {
 		return long
 	}
 	return short
@@ -75,18 +72,6 @@ func patiently(left time.Duration, do func(left time.Duration) error) error {
 			return err
 		}
 		left *= 3
-	}
-}
-
-// eventually waits until condition is true.
-func eventually(t testing.TB, what string, condition func() bool) {
-	t.Helper()
-	look := time.NewTicker(5 * time.Millisecond)
-	defer look.Stop()
-	for deadline := time.Now().Add(time.Minute); !condition(); <-look.C {
-		if time.Now().After(deadline) {
-			t.Fatalf("waited in vain until %s", what)
-		}
 	}
 }
 
@@ -163,9 +148,7 @@ func stored(t testing.TB, conn *pgx.Conn, scope string) []string {
 	rows, err := conn.Query(t.Context(), `select f.sequence, convert_from(f.payload, 'UTF8')
 		from fanfare.streams s join fanfare.channel_frames f using (stream_id)
 		where s.channel = 'c' and s.scope = $1 order by f.sequence`, scope)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	var payloads []string
 	var sequence int64
 	var payload string
@@ -176,9 +159,7 @@ func stored(t testing.TB, conn *pgx.Conn, scope string) []string {
 		}
 		return nil
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return payloads
 }
 

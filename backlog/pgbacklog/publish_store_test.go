@@ -13,6 +13,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
@@ -32,9 +34,7 @@ func TestManyPublishersOfOneStream(t *testing.T) {
 		positions.Store(payload, o.Position)
 		return err
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	conns := []*sqlPublisher{newSQLPublisher(t, url), newSQLPublisher(t, url)}
 	err = publishAll(t.Context(), publishers, 20, func(ctx context.Context, caller, i int) error {
 		payload := fmt.Sprintf("%d %d", caller, frames+i)
@@ -45,9 +45,7 @@ func TestManyPublishersOfOneStream(t *testing.T) {
 		positions.Store(payload, o.Position)
 		return err
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	all := stored(t, admin, "s")
 	if want := publishers * (frames + 20); len(all) != want {
 		t.Errorf("%d frames are stored, want %d", len(all), want)
@@ -96,9 +94,7 @@ func TestFirstFramesOfNewStreams(t *testing.T) {
 		_, err := backlog.Publish(ctx, stores[caller%2], publication(scope, "x"))
 		return err
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	admin := pgtest.Dial(t, url)
 	for i := range 20 {
 		if n := len(stored(t, admin, fmt.Sprint("new ", i))); n != 16 {
@@ -131,9 +127,7 @@ func TestSameExpectationOneWins(t *testing.T) {
 			winner.Store(&o.Position)
 			return err
 		})
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if won.Load() != 1 {
 			t.Fatalf("round %d has %d winners", round, won.Load())
 		}
@@ -183,9 +177,7 @@ func TestReplicasShareStreams(t *testing.T) {
 		}
 		return nil
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	admin := pgtest.Dial(t, url)
 	total := 0
 	for i := range streams {
@@ -207,9 +199,7 @@ func TestIsolationLevelOfTheRole(t *testing.T) {
 		_, err := backlog.Publish(ctx, stores[caller%2], publication(fmt.Sprint("s", i%3), "x"))
 		return err
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 }
 
 func TestIdempotencyKeys(t *testing.T) {
@@ -225,9 +215,8 @@ func TestIdempotencyKeys(t *testing.T) {
 	if !errors.As(err, &conflict) || conflict.Position != first.Position {
 		t.Errorf("another content ended with %v", err)
 	}
-	if _, err := s.CloseStream(t.Context(), backlog.StreamName{Channel: "c", Scope: "s"}, nil); err != nil {
-		t.Fatal(err)
-	}
+	_, err = s.CloseStream(t.Context(), backlog.StreamName{Channel: "c", Scope: "s"}, nil)
+	require.NoError(t, err)
 	if o := mustPublish(t, s, keyed(publication("s", "1"), "k")); !o.Duplicate || o.Position != first.Position {
 		t.Errorf("after the close the retry got %+v", o)
 	}
@@ -248,9 +237,7 @@ func TestSameKeysAtOnce(t *testing.T) {
 		}
 		return err
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	if fresh.Load() != 30 {
 		t.Errorf("%d frames were new, want 30", fresh.Load())
 	}
@@ -305,9 +292,7 @@ func TestContentArrivesUnchanged(t *testing.T) {
 		err := admin.QueryRow(t.Context(), `select payload, content_type, event_type, headers
 			from fanfare.channel_frames join fanfare.streams using (stream_id) where scope = $1`, scope).
 			Scan(&gotPayload, &gotType, &gotEvent, &gotHeaders)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if !slices.Equal(gotPayload, payload) || gotType != "text/ünïcode" || gotEvent != "e" {
 			t.Errorf("payload %d came back as %d bytes, %q, %q", i, len(gotPayload), gotType, gotEvent)
 		}

@@ -8,9 +8,12 @@ import (
 	"testing"
 
 	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // TestStaleStatements: a migration that changes what a prepared statement returns
@@ -31,9 +34,8 @@ func TestStaleStatements(t *testing.T) {
 			t.Errorf("list: %v, %v", states, err)
 		}
 	}
-	if _, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream, Payload: []byte("x")}); err != nil {
-		t.Fatal(err)
-	}
+	_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream, Payload: []byte("x")})
+	require.NoError(t, err)
 	for range 3 {
 		read()
 	}
@@ -42,9 +44,7 @@ func TestStaleStatements(t *testing.T) {
 		strings.Replace(definition, "p.backlog,", "p.backlog::numeric as backlog,", 1))
 	// Proof that the statements are refused.
 	conn, err := s.loading.Acquire(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	_, err = conn.Exec(t.Context(), s.sql.listAll, "", "", 9)
 	conn.Release()
 	if !isStaleStatement(err) {
@@ -69,9 +69,7 @@ func TestForeignDeletions(t *testing.T) {
 	}
 	wantPage(t, s, backlog.Position{}, "1", "2")
 	_, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: failoverStream, After: backlog.Position{Epoch: loaded.State.Head.Epoch, Sequence: 2}, MaxFrames: 9, MaxBytes: 99})
-	if !errors.Is(err, backlog.ErrTrimmed) {
-		t.Errorf("page before the break: %v, want ErrTrimmed", err)
-	}
+	assert.ErrorIs(t, err, backlog.ErrTrimmed)
 	execute(t, s.url, "delete from fanfare.channel_frames where sequence = 5")
 	if loaded, _ = s.loadAll(t); len(loaded.Frames) != 0 || loaded.Before != loaded.State.Head {
 		t.Errorf("loaded %v without the newest row", loaded)
@@ -87,15 +85,12 @@ func TestReadsUseTheKey(t *testing.T) {
 	load := func() {
 		t.Helper()
 		for range 10 { // the server takes a generic plan after the fifth
-			if _, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: failoverStream, After: 1, MaxFrames: 2, MaxBytes: 9, Verify: []uint64{1, 2}}}); err != nil {
-				t.Fatal(err)
-			}
-			if _, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: failoverStream, After: p[0], MaxFrames: 2, MaxBytes: 9}); err != nil {
-				t.Fatal(err)
-			}
-			if _, err := s.ListStreams(t.Context(), "failover", backlog.StreamName{}, 5); err != nil {
-				t.Fatal(err)
-			}
+			_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: failoverStream, After: 1, MaxFrames: 2, MaxBytes: 9, Verify: []uint64{1, 2}}})
+			require.NoError(t, err)
+			_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: failoverStream, After: p[0], MaxFrames: 2, MaxBytes: 9})
+			require.NoError(t, err)
+			_, err = s.ListStreams(t.Context(), "failover", backlog.StreamName{}, 5)
+			require.NoError(t, err)
 		}
 	}
 	load()
@@ -118,7 +113,7 @@ func TestReadsUseTheKey(t *testing.T) {
 		// Counters are reported when a session ends.
 		s.loading.Reset()
 		s.paging.Reset()
-		eventually(t, "the sessions end", func() bool {
+		testenv.Eventually(t, "the sessions end", func() bool {
 			return query[int](t, s.url, `select count(*) from pg_stat_activity where datname = current_database() and application_name in ('fanfare-load', 'fanfare-page')`) == 0
 		})
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgtype"
 	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -37,13 +38,9 @@ func TestBinaryAndTextAreTheSame(t *testing.T) {
 		mustPublish(t, prepared, p)
 	}
 	mustPublish(t, prepared, publication("again", "1"))
-	if err := closeStream(t.Context(), prepared, "again"); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, closeStream(t.Context(), prepared, "again"))
 	mustPublish(t, prepared, publication("again", "2"))
-	if err := prepared.SetPolicy(t.Context(), backlog.Policy{Channel: "c", Backlog: uint64Of(10), RetentionAge: durationOf(36 * time.Hour)}); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, prepared.SetPolicy(t.Context(), backlog.Policy{Channel: "c", Backlog: uint64Of(10), RetentionAge: durationOf(36 * time.Hour)}))
 	read := func(s *Store) (all struct {
 		Load   backlog.LoadResult
 		Page   backlog.Page
@@ -57,9 +54,7 @@ func TestBinaryAndTextAreTheSame(t *testing.T) {
 		all.Load, err = s.Load(t.Context(), 0, []backlog.LoadRequest{
 			request("é", 10, 0, 3, 99), request("none", 10, 1), request("again", 10), request("é", 2, 6), request("é", 0),
 		})
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		for i := range all.Load.Streams {
 			l := &all.Load.Streams[i]
 			if ago := time.Since(l.NotBefore).Round(time.Hour); l.State.Exists && ago != 36*time.Hour {
@@ -67,12 +62,10 @@ func TestBinaryAndTextAreTheSame(t *testing.T) {
 			}
 			l.NotBefore = time.Time{} // it goes on
 		}
-		if all.Page, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: request("é", 0).Stream, MaxFrames: 9, MaxBytes: 1 << 20}); err != nil {
-			t.Fatal(err)
-		}
-		if all.States, err = s.ListStreams(t.Context(), "", backlog.StreamName{}, 9); err != nil {
-			t.Fatal(err)
-		}
+		all.Page, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: request("é", 0).Stream, MaxFrames: 9, MaxBytes: 1 << 20})
+		require.NoError(t, err)
+		all.States, err = s.ListStreams(t.Context(), "", backlog.StreamName{}, 9)
+		require.NoError(t, err)
 		return all
 	}
 	want := read(startPublisher(t, url+"&default_query_exec_mode=exec"))
@@ -153,17 +146,14 @@ func TestLoadsGoThroughEachStreamOnce(t *testing.T) {
 	pgtest.Exec(t, conn, "begin")
 	pgtest.Exec(t, conn, planSQL)
 	// The plan of a statement that is explained with its parameters would be for these.
-	if _, err := conn.Prepare(t.Context(), "load", s.sql.load); err != nil {
-		t.Fatal(err)
-	}
+	_, err := conn.Prepare(t.Context(), "load", s.sql.load)
+	require.NoError(t, err)
 	var lists []string
 	for _, list := range loadArguments(requests) {
 		lists = append(lists, fmt.Sprintf("'{%s}'", strings.Join(strings.Fields(strings.Trim(fmt.Sprint(list), "[]")), ",")))
 	}
 	rows, err := conn.Query(t.Context(), "explain (analyze, costs off) execute load("+strings.Join(lists, ",")+")", pgx.QueryExecModeSimpleProtocol)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	var plan strings.Builder
 	for rows.Next() {
 		fmt.Fprintf(&plan, "%s\n", rows.RawValues()[0])
@@ -192,16 +182,13 @@ func TestReadsAreNotPlannedAnew(t *testing.T) {
 	s := openStore(t)
 	p := s.publishPayloads(t, "1", "2")
 	for range 3 {
-		if _, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: failoverStream, MaxFrames: 9, MaxBytes: 9}}); err != nil {
-			t.Fatal(err)
-		}
+		_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: failoverStream, MaxFrames: 9, MaxBytes: 9}})
+		require.NoError(t, err)
 		wantPage(t, s, p[0], "2")
 	}
 	for sql, pool := range map[string]*pgxpool.Pool{s.sql.load: s.loading, s.sql.page: s.paging} {
 		conn, err := pool.Acquire(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		n := pgtest.Query[int](t, conn.Conn(), `select coalesce(sum(custom_plans), -1) from pg_prepared_statements where statement = $1`, sql)
 		conn.Release()
 		if n != 0 {

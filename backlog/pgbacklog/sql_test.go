@@ -9,9 +9,11 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func contextWithTimeout(t *testing.T) (context.Context, context.CancelFunc) {
@@ -36,9 +38,7 @@ func newApplication(t *testing.T, s *testStore) *pgx.Conn {
 func (s *testStore) payloads(t *testing.T, channel string) []string {
 	t.Helper()
 	result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: backlog.StreamName{Channel: channel}, MaxFrames: 1000, MaxBytes: 1 << 20}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	var payloads []string
 	for i, f := range result.Streams[0].Frames {
 		if f.Position.Sequence != uint64(i)+1 {
@@ -82,14 +82,11 @@ func TestSQLPublish(t *testing.T) {
 	pgtest.Exec(t, app, "select fanfare.publish('orders', '', 'after the savepoint')")
 	pgtest.Exec(t, app, "commit")
 
-	if _, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: backlog.StreamName{Channel: channel}, Payload: []byte("by RPC")}); err != nil {
-		t.Fatal(err)
-	}
+	_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: backlog.StreamName{Channel: channel}, Payload: []byte("by RPC")})
+	require.NoError(t, err)
 	wantPayloads(t, s, channel, "committed", "before the savepoint", "after the savepoint", "by RPC")
 	result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: backlog.StreamName{Channel: channel}, MaxFrames: 10, MaxBytes: 1000}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	f := result.Streams[0].Frames[0]
 	if f.ContentType != "text/plain" || f.EventType != "created" || f.Headers["a"] != "b" {
 		t.Errorf("the frame is %+v", f)
@@ -97,9 +94,7 @@ func TestSQLPublish(t *testing.T) {
 
 	var epoch, sequence uint64
 	var closed bool
-	if err := app.QueryRow(t.Context(), "select * from fanfare.close_stream('orders', '')").Scan(&epoch, &sequence, &closed); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, app.QueryRow(t.Context(), "select * from fanfare.close_stream('orders', '')").Scan(&epoch, &sequence, &closed))
 	if last := (backlog.Position{Epoch: epoch, Sequence: sequence}); last != result.Streams[0].State.Head || closed {
 		t.Errorf("closed after %s (already %v), want %s", last, closed, result.Streams[0].State.Head)
 	}
@@ -147,9 +142,7 @@ func TestSQLInRepeatableRead(t *testing.T) {
 				publish := func(payload string) {
 					t.Helper()
 					_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: backlog.StreamName{Channel: channel}, Payload: []byte(payload)})
-					if err != nil {
-						t.Fatal(err)
-					}
+					require.NoError(t, err)
 				}
 				var want []string
 				if channel == "old" {
@@ -260,7 +253,7 @@ func TestSQLPublishIsFlushed(t *testing.T) {
 	}
 	// The WAL writer flushes when it is first woken, and then not for its delay.
 	pgtest.Exec(t, app, "insert into unflushed values (-1)")
-	eventually(t, "the WAL writer's first flush", func() bool {
+	testenv.Eventually(t, "the WAL writer's first flush", func() bool {
 		return query[bool](t, u, "select pg_current_wal_flush_lsn() >= pg_current_wal_insert_lsn()")
 	})
 	for n := range frames {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // stall is something that keeps publishes from being committed. begin has begun it
@@ -47,7 +48,7 @@ var stalls = map[string]stall{
 		begin: func(t *testing.T, s *Store, url string) func() {
 			admin := pgtest.Dial(t, url)
 			release := demandStandby(t, admin)
-			eventually(t, "the replica's commit waits for the standby", func() bool {
+			testenv.Eventually(t, "the replica's commit waits for the standby", func() bool {
 				submit(t.Context(), s, publication("before", "x")) // the server applies the setting a little later
 				return pgtest.Query[bool](t, admin, `select exists (select from pg_stat_activity where wait_event = 'SyncRep')`)
 			})
@@ -124,7 +125,7 @@ func testStall(t *testing.T, stall stall) {
 
 	// An attempt whose callers have left takes room until it ends.
 	var patient *pending
-	eventually(t, "there is room for another publish", func() bool {
+	testenv.Eventually(t, "there is room for another publish", func() bool {
 		patient = submit(t.Context(), s, publication("s", "patient"))
 		return patient.waiting() || !errors.Is(patient.err, backlog.ErrPublishQueueFull)
 	})
@@ -139,7 +140,7 @@ func testStall(t *testing.T, stall stall) {
 	}
 	mustPublishSoon(t, s, publication("s", "after"))
 	mustBeAsAnswered(t, s, url, all)
-	eventually(t, "nothing is left in memory", func() bool { return queuedBytes(s) == 0 })
+	testenv.Eventually(t, "nothing is left in memory", func() bool { return queuedBytes(s) == 0 })
 }
 
 func queuedBytes(s *Store) int64 {

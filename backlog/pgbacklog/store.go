@@ -236,7 +236,7 @@ func (s *Store) read(ctx context.Context, pool *pgxpool.Pool, wanted uint64, wha
 	}
 	if who.isOther(wanted) {
 		s.resetPools()
-		return fmt.Errorf("%w: %s", backlog.ErrOtherServer, what)
+		return fmt.Errorf("%w: %s", backlog.ErrOriginMismatch, what)
 	}
 	return nil
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/backlogtest"
@@ -37,9 +38,7 @@ func openStoreOn(t *testing.T, cfg Config) *testStore {
 	cfg.Logger = discard
 	cfg.JanitorInterval = time.Hour
 	store, err := Open(t.Context(), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- store.Run(ctx) }()
@@ -71,9 +70,7 @@ var discard = slog.New(slog.DiscardHandler)
 
 func migrate(t *testing.T, url, schema string) {
 	t.Helper()
-	if err := Migrate(t.Context(), url, schema, discard); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, Migrate(t.Context(), url, schema, discard))
 }
 
 // execute runs SQL statements in a session of their own.
@@ -82,9 +79,7 @@ func execute(t *testing.T, url string, sql string, args ...any) {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
 	conn, err := pgx.Connect(ctx, url)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer conn.Close(ctx)
 	if _, err := conn.Exec(ctx, sql, args...); err != nil {
 		t.Fatalf("%s: %v", sql, err)
@@ -97,9 +92,7 @@ func query[T any](t *testing.T, url string, sql string, args ...any) T {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
 	conn, err := pgx.Connect(ctx, url)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer conn.Close(ctx)
 	var v T
 	if err := conn.QueryRow(ctx, sql, args...).Scan(&v); err != nil {
@@ -148,9 +141,7 @@ func (s *testStore) execute(t *testing.T, sql string, args ...any) {
 func (s *testStore) sweep(t *testing.T) {
 	t.Helper()
 	s.execute(t, `update fanfare.settings set grace = '0'`)
-	if err := s.janitor.sweep(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, s.janitor.sweep(t.Context()))
 	s.execute(t, `update fanfare.settings set grace = default`)
 }
 

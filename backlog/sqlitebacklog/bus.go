@@ -19,21 +19,6 @@ var (
 	errBusEnded = errors.New("the bus has ended")
 )
 
-// Sink is what a Bus calls: the hub. Its methods are called by one goroutine at a
-// time and do not block on a store or a consumer.
-type Sink interface {
-	// Listening says that a new listening is active. What was committed before may
-	// not have been announced.
-	Listening(l backlog.Listening)
-	// Lost says that the current listening has ended.
-	Lost(err error)
-	// Announce delivers announcements in the order of commit. The sink owns them.
-	Announce(announcements []backlog.Announcement)
-	// Hint says that something has changed that is not announced: a policy. Several
-	// changes at once are one hint.
-	Hint()
-}
-
 // Bus is the in-process bus of a store: it tells a sink what was committed, whole
 // frames whatever their size, in the order of commit, from a goroutine of its own,
 // so that committing does not wait for the sink until the queue between them is
@@ -53,7 +38,7 @@ type Bus struct {
 	// open is true while a sink is there, from just before it is told so.
 	open bool
 	// told is the listening that the sink knows of.
-	told backlog.Listening
+	told backlog.ListenSession
 	// changed is closed and replaced when told changes.
 	changed chan struct{}
 	queue   []backlog.Announcement
@@ -78,14 +63,14 @@ func newBus(origin uint64, maxBytes int64) *Bus {
 // Run tells sink what is committed until ctx ends, and then returns nil. It may
 // be called again after it has returned, which begins a new listening; it fails
 // while another call runs.
-func (b *Bus) Run(ctx context.Context, sink Sink) error {
+func (b *Bus) Run(ctx context.Context, sink backlog.Sink) error {
 	l, err := b.begin()
 	if err != nil {
 		return err
 	}
-	sink.Listening(l)
+	sink.OnListen(l)
 	b.tell(l)
-	defer sink.Lost(errBusEnded)
+	defer sink.OnDisconnect(errBusEnded)
 	defer b.end()
 	for {
 		select {
@@ -96,7 +81,7 @@ func (b *Bus) Run(ctx context.Context, sink Sink) error {
 		for more := true; more && ctx.Err() == nil; {
 			more = b.pass(sink)
 			if b.takeHint() {
-				sink.Hint()
+				sink.Resync()
 			}
 		}
 	}
@@ -104,24 +89,24 @@ func (b *Bus) Run(ctx context.Context, sink Sink) error {
 
 // Ensure returns the current listening, waiting for Run until ctx ends; then it
 // returns ctx's error.
-func (b *Bus) Ensure(ctx context.Context) (backlog.Listening, error) {
+func (b *Bus) Ensure(ctx context.Context) (backlog.ListenSession, error) {
 	for {
 		b.mu.Lock()
 		told, changed := b.told, b.changed
 		b.mu.Unlock()
-		if told.Number != 0 {
+		if told.ID != 0 {
 			return told, nil
 		}
 		select {
 		case <-changed:
 		case <-ctx.Done():
-			return backlog.Listening{}, fmt.Errorf("wait for the bus to run: %w", ctx.Err())
+			return backlog.ListenSession{}, fmt.Errorf("wait for the bus to run: %w", ctx.Err())
 		}
 	}
 }
 
 // Current returns the current listening; Number is 0 if there is none.
-func (b *Bus) Current() backlog.Listening {
+func (b *Bus) Current() backlog.ListenSession {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.told
@@ -129,24 +114,24 @@ func (b *Bus) Current() backlog.Listening {
 
 // begin opens the queue. That is before the sink and those who wait in Ensure are
 // told, so what commits after Ensure returned is queued.
-func (b *Bus) begin() (backlog.Listening, error) {
+func (b *Bus) begin() (backlog.ListenSession, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.open {
-		return backlog.Listening{}, errBusRuns
+		return backlog.ListenSession{}, errBusRuns
 	}
 	b.open = true
 	b.runs++
-	return backlog.Listening{Number: b.runs, Origin: b.origin}, nil
+	return backlog.ListenSession{ID: b.runs, Origin: b.origin}, nil
 }
 
-func (b *Bus) tell(l backlog.Listening) {
+func (b *Bus) tell(l backlog.ListenSession) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.tellLocked(l)
 }
 
-func (b *Bus) tellLocked(l backlog.Listening) {
+func (b *Bus) tellLocked(l backlog.ListenSession) {
 	b.told = l
 	close(b.changed)
 	b.changed = make(chan struct{})
@@ -160,7 +145,7 @@ func (b *Bus) end() {
 	b.open = false
 	b.queue, b.hintDue = nil, false
 	b.shrinkLocked(b.bytes)
-	b.tellLocked(backlog.Listening{})
+	b.tellLocked(backlog.ListenSession{})
 }
 
 // announce hands over what a transaction that has committed tells, in the order
@@ -228,7 +213,7 @@ func (b *Bus) wake() {
 
 // pass tells the sink of the first announcements in the queue and reports whether
 // there were any. They count as queued until the sink has taken them.
-func (b *Bus) pass(sink Sink) bool {
+func (b *Bus) pass(sink backlog.Sink) bool {
 	b.mu.Lock()
 	n := min(len(b.queue), maxPassed)
 	passed := b.queue[:n:n]

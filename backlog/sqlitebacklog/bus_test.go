@@ -11,6 +11,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -37,9 +40,11 @@ func (s *recordingSink) take() string {
 	return seen
 }
 
-func (s *recordingSink) Listening(l backlog.Listening) { s.note("listening-%d-%d", l.Number, l.Origin) }
-func (s *recordingSink) Lost(err error)                { s.note("lost") }
-func (s *recordingSink) Hint()                         { s.note("hint") }
+func (s *recordingSink) OnListen(l backlog.ListenSession)   { s.note("listening-%d-%d", l.ID, l.Origin) }
+func (s *recordingSink) OnDisconnect(err error)             { s.note("lost") }
+func (s *recordingSink) Resync()                            { s.note("hint") }
+func (s *recordingSink) OnMissed()                          { s.note("missed") }
+func (s *recordingSink) IsResident(backlog.StreamName) bool { return true }
 func (s *recordingSink) Announce(announcements []backlog.Announcement) {
 	for _, a := range announcements {
 		s.note("%s%d", a.Stream.Channel, a.Frame.Position.Sequence)
@@ -63,7 +68,7 @@ func announced(channel string, first, last, bytes int) []backlog.Announcement {
 }
 
 // runBus runs a bus until the returned function is called.
-func runBus(t *testing.T, b *Bus, sink Sink) (stop func()) {
+func runBus(t *testing.T, b *Bus, sink backlog.Sink) (stop func()) {
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- b.Run(ctx, sink) }()
@@ -222,7 +227,7 @@ func TestBusWithoutSink(t *testing.T) {
 func TestBusEnsure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, sink := newBus(7, 1), &recordingSink{}
-		if l := b.Current(); l != (backlog.Listening{}) {
+		if l := b.Current(); l != (backlog.ListenSession{}) {
 			t.Errorf("current listening before Run: %v", l)
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -231,17 +236,15 @@ func TestBusEnsure(t *testing.T) {
 		if _, err := b.Ensure(ctx); !errors.Is(err, context.DeadlineExceeded) || time.Since(began) != time.Minute {
 			t.Errorf("Ensure without Run: %v after %v", err, time.Since(began))
 		}
-		listening := make(chan backlog.Listening)
+		listening := make(chan backlog.ListenSession)
 		go func() {
 			l, err := b.Ensure(t.Context())
-			if err != nil {
-				t.Error(err)
-			}
+			assert.NoError(t, err)
 			listening <- l
 		}()
 		synctest.Wait()
 		stop := runBus(t, b, sink)
-		want := backlog.Listening{Number: 1, Origin: 7}
+		want := backlog.ListenSession{ID: 1, Origin: 7}
 		if l := <-listening; l != want {
 			t.Errorf("Ensure: %v, want %v", l, want)
 		}
@@ -252,7 +255,7 @@ func TestBusEnsure(t *testing.T) {
 		b.announce(t.Context(), announced("a", 1, 1, 0))
 		expectSeen(t, "after Ensure", sink, "listening-1-7 a1")
 		stop()
-		if l := b.Current(); l != (backlog.Listening{}) {
+		if l := b.Current(); l != (backlog.ListenSession{}) {
 			t.Errorf("current listening after Run: %v", l)
 		}
 		if _, err := b.Ensure(ctx); err == nil {
@@ -293,33 +296,27 @@ func TestBusTellsWhatTheListenerTells(t *testing.T) {
 	stop := runBus(t, s.bus, told)
 	defer stop()
 	l, err := s.bus.Ensure(t.Context())
-	if err != nil || l != (backlog.Listening{Number: 1, Origin: s.origin}) {
+	if err != nil || l != (backlog.ListenSession{ID: 1, Origin: s.origin}) {
 		t.Fatalf("listening %v, %v", l, err)
 	}
 	stream := backlog.StreamName{Channel: "c", Scope: "s"}
 	p := backlog.Publication{Stream: stream, Payload: make([]byte, 100<<10), ContentType: "t", EventType: "e", Headers: map[string]string{"a": "1"}}
 	outcome, err := backlog.Publish(t.Context(), s, p)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	closed, err := s.CloseStream(t.Context(), stream, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	loaded, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: stream, MaxFrames: 1, MaxBytes: 1}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	state := loaded.Streams[0].State
 	frame := <-told.announced
 	want := backlog.Announcement{
-		Kind: backlog.AnnounceFrame, Stream: stream, OwnEpoch: state.OwnEpoch, Origin: s.origin, Frame: loaded.Streams[0].Frames[0],
+		Kind: backlog.AnnounceFrame, Stream: stream, StreamEpoch: state.StreamEpoch, Origin: s.origin, Frame: loaded.Streams[0].Frames[0],
 	}
 	if frame.Frame.Position != outcome.Position || !reflect.DeepEqual(frame, want) {
 		t.Errorf("announced %+v, want %+v", frame, want)
 	}
 	if got := <-told.announced; !reflect.DeepEqual(got, backlog.Announcement{
-		Kind: backlog.AnnounceClosed, Stream: stream, OwnEpoch: state.OwnEpoch, Origin: s.origin, Frame: backlog.Frame{Position: closed.Last},
+		Kind: backlog.AnnounceClosed, Stream: stream, StreamEpoch: state.StreamEpoch, Origin: s.origin, Frame: backlog.Frame{Position: closed.Last},
 	}) {
 		t.Errorf("announced the close as %+v", got)
 	}

@@ -5,6 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -18,16 +20,13 @@ func TestLockedByOthers(t *testing.T) {
 	s := openRunning(t, cfg)
 	put(t, s, "a", "1")
 	other, err := sql.Open("sqlite", s.path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer other.Close()
 	other.SetMaxOpenConns(1)
 	statement := func(text string) {
 		t.Helper()
-		if _, err := other.ExecContext(t.Context(), text); err != nil {
-			t.Fatal(err)
-		}
+		_, err := other.ExecContext(t.Context(), text)
+		require.NoError(t, err)
 	}
 	for range 2 {
 		statement("begin immediate")
@@ -35,9 +34,7 @@ func TestLockedByOthers(t *testing.T) {
 			t.Errorf("ping before anybody was in want of the lock: %v", err)
 		}
 		conn, err := s.writer.Conn(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		s.setBusyTimeout(t.Context(), conn, time.Millisecond)
 		_ = conn.Close()
 		_, err = backlog.Publish(t.Context(), s, frame("a", "x"))
@@ -65,9 +62,7 @@ func TestLockedWhileSomebodyWrites(t *testing.T) {
 	s := openRunning(t, newFile(t))
 	s.locked.Store(true)
 	conn, err := s.writer.Conn(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	isError(t, "ping while the connection is taken", s.Ping(t.Context()), errLocked)
 	_ = conn.Close()
 	if err := s.Ping(t.Context()); err != nil {

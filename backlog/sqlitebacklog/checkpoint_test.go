@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -19,9 +21,7 @@ func openShortLog(t *testing.T, log *recordedLog) *runningStore {
 	s, err := open(t.Context(), Config{
 		Path: filepath.Join(t.TempDir(), "fanfare.db"), Logger: log.logger(), JanitorInterval: time.Hour,
 	}, &clock{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	s.checkpoints.every = 50
 	return &runningStore{Store: s, stop: runStore(t, s)}
 }
@@ -29,9 +29,7 @@ func openShortLog(t *testing.T, log *recordedLog) *runningStore {
 func (s *runningStore) logBytes(t *testing.T) int64 {
 	t.Helper()
 	info, err := os.Stat(s.path + "-wal")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return info.Size()
 }
 
@@ -85,18 +83,12 @@ func TestLogOfALongReader(t *testing.T) {
 	s := openShortLog(t, &log)
 	put(t, s, "a", "x")
 	other, err := sql.Open("sqlite", s.path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer other.Close()
 	tx, err := other.BeginTx(t.Context(), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	var n int
-	if err := tx.QueryRow("select count(*) from streams").Scan(&n); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, tx.QueryRow("select count(*) from streams").Scan(&n))
 	publishMany(t, s, "a", 150)
 	long := s.logBytes(t)
 	if long < maxLog*50*4096 {
@@ -105,9 +97,7 @@ func TestLogOfALongReader(t *testing.T) {
 	if n := log.count("cannot be shortened"); n < 1 || n > 3 {
 		t.Errorf("%d warnings, want one for each doubling of the log: %s", n, log.text.String())
 	}
-	if err := tx.Rollback(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, tx.Rollback())
 	publishMany(t, s, "a", 150)
 	if used := s.logPages(t); used > maxLog*50 {
 		t.Errorf("the log is %d pages long after the reader has ended", used)
@@ -121,12 +111,9 @@ func TestLogOfALongReader(t *testing.T) {
 func (s *runningStore) logPages(t *testing.T) (pages int64) {
 	t.Helper()
 	conn, err := s.writer.Conn(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer conn.Close()
-	if pages, _, err = s.runCheckpoint(t.Context(), conn, "noop"); err != nil {
-		t.Fatal(err)
-	}
+	pages, _, err = s.runCheckpoint(t.Context(), conn, "noop")
+	require.NoError(t, err)
 	return pages
 }

@@ -10,6 +10,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -61,9 +63,7 @@ func addRole(role string, play func(path string) error) struct{} {
 func child(t *testing.T, role, path string) *exec.Cmd {
 	t.Helper()
 	binary, err := os.Executable()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	c := exec.CommandContext(t.Context(), binary)
 	c.Env = append(os.Environ(), childRole+"="+role, childPath+"="+path)
 	return c
@@ -90,13 +90,9 @@ func unprivileged(c *exec.Cmd) { c.Env = append(c.Env, childRights+"=none") }
 func startChild(t *testing.T, c *exec.Cmd) *bufio.Scanner {
 	t.Helper()
 	stdout, err := c.StdoutPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	c.Stderr = os.Stderr
-	if err := c.Start(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, c.Start())
 	return bufio.NewScanner(stdout)
 }
 

@@ -5,6 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -21,9 +23,7 @@ func TestClockJumpsUnderTheHub(t *testing.T) {
 			hand := newHandClock()
 			s := openRunningAt(t, newFile(t), &hand.clock)
 			age := time.Hour
-			if err := s.SetPolicy(t.Context(), backlog.Policy{Prefix: true, RetentionAge: &age}); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, s.SetPolicy(t.Context(), backlog.Policy{Prefix: true, RetentionAge: &age}))
 			h := runHub(t, s.Store)
 			for range 5 {
 				put(t, s, "a", "before")
@@ -42,16 +42,14 @@ func TestClockJumpsUnderTheHub(t *testing.T) {
 // runHub runs a hub on a store and its bus until the test ends.
 func runHub(t *testing.T, s *Store) *hub.Hub {
 	t.Helper()
-	h := hub.New(s.Bus(), s, func(f backlog.Frame) []byte { return f.Payload }, hub.Config{ReReadInterval: time.Hour})
+	h := hub.New(s.Bus(), s, func(f backlog.Frame) []byte { return f.Payload }, hub.Config{ResyncInterval: time.Hour})
 	ctx, cancel := context.WithCancel(context.Background())
 	var running errgroup.Group
 	running.Go(func() error { return h.Run(ctx) })
 	running.Go(func() error { return s.Bus().Run(ctx, h) })
 	t.Cleanup(func() {
 		cancel()
-		if err := running.Wait(); err != nil {
-			t.Error(err)
-		}
+		assert.NoError(t, running.Wait())
 	})
 	return h
 }

@@ -15,6 +15,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -35,9 +37,7 @@ func TestCommitMadeAgain(t *testing.T) {
 	for lines.Scan() {
 		want = append(want, lines.Text())
 	}
-	if err := c.Wait(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, c.Wait())
 	s := openRunning(t, Config{Path: path})
 	if got := everyFrame(t.Context(), s.Store); !slices.Equal(got, want) || len(want) == 0 {
 		t.Errorf("a new process finds %q, want %q", got, want)

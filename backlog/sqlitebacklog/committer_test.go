@@ -13,7 +13,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // heldStore is a store whose committer does not get its turn until release.
@@ -35,9 +39,8 @@ func openHeld(t *testing.T, cfg Config) *heldStore {
 func (s *heldStore) hold(t *testing.T) {
 	t.Helper()
 	var err error
-	if s.conn, err = s.writer.Conn(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	s.conn, err = s.writer.Conn(t.Context())
+	require.NoError(t, err)
 	t.Cleanup(s.release)
 }
 
@@ -99,7 +102,7 @@ func TestWithdrawn(t *testing.T) {
 		_, err := s.CloseStream(ctx, backlog.StreamName{Channel: "a"}, nil)
 		others <- err
 	}()
-	eventually(t, "all are queued", func() bool { return s.queuedFrames() == 5 })
+	testenv.Eventually(t, "all are queued", func() bool { return s.queuedFrames() == 5 })
 	cancel()
 	isError(t, "publish", within(t, "publish", single).err, context.Canceled)
 	isError(t, "batch or close", <-others, context.Canceled)
@@ -127,9 +130,8 @@ func openStuck(t *testing.T, cfg Config) (s *runningStore, take func()) {
 	take = sync.OnceFunc(func() { close(sink.hold) })
 	runBus(t, s.Bus(), sink)
 	t.Cleanup(take)
-	if _, err := s.Bus().Ensure(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	_, err := s.Bus().Ensure(t.Context())
+	require.NoError(t, err)
 	put(t, s, "fill", "x")
 	return s, take
 }
@@ -142,7 +144,7 @@ func TestLate(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	late := submit(ctx, s, frame("a", "late"))
 	// Committed, and on its way to a bus that is full.
-	eventually(t, "it is committed", func() bool { return len(payloads(t, s, "a")) == 1 })
+	testenv.Eventually(t, "it is committed", func() bool { return len(payloads(t, s, "a")) == 1 })
 	waits := []<-chan result{submit(t.Context(), s, frame("a", "1")), submit(t.Context(), s, frame("a", "2"))}
 	cancel()
 	isError(t, "late caller", within(t, "late caller", late).err, backlog.ErrOutcomeUnknown)
@@ -161,7 +163,7 @@ func TestLate(t *testing.T) {
 		t.Errorf("a second answer: %+v", r)
 	default:
 	}
-	eventually(t, "nothing is queued", func() bool { return s.queuedFrames() == 0 })
+	testenv.Eventually(t, "nothing is queued", func() bool { return s.queuedFrames() == 0 })
 }
 
 func TestQueueBounds(t *testing.T) {
@@ -192,7 +194,7 @@ func TestQueueBounds(t *testing.T) {
 				}
 			}
 			// What is larger than the bound is taken when nothing else is there.
-			eventually(t, "nothing is queued", func() bool { return s.queuedFrames() == 0 })
+			testenv.Eventually(t, "nothing is queued", func() bool { return s.queuedFrames() == 0 })
 			if _, err := s.PublishBatch(t.Context(), slices.Repeat([]backlog.Publication{p}, 8)); err != nil {
 				t.Errorf("a batch of eight alone: %v", err)
 			}
@@ -203,7 +205,7 @@ func TestQueueBounds(t *testing.T) {
 // kindsSink writes down what kinds of announcements there are.
 type kindsSink struct{ recordingSink }
 
-func (s *kindsSink) Listening(backlog.Listening) {}
+func (s *kindsSink) OnListen(backlog.ListenSession) {}
 func (s *kindsSink) Announce(announcements []backlog.Announcement) {
 	for _, a := range announcements {
 		s.note("%s%d", map[backlog.AnnouncementKind]string{
@@ -218,16 +220,15 @@ func TestOneQueue(t *testing.T) {
 	s := openHeld(t, Config{})
 	sink := &kindsSink{}
 	runBus(t, s.Bus(), sink)
-	if _, err := s.Bus().Ensure(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	_, err := s.Bus().Ensure(t.Context())
+	require.NoError(t, err)
 	stream := backlog.StreamName{Channel: "a"}
 	queued := 0
 	then := func(frames int, ask func()) {
 		t.Helper()
 		go ask()
 		queued += frames
-		eventually(t, "it is queued", func() bool { return s.queuedFrames() == queued })
+		testenv.Eventually(t, "it is queued", func() bool { return s.queuedFrames() == queued })
 	}
 	var asked sync.WaitGroup
 	asked.Add(4)
@@ -235,24 +236,21 @@ func TestOneQueue(t *testing.T) {
 	publish := func(payload string) func() {
 		return func() {
 			defer asked.Done()
-			if _, err := publishText(s.Store, stream, payload); err != nil {
-				t.Error(err)
-			}
+			_, err := publishText(s.Store, stream, payload)
+			assert.NoError(t, err)
 		}
 	}
 	then(1, publish("1"))
 	then(2, func() {
 		defer asked.Done()
-		if _, err := s.PublishBatch(t.Context(), []backlog.Publication{frame("a", "2"), frame("a", "3")}); err != nil {
-			t.Error(err)
-		}
+		_, err := s.PublishBatch(t.Context(), []backlog.Publication{frame("a", "2"), frame("a", "3")})
+		assert.NoError(t, err)
 	})
 	then(1, func() {
 		defer asked.Done()
 		var err error
-		if closed, err = s.CloseStream(t.Context(), stream, nil); err != nil {
-			t.Error(err)
-		}
+		closed, err = s.CloseStream(t.Context(), stream, nil)
+		assert.NoError(t, err)
 	})
 	then(1, publish("4"))
 	s.release()
@@ -268,7 +266,7 @@ func TestOneQueue(t *testing.T) {
 	}
 	const want = " frame1 frame2 frame3 closed3 frame1"
 	var got string
-	eventually(t, "all is announced", func() bool {
+	testenv.Eventually(t, "all is announced", func() bool {
 		got += strings.TrimRight(" "+sink.take(), " ")
 		return len(got) >= len(want)
 	})
@@ -293,9 +291,7 @@ func TestAnswersMaySubmit(t *testing.T) {
 	}
 	next(1)
 	for range frames {
-		if err := <-all; err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, <-all)
 	}
 	if n := len(payloads(t, s, "a")); n != frames {
 		t.Errorf("%d frames, want %d", n, frames)
@@ -319,7 +315,7 @@ func TestEndOfRun(t *testing.T) {
 
 	stuck, _ := openStuck(t, Config{})
 	inFlight := submit(t.Context(), stuck, frame("a", "in flight"))
-	eventually(t, "it is committed", func() bool { return len(payloads(t, stuck, "a")) == 1 })
+	testenv.Eventually(t, "it is committed", func() bool { return len(payloads(t, stuck, "a")) == 1 })
 	waits = submit(t.Context(), stuck, frame("a", "waits"))
 	go stuck.stop()
 	isError(t, "who waits", within(t, "who waits", waits).err, backlog.ErrUnavailable)
@@ -346,9 +342,7 @@ func TestCallersMemory(t *testing.T) {
 		t.Fatal(r.err)
 	}
 	result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: p.Stream, MaxFrames: 1, MaxBytes: 1}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	if f := result.Streams[0].Frames[0]; string(f.Payload) != "payload" || f.Headers["name"] != "value" {
 		t.Errorf("stored is %q with %v", f.Payload, f.Headers)
 	}
@@ -387,29 +381,21 @@ func TestForeignLock(t *testing.T) {
 	s := openRunning(t, Config{Path: filepath.Join(t.TempDir(), "fanfare.db")})
 	put(t, s, "a", "1")
 	other, err := sql.Open("sqlite", s.path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer other.Close()
 	conn, err := other.Conn(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer conn.Close()
-	if _, err := conn.ExecContext(t.Context(), "begin immediate"); err != nil {
-		t.Fatal(err)
-	}
+	_, err = conn.ExecContext(t.Context(), "begin immediate")
+	require.NoError(t, err)
 	mine, err := s.writer.Conn(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	s.setBusyTimeout(t.Context(), mine, 50*time.Millisecond)
 	_ = mine.Close()
 	_, err = publishText(s.Store, backlog.StreamName{Channel: "a"}, "x")
 	isError(t, "publish while another one writes", err, backlog.ErrUnavailable)
-	if _, err := conn.ExecContext(t.Context(), "rollback"); err != nil {
-		t.Fatal(err)
-	}
+	_, err = conn.ExecContext(t.Context(), "rollback")
+	require.NoError(t, err)
 	if got := put(t, s, "a", "2").Sequence; got != 2 {
 		t.Errorf("the sequence is %d, want 2", got)
 	}
@@ -423,9 +409,7 @@ func TestNewConnection(t *testing.T) {
 			t.Errorf("the sequence is %d, want %d", got, i+1)
 		}
 		conn, err := s.writer.Conn(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		s.committer.closeStatements(conn)
 		if err := conn.Raw(func(any) error { return driver.ErrBadConn }); !errors.Is(err, driver.ErrBadConn) {
 			t.Fatal(err)

@@ -184,7 +184,7 @@ func (t *transaction) open(row *streamRow) {
 // announce announces a whole frame at the head.
 func (t *transaction) announce(kind backlog.AnnouncementKind, row *streamRow, p *publication, created int64) {
 	t.announcements = append(t.announcements, backlog.Announcement{
-		Kind: kind, Stream: p.Stream, OwnEpoch: uint64(row.epoch), Origin: t.store.origin,
+		Kind: kind, Stream: p.Stream, StreamEpoch: uint64(row.epoch), Origin: t.store.origin,
 		Frame: backlog.Frame{
 			Position: row.position(), Ephemeral: p.Ephemeral, ContentType: p.ContentType, EventType: p.EventType,
 			Headers: p.Headers, Payload: p.Payload, Created: timeOf(created),
@@ -267,7 +267,7 @@ func (t *transaction) decideClose(ctx context.Context, c *closing) (refusal, err
 	row.close(t.now)
 	c.outcome = backlog.CloseOutcome{Last: last}
 	t.announcements = append(t.announcements, backlog.Announcement{
-		Kind: backlog.AnnounceClosed, Stream: c.stream, OwnEpoch: uint64(row.epoch), Origin: uint64(row.headOrigin),
+		Kind: backlog.AnnounceClosed, Stream: c.stream, StreamEpoch: uint64(row.epoch), Origin: uint64(row.headOrigin),
 		Frame: backlog.Frame{Position: last},
 	})
 	return nil, nil

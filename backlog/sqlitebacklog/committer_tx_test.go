@@ -9,7 +9,10 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // wish is something to ask of a store.
@@ -105,15 +108,11 @@ func contents(t *testing.T, s *runningStore) (rows []string) {
 		`select 'key ' || channel || ' ' || key || ' ' || sequence from idempotency_keys order by channel, key`,
 	} {
 		result, err := s.reader.QueryContext(t.Context(), statement)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		defer result.Close()
 		for result.Next() {
 			var row string
-			if err := result.Scan(&row); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, result.Scan(&row))
 			rows = append(rows, row)
 		}
 	}
@@ -144,7 +143,7 @@ func TestTogetherAsApart(t *testing.T) {
 				granted <- struct{}{}
 			}()
 			queued += max(1, len(wishes[i].batch))
-			eventually(t, "it is queued", func() bool { return together.queuedFrames() == queued })
+			testenv.Eventually(t, "it is queued", func() bool { return together.queuedFrames() == queued })
 		}
 		together.release()
 		for range wishes {

@@ -7,6 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/backlogtest"
 )
@@ -56,9 +58,7 @@ func openRunningAt(t *testing.T, cfg Config, clock *clock) *runningStore {
 		cfg.JanitorInterval = time.Hour
 	}
 	s, err := open(t.Context(), cfg, clock)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return &runningStore{Store: s, stop: runStore(t, s)}
 }
 
@@ -81,14 +81,10 @@ func (s *runningStore) reopen(t *testing.T) *runningStore {
 	})
 	s.stop()
 	opened, err := open(t.Context(), s.cfg, s.clock)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	again := &runningStore{Store: opened}
 	again.raw(t, func(conn any) error { return conn.(serializer).Deserialize(content) })
-	if err := opened.openReading(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, opened.openReading(t.Context()))
 	again.stop = runStore(t, opened)
 	return again
 }
@@ -97,13 +93,9 @@ func (s *runningStore) reopen(t *testing.T) *runningStore {
 func (s *runningStore) raw(t *testing.T, do func(conn any) error) {
 	t.Helper()
 	conn, err := s.writer.Conn(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer conn.Close()
-	if err := conn.Raw(do); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, conn.Raw(do))
 }
 
 // execute runs statements in one transaction of the writer.
@@ -132,9 +124,7 @@ func query[T any](t *testing.T, s *runningStore, statement string, args ...any) 
 func (s *runningStore) sweep(t *testing.T) {
 	t.Helper()
 	j := &janitor{store: s.Store, pause: func(ctx context.Context, _ time.Duration) bool { return ctx.Err() == nil }}
-	if err := j.sweep(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, j.sweep(t.Context()))
 }
 
 // sweepAfterGrace lets the grace of what is stored pass and sweeps.

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -25,9 +27,7 @@ func openDamaged(t *testing.T, log *recordedLog) *runningStore {
 	if n := spoilPages(t, s.path, 'x'); n < 60 {
 		t.Fatalf("%d pages hold parts of payloads", n)
 	}
-	if err := s.Ping(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, s.Ping(t.Context()))
 	return s
 }
 
@@ -56,9 +56,7 @@ func TestDamageMetByLoad(t *testing.T) {
 	bad, good := backlog.StreamName{Channel: "bad"}, backlog.StreamName{Channel: "good"}
 	for range 3 {
 		result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{everything(bad), everything(good), everything(testStream)})
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if result.Origin != s.origin || len(result.Streams) != 3 {
 			t.Fatalf("%d streams of %d", len(result.Streams), result.Origin)
 		}
@@ -113,13 +111,10 @@ func TestDamageOfTheBeginning(t *testing.T) {
 	var log recordedLog
 	s := openDamaged(t, &log)
 	file, err := os.OpenFile(s.path, os.O_RDWR, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { file.Close() }) // then: closing it ends SQLite's locks
-	if _, err := file.WriteAt(bytes.Repeat([]byte{0xa5}, 100), 0); err != nil {
-		t.Fatal(err)
-	}
+	_, err = file.WriteAt(bytes.Repeat([]byte{0xa5}, 100), 0)
+	require.NoError(t, err)
 	s.reader.SetMaxIdleConns(0) // the next read needs a new one
 	_, err = s.Load(t.Context(), 0, []backlog.LoadRequest{everything(backlog.StreamName{Channel: "good"})})
 	isError(t, "load", err, backlog.ErrUnavailable)

@@ -11,6 +11,9 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -84,15 +87,12 @@ func TestFull(t *testing.T) {
 	known := frame("known", "x")
 	known.IdempotencyKey = "key"
 	first, err := backlog.Publish(t.Context(), s, known)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	pass(t, s, "known", "x")
 	limit := func(pages int64) {
 		t.Helper()
-		if _, err := s.writer.ExecContext(t.Context(), fmt.Sprint("pragma max_page_count = ", pages)); err != nil {
-			t.Fatal(err)
-		}
+		_, err := s.writer.ExecContext(t.Context(), fmt.Sprint("pragma max_page_count = ", pages))
+		require.NoError(t, err)
 	}
 	limit(query[int64](t, s, "pragma page_count") + 50)
 	stored, err := fillUntil(s.Store, "a")
@@ -103,18 +103,14 @@ func TestFull(t *testing.T) {
 	for i := range 20 {
 		wg.Go(func() {
 			_, err := publishText(s.Store, backlog.StreamName{Channel: fmt.Sprint("b", i)}, strings.Repeat("x", 10_000))
-			if !errors.Is(err, backlog.ErrDiskFull) {
-				t.Errorf("publish: %v", err)
-			}
+			assert.ErrorIs(t, err, backlog.ErrDiskFull)
 		})
 	}
 	wg.Wait()
 	if _, err := s.PublishBatch(t.Context(), []backlog.Publication{frame("c", strings.Repeat("x", 100_000))}); !errors.Is(err, backlog.ErrDiskFull) {
 		t.Errorf("publish a batch: %v", err)
 	}
-	if err := readable(s.Store, "a", stored); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, readable(s.Store, "a", stored))
 	if log.count("publishing fails") != 1 || log.count("publishing works again") != 0 {
 		t.Errorf("the log is not one warning of the outage: %s", log.text.String())
 	}
@@ -131,9 +127,7 @@ func TestFull(t *testing.T) {
 		t.Errorf("the log is not one warning of the outage: %s", log.text.String())
 	}
 	limit(1 << 30)
-	if err := sameAgain(s.Store, "a", stored); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, sameAgain(s.Store, "a", stored))
 	if log.count("publishing fails") != 1 || log.count("publishing works again") != 1 {
 		t.Errorf("the log does not have one outage and its end: %s", log.text.String())
 	}

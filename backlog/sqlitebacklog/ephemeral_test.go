@@ -11,8 +11,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/service/hub"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // passing makes an ephemeral publication.
@@ -77,15 +80,12 @@ func collect(t *testing.T, s *Store) (drain func() []backlog.Announcement) {
 	t.Helper()
 	sink := newCollectingSink()
 	t.Cleanup(runBus(t, s.bus, sink))
-	if _, err := s.bus.Ensure(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	_, err := s.bus.Ensure(t.Context())
+	require.NoError(t, err)
 	return func() []backlog.Announcement {
 		t.Helper()
 		list, err := sink.drain(context.Background(), s)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		return list
 	}
 }
@@ -98,7 +98,7 @@ func lines(announcements []backlog.Announcement) []string {
 		kind := map[backlog.AnnouncementKind]string{
 			backlog.AnnounceFrame: "durable", backlog.AnnounceEphemeral: "ephemeral", backlog.AnnounceClosed: "closed",
 		}[a.Kind]
-		if a.Frame.Position.Epoch != a.OwnEpoch^a.Origin || a.Frame.Ephemeral != (a.Kind == backlog.AnnounceEphemeral) {
+		if a.Frame.Position.Epoch != a.StreamEpoch^a.Origin || a.Frame.Ephemeral != (a.Kind == backlog.AnnounceEphemeral) {
 			kind = fmt.Sprintf("wrong %+v", a)
 		}
 		list[i] = strings.TrimSpace(fmt.Sprintf("%s %s%d %s", kind, a.Stream.Channel, a.Frame.Position.Sequence, a.Frame.Payload))
@@ -125,9 +125,7 @@ func TestEphemeralOrder(t *testing.T) {
 		s := openRunning(t, newFile(t))
 		drain := collect(t, s.Store)
 		for _, step := range steps {
-			if err := step(t.Context(), s.Store); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, step(t.Context(), s.Store))
 		}
 		if got := lines(drain()); !slices.Equal(got, want) {
 			t.Errorf("announced are\n%q, want\n%q", got, want)
@@ -143,7 +141,7 @@ func TestEphemeralOrder(t *testing.T) {
 					t.Errorf("step %d: %v", i, err)
 				}
 			})
-			eventually(t, "it is queued", func() bool { return s.queuedItems() == i+1 })
+			testenv.Eventually(t, "it is queued", func() bool { return s.queuedItems() == i+1 })
 		}
 		s.release()
 		asked.Wait()
@@ -193,9 +191,7 @@ func TestRefusedBatchesAnnounceNothing(t *testing.T) {
 		_, err := s.PublishBatch(t.Context(), append([]backlog.Publication{passing("a", "x"), passing("b", "x")}, last...))
 		return err
 	}
-	if err := batch(known); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, batch(known))
 	if got, want := lines(drain()), []string{"ephemeral a0 x", "ephemeral b0 x", "durable a1 known"}; !slices.Equal(got, want) {
 		t.Errorf("announced are %q, want %q", got, want)
 	}
@@ -215,9 +211,8 @@ func TestRefusedBatchesAnnounceNothing(t *testing.T) {
 func TestEphemeralContent(t *testing.T) {
 	s := openRunning(t, newFile(t))
 	stream := backlog.StreamName{Channel: "c", Scope: "s"}
-	if _, err := publishText(s.Store, stream, "1"); err != nil {
-		t.Fatal(err)
-	}
+	_, err := publishText(s.Store, stream, "1")
+	require.NoError(t, err)
 	s = s.reopen(t)
 	drain := collect(t, s.Store)
 	large := make([]byte, backlog.DefaultMaxFrameBytes)
@@ -237,9 +232,8 @@ func TestEphemeralContent(t *testing.T) {
 		if len(p.Headers) > 0 {
 			want.Headers = map[string]string{"a": "1", "b": ""}
 		}
-		if _, err := backlog.Publish(t.Context(), s, p); err != nil {
-			t.Fatal(err)
-		}
+		_, err := backlog.Publish(t.Context(), s, p)
+		require.NoError(t, err)
 		clear(p.Payload) // the caller's again
 		clear(p.Headers)
 		state := s.loadOne(t, backlog.LoadRequest{Stream: stream}).State
@@ -254,11 +248,11 @@ func TestEphemeralContent(t *testing.T) {
 		}
 		got[0].Frame.Created = time.Time{}
 		if a := (backlog.Announcement{
-			Kind: backlog.AnnounceEphemeral, Stream: stream, OwnEpoch: state.OwnEpoch, Origin: s.origin, Frame: want,
+			Kind: backlog.AnnounceEphemeral, Stream: stream, StreamEpoch: state.StreamEpoch, Origin: s.origin, Frame: want,
 		}); !reflect.DeepEqual(got[0], a) {
 			t.Errorf("announced %.300q, want %.300q", fmt.Sprintf("%+v", got[0]), fmt.Sprintf("%+v", a))
 		}
-		if want.Position.Sequence != 1 || want.Position.Epoch == state.OwnEpoch^s.origin {
+		if want.Position.Sequence != 1 || want.Position.Epoch == state.StreamEpoch^s.origin {
 			t.Errorf("the head is %v, which should be the other process's", want.Position)
 		}
 	}
@@ -320,9 +314,8 @@ func TestEphemeralUnderTheHub(t *testing.T) {
 	pass(t, s, "a", "x")
 	pass(t, s, "a", "x")
 	put(t, s, "a", "1")
-	if _, err := s.PublishBatch(t.Context(), []backlog.Publication{passing("a", "y"), frame("a", "2"), passing("a", "z"), passing("a", "z")}); err != nil {
-		t.Fatal(err)
-	}
+	_, err := s.PublishBatch(t.Context(), []backlog.Publication{passing("a", "y"), frame("a", "2"), passing("a", "z"), passing("a", "z")})
+	require.NoError(t, err)
 	put(t, s, "a", "3")
 	var got []string
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)

@@ -11,6 +11,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -58,17 +61,13 @@ var losses = map[string]loss{
 func openLosing(t *testing.T, strike func(path string) error, log *recordedLog) (s *runningStore, arm func()) {
 	t.Helper()
 	dir := filepath.Join(realTempDir(t), "data")
-	if err := os.Mkdir(dir, 0o700); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.Mkdir(dir, 0o700))
 	path := filepath.Join(dir, "fanfare.db")
 	armed := false
 	clock := &clock{read: func() (time.Time, time.Duration) {
 		if armed { // a transaction asks when it has begun
 			armed = false
-			if err := strike(path); err != nil {
-				t.Error(err)
-			}
+			assert.NoError(t, strike(path))
 		}
 		return time.Now(), time.Since(processStart)
 	}}
@@ -113,9 +112,7 @@ func TestFilesGone(t *testing.T) {
 				s, arm := openLosing(t, loss.strike, &log)
 				want := []string{"1", "2", "3"}
 				if when == "idle" {
-					if err := loss.strike(s.path); err != nil {
-						t.Fatal(err)
-					}
+					require.NoError(t, loss.strike(s.path))
 				} else {
 					arm()
 					_, err := backlog.Publish(t.Context(), s, frame("a", "unknown"))
@@ -128,9 +125,7 @@ func TestFilesGone(t *testing.T) {
 				}
 				s.stop()
 				if loss.mend != nil {
-					if err := loss.mend(s.path); err != nil {
-						t.Fatal(err)
-					}
+					require.NoError(t, loss.mend(s.path))
 				}
 				again := openRunning(t, Config{Path: s.path})
 				if got := payloads(t, again, "a"); !slices.Equal(got, want) {
@@ -153,9 +148,7 @@ func TestFilesRemoved(t *testing.T) {
 			s, arm := openLosing(t, remove, &log)
 			s.reader.SetMaxIdleConns(0) // a read would need a new connection, which would make a new file
 			if arm(); when == "idle" {
-				if err := s.Ping(t.Context()); err != nil {
-					t.Fatal(err)
-				}
+				require.NoError(t, s.Ping(t.Context()))
 				s.clock.now()
 			} else {
 				_, err := backlog.Publish(t.Context(), s, frame("a", "lost"))
@@ -183,9 +176,7 @@ func TestOthersFilesStay(t *testing.T) {
 			content := map[string][]byte{}
 			for _, suffix := range suffixes {
 				content[suffix] = []byte("another's " + suffix)
-				if err := errors.Join(rename(suffix, suffix+".away")(s.path), os.WriteFile(s.path+suffix, content[suffix], 0o600)); err != nil {
-					t.Fatal(err)
-				}
+				require.NoError(t, errors.Join(rename(suffix, suffix+".away")(s.path), os.WriteFile(s.path+suffix, content[suffix], 0o600)))
 			}
 			_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{everything(backlog.StreamName{Channel: "a"})})
 			isError(t, "load on a new connection", err, errFileReplaced)
@@ -206,13 +197,9 @@ func TestHardLinkInProcess(t *testing.T) {
 	s := openRunning(t, Config{Path: filepath.Join(realTempDir(t), "fanfare.db")})
 	put(t, s, "a", "1")
 	link := s.path + ".link"
-	if err := os.Link(s.path, link); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.Link(s.path, link))
 	before, err := os.Stat(s.path + "-wal")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	says(t, openError(t, link), "open in this process already")
 	if n := countFramesElsewhere(t, s.path); n != 1 {
 		t.Errorf("another process found %d frames, want 1", n)

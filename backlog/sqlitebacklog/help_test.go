@@ -4,6 +4,8 @@ import (
 	"context"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -11,9 +13,7 @@ import (
 func startStore(tb testing.TB, cfg Config) *Store {
 	tb.Helper()
 	s, err := Open(tb.Context(), cfg)
-	if err != nil {
-		tb.Fatal(err)
-	}
+	require.NoError(tb, err)
 	runStore(tb, s)
 	return s
 }

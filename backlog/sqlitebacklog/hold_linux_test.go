@@ -5,6 +5,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/stretchr/testify/require"
 )
 
 // TestHeld: a second process is refused whatever became of the lock next to the
@@ -14,9 +16,7 @@ func TestHeld(t *testing.T) {
 	link := filepath.Join(filepath.Dir(path), "link.db")
 	s := openRunning(t, Config{Path: path})
 	put(t, s, "a", "1")
-	if err := os.Link(path, link); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.Link(path, link))
 	said, failed := runChild(t, child(t, "open", link))
 	if !failed {
 		t.Fatal("a second process opened the file by another name")
@@ -24,9 +24,7 @@ func TestHeld(t *testing.T) {
 	oneLine(t, link, said)
 	says(t, said, "in use by another process", "hard link")
 	put(t, s, "a", "2")
-	if err := os.Remove(path + ".lock"); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.Remove(path+".lock"))
 	said, failed = runChild(t, child(t, "open", path))
 	if !failed {
 		t.Fatal("a second process opened the file when the lock next to it was removed")
@@ -34,9 +32,7 @@ func TestHeld(t *testing.T) {
 	oneLine(t, path, said)
 	says(t, said, "in use by another process", path+".lock")
 	entries, err := os.ReadDir(filepath.Dir(path))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	for _, e := range entries {
 		if strings.HasPrefix(e.Name(), "link.db-") || strings.HasSuffix(e.Name(), ".lock") {
 			t.Errorf("%s was made", e.Name())

@@ -13,6 +13,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -127,9 +129,7 @@ func TestRefusalsChangeNothing(t *testing.T) {
 		"empty": {func(t *testing.T) string {
 			path := largeFile(t)
 			leaveLog(t, "leave a log", path)
-			if err := os.Truncate(path, 0); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, os.Truncate(path, 0))
 			return path
 		}, "is empty"},
 	}
@@ -138,9 +138,7 @@ func TestRefusalsChangeNothing(t *testing.T) {
 			t.Run(name+", shared memory "+shared, func(t *testing.T) {
 				path := tt.prepare(t)
 				if shared == "removed" { // as in a copy
-					if err := os.Remove(path + "-shm"); err != nil {
-						t.Fatal(err)
-					}
+					require.NoError(t, os.Remove(path+"-shm"))
 				}
 				before := filesOf(t, path)
 				for range 2 {
@@ -160,9 +158,7 @@ func filesOf(t *testing.T, path string) (contents [][]byte) {
 	t.Helper()
 	for _, suffix := range []string{"", "-wal"} {
 		content, err := os.ReadFile(path + suffix)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		contents = append(contents, content)
 	}
 	return contents
@@ -174,13 +170,9 @@ func TestLogAlone(t *testing.T) {
 	path := filepath.Join(realTempDir(t), "fanfare.db")
 	leaveLog(t, "leave a log", path)
 	log, err := os.ReadFile(path + "-wal")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	away := path + ".away"
-	if err := os.Rename(path, away); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.Rename(path, away))
 	for range 2 {
 		says(t, openError(t, path), "is missing", path+"-wal", "put back", "move the log away")
 		if _, err := os.Stat(path); err == nil {
@@ -190,9 +182,7 @@ func TestLogAlone(t *testing.T) {
 			t.Fatalf("the log was changed: %v", err)
 		}
 	}
-	if err := os.Rename(away, path); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.Rename(away, path))
 	if got := payloads(t, openRunning(t, Config{Path: path}), "log"); len(got) != 20 {
 		t.Errorf("there are %d frames, want 20", len(got))
 	}
@@ -236,12 +226,9 @@ func TestTablesSpoiled(t *testing.T) {
 		t.Run(statement, func(t *testing.T) {
 			path := usedFile(t, realTempDir(t))
 			db, err := sql.Open("sqlite", path)
-			if err != nil {
-				t.Fatal(err)
-			}
-			if _, err := db.Exec(statement); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, err)
+			_, err = db.Exec(statement)
+			require.NoError(t, err)
 			db.Close()
 			says(t, openError(t, path), "is damaged", "backup")
 		})
@@ -254,9 +241,7 @@ func TestLongPath(t *testing.T) {
 	for len(dir) < maxPathBytes-150 {
 		dir = filepath.Join(dir, strings.Repeat("d", min(100, maxPathBytes-120-len(dir))))
 	}
-	if err := os.MkdirAll(dir, 0o700); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.MkdirAll(dir, 0o700))
 	longest := filepath.Join(dir, strings.Repeat("f", maxPathBytes-len(dir)-1))
 	says(t, openError(t, longest+"f"), fmt.Sprint(maxPathBytes+1, " bytes"), fmt.Sprint("the limit of SQLite is ", maxPathBytes), "shorter")
 	if entries, err := os.ReadDir(dir); err != nil || len(entries) > 0 {

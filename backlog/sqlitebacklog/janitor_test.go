@@ -11,7 +11,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // publishTo publishes n frames to each of the scopes of a channel.
@@ -21,9 +24,8 @@ func (s *runningStore) publishTo(t *testing.T, channel string, scopes, n int) {
 	for i := range scopes * n {
 		batch = append(batch, backlog.Publication{Stream: backlog.StreamName{Channel: channel, Scope: fmt.Sprint(i / n)}, Payload: []byte("x")})
 		if len(batch) == backlog.MaxBatchFrames || i == scopes*n-1 {
-			if _, err := s.PublishBatch(t.Context(), batch); err != nil {
-				t.Fatal(err)
-			}
+			_, err := s.PublishBatch(t.Context(), batch)
+			require.NoError(t, err)
 			batch = batch[:0]
 		}
 	}
@@ -36,9 +38,7 @@ func (s *runningStore) count(t *testing.T, table string) int {
 
 func (s *runningStore) setPolicy(t *testing.T, p backlog.Policy) {
 	t.Helper()
-	if err := s.SetPolicy(t.Context(), p); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, s.SetPolicy(t.Context(), p))
 }
 
 // TestSweepOfMany has more of everything than one transaction of the janitor takes.
@@ -54,12 +54,10 @@ func TestSweepOfMany(t *testing.T) {
 
 	// Reopened streams leave numberings behind, one of them long.
 	for _, name := range []backlog.StreamName{{Channel: "long", Scope: "0"}, {Channel: "many", Scope: "7"}} {
-		if _, err := s.CloseStream(t.Context(), name, nil); err != nil {
-			t.Fatal(err)
-		}
-		if _, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: name}); err != nil {
-			t.Fatal(err)
-		}
+		_, err := s.CloseStream(t.Context(), name, nil)
+		require.NoError(t, err)
+		_, err = backlog.Publish(t.Context(), s, backlog.Publication{Stream: name})
+		require.NoError(t, err)
 	}
 	s.execute(t, `insert into retired_streams with recursive n(i) as (select 1 union all select i + 1 from n where i < ?1)
 		select i, 'r', i, 1, 1, 1, 0, 1, ?2, ?2 from n`, 3*sweepTrims, now)
@@ -130,19 +128,16 @@ func TestGraceIsBounded(t *testing.T) {
 		for i := range batch {
 			batch[i] = backlog.Publication{Stream: testStream, Payload: make([]byte, 100)}
 		}
-		if _, err := s.PublishBatch(t.Context(), batch); err != nil {
-			t.Fatal(err)
-		}
-		err := s.exclusively(t.Context(), func(ctx context.Context, conn *sql.Conn) error {
+		_, err := s.PublishBatch(t.Context(), batch)
+		require.NoError(t, err)
+		err = s.exclusively(t.Context(), func(ctx context.Context, conn *sql.Conn) error {
 			for {
 				if n, err := s.trim(ctx, conn, testStream.Channel, testStream.Scope); n == 0 || err != nil {
 					return err
 				}
 			}
 		})
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if floor := query[int](t, s, "select floor from streams"); floor != tt.floor {
 			t.Errorf("%s: the floor is %d, want %d", tt.setting, floor, tt.floor)
 		}
@@ -158,9 +153,8 @@ func TestTrimLimit(t *testing.T) {
 	for i := range batch {
 		batch[i] = backlog.Publication{Stream: testStream, Payload: make([]byte, 100)}
 	}
-	if _, err := s.PublishBatch(t.Context(), batch); err != nil {
-		t.Fatal(err)
-	}
+	_, err := s.PublishBatch(t.Context(), batch)
+	require.NoError(t, err)
 	for _, tt := range []struct {
 		most trimLimit
 		want int64
@@ -176,9 +170,7 @@ func TestTrimLimit(t *testing.T) {
 			}
 			return err
 		})
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 	}
 }
 
@@ -207,24 +199,11 @@ func TestJanitorRuns(t *testing.T) {
 	s.execute(t, "alter table idempotency_keys rename to hidden")
 	s.execute(t, "insert into hidden values ('c', '', 'old', x'', 1, 1, 0)")
 	const message = "could not be removed"
-	eventually(t, "the failure is logged", func() bool { return strings.Contains(log.take(), message) })
+	testenv.Eventually(t, "the failure is logged", func() bool { return strings.Contains(log.take(), message) })
 	s.execute(t, "alter table hidden rename to idempotency_keys")
-	eventually(t, "the key is removed", func() bool { return s.count(t, "idempotency_keys") == 0 })
+	testenv.Eventually(t, "the key is removed", func() bool { return s.count(t, "idempotency_keys") == 0 })
 	if strings.Contains(log.take(), message) {
 		t.Error("the failure was logged twice")
-	}
-}
-
-func eventually(t *testing.T, what string, done func() bool) {
-	t.Helper()
-	deadline := time.Now().Add(30 * time.Second)
-	look := time.NewTicker(time.Millisecond)
-	defer look.Stop()
-	for !done() {
-		if time.Now().After(deadline) {
-			t.Fatalf("not within 30 s: %s", what)
-		}
-		<-look.C
 	}
 }
 
@@ -341,9 +320,8 @@ func TestSweepMeetsUse(t *testing.T) {
 	idle := backlog.Publication{Stream: backlog.StreamName{Channel: "c", Scope: "idle"}, Ephemeral: true}
 	publish := func(p backlog.Publication) {
 		t.Helper()
-		if _, err := backlog.Publish(t.Context(), s, p); err != nil {
-			t.Fatal(err)
-		}
+		_, err := backlog.Publish(t.Context(), s, p)
+		require.NoError(t, err)
 	}
 	for _, p := range []backlog.Publication{used, idle} {
 		publish(p)
@@ -355,9 +333,7 @@ func TestSweepMeetsUse(t *testing.T) {
 		t.Fatalf("the janitor saw %+v, %v, want two streams to remove", page, err)
 	}
 	publish(used)
-	if err := j.remove(t.Context(), page.remove); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, j.remove(t.Context(), page.remove))
 	if got := query[string](t, s, "select group_concat(scope) from streams"); got != "used" {
 		t.Errorf("%q are left, want the used one", got)
 	}

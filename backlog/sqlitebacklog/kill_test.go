@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -86,9 +88,7 @@ func parseAcknowledgement(t *testing.T, line string) (channel string, position b
 		t.Fatalf("the child said %q", line)
 	}
 	position, err := backlog.ParsePosition(fields[1])
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return fields[0], position, fields[2]
 }
 
@@ -100,9 +100,7 @@ func checkAcknowledged(t *testing.T, s *runningStore, round int, acknowledged ma
 		result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{
 			Stream: backlog.StreamName{Channel: channel}, MaxFrames: 1 << 30, MaxBytes: 1 << 30,
 		}})
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		l := &result.Streams[0]
 		there := map[backlog.Position]string{}
 		for i, f := range l.Frames {

@@ -6,6 +6,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	"github.com/stretchr/testify/require"
 )
 
 // openError is why path cannot be opened, in one line that names the file.
@@ -41,18 +43,14 @@ func TestSecondProcess(t *testing.T) {
 	path := filepath.Join(realTempDir(t), "fanfare.db")
 	c := child(t, "hold", path)
 	input, err := c.StdinPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	lines := startChild(t, c)
 	if !lines.Scan() {
 		t.Fatal("the child did not open the store")
 	}
 	says(t, openError(t, path), "in use by another process", "process "+strconv.Itoa(c.Process.Pid), path+".lock", "--store sqlite:"+path)
 	// Its lock ends with it, however it ends.
-	if err := c.Process.Kill(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, c.Process.Kill())
 	_ = c.Wait()
 	_ = input.Close()
 	startStore(t, Config{Path: path})
@@ -82,9 +80,7 @@ func TestSecondStoreOfTheProcess(t *testing.T) {
 func realTempDir(t *testing.T) string {
 	t.Helper()
 	dir, err := filepath.EvalSymlinks(t.TempDir())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return dir
 }
 
@@ -92,16 +88,12 @@ func realTempDir(t *testing.T) string {
 func TestSymbolicLinks(t *testing.T) {
 	dir := realTempDir(t)
 	path := filepath.Join(dir, "real", "fanfare.db")
-	if err := os.Mkdir(filepath.Dir(path), 0o700); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.Mkdir(filepath.Dir(path), 0o700))
 	for link, target := range map[string]string{
 		"file.db": path, "relative.db": filepath.Join("real", "fanfare.db"), "chain.db": filepath.Join(dir, "file.db"), "directory": filepath.Dir(path),
 		"circle.db": filepath.Join(dir, "circle.db"),
 	} {
-		if err := os.Symlink(target, filepath.Join(dir, link)); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, os.Symlink(target, filepath.Join(dir, link)))
 	}
 	paths := []string{"file.db", "relative.db", "chain.db", "directory/fanfare.db"}
 	for i, p := range paths { // the first one leads to nothing yet
@@ -137,14 +129,10 @@ func TestLockFileGoes(t *testing.T) {
 	put(t, s, "a", "x")
 	s.stop()
 	foreign := filepath.Join(dir, "letter.txt")
-	if err := os.WriteFile(foreign, []byte("Dear SQLite,"), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.WriteFile(foreign, []byte("Dear SQLite,"), 0o600))
 	openError(t, foreign)
 	entries, err := os.ReadDir(dir)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	for _, e := range entries {
 		if e.Name() != "fanfare.db" && e.Name() != "letter.txt" {
 			t.Errorf("%s is left", e.Name())

@@ -12,7 +12,7 @@ func (r *modelRun) state(name backlog.StreamName) backlog.StreamState {
 
 func (r *modelRun) page(n *modelNumbering, after backlog.Position) (backlog.Page, error) {
 	return r.store.ReadPage(r.Context(), 0, backlog.PageRequest{
-		Stream: n.name, OwnEpoch: n.ownEpoch, After: after, Running: true, MaxFrames: 1 + r.random.IntN(100), MaxBytes: 1 + r.random.IntN(200),
+		Stream: n.name, StreamEpoch: n.ownEpoch, After: after, Running: true, MaxFrames: 1 + r.random.IntN(100), MaxBytes: 1 + r.random.IntN(200),
 	})
 }
 
@@ -48,8 +48,8 @@ func (r *modelRun) compareStream(s *modelStream, listed backlog.StreamState) {
 	}
 	s.floor = state.Floor
 	want := backlog.StreamState{
-		Stream: s.name, Exists: true, OwnEpoch: s.ownEpoch, Head: s.position(s.head()), Floor: s.floor,
-		Closed: s.closed, EverClosed: s.everClosed, Ephemeral: s.ephemeral, PreviousOwnEpoch: s.previous, Backlog: r.bounds(s.name.Channel).Backlog,
+		Stream: s.name, Exists: true, StreamEpoch: s.ownEpoch, Head: s.position(s.head()), Floor: s.floor,
+		Closed: s.closed, EverClosed: s.everClosed, Ephemeral: s.ephemeral, PreviousStreamEpoch: s.previous, Backlog: r.bounds(s.name.Channel).Backlog,
 		RetentionAge: r.bounds(s.name.Channel).RetentionAge, Created: state.Created, Updated: state.Updated, Base: state.Base,
 	}
 	base := r.base(s.modelNumbering, r.clock.passed)

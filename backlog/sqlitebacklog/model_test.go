@@ -253,7 +253,7 @@ func (r *modelRun) pass() {
 
 // passed marks a stream that has carried an ephemeral frame.
 func (r *modelRun) passed(name backlog.StreamName) {
-	own := r.state(name).OwnEpoch
+	own := r.state(name).StreamEpoch
 	if old := r.streams[name]; old != nil && old.closed && old.ownEpoch == own {
 		r.Fatalf("%v was reopened with its old epoch", name)
 	}
@@ -368,7 +368,7 @@ func (r *modelRun) sweep() {
 	}
 	r.retired = slices.DeleteFunc(r.retired, func(n *modelNumbering) bool {
 		gone := now-n.retired > modelGrace
-		if _, err := r.page(n, backlog.Position{}); gone && !errors.Is(err, backlog.ErrNumberingGone) {
+		if _, err := r.page(n, backlog.Position{}); gone && !errors.Is(err, backlog.ErrEpochGone) {
 			r.Fatalf("a numbering of %v ago: %v", now-n.retired, err)
 		}
 		return gone

@@ -11,6 +11,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -82,9 +84,7 @@ func TestNotAFile(t *testing.T) {
 	says(t, openError(t, dir), "is a directory", filepath.Join(dir, "fanfare.db"))
 	says(t, openError(t, filepath.Join(dir, "missing", "fanfare.db")), "directory", "does not exist")
 	file := filepath.Join(dir, "file")
-	if err := os.WriteFile(file, nil, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.WriteFile(file, nil, 0o600))
 	_, err := Open(t.Context(), Config{Path: filepath.Join(file, "fanfare.db")})
 	if err == nil {
 		t.Fatal("a file served as a directory")
@@ -106,13 +106,10 @@ func usedFile(t *testing.T, dir string) (path string) {
 func overwrite(t *testing.T, path string, at int64, content []byte) {
 	t.Helper()
 	file, err := os.OpenFile(path, os.O_RDWR, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer file.Close()
-	if _, err := file.WriteAt(content, at); err != nil {
-		t.Fatal(err)
-	}
+	_, err = file.WriteAt(content, at)
+	require.NoError(t, err)
 }
 
 // largeFile makes a database of many pages.
@@ -125,9 +122,8 @@ func largeFile(t *testing.T) (path string) {
 		batch[i] = frame(fmt.Sprint("channel ", i%50), strings.Repeat("content ", 100))
 		batch[i].IdempotencyKey = fmt.Sprint(i)
 	}
-	if _, err := s.PublishBatch(t.Context(), batch); err != nil {
-		t.Fatal(err)
-	}
+	_, err := s.PublishBatch(t.Context(), batch)
+	require.NoError(t, err)
 	s.stop()
 	return path
 }
@@ -144,22 +140,16 @@ func TestOpenDamaged(t *testing.T) {
 		"page in the middle": {func(t *testing.T, path string, size int64) { overwrite(t, path, size/2/4096*4096, garbage) }, "damaged"},
 		"last page":          {func(t *testing.T, path string, size int64) { overwrite(t, path, size-4096, garbage) }, "damaged"},
 		"cut in the middle": {func(t *testing.T, path string, size int64) {
-			if err := os.Truncate(path, size/2/4096*4096); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, os.Truncate(path, size/2/4096*4096))
 		}, "damaged"},
 		"cut in a page": {func(t *testing.T, path string, size int64) {
-			if err := os.Truncate(path, size-5000); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, os.Truncate(path, size-5000))
 		}, "damaged"},
 	} {
 		t.Run(what, func(t *testing.T) {
 			path := largeFile(t)
 			info, err := os.Stat(path)
-			if err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, err)
 			tt.damage(t, path, info.Size())
 			says(t, openError(t, path), tt.says, "backup")
 		})
@@ -172,13 +162,10 @@ func TestForeignFiles(t *testing.T) {
 	dir := realTempDir(t)
 	database := func(name string, statements string) {
 		db, err := sql.Open("sqlite", filepath.Join(dir, name))
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		defer db.Close()
-		if _, err := db.Exec(statements); err != nil {
-			t.Fatal(err)
-		}
+		_, err = db.Exec(statements)
+		require.NoError(t, err)
 	}
 	database("tables.db", "create table settings (x); insert into settings values (1)")
 	database("marked.db", "pragma application_id = 7")
@@ -187,20 +174,14 @@ func TestForeignFiles(t *testing.T) {
 		"letter.txt": "not a database", "empty line.txt": "\n", "long.txt": strings.Repeat("text ", 10_000), "zeros.db": strings.Repeat("\x00", 8192),
 	}
 	for name, content := range files {
-		if err := os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600))
 	}
 	before, err := os.ReadDir(dir)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	for _, e := range before {
 		path := filepath.Join(dir, e.Name())
 		content, err := os.ReadFile(path)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		want := "is a database of another application"
 		if _, text := files[e.Name()]; text {
 			want = "is not an SQLite database"
@@ -229,16 +210,11 @@ func TestBegunFiles(t *testing.T) {
 	} {
 		t.Run(what, func(t *testing.T) {
 			path := filepath.Join(realTempDir(t), "fanfare.db")
-			if err := os.WriteFile(path, nil, 0o600); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, os.WriteFile(path, nil, 0o600))
 			db, err := sql.Open("sqlite", path)
-			if err != nil {
-				t.Fatal(err)
-			}
-			if _, err := db.Exec(statements); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, err)
+			_, err = db.Exec(statements)
+			require.NoError(t, err)
 			db.Close()
 			put(t, openRunning(t, Config{Path: path}), "a", "x")
 		})
@@ -250,24 +226,18 @@ func TestVersions(t *testing.T) {
 	set := func(version, oldest int) {
 		t.Helper()
 		db, err := sql.Open("sqlite", path)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		defer db.Close()
 		// As a later version's migration would.
-		if _, err := db.Exec(`update settings set schema_version = ?, oldest_binary = ?; alter table streams add column later text`, version, oldest); err != nil {
-			t.Fatal(err)
-		}
+		_, err = db.Exec(`update settings set schema_version = ?, oldest_binary = ?; alter table streams add column later text`, version, oldest)
+		require.NoError(t, err)
 	}
 	set(schemaVersion+3, schemaVersion+1)
 	says(t, openError(t, path), fmt.Sprint("version ", schemaVersion+3), fmt.Sprint("version ", schemaVersion+1), "newer fanfare")
 	db, err := sql.Open("sqlite", path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := db.Exec(`update settings set oldest_binary = ?`, schemaVersion); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
+	_, err = db.Exec(`update settings set oldest_binary = ?`, schemaVersion)
+	require.NoError(t, err)
 	db.Close()
 	s := openRunning(t, Config{Path: path})
 	if got := put(t, s, "a", "y").Sequence; got != 2 {
@@ -321,9 +291,7 @@ func TestSettings(t *testing.T) {
 	}
 	for pragma, want := range map[string]int{"synchronous": 2, "fullfsync": 1, "checkpoint_fullfsync": 1, "wal_autocheckpoint": 0, "query_only": 0} {
 		conn, err := s.writer.Conn(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		var got int
 		if err := conn.QueryRowContext(t.Context(), "pragma "+pragma).Scan(&got); err != nil || got != want {
 			t.Errorf("%s is %d (%v), want %d", pragma, got, err, want)

@@ -7,15 +7,15 @@ import (
 	"path/filepath"
 	"syscall"
 	"testing"
+
+	"github.com/stretchr/testify/require"
 )
 
 // Tests of what file modes and kinds of files mean on Unix.
 
 func TestPipe(t *testing.T) {
 	pipe := filepath.Join(realTempDir(t), "pipe")
-	if err := syscall.Mkfifo(pipe, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, syscall.Mkfifo(pipe, 0o600))
 	says(t, openError(t, pipe), "not a regular file")
 }
 
@@ -24,9 +24,7 @@ func publicDir(t *testing.T) string {
 	t.Helper()
 	dir := realTempDir(t)
 	for d := dir; d != "/" && d != os.TempDir(); d = filepath.Dir(d) {
-		if err := os.Chmod(d, 0o755); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, os.Chmod(d, 0o755))
 	}
 	return dir
 }
@@ -46,9 +44,7 @@ func TestReadOnly(t *testing.T) {
 			dir := publicDir(t)
 			path := usedFile(t, dir)
 			for name, mode := range map[string]os.FileMode{path: tt.fileMode, dir: tt.dirMode} {
-				if err := os.Chmod(name, mode); err != nil {
-					t.Fatal(err)
-				}
+				require.NoError(t, os.Chmod(name, mode))
 			}
 			t.Cleanup(func() { _ = os.Chmod(dir, 0o700) })
 			c := child(t, "open", path)
@@ -63,9 +59,7 @@ func TestReadOnly(t *testing.T) {
 	}
 	t.Run("new file in a directory", func(t *testing.T) {
 		dir := publicDir(t)
-		if err := os.Chmod(dir, 0o555); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, os.Chmod(dir, 0o555))
 		t.Cleanup(func() { _ = os.Chmod(dir, 0o700) })
 		path := filepath.Join(dir, "fanfare.db")
 		c := child(t, "open", path)

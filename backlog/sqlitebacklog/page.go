@@ -33,7 +33,7 @@ func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.Pag
 	if err != nil {
 		return backlog.Page{}, err
 	}
-	if err := request.Judge(&page, after); err != nil {
+	if err := request.Resolve(&page, after); err != nil {
 		return backlog.Page{}, err
 	}
 	return page, nil
@@ -45,12 +45,12 @@ func (s *Store) numbering(ctx context.Context, n *snapshot, request *backlog.Pag
 	if err != nil {
 		return nil, nil, err
 	}
-	if request.OwnEpoch == 0 || uint64(rows[0].epoch) == request.OwnEpoch {
+	if request.StreamEpoch == 0 || uint64(rows[0].epoch) == request.StreamEpoch {
 		wanted, err := s.bind(ctx, n, rows)
 		return &rows[0], wanted, err
 	}
 	row := numbering{name: request.Stream}
-	args := []any{request.Stream.Channel, request.Stream.Scope, bigint(request.OwnEpoch)}
+	args := []any{request.Stream.Channel, request.Stream.Scope, bigint(request.StreamEpoch)}
 	err = n.each(ctx, n.statements.retired, args, row.columns(), func() error {
 		row.exists = true
 		row.base = row.position(row.floor, row.floorOrigin)

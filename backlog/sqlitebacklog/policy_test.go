@@ -14,6 +14,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -70,9 +73,7 @@ func TestPoliciesLast(t *testing.T) {
 		{Channel: "a", Prefix: true, RetentionAge: pointerTo(time.Microsecond)},
 	}
 	for _, p := range want {
-		if err := s.SetPolicy(t.Context(), p); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, s.SetPolicy(t.Context(), p))
 	}
 	for range 2 {
 		got, err := s.Policies(t.Context())
@@ -86,9 +87,7 @@ func TestPoliciesLast(t *testing.T) {
 	}
 	// What was returned is the caller's.
 	got, err := s.Policies(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	*got[0].Backlog = 99
 	if b := s.bounds("b").Backlog; b != 7 {
 		t.Errorf("the backlog is %d after a caller changed its copy", b)
@@ -124,9 +123,7 @@ func TestDefaultBacklog(t *testing.T) {
 		}
 		if tt.want == 50 && tt.logged {
 			p := backlog.Policy{Prefix: true, Backlog: pointerTo(uint64(50)), RetentionAge: pointerTo(time.Hour)}
-			if err := s.SetPolicy(t.Context(), p); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, s.SetPolicy(t.Context(), p))
 		}
 		if tt.want == 0 && s.bounds("any").RetentionAge != time.Hour {
 			t.Error("the default's retention age is gone")
@@ -180,9 +177,7 @@ func TestPoliciesThatRace(t *testing.T) {
 		var setters sync.WaitGroup
 		for n := range uint64(8) {
 			setters.Go(func() {
-				if err := s.SetPolicy(t.Context(), backlog.Policy{Channel: "c", Backlog: &n}); err != nil {
-					t.Error(err)
-				}
+				assert.NoError(t, s.SetPolicy(t.Context(), backlog.Policy{Channel: "c", Backlog: &n}))
 			})
 		}
 		setters.Wait()
@@ -230,17 +225,13 @@ func TestPolicyWaitsForItsTurn(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 				defer cancel()
 				err := s.SetPolicy(ctx, backlog.Policy{Channel: "c", Backlog: &n})
-				if !errors.Is(err, context.DeadlineExceeded) {
-					t.Errorf("%v, want the context's error", err)
-				}
+				assert.ErrorIs(t, err, context.DeadlineExceeded)
 			})
 		}
 		others.Wait()
 		return nil
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	s.setPolicy(t, backlog.Policy{Channel: "c", Backlog: pointerTo(uint64(5))})
 	if b := s.bounds("c").Backlog; b != 5 {
 		t.Errorf("the backlog is %d, want 5", b)
@@ -252,12 +243,9 @@ func TestPolicyHints(t *testing.T) {
 	s := openRunning(t, newFile(t))
 	sink := &hintedSink{hinted: make(chan struct{}, 10)}
 	defer runBus(t, s.bus, sink)()
-	if _, err := s.bus.Ensure(t.Context()); err != nil {
-		t.Fatal(err)
-	}
-	if err := s.SetPolicy(t.Context(), backlog.Policy{Prefix: true, Backlog: pointerTo(uint64(1))}); err != nil {
-		t.Fatal(err)
-	}
+	_, err := s.bus.Ensure(t.Context())
+	require.NoError(t, err)
+	require.NoError(t, s.SetPolicy(t.Context(), backlog.Policy{Prefix: true, Backlog: pointerTo(uint64(1))}))
 	select {
 	case <-sink.hinted:
 	case <-time.After(30 * time.Second):
@@ -270,7 +258,7 @@ type hintedSink struct {
 	hinted chan struct{}
 }
 
-func (s *hintedSink) Hint() { s.hinted <- struct{}{} }
+func (s *hintedSink) Resync() { s.hinted <- struct{}{} }
 
 // BenchmarkBounds resolves what applies to a channel among as many policies as
 // there may be.

@@ -139,7 +139,7 @@ func eachAsked[T any](ctx context.Context, n *snapshot, statement *sql.Stmt, a *
 // from its opening to its end.
 func (s *Store) checkOrigin(origin uint64) error {
 	if origin != 0 && origin != s.origin {
-		return backlog.ErrOtherServer
+		return backlog.ErrOriginMismatch
 	}
 	return nil
 }

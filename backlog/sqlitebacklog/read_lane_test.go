@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // TestFlood: thousands who page, all the time, keep nobody else waiting. When all
@@ -65,7 +66,7 @@ func flood(t *testing.T, s *runningStore, readers int) {
 		})
 	}
 	begun.Wait()
-	eventually(t, "readers wait for each other", func() bool { return len(s.reading.lanes.pages) == cap(s.reading.lanes.pages) })
+	testenv.Eventually(t, "readers wait for each other", func() bool { return len(s.reading.lanes.pages) == cap(s.reading.lanes.pages) })
 }
 
 // soon does something that must succeed in time.

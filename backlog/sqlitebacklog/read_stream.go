@@ -62,20 +62,20 @@ func (n *numbering) state() backlog.StreamState {
 		return backlog.StreamState{Stream: n.name}
 	}
 	return backlog.StreamState{
-		Stream:           n.name,
-		Exists:           true,
-		OwnEpoch:         uint64(n.epoch),
-		Head:             n.position(n.head, n.headOrigin),
-		Base:             n.base,
-		Floor:            uint64(n.floor),
-		Closed:           n.closed,
-		EverClosed:       n.everClosed,
-		PreviousOwnEpoch: uint64(n.previousEpoch.Int64),
-		Ephemeral:        n.ephemeral,
-		Backlog:          n.bounds.Backlog,
-		RetentionAge:     n.bounds.RetentionAge,
-		Created:          timeOf(n.created),
-		Updated:          timeOf(n.updated),
+		Stream:              n.name,
+		Exists:              true,
+		StreamEpoch:         uint64(n.epoch),
+		Head:                n.position(n.head, n.headOrigin),
+		Base:                n.base,
+		Floor:               uint64(n.floor),
+		Closed:              n.closed,
+		EverClosed:          n.everClosed,
+		PreviousStreamEpoch: uint64(n.previousEpoch.Int64),
+		Ephemeral:           n.ephemeral,
+		Backlog:             n.bounds.Backlog,
+		RetentionAge:        n.bounds.RetentionAge,
+		Created:             timeOf(n.created),
+		Updated:             timeOf(n.updated),
 	}
 }
 

@@ -14,6 +14,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -25,9 +28,7 @@ func (s *runningStore) publishPayloads(t *testing.T, payloads ...string) []backl
 	var positions []backlog.Position
 	for _, p := range payloads {
 		o, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: testStream, Payload: []byte(p)})
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		positions = append(positions, o.Position)
 	}
 	return positions
@@ -36,9 +37,7 @@ func (s *runningStore) publishPayloads(t *testing.T, payloads ...string) []backl
 func (s *runningStore) loadOne(t *testing.T, request backlog.LoadRequest) backlog.Loaded {
 	t.Helper()
 	result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{request})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return result.Streams[0]
 }
 
@@ -65,9 +64,7 @@ func TestForeignDeletions(t *testing.T) {
 		t.Errorf("page from the start: %d frames, %v; want 2", len(page.Frames), err)
 	}
 	_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, After: p[1], MaxFrames: 9, MaxBytes: 99})
-	if !errors.Is(err, backlog.ErrTrimmed) {
-		t.Errorf("page before the break: %v, want ErrTrimmed", err)
-	}
+	assert.ErrorIs(t, err, backlog.ErrTrimmed)
 	s.execute(t, "delete from channel_frames where sequence = 5")
 	if loaded := s.loadOne(t, everything(testStream)); len(loaded.Frames) != 0 || loaded.Before != loaded.State.Head {
 		t.Errorf("loaded %v without the newest row", loaded)
@@ -99,9 +96,7 @@ func TestLoadIsOneSnapshot(t *testing.T) {
 		}()
 		for head := uint64(0); head < 30; {
 			result, err := s.Load(t.Context(), 0, requests)
-			if err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, err)
 			head = result.Streams[0].State.Head.Sequence
 			for _, l := range result.Streams {
 				if l.State.Head.Sequence != head {
@@ -113,9 +108,7 @@ func TestLoadIsOneSnapshot(t *testing.T) {
 			}
 		}
 		cancel()
-		if err := <-done; err != nil {
-			t.Error(err)
-		}
+		assert.NoError(t, <-done)
 	}
 }
 
@@ -134,16 +127,12 @@ func TestReadsUseTheKeys(t *testing.T) {
 		for rows.Next() {
 			var id, parent, unused int
 			var step string
-			if err := rows.Scan(&id, &parent, &unused, &step); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, rows.Scan(&id, &parent, &unused, &step))
 			if strings.HasPrefix(step, "SCAN") && !strings.HasPrefix(step, "SCAN j VIRTUAL TABLE") || strings.Contains(step, "TEMP B-TREE") {
 				t.Errorf("%s: %s", name, step)
 			}
 		}
-		if err := rows.Err(); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, rows.Err())
 		rows.Close()
 	}
 }
@@ -172,9 +161,7 @@ func TestLoadsReadWhatTheyReturn(t *testing.T) {
 		t.Errorf("a damage was met: %v", err)
 	}
 	_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, MaxFrames: 100, MaxBytes: 1 << 30})
-	if !errors.Is(err, backlog.ErrUnavailable) {
-		t.Errorf("page of everything: %v, want ErrUnavailable", err)
-	}
+	assert.ErrorIs(t, err, backlog.ErrUnavailable)
 }
 
 // spoilPages breaks the chains of all pages of a file that are full of a byte, and
@@ -183,20 +170,15 @@ func spoilPages(t *testing.T, path string, full byte) (spoilt int) {
 	t.Helper()
 	const pageBytes, pointerBytes = 4096, 4
 	file, err := os.OpenFile(path, os.O_RDWR, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	// Open until the test ends: closing it would end SQLite's locks on the file.
 	t.Cleanup(func() { file.Close() })
 	content, err := io.ReadAll(file)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	for at := 0; at+pageBytes <= len(content); at += pageBytes {
 		if bytes.Count(content[at+pointerBytes:at+pageBytes], []byte{full}) == pageBytes-pointerBytes {
-			if _, err := file.WriteAt(make([]byte, pointerBytes), int64(at)); err != nil {
-				t.Fatal(err)
-			}
+			_, err := file.WriteAt(make([]byte, pointerBytes), int64(at))
+			require.NoError(t, err)
 			spoilt++
 		}
 	}
@@ -226,9 +208,7 @@ func TestReadsEndWithTheirContext(t *testing.T) {
 	var held []*sql.Conn
 	for range s.reader.Stats().MaxOpenConnections {
 		conn, err := s.reader.Conn(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		held = append(held, conn)
 	}
 	allEnd := func(waitFor string) {
@@ -271,9 +251,7 @@ func TestReadAtWorkIsInterrupted(t *testing.T) {
 		s := openRunning(t, cfg)
 		s.publishPayloads(t, "1")
 		endless, err := s.reader.PrepareContext(t.Context(), "with recursive n(i) as (select 1 union all select i + 1 from n) select count(*) from n")
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		for range 10 {
 			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 			err = s.read(ctx, s.reading.lanes.pages, "count", func(n *snapshot) error {
@@ -288,9 +266,7 @@ func TestReadAtWorkIsInterrupted(t *testing.T) {
 		if got := len(s.loadOne(t, everything(testStream)).Frames); got != 11 {
 			t.Errorf("%d frames, want 11", got)
 		}
-		if err := endless.Close(); err != nil {
-			t.Error(err)
-		}
+		assert.NoError(t, endless.Close())
 	}
 }
 
@@ -308,9 +284,7 @@ func TestReadsDoNotWaitForAWriter(t *testing.T) {
 		}
 		return errEnough
 	})
-	if !errors.Is(err, errEnough) {
-		t.Fatal(err)
-	}
+	require.ErrorIs(t, err, errEnough)
 }
 
 // TestClosedStore: a store that is closed is not available, and says so.
@@ -318,17 +292,11 @@ func TestClosedStore(t *testing.T) {
 	s := openRunning(t, newFile(t))
 	s.stop()
 	_, err := s.Load(t.Context(), 0, nil)
-	if !errors.Is(err, backlog.ErrUnavailable) {
-		t.Errorf("load: %v", err)
-	}
+	assert.ErrorIs(t, err, backlog.ErrUnavailable)
 	_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream})
-	if !errors.Is(err, backlog.ErrUnavailable) {
-		t.Errorf("page: %v", err)
-	}
+	assert.ErrorIs(t, err, backlog.ErrUnavailable)
 	_, err = s.ListStreams(t.Context(), "", backlog.StreamName{}, 1)
-	if !errors.Is(err, backlog.ErrUnavailable) {
-		t.Errorf("list: %v", err)
-	}
+	assert.ErrorIs(t, err, backlog.ErrUnavailable)
 	if err := s.Ping(t.Context()); !errors.Is(err, backlog.ErrUnavailable) {
 		t.Errorf("ping: %v", err)
 	}
@@ -336,9 +304,7 @@ func TestClosedStore(t *testing.T) {
 
 func TestPing(t *testing.T) {
 	t.Run("memory", func(t *testing.T) {
-		if err := openRunning(t, Config{Path: MemoryPath}).Ping(t.Context()); err != nil {
-			t.Error(err)
-		}
+		assert.NoError(t, openRunning(t, Config{Path: MemoryPath}).Ping(t.Context()))
 	})
 	for name, tt := range map[string]struct {
 		spoil, mend func(path string) error
@@ -352,18 +318,12 @@ func TestPing(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := openRunning(t, newFile(t))
-			if err := s.Ping(t.Context()); err != nil {
-				t.Fatal(err)
-			}
-			if err := tt.spoil(s.path); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, s.Ping(t.Context()))
+			require.NoError(t, tt.spoil(s.path))
 			if err := s.Ping(t.Context()); !errors.Is(err, backlog.ErrUnavailable) || !errors.Is(err, tt.want) {
 				t.Errorf("%v, want %v", err, tt.want)
 			}
-			if err := tt.mend(s.path); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, tt.mend(s.path))
 			if err := s.Ping(t.Context()); err != nil {
 				t.Errorf("when it is mended: %v", err)
 			}
@@ -376,13 +336,9 @@ func TestPing(t *testing.T) {
 func TestPingKeepsTheLocks(t *testing.T) {
 	s := openRunning(t, newFile(t))
 	s.publishPayloads(t, "1")
-	if err := s.Ping(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, s.Ping(t.Context()))
 	info, err := os.Stat(s.path + "-wal")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	if n := countFramesElsewhere(t, s.path); n != 1 {
 		t.Errorf("another process found %d frames, want 1", n)
 	}
@@ -402,9 +358,7 @@ func countFramesElsewhere(t *testing.T, path string) int {
 		t.Fatalf("count: %v", err)
 	}
 	n, err := strconv.Atoi(string(out))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return n
 }
 

@@ -11,6 +11,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/browser/browsertest"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
@@ -57,9 +59,7 @@ func TestAPageGoesOnWithAnotherTokenWhenItsOwnExpires(t *testing.T) {
 // because the address has expired.
 func TestASignedAddressIsRenewedInTime(t *testing.T) {
 	signer, err := sse.NewSigner(bytes.Repeat([]byte("k"), sse.MinKeyBytes))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	var signed atomic.Int64
 	w := newWorld(t, func(o *options) { o.events.Authorize = signer.Verify })
 	w.pages.HandleFunc("/sign", func(rw http.ResponseWriter, r *http.Request) {

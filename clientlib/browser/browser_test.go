@@ -7,14 +7,14 @@ import (
 	"os"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/clientlib/browser"
 )
 
 func TestHandlerServesTheModuleAsItIs(t *testing.T) {
 	want, err := os.ReadFile("fanfare.js")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	answer := serve(http.MethodGet, "")
 	if answer.StatusCode != http.StatusOK || answer.Header.Get("Content-Type") != "text/javascript; charset=utf-8" {
 		t.Errorf("answered %s as %q", answer.Status, answer.Header.Get("Content-Type"))

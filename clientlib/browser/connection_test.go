@@ -10,11 +10,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/browser/browsertest"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // cutOff is what Chromium says of a connection that is lost.
@@ -32,20 +35,16 @@ var console = regexp.MustCompile(`console on http://([^/]+)/`)
 
 func startReplica(t testing.TB, database string, flags ...string) *replicaProcess {
 	t.Helper()
-	command := exec.Command(servicetest.Program(t), append([]string{"serve", "--store", database,
+	command := exec.Command(testenv.Build(t, "cmd/fanfare"), append([]string{"serve", "--store", database,
 		"--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--drain-delay", "0"}, flags...)...)
 	command.Env = append(os.Environ(), "FANFARE_LOG_LEVEL=warn")
 	process, err := servicetest.StartProcess(command)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(process.Kill)
 	ctx, cancel := context.WithTimeout(context.Background(), browsertest.Patience)
 	defer cancel()
 	address, err := process.AwaitReady(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	at := console.FindStringSubmatch(process.Log())
 	if at == nil {
 		t.Fatalf("the replica did not say where it serves HTTP: %s", process.Log())

@@ -209,7 +209,7 @@ export class FanfareError extends Error {
 }
 
 /** A frame to publish. */
-export interface NewFrame {
+export interface FrameInput {
   channel: string;
   /** Default: empty. */
   scope?: string;
@@ -246,7 +246,7 @@ export interface PublishOptions extends ConnectionOptions {
  * known; with any other it was not.
  */
 export function publish(
-  frame: NewFrame,
+  frame: FrameInput,
   options?: PublishOptions,
 ): Promise<{
   /** Undefined if the frame is ephemeral. */

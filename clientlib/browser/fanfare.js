@@ -554,7 +554,7 @@ function openFetch(world, url, { headers, credentials = 'same-origin' }, on) {
 /**
  * Publishes a frame, and returns when it is committed.
  *
- * @param {import('./fanfare.js').NewFrame} frame
+ * @param {import('./fanfare.js').FrameInput} frame
  * @param {import('./fanfare.js').PublishOptions} [options]
  * @returns {Promise<{ position: string | undefined, duplicate: boolean }>}
  */

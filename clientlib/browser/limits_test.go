@@ -20,7 +20,7 @@ func TestThirtyStreamsOverHTTP2(t *testing.T) {
 		t.Errorf("the protocol is %s", protocol)
 	}
 	for n := range 30 {
-		publishFrame(t, w.client, clientlib.NewFrame{Stream: tab(n), Payload: fmt.Append(nil, n)})
+		publishFrame(t, w.client, clientlib.FrameInput{Stream: tab(n), Payload: fmt.Append(nil, n)})
 	}
 	page.Wait("a frame for each", `received.every((n, i) => n === String(i))`, "received")
 }
@@ -37,7 +37,7 @@ func TestSixStreamsOverHTTP1(t *testing.T) {
 	page.Run(`answered = false; fetch("/").then(() => answered = true); 0`)
 	// What is published to the six arrives; the seventh and the request still wait.
 	for n := range 6 {
-		publishFrame(t, w.client, clientlib.NewFrame{Stream: tab(n), Payload: fmt.Append(nil, n)})
+		publishFrame(t, w.client, clientlib.FrameInput{Stream: tab(n), Payload: fmt.Append(nil, n)})
 	}
 	page.Wait("a frame for each of six", `received.filter(Boolean).length === 6`, "received")
 	if browsertest.Eval[bool](page, "answered || received[6] !== undefined") {
@@ -54,7 +54,7 @@ func TestSixStreamsOverHTTP1(t *testing.T) {
 	page.Run("follow({streams: [" + strings.Join(streams, ",") + "]}, {from: 'live'})")
 	page.Wait("all streams", `told.filter((line) => line.startsWith("caughtup")).length === 30`, "told")
 	for n := range 30 {
-		publishFrame(t, w.client, clientlib.NewFrame{Stream: tab(n), Payload: fmt.Append(nil, n)})
+		publishFrame(t, w.client, clientlib.FrameInput{Stream: tab(n), Payload: fmt.Append(nil, n)})
 	}
 	page.Wait("a frame of each", `new Set(got).size === 30`, "got")
 	w.awaitConnections(1)

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/browser/browsertest"
 )
@@ -19,9 +21,7 @@ var blocks = regexp.MustCompile("(?s)```(html|js)\n(.*?)```")
 // surroundings defined.
 func TestTheExamplesOfTheManual(t *testing.T) {
 	manual, err := os.ReadFile("README.md")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	w := newWorld(t, nil)
 	position := w.publish(`{"text": "one"}`, `{"text": "two"}`)
 	w.pages.HandleFunc("POST /v1/signed-url", func(rw http.ResponseWriter, r *http.Request) {
@@ -44,7 +44,7 @@ func TestTheExamplesOfTheManual(t *testing.T) {
 			return
 		}
 		f := request.Frame
-		p := publishFrame(t, w.client, clientlib.NewFrame{Stream: clientlib.Stream{Channel: f.Channel, Scope: f.Scope}, Payload: f.Payload})
+		p := publishFrame(t, w.client, clientlib.FrameInput{Stream: clientlib.Stream{Channel: f.Channel, Scope: f.Scope}, Payload: f.Payload})
 		fmt.Fprintf(rw, `{"position": {"epoch": "%d", "sequence": "%d"}}`, p.Epoch, p.Sequence)
 	})
 	found := blocks.FindAllStringSubmatch(string(manual), -1)

@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -75,7 +76,7 @@ func TestAPageReloadedDuringTrafficMissesNothing(t *testing.T) {
 				return nil
 			default:
 			}
-			_, err := w.client.Publish(t.Context(), clientlib.NewFrame{Stream: lobby, Payload: []byte(strconv.Itoa(published + 1))})
+			_, err := w.client.Publish(t.Context(), clientlib.FrameInput{Stream: lobby, Payload: []byte(strconv.Itoa(published + 1))})
 			if err != nil {
 				return err
 			}
@@ -88,9 +89,7 @@ func TestAPageReloadedDuringTrafficMissesNothing(t *testing.T) {
 		page.Reload()
 	}
 	close(stop)
-	if err := traffic.Wait(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, traffic.Wait())
 	page.Wait("the last frame", fmt.Sprintf("kept.shown.at(-1) === %q", strconv.Itoa(published)), "kept.shown.length")
 	expect(t, "over all its lives the page got", browsertest.Eval[[]string](page, "kept.shown"), numbers(1, published))
 }
@@ -108,7 +107,7 @@ func TestEphemeralFramesDoNotMoveThePosition(t *testing.T) {
 		page.Run(follow)
 		first := w.publish("one").String()
 		awaitLast(page, "one")
-		publishFrame(t, w.client, clientlib.NewFrame{Stream: lobby, Payload: []byte("typing"), Ephemeral: true})
+		publishFrame(t, w.client, clientlib.FrameInput{Stream: lobby, Payload: []byte("typing"), Ephemeral: true})
 		awaitLast(page, "typing")
 		want := []string{first, first}
 		if name == "the module" {
@@ -146,7 +145,7 @@ func TestPayloadsArriveByteByByte(t *testing.T) {
 		var want []any
 		for i, payload := range payloads {
 			eventType, header := "fanfarer", strconv.Itoa(i)+"\r\ndata: forged\n\n"
-			publishFrame(t, w.client, clientlib.NewFrame{Stream: lobby, Payload: payload, EventType: eventType, Headers: map[string]string{"n": header}})
+			publishFrame(t, w.client, clientlib.FrameInput{Stream: lobby, Payload: payload, EventType: eventType, Headers: map[string]string{"n": header}})
 			line := []any{eventType, map[string]string{"n": header}}
 			for _, b := range payload {
 				line = append(line, b)
@@ -155,9 +154,7 @@ func TestPayloadsArriveByteByByte(t *testing.T) {
 		}
 		page.Wait("all frames", fmt.Sprintf("bytes.length === %d", len(payloads)), "bytes.length")
 		wanted, err := json.Marshal(want)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if got := browsertest.Eval[string](page, "JSON.stringify(bytes)"); got != string(wanted) {
 			t.Errorf("over transport %s the page got\n%s\nwant\n%s", transport, got, wanted)
 		}
@@ -176,7 +173,7 @@ func TestTheLargestPayloadsArrive(t *testing.T) {
 	for range 2 {
 		for _, payload := range [][]byte{text, noise} {
 			want = append(want, fmt.Sprintf("%x", sha256.Sum256(payload)))
-			publishFrame(t, w.client, clientlib.NewFrame{Stream: lobby, Payload: payload})
+			publishFrame(t, w.client, clientlib.FrameInput{Stream: lobby, Payload: payload})
 		}
 	}
 	page := open(t, w.url)
@@ -242,9 +239,8 @@ func closeStream(t testing.TB, w *world) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), browsertest.Patience)
 	defer cancel()
-	if _, err := w.replica.Client.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: lobby.Channel, Scope: lobby.Scope}); err != nil {
-		t.Fatal(err)
-	}
+	_, err := w.replica.Client.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: lobby.Channel, Scope: lobby.Scope})
+	require.NoError(t, err)
 }
 
 // A page that comes before the first frame stands at 0-0. What begins while it is away
@@ -257,7 +253,7 @@ func TestAPageOfAStreamThatHasNotBegunMissesNothing(t *testing.T) {
 	} {
 		stream := clientlib.Stream{Channel: "new", Scope: strconv.Itoa(n)}
 		publishNew := func(payload string, ephemeral bool) {
-			publishFrame(t, w.client, clientlib.NewFrame{Stream: stream, Payload: []byte(payload), Ephemeral: ephemeral})
+			publishFrame(t, w.client, clientlib.FrameInput{Stream: stream, Payload: []byte(payload), Ephemeral: ephemeral})
 		}
 		page := chromium.Open(w.url)
 		page.Wait("the module", "window.ready")

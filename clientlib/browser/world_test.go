@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -26,7 +27,7 @@ import (
 
 func TestMain(m *testing.M) {
 	inBrowser := run(func() int { return browsertest.Run(run(func() int { return pgtest.Run(m) })) })
-	goleak.VerifyTestMain(run(func() int { defer servicetest.RemoveProgram(); return inBrowser() }))
+	goleak.VerifyTestMain(run(func() int { defer func() {}(); return inBrowser() }))
 }
 
 // run is what goleak wants of a testing.M.
@@ -105,9 +106,7 @@ func servePage(w http.ResponseWriter, _ *http.Request) {
 func newClient(t testing.TB, address string) *clientlib.Client {
 	t.Helper()
 	conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { _ = conn.Close() })
 	client := clientlib.New(conn, clientlib.WithSession())
 	t.Cleanup(func() { _ = client.Close() })
@@ -126,12 +125,12 @@ func open(t testing.TB, url string, options ...browsertest.Option) *browsertest.
 func publish(t testing.TB, client *clientlib.Client, payloads ...string) (last clientlib.Position) {
 	t.Helper()
 	for _, payload := range payloads {
-		last = publishFrame(t, client, clientlib.NewFrame{Stream: lobby, Payload: []byte(payload)})
+		last = publishFrame(t, client, clientlib.FrameInput{Stream: lobby, Payload: []byte(payload)})
 	}
 	return last
 }
 
-func publishFrame(t testing.TB, client *clientlib.Client, frame clientlib.NewFrame) clientlib.Position {
+func publishFrame(t testing.TB, client *clientlib.Client, frame clientlib.FrameInput) clientlib.Position {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), browsertest.Patience)
 	defer cancel()

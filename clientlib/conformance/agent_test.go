@@ -11,6 +11,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/stretchr/testify/require"
 )
 
 // patience bounds every wait for an agent or a server.
@@ -53,17 +55,11 @@ func startAgent(t *testing.T, command []string, targets []string, session bool, 
 	a := &agent{t: t, command: exec.Command(command[0], command[1:]...), events: make(map[string][]message), changed: make(chan struct{})}
 	a.command.Stderr = os.Stderr
 	stdin, err := a.command.StdinPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	a.stdin = stdin
 	stdout, err := a.command.StdoutPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := a.command.Start(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
+	require.NoError(t, a.command.Start())
 	read := make(chan struct{})
 	go func() {
 		defer close(read)
@@ -125,9 +121,7 @@ func (a *agent) tellLocked() {
 func (a *agent) send(m message) {
 	a.t.Helper()
 	line, err := json.Marshal(m)
-	if err != nil {
-		a.t.Fatal(err)
-	}
+	require.NoError(a.t, err)
 	if _, err := a.stdin.Write(append(line, '\n')); err != nil {
 		a.t.Fatalf("the agent takes no command %.200s: %v", line, err)
 	}

@@ -12,6 +12,8 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
 
@@ -30,9 +32,7 @@ var numbers atomic.Int64
 
 func TestConformance(t *testing.T) {
 	all, err := scripts()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	ofTokens := maps.Clone(all)
 	maps.DeleteFunc(all, func(_ string, s script) bool { return len(s.Tokens) > 0 })
 	maps.DeleteFunc(ofTokens, func(_ string, s script) bool { return len(s.Tokens) == 0 })

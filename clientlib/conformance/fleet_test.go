@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials/insecure"
@@ -34,9 +35,7 @@ var makeProgramDir = sync.OnceValues(func() (string, error) {
 func built(t *testing.T, name, source string) string {
 	t.Helper()
 	dir, err := makeProgramDir()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	program := filepath.Join(dir, name)
 	build := exec.Command("go", "build", "-o", program, source)
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")
@@ -70,9 +69,7 @@ func newFleet(t *testing.T, program string, flags ...string) *fleet {
 		address := pgtest.FreeAddress(t)
 		conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()),
 			grpc.WithConnectParams(quickly), grpc.WithPerRPCCredentials(bearer(token(t, time.Hour))))
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		t.Cleanup(func() { conn.Close() })
 		f.replicas = append(f.replicas, &replica{address: address, client: fanfarev1.NewFanfareServiceClient(conn)})
 	}
@@ -116,13 +113,10 @@ func (f *fleet) start() {
 		command := exec.Command(f.program, append([]string{"serve", "--grpc", r.address, "--http", "off", "--drain-delay", "200ms", "--replicas", "2"}, f.flags...)...)
 		command.Env = append(withoutFanfare(os.Environ()), "FANFARE_STORE="+f.database)
 		process, err := servicetest.StartProcess(command)
-		if err != nil {
-			f.t.Fatal(err)
-		}
+		require.NoError(f.t, err)
 		r.process = process
-		if _, err := process.AwaitReady(ctx); err != nil {
-			f.t.Fatal(err)
-		}
+		_, err = process.AwaitReady(ctx)
+		require.NoError(f.t, err)
 	}
 }
 
@@ -138,9 +132,7 @@ func (f *fleet) named(step replicaStep, channel string) []*replica {
 	}
 	for _, r := range f.running() {
 		got, err := r.client.GetStream(f.t.Context(), &fanfarev1.GetStreamRequest{Channel: channel, Scope: step.Serving})
-		if err != nil {
-			f.t.Fatal(err)
-		}
+		require.NoError(f.t, err)
 		if got.GetStream().GetSubscribers() > 0 {
 			return []*replica{r}
 		}
@@ -171,14 +163,10 @@ func (f *fleet) drain(replicas []*replica) {
 	ctx, cancel := context.WithTimeout(f.t.Context(), patience)
 	defer cancel()
 	for _, r := range replicas {
-		if err := r.process.Signal(syscall.SIGTERM); err != nil {
-			f.t.Fatal(err)
-		}
+		require.NoError(f.t, r.process.Signal(syscall.SIGTERM))
 	}
 	for _, r := range replicas {
-		if err := r.process.AwaitEnd(ctx); err != nil {
-			f.t.Fatal(err)
-		}
+		require.NoError(f.t, r.process.AwaitEnd(ctx))
 		r.process = nil
 	}
 }

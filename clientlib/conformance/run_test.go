@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/cenkalti/backoff/v5"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -107,9 +108,7 @@ func (r *run) retrying(call func(context.Context, fanfarev1.FanfareServiceClient
 		}
 		return err
 	})
-	if err != nil {
-		r.t.Fatal(err)
-	}
+	require.NoError(r.t, err)
 }
 
 // tried tries something again and again until ctx ends.
@@ -256,7 +255,7 @@ func (r *run) loadOne(l loadStep, i int) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.t.Context()), patience)
 	defer cancel()
 	body := pattern(max(l.Bytes, 1), i)
-	request := &fanfarev1.PublishRequest{Frame: &fanfarev1.NewFrame{
+	request := &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{
 		Channel: r.channel, Scope: l.Scope, Payload: body,
 		IdempotencyKey: fmt.Sprintf("load-%d-%p", i, &body[0]),
 	}}
@@ -287,9 +286,7 @@ func (r *run) subscribe(s subscribeStep) {
 func (r *run) start(s subscribeStep) map[string]any {
 	r.t.Helper()
 	start := make(map[string]any)
-	if err := strictly(s.Start, &start); err != nil {
-		r.t.Fatal(err)
-	}
+	require.NoError(r.t, strictly(s.Start, &start))
 	start = maps.Clone(start)
 	if after, ok := start["after"].(string); ok {
 		start["after"] = r.position(s.Scope, after)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/golang-jwt/jwt/v5"
+	"github.com/stretchr/testify/require"
 )
 
 // secret signs the tokens of the cases.
@@ -18,9 +19,7 @@ const secret = "the secret of the conformance cases"
 func guarded(t *testing.T) []string {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "secret")
-	if err := os.WriteFile(file, []byte(secret), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.WriteFile(file, []byte(secret), 0o600))
 	return []string{"--jwt-secret-file", file, "--jwt-leeway", "0s"}
 }
 
@@ -32,9 +31,7 @@ func token(t *testing.T, lifetime time.Duration) string {
 		"exp":     time.Now().Add(lifetime).Unix(),
 		"fanfare": map[string]any{"subscribe": everything, "publish": everything, "admin": true},
 	}).SignedString([]byte(secret))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return signed
 }
 

@@ -55,7 +55,7 @@ func (a *acks) sent(m any) {
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.due[subscribe.GetNumber()] = struct{}{}
+	a.due[subscribe.GetSubscriptionId()] = struct{}{}
 	a.watchLocked()
 }
 
@@ -83,7 +83,7 @@ func (a *acks) received(m any) (evicted bool) {
 	case !a.session:
 		clear(a.due)
 	case ok && isAnswer(response):
-		for _, number := range response.GetNumbers() {
+		for _, number := range response.GetSubscriptionIds() {
 			delete(a.due, number)
 		}
 		evicted = response.GetEnded().GetError().GetReason() == fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER

@@ -18,16 +18,16 @@ func watched(method string) (*acks, *atomic.Bool) {
 }
 
 func subscribeRequest(number uint32) *fanfarev1.SessionRequest {
-	return &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{Subscribe: &fanfarev1.SessionSubscribe{Number: number}}}
+	return &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{Subscribe: &fanfarev1.SessionSubscribe{SubscriptionId: number}}}
 }
 
 func subscribedResponse(numbers ...uint32) *fanfarev1.SessionResponse {
-	return &fanfarev1.SessionResponse{Numbers: numbers, Notice: &fanfarev1.SessionResponse_Subscribed{Subscribed: &fanfarev1.Subscribed{}}}
+	return &fanfarev1.SessionResponse{SubscriptionIds: numbers, Notice: &fanfarev1.SessionResponse_Subscribed{Subscribed: &fanfarev1.Subscribed{}}}
 }
 
 // pass lets the time of a bubble go by, and what is due happen.
 func pass(d time.Duration) {
-	<-time.After(d)
+	time.Sleep(d)
 	synctest.Wait()
 }
 
@@ -78,7 +78,7 @@ func TestSessionsAwaitEachSubscription(t *testing.T) {
 		a.sent(subscribeRequest(2))
 		pass(ackLimit - time.Second)
 		a.received(subscribedResponse(1))
-		a.received(&fanfarev1.SessionResponse{Numbers: []uint32{2}, Notice: &fanfarev1.SessionResponse_Progress{}})
+		a.received(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{2}, Notice: &fanfarev1.SessionResponse_Progress{}})
 		pass(ackLimit - time.Second)
 		if expired.Load() {
 			t.Fatal("expired although there was an answer in the meantime")
@@ -92,9 +92,9 @@ func TestSessionsAwaitEachSubscription(t *testing.T) {
 
 func TestRefusalsAreAnswers(t *testing.T) {
 	for name, response := range map[string]*fanfarev1.SessionResponse{
-		"ended":        {Numbers: []uint32{1}, Notice: &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{}}},
-		"unsubscribed": {Numbers: []uint32{1}, Notice: &fanfarev1.SessionResponse_Unsubscribed{Unsubscribed: &fanfarev1.Unsubscribed{}}},
-		"closed":       {Numbers: []uint32{1}, Notice: &fanfarev1.SessionResponse_Closed{Closed: &fanfarev1.Closed{}}},
+		"ended":        {SubscriptionIds: []uint32{1}, Notice: &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{}}},
+		"unsubscribed": {SubscriptionIds: []uint32{1}, Notice: &fanfarev1.SessionResponse_Unsubscribed{Unsubscribed: &fanfarev1.Unsubscribed{}}},
+		"closed":       {SubscriptionIds: []uint32{1}, Notice: &fanfarev1.SessionResponse_Closed{Closed: &fanfarev1.Closed{}}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -116,7 +116,7 @@ func TestRefusalsAreAnswers(t *testing.T) {
 func TestEvictionFromASession(t *testing.T) {
 	a, _ := watched(fanfarev1.FanfareService_Session_FullMethodName)
 	ended := &fanfarev1.Ended{Error: &fanfarev1.Error{Reason: fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER}}
-	if !a.received(&fanfarev1.SessionResponse{Numbers: []uint32{1}, Notice: &fanfarev1.SessionResponse_Ended{Ended: ended}}) {
+	if !a.received(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{1}, Notice: &fanfarev1.SessionResponse_Ended{Ended: ended}}) {
 		t.Error("not taken for one")
 	}
 }

@@ -6,11 +6,15 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // workerBirths is how many workers come and go; workersAtOnce are there at a time.
 func workerBirths() (births, atOnce int) {
-	if inLongForm() {
+	if testenv.Long() {
 		return 500, 10
 	}
 	return 50, 5
@@ -49,7 +53,7 @@ func TestBirthsAndDeathsOfWorkers(t *testing.T) {
 	// Two that subscribe at the same time may have the hub connect to the database once
 	// more, for good.
 	const further = 3
-	eventually(t, "have no more files open than before", func() bool { return openFiles(t, hub) <= files+further })
+	testenv.Eventually(t, "have no more files open than before", func() bool { return openFiles(t, hub) <= files+further })
 	if now := connections(t, database); now > conns+further {
 		t.Errorf("%d connections to the database, %d before", now, conns)
 	}
@@ -60,7 +64,7 @@ func TestBirthsAndDeathsOfWorkers(t *testing.T) {
 func settled(t *testing.T, p *hubProcess) int {
 	t.Helper()
 	files, since := openFiles(t, p), time.Now()
-	eventually(t, "close files", func() bool {
+	testenv.Eventually(t, "close files", func() bool {
 		if now := openFiles(t, p); now != files {
 			files, since = now, time.Now()
 		}
@@ -72,8 +76,6 @@ func settled(t *testing.T, p *hubProcess) int {
 func openFiles(t *testing.T, p *hubProcess) int {
 	t.Helper()
 	entries, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", p.pid))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return len(entries)
 }

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -13,6 +15,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/clientlib/failover"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // lockedHub is one of which a stream is locked, and that finds all subscribers slow.
@@ -55,9 +58,7 @@ func TestCloseEndsWhatWasLeft(t *testing.T) {
 		w := newWorker(t, path, migrated(t))
 		published := w.publishAside()
 		call, err := w.Subscribe(patient(t), &fanfarev1.SubscribeRequest{Channel: "c"})
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if _, err := call.Recv(); status.Code(err) != codes.ResourceExhausted {
 			t.Fatalf("the subscription: %v", err)
 		}
@@ -73,7 +74,7 @@ func TestCloseEndsWhatWasLeft(t *testing.T) {
 		w.mustHaveLeft(failover.Absent)
 		unlock := lockStreams(t, database)
 		published := w.publishAside()
-		eventually(t, "wait for the stream", func() bool {
+		testenv.Eventually(t, "wait for the stream", func() bool {
 			return query[bool](t, database, "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted")[0]
 		})
 		startHub(t, database, path)
@@ -89,7 +90,7 @@ func TestCloseEndsWhatWasLeft(t *testing.T) {
 				}
 			}
 		}()
-		eventually(t, "return to the hub", w.UsesHub)
+		testenv.Eventually(t, "return to the hub", w.UsesHub)
 		cancel()
 		if err := <-returned; err == nil {
 			t.Fatal("the own server has no call any more: nothing is tested")
@@ -121,9 +122,7 @@ func (w *worker) mustClose(published <-chan error) {
 	go func() { closed <- w.Close() }()
 	select {
 	case err := <-closed:
-		if err != nil {
-			w.t.Error(err)
-		}
+		assert.NoError(w.t, err)
 	case <-time.After(patience):
 		w.t.Fatal("Close hangs")
 	}
@@ -137,13 +136,10 @@ func (w *worker) mustClose(published <-chan error) {
 func lockStreams(t *testing.T, database string) (unlock func()) {
 	t.Helper()
 	conn, err := pgx.Connect(patient(t), database)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	unlock = func() { conn.Close(context.Background()) }
 	t.Cleanup(unlock)
-	if _, err := conn.Exec(patient(t), "BEGIN; SELECT * FROM fanfare.streams FOR UPDATE"); err != nil {
-		t.Fatal(err)
-	}
+	_, err = conn.Exec(patient(t), "BEGIN; SELECT * FROM fanfare.streams FOR UPDATE")
+	require.NoError(t, err)
 	return unlock
 }

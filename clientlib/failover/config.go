@@ -25,8 +25,8 @@ const (
 	Automatic Mode = iota
 	// HubOnly waits for the hub when it fails, as an ordinary connection does.
 	HubOnly
-	// OwnOnly has no hub: the process serves itself from its first call.
-	OwnOnly
+	// LocalOnly has no hub: the process serves itself from its first call.
+	LocalOnly
 )
 
 // String returns the name of the mode, as in "hub only".
@@ -36,7 +36,7 @@ func (m Mode) String() string {
 		return "automatic"
 	case HubOnly:
 		return "hub only"
-	case OwnOnly:
+	case LocalOnly:
 		return "own only"
 	default:
 		return "mode " + strconv.Itoa(int(m))
@@ -44,7 +44,7 @@ func (m Mode) String() string {
 }
 
 // Config configures a Conn. Hub and Database are required, but for HubOnly, which
-// needs no Database, and OwnOnly, which needs no Hub.
+// needs no Database, and LocalOnly, which needs no Hub.
 type Config struct {
 	// Hub is the address of the host's hub, as its --grpc: unix:///PATH, or host:port
 	// of a loopback address.
@@ -115,12 +115,12 @@ func defaultInstance() string {
 // check expects defaults to be set.
 func (c *Config) check() error {
 	switch {
-	case c.Mode < Automatic || c.Mode > OwnOnly:
+	case c.Mode < Automatic || c.Mode > LocalOnly:
 		return fmt.Errorf("there is no %s", c.Mode)
 	case c.ConnectTimeout < 0 || c.AckTimeout < 0 || c.MaxMessageBytes < 0:
 		return errors.New("ConnectTimeout, AckTimeout and MaxMessageBytes must not be negative")
 	}
-	if c.Mode != OwnOnly {
+	if c.Mode != LocalOnly {
 		if _, _, err := socketOf(c.Hub); err != nil {
 			return err
 		}

@@ -3,6 +3,9 @@ package failover
 import (
 	"strings"
 	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 )
 
 func TestConfigurationsThatCannotWork(t *testing.T) {
@@ -13,7 +16,7 @@ func TestConfigurationsThatCannotWork(t *testing.T) {
 	}{
 		"no hub":             {Config{Database: database}, "neither unix:///PATH nor host:port"},
 		"no database":        {Config{Hub: hub}, "automatic needs a Database"},
-		"no database at all": {Config{Mode: OwnOnly}, "own only needs a Database"},
+		"no database at all": {Config{Mode: LocalOnly}, "own only needs a Database"},
 		"relative socket":    {Config{Hub: "unix://run/f.sock", Database: database}, "absolute path"},
 		"gRPC's form":        {Config{Hub: "unix:/run/f.sock", Database: database}, "is not unix:///PATH"},
 		"mode":               {Config{Hub: hub, Database: database, Mode: 3}, "there is no mode 3"},
@@ -39,20 +42,16 @@ func TestConfigurationsThatCanWork(t *testing.T) {
 	for name, config := range map[string]Config{
 		"automatic":   {Hub: hub, Database: database},
 		"hub only":    {Hub: hub, Mode: HubOnly},
-		"own only":    {Database: database, Mode: OwnOnly},
+		"own only":    {Database: database, Mode: LocalOnly},
 		"on loopback": {Hub: "127.0.0.1:7420", Database: database},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c, err := New(config)
-			if err != nil {
-				t.Fatal(err)
-			}
-			if c.UsesHub() == (config.Mode == OwnOnly) {
+			require.NoError(t, err)
+			if c.UsesHub() == (config.Mode == LocalOnly) {
 				t.Errorf("before the first call: %+v", c.State())
 			}
-			if err := c.Close(); err != nil {
-				t.Error(err)
-			}
+			assert.NoError(t, c.Close())
 		})
 	}
 }

@@ -24,7 +24,7 @@ type Conn struct {
 	returning chan struct{}
 
 	mu sync.Mutex // guards what follows; nothing blocks while it is held
-	// way is where calls go; nil for OwnOnly before the first.
+	// way is where calls go; nil for LocalOnly before the first.
 	way *way
 	// ways are those that have not closed: that one, and those that were left and have
 	// calls.
@@ -51,7 +51,7 @@ func New(cfg Config) (*Conn, error) {
 		return nil, err
 	}
 	c := &Conn{cfg: cfg, returning: make(chan struct{}, 1), ways: map[*way]struct{}{}, since: time.Now(), outage: newOutage()}
-	if cfg.Mode == OwnOnly {
+	if cfg.Mode == LocalOnly {
 		return c, nil
 	}
 	h, err := dialHub(&c.cfg)
@@ -102,7 +102,7 @@ func (c *Conn) State() State {
 // UsesHub reports whether calls go to the hub.
 func (c *Conn) UsesHub() bool { return c.State().Hub }
 
-func (c *Conn) usesHubLocked() bool { return c.cfg.Mode != OwnOnly && c.way.hub != nil }
+func (c *Conn) usesHubLocked() bool { return c.cfg.Mode != LocalOnly && c.way.hub != nil }
 
 // Close ends all calls and the own server, and waits for that. Unary calls that go on
 // where the Conn has left are ended, too. Calls that begin later are CANCELED. It returns

@@ -60,7 +60,7 @@ func ExampleNew() {
 
 	ctx := context.Background()
 	lobby := clientlib.Stream{Channel: "example/messages", Scope: "lobby"}
-	if _, err := client.Publish(ctx, clientlib.NewFrame{Stream: lobby, Payload: []byte("hello")}); err != nil {
+	if _, err := client.Publish(ctx, clientlib.FrameInput{Stream: lobby, Payload: []byte("hello")}); err != nil {
 		log.Fatal(err)
 	}
 	subscription := client.Subscribe(ctx, lobby, clientlib.Oldest())
@@ -84,7 +84,7 @@ func ExampleNew() {
 func ExampleMode() {
 	for _, cfg := range []failover.Config{
 		{Hub: "unix:///run/fanfare/fanfare.sock", Mode: failover.HubOnly},
-		{Database: "postgres://app@db.internal/app", Mode: failover.OwnOnly},
+		{Database: "postgres://app@db.internal/app", Mode: failover.LocalOnly},
 	} {
 		conn, err := failover.New(cfg)
 		if err != nil {
@@ -166,7 +166,7 @@ func ExampleConn_ReturnToHub() {
 	defer conn.Close()
 	client := clientlib.New(conn)
 	defer client.Close()
-	if _, err := client.Publish(context.Background(), clientlib.NewFrame{
+	if _, err := client.Publish(context.Background(), clientlib.FrameInput{
 		Stream: clientlib.Stream{Channel: "example/returns"}, Payload: []byte("by itself"),
 	}); err != nil {
 		log.Fatal(err)

@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -18,6 +20,7 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib/failover"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // absences are ways in which a hub can be absent.
@@ -110,7 +113,7 @@ func TestAbsentHubOfHubOnly(t *testing.T) {
 func TestOwnOnly(t *testing.T) {
 	t.Parallel()
 	database := migrated(t)
-	w := newWorker(t, "", database, func(cfg *failover.Config) { cfg.Mode, cfg.Hub = failover.OwnOnly, "" })
+	w := newWorker(t, "", database, func(cfg *failover.Config) { cfg.Mode, cfg.Hub = failover.LocalOnly, "" })
 	if n := connections(t, database); n != 0 {
 		t.Errorf("%d connections before the first call", n)
 	}
@@ -123,10 +126,8 @@ func TestOwnOnly(t *testing.T) {
 	if err := w.ReturnToHub(patient(t)); err == nil {
 		t.Error("returned to a hub that there is not")
 	}
-	if err := w.Close(); err != nil {
-		t.Error(err)
-	}
-	eventually(t, "close the connections", func() bool { return connections(t, database) == 0 })
+	assert.NoError(t, w.Close())
+	testenv.Eventually(t, "close the connections", func() bool { return connections(t, database) == 0 })
 }
 
 // One hub, two workers: one connection listens.
@@ -152,9 +153,7 @@ func TestNeitherHubNorDatabase(t *testing.T) {
 	database, path := migrated(t), socketIn(t)
 	leaveStaleSocket(t, path)
 	missing, err := url.Parse(database)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	missing.Path = "/missing"
 	for name, unreachable := range map[string]string{
 		"nobody listens": "postgres://postgres@127.0.0.1:1/db",
@@ -191,9 +190,7 @@ func TestTheHubDies(t *testing.T) {
 	keyed := publishRequest("a")
 	keyed.Frame.IdempotencyKey = "key"
 	first, err := w.Publish(patient(t), keyed)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	r.want("a")
 	h.die(t)
 	if err := r.end(); status.Code(err) != codes.Unavailable {
@@ -227,7 +224,7 @@ func TestEvictionMovesTheWorker(t *testing.T) {
 			t.Parallel()
 			database, path := migrated(t), socketIn(t)
 			h := startHub(t, database, path, func(cfg *servicetest.Config) {
-				cfg.Service.WriteTimeout, cfg.Service.UntakenTimeout = 1500*time.Millisecond, test.untaken // siblings read in it
+				cfg.Service.WriteTimeout, cfg.Service.UnreadTimeout = 1500*time.Millisecond, test.untaken // siblings read in it
 			})
 			// Windows that do not grow: otherwise the worker takes what it does not read.
 			fixed := func(cfg *failover.Config) {
@@ -245,7 +242,7 @@ func TestEvictionMovesTheWorker(t *testing.T) {
 				sibling.publish(large)
 				others.want(large)
 			}
-			eventually(t, "evict the slow one", func() bool {
+			testenv.Eventually(t, "evict the slow one", func() bool {
 				stream, err := h.Client.GetStream(patient(t), &fanfarev1.GetStreamRequest{Channel: "c", Scope: "s"})
 				return err == nil && stream.GetStream().GetSubscribers() <= 2
 			})
@@ -301,9 +298,7 @@ func TestSubscriptionsThatAreNotAcknowledged(t *testing.T) {
 		published <- err
 	}()
 	call, err := w.Subscribe(patient(t), &fanfarev1.SubscribeRequest{Channel: "c", Scope: "s"})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	if _, err := call.Recv(); status.Code(err) != codes.Unavailable {
 		t.Errorf("the subscription ended with %v", err)
 	}
@@ -326,9 +321,7 @@ func TestSessionsThatAreNotAcknowledged(t *testing.T) {
 	sub := client.Subscribe(patient(t), clientlib.Stream{Channel: "c", Scope: "s"}, clientlib.Oldest())
 	for {
 		event, err := sub.Next(patient(t))
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if _, ok := event.(*clientlib.Subscribed); ok {
 			break
 		}
@@ -398,9 +391,7 @@ func TestRefusedCallsStayAtTheHub(t *testing.T) {
 		"the limit": {&fanfarev1.SubscribeRequest{Channel: "c"}, codes.ResourceExhausted},
 	} {
 		call, err := w.Subscribe(patient(t), test.request)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if _, err := call.Recv(); status.Code(err) != test.code {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -428,9 +419,7 @@ func TestCloseEndsCalls(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			w := use(t)
 			r := w.subscribe(nil)
-			if err := w.Close(); err != nil {
-				t.Error(err)
-			}
+			assert.NoError(t, w.Close())
 			if err := r.end(); status.Code(err) != codes.Canceled {
 				t.Errorf("the subscription ended with %v", err)
 			}

@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
@@ -21,17 +23,14 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib/failover"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // patience bounds every wait of these tests.
 const patience = 30 * time.Second
 
-// inLongForm reports whether tests take the time that the acceptance needs.
-func inLongForm() bool { return os.Getenv("FANFARE_LONG") != "" }
-
 func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(testRun(func() int { return pgtest.Run(m) }), goleak.Cleanup(func(code int) {
-		servicetest.RemoveProgram()
 		os.Exit(code)
 	}))
 }
@@ -49,21 +48,6 @@ func patient(t testing.TB) context.Context {
 	return ctx
 }
 
-// eventually waits for a condition.
-func eventually(t testing.TB, what string, condition func() bool) {
-	t.Helper()
-	deadline := time.After(patience)
-	tick := time.NewTicker(10 * time.Millisecond)
-	defer tick.Stop()
-	for !condition() {
-		select {
-		case <-tick.C:
-		case <-deadline:
-			t.Fatalf("%s: not within %s", what, patience)
-		}
-	}
-}
-
 // migrated returns the URL of a new database with the schema.
 func migrated(t testing.TB) string {
 	t.Helper()
@@ -73,9 +57,7 @@ func migrated(t testing.TB) string {
 // migratedOn gives a database the schema.
 func migratedOn(t testing.TB, url string) string {
 	t.Helper()
-	if err := pgbacklog.Migrate(patient(t), url, pgbacklog.DefaultSchema, slog.New(slog.DiscardHandler)); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, pgbacklog.Migrate(patient(t), url, pgbacklog.DefaultSchema, slog.New(slog.DiscardHandler)))
 	return url
 }
 
@@ -90,9 +72,7 @@ func socketIn(t testing.TB) string {
 	t.Helper()
 	// Not t.TempDir: a socket's path may have about a hundred bytes.
 	dir, err := os.MkdirTemp("", "fanfare-hub-")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { os.RemoveAll(dir) })
 	return filepath.Join(dir, "hub.sock")
 }
@@ -123,9 +103,7 @@ func serveOn(t testing.TB, database string, socket net.Listener, options ...func
 func (h *testHub) die(t testing.TB) {
 	t.Helper()
 	h.socket.(*socketListener).dies = true
-	if err := h.Stop(); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, h.Stop())
 }
 
 // listenAt listens on a socket, instead of whoever did before. As that of a server it
@@ -133,13 +111,9 @@ func (h *testHub) die(t testing.TB) {
 func listenAt(t testing.TB, path string) net.Listener {
 	t.Helper()
 	lis, err := net.ListenUnix("unix", &net.UnixAddr{Name: path + "-new", Net: "unix"})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	lis.SetUnlinkOnClose(false)
-	if err := os.Rename(path+"-new", path); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.Rename(path+"-new", path))
 	return &socketListener{UnixListener: lis, path: path}
 }
 
@@ -165,9 +139,7 @@ func leaveStaleSocket(t testing.TB, path string) {
 	t.Helper()
 	lis := listenAt(t, path)
 	lis.(*socketListener).dies = true
-	if err := lis.Close(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, lis.Close())
 }
 
 // worker is a Conn and what it told.
@@ -200,9 +172,7 @@ func newWorker(t testing.TB, path, database string, options ...func(*failover.Co
 		o(&cfg)
 	}
 	conn, err := failover.New(cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
 	w.Conn, w.FanfareServiceClient = conn, fanfarev1.NewFanfareServiceClient(conn)
 	return w
@@ -218,7 +188,7 @@ func (w *worker) told() []failover.Reason {
 // mustHaveLeft fails unless the worker has left the hub once, for a reason.
 func (w *worker) mustHaveLeft(reason failover.Reason) {
 	w.t.Helper()
-	eventually(w.t, "leave the hub", func() bool { return len(w.told()) > 0 })
+	testenv.Eventually(w.t, "leave the hub", func() bool { return len(w.told()) > 0 })
 	if told := w.told(); len(told) != 1 || told[0] != reason {
 		w.t.Errorf("left the hub for %q, want %q", told, reason)
 	}
@@ -248,7 +218,7 @@ func (w *worker) publish(payload string) *fanfarev1.Position {
 }
 
 func publishRequest(payload string) *fanfarev1.PublishRequest {
-	return &fanfarev1.PublishRequest{Frame: &fanfarev1.NewFrame{Channel: "c", Scope: "s", Payload: []byte(payload)}}
+	return &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Scope: "s", Payload: []byte(payload)}}
 }
 
 // reader is one Subscribe of a worker's stream.
@@ -313,9 +283,7 @@ func (r *reader) next() *fanfarev1.Frame {
 	r.t.Helper()
 	for len(r.waiting) == 0 {
 		response, err := r.Recv()
-		if err != nil {
-			r.t.Fatal(err)
-		}
+		require.NoError(r.t, err)
 		if gap := response.GetGap(); gap != nil {
 			r.t.Fatal(gap)
 		}
@@ -360,13 +328,9 @@ func query[T any](t testing.TB, database, sql string) []T {
 	conn := pgtest.Dial(t, database)
 	defer conn.Close(context.Background()) //nolint:errcheck // a connection for one statement
 	rows, err := conn.Query(patient(t), sql)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	values, err := pgx.CollectRows(rows, pgx.RowTo[T])
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return values
 }
 

@@ -7,13 +7,14 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/clientlib/failover"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // hopRounds is how often the two ways are measured, in turns, with how many frames
 // by each; most is how much longer frames may take by the hub than by an own
 // connection, at the median of the rounds. Elsewhere things run at the same time in the short form.
 func hopRounds() (rounds, frames int, most float64) {
-	if inLongForm() {
+	if testenv.Long() {
 		return 21, 400, 1.15
 	}
 	return 3, 30, 4
@@ -27,7 +28,7 @@ func TestTheHopAddsLittle(t *testing.T) {
 	serveHub(t, database, path)
 	ways := [2]*hopWay{
 		newHopWay("hub", newWorker(t, path, database)),
-		newHopWay("own", newWorker(t, path, database, func(cfg *failover.Config) { cfg.Mode = failover.OwnOnly })),
+		newHopWay("own", newWorker(t, path, database, func(cfg *failover.Config) { cfg.Mode = failover.LocalOnly })),
 	}
 	rounds, frames, most := hopRounds()
 	medianOfEach(ways, frames) // plans, pools and the scheduler get warm

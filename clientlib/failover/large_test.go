@@ -12,7 +12,7 @@ import (
 func TestMaxMessageBytesBoundsWhatIsReceivedAlone(t *testing.T) {
 	path, database := socketIn(t), migrated(t)
 	startHub(t, database, path)
-	for _, mode := range []failover.Mode{failover.HubOnly, failover.OwnOnly} {
+	for _, mode := range []failover.Mode{failover.HubOnly, failover.LocalOnly} {
 		w := newWorker(t, path, database, func(cfg *failover.Config) {
 			cfg.Mode, cfg.MaxMessageBytes = mode, 1<<10
 		})

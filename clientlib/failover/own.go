@@ -29,7 +29,7 @@ const (
 
 // ownServer is the server of this process.
 type ownServer struct {
-	parts  *replica.Parts
+	parts  *replica.Lifecycle
 	server *service.Server
 	grpc   *grpc.Server
 	served chan struct{} // closed when grpc serves no more
@@ -40,7 +40,7 @@ type ownServer struct {
 // returns. When a hub has failed, all of its workers come here at the same time: each
 // is admitted only if enough connections are left for others.
 func startOwn(ctx context.Context, cfg *Config) (*ownServer, error) {
-	if cfg.Mode == OwnOnly {
+	if cfg.Mode == LocalOnly {
 		return openOwn(ctx, cfg)
 	}
 	var o *ownServer
@@ -56,8 +56,8 @@ func openOwn(ctx context.Context, cfg *Config) (*ownServer, error) {
 	if err != nil {
 		return nil, err
 	}
-	o := &ownServer{parts: replica.NewParts(), served: make(chan struct{})}
-	o.parts.AtEnd(store.Close)
+	o := &ownServer{parts: replica.NewLifecycle(), served: make(chan struct{})}
+	o.parts.OnStop(store.Close)
 	o.server = o.parts.StartServer(store,
 		hub.Config{StatusNotices: true, MaxTailBytes: ownTailBytes, Pagers: 2, Logger: cfg.Logger},
 		service.Config{

@@ -15,10 +15,13 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // hubProcess is a hub in a process of its own.
@@ -31,23 +34,20 @@ type hubProcess struct {
 // is ready.
 func serveHub(t testing.TB, database, path string) *hubProcess {
 	t.Helper()
-	command := exec.Command(servicetest.Program(t), "serve", "--store", database, "--grpc", "unix://"+path, "--http", "off",
+	command := exec.Command(testenv.Build(t, "cmd/fanfare"), "serve", "--store", database, "--grpc", "unix://"+path, "--http", "off",
 		"--drain-delay", "0", "--backlog", "1000000000", "--instance", "hub")
 	ownVariables := func(variable string) bool { return strings.HasPrefix(variable, "FANFARE_") }
 	command.Env = slices.DeleteFunc(os.Environ(), ownVariables)
 	p, err := servicetest.StartProcess(command)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() {
 		p.Kill()
 		if t.Failed() {
 			t.Logf("the hub's log:\n%s", p.Log())
 		}
 	})
-	if _, err := p.AwaitReady(patient(t)); err != nil {
-		t.Fatal(err)
-	}
+	_, err = p.AwaitReady(patient(t))
+	require.NoError(t, err)
 	return &hubProcess{p, command.Process.Pid}
 }
 
@@ -69,9 +69,7 @@ type startedWorker struct {
 func startWorker(t testing.TB, cfg workerConfig) *startedWorker {
 	t.Helper()
 	program, err := os.Executable()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return launchWorker(t, cfg, program, func(*exec.Cmd) {})
 }
 
@@ -80,19 +78,14 @@ func launchWorker(t testing.TB, cfg workerConfig, program string, change func(*e
 	t.Helper()
 	cfg.Record = filepath.Join(t.TempDir(), "run")
 	text, err := json.Marshal(cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	w := &startedWorker{t: t, cfg: cfg, command: exec.Command(program), ended: make(chan struct{}), changed: make(chan struct{})}
 	w.command.Env = append(os.Environ(), workerVariable+"="+string(text))
 	w.command.Stdout, w.command.Stderr = w, w
 	change(w.command)
-	if w.stdin, err = w.command.StdinPipe(); err != nil {
-		t.Fatal(err)
-	}
-	if err := w.command.Start(); err != nil {
-		t.Fatal(err)
-	}
+	w.stdin, err = w.command.StdinPipe()
+	require.NoError(t, err)
+	require.NoError(t, w.command.Start())
 	go func() {
 		defer close(w.ended)
 		err := w.command.Wait()
@@ -199,9 +192,7 @@ func (w *startedWorker) tell(command string) {
 
 func (w *startedWorker) signal(s syscall.Signal) {
 	w.t.Helper()
-	if err := w.command.Process.Signal(s); err != nil {
-		w.t.Fatal(err)
-	}
+	require.NoError(w.t, w.command.Process.Signal(s))
 }
 
 // record is what the worker has seen, which has ended.
@@ -212,14 +203,10 @@ func (w *startedWorker) record() servicetest.Run {
 		w.t.Fatalf("%s ended with %v", w.cfg.Name, w.err)
 	}
 	file, err := os.Open(w.cfg.Record)
-	if err != nil {
-		w.t.Fatal(err)
-	}
+	require.NoError(w.t, err)
 	defer file.Close()
 	var run servicetest.Run
-	if err := gob.NewDecoder(file).Decode(&run); err != nil {
-		w.t.Fatal(err)
-	}
+	require.NoError(w.t, gob.NewDecoder(file).Decode(&run))
 	return run
 }
 
@@ -258,12 +245,10 @@ func publishLast(t testing.TB, database string, s backlog.StreamName) servicetes
 	conn := pgtest.Dial(t, database)
 	defer conn.Close(context.Background()) //nolint:errcheck // a connection for one statement
 	payload := []byte("the last of " + s.Scope)
-	p := servicetest.Publish{Publisher: "last", Stream: s, Began: now(), Content: servicetest.ContentOf(&fanfarev1.NewFrame{Payload: payload})}
+	p := servicetest.Publish{Publisher: "last", Stream: s, Began: now(), Content: servicetest.ContentOf(&fanfarev1.FrameInput{Payload: payload})}
 	err := conn.QueryRow(patient(t), "select epoch, sequence from fanfare.publish($1, $2, $3)", s.Channel, s.Scope, payload).
 		Scan(&p.Position.Epoch, &p.Position.Sequence)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	p.Ended, p.Result = now(), servicetest.Confirmed
 	return p
 }

@@ -11,6 +11,8 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/clientlib/failover"
 )
 
@@ -24,9 +26,7 @@ func TestASocketOfAnotherUser(t *testing.T) {
 		// Nobody else's socket can be made; one without rights is the same to its owner.
 		path := socketIn(t)
 		startHub(t, migrated(t), path)
-		if err := os.Chmod(path, 0); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, os.Chmod(path, 0))
 		refused(t, path, func(cfg workerConfig) string { return startWorker(t, cfg).awaitEnd() })
 		return
 	}
@@ -34,9 +34,7 @@ func TestASocketOfAnotherUser(t *testing.T) {
 	startHub(t, migrated(t), path)
 	public := filepath.Dir(path)
 	for file, mode := range map[string]os.FileMode{public: 0o755, path: 0o600} {
-		if err := os.Chmod(file, mode); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, os.Chmod(file, mode))
 	}
 	program := filepath.Join(public, "worker")
 	copyProgram(t, program)
@@ -65,22 +63,13 @@ func refused(t *testing.T, path string, run func(workerConfig) (output string)) 
 func copyProgram(t *testing.T, to string) {
 	t.Helper()
 	path, err := os.Executable()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	from, err := os.Open(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer from.Close()
 	file, err := os.OpenFile(to, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o755)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := io.Copy(file, from); err != nil {
-		t.Fatal(err)
-	}
-	if err := file.Close(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
+	_, err = io.Copy(file, from)
+	require.NoError(t, err)
+	require.NoError(t, file.Close())
 }

@@ -14,8 +14,8 @@ import (
 // does nothing if calls go to the hub. If the hub is not there, or not ready, it
 // returns an error and changes nothing.
 func (c *Conn) ReturnToHub(ctx context.Context) error {
-	if c.cfg.Mode == OwnOnly {
-		return fmt.Errorf("the mode %s has no hub", OwnOnly)
+	if c.cfg.Mode == LocalOnly {
+		return fmt.Errorf("the mode %s has no hub", LocalOnly)
 	}
 	select {
 	case c.returning <- struct{}{}:

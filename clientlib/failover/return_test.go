@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -12,6 +13,7 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib/failover"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func drainQuickly(cfg *servicetest.Config) { cfg.Service.DrainDelay = -1 }
@@ -42,9 +44,7 @@ func TestADrainedHubOnAPortIsWaitedFor(t *testing.T) {
 	database := migrated(t)
 	listen := func(address string) net.Listener {
 		lis, err := net.Listen("tcp", address)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		return lis
 	}
 	lis := listen(pgtest.FreeAddress(t))
@@ -73,16 +73,14 @@ func TestPublishersWaitForADrainedHub(t *testing.T) {
 // mustReturn has the worker return when the hub says that it is ready.
 func (w *worker) mustReturn() {
 	w.t.Helper()
-	eventually(w.t, "return to the hub", func() bool { return w.ReturnToHub(patient(w.t)) == nil })
+	testenv.Eventually(w.t, "return to the hub", func() bool { return w.ReturnToHub(patient(w.t)) == nil })
 }
 
 // replaceHub drains a hub and starts another. A publish that begins when the first has
 // gone waits for the second.
 func replaceHub(t *testing.T, w *worker, first *testHub, gone, start func()) {
 	t.Helper()
-	if err := first.Drain(patient(t)); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, first.Drain(patient(t)))
 	gone()
 	published := make(chan error, 1)
 	go func() {
@@ -102,9 +100,7 @@ func TestADrainedHubThatStaysAway(t *testing.T) {
 	h := startHub(t, database, path, drainQuickly)
 	w := newWorker(t, path, database, func(cfg *failover.Config) { cfg.RestartWait = 300 * time.Millisecond })
 	r := w.subscribe(nil)
-	if err := h.Drain(patient(t)); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, h.Drain(patient(t)))
 	_ = r.end()
 	began := time.Now()
 	w.publish("a")
@@ -144,7 +140,7 @@ func TestReturnToTheHub(t *testing.T) {
 	}
 	w.publish("c")
 	w.subscribe(r.position).want("c")
-	eventually(t, "close the own connections", func() bool {
+	testenv.Eventually(t, "close the own connections", func() bool {
 		names := census(t, database)
 		return len(names) == 1 && !own(names[0])
 	})

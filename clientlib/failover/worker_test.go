@@ -170,12 +170,12 @@ func (w *workerProcess) work(commands *bufio.Scanner) error {
 func (w *workerProcess) publish(ctx context.Context) error {
 	for n := 1; ctx.Err() == nil; n++ {
 		s := workerStream(rand.N(w.cfg.Streams))
-		f := clientlib.NewFrame{
+		f := clientlib.FrameInput{
 			Stream:  clientlib.Stream(s),
 			Payload: fmt.Appendf(nil, "%s/%d %s", w.cfg.Name, n, strings.Repeat("x", rand.N(300))),
 		}
 		p := servicetest.Publish{Publisher: w.cfg.Name, Stream: s, Began: now(),
-			Content: servicetest.ContentOf(&fanfarev1.NewFrame{Payload: f.Payload})}
+			Content: servicetest.ContentOf(&fanfarev1.FrameInput{Payload: f.Payload})}
 		// Not ctx: a frame that has been begun is waited for.
 		answer, err := w.client.Publish(context.WithoutCancel(ctx), f)
 		if err != nil {
@@ -242,7 +242,7 @@ func eventOf(event clientlib.Event, asked *clientlib.Position) servicetest.Event
 		return s
 	case *clientlib.Frame:
 		return servicetest.Event{Kind: servicetest.SawFrame, Position: backlog.Position(e.Position),
-			Content: servicetest.ContentOf(&fanfarev1.NewFrame{Payload: e.Payload})}
+			Content: servicetest.ContentOf(&fanfarev1.FrameInput{Payload: e.Payload})}
 	case *clientlib.Gap:
 		return servicetest.Event{Kind: servicetest.SawGap, Position: backlog.Position(e.ResumeAfter), Reason: fanfarev1.GapReason(e.Reason)}
 	case *clientlib.CaughtUp:

@@ -6,12 +6,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/clientlib/failover"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // startWorkers starts n workers of a hub and waits until they have subscribed.
@@ -43,9 +45,7 @@ func TestTheHubIsKilledUnderEightWorkers(t *testing.T) {
 	if names := census(t, database); len(names) != 1 || own(names[0]) {
 		t.Errorf("with a hub these listen: %q", names)
 	}
-	if err := hub.Signal(syscall.SIGKILL); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, hub.Signal(syscall.SIGKILL))
 	for _, w := range workers {
 		w.await("on its own", func(string) bool { return len(w.moved()) > 0 })
 	}
@@ -70,7 +70,7 @@ func TestTheHubIsKilledUnderEightWorkers(t *testing.T) {
 func TestAProcessWithoutAHub(t *testing.T) {
 	t.Parallel()
 	database := migrated(t)
-	workers := startWorkers(t, 1, workerConfig{Database: database, Mode: failover.OwnOnly, Streams: 4, Publishes: true})
+	workers := startWorkers(t, 1, workerConfig{Database: database, Mode: failover.LocalOnly, Streams: 4, Publishes: true})
 	awaitPublished(workers...)
 	if names := census(t, database); len(names) != 1 || !own(names[0]) {
 		t.Errorf("listening: %q", names)
@@ -94,7 +94,7 @@ func TestAWorkerThatStandsStill(t *testing.T) {
 	still.awaitLine(workerReady)
 
 	still.signal(syscall.SIGSTOP)
-	eventually(t, "give up the worker", func() bool {
+	testenv.Eventually(t, "give up the worker", func() bool {
 		answer, err := h.Client.GetStream(patient(t), &fanfarev1.GetStreamRequest{Channel: workerStream(0).Channel, Scope: workerStream(0).Scope})
 		return err == nil && answer.GetStream().GetSubscribers() == uint32(len(siblings))
 	})
@@ -120,7 +120,7 @@ func TestAWorkerThatStandsStill(t *testing.T) {
 // The hub stands still: nothing comes, and nothing breaks. The pings find out, within
 // 15 s.
 func TestAHubThatStandsStill(t *testing.T) {
-	if !inLongForm() {
+	if !testenv.Long() {
 		t.Run("subscribe", subscribeWhileTheHubStandsStill)
 		return
 	}
@@ -129,17 +129,13 @@ func TestAHubThatStandsStill(t *testing.T) {
 	hub := serveHub(t, database, path)
 	workers := startWorkers(t, 2, workerConfig{Hub: "unix://" + path, Database: database, Streams: 2, Publishes: true})
 	awaitPublished(workers...)
-	if err := hub.Signal(syscall.SIGSTOP); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, hub.Signal(syscall.SIGSTOP))
 	for _, w := range workers {
 		w.await("on its own", func(string) bool { return len(w.moved()) > 0 })
 	}
 	awaitPublished(workers...)
 	// What it had been sent, it may publish yet.
-	if err := hub.Signal(syscall.SIGCONT); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, hub.Signal(syscall.SIGCONT))
 	awaitPublished(workers...)
 	finish(t, database, workers...)
 }
@@ -151,9 +147,7 @@ func subscribeWhileTheHubStandsStill(t *testing.T) {
 	hub := serveHub(t, database, path)
 	w := newWorker(t, path, database, func(cfg *failover.Config) { cfg.AckTimeout = 500 * time.Millisecond })
 	r := w.subscribe(nil)
-	if err := hub.Signal(syscall.SIGSTOP); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, hub.Signal(syscall.SIGSTOP))
 	// The signal takes its time: some may be answered yet.
 	for err := error(nil); err == nil; {
 		call, failed := w.Subscribe(patient(t), &fanfarev1.SubscribeRequest{Channel: "c", Scope: "s"})

@@ -23,7 +23,7 @@ from fanfare import (
     Frame,
     Gap,
     Interrupted,
-    NewFrame,
+    FrameInput,
     Position,
     Published,
     Start,
@@ -254,9 +254,9 @@ def published(result: Published) -> Message:
     return {"position": text(result.position), "duplicate": result.duplicate}
 
 
-def new_frame(command: Message) -> NewFrame:
+def new_frame(command: Message) -> FrameInput:
     expected = command.get("expected_sequence")
-    return NewFrame(
+    return FrameInput(
         channel=command["channel"],
         scope=command["scope"],
         payload=base64.b64decode(command["payload"]),

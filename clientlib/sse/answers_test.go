@@ -16,6 +16,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 )
@@ -148,14 +150,11 @@ func TestHTTP10GetsAPlainStreamUntilTheEnd(t *testing.T) {
 	e := start(t, nil)
 	last := e.publish("1", "a")
 	socket, err := net.Dial("tcp", strings.TrimPrefix(e.url, "http://"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer socket.Close() //nolint:errcheck // of a test
 	_ = socket.SetDeadline(time.Now().Add(patience))
-	if _, err := fmt.Fprintf(socket, "GET %s HTTP/1.0\r\n\r\n", one); err != nil {
-		t.Fatal(err)
-	}
+	_, err = fmt.Fprintf(socket, "GET %s HTTP/1.0\r\n\r\n", one)
+	require.NoError(t, err)
 	reader := bufio.NewReader(socket)
 	response, err := http.ReadResponse(reader, nil)
 	if err != nil || response.StatusCode != 200 || len(response.TransferEncoding) > 0 {
@@ -211,21 +210,20 @@ func TestOneConnectionCarriesManyStreams(t *testing.T) {
 	target = strings.Replace(target, "?&", "?", 1)
 	b := e.open(target)
 	for range 100 { // a frame and caught_up of each
-		if _, err := b.next(); err != nil {
-			t.Fatal(err)
-		}
+		_, err := b.next()
+		require.NoError(t, err)
 	}
 	if b.id() != strings.Join(want, ",") {
 		t.Fatalf("the id is %s, want %s", b.id(), want)
 	}
 	b.leave()
-	missed := e.publishFrame(clientlib.NewFrame{Stream: stream("a/%b 7"), Payload: []byte("second")})
+	missed := e.publishFrame(clientlib.FrameInput{Stream: stream("a/%b 7"), Payload: []byte("second")})
 	b = e.open(target, "Last-Event-ID", strings.Join(want, ","))
 	second := b.until(`"second"`)
 	if want[7] = missed.String(); second.id != strings.Join(want, ",") || !strings.Contains(second.data, `"stream":{"channel":"orders","scope":"a/%b 7"}`) {
 		t.Errorf("the event is %+v", second)
 	}
-	e.publishFrame(clientlib.NewFrame{Stream: stream("a/%b 8"), Payload: []byte("passing"), Ephemeral: true})
+	e.publishFrame(clientlib.FrameInput{Stream: stream("a/%b 8"), Payload: []byte("passing"), Ephemeral: true})
 	if passing := b.until(`"passing"`); passing.id != second.id || !strings.Contains(passing.data, `"ephemeral":true`) {
 		t.Errorf("the ephemeral frame's event is %+v", passing)
 	}

@@ -9,7 +9,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/clientlib/sse"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // Symptom: 20,000 browsers with 50 streams each had an edge subscribe to a million, and the
@@ -30,14 +33,14 @@ func TestStreamsThatAreSubscribedToAreBounded(t *testing.T) {
 	if got := e.Stats(); got.Streams != 2 || got.Postponed != 1 {
 		t.Errorf("%+v", got)
 	}
-	eventually(t, "the server has two subscriptions, when pages have ended theirs", func() bool { return e.replica.Hub.Stats().Subscribers == 2 })
+	testenv.Eventually(t, "the server has two subscriptions, when pages have ended theirs", func() bool { return e.replica.Hub.Stats().Subscribers == 2 })
 	first.leave()
-	eventually(t, "the browser has left", func() bool { return e.Stats().Connections == 1 })
+	testenv.Eventually(t, "the browser has left", func() bool { return e.Stats().Connections == 1 })
 	third := e.open("/v1/streams/orders/3") // in place of 2, which lingers
 	third.expect("a")
 	e.publish("1", "b")
 	shared.until("b")
-	eventually(t, "the server has two subscriptions", func() bool { return e.replica.Hub.Stats().Subscribers == 2 })
+	testenv.Eventually(t, "the server has two subscriptions", func() bool { return e.replica.Hub.Stats().Subscribers == 2 })
 }
 
 // What is read for browsers that are behind is given up when the last of them has left, so
@@ -57,9 +60,7 @@ func TestAPageIsReadWhileSomebodyWaitsForIt(t *testing.T) {
 		var ctx context.Context
 		ctx, leave[i] = context.WithCancel(t.Context())
 		r, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprintf("%s%s?last=%d", e.url, one, 1+i%2), nil)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		answered.Go(func() {
 			if response, err := e.server.Client().Do(r); err == nil {
 				_ = response.Body.Close()
@@ -67,19 +68,19 @@ func TestAPageIsReadWhileSomebodyWaitsForIt(t *testing.T) {
 			}
 		})
 	}
-	eventually(t, "one page is read, and one waits", func() bool {
+	testenv.Eventually(t, "one page is read, and one waits", func() bool {
 		s := e.Stats()
 		return s.Connections == 1+len(leave) && s.Replays == 1 && s.ReplaysWaiting == 1
 	})
 	for _, l := range leave[1:] {
 		l()
 	}
-	eventually(t, "one page is left, of the browser that is", func() bool {
+	testenv.Eventually(t, "one page is left, of the browser that is", func() bool {
 		s := e.Stats()
 		return s.Connections == 2 && s.Replays == 1 && s.ReplaysWaiting == 0
 	})
 	leave[0]()
-	eventually(t, "nothing is read for nobody", func() bool { s := e.Stats(); return s.Connections == 1 && s.Replays == 0 })
+	testenv.Eventually(t, "nothing is read for nobody", func() bool { s := e.Stats(); return s.Connections == 1 && s.Replays == 0 })
 	answered.Wait()
 	u.hold(false)
 	e.open(one + "?last=1").until("caught_up")
@@ -128,7 +129,7 @@ func TestWhatIsKeptOfAClosedStreamIsDroppedFirst(t *testing.T) {
 		e.publish("closed", strings.Repeat("x", 256<<10)) // every fourth exceeds the limit: three are kept
 	}
 	e.closeStream("closed")
-	eventually(t, "the closed stream has ended", func() bool { return e.Stats().Streams == 0 })
+	testenv.Eventually(t, "the closed stream has ended", func() bool { return e.Stats().Streams == 0 })
 	if kept := e.Stats().RelayBytes; kept < limit/2 || kept > limit {
 		t.Fatalf("%d bytes are kept of %d", kept, limit)
 	}

@@ -6,6 +6,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
+
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 )
 
@@ -69,9 +71,7 @@ func TestAnOriginThatStandsForTooManyIsRefused(t *testing.T) {
 		}
 	}
 	for _, origin := range []string{"*", "https://app.example.com", "https://*.example.com", "https://*.app.example.com:8443", "http://localhost:3000", "http://127.0.0.1:8080", "http://[::1]:8080", "capacitor://localhost"} {
-		if err := sse.CheckOrigins([]string{origin}); err != nil {
-			t.Error(err)
-		}
+		assert.NoError(t, sse.CheckOrigins([]string{origin}))
 	}
 	defer func() {
 		if recover() == nil {

@@ -8,10 +8,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // Browsers that are gone without a word: nothing they are sent is acknowledged, and every
@@ -24,22 +26,18 @@ func TestConnectionsWithoutANetworkAreBroken(t *testing.T) {
 	})
 	for range 100 {
 		socket, err := net.Dial("tcp", strings.TrimPrefix(e.url, "http://"))
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		defer socket.Close() //nolint:errcheck // of a test
-		if _, err := fmt.Fprintf(socket, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", one); err != nil {
-			t.Fatal(err)
-		}
+		_, err = fmt.Fprintf(socket, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", one)
+		require.NoError(t, err)
 		b := &browser{t: t, parser: newParser(socket)}
 		for !strings.Contains(string(b.parser.rest), "caught_up") {
-			if _, err := b.parser.fill(); err != nil {
-				t.Fatal(err)
-			}
+			_, err := b.parser.fill()
+			require.NoError(t, err)
 		}
 		dropPackets(t, socket.(*net.TCPConn))
 	}
-	eventually(t, "the connections and their subscription have gone", func() bool {
+	testenv.Eventually(t, "the connections and their subscription have gone", func() bool {
 		return e.Stats().Connections == 0 && replica.Hub.Stats().Subscribers == 0
 	})
 }
@@ -48,9 +46,7 @@ func TestConnectionsWithoutANetworkAreBroken(t *testing.T) {
 func dropPackets(t *testing.T, c *net.TCPConn) {
 	t.Helper()
 	raw, err := c.SyscallConn()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	none := unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K} // takes 0 bytes of each packet
 	var failed error
 	if err := raw.Control(func(fd uintptr) {

@@ -66,7 +66,7 @@ func Example() {
 	defer server.Close()
 
 	room := clientlib.Stream{Channel: "chat", Scope: "room-1"}
-	if _, err := client.Publish(context.Background(), clientlib.NewFrame{Stream: room, EventType: "said", Payload: []byte("hello\nworld")}); err != nil {
+	if _, err := client.Publish(context.Background(), clientlib.FrameInput{Stream: room, EventType: "said", Payload: []byte("hello\nworld")}); err != nil {
 		log.Panic(err)
 	}
 

@@ -5,19 +5,19 @@ import (
 	"math/rand/v2"
 	"net"
 	"net/http"
-	"os"
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
-
-func inLongForm() bool { return os.Getenv("FANFARE_LONG") != "" }
 
 // fleet is replicas behind addresses that stay, and edges on all of them.
 type fleet struct {
@@ -112,9 +112,7 @@ func (e *replaceableEdge) serve() {
 		e.address = pgtest.FreeAddress(e.t)
 	}
 	socket, err := net.Listen("tcp", e.address)
-	if err != nil {
-		e.t.Fatal(err)
-	}
+	require.NoError(e.t, err)
 	config := sse.Config{Retry: time.Millisecond, Linger: 200 * time.Millisecond}
 	if e.tune != nil {
 		e.tune(&config)
@@ -154,7 +152,7 @@ func (e *replaceableEdge) replace(drain bool) {
 func TestGuaranteesHoldForBrowsers(t *testing.T) {
 	servicetest.OnEachStore(t, servicetest.Needs{servicetest.Replicas}, func(t *testing.T, db servicetest.Database) {
 		faults := 5
-		if inLongForm() {
+		if testenv.Long() {
 			faults = 150
 		}
 		f := newFleet(t, db.URL, 2, 2, func(c *sse.Config) { c.RelayBytes, c.MaxRelayBytes = 4<<10, 12<<10 })

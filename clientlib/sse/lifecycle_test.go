@@ -11,9 +11,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // A server's timeouts are for requests and answers that end: a stream goes on over them,
@@ -27,13 +30,10 @@ func TestAServersTimeoutsDoNotCutStreams(t *testing.T) {
 	b := e.open(one)
 	b.until("caught_up")
 	slow, err := net.Dial("tcp", strings.TrimPrefix(e.url, "http://"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer slow.Close() //nolint:errcheck // of a test
-	if _, err := io.WriteString(slow, "GET "+one); err != nil {
-		t.Fatal(err)
-	}
+	_, err = io.WriteString(slow, "GET "+one)
+	require.NoError(t, err)
 	_ = slow.SetDeadline(time.Now().Add(patience))
 	if answer, err := io.ReadAll(slow); err != nil || len(answer) > 0 && !strings.HasPrefix(string(answer), "HTTP/1.1 4") {
 		t.Errorf("a request that does not come was answered %q, %v", answer, err)
@@ -150,7 +150,7 @@ func TestCloseDoesNotWaitForBrowsersThatTakeNothing(t *testing.T) {
 	defer stuck.leave()
 	var written uint64
 	quiet := 0
-	eventually(t, "the browser takes nothing", func() bool {
+	testenv.Eventually(t, "the browser takes nothing", func() bool {
 		if n := e.Stats().Bytes; n != written {
 			written, quiet = n, 0
 		}
@@ -216,7 +216,7 @@ func TestBrowsersThatTakeNothingAreEnded(t *testing.T) {
 	if got := e.Stats(); got.RelayBytes > 512<<10 {
 		t.Errorf("the relay keeps %d bytes", got.RelayBytes)
 	}
-	eventually(t, "the browsers that are stuck have gone", func() bool { return e.Stats().Connections == 1 })
+	testenv.Eventually(t, "the browsers that are stuck have gone", func() bool { return e.Stats().Connections == 1 })
 	stuck[0].leave()
 	b := e.open(one, "Last-Event-ID", first.String())
 	for range n {
@@ -245,7 +245,7 @@ func TestTroubleThatPassesTellsToComeBack(t *testing.T) {
 	proxy.Restore()
 	e.publish("1", "b")
 	var b *browser
-	eventually(t, "the edge is back", func() bool {
+	testenv.Eventually(t, "the edge is back", func() bool {
 		b = e.open(one, "Last-Event-ID", last.String())
 		first, err := b.next()
 		return err == nil && first.data == "b"
@@ -263,13 +263,13 @@ func TestARelayLingersAndThenLeaves(t *testing.T) {
 		b := e.open(one)
 		b.until("caught_up")
 		b.leave()
-		eventually(t, "the browser has left", func() bool { return e.Stats().Connections == 0 })
+		testenv.Eventually(t, "the browser has left", func() bool { return e.Stats().Connections == 0 })
 		if n := e.Stats().Streams; n != 1 {
 			t.Fatalf("%d streams are subscribed to right after", n)
 		}
 	}
-	eventually(t, "the stream is not subscribed to any more", func() bool { return e.Stats().Streams == 0 && e.Stats().RelayBytes == 0 })
-	eventually(t, "the server has no subscription", func() bool { return replica.Hub.Stats().Subscribers == 0 })
+	testenv.Eventually(t, "the stream is not subscribed to any more", func() bool { return e.Stats().Streams == 0 && e.Stats().RelayBytes == 0 })
+	testenv.Eventually(t, "the server has no subscription", func() bool { return replica.Hub.Stats().Subscribers == 0 })
 }
 
 // However many browsers watch a stream, the server has one subscription.

@@ -10,10 +10,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
-	"google.golang.org/grpc/credentials/insecure"
-
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
@@ -48,9 +48,7 @@ type edge struct {
 func connect(t testing.TB, addresses []string) *grpc.ClientConn {
 	t.Helper()
 	conn, err := clientlib.Connect(addresses, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { _ = conn.Close() })
 	return conn
 }
@@ -112,7 +110,7 @@ func stream(scope string) clientlib.Stream { return clientlib.Stream{Channel: "o
 func (e *edge) publish(scope string, payloads ...string) (last clientlib.Position) {
 	e.t.Helper()
 	for _, p := range payloads {
-		last = e.publishFrame(clientlib.NewFrame{Stream: stream(scope), Payload: []byte(p)})
+		last = e.publishFrame(clientlib.FrameInput{Stream: stream(scope), Payload: []byte(p)})
 	}
 	return last
 }
@@ -120,11 +118,11 @@ func (e *edge) publish(scope string, payloads ...string) (last clientlib.Positio
 func (e *edge) publishEphemeral(scope string, payloads ...string) {
 	e.t.Helper()
 	for _, p := range payloads {
-		e.publishFrame(clientlib.NewFrame{Stream: stream(scope), Payload: []byte(p), Ephemeral: true})
+		e.publishFrame(clientlib.FrameInput{Stream: stream(scope), Payload: []byte(p), Ephemeral: true})
 	}
 }
 
-func (e *edge) publishFrame(f clientlib.NewFrame) clientlib.Position {
+func (e *edge) publishFrame(f clientlib.FrameInput) clientlib.Position {
 	e.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
@@ -140,9 +138,8 @@ func (e *edge) closeStream(scope string) {
 	e.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
-	if _, err := e.replica.Client.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: stream(scope).Channel, Scope: scope}); err != nil {
-		e.t.Fatal(err)
-	}
+	_, err := e.replica.Client.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: stream(scope).Channel, Scope: scope})
+	require.NoError(e.t, err)
 }
 
 // browser reads an event stream as one does: it remembers the last id.
@@ -161,16 +158,12 @@ func (e *edge) request(method, target string, headers ...string) (*http.Response
 	ctx, cancel := context.WithTimeoutCause(context.Background(), patience, errors.New("nothing came in time"))
 	e.t.Cleanup(cancel)
 	r, err := http.NewRequestWithContext(ctx, method, e.url+target, nil)
-	if err != nil {
-		e.t.Fatal(err)
-	}
+	require.NoError(e.t, err)
 	for i := 0; i < len(headers); i += 2 {
 		r.Header.Set(headers[i], headers[i+1])
 	}
 	response, err := e.server.Client().Do(r)
-	if err != nil {
-		e.t.Fatal(err)
-	}
+	require.NoError(e.t, err)
 	e.t.Cleanup(func() { _ = response.Body.Close() })
 	return response, cancel
 }
@@ -255,18 +248,4 @@ func (e event) String() string {
 		return e.data
 	}
 	return fmt.Sprintf("%s %s", e.kind, e.data)
-}
-
-// eventually waits for a condition.
-func eventually(t testing.TB, what string, condition func() bool) {
-	t.Helper()
-	deadline := time.Now().Add(patience)
-	look := time.NewTicker(2 * time.Millisecond)
-	defer look.Stop()
-	for !condition() {
-		if time.Now().After(deadline) {
-			t.Fatalf("not within %s: %s", patience, what)
-		}
-		<-look.C
-	}
 }

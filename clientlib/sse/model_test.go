@@ -13,6 +13,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // modelBrowser reads one stream over many connections and checks each event against what
@@ -215,7 +216,7 @@ func (b *modelBrowser) reload() {
 // that replays, the seam and being overtaken are everyday. The long form runs for longer.
 func TestModel(t *testing.T) {
 	rounds, operations := 6, 150
-	if inLongForm() {
+	if testenv.Long() {
 		rounds, operations = 200, 400
 	}
 	var total sse.Stats
@@ -279,7 +280,7 @@ func runModel(t *testing.T, random *rand.Rand, operations int) sse.Stats {
 			u.listen(true)
 		default:
 			stand := browsers[random.IntN(len(browsers))].stands()
-			eventually(t, "a browser gets on", func() bool { // lets others catch up
+			testenv.Eventually(t, "a browser gets on", func() bool { // lets others catch up
 				u.publish(1)
 				return browsers[0].stands() != stand || t.Failed()
 			})
@@ -290,7 +291,7 @@ func runModel(t *testing.T, random *rand.Rand, operations int) sse.Stats {
 	head := u.frames[len(u.frames)-1].GetPosition()
 	u.mu.Unlock()
 	last := clientlib.Position{Epoch: head.GetEpoch(), Sequence: head.GetSequence()}
-	eventually(t, "all browsers stand at the end", func() bool {
+	testenv.Eventually(t, "all browsers stand at the end", func() bool {
 		return t.Failed() || !slices.ContainsFunc(browsers, func(b *modelBrowser) bool { return b.stands() != last })
 	})
 	return e.Stats()

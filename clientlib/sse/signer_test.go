@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 )
@@ -18,9 +20,7 @@ var key1, key2 = bytes.Repeat([]byte{1}, 32), bytes.Repeat([]byte{2}, 32)
 func newSigner(t testing.TB, keys ...[]byte) *sse.Signer {
 	t.Helper()
 	s, err := sse.NewSigner(keys...)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return s
 }
 
@@ -28,13 +28,9 @@ func newSigner(t testing.TB, keys ...[]byte) *sse.Signer {
 func sign(t testing.TB, s *sse.Signer, target string) string {
 	t.Helper()
 	u, err := url.Parse(target)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	signed, err := s.Sign(u, time.Now().Add(time.Minute))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return signed.String()
 }
 
@@ -93,9 +89,7 @@ func TestKeysOfASignerCanBeChanged(t *testing.T) {
 		good            bool
 	}{{before, between, true}, {between, between, true}, {between, after, true}, {before, after, false}, {between, before, false}} {
 		r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, sign(t, c.signs, one), nil)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if _, err := c.verifies.Verify(r, []clientlib.Stream{stream("1")}); (err == nil) != c.good {
 			t.Errorf("%+v: %v", c, err)
 		}
@@ -111,9 +105,7 @@ func TestASignerRefusesWhatIsUnsafe(t *testing.T) {
 	s := newSigner(t, key1)
 	for target, in := range map[string]time.Duration{one: time.Hour + time.Minute, one + "?": -time.Second, "/other": time.Minute, "/v1/streams": time.Minute, "/v1/streams?stream=%zz": time.Minute} {
 		u, err := url.Parse(target)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if signed, err := s.Sign(u, time.Now().Add(in)); err == nil {
 			t.Errorf("%s for %s was signed: %s", target, in, signed)
 		}
@@ -136,9 +128,7 @@ func TestTheRouteIsFoundBehindAnyPrefix(t *testing.T) {
 	}
 	for _, target := range []string{"/v1/streamsfoo?channel=a", "/v1/streams2/orders/1", "/v1/streams/orders/1/v1/streamsfoo"} {
 		u, err := url.Parse(target)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if signed, err := s.Sign(u, time.Now().Add(time.Minute)); err == nil {
 			t.Errorf("%s was signed: %s", target, signed)
 		}
@@ -153,9 +143,7 @@ func TestASignerHasTheHandlersLimitOfStreams(t *testing.T) {
 		target += fmt.Sprintf("&stream=orders/%d", i+1)
 	}
 	u, err := url.Parse(target)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	for limit, good := range map[int]bool{0: false, 60: false, 61: true} {
 		s := newSigner(t, key1)
 		s.MaxStreams = limit

@@ -11,22 +11,22 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // dial sends a request for a stream by a socket that takes little of what it does not read.
 func (e *edge) dial(target string) net.Conn {
 	e.t.Helper()
 	socket, err := net.Dial("tcp", strings.TrimPrefix(e.url, "http://"))
-	if err != nil {
-		e.t.Fatal(err)
-	}
+	require.NoError(e.t, err)
 	e.t.Cleanup(func() { _ = socket.Close() })
 	_ = socket.(*net.TCPConn).SetReadBuffer(2048)
-	if _, err := fmt.Fprintf(socket, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", target); err != nil {
-		e.t.Fatal(err)
-	}
+	_, err = fmt.Fprintf(socket, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", target)
+	require.NoError(e.t, err)
 	return socket
 }
 
@@ -56,7 +56,7 @@ func TestWhatStuckBrowsersHoldOfPagesIsBounded(t *testing.T) {
 		e.dial(fmt.Sprintf("%s?after=%s", one, clientlib.Position{Epoch: last.Epoch, Sequence: uint64(i % (frames - 2))})) //nolint:gosec // small
 	}
 	most := int64(limit + reads*(2*size+1<<20)) // a page has the payload and a block of it
-	eventually(t, "stuck browsers have made room for others", func() bool {
+	testenv.Eventually(t, "stuck browsers have made room for others", func() bool {
 		s := e.Stats()
 		if s.ReplayBytes > most {
 			t.Fatalf("%d bytes are held of pages, at most %d may be", s.ReplayBytes, most)
@@ -105,7 +105,7 @@ func TestWhatStuckBrowsersHoldOfRingsIsBounded(t *testing.T) {
 		e.publish(fmt.Sprint("stuck", i), frame)
 	}
 	e.publish("1", frame, "a")
-	eventually(t, "stuck browsers have made room for others", func() bool {
+	testenv.Eventually(t, "stuck browsers have made room for others", func() bool {
 		s := e.Stats()
 		if s.ReplayBytes > most {
 			t.Fatalf("%d bytes are held, at most %d may be", s.ReplayBytes, most)
@@ -149,15 +149,15 @@ func TestWhatIsHeldIsGivenBack(t *testing.T) {
 		reader.until("caught_up")
 		reader.leave()
 		stuck := e.dial(one)
-		eventually(t, "a page is held", func() bool { return e.Stats().ReplayBytes > 0 })
+		testenv.Eventually(t, "a page is held", func() bool { return e.Stats().ReplayBytes > 0 })
 		_ = stuck.Close()
 		nothing := func() bool { s := e.Stats(); return s.Connections == 0 && s.ReplayBytes == 0 }
-		eventually(t, "nothing is held of pages", nothing)
+		testenv.Eventually(t, "nothing is held of pages", nothing)
 		stuck = e.dialLive("1")
 		e.publish("1", strings.Repeat("x", 100<<10), "what the ring keeps instead")
-		eventually(t, "an event is held that the ring does not keep", func() bool { return e.Stats().ReplayBytes > 0 })
+		testenv.Eventually(t, "an event is held that the ring does not keep", func() bool { return e.Stats().ReplayBytes > 0 })
 		_ = stuck.Close()
-		eventually(t, "nothing is held of the ring", nothing)
+		testenv.Eventually(t, "nothing is held of the ring", nothing)
 	}
 }
 
@@ -178,7 +178,7 @@ func TestABrowserThatIsSlowGetsALargeFrame(t *testing.T) {
 		}
 		got.Write(part[:n])
 		// Its line passes so much in this time.
-		<-time.After(time.Until(began.Add(pause * time.Duration(got.Len()) / step)))
+		time.Sleep(time.Until(began.Add(pause * time.Duration(got.Len()) / step)))
 	}
 	if n := strings.Count(got.String(), "x"); n < size {
 		t.Errorf("%d bytes of the frame came, of %d", n, size)
@@ -220,7 +220,7 @@ func TestAHeartbeatThatIsStuckHoldsNobodyUp(t *testing.T) {
 	})
 	nothing := func(t *testing.T, e *edge) {
 		t.Helper()
-		eventually(t, "what has been written is held no more", func() bool { return e.Stats().ReplayBytes == 0 })
+		testenv.Eventually(t, "what has been written is held no more", func() bool { return e.Stats().ReplayBytes == 0 })
 		if s := e.Stats(); s.Connections != 1 || s.Slow != 0 {
 			t.Errorf("the browser that holds nothing was ended: %+v", s)
 		}
@@ -254,9 +254,8 @@ func (e *edge) pipe(target string) net.Conn {
 		_ = server.Close()
 	})
 	_ = socket.SetDeadline(time.Now().Add(patience))
-	if _, err := fmt.Fprintf(socket, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", target); err != nil {
-		e.t.Fatal(err)
-	}
+	_, err := fmt.Fprintf(socket, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", target)
+	require.NoError(e.t, err)
 	return socket
 }
 

@@ -9,11 +9,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 const trafficStreams = 3
@@ -68,7 +71,7 @@ func (tr *traffic) publisher(name string) *servicetest.Publisher {
 func (tr *traffic) run(ctx context.Context, s backlog.StreamName) error {
 	p := tr.publisher("publisher of " + s.Scope)
 	for n := 0; ctx.Err() == nil; n++ {
-		f := &fanfarev1.NewFrame{Channel: s.Channel, Scope: s.Scope, Payload: fmt.Appendf(nil, "%d %s", n, strings.Repeat("x", rand.N(500)))}
+		f := &fanfarev1.FrameInput{Channel: s.Channel, Scope: s.Scope, Payload: fmt.Appendf(nil, "%d %s", n, strings.Repeat("x", rand.N(500)))}
 		var err error
 		if f.Ephemeral = rand.N(4) == 0; f.Ephemeral {
 			_, err = p.Publish(ctx, f)
@@ -87,7 +90,7 @@ func (tr *traffic) run(ctx context.Context, s backlog.StreamName) error {
 func (tr *traffic) awaitConfirmed(n int) {
 	tr.t.Helper()
 	want := tr.confirmed.Load() + int64(n)
-	eventually(tr.t, fmt.Sprint(n, " more frames are confirmed"), func() bool { return tr.confirmed.Load() >= want })
+	testenv.Eventually(tr.t, fmt.Sprint(n, " more frames are confirmed"), func() bool { return tr.confirmed.Load() >= want })
 }
 
 // finish publishes a last frame to each stream, waits for all to have it, and checks the
@@ -95,26 +98,19 @@ func (tr *traffic) awaitConfirmed(n int) {
 func (tr *traffic) finish(more ...servicetest.Guarantee) {
 	tr.t.Helper()
 	tr.stopPublishing()
-	if err := tr.publishing.Wait(); err != nil {
-		tr.t.Fatal(err)
-	}
+	require.NoError(tr.t, tr.publishing.Wait())
 	ctx, cancel := context.WithTimeout(context.Background(), 3*patience)
 	defer cancel()
 	for _, followers := range tr.followers {
 		s := followers[0].Stream()
-		last := &fanfarev1.NewFrame{Channel: s.Channel, Scope: s.Scope, Payload: []byte("the last"), IdempotencyKey: "the last"}
-		if _, err := tr.publisher("last").PublishUntilAnswered(ctx, last); err != nil {
-			tr.t.Fatal(err)
-		}
+		last := &fanfarev1.FrameInput{Channel: s.Channel, Scope: s.Scope, Payload: []byte("the last"), IdempotencyKey: "the last"}
+		_, err := tr.publisher("last").PublishUntilAnswered(ctx, last)
+		require.NoError(tr.t, err)
 		for _, f := range followers {
-			if err := f.AwaitLastFrame(ctx, servicetest.ContentOf(last)); err != nil {
-				tr.t.Fatal(err)
-			}
+			require.NoError(tr.t, f.AwaitLastFrame(ctx, servicetest.ContentOf(last)))
 		}
 	}
 	tr.stopFollowing()
-	if err := tr.following.Wait(); err != nil {
-		tr.t.Error(err)
-	}
+	assert.NoError(tr.t, tr.following.Wait())
 	servicetest.Check(tr.t, tr.recorder.Run(), more...)
 }

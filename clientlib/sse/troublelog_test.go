@@ -13,8 +13,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // logs is a log that goroutines write.
@@ -78,9 +81,7 @@ func TestTroubleOfManyBrowsersIsToldOnceASecond(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, e.url+"/v1/streams/orders/left", nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	var left sync.WaitGroup
 	left.Go(func() {
 		if response, err := e.server.Client().Do(r); err == nil {
@@ -91,12 +92,12 @@ func TestTroubleOfManyBrowsersIsToldOnceASecond(t *testing.T) {
 	<-asked
 	cancel()
 	left.Wait()
-	eventually(t, "the one that left was postponed", func() bool { return e.Stats().Postponed == 1 })
+	testenv.Eventually(t, "the one that left was postponed", func() bool { return e.Stats().Postponed == 1 })
 	began, attempts := time.Now(), 1
 	for ; attempts < 50; attempts++ {
 		e.open(one).ends()
 	}
-	eventually(t, "a second has passed, and the rest was told", func() bool { // more come all the time
+	testenv.Eventually(t, "a second has passed, and the rest was told", func() bool { // more come all the time
 		e.open(one).ends()
 		attempts++
 		return strings.Contains(log.String(), "left_out")

@@ -7,11 +7,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // upstream is a server of one stream that does what the protocol says, and to which
@@ -70,9 +72,7 @@ func startUpstream(t testing.TB) (*upstream, string) {
 	t.Helper()
 	u := &upstream{calls: map[*upstreamCall]bool{}, changed: make(chan struct{})}
 	socket, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	server := grpc.NewServer()
 	fanfarev1.RegisterFanfareServiceServer(server, u)
 	var serving sync.WaitGroup
@@ -365,7 +365,7 @@ func TestNothingIsSentBeforeTheSubscriptionIsInForce(t *testing.T) {
 	u.hold(true)
 	opened := make(chan *browser, 1)
 	go func() { opened <- e.open(one) }()
-	eventually(t, "the edge waits for the server", func() bool { return e.Stats().Connections == 1 && e.Stats().Streams == 1 })
+	testenv.Eventually(t, "the edge waits for the server", func() bool { return e.Stats().Connections == 1 && e.Stats().Streams == 1 })
 	select {
 	case <-opened:
 		t.Fatal("the request was answered and the server was not")

@@ -13,15 +13,15 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/stretchr/testify/require"
 )
 
 // writeFile writes a file of a test, and returns its path.
 func writeFile(t testing.TB, name, text string) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), name)
-	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.WriteFile(path, []byte(text), 0o600))
 	return path
 }
 
@@ -34,13 +34,9 @@ func aSecret(t testing.TB) string {
 func publicKeyPEM(t testing.TB) string {
 	t.Helper()
 	public, _, err := ed25519.GenerateKey(rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	der, err := x509.MarshalPKIXPublicKey(public)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: der}))
 }
 
@@ -175,9 +171,7 @@ func TestTokensFromTheCommandLine(t *testing.T) {
 		t.Errorf("subscribe prints %q", out)
 	}
 	text, err := os.ReadFile(both)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	r := commandWith(t, []string{"FANFARE_TOKEN=" + strings.TrimSpace(string(text))}, "", on("streams", "--json")...)
 	if r.code != exitOK || !strings.Contains(r.stdout, "lobby") || strings.Contains(r.stderr, "warning") {
 		t.Errorf("streams with the variable: %+v", r)
@@ -232,12 +226,8 @@ func TestSubscribeReadsItsTokenAgain(t *testing.T) {
 	r.stdout.await(t, `"data":"1"`)
 	// As an orchestrator does: another file in its place.
 	next := token + ".next"
-	if err := os.WriteFile(next, []byte(sign(4*time.Second)), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	if err := os.Rename(next, token); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.WriteFile(next, []byte(sign(4*time.Second)), 0o600))
+	require.NoError(t, os.Rename(next, token))
 	r.stdout.await(t, `(?s)"type":"closing".*"type":"subscribed".*"resumed":true`)
 	for n := 2; n <= 4; n++ {
 		mustRun(t, "", "publish", "c", "s", "--data", fmt.Sprint(n), "--token-file", publisher, "--server", s.address)

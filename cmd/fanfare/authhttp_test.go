@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"connectrpc.com/connect"
+	"github.com/stretchr/testify/require"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
@@ -22,9 +23,7 @@ func TestStreamsOverHTTPEndWithTheirTokens(t *testing.T) {
 	t.Parallel()
 	secret, key := secretFile(t)
 	signing := filepath.Join(t.TempDir(), "signing")
-	if err := os.WriteFile(signing, []byte(strings.Repeat("k", 40)), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.WriteFile(signing, []byte(strings.Repeat("k", 40)), 0o600))
 	s := startEmbedded(t, "--jwt-secret-file", secret, "--jwt-leeway", "0s", "--signed-url-key-file", signing, "--http-cookie", "session")
 	site := siteURL(t, s.stdout)
 	// Long enough for a busy machine to open all of it.

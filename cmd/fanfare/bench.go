@@ -56,7 +56,7 @@ publish and subscribe to them. What processor time and memory a server uses is m
 running one only with --pid.
 
 Each figure is the median of --rounds rounds. With --reference, the program of
-bench/limits in Fanfare's repository, each round also measures what Fanfare is
+cmd/benchref in Fanfare's repository, each round also measures what Fanfare is
 compared with, in an order that alternates; a ratio is the median of those of the
 rounds. On a machine that does other work only ratios mean something. Targets are
 Fanfare's own, for the sizes that a case has by itself; one that is missed is not
@@ -83,7 +83,7 @@ a failure.
 	f.BoolVar(&o.self, "self", false, "start a server of its own, instead of the one at --server")
 	f.IntVar(&o.pid, "pid", 0, "the process of the server at --server, on this machine, to measure what it uses")
 	f.StringVar(&o.database, "database", "", "start a server of its own on this database: "+postgresForm)
-	f.StringVar(&o.reference, "reference", "", "the program to compare with, built from bench/limits")
+	f.StringVar(&o.reference, "reference", "", "the program to compare with, built from cmd/benchref")
 	f.IntVar(&o.rounds, "rounds", defaultRounds, "how often each side is measured")
 	f.DurationVar(&o.time, "time", defaultBenchTime, "how long each side is under load in a round")
 	for _, size := range o.benchSizes() {

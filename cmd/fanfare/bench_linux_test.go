@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench"
 )
@@ -41,7 +43,7 @@ func TestBenchOfAServerOfItsOwn(t *testing.T) {
 // counted, and nothing is left in the database.
 func TestBenchAgainstReferences(t *testing.T) {
 	limits := filepath.Join(t.TempDir(), "limits")
-	if out, err := exec.Command("go", "build", "-o", limits, "../../bench/limits").CombinedOutput(); err != nil {
+	if out, err := exec.Command("go", "build", "-o", limits, "../../cmd/benchref").CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
 	database := pgtest.Start(t, "shared_preload_libraries=pg_stat_statements").NewDatabase(t)
@@ -83,9 +85,7 @@ func benchBinary(t *testing.T, env []string, args ...string) result {
 	c := binaryCommand(t, append([]string{"bench"}, args...)...)
 	c.Stdout, c.Stderr = &stdout, &stderr
 	c.Env = append(os.Environ(), env...)
-	if err := c.Start(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, c.Start())
 	// One that hangs says where. It takes many turns, so it is given more time than one.
 	hung := time.AfterFunc(4*patience, func() { _ = c.Process.Signal(syscall.SIGQUIT) })
 	defer hung.Stop()

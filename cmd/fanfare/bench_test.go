@@ -8,7 +8,10 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func TestBenchUsage(t *testing.T) {
@@ -152,7 +155,7 @@ func TestBenchOfARunningServer(t *testing.T) {
 	open := func() int {
 		return strings.Count(mustRun(t, "", "streams", "--server", s.address, "--json"), `"closed":false`)
 	}
-	eventually(t, "a stream of bench", func() bool { return open() == 2 })
+	testenv.Eventually(t, "a stream of bench", func() bool { return open() == 2 })
 	endless.interrupt()
 	if code := endless.end(); code != exitFailed || endless.stderr.String() != "fanfare bench: interrupted\n" {
 		t.Errorf("interrupted: exit code %d, %s", code, endless.stderr)
@@ -179,7 +182,7 @@ func TestBenchOfARunningServer(t *testing.T) {
 func TestBenchOfAServerThatDies(t *testing.T) {
 	s := startEmbeddedProcess(t)
 	endless := start(t, nil, "bench", "publish", "one-caller", "--server", s.address, "--time", "1h")
-	eventually(t, "a stream of bench", func() bool {
+	testenv.Eventually(t, "a stream of bench", func() bool {
 		return strings.Contains(mustRun(t, "", "streams", "--server", s.address), bench.ChannelPrefix)
 	})
 	s.signal(syscall.SIGKILL)
@@ -204,9 +207,7 @@ func TestBenchTable(t *testing.T) {
 	for _, l := range lines {
 		report.add(l)
 	}
-	if err := report.flush(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, report.flush())
 	const want = `CASE                WHAT               MEASURED  COMPARED WITH  REFERENCE  RATIO  SPREAD        TARGET  MET
 publish 64-callers  durable publishes  12346/s   rows (a)       12.0/s     12.3×  9.88–14.0     ≥ 12×   yes
 storm one           queries            4.00      -              -          -      0–5.00        ≤ 3     no

@@ -15,7 +15,7 @@ import (
 // size; frames without subscribers, and latency, with reading the notifications alone.
 func TestBenchOfDeliveriesAgainstReferences(t *testing.T) {
 	limits := filepath.Join(t.TempDir(), "limits")
-	if out, err := exec.Command("go", "build", "-o", limits, "../../bench/limits").CombinedOutput(); err != nil {
+	if out, err := exec.Command("go", "build", "-o", limits, "../../cmd/benchref").CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
 	database := pgtest.NewDatabase(t)

@@ -6,6 +6,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench"
 )
 
@@ -27,9 +29,7 @@ func TestBenchOfAServerThatNeedsTokens(t *testing.T) {
 		benchLines(t, command(t, "", append(at(args...), "--token-file", enough)...))
 	}
 	text, err := os.ReadFile(enough)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	benchLines(t, commandWith(t, []string{"FANFARE_TOKEN=" + strings.TrimSpace(string(text))}, "", at("publish", "one-caller")...))
 	if streams := mustRun(t, "", "streams", "--server", s.address, "--token-file", token("--subscribe", "*")); strings.Contains(streams, "open") {
 		t.Errorf("streams are left open:\n%s", streams)

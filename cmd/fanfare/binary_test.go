@@ -13,10 +13,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // probeVersion is the version of grpc-health-probe that the tests ask with.
@@ -41,9 +43,7 @@ var binary = sync.OnceValues(func() (string, error) {
 func binaryCommand(t testing.TB, args ...string) *exec.Cmd {
 	t.Helper()
 	path, err := binary()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return exec.Command(path, args...)
 }
 
@@ -83,9 +83,7 @@ func launch(t testing.TB, command *exec.Cmd) *process {
 	t.Helper()
 	p := &process{t: t, command: command, ended: make(chan error, 1), stdout: newTranscript(), stderr: newTranscript()}
 	p.command.Stdout, p.command.Stderr = p.stdout, p.stderr
-	if err := p.command.Start(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, p.command.Start())
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
@@ -108,9 +106,7 @@ func (p *process) awaitReady() {
 
 func (p *process) signal(s os.Signal) {
 	p.t.Helper()
-	if err := p.command.Process.Signal(s); err != nil {
-		p.t.Fatal(err)
-	}
+	require.NoError(p.t, p.command.Process.Signal(s))
 }
 
 // end waits for the process's end.
@@ -219,9 +215,7 @@ func headOf(t *testing.T, address, channel, scope string) int {
 		head = answer.GetStream().GetHead().GetSequence()
 		return err
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return int(head)
 }
 
@@ -256,7 +250,7 @@ func TestHealthProbe(t *testing.T) {
 	}
 	await := func(want string) {
 		t.Helper()
-		eventually(t, want, func() bool { return strings.Contains(status(""), want) })
+		testenv.Eventually(t, want, func() bool { return strings.Contains(status(""), want) })
 	}
 	await("status: SERVING")
 	proxy.Refuse()

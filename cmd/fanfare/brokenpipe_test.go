@@ -12,6 +12,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/stretchr/testify/require"
 )
 
 // fanfare publish --lines … | head -1 ended by SIGPIPE, without a word about what
@@ -24,16 +26,10 @@ func TestLinesIntoABrokenPipe(t *testing.T) {
 	stderr := newTranscript()
 	publish.Stderr = stderr
 	stdin, err := publish.StdinPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	reader, err := publish.StdoutPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := publish.Start(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
+	require.NoError(t, publish.Start())
 	fed := make(chan struct{})
 	go func() {
 		defer close(fed)
@@ -83,9 +79,7 @@ func TestPrintIntoABrokenPipe(t *testing.T) {
 func brokenPipe(t *testing.T) *os.File {
 	t.Helper()
 	reader, writer, err := os.Pipe()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	reader.Close()
 	t.Cleanup(func() { writer.Close() })
 	return writer

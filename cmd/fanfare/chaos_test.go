@@ -12,6 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -45,15 +47,13 @@ func chaosSettings(t *testing.T) (seed uint64, length time.Duration) {
 	seed, length = 1, time.Minute
 	var err error
 	if text := os.Getenv("FANFARE_CHAOS_TIME"); text != "" {
-		if length, err = time.ParseDuration(text); err != nil {
-			t.Fatal(err)
-		}
+		length, err = time.ParseDuration(text)
+		require.NoError(t, err)
 		seed = rand.Uint64N(1_000_000)
 	}
 	if text := os.Getenv("FANFARE_CHAOS_SEED"); text != "" {
-		if seed, err = strconv.ParseUint(text, 10, 64); err != nil {
-			t.Fatal(err)
-		}
+		seed, err = strconv.ParseUint(text, 10, 64)
+		require.NoError(t, err)
 	}
 	return seed, length
 }
@@ -118,9 +118,7 @@ func newChaosRun(t *testing.T, seed uint64, length time.Duration) *chaosRun {
 	c.followCtx, c.stopFollowing = context.WithCancel(ctx)
 	for i, name := range []string{"a", "b"} {
 		c.replicas[i] = newChaosReplica(t, name, c.db)
-		if err := c.replicas[i].start(ctx, t); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, c.replicas[i].start(ctx, t))
 	}
 	t.Cleanup(c.stop)
 	c.startTraffic()
@@ -251,9 +249,7 @@ func (c *chaosRun) finish() {
 		c.follow("late", s, servicetest.FollowerConfig{})
 		for _, f := range c.followers {
 			if f.Stream() == s {
-				if err := f.AwaitLastFrame(ctx, content); err != nil {
-					c.t.Error(err)
-				}
+				assert.NoError(c.t, f.AwaitLastFrame(ctx, content))
 			}
 		}
 	}

@@ -168,20 +168,20 @@ func (p *chaosPublisher) pause(most time.Duration) time.Duration {
 
 // frame makes the next frame of a stream: mostly small, some too large to be
 // announced whole.
-func (p *chaosPublisher) frame(s backlog.StreamName, ephemeral bool) *fanfarev1.NewFrame {
+func (p *chaosPublisher) frame(s backlog.StreamName, ephemeral bool) *fanfarev1.FrameInput {
 	p.sent++
 	pad := p.rng.IntN(300)
 	if p.rng.IntN(20) == 0 {
 		pad = p.rng.IntN(20_000)
 	}
-	return &fanfarev1.NewFrame{
+	return &fanfarev1.FrameInput{
 		Channel: s.Channel, Scope: s.Scope, Ephemeral: ephemeral,
 		Payload: fmt.Appendf(nil, "%s/%d %s", p.Name, p.sent, strings.Repeat("x", pad)),
 	}
 }
 
 // next makes a frame of any stream but those that are held.
-func (p *chaosPublisher) next() *fanfarev1.NewFrame {
+func (p *chaosPublisher) next() *fanfarev1.FrameInput {
 	switch n := p.rng.IntN(10); {
 	case n < 6:
 		i := p.rng.IntN(chaosChat)
@@ -195,8 +195,8 @@ func (p *chaosPublisher) next() *fanfarev1.NewFrame {
 	}
 }
 
-func (p *chaosPublisher) several(most int) []*fanfarev1.NewFrame {
-	frames := make([]*fanfarev1.NewFrame, 1+p.rng.IntN(most))
+func (p *chaosPublisher) several(most int) []*fanfarev1.FrameInput {
+	frames := make([]*fanfarev1.FrameInput, 1+p.rng.IntN(most))
 	for i := range frames {
 		frames[i] = p.next()
 	}
@@ -253,7 +253,7 @@ func (p *chaosPublisher) bySQL(ctx context.Context) error {
 		}
 	}
 	frames := p.several(4)
-	slices.SortStableFunc(frames, func(a, b *fanfarev1.NewFrame) int {
+	slices.SortStableFunc(frames, func(a, b *fanfarev1.FrameInput) int {
 		return strings.Compare(a.GetChannel()+a.GetScope(), b.GetChannel()+b.GetScope())
 	})
 	// A connection that broke is replaced; a deadlock with a batch is retried.
@@ -334,7 +334,7 @@ func (c *chaosRun) publishInto(s backlog.StreamName) error {
 
 // publishMarker publishes a frame with a payload of its own.
 func (c *chaosRun) publishMarker(ctx context.Context, s backlog.StreamName, marker string) (servicetest.Content, error) {
-	f := &fanfarev1.NewFrame{Channel: s.Channel, Scope: s.Scope, Payload: fmt.Appendf(nil, "%s of %s", marker, s), IdempotencyKey: marker}
+	f := &fanfarev1.FrameInput{Channel: s.Channel, Scope: s.Scope, Payload: fmt.Appendf(nil, "%s of %s", marker, s), IdempotencyKey: marker}
 	_, err := c.publisher("marker", 0).PublishUntilAnswered(ctx, f)
 	return servicetest.ContentOf(f), err
 }

@@ -11,6 +11,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
 
@@ -45,9 +47,7 @@ func TestPublishAndSubscribe(t *testing.T) {
 	for i := range every {
 		every[i] = byte(i)
 	}
-	if err := os.WriteFile(file, every, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.WriteFile(file, every, 0o600))
 	positions := []string{
 		mustRun(t, "", append(at, "publish", "chat", "", "--data", "hello")...),
 		mustRun(t, "", append([]string{"publish", "chat", "", "--file", file}, at...)...),
@@ -123,9 +123,8 @@ func TestLinesAreExact(t *testing.T) {
 	s := startEmbedded(t, "--backlog", "20000")
 	binary := make([]byte, 64<<10)
 	random := rand.NewChaCha8([32]byte{1})
-	if _, err := random.Read(binary); err != nil {
-		t.Fatal(err)
-	}
+	_, err := random.Read(binary)
+	require.NoError(t, err)
 	var many strings.Builder
 	for i := range 3000 {
 		fmt.Fprintf(&many, "line %d\n", i)

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/protobuf/proto"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -55,13 +56,12 @@ func collections(t *testing.T, env ...string) int {
 	client := dialQuickly(t, p.address)
 	batch := &fanfarev1.PublishBatchRequest{}
 	for i := range 100 {
-		batch.Frames = append(batch.Frames, &fanfarev1.NewFrame{Channel: "c", Scope: strconv.Itoa(i), Payload: make([]byte, 10<<10)})
+		batch.Frames = append(batch.Frames, &fanfarev1.FrameInput{Channel: "c", Scope: strconv.Itoa(i), Payload: make([]byte, 10<<10)})
 	}
 	before := traced()
 	for range 60 << 20 / proto.Size(batch) {
-		if _, err := client.PublishBatch(t.Context(), batch); err != nil {
-			t.Fatal(err)
-		}
+		_, err := client.PublishBatch(t.Context(), batch)
+		require.NoError(t, err)
 	}
 	return traced() - before
 }

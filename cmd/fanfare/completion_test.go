@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+	"github.com/stretchr/testify/require"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
@@ -145,9 +146,7 @@ func TestEveryFlagIsCompleted(t *testing.T) {
 // A shell that reads the script completes with the built program.
 func TestCompletionInBash(t *testing.T) {
 	path, err := binary()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	s := streamsOf(t, stream("chat/messages", "1", 1), stream("chat/$(touch evil)", "1", 1), stream("orders", "1", 1))
 	const script = `
 # Of the package bash-completion.

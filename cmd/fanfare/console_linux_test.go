@@ -10,6 +10,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 )
 
@@ -32,21 +33,13 @@ func newConsole(t *testing.T, width uint16) *console {
 		t.Fatalf("open a pseudo-terminal: %v", err)
 	}
 	master := os.NewFile(uintptr(fd), "ptmx")
-	if err := unix.IoctlSetPointerInt(fd, unix.TIOCSPTLCK, 0); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, unix.IoctlSetPointerInt(fd, unix.TIOCSPTLCK, 0))
 	number, err := unix.IoctlGetInt(fd, unix.TIOCGPTN)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	device, err := os.OpenFile(fmt.Sprintf("/dev/pts/%d", number), os.O_RDWR|unix.O_NOCTTY, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	makeRaw(t, fd)
-	if err := unix.IoctlSetWinsize(fd, unix.TIOCSWINSZ, &unix.Winsize{Row: 24, Col: width}); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, unix.IoctlSetWinsize(fd, unix.TIOCSWINSZ, &unix.Winsize{Row: 24, Col: width}))
 	c := &console{t: t, transcript: newTranscript(), device: device}
 	var reading sync.WaitGroup
 	// It ends with an error when the device is closed.
@@ -63,14 +56,10 @@ func newConsole(t *testing.T, width uint16) *console {
 func makeRaw(t *testing.T, fd int) {
 	t.Helper()
 	mode, err := unix.IoctlGetTermios(fd, unix.TCGETS)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	mode.Oflag &^= unix.OPOST
 	mode.Lflag &^= unix.ECHO | unix.ICANON
-	if err := unix.IoctlSetTermios(fd, unix.TCSETS, mode); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, unix.IoctlSetTermios(fd, unix.TCSETS, mode))
 }
 
 // text returns all that was written to the terminal so far.
@@ -78,9 +67,8 @@ func (c *console) text() string {
 	c.t.Helper()
 	c.asked++
 	marker := fmt.Sprintf("\x00%d\x00", c.asked)
-	if _, err := io.WriteString(c.device, marker); err != nil {
-		c.t.Fatal(err)
-	}
+	_, err := io.WriteString(c.device, marker)
+	require.NoError(c.t, err)
 	c.await(c.t, marker)
 	return markers.ReplaceAllString(c.String(), "")
 }

@@ -15,10 +15,13 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/replica"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // startEdge starts an edge in front of servers, in a process of its own, and waits until
@@ -63,9 +66,7 @@ func TestEdgeGoesOnAtAnotherReplica(t *testing.T) {
 		if n := subscribersAt(t, gone.address); n != 1 {
 			t.Errorf("the edge has %d subscriptions of one stream", n)
 		}
-		if err := gone.command.Process.Kill(); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, gone.command.Process.Kill())
 		publishNumbers(t, left.address, "c", "s", 100*(killed+1), 100*(killed+2))
 		received(100 * (killed + 1))
 		again := startProcess(t, "--store", database, "--grpc", gone.address)
@@ -116,7 +117,7 @@ func TestEdgeServesAndDrains(t *testing.T) {
 	tab := open(t, nil, site+"/v1/streams/c/s")
 	tab.await("fanfare.caught_up")
 	edge.signal(syscall.SIGTERM)
-	eventually(t, "the page says that the edge drains", func() bool {
+	testenv.Eventually(t, "the page says that the edge drains", func() bool {
 		p := get(t, site+"/healthz")
 		return p.status == http.StatusServiceUnavailable && p.fields["draining"] == true
 	})
@@ -134,7 +135,7 @@ func TestEdgeServesAndDrains(t *testing.T) {
 	_, other := startEdge(t, "--server", s.address)
 	// It still serves, and says that it will not for long.
 	s.signal(syscall.SIGTERM)
-	eventually(t, "the page says that there is no server", func() bool {
+	testenv.Eventually(t, "the page says that there is no server", func() bool {
 		p := get(t, other+"/healthz")
 		return p.status == http.StatusServiceUnavailable && strings.Contains(p.body, errNoServer.Error())
 	})
@@ -158,7 +159,7 @@ func TestEdgeWithoutAServerSaysThatItWaits(t *testing.T) {
 func TestDrainingEdgeEndsWhenAPartFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		failure := errors.New("the socket is gone")
-		parts := replica.NewParts()
+		parts := replica.NewLifecycle()
 		defer parts.Stop()
 		parts.Start("http", func(ctx context.Context) error {
 			select {
@@ -188,12 +189,8 @@ func TestEdgeHasItsOwnIdentity(t *testing.T) {
 	store := func(lifetime time.Duration) {
 		t.Helper()
 		token := signToken(t, key, lifetime, auth.Permissions{Subscribe: []auth.Permission{{Channel: "chat", Scope: "*"}}})
-		if err := os.WriteFile(file+".new", []byte(token+"\n"), 0o600); err != nil {
-			t.Fatal(err)
-		}
-		if err := os.Rename(file+".new", file); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, os.WriteFile(file+".new", []byte(token+"\n"), 0o600))
+		require.NoError(t, os.Rename(file+".new", file))
 	}
 	store(5 * time.Second)
 	_, site := startEdge(t, "--server", s.address, "--token-file", file, "--jwt-secret-file", secret)
@@ -239,12 +236,8 @@ func TestEdgeTellsOfABadTokenAndTakesAGoodOne(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "token")
 	store := func(text string) {
 		t.Helper()
-		if err := os.WriteFile(file+".new", []byte(text+"\n"), 0o600); err != nil {
-			t.Fatal(err)
-		}
-		if err := os.Rename(file+".new", file); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, os.WriteFile(file+".new", []byte(text+"\n"), 0o600))
+		require.NoError(t, os.Rename(file+".new", file))
 	}
 	token := func(lifetime time.Duration, channel string) string {
 		t.Helper()
@@ -254,7 +247,7 @@ func TestEdgeTellsOfABadTokenAndTakesAGoodOne(t *testing.T) {
 	_, site := startEdge(t, "--server", s.address, "--token-file", file)
 	healthy := func(status int, reason string) {
 		t.Helper()
-		eventually(t, fmt.Sprint("the page says ", status, " ", reason), func() bool {
+		testenv.Eventually(t, fmt.Sprint("the page says ", status, " ", reason), func() bool {
 			p := get(t, site+"/healthz")
 			return p.status == status && strings.Contains(p.body, reason)
 		})
@@ -263,16 +256,14 @@ func TestEdgeTellsOfABadTokenAndTakesAGoodOne(t *testing.T) {
 	open(t, nil, site+"/v1/streams/other/s").await("fanfare.caught_up")
 	open(t, nil, site+"/v1/streams/chat/s").await("fanfare.reconnect")
 	store(token(time.Hour, "*"))
-	eventually(t, "browsers are served with the other token", func() bool {
+	testenv.Eventually(t, "browsers are served with the other token", func() bool {
 		return open(t, nil, site+"/v1/streams/chat/s").next().Type != "fanfare.reconnect"
 	})
 	healthy(http.StatusOK, `"ready"`)
 
 	store(token(time.Second, "*"))
 	healthy(http.StatusServiceUnavailable, "the token has expired")
-	if err := os.Remove(file); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.Remove(file))
 	healthy(http.StatusServiceUnavailable, "cannot be read")
 	if body := get(t, site+"/healthz").body; strings.Contains(body, file) {
 		t.Errorf("the page tells everybody of files: %s", body)
@@ -300,13 +291,9 @@ func TestEdgeWithoutTokensSignsForNobody(t *testing.T) {
 		t.Errorf("without a signature: status %d, %s", p.status, p.body)
 	}
 	signer, err := sse.NewSigner([]byte(key))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	signed, err := signer.Sign(&url.URL{Path: "/v1/streams", RawQuery: "channel=c&scope=s"}, time.Now().Add(time.Minute))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	tab := open(t, nil, site+signed.String())
 	if tab.status != http.StatusOK {
 		t.Fatalf("with a signature: status %d", tab.status)

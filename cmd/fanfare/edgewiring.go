@@ -15,7 +15,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/transcode"
+	"github.com/fanfare-io/fanfare/service/gateway/transcode"
 	"github.com/fanfare-io/fanfare/service/replica"
 )
 
@@ -25,7 +25,7 @@ const readyServers = `{"loadBalancingConfig": [{"round_robin": {}}], "healthChec
 
 // edge serves until ctx ends, then drains. It returns nil after an orderly end.
 func (p *program) edge(ctx context.Context, o *edgeOptions, logger *slog.Logger) error {
-	parts := replica.NewParts()
+	parts := replica.NewLifecycle()
 	defer parts.Stop()
 	verifier, err := o.auth.verifier(ctx, logger)
 	if err != nil {
@@ -35,7 +35,7 @@ func (p *program) edge(ctx context.Context, o *edgeOptions, logger *slog.Logger)
 	if err != nil {
 		return err
 	}
-	parts.AtEnd(func() { _ = conn.Close() })
+	parts.OnStop(func() { _ = conn.Close() })
 	health := newEdgeHealth(conn)
 	waiting := notReady(health.handler(nil), o.web.events(logger), transcode.Problem{Reason: reasonNoServer, Message: "the edge begins"})
 	web, err := o.web.startWeb(ctx, parts, waiting, o.web.ownHost(o.authenticates(), o.remote), logger)
@@ -48,7 +48,7 @@ func (p *program) edge(ctx context.Context, o *edgeOptions, logger *slog.Logger)
 	config := o.web.events(logger)
 	config.Authorize, config.Begin, config.MaxConnections = access.authorize, web.hold, web.places.limit
 	events := sse.New(client, config)
-	parts.AtEnd(func() {
+	parts.OnStop(func() {
 		events.Close()
 		_ = client.Close()
 	})
@@ -73,7 +73,7 @@ func (p *program) edge(ctx context.Context, o *edgeOptions, logger *slog.Logger)
 	return o.serveUntil(ctx, parts, health, events, logger)
 }
 
-func (o *edgeOptions) serveUntil(ctx context.Context, parts *replica.Parts, health *edgeHealth, events *sse.Handler, logger *slog.Logger) error {
+func (o *edgeOptions) serveUntil(ctx context.Context, parts *replica.Lifecycle, health *edgeHealth, events *sse.Handler, logger *slog.Logger) error {
 	select {
 	case <-ctx.Done():
 	case err := <-parts.Failed():

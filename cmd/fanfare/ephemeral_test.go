@@ -74,7 +74,7 @@ func TestEphemeralFramesWithoutAnswer(t *testing.T) {
 				return err
 			}
 		}
-		if err := call.Send(&fanfarev1.PublishStreamResponse{Number: 1, Outcome: &fanfarev1.PublishStreamResponse_Published{Published: &fanfarev1.PublishResponse{}}}); err != nil {
+		if err := call.Send(&fanfarev1.PublishStreamResponse{RequestId: 1, Outcome: &fanfarev1.PublishStreamResponse_Published{Published: &fanfarev1.PublishResponse{}}}); err != nil {
 			return err
 		}
 		return call.Send(failed(2, codes.InvalidArgument, fanfarev1.ErrorReason_ERROR_REASON_INVALID_FIELD))

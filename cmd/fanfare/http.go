@@ -63,7 +63,7 @@ type webServer struct {
 // chose it and its port is in use: a second server on a host needs another port
 // for clients, and should need nothing more. own is true if only this host, and none of
 // its browsers' foreign pages, may use it where it is bound to loopback: see ownHost.
-func (o *webOptions) startWeb(ctx context.Context, parts *replica.Parts, first http.Handler, own bool, logger *slog.Logger) (*webServer, error) {
+func (o *webOptions) startWeb(ctx context.Context, parts *replica.Lifecycle, first http.Handler, own bool, logger *slog.Logger) (*webServer, error) {
 	if o.http == httpOff {
 		return nil, nil
 	}

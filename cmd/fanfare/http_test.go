@@ -15,7 +15,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // page is what a server answered over HTTP.
@@ -36,21 +39,15 @@ func getFrom(t *testing.T, client *http.Client, url string, change ...func(*http
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	for _, c := range change {
 		c(request)
 	}
 	response, err := client.Do(request)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer response.Body.Close()
 	body, err := io.ReadAll(response.Body)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	p := page{status: response.StatusCode, header: response.Header, body: string(body)}
 	if strings.HasPrefix(response.Header.Get("Content-Type"), "application/json") {
 		if err := json.Unmarshal(body, &p.fields); err != nil {
@@ -89,7 +86,7 @@ func TestHealthOverHTTP(t *testing.T) {
 	}
 	p.signal(syscall.SIGTERM)
 	p.stderr.await(t, "draining")
-	eventually(t, "the page says that it drains", func() bool {
+	testenv.Eventually(t, "the page says that it drains", func() bool {
 		draining := get(t, url)
 		return draining.status == http.StatusServiceUnavailable && draining.fields["draining"] == true
 	})
@@ -149,9 +146,7 @@ func TestHealthForOtherNames(t *testing.T) {
 	}
 	remote := startEmbedded(t, "--http", "0.0.0.0:0", "--insecure-allow-remote")
 	_, port, err := net.SplitHostPort(strings.TrimSuffix(strings.TrimPrefix(healthURL(t, remote.stdout), "http://"), "/healthz"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	if p := get(t, "http://127.0.0.1:"+port+"/healthz", rebound); p.status != http.StatusOK {
 		t.Errorf("%+v", p)
 	}
@@ -205,13 +200,10 @@ func TestSilentHTTPClient(t *testing.T) {
 	s := startEmbedded(t)
 	address := strings.TrimSuffix(strings.TrimPrefix(healthURL(t, s.stdout), "http://"), "/healthz")
 	conn, err := net.Dial("tcp", address)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer conn.Close()
-	if _, err := io.WriteString(conn, "GET /healthz HTTP/1.1\r\n"); err != nil {
-		t.Fatal(err)
-	}
+	_, err = io.WriteString(conn, "GET /healthz HTTP/1.1\r\n")
+	require.NoError(t, err)
 	began := time.Now()
 	s.interrupt()
 	if code := s.end(); code != exitOK || time.Since(began) > patience/2 {
@@ -237,20 +229,12 @@ func TestAllowingOtherHostsOpensNoAddressThatNobodyChose(t *testing.T) {
 	} {
 		for _, name := range []string{"serve", "edge"} {
 			cmd, _, err := newProgram(nil, nil, nil, nil).rootCommand().Find([]string{name})
-			if err != nil {
-				t.Fatal(err)
-			}
-			if err := cmd.ParseFlags(c.args); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, err)
+			require.NoError(t, cmd.ParseFlags(c.args))
 			o := webOptions{maxConnections: 1, retry: time.Second}
-			if err := o.check(cmd, c.authenticates); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, o.check(cmd, c.authenticates))
 			remote, err := cmd.Flags().GetBool("insecure-allow-remote")
-			if err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, err)
 			if own := o.ownHost(c.authenticates, remote); own != c.own {
 				t.Errorf("%s %q, authentication %t: for this host only is %t", name, c.args, c.authenticates, own)
 			}

@@ -11,6 +11,10 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // 300 connections to the HTTP port that never finish their header took all file
@@ -25,18 +29,15 @@ func TestSlowHTTPClients(t *testing.T) {
 	before := openFiles(t)
 	for range clients {
 		conn, err := net.Dial("tcp", address)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		t.Cleanup(func() { conn.Close() })
-		if _, err := io.WriteString(conn, "GET /healthz HTTP/1.1\r\nHost: local"); err != nil {
-			t.Fatal(err)
-		}
+		_, err = io.WriteString(conn, "GET /healthz HTTP/1.1\r\nHost: local")
+		require.NoError(t, err)
 	}
 	// The clients' ends are of this process, too.
 	taken := func() int { return openFiles(t) - before - clients }
 	// About: connections of the start end meanwhile.
-	eventually(t, "as many are accepted as may be", func() bool { return taken() >= places-10 })
+	testenv.Eventually(t, "as many are accepted as may be", func() bool { return taken() >= places-10 })
 	mustRun(t, "", "publish", "c", "s", "--data", "x", "--server", s.address)
 	if n := taken(); n > places+10 { // and those of the publish
 		t.Errorf("%d files are open for %d clients", n, clients)
@@ -59,9 +60,7 @@ func TestSilentHTTPClients(t *testing.T) {
 	const clients, limit = 10 * webReserve, 5 * time.Second
 	for range clients {
 		conn, err := net.Dial("tcp", address)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		t.Cleanup(func() { conn.Close() })
 	}
 	began := time.Now()
@@ -81,8 +80,6 @@ func TestSilentHTTPClients(t *testing.T) {
 func openFiles(t *testing.T) int {
 	t.Helper()
 	entries, err := os.ReadDir("/dev/fd")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return len(entries)
 }

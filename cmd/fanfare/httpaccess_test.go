@@ -12,7 +12,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // secretFile is a file with a secret that tokens are signed with, and its key.
@@ -20,22 +23,16 @@ func secretFile(t *testing.T) (path string, key auth.Key) {
 	t.Helper()
 	path = filepath.Join(t.TempDir(), "secret")
 	secret := []byte(strings.Repeat("0123456789abcdef", 4))
-	if err := os.WriteFile(path, secret, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.WriteFile(path, secret, 0o600))
 	key, err := auth.ParseSecret("", secret)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return path, key
 }
 
 func signToken(t *testing.T, key auth.Key, lifetime time.Duration, permissions auth.Permissions) string {
 	t.Helper()
 	token, err := auth.Sign(key, auth.Grant{Subject: "ann", Lifetime: lifetime, Permissions: permissions})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return token
 }
 
@@ -46,9 +43,7 @@ func signToken(t *testing.T, key auth.Key, lifetime time.Duration, permissions a
 func TestTokensOverHTTP(t *testing.T) {
 	secret, key := secretFile(t)
 	signing := filepath.Join(t.TempDir(), "signing")
-	if err := os.WriteFile(signing, []byte(strings.Repeat("k", 40)), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.WriteFile(signing, []byte(strings.Repeat("k", 40)), 0o600))
 	s := startEmbedded(t, "--jwt-secret-file", secret, "--signed-url-key-file", signing, "--http-cookie", "session", "--log-level", "debug")
 	site := siteURL(t, s.stdout)
 	room := []auth.Permission{{Channel: "chat", Scope: "room-1"}}
@@ -146,7 +141,7 @@ func TestRefusalsOfSignedURLsHaveReasonsAndAreLogged(t *testing.T) {
 	room := auth.Permissions{Subscribe: []auth.Permission{{Channel: "chat", Scope: "room-1"}}}
 	reader, expired := signToken(t, key, time.Hour, room), signToken(t, key, time.Second, room)
 	const body = `{"streams": [{"channel": "chat", "scope": "room-1"}]}`
-	eventually(t, "a token expires", func() bool { return post(t, site+"/v1/signed-url", body, bearer(expired)).status != http.StatusOK })
+	testenv.Eventually(t, "a token expires", func() bool { return post(t, site+"/v1/signed-url", body, bearer(expired)).status != http.StatusOK })
 	for _, c := range []struct {
 		name, token, body   string
 		status              int
@@ -221,9 +216,7 @@ func TestEventStreamsEndWithTheirTokens(t *testing.T) {
 // What is wrong with the flags of HTTP is told with their names, and no key.
 func TestHTTPFlags(t *testing.T) {
 	short := filepath.Join(t.TempDir(), "short")
-	if err := os.WriteFile(short, []byte("hunter2"), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.WriteFile(short, []byte("hunter2"), 0o600))
 	key := writeFile(t, "key", strings.Repeat("k", 32))
 	for _, c := range []struct {
 		args []string

@@ -13,6 +13,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/gen/openapi"
 	"github.com/fanfare-io/fanfare/service/auth"
 )
@@ -163,21 +165,15 @@ func compressed(t *testing.T, bytesUnpacked int) string {
 	t.Helper()
 	var packed bytes.Buffer
 	w, err := gzip.NewWriterLevel(&packed, gzip.BestSpeed)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := io.WriteString(w, `{"frame": {"channel": "`); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
+	_, err = io.WriteString(w, `{"frame": {"channel": "`)
+	require.NoError(t, err)
 	block := bytes.Repeat([]byte("a"), 1<<20)
 	for range bytesUnpacked / len(block) {
-		if _, err := w.Write(block); err != nil {
-			t.Fatal(err)
-		}
+		_, err := w.Write(block)
+		require.NoError(t, err)
 	}
-	if err := w.Close(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, w.Close())
 	return packed.String()
 }
 
@@ -212,16 +208,12 @@ func TestForeignPagesOverHTTP(t *testing.T) {
 	}
 	preflight := func(origin string) (int, http.Header) {
 		request, err := http.NewRequestWithContext(t.Context(), http.MethodOptions, site+"/v1/publish", nil)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		request.Header.Set("Origin", origin)
 		request.Header.Set("Access-Control-Request-Method", "POST")
 		request.Header.Set("Access-Control-Request-Headers", "authorization,content-type")
 		response, err := (&http.Transport{DisableKeepAlives: true}).RoundTrip(request)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		response.Body.Close()
 		return response.StatusCode, response.Header
 	}
@@ -246,15 +238,11 @@ func TestDescriptionOfHTTP(t *testing.T) {
 	var description struct {
 		Paths map[string]map[string]json.RawMessage
 	}
-	if err := json.Unmarshal([]byte(served.body), &description); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, json.Unmarshal([]byte(served.body), &description))
 	var rules struct {
 		Rules []struct{ Get, Post, Put string }
 	}
-	if err := json.Unmarshal(openapi.Rules, &rules); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, json.Unmarshal(openapi.Rules, &rules))
 	for _, rule := range rules.Rules {
 		for method, path := range map[string]string{"get": rule.Get, "post": rule.Post, "put": rule.Put} {
 			if path != "" && description.Paths[path][method] == nil {
@@ -305,9 +293,7 @@ func TestParametersOfEventStreamsAreDescribed(t *testing.T) {
 			Parameters map[string]struct{ Name, In string }
 		}
 	}
-	if err := json.Unmarshal(openapi.Document, &description); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, json.Unmarshal(openapi.Document, &description))
 	refused := get(t, siteURL(t, s.stdout)+"/v1/streams?channel=c&nothing=1").problem(t)
 	list := regexp.MustCompile("none of (.*)").FindStringSubmatch(refused.Message)
 	if refused.Field != "nothing" || list == nil {

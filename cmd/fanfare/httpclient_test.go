@@ -15,9 +15,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	gosse "github.com/tmaxmax/go-sse"
 
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/transcode"
+	"github.com/fanfare-io/fanfare/service/gateway/transcode"
 )
 
 // siteURL is where a server says that it serves HTTP.
@@ -90,9 +91,7 @@ func open(t testing.TB, client *http.Client, url string, change ...func(*http.Re
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	for _, c := range change {
 		c(request)
 	}
@@ -194,9 +193,7 @@ func publishNumbers(t testing.TB, address, channel, scope string, from, below in
 func dialSite(t testing.TB, site string) net.Conn {
 	t.Helper()
 	conn, err := net.Dial("tcp", strings.TrimPrefix(site, "http://"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
 	return conn
 }
@@ -204,9 +201,7 @@ func dialSite(t testing.TB, site string) net.Conn {
 // cut waits until the other side has closed a connection, and returns what it had sent.
 func cut(t testing.TB, conn net.Conn) string {
 	t.Helper()
-	if err := conn.SetReadDeadline(time.Now().Add(patience)); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, conn.SetReadDeadline(time.Now().Add(patience)))
 	said, err := io.ReadAll(conn)
 	if timeout := net.Error(nil); errors.As(err, &timeout) && timeout.Timeout() {
 		t.Errorf("the connection was not cut within %s; it said %.300q", patience, said)

@@ -10,6 +10,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // What a client of HTTP/2 without TLS begins with, and a header that never ends (RFC 9113,
@@ -42,7 +44,7 @@ func TestClientsThatNeverAskKeepNobodyOut(t *testing.T) {
 				// An answer may be cut, as each that comes pushes out who asks for nothing for
 				// longest, but for streams. The next will do.
 				client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: patience}
-				eventually(t, "a probe is answered", func() bool {
+				testenv.Eventually(t, "a probe is answered", func() bool {
 					response, err := client.Get(site + "/healthz")
 					if err != nil {
 						return false
@@ -51,7 +53,7 @@ func TestClientsThatNeverAskKeepNobodyOut(t *testing.T) {
 					return response.StatusCode == http.StatusOK
 				})
 				var late net.Conn
-				eventually(t, "a browser comes in", func() bool {
+				testenv.Eventually(t, "a browser comes in", func() bool {
 					late = dialSite(t, site)
 					_ = late.SetDeadline(time.Now().Add(patience))
 					fmt.Fprint(late, "GET /v1/streams/c/s?from=live HTTP/1.1\r\nHost: localhost\r\n\r\n")

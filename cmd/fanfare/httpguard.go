@@ -11,7 +11,7 @@ import (
 
 	"github.com/rs/cors"
 
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/transcode"
+	"github.com/fanfare-io/fanfare/service/gateway/transcode"
 )
 
 // guardedWeb adds what every answer has, and answers where a handler panics. Nothing is

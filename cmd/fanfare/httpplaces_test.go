@@ -37,14 +37,14 @@ func TestNewHTTPClientTakesAPlace(t *testing.T) {
 				t.Errorf("waited for %s, and there was room", took)
 			}
 			conns = append(conns, conn)
-			elapse(time.Second)
+			time.Sleep(time.Second)
 		}
 		silent, answered, asking, young := conns[1], conns[0], conns[2], conns[3]
 		places.changed(answered, http.StateActive)
 		places.changed(answered, http.StateIdle)
-		elapse(time.Second)
+		time.Sleep(time.Second)
 		places.changed(asking, http.StateActive)
-		elapse(time.Second)
+		time.Sleep(time.Second)
 		// Nothing has happened on them for 5, 4, 2 and 1 seconds.
 		for i, want := range []*watchedConn{silent, young, answered, asking} {
 			conn, took := add()
@@ -62,7 +62,7 @@ func TestNewHTTPClientTakesAPlace(t *testing.T) {
 			// What it was doing when it lost its place makes it none.
 			places.changed(want, http.StateActive)
 			places.changed(want, http.StateClosed)
-			elapse(time.Millisecond)
+			time.Sleep(time.Millisecond)
 		}
 		if len(places.taken) != 4 {
 			t.Errorf("%d connections have a place", len(places.taken))
@@ -84,7 +84,7 @@ func TestHTTPStreamsKeepTheirPlaces(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		places := newWebPlaces(2, 3)
 		add := func() *watchedConn {
-			elapse(webPatience)
+			time.Sleep(webPatience)
 			conn := &watchedConn{}
 			places.changed(conn, http.StateNew)
 			return conn
@@ -133,6 +133,3 @@ func TestHTTPStreamsKeepTheirPlaces(t *testing.T) {
 		}
 	})
 }
-
-// elapse lets the clock of a synctest bubble, which no test waits for, run on.
-func elapse(d time.Duration) { <-time.After(d) }

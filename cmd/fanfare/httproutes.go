@@ -6,9 +6,9 @@ import (
 
 	"github.com/fanfare-io/fanfare/clientlib/browser"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
-	webconsole "github.com/fanfare-io/fanfare/cmd/fanfare/internal/console"
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/transcode"
 	"github.com/fanfare-io/fanfare/gen/openapi"
+	webconsole "github.com/fanfare-io/fanfare/service/gateway/console"
+	"github.com/fanfare-io/fanfare/service/gateway/transcode"
 )
 
 const (

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"connectrpc.com/connect"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -52,19 +53,16 @@ func TestSubscribeOverHTTP(t *testing.T) {
 			publish := remote[fanfarev1.PublishRequest, fanfarev1.PublishResponse](t, way, s, fanfarev1.FanfareService_Publish_FullMethodName)
 			frame := func(payload string) {
 				t.Helper()
-				request := &fanfarev1.PublishRequest{Frame: &fanfarev1.NewFrame{Channel: "c", Scope: scope, Payload: []byte(payload)}}
-				if _, err := publish.CallUnary(t.Context(), connect.NewRequest(request)); err != nil {
-					t.Fatal(err)
-				}
+				request := &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Scope: scope, Payload: []byte(payload)}}
+				_, err := publish.CallUnary(t.Context(), connect.NewRequest(request))
+				require.NoError(t, err)
 			}
 			frame("stored")
 			ctx, cancel := context.WithTimeout(t.Context(), patience)
 			defer cancel()
 			stream, err := remote[fanfarev1.SubscribeRequest, fanfarev1.SubscribeResponse](t, way, s, fanfarev1.FanfareService_Subscribe_FullMethodName).
 				CallServerStream(ctx, connect.NewRequest(&fanfarev1.SubscribeRequest{Channel: "c", Scope: scope}))
-			if err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, err)
 			defer stream.Close()
 			next := func() *fanfarev1.SubscribeResponse {
 				t.Helper()
@@ -118,9 +116,7 @@ func TestErrorsOverHTTP(t *testing.T) {
 			wantError(t, err, connect.CodeNotFound, "STREAM_NOT_FOUND")
 			stream, err := remote[fanfarev1.SubscribeRequest, fanfarev1.SubscribeResponse](t, way, s, fanfarev1.FanfareService_Subscribe_FullMethodName).
 				CallServerStream(t.Context(), connect.NewRequest(&fanfarev1.SubscribeRequest{}))
-			if err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, err)
 			defer stream.Close()
 			if stream.Receive() {
 				t.Errorf("received %v", stream.Msg())
@@ -152,22 +148,16 @@ func wantError(t *testing.T, err error, code connect.Code, reason string) {
 func TestGRPCOverHTTPPort(t *testing.T) {
 	s := startEmbedded(t)
 	conn, err := grpc.NewClient(strings.TrimPrefix(siteURL(t, s.stdout), "http://"), grpc.WithTransportCredentials(insecure.NewCredentials()))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	publishing, err := fanfarev1.NewFanfareServiceClient(conn).PublishStream(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	for i := range uint64(100) {
-		if err := publishing.Send(&fanfarev1.PublishStreamRequest{Number: i, Frame: &fanfarev1.NewFrame{Channel: "c", Scope: "s"}}); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, publishing.Send(&fanfarev1.PublishStreamRequest{RequestId: i, Frame: &fanfarev1.FrameInput{Channel: "c", Scope: "s"}}))
 		answer, err := publishing.Recv()
-		if err != nil || answer.GetNumber() != i || answer.GetPublished().GetPosition().GetSequence() != i+1 {
+		if err != nil || answer.GetRequestId() != i || answer.GetPublished().GetPosition().GetSequence() != i+1 {
 			t.Fatalf("answer %d: %v, %v", i, answer, err)
 		}
 	}

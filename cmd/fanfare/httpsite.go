@@ -17,10 +17,10 @@ import (
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/transcode"
 	"github.com/fanfare-io/fanfare/gen/openapi"
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/gateway/transcode"
 )
 
 const (

@@ -13,11 +13,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // Event streams are served by serve itself, on names that nobody has used before, by
@@ -95,9 +98,8 @@ func TestStreamsOutliveTimeouts(t *testing.T) {
 	var cutting sync.WaitGroup
 	for name, text := range slow {
 		conn := dialSite(t, site)
-		if _, err := io.WriteString(conn, text); err != nil {
-			t.Fatal(err)
-		}
+		_, err := io.WriteString(conn, text)
+		require.NoError(t, err)
 		if name == "the header" || name == "the body" {
 			// One byte at a time does not help.
 			cutting.Go(func() {
@@ -118,7 +120,7 @@ func TestStreamsOutliveTimeouts(t *testing.T) {
 	for until := began.Add(3*short.read + short.idle); time.Now().Before(until); <-again.C {
 		publish("again")
 	}
-	if err := publishing.Send(&fanfarev1.PublishStreamRequest{Frame: &fanfarev1.NewFrame{Channel: "another"}}); err != nil {
+	if err := publishing.Send(&fanfarev1.PublishStreamRequest{Frame: &fanfarev1.FrameInput{Channel: "another"}}); err != nil {
 		t.Errorf("the call that publishes: %v", err)
 	}
 	if answer, err := publishing.Recv(); err != nil || answer.GetPublished() == nil {
@@ -132,9 +134,7 @@ func TestStreamsOutliveTimeouts(t *testing.T) {
 	if frames[0] != "first" || len(frames) < 4 {
 		t.Errorf("the event stream got %q", frames)
 	}
-	if err := raw.SetReadDeadline(time.Now().Add(patience)); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, raw.SetReadDeadline(time.Now().Add(patience)))
 	// "last", in Base64.
 	if _, err := readUntil(raw, "bGFzdA=="); err != nil {
 		t.Errorf("the streaming call: %v", err)
@@ -147,12 +147,9 @@ func connectSubscribe(t *testing.T, site string) net.Conn {
 	conn := dialSite(t, site)
 	message := `{"channel":"c","scope":"s","live":true}`
 	body := "\x00\x00\x00\x00" + string(rune(len(message))) + message
-	if _, err := fmt.Fprintf(conn, "POST /fanfare.v1.FanfareService/Subscribe HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/connect+json\r\nContent-Length: %d\r\n\r\n%s", len(body), body); err != nil {
-		t.Fatal(err)
-	}
-	if err := conn.SetReadDeadline(time.Now().Add(patience)); err != nil {
-		t.Fatal(err)
-	}
+	_, err := fmt.Fprintf(conn, "POST /fanfare.v1.FanfareService/Subscribe HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/connect+json\r\nContent-Length: %d\r\n\r\n%s", len(body), body)
+	require.NoError(t, err)
+	require.NoError(t, conn.SetReadDeadline(time.Now().Add(patience)))
 	if said, err := readUntil(conn, "caughtUp"); err != nil {
 		t.Fatalf("%v after %q", err, said)
 	}
@@ -163,18 +160,12 @@ func connectSubscribe(t *testing.T, site string) net.Conn {
 func publishStream(t *testing.T, site string) grpc.BidiStreamingClient[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse] {
 	t.Helper()
 	conn, err := grpc.NewClient(strings.TrimPrefix(site, "http://"), grpc.WithTransportCredentials(insecure.NewCredentials()))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
 	stream, err := fanfarev1.NewFanfareServiceClient(conn).PublishStream(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	// It has begun.
-	if err := stream.Send(&fanfarev1.PublishStreamRequest{Frame: &fanfarev1.NewFrame{Channel: "another"}}); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, stream.Send(&fanfarev1.PublishStreamRequest{Frame: &fanfarev1.FrameInput{Channel: "another"}}))
 	if answer, err := stream.Recv(); err != nil || answer.GetPublished() == nil {
 		t.Fatalf("%v, %v", answer, err)
 	}
@@ -201,9 +192,8 @@ func answersNotTaken(t *testing.T, s *server, site string) {
 	conn := dialSite(t, site)
 	const pages = 30
 	request := "GET /v1/frames?channel=large HTTP/1.1\r\nHost: localhost\r\n\r\n"
-	if _, err := io.WriteString(conn, strings.Repeat(request, pages)); err != nil {
-		t.Error(err)
-	}
+	_, err := io.WriteString(conn, strings.Repeat(request, pages))
+	assert.NoError(t, err)
 	eventuallyCut := time.After(patience)
 	tick := time.NewTicker(50 * time.Millisecond)
 	defer tick.Stop()
@@ -253,7 +243,7 @@ func TestStreamsAmongManyConnections(t *testing.T) {
 		}
 	}
 	tabs[0].close()
-	eventually(t, "a place is free again", func() bool {
+	testenv.Eventually(t, "a place is free again", func() bool {
 		tab := open(t, nil, site+"/v1/streams/c/s")
 		defer tab.close()
 		return tab.next().Type != "fanfare.reconnect"
@@ -273,7 +263,7 @@ func TestEventStreamsAndCallsShareThePlaces(t *testing.T) {
 		t.Errorf("one too many: %+v", event)
 	}
 	call.Close()
-	eventually(t, "a place is free again", func() bool {
+	testenv.Eventually(t, "a place is free again", func() bool {
 		tab := open(t, nil, site+"/v1/streams/c/s")
 		defer tab.close()
 		return tab.next().Type != "fanfare.reconnect"
@@ -301,15 +291,12 @@ func TestDrainTellsEventStreams(t *testing.T) {
 		mustRun(t, strings.Repeat("x", 1<<20), "publish", "large", "s", "--server", b.address)
 	}
 	unread := dialSite(t, siteA)
-	if _, err := io.WriteString(unread, "GET /v1/streams/large/s HTTP/1.1\r\nHost: localhost\r\n\r\n"); err != nil {
-		t.Fatal(err)
-	}
+	_, err := io.WriteString(unread, "GET /v1/streams/large/s HTTP/1.1\r\nHost: localhost\r\n\r\n")
+	require.NoError(t, err)
 	raw := connectSubscribe(t, siteA)
 	publishNumbers(t, b.address, "c", "s", 0, before)
 	began := time.Now()
-	if err := a.command.Process.Signal(syscall.SIGTERM); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, a.command.Process.Signal(syscall.SIGTERM))
 	if err := a.end(); err != nil {
 		t.Errorf("the server ended with %v", err)
 	}
@@ -357,12 +344,10 @@ func TestCallsOverHTTPAreToldOfTheDrain(t *testing.T) {
 	if said, err := readUntil(unread, "\r\n\r\n"); err != nil || !strings.Contains(said, "200 OK") {
 		t.Fatalf("%v after %q", err, said)
 	}
-	if err := s.command.Process.Signal(syscall.SIGTERM); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, s.command.Process.Signal(syscall.SIGTERM))
 	for name, path := range map[string]string{"JSON": "/v1/publish", "Connect": "/fanfare.v1.FanfareService/Publish"} {
 		var refused page
-		eventually(t, name+" is refused", func() bool {
+		testenv.Eventually(t, name+" is refused", func() bool {
 			refused = post(t, site+path, publishJSON("c", "s", "x"))
 			return refused.status != http.StatusOK
 		})

@@ -9,8 +9,8 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/transcode"
 	"github.com/fanfare-io/fanfare/service"
+	"github.com/fanfare-io/fanfare/service/gateway/transcode"
 	"github.com/fanfare-io/fanfare/service/hub"
 )
 

@@ -9,7 +9,7 @@ import (
 	gosse "github.com/tmaxmax/go-sse"
 
 	"github.com/fanfare-io/fanfare/clientlib/sse"
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/transcode"
+	"github.com/fanfare-io/fanfare/service/gateway/transcode"
 )
 
 // Symptom: while a server waited for its database, an EventSource of another origin was

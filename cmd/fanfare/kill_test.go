@@ -2,19 +2,20 @@ package main
 
 import (
 	"math/rand/v2"
-	"os"
 	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials/insecure"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // A server on an embedded store is killed at random moments under heavy
@@ -23,7 +24,7 @@ import (
 // subscribers that resume from the positions they had are told of no gap.
 func TestKilledUnderLoad(t *testing.T) {
 	kills := 20
-	if os.Getenv("FANFARE_LONG") != "" {
+	if testenv.Long() {
 		kills = 100
 	}
 	dir := t.TempDir()
@@ -56,7 +57,7 @@ func TestKilledUnderLoad(t *testing.T) {
 // else depends on.
 func kill(t *testing.T, p *process, after time.Duration) {
 	t.Helper()
-	<-time.After(after)
+	time.Sleep(after)
 	p.signal(syscall.SIGKILL)
 	if err := p.end(); err == nil {
 		t.Fatal("the server ended before it was killed")
@@ -70,9 +71,7 @@ func dialQuickly(t *testing.T, address string) fanfarev1.FanfareServiceClient {
 		Backoff:           backoff.Config{BaseDelay: 5 * time.Millisecond, Multiplier: 1.2, MaxDelay: 50 * time.Millisecond},
 		MinConnectTimeout: time.Second,
 	}))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
 	return fanfarev1.NewFanfareServiceClient(conn)
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -40,7 +41,7 @@ func BenchmarkLatency(b *testing.B) {
 		began := time.Now()
 		answer := make(chan error, 1)
 		go func() {
-			_, err := publisher.Publish(ctx, &fanfarev1.PublishRequest{Frame: &fanfarev1.NewFrame{Channel: "bench", Payload: payload}})
+			_, err := publisher.Publish(ctx, &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "bench", Payload: payload}})
 			answered = append(answered, time.Since(began))
 			answer <- err
 		}()
@@ -112,9 +113,7 @@ func dialServer(t testing.TB, s *server) fanfarev1.FanfareServiceClient {
 	t.Helper()
 	c := connection{server: s.address}
 	conn, err := c.dial()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
 	return fanfarev1.NewFanfareServiceClient(conn)
 }
@@ -123,9 +122,7 @@ func awaitCaughtUp(t testing.TB, call grpc.ServerStreamingClient[fanfarev1.Subsc
 	t.Helper()
 	for {
 		response, err := call.Recv()
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if response.GetCaughtUp() != nil {
 			return
 		}

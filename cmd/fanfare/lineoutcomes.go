@@ -38,7 +38,7 @@ func newLineOutcomes(done string) *lineOutcomes {
 // add takes an answer and returns those that are settled by it, in the order of
 // their lines. An answer to what cannot have been sent is an error.
 func (o *lineOutcomes) add(answer *fanfarev1.PublishStreamResponse) (settled []*fanfarev1.PublishStreamResponse, err error) {
-	number := answer.GetNumber()
+	number := answer.GetRequestId()
 	if number < o.next || number-o.next >= maxLinesInFlight || o.waiting[number] != nil {
 		return nil, errStrayAnswer
 	}

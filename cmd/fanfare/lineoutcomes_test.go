@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -17,13 +18,13 @@ import (
 type lineAnswer = *fanfarev1.PublishStreamResponse
 
 func stored(line uint64) lineAnswer {
-	return &fanfarev1.PublishStreamResponse{Number: line, Outcome: &fanfarev1.PublishStreamResponse_Published{
+	return &fanfarev1.PublishStreamResponse{RequestId: line, Outcome: &fanfarev1.PublishStreamResponse_Published{
 		Published: &fanfarev1.PublishResponse{Position: &fanfarev1.Position{Epoch: 7, Sequence: line}},
 	}}
 }
 
 func failed(line uint64, code codes.Code, reason fanfarev1.ErrorReason) lineAnswer {
-	return &fanfarev1.PublishStreamResponse{Number: line, Outcome: &fanfarev1.PublishStreamResponse_Error{
+	return &fanfarev1.PublishStreamResponse{RequestId: line, Outcome: &fanfarev1.PublishStreamResponse_Error{
 		Error: &fanfarev1.Error{Code: int32(code), Reason: reason, Message: "bad luck"},
 	}}
 }
@@ -41,9 +42,7 @@ func unknown(line uint64) lineAnswer {
 // of it.
 func TestLinesSayWhatBecameOfThem(t *testing.T) {
 	draining, err := status.New(codes.Unavailable, "the server is going away").WithDetails(&errdetails.ErrorInfo{Reason: "DRAINING"})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	for name, c := range map[string]struct {
 		lines   int
 		answers []lineAnswer

@@ -34,7 +34,7 @@ var errStrayAnswer = errors.New("the server answered a line that waits for no an
 // lines are on their way.
 type lineRun struct {
 	call     fanfarev1.FanfareService_PublishStreamClient
-	template *fanfarev1.NewFrame
+	template *fanfarev1.FrameInput
 	// window holds one entry for each line that was sent and is not settled: the
 	// bytes of the input that it took.
 	window chan int64
@@ -56,7 +56,7 @@ type lineRun struct {
 
 // publishLines publishes each line of standard input as a frame like template,
 // in order, and prints the positions in that order.
-func (p *program) publishLines(ctx context.Context, o *publishOptions, template *fanfarev1.NewFrame) error {
+func (p *program) publishLines(ctx context.Context, o *publishOptions, template *fanfarev1.FrameInput) error {
 	conn, err := o.dial()
 	if err != nil {
 		return err
@@ -185,7 +185,7 @@ func (r *lineRun) send(ctx context.Context, input io.Reader) (sent sentLines) {
 		}
 		frame := proto.CloneOf(r.template)
 		frame.Payload = line
-		if r.call.Send(&fanfarev1.PublishStreamRequest{Number: sent.count + 1, Frame: frame}) != nil {
+		if r.call.Send(&fanfarev1.PublishStreamRequest{RequestId: sent.count + 1, Frame: frame}) != nil {
 			return sent // the receiver gets the status
 		}
 		sent.count++
@@ -301,7 +301,7 @@ func (r *lineRun) print(settled []*fanfarev1.PublishStreamResponse) error {
 		if answer.GetError() != nil {
 			continue
 		}
-		if err := r.printer.print(answer.GetPublished(), answer.GetNumber()); err != nil {
+		if err := r.printer.print(answer.GetPublished(), answer.GetRequestId()); err != nil {
 			return err
 		}
 	}

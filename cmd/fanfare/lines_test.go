@@ -6,6 +6,8 @@ import (
 	"io"
 	"strings"
 	"testing"
+
+	"github.com/stretchr/testify/require"
 )
 
 // readLines reads all lines with readLine.
@@ -18,9 +20,7 @@ func readLines(t testing.TB, input []byte, bufferBytes int) [][]byte {
 		if err == io.EOF {
 			return lines
 		}
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if line == nil {
 			t.Fatal("a line is nil, which would end the input")
 		}

@@ -7,6 +7,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -93,9 +94,7 @@ func TestLateAnswers(t *testing.T) {
 
 	// The kernel accepts and nobody speaks.
 	mute, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer mute.Close()
 	r = command(t, "", "publish", "c", "s", "--data", "x", "--timeout", "100ms", "--server", mute.Addr().String())
 	if r.code != exitFailed || !strings.Contains(r.stderr, "no connection to "+mute.Addr().String()+" was made in time (--timeout 100ms)") || strings.Contains(r.stderr, "stored") {

@@ -12,6 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
@@ -32,14 +34,14 @@ func newLineServer(t *testing.T, atOnce uint64) *lineServer {
 			if err != nil {
 				return err
 			}
-			if request.GetNumber() == atOnce+1 {
+			if request.GetRequestId() == atOnce+1 {
 				select {
 				case <-s.goOn:
 				case <-call.Context().Done():
 					return call.Context().Err()
 				}
 			}
-			if err := call.Send(published(request.GetNumber())); err != nil {
+			if err := call.Send(published(request.GetRequestId())); err != nil {
 				return err
 			}
 		}
@@ -49,7 +51,7 @@ func newLineServer(t *testing.T, atOnce uint64) *lineServer {
 }
 
 func published(number uint64) *fanfarev1.PublishStreamResponse {
-	return &fanfarev1.PublishStreamResponse{Number: number, Outcome: &fanfarev1.PublishStreamResponse_Published{
+	return &fanfarev1.PublishStreamResponse{RequestId: number, Outcome: &fanfarev1.PublishStreamResponse_Published{
 		Published: &fanfarev1.PublishResponse{Position: &fanfarev1.Position{Epoch: 7, Sequence: number}},
 	}}
 }
@@ -62,13 +64,9 @@ func linesFile(t *testing.T, n int) *os.File {
 	for i := range n {
 		fmt.Fprintf(&text, "%09d\n", i)
 	}
-	if err := os.WriteFile(path, []byte(text.String()), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.WriteFile(path, []byte(text.String()), 0o600))
 	file, err := os.Open(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { file.Close() })
 	return file
 }
@@ -120,9 +118,7 @@ func TestCounterOfLines(t *testing.T) {
 	s := newLineServer(t, 600)
 	console := newConsole(t, 80)
 	input, err := io.ReadAll(linesFile(t, 1000))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	r := startOnConsole(t, console, terminals{stdout: true, stderr: true}, nil, strings.NewReader(string(input)), "publish", "c", "s", "--lines", "--server", s.address)
 	console.await(t, `lines \(600, \d+ lines/(s|min)\) \[\d+s\]`)
 	close(s.goOn)

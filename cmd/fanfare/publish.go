@@ -94,9 +94,9 @@ printed; with --json it is null.`,
 }
 
 // frame makes the frame to publish, without its payload.
-func (o *publishOptions) frame(cmd *cobra.Command, args []string) (*fanfarev1.NewFrame, error) {
+func (o *publishOptions) frame(cmd *cobra.Command, args []string) (*fanfarev1.FrameInput, error) {
 	stream := streamOf(args)
-	frame := &fanfarev1.NewFrame{
+	frame := &fanfarev1.FrameInput{
 		Channel:        stream.Channel,
 		Scope:          stream.Scope,
 		ContentType:    o.contentType,
@@ -125,7 +125,7 @@ var fieldFlags = map[string]string{
 
 // checkFrame refuses what every server refuses. How large a payload may be only
 // the server knows.
-func checkFrame(frame *fanfarev1.NewFrame) error {
+func checkFrame(frame *fanfarev1.FrameInput) error {
 	publication := backlog.Publication{
 		Stream:         backlog.StreamName{Channel: frame.GetChannel(), Scope: frame.GetScope()},
 		ContentType:    frame.GetContentType(),
@@ -159,7 +159,7 @@ func parseHeaders(entries []string) (map[string]string, error) {
 }
 
 // publishOne publishes one frame and prints its position.
-func (p *program) publishOne(ctx context.Context, o *publishOptions, cmd *cobra.Command, frame *fanfarev1.NewFrame) error {
+func (p *program) publishOne(ctx context.Context, o *publishOptions, cmd *cobra.Command, frame *fanfarev1.FrameInput) error {
 	var err error
 	if frame.Payload, err = p.payload(ctx, o, cmd); err != nil {
 		return err

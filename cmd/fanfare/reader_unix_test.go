@@ -7,6 +7,7 @@ import (
 	"os"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 )
 
@@ -14,16 +15,12 @@ import (
 var outputs = map[string]func(t *testing.T) (reader, writer *os.File){
 	"pipe": func(t *testing.T) (reader, writer *os.File) {
 		reader, writer, err := os.Pipe()
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		return reader, writer
 	},
 	"socket": func(t *testing.T) (reader, writer *os.File) {
 		fds, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM, 0)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		return os.NewFile(uintptr(fds[0]), "reader"), os.NewFile(uintptr(fds[1]), "writer")
 	},
 }
@@ -83,9 +80,7 @@ func TestSubscribeInterruptedWithAReader(t *testing.T) {
 
 func TestWatchReaderOfWhatIsNoPipe(t *testing.T) {
 	file, err := os.Create(t.TempDir() + "/output")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer file.Close()
 	watchReader(file, func() { t.Error("a file has no reader that leaves") })()
 }

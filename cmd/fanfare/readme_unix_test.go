@@ -13,6 +13,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/stretchr/testify/require"
 )
 
 // example is a command line of a document and what it prints there.
@@ -22,9 +24,7 @@ type example struct{ command, output string }
 func examplesOf(t *testing.T, document, section string) (examples []example) {
 	t.Helper()
 	text, err := os.ReadFile(document)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	_, after, found := strings.Cut(string(text), "\n## "+section+"\n")
 	if !found {
 		t.Fatalf("%s has no section %q", document, section)
@@ -96,9 +96,7 @@ func printedUntil(t *testing.T, command, want string) string {
 	shell.WaitDelay = time.Second
 	stdout, stderr := newTranscript(), new(bytes.Buffer)
 	shell.Stdout, shell.Stderr = stdout, stderr
-	if err := shell.Start(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, shell.Start())
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)

@@ -4,18 +4,16 @@ import (
 	"debug/elf"
 	"os"
 	"testing"
+
+	"github.com/stretchr/testify/require"
 )
 
 // The program is one file that needs no other.
 func TestOneStaticFile(t *testing.T) {
 	path, err := binary()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	f, err := elf.Open(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer f.Close()
 	for _, program := range f.Progs {
 		if program.Type == elf.PT_INTERP || program.Type == elf.PT_DYNAMIC {

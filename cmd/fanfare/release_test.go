@@ -13,6 +13,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/stretchr/testify/require"
 )
 
 // A machine with Go and make alone: make run builds the program and serves.
@@ -34,9 +36,7 @@ func TestMakeRun(t *testing.T) {
 	if !strings.HasSuffix(position, "-1\n") {
 		t.Errorf("published at %q", position)
 	}
-	if err := syscall.Kill(-run.Process.Pid, syscall.SIGINT); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, syscall.Kill(-run.Process.Pid, syscall.SIGINT))
 	_ = p.end() // make says that it was interrupted
 	if log := p.stderr.String(); strings.Contains(log, "level=ERROR") || !strings.Contains(log, "draining") {
 		t.Errorf("the end was not orderly")
@@ -49,12 +49,8 @@ func onlyTools(t *testing.T, names ...string) string {
 	dir := t.TempDir()
 	for _, name := range names {
 		path, err := exec.LookPath(name)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := os.Symlink(path, filepath.Join(dir, name)); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
+		require.NoError(t, os.Symlink(path, filepath.Join(dir, name)))
 	}
 	return dir
 }
@@ -66,15 +62,11 @@ func TestHundredThousandLines(t *testing.T) {
 	dir := t.TempDir()
 	file := filepath.Join(dir, "lines")
 	input := manyLines(lines)
-	if err := os.WriteFile(file, input, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.WriteFile(file, input, 0o600))
 	s := startEmbeddedProcess(t, "--backlog", fmt.Sprint(lines))
 	publish := binaryCommand(t, "publish", "files", "lines", "--lines", "--server", s.address)
 	stdin, err := os.Open(file)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer stdin.Close()
 	publish.Stdin = stdin
 	began := time.Now()

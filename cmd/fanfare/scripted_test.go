@@ -8,6 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -35,9 +37,7 @@ type scriptedServer struct {
 func (s *scriptedServer) start(t *testing.T) *scriptedServer {
 	t.Helper()
 	lis, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	s.address = lis.Addr().String()
 	s.conns = make(chan *tappedConn, 16)
 	g := grpc.NewServer()
@@ -46,9 +46,7 @@ func (s *scriptedServer) start(t *testing.T) *scriptedServer {
 	go func() { served <- g.Serve(tappedListener{lis, s.conns}) }()
 	t.Cleanup(func() {
 		g.Stop()
-		if err := <-served; err != nil {
-			t.Error(err)
-		}
+		assert.NoError(t, <-served)
 	})
 	return s
 }

@@ -10,17 +10,17 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // edit returns a database URL with another part.
 func edit(t *testing.T, databaseURL string, change func(*url.URL)) string {
 	t.Helper()
 	u, err := url.Parse(databaseURL)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	change(u)
 	return u.String()
 }
@@ -63,23 +63,15 @@ func TestServeFailsFast(t *testing.T) {
 func requirePassword(t *testing.T, server *pgtest.Server, databaseURL string) {
 	t.Helper()
 	conn, err := pgx.Connect(t.Context(), databaseURL)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer conn.Close(t.Context())
 	var path string
-	if err := conn.QueryRow(t.Context(), `select current_setting('hba_file')`).Scan(&path); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, conn.QueryRow(t.Context(), `select current_setting('hba_file')`).Scan(&path))
 	rules, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	// The first rule that matches counts. The file keeps its owner.
 	rules = append([]byte("host all locked_out 127.0.0.1/32 scram-sha-256\n"), rules...)
-	if err := os.WriteFile(path, rules, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.WriteFile(path, rules, 0o600))
 	server.Restart("fast")
 }
 
@@ -151,9 +143,7 @@ func TestServeOnAUnixSocket(t *testing.T) {
 	if _, err := os.Lstat(path); !os.IsNotExist(err) {
 		t.Errorf("the socket is still there: %v", err)
 	}
-	if err := os.WriteFile(path, nil, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.WriteFile(path, nil, 0o600))
 	file := command(t, "", "serve", "--store", database, "--grpc", address)
 	if file.code != exitFailed || !strings.Contains(file.stderr, "is not a socket") {
 		t.Errorf("a file instead of a socket: %+v", file)
@@ -164,13 +154,9 @@ func TestServeOnAUnixSocket(t *testing.T) {
 func leaveStaleSocket(t *testing.T, path string) {
 	t.Helper()
 	lis, err := net.ListenUnix("unix", &net.UnixAddr{Name: path, Net: "unix"})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	lis.SetUnlinkOnClose(false)
-	if err := lis.Close(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, lis.Close())
 }
 
 func TestServeOnAnAddressInUse(t *testing.T) {
@@ -218,9 +204,7 @@ func TestServeOnPostgreSQL(t *testing.T) {
 	database := edit(t, pgtest.NewDatabase(t), func(u *url.URL) { u.User = url.UserPassword(u.User.Username(), "hunter2") })
 	s := startServer(t, database, "--replicas", "1000")
 	u, err := url.Parse(database)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	if out := s.stdout.String(); !strings.HasPrefix(out, "data in postgres://"+u.Host+u.Path+", schema fanfare\nhealth on ") {
 		t.Errorf("printed %q", out)
 	}
@@ -310,27 +294,12 @@ func TestDrainDelay(t *testing.T) {
 	s := startEmbedded(t, "--drain-delay", delay.String())
 	began := time.Now()
 	s.interrupt()
-	eventually(t, "NOT_SERVING", func() bool {
+	testenv.Eventually(t, "NOT_SERVING", func() bool {
 		return command(t, "", "health", "--server", s.address).stdout == "NOT_SERVING\n"
 	})
 	mustRun(t, "", "publish", "c", "s", "--data", "x", "--server", s.address)
 	mustRun(t, "", "health", "liveness", "--server", s.address)
 	if code := s.end(); code != exitOK || time.Since(began) < delay {
 		t.Errorf("exit code %d after %s", code, time.Since(began))
-	}
-}
-
-// eventually waits for a condition.
-func eventually(t *testing.T, what string, condition func() bool) {
-	t.Helper()
-	tick := time.NewTicker(20 * time.Millisecond)
-	defer tick.Stop()
-	deadline := time.After(patience)
-	for !condition() {
-		select {
-		case <-tick.C:
-		case <-deadline:
-			t.Fatalf("%s: not within %s", what, patience)
-		}
 	}
 }

@@ -5,6 +5,8 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+
+	"github.com/stretchr/testify/require"
 )
 
 // Symptom: where the umask lets others write, another user could connect to a new socket
@@ -12,9 +14,7 @@ import (
 func TestASocketHasItsModeFromTheBeginning(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "socket")
 	lis, err := bindSocket(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer lis.Close()
 	if info, err := os.Lstat(path); err != nil || info.Mode() != fs.ModeSocket|socketMode {
 		t.Errorf("%v, %v", info.Mode(), err)

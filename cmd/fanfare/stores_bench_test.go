@@ -85,7 +85,7 @@ func (s *storeBench) publishRate(b *testing.B, callers int) float64 {
 	for caller := range callers {
 		running.Go(func() {
 			for i := caller; time.Since(began) < benchDuration; i += callers {
-				frame := &fanfarev1.NewFrame{Channel: "publish", Scope: fmt.Sprint(i % 1000), Payload: payload}
+				frame := &fanfarev1.FrameInput{Channel: "publish", Scope: fmt.Sprint(i % 1000), Payload: payload}
 				if _, err := client.Publish(b.Context(), &fanfarev1.PublishRequest{Frame: frame}); err != nil {
 					b.Error(err)
 					return
@@ -146,8 +146,8 @@ func (s *storeBench) publishAll(b *testing.B, scope string, frames int) {
 	go func() {
 		payload := make([]byte, 200)
 		for i := range frames {
-			frame := &fanfarev1.NewFrame{Channel: "deliver", Scope: scope, Payload: payload}
-			if call.Send(&fanfarev1.PublishStreamRequest{Number: uint64(i), Frame: frame}) != nil {
+			frame := &fanfarev1.FrameInput{Channel: "deliver", Scope: scope, Payload: payload}
+			if call.Send(&fanfarev1.PublishStreamRequest{RequestId: uint64(i), Frame: frame}) != nil {
 				return // Recv says why
 			}
 		}
@@ -175,7 +175,7 @@ func (s *storeBench) latency(b *testing.B, q float64) float64 {
 		b.Fatal(err)
 	}
 	awaitCaughtUp(b, call)
-	frame := &fanfarev1.NewFrame{Channel: "latency", Scope: scope, Payload: make([]byte, 200)}
+	frame := &fanfarev1.FrameInput{Channel: "latency", Scope: scope, Payload: make([]byte, 200)}
 	tick := time.NewTicker(10 * time.Millisecond)
 	defer tick.Stop()
 	var took []time.Duration

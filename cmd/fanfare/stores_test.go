@@ -7,6 +7,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/stretchr/testify/require"
 )
 
 // launchAtHome starts a server on free ports with nothing configured but the
@@ -55,9 +57,7 @@ func TestServeWithNothingConfigured(t *testing.T) {
 // The data directory is the given one, or XDG's, or below the home directory.
 func TestDataDir(t *testing.T) {
 	here, err := os.Getwd()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	for _, c := range []struct {
 		given string
 		env   map[string]string
@@ -195,9 +195,7 @@ func TestFileInUse(t *testing.T) {
 	checkRefusal(t, command(t, "", "serve", "--store", "sqlite:"+file, "--grpc", "127.0.0.1:0", "--http", "off"), exitFailed, want)
 	checkRefusal(t, command(t, "", "migrate", "--store", "sqlite:"+file), exitFailed, want)
 	link := filepath.Join(t.TempDir(), "link.db")
-	if err := os.Symlink(file, link); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.Symlink(file, link))
 	checkRefusal(t, command(t, "", "serve", "--store", "sqlite:"+link, "--grpc", "127.0.0.1:0", "--http", "off"), exitFailed, []string{file, "in use"})
 	mustRun(t, "", "publish", "c", "s", "--data", "x", "--server", first.address)
 
@@ -227,9 +225,7 @@ func TestMigrateEmbedded(t *testing.T) {
 // A port that somebody else has is named with the flag that chooses another.
 func TestPortsInUse(t *testing.T) {
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer taken.Close()
 	address := taken.Addr().String()
 	for flag, other := range map[string]string{"grpc": "http", "http": "grpc"} {
@@ -252,9 +248,7 @@ func TestSocketWithoutDirectory(t *testing.T) {
 // A place that cannot be written to is named, with what to do.
 func TestPlacesThatCannotBeWritten(t *testing.T) {
 	obstacle := filepath.Join(t.TempDir(), "obstacle")
-	if err := os.WriteFile(obstacle, nil, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.WriteFile(obstacle, nil, 0o600))
 	r := command(t, "", "serve", "--data-dir", filepath.Join(obstacle, "data"))
 	checkRefusal(t, r, exitFailed, []string{filepath.Join(obstacle, "data"), obstacle + ": not a directory", "--data-dir"})
 	r = command(t, "", "serve", "--data-dir", obstacle)

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -120,7 +121,7 @@ func TestTerminalsAreSafe(t *testing.T) {
 		if _, err := call.Recv(); err != nil {
 			return err
 		}
-		return call.Send(&fanfarev1.PublishStreamResponse{Number: 1, Outcome: &fanfarev1.PublishStreamResponse_Error{
+		return call.Send(&fanfarev1.PublishStreamResponse{RequestId: 1, Outcome: &fanfarev1.PublishStreamResponse_Error{
 			Error: &fanfarev1.Error{Code: int32(codes.InvalidArgument), Message: valid},
 		}})
 	}
@@ -202,14 +203,10 @@ func TestNoticesOnATerminal(t *testing.T) {
 func TestIsTerminal(t *testing.T) {
 	console := newConsole(t, 80)
 	null, err := os.Open(os.DevNull)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer null.Close()
 	file, err := os.Create(filepath.Join(t.TempDir(), "file"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	file.Close()
 	if !isTerminal(console.device) || columns(console.device) != 80 {
 		t.Error("a terminal is taken for none")

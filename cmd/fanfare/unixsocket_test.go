@@ -11,6 +11,9 @@ import (
 	"strings"
 	"sync"
 	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 )
 
 // openSocket is listen for a socket of a test, which logs to log.
@@ -61,9 +64,7 @@ func TestServersThatStartAtTheSameTime(t *testing.T) {
 			t.Errorf("%d servers serve on one socket", len(open))
 		}
 		for _, lis := range open {
-			if err := lis.Close(); err != nil {
-				t.Error(err)
-			}
+			assert.NoError(t, lis.Close())
 		}
 		if t.Failed() {
 			return
@@ -83,9 +84,7 @@ func TestNothingButTheSocketIsLeft(t *testing.T) {
 	if info, err := entries[0].Info(); err != nil || info.Mode() != fs.ModeSocket|socketMode {
 		t.Errorf("%v, %v", info.Mode(), err)
 	}
-	if err := lis.Close(); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, lis.Close())
 	if entries, err := os.ReadDir(dir); err != nil || len(entries) != 0 {
 		t.Errorf("%v, %v", entries, err)
 	}
@@ -99,13 +98,9 @@ func TestNothingButTheSocketIsLeft(t *testing.T) {
 func TestTheSocketOfAnotherServerStays(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "fanfare.sock")
 	first := mustOpenSocket(t, path)
-	if err := os.Remove(path); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.Remove(path))
 	mustOpenSocket(t, path)
-	if err := first.Close(); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, first.Close())
 	conn, err := net.Dial("unix", path)
 	if err != nil {
 		t.Fatal("the second server cannot be reached any more:", err)
@@ -127,13 +122,10 @@ func TestDirectoriesOfOthersAreWarnedOf(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()
-			if err := os.Chmod(dir, test.mode); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, os.Chmod(dir, test.mode))
 			var log bytes.Buffer
-			if _, err := openSocket(t, filepath.Join(dir, "fanfare.sock"), &log); err != nil {
-				t.Fatal(err)
-			}
+			_, err := openSocket(t, filepath.Join(dir, "fanfare.sock"), &log)
+			require.NoError(t, err)
 			if warned := strings.Contains(log.String(), "level=WARN") && strings.Contains(log.String(), dir); warned != test.warn {
 				t.Errorf("the log:\n%s", &log)
 			}

@@ -10,6 +10,8 @@ import (
 	"path/filepath"
 	"syscall"
 	"testing"
+
+	"github.com/stretchr/testify/require"
 )
 
 // nobody is the user that tests run the program as when they run as root.
@@ -20,13 +22,9 @@ const nobody = 65534
 func publicDir(t *testing.T) string {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "fanfare-public-")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	if err := os.Chmod(dir, 0o755); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.Chmod(dir, 0o755))
 	return dir
 }
 
@@ -36,9 +34,7 @@ func giveAway(t *testing.T, path string) {
 	if os.Getuid() != 0 {
 		return
 	}
-	if err := os.Chown(path, nobody, nobody); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.Chown(path, nobody, nobody))
 }
 
 // unprivileged runs a command line of the built binary to its end, as a user who
@@ -49,9 +45,7 @@ func unprivileged(t *testing.T, args ...string) result {
 	if os.Getuid() == 0 {
 		// Where nobody may execute it.
 		path := filepath.Join(publicDir(t), "fanfare")
-		if err := os.Link(command.Path, path); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, os.Link(command.Path, path))
 		command = exec.Command(path, args...)
 		command.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: nobody, Gid: nobody}}
 		command.Dir = "/"
@@ -71,13 +65,9 @@ func TestPlacesWithoutRights(t *testing.T) {
 	for name, mode := range map[string]os.FileMode{"read only": 0o555, "no access": 0o000} {
 		t.Run(name, func(t *testing.T) {
 			dir := filepath.Join(publicDir(t), "data")
-			if err := os.Mkdir(dir, 0o700); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, os.Mkdir(dir, 0o700))
 			giveAway(t, dir)
-			if err := os.Chmod(dir, mode); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, os.Chmod(dir, mode))
 			checkRefusal(t, unprivileged(t, "serve", "--data-dir", dir), exitFailed, []string{dir})
 			below := filepath.Join(dir, "below")
 			checkRefusal(t, unprivileged(t, "serve", "--data-dir", below), exitFailed, []string{below, "permission denied", "--data-dir"})

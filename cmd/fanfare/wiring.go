@@ -21,7 +21,7 @@ import (
 
 // serve serves until ctx ends, then drains. It returns nil after an orderly end.
 func (p *program) serve(ctx context.Context, o *serveOptions, logger *slog.Logger) error {
-	parts := replica.NewParts()
+	parts := replica.NewLifecycle()
 	err := p.serveWith(ctx, o, parts, logger)
 	if errors.Is(err, service.ErrDrainIncomplete) {
 		// Calls still use the parts. The end of the process closes them.
@@ -32,7 +32,7 @@ func (p *program) serve(ctx context.Context, o *serveOptions, logger *slog.Logge
 }
 
 // serveWith is serve with the parts that the caller stops.
-func (p *program) serveWith(ctx context.Context, o *serveOptions, parts *replica.Parts, logger *slog.Logger) error {
+func (p *program) serveWith(ctx context.Context, o *serveOptions, parts *replica.Lifecycle, logger *slog.Logger) error {
 	verifier, err := o.auth.verifier(ctx, logger)
 	if err != nil {
 		return err
@@ -44,13 +44,13 @@ func (p *program) serveWith(ctx context.Context, o *serveOptions, parts *replica
 		if store, err = o.openSQLite(ctx, logger); err != nil {
 			return unlessEnding(ctx, err)
 		}
-		parts.AtEnd(store.Close)
+		parts.OnStop(store.Close)
 	}
 	lis, err := listen(ctx, "grpc", o.grpc, logger)
 	if err != nil {
 		return err
 	}
-	parts.AtEnd(func() { _ = lis.Close() })
+	parts.OnStop(func() { _ = lis.Close() })
 	web, err := o.web.startWeb(ctx, parts, o.waitingPage(logger), o.web.ownHost(o.auth.configured(), o.remote), logger)
 	if err != nil {
 		return err
@@ -63,7 +63,7 @@ func (p *program) serveWith(ctx context.Context, o *serveOptions, parts *replica
 		if store, err = o.awaitPostgreSQL(ctx, lis, logger); err != nil {
 			return unlessEnding(ctx, err)
 		}
-		parts.AtEnd(store.Close)
+		parts.OnStop(store.Close)
 	}
 	config := o.serviceConfig(logger)
 	config.Verifier = verifier
@@ -73,7 +73,7 @@ func (p *program) serveWith(ctx context.Context, o *serveOptions, parts *replica
 		if over, err = o.openSite(web, server, verifier, store.MaxFrameBytes, logger); err != nil {
 			return err
 		}
-		parts.AtEnd(func() { over.close(server.HTTPHandler()) })
+		parts.OnStop(func() { over.close(server.HTTPHandler()) })
 	}
 	return p.serveUntil(ctx, server, lis, over, o.drainDelay, parts, o.banner(lis, web), logger)
 }
@@ -124,7 +124,7 @@ func (o *serveOptions) awaitPostgreSQL(ctx context.Context, lis socket, logger *
 
 // serveUntil serves until ctx ends, which drains the server, or a part fails. It
 // prints the banner when the server is ready.
-func (p *program) serveUntil(ctx context.Context, server *service.Server, lis net.Listener, over *site, delay time.Duration, parts *replica.Parts, banner string, logger *slog.Logger) error {
+func (p *program) serveUntil(ctx context.Context, server *service.Server, lis net.Listener, over *site, delay time.Duration, parts *replica.Lifecycle, banner string, logger *slog.Logger) error {
 	g := grpc.NewServer(server.ServerOptions()...)
 	server.Register(g)
 	over.serveInside(g)
@@ -164,10 +164,10 @@ func (p *program) serveUntil(ctx context.Context, server *service.Server, lis ne
 // hubConfig is what a hub is configured with.
 func (o *serveOptions) hubConfig(logger *slog.Logger) hub.Config {
 	return hub.Config{
-		StatusNotices:    true,
-		AnnouncesNothing: o.pollInterval > 0,
+		StatusNotices: true,
+		PollOnly:      o.pollInterval > 0,
 		// 0 is the default: with announcements, looking is for safety only.
-		ReReadInterval: o.pollInterval,
+		ResyncInterval: o.pollInterval,
 		Logger:         logger,
 	}
 }

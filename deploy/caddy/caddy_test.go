@@ -24,6 +24,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
@@ -31,6 +32,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // patience bounds each wait.
@@ -38,7 +40,6 @@ const patience = 30 * time.Second
 
 func TestMain(m *testing.M) {
 	code := pgtest.Run(m)
-	servicetest.RemoveProgram()
 	os.Exit(code)
 }
 
@@ -50,16 +51,12 @@ type replica struct {
 
 func startReplica(t *testing.T, database string) *replica {
 	t.Helper()
-	process, err := servicetest.StartProcess(exec.Command(servicetest.Program(t), "serve", "--store", database,
+	process, err := servicetest.StartProcess(exec.Command(testenv.Build(t, "cmd/fanfare"), "serve", "--store", database,
 		"--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--drain-delay", "0"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(process.Kill)
 	address, err := process.AwaitReady(bounded(t))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	banner := regexp.MustCompile(`console on http://(\S+)/`).FindStringSubmatch(process.Log())
 	if banner == nil {
 		t.Fatalf("the replica serves nothing over HTTP:\n%s", process.Log())
@@ -82,9 +79,7 @@ func start(t *testing.T, replicas ...*replica) *proxy {
 		t.Fatal("FANFARE_TEST_CADDY names no Caddy")
 	}
 	text, err := os.ReadFile("Caddyfile")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	address := pgtest.FreeAddress(t)
 	_, port, _ := net.SplitHostPort(address)
 	edits := []string{"fanfare.example.com {", fmt.Sprintf(
@@ -104,15 +99,11 @@ func start(t *testing.T, replicas ...*replica) *proxy {
 	}
 	place := t.TempDir()
 	config := filepath.Join(place, "Caddyfile")
-	if err := os.WriteFile(config, text, 0o644); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, os.WriteFile(config, text, 0o644))
 	command := exec.Command(program, "run", "--config", config)
 	command.Env = append(os.Environ(), "XDG_DATA_HOME="+place, "XDG_CONFIG_HOME="+place)
 	process, err := servicetest.StartProcess(command)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() {
 		process.Kill()
 		if t.Failed() {
@@ -138,19 +129,13 @@ func start(t *testing.T, replicas ...*replica) *proxy {
 func (p *proxy) answer(method, path, body string) (int, string) {
 	p.t.Helper()
 	request, err := http.NewRequestWithContext(bounded(p.t), method, "https://"+p.address+path, strings.NewReader(body))
-	if err != nil {
-		p.t.Fatal(err)
-	}
+	require.NoError(p.t, err)
 	request.Header.Set("Content-Type", "application/json")
 	response, err := p.client.Do(request)
-	if err != nil {
-		p.t.Fatal(err)
-	}
+	require.NoError(p.t, err)
 	defer response.Body.Close()
 	text, err := io.ReadAll(response.Body)
-	if err != nil {
-		p.t.Fatal(err)
-	}
+	require.NoError(p.t, err)
 	return response.StatusCode, string(text)
 }
 
@@ -174,16 +159,12 @@ func (p *proxy) open(after string) *stream {
 	ctx, cancel := context.WithCancel(p.t.Context())
 	p.t.Cleanup(cancel)
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+p.address+"/v1/streams?channel=orders&scope=1", nil)
-	if err != nil {
-		p.t.Fatal(err)
-	}
+	require.NoError(p.t, err)
 	if after != "" {
 		request.Header.Set("Last-Event-ID", after)
 	}
 	response, err := p.client.Do(request)
-	if err != nil {
-		p.t.Fatal(err)
-	}
+	require.NoError(p.t, err)
 	if response.StatusCode != http.StatusOK {
 		p.t.Fatalf("an event stream is answered %s", response.Status)
 	}
@@ -265,8 +246,8 @@ func TestReplicasBehindCaddy(t *testing.T) {
 	}
 	everybodyGets("one")
 	everybodyGets("two")
-	if os.Getenv("FANFARE_LONG") != "" {
-		<-time.After(70 * time.Second)
+	if testenv.Long() {
+		time.Sleep(70 * time.Second)
 	}
 	everybodyGets("three")
 
@@ -310,9 +291,7 @@ func TestGRPCBehindCaddy(t *testing.T) {
 	p := start(t, a)
 	unverified := grpc.WithTransportCredentials(credentials.NewTLS(&tls.Config{InsecureSkipVerify: true}))
 	conn, err := grpc.NewClient(p.address, append(clientlib.DialOptions(), unverified)...)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
 	health, err := healthpb.NewHealthClient(conn).Check(bounded(t), &healthpb.HealthCheckRequest{})
 	if err != nil || health.GetStatus() != healthpb.HealthCheckResponse_SERVING {
@@ -323,9 +302,7 @@ func TestGRPCBehindCaddy(t *testing.T) {
 	orders := clientlib.Stream{Channel: "orders", Scope: "1"}
 	next := 0
 	for event, err := range client.Subscribe(bounded(t), orders, clientlib.Oldest()).All(bounded(t)) {
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		switch event := event.(type) {
 		case *clientlib.Frame:
 			if want := fmt.Sprint(next); string(event.Payload[:len(want)]) != want || len(event.Payload) != 1<<20 {
@@ -342,9 +319,8 @@ func TestGRPCBehindCaddy(t *testing.T) {
 		// The next one when this one has come.
 		payload := make([]byte, 1<<20)
 		copy(payload, fmt.Sprint(next))
-		if _, err := client.Publish(bounded(t), clientlib.NewFrame{Stream: orders, Payload: payload}); err != nil {
-			t.Fatal(err)
-		}
+		_, err := client.Publish(bounded(t), clientlib.FrameInput{Stream: orders, Payload: payload})
+		require.NoError(t, err)
 	}
 	t.Fatal("the subscription ended")
 }

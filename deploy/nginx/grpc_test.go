@@ -6,20 +6,20 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func dial(t *testing.T, address string) *grpc.ClientConn {
 	t.Helper()
 	conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
 	return conn
 }
@@ -49,24 +49,17 @@ func TestGRPCThroughNginx(t *testing.T) {
 		t.Errorf("health is %v, %v", health.GetStatus(), err)
 	}
 	subscription, err := client.Subscribe(ctx, &fanfarev1.SubscribeRequest{Channel: "orders"})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	// Each frame is published only when the one before it has come: none waits in the
 	// proxy for others.
-	if _, err := subscription.Recv(); err != nil {
-		t.Fatal(err)
-	}
+	_, err = subscription.Recv()
+	require.NoError(t, err)
 	publishing, err := client.PublishStream(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	// 3 MB, more than nginx takes of a request by default.
 	for n, payload := range []string{"a", "b", strings.Repeat("c", 1<<20), strings.Repeat("d", 1<<20), strings.Repeat("e", 1<<20)} {
-		err := publishing.Send(&fanfarev1.PublishStreamRequest{Number: uint64(n + 1), Frame: &fanfarev1.NewFrame{Channel: "orders", Payload: []byte(payload)}})
-		if err != nil {
-			t.Fatal(err)
-		}
+		err := publishing.Send(&fanfarev1.PublishStreamRequest{RequestId: uint64(n + 1), Frame: &fanfarev1.FrameInput{Channel: "orders", Payload: []byte(payload)}})
+		require.NoError(t, err)
 		if answer, err := publishing.Recv(); err != nil || answer.GetPublished() == nil {
 			t.Fatalf("frame %d is answered %v, %v", n, answer, err)
 		}
@@ -80,9 +73,7 @@ func nextFrame(t *testing.T, subscription grpc.ServerStreamingClient[fanfarev1.S
 	t.Helper()
 	for {
 		response, err := subscription.Recv()
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if frames := response.GetFrames(); len(frames) > 0 {
 			return frames[0]
 		}
@@ -101,9 +92,7 @@ func TestQuietStreamOfPublishesStays(t *testing.T) {
 	open := func(p *proxy) grpc.BidiStreamingClient[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse] {
 		t.Helper()
 		stream, err := fanfarev1.NewFanfareServiceClient(dial(t, p.grpc)).PublishStream(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		publish(t, stream, 1)
 		return stream
 	}
@@ -111,8 +100,8 @@ func TestQuietStreamOfPublishesStays(t *testing.T) {
 	if answer, err := doomed.Recv(); err == nil {
 		t.Errorf("a stream that says nothing is answered %v by an nginx that waits for a second", answer)
 	}
-	if inLongForm() {
-		<-time.After(70 * time.Second)
+	if testenv.Long() {
+		time.Sleep(70 * time.Second)
 	}
 	publish(t, quiet, 2)
 }
@@ -120,12 +109,10 @@ func TestQuietStreamOfPublishesStays(t *testing.T) {
 // publish publishes a frame and waits for the answer.
 func publish(t *testing.T, stream grpc.BidiStreamingClient[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse], number uint64) {
 	t.Helper()
-	frame := &fanfarev1.NewFrame{Channel: "orders", Payload: []byte("paid")}
-	if err := stream.Send(&fanfarev1.PublishStreamRequest{Number: number, Frame: frame}); err != nil {
-		t.Fatal(err)
-	}
+	frame := &fanfarev1.FrameInput{Channel: "orders", Payload: []byte("paid")}
+	require.NoError(t, stream.Send(&fanfarev1.PublishStreamRequest{RequestId: number, Frame: frame}))
 	answer, err := stream.Recv()
-	if err != nil || answer.GetPublished() == nil || answer.GetNumber() != number {
+	if err != nil || answer.GetPublished() == nil || answer.GetRequestId() != number {
 		t.Fatalf("frame %d is answered %v, %v", number, answer, err)
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -22,8 +23,6 @@ import (
 
 // patience bounds each wait.
 const patience = 30 * time.Second
-
-func inLongForm() bool { return os.Getenv("FANFARE_LONG") != "" }
 
 func TestMain(m *testing.M) {
 	code := pgtest.Run(m)
@@ -120,21 +119,15 @@ func (p *proxy) run(t *testing.T, files map[string]string) {
 	files["nginx.conf"] = strings.ReplaceAll(mainConfig, "PLACE", place)
 	for name, content := range files {
 		path := filepath.Join(place, name)
-		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
-			t.Fatal(err)
-		}
-		if err := os.WriteFile(path, []byte(content), 0o644); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, os.MkdirAll(filepath.Dir(path), 0o755))
+		require.NoError(t, os.WriteFile(path, []byte(content), 0o644))
 	}
 	args := []string{"-e", "stderr", "-p", place, "-c", filepath.Join(place, "nginx.conf")}
 	if out, err := exec.Command(program, append([]string{"-t"}, args...)...).CombinedOutput(); err != nil || strings.Contains(string(out), "[warn]") {
 		t.Fatalf("nginx -t: %v: %s", err, out)
 	}
 	process, err := servicetest.StartProcess(exec.Command(program, args...))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	p.process = process
 	t.Cleanup(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), patience)
@@ -170,9 +163,7 @@ func nth(t *testing.T, addresses []string, i int) string {
 func read(t *testing.T, name string) string {
 	t.Helper()
 	text, err := os.ReadFile(name)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return string(text)
 }
 

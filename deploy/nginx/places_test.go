@@ -5,9 +5,12 @@ import (
 	"net/http"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // Pages come and go while the listener is lost again and again, many of them before they
@@ -19,7 +22,7 @@ import (
 func TestPlacesAreGivenBack(t *testing.T) {
 	const places, pages = 10, 200
 	killEvery := 50 // each takes the longer to be back, the more often
-	if inLongForm() {
+	if testenv.Long() {
 		killEvery = 4
 	}
 	database := pgtest.NewDatabase(t)
@@ -30,9 +33,8 @@ func TestPlacesAreGivenBack(t *testing.T) {
 
 	for n := range pages {
 		if n%killEvery == 0 {
-			if _, err := db.KillBackends(ctx, "^fanfare-listen/"); err != nil {
-				t.Fatal(err)
-			}
+			_, err := db.KillBackends(ctx, "^fanfare-listen/")
+			require.NoError(t, err)
 		}
 		if n%3 == 0 {
 			leaveBeforeTheAnswer(ctx, t, nginx.http)
@@ -40,9 +42,8 @@ func TestPlacesAreGivenBack(t *testing.T) {
 		}
 		s := open(t, nginx.http, "places")
 		if n%3 == 1 {
-			if _, err := s.until("retry: "); err != nil {
-				t.Fatal(err)
-			}
+			_, err := s.until("retry: ")
+			require.NoError(t, err)
 		}
 		s.leave()
 		s.response.Body.Close()
@@ -87,9 +88,7 @@ func leaveBeforeTheAnswer(ctx context.Context, t *testing.T, address string) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(ctx)
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+"/v1/streams?channel=orders&scope=places", nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	asked := make(chan struct{})
 	go func() {
 		defer close(asked)

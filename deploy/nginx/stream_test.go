@@ -12,9 +12,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // edge serves event streams of one replica.
@@ -40,10 +43,9 @@ func newEdge(t *testing.T, replica *servicetest.Replica, config sse.Config) *edg
 
 func (e *edge) publish(scope, payload string) {
 	e.t.Helper()
-	frame := clientlib.NewFrame{Stream: clientlib.Stream{Channel: "orders", Scope: scope}, Payload: []byte(payload)}
-	if _, err := e.client.Publish(bounded(e.t), frame); err != nil {
-		e.t.Fatal(err)
-	}
+	frame := clientlib.FrameInput{Stream: clientlib.Stream{Channel: "orders", Scope: scope}, Payload: []byte(payload)}
+	_, err := e.client.Publish(bounded(e.t), frame)
+	require.NoError(e.t, err)
 }
 
 // stream is an event stream, as it arrives.
@@ -60,13 +62,9 @@ func open(t *testing.T, address, scope string) *stream {
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	t.Cleanup(cancel)
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+"/v1/streams?channel=orders&scope="+scope, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	response, err := new(http.Transport).RoundTrip(request)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() { response.Body.Close() })
 	return &stream{t: t, response: response, lines: bufio.NewReader(response.Body), leave: cancel}
 }
@@ -117,12 +115,11 @@ func TestFramesArriveAtOnce(t *testing.T) {
 			t.Errorf("%s: Cache-Control is %q", scope, got)
 		}
 		// The stream is empty, and yet its subscriber knows that it is in force.
-		if _, err := subscription.until("id: "); err != nil {
-			t.Fatal(err)
-		}
+		_, err := subscription.until("id: ")
+		require.NoError(t, err)
 		for n := range 10 {
-			if inLongForm() {
-				<-time.After(time.Second)
+			if testenv.Long() {
+				time.Sleep(time.Second)
 			}
 			began := time.Now()
 			payload := fmt.Sprintf("%s frame %06d", scope, n) // 20 bytes
@@ -138,7 +135,7 @@ func TestFramesArriveAtOnce(t *testing.T) {
 func TestQuietStreamStays(t *testing.T) {
 	const heartbeats = 8
 	beat, patience := 250*time.Millisecond, "1s"
-	if inLongForm() {
+	if testenv.Long() {
 		beat, patience = 2*time.Second, "5s"
 	}
 	replica := newReplica(t)
@@ -151,9 +148,8 @@ func TestQuietStreamStays(t *testing.T) {
 		t.Errorf("a stream without heartbeats gets %q", line)
 	}
 	for range heartbeats { // twice the proxy's patience and more
-		if _, err := stays.until(":"); err != nil {
-			t.Fatal(err)
-		}
+		_, err := stays.until(":")
+		require.NoError(t, err)
 	}
 	quick.publish("quiet", "at last")
 	stays.expect("data: at last")
@@ -185,22 +181,16 @@ func TestPageIsToldToComeAgain(t *testing.T) {
 		t.Errorf("all pages come at the same moment: %v", retries)
 	}
 	foreign, err := http.NewRequestWithContext(bounded(t), http.MethodGet, "http://"+nginx.http+"/v1/streams/orders", nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	foreign.Header.Set("Origin", "https://app.example.com")
 	answer, err := http.DefaultClient.Do(foreign)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	answer.Body.Close()
 	if h := answer.Header; answer.StatusCode != http.StatusOK || h.Get("Access-Control-Allow-Origin") != "https://app.example.com" || h.Get("Access-Control-Allow-Credentials") != "true" {
 		t.Errorf("a page of another origin is answered %s, %v", answer.Status, h)
 	}
 	response, err := http.Get("http://" + nginx.http + "/v1/stream?channel=orders")
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	response.Body.Close()
 	if response.StatusCode != http.StatusBadGateway {
 		t.Errorf("other requests are answered %s", response.Status)
@@ -231,14 +221,10 @@ func TestReplicaLearnsTheClientsAddress(t *testing.T) {
 	defer replica.Close()
 	nginx := start(t, upstreams{http: []string{strings.TrimPrefix(replica.URL, "http://")}})
 	request, err := http.NewRequestWithContext(bounded(t), http.MethodGet, "http://"+nginx.http+"/v1/streams", nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	request.Header.Set("X-Forwarded-For", "203.0.113.7")
 	response, err := http.DefaultTransport.RoundTrip(request)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	response.Body.Close()
 	http.DefaultClient.CloseIdleConnections()
 	got := <-headers
@@ -266,9 +252,7 @@ func TestKindsOfCallsAreToldApart(t *testing.T) {
 		"application/grpc;x=y":   http.StatusBadGateway,
 	} {
 		response, err := http.Post("http://"+nginx.http+"/fanfare.v1.FanfareService/Publish", contentType, strings.NewReader("{}"))
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		response.Body.Close()
 		if response.StatusCode != status || status == http.StatusOK && response.Header.Get("Seen") != contentType {
 			t.Errorf("%s is answered %s, as %q", contentType, response.Status, response.Header.Get("Seen"))

@@ -3,15 +3,16 @@ package main
 import (
 	"fmt"
 	"net/http"
-	"os"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/clientlib/browser/browsertest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // What a page shows.
@@ -187,9 +188,7 @@ func (s *site) aPageLoadedAgainDuringTrafficMissesNothing(t *testing.T, b *brows
 		expectAll(t, page, "after a reload", seen+3)
 	}
 	close(done)
-	if err := traffic.Wait(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, traffic.Wait())
 	expectAll(t, page, "in the end", written)
 }
 
@@ -302,8 +301,8 @@ func (s *site) aQuietPageStays(t *testing.T, b *browsertest.Browser) {
 	t.Helper()
 	page := s.open(t, b, "engine-room", "Ann")
 	defer page.Close()
-	if os.Getenv("FANFARE_LONG") != "" {
-		<-time.After(70 * time.Second)
+	if testenv.Long() {
+		time.Sleep(70 * time.Second)
 	}
 	last := browsertest.Eval[int](page, sequences+".at(-1)")
 	s.post(t, "engine-room", "at last")

@@ -14,8 +14,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // asProgram is a variable of the environment: where it is set, the tests' program is chat.
@@ -38,13 +41,11 @@ func startDemo(t *testing.T, args ...string) *site {
 	}
 	command := exec.Command(os.Args[0], append([]string{
 		"demo", "--database", pgtest.NewDatabase(t), "--site", "127.0.0.1:0", "--restart", "1h",
-		"--fanfare", servicetest.Program(t), "--nginx-config", "../../deploy/nginx",
+		"--fanfare", testenv.Build(t, "cmd/fanfare"), "--nginx-config", "../../deploy/nginx",
 	}, args...)...)
 	command.Env = append(os.Environ(), asProgram+"=1")
 	process, err := servicetest.StartProcess(command)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	s := &site{t: t, process: process}
 	t.Cleanup(func() {
 		if err := s.end(); err != nil {

@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/codes"
@@ -34,7 +36,6 @@ func TestMain(m *testing.M) {
 		return
 	}
 	code := browsertest.Run(run(func() int { return pgtest.Run(m) }))
-	servicetest.RemoveProgram()
 	if err := goleak.Find(); err != nil && code == 0 {
 		fmt.Fprintln(os.Stderr, err)
 		code = 1
@@ -57,13 +58,9 @@ func newChat(t *testing.T) (*pgxpool.Pool, *servicetest.Replica) {
 	for range 3 {
 		group.Go(func() error { return setUp(t.Context(), database) })
 	}
-	if err := group.Wait(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, group.Wait())
 	pool, err := connect(t.Context(), database)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(pool.Close)
 	return pool, replica
 }
@@ -127,9 +124,7 @@ func TestHistoryAndStreamFitTogether(t *testing.T) {
 			return nil
 		})
 	}
-	if err := errors.Join(writing.Wait(), pages.Wait()); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, errors.Join(writing.Wait(), pages.Wait()))
 }
 
 // follow subscribes as a page does, and checks that it has seen the messages 1 to last.
@@ -190,9 +185,7 @@ func TestMessageSentTwiceIsStoredOnce(t *testing.T) {
 			return err
 		})
 	}
-	if err := sending.Wait(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, sending.Wait())
 	if slices.Sort(positions); positions[0] != positions[4] {
 		t.Errorf("the answers are %v", positions)
 	}
@@ -204,9 +197,7 @@ func TestMessageSentTwiceIsStoredOnce(t *testing.T) {
 	if err != nil || len(shown) != 2 {
 		t.Fatalf("the history is %v, %v", shown, err)
 	}
-	if err := follow(ctx, client, nil, 2); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, follow(ctx, client, nil, 2))
 	other := newMessage("Ann", "something else")
 	other.Key = m.Key
 	if _, err := post(ctx, pool, "lobby", other); !errors.Is(err, errKeyUsed) {
@@ -248,14 +239,11 @@ func TestRoomsTellWhereTheyAre(t *testing.T) {
 	var last storedMessage
 	for range 3 {
 		var err error
-		if last, err = post(ctx, pool, "garden", newMessage("Ann", "hello")); err != nil {
-			t.Fatal(err)
-		}
+		last, err = post(ctx, pool, "garden", newMessage("Ann", "hello"))
+		require.NoError(t, err)
 	}
 	all, err := rooms(ctx, pool)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	want := []room{{"engine-room", "Engine room", "", 0}, {"garden", "Garden", last.position(), 3}, {"kitchen", "Kitchen", "", 0}, {"lobby", "Lobby", "", 0}}
 	if !slices.Equal(all, want) {
 		t.Errorf("the rooms are %v, want %v", all, want)

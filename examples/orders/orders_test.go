@@ -13,6 +13,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
@@ -41,13 +42,9 @@ func newDatabase(t *testing.T) string {
 // returns the application's connections.
 func newShop(t *testing.T, database string) *pgxpool.Pool {
 	t.Helper()
-	if err := setUp(t.Context(), database); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, setUp(t.Context(), database))
 	pool, err := connect(t.Context(), database)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(pool.Close)
 	return pool
 }
@@ -56,19 +53,13 @@ func newShop(t *testing.T, database string) *pgxpool.Pool {
 func committed(t *testing.T, database string) []change {
 	t.Helper()
 	conn, err := pgx.Connect(t.Context(), database)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer conn.Close(context.Background())
 	rows, err := conn.Query(t.Context(), `select order_id, version, status, cents, receipt from shop.order_log
 		order by pg_xact_commit_timestamp(xmin), log_id`)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	changes, err := pgx.CollectRows(rows, pgx.RowToStructByPos[change])
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return changes
 }
 
@@ -90,9 +81,7 @@ func follow(t *testing.T, addresses ...string) *following {
 	}
 	servers.InitialState(state)
 	conn, err := dial("replicas:///", grpc.WithResolvers(servers))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	f := &following{t: t, changes: make(chan change, 1000)} // more than any test makes
 	var logged bytes.Buffer
 	w := &watcher{
@@ -149,9 +138,7 @@ func hasReceipt(receipt string) func(change) bool {
 // before it never will.
 func mark(t *testing.T, pool *pgxpool.Pool, receipt string) {
 	t.Helper()
-	if err := (&till{pool: pool}).order(t.Context(), receipt); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, (&till{pool: pool}).order(t.Context(), receipt))
 }
 
 // Tills commit and roll back concurrently. Two subscribers, one from before the
@@ -173,12 +160,8 @@ func TestSubscribersSeeExactlyWhatCommitted(t *testing.T) {
 		return err
 	})
 	seen := early.until(func(c change) bool { return c.OrderID >= 10 })
-	if err := a.Stop(); err != nil {
-		t.Fatal(err)
-	}
-	if err := selling.Wait(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, a.Stop())
+	require.NoError(t, selling.Wait())
 	mark(t, pool, "marker")
 	late := follow(t, b.Addr)
 	seen = append(seen, early.until(hasReceipt("marker"))...)
@@ -302,9 +285,7 @@ func TestFailedAttemptsAreNotSeen(t *testing.T) {
 		_, err = tx.Exec(t.Context(), `do $$ begin raise 'ended for the sake of others' using errcode = '40001'; end $$`)
 		return err
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	mark(t, pool, "marker")
 	f := follow(t, replica.Addr)
 	defer f.stop()

@@ -5,6 +5,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/stretchr/testify/require"
 )
 
 // A cached token is refused as soon as it expires.
@@ -13,14 +15,12 @@ func TestCachedTokensExpire(t *testing.T) {
 		v := newVerifier(t, Config{Keys: secretSigner().keys(t, ""), Leeway: 10 * time.Second})
 		token := secretSigner().sign(t, claim("exp", time.Now().Add(20*time.Second).Unix()))
 		first, err := v.Verify(t.Context(), token)
-		if err != nil {
-			t.Fatal(err)
-		}
-		elapse(30*time.Second - time.Nanosecond)
+		require.NoError(t, err)
+		time.Sleep(30*time.Second - time.Nanosecond)
 		if again, err := v.Verify(t.Context(), token); again != first || err != nil {
 			t.Errorf("before the deadline: %v, %v; it is not cached", again, err)
 		}
-		elapse(time.Nanosecond)
+		time.Sleep(time.Nanosecond)
 		if _, err := v.Verify(t.Context(), token); !errors.Is(err, ErrExpired) {
 			t.Errorf("at the deadline: %v", err)
 		}
@@ -32,15 +32,14 @@ func TestCachedTokensAreVerifiedAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		v := newVerifier(t, Config{Keys: secretSigner().keys(t, "")})
 		token := secretSigner().sign(t)
-		if _, err := v.Verify(t.Context(), token); err != nil {
-			t.Fatal(err)
-		}
+		_, err := v.Verify(t.Context(), token)
+		require.NoError(t, err)
 		v.keys = ed25519Signer().keys(t, "")
-		elapse(cacheAge - time.Nanosecond)
+		time.Sleep(cacheAge - time.Nanosecond)
 		if _, err := v.Verify(t.Context(), token); err != nil {
 			t.Errorf("within a minute: %v", err)
 		}
-		elapse(time.Nanosecond)
+		time.Sleep(time.Nanosecond)
 		if _, err := v.Verify(t.Context(), token); !errors.Is(err, ErrInvalid) {
 			t.Errorf("after a minute: %v", err)
 		}
@@ -70,9 +69,6 @@ func TestCacheIsBounded(t *testing.T) {
 		t.Error("what is not used is kept")
 	}
 }
-
-// elapse lets the clock of a synctest bubble, which no test waits for, run on.
-func elapse(d time.Duration) { <-time.After(d) }
 
 func BenchmarkVerify(b *testing.B) {
 	for _, s := range []signer{secretSigner(), rsaSigner(), p256Signer(), ed25519Signer()} {

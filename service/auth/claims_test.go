@@ -10,6 +10,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/stretchr/testify/require"
 )
 
 // signText signs claims as they stand, which need not be what an encoder would write.
@@ -138,9 +140,7 @@ func FuzzClaims(f *testing.F) {
 		for name, date := range map[string]interface{ Unix() int64 }{"exp": c.ExpiresAt, "nbf": c.NotBefore, "iat": c.IssuedAt} {
 			var want *float64
 			if raw := exact[name]; raw != nil {
-				if err := json.Unmarshal(raw, &want); err != nil {
-					t.Fatal(err)
-				}
+				require.NoError(t, json.Unmarshal(raw, &want))
 			}
 			if none := reflect.ValueOf(date).IsNil(); none != (want == nil) {
 				t.Fatalf("%q: %s is %v", text, name, date)

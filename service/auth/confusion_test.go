@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/golang-jwt/jwt/v5"
+	"github.com/stretchr/testify/require"
 )
 
 var p256Curve = elliptic.P256()
@@ -133,9 +134,7 @@ func TestCurvesAreNotMixedUp(t *testing.T) {
 	token := forge(map[string]any{"alg": "ES384"}, func(text string) []byte {
 		digest := sha512.Sum384([]byte(text))
 		r, s, err := ecdsa.Sign(rand.Reader, p256Signer().key.(*ecdsa.PrivateKey), digest[:])
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		signature := make([]byte, 96)
 		r.FillBytes(signature[:48])
 		s.FillBytes(signature[48:])

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/golang-jwt/jwt/v5"
+	"github.com/stretchr/testify/require"
 )
 
 // secret is one of 32 bytes, the shortest there may be.
@@ -69,15 +70,11 @@ func (s signer) keys(t testing.TB, id string) []Key {
 	t.Helper()
 	if text, ok := s.key.([]byte); ok {
 		key, err := ParseSecret(id, text)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		return []Key{key}
 	}
 	keys, err := ParsePublicKeys(id, s.public())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return keys
 }
 
@@ -110,9 +107,7 @@ func (s signer) sign(t testing.TB, changes ...change) string {
 		c(token)
 	}
 	text, err := token.SignedString(s.key)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return text
 }
 
@@ -121,9 +116,7 @@ func newVerifier(t testing.TB, config Config) *Verifier {
 	t.Helper()
 	config.Logger = slog.New(slog.DiscardHandler)
 	v, err := NewVerifier(t.Context(), config)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return v
 }
 

@@ -21,6 +21,7 @@ import (
 
 	"github.com/MicahParks/jwkset"
 	"github.com/golang-jwt/jwt/v5"
+	"github.com/stretchr/testify/require"
 	"golang.org/x/time/rate"
 )
 
@@ -132,9 +133,8 @@ func TestKeysOfAnIssuerChange(t *testing.T) {
 	old, next := p256Signer(), ecSigner(jwt.SigningMethodES256, elliptic.P256())
 	i.serve(jwkSet(jwk(old, "old")))
 	v := newVerifier(t, Config{JWKSURL: i.url})
-	if _, err := v.Verify(t.Context(), old.sign(t, header("kid", "old"))); err != nil {
-		t.Fatal(err)
-	}
+	_, err := v.Verify(t.Context(), old.sign(t, header("kid", "old")))
+	require.NoError(t, err)
 	before := i.fetched.Load()
 	i.serve(jwkSet(jwk(next, "next")))
 	var all sync.WaitGroup
@@ -388,9 +388,7 @@ func TestLogHasNoSecretOfTheURLOfKeys(t *testing.T) {
 		JWKSURL: "http://hunter1:hunter2@" + place + "?api_key=hunter3&x=%68unter4",
 		Logger:  slog.New(slog.NewTextHandler(&log, nil)),
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	if text := log.String(); !strings.Contains(text, i.url) || !strings.Contains(text, "EOF") || strings.Contains(text, "unter") || strings.Contains(text, "api_key") {
 		t.Errorf("the log is %q", text)
 	}
@@ -467,22 +465,22 @@ func TestKeysAreFetchedAgainAndAgain(t *testing.T) {
 				t.Errorf("%s: %d fetches, the last that succeeded at %s, want %d and %s; %d keys", what, fetched.Load(), v.jwks.last, want, last, len(v.jwks.keys))
 			}
 		}
-		elapse(10*jwksRefresh + time.Second)
+		time.Sleep(10*jwksRefresh + time.Second)
 		kept := time.Now().Add(-time.Second)
 		look("in 50 min", 11, kept)
 		// They are tried for sooner while they cannot be fetched, and those that are known
 		// stay, however long that takes.
 		status.Store(http.StatusBadGateway)
-		elapse(jwksRefresh + 24*time.Hour)
+		time.Sleep(jwksRefresh + 24*time.Hour)
 		failed := 24*int64(time.Hour/jwksRetry) + 1
 		look("in a day without the issuer", 11+failed, kept)
 		if _, err := v.Verify(t.Context(), p256Signer().sign(t, header("kid", "ec"))); err != nil {
 			t.Errorf("a day after the last fetch: %v", err)
 		}
 		status.Store(http.StatusOK)
-		elapse(jwksRetry)
+		time.Sleep(jwksRetry)
 		look("when it is back", 12+failed, time.Now().Add(-time.Second))
-		elapse(jwksRefresh)
+		time.Sleep(jwksRefresh)
 		look("afterwards", 13+failed, time.Now().Add(-time.Second))
 	})
 }

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"github.com/golang-jwt/jwt/v5"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 )
 
 // Symptom: every token was refused after the issuer's proxy had answered 200 and
@@ -86,9 +88,8 @@ func TestCertificatesInASetDoNotMatter(t *testing.T) {
 	i := startIssuer(t)
 	i.serve(jwkSet(jwk(p256Signer(), "ec", "x5t", "not-a-thumbprint", "x5t#S256", "neither", "x5u", "http://127.0.0.1:1/")))
 	v := newVerifier(t, Config{JWKSURL: i.url})
-	if _, err := v.Verify(t.Context(), p256Signer().sign(t, header("kid", "ec"))); err != nil {
-		t.Error(err)
-	}
+	_, err := v.Verify(t.Context(), p256Signer().sign(t, header("kid", "ec")))
+	assert.NoError(t, err)
 }
 
 // Two keys of one kid are both tried, as when an issuer replaces one and keeps its name.
@@ -120,9 +121,8 @@ func TestKeysOfTheTokensNameAreTriedFirst(t *testing.T) {
 		ofFiles = append(ofFiles, newEd25519Signer().keys(t, "")...)
 	}
 	v := newVerifier(t, Config{JWKSURL: i.url, Keys: ofFiles})
-	if _, err := v.Verify(t.Context(), ed25519Signer().sign(t, header("kid", "last"))); err != nil {
-		t.Error(err)
-	}
+	_, err := v.Verify(t.Context(), ed25519Signer().sign(t, header("kid", "last")))
+	assert.NoError(t, err)
 }
 
 // Symptom: while the issuer did not answer, callers with tokens of a key in a file waited
@@ -136,9 +136,8 @@ func TestTokensOfFilesDoNotWaitForAnIssuer(t *testing.T) {
 	defer close(release)
 	begun := time.Now()
 	for _, token := range []string{p256Signer().sign(t, header("kid", "file")), ed25519Signer().sign(t), ed25519Signer().sign(t, header("kid", "any"))} {
-		if _, err := v.Verify(t.Context(), token); err != nil {
-			t.Error(err)
-		}
+		_, err := v.Verify(t.Context(), token)
+		assert.NoError(t, err)
 	}
 	if fetched := i.fetched.Load(); fetched != 1 {
 		t.Errorf("the issuer was asked %d times, after %s", fetched, time.Since(begun))
@@ -171,9 +170,7 @@ func TestLogTellsOfFetches(t *testing.T) {
 	i.answer(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
 	var log bytes.Buffer
 	v, err := NewVerifier(t.Context(), Config{JWKSURL: i.url, Logger: slog.New(slog.NewTextHandler(&log, nil))})
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	look := func(kid string, want string) {
 		t.Helper()
 		log.Reset()

@@ -10,6 +10,8 @@ import (
 	"encoding/pem"
 	"strings"
 	"testing"
+
+	"github.com/stretchr/testify/require"
 )
 
 func TestSecretsThatAreRefused(t *testing.T) {
@@ -44,9 +46,7 @@ func TestLineBreakIsNotPartOfASecret(t *testing.T) {
 	t.Parallel()
 	for _, ending := range []string{"\n", "\r\n"} {
 		key, err := ParseSecret("", append(bytes.Clone(secret), ending...))
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		if _, err := newVerifier(t, Config{Keys: []Key{key}}).Verify(t.Context(), secretSigner().sign(t)); err != nil {
 			t.Errorf("with %q: %v", ending, err)
 		}

@@ -7,6 +7,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/stretchr/testify/require"
 )
 
 func TestTokensOfEveryKindOfKey(t *testing.T) {
@@ -200,9 +202,7 @@ func TestSignedTokensAreValid(t *testing.T) {
 	v := newVerifier(t, Config{Keys: []Key{key}, Issuer: "me", Audience: "it"})
 	grant := Grant{Subject: "s", Issuer: "me", Audience: "it", Lifetime: time.Minute, Permissions: Permissions{Admin: true}}
 	token, err := Sign(key, grant)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	identity, err := v.Verify(t.Context(), token)
 	if err != nil || identity.Subject != "s" || !identity.Allows(Admin, "", "") || identity.AllowsAny(Subscribe) {
 		t.Errorf("got %+v, %v", identity, err)

@@ -157,7 +157,7 @@ func TestPagesReadAheadDoNotOutliveTheirStream(t *testing.T) {
 	}{
 		{"trimmed", func(r *rig) {
 			r.store.trim(orders, 20)
-			r.hub.Hint()
+			r.hub.Resync()
 		}, GapTrimmed},
 		{"closed, and trimmed", func(r *rig) {
 			r.bus.close(orders)

@@ -96,7 +96,7 @@ func newAnswer(t *tail, after backlog.Position, start Start, head backlog.Positi
 
 // verdictLocked turns a verdict on a load that was just integrated into an
 // answer.
-func (s *stream) verdictLocked(v Verdict, state backlog.StreamState) answer {
+func (s *stream) verdictLocked(v StartResult, state backlog.StreamState) answer {
 	a := answer{tail: s.current, after: v.After, gap: v.Gap}
 	if state.Closed && !v.Waits && s.closed != nil {
 		a.tail = s.closed
@@ -120,7 +120,7 @@ func (s *stream) judgeLocked(batch []*pending, l backlog.Loaded, listening uint6
 	lacks := s.lacksLocked(l)
 	awaited := lacks && !s.hub.away.Load()
 	for _, p := range batch {
-		v := Judge(p.start, l)
+		v := ResolveStart(p.start, l)
 		if v.Lacks != 0 {
 			p.start = behind(v.Lacks)
 			s.pending = append(s.pending, p)
@@ -186,7 +186,7 @@ func (s *stream) failLocked(batch []*pending, err error, hooks *hooks) (waiting 
 	for _, p := range batch {
 		switch {
 		case p.sub.closed:
-		case !p.first, errors.Is(err, backlog.ErrOtherServer) && now.Before(p.until):
+		case !p.first, errors.Is(err, backlog.ErrOriginMismatch) && now.Before(p.until):
 			s.pending = append(s.pending, p)
 		default:
 			p.sub.err = err

@@ -39,7 +39,7 @@ func (r *roster) remove(s *Subscription) {
 //
 // If all wait at the end of the tail, that takes no time. Otherwise every subscription
 // is looked at, some at a time, so that deliveries go on in between.
-func (h *Hub) Behind(state *backlog.StreamState) uint64 {
+func (h *Hub) MaxLag(state *backlog.StreamState) uint64 {
 	s := h.resident(state.Stream)
 	if s == nil {
 		return 0
@@ -95,9 +95,9 @@ func (t *tail) unseen(state *backlog.StreamState) uint64 {
 	switch {
 	case t.ending != 0 || !state.Exists:
 		return 0
-	case t.own == state.OwnEpoch:
+	case t.own == state.StreamEpoch:
 		return minus(state.Head.Sequence, t.head.Sequence)
-	case t.own == 0 && !state.Closed && t.successorOf != state.OwnEpoch:
+	case t.own == 0 && !state.Closed && t.successorOf != state.StreamEpoch:
 		return state.Head.Sequence
 	}
 	return 0

@@ -13,7 +13,7 @@ func (r *rig) behind(name backlog.StreamName) uint64 {
 	r.store.mu.Lock()
 	state := r.store.stateLocked(name)
 	r.store.mu.Unlock()
-	return r.hub.Behind(&state)
+	return r.hub.MaxLag(&state)
 }
 
 func (r *rig) wantBehind(name backlog.StreamName, want uint64, when string) {
@@ -198,7 +198,7 @@ func BenchmarkBehind(b *testing.B) {
 			chunks := 0
 			b.ResetTimer()
 			for range b.N {
-				if got := r.hub.Behind(&state); got != want {
+				if got := r.hub.MaxLag(&state); got != want {
 					b.Fatalf("%d behind, want %d", got, want)
 				}
 				chunks += (subscribers + behindChunk - 1) / behindChunk

@@ -16,7 +16,7 @@ func (r *rig) setBounds(backlogFrames uint64, age time.Duration) {
 	r.t.Helper()
 	r.store.setBounds(backlogFrames, age)
 	r.bus.sinkHint()
-	<-time.After(hintPause) // in the bubble: hints a moment apart are taken together
+	time.Sleep(hintPause) // in the bubble: hints a moment apart are taken together
 	synctest.Wait()
 }
 
@@ -168,7 +168,7 @@ func TestChangedBoundsOfAClosedStream(t *testing.T) {
 // A read that began before a policy was set and ends after one that began later
 // must not bring the old bounds back.
 func TestReadThatAHintOvertakes(t *testing.T) {
-	bubble(t, Config{ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+	bubble(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 		r.publishMany(orders, 0, 20)
 		r.subscribe(orders, Oldest()).caughtUp()
 		r.store.trim(orders, 15) // so that what precedes has to be looked up
@@ -187,7 +187,7 @@ func TestReadThatAHintOvertakes(t *testing.T) {
 // A hint that comes during a stream's first load is not lost: the load may have
 // read what was before.
 func TestHintDuringTheFirstLoad(t *testing.T) {
-	bubble(t, Config{ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+	bubble(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 		r.publishMany(orders, 0, 20)
 		var held atomic.Bool
 		r.store.after = func(string) {

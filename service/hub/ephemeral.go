@@ -189,7 +189,7 @@ func (s *stream) markLocked(ephemeral bool, hooks *hooks) {
 
 // unannouncedLocked reports whether the stream carries ephemeral frames that nobody
 // gets, because nothing is announced.
-func (s *stream) unannouncedLocked() bool { return s.marked && s.hub.cfg.AnnouncesNothing }
+func (s *stream) unannouncedLocked() bool { return s.marked && s.hub.cfg.PollOnly }
 
 // noteOutagesLocked tells the subscriptions of a marked stream of outages that the
 // hub has counted and the stream does not know of. It returns true if it told

@@ -9,6 +9,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -213,9 +215,7 @@ func TestEphemeralFramesCountInTheTotal(t *testing.T) {
 				case !ok || err != nil:
 					t.Fatalf("a stalled subscription went on without its frames: %v, %v", ok, err)
 				default:
-					if err := s.take(d); err != nil {
-						t.Fatal(err)
-					}
+					require.NoError(t, s.take(d))
 				}
 				if len(s.ephemeral) == 100 {
 					break

@@ -61,7 +61,7 @@ func sorted(list []string) map[string]bool {
 // lost, and with it maybe ephemeral frames before it.
 func TestCloseThatIsNeverAnnounced(t *testing.T) {
 	for _, reopened := range []bool{false, true} {
-		bubble(t, Config{ReReadInterval: 10 * time.Second}, func(t *testing.T, r *rig) {
+		bubble(t, Config{ResyncInterval: 10 * time.Second}, func(t *testing.T, r *rig) {
 			r.ephemeralMany(orders, 0, 1)
 			r.publishMany(orders, 0, 3)
 			s := r.subscribe(orders, Oldest())
@@ -93,7 +93,7 @@ func TestCloseThatIsNeverAnnounced(t *testing.T) {
 // the end does not wait.
 func TestCloseInAnOutage(t *testing.T) {
 	for _, marked := range []bool{false, true} {
-		bubble(t, Config{ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+		bubble(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 			if marked {
 				r.ephemeralMany(orders, 0, 1)
 			}
@@ -151,7 +151,7 @@ func TestCloseRightAfterAnOutage(t *testing.T) {
 func TestEphemeralFrameAndCloseBeforeTheRefresh(t *testing.T) {
 	for _, restarted := range []bool{false, true} {
 		for _, waiting := range []bool{false, true} {
-			bubble(t, Config{ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+			bubble(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 				if !waiting {
 					r.publishMany(orders, 0, 3)
 				}

@@ -7,6 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -151,12 +153,8 @@ func TestEphemeralFramesWaitForTheReplay(t *testing.T) {
 					want := append(numbers(100, 900), r.mixedMany(orders, 1000, 300)...)
 					for len(s.all) < len(want) {
 						d, err := s.sub.Next(t.Context(), maxBytes)
-						if err != nil {
-							t.Fatal(err)
-						}
-						if err := s.take(d); err != nil {
-							t.Fatal(err)
-						}
+						require.NoError(t, err)
+						require.NoError(t, s.take(d))
 					}
 					expect(t, s.all, want)
 					if _, ok := s.notices[0].(CaughtUp); !ok || len(s.notices) != 1 {
@@ -197,7 +195,7 @@ func TestEphemeralSeamUnderSilence(t *testing.T) {
 		payload := fmt.Sprint("round ", i)
 		acked, published := make(chan struct{}), make(chan bool)
 		go func() {
-			<-time.After(delay)
+			time.Sleep(delay)
 			select {
 			case <-acked:
 				r.bus.publishEphemeral(name, payload)
@@ -275,7 +273,7 @@ func TestEphemeralFrameBehind(t *testing.T) {
 // An ephemeral frame tells of the durable ones that it follows, if their own
 // announcements were lost.
 func TestEphemeralFrameAhead(t *testing.T) {
-	bubble(t, Config{ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+	bubble(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 		r.publishMany(orders, 0, 3)
 		s := r.subscribe(orders, Oldest())
 		s.caughtUp()
@@ -295,7 +293,7 @@ func TestEphemeralFrameAhead(t *testing.T) {
 // What an ephemeral frame follows may be nowhere. It is not lost for that, does
 // not hold up what comes after it, and does not have the stream read for ever.
 func TestEphemeralFrameThatFollowsNothing(t *testing.T) {
-	bubble(t, Config{ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+	bubble(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 		r.publishMany(orders, 0, 3)
 		s := r.subscribe(orders, Oldest())
 		s.caughtUp()

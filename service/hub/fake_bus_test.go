@@ -14,10 +14,10 @@ import (
 // another order, or never.
 type fakeBus struct {
 	store *fakeStore
-	sink  Sink
+	sink  backlog.Sink
 
 	mu        sync.Mutex
-	listening backlog.Listening
+	listening backlog.ListenSession
 	last      uint64
 	changed   chan struct{}
 	holding   bool
@@ -35,29 +35,29 @@ func newFakeBus(store *fakeStore) *fakeBus {
 	return &fakeBus{store: store, changed: make(chan struct{})}
 }
 
-func (b *fakeBus) Ensure(ctx context.Context) (backlog.Listening, error) {
+func (b *fakeBus) Ensure(ctx context.Context) (backlog.ListenSession, error) {
 	for {
 		b.mu.Lock()
 		l, changed := b.listening, b.changed
 		b.mu.Unlock()
-		if l.Number != 0 {
+		if l.ID != 0 {
 			return l, nil
 		}
 		select {
 		case <-changed:
 		case <-ctx.Done():
-			return backlog.Listening{}, ctx.Err()
+			return backlog.ListenSession{}, ctx.Err()
 		}
 	}
 }
 
-func (b *fakeBus) Current() backlog.Listening {
+func (b *fakeBus) Current() backlog.ListenSession {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.listening
 }
 
-func (b *fakeBus) changeLocked(l backlog.Listening) {
+func (b *fakeBus) changeLocked(l backlog.ListenSession) {
 	b.listening = l
 	close(b.changed)
 	b.changed = make(chan struct{})
@@ -75,9 +75,9 @@ func (b *fakeBus) listenLocked() {
 	origin := b.store.origin
 	b.store.mu.Unlock()
 	b.last++
-	l := backlog.Listening{Number: b.last, Origin: origin}
+	l := backlog.ListenSession{ID: b.last, Origin: origin}
 	b.changeLocked(l)
-	b.sink.Listening(l)
+	b.sink.OnListen(l)
 }
 
 // kill ends the listening: what is queued is lost.
@@ -85,9 +85,9 @@ func (b *fakeBus) kill() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.outages.Add(1)
-	b.changeLocked(backlog.Listening{})
+	b.changeLocked(backlog.ListenSession{})
 	b.queued = nil
-	b.sink.Lost(errors.New("killed"))
+	b.sink.OnDisconnect(errors.New("killed"))
 }
 
 // commit makes a change to the store and announces it, in one order.
@@ -100,7 +100,7 @@ func (b *fakeBus) commit(change func() []backlog.Announcement) {
 }
 
 func (b *fakeBus) announceLocked(a backlog.Announcement) {
-	if b.listening.Number == 0 {
+	if b.listening.ID == 0 {
 		return
 	}
 	times := 1
@@ -110,7 +110,7 @@ func (b *fakeBus) announceLocked(a backlog.Announcement) {
 	if a.Kind == backlog.AnnounceEphemeral {
 		if times == 0 && !b.lossy {
 			b.outages.Add(1)
-			b.sink.Missed()
+			b.sink.OnMissed()
 		}
 		times = min(times, 1)
 	}

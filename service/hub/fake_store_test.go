@@ -93,7 +93,7 @@ func (f *fakeStore) publish(name backlog.StreamName, payload string) backlog.Ann
 	}
 	n.rows = append(n.rows, frame)
 	f.truth[name][frame.Position] = payload
-	return backlog.Announcement{Kind: backlog.AnnounceFrame, Stream: name, OwnEpoch: n.own, Origin: f.origin, Frame: frame}
+	return backlog.Announcement{Kind: backlog.AnnounceFrame, Stream: name, StreamEpoch: n.own, Origin: f.origin, Frame: frame}
 }
 
 // publishEphemeral stores nothing but that the stream is there and is marked.
@@ -103,7 +103,7 @@ func (f *fakeStore) publishEphemeral(name backlog.StreamName, payload string) ba
 	s, n := f.openLocked(name)
 	s.ephemeral = true
 	return backlog.Announcement{
-		Kind: backlog.AnnounceEphemeral, Stream: name, OwnEpoch: n.own, Origin: f.origin,
+		Kind: backlog.AnnounceEphemeral, Stream: name, StreamEpoch: n.own, Origin: f.origin,
 		Frame: backlog.Frame{Position: n.headPosition(), Ephemeral: true, Payload: []byte(payload), Created: time.Now().Add(f.clockAhead)},
 	}
 }
@@ -126,7 +126,7 @@ func (f *fakeStore) close(name backlog.StreamName) (a backlog.Announcement, ok b
 	n := s.current
 	n.closed, s.everClosed = true, true
 	return backlog.Announcement{
-		Kind: backlog.AnnounceClosed, Stream: name, OwnEpoch: n.own, Origin: n.headOrigin,
+		Kind: backlog.AnnounceClosed, Stream: name, StreamEpoch: n.own, Origin: n.headOrigin,
 		Frame: backlog.Frame{Position: n.headPosition()},
 	}, true
 }
@@ -225,8 +225,8 @@ func (f *fakeStore) stateLocked(name backlog.StreamName) backlog.StreamState {
 		}
 	}
 	return backlog.StreamState{
-		Stream: name, Exists: true, OwnEpoch: n.own, Head: n.headPosition(), Base: n.position(base), Floor: n.floor,
-		Closed: n.closed, EverClosed: s.everClosed, PreviousOwnEpoch: s.previousOwn(), Backlog: f.backlog, RetentionAge: f.age,
+		Stream: name, Exists: true, StreamEpoch: n.own, Head: n.headPosition(), Base: n.position(base), Floor: n.floor,
+		Closed: n.closed, EverClosed: s.everClosed, PreviousStreamEpoch: s.previousOwn(), Backlog: f.backlog, RetentionAge: f.age,
 		Ephemeral: s.ephemeral,
 	}
 }
@@ -263,7 +263,7 @@ func (f *fakeStore) begin(what string, origin uint64) (end func(), err error) {
 		return end, f.fail
 	}
 	if origin != 0 && origin != f.origin {
-		return end, backlog.ErrOtherServer
+		return end, backlog.ErrOriginMismatch
 	}
 	return end, nil
 }
@@ -341,14 +341,14 @@ func (f *fakeStore) ReadPage(ctx context.Context, origin uint64, r backlog.PageR
 		return backlog.Page{}, err
 	}
 	page := backlog.Page{State: f.stateLocked(r.Stream)}
-	n := f.numberingLocked(r.Stream, r.OwnEpoch)
+	n := f.numberingLocked(r.Stream, r.StreamEpoch)
 	switch {
 	case n == nil:
-		return page, backlog.ErrNumberingGone
+		return page, backlog.ErrEpochGone
 	case r.After.Sequence < n.floor:
 		return page, backlog.ErrTrimmed
 	case n.position(r.After.Sequence) != r.After:
-		return page, backlog.ErrNumberingGone
+		return page, backlog.ErrEpochGone
 	}
 	bytes := 0
 	for _, row := range n.rows[r.After.Sequence-n.floor:] {

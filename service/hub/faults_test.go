@@ -50,7 +50,7 @@ func TestRefreshIsRetried(t *testing.T) {
 		r.publishMany(orders, 0, 2)
 		r.store.setFail(backlog.ErrUnavailable)
 		r.bus.listen()
-		time.AfterFunc(time.Second, func() { r.store.setFail(backlog.ErrOtherServer) })
+		time.AfterFunc(time.Second, func() { r.store.setFail(backlog.ErrOriginMismatch) })
 		time.AfterFunc(2*time.Second, func() { r.store.setFail(nil) })
 		expect(t, s.frames(2), numbers(0, 2))
 	})
@@ -102,7 +102,7 @@ func TestLostAnnouncements(t *testing.T) {
 func (b *fakeBus) sinkHint() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.sink.Hint()
+	b.sink.Resync()
 }
 
 func TestHintsAreTakenOnceASecond(t *testing.T) {
@@ -150,7 +150,7 @@ func TestWrongAnnouncements(t *testing.T) {
 		own := head.Epoch ^ r.store.origin
 		at := func(kind backlog.AnnouncementKind, own, origin, sequence uint64) backlog.Announcement {
 			return backlog.Announcement{
-				Kind: kind, Stream: orders, OwnEpoch: own, Origin: origin, RowID: fmt.Sprint("row", sequence),
+				Kind: kind, Stream: orders, StreamEpoch: own, Origin: origin, RowID: fmt.Sprint("row", sequence),
 				Frame: backlog.Frame{Position: backlog.Position{Epoch: own ^ origin, Sequence: sequence}, Payload: []byte("forged")},
 			}
 		}

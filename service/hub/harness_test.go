@@ -13,6 +13,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -56,7 +57,7 @@ func newRig(t testing.TB, cfg Config) *rig {
 		}
 	})
 	// The refresh for the first listening is over before a test counts queries.
-	eventually(t, "the listening is noticed", func() bool { return len(r.hub.relistened) == 0 })
+	testenv.Eventually(t, "the listening is noticed", func() bool { return len(r.hub.relistened) == 0 })
 	return r
 }
 
@@ -253,16 +254,4 @@ func numbers(from, n int) []string {
 		list[i] = fmt.Sprint(from + i)
 	}
 	return list
-}
-
-// eventually waits for a condition.
-func eventually(t testing.TB, what string, condition func() bool) {
-	t.Helper()
-	deadline := time.Now().Add(20 * time.Second)
-	for !condition() {
-		if time.Now().After(deadline) {
-			t.Fatalf("not within 20 s: %s", what)
-		}
-		<-time.After(time.Millisecond)
-	}
 }

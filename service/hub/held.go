@@ -114,7 +114,7 @@ func (h *held) explained() bool { return len(h.list) == 0 && !h.missed }
 func (h *held) firstOf(wanted func(own uint64) bool) *backlog.Announcement {
 	for i := range h.list {
 		a := &h.list[i]
-		if a.begins() && wanted(a.OwnEpoch) {
+		if a.begins() && wanted(a.StreamEpoch) {
 			return &a.Announcement
 		}
 	}
@@ -136,7 +136,7 @@ func (a *heldAnnouncement) begins() bool {
 // if they do not.
 func (h *held) closeOf(own uint64) backlog.Position {
 	for i := range h.list {
-		if a := &h.list[i]; a.Kind == backlog.AnnounceClosed && a.OwnEpoch == own {
+		if a := &h.list[i]; a.Kind == backlog.AnnounceClosed && a.StreamEpoch == own {
 			return a.Frame.Position
 		}
 	}
@@ -198,11 +198,11 @@ func (s *stream) explainHeldLocked(k known, l backlog.Loaded, origin uint64, hoo
 // explainedLocked takes in what a read does not show: ephemeral frames, and the
 // close of a tail whose end waits for it.
 func (s *stream) explainedLocked(a *heldAnnouncement, at moment, hooks *hooks) bool {
-	if t := s.unendedLocked(a.OwnEpoch); t != nil {
+	if t := s.unendedLocked(a.StreamEpoch); t != nil {
 		s.announceFormerLocked(t, &a.Announcement, a.frame, at, hooks)
 		return a.frame != nil
 	}
-	if a.frame == nil || s.current.own == 0 || s.current.own != a.OwnEpoch {
+	if a.frame == nil || s.current.own == 0 || s.current.own != a.StreamEpoch {
 		return false
 	}
 	s.announceEphemeralLocked(s.current, &a.Announcement, a.frame, at, hooks)
@@ -213,7 +213,7 @@ func (s *stream) explainedLocked(a *heldAnnouncement, at moment, hooks *hooks) b
 // tells of another numbering than the current one may just be late.
 func (s *stream) dropLocked(a *backlog.Announcement) {
 	t := s.current
-	current := a.OwnEpoch == t.own || (t.own == 0 && !s.knewLocked(a.OwnEpoch))
+	current := a.StreamEpoch == t.own || (t.own == 0 && !s.knewLocked(a.StreamEpoch))
 	if a.Kind == backlog.AnnounceClosed || !current || a.Frame.Position.Sequence <= t.head.Sequence {
 		return
 	}

@@ -51,18 +51,18 @@ type Config struct {
 	// Linger is how long a tail stays after its stream's last subscription.
 	// Default 10 s.
 	Linger time.Duration
-	// ReReadInterval is how often the store is asked whether a resident stream is as it
+	// ResyncInterval is how often the store is asked whether a resident stream is as it
 	// is known here, whatever was announced. Default 30 s.
-	ReReadInterval time.Duration
+	ResyncInterval time.Duration
 	// ListenTimeout is how long Subscribe waits for a listening. Default 5 s.
 	ListenTimeout time.Duration
 	// ReadTimeout bounds one load or page. Default 15 s.
 	ReadTimeout time.Duration
-	// AnnouncesNothing is for a bus that only says that it listens, such as one that
+	// PollOnly is for a bus that only says that it listens, such as one that
 	// polls: nothing is announced, and what is published comes with the re-reads.
 	// Subscriptions of streams that carry ephemeral frames are told, once, that they
 	// may miss them. Default: the bus announces.
-	AnnouncesNothing bool
+	PollOnly bool
 	// StatusNotices has subscriptions told by a Status when the listening ends and
 	// when there is one again. Default: they are not told.
 	StatusNotices bool
@@ -81,7 +81,7 @@ func (c *Config) complete() {
 	setDefault(&c.RoundStreams, backlog.MaxLoadRequests)
 	setDefault(&c.RoundBytes, 64<<20)
 	setDefault(&c.Linger, 10*time.Second)
-	setDefault(&c.ReReadInterval, 30*time.Second)
+	setDefault(&c.ResyncInterval, 30*time.Second)
 	setDefault(&c.ListenTimeout, 5*time.Second)
 	setDefault(&c.ReadTimeout, 15*time.Second)
 	if c.Logger == nil {
@@ -203,7 +203,7 @@ func (h *Hub) Run(ctx context.Context) error {
 func (h *Hub) Subscribe(name backlog.StreamName, start Start) *Subscription {
 	sub := &Subscription{hub: h, stream: h.acquire(name)}
 	p := &pending{start: start, sub: sub, first: true, until: time.Now().Add(h.cfg.ListenTimeout)}
-	if l := h.bus.Current(); l.Number != 0 {
+	if l := h.bus.Current(); l.ID != 0 {
 		sub.stream.placeOrQueue(p, l)
 		return sub
 	}
@@ -228,7 +228,7 @@ func (h *Hub) awaitListening(ctx context.Context, p *pending) {
 }
 
 // placeOrQueue places a subscription from the tail, or has it wait for a load.
-func (s *stream) placeOrQueue(p *pending, l backlog.Listening) {
+func (s *stream) placeOrQueue(p *pending, l backlog.ListenSession) {
 	var hooks hooks
 	defer hooks.call()
 	s.mu.Lock()
@@ -237,7 +237,7 @@ func (s *stream) placeOrQueue(p *pending, l backlog.Listening) {
 		return // while it waited for a listening
 	}
 	s.used = time.Now()
-	if a, ok := s.answerLocked(p.start, l.Number); ok {
+	if a, ok := s.answerLocked(p.start, l.ID); ok {
 		p.place(a, &hooks)
 		return
 	}
@@ -246,7 +246,7 @@ func (s *stream) placeOrQueue(p *pending, l backlog.Listening) {
 }
 
 // ensure returns the current listening, waiting for one for a bounded time.
-func (h *Hub) ensure(ctx context.Context) (backlog.Listening, error) {
+func (h *Hub) ensure(ctx context.Context) (backlog.ListenSession, error) {
 	bounded, cancel := context.WithTimeout(ctx, h.cfg.ListenTimeout)
 	defer cancel()
 	l, err := h.bus.Ensure(bounded)

@@ -115,18 +115,18 @@ func (s *stream) adoptLocked(t *tail, l backlog.Loaded, fresh []*entry, told boo
 		s.forgetClosedLocked()
 		t.successorOf = 0
 		return
-	case l.State.Closed && l.State.OwnEpoch == t.successorOf:
+	case l.State.Closed && l.State.StreamEpoch == t.successorOf:
 		return
 	case s.adoptMissedLocked(t, l, told, hooks):
 		return
-	case l.State.PreviousOwnEpoch != t.successorOf:
+	case l.State.PreviousStreamEpoch != t.successorOf:
 		// A whole numbering came and went: its subscriptions must be told.
 		s.replaceLocked(t, GapEpochChanged, l, hooks)
 		s.endLocked(t, endedCut, hooks)
 		return
 	}
 	s.forgetClosedLocked()
-	t.own = l.State.OwnEpoch
+	t.own = l.State.StreamEpoch
 	t.zeroEpoch = positionIn(l, 0).Epoch
 	t.base, t.head = l.Before, l.Before
 	t.announced = s.held.announcedOf(t.own)
@@ -145,11 +145,11 @@ func (s *stream) adoptLocked(t *tail, l backlog.Loaded, fresh []*entry, told boo
 // before it could be read: what was held tells of its first frame, and its rows
 // are read as the rest of a retired tail.
 func (s *stream) adoptMissedLocked(t *tail, l backlog.Loaded, told bool, hooks *hooks) bool {
-	first := s.held.firstOf(func(own uint64) bool { return own != l.State.OwnEpoch && !s.ended.has(own) })
+	first := s.held.firstOf(func(own uint64) bool { return own != l.State.StreamEpoch && !s.ended.has(own) })
 	if first == nil || t.readers == 0 {
 		return false
 	}
-	t.own = first.OwnEpoch
+	t.own = first.StreamEpoch
 	t.zeroEpoch = first.Frame.Position.Epoch
 	t.head = backlog.Position{Epoch: t.zeroEpoch}
 	t.closedAt = s.held.closeOf(t.own)
@@ -162,7 +162,7 @@ func (s *stream) adoptMissedLocked(t *tail, l backlog.Loaded, told bool, hooks *
 // its numbering was replaced or lost its newest frames.
 func (s *stream) continueLocked(t *tail, k known, l backlog.Loaded, fresh []*entry, told bool, hooks *hooks) {
 	state := l.State
-	if !state.Exists || state.OwnEpoch != t.own {
+	if !state.Exists || state.StreamEpoch != t.own {
 		s.replaceLocked(t, GapEpochChanged, l, hooks)
 		s.retireLocked(t, told, hooks)
 		return

@@ -34,7 +34,7 @@ func (s *Subscription) isAtLocked(other *Subscription) bool {
 		return false
 	case s.caughtUp != other.caughtUp || !s.caughtUp && s.mark != other.mark:
 		return false
-	case s.began == other.began || s.hub.cfg.AnnouncesNothing:
+	case s.began == other.began || s.hub.cfg.PollOnly:
 		return true
 	default:
 		// An ephemeral frame that was committed before one of them began, and is late, is

@@ -8,7 +8,10 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // Subscriptions at the same place are handed the same from then on, so one may stand
@@ -108,7 +111,7 @@ func TestJoinWaitsForLateEphemeralFrames(t *testing.T) {
 			own := r.store.head(orders).Epoch ^ r.store.origin
 			// An announcement of what never was tells nothing.
 			r.bus.forge(backlog.Announcement{
-				Kind: backlog.AnnouncePointer, Stream: orders, OwnEpoch: own, Origin: r.store.origin,
+				Kind: backlog.AnnouncePointer, Stream: orders, StreamEpoch: own, Origin: r.store.origin,
 				Frame: backlog.Frame{Position: backlog.Position{Epoch: own ^ r.store.origin, Sequence: 100}},
 			})
 			synctest.Wait()
@@ -158,11 +161,9 @@ func TestTryNotice(t *testing.T) {
 		sub.SetWake(func() { wakes.Add(1) })
 		notice := func() (n Notice) {
 			t.Helper()
-			eventually(t, "there is a notice", func() bool {
+			testenv.Eventually(t, "there is a notice", func() bool {
 				d, ok, err := sub.TryNotice()
-				if err != nil {
-					t.Fatal(err)
-				}
+				require.NoError(t, err)
 				n = d.Notice
 				return ok
 			})
@@ -197,9 +198,7 @@ func TestTryNotice(t *testing.T) {
 			if d, ok, err := sub.TryNext(messageBytes); err != nil {
 				t.Fatal(err)
 			} else if ok {
-				if err := rd.take(d); err != nil {
-					t.Fatal(err)
-				}
+				require.NoError(t, rd.take(d))
 			}
 		}
 		rests()
@@ -331,14 +330,10 @@ func TestAbandonedSubscriptionsDoNotPileUp(t *testing.T) {
 func readGroup(t *testing.T, group []*reader, maxBytes int) {
 	t.Helper()
 	d, ok, err := group[0].sub.TryNext(maxBytes)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	for _, rd := range group {
 		if ok {
-			if err := rd.take(d); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, rd.take(d))
 		}
 	}
 }

@@ -7,7 +7,7 @@ import (
 )
 
 // Verdict says where delivery begins for a start.
-type Verdict struct {
+type StartResult struct {
 	// After is the position after which delivery begins.
 	After backlog.Position
 	// Gap is not nil if delivery cannot begin where it was asked to.
@@ -33,42 +33,42 @@ type Verdict struct {
 // head, trimmed if below what may be replayed; but in a stream that was ever
 // closed a position whose epoch is neither the head's nor the base's is taken
 // for one of an earlier numbering.
-func Judge(start Start, loaded backlog.Loaded) Verdict {
+func ResolveStart(start Start, loaded backlog.Loaded) StartResult {
 	if start.kind == startAfter {
 		return judgePosition(start.position, loaded)
 	}
 	state := loaded.State
 	if !state.Exists || state.Closed {
-		return Verdict{Waits: true}
+		return StartResult{Waits: true}
 	}
 	switch start.kind {
 	case startLive:
-		return Verdict{After: state.Head}
+		return StartResult{After: state.Head}
 	case startLast:
 		return judgeLast(start.number, loaded)
 	case startBehind:
 		if p := positionIn(loaded, start.number); p.Epoch != 0 && p.Sequence > state.Base.Sequence {
-			return Verdict{After: p}
+			return StartResult{After: p}
 		}
-		return Verdict{After: state.Base}
+		return StartResult{After: state.Base}
 	default:
-		return Verdict{After: state.Base}
+		return StartResult{After: state.Base}
 	}
 }
 
-func judgeLast(n uint64, loaded backlog.Loaded) Verdict {
+func judgeLast(n uint64, loaded backlog.Loaded) StartResult {
 	state := loaded.State
 	sequence := minus(state.Head.Sequence, n)
 	if sequence <= state.Base.Sequence {
-		return Verdict{After: state.Base}
+		return StartResult{After: state.Base}
 	}
 	if p := positionIn(loaded, sequence); p.Epoch != 0 {
-		return Verdict{After: p}
+		return StartResult{After: p}
 	}
-	return Verdict{Lacks: sequence}
+	return StartResult{Lacks: sequence}
 }
 
-func judgePosition(p backlog.Position, loaded backlog.Loaded) Verdict {
+func judgePosition(p backlog.Position, loaded backlog.Loaded) StartResult {
 	state := loaded.State
 	if p.IsZero() {
 		return judgeBeginning(state)
@@ -76,21 +76,21 @@ func judgePosition(p backlog.Position, loaded backlog.Loaded) Verdict {
 	if reason, ok := mismatch(p, loaded); ok {
 		return gapVerdict(reason, p, state, !state.Exists)
 	}
-	return Verdict{After: p, Resumed: true}
+	return StartResult{After: p, Resumed: true}
 }
 
 // judgeBeginning judges 0-0, which is a position only of a stream that has
 // never been closed.
-func judgeBeginning(state backlog.StreamState) Verdict {
+func judgeBeginning(state backlog.StreamState) StartResult {
 	switch {
 	case !state.Exists:
-		return Verdict{Waits: true, Resumed: true}
+		return StartResult{Waits: true, Resumed: true}
 	case state.EverClosed || state.Closed:
 		return gapVerdict(GapEpochChanged, backlog.Position{}, state, state.Closed)
 	case state.Base.Sequence > 0:
 		return gapVerdict(GapTrimmed, backlog.Position{}, state, false)
 	default:
-		return Verdict{After: state.Base, Resumed: true}
+		return StartResult{After: state.Base, Resumed: true}
 	}
 }
 
@@ -118,8 +118,8 @@ func mismatch(p backlog.Position, loaded backlog.Loaded) (GapReason, bool) {
 }
 
 // gapVerdict goes on after the base, or waits for the next numbering.
-func gapVerdict(reason GapReason, requested backlog.Position, state backlog.StreamState, waits bool) Verdict {
-	v := Verdict{Waits: waits}
+func gapVerdict(reason GapReason, requested backlog.Position, state backlog.StreamState, waits bool) StartResult {
+	v := StartResult{Waits: waits}
 	if !waits {
 		v.After = state.Base
 	}

@@ -20,7 +20,7 @@ func pos(origin, sequence uint64) backlog.Position {
 // Frames up to 3 are gone, up to 5 may not be replayed.
 func judged(change func(*backlog.StreamState), verify ...uint64) backlog.Loaded {
 	l := backlog.Loaded{State: backlog.StreamState{
-		Exists: true, OwnEpoch: ownEpoch, Head: pos(laterOrigin, 20), Base: pos(firstOrigin, 5), Floor: 3, Backlog: 15,
+		Exists: true, StreamEpoch: ownEpoch, Head: pos(laterOrigin, 20), Base: pos(firstOrigin, 5), Floor: 3, Backlog: 15,
 	}}
 	if change != nil {
 		change(&l.State)
@@ -112,7 +112,7 @@ func TestJudge(t *testing.T) {
 			if !l.State.Exists {
 				l.Verified = nil
 			}
-			v := Judge(tt.start, l)
+			v := ResolveStart(tt.start, l)
 			after := tt.after
 			if tt.gap != 0 && !tt.waits {
 				after = l.State.Base
@@ -125,7 +125,7 @@ func TestJudge(t *testing.T) {
 	}
 }
 
-func checkGap(t *testing.T, v Verdict, reason GapReason, start Start, state backlog.StreamState) {
+func checkGap(t *testing.T, v StartResult, reason GapReason, start Start, state backlog.StreamState) {
 	t.Helper()
 	if reason == 0 {
 		if v.Gap != nil {
@@ -152,7 +152,7 @@ func TestJudgeLastFindsThePositionInTheLoad(t *testing.T) {
 		l.Frames = append(l.Frames, backlog.Frame{Position: pos(laterOrigin, sequence)})
 	}
 	for n, want := range map[uint64]uint64{1: 19, 3: 17, 4: 16} {
-		if v := Judge(Last(n), l); v.After != pos(laterOrigin, want) || v.Lacks != 0 {
+		if v := ResolveStart(Last(n), l); v.After != pos(laterOrigin, want) || v.Lacks != 0 {
 			t.Errorf("Last(%d): %+v, want after %d", n, v, want)
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -57,9 +58,7 @@ func TestReconnectingHerd(t *testing.T) {
 						return nil
 					})
 				}
-				if err := group.Wait(); err != nil {
-					t.Fatal(err)
-				}
+				require.NoError(t, group.Wait())
 				if loads, pages := r.store.reads(); loads > 10 || pages > tt.pages {
 					t.Errorf("%d loads and %d pages", loads, pages)
 				}
@@ -151,7 +150,7 @@ func TestPagesAreShared(t *testing.T) {
 		r.store.setBefore(func(what string) {
 			if what == "page" {
 				count(1)
-				<-time.After(time.Millisecond)
+				time.Sleep(time.Millisecond)
 				count(-1)
 			}
 		})
@@ -164,14 +163,12 @@ func TestPagesAreShared(t *testing.T) {
 					if _, err := s.next(t.Context()); err != nil {
 						return err
 					}
-					<-time.After(rand.N(time.Millisecond))
+					time.Sleep(rand.N(time.Millisecond))
 				}
 				return nil
 			})
 		}
-		if err := group.Wait(); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, group.Wait())
 		// 20, 16, 12 and 8 if those of a place share all of theirs, 2,800 if nobody does.
 		if _, pages := r.store.reads(); pages > 100 {
 			t.Errorf("%d pages for 200 subscriptions at four places", pages)
@@ -246,9 +243,7 @@ func TestReReadIsSpread(t *testing.T) {
 				return err
 			})
 		}
-		if err := group.Wait(); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, group.Wait())
 		advance(t, 31*time.Second)
 		loads, _ := r.store.reads()
 		var checks []uint64

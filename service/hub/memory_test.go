@@ -7,7 +7,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func TestLinger(t *testing.T) {
@@ -86,10 +89,10 @@ func TestAllTailsAreBounded(t *testing.T) {
 			r.bus.publish(streamName(i), fmt.Sprint(n, payload))
 		}
 		// An eighth of what is published in a round may come before the sweeper.
-		eventually(t, "the tails shrink", func() bool { return r.hub.Stats().TailBytes <= bound })
+		testenv.Eventually(t, "the tails shrink", func() bool { return r.hub.Stats().TailBytes <= bound })
 	}
 	// The first frames are read, not appended, and that may take a while.
-	eventually(t, "a tail is emptied", func() bool { return r.hub.Stats().Shrunk > 0 })
+	testenv.Eventually(t, "a tail is emptied", func() bool { return r.hub.Stats().Shrunk > 0 })
 	for _, s := range all {
 		s.frames(100)
 		if n := r.hub.Stats().PageBytes; n > 128<<10 {
@@ -113,9 +116,7 @@ func TestPagesOfStalledSubscriptionsAreEvicted(t *testing.T) {
 				if d, ok, err := s.sub.TryNext(1); err != nil {
 					t.Fatal(err)
 				} else if ok {
-					if err := s.take(d); err != nil {
-						t.Fatal(err)
-					}
+					require.NoError(t, s.take(d))
 				}
 				synctest.Wait()
 			}

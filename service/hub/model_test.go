@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -69,7 +70,7 @@ func newModelRun(t *testing.T, seed uint64, faults string) *modelRun {
 	m := &modelRun{
 		rig: newRig(t, Config{
 			TailFrames: 12, TailBytes: 4 << 10, MaxTailBytes: 24 << 10, PageFrames: 7, MaxPageBytes: 16 << 10,
-			Linger: 5 * time.Millisecond, ReReadInterval: 20 * time.Millisecond,
+			Linger: 5 * time.Millisecond, ResyncInterval: 20 * time.Millisecond,
 		}),
 		random:   rand.New(rand.NewPCG(seed, 1)),
 		shuffled: strings.Contains(faults, "shuffle"),
@@ -193,7 +194,7 @@ func (m *modelRun) forge() {
 		sequence += 1 << 20
 	}
 	m.bus.forge(backlog.Announcement{
-		Kind: kind, Stream: s.name, OwnEpoch: own, Origin: origin, RowID: "forged",
+		Kind: kind, Stream: s.name, StreamEpoch: own, Origin: origin, RowID: "forged",
 		Frame: backlog.Frame{Position: backlog.Position{Epoch: own ^ origin, Sequence: sequence}, Payload: []byte("forged")},
 	})
 }
@@ -221,9 +222,7 @@ func (m *modelRun) run(rounds int) {
 	for _, s := range m.streams {
 		m.bus.publish(s.name, "final")
 	}
-	if err := group.Wait(); err != nil {
-		m.t.Error(err)
-	}
+	assert.NoError(m.t, group.Wait())
 	m.t.Logf("%d ephemeral frames delivered, %d times told that some may be missing, %d slow", m.ephemeral.Load(), m.told.Load(), m.slow.Load())
 }
 
@@ -242,7 +241,7 @@ func (c *modelClient) follow(ctx context.Context) error {
 	start := After(backlog.Position{})
 	for {
 		sub, subscribed, err := subscribe(ctx, c.hub, c.stream.name, start)
-		if errors.Is(err, backlog.ErrUnavailable) || errors.Is(err, backlog.ErrOtherServer) {
+		if errors.Is(err, backlog.ErrUnavailable) || errors.Is(err, backlog.ErrOriginMismatch) {
 			continue
 		}
 		if err != nil {

@@ -53,7 +53,7 @@ func TestOutageOfAClosedStream(t *testing.T) {
 	}
 	for _, known := range []bool{true, false} {
 		t.Run(fmt.Sprint("listening lost ", known), func(t *testing.T) {
-			bubble(t, Config{ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+			bubble(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 				if known { // the tail, not the load, knows how the numbering ended
 					r.publishMany(orders, 100, 1)
 					r.ephemeralMany(orders, 100, 1)

@@ -16,13 +16,13 @@ func (b *fakeBus) missedAfter(a backlog.Announcement) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.sink.Announce([]backlog.Announcement{a})
-	b.sink.Missed()
+	b.sink.OnMissed()
 }
 
 func (b *fakeBus) missedBefore(a backlog.Announcement) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.sink.Missed()
+	b.sink.OnMissed()
 	b.sink.Announce([]backlog.Announcement{a})
 }
 
@@ -39,7 +39,7 @@ func (b *fakeBus) lose(all bool) {
 func (b *fakeBus) sinkMissed() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.sink.Missed()
+	b.sink.OnMissed()
 }
 
 // After an outage the subscriptions of a stream that carries ephemeral frames are
@@ -87,7 +87,7 @@ func TestOutageIsToldOnce(t *testing.T) {
 						for i := range 3 {
 							outage(r)
 							if !quick {
-								<-time.After(hintPause)
+								time.Sleep(hintPause)
 								synctest.Wait()
 							}
 							r.ephemeralMany(orders, 1+i, 1)
@@ -99,7 +99,7 @@ func TestOutageIsToldOnce(t *testing.T) {
 								t.Errorf("%d ephemeral frames before the gap", n)
 							}
 							s.until("the next", func() bool { return slices.Contains(s.ephemeral, fmt.Sprint("e", 1+i)) })
-							<-time.After(hintPause)
+							time.Sleep(hintPause)
 							synctest.Wait()
 							s.until("the durable frames", func() bool { return s.position == r.store.head(orders) })
 							s.silent()
@@ -164,7 +164,7 @@ func TestOutageDuringTheFirstLoad(t *testing.T) {
 			s := r.subscribe(orders, Live())
 			s.caughtUp()
 			s.gap(GapEphemeralMaybeMissed)
-			<-time.After(2 * hintPause)
+			time.Sleep(2 * hintPause)
 			s.silent()
 		})
 	}
@@ -299,7 +299,7 @@ func TestOutageAmongHeldFrames(t *testing.T) {
 		expect(t, s.ephemeral, ephemeralNumbers(0, 2))
 		s.ephemerals(3)
 		expect(t, s.ephemeral[2:], ephemeralNumbers(3, 1))
-		<-time.After(2 * hintPause)
+		time.Sleep(2 * hintPause)
 		s.silent()
 	})
 	// The same where the read was begun after the outage.
@@ -312,7 +312,7 @@ func TestOutageAmongHeldFrames(t *testing.T) {
 		s.gap(GapEphemeralMaybeMissed)
 		expect(t, s.ephemeral, ephemeralNumbers(0, 1))
 		s.ephemerals(2)
-		<-time.After(2 * hintPause)
+		time.Sleep(2 * hintPause)
 		s.silent()
 	})
 }

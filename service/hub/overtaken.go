@@ -61,7 +61,7 @@ func (t *tail) announcedTo() uint64 {
 // hear notes an announcement of the tail's numbering. One of an ephemeral frame tells
 // no more than that of the frame which it follows.
 func (t *tail) hear(a *backlog.Announcement) {
-	if t.own != 0 && t.own == a.OwnEpoch && a.Kind != backlog.AnnounceEphemeral {
+	if t.own != 0 && t.own == a.StreamEpoch && a.Kind != backlog.AnnounceEphemeral {
 		t.heard = max(t.heard, a.Frame.Position.Sequence)
 	}
 }
@@ -70,7 +70,7 @@ func (t *tail) hear(a *backlog.Announcement) {
 // tell.
 func (h *held) announcedOf(own uint64) (upTo uint64) {
 	for i := range h.list {
-		if a := &h.list[i]; a.OwnEpoch == own {
+		if a := &h.list[i]; a.StreamEpoch == own {
 			upTo = max(upTo, a.Frame.Position.Sequence)
 		}
 	}
@@ -108,25 +108,25 @@ func (s *stream) leaveOutLocked(k known, l backlog.Loaded, fresh []*entry, liste
 // nobody reads them.
 func (s *stream) overtookLocked(k known, l backlog.Loaded) (upTo backlog.Position, overtook bool) {
 	t := s.current
-	if !l.State.Exists || !s.lateLocked(t) || (t.own == 0 && t.successorOf == l.State.OwnEpoch) {
+	if !l.State.Exists || !s.lateLocked(t) || (t.own == 0 && t.successorOf == l.State.StreamEpoch) {
 		return upTo, false
 	}
 	// The second is for a load that begins after what is announced: the position is
 	// among those that were asked for.
-	sequences := [2]uint64{s.held.announcedOf(l.State.OwnEpoch), 0}
-	if t.own == l.State.OwnEpoch {
+	sequences := [2]uint64{s.held.announcedOf(l.State.StreamEpoch), 0}
+	if t.own == l.State.StreamEpoch {
 		sequences = [2]uint64{t.announcedTo(), max(k.announced, t.head.Sequence)}
 		t.left.settle(sequences[0])
 	}
 	if sequences[0] >= l.State.Head.Sequence {
 		return upTo, false
 	}
-	if _, cut := cutReason(k.head, l); cut && t.own == l.State.OwnEpoch {
+	if _, cut := cutReason(k.head, l); cut && t.own == l.State.StreamEpoch {
 		return upTo, false
 	}
 	for _, sequence := range sequences {
 		upTo = positionIn(l, sequence)
-		if upTo.Epoch == 0 && t.own == l.State.OwnEpoch && sequence == t.head.Sequence {
+		if upTo.Epoch == 0 && t.own == l.State.StreamEpoch && sequence == t.head.Sequence {
 			upTo = t.head
 		}
 		if upTo.Epoch != 0 {
@@ -167,13 +167,13 @@ func (s *stream) awaitLocked(l backlog.Loaded) {
 // lacksLocked reports whether the current tail was left behind a load.
 func (s *stream) lacksLocked(l backlog.Loaded) bool {
 	t := s.current
-	return t.own != 0 && t.own == l.State.OwnEpoch && t.head.Sequence < l.State.Head.Sequence
+	return t.own != 0 && t.own == l.State.StreamEpoch && t.head.Sequence < l.State.Head.Sequence
 }
 
 // leftOutLocked reports whether what is announced was left out of a load.
 func (s *stream) leftOutLocked(a *heldAnnouncement, l backlog.Loaded) bool {
 	sequence := a.Frame.Position.Sequence
-	return a.frame == nil && a.OwnEpoch == l.State.OwnEpoch && s.lacksLocked(l) &&
+	return a.frame == nil && a.StreamEpoch == l.State.StreamEpoch && s.lacksLocked(l) &&
 		sequence > s.current.head.Sequence && sequence <= l.State.Head.Sequence
 }
 
@@ -223,7 +223,7 @@ func overdueOf(watched []*stream) (overdue, still []*stream) {
 // the load only: another server may have lost what it was about.
 type placement struct {
 	*pending
-	verdict   Verdict
+	verdict   StartResult
 	state     backlog.StreamState
 	tail      *tail
 	listening uint64

@@ -5,6 +5,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/stretchr/testify/require"
 )
 
 // overtakenSubscribe subscribes after sequence 43 of 45, of which the tail has 40:
@@ -42,7 +44,7 @@ func (r *rig) overtakenSubscribe(t *testing.T) (running *reader, subscribed chan
 // before a failover: the server that took over had lost those frames and gave their
 // numbers to others, and the client was told that it had been resumed.
 func TestFailoverWhileAnnouncementsAreAwaited(t *testing.T) {
-	bubble(t, Config{TailFrames: 10, ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+	bubble(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 		_, subscribed, sub := r.overtakenSubscribe(t)
 		r.bus.queued = nil
 		r.bus.kill()
@@ -50,9 +52,7 @@ func TestFailoverWhileAnnouncementsAreAwaited(t *testing.T) {
 		r.store.lose(orders, 5)
 		r.bus.release(false)
 		r.bus.listen()
-		if err := <-subscribed; err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, <-subscribed)
 		r.publishMany(orders, 100, 5)
 		s := sub()
 		if s.subscribed.Resumed {
@@ -64,7 +64,7 @@ func TestFailoverWhileAnnouncementsAreAwaited(t *testing.T) {
 
 // It was not answered at all while there was no listening, however long that took.
 func TestOutageWhileAnnouncementsAreAwaited(t *testing.T) {
-	bubble(t, Config{TailFrames: 10, ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+	bubble(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 		running, subscribed, _ := r.overtakenSubscribe(t)
 		r.bus.queued = nil
 		began := time.Now()
@@ -84,15 +84,13 @@ func TestOutageWhileAnnouncementsAreAwaited(t *testing.T) {
 
 // Where the listening is back before the wait is over, nothing is noticed of it.
 func TestBlipWhileAnnouncementsAreAwaited(t *testing.T) {
-	bubble(t, Config{TailFrames: 10, ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+	bubble(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 		_, subscribed, sub := r.overtakenSubscribe(t)
 		r.bus.queued = nil
 		r.bus.kill()
 		r.bus.release(false)
 		r.bus.listen()
-		if err := <-subscribed; err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, <-subscribed)
 		s := sub()
 		if got := s.subscribed; !got.Resumed || got.ResumeAfter.Sequence != 43 {
 			t.Errorf("%+v", got)

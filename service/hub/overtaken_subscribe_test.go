@@ -26,7 +26,7 @@ func TestSubscribeAheadOfAnnouncements(t *testing.T) {
 	} {
 		for _, lost := range []bool{false, true} {
 			t.Run(fmt.Sprint(what, lost), func(t *testing.T) {
-				bubble(t, Config{TailFrames: 10, ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+				bubble(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 					r.publishMany(orders, 0, 40)
 					r.ephemeralMany(orders, 0, 1)
 					running := r.subscribe(orders, Live())
@@ -77,7 +77,7 @@ func TestSubscribeAheadOfAnnouncements(t *testing.T) {
 // was announced, is delivered to its end in the order of commits.
 func TestReadOvertakesAReopening(t *testing.T) {
 	for _, lost := range []bool{false, true} {
-		bubble(t, Config{ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+		bubble(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 			r.publishMany(orders, 0, 2)
 			r.ephemeralMany(orders, 0, 1)
 			s := r.subscribe(orders, Oldest())

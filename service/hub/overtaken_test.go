@@ -8,6 +8,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -19,7 +21,7 @@ var overtakingReads = map[string]func(r *rig, name backlog.StreamName) (after fu
 		return func() {}
 	},
 	"the re-read": func(*rig, backlog.StreamName) func() {
-		<-time.After(10 * time.Second)
+		time.Sleep(10 * time.Second)
 		return func() {}
 	},
 	"a load for a new subscription": func(r *rig, name backlog.StreamName) func() {
@@ -47,7 +49,7 @@ func TestReadOvertakesAnnouncements(t *testing.T) {
 			for _, pieces := range []bool{false, true} {
 				for _, closed := range []bool{false, true} {
 					t.Run(fmt.Sprint(what, begun, pieces, closed), func(t *testing.T) {
-						bubble(t, Config{ReReadInterval: 10 * time.Second}, func(t *testing.T, r *rig) {
+						bubble(t, Config{ResyncInterval: 10 * time.Second}, func(t *testing.T, r *rig) {
 							if begun {
 								r.publishMany(orders, 1000, 3)
 								r.ephemeralMany(orders, 1000, 1)
@@ -96,7 +98,7 @@ func TestReadOvertakesLostAnnouncements(t *testing.T) {
 	for _, marked := range []bool{true, false} {
 		for _, begun := range []bool{true, false} {
 			t.Run(fmt.Sprint(marked, begun), func(t *testing.T) {
-				bubble(t, Config{ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+				bubble(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 					if begun {
 						r.publishMany(orders, 0, 1)
 						if marked {
@@ -151,7 +153,7 @@ func (f *fakeStore) rows(name backlog.StreamName) []backlog.Frame {
 // The announcement of a close that was read, but not of the frames before it, is
 // awaited once, not once for each.
 func TestLostCloseAfterLostFrames(t *testing.T) {
-	bubble(t, Config{ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+	bubble(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 		r.ephemeralMany(orders, 0, 1)
 		s := r.subscribe(orders, Live())
 		s.caughtUp()
@@ -176,7 +178,7 @@ func TestLostCloseAfterLostFrames(t *testing.T) {
 // Between reads, each of which shows more, none of the frames is left out for much
 // longer than the grace, though the oldest of them is announced in time.
 func TestEachIsLeftOutForTheGrace(t *testing.T) {
-	bubble(t, Config{ReReadInterval: 50 * time.Millisecond}, func(t *testing.T, r *rig) {
+	bubble(t, Config{ResyncInterval: 50 * time.Millisecond}, func(t *testing.T, r *rig) {
 		r.ephemeralMany(orders, 0, 1)
 		s := r.subscribe(orders, Live())
 		s.caughtUp()
@@ -195,15 +197,11 @@ func TestEachIsLeftOutForTheGrace(t *testing.T) {
 			}
 			for {
 				d, ok, err := s.sub.TryNext(1)
-				if err != nil {
-					t.Fatal(err)
-				}
+				require.NoError(t, err)
 				if !ok {
 					break
 				}
-				if err := s.take(d); err != nil {
-					t.Fatal(err)
-				}
+				require.NoError(t, s.take(d))
 				if n := len(s.payloads); n > 0 && d.Notice == nil {
 					if late := time.Since(began) - published[s.payloads[n-1]]; late > announceGrace+400*time.Millisecond {
 						t.Fatalf("%s came after %s", s.payloads[n-1], late)
@@ -305,7 +303,7 @@ func TestLoadBeyondAnnouncements(t *testing.T) {
 
 // The same where what is announced came before the load, and nothing comes after it.
 func TestFirstLoadBeyondAnnouncements(t *testing.T) {
-	bubble(t, Config{TailBytes: 16 << 10, ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+	bubble(t, Config{TailBytes: 16 << 10, ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 		s := r.subscribe(orders, Live())
 		s.caughtUp()
 		r.bus.hold()
@@ -363,15 +361,11 @@ func TestBusyStreamOfPointers(t *testing.T) {
 					synctest.Wait()
 					for {
 						d, ok, err := s.sub.TryNext(messageBytes)
-						if err != nil {
-							t.Fatal(err)
-						}
+						require.NoError(t, err)
 						if !ok {
 							break
 						}
-						if err := s.take(d); err != nil {
-							t.Fatal(err)
-						}
+						require.NoError(t, s.take(d))
 					}
 				}
 				if n := len(want) - len(s.all); n > 10 {

@@ -138,7 +138,7 @@ func (h *Hub) readPage(ctx context.Context, p *page) error {
 	h.counts.pages.Add(1)
 	got, err := h.reader.ReadPage(ctx, h.origin.Load(), request)
 	switch {
-	case errors.Is(err, backlog.ErrTrimmed), errors.Is(err, backlog.ErrNumberingGone):
+	case errors.Is(err, backlog.ErrTrimmed), errors.Is(err, backlog.ErrEpochGone):
 	case err != nil:
 		return fmt.Errorf("page after %s: %w", p.after, err)
 	default:
@@ -186,12 +186,12 @@ func (h *Hub) pageRequest(p *page) (backlog.PageRequest, bool) {
 
 func (h *Hub) newPageRequest(p *page, frames int) backlog.PageRequest {
 	return backlog.PageRequest{
-		Stream:    p.stream.name,
-		OwnEpoch:  p.tail.own,
-		After:     p.after,
-		Running:   true,
-		MaxFrames: frames,
-		MaxBytes:  h.cfg.PageBytes,
+		Stream:      p.stream.name,
+		StreamEpoch: p.tail.own,
+		After:       p.after,
+		Running:     true,
+		MaxFrames:   frames,
+		MaxBytes:    h.cfg.PageBytes,
 	}
 }
 

@@ -126,7 +126,7 @@ func (h *Hub) refreshRound(ctx context.Context, streams []*stream, size *roundSi
 }
 
 // read executes the load of a round and hands every stream its part.
-func (h *Hub) read(ctx context.Context, l backlog.Listening, parts []part, size *roundSize) error {
+func (h *Hub) read(ctx context.Context, l backlog.ListenSession, parts []part, size *roundSize) error {
 	bounded, cancel := context.WithTimeout(ctx, h.cfg.ReadTimeout)
 	defer cancel()
 	requests := make([]backlog.LoadRequest, len(parts))
@@ -148,9 +148,9 @@ func (h *Hub) read(ctx context.Context, l backlog.Listening, parts []part, size 
 		return fmt.Errorf("load of %d streams returned %d", len(parts), len(got.Streams))
 	}
 	size.adapt(got.Streams)
-	if h.bus.Current().Number != l.Number {
+	if h.bus.Current().ID != l.ID {
 		// Not listening any more: a commit after this load may not be announced.
-		l = backlog.Listening{}
+		l = backlog.ListenSession{}
 	}
 	var hooks hooks
 	for i := range parts {
@@ -162,13 +162,13 @@ func (h *Hub) read(ctx context.Context, l backlog.Listening, parts []part, size 
 
 // beginLoad makes the stream's part in a round for those who wait, unless all
 // can be answered from the tail by now.
-func (s *stream) beginLoad(l backlog.Listening, maxBytes int) (part, bool) {
+func (s *stream) beginLoad(l backlog.ListenSession, maxBytes int) (part, bool) {
 	var hooks hooks
 	defer hooks.call()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.loadQueued = true // so that answerPendingLocked does not queue it
-	s.answerPendingLocked(l.Number, &hooks)
+	s.answerPendingLocked(l.ID, &hooks)
 	s.loadQueued = false
 	if len(s.pending) == 0 {
 		return part{}, false
@@ -183,7 +183,7 @@ func (s *stream) beginLoad(l backlog.Listening, maxBytes int) (part, bool) {
 }
 
 // beginRefresh makes the stream's part in a refresh, unless none is needed any more.
-func (s *stream) beginRefresh(l backlog.Listening, maxBytes int) (part, bool) {
+func (s *stream) beginRefresh(l backlog.ListenSession, maxBytes int) (part, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.refreshQueued = false
@@ -266,28 +266,28 @@ func (s *stream) extensionLocked(batch []*pending) uint64 {
 // finish takes in a stream's part of a load and answers who waits, or has it
 // repeated if the load does not count: the listening l under which it was begun
 // has ended, or the numbering is no longer current.
-func (s *stream) finish(p *part, l backlog.Listening, loaded backlog.Loaded, hooks *hooks) {
+func (s *stream) finish(p *part, l backlog.ListenSession, loaded backlog.Loaded, hooks *hooks) {
 	fresh := s.hub.entriesOf(p.known.unknown(loaded))
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.removed {
 		return
 	}
-	if l.Number == 0 || s.hub.listened.Load() > l.Number || !s.integrateLocked(p.known, loaded, fresh, l.Number, hooks) {
+	if l.ID == 0 || s.hub.listened.Load() > l.ID || !s.integrateLocked(p.known, loaded, fresh, l.ID, hooks) {
 		s.repeatLocked(p)
 		return
 	}
-	if t := s.current; s.confirmed != 0 && s.confirmed != l.Number {
+	if t := s.current; s.confirmed != 0 && s.confirmed != l.ID {
 		// What the last listening announced may have been lost by its server.
 		t.announced, t.heard = t.head.Sequence, 0
 	}
-	s.confirmed, s.origin = l.Number, l.Origin
+	s.confirmed, s.origin = l.ID, l.Origin
 	s.used = time.Now()
-	s.judgeLocked(p.batch, loaded, l.Number, hooks)
-	s.endOverdueLocked(l.Number, hooks)
+	s.judgeLocked(p.batch, loaded, l.ID, hooks)
+	s.endOverdueLocked(l.ID, hooks)
 	s.explainHeldLocked(p.known, loaded, s.hub.origin.Load(), hooks)
 	s.placeReachedLocked(hooks)
-	s.answerPendingLocked(l.Number, hooks)
+	s.answerPendingLocked(l.ID, hooks)
 	s.readAgainLocked(p.known.read)
 }
 

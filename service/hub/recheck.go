@@ -68,13 +68,13 @@ func (h *Hub) runChecker(ctx context.Context) error {
 // check, and all of them if it does not answer.
 func (h *Hub) changedOf(ctx context.Context, streams []*stream) []*stream {
 	l := h.bus.Current()
-	if l.Number == 0 {
+	if l.ID == 0 {
 		return streams // read when there is a listening
 	}
 	refresh := make([]*stream, 0, 16)
 	checked, known := make([]*stream, 0, len(streams)), make([]backlog.StreamState, 0, len(streams))
 	for _, s := range streams {
-		if state, ok := s.knownState(l.Number); ok {
+		if state, ok := s.knownState(l.ID); ok {
 			checked, known = append(checked, s), append(known, state)
 		} else {
 			refresh = append(refresh, s)
@@ -119,7 +119,7 @@ func (s *stream) knownState(listening uint64) (known backlog.StreamState, ok boo
 	known = s.state
 	known.Stream, known.Ephemeral = s.name, s.marked
 	if t.own != 0 {
-		known.OwnEpoch, known.Head, known.Base.Sequence = t.own, t.head, t.replayable
+		known.StreamEpoch, known.Head, known.Base.Sequence = t.own, t.head, t.replayable
 	}
 	return known, true
 }

@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -73,9 +75,7 @@ func TestReReadFindsWhatWasNotAnnounced(t *testing.T) {
 					t.Errorf("it was read %d times more", n)
 				}
 				late, _, err := subscribe(t.Context(), r.hub, orders, Live())
-				if err != nil {
-					t.Fatal(err)
-				}
+				require.NoError(t, err)
 				defer late.Close()
 				if want := r.store.head(orders); late.Position() != want && name != "a close" && name != "a removal" {
 					t.Errorf("the head is %s, want %s", late.Position(), want)
@@ -203,7 +203,7 @@ func TestCheckThatTakesTooLongIsLogged(t *testing.T) {
 		r.subscribe(orders, Live()).caughtUp()
 		r.store.setBefore(func(what string) {
 			if what == "check" {
-				<-time.After(2 * time.Second)
+				time.Sleep(2 * time.Second)
 			}
 		})
 		advance(t, 40*time.Second)

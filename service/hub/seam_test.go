@@ -57,7 +57,7 @@ func TestSeamUnderSilence(t *testing.T) {
 		delay := time.Duration(rand.IntN(300)) * time.Microsecond
 		go func() {
 			defer close(published)
-			<-time.After(delay)
+			time.Sleep(delay)
 			if i%3 == 0 {
 				r.bus.publishPointer(name, payload)
 			} else {

@@ -8,19 +8,19 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-var _ Sink = (*Hub)(nil)
+var _ backlog.Sink = (*Hub)(nil)
 
 // hintPause is the least time between two refreshes of everything because of
 // hints: whoever can NOTIFY can cause hints.
 const hintPause = time.Second
 
 // Listening implements [Sink]. Every resident stream is refreshed.
-func (h *Hub) Listening(l backlog.Listening) {
+func (h *Hub) OnListen(l backlog.ListenSession) {
 	// First: a load that counts under this listening knows of the outage.
 	h.outages.Add(1)
 	// Before the streams are gone through: a load that finishes in between either
 	// sees this number and is repeated, or has a tail that is refreshed.
-	h.listened.Store(l.Number)
+	h.listened.Store(l.ID)
 	h.origin.Store(l.Origin)
 	h.away.Store(false)
 	h.changeStatus(true)
@@ -29,7 +29,7 @@ func (h *Hub) Listening(l backlog.Listening) {
 
 // Lost implements [Sink]. Subscriptions stay, and what they miss is read when
 // there is a new listening; loads in flight find that theirs is not current.
-func (h *Hub) Lost(error) {
+func (h *Hub) OnDisconnect(error) {
 	h.changeStatus(false)
 	// First: whoever begins to wait for announcements from now on finds out, and
 	// those who do already are found.
@@ -39,7 +39,7 @@ func (h *Hub) Lost(error) {
 
 // Hears implements [Sink]. A stream is heard before it is read for its first
 // subscription: what is announced of it before that was committed before.
-func (h *Hub) Hears(stream backlog.StreamName) bool { return h.resident(stream) != nil }
+func (h *Hub) IsResident(stream backlog.StreamName) bool { return h.resident(stream) != nil }
 
 // Announce implements [Sink].
 func (h *Hub) Announce(announcements []backlog.Announcement) {
@@ -55,23 +55,23 @@ func (h *Hub) Announce(announcements []backlog.Announcement) {
 }
 
 // Hint implements [Sink].
-func (h *Hub) Hint() {
+func (h *Hub) Resync() {
 	h.counts.hints.Add(1)
 	signal(h.hinted)
 }
 
 // Missed implements [Sink].
-func (h *Hub) Missed() {
+func (h *Hub) OnMissed() {
 	// Before the refreshes, which then know of it.
 	h.outages.Add(1)
-	h.Hint()
+	h.Resync()
 }
 
 // runScheduler queues refreshes of all streams after a new listening and after
 // a hint, and has every stream checked once in the re-read interval. It also has
 // changes of the status told.
 func (h *Hub) runScheduler(ctx context.Context) error {
-	reread := reread{interval: h.cfg.ReReadInterval, chunk: h.cfg.RoundStreams}
+	reread := reread{interval: h.cfg.ResyncInterval, chunk: h.cfg.RoundStreams}
 	timer := time.NewTimer(reread.interval)
 	defer timer.Stop()
 	hinted := h.hinted

@@ -7,6 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -101,7 +103,7 @@ func TestPositionsThatCannotBeResumed(t *testing.T) {
 }
 
 func TestRetentionAgeBoundsNewSubscriptionsOnly(t *testing.T) {
-	bubble(t, Config{ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+	bubble(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 		r.store.age = time.Minute
 		r.publishMany(orders, 0, 10)
 		slow := r.subscribe(orders, Oldest())
@@ -123,7 +125,7 @@ func TestRetentionAgeBoundsNewSubscriptionsOnly(t *testing.T) {
 // What is too old is the store's word, and goes on with the time that passes: a
 // step of its clock makes nothing older.
 func TestAgesOutliveAStepOfTheClock(t *testing.T) {
-	bubble(t, Config{ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+	bubble(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 		r.store.age, r.store.clockAhead = time.Minute, -3*time.Hour
 		r.publishMany(orders, 0, 10)
 		r.subscribe(orders, Oldest()).caughtUp()
@@ -143,7 +145,7 @@ func TestAgesOutliveAStepOfTheClock(t *testing.T) {
 // advance lets the bubble's clock run.
 func advance(t *testing.T, d time.Duration) {
 	t.Helper()
-	<-time.After(d)
+	time.Sleep(d)
 }
 
 func TestWaitingForAStream(t *testing.T) {
@@ -172,9 +174,9 @@ func TestSubscribeFails(t *testing.T) {
 		if _, _, err := subscribe(t.Context(), r.hub, orders, Oldest()); !errors.Is(err, broken) {
 			t.Errorf("store broken: %v", err)
 		}
-		r.store.setFail(backlog.ErrOtherServer)
+		r.store.setFail(backlog.ErrOriginMismatch)
 		began := time.Now()
-		if _, _, err := subscribe(t.Context(), r.hub, orders, Oldest()); !errors.Is(err, backlog.ErrOtherServer) || time.Since(began) < 5*time.Second {
+		if _, _, err := subscribe(t.Context(), r.hub, orders, Oldest()); !errors.Is(err, backlog.ErrOriginMismatch) || time.Since(began) < 5*time.Second {
 			t.Errorf("other server: %v after %s", err, time.Since(began))
 		}
 		r.store.setFail(nil)
@@ -199,7 +201,7 @@ func TestSubscribeFails(t *testing.T) {
 func TestOtherServerIsRetried(t *testing.T) {
 	bubble(t, Config{}, func(t *testing.T, r *rig) {
 		r.publishMany(orders, 0, 3)
-		r.store.setFail(backlog.ErrOtherServer)
+		r.store.setFail(backlog.ErrOriginMismatch)
 		time.AfterFunc(time.Second, func() { r.store.setFail(nil) })
 		expect(t, r.subscribe(orders, Oldest()).frames(3), numbers(0, 3))
 	})
@@ -245,13 +247,9 @@ func TestEndOfSubscriptionAndHub(t *testing.T) {
 	done := make(chan error, 1)
 	go func() { done <- h.Run(ctx) }()
 	sub, _, err := subscribe(t.Context(), h, orders, Live())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	closed, _, err := subscribe(t.Context(), h, orders, Live())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	closed.Close()
 	closed.Close()
 	if _, err := closed.Next(t.Context(), 1); !errors.Is(err, ErrSubscriptionClosed) {

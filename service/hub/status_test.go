@@ -25,7 +25,7 @@ func TestStatusNotices(t *testing.T) {
 		paging := r.subscribe(orders, Oldest())
 		r.store.setBefore(func(what string) {
 			if what == "page" {
-				<-time.After(10 * time.Second)
+				time.Sleep(10 * time.Second)
 			}
 		})
 		paging.silent() // asks for a page

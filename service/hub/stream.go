@@ -96,11 +96,11 @@ func (s *stream) announceLocked(a *backlog.Announcement, frame *entry, at moment
 	switch {
 	case t == nil:
 		s.keepLocked(a, frame, at)
-	case a.OwnEpoch != t.own && s.unendedLocked(a.OwnEpoch) != nil:
-		s.announceFormerLocked(s.unendedLocked(a.OwnEpoch), a, frame, at, hooks)
-	case a.OwnEpoch != 0 && a.OwnEpoch != t.own && s.ended.has(a.OwnEpoch):
+	case a.StreamEpoch != t.own && s.unendedLocked(a.StreamEpoch) != nil:
+		s.announceFormerLocked(s.unendedLocked(a.StreamEpoch), a, frame, at, hooks)
+	case a.StreamEpoch != 0 && a.StreamEpoch != t.own && s.ended.has(a.StreamEpoch):
 		// Late: that numbering has ended, after everything in it.
-	case t.own == 0 || a.OwnEpoch != t.own:
+	case t.own == 0 || a.StreamEpoch != t.own:
 		s.holdLocked(a, frame, at)
 	case s.origin != at.origin:
 		// Another server than the tail was read from: it may have lost commits, and
@@ -177,7 +177,7 @@ func (s *stream) announceClosedLocked(a *backlog.Announcement, at moment, hooks 
 
 // holdLocked keeps an announcement for the read that explains it.
 func (s *stream) holdLocked(a *backlog.Announcement, frame *entry, at moment) {
-	if t := s.current; t.own != 0 && t.own == a.OwnEpoch {
+	if t := s.current; t.own != 0 && t.own == a.StreamEpoch {
 		t.announced = max(t.announced, a.Frame.Position.Sequence)
 	}
 	s.keepLocked(a, frame, at)
@@ -222,7 +222,7 @@ func (s *stream) closeLocked(t *tail, settled bool, hooks *hooks) {
 // lateLocked reports whether ephemeral frames may come to a tail later than a read
 // shows what follows them.
 func (s *stream) lateLocked(t *tail) bool {
-	return s.marked && !s.hub.cfg.AnnouncesNothing && s.readableLocked(t)
+	return s.marked && !s.hub.cfg.PollOnly && s.readableLocked(t)
 }
 
 // awaitCloseLocked awaits the announcement of a close that was read.

@@ -8,14 +8,17 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // S92: subscriptions that stall, fall off the tail, page, and are live again, time
 // after time, hold up nobody. Pages take a second here, and whoever is live gets each
 // frame at the moment it is published.
 func TestSwitchingDoesNotBlockOthers(t *testing.T) {
-	bubble(t, Config{TailFrames: 50, PageFrames: 20, ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+	bubble(t, Config{TailFrames: 50, PageFrames: 20, ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 		const fast, alternating, rounds, perRound = 10, 10, 10, 120
 		r.store.backlog = rounds * perRound
 		var live, others []*reader
@@ -33,7 +36,7 @@ func TestSwitchingDoesNotBlockOthers(t *testing.T) {
 		}
 		r.store.setBefore(func(what string) {
 			if what == "page" {
-				<-time.After(time.Second)
+				time.Sleep(time.Second)
 			}
 		})
 		published := 1
@@ -65,9 +68,7 @@ func TestSwitchingDoesNotBlockOthers(t *testing.T) {
 				}
 				advance(t, 10*time.Millisecond)
 			}
-			if err := reading.Wait(); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, reading.Wait())
 		}
 		for _, s := range append(live, others...) {
 			expect(t, s.frames(published), numbers(0, published))
@@ -106,12 +107,12 @@ func TestCloseDuringWake(t *testing.T) {
 						return fmt.Errorf("subscription %d: %w", i, err)
 					}
 					if !ok {
-						<-time.After(10 * time.Microsecond)
+						time.Sleep(10 * time.Microsecond)
 					}
 				}
 			})
 			group.Go(func() error {
-				<-time.After(time.Duration(i*20) * time.Microsecond)
+				time.Sleep(time.Duration(i*20) * time.Microsecond)
 				sub.Close()
 				sub.Close()
 				return nil
@@ -125,9 +126,7 @@ func TestCloseDuringWake(t *testing.T) {
 			r.publishMany(orders, published, 1)
 			published++
 		}
-		if err := group.Wait(); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, group.Wait())
 		expect(t, witness.frames(published)[seen:], numbers(seen, published-seen))
 		seen = published
 	}
@@ -136,7 +135,7 @@ func TestCloseDuringWake(t *testing.T) {
 	}
 	s := r.hub.resident(orders)
 	// The last page may be being read.
-	eventually(t, "nothing is left but the witness", func() bool {
+	testenv.Eventually(t, "nothing is left but the witness", func() bool {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		return len(s.current.parked.list) <= 1 && s.current.readers == 1 && len(s.current.pages) == 0 && len(s.pending)+len(s.placements) == 0
@@ -149,7 +148,7 @@ func TestPointerToATrimmedRow(t *testing.T) {
 	for _, marked := range []bool{false, true} {
 		for _, left := range []int{0, 2} {
 			t.Run(fmt.Sprint(marked, left), func(t *testing.T) {
-				bubble(t, Config{ReReadInterval: time.Hour}, func(t *testing.T, r *rig) {
+				bubble(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
 					r.publishMany(orders, 0, 5)
 					if marked {
 						r.ephemeralMany(orders, 0, 1)
@@ -209,17 +208,13 @@ func TestTrimWhilePaging(t *testing.T) {
 						continue // some are slower
 					}
 					d, ok, err := s.sub.TryNext(200)
-					if err != nil {
-						t.Fatal(err)
-					}
+					require.NoError(t, err)
 					if !ok {
 						advance(t, time.Millisecond) // for the pagers
 						continue
 					}
 					// A frame that does not follow is an error of take.
-					if err := s.take(d); err != nil {
-						t.Fatal(err)
-					}
+					require.NoError(t, s.take(d))
 				}
 			}
 			told := 0

@@ -100,7 +100,7 @@ type tail struct {
 // the loaded frames, encoded.
 func newTail(l backlog.Loaded, fresh []*entry) *tail {
 	t := &tail{
-		own:        l.State.OwnEpoch,
+		own:        l.State.StreamEpoch,
 		base:       l.Before,
 		head:       l.Before,
 		start:      l.State.Base,

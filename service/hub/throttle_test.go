@@ -16,7 +16,7 @@ import (
 // log got several lines a second. Cause: a line for each attempt.
 func TestFailingStoreDoesNotFloodTheLog(t *testing.T) {
 	var log syncBuffer
-	cfg := Config{TailFrames: 10, ReReadInterval: time.Second, Logger: slog.New(slog.NewTextHandler(&log, nil))}
+	cfg := Config{TailFrames: 10, ResyncInterval: time.Second, Logger: slog.New(slog.NewTextHandler(&log, nil))}
 	bubble(t, cfg, func(t *testing.T, r *rig) {
 		const streams, broken = 1000, 10
 		var all []*reader
@@ -41,7 +41,7 @@ func TestFailingStoreDoesNotFloodTheLog(t *testing.T) {
 		// New subscriptions, too, as of clients that come back.
 		for i := range 600 {
 			go func() {
-				<-time.After(time.Duration(i) * 100 * time.Millisecond)
+				time.Sleep(time.Duration(i) * 100 * time.Millisecond)
 				if _, _, err := subscribe(t.Context(), r.hub, streamName(streams+i), Live()); err == nil {
 					t.Error("subscribed without a load")
 				}

@@ -11,7 +11,7 @@ import (
 // silentBus has the hub over a bus that announces nothing.
 func silentBus(t *testing.T, test func(t *testing.T, r *rig)) {
 	t.Helper()
-	bubble(t, Config{AnnouncesNothing: true, ReReadInterval: time.Second}, func(t *testing.T, r *rig) {
+	bubble(t, Config{PollOnly: true, ResyncInterval: time.Second}, func(t *testing.T, r *rig) {
 		r.bus.lose(true)
 		test(t, r)
 	})

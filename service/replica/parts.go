@@ -14,24 +14,24 @@ import (
 // Parts are the running parts of a server and what they hold open. They end one
 // by one, in the reverse order of their start: what a part stands on is there
 // until the part has returned. Methods are called by one goroutine.
-type Parts struct {
+type Lifecycle struct {
 	// endings end one each, and return when it has ended.
 	endings []func()
 	// failed gets the first error of a part that ended by itself.
 	failed chan error
 }
 
-// NewParts returns none.
-func NewParts() *Parts {
-	return &Parts{failed: make(chan error, 1)}
+// NewLifecycle returns none.
+func NewLifecycle() *Lifecycle {
+	return &Lifecycle{failed: make(chan error, 1)}
 }
 
 // Start runs a part until Stop. Its context is its own and has no parent: a
 // signal must not end it before its turn.
-func (p *Parts) Start(name string, run func(context.Context) error) {
+func (p *Lifecycle) Start(name string, run func(context.Context) error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan struct{})
-	p.AtEnd(func() {
+	p.OnStop(func() {
 		cancel()
 		<-done
 	})
@@ -51,15 +51,15 @@ func (p *Parts) Start(name string, run func(context.Context) error) {
 	}()
 }
 
-// AtEnd has Stop call closing when everything that is added later has ended.
-func (p *Parts) AtEnd(closing func()) { p.endings = append(p.endings, closing) }
+// OnStop has Stop call closing when everything that is added later has ended.
+func (p *Lifecycle) OnStop(closing func()) { p.endings = append(p.endings, closing) }
 
 // Failed gets the first error of a part that ended by itself: without it the
 // server is none, and the caller ends the rest.
-func (p *Parts) Failed() <-chan error { return p.failed }
+func (p *Lifecycle) Failed() <-chan error { return p.failed }
 
 // Stop ends all parts, the newest first, and waits for each.
-func (p *Parts) Stop() {
+func (p *Lifecycle) Stop() {
 	for _, end := range slices.Backward(p.endings) {
 		end()
 	}
@@ -69,7 +69,7 @@ func (p *Parts) Stop() {
 // StartServer starts what the store needs to run, a hub on it, and a server on
 // both, which the caller registers with a grpc server. The store stays open. The
 // largest payload is the store's, whatever config says.
-func (p *Parts) StartServer(store *OpenStore, hubConfig hub.Config, config service.Config) *service.Server {
+func (p *Lifecycle) StartServer(store *OpenStore, hubConfig hub.Config, config service.Config) *service.Server {
 	warnOfLargeFrames(store.MaxFrameBytes, config.Logger)
 	for _, part := range store.Parts {
 		p.Start(part.Name, part.Run)

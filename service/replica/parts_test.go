@@ -11,7 +11,7 @@ import (
 // A part that ends by itself ends the server.
 func TestParts(t *testing.T) {
 	var order []string
-	parts := replica.NewParts()
+	parts := replica.NewLifecycle()
 	for _, name := range []string{"first", "second"} {
 		parts.Start(name, func(ctx context.Context) error {
 			<-ctx.Done()

@@ -6,6 +6,9 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 )
 
 // documented returns the table of docs/stores.md: the kinds of stores that have
@@ -13,9 +16,7 @@ import (
 func documented(t *testing.T) map[Capability][]string {
 	t.Helper()
 	text, err := os.ReadFile(filepath.Join("..", "..", "docs", "stores.md"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	_, rest, found := strings.Cut(string(text), "\n| capability |")
 	if !found {
 		t.Fatal("docs/stores.md has no table of capabilities")
@@ -103,9 +104,8 @@ func TestOnEachStoreGivesNewDatabases(t *testing.T) {
 				t.Errorf("%s runs on %s", t.Name(), db.Kind())
 			}
 			Start(t, db.URL)
-			if _, err := os.Stat(db.File()); err != nil {
-				t.Error(err)
-			}
+			_, err := os.Stat(db.File())
+			assert.NoError(t, err)
 			files = append(files, db.File())
 		})
 	}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -89,9 +90,7 @@ func (db Database) PublishSQL(t testing.TB, s backlog.StreamName, payload string
 	ctx, cancel := context.WithTimeout(t.Context(), statementTimeout)
 	defer cancel()
 	conn, err := pgx.Connect(ctx, db.URL)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer conn.Close(context.WithoutCancel(ctx)) //nolint:errcheck // a connection for one statement
 	err = conn.QueryRow(ctx, "select epoch, sequence from fanfare.publish($1, $2, $3)", s.Channel, s.Scope, []byte(payload)).
 		Scan(&p.Epoch, &p.Sequence)
@@ -115,9 +114,7 @@ func (db Database) SetHead(t testing.TB, s backlog.StreamName, sequence uint64) 
 // stepped by d since. No replica may run.
 func (db Database) StepClock(t testing.TB, d time.Duration) {
 	t.Helper()
-	if err := db.TryStepClock(t.Context(), d); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, db.TryStepClock(t.Context(), d))
 }
 
 // TryStepClock is StepClock for other goroutines than the test's, and while
@@ -166,9 +163,7 @@ func clockShifts(shift string) (statements []string) {
 // exec executes a statement that names tables without the schema.
 func (db Database) exec(t testing.TB, statement string, args ...any) {
 	t.Helper()
-	if err := db.tryExec(t.Context(), statement, args...); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, db.tryExec(t.Context(), statement, args...))
 }
 
 func (db Database) tryExec(ctx context.Context, statement string, args ...any) error {

@@ -6,6 +6,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
@@ -28,10 +31,9 @@ func newFollowerWorld(t *testing.T) *followerWorld {
 
 func (w *followerWorld) publish(payload string) Content {
 	w.t.Helper()
-	f := &fanfarev1.NewFrame{Channel: testStream.Channel, Scope: testStream.Scope, Payload: []byte(payload)}
-	if _, err := w.publisher.Publish(w.t.Context(), f); err != nil {
-		w.t.Fatal(err)
-	}
+	f := &fanfarev1.FrameInput{Channel: testStream.Channel, Scope: testStream.Scope, Payload: []byte(payload)}
+	_, err := w.publisher.Publish(w.t.Context(), f)
+	require.NoError(w.t, err)
 	return ContentOf(f)
 }
 
@@ -43,18 +45,14 @@ func (w *followerWorld) follow(name string, cfg FollowerConfig) *Follower {
 	go func() { done <- f.Run(ctx) }()
 	w.t.Cleanup(func() {
 		stop()
-		if err := <-done; err != nil {
-			w.t.Error(err)
-		}
+		assert.NoError(w.t, <-done)
 	})
 	return f
 }
 
 func (w *followerWorld) must(err error) {
 	w.t.Helper()
-	if err != nil {
-		w.t.Fatal(err)
-	}
+	require.NoError(w.t, err)
 }
 
 // One who stalls takes at most one response more, which may have several frames, and

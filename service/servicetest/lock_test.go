@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -20,9 +22,7 @@ func holds(t *testing.T, db Database, statement string, hold func() (release fun
 	pgtest.Exec(t, conn, "set lock_timeout = '200ms'")
 	try := func() error { _, err := conn.Exec(t.Context(), statement); return err }
 	release, err := hold()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	if err := try(); err == nil {
 		t.Error("nothing is held")
 	}
@@ -58,9 +58,7 @@ func TestHeldLocks(t *testing.T) {
 				awaitStandbyWait(t, db)
 			}
 			return func() {
-				if err := release(); err != nil {
-					t.Error(err)
-				}
+				assert.NoError(t, release())
 			}, err
 		})
 	})
@@ -92,9 +90,7 @@ func TestEndedSessions(t *testing.T) {
 	if alive(victim) || !alive(other) {
 		t.Error("another session was ended than the one that was named")
 	}
-	if err := db.CrashBackend(t.Context()); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, db.CrashBackend(t.Context()))
 	err = db.Try(t.Context(), "connect", func(ctx context.Context, conn *pgx.Conn) error { return conn.Ping(ctx) })
 	if err != nil || alive(other) {
 		t.Errorf("after a crash the server is not there, or a session has survived it: %v", err)

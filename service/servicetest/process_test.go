@@ -7,15 +7,15 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/stretchr/testify/require"
 )
 
 // shell starts a script in place of a replica.
 func shell(t *testing.T, script string) *Process {
 	t.Helper()
 	p, err := StartProcess(exec.Command("sh", "-c", script))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(p.Kill)
 	return p
 }
@@ -28,9 +28,7 @@ func TestProcessIsDrained(t *testing.T) {
 	if bytes, err := p.Memory(); err != nil || bytes < 100<<10 || bytes > 100<<20 {
 		t.Errorf("a shell uses %d bytes, %v", bytes, err)
 	}
-	if err := p.Signal(syscall.SIGTERM); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, p.Signal(syscall.SIGTERM))
 	if err := p.AwaitEnd(t.Context()); err != nil || !strings.HasSuffix(p.Log(), "drained\n") {
 		t.Errorf("it ended with %v and wrote %q", err, p.Log())
 	}

@@ -29,7 +29,7 @@ type Publisher struct {
 }
 
 // Publish publishes a frame once.
-func (p *Publisher) Publish(ctx context.Context, f *fanfarev1.NewFrame) (*fanfarev1.PublishResponse, error) {
+func (p *Publisher) Publish(ctx context.Context, f *fanfarev1.FrameInput) (*fanfarev1.PublishResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
 	defer cancel()
 	attempt := p.Recorder.Publishing(p.Name, f)
@@ -46,7 +46,7 @@ func (p *Publisher) Publish(ctx context.Context, f *fanfarev1.NewFrame) (*fanfar
 // PublishUntilAnswered publishes a frame with a key until it is confirmed, until
 // ctx ends, or an error is one that a retry does not help against. It rests longer
 // the longer that takes.
-func (p *Publisher) PublishUntilAnswered(ctx context.Context, f *fanfarev1.NewFrame) (*fanfarev1.PublishResponse, error) {
+func (p *Publisher) PublishUntilAnswered(ctx context.Context, f *fanfarev1.FrameInput) (*fanfarev1.PublishResponse, error) {
 	for rest := 10 * time.Millisecond; ; rest = min(2*rest, 200*time.Millisecond) {
 		answer, err := p.Publish(ctx, f)
 		if err == nil || ctx.Err() != nil || !Passes(err) {
@@ -57,7 +57,7 @@ func (p *Publisher) PublishUntilAnswered(ctx context.Context, f *fanfarev1.NewFr
 }
 
 // PublishBatch publishes frames together, all or nothing.
-func (p *Publisher) PublishBatch(ctx context.Context, frames []*fanfarev1.NewFrame) error {
+func (p *Publisher) PublishBatch(ctx context.Context, frames []*fanfarev1.FrameInput) error {
 	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
 	defer cancel()
 	attempts := p.publishing(frames)
@@ -73,7 +73,7 @@ func (p *Publisher) PublishBatch(ctx context.Context, frames []*fanfarev1.NewFra
 	return err
 }
 
-func (p *Publisher) publishing(frames []*fanfarev1.NewFrame) []*Attempt {
+func (p *Publisher) publishing(frames []*fanfarev1.FrameInput) []*Attempt {
 	attempts := make([]*Attempt, len(frames))
 	for i, f := range frames {
 		attempts[i] = p.Recorder.Publishing(p.Name, f)
@@ -83,7 +83,7 @@ func (p *Publisher) publishing(frames []*fanfarev1.NewFrame) []*Attempt {
 
 // PublishBurst publishes frames through one PublishStream call, without waiting
 // for each. What is not answered stays unknown. It returns how the call ended.
-func (p *Publisher) PublishBurst(ctx context.Context, frames []*fanfarev1.NewFrame) error {
+func (p *Publisher) PublishBurst(ctx context.Context, frames []*fanfarev1.FrameInput) error {
 	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
 	defer cancel()
 	call, err := p.Client().PublishStream(ctx)
@@ -94,7 +94,7 @@ func (p *Publisher) PublishBurst(ctx context.Context, frames []*fanfarev1.NewFra
 	for i, f := range frames {
 		attempts[i] = p.Recorder.Publishing(p.Name, f)
 		// What it returns, Recv tells better.
-		_ = call.Send(&fanfarev1.PublishStreamRequest{Number: uint64(i), Frame: f})
+		_ = call.Send(&fanfarev1.PublishStreamRequest{RequestId: uint64(i), Frame: f})
 	}
 	_ = call.CloseSend()
 	for range attempts {
@@ -102,7 +102,7 @@ func (p *Publisher) PublishBurst(ctx context.Context, frames []*fanfarev1.NewFra
 		if err != nil {
 			return err
 		}
-		if err := p.answered(attempts[answer.GetNumber()], answer); !Passes(err) {
+		if err := p.answered(attempts[answer.GetRequestId()], answer); !Passes(err) {
 			return err
 		}
 	}
@@ -136,7 +136,7 @@ func statusError(e *fanfarev1.Error) error {
 // PublishInTransaction publishes frames by SQL in one transaction, which does the
 // application's own work before it is committed or, if commit is false, rolled
 // back. It returns what failed; conn may be broken then.
-func (p *Publisher) PublishInTransaction(ctx context.Context, conn *pgx.Conn, frames []*fanfarev1.NewFrame, work time.Duration, commit bool) error {
+func (p *Publisher) PublishInTransaction(ctx context.Context, conn *pgx.Conn, frames []*fanfarev1.FrameInput, work time.Duration, commit bool) error {
 	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
 	defer cancel()
 	tx, err := conn.Begin(ctx)
@@ -165,7 +165,7 @@ func (p *Publisher) PublishInTransaction(ctx context.Context, conn *pgx.Conn, fr
 
 // publishBySQL publishes until one fails: a deadlock with another transaction, or
 // the server has gone.
-func (p *Publisher) publishBySQL(ctx context.Context, tx pgx.Tx, frames []*fanfarev1.NewFrame) (attempts []*Attempt, positions []backlog.Position, err error) {
+func (p *Publisher) publishBySQL(ctx context.Context, tx pgx.Tx, frames []*fanfarev1.FrameInput) (attempts []*Attempt, positions []backlog.Position, err error) {
 	for _, f := range frames {
 		attempts = append(attempts, p.Recorder.Publishing(p.Name, f))
 		var at backlog.Position

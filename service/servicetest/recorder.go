@@ -38,7 +38,7 @@ type Attempt struct {
 }
 
 // Publishing records that a publisher is about to send a frame.
-func (r *Recorder) Publishing(publisher string, f *fanfarev1.NewFrame) *Attempt {
+func (r *Recorder) Publishing(publisher string, f *fanfarev1.FrameInput) *Attempt {
 	p := &Publish{
 		Publisher: publisher,
 		Stream:    backlog.StreamName{Channel: f.GetChannel(), Scope: f.GetScope()},

@@ -161,7 +161,7 @@ type MemorySample struct {
 type Content [sha256.Size]byte
 
 // ContentOf returns the content of a frame to publish.
-func ContentOf(f *fanfarev1.NewFrame) Content {
+func ContentOf(f *fanfarev1.FrameInput) Content {
 	return content(f.GetPayload(), f.GetContentType(), f.GetEventType(), f.GetHeaders())
 }
 

@@ -110,7 +110,7 @@ func (m *muxed) subscribe(ctx context.Context, request *fanfarev1.SubscribeReque
 	}
 	m.routes[r.number] = r
 	_ = m.call.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
-		Subscribe: &fanfarev1.SessionSubscribe{Number: r.number, Request: request, Credit: proto.Uint64(sessionCredit)},
+		Subscribe: &fanfarev1.SessionSubscribe{SubscriptionId: r.number, Request: request, Credit: proto.Uint64(sessionCredit)},
 	}}) // Recv tells of the error
 	context.AfterFunc(ctx, func() { m.unsubscribe(r) })
 	return r, nil
@@ -121,7 +121,7 @@ func (m *muxed) unsubscribe(r *route) {
 	defer m.mu.Unlock()
 	if m.routes[r.number] == r {
 		_ = m.call.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Unsubscribe{
-			Unsubscribe: &fanfarev1.SessionUnsubscribe{Number: r.number},
+			Unsubscribe: &fanfarev1.SessionUnsubscribe{SubscriptionId: r.number},
 		}})
 	}
 }
@@ -131,7 +131,7 @@ func (m *muxed) credit(r *route, bytes int) {
 	defer m.mu.Unlock()
 	if m.routes[r.number] == r {
 		_ = m.call.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Credit{
-			Credit: &fanfarev1.SessionCredit{Number: r.number, Bytes: uint64(bytes)}, //nolint:gosec // of a message
+			Credit: &fanfarev1.SessionCredit{SubscriptionId: r.number, Bytes: uint64(bytes)}, //nolint:gosec // of a message
 		}})
 	}
 }
@@ -167,13 +167,13 @@ func (m *muxed) end(err error) {
 func (m *muxed) route(response *fanfarev1.SessionResponse) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if len(response.GetNumbers()) == 0 {
+	if len(response.GetSubscriptionIds()) == 0 {
 		for _, r := range m.routes {
 			r.add(toAll(response))
 		}
 		return nil
 	}
-	for _, number := range response.GetNumbers() {
+	for _, number := range response.GetSubscriptionIds() {
 		r := m.routes[number]
 		if r == nil {
 			return status.Errorf(codes.Internal, "%v is for %d, which is not subscribed", response, number)

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -136,16 +137,14 @@ func (tr *Traffic) Finish() {
 func (tr *Traffic) awaitLast(ctx context.Context, i int) {
 	tr.t.Helper()
 	s := trafficStream(i)
-	answer, err := tr.publisher("last").PublishUntilAnswered(ctx, &fanfarev1.NewFrame{
+	answer, err := tr.publisher("last").PublishUntilAnswered(ctx, &fanfarev1.FrameInput{
 		Channel: s.Channel, Scope: s.Scope, Payload: []byte("the last of " + s.Scope), IdempotencyKey: "last",
 	})
 	if err != nil {
 		tr.t.Fatalf("publish the last frame of %s: %v", s, err)
 	}
 	for _, f := range tr.followers[i] {
-		if err := f.AwaitLast(ctx, positionOf(answer.GetPosition())); err != nil {
-			tr.t.Fatal(err)
-		}
+		require.NoError(tr.t, f.AwaitLast(ctx, positionOf(answer.GetPosition())))
 	}
 }
 
@@ -172,14 +171,14 @@ func (tr *Traffic) acknowledge() {
 
 // next makes the next frame: of varying size, some too large to be announced
 // whole.
-func (p *trafficPublisher) next() *fanfarev1.NewFrame {
+func (p *trafficPublisher) next() *fanfarev1.FrameInput {
 	p.sent++
 	pad := rand.N(300)
 	if rand.N(50) == 0 {
 		pad = rand.N(20_000)
 	}
 	s := trafficStream(rand.N(trafficStreams))
-	return &fanfarev1.NewFrame{
+	return &fanfarev1.FrameInput{
 		Channel: s.Channel,
 		Scope:   s.Scope,
 		Payload: fmt.Appendf(nil, "%s/%d %s", p.Name, p.sent, strings.Repeat("x", pad)),
@@ -204,7 +203,7 @@ func (p *trafficPublisher) publishEach(ctx context.Context) error {
 // which is nil.
 func (p *trafficPublisher) publishBursts(ctx context.Context) error {
 	for ctx.Err() == nil {
-		frames := make([]*fanfarev1.NewFrame, trafficBurst)
+		frames := make([]*fanfarev1.FrameInput, trafficBurst)
 		for i := range frames {
 			frames[i] = p.next()
 			frames[i].Ephemeral = rand.N(8) == 0

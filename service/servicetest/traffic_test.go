@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -35,9 +36,7 @@ func TestTrafficOutlivesServers(t *testing.T) {
 		traffic, current := trafficOn(t, honest, Start(t, db.URL, holdEverything))
 		for range 5 {
 			traffic.AwaitAcknowledged(500)
-			if err := current.Load().Stop(); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, current.Load().Stop())
 			current.Store(Start(t, db.URL, holdEverything))
 		}
 		traffic.Finish()

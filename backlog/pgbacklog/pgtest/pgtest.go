@@ -14,6 +14,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // databaseURLVariable names the environment variable with the URL of a server
@@ -51,6 +53,7 @@ func Run(m *testing.M) int {
 // It is dropped when t ends, whoever is connected.
 func NewDatabase(t testing.TB) string {
 	t.Helper()
+	testenv.Integration(t)
 	shared.once.Do(startShared)
 	if shared.err != nil {
 		t.Fatal(shared.err)

@@ -14,7 +14,10 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // crashVariable makes the test binary start a server, print where it lives and
@@ -41,13 +44,10 @@ func TestDatabasesAreApartAndDropped(t *testing.T) {
 		if _, err := conn.Exec(t.Context(), "set fsync_is_on to 1"); err == nil {
 			t.Fatal("an unknown setting was accepted")
 		}
-		if _, err := conn.Exec(t.Context(), "create table x()"); err != nil {
-			t.Fatal(err)
-		}
+		_, err := conn.Exec(t.Context(), "create table x()")
+		require.NoError(t, err)
 		var encoding, fsync string
-		if err := conn.QueryRow(t.Context(), "select current_setting('server_encoding'), current_setting('fsync')").Scan(&encoding, &fsync); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, conn.QueryRow(t.Context(), "select current_setting('server_encoding'), current_setting('fsync')").Scan(&encoding, &fsync))
 		if encoding != "UTF8" || fsync != "on" {
 			t.Fatalf("encoding %s, fsync %s; want UTF8, on", encoding, fsync)
 		}
@@ -68,9 +68,8 @@ func TestServerStopsAndStartsAgain(t *testing.T) {
 	if n := Query[int](t, conn, "select current_setting('max_connections')::int"); n != 17 {
 		t.Fatalf("max_connections is %d, want the test's 17", n)
 	}
-	if _, err := conn.Exec(t.Context(), "create table kept as select 1"); err != nil {
-		t.Fatal(err)
-	}
+	_, err := conn.Exec(t.Context(), "create table kept as select 1")
+	require.NoError(t, err)
 	for _, mode := range []string{"fast", "immediate"} {
 		s.Stop(mode)
 		if c, err := pgx.Connect(t.Context(), s.URL("postgres")); err == nil {
@@ -90,9 +89,8 @@ func TestServerStopsAndStartsAgain(t *testing.T) {
 func TestFreePortsAreNotTheKernels(t *testing.T) {
 	first := firstKernelPort
 	if text, err := os.ReadFile("/proc/sys/net/ipv4/ip_local_port_range"); err == nil {
-		if _, err := fmt.Sscan(string(text), &first); err != nil {
-			t.Fatal(err)
-		}
+		_, err := fmt.Sscan(string(text), &first)
+		require.NoError(t, err)
 	}
 	seen := map[int]bool{}
 	for range 1000 {
@@ -118,15 +116,13 @@ func TestStandbyFollowsAndPromotes(t *testing.T) {
 	s := Start(t)
 	standby := s.Standby()
 	primary, follower := Dial(t, s.URL("postgres")), Dial(t, standby.URL("postgres"))
-	if _, err := primary.Exec(t.Context(), "create table followed()"); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the standby to follow", func() bool {
+	_, err := primary.Exec(t.Context(), "create table followed()")
+	require.NoError(t, err)
+	testenv.Eventually(t, "the standby to follow", func() bool {
 		return Query[int](t, follower, "select count(*) from pg_class where relname = 'followed' and pg_is_in_recovery()") == 1
 	})
-	if _, err := follower.Exec(t.Context(), "select pg_promote()"); err != nil {
-		t.Fatal(err)
-	}
+	_, err = follower.Exec(t.Context(), "select pg_promote()")
+	require.NoError(t, err)
 	if n := Query[int](t, follower, "select count(*) from pg_class where relname = 'followed' and not pg_is_in_recovery()"); n != 1 {
 		t.Fatal("the promoted standby is in recovery or lost its table")
 	}
@@ -173,7 +169,7 @@ func TestProxyFaults(t *testing.T) {
 			t.Fatalf("a connection survived a %s", name)
 		}
 	}
-	eventually(t, "the proxy to drop its connections", func() bool { return p.Connections() == 0 })
+	testenv.Eventually(t, "the proxy to drop its connections", func() bool { return p.Connections() == 0 })
 
 	p.Refuse()
 	if c, err := pgx.Connect(t.Context(), p.URL(url)); err == nil {
@@ -206,7 +202,7 @@ func TestProxyHoldsAReply(t *testing.T) {
 			answer <- err
 		}()
 		<-triggered
-		eventually(t, "the statement to be done", func() bool {
+		testenv.Eventually(t, "the statement to be done", func() bool {
 			return Query[int](t, other, "select count(*) from done where what = $1", name+" marker") == 1
 		})
 		select {
@@ -266,38 +262,28 @@ func TestNoBinaries(t *testing.T) {
 func TestNothingStaysAfterACrash(t *testing.T) {
 	if os.Getenv(crashVariable) != "" {
 		s, err := launch(nil)
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		base, err := template()
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		fmt.Printf("\n%s %s %s\n", s.place.dir, base.dir, s.URL("postgres"))
 		select {} // until it is killed
 	}
 	child := exec.Command(os.Args[0], "-test.run=^TestNothingStaysAfterACrash$")
 	child.Env = append(os.Environ(), crashVariable+"=1")
 	out, err := child.StdoutPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := child.Start(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
+	require.NoError(t, child.Start())
 	var fields []string
 	for lines := bufio.NewScanner(out); len(fields) != 3 && lines.Scan(); {
 		fields = strings.Fields(lines.Text())
 	}
-	if err := child.Process.Kill(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, child.Process.Kill())
 	_, _ = io.Copy(io.Discard, out)
 	_ = child.Wait()
 	if len(fields) != 3 {
 		t.Fatal("the child started no server")
 	}
-	eventually(t, "the directories to be removed", func() bool {
+	testenv.Eventually(t, "the directories to be removed", func() bool {
 		_, errServer := os.Stat(fields[0])
 		_, errTemplate := os.Stat(fields[1])
 		return os.IsNotExist(errServer) && os.IsNotExist(errTemplate)
@@ -305,20 +291,5 @@ func TestNothingStaysAfterACrash(t *testing.T) {
 	if c, err := pgx.Connect(t.Context(), fields[2]); err == nil {
 		_ = c.Close(t.Context())
 		t.Fatal("the server outlived its test process")
-	}
-}
-
-// eventually waits until condition holds.
-func eventually(t *testing.T, what string, condition func() bool) {
-	t.Helper()
-	deadline := time.After(20 * time.Second)
-	tick := time.NewTicker(10 * time.Millisecond)
-	defer tick.Stop()
-	for !condition() {
-		select {
-		case <-tick.C:
-		case <-deadline:
-			t.Fatalf("waited 20 s for %s", what)
-		}
 	}
 }

@@ -6,6 +6,8 @@ import (
 	"net"
 	"sync"
 	"testing"
+
+	"github.com/stretchr/testify/require"
 )
 
 // firstKernelPort is the first of those that the kernel may give to connections, and to
@@ -22,9 +24,7 @@ var given sync.Map
 func FreeAddress(t testing.TB) string {
 	t.Helper()
 	port, err := freePort()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return fmt.Sprint("127.0.0.1:", port)
 }
 

@@ -10,6 +10,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/stretchr/testify/require"
 )
 
 // Direction is a way through a proxy.
@@ -60,9 +62,7 @@ type link struct {
 func Proxy(t testing.TB, target string) *ProxyServer {
 	t.Helper()
 	address, err := hostPort(target)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatalf("start a proxy: %v", err)
@@ -105,9 +105,7 @@ func (p *ProxyServer) Addr() string { return p.listener.Addr().String() }
 func (p *ProxyServer) SetTarget(t testing.TB, target string) {
 	t.Helper()
 	address, err := hostPort(target)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.target = address

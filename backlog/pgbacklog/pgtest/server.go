@@ -15,6 +15,10 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 const (
@@ -49,10 +53,9 @@ type Server struct {
 // It is removed when t ends.
 func Start(t testing.TB, settings ...string) *Server {
 	t.Helper()
+	testenv.Integration(t)
 	s, err := launch(settings)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	s.attach(t)
 	return s
 }
@@ -63,9 +66,7 @@ func (s *Server) attach(t testing.TB) {
 		if t.Failed() {
 			t.Logf("end of the server's log:\n%s", s.logTail())
 		}
-		if err := s.remove(); err != nil {
-			t.Error(err)
-		}
+		assert.NoError(t, s.remove())
 	})
 }
 
@@ -87,9 +88,7 @@ func (s *Server) NewDatabase(t testing.TB) string {
 // crash.
 func (s *Server) Stop(mode string) {
 	s.t.Helper()
-	if err := s.stop(mode); err != nil {
-		s.t.Fatal(err)
-	}
+	require.NoError(s.t, s.stop(mode))
 }
 
 // Restart stops the server in a mode and starts it again.
@@ -102,9 +101,7 @@ func (s *Server) Restart(mode string) {
 // StartAgain starts a stopped server, on the same port.
 func (s *Server) StartAgain() {
 	s.t.Helper()
-	if err := s.start(); err != nil {
-		s.t.Fatal(err)
-	}
+	require.NoError(s.t, s.start())
 }
 
 // PID returns the process id of the postmaster.

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/chromedp/chromedp"
+	"github.com/stretchr/testify/require"
 )
 
 // Patience bounds each wait.
@@ -46,16 +47,12 @@ func Start(t testing.TB, options ...Option) *Browser {
 	t.Helper()
 	if len(options) == 0 && common.used() {
 		profile, leave, err := common.profile()
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		t.Cleanup(leave)
 		return newBrowser(t, profile)
 	}
 	ctx, end, err := start(options)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	t.Cleanup(func() {
 		if err := end(); err != nil {
 			t.Logf("Chromium had to be killed: %v", err)

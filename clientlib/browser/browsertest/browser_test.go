@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
 	"github.com/fanfare-io/fanfare/clientlib/browser/browsertest"
@@ -97,9 +98,7 @@ func TestAPageIsSeen(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "images", "page.png")
 	page.Screenshot(path)
 	file, err := os.Open(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	defer file.Close()
 	if picture, err := png.DecodeConfig(file); err != nil || picture.Width != 390 || picture.Height != 700 {
 		t.Errorf("the picture is %dx%d, %v", picture.Width, picture.Height, err)

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/chromedp/chromedp"
+	"github.com/stretchr/testify/require"
 )
 
 // console judges what a page writes to its console.
@@ -64,9 +65,7 @@ func (c *console) take(message chromedp.ConsoleMessage) {
 func (c *console) allow(pattern string) {
 	c.t.Helper()
 	compiled, err := regexp.Compile(pattern)
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	require.NoError(c.t, err)
 	c.mu.Lock()
 	c.allowed = append(c.allowed, compiled)
 	c.mu.Unlock()

@@ -153,7 +153,7 @@ func (a *agent) publish(ctx context.Context, c command) {
 }
 
 func (a *agent) publishBatch(ctx context.Context, c command) {
-	frames := make([]clientlib.NewFrame, len(c.Frames))
+	frames := make([]clientlib.FrameInput, len(c.Frames))
 	for i, f := range c.Frames {
 		frames[i] = f.newFrame()
 	}

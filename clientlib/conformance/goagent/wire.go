@@ -53,8 +53,8 @@ func (c *command) stream() clientlib.Stream {
 	return clientlib.Stream{Channel: c.Channel, Scope: c.Scope}
 }
 
-func (c *command) newFrame() clientlib.NewFrame {
-	f := clientlib.NewFrame{
+func (c *command) newFrame() clientlib.FrameInput {
+	f := clientlib.FrameInput{
 		Stream:         c.stream(),
 		Payload:        c.Payload,
 		ContentType:    c.ContentType,

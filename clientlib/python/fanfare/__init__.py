@@ -35,7 +35,7 @@ from .events import (
     Status,
     Subscribed,
 )
-from .frames import Frame, NewFrame, Position, Published, Start
+from .frames import Frame, FrameInput, Position, Published, Start
 
 __all__ = [
     "CaughtUp",
@@ -50,7 +50,7 @@ __all__ = [
     "Interrupted",
     "InvalidField",
     "KeyConflict",
-    "NewFrame",
+    "FrameInput",
     "OutcomeUnknown",
     "Position",
     "Published",

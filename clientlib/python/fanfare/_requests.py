@@ -8,17 +8,17 @@ from typing import Any, Iterable, List, Mapping, Optional, Tuple
 import grpc
 
 from .errors import InvalidField
-from .frames import NewFrame, Position, Published, Start, position_of
+from .frames import FrameInput, Position, Published, Start, position_of
 from .v1 import fanfare_pb2 as pb
 
 
-def publish_request(frame: NewFrame) -> Tuple[pb.PublishRequest, bool]:
+def publish_request(frame: FrameInput) -> Tuple[pb.PublishRequest, bool]:
     """Returns the request, and whether it is safe to repeat."""
     message = _new_frame("frame", frame)
     return pb.PublishRequest(frame=message), message.idempotency_key != ""
 
 
-def batch_request(frames: Iterable[NewFrame]) -> Tuple[pb.PublishBatchRequest, bool]:
+def batch_request(frames: Iterable[FrameInput]) -> Tuple[pb.PublishBatchRequest, bool]:
     """Returns the request, and whether it is safe to repeat.
 
     A batch of which all durable frames were published before does nothing, also with
@@ -30,12 +30,12 @@ def batch_request(frames: Iterable[NewFrame]) -> Tuple[pb.PublishBatchRequest, b
     return pb.PublishBatchRequest(frames=messages), safe
 
 
-def _new_frame(path: str, frame: NewFrame) -> pb.NewFrame:
+def _new_frame(path: str, frame: FrameInput) -> pb.FrameInput:
     _check(path, frame)
     key = frame.idempotency_key
     if key is None:
         key = "" if frame.ephemeral else secrets.token_hex(16)
-    return pb.NewFrame(
+    return pb.FrameInput(
         channel=frame.channel,
         scope=frame.scope,
         payload=bytes(frame.payload),
@@ -49,7 +49,7 @@ def _new_frame(path: str, frame: NewFrame) -> pb.NewFrame:
     )
 
 
-def _check(path: str, frame: NewFrame) -> None:
+def _check(path: str, frame: FrameInput) -> None:
     """Refuses what protobuf refuses without naming the field, or takes for another value."""
     for name in ("channel", "scope", "content_type", "event_type"):
         _check_text(f"{path}.{name}", getattr(frame, name))

@@ -25,7 +25,7 @@ from ._resumption import Resumption
 from ._targets import CHANNEL_OPTIONS, ClientClosed, Targets
 from .errors import FanfareError, error_of, helps_elsewhere
 from .events import Event
-from .frames import NewFrame, Position, Published, Start, position_of
+from .frames import FrameInput, Position, Published, Start, position_of
 from .v1 import fanfare_pb2_grpc as rpc
 
 
@@ -83,7 +83,7 @@ class Client(ClientBase[_Connection]):
         timeout: Optional[float] = None,
     ) -> Published:
         """Publishes a frame, as `fanfare.Client.publish` does."""
-        frame = NewFrame(
+        frame = FrameInput(
             channel,
             scope,
             payload,
@@ -98,7 +98,7 @@ class Client(ClientBase[_Connection]):
         request, safe = publish_request(frame)
         return published(await self._call("Publish", request, safe, timeout))
 
-    async def publish_batch(self, frames: Iterable[NewFrame], *, timeout: Optional[float] = None) -> List[Published]:
+    async def publish_batch(self, frames: Iterable[FrameInput], *, timeout: Optional[float] = None) -> List[Published]:
         """Publishes frames, all or none, as `fanfare.Client.publish_batch` does."""
         request, safe = batch_request(frames)
         return published_batch(await self._call("PublishBatch", request, safe, timeout))

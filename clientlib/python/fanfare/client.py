@@ -18,7 +18,7 @@ from ._resumption import Resumption
 from ._targets import CHANNEL_OPTIONS, ClientClosed, Targets
 from .errors import FanfareError, error_of, helps_elsewhere
 from .events import Event
-from .frames import NewFrame, Position, Published, Start, position_of
+from .frames import FrameInput, Position, Published, Start, position_of
 from .v1 import fanfare_pb2_grpc as rpc
 
 
@@ -117,7 +117,7 @@ class Client(ClientBase[_Connection]):
     ) -> Published:
         """Publishes a frame and returns its position once it is stored.
 
-        The arguments are those of `NewFrame`. A durable frame is given an idempotency
+        The arguments are those of `FrameInput`. A durable frame is given an idempotency
         key, so that the call is repeated where that helps, and stores the frame once.
         An ephemeral one, or one with ``idempotency_key=""``, is sent again only if it
         certainly was not published.
@@ -125,7 +125,7 @@ class Client(ClientBase[_Connection]):
         Raises `ExpectationFailed`, `KeyConflict`, `InvalidField`, `OutcomeUnknown` or
         another `FanfareError`. In all cases but OutcomeUnknown nothing was published.
         """
-        frame = NewFrame(
+        frame = FrameInput(
             channel,
             scope,
             payload,
@@ -140,7 +140,7 @@ class Client(ClientBase[_Connection]):
         request, safe = publish_request(frame)
         return published(self._call("Publish", request, safe, timeout))
 
-    def publish_batch(self, frames: Iterable[NewFrame], *, timeout: Optional[float] = None) -> List[Published]:
+    def publish_batch(self, frames: Iterable[FrameInput], *, timeout: Optional[float] = None) -> List[Published]:
         """Publishes frames of any streams, all or none, in one transaction; at most
         1,000, together at most 4 MiB. Frames of one stream keep their order.
 

@@ -97,7 +97,7 @@ class Frame:
 
 
 @dataclass(frozen=True)
-class NewFrame:
+class FrameInput:
     """A frame to publish.
 
     ``payload`` is bytes, or anything like them such as a bytearray; encode text. A

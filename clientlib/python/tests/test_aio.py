@@ -16,7 +16,7 @@ from fanfare import (
     Frame,
     Interrupted,
     InvalidField,
-    NewFrame,
+    FrameInput,
     OutcomeUnknown,
     Start,
     Subscribed,
@@ -66,7 +66,7 @@ class AioTest(unittest.IsolatedAsyncioTestCase):
         return client
 
     async def publish(self, *payloads: bytes) -> None:
-        await self.client.publish_batch(NewFrame("c", "s", payload) for payload in payloads)
+        await self.client.publish_batch(FrameInput("c", "s", payload) for payload in payloads)
 
     async def test_yields_what_was_published(self) -> None:
         published = await self.client.publish("c", "s", b"1", headers={"k": "v"})

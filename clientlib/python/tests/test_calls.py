@@ -9,7 +9,7 @@ from typing import Any, Tuple
 
 import grpc
 
-from fanfare import Client, FanfareError, InvalidField, NewFrame, OutcomeUnknown, Position, Start
+from fanfare import Client, FanfareError, InvalidField, FrameInput, OutcomeUnknown, Position, Start
 from fanfare._attempts import Attempts
 from fanfare._backoff import Backoff
 from fanfare._details import Details, _parsed, details_of
@@ -99,28 +99,28 @@ class AttemptsTest(unittest.TestCase):
 
 class RequestsTest(unittest.TestCase):
     def test_gives_a_durable_frame_a_key_of_its_own(self) -> None:
-        first, safe = publish_request(NewFrame("c"))
-        second, _ = publish_request(NewFrame("c"))
+        first, safe = publish_request(FrameInput("c"))
+        second, _ = publish_request(FrameInput("c"))
         self.assertTrue(safe)
         self.assertNotEqual(first.frame.idempotency_key, second.frame.idempotency_key)
 
     def test_keeps_the_key_that_it_is_given(self) -> None:
-        request, safe = publish_request(NewFrame("c", idempotency_key="k"))
+        request, safe = publish_request(FrameInput("c", idempotency_key="k"))
         self.assertEqual((request.frame.idempotency_key, safe), ("k", True))
-        request, safe = publish_request(NewFrame("c", idempotency_key=""))
+        request, safe = publish_request(FrameInput("c", idempotency_key=""))
         self.assertEqual((request.frame.idempotency_key, safe), ("", False))
 
     def test_refuses_what_is_no_text_and_names_the_field(self) -> None:
         # None was taken for empty, and the frame went to another stream.
         wrong: Any = None
         for frame, field in (
-            (NewFrame(wrong), "frame.channel"),
-            (NewFrame("c", wrong), "frame.scope"),
-            (NewFrame("c", "s", "text"), "frame.payload"),  # type: ignore[arg-type]
-            (NewFrame("c", headers={"a": wrong}), "frame.headers['a']"),
-            (NewFrame("c", headers=[("a", "b")]), "frame.headers"),  # type: ignore[arg-type]
-            (NewFrame("c", idempotency_key=7), "frame.idempotency_key"),  # type: ignore[arg-type]
-            (NewFrame("c", expected_sequence="7"), "frame.expected_sequence"),  # type: ignore[arg-type]
+            (FrameInput(wrong), "frame.channel"),
+            (FrameInput("c", wrong), "frame.scope"),
+            (FrameInput("c", "s", "text"), "frame.payload"),  # type: ignore[arg-type]
+            (FrameInput("c", headers={"a": wrong}), "frame.headers['a']"),
+            (FrameInput("c", headers=[("a", "b")]), "frame.headers"),  # type: ignore[arg-type]
+            (FrameInput("c", idempotency_key=7), "frame.idempotency_key"),  # type: ignore[arg-type]
+            (FrameInput("c", expected_sequence="7"), "frame.expected_sequence"),  # type: ignore[arg-type]
         ):
             with self.assertRaisesRegex(TypeError, "^" + re.escape(field) + " must be"):
                 publish_request(frame)
@@ -129,26 +129,26 @@ class RequestsTest(unittest.TestCase):
 
     def test_refuses_what_protobuf_cannot_send_and_names_the_field(self) -> None:
         for frame, field in (
-            (NewFrame("c\ud800"), "frames[1].channel"),
-            (NewFrame("c", headers={"a": "\udfff"}), "frames[1].headers['a']"),
-            (NewFrame("c", expected_sequence=-1), "frames[1].expected_sequence"),
-            (NewFrame("c", expected_epoch=1 << 63), "frames[1].expected_epoch"),
+            (FrameInput("c\ud800"), "frames[1].channel"),
+            (FrameInput("c", headers={"a": "\udfff"}), "frames[1].headers['a']"),
+            (FrameInput("c", expected_sequence=-1), "frames[1].expected_sequence"),
+            (FrameInput("c", expected_epoch=1 << 63), "frames[1].expected_epoch"),
         ):
             with self.assertRaises(InvalidField) as raised:
-                batch_request([NewFrame("c"), frame])
+                batch_request([FrameInput("c"), frame])
             self.assertEqual(raised.exception.field, field)
 
     def test_takes_all_kinds_of_bytes(self) -> None:
         for payload in (b"ab", bytearray(b"ab"), memoryview(b"xaby")[1:3]):
-            self.assertEqual(publish_request(NewFrame("c", payload=payload))[0].frame.payload, b"ab")
+            self.assertEqual(publish_request(FrameInput("c", payload=payload))[0].frame.payload, b"ab")
 
     def test_takes_an_ephemeral_frame_for_unsafe_to_repeat(self) -> None:
-        request, safe = publish_request(NewFrame("c", ephemeral=True))
+        request, safe = publish_request(FrameInput("c", ephemeral=True))
         self.assertEqual((request.frame.idempotency_key, safe), ("", False))
 
     def test_takes_a_batch_for_safe_if_its_durable_frames_have_keys(self) -> None:
-        durable, ephemeral = NewFrame("c"), NewFrame("c", ephemeral=True)
-        keyless = NewFrame("c", idempotency_key="")
+        durable, ephemeral = FrameInput("c"), FrameInput("c", ephemeral=True)
+        keyless = FrameInput("c", idempotency_key="")
         for frames, expected in (
             ([durable, ephemeral], True),
             ([ephemeral], False),
@@ -161,8 +161,8 @@ class RequestsTest(unittest.TestCase):
         self.assertTrue(close_request("c", "s", 7)[1])
 
     def test_tells_an_expected_sequence_of_zero_from_none(self) -> None:
-        self.assertFalse(publish_request(NewFrame("c"))[0].frame.HasField("expected_sequence"))
-        self.assertTrue(publish_request(NewFrame("c", expected_sequence=0))[0].frame.HasField("expected_sequence"))
+        self.assertFalse(publish_request(FrameInput("c"))[0].frame.HasField("expected_sequence"))
+        self.assertTrue(publish_request(FrameInput("c", expected_sequence=0))[0].frame.HasField("expected_sequence"))
 
 
 class DetailsTest(unittest.TestCase):

@@ -23,7 +23,7 @@ from fanfare import (
     Interrupted,
     InvalidField,
     KeyConflict,
-    NewFrame,
+    FrameInput,
     OutcomeUnknown,
     Start,
     Subscribed,
@@ -94,7 +94,7 @@ class ClientTest(unittest.TestCase):
         return proxy
 
     def publish(self, *payloads: bytes) -> None:
-        self.client().publish_batch(NewFrame("c", self.scope, payload) for payload in payloads)
+        self.client().publish_batch(FrameInput("c", self.scope, payload) for payload in payloads)
 
     def head(self) -> int:
         return int(stream(self.server, "c", self.scope).head.sequence)
@@ -158,7 +158,7 @@ class ClientTest(unittest.TestCase):
             client.publish("c", self.scope, expected_sequence=0)
         self.assertEqual(failed.exception.position, published.position)
         with self.assertRaises(InvalidField) as invalid:
-            client.publish_batch([NewFrame("c"), NewFrame("c", event_type="fanfare.x")])
+            client.publish_batch([FrameInput("c"), FrameInput("c", event_type="fanfare.x")])
         self.assertEqual(invalid.exception.field, "frames[1].event_type")
 
     def test_ends_with_an_error_that_is_for_good(self) -> None:
@@ -197,7 +197,7 @@ class ClientTest(unittest.TestCase):
         interruptions = 0
         for round in range(30):
             first = 10 * round + 1
-            publisher.publish_batch(NewFrame("c", self.scope, payload) for payload in numbered(first, first + 9))
+            publisher.publish_batch(FrameInput("c", self.scope, payload) for payload in numbered(first, first + 9))
             # Cut in the midst of a round, at another place each time.
             while len(got) < first + round % 10:
                 event = next(subscription)

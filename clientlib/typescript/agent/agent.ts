@@ -2,7 +2,7 @@
 // the client's public interface alone. clientlib/conformance describes the lines.
 import { createInterface } from 'node:readline';
 
-import { Client, FanfareError, Position, type Event, type NewFrame, type Published, type Start, type Subscription } from '@fanfare/client';
+import { Client, FanfareError, Position, type Event, type FrameInput, type Published, type Start, type Subscription } from '@fanfare/client';
 
 interface FrameCommand {
   channel: string;
@@ -129,7 +129,7 @@ function described(event: Event): Record<string, unknown> & { name: string } {
   }
 }
 
-function frameOf(command: FrameCommand): NewFrame {
+function frameOf(command: FrameCommand): FrameInput {
   return {
     channel: command.channel,
     scope: command.scope,

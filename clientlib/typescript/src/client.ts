@@ -7,7 +7,7 @@ import { checkText, errorOf, FanfareError } from './errors.js';
 import { positionOf } from './events.js';
 import { CloseStreamRequestSchema, FanfareService, PublishBatchRequestSchema, PublishRequestSchema, SubscribeRequestSchema, type SubscribeRequest, type SubscribeResponse } from './gen/fanfare/v1/fanfare_pb.js';
 import type { Position } from './position.js';
-import { isRepeatable, newFrameOf, publishedOf, type NewFrame, type Published, type PublishOptions } from './publish.js';
+import { isRepeatable, newFrameOf, publishedOf, type FrameInput, type Published, type PublishOptions } from './publish.js';
 import { Replicas, type Replica } from './replicas.js';
 import { Backoff, isFinal, withRetries, type Attempt, type BackoffOptions } from './retry.js';
 import { Subscription, type SubscribeOptions } from './subscription.js';
@@ -116,9 +116,9 @@ export class Client {
    *
    * Rejects with a {@link FanfareError}. Its reason is `OUTCOME_UNKNOWN` if the
    * frame may have been published, and `EXPECTATION_FAILED` if
-   * {@link NewFrame.expected} is not the head.
+   * {@link FrameInput.expected} is not the head.
    */
-  async publish(frame: NewFrame, options: PublishOptions = {}): Promise<Published> {
+  async publish(frame: FrameInput, options: PublishOptions = {}): Promise<Published> {
     const wire = newFrameOf(frame);
     const request = encode(PublishRequestSchema, create(PublishRequestSchema, { frame: wire }));
     const response = await this.#retrying(isRepeatable([wire]), options, ({ client }, call, timeout) =>
@@ -132,7 +132,7 @@ export class Client {
    * retries and rejects as {@link publish} does, and with `PARTLY_DUPLICATE` if
    * some of the frames were published before and others were not.
    */
-  async publishBatch(frames: readonly NewFrame[], options: PublishOptions = {}): Promise<Published[]> {
+  async publishBatch(frames: readonly FrameInput[], options: PublishOptions = {}): Promise<Published[]> {
     const wire = frames.map((frame, i) => newFrameOf(frame, `frames[${i}]`));
     const request = encode(PublishBatchRequestSchema, create(PublishBatchRequestSchema, { frames: wire }));
     const response = await this.#retrying(isRepeatable(wire), options, ({ client }, call, timeout) =>

@@ -4,11 +4,11 @@ import { create, type MessageInitShape } from '@bufbuild/protobuf';
 
 import { checkText, invalidField } from './errors.js';
 import { positionOf } from './events.js';
-import { NewFrameSchema, type NewFrame as WireNewFrame, type PublishResponse } from './gen/fanfare/v1/fanfare_pb.js';
+import { FrameInputSchema, type FrameInput as WireNewFrame, type PublishResponse } from './gen/fanfare/v1/fanfare_pb.js';
 import type { Position } from './position.js';
 
 /** A frame to publish. */
-export interface NewFrame {
+export interface FrameInput {
   /** The stream's channel, 1 to 255 bytes. */
   channel: string;
   /** The stream's scope, 0 to 255 bytes. Default: empty. */
@@ -58,7 +58,7 @@ export interface PublishOptions {
 }
 
 /** @throws FanfareError if something cannot be sent as it is; path is where the frame stands. */
-export function newFrameOf(frame: NewFrame, path = 'frame'): WireNewFrame {
+export function newFrameOf(frame: FrameInput, path = 'frame'): WireNewFrame {
   checkText(`${path}.channel`, frame.channel);
   checkText(`${path}.scope`, frame.scope);
   checkText(`${path}.content_type`, frame.contentType);
@@ -68,7 +68,7 @@ export function newFrameOf(frame: NewFrame, path = 'frame'): WireNewFrame {
     checkText(`${path}.headers`, name);
     checkText(`${path}.headers[${JSON.stringify(name)}]`, value);
   }
-  const wire: MessageInitShape<typeof NewFrameSchema> = {
+  const wire: MessageInitShape<typeof FrameInputSchema> = {
     channel: frame.channel,
     scope: frame.scope ?? '',
     payload: bytesOf(frame.payload ?? new Uint8Array(), `${path}.payload`),
@@ -84,7 +84,7 @@ export function newFrameOf(frame: NewFrame, path = 'frame'): WireNewFrame {
       wire.expectedEpoch = frame.expected.epoch;
     }
   }
-  return create(NewFrameSchema, wire);
+  return create(FrameInputSchema, wire);
 }
 
 function bytesOf(payload: Uint8Array | string, field: string): Uint8Array {

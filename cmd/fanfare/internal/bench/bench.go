@@ -6,7 +6,7 @@
 // (Rounds), and what is reported is the median of the rounds' ratios, with their
 // spread. Processor time and memory are what the operating system says of the
 // server's process (ReadUsage), the load comes from this process (package load),
-// and the references are another program's (bench/limits).
+// and the references are another program's (cmd/benchref).
 //
 // A scenario has cases; each case is a function that measures and reports lines.
 // Servers that a case starts are stopped when it ends, and what it published to a
@@ -90,7 +90,7 @@ type Config struct {
 	// Database is the URL of the PostgreSQL database that started servers use, in
 	// a schema of their own. Empty: an embedded store in a temporary directory.
 	Database string
-	// Reference is the program of bench/limits. Empty: nothing is compared.
+	// Reference is the program of cmd/benchref. Empty: nothing is compared.
 	Reference string
 	// Rounds is how often each side is measured.
 	Rounds int

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/load"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench/load"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
@@ -162,7 +162,7 @@ func (s *Server) Fill(ctx context.Context, channel string, scopes int, scope fun
 	most := max(1, min(batchFrames, batchBytes/max(1, bytes)))
 	for i := range scopes {
 		for range frames {
-			batch.Frames = append(batch.Frames, &fanfarev1.NewFrame{Channel: channel, Scope: scope(i), Payload: payload})
+			batch.Frames = append(batch.Frames, &fanfarev1.FrameInput{Channel: channel, Scope: scope(i), Payload: payload})
 			if len(batch.Frames) == most {
 				if err := publish(); err != nil {
 					return fmt.Errorf("publish what is to be replayed: %w", err)

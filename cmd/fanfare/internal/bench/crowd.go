@@ -10,7 +10,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/load"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench/load"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 

@@ -7,7 +7,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/load"
+	"github.com/stretchr/testify/assert"
+
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench/load"
 )
 
 // A storm or a replay counts only if every subscriber got everything, in order,
@@ -63,9 +65,7 @@ func TestCrowdChecksWhatArrives(t *testing.T) {
 // The bound is the server's, and told before subscriptions are refused one by one.
 func TestCrowdsAreSpreadOverConnections(t *testing.T) {
 	_, err := gather(t.Context(), &Server{Address: "127.0.0.1:1"}, 2, 2*maxStreamsPerConnection+1, 0, liveRequests("c", 1))
-	if !errors.Is(err, errCrowdSplit) {
-		t.Errorf("20,001 subscriptions on two connections: %v", err)
-	}
+	assert.ErrorIs(t, err, errCrowdSplit)
 }
 
 // Answers come in any order; every number must have been given, once.

@@ -8,7 +8,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/load"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench/load"
 )
 
 func fanoutScenario() Scenario {

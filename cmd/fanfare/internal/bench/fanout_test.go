@@ -10,6 +10,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/service/servicetest"
 )
 
@@ -23,9 +26,7 @@ func measureRunning(t *testing.T, scenario, name string, sizes Sizes) map[string
 		Report: func(l Line) { lines[l.What] = l },
 	}
 	s := Find(scenario)
-	if err := s.Measure(t.Context(), config, s.Find(name)); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, s.Measure(t.Context(), config, s.Find(name)))
 	for what, l := range lines {
 		if l.Rounds != 2 || l.Value <= 0 || math.IsInf(l.Value, 0) {
 			t.Errorf("%s: the line is %+v", what, l)
@@ -108,7 +109,5 @@ func TestAudienceThatLosesItsServer(t *testing.T) {
 	if err == nil {
 		t.Error("an hour of publishing to a server that stopped is no failure")
 	}
-	if err := <-stopped; err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, <-stopped)
 }

@@ -10,7 +10,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/load"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench/load"
 )
 
 // audience are subscriptions that stay while frames are published. It tells the

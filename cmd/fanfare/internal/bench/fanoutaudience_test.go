@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/load"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench/load"
 )
 
 // seated returns an audience without connections, as if it had subscribed: rows of so

@@ -12,7 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/load"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench/load"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
@@ -233,7 +233,7 @@ func outlasting(ctx context.Context, by time.Duration) (context.Context, func())
 }
 
 func (p *publisher) publishBatch(ctx context.Context) error {
-	batch := &fanfarev1.PublishBatchRequest{Frames: make([]*fanfarev1.NewFrame, p.audience.gate.frames)}
+	batch := &fanfarev1.PublishBatchRequest{Frames: make([]*fanfarev1.FrameInput, p.audience.gate.frames)}
 	for i := range batch.Frames {
 		batch.Frames[i] = p.frame()
 	}
@@ -246,9 +246,9 @@ func (p *publisher) publishBatch(ctx context.Context) error {
 }
 
 // frame is the next frame, for the next stream.
-func (p *publisher) frame() *fanfarev1.NewFrame {
+func (p *publisher) frame() *fanfarev1.FrameInput {
 	scope := (p.next.Add(1) - 1) % int64(p.streams)
-	return &fanfarev1.NewFrame{Channel: p.channel, Scope: strconv.FormatInt(scope, 10), Payload: p.payload}
+	return &fanfarev1.FrameInput{Channel: p.channel, Scope: strconv.FormatInt(scope, 10), Payload: p.payload}
 }
 
 // forget forgets the calls so far.

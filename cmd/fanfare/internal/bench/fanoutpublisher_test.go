@@ -8,6 +8,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/stretchr/testify/assert"
 )
 
 // A token is a call's: it comes back when everybody has all frames of a call.
@@ -60,9 +62,7 @@ func TestPublishingEndsWithTheAudience(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		err := p.watched(ctx, func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() })
-		if !errors.Is(err, failed) {
-			t.Errorf("it ended with %v", err)
-		}
+		assert.ErrorIs(t, err, failed)
 	})
 }
 

@@ -6,15 +6,14 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 )
 
 // Too low a limit is told before ten thousand connections are tried.
 func TestOpenFilesAreCheckedFirst(t *testing.T) {
 	var limit unix.Rlimit
-	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &limit); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, unix.Getrlimit(unix.RLIMIT_NOFILE, &limit))
 	if err := needFiles(1); err != nil {
 		t.Errorf("one connection: %v", err)
 	}

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 )
 
@@ -29,9 +30,7 @@ func TestMemoryIsReadFromProc(t *testing.T) {
 	} {
 		dir := t.TempDir()
 		for name, text := range c.files {
-			if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600); err != nil {
-				t.Fatal(err)
-			}
+			require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600))
 		}
 		got, err := residentOf(dir + "/")
 		if got != c.want || (err == nil) != (c.err == "") || err != nil && !strings.Contains(err.Error(), c.err) {
@@ -55,9 +54,7 @@ func TestUsageOfThisProcess(t *testing.T) {
 	usage := func() Usage {
 		t.Helper()
 		u, err := ReadUsage(os.Getpid())
-		if err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, err)
 		return u
 	}
 	before := usage()
@@ -78,9 +75,7 @@ func TestUsageOfThisProcess(t *testing.T) {
 	}
 	// The kernel's other account of the same has coarse steps.
 	var times unix.Rusage
-	if err := unix.Getrusage(unix.RUSAGE_SELF, &times); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, unix.Getrusage(unix.RUSAGE_SELF, &times))
 	accounted, after := time.Duration(times.Utime.Nano()+times.Stime.Nano()), usage().CPU
 	if accounted > after || after-accounted > 5*time.Second {
 		t.Errorf("the meter says %s, getrusage %s a moment before", after, accounted)

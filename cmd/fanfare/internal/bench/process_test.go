@@ -10,6 +10,9 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 )
 
 // alive reports whether a process runs.
@@ -19,22 +22,16 @@ func TestServersAreStartedAndStopped(t *testing.T) {
 	r := &Run{}
 	start := func(ctx context.Context) (*process, error) { return start(ctx, executable(t), asRole("server")) }
 	server, err := r.startServer(t.Context(), start)
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	if server.Address != "127.0.0.1:4711" || !alive(server.PID) {
 		t.Errorf("the server is %+v", server)
 	}
 	first := server.PID
-	if err := server.Restart(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, server.Restart(t.Context()))
 	if alive(first) || !alive(server.PID) || server.PID == first {
 		t.Errorf("process %d was followed by %d", first, server.PID)
 	}
-	if err := r.end(t.Context()); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, r.end(t.Context()))
 	if alive(server.PID) {
 		t.Error("the server was not stopped at the end")
 	}
@@ -79,9 +76,7 @@ func TestServersThatFail(t *testing.T) {
 // A server that ended under load must not count as one that was stopped.
 func TestServersThatEndByThemselves(t *testing.T) {
 	p, err := start(t.Context(), executable(t), asRole("short"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	<-p.ended
 	err = p.stop()
 	if err == nil || !strings.Contains(err.Error(), "ended by itself") || !strings.Contains(err.Error(), "panic: something") {
@@ -114,14 +109,10 @@ func TestStartedServersHaveAStoreOfTheirOwn(t *testing.T) {
 	t.Setenv("FANFARE_BACKLOG", "1")
 	r := &Run{}
 	env, err := r.ownStore(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	all := strings.Join(env, "\n")
 	if strings.Contains(all, "production") || strings.Contains(all, "FANFARE_BACKLOG") || !strings.Contains(all, "FANFARE_STORE=sqlite:/") {
 		t.Errorf("the environment is\n%s", all)
 	}
-	if err := r.end(t.Context()); err != nil {
-		t.Error(err)
-	}
+	assert.NoError(t, r.end(t.Context()))
 }

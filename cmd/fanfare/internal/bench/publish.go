@@ -13,7 +13,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/load"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench/load"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
@@ -198,7 +198,7 @@ func (p *publishers) hangUp() {
 
 // request encodes a publish to the i-th stream.
 func (p *publishers) request(i int) ([]byte, error) {
-	return proto.Marshal(&fanfarev1.PublishRequest{Frame: &fanfarev1.NewFrame{Channel: p.channel, Scope: strconv.Itoa(i), Payload: p.payload}})
+	return proto.Marshal(&fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: p.channel, Scope: strconv.Itoa(i), Payload: p.payload}})
 }
 
 // run publishes for some time. Every caller's last answer is awaited, also after

@@ -9,6 +9,9 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 )
 
 // patience bounds every wait of these tests.
@@ -36,9 +39,7 @@ func TestRoundsAreInterleaved(t *testing.T) {
 		}}
 	}
 	m, err := Rounds(t.Context(), r, side(Fanfare), side("b"), Side[int]{Name: "not here"}, side("c"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	if got := strings.Join(order, " "); got != "fanfare b c c b fanfare fanfare b c" {
 		t.Errorf("the order was %s", got)
 	}
@@ -61,9 +62,7 @@ func TestRoundsEndWithAnError(t *testing.T) {
 	interrupted := errors.New("interrupted")
 	ctx, cancel := context.WithCancelCause(t.Context())
 	_, err = Rounds(ctx, r, Side[int]{"a", func(context.Context) (int, error) { cancel(interrupted); return 0, nil }})
-	if !errors.Is(err, interrupted) {
-		t.Errorf("after an interruption: %v", err)
-	}
+	assert.ErrorIs(t, err, interrupted)
 }
 
 // A figure is compared round by round: the median of ratios, not the ratio of
@@ -111,9 +110,7 @@ func TestTargets(t *testing.T) {
 		r, lines := newRun(Sizes{}, 1)
 		r.Sizes = c.sizes
 		c.figure.What, c.figure.Values = "thing", []float64{12}
-		if err := r.ReportFigure(c.figure); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, r.ReportFigure(c.figure))
 		got := "none"
 		if l := (*lines)[0]; l.Met != nil {
 			got = map[bool]string{true: "yes", false: "no"}[*l.Met]

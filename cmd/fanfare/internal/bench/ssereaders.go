@@ -12,7 +12,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/load"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench/load"
 )
 
 var errNoHost = errors.New("that has no host")

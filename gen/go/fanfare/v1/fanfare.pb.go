@@ -407,8 +407,8 @@ func (x *Frame) GetEphemeral() bool {
 	return false
 }
 
-// NewFrame is a frame to publish.
-type NewFrame struct {
+// FrameInput is a frame to publish.
+type FrameInput struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 255 bytes of UTF-8 without control characters.
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
@@ -450,20 +450,20 @@ type NewFrame struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *NewFrame) Reset() {
-	*x = NewFrame{}
+func (x *FrameInput) Reset() {
+	*x = FrameInput{}
 	mi := &file_fanfare_v1_fanfare_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *NewFrame) String() string {
+func (x *FrameInput) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*NewFrame) ProtoMessage() {}
+func (*FrameInput) ProtoMessage() {}
 
-func (x *NewFrame) ProtoReflect() protoreflect.Message {
+func (x *FrameInput) ProtoReflect() protoreflect.Message {
 	mi := &file_fanfare_v1_fanfare_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -475,75 +475,75 @@ func (x *NewFrame) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use NewFrame.ProtoReflect.Descriptor instead.
-func (*NewFrame) Descriptor() ([]byte, []int) {
+// Deprecated: Use FrameInput.ProtoReflect.Descriptor instead.
+func (*FrameInput) Descriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *NewFrame) GetChannel() string {
+func (x *FrameInput) GetChannel() string {
 	if x != nil {
 		return x.Channel
 	}
 	return ""
 }
 
-func (x *NewFrame) GetScope() string {
+func (x *FrameInput) GetScope() string {
 	if x != nil {
 		return x.Scope
 	}
 	return ""
 }
 
-func (x *NewFrame) GetPayload() []byte {
+func (x *FrameInput) GetPayload() []byte {
 	if x != nil {
 		return x.Payload
 	}
 	return nil
 }
 
-func (x *NewFrame) GetContentType() string {
+func (x *FrameInput) GetContentType() string {
 	if x != nil {
 		return x.ContentType
 	}
 	return ""
 }
 
-func (x *NewFrame) GetEventType() string {
+func (x *FrameInput) GetEventType() string {
 	if x != nil {
 		return x.EventType
 	}
 	return ""
 }
 
-func (x *NewFrame) GetHeaders() map[string]string {
+func (x *FrameInput) GetHeaders() map[string]string {
 	if x != nil {
 		return x.Headers
 	}
 	return nil
 }
 
-func (x *NewFrame) GetIdempotencyKey() string {
+func (x *FrameInput) GetIdempotencyKey() string {
 	if x != nil {
 		return x.IdempotencyKey
 	}
 	return ""
 }
 
-func (x *NewFrame) GetExpectedSequence() uint64 {
+func (x *FrameInput) GetExpectedSequence() uint64 {
 	if x != nil && x.ExpectedSequence != nil {
 		return *x.ExpectedSequence
 	}
 	return 0
 }
 
-func (x *NewFrame) GetExpectedEpoch() uint64 {
+func (x *FrameInput) GetExpectedEpoch() uint64 {
 	if x != nil && x.ExpectedEpoch != nil {
 		return *x.ExpectedEpoch
 	}
 	return 0
 }
 
-func (x *NewFrame) GetEphemeral() bool {
+func (x *FrameInput) GetEphemeral() bool {
 	if x != nil {
 		return x.Ephemeral
 	}
@@ -554,7 +554,7 @@ func (x *NewFrame) GetEphemeral() bool {
 type PublishRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The frame. Required.
-	Frame         *NewFrame `protobuf:"bytes,1,opt,name=frame,proto3" json:"frame,omitempty"`
+	Frame         *FrameInput `protobuf:"bytes,1,opt,name=frame,proto3" json:"frame,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -589,7 +589,7 @@ func (*PublishRequest) Descriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *PublishRequest) GetFrame() *NewFrame {
+func (x *PublishRequest) GetFrame() *FrameInput {
 	if x != nil {
 		return x.Frame
 	}
@@ -657,7 +657,7 @@ type PublishBatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 1,000 frames, together at most 4 MiB (payloads, names, types, keys and
 	// headers).
-	Frames        []*NewFrame `protobuf:"bytes,1,rep,name=frames,proto3" json:"frames,omitempty"`
+	Frames        []*FrameInput `protobuf:"bytes,1,rep,name=frames,proto3" json:"frames,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -692,7 +692,7 @@ func (*PublishBatchRequest) Descriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{5}
 }
 
-func (x *PublishBatchRequest) GetFrames() []*NewFrame {
+func (x *PublishBatchRequest) GetFrames() []*FrameInput {
 	if x != nil {
 		return x.Frames
 	}
@@ -750,9 +750,9 @@ type PublishStreamRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Chosen by the client and repeated in the answer. Any value; need not be
 	// unique or ascending.
-	Number uint64 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// The frame. Required.
-	Frame         *NewFrame `protobuf:"bytes,2,opt,name=frame,proto3" json:"frame,omitempty"`
+	Frame         *FrameInput `protobuf:"bytes,2,opt,name=frame,proto3" json:"frame,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -787,14 +787,14 @@ func (*PublishStreamRequest) Descriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{7}
 }
 
-func (x *PublishStreamRequest) GetNumber() uint64 {
+func (x *PublishStreamRequest) GetRequestId() uint64 {
 	if x != nil {
-		return x.Number
+		return x.RequestId
 	}
 	return 0
 }
 
-func (x *PublishStreamRequest) GetFrame() *NewFrame {
+func (x *PublishStreamRequest) GetFrame() *FrameInput {
 	if x != nil {
 		return x.Frame
 	}
@@ -805,7 +805,7 @@ func (x *PublishStreamRequest) GetFrame() *NewFrame {
 type PublishStreamResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The request's number.
-	Number uint64 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// What became of the frame.
 	//
 	// Types that are valid to be assigned to Outcome:
@@ -847,9 +847,9 @@ func (*PublishStreamResponse) Descriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{8}
 }
 
-func (x *PublishStreamResponse) GetNumber() uint64 {
+func (x *PublishStreamResponse) GetRequestId() uint64 {
 	if x != nil {
-		return x.Number
+		return x.RequestId
 	}
 	return 0
 }
@@ -1856,7 +1856,7 @@ type SessionSubscribe struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The subscription's number, chosen by the client, not 0. It may be used again
 	// after Unsubscribed, Ended or Closed.
-	Number uint32 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	SubscriptionId uint32 `protobuf:"varint,1,opt,name=subscription_id,json=subscriptionId,proto3" json:"subscription_id,omitempty"`
 	// What to subscribe to, and from where. Required. If it is refused, Ended says
 	// why.
 	Request *SubscribeRequest `protobuf:"bytes,2,opt,name=request,proto3" json:"request,omitempty"`
@@ -1899,9 +1899,9 @@ func (*SessionSubscribe) Descriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{20}
 }
 
-func (x *SessionSubscribe) GetNumber() uint32 {
+func (x *SessionSubscribe) GetSubscriptionId() uint32 {
 	if x != nil {
-		return x.Number
+		return x.SubscriptionId
 	}
 	return 0
 }
@@ -1924,9 +1924,9 @@ func (x *SessionSubscribe) GetCredit() uint64 {
 type SessionUnsubscribe struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The subscription's number. One that has just ended by itself is no error.
-	Number        uint32 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	SubscriptionId uint32 `protobuf:"varint,1,opt,name=subscription_id,json=subscriptionId,proto3" json:"subscription_id,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *SessionUnsubscribe) Reset() {
@@ -1959,9 +1959,9 @@ func (*SessionUnsubscribe) Descriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{21}
 }
 
-func (x *SessionUnsubscribe) GetNumber() uint32 {
+func (x *SessionUnsubscribe) GetSubscriptionId() uint32 {
 	if x != nil {
-		return x.Number
+		return x.SubscriptionId
 	}
 	return 0
 }
@@ -1970,7 +1970,7 @@ func (x *SessionUnsubscribe) GetNumber() uint32 {
 type SessionCredit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The subscription's number. One that has just ended by itself is no error.
-	Number uint32 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	SubscriptionId uint32 `protobuf:"varint,1,opt,name=subscription_id,json=subscriptionId,proto3" json:"subscription_id,omitempty"`
 	// So many more bytes of encoded frames. The sum of what is left is below 2^63.
 	Bytes         uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2007,9 +2007,9 @@ func (*SessionCredit) Descriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{22}
 }
 
-func (x *SessionCredit) GetNumber() uint32 {
+func (x *SessionCredit) GetSubscriptionId() uint32 {
 	if x != nil {
-		return x.Number
+		return x.SubscriptionId
 	}
 	return 0
 }
@@ -2093,9 +2093,9 @@ type SessionResponse struct {
 	//	*SessionResponse_Authenticated
 	Notice isSessionResponse_Notice `protobuf_oneof:"notice"`
 	// The numbers of the subscriptions that this is for, each once; none: all.
-	Numbers       []uint32 `protobuf:"varint,15,rep,packed,name=numbers,proto3" json:"numbers,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	SubscriptionIds []uint32 `protobuf:"varint,15,rep,packed,name=subscription_ids,json=subscriptionIds,proto3" json:"subscription_ids,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *SessionResponse) Reset() {
@@ -2232,9 +2232,9 @@ func (x *SessionResponse) GetAuthenticated() *Authenticated {
 	return nil
 }
 
-func (x *SessionResponse) GetNumbers() []uint32 {
+func (x *SessionResponse) GetSubscriptionIds() []uint32 {
 	if x != nil {
-		return x.Numbers
+		return x.SubscriptionIds
 	}
 	return nil
 }
@@ -3532,15 +3532,16 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\tephemeral\x18\a \x01(\bR\tephemeral\x1a:\n" +
 	"\fHeadersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xdd\x03\n" +
-	"\bNewFrame\x12\x18\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xe1\x03\n" +
+	"\n" +
+	"FrameInput\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
 	"\x05scope\x18\x02 \x01(\tR\x05scope\x12\x18\n" +
 	"\apayload\x18\x03 \x01(\fR\apayload\x12!\n" +
 	"\fcontent_type\x18\x04 \x01(\tR\vcontentType\x12\x1d\n" +
 	"\n" +
-	"event_type\x18\x05 \x01(\tR\teventType\x12;\n" +
-	"\aheaders\x18\x06 \x03(\v2!.fanfare.v1.NewFrame.HeadersEntryR\aheaders\x12'\n" +
+	"event_type\x18\x05 \x01(\tR\teventType\x12=\n" +
+	"\aheaders\x18\x06 \x03(\v2#.fanfare.v1.FrameInput.HeadersEntryR\aheaders\x12'\n" +
 	"\x0fidempotency_key\x18\a \x01(\tR\x0eidempotencyKey\x120\n" +
 	"\x11expected_sequence\x18\b \x01(\x04H\x00R\x10expectedSequence\x88\x01\x01\x12*\n" +
 	"\x0eexpected_epoch\x18\t \x01(\x06H\x01R\rexpectedEpoch\x88\x01\x01\x12\x1c\n" +
@@ -3550,21 +3551,23 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x14\n" +
 	"\x12_expected_sequenceB\x11\n" +
-	"\x0f_expected_epoch\"<\n" +
-	"\x0ePublishRequest\x12*\n" +
-	"\x05frame\x18\x01 \x01(\v2\x14.fanfare.v1.NewFrameR\x05frame\"a\n" +
+	"\x0f_expected_epoch\">\n" +
+	"\x0ePublishRequest\x12,\n" +
+	"\x05frame\x18\x01 \x01(\v2\x16.fanfare.v1.FrameInputR\x05frame\"a\n" +
 	"\x0fPublishResponse\x120\n" +
 	"\bposition\x18\x01 \x01(\v2\x14.fanfare.v1.PositionR\bposition\x12\x1c\n" +
-	"\tduplicate\x18\x02 \x01(\bR\tduplicate\"C\n" +
-	"\x13PublishBatchRequest\x12,\n" +
-	"\x06frames\x18\x01 \x03(\v2\x14.fanfare.v1.NewFrameR\x06frames\"M\n" +
+	"\tduplicate\x18\x02 \x01(\bR\tduplicate\"E\n" +
+	"\x13PublishBatchRequest\x12.\n" +
+	"\x06frames\x18\x01 \x03(\v2\x16.fanfare.v1.FrameInputR\x06frames\"M\n" +
 	"\x14PublishBatchResponse\x125\n" +
-	"\aresults\x18\x01 \x03(\v2\x1b.fanfare.v1.PublishResponseR\aresults\"Z\n" +
-	"\x14PublishStreamRequest\x12\x16\n" +
-	"\x06number\x18\x01 \x01(\x04R\x06number\x12*\n" +
-	"\x05frame\x18\x02 \x01(\v2\x14.fanfare.v1.NewFrameR\x05frame\"\xa2\x01\n" +
-	"\x15PublishStreamResponse\x12\x16\n" +
-	"\x06number\x18\x01 \x01(\x04R\x06number\x12;\n" +
+	"\aresults\x18\x01 \x03(\v2\x1b.fanfare.v1.PublishResponseR\aresults\"c\n" +
+	"\x14PublishStreamRequest\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x01 \x01(\x04R\trequestId\x12,\n" +
+	"\x05frame\x18\x02 \x01(\v2\x16.fanfare.v1.FrameInputR\x05frame\"\xa9\x01\n" +
+	"\x15PublishStreamResponse\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x01 \x01(\x04R\trequestId\x12;\n" +
 	"\tpublished\x18\x02 \x01(\v2\x1b.fanfare.v1.PublishResponseH\x00R\tpublished\x12)\n" +
 	"\x05error\x18\x03 \x01(\v2\x11.fanfare.v1.ErrorH\x00R\x05errorB\t\n" +
 	"\aoutcome\"\xe4\x01\n" +
@@ -3624,19 +3627,19 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\vunsubscribe\x18\x02 \x01(\v2\x1e.fanfare.v1.SessionUnsubscribeH\x00R\vunsubscribe\x123\n" +
 	"\x06credit\x18\x03 \x01(\v2\x19.fanfare.v1.SessionCreditH\x00R\x06credit\x12E\n" +
 	"\fauthenticate\x18\x04 \x01(\v2\x1f.fanfare.v1.SessionAuthenticateH\x00R\fauthenticateB\t\n" +
-	"\arequest\"\x8a\x01\n" +
-	"\x10SessionSubscribe\x12\x16\n" +
-	"\x06number\x18\x01 \x01(\rR\x06number\x126\n" +
+	"\arequest\"\x9b\x01\n" +
+	"\x10SessionSubscribe\x12'\n" +
+	"\x0fsubscription_id\x18\x01 \x01(\rR\x0esubscriptionId\x126\n" +
 	"\arequest\x18\x02 \x01(\v2\x1c.fanfare.v1.SubscribeRequestR\arequest\x12\x1b\n" +
 	"\x06credit\x18\x03 \x01(\x04H\x00R\x06credit\x88\x01\x01B\t\n" +
-	"\a_credit\",\n" +
-	"\x12SessionUnsubscribe\x12\x16\n" +
-	"\x06number\x18\x01 \x01(\rR\x06number\"=\n" +
-	"\rSessionCredit\x12\x16\n" +
-	"\x06number\x18\x01 \x01(\rR\x06number\x12\x14\n" +
+	"\a_credit\"=\n" +
+	"\x12SessionUnsubscribe\x12'\n" +
+	"\x0fsubscription_id\x18\x01 \x01(\rR\x0esubscriptionId\"N\n" +
+	"\rSessionCredit\x12'\n" +
+	"\x0fsubscription_id\x18\x01 \x01(\rR\x0esubscriptionId\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"+\n" +
 	"\x13SessionAuthenticate\x12\x14\n" +
-	"\x05token\x18\x01 \x01(\tR\x05token\"\xe3\x04\n" +
+	"\x05token\x18\x01 \x01(\tR\x05token\"\xf4\x04\n" +
 	"\x0fSessionResponse\x12)\n" +
 	"\x06frames\x18\x01 \x03(\v2\x11.fanfare.v1.FrameR\x06frames\x128\n" +
 	"\n" +
@@ -3651,8 +3654,8 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\funsubscribed\x18\t \x01(\v2\x18.fanfare.v1.UnsubscribedH\x00R\funsubscribed\x12)\n" +
 	"\x05ended\x18\n" +
 	" \x01(\v2\x11.fanfare.v1.EndedH\x00R\x05ended\x12A\n" +
-	"\rauthenticated\x18\v \x01(\v2\x19.fanfare.v1.AuthenticatedH\x00R\rauthenticated\x12\x18\n" +
-	"\anumbers\x18\x0f \x03(\rR\anumbersB\b\n" +
+	"\rauthenticated\x18\v \x01(\v2\x19.fanfare.v1.AuthenticatedH\x00R\rauthenticated\x12)\n" +
+	"\x10subscription_ids\x18\x0f \x03(\rR\x0fsubscriptionIdsB\b\n" +
 	"\x06notice\"\x0e\n" +
 	"\fUnsubscribed\"E\n" +
 	"\rAuthenticated\x124\n" +
@@ -3793,7 +3796,7 @@ var file_fanfare_v1_fanfare_proto_goTypes = []any{
 	(GapReason)(0),                // 1: fanfare.v1.GapReason
 	(*Position)(nil),              // 2: fanfare.v1.Position
 	(*Frame)(nil),                 // 3: fanfare.v1.Frame
-	(*NewFrame)(nil),              // 4: fanfare.v1.NewFrame
+	(*FrameInput)(nil),            // 4: fanfare.v1.FrameInput
 	(*PublishRequest)(nil),        // 5: fanfare.v1.PublishRequest
 	(*PublishResponse)(nil),       // 6: fanfare.v1.PublishResponse
 	(*PublishBatchRequest)(nil),   // 7: fanfare.v1.PublishBatchRequest
@@ -3837,7 +3840,7 @@ var file_fanfare_v1_fanfare_proto_goTypes = []any{
 	(*SetPolicyRequest)(nil),      // 45: fanfare.v1.SetPolicyRequest
 	(*SetPolicyResponse)(nil),     // 46: fanfare.v1.SetPolicyResponse
 	nil,                           // 47: fanfare.v1.Frame.HeadersEntry
-	nil,                           // 48: fanfare.v1.NewFrame.HeadersEntry
+	nil,                           // 48: fanfare.v1.FrameInput.HeadersEntry
 	(*timestamppb.Timestamp)(nil), // 49: google.protobuf.Timestamp
 	(*durationpb.Duration)(nil),   // 50: google.protobuf.Duration
 }
@@ -3845,12 +3848,12 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	2,  // 0: fanfare.v1.Frame.position:type_name -> fanfare.v1.Position
 	47, // 1: fanfare.v1.Frame.headers:type_name -> fanfare.v1.Frame.HeadersEntry
 	49, // 2: fanfare.v1.Frame.created:type_name -> google.protobuf.Timestamp
-	48, // 3: fanfare.v1.NewFrame.headers:type_name -> fanfare.v1.NewFrame.HeadersEntry
-	4,  // 4: fanfare.v1.PublishRequest.frame:type_name -> fanfare.v1.NewFrame
+	48, // 3: fanfare.v1.FrameInput.headers:type_name -> fanfare.v1.FrameInput.HeadersEntry
+	4,  // 4: fanfare.v1.PublishRequest.frame:type_name -> fanfare.v1.FrameInput
 	2,  // 5: fanfare.v1.PublishResponse.position:type_name -> fanfare.v1.Position
-	4,  // 6: fanfare.v1.PublishBatchRequest.frames:type_name -> fanfare.v1.NewFrame
+	4,  // 6: fanfare.v1.PublishBatchRequest.frames:type_name -> fanfare.v1.FrameInput
 	6,  // 7: fanfare.v1.PublishBatchResponse.results:type_name -> fanfare.v1.PublishResponse
-	4,  // 8: fanfare.v1.PublishStreamRequest.frame:type_name -> fanfare.v1.NewFrame
+	4,  // 8: fanfare.v1.PublishStreamRequest.frame:type_name -> fanfare.v1.FrameInput
 	6,  // 9: fanfare.v1.PublishStreamResponse.published:type_name -> fanfare.v1.PublishResponse
 	11, // 10: fanfare.v1.PublishStreamResponse.error:type_name -> fanfare.v1.Error
 	0,  // 11: fanfare.v1.Error.reason:type_name -> fanfare.v1.ErrorReason

@@ -136,6 +136,37 @@ class Frame(_message.Message):
     position: Position
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., event_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., created: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., ephemeral: bool = ...) -> None: ...
 
+class FrameInput(_message.Message):
+    __slots__ = ["channel", "content_type", "ephemeral", "event_type", "expected_epoch", "expected_sequence", "headers", "idempotency_key", "payload", "scope"]
+    class HeadersEntry(_message.Message):
+        __slots__ = ["key", "value"]
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    CHANNEL_FIELD_NUMBER: _ClassVar[int]
+    CONTENT_TYPE_FIELD_NUMBER: _ClassVar[int]
+    EPHEMERAL_FIELD_NUMBER: _ClassVar[int]
+    EVENT_TYPE_FIELD_NUMBER: _ClassVar[int]
+    EXPECTED_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    EXPECTED_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    HEADERS_FIELD_NUMBER: _ClassVar[int]
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _ClassVar[int]
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
+    channel: str
+    content_type: str
+    ephemeral: bool
+    event_type: str
+    expected_epoch: int
+    expected_sequence: int
+    headers: _containers.ScalarMap[str, str]
+    idempotency_key: str
+    payload: bytes
+    scope: str
+    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., event_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., idempotency_key: _Optional[str] = ..., expected_sequence: _Optional[int] = ..., expected_epoch: _Optional[int] = ..., ephemeral: bool = ...) -> None: ...
+
 class Gap(_message.Message):
     __slots__ = ["head", "oldest", "reason", "requested", "resume_after"]
     HEAD_FIELD_NUMBER: _ClassVar[int]
@@ -210,37 +241,6 @@ class ListStreamsResponse(_message.Message):
     streams: _containers.RepeatedCompositeFieldContainer[Stream]
     def __init__(self, streams: _Optional[_Iterable[_Union[Stream, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
-class NewFrame(_message.Message):
-    __slots__ = ["channel", "content_type", "ephemeral", "event_type", "expected_epoch", "expected_sequence", "headers", "idempotency_key", "payload", "scope"]
-    class HeadersEntry(_message.Message):
-        __slots__ = ["key", "value"]
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: str
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-    CHANNEL_FIELD_NUMBER: _ClassVar[int]
-    CONTENT_TYPE_FIELD_NUMBER: _ClassVar[int]
-    EPHEMERAL_FIELD_NUMBER: _ClassVar[int]
-    EVENT_TYPE_FIELD_NUMBER: _ClassVar[int]
-    EXPECTED_EPOCH_FIELD_NUMBER: _ClassVar[int]
-    EXPECTED_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
-    HEADERS_FIELD_NUMBER: _ClassVar[int]
-    IDEMPOTENCY_KEY_FIELD_NUMBER: _ClassVar[int]
-    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
-    SCOPE_FIELD_NUMBER: _ClassVar[int]
-    channel: str
-    content_type: str
-    ephemeral: bool
-    event_type: str
-    expected_epoch: int
-    expected_sequence: int
-    headers: _containers.ScalarMap[str, str]
-    idempotency_key: str
-    payload: bytes
-    scope: str
-    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., event_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., idempotency_key: _Optional[str] = ..., expected_sequence: _Optional[int] = ..., expected_epoch: _Optional[int] = ..., ephemeral: bool = ...) -> None: ...
-
 class Policy(_message.Message):
     __slots__ = ["backlog", "channel", "prefix", "retention_age", "stream_retention"]
     BACKLOG_FIELD_NUMBER: _ClassVar[int]
@@ -272,8 +272,8 @@ class Progress(_message.Message):
 class PublishBatchRequest(_message.Message):
     __slots__ = ["frames"]
     FRAMES_FIELD_NUMBER: _ClassVar[int]
-    frames: _containers.RepeatedCompositeFieldContainer[NewFrame]
-    def __init__(self, frames: _Optional[_Iterable[_Union[NewFrame, _Mapping]]] = ...) -> None: ...
+    frames: _containers.RepeatedCompositeFieldContainer[FrameInput]
+    def __init__(self, frames: _Optional[_Iterable[_Union[FrameInput, _Mapping]]] = ...) -> None: ...
 
 class PublishBatchResponse(_message.Message):
     __slots__ = ["results"]
@@ -284,8 +284,8 @@ class PublishBatchResponse(_message.Message):
 class PublishRequest(_message.Message):
     __slots__ = ["frame"]
     FRAME_FIELD_NUMBER: _ClassVar[int]
-    frame: NewFrame
-    def __init__(self, frame: _Optional[_Union[NewFrame, _Mapping]] = ...) -> None: ...
+    frame: FrameInput
+    def __init__(self, frame: _Optional[_Union[FrameInput, _Mapping]] = ...) -> None: ...
 
 class PublishResponse(_message.Message):
     __slots__ = ["duplicate", "position"]
@@ -296,22 +296,22 @@ class PublishResponse(_message.Message):
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., duplicate: bool = ...) -> None: ...
 
 class PublishStreamRequest(_message.Message):
-    __slots__ = ["frame", "number"]
+    __slots__ = ["frame", "request_id"]
     FRAME_FIELD_NUMBER: _ClassVar[int]
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
-    frame: NewFrame
-    number: int
-    def __init__(self, number: _Optional[int] = ..., frame: _Optional[_Union[NewFrame, _Mapping]] = ...) -> None: ...
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    frame: FrameInput
+    request_id: int
+    def __init__(self, request_id: _Optional[int] = ..., frame: _Optional[_Union[FrameInput, _Mapping]] = ...) -> None: ...
 
 class PublishStreamResponse(_message.Message):
-    __slots__ = ["error", "number", "published"]
+    __slots__ = ["error", "published", "request_id"]
     ERROR_FIELD_NUMBER: _ClassVar[int]
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
     PUBLISHED_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     error: Error
-    number: int
     published: PublishResponse
-    def __init__(self, number: _Optional[int] = ..., published: _Optional[_Union[PublishResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ...) -> None: ...
+    request_id: int
+    def __init__(self, request_id: _Optional[int] = ..., published: _Optional[_Union[PublishResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ...) -> None: ...
 
 class ReadFramesRequest(_message.Message):
     __slots__ = ["after", "channel", "limit", "scope"]
@@ -346,12 +346,12 @@ class SessionAuthenticate(_message.Message):
     def __init__(self, token: _Optional[str] = ...) -> None: ...
 
 class SessionCredit(_message.Message):
-    __slots__ = ["bytes", "number"]
+    __slots__ = ["bytes", "subscription_id"]
     BYTES_FIELD_NUMBER: _ClassVar[int]
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    SUBSCRIPTION_ID_FIELD_NUMBER: _ClassVar[int]
     bytes: int
-    number: int
-    def __init__(self, number: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
+    subscription_id: int
+    def __init__(self, subscription_id: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class SessionRequest(_message.Message):
     __slots__ = ["authenticate", "credit", "subscribe", "unsubscribe"]
@@ -366,7 +366,7 @@ class SessionRequest(_message.Message):
     def __init__(self, subscribe: _Optional[_Union[SessionSubscribe, _Mapping]] = ..., unsubscribe: _Optional[_Union[SessionUnsubscribe, _Mapping]] = ..., credit: _Optional[_Union[SessionCredit, _Mapping]] = ..., authenticate: _Optional[_Union[SessionAuthenticate, _Mapping]] = ...) -> None: ...
 
 class SessionResponse(_message.Message):
-    __slots__ = ["authenticated", "caught_up", "closed", "closing", "ended", "frames", "gap", "numbers", "progress", "status", "subscribed", "unsubscribed"]
+    __slots__ = ["authenticated", "caught_up", "closed", "closing", "ended", "frames", "gap", "progress", "status", "subscribed", "subscription_ids", "unsubscribed"]
     AUTHENTICATED_FIELD_NUMBER: _ClassVar[int]
     CAUGHT_UP_FIELD_NUMBER: _ClassVar[int]
     CLOSED_FIELD_NUMBER: _ClassVar[int]
@@ -374,10 +374,10 @@ class SessionResponse(_message.Message):
     ENDED_FIELD_NUMBER: _ClassVar[int]
     FRAMES_FIELD_NUMBER: _ClassVar[int]
     GAP_FIELD_NUMBER: _ClassVar[int]
-    NUMBERS_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIBED_FIELD_NUMBER: _ClassVar[int]
+    SUBSCRIPTION_IDS_FIELD_NUMBER: _ClassVar[int]
     UNSUBSCRIBED_FIELD_NUMBER: _ClassVar[int]
     authenticated: Authenticated
     caught_up: CaughtUp
@@ -386,28 +386,28 @@ class SessionResponse(_message.Message):
     ended: Ended
     frames: _containers.RepeatedCompositeFieldContainer[Frame]
     gap: Gap
-    numbers: _containers.RepeatedScalarFieldContainer[int]
     progress: Progress
     status: Status
     subscribed: Subscribed
+    subscription_ids: _containers.RepeatedScalarFieldContainer[int]
     unsubscribed: Unsubscribed
-    def __init__(self, frames: _Optional[_Iterable[_Union[Frame, _Mapping]]] = ..., subscribed: _Optional[_Union[Subscribed, _Mapping]] = ..., caught_up: _Optional[_Union[CaughtUp, _Mapping]] = ..., gap: _Optional[_Union[Gap, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., closed: _Optional[_Union[Closed, _Mapping]] = ..., closing: _Optional[_Union[Closing, _Mapping]] = ..., unsubscribed: _Optional[_Union[Unsubscribed, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., authenticated: _Optional[_Union[Authenticated, _Mapping]] = ..., numbers: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, frames: _Optional[_Iterable[_Union[Frame, _Mapping]]] = ..., subscribed: _Optional[_Union[Subscribed, _Mapping]] = ..., caught_up: _Optional[_Union[CaughtUp, _Mapping]] = ..., gap: _Optional[_Union[Gap, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., closed: _Optional[_Union[Closed, _Mapping]] = ..., closing: _Optional[_Union[Closing, _Mapping]] = ..., unsubscribed: _Optional[_Union[Unsubscribed, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., authenticated: _Optional[_Union[Authenticated, _Mapping]] = ..., subscription_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class SessionSubscribe(_message.Message):
-    __slots__ = ["credit", "number", "request"]
+    __slots__ = ["credit", "request", "subscription_id"]
     CREDIT_FIELD_NUMBER: _ClassVar[int]
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
+    SUBSCRIPTION_ID_FIELD_NUMBER: _ClassVar[int]
     credit: int
-    number: int
     request: SubscribeRequest
-    def __init__(self, number: _Optional[int] = ..., request: _Optional[_Union[SubscribeRequest, _Mapping]] = ..., credit: _Optional[int] = ...) -> None: ...
+    subscription_id: int
+    def __init__(self, subscription_id: _Optional[int] = ..., request: _Optional[_Union[SubscribeRequest, _Mapping]] = ..., credit: _Optional[int] = ...) -> None: ...
 
 class SessionUnsubscribe(_message.Message):
-    __slots__ = ["number"]
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
-    number: int
-    def __init__(self, number: _Optional[int] = ...) -> None: ...
+    __slots__ = ["subscription_id"]
+    SUBSCRIPTION_ID_FIELD_NUMBER: _ClassVar[int]
+    subscription_id: int
+    def __init__(self, subscription_id: _Optional[int] = ...) -> None: ...
 
 class SetPolicyRequest(_message.Message):
     __slots__ = ["policy"]
