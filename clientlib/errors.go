@@ -14,23 +14,28 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// errorDomain is the domain of the server's ErrorInfo.
-const errorDomain = "fanfare.dev"
+// ErrorDomain is the domain of the google.rpc.ErrorInfo in a Fanfare server's errors.
+const ErrorDomain = "fanfare.dev"
 
-// Reasons of errors that callers of this library meet most; the others are the names
-// of fanfare.v1.ErrorReason without their prefix, too.
-const (
-	ReasonInvalidField      = "INVALID_FIELD"
-	ReasonKeyConflict       = "KEY_CONFLICT"
-	ReasonExpectationFailed = "EXPECTATION_FAILED"
-	ReasonOutcomeUnknown    = "OUTCOME_UNKNOWN"
-	ReasonPublishQueueFull  = "PUBLISH_QUEUE_FULL"
-	ReasonPartlyDuplicate   = "PARTLY_DUPLICATE"
-	ReasonSlowSubscriber    = "SLOW_SUBSCRIBER"
-	ReasonDraining          = "DRAINING"
-	ReasonLimitReached      = "LIMIT_REACHED"
-	ReasonMaxStreamAge      = "MAX_STREAM_AGE"
+// Common values of [Error.Reason]. Use [ReasonName] for the others.
+var (
+	ReasonInvalidField      = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_INVALID_FIELD)
+	ReasonKeyConflict       = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_KEY_CONFLICT)
+	ReasonExpectationFailed = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_EXPECTATION_FAILED)
+	ReasonOutcomeUnknown    = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN)
+	ReasonPublishQueueFull  = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_PUBLISH_QUEUE_FULL)
+	ReasonPartlyDuplicate   = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_PARTLY_DUPLICATE)
+	ReasonSlowSubscriber    = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER)
+	ReasonDraining          = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_DRAINING)
+	ReasonLimitReached      = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED)
+	ReasonMaxStreamAge      = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_MAX_STREAM_AGE)
 )
+
+// ReasonName returns reason as it appears in [Error.Reason] and google.rpc.ErrorInfo:
+// the name of the enum value without its prefix, such as "DRAINING".
+func ReasonName(reason fanfarev1.ErrorReason) string {
+	return strings.TrimPrefix(reason.String(), "ERROR_REASON_")
+}
 
 // Errors that errors.Is finds in what the library returns.
 var (
@@ -99,7 +104,7 @@ func errorOf(err error) *Error {
 	for _, detail := range st.Details() {
 		switch d := detail.(type) {
 		case *errdetails.ErrorInfo:
-			if d.GetDomain() != errorDomain {
+			if d.GetDomain() != ErrorDomain {
 				continue
 			}
 			e.Reason = d.GetReason()
@@ -129,7 +134,7 @@ func itemError(item *fanfarev1.Error) *Error {
 		RetryIn:  max(0, item.GetRetryIn().AsDuration()),
 	}
 	if r := item.GetReason(); r != fanfarev1.ErrorReason_ERROR_REASON_UNSPECIFIED {
-		e.Reason = strings.TrimPrefix(r.String(), "ERROR_REASON_")
+		e.Reason = ReasonName(r)
 	}
 	return e
 }
