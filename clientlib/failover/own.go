@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
+	"github.com/fanfare-io/fanfare/listener"
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/hub"
 	"github.com/fanfare-io/fanfare/service/replica"
@@ -29,11 +30,8 @@ const (
 
 // ownServer is the server of this process.
 type ownServer struct {
-	parts  *replica.Lifecycle
-	server *service.Server
-	grpc   *grpc.Server
-	served chan struct{} // closed when grpc serves no more
-	conn   *grpc.ClientConn
+	replica *replica.Replica
+	conn    *grpc.ClientConn
 }
 
 // startOwn starts a server on connections of its own, which listens when startOwn
@@ -52,28 +50,25 @@ func startOwn(ctx context.Context, cfg *Config) (*ownServer, error) {
 }
 
 func openOwn(ctx context.Context, cfg *Config) (*ownServer, error) {
-	store, err := replica.OpenPostgreSQL(ctx, cfg.store(cfg.Database), cfg.ListenDatabase)
+	store, err := replica.NewPostgreSQLStore(ctx, replica.PostgreSQLConfig{
+		Store:    cfg.store(cfg.Database),
+		Listener: listener.Config{URL: cfg.ListenDatabase},
+	})
 	if err != nil {
 		return nil, err
 	}
-	o := &ownServer{parts: replica.NewLifecycle(), served: make(chan struct{})}
-	o.parts.OnStop(store.Close)
-	o.server = o.parts.StartServer(store,
-		hub.Config{StatusNotices: true, MaxTailBytes: ownTailBytes, Pagers: 2, Logger: cfg.Logger},
-		service.Config{
-			Logger:     cfg.Logger,
+	o := &ownServer{replica: replica.Start(store, replica.Config{
+		Logger: cfg.Logger,
+		Hub:    hub.Config{MaxTailBytes: ownTailBytes, Pagers: 2},
+		Service: service.Config{
 			Instance:   cfg.Instance,
 			DrainDelay: -1,
-			// All calls of the process share one connection.
+			// All calls in the process share one connection.
 			MaxConcurrentStreams: math.MaxUint32,
-		})
-	o.grpc = grpc.NewServer(o.server.ServerOptions()...)
-	o.server.Register(o.grpc)
+		},
+	})}
 	pipe := bufconn.Listen(pipeBytes)
-	go func() {
-		defer close(o.served)
-		_ = o.grpc.Serve(pipe) // it ends by stop only
-	}()
+	o.replica.Serve(pipe)
 	options := append(commonOptions(cfg), grpc.WithIdleTimeout(0),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return pipe.DialContext(ctx) }))
 	if o.conn, err = grpc.NewClient("passthrough:///own", append(options, cfg.DialOptions...)...); err != nil {
@@ -92,8 +87,7 @@ func (o *ownServer) stop() error {
 	}
 	now, cancel := context.WithCancel(context.Background())
 	cancel()
-	err := o.server.Drain(now, o.grpc)
-	<-o.served
-	o.parts.Stop()
+	err := o.replica.Drain(now)
+	o.replica.Stop()
 	return err
 }

@@ -181,7 +181,7 @@ func (c *Conn) ownWay(own *ownServer) *way {
 	c.running.Go(func() {
 		select {
 		case <-stopping:
-		case err := <-own.parts.Failed():
+		case err := <-own.replica.Failed():
 			c.ownFailed(w, stopping, err)
 		}
 	})

@@ -2,26 +2,18 @@ package integration
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"log/slog"
-	"net"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/backlog"
-	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
-	"github.com/fanfare-io/fanfare/listener"
-	"github.com/fanfare-io/fanfare/service"
-	"github.com/fanfare-io/fanfare/service/hub"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 )
 
@@ -29,53 +21,7 @@ import (
 // again at an interval.
 func startPolling(t *testing.T, db servicetest.Database, instance string, interval time.Duration) *servicetest.Replica {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
-	defer cancel()
-	logger := slog.New(slog.DiscardHandler)
-	require.NoError(t, pgbacklog.Migrate(ctx, db.URL, pgbacklog.DefaultSchema, logger))
-	store, err := pgbacklog.Open(ctx, pgbacklog.Config{URL: db.URL, Schema: pgbacklog.DefaultSchema, Instance: instance, Logger: logger, Backlog: new(int64(1 << 40))})
-	require.NoError(t, err)
-	poll := listener.NewPoll(listener.PollConfig{Interval: interval, Origin: func(ctx context.Context) (uint64, error) {
-		loaded, err := store.Load(ctx, 0, nil)
-		return loaded.Origin, err
-	}})
-	h := hub.New(poll, store, service.EncodeFrame, hub.Config{PollOnly: true, ResyncInterval: interval, StatusNotices: true, Logger: logger})
-	server := service.New(store, h, poll, service.Config{
-		RefuseEphemeral: true, BusKind: service.BusPoll, MaxFrameBytes: store.MaxFrameBytes(), Logger: logger,
-	})
-	socket, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	r := &servicetest.Replica{
-		Instance: instance, Addr: socket.Addr().String(), Store: store, Bus: poll, Hub: h,
-		Server: server, GRPC: grpc.NewServer(server.ServerOptions()...),
-	}
-	server.Register(r.GRPC)
-	r.Conn, err = r.Connect()
-	require.NoError(t, err)
-	r.Client = fanfarev1.NewFanfareServiceClient(r.Conn)
-	var runs errgroup.Group
-	running, stop := context.WithCancel(context.Background())
-	for _, run := range []func(context.Context) error{
-		store.Run, h.Run, server.Run, func(ctx context.Context) error { return poll.Run(ctx, h) },
-	} {
-		runs.Go(func() error { return run(running) })
-	}
-	runs.Go(func() error {
-		if err := r.GRPC.Serve(socket); !errors.Is(err, grpc.ErrServerStopped) {
-			return err
-		}
-		return nil
-	})
-	t.Cleanup(func() {
-		r.GRPC.Stop()
-		stop()
-		if err := runs.Wait(); err != nil {
-			t.Errorf("replica %s: %v", instance, err)
-		}
-		store.Close()
-		_ = r.Conn.Close()
-	})
-	return r
+	return servicetest.Start(t, db.URL, wholeBacklog, func(c *servicetest.Config) { c.PollInterval = interval })
 }
 
 // Without LISTEN, durable frames of all replicas and of SQL arrive in order and

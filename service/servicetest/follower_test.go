@@ -11,6 +11,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // followerWorld is a replica on an embedded store, who publishes to it, and a way to
@@ -25,7 +26,7 @@ type followerWorld struct {
 func newFollowerWorld(t *testing.T) *followerWorld {
 	w := &followerWorld{t: t, recorder: NewRecorder(), replica: Start(t, "sqlite::memory:", holdEverything)}
 	client := func() fanfarev1.FanfareServiceClient { return w.replica.Client }
-	w.publisher = Publisher{Name: "p", Recorder: w.recorder, Client: client, Timeout: readyTimeout}
+	w.publisher = Publisher{Name: "p", Recorder: w.recorder, Client: client, Timeout: testenv.Timeout}
 	return w
 }
 
@@ -60,7 +61,7 @@ func (w *followerWorld) must(err error) {
 func TestFollowerStalls(t *testing.T) {
 	w := newFollowerWorld(t)
 	stalled, other := w.follow("stalled", FollowerConfig{}), w.follow("other", FollowerConfig{})
-	ctx, cancel := context.WithTimeout(t.Context(), readyTimeout)
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
 	w.must(stalled.AwaitSubscribed(ctx))
 	taken := func() int {
@@ -91,7 +92,7 @@ func TestFollowerStalls(t *testing.T) {
 func TestFollowerReturnsAfterAClose(t *testing.T) {
 	w := newFollowerWorld(t)
 	f := w.follow("returns", FollowerConfig{Returns: 10 * time.Millisecond})
-	ctx, cancel := context.WithTimeout(t.Context(), readyTimeout)
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
 	w.must(f.AwaitFrame(ctx, w.publish("of the first numbering")))
 	closed := f.Expect("the close", func(e Event) bool { return e.Kind == SawClosed })

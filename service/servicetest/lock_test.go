@@ -11,6 +11,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // Each fault is there until its release, and gone after.
@@ -27,7 +28,7 @@ func holds(t *testing.T, db Database, statement string, hold func() (release fun
 		t.Error("nothing is held")
 	}
 	release()
-	deadline := time.Now().Add(readyTimeout)
+	deadline := time.Now().Add(testenv.Timeout)
 	for err := try(); err != nil; err = try() {
 		if time.Now().After(deadline) {
 			t.Fatalf("it is still held: %v", err)
@@ -67,7 +68,7 @@ func TestHeldLocks(t *testing.T) {
 func awaitStandbyWait(t *testing.T, db Database) {
 	t.Helper()
 	conn := pgtest.Dial(t, db.URL)
-	deadline := time.Now().Add(readyTimeout)
+	deadline := time.Now().Add(testenv.Timeout)
 	for !pgtest.Query[bool](t, conn, "select exists (select from pg_stat_activity where wait_event = 'SyncRep')") {
 		if time.Now().After(deadline) {
 			t.Fatal("no commit waits for the standby")

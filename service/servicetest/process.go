@@ -1,117 +1,153 @@
 package servicetest
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
-	"sync"
-	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Process is a replica in a process of its own, to be killed, stopped and drained
-// as the real ones are.
+// Process is a child process, usually a fanfare server, whose output is recorded. It is
+// safe for concurrent use.
 type Process struct {
-	command *exec.Cmd
-	output  output // what it wrote, its log and its banner
-	ended   chan struct{}
-	err     error // set before ended is closed
+	// Stdout and Stderr record the two output streams. Log returns them interleaved.
+	Stdout, Stderr testenv.Logs
+
+	cmd      *exec.Cmd
+	combined testenv.Logs
+	exited   chan struct{}
+	err      error // set before exited is closed
 }
 
-// output is written and read at the same time.
-type output struct {
-	mu      sync.Mutex // guards what follows
-	text    bytes.Buffer
-	changed chan struct{} // closed and replaced at every write
+// Command builds the fanfare binary and returns a command that runs it. The command does
+// not inherit FANFARE_* environment variables.
+func Command(t testing.TB, args ...string) *exec.Cmd {
+	t.Helper()
+	cmd := exec.Command(testenv.Build(t, "cmd/fanfare"), args...)
+	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "FANFARE_") })
+	return cmd
 }
 
-func (o *output) Write(p []byte) (int, error) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	close(o.changed)
-	o.changed = make(chan struct{})
-	return o.text.Write(p)
+// Serve runs "fanfare serve" with flags until the test ends, and waits until it is ready.
+// The server uses free loopback ports unless flags set --grpc or --http.
+func Serve(t testing.TB, flags ...string) (p *Process, grpcAddr string) {
+	t.Helper()
+	p = Launch(t, Command(t, append([]string{"serve", "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0"}, flags...)...))
+	grpcAddr, err := p.AwaitReady(t.Context())
+	require.NoError(t, err)
+	return p, grpcAddr
 }
 
-func (o *output) read() (text string, changed <-chan struct{}) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.text.String(), o.changed
+// Launch starts cmd and kills it when the test ends. It logs the output if the test fails.
+func Launch(t testing.TB, cmd *exec.Cmd) *Process {
+	t.Helper()
+	p, err := StartProcess(cmd)
+	require.NoError(t, err)
+	t.Cleanup(func() {
+		p.Kill()
+		if t.Failed() {
+			t.Logf("output of %s:\n%s", cmd, p.Log())
+		}
+	})
+	return p
 }
 
-// StartProcess starts the command line of a fanfare serve, which the caller ends.
-func StartProcess(command *exec.Cmd) (*Process, error) {
-	p := &Process{command: command, output: output{changed: make(chan struct{})}, ended: make(chan struct{})}
-	command.Stdout, command.Stderr = &p.output, &p.output
-	if err := command.Start(); err != nil {
+// StartProcess starts cmd, replacing its Stdout and Stderr. The caller must stop it.
+func StartProcess(cmd *exec.Cmd) (*Process, error) {
+	p := &Process{cmd: cmd, exited: make(chan struct{})}
+	cmd.Stdout, cmd.Stderr = io.MultiWriter(&p.Stdout, &p.combined), io.MultiWriter(&p.Stderr, &p.combined)
+	if err := cmd.Start(); err != nil {
 		return nil, err
 	}
 	go func() {
-		p.err = command.Wait()
-		close(p.ended)
+		p.err = cmd.Wait()
+		close(p.exited)
 	}()
 	return p, nil
 }
 
-var serving = regexp.MustCompile(`serving on (\S+); try: `)
-
-// AwaitReady waits until the replica is ready and returns its address.
-func (p *Process) AwaitReady(ctx context.Context) (address string, err error) {
-	for {
-		text, changed := p.output.read()
-		if m := serving.FindStringSubmatch(text); m != nil {
-			return m[1], nil
+// AwaitOutput waits until the output matches a regular expression, and returns the match
+// followed by its groups. It fails if the process exits, ctx is done or [testenv.Timeout]
+// passes first.
+func (p *Process) AwaitOutput(ctx context.Context, pattern string) ([]string, error) {
+	ctx, cancel := context.WithTimeout(ctx, testenv.Timeout)
+	defer cancel()
+	re := regexp.MustCompile(pattern)
+	for exited := false; ; {
+		if match := re.FindStringSubmatch(p.Log()); match != nil {
+			return match, nil
+		}
+		if exited {
+			return nil, fmt.Errorf("process exited without printing %q: %w", pattern, errors.Join(p.err, errors.New(p.Log())))
 		}
 		select {
-		case <-changed:
-		case <-p.ended:
-			return "", fmt.Errorf("the replica ended before it was ready: %w", errors.Join(p.err, errors.New(text)))
+		case <-time.After(5 * time.Millisecond):
+		case <-p.exited:
+			exited = true
 		case <-ctx.Done():
-			return "", fmt.Errorf("the replica is not ready: %w", ctx.Err())
+			return nil, fmt.Errorf("wait for output %q: %w", pattern, ctx.Err())
 		}
 	}
 }
 
-// Signal sends a signal: SIGTERM drains it, SIGKILL ends it, SIGSTOP and SIGCONT
-// stop it for a while.
-func (p *Process) Signal(s syscall.Signal) error { return p.command.Process.Signal(s) }
+// AwaitReady waits for the startup banner of "fanfare serve" and returns the gRPC address.
+func (p *Process) AwaitReady(ctx context.Context) (string, error) {
+	match, err := p.AwaitOutput(ctx, `serving on (\S+); try: `)
+	if err != nil {
+		return "", err
+	}
+	return match[1], nil
+}
 
-// AwaitEnd waits for the end and returns how it ended: nil after a drain.
+// AwaitEnd waits for the process to exit and returns the result of [exec.Cmd.Wait]. It
+// fails if ctx is done or [testenv.Timeout] passes first.
 func (p *Process) AwaitEnd(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, testenv.Timeout)
+	defer cancel()
 	select {
-	case <-p.ended:
+	case <-p.exited:
 		return p.err
 	case <-ctx.Done():
-		return fmt.Errorf("the replica has not ended: %w", ctx.Err())
+		return fmt.Errorf("wait for process to exit: %w", ctx.Err())
 	}
 }
 
-// Kill ends it at once, unless it has ended, and waits for that.
+// PID returns the process ID.
+func (p *Process) PID() int { return p.cmd.Process.Pid }
+
+// Signal sends a signal to the process. SIGTERM makes a server drain.
+func (p *Process) Signal(s os.Signal) error { return p.cmd.Process.Signal(s) }
+
+// Kill kills the process if it is still running, and waits for it to exit.
 func (p *Process) Kill() {
-	_ = p.command.Process.Kill()
-	<-p.ended
+	_ = p.cmd.Process.Kill()
+	<-p.exited
 }
 
-// Log is what it has written.
-func (p *Process) Log() string {
-	text, _ := p.output.read()
-	return text
-}
+// Log returns the standard output and standard error written so far.
+func (p *Process) Log() string { return p.combined.String() }
 
-// Memory is its resident set in bytes (proc(5)).
+// Memory returns the resident set size in bytes. It requires Linux; see proc(5).
 func (p *Process) Memory() (int64, error) {
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/statm", p.command.Process.Pid))
+	statm, err := os.ReadFile(fmt.Sprintf("/proc/%d/statm", p.PID()))
 	if err != nil {
 		return 0, err
 	}
-	fields := strings.Fields(string(status))
+	fields := strings.Fields(string(statm))
 	if len(fields) < 2 {
-		return 0, fmt.Errorf("statm of the replica is %q: it has ended", status)
+		return 0, fmt.Errorf("malformed statm %q; the process may have exited", statm)
 	}
 	pages, err := strconv.ParseInt(fields[1], 10, 64)
 	return pages * int64(os.Getpagesize()), err

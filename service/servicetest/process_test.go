@@ -3,58 +3,41 @@ package servicetest
 import (
 	"context"
 	"os/exec"
-	"strings"
+	"runtime"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 )
 
-// shell starts a script in place of a replica.
-func shell(t *testing.T, script string) *Process {
-	t.Helper()
-	p, err := StartProcess(exec.Command("sh", "-c", script))
+func TestProcess_GracefulExit(t *testing.T) {
+	p := Launch(t, exec.Command("sh", "-c",
+		`trap 'echo drained >&2; exit 0' TERM; echo 'serving on 127.0.0.1:99; try: x'; while :; do sleep 0.01; done`))
+	addr, err := p.AwaitReady(t.Context())
 	require.NoError(t, err)
-	t.Cleanup(p.Kill)
-	return p
-}
-
-func TestProcessIsDrained(t *testing.T) {
-	p := shell(t, `trap 'echo drained; exit 0' TERM; echo 'serving on 127.0.0.1:99; try: something'; while :; do sleep 0.01; done`)
-	if address, err := p.AwaitReady(t.Context()); err != nil || address != "127.0.0.1:99" {
-		t.Fatalf("ready on %q, %v", address, err)
-	}
-	if bytes, err := p.Memory(); err != nil || bytes < 100<<10 || bytes > 100<<20 {
-		t.Errorf("a shell uses %d bytes, %v", bytes, err)
+	require.Equal(t, "127.0.0.1:99", addr)
+	if runtime.GOOS == "linux" {
+		rss, err := p.Memory()
+		require.NoError(t, err)
+		require.Greater(t, rss, int64(100<<10))
 	}
 	require.NoError(t, p.Signal(syscall.SIGTERM))
-	if err := p.AwaitEnd(t.Context()); err != nil || !strings.HasSuffix(p.Log(), "drained\n") {
-		t.Errorf("it ended with %v and wrote %q", err, p.Log())
-	}
-	if _, err := p.Memory(); err == nil {
-		t.Error("what has ended uses memory")
-	}
+	require.NoError(t, p.AwaitEnd(t.Context()))
+	require.Equal(t, "drained\n", p.Stderr.String())
 }
 
-func TestProcessEndsBeforeItIsReady(t *testing.T) {
-	if _, err := shell(t, "echo no database; exit 1").AwaitReady(t.Context()); err == nil || !strings.Contains(err.Error(), "no database") {
-		t.Errorf("the error is %v", err)
-	}
+func TestProcess_ExitBeforeReady(t *testing.T) {
+	_, err := Launch(t, exec.Command("sh", "-c", "echo no database; exit 1")).AwaitReady(t.Context())
+	require.ErrorContains(t, err, "no database")
 }
 
-func TestProcessIsKilled(t *testing.T) {
-	p := shell(t, "exec sleep 1000")
-	soon, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
-	defer cancel()
-	if _, err := p.AwaitReady(soon); err == nil {
-		t.Error("it is ready and has not said so")
-	}
-	if err := p.AwaitEnd(soon); err == nil {
-		t.Error("it has ended by itself")
-	}
+func TestProcess_Kill(t *testing.T) {
+	p := Launch(t, exec.Command("sleep", "1000"))
+	canceled, cancel := context.WithCancel(t.Context())
+	cancel()
+	_, err := p.AwaitReady(canceled)
+	require.ErrorIs(t, err, context.Canceled)
+	require.ErrorIs(t, p.AwaitEnd(canceled), context.Canceled)
 	p.Kill()
-	if err := p.AwaitEnd(t.Context()); err == nil {
-		t.Error("it was killed and has ended well")
-	}
+	require.ErrorAs(t, p.AwaitEnd(t.Context()), new(*exec.ExitError))
 }

@@ -1,8 +1,8 @@
 package servicetest
 
 import (
+	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"net"
@@ -12,7 +12,8 @@ import (
 	"testing"
 	"time"
 
-	"golang.org/x/sync/errgroup"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
@@ -23,163 +24,121 @@ import (
 	"github.com/fanfare-io/fanfare/listener"
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/hub"
+	"github.com/fanfare-io/fanfare/service/replica"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// readyTimeout bounds how long a replica may take to start.
-const readyTimeout = 30 * time.Second
+const sqlitePrefix = "sqlite:"
 
-// Config tunes a replica of a test. The zero value is the default.
+// Config configures a test replica. The zero value selects the production defaults.
 type Config struct {
-	// Backlog, if not nil, becomes the store's default backlog.
+	// Backlog, if not nil, sets the store's default backlog size in frames.
 	Backlog *int64
-	// JanitorInterval is how long the store's janitor rests; 0: its default.
+	// JanitorInterval is the time between janitor passes.
 	JanitorInterval time.Duration
-	Hub             hub.Config
-	Service         service.Config
-	// Logger gets the log of all parts; nil: nothing is logged.
+	// Logger receives the logs of all components. By default they are discarded.
 	Logger *slog.Logger
 
-	// ListenURL is the URL of PostgreSQL's listener; empty: the store's.
-	ListenURL string
-	// MigrateURL is where PostgreSQL's schema is migrated; empty: the store's URL.
-	MigrateURL string
+	// ListenURL and MigrateURL are the PostgreSQL URLs for LISTEN and for migrations. Both
+	// default to the store URL.
+	ListenURL, MigrateURL string
+	// PollInterval, if positive, makes a PostgreSQL replica poll instead of using LISTEN.
+	PollInterval time.Duration
+
+	Hub        hub.Config
+	Service    service.Config
 	PostgreSQL pgbacklog.Config
 	Listener   listener.Config
-
-	SQLite sqlitebacklog.Config
+	SQLite     sqlitebacklog.Config
 }
 
-// instances numbers the replicas of a process.
-var instances atomic.Int64
+var lastInstance atomic.Int64
 
-// Replica is a whole server in process, on a loopback port.
+// Replica is an in-process server on a loopback port, with a connected client.
 type Replica struct {
-	// Instance is its name in pg_stat_activity.
+	*replica.Replica
+	// Instance identifies the replica's connections in pg_stat_activity.
 	Instance string
 	Addr     string
 	Store    backlog.Store
-	Hub      *hub.Hub
 	Bus      hub.Bus
-	// Listener and ListenerBus, which is Bus, are nil unless the store is on
-	// PostgreSQL.
+	// Listener and ListenerBus are nil unless the replica uses LISTEN.
 	Listener    *listener.Listener
 	ListenerBus *listener.Bus
-	Server      *service.Server
-	GRPC        *grpc.Server
-	// Conn is a connection to the replica, and Client uses it.
+	// Conn is the connection that Client uses.
 	Conn   *grpc.ClientConn
 	Client fanfarev1.FanfareServiceClient
 
-	// parts are the Run methods of the store, its bus and what these need. runs
-	// holds what they returned; stop ends them.
-	parts []func(context.Context) error
-	runs  *errgroup.Group
-	stop  context.CancelFunc
-	once  sync.Once
+	stopOnce sync.Once
 }
 
-// Start starts a replica on a store, which is migrated first, and waits until it
-// is ready: postgres://…, sqlite:PATH or sqlite::memory:. It is stopped when t
-// ends.
+// Start migrates the store at storeURL (postgres://..., sqlite:PATH or sqlite::memory:),
+// starts a replica on it and waits until it is ready. The replica stops when the test ends.
 func Start(t testing.TB, storeURL string, options ...func(*Config)) *Replica {
 	t.Helper()
-	cfg := configure(options)
-	ctx, cancel := context.WithTimeout(context.Background(), readyTimeout)
-	defer cancel()
-	r, err := assemble(ctx, storeURL, cfg)
-	if err != nil {
-		t.Fatalf("start a replica: %v", err)
-	}
-	if err := r.serve(); err != nil {
-		r.Store.Close()
-		t.Fatalf("start a replica: %v", err)
-	}
-	t.Cleanup(func() {
-		if err := r.Stop(); err != nil {
-			t.Errorf("replica %s: %v", r.Instance, err)
-		}
-	})
-	if _, err := r.Bus.Ensure(ctx); err != nil {
-		t.Fatalf("replica %s does not listen: %v", r.Instance, err)
-	}
-	return r
-}
-
-func configure(options []func(*Config)) Config {
 	var cfg Config
 	for _, option := range options {
 		option(&cfg)
 	}
-	if cfg.Logger == nil {
-		cfg.Logger = slog.New(slog.DiscardHandler)
-	}
-	cfg.Hub.StatusNotices = true
-	cfg.Hub.Logger, cfg.Service.Logger = cfg.Logger, cfg.Logger
-	return cfg
-}
+	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
+	ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
+	defer cancel()
 
-// assemble builds the parts, from the store up.
-func assemble(ctx context.Context, storeURL string, cfg Config) (*Replica, error) {
-	r := &Replica{Instance: fmt.Sprintf("test-%d", instances.Add(1))}
-	open := r.openPostgreSQL
-	if strings.HasPrefix(storeURL, sqlitePrefix) {
-		open = r.openSQLite
-	}
-	if err := open(ctx, storeURL, &cfg); err != nil {
-		return nil, err
-	}
-	r.Hub = hub.New(r.Bus, r.Store, service.EncodeFrame, cfg.Hub)
-	r.Server = service.New(r.Store, r.Hub, r.Bus, cfg.Service)
-	r.GRPC = grpc.NewServer(r.Server.ServerOptions()...)
-	r.Server.Register(r.GRPC)
-	return r, nil
-}
-
-// serve runs the parts and connects a client.
-func (r *Replica) serve() error {
-	socket, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		return err
-	}
-	r.Addr = socket.Addr().String()
-	if r.Conn, err = r.Connect(); err != nil {
-		return err
-	}
+	lis, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	r := &Replica{Instance: fmt.Sprintf("test-%d", lastInstance.Add(1)), Addr: lis.Addr().String()}
+	r.Conn, err = r.Connect()
+	require.NoError(t, err)
 	r.Client = fanfarev1.NewFanfareServiceClient(r.Conn)
 
-	ctx, stop := context.WithCancel(context.Background())
-	r.stop, r.runs = stop, &errgroup.Group{}
-	for _, run := range append(r.parts, r.Hub.Run, r.Server.Run) {
-		r.runs.Go(func() error { return run(ctx) })
-	}
-	r.runs.Go(func() error {
-		// Stop may come before it serves.
-		if err := r.GRPC.Serve(socket); !errors.Is(err, grpc.ErrServerStopped) {
-			return err
-		}
-		return nil
-	})
-	return nil
+	store, err := openStore(ctx, storeURL, r.Instance, cfg)
+	require.NoError(t, err, "open store")
+	r.Store, r.Bus, r.Listener = store.Backend, store.Bus, store.Listener
+	r.ListenerBus, _ = store.Bus.(*listener.Bus)
+	r.Replica = replica.Start(store, replica.Config{Hub: cfg.Hub, Service: cfg.Service, Logger: cfg.Logger})
+	r.Serve(lis)
+	t.Cleanup(func() { assert.NoError(t, r.Stop(), "replica %s", r.Instance) })
+	_, err = r.Bus.Ensure(ctx)
+	require.NoError(t, err, "replica %s is not listening", r.Instance)
+	return r
 }
 
-// Connect returns a further connection to the replica, which the caller closes.
+func openStore(ctx context.Context, url, instance string, cfg Config) (*replica.Store, error) {
+	if path, ok := strings.CutPrefix(url, sqlitePrefix); ok {
+		cfg.SQLite.Path, cfg.SQLite.Logger = path, cfg.Logger
+		cfg.SQLite.Backlog, cfg.SQLite.JanitorInterval = cfg.Backlog, cfg.JanitorInterval
+		backend, err := sqlitebacklog.Open(ctx, cfg.SQLite)
+		if err != nil {
+			return nil, err
+		}
+		return replica.NewEmbeddedStore(backend, backend.Bus()), nil
+	}
+	pg := cfg.PostgreSQL
+	pg.URL, pg.Schema = url, cmp.Or(pg.Schema, pgbacklog.DefaultSchema)
+	pg.Instance, pg.Logger = instance, cfg.Logger
+	pg.Backlog, pg.JanitorInterval = cfg.Backlog, cfg.JanitorInterval
+	if err := pgbacklog.Migrate(ctx, cmp.Or(cfg.MigrateURL, url), pg.Schema, cfg.Logger); err != nil {
+		return nil, err
+	}
+	cfg.Listener.URL = cfg.ListenURL
+	return replica.NewPostgreSQLStore(ctx, replica.PostgreSQLConfig{Store: pg, Listener: cfg.Listener, PollInterval: cfg.PollInterval})
+}
+
+// Connect returns a new connection to the replica. The caller must close it.
 func (r *Replica) Connect() (*grpc.ClientConn, error) {
 	return grpc.NewClient(r.Addr, grpc.WithTransportCredentials(insecure.NewCredentials()))
 }
 
-// Drain drains the replica as a shutdown does. Stop is still due.
-func (r *Replica) Drain(ctx context.Context) error { return r.Server.Drain(ctx, r.GRPC) }
-
-// Stop ends the replica at once, as a crash would for its clients, and returns
-// what its parts failed with. Further calls do nothing.
-func (r *Replica) Stop() error {
-	var err error
-	r.once.Do(func() {
-		r.GRPC.Stop()
-		r.stop()
-		err = r.runs.Wait()
-		r.Store.Close()
+// Stop stops the replica without draining, which clients see as a crash. It returns the
+// first component failure, if any. Later calls return nil.
+func (r *Replica) Stop() (err error) {
+	r.stopOnce.Do(func() {
+		r.Replica.Stop()
 		_ = r.Conn.Close()
+		select {
+		case err = <-r.Failed():
+		default:
+		}
 	})
 	return err
 }

@@ -2,20 +2,17 @@ package replica
 
 import (
 	"context"
+	"log/slog"
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 	"github.com/fanfare-io/fanfare/listener"
+	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/hub"
 )
 
-// defaultReceiveLimit is the largest message that gRPC clients take unless told
-// otherwise; frameOverhead is the most that a response adds to a payload.
-const (
-	defaultReceiveLimit = 4 << 20
-	frameOverhead       = backlog.MaxHeaderBytes + backlog.MaxHeaders*16 + 2*backlog.MaxTypeBytes + 256
-)
+// The entry points in this file are superseded by Start. Delete the file once cmd/fanfare uses Start.
 
 // OpenStore is a store that is open, with the bus that tells of its commits and
 // what has to run for both. Who made it closes the store, when everything else has
@@ -59,7 +56,7 @@ func OpenPostgreSQL(ctx context.Context, config pgbacklog.Config, listenURL stri
 		store.Close()
 		return nil, err
 	}
-	bus := listener.NewBus(listening, store.NotifyChannel(), AnnouncementKeys(store), config.Logger)
+	bus := listener.NewBus(listening, store.NotifyChannel(), keyLoader(store), config.Logger)
 	return &OpenStore{
 		Store:         store,
 		MaxFrameBytes: store.MaxFrameBytes(),
@@ -76,7 +73,7 @@ func OpenPolling(ctx context.Context, config pgbacklog.Config, interval time.Dur
 	if err != nil {
 		return nil, err
 	}
-	poll := listener.NewPoll(listener.PollConfig{Origin: originOf(store), Interval: interval, Logger: config.Logger})
+	poll := listener.NewPoll(listener.PollConfig{Origin: originLoader(store), Interval: interval, Logger: config.Logger})
 	return &OpenStore{
 		Store:         store,
 		MaxFrameBytes: store.MaxFrameBytes(),
@@ -86,30 +83,29 @@ func OpenPolling(ctx context.Context, config pgbacklog.Config, interval time.Dur
 	}, nil
 }
 
-// originOf asks for the origin of the server that answers loads, which is not in
-// recovery.
-func originOf(store backlog.Store) func(context.Context) (uint64, error) {
-	// Every load tells the origin; whether there is such a stream makes no
-	// difference.
-	nothing := []backlog.LoadRequest{{Stream: backlog.StreamName{Channel: "fanfare"}}}
-	return func(ctx context.Context) (uint64, error) {
-		result, err := store.Load(ctx, 0, nothing)
-		return result.Origin, err
+// StartServer starts what the store needs to run, a hub on it, and a server on
+// both, which the caller registers with a grpc server. The store stays open. The
+// largest payload is the store's, whatever config says.
+func (p *Lifecycle) StartServer(store *OpenStore, hubConfig hub.Config, config service.Config) *service.Server {
+	warnOfLargeFrames(store.MaxFrameBytes, config.Logger)
+	for _, part := range store.Parts {
+		p.Start(part.Name, part.Run)
 	}
+	h := hub.New(store.Bus, store, service.EncodeFrame, hubConfig)
+	p.Start("hub", h.Run)
+	p.Start("bus", func(ctx context.Context) error { return store.RunBus(ctx, h) })
+	config.MaxFrameBytes = store.MaxFrameBytes
+	server := service.New(store, h, store.Bus, config)
+	p.Start("health", server.Run)
+	return server
 }
 
-// AnnouncementKeys returns what reads the keys that announcements are checked with, for
-// [listener.NewBus].
-func AnnouncementKeys(store *pgbacklog.Store) func(context.Context) ([]listener.Key, error) {
-	return func(ctx context.Context) ([]listener.Key, error) {
-		stored, err := store.AnnouncementKeys(ctx)
-		if err != nil {
-			return nil, err
-		}
-		keys := make([]listener.Key, len(stored))
-		for i, key := range stored {
-			keys[i] = listener.Key{ID: key.ID, Secret: key.Secret}
-		}
-		return keys, nil
+func warnOfLargeFrames(maxFrameBytes int, logger *slog.Logger) {
+	if logger == nil {
+		logger = slog.Default()
+	}
+	if maxFrameBytes > defaultReceiveLimit-frameOverhead {
+		logger.Warn("the largest frames exceed what gRPC clients receive by default: they must raise their limit",
+			"max_frame_bytes", maxFrameBytes, "default_limit", defaultReceiveLimit)
 	}
 }

@@ -1,0 +1,107 @@
+package replica
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
+	"github.com/fanfare-io/fanfare/listener"
+	"github.com/fanfare-io/fanfare/service"
+	"github.com/fanfare-io/fanfare/service/hub"
+)
+
+// Backend is a storage engine, such as *pgbacklog.Store or *sqlitebacklog.Store.
+type Backend interface {
+	backlog.Store
+	// Run does the backend's background work until ctx is canceled.
+	Run(ctx context.Context) error
+	// MaxFrameBytes returns the maximum payload size.
+	MaxFrameBytes() int
+}
+
+// Bus reports a backend's commits to the hub.
+type Bus interface {
+	hub.Bus
+	// Run delivers events to sink until ctx is canceled.
+	Run(ctx context.Context, sink backlog.Sink) error
+}
+
+// Store is an open backend and its bus. Either pass it to [Start] or close it.
+type Store struct {
+	Backend
+	Bus Bus
+	// Listener manages the LISTEN connection. It is nil for embedded stores and in poll
+	// mode.
+	Listener *listener.Listener
+
+	busKind      string
+	pollInterval time.Duration
+}
+
+// NewEmbeddedStore returns the Store for a backend with an in-process bus, such as SQLite.
+func NewEmbeddedStore(backend Backend, bus Bus) *Store {
+	return &Store{Backend: backend, Bus: bus, busKind: service.BusInProcess}
+}
+
+// PostgreSQLConfig configures [NewPostgreSQLStore].
+type PostgreSQLConfig struct {
+	// Store configures the backend. Its URL may point to a transaction pooler.
+	Store pgbacklog.Config
+	// Listener configures the LISTEN connection. Its URL defaults to Store.URL and must
+	// point directly to PostgreSQL. Instance, Logger, OriginSQL and Probe are overwritten.
+	Listener listener.Config
+	// PollInterval, if positive, selects poll mode, for databases where LISTEN is
+	// unavailable. Streams are then reread at this interval and Listener is ignored.
+	PollInterval time.Duration
+}
+
+// NewPostgreSQLStore opens a Store on a schema that has already been migrated. The error
+// wraps [backlog.ErrUnavailable] if the database is unreachable.
+func NewPostgreSQLStore(ctx context.Context, cfg PostgreSQLConfig) (*Store, error) {
+	backend, err := pgbacklog.Open(ctx, cfg.Store)
+	if err != nil {
+		return nil, err
+	}
+	logger := cfg.Store.Logger
+	if cfg.PollInterval > 0 {
+		poll := listener.NewPoll(listener.PollConfig{Origin: originLoader(backend), Interval: cfg.PollInterval, Logger: logger})
+		return &Store{Backend: backend, Bus: poll, busKind: service.BusPoll, pollInterval: cfg.PollInterval}, nil
+	}
+	cfg.Listener.URL = cmp.Or(cfg.Listener.URL, cfg.Store.URL)
+	cfg.Listener.Instance, cfg.Listener.Logger = cfg.Store.Instance, logger
+	cfg.Listener.OriginSQL, cfg.Listener.Probe = backend.OriginSQL(), backend.Notify
+	l, err := listener.New(cfg.Listener)
+	if err != nil {
+		backend.Close()
+		return nil, err
+	}
+	bus := listener.NewBus(l, backend.NotifyChannel(), keyLoader(backend), logger)
+	return &Store{Backend: backend, Bus: bus, Listener: l, busKind: service.BusPostgreSQL}, nil
+}
+
+// originLoader returns a function that reads the primary server's origin.
+func originLoader(store backlog.Store) func(context.Context) (uint64, error) {
+	// Load reports the origin whether or not the stream exists.
+	request := []backlog.LoadRequest{{Stream: backlog.StreamName{Channel: "fanfare"}}}
+	return func(ctx context.Context) (uint64, error) {
+		result, err := store.Load(ctx, 0, request)
+		return result.Origin, err
+	}
+}
+
+// keyLoader returns a function that reads the keys used to verify announcements.
+func keyLoader(store *pgbacklog.Store) func(context.Context) ([]listener.Key, error) {
+	return func(ctx context.Context) ([]listener.Key, error) {
+		stored, err := store.AnnouncementKeys(ctx)
+		if err != nil {
+			return nil, err
+		}
+		keys := make([]listener.Key, len(stored))
+		for i, key := range stored {
+			keys[i] = listener.Key{ID: key.ID, Secret: key.Secret}
+		}
+		return keys, nil
+	}
+}
