@@ -1,5 +1,5 @@
-# Not committed: Java and C++ code runs with the libraries of the very release that
-# generated it. "make stubs" checks that what this generates compiles.
+# The Java and C++ output is not committed, because it works only with the protobuf
+# runtime version that generated it. "make checkstubs" verifies that it compiles.
 version: v2
 clean: true
 plugins:

@@ -1,4 +1,4 @@
-# What proto/openapi makes gen/openapi of.
+# Generates the OpenAPI 2 document that proto/openapi converts into gen/openapi.
 version: v2
 plugins:
   - local: protoc-gen-openapiv2

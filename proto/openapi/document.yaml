@@ -1,19 +1,19 @@
-# What the OpenAPI description has besides the calls that http.yaml puts at paths.
+# The hand-written part of the OpenAPI description. Routes from http.yaml are merged in.
 openapi: 3.0.3
 info:
   title: Fanfare over HTTP
   version: v1
   description: |
-    JSON over HTTP for the calls of fanfare.v1.FanfareService, and event streams.
+    REST endpoints for fanfare.v1.FanfareService, and Server-Sent Events for subscribers.
 
-    JSON is that of protobuf: names are in lowerCamelCase, bytes (a frame's payload) are
-    Base64, and 64-bit numbers (epochs, sequences) are strings, since JavaScript's
-    numbers do not hold them. In a call's query a position is EPOCH-SEQUENCE, and each
-    parameter stands once. A request's names may also be those of the protocol; misspelt ones are
-    refused. Requests with a body need Content-Type application/json.
+    Bodies use the protobuf JSON mapping: field names are lowerCamelCase, bytes (such as a
+    frame's payload) are Base64, and 64-bit integers (epochs and sequence numbers) are
+    strings. Requests may also use the snake_case proto names. Unknown fields are rejected.
+    Requests with a body need Content-Type: application/json. In a query string, write
+    positions as EPOCH-SEQUENCE and pass each RPC parameter at most once.
 
-    The same server speaks the Connect protocol and gRPC-Web at
-    /fanfare.v1.FanfareService/METHOD, and gRPC over HTTP/2 without TLS.
+    The same port serves the Connect protocol and gRPC-Web at
+    /fanfare.v1.FanfareService/METHOD, and gRPC over cleartext HTTP/2.
   license:
     name: Apache 2.0
     url: https://www.apache.org/licenses/LICENSE-2.0
@@ -21,7 +21,7 @@ servers:
   - url: /
 tags:
   - name: Event streams
-    description: text/event-stream by the WHATWG's rules, for EventSource and fetch.
+    description: Server-Sent Events as specified by WHATWG, for EventSource and fetch.
   - name: Server
 security:
   - {}
@@ -33,20 +33,20 @@ paths:
       tags: [Event streams]
       summary: Subscribes to one stream.
       description: |
-        Frames are events; the id of a durable one is its position, and its event type
-        the frame's. Events whose type begins with "fanfare." tell of the stream itself.
-        A request after an interruption brings the last id in Last-Event-ID and gets
-        exactly the rest.
+        Each frame is sent as an event with the frame's event type. A durable frame's event
+        ID is its position. Event types that start with "fanfare." are notices about the
+        subscription. To resume without loss or duplicates, send the last ID received in
+        Last-Event-ID.
       parameters:
         - name: channel
           in: path
           required: true
-          description: The channel. One with slashes is given as a query parameter of /v1/streams.
+          description: The channel. For a name that contains a slash, use /v1/streams.
           schema: {type: string}
         - name: scope
           in: path
           required: true
-          description: The scope. An empty one is given as a query parameter of /v1/streams.
+          description: The scope. For an empty scope, use /v1/streams.
           schema: {type: string}
         - $ref: '#/components/parameters/after'
         - $ref: '#/components/parameters/last'
@@ -61,35 +61,35 @@ paths:
         - signature: []
       responses: &events
         '200':
-          description: The events. Trouble that passes is an answer that says when to come again and ends.
+          description: The event stream. On a transient error it sets a retry delay and ends, so that EventSource reconnects.
           content:
             text/event-stream:
               schema: {type: string}
         '204':
-          description: The stream is closed and the position is its last one; there is nothing to come again for.
+          description: The stream is closed and the client has all its frames. Do not reconnect.
         default:
           $ref: '#/components/responses/Problem'
   /v1/streams:
     get:
       operationId: SubscribeManyEvents
       tags: [Event streams]
-      summary: Subscribes to one stream or several.
+      summary: Subscribes to one or more streams.
       description: |
-        As /v1/streams/{channel}/{scope}, for names with slashes, for empty scopes, and for
-        up to 50 streams on one connection, whose ids then hold all positions in the order
-        of the URL.
+        Like /v1/streams/{channel}/{scope}, but supports names with slashes, empty scopes,
+        and up to 50 streams per connection. With several streams, each event ID lists all
+        their positions in URL order.
       parameters:
         - name: channel
           in: query
-          description: The channel, if there is one stream.
+          description: The channel, when subscribing to a single stream.
           schema: {type: string}
         - name: scope
           in: query
-          description: The scope, if there is one stream; may be empty.
+          description: The scope, when subscribing to a single stream. May be empty.
           schema: {type: string}
         - name: stream
           in: query
-          description: Instead of both, CHANNEL/SCOPE of each stream, both percent-encoded on their own before the parameter is.
+          description: CHANNEL/SCOPE, repeated for each stream, instead of channel and scope. Percent-encode each part, then encode the value as a query parameter.
           explode: true
           schema:
             type: array
@@ -107,10 +107,10 @@ paths:
     post:
       operationId: SignURL
       tags: [Event streams]
-      summary: Makes a URL of an event stream that needs no other credential, for a short time.
+      summary: Creates a short-lived event stream URL that needs no other credential.
       description: |
-        For EventSource, which sends no headers. The caller's own token or cookie must allow
-        the streams. The server must have been given a key (--signed-url-key-file).
+        Use this with EventSource, which cannot set headers. The caller's token or cookie must
+        permit subscribing to the streams. The server must run with --signed-url-key-file.
       security:
         - {}
         - bearer: []
@@ -135,10 +135,10 @@ paths:
                       scope: {type: string}
                 seconds:
                   type: integer
-                  description: How long a connection may be begun with the URL, and last; 0 is 60, 3600 the most.
+                  description: The lifetime of the URL and its connections, at most 3600. 0 means 60.
       responses:
         '200':
-          description: The URL.
+          description: The signed URL.
           content:
             application/json:
               schema:
@@ -147,27 +147,27 @@ paths:
                 properties:
                   url:
                     type: string
-                    description: Path and query, with the signature. The start, the format and the heartbeat may be added to it.
+                    description: The path and query, including the signature. Clients may append after, last, from, format and heartbeat.
                   expires:
                     type: string
                     format: date-time
-                    description: Until when a connection may be begun with the URL, and last.
+                    description: When the URL expires and its connections end.
         default:
           $ref: '#/components/responses/Problem'
   /healthz:
     get:
       operationId: Readiness
       tags: [Server]
-      summary: Whether the server is ready, and why not.
+      summary: Reports whether the server is ready, with reasons if it is not.
       security: [{}]
       responses:
         '200': &health
-          description: It is.
+          description: Success.
           content:
             application/json:
               schema: {type: object}
         '503':
-          description: It is not.
+          description: The server is not ready.
           content:
             application/json:
               schema: {type: object}
@@ -175,7 +175,7 @@ paths:
     get:
       operationId: Liveness
       tags: [Server]
-      summary: Whether the process runs.
+      summary: Reports that the process is running.
       security: [{}]
       responses:
         '200': *health
@@ -183,7 +183,7 @@ paths:
     get:
       operationId: Description
       tags: [Server]
-      summary: This description.
+      summary: Returns this OpenAPI document.
       security: [{}]
       responses:
         '200': *health
@@ -192,41 +192,41 @@ components:
     after:
       name: after
       in: query
-      description: The position after which to begin, EPOCH-SEQUENCE. With several streams, one for each, as an id has them.
+      description: Start after this position (EPOCH-SEQUENCE). With several streams, give one position for each, in the format of an event ID.
       schema: {type: string}
     last:
       name: last
       in: query
-      description: Begin with so many of the newest frames.
+      description: Replay this many of the newest frames.
       schema: {type: integer, format: int64, minimum: 0}
     from:
       name: from
       in: query
-      description: Begin with the oldest frame that is kept, which is the default, or with what is published from now on.
+      description: Start with the oldest retained frame (the default), or deliver only new frames.
       schema: {type: string, enum: [oldest, live]}
     format:
       name: format
       in: query
-      description: json has each event's data be an object with the frame's metadata, as always with several streams. plain is the default for one.
+      description: With json, each event's data is an object that includes the frame's metadata. A single stream defaults to plain; several streams always use json.
       schema: {type: string, enum: [plain, json]}
     heartbeat:
       name: heartbeat
       in: query
       description: |
-        event has the server send the event fanfare.heartbeat, right after the beginning and then
-        every heartbeat, with the data {"interval_ms": N, "retry_in_ms": M}: the next one comes
-        after N milliseconds, and M is what retry: said. Where none came for two or three times N,
-        the connection is dead. By default there are comments instead, which EventSource does not
-        show.
+        By default, heartbeats are SSE comments, which EventSource does not expose. With
+        "event", the server sends a fanfare.heartbeat event on connect and then periodically.
+        Its data is {"interval_ms": N, "retry_in_ms": M}, where N is the time until the next
+        heartbeat and M is the value of the SSE retry field. Treat the connection as dead
+        after two or three missed heartbeats.
       schema: {type: string, enum: [comment, event], default: comment}
     lastEventID:
       name: Last-Event-ID
       in: header
-      description: The last id that was received. It comes before every start in the URL.
+      description: The last event ID received. It overrides after, last and from.
       schema: {type: string}
   responses:
     Problem:
-      description: What was wrong.
+      description: An error.
       content:
         application/json:
           schema: {$ref: '#/components/schemas/Problem'}
@@ -237,25 +237,25 @@ components:
       properties:
         code:
           type: string
-          description: The code of gRPC, in lower case.
+          description: The gRPC status code in lowercase.
           example: invalid_argument
         message:
           type: string
-          description: For people.
+          description: A human-readable description.
         reason:
           type: string
-          description: A name of ErrorReason without its prefix; absent if the error is not the server's own.
+          description: An ErrorReason name without its prefix. Absent if the error did not come from FanfareService.
           example: INVALID_FIELD
         field:
           type: string
-          description: The field that is outside its limit.
+          description: The path of the invalid field.
         metadata:
           type: object
-          description: As the reasons tell.
+          description: Additional values, depending on the reason.
           additionalProperties: {type: string}
         retryIn:
           type: number
-          description: How many seconds to wait before another try; absent if that does not help.
+          description: Seconds to wait before retrying. Absent if a retry would not help.
   securitySchemes:
     bearer:
       type: http
@@ -265,9 +265,9 @@ components:
       type: apiKey
       in: cookie
       name: token
-      description: The cookie that the server was told to read (--http-cookie).
+      description: The cookie named by --http-cookie.
     signature:
       type: apiKey
       in: query
       name: signature
-      description: What /v1/signed-url adds.
+      description: The signature issued by /v1/signed-url.

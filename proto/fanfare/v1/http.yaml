@@ -1,7 +1,6 @@
-# How the calls of FanfareService are reached as JSON over HTTP, in the form of
-# google.api.Service. It stands apart from the protocol, so that stubs in other
-# languages need no more packages. The server reads it, and what generates the
-# OpenAPI description.
+# REST routes for FanfareService, as a google.api.Service configuration. They are kept
+# out of the .proto file so that generated clients do not depend on the google.api
+# annotations. Both the HTTP gateway and the OpenAPI generator use them.
 type: google.api.Service
 config_version: 3
 http:

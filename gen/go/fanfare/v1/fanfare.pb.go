@@ -4,8 +4,8 @@
 // 	protoc        (unknown)
 // source: fanfare/v1/fanfare.proto
 
-// Fanfare: frames published in a PostgreSQL transaction, or to one server with an
-// embedded store, reach every subscriber of their stream, in order, once.
+// Fanfare delivers published frames to every subscriber of their stream, in order and
+// exactly once. Frames are stored in PostgreSQL or in a single server's embedded store.
 
 package fanfarev1
 
@@ -26,77 +26,78 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// ErrorReason is the reason in ErrorInfo and in Error, without the prefix.
+// ErrorReason identifies the cause of an error. google.rpc.ErrorInfo carries the name
+// without the ERROR_REASON_ prefix. Each description starts with the gRPC status code.
 type ErrorReason int32
 
 const (
-	// Never sent. A client treats an unknown reason by the status code alone.
+	// Never sent. For an unknown reason, clients should fall back on the status code.
 	ErrorReason_ERROR_REASON_UNSPECIFIED ErrorReason = 0
-	// INVALID_ARGUMENT: a field is outside its limit; BadRequest names it. Do not
-	// retry unchanged.
+	// INVALID_ARGUMENT: the field named in BadRequest is invalid. Fix the request before
+	// retrying.
 	ErrorReason_ERROR_REASON_INVALID_FIELD ErrorReason = 1
-	// ALREADY_EXISTS: the idempotency key was used for another content. A bug in
-	// the caller, or two callers with one key.
+	// ALREADY_EXISTS: the idempotency key was used with different content. The caller has
+	// a bug, or two callers chose the same key.
 	ErrorReason_ERROR_REASON_KEY_CONFLICT ErrorReason = 2
-	// ABORTED: the head is not the expected one; metadata "head" has its
-	// position. Read what came since, decide, publish again.
+	// ABORTED: the stream's head is not the expected one. The metadata entry "head" holds
+	// the actual position. Read the new frames before publishing again.
 	ErrorReason_ERROR_REASON_EXPECTATION_FAILED ErrorReason = 3
-	// UNKNOWN: what was asked for may or may not have been done. Of a publish, a
-	// retry with the same idempotency key tells; otherwise look.
+	// UNKNOWN: the operation may or may not have taken effect. A publish can safely be
+	// retried with the same idempotency key. Otherwise, check the current state first.
 	ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN ErrorReason = 4
-	// UNAVAILABLE: the store did not answer or would not commit; nothing was
-	// stored. Retry after RetryInfo.
+	// UNAVAILABLE: the store is unreachable or could not commit. Nothing was stored. Retry
+	// after the RetryInfo delay.
 	ErrorReason_ERROR_REASON_STORE_UNAVAILABLE ErrorReason = 5
-	// UNAVAILABLE: the server does not hear of new frames, so a subscription cannot
-	// begin: on PostgreSQL the listener has no connection on which LISTEN is
-	// active. Retry after RetryInfo, on any replica.
+	// UNAVAILABLE: the server cannot start a subscription because it is not receiving
+	// announcements (on PostgreSQL, its LISTEN connection is down). Retry on any replica
+	// after the RetryInfo delay.
 	ErrorReason_ERROR_REASON_NOT_LISTENING ErrorReason = 6
-	// RESOURCE_EXHAUSTED: too many publishes wait on this replica; nothing was
-	// stored. Retry after RetryInfo.
+	// RESOURCE_EXHAUSTED: this replica's publish queue is full. Nothing was stored. Retry
+	// after the RetryInfo delay.
 	ErrorReason_ERROR_REASON_PUBLISH_QUEUE_FULL ErrorReason = 7
-	// RESOURCE_EXHAUSTED: PostgreSQL's notification queue is full; nothing was
-	// stored. An operator must end the session that holds it.
+	// RESOURCE_EXHAUSTED: PostgreSQL's notification queue is full. Nothing was stored. An
+	// operator must terminate the database session that is blocking the queue.
 	ErrorReason_ERROR_REASON_NOTIFICATION_QUEUE_FULL ErrorReason = 8
-	// FAILED_PRECONDITION: a batch mixes known idempotency keys with new ones;
-	// nothing was stored.
+	// FAILED_PRECONDITION: a batch mixes used and new idempotency keys. Nothing was
+	// stored.
 	ErrorReason_ERROR_REASON_PARTLY_DUPLICATE ErrorReason = 9
-	// RESOURCE_EXHAUSTED: the subscriber took nothing for the write timeout while
-	// frames waited, or was so far behind that ephemeral frames had to be dropped
-	// before it took them. Metadata "position" has its position. Resume with the
-	// last position, read faster; ephemeral frames not received are missed.
+	// RESOURCE_EXHAUSTED: the subscriber did not read pending frames within the write
+	// timeout, or fell so far behind that ephemeral frames were dropped. The metadata
+	// entry "position" holds the last position sent. Resume from the last position
+	// received; undelivered ephemeral frames are lost.
 	ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER ErrorReason = 10
-	// UNAVAILABLE: the server is going away. Resume with the last position on
-	// another replica.
+	// UNAVAILABLE: the server is shutting down. Resume from the last position on another
+	// replica.
 	ErrorReason_ERROR_REASON_DRAINING ErrorReason = 11
-	// NOT_FOUND: nothing was ever published to the stream.
+	// NOT_FOUND: the stream does not exist.
 	ErrorReason_ERROR_REASON_STREAM_NOT_FOUND ErrorReason = 12
-	// FAILED_PRECONDITION: the stream's sequence is at 2^63-1. Close it to start a
-	// new numbering.
+	// FAILED_PRECONDITION: the stream's sequence number has reached 2^63-1. Close the
+	// stream to start a new epoch.
 	ErrorReason_ERROR_REASON_SEQUENCE_EXHAUSTED ErrorReason = 13
-	// INTERNAL: a fault in the server. Its log has the details.
+	// INTERNAL: an unexpected server error. The server log has the details.
 	ErrorReason_ERROR_REASON_INTERNAL ErrorReason = 14
-	// RESOURCE_EXHAUSTED: a limit on what one client or the server may hold was
-	// reached; the message names it. With RetryInfo retrying helps, best on another
-	// replica; without, something must be given up first.
+	// RESOURCE_EXHAUSTED: the client or server limit named in the message was reached. If
+	// RetryInfo is present, retry, preferably on another replica. Otherwise, release some
+	// resources first.
 	ErrorReason_ERROR_REASON_LIMIT_REACHED ErrorReason = 15
-	// RESOURCE_EXHAUSTED: the store's disk is full; nothing was stored. Reading
-	// goes on. An operator must make room; then publishing works again.
+	// RESOURCE_EXHAUSTED: the store's disk is full. Nothing was stored. Reads still work,
+	// and publishing recovers once an operator frees disk space.
 	ErrorReason_ERROR_REASON_DISK_FULL ErrorReason = 16
-	// UNAVAILABLE: the call has lasted as long as the server lets one last. Nothing
-	// is wrong: after RetryInfo go on with the last position, on any replica, this
-	// one too.
+	// UNAVAILABLE: the call reached the server's maximum stream age. This is routine.
+	// After the RetryInfo delay, resume from the last position on any replica.
 	ErrorReason_ERROR_REASON_MAX_STREAM_AGE ErrorReason = 17
-	// FAILED_PRECONDITION: the server cannot deliver ephemeral frames, because it
-	// asks its database for new frames instead of listening; nothing was published.
-	// Publish a durable frame, or have the server listen.
+	// FAILED_PRECONDITION: the server polls its database and therefore cannot deliver
+	// ephemeral frames. Nothing was published. Publish a durable frame, or configure the
+	// server to use LISTEN.
 	ErrorReason_ERROR_REASON_EPHEMERAL_UNAVAILABLE ErrorReason = 18
-	// UNAUTHENTICATED: there is no credential, or it is not valid. The server's log
-	// says what is wrong with it. Get another one.
+	// UNAUTHENTICATED: the credential is missing or invalid. The server log has the
+	// details. The code is UNAVAILABLE instead if the server could not fetch the keys
+	// needed to verify the token.
 	ErrorReason_ERROR_REASON_UNAUTHENTICATED ErrorReason = 19
-	// UNAUTHENTICATED: the token has expired; a streaming call ends when its token
-	// does. Get a fresh one, and go on with the last position.
+	// UNAUTHENTICATED: the token has expired. Expiry also ends streaming calls in
+	// progress. Get a new token and resume from the last position.
 	ErrorReason_ERROR_REASON_TOKEN_EXPIRED ErrorReason = 20
-	// PERMISSION_DENIED: the credential is valid and does not allow this.
+	// PERMISSION_DENIED: the credential is valid but lacks the required permission.
 	ErrorReason_ERROR_REASON_PERMISSION_DENIED ErrorReason = 21
 )
 
@@ -179,22 +180,22 @@ func (ErrorReason) EnumDescriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{0}
 }
 
-// GapReason says why frames are missing.
+// GapReason explains why frames are missing.
 type GapReason int32
 
 const (
-	// Not sent. A client treats an unknown reason as loss.
+	// Never sent. Clients should treat an unknown reason as data loss.
 	GapReason_GAP_REASON_UNSPECIFIED GapReason = 0
 	// Frames after the position have been trimmed from the backlog.
 	GapReason_GAP_REASON_TRIMMED GapReason = 1
-	// The position belongs to another numbering: the stream was closed and
-	// reopened, or the store lost commits.
+	// The position belongs to a different epoch: the stream was closed and reopened, or
+	// the store lost commits.
 	GapReason_GAP_REASON_EPOCH_CHANGED GapReason = 2
 	// The position is ahead of the stream's head: the store lost commits.
 	GapReason_GAP_REASON_AHEAD GapReason = 3
-	// Ephemeral frames may have been missed here: the server did not hear of new
-	// frames for a while. No durable frame was missed, and the position stays.
-	// Only subscriptions of streams that have carried ephemeral frames are told.
+	// Ephemeral frames may have been missed because the server temporarily stopped
+	// receiving announcements. No durable frame was lost and the position is unchanged.
+	// Sent only on streams that have carried ephemeral frames.
 	GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED GapReason = 4
 )
 
@@ -243,18 +244,17 @@ func (GapReason) EnumDescriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{1}
 }
 
-// Position is a place in a stream. As a starting point it is exclusive. Its
-// text form is EPOCH-SEQUENCE, both decimal. Both are below 2^63.
+// Position identifies a point in a stream. Resuming from a position starts with the next
+// frame. The text form is EPOCH-SEQUENCE in decimal. Both values are below 2^63.
 type Position struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Identity of one numbering of the stream, and of the run of the database server
-	// that the frame was stored in: it also changes, without a Gap, from one frame to
-	// the next when the server has restarted. Compare positions for equality only,
-	// resume with the last one, and do not take another epoch for a loss: Gap tells of
-	// those.
+	// Opaque identifier of the stream's lifetime and the database history in which the
+	// frame was stored. It changes when the stream is reopened, and also between
+	// consecutive frames after a database restart. Compare it only for equality. A new
+	// epoch does not imply loss, which is always reported by Gap.
 	Epoch uint64 `protobuf:"fixed64,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// The frame's number in the stream, from 1 without holes; 0 is before the
-	// first frame.
+	// The frame's sequence number. Numbers are contiguous and start at 1; 0 is the
+	// position before the first frame.
 	Sequence      uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -304,25 +304,25 @@ func (x *Position) GetSequence() uint64 {
 	return 0
 }
 
-// Frame is a published frame.
+// Frame is a published message.
 type Frame struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Where the frame stands in its stream. Absent if it is ephemeral.
+	// The frame's position in its stream. Unset for ephemeral frames.
 	Position *Position `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
-	// The published bytes, unchanged; may be empty. At most the server's
-	// max_frame_bytes (1 MiB by default).
+	// The payload exactly as published. May be empty. Limited to the server's maximum
+	// frame size (1 MiB by default).
 	Payload []byte `protobuf:"bytes,2,opt,name=payload,proto3" json:"payload,omitempty"`
-	// The publisher's content type; empty if it gave none.
+	// The content type set by the publisher, if any.
 	ContentType string `protobuf:"bytes,3,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
-	// The publisher's event type; empty if it gave none.
+	// The event type set by the publisher, if any.
 	EventType string `protobuf:"bytes,4,opt,name=event_type,json=eventType,proto3" json:"event_type,omitempty"`
-	// The publisher's headers.
+	// The headers set by the publisher.
 	Headers map[string]string `protobuf:"bytes,5,rep,name=headers,proto3" json:"headers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// When the frame was numbered or, if it is ephemeral, published, by the store's
-	// clock. Order is by position and delivery alone.
+	// When the frame received its sequence number (for an ephemeral frame, when it was
+	// published), according to the store's clock. Do not use it to order frames.
 	Created *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=created,proto3" json:"created,omitempty"`
-	// True if the frame is not stored. It leaves the client's position as it is,
-	// and cannot be had again.
+	// True if the frame is not stored. It cannot be replayed and does not advance the
+	// client's position.
 	Ephemeral     bool `protobuf:"varint,7,opt,name=ephemeral,proto3" json:"ephemeral,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -414,7 +414,7 @@ type FrameInput struct {
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// 0 to 255 bytes of UTF-8 without control characters.
 	Scope string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
-	// Any bytes, up to the server's max_frame_bytes (1 MiB by default); may be
+	// Arbitrary bytes, up to the server's maximum frame size (1 MiB by default). May be
 	// empty.
 	Payload []byte `protobuf:"bytes,3,opt,name=payload,proto3" json:"payload,omitempty"`
 	// 0 to 255 bytes of UTF-8 without control characters, by convention a media
@@ -423,28 +423,29 @@ type FrameInput struct {
 	// 0 to 255 bytes of UTF-8 without control characters, not beginning with
 	// "fanfare.".
 	EventType string `protobuf:"bytes,5,opt,name=event_type,json=eventType,proto3" json:"event_type,omitempty"`
-	// At most 32 entries and 8 KiB, valid UTF-8; names not empty and without
-	// control characters, values without U+0000.
+	// At most 32 entries and 8 KiB of valid UTF-8. Names must be non-empty and free of
+	// control characters. Values must not contain U+0000.
 	Headers map[string]string `protobuf:"bytes,6,rep,name=headers,proto3" json:"headers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Makes a retry safe: a key known on this stream is answered with the first
-	// position and duplicate = true, and nothing is stored. Another content under
-	// a known key is ALREADY_EXISTS. Keys are remembered for 24 hours by default.
-	// 0 to 255 bytes of UTF-8 without control characters; empty means none.
+	// Makes retries safe. If the key was already used on this stream, nothing is stored
+	// and the response has the original position and duplicate = true. Reusing a key with
+	// different content fails with ALREADY_EXISTS. Keys are kept for 24 hours by default.
+	// 0 to 255 bytes of UTF-8 without control characters; empty means no key.
 	IdempotencyKey string `protobuf:"bytes,7,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
-	// If set, the frame is stored only if the stream's head has this sequence at
-	// that moment. 0 means that the stream has no frame or is closed.
+	// If set, the frame is stored only if the stream's head has this sequence number. 0
+	// requires the stream to be empty or closed.
 	ExpectedSequence *uint64 `protobuf:"varint,8,opt,name=expected_sequence,json=expectedSequence,proto3,oneof" json:"expected_sequence,omitempty"`
-	// If set, the head's position must also have this epoch. Only together with
-	// expected_sequence.
+	// If set, the head must also have this epoch. Requires expected_sequence.
 	ExpectedEpoch *uint64 `protobuf:"fixed64,9,opt,name=expected_epoch,json=expectedEpoch,proto3,oneof" json:"expected_epoch,omitempty"`
-	// If true, the frame is announced and not stored: it has no position, the
-	// stream's head stays, and no replay has it. Once Publish has answered, every
-	// subscription that was acknowledged before the request was sent gets it once,
-	// or is told Gap with reason EPHEMERAL_MAYBE_MISSED, or ends with a status that
-	// says why. With nobody subscribed it reaches nobody, which is no error. A
-	// closed stream is reopened, as by a durable frame. Not together with
-	// idempotency_key, expected_sequence or expected_epoch: a retry may deliver the
-	// frame twice.
+	// If true, the frame is announced but not stored. It has no position, does not advance
+	// the head, and is never replayed. Like a durable frame, it reopens a closed stream.
+	// Publishing succeeds even if there are no subscribers.
+	//
+	// After a successful publish, every subscription acknowledged before the request was
+	// sent either receives the frame once, receives a Gap with reason
+	// EPHEMERAL_MAYBE_MISSED, or ends with an error status.
+	//
+	// Cannot be combined with idempotency_key, expected_sequence or expected_epoch, so a
+	// retry may deliver the frame twice.
 	Ephemeral     bool `protobuf:"varint,10,opt,name=ephemeral,proto3" json:"ephemeral,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -550,7 +551,7 @@ func (x *FrameInput) GetEphemeral() bool {
 	return false
 }
 
-// PublishRequest is the request of Publish.
+// PublishRequest is the request for Publish.
 type PublishRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The frame. Required.
@@ -596,13 +597,13 @@ func (x *PublishRequest) GetFrame() *FrameInput {
 	return nil
 }
 
-// PublishResponse is the answer of Publish.
+// PublishResponse is the response from Publish.
 type PublishResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The frame's position; of a duplicate, that of the frame stored first. Absent
-	// if the frame is ephemeral.
+	// The frame's position, or the original frame's position for a duplicate. Unset for
+	// ephemeral frames.
 	Position *Position `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
-	// True if the idempotency key was known and nothing was stored.
+	// True if the idempotency key was already used and nothing was stored.
 	Duplicate     bool `protobuf:"varint,2,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -652,11 +653,11 @@ func (x *PublishResponse) GetDuplicate() bool {
 	return false
 }
 
-// PublishBatchRequest is the request of PublishBatch.
+// PublishBatchRequest is the request for PublishBatch.
 type PublishBatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 1,000 frames, together at most 4 MiB (payloads, names, types, keys and
-	// headers).
+	// 1 to 1,000 frames totaling at most 4 MiB, including payloads, names, types, keys and
+	// headers.
 	Frames        []*FrameInput `protobuf:"bytes,1,rep,name=frames,proto3" json:"frames,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -699,10 +700,10 @@ func (x *PublishBatchRequest) GetFrames() []*FrameInput {
 	return nil
 }
 
-// PublishBatchResponse is the answer of PublishBatch.
+// PublishBatchResponse is the response from PublishBatch.
 type PublishBatchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One result for each frame, in the request's order.
+	// One result per frame, in request order.
 	Results       []*PublishResponse `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -745,11 +746,10 @@ func (x *PublishBatchResponse) GetResults() []*PublishResponse {
 	return nil
 }
 
-// PublishStreamRequest is one frame of a PublishStream.
+// PublishStreamRequest publishes one frame on a PublishStream call.
 type PublishStreamRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Chosen by the client and repeated in the answer. Any value; need not be
-	// unique or ascending.
+	// Chosen by the client and echoed in the response. It need not be unique or ascending.
 	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// The frame. Required.
 	Frame         *FrameInput `protobuf:"bytes,2,opt,name=frame,proto3" json:"frame,omitempty"`
@@ -801,12 +801,12 @@ func (x *PublishStreamRequest) GetFrame() *FrameInput {
 	return nil
 }
 
-// PublishStreamResponse answers one PublishStreamRequest.
+// PublishStreamResponse is the result of one PublishStreamRequest.
 type PublishStreamResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The request's number.
+	// The ID of the corresponding request.
 	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	// What became of the frame.
+	// The result of the publish.
 	//
 	// Types that are valid to be assigned to Outcome:
 	//
@@ -884,12 +884,12 @@ type isPublishStreamResponse_Outcome interface {
 }
 
 type PublishStreamResponse_Published struct {
-	// The frame was stored, was a duplicate, or is ephemeral and was announced.
+	// The frame was published or was a duplicate.
 	Published *PublishResponse `protobuf:"bytes,2,opt,name=published,proto3,oneof"`
 }
 
 type PublishStreamResponse_Error struct {
-	// The frame was refused, or its outcome is unknown.
+	// The frame was rejected, or the outcome is unknown.
 	Error *Error `protobuf:"bytes,3,opt,name=error,proto3,oneof"`
 }
 
@@ -897,22 +897,22 @@ func (*PublishStreamResponse_Published) isPublishStreamResponse_Outcome() {}
 
 func (*PublishStreamResponse_Error) isPublishStreamResponse_Outcome() {}
 
-// Error is an error of one item within a stream, with the content that a status
-// would have.
+// Error reports the failure of one frame or subscription within a streaming call. It
+// carries the same information as a gRPC status and its details.
 type Error struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A google.rpc.Code.
 	Code int32 `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`
-	// For people.
+	// A human-readable description. Do not parse it.
 	Message string `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
-	// Why.
+	// The machine-readable cause.
 	Reason ErrorReason `protobuf:"varint,3,opt,name=reason,proto3,enum=fanfare.v1.ErrorReason" json:"reason,omitempty"`
-	// The field outside its limit, if one is.
+	// The path of the invalid field, for INVALID_FIELD.
 	Field string `protobuf:"bytes,4,opt,name=field,proto3" json:"field,omitempty"`
-	// The actual head, if the expectation failed; the position published under
-	// the key, if the key conflicts.
+	// The actual head for EXPECTATION_FAILED, the original frame's position for
+	// KEY_CONFLICT, or the last position sent for SLOW_SUBSCRIBER.
 	Position *Position `protobuf:"bytes,5,opt,name=position,proto3" json:"position,omitempty"`
-	// How long to wait before a retry, if retrying helps.
+	// How long to wait before retrying. Unset if a retry would not help.
 	RetryIn       *durationpb.Duration `protobuf:"bytes,6,opt,name=retry_in,json=retryIn,proto3" json:"retry_in,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -990,14 +990,14 @@ func (x *Error) GetRetryIn() *durationpb.Duration {
 	return nil
 }
 
-// SubscribeRequest is the request of Subscribe.
+// SubscribeRequest is the request for Subscribe.
 type SubscribeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 255 bytes of UTF-8 without control characters.
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// 0 to 255 bytes of UTF-8 without control characters.
 	Scope string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
-	// Where delivery begins. Default: oldest.
+	// Where delivery starts. Defaults to oldest.
 	//
 	// Types that are valid to be assigned to Start:
 	//
@@ -1102,24 +1102,23 @@ type isSubscribeRequest_Start interface {
 }
 
 type SubscribeRequest_Oldest struct {
-	// With everything the backlog may replay. Must be true if set.
+	// Replay the entire backlog. Must be true if set.
 	Oldest bool `protobuf:"varint,3,opt,name=oldest,proto3,oneof"`
 }
 
 type SubscribeRequest_Live struct {
-	// With frames that commit after Subscribed. Must be true if set.
+	// Deliver only frames committed after Subscribed. Must be true if set.
 	Live bool `protobuf:"varint,4,opt,name=live,proto3,oneof"`
 }
 
 type SubscribeRequest_After struct {
-	// With the frame after this position. If that is not possible the first
-	// notice after Subscribed is a Gap.
+	// Resume after this position. If that is impossible, a Gap follows Subscribed.
 	After *Position `protobuf:"bytes,5,opt,name=after,proto3,oneof"`
 }
 
 type SubscribeRequest_Last struct {
-	// With the newest frames, at most this many and at most what the backlog
-	// may replay. 0 is the same as live.
+	// Replay up to this many of the newest frames in the backlog. 0 is equivalent to
+	// live.
 	Last uint64 `protobuf:"varint,6,opt,name=last,proto3,oneof"`
 }
 
@@ -1131,14 +1130,14 @@ func (*SubscribeRequest_After) isSubscribeRequest_Start() {}
 
 func (*SubscribeRequest_Last) isSubscribeRequest_Start() {}
 
-// SubscribeResponse is frames or one notice, never both. A client ignores one
-// that has neither: it is of a newer server.
+// SubscribeResponse holds either frames or one notice. Clients must ignore a response
+// with neither, which is a notice type added by a newer server.
 type SubscribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Frames in order. The durable ones are contiguous; ephemeral ones stand among
-	// them, none before what it was published after.
+	// Frames in order. Durable frames are contiguous. Ephemeral frames are interleaved
+	// with them, and never precede a frame published earlier.
 	Frames []*Frame `protobuf:"bytes,1,rep,name=frames,proto3" json:"frames,omitempty"`
-	// What else a subscriber must know.
+	// A change in the subscription's state.
 	//
 	// Types that are valid to be assigned to Notice:
 	//
@@ -1266,37 +1265,37 @@ type isSubscribeResponse_Notice interface {
 }
 
 type SubscribeResponse_Subscribed struct {
-	// Always first, once.
+	// The subscription is active. Always the first response.
 	Subscribed *Subscribed `protobuf:"bytes,2,opt,name=subscribed,proto3,oneof"`
 }
 
 type SubscribeResponse_CaughtUp struct {
-	// Replay has reached live.
+	// Replay is complete.
 	CaughtUp *CaughtUp `protobuf:"bytes,3,opt,name=caught_up,json=caughtUp,proto3,oneof"`
 }
 
 type SubscribeResponse_Gap struct {
-	// Frames are missing here.
+	// Frames are missing at this point.
 	Gap *Gap `protobuf:"bytes,4,opt,name=gap,proto3,oneof"`
 }
 
 type SubscribeResponse_Progress struct {
-	// Nothing happened; sent while idle.
+	// Heartbeat, sent while the subscription is idle.
 	Progress *Progress `protobuf:"bytes,5,opt,name=progress,proto3,oneof"`
 }
 
 type SubscribeResponse_Status struct {
-	// The server's listener was lost or is back.
+	// The server's listener disconnected or reconnected.
 	Status *Status `protobuf:"bytes,6,opt,name=status,proto3,oneof"`
 }
 
 type SubscribeResponse_Closed struct {
-	// The stream was closed; then the call ends OK.
+	// The stream was closed. The call then ends with OK.
 	Closed *Closed `protobuf:"bytes,7,opt,name=closed,proto3,oneof"`
 }
 
 type SubscribeResponse_Closing struct {
-	// The server ends this call; then it ends UNAVAILABLE.
+	// The server is about to end the call. The status gives the reason.
 	Closing *Closing `protobuf:"bytes,8,opt,name=closing,proto3,oneof"`
 }
 
@@ -1314,23 +1313,21 @@ func (*SubscribeResponse_Closed) isSubscribeResponse_Notice() {}
 
 func (*SubscribeResponse_Closing) isSubscribeResponse_Notice() {}
 
-// Subscribed says that the subscription is in force: a frame that commits after
-// the server sent it will be delivered.
+// Subscribed acknowledges a subscription. Every frame committed after it was sent will
+// be delivered.
 type Subscribed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The stream's newest position; 0-0 if it does not exist.
 	Head *Position `protobuf:"bytes,1,opt,name=head,proto3" json:"head,omitempty"`
-	// The oldest sequence that a new subscription could replay; head + 1 if there
-	// is none.
+	// The oldest sequence number available for replay, or head + 1 if the backlog is
+	// empty.
 	Oldest uint64 `protobuf:"varint,2,opt,name=oldest,proto3" json:"oldest,omitempty"`
-	// Where delivery begins: the next frame is the one after it, unless a Gap
-	// follows.
+	// Delivery starts after this position, unless a Gap follows.
 	ResumeAfter *Position `protobuf:"bytes,3,opt,name=resume_after,json=resumeAfter,proto3" json:"resume_after,omitempty"`
-	// True if the start was a position and delivery continues from it without a
-	// gap.
+	// True if the request set `after` and delivery continues from there without a gap.
 	Resumed bool `protobuf:"varint,4,opt,name=resumed,proto3" json:"resumed,omitempty"`
-	// True if the stream has ever carried an ephemeral frame: who was subscribed before
-	// and comes back may have missed some in between.
+	// True if the stream has ever carried an ephemeral frame. If so, a reconnecting client
+	// may have missed ephemeral frames while it was disconnected.
 	Ephemeral     bool `protobuf:"varint,5,opt,name=ephemeral,proto3" json:"ephemeral,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1401,12 +1398,12 @@ func (x *Subscribed) GetEphemeral() bool {
 	return false
 }
 
-// CaughtUp says that all frames stored before the subscription began have been
-// sent. Sent once after Subscribed or after a Gap, except one with reason
+// CaughtUp reports that all frames stored before the subscription started have been
+// sent. It is sent once after Subscribed, and after a Gap whose reason is not
 // EPHEMERAL_MAYBE_MISSED.
 type CaughtUp struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The last position sent, or where delivery began if there was none.
+	// The last position sent, or the starting position if no frames were sent.
 	Position      *Position `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1449,21 +1446,20 @@ func (x *CaughtUp) GetPosition() *Position {
 	return nil
 }
 
-// Gap says that frames between the client's position and resume_after are not
-// available. Delivery goes on after resume_after.
+// Gap reports that the frames between the client's position and resume_after are
+// unavailable. Delivery continues after resume_after.
 type Gap struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Why.
+	// The cause of the gap.
 	Reason GapReason `protobuf:"varint,1,opt,name=reason,proto3,enum=fanfare.v1.GapReason" json:"reason,omitempty"`
-	// The position that could not be resumed from; the client's position if only
-	// ephemeral frames may have been missed.
+	// The position from which delivery could not continue. For EPHEMERAL_MAYBE_MISSED, the
+	// client's current position.
 	Requested *Position `protobuf:"bytes,2,opt,name=requested,proto3" json:"requested,omitempty"`
-	// The oldest sequence that can be replayed.
+	// The oldest sequence number available for replay.
 	Oldest uint64 `protobuf:"varint,3,opt,name=oldest,proto3" json:"oldest,omitempty"`
 	// The stream's newest position.
 	Head *Position `protobuf:"bytes,4,opt,name=head,proto3" json:"head,omitempty"`
-	// The client's new position; with reason EPHEMERAL_MAYBE_MISSED the same as
-	// requested.
+	// The client's new position. For EPHEMERAL_MAYBE_MISSED, it equals requested.
 	ResumeAfter   *Position `protobuf:"bytes,5,opt,name=resume_after,json=resumeAfter,proto3" json:"resume_after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1580,8 +1576,8 @@ func (x *Progress) GetPosition() *Position {
 	return nil
 }
 
-// Status tells of the server's listener. While it does not listen, durable
-// frames wait and ephemeral ones may be missed.
+// Status reports the state of the server's listener. While the listener is disconnected,
+// durable frames are delayed and ephemeral frames may be missed.
 type Status struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Whether LISTEN is active.
@@ -1627,10 +1623,10 @@ func (x *Status) GetListening() bool {
 	return false
 }
 
-// Closed says that the stream was closed.
+// Closed reports that the stream was closed.
 type Closed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The last position of the numbering that ended.
+	// The stream's final position before it was closed.
 	Last          *Position `protobuf:"bytes,1,opt,name=last,proto3" json:"last,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1673,11 +1669,11 @@ func (x *Closed) GetLast() *Position {
 	return nil
 }
 
-// Closing says that the server is about to end the call; the status that follows
-// says why.
+// Closing warns that the server is about to end the call. The gRPC status that follows
+// gives the reason.
 type Closing struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The client's position: everything up to it has been sent.
+	// The position to resume from. All frames up to it have been sent.
 	ResumeAfter *Position `protobuf:"bytes,1,opt,name=resume_after,json=resumeAfter,proto3" json:"resume_after,omitempty"`
 	// How long to wait before subscribing again.
 	RetryIn       *durationpb.Duration `protobuf:"bytes,2,opt,name=retry_in,json=retryIn,proto3" json:"retry_in,omitempty"`
@@ -1729,11 +1725,10 @@ func (x *Closing) GetRetryIn() *durationpb.Duration {
 	return nil
 }
 
-// SessionRequest changes what a Session carries.
+// SessionRequest is a command sent on a Session call.
 type SessionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What is asked for. Required; a server answers one that it does not know with
-	// INVALID_ARGUMENT.
+	// Required. An unknown request type ends the call with INVALID_ARGUMENT.
 	//
 	// Types that are valid to be assigned to Request:
 	//
@@ -1824,22 +1819,22 @@ type isSessionRequest_Request interface {
 }
 
 type SessionRequest_Subscribe struct {
-	// Begins a subscription.
+	// Starts a subscription.
 	Subscribe *SessionSubscribe `protobuf:"bytes,1,opt,name=subscribe,proto3,oneof"`
 }
 
 type SessionRequest_Unsubscribe struct {
-	// Ends a subscription. Unsubscribed follows, after which nothing comes for it.
+	// Ends a subscription. Unsubscribed is its last response.
 	Unsubscribe *SessionUnsubscribe `protobuf:"bytes,2,opt,name=unsubscribe,proto3,oneof"`
 }
 
 type SessionRequest_Credit struct {
-	// Lets more be sent for a subscription that began with credit.
+	// Adds flow-control credit to a subscription that started with a credit limit.
 	Credit *SessionCredit `protobuf:"bytes,3,opt,name=credit,proto3,oneof"`
 }
 
 type SessionRequest_Authenticate struct {
-	// Replaces the token that the call began with. Authenticated follows.
+	// Replaces the session's token. The server responds with Authenticated.
 	Authenticate *SessionAuthenticate `protobuf:"bytes,4,opt,name=authenticate,proto3,oneof"`
 }
 
@@ -1851,19 +1846,18 @@ func (*SessionRequest_Credit) isSessionRequest_Request() {}
 
 func (*SessionRequest_Authenticate) isSessionRequest_Request() {}
 
-// SessionSubscribe begins a subscription of a Session.
+// SessionSubscribe starts a subscription in a session.
 type SessionSubscribe struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The subscription's number, chosen by the client, not 0. It may be used again
-	// after Unsubscribed, Ended or Closed.
+	// A nonzero ID chosen by the client. It may be reused after Unsubscribed, Ended or
+	// Closed.
 	SubscriptionId uint32 `protobuf:"varint,1,opt,name=subscription_id,json=subscriptionId,proto3" json:"subscription_id,omitempty"`
-	// What to subscribe to, and from where. Required. If it is refused, Ended says
-	// why.
+	// The stream and starting point. Required. If the server rejects it, Ended gives the
+	// reason.
 	Request *SubscribeRequest `protobuf:"bytes,2,opt,name=request,proto3" json:"request,omitempty"`
-	// How many bytes of encoded frames may be sent before more credit is given;
-	// absent: any number. Frames are begun to be sent while there is credit left,
-	// so the last message may exceed it, by at most 16 KiB or one frame. 0 sends
-	// notices only until there is more.
+	// Initial flow-control credit, in bytes of encoded frames. Unset means unlimited. The
+	// server sends frames while the credit is positive, so the last message can overdraw
+	// it by up to 16 KiB or one frame. Notices are sent even without credit.
 	Credit        *uint64 `protobuf:"varint,3,opt,name=credit,proto3,oneof" json:"credit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1920,10 +1914,10 @@ func (x *SessionSubscribe) GetCredit() uint64 {
 	return 0
 }
 
-// SessionUnsubscribe ends a subscription of a Session.
+// SessionUnsubscribe ends a subscription in a session.
 type SessionUnsubscribe struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The subscription's number. One that has just ended by itself is no error.
+	// The subscription to end. Ignored if it has already ended.
 	SubscriptionId uint32 `protobuf:"varint,1,opt,name=subscription_id,json=subscriptionId,proto3" json:"subscription_id,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1966,12 +1960,12 @@ func (x *SessionUnsubscribe) GetSubscriptionId() uint32 {
 	return 0
 }
 
-// SessionCredit lets more be sent for a subscription.
+// SessionCredit adds flow-control credit to a subscription.
 type SessionCredit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The subscription's number. One that has just ended by itself is no error.
+	// The subscription to credit. Ignored if it has already ended.
 	SubscriptionId uint32 `protobuf:"varint,1,opt,name=subscription_id,json=subscriptionId,proto3" json:"subscription_id,omitempty"`
-	// So many more bytes of encoded frames. The sum of what is left is below 2^63.
+	// Additional credit, in bytes of encoded frames. The total must stay below 2^63.
 	Bytes         uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2021,12 +2015,12 @@ func (x *SessionCredit) GetBytes() uint64 {
 	return 0
 }
 
-// SessionAuthenticate replaces the token of a Session, so that it outlives the one that
-// it began with. Subscriptions that the new token does not allow are ended, with
-// PERMISSION_DENIED. A token that is refused ends the call.
+// SessionAuthenticate replaces a session's token, so that the session can outlive its
+// original token. Subscriptions that the new token does not permit end with
+// PERMISSION_DENIED. An invalid token, or one for a different subject, ends the call.
 type SessionAuthenticate struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The token, without the word Bearer. Required.
+	// The token, without the "Bearer " prefix. Required.
 	Token         string `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2069,15 +2063,15 @@ func (x *SessionAuthenticate) GetToken() string {
 	return ""
 }
 
-// SessionResponse is frames or one notice, never both, for some subscriptions of a
-// Session. Its fields are those of SubscribeResponse with the same numbers, and
-// more. A client ignores one that has neither: it is of a newer server.
+// SessionResponse holds either frames or one notice for one or more subscriptions. It is
+// a wire-compatible superset of SubscribeResponse. Clients must ignore a response with
+// neither, which is a notice type added by a newer server.
 type SessionResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Frames in order, as in SubscribeResponse, of the one stream that the
-	// subscriptions have in common.
+	// Frames in order, as in SubscribeResponse. All listed subscriptions are on the same
+	// stream.
 	Frames []*Frame `protobuf:"bytes,1,rep,name=frames,proto3" json:"frames,omitempty"`
-	// What else a subscriber must know.
+	// A change in the state of the listed subscriptions, or of the session.
 	//
 	// Types that are valid to be assigned to Notice:
 	//
@@ -2092,7 +2086,8 @@ type SessionResponse struct {
 	//	*SessionResponse_Ended
 	//	*SessionResponse_Authenticated
 	Notice isSessionResponse_Notice `protobuf_oneof:"notice"`
-	// The numbers of the subscriptions that this is for, each once; none: all.
+	// The subscriptions that this response applies to, without duplicates. Empty means
+	// all.
 	SubscriptionIds []uint32 `protobuf:"varint,15,rep,packed,name=subscription_ids,json=subscriptionIds,proto3" json:"subscription_ids,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -2244,28 +2239,29 @@ type isSessionResponse_Notice interface {
 }
 
 type SessionResponse_Subscribed struct {
-	// Always first, once, of each subscription that begins.
+	// The subscription is active. Always the first response for an accepted
+	// subscription.
 	Subscribed *Subscribed `protobuf:"bytes,2,opt,name=subscribed,proto3,oneof"`
 }
 
 type SessionResponse_CaughtUp struct {
-	// Replay has reached live.
+	// Replay is complete.
 	CaughtUp *CaughtUp `protobuf:"bytes,3,opt,name=caught_up,json=caughtUp,proto3,oneof"`
 }
 
 type SessionResponse_Gap struct {
-	// Frames are missing here.
+	// Frames are missing at this point.
 	Gap *Gap `protobuf:"bytes,4,opt,name=gap,proto3,oneof"`
 }
 
 type SessionResponse_Progress struct {
-	// Nothing happened; sent while the session is idle. Without numbers and
-	// without position: it is for all subscriptions, and moves none.
+	// Heartbeat, sent while the session is idle. It has no subscription IDs and no
+	// position.
 	Progress *Progress `protobuf:"bytes,5,opt,name=progress,proto3,oneof"`
 }
 
 type SessionResponse_Status struct {
-	// The server's listener was lost or is back.
+	// The server's listener disconnected or reconnected.
 	Status *Status `protobuf:"bytes,6,opt,name=status,proto3,oneof"`
 }
 
@@ -2275,23 +2271,22 @@ type SessionResponse_Closed struct {
 }
 
 type SessionResponse_Closing struct {
-	// The server ends this call; then it ends UNAVAILABLE. Without numbers and
-	// without position.
+	// The server is about to end the call. It has no subscription IDs and no position.
 	Closing *Closing `protobuf:"bytes,8,opt,name=closing,proto3,oneof"`
 }
 
 type SessionResponse_Unsubscribed struct {
-	// The subscription has ended because the client asked for it.
+	// The subscription ended at the client's request.
 	Unsubscribed *Unsubscribed `protobuf:"bytes,9,opt,name=unsubscribed,proto3,oneof"`
 }
 
 type SessionResponse_Ended struct {
-	// The subscription has ended, or could not begin, for the reason given.
+	// The subscription failed or was rejected.
 	Ended *Ended `protobuf:"bytes,10,opt,name=ended,proto3,oneof"`
 }
 
 type SessionResponse_Authenticated struct {
-	// The new token is in force. Without numbers.
+	// The new token is in effect. It has no subscription IDs.
 	Authenticated *Authenticated `protobuf:"bytes,11,opt,name=authenticated,proto3,oneof"`
 }
 
@@ -2315,7 +2310,7 @@ func (*SessionResponse_Ended) isSessionResponse_Notice() {}
 
 func (*SessionResponse_Authenticated) isSessionResponse_Notice() {}
 
-// Unsubscribed says that a subscription has ended because its client asked for it.
+// Unsubscribed acknowledges a SessionUnsubscribe.
 type Unsubscribed struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -2352,11 +2347,11 @@ func (*Unsubscribed) Descriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{25}
 }
 
-// Authenticated says that the token of a SessionAuthenticate is in force.
+// Authenticated acknowledges a SessionAuthenticate.
 type Authenticated struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// When it expires, and the call with it unless there is another one by then; absent:
-	// never.
+	// When the token expires. The call ends then, unless the token is replaced again.
+	// Unset if the token never expires.
 	Expires       *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=expires,proto3" json:"expires,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2399,11 +2394,11 @@ func (x *Authenticated) GetExpires() *timestamppb.Timestamp {
 	return nil
 }
 
-// Ended says why a subscription has ended.
+// Ended reports that a subscription failed. The session continues.
 type Ended struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What the status of a Subscribe would say. With retry_in it may be begun again
-	// after the position; the session itself goes on.
+	// The error that Subscribe would have returned. If retry_in is set, the client may
+	// resubscribe from its last position.
 	Error         *Error `protobuf:"bytes,1,opt,name=error,proto3" json:"error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2446,16 +2441,16 @@ func (x *Ended) GetError() *Error {
 	return nil
 }
 
-// ReadFramesRequest is the request of ReadFrames.
+// ReadFramesRequest is the request for ReadFrames.
 type ReadFramesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 255 bytes of UTF-8 without control characters.
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// 0 to 255 bytes of UTF-8 without control characters.
 	Scope string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
-	// The frames after this position are returned. Absent: from the oldest.
+	// Return frames after this position. If unset, start with the oldest frame.
 	After *Position `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`
-	// At most this many frames, 1 to 1,000; 0 means 1,000.
+	// The maximum number of frames, up to 1,000. 0 means 1,000.
 	Limit         uint32 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2519,15 +2514,15 @@ func (x *ReadFramesRequest) GetLimit() uint32 {
 	return 0
 }
 
-// ReadFramesResponse is the answer of ReadFrames.
+// ReadFramesResponse is the response from ReadFrames.
 type ReadFramesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Frames, contiguous and in order. Empty at the head.
+	// Contiguous frames in order. Empty if there are no more frames.
 	Frames []*Frame `protobuf:"bytes,1,rep,name=frames,proto3" json:"frames,omitempty"`
 	// Set if frames between the requested position and the first returned one are
 	// not available.
 	Gap *Gap `protobuf:"bytes,2,opt,name=gap,proto3" json:"gap,omitempty"`
-	// Where the next page begins: pass it as after.
+	// Pass this position as `after` to read the next page.
 	Next *Position `protobuf:"bytes,3,opt,name=next,proto3" json:"next,omitempty"`
 	// The stream's newest position; 0-0 if it does not exist.
 	Head *Position `protobuf:"bytes,4,opt,name=head,proto3" json:"head,omitempty"`
@@ -2602,7 +2597,7 @@ func (x *ReadFramesResponse) GetClosed() bool {
 	return false
 }
 
-// GetStreamRequest is the request of GetStream.
+// GetStreamRequest is the request for GetStream.
 type GetStreamRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 255 bytes of UTF-8 without control characters.
@@ -2657,7 +2652,7 @@ func (x *GetStreamRequest) GetScope() string {
 	return ""
 }
 
-// GetStreamResponse is the answer of GetStream.
+// GetStreamResponse is the response from GetStream.
 type GetStreamResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The stream.
@@ -2706,25 +2701,25 @@ func (x *GetStreamResponse) GetStream() *Stream {
 // Stream describes a stream.
 type Stream struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its channel.
+	// The stream's channel.
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
-	// Its scope.
+	// The stream's scope.
 	Scope string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
-	// Its newest position.
+	// The stream's newest position.
 	Head *Position `protobuf:"bytes,3,opt,name=head,proto3" json:"head,omitempty"`
-	// The oldest sequence that a new subscription may replay; head + 1 if there
-	// is none.
+	// The oldest sequence number available for replay, or head + 1 if the backlog is
+	// empty.
 	Oldest uint64 `protobuf:"varint,4,opt,name=oldest,proto3" json:"oldest,omitempty"`
-	// True from a close to the next publish.
+	// True if the stream is closed. The next publish reopens it.
 	Closed bool `protobuf:"varint,5,opt,name=closed,proto3" json:"closed,omitempty"`
-	// Subscriptions of the stream on this replica.
+	// The number of subscriptions to the stream on this replica.
 	Subscribers uint32 `protobuf:"varint,6,opt,name=subscribers,proto3" json:"subscribers,omitempty"`
-	// When the stream first existed, by the store's clock.
+	// When the stream was created, according to the store's clock.
 	Created *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=created,proto3" json:"created,omitempty"`
-	// When it last changed.
+	// When the stream last changed.
 	Updated *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=updated,proto3" json:"updated,omitempty"`
-	// How many durable frames that have been published the slowest of these subscribers
-	// has not been handed yet; 0 without subscribers.
+	// The lag of the slowest subscriber on this replica, in durable frames. 0 if there are
+	// no subscribers.
 	Behind        uint64 `protobuf:"varint,9,opt,name=behind,proto3" json:"behind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2823,14 +2818,14 @@ func (x *Stream) GetBehind() uint64 {
 	return 0
 }
 
-// ListStreamsRequest is the request of ListStreams.
+// ListStreamsRequest is the request for ListStreams.
 type ListStreamsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only streams of this channel, 0 to 255 bytes. Empty: all.
+	// If not empty, list only this channel's streams. At most 255 bytes.
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
-	// Streams to a page, 1 to 1,000; 0 means 100.
+	// The maximum number of streams, up to 1,000. 0 means 100.
 	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
-	// The next_page_token of the page before; empty for the first.
+	// The next_page_token of the previous page, or empty for the first page.
 	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2887,12 +2882,12 @@ func (x *ListStreamsRequest) GetPageToken() string {
 	return ""
 }
 
-// ListStreamsResponse is the answer of ListStreams.
+// ListStreamsResponse is the response from ListStreams.
 type ListStreamsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Streams in byte order of channel and scope.
+	// The streams that the caller may subscribe to, sorted bytewise by channel and scope.
 	Streams []*Stream `protobuf:"bytes,1,rep,name=streams,proto3" json:"streams,omitempty"`
-	// Passed to get the next page; empty after the last.
+	// Pass this as page_token to get the next page. Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2942,15 +2937,15 @@ func (x *ListStreamsResponse) GetNextPageToken() string {
 	return ""
 }
 
-// CloseStreamRequest is the request of CloseStream.
+// CloseStreamRequest is the request for CloseStream.
 type CloseStreamRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 255 bytes of UTF-8 without control characters.
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
 	// 0 to 255 bytes of UTF-8 without control characters.
 	Scope string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
-	// If set, the stream is closed only if the head's position has this epoch, so
-	// that a late retry cannot close the numbering after.
+	// If set, the stream is closed only if its head has this epoch. This prevents a late
+	// retry from closing a stream that has since been reopened.
 	ExpectedEpoch *uint64 `protobuf:"fixed64,3,opt,name=expected_epoch,json=expectedEpoch,proto3,oneof" json:"expected_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3007,13 +3002,12 @@ func (x *CloseStreamRequest) GetExpectedEpoch() uint64 {
 	return 0
 }
 
-// CloseStreamResponse is the answer of CloseStream.
+// CloseStreamResponse is the response from CloseStream.
 type CloseStreamResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The last position of the numbering that ended; 0-0 if the stream does not
-	// exist.
+	// The stream's final position, or 0-0 if the stream does not exist.
 	Last *Position `protobuf:"bytes,1,opt,name=last,proto3" json:"last,omitempty"`
-	// True if the stream was closed before or does not exist.
+	// True if the stream was already closed or does not exist.
 	AlreadyClosed bool `protobuf:"varint,2,opt,name=already_closed,json=alreadyClosed,proto3" json:"already_closed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3063,24 +3057,25 @@ func (x *CloseStreamResponse) GetAlreadyClosed() bool {
 	return false
 }
 
-// Policy sets bounds for streams by their channel. A field that is not set is
-// inherited: of the policies that match a channel, the one of exactly that
-// channel comes first, then those of prefixes, the longest first. The policy of
-// the empty prefix is the default of all channels; what it does not set is a
-// backlog of 1,000 frames of any age, and a stream retention of 7 days.
+// Policy sets retention limits for the streams of a channel or channel prefix.
+//
+// Each limit comes from the most specific policy that sets it: first the exact channel,
+// then prefixes from longest to shortest. The empty prefix matches all channels. The
+// built-in defaults are a backlog of 1,000 frames, no age limit, and a stream retention
+// of 7 days.
 type Policy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The channel, or what it begins with, 1 to 255 bytes; empty only with prefix.
+	// The channel name or prefix, up to 255 bytes. May be empty only if prefix is true.
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
-	// The policy is for all channels that begin with channel.
+	// If true, the policy applies to all channels whose name starts with channel.
 	Prefix bool `protobuf:"varint,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	// How many of a stream's newest frames a new subscription may replay, below
-	// 2^63; 0: none.
+	// The number of recent frames available for replay, below 2^63. 0 disables replay.
 	Backlog *uint64 `protobuf:"varint,3,opt,name=backlog,proto3,oneof" json:"backlog,omitempty"`
-	// How old those may be, in whole microseconds, up to 876,000 hours; 0: any age.
+	// The maximum age of replayable frames, in whole microseconds, up to 876,000 hours. 0
+	// means no limit.
 	RetentionAge *durationpb.Duration `protobuf:"bytes,4,opt,name=retention_age,json=retentionAge,proto3" json:"retention_age,omitempty"`
-	// How long a stream is kept that is closed, or of which no frame is left: more
-	// than 0, in whole microseconds, up to 876,000 hours.
+	// How long a closed or empty stream is kept. Must be positive, in whole microseconds,
+	// up to 876,000 hours.
 	StreamRetention *durationpb.Duration `protobuf:"bytes,5,opt,name=stream_retention,json=streamRetention,proto3" json:"stream_retention,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -3151,14 +3146,14 @@ func (x *Policy) GetStreamRetention() *durationpb.Duration {
 	return nil
 }
 
-// Bounds are what applies to streams.
+// Bounds are the effective retention limits after combining all matching policies.
 type Bounds struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// How many of a stream's newest frames a new subscription may replay.
+	// The number of recent frames available for replay.
 	Backlog uint64 `protobuf:"varint,1,opt,name=backlog,proto3" json:"backlog,omitempty"`
-	// How old those may be; 0: any age.
+	// The maximum age of replayable frames. 0 means no limit.
 	RetentionAge *durationpb.Duration `protobuf:"bytes,2,opt,name=retention_age,json=retentionAge,proto3" json:"retention_age,omitempty"`
-	// How long a stream is kept that is closed, or of which no frame is left.
+	// How long a closed or empty stream is kept.
 	StreamRetention *durationpb.Duration `protobuf:"bytes,3,opt,name=stream_retention,json=streamRetention,proto3" json:"stream_retention,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -3215,12 +3210,12 @@ func (x *Bounds) GetStreamRetention() *durationpb.Duration {
 	return nil
 }
 
-// GetPolicyRequest names a policy.
+// GetPolicyRequest is the request for GetPolicy.
 type GetPolicyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// As in Policy.
+	// The channel name or prefix.
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
-	// As in Policy.
+	// True if channel is a prefix.
 	Prefix        bool `protobuf:"varint,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3270,14 +3265,14 @@ func (x *GetPolicyRequest) GetPrefix() bool {
 	return false
 }
 
-// GetPolicyResponse answers GetPolicy.
+// GetPolicyResponse is the response from GetPolicy.
 type GetPolicyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What is set for exactly this channel or prefix; no field but these two if
-	// nothing is.
+	// The policy for exactly this channel or prefix. If there is none, only channel and
+	// prefix are set.
 	Policy *Policy `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// What applies to streams of the channel; of a prefix, to those of channels
-	// that have no policy of their own.
+	// The limits in effect for the channel. For a prefix, the limits for matching channels
+	// without a more specific policy.
 	Effective     *Bounds `protobuf:"bytes,2,opt,name=effective,proto3" json:"effective,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3327,7 +3322,7 @@ func (x *GetPolicyResponse) GetEffective() *Bounds {
 	return nil
 }
 
-// ListPoliciesRequest asks for all policies.
+// ListPoliciesRequest is the request for ListPolicies.
 type ListPoliciesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -3364,13 +3359,13 @@ func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{41}
 }
 
-// ListPoliciesResponse answers ListPolicies.
+// ListPoliciesResponse is the response from ListPolicies.
 type ListPoliciesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// In byte order of channel, that of a channel before that of the prefix; at
-	// most 1,000.
+	// Up to 1,000 policies, sorted bytewise by channel. An exact policy precedes a prefix
+	// policy of the same name.
 	Policies []*Policy `protobuf:"bytes,1,rep,name=policies,proto3" json:"policies,omitempty"`
-	// What applies where no policy sets anything.
+	// The defaults for limits that no policy sets.
 	BuiltIn       *Bounds `protobuf:"bytes,2,opt,name=built_in,json=builtIn,proto3" json:"built_in,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3420,10 +3415,10 @@ func (x *ListPoliciesResponse) GetBuiltIn() *Bounds {
 	return nil
 }
 
-// SetPolicyRequest replaces a policy.
+// SetPolicyRequest is the request for SetPolicy.
 type SetPolicyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What is to be set.
+	// The new policy. Required.
 	Policy        *Policy `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3466,10 +3461,10 @@ func (x *SetPolicyRequest) GetPolicy() *Policy {
 	return nil
 }
 
-// SetPolicyResponse answers SetPolicy.
+// SetPolicyResponse is the response from SetPolicy.
 type SetPolicyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// As in GetPolicyResponse, from now on.
+	// The limits in effect after the change, as in GetPolicyResponse.
 	Effective     *Bounds `protobuf:"bytes,1,opt,name=effective,proto3" json:"effective,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -6,23 +6,24 @@ from fanfare.v1 import fanfare_pb2 as fanfare_dot_v1_dot_fanfare__pb2
 
 
 class FanfareServiceStub(object):
-    """FanfareService publishes frames to streams and delivers them.
+    """FanfareService publishes frames to streams and delivers them to subscribers.
 
-    A stream is named by a channel and a scope and is the unit of order, replay
-    and close. Names are compared byte by byte. A stream exists from its first
-    frame on; subscribing to one that does not exist yet is normal.
+    A stream is identified by a channel and a scope, and is the unit of ordering and
+    replay. Names are compared byte by byte. The first publish creates a stream, and
+    clients may subscribe before it exists.
 
-    A frame is durable, which is stored and has a position, or ephemeral, which is
-    neither: it reaches those who are subscribed, and no replay has it. Both are
-    published by the same calls. Ephemeral frames of a stream keep their order, and
-    none comes before a durable one that was committed before it. It comes before
-    those committed after it, too, except where a server had to read them from the
-    store: after an outage, during a replay, or because they are large.
+    A durable frame is stored and has a position. An ephemeral frame has no position,
+    reaches only current subscribers, and is never replayed. The same RPCs publish both
+    kinds.
 
-    Errors are canonical codes with a google.rpc.ErrorInfo (domain
-    "fanfare.dev", reason: a name of ErrorReason without its prefix), with
-    RetryInfo where retrying helps and BadRequest for fields outside their
-    limits.
+    A stream's ephemeral frames are delivered in order, and never overtake an earlier
+    durable frame. A later durable frame can overtake an ephemeral frame only if the
+    server had to read it from the store: after an outage, during replay, or because it is
+    large.
+
+    Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
+    (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
+    BadRequest if a field is invalid.
     """
 
     def __init__(self, channel):
@@ -94,128 +95,134 @@ class FanfareServiceStub(object):
 
 
 class FanfareServiceServicer(object):
-    """FanfareService publishes frames to streams and delivers them.
+    """FanfareService publishes frames to streams and delivers them to subscribers.
 
-    A stream is named by a channel and a scope and is the unit of order, replay
-    and close. Names are compared byte by byte. A stream exists from its first
-    frame on; subscribing to one that does not exist yet is normal.
+    A stream is identified by a channel and a scope, and is the unit of ordering and
+    replay. Names are compared byte by byte. The first publish creates a stream, and
+    clients may subscribe before it exists.
 
-    A frame is durable, which is stored and has a position, or ephemeral, which is
-    neither: it reaches those who are subscribed, and no replay has it. Both are
-    published by the same calls. Ephemeral frames of a stream keep their order, and
-    none comes before a durable one that was committed before it. It comes before
-    those committed after it, too, except where a server had to read them from the
-    store: after an outage, during a replay, or because they are large.
+    A durable frame is stored and has a position. An ephemeral frame has no position,
+    reaches only current subscribers, and is never replayed. The same RPCs publish both
+    kinds.
 
-    Errors are canonical codes with a google.rpc.ErrorInfo (domain
-    "fanfare.dev", reason: a name of ErrorReason without its prefix), with
-    RetryInfo where retrying helps and BadRequest for fields outside their
-    limits.
+    A stream's ephemeral frames are delivered in order, and never overtake an earlier
+    durable frame. A later durable frame can overtake an ephemeral frame only if the
+    server had to read it from the store: after an outage, during replay, or because it is
+    large.
+
+    Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
+    (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
+    BadRequest if a field is invalid.
     """
 
     def Publish(self, request, context):
-        """Publish stores one frame and announces it, in one transaction, and answers
-        after the commit. An ephemeral frame is announced only.
+        """Publish stores and announces one frame in a single transaction, and returns after
+        the commit. An ephemeral frame is announced but not stored.
 
-        INVALID_ARGUMENT: a field is outside its limit. ALREADY_EXISTS: the
-        idempotency key was used for another content. ABORTED: the stream's head is
-        not the expected one. FAILED_PRECONDITION, reason EPHEMERAL_UNAVAILABLE: the
-        server takes durable frames only. RESOURCE_EXHAUSTED: a queue or the store's
-        disk is full. UNAVAILABLE: the store is not available. In all these cases
-        nothing was stored or announced. UNKNOWN, reason OUTCOME_UNKNOWN: it may have
-        been.
+        These errors guarantee that the frame was not published:
+        - INVALID_ARGUMENT: a field is invalid.
+        - ALREADY_EXISTS: the idempotency key was used with different content.
+        - ABORTED: the head does not match expected_sequence or expected_epoch.
+        - FAILED_PRECONDITION (EPHEMERAL_UNAVAILABLE): the server accepts only durable
+        frames.
+        - RESOURCE_EXHAUSTED: a queue or the store's disk is full.
+        - UNAVAILABLE: the store is unavailable.
+
+        After UNKNOWN (OUTCOME_UNKNOWN), the frame may or may not have been published.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PublishBatch(self, request, context):
-        """PublishBatch publishes many frames, of any streams, all or nothing, in one
-        transaction. Frames of one stream keep their order in the request.
+        """PublishBatch publishes several frames atomically. The frames may belong to different
+        streams; those of the same stream are published in request order.
 
-        Codes as for Publish; FAILED_PRECONDITION, reason PARTLY_DUPLICATE: some
-        durable frames were published before and others were not. If all of them
-        were, the batch's ephemeral frames are not announced again either.
+        It returns the same errors as Publish, plus FAILED_PRECONDITION (PARTLY_DUPLICATE)
+        if only some of the durable frames are duplicates. If all are duplicates, the batch
+        counts as a retry and its ephemeral frames are skipped too.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PublishStream(self, request_iterator, context):
-        """PublishStream publishes many frames without waiting for each. Every request
-        is answered by one response with the same number. Frames of one stream are
-        published in the order of the requests; answers of different streams come in
-        any order. An error of one frame is in its answer and ends nothing. When
-        the client half-closes, the call ends OK after the last answer.
+        """PublishStream pipelines publishes. Each request gets one response with the same
+        request_id. Frames of the same stream are published in request order; responses for
+        different streams may arrive in any order. A rejected frame is reported in its
+        response and does not end the call. After the client half-closes, the server sends
+        the remaining responses and ends the call with OK.
 
-        UNAVAILABLE, reason DRAINING or MAX_STREAM_AGE: the server ends the call.
-        What it had taken has been answered; of a request without an answer nothing
-        was stored. RESOURCE_EXHAUSTED, reason LIMIT_REACHED: the server has as many
-        streaming calls as it may. UNKNOWN, reason OUTCOME_UNKNOWN: the client did not
-        take its answers; what was not answered may have been stored.
+        Errors that end the call:
+        - UNAVAILABLE (DRAINING or MAX_STREAM_AGE): every accepted request has received
+        its response. Requests without a response were not published.
+        - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
+        - UNKNOWN (OUTCOME_UNKNOWN): the client stopped reading responses. Requests
+        without a response may have been published.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Subscribe(self, request, context):
-        """Subscribe delivers a stream: first what the backlog holds after the start,
-        then frames as they commit, in order, each once. Ephemeral frames that commit
-        during the replay come after it. The first response is
-        always Subscribed; it is sent only when frames that commit from then on
-        reach this subscription. The call goes on until the client cancels it, the
-        stream is closed (Closed, then OK) or the server ends it (a status that
-        says why; a client resumes with its last position).
+        """Subscribe replays a stream's backlog from the requested start, then delivers frames
+        as they commit, in order and exactly once. Ephemeral frames that commit during
+        replay are delivered after it.
 
-        Before it ends a call that could go on, the server sends Closing: when it is
-        going away (reason DRAINING), or when the call is as old as the server lets
-        one become (MAX_STREAM_AGE). A client that takes nothing at the moment gets
-        the status alone. Wait for retry_in, then subscribe again after the last
-        position, on any replica: exactly the rest of the durable frames follows.
+        The first response is always Subscribed. Every frame committed after that reaches
+        the subscription. The call lasts until the client cancels it, the stream is closed
+        (Closed, then status OK), or the server ends it with an error status.
 
-        What is promised of ephemeral frames is promised within one call. Those
-        published between the end of a call and the next one's Subscribed, which is a
-        new subscription, are missed, and there is no Gap for them: whoever calls
-        again knows it.
+        When the server shuts down (DRAINING) or the call reaches its maximum age
+        (MAX_STREAM_AGE), the server sends Closing before the status. A client that is not
+        reading may get only the status. Wait for retry_in, then subscribe on any replica
+        with `after` set to the last position received. No durable frame is lost or
+        repeated.
 
-        INVALID_ARGUMENT: a field is outside its limit. UNAVAILABLE: the listener
-        or the store is not available, or one of the two reasons above.
-        RESOURCE_EXHAUSTED, reason SLOW_SUBSCRIBER: frames waited and none was
-        taken for too long, or so many came that ephemeral ones had to be dropped;
-        reason LIMIT_REACHED: the server has as many streaming calls as it may.
+        The guarantees for ephemeral frames apply within a single call. Ephemeral frames
+        published between two calls are missed, and no Gap reports them.
+
+        Errors:
+        - INVALID_ARGUMENT: a field is invalid.
+        - UNAVAILABLE: the listener or the store is unavailable, or the reason is DRAINING
+        or MAX_STREAM_AGE.
+        - RESOURCE_EXHAUSTED (SLOW_SUBSCRIBER): the client stopped reading, or fell so far
+        behind that ephemeral frames were dropped.
+        - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Session(self, request_iterator, context):
-        """Session carries many subscriptions in one call, for edges and hubs. Each has
-        what Subscribe promises, and a number that the client chose. A frame that
-        several of them get at once is sent once, with all their numbers. What ends a
-        subscription, an error included, ends nothing else: Ended says so.
+        """Session multiplexes many subscriptions over one call, for edge servers and host
+        hubs. Each subscription has a client-chosen ID and the same guarantees as Subscribe.
+        A frame for several subscriptions is sent once, with all their IDs. A failed
+        subscription receives Ended and does not affect the others.
 
-        The server takes requests in order at any time, and sends notices before
-        frames as far as the order within a subscription allows. A subscription whose
-        client gives it no credit waits; its siblings go on. When the client
-        half-closes, its subscriptions end and the call ends OK.
+        The server processes requests in order. It sends notices ahead of frames where that
+        preserves each subscription's order. A subscription without credit pauses while the
+        others continue. When the client half-closes, all subscriptions end and the call
+        ends with OK.
 
-        Before it ends a call that could go on, the server sends Closing without
-        numbers, which is for all subscriptions: resume each with its last position.
+        On shutdown or at the maximum age, the server sends one Closing for the entire
+        session. Resume each subscription from its last position.
 
-        INVALID_ARGUMENT: a request is neither of the known ones, or its number is
-        not one that it may have; nothing that was said before can be trusted then.
-        UNAVAILABLE, reason DRAINING or MAX_STREAM_AGE: as for Subscribe.
-        RESOURCE_EXHAUSTED, reason SLOW_SUBSCRIBER: the client took nothing of the
-        call for too long; reason LIMIT_REACHED: the server has as many streaming
-        calls as it may.
+        Errors that end the call:
+        - INVALID_ARGUMENT: the request type is unknown, or the subscription ID is zero or
+        already in use. Client and server no longer agree on the session's state.
+        - UNAVAILABLE (DRAINING or MAX_STREAM_AGE): as for Subscribe.
+        - RESOURCE_EXHAUSTED (SLOW_SUBSCRIBER): the client stopped reading.
+        - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadFrames(self, request, context):
-        """ReadFrames returns a page of a stream's backlog without subscribing, at
-        most 1 MiB of frames or one frame; ephemeral ones are never among them.
+        """ReadFrames returns one page of a stream's backlog without subscribing.
+
+        A page holds up to 1 MiB of durable frames, or a single larger frame. Errors:
         INVALID_ARGUMENT, UNAVAILABLE.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -223,53 +230,62 @@ class FanfareServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetStream(self, request, context):
-        """GetStream describes one stream. NOT_FOUND, reason STREAM_NOT_FOUND: nothing
-        was ever published to it, or it was removed after its retention.
+        """GetStream returns the state of one stream.
+
+        It fails with NOT_FOUND (STREAM_NOT_FOUND) if the stream was never published to, or
+        was deleted after its retention period.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListStreams(self, request, context):
-        """ListStreams lists streams in byte order of channel and scope, in pages.
+        """ListStreams returns one page of streams, sorted bytewise by channel and scope.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CloseStream(self, request, context):
-        """CloseStream closes a stream: its subscribers get the frames before the
-        close, then Closed, and end. The next publish starts a new numbering.
-        Closing a stream that is closed or does not exist does nothing and is OK.
-        ABORTED, reason EXPECTATION_FAILED: the stream has another epoch.
+        """CloseStream ends a stream. Subscribers receive the remaining frames and then Closed.
+        The next publish reopens the stream with a new epoch.
+
+        Closing a closed or nonexistent stream succeeds and has no effect. The call fails
+        with ABORTED (EXPECTATION_FAILED) if the head does not match expected_epoch.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetPolicy(self, request, context):
-        """GetPolicy returns what is set for a channel or a prefix, and what applies to
-        its streams. It is no error if nothing is set. INVALID_ARGUMENT,
-        UNAVAILABLE.
+        """GetPolicy returns the policy for a channel or prefix, and the effective limits.
+
+        It succeeds even if no policy is set. Errors: INVALID_ARGUMENT, UNAVAILABLE.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListPolicies(self, request, context):
-        """ListPolicies returns all policies in byte order of channel. UNAVAILABLE.
+        """ListPolicies returns all policies, sorted bytewise by channel.
+
+        Errors: UNAVAILABLE.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetPolicy(self, request, context):
-        """SetPolicy replaces what is set for a channel or a prefix; a policy with no
-        bound set removes it. It applies to existing streams at once: frames that may
-        no longer be replayed are deleted after the grace, and deleted ones do not
-        come back. INVALID_ARGUMENT: a field is outside its limit.
-        RESOURCE_EXHAUSTED, reason LIMIT_REACHED: there are 1,000 policies.
-        UNAVAILABLE.
+        """SetPolicy replaces the policy for a channel or prefix, or deletes it if no limit is
+        set.
+
+        The change applies to existing streams immediately. Frames outside the new limits
+        are permanently deleted after a grace period.
+
+        Errors:
+        - INVALID_ARGUMENT: a field is invalid.
+        - RESOURCE_EXHAUSTED (LIMIT_REACHED): 1,000 policies already exist.
+        - UNAVAILABLE: the store is unavailable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -346,23 +362,24 @@ def add_FanfareServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class FanfareService(object):
-    """FanfareService publishes frames to streams and delivers them.
+    """FanfareService publishes frames to streams and delivers them to subscribers.
 
-    A stream is named by a channel and a scope and is the unit of order, replay
-    and close. Names are compared byte by byte. A stream exists from its first
-    frame on; subscribing to one that does not exist yet is normal.
+    A stream is identified by a channel and a scope, and is the unit of ordering and
+    replay. Names are compared byte by byte. The first publish creates a stream, and
+    clients may subscribe before it exists.
 
-    A frame is durable, which is stored and has a position, or ephemeral, which is
-    neither: it reaches those who are subscribed, and no replay has it. Both are
-    published by the same calls. Ephemeral frames of a stream keep their order, and
-    none comes before a durable one that was committed before it. It comes before
-    those committed after it, too, except where a server had to read them from the
-    store: after an outage, during a replay, or because they are large.
+    A durable frame is stored and has a position. An ephemeral frame has no position,
+    reaches only current subscribers, and is never replayed. The same RPCs publish both
+    kinds.
 
-    Errors are canonical codes with a google.rpc.ErrorInfo (domain
-    "fanfare.dev", reason: a name of ErrorReason without its prefix), with
-    RetryInfo where retrying helps and BadRequest for fields outside their
-    limits.
+    A stream's ephemeral frames are delivered in order, and never overtake an earlier
+    durable frame. A later durable frame can overtake an ephemeral frame only if the
+    server had to read it from the store: after an outage, during replay, or because it is
+    large.
+
+    Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
+    (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
+    BadRequest if a field is invalid.
     """
 
     @staticmethod

@@ -2,8 +2,8 @@
 // @generated from file fanfare/v1/fanfare.proto (package fanfare.v1, syntax proto3)
 /* eslint-disable */
 
-// Fanfare: frames published in a PostgreSQL transaction, or to one server with an
-// embedded store, reach every subscriber of their stream, in order, once.
+// Fanfare delivers published frames to every subscriber of their stream, in order and
+// exactly once. Frames are stored in PostgreSQL or in a single server's embedded store.
 
 import type { GenEnum, GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
 import { enumDesc, fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
@@ -18,26 +18,25 @@ export const file_fanfare_v1_fanfare: GenFile = /*@__PURE__*/
   fileDesc("ChhmYW5mYXJlL3YxL2ZhbmZhcmUucHJvdG8SCmZhbmZhcmUudjEiKwoIUG9zaXRpb24SDQoFZXBvY2gYASABKAYSEAoIc2VxdWVuY2UYAiABKAQiiwIKBUZyYW1lEiYKCHBvc2l0aW9uGAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIPCgdwYXlsb2FkGAIgASgMEhQKDGNvbnRlbnRfdHlwZRgDIAEoCRISCgpldmVudF90eXBlGAQgASgJEi8KB2hlYWRlcnMYBSADKAsyHi5mYW5mYXJlLnYxLkZyYW1lLkhlYWRlcnNFbnRyeRIrCgdjcmVhdGVkGAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIRCgllcGhlbWVyYWwYByABKAgaLgoMSGVhZGVyc0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEi3wIKCkZyYW1lSW5wdXQSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCRIPCgdwYXlsb2FkGAMgASgMEhQKDGNvbnRlbnRfdHlwZRgEIAEoCRISCgpldmVudF90eXBlGAUgASgJEjQKB2hlYWRlcnMYBiADKAsyIy5mYW5mYXJlLnYxLkZyYW1lSW5wdXQuSGVhZGVyc0VudHJ5EhcKD2lkZW1wb3RlbmN5X2tleRgHIAEoCRIeChFleHBlY3RlZF9zZXF1ZW5jZRgIIAEoBEgAiAEBEhsKDmV4cGVjdGVkX2Vwb2NoGAkgASgGSAGIAQESEQoJZXBoZW1lcmFsGAogASgIGi4KDEhlYWRlcnNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBQhQKEl9leHBlY3RlZF9zZXF1ZW5jZUIRCg9fZXhwZWN0ZWRfZXBvY2giNwoOUHVibGlzaFJlcXVlc3QSJQoFZnJhbWUYASABKAsyFi5mYW5mYXJlLnYxLkZyYW1lSW5wdXQiTAoPUHVibGlzaFJlc3BvbnNlEiYKCHBvc2l0aW9uGAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIRCglkdXBsaWNhdGUYAiABKAgiPQoTUHVibGlzaEJhdGNoUmVxdWVzdBImCgZmcmFtZXMYASADKAsyFi5mYW5mYXJlLnYxLkZyYW1lSW5wdXQiRAoUUHVibGlzaEJhdGNoUmVzcG9uc2USLAoHcmVzdWx0cxgBIAMoCzIbLmZhbmZhcmUudjEuUHVibGlzaFJlc3BvbnNlIlEKFFB1Ymxpc2hTdHJlYW1SZXF1ZXN0EhIKCnJlcXVlc3RfaWQYASABKAQSJQoFZnJhbWUYAiABKAsyFi5mYW5mYXJlLnYxLkZyYW1lSW5wdXQijAEKFVB1Ymxpc2hTdHJlYW1SZXNwb25zZRISCgpyZXF1ZXN0X2lkGAEgASgEEjAKCXB1Ymxpc2hlZBgCIAEoCzIbLmZhbmZhcmUudjEuUHVibGlzaFJlc3BvbnNlSAASIgoFZXJyb3IYAyABKAsyES5mYW5mYXJlLnYxLkVycm9ySABCCQoHb3V0Y29tZSKzAQoFRXJyb3ISDAoEY29kZRgBIAEoBRIPCgdtZXNzYWdlGAIgASgJEicKBnJlYXNvbhgDIAEoDjIXLmZhbmZhcmUudjEuRXJyb3JSZWFzb24SDQoFZmllbGQYBCABKAkSJgoIcG9zaXRpb24YBSABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEisKCHJldHJ5X2luGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIpQBChBTdWJzY3JpYmVSZXF1ZXN0Eg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkSEAoGb2xkZXN0GAMgASgISAASDgoEbGl2ZRgEIAEoCEgAEiUKBWFmdGVyGAUgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbkgAEg4KBGxhc3QYBiABKARIAEIHCgVzdGFydCLXAgoRU3Vic2NyaWJlUmVzcG9uc2USIQoGZnJhbWVzGAEgAygLMhEuZmFuZmFyZS52MS5GcmFtZRIsCgpzdWJzY3JpYmVkGAIgASgLMhYuZmFuZmFyZS52MS5TdWJzY3JpYmVkSAASKQoJY2F1Z2h0X3VwGAMgASgLMhQuZmFuZmFyZS52MS5DYXVnaHRVcEgAEh4KA2dhcBgEIAEoCzIPLmZhbmZhcmUudjEuR2FwSAASKAoIcHJvZ3Jlc3MYBSABKAsyFC5mYW5mYXJlLnYxLlByb2dyZXNzSAASJAoGc3RhdHVzGAYgASgLMhIuZmFuZmFyZS52MS5TdGF0dXNIABIkCgZjbG9zZWQYByABKAsyEi5mYW5mYXJlLnYxLkNsb3NlZEgAEiYKB2Nsb3NpbmcYCCABKAsyEy5mYW5mYXJlLnYxLkNsb3NpbmdIAEIICgZub3RpY2UikAEKClN1YnNjcmliZWQSIgoEaGVhZBgBIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SDgoGb2xkZXN0GAIgASgEEioKDHJlc3VtZV9hZnRlchgDIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SDwoHcmVzdW1lZBgEIAEoCBIRCgllcGhlbWVyYWwYBSABKAgiMgoIQ2F1Z2h0VXASJgoIcG9zaXRpb24YASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uIrUBCgNHYXASJQoGcmVhc29uGAEgASgOMhUuZmFuZmFyZS52MS5HYXBSZWFzb24SJwoJcmVxdWVzdGVkGAIgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIOCgZvbGRlc3QYAyABKAQSIgoEaGVhZBgEIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SKgoMcmVzdW1lX2FmdGVyGAUgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbiIyCghQcm9ncmVzcxImCghwb3NpdGlvbhgBIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24iGwoGU3RhdHVzEhEKCWxpc3RlbmluZxgBIAEoCCIsCgZDbG9zZWQSIgoEbGFzdBgBIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24iYgoHQ2xvc2luZxIqCgxyZXN1bWVfYWZ0ZXIYASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEisKCHJldHJ5X2luGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIusBCg5TZXNzaW9uUmVxdWVzdBIxCglzdWJzY3JpYmUYASABKAsyHC5mYW5mYXJlLnYxLlNlc3Npb25TdWJzY3JpYmVIABI1Cgt1bnN1YnNjcmliZRgCIAEoCzIeLmZhbmZhcmUudjEuU2Vzc2lvblVuc3Vic2NyaWJlSAASKwoGY3JlZGl0GAMgASgLMhkuZmFuZmFyZS52MS5TZXNzaW9uQ3JlZGl0SAASNwoMYXV0aGVudGljYXRlGAQgASgLMh8uZmFuZmFyZS52MS5TZXNzaW9uQXV0aGVudGljYXRlSABCCQoHcmVxdWVzdCJ6ChBTZXNzaW9uU3Vic2NyaWJlEhcKD3N1YnNjcmlwdGlvbl9pZBgBIAEoDRItCgdyZXF1ZXN0GAIgASgLMhwuZmFuZmFyZS52MS5TdWJzY3JpYmVSZXF1ZXN0EhMKBmNyZWRpdBgDIAEoBEgAiAEBQgkKB19jcmVkaXQiLQoSU2Vzc2lvblVuc3Vic2NyaWJlEhcKD3N1YnNjcmlwdGlvbl9pZBgBIAEoDSI3Cg1TZXNzaW9uQ3JlZGl0EhcKD3N1YnNjcmlwdGlvbl9pZBgBIAEoDRINCgVieXRlcxgCIAEoBCIkChNTZXNzaW9uQXV0aGVudGljYXRlEg0KBXRva2VuGAEgASgJIvkDCg9TZXNzaW9uUmVzcG9uc2USIQoGZnJhbWVzGAEgAygLMhEuZmFuZmFyZS52MS5GcmFtZRIsCgpzdWJzY3JpYmVkGAIgASgLMhYuZmFuZmFyZS52MS5TdWJzY3JpYmVkSAASKQoJY2F1Z2h0X3VwGAMgASgLMhQuZmFuZmFyZS52MS5DYXVnaHRVcEgAEh4KA2dhcBgEIAEoCzIPLmZhbmZhcmUudjEuR2FwSAASKAoIcHJvZ3Jlc3MYBSABKAsyFC5mYW5mYXJlLnYxLlByb2dyZXNzSAASJAoGc3RhdHVzGAYgASgLMhIuZmFuZmFyZS52MS5TdGF0dXNIABIkCgZjbG9zZWQYByABKAsyEi5mYW5mYXJlLnYxLkNsb3NlZEgAEiYKB2Nsb3NpbmcYCCABKAsyEy5mYW5mYXJlLnYxLkNsb3NpbmdIABIwCgx1bnN1YnNjcmliZWQYCSABKAsyGC5mYW5mYXJlLnYxLlVuc3Vic2NyaWJlZEgAEiIKBWVuZGVkGAogASgLMhEuZmFuZmFyZS52MS5FbmRlZEgAEjIKDWF1dGhlbnRpY2F0ZWQYCyABKAsyGS5mYW5mYXJlLnYxLkF1dGhlbnRpY2F0ZWRIABIYChBzdWJzY3JpcHRpb25faWRzGA8gAygNQggKBm5vdGljZSIOCgxVbnN1YnNjcmliZWQiPAoNQXV0aGVudGljYXRlZBIrCgdleHBpcmVzGAEgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCIpCgVFbmRlZBIgCgVlcnJvchgBIAEoCzIRLmZhbmZhcmUudjEuRXJyb3IiZwoRUmVhZEZyYW1lc1JlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCRIjCgVhZnRlchgDIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SDQoFbGltaXQYBCABKA0irQEKElJlYWRGcmFtZXNSZXNwb25zZRIhCgZmcmFtZXMYASADKAsyES5mYW5mYXJlLnYxLkZyYW1lEhwKA2dhcBgCIAEoCzIPLmZhbmZhcmUudjEuR2FwEiIKBG5leHQYAyABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEiIKBGhlYWQYBCABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg4KBmNsb3NlZBgFIAEoCCIyChBHZXRTdHJlYW1SZXF1ZXN0Eg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkiNwoRR2V0U3RyZWFtUmVzcG9uc2USIgoGc3RyZWFtGAEgASgLMhIuZmFuZmFyZS52MS5TdHJlYW0i6wEKBlN0cmVhbRIPCgdjaGFubmVsGAEgASgJEg0KBXNjb3BlGAIgASgJEiIKBGhlYWQYAyABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg4KBm9sZGVzdBgEIAEoBBIOCgZjbG9zZWQYBSABKAgSEwoLc3Vic2NyaWJlcnMYBiABKA0SKwoHY3JlYXRlZBgHIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASKwoHdXBkYXRlZBgIIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASDgoGYmVoaW5kGAkgASgEIkwKEkxpc3RTdHJlYW1zUmVxdWVzdBIPCgdjaGFubmVsGAEgASgJEhEKCXBhZ2Vfc2l6ZRgCIAEoDRISCgpwYWdlX3Rva2VuGAMgASgJIlMKE0xpc3RTdHJlYW1zUmVzcG9uc2USIwoHc3RyZWFtcxgBIAMoCzISLmZhbmZhcmUudjEuU3RyZWFtEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSJkChJDbG9zZVN0cmVhbVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCRIbCg5leHBlY3RlZF9lcG9jaBgDIAEoBkgAiAEBQhEKD19leHBlY3RlZF9lcG9jaCJRChNDbG9zZVN0cmVhbVJlc3BvbnNlEiIKBGxhc3QYASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEhYKDmFscmVhZHlfY2xvc2VkGAIgASgIIrIBCgZQb2xpY3kSDwoHY2hhbm5lbBgBIAEoCRIOCgZwcmVmaXgYAiABKAgSFAoHYmFja2xvZxgDIAEoBEgAiAEBEjAKDXJldGVudGlvbl9hZ2UYBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMwoQc3RyZWFtX3JldGVudGlvbhgFIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbkIKCghfYmFja2xvZyKAAQoGQm91bmRzEg8KB2JhY2tsb2cYASABKAQSMAoNcmV0ZW50aW9uX2FnZRgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIzChBzdHJlYW1fcmV0ZW50aW9uGAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIjMKEEdldFBvbGljeVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRIOCgZwcmVmaXgYAiABKAgiXgoRR2V0UG9saWN5UmVzcG9uc2USIgoGcG9saWN5GAEgASgLMhIuZmFuZmFyZS52MS5Qb2xpY3kSJQoJZWZmZWN0aXZlGAIgASgLMhIuZmFuZmFyZS52MS5Cb3VuZHMiFQoTTGlzdFBvbGljaWVzUmVxdWVzdCJiChRMaXN0UG9saWNpZXNSZXNwb25zZRIkCghwb2xpY2llcxgBIAMoCzISLmZhbmZhcmUudjEuUG9saWN5EiQKCGJ1aWx0X2luGAIgASgLMhIuZmFuZmFyZS52MS5Cb3VuZHMiNgoQU2V0UG9saWN5UmVxdWVzdBIiCgZwb2xpY3kYASABKAsyEi5mYW5mYXJlLnYxLlBvbGljeSI6ChFTZXRQb2xpY3lSZXNwb25zZRIlCgllZmZlY3RpdmUYASABKAsyEi5mYW5mYXJlLnYxLkJvdW5kcyryBQoLRXJyb3JSZWFzb24SHAoYRVJST1JfUkVBU09OX1VOU1BFQ0lGSUVEEAASHgoaRVJST1JfUkVBU09OX0lOVkFMSURfRklFTEQQARIdChlFUlJPUl9SRUFTT05fS0VZX0NPTkZMSUNUEAISIwofRVJST1JfUkVBU09OX0VYUEVDVEFUSU9OX0ZBSUxFRBADEiAKHEVSUk9SX1JFQVNPTl9PVVRDT01FX1VOS05PV04QBBIiCh5FUlJPUl9SRUFTT05fU1RPUkVfVU5BVkFJTEFCTEUQBRIeChpFUlJPUl9SRUFTT05fTk9UX0xJU1RFTklORxAGEiMKH0VSUk9SX1JFQVNPTl9QVUJMSVNIX1FVRVVFX0ZVTEwQBxIoCiRFUlJPUl9SRUFTT05fTk9USUZJQ0FUSU9OX1FVRVVFX0ZVTEwQCBIhCh1FUlJPUl9SRUFTT05fUEFSVExZX0RVUExJQ0FURRAJEiAKHEVSUk9SX1JFQVNPTl9TTE9XX1NVQlNDUklCRVIQChIZChVFUlJPUl9SRUFTT05fRFJBSU5JTkcQCxIhCh1FUlJPUl9SRUFTT05fU1RSRUFNX05PVF9GT1VORBAMEiMKH0VSUk9SX1JFQVNPTl9TRVFVRU5DRV9FWEhBVVNURUQQDRIZChVFUlJPUl9SRUFTT05fSU5URVJOQUwQDhIeChpFUlJPUl9SRUFTT05fTElNSVRfUkVBQ0hFRBAPEhoKFkVSUk9SX1JFQVNPTl9ESVNLX0ZVTEwQEBIfChtFUlJPUl9SRUFTT05fTUFYX1NUUkVBTV9BR0UQERImCiJFUlJPUl9SRUFTT05fRVBIRU1FUkFMX1VOQVZBSUxBQkxFEBISIAocRVJST1JfUkVBU09OX1VOQVVUSEVOVElDQVRFRBATEh4KGkVSUk9SX1JFQVNPTl9UT0tFTl9FWFBJUkVEEBQSIgoeRVJST1JfUkVBU09OX1BFUk1JU1NJT05fREVOSUVEEBUqmgEKCUdhcFJlYXNvbhIaChZHQVBfUkVBU09OX1VOU1BFQ0lGSUVEEAASFgoSR0FQX1JFQVNPTl9UUklNTUVEEAESHAoYR0FQX1JFQVNPTl9FUE9DSF9DSEFOR0VEEAISFAoQR0FQX1JFQVNPTl9BSEVBRBADEiUKIUdBUF9SRUFTT05fRVBIRU1FUkFMX01BWUJFX01JU1NFRBAEMrMHCg5GYW5mYXJlU2VydmljZRJCCgdQdWJsaXNoEhouZmFuZmFyZS52MS5QdWJsaXNoUmVxdWVzdBobLmZhbmZhcmUudjEuUHVibGlzaFJlc3BvbnNlElEKDFB1Ymxpc2hCYXRjaBIfLmZhbmZhcmUudjEuUHVibGlzaEJhdGNoUmVxdWVzdBogLmZhbmZhcmUudjEuUHVibGlzaEJhdGNoUmVzcG9uc2USWAoNUHVibGlzaFN0cmVhbRIgLmZhbmZhcmUudjEuUHVibGlzaFN0cmVhbVJlcXVlc3QaIS5mYW5mYXJlLnYxLlB1Ymxpc2hTdHJlYW1SZXNwb25zZSgBMAESSgoJU3Vic2NyaWJlEhwuZmFuZmFyZS52MS5TdWJzY3JpYmVSZXF1ZXN0Gh0uZmFuZmFyZS52MS5TdWJzY3JpYmVSZXNwb25zZTABEkYKB1Nlc3Npb24SGi5mYW5mYXJlLnYxLlNlc3Npb25SZXF1ZXN0GhsuZmFuZmFyZS52MS5TZXNzaW9uUmVzcG9uc2UoATABEksKClJlYWRGcmFtZXMSHS5mYW5mYXJlLnYxLlJlYWRGcmFtZXNSZXF1ZXN0Gh4uZmFuZmFyZS52MS5SZWFkRnJhbWVzUmVzcG9uc2USSAoJR2V0U3RyZWFtEhwuZmFuZmFyZS52MS5HZXRTdHJlYW1SZXF1ZXN0Gh0uZmFuZmFyZS52MS5HZXRTdHJlYW1SZXNwb25zZRJOCgtMaXN0U3RyZWFtcxIeLmZhbmZhcmUudjEuTGlzdFN0cmVhbXNSZXF1ZXN0Gh8uZmFuZmFyZS52MS5MaXN0U3RyZWFtc1Jlc3BvbnNlEk4KC0Nsb3NlU3RyZWFtEh4uZmFuZmFyZS52MS5DbG9zZVN0cmVhbVJlcXVlc3QaHy5mYW5mYXJlLnYxLkNsb3NlU3RyZWFtUmVzcG9uc2USSAoJR2V0UG9saWN5EhwuZmFuZmFyZS52MS5HZXRQb2xpY3lSZXF1ZXN0Gh0uZmFuZmFyZS52MS5HZXRQb2xpY3lSZXNwb25zZRJRCgxMaXN0UG9saWNpZXMSHy5mYW5mYXJlLnYxLkxpc3RQb2xpY2llc1JlcXVlc3QaIC5mYW5mYXJlLnYxLkxpc3RQb2xpY2llc1Jlc3BvbnNlEkgKCVNldFBvbGljeRIcLmZhbmZhcmUudjEuU2V0UG9saWN5UmVxdWVzdBodLmZhbmZhcmUudjEuU2V0UG9saWN5UmVzcG9uc2VCZwoNaW8uZmFuZmFyZS52MUIMRmFuZmFyZVByb3RvUAFaOWdpdGh1Yi5jb20vZmFuZmFyZS1pby9mYW5mYXJlL2dlbi9nby9mYW5mYXJlL3YxO2ZhbmZhcmV2MaoCCkZhbmZhcmUuVjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
- * Position is a place in a stream. As a starting point it is exclusive. Its
- * text form is EPOCH-SEQUENCE, both decimal. Both are below 2^63.
+ * Position identifies a point in a stream. Resuming from a position starts with the next
+ * frame. The text form is EPOCH-SEQUENCE in decimal. Both values are below 2^63.
  *
  * @generated from message fanfare.v1.Position
  */
 export type Position = Message<"fanfare.v1.Position"> & {
   /**
-   * Identity of one numbering of the stream, and of the run of the database server
-   * that the frame was stored in: it also changes, without a Gap, from one frame to
-   * the next when the server has restarted. Compare positions for equality only,
-   * resume with the last one, and do not take another epoch for a loss: Gap tells of
-   * those.
+   * Opaque identifier of the stream's lifetime and the database history in which the
+   * frame was stored. It changes when the stream is reopened, and also between
+   * consecutive frames after a database restart. Compare it only for equality. A new
+   * epoch does not imply loss, which is always reported by Gap.
    *
    * @generated from field: fixed64 epoch = 1;
    */
   epoch: bigint;
 
   /**
-   * The frame's number in the stream, from 1 without holes; 0 is before the
-   * first frame.
+   * The frame's sequence number. Numbers are contiguous and start at 1; 0 is the
+   * position before the first frame.
    *
    * @generated from field: uint64 sequence = 2;
    */
@@ -52,58 +51,58 @@ export const PositionSchema: GenMessage<Position> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 0);
 
 /**
- * Frame is a published frame.
+ * Frame is a published message.
  *
  * @generated from message fanfare.v1.Frame
  */
 export type Frame = Message<"fanfare.v1.Frame"> & {
   /**
-   * Where the frame stands in its stream. Absent if it is ephemeral.
+   * The frame's position in its stream. Unset for ephemeral frames.
    *
    * @generated from field: fanfare.v1.Position position = 1;
    */
   position?: Position | undefined;
 
   /**
-   * The published bytes, unchanged; may be empty. At most the server's
-   * max_frame_bytes (1 MiB by default).
+   * The payload exactly as published. May be empty. Limited to the server's maximum
+   * frame size (1 MiB by default).
    *
    * @generated from field: bytes payload = 2;
    */
   payload: Uint8Array;
 
   /**
-   * The publisher's content type; empty if it gave none.
+   * The content type set by the publisher, if any.
    *
    * @generated from field: string content_type = 3;
    */
   contentType: string;
 
   /**
-   * The publisher's event type; empty if it gave none.
+   * The event type set by the publisher, if any.
    *
    * @generated from field: string event_type = 4;
    */
   eventType: string;
 
   /**
-   * The publisher's headers.
+   * The headers set by the publisher.
    *
    * @generated from field: map<string, string> headers = 5;
    */
   headers: { [key: string]: string };
 
   /**
-   * When the frame was numbered or, if it is ephemeral, published, by the store's
-   * clock. Order is by position and delivery alone.
+   * When the frame received its sequence number (for an ephemeral frame, when it was
+   * published), according to the store's clock. Do not use it to order frames.
    *
    * @generated from field: google.protobuf.Timestamp created = 6;
    */
   created?: Timestamp | undefined;
 
   /**
-   * True if the frame is not stored. It leaves the client's position as it is,
-   * and cannot be had again.
+   * True if the frame is not stored. It cannot be replayed and does not advance the
+   * client's position.
    *
    * @generated from field: bool ephemeral = 7;
    */
@@ -138,7 +137,7 @@ export type FrameInput = Message<"fanfare.v1.FrameInput"> & {
   scope: string;
 
   /**
-   * Any bytes, up to the server's max_frame_bytes (1 MiB by default); may be
+   * Arbitrary bytes, up to the server's maximum frame size (1 MiB by default). May be
    * empty.
    *
    * @generated from field: bytes payload = 3;
@@ -162,48 +161,49 @@ export type FrameInput = Message<"fanfare.v1.FrameInput"> & {
   eventType: string;
 
   /**
-   * At most 32 entries and 8 KiB, valid UTF-8; names not empty and without
-   * control characters, values without U+0000.
+   * At most 32 entries and 8 KiB of valid UTF-8. Names must be non-empty and free of
+   * control characters. Values must not contain U+0000.
    *
    * @generated from field: map<string, string> headers = 6;
    */
   headers: { [key: string]: string };
 
   /**
-   * Makes a retry safe: a key known on this stream is answered with the first
-   * position and duplicate = true, and nothing is stored. Another content under
-   * a known key is ALREADY_EXISTS. Keys are remembered for 24 hours by default.
-   * 0 to 255 bytes of UTF-8 without control characters; empty means none.
+   * Makes retries safe. If the key was already used on this stream, nothing is stored
+   * and the response has the original position and duplicate = true. Reusing a key with
+   * different content fails with ALREADY_EXISTS. Keys are kept for 24 hours by default.
+   * 0 to 255 bytes of UTF-8 without control characters; empty means no key.
    *
    * @generated from field: string idempotency_key = 7;
    */
   idempotencyKey: string;
 
   /**
-   * If set, the frame is stored only if the stream's head has this sequence at
-   * that moment. 0 means that the stream has no frame or is closed.
+   * If set, the frame is stored only if the stream's head has this sequence number. 0
+   * requires the stream to be empty or closed.
    *
    * @generated from field: optional uint64 expected_sequence = 8;
    */
   expectedSequence?: bigint | undefined;
 
   /**
-   * If set, the head's position must also have this epoch. Only together with
-   * expected_sequence.
+   * If set, the head must also have this epoch. Requires expected_sequence.
    *
    * @generated from field: optional fixed64 expected_epoch = 9;
    */
   expectedEpoch?: bigint | undefined;
 
   /**
-   * If true, the frame is announced and not stored: it has no position, the
-   * stream's head stays, and no replay has it. Once Publish has answered, every
-   * subscription that was acknowledged before the request was sent gets it once,
-   * or is told Gap with reason EPHEMERAL_MAYBE_MISSED, or ends with a status that
-   * says why. With nobody subscribed it reaches nobody, which is no error. A
-   * closed stream is reopened, as by a durable frame. Not together with
-   * idempotency_key, expected_sequence or expected_epoch: a retry may deliver the
-   * frame twice.
+   * If true, the frame is announced but not stored. It has no position, does not advance
+   * the head, and is never replayed. Like a durable frame, it reopens a closed stream.
+   * Publishing succeeds even if there are no subscribers.
+   *
+   * After a successful publish, every subscription acknowledged before the request was
+   * sent either receives the frame once, receives a Gap with reason
+   * EPHEMERAL_MAYBE_MISSED, or ends with an error status.
+   *
+   * Cannot be combined with idempotency_key, expected_sequence or expected_epoch, so a
+   * retry may deliver the frame twice.
    *
    * @generated from field: bool ephemeral = 10;
    */
@@ -218,7 +218,7 @@ export const FrameInputSchema: GenMessage<FrameInput> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 2);
 
 /**
- * PublishRequest is the request of Publish.
+ * PublishRequest is the request for Publish.
  *
  * @generated from message fanfare.v1.PublishRequest
  */
@@ -239,21 +239,21 @@ export const PublishRequestSchema: GenMessage<PublishRequest> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 3);
 
 /**
- * PublishResponse is the answer of Publish.
+ * PublishResponse is the response from Publish.
  *
  * @generated from message fanfare.v1.PublishResponse
  */
 export type PublishResponse = Message<"fanfare.v1.PublishResponse"> & {
   /**
-   * The frame's position; of a duplicate, that of the frame stored first. Absent
-   * if the frame is ephemeral.
+   * The frame's position, or the original frame's position for a duplicate. Unset for
+   * ephemeral frames.
    *
    * @generated from field: fanfare.v1.Position position = 1;
    */
   position?: Position | undefined;
 
   /**
-   * True if the idempotency key was known and nothing was stored.
+   * True if the idempotency key was already used and nothing was stored.
    *
    * @generated from field: bool duplicate = 2;
    */
@@ -268,14 +268,14 @@ export const PublishResponseSchema: GenMessage<PublishResponse> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 4);
 
 /**
- * PublishBatchRequest is the request of PublishBatch.
+ * PublishBatchRequest is the request for PublishBatch.
  *
  * @generated from message fanfare.v1.PublishBatchRequest
  */
 export type PublishBatchRequest = Message<"fanfare.v1.PublishBatchRequest"> & {
   /**
-   * 1 to 1,000 frames, together at most 4 MiB (payloads, names, types, keys and
-   * headers).
+   * 1 to 1,000 frames totaling at most 4 MiB, including payloads, names, types, keys and
+   * headers.
    *
    * @generated from field: repeated fanfare.v1.FrameInput frames = 1;
    */
@@ -290,13 +290,13 @@ export const PublishBatchRequestSchema: GenMessage<PublishBatchRequest> = /*@__P
   messageDesc(file_fanfare_v1_fanfare, 5);
 
 /**
- * PublishBatchResponse is the answer of PublishBatch.
+ * PublishBatchResponse is the response from PublishBatch.
  *
  * @generated from message fanfare.v1.PublishBatchResponse
  */
 export type PublishBatchResponse = Message<"fanfare.v1.PublishBatchResponse"> & {
   /**
-   * One result for each frame, in the request's order.
+   * One result per frame, in request order.
    *
    * @generated from field: repeated fanfare.v1.PublishResponse results = 1;
    */
@@ -311,14 +311,13 @@ export const PublishBatchResponseSchema: GenMessage<PublishBatchResponse> = /*@_
   messageDesc(file_fanfare_v1_fanfare, 6);
 
 /**
- * PublishStreamRequest is one frame of a PublishStream.
+ * PublishStreamRequest publishes one frame on a PublishStream call.
  *
  * @generated from message fanfare.v1.PublishStreamRequest
  */
 export type PublishStreamRequest = Message<"fanfare.v1.PublishStreamRequest"> & {
   /**
-   * Chosen by the client and repeated in the answer. Any value; need not be
-   * unique or ascending.
+   * Chosen by the client and echoed in the response. It need not be unique or ascending.
    *
    * @generated from field: uint64 request_id = 1;
    */
@@ -340,26 +339,26 @@ export const PublishStreamRequestSchema: GenMessage<PublishStreamRequest> = /*@_
   messageDesc(file_fanfare_v1_fanfare, 7);
 
 /**
- * PublishStreamResponse answers one PublishStreamRequest.
+ * PublishStreamResponse is the result of one PublishStreamRequest.
  *
  * @generated from message fanfare.v1.PublishStreamResponse
  */
 export type PublishStreamResponse = Message<"fanfare.v1.PublishStreamResponse"> & {
   /**
-   * The request's number.
+   * The ID of the corresponding request.
    *
    * @generated from field: uint64 request_id = 1;
    */
   requestId: bigint;
 
   /**
-   * What became of the frame.
+   * The result of the publish.
    *
    * @generated from oneof fanfare.v1.PublishStreamResponse.outcome
    */
   outcome: {
     /**
-     * The frame was stored, was a duplicate, or is ephemeral and was announced.
+     * The frame was published or was a duplicate.
      *
      * @generated from field: fanfare.v1.PublishResponse published = 2;
      */
@@ -367,7 +366,7 @@ export type PublishStreamResponse = Message<"fanfare.v1.PublishStreamResponse"> 
     case: "published";
   } | {
     /**
-     * The frame was refused, or its outcome is unknown.
+     * The frame was rejected, or the outcome is unknown.
      *
      * @generated from field: fanfare.v1.Error error = 3;
      */
@@ -384,8 +383,8 @@ export const PublishStreamResponseSchema: GenMessage<PublishStreamResponse> = /*
   messageDesc(file_fanfare_v1_fanfare, 8);
 
 /**
- * Error is an error of one item within a stream, with the content that a status
- * would have.
+ * Error reports the failure of one frame or subscription within a streaming call. It
+ * carries the same information as a gRPC status and its details.
  *
  * @generated from message fanfare.v1.Error
  */
@@ -398,36 +397,36 @@ export type Error = Message<"fanfare.v1.Error"> & {
   code: number;
 
   /**
-   * For people.
+   * A human-readable description. Do not parse it.
    *
    * @generated from field: string message = 2;
    */
   message: string;
 
   /**
-   * Why.
+   * The machine-readable cause.
    *
    * @generated from field: fanfare.v1.ErrorReason reason = 3;
    */
   reason: ErrorReason;
 
   /**
-   * The field outside its limit, if one is.
+   * The path of the invalid field, for INVALID_FIELD.
    *
    * @generated from field: string field = 4;
    */
   field: string;
 
   /**
-   * The actual head, if the expectation failed; the position published under
-   * the key, if the key conflicts.
+   * The actual head for EXPECTATION_FAILED, the original frame's position for
+   * KEY_CONFLICT, or the last position sent for SLOW_SUBSCRIBER.
    *
    * @generated from field: fanfare.v1.Position position = 5;
    */
   position?: Position | undefined;
 
   /**
-   * How long to wait before a retry, if retrying helps.
+   * How long to wait before retrying. Unset if a retry would not help.
    *
    * @generated from field: google.protobuf.Duration retry_in = 6;
    */
@@ -442,7 +441,7 @@ export const ErrorSchema: GenMessage<Error> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 9);
 
 /**
- * SubscribeRequest is the request of Subscribe.
+ * SubscribeRequest is the request for Subscribe.
  *
  * @generated from message fanfare.v1.SubscribeRequest
  */
@@ -462,13 +461,13 @@ export type SubscribeRequest = Message<"fanfare.v1.SubscribeRequest"> & {
   scope: string;
 
   /**
-   * Where delivery begins. Default: oldest.
+   * Where delivery starts. Defaults to oldest.
    *
    * @generated from oneof fanfare.v1.SubscribeRequest.start
    */
   start: {
     /**
-     * With everything the backlog may replay. Must be true if set.
+     * Replay the entire backlog. Must be true if set.
      *
      * @generated from field: bool oldest = 3;
      */
@@ -476,7 +475,7 @@ export type SubscribeRequest = Message<"fanfare.v1.SubscribeRequest"> & {
     case: "oldest";
   } | {
     /**
-     * With frames that commit after Subscribed. Must be true if set.
+     * Deliver only frames committed after Subscribed. Must be true if set.
      *
      * @generated from field: bool live = 4;
      */
@@ -484,8 +483,7 @@ export type SubscribeRequest = Message<"fanfare.v1.SubscribeRequest"> & {
     case: "live";
   } | {
     /**
-     * With the frame after this position. If that is not possible the first
-     * notice after Subscribed is a Gap.
+     * Resume after this position. If that is impossible, a Gap follows Subscribed.
      *
      * @generated from field: fanfare.v1.Position after = 5;
      */
@@ -493,8 +491,8 @@ export type SubscribeRequest = Message<"fanfare.v1.SubscribeRequest"> & {
     case: "after";
   } | {
     /**
-     * With the newest frames, at most this many and at most what the backlog
-     * may replay. 0 is the same as live.
+     * Replay up to this many of the newest frames in the backlog. 0 is equivalent to
+     * live.
      *
      * @generated from field: uint64 last = 6;
      */
@@ -511,28 +509,28 @@ export const SubscribeRequestSchema: GenMessage<SubscribeRequest> = /*@__PURE__*
   messageDesc(file_fanfare_v1_fanfare, 10);
 
 /**
- * SubscribeResponse is frames or one notice, never both. A client ignores one
- * that has neither: it is of a newer server.
+ * SubscribeResponse holds either frames or one notice. Clients must ignore a response
+ * with neither, which is a notice type added by a newer server.
  *
  * @generated from message fanfare.v1.SubscribeResponse
  */
 export type SubscribeResponse = Message<"fanfare.v1.SubscribeResponse"> & {
   /**
-   * Frames in order. The durable ones are contiguous; ephemeral ones stand among
-   * them, none before what it was published after.
+   * Frames in order. Durable frames are contiguous. Ephemeral frames are interleaved
+   * with them, and never precede a frame published earlier.
    *
    * @generated from field: repeated fanfare.v1.Frame frames = 1;
    */
   frames: Frame[];
 
   /**
-   * What else a subscriber must know.
+   * A change in the subscription's state.
    *
    * @generated from oneof fanfare.v1.SubscribeResponse.notice
    */
   notice: {
     /**
-     * Always first, once.
+     * The subscription is active. Always the first response.
      *
      * @generated from field: fanfare.v1.Subscribed subscribed = 2;
      */
@@ -540,7 +538,7 @@ export type SubscribeResponse = Message<"fanfare.v1.SubscribeResponse"> & {
     case: "subscribed";
   } | {
     /**
-     * Replay has reached live.
+     * Replay is complete.
      *
      * @generated from field: fanfare.v1.CaughtUp caught_up = 3;
      */
@@ -548,7 +546,7 @@ export type SubscribeResponse = Message<"fanfare.v1.SubscribeResponse"> & {
     case: "caughtUp";
   } | {
     /**
-     * Frames are missing here.
+     * Frames are missing at this point.
      *
      * @generated from field: fanfare.v1.Gap gap = 4;
      */
@@ -556,7 +554,7 @@ export type SubscribeResponse = Message<"fanfare.v1.SubscribeResponse"> & {
     case: "gap";
   } | {
     /**
-     * Nothing happened; sent while idle.
+     * Heartbeat, sent while the subscription is idle.
      *
      * @generated from field: fanfare.v1.Progress progress = 5;
      */
@@ -564,7 +562,7 @@ export type SubscribeResponse = Message<"fanfare.v1.SubscribeResponse"> & {
     case: "progress";
   } | {
     /**
-     * The server's listener was lost or is back.
+     * The server's listener disconnected or reconnected.
      *
      * @generated from field: fanfare.v1.Status status = 6;
      */
@@ -572,7 +570,7 @@ export type SubscribeResponse = Message<"fanfare.v1.SubscribeResponse"> & {
     case: "status";
   } | {
     /**
-     * The stream was closed; then the call ends OK.
+     * The stream was closed. The call then ends with OK.
      *
      * @generated from field: fanfare.v1.Closed closed = 7;
      */
@@ -580,7 +578,7 @@ export type SubscribeResponse = Message<"fanfare.v1.SubscribeResponse"> & {
     case: "closed";
   } | {
     /**
-     * The server ends this call; then it ends UNAVAILABLE.
+     * The server is about to end the call. The status gives the reason.
      *
      * @generated from field: fanfare.v1.Closing closing = 8;
      */
@@ -597,8 +595,8 @@ export const SubscribeResponseSchema: GenMessage<SubscribeResponse> = /*@__PURE_
   messageDesc(file_fanfare_v1_fanfare, 11);
 
 /**
- * Subscribed says that the subscription is in force: a frame that commits after
- * the server sent it will be delivered.
+ * Subscribed acknowledges a subscription. Every frame committed after it was sent will
+ * be delivered.
  *
  * @generated from message fanfare.v1.Subscribed
  */
@@ -611,32 +609,30 @@ export type Subscribed = Message<"fanfare.v1.Subscribed"> & {
   head?: Position | undefined;
 
   /**
-   * The oldest sequence that a new subscription could replay; head + 1 if there
-   * is none.
+   * The oldest sequence number available for replay, or head + 1 if the backlog is
+   * empty.
    *
    * @generated from field: uint64 oldest = 2;
    */
   oldest: bigint;
 
   /**
-   * Where delivery begins: the next frame is the one after it, unless a Gap
-   * follows.
+   * Delivery starts after this position, unless a Gap follows.
    *
    * @generated from field: fanfare.v1.Position resume_after = 3;
    */
   resumeAfter?: Position | undefined;
 
   /**
-   * True if the start was a position and delivery continues from it without a
-   * gap.
+   * True if the request set `after` and delivery continues from there without a gap.
    *
    * @generated from field: bool resumed = 4;
    */
   resumed: boolean;
 
   /**
-   * True if the stream has ever carried an ephemeral frame: who was subscribed before
-   * and comes back may have missed some in between.
+   * True if the stream has ever carried an ephemeral frame. If so, a reconnecting client
+   * may have missed ephemeral frames while it was disconnected.
    *
    * @generated from field: bool ephemeral = 5;
    */
@@ -651,15 +647,15 @@ export const SubscribedSchema: GenMessage<Subscribed> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 12);
 
 /**
- * CaughtUp says that all frames stored before the subscription began have been
- * sent. Sent once after Subscribed or after a Gap, except one with reason
+ * CaughtUp reports that all frames stored before the subscription started have been
+ * sent. It is sent once after Subscribed, and after a Gap whose reason is not
  * EPHEMERAL_MAYBE_MISSED.
  *
  * @generated from message fanfare.v1.CaughtUp
  */
 export type CaughtUp = Message<"fanfare.v1.CaughtUp"> & {
   /**
-   * The last position sent, or where delivery began if there was none.
+   * The last position sent, or the starting position if no frames were sent.
    *
    * @generated from field: fanfare.v1.Position position = 1;
    */
@@ -674,29 +670,29 @@ export const CaughtUpSchema: GenMessage<CaughtUp> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 13);
 
 /**
- * Gap says that frames between the client's position and resume_after are not
- * available. Delivery goes on after resume_after.
+ * Gap reports that the frames between the client's position and resume_after are
+ * unavailable. Delivery continues after resume_after.
  *
  * @generated from message fanfare.v1.Gap
  */
 export type Gap = Message<"fanfare.v1.Gap"> & {
   /**
-   * Why.
+   * The cause of the gap.
    *
    * @generated from field: fanfare.v1.GapReason reason = 1;
    */
   reason: GapReason;
 
   /**
-   * The position that could not be resumed from; the client's position if only
-   * ephemeral frames may have been missed.
+   * The position from which delivery could not continue. For EPHEMERAL_MAYBE_MISSED, the
+   * client's current position.
    *
    * @generated from field: fanfare.v1.Position requested = 2;
    */
   requested?: Position | undefined;
 
   /**
-   * The oldest sequence that can be replayed.
+   * The oldest sequence number available for replay.
    *
    * @generated from field: uint64 oldest = 3;
    */
@@ -710,8 +706,7 @@ export type Gap = Message<"fanfare.v1.Gap"> & {
   head?: Position | undefined;
 
   /**
-   * The client's new position; with reason EPHEMERAL_MAYBE_MISSED the same as
-   * requested.
+   * The client's new position. For EPHEMERAL_MAYBE_MISSED, it equals requested.
    *
    * @generated from field: fanfare.v1.Position resume_after = 5;
    */
@@ -747,8 +742,8 @@ export const ProgressSchema: GenMessage<Progress> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 15);
 
 /**
- * Status tells of the server's listener. While it does not listen, durable
- * frames wait and ephemeral ones may be missed.
+ * Status reports the state of the server's listener. While the listener is disconnected,
+ * durable frames are delayed and ephemeral frames may be missed.
  *
  * @generated from message fanfare.v1.Status
  */
@@ -769,13 +764,13 @@ export const StatusSchema: GenMessage<Status> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 16);
 
 /**
- * Closed says that the stream was closed.
+ * Closed reports that the stream was closed.
  *
  * @generated from message fanfare.v1.Closed
  */
 export type Closed = Message<"fanfare.v1.Closed"> & {
   /**
-   * The last position of the numbering that ended.
+   * The stream's final position before it was closed.
    *
    * @generated from field: fanfare.v1.Position last = 1;
    */
@@ -790,14 +785,14 @@ export const ClosedSchema: GenMessage<Closed> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 17);
 
 /**
- * Closing says that the server is about to end the call; the status that follows
- * says why.
+ * Closing warns that the server is about to end the call. The gRPC status that follows
+ * gives the reason.
  *
  * @generated from message fanfare.v1.Closing
  */
 export type Closing = Message<"fanfare.v1.Closing"> & {
   /**
-   * The client's position: everything up to it has been sent.
+   * The position to resume from. All frames up to it have been sent.
    *
    * @generated from field: fanfare.v1.Position resume_after = 1;
    */
@@ -819,20 +814,19 @@ export const ClosingSchema: GenMessage<Closing> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 18);
 
 /**
- * SessionRequest changes what a Session carries.
+ * SessionRequest is a command sent on a Session call.
  *
  * @generated from message fanfare.v1.SessionRequest
  */
 export type SessionRequest = Message<"fanfare.v1.SessionRequest"> & {
   /**
-   * What is asked for. Required; a server answers one that it does not know with
-   * INVALID_ARGUMENT.
+   * Required. An unknown request type ends the call with INVALID_ARGUMENT.
    *
    * @generated from oneof fanfare.v1.SessionRequest.request
    */
   request: {
     /**
-     * Begins a subscription.
+     * Starts a subscription.
      *
      * @generated from field: fanfare.v1.SessionSubscribe subscribe = 1;
      */
@@ -840,7 +834,7 @@ export type SessionRequest = Message<"fanfare.v1.SessionRequest"> & {
     case: "subscribe";
   } | {
     /**
-     * Ends a subscription. Unsubscribed follows, after which nothing comes for it.
+     * Ends a subscription. Unsubscribed is its last response.
      *
      * @generated from field: fanfare.v1.SessionUnsubscribe unsubscribe = 2;
      */
@@ -848,7 +842,7 @@ export type SessionRequest = Message<"fanfare.v1.SessionRequest"> & {
     case: "unsubscribe";
   } | {
     /**
-     * Lets more be sent for a subscription that began with credit.
+     * Adds flow-control credit to a subscription that started with a credit limit.
      *
      * @generated from field: fanfare.v1.SessionCredit credit = 3;
      */
@@ -856,7 +850,7 @@ export type SessionRequest = Message<"fanfare.v1.SessionRequest"> & {
     case: "credit";
   } | {
     /**
-     * Replaces the token that the call began with. Authenticated follows.
+     * Replaces the session's token. The server responds with Authenticated.
      *
      * @generated from field: fanfare.v1.SessionAuthenticate authenticate = 4;
      */
@@ -873,32 +867,31 @@ export const SessionRequestSchema: GenMessage<SessionRequest> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 19);
 
 /**
- * SessionSubscribe begins a subscription of a Session.
+ * SessionSubscribe starts a subscription in a session.
  *
  * @generated from message fanfare.v1.SessionSubscribe
  */
 export type SessionSubscribe = Message<"fanfare.v1.SessionSubscribe"> & {
   /**
-   * The subscription's number, chosen by the client, not 0. It may be used again
-   * after Unsubscribed, Ended or Closed.
+   * A nonzero ID chosen by the client. It may be reused after Unsubscribed, Ended or
+   * Closed.
    *
    * @generated from field: uint32 subscription_id = 1;
    */
   subscriptionId: number;
 
   /**
-   * What to subscribe to, and from where. Required. If it is refused, Ended says
-   * why.
+   * The stream and starting point. Required. If the server rejects it, Ended gives the
+   * reason.
    *
    * @generated from field: fanfare.v1.SubscribeRequest request = 2;
    */
   request?: SubscribeRequest | undefined;
 
   /**
-   * How many bytes of encoded frames may be sent before more credit is given;
-   * absent: any number. Frames are begun to be sent while there is credit left,
-   * so the last message may exceed it, by at most 16 KiB or one frame. 0 sends
-   * notices only until there is more.
+   * Initial flow-control credit, in bytes of encoded frames. Unset means unlimited. The
+   * server sends frames while the credit is positive, so the last message can overdraw
+   * it by up to 16 KiB or one frame. Notices are sent even without credit.
    *
    * @generated from field: optional uint64 credit = 3;
    */
@@ -913,13 +906,13 @@ export const SessionSubscribeSchema: GenMessage<SessionSubscribe> = /*@__PURE__*
   messageDesc(file_fanfare_v1_fanfare, 20);
 
 /**
- * SessionUnsubscribe ends a subscription of a Session.
+ * SessionUnsubscribe ends a subscription in a session.
  *
  * @generated from message fanfare.v1.SessionUnsubscribe
  */
 export type SessionUnsubscribe = Message<"fanfare.v1.SessionUnsubscribe"> & {
   /**
-   * The subscription's number. One that has just ended by itself is no error.
+   * The subscription to end. Ignored if it has already ended.
    *
    * @generated from field: uint32 subscription_id = 1;
    */
@@ -934,20 +927,20 @@ export const SessionUnsubscribeSchema: GenMessage<SessionUnsubscribe> = /*@__PUR
   messageDesc(file_fanfare_v1_fanfare, 21);
 
 /**
- * SessionCredit lets more be sent for a subscription.
+ * SessionCredit adds flow-control credit to a subscription.
  *
  * @generated from message fanfare.v1.SessionCredit
  */
 export type SessionCredit = Message<"fanfare.v1.SessionCredit"> & {
   /**
-   * The subscription's number. One that has just ended by itself is no error.
+   * The subscription to credit. Ignored if it has already ended.
    *
    * @generated from field: uint32 subscription_id = 1;
    */
   subscriptionId: number;
 
   /**
-   * So many more bytes of encoded frames. The sum of what is left is below 2^63.
+   * Additional credit, in bytes of encoded frames. The total must stay below 2^63.
    *
    * @generated from field: uint64 bytes = 2;
    */
@@ -962,15 +955,15 @@ export const SessionCreditSchema: GenMessage<SessionCredit> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 22);
 
 /**
- * SessionAuthenticate replaces the token of a Session, so that it outlives the one that
- * it began with. Subscriptions that the new token does not allow are ended, with
- * PERMISSION_DENIED. A token that is refused ends the call.
+ * SessionAuthenticate replaces a session's token, so that the session can outlive its
+ * original token. Subscriptions that the new token does not permit end with
+ * PERMISSION_DENIED. An invalid token, or one for a different subject, ends the call.
  *
  * @generated from message fanfare.v1.SessionAuthenticate
  */
 export type SessionAuthenticate = Message<"fanfare.v1.SessionAuthenticate"> & {
   /**
-   * The token, without the word Bearer. Required.
+   * The token, without the "Bearer " prefix. Required.
    *
    * @generated from field: string token = 1;
    */
@@ -985,29 +978,30 @@ export const SessionAuthenticateSchema: GenMessage<SessionAuthenticate> = /*@__P
   messageDesc(file_fanfare_v1_fanfare, 23);
 
 /**
- * SessionResponse is frames or one notice, never both, for some subscriptions of a
- * Session. Its fields are those of SubscribeResponse with the same numbers, and
- * more. A client ignores one that has neither: it is of a newer server.
+ * SessionResponse holds either frames or one notice for one or more subscriptions. It is
+ * a wire-compatible superset of SubscribeResponse. Clients must ignore a response with
+ * neither, which is a notice type added by a newer server.
  *
  * @generated from message fanfare.v1.SessionResponse
  */
 export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
   /**
-   * Frames in order, as in SubscribeResponse, of the one stream that the
-   * subscriptions have in common.
+   * Frames in order, as in SubscribeResponse. All listed subscriptions are on the same
+   * stream.
    *
    * @generated from field: repeated fanfare.v1.Frame frames = 1;
    */
   frames: Frame[];
 
   /**
-   * What else a subscriber must know.
+   * A change in the state of the listed subscriptions, or of the session.
    *
    * @generated from oneof fanfare.v1.SessionResponse.notice
    */
   notice: {
     /**
-     * Always first, once, of each subscription that begins.
+     * The subscription is active. Always the first response for an accepted
+     * subscription.
      *
      * @generated from field: fanfare.v1.Subscribed subscribed = 2;
      */
@@ -1015,7 +1009,7 @@ export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
     case: "subscribed";
   } | {
     /**
-     * Replay has reached live.
+     * Replay is complete.
      *
      * @generated from field: fanfare.v1.CaughtUp caught_up = 3;
      */
@@ -1023,7 +1017,7 @@ export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
     case: "caughtUp";
   } | {
     /**
-     * Frames are missing here.
+     * Frames are missing at this point.
      *
      * @generated from field: fanfare.v1.Gap gap = 4;
      */
@@ -1031,8 +1025,8 @@ export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
     case: "gap";
   } | {
     /**
-     * Nothing happened; sent while the session is idle. Without numbers and
-     * without position: it is for all subscriptions, and moves none.
+     * Heartbeat, sent while the session is idle. It has no subscription IDs and no
+     * position.
      *
      * @generated from field: fanfare.v1.Progress progress = 5;
      */
@@ -1040,7 +1034,7 @@ export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
     case: "progress";
   } | {
     /**
-     * The server's listener was lost or is back.
+     * The server's listener disconnected or reconnected.
      *
      * @generated from field: fanfare.v1.Status status = 6;
      */
@@ -1056,8 +1050,7 @@ export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
     case: "closed";
   } | {
     /**
-     * The server ends this call; then it ends UNAVAILABLE. Without numbers and
-     * without position.
+     * The server is about to end the call. It has no subscription IDs and no position.
      *
      * @generated from field: fanfare.v1.Closing closing = 8;
      */
@@ -1065,7 +1058,7 @@ export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
     case: "closing";
   } | {
     /**
-     * The subscription has ended because the client asked for it.
+     * The subscription ended at the client's request.
      *
      * @generated from field: fanfare.v1.Unsubscribed unsubscribed = 9;
      */
@@ -1073,7 +1066,7 @@ export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
     case: "unsubscribed";
   } | {
     /**
-     * The subscription has ended, or could not begin, for the reason given.
+     * The subscription failed or was rejected.
      *
      * @generated from field: fanfare.v1.Ended ended = 10;
      */
@@ -1081,7 +1074,7 @@ export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
     case: "ended";
   } | {
     /**
-     * The new token is in force. Without numbers.
+     * The new token is in effect. It has no subscription IDs.
      *
      * @generated from field: fanfare.v1.Authenticated authenticated = 11;
      */
@@ -1090,7 +1083,8 @@ export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
   } | { case: undefined; value?: undefined };
 
   /**
-   * The numbers of the subscriptions that this is for, each once; none: all.
+   * The subscriptions that this response applies to, without duplicates. Empty means
+   * all.
    *
    * @generated from field: repeated uint32 subscription_ids = 15;
    */
@@ -1105,7 +1099,7 @@ export const SessionResponseSchema: GenMessage<SessionResponse> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 24);
 
 /**
- * Unsubscribed says that a subscription has ended because its client asked for it.
+ * Unsubscribed acknowledges a SessionUnsubscribe.
  *
  * @generated from message fanfare.v1.Unsubscribed
  */
@@ -1120,14 +1114,14 @@ export const UnsubscribedSchema: GenMessage<Unsubscribed> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 25);
 
 /**
- * Authenticated says that the token of a SessionAuthenticate is in force.
+ * Authenticated acknowledges a SessionAuthenticate.
  *
  * @generated from message fanfare.v1.Authenticated
  */
 export type Authenticated = Message<"fanfare.v1.Authenticated"> & {
   /**
-   * When it expires, and the call with it unless there is another one by then; absent:
-   * never.
+   * When the token expires. The call ends then, unless the token is replaced again.
+   * Unset if the token never expires.
    *
    * @generated from field: google.protobuf.Timestamp expires = 1;
    */
@@ -1142,14 +1136,14 @@ export const AuthenticatedSchema: GenMessage<Authenticated> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 26);
 
 /**
- * Ended says why a subscription has ended.
+ * Ended reports that a subscription failed. The session continues.
  *
  * @generated from message fanfare.v1.Ended
  */
 export type Ended = Message<"fanfare.v1.Ended"> & {
   /**
-   * What the status of a Subscribe would say. With retry_in it may be begun again
-   * after the position; the session itself goes on.
+   * The error that Subscribe would have returned. If retry_in is set, the client may
+   * resubscribe from its last position.
    *
    * @generated from field: fanfare.v1.Error error = 1;
    */
@@ -1164,7 +1158,7 @@ export const EndedSchema: GenMessage<Ended> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 27);
 
 /**
- * ReadFramesRequest is the request of ReadFrames.
+ * ReadFramesRequest is the request for ReadFrames.
  *
  * @generated from message fanfare.v1.ReadFramesRequest
  */
@@ -1184,14 +1178,14 @@ export type ReadFramesRequest = Message<"fanfare.v1.ReadFramesRequest"> & {
   scope: string;
 
   /**
-   * The frames after this position are returned. Absent: from the oldest.
+   * Return frames after this position. If unset, start with the oldest frame.
    *
    * @generated from field: fanfare.v1.Position after = 3;
    */
   after?: Position | undefined;
 
   /**
-   * At most this many frames, 1 to 1,000; 0 means 1,000.
+   * The maximum number of frames, up to 1,000. 0 means 1,000.
    *
    * @generated from field: uint32 limit = 4;
    */
@@ -1206,13 +1200,13 @@ export const ReadFramesRequestSchema: GenMessage<ReadFramesRequest> = /*@__PURE_
   messageDesc(file_fanfare_v1_fanfare, 28);
 
 /**
- * ReadFramesResponse is the answer of ReadFrames.
+ * ReadFramesResponse is the response from ReadFrames.
  *
  * @generated from message fanfare.v1.ReadFramesResponse
  */
 export type ReadFramesResponse = Message<"fanfare.v1.ReadFramesResponse"> & {
   /**
-   * Frames, contiguous and in order. Empty at the head.
+   * Contiguous frames in order. Empty if there are no more frames.
    *
    * @generated from field: repeated fanfare.v1.Frame frames = 1;
    */
@@ -1227,7 +1221,7 @@ export type ReadFramesResponse = Message<"fanfare.v1.ReadFramesResponse"> & {
   gap?: Gap | undefined;
 
   /**
-   * Where the next page begins: pass it as after.
+   * Pass this position as `after` to read the next page.
    *
    * @generated from field: fanfare.v1.Position next = 3;
    */
@@ -1256,7 +1250,7 @@ export const ReadFramesResponseSchema: GenMessage<ReadFramesResponse> = /*@__PUR
   messageDesc(file_fanfare_v1_fanfare, 29);
 
 /**
- * GetStreamRequest is the request of GetStream.
+ * GetStreamRequest is the request for GetStream.
  *
  * @generated from message fanfare.v1.GetStreamRequest
  */
@@ -1284,7 +1278,7 @@ export const GetStreamRequestSchema: GenMessage<GetStreamRequest> = /*@__PURE__*
   messageDesc(file_fanfare_v1_fanfare, 30);
 
 /**
- * GetStreamResponse is the answer of GetStream.
+ * GetStreamResponse is the response from GetStream.
  *
  * @generated from message fanfare.v1.GetStreamResponse
  */
@@ -1311,65 +1305,65 @@ export const GetStreamResponseSchema: GenMessage<GetStreamResponse> = /*@__PURE_
  */
 export type Stream = Message<"fanfare.v1.Stream"> & {
   /**
-   * Its channel.
+   * The stream's channel.
    *
    * @generated from field: string channel = 1;
    */
   channel: string;
 
   /**
-   * Its scope.
+   * The stream's scope.
    *
    * @generated from field: string scope = 2;
    */
   scope: string;
 
   /**
-   * Its newest position.
+   * The stream's newest position.
    *
    * @generated from field: fanfare.v1.Position head = 3;
    */
   head?: Position | undefined;
 
   /**
-   * The oldest sequence that a new subscription may replay; head + 1 if there
-   * is none.
+   * The oldest sequence number available for replay, or head + 1 if the backlog is
+   * empty.
    *
    * @generated from field: uint64 oldest = 4;
    */
   oldest: bigint;
 
   /**
-   * True from a close to the next publish.
+   * True if the stream is closed. The next publish reopens it.
    *
    * @generated from field: bool closed = 5;
    */
   closed: boolean;
 
   /**
-   * Subscriptions of the stream on this replica.
+   * The number of subscriptions to the stream on this replica.
    *
    * @generated from field: uint32 subscribers = 6;
    */
   subscribers: number;
 
   /**
-   * When the stream first existed, by the store's clock.
+   * When the stream was created, according to the store's clock.
    *
    * @generated from field: google.protobuf.Timestamp created = 7;
    */
   created?: Timestamp | undefined;
 
   /**
-   * When it last changed.
+   * When the stream last changed.
    *
    * @generated from field: google.protobuf.Timestamp updated = 8;
    */
   updated?: Timestamp | undefined;
 
   /**
-   * How many durable frames that have been published the slowest of these subscribers
-   * has not been handed yet; 0 without subscribers.
+   * The lag of the slowest subscriber on this replica, in durable frames. 0 if there are
+   * no subscribers.
    *
    * @generated from field: uint64 behind = 9;
    */
@@ -1384,27 +1378,27 @@ export const StreamSchema: GenMessage<Stream> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 32);
 
 /**
- * ListStreamsRequest is the request of ListStreams.
+ * ListStreamsRequest is the request for ListStreams.
  *
  * @generated from message fanfare.v1.ListStreamsRequest
  */
 export type ListStreamsRequest = Message<"fanfare.v1.ListStreamsRequest"> & {
   /**
-   * Only streams of this channel, 0 to 255 bytes. Empty: all.
+   * If not empty, list only this channel's streams. At most 255 bytes.
    *
    * @generated from field: string channel = 1;
    */
   channel: string;
 
   /**
-   * Streams to a page, 1 to 1,000; 0 means 100.
+   * The maximum number of streams, up to 1,000. 0 means 100.
    *
    * @generated from field: uint32 page_size = 2;
    */
   pageSize: number;
 
   /**
-   * The next_page_token of the page before; empty for the first.
+   * The next_page_token of the previous page, or empty for the first page.
    *
    * @generated from field: string page_token = 3;
    */
@@ -1419,20 +1413,20 @@ export const ListStreamsRequestSchema: GenMessage<ListStreamsRequest> = /*@__PUR
   messageDesc(file_fanfare_v1_fanfare, 33);
 
 /**
- * ListStreamsResponse is the answer of ListStreams.
+ * ListStreamsResponse is the response from ListStreams.
  *
  * @generated from message fanfare.v1.ListStreamsResponse
  */
 export type ListStreamsResponse = Message<"fanfare.v1.ListStreamsResponse"> & {
   /**
-   * Streams in byte order of channel and scope.
+   * The streams that the caller may subscribe to, sorted bytewise by channel and scope.
    *
    * @generated from field: repeated fanfare.v1.Stream streams = 1;
    */
   streams: Stream[];
 
   /**
-   * Passed to get the next page; empty after the last.
+   * Pass this as page_token to get the next page. Empty on the last page.
    *
    * @generated from field: string next_page_token = 2;
    */
@@ -1447,7 +1441,7 @@ export const ListStreamsResponseSchema: GenMessage<ListStreamsResponse> = /*@__P
   messageDesc(file_fanfare_v1_fanfare, 34);
 
 /**
- * CloseStreamRequest is the request of CloseStream.
+ * CloseStreamRequest is the request for CloseStream.
  *
  * @generated from message fanfare.v1.CloseStreamRequest
  */
@@ -1467,8 +1461,8 @@ export type CloseStreamRequest = Message<"fanfare.v1.CloseStreamRequest"> & {
   scope: string;
 
   /**
-   * If set, the stream is closed only if the head's position has this epoch, so
-   * that a late retry cannot close the numbering after.
+   * If set, the stream is closed only if its head has this epoch. This prevents a late
+   * retry from closing a stream that has since been reopened.
    *
    * @generated from field: optional fixed64 expected_epoch = 3;
    */
@@ -1483,21 +1477,20 @@ export const CloseStreamRequestSchema: GenMessage<CloseStreamRequest> = /*@__PUR
   messageDesc(file_fanfare_v1_fanfare, 35);
 
 /**
- * CloseStreamResponse is the answer of CloseStream.
+ * CloseStreamResponse is the response from CloseStream.
  *
  * @generated from message fanfare.v1.CloseStreamResponse
  */
 export type CloseStreamResponse = Message<"fanfare.v1.CloseStreamResponse"> & {
   /**
-   * The last position of the numbering that ended; 0-0 if the stream does not
-   * exist.
+   * The stream's final position, or 0-0 if the stream does not exist.
    *
    * @generated from field: fanfare.v1.Position last = 1;
    */
   last?: Position | undefined;
 
   /**
-   * True if the stream was closed before or does not exist.
+   * True if the stream was already closed or does not exist.
    *
    * @generated from field: bool already_closed = 2;
    */
@@ -1512,47 +1505,48 @@ export const CloseStreamResponseSchema: GenMessage<CloseStreamResponse> = /*@__P
   messageDesc(file_fanfare_v1_fanfare, 36);
 
 /**
- * Policy sets bounds for streams by their channel. A field that is not set is
- * inherited: of the policies that match a channel, the one of exactly that
- * channel comes first, then those of prefixes, the longest first. The policy of
- * the empty prefix is the default of all channels; what it does not set is a
- * backlog of 1,000 frames of any age, and a stream retention of 7 days.
+ * Policy sets retention limits for the streams of a channel or channel prefix.
+ *
+ * Each limit comes from the most specific policy that sets it: first the exact channel,
+ * then prefixes from longest to shortest. The empty prefix matches all channels. The
+ * built-in defaults are a backlog of 1,000 frames, no age limit, and a stream retention
+ * of 7 days.
  *
  * @generated from message fanfare.v1.Policy
  */
 export type Policy = Message<"fanfare.v1.Policy"> & {
   /**
-   * The channel, or what it begins with, 1 to 255 bytes; empty only with prefix.
+   * The channel name or prefix, up to 255 bytes. May be empty only if prefix is true.
    *
    * @generated from field: string channel = 1;
    */
   channel: string;
 
   /**
-   * The policy is for all channels that begin with channel.
+   * If true, the policy applies to all channels whose name starts with channel.
    *
    * @generated from field: bool prefix = 2;
    */
   prefix: boolean;
 
   /**
-   * How many of a stream's newest frames a new subscription may replay, below
-   * 2^63; 0: none.
+   * The number of recent frames available for replay, below 2^63. 0 disables replay.
    *
    * @generated from field: optional uint64 backlog = 3;
    */
   backlog?: bigint | undefined;
 
   /**
-   * How old those may be, in whole microseconds, up to 876,000 hours; 0: any age.
+   * The maximum age of replayable frames, in whole microseconds, up to 876,000 hours. 0
+   * means no limit.
    *
    * @generated from field: google.protobuf.Duration retention_age = 4;
    */
   retentionAge?: Duration | undefined;
 
   /**
-   * How long a stream is kept that is closed, or of which no frame is left: more
-   * than 0, in whole microseconds, up to 876,000 hours.
+   * How long a closed or empty stream is kept. Must be positive, in whole microseconds,
+   * up to 876,000 hours.
    *
    * @generated from field: google.protobuf.Duration stream_retention = 5;
    */
@@ -1567,27 +1561,27 @@ export const PolicySchema: GenMessage<Policy> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 37);
 
 /**
- * Bounds are what applies to streams.
+ * Bounds are the effective retention limits after combining all matching policies.
  *
  * @generated from message fanfare.v1.Bounds
  */
 export type Bounds = Message<"fanfare.v1.Bounds"> & {
   /**
-   * How many of a stream's newest frames a new subscription may replay.
+   * The number of recent frames available for replay.
    *
    * @generated from field: uint64 backlog = 1;
    */
   backlog: bigint;
 
   /**
-   * How old those may be; 0: any age.
+   * The maximum age of replayable frames. 0 means no limit.
    *
    * @generated from field: google.protobuf.Duration retention_age = 2;
    */
   retentionAge?: Duration | undefined;
 
   /**
-   * How long a stream is kept that is closed, or of which no frame is left.
+   * How long a closed or empty stream is kept.
    *
    * @generated from field: google.protobuf.Duration stream_retention = 3;
    */
@@ -1602,20 +1596,20 @@ export const BoundsSchema: GenMessage<Bounds> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 38);
 
 /**
- * GetPolicyRequest names a policy.
+ * GetPolicyRequest is the request for GetPolicy.
  *
  * @generated from message fanfare.v1.GetPolicyRequest
  */
 export type GetPolicyRequest = Message<"fanfare.v1.GetPolicyRequest"> & {
   /**
-   * As in Policy.
+   * The channel name or prefix.
    *
    * @generated from field: string channel = 1;
    */
   channel: string;
 
   /**
-   * As in Policy.
+   * True if channel is a prefix.
    *
    * @generated from field: bool prefix = 2;
    */
@@ -1630,22 +1624,22 @@ export const GetPolicyRequestSchema: GenMessage<GetPolicyRequest> = /*@__PURE__*
   messageDesc(file_fanfare_v1_fanfare, 39);
 
 /**
- * GetPolicyResponse answers GetPolicy.
+ * GetPolicyResponse is the response from GetPolicy.
  *
  * @generated from message fanfare.v1.GetPolicyResponse
  */
 export type GetPolicyResponse = Message<"fanfare.v1.GetPolicyResponse"> & {
   /**
-   * What is set for exactly this channel or prefix; no field but these two if
-   * nothing is.
+   * The policy for exactly this channel or prefix. If there is none, only channel and
+   * prefix are set.
    *
    * @generated from field: fanfare.v1.Policy policy = 1;
    */
   policy?: Policy | undefined;
 
   /**
-   * What applies to streams of the channel; of a prefix, to those of channels
-   * that have no policy of their own.
+   * The limits in effect for the channel. For a prefix, the limits for matching channels
+   * without a more specific policy.
    *
    * @generated from field: fanfare.v1.Bounds effective = 2;
    */
@@ -1660,7 +1654,7 @@ export const GetPolicyResponseSchema: GenMessage<GetPolicyResponse> = /*@__PURE_
   messageDesc(file_fanfare_v1_fanfare, 40);
 
 /**
- * ListPoliciesRequest asks for all policies.
+ * ListPoliciesRequest is the request for ListPolicies.
  *
  * @generated from message fanfare.v1.ListPoliciesRequest
  */
@@ -1675,21 +1669,21 @@ export const ListPoliciesRequestSchema: GenMessage<ListPoliciesRequest> = /*@__P
   messageDesc(file_fanfare_v1_fanfare, 41);
 
 /**
- * ListPoliciesResponse answers ListPolicies.
+ * ListPoliciesResponse is the response from ListPolicies.
  *
  * @generated from message fanfare.v1.ListPoliciesResponse
  */
 export type ListPoliciesResponse = Message<"fanfare.v1.ListPoliciesResponse"> & {
   /**
-   * In byte order of channel, that of a channel before that of the prefix; at
-   * most 1,000.
+   * Up to 1,000 policies, sorted bytewise by channel. An exact policy precedes a prefix
+   * policy of the same name.
    *
    * @generated from field: repeated fanfare.v1.Policy policies = 1;
    */
   policies: Policy[];
 
   /**
-   * What applies where no policy sets anything.
+   * The defaults for limits that no policy sets.
    *
    * @generated from field: fanfare.v1.Bounds built_in = 2;
    */
@@ -1704,13 +1698,13 @@ export const ListPoliciesResponseSchema: GenMessage<ListPoliciesResponse> = /*@_
   messageDesc(file_fanfare_v1_fanfare, 42);
 
 /**
- * SetPolicyRequest replaces a policy.
+ * SetPolicyRequest is the request for SetPolicy.
  *
  * @generated from message fanfare.v1.SetPolicyRequest
  */
 export type SetPolicyRequest = Message<"fanfare.v1.SetPolicyRequest"> & {
   /**
-   * What is to be set.
+   * The new policy. Required.
    *
    * @generated from field: fanfare.v1.Policy policy = 1;
    */
@@ -1725,13 +1719,13 @@ export const SetPolicyRequestSchema: GenMessage<SetPolicyRequest> = /*@__PURE__*
   messageDesc(file_fanfare_v1_fanfare, 43);
 
 /**
- * SetPolicyResponse answers SetPolicy.
+ * SetPolicyResponse is the response from SetPolicy.
  *
  * @generated from message fanfare.v1.SetPolicyResponse
  */
 export type SetPolicyResponse = Message<"fanfare.v1.SetPolicyResponse"> & {
   /**
-   * As in GetPolicyResponse, from now on.
+   * The limits in effect after the change, as in GetPolicyResponse.
    *
    * @generated from field: fanfare.v1.Bounds effective = 1;
    */
@@ -1746,184 +1740,185 @@ export const SetPolicyResponseSchema: GenMessage<SetPolicyResponse> = /*@__PURE_
   messageDesc(file_fanfare_v1_fanfare, 44);
 
 /**
- * ErrorReason is the reason in ErrorInfo and in Error, without the prefix.
+ * ErrorReason identifies the cause of an error. google.rpc.ErrorInfo carries the name
+ * without the ERROR_REASON_ prefix. Each description starts with the gRPC status code.
  *
  * @generated from enum fanfare.v1.ErrorReason
  */
 export enum ErrorReason {
   /**
-   * Never sent. A client treats an unknown reason by the status code alone.
+   * Never sent. For an unknown reason, clients should fall back on the status code.
    *
    * @generated from enum value: ERROR_REASON_UNSPECIFIED = 0;
    */
   UNSPECIFIED = 0,
 
   /**
-   * INVALID_ARGUMENT: a field is outside its limit; BadRequest names it. Do not
-   * retry unchanged.
+   * INVALID_ARGUMENT: the field named in BadRequest is invalid. Fix the request before
+   * retrying.
    *
    * @generated from enum value: ERROR_REASON_INVALID_FIELD = 1;
    */
   INVALID_FIELD = 1,
 
   /**
-   * ALREADY_EXISTS: the idempotency key was used for another content. A bug in
-   * the caller, or two callers with one key.
+   * ALREADY_EXISTS: the idempotency key was used with different content. The caller has
+   * a bug, or two callers chose the same key.
    *
    * @generated from enum value: ERROR_REASON_KEY_CONFLICT = 2;
    */
   KEY_CONFLICT = 2,
 
   /**
-   * ABORTED: the head is not the expected one; metadata "head" has its
-   * position. Read what came since, decide, publish again.
+   * ABORTED: the stream's head is not the expected one. The metadata entry "head" holds
+   * the actual position. Read the new frames before publishing again.
    *
    * @generated from enum value: ERROR_REASON_EXPECTATION_FAILED = 3;
    */
   EXPECTATION_FAILED = 3,
 
   /**
-   * UNKNOWN: what was asked for may or may not have been done. Of a publish, a
-   * retry with the same idempotency key tells; otherwise look.
+   * UNKNOWN: the operation may or may not have taken effect. A publish can safely be
+   * retried with the same idempotency key. Otherwise, check the current state first.
    *
    * @generated from enum value: ERROR_REASON_OUTCOME_UNKNOWN = 4;
    */
   OUTCOME_UNKNOWN = 4,
 
   /**
-   * UNAVAILABLE: the store did not answer or would not commit; nothing was
-   * stored. Retry after RetryInfo.
+   * UNAVAILABLE: the store is unreachable or could not commit. Nothing was stored. Retry
+   * after the RetryInfo delay.
    *
    * @generated from enum value: ERROR_REASON_STORE_UNAVAILABLE = 5;
    */
   STORE_UNAVAILABLE = 5,
 
   /**
-   * UNAVAILABLE: the server does not hear of new frames, so a subscription cannot
-   * begin: on PostgreSQL the listener has no connection on which LISTEN is
-   * active. Retry after RetryInfo, on any replica.
+   * UNAVAILABLE: the server cannot start a subscription because it is not receiving
+   * announcements (on PostgreSQL, its LISTEN connection is down). Retry on any replica
+   * after the RetryInfo delay.
    *
    * @generated from enum value: ERROR_REASON_NOT_LISTENING = 6;
    */
   NOT_LISTENING = 6,
 
   /**
-   * RESOURCE_EXHAUSTED: too many publishes wait on this replica; nothing was
-   * stored. Retry after RetryInfo.
+   * RESOURCE_EXHAUSTED: this replica's publish queue is full. Nothing was stored. Retry
+   * after the RetryInfo delay.
    *
    * @generated from enum value: ERROR_REASON_PUBLISH_QUEUE_FULL = 7;
    */
   PUBLISH_QUEUE_FULL = 7,
 
   /**
-   * RESOURCE_EXHAUSTED: PostgreSQL's notification queue is full; nothing was
-   * stored. An operator must end the session that holds it.
+   * RESOURCE_EXHAUSTED: PostgreSQL's notification queue is full. Nothing was stored. An
+   * operator must terminate the database session that is blocking the queue.
    *
    * @generated from enum value: ERROR_REASON_NOTIFICATION_QUEUE_FULL = 8;
    */
   NOTIFICATION_QUEUE_FULL = 8,
 
   /**
-   * FAILED_PRECONDITION: a batch mixes known idempotency keys with new ones;
-   * nothing was stored.
+   * FAILED_PRECONDITION: a batch mixes used and new idempotency keys. Nothing was
+   * stored.
    *
    * @generated from enum value: ERROR_REASON_PARTLY_DUPLICATE = 9;
    */
   PARTLY_DUPLICATE = 9,
 
   /**
-   * RESOURCE_EXHAUSTED: the subscriber took nothing for the write timeout while
-   * frames waited, or was so far behind that ephemeral frames had to be dropped
-   * before it took them. Metadata "position" has its position. Resume with the
-   * last position, read faster; ephemeral frames not received are missed.
+   * RESOURCE_EXHAUSTED: the subscriber did not read pending frames within the write
+   * timeout, or fell so far behind that ephemeral frames were dropped. The metadata
+   * entry "position" holds the last position sent. Resume from the last position
+   * received; undelivered ephemeral frames are lost.
    *
    * @generated from enum value: ERROR_REASON_SLOW_SUBSCRIBER = 10;
    */
   SLOW_SUBSCRIBER = 10,
 
   /**
-   * UNAVAILABLE: the server is going away. Resume with the last position on
-   * another replica.
+   * UNAVAILABLE: the server is shutting down. Resume from the last position on another
+   * replica.
    *
    * @generated from enum value: ERROR_REASON_DRAINING = 11;
    */
   DRAINING = 11,
 
   /**
-   * NOT_FOUND: nothing was ever published to the stream.
+   * NOT_FOUND: the stream does not exist.
    *
    * @generated from enum value: ERROR_REASON_STREAM_NOT_FOUND = 12;
    */
   STREAM_NOT_FOUND = 12,
 
   /**
-   * FAILED_PRECONDITION: the stream's sequence is at 2^63-1. Close it to start a
-   * new numbering.
+   * FAILED_PRECONDITION: the stream's sequence number has reached 2^63-1. Close the
+   * stream to start a new epoch.
    *
    * @generated from enum value: ERROR_REASON_SEQUENCE_EXHAUSTED = 13;
    */
   SEQUENCE_EXHAUSTED = 13,
 
   /**
-   * INTERNAL: a fault in the server. Its log has the details.
+   * INTERNAL: an unexpected server error. The server log has the details.
    *
    * @generated from enum value: ERROR_REASON_INTERNAL = 14;
    */
   INTERNAL = 14,
 
   /**
-   * RESOURCE_EXHAUSTED: a limit on what one client or the server may hold was
-   * reached; the message names it. With RetryInfo retrying helps, best on another
-   * replica; without, something must be given up first.
+   * RESOURCE_EXHAUSTED: the client or server limit named in the message was reached. If
+   * RetryInfo is present, retry, preferably on another replica. Otherwise, release some
+   * resources first.
    *
    * @generated from enum value: ERROR_REASON_LIMIT_REACHED = 15;
    */
   LIMIT_REACHED = 15,
 
   /**
-   * RESOURCE_EXHAUSTED: the store's disk is full; nothing was stored. Reading
-   * goes on. An operator must make room; then publishing works again.
+   * RESOURCE_EXHAUSTED: the store's disk is full. Nothing was stored. Reads still work,
+   * and publishing recovers once an operator frees disk space.
    *
    * @generated from enum value: ERROR_REASON_DISK_FULL = 16;
    */
   DISK_FULL = 16,
 
   /**
-   * UNAVAILABLE: the call has lasted as long as the server lets one last. Nothing
-   * is wrong: after RetryInfo go on with the last position, on any replica, this
-   * one too.
+   * UNAVAILABLE: the call reached the server's maximum stream age. This is routine.
+   * After the RetryInfo delay, resume from the last position on any replica.
    *
    * @generated from enum value: ERROR_REASON_MAX_STREAM_AGE = 17;
    */
   MAX_STREAM_AGE = 17,
 
   /**
-   * FAILED_PRECONDITION: the server cannot deliver ephemeral frames, because it
-   * asks its database for new frames instead of listening; nothing was published.
-   * Publish a durable frame, or have the server listen.
+   * FAILED_PRECONDITION: the server polls its database and therefore cannot deliver
+   * ephemeral frames. Nothing was published. Publish a durable frame, or configure the
+   * server to use LISTEN.
    *
    * @generated from enum value: ERROR_REASON_EPHEMERAL_UNAVAILABLE = 18;
    */
   EPHEMERAL_UNAVAILABLE = 18,
 
   /**
-   * UNAUTHENTICATED: there is no credential, or it is not valid. The server's log
-   * says what is wrong with it. Get another one.
+   * UNAUTHENTICATED: the credential is missing or invalid. The server log has the
+   * details. The code is UNAVAILABLE instead if the server could not fetch the keys
+   * needed to verify the token.
    *
    * @generated from enum value: ERROR_REASON_UNAUTHENTICATED = 19;
    */
   UNAUTHENTICATED = 19,
 
   /**
-   * UNAUTHENTICATED: the token has expired; a streaming call ends when its token
-   * does. Get a fresh one, and go on with the last position.
+   * UNAUTHENTICATED: the token has expired. Expiry also ends streaming calls in
+   * progress. Get a new token and resume from the last position.
    *
    * @generated from enum value: ERROR_REASON_TOKEN_EXPIRED = 20;
    */
   TOKEN_EXPIRED = 20,
 
   /**
-   * PERMISSION_DENIED: the credential is valid and does not allow this.
+   * PERMISSION_DENIED: the credential is valid but lacks the required permission.
    *
    * @generated from enum value: ERROR_REASON_PERMISSION_DENIED = 21;
    */
@@ -1937,13 +1932,13 @@ export const ErrorReasonSchema: GenEnum<ErrorReason> = /*@__PURE__*/
   enumDesc(file_fanfare_v1_fanfare, 0);
 
 /**
- * GapReason says why frames are missing.
+ * GapReason explains why frames are missing.
  *
  * @generated from enum fanfare.v1.GapReason
  */
 export enum GapReason {
   /**
-   * Not sent. A client treats an unknown reason as loss.
+   * Never sent. Clients should treat an unknown reason as data loss.
    *
    * @generated from enum value: GAP_REASON_UNSPECIFIED = 0;
    */
@@ -1957,8 +1952,8 @@ export enum GapReason {
   TRIMMED = 1,
 
   /**
-   * The position belongs to another numbering: the stream was closed and
-   * reopened, or the store lost commits.
+   * The position belongs to a different epoch: the stream was closed and reopened, or
+   * the store lost commits.
    *
    * @generated from enum value: GAP_REASON_EPOCH_CHANGED = 2;
    */
@@ -1972,9 +1967,9 @@ export enum GapReason {
   AHEAD = 3,
 
   /**
-   * Ephemeral frames may have been missed here: the server did not hear of new
-   * frames for a while. No durable frame was missed, and the position stays.
-   * Only subscriptions of streams that have carried ephemeral frames are told.
+   * Ephemeral frames may have been missed because the server temporarily stopped
+   * receiving announcements. No durable frame was lost and the position is unchanged.
+   * Sent only on streams that have carried ephemeral frames.
    *
    * @generated from enum value: GAP_REASON_EPHEMERAL_MAYBE_MISSED = 4;
    */
@@ -1988,38 +1983,42 @@ export const GapReasonSchema: GenEnum<GapReason> = /*@__PURE__*/
   enumDesc(file_fanfare_v1_fanfare, 1);
 
 /**
- * FanfareService publishes frames to streams and delivers them.
+ * FanfareService publishes frames to streams and delivers them to subscribers.
  *
- * A stream is named by a channel and a scope and is the unit of order, replay
- * and close. Names are compared byte by byte. A stream exists from its first
- * frame on; subscribing to one that does not exist yet is normal.
+ * A stream is identified by a channel and a scope, and is the unit of ordering and
+ * replay. Names are compared byte by byte. The first publish creates a stream, and
+ * clients may subscribe before it exists.
  *
- * A frame is durable, which is stored and has a position, or ephemeral, which is
- * neither: it reaches those who are subscribed, and no replay has it. Both are
- * published by the same calls. Ephemeral frames of a stream keep their order, and
- * none comes before a durable one that was committed before it. It comes before
- * those committed after it, too, except where a server had to read them from the
- * store: after an outage, during a replay, or because they are large.
+ * A durable frame is stored and has a position. An ephemeral frame has no position,
+ * reaches only current subscribers, and is never replayed. The same RPCs publish both
+ * kinds.
  *
- * Errors are canonical codes with a google.rpc.ErrorInfo (domain
- * "fanfare.dev", reason: a name of ErrorReason without its prefix), with
- * RetryInfo where retrying helps and BadRequest for fields outside their
- * limits.
+ * A stream's ephemeral frames are delivered in order, and never overtake an earlier
+ * durable frame. A later durable frame can overtake an ephemeral frame only if the
+ * server had to read it from the store: after an outage, during replay, or because it is
+ * large.
+ *
+ * Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
+ * (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
+ * BadRequest if a field is invalid.
  *
  * @generated from service fanfare.v1.FanfareService
  */
 export const FanfareService: GenService<{
   /**
-   * Publish stores one frame and announces it, in one transaction, and answers
-   * after the commit. An ephemeral frame is announced only.
+   * Publish stores and announces one frame in a single transaction, and returns after
+   * the commit. An ephemeral frame is announced but not stored.
    *
-   * INVALID_ARGUMENT: a field is outside its limit. ALREADY_EXISTS: the
-   * idempotency key was used for another content. ABORTED: the stream's head is
-   * not the expected one. FAILED_PRECONDITION, reason EPHEMERAL_UNAVAILABLE: the
-   * server takes durable frames only. RESOURCE_EXHAUSTED: a queue or the store's
-   * disk is full. UNAVAILABLE: the store is not available. In all these cases
-   * nothing was stored or announced. UNKNOWN, reason OUTCOME_UNKNOWN: it may have
-   * been.
+   * These errors guarantee that the frame was not published:
+   *   - INVALID_ARGUMENT: a field is invalid.
+   *   - ALREADY_EXISTS: the idempotency key was used with different content.
+   *   - ABORTED: the head does not match expected_sequence or expected_epoch.
+   *   - FAILED_PRECONDITION (EPHEMERAL_UNAVAILABLE): the server accepts only durable
+   *     frames.
+   *   - RESOURCE_EXHAUSTED: a queue or the store's disk is full.
+   *   - UNAVAILABLE: the store is unavailable.
+   *
+   * After UNKNOWN (OUTCOME_UNKNOWN), the frame may or may not have been published.
    *
    * @generated from rpc fanfare.v1.FanfareService.Publish
    */
@@ -2029,12 +2028,12 @@ export const FanfareService: GenService<{
     output: typeof PublishResponseSchema;
   },
   /**
-   * PublishBatch publishes many frames, of any streams, all or nothing, in one
-   * transaction. Frames of one stream keep their order in the request.
+   * PublishBatch publishes several frames atomically. The frames may belong to different
+   * streams; those of the same stream are published in request order.
    *
-   * Codes as for Publish; FAILED_PRECONDITION, reason PARTLY_DUPLICATE: some
-   * durable frames were published before and others were not. If all of them
-   * were, the batch's ephemeral frames are not announced again either.
+   * It returns the same errors as Publish, plus FAILED_PRECONDITION (PARTLY_DUPLICATE)
+   * if only some of the durable frames are duplicates. If all are duplicates, the batch
+   * counts as a retry and its ephemeral frames are skipped too.
    *
    * @generated from rpc fanfare.v1.FanfareService.PublishBatch
    */
@@ -2044,17 +2043,18 @@ export const FanfareService: GenService<{
     output: typeof PublishBatchResponseSchema;
   },
   /**
-   * PublishStream publishes many frames without waiting for each. Every request
-   * is answered by one response with the same number. Frames of one stream are
-   * published in the order of the requests; answers of different streams come in
-   * any order. An error of one frame is in its answer and ends nothing. When
-   * the client half-closes, the call ends OK after the last answer.
+   * PublishStream pipelines publishes. Each request gets one response with the same
+   * request_id. Frames of the same stream are published in request order; responses for
+   * different streams may arrive in any order. A rejected frame is reported in its
+   * response and does not end the call. After the client half-closes, the server sends
+   * the remaining responses and ends the call with OK.
    *
-   * UNAVAILABLE, reason DRAINING or MAX_STREAM_AGE: the server ends the call.
-   * What it had taken has been answered; of a request without an answer nothing
-   * was stored. RESOURCE_EXHAUSTED, reason LIMIT_REACHED: the server has as many
-   * streaming calls as it may. UNKNOWN, reason OUTCOME_UNKNOWN: the client did not
-   * take its answers; what was not answered may have been stored.
+   * Errors that end the call:
+   *   - UNAVAILABLE (DRAINING or MAX_STREAM_AGE): every accepted request has received
+   *     its response. Requests without a response were not published.
+   *   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
+   *   - UNKNOWN (OUTCOME_UNKNOWN): the client stopped reading responses. Requests
+   *     without a response may have been published.
    *
    * @generated from rpc fanfare.v1.FanfareService.PublishStream
    */
@@ -2064,30 +2064,30 @@ export const FanfareService: GenService<{
     output: typeof PublishStreamResponseSchema;
   },
   /**
-   * Subscribe delivers a stream: first what the backlog holds after the start,
-   * then frames as they commit, in order, each once. Ephemeral frames that commit
-   * during the replay come after it. The first response is
-   * always Subscribed; it is sent only when frames that commit from then on
-   * reach this subscription. The call goes on until the client cancels it, the
-   * stream is closed (Closed, then OK) or the server ends it (a status that
-   * says why; a client resumes with its last position).
+   * Subscribe replays a stream's backlog from the requested start, then delivers frames
+   * as they commit, in order and exactly once. Ephemeral frames that commit during
+   * replay are delivered after it.
    *
-   * Before it ends a call that could go on, the server sends Closing: when it is
-   * going away (reason DRAINING), or when the call is as old as the server lets
-   * one become (MAX_STREAM_AGE). A client that takes nothing at the moment gets
-   * the status alone. Wait for retry_in, then subscribe again after the last
-   * position, on any replica: exactly the rest of the durable frames follows.
+   * The first response is always Subscribed. Every frame committed after that reaches
+   * the subscription. The call lasts until the client cancels it, the stream is closed
+   * (Closed, then status OK), or the server ends it with an error status.
    *
-   * What is promised of ephemeral frames is promised within one call. Those
-   * published between the end of a call and the next one's Subscribed, which is a
-   * new subscription, are missed, and there is no Gap for them: whoever calls
-   * again knows it.
+   * When the server shuts down (DRAINING) or the call reaches its maximum age
+   * (MAX_STREAM_AGE), the server sends Closing before the status. A client that is not
+   * reading may get only the status. Wait for retry_in, then subscribe on any replica
+   * with `after` set to the last position received. No durable frame is lost or
+   * repeated.
    *
-   * INVALID_ARGUMENT: a field is outside its limit. UNAVAILABLE: the listener
-   * or the store is not available, or one of the two reasons above.
-   * RESOURCE_EXHAUSTED, reason SLOW_SUBSCRIBER: frames waited and none was
-   * taken for too long, or so many came that ephemeral ones had to be dropped;
-   * reason LIMIT_REACHED: the server has as many streaming calls as it may.
+   * The guarantees for ephemeral frames apply within a single call. Ephemeral frames
+   * published between two calls are missed, and no Gap reports them.
+   *
+   * Errors:
+   *   - INVALID_ARGUMENT: a field is invalid.
+   *   - UNAVAILABLE: the listener or the store is unavailable, or the reason is DRAINING
+   *     or MAX_STREAM_AGE.
+   *   - RESOURCE_EXHAUSTED (SLOW_SUBSCRIBER): the client stopped reading, or fell so far
+   *     behind that ephemeral frames were dropped.
+   *   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
    *
    * @generated from rpc fanfare.v1.FanfareService.Subscribe
    */
@@ -2097,25 +2097,25 @@ export const FanfareService: GenService<{
     output: typeof SubscribeResponseSchema;
   },
   /**
-   * Session carries many subscriptions in one call, for edges and hubs. Each has
-   * what Subscribe promises, and a number that the client chose. A frame that
-   * several of them get at once is sent once, with all their numbers. What ends a
-   * subscription, an error included, ends nothing else: Ended says so.
+   * Session multiplexes many subscriptions over one call, for edge servers and host
+   * hubs. Each subscription has a client-chosen ID and the same guarantees as Subscribe.
+   * A frame for several subscriptions is sent once, with all their IDs. A failed
+   * subscription receives Ended and does not affect the others.
    *
-   * The server takes requests in order at any time, and sends notices before
-   * frames as far as the order within a subscription allows. A subscription whose
-   * client gives it no credit waits; its siblings go on. When the client
-   * half-closes, its subscriptions end and the call ends OK.
+   * The server processes requests in order. It sends notices ahead of frames where that
+   * preserves each subscription's order. A subscription without credit pauses while the
+   * others continue. When the client half-closes, all subscriptions end and the call
+   * ends with OK.
    *
-   * Before it ends a call that could go on, the server sends Closing without
-   * numbers, which is for all subscriptions: resume each with its last position.
+   * On shutdown or at the maximum age, the server sends one Closing for the entire
+   * session. Resume each subscription from its last position.
    *
-   * INVALID_ARGUMENT: a request is neither of the known ones, or its number is
-   * not one that it may have; nothing that was said before can be trusted then.
-   * UNAVAILABLE, reason DRAINING or MAX_STREAM_AGE: as for Subscribe.
-   * RESOURCE_EXHAUSTED, reason SLOW_SUBSCRIBER: the client took nothing of the
-   * call for too long; reason LIMIT_REACHED: the server has as many streaming
-   * calls as it may.
+   * Errors that end the call:
+   *   - INVALID_ARGUMENT: the request type is unknown, or the subscription ID is zero or
+   *     already in use. Client and server no longer agree on the session's state.
+   *   - UNAVAILABLE (DRAINING or MAX_STREAM_AGE): as for Subscribe.
+   *   - RESOURCE_EXHAUSTED (SLOW_SUBSCRIBER): the client stopped reading.
+   *   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
    *
    * @generated from rpc fanfare.v1.FanfareService.Session
    */
@@ -2125,8 +2125,9 @@ export const FanfareService: GenService<{
     output: typeof SessionResponseSchema;
   },
   /**
-   * ReadFrames returns a page of a stream's backlog without subscribing, at
-   * most 1 MiB of frames or one frame; ephemeral ones are never among them.
+   * ReadFrames returns one page of a stream's backlog without subscribing.
+   *
+   * A page holds up to 1 MiB of durable frames, or a single larger frame. Errors:
    * INVALID_ARGUMENT, UNAVAILABLE.
    *
    * @generated from rpc fanfare.v1.FanfareService.ReadFrames
@@ -2137,8 +2138,10 @@ export const FanfareService: GenService<{
     output: typeof ReadFramesResponseSchema;
   },
   /**
-   * GetStream describes one stream. NOT_FOUND, reason STREAM_NOT_FOUND: nothing
-   * was ever published to it, or it was removed after its retention.
+   * GetStream returns the state of one stream.
+   *
+   * It fails with NOT_FOUND (STREAM_NOT_FOUND) if the stream was never published to, or
+   * was deleted after its retention period.
    *
    * @generated from rpc fanfare.v1.FanfareService.GetStream
    */
@@ -2148,7 +2151,7 @@ export const FanfareService: GenService<{
     output: typeof GetStreamResponseSchema;
   },
   /**
-   * ListStreams lists streams in byte order of channel and scope, in pages.
+   * ListStreams returns one page of streams, sorted bytewise by channel and scope.
    *
    * @generated from rpc fanfare.v1.FanfareService.ListStreams
    */
@@ -2158,10 +2161,11 @@ export const FanfareService: GenService<{
     output: typeof ListStreamsResponseSchema;
   },
   /**
-   * CloseStream closes a stream: its subscribers get the frames before the
-   * close, then Closed, and end. The next publish starts a new numbering.
-   * Closing a stream that is closed or does not exist does nothing and is OK.
-   * ABORTED, reason EXPECTATION_FAILED: the stream has another epoch.
+   * CloseStream ends a stream. Subscribers receive the remaining frames and then Closed.
+   * The next publish reopens the stream with a new epoch.
+   *
+   * Closing a closed or nonexistent stream succeeds and has no effect. The call fails
+   * with ABORTED (EXPECTATION_FAILED) if the head does not match expected_epoch.
    *
    * @generated from rpc fanfare.v1.FanfareService.CloseStream
    */
@@ -2171,9 +2175,9 @@ export const FanfareService: GenService<{
     output: typeof CloseStreamResponseSchema;
   },
   /**
-   * GetPolicy returns what is set for a channel or a prefix, and what applies to
-   * its streams. It is no error if nothing is set. INVALID_ARGUMENT,
-   * UNAVAILABLE.
+   * GetPolicy returns the policy for a channel or prefix, and the effective limits.
+   *
+   * It succeeds even if no policy is set. Errors: INVALID_ARGUMENT, UNAVAILABLE.
    *
    * @generated from rpc fanfare.v1.FanfareService.GetPolicy
    */
@@ -2183,7 +2187,9 @@ export const FanfareService: GenService<{
     output: typeof GetPolicyResponseSchema;
   },
   /**
-   * ListPolicies returns all policies in byte order of channel. UNAVAILABLE.
+   * ListPolicies returns all policies, sorted bytewise by channel.
+   *
+   * Errors: UNAVAILABLE.
    *
    * @generated from rpc fanfare.v1.FanfareService.ListPolicies
    */
@@ -2193,12 +2199,16 @@ export const FanfareService: GenService<{
     output: typeof ListPoliciesResponseSchema;
   },
   /**
-   * SetPolicy replaces what is set for a channel or a prefix; a policy with no
-   * bound set removes it. It applies to existing streams at once: frames that may
-   * no longer be replayed are deleted after the grace, and deleted ones do not
-   * come back. INVALID_ARGUMENT: a field is outside its limit.
-   * RESOURCE_EXHAUSTED, reason LIMIT_REACHED: there are 1,000 policies.
-   * UNAVAILABLE.
+   * SetPolicy replaces the policy for a channel or prefix, or deletes it if no limit is
+   * set.
+   *
+   * The change applies to existing streams immediately. Frames outside the new limits
+   * are permanently deleted after a grace period.
+   *
+   * Errors:
+   *   - INVALID_ARGUMENT: a field is invalid.
+   *   - RESOURCE_EXHAUSTED (LIMIT_REACHED): 1,000 policies already exist.
+   *   - UNAVAILABLE: the store is unavailable.
    *
    * @generated from rpc fanfare.v1.FanfareService.SetPolicy
    */

@@ -1,0 +1,63 @@
+package service
+
+import (
+	"maps"
+
+	"google.golang.org/grpc/health/grpc_health_v1"
+	reflectionv1 "google.golang.org/grpc/reflection/grpc_reflection_v1"
+	reflectionv1alpha "google.golang.org/grpc/reflection/grpc_reflection_v1alpha"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
+)
+
+// Method holds the properties of an RPC that interceptors and the HTTP gateway need.
+type Method struct {
+	// Public is true if the RPC needs no token.
+	Public bool
+	// Streaming is true if the client, the server or both send a stream of messages.
+	Streaming bool
+	// Publishes is true if the RPC stores frames. A proxy that loses the connection during
+	// such a call must report OUTCOME_UNKNOWN, because a retry could store them twice.
+	Publishes bool
+	// GRPCOnly is true if the HTTP gateway must not expose the RPC.
+	GRPCOnly bool
+
+	// action is the permission that the token must grant on at least one stream. The
+	// handler checks the specific streams.
+	action auth.Action
+	// largeResponse marks a unary RPC whose small request can produce a large response.
+	// Each connection may have only a limited number of these responses unread.
+	largeResponse bool
+	// selfClosing marks a streaming RPC whose handler ends the call on drain and on token
+	// expiry. For other streaming RPCs, the closeOnDrainOrExpiry interceptor does so.
+	selfClosing bool
+}
+
+// methods describes every RPC that the server registers. Add new RPCs here: when
+// authentication is enabled, unlisted RPCs are denied.
+var methods = map[string]Method{
+	fanfarev1.FanfareService_Publish_FullMethodName:       {action: auth.Publish, Publishes: true},
+	fanfarev1.FanfareService_PublishBatch_FullMethodName:  {action: auth.Publish, Publishes: true},
+	fanfarev1.FanfareService_PublishStream_FullMethodName: {action: auth.Publish, Publishes: true, Streaming: true, selfClosing: true},
+	fanfarev1.FanfareService_Subscribe_FullMethodName:     {action: auth.Subscribe, Streaming: true, selfClosing: true},
+	fanfarev1.FanfareService_Session_FullMethodName:       {action: auth.Subscribe, Streaming: true, selfClosing: true},
+	fanfarev1.FanfareService_ReadFrames_FullMethodName:    {action: auth.Subscribe, largeResponse: true},
+	fanfarev1.FanfareService_GetStream_FullMethodName:     {action: auth.Subscribe},
+	fanfarev1.FanfareService_ListStreams_FullMethodName:   {action: auth.Subscribe, largeResponse: true},
+	fanfarev1.FanfareService_CloseStream_FullMethodName:   {action: auth.Admin},
+	fanfarev1.FanfareService_GetPolicy_FullMethodName:     {action: auth.Admin},
+	fanfarev1.FanfareService_ListPolicies_FullMethodName:  {action: auth.Admin, largeResponse: true},
+	fanfarev1.FanfareService_SetPolicy_FullMethodName:     {action: auth.Admin},
+
+	grpc_health_v1.Health_Check_FullMethodName: {Public: true},
+	grpc_health_v1.Health_List_FullMethodName:  {Public: true},
+	grpc_health_v1.Health_Watch_FullMethodName: {Public: true, Streaming: true},
+
+	reflectionv1.ServerReflection_ServerReflectionInfo_FullMethodName:      {action: auth.Admin, Streaming: true, GRPCOnly: true},
+	reflectionv1alpha.ServerReflection_ServerReflectionInfo_FullMethodName: {action: auth.Admin, Streaming: true, GRPCOnly: true},
+}
+
+// Methods returns every RPC that [Server.Register] registers, keyed by full method name
+// ("/fanfare.v1.FanfareService/Publish"). The caller may modify the map.
+func Methods() map[string]Method { return maps.Clone(methods) }
