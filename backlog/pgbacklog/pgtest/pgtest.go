@@ -1,3 +1,19 @@
+// Package pgtest runs real PostgreSQL servers (version 15 or later) for tests.
+//
+// Most tests need only [NewDatabase], an empty database on a server that the test
+// process shares. [Start] gives a test its own server to stop, crash or reconfigure,
+// and [Proxy] injects network faults. Tests that need a server skip under -short.
+//
+// Servers listen on a random loopback port, trust all connections and keep their data
+// in a temporary directory, which is removed even if the test process is killed. fsync
+// is off for tests and on for benchmarks. Crash tests remain valid without it, because
+// the kernel's page cache survives a PostgreSQL crash.
+//
+// Two environment variables are optional:
+//
+//   - FANFARE_TEST_POSTGRES_BIN is the directory of initdb and postgres. By default
+//     they are found through PATH, pg_config and common install locations.
+//   - FANFARE_TEST_DATABASE_URL makes NewDatabase use an existing server.
 package pgtest
 
 import (
@@ -10,105 +26,124 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgproto3"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// databaseURLVariable names the environment variable with the URL of a server
-// that tests may create databases on.
-const databaseURLVariable = "FANFARE_TEST_DATABASE_URL"
+const databaseURLEnv = "FANFARE_TEST_DATABASE_URL"
 
-// shared is the server of this process's tests.
-var shared struct {
-	// once guards the start; the other fields are written by it alone.
+// sharedServer is started on first use and stopped by Run.
+type sharedServer struct {
 	once   sync.Once
-	server *Server // nil if databaseURLVariable is set
-	url    string
+	server *Server
 	err    error
 }
 
-// Run runs m's tests, stops the shared server and returns the exit code:
+var testServer, benchmarkServer sharedServer
+
+// Run runs the tests, stops the shared servers and returns the exit code:
 //
 //	func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
 func Run(m *testing.M) int {
 	code := m.Run()
-	if shared.server == nil {
-		return code
-	}
-	if err := shared.server.remove(); err != nil {
-		fmt.Fprintln(os.Stderr, "pgtest:", err)
-		if code == 0 {
-			code = 1
+	for _, s := range []*Server{testServer.server, benchmarkServer.server} {
+		if s == nil {
+			continue
+		}
+		if err := s.remove(); err != nil {
+			fmt.Fprintln(os.Stderr, "pgtest:", err)
+			code = max(code, 1)
 		}
 	}
 	return code
 }
 
-// NewDatabase creates an empty database on the shared server and returns its
-// URL. Its notify channels are its own: notifications never leave a database.
-// It is dropped when t ends, whoever is connected.
+// isTest distinguishes tests from benchmarks and from benchmark tools that implement
+// testing.TB.
+func isTest(t testing.TB) bool {
+	_, benchmark := t.(*testing.B)
+	return testing.Testing() && !benchmark
+}
+
+// NewDatabase creates an empty database on the shared server and returns its URL.
+// Notifications and advisory locks are per database, so tests can run in parallel. The
+// database is dropped after t ends, even if sessions are still connected.
 func NewDatabase(t testing.TB) string {
 	t.Helper()
 	testenv.Integration(t)
-	shared.once.Do(startShared)
-	if shared.err != nil {
-		t.Fatal(shared.err)
+	if serverURL := os.Getenv(databaseURLEnv); serverURL != "" {
+		return newExternalDatabase(t, serverURL)
 	}
-	return newDatabase(t, shared.url)
+	shared := &benchmarkServer
+	if isTest(t) {
+		shared = &testServer
+	}
+	shared.once.Do(func() {
+		shared.server, shared.err = launch(append(defaultSettings(t), "max_connections=500"))
+	})
+	require.NoError(t, shared.err)
+	serverURL := shared.server.URL("postgres")
+	name := createDatabase(t, serverURL, fileCopy)
+	t.Cleanup(func() { require.NoError(t, dropInBackground(serverURL, name)) })
+	return shared.server.URL(name)
 }
 
-func startShared() {
-	if u := os.Getenv(databaseURLVariable); u != "" {
-		if !strings.HasPrefix(u, "postgres://") && !strings.HasPrefix(u, "postgresql://") {
-			shared.err = fmt.Errorf("%s must be a URL that begins with postgres://", databaseURLVariable)
-			return
-		}
-		shared.url = u
-		return
+func newExternalDatabase(t testing.TB, serverURL string) string {
+	t.Helper()
+	u, err := url.Parse(serverURL)
+	if err != nil || (u.Scheme != "postgres" && u.Scheme != "postgresql") {
+		t.Fatalf("%s must be a postgres:// URL", databaseURLEnv)
 	}
-	shared.server, shared.err = launch(nil)
-	if shared.err == nil {
-		shared.url = shared.server.URL("postgres")
-	}
+	name := createDatabase(t, serverURL, "")
+	t.Cleanup(func() {
+		// PostgreSQL waits only 5 s for sessions to exit, too short on a busy machine.
+		testenv.Eventually(t, "the test database to be dropped", func() bool {
+			err := execute(serverURL, "drop database if exists "+name+" with (force)")
+			if pgErr, ok := errors.AsType[*pgconn.PgError](err); ok && pgErr.Code == "55006" { // object_in_use
+				return false
+			}
+			require.NoError(t, err)
+			return true
+		})
+	})
+	u.Path = "/" + name
+	return u.String()
 }
 
-// newDatabase creates a database through a URL of another one of the server.
-func newDatabase(t testing.TB, serverURL string) string {
+// fileCopy makes CREATE DATABASE copy the template without writing it to the WAL.
+const fileCopy = "strategy file_copy"
+
+// createDatabase creates a database and returns its name. It copies template0, which
+// has no sessions that could block the copy.
+func createDatabase(t testing.TB, serverURL, options string) string {
 	t.Helper()
 	name := "fanfare_test_" + strings.ToLower(rand.Text()[:16])
-	// template0 has no sessions that could hold up the copy.
-	if err := execute(serverURL, "create database "+name+" template template0 encoding 'UTF8'"); err != nil {
-		t.Fatalf("create a test database: %v", err)
-	}
-	t.Cleanup(func() {
-		err := drop(serverURL, name)
-		var refused *pgconn.ConnectError
-		if err != nil && !errors.As(err, &refused) { // a test may leave its own server stopped
-			t.Errorf("drop the test database: %v", err)
-		}
-	})
-	return withDatabase(serverURL, name)
+	require.NoError(t, execute(serverURL, "create database "+name+" template template0 encoding 'UTF8' "+options))
+	return name
 }
 
-// drop ends what is connected to a database and drops it. PostgreSQL waits for the
-// ends for 5 seconds, which is too short on a busy machine.
-func drop(serverURL, name string) (err error) {
-	for range 6 {
-		err = execute(serverURL, "drop database if exists "+name+" with (force)")
-		var inUse *pgconn.PgError
-		if !errors.As(err, &inUse) || inUse.Code != "55006" {
-			return err
-		}
+// dropInBackground sends DROP DATABASE and disconnects, leaving the server to finish.
+// The statement waits for a checkpoint and for every other backend, including those
+// that a parallel test has stalled on purpose.
+func dropInBackground(serverURL, name string) error {
+	ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
+	defer cancel()
+	conn, err := pgconn.Connect(ctx, serverURL)
+	if err != nil {
+		return err
 	}
-	return err
+	defer conn.Close(ctx)
+	conn.Frontend().Send(&pgproto3.Query{String: "drop database if exists " + name + " with (force)"})
+	return conn.Frontend().Flush()
 }
 
 func execute(databaseURL, sql string) error {
-	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
 	defer cancel()
 	conn, err := pgx.Connect(ctx, databaseURL)
 	if err != nil {
@@ -119,11 +154,27 @@ func execute(databaseURL, sql string) error {
 	return err
 }
 
-func withDatabase(databaseURL, name string) string {
-	u, err := url.Parse(databaseURL)
-	if err != nil {
-		return databaseURL // pgx has parsed it before
-	}
-	u.Path = "/" + name
-	return u.String()
+// Dial opens a connection that is closed when t ends.
+func Dial(t testing.TB, url string) *pgx.Conn {
+	t.Helper()
+	conn, err := pgx.Connect(t.Context(), url)
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = conn.Close(context.Background()) })
+	return conn
+}
+
+// Exec executes a statement and fails the test on error.
+func Exec(t testing.TB, conn *pgx.Conn, sql string, args ...any) {
+	t.Helper()
+	_, err := conn.Exec(t.Context(), sql, args...)
+	require.NoError(t, err, sql)
+}
+
+// Query returns the result of a single-row, single-column query and fails the test on
+// error.
+func Query[T any](t testing.TB, conn *pgx.Conn, sql string, args ...any) T {
+	t.Helper()
+	var v T
+	require.NoError(t, conn.QueryRow(t.Context(), sql, args...).Scan(&v), sql)
+	return v
 }

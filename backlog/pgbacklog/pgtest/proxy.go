@@ -3,44 +3,47 @@ package pgtest
 import (
 	"bytes"
 	"fmt"
-	"io"
 	"net"
 	"net/url"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 )
 
-// Direction is a way through a proxy.
+// Direction selects one or both directions of traffic through a proxy.
 type Direction uint8
 
-// Directions; they combine with |.
+// Traffic directions.
 const (
 	ToServer Direction = 1 << iota
 	ToClient
 	BothWays = ToServer | ToClient
 )
 
-// ProxyServer is a TCP proxy that loses, delays and cuts what it carries. Its
-// methods may be called from any goroutine.
+// ProxyServer is a TCP proxy that injects network faults. It is safe for concurrent
+// use.
 type ProxyServer struct {
 	listener net.Listener
 	tasks    sync.WaitGroup
+
+	idleTimeout   atomic.Int64 // a time.Duration
+	bytesToClient atomic.Int64
 
 	// mu guards the fields below.
 	mu     sync.Mutex
 	target string
 	links  map[*link]struct{}
-	// changed is closed and replaced when held, closed or what links hold changes.
+	// changed is closed and replaced to wake goroutines blocked in awaitUnblocked.
 	changed chan struct{}
 	held    Direction
 	refuse  bool
 	delay   time.Duration
 	closed  bool
-	// trigger, if not nil, is what HoldReply waits for; triggered is then closed.
+	// trigger is the pending HoldReply pattern, or nil. triggered is closed on a match.
 	trigger   []byte
 	triggered chan struct{}
 }
@@ -49,16 +52,15 @@ type ProxyServer struct {
 type link struct {
 	client, server net.Conn
 	once           sync.Once
-	gone           chan struct{} // closed when both sides have been closed
-	// holdsReply is guarded by the proxy's mu: nothing goes to the client.
+	done           chan struct{} // closed when both sides have been closed
+	// holdsReply blocks traffic to the client. It is guarded by ProxyServer.mu.
 	holdsReply bool
-	// sent is the end of what went to the server, where a trigger may begin. Only
-	// the goroutine that carries bytes there uses it.
+	// sent keeps the last bytes sent to the server, so that a trigger can span reads.
 	sent []byte
 }
 
-// Proxy starts a proxy to target: HOST:PORT, or a URL of a PostgreSQL database.
-// It is gone when t ends.
+// Proxy starts a proxy to target, which is a PostgreSQL URL or the HOST:PORT of any
+// TCP server. The proxy stops when t ends.
 func Proxy(t testing.TB, target string) *ProxyServer {
 	t.Helper()
 	address, err := hostPort(target)
@@ -79,7 +81,7 @@ func hostPort(target string) (string, error) {
 	}
 	u, err := url.Parse(target)
 	if err != nil {
-		return "", fmt.Errorf("target of the proxy: %w", err)
+		return "", fmt.Errorf("parse proxy target: %w", err)
 	}
 	if u.Port() == "" {
 		return net.JoinHostPort(u.Hostname(), "5432"), nil
@@ -87,11 +89,11 @@ func hostPort(target string) (string, error) {
 	return u.Host, nil
 }
 
-// URL returns a PostgreSQL URL that leads through the proxy.
+// URL returns databaseURL with the proxy as its host.
 func (p *ProxyServer) URL(databaseURL string) string {
 	u, err := url.Parse(databaseURL)
 	if err != nil {
-		return databaseURL // refused by whoever connects
+		return databaseURL // connecting will report the error
 	}
 	u.Host = p.Addr()
 	return u.String()
@@ -100,8 +102,7 @@ func (p *ProxyServer) URL(databaseURL string) string {
 // Addr returns the proxy's HOST:PORT.
 func (p *ProxyServer) Addr() string { return p.listener.Addr().String() }
 
-// SetTarget makes new connections go to another target, as a changed DNS answer
-// does. Existing ones stay.
+// SetTarget redirects new connections, like a DNS change. Open ones are unaffected.
 func (p *ProxyServer) SetTarget(t testing.TB, target string) {
 	t.Helper()
 	address, err := hostPort(target)
@@ -111,42 +112,39 @@ func (p *ProxyServer) SetTarget(t testing.TB, target string) {
 	p.target = address
 }
 
-// Cut closes all connections, both ends, losing what is on its way. New ones
-// work.
+// Cut closes all open connections and discards data in flight. New ones still work.
 func (p *ProxyServer) Cut() { p.cut(false) }
 
-// Reset is Cut with TCP resets instead of orderly ends.
+// Reset is like Cut but sends TCP RST instead of FIN.
 func (p *ProxyServer) Reset() { p.cut(true) }
 
-// Refuse makes new connections end as soon as they begin, until Restore.
+// Refuse closes new connections immediately, until Restore.
 func (p *ProxyServer) Refuse() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.refuse = true
 }
 
-// Blackhole stops carrying bytes in directions, of existing and new
-// connections, and keeps all sockets open, until Restore. What is sent
-// meanwhile fills the buffers of the kernel and then blocks its sender.
+// Blackhole stops forwarding in the given directions on all connections, until
+// Restore. Sockets stay open, so a sender blocks once the kernel buffers are full.
 func (p *ProxyServer) Blackhole(directions Direction) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.held = directions
-	p.announceLocked()
+	p.wakeLocked()
 }
 
-// Delay holds every chunk of bytes back for d, until Restore.
+// Delay delays every forwarded chunk by d, until Restore.
 func (p *ProxyServer) Delay(d time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.delay = d
 }
 
-// HoldReply waits for a client that sends trigger. That reaches the server;
-// whatever the server sends on that connection from then on is held, as when a
-// commit is done and its answer is lost. It returns a channel that is closed when
-// trigger has come. Restore delivers what is held, or stops waiting; Cut and
-// Reset lose it. One trigger is waited for at a time.
+// HoldReply simulates a lost response. The next request that contains trigger reaches
+// the server, but all further responses on that connection are held. The returned
+// channel is closed when the trigger is seen. Restore delivers the held data; Cut and
+// Reset discard it. A second call replaces a pending trigger.
 func (p *ProxyServer) HoldReply(trigger string) <-chan struct{} {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -154,7 +152,7 @@ func (p *ProxyServer) HoldReply(trigger string) <-chan struct{} {
 	return p.triggered
 }
 
-// Restore ends every fault. What was held is delivered.
+// Restore undoes Refuse, Blackhole, Delay and HoldReply, and delivers held data.
 func (p *ProxyServer) Restore() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -162,17 +160,24 @@ func (p *ProxyServer) Restore() {
 	for l := range p.links {
 		l.holdsReply = false
 	}
-	p.announceLocked()
+	p.wakeLocked()
 }
 
-// Connections returns how many connections the proxy carries.
+// SetIdleTimeout closes connections on which the server has sent nothing for d, like a
+// load balancer. Call it before clients connect.
+func (p *ProxyServer) SetIdleTimeout(d time.Duration) { p.idleTimeout.Store(int64(d)) }
+
+// BytesToClient returns the total number of bytes forwarded to clients.
+func (p *ProxyServer) BytesToClient() int64 { return p.bytesToClient.Load() }
+
+// Connections returns the number of open connections.
 func (p *ProxyServer) Connections() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return len(p.links)
 }
 
-func (p *ProxyServer) announceLocked() {
+func (p *ProxyServer) wakeLocked() {
 	close(p.changed)
 	p.changed = make(chan struct{})
 }
@@ -181,7 +186,7 @@ func (p *ProxyServer) cut(reset bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for l := range p.links {
-		l.end(reset)
+		l.close(reset)
 	}
 }
 
@@ -189,7 +194,7 @@ func (p *ProxyServer) close() {
 	_ = p.listener.Close()
 	p.mu.Lock()
 	p.closed = true
-	p.announceLocked()
+	p.wakeLocked()
 	p.mu.Unlock()
 	p.Cut()
 	p.tasks.Wait()
@@ -201,12 +206,11 @@ func (p *ProxyServer) accept() {
 		if err != nil {
 			return // closed
 		}
-		p.tasks.Go(func() { p.carry(client) })
+		p.tasks.Go(func() { p.serve(client) })
 	}
 }
 
-// carry runs one connection.
-func (p *ProxyServer) carry(client net.Conn) {
+func (p *ProxyServer) serve(client net.Conn) {
 	defer client.Close()
 	target, ok := p.admit()
 	if !ok {
@@ -217,15 +221,15 @@ func (p *ProxyServer) carry(client net.Conn) {
 		return
 	}
 	defer server.Close()
-	l := &link{client: client, server: server, gone: make(chan struct{})}
+	l := &link{client: client, server: server, done: make(chan struct{})}
 	if !p.add(l) {
 		return
 	}
 	defer p.drop(l)
-	var ways sync.WaitGroup
-	ways.Go(func() { p.copy(l, server, client, ToServer) })
+	var wg sync.WaitGroup
+	wg.Go(func() { p.copy(l, server, client, ToServer) })
 	p.copy(l, client, server, ToClient)
-	ways.Wait()
+	wg.Wait()
 }
 
 func (p *ProxyServer) admit() (target string, ok bool) {
@@ -250,22 +254,27 @@ func (p *ProxyServer) drop(l *link) {
 	delete(p.links, l)
 }
 
-// copy carries bytes one way until either end closes, then ends both. An end is
-// held like bytes are: in a real network it is a packet, too.
-func (p *ProxyServer) copy(l *link, to io.Writer, from io.Reader, way Direction) {
-	defer l.end(false)
+// copy forwards one direction until either side closes, then closes both. A blackhole
+// also holds back the close, as a real network would drop the FIN.
+func (p *ProxyServer) copy(l *link, to, from net.Conn, direction Direction) {
+	defer l.close(false)
 	buffer := make([]byte, 32<<10)
 	for {
+		if idle := time.Duration(p.idleTimeout.Load()); idle > 0 && direction == ToClient {
+			_ = from.SetReadDeadline(time.Now().Add(idle))
+		}
 		n, err := from.Read(buffer)
-		if !p.pass(l, way) {
+		if !p.awaitUnblocked(l, direction) {
 			return
 		}
 		if n > 0 {
-			if way == ToServer {
-				p.lookForTrigger(l, buffer[:n])
+			if direction == ToServer {
+				p.matchTrigger(l, buffer[:n])
+			} else {
+				p.bytesToClient.Add(int64(n))
 			}
 			if _, err := to.Write(buffer[:n]); err != nil {
-				p.pass(l, BothWays&^way)
+				p.awaitUnblocked(l, BothWays&^direction)
 				return
 			}
 		}
@@ -275,15 +284,15 @@ func (p *ProxyServer) copy(l *link, to io.Writer, from io.Reader, way Direction)
 	}
 }
 
-// pass waits until bytes may go on; false means that the connection is over.
-func (p *ProxyServer) pass(l *link, way Direction) bool {
+// awaitUnblocked applies delays and holds. It returns false if the link has closed.
+func (p *ProxyServer) awaitUnblocked(l *link, direction Direction) bool {
 	p.mu.Lock()
 	delay := p.delay
 	p.mu.Unlock()
 	if delay > 0 {
 		select {
 		case <-time.After(delay):
-		case <-l.gone:
+		case <-l.done:
 			return false
 		}
 	}
@@ -297,20 +306,19 @@ func (p *ProxyServer) pass(l *link, way Direction) bool {
 		if closed {
 			return false
 		}
-		if held&way == 0 {
+		if held&direction == 0 {
 			return true
 		}
 		select {
 		case <-changed:
-		case <-l.gone:
+		case <-l.done:
 			return false
 		}
 	}
 }
 
-// lookForTrigger holds the replies of a connection on which the trigger, or the
-// rest of it, is about to go to the server.
-func (p *ProxyServer) lookForTrigger(l *link, chunk []byte) {
+// matchTrigger starts holding the link's responses if chunk completes the trigger.
+func (p *ProxyServer) matchTrigger(l *link, chunk []byte) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.trigger == nil {
@@ -326,9 +334,8 @@ func (p *ProxyServer) lookForTrigger(l *link, chunk []byte) {
 	l.sent = l.sent[max(0, len(l.sent)-len(p.trigger)+1):]
 }
 
-// end closes both sides, once; with reset, so that the peers see a connection
-// reset.
-func (l *link) end(reset bool) {
+// close closes both sides, with a TCP RST if reset is set.
+func (l *link) close(reset bool) {
 	l.once.Do(func() {
 		for _, c := range []net.Conn{l.client, l.server} {
 			if tcp, ok := c.(*net.TCPConn); ok && reset {
@@ -336,6 +343,6 @@ func (l *link) end(reset bool) {
 			}
 			_ = c.Close()
 		}
-		close(l.gone)
+		close(l.done)
 	})
 }

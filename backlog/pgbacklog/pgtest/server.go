@@ -1,49 +1,47 @@
 package pgtest
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
 	"testing"
 	"time"
 
-	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-const (
-	startTimeout = 60 * time.Second
-	stopTimeout  = 60 * time.Second
-)
-
-// settings of every server; those of Start come after them and win. Nothing
-// that makes commits faster than they are: tests of the committer rely on what
-// a flush does.
-var settings = []string{
-	"listen_addresses=127.0.0.1",
-	"unix_socket_directories=",
-	"max_connections=200",
-	"fsync=on",
-	"shared_buffers=64MB",
-	"log_line_prefix=%m [%p] %a ",
+func defaultSettings(t testing.TB) []string {
+	settings := []string{
+		"listen_addresses=127.0.0.1",
+		"unix_socket_directories=",
+		"max_connections=200",
+		"shared_buffers=64MB",
+		"log_line_prefix=%m [%p] %a ",
+	}
+	if isTest(t) {
+		settings = append(settings, "fsync=off", "wal_init_zero=off", "log_checkpoints=off")
+	}
+	return settings
 }
 
-// Server is a PostgreSQL server of a test's own. Its methods that change it are
-// for the test's goroutine.
+// Server is a PostgreSQL server owned by one test. Start and stop it only from that
+// test's goroutine.
 type Server struct {
 	t testing.TB // nil for the shared server
 
-	place   *place
+	dir     *workDir
 	port    int
 	process *exec.Cmd
 	exited  chan struct{} // closed when process has been reaped
@@ -53,8 +51,10 @@ type Server struct {
 // It is removed when t ends.
 func Start(t testing.TB, settings ...string) *Server {
 	t.Helper()
-	testenv.Integration(t)
-	s, err := launch(settings)
+	if isTest(t) {
+		testenv.Integration(t)
+	}
+	s, err := launch(append(defaultSettings(t), settings...))
 	require.NoError(t, err)
 	s.attach(t)
 	return s
@@ -75,23 +75,22 @@ func (s *Server) URL(database string) string {
 	return fmt.Sprintf("postgres://postgres@127.0.0.1:%d/%s?sslmode=disable", s.port, database)
 }
 
-// NewDatabase creates an empty database and returns its URL. It is dropped when
-// t ends, if the server runs then.
+// NewDatabase creates an empty database and returns its URL. The database lasts as
+// long as the server.
 func (s *Server) NewDatabase(t testing.TB) string {
 	t.Helper()
-	return newDatabase(t, s.URL("postgres"))
+	return s.URL(createDatabase(t, s.URL("postgres"), fileCopy))
 }
 
-// Stop stops the server and waits for its end. Modes are those of pg_ctl:
-// smart waits for all sessions to leave, fast ends them, immediate ends all
-// processes at once, so that the next start recovers from the log as after a
-// crash.
+// Stop shuts the server down and waits for it to exit. mode is a pg_ctl shutdown mode:
+// "smart" waits for clients to disconnect, "fast" terminates their sessions, and
+// "immediate" simulates a crash.
 func (s *Server) Stop(mode string) {
 	s.t.Helper()
 	require.NoError(s.t, s.stop(mode))
 }
 
-// Restart stops the server in a mode and starts it again.
+// Restart stops the server (see [Server.Stop]) and starts it again.
 func (s *Server) Restart(mode string) {
 	s.t.Helper()
 	s.Stop(mode)
@@ -107,11 +106,11 @@ func (s *Server) StartAgain() {
 // PID returns the process id of the postmaster.
 func (s *Server) PID() int { return s.process.Process.Pid }
 
-// Standby starts a hot standby of the server, which follows it from now on. It
-// is removed when the server's test ends.
+// Standby starts a streaming hot standby of s. It is removed when the test ends.
 func (s *Server) Standby(settings ...string) *Server {
 	s.t.Helper()
-	standby, err := s.standby(settings)
+	standby, err := newServer(s.baseBackup, slices.Concat(defaultSettings(s.t), settings,
+		[]string{fmt.Sprintf("primary_conninfo=host=127.0.0.1 port=%d user=postgres", s.port)}))
 	if err != nil {
 		s.t.Fatalf("start a standby: %v", err)
 	}
@@ -119,36 +118,27 @@ func (s *Server) Standby(settings ...string) *Server {
 	return standby
 }
 
-// launch makes and starts a server.
-func launch(own []string) (*Server, error) {
-	base, err := template()
-	if err != nil {
-		return nil, err
-	}
-	p, err := newPlace()
-	if err != nil {
-		return nil, err
-	}
-	if err := p.run("cp", "-R", base.data(), p.data()); err != nil {
-		return nil, errors.Join(err, p.remove())
-	}
-	return p.serve(own)
+func launch(settings []string) (*Server, error) {
+	return newServer((*workDir).initialize, settings)
 }
 
-// serve starts a server on the data directory of p; p is removed if it fails.
-func (p *place) serve(own []string) (*Server, error) {
-	port, err := freePort()
+// newServer starts a server on the data directory that populate creates.
+func newServer(populate func(*workDir) error, settings []string) (*Server, error) {
+	dir, err := newWorkDir()
 	if err != nil {
-		return nil, errors.Join(err, p.remove())
+		return nil, err
 	}
-	s := &Server{place: p, port: port}
-	if err := p.configure(append(append([]string{fmt.Sprintf("port=%d", port)}, settings...), own...)); err != nil {
-		return nil, errors.Join(err, p.remove())
+	s := &Server{dir: dir}
+	if err = populate(dir); err == nil {
+		s.port, err = freePort()
 	}
-	if err := p.watch(); err != nil {
-		return nil, errors.Join(err, p.remove())
+	if err == nil {
+		err = dir.configure(append(settings, fmt.Sprint("port=", s.port)))
 	}
-	if err := s.start(); err != nil {
+	if err == nil {
+		err = s.start()
+	}
+	if err != nil {
 		return nil, errors.Join(err, s.remove())
 	}
 	return s, nil
@@ -169,42 +159,41 @@ func (s *Server) running() bool {
 // start starts the postmaster and waits until it accepts connections.
 func (s *Server) start() error {
 	if s.running() {
-		return errors.New("the PostgreSQL server is running already")
+		return errors.New("postgres is already running")
 	}
-	log, err := os.OpenFile(s.place.log(), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
+	log, err := os.OpenFile(s.dir.log(), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err != nil {
 		return err
 	}
 	defer log.Close()
-	process := s.place.command(filepath.Join(s.place.bin, "postgres"), "-D", s.place.data())
+	process := s.dir.command(filepath.Join(s.dir.bin, "postgres"), "-D", s.dir.data())
 	process.Stdout, process.Stderr = log, log
 	if err := process.Start(); err != nil {
 		return fmt.Errorf("start postgres: %w", err)
 	}
 	exited := make(chan struct{})
 	go func() {
-		_ = process.Wait() // how it ended is in its log
+		_ = process.Wait() // the server log has the exit reason
 		close(exited)
 	}()
 	s.process, s.exited = process, exited
 	return s.awaitReady()
 }
 
-// awaitReady reads the status that the postmaster keeps for pg_ctl in the last
-// line of its pid file.
+// awaitReady polls the status line of postmaster.pid, as pg_ctl does.
 func (s *Server) awaitReady() error {
-	deadline := time.After(startTimeout)
+	deadline := time.After(testenv.Timeout)
 	tick := time.NewTicker(10 * time.Millisecond)
 	defer tick.Stop()
 	for {
 		select {
 		case <-tick.C:
 		case <-s.exited:
-			return fmt.Errorf("postgres ended while starting:\n%s", s.logTail())
+			return fmt.Errorf("postgres exited during startup:\n%s", s.logTail())
 		case <-deadline:
-			return fmt.Errorf("postgres was not ready within %s:\n%s", startTimeout, s.logTail())
+			return fmt.Errorf("postgres was not ready within %s:\n%s", testenv.Timeout, s.logTail())
 		}
-		lines := strings.Split(readFile(s.place.pidFile()), "\n")
+		lines := strings.Split(readFile(s.dir.pidFile()), "\n")
 		if len(lines) >= 8 && lines[0] == fmt.Sprint(s.PID()) && strings.TrimSpace(lines[7]) == "ready" {
 			return nil
 		}
@@ -218,7 +207,7 @@ func (s *Server) stop(mode string) error {
 	signals := map[string]syscall.Signal{"smart": syscall.SIGTERM, "fast": syscall.SIGINT, "immediate": syscall.SIGQUIT}
 	signal, ok := signals[mode]
 	if !ok {
-		return fmt.Errorf("stop mode %q is none of smart, fast, immediate", mode)
+		return fmt.Errorf("invalid stop mode %q: want smart, fast or immediate", mode)
 	}
 	if err := s.process.Process.Signal(signal); err != nil && !errors.Is(err, os.ErrProcessDone) {
 		return fmt.Errorf("stop postgres: %w", err)
@@ -226,19 +215,18 @@ func (s *Server) stop(mode string) error {
 	select {
 	case <-s.exited:
 		return nil
-	case <-time.After(stopTimeout):
-		return fmt.Errorf("postgres did not stop (%s) within %s:\n%s", mode, stopTimeout, s.logTail())
+	case <-time.After(testenv.Timeout):
+		return fmt.Errorf("postgres did not stop (%s) within %s:\n%s", mode, testenv.Timeout, s.logTail())
 	}
 }
 
-// remove ends the server and removes its files.
 func (s *Server) remove() error {
 	err := s.stop("immediate")
-	return errors.Join(err, s.place.remove())
+	return errors.Join(err, s.dir.remove())
 }
 
 func (s *Server) logTail() string {
-	log := readFile(s.place.log())
+	log := readFile(s.dir.log())
 	const limit = 4000
 	if len(log) > limit {
 		log = "…" + log[len(log)-limit:]
@@ -246,70 +234,49 @@ func (s *Server) logTail() string {
 	return log
 }
 
-// standby copies the server's files as a base backup does.
-func (s *Server) standby(own []string) (*Server, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
-	defer cancel()
-	conn, err := pgx.Connect(ctx, s.URL("postgres"))
-	if err != nil {
-		return nil, err
+// baseBackup copies the running server's data into dir and marks it as a standby.
+func (s *Server) baseBackup(dir *workDir) error {
+	conn := Dial(s.t, s.URL("postgres"))
+	defer conn.Close(context.Background())
+	Exec(s.t, conn, "select pg_backup_start('pgtest', true)")
+	if err := copyDataDir(s.dir.data(), dir.data(), dir.owner); err != nil {
+		return err
 	}
-	defer conn.Close(ctx)
-	p, err := newPlace()
-	if err != nil {
-		return nil, err
-	}
-	if err := s.backUp(ctx, conn, p); err != nil {
-		return nil, errors.Join(err, p.remove())
-	}
-	primary := fmt.Sprintf("primary_conninfo=host=127.0.0.1 port=%d user=postgres", s.port)
-	return p.serve(append([]string{primary, "hot_standby=on"}, own...))
+	label := Query[string](s.t, conn, "select labelfile from pg_backup_stop(false)")
+	return errors.Join(dir.write("backup_label", label), dir.write("standby.signal", ""))
 }
 
-func (s *Server) backUp(ctx context.Context, conn *pgx.Conn, p *place) error {
-	if _, err := conn.Exec(ctx, "select pg_backup_start('pgtest', true)"); err != nil {
-		return err
-	}
-	if err := p.run("cp", "-R", s.place.data(), p.data()); err != nil {
-		return err
-	}
-	var label string
-	if err := conn.QueryRow(ctx, "select labelfile from pg_backup_stop(false)").Scan(&label); err != nil {
-		return err
-	}
-	if err := os.Remove(p.pidFile()); err != nil {
-		return err
-	}
-	if err := p.write("backup_label", label); err != nil {
-		return err
-	}
-	return p.write("standby.signal", "")
-}
-
-// template returns the place of a data directory that servers copy: initdb
-// takes seconds.
-var template = sync.OnceValues(func() (*place, error) {
-	p, err := newPlace()
-	if err != nil {
-		return nil, err
-	}
-	// The watchdog alone removes it, at the end of the process.
-	if err := p.watch(); err != nil {
-		return nil, errors.Join(err, p.remove())
-	}
-	// Unsynced files are safe: they only have to outlive the process.
-	err = p.run(filepath.Join(p.bin, "initdb"), "-D", p.data(), "-U", "postgres", "--auth=trust",
-		"--encoding=UTF8", "--locale=C", "--no-sync", "--no-instructions")
-	if err != nil {
-		return nil, errors.Join(err, p.remove())
-	}
-	return p, nil
-})
-
+// readFile returns "" if the file does not exist yet.
 func readFile(path string) string {
-	content, err := os.ReadFile(path)
-	if err != nil {
-		return "" // not written yet
+	content, _ := os.ReadFile(path)
+	return strings.TrimRight(string(content), "\n")
+}
+
+// firstEphemeralPort is the start of Linux's ephemeral port range. Other systems start
+// at 49152.
+const firstEphemeralPort = 32768
+
+var usedPorts sync.Map
+
+// FreeAddress returns an unused loopback address for a server that must know its address
+// in advance or restart on it. The port is below the ephemeral range, so the kernel
+// cannot assign it to another socket in the meantime. No port is returned twice.
+func FreeAddress(t testing.TB) string {
+	t.Helper()
+	port, err := freePort()
+	require.NoError(t, err)
+	return fmt.Sprint("127.0.0.1:", port)
+}
+
+func freePort() (int, error) {
+	for range 1000 {
+		port := 10_000 + rand.IntN(firstEphemeralPort-10_000)
+		if _, used := usedPorts.LoadOrStore(port, true); used {
+			continue
+		}
+		if l, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", port)); err == nil {
+			return port, l.Close()
+		}
 	}
-	return string(bytes.TrimRight(content, "\n"))
+	return 0, errors.New("no free loopback port")
 }
