@@ -20,7 +20,7 @@ type edgeOptions struct {
 }
 
 func (p *program) edgeCommand() *cobra.Command {
-	o := edgeOptions{web: webOptions{timeouts: p.webTimeouts}}
+	var o edgeOptions
 	cmd := &cobra.Command{
 		Use:   "edge",
 		Short: "Serve event streams to browsers, in front of servers",

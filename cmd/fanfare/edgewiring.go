@@ -14,8 +14,6 @@ import (
 	_ "google.golang.org/grpc/health" // has connections know which servers are ready
 
 	"github.com/fanfare-io/fanfare/clientlib"
-	"github.com/fanfare-io/fanfare/clientlib/sse"
-	"github.com/fanfare-io/fanfare/service/gateway/transcode"
 	"github.com/fanfare-io/fanfare/service/replica"
 )
 
@@ -37,30 +35,24 @@ func (p *program) edge(ctx context.Context, o *edgeOptions, logger *slog.Logger)
 	}
 	parts.OnStop(func() { _ = conn.Close() })
 	health := newEdgeHealth(conn)
-	waiting := notReady(health.handler(nil), o.web.events(logger), transcode.Problem{Reason: reasonNoServer, Message: "the edge begins"})
-	web, err := o.web.startWeb(ctx, parts, waiting, o.web.ownHost(o.authenticates(), o.remote), logger)
+	web, err := o.web.startWeb(ctx, parts, verifier, health.handler(nil), "NOT_LISTENING", o.web.ownHost(o.authenticates(), o.remote), logger)
 	if err != nil {
 		return err
 	}
 	warnOfOthers(web.lis.Addr(), o.authenticates(), "see everything", logger)
 	client := clientlib.New(conn, append(o.identity(), clientlib.WithSession(), clientlib.WithLogger(logger))...)
-	access := &webAccess{verifier: verifier, cookie: o.web.cookie, signer: o.web.signer}
-	config := o.web.events(logger)
-	config.Authorize, config.Begin, config.MaxConnections = access.authorize, web.hold, web.places.limit
-	events := sse.New(client, config)
+	web.AttachEdge(client, health.handler(web.Stats))
 	parts.OnStop(func() {
-		events.Close()
+		web.Detach()
 		_ = client.Close()
 	})
-	routes := &webRoutes{health: health.handler(events.Stats), events: events, access: access, origins: o.web.allowedOrigins}
-	web.answer(routes.handler())
 	parts.Start("servers", func(ctx context.Context) error { return health.watch(ctx, logger) })
 	parts.Start("token", func(ctx context.Context) error { return health.watchToken(ctx, &o.token, logger) })
 	unanswered := time.After(time.Second)
 	for connected := false; !connected; {
 		select {
 		case <-health.connected:
-			fmt.Fprintf(p.stdout, "event streams of %s\nhealth on %s\nserving on %s\n", strings.Join(o.servers, ", "), web.url("/healthz"), web.url(streamsPath))
+			fmt.Fprintf(p.stdout, "event streams of %s\nhealth on %s\nserving on %s\n", strings.Join(o.servers, ", "), web.url("/healthz"), web.url("/v1/streams"))
 			connected = true
 		case <-unanswered:
 			logger.Warn("waiting for a server that is ready; browsers are told to come again", "servers", o.servers)
@@ -70,10 +62,10 @@ func (p *program) edge(ctx context.Context, o *edgeOptions, logger *slog.Logger)
 			return err
 		}
 	}
-	return o.serveUntil(ctx, parts, health, events, logger)
+	return o.serveUntil(ctx, parts, health, web, logger)
 }
 
-func (o *edgeOptions) serveUntil(ctx context.Context, parts *replica.Lifecycle, health *edgeHealth, events *sse.Handler, logger *slog.Logger) error {
+func (o *edgeOptions) serveUntil(ctx context.Context, parts *replica.Lifecycle, health *edgeHealth, web *webServer, logger *slog.Logger) error {
 	select {
 	case <-ctx.Done():
 	case err := <-parts.Failed():
@@ -87,9 +79,7 @@ func (o *edgeOptions) serveUntil(ctx context.Context, parts *replica.Lifecycle, 
 	case err := <-parts.Failed():
 		return err
 	}
-	ending, cancel := context.WithTimeout(context.WithoutCancel(ctx), eventsGrace)
-	defer cancel()
-	events.Drain(ending)
+	web.Drain(context.WithoutCancel(ctx))
 	return nil
 }
 

@@ -7,13 +7,11 @@ import (
 	"maps"
 	"net"
 	"net/http"
-	"net/http/httptest"
 	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -193,66 +191,4 @@ func TestNoHTTP(t *testing.T) {
 		t.Errorf("printed %q", out)
 	}
 	mustRun(t, "", "health", "--server", s.address)
-}
-
-// A client that asks nothing does not hold up the end.
-func TestSilentHTTPClient(t *testing.T) {
-	s := startEmbedded(t)
-	address := strings.TrimSuffix(strings.TrimPrefix(healthURL(t, s.stdout), "http://"), "/healthz")
-	conn, err := net.Dial("tcp", address)
-	require.NoError(t, err)
-	defer conn.Close()
-	_, err = io.WriteString(conn, "GET /healthz HTTP/1.1\r\n")
-	require.NoError(t, err)
-	began := time.Now()
-	s.interrupt()
-	if code := s.end(); code != exitOK || time.Since(began) > patience/2 {
-		t.Errorf("exit code %d after %s", code, time.Since(began))
-	}
-}
-
-// Symptom: serve --grpc 0.0.0.0:7420 --insecure-allow-remote left HTTP where it is by
-// default, at 127.0.0.1:7480, and open to every page that a browser of the host shows
-// (DNS rebinding): the flag lifted the check of the name for an address that nobody chose.
-func TestAllowingOtherHostsOpensNoAddressThatNobodyChose(t *testing.T) {
-	t.Parallel()
-	for _, c := range []struct {
-		args          []string
-		authenticates bool
-		own           bool
-	}{
-		{nil, false, true},
-		{[]string{"--insecure-allow-remote"}, false, true},
-		{[]string{"--insecure-allow-remote", "--http", "127.0.0.1:7480"}, false, false},
-		{[]string{"--http", "127.0.0.1:7480"}, false, true},
-		{nil, true, false},
-	} {
-		for _, name := range []string{"serve", "edge"} {
-			cmd, _, err := newProgram(nil, nil, nil, nil).rootCommand().Find([]string{name})
-			require.NoError(t, err)
-			require.NoError(t, cmd.ParseFlags(c.args))
-			o := webOptions{maxConnections: 1, retry: time.Second}
-			require.NoError(t, o.check(cmd, c.authenticates))
-			remote, err := cmd.Flags().GetBool("insecure-allow-remote")
-			require.NoError(t, err)
-			if own := o.ownHost(c.authenticates, remote); own != c.own {
-				t.Errorf("%s %q, authentication %t: for this host only is %t", name, c.args, c.authenticates, own)
-			}
-		}
-	}
-}
-
-// Symptom: below another path, as a proxy may serve a server, its first page led to the
-// proxy's own /console/.
-func TestConsoleIsNamedByARelativePath(t *testing.T) {
-	t.Parallel()
-	w := httptest.NewRecorder()
-	redirectToConsole(w, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", http.NoBody))
-	if location := w.Header().Get("Location"); w.Code != http.StatusFound || location != "console/" {
-		t.Errorf("status %d, Location %q", w.Code, location)
-	}
-	s := startEmbedded(t)
-	if p := get(t, siteURL(t, s.stdout)+"/"); p.status != http.StatusOK || !strings.Contains(p.body, "<html") {
-		t.Errorf("status %d, %.200s", p.status, p.body)
-	}
 }

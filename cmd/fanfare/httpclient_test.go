@@ -5,10 +5,8 @@ import (
 	"context"
 	"encoding/base64"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"strings"
 	"sync"
@@ -17,8 +15,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 	gosse "github.com/tmaxmax/go-sse"
-
-	"github.com/fanfare-io/fanfare/service/gateway/transcode"
 )
 
 // siteURL is where a server says that it serves HTTP.
@@ -53,25 +49,6 @@ func publishJSON(channel, scope, payload string) string {
 		"channel": channel, "scope": scope, "payload": base64.StdEncoding.EncodeToString([]byte(payload)),
 	}})
 	return string(text)
-}
-
-// problem is what a page says is wrong.
-func (p page) problem(t *testing.T) transcode.Problem {
-	t.Helper()
-	var problem transcode.Problem
-	if err := json.Unmarshal([]byte(p.body), &problem); err != nil || problem.Code == "" {
-		t.Errorf("status %d: %q is no problem in JSON: %v", p.status, p.body, err)
-	}
-	return problem
-}
-
-// unencryptedHTTP2 is a client that speaks HTTP/2 without TLS.
-func unencryptedHTTP2(t *testing.T) *http.Client {
-	var protocols http.Protocols
-	protocols.SetUnencryptedHTTP2(true)
-	transport := &http.Transport{Protocols: &protocols}
-	t.Cleanup(transport.CloseIdleConnections)
-	return &http.Client{Transport: transport}
 }
 
 // browserTab is an EventSource that does not come back by itself.
@@ -187,24 +164,4 @@ func publishNumbers(t testing.TB, address, channel, scope string, from, below in
 		fmt.Fprintln(&lines, i)
 	}
 	mustRun(t, lines.String(), "publish", channel, scope, "--lines", "--server", address)
-}
-
-// dialSite opens a connection to the HTTP port.
-func dialSite(t testing.TB, site string) net.Conn {
-	t.Helper()
-	conn, err := net.Dial("tcp", strings.TrimPrefix(site, "http://"))
-	require.NoError(t, err)
-	t.Cleanup(func() { conn.Close() })
-	return conn
-}
-
-// cut waits until the other side has closed a connection, and returns what it had sent.
-func cut(t testing.TB, conn net.Conn) string {
-	t.Helper()
-	require.NoError(t, conn.SetReadDeadline(time.Now().Add(patience)))
-	said, err := io.ReadAll(conn)
-	if timeout := net.Error(nil); errors.As(err, &timeout) && timeout.Timeout() {
-		t.Errorf("the connection was not cut within %s; it said %.300q", patience, said)
-	}
-	return string(said)
 }

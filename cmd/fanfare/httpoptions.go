@@ -2,7 +2,10 @@ package main
 
 import (
 	"bytes"
+	"context"
+	"errors"
 	"log/slog"
+	"net"
 	"net/http"
 	"net/url"
 	"strings"
@@ -11,6 +14,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/fanfare-io/fanfare/clientlib/sse"
+	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/gateway"
+	"github.com/fanfare-io/fanfare/service/replica"
 )
 
 const (
@@ -35,8 +41,6 @@ type webOptions struct {
 	cookie         string
 	signingKeys    []string
 	retry          time.Duration
-	// timeouts are no flags: they are the program's.
-	timeouts webTimeouts
 
 	// signer is made by check; nil without keys.
 	signer *sse.Signer
@@ -80,9 +84,27 @@ func (o *webOptions) check(cmd *cobra.Command, tokens bool) error {
 	return o.readKeys()
 }
 
-// events is how event streams are served, as far as the flags say.
-func (o *webOptions) events(logger *slog.Logger) sse.Config {
-	return sse.Config{AllowedOrigins: o.allowedOrigins, Retry: o.retry, Logger: logger}
+type webServer struct {
+	*gateway.Gateway
+	lis net.Listener
+}
+
+func (o *webOptions) startWeb(ctx context.Context, parts *replica.Lifecycle, verifier *auth.Verifier, health http.Handler, reason string, own bool, logger *slog.Logger) (*webServer, error) {
+	if o.http == httpOff {
+		return nil, nil
+	}
+	lis, err := listen(ctx, "http", o.http, logger)
+	if inUse := (*portInUseError)(nil); errors.As(err, &inUse) && !o.setHTTP && !o.required {
+		logger.Warn("nothing is served over HTTP: its port is in use; choose another one with --http", "address", o.http)
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	w := &webServer{gateway.New(lis, gateway.Config{MaxConnections: o.connections(logger), AllowedOrigins: o.allowedOrigins, LoopbackOnly: own, Verifier: verifier, Cookie: o.cookie, Signer: o.signer, Retry: o.retry, Logger: logger}), lis}
+	w.SetUnavailable(health, reason, "server is starting")
+	parts.Start("http", w.Run)
+	return w, nil
 }
 
 func checkOrigin(origin string) error {
@@ -134,4 +156,19 @@ func (o *webOptions) connections(logger *slog.Logger) int {
 	tell("fewer connections over HTTP than --http-max-connections: the system allows too few open files (ulimit -n)",
 		"connections", bound, "open_files", files)
 	return bound
+}
+
+// ownHost reports whether a listener on loopback is for this host only. remote, which
+// opens the server to others, speaks of addresses that were chosen: one that nobody chose
+// was not meant to be opened, to browsers' foreign pages least of all.
+func (o *webOptions) ownHost(authenticates, remote bool) bool {
+	return !authenticates && !(remote && o.setHTTP)
+}
+
+// url is where a path is served, for people.
+func (w *webServer) url(path string) string {
+	if address := w.lis.Addr(); address.Network() == "unix" {
+		return addressText(address) + ", " + path
+	}
+	return "http://" + w.lis.Addr().String() + path
 }

@@ -69,12 +69,10 @@ type program struct {
 	// noColor is true if NO_COLOR is set (no-color.org); term is TERM.
 	noColor bool
 	term    string
-	// webTimeouts are those of what is served over HTTP.
-	webTimeouts webTimeouts
 }
 
 func newProgram(env []string, stdin io.Reader, stdout, stderr io.Writer) *program {
-	p := &program{env: parseEnvironment(env), stdin: stdin, stdout: stdout, stderr: stderr, webTimeouts: usualWebTimeouts()}
+	p := &program{env: parseEnvironment(env), stdin: stdin, stdout: stdout, stderr: stderr}
 	for _, entry := range env {
 		switch name, value, _ := strings.Cut(entry, "="); name {
 		case "NO_COLOR":

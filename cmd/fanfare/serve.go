@@ -56,7 +56,7 @@ const (
 )
 
 func (p *program) serveCommand() *cobra.Command {
-	o := serveOptions{web: webOptions{timeouts: p.webTimeouts}}
+	var o serveOptions
 	cmd := &cobra.Command{
 		Use:   "serve",
 		Short: "Serve publishers and subscribers",

@@ -15,6 +15,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/service"
+	"github.com/fanfare-io/fanfare/service/gateway"
 	"github.com/fanfare-io/fanfare/service/hub"
 	"github.com/fanfare-io/fanfare/service/replica"
 )
@@ -51,7 +52,7 @@ func (p *program) serveWith(ctx context.Context, o *serveOptions, parts *replica
 		return err
 	}
 	parts.OnStop(func() { _ = lis.Close() })
-	web, err := o.web.startWeb(ctx, parts, o.waitingPage(logger), o.web.ownHost(o.auth.configured(), o.remote), logger)
+	web, err := o.web.startWeb(ctx, parts, verifier, service.New(struct{ backlog.Store }{}, nil, struct{ hub.Bus }{}, o.serviceConfig(logger)).HTTPHandler(), "STORE_UNAVAILABLE", o.web.ownHost(o.auth.configured(), o.remote), logger)
 	if err != nil {
 		return err
 	}
@@ -68,14 +69,15 @@ func (p *program) serveWith(ctx context.Context, o *serveOptions, parts *replica
 	config := o.serviceConfig(logger)
 	config.Verifier = verifier
 	server := parts.StartServer(store, o.hubConfig(logger), config)
-	var over *site
+	g := grpc.NewServer(server.ServerOptions()...)
+	server.Register(g)
 	if web != nil {
-		if over, err = o.openSite(web, server, verifier, store.MaxFrameBytes, logger); err != nil {
+		if err := web.AttachServer(gateway.Backend{Service: server, Serve: func(l net.Listener) { go g.Serve(l) }, MaxFrameBytes: store.MaxFrameBytes, MaxRelays: max(1, min(o.maxSubscriptions, o.maxSessionSubscriptions)/2)}); err != nil {
 			return err
 		}
-		parts.OnStop(func() { over.close(server.HTTPHandler()) })
+		parts.OnStop(web.Detach)
 	}
-	return p.serveUntil(ctx, server, lis, over, o.drainDelay, parts, o.banner(lis, web), logger)
+	return p.serveUntil(ctx, server, g, lis, web, o.drainDelay, parts, o.banner(lis, web), logger)
 }
 
 // unlessEnding returns the error of opening a store, or nil if ctx has ended: a
@@ -124,10 +126,7 @@ func (o *serveOptions) awaitPostgreSQL(ctx context.Context, lis socket, logger *
 
 // serveUntil serves until ctx ends, which drains the server, or a part fails. It
 // prints the banner when the server is ready.
-func (p *program) serveUntil(ctx context.Context, server *service.Server, lis net.Listener, over *site, delay time.Duration, parts *replica.Lifecycle, banner string, logger *slog.Logger) error {
-	g := grpc.NewServer(server.ServerOptions()...)
-	server.Register(g)
-	over.serveInside(g)
+func (p *program) serveUntil(ctx context.Context, server *service.Server, g *grpc.Server, lis net.Listener, web *webServer, delay time.Duration, parts *replica.Lifecycle, banner string, logger *slog.Logger) error {
 	serving := make(chan error, 1)
 	go func() { serving <- g.Serve(lis) }()
 	watchCtx, cancel := context.WithCancel(ctx)
@@ -146,7 +145,10 @@ func (p *program) serveUntil(ctx context.Context, server *service.Server, lis ne
 			told := make(chan struct{})
 			go func() {
 				defer close(told)
-				over.drain(context.WithoutCancel(ctx), delay)
+				if web != nil {
+					time.Sleep(delay)
+					web.Drain(context.WithoutCancel(ctx))
+				}
 			}()
 			err := server.Drain(context.WithoutCancel(ctx), g)
 			<-told

@@ -1,4 +1,4 @@
-package service
+package gateway
 
 import (
 	"net"
@@ -8,7 +8,7 @@ import (
 	"strings"
 )
 
-// LoopbackOnly refuses, with 403, requests that a web page on another host may
+// loopbackOnly refuses, with 403, requests that a web page on another host may
 // have caused, for servers that are bound to loopback because they have no
 // authentication. A page whose name was made to lead to 127.0.0.1 (DNS rebinding)
 // is of the same origin as what it reads; only the Host header tells.
@@ -16,7 +16,7 @@ import (
 // Host must be localhost or a loopback address, with or without a port, or be
 // missing, as in HTTP/1.0, which no browser speaks. Origin, if there is one, must
 // be of such a host, or one for which allowed, unless it is nil, returns true.
-func LoopbackOnly(next http.Handler, allowed func(origin string) bool) http.Handler {
+func loopbackOnly(next http.Handler, allowed func(origin string) bool) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Host != "" && !isLoopback(r.Host) {
 			http.Error(w, "this server is for its own machine: Host must be localhost or a loopback address", http.StatusForbidden)

@@ -1,34 +1,24 @@
-package main
+package gateway
 
 import (
 	"encoding/json"
-	"log/slog"
 	"net/http"
 
 	"connectrpc.com/connect"
 
-	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
-	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/gateway/transcode"
-	"github.com/fanfare-io/fanfare/service/hub"
 )
 
 // Reasons, as JSON tells them, why a server does nothing yet or any more. Each says that
 // nothing was published.
 const (
-	reasonNoStore   = "STORE_UNAVAILABLE"
-	reasonNoServer  = "NOT_LISTENING"
-	reasonServerEnd = "DRAINING"
+	reasonNoStore      = "STORE_UNAVAILABLE"
+	reasonTokenExpired = "TOKEN_EXPIRED"
+	reasonServerEnd    = "DRAINING"
 )
 
 const messageServerEnd = "the server ends"
-
-// waitingPage is what is served over HTTP before there is a store.
-func (o *serveOptions) waitingPage(logger *slog.Logger) http.Handler {
-	health := service.New(absentStore{}, nil, absentBus{}, o.serviceConfig(logger)).HTTPHandler()
-	return notReady(health, o.web.events(logger), transcode.Problem{Reason: reasonNoStore, Message: "the server waits for its database"})
-}
 
 // notReady has the health pages, and says of everything else that it is not there at
 // the moment, and why. Pages of the origins that events allows may read that: to them an
@@ -56,10 +46,3 @@ func notReady(health http.Handler, events sse.Config, why transcode.Problem) htt
 	})))
 	return mux
 }
-
-// absentStore and absentBus stand for those that are not there yet. The health
-// page asks nothing of them, as nobody runs the server that it is of.
-type (
-	absentStore struct{ backlog.Store }
-	absentBus   struct{ hub.Bus }
-)

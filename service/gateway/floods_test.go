@@ -1,4 +1,4 @@
-package main
+package gateway
 
 import (
 	"context"
@@ -27,10 +27,9 @@ const (
 // answered, and a browser comes in.
 func TestClientsThatNeverAskKeepNobodyOut(t *testing.T) {
 	const streams = 5
-	s := startEmbedded(t, "--http-max-connections", fmt.Sprint(streams))
-	edge := start(t, nil, "edge", "--server", s.address, "--http", "127.0.0.1:0", "--http-max-connections", fmt.Sprint(streams), "--drain-delay", "0")
-	t.Cleanup(func() { edge.interrupt(); edge.end() })
-	for name, site := range map[string]string{"serve": siteURL(t, s.stdout), "edge": siteURL(t, edge.stdout)} {
+	s := newFixture(t, Config{MaxConnections: streams})
+	edge := s.startEdge(t, Config{MaxConnections: streams})
+	for name, site := range map[string]string{"serve": s.url, "edge": edge} {
 		for kind, text := range map[string]string{
 			"nothing":                 "",
 			"a header, byte by byte":  "GET /v1/streams/c/s HTTP/1.1\r\nHost: localhost\r\nX-Slow: ",
@@ -43,7 +42,7 @@ func TestClientsThatNeverAskKeepNobodyOut(t *testing.T) {
 				flood(t, site, 2*(streams+webReserve), text)
 				// An answer may be cut, as each that comes pushes out who asks for nothing for
 				// longest, but for streams. The next will do.
-				client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: patience}
+				client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: testenv.Timeout}
 				testenv.Eventually(t, "a probe is answered", func() bool {
 					response, err := client.Get(site + "/healthz")
 					if err != nil {
@@ -55,12 +54,12 @@ func TestClientsThatNeverAskKeepNobodyOut(t *testing.T) {
 				var late net.Conn
 				testenv.Eventually(t, "a browser comes in", func() bool {
 					late = dialSite(t, site)
-					_ = late.SetDeadline(time.Now().Add(patience))
+					_ = late.SetDeadline(time.Now().Add(testenv.Timeout))
 					fmt.Fprint(late, "GET /v1/streams/c/s?from=live HTTP/1.1\r\nHost: localhost\r\n\r\n")
 					_, err := readUntil(late, "caught_up")
 					return err == nil
 				})
-				mustRun(t, "", "publish", "c", "s", "--data", kind, "--server", s.address)
+				s.publish(t, "c", "s", kind)
 				if data := tab.nextFrame(); data != kind {
 					t.Errorf("who was there got %q", data)
 				}
@@ -105,7 +104,7 @@ func flood(t *testing.T, site string, clients int, text string) {
 	for range cap(cuts) {
 		select {
 		case <-cuts:
-		case <-time.After(patience):
+		case <-time.After(testenv.Timeout):
 			t.Fatal("none of too many clients is cut")
 		}
 	}

@@ -1,9 +1,8 @@
 //go:build unix
 
-package main
+package gateway
 
 import (
-	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -22,8 +21,8 @@ import (
 // short time, and probes take the place of one.
 func TestSlowHTTPClients(t *testing.T) {
 	const streams, places = 10, 10 + webReserve
-	s := startEmbedded(t, "--http-max-connections", fmt.Sprint(streams))
-	url := healthURL(t, s.stdout)
+	s := newFixture(t, Config{MaxConnections: streams})
+	url := s.url + "/healthz"
 	address := strings.TrimSuffix(strings.TrimPrefix(url, "http://"), "/healthz")
 	const clients = 3 * places
 	before := openFiles(t)
@@ -38,7 +37,7 @@ func TestSlowHTTPClients(t *testing.T) {
 	taken := func() int { return openFiles(t) - before - clients }
 	// About: connections of the start end meanwhile.
 	testenv.Eventually(t, "as many are accepted as may be", func() bool { return taken() >= places-10 })
-	mustRun(t, "", "publish", "c", "s", "--data", "x", "--server", s.address)
+	s.publish(t, "c", "s", "x")
 	if n := taken(); n > places+10 { // and those of the publish
 		t.Errorf("%d files are open for %d clients", n, clients)
 	}
@@ -53,8 +52,8 @@ func TestSlowHTTPClients(t *testing.T) {
 // second, so a few silent clients had it restart a server that was well. A new
 // connection takes the place of a silent one.
 func TestSilentHTTPClients(t *testing.T) {
-	s := startEmbedded(t, "--http-max-connections", "10")
-	url := healthURL(t, s.stdout)
+	s := newFixture(t, Config{MaxConnections: 10})
+	url := s.url + "/healthz"
 	address := strings.TrimSuffix(strings.TrimPrefix(url, "http://"), "/healthz")
 	// Those that waited in turn would take longer than the limit below.
 	const clients, limit = 10 * webReserve, 5 * time.Second

@@ -1,4 +1,4 @@
-package main
+package gateway
 
 import (
 	"context"
@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // ways are those by which a client without gRPC of its own calls over HTTP.
@@ -34,19 +35,19 @@ var ways = []struct {
 }
 
 // remote calls one method.
-func remote[Request, Response any](t *testing.T, way int, s *server, method string) *connect.Client[Request, Response] {
+func remote[Request, Response any](t *testing.T, way int, s *fixture, method string) *connect.Client[Request, Response] {
 	t.Helper()
 	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
 	if ways[way].http2 {
 		client = unencryptedHTTP2(t)
 	}
-	return connect.NewClient[Request, Response](client, siteURL(t, s.stdout)+method, ways[way].options...)
+	return connect.NewClient[Request, Response](client, s.url+method, ways[way].options...)
 }
 
 // A browser's client subscribes by Connect and gRPC-Web: it gets each response when it is
 // sent, what follows it live, and how the call ends.
 func TestSubscribeOverHTTP(t *testing.T) {
-	s := startEmbedded(t)
+	s := newFixture(t, Config{})
 	for way := range ways {
 		t.Run(ways[way].name, func(t *testing.T) {
 			scope := ways[way].name
@@ -58,7 +59,7 @@ func TestSubscribeOverHTTP(t *testing.T) {
 				require.NoError(t, err)
 			}
 			frame("stored")
-			ctx, cancel := context.WithTimeout(t.Context(), patience)
+			ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 			defer cancel()
 			stream, err := remote[fanfarev1.SubscribeRequest, fanfarev1.SubscribeResponse](t, way, s, fanfarev1.FanfareService_Subscribe_FullMethodName).
 				CallServerStream(ctx, connect.NewRequest(&fanfarev1.SubscribeRequest{Channel: "c", Scope: scope}))
@@ -84,7 +85,7 @@ func TestSubscribeOverHTTP(t *testing.T) {
 			if r := next(); len(r.GetFrames()) != 1 || string(r.GetFrames()[0].GetPayload()) != "live" {
 				t.Errorf("then came %v", r)
 			}
-			mustRun(t, "", "close", "c", scope, "--server", s.address)
+			s.closeStream(t, "c", scope)
 			if r := next(); r.GetClosed().GetLast().GetSequence() != 2 {
 				t.Errorf("then came %v", r)
 			}
@@ -99,8 +100,8 @@ func TestSubscribeOverHTTP(t *testing.T) {
 //
 // Symptom: of JSON that was no request, calls by the Connect protocol were told no reason.
 func TestUnreadableRequestsHaveAReason(t *testing.T) {
-	s := startEmbedded(t)
-	p := post(t, siteURL(t, s.stdout)+fanfarev1.FanfareService_GetStream_FullMethodName, `{"channel": "c"} x`)
+	s := newFixture(t, Config{})
+	p := post(t, s.url+fanfarev1.FanfareService_GetStream_FullMethodName, `{"channel": "c"} x`)
 	if p.status != http.StatusBadRequest || !strings.Contains(p.body, `"reason":"INVALID_FIELD"`) || !strings.Contains(p.body, "invalid value x") {
 		t.Errorf("status %d: %s", p.status, p.body)
 	}
@@ -108,7 +109,7 @@ func TestUnreadableRequestsHaveAReason(t *testing.T) {
 
 // Errors of calls over HTTP have gRPC's code, message and details.
 func TestErrorsOverHTTP(t *testing.T) {
-	s := startEmbedded(t)
+	s := newFixture(t, Config{})
 	for way := range ways {
 		t.Run(ways[way].name, func(t *testing.T) {
 			_, err := remote[fanfarev1.GetStreamRequest, fanfarev1.GetStreamResponse](t, way, s, fanfarev1.FanfareService_GetStream_FullMethodName).
@@ -146,11 +147,11 @@ func wantError(t *testing.T, err error, code connect.Code, reason string) {
 // gRPC itself works over the port of HTTP, with many messages in both directions; other
 // services are refused as gRPC does.
 func TestGRPCOverHTTPPort(t *testing.T) {
-	s := startEmbedded(t)
-	conn, err := grpc.NewClient(strings.TrimPrefix(siteURL(t, s.stdout), "http://"), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	s := newFixture(t, Config{})
+	conn, err := grpc.NewClient(strings.TrimPrefix(s.url, "http://"), grpc.WithTransportCredentials(insecure.NewCredentials()))
 	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
 	publishing, err := fanfarev1.NewFanfareServiceClient(conn).PublishStream(ctx)
 	require.NoError(t, err)
@@ -175,15 +176,15 @@ func TestGRPCOverHTTPPort(t *testing.T) {
 //
 // Symptom: the peer of every such call was "bufconn".
 func TestLogOfCallsOverHTTP(t *testing.T) {
-	s := startEmbedded(t, "--log-level", "debug")
-	site := siteURL(t, s.stdout)
+	s := newFixture(t, Config{})
+	site := s.url
 	spoofed := header("X-Forwarded-For", "192.0.2.1")
 	get(t, site+"/v1/stream?channel=nothing", spoofed)
 	post(t, site+fanfarev1.FanfareService_CloseStream_FullMethodName, `{}`, spoofed)
 	for _, method := range []string{"GetStream", "CloseStream"} {
-		s.stderr.await(t, `grpc.method=`+method+` peer.address=127\.0\.0\.1:\d+ peer.via=http`)
+		s.awaitLog(t, `grpc.method=`+method+` peer.address=127\.0\.0\.1:\d+ peer.via=http`)
 	}
-	if log := s.stderr.String(); strings.Contains(log, "192.0.2.1") || strings.Contains(log, "bufconn") {
+	if log := s.logs.String(); strings.Contains(log, "192.0.2.1") || strings.Contains(log, "bufconn") {
 		t.Errorf("the log says:\n%s", log)
 	}
 }

@@ -1,4 +1,4 @@
-package main
+package gateway
 
 import (
 	"bufio"
@@ -6,10 +6,10 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
@@ -18,7 +18,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -27,8 +26,8 @@ import (
 // HTTP/1.1 and by HTTP/2 without TLS, of which one connection carries more than browsers
 // let pages have of the former.
 func TestEventStreamsOfServe(t *testing.T) {
-	s := startEmbedded(t)
-	site := siteURL(t, s.stdout)
+	s := newFixture(t, Config{})
+	site := s.url
 	url := site + "/v1/streams/chat%2Fmessages/lobby"
 	h2 := unencryptedHTTP2(t)
 	var tabs []*browserTab
@@ -51,7 +50,7 @@ func TestEventStreamsOfServe(t *testing.T) {
 		tab.await("fanfare.caught_up")
 		tabs = append(tabs, tab)
 	}
-	mustRun(t, "", "publish", "chat/messages", "lobby", "--data", "hello", "--server", s.address)
+	s.publish(t, "chat/messages", "lobby", "hello")
 	for i, tab := range tabs {
 		if data := tab.nextFrame(); data != "hello" {
 			t.Errorf("tab %d got %q", i, data)
@@ -60,7 +59,7 @@ func TestEventStreamsOfServe(t *testing.T) {
 	if p := getFrom(t, h2, site+"/healthz"); p.status != http.StatusOK {
 		t.Errorf("beside them: %+v", p)
 	}
-	mustRun(t, "", "close", "chat/messages", "lobby", "--server", s.address)
+	s.closeStream(t, "chat/messages", "lobby")
 	for _, tab := range tabs {
 		tab.await("fanfare.closed")
 		tab.rest()
@@ -73,10 +72,9 @@ func TestEventStreamsOfServe(t *testing.T) {
 // time of the server, and nobody else does.
 func TestStreamsOutliveTimeouts(t *testing.T) {
 	short := webTimeouts{header: 500 * time.Millisecond, read: time.Second, write: time.Second, idle: time.Second, shutdown: time.Second}
-	s := startUnreadyChanged(t, func(p *program) { p.webTimeouts = short }, "", "--data-dir", t.TempDir())
-	s.awaitReady()
-	site := siteURL(t, s.stdout)
-	publish := func(payload string) { mustRun(t, "", "publish", "c", "s", "--data", payload, "--server", s.address) }
+	s := newFixture(t, Config{timeouts: short})
+	site := s.url
+	publish := func(payload string) { s.publish(t, "c", "s", payload) }
 
 	began := time.Now()
 	tab := open(t, nil, site+"/v1/streams/c/s?from=live")
@@ -134,7 +132,7 @@ func TestStreamsOutliveTimeouts(t *testing.T) {
 	if frames[0] != "first" || len(frames) < 4 {
 		t.Errorf("the event stream got %q", frames)
 	}
-	require.NoError(t, raw.SetReadDeadline(time.Now().Add(patience)))
+	require.NoError(t, raw.SetReadDeadline(time.Now().Add(testenv.Timeout)))
 	// "last", in Base64.
 	if _, err := readUntil(raw, "bGFzdA=="); err != nil {
 		t.Errorf("the streaming call: %v", err)
@@ -149,7 +147,7 @@ func connectSubscribe(t *testing.T, site string) net.Conn {
 	body := "\x00\x00\x00\x00" + string(rune(len(message))) + message
 	_, err := fmt.Fprintf(conn, "POST /fanfare.v1.FanfareService/Subscribe HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/connect+json\r\nContent-Length: %d\r\n\r\n%s", len(body), body)
 	require.NoError(t, err)
-	require.NoError(t, conn.SetReadDeadline(time.Now().Add(patience)))
+	require.NoError(t, conn.SetReadDeadline(time.Now().Add(testenv.Timeout)))
 	if said, err := readUntil(conn, "caughtUp"); err != nil {
 		t.Fatalf("%v after %q", err, said)
 	}
@@ -187,14 +185,14 @@ func readUntil(r io.Reader, text string) (string, error) {
 }
 
 // answersNotTaken asks for more pages than fit between client and server, and takes none.
-func answersNotTaken(t *testing.T, s *server, site string) {
-	mustRun(t, strings.Repeat("x", 1<<20), "publish", "large", "", "--server", s.address)
+func answersNotTaken(t *testing.T, s *fixture, site string) {
+	s.publish(t, "large", "", strings.Repeat("x", 1<<20))
 	conn := dialSite(t, site)
 	const pages = 30
 	request := "GET /v1/frames?channel=large HTTP/1.1\r\nHost: localhost\r\n\r\n"
 	_, err := io.WriteString(conn, strings.Repeat(request, pages))
 	assert.NoError(t, err)
-	eventuallyCut := time.After(patience)
+	eventuallyCut := time.After(testenv.Timeout)
 	tick := time.NewTicker(50 * time.Millisecond)
 	defer tick.Stop()
 	for {
@@ -205,7 +203,7 @@ func answersNotTaken(t *testing.T, s *server, site string) {
 		select {
 		case <-tick.C:
 		case <-eventuallyCut:
-			t.Errorf("a client that takes no answer was not cut within %s", patience)
+			t.Errorf("a client that takes no answer was not cut within %s", testenv.Timeout)
 			return
 		}
 	}
@@ -215,8 +213,8 @@ func answersNotTaken(t *testing.T, s *server, site string) {
 // is told to come again; and a probe is always answered.
 func TestStreamsAmongManyConnections(t *testing.T) {
 	const streams = 5
-	s := startEmbedded(t, "--http-max-connections", fmt.Sprint(streams))
-	site := siteURL(t, s.stdout)
+	s := newFixture(t, Config{MaxConnections: streams})
+	site := s.url
 	var tabs []*browserTab
 	for range streams {
 		tab := open(t, nil, site+"/v1/streams/c/s")
@@ -236,7 +234,7 @@ func TestStreamsAmongManyConnections(t *testing.T) {
 	if p := get(t, site+"/healthz"); p.status != http.StatusOK {
 		t.Errorf("a probe: %+v", p)
 	}
-	mustRun(t, "", "publish", "c", "s", "--data", "x", "--server", s.address)
+	s.publish(t, "c", "s", "x")
 	for _, tab := range tabs {
 		if data := tab.nextFrame(); data != "x" {
 			t.Errorf("got %q", data)
@@ -254,8 +252,8 @@ func TestStreamsAmongManyConnections(t *testing.T) {
 // as well, and cut without a word when a new connection came. It is told to come again.
 func TestEventStreamsAndCallsShareThePlaces(t *testing.T) {
 	t.Parallel()
-	s := startEmbedded(t, "--http-max-connections", "2")
-	site := siteURL(t, s.stdout)
+	s := newFixture(t, Config{MaxConnections: 2})
+	site := s.url
 	connectSubscribe(t, site)
 	call := connectSubscribe(t, site)
 	late := open(t, nil, site+"/v1/streams/c/s")
@@ -275,10 +273,9 @@ func TestEventStreamsAndCallsShareThePlaces(t *testing.T) {
 // is told to come back, one that is not read, too, and goes on at another replica with
 // exactly the rest.
 func TestDrainTellsEventStreams(t *testing.T) {
-	database := pgtest.NewDatabase(t)
-	a := startProcess(t, "--store", database, "--drain-delay", "100ms")
-	b := startProcess(t, "--store", database)
-	siteA, siteB := siteURL(t, a.stdout), siteURL(t, b.stdout)
+	store := filepath.Join(t.TempDir(), "fanfare.db")
+	a := startFixture(t, store, Config{})
+	siteA := a.url
 	const clients, before, after = 20, 200, 100
 	var tabs []*browserTab
 	for range clients - 1 {
@@ -288,20 +285,18 @@ func TestDrainTellsEventStreams(t *testing.T) {
 	}
 	// More than fits between client and server.
 	for range 10 {
-		mustRun(t, strings.Repeat("x", 1<<20), "publish", "large", "s", "--server", b.address)
+		a.publish(t, "large", "s", strings.Repeat("x", 1<<20))
 	}
 	unread := dialSite(t, siteA)
 	_, err := io.WriteString(unread, "GET /v1/streams/large/s HTTP/1.1\r\nHost: localhost\r\n\r\n")
 	require.NoError(t, err)
 	raw := connectSubscribe(t, siteA)
-	publishNumbers(t, b.address, "c", "s", 0, before)
-	began := time.Now()
-	require.NoError(t, a.command.Process.Signal(syscall.SIGTERM))
-	if err := a.end(); err != nil {
-		t.Errorf("the server ended with %v", err)
-	}
-	t.Logf("the server ended %s after the signal", time.Since(began))
-	publishNumbers(t, b.address, "c", "s", before, before+after)
+	a.publishNumbers(t, 0, before)
+	require.NoError(t, a.drain())
+	a.stop()
+	b := startFixture(t, store, Config{})
+	siteB := b.url
+	b.publishNumbers(t, before, before+after)
 	for i, tab := range tabs {
 		frames := tab.rest()
 		if tab.err != nil {
@@ -330,11 +325,11 @@ func TestDrainTellsEventStreams(t *testing.T) {
 // port stays open for the health page, were UNAVAILABLE without a reason.
 func TestCallsOverHTTPAreToldOfTheDrain(t *testing.T) {
 	t.Parallel()
-	s := startProcess(t, "--store", "sqlite::memory:", "--drain-delay", "0")
-	site := siteURL(t, s.stdout)
+	s := newFixture(t, Config{})
+	site := s.url
 	// A call that is not read holds up the end of the drain.
 	for range 20 {
-		mustRun(t, strings.Repeat("x", 1<<20), "publish", "large", "s", "--server", s.address)
+		s.publish(t, "large", "s", strings.Repeat("x", 1<<20))
 	}
 	unread := dialSite(t, site)
 	if _, err := io.WriteString(unread, "POST /fanfare.v1.FanfareService/Subscribe HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/connect+json\r\nContent-Length: 36\r\n\r\n"+
@@ -344,7 +339,8 @@ func TestCallsOverHTTPAreToldOfTheDrain(t *testing.T) {
 	if said, err := readUntil(unread, "\r\n\r\n"); err != nil || !strings.Contains(said, "200 OK") {
 		t.Fatalf("%v after %q", err, said)
 	}
-	require.NoError(t, s.command.Process.Signal(syscall.SIGTERM))
+	drained := make(chan error, 1)
+	go func() { drained <- s.drain() }()
 	for name, path := range map[string]string{"JSON": "/v1/publish", "Connect": "/fanfare.v1.FanfareService/Publish"} {
 		var refused page
 		testenv.Eventually(t, name+" is refused", func() bool {
@@ -356,23 +352,20 @@ func TestCallsOverHTTPAreToldOfTheDrain(t *testing.T) {
 		}
 	}
 	_ = unread.Close()
-	if err := s.end(); err != nil {
-		t.Errorf("the server ended with %v", err)
-	}
+	require.NoError(t, <-drained)
 }
 
 // How soon browsers come back was the program's own: an operator whose edges are overrun
 // when all of them come back could not spread that over a longer time.
 func TestOperatorsSayHowSoonBrowsersComeBack(t *testing.T) {
 	t.Parallel()
-	s := startEmbedded(t, "--http-retry", "1m")
-	edge := start(t, nil, "edge", "--server", s.address, "--http", "127.0.0.1:0", "--http-retry", "1m", "--drain-delay", "0")
-	t.Cleanup(func() { edge.interrupt(); edge.end() })
-	for name, site := range map[string]string{"serve": siteURL(t, s.stdout), "edge": siteURL(t, edge.stdout)} {
+	s := newFixture(t, Config{Retry: time.Minute})
+	edge := s.startEdge(t, Config{Retry: time.Minute})
+	for name, site := range map[string]string{"serve": s.url, "edge": edge} {
 		retries := map[int]bool{}
 		for range 5 {
 			conn := dialSite(t, site)
-			_ = conn.SetDeadline(time.Now().Add(patience))
+			_ = conn.SetDeadline(time.Now().Add(testenv.Timeout))
 			fmt.Fprint(conn, "GET /v1/streams/c/s HTTP/1.1\r\nHost: localhost\r\n\r\n")
 			var milliseconds int
 			for lines := bufio.NewScanner(conn); milliseconds == 0 && lines.Scan(); {

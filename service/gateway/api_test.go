@@ -1,4 +1,4 @@
-package main
+package gateway
 
 import (
 	"bytes"
@@ -22,8 +22,8 @@ import (
 // Every unary call is reached as JSON over HTTP, on a store on which nothing was ever
 // done, too.
 func TestJSONOverHTTP(t *testing.T) {
-	s := startEmbedded(t)
-	site := siteURL(t, s.stdout)
+	s := newFixture(t, Config{})
+	site := s.url
 	ok := func(p page) map[string]any {
 		t.Helper()
 		if p.status != http.StatusOK {
@@ -83,9 +83,9 @@ func TestJSONOverHTTP(t *testing.T) {
 // What is wrong with a request over HTTP is told as JSON, with a code, a reason and,
 // where one is at fault, the field.
 func TestHTTPRefusals(t *testing.T) {
-	s := startEmbedded(t)
-	site := siteURL(t, s.stdout)
-	mustRun(t, "", "publish", "c", "s", "--data", "x", "--server", s.address)
+	s := newFixture(t, Config{})
+	site := s.url
+	s.publish(t, "c", "s", "x")
 	method := func(m string) func(*http.Request) { return func(r *http.Request) { r.Method = m } }
 	for _, c := range []struct {
 		name, path, body string // no body: GET
@@ -180,8 +180,8 @@ func compressed(t *testing.T, bytesUnpacked int) string {
 // A page whose name leads to this host (DNS rebinding) publishes and reads nothing, by
 // no protocol; nor does one of another origin, unless it is allowed.
 func TestForeignPagesOverHTTP(t *testing.T) {
-	s := startEmbedded(t, "--http-allowed-origin", "https://*.allowed.example")
-	site := siteURL(t, s.stdout)
+	s := newFixture(t, Config{LoopbackOnly: true, AllowedOrigins: []string{"https://*.allowed.example"}})
+	site := s.url
 	rebound := func(r *http.Request) { r.Host = "attacker.example:7480" }
 	foreign := header("Origin", "https://attacker.example")
 	allowed := header("Origin", "https://app.allowed.example")
@@ -229,8 +229,8 @@ func TestForeignPagesOverHTTP(t *testing.T) {
 // The description is of what is served: each of its paths and methods answers, and the
 // rules name no other.
 func TestDescriptionOfHTTP(t *testing.T) {
-	s := startEmbedded(t)
-	site := siteURL(t, s.stdout)
+	s := newFixture(t, Config{})
+	site := s.url
 	served := get(t, site+"/openapi.json")
 	if served.body != string(openapi.Document) {
 		t.Error("what is served is not the description")
@@ -279,7 +279,7 @@ func TestDescriptionOfHTTP(t *testing.T) {
 // Symptom: heartbeat was not described, and clients are made of the description. Parameters
 // that the server does not know are refused, with those that it does.
 func TestParametersOfEventStreamsAreDescribed(t *testing.T) {
-	s := startEmbedded(t)
+	s := newFixture(t, Config{})
 	var description struct {
 		Paths map[string]struct {
 			Get struct {
@@ -294,7 +294,7 @@ func TestParametersOfEventStreamsAreDescribed(t *testing.T) {
 		}
 	}
 	require.NoError(t, json.Unmarshal(openapi.Document, &description))
-	refused := get(t, siteURL(t, s.stdout)+"/v1/streams?channel=c&nothing=1").problem(t)
+	refused := get(t, s.url+"/v1/streams?channel=c&nothing=1").problem(t)
 	list := regexp.MustCompile("none of (.*)").FindStringSubmatch(refused.Message)
 	if refused.Field != "nothing" || list == nil {
 		t.Fatalf("%+v", refused)
@@ -326,9 +326,9 @@ func TestParametersOfEventStreamsAreDescribed(t *testing.T) {
 // Symptom: event streams and signed URLs went by the first of two Authorization headers, where
 // calls refuse both; whoever checks the other one in front has checked the wrong one.
 func TestTwoTokensAreRefused(t *testing.T) {
-	secret, key := secretFile(t)
-	s := startEmbedded(t, "--jwt-secret-file", secret, "--signed-url-key-file", writeFile(t, "key", strings.Repeat("k", 40)), "--http-cookie", "session")
-	site := siteURL(t, s.stdout)
+	verifier, key := newVerifier(t)
+	s := newFixture(t, Config{Verifier: verifier, Signer: newSigner(t), Cookie: "session"})
+	site := s.url
 	all := []auth.Permission{{Channel: "*", Scope: "*"}}
 	token := signToken(t, key, time.Hour, auth.Permissions{Subscribe: all, Publish: all})
 	post(t, site+"/v1/publish", publishJSON("c", "s", "x"), bearer(token))

@@ -1,12 +1,9 @@
-package main
+package gateway
 
 import (
-	"encoding/json"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
-	"os"
-	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -14,19 +11,26 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// secretFile is a file with a secret that tokens are signed with, and its key.
-func secretFile(t *testing.T) (path string, key auth.Key) {
+// newVerifier returns a verifier without clock skew allowance, and its signing key.
+func newVerifier(t *testing.T) (*auth.Verifier, auth.Key) {
 	t.Helper()
-	path = filepath.Join(t.TempDir(), "secret")
-	secret := []byte(strings.Repeat("0123456789abcdef", 4))
-	require.NoError(t, os.WriteFile(path, secret, 0o600))
-	key, err := auth.ParseSecret("", secret)
+	key, err := auth.ParseSecret("", []byte(strings.Repeat("0123456789abcdef", 4)))
 	require.NoError(t, err)
-	return path, key
+	verifier, err := auth.NewVerifier(t.Context(), auth.Config{Keys: []auth.Key{key}, Leeway: -1})
+	require.NoError(t, err)
+	return verifier, key
+}
+
+func newSigner(t *testing.T) *sse.Signer {
+	t.Helper()
+	signer, err := sse.NewSigner([]byte(strings.Repeat("k", 40)))
+	require.NoError(t, err)
+	return signer
 }
 
 func signToken(t *testing.T, key auth.Key, lifetime time.Duration, permissions auth.Permissions) string {
@@ -41,11 +45,9 @@ func signToken(t *testing.T, key auth.Key, lifetime time.Duration, permissions a
 // Connect and gRPC-Web; a cookie, which a browser sends without its page's doing, does
 // not. Nothing of it is logged.
 func TestTokensOverHTTP(t *testing.T) {
-	secret, key := secretFile(t)
-	signing := filepath.Join(t.TempDir(), "signing")
-	require.NoError(t, os.WriteFile(signing, []byte(strings.Repeat("k", 40)), 0o600))
-	s := startEmbedded(t, "--jwt-secret-file", secret, "--signed-url-key-file", signing, "--http-cookie", "session", "--log-level", "debug")
-	site := siteURL(t, s.stdout)
+	verifier, key := newVerifier(t)
+	s := newFixture(t, Config{Verifier: verifier, Signer: newSigner(t), Cookie: "session"})
+	site := s.url
 	room := []auth.Permission{{Channel: "chat", Scope: "room-1"}}
 	reader := signToken(t, key, time.Hour, auth.Permissions{Subscribe: room})
 	writer := signToken(t, key, time.Hour, auth.Permissions{Publish: room})
@@ -114,20 +116,19 @@ func TestTokensOverHTTP(t *testing.T) {
 	if streams := get(t, site+"/v1/list-streams", bearer(reader)); len(streams.fields["streams"].([]any)) != 1 {
 		t.Errorf("streams of a reader: %s", streams.body)
 	}
-	s.interrupt()
-	s.end()
+	require.NoError(t, s.drain())
 	for _, token := range []string{reader, writer} {
 		// The header of a token is the same for all; what follows is not.
 		secretPart := token[strings.LastIndex(token, ".")+1:]
-		if strings.Contains(s.stderr.String(), secretPart) {
+		if strings.Contains(s.logs.String(), secretPart) {
 			t.Error("a token was logged")
 		}
 	}
-	if strings.Contains(s.stderr.String(), "signature=") {
+	if strings.Contains(s.logs.String(), "signature=") {
 		t.Error("a signed URL was logged")
 	}
 	// Symptom: why a browser's token was refused was nowhere to be seen.
-	if log := s.stderr.String(); !strings.Contains(log, "refused a browser") || !strings.Contains(log, "signature is invalid") {
+	if log := s.logs.String(); !strings.Contains(log, "refused a browser") || !strings.Contains(log, "signature is invalid") {
 		t.Errorf("the log does not say what is wrong with tokens: %s", log)
 	}
 }
@@ -135,9 +136,9 @@ func TestTokensOverHTTP(t *testing.T) {
 // Symptom: whoever was given no signed URL was told so without a reason, by which a page
 // tells a token that has expired from one that will never do, and the log had not a word.
 func TestRefusalsOfSignedURLsHaveReasonsAndAreLogged(t *testing.T) {
-	secret, key := secretFile(t)
-	s := startEmbedded(t, "--jwt-secret-file", secret, "--jwt-leeway", "0s", "--signed-url-key-file", writeFile(t, "key", strings.Repeat("k", 40)), "--log-level", "debug")
-	site := siteURL(t, s.stdout)
+	verifier, key := newVerifier(t)
+	s := newFixture(t, Config{Verifier: verifier, Signer: newSigner(t)})
+	site := s.url
 	room := auth.Permissions{Subscribe: []auth.Permission{{Channel: "chat", Scope: "room-1"}}}
 	reader, expired := signToken(t, key, time.Hour, room), signToken(t, key, time.Second, room)
 	const body = `{"streams": [{"channel": "chat", "scope": "room-1"}]}`
@@ -167,7 +168,7 @@ func TestRefusalsOfSignedURLsHaveReasonsAndAreLogged(t *testing.T) {
 			t.Errorf("%s: status %d, %+v", c.name, p.status, problem)
 		}
 		if c.logged != "" {
-			s.stderr.await(t, "refused a browser.*"+regexp.QuoteMeta(c.logged))
+			s.awaitLog(t, "refused a browser.*"+regexp.QuoteMeta(c.logged))
 		}
 	}
 }
@@ -176,9 +177,9 @@ func TestRefusalsOfSignedURLsHaveReasonsAndAreLogged(t *testing.T) {
 // opened seconds before the end went on without end. An event stream ends when its token
 // or its URL does, and with a fresh one goes on after its last position.
 func TestEventStreamsEndWithTheirTokens(t *testing.T) {
-	secret, key := secretFile(t)
-	s := startEmbedded(t, "--jwt-secret-file", secret, "--jwt-leeway", "0s")
-	site := siteURL(t, s.stdout)
+	verifier, key := newVerifier(t)
+	s := newFixture(t, Config{Verifier: verifier})
+	site := s.url
 	all := auth.Permissions{Subscribe: []auth.Permission{{Channel: "*", Scope: "*"}}, Publish: []auth.Permission{{Channel: "*", Scope: "*"}}}
 	long := signToken(t, key, time.Hour, all)
 	publish := func(from, below int) {
@@ -213,59 +214,11 @@ func TestEventStreamsEndWithTheirTokens(t *testing.T) {
 	}
 }
 
-// What is wrong with the flags of HTTP is told with their names, and no key.
-func TestHTTPFlags(t *testing.T) {
-	short := filepath.Join(t.TempDir(), "short")
-	require.NoError(t, os.WriteFile(short, []byte("hunter2"), 0o600))
-	key := writeFile(t, "key", strings.Repeat("k", 32))
-	for _, c := range []struct {
-		args []string
-		want string
-	}{
-		{[]string{"serve", "--http-max-connections", "0"}, "--http-max-connections must be from 1 to"},
-		{[]string{"serve", "--http-retry", "99ms"}, "--http-retry must be from 100ms to 1h"},
-		{[]string{"edge", "--http-retry", "61m"}, "--http-retry must be from 100ms to 1h"},
-		{[]string{"serve", "--http-allowed-origin", "app.example.com"}, "--http-allowed-origin"},
-		{[]string{"serve", "--http-allowed-origin", "https://app.example.com/path"}, "--http-allowed-origin"},
-		{[]string{"serve", "--http-allowed-origin", "https://*"}, "a * stands for"},
-		{[]string{"edge", "--http-allowed-origin", "https://*.com"}, "a * stands for"},
-		{[]string{"serve", "--http-allowed-origin", "https://app*.example.com"}, "a * stands for"},
-		{[]string{"serve", "--http-allowed-origin", "https://*example.com"}, "a * stands for"},
-		{[]string{"serve", "--http-allowed-origin", "https://app.example.com:*"}, "a * stands for"},
-		{[]string{"serve", "--http-allowed-origin", "https://app.example.*"}, "a * stands for"},
-		{[]string{"serve", "--http-allowed-origin", "*://app.example.com"}, "a * stands for"},
-		{[]string{"serve", "--http-allowed-origin", "https://*.*.example.com"}, "a * stands for"},
-		{[]string{"serve", "--http-cookie", "a b"}, "--http-cookie"},
-		{[]string{"serve", "--signed-url-key-file", short}, "has 7 bytes, the least is 32"},
-		{[]string{"serve", "--signed-url-key-file", short + "er"}, "--signed-url-key-file"},
-		{[]string{"serve", "--http-cookie", "session"}, "--http-cookie holds a token"},
-		{[]string{"serve", "--signed-url-key-file", key}, "--signed-url-key-file is for what a token allows"},
-		{[]string{"edge", "--http", "off"}, "--http off"},
-		{[]string{"edge", "--http", "0.0.0.0:0"}, "--insecure-allow-remote"},
-		{[]string{"edge", "--server", "http://127.0.0.1:7420"}, "without http://"},
-		{[]string{"edge", "--server", ""}, "--server must not be empty"},
-		{[]string{"edge", "--server", "localhost"}, "did you mean localhost:7420?"},
-		{[]string{"edge", "--http-cookie", "session"}, "--http-cookie holds a token"},
-		{[]string{"edge", "--drain-delay", "-1s"}, "--drain-delay"},
-		{[]string{"edge", "extra"}, "takes no arguments"},
-	} {
-		r := command(t, "", c.args...)
-		if r.code != exitUsage || !strings.Contains(r.stderr, c.want) || strings.Contains(r.stderr, "hunter2") {
-			t.Errorf("%q: exit code %d, %q", c.args, r.code, r.stderr)
-		}
-	}
-}
-
 // Symptom: --http-allowed-origin 'https://*' was taken, and pages of every site were let in
 // with the cookies of their visitors. A * is a whole label below a domain, or alone, and
 // then no page is let in with cookies.
 func TestOriginsThatAreAllowed(t *testing.T) {
 	t.Parallel()
-	for _, origin := range []string{"*", "https://app.example.com", "http://localhost:3000", "https://*.example.com", "https://*.example.com:8443"} {
-		if err := checkOrigin(origin); err != nil {
-			t.Errorf("%s: %v", origin, err)
-		}
-	}
 	for _, c := range []struct {
 		allowed, origin string
 		read, cookies   bool
@@ -285,13 +238,4 @@ func TestOriginsThatAreAllowed(t *testing.T) {
 			t.Errorf("%s allows %s to read: %t, with cookies: %t", c.allowed, c.origin, read, cookies)
 		}
 	}
-}
-
-// jsonOf is a page's document.
-func jsonOf[T any](t *testing.T, p page) (document T) {
-	t.Helper()
-	if err := json.Unmarshal([]byte(p.body), &document); err != nil {
-		t.Errorf("%v in %.300s", err, p.body)
-	}
-	return document
 }

@@ -1,31 +1,27 @@
-package main
+package gateway
 
 import (
 	"context"
 	"net/http"
-	"os"
-	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	"connectrpc.com/connect"
-	"github.com/stretchr/testify/require"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // Whatever a browser or another client opens over HTTP, and however it shows its token, ends
 // with the token: not before, and it is told why.
 func TestStreamsOverHTTPEndWithTheirTokens(t *testing.T) {
 	t.Parallel()
-	secret, key := secretFile(t)
-	signing := filepath.Join(t.TempDir(), "signing")
-	require.NoError(t, os.WriteFile(signing, []byte(strings.Repeat("k", 40)), 0o600))
-	s := startEmbedded(t, "--jwt-secret-file", secret, "--jwt-leeway", "0s", "--signed-url-key-file", signing, "--http-cookie", "session")
-	site := siteURL(t, s.stdout)
+	verifier, key := newVerifier(t)
+	s := newFixture(t, Config{Verifier: verifier, Signer: newSigner(t), Cookie: "session"})
+	site := s.url
 	// Long enough for a busy machine to open all of it.
 	token := signToken(t, key, 5*time.Second, auth.Permissions{Subscribe: []auth.Permission{{Channel: "c", Scope: "s"}}})
 	signed := post(t, site+"/v1/signed-url", `{"streams": [{"channel": "c", "scope": "s"}], "seconds": 60}`, bearer(token))
@@ -49,7 +45,7 @@ func TestStreamsOverHTTPEndWithTheirTokens(t *testing.T) {
 		"cookie":         open(t, nil, site+"/v1/streams/c/s", header("Cookie", "session="+token)),
 		"signed URL":     open(t, nil, site+signed.fields["url"].(string)),
 	} {
-		late := time.AfterFunc(patience, tab.close)
+		late := time.AfterFunc(testenv.Timeout, tab.close)
 		ending.Go(func() {
 			defer late.Stop()
 			var last string
@@ -65,7 +61,7 @@ func TestStreamsOverHTTPEndWithTheirTokens(t *testing.T) {
 	for way := range ways {
 		subscribe := remote[fanfarev1.SubscribeRequest, fanfarev1.SubscribeResponse](t, way, s, fanfarev1.FanfareService_Subscribe_FullMethodName)
 		ending.Go(func() {
-			ctx, cancel := context.WithTimeout(t.Context(), patience)
+			ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 			defer cancel()
 			request := connect.NewRequest(&fanfarev1.SubscribeRequest{Channel: "c", Scope: "s"})
 			request.Header().Set("Authorization", "Bearer "+token)
