@@ -1,49 +1,48 @@
 package backlog
 
-// Listening identifies one life of a listener connection.
+// ListenSession identifies one listener connection, from LISTEN until it disconnects.
 type ListenSession struct {
-	// Number counts connections on which LISTEN was executed, from 1. 0 means
-	// not listening.
+	// ID counts sessions from 1. Zero means not listening.
 	ID uint64
-	// Origin is that of the server listened to.
+	// Origin identifies the database server.
 	Origin uint64
 }
 
-// AnnouncementKind says what an announcement tells.
+// AnnouncementKind is the type of event that an Announcement reports.
 type AnnouncementKind uint8
 
 // Kinds of announcements.
 const (
-	// AnnounceFrame carries a whole durable frame.
+	// AnnounceFrame carries a complete durable frame.
 	AnnounceFrame AnnouncementKind = iota + 1
-	// AnnouncePointer says that a frame too large to carry is in the backlog.
+	// AnnouncePointer refers to a stored frame that is too large to send inline.
 	AnnouncePointer
-	// AnnounceClosed says that the stream was closed after Frame.Position.
+	// AnnounceClosed reports that the stream was closed after Frame.Position.
 	AnnounceClosed
-	// AnnounceEphemeral carries a whole ephemeral frame, which exists nowhere else.
+	// AnnounceEphemeral carries a complete ephemeral frame.
 	AnnounceEphemeral
 )
 
-// Announcement is what a committed transaction tells every replica about one
-// stream. For durable frames it is an optimisation: the table is the truth, and
-// a lost, late, doubled or reordered announcement must be harmless. An ephemeral
-// frame is nowhere else, so that a lost one must be made known. The stream's row
-// lock, held from before an announcement is made to the commit, makes the order
-// of a stream's announcements, of either kind of frame, the order of commit.
+// Announcement notifies every replica of a committed change to one stream.
+//
+// For durable frames the table is the source of truth, so receivers must tolerate lost,
+// late, duplicate and reordered announcements. An ephemeral frame exists only in its
+// announcement, so its loss must be reported to subscribers.
+//
+// A publisher holds the stream's row lock from before it announces until it commits,
+// which puts all of a stream's announcements in commit order.
 type Announcement struct {
 	Kind   AnnouncementKind
 	Stream StreamName
-	// StreamEpoch is the stream's own epoch; Frame.Position.Epoch is StreamEpoch XOR
-	// Origin, but that of AnnounceEphemeral has the origin of the frame which it
-	// follows.
+	// StreamEpoch XOR Origin equals Frame.Position.Epoch, except for AnnounceEphemeral,
+	// whose position uses the origin of the preceding durable frame.
 	StreamEpoch uint64
-	// Origin is that of the server that numbered the frame, or took in the ephemeral
-	// one.
+	// Origin identifies the database server on which the frame was published.
 	Origin uint64
-	// Frame is whole for AnnounceFrame and AnnounceEphemeral; otherwise only its
-	// Position is set.
+	// Frame is complete for AnnounceFrame and AnnounceEphemeral. For other kinds only
+	// its Position is set.
 	Frame Frame
-	// RowID is the id of the row that a pointer points to, for logs.
+	// RowID identifies the row of an AnnouncePointer in logs.
 	RowID string
 }
 

@@ -1,27 +1,24 @@
-// Package backlog is the vocabulary and the contract of Fanfare's stores: what
-// a stream, a frame and a position are, what may be published, and what a store
-// promises to whoever publishes, reads and subscribes.
+// Package backlog defines Fanfare's data model (streams, frames, positions and limits)
+// and the [Store] interface.
 //
-// It holds no driver and no wire format. Stores live in packages below it
-// (pgbacklog on PostgreSQL), and each passes the suite in backlogtest.
+// It depends on no database driver or wire format. Packages pgbacklog and sqlitebacklog
+// implement Store, and backlogtest is their conformance suite.
 //
 // # Positions
 //
-// A stream is numbered 1, 2, 3, … in commit order. A [Position] adds an epoch
-// to the sequence, because a number alone can be given twice: when a stream is
-// closed and published to again it starts from 1, and when a database loses its
-// newest commits (a restore, a promotion of a standby that lagged) the numbers
-// of the lost frames are given to other frames.
+// A stream's frames are numbered 1, 2, 3, … in commit order. A [Position] pairs the
+// sequence number with an epoch because numbers can be reused: a closed stream restarts
+// from 1 on the next publish, and a database that loses its newest commits (after a
+// restore, or promotion of a lagging standby) assigns their numbers again.
 //
-// The epoch on the wire is the XOR of two numbers. The stream's own epoch is
-// random, drawn when its row is created or reopened. The origin names the
-// server process that numbered the frame (on PostgreSQL a hash of system
-// identifier, timeline and start time) and is stored with each frame. So a
-// restart or a switchover that loses nothing leaves every stored position
-// valid, since rows remember the origin they were written under; a rolled-back
-// server gives its frames another origin, so a reused number does not match.
+// A position's epoch is the XOR of two values. The stream epoch is chosen at random when
+// the stream is created or reopened. The origin identifies the database server process
+// that wrote the frame (on PostgreSQL, a hash of its system identifier, timeline and
+// start time) and is stored with the frame. Stored positions therefore stay valid across
+// a restart or lossless switchover, while a reused sequence number gets a different
+// epoch.
 //
-// Example: a client has seen 41-7. The server is restored to frame 5, and
-// publishes two more. The new row 7 has position 99-7: 41-7 is answered with a
-// gap instead of silently skipping the two new frames.
+// For example, a client has received 41-7. The database is restored to frame 5 and two
+// more frames are published, so frame 7 now has position 99-7. When the client resumes
+// from 41-7 it gets a gap instead of silently missing those two frames.
 package backlog

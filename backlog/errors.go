@@ -5,79 +5,74 @@ import (
 	"fmt"
 )
 
-// Errors of a store. They are tested with errors.Is; what wraps them may carry
-// details for logs that must not reach clients.
+// Errors returned by a Store; test for them with errors.Is. The wrapping error may
+// contain details that belong in logs and must not be sent to clients.
 var (
-	// ErrUnavailable: the store could not be reached or would not commit, and
-	// nothing was stored. Retrying is safe. Reads return it too, so its text does
-	// not speak of storing.
-	ErrUnavailable = errors.New("the store is not available")
-	// ErrOutcomeUnknown: the connection was lost, or the caller left, after the
-	// transaction had been sent. It may have been committed. Only a retry with
-	// the same idempotency key tells.
-	ErrOutcomeUnknown = errors.New("the outcome of the publish is unknown; retry with the same idempotency key to learn it")
-	// ErrPublishQueueFull: the replica holds as many waiting publishes as it may,
-	// and nothing was stored.
-	ErrPublishQueueFull = errors.New("the publish queue is full; nothing was stored")
-	// ErrNotificationQueueFull: PostgreSQL's notification queue is full, because a
-	// session of the database listens and does not read. Nothing was stored.
-	ErrNotificationQueueFull = errors.New("the database's notification queue is full; nothing was stored")
-	// ErrDiskFull: the store's disk is full. Nothing was stored. Publishing works
-	// again when there is room; reading goes on.
-	ErrDiskFull = errors.New("the store's disk is full; nothing was stored")
-	// ErrTooManyPolicies: the store has MaxPolicies policies. Nothing was stored.
-	ErrTooManyPolicies = fmt.Errorf("the store has %d policies, the most it may have", MaxPolicies)
-	// ErrPartlyDuplicate: some frames of an atomic batch carry known idempotency
-	// keys and others do not. Nothing was stored.
-	ErrPartlyDuplicate = errors.New("some frames of the batch were published before and others were not; nothing was stored")
-	// ErrSequenceExhausted: the stream's head is at the largest sequence.
-	ErrSequenceExhausted = errors.New("the stream has no sequence left; close it to start a new numbering")
-	// ErrOriginMismatch: a read reached a server that is not the one asked for, or
-	// one in recovery. What it returned was discarded.
-	ErrOriginMismatch = errors.New("the read reached another server than the one that announces frames")
-	// ErrEpochGone: the numbering that a page was asked for has been replaced
-	// or removed, or the row at the position does not carry the position's epoch.
-	ErrEpochGone = errors.New("the numbering of the stream that the position belongs to is gone")
-	// ErrTrimmed: frames after the position have been deleted.
+	// ErrUnavailable means the store was unreachable or could not commit. Nothing was
+	// stored, so retrying is safe. Reads also return it.
+	ErrUnavailable = errors.New("store unavailable")
+	// ErrOutcomeUnknown means the connection was lost or the caller canceled after the
+	// transaction was sent, so it may have committed.
+	ErrOutcomeUnknown = errors.New("publish outcome unknown; retry with the same idempotency key")
+	// ErrPublishQueueFull means the replica has too many pending publishes.
+	ErrPublishQueueFull = errors.New("publish queue is full; nothing was stored")
+	// ErrNotificationQueueFull means PostgreSQL's NOTIFY queue is full because a
+	// listening session has stopped reading.
+	ErrNotificationQueueFull = errors.New("database notification queue is full; nothing was stored")
+	// ErrDiskFull means the store is out of disk space. Reads still work, and publishing
+	// recovers once space is freed.
+	ErrDiskFull = errors.New("store disk is full; nothing was stored")
+	// ErrTooManyPolicies means the store already has MaxPolicies policies.
+	ErrTooManyPolicies = fmt.Errorf("policy limit reached (%d policies); remove one first", MaxPolicies)
+	// ErrPartlyDuplicate means only some frames of a batch have an idempotency key that
+	// was already used.
+	ErrPartlyDuplicate = errors.New("batch mixes duplicate and new frames; nothing was stored")
+	// ErrSequenceExhausted means the stream's head has reached MaxPositionValue.
+	ErrSequenceExhausted = errors.New("stream sequence numbers exhausted; close the stream to start a new epoch")
+	// ErrOriginMismatch means a read reached a server that has an unexpected origin or
+	// is in recovery. The result was discarded.
+	ErrOriginMismatch = errors.New("origin mismatch: the read and the listener reached different database servers")
+	// ErrEpochGone means the requested stream epoch was replaced or removed, or the
+	// frame at the requested position has a different epoch.
+	ErrEpochGone = errors.New("the position's stream epoch no longer exists")
+	// ErrTrimmed means frames after the position are no longer available.
 	ErrTrimmed = errors.New("frames after the position have been trimmed")
 )
 
-// LimitError says which field of a request is outside which limit. Nothing was
-// stored.
+// LimitError reports an invalid request field. Nothing was stored.
 type LimitError struct {
-	// Field is the name of the field as in the protocol: "channel", "payload", …
+	// Field is the protocol's field name, such as "channel" or "payload".
 	Field string
-	// Message is a phrase that follows the field's name and names the limit.
+	// Message completes a sentence that starts with Field: "must not be empty".
 	Message string
 }
 
 func (e *LimitError) Error() string { return e.Field + " " + e.Message }
 
-// KeyConflictError: the idempotency key is known with another content. Nothing
-// was stored.
+// KeyConflictError reports an idempotency key reused with different content. Nothing was
+// stored.
 type KeyConflictError struct {
-	// Position is that of the frame published under the key.
+	// Position identifies the frame first published with the key.
 	Position Position
 }
 
 func (e *KeyConflictError) Error() string {
-	return fmt.Sprintf("the idempotency key was used for another content, published at %s", e.Position)
+	return fmt.Sprintf("idempotency key already used with different content at position %s", e.Position)
 }
 
-// ExpectationError: the stream's head is not the expected one. Nothing was
-// stored.
+// ExpectationError reports that a stream's head did not match an Expectation. Nothing
+// was stored.
 type ExpectationError struct {
-	// Head is the position that an expectation would have had to name; 0-0 if the
-	// stream does not exist or is closed.
+	// Head is the actual head, or 0-0 if the stream is closed or does not exist.
 	Head Position
 }
 
 func (e *ExpectationError) Error() string {
-	return fmt.Sprintf("the stream's head is %s, not the expected one", e.Head)
+	return fmt.Sprintf("expectation failed: the stream's head is %s", e.Head)
 }
 
-// BatchError says which publication of an atomic batch was refused, and why.
-// Nothing of the batch was stored.
+// BatchError identifies the publication that caused a batch to be rejected. No part of
+// the batch was stored.
 type BatchError struct {
 	// Index counts from 0.
 	Index int

@@ -13,11 +13,11 @@ const (
 	MaxIdempotencyKeyBytes = 255
 	MaxTypeBytes           = 255 // content type and event type, each
 	MaxHeaders             = 32
-	MaxHeaderBytes         = 8 << 10 // names and values of all headers of a frame together
+	MaxHeaderBytes         = 8 << 10 // total of a frame's header names and values
 	MaxBatchFrames         = 1000
-	MaxBatchBytes          = 4 << 20 // see Size
+	MaxBatchBytes          = 4 << 20 // total of Publication.Size
 	DefaultMaxFrameBytes   = 1 << 20
-	// ReservedEventTypePrefix begins the event types of Fanfare's own events.
+	// ReservedEventTypePrefix is reserved for events that Fanfare itself generates.
 	ReservedEventTypePrefix = "fanfare."
 )
 
@@ -70,7 +70,7 @@ func (p *Publication) Validate(maxFrameBytes int) error {
 	return checkHeaders(p.Headers)
 }
 
-// checkEphemeral refuses what needs a row or a number of its own.
+// checkEphemeral rejects options that require a stored frame.
 func (p *Publication) checkEphemeral() error {
 	switch {
 	case !p.Ephemeral:
@@ -84,9 +84,9 @@ func (p *Publication) checkEphemeral() error {
 	}
 }
 
-// ValidateBatch checks what PublishBatch is given, each frame with maxFrameBytes
-// as [Publication.Validate] does. The error is a *LimitError, in a *BatchError if
-// it is of one frame.
+// ValidateBatch checks the arguments of PublishBatch; see [Publication.Validate] for
+// maxFrameBytes. The error is a *LimitError, wrapped in a *BatchError if it concerns a
+// single frame.
 func ValidateBatch(batch []Publication, maxFrameBytes int) error {
 	if len(batch) == 0 {
 		return &LimitError{"frames", "must not be empty"}
@@ -107,7 +107,7 @@ func ValidateBatch(batch []Publication, maxFrameBytes int) error {
 	return nil
 }
 
-// ValidateClose checks what CloseStream is given. The error is a *LimitError.
+// ValidateClose checks the arguments of CloseStream. The error is a *LimitError.
 func ValidateClose(stream StreamName, epoch *uint64) error {
 	if err := stream.Validate(); err != nil {
 		return err
@@ -118,7 +118,7 @@ func ValidateClose(stream StreamName, epoch *uint64) error {
 	return nil
 }
 
-// ValidateLoad checks what Load is given. The error is a *LimitError.
+// ValidateLoad checks the arguments of Load. The error is a *LimitError.
 func ValidateLoad(requests []LoadRequest) error {
 	if n := len(requests); n > MaxLoadRequests {
 		return &LimitError{"requests", fmt.Sprintf("has %d entries, the limit is %d", n, MaxLoadRequests)}
@@ -131,7 +131,7 @@ func ValidateLoad(requests []LoadRequest) error {
 	return nil
 }
 
-// ValidateKnown checks what Changed is given. The error is a *LimitError.
+// ValidateKnown checks the arguments of Changed. The error is a *LimitError.
 func ValidateKnown(known []StreamState) error {
 	if n := len(known); n > MaxLoadRequests {
 		return &LimitError{"known", fmt.Sprintf("has %d entries, the limit is %d", n, MaxLoadRequests)}
@@ -144,7 +144,7 @@ func ValidateKnown(known []StreamState) error {
 	return nil
 }
 
-// ValidateList checks what ListStreams is given. The error is a *LimitError.
+// ValidateList checks the arguments of ListStreams. The error is a *LimitError.
 func ValidateList(channel string, after StreamName, limit int) error {
 	if limit < 1 || limit > MaxListedStreams {
 		return &LimitError{"limit", fmt.Sprintf("is %d, it must be 1 to %d", limit, MaxListedStreams)}
@@ -160,8 +160,7 @@ func ValidateList(channel string, after StreamName, limit int) error {
 	return nil
 }
 
-// Size is what a publication counts for in a batch and in queues: its payload,
-// types, headers and names, in bytes.
+// Size returns the bytes that p counts toward batch and queue limits.
 func (p *Publication) Size() int {
 	n := len(p.Payload) + len(p.ContentType) + len(p.EventType) + len(p.IdempotencyKey) + len(p.Stream.Channel) + len(p.Stream.Scope)
 	for k, v := range p.Headers {
@@ -170,9 +169,8 @@ func (p *Publication) Size() int {
 	return n
 }
 
-// checkName checks text that must be printable everywhere it is shown: in
-// event streams, logs and psql. Line breaks in an event type would forge whole
-// events in an event stream.
+// checkName requires text that is safe to print in logs, psql and server-sent events,
+// where a line break in an event type could inject forged events.
 func checkName(field, s string, maxBytes int) error {
 	if len(s) > maxBytes {
 		return &LimitError{field, fmt.Sprintf("has %d bytes, the limit is %d", len(s), maxBytes)}
@@ -204,7 +202,7 @@ func checkHeaders(headers map[string]string) error {
 		if !utf8.ValidString(value) {
 			return &LimitError{"headers", fmt.Sprintf("has a value of %q that is not valid UTF-8", name)}
 		}
-		// PostgreSQL's text types have no NUL.
+		// PostgreSQL text cannot contain NUL.
 		if strings.IndexByte(value, 0) >= 0 {
 			return &LimitError{"headers", fmt.Sprintf("has a value of %q that contains the control character U+0000", name)}
 		}

@@ -1,18 +1,17 @@
 package backlog
 
 import (
-	"errors"
 	"fmt"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 )
 
-// Each limit is tested at its edge: the last value that is accepted, and the
-// first that is refused with the field's name.
-func TestLimits(t *testing.T) {
-	const limit = 100 // of a payload
+// Each row has a value just within a limit and one just outside it.
+func TestPublication_Validate(t *testing.T) {
+	const limit = 100 // payload bytes
 	tooLarge := uint64(MaxPositionValue + 1)
 	headers := func(n, bytes int) map[string]string {
 		m := make(map[string]string)
@@ -23,7 +22,7 @@ func TestLimits(t *testing.T) {
 	}
 	for _, c := range []struct {
 		field          string
-		accept, refuse func(p *Publication)
+		accept, reject func(p *Publication)
 	}{
 		{"channel", func(p *Publication) { p.Stream.Channel = strings.Repeat("c", 255) }, func(p *Publication) { p.Stream.Channel = strings.Repeat("c", 256) }},
 		{"channel", func(p *Publication) { p.Stream.Channel = " " }, func(p *Publication) { p.Stream.Channel = "" }},
@@ -50,23 +49,23 @@ func TestLimits(t *testing.T) {
 		valid := func() *Publication { return &Publication{Stream: StreamName{Channel: "c"}} }
 		p := valid()
 		c.accept(p)
-		if err := p.Validate(limit); err != nil {
-			t.Errorf("%s at its limit: %v", c.field, err)
-		}
+		require.NoError(t, p.Validate(limit), c.field)
 		p = valid()
-		c.refuse(p)
-		var refused *LimitError
-		if err := p.Validate(limit); !errors.As(err, &refused) || refused.Field != c.field {
-			t.Errorf("%s beyond its limit: %v", c.field, err)
-		}
+		c.reject(p)
+		requireLimitError(t, p.Validate(limit), c.field)
 	}
 }
 
-func TestDefaultPayloadLimit(t *testing.T) {
+func TestPublication_DefaultPayloadLimit(t *testing.T) {
 	p := &Publication{Stream: StreamName{Channel: "c"}, Payload: make([]byte, DefaultMaxFrameBytes)}
 	assert.NoError(t, p.Validate(0))
 	p.Payload = append(p.Payload, 0)
-	if err := p.Validate(0); err == nil {
-		t.Error("one byte more was accepted")
-	}
+	requireLimitError(t, p.Validate(0), "payload")
+}
+
+func requireLimitError(t *testing.T, err error, field string) {
+	t.Helper()
+	var limitErr *LimitError
+	require.ErrorAs(t, err, &limitErr, field)
+	require.Equal(t, field, limitErr.Field)
 }

@@ -7,51 +7,49 @@ import (
 	"time"
 )
 
-// MaxPolicies bounds the policies of a store: each read of a stream's state goes
-// through them.
+// MaxPolicies limits the policies per store, because every read of a stream's state
+// scans them.
 const MaxPolicies = 1000
 
 // MaxPolicyAge is the longest age and retention that a policy may set.
 const MaxPolicyAge = 100 * 365 * 24 * time.Hour
 
-// Policy sets bounds for streams by their channel. A nil field is inherited: of
-// the policies that match a channel, the one of exactly that channel comes first,
-// then those of prefixes, the longest first, then [DefaultBounds]. The policy of
-// the empty prefix matches every channel and is the store's default.
+// Policy sets retention bounds for a channel or channel prefix. Each bound comes from
+// the most specific matching policy in which it is not nil: the exact channel, then
+// prefixes from longest to shortest, then [DefaultBounds]. The empty prefix matches
+// every channel and so sets the store's defaults.
 type Policy struct {
-	// Channel is the channel, or what it begins with. It is a valid name, or empty
-	// if Prefix is set.
+	// Channel is a channel name or prefix. It may be empty only if Prefix is set.
 	Channel string
 	// Prefix is true if the policy is for all channels that begin with Channel.
 	Prefix bool
-	// Backlog is how many of a stream's newest frames a new subscription may
-	// replay, below 2^63. 0: none.
+	// Backlog is how many of the newest frames a new subscription may replay, below
+	// 2^63. Zero disables replay.
 	Backlog *uint64
-	// RetentionAge is how old those may be, in microseconds, up to MaxPolicyAge.
-	// 0: any age.
+	// RetentionAge is the maximum age of replayed frames: a whole number of microseconds
+	// up to MaxPolicyAge. Zero means no limit.
 	RetentionAge *time.Duration
-	// StreamRetention is how long a stream is kept that is closed, or of which no
-	// frame is left; in microseconds, up to MaxPolicyAge, not 0.
+	// StreamRetention is how long a closed or empty stream is kept: a positive whole
+	// number of microseconds up to MaxPolicyAge.
 	StreamRetention *time.Duration
 }
 
-// Bounds are what applies to a stream; see [Policy].
+// Bounds are a stream's effective retention settings; see [Policy].
 type Bounds struct {
 	Backlog         uint64
 	RetentionAge    time.Duration
 	StreamRetention time.Duration
 }
 
-// UseInterval is how exactly a store knows when a stream was last used, if what
-// uses it is ephemeral frames, which write nothing: the first of an interval is
-// noted, and a stream that has carried one is kept for so much longer than its
-// retention.
+// UseInterval is how often at most ephemeral publishes write a stream's last-used time.
+// To compensate, a stream that has carried ephemeral frames is kept this much longer
+// than its StreamRetention.
 const UseInterval = time.Minute
 
-// DefaultBounds apply where no policy sets anything else.
+// DefaultBounds apply unless a policy overrides them.
 var DefaultBounds = Bounds{Backlog: 1000, StreamRetention: 7 * 24 * time.Hour}
 
-// Sets reports whether p sets anything.
+// HasBounds reports whether p sets at least one bound.
 func (p *Policy) Sets() bool {
 	return p.Backlog != nil || p.RetentionAge != nil || p.StreamRetention != nil
 }
@@ -89,8 +87,8 @@ func checkAge(field string, age *time.Duration) error {
 	return nil
 }
 
-// BoundsOf returns what applies to the streams of a channel, or to those channels
-// with a prefix that have no policy of their own.
+// BoundsOf returns the effective bounds of a channel. If prefix is true, channel is
+// treated as a prefix and exact-channel policies are ignored.
 func BoundsOf(policies []Policy, channel string, prefix bool) Bounds {
 	var backlog, age, retention *Policy
 	for i := range policies {
@@ -98,13 +96,13 @@ func BoundsOf(policies []Policy, channel string, prefix bool) Bounds {
 		if !p.matches(channel, prefix) {
 			continue
 		}
-		if p.Backlog != nil && p.closerThan(backlog) {
+		if p.Backlog != nil && p.moreSpecificThan(backlog) {
 			backlog = p
 		}
-		if p.RetentionAge != nil && p.closerThan(age) {
+		if p.RetentionAge != nil && p.moreSpecificThan(age) {
 			age = p
 		}
-		if p.StreamRetention != nil && p.closerThan(retention) {
+		if p.StreamRetention != nil && p.moreSpecificThan(retention) {
 			retention = p
 		}
 	}
@@ -128,14 +126,14 @@ func (p *Policy) matches(channel string, prefix bool) bool {
 	return !prefix && p.Channel == channel
 }
 
-// closerThan reports whether p, which matches, comes before other, which does or
-// is nil.
-func (p *Policy) closerThan(other *Policy) bool {
+// moreSpecificThan reports whether p takes precedence over other, given that both match
+// the same channel. other may be nil.
+func (p *Policy) moreSpecificThan(other *Policy) bool {
 	return other == nil || !p.Prefix || other.Prefix && len(p.Channel) > len(other.Channel)
 }
 
-// ComparePolicies orders policies by channel, byte by byte, and that of a channel
-// before that of the prefix.
+// ComparePolicies orders policies bytewise by channel, with an exact-channel policy
+// before a prefix policy of the same name.
 func ComparePolicies(a, b Policy) int {
 	if c := cmp.Compare(a.Channel, b.Channel); c != 0 || a.Prefix == b.Prefix {
 		return c

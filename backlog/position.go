@@ -6,20 +6,19 @@ import (
 	"strings"
 )
 
-// MaxPositionValue is the largest epoch or sequence: both fit a signed 64-bit
-// integer, the largest that PostgreSQL's bigint and Java's long hold.
+// MaxPositionValue is the largest epoch or sequence. Both must fit a signed 64-bit
+// integer such as PostgreSQL's bigint or Java's long.
 const MaxPositionValue = 1<<63 - 1
 
-// Position is a place in a stream. As a starting point it is exclusive:
-// delivery begins with the frame after it.
+// Position identifies a frame in a stream. As a resume point it is exclusive: delivery
+// starts with the next frame.
 //
 // The zero value, 0-0, is the position before the first frame of a stream that
 // has never existed.
 type Position struct {
-	// Epoch is the stream's own epoch XOR the origin of the frame at Sequence.
+	// Epoch is the stream epoch XOR the origin of the frame at Sequence.
 	Epoch uint64
-	// Sequence is the number of the frame in its stream, from 1; 0 stands before
-	// the first frame.
+	// Sequence counts frames from 1. Zero is the position before the first frame.
 	Sequence uint64
 }
 
@@ -34,10 +33,9 @@ func (p Position) String() string {
 	return string(strconv.AppendUint(b, p.Sequence, 10))
 }
 
-// ParsePosition reads the text form EPOCH-SEQUENCE: two decimal numbers below
-// 2^63 without sign, spaces or leading zeros. It accepts exactly what
-// [Position.String] writes, so a damaged position is refused instead of being
-// read as another one.
+// ParsePosition parses EPOCH-SEQUENCE: two decimal numbers below 2^63 without signs,
+// spaces or leading zeros. It accepts only the output of [Position.String], so a
+// malformed position is never mistaken for a valid one.
 func ParsePosition(s string) (Position, error) {
 	epoch, sequence, found := strings.Cut(s, "-")
 	if !found {
@@ -58,7 +56,7 @@ func positionError(s string) error {
 	if len(s) > 64 {
 		s = s[:64] + "…"
 	}
-	return fmt.Errorf("position %q is not EPOCH-SEQUENCE, two decimal numbers below 2^63 without leading zeros", s)
+	return fmt.Errorf("invalid position %q: expected EPOCH-SEQUENCE, two decimal numbers below 2^63 without leading zeros", s)
 }
 
 func parseDecimal(s string) (uint64, bool) {

@@ -2,113 +2,106 @@ package backlog
 
 import (
 	"context"
+	"fmt"
 	"time"
 )
 
-// Store keeps streams and their frames. All methods may be called concurrently.
-// Input that [Publication.Validate] refuses is refused by every method that
-// takes one, with a *LimitError and before anything else happens.
+// Store persists streams and frames. It is safe for concurrent use.
 //
-// Errors: what reached no verdict is ErrUnavailable, or ErrOutcomeUnknown for a
-// write that may have been committed. A context's end before the work was sent
-// to the database returns the context's error.
+// Methods validate their arguments first and return a *LimitError if they are invalid. A
+// database failure is ErrUnavailable, or ErrOutcomeUnknown for a write that may have
+// committed. If the context ends before the request is sent to the database, the
+// context's error is returned.
 type Store interface {
 	Reader
 
-	// Submit hands in one publication and returns at once. done is called exactly
-	// once, after the commit or the failure, possibly before Submit returns, and
-	// must not block. Publications of one stream that are submitted one after
-	// another are numbered in that order, those of different streams in any.
+	// Submit queues a publication without blocking. done is called exactly once, after
+	// the commit or failure and possibly before Submit returns; it must not block.
+	// Publications to the same stream are numbered in submission order.
 	//
-	// If ctx ends before the publication was sent to the database it is withdrawn
-	// and done gets the context's error; if it ends later done gets
-	// ErrOutcomeUnknown. Of publications with one context, one that was submitted
-	// after a withdrawn one is never stored, unless the context has a deadline: the
-	// store gives up those that it has already tried a little earlier than others.
+	// If ctx ends before the publication is sent to the database, it is withdrawn and
+	// done gets the context's error. If ctx ends later, done gets ErrOutcomeUnknown.
+	// Once a publication is withdrawn, later ones with the same context are never
+	// stored. The exception is a context with a deadline, because the store abandons
+	// retries slightly before it.
 	//
-	// done's error is a *LimitError, *KeyConflictError, *ExpectationError,
-	// ErrSequenceExhausted, ErrPublishQueueFull, ErrNotificationQueueFull,
-	// ErrDiskFull, ErrUnavailable (all: nothing stored), ErrOutcomeUnknown, or a context's.
+	// Any other error means nothing was stored: *LimitError, *KeyConflictError,
+	// *ExpectationError, ErrSequenceExhausted, ErrPublishQueueFull,
+	// ErrNotificationQueueFull, ErrDiskFull or ErrUnavailable.
 	Submit(ctx context.Context, p Publication, done func(Outcome, error))
 
-	// PublishBatch publishes all or nothing, in one transaction. Frames of one
-	// stream are numbered in their order; an expectation refers to the head
-	// including the batch's earlier frames. If every frame is a duplicate the
-	// batch is one; a mixture is ErrPartlyDuplicate. A refused frame is named by a
-	// *BatchError. At most MaxBatchFrames frames and MaxBatchBytes.
+	// PublishBatch atomically publishes up to MaxBatchFrames frames and MaxBatchBytes.
+	// Frames are numbered in batch order, and expectations see the batch's earlier
+	// frames. A batch of only duplicates succeeds; a mix of duplicate and new frames
+	// returns ErrPartlyDuplicate. A *BatchError identifies a rejected frame.
 	//
-	// While others hold one of its streams it waits as long as ctx allows, half a
-	// minute if that has no deadline, and then fails with ErrUnavailable;
-	// ErrPublishQueueFull: too many wait.
+	// If another transaction has locked one of the streams, PublishBatch waits until
+	// ctx's deadline (30 seconds if it has none) and then returns ErrUnavailable. It
+	// returns ErrPublishQueueFull if too many calls are waiting.
 	PublishBatch(ctx context.Context, batch []Publication) ([]Outcome, error)
 
-	// CloseStream closes a stream and announces it. A stream that is closed or
-	// does not exist is left as it is. If epoch is not nil and the head's position
-	// has another one, it returns an *ExpectationError. It waits as PublishBatch
-	// does.
+	// CloseStream closes a stream and announces the close. It does nothing if the stream
+	// is closed or does not exist. If epoch is not nil and differs from the head's
+	// epoch, it returns an *ExpectationError. It waits for locks like PublishBatch.
 	CloseStream(ctx context.Context, stream StreamName, epoch *uint64) (CloseOutcome, error)
 
-	// SetPolicy stores p in place of what was set for the same channel or prefix; a
-	// policy that sets nothing is removed. Streams are bound by it at once, and
-	// what they may no longer replay is deleted after the grace. Errors:
-	// *LimitError, ErrTooManyPolicies.
+	// SetPolicy replaces the policy for p's channel or prefix, or removes it if p sets
+	// no bounds. The new bounds apply to replay immediately; frames outside them are
+	// deleted after the store's grace period. It may return ErrTooManyPolicies.
 	SetPolicy(ctx context.Context, p Policy) error
 
-	// Run commits what is submitted and keeps the backlog's bounds, until ctx
-	// ends; then it finishes the transactions in flight and fails what waits with
-	// ErrUnavailable. It must run for Submit to make progress, and runs once.
+	// Run commits submitted publications and enforces retention until ctx ends. It then
+	// finishes in-flight transactions and fails queued publications with ErrUnavailable.
+	// Call it once; Submit makes no progress without it.
 	Run(ctx context.Context) error
 
-	// Close releases the store's connections. It is called after Run returned.
+	// Close releases the store's connections. Call it after Run has returned.
 	Close()
 }
 
-// Reader is the reading side of a Store.
+// Reader is the read-only part of a Store.
 type Reader interface {
-	// Load reads the state of many streams and their newest frames, each stream
-	// in one snapshot. If origin is not 0 and the server reached has another, or
-	// is in recovery, the result is discarded, the connections are reset and the
-	// error is ErrOriginMismatch. Results are in the order of the requests, at most
-	// MaxLoadRequests of them.
+	// Load returns the state and newest frames of up to MaxLoadRequests streams, in
+	// request order. Each stream is read in one snapshot. If origin is not 0 and the
+	// server has a different origin or is in recovery, Load resets its connections and
+	// returns ErrOriginMismatch.
 	Load(ctx context.Context, origin uint64, requests []LoadRequest) (LoadResult, error)
 
-	// Changed compares what is known of streams with their states, in one snapshot,
-	// and returns the indexes, ascending, of those that are otherwise, as
-	// [StreamState.ChangedFrom] says: they are to be loaded. Of streams that are as
-	// they were, which most are, next to nothing is read or answered. It takes an
-	// origin as Load does, and at most MaxLoadRequests streams.
+	// Changed compares up to MaxLoadRequests cached states with the store, in one
+	// snapshot, and returns the ascending indexes of those that are stale according to
+	// [StreamState.ChangedFrom]. It is much cheaper than Load for unchanged streams.
+	// origin is checked as in Load.
 	Changed(ctx context.Context, origin uint64, known []StreamState) ([]int, error)
 
 	// ReadPage reads frames that follow a position, oldest first. Errors:
 	// ErrEpochGone, ErrTrimmed, ErrOriginMismatch.
 	ReadPage(ctx context.Context, origin uint64, request PageRequest) (Page, error)
 
-	// ListStreams returns up to limit (1 to MaxListedStreams) streams in byte order of
-	// channel and scope, following after, only those of channel if it is not
-	// empty. The zero StreamName starts at the first.
+	// ListStreams returns up to limit (1 to MaxListedStreams) streams, ordered bytewise
+	// by channel and scope. after is an exclusive cursor; its zero value starts at the
+	// beginning. A non-empty channel restricts the result to that channel.
 	ListStreams(ctx context.Context, channel string, after StreamName, limit int) ([]StreamState, error)
 
 	// Policies returns all policies in the order of [ComparePolicies].
 	Policies(ctx context.Context) ([]Policy, error)
 
-	// Ping fails if the store does not answer, or answers from a server that
-	// cannot be written to.
+	// Ping returns an error if the database is unreachable or read-only.
 	Ping(ctx context.Context) error
 }
 
-// MaxLoadRequests bounds the requests of one Load and the streams of one Changed,
-// MaxListedStreams the answer of one ListStreams.
+// Per-call stream limits: MaxLoadRequests for Load and Changed, and MaxListedStreams for
+// ListStreams.
 const (
 	MaxLoadRequests  = 1000
 	MaxListedStreams = 1000
 )
 
-// StreamState is what a store knows about a stream at one instant. Of a stream
-// that does not exist, only Stream is set.
+// StreamState is a snapshot of a stream's metadata. If the stream does not exist, only
+// Stream is set.
 type StreamState struct {
 	Stream StreamName
 	Exists bool
-	// StreamEpoch is the stream's own epoch; see the package comment.
+	// StreamEpoch changes when the stream is reopened; see the package comment.
 	StreamEpoch uint64
 	// Head is the newest position.
 	Head Position
@@ -117,14 +110,12 @@ type StreamState struct {
 	Base Position
 	// Floor is the sequence at or below which frames may have been deleted.
 	Floor uint64
-	// Closed is true from the close to the next publish, which starts a new
-	// numbering.
+	// Closed is true from a close until the next publish, which starts a new epoch.
 	Closed bool
-	// EverClosed is true if the stream has been closed at least once: 0-0 is then
-	// a position of an earlier numbering.
+	// EverClosed is true if the stream has been closed at least once. Position 0-0 then
+	// belongs to an earlier epoch.
 	EverClosed bool
-	// PreviousStreamEpoch is the own epoch of the numbering before this one, 0 if
-	// this is the first.
+	// PreviousStreamEpoch is the stream epoch before the last reopen, or 0.
 	PreviousStreamEpoch uint64
 	// Ephemeral is true if the stream has ever carried an ephemeral frame.
 	Ephemeral bool
@@ -132,15 +123,14 @@ type StreamState struct {
 	// RetentionAge is how old they may be, 0 meaning any age.
 	Backlog      uint64
 	RetentionAge time.Duration
-	// Created is when the stream first existed, Updated when it last changed or an
-	// ephemeral frame used it, the latter up to UseInterval late.
+	// Created is when the stream was first created. Updated is when it last changed or
+	// carried an ephemeral frame; the latter may lag by up to UseInterval.
 	Created, Updated time.Time
 }
 
-// ChangedFrom reports whether the state differs from what was known of the stream: in
-// the numbering, the head, its flags or the bounds of its backlog, or because frames
-// may have been deleted that the known Base and Backlog have a new subscription
-// replay. Other fields do not matter.
+// ChangedFrom reports whether the cached state known is stale: its stream epoch, head,
+// flags or bounds differ from s, or frames that it considers replayable may have been
+// deleted. Other fields are ignored.
 func (s *StreamState) ChangedFrom(known *StreamState) bool {
 	if s.Exists != known.Exists || !s.Exists {
 		return s.Exists != known.Exists
@@ -157,37 +147,35 @@ func (s *StreamState) ChangedFrom(known *StreamState) bool {
 // LoadRequest asks for a stream's state and newest frames.
 type LoadRequest struct {
 	Stream StreamName
-	// After: only frames with greater sequences are wanted. They need not be
-	// within what a new subscription may replay.
+	// After excludes frames up to this sequence. It may be below the stream's Base.
 	After uint64
-	// MaxFrames and MaxBytes (of payloads) bound what is returned; the newest
-	// frames are kept. One frame is returned whatever its size. MaxFrames 0
-	// returns none.
+	// MaxFrames and MaxBytes (of payload) limit the result to the newest frames. The
+	// newest frame is returned even if it exceeds MaxBytes, unless MaxFrames is 0.
 	MaxFrames, MaxBytes int
-	// Verify lists sequences whose positions are wanted.
+	// Verify lists sequences whose positions to return in Loaded.Verified.
 	Verify []uint64
 }
 
-// Loaded is the answer to a LoadRequest.
+// Loaded is the result of a LoadRequest.
 type Loaded struct {
 	State StreamState
-	// NotBefore is, by the store's clock, the time at which frames were just not
-	// too old to be replayed when this was read: older ones are. It goes on with
-	// time that passes, whatever clocks do. Zero if no age is too old.
+	// NotBefore is the RetentionAge cutoff at the time of the read, by the store's
+	// clock: frames created earlier may not be replayed. Callers advance it by monotonic
+	// elapsed time. It is zero if there is no age limit.
 	NotBefore time.Time
 	// Before is the position before Frames[0], or Head if there are none. Its
 	// epoch is 0 if the row is gone, which happens only below State.Base.
 	Before Position
 	// Frames are contiguous, ascending, and end at State.Head.
 	Frames []Frame
-	// Verified has the full position for each of Verify; epoch 0 where the stream
-	// has no row there and does not remember the position as head or floor.
+	// Verified has a position for each sequence in Verify. The epoch is 0 if the frame
+	// is not stored and its sequence is neither the head nor the floor.
 	Verified []Position
 }
 
-// LoadResult is the answer to a Load.
+// LoadResult is the result of Load.
 type LoadResult struct {
-	// Origin of the server that answered.
+	// Origin identifies the database server that was read.
 	Origin  uint64
 	Streams []Loaded
 }
@@ -195,26 +183,26 @@ type LoadResult struct {
 // PageRequest asks for the frames that follow After.
 type PageRequest struct {
 	Stream StreamName
-	// StreamEpoch names the numbering; one that was closed or replaced is readable
-	// for the grace. 0 means the current one.
+	// StreamEpoch selects the epoch to read; 0 means the current one. A closed or
+	// replaced epoch stays readable for the grace period.
 	StreamEpoch uint64
 	After       Position
-	// Running reads whatever rows are still there, for a subscription that has
-	// begun. Otherwise frames below the state's Base count as trimmed.
+	// Running is set for an established subscription, which may read any frame that is
+	// still stored. Otherwise frames up to the stream's Base count as trimmed.
 	Running bool
 	// MaxFrames and MaxBytes (of payloads) bound the page; at least one frame is
 	// returned if there is one.
 	MaxFrames, MaxBytes int
 }
 
-// Page is the answer to a PageRequest.
+// Page is the result of a PageRequest.
 type Page struct {
 	State StreamState
 	// Frames are contiguous and begin at After.Sequence+1. Empty at the head.
 	Frames []Frame
 }
 
-// CloseOutcome is the answer to CloseStream.
+// CloseOutcome is the result of CloseStream.
 type CloseOutcome struct {
 	// Last is the position after which the stream is closed; 0-0 if the stream
 	// does not exist.
@@ -223,8 +211,7 @@ type CloseOutcome struct {
 	AlreadyClosed bool
 }
 
-// Publish submits one publication and waits for its outcome. Errors are those
-// of Submit.
+// Publish calls Submit and waits for its result.
 func Publish(ctx context.Context, s Store, p Publication) (Outcome, error) {
 	type result struct {
 		outcome Outcome
@@ -235,4 +222,81 @@ func Publish(ctx context.Context, s Store, p Publication) (Outcome, error) {
 	s.Submit(ctx, p, func(o Outcome, err error) { c <- result{o, err} })
 	r := <-c
 	return r.outcome, r.err
+}
+
+// KeepContiguous is a helper for Store implementations. It reduces l.Frames, which must
+// be ascending, to the contiguous run that ends at the head. Trimming never leaves
+// holes, but a manually deleted row does, and must not be skipped silently.
+func (l *Loaded) KeepContiguous() {
+	next := l.State.Head.Sequence
+	for i := len(l.Frames) - 1; i >= 0; i-- {
+		if l.Frames[i].Position.Sequence != next {
+			l.Frames = l.Frames[i+1:]
+			l.Before = Position{Sequence: next}
+			if len(l.Frames) == 0 {
+				l.Before = l.State.Head
+			}
+			return
+		}
+		next--
+	}
+	if l.Before.Sequence < next {
+		l.Before = Position{Sequence: next}
+		if len(l.Frames) == 0 {
+			l.Before = l.State.Head
+		}
+	}
+}
+
+// Resolve is a helper for Store implementations. It verifies that page continues from
+// r.After and truncates it at the first missing frame. after is the stored position at
+// r.After.Sequence, with epoch 0 if there is none. The error is ErrEpochGone or
+// ErrTrimmed.
+func (r *PageRequest) Resolve(page *Page, after Position) error {
+	err := r.checkState(&page.State, after)
+	if err == nil {
+		err = r.truncateAtHole(page)
+	}
+	if err != nil {
+		return fmt.Errorf("%w: after %s", err, r.After)
+	}
+	return nil
+}
+
+func (r *PageRequest) checkState(state *StreamState, after Position) error {
+	switch {
+	case !state.Exists && r.StreamEpoch == 0 && r.After.IsZero():
+		return nil
+	case !state.Exists, r.After.Sequence > state.Head.Sequence:
+		return ErrEpochGone
+	case r.After.Sequence < state.Floor:
+		return ErrTrimmed
+	case r.After.IsZero():
+		// 0-0 is the start of r.StreamEpoch if set, otherwise of the stream's first
+		// epoch.
+		if r.StreamEpoch == 0 && state.EverClosed {
+			return ErrEpochGone
+		}
+	case after.Epoch != r.After.Epoch:
+		return ErrEpochGone
+	}
+	if !r.Running && r.After.Sequence < state.Base.Sequence {
+		return ErrTrimmed
+	}
+	return nil
+}
+
+// truncateAtHole ends the page before a manually deleted frame.
+func (r *PageRequest) truncateAtHole(page *Page) error {
+	after := r.After.Sequence
+	for i := range page.Frames {
+		if page.Frames[i].Position.Sequence != after+1+uint64(i) {
+			page.Frames = page.Frames[:i]
+			break
+		}
+	}
+	if len(page.Frames) == 0 && after < page.State.Head.Sequence {
+		return ErrTrimmed
+	}
+	return nil
 }

@@ -2,22 +2,26 @@ package backlogtest
 
 import (
 	"bytes"
+	"context"
 	"fmt"
 	"strings"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 var contentTests = []test{
 	{"Payloads", testPayloads},
 	{"Headers", testHeaders},
 	{"Types", testTypes},
-	{"OddNames", testOddNames},
+	{"SpecialNames", testSpecialNames},
 	{"NamesAreComparedByteByByte", testNames},
 	{"ManyScopes", testManyScopes},
 }
 
-// allBytes has every byte value, hence NUL and invalid UTF-8.
+// allBytes returns every byte value, including NUL and invalid UTF-8.
 func allBytes() []byte {
 	b := make([]byte, 256)
 	for i := range b {
@@ -26,8 +30,8 @@ func allBytes() []byte {
 	return b
 }
 
-// sized is a payload of n bytes that no transport can shorten unnoticed.
-func sized(n int) []byte {
+// binaryPayload returns n bytes that cycle through all byte values.
+func binaryPayload(n int) []byte {
 	return bytes.Repeat(allBytes(), n/256+1)[:n]
 }
 
@@ -39,12 +43,12 @@ func (h *harness) roundTrip(p backlog.Publication) {
 	if len(l.Frames) != 1 || l.Frames[0].Position != position {
 		h.Fatalf("load returned %v, want one frame at %s", framePositions(l.Frames), position)
 	}
-	sameContent(h, l.Frames[0], p)
+	expectSameContent(h, l.Frames[0], p)
 	page := h.page(pageAfter(p.Stream, l.Before))
 	if len(page.Frames) != 1 || page.Frames[0].Position != position {
 		h.Fatalf("page returned %v, want one frame at %s", framePositions(page.Frames), position)
 	}
-	sameContent(h, page.Frames[0], p)
+	expectSameContent(h, page.Frames[0], p)
 }
 
 func testPayloads(h *harness) {
@@ -55,11 +59,11 @@ func testPayloads(h *harness) {
 	} {
 		h.roundTrip(backlog.Publication{Stream: stream, Payload: payload})
 	}
-	// A notification holds less than 8,000 bytes, a page of a table 8 KiB.
-	for _, n := range []int{1990, 2000, 4095, 4096, 4097, 5700, 5800, 5900, 5999, 6000, 7999, 8000, 8001, 8192, 10_000, 100_000, 1_000_000} {
-		h.roundTrip(backlog.Publication{Stream: stream, Payload: sized(n)})
+	// Sizes around PostgreSQL's NOTIFY limit (8,000 bytes) and page size (8 KiB).
+	for _, n := range []int{1990, 2000, 4095, 4096, 4097, 5700, 5800, 5900, 5999, 6000, 7999, 8000, 8001, 8192, 10_000, 100_000} {
+		h.roundTrip(backlog.Publication{Stream: stream, Payload: binaryPayload(n)})
 	}
-	h.roundTrip(backlog.Publication{Stream: stream, Payload: sized(backlog.DefaultMaxFrameBytes)})
+	h.roundTrip(backlog.Publication{Stream: stream, Payload: binaryPayload(backlog.DefaultMaxFrameBytes)})
 }
 
 func testHeaders(h *harness) {
@@ -85,17 +89,17 @@ func testTypes(h *harness) {
 	}
 }
 
-// oddNames would change the meaning of a statement into which they were pasted,
-// or collide with each other where characters are replaced or case is folded.
-var oddNames = []string{
+// specialNames expose SQL injection, and collisions caused by escaping, normalization or
+// case folding.
+var specialNames = []string{
 	`a"b`, `a'b`, `a;b`, `a--b`, `"; NOTIFY x, 'y`, `pg_sleep(5)`, `$1`, `%s`, `a\b`, `😀`, `select`, `fanfare`, `fanfare.streams`,
 	"orders", "Orders", "ORDERS", "a:b", "a_b", "a-b", "a b", "a/b", "a.b", "a|b", "a,b", "{a,b}", `{"a"}`, "NULL", "null", " ", "  ",
 	"é", "e\u0301", "\u00a0", "\u200b", "a\u2028b", "ß", "SS", "ı", "I", "i", "https://example.com/channels?x=1#y",
 }
 
-func testOddNames(h *harness) {
+func testSpecialNames(h *harness) {
 	longest := strings.Repeat("é", 127) + "x" // 255 bytes
-	names := append([]string{longest}, oddNames...)
+	names := append([]string{longest}, specialNames...)
 	var streams []backlog.StreamName
 	for _, n := range names {
 		streams = append(streams, name(n), name("fixed", n), name(n, n))
@@ -109,27 +113,26 @@ func testOddNames(h *harness) {
 	}
 	for i, s := range streams {
 		h.publish(text(s, "second"))
-		l := h.load(everything(s))
+		l := h.load(allFrames(s))
 		equalAll(h, fmt.Sprintf("payloads of %q", s), payloads(l.Frames), []string{string(batch[i].Payload), "second"})
 		equal(h, "name in the state", l.State.Stream, s)
 	}
 }
 
-// testNames: the border between channel and scope is part of the name.
+// Names must stay distinct even if channel+scope is the same string.
 func testNames(h *harness) {
 	streams := []backlog.StreamName{name("ab", "c"), name("a", "bc"), name("abc"), name("abc", " "), name("ab ", "c"), name("ab", " c")}
 	for i, s := range streams {
 		equal(h, fmt.Sprintf("sequence in %q", s), h.publish(text(s, fmt.Sprint(i))).Sequence, 1)
 	}
 	for i, s := range streams {
-		equalAll(h, fmt.Sprintf("payloads of %q", s), payloads(h.load(everything(s)).Frames), []string{fmt.Sprint(i)})
+		equalAll(h, fmt.Sprintf("payloads of %q", s), payloads(h.load(allFrames(s)).Frames), []string{fmt.Sprint(i)})
 	}
 }
 
-// testManyScopes has enough scopes for a 16-bit hash of names to collide many
-// times; each must get its own frame only.
+// There are enough scopes to expose a store that keys streams by a 16-bit hash.
 func testManyScopes(h *harness) {
-	const total = 5000
+	total := testenv.Scale(1000, 5000)
 	for start := 0; start < total; start += backlog.MaxBatchFrames {
 		batch := make([]backlog.Publication, backlog.MaxBatchFrames)
 		for i := range batch {
@@ -139,14 +142,180 @@ func testManyScopes(h *harness) {
 		h.publishBatch(batch)
 		requests := make([]backlog.LoadRequest, len(batch))
 		for i := range batch {
-			requests[i] = everything(batch[i].Stream)
+			requests[i] = allFrames(batch[i].Stream)
 		}
 		result, err := h.Load(h.context(), 0, requests)
-		if err != nil {
-			h.Fatal(err)
-		}
+		require.NoError(h, err)
 		for i, l := range result.Streams {
 			equalAll(h, "payloads", payloads(l.Frames), []string{batch[i].Stream.Scope})
 		}
 	}
+}
+
+var limitTests = []test{
+	{"InvalidFields", testInvalidFields},
+	{"ExactlyTheLimit", testExactLimits},
+	{"BatchLimits", testBatchLimits},
+	{"AllMethodsValidateNames", testNameValidation},
+	{"LoadRequests", testLoadRequestLimit},
+	{"RejectionIsIsolated", testRejectionIsolated},
+}
+
+// invalidCase modifies a publication so that one field violates a limit.
+type invalidCase struct {
+	field, reason string
+	change        func(*backlog.Publication)
+}
+
+func invalidCases() []invalidCase {
+	long := strings.Repeat("x", 256)
+	headers := func(n, size int) map[string]string {
+		m := make(map[string]string, n)
+		for i := range n {
+			m[fmt.Sprintf("h%04d", i)] = strings.Repeat("v", size)
+		}
+		return m
+	}
+	list := []invalidCase{
+		{"channel", "empty", func(p *backlog.Publication) { p.Stream.Channel = "" }},
+		{"event_type", "reserved", func(p *backlog.Publication) { p.EventType = "fanfare.gap" }},
+		{"payload", "too long", func(p *backlog.Publication) { p.Payload = make([]byte, backlog.DefaultMaxFrameBytes+1) }},
+		{"headers", "too many", func(p *backlog.Publication) { p.Headers = headers(backlog.MaxHeaders+1, 1) }},
+		{"headers", "too long", func(p *backlog.Publication) { p.Headers = headers(1, backlog.MaxHeaderBytes-4) }},
+		{"headers", "empty name", func(p *backlog.Publication) { p.Headers = map[string]string{"": "x"} }},
+		{"headers", "control character in a name", func(p *backlog.Publication) { p.Headers = map[string]string{"a\nb": "x"} }},
+		{"headers", "invalid UTF-8 in a value", func(p *backlog.Publication) { p.Headers = map[string]string{"a": "\xff"} }},
+		{"headers", "NUL in a value", func(p *backlog.Publication) { p.Headers = map[string]string{"a": "x\x00"} }},
+		{"expected_sequence", "2^63", func(p *backlog.Publication) { p.Expected = &backlog.Expectation{Sequence: 1 << 63} }},
+		{"expected_epoch", "2^63", func(p *backlog.Publication) { *p = expecting(*p, 1, 1<<63) }},
+	}
+	for field, set := range map[string]func(*backlog.Publication, string){
+		"channel":         func(p *backlog.Publication, s string) { p.Stream.Channel = s },
+		"scope":           func(p *backlog.Publication, s string) { p.Stream.Scope = s },
+		"content_type":    func(p *backlog.Publication, s string) { p.ContentType = s },
+		"event_type":      func(p *backlog.Publication, s string) { p.EventType = s },
+		"idempotency_key": func(p *backlog.Publication, s string) { p.IdempotencyKey = s },
+	} {
+		for reason, value := range map[string]string{
+			"too long": long, "too long in bytes": strings.Repeat("é", 128), "invalid UTF-8": "a\xc3", "overlong UTF-8": "\xc0\xaf",
+			"surrogate": "\xed\xa0\x80", "NUL": "a\x00b", "tab": "a\tb", "line feed": "a\nb", "carriage return": "a\rb", "DEL": "a\x7f", "C1": "a\u0085b",
+		} {
+			list = append(list, invalidCase{field, reason, func(p *backlog.Publication) { set(p, value) }})
+		}
+	}
+	return list
+}
+
+func testInvalidFields(h *harness) {
+	for _, r := range invalidCases() {
+		label := r.field + " " + r.reason
+		p := text(name("rejected"), "x")
+		r.change(&p)
+		_, err := h.tryPublish(p)
+		equal(h, label+": field", asError[*backlog.LimitError](h, label, err).Field, r.field)
+		_, err = h.PublishBatch(h.context(), []backlog.Publication{text(name("good"), "x"), p})
+		equal(h, label+" in a batch: field", asError[*backlog.LimitError](h, label+" in a batch", err).Field, r.field)
+		equal(h, label+": index", asError[*backlog.BatchError](h, label, err).Index, 1)
+	}
+	streams, err := h.ListStreams(h.context(), "", backlog.StreamName{}, 1000)
+	if err != nil || len(streams) != 0 {
+		h.Errorf("streams after rejected publishes: %v, %v", streams, err)
+	}
+}
+
+func testExactLimits(h *harness) {
+	longest := strings.Repeat("é", 127) + "x" // 255 bytes
+	p := backlog.Publication{
+		Stream: name(longest, longest), ContentType: longest, EventType: longest, IdempotencyKey: longest, Payload: binaryPayload(backlog.DefaultMaxFrameBytes),
+		Headers: map[string]string{"h": strings.Repeat("v", backlog.MaxHeaderBytes-1)},
+	}
+	h.roundTrip(p)
+	equal(h, "duplicate", h.expectDuplicate(p).Sequence, 1)
+}
+
+func testBatchLimits(h *harness) {
+	stream := name("batch")
+	_, err := h.PublishBatch(h.context(), nil)
+	asError[*backlog.LimitError](h, "empty batch", err)
+
+	batch := make([]backlog.Publication, backlog.MaxBatchFrames+1)
+	for i := range batch {
+		batch[i] = text(stream, "")
+	}
+	_, err = h.PublishBatch(h.context(), batch)
+	asError[*backlog.LimitError](h, "too many frames", err)
+	equal(h, "last sequence of a full batch", h.publishBatch(batch[1:])[backlog.MaxBatchFrames-1].Position.Sequence, backlog.MaxBatchFrames)
+
+	// The stream name counts toward the batch size.
+	part := backlog.Publication{Stream: stream, Payload: binaryPayload(backlog.MaxBatchBytes/4 - len(stream.Channel))}
+	batch = []backlog.Publication{part, part, part, part}
+	h.publishBatch(batch)
+	batch[3].EventType = "x"
+	_, err = h.PublishBatch(h.context(), batch)
+	asError[*backlog.LimitError](h, "too many bytes", err)
+	equal(h, "head", h.state(stream).Head.Sequence, backlog.MaxBatchFrames+4)
+}
+
+func testNameValidation(h *harness) {
+	ctx := h.context()
+	for _, n := range []backlog.StreamName{{}, name("a\x00"), name("a", "\xff"), name(strings.Repeat("x", 256))} {
+		_, err := h.CloseStream(ctx, n, nil)
+		asError[*backlog.LimitError](h, fmt.Sprintf("close %q", n), err)
+		_, err = h.Load(ctx, 0, []backlog.LoadRequest{{Stream: n}})
+		asError[*backlog.LimitError](h, fmt.Sprintf("load %q", n), err)
+		_, err = h.ReadPage(ctx, 0, pageAfter(n, backlog.Position{}))
+		asError[*backlog.LimitError](h, fmt.Sprintf("read %q", n), err)
+		if n != (backlog.StreamName{}) {
+			_, err = h.ListStreams(ctx, "", n, 1)
+			asError[*backlog.LimitError](h, fmt.Sprintf("list after %q", n), err)
+		}
+	}
+	_, err := h.ListStreams(ctx, "a\xff", backlog.StreamName{}, 1)
+	asError[*backlog.LimitError](h, "list an invalid channel", err)
+	for _, limit := range []int{-1, 0, 1001} {
+		_, err = h.ListStreams(ctx, "", backlog.StreamName{}, limit)
+		asError[*backlog.LimitError](h, fmt.Sprintf("list %d streams", limit), err)
+	}
+}
+
+func testLoadRequestLimit(h *harness) {
+	requests := make([]backlog.LoadRequest, backlog.MaxLoadRequests+1)
+	for i := range requests {
+		requests[i] = allFrames(name("load", fmt.Sprint(i)))
+	}
+	_, err := h.Load(h.context(), 0, requests)
+	asError[*backlog.LimitError](h, "too many requests", err)
+	result, err := h.Load(h.context(), 0, requests[1:])
+	require.NoError(h, err)
+	equal(h, "streams", len(result.Streams), backlog.MaxLoadRequests)
+}
+
+// A rejected publish does not affect others in the same transaction.
+func testRejectionIsolated(h *harness) {
+	stream := name("shared")
+	first := h.publish(keyed(stream, "key", "first"))
+	errs := concurrently(h, 60, func(ctx context.Context, i int) error {
+		var p backlog.Publication
+		switch i % 3 {
+		case 0:
+			p = keyed(stream, "key", "different content")
+		case 1:
+			p = expecting(text(stream, "x"), 1<<40)
+		default:
+			p = text(stream, "good")
+		}
+		_, err := backlog.Publish(ctx, h.Store, p)
+		return err
+	})
+	for i, err := range errs {
+		switch i % 3 {
+		case 0:
+			equal(h, "position", asError[*backlog.KeyConflictError](h, "conflict", err).Position, first)
+		case 1:
+			asError[*backlog.ExpectationError](h, "expectation", err)
+		default:
+			require.NoError(h, err, "valid")
+		}
+	}
+	equal(h, "head", h.state(stream).Head.Sequence, 21)
 }

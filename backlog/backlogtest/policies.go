@@ -1,12 +1,17 @@
 package backlogtest
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"math"
 	"strings"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 var policyTests = []test{
@@ -15,15 +20,15 @@ var policyTests = []test{
 	{"ZeroIsSet", testPolicyZero},
 	{"Replaced", testPolicyReplaced},
 	{"Removed", testPolicyRemoved},
-	{"Unusual", testPolicyUnusualNames},
+	{"SpecialNames", testPolicyUnusualNames},
 	{"Order", testPolicyOrder},
-	{"Refused", testPolicyRefused},
+	{"Invalid", testPolicyInvalid},
 	{"ExactlyTheLimit", testPolicyExactLimits},
-	{"Most", testMostPolicies},
-	{"AtOnce", testPolicyAtOnce},
-	{"AgeAtOnce", testPolicyAgeAtOnce},
+	{"MaxPolicies", testMaxPolicies},
+	{"BacklogAppliesImmediately", testPolicyImmediate},
+	{"AgeAppliesImmediately", testPolicyAgeImmediate},
 	{"DeletedStaysDeleted", testPolicyDeleted},
-	{"NoBacklogAndBack", testPolicyNoBacklogAndBack},
+	{"ReplayReenabled", testPolicyReplayReenabled},
 	{"SweptByChannel", testPolicySweep},
 	{"StreamRetentionByChannel", testPolicyStreamRetention},
 	{"Concurrent", testPolicyConcurrent},
@@ -31,14 +36,10 @@ var policyTests = []test{
 	{"NotShared", testPolicyNotShared},
 }
 
-func pointer[T any](v T) *T { return &v }
-
-// backlogPolicy sets the backlog alone.
 func backlogPolicy(channel string, prefix bool, n uint64) backlog.Policy {
 	return backlog.Policy{Channel: channel, Prefix: prefix, Backlog: &n}
 }
 
-// agePolicy sets the retention age alone.
 func agePolicy(channel string, prefix bool, age time.Duration) backlog.Policy {
 	return backlog.Policy{Channel: channel, Prefix: prefix, RetentionAge: &age}
 }
@@ -46,63 +47,28 @@ func agePolicy(channel string, prefix bool, age time.Duration) backlog.Policy {
 func (h *harness) policies() []backlog.Policy {
 	h.Helper()
 	p, err := h.Policies(h.context())
-	if err != nil {
-		h.Fatalf("policies: %v", err)
-	}
+	require.NoError(h, err, "policies")
 	return p
 }
 
-// policyText shows a policy with what its pointers point to, for comparisons.
-func policyText(p backlog.Policy) string {
-	value := func(name string, set bool, v any) string {
-		if !set {
-			return ""
-		}
-		return fmt.Sprintf(" %s=%v", name, v)
-	}
-	var n uint64
-	var age, retention time.Duration
-	if p.Backlog != nil {
-		n = *p.Backlog
-	}
-	if p.RetentionAge != nil {
-		age = *p.RetentionAge
-	}
-	if p.StreamRetention != nil {
-		retention = *p.StreamRetention
-	}
-	return fmt.Sprintf("%q prefix=%v", p.Channel, p.Prefix) + value("backlog", p.Backlog != nil, n) +
-		value("retention_age", p.RetentionAge != nil, age) + value("stream_retention", p.StreamRetention != nil, retention)
-}
-
-// equalPolicies fails the test if the store's policies are not want, in order.
-func equalPolicies(h *harness, what string, want []backlog.Policy) {
+func equalPolicies(h *harness, label string, want []backlog.Policy) {
 	h.Helper()
-	texts := func(policies []backlog.Policy) []string {
-		t := make([]string, len(policies))
-		for i, p := range policies {
-			t[i] = policyText(p)
-		}
-		return t
-	}
-	equalAll(h, what, texts(h.policies()), texts(want))
+	equalAll(h, label, h.policies(), want)
 }
 
-// equalBounds fails the test if the stream's state does not say want; the
-// retention of streams is not part of a state.
+// equalBounds checks the bounds that Load and ListStreams report for the stream. Neither
+// reports StreamRetention.
 func equalBounds(h *harness, stream backlog.StreamName, want backlog.Bounds) {
 	h.Helper()
 	state := h.state(stream)
-	what := fmt.Sprintf("%q", stream)
-	equal(h, "backlog of "+what, state.Backlog, want.Backlog)
-	equal(h, "retention age of "+what, state.RetentionAge, want.RetentionAge)
+	label := fmt.Sprintf("%q", stream)
+	equal(h, "backlog of "+label, state.Backlog, want.Backlog)
+	equal(h, "retention age of "+label, state.RetentionAge, want.RetentionAge)
 	states, err := h.ListStreams(h.context(), stream.Channel, backlog.StreamName{}, 1000)
-	if err != nil {
-		h.Fatal(err)
-	}
+	require.NoError(h, err)
 	for _, listed := range states {
-		equal(h, "backlog in the list of "+what, listed.Backlog, want.Backlog)
-		equal(h, "retention age in the list of "+what, listed.RetentionAge, want.RetentionAge)
+		equal(h, "backlog in the list of "+label, listed.Backlog, want.Backlog)
+		equal(h, "retention age in the list of "+label, listed.RetentionAge, want.RetentionAge)
 	}
 }
 
@@ -113,16 +79,16 @@ func testNoPolicies(h *harness) {
 	equalBounds(h, stream, backlog.DefaultBounds)
 }
 
-// testPolicyResolution: each field comes from the closest policy that sets it.
+// Each bound comes from the most specific policy that sets it.
 func testPolicyResolution(h *harness) {
 	policies := []backlog.Policy{
-		{Prefix: true, Backlog: pointer[uint64](50), RetentionAge: pointer(3 * time.Hour)},
+		{Prefix: true, Backlog: new(uint64(50)), RetentionAge: new(3 * time.Hour)},
 		backlogPolicy("a", true, 40),
 		agePolicy("ab", true, time.Hour),
 		backlogPolicy("abc", false, 10),
 		backlogPolicy("abc", true, 20),
 		agePolicy("abcd", false, time.Minute),
-		{Channel: "b", StreamRetention: pointer(time.Hour)},
+		{Channel: "b", StreamRetention: new(time.Hour)},
 	}
 	for _, p := range policies {
 		h.setPolicy(p)
@@ -130,19 +96,19 @@ func testPolicyResolution(h *harness) {
 	for channel, want := range map[string]backlog.Bounds{
 		"z":     {Backlog: 50, RetentionAge: 3 * time.Hour}, // the default
 		"b":     {Backlog: 50, RetentionAge: 3 * time.Hour}, // a policy that sets neither
-		"a":     {Backlog: 40, RetentionAge: 3 * time.Hour}, // a prefix is its own prefix
+		"a":     {Backlog: 40, RetentionAge: 3 * time.Hour}, // a prefix matches itself
 		"ac":    {Backlog: 40, RetentionAge: 3 * time.Hour}, // one prefix
-		"ab":    {Backlog: 40, RetentionAge: time.Hour},     // a field from each of two
+		"ab":    {Backlog: 40, RetentionAge: time.Hour},     // fields from two policies
 		"abd":   {Backlog: 40, RetentionAge: time.Hour},
-		"abc":   {Backlog: 10, RetentionAge: time.Hour},     // the channel's own beats a prefix as long
+		"abc":   {Backlog: 10, RetentionAge: time.Hour},     // an exact match beats a prefix
 		"abcx":  {Backlog: 20, RetentionAge: time.Hour},     // the longest prefix
-		"abcd":  {Backlog: 20, RetentionAge: time.Minute},   // the channel's own has no backlog
-		"abcde": {Backlog: 20, RetentionAge: time.Hour},     // not that channel
-		"A":     {Backlog: 50, RetentionAge: 3 * time.Hour}, // another letter
+		"abcd":  {Backlog: 20, RetentionAge: time.Minute},   // the exact match sets no backlog
+		"abcde": {Backlog: 20, RetentionAge: time.Hour},     // an exact policy is not a prefix
+		"A":     {Backlog: 50, RetentionAge: 3 * time.Hour}, // case-sensitive
 		"xabc":  {Backlog: 50, RetentionAge: 3 * time.Hour}, // not at the beginning
 		"é":     {Backlog: 50, RetentionAge: 3 * time.Hour},
 		" abc":  {Backlog: 50, RetentionAge: 3 * time.Hour},
-		"abc ":  {Backlog: 20, RetentionAge: time.Hour},     // nothing is trimmed
+		"abc ":  {Backlog: 20, RetentionAge: time.Hour},     // whitespace is significant
 		"a/b":   {Backlog: 40, RetentionAge: 3 * time.Hour}, // no separator is special
 		"bb":    {Backlog: 50, RetentionAge: 3 * time.Hour},
 		"ab\\c": {Backlog: 40, RetentionAge: time.Hour},
@@ -160,7 +126,7 @@ func testPolicyResolution(h *harness) {
 	}
 }
 
-// testPolicyZero: 0 is a value, not what is inherited.
+// An explicit zero overrides the inherited value.
 func testPolicyZero(h *harness) {
 	h.setBounds(backlog.Bounds{Backlog: 50, RetentionAge: time.Hour})
 	h.setPolicy(backlogPolicy("none", false, 0))
@@ -175,12 +141,11 @@ func testPolicyZero(h *harness) {
 	equalBounds(h, name("others"), backlog.Bounds{})
 }
 
-// testPolicyReplaced: a policy takes the other's place as a whole, and the one of
-// a channel is apart from that of the prefix.
+// SetPolicy replaces all fields. Exact and prefix policies of one name are independent.
 func testPolicyReplaced(h *harness) {
 	stream := name("a")
 	h.publish(text(stream, "x"))
-	h.setPolicy(backlog.Policy{Channel: "a", Backlog: pointer[uint64](1), RetentionAge: pointer(time.Hour), StreamRetention: pointer(time.Hour)})
+	h.setPolicy(backlog.Policy{Channel: "a", Backlog: new(uint64(1)), RetentionAge: new(time.Hour), StreamRetention: new(time.Hour)})
 	h.setPolicy(backlogPolicy("a", true, 2))
 	h.setPolicy(agePolicy("a", false, time.Minute))
 	equalPolicies(h, "policies", []backlog.Policy{agePolicy("a", false, time.Minute), backlogPolicy("a", true, 2)})
@@ -190,7 +155,7 @@ func testPolicyReplaced(h *harness) {
 func testPolicyRemoved(h *harness) {
 	stream := name("a")
 	h.publish(text(stream, "x"))
-	h.setPolicy(backlog.Policy{Channel: "a"}) // there is none
+	h.setPolicy(backlog.Policy{Channel: "a"}) // removing a missing policy succeeds
 	h.setPolicy(backlog.Policy{Prefix: true})
 	equalPolicies(h, "policies", nil)
 	h.setPolicy(backlogPolicy("a", false, 1))
@@ -210,8 +175,7 @@ func testPolicyRemoved(h *harness) {
 	equalPolicies(h, "policies", nil)
 }
 
-// testPolicyUnusualNames: names are compared byte by byte. Characters that are
-// wildcards or escapes of pattern matching are like others, and none is folded.
+// Prefixes match bytewise, without wildcards, escapes or case folding.
 func testPolicyUnusualNames(h *harness) {
 	names := []string{
 		"%", "_", `\`, "a%", "a_", `a\`, `a\%`, "*", "?", "[a-z]", "a*", "a?", "^a", "a.", "$", "'", `"`, "a''", "--", "a;",
@@ -236,9 +200,7 @@ func testPolicyUnusualNames(h *harness) {
 		requests = append(requests, backlog.LoadRequest{Stream: p.Stream})
 	}
 	result, err := h.Load(h.context(), 0, requests)
-	if err != nil {
-		h.Fatal(err)
-	}
+	require.NoError(h, err)
 	for i, l := range result.Streams {
 		want := backlog.BoundsOf(policies, batch[i].Stream.Channel, false)
 		equal(h, fmt.Sprintf("bounds of %q", batch[i].Stream.Channel), backlog.Bounds{
@@ -258,12 +220,12 @@ func testPolicyOrder(h *harness) {
 	equalPolicies(h, "policies", want)
 }
 
-func testPolicyRefused(h *harness) {
+func testPolicyInvalid(h *harness) {
 	kept := backlogPolicy("kept", false, 7)
 	h.setPolicy(kept)
 	for _, c := range []struct {
-		field, why string
-		policy     backlog.Policy
+		field, reason string
+		policy        backlog.Policy
 	}{
 		{"channel", "empty", backlogPolicy("", false, 1)},
 		{"channel", "too long", backlogPolicy(strings.Repeat("x", 256), false, 1)},
@@ -278,26 +240,26 @@ func testPolicyRefused(h *harness) {
 		{"retention_age", "negative", agePolicy("kept", false, -time.Second)},
 		{"retention_age", "too long", agePolicy("kept", false, backlog.MaxPolicyAge+time.Microsecond)},
 		{"retention_age", "nanoseconds", agePolicy("kept", false, time.Nanosecond)},
-		{"stream_retention", "zero", backlog.Policy{Channel: "kept", StreamRetention: pointer(time.Duration(0))}},
-		{"stream_retention", "negative", backlog.Policy{Channel: "kept", StreamRetention: pointer(-time.Second)}},
-		{"stream_retention", "too long", backlog.Policy{Channel: "kept", StreamRetention: pointer(backlog.MaxPolicyAge + time.Microsecond)}},
-		{"stream_retention", "nanoseconds", backlog.Policy{Channel: "kept", StreamRetention: pointer(time.Hour + 1)}},
+		{"stream_retention", "zero", backlog.Policy{Channel: "kept", StreamRetention: new(time.Duration(0))}},
+		{"stream_retention", "negative", backlog.Policy{Channel: "kept", StreamRetention: new(-time.Second)}},
+		{"stream_retention", "too long", backlog.Policy{Channel: "kept", StreamRetention: new(backlog.MaxPolicyAge + time.Microsecond)}},
+		{"stream_retention", "nanoseconds", backlog.Policy{Channel: "kept", StreamRetention: new(time.Hour + 1)}},
 	} {
-		what := c.field + " " + c.why
+		label := c.field + " " + c.reason
 		err := h.SetPolicy(h.context(), c.policy)
-		equal(h, what+": field", asError[*backlog.LimitError](h, what, err).Field, c.field)
+		equal(h, label+": field", asError[*backlog.LimitError](h, label, err).Field, c.field)
 	}
 	equalPolicies(h, "policies", []backlog.Policy{kept})
 }
 
 func testPolicyExactLimits(h *harness) {
-	max := strings.Repeat("é", 127) + "x" // 255 bytes
+	longest := strings.Repeat("é", 127) + "x" // 255 bytes
 	want := []backlog.Policy{
-		{Channel: "a", Backlog: pointer[uint64](0), RetentionAge: pointer(time.Microsecond), StreamRetention: pointer(time.Microsecond)},
-		{Channel: "b", Backlog: pointer[uint64](backlog.MaxPositionValue), RetentionAge: pointer(backlog.MaxPolicyAge), StreamRetention: pointer(backlog.MaxPolicyAge)},
-		{Channel: "c", RetentionAge: pointer(36*time.Hour + time.Microsecond), StreamRetention: pointer(90*24*time.Hour - time.Microsecond)},
-		backlogPolicy(max, false, 1),
-		backlogPolicy(max, true, 2),
+		{Channel: "a", Backlog: new(uint64(0)), RetentionAge: new(time.Microsecond), StreamRetention: new(time.Microsecond)},
+		{Channel: "b", Backlog: new(uint64(backlog.MaxPositionValue)), RetentionAge: new(backlog.MaxPolicyAge), StreamRetention: new(backlog.MaxPolicyAge)},
+		{Channel: "c", RetentionAge: new(36*time.Hour + time.Microsecond), StreamRetention: new(90*24*time.Hour - time.Microsecond)},
+		backlogPolicy(longest, false, 1),
+		backlogPolicy(longest, true, 2),
 	}
 	for _, p := range want {
 		h.setPolicy(p)
@@ -305,7 +267,230 @@ func testPolicyExactLimits(h *harness) {
 	equalPolicies(h, "policies", want)
 	p := h.publishMany(name("b"), 3)
 	equalBounds(h, name("b"), backlog.Bounds{Backlog: backlog.MaxPositionValue, RetentionAge: backlog.MaxPolicyAge})
-	equal(h, "frames", len(h.page(pageAfter(name("b"), h.before(name("b")))).Frames), len(p))
-	h.publish(text(name(max), "x"))
-	equalBounds(h, name(max), backlog.Bounds{Backlog: 1})
+	equal(h, "frames", len(h.page(pageAfter(name("b"), h.startPosition(name("b")))).Frames), len(p))
+	h.publish(text(name(longest), "x"))
+	equalBounds(h, name(longest), backlog.Bounds{Backlog: 1})
+}
+
+// MaxPolicies is enforced exactly, even with concurrent callers.
+func testMaxPolicies(h *harness) {
+	testenv.Integration(h.T)
+	const callers, extra = 8, 16
+	policy := func(i int) backlog.Policy { return backlogPolicy(fmt.Sprintf("p%04d", i), i%2 == 0, uint64(i)) }
+	rejected := make([]int, callers)
+	errs := concurrently(h, callers, func(ctx context.Context, caller int) error {
+		for i := caller; i < backlog.MaxPolicies+extra; i += callers {
+			switch err := h.SetPolicy(ctx, policy(i)); {
+			case errors.Is(err, backlog.ErrTooManyPolicies):
+				rejected[caller]++
+			case err != nil:
+				return err
+			}
+		}
+		return nil
+	})
+	sum := 0
+	for caller, err := range errs {
+		require.NoError(h, err, "set a policy")
+		sum += rejected[caller]
+	}
+	equal(h, "rejected policies", sum, extra)
+	policies := h.policies()
+	equal(h, "policies", len(policies), backlog.MaxPolicies)
+
+	require.ErrorIs(h, h.SetPolicy(h.context(), backlogPolicy("one more", false, 1)), backlog.ErrTooManyPolicies, "one more")
+	h.setPolicy(backlog.Policy{Channel: "one more"}) // sets nothing
+	last := policies[len(policies)-1]
+	last.Backlog = new(uint64(77))
+	h.setPolicy(last) // replaces
+	channel := last.Channel
+	h.publish(text(name(channel), "x"))
+	equalBounds(h, name(channel), backlog.Bounds{Backlog: 77})
+	h.publish(text(name("other"), "x"))
+	equalBounds(h, name("other"), backlog.DefaultBounds)
+
+	h.setPolicy(backlog.Policy{Channel: last.Channel, Prefix: last.Prefix})
+	h.setPolicy(backlogPolicy("one more", false, 1))
+	equal(h, "policies", len(h.policies()), backlog.MaxPolicies)
+}
+
+func testPolicyImmediate(h *harness) {
+	stream, other := name("a", "s"), name("b", "s")
+	p := h.publishMany(stream, 10)
+	q := h.publishMany(other, 10)
+	epoch := h.state(stream).StreamEpoch
+	for _, n := range []uint64{3, 1, 9, 0, 10, 2} {
+		h.setPolicy(backlogPolicy("a", false, n))
+		state := h.state(stream)
+		equal(h, "base", state.Base.Sequence, 10-n)
+		equal(h, "frames", len(h.page(pageAfter(stream, state.Base)).Frames), int(n))
+		equal(h, "base of another channel", h.state(other).Base.Sequence, 0)
+		// Established subscriptions are unaffected.
+		equalAll(h, "page of a running subscription", framePositions(h.page(running(pageAfter(stream, p[0]), epoch)).Frames), p[1:])
+	}
+	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, p[6]))
+	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a position below the base")
+	equalAll(h, "page of another channel", framePositions(h.page(pageAfter(other, q[2])).Frames), q[3:])
+}
+
+func testPolicyAgeImmediate(h *harness) {
+	stream := name("age")
+	old := h.publishMany(stream, 4)
+	h.hooks.Age(h.T, h.Store, stream, 2*time.Hour)
+	h.publishMany(stream, 2)
+	for _, c := range []struct {
+		age  time.Duration
+		base uint64
+	}{{time.Hour, 4}, {3 * time.Hour, 0}, {90 * time.Minute, 4}, {0, 0}} {
+		h.setPolicy(agePolicy("ag", true, c.age))
+		state := h.state(stream)
+		equal(h, fmt.Sprintf("base with the retention age %v", c.age), state.Base.Sequence, c.base)
+		equal(h, "retention age", state.RetentionAge, c.age)
+	}
+	h.setPolicy(agePolicy("ag", true, time.Hour))
+	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, old[2]))
+	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a position that is too old")
+}
+
+// Widening the bounds makes frames replayable again unless they were already deleted.
+func testPolicyDeleted(h *harness) {
+	stream := name("deleted")
+	p := h.publishMany(stream, 10)
+	h.setPolicy(backlogPolicy("deleted", false, 6))
+	h.hooks.Sweep(h.T, h.Store)
+	equal(h, "floor", h.state(stream).Floor, 4)
+	h.setPolicy(backlogPolicy("deleted", false, 2))
+	equal(h, "base", h.state(stream).Base, p[7])
+	h.setPolicy(backlogPolicy("deleted", false, 100))
+	state := h.state(stream)
+	equal(h, "base", state.Base, p[3])
+	equalAll(h, "frames", framePositions(h.page(pageAfter(stream, state.Base)).Frames), p[4:])
+	equalAll(h, "loaded", framePositions(h.load(allFrames(stream)).Frames), p[4:])
+	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, p[2]))
+	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a deleted position")
+	more := h.publishMany(stream, 3)
+	equalAll(h, "frames", framePositions(h.page(pageAfter(stream, state.Base)).Frames), append(p[4:], more...))
+}
+
+func testPolicyReplayReenabled(h *harness) {
+	stream := name("back")
+	h.publishMany(stream, 5)
+	h.setPolicy(backlogPolicy("back", false, 0))
+	p := h.publishMany(stream, 5)
+	state := h.state(stream)
+	equal(h, "base", state.Base, p[4])
+	equal(h, "frames", len(h.page(pageAfter(stream, state.Base)).Frames), 0)
+	h.hooks.Sweep(h.T, h.Store)
+	equal(h, "floor", h.state(stream).Floor, 10)
+	h.setPolicy(backlogPolicy("back", false, 5))
+	equal(h, "base", h.state(stream).Base, p[4])
+	fresh := h.publishMany(stream, 7)
+	equalAll(h, "frames", framePositions(h.page(pageAfter(stream, h.state(stream).Base)).Frames), fresh[2:])
+	equal(h, "head", fresh[6].Sequence, 17)
+}
+
+func testPolicySweep(h *harness) {
+	h.setBounds(backlog.Bounds{Backlog: 20})
+	h.setPolicy(backlogPolicy("a", true, 10))
+	h.setPolicy(backlogPolicy("ab", false, 5))
+	h.setPolicy(backlog.Policy{Channel: "young", RetentionAge: new(time.Hour)})
+	for _, channel := range []string{"a", "ab", "b", "young"} {
+		h.publishMany(name(channel, "1"), 30)
+		h.publishMany(name(channel, "2"), 30)
+		h.hooks.Age(h.T, h.Store, name(channel, "2"), 2*time.Hour)
+	}
+	h.hooks.Sweep(h.T, h.Store)
+	for stream, floor := range map[backlog.StreamName]uint64{
+		name("a", "1"): 20, name("a", "2"): 20, name("ab", "1"): 25, name("ab", "2"): 25, name("b", "1"): 10, name("b", "2"): 10,
+		name("young", "1"): 10, name("young", "2"): 30,
+	} {
+		state := h.state(stream)
+		equal(h, fmt.Sprintf("floor of %q", stream), state.Floor, floor)
+		equal(h, fmt.Sprintf("frames of %q", stream), len(h.load(allFrames(stream)).Frames), int(30-floor))
+	}
+}
+
+func testPolicyStreamRetention(h *harness) {
+	h.setBounds(backlog.Bounds{StreamRetention: 24 * time.Hour})
+	h.setPolicy(backlog.Policy{Channel: "short", Prefix: true, StreamRetention: new(time.Hour)})
+	h.setPolicy(backlog.Policy{Channel: "short/long", StreamRetention: new(48 * time.Hour)})
+	streams := []backlog.StreamName{name("short"), name("short/x"), name("short/long"), name("other")}
+	for _, s := range streams {
+		h.publish(text(s, "x"))
+	}
+	h.close(name("short"))
+	h.hooks.Sweep(h.T, h.Store)
+	expectRemaining := func(label string, want ...backlog.StreamName) {
+		h.Helper()
+		for _, s := range streams {
+			h.hooks.Age(h.T, h.Store, s, 15*time.Hour)
+		}
+		h.hooks.Sweep(h.T, h.Store)
+		equalAll(h, label, h.list("", 10), want)
+	}
+	expectRemaining("after 15 hours", name("other"), name("short/long"))
+	expectRemaining("after 30 hours", name("short/long"))
+	h.setPolicy(backlog.Policy{Channel: "short/long"})
+	expectRemaining("without a policy of its own")
+}
+
+// Concurrent updates are atomic: the result never mixes fields from two calls.
+func testPolicyConcurrent(h *harness) {
+	stream := name("concurrent")
+	h.publish(text(stream, "x"))
+	const callers, rounds = 8, 3
+	errs := concurrently(h, callers, func(ctx context.Context, i int) error {
+		for round := range rounds {
+			n := 1 + i*rounds + round
+			err := h.SetPolicy(ctx, backlog.Policy{Channel: "concurrent", Backlog: new(uint64(n)), RetentionAge: new(time.Duration(n) * time.Hour)})
+			if err != nil {
+				return err
+			}
+			if err := h.SetPolicy(ctx, backlogPolicy(fmt.Sprint(i), round%2 == 0, uint64(n))); err != nil {
+				return err
+			}
+			if err := h.SetPolicy(ctx, backlog.Policy{Channel: fmt.Sprint(i), Prefix: round%2 == 0}); err != nil {
+				return err
+			}
+			if _, err := backlog.Publish(ctx, h.Store, text(stream, "x")); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	require.NoError(h, errors.Join(errs...))
+	policies := h.policies()
+	equal(h, "policies", len(policies), 1)
+	state := h.state(stream)
+	equal(h, "retention age", state.RetentionAge, time.Duration(state.Backlog)*time.Hour)
+	if round := (state.Backlog - 1) % rounds; round != rounds-1 {
+		h.Errorf("final policy is from round %d, want the last round", round)
+	}
+	equal(h, "head", state.Head.Sequence, 1+callers*rounds)
+}
+
+func testPolicyReopened(h *harness) {
+	stream := name("reopened")
+	h.publishMany(stream, 10)
+	want := []backlog.Policy{backlogPolicy("", true, 8), backlogPolicy("reopened", false, 3)}
+	for _, p := range want {
+		h.setPolicy(p)
+	}
+	h.Store = h.hooks.Reopen(h.T, h.Store)
+	equalPolicies(h, "policies", want)
+	equal(h, "base", h.state(stream).Base.Sequence, 7)
+}
+
+// The store must not share a policy's pointers with callers.
+func testPolicyNotShared(h *harness) {
+	stream := name("shared")
+	h.publish(text(stream, "x"))
+	p := backlog.Policy{Channel: "shared", Backlog: new(uint64(1)), RetentionAge: new(time.Hour), StreamRetention: new(time.Hour)}
+	want := backlog.Policy{Channel: "shared", Backlog: new(uint64(1)), RetentionAge: new(time.Hour), StreamRetention: new(time.Hour)}
+	h.setPolicy(p)
+	*p.Backlog, *p.RetentionAge, *p.StreamRetention = 2, time.Minute, time.Minute
+	listed := h.policies()[0]
+	*listed.Backlog, *listed.RetentionAge, *listed.StreamRetention = 3, time.Second, time.Second
+	equalPolicies(h, "policies", []backlog.Policy{want})
+	equalBounds(h, stream, backlog.Bounds{Backlog: 1, RetentionAge: time.Hour})
 }

@@ -1,47 +1,48 @@
-// Package backlogtest is the conformance suite of backlog.Store: every promise
-// of the contract as a test against a real store. A store's own tests call Run
-// and add what concerns only them.
+// Package backlogtest is the conformance suite for implementations of backlog.Store. A
+// store's tests call [Run] and [RunEphemeral].
 package backlogtest
 
 import (
+	"bytes"
 	"context"
 	"fmt"
+	"maps"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Hooks reach what the contract leaves to configuration, time and operators. All
-// are required. They get the store that open returned.
+// Hooks manipulate a store in ways that backlog.Store does not offer. All are required.
+// Each receives the store returned by open or Reopen.
 type Hooks struct {
-	// Sweep lets the grace of everything stored so far pass and has deleted what
-	// the bounds no longer keep when it returns.
+	// Sweep expires the grace period of all stored data and runs retention to
+	// completion.
 	Sweep func(t *testing.T, s backlog.Store)
 	// Age makes a stream, its frames and its idempotency keys older by d.
 	Age func(t *testing.T, s backlog.Store, stream backlog.StreamName, d time.Duration)
-	// SetHead makes an existing stream's head sequence without its earlier frames:
-	// as if the stream had been trimmed up to it.
+	// SetHead moves an existing stream's head to sequence, as if all frames up to it had
+	// been published and trimmed.
 	SetHead func(t *testing.T, s backlog.Store, stream backlog.StreamName, sequence uint64)
-	// Reopen ends the store and opens another one on the same data.
+	// Reopen stops the store and opens a new one on the same data.
 	Reopen func(t *testing.T, s backlog.Store) backlog.Store
 }
 
-// IdempotencyWindow is how long a key is remembered at least and, after a sweep,
-// at most.
+// IdempotencyWindow is how long the store under test must keep idempotency keys.
 const IdempotencyWindow = 24 * time.Hour
 
-// patience bounds every single call of the suite.
-const patience = 30 * time.Second
-
-// Run runs the suite. open returns a new, empty store that runs; it ends the
-// store when the test ends. It is called once by each of the suite's tests.
+// Run runs the suite as parallel subtests. Each calls open, which must return an empty,
+// running store and stop it in t.Cleanup.
 func Run(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) {
 	for _, group := range []struct {
 		name  string
 		tests []test
 	}{
-		{"Numbering", numberingTests}, {"Content", contentTests}, {"Limits", limitTests},
+		{"Sequences", sequenceTests}, {"Content", contentTests}, {"Limits", limitTests},
 		{"Idempotency", idempotencyTests}, {"Expectations", expectationTests}, {"Batches", batchTests},
 		{"Closing", closingTests}, {"Bounds", boundTests}, {"Policies", policyTests}, {"Loads", loadTests}, {"Changes", changedTests},
 		{"Pages", pageTests}, {"Lists", listTests}, {"Deadlines", deadlineTests},
@@ -50,8 +51,8 @@ func Run(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) {
 	}
 }
 
-// RunEphemeral runs the suite's tests of ephemeral frames: what the contract lets
-// see of them without a bus. Its parameters are those of Run.
+// RunEphemeral is like Run for the ephemeral-frame behavior that is observable without a
+// bus.
 func RunEphemeral(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) {
 	runGroup(t, "Ephemeral", ephemeralTests, open, hooks)
 }
@@ -72,18 +73,14 @@ type test struct {
 	run  func(h *harness)
 }
 
-// harness is a store under test with short forms of its methods that fail the
-// test on an error.
+// harness wraps the store under test with helpers that fail the test on error.
 type harness struct {
 	*testing.T
 	backlog.Store
 	hooks Hooks
 }
 
-// Run hides both embedded methods of that name, which tests must not call.
-func (h *harness) Run() {}
-
-// name makes a stream's name of a channel and an empty or given scope.
+// name builds a StreamName. The scope is optional.
 func name(channel string, scope ...string) backlog.StreamName {
 	n := backlog.StreamName{Channel: channel}
 	if len(scope) > 0 {
@@ -111,7 +108,7 @@ func expecting(p backlog.Publication, sequence uint64, epoch ...uint64) backlog.
 }
 
 func (h *harness) context() context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
 	h.Cleanup(cancel)
 	return ctx
 }
@@ -123,9 +120,7 @@ func (h *harness) tryPublish(p backlog.Publication) (backlog.Outcome, error) {
 func (h *harness) publish(p backlog.Publication) backlog.Position {
 	h.Helper()
 	o, err := h.tryPublish(p)
-	if err != nil {
-		h.Fatalf("publish to %q: %v", p.Stream, err)
-	}
+	require.NoError(h, err, "publish to %q", p.Stream)
 	if o.Duplicate {
 		h.Fatalf("publish to %q: duplicate of %s, want a new frame", p.Stream, o.Position)
 	}
@@ -146,9 +141,7 @@ func (h *harness) publishMany(stream backlog.StreamName, n int) []backlog.Positi
 func (h *harness) publishBatch(batch []backlog.Publication) []backlog.Outcome {
 	h.Helper()
 	outcomes, err := h.PublishBatch(h.context(), batch)
-	if err != nil {
-		h.Fatalf("publish a batch: %v", err)
-	}
+	require.NoError(h, err, "publish a batch")
 	if len(outcomes) != len(batch) {
 		h.Fatalf("%d outcomes for %d frames", len(outcomes), len(batch))
 	}
@@ -166,9 +159,7 @@ func positions(outcomes []backlog.Outcome) []backlog.Position {
 func (h *harness) close(stream backlog.StreamName) backlog.CloseOutcome {
 	h.Helper()
 	o, err := h.CloseStream(h.context(), stream, nil)
-	if err != nil {
-		h.Fatalf("close %q: %v", stream, err)
-	}
+	require.NoError(h, err, "close %q", stream)
 	return o
 }
 
@@ -179,8 +170,7 @@ func (h *harness) setPolicy(p backlog.Policy) {
 	}
 }
 
-// setBounds sets the bounds of all streams whose channels have no policy of
-// their own. StreamRetention 0 means that of backlog.DefaultBounds.
+// setBounds sets the store's default policy. A zero StreamRetention keeps the default.
 func (h *harness) setBounds(b backlog.Bounds) {
 	h.Helper()
 	if b.StreamRetention == 0 {
@@ -189,17 +179,14 @@ func (h *harness) setBounds(b backlog.Bounds) {
 	h.setPolicy(backlog.Policy{Prefix: true, Backlog: &b.Backlog, RetentionAge: &b.RetentionAge, StreamRetention: &b.StreamRetention})
 }
 
-// everything asks for all frames of a stream.
-func everything(stream backlog.StreamName) backlog.LoadRequest {
+func allFrames(stream backlog.StreamName) backlog.LoadRequest {
 	return backlog.LoadRequest{Stream: stream, MaxFrames: 1 << 20, MaxBytes: 1 << 30}
 }
 
 func (h *harness) load(request backlog.LoadRequest) backlog.Loaded {
 	h.Helper()
 	result, err := h.Load(h.context(), 0, []backlog.LoadRequest{request})
-	if err != nil {
-		h.Fatalf("load %q: %v", request.Stream, err)
-	}
+	require.NoError(h, err, "load %q", request.Stream)
 	if len(result.Streams) != 1 {
 		h.Fatalf("load of 1 stream returned %d", len(result.Streams))
 	}
@@ -214,30 +201,25 @@ func (h *harness) state(stream backlog.StreamName) backlog.StreamState {
 func (h *harness) page(request backlog.PageRequest) backlog.Page {
 	h.Helper()
 	p, err := h.ReadPage(h.context(), 0, request)
-	if err != nil {
-		h.Fatalf("read a page of %q after %s: %v", request.Stream, request.After, err)
-	}
+	require.NoError(h, err, "read a page of %q after %s", request.Stream, request.After)
 	return p
 }
 
-// pageAfter asks for all that follows a position.
+// pageAfter requests all frames after a position.
 func pageAfter(stream backlog.StreamName, after backlog.Position) backlog.PageRequest {
 	return backlog.PageRequest{Stream: stream, After: after, MaxFrames: 1 << 20, MaxBytes: 1 << 30}
 }
 
-// running makes a page request one of a subscription that has begun.
-func running(r backlog.PageRequest, ownEpoch uint64) backlog.PageRequest {
-	r.Running, r.StreamEpoch = true, ownEpoch
+// running marks r as coming from an established subscription.
+func running(r backlog.PageRequest, streamEpoch uint64) backlog.PageRequest {
+	r.Running, r.StreamEpoch = true, streamEpoch
 	return r
 }
 
-// origin is that of the server.
 func (h *harness) origin() uint64 {
 	h.Helper()
 	result, err := h.Load(h.context(), 0, nil)
-	if err != nil {
-		h.Fatalf("load nothing: %v", err)
-	}
+	require.NoError(h, err, "load nothing")
 	return result.Origin
 }
 
@@ -257,12 +239,65 @@ func payloads(frames []backlog.Frame) []string {
 	return p
 }
 
-// before is the position that precedes the first frame of a numbering.
-func (h *harness) before(stream backlog.StreamName) backlog.Position {
+// startPosition returns the position before the first frame of the current epoch.
+func (h *harness) startPosition(stream backlog.StreamName) backlog.Position {
 	h.Helper()
-	l := h.load(everything(stream))
+	l := h.load(allFrames(stream))
 	if l.Before.Sequence != 0 || l.Before.Epoch == 0 {
 		h.Fatalf("the position before the first frame of %q is %s", stream, l.Before)
 	}
 	return l.Before
+}
+
+// equal and equalAll wrap assert.Equal so that types are checked at compile time and
+// untyped constants need no conversion.
+func equal[T comparable](h *harness, label string, got, want T) {
+	h.Helper()
+	assert.Equal(h, want, got, label)
+}
+
+func equalAll[T comparable](h *harness, label string, got, want []T) {
+	h.Helper()
+	if len(got)+len(want) > 0 { // nil equals empty
+		assert.Equal(h, want, got, label)
+	}
+}
+
+// asError returns the error of type E in err's chain, or fails the test.
+func asError[E error](h *harness, label string, err error) E {
+	h.Helper()
+	var e E
+	require.ErrorAs(h, err, &e, label)
+	return e
+}
+
+// expectHeadMismatch asserts that err is an ExpectationError with the given head.
+func expectHeadMismatch(h *harness, label string, err error, want backlog.Position) {
+	h.Helper()
+	equal(h, label+": the head in the error", asError[*backlog.ExpectationError](h, label, err).Head, want)
+}
+
+func expectSameContent(h *harness, f backlog.Frame, p backlog.Publication) {
+	h.Helper()
+	if !bytes.Equal(f.Payload, p.Payload) {
+		h.Errorf("payload of %s differs: %d bytes stored, %d published", f.Position, len(f.Payload), len(p.Payload))
+	}
+	equal(h, "content type", f.ContentType, p.ContentType)
+	equal(h, "event type", f.EventType, p.EventType)
+	if !maps.Equal(f.Headers, p.Headers) {
+		h.Errorf("headers are %q, want %q", f.Headers, p.Headers)
+	}
+	if len(p.Headers) == 0 && f.Headers != nil {
+		h.Errorf("headers are %#v, want nil", f.Headers)
+	}
+}
+
+// expectContiguous asserts that frames are numbered consecutively from first.
+func expectContiguous(h *harness, frames []backlog.Frame, first uint64) {
+	h.Helper()
+	for i, f := range frames {
+		if want := first + uint64(i); f.Position.Sequence != want {
+			h.Fatalf("frame %d has sequence %d, want %d", i, f.Position.Sequence, want)
+		}
+	}
 }

@@ -2,16 +2,13 @@ package backlog
 
 import "testing"
 
-// Rows that somebody deleted are a hole, wherever they were: the frames after the last
-// hole are kept, and the position before them is that of no row. At the beginning
-// nothing but the position tells of the hole.
-func TestKeepContiguous(t *testing.T) {
+func TestLoaded_KeepContiguous(t *testing.T) {
 	head := Position{Epoch: 7, Sequence: 9}
 	before := Position{Epoch: 7, Sequence: 4}
 	for _, tt := range []struct {
 		name   string
-		stored []uint64 // of those after 4
-		first  uint64   // 10: none
+		stored []uint64 // sequences after 4
+		first  uint64   // first sequence kept; 10 means none
 		before Position
 	}{
 		{"nothing missing", []uint64{5, 6, 7, 8, 9}, 5, before},

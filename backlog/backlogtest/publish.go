@@ -1,0 +1,645 @@
+package backlogtest
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+var sequenceTests = []test{
+	{"StartAtOne", testStartAtOne},
+	{"StreamsAreIndependent", testIndependentStreams},
+	{"SubmitKeepsOrder", testSubmitOrder},
+	{"ManyPublishersOfNewStreams", testNewStreams},
+	{"IdenticalFrames", testEqualFrames},
+	{"LargeSequences", testLargeSequences},
+	{"LastSequence", testLastSequence},
+	{"LastSequenceInBatches", testLastSequenceInBatches},
+	{"ContinueAfterRestart", testReopen},
+}
+
+func testStartAtOne(h *harness) {
+	stream := name("sequence", "one")
+	equal(h, "state of a stream that never existed", h.state(stream), backlog.StreamState{Stream: stream})
+	start := time.Now()
+	for want := uint64(1); want <= 3; want++ {
+		p := h.publish(text(stream, "x"))
+		equal(h, "sequence", p.Sequence, want)
+		if p.Epoch == 0 || p.Epoch > backlog.MaxPositionValue {
+			h.Errorf("epoch %d of %s is not between 1 and 2^63-1", p.Epoch, p)
+		}
+	}
+	l := h.load(allFrames(stream))
+	expectContiguous(h, l.Frames, 1)
+	equal(h, "frames", len(l.Frames), 3)
+	equal(h, "head", l.State.Head, l.Frames[2].Position)
+	equal(h, "head's epoch", l.State.Head.Epoch, l.State.StreamEpoch^h.origin())
+	equal(h, "exists", l.State.Exists, true)
+	equal(h, "closed", l.State.Closed || l.State.EverClosed, false)
+	for _, f := range l.Frames {
+		equal(h, "epoch", f.Position.Epoch, l.State.Head.Epoch)
+		// The store's clock may be another machine's.
+		if d := f.Created.Sub(start).Abs(); d > time.Hour {
+			h.Errorf("frame %s was created %v from now", f.Position, d)
+		}
+		if f.Created.Location() != time.UTC {
+			h.Errorf("frame's time is in %v, want UTC", f.Created.Location())
+		}
+	}
+}
+
+func testIndependentStreams(h *harness) {
+	a, b := name("sequence", "a"), name("sequence", "b")
+	p := positions(h.publishBatch([]backlog.Publication{text(a, "1"), text(b, "1"), text(a, "2")}))
+	equal(h, "sequences", [3]uint64{p[0].Sequence, p[1].Sequence, p[2].Sequence}, [3]uint64{1, 1, 2})
+	if h.state(a).StreamEpoch == h.state(b).StreamEpoch {
+		h.Error("two streams have the same epoch")
+	}
+}
+
+func testSubmitOrder(h *harness) {
+	const streams = 7
+	frames := testenv.Scale(600, 3000)
+	ctx := h.context()
+	var mu sync.Mutex // guards calls, got and failed
+	calls := make([]int, frames)
+	got := make([]backlog.Outcome, frames)
+	var failed error
+	var pending sync.WaitGroup
+	pending.Add(frames)
+	for i := range frames {
+		p := text(name("order", fmt.Sprint(i%streams)), fmt.Sprint(i))
+		if i%5 == 0 { // stores handle keyed frames on a separate path
+			p.IdempotencyKey = fmt.Sprint("key ", i)
+		}
+		h.Submit(ctx, p, func(o backlog.Outcome, err error) {
+			mu.Lock()
+			defer mu.Unlock()
+			got[i] = o
+			if err != nil {
+				failed = err
+			}
+			if calls[i]++; calls[i] == 1 {
+				pending.Done()
+			}
+		})
+	}
+	pending.Wait()
+	mu.Lock()
+	defer mu.Unlock()
+	if failed != nil {
+		h.Fatal(failed)
+	}
+	for i := range frames {
+		equal(h, "calls of done", calls[i], 1)
+		if want := uint64(i/streams) + 1; got[i].Position.Sequence != want {
+			h.Fatalf("publication %d has sequence %d, want %d", i, got[i].Position.Sequence, want)
+		}
+	}
+	for n := range streams {
+		l := h.load(allFrames(name("order", fmt.Sprint(n))))
+		expectContiguous(h, l.Frames, l.Frames[0].Position.Sequence)
+		for i, f := range l.Frames {
+			if want := fmt.Sprint((int(l.Frames[0].Position.Sequence)-1+i)*streams + n); string(f.Payload) != want {
+				h.Fatalf("stream %d frame %s holds %s, want %s", n, f.Position, f.Payload, want)
+			}
+		}
+	}
+}
+
+// concurrently runs do in n goroutines and returns their errors.
+func concurrently(h *harness, n int, do func(ctx context.Context, i int) error) []error {
+	ctx := h.context()
+	errs := make([]error, n)
+	var wg sync.WaitGroup
+	for i := range n {
+		wg.Go(func() { errs[i] = do(ctx, i) })
+	}
+	wg.Wait()
+	return errs
+}
+
+// Publishers race to create each stream.
+func testNewStreams(h *harness) {
+	const publishers, streams = 16, 8
+	errs := concurrently(h, publishers, func(ctx context.Context, i int) error {
+		for n := range streams {
+			if _, err := backlog.Publish(ctx, h.Store, text(name("new", fmt.Sprint(n)), fmt.Sprint(i))); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	require.NoError(h, errors.Join(errs...))
+	for n := range streams {
+		l := h.load(allFrames(name("new", fmt.Sprint(n))))
+		expectContiguous(h, l.Frames, 1)
+		equal(h, "head", l.State.Head.Sequence, publishers)
+		equal(h, "frames", len(l.Frames), publishers)
+	}
+}
+
+// Identical frames must not be deduplicated.
+func testEqualFrames(h *harness) {
+	stream := name("equal")
+	p := positions(h.publishBatch([]backlog.Publication{text(stream, "same"), text(stream, "same")}))
+	equal(h, "second sequence", p[1].Sequence, 2)
+	equalAll(h, "payloads", payloads(h.load(allFrames(stream)).Frames), []string{"same", "same"})
+}
+
+// Sequences above 2^53 would lose precision in floating point.
+func testLargeSequences(h *harness) {
+	stream := name("large")
+	h.publish(text(stream, "x"))
+	const head = 9007199254740990
+	h.hooks.SetHead(h.T, h.Store, stream, head)
+	for i := range uint64(10) {
+		equal(h, "sequence", h.publish(text(stream, "x")).Sequence, head+1+i)
+	}
+	page := h.page(pageAfter(stream, h.state(stream).Base))
+	expectContiguous(h, page.Frames, head+1)
+	equal(h, "frames", len(page.Frames), 10)
+	page = h.page(pageAfter(stream, page.Frames[4].Position))
+	expectContiguous(h, page.Frames, head+6)
+}
+
+func testLastSequence(h *harness) {
+	stream := name("last")
+	h.publish(text(stream, "x"))
+	h.hooks.SetHead(h.T, h.Store, stream, backlog.MaxPositionValue-1)
+	last := h.publish(text(stream, "last"))
+	equal(h, "sequence", last.Sequence, backlog.MaxPositionValue)
+	for range 2 {
+		_, err := h.tryPublish(text(stream, "none left"))
+		require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "publish after the last sequence")
+	}
+	_, err := h.tryPublish(expecting(text(stream, "none left"), last.Sequence))
+	require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "publish after the last sequence with an expectation")
+	page := h.page(pageAfter(stream, h.state(stream).Base))
+	equalAll(h, "payloads", payloads(page.Frames), []string{"last"})
+	equal(h, "frames after the last", len(h.page(pageAfter(stream, last)).Frames), 0)
+	equal(h, "other streams' sequence", h.publish(text(name("last", "other"), "x")).Sequence, 1)
+	h.close(stream)
+	equal(h, "sequence after closing", h.publish(text(stream, "again")).Sequence, 1)
+}
+
+func testLastSequenceInBatches(h *harness) {
+	stream := name("last")
+	h.publish(text(stream, "x"))
+	h.hooks.SetHead(h.T, h.Store, stream, backlog.MaxPositionValue-1)
+	_, err := h.PublishBatch(h.context(), []backlog.Publication{text(stream, "fits"), text(stream, "does not")})
+	require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "batch over the last sequence")
+	equal(h, "index", asError[*backlog.BatchError](h, "batch", err).Index, 1)
+	equal(h, "head", h.state(stream).Head.Sequence, backlog.MaxPositionValue-1)
+}
+
+func testReopen(h *harness) {
+	stream := name("reopen")
+	before := h.publishMany(stream, 3)
+	h.Store = h.hooks.Reopen(h.T, h.Store)
+	l := h.load(allFrames(stream))
+	equalAll(h, "positions after reopening", framePositions(l.Frames), before)
+	equal(h, "next sequence", h.publish(text(stream, "4")).Sequence, 4)
+	page := h.page(pageAfter(stream, before[1]))
+	equalAll(h, "frames after an old position", payloads(page.Frames), []string{"3", "4"})
+}
+
+var batchTests = []test{
+	{"Order", testBatchOrder},
+	{"AllOrNothing", testBatchAtomic},
+	{"ExpectationsSeeEarlierFrames", testBatchExpectations},
+	{"Duplicates", testBatchDuplicates},
+	{"Reopening", testBatchReopens},
+	{"OverlappingBatches", testOverlappingBatches},
+}
+
+func testBatchOrder(h *harness) {
+	a, b := name("order", "a"), name("order", "b")
+	p := positions(h.publishBatch([]backlog.Publication{text(b, "b1"), text(a, "a1"), text(b, "b2"), text(a, "a2"), text(b, "b3")}))
+	var got []uint64
+	for _, position := range p {
+		got = append(got, position.Sequence)
+	}
+	equalAll(h, "sequences", got, []uint64{1, 1, 2, 2, 3})
+	equalAll(h, "payloads of a", payloads(h.load(allFrames(a)).Frames), []string{"a1", "a2"})
+	equalAll(h, "payloads of b", payloads(h.load(allFrames(b)).Frames), []string{"b1", "b2", "b3"})
+}
+
+func testBatchAtomic(h *harness) {
+	a, b, fresh := name("atomic", "a"), name("atomic", "b"), name("atomic", "new")
+	first := h.publish(keyed(a, "key", "x"))
+	for label, bad := range map[string]backlog.Publication{
+		"expectation": expecting(text(b, "x"), 7),
+		"conflict":    keyed(a, "key", "y"),
+	} {
+		_, err := h.PublishBatch(h.context(), []backlog.Publication{text(a, "x"), text(fresh, "x"), bad, text(b, "x")})
+		equal(h, label+": index", asError[*backlog.BatchError](h, label, err).Index, 2)
+	}
+	equal(h, "head of a", h.state(a).Head, first)
+	equal(h, "b or the new stream exists", h.state(b).Exists || h.state(fresh).Exists, false)
+	// The rejected batch must not record its keys.
+	_, err := h.PublishBatch(h.context(), []backlog.Publication{keyed(b, "mine", "x"), expecting(text(b, "x"), 7)})
+	expectHeadMismatch(h, "rejected", err, backlog.Position{Epoch: asError[*backlog.ExpectationError](h, "rejected", err).Head.Epoch, Sequence: 1})
+	h.publish(keyed(b, "mine", "different content"))
+}
+
+func testBatchExpectations(h *harness) {
+	stream := name("expectations")
+	outcomes := h.publishBatch([]backlog.Publication{
+		expecting(text(stream, "1"), 0), expecting(text(stream, "2"), 1), text(stream, "3"), expecting(text(stream, "4"), 3),
+	})
+	equal(h, "last sequence", outcomes[3].Position.Sequence, 4)
+	_, err := h.PublishBatch(h.context(), []backlog.Publication{text(stream, "5"), expecting(text(stream, "6"), 4)})
+	equal(h, "index", asError[*backlog.BatchError](h, "an earlier frame's head", err).Index, 1)
+	equal(h, "head", h.state(stream).Head.Sequence, 4)
+	epoch := h.state(stream).Head.Epoch
+	h.publishBatch([]backlog.Publication{expecting(text(stream, "5"), 4, epoch), text(stream, "6")})
+}
+
+func testBatchDuplicates(h *harness) {
+	a, b := name("duplicates", "a"), name("duplicates", "b")
+	batch := []backlog.Publication{keyed(a, "1", "x"), keyed(b, "1", "y"), keyed(a, "2", "z")}
+	first := h.publishBatch(batch)
+	again := h.publishBatch(batch)
+	for i := range again {
+		equal(h, "outcome", again[i], backlog.Outcome{Position: first[i].Position, Duplicate: true})
+	}
+	for label, extra := range map[string]backlog.Publication{"a new key": keyed(b, "new", "x"), "no key": text(b, "x")} {
+		_, err := h.PublishBatch(h.context(), append([]backlog.Publication{extra}, batch...))
+		require.ErrorIs(h, err, backlog.ErrPartlyDuplicate, label+" among duplicates")
+	}
+	equal(h, "heads", [2]uint64{h.state(a).Head.Sequence, h.state(b).Head.Sequence}, [2]uint64{2, 1})
+	h.publish(keyed(b, "new", "not known"))
+}
+
+func testBatchReopens(h *harness) {
+	a, b := name("reopening", "a"), name("reopening", "b")
+	h.publishMany(a, 3)
+	h.publishMany(b, 3)
+	h.close(a)
+	p := positions(h.publishBatch([]backlog.Publication{text(b, "4"), text(a, "1"), text(a, "2")}))
+	equal(h, "sequences", [3]uint64{p[0].Sequence, p[1].Sequence, p[2].Sequence}, [3]uint64{4, 1, 2})
+	equalAll(h, "payloads", payloads(h.load(allFrames(a)).Frames), []string{"1", "2"})
+}
+
+// Batches that lock the same streams in opposite orders must not deadlock with each
+// other or with single publishes.
+func testOverlappingBatches(h *harness) {
+	const publishers, rounds, streams = 6, 4, 8
+	errs := concurrently(h, publishers, func(ctx context.Context, i int) error {
+		for range rounds {
+			batch := make([]backlog.Publication, streams)
+			for n := range batch {
+				scope := n
+				if i%2 == 1 {
+					scope = streams - 1 - n
+				}
+				batch[n] = text(name("overlap", fmt.Sprint(scope)), "x")
+			}
+			if _, err := h.PublishBatch(ctx, batch); err != nil {
+				return err
+			}
+			if _, err := backlog.Publish(ctx, h.Store, batch[i%streams]); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	require.NoError(h, errors.Join(errs...))
+	total := uint64(0)
+	for n := range streams {
+		l := h.load(allFrames(name("overlap", fmt.Sprint(n))))
+		expectContiguous(h, l.Frames, 1)
+		total += l.State.Head.Sequence
+	}
+	equal(h, "frames", total, publishers*rounds*(streams+1))
+}
+
+var idempotencyTests = []test{
+	{"KnownKeyIsADuplicate", testDuplicate},
+	{"DifferentContentConflicts", testConflict},
+	{"KeysBelongToAStream", testKeysPerStream},
+	{"ClosedStreamStaysClosed", testDuplicateOnClosed},
+	{"TrimmedFrame", testDuplicateOfTrimmed},
+	{"CheckedBeforeExpectation", testDuplicateBeforeExpectation},
+	{"Race", testKeyRace},
+	{"KeysExpire", testKeyWindow},
+}
+
+// expectDuplicate republishes p and returns the original frame's position.
+func (h *harness) expectDuplicate(p backlog.Publication) backlog.Position {
+	h.Helper()
+	o, err := h.tryPublish(p)
+	require.NoError(h, err, "publish again under key %q", p.IdempotencyKey)
+	equal(h, "duplicate", o.Duplicate, true)
+	return o.Position
+}
+
+func (h *harness) expectConflict(p backlog.Publication, first backlog.Position) {
+	h.Helper()
+	_, err := h.tryPublish(p)
+	equal(h, "position in the conflict", asError[*backlog.KeyConflictError](h, "different content", err).Position, first)
+}
+
+func testDuplicate(h *harness) {
+	stream := name("duplicate")
+	h.publish(text(stream, "x"))
+	p := keyed(stream, `key "'; 😀`, "once")
+	p.Headers = map[string]string{"a": "1", "b": "2"}
+	first := h.publish(p)
+	h.publish(text(stream, "y"))
+	equal(h, "first position", h.expectDuplicate(p), first)
+	equal(h, "first position in a batch", h.publishBatch([]backlog.Publication{p})[0], backlog.Outcome{Position: first, Duplicate: true})
+	equal(h, "head", h.state(stream).Head.Sequence, 3)
+}
+
+func testConflict(h *harness) {
+	stream := name("conflict")
+	p := keyed(stream, "key", "content")
+	p.ContentType, p.EventType, p.Headers = "text/plain", "created", map[string]string{"a": "1"}
+	first := h.publish(p)
+	for label, change := range map[string]func(*backlog.Publication){
+		"payload":       func(p *backlog.Publication) { p.Payload = []byte("other") },
+		"empty payload": func(p *backlog.Publication) { p.Payload = nil },
+		"content type":  func(p *backlog.Publication) { p.ContentType = "" },
+		"event type":    func(p *backlog.Publication) { p.EventType = "deleted" },
+		"moved types":   func(p *backlog.Publication) { p.ContentType, p.EventType = "text/plaincreated", "" },
+		"headers":       func(p *backlog.Publication) { p.Headers = map[string]string{"a": "2"} },
+		"no headers":    func(p *backlog.Publication) { p.Headers = nil },
+	} {
+		other := p
+		change(&other)
+		h.Log(label)
+		h.expectConflict(other, first)
+	}
+	equal(h, "head", h.state(stream).Head.Sequence, 1)
+	equal(h, "first position", h.expectDuplicate(p), first)
+}
+
+func testKeysPerStream(h *harness) {
+	a, b := name("keys", "a"), name("keys", "b")
+	h.publish(keyed(a, "key", "x"))
+	equal(h, "sequence on another stream", h.publish(keyed(b, "key", "x")).Sequence, 1)
+	equal(h, "sequence under another key", h.publish(keyed(a, "KEY", "x")).Sequence, 2)
+}
+
+// A retry returns the original position without reopening a closed stream. The key also
+// survives a reopen.
+func testDuplicateOnClosed(h *harness) {
+	stream := name("closed")
+	first := h.publish(keyed(stream, "key", "x"))
+	h.close(stream)
+	equal(h, "position", h.expectDuplicate(keyed(stream, "key", "x")), first)
+	h.expectConflict(keyed(stream, "key", "y"), first)
+	equal(h, "still closed", h.state(stream).Closed, true)
+	h.publish(text(stream, "reopened"))
+	equal(h, "position after reopening", h.expectDuplicate(keyed(stream, "key", "x")), first)
+	equal(h, "head", h.state(stream).Head.Sequence, 1)
+}
+
+func testDuplicateOfTrimmed(h *harness) {
+	stream := name("trimmed")
+	h.setBounds(backlog.Bounds{Backlog: 1})
+	first := h.publish(keyed(stream, "key", "x"))
+	h.publishMany(stream, 5)
+	h.hooks.Sweep(h.T, h.Store)
+	if floor := h.state(stream).Floor; floor < first.Sequence {
+		h.Fatalf("floor is %d, want the first frame to be gone", floor)
+	}
+	equal(h, "position", h.expectDuplicate(keyed(stream, "key", "x")), first)
+	h.expectConflict(keyed(stream, "key", "y"), first)
+}
+
+func testDuplicateBeforeExpectation(h *harness) {
+	stream := name("expectation")
+	p := expecting(keyed(stream, "key", "x"), 0)
+	first := h.publish(p)
+	equal(h, "position", h.expectDuplicate(p), first)
+}
+
+// Concurrent publishes with the same key store one frame and all return its position.
+func testKeyRace(h *harness) {
+	const publishers, keys = 8, 10
+	stream := name("race")
+	outcomes := make([][keys]backlog.Outcome, publishers)
+	errs := concurrently(h, publishers, func(ctx context.Context, i int) (err error) {
+		for k := range keys {
+			p := keyed(stream, fmt.Sprint(k), fmt.Sprint("content ", k))
+			if outcomes[i][k], err = backlog.Publish(ctx, h.Store, p); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	require.NoError(h, errors.Join(errs...))
+	for k := range keys {
+		stored := 0
+		for i := range publishers {
+			equal(h, "position", outcomes[i][k].Position, outcomes[0][k].Position)
+			if !outcomes[i][k].Duplicate {
+				stored++
+			}
+		}
+		equal(h, "stored", stored, 1)
+	}
+	equal(h, "head", h.state(stream).Head.Sequence, keys)
+}
+
+func testKeyWindow(h *harness) {
+	stream := name("window")
+	first := h.publish(keyed(stream, "key", "x"))
+	h.hooks.Age(h.T, h.Store, stream, IdempotencyWindow/2)
+	h.hooks.Sweep(h.T, h.Store)
+	equal(h, "position within the window", h.expectDuplicate(keyed(stream, "key", "x")), first)
+	h.hooks.Age(h.T, h.Store, stream, IdempotencyWindow)
+	h.hooks.Sweep(h.T, h.Store)
+	equal(h, "sequence after the window", h.publish(keyed(stream, "key", "x")).Sequence, 2)
+}
+
+var expectationTests = []test{
+	{"Sequence", testExpectedSequence},
+	{"Epoch", testExpectedEpoch},
+	{"ClosedStreamHasNoHead", testExpectationOnClosed},
+	{"RejectionCreatesNoStream", testRejectionCreatesNoStream},
+	{"Race", testExpectationRace},
+}
+
+func testExpectedSequence(h *harness) {
+	stream := name("expected")
+	one := h.publish(expecting(text(stream, "1"), 0))
+	for _, wrong := range []uint64{0, 2, 1 << 40, backlog.MaxPositionValue} {
+		_, err := h.tryPublish(expecting(text(stream, "x"), wrong))
+		expectHeadMismatch(h, "wrong sequence", err, one)
+	}
+	two := h.publish(expecting(text(stream, "2"), 1))
+	equal(h, "head", h.state(stream).Head, two)
+	equal(h, "sequence", two.Sequence, 2)
+}
+
+func testExpectedEpoch(h *harness) {
+	stream := name("epoch")
+	one := h.publish(text(stream, "1"))
+	for _, wrong := range []uint64{0, one.Epoch + 1, backlog.MaxPositionValue} {
+		_, err := h.tryPublish(expecting(text(stream, "x"), 1, wrong))
+		expectHeadMismatch(h, "wrong epoch", err, one)
+	}
+	h.publish(expecting(text(stream, "2"), one.Sequence, one.Epoch))
+}
+
+func testExpectationOnClosed(h *harness) {
+	stream := name("closed")
+	old := h.publish(text(stream, "1"))
+	h.close(stream)
+	_, err := h.tryPublish(expecting(text(stream, "x"), old.Sequence, old.Epoch))
+	expectHeadMismatch(h, "head of a closed stream", err, backlog.Position{})
+	equal(h, "still closed", h.state(stream).Closed, true)
+	p := h.publish(expecting(text(stream, "2"), 0))
+	equal(h, "sequence", p.Sequence, 1)
+}
+
+func testRejectionCreatesNoStream(h *harness) {
+	stream := name("nothing")
+	_, err := h.tryPublish(expecting(text(stream, "x"), 1))
+	expectHeadMismatch(h, "stream that does not exist", err, backlog.Position{})
+	equal(h, "exists", h.state(stream).Exists, false)
+	_, err = h.PublishBatch(h.context(), []backlog.Publication{text(name("other"), "x"), expecting(text(stream, "x"), 1)})
+	expectHeadMismatch(h, "stream that does not exist, in a batch", err, backlog.Position{})
+	equal(h, "exists", h.state(stream).Exists || h.state(name("other")).Exists, false)
+	h.publish(expecting(text(stream, "x"), 0))
+}
+
+// Exactly one of the publishers that expect the same head succeeds.
+func testExpectationRace(h *harness) {
+	const rounds, publishers = 10, 8
+	stream := name("race")
+	for round := range uint64(rounds) {
+		won := 0
+		for _, err := range concurrently(h, publishers, func(ctx context.Context, _ int) error {
+			_, err := backlog.Publish(ctx, h.Store, expecting(text(stream, "x"), round))
+			return err
+		}) {
+			var rejected *backlog.ExpectationError
+			switch {
+			case err == nil:
+				won++
+			case !errors.As(err, &rejected):
+				h.Fatal(err)
+			default:
+				equal(h, "head in the error", rejected.Head.Sequence, round+1)
+			}
+		}
+		equal(h, "winners", won, 1)
+	}
+}
+
+var deadlineTests = []test{
+	{"AlreadyCanceled", testCanceled},
+	{"AlreadyExpired", testExpired},
+	{"CancellationIsIsolated", testCancellationIsolated},
+	{"CancellationKeepsPrefix", testCancellationKeepsPrefix},
+}
+
+func testCanceled(h *harness) {
+	ctx, cancel := context.WithCancel(context.Background())
+	cancel()
+	h.allFail(ctx, context.Canceled)
+}
+
+func testExpired(h *harness) {
+	ctx, cancel := context.WithDeadline(context.Background(), time.Now().Add(-time.Second))
+	defer cancel()
+	h.allFail(ctx, context.DeadlineExceeded)
+}
+
+// allFail calls every method with a context that has ended.
+func (h *harness) allFail(ctx context.Context, want error) {
+	h.Helper()
+	stream := name("canceled")
+	_, err := backlog.Publish(ctx, h.Store, text(stream, "x"))
+	require.ErrorIs(h, err, want, "publish")
+	_, err = h.PublishBatch(ctx, []backlog.Publication{text(stream, "x")})
+	require.ErrorIs(h, err, want, "batch")
+	_, err = h.CloseStream(ctx, stream, nil)
+	require.ErrorIs(h, err, want, "close")
+	_, err = h.Load(ctx, 0, []backlog.LoadRequest{allFrames(stream)})
+	require.ErrorIs(h, err, want, "load")
+	_, err = h.ReadPage(ctx, 0, pageAfter(stream, backlog.Position{}))
+	require.ErrorIs(h, err, want, "page")
+	_, err = h.ListStreams(ctx, "", backlog.StreamName{}, 1)
+	require.ErrorIs(h, err, want, "list")
+	require.ErrorIs(h, h.Ping(ctx), want, "ping")
+	require.ErrorIs(h, h.SetPolicy(ctx, backlogPolicy("canceled", false, 1)), want, "set a policy")
+	_, err = h.Policies(ctx)
+	require.ErrorIs(h, err, want, "policies")
+	equal(h, "policies", len(h.policies()), 0)
+	equal(h, "exists", h.state(stream).Exists, false)
+}
+
+// Canceled publishes are stored at most once and do not affect others in the same
+// transaction.
+func testCancellationIsolated(h *harness) {
+	stream := name("shared")
+	errs := concurrently(h, 200, func(ctx context.Context, i int) error {
+		if i%2 == 0 {
+			_, err := backlog.Publish(ctx, h.Store, text(stream, "kept"))
+			return err
+		}
+		ctx, cancel := context.WithTimeout(ctx, time.Duration(i)*20*time.Microsecond)
+		defer cancel()
+		_, err := backlog.Publish(ctx, h.Store, text(stream, "canceled"))
+		return err
+	})
+	stored, unknown := uint64(0), uint64(0)
+	for i, err := range errs {
+		switch {
+		case err == nil:
+			stored++
+		case i%2 == 0:
+			h.Errorf("uncanceled publish failed: %v", err)
+		case errors.Is(err, backlog.ErrOutcomeUnknown):
+			unknown++
+		default: // withdrawn before it was sent
+			require.ErrorIs(h, err, context.DeadlineExceeded, "canceled publish")
+		}
+	}
+	l := h.load(allFrames(stream))
+	expectContiguous(h, l.Frames, 1)
+	if head := l.State.Head.Sequence; head < stored || head > stored+unknown {
+		h.Errorf("%d frames are stored, %d were acknowledged and %d are unknown", head, stored, unknown)
+	}
+}
+
+// When frames share a canceled context, the stored ones must be a prefix of the
+// submitted ones. Each frame is withdrawn by its own goroutine, so a transaction that
+// starts meanwhile could otherwise pick up a later frame.
+func testCancellationKeepsPrefix(h *harness) {
+	const frames = 100
+	rounds := testenv.Scale(10, 40)
+	for round := range rounds {
+		stream := name(fmt.Sprintf("round %d", round))
+		ctx, cancel := context.WithCancel(context.Background())
+		var pending sync.WaitGroup
+		for i := range frames {
+			pending.Add(1)
+			h.Submit(ctx, text(stream, strconv.Itoa(i)), func(backlog.Outcome, error) { pending.Done() })
+			if i == frames*round/rounds {
+				go cancel()
+			}
+		}
+		pending.Wait()
+		for i, payload := range payloads(h.load(allFrames(stream)).Frames) {
+			if payload != strconv.Itoa(i) {
+				h.Fatalf("frame %s has sequence %d: an earlier frame was skipped", payload, i+1)
+			}
+		}
+		cancel()
+	}
+}

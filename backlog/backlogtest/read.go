@@ -1,0 +1,446 @@
+package backlogtest
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+var loadTests = []test{
+	{"ManyStreams", testLoadMany},
+	{"NewestWithinTheBounds", testLoadSizeLimits},
+	{"OversizedFrame", testLoadLarge},
+	{"Verify", testVerify},
+	{"OneSnapshot", testLoadSnapshot},
+	{"OriginMismatch", testOriginMismatch},
+	{"Ping", testPing},
+}
+
+func testLoadMany(h *harness) {
+	const streams = 15
+	var requests []backlog.LoadRequest
+	for i := range streams {
+		stream := name("many", fmt.Sprint(i))
+		if i%5 != 0 {
+			h.publishMany(stream, i)
+		}
+		requests = append(requests, allFrames(stream), backlog.LoadRequest{Stream: stream, MaxFrames: 1, MaxBytes: 100, Verify: []uint64{uint64(i), 0}})
+	}
+	result, err := h.Load(h.context(), 0, requests)
+	require.NoError(h, err)
+	equal(h, "streams", len(result.Streams), 2*streams)
+	equal(h, "origin", result.Origin, h.origin())
+	for i := range streams {
+		all, newest := result.Streams[2*i], result.Streams[2*i+1]
+		equal(h, "name", all.State.Stream, requests[2*i].Stream)
+		equal(h, "same state", all.State, newest.State)
+		if i%5 == 0 {
+			equal(h, "exists", all.State.Exists, false)
+			equal(h, "frames", len(all.Frames)+len(newest.Frames), 0)
+			equal(h, "before", all.Before, backlog.Position{})
+			equalAll(h, "verified", newest.Verified, []backlog.Position{{Sequence: uint64(i)}, {}})
+			continue
+		}
+		equal(h, "frames", len(all.Frames), i)
+		expectContiguous(h, all.Frames, 1)
+		equalAll(h, "newest", framePositions(newest.Frames), []backlog.Position{all.State.Head})
+		equalAll(h, "verified", newest.Verified, []backlog.Position{all.State.Head, all.Before})
+	}
+}
+
+// Load keeps the newest frames, and Before precedes the oldest of them.
+func testLoadSizeLimits(h *harness) {
+	stream := name("cuts")
+	p := make([]backlog.Position, 11) // by sequence
+	for i := 1; i <= 10; i++ {
+		p[i] = h.publish(backlog.Publication{Stream: stream, Payload: binaryPayload(100 * i)})
+	}
+	p[0] = h.startPosition(stream)
+	for _, tt := range []struct {
+		after               uint64
+		maxFrames, maxBytes int
+		first               int // sequence of the first frame; 11: none
+	}{
+		{0, 100, 1 << 20, 1},
+		{0, 10, 1 << 20, 1},
+		{0, 9, 1 << 20, 2},
+		{0, 1, 1 << 20, 10},
+		{0, 0, 1 << 20, 11},
+		{0, -1, -1, 11},
+		{4, 100, 1 << 20, 5},
+		{4, 2, 1 << 20, 9},
+		{9, 100, 1 << 20, 10},
+		{10, 100, 1 << 20, 11},
+		{11, 100, 1 << 20, 11},
+		{1<<64 - 1, 100, 1 << 20, 11},
+		{0, 100, 5500, 1},
+		{0, 100, 5499, 2},
+		{0, 100, 1900, 9},
+		{0, 100, 1899, 10},
+		{0, 100, 1, 10},
+		{0, 100, 0, 10},
+		{0, 100, -1, 10},
+		{8, 100, 1900, 9},
+	} {
+		label := fmt.Sprintf("after %d, %d frames, %d bytes", tt.after, tt.maxFrames, tt.maxBytes)
+		l := h.load(backlog.LoadRequest{Stream: stream, After: tt.after, MaxFrames: tt.maxFrames, MaxBytes: tt.maxBytes})
+		equalAll(h, label+": frames", framePositions(l.Frames), p[tt.first:])
+		equal(h, label+": before", l.Before, p[tt.first-1])
+		equal(h, label+": head", l.State.Head, p[10])
+	}
+}
+
+func testLoadLarge(h *harness) {
+	stream := name("large")
+	h.publish(text(stream, "small"))
+	h.roundTrip(backlog.Publication{Stream: stream, Payload: binaryPayload(backlog.DefaultMaxFrameBytes)})
+	equal(h, "frames", len(h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 5, MaxBytes: 1000}).Frames), 1)
+}
+
+func testVerify(h *harness) {
+	stream := name("verify")
+	p := h.publishMany(stream, 3)
+	l := h.load(backlog.LoadRequest{Stream: stream, Verify: []uint64{3, 0, 1, 4, 2, 2, 1<<64 - 1}})
+	equalAll(h, "verified", l.Verified, []backlog.Position{
+		p[2], h.startPosition(stream), p[0], {Sequence: 4}, p[1], p[1], {Sequence: 1<<64 - 1},
+	})
+	equal(h, "frames", len(l.Frames), 0)
+	equal(h, "before", l.Before, p[2])
+}
+
+// During concurrent publishes, the returned frames must end at the returned head.
+func testLoadSnapshot(h *harness) {
+	stream := name("snapshot")
+	ctx, stop := context.WithCancel(h.context())
+	var publisher sync.WaitGroup
+	publisher.Go(func() {
+		for ctx.Err() == nil {
+			if _, err := backlog.Publish(ctx, h.Store, text(stream, "x")); err != nil && ctx.Err() == nil {
+				h.Errorf("publish: %v", err)
+				return
+			}
+		}
+	})
+	defer publisher.Wait()
+	defer stop()
+	for head := uint64(0); head < testenv.Scale[uint64](30, 100); {
+		l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 5, MaxBytes: 100})
+		if l.State.Head.Sequence < head {
+			h.Fatalf("head went from %d back to %d", head, l.State.Head.Sequence)
+		}
+		head = l.State.Head.Sequence
+		equal(h, "frames", len(l.Frames), int(min(head, 5)))
+		if head == 0 {
+			continue
+		}
+		expectContiguous(h, l.Frames, head-uint64(len(l.Frames))+1)
+		equal(h, "last frame", l.Frames[len(l.Frames)-1].Position, l.State.Head)
+	}
+}
+
+func testOriginMismatch(h *harness) {
+	stream := name("other")
+	p := h.publish(text(stream, "x"))
+	origin := h.origin()
+	if origin == 0 || origin > backlog.MaxPositionValue {
+		h.Fatalf("origin is %d", origin)
+	}
+	wrong := origin ^ 1
+	_, err := h.Load(h.context(), wrong, []backlog.LoadRequest{allFrames(stream)})
+	require.ErrorIs(h, err, backlog.ErrOriginMismatch, "load")
+	_, err = h.ReadPage(h.context(), wrong, pageAfter(stream, backlog.Position{}))
+	require.ErrorIs(h, err, backlog.ErrOriginMismatch, "page")
+	// The store still works afterwards.
+	if _, err = h.Load(h.context(), origin, []backlog.LoadRequest{allFrames(stream)}); err != nil {
+		h.Error(err)
+	}
+	page, err := h.ReadPage(h.context(), origin, pageAfter(stream, backlog.Position{}))
+	require.NoError(h, err)
+	equalAll(h, "frames", framePositions(page.Frames), []backlog.Position{p})
+}
+
+func testPing(h *harness) {
+	if err := h.Ping(h.context()); err != nil {
+		h.Error(err)
+	}
+}
+
+var pageTests = []test{
+	{"FromStartToHead", testPages},
+	{"PositionsAreExclusive", testExclusive},
+	{"SizeLimits", testPageSizeLimits},
+	{"WrongPositions", testWrongPositions},
+	{"StreamThatNeverExisted", testPageOfMissingStream},
+	{"NewStream", testPageOfNewStream},
+}
+
+func testPages(h *harness) {
+	stream := name("pages")
+	p := h.publishMany(stream, 25)
+	var got []backlog.Position
+	after := backlog.Position{}
+	for {
+		page := h.page(backlog.PageRequest{Stream: stream, After: after, MaxFrames: 7, MaxBytes: 1 << 20})
+		equal(h, "head", page.State.Head, p[24])
+		if len(page.Frames) == 0 {
+			break
+		}
+		got = append(got, framePositions(page.Frames)...)
+		after = got[len(got)-1]
+	}
+	equalAll(h, "positions", got, p)
+}
+
+func testExclusive(h *harness) {
+	stream := name("exclusive")
+	p := h.publishMany(stream, 5)
+	for i, want := range map[int]int{1: 4, 4: 1, 5: 0} {
+		page := h.page(pageAfter(stream, p[i-1]))
+		equal(h, fmt.Sprintf("frames after %d", i), len(page.Frames), want)
+		expectContiguous(h, page.Frames, uint64(i)+1)
+	}
+	for _, start := range []backlog.Position{{}, h.startPosition(stream)} {
+		equalAll(h, "frames from the start", framePositions(h.page(pageAfter(stream, start)).Frames), p)
+	}
+}
+
+func testPageSizeLimits(h *harness) {
+	stream := name("cuts")
+	for i := 1; i <= 10; i++ {
+		h.publish(backlog.Publication{Stream: stream, Payload: binaryPayload(100 * i)})
+	}
+	for _, tt := range []struct{ maxFrames, maxBytes, want int }{
+		{100, 1 << 20, 10}, {10, 1 << 20, 10}, {3, 1 << 20, 3}, {1, 1 << 20, 1}, {100, 5500, 10}, {100, 5499, 9},
+		{100, 600, 3}, {100, 599, 2}, {100, 100, 1}, {100, 99, 1}, {100, 0, 1},
+	} {
+		page := h.page(backlog.PageRequest{Stream: stream, MaxFrames: tt.maxFrames, MaxBytes: tt.maxBytes})
+		equal(h, fmt.Sprintf("%d frames, %d bytes", tt.maxFrames, tt.maxBytes), len(page.Frames), tt.want)
+		expectContiguous(h, page.Frames, 1)
+	}
+}
+
+func testWrongPositions(h *harness) {
+	stream, other := name("wrong"), name("wrong", "other")
+	p := h.publishMany(stream, 3)
+	q := h.publishMany(other, 3)
+	for label, after := range map[string]backlog.Position{
+		"ahead":                      {Epoch: p[2].Epoch, Sequence: 4},
+		"far ahead":                  {Epoch: p[2].Epoch, Sequence: 1 << 63},
+		"another epoch":              {Epoch: p[1].Epoch ^ 1, Sequence: 2},
+		"another epoch, head":        {Epoch: p[2].Epoch ^ 1, Sequence: 3},
+		"another epoch, start":       {Epoch: p[2].Epoch ^ 1, Sequence: 0},
+		"no epoch":                   {Sequence: 2},
+		"position in another stream": q[1],
+		"start of another stream":    h.startPosition(other),
+	} {
+		_, err := h.ReadPage(h.context(), 0, pageAfter(stream, after))
+		require.ErrorIs(h, err, backlog.ErrEpochGone, label)
+		_, err = h.ReadPage(h.context(), 0, running(pageAfter(stream, after), h.state(stream).StreamEpoch))
+		require.ErrorIs(h, err, backlog.ErrEpochGone, label+", running")
+	}
+}
+
+func testPageOfMissingStream(h *harness) {
+	stream := name("nothing")
+	page := h.page(pageAfter(stream, backlog.Position{}))
+	equal(h, "state", page.State, backlog.StreamState{Stream: stream})
+	equal(h, "frames", len(page.Frames), 0)
+	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, backlog.Position{Epoch: 5, Sequence: 3}))
+	require.ErrorIs(h, err, backlog.ErrEpochGone, "a position of a stream that does not exist")
+	_, err = h.ReadPage(h.context(), 0, running(pageAfter(stream, backlog.Position{}), 7))
+	require.ErrorIs(h, err, backlog.ErrEpochGone, "a stream epoch of a stream that does not exist")
+}
+
+// A subscriber that waited at 0-0 for the stream to be created can read from there.
+func testPageOfNewStream(h *harness) {
+	stream := name("new")
+	h.publishMany(stream, 3)
+	page := h.page(running(pageAfter(stream, backlog.Position{}), h.state(stream).StreamEpoch))
+	equal(h, "frames", len(page.Frames), 3)
+}
+
+var changedTests = []test{
+	{"DetectsEachOperation", testChanges},
+	{"ComparedFields", testChangedFields},
+	{"ManyStreams", testChangedMany},
+	{"OriginMismatch", testChangedOriginMismatch},
+}
+
+// changed calls Changed and verifies its result against Load.
+func (h *harness) changed(known ...backlog.StreamState) []int {
+	h.Helper()
+	got, err := h.Changed(h.context(), 0, known)
+	require.NoError(h, err)
+	var want []int
+	for i := range known {
+		if state := h.state(known[i].Stream); state.ChangedFrom(&known[i]) {
+			want = append(want, i)
+		}
+	}
+	equalAll(h, "changed", got, want)
+	return got
+}
+
+// Each operation marks its own stream as changed, and no other stream.
+func testChanges(h *harness) {
+	stream, other := name("changing", "s"), name("others", "s")
+	h.publishMany(other, 3)
+	steps := []struct {
+		label string
+		do    func()
+	}{
+		{"the first frames", func() { h.publishMany(stream, 10) }},
+		{"another frame", func() { h.publish(text(stream, "x")) }},
+		{"an ephemeral frame", func() { h.publishEphemeral(ephemeral(stream, "e")) }},
+		{"a backlog policy", func() { h.setPolicy(backlogPolicy("changing", false, 5)) }},
+		{"an age policy", func() {
+			age := time.Hour
+			h.setPolicy(backlog.Policy{Channel: "changing", Backlog: new(uint64(5)), RetentionAge: &age})
+		}},
+		{"the close", func() { h.close(stream) }},
+		{"the reopening", func() { h.publishMany(stream, 2) }},
+		{"another close", func() { h.close(stream) }},
+	}
+	for _, step := range steps {
+		before := []backlog.StreamState{h.state(other), h.state(stream)}
+		equalAll(h, "before "+step.label, h.changed(before...), nil)
+		step.do()
+		equalAll(h, "after "+step.label, h.changed(before...), []int{1})
+	}
+	equalAll(h, "fresh states", h.changed(h.state(stream), h.state(other)), nil)
+}
+
+func testChangedFields(h *harness) {
+	stream, missing := name("known", "s"), name("known", "missing")
+	h.setBounds(backlog.Bounds{Backlog: 4})
+	h.publishMany(stream, 10)
+	h.hooks.Sweep(h.T, h.Store)
+	if floor := h.state(stream).Floor; floor != 6 {
+		h.Fatalf("the floor is %d", floor)
+	}
+	for i, wrong := range []struct {
+		change func(*backlog.StreamState)
+		want   bool
+	}{
+		{func(s *backlog.StreamState) { *s = backlog.StreamState{Stream: stream} }, true},
+		{func(s *backlog.StreamState) { s.StreamEpoch ^= 1 }, true},
+		{func(s *backlog.StreamState) { s.Head.Epoch ^= 1 }, true},
+		{func(s *backlog.StreamState) { s.Head.Sequence-- }, true},
+		{func(s *backlog.StreamState) { s.Head.Sequence++ }, true},
+		{func(s *backlog.StreamState) { s.Closed = true }, true},
+		{func(s *backlog.StreamState) { s.EverClosed = true }, true},
+		{func(s *backlog.StreamState) { s.Ephemeral = true }, true},
+		{func(s *backlog.StreamState) { s.Backlog++ }, true},
+		{func(s *backlog.StreamState) { s.RetentionAge = time.Microsecond }, true},
+		{func(s *backlog.StreamState) { s.Base.Sequence = 0 }, false},
+		{func(s *backlog.StreamState) { s.Base.Epoch, s.Floor, s.PreviousStreamEpoch = 0, 0, 0 }, false},
+		{func(s *backlog.StreamState) { s.Created, s.Updated = time.Time{}, time.Time{} }, false},
+	} {
+		known := h.state(stream)
+		wrong.change(&known)
+		equal(h, fmt.Sprint("case ", i), len(h.changed(known)) == 1, wrong.want)
+	}
+	known := h.state(stream)
+	known.Stream = missing
+	equalAll(h, "nonexistent stream", h.changed(known, backlog.StreamState{Stream: missing}), []int{0})
+
+	h.setBounds(backlog.Bounds{Backlog: 9})
+	known = h.state(stream)
+	known.Base.Sequence = 5 // frame 6 has been deleted
+	equalAll(h, "replayable frame deleted", h.changed(known), []int{0})
+}
+
+func testChangedMany(h *harness) {
+	var known []backlog.StreamState
+	var want []int
+	for i := range testenv.Scale(30, 300) {
+		stream := name(fmt.Sprint("channel", i%7), fmt.Sprint(i))
+		if i%5 != 0 {
+			h.publish(text(stream, "x"))
+		}
+		known = append(known, h.state(stream))
+		if i%3 == 0 {
+			h.publish(text(stream, "y"))
+			want = append(want, i)
+		}
+	}
+	equalAll(h, "many streams", h.changed(known...), want)
+	equalAll(h, "no streams", h.changed(), nil)
+	_, err := h.Changed(h.context(), 0, make([]backlog.StreamState, backlog.MaxLoadRequests+1))
+	equal(h, "too many: field", asError[*backlog.LimitError](h, "too many", err).Field, "known")
+}
+
+func testChangedOriginMismatch(h *harness) {
+	stream := name("other")
+	h.publish(text(stream, "x"))
+	known := []backlog.StreamState{h.state(stream)}
+	_, err := h.Changed(h.context(), h.origin()^1, known)
+	require.ErrorIs(h, err, backlog.ErrOriginMismatch, "wrong origin")
+	changed, err := h.Changed(h.context(), h.origin(), known)
+	require.NoError(h, err, "correct origin")
+	equalAll(h, "changed", changed, nil)
+}
+
+var listTests = []test{
+	{"ByteOrder", testListOrder},
+	{"State", testListState},
+}
+
+func testListOrder(h *harness) {
+	// In byte order.
+	all := []backlog.StreamName{
+		name("A"), name("B", "2"), name("Z"), name("a"), name("a", "\u00e9"), name("ab"), name("b"), name("b", "A"), name("b", "B"), name("b", "a"),
+		name("b/c"), name("é"), name("😀", "x"),
+	}
+	var batch []backlog.Publication
+	for _, s := range all {
+		batch = append(batch, text(s, "x"))
+	}
+	slices.Reverse(batch)
+	h.publishBatch(batch)
+	for _, limit := range []int{1, 2, 5, 13, 1000} {
+		equalAll(h, "streams", h.list("", limit), all)
+		equalAll(h, "streams of b", h.list("b", limit), all[6:10])
+		equalAll(h, "streams of a channel that does not exist", h.list("c", limit), nil)
+	}
+	for after, want := range map[backlog.StreamName]int{name("A"): 4, name("b"): 3, name("b", "AA"): 2, name("b", "z"): 0, name("c"): 0} {
+		states, err := h.ListStreams(h.context(), "b", after, 1000)
+		require.NoError(h, err)
+		equal(h, "streams of b after "+after.Channel+" "+after.Scope, len(states), want)
+	}
+}
+
+// list lists all streams, limit at a time.
+func (h *harness) list(channel string, limit int) []backlog.StreamName {
+	h.Helper()
+	var names []backlog.StreamName
+	var after backlog.StreamName
+	for {
+		states, err := h.ListStreams(h.context(), channel, after, limit)
+		require.NoError(h, err)
+		for _, s := range states {
+			names = append(names, s.Stream)
+		}
+		if len(states) < limit {
+			return names
+		}
+		after = names[len(names)-1]
+	}
+}
+
+func testListState(h *harness) {
+	open, closed := name("state", "open"), name("state", "closed")
+	h.publishMany(open, 3)
+	h.publishMany(closed, 2)
+	h.close(closed)
+	states, err := h.ListStreams(h.context(), "state", backlog.StreamName{}, 10)
+	require.NoError(h, err)
+	equalAll(h, "states", states, []backlog.StreamState{h.state(closed), h.state(open)})
+}

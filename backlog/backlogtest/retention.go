@@ -1,0 +1,315 @@
+package backlogtest
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+var boundTests = []test{
+	{"BacklogIsExact", testBacklog},
+	{"NoBacklog", testNoBacklog},
+	{"RetentionAge", testRetentionAge},
+	{"TrimmedAfterGracePeriod", testTrim},
+	{"TrimmingWhilePaging", testTrimWhilePaging},
+}
+
+// The base advances with every publish, regardless of when rows are deleted.
+func testBacklog(h *harness) {
+	stream := name("backlog")
+	h.setBounds(backlog.Bounds{Backlog: 5})
+	var all []backlog.Position
+	for range 12 {
+		all = append(all, h.publish(text(stream, "x")))
+		state := h.state(stream)
+		equal(h, "base", state.Base.Sequence, uint64(max(0, len(all)-5)))
+		if len(all) > 5 {
+			equal(h, "base", state.Base, all[len(all)-6])
+		}
+		equal(h, "backlog", state.Backlog, 5)
+		equal(h, "retention age", state.RetentionAge, 0)
+	}
+	page := h.page(pageAfter(stream, all[6]))
+	equalAll(h, "page after the base", framePositions(page.Frames), all[7:])
+	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, all[5]))
+	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a position below the base")
+	page = h.page(running(pageAfter(stream, all[5]), 0))
+	equalAll(h, "page of a running subscription", framePositions(page.Frames), all[6:])
+	// An epoch mismatch takes precedence over ErrTrimmed.
+	_, err = h.ReadPage(h.context(), 0, pageAfter(stream, backlog.Position{Epoch: all[5].Epoch ^ 1, Sequence: 6}))
+	require.ErrorIs(h, err, backlog.ErrEpochGone, "page after a position of another epoch")
+}
+
+// Backlog 0 disables replay, but frames are still stored for the grace period so that
+// established subscriptions can catch up.
+func testNoBacklog(h *harness) {
+	stream := name("none")
+	h.setBounds(backlog.Bounds{Backlog: 0})
+	p := h.publishMany(stream, 3)
+	state := h.state(stream)
+	equal(h, "base", state.Base, p[2])
+	equal(h, "head", state.Head, p[2])
+	equalAll(h, "rows", framePositions(h.page(running(pageAfter(stream, p[0]), state.StreamEpoch)).Frames), p[1:])
+	h.hooks.Sweep(h.T, h.Store)
+	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{3}})
+	equal(h, "frames after the grace period", len(l.Frames), 0)
+	equalAll(h, "verified head", l.Verified, p[2:])
+	equal(h, "next sequence", h.publish(text(stream, "x")).Sequence, 4)
+}
+
+func testRetentionAge(h *harness) {
+	stream := name("age")
+	h.setBounds(backlog.Bounds{Backlog: 100, RetentionAge: time.Hour})
+	old := h.publishMany(stream, 4)
+	h.hooks.Age(h.T, h.Store, stream, 2*time.Hour)
+	equal(h, "base when all frames are too old", h.state(stream).Base, old[3])
+	fresh := h.publishMany(stream, 2)
+	state := h.state(stream)
+	equal(h, "base", state.Base, old[3])
+	equal(h, "retention age", state.RetentionAge, time.Hour)
+	l := h.load(allFrames(stream))
+	equalAll(h, "frames that are not too old", framePositions(notBefore(l.Frames, l.NotBefore)), fresh)
+	if since := l.Frames[5].Created.Add(-time.Hour); l.NotBefore.Before(since) || l.NotBefore.After(since.Add(testenv.Timeout)) {
+		h.Errorf("NotBefore is %s, want %s or slightly later", l.NotBefore, since)
+	}
+	h.setBounds(backlog.Bounds{Backlog: 100})
+	equal(h, "NotBefore without an age limit", h.load(allFrames(stream)).NotBefore, time.Time{})
+	h.setBounds(backlog.Bounds{Backlog: 100, RetentionAge: time.Hour})
+	equalAll(h, "page", framePositions(h.page(pageAfter(stream, state.Base)).Frames), fresh)
+	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, old[2]))
+	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a position that is too old")
+	h.hooks.Sweep(h.T, h.Store)
+	equal(h, "floor after the sweep", h.state(stream).Floor, 4)
+	equalAll(h, "frames after the sweep", framePositions(h.load(allFrames(stream)).Frames), fresh)
+}
+
+// notBefore returns the frames that were not created before a time.
+func notBefore(frames []backlog.Frame, t time.Time) []backlog.Frame {
+	return slices.DeleteFunc(slices.Clone(frames), func(f backlog.Frame) bool { return f.Created.Before(t) })
+}
+
+func testTrim(h *harness) {
+	stream := name("trim")
+	h.setBounds(backlog.Bounds{Backlog: 10})
+	p := h.publishMany(stream, 200)
+	epoch := h.state(stream).StreamEpoch
+	equalAll(h, "frames within the grace period", framePositions(h.page(running(pageAfter(stream, p[0]), epoch)).Frames), p[1:])
+	h.hooks.Sweep(h.T, h.Store)
+	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 1000, MaxBytes: 1 << 20, Verify: []uint64{100, 189, 190, 191, 200, 201}})
+	equal(h, "floor", l.State.Floor, 190)
+	equal(h, "base", l.State.Base, p[189])
+	equal(h, "before", l.Before, p[189])
+	equalAll(h, "frames", framePositions(l.Frames), p[190:])
+	equalAll(h, "verified", l.Verified, []backlog.Position{{Sequence: 100}, {Sequence: 189}, p[189], p[190], p[199], {Sequence: 201}})
+	for _, run := range []bool{false, true} {
+		request := pageAfter(stream, p[188])
+		request.Running = run
+		_, err := h.ReadPage(h.context(), 0, request)
+		require.ErrorIs(h, err, backlog.ErrTrimmed, "page below the floor")
+		request = pageAfter(stream, p[189])
+		request.Running = run
+		equal(h, "page from the floor", len(h.page(request).Frames), 10)
+	}
+}
+
+// A reader that races with trimming gets contiguous frames or ErrTrimmed.
+func testTrimWhilePaging(h *harness) {
+	stream := name("paging")
+	h.setBounds(backlog.Bounds{Backlog: 20})
+	h.publishMany(stream, 100)
+	ctx, stop := context.WithCancel(h.context())
+	var publisher sync.WaitGroup
+	publisher.Go(func() {
+		for n := 101; n <= testenv.Scale(300, 1500) && ctx.Err() == nil; n++ {
+			if _, err := backlog.Publish(ctx, h.Store, text(stream, fmt.Sprint(n))); err != nil && ctx.Err() == nil {
+				h.Errorf("publish: %v", err)
+				return
+			}
+		}
+	})
+	defer publisher.Wait()
+	defer stop()
+	after := h.state(stream).Base
+	for round := range testenv.Scale(12, 40) {
+		if round%4 == 0 {
+			h.hooks.Sweep(h.T, h.Store)
+		}
+		page, err := h.ReadPage(ctx, 0, backlog.PageRequest{Stream: stream, After: after, Running: true, MaxFrames: 7, MaxBytes: 1 << 20})
+		if err != nil {
+			require.ErrorIs(h, err, backlog.ErrTrimmed, "page")
+			state := h.state(stream)
+			if state.Floor <= after.Sequence {
+				h.Fatalf("got ErrTrimmed after %s, but the floor is %d", after, state.Floor)
+			}
+			after = state.Base
+			continue
+		}
+		expectContiguous(h, page.Frames, after.Sequence+1)
+		for _, f := range page.Frames {
+			if string(f.Payload) != fmt.Sprint(f.Position.Sequence) {
+				h.Fatalf("frame %s holds %q", f.Position, f.Payload)
+			}
+			after = f.Position
+		}
+	}
+}
+
+var closingTests = []test{
+	{"CloseAndTombstone", testClose},
+	{"MissingStream", testCloseMissing},
+	{"ExpectedEpoch", testCloseEpoch},
+	{"ReopeningStartsNewEpoch", testReopening},
+	{"OldEpochKeptForGracePeriod", testOldEpoch},
+	{"FramesKeptForGracePeriod", testClosedFrames},
+	{"RemovedAfterStreamRetention", testStreamRetention},
+}
+
+func testClose(h *harness) {
+	stream := name("close")
+	p := h.publishMany(stream, 3)
+	o := h.close(stream)
+	equal(h, "outcome", o, backlog.CloseOutcome{Last: p[2]})
+	state := h.state(stream)
+	equal(h, "closed", state.Closed && state.EverClosed && state.Exists, true)
+	equal(h, "head", state.Head, p[2])
+	equal(h, "second outcome", h.close(stream), backlog.CloseOutcome{Last: p[2], AlreadyClosed: true})
+	h.hooks.Sweep(h.T, h.Store)
+	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{3, 2}})
+	equal(h, "head after the grace period", l.State.Head, p[2])
+	equal(h, "base after the grace period", l.State.Base, p[2])
+	equal(h, "frames after the grace period", len(l.Frames), 0)
+	equal(h, "before", l.Before, p[2])
+	equalAll(h, "verified", l.Verified, []backlog.Position{p[2], {Sequence: 2}})
+	equal(h, "page at the head", len(h.page(pageAfter(stream, p[2])).Frames), 0)
+}
+
+func testCloseMissing(h *harness) {
+	stream := name("nothing")
+	equal(h, "outcome", h.close(stream), backlog.CloseOutcome{AlreadyClosed: true})
+	equal(h, "exists", h.state(stream).Exists, false)
+	equal(h, "sequence afterwards", h.publish(text(stream, "x")).Sequence, 1)
+	equal(h, "ever closed", h.state(stream).EverClosed, false)
+}
+
+// A late retry of a close must not close the next epoch.
+func testCloseEpoch(h *harness) {
+	stream := name("epoch")
+	first := h.publish(text(stream, "x"))
+	wrong := first.Epoch ^ 1
+	_, err := h.CloseStream(h.context(), stream, &wrong)
+	expectHeadMismatch(h, "wrong epoch", err, first)
+	equal(h, "closed", h.state(stream).Closed, false)
+	if _, err := h.CloseStream(h.context(), stream, &first.Epoch); err != nil {
+		h.Fatal(err)
+	}
+	second := h.publish(text(stream, "y"))
+	_, err = h.CloseStream(h.context(), stream, &first.Epoch)
+	expectHeadMismatch(h, "previous epoch", err, second)
+	equal(h, "closed", h.state(stream).Closed, false)
+}
+
+func testReopening(h *harness) {
+	stream := name("reopening")
+	old := h.publishMany(stream, 5)
+	oldEpoch := h.state(stream).StreamEpoch
+	h.close(stream)
+	p := h.publish(text(stream, "new"))
+	equal(h, "sequence", p.Sequence, 1)
+	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{1, 5}})
+	if l.State.StreamEpoch == oldEpoch || p.Epoch == old[0].Epoch {
+		h.Error("the reopened stream reused its epoch")
+	}
+	equal(h, "closed", l.State.Closed, false)
+	equal(h, "ever closed", l.State.EverClosed, true)
+	equal(h, "previous stream epoch", l.State.PreviousStreamEpoch, oldEpoch)
+	equalAll(h, "payloads", payloads(l.Frames), []string{"new"})
+	equalAll(h, "verified", l.Verified, []backlog.Position{p, {Sequence: 5}})
+	for _, after := range []backlog.Position{old[0], old[4], {}, {Sequence: 1}} {
+		_, err := h.ReadPage(h.context(), 0, pageAfter(stream, after))
+		require.ErrorIs(h, err, backlog.ErrEpochGone, "page after "+after.String())
+	}
+	equalAll(h, "page of the new stream epoch", payloads(h.page(pageAfter(stream, l.State.Base)).Frames), []string{"new"})
+}
+
+// An established subscription can finish reading its epoch after the stream reopens.
+func testOldEpoch(h *harness) {
+	stream := name("old")
+	old := h.publishMany(stream, 5)
+	oldEpoch := h.state(stream).StreamEpoch
+	h.close(stream)
+	h.publish(text(stream, "new"))
+	page := h.page(running(pageAfter(stream, old[1]), oldEpoch))
+	equalAll(h, "rest of the old stream epoch", framePositions(page.Frames), old[2:])
+	equal(h, "its head", page.State.Head, old[4])
+	equal(h, "its epoch", page.State.StreamEpoch, oldEpoch)
+	equal(h, "closed", page.State.Closed, true)
+	equal(h, "page at its head", len(h.page(running(pageAfter(stream, old[4]), oldEpoch)).Frames), 0)
+	equal(h, "its frames from the start", len(h.page(running(pageAfter(stream, backlog.Position{}), oldEpoch)).Frames), 5)
+	_, err := h.ReadPage(h.context(), 0, running(pageAfter(stream, old[1]), oldEpoch^1))
+	require.ErrorIs(h, err, backlog.ErrEpochGone, "unknown stream epoch")
+	_, err = h.ReadPage(h.context(), 0, running(pageAfter(name("another"), old[1]), oldEpoch))
+	require.ErrorIs(h, err, backlog.ErrEpochGone, "the stream epoch of another stream")
+
+	h.hooks.Sweep(h.T, h.Store)
+	_, err = h.ReadPage(h.context(), 0, running(pageAfter(stream, old[1]), oldEpoch))
+	require.ErrorIs(h, err, backlog.ErrEpochGone, "old stream epoch after the grace period")
+	equalAll(h, "new stream epoch after the grace period", payloads(h.load(allFrames(stream)).Frames), []string{"new"})
+}
+
+func testClosedFrames(h *harness) {
+	stream := name("closed")
+	p := h.publishMany(stream, 5)
+	epoch := h.state(stream).StreamEpoch
+	h.close(stream)
+	page := h.page(running(pageAfter(stream, p[1]), epoch))
+	equalAll(h, "frames within the grace period", framePositions(page.Frames), p[2:])
+	equal(h, "closed", page.State.Closed, true)
+	h.hooks.Sweep(h.T, h.Store)
+	_, err := h.ReadPage(h.context(), 0, running(pageAfter(stream, p[1]), epoch))
+	require.ErrorIs(h, err, backlog.ErrTrimmed, "after the grace period")
+}
+
+func testStreamRetention(h *harness) {
+	closed, idle, full := name("retention", "closed"), name("retention", "idle"), name("retention", "full")
+	h.setBounds(backlog.Bounds{Backlog: 0, StreamRetention: time.Hour})
+	old := h.publish(text(closed, "x"))
+	oldEpoch := h.state(closed).StreamEpoch
+	h.publish(text(idle, "x"))
+	h.close(closed)
+	h.hooks.Sweep(h.T, h.Store)
+	equal(h, "kept within the retention", h.state(closed).Exists && h.state(idle).Exists, true)
+
+	h.setBounds(backlog.Bounds{Backlog: 10, StreamRetention: time.Hour})
+	h.publish(text(full, "x"))
+	for _, s := range []backlog.StreamName{closed, idle, full} {
+		h.hooks.Age(h.T, h.Store, s, 2*time.Hour)
+	}
+	h.hooks.Sweep(h.T, h.Store)
+	equal(h, "closed stream exists after the retention", h.state(closed).Exists, false)
+	equal(h, "idle empty stream exists after the retention", h.state(idle).Exists, false)
+	equal(h, "idle stream with frames exists", h.state(full).Exists, true)
+	expectGone := func(when string) {
+		h.Helper()
+		for _, request := range []backlog.PageRequest{pageAfter(closed, old), running(pageAfter(closed, old), oldEpoch)} {
+			_, err := h.ReadPage(h.context(), 0, request)
+			require.ErrorIs(h, err, backlog.ErrEpochGone, when+": a position of the removed stream")
+		}
+	}
+	expectGone("removed")
+	// The recreated stream reuses sequence numbers, but not positions.
+	p := h.publish(text(closed, "y"))
+	equal(h, "sequence", p.Sequence, old.Sequence)
+	if p.Epoch == old.Epoch {
+		h.Error("the recreated stream reused its epoch")
+	}
+	expectGone("created again")
+	h.publish(text(closed, "z"))
+	expectGone("with more frames")
+}
