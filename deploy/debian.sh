@@ -1,13 +1,10 @@
 #!/usr/bin/env bash
-# Unpacks Debian or Ubuntu packages into a directory, without root and without
-# installing anything: what generates and tries the stubs of other languages.
+# Unpacks Debian or Ubuntu packages into a directory. It needs no root and installs nothing.
 #
-#   deploy/debian.sh DIRECTORY PACKAGE[=VERSION]…
+#   deploy/debian.sh DIRECTORY PACKAGE[=VERSION_PREFIX]...
 #
-# makes DIRECTORY with the packages and what they depend on, as far as this machine
-# has not installed it, and DIRECTORY/run: "DIRECTORY/run COMMAND…" runs a command
-# that finds their programs, libraries, headers, Java classes and Python modules.
-# VERSION is what a package's version must begin with.
+# DIRECTORY receives the packages and dependencies that are not already installed.
+# "DIRECTORY/run COMMAND" then runs a command with them on its search paths.
 set -euo pipefail
 
 fail() {
@@ -15,58 +12,57 @@ fail() {
 	exit 1
 }
 
-[ $# -ge 2 ] || fail "usage: debian.sh DIRECTORY PACKAGE[=VERSION]…"
+[ $# -ge 2 ] || fail "usage: debian.sh DIRECTORY PACKAGE[=VERSION_PREFIX]..."
 if ! command -v apt-get >/dev/null || ! command -v dpkg >/dev/null; then
-	fail "this takes packages of Debian (12, 13) or Ubuntu (24.04), and there is no apt-get here: ${*:2}"
+	fail "apt-get not found; Debian 12 or 13 or Ubuntu 24.04 is required to unpack: ${*:2}"
 fi
 
 target=$1
 shift
 mkdir -p "$(dirname "$target")"
-# Of several at once, one does it.
+# Serialize concurrent runs for the same directory.
 if command -v flock >/dev/null; then
 	exec 9>"$target.lock"
 	flock 9
 	[ ! -x "$target/run" ] || exit 0
 fi
 
-place=$(mktemp -d)
-trap 'rm -rf "$place"' EXIT
-mkdir -p "$place/lists/partial" "$place/cache/archives/partial" "$place/debs" "$place/root"
+tmp=$(mktemp -d)
+trap 'rm -rf "$tmp"' EXIT
+mkdir -p "$tmp/lists/partial" "$tmp/cache/archives/partial" "$tmp/debs" "$tmp/root"
 
-# Lists and a cache of its own: no lock to wait for, no root needed, and no
-# dependence on how old the machine's lists are.
+# Private package lists and cache need neither root nor the system's apt lock.
 export LC_ALL=C
-apt=(apt-get -q -o "Dir::State::Lists=$place/lists" -o "Dir::Cache=$place/cache"
+apt=(apt-get -q -o "Dir::State::Lists=$tmp/lists" -o "Dir::Cache=$tmp/cache"
 	-o "APT::Sandbox::User=$(id -un)" -o Debug::NoLocking=1 -o Acquire::Retries=3)
 
-"${apt[@]}" update >"$place/log" 2>&1 || fail "apt-get update failed: $(tail -n 3 "$place/log")"
-"${apt[@]}" install --simulate --no-install-recommends "${@%%=*}" >"$place/plan" 2>"$place/log" ||
-	fail "apt-get cannot resolve $*: $(tail -n 3 "$place/log")"
+"${apt[@]}" update >"$tmp/log" 2>&1 || fail "apt-get update failed: $(tail -n 3 "$tmp/log")"
+"${apt[@]}" install --simulate --no-install-recommends "${@%%=*}" >"$tmp/plan" 2>"$tmp/log" ||
+	fail "apt-get cannot resolve $*: $(tail -n 3 "$tmp/log")"
 
-# Inst NAME (VERSION …) or, of an older one that is installed, Inst NAME [OLD] (…).
-sed -nE 's/^Inst ([^ ]+) (\[[^]]*\] )?\(([^ ]+) .*/\1=\3/p' "$place/plan" >"$place/missing"
+# Plan lines are "Inst NAME (VERSION ...)" or, for upgrades, "Inst NAME [OLD] (VERSION ...)".
+sed -nE 's/^Inst ([^ ]+) (\[[^]]*\] )?\(([^ ]+) .*/\1=\3/p' "$tmp/plan" >"$tmp/missing"
 for package; do
 	name=${package%%=*}
 	wanted=${package#"$name"}
 	wanted=${wanted#=}
-	version=$(sed -n "s/^$name=//p" "$place/missing")
+	version=$(sed -n "s/^$name=//p" "$tmp/missing")
 	[ -n "$version" ] || version=$(dpkg-query -W -f '${Version}' "$name")
 	[[ $version == "$wanted"* ]] ||
-		fail "$name $wanted is wanted, and here it is $version; Debian 12 and 13 and Ubuntu 24.04 have what is wanted"
+		fail "wrong version of $name: found $version, need $wanted (Debian 12 or 13, or Ubuntu 24.04)"
 done
 
-if [ -s "$place/missing" ]; then
-	(cd "$place/debs" && xargs -a "$place/missing" "${apt[@]}" download) >"$place/log" 2>&1 ||
-		fail "apt-get download failed: $(tail -n 3 "$place/log")"
-	for file in "$place"/debs/*.deb; do
-		dpkg -x "$file" "$place/root"
+if [ -s "$tmp/missing" ]; then
+	(cd "$tmp/debs" && xargs -a "$tmp/missing" "${apt[@]}" download) >"$tmp/log" 2>&1 ||
+		fail "apt-get download failed: $(tail -n 3 "$tmp/log")"
+	for file in "$tmp"/debs/*.deb; do
+		dpkg -x "$file" "$tmp/root"
 	done
 fi
 
-cat >"$place/root/run" <<'RUN'
+cat >"$tmp/root/run" <<'RUN'
 #!/usr/bin/env bash
-# Runs a command that finds what is unpacked beside this file.
+# Runs a command with the packages in this directory on its search paths.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 join() {
@@ -76,16 +72,14 @@ join() {
 shopt -s nullglob
 libraries=("$here"/usr/lib/*-linux-gnu* "$here"/lib/*-linux-gnu* "$here"/usr/lib/*-linux-gnu*/pulseaudio)
 export PATH="$here/usr/bin:$PATH"
-export PYTHONPATH="${PYTHONPATH:+$PYTHONPATH:}$here/usr/lib/python3/dist-packages"
 if [ ${#libraries[@]} -gt 0 ]; then
 	export LD_LIBRARY_PATH="$(join "${libraries[@]}")${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
 	export LIBRARY_PATH="$(join "${libraries[@]}")${LIBRARY_PATH:+:$LIBRARY_PATH}"
 fi
-# Java looks for what is unpacked and for what is installed.
 export CLASSPATH="$here/usr/share/java/*:/usr/share/java/*${CLASSPATH:+:$CLASSPATH}"
 export CPATH="$here/usr/include${CPATH:+:$CPATH}"
 exec "$@"
 RUN
-chmod 755 "$place/root" "$place/root/run"
+chmod 755 "$tmp/root" "$tmp/root/run"
 rm -rf "$target"
-mv "$place/root" "$target"
+mv "$tmp/root" "$target"

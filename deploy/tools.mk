@@ -1,0 +1,75 @@
+# Development tools, installed on demand. Each directory name includes the tool's version,
+# so changing a version here triggers a new install.
+TOOLS := $(CURDIR)/.tools
+
+GOLANGCI_LINT := $(TOOLS)/golangci-lint-v2.15.0/golangci-lint
+ACTIONLINT := $(TOOLS)/actionlint-v1.7.12/actionlint
+HEALTH_PROBE := $(TOOLS)/grpc-health-probe-v0.4.63/grpc-health-probe
+CADDY := $(TOOLS)/caddy-v2.11.9/caddy
+PROTOC_GEN_GO := $(TOOLS)/protoc-gen-go-v1.36.12/protoc-gen-go
+PROTOC_GEN_GO_GRPC := $(TOOLS)/protoc-gen-go-grpc-v1.6.2/protoc-gen-go-grpc
+PROTOC_GEN_OPENAPIV2 := $(TOOLS)/protoc-gen-openapiv2-v2.33.0/protoc-gen-openapiv2
+BUF := $(TOOLS)/buf-1.75.0/node_modules/.bin/buf
+PROTOC_GEN_ES := $(TOOLS)/protoc-gen-es-2.17.0/node_modules/.bin/protoc-gen-es
+
+$(TOOLS)/golangci-lint-%/golangci-lint:
+	GOBIN='$(@D)' go install github.com/golangci/golangci-lint/v2/cmd/golangci-lint@$*
+
+$(TOOLS)/actionlint-%/actionlint:
+	GOBIN='$(@D)' go install github.com/rhysd/actionlint/cmd/actionlint@$*
+
+$(TOOLS)/grpc-health-probe-%/grpc-health-probe:
+	GOBIN='$(@D)' go install github.com/grpc-ecosystem/grpc-health-probe@$*
+
+$(TOOLS)/caddy-%/caddy:
+	GOBIN='$(@D)' go install github.com/caddyserver/caddy/v2/cmd/caddy@$*
+
+$(TOOLS)/protoc-gen-go-%/protoc-gen-go:
+	GOBIN='$(@D)' go install google.golang.org/protobuf/cmd/protoc-gen-go@$*
+
+$(TOOLS)/protoc-gen-go-grpc-%/protoc-gen-go-grpc:
+	GOBIN='$(@D)' go install google.golang.org/grpc/cmd/protoc-gen-go-grpc@$*
+
+$(TOOLS)/protoc-gen-openapiv2-%/protoc-gen-openapiv2:
+	GOBIN='$(@D)' go install github.com/grpc-ecosystem/grpc-gateway/v2/protoc-gen-openapiv2@$*
+
+$(TOOLS)/buf-%/node_modules/.bin/buf:
+	npm install --silent --no-audit --no-fund --prefix '$(TOOLS)/buf-$*' @bufbuild/buf@$*
+
+$(TOOLS)/protoc-gen-es-%/node_modules/.bin/protoc-gen-es:
+	npm install --silent --no-audit --no-fund --prefix '$(TOOLS)/protoc-gen-es-$*' @bufbuild/protoc-gen-es@$*
+
+# The versions in Debian 12 and 13 and Ubuntu 24.04.
+PROTOC_VERSION := 3.21.12
+PROTOC_GRPC_VERSION := 1.51.1
+# These wrappers run a command with the unpacked packages on its search paths.
+WITH_PROTOC := $(TOOLS)/protoc-$(PROTOC_VERSION)/run
+WITH_JAVA_CPP := $(TOOLS)/java-cpp-$(PROTOC_VERSION)/run
+
+$(WITH_PROTOC):
+	deploy/debian.sh '$(@D)' protobuf-compiler=$(PROTOC_VERSION) protobuf-compiler-grpc=$(PROTOC_GRPC_VERSION)
+
+$(WITH_JAVA_CPP):
+	deploy/debian.sh '$(@D)' protobuf-compiler=$(PROTOC_VERSION) \
+		libprotobuf-java=$(PROTOC_VERSION) protobuf-compiler-grpc-java-plugin libgrpc-java libguava-java libgeronimo-annotation-1.3-spec-java \
+		libprotobuf-dev=$(PROTOC_VERSION) protobuf-compiler-grpc=$(PROTOC_GRPC_VERSION) libgrpc++-dev=$(PROTOC_GRPC_VERSION)
+
+PLUGINS := $(PROTOC_GEN_GO) $(PROTOC_GEN_GO_GRPC) $(PROTOC_GEN_ES) $(PROTOC_GEN_OPENAPIV2)
+GENERATORS := $(BUF) $(WITH_PROTOC) $(PLUGINS)
+BUF_GENERATE := PATH='$(subst $() ,:,$(dir $(PLUGINS)))':"$$PATH" $(WITH_PROTOC) $(BUF) generate
+
+# End-to-end tests use the installed browser and nginx, or unpack Debian's packages.
+export FANFARE_TEST_CHROMIUM ?= $(or $(shell command -v google-chrome || command -v chromium),$(TOOLS)/chromium/chromium)
+export FANFARE_TEST_NGINX ?= $(or $(shell PATH="$$PATH:/usr/sbin" command -v nginx),$(TOOLS)/nginx/nginx)
+export FANFARE_TEST_HEALTH_PROBE ?= $(HEALTH_PROBE)
+E2E_TOOLS := $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM) $(FANFARE_TEST_NGINX) $(FANFARE_TEST_HEALTH_PROBE))
+
+$(TOOLS)/chromium/chromium:
+	deploy/debian.sh '$(@D)' chromium fonts-dejavu-core
+	printf '#!/bin/sh\nexec "$(@D)/run" "$(@D)/usr/lib/chromium/chromium" "$$@"\n' >'$@'
+	chmod +x '$@'
+
+$(TOOLS)/nginx/nginx:
+	deploy/debian.sh '$(@D)' nginx
+	printf '#!/bin/sh\nexec "$(@D)/run" "$(@D)/usr/sbin/nginx" "$$@"\n' >'$@'
+	chmod +x '$@'
