@@ -1,146 +1,107 @@
-// Package hub delivers the frames of streams to subscriptions. It knows
-// streams, tails and cursors; it knows neither gRPC nor SQL. Frames reach it as
-// announcements of a [Bus] and as rows of a [Reader]; it hands out the bytes
-// that its encoder made of them, once per frame.
+// Package hub fans out the frames of each stream to its subscriptions. It receives
+// announcements from a [Bus], reads rows through a [Reader], and encodes each frame once
+// for all subscribers. It depends on neither gRPC nor SQL.
 //
-// # Pattern
+// Create a hub with [New], register it as the bus's [backlog.Sink], start [Hub.Run], and
+// call [Hub.Subscribe] for each subscriber.
 //
-// A stream with at least one subscription is resident: it has a tail, the
-// in-memory window of its newest frames. A subscription is a cursor, a position
-// in a tail, and never a queue: a slow one costs a few hundred bytes, whatever
-// it has not read. Everything a subscription does is one question, asked in
-// [Subscription.TryNext]: what follows my cursor?
+// # Tails and cursors
 //
-//	below the window   a page is read from the store, shared by all who need it
-//	in the window      the encoded frames
-//	an ephemeral one   as soon as the cursor has reached what it follows
-//	at the end         CaughtUp, once; then how the tail ended, or wait
+// A stream is resident (in memory) while it has subscriptions, and for [Config.Linger]
+// afterward. A resident stream has a tail: a bounded window of its newest frames. A
+// subscription is a cursor into the tail, not a queue, so it costs a few hundred bytes
+// however far it falls behind. [Subscription.TryNext] depends only on where the cursor
+// is:
 //
-// Replay, the seam and live delivery are answers to that question at different
-// times, so no phase can leak into the next.
+//	before the window  read a page from the store, shared between subscriptions
+//	inside the window  return the encoded frames
+//	at the head        return CaughtUp once, then wait or report the tail's end
 //
-// # Announcements and reads
+// Replay and live delivery run the same code, so there is no handover in which a frame
+// could be lost or repeated.
 //
-// The table is the truth and an announcement an optimisation. Only one that is
-// next in line in the numbering at hand, from the server listened to, is
-// appended to the tail. One already seen is ignored. For anything else the rows
-// are read: the announcement is held, and a refresh of the stream is queued,
-// which begins after it and so must see what it told of. What a refresh does
-// not find is logged as dropped and forgotten; a position never moves because
-// an announcement said so.
+// # Invariants
 //
-// A refresh also verifies the row at the tail's head, as a resume would. It
-// happens after every new listening, on a hint, and when an announcement does not
-// fit. And once in the re-read interval the store is asked, of every resident stream,
-// whether it is as it is known here, head and origin included; what is not is
-// refreshed. That bounds the damage of an announcement that never came.
+//  1. The store is the source of truth. An announced frame is appended only if it
+//     directly follows the tail's head, in the same stream epoch and from the same
+//     origin. Duplicates are ignored. Any other announcement is held until a read that
+//     started after its arrival confirms or refutes it.
+//  2. A stream becomes resident before it is first read, and a read is applied only if
+//     the listen session in which it started is still active. Every commit is therefore
+//     visible to the read or announced afterward.
+//  3. Every read verifies the position at the tail's head. A mismatch means that the
+//     database lost commits or the stream was replaced, and subscribers get a [Gap].
+//     After a change of origin nothing is appended until this check has run, because a
+//     frame with the next sequence number would hide the loss.
+//  4. A start position is rejected only by a read that started after the call to
+//     Subscribe. The tail may lag the store by a few milliseconds, so it can accept a
+//     position but never reject one.
+//  5. Ephemeral frames are never lost silently. The subscriber gets a [Gap] or
+//     [ErrSlowSubscriber].
+//  6. Memory for frames is bounded whatever clients do: per tail, per stream's held
+//     announcements, for all of these together, for all pages, and per load. See
+//     [Config].
 //
-// Next in line counts only while the listening's server is the one that the tail
-// was last read from. Another may have lost commits, and a frame with the next
-// sequence would hide that; everything is held until the refresh has looked.
+// # Reads
+//
+// The hub reads the store in four ways. All but page reads batch many streams into one
+// query, called a round.
+//
+//	load     resolves start positions that the tail cannot serve
+//	refresh  updates a tail after a held announcement, a resync or a reconnect
+//	check    finds changes whose announcement was lost, once per ResyncInterval
+//	page     fetches frames older than the window
 //
 // # Ephemeral frames
 //
-// An ephemeral frame is nowhere but in its announcement. It goes into an array of
-// its own in the tail, with the sequence that it follows; a cursor is a position
-// and the number of the last of them that the subscription had. A subscription
-// gets those that come after it was placed, but for one that follows less than
-// the head of that moment and so was committed before. One that is ahead of the
-// cursor waits for it, one that is behind is due at once, and none moves a
-// position. One that follows what the tail does not have yet has it read; what a
-// read begun later does not find, it does not wait for.
+// An ephemeral frame exists only in its announcement, which names the durable frame that
+// it follows. The tail queues ephemeral frames beside the window, and a subscription
+// receives each one once its cursor has reached that durable frame. They never advance
+// the position. A subscription skips those committed before it started. If the tail must
+// evict one that a subscription still needs, the subscription ends with
+// [ErrSlowSubscriber].
 //
-// What a subscription has not had is kept until the tail's bounds are reached.
-// Then the oldest of either kind goes first, and a subscription that needed one of
-// these is ended with [ErrSlowSubscriber], because no store has it. What all have
-// had is not kept.
+// An outage is any event in which announcements may have been lost: a new listen session
+// or a call to [Hub.OnMissed]. If the stream has ever carried an ephemeral frame, as the
+// refresh after the outage shows, the outage is queued among the ephemeral frames and
+// delivered as a Gap with the reason [GapEphemeralMaybeMissed].
 //
-// A new listening, and what [Sink] Missed tells of, is an outage. It stands in the
-// same array, between what came before and what came after, and becomes a [Gap]
-// for every subscription that was there, if the stream has ever carried an
-// ephemeral frame: the refresh that follows tells, which looks at the store after
-// the outage.
+// A read can overtake announcements and return a durable frame while an earlier
+// ephemeral frame is still in transit. To preserve commit order, a stream with ephemeral
+// frames withholds unannounced frames and closes until their announcements arrive. If
+// they do not arrive within about a second, or the listen session changes, the hub
+// reports an outage and applies the complete read.
 //
-// Those that come before a read of their stream was taken in are held, bounded and
-// counted as in a tail. Only what is given up of them, for want of room, becomes a
-// Gap, too.
+// # Tail states
 //
-// A read may overtake announcements. For durable frames that is harmless. But
-// what was read and is not announced may have ephemeral frames before it on their
-// way. So in a stream that carries them, and has subscriptions, what a read shows
-// beyond the announcements is left out until it is announced: frames, a close, and
-// the rest of a numbering that was replaced. New subscriptions that such a read was
-// for are judged by all of it, and placed when the tail has got there. If the
-// announcement does not come within the grace, the scheduler has the stream read
-// again, the subscriptions are told of an outage, and everything is taken in; that is
-// also done, without waiting, by the first read under a listening.
+// A stream has no tail until its first load, and holds all announcements until then.
+// After that, each of its tails is in one of these states:
 //
-// # The life of a tail
-//
-//	loading   no tail yet: announcements are held, subscriptions wait
 //	waiting   the stream does not exist or is closed; sequence 1 comes next
-//	running   one numbering, growing
-//	retired   the numbering was replaced while nobody looked; what is left of
-//	          it is read before it ends
-//	closing   a close was read whose announcement is awaited; a retired tail,
-//	          too, may wait for that of its close
-//	ended     closed: subscriptions get the rest, Closed, io.EOF
-//	          cut: they get the rest, Gap, and go on in the next tail, where every
-//	          ephemeral frame is for them
+//	active    frames of one stream epoch are being appended
+//	closing   a read showed the epoch's end; the close is not announced yet
+//	draining  the epoch was replaced; its remaining rows are being read
+//	closed    subscriptions get the remaining frames, Closed and io.EOF
+//	diverged  subscriptions get the remaining frames and a Gap, then move on
+//	          to the next tail
 //
-// A tail is cut when a read shows that the row at its head is not the one it
-// holds: the database has lost commits, or the stream was replaced.
+// # Concurrency
 //
-// # Sharing a place
+// [Hub.Run] owns the loader, refresher, checker, scheduler, sweeper and pager
+// goroutines. Subscribe starts a goroutine only while there is no listen session; it
+// exits after [Config.ListenTimeout] or [Subscription.Close] at the latest. The bus
+// calls the Sink methods from its own goroutine.
 //
-// Subscriptions of a stream that stand at the same place are handed the same from then
-// on. Whoever has several of them, as a session has, may have one stand for the others
-// ([Subscription.Join], [Subscription.Split]). One whose client wants no frames for the
-// time being asks for notices only ([Subscription.TryNotice]); it rests, and is woken by
-// what it cannot do without knowing.
+//	Hub.mu     guards the stream map, reference counts and the idle list
+//	stream.mu  guards one stream with its tails, pages and subscriptions
 //
-// # Starting
+// At most one of these locks is held at a time. The mutexes of streamQueue, pageQueue
+// and pageCache are leaves and may be acquired under stream.mu. The bus, the store and
+// wake hooks are never called with a lock held. Except on those leaf types, a method
+// whose name ends in Locked requires stream.mu.
 //
-// Subscribe puts the stream into the map and returns; what comes of it is the
-// subscription's first delivery. Once there is a listening, it is answered from the
-// tail if the tail was confirmed under that listening and holds the start. Otherwise
-// it joins the next round of loads: one query for up
-// to a thousand streams with everybody who waits for them. A verdict that
-// yields a Gap comes only from such a read, begun after the Subscribe arrived,
-// because a replica a few milliseconds behind must not tell a client that its
-// position is wrong. A load counts only if the listening it was begun under is
-// still the current one: then every later commit is announced to a stream that
-// is in the map.
+// # Non-goals
 //
-// # Goroutines
-//
-// [Hub.Run] owns all of them and returns when they have, but for those that wait for
-// a listening, which [Subscription.Close] ends: the loader (rounds for
-// new subscriptions and for those whose page could not be read), the refresher
-// (rounds for resident streams), the checker of the re-read, the scheduler of both,
-// which also looks after announcements that are awaited, the pagers, and the
-// sweeper (linger and memory). The bus calls [Sink] from a goroutine of its own.
-//
-// # Locks
-//
-//	Hub.mu       the map of streams, their reference counts, the idle list
-//	stream.mu    a stream's tails, subscriptions and what waits
-//	queue.mu, pager.mu, pageCache.mu, throttledLog.mu   leaves
-//
-// Hub.mu and a stream.mu are never held together, nor are two stream.mu. A leaf
-// may be taken under a stream.mu. The bus, which may hold a lock of its own while
-// it calls the sink, is called under none of them. Nothing blocks on the network or a consumer
-// under any of them; wake hooks are called under none.
-//
-// # Memory
-//
-// Bounded whatever clients do: each tail in frames and bytes, of both kinds, and
-// what is held for a stream; all of these together (past that the coldest are
-// emptied and their subscriptions read from the store, or are ended or told); pages
-// together, and of these those go first that were read ahead; and what one round of loads may bring.
-//
-// # What it does not do
-//
-// It does not bound the number of subscriptions, end slow ones that miss nothing,
-// authenticate announcements or write to the store.
+// The hub does not limit the number of subscriptions, disconnect slow subscribers that
+// can still catch up, authenticate announcements, or write to the store.
 package hub

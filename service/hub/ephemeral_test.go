@@ -1,10 +1,13 @@
 package hub
 
 import (
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -12,182 +15,125 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-func (r *rig) ephemeralMany(name backlog.StreamName, from, n int) {
-	for i := range n {
-		r.bus.publishEphemeral(name, fmt.Sprint("e", from+i))
-	}
-}
-
-// ephemeralNumbers is what ephemeralMany published.
-func ephemeralNumbers(from, n int) []string {
-	list := make([]string, n)
-	for i := range list {
-		list[i] = fmt.Sprint("e", from+i)
-	}
-	return list
-}
-
-// ephemerals reads until there are n ephemeral frames in all.
-func (r *reader) ephemerals(n int) []string {
-	r.t.Helper()
-	r.until(fmt.Sprintf("%d ephemeral frames", n), func() bool { return len(r.ephemeral) >= n })
-	return r.ephemeral
-}
-
-// Symptom: a client that had never had an ephemeral frame lost its connection, missed the
-// first ones, and nobody said so. Whoever subscribes is told that the stream has carried
-// any, whether the hub knows it from the store or from an announcement.
-func TestSubscribersAreToldOfEphemeralFrames(t *testing.T) {
-	bubble(t, Config{}, func(t *testing.T, r *rig) {
-		r.publishMany(orders, 0, 3)
-		first := r.subscribe(orders, Oldest())
-		first.caughtUp()
-		if first.subscribed.Ephemeral {
-			t.Error("a stream that has carried none is said to have")
-		}
-		r.ephemeralMany(orders, 0, 1)
-		first.ephemerals(1)
+// A reconnecting client relies on this flag to learn that it may have missed ephemeral
+// frames.
+func TestEphemeral_FlagInSubscribed(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 3)
+		first := fx.subscribe(orders, Oldest())
+		first.expectCaughtUp()
+		require.False(t, first.subscribed.Ephemeral)
+		fx.publishEphemerals(orders, 0, 1)
+		first.readEphemerals(1)
 		for _, start := range []Start{Live(), After(first.position)} {
-			later := r.subscribe(orders, start)
-			later.caughtUp()
-			if !later.subscribed.Ephemeral {
-				t.Errorf("%+v: nothing is said of the ephemeral frame", start)
-			}
+			later := fx.subscribe(orders, start)
+			later.expectCaughtUp()
+			require.True(t, later.subscribed.Ephemeral)
 		}
 	})
 }
 
-// An ephemeral frame is for who is subscribed when it commits, and moves nobody.
-func TestEphemeralFrames(t *testing.T) {
-	bubble(t, Config{}, func(t *testing.T, r *rig) {
-		r.publishMany(orders, 0, 3)
-		r.ephemeralMany(orders, 0, 1)
-		s := r.subscribe(orders, Oldest())
-		s.caughtUp()
-		s.silent()
-		r.ephemeralMany(orders, 1, 2)
-		expect(t, s.ephemerals(2), ephemeralNumbers(1, 2))
-		if got := s.sub.Position(); got != r.store.head(orders) {
-			t.Errorf("position %s, want the head %s", got, r.store.head(orders))
-		}
-		live := r.subscribe(orders, Live())
-		live.caughtUp()
-		live.silent()
-		resumed := r.subscribe(orders, After(s.position))
-		resumed.caughtUp()
-		resumed.silent()
-		r.publishMany(orders, 3, 1)
-		for _, s := range []*reader{s, live, resumed} {
-			s.until("the frame", func() bool { return len(s.payloads) > 0 && s.payloads[len(s.payloads)-1] == "3" })
-			s.silent()
+func TestEphemeral_OnlyForCurrentSubscribers(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 3)
+		fx.publishEphemerals(orders, 0, 1)
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		s.expectIdle()
+		fx.publishEphemerals(orders, 1, 2)
+		expectPayloads(t, s.readEphemerals(2), ephemeralNumbers(1, 2))
+		require.Equal(t, fx.store.head(orders), s.sub.Position())
+		live := fx.subscribe(orders, Live())
+		live.expectCaughtUp()
+		live.expectIdle()
+		resumed := fx.subscribe(orders, After(s.position))
+		resumed.expectCaughtUp()
+		resumed.expectIdle()
+		fx.publishMany(orders, 3, 1)
+		for _, s := range []*subscriber{s, live, resumed} {
+			s.readUntil("the frame", func() bool { return len(s.durable) > 0 && s.durable[len(s.durable)-1] == "3" })
+			s.expectIdle()
 		}
 	})
 }
 
-// Two frames that are equal in everything both arrive: nothing filters them.
-func TestEqualEphemeralFrames(t *testing.T) {
-	bubble(t, Config{}, func(t *testing.T, r *rig) {
-		s := r.subscribe(orders, Live())
+func TestEphemeral_NotDeduplicated(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(orders, Live())
 		for range 5 {
-			r.bus.publishEphemeral(orders, "same")
+			fx.bus.publishEphemeral(orders, "same")
 		}
-		expect(t, s.ephemerals(5), []string{"same", "same", "same", "same", "same"})
-		s.caughtUpOrSilent()
+		expectPayloads(t, s.readEphemerals(5), []string{"same", "same", "same", "same", "same"})
+		s.expectCaughtUpAndIdle()
 	})
 }
 
-// mixedMany publishes n frames of both kinds, in an order that depends on n alone,
-// some as pointers, and returns their payloads.
-func (r *rig) mixedMany(name backlog.StreamName, from, n int) []string {
-	var all []string
-	for i := from; i < from+n; i++ {
-		payload := fmt.Sprint(i)
-		switch i % 5 {
-		case 0, 3:
-			r.bus.publish(name, payload)
-		case 1:
-			r.bus.publishPointer(name, payload)
-		default:
-			payload = "e" + payload
-			r.bus.publishEphemeral(name, payload)
-		}
-		all = append(all, payload)
-	}
-	return all
-}
-
-// The order of a publisher's frames is that of delivery, whatever their kind and
-// however the durable ones are announced.
-func TestEphemeralFramesKeepTheirPlace(t *testing.T) {
-	bubble(t, Config{}, func(t *testing.T, r *rig) {
-		s := r.subscribe(orders, Oldest())
-		s.caughtUp()
+func TestEphemeral_KeepsPublishOrder(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
 		var want []string
 		for i := range 40 {
-			want = append(want, r.mixedMany(orders, 25*i, 25)...)
+			want = append(want, fx.publishMixed(orders, 25*i, 25)...)
 			if i%2 == 0 {
-				s.until("all", func() bool { return len(s.all) == len(want) })
+				s.readUntil("all frames", func() bool { return len(s.all) == len(want) })
 			}
 		}
-		s.until("all", func() bool { return len(s.all) == len(want) })
-		expect(t, s.all, want)
-		s.silent()
+		s.readUntil("all frames", func() bool { return len(s.all) == len(want) })
+		expectPayloads(t, s.all, want)
+		s.expectIdle()
 	})
 }
 
-// What is published during a replay is held back until the replay has reached its
-// place, whether the replay comes from the window, from pages or from both.
-func TestEphemeralFramesWaitForTheReplay(t *testing.T) {
-	for what, cfg := range map[string]Config{
-		"window":         {},
-		"pages":          {PageFrames: 64, TailFrames: 400},
-		"smaller frames": {PageFrames: 7, TailFrames: 400},
+func TestEphemeral_WaitsForReplay(t *testing.T) {
+	for name, cfg := range map[string]Config{
+		"window":      {},
+		"pages":       {PageFrames: 64, TailFrames: 400},
+		"small pages": {PageFrames: 7, TailFrames: 400},
 	} {
 		for _, maxBytes := range []int{1, 300, messageBytes} {
-			t.Run(fmt.Sprint(what, maxBytes), func(t *testing.T) {
-				bubble(t, cfg, func(t *testing.T, r *rig) {
-					r.store.backlog = 10000
-					r.publishMany(orders, 0, 1000)
-					r.store.trim(orders, 900)
-					s := r.subscribe(orders, Oldest())
-					want := append(numbers(100, 900), r.mixedMany(orders, 1000, 300)...)
+			t.Run(fmt.Sprintf("%s/maxBytes=%d", name, maxBytes), func(t *testing.T) {
+				withHub(t, cfg, func(t *testing.T, fx *fixture) {
+					fx.store.backlog = 10000
+					fx.publishMany(orders, 0, 1000)
+					fx.store.trim(orders, 900)
+					s := fx.subscribe(orders, Oldest())
+					want := append(numbers(100, 900), fx.publishMixed(orders, 1000, 300)...)
 					for len(s.all) < len(want) {
 						d, err := s.sub.Next(t.Context(), maxBytes)
 						require.NoError(t, err)
-						require.NoError(t, s.take(d))
+						require.NoError(t, s.record(d))
 					}
-					expect(t, s.all, want)
-					if _, ok := s.notices[0].(CaughtUp); !ok || len(s.notices) != 1 {
-						t.Errorf("notices %+v", s.notices)
-					}
-					s.silent()
+					expectPayloads(t, s.all, want)
+					require.Len(t, s.notices, 1)
+					require.IsType(t, CaughtUp{}, s.notices[0])
+					s.expectIdle()
 				})
 			})
 		}
 	}
 }
 
-// CaughtUp waits for no ephemeral frame, and stands before those that came after
-// the subscription began.
-func TestCaughtUpBeforeEphemeralFrames(t *testing.T) {
-	bubble(t, Config{}, func(t *testing.T, r *rig) {
-		r.publishMany(orders, 0, 10)
-		s := r.subscribe(orders, Oldest())
-		r.ephemeralMany(orders, 0, 1)
-		s.caughtUp()
-		expect(t, s.all, numbers(0, 10))
-		expect(t, s.ephemerals(1), ephemeralNumbers(0, 1))
+func TestEphemeral_FollowsCaughtUp(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 10)
+		s := fx.subscribe(orders, Oldest())
+		fx.publishEphemerals(orders, 0, 1)
+		s.expectCaughtUp()
+		expectPayloads(t, s.all, numbers(0, 10))
+		expectPayloads(t, s.readEphemerals(1), ephemeralNumbers(0, 1))
 	})
 }
 
-// One ephemeral frame at a random moment of a subscribe, then nothing more. If it
-// was published after the ack it comes, once.
-func TestEphemeralSeamUnderSilence(t *testing.T) {
+// A single ephemeral frame races with Subscribe. If it is published after Subscribed, it
+// must arrive exactly once.
+func TestEphemeral_RacesWithSubscribe(t *testing.T) {
+	t.Parallel()
 	rounds := 1000
 	if testing.Short() {
 		rounds = 200
 	}
-	r := newRig(t, Config{Linger: time.Millisecond})
+	fx := newFixture(t, Config{Linger: time.Millisecond})
 	for i := range rounds {
 		name := streamName(i % 50)
 		start := []Start{Oldest(), Live(), Last(1)}[i%3]
@@ -198,116 +144,439 @@ func TestEphemeralSeamUnderSilence(t *testing.T) {
 			time.Sleep(delay)
 			select {
 			case <-acked:
-				r.bus.publishEphemeral(name, payload)
+				fx.bus.publishEphemeral(name, payload)
 				published <- true
 			default:
-				r.bus.publishEphemeral(name, payload)
+				fx.bus.publishEphemeral(name, payload)
 				published <- false
 			}
 		}()
-		s := r.subscribe(name, start)
+		s := fx.subscribe(name, start)
 		close(acked)
 		if after := <-published; after {
-			s.until("the frame", func() bool { return len(s.ephemeral) > 0 })
+			s.readUntil("the frame", func() bool { return len(s.ephemeral) > 0 })
 		}
-		r.bus.publishEphemeral(name, "marker")
-		s.until("the marker", func() bool { return slices.Contains(s.ephemeral, "marker") })
-		if n := len(s.ephemeral); n > 2 || (n == 2 && s.ephemeral[0] != payload) {
-			t.Fatalf("got %v", s.ephemeral)
+		fx.bus.publishEphemeral(name, "marker")
+		s.readUntil("the marker", func() bool { return slices.Contains(s.ephemeral, "marker") })
+		if len(s.ephemeral) > 1 {
+			require.Equal(t, []string{payload, "marker"}, s.ephemeral)
 		}
 		s.sub.Close()
 	}
 }
 
-// While a stream is being loaded its ephemeral frames are held. What follows less
-// than the load found was committed before it; what may be later is delivered.
-func TestEphemeralFramesDuringTheLoad(t *testing.T) {
+// A held ephemeral frame is skipped only if it precedes the loaded head, which proves
+// that it predates the subscription.
+func TestEphemeral_DuringFirstLoad(t *testing.T) {
 	for _, stored := range []int{0, 5} {
-		bubble(t, Config{}, func(t *testing.T, r *rig) {
-			r.publishMany(orders, 0, stored)
-			r.store.setBefore(func(string) {
-				r.store.setBefore(nil)
-				r.ephemeralMany(orders, 0, 1) // followed by a frame that the load finds
-				r.publishMany(orders, stored, 1)
-				r.ephemeralMany(orders, 1, 1)
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			fx.publishMany(orders, 0, stored)
+			fx.store.setBefore(func(string) {
+				fx.store.setBefore(nil)
+				fx.publishEphemerals(orders, 0, 1) // followed by a frame that the load finds
+				fx.publishMany(orders, stored, 1)
+				fx.publishEphemerals(orders, 1, 1)
 			})
-			r.store.after = func(string) {
-				r.store.after = nil
-				r.ephemeralMany(orders, 2, 1)
-				r.publishMany(orders, stored+1, 1)
-				r.ephemeralMany(orders, 3, 1)
+			fx.store.after = func(string) {
+				fx.store.after = nil
+				fx.publishEphemerals(orders, 2, 1)
+				fx.publishMany(orders, stored+1, 1)
+				fx.publishEphemerals(orders, 3, 1)
 			}
-			s := r.subscribe(orders, Live())
-			if got := s.subscribed.Head.Sequence; got != uint64(stored)+1 {
-				t.Fatalf("acked with head %d", got)
-			}
-			s.ephemerals(3)
-			expect(t, s.all, []string{"e1", "e2", fmt.Sprint(stored + 1), "e3"})
-			s.silent()
+			s := fx.subscribe(orders, Live())
+			require.Equal(t, uint64(stored)+1, s.subscribed.Head.Sequence)
+			s.readEphemerals(3)
+			expectPayloads(t, s.all, []string{"e1", "e2", fmt.Sprint(stored + 1), "e3"})
+			s.expectIdle()
 		})
 	}
 }
 
-// An ephemeral frame that a read has overtaken, by more than the grace, is delivered
-// at once to who is past its place, and not to who began past it.
-func TestEphemeralFrameBehind(t *testing.T) {
-	bubble(t, Config{}, func(t *testing.T, r *rig) {
-		r.publishMany(orders, 0, 3)
-		s := r.subscribe(orders, Oldest())
-		s.caughtUp()
-		r.bus.hold()
-		r.ephemeralMany(orders, 0, 1)
-		r.publishMany(orders, 3, 2)
-		r.ephemeralMany(orders, 1, 1)
-		r.bus.sinkHint()
-		expect(t, s.frames(5), numbers(0, 5))
-		later := r.subscribe(orders, Live())
-		r.bus.release(false)
-		expect(t, s.ephemerals(2), ephemeralNumbers(0, 2))
-		expect(t, later.ephemerals(1), ephemeralNumbers(1, 1))
-		s.silent()
-		later.caughtUpOrSilent()
+// A frame that arrives after the grace period is still delivered, except to
+// subscriptions that started after it.
+func TestEphemeral_LateArrival(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 3)
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		fx.bus.hold()
+		fx.publishEphemerals(orders, 0, 1)
+		fx.publishMany(orders, 3, 2)
+		fx.publishEphemerals(orders, 1, 1)
+		fx.bus.resync()
+		expectPayloads(t, s.readFrames(5), numbers(0, 5))
+		later := fx.subscribe(orders, Live())
+		fx.bus.release(false)
+		expectPayloads(t, s.readEphemerals(2), ephemeralNumbers(0, 2))
+		expectPayloads(t, later.readEphemerals(1), ephemeralNumbers(1, 1))
+		s.expectIdle()
+		later.expectCaughtUpAndIdle()
 	})
 }
 
-// An ephemeral frame tells of the durable ones that it follows, if their own
-// announcements were lost.
-func TestEphemeralFrameAhead(t *testing.T) {
-	bubble(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
-		r.publishMany(orders, 0, 3)
-		s := r.subscribe(orders, Oldest())
-		s.caughtUp()
-		r.bus.lose(true)
-		r.publishMany(orders, 3, 2)
-		r.bus.lose(false)
-		began := time.Now()
-		r.ephemeralMany(orders, 0, 1)
-		s.ephemerals(1)
-		expect(t, s.all, append(numbers(0, 5), "e0"))
-		if d := time.Since(began); d > 0 {
-			t.Errorf("it came after %s", d)
-		}
+func TestEphemeral_TriggersReadOfPredecessors(t *testing.T) {
+	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 3)
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		fx.bus.setDropAll(true)
+		fx.publishMany(orders, 3, 2)
+		fx.bus.setDropAll(false)
+		startedAt := time.Now()
+		fx.publishEphemerals(orders, 0, 1)
+		s.readEphemerals(1)
+		expectPayloads(t, s.all, append(numbers(0, 5), "e0"))
+		require.Zero(t, time.Since(startedAt))
 	})
 }
 
-// What an ephemeral frame follows may be nowhere. It is not lost for that, does
-// not hold up what comes after it, and does not have the stream read for ever.
-func TestEphemeralFrameThatFollowsNothing(t *testing.T) {
-	bubble(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
-		r.publishMany(orders, 0, 3)
-		s := r.subscribe(orders, Oldest())
-		s.caughtUp()
-		s.loose = true
-		before, _ := r.store.reads()
-		a := r.store.publishEphemeral(orders, "e0")
+// If an ephemeral frame's predecessor is not in the store, the frame is still delivered,
+// blocks nothing and causes no endless rereads.
+func TestEphemeral_MissingPredecessor(t *testing.T) {
+	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 3)
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		s.allowOrphans = true
+		before := fx.store.loadCount()
+		a := fx.store.publishEphemeral(orders, "e0")
 		a.Frame.Position.Sequence = 77
-		r.bus.forge(a)
-		r.ephemeralMany(orders, 1, 1)
-		expect(t, s.ephemerals(2), ephemeralNumbers(0, 2))
-		r.mixedMany(orders, 3, 20)
-		s.until("all", func() bool { return len(s.all) == 3+2+20 })
-		if after, _ := r.store.reads(); after-before > 8 {
-			t.Errorf("%d reads", after-before)
+		fx.bus.forge(a)
+		fx.publishEphemerals(orders, 1, 1)
+		expectPayloads(t, s.readEphemerals(2), ephemeralNumbers(0, 2))
+		fx.publishMixed(orders, 3, 20)
+		s.readUntil("all frames", func() bool { return len(s.all) == 3+2+20 })
+		require.LessOrEqual(t, fx.store.loadCount()-before, 8)
+	})
+}
+
+func TestEphemeral_EvictionEndsSlowSubscriber(t *testing.T) {
+	for name, cfg := range map[string]Config{
+		"frames": {TailFrames: 50},
+		"bytes":  {TailBytes: 50 * (entryOverhead + 40)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withHub(t, cfg, func(t *testing.T, fx *fixture) {
+				fx.publishMany(orders, 0, 5)
+				fast, slow, durable := fx.subscribe(orders, Oldest()), fx.subscribe(orders, Oldest()), fx.subscribe(streamName(7), Live())
+				slow.readFrames(5)
+				fx.publishMany(streamName(7), 0, 500)
+				want := numbers(0, 5)
+				for i := range 50 {
+					want = append(want, fx.publishMixed(orders, 5+10*i, 10)...)
+					fast.readUntil("all frames", func() bool { return len(fast.all) == len(want) })
+				}
+				expectPayloads(t, fast.all, want)
+				require.LessOrEqual(t, fx.hub.Stats().TailBytes, int64(2*50*(entryOverhead+40))) // two streams
+				slow.expectCaughtUp()
+				for range 2 {
+					_, _, err := slow.sub.TryNext(messageBytes)
+					require.ErrorIs(t, err, ErrSlowSubscriber)
+				}
+				again := fx.subscribe(orders, After(slow.sub.Position()))
+				require.True(t, again.subscribed.Resumed)
+				again.expectCaughtUp()
+				expectPayloads(t, again.durable, durableOnly(want)[5:])
+				// Without ephemeral frames, a slow subscription falls back to pages.
+				expectPayloads(t, durable.readFrames(500), numbers(0, 500))
+				require.Equal(t, uint64(1), fx.hub.Stats().Slow)
+			})
+		})
+	}
+}
+
+// Evicting late ephemeral frames must not end a subscription that started after they
+// were committed.
+func TestEphemeral_EvictionSparesLaterSubscribers(t *testing.T) {
+	withHub(t, Config{TailFrames: 4}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 3)
+		earlier := fx.subscribe(orders, Live())
+		earlier.expectCaughtUp()
+		fx.bus.hold()
+		fx.publishEphemerals(orders, 0, 8)
+		fx.publishMany(orders, 3, 2)
+		fx.bus.resync()
+		earlier.readFrames(2) // read from the store before their announcements
+		paused, reading, stalled := fx.subscribe(orders, Live()), fx.subscribe(orders, Live()), fx.subscribe(orders, Live())
+		for _, s := range []*subscriber{paused, reading, stalled} {
+			s.expectCaughtUp()
+		}
+		fx.publishMany(orders, 5, 1)
+		fx.bus.resync()
+		reading.readUntil("an outage", func() bool { return reading.gaps() == 1 })
+		d, ok, err := paused.sub.TryNotice()
+		require.NoError(t, err)
+		require.True(t, ok)
+		require.NoError(t, paused.record(d))
+		require.Equal(t, 1, paused.gaps())
+		expectNoNotice(t, paused.sub)
+		fx.bus.release(false)
+		expectNoNotice(t, paused.sub)
+		for _, s := range []*subscriber{paused, reading} {
+			expectPayloads(t, s.readFrames(1), numbers(5, 1))
+			s.expectIdle()
+		}
+		_, _, err = earlier.sub.TryNext(messageBytes)
+		require.ErrorIs(t, err, ErrSlowSubscriber)
+		// This subscription had not read the outage, which was evicted with the frames.
+		_, _, err = stalled.sub.TryNext(messageBytes)
+		require.ErrorIs(t, err, ErrSlowSubscriber)
+		// Later ephemeral frames are meant for both remaining subscriptions.
+		expectNoNotice(t, paused.sub)
+		fx.publishEphemerals(orders, 8, 8)
+		for _, s := range []*subscriber{paused, reading} {
+			_, _, err := s.sub.TryNotice()
+			require.ErrorIs(t, err, ErrSlowSubscriber)
 		}
 	})
+}
+
+func TestEphemeral_FreedOnceDelivered(t *testing.T) {
+	withHub(t, Config{TailFrames: 64}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 20)
+		var all []*subscriber
+		for range 3 {
+			s := fx.subscribe(orders, Oldest())
+			s.expectCaughtUp()
+			all = append(all, s)
+		}
+		before := fx.hub.Stats().TailBytes
+		for i := range 1000 {
+			fx.publishEphemerals(orders, i, 1)
+			for _, s := range all {
+				s.readEphemerals(i + 1)
+				s.expectIdle()
+			}
+		}
+		require.LessOrEqual(t, fx.hub.Stats().TailBytes-before, int64(2*(entryOverhead+40)))
+		pages := fx.store.pageCount()
+		again := fx.subscribe(orders, Oldest())
+		again.expectCaughtUp()
+		expectPayloads(t, again.durable, numbers(0, 20))
+		require.Equal(t, pages, fx.store.pageCount(), "durable frames must stay in the tail")
+		// A stream without subscriptions keeps no ephemeral frames.
+		for _, s := range append(all, again) {
+			s.sub.Close()
+		}
+		before = fx.hub.Stats().TailBytes
+		fx.publishEphemerals(orders, 0, 100)
+		require.Equal(t, before, fx.hub.Stats().TailBytes)
+	})
+}
+
+func TestEphemeral_CountsTowardMaxTailBytes(t *testing.T) {
+	const limit = 256 << 10
+	withHub(t, Config{MaxTailBytes: limit}, func(t *testing.T, fx *fixture) {
+		var stalled []*subscriber
+		for i := range 20 {
+			s := fx.subscribe(streamName(100+i), Live())
+			s.expectCaughtUp()
+			stalled = append(stalled, s)
+		}
+		fast := fx.subscribe(orders, Live())
+		payload := strings.Repeat("x", 1000)
+		for n := range 100 {
+			for i := range 20 {
+				fx.bus.publishEphemeral(streamName(100+i), fmt.Sprint(n, payload))
+			}
+			time.Sleep(time.Millisecond) // makes orders the most recently used stream
+			fx.bus.publishEphemeral(orders, fmt.Sprint(n))
+			fast.readEphemerals(n + 1)
+			synctest.Wait()
+			require.LessOrEqual(t, fx.hub.Stats().TailBytes, int64(limit))
+		}
+		ends := 0
+		for _, s := range stalled {
+			for s.sub.err == nil {
+				d, ok, err := s.sub.TryNext(messageBytes)
+				switch {
+				case errors.Is(err, ErrSlowSubscriber):
+					ends++
+				case !ok || err != nil:
+					t.Fatalf("TryNext = %v, %v; want frames or ErrSlowSubscriber", ok, err)
+				default:
+					require.NoError(t, s.record(d))
+				}
+				if len(s.ephemeral) == 100 {
+					break
+				}
+			}
+		}
+		require.GreaterOrEqual(t, ends, 15)
+	})
+}
+
+func TestEphemeral_PrecedesClosed(t *testing.T) {
+	for _, name := range []string{"announced", "unread frames", "read before it is announced", "read by a new subscription"} {
+		for _, parked := range []bool{true, false} {
+			t.Run(fmt.Sprintf("%s/parked=%t", name, parked), func(t *testing.T) {
+				withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+					fx.publishMany(orders, 0, 3)
+					s := fx.subscribe(orders, Oldest())
+					if parked {
+						s.expectCaughtUp()
+						s.expectIdle()
+					}
+					fx.publishEphemerals(orders, 0, 1)
+					if name != "announced" {
+						fx.bus.hold()
+					}
+					want := append(numbers(0, 3), "e0")
+					want = append(want, fx.publishMixed(orders, 3, 20)...)
+					last := fx.bus.close(orders)
+					switch name {
+					case "read before it is announced":
+						fx.bus.resync()
+						synctest.Wait()
+					case "read by a new subscription":
+						// The subscription waits until the loaded frames are announced.
+						time.AfterFunc(announceGrace/2, func() { fx.bus.release(false) })
+						fx.subscribe(orders, After(backlog.Position{Epoch: last.Epoch, Sequence: 77})).expectGap(GapAhead)
+					}
+					fx.bus.release(false)
+					s.expectCaughtUpThenClosed(last)
+					require.ElementsMatch(t, want, s.all)
+				})
+			})
+		}
+	}
+}
+
+func TestEphemeral_OpensStream(t *testing.T) {
+	for _, closed := range []bool{false, true} {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			if closed {
+				fx.publishMany(orders, 0, 3)
+				fx.bus.close(orders)
+			}
+			s := fx.subscribe(orders, Oldest())
+			s.expectCaughtUp()
+			s.expectIdle()
+			follows := fx.bus.publishEphemeral(orders, "e0")
+			require.Zero(t, follows.Sequence)
+			require.NotZero(t, follows.Epoch)
+			expectPayloads(t, s.readEphemerals(1), ephemeralNumbers(0, 1))
+			require.True(t, s.sub.Position().IsZero())
+			fx.publishEphemerals(orders, 1, 1)
+			fx.publishMany(orders, 10, 2)
+			fx.publishEphemerals(orders, 2, 1)
+			s.readEphemerals(3)
+			expectPayloads(t, s.all, []string{"e0", "e1", "10", "11", "e2"})
+			last := fx.bus.close(orders)
+			require.Equal(t, last, s.expectClosed())
+		})
+	}
+}
+
+func TestEphemeral_EpochAnnouncedLate(t *testing.T) {
+	for _, durable := range []int{0, 2} {
+		for _, reopened := range []bool{false, true} {
+			t.Run(fmt.Sprintf("durable=%d/reopened=%t", durable, reopened), func(t *testing.T) {
+				withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+					s := fx.subscribe(orders, Oldest())
+					s.expectCaughtUp()
+					fx.bus.hold()
+					fx.publishEphemerals(orders, 0, 2)
+					fx.publishMany(orders, 0, durable)
+					fx.publishEphemerals(orders, 2, 2)
+					last := fx.bus.close(orders)
+					if reopened {
+						fx.publishEphemerals(orders, 100, 2)
+						fx.publishMany(orders, 100, 2)
+					}
+					fx.bus.release(false)
+					expectPayloads(t, s.readEphemerals(4), ephemeralNumbers(0, 4))
+					expectPayloads(t, s.durable, numbers(0, durable))
+					require.Equal(t, last, s.expectClosed())
+					require.Equal(t, last, s.sub.Position())
+					again := fx.subscribe(orders, After(last))
+					if reopened {
+						again.expectGap(GapEpochChanged)
+						expectPayloads(t, again.readFrames(2), numbers(100, 2))
+						expectPayloads(t, again.ephemeral, nil)
+					} else {
+						again.expectCaughtUpThenClosed(last)
+					}
+				})
+			})
+		}
+	}
+}
+
+func TestEphemeral_RepeatedReopening(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(orders, Oldest())
+		for i := range 50 {
+			s.expectCaughtUp()
+			if i%2 == 0 {
+				fx.publishEphemerals(orders, 3*i, 3)
+				fx.publishMany(orders, i, 1)
+			} else {
+				fx.publishMany(orders, i, 1)
+				fx.publishEphemerals(orders, 3*i, 3)
+			}
+			fx.bus.close(orders)
+			expectPayloads(t, s.readEphemerals(3), ephemeralNumbers(3*i, 3))
+			expectPayloads(t, s.readFrames(1), numbers(i, 1))
+			s.expectClosed()
+			s.sub.Close()
+			s = fx.subscribe(orders, Oldest())
+		}
+	})
+}
+
+func TestEphemeral_PrecedesDivergenceGap(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 3)
+		s := fx.subscribe(orders, Oldest())
+		fx.publishEphemerals(orders, 0, 2)
+		fx.publishMany(orders, 3, 2)
+		fx.publishEphemerals(orders, 2, 1)
+		fx.bus.disconnect()
+		fx.store.loseCommits(orders, 4)
+		fx.bus.listen()
+		synctest.Wait()
+		s.expectCaughtUp()
+		s.expectGap(GapEphemeralMaybeMissed)
+		expectPayloads(t, s.all, []string{"0", "1", "2", "e0", "e1", "3", "4", "e2"})
+		s.expectGap(GapAhead)
+		s.expectCaughtUp()
+		fx.publishEphemerals(orders, 3, 1)
+		expectPayloads(t, s.readEphemerals(4), ephemeralNumbers(0, 4))
+		expectPayloads(t, s.durable[5:], numbers(0, 1))
+		s.expectIdle()
+	})
+}
+
+func TestEphemeral_PrecedesUnreadablePageGap(t *testing.T) {
+	withHub(t, Config{TailFrames: 100}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 3)
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		s.allowOrphans = true
+		fx.publishMany(orders, 3, 60)
+		fx.publishEphemerals(orders, 0, 3)
+		fx.hub.evictDurable(orders)
+		fx.store.trim(orders, 0)
+		fx.bus.close(orders)
+		fx.store.remove(orders)
+		fx.publishMany(orders, 100, 2)
+		fx.publishEphemerals(orders, 3, 1)
+		fx.subscribe(orders, Live()).expectCaughtUp()
+		expectPayloads(t, s.readEphemerals(3), ephemeralNumbers(0, 3))
+		g, _ := s.untilGap()
+		require.NotEqual(t, GapEphemeralMaybeMissed, g.Reason)
+		s.readUntil("all frames", func() bool { return len(s.ephemeral) == 4 && len(s.durable) == 3+2 })
+		expectPayloads(t, s.all[6:], []string{"100", "101", "e3"})
+		s.expectIdle()
+	})
+}
+
+// evictDurable empties the window and keeps the ephemeral frames.
+func (h *Hub) evictDurable(name backlog.StreamName) {
+	s := h.resident(name)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.current.clearWindow()
+	s.accountTailLocked(s.current)
 }

@@ -6,122 +6,119 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Bounds of the durable announcements that are held for one stream. They are a
-// convenience: without them a busy stream would be read again and again, because
-// each read would end behind what was announced meanwhile. Ephemeral frames, which
-// no read brings, are bounded as a tail is.
+// Per-stream limits on held durable announcements. Holding them is only an optimization:
+// without it every read of a busy stream would finish behind the latest announcement and
+// trigger another. Held ephemeral frames cannot be reread, so they use the larger tail
+// limits.
 const (
 	maxHeld      = 128
 	maxHeldBytes = 256 << 10
 )
 
-// held are the announcements of one stream that did not fit its tail, numbered
-// in their order. A read that begins after an announcement arrived sees what it
-// told of; the others are taken in again after the read. Ephemeral frames, which
-// no read sees, are always taken in.
-type held struct {
+// heldQueue holds the announcements that could not be applied to a stream's tail, in
+// arrival order, until the next read. It is guarded by stream.mu.
+type heldQueue struct {
 	list []heldAnnouncement
-	// durable and ephemeral are bounded apart from each other.
+	// The two kinds have separate limits.
 	durable, ephemeral heldSize
-	// counted is how much of the bytes of ephemeral frames is in the hub's total.
-	counted int
-	// count is the number of the last announcement that was held.
-	count uint64
-	// missed is true if ephemeral frames were given up for want of room.
+	// accounted is the part of ephemeral.bytes included in Hub.tailBytes.
+	accounted int
+	// lastID is the ID of the newest announcement ever held.
+	lastID uint64
+	// missed is true if ephemeral frames were evicted and that is not yet reported.
 	missed bool
 }
 
 type heldAnnouncement struct {
-	number  uint64
-	outages uint64 // when it came
+	id      uint64
+	outages uint64 // Hub.outages on arrival
 	backlog.Announcement
-	// frame is an ephemeral frame, of which the announcement keeps the position.
+	// frame is the encoded ephemeral frame, or nil for other kinds.
 	frame *entry
 }
 
 type heldSize struct{ count, bytes int }
 
-// lacks reports whether there is no room for so many bytes more.
-func (h heldSize) lacks(bytes, maxCount, maxBytes int) bool {
+// wouldOverflow reports whether one more item would exceed a limit. The first item fits
+// regardless of its size.
+func (h heldSize) wouldOverflow(bytes, maxCount, maxBytes int) bool {
 	return h.count >= maxCount || (h.count > 0 && h.bytes+bytes > maxBytes)
 }
 
-// add holds an announcement of something durable. If there is no room for it the
-// older ones are given up: the read that explains this one sees them, too.
-func (h *held) add(a *backlog.Announcement, at moment) {
+// add holds a durable announcement. On overflow it evicts the older ones, which is safe
+// because the read that covers a covers them too.
+func (h *heldQueue) add(a *backlog.Announcement, at arrival) {
 	kept := *a
 	if len(kept.Frame.Payload) > maxHeldBytes/4 {
-		// As if it had not been carried.
+		// Keep only the position and read the payload from the store.
 		kept.Frame = backlog.Frame{Position: kept.Frame.Position}
 		kept.Kind = backlog.AnnouncePointer
 	}
 	bytes := len(kept.Frame.Payload)
-	if h.durable.lacks(bytes, maxHeld, maxHeldBytes) {
-		h.giveUp(&h.durable, func(a *heldAnnouncement) bool { return a.frame == nil })
+	if h.durable.wouldOverflow(bytes, maxHeld, maxHeldBytes) {
+		h.evict(&h.durable, func(a *heldAnnouncement) bool { return a.frame == nil })
 	}
 	h.append(&h.durable, bytes, heldAnnouncement{outages: at.outages, Announcement: kept})
 }
 
-// addEphemeral holds an ephemeral frame. If there is no room for it the older ones
-// are missed; it returns how many.
-func (h *held) addEphemeral(a *backlog.Announcement, frame *entry, at moment, maxFrames, maxBytes int) (missed int) {
+// addEphemeral holds an ephemeral frame. On overflow it evicts the older ones and
+// returns their number.
+func (h *heldQueue) addEphemeral(a *backlog.Announcement, frame *entry, at arrival, maxFrames, maxBytes int) (missed int) {
 	kept := *a
 	kept.Frame = backlog.Frame{Position: a.Frame.Position}
 	bytes := frame.bytes() + entryOverhead
-	if h.ephemeral.lacks(bytes, maxFrames, maxBytes) {
-		missed = h.giveUpEphemerals()
+	if h.ephemeral.wouldOverflow(bytes, maxFrames, maxBytes) {
+		missed = h.evictEphemerals()
 	}
 	h.append(&h.ephemeral, bytes, heldAnnouncement{outages: at.outages, Announcement: kept, frame: frame})
 	return missed
 }
 
-// giveUpEphemerals gives up the ephemeral frames, which are then missed, and returns
-// how many they were.
-func (h *held) giveUpEphemerals() (missed int) {
+// evictEphemerals evicts all ephemeral frames and returns their number.
+func (h *heldQueue) evictEphemerals() (missed int) {
 	if missed = h.ephemeral.count; missed > 0 {
 		h.missed = true
-		h.giveUp(&h.ephemeral, func(a *heldAnnouncement) bool { return a.frame != nil })
+		h.evict(&h.ephemeral, func(a *heldAnnouncement) bool { return a.frame != nil })
 	}
 	return missed
 }
 
-func (h *held) giveUp(size *heldSize, which func(*heldAnnouncement) bool) {
-	h.list = slices.DeleteFunc(h.list, func(a heldAnnouncement) bool { return which(&a) })
+func (h *heldQueue) evict(size *heldSize, match func(*heldAnnouncement) bool) {
+	h.list = slices.DeleteFunc(h.list, func(a heldAnnouncement) bool { return match(&a) })
 	*size = heldSize{}
 }
 
-func (h *held) append(size *heldSize, bytes int, a heldAnnouncement) {
-	h.count++
+func (h *heldQueue) append(size *heldSize, bytes int, a heldAnnouncement) {
+	h.lastID++
 	size.count++
 	size.bytes += bytes
-	a.number = h.count
+	a.id = h.lastID
 	h.list = append(h.list, a)
 }
 
-// take returns what is held and holds nothing.
-func (h *held) take() []heldAnnouncement {
+// takeAll empties the queue and returns its contents.
+func (h *heldQueue) takeAll() []heldAnnouncement {
 	list := h.list
 	h.list, h.durable, h.ephemeral = nil, heldSize{}, heldSize{}
 	return list
 }
 
-// explained reports whether there is nothing to be explained, or told.
-func (h *held) explained() bool { return len(h.list) == 0 && !h.missed }
+// isEmpty reports whether there is nothing to reconcile and no loss to report.
+func (h *heldQueue) isEmpty() bool { return len(h.list) == 0 && !h.missed }
 
-// firstOf returns an announcement of the beginning of a numbering, the earliest
-// held of those wanted: its first frame, or an ephemeral one before that. nil if
-// there is none.
-func (h *held) firstOf(wanted func(own uint64) bool) *backlog.Announcement {
+// findEpochStart returns the earliest announcement that starts a wanted stream epoch, or
+// nil. An epoch starts with frame 1 or with an ephemeral frame before it.
+func (h *heldQueue) findEpochStart(wanted func(streamEpoch uint64) bool) *backlog.Announcement {
 	for i := range h.list {
 		a := &h.list[i]
-		if a.begins() && wanted(a.StreamEpoch) {
+		if a.startsEpoch() && wanted(a.StreamEpoch) {
 			return &a.Announcement
 		}
 	}
 	return nil
 }
 
-func (a *heldAnnouncement) begins() bool {
+func (a *heldAnnouncement) startsEpoch() bool {
 	switch a.Kind {
 	case backlog.AnnounceClosed:
 		return false
@@ -132,102 +129,101 @@ func (a *heldAnnouncement) begins() bool {
 	}
 }
 
-// closeOf returns where a numbering was closed, as held announcements tell; 0-0
-// if they do not.
-func (h *held) closeOf(own uint64) backlog.Position {
+// closePosition returns the position of a held close of the stream epoch, or the zero
+// position.
+func (h *heldQueue) closePosition(streamEpoch uint64) backlog.Position {
 	for i := range h.list {
-		if a := &h.list[i]; a.Kind == backlog.AnnounceClosed && a.StreamEpoch == own {
+		if a := &h.list[i]; a.Kind == backlog.AnnounceClosed && a.StreamEpoch == streamEpoch {
 			return a.Frame.Position
 		}
 	}
 	return backlog.Position{}
 }
 
-// endedNumberings remembers the own epochs of the numberings whose end a stream
-// saw most recently: an announcement that comes so late tells nothing.
-type endedNumberings struct {
-	own  [8]uint64
-	next int
+// recentEpochs is a ring of the most recently ended stream epochs, used to ignore their
+// late announcements.
+type recentEpochs struct {
+	epochs [8]uint64
+	next   int
 }
 
-func (e *endedNumberings) add(own uint64) {
-	e.own[e.next] = own
-	e.next = (e.next + 1) % len(e.own)
+func (e *recentEpochs) add(streamEpoch uint64) {
+	e.epochs[e.next] = streamEpoch
+	e.next = (e.next + 1) % len(e.epochs)
 }
 
-func (e *endedNumberings) has(own uint64) bool { return slices.Contains(e.own[:], own) }
+func (e *recentEpochs) has(streamEpoch uint64) bool { return slices.Contains(e.epochs[:], streamEpoch) }
 
-// outagesOr returns how many outages there had been when the first ephemeral frame
-// was held; counted if none is.
-func (h *held) outagesOr(counted uint64) uint64 {
+// outagesBeforeEphemerals returns count, capped at the outage count when the first held
+// ephemeral frame arrived.
+func (h *heldQueue) outagesBeforeEphemerals(count uint64) uint64 {
 	for i := range h.list {
 		if a := &h.list[i]; a.frame != nil {
-			return min(a.outages, counted)
+			return min(a.outages, count)
 		}
 	}
-	return counted
+	return count
 }
 
-// explainHeldLocked goes through what was held, after a read that began in the
-// state k: of what was held by then, what is not there now never was; the others
-// are taken in as if they came now. Ephemeral frames are taken in if there is a
-// tail of their numbering, each after the outages before it.
-func (s *stream) explainHeldLocked(k known, l backlog.Loaded, origin uint64, hooks *hooks) {
+// reconcileHeldLocked processes the held announcements after a read. The read covers
+// those held before snap was taken, so a frame it did not find does not exist. Later
+// announcements are handled as if they had just arrived. Ephemeral frames go to the tail
+// of their stream epoch, in order with outages.
+func (s *stream) reconcileHeldLocked(snap readSnapshot, l backlog.Loaded, origin uint64, hooks *wakeHooks) {
 	if s.held.missed {
-		s.held.missed, s.marked = false, true
-		s.tellAllLocked(hooks)
+		s.held.missed, s.hasEphemerals = false, true
+		s.reportOutageToAllLocked(hooks)
 	}
-	list := s.held.take()
-	s.settleHeldLocked()
-	for len(list) > 0 && list[0].number <= k.held {
+	list := s.held.takeAll()
+	s.accountHeldLocked()
+	for len(list) > 0 && list[0].id <= snap.heldID {
 		a := &list[0]
-		if s.leftOutLocked(a, l) {
-			break // to be read, with what follows
+		if s.isWithheldLocked(a, l) {
+			break // this and later announcements need another read
 		}
 		list = list[1:]
-		if !s.explainedLocked(a, moment{origin, a.outages}, hooks) {
-			s.dropLocked(&a.Announcement)
+		if !s.applyHeldLocked(a, arrival{origin, a.outages}, hooks) {
+			s.logDroppedLocked(&a.Announcement)
 		}
 	}
-	s.noteOutagesLocked(k.outages, hooks)
+	s.syncOutagesLocked(snap.outages, hooks)
 	for i := range list {
-		s.announceLocked(&list[i].Announcement, list[i].frame, moment{origin, list[i].outages}, hooks)
+		s.announceLocked(&list[i].Announcement, list[i].frame, arrival{origin, list[i].outages}, hooks)
 	}
 }
 
-// explainedLocked takes in what a read does not show: ephemeral frames, and the
-// close of a tail whose end waits for it.
-func (s *stream) explainedLocked(a *heldAnnouncement, at moment, hooks *hooks) bool {
-	if t := s.unendedLocked(a.StreamEpoch); t != nil {
+// applyHeldLocked applies what a read cannot return: an ephemeral frame, or the close
+// that a former tail is waiting for. It reports whether it applied an ephemeral frame.
+func (s *stream) applyHeldLocked(a *heldAnnouncement, at arrival, hooks *wakeHooks) bool {
+	if t := s.finishingTailLocked(a.StreamEpoch); t != nil {
 		s.announceFormerLocked(t, &a.Announcement, a.frame, at, hooks)
 		return a.frame != nil
 	}
-	if a.frame == nil || s.current.own == 0 || s.current.own != a.StreamEpoch {
+	if a.frame == nil || s.current.streamEpoch == 0 || s.current.streamEpoch != a.StreamEpoch {
 		return false
 	}
 	s.announceEphemeralLocked(s.current, &a.Announcement, a.frame, at, hooks)
 	return true
 }
 
-// dropLocked logs an announcement if it told of a frame that is not there. What
-// tells of another numbering than the current one may just be late.
-func (s *stream) dropLocked(a *backlog.Announcement) {
+// logDroppedLocked logs an announced frame that the store does not have. Announcements
+// of other stream epochs may just be late, and are not logged.
+func (s *stream) logDroppedLocked(a *backlog.Announcement) {
 	t := s.current
-	current := a.StreamEpoch == t.own || (t.own == 0 && !s.knewLocked(a.StreamEpoch))
+	current := a.StreamEpoch == t.streamEpoch || (t.streamEpoch == 0 && !s.isPastEpochLocked(a.StreamEpoch))
 	if a.Kind == backlog.AnnounceClosed || !current || a.Frame.Position.Sequence <= t.head.Sequence {
 		return
 	}
-	t.heard = 0 // as far as it was heard before is not known any more
+	t.busSequence = 0 // it may have come from this invalid announcement
 	id := a.RowID
 	if id == "" {
 		id = a.Frame.Position.String()
 	}
-	s.hub.counts.dropped.Add(1)
+	s.hub.counters.dropped.Add(1)
 	s.hub.log.Warn("channel dropped "+id, "channel", s.name.Channel, "scope", s.name.Scope, "position", a.Frame.Position.String())
 }
 
-// knewLocked reports whether a numbering is one that is over, or is being read
-// to its end.
-func (s *stream) knewLocked(own uint64) bool {
-	return s.ended.has(own) || s.unendedLocked(own) != nil
+// isPastEpochLocked reports whether a stream epoch has ended or is ending.
+func (s *stream) isPastEpochLocked(streamEpoch uint64) bool {
+	return s.endedEpochs.has(streamEpoch) || s.finishingTailLocked(streamEpoch) != nil
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"sort"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -12,65 +13,77 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/logsample"
 )
 
-// ErrNotListening is returned by Subscribe when no listening became active in
-// time. What wraps it may carry details for logs.
-var ErrNotListening = errors.New("the replica does not listen")
+// ErrNotListening ends a new subscription if no listen session becomes active within
+// [Config.ListenTimeout]. It is wrapped with the cause, which is meant for logs.
+var ErrNotListening = errors.New("listener is not connected")
 
-// ErrStopped is returned when the hub has stopped.
-var ErrStopped = errors.New("the hub has stopped")
+// ErrStopped is returned by a subscription that is waiting when [Hub.Run] returns.
+var ErrStopped = errors.New("hub stopped")
 
-// Reader is what the hub reads from a store; see [backlog.Reader].
+// Bus is the source of announcements: the listener on PostgreSQL, or an in-process queue
+// on the embedded store.
+type Bus interface {
+	// Ensure blocks until a listen session is active or ctx ends. A transaction that
+	// commits after Ensure returns is announced to the sink, unless that session ends
+	// first.
+	Ensure(ctx context.Context) (backlog.ListenSession, error)
+
+	// Current returns the active listen session without blocking. Its ID is 0 if there
+	// is none.
+	Current() backlog.ListenSession
+}
+
+// Reader is the subset of [backlog.Reader] that the hub uses.
 type Reader interface {
 	Load(ctx context.Context, origin uint64, requests []backlog.LoadRequest) (backlog.LoadResult, error)
 	Changed(ctx context.Context, origin uint64, known []backlog.StreamState) ([]int, error)
 	ReadPage(ctx context.Context, origin uint64, request backlog.PageRequest) (backlog.Page, error)
 }
 
-// Config has the hub's bounds and times. The zero value of each field is its
-// default.
+// Config holds the hub's limits and timeouts. A zero field selects its default.
 type Config struct {
-	// TailFrames and TailBytes bound one tail; it holds one frame whatever its
-	// size. Bytes are those of encoded frames and 128 for each. Default 4096 and
-	// 4 MiB.
+	// TailFrames and TailBytes limit one tail, counting durable and ephemeral frames. A
+	// frame costs its encoded size plus 128 bytes. The newest frame is kept regardless
+	// of size. Defaults: 4096 and 4 MiB.
 	TailFrames, TailBytes int
-	// MaxTailBytes bounds all tails together; beyond, the coldest are emptied.
-	// Default 256 MiB.
+	// MaxTailBytes limits all tails together. Above it, the least recently used tails
+	// are emptied. Default: 256 MiB.
 	MaxTailBytes int64
-	// PageFrames and PageBytes bound one page of the backlog that subscriptions
-	// behind their tail read. Default 2048 and 1 MiB.
+	// PageFrames and PageBytes limit one page of frames older than the tail. Defaults:
+	// 2048 and 1 MiB.
 	PageFrames, PageBytes int
-	// MaxPageBytes bounds all pages in use together. Default 64 MiB.
+	// MaxPageBytes limits all cached pages together. Default: 64 MiB.
 	MaxPageBytes int
-	// Pagers is how many pages are read at once. Default 4.
+	// Pagers is the number of concurrent page reads. Default: 4.
 	Pagers int
-	// RoundStreams and RoundBytes bound one load of many streams. Default
-	// backlog.MaxLoadRequests, which is also the most, and 64 MiB.
+	// RoundStreams and RoundBytes limit one batched load. Defaults:
+	// [backlog.MaxLoadRequests], which is also the maximum, and 64 MiB.
 	RoundStreams, RoundBytes int
-	// Linger is how long a tail stays after its stream's last subscription.
-	// Default 10 s.
+	// Linger is how long a stream stays resident after its last subscription closes.
+	// Default: 10s.
 	Linger time.Duration
-	// ResyncInterval is how often the store is asked whether a resident stream is as it
-	// is known here, whatever was announced. Default 30 s.
+	// ResyncInterval is how often each resident stream is compared with the store. It
+	// bounds the delay caused by a lost announcement. Default: 30s.
 	ResyncInterval time.Duration
-	// ListenTimeout is how long Subscribe waits for a listening. Default 5 s.
+	// ListenTimeout is how long a new subscription waits for a listen session. Default:
+	// 5s.
 	ListenTimeout time.Duration
-	// ReadTimeout bounds one load or page. Default 15 s.
+	// ReadTimeout limits each call to the Reader. Default: 15s.
 	ReadTimeout time.Duration
-	// PollOnly is for a bus that only says that it listens, such as one that
-	// polls: nothing is announced, and what is published comes with the re-reads.
-	// Subscriptions of streams that carry ephemeral frames are told, once, that they
-	// may miss them. Default: the bus announces.
+	// PollOnly declares that the bus sends no announcements, so frames arrive only every
+	// ResyncInterval. Ephemeral frames cannot be delivered; subscriptions to streams
+	// that carry them get a single Gap.
 	PollOnly bool
-	// StatusNotices has subscriptions told by a Status when the listening ends and
-	// when there is one again. Default: they are not told.
+	// StatusNotices enables [Status] notices.
 	StatusNotices bool
-	// Logger gets what operators should know. Default: nothing is logged.
+	// Logger receives warnings. Default: discard.
 	Logger *slog.Logger
 }
 
-func (c *Config) complete() {
+func (c *Config) setDefaults() {
 	setDefault(&c.TailFrames, 4096)
 	setDefault(&c.TailBytes, 4<<20)
 	setDefault(&c.MaxTailBytes, 256<<20)
@@ -97,88 +110,94 @@ func setDefault[T comparable](field *T, value T) {
 	}
 }
 
-// Hub delivers the frames of resident streams to subscriptions. See the package
-// comment.
+// Hub delivers the frames of resident streams to subscriptions. It is safe for
+// concurrent use, except that the [backlog.Sink] methods follow that interface's rules.
 type Hub struct {
 	bus    Bus
 	reader Reader
 	encode func(backlog.Frame) []byte
-	// statuses counts the changes of the status; see changeStatus. Every read of a
-	// subscription looks at it, so it is among what rarely changes.
-	statuses atomic.Uint32
-	cfg      Config
-	log      *slog.Logger
+	// statusVersion counts status changes and is odd while disconnected. Every TryNext
+	// reads it, so it shares a cache line with fields that rarely change.
+	statusVersion atomic.Uint32
+	cfg           Config
+	log           *slog.Logger
 
-	// mu guards the map, the references of streams, and the idle list.
+	// mu guards these three fields and each stream's references and idleSince.
 	mu          sync.RWMutex
 	streams     map[backlog.StreamName]*stream
 	subscribers int
 	idle        []idleStream
 
-	// listened is the number of the last listening the sink was told of; origin
-	// is that listening's.
-	listened, origin atomic.Uint64
-	// away is true while there is none after that.
-	away atomic.Bool
-	// outages counts the times after which ephemeral frames may have been missed:
-	// beginnings of listenings, and what Missed told of.
+	// sessionID and origin describe the latest listen session.
+	sessionID, origin atomic.Uint64
+	// disconnected is true once that session has ended.
+	disconnected atomic.Bool
+	// outages counts calls to OnListen and OnMissed.
 	outages atomic.Uint64
-	// sinkHooks belongs to the bus's goroutine.
-	sinkHooks hooks
+	// sinkHooks is reused by Announce, on the bus's goroutine.
+	sinkHooks wakeHooks
 
-	loads, refreshes *queue
-	// checks has room for one chunk of the re-read.
+	loads, refreshes *streamQueue
+	// checks passes one batch at a time from the scheduler to the checker.
 	checks chan []*stream
-	// watched are streams of which something that was read is not announced yet.
-	watched   *queue
-	pager     *pager
+	// watched passes streams with withheld reads to the scheduler.
+	watched   *streamQueue
+	pageQueue *pageQueue
 	pages     *pageCache
 	tailBytes atomic.Int64
 
-	// Each has room for one.
-	relistened, lost, hinted, statusChanged, sweep, crowded chan struct{}
+	// Wake-up channels of capacity 1; see signal.
+	listenSignal, disconnectSignal, resyncSignal, statusSignal, idleSignal, overLimitSignal chan struct{}
 	// stopped is closed when Run returns.
 	stopped chan struct{}
 
-	counts counts
+	counters counters
 
-	loadFailed, refreshFailed, pageFailed throttledLog
+	sampler logsample.Sampler
 }
 
-// New returns a hub over a bus, whose sink it must be made, and a store. encode
-// makes the bytes that every subscriber is sent for a frame; it is called once
-// for a frame in a tail and once for a frame in a page, by several goroutines,
-// and may keep nothing.
+// New returns a hub that reads from reader. The caller must register it as the sink of
+// bus and call [Hub.Run].
+//
+// encode returns the bytes that subscribers receive for a frame. It is called once each
+// time a frame enters a tail or a page. It must be safe for concurrent use and must not
+// retain its argument.
 func New(bus Bus, reader Reader, encode func(backlog.Frame) []byte, cfg Config) *Hub {
-	cfg.complete()
+	cfg.setDefaults()
 	return &Hub{
-		bus:           bus,
-		reader:        reader,
-		encode:        encode,
-		cfg:           cfg,
-		log:           cfg.Logger,
-		streams:       make(map[backlog.StreamName]*stream),
-		loads:         newQueue(),
-		refreshes:     newQueue(),
-		watched:       newQueue(),
-		checks:        make(chan []*stream, 1),
-		pager:         newPager(),
-		pages:         newPageCache(cfg.MaxPageBytes),
-		relistened:    make(chan struct{}, 1),
-		lost:          make(chan struct{}, 1),
-		hinted:        make(chan struct{}, 1),
-		statusChanged: make(chan struct{}, 1),
-		sweep:         make(chan struct{}, 1),
-		crowded:       make(chan struct{}, 1),
-		stopped:       make(chan struct{}),
-		loadFailed:    throttledLog{log: cfg.Logger, text: "load failed"},
-		refreshFailed: throttledLog{log: cfg.Logger, text: "refresh failed"},
-		pageFailed:    throttledLog{log: cfg.Logger, text: "read of a page failed"},
+		bus:              bus,
+		reader:           reader,
+		encode:           encode,
+		cfg:              cfg,
+		log:              cfg.Logger,
+		streams:          make(map[backlog.StreamName]*stream),
+		loads:            newStreamQueue(),
+		refreshes:        newStreamQueue(),
+		watched:          newStreamQueue(),
+		checks:           make(chan []*stream, 1),
+		pageQueue:        newPageQueue(),
+		pages:            newPageCache(cfg.MaxPageBytes),
+		listenSignal:     make(chan struct{}, 1),
+		disconnectSignal: make(chan struct{}, 1),
+		resyncSignal:     make(chan struct{}, 1),
+		statusSignal:     make(chan struct{}, 1),
+		idleSignal:       make(chan struct{}, 1),
+		overLimitSignal:  make(chan struct{}, 1),
+		stopped:          make(chan struct{}),
+		sampler:          logsample.Sampler{Interval: logInterval},
 	}
 }
 
-// Run does the hub's work until ctx ends, and returns nil when all its
-// goroutines have. Subscribe makes no progress without it. It runs once.
+// logInterval is the minimum time between two warnings with the same message.
+const logInterval = 10 * time.Second
+
+// warn logs a failure that may repeat many times a second.
+func (h *Hub) warn(ctx context.Context, msg string, args ...any) {
+	h.sampler.Log(ctx, h.log, slog.LevelWarn, msg, args...)
+}
+
+// Run runs the hub's background goroutines until ctx ends, waits for them, and returns
+// nil. Subscriptions make no progress without it. It must be called only once.
 func (h *Hub) Run(ctx context.Context) error {
 	defer close(h.stopped)
 	group, ctx := errgroup.WithContext(ctx)
@@ -193,82 +212,271 @@ func (h *Hub) Run(ctx context.Context) error {
 	return group.Wait()
 }
 
-// Subscribe begins a subscription of a stream, which need not exist, and does not
-// wait for anything. The caller must Close it.
+// Subscribe subscribes to a stream, which need not exist yet. It does not block. The
+// caller must close the subscription.
 //
-// What it delivers first is Subscribed: frames that commit from then on reach the
-// subscription. That takes a listening and, unless the stream's tail answers the
-// start, a read of the store. The subscription ends instead with ErrNotListening,
-// or an error of the store.
+// The first delivery is [Subscribed], and every frame committed after it reaches the
+// subscription. If the subscription cannot start, reading it returns [ErrNotListening]
+// or the store's error instead.
 func (h *Hub) Subscribe(name backlog.StreamName, start Start) *Subscription {
 	sub := &Subscription{hub: h, stream: h.acquire(name)}
-	p := &pending{start: start, sub: sub, first: true, until: time.Now().Add(h.cfg.ListenTimeout)}
-	if l := h.bus.Current(); l.ID != 0 {
-		sub.stream.placeOrQueue(p, l)
+	p := &pendingStart{start: start, sub: sub, isNew: true, deadline: time.Now().Add(h.cfg.ListenTimeout)}
+	if session := h.bus.Current(); session.ID != 0 {
+		sub.stream.placeOrQueue(p, session)
 		return sub
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), h.cfg.ListenTimeout)
 	sub.cancel = cancel
 	go func() {
 		defer cancel()
-		h.awaitListening(ctx, p)
+		h.awaitSession(ctx, p)
 	}()
 	return sub
 }
 
-// awaitListening places a subscription, or has it wait for a load, when there is a
-// listening.
-func (h *Hub) awaitListening(ctx context.Context, p *pending) {
-	l, err := h.bus.Ensure(ctx)
+// awaitSession starts p once a listen session is active.
+func (h *Hub) awaitSession(ctx context.Context, p *pendingStart) {
+	session, err := h.bus.Ensure(ctx)
 	if err == nil {
-		p.sub.stream.placeOrQueue(p, l)
+		p.sub.stream.placeOrQueue(p, session)
 		return
 	}
 	p.sub.fail(fmt.Errorf("%w: %w", ErrNotListening, err))
 }
 
-// placeOrQueue places a subscription from the tail, or has it wait for a load.
-func (s *stream) placeOrQueue(p *pending, l backlog.ListenSession) {
-	var hooks hooks
+// placeOrQueue places p from the tail if possible, and otherwise queues a load.
+func (s *stream) placeOrQueue(p *pendingStart, session backlog.ListenSession) {
+	var hooks wakeHooks
 	defer hooks.call()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if p.sub.closed {
-		return // while it waited for a listening
+		return // closed while waiting for a listen session
 	}
-	s.used = time.Now()
-	if a, ok := s.answerLocked(p.start, l.ID); ok {
-		p.place(a, &hooks)
+	s.lastUsed = time.Now()
+	if target, ok := s.resolveFromTailLocked(p.start, session.ID); ok {
+		p.placeLocked(target, &hooks)
 		return
 	}
 	s.pending = append(s.pending, p)
 	s.queueLoadLocked()
 }
 
-// ensure returns the current listening, waiting for one for a bounded time.
-func (h *Hub) ensure(ctx context.Context) (backlog.ListenSession, error) {
-	bounded, cancel := context.WithTimeout(ctx, h.cfg.ListenTimeout)
+// ensureSession waits up to ListenTimeout for an active listen session.
+func (h *Hub) ensureSession(ctx context.Context) (backlog.ListenSession, error) {
+	timeoutCtx, cancel := context.WithTimeout(ctx, h.cfg.ListenTimeout)
 	defer cancel()
-	l, err := h.bus.Ensure(bounded)
+	session, err := h.bus.Ensure(timeoutCtx)
 	switch {
 	case err == nil:
-		return l, nil
+		return session, nil
 	case ctx.Err() != nil:
-		return l, ctx.Err()
+		return session, ctx.Err()
 	default:
-		return l, fmt.Errorf("%w: %w", ErrNotListening, err)
+		return session, fmt.Errorf("%w: %w", ErrNotListening, err)
 	}
 }
 
-// entryOf encodes a frame.
-func (h *Hub) entryOf(f backlog.Frame) *entry {
+func (h *Hub) newEntry(f backlog.Frame) *entry {
 	return &entry{position: f.Position, created: f.Created, frame: [1][]byte{h.encode(f)}}
 }
 
-func (h *Hub) entriesOf(frames []backlog.Frame) []*entry {
+func (h *Hub) newEntries(frames []backlog.Frame) []*entry {
 	entries := make([]*entry, len(frames))
 	for i, f := range frames {
-		entries[i] = h.entryOf(f)
+		entries[i] = h.newEntry(f)
 	}
 	return entries
+}
+
+// acquire adds a reference to a stream, making it resident if necessary.
+func (h *Hub) acquire(name backlog.StreamName) *stream {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	s := h.streams[name]
+	if s == nil {
+		s = &stream{hub: h, name: name, lastUsed: time.Now()}
+		h.streams[name] = s
+	}
+	s.references++
+	h.subscribers++
+	return s
+}
+
+// release drops n references. An unreferenced stream stays resident for Config.Linger.
+func (h *Hub) release(s *stream, n int) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	s.references -= n
+	h.subscribers -= n
+	if s.references == 0 {
+		s.idleSince = time.Now()
+		h.idle = append(h.idle, idleStream{s, s.idleSince})
+		signal(h.idleSignal)
+	}
+}
+
+// idleStream records when a stream lost its last reference. The record is stale if the
+// stream has been acquired since.
+type idleStream struct {
+	stream *stream
+	since  time.Time
+}
+
+// resident returns the named stream, or nil if it is not resident.
+func (h *Hub) resident(name backlog.StreamName) *stream {
+	h.mu.RLock()
+	defer h.mu.RUnlock()
+	return h.streams[name]
+}
+
+func (h *Hub) residents() []*stream {
+	h.mu.RLock()
+	defer h.mu.RUnlock()
+	streams := make([]*stream, 0, len(h.streams))
+	for _, s := range h.streams {
+		streams = append(streams, s)
+	}
+	return streams
+}
+
+// runSweeper removes idle streams and enforces MaxTailBytes.
+func (h *Hub) runSweeper(ctx context.Context) error {
+	timer := time.NewTimer(h.cfg.Linger)
+	defer timer.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-h.overLimitSignal:
+			h.shrinkColdest()
+			continue
+		case <-h.idleSignal:
+		case <-timer.C:
+		}
+		expired, next := h.expire(time.Now())
+		for _, s := range expired {
+			s.remove()
+		}
+		timer.Reset(next)
+	}
+}
+
+// expire removes the streams that have been idle for Config.Linger. It returns them and
+// the delay until the next expiry.
+func (h *Hub) expire(now time.Time) (expired []*stream, next time.Duration) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	// The list is in expiry order, because all streams linger equally long.
+	for len(h.idle) > 0 {
+		first := h.idle[0]
+		if remaining := first.since.Add(h.cfg.Linger).Sub(now); remaining > 0 {
+			return expired, remaining
+		}
+		h.idle = h.idle[1:]
+		s := first.stream
+		if s.references == 0 && s.idleSince.Equal(first.since) && h.streams[s.name] == s {
+			delete(h.streams, s.name)
+			expired = append(expired, s)
+		}
+	}
+	h.idle = nil
+	// Nothing is idle. The next release wakes the sweeper.
+	return expired, time.Hour
+}
+
+// addTailBytes adjusts the total size of tails and wakes the sweeper if it exceeds the
+// limit.
+func (h *Hub) addTailBytes(delta int) {
+	if h.tailBytes.Add(int64(delta)) > h.cfg.MaxTailBytes {
+		signal(h.overLimitSignal)
+	}
+}
+
+// shrinkColdest empties the least recently used tails. It frees an eighth of the limit,
+// so that it does not run again for every frame.
+func (h *Hub) shrinkColdest() {
+	goal := h.cfg.MaxTailBytes - h.cfg.MaxTailBytes/8
+	streams := h.residents()
+	used := make(map[*stream]time.Time, len(streams))
+	for _, s := range streams {
+		s.mu.Lock()
+		used[s] = s.lastUsed
+		s.mu.Unlock()
+	}
+	sort.Slice(streams, func(i, j int) bool { return used[streams[i]].Before(used[streams[j]]) })
+	for _, s := range streams {
+		if h.tailBytes.Load() <= goal {
+			return
+		}
+		if s.shrink() > 0 {
+			h.counters.shrunk.Add(1)
+		}
+	}
+}
+
+// counters backs the cumulative fields of Stats.
+type counters struct {
+	loads, refreshes, checks, pages, appended, read, ephemeral, missed, dropped, resyncs, shrunk, slow atomic.Uint64
+}
+
+// Stats holds the hub's gauges and its counters since [New].
+type Stats struct {
+	// Streams is the number of resident streams, including idle ones. Subscribers is the
+	// number of open subscriptions.
+	Streams, Subscribers int
+	// TailBytes and PageBytes are the current total sizes of tails and cached pages.
+	TailBytes, PageBytes int64
+	// Loads, Checks and Pages count calls to the Reader's Load, Changed and ReadPage.
+	// Refreshes counts the loads that were not made for pending subscriptions.
+	Loads, Refreshes, Checks, Pages uint64
+	// Appended and Read count the durable frames appended to existing tails from
+	// announcements and from the store, respectively.
+	Appended, Read uint64
+	// Ephemeral counts ephemeral frames added to tails. Slow counts subscriptions ended
+	// with ErrSlowSubscriber.
+	Ephemeral, Slow uint64
+	// Missed counts ephemeral frames evicted while waiting for their stream to be read.
+	// Subscribers get a Gap for them.
+	Missed uint64
+	// Dropped counts announced frames that were not in the store.
+	Dropped uint64
+	// Resyncs counts calls to Resync and OnMissed. Shrunk counts streams whose tails
+	// were emptied to enforce MaxTailBytes.
+	Hints, Shrunk uint64
+}
+
+// Stats returns current statistics. The fields are not read as one atomic snapshot.
+func (h *Hub) Stats() Stats {
+	h.mu.RLock()
+	streams, subscribers := len(h.streams), h.subscribers
+	h.mu.RUnlock()
+	return Stats{
+		Streams:     streams,
+		Subscribers: subscribers,
+		TailBytes:   h.tailBytes.Load(),
+		PageBytes:   int64(h.pages.total()),
+		Loads:       h.counters.loads.Load(),
+		Refreshes:   h.counters.refreshes.Load(),
+		Checks:      h.counters.checks.Load(),
+		Pages:       h.counters.pages.Load(),
+		Appended:    h.counters.appended.Load(),
+		Read:        h.counters.read.Load(),
+		Ephemeral:   h.counters.ephemeral.Load(),
+		Slow:        h.counters.slow.Load(),
+		Missed:      h.counters.missed.Load(),
+		Dropped:     h.counters.dropped.Load(),
+		Hints:       h.counters.resyncs.Load(),
+		Shrunk:      h.counters.shrunk.Load(),
+	}
+}
+
+// Subscribers returns the number of open subscriptions to a stream in this hub.
+func (h *Hub) Subscribers(name backlog.StreamName) int {
+	h.mu.RLock()
+	defer h.mu.RUnlock()
+	if s := h.streams[name]; s != nil {
+		return s.references
+	}
+	return 0
 }

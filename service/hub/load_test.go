@@ -2,7 +2,6 @@ package hub
 
 import (
 	"context"
-	"math/rand/v2"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -12,17 +11,17 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Five thousand clients of 200 streams that come back at once cost a few
-// queries, whether the replica knows the streams or not.
-func TestReconnectingHerd(t *testing.T) {
-	const streams, clients = 200, 5000
+// Thousands of simultaneous reconnects must cost only a few queries.
+func TestLoad_BatchesSimultaneousSubscribers(t *testing.T) {
+	streams, clients := testenv.Scale(40, 200), testenv.Scale(1000, 5000)
 	for _, tt := range []struct {
 		name  string
 		start func(i int, head backlog.Position) Start
-		// pages is how many there may be: after a gap the backlog is read in pages,
-		// which the subscriptions of a stream share.
+		// pages is the maximum number of page reads. After a Gap, each stream's backlog
+		// is read in shared pages.
 		pages int
 	}{
 		{"oldest", func(int, backlog.Position) Start { return Oldest() }, 0},
@@ -34,22 +33,22 @@ func TestReconnectingHerd(t *testing.T) {
 		}, 2 * streams},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			bubble(t, Config{}, func(t *testing.T, r *rig) {
+			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 				for i := range streams {
-					r.publishMany(streamName(i), 0, 50)
+					fx.publishMany(streamName(i), 0, 50)
 				}
-				// The time that a query takes, by a clock that no busy machine holds up.
-				r.store.setBefore(func(string) { <-time.After(2 * time.Millisecond) })
+				// Simulate query latency.
+				fx.store.setBefore(func(string) { time.Sleep(2 * time.Millisecond) })
 				var group errgroup.Group
 				for i := range clients {
 					group.Go(func() error {
 						name := streamName(i % streams)
-						sub, subscribed, err := subscribe(t.Context(), r.hub, name, tt.start(i, r.store.head(name)))
+						sub, subscribed, err := subscribe(t.Context(), fx.hub, name, tt.start(i, fx.store.head(name)))
 						if err != nil {
 							return err
 						}
 						defer sub.Close()
-						reader := &reader{rig: r, name: name, sub: sub, subscribed: subscribed, position: subscribed.ResumeAfter}
+						reader := &subscriber{fixture: fx, name: name, sub: sub, subscribed: subscribed, position: subscribed.ResumeAfter}
 						for reader.position.Sequence != 50 || len(reader.notices) == 0 {
 							if _, err := reader.next(t.Context()); err != nil {
 								return err
@@ -59,208 +58,180 @@ func TestReconnectingHerd(t *testing.T) {
 					})
 				}
 				require.NoError(t, group.Wait())
-				if loads, pages := r.store.reads(); loads > 10 || pages > tt.pages {
-					t.Errorf("%d loads and %d pages", loads, pages)
-				}
+				loads, pages := fx.store.loadCount(), fx.store.pageCount()
+				require.LessOrEqual(t, loads, 10)
+				require.LessOrEqual(t, pages, tt.pages)
 			})
 		})
 	}
 }
 
-// Ten thousand subscriptions of one stream share one load and every frame.
-func TestManySubscriptionsOfOneStream(t *testing.T) {
-	const clients, frames = 10000, 20
-	bubble(t, Config{}, func(t *testing.T, r *rig) {
-		r.publishMany(orders, 0, 10)
-		var mu sync.Mutex
-		encoded := make(map[string]int)
-		encode := r.hub.encode
-		r.hub.encode = func(f backlog.Frame) []byte {
-			mu.Lock()
-			defer mu.Unlock()
-			encoded[f.Position.String()]++
-			return encode(f)
-		}
-		all := make([]*reader, clients)
-		for i := range all {
-			all[i] = r.subscribe(orders, Oldest())
-		}
-		for _, s := range all {
-			s.caughtUp()
-			s.silent()
-		}
-		r.publishMany(orders, 10, frames)
-		for _, s := range all {
-			expect(t, s.frames(10+frames), numbers(0, 10+frames))
-		}
-		if loads, _ := r.store.reads(); loads != 1 {
-			t.Errorf("%d loads", loads)
-		}
-		for p, n := range encoded {
-			if n != 1 {
-				t.Errorf("frame %s was encoded %d times", p, n)
-			}
-		}
-		if n := r.hub.Subscribers(orders); n != clients {
-			t.Errorf("%d subscribers", n)
-		}
-	})
-}
-
-// An append wakes those who are parked, each once, and nobody who is behind.
-func TestOnlyParkedSubscriptionsAreWoken(t *testing.T) {
-	bubble(t, Config{}, func(t *testing.T, r *rig) {
-		parked := r.subscribe(orders, Live())
-		behind := r.subscribe(orders, Live())
-		wakes := map[string]int{}
-		parked.sub.SetWake(func() { wakes["parked"]++ })
-		behind.sub.SetWake(func() { wakes["behind"]++ })
-		if _, ok, _ := parked.sub.TryNext(1); !ok {
-			t.Fatal("no CaughtUp")
-		}
-		parked.silent()
-		r.bus.hold()
-		r.publishMany(orders, 0, 10)
-		r.bus.release(false)
-		synctest.Wait()
-		if wakes["parked"] != 1 || wakes["behind"] != 0 {
-			t.Errorf("woken: %v", wakes)
-		}
-		r.publishMany(orders, 10, 10)
-		synctest.Wait()
-		if wakes["parked"] != 1 {
-			t.Errorf("woken although not parked: %v", wakes)
-		}
-	})
-}
-
-// Subscriptions at the same place share pages, and the pager reads a bounded number at
-// once.
-func TestPagesAreShared(t *testing.T) {
-	bubble(t, Config{TailFrames: 10, PageFrames: 50, Pagers: 2}, func(t *testing.T, r *rig) {
-		r.publishMany(orders, 0, 1000)
-		var mu sync.Mutex
-		atOnce, mostAtOnce := 0, 0
-		count := func(n int) {
-			mu.Lock()
-			defer mu.Unlock()
-			atOnce += n
-			mostAtOnce = max(mostAtOnce, atOnce)
-		}
-		r.store.setBefore(func(what string) {
-			if what == "page" {
-				count(1)
-				time.Sleep(time.Millisecond)
-				count(-1)
-			}
-		})
-		var group errgroup.Group
-		for i := range 200 {
-			frames := 1000 - 200*(i%4) // four places
-			s := r.subscribe(orders, Last(uint64(frames)))
-			group.Go(func() error {
-				for len(s.payloads) < frames {
-					if _, err := s.next(t.Context()); err != nil {
-						return err
-					}
-					time.Sleep(rand.N(time.Millisecond))
+func TestLoad_ConcurrentPublish(t *testing.T) {
+	for _, moment := range []string{"before", "after"} {
+		for _, stored := range []int{0, 5} {
+			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+				fx.publishMany(orders, 0, stored)
+				head := fx.store.head(orders)
+				publish := func(op string) {
+					fx.store.setBefore(nil)
+					fx.store.after = nil
+					fx.publishMany(orders, stored, 3)
 				}
-				return nil
+				if moment == "before" {
+					fx.store.setBefore(publish)
+				} else {
+					fx.store.after = publish
+				}
+				s := fx.subscribe(orders, After(head))
+				expectPayloads(t, s.readFrames(3), numbers(stored, 3))
+				s.expectCaughtUpAndIdle()
+				require.LessOrEqual(t, fx.store.loadCount(), 2)
 			})
 		}
-		require.NoError(t, group.Wait())
-		// 20, 16, 12 and 8 if those of a place share all of theirs, 2,800 if nobody does.
-		if _, pages := r.store.reads(); pages > 100 {
-			t.Errorf("%d pages for 200 subscriptions at four places", pages)
+	}
+}
+
+// The load must be retried, because commits after it may never be announced.
+func TestLoad_DisconnectDuringRead(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 2)
+		fx.store.after = func(string) {
+			fx.store.after = nil
+			fx.bus.disconnect()
+			fx.bus.publish(orders, "2") // not announced
+			time.AfterFunc(time.Second, fx.bus.listen)
 		}
-		if mostAtOnce != 2 {
-			t.Errorf("%d pages at once", mostAtOnce)
-		}
-		if n := r.hub.Stats().PageBytes; n != 0 {
-			t.Errorf("%d bytes of pages are left", n)
-		}
+		startedAt := time.Now()
+		s := fx.subscribe(orders, Oldest())
+		require.GreaterOrEqual(t, time.Since(startedAt), time.Second, "Subscribed must wait for a listen session")
+		require.Equal(t, uint64(3), s.subscribed.Head.Sequence)
+		s.expectCaughtUp()
+		expectPayloads(t, s.durable, numbers(0, 3))
 	})
 }
 
-// A subscription that leaves while its page waits or is read leaves nothing
-// behind.
-func TestLeavingWhilePaging(t *testing.T) {
-	bubble(t, Config{TailFrames: 10, PageFrames: 50, Pagers: 1}, func(t *testing.T, r *rig) {
-		r.publishMany(orders, 0, 1000)
-		a, b := r.subscribe(orders, Oldest()), r.subscribe(orders, Last(500))
+// The reconnect's refresh skips a stream that is still loading, so the load must be
+// retried.
+func TestLoad_ReconnectBeforeApply(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 1)
+		var once sync.Once
+		fx.hub.encode = func(f backlog.Frame) []byte {
+			once.Do(func() {
+				fx.bus.disconnect()
+				fx.bus.publish(orders, "1") // not announced
+				fx.bus.listen()
+				synctest.Wait()
+			})
+			return encodeForTest(f)
+		}
+		startedAt := time.Now()
+		s := fx.subscribe(orders, Oldest())
+		expectPayloads(t, s.readFrames(2), numbers(0, 2))
+		require.LessOrEqual(t, time.Since(startedAt), time.Second)
+	})
+}
+
+func TestLoad_ReadsOnlyRequestedStream(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.bus.publish(orders, "0")
+		first := fx.store.head(orders)
+		for i := range 1000 {
+			fx.bus.publish(streamName(100+i%10), "other")
+		}
+		fx.bus.publish(orders, "1")
+		s := fx.subscribe(orders, After(first))
+		expectPayloads(t, s.readFrames(1), numbers(1, 1))
+		fx.bus.publish(orders, "2")
+		expectPayloads(t, s.readFrames(2), numbers(1, 2))
+		require.LessOrEqual(t, fx.store.loadedFrames, 2)
+	})
+}
+
+func TestLoad_RetriesOriginMismatch(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 3)
+		fx.store.setFail(backlog.ErrOriginMismatch)
+		time.AfterFunc(time.Second, func() { fx.store.setFail(nil) })
+		expectPayloads(t, fx.subscribe(orders, Oldest()).readFrames(3), numbers(0, 3))
+	})
+}
+
+func TestLoad_TimeoutIsUnavailable(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.store.setBefore(func(string) { time.Sleep(20 * time.Second) })
+		_, _, err := subscribe(t.Context(), fx.hub, orders, Oldest())
+		require.ErrorIs(t, err, backlog.ErrUnavailable)
+		require.NotErrorIs(t, err, context.DeadlineExceeded)
+	})
+}
+
+func TestLoad_SubscriberCancels(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		gate := make(chan struct{})
-		r.store.setBefore(func(string) { <-gate })
-		a.silent()
-		b.silent()
-		synctest.Wait()
-		a.sub.Close()
-		b.sub.Close()
+		fx.store.setBefore(func(string) { <-gate })
+		ctx, cancel := context.WithCancel(t.Context())
+		time.AfterFunc(time.Second, cancel)
+		_, _, err := subscribe(ctx, fx.hub, orders, Oldest())
+		require.ErrorIs(t, err, context.Canceled)
 		close(gate)
-		synctest.Wait()
-		if _, pages := r.store.reads(); pages != 1 {
-			t.Errorf("%d pages were read for nobody", pages)
-		}
-		if n := r.hub.Stats().PageBytes; n != 0 {
-			t.Errorf("%d bytes of pages are left", n)
-		}
+		fx.bus.publish(orders, "0")
+		expectPayloads(t, fx.subscribe(orders, Oldest()).readFrames(1), numbers(0, 1))
+		require.Equal(t, 1, fx.hub.Subscribers(orders))
 	})
 }
 
-// Streams take turns at the pager.
-func TestPagerTakesTurns(t *testing.T) {
-	g := newPager()
-	a, b := &stream{}, &stream{}
-	for range 5 {
-		g.push(&page{stream: a})
-	}
-	g.push(&page{stream: b})
-	var order []*stream
-	for range 6 {
-		order = append(order, g.take(t.Context()).stream)
-	}
-	if order[1] != b {
-		t.Errorf("the second stream waited for all pages of the first")
-	}
-	ctx, cancel := context.WithCancel(t.Context())
-	cancel()
-	if p := g.take(ctx); p != nil {
-		t.Errorf("got a page from an ended pager")
-	}
+// Subscribing and canceling in a loop must not grow memory while loads are stalled.
+func TestLoad_PrunesClosedSubscriptions(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		name := backlog.StreamName{Channel: "c"}
+		fx.publishMany(name, 0, 3)
+		fx.bus.disconnect() // stalls loads
+		h := fx.hub
+		s := h.acquire(name)
+		defer h.release(s, 1)
+		for range 10_000 {
+			sub := &Subscription{hub: h, stream: h.acquire(name)}
+			s.mu.Lock()
+			s.pending = append(s.pending, &pendingStart{start: Oldest(), sub: sub, isNew: true})
+			s.mu.Unlock()
+			sub.Close()
+		}
+		s.mu.Lock()
+		waiting := len(s.pending)
+		s.mu.Unlock()
+		require.LessOrEqual(t, waiting, 100)
+	})
 }
 
-// The re-read goes over all streams once in the interval, a thousand to a
-// query, spread.
-func TestReReadIsSpread(t *testing.T) {
-	bubble(t, Config{}, func(t *testing.T, r *rig) {
-		const streams = 2500
-		var group errgroup.Group
-		for i := range streams {
-			group.Go(func() error {
-				sub, _, err := subscribe(t.Context(), r.hub, streamName(i), Live())
-				if err == nil {
-					t.Cleanup(sub.Close)
-				}
-				return err
-			})
-		}
-		require.NoError(t, group.Wait())
-		advance(t, 31*time.Second)
-		loads, _ := r.store.reads()
-		var checks []uint64
-		for range 6 {
-			checks = append(checks, r.hub.Stats().Checks)
-			advance(t, 10*time.Second)
-		}
-		for i := 1; i < len(checks); i++ {
-			if d := checks[i] - checks[i-1]; d != 1 {
-				t.Errorf("checks each 10 s: %v, want one more each time", checks)
-			}
-		}
-		if n, _ := r.store.reads(); n != loads {
-			t.Errorf("%d loads of streams that are as they were", n-loads)
-		}
-		if n := r.store.largest(); n > backlog.MaxLoadRequests {
-			t.Errorf("a load of %d streams", n)
-		}
+func TestRefresh_RetriesUntilStoreRecovers(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		fx.bus.disconnect()
+		fx.publishMany(orders, 0, 2)
+		fx.store.setFail(backlog.ErrUnavailable)
+		fx.bus.listen()
+		time.AfterFunc(time.Second, func() { fx.store.setFail(backlog.ErrOriginMismatch) })
+		time.AfterFunc(2*time.Second, func() { fx.store.setFail(nil) })
+		expectPayloads(t, s.readFrames(2), numbers(0, 2))
 	})
+}
+
+func TestRoundSize_AdaptsToFrameSize(t *testing.T) {
+	h := New(nil, nil, nil, Config{RoundBytes: 1000})
+	size := h.newRoundSize()
+	round := func(bytes int) {
+		size.adapt([]backlog.Loaded{{Frames: []backlog.Frame{{Payload: make([]byte, bytes)}}}})
+	}
+	for range 20 {
+		round(2000)
+	}
+	require.Equal(t, minRoundStreams, size.streams)
+	round(500)
+	require.Equal(t, minRoundStreams, size.streams)
+	for range 20 {
+		round(10)
+	}
+	require.Equal(t, backlog.MaxLoadRequests, size.streams)
 }

@@ -7,7 +7,9 @@ import (
 	"io"
 	"math/rand/v2"
 	"slices"
+	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -18,44 +20,43 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// modelRun is a random run over the naive store. The first stream is plain:
-// whatever happens to the others and to the bus, its clients see every durable
-// frame from the first to the last, once, without a gap for those.
+// modelRun applies random publishes and faults while clients verify their deliveries.
+// The first stream is never closed, trimmed or rolled back, so its clients must receive
+// every durable frame exactly once.
 type modelRun struct {
-	*rig
+	*fixture
 	random  *rand.Rand
 	streams []*modelStream
 	ops     []func()
-	// next is the payload of what is published next.
+	// next numbers the payloads.
 	next atomic.Int64
-	// shuffled is true if ephemeral frames may be announced in another order than
-	// that of their commits, which no bus does.
+	// shuffled is true if announcements may be reordered, which a real bus never does.
+	// It disables the ordering checks for ephemeral frames.
 	shuffled bool
-	// slow counts subscriptions that were ended as slow, told those that were told of
-	// ephemeral frames that they may have missed, ephemeral what was delivered.
-	slow, told, ephemeral atomic.Int64
+	// Totals for the test log.
+	slow, outageGaps, ephemeral atomic.Int64
 }
 
 type modelStream struct {
 	name                  backlog.StreamName
 	closes, trims, losses atomic.Int64
-	// log has the stream's ephemeral frames.
-	log ephemeralLog
+	log                   ephemeralLog
 }
 
 func TestModel(t *testing.T) {
+	t.Parallel()
 	rounds := 400
 	if testing.Short() {
 		rounds = 150
 	}
 	for name, faults := range map[string]string{
-		"announcements": "drop double shuffle forge",
-		"listening":     "kill restart",
-		"closes":        "close kill shuffle",
-		"trims":         "trim drop",
-		"losses":        "lose kill",
-		"nothing lost":  "close trim lag hint fail double",
-		"everything":    "drop double shuffle forge kill restart close trim lose hint fail lag",
+		"bad announcements": "drop duplicate shuffle forge",
+		"reconnects":        "disconnect restart",
+		"closes":            "close disconnect shuffle",
+		"trims":             "trim drop",
+		"lost commits":      "failover disconnect",
+		"lossless bus":      "close trim lag resync fail duplicate",
+		"all faults":        "drop duplicate shuffle forge disconnect restart close trim failover resync fail lag",
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -68,7 +69,7 @@ func TestModel(t *testing.T) {
 
 func newModelRun(t *testing.T, seed uint64, faults string) *modelRun {
 	m := &modelRun{
-		rig: newRig(t, Config{
+		fixture: newFixture(t, Config{
 			TailFrames: 12, TailBytes: 4 << 10, MaxTailBytes: 24 << 10, PageFrames: 7, MaxPageBytes: 16 << 10,
 			Linger: 5 * time.Millisecond, ResyncInterval: 20 * time.Millisecond,
 		}),
@@ -88,39 +89,36 @@ func newModelRun(t *testing.T, seed uint64, faults string) *modelRun {
 
 func (m *modelRun) addFaults(names string) {
 	faults := map[string]func(){
-		"drop":    func() { m.bus.setFilter(func() int { return rand.IntN(2) }) },
-		"double":  func() { m.bus.setFilter(func() int { return 1 + rand.IntN(2) }) },
-		"shuffle": func() { m.bus.hold(); m.publishSome(); m.publishSome(); m.bus.release(true) },
+		"drop":      func() { m.bus.setFilter(func() int { return rand.IntN(2) }) },
+		"duplicate": func() { m.bus.setFilter(func() int { return 1 + rand.IntN(2) }) },
+		"shuffle":   func() { m.bus.hold(); m.publishSome(); m.publishSome(); m.bus.release(true) },
 		"lag": func() {
 			m.bus.hold()
 			m.publishSome()
 			m.close()
-			m.pause()
+			m.randomDelay()
 			m.publishSome()
 			m.bus.release(false)
 		},
-		"forge":   m.forge,
-		"kill":    func() { m.bus.kill(); m.publishSome(); m.bus.listen() },
-		"restart": func() { m.bus.kill(); m.store.restart(); m.publishSome(); m.bus.listen() },
-		"close":   m.close,
-		"trim":    m.trim,
-		"lose":    m.lose,
-		"hint":    m.bus.sinkHint,
-		"fail":    func() { m.store.setFail(backlog.ErrUnavailable); m.pause(); m.store.setFail(nil) },
+		"forge":      m.forge,
+		"disconnect": func() { m.bus.disconnect(); m.publishSome(); m.bus.listen() },
+		"restart":    func() { m.bus.disconnect(); m.store.restart(); m.publishSome(); m.bus.listen() },
+		"close":      m.close,
+		"trim":       m.trim,
+		"failover":   m.failover,
+		"resync":     m.bus.resync,
+		"fail":       func() { m.store.setFail(backlog.ErrUnavailable); m.randomDelay(); m.store.setFail(nil) },
 	}
-	for name, fault := range faults {
-		if slices.Contains(strings.Fields(names), name) {
-			m.ops = append(m.ops, fault)
-		}
+	for name := range strings.FieldsSeq(names) {
+		m.ops = append(m.ops, faults[name])
 	}
 	m.ops = append(m.ops, func() { m.bus.setFilter(nil) })
 }
 
-// any returns a random stream; changed only one that may be closed, trimmed or
-// lose frames.
-func (m *modelRun) any(changed bool) *modelStream {
+// randomStream picks a stream. Destructive operations never get the first one.
+func (m *modelRun) randomStream(destructive bool) *modelStream {
 	first := 0
-	if changed {
+	if destructive {
 		first = 1
 	}
 	return m.streams[first+m.random.IntN(len(m.streams)-first)]
@@ -128,7 +126,7 @@ func (m *modelRun) any(changed bool) *modelStream {
 
 func (m *modelRun) publishSome() {
 	for range 1 + m.random.IntN(20) {
-		s, payload := m.any(false), fmt.Sprint(m.next.Add(1))
+		s, payload := m.randomStream(false), fmt.Sprint(m.next.Add(1))
 		switch m.random.IntN(6) {
 		case 0:
 			m.bus.publishPointer(s.name, payload)
@@ -141,7 +139,7 @@ func (m *modelRun) publishSome() {
 }
 
 func (m *modelRun) close() {
-	s := m.any(true)
+	s := m.randomStream(true)
 	s.closes.Add(1)
 	m.closeLogged(s)
 	if m.random.IntN(2) == 0 {
@@ -150,19 +148,19 @@ func (m *modelRun) close() {
 }
 
 func (m *modelRun) trim() {
-	s := m.any(true)
+	s := m.randomStream(true)
 	s.trims.Add(1)
 	m.store.trim(s.name, m.random.IntN(20))
 }
 
-func (m *modelRun) lose() {
-	s := m.any(true)
-	m.bus.kill()
-	if n := m.store.losable(s.name); n > 0 {
+func (m *modelRun) failover() {
+	s := m.randomStream(true)
+	m.bus.disconnect()
+	if n := m.store.maxLoss(s.name); n > 0 {
 		for _, other := range m.streams[1:] {
 			other.losses.Add(1)
 		}
-		m.store.lose(s.name, 1+m.random.IntN(n))
+		m.store.loseCommits(s.name, 1+m.random.IntN(n))
 	}
 	if m.random.IntN(2) == 0 {
 		m.publishSome()
@@ -170,36 +168,26 @@ func (m *modelRun) lose() {
 	m.bus.listen()
 }
 
-// losable is how many frames an open stream may lose.
-func (f *fakeStore) losable(name backlog.StreamName) int {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if s := f.streams[name]; s != nil && !s.current.closed {
-		return min(5, len(s.current.rows))
-	}
-	return 0
-}
-
-// forge announces what was not committed. Only pointers come close: a carried
-// frame or a close that is next in line when it is looked at is believed, since
-// authentic announcements are.
+// forge announces something that was never committed. Only pointers get plausible
+// sequences, because the hub trusts an inline frame or close that directly follows the
+// head.
 func (m *modelRun) forge() {
-	s := m.any(false)
+	s := m.randomStream(false)
 	head := m.store.head(s.name)
 	origin := m.bus.Current().Origin
-	own := head.Epoch ^ origin
+	streamEpoch := head.Epoch ^ origin
 	kind := backlog.AnnouncementKind(1 + m.random.IntN(3))
 	sequence := head.Sequence + 1 + uint64(m.random.IntN(5))
 	if kind != backlog.AnnouncePointer {
 		sequence += 1 << 20
 	}
 	m.bus.forge(backlog.Announcement{
-		Kind: kind, Stream: s.name, StreamEpoch: own, Origin: origin, RowID: "forged",
-		Frame: backlog.Frame{Position: backlog.Position{Epoch: own ^ origin, Sequence: sequence}, Payload: []byte("forged")},
+		Kind: kind, Stream: s.name, StreamEpoch: streamEpoch, Origin: origin, RowID: "forged",
+		Frame: backlog.Frame{Position: backlog.Position{Epoch: streamEpoch ^ origin, Sequence: sequence}, Payload: []byte("forged")},
 	})
 }
 
-func (m *modelRun) pause() { <-time.After(time.Duration(m.random.IntN(2000)) * time.Microsecond) }
+func (m *modelRun) randomDelay() { time.Sleep(time.Duration(m.random.IntN(2000)) * time.Microsecond) }
 
 func (m *modelRun) run(rounds int) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
@@ -216,18 +204,18 @@ func (m *modelRun) run(rounds int) {
 	}
 	for range rounds {
 		m.ops[m.random.IntN(len(m.ops))]()
-		m.pause()
+		m.randomDelay()
 	}
 	m.bus.setFilter(nil)
 	for _, s := range m.streams {
 		m.bus.publish(s.name, "final")
 	}
 	assert.NoError(m.t, group.Wait())
-	m.t.Logf("%d ephemeral frames delivered, %d times told that some may be missing, %d slow", m.ephemeral.Load(), m.told.Load(), m.slow.Load())
+	m.t.Logf("%d ephemeral frames delivered, %d outage gaps, %d slow subscribers", m.ephemeral.Load(), m.outageGaps.Load(), m.slow.Load())
 }
 
-// modelClient follows a stream to the final frame, with pauses, and resumes
-// from its last position whenever it likes.
+// modelClient reads a stream up to the final frame, stalling and resubscribing at
+// random.
 type modelClient struct {
 	*modelRun
 	stream   *modelStream
@@ -267,47 +255,47 @@ func (c *modelClient) follow(ctx context.Context) error {
 	}
 }
 
-// read reads for a while, or to the final frame.
+// read attempts a random number of reads and stops at the final frame.
 func (c *modelClient) read(ctx context.Context, sub *Subscription, subscribed Subscribed) (final bool, err error) {
-	r := &reader{rig: c.rig, name: c.stream.name, sub: sub, subscribed: subscribed, position: subscribed.ResumeAfter, loose: c.shuffled || c.stream != c.streams[0]}
-	seen, order := c.stream.log.follow(), &modelOrder{told: -1}
-	if subscribed.Resumed && r.position.Sequence != c.position.Sequence {
-		return false, fmt.Errorf("resumed after %s, asked for %s", r.position, c.position)
+	s := &subscriber{fixture: c.fixture, name: c.stream.name, sub: sub, subscribed: subscribed, position: subscribed.ResumeAfter, allowOrphans: c.shuffled || c.stream != c.streams[0]}
+	seen, order := c.stream.log.newTracker(), &modelOrder{gapAt: -1}
+	if subscribed.Resumed && s.position.Sequence != c.position.Sequence {
+		return false, fmt.Errorf("resumed after %s, asked for %s", s.position, c.position)
 	}
 	c.notices = nil
 	for range c.random.IntN(60) {
 		readCtx, cancel := context.WithTimeout(ctx, time.Duration(1+c.random.IntN(30))*time.Millisecond)
-		frames := len(r.payloads)
-		d, err := r.sub.Next(readCtx, 1+c.random.IntN(300))
+		frames := len(s.durable)
+		d, err := s.sub.Next(readCtx, 1+c.random.IntN(300))
 		cancel()
 		if errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
 			continue
 		}
-		if errors.Is(err, ErrSlowSubscriber) && sub.Position().Sequence != r.position.Sequence {
-			return false, fmt.Errorf("ended as slow at %s, frames at %s", sub.Position(), r.position)
+		if errors.Is(err, ErrSlowSubscriber) && sub.Position().Sequence != s.position.Sequence {
+			return false, fmt.Errorf("slow subscription ended at %s, last frame was %s", sub.Position(), s.position)
 		}
 		if err != nil {
 			return false, err
 		}
-		if err := r.take(d); err != nil {
+		if err := s.record(d); err != nil {
 			return false, err
 		}
 		if err := c.checkNotice(d.Notice); err != nil {
 			return false, err
 		}
-		if err := c.checkEphemeral(seen, r, d.Notice); err != nil {
+		if err := c.checkEphemeral(seen, s, d.Notice); err != nil {
 			return false, err
 		}
 		if err := c.checkOrder(order, d); err != nil {
 			return false, err
 		}
 		c.position = d.Last
-		c.frames += len(r.payloads) - frames
-		if n := len(r.payloads); n > 0 && r.payloads[n-1] == "final" {
-			if err := c.complete(); err != nil {
+		c.frames += len(s.durable) - frames
+		if n := len(s.durable); n > 0 && s.durable[n-1] == "final" {
+			if err := c.checkComplete(); err != nil {
 				return false, err
 			}
-			return true, c.accounted(ctx, seen, r)
+			return true, c.drainEphemerals(ctx, seen, s)
 		}
 		if c.random.IntN(8) == 0 {
 			c.stall()
@@ -316,9 +304,9 @@ func (c *modelClient) read(ctx context.Context, sub *Subscription, subscribed Su
 	return false, nil
 }
 
-func (c *modelClient) stall() { <-time.After(time.Duration(c.random.IntN(5000)) * time.Microsecond) }
+func (c *modelClient) stall() { time.Sleep(time.Duration(c.random.IntN(5000)) * time.Microsecond) }
 
-// checkNotice checks that a gap has a cause.
+// checkNotice verifies that every Gap is explained by an injected fault.
 func (c *modelClient) checkNotice(n Notice) error {
 	if n == nil {
 		return nil
@@ -329,7 +317,7 @@ func (c *modelClient) checkNotice(n Notice) error {
 		return nil
 	}
 	if g.Reason == GapEphemeralMaybeMissed && (c.bus.outages.Load() > 0 || c.hub.Stats().Missed > 0) {
-		c.told.Add(1)
+		c.outageGaps.Add(1)
 		return nil
 	}
 	closed, trimmed, lost := c.stream.closes.Load() > 0, c.stream.trims.Load() > 0, c.stream.losses.Load() > 0
@@ -339,13 +327,174 @@ func (c *modelClient) checkNotice(n Notice) error {
 	return fmt.Errorf("gap without a cause: %+v (%s)", g, g.Reason)
 }
 
-// complete checks that a client of the plain stream has seen everything.
-func (c *modelClient) complete() error {
+// checkComplete verifies that a client of the first stream received every frame.
+func (c *modelClient) checkComplete() error {
 	if c.stream != c.streams[0] {
 		return nil
 	}
 	if head := c.store.head(c.stream.name); head != c.position || uint64(c.frames) != head.Sequence {
-		return fmt.Errorf("%d frames, head %s", c.frames, head)
+		return fmt.Errorf("received %d frames, but the head is %s", c.frames, head)
+	}
+	return nil
+}
+
+// ephemeralLog records a stream's ephemeral frames in commit order.
+type ephemeralLog struct {
+	mu       sync.Mutex
+	payloads []string
+	// ends maps each closed epoch's final position to len(payloads) at the close.
+	ends map[backlog.Position]int
+}
+
+func (m *modelRun) publishEphemeral(s *modelStream, payload string) {
+	m.bus.commit(func() []backlog.Announcement {
+		s.log.mu.Lock()
+		defer s.log.mu.Unlock()
+		s.log.payloads = append(s.log.payloads, payload)
+		return []backlog.Announcement{m.store.publishEphemeral(s.name, payload)}
+	})
+}
+
+func (m *modelRun) closeLogged(s *modelStream) {
+	m.bus.commit(func() []backlog.Announcement {
+		s.log.mu.Lock()
+		defer s.log.mu.Unlock()
+		a, ok := m.store.close(s.name)
+		if !ok {
+			return nil
+		}
+		if s.log.ends == nil {
+			s.log.ends = make(map[backlog.Position]int)
+		}
+		s.log.ends[a.Frame.Position] = len(s.log.payloads)
+		return []backlog.Announcement{a}
+	})
+}
+
+// ephemeralTracker tracks one subscription's progress through an ephemeralLog.
+type ephemeralTracker struct {
+	log *ephemeralLog
+	// next is the index of the next expected frame. Frames before the index start raced
+	// with Subscribe and are optional.
+	next, start int
+	// missed is true after a Gap, which permits skipping frames once.
+	missed   bool
+	received map[int]bool
+	checked  int // number of the subscriber's ephemeral frames already checked
+}
+
+// newTracker returns a tracker for a subscription that has just started.
+func (l *ephemeralLog) newTracker() *ephemeralTracker {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return &ephemeralTracker{log: l, next: len(l.payloads), start: len(l.payloads), received: make(map[int]bool)}
+}
+
+// checkEphemeral verifies that ephemeral frames arrive once, in commit order and before
+// Closed, and that none is skipped without a Gap.
+func (c *modelClient) checkEphemeral(seen *ephemeralTracker, s *subscriber, notice Notice) error {
+	seen.log.mu.Lock()
+	defer seen.log.mu.Unlock()
+	for _, payload := range s.ephemeral[seen.checked:] {
+		c.ephemeral.Add(1)
+		if err := seen.record(payload, c.shuffled); err != nil {
+			return err
+		}
+	}
+	seen.checked = len(s.ephemeral)
+	switch n := notice.(type) {
+	case Gap:
+		seen.missed = true
+	case Closed:
+		if end := seen.log.ends[n.Last]; end > seen.next && !seen.missed && !c.shuffled {
+			return fmt.Errorf("closed after %d of %d ephemeral frames", seen.next, end)
+		}
+	}
+	return nil
+}
+
+// drainEphemerals reads past the final frame until all ephemeral frames or a Gap have
+// arrived.
+func (c *modelClient) drainEphemerals(ctx context.Context, seen *ephemeralTracker, s *subscriber) error {
+	for !c.shuffled && !seen.missed && !seen.complete() {
+		d, err := s.next(ctx)
+		if err != nil {
+			return fmt.Errorf("received %d of %d ephemeral frames after the final frame: %w", seen.next, len(seen.log.payloads), err)
+		}
+		if err := c.checkEphemeral(seen, s, d.Notice); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (seen *ephemeralTracker) complete() bool {
+	seen.log.mu.Lock()
+	defer seen.log.mu.Unlock()
+	return seen.next == len(seen.log.payloads)
+}
+
+func (seen *ephemeralTracker) record(payload string, shuffled bool) error {
+	i, found := slices.BinarySearchFunc(seen.log.payloads, payload, func(a, b string) int { return payloadNumber(a) - payloadNumber(b) })
+	switch {
+	case !found:
+		return fmt.Errorf("ephemeral frame %q was never published", payload)
+	case seen.received[i]:
+		return fmt.Errorf("duplicate ephemeral frame %q", payload)
+	}
+	seen.received[i] = true
+	switch {
+	case shuffled:
+		return nil
+	case i < seen.next && i >= seen.start:
+		return fmt.Errorf("ephemeral frame %q (index %d) arrived after index %d", payload, i, seen.next-1)
+	case i < seen.next:
+		return nil
+	case i > seen.next && !seen.missed:
+		return fmt.Errorf("ephemeral frame %q (index %d) skipped index %d without a Gap", payload, i, seen.next)
+	}
+	seen.next, seen.missed = i+1, false
+	return nil
+}
+
+func payloadNumber(payload string) int {
+	n, err := strconv.Atoi(payload)
+	if err != nil {
+		panic(err)
+	}
+	return n
+}
+
+// modelOrder is the state of checkOrder. Payloads are numbered in publish order.
+type modelOrder struct {
+	// latest is the newest payload received.
+	latest int
+	// gapAt is the newest payload published when the last Gap arrived. It is -1 without
+	// a Gap and once a newer payload has arrived.
+	gapAt int
+}
+
+// checkOrder verifies publish order across durable and ephemeral frames. Frames
+// published before a Gap are exempt. So are streams that lost commits, where an
+// ephemeral frame's predecessor may have been replaced.
+func (c *modelClient) checkOrder(order *modelOrder, d Delivery) error {
+	if _, ok := d.Notice.(Gap); ok {
+		order.gapAt, order.latest = int(c.next.Load()), 0
+	}
+	for _, frame := range d.Frames {
+		words := strings.Fields(string(frame))
+		payload := words[len(words)-1]
+		if payload == "final" {
+			continue
+		}
+		n := payloadNumber(payload)
+		switch {
+		case order.gapAt >= 0 && n <= order.gapAt:
+			continue
+		case n < order.latest && !c.shuffled && c.stream.losses.Load() == 0:
+			return fmt.Errorf("frame %d arrived after frame %d", n, order.latest)
+		}
+		order.gapAt, order.latest = -1, n
 	}
 	return nil
 }

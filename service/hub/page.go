@@ -5,38 +5,37 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"sync"
 	"sync/atomic"
 
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// page is a stretch of the backlog that subscriptions below a tail's window
-// read together.
+// page is a range of frames older than a tail's window, shared by the subscriptions that
+// are replaying it.
 type page struct {
 	stream *stream
 	tail   *tail
 	// after is the position before the first frame.
 	after backlog.Position
-	// rest is true for a page that continues a retired tail, which is read for
-	// the tail and not for subscriptions.
-	rest bool
+	// drain is true if the page is appended to a draining tail instead of being read by
+	// subscriptions.
+	drain bool
 
 	// The following are guarded by stream.mu.
 
-	// readers counts the subscriptions that wait for it or use it.
+	// readers counts the subscriptions that are using or waiting for the page.
 	readers int
-	waiters waiters
-	// next is the page after this one, read ahead for its readers; see ahead.go.
-	// keepers counts the pages whose next this is.
-	next    *page
-	keepers int
-	// begun is true once it is being read, seen is what the stream was like then, and
-	// done is true once it has been read or given up.
-	begun, done bool
-	seen        sight
-	// err is backlog.ErrTrimmed, backlog.ErrNumberingGone or errBrokenPage.
+	waiters waitList
+	// next is the prefetched successor. prefetchRefs counts the pages whose next is this
+	// page.
+	next         *page
+	prefetchRefs int
+	// started is set, and validity recorded, when the read starts. done is set when the
+	// read completes or is abandoned.
+	started, done bool
+	validity      pageValidity
+	// err is nil, backlog.ErrTrimmed, backlog.ErrEpochGone or errBrokenPage.
 	err error
 
 	// content is nil before the page has been read and after it was evicted.
@@ -47,20 +46,19 @@ type page struct {
 	bytes   int
 }
 
-// errBrokenPage: a page did not continue its position. The position is judged
-// anew.
-var errBrokenPage = errors.New("the page does not follow its position")
+// errBrokenPage makes the page's readers resolve their positions again.
+var errBrokenPage = errors.New("page is not contiguous with the requested position")
 
-// pageLocked returns the page after a position, to be left with leavePageLocked.
-// The stream's mutex is held.
-func (h *Hub) pageLocked(s *stream, t *tail, after backlog.Position) *page {
+// acquirePageLocked returns the page after a position and queues a read if necessary.
+// Release it with releasePageLocked.
+func (h *Hub) acquirePageLocked(s *stream, t *tail, after backlog.Position) *page {
 	p := t.pages[after.Sequence]
 	switch {
-	case p == nil, p.done && p.content.Load() == nil, p.readers == 0 && p.begun && p.seen != s.sightLocked(p):
+	case p == nil, p.done && p.content.Load() == nil, p.readers == 0 && p.started && p.validity != s.pageValidityLocked(p):
 		p = s.addPageLocked(t, after)
-		h.pager.push(p)
-	case p.readers == 0 && !p.begun:
-		h.pager.push(p) // no longer ahead
+		h.pageQueue.push(p)
+	case p.readers == 0 && !p.started:
+		h.pageQueue.push(p) // promote the prefetch to a regular read
 	}
 	p.readers++
 	return p
@@ -75,50 +73,49 @@ func (s *stream) addPageLocked(t *tail, after backlog.Position) *page {
 	return p
 }
 
-// leavePageLocked drops a page that nobody uses any more, and what was read ahead for
-// who did. The stream's mutex is held.
-func (h *Hub) leavePageLocked(p *page) {
+// releasePageLocked removes a reader. The last reader frees the page and its prefetched
+// successor.
+func (h *Hub) releasePageLocked(p *page) {
 	p.readers--
 	if p.readers > 0 {
 		return
 	}
 	if next := p.next; next != nil {
 		p.next = nil
-		next.keepers--
-		h.dropUnwantedLocked(next)
+		next.prefetchRefs--
+		h.freePageIfUnusedLocked(next)
 	}
-	h.dropUnwantedLocked(p)
+	h.freePageIfUnusedLocked(p)
 }
 
-func (h *Hub) dropUnwantedLocked(p *page) {
-	if !p.wanted() {
-		p.forgetLocked()
+func (h *Hub) freePageIfUnusedLocked(p *page) {
+	if !p.inUse() {
+		p.unlinkLocked()
 		h.pages.remove(p)
 	}
 }
 
-// wanted reports whether somebody uses the page or is about to.
-func (p *page) wanted() bool { return p.readers > 0 || p.keepers > 0 }
+func (p *page) inUse() bool { return p.readers > 0 || p.prefetchRefs > 0 }
 
-// forgetLocked keeps others from finding the page.
-func (p *page) forgetLocked() {
+// unlinkLocked removes the page from its tail's index.
+func (p *page) unlinkLocked() {
 	if p.tail.pages[p.after.Sequence] == p {
 		delete(p.tail.pages, p.after.Sequence)
 	}
 }
 
-// runPager reads pages, one at a time. Several run.
+// runPager reads queued pages. Config.Pagers instances run concurrently.
 func (h *Hub) runPager(ctx context.Context) error {
-	retry := newRetry()
+	retry := newBackoff()
 	for {
-		p := h.pager.take(ctx)
+		p := h.pageQueue.take(ctx)
 		if p == nil {
 			return nil
 		}
 		if err := h.readPage(ctx, p); err != nil {
-			h.pageFailed.warn(slog.String("channel", p.stream.name.Channel), slog.String("scope", p.stream.name.Scope), slog.Any("error", err))
-			h.repeatPage(p)
-			if !pause(ctx, retry.NextBackOff()) {
+			h.warn(ctx, "page read failed", "channel", p.stream.name.Channel, "scope", p.stream.name.Scope, "error", err)
+			h.retryPage(p)
+			if !sleep(ctx, retry.NextBackOff()) {
 				return nil
 			}
 			continue
@@ -127,15 +124,16 @@ func (h *Hub) runPager(ctx context.Context) error {
 	}
 }
 
-// readPage reads a page. Its error means: try again.
+// readPage reads p. It returns only retryable errors; permanent ones go to the page's
+// readers.
 func (h *Hub) readPage(ctx context.Context, p *page) error {
-	request, wanted := h.pageRequest(p)
+	request, wanted := h.beginPage(p)
 	if !wanted {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, h.cfg.ReadTimeout)
 	defer cancel()
-	h.counts.pages.Add(1)
+	h.counters.pages.Add(1)
 	got, err := h.reader.ReadPage(ctx, h.origin.Load(), request)
 	switch {
 	case errors.Is(err, backlog.ErrTrimmed), errors.Is(err, backlog.ErrEpochGone):
@@ -144,50 +142,49 @@ func (h *Hub) readPage(ctx context.Context, p *page) error {
 	default:
 		err = checkPage(p, got.Frames)
 	}
-	h.finishPage(p, h.entriesOf(got.Frames), err)
+	h.finishPage(p, h.newEntries(got.Frames), err)
 	return nil
 }
 
-// repeatPage has a page that could not be read be read again, unless nobody waits for
-// it.
-func (h *Hub) repeatPage(p *page) {
+// retryPage requeues a failed page, unless it was only a prefetch.
+func (h *Hub) retryPage(p *page) {
 	p.stream.mu.Lock()
 	defer p.stream.mu.Unlock()
-	if p.rest || p.readers > 0 {
-		p.begun = false
-		h.pager.push(p)
+	if p.drain || p.readers > 0 {
+		p.started = false
+		h.pageQueue.push(p)
 		return
 	}
 	p.done = true
-	p.forgetLocked()
+	p.unlinkLocked()
 }
 
-// pageRequest returns the request for a page, unless nobody wants it any more or it is
+// beginPage returns the request for p, or false if p is no longer needed or is already
 // being read.
-func (h *Hub) pageRequest(p *page) (backlog.PageRequest, bool) {
+func (h *Hub) beginPage(p *page) (backlog.PageRequest, bool) {
 	s := p.stream
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if p.rest {
+	if p.drain {
 		return h.newPageRequest(p, h.cfg.PageFrames), true
 	}
-	if p.begun {
+	if p.started {
 		return backlog.PageRequest{}, false
 	}
-	if !p.wanted() {
-		p.forgetLocked()
+	if !p.inUse() {
+		p.unlinkLocked()
 		return backlog.PageRequest{}, false
 	}
-	p.begun, p.seen = true, s.sightLocked(p)
-	// What follows the base is in the tail.
-	frames := min(uint64(h.cfg.PageFrames), max(1, minus(p.tail.base.Sequence, p.after.Sequence)))
+	p.started, p.validity = true, s.pageValidityLocked(p)
+	// Stop where the window starts.
+	frames := min(uint64(h.cfg.PageFrames), max(1, saturatingSub(p.tail.base.Sequence, p.after.Sequence)))
 	return h.newPageRequest(p, int(frames)), true
 }
 
 func (h *Hub) newPageRequest(p *page, frames int) backlog.PageRequest {
 	return backlog.PageRequest{
 		Stream:      p.stream.name,
-		StreamEpoch: p.tail.own,
+		StreamEpoch: p.tail.streamEpoch,
 		After:       p.after,
 		Running:     true,
 		MaxFrames:   frames,
@@ -195,10 +192,10 @@ func (h *Hub) newPageRequest(p *page, frames int) backlog.PageRequest {
 	}
 }
 
-// checkPage checks that frames continue the page's position. A page for
-// subscriptions cannot be empty: the tail has frames after it.
+// checkPage verifies that frames directly follow the page's position. Only a drain page
+// may be empty; for any other, the tail proves that later frames exist.
 func checkPage(p *page, frames []backlog.Frame) error {
-	if len(frames) == 0 && !p.rest {
+	if len(frames) == 0 && !p.drain {
 		return errBrokenPage
 	}
 	for i, f := range frames {
@@ -209,25 +206,25 @@ func checkPage(p *page, frames []backlog.Frame) error {
 	return nil
 }
 
-// finishPage hands a page that was read, or cannot be, to who waits for it.
+// finishPage stores the result of a page read and wakes its readers.
 func (h *Hub) finishPage(p *page, entries []*entry, err error) {
-	var hooks hooks
+	var hooks wakeHooks
 	defer hooks.call()
 	s := p.stream
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if p.rest {
+	if p.drain {
 		if err != nil {
 			entries = nil
 		}
-		if s.restLocked(p.tail, entries, &hooks) {
-			h.pager.push(&page{stream: s, tail: p.tail, after: p.tail.head, rest: true})
+		if s.applyDrainPageLocked(p.tail, entries, &hooks) {
+			h.pageQueue.push(&page{stream: s, tail: p.tail, after: p.tail.head, drain: true})
 		}
 		return
 	}
 	p.done, p.err = true, err
-	if err != nil || !p.wanted() {
-		p.forgetLocked()
+	if err != nil || !p.inUse() {
+		p.unlinkLocked()
 	} else {
 		p.content.Store(&entries)
 		h.pages.add(p, entries, p.readers == 0)
@@ -235,74 +232,73 @@ func (h *Hub) finishPage(p *page, entries []*entry, err error) {
 	p.waiters.wake(&hooks)
 }
 
-// pager queues pages. Streams take turns, so that one with many slow
-// subscriptions does not hold up the others.
-type pager struct {
+// pageQueue schedules page reads round-robin by stream, so that a stream with many slow
+// subscriptions does not delay the others.
+type pageQueue struct {
 	mu     sync.Mutex
-	turns  []*stream
+	order  []*stream
 	queued map[*stream][]*page
-	// ahead are pages that nobody waits for. They are taken when there are no others.
-	ahead  []*page
-	filled chan struct{}
+	// prefetches are served only when nothing else is queued.
+	prefetches []*page
+	ready      chan struct{}
 }
 
-func newPager() *pager {
-	return &pager{queued: make(map[*stream][]*page), filled: make(chan struct{}, 1)}
+func newPageQueue() *pageQueue {
+	return &pageQueue{queued: make(map[*stream][]*page), ready: make(chan struct{}, 1)}
 }
 
-func (g *pager) push(p *page) {
-	g.mu.Lock()
-	if len(g.queued[p.stream]) == 0 {
-		g.turns = append(g.turns, p.stream)
+func (q *pageQueue) push(p *page) {
+	q.mu.Lock()
+	if len(q.queued[p.stream]) == 0 {
+		q.order = append(q.order, p.stream)
 	}
-	g.queued[p.stream] = append(g.queued[p.stream], p)
-	g.mu.Unlock()
-	signal(g.filled)
+	q.queued[p.stream] = append(q.queued[p.stream], p)
+	q.mu.Unlock()
+	signal(q.ready)
 }
 
-// take waits for a page; it returns nil when ctx has ended.
-func (g *pager) take(ctx context.Context) *page {
+// take blocks until a page is queued. It returns nil when ctx ends.
+func (q *pageQueue) take(ctx context.Context) *page {
 	for {
 		if ctx.Err() != nil {
 			return nil
 		}
-		if p := g.poll(); p != nil {
+		if p := q.poll(); p != nil {
 			return p
 		}
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-g.filled:
+		case <-q.ready:
 		}
 	}
 }
 
-func (g *pager) poll() *page {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if len(g.turns) == 0 {
-		return g.pollAheadLocked()
+func (q *pageQueue) poll() *page {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if len(q.order) == 0 {
+		return q.pollPrefetchLocked()
 	}
-	s := g.turns[0]
-	g.turns = g.turns[1:]
-	pages := g.queued[s]
+	s := q.order[0]
+	q.order = q.order[1:]
+	pages := q.queued[s]
 	p := pages[0]
 	if len(pages) == 1 {
-		delete(g.queued, s)
+		delete(q.queued, s)
 	} else {
-		g.queued[s] = pages[1:]
-		g.turns = append(g.turns, s)
+		q.queued[s] = pages[1:]
+		q.order = append(q.order, s)
 	}
-	if len(g.turns)+len(g.ahead) > 0 {
-		// For the other pagers.
-		signal(g.filled)
+	if len(q.order)+len(q.prefetches) > 0 {
+		// Wake another pager.
+		signal(q.ready)
 	}
 	return p
 }
 
-// pageCache bounds the bytes of all pages in use: beyond, the least recently
-// used is evicted, and whoever still needs it reads it again. So a stalled
-// subscription does not keep its page.
+// pageCache limits the total size of pages by LRU eviction. It evicts even pages in use,
+// so a stalled subscription cannot pin memory and instead rereads its page later.
 type pageCache struct {
 	mu    sync.Mutex
 	limit int
@@ -313,16 +309,16 @@ type pageCache struct {
 
 func newPageCache(limit int) *pageCache { return &pageCache{limit: limit, order: list.New()} }
 
-// add takes in a page that was just read; it stays even if it alone is beyond
-// the limit. One that was read ahead is the first to be evicted.
-func (c *pageCache) add(p *page, entries []*entry, ahead bool) {
+// add caches a page. A prefetched page is first in line for eviction. The last remaining
+// page is kept even if it exceeds the limit.
+func (c *pageCache) add(p *page, entries []*entry, prefetched bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, e := range entries {
 		p.bytes += e.bytes() + entryOverhead
 	}
 	c.bytes += p.bytes
-	if ahead {
+	if prefetched {
 		p.element = c.order.PushFront(p)
 	} else {
 		p.element = c.order.PushBack(p)
@@ -332,7 +328,7 @@ func (c *pageCache) add(p *page, entries []*entry, ahead bool) {
 	}
 }
 
-// use returns a page's entries, none if it was evicted.
+// use marks p as recently used and returns its entries, or nil if it was evicted.
 func (c *pageCache) use(p *page) []*entry {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -363,4 +359,86 @@ func (c *pageCache) total() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.bytes
+}
+
+// pageValidity captures the conditions under which a page was read. A prefetched page is
+// used only if they have not changed.
+type pageValidity struct {
+	// The page is stale once the listen session ends, because the next server may have
+	// lost the rows.
+	sessionID    uint64
+	disconnected bool
+	// current is false once the tail's stream epoch has ended and its rows are due for
+	// deletion.
+	current bool
+	// trimmed is true if rows of the page may have been deleted.
+	trimmed bool
+}
+
+func (s *stream) pageValidityLocked(p *page) pageValidity {
+	current := p.tail == s.current
+	return pageValidity{
+		sessionID:    s.hub.sessionID.Load(),
+		disconnected: s.hub.disconnected.Load(),
+		current:      current,
+		trimmed:      current && p.after.Sequence < s.state.Floor,
+	}
+}
+
+// prefetchLocked queues the page after p, whose last position is last, so that the store
+// works while p is being sent. It stays at most one page ahead, and does nothing if the
+// cache is full or a subscription is waiting for another page.
+func (h *Hub) prefetchLocked(p *page, last backlog.Position) {
+	t := p.tail
+	if p.next != nil || last.Sequence >= t.base.Sequence {
+		return
+	}
+	next := t.pages[last.Sequence]
+	if next == nil {
+		if !h.pages.hasCapacity(h.cfg.PageBytes) {
+			return
+		}
+		next = &page{stream: p.stream, tail: t, after: last}
+		if !h.pageQueue.pushPrefetch(next) {
+			return
+		}
+		t.pages[last.Sequence] = next
+	}
+	p.next = next
+	next.prefetchRefs++
+}
+
+// maxQueuedPrefetches caps the prefetch queue. With a store slow enough to fill it,
+// prefetching gains nothing.
+const maxQueuedPrefetches = 16
+
+// pushPrefetch queues p at low priority. It returns false if regular reads are queued or
+// the prefetch queue is full.
+func (q *pageQueue) pushPrefetch(p *page) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if len(q.order) > 0 || len(q.prefetches) >= maxQueuedPrefetches {
+		return false
+	}
+	q.prefetches = append(q.prefetches, p)
+	signal(q.ready)
+	return true
+}
+
+func (q *pageQueue) pollPrefetchLocked() *page {
+	if len(q.prefetches) == 0 {
+		return nil
+	}
+	p := q.prefetches[0]
+	q.prefetches = q.prefetches[1:]
+	if len(q.prefetches) > 0 {
+		signal(q.ready)
+	}
+	return p
+}
+
+func (c *pageCache) hasCapacity(bytes int) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.bytes+bytes <= c.limit
 }

@@ -3,6 +3,7 @@ package hub
 import (
 	"context"
 	"math"
+	"slices"
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -10,104 +11,104 @@ import (
 
 var _ backlog.Sink = (*Hub)(nil)
 
-// hintPause is the least time between two refreshes of everything because of
-// hints: whoever can NOTIFY can cause hints.
-const hintPause = time.Second
+// minResyncDelay rate-limits resyncs, because any database role can trigger one with
+// NOTIFY.
+const minResyncDelay = time.Second
 
-// Listening implements [Sink]. Every resident stream is refreshed.
-func (h *Hub) OnListen(l backlog.ListenSession) {
-	// First: a load that counts under this listening knows of the outage.
+// OnListen implements [backlog.Sink]. It schedules a refresh of every resident stream.
+func (h *Hub) OnListen(session backlog.ListenSession) {
+	// Count the outage first, so that every load in this session sees it.
 	h.outages.Add(1)
-	// Before the streams are gone through: a load that finishes in between either
-	// sees this number and is repeated, or has a tail that is refreshed.
-	h.listened.Store(l.ID)
-	h.origin.Store(l.Origin)
-	h.away.Store(false)
-	h.changeStatus(true)
-	signal(h.relistened)
+	// Store the ID before scheduling refreshes. A concurrent load then either sees the
+	// new ID and retries, or has already created a tail that gets refreshed.
+	h.sessionID.Store(session.ID)
+	h.origin.Store(session.Origin)
+	h.disconnected.Store(false)
+	h.setStatus(true)
+	signal(h.listenSignal)
 }
 
-// Lost implements [Sink]. Subscriptions stay, and what they miss is read when
-// there is a new listening; loads in flight find that theirs is not current.
+// OnDisconnect implements [backlog.Sink]. Subscriptions stay open and catch up from the
+// store in the next listen session.
 func (h *Hub) OnDisconnect(error) {
-	h.changeStatus(false)
-	// First: whoever begins to wait for announcements from now on finds out, and
-	// those who do already are found.
-	h.away.Store(true)
-	signal(h.lost)
+	h.setStatus(false)
+	// Set the flag first. It prevents new deferred placements, and the scheduler then
+	// requeues the existing ones.
+	h.disconnected.Store(true)
+	signal(h.disconnectSignal)
 }
 
-// Hears implements [Sink]. A stream is heard before it is read for its first
-// subscription: what is announced of it before that was committed before.
+// IsResident implements [backlog.Sink]. A stream becomes resident before its first load,
+// so that load sees any commit whose announcement the bus skipped.
 func (h *Hub) IsResident(stream backlog.StreamName) bool { return h.resident(stream) != nil }
 
-// Announce implements [Sink].
+// Announce implements [backlog.Sink].
 func (h *Hub) Announce(announcements []backlog.Announcement) {
-	at := moment{origin: h.origin.Load(), outages: h.outages.Load()}
+	at := arrival{origin: h.origin.Load(), outages: h.outages.Load()}
 	for i := range announcements {
 		a := &announcements[i]
 		if s := h.resident(a.Stream); s != nil {
 			s.announce(a, at, &h.sinkHooks)
 		}
 	}
-	// Once for all: a subscription finds all new frames at once.
+	// Wake after the whole batch, so that subscriptions get its frames in one delivery.
 	h.sinkHooks.call()
 }
 
-// Hint implements [Sink].
+// Resync implements [backlog.Sink]. It schedules a refresh of every resident stream, at
+// most once per second.
 func (h *Hub) Resync() {
-	h.counts.hints.Add(1)
-	signal(h.hinted)
+	h.counters.resyncs.Add(1)
+	signal(h.resyncSignal)
 }
 
-// Missed implements [Sink].
+// OnMissed implements [backlog.Sink].
 func (h *Hub) OnMissed() {
-	// Before the refreshes, which then know of it.
+	// Count the outage first, so that the refreshes see it.
 	h.outages.Add(1)
 	h.Resync()
 }
 
-// runScheduler queues refreshes of all streams after a new listening and after
-// a hint, and has every stream checked once in the re-read interval. It also has
-// changes of the status told.
+// runScheduler handles work that spans streams: refreshes after a reconnect or resync,
+// status wake-ups, expired grace periods and periodic checks.
 func (h *Hub) runScheduler(ctx context.Context) error {
-	reread := reread{interval: h.cfg.ResyncInterval, chunk: h.cfg.RoundStreams}
-	timer := time.NewTimer(reread.interval)
+	schedule := checkSchedule{interval: h.cfg.ResyncInterval, chunk: h.cfg.RoundStreams}
+	timer := time.NewTimer(schedule.interval)
 	defer timer.Stop()
-	hinted := h.hinted
-	var pauseOver, look <-chan time.Time
+	resync := h.resyncSignal
+	var resyncAllowed, graceCheck <-chan time.Time
 	var watched []*stream
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-h.relistened:
+		case <-h.listenSignal:
 			h.refreshAll()
-		case <-hinted:
+		case <-resync:
 			h.refreshAll()
-			hinted, pauseOver = nil, time.After(hintPause)
-		case <-pauseOver:
-			hinted, pauseOver = h.hinted, nil
-		case <-h.statusChanged:
+			resync, resyncAllowed = nil, time.After(minResyncDelay)
+		case <-resyncAllowed:
+			resync, resyncAllowed = h.resyncSignal, nil
+		case <-h.statusSignal:
 			h.wakeAll()
-		case <-h.lost:
+		case <-h.disconnectSignal:
 			for _, s := range h.residents() {
-				s.giveUpPlacements()
+				s.requeueDeferred()
 			}
-		case <-h.watched.filled:
+		case <-h.watched.ready:
 			watched = append(watched, h.watched.poll(math.MaxInt)...)
-			if look == nil {
-				look = time.After(leftOutStep)
+			if graceCheck == nil {
+				graceCheck = time.After(graceTick)
 			}
-		case <-look:
+		case <-graceCheck:
 			var overdue []*stream
-			look = nil
-			if overdue, watched = overdueOf(watched); len(watched) > 0 {
-				look = time.After(leftOutStep)
+			graceCheck = nil
+			if overdue, watched = partitionWatched(watched); len(watched) > 0 {
+				graceCheck = time.After(graceTick)
 			}
 			h.queueRefreshes(overdue)
 		case <-timer.C:
-			streams, next := reread.next(h.residents)
+			streams, next := schedule.next(h.residents)
 			h.check(streams)
 			timer.Reset(next)
 		}
@@ -116,14 +117,63 @@ func (h *Hub) runScheduler(ctx context.Context) error {
 
 func (h *Hub) refreshAll() { h.queueRefreshes(h.residents()) }
 
-// queueRefreshes queues refreshes of streams together, so that they share
-// rounds.
+// queueRefreshes queues streams in one step, so that they share rounds.
 func (h *Hub) queueRefreshes(streams []*stream) {
 	var queued []*stream
 	for _, s := range streams {
-		if s.wantRefresh() {
+		if s.forceRefresh() {
 			queued = append(queued, s)
 		}
 	}
 	h.refreshes.push(queued...)
+}
+
+// setStatus records a status change. Only the bus's goroutine calls it.
+func (h *Hub) setStatus(listening bool) {
+	if n := h.statusVersion.Load(); h.cfg.StatusNotices && (n%2 == 0) != listening {
+		h.statusVersion.Store(n + 1)
+		signal(h.statusSignal)
+	}
+}
+
+// initialStatusVersion returns the latest connected status version. A new subscription
+// starts from it, so it gets a Status if the bus disconnected after its load.
+func (h *Hub) initialStatusVersion() uint32 { return h.statusVersion.Load() &^ 1 }
+
+// wakeAll wakes every waiting subscription to deliver a status change.
+func (h *Hub) wakeAll() {
+	var hooks wakeHooks
+	for _, s := range h.residents() {
+		s.wakeAll(&hooks)
+		hooks.call()
+	}
+}
+
+func (s *stream) wakeAll(hooks *wakeHooks) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, t := range append(slices.Clone(s.former), s.current) {
+		if t == nil {
+			continue
+		}
+		t.parked.wake(hooks)
+		t.wakePausedLocked(hooks)
+		for _, p := range t.pages {
+			p.waiters.wake(hooks)
+		}
+	}
+	for _, p := range s.pending {
+		p.wakeRunning(hooks)
+	}
+	for _, p := range s.deferred {
+		p.wakeRunning(hooks)
+	}
+}
+
+// wakeRunning wakes the subscription if it is being repositioned. A new one must receive
+// Subscribed first.
+func (p *pendingStart) wakeRunning(hooks *wakeHooks) {
+	if !p.isNew {
+		hooks.add(p.sub)
+	}
 }

@@ -1,13 +1,20 @@
 package hub
 
-import "github.com/fanfare-io/fanfare/backlog"
+import (
+	"errors"
+	"slices"
+	"sort"
+	"time"
 
-// Start says where a subscription begins. The zero value is [Oldest].
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// Start selects where a subscription begins. The zero value is [Oldest].
 type Start struct {
 	kind startKind
-	// position is that of startAfter.
+	// position is set for startAfter.
 	position backlog.Position
-	// number is how many frames (startLast) or a sequence (startBehind).
+	// number is a frame count for startLast and a sequence for startAfterSequence.
 	number uint64
 }
 
@@ -18,22 +25,22 @@ const (
 	startLive
 	startAfter
 	startLast
-	// startBehind is a startLast whose sequence is known and whose epoch a
-	// second load looks up.
-	startBehind
+	// startAfterSequence is a startLast whose sequence is known but whose epoch needs a
+	// second load.
+	startAfterSequence
 )
 
-// Oldest starts with everything that the backlog may replay.
+// Oldest starts with the oldest frame in the backlog.
 func Oldest() Start { return Start{kind: startOldest} }
 
-// Live starts with what commits from now on.
+// Live starts with the next frame to be committed.
 func Live() Start { return Start{kind: startLive} }
 
 // After starts with the frame after p, or with a Gap if that is not possible.
 func After(p backlog.Position) Start { return Start{kind: startAfter, position: p} }
 
-// Last starts with the newest n frames, or with as many of them as the backlog
-// may replay. Last(0) is Live.
+// Last starts with the newest n frames, or the entire backlog if it is shorter. Last(0)
+// is [Live].
 func Last(n uint64) Start {
 	if n == 0 {
 		return Live()
@@ -41,18 +48,380 @@ func Last(n uint64) Start {
 	return Start{kind: startLast, number: n}
 }
 
-// behind starts after a sequence of the current numbering, or with the oldest
-// frame if that row is gone.
-func behind(sequence uint64) Start { return Start{kind: startBehind, number: sequence} }
+// afterSequence starts after a sequence in the current stream epoch, or with the oldest
+// frame if that row was trimmed.
+func afterSequence(sequence uint64) Start { return Start{kind: startAfterSequence, number: sequence} }
 
-// verify returns the sequence whose position a load must look up for s.
-func (s Start) verify() (uint64, bool) {
+// sequenceToVerify returns the sequence whose position a load must look up, if any.
+func (s Start) sequenceToVerify() (uint64, bool) {
 	switch s.kind {
 	case startAfter:
 		return s.position.Sequence, true
-	case startBehind:
+	case startAfterSequence:
 		return s.number, true
 	default:
 		return 0, false
 	}
+}
+
+// StartResult is the result of [ResolveStart].
+type StartResult struct {
+	// After is the position after which delivery begins.
+	After backlog.Position
+	// Gap is set if delivery cannot begin at the requested position.
+	Gap *Gap
+	// Resumed is true if the start was a position and delivery continues from it.
+	Resumed bool
+	// Waits is true if delivery begins with the next stream epoch, because the stream
+	// does not exist, or is closed and the start is not in the closed epoch. After is
+	// then zero.
+	Waits bool
+	// Unverified, if nonzero, is a sequence whose position the load did not include.
+	// Load again with it in LoadRequest.Verify. This happens only for [Last].
+	Unverified uint64
+}
+
+// ResolveStart decides where delivery begins. The load must have verified the start's
+// position, and a result with a Gap is valid only if the load started after the
+// subscriber's request.
+//
+// A position is valid if the row at its sequence has the same epoch. A position's epoch
+// does not reveal its stream epoch, so without such a row the Gap's reason is a best
+// guess: GapAhead above the head and GapTrimmed below the backlog. If the stream was
+// ever closed and the epoch matches neither the head nor the base, it is
+// GapEpochChanged.
+func ResolveStart(start Start, loaded backlog.Loaded) StartResult {
+	if start.kind == startAfter {
+		return resolvePosition(start.position, loaded)
+	}
+	state := loaded.State
+	if !state.Exists || state.Closed {
+		return StartResult{Waits: true}
+	}
+	switch start.kind {
+	case startLive:
+		return StartResult{After: state.Head}
+	case startLast:
+		return resolveLast(start.number, loaded)
+	case startAfterSequence:
+		if p := positionIn(loaded, start.number); p.Epoch != 0 && p.Sequence > state.Base.Sequence {
+			return StartResult{After: p}
+		}
+		return StartResult{After: state.Base}
+	default:
+		return StartResult{After: state.Base}
+	}
+}
+
+func resolveLast(n uint64, loaded backlog.Loaded) StartResult {
+	state := loaded.State
+	sequence := saturatingSub(state.Head.Sequence, n)
+	if sequence <= state.Base.Sequence {
+		return StartResult{After: state.Base}
+	}
+	if p := positionIn(loaded, sequence); p.Epoch != 0 {
+		return StartResult{After: p}
+	}
+	return StartResult{Unverified: sequence}
+}
+
+func resolvePosition(p backlog.Position, loaded backlog.Loaded) StartResult {
+	state := loaded.State
+	if p.IsZero() {
+		return resolveZeroPosition(state)
+	}
+	if reason, ok := gapReasonFor(p, loaded); ok {
+		return gapResult(reason, p, state, !state.Exists)
+	}
+	return StartResult{After: p, Resumed: true}
+}
+
+// resolveZeroPosition resolves 0-0, which is valid only in a stream that was never
+// closed.
+func resolveZeroPosition(state backlog.StreamState) StartResult {
+	switch {
+	case !state.Exists:
+		return StartResult{Waits: true, Resumed: true}
+	case state.EverClosed || state.Closed:
+		return gapResult(GapEpochChanged, backlog.Position{}, state, state.Closed)
+	case state.Base.Sequence > 0:
+		return gapResult(GapTrimmed, backlog.Position{}, state, false)
+	default:
+		return StartResult{After: state.Base, Resumed: true}
+	}
+}
+
+// gapReasonFor reports whether resuming after p requires a Gap, and why.
+func gapReasonFor(p backlog.Position, loaded backlog.Loaded) (GapReason, bool) {
+	state := loaded.State
+	// In a stream that was closed before, an unknown epoch is probably an earlier one.
+	unknownEpoch := state.EverClosed && p.Epoch != state.Head.Epoch && p.Epoch != state.Base.Epoch
+	below := p.Sequence < state.Base.Sequence
+	at := positionIn(loaded, p.Sequence)
+	switch {
+	case p.Sequence > state.Head.Sequence && unknownEpoch:
+		return GapEpochChanged, true
+	case p.Sequence > state.Head.Sequence:
+		return GapAhead, true
+	case at.Epoch == 0 && below && !unknownEpoch:
+		return GapTrimmed, true
+	case at.Epoch == 0 || at.Epoch != p.Epoch:
+		return GapEpochChanged, true
+	case below:
+		return GapTrimmed, true
+	default:
+		return 0, false
+	}
+}
+
+// gapResult continues at the start of the backlog or, if waits is true, with the next
+// stream epoch.
+func gapResult(reason GapReason, requested backlog.Position, state backlog.StreamState, waits bool) StartResult {
+	v := StartResult{Waits: waits}
+	if !waits {
+		v.After = state.Base
+	}
+	v.Gap = &Gap{
+		Reason:      reason,
+		Requested:   requested,
+		Oldest:      oldestReplayable(state, waits),
+		Head:        state.Head,
+		ResumeAfter: v.After,
+	}
+	return v
+}
+
+// oldestReplayable returns the oldest sequence that a subscription may replay. One that
+// waits for the next stream epoch replays nothing.
+func oldestReplayable(state backlog.StreamState, waits bool) uint64 {
+	if waits {
+		return state.Head.Sequence + 1
+	}
+	return state.Base.Sequence + 1
+}
+
+// positionIn looks up a sequence in a load. The result's epoch is 0 if the load does not
+// include it.
+func positionIn(loaded backlog.Loaded, sequence uint64) backlog.Position {
+	for _, p := range [...]backlog.Position{loaded.State.Head, loaded.State.Base, loaded.Before} {
+		if p.Sequence == sequence && p.Epoch != 0 {
+			return p
+		}
+	}
+	first := loaded.Before.Sequence + 1
+	if n := uint64(len(loaded.Frames)); sequence >= first && sequence-first < n {
+		return loaded.Frames[sequence-first].Position
+	}
+	v := loaded.Verified
+	// Verified is in request order. The hub sorts its requests, but other callers of
+	// ResolveStart may not.
+	if i := sort.Search(len(v), func(i int) bool { return v[i].Sequence >= sequence }); i < len(v) && v[i].Sequence == sequence {
+		return v[i]
+	}
+	for _, p := range v {
+		if p.Sequence == sequence {
+			return p
+		}
+	}
+	return backlog.Position{Sequence: sequence}
+}
+
+// saturatingSub returns a-b, or 0 if b > a.
+func saturatingSub(a, b uint64) uint64 {
+	if b >= a {
+		return 0
+	}
+	return a - b
+}
+
+// pendingStart is a subscription that is waiting for a load to resolve its start.
+type pendingStart struct {
+	start Start
+	sub   *Subscription
+	// isNew is false for a running subscription that is being repositioned after a page
+	// read failed.
+	isNew bool
+	// deadline is when a new subscription stops retrying ErrOriginMismatch.
+	deadline time.Time
+}
+
+// placement is a resolved start: a position in a tail and the notices to deliver there.
+type placement struct {
+	tail       *tail
+	after      backlog.Position
+	gap        *Gap
+	subscribed Subscribed
+}
+
+// resolveFromTailLocked resolves start without reading the store, and so never yields a
+// Gap. It returns false if the tail was not verified in this listen session, is known to
+// be stale, or does not contain the start.
+func (s *stream) resolveFromTailLocked(start Start, sessionID uint64) (target placement, ok bool) {
+	t := s.current
+	if t == nil || s.verifiedSession != sessionID || !s.held.isEmpty() {
+		return placement{}, false
+	}
+	if t.streamEpoch == 0 {
+		return s.resolveWhileWaitingLocked(start)
+	}
+	replayBase := t.replayBase(s.state.Backlog, s.notBeforeLocked())
+	after, ok := t.resolve(start, replayBase)
+	if !ok {
+		return placement{}, false
+	}
+	return newPlacement(t, after, start, t.head, replayBase+1), true
+}
+
+func (s *stream) resolveWhileWaitingLocked(start Start) (placement, bool) {
+	t := s.current
+	switch {
+	case start.kind == startAfterSequence:
+		return placement{}, false
+	case start.kind != startAfter:
+		return newPlacement(t, backlog.Position{}, start, s.state.Head, s.state.Head.Sequence+1), true
+	case start.position.IsZero() && !s.state.Exists:
+		return newPlacement(t, backlog.Position{}, start, s.state.Head, 1), true
+	case s.closed == nil:
+		return placement{}, false
+	}
+	replayBase := s.closed.replayBase(s.state.Backlog, s.notBeforeLocked())
+	after, ok := s.closed.resolve(start, replayBase)
+	if !ok {
+		return placement{}, false
+	}
+	return newPlacement(s.closed, after, start, s.closed.head, replayBase+1), true
+}
+
+// resolve returns the position after which delivery begins, if it is in the window. Only
+// frames after the sequence replayBase may be replayed.
+func (t *tail) resolve(start Start, replayBase uint64) (backlog.Position, bool) {
+	switch start.kind {
+	case startLive:
+		return t.head, true
+	case startLast:
+		return t.at(max(replayBase, saturatingSub(t.head.Sequence, start.number)))
+	case startAfter:
+		p, ok := t.at(start.position.Sequence)
+		return p, ok && p == start.position && p.Sequence >= replayBase
+	case startAfterSequence:
+		return t.at(max(replayBase, start.number))
+	default:
+		return t.at(replayBase)
+	}
+}
+
+func newPlacement(t *tail, after backlog.Position, start Start, head backlog.Position, oldest uint64) placement {
+	return placement{tail: t, after: after, subscribed: Subscribed{
+		Head:        head,
+		Oldest:      oldest,
+		ResumeAfter: after,
+		Resumed:     start.kind == startAfter,
+	}}
+}
+
+// placementForLocked converts the result for an applied load into a placement.
+func (s *stream) placementForLocked(res StartResult, state backlog.StreamState) placement {
+	target := placement{tail: s.current, after: res.After, gap: res.Gap}
+	if state.Closed && !res.Waits && s.closed != nil {
+		target.tail = s.closed
+	}
+	target.subscribed = Subscribed{
+		Head:        state.Head,
+		Oldest:      oldestReplayable(state, res.Waits),
+		ResumeAfter: res.After,
+		Resumed:     res.Resumed,
+	}
+	if res.Gap != nil {
+		target.subscribed.ResumeAfter = res.Gap.Requested
+	}
+	return target
+}
+
+// resolveBatchLocked places the subscriptions that a load was made for. If part of the
+// load was withheld, placement is deferred until the tail catches up. Without a listen
+// session that cannot happen, so the subscriptions wait for another load.
+func (s *stream) resolveBatchLocked(batch []*pendingStart, l backlog.Loaded, sessionID uint64, hooks *wakeHooks) {
+	withheld := s.isBehindLocked(l)
+	canDefer := withheld && !s.hub.disconnected.Load()
+	for _, p := range batch {
+		res := ResolveStart(p.start, l)
+		if res.Unverified != 0 {
+			p.start = afterSequence(res.Unverified)
+			s.pending = append(s.pending, p)
+			continue
+		}
+		switch {
+		case canDefer:
+			s.deferred = append(s.deferred, deferredPlacement{p, res, l.State, s.current, sessionID})
+		case withheld:
+			s.pending = append(s.pending, p)
+		default:
+			p.placeLocked(s.placementForLocked(res, l.State), hooks)
+		}
+	}
+}
+
+// resolvePendingLocked places the pending subscriptions that the tail can serve and
+// queues a load for the rest.
+func (s *stream) resolvePendingLocked(sessionID uint64, hooks *wakeHooks) {
+	waiting := s.pending[:0]
+	for _, p := range s.pending {
+		if p.sub.closed {
+			continue
+		}
+		if target, ok := s.resolveFromTailLocked(p.start, sessionID); ok {
+			p.placeLocked(target, hooks)
+			continue
+		}
+		waiting = append(waiting, p)
+	}
+	clear(s.pending[len(waiting):])
+	s.pending = waiting
+	if len(waiting) > 0 {
+		s.queueLoadLocked()
+	}
+}
+
+// prunePendingLocked records that a pending subscription was closed and periodically
+// removes the closed ones. Otherwise a client that subscribes and cancels in a loop
+// could grow the list without bound while the store is slow.
+func (s *stream) prunePendingLocked() {
+	const minBatch = 64
+	if s.abandoned++; s.abandoned < max(minBatch, len(s.pending)/2) {
+		return
+	}
+	s.abandoned = 0
+	s.pending = slices.DeleteFunc(s.pending, func(p *pendingStart) bool { return p.sub.closed })
+}
+
+// placeLocked positions the subscription and wakes it.
+func (p *pendingStart) placeLocked(target placement, hooks *wakeHooks) {
+	if p.sub.closed {
+		return
+	}
+	p.sub.placeLocked(target, p.isNew)
+	hooks.add(p.sub)
+}
+
+// failLocked ends the new subscriptions of a failed load, and reports whether any
+// subscription is left to retry. Running subscriptions always retry. New ones retry
+// ErrOriginMismatch until their deadline, since it clears once the store has
+// reconnected.
+func (s *stream) failLocked(batch []*pendingStart, err error, hooks *wakeHooks) (waiting bool) {
+	now := time.Now()
+	for _, p := range batch {
+		switch {
+		case p.sub.closed:
+		case !p.isNew, errors.Is(err, backlog.ErrOriginMismatch) && now.Before(p.deadline):
+			s.pending = append(s.pending, p)
+		default:
+			p.sub.err = err
+			hooks.add(p.sub)
+		}
+	}
+	if len(s.pending) > 0 {
+		s.queueLoadLocked()
+		return true
+	}
+	return false
 }

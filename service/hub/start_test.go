@@ -1,10 +1,10 @@
 package hub
 
 import (
-	"context"
-	"errors"
-	"slices"
+	"fmt"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -12,18 +12,154 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-var orders = backlog.StreamName{Channel: "orders", Scope: "1"}
+const (
+	sampleEpoch = 7 << 32
+	firstOrigin = 1
+	laterOrigin = 2
+)
 
-func expect(t *testing.T, got, want []string) {
-	t.Helper()
-	if !slices.Equal(got, want) {
-		t.Fatalf("got %d frames %.200v, want %d %.200v", len(got), got, len(want), want)
+func pos(origin, sequence uint64) backlog.Position {
+	return backlog.Position{Epoch: sampleEpoch ^ origin, Sequence: sequence}
+}
+
+// sampleLoad describes a stream of 20 frames whose origin changes after frame 10. Frames
+// 1 to 3 are deleted, and the backlog starts at frame 6.
+func sampleLoad(change func(*backlog.StreamState), verify ...uint64) backlog.Loaded {
+	l := backlog.Loaded{State: backlog.StreamState{
+		Exists: true, StreamEpoch: sampleEpoch, Head: pos(laterOrigin, 20), Base: pos(firstOrigin, 5), Floor: 3, Backlog: 15,
+	}}
+	if change != nil {
+		change(&l.State)
+	}
+	l.Before = l.State.Head
+	for _, sequence := range verify {
+		p := backlog.Position{Sequence: sequence}
+		switch {
+		case sequence >= 3 && sequence <= 10:
+			p = pos(firstOrigin, sequence)
+		case sequence > 10 && sequence <= 20:
+			p = pos(laterOrigin, sequence)
+		}
+		l.Verified = append(l.Verified, p)
+	}
+	return l
+}
+
+func TestResolveStart(t *testing.T) {
+	closed := func(s *backlog.StreamState) { s.Closed, s.EverClosed = true, true }
+	reopened := func(s *backlog.StreamState) { s.EverClosed = true }
+	missing := func(s *backlog.StreamState) { *s = backlog.StreamState{} }
+	untrimmed := func(s *backlog.StreamState) { s.Base, s.Floor = pos(firstOrigin, 0), 0 }
+	none := func(s *backlog.StreamState) { s.Base = s.Head }
+	other := func(sequence uint64) backlog.Position { return backlog.Position{Epoch: 99, Sequence: sequence} }
+	zero := backlog.Position{}
+
+	tests := []struct {
+		name       string
+		state      func(*backlog.StreamState)
+		start      Start
+		after      backlog.Position
+		gap        GapReason
+		resume     bool
+		waits      bool
+		unverified uint64
+	}{
+		{name: "oldest", start: Oldest(), after: pos(firstOrigin, 5)},
+		{name: "zero start is oldest", start: Start{}, after: pos(firstOrigin, 5)},
+		{name: "oldest, nothing to replay", state: none, start: Oldest(), after: pos(laterOrigin, 20)},
+		{name: "oldest, missing", state: missing, start: Oldest(), waits: true},
+		{name: "oldest, closed", state: closed, start: Oldest(), waits: true},
+		{name: "live", start: Live(), after: pos(laterOrigin, 20)},
+		{name: "live, missing", state: missing, start: Live(), waits: true},
+		{name: "last 0 is live", start: Last(0), after: pos(laterOrigin, 20)},
+		{name: "last, not in the load", start: Last(4), unverified: 16},
+		{name: "last, more than may be replayed", start: Last(100), after: pos(firstOrigin, 5)},
+		{name: "last, exactly what may be replayed", start: Last(15), after: pos(firstOrigin, 5)},
+		{name: "last, closed", state: closed, start: Last(3), waits: true},
+		{name: "after sequence, verified", start: afterSequence(16), after: pos(laterOrigin, 16)},
+		{name: "after sequence, trimmed", start: afterSequence(2), after: pos(firstOrigin, 5)},
+		{name: "head", start: After(pos(laterOrigin, 20)), after: pos(laterOrigin, 20), resume: true},
+		{name: "inside, older origin", start: After(pos(firstOrigin, 10)), after: pos(firstOrigin, 10), resume: true},
+		{name: "inside, wrong origin", start: After(pos(laterOrigin, 10)), gap: GapEpochChanged},
+		{name: "base", start: After(pos(firstOrigin, 5)), after: pos(firstOrigin, 5), resume: true},
+		{name: "below base, row still there", start: After(pos(firstOrigin, 4)), gap: GapTrimmed},
+		{name: "below base, wrong epoch", start: After(pos(laterOrigin, 4)), gap: GapEpochChanged},
+		{name: "row gone", start: After(pos(firstOrigin, 1)), gap: GapTrimmed},
+		{name: "zero sequence of an epoch, trimmed", start: After(pos(firstOrigin, 0)), gap: GapTrimmed},
+		{name: "zero sequence of an epoch", state: untrimmed, start: After(pos(firstOrigin, 0)), after: pos(firstOrigin, 0), resume: true},
+		{name: "zero sequence of another epoch", state: untrimmed, start: After(other(0)), gap: GapEpochChanged},
+		{name: "ahead", start: After(pos(laterOrigin, 21)), gap: GapAhead},
+		{name: "ahead, unknown epoch", start: After(other(21)), gap: GapAhead},
+		{name: "largest position", start: After(backlog.Position{Epoch: backlog.MaxPositionValue, Sequence: backlog.MaxPositionValue}), gap: GapAhead},
+		{name: "0-0, trimmed", start: After(zero), gap: GapTrimmed},
+		{name: "0-0, untrimmed", state: untrimmed, start: After(zero), after: pos(firstOrigin, 0), resume: true},
+		{name: "0-0, missing", state: missing, start: After(zero), waits: true, resume: true},
+		{name: "0-0, reopened", state: reopened, start: After(zero), gap: GapEpochChanged},
+		{name: "0-0, closed", state: closed, start: After(zero), gap: GapEpochChanged, waits: true},
+		{name: "missing", state: missing, start: After(other(4)), gap: GapAhead, waits: true},
+		{name: "missing, zero sequence", state: missing, start: After(other(0)), gap: GapEpochChanged, waits: true},
+		{name: "closed, inside", state: closed, start: After(pos(laterOrigin, 18)), after: pos(laterOrigin, 18), resume: true},
+		{name: "closed, head", state: closed, start: After(pos(laterOrigin, 20)), after: pos(laterOrigin, 20), resume: true},
+		{name: "closed, below base", state: closed, start: After(pos(firstOrigin, 4)), gap: GapTrimmed},
+		{name: "closed, other stream epoch", state: closed, start: After(other(8)), gap: GapEpochChanged},
+		{name: "reopened, other stream epoch", state: reopened, start: After(other(8)), gap: GapEpochChanged},
+		{name: "reopened, other stream epoch above the head", state: reopened, start: After(other(30)), gap: GapEpochChanged},
+		{name: "reopened, other stream epoch below the floor", state: reopened, start: After(other(1)), gap: GapEpochChanged},
+		{name: "reopened, same stream epoch above the head", state: reopened, start: After(pos(laterOrigin, 30)), gap: GapAhead},
+		{name: "reopened, same stream epoch below the floor", state: reopened, start: After(pos(firstOrigin, 1)), gap: GapTrimmed},
+	}
+	for _, tt := range tests {
+		t.Run(tt.name, func(t *testing.T) {
+			var verify []uint64
+			if sequence, ok := tt.start.sequenceToVerify(); ok {
+				verify = append(verify, sequence)
+			}
+			l := sampleLoad(tt.state, verify...)
+			if !l.State.Exists {
+				l.Verified = nil
+			}
+			v := ResolveStart(tt.start, l)
+			after := tt.after
+			if tt.gap != 0 && !tt.waits {
+				after = l.State.Base
+			}
+			require.Equal(t, after, v.After)
+			require.Equal(t, tt.resume, v.Resumed)
+			require.Equal(t, tt.waits, v.Waits)
+			require.Equal(t, tt.unverified, v.Unverified)
+			checkGap(t, v, tt.gap, tt.start, l.State)
+		})
 	}
 }
 
-// Every start, on a stream that is not resident and on one that is, begins at
-// the same place.
-func TestStarts(t *testing.T) {
+func checkGap(t *testing.T, v StartResult, reason GapReason, start Start, state backlog.StreamState) {
+	t.Helper()
+	if reason == 0 {
+		require.Nil(t, v.Gap)
+		return
+	}
+	require.NotNil(t, v.Gap)
+	want := Gap{Reason: reason, Requested: start.position, Oldest: state.Base.Sequence + 1, Head: state.Head, ResumeAfter: v.After}
+	if v.Waits {
+		want.Oldest = state.Head.Sequence + 1
+	}
+	require.Equal(t, want, *v.Gap)
+}
+
+func TestResolveStart_LastUsesLoadedFrames(t *testing.T) {
+	l := sampleLoad(nil)
+	l.Before = pos(laterOrigin, 16)
+	for sequence := uint64(17); sequence <= 20; sequence++ {
+		l.Frames = append(l.Frames, backlog.Frame{Position: pos(laterOrigin, sequence)})
+	}
+	for n, want := range map[uint64]uint64{1: 19, 3: 17, 4: 16} {
+		v := ResolveStart(Last(n), l)
+		require.Equal(t, pos(laterOrigin, want), v.After)
+		require.Zero(t, v.Unverified)
+	}
+}
+
+func TestStart_AllKinds(t *testing.T) {
 	for _, resident := range []bool{false, true} {
 		for _, tt := range []struct {
 			name  string
@@ -33,50 +169,48 @@ func TestStarts(t *testing.T) {
 			{"oldest", func(backlog.Position) Start { return Oldest() }, 20},
 			{"live", func(backlog.Position) Start { return Live() }, 100},
 			{"last 7", func(backlog.Position) Start { return Last(7) }, 93},
-			{"last of more than may be replayed", func(backlog.Position) Start { return Last(90) }, 20},
+			{"last, more than the backlog", func(backlog.Position) Start { return Last(90) }, 20},
 			{"last 0", func(backlog.Position) Start { return Last(0) }, 100},
 			{"position", func(h backlog.Position) Start { return After(backlog.Position{Epoch: h.Epoch, Sequence: 50}) }, 50},
 			{"base", func(h backlog.Position) Start { return After(backlog.Position{Epoch: h.Epoch, Sequence: 20}) }, 20},
 			{"head", func(h backlog.Position) Start { return After(h) }, 100},
 		} {
-			t.Run(tt.name, func(t *testing.T) {
-				bubble(t, Config{}, func(t *testing.T, r *rig) {
-					r.store.backlog = 80
-					r.publishMany(orders, 0, 100)
+			t.Run(fmt.Sprintf("%s/resident=%t", tt.name, resident), func(t *testing.T) {
+				withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+					fx.store.backlog = 80
+					fx.publishMany(orders, 0, 100)
 					if resident {
-						r.subscribe(orders, Oldest()).caughtUp()
+						fx.subscribe(orders, Oldest()).expectCaughtUp()
 					}
-					loads, _ := r.store.reads()
-					s := r.subscribe(orders, tt.start(r.store.head(orders)))
-					if again, _ := r.store.reads(); resident && again != loads {
-						t.Errorf("a start inside the tail was answered with a query")
+					loads := fx.store.loadCount()
+					s := fx.subscribe(orders, tt.start(fx.store.head(orders)))
+					if resident {
+						require.Equal(t, loads, fx.store.loadCount(), "the tail must serve the start")
 					}
 					got := s.subscribed
-					if got.Head != r.store.head(orders) || got.Oldest != 21 || got.ResumeAfter.Sequence != uint64(tt.first) {
-						t.Errorf("Subscribed %+v", got)
-					}
-					s.caughtUp()
-					expect(t, s.payloads, numbers(tt.first, 100-tt.first))
-					r.publishMany(orders, 100, 3)
-					expect(t, s.frames(103-tt.first), numbers(tt.first, 103-tt.first))
-					s.silent()
+					require.Equal(t, fx.store.head(orders), got.Head)
+					require.Equal(t, uint64(21), got.Oldest)
+					require.Equal(t, uint64(tt.first), got.ResumeAfter.Sequence)
+					s.expectCaughtUp()
+					expectPayloads(t, s.durable, numbers(tt.first, 100-tt.first))
+					fx.publishMany(orders, 100, 3)
+					expectPayloads(t, s.readFrames(103-tt.first), numbers(tt.first, 103-tt.first))
+					s.expectIdle()
 				})
 			})
 		}
 	}
 }
 
-// S15: a position that was never given out is answered with a gap, not with
-// silence, and the stream goes on.
-func TestPositionsThatCannotBeResumed(t *testing.T) {
+func TestStart_InvalidPositionYieldsGap(t *testing.T) {
 	for _, resident := range []bool{false, true} {
-		bubble(t, Config{}, func(t *testing.T, r *rig) {
-			r.publishMany(orders, 0, 30)
-			r.store.trim(orders, 20)
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			fx.publishMany(orders, 0, 30)
+			fx.store.trim(orders, 20)
 			if resident {
-				r.subscribe(orders, Oldest()).caughtUp()
+				fx.subscribe(orders, Oldest()).expectCaughtUp()
 			}
-			head := r.store.head(orders)
+			head := fx.store.head(orders)
 			for _, tt := range []struct {
 				p      backlog.Position
 				reason GapReason
@@ -86,187 +220,287 @@ func TestPositionsThatCannotBeResumed(t *testing.T) {
 				{backlog.Position{Epoch: head.Epoch, Sequence: 9}, GapTrimmed},
 				{backlog.Position{}, GapTrimmed},
 			} {
-				s := r.subscribe(orders, After(tt.p))
-				if got := s.subscribed; got.Resumed || got.ResumeAfter != tt.p || s.sub.Position() != tt.p {
-					t.Errorf("Subscribed %+v", got)
-				}
-				g := s.gap(tt.reason)
+				s := fx.subscribe(orders, After(tt.p))
+				got := s.subscribed
+				require.False(t, got.Resumed)
+				require.Equal(t, tt.p, got.ResumeAfter)
+				require.Equal(t, tt.p, s.sub.Position())
+				g := s.expectGap(tt.reason)
 				want := Gap{Reason: tt.reason, Requested: tt.p, Oldest: 11, Head: head, ResumeAfter: backlog.Position{Epoch: head.Epoch, Sequence: 10}}
-				if g != want {
-					t.Errorf("gap %+v, want %+v", g, want)
-				}
-				s.caughtUp()
-				expect(t, s.payloads, numbers(10, 20))
+				require.Equal(t, want, g)
+				s.expectCaughtUp()
+				expectPayloads(t, s.durable, numbers(10, 20))
 			}
 		})
 	}
 }
 
-func TestRetentionAgeBoundsNewSubscriptionsOnly(t *testing.T) {
-	bubble(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
-		r.store.age = time.Minute
-		r.publishMany(orders, 0, 10)
-		slow := r.subscribe(orders, Oldest())
-		advance(t, 45*time.Second)
-		r.publishMany(orders, 10, 5)
-		advance(t, 30*time.Second)
-		// From the tail, without a query.
-		s := r.subscribe(orders, Oldest())
-		s.caughtUp()
-		expect(t, s.payloads, numbers(10, 5))
-		late := r.subscribe(orders, After(slow.position))
-		late.gap(GapTrimmed)
-		expect(t, slow.frames(15), numbers(0, 15))
-		advance(t, time.Minute)
-		r.subscribe(orders, Oldest()).caughtUp()
-	})
-}
-
-// What is too old is the store's word, and goes on with the time that passes: a
-// step of its clock makes nothing older.
-func TestAgesOutliveAStepOfTheClock(t *testing.T) {
-	bubble(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, r *rig) {
-		r.store.age, r.store.clockAhead = time.Minute, -3*time.Hour
-		r.publishMany(orders, 0, 10)
-		r.subscribe(orders, Oldest()).caughtUp()
-		advance(t, 30*time.Second)
-		r.store.clockAhead += 2 * time.Hour
-		r.publishMany(orders, 10, 5)
-		s := r.subscribe(orders, Oldest())
-		s.caughtUp()
-		expect(t, s.payloads, numbers(0, 15))
-		advance(t, 31*time.Second)
-		s = r.subscribe(orders, Oldest())
-		s.caughtUp()
-		expect(t, s.payloads, numbers(10, 5))
-	})
-}
-
-// advance lets the bubble's clock run.
-func advance(t *testing.T, d time.Duration) {
-	t.Helper()
-	time.Sleep(d)
-}
-
-func TestWaitingForAStream(t *testing.T) {
-	bubble(t, Config{}, func(t *testing.T, r *rig) {
-		var all []*reader
+func TestStart_WaitsForMissingStream(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		var all []*subscriber
 		for _, start := range []Start{Oldest(), Live(), Last(3), After(backlog.Position{})} {
-			s := r.subscribe(orders, start)
-			if got := s.subscribed; got.Head != (backlog.Position{}) || got.Oldest != 1 || got.ResumeAfter != (backlog.Position{}) {
-				t.Errorf("Subscribed %+v", got)
-			}
-			s.caughtUp()
-			s.silent()
+			s := fx.subscribe(orders, start)
+			got := s.subscribed
+			require.Zero(t, got.Head)
+			require.Equal(t, uint64(1), got.Oldest)
+			require.Zero(t, got.ResumeAfter)
+			s.expectCaughtUp()
+			s.expectIdle()
 			all = append(all, s)
 		}
-		r.publishMany(orders, 0, 5)
+		fx.publishMany(orders, 0, 5)
 		for _, s := range all {
-			expect(t, s.frames(5), numbers(0, 5))
+			expectPayloads(t, s.readFrames(5), numbers(0, 5))
 		}
 	})
 }
 
-func TestSubscribeFails(t *testing.T) {
-	bubble(t, Config{}, func(t *testing.T, r *rig) {
-		broken := errors.New("broken")
-		r.store.setFail(broken)
-		if _, _, err := subscribe(t.Context(), r.hub, orders, Oldest()); !errors.Is(err, broken) {
-			t.Errorf("store broken: %v", err)
-		}
-		r.store.setFail(backlog.ErrOriginMismatch)
-		began := time.Now()
-		if _, _, err := subscribe(t.Context(), r.hub, orders, Oldest()); !errors.Is(err, backlog.ErrOriginMismatch) || time.Since(began) < 5*time.Second {
-			t.Errorf("other server: %v after %s", err, time.Since(began))
-		}
-		r.store.setFail(nil)
-		r.bus.kill()
-		began = time.Now()
-		if _, _, err := subscribe(t.Context(), r.hub, orders, Oldest()); !errors.Is(err, ErrNotListening) || time.Since(began) != 5*time.Second {
-			t.Errorf("not listening: %v after %s", err, time.Since(began))
-		}
-		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-		defer cancel()
-		if _, _, err := subscribe(ctx, r.hub, orders, Oldest()); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("caller gone: %v", err)
-		}
-		if n := r.hub.Subscribers(orders); n != 0 {
-			t.Errorf("%d subscribers are left", n)
-		}
-		r.bus.listen()
-		r.subscribe(orders, Oldest()).caughtUp()
+// If a live start were resolved lazily at the first read, a frame published right after
+// Subscribed would be skipped.
+func TestStart_LiveIsFixedAtSubscribed(t *testing.T) {
+	for i := range 300 {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			if i%2 == 0 {
+				fx.publishMany(orders, 0, 3)
+			}
+			s := fx.subscribe(orders, Live())
+			fx.bus.publish(orders, "after the ack")
+			expectPayloads(t, s.readFrames(1), []string{"after the ack"})
+			s.expectCaughtUpAndIdle()
+		})
+	}
+}
+
+func TestStart_LastExceedsTail(t *testing.T) {
+	withHub(t, Config{TailFrames: 10, PageFrames: 7}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 100)
+		s := fx.subscribe(orders, Last(50))
+		s.expectCaughtUp()
+		expectPayloads(t, s.durable, numbers(50, 50))
+		again := fx.subscribe(orders, Last(60))
+		again.expectCaughtUp()
+		expectPayloads(t, again.durable, numbers(40, 60))
 	})
 }
 
-func TestOtherServerIsRetried(t *testing.T) {
-	bubble(t, Config{}, func(t *testing.T, r *rig) {
-		r.publishMany(orders, 0, 3)
-		r.store.setFail(backlog.ErrOriginMismatch)
-		time.AfterFunc(time.Second, func() { r.store.setFail(nil) })
-		expect(t, r.subscribe(orders, Oldest()).frames(3), numbers(0, 3))
+func TestStart_IgnoresTailFromEarlierSession(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 5)
+		fx.subscribe(orders, Oldest()).expectCaughtUp()
+		fx.bus.disconnect()
+		fx.publishMany(orders, 5, 3)
+		fx.store.setBefore(func(string) { time.Sleep(time.Second) })
+		fx.bus.listen()
+		s := fx.subscribe(orders, Live())
+		require.Equal(t, uint64(8), s.subscribed.Head.Sequence)
 	})
 }
 
-// A store that does not answer fails the subscription after a time, with an
-// error that is not the caller's deadline.
-func TestLoadThatHangs(t *testing.T) {
-	bubble(t, Config{}, func(t *testing.T, r *rig) {
-		r.store.setBefore(func(string) { <-time.After(20 * time.Second) })
-		_, _, err := subscribe(t.Context(), r.hub, orders, Oldest())
-		if !errors.Is(err, backlog.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("got %v", err)
-		}
+func TestRetention_AgeLimitsOnlyNewSubscriptions(t *testing.T) {
+	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
+		fx.store.age = time.Minute
+		fx.publishMany(orders, 0, 10)
+		slow := fx.subscribe(orders, Oldest())
+		time.Sleep(45 * time.Second)
+		fx.publishMany(orders, 10, 5)
+		time.Sleep(30 * time.Second)
+		// From the tail, without a query.
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		expectPayloads(t, s.durable, numbers(10, 5))
+		late := fx.subscribe(orders, After(slow.position))
+		late.expectGap(GapTrimmed)
+		expectPayloads(t, slow.readFrames(15), numbers(0, 15))
+		time.Sleep(time.Minute)
+		fx.subscribe(orders, Oldest()).expectCaughtUp()
 	})
 }
 
-func TestCallerLeavesWhileLoading(t *testing.T) {
-	bubble(t, Config{}, func(t *testing.T, r *rig) {
-		gate := make(chan struct{})
-		r.store.setBefore(func(string) { <-gate })
-		ctx, cancel := context.WithCancel(t.Context())
-		time.AfterFunc(time.Second, cancel)
-		if _, _, err := subscribe(ctx, r.hub, orders, Oldest()); !errors.Is(err, context.Canceled) {
-			t.Errorf("got %v", err)
-		}
-		close(gate)
-		r.bus.publish(orders, "0")
-		expect(t, r.subscribe(orders, Oldest()).frames(1), numbers(0, 1))
-		if n := r.hub.Subscribers(orders); n != 1 {
-			t.Errorf("%d subscribers", n)
-		}
+// The age cutoff advances with elapsed time, so a jump in the store's clock expires
+// nothing.
+func TestRetention_IgnoresClockJump(t *testing.T) {
+	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
+		fx.store.age, fx.store.clockAhead = time.Minute, -3*time.Hour
+		fx.publishMany(orders, 0, 10)
+		fx.subscribe(orders, Oldest()).expectCaughtUp()
+		time.Sleep(30 * time.Second)
+		fx.store.clockAhead += 2 * time.Hour
+		fx.publishMany(orders, 10, 5)
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		expectPayloads(t, s.durable, numbers(0, 15))
+		time.Sleep(31 * time.Second)
+		s = fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		expectPayloads(t, s.durable, numbers(10, 5))
 	})
 }
 
-func TestEndOfSubscriptionAndHub(t *testing.T) {
-	store := newFakeStore()
-	bus := newFakeBus(store)
-	h := New(bus, store, encodeForTest, Config{})
-	bus.sink = h
-	bus.listen()
-	ctx, cancel := context.WithCancel(t.Context())
-	done := make(chan error, 1)
-	go func() { done <- h.Run(ctx) }()
-	sub, _, err := subscribe(t.Context(), h, orders, Live())
-	require.NoError(t, err)
-	closed, _, err := subscribe(t.Context(), h, orders, Live())
-	require.NoError(t, err)
-	closed.Close()
-	closed.Close()
-	if _, err := closed.Next(t.Context(), 1); !errors.Is(err, ErrSubscriptionClosed) {
-		t.Errorf("closed subscription: %v", err)
+func TestRetention_BacklogLimitChanges(t *testing.T) {
+	for name, cfg := range map[string]Config{
+		"all in memory":           {},
+		"partly in memory":        {TailFrames: 6},
+		"only the head in memory": {TailFrames: 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withHub(t, cfg, func(t *testing.T, fx *fixture) {
+				fx.publishMany(orders, 0, 20)
+				running := fx.subscribe(orders, Oldest())
+				running.expectCaughtUp()
+				published := 20
+				for _, n := range []int{5, 20, 0, 12, 1000, 3, 4} {
+					fx.setRetention(uint64(n), 0)
+					fx.expectReplay(orders, published-min(n, published), published)
+					// The limit also applies as the stream grows.
+					fx.publishMany(orders, published, 2)
+					published += 2
+					fx.expectReplay(orders, published-min(n, published), published)
+				}
+				expectPayloads(t, running.readFrames(published), numbers(0, published))
+				running.expectIdle()
+			})
+		})
 	}
-	if _, err := sub.Next(t.Context(), 1); err != nil {
-		t.Errorf("CaughtUp: %v", err)
+}
+
+func TestRetention_AgeLimitChanges(t *testing.T) {
+	for name, cfg := range map[string]Config{"all in memory": {}, "partly in memory": {TailFrames: 6}} {
+		t.Run(name, func(t *testing.T) {
+			withHub(t, cfg, func(t *testing.T, fx *fixture) {
+				for i := range 4 { // five frames each at ages of 3, 2, 1 and 0 hours
+					if i > 0 {
+						time.Sleep(time.Hour)
+					}
+					fx.publishMany(orders, 5*i, 5)
+				}
+				fx.subscribe(orders, Oldest()).expectCaughtUp()
+				for _, c := range []struct {
+					age  time.Duration
+					base int
+				}{{90 * time.Minute, 10}, {0, 0}, {30 * time.Minute, 15}, {150 * time.Minute, 5}, {4 * time.Hour, 0}, {time.Minute, 15}} {
+					fx.setRetention(1000, c.age)
+					fx.expectReplay(orders, c.base, 20)
+				}
+			})
+		})
 	}
-	time.AfterFunc(10*time.Millisecond, cancel)
-	if _, err := sub.Next(t.Context(), 1); !errors.Is(err, ErrStopped) {
-		t.Errorf("stopped hub: %v", err)
+}
+
+func TestRetention_ChangesOnClosedStream(t *testing.T) {
+	withHub(t, Config{Linger: time.Hour}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 20)
+		s := fx.subscribe(orders, Oldest())
+		s.readFrames(20)
+		last := fx.bus.close(orders)
+		s.readUntil("Closed", func() bool { return len(s.notices) == 2 })
+		waiting := fx.subscribe(orders, Live())
+		for _, n := range []int{5, 20, 0, 12, 3} {
+			fx.setRetention(uint64(n), 0)
+			loads := fx.store.loadCount()
+			for sequence := range last.Sequence {
+				from := int(sequence) + 1
+				p := backlog.Position{Epoch: last.Epoch, Sequence: uint64(from)}
+				again := fx.subscribe(orders, After(p))
+				base := 20 - n
+				if from < base {
+					again.expectGap(GapTrimmed)
+					continue
+				}
+				require.True(t, again.subscribed.Resumed)
+				require.Equal(t, uint64(base)+1, again.subscribed.Oldest)
+				again.readFrames(20 - from)
+				expectPayloads(t, again.durable, numbers(from, 20-from))
+				again.readUntil("Closed", func() bool { return len(again.notices) == 2 })
+			}
+			require.Equal(t, max(0, 20-n-1), fx.store.loadCount()-loads, "only a Gap needs a load")
+		}
+		waiting.expectCaughtUp()
+		waiting.expectIdle()
+	})
+}
+
+// A read that started before a policy change and finishes after a later read must not
+// restore the old limits.
+func TestRetention_ReadsFinishOutOfOrder(t *testing.T) {
+	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 20)
+		fx.subscribe(orders, Oldest()).expectCaughtUp()
+		fx.store.trim(orders, 15) // forces a load for the next subscription
+		var fired atomic.Bool
+		fx.store.after = func(string) {
+			if !fired.Swap(true) { // only while the loader's result is in flight
+				fx.setRetention(3, 0)
+			}
+		}
+		fx.subscribe(orders, After(backlog.Position{Epoch: 1, Sequence: 2})).nextNotice()
+		synctest.Wait()
+		fx.expectReplay(orders, 17, 20)
+	})
+}
+
+func TestRetention_ChangesDuringFirstLoad(t *testing.T) {
+	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 20)
+		var fired atomic.Bool
+		fx.store.after = func(string) {
+			if !fired.Swap(true) {
+				fx.setRetention(3, 0)
+			}
+		}
+		fx.subscribe(orders, Oldest()).expectCaughtUp()
+		synctest.Wait()
+		fx.expectReplay(orders, 17, 20)
+	})
+}
+
+// setRetention changes the retention policy of all streams and waits for the resync.
+func (fx *fixture) setRetention(backlogFrames uint64, age time.Duration) {
+	fx.t.Helper()
+	fx.store.setRetention(backlogFrames, age)
+	fx.bus.resync()
+	time.Sleep(minResyncDelay) // resyncs are rate-limited
+	synctest.Wait()
+}
+
+// expectReplay checks every kind of start against a backlog of the sequences (base,
+// head].
+func (fx *fixture) expectReplay(name backlog.StreamName, base, head int) {
+	fx.t.Helper()
+	newest := fx.store.head(name)
+	for _, start := range []struct {
+		name  string
+		start Start
+		after int
+	}{
+		{"oldest", Oldest(), base},
+		{"live", Live(), head},
+		{"last 4", Last(4), max(base, head-4)},
+		{"last 1000", Last(1000), base},
+	} {
+		s := fx.subscribe(name, start.start)
+		got := s.subscribed
+		require.Equal(fx.t, uint64(base)+1, got.Oldest)
+		require.Equal(fx.t, uint64(start.after), got.ResumeAfter.Sequence)
+		require.Equal(fx.t, newest, got.Head)
+		s.expectCaughtUp()
+		expectPayloads(fx.t, s.durable, numbers(start.after, head-start.after))
+		s.sub.Close()
 	}
-	sub.Close()
-	if err := <-done; err != nil {
-		t.Errorf("Run: %v", err)
+	for sequence := 1; sequence <= head; sequence++ {
+		fx.expectResume(name, backlog.Position{Epoch: newest.Epoch, Sequence: uint64(sequence)}, base, head)
 	}
-	if _, _, err := subscribe(t.Context(), h, streamName(9), Live()); !errors.Is(err, ErrStopped) {
-		t.Errorf("Subscribe at a stopped hub: %v", err)
+}
+
+func (fx *fixture) expectResume(name backlog.StreamName, p backlog.Position, base, head int) {
+	fx.t.Helper()
+	s := fx.subscribe(name, After(p))
+	defer s.sub.Close()
+	from := int(p.Sequence)
+	require.Equal(fx.t, from >= base, s.subscribed.Resumed, "resume after %d, base %d", from, base)
+	if from < base {
+		require.Equal(fx.t, uint64(base)+1, s.expectGap(GapTrimmed).Oldest)
+		from = base
 	}
+	s.expectCaughtUp()
+	expectPayloads(fx.t, s.durable, numbers(from, head-from))
 }

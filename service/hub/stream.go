@@ -8,76 +8,67 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// stream is a resident stream.
+// stream is the in-memory state of a resident stream.
 type stream struct {
 	hub  *Hub
 	name backlog.StreamName
 
-	// references counts subscriptions, pending ones too; idleSince is when it
-	// last became 0. Both are guarded by Hub.mu.
+	// references counts subscriptions, including pending ones, and idleSince is when it
+	// last dropped to 0. Both are guarded by Hub.mu.
 	references int
 	idleSince  time.Time
 
 	// mu guards everything below, and the tails, subscriptions and pages of the
 	// stream.
 	mu sync.Mutex
-	// current is the tail that subscriptions without a position start in; nil
-	// until the first load.
+	// current is the waiting or active tail. It is nil until the first load.
 	current *tail
-	// closed is the numbering that the stream had, while it is closed.
+	// closed is the tail of the last stream epoch while the stream is closed.
 	closed *tail
-	// former are tails that are no longer current and still have entries or
-	// readers; closed is one of them.
+	// former holds earlier tails that still have entries or readers, including closed.
 	former []*tail
-	// state is the last one known; its Head and Closed follow the tail. notBefore
-	// came with it, at stateRead.
-	state     backlog.StreamState
-	notBefore time.Time
-	stateRead time.Time
-	// confirmed is the number of the listening under which the current tail was
-	// last read, and origin that listening's.
-	confirmed, origin uint64
-	// marked is true if the stream has ever carried an ephemeral frame; outages is
-	// how many of those that the hub has counted its subscriptions were told of.
-	marked  bool
+	// state and notBefore come from the last read, applied at stateReadAt. A close also
+	// updates state.
+	state       backlog.StreamState
+	notBefore   time.Time
+	stateReadAt time.Time
+	// verifiedSession and origin identify the listen session of the last read.
+	verifiedSession, origin uint64
+	// hasEphemerals is true if the stream has ever carried an ephemeral frame.
+	hasEphemerals bool
+	// outages is the value of Hub.outages up to which outages have been handled.
 	outages uint64
-	// reads is how many reads have begun; newest is the number of the last begun of
-	// those that were taken in.
-	reads, newest uint64
-	// held are announcements that a read must explain.
-	held held
-	// ended are numberings that are over.
-	ended endedNumberings
-	// pending are subscriptions that wait for a load, placements those that were
-	// judged by one and wait for the tail to reach it.
-	pending    []*pending
-	placements []placement
-	// abandoned is at least how many of pending have been closed.
+	// lastReadID identifies the latest read started, and appliedReadID the latest of
+	// those applied.
+	lastReadID, appliedReadID uint64
+	held                      heldQueue
+	endedEpochs               recentEpochs
+	// pending subscriptions wait for a load, and deferred ones wait for the tail to
+	// catch up with their load.
+	pending  []*pendingStart
+	deferred []deferredPlacement
+	// abandoned is an upper bound on the closed subscriptions in pending.
 	abandoned int
 	// loadQueued and refreshQueued are true while the stream is in that queue.
 	loadQueued, refreshQueued bool
-	// refreshWanted is true if the stream is to be read even if nothing is held.
+	// refreshWanted forces a refresh even if no announcement is held.
 	refreshWanted bool
-	// watched is true while the scheduler looks after what is awaited.
+	// watched is true while the scheduler monitors the stream's grace periods.
 	watched bool
-	// removed is true once the stream is no longer in the map.
+	// removed is true once the stream is no longer resident.
 	removed bool
-	// used is when the stream was last announced or subscribed to.
-	used time.Time
-	// roster has the subscriptions.
-	roster roster
+	// lastUsed is the time of the last frame, load or subscription.
+	lastUsed    time.Time
+	subscribers subscriberSet
 }
 
-// moment is when an announcement came.
-type moment struct {
-	// origin is that of the current listening.
-	origin uint64
-	// outages is how many the hub had counted.
+// arrival is the hub's origin and outage count when an announcement arrived.
+type arrival struct {
+	origin  uint64
 	outages uint64
 }
 
-// announce takes in an announcement.
-func (s *stream) announce(a *backlog.Announcement, at moment, hooks *hooks) {
+func (s *stream) announce(a *backlog.Announcement, at arrival, hooks *wakeHooks) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.removed {
@@ -86,84 +77,84 @@ func (s *stream) announce(a *backlog.Announcement, at moment, hooks *hooks) {
 	s.announceLocked(a, nil, at, hooks)
 }
 
-// announceLocked takes in an announcement. If it is of an ephemeral frame that was
-// held, frame is that; otherwise it is nil.
-func (s *stream) announceLocked(a *backlog.Announcement, frame *entry, at moment, hooks *hooks) {
+// announceLocked applies, ignores or holds an announcement. frame is the encoded form of
+// a previously held ephemeral frame, and nil otherwise.
+func (s *stream) announceLocked(a *backlog.Announcement, frame *entry, at arrival, hooks *wakeHooks) {
 	t, p := s.current, a.Frame.Position
 	if t != nil {
-		t.hear(a)
+		t.recordAnnouncement(a)
 	}
 	switch {
 	case t == nil:
-		s.keepLocked(a, frame, at)
-	case a.StreamEpoch != t.own && s.unendedLocked(a.StreamEpoch) != nil:
-		s.announceFormerLocked(s.unendedLocked(a.StreamEpoch), a, frame, at, hooks)
-	case a.StreamEpoch != 0 && a.StreamEpoch != t.own && s.ended.has(a.StreamEpoch):
-		// Late: that numbering has ended, after everything in it.
-	case t.own == 0 || a.StreamEpoch != t.own:
 		s.holdLocked(a, frame, at)
+	case a.StreamEpoch != t.streamEpoch && s.finishingTailLocked(a.StreamEpoch) != nil:
+		s.announceFormerLocked(s.finishingTailLocked(a.StreamEpoch), a, frame, at, hooks)
+	case a.StreamEpoch != 0 && a.StreamEpoch != t.streamEpoch && s.endedEpochs.has(a.StreamEpoch):
+		// A late announcement for a stream epoch that has ended.
+	case t.streamEpoch == 0 || a.StreamEpoch != t.streamEpoch:
+		s.holdAndRefreshLocked(a, frame, at)
 	case s.origin != at.origin:
-		// Another server than the tail was read from: it may have lost commits, and
-		// until that is known nothing is next in line.
-		s.holdLocked(a, frame, at)
+		// The tail was read from a different server. Append nothing until a read has
+		// shown that no commits were lost.
+		s.holdAndRefreshLocked(a, frame, at)
 	case a.Kind == backlog.AnnounceClosed:
 		s.announceClosedLocked(a, at, hooks)
 	case a.Kind == backlog.AnnounceEphemeral:
 		s.announceEphemeralLocked(t, a, frame, at, hooks)
 	case a.Origin != at.origin:
-		s.holdLocked(a, nil, at)
+		s.holdAndRefreshLocked(a, nil, at)
 	case p.Sequence <= t.head.Sequence:
-		// Seen.
-	case a.Kind == backlog.AnnounceFrame && p == backlog.Position{Epoch: t.own ^ at.origin, Sequence: t.head.Sequence + 1}:
+		// A duplicate.
+	case a.Kind == backlog.AnnounceFrame && p == backlog.Position{Epoch: t.streamEpoch ^ at.origin, Sequence: t.head.Sequence + 1}:
 		s.appendLocked(t, a, hooks)
 	default:
-		s.holdLocked(a, nil, at)
+		s.holdAndRefreshLocked(a, nil, at)
 	}
 }
 
-// unendedLocked returns the tail of a numbering that is over, whose end waits
-// for what is left of it.
-func (s *stream) unendedLocked(own uint64) *tail {
+// finishingTailLocked returns the closing or draining tail of a stream epoch, or nil.
+func (s *stream) finishingTailLocked(streamEpoch uint64) *tail {
 	for _, t := range s.former {
-		if t.own == own && t.unended() {
+		if t.streamEpoch == streamEpoch && t.isFinishing() {
 			return t
 		}
 	}
 	return nil
 }
 
-// announceFormerLocked takes in what is announced of a numbering that is over.
-// Its durable frames are read.
-func (s *stream) announceFormerLocked(t *tail, a *backlog.Announcement, frame *entry, at moment, hooks *hooks) {
-	s.noteOutagesLocked(at.outages, hooks)
+// announceFormerLocked applies an announcement to a closing or draining tail. It ignores
+// durable frames, which such a tail reads from the store.
+func (s *stream) announceFormerLocked(t *tail, a *backlog.Announcement, frame *entry, at arrival, hooks *wakeHooks) {
+	s.syncOutagesLocked(at.outages, hooks)
 	switch {
 	case a.Kind == backlog.AnnounceEphemeral:
 		s.announceEphemeralLocked(t, a, frame, at, hooks)
 	case a.Kind != backlog.AnnounceClosed:
-	case t.retired:
+	case t.draining:
 		t.closedAt = a.Frame.Position
-		if !t.closing.IsZero() {
-			t.closing = time.Time{}
-			s.readRestLocked(t)
+		if !t.closingSince.IsZero() {
+			t.closingSince = time.Time{}
+			s.startDrainLocked(t)
 		}
 	default:
 		s.endLocked(t, endedClosed, hooks)
 	}
 }
 
-// appendLocked appends the frame that is next in line.
-func (s *stream) appendLocked(t *tail, a *backlog.Announcement, hooks *hooks) {
-	t.add([]*entry{s.hub.entryOf(a.Frame)})
-	s.fitLocked(t, hooks)
-	s.used = time.Now()
-	s.hub.counts.appended.Add(1)
+// appendLocked appends the frame that directly follows the head. This is the fast path
+// for live delivery.
+func (s *stream) appendLocked(t *tail, a *backlog.Announcement, hooks *wakeHooks) {
+	t.add([]*entry{s.hub.newEntry(a.Frame)})
+	s.enforceLimitsLocked(t, hooks)
+	s.lastUsed = time.Now()
+	s.hub.counters.appended.Add(1)
 	t.parked.wake(hooks)
-	s.placeReachedLocked(hooks)
+	s.placeDeferredLocked(hooks)
 }
 
-// announceClosedLocked ends the tail if it has everything before the close, and no
-// outage is left to be told.
-func (s *stream) announceClosedLocked(a *backlog.Announcement, at moment, hooks *hooks) {
+// announceClosedLocked closes the current tail if it has every frame and no outage is
+// unreported. Otherwise it holds the announcement.
+func (s *stream) announceClosedLocked(a *backlog.Announcement, at arrival, hooks *wakeHooks) {
 	t, last := s.current, a.Frame.Position
 	if last == t.head && s.outages >= at.outages {
 		s.closeLocked(t, true, hooks)
@@ -172,46 +163,45 @@ func (s *stream) announceClosedLocked(a *backlog.Announcement, at moment, hooks 
 	if last.Sequence > t.head.Sequence {
 		t.closedAt = last
 	}
-	s.holdLocked(a, nil, at)
+	s.holdAndRefreshLocked(a, nil, at)
 }
 
-// holdLocked keeps an announcement for the read that explains it.
-func (s *stream) holdLocked(a *backlog.Announcement, frame *entry, at moment) {
-	if t := s.current; t.own != 0 && t.own == a.StreamEpoch {
-		t.announced = max(t.announced, a.Frame.Position.Sequence)
+// holdAndRefreshLocked holds an announcement and queues the read that will cover it.
+func (s *stream) holdAndRefreshLocked(a *backlog.Announcement, frame *entry, at arrival) {
+	if t := s.current; t.streamEpoch != 0 && t.streamEpoch == a.StreamEpoch {
+		t.maxHeldSequence = max(t.maxHeldSequence, a.Frame.Position.Sequence)
 	}
-	s.keepLocked(a, frame, at)
+	s.holdLocked(a, frame, at)
 	s.queueRefreshLocked()
 }
 
-// keepLocked keeps an announcement for a read that is to come.
-func (s *stream) keepLocked(a *backlog.Announcement, frame *entry, at moment) {
+// holdLocked holds an announcement until the next read.
+func (s *stream) holdLocked(a *backlog.Announcement, frame *entry, at arrival) {
 	if a.Kind != backlog.AnnounceEphemeral {
 		s.held.add(a, at)
 		return
 	}
 	if frame == nil {
-		frame = s.hub.entryOf(a.Frame)
+		frame = s.hub.newEntry(a.Frame)
 	}
-	s.used = time.Now()
+	s.lastUsed = time.Now()
 	missed := s.held.addEphemeral(a, frame, at, s.hub.cfg.TailFrames, s.hub.cfg.TailBytes)
-	s.hub.counts.missed.Add(uint64(missed))
-	s.settleHeldLocked()
+	s.hub.counters.missed.Add(uint64(missed))
+	s.accountHeldLocked()
 }
 
-// closeLocked ends the current tail after its head and waits for the next
-// numbering. settled is true if no ephemeral frame of the tail can come any more,
-// or its subscriptions have just been told that they may miss some. Otherwise the
-// close is known from a read, which may have overtaken ephemeral frames committed
-// before: the end waits for the announcement.
-func (s *stream) closeLocked(t *tail, settled bool, hooks *hooks) {
+// closeLocked replaces the current tail t with a waiting tail. endNow is true if no more
+// ephemeral frames can arrive for t or an outage was just reported. Otherwise the close
+// came from a read, which may have overtaken ephemeral frames, so t ends only when the
+// close is announced.
+func (s *stream) closeLocked(t *tail, endNow bool, hooks *wakeHooks) {
 	s.state.Closed, s.state.EverClosed, s.state.Head = true, true, t.head
-	s.forgetClosedLocked()
+	s.releaseClosedLocked()
 	s.closed = t
-	s.current = waitingTail(t.own)
-	waits := !settled && s.lateLocked(t)
+	s.current = newWaitingTail(t.streamEpoch)
+	waits := !endNow && s.expectsEphemeralsLocked(t)
 	s.former = append(s.former, t)
-	s.placeReachedLocked(hooks)
+	s.placeDeferredLocked(hooks)
 	if waits {
 		s.awaitCloseLocked(t)
 		return
@@ -219,115 +209,115 @@ func (s *stream) closeLocked(t *tail, settled bool, hooks *hooks) {
 	s.endLocked(t, endedClosed, hooks)
 }
 
-// lateLocked reports whether ephemeral frames may come to a tail later than a read
-// shows what follows them.
-func (s *stream) lateLocked(t *tail) bool {
-	return s.marked && !s.hub.cfg.PollOnly && s.readableLocked(t)
+// expectsEphemeralsLocked reports whether ephemeral frames for t's readers may be in
+// transit.
+func (s *stream) expectsEphemeralsLocked(t *tail) bool {
+	return s.hasEphemerals && !s.hub.cfg.PollOnly && s.hasReadersLocked(t)
 }
 
-// awaitCloseLocked awaits the announcement of a close that was read.
+// awaitCloseLocked starts the grace period for the announcement of t's close.
 func (s *stream) awaitCloseLocked(t *tail) {
-	t.closing, t.closingUnder = time.Now(), s.hub.listened.Load()
-	if !t.closeRead.IsZero() {
-		t.closing = t.closeRead
+	t.closingSince, t.closingSession = time.Now(), s.hub.sessionID.Load()
+	if !t.closeReadAt.IsZero() {
+		t.closingSince = t.closeReadAt
 	}
 	s.watchLocked()
 }
 
-// endOverdueLocked ends tails whose close was never announced, and will not be, or
-// has what is left of them read.
-func (s *stream) endOverdueLocked(listening uint64, hooks *hooks) {
+// endOverdueLocked stops waiting for close announcements whose grace period or listen
+// session has ended. It reports an outage, then drains or ends the tail.
+func (s *stream) endOverdueLocked(sessionID uint64, hooks *wakeHooks) {
 	for _, t := range slices.Clone(s.former) {
-		if t.closing.IsZero() || (t.closingUnder == listening && !isOverdue(t.closing, time.Now())) {
+		if t.closingSince.IsZero() || (t.closingSession == sessionID && !isOverdue(t.closingSince, time.Now())) {
 			continue
 		}
-		s.tellOutageLocked(t, hooks)
-		if t.retired {
-			t.closing = time.Time{}
-			s.readRestLocked(t)
+		s.reportOutageLocked(t, hooks)
+		if t.draining {
+			t.closingSince = time.Time{}
+			s.startDrainLocked(t)
 			continue
 		}
 		s.endLocked(t, endedClosed, hooks)
 	}
 }
 
-// forgetClosedLocked gives up the closed numbering, because the stream was
-// opened again or is gone.
-func (s *stream) forgetClosedLocked() {
+// releaseClosedLocked releases the closed tail after the stream is reopened or deleted.
+func (s *stream) releaseClosedLocked() {
 	if t := s.closed; t != nil {
 		s.closed = nil
-		s.giveUpLocked(t)
+		s.freeIfUnusedLocked(t)
 	}
 }
 
-// endLocked ends a tail that is in former.
-func (s *stream) endLocked(t *tail, how ending, hooks *hooks) {
-	t.retired, t.closing, t.ending = false, time.Time{}, how
-	if t.own != 0 {
-		s.ended.add(t.own)
+// endLocked ends a former tail.
+func (s *stream) endLocked(t *tail, end tailEnd, hooks *wakeHooks) {
+	t.draining, t.closingSince, t.end = false, time.Time{}, end
+	if t.streamEpoch != 0 {
+		s.endedEpochs.add(t.streamEpoch)
 	}
 	t.parked.wake(hooks)
-	s.giveUpLocked(t)
+	s.freeIfUnusedLocked(t)
 }
 
-// giveUpLocked lets go of a tail that nobody reads and nobody may start in.
-func (s *stream) giveUpLocked(t *tail) {
+// freeIfUnusedLocked frees t if it has no readers and no subscription can start in it.
+func (s *stream) freeIfUnusedLocked(t *tail) {
 	if t == s.current || t == s.closed || t.readers > 0 {
 		return
 	}
-	t.empty()
-	t.emptyEphemerals()
-	s.settleLocked(t)
+	t.clearWindow()
+	t.clearEphemerals()
+	s.accountTailLocked(t)
 	if i := slices.Index(s.former, t); i >= 0 {
 		s.former = slices.Delete(s.former, i, i+1)
 	}
 }
 
-// settleLocked brings the hub's total up to date with a tail.
-func (s *stream) settleLocked(t *tail) {
-	s.hub.addTailBytes(t.bytes - t.counted)
-	t.counted = t.bytes
+// accountTailLocked updates Hub.tailBytes with t's current size.
+func (s *stream) accountTailLocked(t *tail) {
+	s.hub.addTailBytes(t.bytes - t.accounted)
+	t.accounted = t.bytes
 }
 
-// settleHeldLocked does so with the ephemeral frames that are held.
-func (s *stream) settleHeldLocked() {
-	s.hub.addTailBytes(s.held.ephemeral.bytes - s.held.counted)
-	s.held.counted = s.held.ephemeral.bytes
+// accountHeldLocked updates Hub.tailBytes with the size of the held ephemeral frames.
+func (s *stream) accountHeldLocked() {
+	s.hub.addTailBytes(s.held.ephemeral.bytes - s.held.accounted)
+	s.held.accounted = s.held.ephemeral.bytes
 }
 
-// shrink empties the stream's tails, gives up the ephemeral frames that are held, and returns the bytes that were freed.
+// shrink empties the stream's tails, evicts its held ephemeral frames, and returns the
+// bytes freed.
 func (s *stream) shrink() int {
-	var hooks hooks
+	var hooks wakeHooks
 	defer hooks.call()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.shrinkLocked(&hooks)
 }
 
-func (s *stream) shrinkLocked(hooks *hooks) int {
+func (s *stream) shrinkLocked(hooks *wakeHooks) int {
 	freed := s.held.ephemeral.bytes
-	s.hub.counts.missed.Add(uint64(s.held.giveUpEphemerals()))
-	s.settleHeldLocked()
+	s.hub.counters.missed.Add(uint64(s.held.evictEphemerals()))
+	s.accountHeldLocked()
 	for _, t := range append(slices.Clone(s.former), s.current) {
 		if t == nil {
 			continue
 		}
 		freed += t.bytes
-		t.empty()
-		t.emptyEphemerals()
-		t.wakeLostLocked(hooks)
-		s.settleLocked(t)
+		t.clearWindow()
+		t.clearEphemerals()
+		t.wakeOverrunLocked(hooks)
+		s.accountTailLocked(t)
 	}
 	return freed
 }
 
-// remove frees a stream that is no longer in the map and has no subscription.
+// remove frees a stream that is no longer resident.
 func (s *stream) remove() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.removed = true
-	s.held = held{counted: s.held.counted}
-	s.shrinkLocked(&hooks{}) // nobody waits
+	s.held = heldQueue{accounted: s.held.accounted}
+	s.shrinkLocked(&wakeHooks{}) // there are no subscriptions to wake
 }
 
 func (s *stream) queueLoadLocked() {
@@ -337,16 +327,16 @@ func (s *stream) queueLoadLocked() {
 	}
 }
 
-// queueRefreshLocked queues a refresh, unless the stream is loading: then the
-// load reads it, or is repeated.
+// queueRefreshLocked queues a refresh, unless the first load is still pending. That load
+// either covers the change or is followed by another read.
 func (s *stream) queueRefreshLocked() {
 	if s.markRefreshLocked() {
 		s.hub.refreshes.push(s)
 	}
 }
 
-// markRefreshLocked reports whether the stream is to be put into the queue of
-// refreshes.
+// markRefreshLocked marks the stream as queued. If it returns true, the caller must push
+// the stream to Hub.refreshes.
 func (s *stream) markRefreshLocked() bool {
 	if s.refreshQueued || s.current == nil || s.removed {
 		return false
@@ -355,17 +345,267 @@ func (s *stream) markRefreshLocked() bool {
 	return true
 }
 
-// wantRefresh has the stream read whatever is known of it, and reports whether
-// it is to be put into the queue of refreshes.
-func (s *stream) wantRefresh() bool {
+// forceRefresh is like markRefreshLocked, but the refresh runs even if the stream looks
+// up to date.
+func (s *stream) forceRefresh() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.refreshWanted = true
 	return s.markRefreshLocked()
 }
 
-// refreshDueLocked reports whether a queued refresh is still needed: what was
-// held may have been explained by a read that was in flight.
+// refreshDueLocked reports whether a queued refresh is still needed. A concurrent read
+// may already have covered the held announcements.
 func (s *stream) refreshDueLocked() bool {
-	return s.refreshWanted || !s.held.explained() || (s.current != nil && s.current.ephemerals.reach > s.current.head.Sequence)
+	return s.refreshWanted || !s.held.isEmpty() || (s.current != nil && s.current.ephemerals.maxFollows > s.current.head.Sequence)
+}
+
+// readSnapshot is a stream's state at the start of a read. The result must be compared
+// with the snapshot, because the stream may advance during the read. The read sees every
+// commit that the snapshot reflects.
+type readSnapshot struct {
+	tail        *tail
+	streamEpoch uint64
+	base, head  backlog.Position
+	readID      uint64 // orders the stream's reads by start time
+	heldID      uint64 // ID of the newest held announcement
+	ephemeralID uint64 // ID of the tail's newest ephemeral item
+	outages     uint64 // Hub.outages
+	announced   uint64 // highest announced sequence
+	startedAt   time.Time
+}
+
+func (s *stream) snapshotLocked() readSnapshot {
+	s.lastReadID++
+	snap := readSnapshot{tail: s.current, heldID: s.held.lastID, readID: s.lastReadID, outages: s.hub.outages.Load(), startedAt: time.Now()}
+	if t := s.current; t != nil {
+		snap.streamEpoch, snap.base, snap.head, snap.ephemeralID = t.streamEpoch, t.base, t.head, t.ephemerals.lastID
+		snap.announced = t.announcedTo()
+	}
+	return snap
+}
+
+// applyLoadLocked updates the stream from a load. fresh holds the loaded frames that
+// were not in snap's window. It returns false and changes nothing if the current tail or
+// its stream epoch changed during the read.
+//
+// Here and in the functions it calls, reported means that subscriptions have just been
+// sent an outage, so there is no need to wait for ephemeral frames in transit.
+func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, fresh []*entry, sessionID uint64, hooks *wakeHooks) bool {
+	t := s.current
+	if t != snap.tail || (t != nil && t.streamEpoch != snap.streamEpoch) {
+		return false
+	}
+	s.markEphemeralLocked(loaded.State.Ephemeral, hooks)
+	if t == nil {
+		// Use the count from the start of the read, so that an outage during the read is
+		// still reported.
+		s.outages = snap.outages
+		s.openLocked(loaded, fresh, hooks)
+		s.setStateLocked(loaded)
+		return true
+	}
+	// Report outages before the loaded frames, because the missed ephemeral frames could
+	// belong anywhere among them.
+	reported := s.syncOutagesLocked(s.held.outagesBeforeEphemerals(snap.outages), hooks)
+	l, fresh, reported := s.withholdLocked(snap, loaded, fresh, sessionID, reported, hooks)
+	reported = reported && s.held.ephemeral.count == 0
+	if t.streamEpoch == 0 {
+		s.activateLocked(t, l, fresh, reported, hooks)
+	} else {
+		s.advanceLocked(t, snap, l, fresh, reported, hooks)
+	}
+	s.setStateLocked(l)
+	s.awaitWithheldLocked(loaded)
+	return true
+}
+
+// setStateLocked caches the loaded state. For a closed stream it describes the stream
+// epoch that ended.
+func (s *stream) setStateLocked(l backlog.Loaded) {
+	state := l.State
+	s.state, s.notBefore, s.stateReadAt = state, l.NotBefore, time.Now()
+	if s.closed != nil {
+		s.state.Closed, s.state.Head = true, s.closed.head
+		s.closed.backlogBase = state.Base.Sequence
+	}
+}
+
+// notBeforeLocked returns the age cutoff for replay on the store's clock, or zero if
+// there is none. It extrapolates from the last read using the monotonic clock, so clock
+// skew does not matter.
+func (s *stream) notBeforeLocked() time.Time {
+	if s.notBefore.IsZero() {
+		return time.Time{}
+	}
+	return s.notBefore.Add(time.Since(s.stateReadAt))
+}
+
+// openLocked creates the stream's tails from a load.
+func (s *stream) openLocked(l backlog.Loaded, fresh []*entry, hooks *wakeHooks) {
+	if !l.State.Exists {
+		s.current = newWaitingTail(0)
+		return
+	}
+	s.current = newTail(l, fresh)
+	s.current.maxHeldSequence = s.held.announcedTo(s.current.streamEpoch)
+	s.current.busSequence = s.current.maxHeldSequence
+	s.enforceLimitsLocked(s.current, hooks)
+	if l.State.Closed {
+		s.closeLocked(s.current, true, hooks)
+	}
+}
+
+// activateLocked binds the waiting tail t to a new stream epoch, provided that it is the
+// first epoch since t began waiting.
+func (s *stream) activateLocked(t *tail, l backlog.Loaded, fresh []*entry, reported bool, hooks *wakeHooks) {
+	switch {
+	case !l.State.Exists:
+		// The stream never existed, or retention removed it.
+		s.releaseClosedLocked()
+		t.previousEpoch = 0
+		return
+	case l.State.Closed && l.State.StreamEpoch == t.previousEpoch:
+		return
+	case s.recoverMissedEpochLocked(t, l, reported, hooks):
+		return
+	case l.State.PreviousStreamEpoch != t.previousEpoch:
+		// An entire stream epoch was missed, so subscriptions need a Gap.
+		s.replaceLocked(t, GapEpochChanged, l, hooks)
+		s.endLocked(t, endedDiverged, hooks)
+		return
+	}
+	s.releaseClosedLocked()
+	t.streamEpoch = l.State.StreamEpoch
+	t.zeroEpoch = positionIn(l, 0).Epoch
+	t.base, t.head = l.Before, l.Before
+	t.maxHeldSequence = s.held.announcedTo(t.streamEpoch)
+	t.busSequence = t.maxHeldSequence
+	t.backlogBase = l.State.Base.Sequence
+	t.add(fresh)
+	s.hub.counters.read.Add(t.head.Sequence - l.Before.Sequence)
+	s.enforceLimitsLocked(t, hooks)
+	t.parked.wake(hooks)
+	if l.State.Closed {
+		s.closeLocked(t, reported, hooks)
+	}
+}
+
+// recoverMissedEpochLocked handles a stream epoch that started, closed and was replaced
+// between two reads. If a held announcement identifies it, t is bound to that epoch and
+// drains its rows.
+func (s *stream) recoverMissedEpochLocked(t *tail, l backlog.Loaded, reported bool, hooks *wakeHooks) bool {
+	first := s.held.findEpochStart(func(streamEpoch uint64) bool {
+		return streamEpoch != l.State.StreamEpoch && !s.endedEpochs.has(streamEpoch)
+	})
+	if first == nil || t.readers == 0 {
+		return false
+	}
+	t.streamEpoch = first.StreamEpoch
+	t.zeroEpoch = first.Frame.Position.Epoch
+	t.head = backlog.Position{Epoch: t.zeroEpoch}
+	t.closedAt = s.held.closePosition(t.streamEpoch)
+	s.replaceLocked(t, GapEpochChanged, l, hooks)
+	s.retireLocked(t, reported, hooks)
+	return true
+}
+
+// advanceLocked extends the active tail t, or ends it if the load shows that its stream
+// epoch was replaced or lost commits.
+func (s *stream) advanceLocked(t *tail, snap readSnapshot, l backlog.Loaded, fresh []*entry, reported bool, hooks *wakeHooks) {
+	state := l.State
+	if !state.Exists || state.StreamEpoch != t.streamEpoch {
+		s.replaceLocked(t, GapEpochChanged, l, hooks)
+		s.retireLocked(t, reported, hooks)
+		return
+	}
+	if reason, ok := divergence(snap.head, l); ok {
+		s.replaceLocked(t, reason, l, hooks)
+		s.endLocked(t, endedDiverged, hooks)
+		return
+	}
+	t.backlogBase = state.Base.Sequence
+	before := t.head
+	t.merge(l.Before, fresh)
+	s.hub.counters.read.Add(t.head.Sequence - before.Sequence)
+	s.enforceLimitsLocked(t, hooks)
+	if t.ephemerals.clampFollows(snap.ephemeralID, t.head.Sequence) || t.head != before {
+		t.parked.wake(hooks)
+	}
+	if state.Closed && t.head == state.Head {
+		s.closeLocked(t, reported, hooks)
+	}
+}
+
+// divergence reports whether a load contradicts a tail with the given head, and why.
+func divergence(head backlog.Position, l backlog.Loaded) (GapReason, bool) {
+	if l.State.Head.Sequence < head.Sequence {
+		return GapAhead, true
+	}
+	at := positionIn(l, head.Sequence)
+	if at.Epoch == 0 && head.Sequence < l.State.Floor {
+		// The row and its successors were trimmed. Subscriptions that need them get
+		// their Gap when the page read fails.
+		return 0, false
+	}
+	return GapEpochChanged, at.Epoch != head.Epoch
+}
+
+// replaceLocked creates the successor of t from a load.
+func (s *stream) replaceLocked(t *tail, reason GapReason, l backlog.Loaded, hooks *wakeHooks) {
+	s.releaseClosedLocked()
+	s.former = append(s.former, t)
+	// Encode all loaded frames, since none of t's entries can be reused.
+	s.openLocked(l, s.hub.newEntries(l.Frames), hooks)
+	t.reason, t.next = reason, s.current
+	if s.closed != nil {
+		t.next = s.closed
+	}
+}
+
+// retireLocked ends a tail whose stream epoch was replaced. If the tail has readers,
+// they are owed its remaining rows, so it drains first. Ephemeral frames may belong
+// among those rows, so draining waits for the close announcement unless an outage was
+// reported.
+func (s *stream) retireLocked(t *tail, reported bool, hooks *wakeHooks) {
+	if t.readers == 0 {
+		s.endLocked(t, endedDiverged, hooks)
+		return
+	}
+	t.draining = true
+	if !reported && s.expectsEphemeralsLocked(t) && s.held.closePosition(t.streamEpoch).IsZero() {
+		s.awaitCloseLocked(t)
+		return
+	}
+	s.startDrainLocked(t)
+}
+
+func (s *stream) startDrainLocked(t *tail) {
+	s.hub.pageQueue.push(&page{stream: s, tail: t, after: t.pageStart(t.head), drain: true})
+}
+
+// applyDrainPageLocked appends a page to a draining tail and reports whether to read
+// another. An empty page ends the tail.
+func (s *stream) applyDrainPageLocked(t *tail, entries []*entry, hooks *wakeHooks) bool {
+	if len(entries) > 0 && t.readers > 0 {
+		before := t.head
+		t.add(entries)
+		s.hub.counters.read.Add(t.head.Sequence - before.Sequence)
+		s.enforceLimitsLocked(t, hooks)
+		t.parked.wake(hooks)
+		return true
+	}
+	end := endedDiverged
+	if t.head == t.closedAt && t.streamEpoch != 0 {
+		end = endedClosed
+	}
+	s.endLocked(t, end, hooks)
+	return false
+}
+
+// enforceLimitsLocked trims t to the configured limits.
+func (s *stream) enforceLimitsLocked(t *tail, hooks *wakeHooks) {
+	t.trim(s.hub.cfg.TailFrames, s.hub.cfg.TailBytes)
+	t.wakeOverrunLocked(hooks)
+	s.accountTailLocked(t)
 }

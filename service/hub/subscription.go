@@ -8,110 +8,106 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// ErrSubscriptionClosed is returned by reads of a subscription after its Close.
-var ErrSubscriptionClosed = errors.New("the subscription was closed")
+// ErrSubscriptionClosed is returned by reads after [Subscription.Close].
+var ErrSubscriptionClosed = errors.New("subscription closed")
 
-// ErrSlowSubscriber ends a subscription that had not taken an ephemeral frame when
-// it had to be dropped for want of room. Its position says where to resume.
-var ErrSlowSubscriber = errors.New("ephemeral frames were dropped before the subscription took them")
+// ErrSlowSubscriber ends a subscription if an ephemeral frame is evicted before the
+// subscription reads it. The client can resume from [Subscription.Position].
+var ErrSlowSubscriber = errors.New("slow subscriber: unread ephemeral frames were evicted")
 
-// Subscription delivers one stream from a start on. Its reads, TryNext and
-// Next, are for one goroutine at a time; the other methods may be called by
-// any.
+// Subscription is a cursor into one stream. Only one goroutine at a time may call
+// TryNext, TryNotice or Next. The other methods are safe for concurrent use.
 type Subscription struct {
-	// What every read touches comes first: a thousand subscriptions that get a frame
-	// are a thousand misses of the cache for each line that it is spread over.
+	// Fields used by every read come first. Each extra cache line costs one miss per
+	// subscriber per frame.
 
 	hub    *Hub
 	stream *stream
 
 	// The rest is guarded by stream.mu.
 
-	// tail holds the cursor; nil before the subscription has been placed.
+	// tail is nil until the subscription is placed and after it ends.
 	tail *tail
-	// subscribed is what is handed over first; nil before and after.
+	// subscribed is set between placement and the first delivery.
 	subscribed *Subscribed
-	// cursor is the last position handed over.
+	// cursor is the last position delivered.
 	cursor backlog.Position
-	// had is the number of the last ephemeral frame of the tail that was handed over,
-	// or was there before the subscription.
-	had uint64
-	// mark is the sequence of the head when the subscription began or last had a
-	// Gap for durable frames; once the cursor is there, CaughtUp is due, unless
-	// caughtUp.
-	mark     uint64
-	caughtUp bool
-	// judging is true while a load decides where to go on.
-	judging bool
-	closed  bool
-	// turned is true once the subscription has used up a page.
-	turned bool
-	// status is the count of the status that the subscriber knows of.
-	status uint32
+	// ephemeralID is the ID of the tail's last ephemeral item delivered or skipped.
+	ephemeralID uint64
+	// replayEnd is the head sequence at the start or at the last durable Gap. CaughtUp
+	// is delivered when the cursor reaches it.
+	replayEnd uint64
+	caughtUp  bool
+	// repositioning is true while a load resolves the cursor after a failed page.
+	repositioning bool
+	closed        bool
+	// finishedPage is true once the subscription has read a page to its end.
+	finishedPage bool
+	// statusVersion is the last Hub.statusVersion that the subscriber knows.
+	statusVersion uint32
 
-	// turn, if not nil, is the Gap to hand over next, and where that leads.
-	turn *turn
-	// page is being read or used for what is below the window.
+	// pendingGap, if set, is delivered before any more durable frames.
+	pendingGap *pendingGap
+	// page is set while the subscription replays frames older than the window.
 	page *page
-	// err ends the subscription.
-	err     error
-	hook    func()
-	waitsIn *waiters
-	waitsAt int32
-	// listed is the place in the stream's roster, from 1; 0: in none.
-	listed int32
-	// cancel ends the wait for a listening; nil if there was one at once.
+	// err is the terminal error returned by all further reads.
+	err       error
+	hook      func()
+	waitList  *waitList
+	waitIndex int32
+	// setIndex is the 1-based index in stream.subscribers, or 0 if absent.
+	setIndex int32
+	// cancel stops the wait for a listen session. It is nil if there was no wait.
 	cancel context.CancelFunc
 
-	// wakeup is what Next waits for; nil before the first Next.
+	// wakeup is created by the first call to Next.
 	wakeup chan struct{}
-	// began is the sequence of the head when the subscription began, if it began in
-	// this tail: an ephemeral frame that follows a smaller one was committed before.
-	began uint64
-	// joined is how many others it stands for; see Join.
+	// startSequence is the head when the subscription started, or 0 if it started in an
+	// earlier tail. Ephemeral frames that follow a lower sequence predate it.
+	startSequence uint64
+	// joined is the number of additional members; see Join.
 	joined int
 }
 
 // Stream returns the name of the subscription's stream.
 func (s *Subscription) Stream() backlog.StreamName { return s.stream.name }
 
-// Position returns the last position handed over, or where delivery begins. A
-// subscription that waits for a stream's first frame is at 0-0, and so is one whose
-// Subscribed has not been delivered.
+// Position returns the last position delivered, or the start position before any frame.
+// It is zero until the start is resolved and while waiting for a stream's first frame.
 func (s *Subscription) Position() backlog.Position {
 	s.stream.mu.Lock()
 	defer s.stream.mu.Unlock()
 	return s.cursor
 }
 
-// SetWake sets the hook that is called when TryNext has said that nothing follows
-// and something may since. It is called once for each time, sometimes for
-// nothing, possibly once more while Close returns; from any goroutine and
-// without locks; it must not block. Set it before the first TryNext. Next sets
-// a hook of its own.
+// SetWake sets the hook that signals when to call TryNext again. Call it before the
+// first TryNext, and do not combine it with Next, which installs its own hook.
+//
+// The hook is called once after each TryNext that returns false or AtEnd, when more may
+// be available. Calls may be spurious and may race with Close. The hook runs on an
+// arbitrary goroutine with no hub lock held, and must not block.
 func (s *Subscription) SetWake(hook func()) {
 	s.stream.mu.Lock()
 	defer s.stream.mu.Unlock()
 	s.hook = hook
 }
 
-// TryNext returns what follows, without blocking: frames of up to maxBytes
-// encoded bytes together, at least one, or a notice. It returns false if there
-// is nothing yet; then the wake hook will be called, and so it will after a Delivery
-// that is AtEnd. What it returns counts as handed over.
+// TryNext returns the next delivery without blocking and advances the cursor. A delivery
+// is a notice, or frames totaling at most maxBytes; a single frame may exceed that
+// limit. If nothing is available, TryNext arms the wake hook and returns false.
 //
-// The error is io.EOF after a Closed, ErrSubscriptionClosed after Close,
-// ErrSlowSubscriber, and before Subscribed what [Hub.Subscribe] says.
+// Errors are final: io.EOF after [Closed], [ErrSubscriptionClosed], [ErrSlowSubscriber],
+// or a startup error described at [Hub.Subscribe].
 func (s *Subscription) TryNext(maxBytes int) (Delivery, bool, error) {
 	return s.try(max(1, maxBytes))
 }
 
-// TryNotice is TryNext for who wants no frames for the time being: it stops before
-// them. The wake hook is then called for what comes nevertheless, the status and
-// ErrSlowSubscriber; for frames TryNext is called when they are wanted.
+// TryNotice is like TryNext but stops before the next frame, for clients that are out of
+// flow-control credit. Once it has stopped there, the wake hook fires only for a
+// [Status] or [ErrSlowSubscriber]. Call TryNext to resume.
 func (s *Subscription) TryNotice() (Delivery, bool, error) { return s.try(0) }
 
-// try is TryNext, or with 0 TryNotice.
+// try implements TryNext and, if maxBytes is 0, TryNotice.
 func (s *Subscription) try(maxBytes int) (Delivery, bool, error) {
 	s.stream.mu.Lock()
 	defer s.stream.mu.Unlock()
@@ -120,20 +116,20 @@ func (s *Subscription) try(maxBytes int) (Delivery, bool, error) {
 	}
 	for {
 		switch d, result := s.stepLocked(maxBytes); result {
-		case delivered:
+		case stepDelivered:
 			d.AtEnd = s.waitAtEndLocked()
 			return d, true, nil
-		case waits:
+		case stepBlocked:
 			return Delivery{}, false, nil
-		case ended:
+		case stepEnded:
 			return Delivery{}, false, s.err
-		case again:
+		case stepAgain:
 		}
 	}
 }
 
-// Next is TryNext that waits. Besides its errors it returns ctx's, and
-// ErrStopped when the hub has stopped and nothing is left.
+// Next is the blocking form of TryNext. It also returns ctx's error, or [ErrStopped] if
+// the hub has stopped and nothing is left to deliver.
 func (s *Subscription) Next(ctx context.Context, maxBytes int) (Delivery, error) {
 	wakeup := s.wakeOnChannel()
 	for {
@@ -161,22 +157,21 @@ func (s *Subscription) wakeOnChannel() chan struct{} {
 	return s.wakeup
 }
 
-// Close ends the subscription, and all that it stands for. It may be called more than
-// once.
+// Close ends the subscription, including all joined members. It is idempotent.
 func (s *Subscription) Close() {
 	if n := s.close(); n > 0 {
 		s.hub.release(s.stream, n)
 	}
 }
 
-// close returns how many subscriptions have ended.
-func (s *Subscription) close() (ended int) {
+// close returns the number of stream references to release.
+func (s *Subscription) close() (references int) {
 	s.stream.mu.Lock()
 	defer s.stream.mu.Unlock()
 	return s.closeLocked()
 }
 
-func (s *Subscription) closeLocked() (ended int) {
+func (s *Subscription) closeLocked() (references int) {
 	if s.closed {
 		return 0
 	}
@@ -185,23 +180,23 @@ func (s *Subscription) closeLocked() (ended int) {
 	if s.cancel != nil {
 		s.cancel()
 	}
-	s.turn = nil
-	if s.tail == nil || s.judging {
-		s.stream.abandonLocked()
+	s.pendingGap = nil
+	if s.tail == nil || s.repositioning {
+		s.stream.prunePendingLocked()
 	}
 	s.leavePageLocked()
 	s.leaveTailLocked()
-	s.stream.roster.remove(s)
-	// A blocked Next finds the error.
+	s.stream.subscribers.remove(s)
+	// Unblock a concurrent Next.
 	if s.wakeup != nil {
 		signal(s.wakeup)
 	}
 	return 1 + s.joined
 }
 
-// fail ends a subscription that could not begin.
+// fail ends a subscription that could not start.
 func (s *Subscription) fail(err error) {
-	var hooks hooks
+	var hooks wakeHooks
 	defer hooks.call()
 	s.stream.mu.Lock()
 	defer s.stream.mu.Unlock()
@@ -212,68 +207,67 @@ func (s *Subscription) fail(err error) {
 	hooks.add(s)
 }
 
-// result says what a step came to.
-type result uint8
+// stepResult is the outcome of stepLocked.
+type stepResult uint8
 
 const (
-	delivered result = iota
-	waits
-	again
-	ended
+	stepDelivered stepResult = iota
+	stepBlocked
+	stepAgain
+	stepEnded
 )
 
-// stepLocked answers: what follows the cursor? It is one function because a
-// Delivery is large, and passing it on costs as much as finding it.
-func (s *Subscription) stepLocked(maxBytes int) (Delivery, result) {
+// stepLocked finds the next delivery. The cases are in priority order. It is a single
+// function because copying a Delivery through more calls costs as much as computing it.
+func (s *Subscription) stepLocked(maxBytes int) (Delivery, stepResult) {
 	t := s.tail
 	switch {
 	case t == nil:
-		return Delivery{}, waits
+		return Delivery{}, stepBlocked
 	case s.subscribed != nil:
 		d := Delivery{Last: s.cursor, Notice: *s.subscribed}
 		s.subscribed = nil
-		return d, delivered
-	case s.status != s.hub.statuses.Load():
-		return s.statusLocked(), delivered
-	case s.turn != nil:
-		return s.turnLocked(maxBytes)
-	case s.judging:
-		return Delivery{}, waits
-	case !s.caughtUp && s.cursor.Sequence >= s.mark:
+		return d, stepDelivered
+	case s.statusVersion != s.hub.statusVersion.Load():
+		return s.statusLocked(), stepDelivered
+	case s.pendingGap != nil:
+		return s.deliverGapLocked(maxBytes)
+	case s.repositioning:
+		return Delivery{}, stepBlocked
+	case !s.caughtUp && s.cursor.Sequence >= s.replayEnd:
 		s.caughtUp = true
-		return Delivery{Last: s.cursor, Notice: CaughtUp{Position: s.cursor}}, delivered
-	case s.had < t.ephemerals.last:
-		if d, result := s.mixedLocked(maxBytes); result != again {
+		return Delivery{Last: s.cursor, Notice: CaughtUp{Position: s.cursor}}, stepDelivered
+	case s.ephemeralID < t.ephemerals.lastID:
+		if d, result := s.interleaveLocked(maxBytes); result != stepAgain {
 			return d, result
 		}
 	}
-	// Only durable frames, or a page of them first.
+	// No notice or ephemeral frame is due.
 	switch {
 	case maxBytes == 0 && (s.page != nil || s.cursor.Sequence < t.head.Sequence):
-		return s.restLocked()
+		return s.pauseLocked()
 	case s.page != nil:
 		return s.fromPageLocked(maxBytes)
 	case s.cursor.Sequence < t.base.Sequence:
-		s.page = s.hub.pageLocked(s.stream, t, t.readAfter(s.cursor))
-		return Delivery{}, again
+		s.page = s.hub.acquirePageLocked(s.stream, t, t.pageStart(s.cursor))
+		return Delivery{}, stepAgain
 	case s.cursor.Sequence < t.head.Sequence:
-		frames, last := t.following(s.cursor.Sequence, s.limit(), maxBytes)
-		return s.framesLocked(frames, last), delivered
+		frames, last := t.framesAfter(s.cursor.Sequence, s.batchLimit(), maxBytes)
+		return s.framesLocked(frames, last), stepDelivered
 	default:
 		return s.atEndLocked()
 	}
 }
 
-// limit is the sequence up to which durable frames may be delivered at once:
-// CaughtUp stands right after the mark, and an ephemeral frame after what it
-// follows.
-func (s *Subscription) limit() uint64 {
+// batchLimit returns the highest sequence that the next batch may include without
+// passing CaughtUp or an ephemeral item.
+func (s *Subscription) batchLimit() uint64 {
 	limit := uint64(backlog.MaxPositionValue)
 	if !s.caughtUp {
-		limit = s.mark
+		limit = s.replayEnd
 	}
-	if e := &s.tail.ephemerals; s.had < e.last {
-		if next := e.after(s.had); len(next) > 0 {
+	if e := &s.tail.ephemerals; s.ephemeralID < e.lastID {
+		if next := e.after(s.ephemeralID); len(next) > 0 {
 			limit = min(limit, next[0].follows)
 		}
 	}
@@ -285,76 +279,435 @@ func (s *Subscription) framesLocked(frames [][]byte, last backlog.Position) Deli
 	return Delivery{Frames: frames, Last: last}
 }
 
-func (s *Subscription) fromPageLocked(maxBytes int) (Delivery, result) {
+func (s *Subscription) fromPageLocked(maxBytes int) (Delivery, stepResult) {
 	p := s.page
 	switch {
 	case !p.done:
 		s.waitLocked(&p.waiters)
-		return Delivery{}, waits
+		return Delivery{}, stepBlocked
 	case p.err != nil:
 		s.leavePageLocked()
-		s.unreadableLocked()
-		return Delivery{}, again
+		s.repositionLocked()
+		return Delivery{}, stepAgain
 	}
 	entries := s.hub.pages.use(p)
 	from := s.cursor.Sequence - p.after.Sequence
 	if from >= uint64(len(entries)) {
-		// Used up, or evicted.
-		s.turned = s.turned || len(entries) > 0
-		s.turnPageLocked()
-		return Delivery{}, again
+		// The page is exhausted or was evicted.
+		s.finishedPage = s.finishedPage || len(entries) > 0
+		s.nextPageLocked()
+		return Delivery{}, stepAgain
 	}
-	if s.turned || from > uint64(len(entries)/2) {
-		s.hub.readAheadLocked(p, entries[len(entries)-1].position)
+	// Prefetch only for subscriptions that are making progress.
+	if s.finishedPage || from > uint64(len(entries)/2) {
+		s.hub.prefetchLocked(p, entries[len(entries)-1].position)
 	}
-	frames, last := collect(entries[from:], s.limit(), maxBytes)
-	return s.framesLocked(frames, last), delivered
+	frames, last := collect(entries[from:], s.batchLimit(), maxBytes)
+	return s.framesLocked(frames, last), stepDelivered
 }
 
-// turnPageLocked leaves a page for the one that follows the cursor, if that is still
-// below the window. What was read ahead is kept by the page before it.
-func (s *Subscription) turnPageLocked() {
+// nextPageLocked moves to the next page, or to the window. It acquires before it
+// releases, because the old page holds the reference to a prefetched one.
+func (s *Subscription) nextPageLocked() {
 	p := s.page
 	s.page = nil
 	if t := s.tail; s.cursor.Sequence < t.base.Sequence {
-		s.page = s.hub.pageLocked(s.stream, t, t.readAfter(s.cursor))
+		s.page = s.hub.acquirePageLocked(s.stream, t, t.pageStart(s.cursor))
 	}
-	s.hub.leavePageLocked(p)
+	s.hub.releasePageLocked(p)
 }
 
-// atEndLocked is at the end of the tail.
-func (s *Subscription) atEndLocked() (Delivery, result) {
-	switch t := s.tail; t.ending {
+// atEndLocked handles a cursor at the tail's head.
+func (s *Subscription) atEndLocked() (Delivery, stepResult) {
+	switch t := s.tail; t.end {
 	case endedClosed:
 		s.err = io.EOF
-		s.cursor = t.head // of a numbering without durable frames it was not known
+		s.cursor = t.head // the cursor is still zero if the epoch had no durable frames
 		s.leaveTailLocked()
-		return Delivery{Last: t.head, Notice: Closed{Last: t.head}}, delivered
-	case endedCut:
-		s.turnToNextLocked()
-		return Delivery{}, again
+		return Delivery{Last: t.head, Notice: Closed{Last: t.head}}, stepDelivered
+	case endedDiverged:
+		s.queueDivergenceGapLocked()
+		return Delivery{}, stepAgain
 	default:
 		s.waitLocked(&t.parked)
-		return Delivery{}, waits
+		return Delivery{}, stepBlocked
 	}
 }
 
-// waitAtEndLocked has the subscription wait at the end of its tail, if it is there
-// and nothing else is due.
+// waitAtEndLocked arms the wake hook and returns true if nothing is left to deliver.
 func (s *Subscription) waitAtEndLocked() bool {
 	t := s.tail
-	if t == nil || s.cursor.Sequence != t.head.Sequence || t.ending != 0 || s.had != t.ephemerals.last ||
-		s.subscribed != nil || !s.caughtUp || s.turn != nil || s.judging || s.page != nil {
+	if t == nil || s.cursor.Sequence != t.head.Sequence || t.end != 0 || s.ephemeralID != t.ephemerals.lastID ||
+		s.subscribed != nil || !s.caughtUp || s.pendingGap != nil || s.repositioning || s.page != nil {
 		return false
 	}
 	s.waitLocked(&t.parked)
 	return true
 }
 
-// unreadableLocked: what follows the cursor cannot be read any more. A load
-// decides where to go on, as for a new subscription.
-func (s *Subscription) unreadableLocked() {
-	s.judging = true
-	s.stream.pending = append(s.stream.pending, &pending{start: After(s.cursor), sub: s})
+// repositionLocked handles frames after the cursor becoming unreadable. A load resolves
+// the cursor again, as for a new subscription.
+func (s *Subscription) repositionLocked() {
+	s.repositioning = true
+	s.stream.pending = append(s.stream.pending, &pendingStart{start: After(s.cursor), sub: s})
 	s.stream.queueLoadLocked()
+}
+
+func (s *Subscription) statusLocked() Delivery {
+	s.statusVersion = s.hub.statusVersion.Load()
+	return Delivery{Last: s.cursor, Notice: Status{Listening: s.statusVersion%2 == 0}}
+}
+
+// pendingGap is an undelivered Gap and the position at which delivery continues. If
+// gap.Reason is zero, the cursor moves without a notice.
+type pendingGap struct {
+	gap   Gap
+	tail  *tail
+	after backlog.Position
+	// pollOutage first delivers the Gap warning that poll mode loses ephemeral frames.
+	pollOutage bool
+}
+
+// queueDivergenceGapLocked prepares the move from a diverged tail to its successor.
+func (s *Subscription) queueDivergenceGapLocked() {
+	t, next := s.tail, s.tail.next
+	s.pendingGap = &pendingGap{tail: next, after: next.start, gap: Gap{
+		Reason:      t.reason,
+		Requested:   s.cursor,
+		Oldest:      next.start.Sequence + 1,
+		Head:        next.head,
+		ResumeAfter: next.start,
+	}}
+}
+
+// deliverGapLocked delivers the old tail's remaining ephemeral frames, then returns the
+// Gap and moves the cursor in one step.
+func (s *Subscription) deliverGapLocked(maxBytes int) (Delivery, stepResult) {
+	t := s.pendingGap
+	if t.pollOutage {
+		t.pollOutage = false
+		return s.outageGapLocked(), stepDelivered
+	}
+	if t.tail != s.tail && s.ephemeralID < s.tail.ephemerals.lastID {
+		if d, result := s.interleaveLocked(maxBytes); result != stepAgain {
+			return d, result
+		}
+	}
+	s.pendingGap = nil
+	s.enterLocked(t.tail, t.after)
+	if t.gap.Reason == 0 {
+		return Delivery{}, stepAgain
+	}
+	s.replayEnd, s.caughtUp = t.tail.head.Sequence, false
+	return Delivery{Last: t.after, Notice: t.gap}, stepDelivered
+}
+
+// placeLocked moves the subscription to a resolved start.
+func (s *Subscription) placeLocked(target placement, isNew bool) {
+	s.repositioning = false
+	if isNew {
+		s.subscribed = &target.subscribed
+		s.subscribed.Ephemeral = s.stream.hasEphemerals
+		s.stream.subscribers.add(s)
+		s.enterLocked(target.tail, target.subscribed.ResumeAfter)
+		// Skip ephemeral items that arrived before the subscription.
+		s.ephemeralID, s.startSequence = target.tail.ephemerals.lastID, target.tail.head.Sequence
+		s.replayEnd, s.statusVersion = s.startSequence, s.hub.initialStatusVersion()
+	}
+	switch {
+	case target.gap != nil:
+		s.pendingGap = &pendingGap{gap: *target.gap, tail: target.tail, after: target.after}
+	case target.tail != s.tail && s.ephemeralID < s.tail.ephemerals.lastID:
+		s.pendingGap = &pendingGap{tail: target.tail, after: target.after}
+	case isNew && s.stream.losesEphemeralsLocked():
+		s.pendingGap = &pendingGap{tail: target.tail, after: target.after}
+	default:
+		s.enterLocked(target.tail, target.after)
+	}
+	if s.pendingGap != nil {
+		s.pendingGap.pollOutage = isNew && s.stream.losesEphemeralsLocked()
+	}
+}
+
+// enterLocked moves the cursor into t. A subscription that comes from another tail
+// receives all of t's ephemeral frames.
+func (s *Subscription) enterLocked(t *tail, cursor backlog.Position) {
+	s.leavePageLocked()
+	s.cursor = cursor
+	if t == s.tail {
+		return
+	}
+	s.leaveTailLocked()
+	t.readers++
+	s.tail, s.ephemeralID, s.startSequence = t, 0, 0
+}
+
+func (s *Subscription) leaveTailLocked() {
+	if s.waitList != nil {
+		s.waitList.remove(s)
+	}
+	if t := s.tail; t != nil {
+		s.tail = nil
+		t.readers--
+		s.stream.freeIfUnusedLocked(t)
+	}
+}
+
+func (s *Subscription) leavePageLocked() {
+	if s.waitList != nil {
+		s.waitList.remove(s)
+	}
+	if p := s.page; p != nil {
+		s.page = nil
+		s.hub.releasePageLocked(p)
+	}
+}
+
+func (s *Subscription) waitLocked(w *waitList) {
+	if s.waitList == w {
+		return
+	}
+	if s.waitList != nil {
+		s.waitList.remove(s)
+	}
+	w.add(s)
+}
+
+// interleaveLocked delivers due ephemeral frames merged with the window's durable
+// frames, or the Gap for an outage. It returns stepAgain if it has nothing to deliver.
+func (s *Subscription) interleaveLocked(maxBytes int) (Delivery, stepResult) {
+	if s.missedEphemeralLocked() {
+		return s.endSlowLocked()
+	}
+	at, next := s.cursor, s.pendingEphemeralsLocked()
+	if len(next) > 0 && next[0].entry == nil && s.isDueLocked(&next[0], at) {
+		s.ephemeralID = next[0].id
+		return s.outageGapLocked(), stepDelivered
+	}
+	if maxBytes == 0 {
+		if len(next) > 0 && s.isDueLocked(&next[0], at) {
+			return s.pauseLocked()
+		}
+		return Delivery{}, stepAgain
+	}
+	c := collector{maxBytes: maxBytes}
+	for {
+		if len(next) > 0 && s.isDueLocked(&next[0], at) {
+			if next[0].entry == nil || !c.add(next[0].entry) {
+				break
+			}
+			s.ephemeralID, next = next[0].id, next[1:]
+			continue
+		}
+		e := s.nextInWindowLocked(at)
+		if e == nil || !c.add(e) {
+			break
+		}
+		at = e.position
+	}
+	if c.first == nil {
+		return Delivery{}, stepAgain
+	}
+	return s.framesLocked(c.collected(), at), stepDelivered
+}
+
+// missedEphemeralLocked reports whether an item that s still needed was evicted. It
+// skips evicted frames that predate s.
+func (s *Subscription) missedEphemeralLocked() bool {
+	e := &s.tail.ephemerals
+	switch {
+	case s.ephemeralID >= e.evictedID:
+		return false
+	case s.startSequence <= e.evictedFollows, s.ephemeralID < e.evictedOutageID:
+		return true
+	default:
+		s.ephemeralID = e.evictedID
+		return false
+	}
+}
+
+// pendingEphemeralsLocked returns the undelivered ephemeral items, after skipping
+// leading frames that predate s.
+func (s *Subscription) pendingEphemeralsLocked() []ephemeralItem {
+	next := s.tail.ephemerals.after(s.ephemeralID)
+	for len(next) > 0 && next[0].entry != nil && next[0].follows < s.startSequence {
+		s.ephemeralID, next = next[0].id, next[1:]
+	}
+	return next
+}
+
+// isDueLocked reports whether f can be delivered after position at. If the tail has
+// ended or s is leaving it, f's predecessor may never arrive, so f does not wait for it.
+func (s *Subscription) isDueLocked(f *ephemeralItem, at backlog.Position) bool {
+	t := s.tail
+	switch {
+	case s.pendingGap != nil:
+		return true
+	case !s.caughtUp && at.Sequence >= s.replayEnd:
+		return false // CaughtUp is next
+	default:
+		return f.follows <= at.Sequence || (t.end != 0 && at.Sequence >= t.head.Sequence)
+	}
+}
+
+// nextInWindowLocked returns the durable frame after at, or nil if it is outside the
+// window or something else must be delivered first.
+func (s *Subscription) nextInWindowLocked(at backlog.Position) *entry {
+	t := s.tail
+	switch {
+	case s.pendingGap != nil, s.page != nil, !s.caughtUp && at.Sequence >= s.replayEnd:
+		return nil
+	case at.Sequence < t.base.Sequence, at.Sequence >= t.head.Sequence:
+		return nil
+	default:
+		return t.entries[at.Sequence-t.base.Sequence]
+	}
+}
+
+// outageGapLocked returns the Gap for an outage. It does not move the cursor.
+func (s *Subscription) outageGapLocked() Delivery {
+	t, state := s.tail, &s.stream.state
+	head, oldest := t.head, t.replayBase(state.Backlog, s.stream.notBeforeLocked())+1
+	if t.streamEpoch == 0 {
+		// As in Subscribed, report the closed epoch's head with nothing to replay.
+		head, oldest = state.Head, state.Head.Sequence+1
+	}
+	return Delivery{Last: s.cursor, Notice: Gap{
+		Reason:      GapEphemeralMaybeMissed,
+		Requested:   s.cursor,
+		Oldest:      oldest,
+		Head:        head,
+		ResumeAfter: s.cursor,
+	}}
+}
+
+func (s *Subscription) endSlowLocked() (Delivery, stepResult) {
+	s.hub.counters.slow.Add(1)
+	s.err = ErrSlowSubscriber
+	s.pendingGap = nil
+	s.leavePageLocked()
+	s.leaveTailLocked()
+	return Delivery{}, stepEnded
+}
+
+// collector batches encoded frames up to maxBytes. The first frame always fits.
+type collector struct {
+	maxBytes, bytes int
+	first           *entry
+	frames          [][]byte // allocated only for two or more frames
+}
+
+func (c *collector) add(e *entry) bool {
+	switch {
+	case c.first == nil:
+		c.first = e
+	case c.bytes+e.bytes() > c.maxBytes:
+		return false
+	default:
+		if c.frames == nil {
+			c.frames = append(make([][]byte, 0, 8), c.first.frame[0])
+		}
+		c.frames = append(c.frames, e.frame[0])
+	}
+	c.bytes += e.bytes()
+	return true
+}
+
+func (c *collector) collected() [][]byte {
+	if c.frames == nil {
+		return c.first.frame[:]
+	}
+	return c.frames
+}
+
+// Join merges other into s if both would receive identical deliveries from now on, and
+// reports whether it did. This lets a session serve many subscribers with one cursor.
+// Each member still counts as a subscriber of the stream.
+//
+// On success other is closed without a call to its wake hook. The caller must already
+// have forwarded all earlier deliveries of s.
+func (s *Subscription) Join(other *Subscription) bool {
+	if s == other || s.stream != other.stream {
+		return false
+	}
+	s.stream.mu.Lock()
+	defer s.stream.mu.Unlock()
+	if !s.canJoinLocked(other) {
+		return false
+	}
+	s.joined += other.closeLocked()
+	return true
+}
+
+// canJoinLocked reports whether s and other will receive identical deliveries.
+func (s *Subscription) canJoinLocked(other *Subscription) bool {
+	t := s.tail
+	switch {
+	case s.err != nil || other.err != nil || t == nil:
+		return false
+	case s.subscribed != nil || other.subscribed != nil || s.pendingGap != nil || other.pendingGap != nil || s.repositioning || other.repositioning:
+		return false // one of them has its own notice pending
+	case t != other.tail || s.cursor != other.cursor || s.ephemeralID != other.ephemeralID || s.statusVersion != other.statusVersion:
+		return false
+	case s.caughtUp != other.caughtUp || !s.caughtUp && s.replayEnd != other.replayEnd:
+		return false
+	case s.startSequence == other.startSequence || s.hub.cfg.PollOnly:
+		return true
+	default:
+		// A late ephemeral frame committed between the two starts is for the earlier
+		// subscription only. None may be queued, and no more can arrive once the bus has
+		// announced the later start. Reading that far from the store is not enough.
+		return s.ephemeralID == t.ephemerals.lastID && t.busSequence >= max(s.startSequence, other.startSequence)
+	}
+}
+
+// Leave removes one member from a joined subscription. At least one must remain; use
+// Close for the last.
+func (s *Subscription) Leave() {
+	s.stream.mu.Lock()
+	s.joined--
+	s.stream.mu.Unlock()
+	s.hub.release(s.stream, 1)
+}
+
+// Split moves n members of a joined subscription to a new subscription at the same
+// position, which the caller must close. At least one member must remain in s. The new
+// subscription has no wake hook and is not woken before its first read.
+func (s *Subscription) Split(n int) *Subscription {
+	s.stream.mu.Lock()
+	defer s.stream.mu.Unlock()
+	s.joined -= n
+	other := &Subscription{
+		hub:           s.hub,
+		stream:        s.stream,
+		tail:          s.tail,
+		subscribed:    s.subscribed,
+		cursor:        s.cursor,
+		ephemeralID:   s.ephemeralID,
+		replayEnd:     s.replayEnd,
+		caughtUp:      s.caughtUp,
+		closed:        s.closed,
+		statusVersion: s.statusVersion,
+		page:          s.page,
+		err:           s.err,
+		startSequence: s.startSequence,
+		joined:        n - 1,
+	}
+	if s.setIndex > 0 {
+		s.stream.subscribers.add(other)
+	}
+	if s.pendingGap != nil {
+		gap := *s.pendingGap
+		other.pendingGap = &gap
+	}
+	if other.tail != nil {
+		other.tail.readers++
+	}
+	if other.page != nil {
+		other.page.readers++
+	}
+	if s.repositioning {
+		other.repositionLocked()
+	}
+	return other
 }

@@ -7,117 +7,110 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// entryOverhead is what an entry costs beside its bytes: its own size, its slot
-// in the window, and the allocator's rounding.
+// entryOverhead estimates an entry's memory beyond its encoded bytes: the struct, its
+// slot in the window and allocator rounding.
 const entryOverhead = 128
 
-// entry is an encoded frame. It never changes.
+// entry is an immutable encoded frame.
 type entry struct {
 	position backlog.Position
 	created  time.Time
-	// frame holds the encoded bytes: an array, so that a delivery of one frame
-	// needs no slice of its own.
+	// frame is an array so that a single-frame delivery can slice it without allocating.
 	frame [1][]byte
 }
 
 func (e *entry) bytes() int { return len(e.frame[0]) }
 
-// ending says how a tail ended; the zero value is that it did not.
-type ending uint8
+// tailEnd describes how a tail ended. Zero means that it has not ended.
+type tailEnd uint8
 
 const (
-	// endedClosed: the stream was closed after the head.
-	endedClosed ending = iota + 1
-	// endedCut: what follows the head in the store is not what would have
-	// followed; subscriptions go on in the next tail after a Gap.
-	endedCut
+	// endedClosed means that the stream was closed after the tail's head.
+	endedClosed tailEnd = iota + 1
+	// endedDiverged means that the store no longer continues from the tail's head.
+	// Subscriptions move to the next tail after a Gap.
+	endedDiverged
 )
 
-// tail is the window of the newest frames of one numbering, or waits for a
-// numbering to begin. It is guarded by its stream's mutex.
+// tail is the in-memory window of the newest frames of one stream epoch. The package
+// comment lists its states. It is guarded by stream.mu.
 type tail struct {
-	// own is the numbering's own epoch; 0 while the tail waits for sequence 1.
-	own uint64
-	// successorOf is the own epoch of the closed numbering that a waiting tail
-	// follows; 0 if there is none.
-	successorOf uint64
-	// zeroEpoch is the epoch of the position before sequence 1, for subscriptions
-	// that waited at 0-0; 0 if it is not known.
+	// streamEpoch is 0 while the tail is waiting.
+	streamEpoch uint64
+	// previousEpoch is the closed stream epoch that a waiting tail follows, or 0.
+	previousEpoch uint64
+	// zeroEpoch is the epoch of the position before sequence 1, or 0 if unknown.
+	// Subscriptions that waited at 0-0 need it to read pages.
 	zeroEpoch uint64
 
 	// base is the position before entries[0]; its epoch is 0 if not known. The
 	// entries are contiguous and end at head.
-	base    backlog.Position
-	entries []*entry
-	head    backlog.Position
-	// ephemerals are the ephemeral frames between and after them.
-	ephemerals ephemerals
-	// bytes is what all of these cost; counted is how much of it is in the hub's
-	// total.
-	bytes, counted int
+	base       backlog.Position
+	entries    []*entry
+	head       backlog.Position
+	ephemerals ephemeralQueue
+	// bytes is the size of entries and ephemerals. accounted is the part included in
+	// Hub.tailBytes.
+	bytes, accounted int
 
-	// start is where subscriptions that come from a cut tail begin.
+	// start is where subscriptions from a diverged tail continue.
 	start backlog.Position
-	// replayable is the base sequence of the last known state: frames at or below
-	// are not for new subscriptions.
-	replayable uint64
+	// backlogBase is the store's base sequence at the last read. New subscriptions
+	// cannot replay frames at or below it.
+	backlogBase uint64
 
-	// announced is the greatest sequence of an announcement that was held; left is
-	// what is left out until it is announced, and closeRead since when a close is, too.
-	announced uint64
-	left      leftOuts
-	closeRead time.Time
-	// heard is the greatest sequence that the bus has announced of the numbering under
-	// this listening: every ephemeral frame that was committed before has come, or never
-	// will. What was only read is not heard.
-	heard uint64
-	// closedAt is where an announcement said the numbering was closed, which is
-	// believed once everything up to there has been read.
+	// maxHeldSequence is the highest sequence of an announcement that was held.
+	maxHeldSequence uint64
+	// unannounced tracks withheld frames. closeReadAt is when a close was first
+	// withheld along with them.
+	unannounced unannouncedRanges
+	closeReadAt time.Time
+	// busSequence is the highest sequence announced in this listen session; reads do not
+	// advance it. Ephemeral frames committed before it have arrived or are lost.
+	busSequence uint64
+	// closedAt is the position of a reported close. It takes effect only once the head
+	// reaches it.
 	closedAt backlog.Position
-	// retired is true while the rest of a replaced numbering is being read.
-	retired bool
-	// closing is since when the close is known from a read, of it or of what replaced
-	// the numbering, and closingUnder the listening of that time, while its
-	// announcement is awaited; see closeLocked and retireLocked.
-	closing      time.Time
-	closingUnder uint64
-	ending       ending
-	// reason and next are those of endedCut; next is also set while retired.
+	// draining is true until the remaining rows of a replaced epoch have been read.
+	draining bool
+	// closingSince and closingSession record when, and in which listen session, the tail
+	// started waiting for its close announcement; see closeLocked and retireLocked.
+	closingSince   time.Time
+	closingSession uint64
+	end            tailEnd
+	// reason and next are the Gap reason and successor of a diverged or draining tail.
 	reason GapReason
 	next   *tail
 
 	// readers counts the subscriptions whose cursor is in this tail.
 	readers int
-	// parked are those which wait at its end, resting those which want no frames; nil
-	// if there was never one.
-	parked  waiters
-	resting *resting
-	// pages are those being read or used, by the sequence that they follow.
+	// parked holds the subscriptions waiting at the head. paused is allocated on first
+	// use.
+	parked waitList
+	paused *pausedSet
+	// pages indexes the pages in use by the sequence that they follow.
 	pages map[uint64]*page
 }
 
-// newTail makes the tail of a numbering from what a load returned. fresh are
-// the loaded frames, encoded.
+// newTail creates an active tail from a load and its encoded frames.
 func newTail(l backlog.Loaded, fresh []*entry) *tail {
 	t := &tail{
-		own:        l.State.StreamEpoch,
-		base:       l.Before,
-		head:       l.Before,
-		start:      l.State.Base,
-		replayable: l.State.Base.Sequence,
+		streamEpoch: l.State.StreamEpoch,
+		base:        l.Before,
+		head:        l.Before,
+		start:       l.State.Base,
+		backlogBase: l.State.Base.Sequence,
 	}
 	t.add(fresh)
 	return t
 }
 
-// unended reports whether a tail that is no longer current waits for what is left
-// of its numbering.
-func (t *tail) unended() bool { return t.retired || !t.closing.IsZero() }
+// isFinishing reports whether the tail is closing or draining.
+func (t *tail) isFinishing() bool { return t.draining || !t.closingSince.IsZero() }
 
-// waitingTail makes a tail that waits for the numbering after successorOf.
-func waitingTail(successorOf uint64) *tail { return &tail{successorOf: successorOf} }
+func newWaitingTail(previousEpoch uint64) *tail { return &tail{previousEpoch: previousEpoch} }
 
-// add appends those of the entries that are next in line.
+// add appends the entries that continue from the head and skips the rest.
 func (t *tail) add(entries []*entry) {
 	for _, e := range entries {
 		if e.position.Sequence != t.head.Sequence+1 {
@@ -129,24 +122,23 @@ func (t *tail) add(entries []*entry) {
 	}
 }
 
-// merge takes in what a load returned of the tail's own numbering. If the load
-// begins after the head, the window is replaced by the newer one; if it ends
-// where the window begins, the window is extended.
+// merge adds loaded entries, which follow the position before. They replace the window
+// if they start beyond its head, and otherwise extend it in either direction.
 func (t *tail) merge(before backlog.Position, fresh []*entry) {
 	switch {
 	case before.Sequence > t.head.Sequence:
-		t.empty()
+		t.clearWindow()
 		t.base, t.head = before, before
 	case before.Sequence < t.base.Sequence:
-		t.extend(before, fresh)
+		t.prepend(before, fresh)
 	case before.Sequence == t.base.Sequence && t.base.Epoch == 0:
 		t.base = before
 	}
 	t.add(fresh)
 }
 
-// extend puts the frames up to the base before the window.
-func (t *tail) extend(before backlog.Position, fresh []*entry) {
+// prepend extends the window backward if fresh connects to its base.
+func (t *tail) prepend(before backlog.Position, fresh []*entry) {
 	n := int(min(t.base.Sequence-before.Sequence, uint64(len(fresh))))
 	if n == 0 {
 		return
@@ -162,12 +154,14 @@ func (t *tail) extend(before backlog.Position, fresh []*entry) {
 	t.base = before
 }
 
-// trim drops the oldest of both kinds of frames beyond the bounds, but not the
-// newest frame. An outage goes with a frame that came after it.
+// trim evicts the oldest frames, durable or ephemeral, until the tail is within the
+// limits or has one frame left. An outage is evicted only together with a later
+// ephemeral frame.
 func (t *tail) trim(maxFrames, maxBytes int) {
 	frames, bytes := len(t.entries)+t.ephemerals.frames, t.bytes
 	list := t.ephemerals.list
-	n, m, dropped := 0, 0, 0 // of the entries; of the list; of the list up to a frame
+	// n and m index entries and list. dropped is m without trailing outages.
+	n, m, dropped := 0, 0, 0
 	for frames > 1 && (frames > maxFrames || bytes > maxBytes) {
 		var oldest *entry
 		if m == len(list) || n < len(t.entries) && t.entries[n].position.Sequence <= list[m].follows {
@@ -188,7 +182,7 @@ func (t *tail) trim(maxFrames, maxBytes int) {
 	t.dropEphemerals(dropped)
 }
 
-// drop drops the n oldest entries.
+// drop evicts the n oldest entries.
 func (t *tail) drop(n int) {
 	if n == 0 {
 		return
@@ -196,7 +190,7 @@ func (t *tail) drop(n int) {
 	for i, e := range t.entries[:n] {
 		t.bytes -= e.bytes() + entryOverhead
 		t.base = e.position
-		t.entries[i] = nil // the array outlives the window
+		t.entries[i] = nil // the backing array would keep the entry alive
 	}
 	t.entries = t.entries[n:]
 	if len(t.entries) == 0 {
@@ -204,8 +198,8 @@ func (t *tail) drop(n int) {
 	}
 }
 
-// empty drops all entries: what is below the head is then read from the store.
-func (t *tail) empty() { t.drop(len(t.entries)) }
+// clearWindow evicts all entries. Lagging subscriptions fall back to pages.
+func (t *tail) clearWindow() { t.drop(len(t.entries)) }
 
 // at returns the position at a sequence; ok is false if it is outside the
 // window or not known.
@@ -220,31 +214,30 @@ func (t *tail) at(sequence uint64) (p backlog.Position, ok bool) {
 	}
 }
 
-// lower returns the sequence after which a new subscription may replay, as far
-// as the tail can tell: exact if it is inside the window.
-func (t *tail) lower(backlogFrames uint64, notBefore time.Time) uint64 {
-	lower := max(t.replayable, minus(t.head.Sequence, backlogFrames))
+// replayBase returns the sequence after which a new subscription may replay. The result
+// is exact inside the window and a lower bound otherwise.
+func (t *tail) replayBase(backlogFrames uint64, notBefore time.Time) uint64 {
+	replayBase := max(t.backlogBase, saturatingSub(t.head.Sequence, backlogFrames))
 	if notBefore.IsZero() {
-		return lower
+		return replayBase
 	}
-	// By sequence, created ascends except where the server's clock stepped, which
-	// makes the bound inexact by that step.
+	// Creation times increase with the sequence unless the server's clock stepped back,
+	// in which case the cutoff is off by that step.
 	expired := sort.Search(len(t.entries), func(i int) bool { return !t.entries[i].created.Before(notBefore) })
 	if expired == 0 {
-		return lower
+		return replayBase
 	}
-	return max(lower, t.base.Sequence+uint64(expired))
+	return max(replayBase, t.base.Sequence+uint64(expired))
 }
 
-// following returns the encoded frames after a sequence inside the window, up
-// to the sequence limit and maxBytes, at least one, and the last position.
-func (t *tail) following(after, limit uint64, maxBytes int) ([][]byte, backlog.Position) {
+// framesAfter calls collect on the entries after a sequence inside the window.
+func (t *tail) framesAfter(after, limit uint64, maxBytes int) ([][]byte, backlog.Position) {
 	from := t.entries[after-t.base.Sequence:]
 	return collect(from, limit, maxBytes)
 }
 
-// collect returns the bytes of entries up to the sequence limit and maxBytes,
-// at least one.
+// collect returns the leading frames up to the sequence limit and maxBytes, but at least
+// one, and the last one's position.
 func collect(from []*entry, limit uint64, maxBytes int) ([][]byte, backlog.Position) {
 	n, bytes := 1, from[0].bytes()
 	for n < len(from) && from[n].position.Sequence <= limit && bytes+from[n].bytes() <= maxBytes {
@@ -262,9 +255,9 @@ func collect(from []*entry, limit uint64, maxBytes int) ([][]byte, backlog.Posit
 	return frames, last
 }
 
-// readAfter returns the position that a page after the cursor names: waiting
-// subscriptions stand at 0-0, which in a numbering is its own zero position.
-func (t *tail) readAfter(cursor backlog.Position) backlog.Position {
+// pageStart converts a cursor to a page request's position, replacing 0-0 with sequence
+// 0 of the tail's epoch.
+func (t *tail) pageStart(cursor backlog.Position) backlog.Position {
 	if cursor.IsZero() {
 		return backlog.Position{Epoch: t.zeroEpoch}
 	}

@@ -1,0 +1,324 @@
+package hub
+
+import (
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// mutateStore edits the orders stream directly.
+func (fx *fixture) mutateStore(change func(s *fakeStream, n *fakeEpoch)) {
+	fx.store.mu.Lock()
+	defer fx.store.mu.Unlock()
+	s := fx.store.streams[orders]
+	change(s, s.current)
+}
+
+func TestCheck_FindsUnannouncedChanges(t *testing.T) {
+	for name, change := range map[string]func(fx *fixture){
+		"a frame":                 func(fx *fixture) { fx.publishMany(orders, 5, 1) },
+		"a first ephemeral frame": func(fx *fixture) { fx.bus.publishEphemeral(orders, "e") },
+		"a close":                 func(fx *fixture) { fx.bus.close(orders) },
+		"a close and a reopening": func(fx *fixture) {
+			fx.bus.close(orders)
+			fx.publishMany(orders, 5, 5)
+		},
+		"a removal":                      func(fx *fixture) { fx.store.remove(orders) },
+		"a different origin at the head": func(fx *fixture) { fx.mutateStore(func(_ *fakeStream, n *fakeEpoch) { n.headOrigin ^= 1 }) },
+		"lost frames": func(fx *fixture) {
+			fx.mutateStore(func(_ *fakeStream, n *fakeEpoch) { n.head, n.rows = n.head-1, n.rows[:len(n.rows)-1] })
+		},
+		"an external delete": func(fx *fixture) { fx.store.trim(orders, 2) },
+		"a smaller backlog": func(fx *fixture) {
+			fx.store.mu.Lock()
+			defer fx.store.mu.Unlock()
+			fx.store.backlog = 3
+		},
+		"an age limit": func(fx *fixture) {
+			fx.store.mu.Lock()
+			defer fx.store.mu.Unlock()
+			fx.store.age = time.Hour
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+				fx.publishMany(orders, 0, 5)
+				fx.subscribe(orders, Oldest()).expectCaughtUp()
+				fx.withoutAnnouncements(func() { change(fx) })
+				before := fx.store.loadCount()
+				time.Sleep(31 * time.Second)
+				require.NotEqual(t, before, fx.store.loadCount(), "the change must trigger a refresh")
+				known := fx.store.loadCount()
+				time.Sleep(2 * time.Minute)
+				require.LessOrEqual(t, fx.store.loadCount()-known, 1) // a stream with ephemeral frames may need a second read
+				late, _, err := subscribe(t.Context(), fx.hub, orders, Live())
+				require.NoError(t, err)
+				defer late.Close()
+				if name != "a close" && name != "a removal" {
+					require.Equal(t, fx.store.head(orders), late.Position())
+				}
+			})
+		})
+	}
+}
+
+func TestCheck_SkipsUpToDateStreams(t *testing.T) {
+	for name, change := range map[string]func(fx *fixture){
+		"nothing": func(*fixture) {},
+		"a first frame": func(fx *fixture) {
+			fx.store.remove(orders)
+			time.Sleep(time.Minute)
+			fx.publishMany(orders, 0, 1)
+		},
+		"frames":                      func(fx *fixture) { fx.publishMany(orders, 2, 20) },
+		"a trim to the backlog limit": func(fx *fixture) { fx.publishMany(orders, 2, 20); fx.store.trim(orders, 10) },
+		"an ephemeral frame":          func(fx *fixture) { fx.bus.publishEphemeral(orders, "e") },
+		"a close": func(fx *fixture) {
+			fx.publishMany(orders, 2, 3)
+			fx.bus.close(orders)
+		},
+		"a reopening": func(fx *fixture) {
+			fx.bus.close(orders)
+			fx.publishMany(orders, 2, 3)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+				fx.store.backlog = 10
+				fx.publishMany(orders, 0, 2)
+				fx.subscribe(orders, Live()).expectCaughtUp()
+				change(fx)
+				time.Sleep(5 * time.Second)
+				loads, checks := fx.store.loadCount(), fx.hub.Stats().Checks
+				time.Sleep(2 * time.Minute)
+				require.Zero(t, fx.store.loadCount()-loads)
+				require.Equal(t, uint64(4), fx.hub.Stats().Checks-checks)
+			})
+		})
+	}
+}
+
+// Age limits use the store's clock, which drifts from the hub's and must be reread.
+func TestCheck_RereadsStoreClock(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.store.age = time.Hour
+		fx.publishMany(orders, 0, 1)
+		fx.subscribe(orders, Oldest()).expectCaughtUp()
+		before := fx.store.loadCount()
+		time.Sleep(maxClockExtrapolation)
+		require.Zero(t, fx.store.loadCount()-before)
+		for range 3 {
+			before = fx.store.loadCount()
+			time.Sleep(maxClockExtrapolation + time.Minute)
+			n := fx.store.loadCount() - before
+			require.GreaterOrEqual(t, n, 1)
+			require.LessOrEqual(t, n, 2)
+		}
+	})
+}
+
+func TestCheck_FallsBackToRefresh(t *testing.T) {
+	t.Run("fails", func(t *testing.T) {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			s := fx.subscribe(orders, Oldest())
+			s.expectCaughtUp()
+			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, 3) })
+			fx.store.setFail(backlog.ErrUnavailable)
+			time.Sleep(40 * time.Second)
+			fx.store.setFail(nil)
+			startedAt := time.Now()
+			expectPayloads(t, s.readFrames(3), numbers(0, 3))
+			require.LessOrEqual(t, time.Since(startedAt), 10*time.Second)
+		})
+	})
+	t.Run("hangs", func(t *testing.T) {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			s := fx.subscribe(orders, Oldest())
+			s.expectCaughtUp()
+			unblock := make(chan struct{})
+			defer close(unblock)
+			fx.store.setBefore(func(op string) {
+				if op == "check" {
+					<-unblock
+				}
+			})
+			time.Sleep(31 * time.Second)
+			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, 3) })
+			startedAt := time.Now()
+			expectPayloads(t, s.readFrames(3), numbers(0, 3))
+			require.LessOrEqual(t, time.Since(startedAt), 2*30*time.Second)
+		})
+	})
+}
+
+// A check's timeout must not be mistaken for shutdown, which is not logged.
+func TestCheck_LogsTimeout(t *testing.T) {
+	var log testenv.Logs
+	cfg := Config{Logger: log.Logger(), ReadTimeout: time.Second}
+	withHub(t, cfg, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 1)
+		fx.subscribe(orders, Live()).expectCaughtUp()
+		fx.store.setBefore(func(op string) {
+			if op == "check" {
+				time.Sleep(2 * time.Second)
+			}
+		})
+		time.Sleep(40 * time.Second)
+	})
+	require.Equal(t, 1, strings.Count(log.String(), "refresh failed"))
+}
+
+func TestCheck_SpreadOverInterval(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		const streams = 2500
+		var group errgroup.Group
+		for i := range streams {
+			group.Go(func() error {
+				sub, _, err := subscribe(t.Context(), fx.hub, streamName(i), Live())
+				if err == nil {
+					t.Cleanup(sub.Close)
+				}
+				return err
+			})
+		}
+		require.NoError(t, group.Wait())
+		time.Sleep(31 * time.Second)
+		loads := fx.store.loadCount()
+		var checks []uint64
+		for range 6 {
+			checks = append(checks, fx.hub.Stats().Checks)
+			time.Sleep(10 * time.Second)
+		}
+		for i := 1; i < len(checks); i++ {
+			require.Equal(t, uint64(1), checks[i]-checks[i-1])
+		}
+		require.Equal(t, loads, fx.store.loadCount())
+		require.LessOrEqual(t, fx.store.largestBatch(), backlog.MaxLoadRequests)
+	})
+}
+
+// withPollingHub is withHub in poll mode.
+func withPollingHub(t *testing.T, test func(t *testing.T, fx *fixture)) {
+	t.Helper()
+	withHub(t, Config{PollOnly: true, ResyncInterval: time.Second}, func(t *testing.T, fx *fixture) {
+		fx.bus.setDropAll(true)
+		test(t, fx)
+	})
+}
+
+func TestPollOnly_DeliversWithinInterval(t *testing.T) {
+	for _, hasEphemerals := range []bool{false, true} {
+		withPollingHub(t, func(t *testing.T, fx *fixture) {
+			if hasEphemerals {
+				fx.publishEphemerals(orders, 0, 1)
+			}
+			fx.publishMany(orders, 0, 3)
+			s := fx.subscribe(orders, Oldest())
+			if hasEphemerals {
+				s.expectGap(GapEphemeralMaybeMissed)
+			}
+			s.expectCaughtUp()
+			expectPayloads(t, s.durable, numbers(0, 3))
+			for i := range 20 {
+				startedAt := time.Now()
+				fx.publishMany(orders, 3+i, 1)
+				s.readFrames(4 + i)
+				require.LessOrEqual(t, time.Since(startedAt), time.Second)
+				time.Sleep(time.Duration(i) * 77 * time.Millisecond)
+			}
+			startedAt := time.Now()
+			last := fx.bus.close(orders)
+			require.Equal(t, last, s.expectClosed())
+			require.LessOrEqual(t, time.Since(startedAt), time.Second)
+		})
+	}
+}
+
+func TestPollOnly_EphemeralStreamStartsWithGap(t *testing.T) {
+	withPollingHub(t, func(t *testing.T, fx *fixture) {
+		other := streamName(7)
+		fx.publishMany(other, 0, 3)
+		fx.publishMany(orders, 0, 3)
+		fx.publishEphemerals(orders, 0, 1)
+		head := fx.store.head(orders)
+		var all []*subscriber
+		for range 2 { // first from a load, then from the tail
+			for _, start := range []Start{Oldest(), Live(), Last(1), After(head)} {
+				s := fx.subscribe(orders, start)
+				g := s.expectGap(GapEphemeralMaybeMissed)
+				p := s.subscribed.ResumeAfter
+				require.Equal(t, p, g.ResumeAfter)
+				require.Equal(t, p, g.Requested)
+				require.Equal(t, head, g.Head)
+				require.Empty(t, s.all)
+				s.expectCaughtUp()
+				all = append(all, s)
+			}
+			ahead := fx.subscribe(orders, After(backlog.Position{Epoch: head.Epoch, Sequence: head.Sequence + 1}))
+			ahead.expectGap(GapEphemeralMaybeMissed)
+			ahead.expectGap(GapAhead)
+			ahead.expectCaughtUp()
+			all = append(all, ahead)
+		}
+		durable := fx.subscribe(other, Oldest())
+		durable.expectCaughtUp()
+		fx.publishMany(orders, 3, 2)
+		fx.publishMany(other, 3, 2)
+		time.Sleep(5 * time.Second)
+		for _, s := range append(all, durable) {
+			s.readUntil("the frames", func() bool { return len(s.durable) >= 2 && s.durable[len(s.durable)-1] == "4" })
+			s.expectIdle()
+		}
+	})
+}
+
+func TestPollOnly_FirstEphemeralFrameYieldsGap(t *testing.T) {
+	for _, exists := range []bool{true, false} {
+		withPollingHub(t, func(t *testing.T, fx *fixture) {
+			if exists {
+				fx.publishMany(orders, 0, 1)
+			}
+			s := fx.subscribe(orders, Live())
+			s.expectCaughtUp()
+			time.Sleep(3 * time.Second)
+			s.expectIdle()
+			fx.publishEphemerals(orders, 0, 1)
+			fx.publishMany(orders, 1, 1)
+			s.expectGap(GapEphemeralMaybeMissed)
+			expectPayloads(t, s.readFrames(1), numbers(1, 1))
+			fx.publishEphemerals(orders, 1, 1)
+			time.Sleep(5 * time.Second)
+			s.expectIdle()
+			later := fx.subscribe(orders, Live())
+			later.expectGap(GapEphemeralMaybeMissed)
+			later.expectCaughtUp()
+			later.expectIdle()
+			s.expectIdle()
+		})
+	}
+}
+
+func TestPollOnly_LoadReportsGapOnce(t *testing.T) {
+	withPollingHub(t, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 3)
+		running := fx.subscribe(orders, Live())
+		running.expectCaughtUp()
+		fx.publishEphemerals(orders, 0, 1)
+		s := fx.subscribe(orders, After(backlog.Position{Epoch: 1, Sequence: 77}))
+		running.expectGap(GapEphemeralMaybeMissed)
+		s.expectGap(GapEphemeralMaybeMissed)
+		s.expectGap(GapAhead)
+		s.expectCaughtUp()
+		time.Sleep(5 * time.Second)
+		synctest.Wait()
+		running.expectIdle()
+		s.expectIdle()
+	})
+}

@@ -1,0 +1,113 @@
+package hub
+
+import "github.com/fanfare-io/fanfare/backlog"
+
+// Delivery is the result of reading a subscription: frames or a notice, never both.
+type Delivery struct {
+	// Frames holds encoded frames in order. The durable ones are contiguous. The slice
+	// and its bytes are shared between subscriptions and must not be modified.
+	Frames [][]byte
+	// Last is the subscription's position after this delivery. Ephemeral frames do not
+	// advance it.
+	Last backlog.Position
+	// Notice is nil if there are Frames.
+	Notice Notice
+	// AtEnd is true if nothing more is available. The wake hook is already armed, so the
+	// caller can skip the next TryNext.
+	AtEnd bool
+}
+
+// Notice is a control message: [Subscribed], [Gap], [CaughtUp], [Status] or [Closed].
+type Notice interface{ notice() }
+
+// Subscribed is the first delivery of every subscription.
+type Subscribed struct {
+	// Head is the newest position known to this replica. It is zero if the stream does
+	// not exist, and the final position if the stream is closed.
+	Head backlog.Position
+	// Oldest is the oldest sequence that a new subscription could replay;
+	// Head.Sequence + 1 if there is none.
+	Oldest uint64
+	// ResumeAfter is the position after which delivery begins. If a Gap follows, it is
+	// the requested position, so a client that reconnects before seeing the Gap still
+	// gets it.
+	ResumeAfter backlog.Position
+	// Resumed is true if the start was a position and delivery continues from it.
+	Resumed bool
+	// Ephemeral is true if the stream has ever carried an ephemeral frame.
+	Ephemeral bool
+}
+
+// GapReason is the cause of a [Gap].
+type GapReason uint8
+
+const (
+	// GapTrimmed means that retention removed frames after the position.
+	GapTrimmed GapReason = iota + 1
+	// GapEpochChanged means that the position belongs to a different epoch.
+	GapEpochChanged
+	// GapAhead means that the position is beyond the stream's head.
+	GapAhead
+	// GapEphemeralMaybeMissed means that ephemeral frames may have been lost. Durable
+	// frames are unaffected.
+	GapEphemeralMaybeMissed
+)
+
+func (r GapReason) String() string {
+	switch r {
+	case GapTrimmed:
+		return "trimmed"
+	case GapEpochChanged:
+		return "epoch changed"
+	case GapAhead:
+		return "ahead"
+	case GapEphemeralMaybeMissed:
+		return "ephemeral maybe missed"
+	default:
+		return "unknown"
+	}
+}
+
+// Gap reports that the frames between Requested and ResumeAfter are unavailable. For
+// GapEphemeralMaybeMissed the two positions are equal, and the Gap precedes any frame
+// that arrived after the outage.
+type Gap struct {
+	Reason GapReason
+	// Requested is the subscriber's position before the gap.
+	Requested backlog.Position
+	// Oldest is the oldest sequence that can be replayed.
+	Oldest uint64
+	// Head is the stream's newest position.
+	Head backlog.Position
+	// ResumeAfter is the subscriber's new position.
+	ResumeAfter backlog.Position
+}
+
+// CaughtUp marks the end of replay. It is delivered once after Subscribed and once after
+// each Gap other than GapEphemeralMaybeMissed, when all durable frames stored at that
+// time have been delivered.
+type CaughtUp struct {
+	// Position is the subscriber's current position.
+	Position backlog.Position
+}
+
+// Closed reports that the stream was closed. The next read returns io.EOF.
+type Closed struct {
+	// Last is the stream's final position.
+	Last backlog.Position
+}
+
+func (Subscribed) notice() {}
+func (Gap) notice()        {}
+func (CaughtUp) notice()   {}
+func (Closed) notice()     {}
+
+// Status reports that the bus disconnected or reconnected. While it is disconnected,
+// durable frames are delayed and ephemeral frames may be lost. If the status changes
+// several times between reads, only the latest is delivered. It requires
+// [Config.StatusNotices].
+type Status struct {
+	Listening bool
+}
+
+func (Status) notice() {}

@@ -1,0 +1,174 @@
+package hub
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+func TestHeld_LargeFrameIsReadFromStore(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		large := strings.Repeat("x", 200<<10)
+		fx.bus.publish(orders, "first")
+		fx.store.after = func(string) {
+			fx.store.after = nil
+			fx.bus.publish(orders, "small")
+			fx.bus.publish(orders, large)
+			fx.bus.publish(orders, "small too")
+		}
+		s := fx.subscribe(orders, Oldest())
+		expectPayloads(t, s.readFrames(4), []string{"first", "small", large, "small too"})
+	})
+}
+
+func TestHeld_DurableOverflowIsReadFromStore(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 3)
+		fx.store.after = func(string) {
+			fx.store.after = nil
+			fx.publishMany(orders, 3, 10*maxHeld+1)
+		}
+		s := fx.subscribe(orders, Oldest())
+		expectPayloads(t, s.readFrames(10*maxHeld+4), numbers(0, 10*maxHeld+4))
+		s.expectIdle()
+	})
+}
+
+// A burst that starts a stream is held until the stream is read. If it fits in a tail,
+// none of it may be lost.
+func TestHeld_EphemeralBurst(t *testing.T) {
+	for _, n := range []int{900, 4000} {
+		for name, trigger := range map[string]func(fx *fixture, burst func()){
+			"into a waiting stream": func(fx *fixture, burst func()) {
+				fx.bus.hold()
+				burst()
+				fx.bus.release(false)
+			},
+			"during its read": func(fx *fixture, burst func()) {
+				fx.store.setBefore(func(string) {
+					fx.store.setBefore(nil)
+					burst()
+				})
+				fx.bus.publishEphemeral(orders, "first")
+			},
+		} {
+			t.Run(fmt.Sprintf("%s/frames=%d", name, n), func(t *testing.T) {
+				withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+					s := fx.subscribe(orders, Live())
+					s.expectCaughtUp()
+					s.expectIdle()
+					trigger(fx, func() { fx.publishEphemerals(orders, 0, n) })
+					synctest.Wait()
+					fx.publishMany(orders, 0, 1)
+					s.readFrames(1)
+					want := append(ephemeralNumbers(0, n), "0")
+					expectPayloads(t, s.all[max(0, len(s.all)-len(want)):], want)
+					require.Len(t, s.notices, 1)
+					s.expectIdle()
+				})
+			})
+		}
+	}
+}
+
+// On overflow, only the subscriptions that were waiting for the load get a Gap.
+func TestHeld_EphemeralOverflowYieldsGap(t *testing.T) {
+	for name, flood := range map[string]func(fx *fixture){
+		"frames": func(fx *fixture) { fx.publishEphemerals(orders, 0, 201) },
+		"bytes": func(fx *fixture) {
+			for range 5 {
+				fx.bus.publishEphemeral(orders, strings.Repeat("x", 60<<10))
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withHub(t, Config{TailFrames: 200, TailBytes: 256 << 10}, func(t *testing.T, fx *fixture) {
+				fx.publishMany(orders, 0, 3)
+				fx.store.after = func(string) {
+					fx.store.after = nil
+					flood(fx)
+					assert.LessOrEqual(t, fx.hub.Stats().TailBytes, int64(256<<10))
+				}
+				s := fx.subscribe(orders, Live())
+				s.expectCaughtUp()
+				s.expectGap(GapEphemeralMaybeMissed)
+				expectPayloads(t, s.all, nil)
+				s.readEphemerals(1)
+				s.expectIdle()
+				later := fx.subscribe(orders, Live())
+				later.expectCaughtUp()
+				later.expectIdle()
+			})
+		})
+	}
+	// Durable announcements have a separate limit, and their overflow causes no Gap.
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.store.after = func(string) {
+			fx.store.after = nil
+			fx.publishEphemerals(orders, 0, 1)
+			fx.publishMany(orders, 0, 3*maxHeld)
+			fx.publishEphemerals(orders, 1, 1)
+		}
+		s := fx.subscribe(orders, Live())
+		expectPayloads(t, s.readEphemerals(2), ephemeralNumbers(0, 2))
+		s.expectCaughtUpAndIdle()
+	})
+}
+
+func TestHeld_CountsTowardMaxTailBytes(t *testing.T) {
+	const limit, streams = 256 << 10, 40
+	withHub(t, Config{MaxTailBytes: limit}, func(t *testing.T, fx *fixture) {
+		var all []*subscriber
+		for i := range streams {
+			s := fx.subscribe(streamName(i), Live())
+			s.expectCaughtUp()
+			all = append(all, s)
+		}
+		fx.store.setBefore(func(string) { time.Sleep(time.Second) })
+		payload := strings.Repeat("x", 1000)
+		for i := range streams {
+			for n := range 20 {
+				fx.bus.publishEphemeral(streamName(i), fmt.Sprint(n, payload))
+			}
+			synctest.Wait()
+			require.LessOrEqual(t, fx.hub.Stats().TailBytes, int64(limit))
+			time.Sleep(time.Millisecond) // gives the streams distinct last-use times
+		}
+		gaps := 0
+		for i, s := range all {
+			s.readUntil("the frames, or a gap", func() bool { return len(s.ephemeral) == 20 || s.gaps() == 1 })
+			gaps += s.gaps()
+			fx.bus.publishEphemeral(streamName(i), "marker")
+			s.readUntil("the marker", func() bool { return slices.Contains(s.ephemeral, "marker") })
+			if len(s.ephemeral) != 21 {
+				require.Equal(t, []string{"marker"}, s.ephemeral)
+				require.Equal(t, 1, s.gaps())
+			}
+		}
+		require.NotZero(t, gaps)
+		require.NotEqual(t, streams, gaps)
+	})
+}
+
+func TestHeld_FreedWithStream(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.store.setBefore(func(string) { time.Sleep(time.Second) })
+		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
+		defer cancel()
+		_, _, err := subscribe(ctx, fx.hub, orders, Live())
+		require.Error(t, err)
+		fx.publishEphemerals(orders, 0, 100)
+		require.GreaterOrEqual(t, fx.hub.Stats().TailBytes, int64(100*entryOverhead))
+		time.Sleep(11 * time.Second)
+		n := fx.hub.Stats()
+		require.Zero(t, n.TailBytes)
+		require.Zero(t, n.Streams)
+	})
+}

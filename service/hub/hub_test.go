@@ -1,0 +1,304 @@
+package hub
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestHub_SubscribeErrors(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		broken := errors.New("broken")
+		fx.store.setFail(broken)
+		_, _, err := subscribe(t.Context(), fx.hub, orders, Oldest())
+		require.ErrorIs(t, err, broken)
+		fx.store.setFail(backlog.ErrOriginMismatch)
+		startedAt := time.Now()
+		_, _, err = subscribe(t.Context(), fx.hub, orders, Oldest())
+		require.ErrorIs(t, err, backlog.ErrOriginMismatch)
+		require.GreaterOrEqual(t, time.Since(startedAt), 5*time.Second)
+		fx.store.setFail(nil)
+		fx.bus.disconnect()
+		startedAt = time.Now()
+		_, _, err = subscribe(t.Context(), fx.hub, orders, Oldest())
+		require.ErrorIs(t, err, ErrNotListening)
+		require.Equal(t, 5*time.Second, time.Since(startedAt))
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, _, err = subscribe(ctx, fx.hub, orders, Oldest())
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.Zero(t, fx.hub.Subscribers(orders))
+		fx.bus.listen()
+		fx.subscribe(orders, Oldest()).expectCaughtUp()
+	})
+}
+
+func TestHub_Stop(t *testing.T) {
+	store := newFakeStore()
+	bus := newFakeBus(store)
+	h := New(bus, store, encodeForTest, Config{})
+	bus.sink = h
+	bus.listen()
+	ctx, cancel := context.WithCancel(t.Context())
+	done := make(chan error, 1)
+	go func() { done <- h.Run(ctx) }()
+	sub, _, err := subscribe(t.Context(), h, orders, Live())
+	require.NoError(t, err)
+	closed, _, err := subscribe(t.Context(), h, orders, Live())
+	require.NoError(t, err)
+	closed.Close()
+	closed.Close()
+	_, err = closed.Next(t.Context(), 1)
+	require.ErrorIs(t, err, ErrSubscriptionClosed)
+	_, err = sub.Next(t.Context(), 1)
+	require.NoError(t, err)
+	time.AfterFunc(10*time.Millisecond, cancel)
+	_, err = sub.Next(t.Context(), 1)
+	require.ErrorIs(t, err, ErrStopped)
+	sub.Close()
+	require.NoError(t, <-done)
+	_, _, err = subscribe(t.Context(), h, streamName(9), Live())
+	require.ErrorIs(t, err, ErrStopped)
+}
+
+func TestHub_LoadsAndEncodesOnce(t *testing.T) {
+	const frames = 20
+	clients := testenv.Scale(1000, 10000)
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 10)
+		var mu sync.Mutex
+		encoded := make(map[string]int)
+		encode := fx.hub.encode
+		fx.hub.encode = func(f backlog.Frame) []byte {
+			mu.Lock()
+			defer mu.Unlock()
+			encoded[f.Position.String()]++
+			return encode(f)
+		}
+		all := make([]*subscriber, clients)
+		for i := range all {
+			all[i] = fx.subscribe(orders, Oldest())
+		}
+		for _, s := range all {
+			s.expectCaughtUp()
+			s.expectIdle()
+		}
+		fx.publishMany(orders, 10, frames)
+		for _, s := range all {
+			expectPayloads(t, s.readFrames(10+frames), numbers(0, 10+frames))
+		}
+		require.Equal(t, 1, fx.store.loadCount())
+		for _, n := range encoded {
+			require.Equal(t, 1, n)
+		}
+		require.Equal(t, clients, fx.hub.Subscribers(orders))
+	})
+}
+
+func TestHub_Linger(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 5)
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		loads := fx.store.loadCount()
+		s.sub.Close()
+		time.Sleep(9 * time.Second)
+		fx.bus.publish(orders, "5")
+		again := fx.subscribe(orders, Oldest())
+		again.expectCaughtUp()
+		expectPayloads(t, again.durable, numbers(0, 6))
+		require.Equal(t, loads, fx.store.loadCount(), "the idle tail must be reused")
+		time.Sleep(9 * time.Second)
+		again.sub.Close()
+		time.Sleep(9 * time.Second)
+		n := fx.hub.Stats()
+		require.Equal(t, 1, n.Streams)
+		require.NotZero(t, n.TailBytes)
+		time.Sleep(2 * time.Second)
+		n = fx.hub.Stats()
+		require.Zero(t, n.Streams)
+		require.Zero(t, n.TailBytes)
+		require.Zero(t, n.Subscribers)
+	})
+}
+
+func TestHub_EnforcesTailBytes(t *testing.T) {
+	withHub(t, Config{TailBytes: 100 << 10}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(orders, Live())
+		s.expectCaughtUp()
+		big := strings.Repeat("x", 30<<10)
+		for range 20 {
+			fx.bus.publish(orders, big)
+		}
+		require.LessOrEqual(t, fx.hub.Stats().TailBytes, int64(100<<10))
+		s.readFrames(20)
+		fx.bus.publish(orders, strings.Repeat("y", 300<<10))
+		s.readFrames(21)
+		s.expectIdle()
+		pages := fx.store.pageCount()
+		n := fx.hub.Stats().TailBytes
+		require.GreaterOrEqual(t, n, int64(300<<10))
+		require.LessOrEqual(t, n, int64(310<<10))
+		again := fx.subscribe(orders, Last(1))
+		again.readFrames(1)
+		require.Equal(t, pages, fx.store.pageCount(), "an oversized newest frame must stay in the tail")
+	})
+}
+
+// Subscriptions whose tail was emptied fall back to pages and miss nothing.
+func TestHub_EnforcesMaxTailBytes(t *testing.T) {
+	const limit = 1 << 20
+	fx := newFixture(t, Config{MaxTailBytes: limit, MaxPageBytes: 128 << 10, PageBytes: 32 << 10})
+	var all []*subscriber
+	for i := range 50 {
+		s := fx.subscribe(streamName(i), Live())
+		all = append(all, s)
+	}
+	payload := strings.Repeat("x", 1000)
+	for n := range 100 {
+		for i := range 50 {
+			fx.bus.publish(streamName(i), fmt.Sprint(n, payload))
+		}
+		// The sweeper is asynchronous, so the total may briefly exceed the limit.
+		testenv.Eventually(t, "the tails shrink", func() bool { return fx.hub.Stats().TailBytes <= limit })
+	}
+	// A stream's first frames enter its tail by an asynchronous read.
+	testenv.Eventually(t, "a tail is emptied", func() bool { return fx.hub.Stats().Shrunk > 0 })
+	for _, s := range all {
+		s.readFrames(100)
+		require.LessOrEqual(t, fx.hub.Stats().PageBytes, int64(128<<10))
+	}
+}
+
+func TestHub_SamplesRepeatedWarnings(t *testing.T) {
+	var log testenv.Logs
+	cfg := Config{TailFrames: 10, ResyncInterval: time.Second, Logger: log.Logger()}
+	withHub(t, cfg, func(t *testing.T, fx *fixture) {
+		const streams, broken = 1000, 10
+		var all []*subscriber
+		for i := range streams {
+			n := 1
+			if i < broken {
+				n = 50
+			}
+			fx.publishMany(streamName(i), 0, n)
+			all = append(all, fx.subscribe(streamName(i), Oldest()))
+		}
+		failing := func(d time.Duration) int {
+			before := strings.Count(log.String(), "\n")
+			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
+				for _, s := range all[:broken] {
+					_, _, _ = s.sub.TryNext(1) // asks for its page
+				}
+			}
+			return strings.Count(log.String(), "\n") - before
+		}
+		fx.store.setFail(backlog.ErrUnavailable)
+		// Reconnecting clients add failing loads.
+		for i := range 600 {
+			go func() {
+				time.Sleep(time.Duration(i) * 100 * time.Millisecond)
+				_, _, err := subscribe(t.Context(), fx.hub, streamName(streams+i), Live())
+				assert.Error(t, err)
+			}()
+		}
+		n := failing(time.Minute)
+		require.GreaterOrEqual(t, n, 3)
+		require.LessOrEqual(t, n, 21)
+		require.Contains(t, log.String(), "suppressed=")
+		fx.store.setFail(nil)
+		for _, s := range all[:broken] {
+			expectPayloads(t, s.readFrames(50), numbers(0, 50))
+			s.expectCaughtUpAndIdle()
+		}
+		synctest.Wait()
+		// After a quiet interval, the next failure is logged immediately.
+		time.Sleep(logInterval)
+		before := len(log.String())
+		fx.store.setFail(errors.New("another"))
+		fx.bus.resync()
+		synctest.Wait()
+		got := log.String()[before:]
+		require.Equal(t, 1, strings.Count(got, "\n"))
+		require.Contains(t, got, "refresh failed")
+		require.Contains(t, got, fmt.Sprint("streams=", streams))
+	})
+}
+
+// BenchmarkFanOut delivers each frame to 1,000 subscriptions. Like a connection's
+// writer, one goroutine reads them all using wake hooks.
+func BenchmarkFanOut(b *testing.B) { benchmarkFanOut(b, (*fakeStore).publish) }
+
+func BenchmarkFanOutEphemeral(b *testing.B) { benchmarkFanOut(b, (*fakeStore).publishEphemeral) }
+
+func benchmarkFanOut(b *testing.B, publish func(*fakeStore, backlog.StreamName, string) backlog.Announcement) {
+	const subscribers = 1000
+	fx := newFixture(b, Config{})
+	fx.bus.publish(orders, "first")
+	all := make([]*Subscription, subscribers)
+	woken := make([]atomic.Bool, subscribers)
+	for i := range all {
+		all[i] = fx.subscribe(orders, Live()).sub
+		all[i].SetWake(func() { woken[i].Store(true) })
+		drain(b, all[i])
+	}
+	announcements := make([]backlog.Announcement, b.N)
+	payload := strings.Repeat("x", 200)
+	for i := range announcements {
+		announcements[i] = publish(fx.store, orders, payload)
+	}
+	b.ReportAllocs()
+	b.ResetTimer()
+	for i := range announcements {
+		fx.hub.Announce(announcements[i : i+1])
+		for j, sub := range all {
+			if woken[j].Swap(false) {
+				drain(b, sub)
+			}
+		}
+	}
+	b.StopTimer()
+	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/subscribers, "ns/delivery")
+	for _, sub := range all {
+		if got := sub.Position(); got != fx.store.head(orders) {
+			b.Fatalf("subscription stopped at %s, before the head", got)
+		}
+	}
+}
+
+func drain(b *testing.B, sub *Subscription) {
+	for {
+		if _, ok, err := sub.TryNext(messageBytes); err != nil {
+			b.Fatal(err)
+		} else if !ok {
+			return
+		}
+	}
+}
+
+// BenchmarkSubscribe opens and closes a subscription that is served from the tail.
+func BenchmarkSubscribe(b *testing.B) {
+	fx := newFixture(b, Config{})
+	fx.publishMany(orders, 0, 100)
+	drain(b, fx.subscribe(orders, Oldest()).sub)
+	b.ReportAllocs()
+	for b.Loop() {
+		sub, _, err := subscribe(b.Context(), fx.hub, orders, Oldest())
+		if err != nil {
+			b.Fatal(err)
+		}
+		sub.Close()
+	}
+}

@@ -1,0 +1,435 @@
+package hub
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cenkalti/backoff/v5"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// loadSlack is the number of extra older frames that a load fetches, so that subscribers
+// resuming slightly earlier can be served from the tail.
+const loadSlack = 64
+
+// streamLoad is one stream's part of a round.
+type streamLoad struct {
+	stream   *stream
+	snapshot readSnapshot
+	request  backlog.LoadRequest
+	// batch holds the subscriptions waiting for the load. It is empty for a refresh.
+	batch []*pendingStart
+}
+
+// runLoader loads streams for pending subscriptions, one round at a time. Requests that
+// arrive during a round are batched into the next.
+func (h *Hub) runLoader(ctx context.Context) error {
+	retry, size := newBackoff(), h.newRoundSize()
+	for {
+		streams := h.loads.take(ctx, size.streams)
+		if len(streams) == 0 {
+			return nil
+		}
+		if !h.loadRound(ctx, streams, size) {
+			retry.Reset()
+			continue
+		}
+		if !sleep(ctx, retry.NextBackOff()) {
+			return nil
+		}
+	}
+}
+
+// loadRound runs one round. It returns true if the round failed and will be retried.
+func (h *Hub) loadRound(ctx context.Context, streams []*stream, size *roundSize) (failed bool) {
+	l, err := h.ensureSession(ctx)
+	var loads []streamLoad
+	for _, s := range streams {
+		if p, ok := s.beginLoad(l, size.bytesFor(len(streams))); ok {
+			loads = append(loads, p)
+		}
+	}
+	if len(loads) == 0 {
+		return false
+	}
+	if err == nil {
+		err = h.read(ctx, l, loads, size)
+	}
+	if err == nil {
+		return false
+	}
+	if ctx.Err() != nil {
+		err = ErrStopped
+	} else {
+		h.warn(ctx, "load failed", "streams", len(loads), "error", err)
+	}
+	var hooks wakeHooks
+	defer hooks.call()
+	for _, p := range loads {
+		p.stream.mu.Lock()
+		failed = p.stream.failLocked(p.batch, err, &hooks) || failed
+		p.stream.mu.Unlock()
+	}
+	return failed
+}
+
+// runRefresher rereads streams whose tails may be stale, one round at a time. It blocks
+// while there is no listen session, since the next one refreshes every stream anyway.
+func (h *Hub) runRefresher(ctx context.Context) error {
+	retry, size := newBackoff(), h.newRoundSize()
+	for {
+		streams := h.refreshes.take(ctx, size.streams)
+		if len(streams) == 0 {
+			return nil
+		}
+		err := h.refreshRound(ctx, streams, size)
+		if err == nil {
+			retry.Reset()
+			continue
+		}
+		if ctx.Err() == nil {
+			h.warn(ctx, "refresh failed", "streams", len(streams), "error", err)
+		}
+		if !sleep(ctx, retry.NextBackOff()) {
+			return nil
+		}
+	}
+}
+
+func (h *Hub) refreshRound(ctx context.Context, streams []*stream, size *roundSize) error {
+	l, err := h.bus.Ensure(ctx)
+	var loads []streamLoad
+	for _, s := range streams {
+		if p, ok := s.beginRefresh(l, size.bytesFor(len(streams))); ok {
+			loads = append(loads, p)
+		}
+	}
+	if len(loads) == 0 {
+		return nil
+	}
+	if err == nil {
+		h.counters.refreshes.Add(1)
+		err = h.read(ctx, l, loads, size)
+	}
+	if err != nil {
+		failed := make([]*stream, len(loads))
+		for i := range loads {
+			failed[i] = loads[i].stream
+		}
+		h.queueRefreshes(failed)
+	}
+	return err
+}
+
+// read runs a round's query and applies the results.
+func (h *Hub) read(ctx context.Context, l backlog.ListenSession, loads []streamLoad, size *roundSize) error {
+	timeoutCtx, cancel := context.WithTimeout(ctx, h.cfg.ReadTimeout)
+	defer cancel()
+	requests := make([]backlog.LoadRequest, len(loads))
+	for i := range loads {
+		requests[i] = loads[i].request
+	}
+	h.counters.loads.Add(1)
+	got, err := h.reader.Load(timeoutCtx, l.Origin, requests)
+	switch {
+	case err != nil && ctx.Err() != nil:
+		return ErrStopped
+	case err != nil && timeoutCtx.Err() != nil:
+		// Do not wrap DeadlineExceeded: callers would mistake it for their own deadline.
+		return fmt.Errorf("%w: load of %d streams timed out after %s", backlog.ErrUnavailable, len(loads), h.cfg.ReadTimeout)
+	case err != nil:
+		return fmt.Errorf("load of %d streams: %w", len(loads), err)
+	}
+	if len(got.Streams) != len(loads) {
+		return fmt.Errorf("load of %d streams returned %d results", len(loads), len(got.Streams))
+	}
+	size.adapt(got.Streams)
+	if h.bus.Current().ID != l.ID {
+		// The session ended, so commits after this load may not be announced.
+		l = backlog.ListenSession{}
+	}
+	var hooks wakeHooks
+	for i := range loads {
+		loads[i].stream.finishLoad(&loads[i], l, got.Streams[i], &hooks)
+	}
+	hooks.call()
+	return nil
+}
+
+// beginLoad prepares a load for the pending subscriptions. It returns false if the tail
+// can now serve them all.
+func (s *stream) beginLoad(l backlog.ListenSession, maxBytes int) (streamLoad, bool) {
+	var hooks wakeHooks
+	defer hooks.call()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.loadQueued = true // keeps resolvePendingLocked from queueing the stream again
+	s.resolvePendingLocked(l.ID, &hooks)
+	s.loadQueued = false
+	if len(s.pending) == 0 {
+		return streamLoad{}, false
+	}
+	if s.current == nil {
+		s.refreshWanted = false // this load covers earlier refresh requests
+	}
+	p := streamLoad{stream: s, snapshot: s.snapshotLocked(), batch: s.pending}
+	s.pending = nil
+	p.request = s.loadRequestLocked(p.batch, maxBytes)
+	return p, true
+}
+
+// beginRefresh prepares a refresh. It returns false if none is needed anymore.
+func (s *stream) beginRefresh(l backlog.ListenSession, maxBytes int) (streamLoad, bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.refreshQueued = false
+	if s.removed || s.current == nil || !s.refreshDueLocked() {
+		return streamLoad{}, false
+	}
+	s.refreshWanted = false
+	return streamLoad{stream: s, snapshot: s.snapshotLocked(), request: s.loadRequestLocked(nil, maxBytes)}, true
+}
+
+// loadRequestLocked builds a request for the frames after the tail, the older frames
+// that batch needs and that fit, and the positions to verify.
+func (s *stream) loadRequestLocked(batch []*pendingStart, maxBytes int) backlog.LoadRequest {
+	r := backlog.LoadRequest{Stream: s.name, MaxBytes: min(maxBytes, s.hub.cfg.TailBytes)}
+	if t := s.current; t == nil {
+		r.After, r.MaxFrames = initialRange(batch, s.hub.cfg.TailFrames)
+	} else {
+		r.After, r.MaxFrames = s.loadAfterLocked(batch), s.hub.cfg.TailFrames
+		r.Verify = append(r.Verify, t.head.Sequence)
+		if announced := t.announcedTo(); s.hasEphemerals && announced > t.head.Sequence {
+			r.Verify = append(r.Verify, announced)
+		}
+	}
+	for _, p := range batch {
+		if sequence, ok := p.start.sequenceToVerify(); ok {
+			r.Verify = append(r.Verify, sequence)
+		}
+	}
+	slices.Sort(r.Verify)
+	r.Verify = slices.Compact(r.Verify)
+	return r
+}
+
+// initialRange returns LoadRequest.After and MaxFrames for a stream's first load.
+func initialRange(batch []*pendingStart, tailFrames int) (after uint64, frames int) {
+	after = backlog.MaxPositionValue
+	for _, p := range batch {
+		n, from := tailFrames, uint64(0)
+		switch p.start.kind {
+		case startLive:
+			n = loadSlack
+		case startLast:
+			n = int(min(p.start.number+loadSlack, uint64(tailFrames)))
+		case startAfter, startAfterSequence:
+			sequence, _ := p.start.sequenceToVerify()
+			from = saturatingSub(sequence, loadSlack)
+		}
+		after, frames = min(after, from), max(frames, min(n, tailFrames))
+	}
+	return after, frames
+}
+
+// loadAfterLocked returns LoadRequest.After for a stream that has a tail. That is the
+// head, or an earlier sequence if batch needs older frames and they fit in the tail.
+// Frames that do not fit are read as pages.
+func (s *stream) loadAfterLocked(batch []*pendingStart) uint64 {
+	t := s.current
+	after := t.head.Sequence
+	capacity := uint64(max(0, s.hub.cfg.TailFrames-len(t.entries)))
+	replayBase := t.replayBase(s.state.Backlog, time.Time{})
+	for _, p := range batch {
+		want := replayBase
+		switch p.start.kind {
+		case startLive:
+			continue
+		case startAfter, startAfterSequence:
+			sequence, _ := p.start.sequenceToVerify()
+			want = saturatingSub(sequence, loadSlack)
+		case startLast:
+			want = max(replayBase, saturatingSub(t.head.Sequence, p.start.number+loadSlack))
+		}
+		if want < t.base.Sequence && t.base.Sequence-want <= capacity {
+			after = min(after, want)
+		}
+	}
+	return after
+}
+
+// finishLoad applies a load and places its subscriptions. It retries the load instead if
+// the listen session ended or the stream epoch changed during the read.
+func (s *stream) finishLoad(p *streamLoad, l backlog.ListenSession, loaded backlog.Loaded, hooks *wakeHooks) {
+	fresh := s.hub.newEntries(p.snapshot.newFrames(loaded))
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.removed {
+		return
+	}
+	if l.ID == 0 || s.hub.sessionID.Load() > l.ID || !s.applyLoadLocked(p.snapshot, loaded, fresh, l.ID, hooks) {
+		s.retryLoadLocked(p)
+		return
+	}
+	if t := s.current; s.verifiedSession != 0 && s.verifiedSession != l.ID {
+		// Commits announced in the previous session may have been lost in a failover.
+		t.maxHeldSequence, t.busSequence = t.head.Sequence, 0
+	}
+	s.verifiedSession, s.origin = l.ID, l.Origin
+	s.lastUsed = time.Now()
+	s.resolveBatchLocked(p.batch, loaded, l.ID, hooks)
+	s.endOverdueLocked(l.ID, hooks)
+	s.reconcileHeldLocked(p.snapshot, loaded, s.hub.origin.Load(), hooks)
+	s.placeDeferredLocked(hooks)
+	s.resolvePendingLocked(l.ID, hooks)
+	s.refreshIfStaleLocked(p.snapshot.readID)
+}
+
+// refreshIfStaleLocked queues a refresh if reads finished out of order, which may have
+// restored outdated retention limits, or if one was requested during the first load.
+func (s *stream) refreshIfStaleLocked(readID uint64) {
+	if readID < s.appliedReadID {
+		s.refreshWanted = true
+	}
+	s.appliedReadID = max(s.appliedReadID, readID)
+	if s.refreshWanted {
+		s.queueRefreshLocked()
+	}
+}
+
+func (s *stream) retryLoadLocked(p *streamLoad) {
+	if len(p.batch) == 0 {
+		s.refreshWanted = true
+		s.queueRefreshLocked()
+		return
+	}
+	s.pending = append(p.batch, s.pending...)
+	s.queueLoadLocked()
+}
+
+// newFrames returns the loaded frames before and after the snapshot's window, so that no
+// frame is encoded twice.
+func (snap readSnapshot) newFrames(l backlog.Loaded) []backlog.Frame {
+	if snap.tail == nil || snap.base.Sequence == snap.head.Sequence {
+		return l.Frames
+	}
+	var frames []backlog.Frame
+	for _, f := range l.Frames {
+		if f.Position.Sequence <= snap.base.Sequence || f.Position.Sequence > snap.head.Sequence {
+			frames = append(frames, f)
+		}
+	}
+	return frames
+}
+
+// roundSize limits the streams and bytes in a round. The store returns at least one
+// frame per stream regardless of size, so large frames require fewer streams per round.
+type roundSize struct {
+	streams              int
+	maxStreams, maxBytes int
+}
+
+const minRoundStreams = 16
+
+func (h *Hub) newRoundSize() *roundSize {
+	return &roundSize{streams: h.cfg.RoundStreams, maxStreams: h.cfg.RoundStreams, maxBytes: h.cfg.RoundBytes}
+}
+
+func (r *roundSize) bytesFor(streams int) int { return max(1, r.maxBytes/max(1, streams)) }
+
+// adapt halves the stream limit after an oversized round and doubles it after a small
+// one.
+func (r *roundSize) adapt(loaded []backlog.Loaded) {
+	bytes := 0
+	for i := range loaded {
+		for j := range loaded[i].Frames {
+			bytes += len(loaded[i].Frames[j].Payload)
+		}
+	}
+	switch {
+	case bytes > r.maxBytes:
+		r.streams = max(r.streams/2, min(minRoundStreams, r.maxStreams))
+	case bytes < r.maxBytes/4:
+		r.streams = min(r.streams*2, r.maxStreams)
+	}
+}
+
+// streamQueue is a FIFO of streams with a single consumer. Producers prevent duplicates
+// with a flag on the stream.
+type streamQueue struct {
+	mu      sync.Mutex
+	streams []*stream
+	ready   chan struct{}
+}
+
+func newStreamQueue() *streamQueue { return &streamQueue{ready: make(chan struct{}, 1)} }
+
+func (q *streamQueue) push(streams ...*stream) {
+	q.mu.Lock()
+	q.streams = append(q.streams, streams...)
+	q.mu.Unlock()
+	signal(q.ready)
+}
+
+// take blocks until the queue is not empty and removes up to n streams. It returns nil
+// when ctx ends.
+func (q *streamQueue) take(ctx context.Context, n int) []*stream {
+	for {
+		if ctx.Err() != nil {
+			return nil
+		}
+		if taken := q.poll(n); len(taken) > 0 {
+			return taken
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-q.ready:
+		}
+	}
+}
+
+func (q *streamQueue) poll(n int) []*stream {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	n = min(n, len(q.streams))
+	taken := q.streams[:n:n]
+	q.streams = q.streams[n:]
+	if len(q.streams) == 0 {
+		q.streams = nil
+	}
+	return taken
+}
+
+// signal does a non-blocking send on a channel of capacity 1, so repeated signals
+// coalesce.
+func signal(c chan struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
+
+// sleep waits for d. It returns false if ctx ends first.
+func sleep(ctx context.Context, d time.Duration) bool {
+	timer := time.NewTimer(d)
+	defer timer.Stop()
+	select {
+	case <-ctx.Done():
+		return false
+	case <-timer.C:
+		return true
+	}
+}
+
+// newBackoff returns the jittered retry schedule for failed store reads.
+func newBackoff() *backoff.ExponentialBackOff {
+	b := backoff.NewExponentialBackOff()
+	b.InitialInterval = 50 * time.Millisecond
+	b.MaxInterval = 5 * time.Second
+	return b
+}

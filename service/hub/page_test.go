@@ -1,0 +1,477 @@
+package hub
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// pagingConfig replays 1,000 frames in ten pages.
+var pagingConfig = Config{TailFrames: 10, PageFrames: 100}
+
+func (fx *fixture) expectPageReads(n int) {
+	fx.t.Helper()
+	require.Equal(fx.t, n, fx.store.pageCount(), "page reads")
+}
+
+func TestPage_SharedBetweenSubscriptions(t *testing.T) {
+	withHub(t, Config{TailFrames: 10, PageFrames: 50, Pagers: 2}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 1000)
+		var mu sync.Mutex
+		concurrent, maxConcurrent := 0, 0
+		count := func(n int) {
+			mu.Lock()
+			defer mu.Unlock()
+			concurrent += n
+			maxConcurrent = max(maxConcurrent, concurrent)
+		}
+		fx.store.setBefore(func(op string) {
+			if op == "page" {
+				count(1)
+				time.Sleep(time.Millisecond)
+				count(-1)
+			}
+		})
+		var group errgroup.Group
+		for i := range 200 {
+			frames := 1000 - 200*(i%4) // four start positions
+			s := fx.subscribe(orders, Last(uint64(frames)))
+			group.Go(func() error {
+				for len(s.durable) < frames {
+					if _, err := s.next(t.Context()); err != nil {
+						return err
+					}
+					time.Sleep(rand.N(time.Millisecond))
+				}
+				return nil
+			})
+		}
+		require.NoError(t, group.Wait())
+		// Perfect sharing needs 20+16+12+8 reads, and no sharing 2,800.
+		require.LessOrEqual(t, fx.store.pageCount(), 100)
+		require.Equal(t, 2, maxConcurrent)
+		require.Zero(t, fx.hub.Stats().PageBytes)
+	})
+}
+
+func TestPage_FreedOnClose(t *testing.T) {
+	withHub(t, Config{TailFrames: 10, PageFrames: 50, Pagers: 1}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 1000)
+		a, b := fx.subscribe(orders, Oldest()), fx.subscribe(orders, Last(500))
+		gate := make(chan struct{})
+		fx.store.setBefore(func(string) { <-gate })
+		a.expectIdle()
+		b.expectIdle()
+		synctest.Wait()
+		a.sub.Close()
+		b.sub.Close()
+		close(gate)
+		synctest.Wait()
+		require.Equal(t, 1, fx.store.pageCount())
+		require.Zero(t, fx.hub.Stats().PageBytes)
+	})
+}
+
+func TestPage_RetriesFailedRead(t *testing.T) {
+	withHub(t, Config{TailFrames: 10}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(orders, Oldest())
+		fx.publishMany(orders, 0, 50)
+		fx.store.setFail(backlog.ErrUnavailable)
+		time.AfterFunc(3*time.Second, func() { fx.store.setFail(nil) })
+		expectPayloads(t, s.readFrames(50), numbers(0, 50))
+	})
+}
+
+func TestPage_TrimmedRowsYieldGap(t *testing.T) {
+	withHub(t, Config{TailFrames: 10}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		fx.publishMany(orders, 0, 100)
+		fx.store.trim(orders, 20)
+		g := s.expectGap(GapTrimmed)
+		require.Equal(t, uint64(81), g.Oldest)
+		require.Equal(t, uint64(80), g.ResumeAfter.Sequence)
+		s.expectCaughtUp()
+		expectPayloads(t, s.durable[len(s.durable)-20:], numbers(80, 20))
+		fx.publishMany(orders, 100, 1)
+		s.readUntil("the live frame", func() bool { return s.durable[len(s.durable)-1] == "100" })
+	})
+}
+
+// Rows beyond the backlog limit stay readable to running subscriptions until they are
+// deleted.
+func TestPage_ReadsBeyondBacklogLimit(t *testing.T) {
+	withHub(t, Config{TailFrames: 10, PageFrames: 8}, func(t *testing.T, fx *fixture) {
+		fx.store.backlog = 5
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		fx.publishMany(orders, 0, 100)
+		expectPayloads(t, s.readFrames(100), numbers(0, 100))
+		fresh := fx.subscribe(orders, Oldest())
+		fresh.expectCaughtUp()
+		expectPayloads(t, fresh.durable, numbers(95, 5))
+	})
+}
+
+func TestPage_ConcurrentTrim(t *testing.T) {
+	for _, hasEphemerals := range []bool{false, true} {
+		withHub(t, Config{TailFrames: 20, PageFrames: 7}, func(t *testing.T, fx *fixture) {
+			const n = 2000
+			fx.store.backlog = n
+			fx.publishMany(orders, 0, n)
+			if hasEphemerals {
+				fx.publishEphemerals(orders, 0, 1)
+			}
+			var all []*subscriber
+			for i := range 10 {
+				all = append(all, fx.subscribe(orders, Last(uint64(n-50*i))))
+			}
+			var keep atomic.Int64
+			keep.Store(n)
+			fx.store.setBefore(func(op string) {
+				if op == "page" {
+					fx.store.trim(orders, int(max(100, keep.Add(-5))))
+				}
+			})
+			for step := 0; step < 100*n && slices.ContainsFunc(all, func(s *subscriber) bool { return s.position.Sequence < n }); step++ {
+				for i, s := range all {
+					if step%(i+1) != 0 {
+						continue // some are slower
+					}
+					d, ok, err := s.sub.TryNext(200)
+					require.NoError(t, err)
+					if !ok {
+						time.Sleep(time.Millisecond) // for the pagers
+						continue
+					}
+					// record fails on a hole that no Gap explains.
+					require.NoError(t, s.record(d))
+				}
+			}
+			gaps := 0
+			fx.store.setBefore(nil)
+			fx.publishMany(orders, n, 1)
+			for i, s := range all {
+				s.readUntil("the next frame", func() bool { return s.durable[len(s.durable)-1] == fmt.Sprint(n) })
+				for _, notice := range s.notices {
+					if g, ok := notice.(Gap); ok {
+						require.Equal(t, GapTrimmed, g.Reason)
+					}
+				}
+				gaps += s.gaps()
+				complete := len(s.durable) == n-50*i+1
+				require.Equal(t, complete, s.gaps() == 0, "subscription %d", i)
+			}
+			require.NotZero(t, gaps, "the test must trim unread rows")
+		})
+	}
+}
+
+// Some subscriptions repeatedly fall behind and read pages, which take a second each.
+// Live subscriptions must still receive every frame immediately.
+func TestPage_DoesNotDelayLiveDelivery(t *testing.T) {
+	withHub(t, Config{TailFrames: 50, PageFrames: 20, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
+		const fast, alternating, rounds, perRound = 10, 10, 10, 120
+		fx.store.backlog = rounds * perRound
+		var live, others []*subscriber
+		for range fast {
+			s := fx.subscribe(orders, Live())
+			s.expectCaughtUp()
+			live = append(live, s)
+		}
+		for range alternating {
+			others = append(others, fx.subscribe(orders, Live()))
+		}
+		fx.publishMany(orders, 0, 1) // a stream's first frame needs a read
+		for _, s := range live {
+			s.readFrames(1)
+		}
+		fx.store.setBefore(func(op string) {
+			if op == "page" {
+				time.Sleep(time.Second)
+			}
+		})
+		published := 1
+		for round := range rounds {
+			var reading errgroup.Group
+			for i, s := range others {
+				// The two halves alternate between reading and stalling.
+				if (round+i)%2 == 0 {
+					n := published
+					reading.Go(func() error {
+						for len(s.durable) < n {
+							if _, err := s.next(t.Context()); err != nil {
+								return err
+							}
+						}
+						return nil
+					})
+				}
+			}
+			for range perRound {
+				startedAt := time.Now()
+				fx.publishMany(orders, published, 1)
+				published++
+				for _, s := range live {
+					s.readFrames(published)
+				}
+				require.Zero(t, time.Since(startedAt))
+				time.Sleep(10 * time.Millisecond)
+			}
+			require.NoError(t, reading.Wait())
+		}
+		for _, s := range append(live, others...) {
+			expectPayloads(t, s.readFrames(published), numbers(0, published))
+		}
+		require.GreaterOrEqual(t, fx.store.pageCount(), rounds)
+	})
+}
+
+func TestPageCache_EvictsStalledReaders(t *testing.T) {
+	withHub(t, Config{TailFrames: 10, PageFrames: 64, PageBytes: 32 << 10, MaxPageBytes: 64 << 10}, func(t *testing.T, fx *fixture) {
+		payload := strings.Repeat("x", 1000)
+		for range 900 {
+			fx.bus.publish(orders, payload)
+		}
+		var all []*subscriber
+		for i := range 20 {
+			s := fx.subscribe(orders, Last(uint64(100+40*i)))
+			s.readSingly(1)
+			all = append(all, s)
+		}
+		require.LessOrEqual(t, fx.hub.Stats().PageBytes, int64(64<<10))
+		for i, s := range all {
+			s.readFrames(100 + 40*i)
+		}
+		require.Zero(t, fx.hub.Stats().PageBytes)
+	})
+}
+
+func TestPageQueue_RoundRobin(t *testing.T) {
+	q := newPageQueue()
+	a, b := &stream{}, &stream{}
+	for range 5 {
+		q.push(&page{stream: a})
+	}
+	q.push(&page{stream: b})
+	var order []*stream
+	for range 6 {
+		order = append(order, q.take(t.Context()).stream)
+	}
+	require.Same(t, b, order[1])
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	require.Nil(t, q.take(ctx))
+}
+
+func TestPageQueue_PrefetchHasLowPriority(t *testing.T) {
+	q := newPageQueue()
+	prefetch := &page{stream: &stream{}}
+	require.True(t, q.pushPrefetch(prefetch))
+	for i := range 3 {
+		q.push(&page{stream: &stream{}, after: backlog.Position{Sequence: uint64(i)}})
+	}
+	require.False(t, q.pushPrefetch(&page{stream: &stream{}}), "regular reads are queued")
+	for range 3 {
+		require.NotSame(t, prefetch, q.take(t.Context()))
+	}
+	require.Same(t, prefetch, q.take(t.Context()))
+	for range maxQueuedPrefetches {
+		require.True(t, q.pushPrefetch(&page{stream: &stream{}}))
+	}
+	require.False(t, q.pushPrefetch(&page{stream: &stream{}}), "the prefetch queue is full")
+}
+
+// Prefetching starts halfway through the first page and stays one page ahead.
+func TestPrefetch_OnePageAhead(t *testing.T) {
+	withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 1000)
+		s := fx.subscribe(orders, Oldest())
+		s.readSingly(50)
+		fx.expectPageReads(1)
+		s.readSingly(2)
+		fx.expectPageReads(2)
+		s.readSingly(48)
+		fx.expectPageReads(2)
+		// After one complete page, prefetching starts at once.
+		s.readSingly(1)
+		fx.expectPageReads(3)
+		gate := make(chan struct{})
+		open := sync.OnceFunc(func() { close(gate) })
+		defer open()
+		fx.store.setBefore(func(string) { <-gate })
+		s.readSingly(199) // the rest of this page and the prefetched one
+		s.expectIdle()
+		open()
+		expectPayloads(t, s.readFrames(1000), numbers(0, 1000))
+		fx.expectPageReads(10)
+		s.sub.Close()
+		require.Zero(t, fx.hub.Stats().PageBytes)
+	})
+}
+
+func TestPrefetch_SharedBetweenSubscriptions(t *testing.T) {
+	withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 1000)
+		var all []*subscriber
+		for range 50 {
+			all = append(all, fx.subscribe(orders, Oldest()))
+		}
+		for n := 75; n < 1000; n += 75 {
+			for i, s := range all {
+				s.readSingly(max(0, n-i-len(s.durable)))
+			}
+		}
+		for _, s := range all {
+			expectPayloads(t, s.readFrames(1000), numbers(0, 1000))
+		}
+		fx.expectPageReads(10)
+		require.Zero(t, fx.hub.Stats().PageBytes)
+	})
+}
+
+func TestPrefetch_EvictedFirst(t *testing.T) {
+	const limit = 100 << 10 // two pages of 32 frames fit, three do not
+	withHub(t, Config{TailFrames: 10, PageBytes: 32 << 10, MaxPageBytes: limit}, func(t *testing.T, fx *fixture) {
+		payload := strings.Repeat("x", 1000)
+		for range 900 {
+			fx.bus.publish(orders, payload)
+		}
+		check := func(pages int) {
+			t.Helper()
+			fx.expectPageReads(pages)
+			assert.LessOrEqual(t, fx.hub.Stats().PageBytes, int64(limit))
+		}
+		a := fx.subscribe(orders, Oldest())
+		a.readSingly(18) // the last read triggers a prefetch
+		check(2)
+		b := fx.subscribe(orders, Last(700))
+		b.readSingly(1)
+		check(3)
+		b.readSingly(25) // no capacity to prefetch
+		check(3)
+		a.readSingly(14) // a's current page is still cached
+		check(3)
+		a.readSingly(1) // but its prefetched page was evicted
+		check(4)
+		b.readSingly(6)
+		check(4)
+		a.readFrames(900)
+		b.readFrames(700)
+	})
+}
+
+func TestPrefetch_OversizedPageIsDiscarded(t *testing.T) {
+	withHub(t, Config{TailFrames: 10, PageBytes: 32 << 10, MaxPageBytes: 70 << 10}, func(t *testing.T, fx *fixture) {
+		payload := strings.Repeat("x", 1000)
+		for range 900 {
+			fx.bus.publish(orders, payload)
+		}
+		s := fx.subscribe(orders, Oldest())
+		s.readSingly(32)
+		fx.expectPageReads(2)
+		s.readSingly(1)
+		fx.expectPageReads(4) // a reread and another prefetch
+		s.readFrames(900)
+	})
+}
+
+func TestPrefetch_InvalidatedByStreamChange(t *testing.T) {
+	for _, tt := range []struct {
+		name   string
+		change func(fx *fixture)
+		reason GapReason
+	}{
+		{"trimmed", func(fx *fixture) {
+			fx.store.trim(orders, 20)
+			fx.hub.Resync()
+		}, GapTrimmed},
+		{"closed and trimmed", func(fx *fixture) {
+			fx.bus.close(orders)
+			fx.store.trim(orders, 20)
+		}, GapTrimmed},
+		{"closed and reopened", func(fx *fixture) {
+			fx.bus.close(orders)
+			fx.publishMany(orders, 0, 20)
+			fx.store.mu.Lock()
+			fx.store.streams[orders].retired = nil // the old epoch's rows are deleted
+			fx.store.mu.Unlock()
+		}, GapEpochChanged},
+		{"commits were lost", func(fx *fixture) {
+			fx.bus.disconnect()
+			fx.store.loseCommits(orders, 950)
+			fx.bus.listen()
+		}, GapAhead},
+		{"trimmed while disconnected", func(fx *fixture) {
+			fx.bus.disconnect()
+			fx.store.trim(orders, 20)
+		}, GapTrimmed},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
+				fx.publishMany(orders, 0, 1000)
+				s := fx.subscribe(orders, Oldest())
+				s.readSingly(60)
+				fx.expectPageReads(2)
+				tt.change(fx)
+				synctest.Wait()
+				s.readSingly(40)
+				expectPayloads(t, s.durable, numbers(0, 100))
+				if tt.name == "trimmed while disconnected" {
+					s.expectIdle()
+					synctest.Wait()
+					fx.expectPageReads(3)
+					fx.bus.listen()
+				}
+				s.expectGap(tt.reason)
+				expectPayloads(t, s.durable, numbers(0, 100))
+			})
+		})
+	}
+}
+
+func TestPrefetch_NotRetried(t *testing.T) {
+	withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 1000)
+		s := fx.subscribe(orders, Oldest())
+		s.readSingly(40)
+		fx.store.setFail(errors.New("down"))
+		s.readSingly(60)
+		fx.expectPageReads(2)
+		fx.store.setFail(nil)
+		expectPayloads(t, s.readFrames(1000), numbers(0, 1000))
+		fx.expectPageReads(11)
+	})
+}
+
+func TestPrefetch_FreedOnClose(t *testing.T) {
+	withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 1000)
+		a, b := fx.subscribe(orders, Oldest()), fx.subscribe(orders, Last(500))
+		a.readSingly(60)
+		gate := make(chan struct{})
+		b.readSingly(40)
+		fx.store.setBefore(func(string) { <-gate })
+		b.readSingly(20)
+		a.sub.Close()
+		b.sub.Close()
+		close(gate)
+		synctest.Wait()
+		fx.expectPageReads(4)
+		require.Zero(t, fx.hub.Stats().PageBytes)
+	})
+}

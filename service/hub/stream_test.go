@@ -1,0 +1,534 @@
+package hub
+
+import (
+	"fmt"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestAnnounce_PointersKeepOrder(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(orders, Oldest())
+		for i := range 200 {
+			if i%3 == 0 {
+				fx.bus.publishPointer(orders, fmt.Sprint(i))
+			} else {
+				fx.bus.publish(orders, fmt.Sprint(i))
+			}
+		}
+		expectPayloads(t, s.readFrames(200), numbers(0, 200))
+		s.expectCaughtUpAndIdle()
+	})
+}
+
+func TestAnnounce_OutOfOrder(t *testing.T) {
+	for range 20 {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			s := fx.subscribe(orders, Oldest())
+			fx.bus.hold()
+			fx.publishMany(orders, 0, 20)
+			fx.bus.release(true)
+			expectPayloads(t, s.readFrames(20), numbers(0, 20))
+			s.expectCaughtUpAndIdle()
+		})
+	}
+}
+
+func TestAnnounce_IgnoresDuplicates(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(orders, Oldest())
+		var first backlog.Announcement
+		fx.bus.commit(func() []backlog.Announcement {
+			first = fx.store.publish(orders, "0")
+			return []backlog.Announcement{first}
+		})
+		fx.publishMany(orders, 1, 4)
+		later := fx.subscribe(orders, After(fx.store.head(orders)))
+		for range 5 {
+			fx.bus.forge(first)
+			fx.bus.forge(pointerTo(first))
+		}
+		fx.bus.publish(orders, "5")
+		expectPayloads(t, s.readFrames(6), numbers(0, 6))
+		expectPayloads(t, later.readFrames(1), numbers(5, 1))
+		s.expectIdle()
+	})
+}
+
+func TestAnnounce_LossIsRepaired(t *testing.T) {
+	t.Run("by the next announcement", func(t *testing.T) {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			s := fx.subscribe(orders, Oldest())
+			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, 3) })
+			fx.publishMany(orders, 3, 1)
+			expectPayloads(t, s.readFrames(4), numbers(0, 4))
+		})
+	})
+	t.Run("by the periodic check", func(t *testing.T) {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			s := fx.subscribe(orders, Oldest())
+			s.expectCaughtUp()
+			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, 3) })
+			startedAt := time.Now()
+			expectPayloads(t, s.readFrames(3), numbers(0, 3))
+			require.LessOrEqual(t, time.Since(startedAt), 30*time.Second)
+		})
+	})
+	t.Run("by a resync", func(t *testing.T) {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			s := fx.subscribe(orders, Oldest())
+			s.expectCaughtUp()
+			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, 3) })
+			fx.bus.resync()
+			startedAt := time.Now()
+			expectPayloads(t, s.readFrames(3), numbers(0, 3))
+			require.Zero(t, time.Since(startedAt))
+		})
+	})
+}
+
+func TestAnnounce_InvalidAnnouncementsDeliverNothing(t *testing.T) {
+	var log testenv.Logs
+	cfg := Config{Logger: log.Logger()}
+	withHub(t, cfg, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 5)
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		head := fx.store.head(orders)
+		streamEpoch := head.Epoch ^ fx.store.origin
+		at := func(kind backlog.AnnouncementKind, streamEpoch, origin, sequence uint64) backlog.Announcement {
+			return backlog.Announcement{
+				Kind: kind, Stream: orders, StreamEpoch: streamEpoch, Origin: origin, RowID: fmt.Sprint("row", sequence),
+				Frame: backlog.Frame{Position: backlog.Position{Epoch: streamEpoch ^ origin, Sequence: sequence}, Payload: []byte("forged")},
+			}
+		}
+		origin := fx.store.origin
+		for _, a := range []backlog.Announcement{
+			at(backlog.AnnouncePointer, streamEpoch, origin, 6),
+			at(backlog.AnnouncePointer, streamEpoch, origin, backlog.MaxPositionValue),
+			at(backlog.AnnounceFrame, streamEpoch, origin, 7),
+			at(backlog.AnnounceFrame, streamEpoch, origin+1, 6),
+			at(backlog.AnnounceFrame, streamEpoch+1, origin, 6),
+			at(backlog.AnnounceFrame, streamEpoch+1, origin, 1),
+			at(backlog.AnnounceFrame, streamEpoch, origin, 0),
+			at(backlog.AnnounceFrame, streamEpoch, origin, 3),
+			at(backlog.AnnounceClosed, streamEpoch, origin, 4),
+			at(backlog.AnnounceClosed, streamEpoch, origin, 6),
+			at(backlog.AnnounceClosed, streamEpoch, origin+1, 5),
+			at(backlog.AnnounceClosed, streamEpoch+1, origin, 5),
+			at(backlog.AnnounceClosed, 0, 0, 0),
+			at(0, streamEpoch, origin, 6),
+			at(77, streamEpoch+1, origin, 6),
+		} {
+			fx.bus.forge(a)
+			synctest.Wait()
+			s.expectIdle()
+		}
+		fx.publishMany(orders, 5, 2)
+		expectPayloads(t, s.readFrames(7), numbers(0, 7))
+		s.expectIdle()
+		for _, want := range []string{"channel dropped row6", "channel dropped row7", fmt.Sprint("channel dropped row", uint64(backlog.MaxPositionValue))} {
+			require.Contains(t, log.String(), want)
+		}
+	})
+}
+
+// After a lost announcement, a busy stream must return to appending announcements even
+// though every read finishes behind the latest one.
+func TestAnnounce_BusyStreamReturnsToFastPath(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		var mu sync.Mutex
+		next := 0
+		publish := func(string) {
+			mu.Lock()
+			defer mu.Unlock()
+			fx.publishMany(orders, next, 10)
+			next += 10
+		}
+		fx.store.setBefore(publish)
+		fx.store.after = publish
+		before := fx.store.loadCount()
+		fx.bus.setFilter(func() int { return 0 })
+		publish("")
+		fx.bus.setFilter(nil)
+		for range 100 {
+			publish("")
+			synctest.Wait()
+		}
+		expectPayloads(t, s.readFrames(next), numbers(0, next))
+		require.LessOrEqual(t, fx.store.loadCount()-before, 2)
+	})
+}
+
+func TestAnnounce_PointerToTrimmedRow(t *testing.T) {
+	for _, hasEphemerals := range []bool{false, true} {
+		for _, remaining := range []int{0, 2} {
+			t.Run(fmt.Sprintf("ephemeral=%t/remaining=%d", hasEphemerals, remaining), func(t *testing.T) {
+				withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
+					fx.publishMany(orders, 0, 5)
+					if hasEphemerals {
+						fx.publishEphemerals(orders, 0, 1)
+					}
+					s := fx.subscribe(orders, Oldest())
+					s.expectCaughtUp()
+					fx.bus.hold()
+					for i := range 4 {
+						fx.bus.publishPointer(orders, fmt.Sprint(5+i))
+					}
+					fx.store.trim(orders, remaining)
+					loads, pages := fx.store.loadCount(), fx.store.pageCount()
+					fx.bus.release(false)
+					g := s.expectGap(GapTrimmed)
+					require.Equal(t, uint64(9-remaining), g.ResumeAfter.Sequence)
+					require.Equal(t, uint64(10-remaining), g.Oldest)
+					s.expectCaughtUp()
+					fx.publishMany(orders, 9, 1)
+					want := append(numbers(0, 5), numbers(9-remaining, remaining+1)...)
+					expectPayloads(t, s.readFrames(len(want)), want)
+					s.expectIdle()
+					require.LessOrEqual(t, fx.store.loadCount()-loads+fx.store.pageCount()-pages, 6)
+				})
+			})
+		}
+	}
+}
+
+func TestStream_LostCommits(t *testing.T) {
+	t.Run("ahead", func(t *testing.T) {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			fx.publishMany(orders, 0, 7)
+			s := fx.subscribe(orders, Oldest())
+			s.expectCaughtUp()
+			fx.bus.disconnect()
+			fx.store.loseCommits(orders, 2)
+			fx.bus.listen()
+			g := s.expectGap(GapAhead)
+			require.Equal(t, uint64(7), g.Requested.Sequence)
+			require.Equal(t, uint64(5), g.Head.Sequence)
+			require.Zero(t, g.ResumeAfter.Sequence)
+			require.Equal(t, uint64(1), g.Oldest)
+			s.expectCaughtUp()
+			fx.publishMany(orders, 5, 1)
+			expectPayloads(t, s.readFrames(13)[7:], numbers(0, 6))
+		})
+	})
+	t.Run("sequences reused", func(t *testing.T) {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			fx.publishMany(orders, 0, 7)
+			s := fx.subscribe(orders, Oldest())
+			s.expectCaughtUp()
+			slow := fx.subscribe(orders, Oldest())
+			fx.bus.disconnect()
+			fx.store.loseCommits(orders, 2)
+			fx.publishMany(orders, 100, 5)
+			fx.bus.listen()
+			s.expectGap(GapEpochChanged)
+			s.expectCaughtUp()
+			want := append(numbers(0, 5), numbers(100, 5)...)
+			expectPayloads(t, s.durable[7:], want)
+			// A lagging subscription gets the old tail's frames before the Gap.
+			slow.readUntil("the gap", func() bool { return len(slow.notices) > 1 })
+			slow.expectCaughtUp()
+			expectPayloads(t, slow.durable, append(numbers(0, 7), want...))
+		})
+	})
+	t.Run("a restart loses nothing", func(t *testing.T) {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			fx.publishMany(orders, 0, 3)
+			s := fx.subscribe(orders, Oldest())
+			fx.bus.disconnect()
+			fx.store.restart()
+			fx.bus.listen()
+			fx.publishMany(orders, 3, 3)
+			expectPayloads(t, s.readFrames(6), numbers(0, 6))
+			resumed := fx.subscribe(orders, After(backlog.Position{}))
+			expectPayloads(t, resumed.readFrames(6), numbers(0, 6))
+		})
+	})
+	t.Run("entire stream lost", func(t *testing.T) {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			fx.publishMany(orders, 0, 3)
+			s := fx.subscribe(orders, Oldest())
+			s.expectCaughtUp()
+			fx.bus.disconnect()
+			fx.store.remove(orders)
+			fx.bus.listen()
+			g := s.expectGap(GapEpochChanged)
+			require.Zero(t, g.ResumeAfter)
+			require.Equal(t, uint64(1), g.Oldest)
+			s.expectCaughtUp()
+			fx.publishMany(orders, 10, 2)
+			expectPayloads(t, s.readFrames(5)[3:], numbers(10, 2))
+		})
+	})
+}
+
+func TestStream_CloseAndReopen(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(orders, Oldest())
+		fx.publishMany(orders, 0, 5)
+		last := fx.bus.close(orders)
+		expectPayloads(t, s.readFrames(5), numbers(0, 5))
+		s.expectCaughtUpThenClosed(last)
+
+		// While the stream is closed, resuming from a position yields the remaining
+		// frames and Closed. Other starts wait for the stream to reopen.
+		middle := backlog.Position{Epoch: last.Epoch, Sequence: 3}
+		for _, resident := range []bool{true, false} {
+			if !resident {
+				s.sub.Close()
+				time.Sleep(11 * time.Second)
+				require.Zero(t, fx.hub.Stats().Streams)
+			}
+			again := fx.subscribe(orders, After(middle))
+			got := again.subscribed
+			require.True(t, got.Resumed)
+			require.Equal(t, last, got.Head)
+			require.Equal(t, uint64(1), got.Oldest)
+			again.expectCaughtUpThenClosed(last)
+			expectPayloads(t, again.durable, numbers(3, 2))
+			again.sub.Close()
+		}
+		waiting := fx.subscribe(orders, Oldest())
+		got := waiting.subscribed
+		require.Equal(t, last, got.Head)
+		require.Zero(t, got.ResumeAfter)
+		require.Equal(t, uint64(6), got.Oldest)
+		beginning := fx.subscribe(orders, After(backlog.Position{}))
+		require.Zero(t, beginning.expectGap(GapEpochChanged).ResumeAfter)
+		beginning.expectCaughtUp()
+
+		fx.publishMany(orders, 100, 3)
+		expectPayloads(t, waiting.readFrames(3), numbers(100, 3))
+		expectPayloads(t, beginning.readFrames(3), numbers(100, 3))
+		late := fx.subscribe(orders, After(middle))
+		late.expectGap(GapEpochChanged)
+		expectPayloads(t, late.readFrames(3), numbers(100, 3))
+	})
+}
+
+// Closed follows all earlier frames, even if they are announced as pointers, out of
+// order, or after the stream has reopened.
+func TestStream_CloseFollowsUnreadFrames(t *testing.T) {
+	for _, reopened := range []bool{false, true} {
+		for _, order := range []string{"in order", "shuffled", "shuffled", "shuffled"} {
+			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+				s := fx.subscribe(orders, Oldest())
+				s.expectCaughtUp()
+				fx.bus.hold()
+				fx.bus.publish(orders, "0")
+				fx.bus.publishPointer(orders, "1")
+				fx.bus.publishPointer(orders, "2")
+				last := fx.bus.close(orders)
+				if reopened {
+					fx.publishMany(orders, 100, 2)
+				}
+				fx.bus.release(order == "shuffled")
+				s.readUntil("the first epoch's frames", func() bool { return len(s.durable) == 3 })
+				expectPayloads(t, s.durable, numbers(0, 3))
+				switch n := s.nextNotice().(type) {
+				case Closed:
+					require.Equal(t, last, n.Last)
+				case Gap:
+					require.True(t, reopened)
+					require.Equal(t, GapEpochChanged, n.Reason)
+					require.Equal(t, last, n.Requested)
+					expectPayloads(t, s.readFrames(5)[3:], numbers(100, 2))
+				default:
+					t.Errorf("unexpected notice %+v", n)
+				}
+			})
+		}
+	}
+}
+
+// The subscription gets the rest of its stream epoch, a Gap, and then the new epoch.
+func TestStream_ReopenedWhileDisconnected(t *testing.T) {
+	for _, parked := range []bool{true, false} {
+		withHub(t, Config{TailFrames: 8, PageFrames: 5}, func(t *testing.T, fx *fixture) {
+			fx.publishMany(orders, 0, 20)
+			s := fx.subscribe(orders, Oldest())
+			if parked {
+				s.expectCaughtUp()
+			}
+			fx.bus.disconnect()
+			fx.publishMany(orders, 20, 30)
+			last := fx.bus.close(orders)
+			fx.publishMany(orders, 100, 20)
+			fx.bus.listen()
+			expectPayloads(t, s.readFrames(50), numbers(0, 50))
+			g, ok := s.untilGap()
+			require.True(t, ok)
+			require.Equal(t, GapEpochChanged, g.Reason)
+			require.Equal(t, last, g.Requested)
+			require.Zero(t, g.ResumeAfter.Sequence)
+			expectPayloads(t, s.readFrames(70)[50:], numbers(100, 20))
+		})
+	}
+}
+
+func TestStream_RecreatedWhileDisconnected(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 5)
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		fx.bus.disconnect()
+		fx.publishMany(orders, 5, 5)
+		fx.store.remove(orders)
+		fx.publishMany(orders, 100, 2)
+		fx.bus.listen()
+		s.expectGap(GapEpochChanged)
+		s.expectCaughtUp()
+		expectPayloads(t, s.durable[5:], numbers(100, 2))
+	})
+}
+
+func TestStream_ClosedWhileDisconnected(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 3)
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		fx.bus.disconnect()
+		fx.bus.close(orders)
+		fx.publishMany(orders, 10, 3)
+		last := fx.bus.close(orders)
+		fx.bus.listen()
+		s.expectGap(GapEpochChanged)
+		s.expectCaughtUp()
+		expectPayloads(t, s.durable[3:], numbers(10, 3))
+		require.Equal(t, last, s.expectClosed())
+		waiting := fx.subscribe(orders, Oldest())
+		waiting.expectCaughtUp()
+		fx.bus.disconnect()
+		fx.publishMany(orders, 20, 2)
+		fx.bus.close(orders)
+		fx.bus.listen()
+		// Only one epoch passed, so there is no Gap.
+		expectPayloads(t, waiting.readFrames(2), numbers(20, 2))
+		waiting.expectClosed()
+	})
+}
+
+func TestStream_MissedEpochYieldsGap(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		fx.bus.disconnect()
+		fx.publishMany(orders, 0, 3)
+		fx.bus.close(orders)
+		fx.publishMany(orders, 100, 2)
+		fx.bus.listen()
+		g := s.expectGap(GapEpochChanged)
+		require.Zero(t, g.Requested)
+		require.Zero(t, g.ResumeAfter.Sequence)
+		require.Equal(t, fx.store.head(orders), g.Head)
+		s.expectCaughtUp()
+		expectPayloads(t, s.readFrames(2), numbers(100, 2))
+	})
+}
+
+func TestStream_MissedEpochBeforeClosedEpoch(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		fx.bus.disconnect()
+		fx.publishMany(orders, 0, 3)
+		fx.bus.close(orders)
+		fx.publishMany(orders, 100, 2)
+		fx.bus.close(orders)
+		fx.bus.listen()
+		s.expectGap(GapEpochChanged)
+		s.expectCaughtUp()
+		expectPayloads(t, s.readFrames(2), numbers(100, 2))
+		s.expectClosed()
+	})
+}
+
+func TestStream_RecoversEpochAnnouncedLate(t *testing.T) {
+	withHub(t, Config{TailFrames: 4}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		fx.bus.hold()
+		fx.publishMany(orders, 0, 30)
+		last := fx.bus.close(orders)
+		fx.publishMany(orders, 100, 2)
+		fx.bus.release(false)
+		expectPayloads(t, s.readFrames(30), numbers(0, 30))
+		require.Equal(t, last, s.expectClosed())
+	})
+}
+
+// A read that is in flight during a close must not reopen the stream.
+func TestStream_CloseDuringRead(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 5)
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		fx.store.after = func(string) {
+			fx.store.after = nil
+			fx.bus.close(orders)
+		}
+		fx.bus.resync()
+		s.expectClosed()
+		synctest.Wait()
+		waiting := fx.subscribe(orders, Oldest())
+		waiting.expectCaughtUp()
+		waiting.expectIdle()
+		fx.publishMany(orders, 100, 2)
+		expectPayloads(t, waiting.readFrames(2), numbers(100, 2))
+	})
+}
+
+func TestStream_DeletedWhileSubscriptionWaits(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 3)
+		fx.bus.close(orders)
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		fx.store.remove(orders)
+		time.Sleep(31 * time.Second)
+		synctest.Wait()
+		fx.publishMany(orders, 10, 2)
+		expectPayloads(t, s.readFrames(2), numbers(10, 2))
+		again := fx.subscribe(orders, After(backlog.Position{}))
+		require.True(t, again.subscribed.Resumed, "0-0 is valid in a recreated stream")
+	})
+}
+
+func TestStream_FirstBurstExceedsTail(t *testing.T) {
+	withHub(t, Config{TailFrames: 10}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(orders, Live())
+		s.expectCaughtUp()
+		fx.bus.hold()
+		fx.publishMany(orders, 0, 200)
+		fx.bus.release(false)
+		expectPayloads(t, s.readFrames(200), numbers(0, 200))
+	})
+}
+
+func TestStream_RepeatedReopening(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(orders, Oldest())
+		for i := range 50 {
+			s.expectCaughtUp()
+			for j := range 3 {
+				fx.bus.publish(orders, fmt.Sprint(i*3+j))
+			}
+			fx.bus.close(orders)
+			expectPayloads(t, s.readFrames(3), numbers(i*3, 3))
+			s.expectClosed()
+			s.sub.Close()
+			s = fx.subscribe(orders, Oldest())
+		}
+		require.Equal(t, 1, fx.hub.Subscribers(orders))
+	})
+}

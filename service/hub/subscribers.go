@@ -1,0 +1,206 @@
+package hub
+
+import (
+	"slices"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// waitList holds subscriptions waiting for the same event. It is guarded by stream.mu.
+type waitList struct {
+	list []*Subscription
+}
+
+// add inserts s, which must not be in any waitList.
+func (w *waitList) add(s *Subscription) {
+	s.waitList, s.waitIndex = w, int32(len(w.list))
+	w.list = append(w.list, s)
+}
+
+// remove deletes s, which must be in w.
+func (w *waitList) remove(s *Subscription) {
+	last := len(w.list) - 1
+	moved := w.list[last]
+	w.list[s.waitIndex], moved.waitIndex = moved, s.waitIndex
+	w.list[last] = nil
+	w.list = w.list[:last]
+	s.waitList = nil
+}
+
+// wake empties the list and collects the wake hooks.
+func (w *waitList) wake(hooks *wakeHooks) {
+	for i, s := range w.list {
+		s.waitList = nil
+		hooks.add(s)
+		w.list[i] = nil
+	}
+	w.list = w.list[:0]
+}
+
+// wakeHooks collects hooks under stream.mu so that they can be called after unlocking.
+type wakeHooks struct {
+	list []func()
+}
+
+func (h *wakeHooks) add(s *Subscription) {
+	if s.hook != nil {
+		h.list = append(h.list, s.hook)
+	}
+}
+
+// call runs and clears the collected hooks.
+func (h *wakeHooks) call() {
+	for i, f := range h.list {
+		f()
+		h.list[i] = nil
+	}
+	h.list = h.list[:0]
+}
+
+// pausedSet holds subscriptions that have frames available but called TryNotice. They
+// are woken only by a status change or by the eviction of an ephemeral frame that they
+// need. It is guarded by stream.mu.
+type pausedSet struct {
+	waitList
+	// minEphemeralID is a lower bound on the members' ephemeralID. It lets most
+	// evictions skip the scan.
+	minEphemeralID uint64
+}
+
+// pauseLocked adds s to its tail's paused set.
+func (s *Subscription) pauseLocked() (Delivery, stepResult) {
+	t := s.tail
+	if t.paused == nil {
+		t.paused = &pausedSet{}
+	}
+	if len(t.paused.list) == 0 || s.ephemeralID < t.paused.minEphemeralID {
+		t.paused.minEphemeralID = s.ephemeralID
+	}
+	s.waitLocked(&t.paused.waitList)
+	return Delivery{}, stepBlocked
+}
+
+func (t *tail) wakePausedLocked(hooks *wakeHooks) {
+	if t.paused != nil {
+		t.paused.wake(hooks)
+	}
+}
+
+// wakeOverrunLocked wakes the paused subscriptions that missed an evicted ephemeral
+// frame, so that they end with ErrSlowSubscriber.
+func (t *tail) wakeOverrunLocked(hooks *wakeHooks) {
+	paused := t.paused
+	if paused == nil || len(paused.list) == 0 || paused.minEphemeralID >= t.ephemerals.evictedID {
+		return
+	}
+	minID := t.ephemerals.lastID
+	for _, s := range slices.Clone(paused.list) {
+		if s.missedEphemeralLocked() {
+			paused.remove(s)
+			hooks.add(s)
+			continue
+		}
+		minID = min(minID, s.ephemeralID)
+	}
+	paused.minEphemeralID = minID
+}
+
+// lagScanChunk is the number of subscriptions that MaxLag scans per lock acquisition. It
+// keeps the delay to deliveries within tens of microseconds.
+const lagScanChunk = 512
+
+// subscriberSet holds a stream's placed, open subscriptions in no particular order. It
+// is guarded by stream.mu and is not used on the delivery path.
+type subscriberSet struct {
+	list []*Subscription
+}
+
+// add inserts s, which must not be in the set.
+func (set *subscriberSet) add(s *Subscription) {
+	set.list = append(set.list, s)
+	s.setIndex = int32(len(set.list))
+}
+
+// remove deletes s if it is in the set.
+func (set *subscriberSet) remove(s *Subscription) {
+	if s.setIndex == 0 {
+		return
+	}
+	last := len(set.list) - 1
+	moved := set.list[last]
+	set.list[s.setIndex-1], moved.setIndex = moved, s.setIndex
+	set.list[last] = nil
+	set.list = set.list[:last]
+	s.setIndex = 0
+}
+
+// MaxLag returns the number of stored frames not yet delivered to the stream's slowest
+// subscription, or 0 if it has none. state must be freshly read from the store.
+// Subscriptions that have not started and frames skipped by a Gap are not counted.
+//
+// MaxLag takes constant time if all subscriptions are caught up. Otherwise it scans them
+// in chunks, so that deliveries continue meanwhile.
+func (h *Hub) MaxLag(state *backlog.StreamState) uint64 {
+	s := h.resident(state.Stream)
+	if s == nil {
+		return 0
+	}
+	maxLag := uint64(0)
+	// Scan backward. A concurrent removal moves the last element to a lower index, so a
+	// subscription may be visited twice but is never skipped.
+	for end := -1; end != 0; {
+		maxLag, end = s.scanLag(state, maxLag, end)
+	}
+	return maxLag
+}
+
+// scanLag scans one chunk of subscribers below the index end, where -1 means the end of
+// the set. It returns the updated maximum and the next end, which is 0 when the scan is
+// complete.
+func (s *stream) scanLag(state *backlog.StreamState, maxLag uint64, end int) (uint64, int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	n := len(s.subscribers.list)
+	if end < 0 {
+		if t := s.current; t != nil && len(t.parked.list) == n && t.lag(state) == 0 {
+			return 0, 0
+		}
+		end = n
+	}
+	end = min(end, n)
+	from := max(0, end-lagScanChunk)
+	for _, sub := range s.subscribers.list[from:end] {
+		maxLag = max(maxLag, sub.lagLocked(state))
+	}
+	return maxLag, from
+}
+
+// lagLocked returns the number of durable frames not yet delivered.
+func (s *Subscription) lagLocked(state *backlog.StreamState) uint64 {
+	t, cursor := s.tail, s.cursor
+	if t == nil {
+		return 0
+	}
+	if s.pendingGap != nil {
+		t, cursor = s.pendingGap.tail, s.pendingGap.after
+	}
+	lag := saturatingSub(t.head.Sequence, cursor.Sequence)
+	for ; t.end == endedDiverged; t = t.next {
+		lag += saturatingSub(t.next.head.Sequence, t.next.start.Sequence)
+	}
+	return lag + t.lag(state)
+}
+
+// lag returns the number of stored frames beyond the tail's head, in the tail's stream
+// epoch or the one it is waiting for.
+func (t *tail) lag(state *backlog.StreamState) uint64 {
+	switch {
+	case t.end != 0 || !state.Exists:
+		return 0
+	case t.streamEpoch == state.StreamEpoch:
+		return saturatingSub(state.Head.Sequence, t.head.Sequence)
+	case t.streamEpoch == 0 && !state.Closed && t.previousEpoch != state.StreamEpoch:
+		return state.Head.Sequence
+	}
+	return 0
+}

@@ -1,0 +1,222 @@
+package hub
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"testing"
+	"testing/synctest"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+func (fx *fixture) expectLag(name backlog.StreamName, want uint64, description string) {
+	fx.t.Helper()
+	fx.store.mu.Lock()
+	state := fx.store.stateLocked(name)
+	fx.store.mu.Unlock()
+	require.Equal(fx.t, want, fx.hub.MaxLag(&state), description)
+}
+
+func TestMaxLag_ReportsSlowestSubscription(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		name := backlog.StreamName{Channel: "c"}
+		fx.expectLag(name, 0, "unknown stream")
+		fx.publishMany(name, 0, 10)
+		fx.expectLag(name, 0, "a stream without subscriptions")
+		slow := fx.subscribe(name, Oldest())
+		fx.expectLag(name, 10, "nothing read yet")
+		fast := fx.subscribe(name, Live())
+		fast.expectCaughtUp()
+		slow.readFrames(10)
+		slow.expectCaughtUp()
+		fx.expectLag(name, 0, "both caught up")
+		fx.publishMany(name, 10, 5)
+		fast.readFrames(5)
+		fx.expectLag(name, 5, "one of two caught up")
+		fx.bus.publishEphemeral(name, "e")
+		fx.expectLag(name, 5, "ephemeral frames do not count")
+		slow.sub.Close()
+		fast.readUntil("the ephemeral frame", func() bool { return len(fast.ephemeral) == 1 })
+		fx.expectLag(name, 0, "slow subscription closed")
+	})
+}
+
+func TestMaxLag_IncludesUnannouncedFrames(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		name := backlog.StreamName{Channel: "c"}
+		sub := fx.subscribe(name, Live())
+		sub.expectCaughtUp()
+		fx.bus.hold()
+		fx.bus.publish(name, "0")
+		fx.expectLag(name, 1, "the first frame is not announced")
+		fx.bus.release(false)
+		sub.readFrames(1)
+		fx.expectLag(name, 0, "after the announcement")
+		fx.bus.hold()
+		fx.bus.publish(name, "1")
+		fx.bus.publish(name, "2")
+		fx.expectLag(name, 2, "two unannounced frames")
+		fx.bus.release(false)
+		sub.readFrames(3)
+		fx.expectLag(name, 0, "after the announcements")
+	})
+}
+
+func TestMaxLag_ExcludesGaps(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		name := backlog.StreamName{Channel: "c"}
+		start := After(fx.bus.publish(name, "0"))
+		fx.publishMany(name, 1, 9)
+		fx.store.trim(name, 3)
+		sub := fx.subscribe(name, start)
+		fx.expectLag(name, 3, "before the Gap")
+		sub.expectGap(GapTrimmed)
+		fx.expectLag(name, 3, "after the Gap")
+		sub.readFrames(3)
+		sub.expectCaughtUp()
+		fx.expectLag(name, 0, "caught up")
+	})
+}
+
+func TestMaxLag_AcrossClose(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		name := backlog.StreamName{Channel: "c"}
+		fx.publishMany(name, 0, 4)
+		slow := fx.subscribe(name, Oldest())
+		fx.bus.close(name)
+		fx.expectLag(name, 4, "frames before the close")
+		next := fx.subscribe(name, Live())
+		next.expectCaughtUp()
+		fx.publishMany(name, 4, 3)
+		fx.expectLag(name, 4, "the closed epoch's subscription is slowest")
+		slow.readFrames(4)
+		slow.expectCaughtUp()
+		slow.expectClosed()
+		fx.expectLag(name, 3, "the new epoch's subscription is slowest")
+		next.readFrames(3)
+		fx.expectLag(name, 0, "caught up")
+	})
+}
+
+// Lag includes the rest of the diverged tail and all of its successor.
+func TestMaxLag_AcrossLostCommits(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		name := backlog.StreamName{Channel: "c"}
+		fx.publishMany(name, 0, 4)
+		sub, other := fx.subscribe(name, Oldest()), fx.subscribe(name, Oldest())
+		other.readFrames(4)
+		other.expectCaughtUp()
+		fx.bus.disconnect()
+		fx.store.loseCommits(name, 2)
+		fx.store.restart()
+		fx.bus.listen()
+		fx.publishMany(name, 10, 3)
+		gap := other.expectGap(GapEpochChanged)
+		remaining := fx.store.head(name).Sequence - gap.ResumeAfter.Sequence
+		fx.expectLag(name, 4+remaining, "nothing read yet")
+		sub.readFrames(4)
+		sub.expectCaughtUp()
+		sub.expectGap(GapEpochChanged)
+		sub.readFrames(4 + int(remaining))
+		other.readFrames(4 + int(remaining))
+		fx.expectLag(name, 0, "both caught up")
+	})
+}
+
+func TestMaxLag_RandomOperations(t *testing.T) {
+	for seed := range uint64(20) {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			random := rand.New(rand.NewPCG(seed, 1))
+			name := backlog.StreamName{Channel: "c"}
+			var subs []*subscriber
+			published := 0
+			for step := range 300 {
+				switch k := random.IntN(6); {
+				case k == 0 || len(subs) == 0:
+					subs = append(subs, fx.subscribe(name, Oldest()))
+				case k == 1:
+					fx.publishMany(name, published, 3)
+					published += 3
+				case k == 2:
+					i := random.IntN(len(subs))
+					subs[i].sub.Close()
+					subs = append(subs[:i], subs[i+1:]...)
+				case k == 3:
+					a, b := subs[random.IntN(len(subs))], subs[random.IntN(len(subs))]
+					if a.sub.Join(b.sub) {
+						b.sub = a.sub.Split(1)
+					}
+				default:
+					_, _, err := subs[random.IntN(len(subs))].sub.TryNext(1)
+					require.NoError(t, err)
+				}
+				want := uint64(0)
+				for _, s := range subs {
+					want = max(want, uint64(published)-s.sub.Position().Sequence)
+				}
+				fx.expectLag(name, want, fmt.Sprintf("seed %d, step %d, %d subscriptions", seed, step, len(subs)))
+			}
+			resident := fx.hub.resident(name)
+			resident.mu.Lock()
+			listed := len(resident.subscribers.list)
+			resident.mu.Unlock()
+			require.Equal(t, len(subs), listed)
+		})
+	}
+}
+
+func TestWake_OnlyWaitingSubscriptions(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		parked := fx.subscribe(orders, Live())
+		behind := fx.subscribe(orders, Live())
+		wakes := map[string]int{}
+		parked.sub.SetWake(func() { wakes["parked"]++ })
+		behind.sub.SetWake(func() { wakes["behind"]++ })
+		_, ok, _ := parked.sub.TryNext(1)
+		require.True(t, ok)
+		parked.expectIdle()
+		fx.bus.hold()
+		fx.publishMany(orders, 0, 10)
+		fx.bus.release(false)
+		synctest.Wait()
+		require.Equal(t, 1, wakes["parked"])
+		require.Zero(t, wakes["behind"])
+		fx.publishMany(orders, 10, 10)
+		synctest.Wait()
+		require.Equal(t, 1, wakes["parked"])
+	})
+}
+
+// BenchmarkMaxLag measures 100,000 subscriptions that are all caught up or all one frame
+// behind. locked-ns is the time per lock acquisition.
+func BenchmarkMaxLag(b *testing.B) {
+	const subscribers = 100_000
+	for _, waiting := range []bool{true, false} {
+		b.Run(fmt.Sprintf("waiting=%t", waiting), func(b *testing.B) {
+			fx := newFixture(b, Config{})
+			fx.bus.publish(orders, "first")
+			for range subscribers {
+				drain(b, fx.subscribe(orders, Live()).sub)
+			}
+			want := uint64(0)
+			if !waiting {
+				fx.bus.publish(orders, "second")
+				want = 1
+			}
+			state := fx.store.stateLocked(orders)
+			chunks := 0
+			b.ResetTimer()
+			for range b.N {
+				if got := fx.hub.MaxLag(&state); got != want {
+					b.Fatalf("lag = %d, want %d", got, want)
+				}
+				chunks += (subscribers + lagScanChunk - 1) / lagScanChunk
+			}
+			if !waiting {
+				b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(chunks), "locked-ns")
+			}
+		})
+	}
+}

@@ -1,0 +1,413 @@
+package hub
+
+import (
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// A single frame races with Subscribe. Steady traffic would hide a lost wake-up or
+// frame, because the next frame would repair it.
+func TestSubscription_PublishRacesWithSubscribe(t *testing.T) {
+	t.Parallel()
+	rounds := 1000
+	if testing.Short() {
+		rounds = 200
+	}
+	fx := newFixture(t, Config{})
+	for i := range rounds {
+		name := streamName(i % 50)
+		before := fx.store.head(name)
+		start := []Start{Oldest(), Live(), Last(1), After(before)}[i%4]
+		published := make(chan struct{})
+		payload := fmt.Sprint("round ", i)
+		delay := time.Duration(rand.IntN(300)) * time.Microsecond
+		go func() {
+			defer close(published)
+			time.Sleep(delay)
+			if i%3 == 0 {
+				fx.bus.publishPointer(name, payload)
+			} else {
+				fx.bus.publish(name, payload)
+			}
+		}()
+		s := fx.subscribe(name, start)
+		acked := fx.store.head(name)
+		<-published
+		if start.kind == startLive && acked != before {
+			// The frame may predate the subscription.
+			s.sub.Close()
+			continue
+		}
+		s.readUntil("the frame", func() bool { return slices.Contains(s.durable, payload) })
+		require.Equal(t, 1, len(slices.DeleteFunc(slices.Clone(s.durable), func(p string) bool { return p != payload })))
+		s.sub.Close()
+	}
+}
+
+func TestSubscription_CaughtUpAtInitialHead(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 100)
+		s := fx.subscribe(orders, Oldest())
+		fx.publishMany(orders, 100, 50)
+		s.expectCaughtUp()
+		expectPayloads(t, s.durable, numbers(0, 100))
+		expectPayloads(t, s.readFrames(150), numbers(0, 150))
+		s.expectIdle()
+	})
+}
+
+func TestSubscription_PublishDuringReplay(t *testing.T) {
+	withHub(t, Config{TailFrames: 100, PageFrames: 64}, func(t *testing.T, fx *fixture) {
+		fx.store.backlog = 10000
+		fx.publishMany(orders, 0, 2000)
+		s := fx.subscribe(orders, Oldest())
+		s.readFrames(100)
+		fx.publishMany(orders, 2000, 50)
+		for i := range 500 {
+			fx.bus.publish(orders, fmt.Sprint(2050+i))
+			s.readFrames(min(len(s.durable)+1, 2000))
+		}
+		s.expectCaughtUp()
+		expectPayloads(t, s.durable, numbers(0, 2000))
+		expectPayloads(t, s.readFrames(2550), numbers(0, 2550))
+		s.expectIdle()
+	})
+}
+
+func TestSubscription_CatchesUpAfterStall(t *testing.T) {
+	withHub(t, Config{TailFrames: 256, PageFrames: 100}, func(t *testing.T, fx *fixture) {
+		n := testenv.Scale(3000, 20000)
+		fx.store.backlog = uint64(n)
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		fx.publishMany(orders, 0, n)
+		s.readFrames(n / 3)
+		rest := fx.subscribe(orders, After(s.position))
+		first := len(s.durable)
+		expectPayloads(t, rest.readFrames(n-first), numbers(first, n-first))
+		expectPayloads(t, s.readFrames(n), numbers(0, n))
+		s.expectIdle()
+	})
+}
+
+func TestSubscription_LiveMatchesReplay(t *testing.T) {
+	fx := newFixture(t, Config{})
+	fx.store.backlog = 3000
+	var live []*subscriber
+	for range 7 {
+		live = append(live, fx.subscribe(orders, Live()))
+	}
+	go fx.publishMany(orders, 0, 3000)
+	for _, s := range live {
+		expectPayloads(t, s.readFrames(3000), numbers(0, 3000))
+	}
+	for range 2 {
+		s := fx.subscribe(orders, Oldest())
+		expectPayloads(t, s.readFrames(3000), numbers(0, 3000))
+	}
+}
+
+func TestSubscription_ConcurrentClose(t *testing.T) {
+	t.Parallel()
+	const rounds, closing = 100, 10
+	fx := newFixture(t, Config{TailFrames: 64, Linger: time.Millisecond})
+	fx.store.backlog = 1 << 20
+	open := fx.subscribe(orders, Live())
+	published, seen := 0, 0
+	for range rounds {
+		var group errgroup.Group
+		var wakes atomic.Int64
+		var subs []*Subscription
+		for i := range closing {
+			sub := fx.subscribe(orders, []Start{Live(), Last(10), Last(200)}[i%3]).sub
+			sub.SetWake(func() { wakes.Add(1) })
+			subs = append(subs, sub)
+		}
+		for i, sub := range subs {
+			group.Go(func() error {
+				for {
+					_, ok, err := sub.TryNext(messageBytes)
+					if errors.Is(err, ErrSubscriptionClosed) {
+						return nil
+					}
+					if err != nil {
+						return fmt.Errorf("subscription %d: %w", i, err)
+					}
+					if !ok {
+						time.Sleep(10 * time.Microsecond)
+					}
+				}
+			})
+			group.Go(func() error {
+				time.Sleep(time.Duration(i*20) * time.Microsecond)
+				sub.Close()
+				sub.Close()
+				return nil
+			})
+		}
+		for i := range 20 {
+			if i%5 == 4 {
+				fx.bus.publishEphemeral(orders, "e")
+				continue
+			}
+			fx.publishMany(orders, published, 1)
+			published++
+		}
+		require.NoError(t, group.Wait())
+		expectPayloads(t, open.readFrames(published)[seen:], numbers(seen, published-seen))
+		seen = published
+	}
+	require.Equal(t, 1, fx.hub.Subscribers(orders))
+	s := fx.hub.resident(orders)
+	// A page read may still be in flight.
+	testenv.Eventually(t, "only the open subscription remains", func() bool {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		return len(s.current.parked.list) <= 1 && s.current.readers == 1 && len(s.current.pages) == 0 && len(s.pending)+len(s.deferred) == 0
+	})
+}
+
+func TestSubscription_TryNotice(t *testing.T) {
+	withHub(t, Config{TailFrames: 4}, func(t *testing.T, fx *fixture) {
+		name := backlog.StreamName{Channel: "c"}
+		fx.publishMany(name, 0, 3)
+		var wakes atomic.Int64
+		woken := func() int64 { return wakes.Load() }
+		sub := fx.hub.Subscribe(name, Live())
+		defer sub.Close()
+		sub.SetWake(func() { wakes.Add(1) })
+		notice := func() (n Notice) {
+			t.Helper()
+			testenv.Eventually(t, "there is a notice", func() bool {
+				d, ok, err := sub.TryNotice()
+				require.NoError(t, err)
+				n = d.Notice
+				return ok
+			})
+			return n
+		}
+		require.IsType(t, Subscribed{}, notice())
+		require.IsType(t, CaughtUp{}, notice())
+		expectNoNotice(t, sub)
+		fx.bus.publish(name, "3")
+		expectNoNotice(t, sub)
+		before := woken()
+		for i := range 10 { // more than the tail holds
+			fx.bus.publish(name, fmt.Sprint(4+i))
+			expectNoNotice(t, sub)
+		}
+		require.Equal(t, before, woken(), "durable frames must not wake a paused subscription")
+		// Resuming delivers all of them.
+		rd := &subscriber{fixture: fx, name: name, sub: sub, position: sub.Position()}
+		rd.readSingly(11)
+		expectNoNotice(t, sub)
+		fx.bus.publishEphemeral(name, "e")
+		expectNoNotice(t, sub)
+		before = woken()
+		for i := range 3 {
+			fx.bus.publishEphemeral(name, fmt.Sprint("e", i))
+			expectNoNotice(t, sub)
+		}
+		require.Equal(t, before, woken(), "nothing was evicted yet")
+		fx.bus.publishEphemeral(name, "too many")
+		fx.bus.publishEphemeral(name, "too many")
+		require.Equal(t, before+1, woken(), "eviction must wake the subscription once")
+		_, _, err := sub.TryNotice()
+		require.ErrorIs(t, err, ErrSlowSubscriber)
+	})
+}
+
+func TestJoin_SplitAndLeave(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		name := backlog.StreamName{Channel: "c"}
+		fx.publishMany(name, 0, 10)
+		a, b := fx.subscribe(name, Oldest()), fx.subscribe(name, Oldest())
+		require.False(t, a.sub.Join(a.sub))
+		a.readFrames(10)
+		require.False(t, a.sub.Join(b.sub), "positions differ")
+		require.False(t, b.sub.Join(a.sub), "positions differ")
+		a.expectCaughtUp()
+		b.readFrames(10)
+		require.False(t, a.sub.Join(b.sub), "b has not received CaughtUp")
+		b.expectCaughtUp()
+		require.True(t, a.sub.Join(b.sub))
+		_, _, err := b.sub.TryNext(1)
+		require.ErrorIs(t, err, ErrSubscriptionClosed)
+		require.Equal(t, 2, fx.hub.Subscribers(name))
+		fx.publishMany(name, 10, 5)
+		a.readFrames(15)
+		split := &subscriber{fixture: fx, name: name, sub: a.sub.Split(1), position: a.position}
+		fx.publishMany(name, 15, 5)
+		a.readFrames(20)
+		split.readFrames(5)
+		split.expectIdle()
+		require.Equal(t, 2, fx.hub.Subscribers(name))
+		require.True(t, split.sub.Join(a.sub))
+		split.sub.Leave()
+		require.Equal(t, 1, fx.hub.Subscribers(name))
+		fx.publishMany(name, 20, 1)
+		split.readFrames(6)
+		split.sub.Close()
+		split.sub.Close()
+		require.Zero(t, fx.hub.Stats().Subscribers)
+	})
+}
+
+func TestJoin_DifferentStarts(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.publishMany(orders, 0, 1)
+		a := fx.subscribe(orders, Live())
+		a.expectCaughtUp()
+		fx.publishMany(orders, 1, 1)
+		a.readFrames(1)
+		fx.publishEphemerals(orders, 0, 1)
+		b := fx.subscribe(orders, Live())
+		b.expectCaughtUp()
+		require.False(t, a.sub.Join(b.sub), "a has an unread ephemeral frame")
+		a.readEphemerals(1)
+		a.expectIdle()
+		require.True(t, a.sub.Join(b.sub))
+		fx.publishMany(orders, 2, 1)
+		fx.publishEphemerals(orders, 1, 1)
+		a.readFrames(2)
+		a.readEphemerals(2)
+	})
+}
+
+// Two subscriptions can reach the same position through reads while an ephemeral frame
+// meant only for the earlier one is still in transit. They must not join until it has
+// arrived.
+func TestJoin_WaitsForLateEphemeralFrames(t *testing.T) {
+	for _, into := range []string{"earlier", "later"} {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			fx.publishMany(orders, 0, 1)
+			earlier := fx.subscribe(orders, Live())
+			earlier.expectCaughtUp()
+			streamEpoch := fx.store.head(orders).Epoch ^ fx.store.origin
+			// An announcement that the store refutes must not count as progress.
+			fx.bus.forge(backlog.Announcement{
+				Kind: backlog.AnnouncePointer, Stream: orders, StreamEpoch: streamEpoch, Origin: fx.store.origin,
+				Frame: backlog.Frame{Position: backlog.Position{Epoch: streamEpoch ^ fx.store.origin, Sequence: 100}},
+			})
+			synctest.Wait()
+			fx.bus.hold()
+			fx.publishEphemerals(orders, 0, 1)
+			fx.publishMany(orders, 1, 1)
+			fx.bus.resync()
+			earlier.readFrames(1)
+			later := fx.subscribe(orders, Live())
+			later.expectCaughtUp()
+			joins := func() bool {
+				earlier.expectIdle()
+				later.expectIdle()
+				if into == "later" {
+					return later.sub.Join(earlier.sub)
+				}
+				return earlier.sub.Join(later.sub)
+			}
+			require.False(t, joins(), "join into %s before any announcement", into)
+			fx.publishMany(orders, 2, 1)
+			fx.bus.resync()
+			earlier.readFrames(2)
+			later.readFrames(1)
+			require.False(t, joins(), "join into %s after another unannounced frame", into)
+			fx.bus.release(false)
+			expectPayloads(t, earlier.readEphemerals(1), ephemeralNumbers(0, 1))
+			require.True(t, joins(), "join into %s after all announcements", into)
+		})
+	}
+}
+
+// Under random joins and splits, every member receives the complete stream.
+func TestJoin_Model(t *testing.T) {
+	joined := 0
+	for seed := range uint64(20) {
+		withHub(t, Config{TailFrames: 8, PageFrames: 4}, func(t *testing.T, fx *fixture) {
+			random := rand.New(rand.NewPCG(seed, 0))
+			name := backlog.StreamName{Channel: "c"}
+			published := random.IntN(10)
+			fx.publishMany(name, 0, published)
+			// Each group shares one Subscription.
+			var groups [][]*subscriber
+			all := 0
+			for range 600 {
+				switch random.IntN(8) {
+				case 0:
+					if all < 12 {
+						all++
+						groups = append(groups, []*subscriber{fx.subscribe(name, Oldest())})
+					}
+				case 1:
+					fx.publishMany(name, published, 1)
+					published++
+				case 2:
+					if len(groups) > 1 {
+						i, j := random.IntN(len(groups)), random.IntN(len(groups))
+						if groups[i][0].sub.Join(groups[j][0].sub) {
+							joined++
+							for _, rd := range groups[j] {
+								rd.sub = groups[i][0].sub
+							}
+							groups[i] = append(groups[i], groups[j]...)
+							groups = append(groups[:j], groups[j+1:]...)
+						}
+					}
+				case 3:
+					if len(groups) > 0 {
+						i := random.IntN(len(groups))
+						if n := len(groups[i]); n > 1 {
+							k := 1 + random.IntN(n-1)
+							split := groups[i][k:]
+							sub := split[0].sub.Split(len(split))
+							fx.t.Cleanup(sub.Close)
+							for _, rd := range split {
+								rd.sub = sub
+							}
+							groups[i] = groups[i][:k:k]
+							groups = append(groups, split)
+						}
+					}
+				default:
+					if len(groups) > 0 {
+						readGroup(t, groups[random.IntN(len(groups))], 1+random.IntN(100))
+					}
+				}
+			}
+			require.Equal(t, all, fx.hub.Subscribers(name))
+			for _, g := range groups {
+				for len(g[0].durable) < published {
+					readGroup(t, g, 100)
+					synctest.Wait()
+				}
+				for _, rd := range g {
+					require.Len(t, rd.durable, published)
+				}
+			}
+		})
+	}
+	require.NotZero(t, joined)
+}
+
+// readGroup reads one delivery and records it for every member.
+func readGroup(t *testing.T, group []*subscriber, maxBytes int) {
+	t.Helper()
+	d, ok, err := group[0].sub.TryNext(maxBytes)
+	require.NoError(t, err)
+	for _, rd := range group {
+		if ok {
+			require.NoError(t, rd.record(d))
+		}
+	}
+}

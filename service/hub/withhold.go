@@ -1,0 +1,270 @@
+package hub
+
+import (
+	"time"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// announceGrace is how long a stream with ephemeral frames waits for the announcement of
+// a frame or close that it has already read.
+const announceGrace = time.Second
+
+// unannouncedRange records frames read from the store before their announcements
+// arrived.
+type unannouncedRange struct {
+	upTo  uint64 // head sequence of the read
+	since time.Time
+}
+
+// unannouncedRanges is sorted by both upTo and since.
+type unannouncedRanges []unannouncedRange
+
+// graceTick is the interval between checks for overdue announcements. Ranges closer
+// together than this are merged, which bounds their number.
+const graceTick = announceGrace / 8
+
+func (l *unannouncedRanges) add(upTo uint64, now time.Time) {
+	last := len(*l) - 1
+	switch {
+	case last >= 0 && (*l)[last].upTo >= upTo:
+	case last >= 0 && now.Sub((*l)[last].since) < graceTick:
+		(*l)[last].upTo = upTo
+	default:
+		*l = append(*l, unannouncedRange{upTo, now})
+	}
+}
+
+// prune removes the ranges that have been announced.
+func (l *unannouncedRanges) prune(announced uint64) {
+	for len(*l) > 0 && (*l)[0].upTo <= announced {
+		*l = (*l)[1:]
+	}
+	if len(*l) == 0 {
+		*l = nil
+	}
+}
+
+// overdue reports whether the oldest range's grace period has expired.
+func (l unannouncedRanges) overdue(at time.Time) bool { return len(l) > 0 && isOverdue(l[0].since, at) }
+
+// isOverdue reports whether the grace period starting at since has expired. A zero since
+// never expires.
+func isOverdue(since, at time.Time) bool {
+	return !since.IsZero() && at.Sub(since) >= announceGrace+graceTick
+}
+
+// announcedTo returns the highest sequence that is in the tail or was named by an
+// announcement of any kind.
+func (t *tail) announcedTo() uint64 {
+	return max(t.head.Sequence, t.maxHeldSequence, t.ephemerals.maxFollows)
+}
+
+// recordAnnouncement advances busSequence. Ephemeral frames do not count, because they
+// only repeat the sequence of their predecessor.
+func (t *tail) recordAnnouncement(a *backlog.Announcement) {
+	if t.streamEpoch != 0 && t.streamEpoch == a.StreamEpoch && a.Kind != backlog.AnnounceEphemeral {
+		t.busSequence = max(t.busSequence, a.Frame.Position.Sequence)
+	}
+}
+
+// announcedTo returns the highest held sequence of a stream epoch that has no tail yet.
+func (h *heldQueue) announcedTo(streamEpoch uint64) (upTo uint64) {
+	for i := range h.list {
+		if a := &h.list[i]; a.StreamEpoch == streamEpoch {
+			upTo = max(upTo, a.Frame.Position.Sequence)
+		}
+	}
+	return upTo
+}
+
+// withholdLocked truncates a load that overtook announcements, so that its durable
+// frames are not delivered before earlier ephemeral frames still in transit. It returns
+// the updated load, fresh and reported.
+//
+// After the grace period, or on the first load of a listen session, the announcements
+// may never arrive. It then reports an outage and returns the complete load.
+func (s *stream) withholdLocked(snap readSnapshot, l backlog.Loaded, fresh []*entry, sessionID uint64, reported bool, hooks *wakeHooks) (backlog.Loaded, []*entry, bool) {
+	t := s.current
+	upTo, overtook := s.overtookLocked(snap, l)
+	switch {
+	case !overtook:
+		t.unannounced = nil
+		return l, fresh, reported
+	case reported, t.streamEpoch != 0 && t.unannounced.overdue(snap.startedAt), s.verifiedSession != sessionID:
+		if !reported {
+			s.reportOutageLocked(t, hooks)
+		}
+		t.unannounced = nil
+		return l, fresh, true
+	}
+	for len(fresh) > 0 && fresh[len(fresh)-1].position.Sequence > upTo.Sequence {
+		fresh = fresh[:len(fresh)-1]
+	}
+	return truncateLoad(l, upTo), fresh, reported
+}
+
+// overtookLocked reports whether a load must be truncated, and at which position.
+func (s *stream) overtookLocked(snap readSnapshot, l backlog.Loaded) (upTo backlog.Position, overtook bool) {
+	t := s.current
+	if !l.State.Exists || !s.expectsEphemeralsLocked(t) || (t.streamEpoch == 0 && t.previousEpoch == l.State.StreamEpoch) {
+		return upTo, false
+	}
+	// The load may not include the position at the first sequence. The second is a
+	// fallback that the request asked to verify.
+	sequences := [2]uint64{s.held.announcedTo(l.State.StreamEpoch), 0}
+	if t.streamEpoch == l.State.StreamEpoch {
+		sequences = [2]uint64{t.announcedTo(), max(snap.announced, t.head.Sequence)}
+		t.unannounced.prune(sequences[0])
+	}
+	if sequences[0] >= l.State.Head.Sequence {
+		return upTo, false
+	}
+	if _, diverged := divergence(snap.head, l); diverged && t.streamEpoch == l.State.StreamEpoch {
+		return upTo, false
+	}
+	for _, sequence := range sequences {
+		upTo = positionIn(l, sequence)
+		if upTo.Epoch == 0 && t.streamEpoch == l.State.StreamEpoch && sequence == t.head.Sequence {
+			upTo = t.head
+		}
+		if upTo.Epoch != 0 {
+			return upTo, true
+		}
+	}
+	return upTo, false // the row was trimmed, and possibly its successors too
+}
+
+// truncateLoad returns the load as it would have been when head was the newest position.
+func truncateLoad(l backlog.Loaded, head backlog.Position) backlog.Loaded {
+	l.State.Head, l.State.Closed = head, false
+	if l.State.Base.Sequence > head.Sequence {
+		l.State.Base = head
+	}
+	if l.Before.Sequence >= head.Sequence {
+		l.Before, l.Frames = head, nil
+	} else {
+		l.Frames = l.Frames[:head.Sequence-l.Before.Sequence]
+	}
+	return l
+}
+
+// awaitWithheldLocked starts the grace period for the withheld part of a load.
+func (s *stream) awaitWithheldLocked(l backlog.Loaded) {
+	if !s.isBehindLocked(l) {
+		return
+	}
+	t, now := s.current, time.Now()
+	t.unannounced.add(l.State.Head.Sequence, now)
+	if l.State.Closed && t.closeReadAt.IsZero() {
+		t.closedAt, t.closeReadAt = l.State.Head, now
+	}
+	s.watchLocked()
+}
+
+// isBehindLocked reports whether the current tail ends before the load's head.
+func (s *stream) isBehindLocked(l backlog.Loaded) bool {
+	t := s.current
+	return t.streamEpoch != 0 && t.streamEpoch == l.State.StreamEpoch && t.head.Sequence < l.State.Head.Sequence
+}
+
+// isWithheldLocked reports whether a refers to the withheld part of a load.
+func (s *stream) isWithheldLocked(a *heldAnnouncement, l backlog.Loaded) bool {
+	sequence := a.Frame.Position.Sequence
+	return a.frame == nil && a.StreamEpoch == l.State.StreamEpoch && s.isBehindLocked(l) &&
+		sequence > s.current.head.Sequence && sequence <= l.State.Head.Sequence
+}
+
+// watchLocked asks the scheduler to monitor the stream's grace periods.
+func (s *stream) watchLocked() {
+	if !s.watched {
+		s.watched = true
+		s.hub.watched.push(s)
+	}
+}
+
+// overdue reports whether the stream is waiting for announcements, and whether a grace
+// period has expired.
+func (s *stream) overdue(now time.Time) (waiting, overdue bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if t := s.current; t != nil && !s.removed {
+		t.unannounced.prune(t.announcedTo())
+		waiting = len(t.unannounced) > 0 || !t.closeReadAt.IsZero()
+		overdue = t.unannounced.overdue(now) || isOverdue(t.closeReadAt, now)
+		for _, f := range s.former {
+			waiting = waiting || !f.closingSince.IsZero()
+			overdue = overdue || isOverdue(f.closingSince, now)
+		}
+	}
+	s.watched = waiting && !overdue
+	return waiting, overdue
+}
+
+// partitionWatched splits streams into those that need a refresh and those still within
+// their grace period. It omits streams that are no longer waiting.
+func partitionWatched(watched []*stream) (overdue, remaining []*stream) {
+	now := time.Now()
+	for _, s := range watched {
+		switch waiting, late := s.overdue(now); {
+		case late:
+			overdue = append(overdue, s)
+		case waiting:
+			remaining = append(remaining, s)
+		}
+	}
+	return overdue, remaining
+}
+
+// deferredPlacement is a start resolved by a partly withheld load. The subscription is
+// placed when the tail catches up. The result is valid only in the load's listen
+// session, because another server may have lost those commits.
+type deferredPlacement struct {
+	*pendingStart
+	result    StartResult
+	state     backlog.StreamState
+	tail      *tail
+	sessionID uint64
+}
+
+// placeDeferredLocked completes the deferred placements that the tail has reached and
+// requeues those that are no longer valid.
+func (s *stream) placeDeferredLocked(hooks *wakeHooks) {
+	if len(s.deferred) == 0 {
+		return
+	}
+	waiting, sessionID := s.deferred[:0], s.hub.sessionID.Load()
+	for _, p := range s.deferred {
+		switch {
+		case p.sessionID < sessionID:
+			s.requeueLocked(p)
+		case p.tail == s.current && p.tail.head.Sequence < p.state.Head.Sequence:
+			waiting = append(waiting, p)
+		case p.tail == s.current && !p.state.Closed:
+			p.placeLocked(s.placementForLocked(p.result, p.state), hooks)
+		default:
+			s.requeueLocked(p)
+		}
+	}
+	clear(s.deferred[len(waiting):])
+	s.deferred = waiting
+}
+
+// requeueLocked makes a deferred subscription wait for a new load.
+func (s *stream) requeueLocked(p deferredPlacement) {
+	if !p.sub.closed {
+		s.pending = append(s.pending, p.pendingStart)
+		s.queueLoadLocked()
+	}
+}
+
+// requeueDeferred requeues all deferred placements after a disconnect. Unlike the wait
+// for announcements, a load times out if the bus stays disconnected.
+func (s *stream) requeueDeferred() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, p := range s.deferred {
+		s.requeueLocked(p)
+	}
+	s.deferred = nil
+}
