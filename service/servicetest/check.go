@@ -2,91 +2,92 @@ package servicetest
 
 import (
 	"fmt"
+	"math"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// Guarantee is one of Fanfare's guarantees: a definition and a validator over a
-// recorded run, which returns what violates it.
+// Guarantee is a named property of a run. Validate returns one message per violation.
 type Guarantee struct {
 	Name       string
 	Definition string
 	Validate   func(Run) []string
 }
 
-// Checks are the guarantees that a recorded run can prove broken.
+// Checks lists the guarantees that every run must satisfy.
 var Checks = []Guarantee{
-	{"Atomic", "Every frame that was received had been published, by an attempt that was neither refused nor rolled back.", atomicity},
-	{"Acked", "A confirmed frame whose publishing began after a subscriber had read Subscribed reached that subscriber.", acked},
-	{"Ordered", "On every subscription sequences ascend; all parties agree which content stands at a position; confirmed frames of one publisher to one stream stand in the order in which it sent them.", ordered},
-	{"Once", "No subscriber got a position or a content twice, and no content stands at two positions.", once},
-	{"Resumable", "A subscription from a position went on after that position, or said that it cannot; a subscriber got every confirmed frame after its first position.", resumable},
-	{"Explicit", "Wherever a frame does not follow the subscriber's position, a Gap came between; every call that ended said why.", explicit},
-	{"Kept", "A confirmed ephemeral frame reached, once, after what its publisher sent before and, unless a Gap came since, before what it sent later, every subscription that was acknowledged before its publishing began and ran on to a later one, unless that was told EPHEMERAL_MAYBE_MISSED since.", kept},
-	{"Isolated", "In a window in which only other streams were held and other subscribers stalled, every publish was answered within 5 s, and every frame that was confirmed reached within 5 s every subscriber that had caught up.", isolated},
-	{"Bounded", "No replica ever used more memory than its bound.", bounded},
-	{"Frugal", "No replica ever had more than one listener connection.", frugal},
+	{"Atomic", "Every received frame comes from a publish that was neither rejected nor rolled back.", checkAtomic},
+	{"Acked", "A subscriber receives every confirmed frame published after it read Subscribed.", checkAcked},
+	{"Ordered", "Sequence numbers ascend within a subscription, all clients see the same frame at each position, and a stream preserves each publisher's send order.", checkOrdered},
+	{"Once", "No durable frame is stored twice or delivered twice to the same subscriber.", checkOnce},
+	{"Resumable", "A subscription resumes at the requested position or reports a Gap, and delivers every confirmed frame after that position.", checkResumable},
+	{"Explicit", "A Gap precedes every jump in position, and every call ends with a reason.", checkExplicit},
+	{"Kept", "An active subscription receives each confirmed ephemeral frame once and in the publisher's order, unless it receives a Gap.", checkKept},
+	{"Isolated", "While other streams are locked and other subscribers are stalled, publishes complete within 5 s and reach caught-up subscribers within 5 s.", checkIsolated},
+	{"Bounded", "No replica exceeds its memory limit.", checkBounded},
+	{"Frugal", "No replica has more than one LISTEN connection.", checkFrugal},
 }
 
-// Unbroken is for runs in which the backlog holds every frame.
+// Gapless is an additional check for runs whose backlog retains every frame.
 var Unbroken = UnbrokenExcept(nil)
 
-// UnbrokenExcept is for runs in which some streams are closed or bounded so that
-// gaps are due, and the backlog holds every frame of the others.
+// GaplessExcept is like Gapless but skips the streams for which mayHaveGaps returns
+// true.
 func UnbrokenExcept(mayHaveGaps func(backlog.StreamName) bool) Guarantee {
-	return Guarantee{"Unbroken", "No subscriber was told of a gap between durable frames of a stream whose backlog holds them all.", func(run Run) []string {
-		return unbroken(run, mayHaveGaps)
+	return Guarantee{"Gapless", "No subscriber receives a Gap for durable frames that are still in the backlog.", func(run Run) []string {
+		return checkGapless(run, mayHaveGaps)
 	}}
 }
 
-// Verdict is what a validator says of a run.
+// CheckResult lists a run's violations of one guarantee.
 type Verdict struct {
 	Guarantee
 	Violations []string
 }
 
-// Judge validates Checks, and more, over a run.
-func Judge(run Run, more ...Guarantee) []Verdict {
-	var verdicts []Verdict
-	for _, g := range append(append([]Guarantee(nil), Checks...), more...) {
-		verdicts = append(verdicts, Verdict{g, g.Validate(run)})
+// Validate evaluates Checks and the extra guarantees against run.
+func Judge(run Run, extra ...Guarantee) []Verdict {
+	var results []Verdict
+	for _, g := range slices.Concat(Checks, extra) {
+		results = append(results, Verdict{g, g.Validate(run)})
 	}
-	return verdicts
+	return results
 }
 
-// Check reports every violation of the guarantees in a run, a few of each.
-func Check(t testing.TB, run Run, more ...Guarantee) {
+// Check fails the test if run violates Checks or the extra guarantees.
+func Check(t testing.TB, run Run, extra ...Guarantee) {
 	t.Helper()
-	Report(t, Judge(run, more...))
+	Report(t, Judge(run, extra...))
 }
 
-// Report fails t for violations, with a few of each guarantee.
-func Report(t testing.TB, verdicts []Verdict) {
+// Report fails the test if results contain violations, and prints up to ten per
+// guarantee.
+func Report(t testing.TB, results []Verdict) {
 	t.Helper()
 	const shown = 10
-	for _, v := range verdicts {
+	for _, v := range results {
 		if len(v.Violations) == 0 {
 			continue
 		}
 		list := strings.Join(v.Violations[:min(len(v.Violations), shown)], "\n  ")
-		t.Errorf("%s is broken %d times. %s\n  %s", v.Name, len(v.Violations), v.Definition, list)
+		t.Errorf("%s violated %d times. %s\n  %s", v.Name, len(v.Violations), v.Definition, list)
 	}
 }
 
-// violations collects what is wrong.
 type violations []string
 
 func (v *violations) add(format string, args ...any) { *v = append(*v, fmt.Sprintf(format, args...)) }
 
-// frameKey is a content on a stream.
 type frameKey struct {
 	stream  backlog.StreamName
 	content Content
 }
 
-// rowKey is a position of a stream.
 type rowKey struct {
 	stream   backlog.StreamName
 	position backlog.Position
@@ -107,51 +108,51 @@ func eachEvent(run Run, kind EventKind, visit func(s Subscriber, e Event)) {
 	}
 }
 
-func atomicity(run Run) []string {
+func checkAtomic(run Run) []string {
 	var v violations
-	possible := map[bool]map[frameKey]bool{false: {}, true: {}} // by Ephemeral
+	possible := map[bool]map[frameKey]bool{false: {}, true: {}} // keyed by Publish.Ephemeral
 	for _, p := range run.Publishes {
-		of, key := possible[p.Ephemeral], frameKey{p.Stream, p.Content}
-		of[key] = of[key] || p.Result == Confirmed || p.Result == Unknown
+		frames, key := possible[p.Ephemeral], frameKey{p.Stream, p.Content}
+		frames[key] = frames[key] || p.Result == Confirmed || p.Result == Unknown
 	}
-	got := func(kind string, possible map[frameKey]bool) func(Subscriber, Event) {
+	check := func(kind string, possible map[frameKey]bool) func(Subscriber, Event) {
 		return func(s Subscriber, e Event) {
 			stored, known := possible[frameKey{s.Stream, e.Content}]
 			switch {
 			case !known:
-				v.add("%s got %s frame %s of %s, which nobody published", s.Name, kind, e.Position, s.Stream)
+				v.add("%s received %s frame %s on %s, which was never published", s.Name, kind, e.Position, s.Stream)
 			case !stored:
-				v.add("%s got %s frame %s of %s, which was refused or rolled back", s.Name, kind, e.Position, s.Stream)
+				v.add("%s received %s frame %s on %s, which was rejected or rolled back", s.Name, kind, e.Position, s.Stream)
 			}
 		}
 	}
-	eachFrame(run, got("durable", possible[false]))
-	eachEvent(run, SawEphemeral, got("ephemeral", possible[true]))
+	eachFrame(run, check("durable", possible[false]))
+	eachEvent(run, SawEphemeral, check("ephemeral", possible[true]))
 	return v
 }
 
-func acked(run Run) []string {
+func checkAcked(run Run) []string {
 	var v violations
-	byStream := confirmed(run)
+	byStream := confirmedByStream(run)
 	for _, s := range run.Subscribers {
-		since := lastBegin(s)
+		since := deliveryStart(s)
 		if !s.Complete || since == 0 {
 			continue
 		}
-		got := contents(s)
+		got := receivedContents(s)
 		for _, p := range byStream[s.Stream] {
-			// A duplicate was stored by an earlier attempt, perhaps before.
+			// A duplicate may have been stored before the subscription started.
 			if p.Began > since && !p.Duplicate && !got[p.Content] {
-				v.add("%s of %s did not get %s, whose publishing began after Subscribed", s.Name, s.Stream, p.Position)
+				v.add("%s on %s missed %s, which was published after Subscribed", s.Name, s.Stream, p.Position)
 			}
 		}
 	}
 	return v
 }
 
-// lastBegin is when what a subscriber must get began to count: its first
-// Subscribed, or its last Gap that may skip frames.
-func lastBegin(s Subscriber) Tick {
+// deliveryStart returns the tick after which s must receive every frame: its last Gap in
+// durable frames, or else its first Subscribed.
+func deliveryStart(s Subscriber) Tick {
 	var since Tick
 	for _, e := range s.Events {
 		if e.isLoss() || e.Kind == SawSubscribed && since == 0 {
@@ -161,8 +162,8 @@ func lastBegin(s Subscriber) Tick {
 	return since
 }
 
-// confirmed are the publishes of durable frames that were, by stream.
-func confirmed(run Run) map[backlog.StreamName][]Publish {
+// confirmedByStream groups the confirmed durable publishes by stream.
+func confirmedByStream(run Run) map[backlog.StreamName][]Publish {
 	out := map[backlog.StreamName][]Publish{}
 	for _, p := range run.Publishes {
 		if p.stored() {
@@ -172,10 +173,10 @@ func confirmed(run Run) map[backlog.StreamName][]Publish {
 	return out
 }
 
-// stored reports whether it is known that the frame was stored.
+// stored reports whether p is a confirmed durable publish.
 func (p *Publish) stored() bool { return p.Result == Confirmed && !p.Ephemeral }
 
-func contents(s Subscriber) map[Content]bool {
+func receivedContents(s Subscriber) map[Content]bool {
 	out := make(map[Content]bool, len(s.Events))
 	for _, e := range s.Events {
 		if e.Kind == SawFrame {
@@ -185,19 +186,19 @@ func contents(s Subscriber) map[Content]bool {
 	return out
 }
 
-func once(run Run) []string {
+func checkOnce(run Run) []string {
 	var v violations
 	at := map[frameKey]backlog.Position{}
-	stands := func(who string, stream backlog.StreamName, c Content, p backlog.Position) {
+	recordPosition := func(client string, stream backlog.StreamName, c Content, p backlog.Position) {
 		key := frameKey{stream, c}
 		if other, known := at[key]; known && other != p {
-			v.add("the content of %s of %s stands at %s, too (%s)", p, stream, other, who)
+			v.add("frame %s on %s is also stored at %s (seen by %s)", p, stream, other, client)
 		}
 		at[key] = p
 	}
 	for _, p := range run.Publishes {
 		if p.stored() {
-			stands(p.Publisher, p.Stream, p.Content, p.Position)
+			recordPosition(p.Publisher, p.Stream, p.Content, p.Position)
 		}
 	}
 	for _, s := range run.Subscribers {
@@ -208,16 +209,16 @@ func once(run Run) []string {
 				continue
 			}
 			if positions[e.Position] || got[e.Content] {
-				v.add("%s got %s of %s twice", s.Name, e.Position, s.Stream)
+				v.add("%s received %s on %s twice", s.Name, e.Position, s.Stream)
 			}
 			positions[e.Position], got[e.Content] = true, true
-			stands(s.Name, s.Stream, e.Content, e.Position)
+			recordPosition(s.Name, s.Stream, e.Content, e.Position)
 		}
 	}
 	return v
 }
 
-func frugal(run Run) []string {
+func checkFrugal(run Run) []string {
 	var v violations
 	for _, sample := range run.Samples {
 		if sample.Connections > 1 {
@@ -227,17 +228,17 @@ func frugal(run Run) []string {
 	return v
 }
 
-func bounded(run Run) []string {
+func checkBounded(run Run) []string {
 	var v violations
 	for _, sample := range run.Memory {
 		if sample.Bytes > sample.Bound {
-			v.add("%s used %d bytes, and may use %d", sample.Replica, sample.Bytes, sample.Bound)
+			v.add("%s used %d bytes; the limit is %d", sample.Replica, sample.Bytes, sample.Bound)
 		}
 	}
 	return v
 }
 
-func unbroken(run Run, mayHaveGaps func(backlog.StreamName) bool) []string {
+func checkGapless(run Run, mayHaveGaps func(backlog.StreamName) bool) []string {
 	var v violations
 	for _, s := range run.Subscribers {
 		if mayHaveGaps != nil && mayHaveGaps(s.Stream) {
@@ -245,9 +246,385 @@ func unbroken(run Run, mayHaveGaps func(backlog.StreamName) bool) []string {
 		}
 		for _, e := range s.Events {
 			if e.isLoss() {
-				v.add("%s of %s was told %s, to go on after %s", s.Name, s.Stream, e.Reason, e.Position)
+				v.add("%s on %s received Gap %s with resume_after %s", s.Name, s.Stream, e.Reason, e.Position)
 			}
 		}
 	}
 	return v
+}
+
+func checkOrdered(run Run) []string {
+	return slices.Concat(checkAscending(run), checkAgreement(run), checkSendOrder(run))
+}
+
+// checkAscending verifies that sequence numbers increase unless a notice resets the
+// position.
+func checkAscending(run Run) []string {
+	var v violations
+	for _, s := range run.Subscribers {
+		var last uint64
+		for _, e := range s.Events {
+			switch e.Kind {
+			case SawSubscribed, SawGap:
+				last = e.Position.Sequence
+			case SawFrame:
+				if e.Position.Sequence <= last {
+					v.add("%s on %s received %s after sequence %d", s.Name, s.Stream, e.Position, last)
+				}
+				last = e.Position.Sequence
+			}
+		}
+	}
+	return v
+}
+
+// checkAgreement verifies that all clients saw the same frame at each position.
+func checkAgreement(run Run) []string {
+	var v violations
+	contentAt := map[rowKey]Content{}
+	agree := func(client string, stream backlog.StreamName, p backlog.Position, c Content) {
+		key := rowKey{stream, p}
+		if other, known := contentAt[key]; known && other != c {
+			v.add("%s saw a different frame at %s on %s than other clients", client, p, stream)
+			return
+		}
+		contentAt[key] = c
+	}
+	for _, p := range run.Publishes {
+		if p.stored() {
+			agree(p.Publisher, p.Stream, p.Position, p.Content)
+		}
+	}
+	eachFrame(run, func(s Subscriber, e Event) { agree(s.Name, s.Stream, e.Position, e.Content) })
+	return v
+}
+
+// checkSendOrder verifies that streams preserve each publisher's order. A closed stream
+// restarts at sequence 1, so its positions are only compared within an epoch.
+func checkSendOrder(run Run) []string {
+	type source struct {
+		publisher string
+		stream    backlog.StreamName
+	}
+	closed := closedStreams(run)
+	var v violations
+	last := map[source]backlog.Position{}
+	for _, p := range run.Publishes {
+		if !p.stored() || p.Duplicate {
+			continue
+		}
+		from := source{p.Publisher, p.Stream}
+		before := last[from]
+		sameEpoch := !closed[p.Stream] || before.Epoch == p.Position.Epoch
+		if sameEpoch && p.Position.Sequence <= before.Sequence {
+			v.add("%s published %s of %s after %s", p.Publisher, p.Position, p.Stream, before)
+		}
+		last[from] = p.Position
+	}
+	return v
+}
+
+// closedStreams returns the streams that any subscriber saw close or change epoch.
+func closedStreams(run Run) map[backlog.StreamName]bool {
+	closed := map[backlog.StreamName]bool{}
+	for _, s := range run.Subscribers {
+		for _, e := range s.Events {
+			changed := e.Kind == SawGap && e.Reason == fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
+			closed[s.Stream] = closed[s.Stream] || e.Kind == SawClosed || changed
+		}
+	}
+	return closed
+}
+
+func checkResumable(run Run) []string {
+	var v violations
+	byStream, closed := confirmedByStream(run), closedStreams(run)
+	for _, s := range run.Subscribers {
+		v = append(v, checkResumePositions(s)...)
+		if !closed[s.Stream] {
+			v = append(v, checkNoneMissing(s, byStream[s.Stream])...)
+		}
+	}
+	return v
+}
+
+// checkResumePositions verifies that Subscribed echoes the requested position or is
+// followed by a Gap.
+func checkResumePositions(s Subscriber) []string {
+	var v violations
+	for i, e := range s.Events {
+		if e.Kind != SawSubscribed || e.Start != StartAfter {
+			continue
+		}
+		gapFollows := i+1 < len(s.Events) && s.Events[i+1].isLoss()
+		// A connection may break before the Gap.
+		disconnected := i+1 == len(s.Events) || s.Events[i+1].Kind == SawEnd
+		switch {
+		// A request for 0-0 resumes at sequence 0 of the current epoch.
+		case e.Resumed && e.Position != e.Asked && !(e.Asked.IsZero() && e.Position.Sequence == 0):
+			v.add("%s on %s requested position %s but resumed after %s", s.Name, s.Stream, e.Asked, e.Position)
+		case !e.Resumed && !gapFollows && !disconnected:
+			v.add("%s on %s was not resumed after %s and received no Gap", s.Name, s.Stream, e.Asked)
+		}
+	}
+	return v
+}
+
+// checkNoneMissing verifies that a complete subscriber without gaps received every
+// confirmed frame after its first position. The stream must not have been closed.
+func checkNoneMissing(s Subscriber, published []Publish) []string {
+	// Earlier calls may have failed.
+	first := slices.IndexFunc(s.Events, func(e Event) bool { return e.Kind == SawSubscribed })
+	if !s.Complete || first < 0 {
+		return nil
+	}
+	for _, e := range s.Events {
+		if e.isLoss() {
+			return nil
+		}
+	}
+	var v violations
+	from := s.Events[first].Position.Sequence
+	got := receivedContents(s)
+	for _, p := range published {
+		if p.Position.Sequence > from && !got[p.Content] {
+			v.add("%s on %s started after sequence %d but missed %s", s.Name, s.Stream, from, p.Position)
+		}
+	}
+	return v
+}
+
+func checkExplicit(run Run) []string {
+	var v violations
+	for _, s := range run.Subscribers {
+		var last backlog.Position
+		for _, e := range s.Events {
+			switch e.Kind {
+			case SawSubscribed, SawGap:
+				last = e.Position
+			case SawFrame:
+				if e.Position.Sequence > last.Sequence+1 {
+					v.add("%s on %s received %s after %s without a Gap", s.Name, s.Stream, e.Position, last)
+				}
+				last = e.Position
+			case SawEnd:
+				if !e.Explained {
+					v.add("%s on %s: call ended at %s without a reason", s.Name, s.Stream, last)
+				}
+			}
+		}
+	}
+	return v
+}
+
+// checkKept verifies ephemeral delivery. It checks each subscription separately, because
+// a client that reconnects to a lagging replica can receive the same ephemeral frame
+// again.
+//
+// A replica can read a durable frame from the store before an earlier ephemeral frame is
+// announced. It must still deliver them in order, unless the announcement may have been
+// lost. In that case it sends a Gap, and the durable and ephemeral frames published
+// before the Gap may interleave in any order.
+//
+// An ephemeral frame counts as lost only once a later ephemeral frame has arrived.
+func checkKept(run Run) []string {
+	var v violations
+	sent := sentFrames(run)
+	for _, s := range run.Subscribers {
+		for _, events := range subscriptions(s) {
+			k := keptChecker{
+				Subscriber: s, sent: sent[s.Stream], violations: &v,
+				received: map[Content]int{}, lastEphemeral: map[string]int{}, lastDurable: map[string]int{},
+			}
+			k.check(events)
+		}
+	}
+	return v
+}
+
+// sentFrame summarizes all attempts to publish one frame.
+type sentFrame struct {
+	Publish
+	// attempts counts the attempts that may have succeeded. Each can deliver an
+	// ephemeral frame once.
+	attempts int
+	// order is the 1-based index of the confirmed attempt in Run.Publishes. It is 0 if
+	// the commit order is unknown because the frame was unconfirmed or a duplicate.
+	order int
+}
+
+// sentFrames indexes a run's publishes by stream and content.
+func sentFrames(run Run) map[backlog.StreamName]map[Content]sentFrame {
+	out := map[backlog.StreamName]map[Content]sentFrame{}
+	for i, p := range run.Publishes {
+		if p.Result == Refused || p.Result == RolledBack {
+			continue
+		}
+		if out[p.Stream] == nil {
+			out[p.Stream] = map[Content]sentFrame{}
+		}
+		f := out[p.Stream][p.Content]
+		f.attempts++
+		if p.Result == Confirmed && !p.Duplicate {
+			f.Publish, f.order = p, i+1
+		}
+		out[p.Stream][p.Content] = f
+	}
+	return out
+}
+
+// subscriptions splits a subscriber's events at each Subscribed.
+func subscriptions(s Subscriber) (out [][]Event) {
+	for _, e := range s.Events {
+		switch {
+		case e.Kind == SawSubscribed:
+			out = append(out, []Event{e})
+		case len(out) > 0:
+			out[len(out)-1] = append(out[len(out)-1], e)
+		}
+	}
+	return out
+}
+
+// keptChecker checks the Kept guarantee for one subscription.
+type keptChecker struct {
+	Subscriber
+	sent map[Content]sentFrame
+	*violations
+	received map[Content]int
+	// lastEphemeral is the highest sentFrame.order of the received ephemeral frames, by
+	// publisher. newestStart is the latest Publish.Started among those frames.
+	lastEphemeral map[string]int
+	newestStart   Tick
+	// lastDurable is the same for durable frames published after lastGap.
+	lastDurable map[string]int
+	lastGap     Tick
+	// lastMissed is the time of the last EPHEMERAL_MAYBE_MISSED gap.
+	lastMissed Tick
+}
+
+func (k *keptChecker) check(events []Event) {
+	for _, e := range events[1:] {
+		switch {
+		case e.Kind == SawFrame, e.Kind == SawEphemeral:
+			k.checkFrame(e)
+		case e.Kind == SawGap:
+			k.lastGap = e.Tick
+			clear(k.lastDurable)
+			if !e.isLoss() {
+				k.lastMissed = e.Tick
+			}
+		}
+	}
+	since := events[0].Tick
+	for content, f := range k.sent {
+		if f.order > 0 && f.Ephemeral && f.Began > max(since, k.lastMissed) && f.Ended < k.newestStart && k.received[content] == 0 {
+			k.add("%s on %s, subscribed at tick %d, missed the ephemeral frame that %s published at tick %d", k.Name, k.Stream, since, f.Publisher, f.Began)
+		}
+	}
+}
+
+// checkFrame detects repeated and reordered ephemeral frames. The Once and Ordered
+// checks cover the order among durable frames.
+func (k *keptChecker) checkFrame(e Event) {
+	f, ephemeral := k.sent[e.Content], e.Kind == SawEphemeral
+	k.received[e.Content]++
+	if ephemeral && k.received[e.Content] > max(1, f.attempts) {
+		k.add("%s on %s received an ephemeral frame from %s %d times in one subscription", k.Name, k.Stream, f.Publisher, k.received[e.Content])
+	}
+	if f.order == 0 || !ephemeral && k.received[e.Content] > 1 {
+		return
+	}
+	if f.order < k.lastEphemeral[f.Publisher] {
+		k.add("%s on %s: a later ephemeral frame overtook the frame that %s published at tick %d", k.Name, k.Stream, f.Publisher, f.Began)
+	}
+	if ephemeral && f.order < k.lastDurable[f.Publisher] {
+		k.add("%s on %s: a later durable frame overtook the ephemeral frame that %s published at tick %d", k.Name, k.Stream, f.Publisher, f.Began)
+	}
+	if !ephemeral && f.Began > k.lastGap {
+		k.lastDurable[f.Publisher] = max(k.lastDurable[f.Publisher], f.order)
+	}
+	if ephemeral {
+		k.lastEphemeral[f.Publisher] = max(k.lastEphemeral[f.Publisher], f.order)
+		k.newestStart = max(k.newestStart, f.Began)
+	}
+}
+
+// isolationBound separates blocked operations, which wait until the fault ends, from
+// normal ones, which take milliseconds. It leaves a wide margin for a busy machine.
+const isolationBound = 5 * time.Second
+
+// checkIsolated verifies publish and delivery latency in each window. It skips
+// operations whose deadline falls after the window.
+func checkIsolated(run Run) []string {
+	var v violations
+	for _, w := range run.Windows {
+		stored := map[backlog.StreamName][]Publish{}
+		for _, p := range run.Publishes {
+			if p.BeganAt < w.From || p.BeganAt > w.To-isolationBound || slices.Contains(w.Held, p.Stream) {
+				continue
+			}
+			switch elapsed := p.EndedAt - p.BeganAt; {
+			case p.Result == Unknown || p.Result == Refused:
+				v.add("%s failed to publish to unlocked stream %s at %s", p.Publisher, p.Stream, p.BeganAt)
+			case elapsed > isolationBound:
+				v.add("%s took %s to publish to unlocked stream %s at %s", p.Publisher, elapsed, p.Stream, p.BeganAt)
+			case p.stored() && !p.Duplicate && p.EndedAt <= w.To-isolationBound:
+				stored[p.Stream] = append(stored[p.Stream], p)
+			}
+		}
+		for _, s := range run.Subscribers {
+			if !s.Slow && !slices.Contains(w.Stalled, s.Name) {
+				v = append(v, checkLatency(s, stored[s.Stream])...)
+			}
+		}
+	}
+	return v
+}
+
+// checkLatency reports frames that were late or missing although s was caught up from
+// the publish until the deadline.
+func checkLatency(s Subscriber, stored []Publish) []string {
+	if len(stored) == 0 {
+		return nil
+	}
+	var v violations
+	receivedAt := map[Content]time.Duration{}
+	for _, e := range s.Events {
+		if e.Kind == SawFrame {
+			receivedAt[e.Content] = e.At
+		}
+	}
+	for _, live := range livePeriods(s) {
+		for _, p := range stored {
+			due := p.EndedAt + isolationBound
+			if p.BeganAt <= live.From || due >= live.To {
+				continue
+			}
+			if at, ok := receivedAt[p.Content]; !ok || at > due {
+				v.add("%s on unlocked stream %s did not receive %s within %s", s.Name, s.Stream, p.Position, isolationBound)
+			}
+		}
+	}
+	return v
+}
+
+// livePeriods returns the periods in which s was connected and caught up.
+func livePeriods(s Subscriber) (times []Window) {
+	live := false
+	for _, e := range s.Events {
+		switch {
+		case e.Kind == SawCaughtUp:
+			if !live {
+				times = append(times, Window{From: e.At, To: math.MaxInt64})
+			}
+			live = true
+		case e.Kind == SawEnd || e.Kind == SawSubscribed || e.isLoss():
+			if live {
+				times[len(times)-1].To = e.At
+			}
+			live = false
+		}
+	}
+	return times
 }

@@ -3,6 +3,10 @@ package servicetest
 import (
 	"slices"
 	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -14,14 +18,15 @@ func at(sequence uint64) backlog.Position { return backlog.Position{Epoch: 9, Se
 
 func contentNumber(n uint64) Content { return Content{byte(n)} }
 
-// goodRun is a run with every kind of event and nothing wrong: five confirmed
-// frames, one whose outcome is unknown and which was stored as 6, one refused
-// (7) and one rolled back (8); a subscriber from the oldest that reconnects
-// after frame 3, and a live one that began before frame 4 was sent. After frames
-// 3, 4 and 5 their publisher sent ephemeral ones (23, 24, 25), the first of them
-// while the one subscriber was away and the other was not there yet; one that was
-// refused (27).
-func goodRun() Run {
+// validRun returns a run without violations. Its frames, by content number:
+//   - 1 to 5 are confirmed.
+//   - 6 was stored, but its outcome is unknown.
+//   - 7 was rejected and 8 was rolled back.
+//   - 23 to 25 are ephemeral and follow 3 to 5. No subscriber was connected for 23.
+//   - 27 is ephemeral and was rejected.
+//
+// Subscriber "oldest" reconnects after frame 3. Subscriber "live" starts before frame 4.
+func validRun() Run {
 	var run Run
 	for n := uint64(1); n <= 5; n++ {
 		run.Publishes = append(run.Publishes, Publish{
@@ -67,30 +72,24 @@ func goodRun() Run {
 	return run
 }
 
-func TestAGoodRunViolatesNothing(t *testing.T) {
-	for _, g := range append(slices.Clone(Checks), Unbroken) {
-		if v := g.Validate(goodRun()); len(v) != 0 {
-			t.Errorf("%s: %v", g.Name, v)
-		}
-	}
-}
+func TestCheck_ValidRun(t *testing.T) { Check(t, validRun(), Unbroken) }
 
-// Each check detects its violation, and only checks that are meant to do.
-func TestEveryCheckDetectsItsViolation(t *testing.T) {
-	// Of live, 0 is Subscribed, 1, 3 and 5 are frames 4 to 6, 2 and 4 ephemeral.
+func TestCheck_DetectsViolations(t *testing.T) {
+	// Indexes in live: 0 is Subscribed; 1, 3 and 5 are frames 4 to 6; 2 and 4 are
+	// ephemeral.
 	oldest := func(r *Run) *[]Event { return &r.Subscribers[0].Events }
 	live := func(r *Run) *[]Event { return &r.Subscribers[1].Events }
 	for name, test := range map[string]struct {
-		spoil  func(r *Run)
-		broken []string
+		mutate   func(r *Run)
+		violated []string
 	}{
 		"a rolled back frame arrives": {func(r *Run) {
 			*live(r) = append(*live(r), Event{Tick: 70, Kind: SawFrame, Position: at(7), Content: contentNumber(8)})
 		}, []string{"Atomic"}},
-		"a refused frame arrives": {func(r *Run) {
+		"a rejected frame arrives": {func(r *Run) {
 			*live(r) = append(*live(r), Event{Tick: 70, Kind: SawFrame, Position: at(7), Content: contentNumber(7)})
 		}, []string{"Atomic"}},
-		"a frame nobody published": {func(r *Run) {
+		"an unpublished frame arrives": {func(r *Run) {
 			*live(r) = append(*live(r), Event{Tick: 70, Kind: SawFrame, Position: at(7), Content: contentNumber(99)})
 		}, []string{"Atomic"}},
 		"a payload was changed": {func(r *Run) {
@@ -125,7 +124,7 @@ func TestEveryCheckDetectsItsViolation(t *testing.T) {
 			*live(r) = append(*live(r), Event{Tick: 70, Kind: SawFrame, Position: at(7), Content: contentNumber(5)})
 			r.Subscribers[0].Complete = false
 		}, []string{"Once"}},
-		"two contents at one position": {func(r *Run) {
+		"two frames share a position": {func(r *Run) {
 			(*live(r))[5].Content = contentNumber(5)
 			*live(r) = slices.Delete(*live(r), 3, 5)
 			r.Publishes = slices.Delete(r.Publishes, 7, 8) // and no ephemeral frame after 5
@@ -135,10 +134,10 @@ func TestEveryCheckDetectsItsViolation(t *testing.T) {
 			p := r.Publishes
 			p[0], p[1] = p[1], p[0]
 		}, []string{"Ordered"}},
-		"resumed somewhere else": {func(r *Run) {
+		"resumed at the wrong position": {func(r *Run) {
 			(*oldest(r))[6].Position = at(2)
 		}, []string{"Resumable", "Explicit"}},
-		"not resumed and not told": {func(r *Run) {
+		"not resumed and no gap": {func(r *Run) {
 			(*oldest(r))[6].Resumed = false
 		}, []string{"Resumable"}},
 		"a call ends without a reason": {func(r *Run) {
@@ -147,7 +146,7 @@ func TestEveryCheckDetectsItsViolation(t *testing.T) {
 		"two listener connections": {func(r *Run) {
 			r.Samples[0].Connections = 2
 		}, []string{"Frugal"}},
-		"memory beyond the bound": {func(r *Run) {
+		"memory over the limit": {func(r *Run) {
 			r.Memory[1].Bytes = 11
 		}, []string{"Bounded"}},
 		"an ephemeral frame is lost": {func(r *Run) {
@@ -156,7 +155,7 @@ func TestEveryCheckDetectsItsViolation(t *testing.T) {
 		"an ephemeral frame is lost before a subscription ends": {func(r *Run) {
 			*live(r) = append(slices.Delete(*live(r), 2, 3), Event{Tick: 70, Kind: SawEnd, Explained: true})
 		}, []string{"Kept"}},
-		"an ephemeral frame is lost after it was told that others may be": {func(r *Run) {
+		"an ephemeral frame published after a gap is lost": {func(r *Run) {
 			*live(r) = slices.Insert(slices.Delete(*live(r), 2, 3), 1, ephemeralGap(36, 3))
 		}, []string{"Kept"}},
 		"an ephemeral frame comes twice": {func(r *Run) {
@@ -170,33 +169,31 @@ func TestEveryCheckDetectsItsViolation(t *testing.T) {
 			e := *live(r)
 			e[3], e[4] = e[4], e[3]
 		}, []string{"Kept"}},
-		"a refused ephemeral frame arrives": {func(r *Run) {
+		"a rejected ephemeral frame arrives": {func(r *Run) {
 			*live(r) = append(*live(r), Event{Tick: 70, Kind: SawEphemeral, Content: contentNumber(27)})
 		}, []string{"Atomic"}},
-		"an ephemeral frame nobody published": {func(r *Run) {
+		"a durable frame arrives again as ephemeral": {func(r *Run) {
 			*live(r) = append(*live(r), Event{Tick: 70, Kind: SawEphemeral, Content: contentNumber(5)})
-		}, []string{"Atomic", "Kept"}}, // a durable frame was, which it stands in for
+		}, []string{"Atomic", "Kept"}},
 		"a gap": {func(r *Run) {
 			*live(r) = slices.Insert(*live(r), 1, Event{Tick: 36, Kind: SawGap, Position: at(3), Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED})
-		}, []string{"Unbroken"}},
+		}, []string{"Gapless"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			run := goodRun()
-			test.spoil(&run)
-			var broken []string
+			run := validRun()
+			test.mutate(&run)
+			var violated []string
 			for _, g := range append(slices.Clone(Checks), Unbroken) {
 				if len(g.Validate(run)) > 0 {
-					broken = append(broken, g.Name)
+					violated = append(violated, g.Name)
 				}
 			}
-			if !slices.Equal(broken, test.broken) {
-				t.Errorf("broken are %v, want %v", broken, test.broken)
-			}
+			require.Equal(t, test.violated, violated)
 		})
 	}
 }
 
-// ephemeralGap tells that ephemeral frames may have been missed, after frame n.
+// ephemeralGap returns an EPHEMERAL_MAYBE_MISSED gap after frame n.
 func ephemeralGap(tick Tick, n uint64) Event {
 	return Event{Tick: tick, Kind: SawGap, Position: at(n), Reason: fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED}
 }
@@ -209,9 +206,8 @@ func reconnect(tick Tick, n uint64) []Event {
 	}
 }
 
-// A run may lose what was never promised.
-func TestWhatIsNotPromised(t *testing.T) {
-	for name, loosen := range map[string]func(r *Run){
+func TestCheck_AllowedAnomalies(t *testing.T) {
+	for name, mutate := range map[string]func(r *Run){
 		"an unknown outcome that was not stored": func(r *Run) {
 			for i := range r.Subscribers {
 				e := r.Subscribers[i].Events
@@ -233,7 +229,7 @@ func TestWhatIsNotPromised(t *testing.T) {
 		"ephemeral frames that may have been missed": func(r *Run) {
 			r.Subscribers[1].Events[2] = ephemeralGap(44, 4)
 		},
-		"an ephemeral frame that was under way when a subscription ended": func(r *Run) {
+		"an ephemeral frame in flight when a subscription ended": func(r *Run) {
 			r.Subscribers[1].Events = slices.Replace(r.Subscribers[1].Events, 2, 3, reconnect(44, 4)...)
 		},
 		"the last ephemeral frame": func(r *Run) {
@@ -253,12 +249,118 @@ func TestWhatIsNotPromised(t *testing.T) {
 			r.Subscribers[1].Events = slices.Delete(r.Subscribers[1].Events, 1, 2)
 		},
 	} {
-		run := goodRun()
-		loosen(&run)
-		for _, g := range Checks {
-			if v := g.Validate(run); len(v) > 0 {
-				t.Errorf("%s: %s: %v", name, g.Name, v)
-			}
+		run := validRun()
+		mutate(&run)
+		t.Run(name, func(t *testing.T) { Check(t, run) })
+	}
+}
+
+// A Gap permits reordering of durable and ephemeral frames published before it, but only
+// until a frame published after it arrives. Content numbers above 20 are ephemeral.
+func TestCheck_KeptOrder(t *testing.T) {
+	publish := func(publisher string, began Tick, n uint64) Publish {
+		return Publish{
+			Publisher: publisher, Stream: testStream, Content: contentNumber(n), Ephemeral: n > 20,
+			Began: began, Ended: began + 1, Result: Confirmed,
 		}
+	}
+	publishes := []Publish{
+		publish("p", 10, 1), publish("p", 15, 21), publish("p", 20, 2), publish("q", 25, 6),
+		publish("p", 30, 23), publish("p", 40, 4), publish("p", 50, 25),
+	}
+	gap := func(tick Tick, reason fanfarev1.GapReason) Event {
+		return Event{Tick: tick, Kind: SawGap, Reason: reason}
+	}
+	missed, changed := fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED, fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
+	frame := func(tick Tick, n uint64) Event {
+		if n > 20 {
+			return Event{Tick: tick, Kind: SawEphemeral, Content: contentNumber(n)}
+		}
+		return Event{Tick: tick, Kind: SawFrame, Position: at(n), Content: contentNumber(n)}
+	}
+	for name, test := range map[string]struct {
+		events     []Event
+		violations int
+	}{
+		"in order":                       {[]Event{frame(60, 1), frame(61, 21), frame(62, 2), frame(63, 6), frame(64, 23), frame(65, 4), frame(66, 25)}, 0},
+		"late":                           {[]Event{frame(60, 1), frame(61, 2), frame(62, 21)}, 1},
+		"second ephemeral frame late":    {[]Event{frame(60, 21), frame(61, 2), frame(62, 4), frame(63, 23)}, 1},
+		"overtaken by another publisher": {[]Event{frame(60, 1), frame(61, 6), frame(62, 21), frame(63, 2)}, 0},
+		"early":                          {[]Event{frame(60, 21), frame(61, 23), frame(62, 2)}, 1},
+		"late after a gap":               {[]Event{gap(60, missed), frame(61, 1), frame(62, 2), frame(63, 21)}, 0},
+		"late after an epoch change":     {[]Event{gap(60, changed), frame(61, 1), frame(62, 2), frame(63, 21)}, 0},
+		"late before a gap":              {[]Event{frame(60, 1), frame(61, 2), frame(62, 21), gap(63, missed)}, 1},
+		"late across a gap":              {[]Event{frame(60, 1), frame(61, 2), gap(62, missed), frame(63, 21)}, 0},
+		"both published after the gap":   {[]Event{frame(12, 1), gap(22, missed), frame(42, 4), frame(43, 23)}, 1},
+		"overtaken by a post-gap frame":  {[]Event{frame(12, 1), gap(22, missed), frame(42, 4), frame(43, 21)}, 1},
+		"both published before the gap":  {[]Event{frame(12, 1), gap(22, missed), frame(23, 2), frame(24, 21), frame(42, 4)}, 0},
+		"late across a reconnect":        {append([]Event{frame(60, 1), frame(61, 2)}, append(reconnect(62, 2), frame(65, 21))...), 0},
+	} {
+		events := append([]Event{{Tick: 59, Kind: SawSubscribed, Start: StartOldest}}, test.events...)
+		events[0].Tick = min(59, events[1].Tick-1)
+		run := Run{Publishes: publishes, Subscribers: []Subscriber{{Name: "s", Stream: testStream, Events: events}}}
+		assert.Len(t, checkKept(run), test.violations, name)
+	}
+}
+
+// windowRun extends validRun with real times (one second per tick) and a window around
+// the publishes at 40 s and 50 s. During the window, one publish blocks on a locked
+// stream and a stalled subscriber receives nothing.
+func windowRun() Run {
+	run := validRun()
+	held := backlog.StreamName{Channel: "c", Scope: "held"}
+	run.Publishes = append(run.Publishes, Publish{
+		Publisher: "h", Stream: held, Content: contentNumber(40), Began: 41, Ended: 61, Result: Confirmed, Position: at(1),
+	})
+	live := &run.Subscribers[1]
+	live.Events = slices.Insert(live.Events, 1, Event{Tick: 36, Kind: SawCaughtUp, Position: at(3)})
+	run.Subscribers = append(run.Subscribers, Subscriber{Name: "stalled", Stream: testStream, Events: []Event{
+		{Tick: 36, Kind: SawSubscribed, Start: StartLive, Position: at(3)},
+		{Tick: 37, Kind: SawCaughtUp, Position: at(3)},
+	}})
+	for i := range run.Publishes {
+		p := &run.Publishes[i]
+		p.BeganAt, p.EndedAt = time.Duration(p.Began)*time.Second, time.Duration(p.Ended)*time.Second
+	}
+	for _, s := range run.Subscribers {
+		for i := range s.Events {
+			s.Events[i].At = time.Duration(s.Events[i].Tick) * time.Second
+		}
+	}
+	run.Windows = []Window{{From: 39 * time.Second, To: 59 * time.Second, Held: []backlog.StreamName{held}, Stalled: []string{"stalled"}}}
+	return run
+}
+
+func TestCheck_Isolated(t *testing.T) {
+	const frame4, frame5 = 4, 6 // indexes in Run.Publishes
+	live := func(r *Run) []Event { return r.Subscribers[1].Events }
+	for name, test := range map[string]struct {
+		change     func(r *Run)
+		violations int
+	}{
+		"unchanged":                    {func(*Run) {}, 0},
+		"no window":                    {func(r *Run) { live(r)[2].At = time.Hour; r.Windows = nil }, 0},
+		"a frame comes late":           {func(r *Run) { live(r)[2].At = 47 * time.Second }, 1},
+		"a frame does not come":        {func(r *Run) { r.Subscribers[1].Events = slices.Delete(live(r), 4, 5) }, 1},
+		"a frame comes just in time":   {func(r *Run) { live(r)[2].At = 46 * time.Second }, 0},
+		"a slow subscriber":            {func(r *Run) { live(r)[2].At = time.Minute; r.Subscribers[1].Slow = true }, 0},
+		"a publish takes long":         {func(r *Run) { r.Publishes[frame5].EndedAt = 56 * time.Second }, 1},
+		"a publish is rejected":        {func(r *Run) { r.Publishes[frame5].Result = Refused }, 1},
+		"a publish gets no response":   {func(r *Run) { r.Publishes[frame4].Result, r.Publishes[frame4].EndedAt = Unknown, 0 }, 1},
+		"a publish is rolled back":     {func(r *Run) { r.Publishes[frame5].Result = RolledBack }, 0},
+		"an ephemeral publish is slow": {func(r *Run) { r.Publishes[frame4+1].EndedAt = 58 * time.Second }, 1},
+		"the stream is not held":       {func(r *Run) { r.Windows[0].Held = nil }, 1},
+		"a subscriber is not stalled":  {func(r *Run) { r.Windows[0].Stalled = nil }, 2},
+		"deadline after the window":    {func(r *Run) { r.Publishes[frame5].BeganAt, r.Publishes[frame5].EndedAt = 55*time.Second, time.Hour }, 0},
+		"a subscription ends": {func(r *Run) {
+			r.Subscribers[1].Events = append(live(r)[:2:2], Event{At: 45 * time.Second, Kind: SawEnd, Explained: true})
+		}, 0},
+		"a subscription has not caught up after a gap": {func(r *Run) {
+			r.Subscribers[1].Events = append(live(r)[:2:2], Event{At: 38 * time.Second, Kind: SawGap, Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED})
+		}, 0},
+	} {
+		run := windowRun()
+		test.change(&run)
+		assert.Len(t, checkIsolated(run), test.violations, name)
 	}
 }

@@ -3,9 +3,13 @@ package servicetest
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"strings"
+	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -14,24 +18,72 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// statementTimeout bounds what a Database executes.
-const statementTimeout = 30 * time.Second
+// Capability is a feature that only some stores have. See docs/reference/stores.md.
+type Capability string
 
-// Database is a database of a test's own, of one kind of store.
+const (
+	// Replicas means that several replicas can serve one database.
+	Replicas Capability = "Replicas"
+	// SQL means that applications can publish and close streams in their own
+	// transactions.
+	SQL Capability = "SQL"
+	// Notifications means that announcements use NOTIFY, so other sessions can read and
+	// forge them.
+	Notifications Capability = "Notifications"
+	// Outages means that the database can become unreachable while replicas keep
+	// running.
+	Outages Capability = "Outages"
+	// File means that the database is a single file that can be copied while in use.
+	File Capability = "File"
+)
+
+// Needs lists the capabilities that a test requires.
+type Needs []Capability
+
+// Store describes a store implementation.
+type Store struct {
+	// Kind is PostgreSQL or SQLite.
+	Kind         string
+	Capabilities []Capability
+}
+
+// Store kinds, which are also the subtest names used by OnEachStore.
+const (
+	PostgreSQL = "postgresql"
+	SQLite     = "sqlite"
+)
+
+// Stores lists all store implementations.
+var Stores = []Store{
+	{PostgreSQL, []Capability{Replicas, SQL, Notifications, Outages}},
+	{SQLite, []Capability{File}},
+}
+
+func (s Store) has(needs ...Capability) bool {
+	for _, need := range needs {
+		if !slices.Contains(s.Capabilities, need) {
+			return false
+		}
+	}
+	return true
+}
+
+// Database is a database created for one test. Its methods inspect the database and
+// inject faults. Unless they say otherwise, the fault methods require PostgreSQL.
 type Database struct {
-	// URL is what Start takes.
+	// URL is the store URL to pass to Start.
 	URL string
-	// Server is the server of OnOwnServer; nil otherwise.
+	// Server is the dedicated PostgreSQL server, or nil if there is none.
 	Server *pgtest.Server
 
 	store Store
 }
 
-// OnEachStore runs a test on every kind of store that has what it needs, each
-// time as a subtest, named after the kind, on a new database. On the other kinds
-// there is no subtest. needs may be nil.
+// OnEachStore runs test as a subtest, with a new database, for each store that has the
+// needed capabilities. needs may be nil.
 func OnEachStore(t *testing.T, needs Needs, test func(t *testing.T, db Database)) {
 	t.Helper()
 	ran := false
@@ -42,9 +94,7 @@ func OnEachStore(t *testing.T, needs Needs, test func(t *testing.T, db Database)
 		ran = true
 		t.Run(s.Kind, func(t *testing.T) { test(t, newDatabase(t, s)) })
 	}
-	if !ran {
-		t.Fatalf("no store has all of %v: nothing is tested", needs)
-	}
+	require.True(t, ran, "no store has all of %v", needs)
 }
 
 func newDatabase(t *testing.T, s Store) Database {
@@ -55,54 +105,50 @@ func newDatabase(t *testing.T, s Store) Database {
 	return Database{URL: sqlitePrefix + filepath.Join(t.TempDir(), "fanfare.db"), store: s}
 }
 
-// NewPostgreSQL returns a database on PostgreSQL, on a server of its own.
+// NewPostgreSQL returns a database on a dedicated PostgreSQL server. See [pgtest.Start]
+// for settings.
 func NewPostgreSQL(t testing.TB, settings ...string) Database {
 	t.Helper()
 	server := pgtest.Start(t, settings...)
 	return Database{URL: server.NewDatabase(t), Server: server, store: Stores[0]}
 }
 
-// OnOwnServer returns a database that the test shares with nobody: on a server of
-// its own, with settings as pgtest.Start takes them, where the store has servers;
-// otherwise db itself.
+// OnDedicatedServer is like NewPostgreSQL if db is on PostgreSQL, and returns db
+// otherwise.
 func (db Database) OnOwnServer(t *testing.T, settings ...string) Database {
 	t.Helper()
 	if db.store.Kind == PostgreSQL {
-		db.Server = pgtest.Start(t, settings...)
-		db.URL = db.Server.NewDatabase(t)
+		return NewPostgreSQL(t, settings...)
 	}
 	return db
 }
 
-// Kind is the kind of store.
+// Kind returns PostgreSQL or SQLite.
 func (db Database) Kind() string { return db.store.Kind }
 
 // Has reports whether the store has a capability.
 func (db Database) Has(c Capability) bool { return db.store.has(c) }
 
-// File is the path of the database's file. Needs File.
+// File returns the path of a SQLite database.
 func (db Database) File() string { return strings.TrimPrefix(db.URL, sqlitePrefix) }
 
-// PublishSQL publishes a frame as an application does, in a transaction of its
-// own. Needs SQL.
+// PublishSQL publishes a frame with fanfare.publish on a new connection.
 func (db Database) PublishSQL(t testing.TB, s backlog.StreamName, payload string) (p backlog.Position) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), statementTimeout)
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
 	conn, err := pgx.Connect(ctx, db.URL)
 	require.NoError(t, err)
-	defer conn.Close(context.WithoutCancel(ctx)) //nolint:errcheck // a connection for one statement
+	defer closeSession(conn)
 	err = conn.QueryRow(ctx, "select epoch, sequence from fanfare.publish($1, $2, $3)", s.Channel, s.Scope, []byte(payload)).
 		Scan(&p.Epoch, &p.Sequence)
-	if err != nil {
-		t.Fatalf("publish by SQL: %v", err)
-	}
+	require.NoError(t, err)
 	return p
 }
 
-// SetHead makes the head of an existing stream sequence, without its earlier
-// frames, as if it had been trimmed. No subscription of the stream may be open
-// or lingering.
+// SetHead moves the head of an existing stream to sequence and deletes its frames, as if
+// they had been trimmed. The stream must not be resident in any hub. It works on all
+// stores.
 func (db Database) SetHead(t testing.TB, s backlog.StreamName, sequence uint64) {
 	t.Helper()
 	db.exec(t, "delete from channel_frames where stream_id = (select stream_id from streams where channel = $1 and scope = $2)", s.Channel, s.Scope)
@@ -110,15 +156,15 @@ func (db Database) SetHead(t testing.TB, s backlog.StreamName, sequence uint64) 
 		int64(sequence), s.Channel, s.Scope)
 }
 
-// StepClock makes everything stored look as if the store's clock had been
-// stepped by d since. No replica may run.
+// StepClock shifts all stored timestamps as if the database clock had jumped by d. No
+// replica may be running. It works on all stores.
 func (db Database) StepClock(t testing.TB, d time.Duration) {
 	t.Helper()
 	require.NoError(t, db.TryStepClock(t.Context(), d))
 }
 
-// TryStepClock is StepClock for other goroutines than the test's, and while
-// applications publish by SQL.
+// TryStepClock is like StepClock but returns an error, so any goroutine can call it. It
+// tolerates concurrent SQL publishers.
 func (db Database) TryStepClock(ctx context.Context, d time.Duration) error {
 	if db.store.Kind == SQLite {
 		for _, shift := range clockShifts("%s - $1") {
@@ -143,7 +189,8 @@ func (db Database) TryStepClock(ctx context.Context, d time.Duration) error {
 	})
 }
 
-// clockShifts are statements that shift all times in the store.
+// clockShifts returns statements that set every timestamp column to the expression
+// shift, in which %s stands for the column.
 func clockShifts(shift string) (statements []string) {
 	for table, columns := range map[string][]string{
 		"channel_frames":   {"created"},
@@ -160,14 +207,14 @@ func clockShifts(shift string) (statements []string) {
 	return statements
 }
 
-// exec executes a statement that names tables without the schema.
+// exec executes a statement with unqualified table names on either store.
 func (db Database) exec(t testing.TB, statement string, args ...any) {
 	t.Helper()
 	require.NoError(t, db.tryExec(t.Context(), statement, args...))
 }
 
 func (db Database) tryExec(ctx context.Context, statement string, args ...any) error {
-	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
+	ctx, cancel := context.WithTimeout(ctx, testenv.Timeout)
 	defer cancel()
 	run := db.execPostgreSQL
 	if db.store.Kind == SQLite {
@@ -184,7 +231,7 @@ func (db Database) execPostgreSQL(ctx context.Context, statement string, args []
 	if err != nil {
 		return err
 	}
-	defer conn.Close(context.WithoutCancel(ctx)) //nolint:errcheck // a connection for one statement
+	defer closeSession(conn)
 	if _, err := conn.Exec(ctx, "set search_path = fanfare"); err != nil {
 		return err
 	}
@@ -197,7 +244,166 @@ func (db Database) execSQLite(ctx context.Context, statement string, args []any)
 	if err != nil {
 		return err
 	}
-	defer conn.Close() //nolint:errcheck // a connection for one statement
+	defer conn.Close()
 	_, err = conn.ExecContext(ctx, statement, args...)
 	return err
+}
+
+// HoldStream locks the row of an existing stream, like an application transaction that
+// has published but not yet committed. It is safe to call release after the session has
+// been killed.
+func (db Database) HoldStream(ctx context.Context, s backlog.StreamName) (release func(), err error) {
+	return db.hold(ctx, "select from fanfare.streams where channel = $1 and scope = $2 for update", s.Channel, s.Scope)
+}
+
+// HoldCreation creates a stream in a transaction that stays open until release rolls it
+// back.
+func (db Database) HoldCreation(ctx context.Context, s backlog.StreamName) (release func(), err error) {
+	return db.hold(ctx, "select from fanfare.publish($1, $2, 'rolled back')", s.Channel, s.Scope)
+}
+
+// hold runs a single-row query and leaves its transaction open.
+func (db Database) hold(ctx context.Context, statement string, args ...any) (release func(), err error) {
+	conn, err := pgx.Connect(ctx, db.URL)
+	if err != nil {
+		return nil, err
+	}
+	end := func() { closeSession(conn) }
+	if _, err = conn.Exec(ctx, "begin"); err == nil {
+		err = conn.QueryRow(ctx, statement, args...).Scan()
+	}
+	if err != nil {
+		end()
+		return nil, err
+	}
+	return end, nil
+}
+
+func closeSession(conn *pgx.Conn) {
+	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+	defer cancel()
+	_ = conn.Close(ctx)
+}
+
+// HoldNotifyLock holds PostgreSQL's global NOTIFY lock by making a notifying commit wait
+// for a synchronous standby that does not exist. It requires a dedicated server, which
+// must not restart before release.
+func (db Database) HoldNotifyLock(ctx context.Context) (release func() error, err error) {
+	conn, err := pgx.Connect(ctx, db.URL)
+	if err != nil {
+		return nil, err
+	}
+	if _, err = conn.Exec(ctx, "create table if not exists public.foreign_table (n int)"); err == nil {
+		err = db.setSynchronousStandbys(ctx, "'missing_standby'")
+	}
+	if err != nil {
+		closeSession(conn)
+		return nil, err
+	}
+	var released atomic.Bool
+	committed := make(chan struct{})
+	go func() { // The setting takes effect asynchronously, so repeat until a commit blocks.
+		defer close(committed)
+		defer closeSession(conn)
+		var err error // set if the session is killed, which also releases the lock
+		for err == nil && !released.Load() {
+			_, err = conn.Exec(context.WithoutCancel(ctx), "with n as (insert into public.foreign_table values (1) returning pg_notify('foreign', '')) select from n")
+		}
+	}()
+	return func() error {
+		released.Store(true)
+		err := db.setSynchronousStandbys(context.WithoutCancel(ctx), "default")
+		if err == nil {
+			<-committed
+		}
+		return err
+	}, nil
+}
+
+func (db Database) setSynchronousStandbys(ctx context.Context, names string) error {
+	return db.Try(ctx, "set synchronous_standby_names", func(ctx context.Context, conn *pgx.Conn) error {
+		if _, err := conn.Exec(ctx, "alter system set synchronous_standby_names = "+names); err != nil {
+			return err
+		}
+		_, err := conn.Exec(ctx, "select pg_reload_conf()")
+		return err
+	})
+}
+
+// Retry calls fn with a new connection until it succeeds or [testenv.Timeout] passes.
+// Use it while other goroutines kill sessions or restart the server.
+func (db Database) Try(ctx context.Context, description string, fn func(context.Context, *pgx.Conn) error) error {
+	ctx, cancel := context.WithTimeout(ctx, testenv.Timeout)
+	defer cancel()
+	for {
+		err := db.withConn(ctx, fn)
+		if err == nil {
+			return nil
+		}
+		if sleep(ctx, 20*time.Millisecond); ctx.Err() != nil {
+			return fmt.Errorf("%s: %w", description, err)
+		}
+	}
+}
+
+func (db Database) withConn(ctx context.Context, fn func(context.Context, *pgx.Conn) error) error {
+	conn, err := pgx.Connect(ctx, db.URL)
+	if err != nil {
+		return err
+	}
+	defer closeSession(conn)
+	return fn(ctx, conn)
+}
+
+// KillBackends terminates the sessions whose application_name matches a regular
+// expression and returns their number. It waits until at least one matches.
+func (db Database) KillBackends(ctx context.Context, pattern string) (n int, err error) {
+	err = db.Try(ctx, "terminate "+pattern, func(ctx context.Context, conn *pgx.Conn) error {
+		err := conn.QueryRow(ctx, `select count(pg_terminate_backend(pid)) from pg_stat_activity
+			where pid <> pg_backend_pid() and backend_type = 'client backend' and application_name ~ $1`, pattern).Scan(&n)
+		if err == nil && n == 0 {
+			err = errors.New("no matching session")
+		}
+		return err
+	})
+	return n, err
+}
+
+// CrashBackend sends SIGKILL to a backend, which makes PostgreSQL end all sessions and
+// run crash recovery, and waits for the recovery. The server must be local.
+func (db Database) CrashBackend(ctx context.Context) error {
+	err := db.Try(ctx, "crash a backend", func(ctx context.Context, observer *pgx.Conn) error {
+		conn, err := pgx.Connect(ctx, db.URL)
+		if err != nil {
+			return err
+		}
+		defer closeSession(conn)
+		if err := syscall.Kill(int(conn.PgConn().PID()), syscall.SIGKILL); err != nil {
+			return err
+		}
+		for observer.Ping(ctx) == nil {
+			sleep(ctx, time.Millisecond)
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	return db.Try(ctx, "reach the server after a crash", func(ctx context.Context, conn *pgx.Conn) error { return conn.Ping(ctx) })
+}
+
+// ListenerConnections returns the number of LISTEN connections by application_name.
+func (db Database) ListenerConnections(ctx context.Context) (connections map[string]int, err error) {
+	err = db.Try(ctx, "count the listeners", func(ctx context.Context, conn *pgx.Conn) error {
+		rows, err := conn.Query(ctx, "select application_name, count(*)::int from pg_stat_activity where application_name like 'fanfare-listen/%' group by 1")
+		if err != nil {
+			return err
+		}
+		connections = map[string]int{}
+		var replica string
+		var n int
+		_, err = pgx.ForEachRow(rows, []any{&replica, &n}, func() error { connections[replica] = n; return nil })
+		return err
+	})
+	return connections, err
 }

@@ -1,13 +1,11 @@
-// Package servicetest runs replicas in process for tests and checks Fanfare's
-// guarantees over what was recorded of a run.
+// Package servicetest starts Fanfare servers for tests and checks the delivery
+// guarantees against recorded traffic.
 //
-// A test is defined once and runs on each kind of store ([OnEachStore]), unless
-// it needs a [Capability] that a store has not. It starts replicas ([Start]),
-// publishes through a [Recorder], lets [Follower]s subscribe and resume, and gives
-// the recorded [Run] to [Check]. Each guarantee is one of [Checks]: a definition
-// in one sentence and a validator. A run is complete when every stream got a last
-// frame after all others and every follower saw it; the order within a stream
-// then proves that what has not arrived never will.
+// A typical test runs on every store ([OnEachStore]), starts replicas ([Start]), records
+// publishes and [Follower] subscriptions in a [Recorder], and passes the resulting [Run]
+// to [Check].
 //
-// The package is for tests only.
+// To finish a run, publish a final frame to each stream and wait until every follower
+// has received it. Streams are ordered, so any frame still missing at that point is
+// lost.
 package servicetest

@@ -18,42 +18,42 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// Follower subscribes to a stream, records what it gets, and resumes from its
-// last position whenever a connection ends, as a client should.
+// Follower is a subscriber that records its events and resumes from its last position
+// whenever a call ends. It is safe for concurrent use.
 type Follower struct {
 	recorder *Recorder
 	cfg      FollowerConfig
 	name     string
 	stream   backlog.StreamName
 
-	mu       sync.Mutex // guards what follows
+	mu       sync.Mutex // guards the fields below
 	events   []Event
 	complete bool
 	changed  chan struct{} // closed and replaced at every event
 	// position is where the follower resumes; nil before the first Subscribed.
 	position *backlog.Position
-	// responses counts what it has taken.
+	// responses counts the responses received.
 	responses int
-	// stalls is how many want it to take nothing.
+	// stalls counts the active Stall calls.
 	stalls int
 }
 
-// FollowerConfig says how a follower follows.
+// FollowerConfig configures a Follower. Only Client is required.
 type FollowerConfig struct {
-	// Start is the start of the first connection; nil: oldest.
+	// Start supplies the start option of the first call. The default is the oldest
+	// frame.
 	Start *fanfarev1.SubscribeRequest
-	// Pick returns the replica of the next connection.
+	// Client returns the client for the next call.
 	Pick func() fanfarev1.FanfareServiceClient
-	// ReconnectEvery, if not 0, makes it leave after a random time up to twice
-	// that, and resume.
+	// ReconnectEvery, if positive, is the mean time after which the follower cancels its
+	// call and resumes.
 	ReconnectEvery time.Duration
-	// Rest, if not 0, is a pause after every response: a slow reader.
+	// ReadDelay is a delay after each response, to simulate a slow reader.
 	Rest time.Duration
-	// Away, if not 0, is how long it stays away after a connection; otherwise it is
-	// back at once.
+	// ReconnectDelay is an extra delay between calls.
 	Away time.Duration
-	// Returns makes it come back, with the position that it had, after its stream
-	// was closed. It rests as long before.
+	// ResubscribeAfterClose, if positive, makes the follower subscribe again from its
+	// old position this long after the stream is closed.
 	Returns time.Duration
 }
 
@@ -66,29 +66,29 @@ func (r *Recorder) Follower(name string, stream backlog.StreamName, cfg Follower
 	return f
 }
 
-// Run follows until ctx ends or the stream is closed, unless it returns, which are
-// nil, or a connection ends in a way that a client must not retry.
+// Run follows the stream and returns the first non-retryable error. It returns nil when
+// ctx is done or, unless ResubscribeAfterClose is set, when the stream is closed.
 func (f *Follower) Run(ctx context.Context) error {
 	for ctx.Err() == nil {
-		err := f.connection(ctx)
+		err := f.subscribeOnce(ctx)
 		switch status.Code(err) {
 		case codes.OK:
 			if f.cfg.Returns == 0 {
 				return nil
 			}
-			pause(ctx, f.cfg.Returns)
+			sleep(ctx, f.cfg.Returns)
 		case codes.Unavailable, codes.ResourceExhausted, codes.Canceled, codes.DeadlineExceeded:
 		default:
 			if ctx.Err() == nil {
 				return fmt.Errorf("follower %s: %w", f.name, err)
 			}
 		}
-		pause(ctx, f.cfg.Away+5*time.Millisecond+rand.N(20*time.Millisecond))
+		sleep(ctx, f.cfg.Away+5*time.Millisecond+rand.N(20*time.Millisecond))
 	}
 	return nil
 }
 
-func pause(ctx context.Context, d time.Duration) {
+func sleep(ctx context.Context, d time.Duration) {
 	t := time.NewTimer(d)
 	defer t.Stop()
 	select {
@@ -97,8 +97,8 @@ func pause(ctx context.Context, d time.Duration) {
 	}
 }
 
-// connection is one Subscribe from the last position.
-func (f *Follower) connection(ctx context.Context) error {
+// subscribeOnce runs one Subscribe call from the last position.
+func (f *Follower) subscribeOnce(ctx context.Context) error {
 	if f.cfg.ReconnectEvery > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, rand.N(2*f.cfg.ReconnectEvery))
@@ -118,28 +118,27 @@ func (f *Follower) connection(ctx context.Context) error {
 			return nil
 		}
 		if err != nil {
-			f.record(Event{Kind: SawEnd, Explained: explained(ctx, err), Ended: ended(ctx, err), Error: err.Error()}, nil)
+			f.record(Event{Kind: SawEnd, Explained: explained(ctx, err), Ended: endReason(ctx, err), Error: err.Error()}, nil)
 			return err
 		}
-		f.took()
-		f.take(request, response)
+		f.countResponse()
+		f.recordResponse(request, response)
 		if f.cfg.Rest > 0 {
-			pause(ctx, f.cfg.Rest)
+			sleep(ctx, f.cfg.Rest)
 		}
-		_ = f.await(ctx, "being allowed to go on", func() bool { return f.stalls == 0 }) // Recv tells of ctx
+		_ = f.await(ctx, "end of stall", func() bool { return f.stalls == 0 }) // Recv reports cancellation
 	}
 }
 
-// ended names how a call ended.
-func ended(ctx context.Context, err error) string {
+func endReason(ctx context.Context, err error) string {
 	if ctx.Err() != nil {
-		return "by the client"
+		return "client canceled"
 	}
 	return cmp.Or(reasonOf(err), status.Code(err).String())
 }
 
-// explained reports whether the end of a call says why: the client's own doing,
-// a connection that broke, or a status with a reason.
+// explained reports whether a call ended with a cancellation, a broken connection or an
+// error reason.
 func explained(ctx context.Context, err error) bool {
 	if ctx.Err() != nil {
 		return true
@@ -161,7 +160,7 @@ func (f *Follower) request() *fanfarev1.SubscribeRequest {
 	return request
 }
 
-func (f *Follower) take(request *fanfarev1.SubscribeRequest, response *fanfarev1.SubscribeResponse) {
+func (f *Follower) recordResponse(request *fanfarev1.SubscribeRequest, response *fanfarev1.SubscribeResponse) {
 	for _, frame := range response.GetFrames() {
 		if frame.GetEphemeral() {
 			f.record(Event{Kind: SawEphemeral, Content: ContentOfReceived(frame)}, frame.GetPosition())
@@ -200,7 +199,7 @@ func positionOf(p *fanfarev1.Position) backlog.Position {
 	return backlog.Position{Epoch: p.GetEpoch(), Sequence: p.GetSequence()}
 }
 
-// record appends an event; position, if not nil, becomes the follower's.
+// record appends an event and, if position is not nil, advances the follower to it.
 func (f *Follower) record(e Event, position *fanfarev1.Position) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -210,23 +209,22 @@ func (f *Follower) record(e Event, position *fanfarev1.Position) {
 	}
 	e.Tick, e.At = f.recorder.now(), f.recorder.Moment()
 	f.events = append(f.events, e)
-	f.changeLocked()
+	f.notifyLocked()
 }
 
-func (f *Follower) changeLocked() {
+func (f *Follower) notifyLocked() {
 	close(f.changed)
 	f.changed = make(chan struct{})
 }
 
-func (f *Follower) took() {
+func (f *Follower) countResponse() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.responses++
 }
 
-// Stall makes the follower take nothing after its next response, as a client that
-// hangs, until the returned function is called.
-func (f *Follower) Stall() (goOn func()) {
+// Stall makes the follower stop reading after its next response, until resume is called.
+func (f *Follower) Stall() (resume func()) {
 	f.addStall(1)
 	return sync.OnceFunc(func() { f.addStall(-1) })
 }
@@ -235,16 +233,16 @@ func (f *Follower) addStall(n int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.stalls += n
-	f.changeLocked()
+	f.notifyLocked()
 }
 
-// Name is what the run calls it.
+// Name returns the follower's name in the run.
 func (f *Follower) Name() string { return f.name }
 
-// Stream is what it follows.
+// Stream returns the followed stream.
 func (f *Follower) Stream() backlog.StreamName { return f.stream }
 
-// Position returns where the follower stands; false before Subscribed.
+// Position returns the resume position, or false before the first Subscribed.
 func (f *Follower) Position() (backlog.Position, bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -254,13 +252,12 @@ func (f *Follower) Position() (backlog.Position, bool) {
 	return *f.position, true
 }
 
-// AwaitSubscribed waits until the follower has been acknowledged.
+// AwaitSubscribed waits for the first Subscribed.
 func (f *Follower) AwaitSubscribed(ctx context.Context) error {
 	return f.await(ctx, "Subscribed", func() bool { return f.position != nil })
 }
 
-// AwaitLast waits for the last frame of the run on this stream; the follower is
-// then complete.
+// AwaitLast waits for the stream's final frame and marks the follower as complete.
 func (f *Follower) AwaitLast(ctx context.Context, last backlog.Position) error {
 	err := f.await(ctx, last.String(), func() bool { return f.position != nil && f.position.Sequence >= last.Sequence })
 	f.completeIf(err == nil)
@@ -273,8 +270,8 @@ func (f *Follower) completeIf(done bool) {
 	f.complete = f.complete || done
 }
 
-// AwaitLastFrame is AwaitLast by content, for streams that are closed in the run,
-// whose sequences begin anew.
+// AwaitLastFrame is like AwaitLast but matches by content. Use it for streams that get
+// closed, because their sequence numbers restart.
 func (f *Follower) AwaitLastFrame(ctx context.Context, c Content) error {
 	err := f.AwaitFrame(ctx, c)
 	f.completeIf(err == nil)
@@ -291,34 +288,34 @@ func (f *Follower) AwaitEphemeral(ctx context.Context, c Content) error {
 	return f.awaitEvent(ctx, "an ephemeral frame", SawEphemeral, c)
 }
 
-func (f *Follower) awaitEvent(ctx context.Context, what string, kind EventKind, c Content) error {
-	return f.Await(ctx, what, func(e Event) bool { return e.Kind == kind && e.Content == c })
+func (f *Follower) awaitEvent(ctx context.Context, description string, kind EventKind, c Content) error {
+	return f.Await(ctx, description, func(e Event) bool { return e.Kind == kind && e.Content == c })
 }
 
-// awaitFrom waits for an event among those from looked on.
-func (f *Follower) awaitFrom(ctx context.Context, looked int, what string, is func(Event) bool) error {
-	return f.await(ctx, what, func() bool {
-		found := slices.ContainsFunc(f.events[looked:], is)
-		looked = len(f.events)
+// awaitFrom waits for a matching event at index next or later.
+func (f *Follower) awaitFrom(ctx context.Context, next int, description string, match func(Event) bool) error {
+	return f.await(ctx, description, func() bool {
+		found := slices.ContainsFunc(f.events[next:], match)
+		next = len(f.events)
 		return found
 	})
 }
 
-// Await waits for an event, unless there has been one.
-func (f *Follower) Await(ctx context.Context, what string, is func(Event) bool) error {
-	return f.awaitFrom(ctx, 0, what, is)
+// Await waits until the follower has recorded a matching event, past events included.
+func (f *Follower) Await(ctx context.Context, description string, match func(Event) bool) error {
+	return f.awaitFrom(ctx, 0, description, match)
 }
 
-// Expect returns a function that waits for an event from now on.
-func (f *Follower) Expect(what string, is func(Event) bool) (await func(ctx context.Context) error) {
+// Expect returns a function that waits for a matching event recorded after this call.
+func (f *Follower) Expect(description string, match func(Event) bool) (await func(ctx context.Context) error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	from := len(f.events)
-	return func(ctx context.Context) error { return f.awaitFrom(ctx, from, what, is) }
+	return func(ctx context.Context) error { return f.awaitFrom(ctx, from, description, match) }
 }
 
 // await waits for a condition that is evaluated with mu held.
-func (f *Follower) await(ctx context.Context, what string, condition func() bool) error {
+func (f *Follower) await(ctx context.Context, description string, condition func() bool) error {
 	for {
 		f.mu.Lock()
 		done, changed, events, position := condition(), f.changed, len(f.events), f.position
@@ -329,7 +326,7 @@ func (f *Follower) await(ctx context.Context, what string, condition func() bool
 		select {
 		case <-changed:
 		case <-ctx.Done():
-			return fmt.Errorf("follower %s of %s waits for %s after %d events at %v: %w", f.name, f.stream, what, events, position, ctx.Err())
+			return fmt.Errorf("follower %s on %s: wait for %s (%d events, position %v): %w", f.name, f.stream, description, events, position, ctx.Err())
 		}
 	}
 }

@@ -111,7 +111,7 @@ func (p *Process) AwaitReady(ctx context.Context) (string, error) {
 	return match[1], nil
 }
 
-// AwaitEnd waits for the process to exit and returns the result of [exec.Cmd.Wait]. It
+// AwaitExit waits for the process to exit and returns the result of [exec.Cmd.Wait]. It
 // fails if ctx is done or [testenv.Timeout] passes first.
 func (p *Process) AwaitEnd(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, testenv.Timeout)

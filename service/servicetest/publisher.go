@@ -15,16 +15,16 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// Publisher publishes frames in every way that there is, and records each with
-// what it was told. Like a program with one thread it does one thing at a time.
+// Publisher publishes frames over gRPC or SQL and records each outcome. The checks
+// assume that its methods are not called concurrently.
 type Publisher struct {
 	Name     string
 	Recorder *Recorder
-	// Client returns who to call next.
+	// Client returns the client for the next call.
 	Client func() fanfarev1.FanfareServiceClient
 	// Timeout bounds each call and transaction.
 	Timeout time.Duration
-	// Confirmed, if not nil, is called for each frame that was.
+	// OnConfirmed, if not nil, is called for each confirmed frame.
 	Confirmed func()
 }
 
@@ -33,39 +33,38 @@ func (p *Publisher) Publish(ctx context.Context, f *fanfarev1.FrameInput) (*fanf
 	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
 	defer cancel()
 	attempt := p.Recorder.Publishing(p.Name, f)
-	answer, err := p.Client().Publish(ctx, &fanfarev1.PublishRequest{Frame: f})
+	response, err := p.Client().Publish(ctx, &fanfarev1.PublishRequest{Frame: f})
 	switch {
 	case err == nil:
-		p.confirm(attempt, answer)
+		p.confirm(attempt, response)
 	case nothingStored(err):
 		attempt.Refused()
 	}
-	return answer, err
+	return response, err
 }
 
-// PublishUntilAnswered publishes a frame with a key until it is confirmed, until
-// ctx ends, or an error is one that a retry does not help against. It rests longer
-// the longer that takes.
+// PublishWithRetry retries transient errors with backoff until ctx is done. The frame
+// should have an idempotency key.
 func (p *Publisher) PublishUntilAnswered(ctx context.Context, f *fanfarev1.FrameInput) (*fanfarev1.PublishResponse, error) {
-	for rest := 10 * time.Millisecond; ; rest = min(2*rest, 200*time.Millisecond) {
-		answer, err := p.Publish(ctx, f)
+	for backoff := 10 * time.Millisecond; ; backoff = min(2*backoff, 200*time.Millisecond) {
+		response, err := p.Publish(ctx, f)
 		if err == nil || ctx.Err() != nil || !Passes(err) {
-			return answer, err
+			return response, err
 		}
-		pause(ctx, rand.N(rest))
+		sleep(ctx, rand.N(backoff))
 	}
 }
 
-// PublishBatch publishes frames together, all or nothing.
+// PublishBatch publishes frames atomically.
 func (p *Publisher) PublishBatch(ctx context.Context, frames []*fanfarev1.FrameInput) error {
 	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
 	defer cancel()
-	attempts := p.publishing(frames)
-	answer, err := p.Client().PublishBatch(ctx, &fanfarev1.PublishBatchRequest{Frames: frames})
+	attempts := p.beginAll(frames)
+	response, err := p.Client().PublishBatch(ctx, &fanfarev1.PublishBatchRequest{Frames: frames})
 	for i, a := range attempts {
 		switch {
 		case err == nil:
-			p.confirm(a, answer.GetResults()[i])
+			p.confirm(a, response.GetResults()[i])
 		case nothingStored(err):
 			a.Refused()
 		}
@@ -73,7 +72,7 @@ func (p *Publisher) PublishBatch(ctx context.Context, frames []*fanfarev1.FrameI
 	return err
 }
 
-func (p *Publisher) publishing(frames []*fanfarev1.FrameInput) []*Attempt {
+func (p *Publisher) beginAll(frames []*fanfarev1.FrameInput) []*Attempt {
 	attempts := make([]*Attempt, len(frames))
 	for i, f := range frames {
 		attempts[i] = p.Recorder.Publishing(p.Name, f)
@@ -81,8 +80,8 @@ func (p *Publisher) publishing(frames []*fanfarev1.FrameInput) []*Attempt {
 	return attempts
 }
 
-// PublishBurst publishes frames through one PublishStream call, without waiting
-// for each. What is not answered stays unknown. It returns how the call ended.
+// PublishBurst pipelines frames through one PublishStream call. Unacknowledged frames
+// are recorded as Unknown.
 func (p *Publisher) PublishBurst(ctx context.Context, frames []*fanfarev1.FrameInput) error {
 	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
 	defer cancel()
@@ -93,50 +92,37 @@ func (p *Publisher) PublishBurst(ctx context.Context, frames []*fanfarev1.FrameI
 	attempts := make([]*Attempt, len(frames))
 	for i, f := range frames {
 		attempts[i] = p.Recorder.Publishing(p.Name, f)
-		// What it returns, Recv tells better.
+		// Recv reports the cause if Send fails.
 		_ = call.Send(&fanfarev1.PublishStreamRequest{RequestId: uint64(i), Frame: f})
 	}
 	_ = call.CloseSend()
 	for range attempts {
-		answer, err := call.Recv()
+		response, err := call.Recv()
 		if err != nil {
 			return err
 		}
-		if err := p.answered(attempts[answer.GetRequestId()], answer); !Passes(err) {
+		if err := p.recordAck(attempts[response.GetRequestId()], response); !Passes(err) {
 			return err
 		}
 	}
 	return nil
 }
 
-func (p *Publisher) answered(a *Attempt, answer *fanfarev1.PublishStreamResponse) error {
-	if published := answer.GetPublished(); published != nil {
+func (p *Publisher) recordAck(a *Attempt, response *fanfarev1.PublishStreamResponse) error {
+	if published := response.GetPublished(); published != nil {
 		p.confirm(a, published)
 		return nil
 	}
-	refusal := answer.GetError()
-	err := statusError(refusal)
+	err := statusError(response.GetError())
 	if nothingStored(err) {
 		a.Refused()
 	}
 	return err
 }
 
-// statusError is the error of a call that failed as an item did.
-func statusError(e *fanfarev1.Error) error {
-	s := status.New(codes.Code(e.GetCode()), e.GetMessage())
-	name := fanfarev1.ErrorReason_name[int32(e.GetReason())]
-	detailed, err := s.WithDetails(&errdetails.ErrorInfo{Reason: name[len("ERROR_REASON_"):]})
-	if err != nil {
-		return s.Err()
-	}
-	return detailed.Err()
-}
-
-// PublishInTransaction publishes frames by SQL in one transaction, which does the
-// application's own work before it is committed or, if commit is false, rolled
-// back. It returns what failed; conn may be broken then.
-func (p *Publisher) PublishInTransaction(ctx context.Context, conn *pgx.Conn, frames []*fanfarev1.FrameInput, work time.Duration, commit bool) error {
+// PublishInTransaction publishes frames in one SQL transaction, keeps it open for the
+// hold time, and then commits or rolls back. After an error, conn may be unusable.
+func (p *Publisher) PublishInTransaction(ctx context.Context, conn *pgx.Conn, frames []*fanfarev1.FrameInput, hold time.Duration, commit bool) error {
 	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
 	defer cancel()
 	tx, err := conn.Begin(ctx)
@@ -145,17 +131,17 @@ func (p *Publisher) PublishInTransaction(ctx context.Context, conn *pgx.Conn, fr
 	}
 	attempts, positions, err := p.publishBySQL(ctx, tx, frames)
 	if err == nil {
-		pause(ctx, work)
+		sleep(ctx, hold)
 	}
 	if err != nil || !commit {
-		_ = tx.Rollback(ctx) // a connection that broke has rolled back, too
+		_ = tx.Rollback(ctx) // a broken connection also rolls back
 		for _, a := range attempts {
 			a.RolledBack()
 		}
 		return err
 	}
 	if err := tx.Commit(ctx); err != nil {
-		return err // nobody knows
+		return err // the outcome is unknown
 	}
 	for i, a := range attempts {
 		p.confirmAt(a, positions[i], false)
@@ -163,8 +149,7 @@ func (p *Publisher) PublishInTransaction(ctx context.Context, conn *pgx.Conn, fr
 	return nil
 }
 
-// publishBySQL publishes until one fails: a deadlock with another transaction, or
-// the server has gone.
+// publishBySQL stops at the first error, such as a deadlock or a lost connection.
 func (p *Publisher) publishBySQL(ctx context.Context, tx pgx.Tx, frames []*fanfarev1.FrameInput) (attempts []*Attempt, positions []backlog.Position, err error) {
 	for _, f := range frames {
 		attempts = append(attempts, p.Recorder.Publishing(p.Name, f))
@@ -183,8 +168,8 @@ func (p *Publisher) publishBySQL(ctx context.Context, tx pgx.Tx, frames []*fanfa
 	return attempts, positions, nil
 }
 
-func (p *Publisher) confirm(a *Attempt, answer *fanfarev1.PublishResponse) {
-	p.confirmAt(a, positionOf(answer.GetPosition()), answer.GetDuplicate())
+func (p *Publisher) confirm(a *Attempt, response *fanfarev1.PublishResponse) {
+	p.confirmAt(a, positionOf(response.GetPosition()), response.GetDuplicate())
 }
 
 func (p *Publisher) confirmAt(a *Attempt, at backlog.Position, duplicate bool) {
@@ -194,8 +179,8 @@ func (p *Publisher) confirmAt(a *Attempt, at backlog.Position, duplicate bool) {
 	}
 }
 
-// Passes reports whether an error is one of those that a server, or a database,
-// which dies or starts causes, and that a client lives with. nil is.
+// IsTransient reports whether err is nil or an error that clients must expect while a
+// server or database restarts.
 func Passes(err error) bool {
 	switch status.Code(err) {
 	case codes.OK, codes.Unavailable, codes.ResourceExhausted, codes.Canceled, codes.DeadlineExceeded:
@@ -207,14 +192,14 @@ func Passes(err error) bool {
 	}
 }
 
-// nothingStored reports whether the server said so; a connection that broke says
-// nothing.
+// nothingStored reports whether err guarantees that the publish had no effect. A
+// transport error does not.
 func nothingStored(err error) bool {
 	reason := reasonOf(err)
 	return reason != "" && reason != "OUTCOME_UNKNOWN" && reason != "INTERNAL"
 }
 
-// reasonOf is the reason of an error that has one.
+// reasonOf returns the ErrorInfo reason of a status error, or "".
 func reasonOf(err error) string {
 	for _, d := range status.Convert(err).Details() {
 		if info, ok := d.(*errdetails.ErrorInfo); ok {

@@ -5,138 +5,130 @@ import (
 	"encoding/binary"
 	"maps"
 	"slices"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// Run is what was seen of a run, for validators. Ticks order its events: what
-// has the lower tick happened before.
+// Run is the recorded history of a test, the input to [Check].
 type Run struct {
 	Publishes   []Publish
 	Subscribers []Subscriber
 	Samples     []ListenerSample
-	// Windows may be empty; Isolated is about them.
+	// Windows are the periods in which the Isolated guarantee is checked.
 	Windows []Window
 	Memory  []MemorySample
 }
 
-// Tick is a moment of a run, from 1. 0 means never.
+// Tick is a logical timestamp that orders a run's events. It starts at 1; 0 means never.
+// Fields of type time.Duration hold the real time since the run started.
 type Tick uint64
 
-// Moment is one, too, as the time since the run began; ticks order what happened
-// at the same.
-type Moment = time.Duration
-
-// Window is a time of a run in which nothing was wrong but what must not concern
-// others.
+// Window is a period in which the only faults were locked streams and stalled
+// subscribers.
 type Window struct {
-	From, To Moment
-	// Held are the streams that foreign transactions held.
+	From, To time.Duration
+	// Held lists the streams locked by application transactions.
 	Held []backlog.StreamName
-	// Stalled are the subscribers that took nothing.
+	// Stalled names the subscribers that had stopped reading.
 	Stalled []string
 }
 
-// Result is what a publisher was told.
+// Result is the outcome of a publish as seen by the publisher.
 type Result uint8
 
-// Results of a publish.
 const (
-	// Unknown: it may have been stored. Also of a publish nobody was answered for.
+	// Unknown means that the frame may or may not have been stored.
 	Unknown Result = iota
-	// Confirmed: it was stored at Position or, if it is ephemeral, announced.
+	// Confirmed means that the frame was stored or, if ephemeral, announced.
 	Confirmed
-	// Refused: nothing was stored.
+	// Rejected means that the server reported that nothing was stored.
 	Refused
-	// RolledBack: the transaction that published it was rolled back.
+	// RolledBack means that the publishing transaction was rolled back.
 	RolledBack
 )
 
 // Publish is one attempt to publish.
 type Publish struct {
-	// Publisher names who sent it. Attempts of one publisher to one stream are
-	// sent in the order of Began.
+	// Publisher names the sender. Its attempts on one stream are sent in Started order.
 	Publisher string
 	Stream    backlog.StreamName
-	// Ephemeral is true if it asked for an ephemeral frame.
 	Ephemeral bool
-	// Content is different for every frame of a run; attempts with one
-	// idempotency key share it.
+	// Content is unique within a run, except among retries of the same frame.
 	Content Content
-	// Began is before it was sent, Ended after it was answered.
+	// Started precedes the request, and Ended follows the response.
 	Began, Ended     Tick
-	BeganAt, EndedAt Moment
+	BeganAt, EndedAt time.Duration
 	Result           Result
-	// Position and Duplicate are set if Result is Confirmed and it is not ephemeral.
+	// Position and Duplicate are set for confirmed durable frames.
 	Position  backlog.Position
 	Duplicate bool
 }
 
-// Subscriber is one subscriber over all its connections to one stream.
+// Subscriber is one client's history on one stream, across reconnects.
 type Subscriber struct {
 	Name   string
 	Stream backlog.StreamName
 	Events []Event
-	// Complete is true if it stayed until the last frame of the run arrived.
+	// Complete is true if the subscriber received the run's final frame.
 	Complete bool
-	// Slow is true if it takes less than there is by design.
+	// Slow is true if the subscriber reads slowly on purpose.
 	Slow bool
 }
 
-// EventKind is what a subscriber saw.
+// EventKind is the type of an Event.
 type EventKind uint8
 
-// Kinds of events.
 const (
-	// SawSubscribed: a connection begins. Asked and Start are what was asked for,
-	// Position is resume_after.
+	// EventSubscribed starts a subscription. Position is resume_after.
 	SawSubscribed EventKind = iota + 1
-	// SawFrame has Position and Content. It is a durable frame.
+	// EventFrame is a durable frame, with Position and Content.
 	SawFrame
-	// SawEphemeral has Content.
+	// EventEphemeral is an ephemeral frame, with Content.
 	SawEphemeral
-	// SawGap: Position is resume_after.
+	// EventGap is a Gap notice. Position is resume_after.
 	SawGap
-	// SawCaughtUp has Position.
+	// EventCaughtUp is a CaughtUp notice, with Position.
 	SawCaughtUp
-	// SawClosed: Position is the last of the numbering.
+	// EventClosed is a Closed notice. Position is the stream's last position.
 	SawClosed
-	// SawEnd: the connection ended. Explained is false if neither the client's
-	// cancellation nor a status with a reason says why.
+	// EventEnd is the end of a call.
 	SawEnd
 )
 
-// Event is one thing that a subscriber saw.
+// Event is a frame, a notice or the end of a call, as observed by a subscriber.
 type Event struct {
 	Tick     Tick
-	At       Moment
+	At       time.Duration
 	Kind     EventKind
 	Position backlog.Position
 	Content  Content
-	// Start and Asked are of SawSubscribed: the kind of start, and the position of
-	// a StartAfter.
+	// Start, Requested and Resumed are set for EventSubscribed. Requested is the
+	// position given with StartAfter.
 	Start   StartKind
 	Asked   backlog.Position
 	Resumed bool
-	// Reason is of SawGap.
+	// Reason is set for EventGap.
 	Reason fanfarev1.GapReason
-	// Explained, Ended and Error are of SawEnd. Ended names how, by its reason or code;
-	// Error is all that was said of it, for people.
+	// The remaining fields are set for EventEnd. Explained is false if the server ended
+	// the call without an error reason. EndReason is the reason or status code, and
+	// Error is the full error text.
 	Explained    bool
 	Ended, Error string
 }
 
-// isLoss reports whether the event says that durable frames are missing.
+// isLoss reports whether e is a gap in the durable frames.
 func (e *Event) isLoss() bool {
 	return e.Kind == SawGap && e.Reason != fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED
 }
 
-// StartKind is a form of start.
+// StartKind identifies the start option of a SubscribeRequest.
 type StartKind uint8
 
-// Forms of start.
+// Start options.
 const (
 	StartOldest StartKind = iota + 1
 	StartLive
@@ -144,20 +136,19 @@ const (
 	StartLast
 )
 
-// ListenerSample is how many listener connections a replica had at a moment.
+// ListenerSample is one measurement of a replica's LISTEN connection count.
 type ListenerSample struct {
 	Replica     string
 	Connections int
 }
 
-// MemorySample is how much memory a replica used at a moment, and the most that it
-// may use.
+// MemorySample is one measurement of a replica's memory use, with its limit in bytes.
 type MemorySample struct {
 	Replica      string
 	Bytes, Bound int64
 }
 
-// Content identifies everything of a frame that its publisher chose.
+// Content is a hash of a frame's payload, content type, event type and headers.
 type Content [sha256.Size]byte
 
 // ContentOf returns the content of a frame to publish.
@@ -184,4 +175,100 @@ func content(payload []byte, contentType, eventType string, headers map[string]s
 		add([]byte(headers[name]))
 	}
 	return Content(h.Sum(nil))
+}
+
+// Recorder records a run. Its methods may be called concurrently.
+type Recorder struct {
+	start time.Time
+	tick  atomic.Uint64
+
+	mu        sync.Mutex // guards the fields below
+	publishes []*Publish
+	followers []*Follower
+	samples   []ListenerSample
+	windows   []Window
+	memory    []MemorySample
+}
+
+// NewRecorder returns an empty recorder.
+func NewRecorder() *Recorder { return &Recorder{start: time.Now()} }
+
+// Elapsed returns the time since the recorder was created.
+func (r *Recorder) Moment() time.Duration { return time.Since(r.start) }
+
+func (r *Recorder) now() Tick { return Tick(r.tick.Add(1)) }
+
+// Attempt is a publish in progress. Its result is Unknown until one of its methods is
+// called.
+type Attempt struct {
+	recorder *Recorder
+	publish  *Publish
+}
+
+// BeginPublish records that a publisher is about to send a frame.
+func (r *Recorder) Publishing(publisher string, f *fanfarev1.FrameInput) *Attempt {
+	p := &Publish{
+		Publisher: publisher,
+		Stream:    backlog.StreamName{Channel: f.GetChannel(), Scope: f.GetScope()},
+		Ephemeral: f.GetEphemeral(),
+		Content:   ContentOf(f),
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	p.Began, p.BeganAt = r.now(), r.Moment()
+	r.publishes = append(r.publishes, p)
+	return &Attempt{recorder: r, publish: p}
+}
+
+// Confirmed records a successful publish. p is zero for an ephemeral frame.
+func (a *Attempt) Confirmed(p backlog.Position, duplicate bool) {
+	a.end(Confirmed, p, duplicate)
+}
+
+// Rejected records that nothing was stored.
+func (a *Attempt) Refused() { a.end(Refused, backlog.Position{}, false) }
+
+// RolledBack records that the publishing transaction was rolled back.
+func (a *Attempt) RolledBack() { a.end(RolledBack, backlog.Position{}, false) }
+
+func (a *Attempt) end(result Result, p backlog.Position, duplicate bool) {
+	a.recorder.mu.Lock()
+	defer a.recorder.mu.Unlock()
+	a.publish.Ended, a.publish.EndedAt = a.recorder.now(), a.recorder.Moment()
+	a.publish.Result, a.publish.Position, a.publish.Duplicate = result, p, duplicate
+}
+
+// Sample records how many listener connections a replica has.
+func (r *Recorder) Sample(replica string, connections int) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.samples = append(r.samples, ListenerSample{Replica: replica, Connections: connections})
+}
+
+// SampleMemory records a replica's memory use and limit in bytes.
+func (r *Recorder) SampleMemory(replica string, bytes, bound int64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.memory = append(r.memory, MemorySample{Replica: replica, Bytes: bytes, Bound: bound})
+}
+
+// Window records a window that has ended.
+func (r *Recorder) Window(w Window) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.windows = append(r.windows, w)
+}
+
+// Run returns the recorded history. Stop all publishers and followers first.
+func (r *Recorder) Run() Run {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	run := Run{Samples: r.samples, Windows: r.windows, Memory: r.memory}
+	for _, p := range r.publishes {
+		run.Publishes = append(run.Publishes, *p)
+	}
+	for _, f := range r.followers {
+		run.Subscribers = append(run.Subscribers, f.subscriber())
+	}
+	return run
 }

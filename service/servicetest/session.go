@@ -19,20 +19,20 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// sessionCredit is how many bytes of frames a subscription of a Sessions has room for.
+// sessionCredit is each subscription's flow-control credit in bytes.
 const sessionCredit = 64 << 10
 
-// Sessions is a client whose subscriptions share one Session at a time. Each has credit
-// for what it has room for, so that one that takes nothing holds up no other. What its
-// Subscribe returns behaves as a call of its own, as far as the protocol lets it.
+// SessionClient is a client whose Subscribe method multiplexes subscriptions over one
+// Session call, so the same test can cover both RPCs. Each subscription has its own
+// credit and can stall without blocking the others.
 type Sessions struct {
 	fanfarev1.FanfareServiceClient
 
 	mu      sync.Mutex // guards current
-	current *muxed
+	current *session
 }
 
-// NewSessions returns a Sessions that calls client.
+// NewSessionClient wraps client. The caller must call Close.
 func NewSessions(client fanfarev1.FanfareServiceClient) *Sessions {
 	return &Sessions{FanfareServiceClient: client}
 }
@@ -48,13 +48,13 @@ func (s *Sessions) Close() {
 	}
 }
 
-// Subscribe begins a subscription in the current session, or in a new one if that has
-// ended.
+// Subscribe adds a subscription to the current session, opening a new session if
+// necessary.
 func (s *Sessions) Subscribe(ctx context.Context, request *fanfarev1.SubscribeRequest, _ ...grpc.CallOption) (grpc.ServerStreamingClient[fanfarev1.SubscribeResponse], error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.current == nil || s.current.hasEnded() {
-		current, err := newMuxed(s.FanfareServiceClient)
+		current, err := newSession(s.FanfareServiceClient)
 		if err != nil {
 			return nil, err
 		}
@@ -63,140 +63,141 @@ func (s *Sessions) Subscribe(ctx context.Context, request *fanfarev1.SubscribeRe
 	return s.current.subscribe(ctx, request)
 }
 
-// muxed is one Session.
-type muxed struct {
+// session demultiplexes one Session call.
+type session struct {
 	call   fanfarev1.FanfareService_SessionClient
 	cancel context.CancelFunc
-	// done is closed when nothing is received any more.
+	// done is closed when the receive loop exits.
 	done chan struct{}
 
-	mu     sync.Mutex // guards what follows, and sends
-	err    error
-	last   uint32
-	routes map[uint32]*route
+	mu      sync.Mutex // guards the fields below and call.Send
+	err     error
+	lastID  uint32
+	streams map[uint32]*sessionStream
 }
 
-func newMuxed(client fanfarev1.FanfareServiceClient) (*muxed, error) {
+func newSession(client fanfarev1.FanfareServiceClient) (*session, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	call, err := client.Session(ctx)
 	if err != nil {
 		cancel()
 		return nil, err
 	}
-	m := &muxed{call: call, cancel: cancel, done: make(chan struct{}), routes: make(map[uint32]*route)}
+	s := &session{call: call, cancel: cancel, done: make(chan struct{}), streams: make(map[uint32]*sessionStream)}
 	go func() {
-		defer close(m.done)
+		defer close(s.done)
 		defer cancel()
-		m.receive()
+		s.receive()
 	}()
-	return m, nil
+	return s, nil
 }
 
-func (m *muxed) hasEnded() bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.err != nil
+func (s *session) hasEnded() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.err != nil
 }
 
-// subscribe fails later, as a call does.
-func (m *muxed) subscribe(ctx context.Context, request *fanfarev1.SubscribeRequest) (*route, error) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.last++
-	r := &route{done: ctx.Done(), gone: ctx.Err, session: m, number: m.last, changed: make(chan struct{}, 1)}
-	if m.err != nil {
-		r.end(m.err)
-		return r, nil
+// subscribe reports errors through Recv, like a real streaming call.
+func (s *session) subscribe(ctx context.Context, request *fanfarev1.SubscribeRequest) (*sessionStream, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.lastID++
+	stream := &sessionStream{done: ctx.Done(), ctxErr: ctx.Err, session: s, id: s.lastID, changed: make(chan struct{}, 1)}
+	if s.err != nil {
+		stream.end(s.err)
+		return stream, nil
 	}
-	m.routes[r.number] = r
-	_ = m.call.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
-		Subscribe: &fanfarev1.SessionSubscribe{SubscriptionId: r.number, Request: request, Credit: proto.Uint64(sessionCredit)},
-	}}) // Recv tells of the error
-	context.AfterFunc(ctx, func() { m.unsubscribe(r) })
-	return r, nil
+	s.streams[stream.id] = stream
+	_ = s.call.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
+		Subscribe: &fanfarev1.SessionSubscribe{SubscriptionId: stream.id, Request: request, Credit: proto.Uint64(sessionCredit)},
+	}}) // Recv reports the error
+	context.AfterFunc(ctx, func() { s.unsubscribe(stream) })
+	return stream, nil
 }
 
-func (m *muxed) unsubscribe(r *route) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if m.routes[r.number] == r {
-		_ = m.call.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Unsubscribe{
-			Unsubscribe: &fanfarev1.SessionUnsubscribe{SubscriptionId: r.number},
+func (s *session) unsubscribe(stream *sessionStream) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.streams[stream.id] == stream {
+		_ = s.call.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Unsubscribe{
+			Unsubscribe: &fanfarev1.SessionUnsubscribe{SubscriptionId: stream.id},
 		}})
 	}
 }
 
-func (m *muxed) credit(r *route, bytes int) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if m.routes[r.number] == r {
-		_ = m.call.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Credit{
-			Credit: &fanfarev1.SessionCredit{SubscriptionId: r.number, Bytes: uint64(bytes)}, //nolint:gosec // of a message
+func (s *session) credit(stream *sessionStream, bytes int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.streams[stream.id] == stream {
+		_ = s.call.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Credit{
+			Credit: &fanfarev1.SessionCredit{SubscriptionId: stream.id, Bytes: uint64(bytes)},
 		}})
 	}
 }
 
-// receive hands on what is received, until the call ends.
-func (m *muxed) receive() {
+func (s *session) receive() {
 	for {
-		response, err := m.call.Recv()
+		response, err := s.call.Recv()
 		if errors.Is(err, io.EOF) {
 			err = status.Error(codes.Unavailable, "the session ended")
 		}
 		if err == nil {
-			err = m.route(response)
+			err = s.dispatch(response)
 		}
 		if err != nil {
-			m.end(err)
+			s.end(err)
 			return
 		}
 	}
 }
 
-func (m *muxed) end(err error) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.err = err
-	for _, r := range m.routes {
-		r.end(err)
+func (s *session) end(err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.err = err
+	for _, stream := range s.streams {
+		stream.end(err)
 	}
-	clear(m.routes)
+	clear(s.streams)
 }
 
-// route hands a response to those it is for.
-func (m *muxed) route(response *fanfarev1.SessionResponse) error {
-	m.mu.Lock()
-	defer m.mu.Unlock()
+// dispatch delivers a response to its subscriptions. A Status without IDs applies to
+// all.
+func (s *session) dispatch(response *fanfarev1.SessionResponse) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	if len(response.GetSubscriptionIds()) == 0 {
-		for _, r := range m.routes {
-			r.add(toAll(response))
+		for _, stream := range s.streams {
+			if response.GetStatus() != nil {
+				stream.add(toSubscribeResponse(response))
+			}
 		}
 		return nil
 	}
-	for _, number := range response.GetSubscriptionIds() {
-		r := m.routes[number]
-		if r == nil {
-			return status.Errorf(codes.Internal, "%v is for %d, which is not subscribed", response, number)
+	for _, id := range response.GetSubscriptionIds() {
+		stream := s.streams[id]
+		if stream == nil {
+			return status.Errorf(codes.Internal, "response %v has unknown subscription ID %d", response, id)
 		}
 		switch n := response.GetNotice().(type) {
 		case *fanfarev1.SessionResponse_Unsubscribed:
-			r.end(status.FromContextError(r.gone()).Err())
+			stream.end(status.FromContextError(stream.ctxErr()).Err())
 		case *fanfarev1.SessionResponse_Ended:
-			r.end(errorOf(n.Ended.GetError()))
+			stream.end(statusError(n.Ended.GetError()))
 		case *fanfarev1.SessionResponse_Closed:
-			r.add(toOne(response))
-			r.end(io.EOF)
+			stream.add(toSubscribeResponse(response))
+			stream.end(io.EOF)
 		default:
-			r.add(toOne(response))
+			stream.add(toSubscribeResponse(response))
 			continue
 		}
-		delete(m.routes, number)
+		delete(s.streams, id)
 	}
 	return nil
 }
 
-// toOne is what a Subscribe would have been sent.
-func toOne(response *fanfarev1.SessionResponse) *fanfarev1.SubscribeResponse {
+func toSubscribeResponse(response *fanfarev1.SessionResponse) *fanfarev1.SubscribeResponse {
 	out := &fanfarev1.SubscribeResponse{Frames: response.GetFrames()}
 	switch n := response.GetNotice().(type) {
 	case *fanfarev1.SessionResponse_Subscribed:
@@ -213,16 +214,8 @@ func toOne(response *fanfarev1.SessionResponse) *fanfarev1.SubscribeResponse {
 	return out
 }
 
-// toAll is nil for what says nothing of a subscription.
-func toAll(response *fanfarev1.SessionResponse) *fanfarev1.SubscribeResponse {
-	if response.GetStatus() != nil {
-		return toOne(response)
-	}
-	return nil
-}
-
-// errorOf is the error of a call that ends so.
-func errorOf(e *fanfarev1.Error) error {
+// statusError converts an in-band error to the equivalent gRPC status error.
+func statusError(e *fanfarev1.Error) error {
 	info := &errdetails.ErrorInfo{Domain: "fanfare.dev", Reason: strings.TrimPrefix(e.GetReason().String(), "ERROR_REASON_")}
 	if p := e.GetPosition(); p != nil {
 		info.Metadata = map[string]string{"position": positionOf(p).String()}
@@ -231,81 +224,78 @@ func errorOf(e *fanfarev1.Error) error {
 	if e.GetRetryIn() != nil {
 		details = append(details, &errdetails.RetryInfo{RetryDelay: e.GetRetryIn()})
 	}
-	st, err := status.New(codes.Code(e.GetCode()), e.GetMessage()).WithDetails(details...) //nolint:gosec // a code
+	st, err := status.New(codes.Code(e.GetCode()), e.GetMessage()).WithDetails(details...)
 	if err != nil {
 		return fmt.Errorf("%v: %w", e, err)
 	}
 	return st.Err()
 }
 
-// route is one subscription, as a call.
-type route struct {
-	grpc.ClientStream // panics where a test calls what it does not expect
-	// done is closed when the call's context has ended, as gone says.
+// sessionStream presents one subscription of a session as a Subscribe stream.
+type sessionStream struct {
+	grpc.ClientStream // nil: unimplemented methods panic
+	// done and ctxErr come from the context passed to Subscribe.
 	done    <-chan struct{}
-	gone    func() error
-	session *muxed
-	number  uint32
-	// changed has an entry if there may be something to receive.
+	ctxErr  func() error
+	session *session
+	id      uint32
+	// changed wakes Recv.
 	changed chan struct{}
 
-	mu      sync.Mutex // guards what follows
-	waiting []*fanfarev1.SubscribeResponse
-	err     error
+	mu    sync.Mutex // guards the fields below
+	queue []*fanfarev1.SubscribeResponse
+	err   error
 }
 
-func (r *route) add(response *fanfarev1.SubscribeResponse) {
-	if response == nil {
-		return
-	}
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.waiting = append(r.waiting, response)
-	r.change()
+func (stream *sessionStream) add(response *fanfarev1.SubscribeResponse) {
+	stream.mu.Lock()
+	defer stream.mu.Unlock()
+	stream.queue = append(stream.queue, response)
+	stream.notify()
 }
 
-func (r *route) end(err error) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.err = err
-	r.change()
+func (stream *sessionStream) end(err error) {
+	stream.mu.Lock()
+	defer stream.mu.Unlock()
+	stream.err = err
+	stream.notify()
 }
 
-func (r *route) change() {
+func (stream *sessionStream) notify() {
 	select {
-	case r.changed <- struct{}{}:
+	case stream.changed <- struct{}{}:
 	default:
 	}
 }
 
 // Recv implements grpc.ServerStreamingClient.
-func (r *route) Recv() (*fanfarev1.SubscribeResponse, error) {
+func (stream *sessionStream) Recv() (*fanfarev1.SubscribeResponse, error) {
 	for {
-		response, err := r.poll()
+		response, err := stream.poll()
 		if len(response.GetFrames()) > 0 {
-			r.session.credit(r, proto.Size(&fanfarev1.SubscribeResponse{Frames: response.GetFrames()}))
+			stream.session.credit(stream, proto.Size(&fanfarev1.SubscribeResponse{Frames: response.GetFrames()}))
 		}
 		if response != nil || err != nil {
 			return response, err
 		}
 		select {
-		case <-r.changed:
-		case <-r.done:
-			return nil, status.FromContextError(r.gone()).Err()
+		case <-stream.changed:
+		case <-stream.done:
+			return nil, status.FromContextError(stream.ctxErr()).Err()
 		}
 	}
 }
 
-func (r *route) poll() (*fanfarev1.SubscribeResponse, error) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if len(r.waiting) == 0 {
-		return nil, r.err
+func (stream *sessionStream) poll() (*fanfarev1.SubscribeResponse, error) {
+	stream.mu.Lock()
+	defer stream.mu.Unlock()
+	if len(stream.queue) == 0 {
+		return nil, stream.err
 	}
-	response := r.waiting[0]
-	r.waiting = r.waiting[1:]
+	response := stream.queue[0]
+	stream.queue = stream.queue[1:]
 	return response, nil
 }
 
 // Header implements grpc.ClientStream.
-func (r *route) Header() (metadata.MD, error) { return nil, nil }
+func (stream *sessionStream) Header() (metadata.MD, error) { return nil, nil }

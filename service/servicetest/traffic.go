@@ -9,66 +9,60 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Bounds of a Traffic.
 const (
 	trafficStreams    = 4
 	trafficPublishers = 4  // of each kind
-	trafficBurst      = 64 // frames that a pipeline has unanswered
-	// trafficTimeout bounds one call, and how long anything may fail to come.
-	trafficTimeout = time.Minute
+	trafficBurst      = 64 // frames per PublishStream call
 )
 
-// Traffic publishes to a few streams, as fast as it is answered, and follows
-// them, while a test kills the server, replaces it or breaks connections at
-// moments of its choice. It knows the server as a client does. Half of the
-// publishers send frames with idempotency keys until they know the outcome; the
-// others pipeline, ephemeral frames among the rest, and give up what is not answered. On each stream one follower
-// stays and one comes back all the time.
+// Traffic generates client load on a few streams while a test injects faults.
+//
+// Half of its publishers retry unary calls with idempotency keys. The others pipeline
+// durable and ephemeral frames without retries. Each stream has one steady follower and
+// one that keeps reconnecting.
 type Traffic struct {
 	t        testing.TB
 	recorder *Recorder
 	client   func() fanfarev1.FanfareServiceClient
 
 	acknowledged atomic.Int64
-	// progress has an entry if acknowledged has grown since it was taken.
-	progress chan struct{}
 
 	// followers[i] follow stream i.
-	followers             [trafficStreams][]*Follower
-	publishing, following errgroup.Group
-	// stopPublishing and stopFollowing end what the groups run.
+	followers                     [trafficStreams][]*Follower
+	publishing, following         errgroup.Group
 	stopPublishing, stopFollowing context.CancelFunc
 }
 
-// StartTraffic starts to publish and follow. client returns who to call next; it
-// is called concurrently. The backlog must hold everything. When t ends the
-// traffic does.
+// StartTraffic starts traffic that runs until Finish or the end of the test. client is
+// called concurrently, once per call. The server's backlog must retain every frame.
 func StartTraffic(t testing.TB, client func() fanfarev1.FanfareServiceClient) *Traffic {
 	t.Helper()
-	tr := &Traffic{t: t, recorder: NewRecorder(), client: client, progress: make(chan struct{}, 1)}
+	tr := &Traffic{t: t, recorder: NewRecorder(), client: client}
 	var publishing, following context.Context
 	publishing, tr.stopPublishing = context.WithCancel(context.Background())
 	following, tr.stopFollowing = context.WithCancel(context.Background())
 	t.Cleanup(func() {
 		tr.stopPublishing()
 		tr.stopFollowing()
-		_ = tr.publishing.Wait() // Finish tells of errors
+		_ = tr.publishing.Wait() // Finish reports errors
 		_ = tr.following.Wait()
 	})
 	for i := range trafficStreams {
 		tr.follow(following, i, "steady", 0)
-		tr.follow(following, i, "restless", 200*time.Millisecond)
+		tr.follow(following, i, "reconnecting", 200*time.Millisecond)
 	}
 	for i := range trafficPublishers {
-		careful := tr.publisher(fmt.Sprint("careful ", i))
-		tr.publishing.Go(func() error { return careful.publishEach(publishing) })
+		unary := tr.publisher(fmt.Sprint("unary ", i))
+		tr.publishing.Go(func() error { return unary.publishEach(publishing) })
 		pipeline := tr.publisher(fmt.Sprint("pipeline ", i))
 		tr.publishing.Go(func() error { return pipeline.publishBursts(publishing) })
 	}
@@ -86,36 +80,23 @@ func (tr *Traffic) follow(ctx context.Context, i int, name string, reconnectEver
 	tr.following.Go(func() error { return f.Run(ctx) })
 }
 
-// Acknowledged is how many frames have been.
+// Acknowledged returns the number of frames acknowledged so far.
 func (tr *Traffic) Acknowledged() int64 { return tr.acknowledged.Load() }
 
-// AwaitAcknowledged waits until n more frames have been acknowledged. One
-// goroutine may wait at a time.
+// AwaitAcknowledged waits until n more frames have been acknowledged.
 func (tr *Traffic) AwaitAcknowledged(n int64) {
 	tr.t.Helper()
 	want := tr.Acknowledged() + n
-	timeout := time.NewTimer(trafficTimeout)
-	defer timeout.Stop()
-	for tr.Acknowledged() < want {
-		select {
-		case <-tr.progress:
-		case <-timeout.C:
-			tr.t.Fatalf("%d of %d further frames were not acknowledged within %s", want-tr.Acknowledged(), n, trafficTimeout)
-		}
-	}
+	testenv.Eventually(tr.t, "more acknowledged frames", func() bool { return tr.Acknowledged() >= want })
 }
 
-// Finish ends the traffic and checks every guarantee, and that nobody was told
-// of a gap: what was acknowledged is there, once, in order and without holes, for
-// those who resumed and for one more follower of each stream, who comes
-// afterwards and reads all of it. The server must be serving, for good.
+// Finish stops the traffic, replays each stream to a new follower, and checks all
+// guarantees including Gapless. The test must have stopped injecting faults.
 func (tr *Traffic) Finish() {
 	tr.t.Helper()
 	tr.stopPublishing()
-	if err := tr.publishing.Wait(); err != nil {
-		tr.t.Fatalf("publish: %v", err)
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), trafficTimeout)
+	require.NoError(tr.t, tr.publishing.Wait())
+	ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
 	defer cancel()
 	for i := range trafficStreams {
 		tr.follow(ctx, i, "late", 0)
@@ -123,12 +104,8 @@ func (tr *Traffic) Finish() {
 	}
 	tr.stopFollowing()
 	cancel()
-	if err := tr.following.Wait(); err != nil {
-		tr.t.Errorf("follow: %v", err)
-	}
-	if tr.Acknowledged() == 0 {
-		tr.t.Error("no frame was acknowledged: nothing was tested")
-	}
+	assert.NoError(tr.t, tr.following.Wait())
+	assert.Positive(tr.t, tr.Acknowledged())
 	Check(tr.t, tr.recorder.Run(), Unbroken)
 }
 
@@ -137,40 +114,29 @@ func (tr *Traffic) Finish() {
 func (tr *Traffic) awaitLast(ctx context.Context, i int) {
 	tr.t.Helper()
 	s := trafficStream(i)
-	answer, err := tr.publisher("last").PublishUntilAnswered(ctx, &fanfarev1.FrameInput{
-		Channel: s.Channel, Scope: s.Scope, Payload: []byte("the last of " + s.Scope), IdempotencyKey: "last",
+	response, err := tr.publisher("last").PublishUntilAnswered(ctx, &fanfarev1.FrameInput{
+		Channel: s.Channel, Scope: s.Scope, Payload: []byte("final frame " + s.Scope), IdempotencyKey: "last",
 	})
-	if err != nil {
-		tr.t.Fatalf("publish the last frame of %s: %v", s, err)
-	}
+	require.NoError(tr.t, err)
 	for _, f := range tr.followers[i] {
-		require.NoError(tr.t, f.AwaitLast(ctx, positionOf(answer.GetPosition())))
+		require.NoError(tr.t, f.AwaitLast(ctx, positionOf(response.GetPosition())))
 	}
 }
 
-// trafficPublisher is one publisher.
 type trafficPublisher struct {
 	Publisher
-	traffic *Traffic
-	sent    int
+	sent int
 }
 
 func (tr *Traffic) publisher(name string) *trafficPublisher {
-	return &trafficPublisher{traffic: tr, Publisher: Publisher{
-		Name: name, Recorder: tr.recorder, Client: tr.client, Timeout: trafficTimeout, Confirmed: tr.acknowledge,
+	return &trafficPublisher{Publisher: Publisher{
+		Name: name, Recorder: tr.recorder, Client: tr.client, Timeout: testenv.Timeout, Confirmed: tr.acknowledge,
 	}}
 }
 
-func (tr *Traffic) acknowledge() {
-	tr.acknowledged.Add(1)
-	select {
-	case tr.progress <- struct{}{}:
-	default:
-	}
-}
+func (tr *Traffic) acknowledge() { tr.acknowledged.Add(1) }
 
-// next makes the next frame: of varying size, some too large to be announced
-// whole.
+// next returns a frame of random size. Some are too large to fit in a NOTIFY payload.
 func (p *trafficPublisher) next() *fanfarev1.FrameInput {
 	p.sent++
 	pad := rand.N(300)
@@ -185,8 +151,7 @@ func (p *trafficPublisher) next() *fanfarev1.FrameInput {
 	}
 }
 
-// publishEach publishes frame by frame with a key, each until its outcome is
-// known, until ctx ends, which is nil.
+// publishEach publishes frames one at a time, with retries, until ctx is done.
 func (p *trafficPublisher) publishEach(ctx context.Context) error {
 	for ctx.Err() == nil {
 		f := p.next()
@@ -198,9 +163,7 @@ func (p *trafficPublisher) publishEach(ctx context.Context) error {
 	return nil
 }
 
-// publishBursts publishes without keys through PublishStream, a few of the frames
-// ephemeral, and goes on with further frames when a call ends, until ctx ends,
-// which is nil.
+// publishBursts publishes through PublishStream, without retries, until ctx is done.
 func (p *trafficPublisher) publishBursts(ctx context.Context) error {
 	for ctx.Err() == nil {
 		frames := make([]*fanfarev1.FrameInput, trafficBurst)
@@ -213,7 +176,7 @@ func (p *trafficPublisher) publishBursts(ctx context.Context) error {
 			return fmt.Errorf("%s: %w", p.Name, err)
 		}
 		if err != nil {
-			pause(ctx, rand.N(10*time.Millisecond))
+			sleep(ctx, rand.N(10*time.Millisecond))
 		}
 	}
 	return nil

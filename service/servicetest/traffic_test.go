@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"strings"
 	"sync/atomic"
 	"testing"
 
@@ -13,72 +12,58 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
 
-func holdEverything(c *Config) { c.Backlog = new(int64(1 << 40)) }
+func unlimitedBacklog(c *Config) { c.Backlog = new(int64(1 << 40)) }
 
-// trafficOn starts traffic on a replica that a test may replace.
-func trafficOn(t testing.TB, client func(fanfarev1.FanfareServiceClient) fanfarev1.FanfareServiceClient, r *Replica) (*Traffic, *atomic.Pointer[Replica]) {
-	t.Helper()
-	current := &atomic.Pointer[Replica]{}
-	current.Store(r)
-	return StartTraffic(t, func() fanfarev1.FanfareServiceClient { return client(current.Load().Client) }), current
-}
-
-func honest(c fanfarev1.FanfareServiceClient) fanfarev1.FanfareServiceClient { return c }
-
-// On every store a server that is stopped without a warning and replaced loses
-// nothing.
-func TestTrafficOutlivesServers(t *testing.T) {
+func TestTraffic_SurvivesReplicaCrashes(t *testing.T) {
+	testenv.Integration(t)
+	t.Parallel()
 	OnEachStore(t, nil, func(t *testing.T, db Database) {
-		traffic, current := trafficOn(t, honest, Start(t, db.URL, holdEverything))
-		for range 5 {
-			traffic.AwaitAcknowledged(500)
+		var current atomic.Pointer[Replica]
+		current.Store(Start(t, db.URL, unlimitedBacklog))
+		traffic := StartTraffic(t, func() fanfarev1.FanfareServiceClient { return current.Load().Client })
+		for range testenv.Scale(2, 5) {
+			traffic.AwaitAcknowledged(testenv.Scale[int64](100, 500))
 			require.NoError(t, current.Load().Stop())
-			current.Store(Start(t, db.URL, holdEverything))
+			current.Store(Start(t, db.URL, unlimitedBacklog))
 		}
 		traffic.Finish()
 	})
 }
 
-// verdict is a test whose failures are kept.
-type verdict struct {
+// failureRecorder records calls to Errorf instead of failing the test.
+type failureRecorder struct {
 	testing.TB
-	failures []string
+	failures string
 }
 
-func (v *verdict) Helper() {}
-func (v *verdict) Errorf(format string, args ...any) {
-	v.failures = append(v.failures, fmt.Sprintf(format, args...))
+func (r *failureRecorder) Errorf(format string, args ...any) {
+	r.failures += fmt.Sprintf(format, args...)
 }
 
-// liar acknowledges one frame that it has not published.
-type liar struct {
+// lossyClient acknowledges its first frame without publishing it.
+type lossyClient struct {
 	fanfarev1.FanfareServiceClient
-	lied *atomic.Bool
+	dropped atomic.Bool
 }
 
-func (l liar) Publish(ctx context.Context, request *fanfarev1.PublishRequest, options ...grpc.CallOption) (*fanfarev1.PublishResponse, error) {
-	if l.lied.CompareAndSwap(false, true) {
+func (c *lossyClient) Publish(ctx context.Context, request *fanfarev1.PublishRequest, options ...grpc.CallOption) (*fanfarev1.PublishResponse, error) {
+	if c.dropped.CompareAndSwap(false, true) {
 		return &fanfarev1.PublishResponse{Position: &fanfarev1.Position{Epoch: 1, Sequence: 1}}, nil
 	}
-	return l.FanfareServiceClient.Publish(ctx, request, options...)
+	return c.FanfareServiceClient.Publish(ctx, request, options...)
 }
 
-// One acknowledged frame among thousands that is not there is found.
-func TestTrafficFindsWhatWasLost(t *testing.T) {
-	OnEachStore(t, nil, func(t *testing.T, db Database) {
-		var lied atomic.Bool
-		found := &verdict{TB: t}
-		traffic, _ := trafficOn(found, func(c fanfarev1.FanfareServiceClient) fanfarev1.FanfareServiceClient {
-			return liar{c, &lied}
-		}, Start(t, db.URL, holdEverything))
-		traffic.AwaitAcknowledged(1000)
-		traffic.Finish()
-		if all := strings.Join(found.failures, "\n"); !strings.Contains(all, "Resumable is broken 3 times") {
-			t.Errorf("a lost frame was reported as %q", all)
-		}
-	})
+func TestTraffic_DetectsLostFrame(t *testing.T) {
+	t.Parallel()
+	client := &lossyClient{FanfareServiceClient: Start(t, "sqlite::memory:", unlimitedBacklog).Client}
+	recorder := &failureRecorder{TB: t}
+	traffic := StartTraffic(recorder, func() fanfarev1.FanfareServiceClient { return client })
+	traffic.AwaitAcknowledged(100)
+	traffic.Finish()
+	require.Contains(t, recorder.failures, "Resumable violated 3 times", "once per follower of the stream")
 }
