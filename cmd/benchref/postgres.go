@@ -14,10 +14,10 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
 
-// benchSettings keep checkpoints, whose rate differs between what is compared,
-// out of the measurements, and count statements. What a commit does is left as it
-// is.
+// benchSettings enable statement counting and avoid checkpoints, whose rate would differ
+// between variants. Commit durability is unchanged.
 var benchSettings = []string{
+	"fsync=on", // commit_delay has no effect without it
 	"max_connections=300",
 	"shared_buffers=512MB",
 	"max_wal_size=8GB",
@@ -33,30 +33,27 @@ type postgresOptions struct {
 func postgresCommand() *cobra.Command {
 	var o postgresOptions
 	cmd := &cobra.Command{
-		Use:   "postgres [flags] -- COMMAND [ARGUMENT…]",
-		Short: "Run a command with a throwaway PostgreSQL server",
-		Long: `Runs a command with FANFARE_STORE set to the URL of a new PostgreSQL server on
-127.0.0.1, and ends the server with it. Its files are in the directory for
-temporary ones (TMPDIR), which should be on the disk that is meant. The binaries
-are those of FANFARE_TEST_POSTGRES_BIN or of PATH.
+		Use:   "postgres [flags] -- COMMAND [ARG...]",
+		Short: "Run a command with a temporary PostgreSQL server",
+		Long: `Start a PostgreSQL server on 127.0.0.1, run COMMAND with FANFARE_STORE set to its
+URL, then remove the server. Data files go in TMPDIR, which should be on the disk
+you want to measure. Set FANFARE_TEST_POSTGRES_BIN to choose the binaries.
 
-With --flush, a flush of the log takes so much longer: PostgreSQL waits for
-commit_delay before each, with the log's lock held and those who commit
-meanwhile waiting for it, just as for a slower disk. One flush then serves them
-all.`,
+--flush simulates a slower disk with commit_delay. PostgreSQL sleeps before each
+WAL flush while holding the WAL write lock, and concurrent commits share the flush.`,
 		Args: cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error { return o.run(cmd, args) },
 	}
-	cmd.Flags().StringArrayVar(&o.settings, "setting", nil, "a setting of the server, name=value; may be repeated")
-	cmd.Flags().DurationVar(&o.flush, "flush", 0, "how much longer a flush takes than this disk needs, up to 100ms")
+	cmd.Flags().StringArrayVar(&o.settings, "setting", nil, "PostgreSQL setting as name=value (repeatable)")
+	cmd.Flags().DurationVar(&o.flush, "flush", 0, "extra latency per WAL flush, up to 100ms")
 	return cmd
 }
 
 func (o *postgresOptions) run(cmd *cobra.Command, args []string) error {
 	settings := append(append([]string(nil), benchSettings...), o.settings...)
-	// PostgreSQL waits only if this many other transactions are under way.
+	// commit_siblings=0 applies the delay even without concurrent transactions.
 	settings = append(settings, fmt.Sprintf("commit_delay=%d", o.flush.Microseconds()), "commit_siblings=0")
-	l := &lifetime{}
+	l := &standaloneTB{}
 	var url string
 	if err := l.do(func() { url = pgtest.Start(l, settings...).URL("postgres") }); err != nil {
 		return err
@@ -66,23 +63,22 @@ func (o *postgresOptions) run(cmd *cobra.Command, args []string) error {
 	command.Env = append(os.Environ(), "FANFARE_STORE="+url)
 	command.Stdin, command.Stdout, command.Stderr = os.Stdin, cmd.OutOrStdout(), cmd.ErrOrStderr()
 	err := command.Run()
-	return errors.Join(err, l.do(l.end))
+	return errors.Join(err, l.do(l.runCleanups))
 }
 
-// lifetime is to pgtest what a test is: it ends what was started in it, and takes
-// failures, which do turns into errors.
-type lifetime struct {
-	testing.TB // nil: has what pgtest does not call
-	ends       []func()
+// standaloneTB implements enough of testing.TB to use pgtest outside a test.
+type standaloneTB struct {
+	testing.TB // nil; supplies the methods that pgtest does not call
+	cleanups   []func()
 }
 
-// failure is what a lifetime panics with.
+// failure is the panic value that stands in for a test failure.
 type failure struct{ text string }
 
 func (f failure) Error() string { return f.text }
 
-// do returns the failure of what is done.
-func (l *lifetime) do(what func()) (err error) {
+// do calls fn and returns any failure as an error.
+func (l *standaloneTB) do(fn func()) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			f, ok := p.(failure)
@@ -92,21 +88,23 @@ func (l *lifetime) do(what func()) (err error) {
 			err = f
 		}
 	}()
-	what()
+	fn()
 	return nil
 }
 
-// end ends what was started, the last first, each once.
-func (l *lifetime) end() {
-	for len(l.ends) > 0 {
-		last := l.ends[len(l.ends)-1]
-		l.ends = l.ends[:len(l.ends)-1]
+// runCleanups runs the cleanup functions in reverse order.
+func (l *standaloneTB) runCleanups() {
+	for len(l.cleanups) > 0 {
+		last := l.cleanups[len(l.cleanups)-1]
+		l.cleanups = l.cleanups[:len(l.cleanups)-1]
 		last()
 	}
 }
 
-func (l *lifetime) Cleanup(end func()) { l.ends = append(l.ends, end) }
-func (l *lifetime) Error(args ...any)  { panic(failure{fmt.Sprint(args...)}) }
-func (l *lifetime) Fatal(args ...any)  { panic(failure{fmt.Sprint(args...)}) }
-func (l *lifetime) Failed() bool       { return false }
-func (l *lifetime) Helper()            {}
+func (l *standaloneTB) Cleanup(fn func())                 { l.cleanups = append(l.cleanups, fn) }
+func (l *standaloneTB) Error(args ...any)                 { panic(failure{fmt.Sprint(args...)}) }
+func (l *standaloneTB) Fatal(args ...any)                 { panic(failure{fmt.Sprint(args...)}) }
+func (l *standaloneTB) Errorf(format string, args ...any) { l.Error(fmt.Sprintf(format, args...)) }
+func (l *standaloneTB) Name() string                      { return "benchref" }
+func (l *standaloneTB) Failed() bool                      { return false }
+func (l *standaloneTB) Helper()                           {}

@@ -4,7 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
+	"strconv"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -15,73 +18,71 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// defaultConnections that callers with a transaction each share.
 const defaultConnections = 64
 
 type publishOptions struct {
 	mode     string
 	database string
 	callers  int
-	// connections is the most of mode row-notify.
+	// connections is the pool size in row-notify mode.
 	connections int
 	streams     int
 	bytes       int
-	length      time.Duration
+	duration    time.Duration
 	newStreams  bool
 	rows        int
 }
 
 func publishCommand() *cobra.Command {
 	var o publishOptions
-	cmd := reporting("publish", "Store frames without Fanfare, with or without NOTIFY", o.run)
-	cmd.Flags().StringVar(&o.mode, "mode", "row-notify", "row-notify: a row and its NOTIFY in a transaction each; rows: many rows in a transaction, no NOTIFY")
-	askDatabase(cmd, &o.database)
-	cmd.Flags().IntVar(&o.callers, "callers", 64, "publishes that are under way at any time")
-	cmd.Flags().IntVar(&o.connections, "connections", defaultConnections, "most connections that the callers of mode row-notify share")
-	cmd.Flags().IntVar(&o.streams, "streams", 1000, "streams that are published to in turn")
-	cmd.Flags().IntVar(&o.bytes, "bytes", 200, "size of a payload")
-	cmd.Flags().DurationVar(&o.length, "time", 3*time.Second, "how long to publish")
-	cmd.Flags().BoolVar(&o.newStreams, "new-streams", false, "give every frame a stream of its own")
-	cmd.Flags().IntVar(&o.rows, "rows", 512, "most rows of a transaction of mode rows")
+	cmd := jsonCommand("publish", "Store frames without Fanfare, with or without NOTIFY", o.run)
+	cmd.Flags().StringVar(&o.mode, "mode", "row-notify", "row-notify (one row and NOTIFY per transaction) or rows (batches, no NOTIFY)")
+	addDatabaseFlag(cmd, &o.database)
+	cmd.Flags().IntVar(&o.callers, "callers", 64, "number of concurrent publishers")
+	cmd.Flags().IntVar(&o.connections, "connections", defaultConnections, "maximum connections in row-notify mode")
+	cmd.Flags().IntVar(&o.streams, "streams", 1000, "number of streams, used round-robin")
+	cmd.Flags().IntVar(&o.bytes, "bytes", 200, "payload size in bytes")
+	cmd.Flags().DurationVar(&o.duration, "time", 3*time.Second, "how long to publish")
+	cmd.Flags().BoolVar(&o.newStreams, "new-streams", false, "publish every frame to a new stream")
+	cmd.Flags().IntVar(&o.rows, "rows", 512, "maximum rows per transaction in rows mode")
 	return cmd
 }
 
-func (o *publishOptions) run(ctx context.Context) (f figures, err error) {
+func (o *publishOptions) run(ctx context.Context) (stats publishStats, err error) {
 	if o.callers < 1 || o.connections < 1 || o.streams < 1 || o.rows < 1 || o.bytes < 0 {
-		return f, errors.New("--callers, --connections, --streams and --rows are at least 1, --bytes is not negative")
+		return stats, errors.New("--callers, --connections, --streams and --rows must be positive and --bytes must not be negative")
 	}
 	publish := o.rowNotify
 	switch o.mode {
 	case "row-notify":
 	case "rows":
-		publish = o.setsOfRows
+		publish = o.batchInsert
 	default:
-		return f, fmt.Errorf("--mode %q is neither row-notify nor rows", o.mode)
+		return stats, fmt.Errorf("invalid --mode %q: must be row-notify or rows", o.mode)
 	}
-	s, err := newScratch(ctx, o.database)
+	s, err := newTempSchema(ctx, o.database)
 	if err != nil {
-		return f, err
+		return stats, err
 	}
 	defer func() { err = errors.Join(err, s.drop(ctx)) }()
 	return publish(ctx, s)
 }
 
-// numbers gives frames their stream and sequence. It may be used by many callers.
-type numbers struct {
-	streams int64 // 0: a new one each time
+// keyGenerator assigns stream IDs and sequences. It is safe for concurrent use.
+type keyGenerator struct {
+	streams int64 // 0 means a new stream for every frame
 	next    atomic.Int64
 }
 
-func (o *publishOptions) numbers() *numbers {
+func (o *publishOptions) newKeyGenerator() *keyGenerator {
 	if o.newStreams {
-		return &numbers{}
+		return &keyGenerator{}
 	}
-	return &numbers{streams: int64(o.streams)}
+	return &keyGenerator{streams: int64(o.streams)}
 }
 
-// take spreads streams over the whole range of ids, as random ones are: the index
-// then grows everywhere and not at its end alone.
-func (n *numbers) take() (stream, sequence int64) {
+// nextKey returns the primary key of the next row.
+func (n *keyGenerator) nextKey() (stream, sequence int64) {
 	i := n.next.Add(1) - 1
 	if n.streams == 0 {
 		return scatter(i), 1
@@ -89,42 +90,43 @@ func (n *numbers) take() (stream, sequence int64) {
 	return scatter(i % n.streams), i/n.streams + 1
 }
 
-// scatter is one to one on 62 bits.
+// scatter is a bijection on 62-bit integers. It spreads inserts across the index, as
+// Fanfare's random stream IDs do.
 func scatter(i int64) int64 { return i * 0x1e3779b97f4a7c15 & (1<<62 - 1) }
 
-// rowNotify publishes one frame to a transaction. A listener hears of all, since
-// without one PostgreSQL has less to do than anybody who uses it has.
-func (o *publishOptions) rowNotify(ctx context.Context, s *scratch) (f figures, err error) {
+// rowNotify publishes one frame per transaction. It also listens, because NOTIFY is
+// unrealistically cheap without a listener.
+func (o *publishOptions) rowNotify(ctx context.Context, s *tempSchema) (stats publishStats, err error) {
 	config, err := pgxpool.ParseConfig(s.url)
 	if err != nil {
-		return f, err
+		return stats, err
 	}
 	config.MaxConns = int32(min(o.callers, o.connections))
 	pool, err := pgxpool.NewWithConfig(ctx, config)
 	if err != nil {
-		return f, err
+		return stats, err
 	}
 	defer pool.Close()
-	heard, err := listen(ctx, s.url, s.notifyChannel(), func(*pgconn.Notification) {})
+	notifications, err := listen(ctx, s.url, s.notifyChannel(), func(*pgconn.Notification) {})
 	if err != nil {
-		return f, err
+		return stats, err
 	}
-	defer func() { err = errors.Join(err, heard.close(ctx)) }()
+	defer func() { err = errors.Join(err, notifications.close(ctx)) }()
 
-	insert, numbers, payload := s.insertAndNotify(), o.numbers(), make([]byte, o.bytes)
-	publish := func(ctx context.Context, on executor) error {
-		stream, sequence := numbers.take()
-		_, err := on.Exec(ctx, insert, stream, sequence, payload, origin)
+	insert, keys, payload := s.insertAndNotify(), o.newKeyGenerator(), make([]byte, o.bytes)
+	publish := func(ctx context.Context, db executor) error {
+		stream, sequence := keys.nextKey()
+		_, err := db.Exec(ctx, insert, stream, sequence, payload, origin)
 		return err
 	}
 	if err := connectAll(ctx, pool, publish); err != nil {
-		return f, err
+		return stats, err
 	}
-	f, err = publishFor(ctx, o.length, o.callers, func(ctx context.Context) error { return publish(ctx, pool) })
+	stats, err = publishFor(ctx, o.duration, o.callers, func(ctx context.Context) error { return publish(ctx, pool) })
 	if err != nil {
-		return f, err
+		return stats, err
 	}
-	return f, heard.await(ctx, int(numbers.next.Load()))
+	return stats, notifications.await(ctx, int(keys.next.Load()))
 }
 
 // executor is a pool or one of its connections.
@@ -132,8 +134,8 @@ type executor interface {
 	Exec(ctx context.Context, sql string, arguments ...any) (pgconn.CommandTag, error)
 }
 
-// connectAll opens all connections of the pool and publishes once on each: to
-// connect and to prepare the statement is no part of a publish.
+// connectAll publishes once on every connection, so that connecting and preparing the
+// statement are not measured.
 func connectAll(ctx context.Context, pool *pgxpool.Pool, publish func(context.Context, executor) error) error {
 	for range pool.Config().MaxConns {
 		conn, err := pool.Acquire(ctx)
@@ -148,61 +150,176 @@ func connectAll(ctx context.Context, pool *pgxpool.Pool, publish func(context.Co
 	return nil
 }
 
-// setsOfRows inserts as many rows in a transaction as callers wait for, on one
+// batchInsert inserts one row per caller, up to --rows, in each transaction on a single
 // connection.
-func (o *publishOptions) setsOfRows(ctx context.Context, s *scratch) (f figures, err error) {
+func (o *publishOptions) batchInsert(ctx context.Context, s *tempSchema) (stats publishStats, err error) {
 	conn, err := pgx.Connect(ctx, s.url)
 	if err != nil {
-		return f, err
+		return stats, err
 	}
 	defer func() { err = errors.Join(err, conn.Close(context.WithoutCancel(ctx))) }()
 
-	insert, numbers := s.insertMany(), o.numbers()
+	insert, keys := s.insertMany(), o.newKeyGenerator()
 	n := min(o.rows, o.callers)
 	streams, sequences, payloads := make([]int64, n), make([]int64, n), make([][]byte, n)
 	for i := range payloads {
 		payloads[i] = make([]byte, o.bytes)
 	}
-	many := func(ctx context.Context) error {
+	insertBatch := func(ctx context.Context) error {
 		for i := range n {
-			streams[i], sequences[i] = numbers.take()
+			streams[i], sequences[i] = keys.nextKey()
 		}
 		_, err := conn.Exec(ctx, insert, streams, sequences, payloads, origin)
 		return err
 	}
-	if err := errors.Join(many(ctx), many(ctx)); err != nil {
-		return f, err
+	if err := errors.Join(insertBatch(ctx), insertBatch(ctx)); err != nil {
+		return stats, err
 	}
-	f, err = publishFor(ctx, o.length, 1, many)
-	f.Publishes *= n
-	f.PerSecond *= float64(n)
-	return f, err
+	stats, err = publishFor(ctx, o.duration, 1, insertBatch)
+	stats.Publishes *= n
+	stats.PerSecond *= float64(n)
+	return stats, err
 }
 
-// publishFor has callers publish, each again and again, until the time is over
-// and the last of them is through.
-func publishFor(ctx context.Context, length time.Duration, callers int, publish func(context.Context) error) (figures, error) {
-	took := make([][]time.Duration, callers)
-	began := time.Now()
-	end := began.Add(length)
-	calling, ctx := errgroup.WithContext(ctx)
+// publishFor calls publish in concurrent loops for the given duration.
+func publishFor(ctx context.Context, duration time.Duration, callers int, publish func(context.Context) error) (publishStats, error) {
+	latencies := make([][]time.Duration, callers)
+	startedAt := time.Now()
+	end := startedAt.Add(duration)
+	group, ctx := errgroup.WithContext(ctx)
 	for caller := range callers {
-		calling.Go(func() error {
-			for before := began; before.Before(end); {
+		group.Go(func() error {
+			for before := startedAt; before.Before(end); {
 				if err := publish(ctx); err != nil {
 					return err
 				}
 				after := time.Now()
-				took[caller] = append(took[caller], after.Sub(before))
+				latencies[caller] = append(latencies[caller], after.Sub(before))
 				before = after
 			}
 			return nil
 		})
 	}
-	if err := calling.Wait(); err != nil {
-		return figures{}, err
+	if err := group.Wait(); err != nil {
+		return publishStats{}, err
 	}
-	elapsed := time.Since(began)
-	all := slices.Concat(took...)
-	return newFigures(len(all), elapsed, all), nil
+	elapsed := time.Since(startedAt)
+	all := slices.Concat(latencies...)
+	return newPublishStats(len(all), elapsed, all), nil
 }
+
+type latencyOptions struct {
+	database string
+	rate     int
+	bytes    int
+	duration time.Duration
+}
+
+func latencyCommand() *cobra.Command {
+	var o latencyOptions
+	cmd := jsonCommand("latency", "Measure latency from INSERT with NOTIFY to a listening connection", o.run)
+	addDatabaseFlag(cmd, &o.database)
+	cmd.Flags().IntVar(&o.rate, "rate", 50, "frames per second")
+	cmd.Flags().IntVar(&o.bytes, "bytes", 200, "payload size in bytes")
+	cmd.Flags().DurationVar(&o.duration, "time", 3*time.Second, "how long to publish")
+	return cmd
+}
+
+func (o *latencyOptions) run(ctx context.Context) (stats publishStats, err error) {
+	if o.rate < 1 || o.bytes < 0 {
+		return stats, errors.New("--rate must be positive and --bytes must not be negative")
+	}
+	s, err := newTempSchema(ctx, o.database)
+	if err != nil {
+		return stats, err
+	}
+	defer func() { err = errors.Join(err, s.drop(ctx)) }()
+	conn, err := pgx.Connect(ctx, o.database)
+	if err != nil {
+		return stats, err
+	}
+	defer func() { err = errors.Join(err, conn.Close(context.WithoutCancel(ctx))) }()
+	arrived := make(map[int]time.Time) // by sequence
+	notifications, err := listen(ctx, s.url, s.notifyChannel(), func(n *pgconn.Notification) {
+		if sequence, err := sequenceOf(n.Payload); err == nil {
+			arrived[sequence] = time.Now()
+		}
+	})
+	if err != nil {
+		return stats, err
+	}
+	defer func() { err = errors.Join(err, notifications.close(ctx)) }()
+
+	insert, payload := s.insertAndNotify(), make([]byte, o.bytes)
+	if _, err := conn.Exec(ctx, insert, scatter(1), 0, payload, origin); err != nil { // prepares the statement
+		return stats, err
+	}
+	var called []time.Time // by sequence - 1
+	interval := time.Second / time.Duration(o.rate)
+	startedAt := time.Now()
+	ticker := time.NewTicker(interval)
+	defer ticker.Stop()
+	for range max(1, int(o.duration/interval)) {
+		select {
+		case <-ticker.C:
+		case <-ctx.Done():
+			return stats, context.Cause(ctx)
+		}
+		called = append(called, time.Now())
+		if _, err := conn.Exec(ctx, insert, scatter(1), len(called), payload, origin); err != nil {
+			return stats, err
+		}
+	}
+	elapsed := time.Since(startedAt)
+	if err := notifications.await(ctx, len(called)+1); err != nil {
+		return stats, err
+	}
+	var latencies []time.Duration
+	for i, at := range called {
+		arrival, ok := arrived[i+1]
+		if !ok {
+			return stats, fmt.Errorf("no notification for frame %d", i+1)
+		}
+		latencies = append(latencies, arrival.Sub(at))
+	}
+	return newPublishStats(len(called), elapsed, latencies), nil
+}
+
+// sequenceOf parses a notification sent by insertAndNotify.
+func sequenceOf(payload string) (int, error) {
+	_, rest, _ := strings.Cut(payload, "\t")
+	sequence, _, _ := strings.Cut(rest, "\t")
+	return strconv.Atoi(sequence)
+}
+
+// publishStats is the output of the publish and latency commands.
+type publishStats struct {
+	Publishes int     `json:"publishes"`
+	Seconds   float64 `json:"seconds"`
+	PerSecond float64 `json:"per_second"`
+	// P50 and P99 are latencies in microseconds.
+	P50 float64 `json:"p50_us"`
+	P99 float64 `json:"p99_us"`
+}
+
+// newPublishStats summarizes a run. It sorts latencies in place.
+func newPublishStats(publishes int, elapsed time.Duration, latencies []time.Duration) publishStats {
+	slices.Sort(latencies)
+	return publishStats{
+		Publishes: publishes,
+		Seconds:   elapsed.Seconds(),
+		PerSecond: float64(publishes) / elapsed.Seconds(),
+		P50:       microseconds(quantile(latencies, 0.5)),
+		P99:       microseconds(quantile(latencies, 0.99)),
+	}
+}
+
+// quantile returns the nearest-rank q-quantile, or 0 for an empty slice.
+func quantile(sorted []time.Duration, q float64) time.Duration {
+	if len(sorted) == 0 {
+		return 0
+	}
+	return sorted[max(0, int(math.Ceil(q*float64(len(sorted))))-1)]
+}
+
+func microseconds(d time.Duration) float64 { return float64(d) / float64(time.Microsecond) }

@@ -3,22 +3,29 @@ package main
 import (
 	"context"
 	"fmt"
+	"math/rand/v2"
 	"net"
+	"slices"
+	"sync"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding"
+	codecproto "google.golang.org/grpc/encoding/proto" // registers the codec that is wrapped
+	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
 const (
-	// maxStreams to a connection: those of a whole scenario fit on one.
+	// maxStreams lets any scenario fit on one connection.
 	maxStreams = 100_000
-	// defaultBuffer is how many messages wait for one subscription: as many as the
-	// load generator lets a publisher be ahead, so that none waits, and no more,
-	// since each costs every idle subscription a word.
+	// defaultBuffer matches the load generator's maximum lead, so publishers never
+	// block. A larger buffer would inflate memory per idle subscription.
 	defaultBuffer = 64
 )
 
@@ -33,32 +40,32 @@ func serveCommand() *cobra.Command {
 	var o serveOptions
 	cmd := &cobra.Command{
 		Use:   "serve",
-		Short: "Serve publishers and subscribers with as little as possible",
+		Short: "Run a minimal in-memory fan-out server",
 		Args:  cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			form, err := formOf(o.mode)
+			enc, err := encoderFor(o.mode)
 			if err != nil {
 				return err
 			}
 			if o.backlog < 0 || o.buffer < 0 {
-				return fmt.Errorf("--backlog and --buffer are not negative")
+				return fmt.Errorf("--backlog and --buffer must not be negative")
 			}
 			l, err := net.Listen("tcp", o.listen)
 			if err != nil {
 				return err
 			}
 			fmt.Fprintln(cmd.OutOrStdout(), "serving on", l.Addr())
-			return serve(cmd.Context(), l, newHub(form, o.backlog, o.buffer))
+			return serve(cmd.Context(), l, newHub(enc, o.backlog, o.buffer))
 		},
 	}
-	cmd.Flags().StringVar(&o.mode, "mode", "bare", "bare: frames are encoded once; naive: once for each subscriber")
+	cmd.Flags().StringVar(&o.mode, "mode", "bare", "bare (encode each frame once) or naive (encode per subscriber)")
 	cmd.Flags().StringVar(&o.listen, "listen", "127.0.0.1:0", "address to listen on")
-	cmd.Flags().IntVar(&o.backlog, "backlog", 0, "frames of each stream that a new subscription may replay")
-	cmd.Flags().IntVar(&o.buffer, "buffer", defaultBuffer, "messages that may wait for one subscription before the publisher does")
+	cmd.Flags().IntVar(&o.backlog, "backlog", 0, "frames per stream to keep for replay")
+	cmd.Flags().IntVar(&o.buffer, "buffer", defaultBuffer, "messages buffered per subscription before publishers block")
 	return cmd
 }
 
-// serve serves until ctx ends, then cuts every call.
+// serve runs the server until ctx ends, then aborts all calls.
 func serve(ctx context.Context, l net.Listener, h *hub) error {
 	g := grpc.NewServer(grpc.ForceServerCodecV2(newCodec()), grpc.MaxConcurrentStreams(maxStreams))
 	fanfarev1.RegisterFanfareServiceServer(g, &server{hub: h})
@@ -67,7 +74,7 @@ func serve(ctx context.Context, l net.Listener, h *hub) error {
 	return g.Serve(l)
 }
 
-// server is the part of the service that a publisher and a subscriber need.
+// server implements the publish and subscribe methods of FanfareService.
 type server struct {
 	fanfarev1.UnimplementedFanfareServiceServer
 	hub *hub
@@ -75,7 +82,7 @@ type server struct {
 
 // Publish implements fanfarev1.FanfareServiceServer.
 func (s *server) Publish(_ context.Context, r *fanfarev1.PublishRequest) (*fanfarev1.PublishResponse, error) {
-	if err := publishable(r.GetFrame()); err != nil {
+	if err := validateFrame(r.GetFrame()); err != nil {
 		return nil, err
 	}
 	return s.hub.publish(r.GetFrame())
@@ -84,7 +91,7 @@ func (s *server) Publish(_ context.Context, r *fanfarev1.PublishRequest) (*fanfa
 // PublishBatch implements fanfarev1.FanfareServiceServer.
 func (s *server) PublishBatch(_ context.Context, r *fanfarev1.PublishBatchRequest) (*fanfarev1.PublishBatchResponse, error) {
 	for _, f := range r.GetFrames() {
-		if err := publishable(f); err != nil {
+		if err := validateFrame(f); err != nil {
 			return nil, err
 		}
 	}
@@ -99,12 +106,12 @@ func (s *server) PublishBatch(_ context.Context, r *fanfarev1.PublishBatchReques
 	return response, nil
 }
 
-func publishable(f *fanfarev1.FrameInput) error {
+func validateFrame(f *fanfarev1.FrameInput) error {
 	if f.GetChannel() == "" {
 		return status.Error(codes.InvalidArgument, "frame.channel is empty")
 	}
 	if f.GetEphemeral() || f.GetIdempotencyKey() != "" || f.ExpectedSequence != nil || f.ExpectedEpoch != nil {
-		return status.Error(codes.Unimplemented, "this server takes durable frames without a key and an expectation only")
+		return status.Error(codes.Unimplemented, "ephemeral frames, idempotency keys and expected positions are not supported")
 	}
 	return nil
 }
@@ -114,9 +121,9 @@ func (s *server) Subscribe(r *fanfarev1.SubscribeRequest, call grpc.ServerStream
 	if r.GetChannel() == "" {
 		return status.Error(codes.InvalidArgument, "channel is empty")
 	}
-	sub, start := s.hub.subscribe(r)
-	defer sub.leave()
-	if err := start.send(call, s.hub.form); err != nil {
+	sub, initial := s.hub.subscribe(r)
+	defer sub.unsubscribe()
+	if err := initial.send(call, s.hub.encoder); err != nil {
 		return err
 	}
 	for {
@@ -129,4 +136,265 @@ func (s *server) Subscribe(r *fanfarev1.SubscribeRequest, call grpc.ServerStream
 			return status.FromContextError(call.Context().Err()).Err()
 		}
 	}
+}
+
+// maxMessageBytes matches Fanfare's limit for a batch of replayed frames.
+const maxMessageBytes = 64 << 10
+
+type streamName struct{ channel, scope string }
+
+// hub is the reference server's in-memory state. Streams are never removed.
+type hub struct {
+	encoder encoder
+	backlog int // frames kept per stream
+	buffer  int // channel capacity per subscription
+	epoch   uint64
+
+	mu      sync.RWMutex // guards streams; never held together with stream.mu
+	streams map[streamName]*stream
+}
+
+// stream holds a backlog and its subscriptions.
+type stream struct {
+	hub *hub
+
+	// mu keeps channel sends in sequence order. A publisher holds it while blocked on a
+	// full channel.
+	mu            sync.Mutex
+	head          uint64
+	kept          []*message // the newest frames, at most twice the backlog; elements never change
+	subscriptions []*subscription
+}
+
+// message is a frame shared by subscriptions. Channels carry pointers to it, which are
+// half the size of interface values.
+type message struct {
+	content any // for SendMsg
+	size    int // encoded size in bytes
+}
+
+// subscription is one Subscribe call.
+type subscription struct {
+	stream   *stream
+	index    int // in stream.subscriptions; guarded by stream.mu
+	messages chan *message
+	done     chan struct{} // closed when the subscriber stops reading
+}
+
+func newHub(f encoder, backlog, buffer int) *hub {
+	return &hub{
+		encoder: f, backlog: backlog, buffer: buffer,
+		epoch:   rand.Uint64()>>2 | 1<<62, // the same magnitude as Fanfare's epochs
+		streams: make(map[streamName]*stream),
+	}
+}
+
+func (h *hub) stream(name streamName) *stream {
+	h.mu.RLock()
+	s := h.streams[name]
+	h.mu.RUnlock()
+	if s != nil {
+		return s
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.streams[name] == nil {
+		h.streams[name] = &stream{hub: h}
+	}
+	return h.streams[name]
+}
+
+// publish assigns a sequence and sends the frame to every subscription, blocking on full
+// channels.
+func (h *hub) publish(f *fanfarev1.FrameInput) (*fanfarev1.PublishResponse, error) {
+	s := h.stream(streamName{f.GetChannel(), f.GetScope()})
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	position := h.position(s.head + 1)
+	m, err := h.encoder.message(&fanfarev1.Frame{
+		Position: position, Created: timestamppb.Now(),
+		Payload: f.GetPayload(), ContentType: f.GetContentType(), EventType: f.GetEventType(), Headers: f.GetHeaders(),
+	})
+	if err != nil {
+		return nil, err
+	}
+	s.head++
+	if h.backlog > 0 {
+		s.keep(m)
+	}
+	for _, sub := range s.subscriptions {
+		select {
+		case sub.messages <- m:
+		default:
+			select {
+			case sub.messages <- m:
+			case <-sub.done:
+			}
+		}
+	}
+	return &fanfarev1.PublishResponse{Position: position}, nil
+}
+
+// position is 0-0 before the first frame.
+func (h *hub) position(sequence uint64) *fanfarev1.Position {
+	if sequence == 0 {
+		return &fanfarev1.Position{}
+	}
+	return &fanfarev1.Position{Epoch: h.epoch, Sequence: sequence}
+}
+
+// keep appends to the backlog. It trims by copying, because replaying subscriptions
+// still use the old slice.
+func (s *stream) keep(m *message) {
+	if len(s.kept) >= 2*s.hub.backlog {
+		s.kept = slices.Clone(s.kept[len(s.kept)-s.hub.backlog+1:])
+	}
+	s.kept = append(s.kept, m)
+}
+
+// preamble is everything that a subscription receives before live frames.
+type preamble struct {
+	subscribed *fanfarev1.Subscribed
+	replay     []*message
+	caughtUp   *fanfarev1.Position
+}
+
+// subscribe registers a subscription. Earlier frames are in the preamble, and later ones
+// go to its channel.
+func (h *hub) subscribe(r *fanfarev1.SubscribeRequest) (*subscription, preamble) {
+	sub := &subscription{
+		stream:   h.stream(streamName{r.GetChannel(), r.GetScope()}),
+		messages: make(chan *message, h.buffer),
+		done:     make(chan struct{}),
+	}
+	s := sub.stream
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	sub.index = len(s.subscriptions)
+	s.subscriptions = append(s.subscriptions, sub)
+	replayable := s.kept[max(0, len(s.kept)-h.backlog):]
+	oldest := s.head - uint64(len(replayable)) + 1
+	after := min(max(startOf(r, s.head), oldest-1), s.head)
+	return sub, preamble{
+		subscribed: &fanfarev1.Subscribed{Head: h.position(s.head), Oldest: oldest, ResumeAfter: h.position(after), Resumed: r.GetAfter() != nil},
+		replay:     replayable[after-(oldest-1):],
+		caughtUp:   h.position(s.head),
+	}
+}
+
+// startOf returns the sequence after which the request asks to start, ignoring the
+// backlog limit.
+func startOf(r *fanfarev1.SubscribeRequest, head uint64) uint64 {
+	switch from := r.GetStart().(type) {
+	case *fanfarev1.SubscribeRequest_Live:
+		return head
+	case *fanfarev1.SubscribeRequest_After:
+		return from.After.GetSequence()
+	case *fanfarev1.SubscribeRequest_Last:
+		return head - min(from.Last, head)
+	}
+	return 0
+}
+
+// send sends Subscribed, the batched replay and CaughtUp.
+func (s preamble) send(call grpc.ServerStream, f encoder) error {
+	err := call.SendMsg(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{Subscribed: s.subscribed}})
+	if err != nil {
+		return err
+	}
+	for rest := s.replay; len(rest) > 0; {
+		n, size := 1, rest[0].size
+		for n < len(rest) && size+rest[n].size <= maxMessageBytes {
+			size += rest[n].size
+			n++
+		}
+		if err := call.SendMsg(f.join(rest[:n])); err != nil {
+			return err
+		}
+		rest = rest[n:]
+	}
+	return call.SendMsg(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_CaughtUp{CaughtUp: &fanfarev1.CaughtUp{Position: s.caughtUp}}})
+}
+
+func (sub *subscription) unsubscribe() {
+	close(sub.done) // first, to unblock a publisher that holds the lock
+	s := sub.stream
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	last := s.subscriptions[len(s.subscriptions)-1]
+	s.subscriptions[sub.index] = last
+	last.index = sub.index
+	s.subscriptions[len(s.subscriptions)-1] = nil
+	s.subscriptions = s.subscriptions[:len(s.subscriptions)-1]
+}
+
+// encoder determines when frames are encoded.
+type encoder interface {
+	// message prepares a frame that many subscriptions will send concurrently.
+	message(*fanfarev1.Frame) (*message, error)
+	// join combines frames into one argument for SendMsg.
+	join(ms []*message) any
+}
+
+func encoderFor(mode string) (encoder, error) {
+	switch mode {
+	case "bare":
+		return encodeOnce{}, nil
+	case "naive":
+		return encodePerSubscriber{}, nil
+	}
+	return nil, fmt.Errorf("invalid --mode %q: must be bare or naive", mode)
+}
+
+// encoded is a serialized SubscribeResponse. It is safe to share because mem.SliceBuffer
+// is not reference counted.
+type encoded struct{ buffers mem.BufferSlice }
+
+// encodeOnce encodes each frame when it is published.
+type encodeOnce struct{}
+
+func (encodeOnce) message(f *fanfarev1.Frame) (*message, error) {
+	b, err := proto.Marshal(&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}})
+	if err != nil {
+		return nil, err
+	}
+	return &message{&encoded{mem.BufferSlice{mem.SliceBuffer(b)}}, len(b)}, nil
+}
+
+// join concatenates messages, which in protobuf merges their repeated fields.
+func (encodeOnce) join(ms []*message) any {
+	joined := &encoded{make(mem.BufferSlice, 0, len(ms))}
+	for _, m := range ms {
+		joined.buffers = append(joined.buffers, m.content.(*encoded).buffers...)
+	}
+	return joined
+}
+
+// encodePerSubscriber leaves encoding to each subscription's SendMsg.
+type encodePerSubscriber struct{}
+
+func (encodePerSubscriber) message(f *fanfarev1.Frame) (*message, error) {
+	m := &fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}}
+	return &message{m, proto.Size(m)}, nil
+}
+
+func (encodePerSubscriber) join(ms []*message) any {
+	joined := &fanfarev1.SubscribeResponse{Frames: make([]*fanfarev1.Frame, 0, len(ms))}
+	for _, m := range ms {
+		joined.Frames = append(joined.Frames, m.content.(*fanfarev1.SubscribeResponse).GetFrames()...)
+	}
+	return joined
+}
+
+// codec is the protobuf codec, except that it passes *encoded values through.
+type codec struct{ encoding.CodecV2 }
+
+func newCodec() codec { return codec{encoding.GetCodecV2(codecproto.Name)} }
+
+// Marshal implements encoding.CodecV2.
+func (c codec) Marshal(v any) (mem.BufferSlice, error) {
+	if m, ok := v.(*encoded); ok {
+		return m.buffers, nil
+	}
+	return c.CodecV2.Marshal(v)
 }

@@ -3,13 +3,13 @@ package main
 import (
 	"bufio"
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -20,11 +20,10 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-const patience = 20 * time.Second
-
-// startServer runs the command serve, and returns a client of it.
+// startServer runs "benchref serve" and returns a client for it.
 func startServer(t *testing.T, args ...string) fanfarev1.FanfareServiceClient {
 	t.Helper()
 	ctx, stop := context.WithCancel(context.Background())
@@ -37,24 +36,21 @@ func startServer(t *testing.T, args ...string) fanfarev1.FanfareServiceClient {
 	}()
 	t.Cleanup(func() {
 		stop()
-		if code := <-ended; code != 0 {
-			t.Errorf("serve ended with %d: %s", code, stderr.String())
-		}
+		assert.Zero(t, <-ended)
 	})
 	line, err := bufio.NewReader(out).ReadString('\n')
 	address, found := strings.CutPrefix(strings.TrimSpace(line), "serving on ")
-	if err != nil || !found {
-		t.Fatalf("serve began with %q (%v)", line, err)
-	}
+	require.NoError(t, err)
+	require.True(t, found)
 	conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
 	return fanfarev1.NewFanfareServiceClient(conn)
 }
 
-func patient(t *testing.T) context.Context {
+func testContext(t *testing.T) context.Context {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
 	t.Cleanup(cancel)
 	return ctx
 }
@@ -62,42 +58,41 @@ func patient(t *testing.T) context.Context {
 func publish(t *testing.T, c fanfarev1.FanfareServiceClient, scope string, payloads ...string) {
 	t.Helper()
 	for _, p := range payloads {
-		_, err := c.Publish(patient(t), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Scope: scope, Payload: []byte(p)}})
+		_, err := c.Publish(testContext(t), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Scope: scope, Payload: []byte(p)}})
 		require.NoError(t, err)
 	}
 }
 
-// follower is a Subscribe call that has been acknowledged.
-type follower struct {
+// subscriber is an acknowledged Subscribe call.
+type subscriber struct {
 	t          *testing.T
 	call       grpc.ServerStreamingClient[fanfarev1.SubscribeResponse]
 	cancel     context.CancelFunc
 	subscribed *fanfarev1.Subscribed
 }
 
-func follow(t *testing.T, c fanfarev1.FanfareServiceClient, r *fanfarev1.SubscribeRequest) *follower {
+func subscribe(t *testing.T, c fanfarev1.FanfareServiceClient, r *fanfarev1.SubscribeRequest) *subscriber {
 	t.Helper()
-	ctx, cancel := context.WithCancel(patient(t))
+	ctx, cancel := context.WithCancel(testContext(t))
 	call, err := c.Subscribe(ctx, r)
 	require.NoError(t, err)
-	f := &follower{t: t, call: call, cancel: cancel}
+	f := &subscriber{t: t, call: call, cancel: cancel}
 	first := f.next()
-	if f.subscribed = first.GetSubscribed(); f.subscribed == nil {
-		t.Fatalf("the first response is %v", first)
-	}
+	f.subscribed = first.GetSubscribed()
+	require.NotNil(t, f.subscribed)
 	return f
 }
 
-func (f *follower) next() *fanfarev1.SubscribeResponse {
+func (f *subscriber) next() *fanfarev1.SubscribeResponse {
 	f.t.Helper()
 	m, err := f.call.Recv()
 	require.NoError(f.t, err)
 	return m
 }
 
-// expect takes responses until it has the frames "SEQUENCE PAYLOAD", or "caught
-// up" and then the sequence.
-func (f *follower) expect(want ...string) {
+// expect reads and compares events, written as "SEQUENCE PAYLOAD" or "caught up
+// SEQUENCE".
+func (f *subscriber) expect(want ...string) {
 	f.t.Helper()
 	var got []string
 	for len(got) < len(want) {
@@ -109,12 +104,11 @@ func (f *follower) expect(want ...string) {
 			got = append(got, fmt.Sprint("caught up ", m.GetCaughtUp().GetPosition().GetSequence()))
 		}
 	}
-	if strings.Join(got, ", ") != strings.Join(want, ", ") {
-		f.t.Fatalf("got %q, want %q", got, want)
-	}
+	require.Equal(f.t, want, got)
 }
 
-func onBoth(t *testing.T, test func(t *testing.T, mode string)) {
+func forEachMode(t *testing.T, test func(t *testing.T, mode string)) {
+	t.Parallel()
 	for _, mode := range []string{"bare", "naive"} {
 		t.Run(mode, func(t *testing.T) {
 			t.Parallel()
@@ -123,8 +117,8 @@ func onBoth(t *testing.T, test func(t *testing.T, mode string)) {
 	}
 }
 
-func TestSubscriptionStartsWhereItAsks(t *testing.T) {
-	onBoth(t, func(t *testing.T, mode string) {
+func TestServe_StartPositions(t *testing.T) {
+	forEachMode(t, func(t *testing.T, mode string) {
 		c := startServer(t, "--mode", mode, "--backlog", "3")
 		publish(t, c, "s", "a", "b", "c", "d", "e", "f", "g", "h")
 		const channel, scope = "c", "s"
@@ -141,38 +135,38 @@ func TestSubscriptionStartsWhereItAsks(t *testing.T) {
 			{&fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Sequence: 7}}}, 7, []string{"8 h", "caught up 8"}},
 			{&fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Sequence: 12}}}, 8, []string{"caught up 8"}},
 		}
-		var followers []*follower
-		for _, start := range starts {
-			start.request.Channel, start.request.Scope = channel, scope
-			f := follow(t, c, start.request)
-			if got := f.subscribed; got.GetHead().GetSequence() != 8 || got.GetOldest() != 6 || got.GetResumeAfter().GetSequence() != start.after {
-				t.Errorf("%v: subscribed with %v", start.request, got)
-			}
-			f.expect(start.want...)
-			followers = append(followers, f)
+		var subscribers []*subscriber
+		for _, initial := range starts {
+			initial.request.Channel, initial.request.Scope = channel, scope
+			f := subscribe(t, c, initial.request)
+			got := f.subscribed
+			require.Equal(t, uint64(8), got.GetHead().GetSequence())
+			require.Equal(t, uint64(6), got.GetOldest())
+			require.Equal(t, initial.after, got.GetResumeAfter().GetSequence())
+			f.expect(initial.want...)
+			subscribers = append(subscribers, f)
 		}
 		publish(t, c, "other", "x")
 		publish(t, c, scope, "i")
-		for _, f := range followers {
+		for _, f := range subscribers {
 			f.expect("9 i")
 		}
 	})
 }
 
-func TestStreamThatDoesNotExistIsEmpty(t *testing.T) {
-	onBoth(t, func(t *testing.T, mode string) {
-		f := follow(t, startServer(t, "--mode", mode), &fanfarev1.SubscribeRequest{Channel: "c"})
-		if got := f.subscribed; got.GetHead().GetEpoch() != 0 || got.GetOldest() != 1 || got.GetResumeAfter().GetEpoch() != 0 {
-			t.Errorf("subscribed with %v", got)
-		}
+func TestServe_UnknownStreamIsEmpty(t *testing.T) {
+	forEachMode(t, func(t *testing.T, mode string) {
+		f := subscribe(t, startServer(t, "--mode", mode), &fanfarev1.SubscribeRequest{Channel: "c"})
+		got := f.subscribed
+		require.Zero(t, got.GetHead().GetEpoch())
+		require.Equal(t, uint64(1), got.GetOldest())
+		require.Zero(t, got.GetResumeAfter().GetEpoch())
 		f.expect("caught up 0")
 	})
 }
 
-// Subscriptions begin and end while frames are published: each is sent every
-// frame after its start, once, in order.
-func TestNoFrameIsLostWhereReplayMeetsLive(t *testing.T) {
-	onBoth(t, func(t *testing.T, mode string) {
+func TestServe_SubscribeDuringPublish(t *testing.T) {
+	forEachMode(t, func(t *testing.T, mode string) {
 		const frames = 1000
 		c := startServer(t, "--mode", mode, "--backlog", fmt.Sprint(frames), "--buffer", "2")
 		done := make(chan error, 1)
@@ -190,14 +184,12 @@ func TestNoFrameIsLostWhereReplayMeetsLive(t *testing.T) {
 			done <- nil
 		}()
 		for i, last := 0, uint64(0); last < frames; i++ {
-			f := follow(t, c, &fanfarev1.SubscribeRequest{Channel: "c"})
+			f := subscribe(t, c, &fanfarev1.SubscribeRequest{Channel: "c"})
 			last = 0
 			for last < min(frames, uint64(100*i)) {
 				for _, frame := range f.next().GetFrames() {
 					last++
-					if got := frame.GetPosition().GetSequence(); got != last {
-						t.Fatalf("frame %d instead of %d", got, last)
-					}
+					require.Equal(t, last, frame.GetPosition().GetSequence())
 				}
 			}
 			f.cancel()
@@ -206,14 +198,12 @@ func TestNoFrameIsLostWhereReplayMeetsLive(t *testing.T) {
 	})
 }
 
-// A publisher waits for a subscription that takes nothing, and no longer than
-// until it leaves.
-func TestPublisherWaitsForASubscriptionThatIsFull(t *testing.T) {
-	onBoth(t, func(t *testing.T, mode string) {
+func TestServe_SlowSubscriberBlocksPublisher(t *testing.T) {
+	forEachMode(t, func(t *testing.T, mode string) {
 		c := startServer(t, "--mode", mode, "--buffer", "1")
-		slow := follow(t, c, &fanfarev1.SubscribeRequest{Channel: "c"})
-		ctx, give := context.WithTimeout(patient(t), time.Second)
-		defer give()
+		slow := subscribe(t, c, &fanfarev1.SubscribeRequest{Channel: "c"})
+		ctx, cancel := context.WithTimeout(testContext(t), time.Second)
+		defer cancel()
 		frame := &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, 512<<10)}}
 		published, err := 0, error(nil)
 		for err == nil && published < 1000 {
@@ -221,20 +211,17 @@ func TestPublisherWaitsForASubscriptionThatIsFull(t *testing.T) {
 				published++
 			}
 		}
-		if status.Code(err) != codes.DeadlineExceeded {
-			t.Fatalf("%d frames were taken for a subscriber that reads nothing (%v)", published, err)
-		}
+		require.Equal(t, codes.DeadlineExceeded, status.Code(err))
 		slow.cancel()
-		publish(t, c, "", "after it left")
+		publish(t, c, "", "unblocked")
 	})
 }
 
-// A reference with smaller frames would compare different work.
-func TestFrameIsTheProductsToTheByte(t *testing.T) {
+func TestServe_EncodingMatchesFanfare(t *testing.T) {
 	for _, mode := range []string{"bare", "naive"} {
 		c := startServer(t, "--mode", mode)
-		f := follow(t, c, &fanfarev1.SubscribeRequest{Channel: "c"})
-		_, err := c.Publish(patient(t), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{
+		f := subscribe(t, c, &fanfarev1.SubscribeRequest{Channel: "c"})
+		_, err := c.Publish(testContext(t), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{
 			Channel: "c", Payload: make([]byte, 200), ContentType: "text/plain", EventType: "e", Headers: map[string]string{"h": "v"},
 		}})
 		require.NoError(t, err)
@@ -243,39 +230,33 @@ func TestFrameIsTheProductsToTheByte(t *testing.T) {
 			m = f.next()
 		}
 		got := m.GetFrames()[0]
-		product := service.EncodeFrame(backlog.Frame{
+		want := service.EncodeFrame(backlog.Frame{
 			Position: backlog.Position{Epoch: got.GetPosition().GetEpoch(), Sequence: 1}, Created: got.GetCreated().AsTime(),
 			Payload: make([]byte, 200), ContentType: "text/plain", EventType: "e", Headers: map[string]string{"h": "v"},
 		})
 		reference, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
-		if err != nil || string(reference) != string(product) {
-			t.Errorf("%s: the frame's bytes are\n%x, and the product's\n%x (%v)", mode, reference, product, err)
-		}
+		require.NoError(t, err)
+		require.Equal(t, string(want), string(reference))
 	}
 }
 
-func TestWhatItCannotDoIsRefused(t *testing.T) {
+func TestServe_RejectsInvalidInput(t *testing.T) {
 	c := startServer(t)
 	sequence := uint64(1)
 	for _, f := range []*fanfarev1.FrameInput{
 		nil, {}, {Channel: "c", Ephemeral: true}, {Channel: "c", IdempotencyKey: "k"}, {Channel: "c", ExpectedSequence: &sequence},
 	} {
-		_, one := c.Publish(patient(t), &fanfarev1.PublishRequest{Frame: f})
-		_, batch := c.PublishBatch(patient(t), &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{f}})
+		_, one := c.Publish(testContext(t), &fanfarev1.PublishRequest{Frame: f})
+		_, batch := c.PublishBatch(testContext(t), &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{f}})
 		for _, err := range []error{one, batch} {
-			if code := status.Code(err); code != codes.InvalidArgument && code != codes.Unimplemented {
-				t.Errorf("publishing %v: %v", f, err)
-			}
+			require.Contains(t, []codes.Code{codes.InvalidArgument, codes.Unimplemented}, status.Code(err), "frame %v", f)
 		}
 	}
-	call, err := c.Subscribe(patient(t), &fanfarev1.SubscribeRequest{})
+	call, err := c.Subscribe(testContext(t), &fanfarev1.SubscribeRequest{})
 	require.NoError(t, err)
-	if _, err := call.Recv(); status.Code(err) != codes.InvalidArgument || errors.Is(err, io.EOF) {
-		t.Errorf("subscribing to no channel: %v", err)
-	}
+	_, err = call.Recv()
+	require.Equal(t, codes.InvalidArgument, status.Code(err))
 	for _, args := range [][]string{{"serve", "--mode", "best"}, {"serve", "--backlog", "-1"}, {"serve", "--listen", "nowhere"}, {"serve", "extra"}, {"nothing"}} {
-		if code := run(context.Background(), args, io.Discard, io.Discard); code != 1 {
-			t.Errorf("limits %s ended with %d", strings.Join(args, " "), code)
-		}
+		require.Equal(t, 1, run(context.Background(), args, io.Discard, io.Discard))
 	}
 }

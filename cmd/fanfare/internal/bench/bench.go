@@ -1,16 +1,12 @@
-// Package bench measures a Fanfare server and, in the same run, what it is
-// compared with.
+// Package bench implements the benchmarks behind "fanfare bench".
 //
-// A machine that is shared tells little in absolute figures. So each scenario
-// measures several sides, one after the other, in rounds whose order alternates
-// (Rounds), and what is reported is the median of the rounds' ratios, with their
-// spread. Processor time and memory are what the operating system says of the
-// server's process (ReadUsage), the load comes from this process (package load),
-// and the references are another program's (cmd/benchref).
+// Absolute numbers from a shared machine are unreliable, so each case measures Fanfare
+// and its reference implementations (cmd/benchref) in alternating rounds and reports the
+// median ratio with its spread. Load comes from this process (package load). CPU time
+// and memory come from the operating system ([ReadUsage]).
 //
-// A scenario has cases; each case is a function that measures and reports lines.
-// Servers that a case starts are stopped when it ends, and what it published to a
-// running server is closed.
+// A case stops the servers it started and closes the streams it created on an external
+// server. See docs/benchmarks/README.md for usage and results.
 package bench
 
 import (
@@ -23,34 +19,31 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// Scenario is a question about a server, answered by its cases.
+// Scenario is a group of related benchmark cases.
 type Scenario struct {
 	Name string
-	// Short is for the help: one line that begins with a small letter.
+	// Short is a one-line, lowercase description for the help text.
 	Short string
 	// Cases are measured in this order.
 	Cases []Case
 }
 
-// Case is one set of sizes of a scenario.
+// Case is one workload of a scenario.
 type Case struct {
 	Name string
-	// Short says what is measured, for the help.
+	// Short is a one-line description for the help text.
 	Short string
-	// Sizes are what the case has unless something else is asked for. Its targets
-	// hold for these alone.
+	// Sizes are the defaults. Targets apply only at these sizes.
 	Sizes Sizes
-	// Restarts is true if every round needs a server that was just started: a
-	// running server can then be measured once, in the state it is in.
+	// Restarts is true if every round needs a fresh server. An external server is then
+	// measured for a single round.
 	Restarts bool
-	// Meters is true if processor time or memory is all that is measured: the
-	// server's process must then be known.
-	Meters bool
-	Run    func(ctx context.Context, r *Run) error
+	// NeedsPID is true if the case cannot run without the server's CPU or memory usage.
+	NeedsPID bool
+	Run      func(ctx context.Context, r *Run) error
 }
 
-// Sizes say how much of everything a case has. A case uses some of them; 0 is
-// the case's own.
+// Sizes are the dimensions of a workload. Zero selects the case's default.
 type Sizes struct {
 	Callers     int `json:"callers,omitempty"`
 	Streams     int `json:"streams,omitempty"`
@@ -58,11 +51,11 @@ type Sizes struct {
 	Connections int `json:"connections,omitempty"`
 	Frames      int `json:"frames,omitempty"`
 	Bytes       int `json:"bytes,omitempty"`
-	// Rate is in publishes a second.
+	// Rate is in publishes per second.
 	Rate int `json:"rate,omitempty"`
 }
 
-// Or returns the sizes, with those of d where they are 0.
+// Or returns s with its zero fields taken from d.
 func (s Sizes) Or(d Sizes) Sizes {
 	return Sizes{
 		Callers:     cmp.Or(s.Callers, d.Callers),
@@ -75,38 +68,34 @@ func (s Sizes) Or(d Sizes) Sizes {
 	}
 }
 
-// Config says what is measured and how.
+// Config selects the server to measure and how to measure it.
 type Config struct {
-	// Server is the address of a running server. If it is empty, servers are
-	// started.
+	// Server is the address of an external server. If empty, each case starts its own.
 	Server string
-	// Credentials are what calls to the running server show. Nil: nothing.
+	// Credentials, if set, authenticate calls to the external server.
 	Credentials credentials.PerRPCCredentials
-	// PID is the process of the running server, if it is known and on this machine.
+	// PID is the external server's process ID, or 0 if it is unknown or remote.
 	PID int
-	// Executable is the program that is started as a server, with the command
-	// "serve".
+	// Executable is the fanfare binary used to start servers.
 	Executable string
-	// Database is the URL of the PostgreSQL database that started servers use, in
-	// a schema of their own. Empty: an embedded store in a temporary directory.
+	// Database is the PostgreSQL URL for started servers, which use [Schema]. If empty,
+	// they use SQLite in a temporary directory.
 	Database string
-	// Reference is the program of cmd/benchref. Empty: nothing is compared.
+	// Reference is the path of the benchref binary. If empty, references are skipped.
 	Reference string
-	// Rounds is how often each side is measured.
+	// Rounds is the number of measurements per variant. It must be at least 1.
 	Rounds int
-	// Time is how long each side is under load in a round, where a case is about a
-	// rate.
+	// Time is the duration of each measurement in cases that apply continuous load.
 	Time time.Duration
-	// Sizes replace those of the cases.
+	// Sizes override the cases' defaults.
 	Sizes Sizes
-	// Report takes each line when it is known, Note what a reader must know beside
-	// the lines, and Progress what is being done.
+	// These optional callbacks receive results, caveats and progress messages.
 	Report   func(Line)
 	Note     func(text string)
 	Progress func(text string)
 }
 
-// Find returns the scenario of a name, or nil.
+// Find returns the named scenario, or nil.
 func Find(name string) *Scenario {
 	for _, s := range Scenarios() {
 		if s.Name == name {
@@ -116,7 +105,7 @@ func Find(name string) *Scenario {
 	return nil
 }
 
-// Find returns the case of a name, or nil.
+// Find returns the named case, or nil.
 func (s *Scenario) Find(name string) *Case {
 	for i := range s.Cases {
 		if s.Cases[i].Name == name {
@@ -126,7 +115,7 @@ func (s *Scenario) Find(name string) *Case {
 	return nil
 }
 
-// Measure runs one case of the scenario.
+// Measure runs one case and cleans up after it, even if ctx is canceled.
 func (s *Scenario) Measure(ctx context.Context, config Config, c *Case) error {
 	r := &Run{Config: config, Scenario: s.Name, Case: c.Name, defaults: c.Sizes, Rounds: config.Rounds}
 	r.Sizes = config.Sizes.Or(c.Sizes)
@@ -134,38 +123,167 @@ func (s *Scenario) Measure(ctx context.Context, config Config, c *Case) error {
 		return fmt.Errorf("%s %s: %w", s.Name, c.Name, err)
 	}
 	err := c.Run(ctx, r)
-	// What was begun is ended, also after an interruption.
-	ending, cancel := context.WithTimeout(context.WithoutCancel(ctx), endTimeout)
+	cleanupCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 	defer cancel()
-	left := r.end(ending)
+	cleanupErr := r.runCleanups(cleanupCtx)
 	if ctx.Err() != nil {
-		// Other errors are its consequence: a terminal interrupts the servers as well.
-		// But what was left on a server that runs is its users' business.
-		if r.Running() && left != nil {
-			r.Notef("%s %s: %v", s.Name, c.Name, left)
+		// Ctrl-C also reaches the started servers, so other errors are just side
+		// effects. A failed cleanup still matters on an external server.
+		if r.External() && cleanupErr != nil {
+			r.Notef("%s %s: %v", s.Name, c.Name, cleanupErr)
 		}
 		return context.Cause(ctx)
 	}
-	if err = errors.Join(err, left); err != nil {
+	if err = errors.Join(err, cleanupErr); err != nil {
 		return fmt.Errorf("%s %s: %w", s.Name, c.Name, err)
 	}
 	return nil
 }
 
-// endTimeout bounds the end of a case.
-const endTimeout = time.Minute
+const cleanupTimeout = time.Minute
 
-// prepare refuses what cannot be measured.
+// prepare checks the case's prerequisites and adapts the run to an external server.
 func (c *Case) prepare(r *Run) error {
-	if err := needFiles(r.Sizes.Connections); err != nil {
+	if err := checkFileLimit(r.Sizes.Connections); err != nil {
 		return err
 	}
-	if r.Running() && c.Meters && r.PID == 0 {
-		return errors.New("this is about the server's processor time or memory: name its process with --pid, or have a server started with --self")
+	if r.External() && c.NeedsPID && r.PID == 0 {
+		return errors.New("server process ID is required to measure CPU and memory; pass --pid or use --self")
 	}
-	if r.Running() && c.Restarts {
+	if r.External() && c.Restarts {
 		r.Rounds = 1
-		r.Notef("%s %s: a running server is not restarted: this is one round, in the state it is in", r.Scenario, r.Case)
+		r.Notef("%s %s: a running server is not restarted; measuring one round only", r.Scenario, r.Case)
 	}
 	return nil
 }
+
+// Scenarios returns all scenarios in display order.
+func Scenarios() []Scenario {
+	return []Scenario{
+		publishScenario(),
+		fanoutScenario(),
+		sseScenario(),
+		latencyScenario(),
+		idleScenario(),
+		replayScenario(),
+		stormScenario(),
+		slowScenario(),
+	}
+}
+
+// Run is one execution of a case. It is not safe for concurrent use.
+type Run struct {
+	Config
+	Scenario, Case string
+	// Sizes and Rounds are the effective values for this case.
+	Sizes  Sizes
+	Rounds int
+
+	defaults      Sizes
+	schemaCleared bool
+	cleanups      []func(context.Context) error
+}
+
+// External reports whether the run measures an existing server instead of starting its
+// own.
+func (r *Run) External() bool { return r.Server != "" }
+
+// hasSQLReference reports whether the PostgreSQL references can run, and adds a note if
+// only the database is missing.
+func (r *Run) hasSQLReference() bool {
+	if r.Config.Reference != "" && r.Database == "" {
+		r.Notef("%s is compared on PostgreSQL only; pass --database to include the references", r.Scenario)
+	}
+	return r.Config.Reference != "" && r.Database != ""
+}
+
+// Notef reports a caveat about the results.
+func (r *Run) Notef(format string, args ...any) {
+	if r.Note != nil {
+		r.Note(fmt.Sprintf(format, args...))
+	}
+}
+
+// Progressf reports the current step.
+func (r *Run) Progressf(format string, args ...any) {
+	if r.Progress != nil {
+		r.Progress(r.Scenario + " " + r.Case + ": " + fmt.Sprintf(format, args...))
+	}
+}
+
+// Cleanup registers a function to run when the case ends for any reason. Functions run
+// in reverse order of registration.
+func (r *Run) Cleanup(cleanup func(context.Context) error) { r.cleanups = append(r.cleanups, cleanup) }
+
+func (r *Run) runCleanups(ctx context.Context) error {
+	var errs []error
+	for len(r.cleanups) > 0 {
+		last := len(r.cleanups) - 1
+		cleanup := r.cleanups[last]
+		r.cleanups = r.cleanups[:last]
+		errs = append(errs, cleanup(ctx))
+	}
+	return errors.Join(errs...)
+}
+
+// Variant is one of the systems or configurations that a case compares.
+type Variant[M any] struct {
+	Name string
+	// Measure runs one round. If it is nil, the variant is skipped.
+	Measure func(ctx context.Context) (M, error)
+}
+
+// Results holds each variant's measurements in round order.
+type Results[M any] struct {
+	names  []string
+	values [][]M
+}
+
+// Rounds measures every variant once per round. It reverses their order every round, so
+// that drift in machine load affects all variants equally.
+func Rounds[M any](ctx context.Context, r *Run, variants ...Variant[M]) (*Results[M], error) {
+	m := &Results[M]{}
+	var measured []Variant[M]
+	for _, s := range variants {
+		if s.Measure != nil {
+			measured = append(measured, s)
+			m.names = append(m.names, s.Name)
+		}
+	}
+	m.values = make([][]M, len(measured))
+	for round := range r.Rounds {
+		for i := range measured {
+			if round%2 == 1 {
+				i = len(measured) - 1 - i
+			}
+			r.Progressf("round %d of %d, %s", round+1, r.Rounds, measured[i].Name)
+			value, err := measured[i].Measure(ctx)
+			if ctx.Err() != nil {
+				return nil, context.Cause(ctx)
+			}
+			if err != nil {
+				return nil, fmt.Errorf("%s: %w", measured[i].Name, err)
+			}
+			m.values[i] = append(m.values[i], value)
+		}
+	}
+	return m, nil
+}
+
+// Of extracts one value per round for a variant. It returns nil if the variant was not
+// measured.
+func (m *Results[M]) Of(variant string, metric func(M) float64) []float64 {
+	for i, name := range m.names {
+		if name == variant {
+			metrics := make([]float64, len(m.values[i]))
+			for j, value := range m.values[i] {
+				metrics[j] = metric(value)
+			}
+			return metrics
+		}
+	}
+	return nil
+}
+
+// Fanfare is the name of the variant under test.
+const Fanfare = "fanfare"

@@ -1,6 +1,7 @@
 package bench
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math"
@@ -14,103 +15,70 @@ import (
 func fanoutScenario() Scenario {
 	return Scenario{
 		Name:  "fanout",
-		Short: "deliveries to many subscribers of a stream: what one costs the server, how long it takes",
+		Short: "CPU cost and latency of delivering one stream to many subscribers",
 		Cases: []Case{
 			{
-				Name: "1000-subscribers", Short: "1,000 subscribers on 10 connections, as fast as they take it",
+				Name: "1000-subscribers", Short: "1,000 subscribers on 10 connections, maximum rate",
 				Sizes: Sizes{Subscribers: 1000, Connections: 10, Bytes: 200},
-				Run:   fanout{bare: AtMost(0.9), naive: AtMost(0.45)}.run,
+				Run:   fanoutCase{bare: AtMost(0.9), naive: AtMost(0.45)}.run,
 			},
 			{
-				Name: "10000-subscribers", Short: "10,000 subscribers on 100 connections, as fast as they take it",
+				Name: "10000-subscribers", Short: "10,000 subscribers on 100 connections, maximum rate",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Bytes: 200},
-				Run:   fanout{naive: AtMost(0.4)}.run,
+				Run:   fanoutCase{naive: AtMost(0.4)}.run,
 			},
 			{
-				Name: "1000-paced", Short: "1,000 subscribers on 10 connections, 100 frames a second",
+				Name: "1000-paced", Short: "1,000 subscribers on 10 connections, 100 frames per second",
 				Sizes: Sizes{Subscribers: 1000, Connections: 10, Bytes: 200, Rate: 100},
-				Run:   fanout{bare: AtMost(0.9), naive: AtMost(0.45)}.run,
+				Run:   fanoutCase{bare: AtMost(0.9), naive: AtMost(0.45)}.run,
 			},
 			{
-				Name: "10000-paced", Short: "10,000 subscribers on 100 connections, 10 frames a second",
+				Name: "10000-paced", Short: "10,000 subscribers on 100 connections, 10 frames per second",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Bytes: 200, Rate: 10},
-				Run:   fanout{naive: AtMost(0.4)}.run,
+				Run:   fanoutCase{naive: AtMost(0.4)}.run,
 			},
 			{
-				Name: "behind", Short: "1,000 subscribers that are up to 512 frames behind, so that frames share messages",
+				Name: "behind", Short: "1,000 subscribers lagging by up to 512 frames, so deliveries are batched",
 				Sizes: Sizes{Subscribers: 1000, Connections: 10, Bytes: 200},
-				Run:   fanout{naive: AtMost(0.15), batch: 64, ahead: 512}.run,
-			},
-			{
-				Name: "growth", Short: "100 to 10,000 subscribers, 100 to a connection, one frame at a time",
-				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Bytes: 200}, Meters: true,
-				Run: fanoutGrowth,
-			},
-			{
-				Name: "resident-streams", Short: "100 to 100,000 streams with a subscriber each, published to in turn",
-				Sizes: Sizes{Streams: 100_000, Connections: 100, Bytes: 200}, Meters: true,
-				Run: residentStreams,
-			},
-			{
-				Name: "unheard", Short: "frames of streams that nobody subscribed to on this replica (PostgreSQL)",
-				Sizes: Sizes{Streams: 1000, Callers: 64, Connections: 8, Bytes: 200}, Meters: true,
-				Run: unheard,
-			},
-			{
-				Name: "unheard-busy", Short: "the same, announced by full transactions, so that reading is shared",
-				Sizes: Sizes{Streams: 1000, Callers: 512, Connections: 8, Bytes: 200}, Meters: true,
-				Run: unheard,
+				Run:   fanoutCase{naive: AtMost(0.15), batch: 64, ahead: 512}.run,
 			},
 		},
 	}
 }
 
-// naive encodes each frame for each subscriber.
-const naive = "grpc-go, encoding for each subscriber (d)"
+// naiveReference names "benchref serve --mode naive" in reports.
+const naiveReference = "grpc-go, encoding per subscriber"
 
 const (
-	// defaultAhead is how many frames a publisher is ahead of the slowest subscriber.
+	// defaultAhead is how many frames the publisher may lead the slowest subscriber by.
 	defaultAhead = 64
-	// maxPacedAhead is the same of one that keeps to a rate: it should never wait.
+	// maxPacedAhead is the limit at a fixed rate, high enough that it is rarely reached.
 	maxPacedAhead = 1000
 )
 
-// fanout is one case of one stream.
-type fanout struct {
-	// bare and naive are the targets of processor time against these.
+// fanoutCase holds the parameters of a fan-out case.
+type fanoutCase struct {
+	// bare and naive are the targets for CPU time relative to each reference.
 	bare, naive Target
-	// batch is how many frames a call publishes, and ahead how many the publisher is
-	// ahead. 0: one, and defaultAhead.
+	// batch is the number of frames per publish call (default 1). ahead raises
+	// defaultAhead.
 	batch, ahead int
 }
 
-// fanned is what one round gives. What is not known is NaN.
-type fanned struct {
-	// deliveries, frames and messages are counts.
-	deliveries, frames, messages float64
-	seconds                      float64
-	// server and client are processor seconds.
-	server, client float64
-	// idle is processor seconds of the server in a second without frames, where that
-	// was measured.
-	idle float64
-	// p50 and p99 are milliseconds from the call of a publish to the arrival.
-	p50, p99 float64
+// fanoutResult is the result of one round. Unknown values are NaN.
+type fanoutResult struct {
+	deliveries, messages float64
+	seconds              float64
+	serverCPU, clientCPU float64 // CPU seconds
+	p50, p99             float64 // publish-to-receive latency in milliseconds
 }
 
-// net is server without what it uses when nothing is published, but never less than a
-// hundredth of it: the two are measured one after the other, and in a short round the
-// second may come out larger.
-func (f fanned) net() float64 { return withoutUpkeep(f.server, f.idle*f.seconds) }
+func (f fanoutResult) perMillion() float64       { return f.serverCPU / f.deliveries * 1e6 }
+func (f fanoutResult) perMessage() float64       { return f.deliveries / f.messages }
+func (f fanoutResult) clientPerMillion() float64 { return f.clientCPU / f.deliveries * 1e6 }
+func (f fanoutResult) perSecond() float64        { return f.deliveries / f.seconds }
 
-func withoutUpkeep(server, upkeep float64) float64 { return max(server/100, server-upkeep) }
-
-func (f fanned) perMillion() float64       { return f.server / f.deliveries * 1e6 }
-func (f fanned) perMessage() float64       { return f.deliveries / f.messages }
-func (f fanned) clientPerMillion() float64 { return f.client / f.deliveries * 1e6 }
-func (f fanned) perSecond() float64        { return f.deliveries / f.seconds }
-
-func (f fanout) run(ctx context.Context, r *Run) error {
+func (f fanoutCase) run(ctx context.Context, r *Run) error {
 	server, err := r.Fanfare(ctx)
 	if err != nil {
 		return err
@@ -119,182 +87,177 @@ func (f fanout) run(ctx context.Context, r *Run) error {
 	if err != nil {
 		return err
 	}
-	own, err := f.stage(ctx, r, server, channel)
+	self, err := f.open(ctx, r, server, channel)
 	if err != nil {
 		return err
 	}
-	sides := []Side[fanned]{{Fanfare, own.measure}}
+	variants := []Variant[fanoutResult]{{Fanfare, self.measure}}
 	if r.Config.Reference != "" {
-		for _, mode := range []struct{ name, mode string }{{bare, "bare"}, {naive, "naive"}} {
+		for _, mode := range []struct{ name, mode string }{{bareReference, "bare"}, {naiveReference, "naive"}} {
 			reference, err := r.ReferenceServer(ctx, "--mode", mode.mode, "--buffer", strconv.Itoa(f.aheadAt(r.Sizes.Rate)))
 			if err != nil {
 				return err
 			}
-			stage, err := f.stage(ctx, r, reference, r.Channel())
+			w, err := f.open(ctx, r, reference, r.Channel())
 			if err != nil {
 				return err
 			}
-			sides = append(sides, Side[fanned]{mode.name, stage.measure})
+			variants = append(variants, Variant[fanoutResult]{mode.name, w.measure})
 		}
 	}
-	m, err := Rounds(ctx, r, sides...)
+	m, err := Rounds(ctx, r, variants...)
 	if err != nil {
 		return err
 	}
 	return f.report(r, m)
 }
 
-// defaultBacklog is more than publishers are ahead: nothing is to be trimmed under a
-// subscriber.
+// defaultBacklog covers the publisher's maximum lead, so unread frames are never
+// trimmed.
 const defaultBacklog = 1000
 
-// aheadAt is how many frames the publisher may be ahead at a rate.
-func (f fanout) aheadAt(rate int) int {
+// aheadAt returns the publisher's maximum lead for a rate.
+func (f fanoutCase) aheadAt(rate int) int {
 	if rate > 0 {
 		return maxPacedAhead
 	}
 	return max(f.ahead, defaultAhead)
 }
 
-// stage opens the case's subscriptions on a server.
-func (f fanout) stage(ctx context.Context, r *Run, server *Server, channel string) (*stage, error) {
-	return stageOptions{
-		seating: seating{channel: channel, connections: r.Sizes.Connections, seats: r.Sizes.Subscribers, streams: 1},
-		batch:   max(f.batch, 1), ahead: f.aheadAt(r.Sizes.Rate), rate: r.Sizes.Rate,
-	}.open(ctx, r, server, server)
+// open sets up the case's workload on a server.
+func (f fanoutCase) open(ctx context.Context, r *Run, server *Server, channel string) (*workload, error) {
+	return workloadConfig{
+		poolConfig: poolConfig{channel: channel, connections: r.Sizes.Connections, subscribers: r.Sizes.Subscribers},
+		batch:      max(f.batch, 1), ahead: f.aheadAt(r.Sizes.Rate), rate: r.Sizes.Rate,
+	}.open(ctx, r, server)
 }
 
-func (f fanout) report(r *Run, m *Measured[fanned]) error {
+func (f fanoutCase) report(r *Run, m *Results[fanoutResult]) error {
 	references := []struct {
 		name   string
 		target Target
-	}{{naive, f.naive}, {bare, f.bare}}
-	var figures []Figure
-	add := func(what, unit string, of func(fanned) float64, targeted bool) {
-		values := m.Of(Fanfare, of)
+	}{{naiveReference, f.naive}, {bareReference, f.bare}}
+	var metrics []Metric
+	add := func(metricName, unit string, value func(fanoutResult) float64, hasTarget bool) {
+		values := m.Of(Fanfare, value)
 		if math.IsNaN(values[0]) {
 			return
 		}
 		for i, reference := range references {
 			if r.Config.Reference == "" && i > 0 {
-				return // it would be the same line again
+				return // without references, one line is enough
 			}
-			figure := Figure{What: what, Unit: unit, Values: values, ComparedWith: reference.name, References: m.Of(reference.name, of)}
-			if targeted {
-				figure.Target = reference.target
+			metric := Metric{Name: metricName, Unit: unit, Values: values, ComparedWith: reference.name, References: m.Of(reference.name, value)}
+			if hasTarget {
+				metric.Target = reference.target
 			}
-			figures = append(figures, figure)
+			metrics = append(metrics, metric)
 		}
 	}
-	add("server CPU for a million deliveries", "s", fanned.perMillion, true)
+	add("server CPU per million deliveries", "s", fanoutResult.perMillion, true)
 	if r.Sizes.Rate == 0 {
-		add("deliveries", "/s", fanned.perSecond, false)
-		add("frames in a message", "", fanned.perMessage, false)
+		add("deliveries", "/s", fanoutResult.perSecond, false)
+		add("frames per message", "", fanoutResult.perMessage, false)
 	}
-	add("publish to receive, p50", "ms", func(f fanned) float64 { return f.p50 }, false)
-	add("publish to receive, p99", "ms", func(f fanned) float64 { return f.p99 }, false)
-	if client := m.Of(Fanfare, fanned.clientPerMillion); !math.IsNaN(client[0]) {
-		figures = append(figures, Figure{What: "CPU of the load generator for a million deliveries", Unit: "s", Values: client})
+	add("publish to receive, p50", "ms", func(f fanoutResult) float64 { return f.p50 }, false)
+	add("publish to receive, p99", "ms", func(f fanoutResult) float64 { return f.p99 }, false)
+	if client := m.Of(Fanfare, fanoutResult.clientPerMillion); !math.IsNaN(client[0]) {
+		metrics = append(metrics, Metric{Name: "load generator CPU per million deliveries", Unit: "s", Values: client})
 	}
-	for _, figure := range figures {
-		if err := r.ReportFigure(figure); err != nil {
+	for _, metric := range metrics {
+		if err := r.ReportMetric(metric); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// stage is a server, an audience of its and a publisher.
-type stage struct {
-	length    time.Duration
+// workload is a publisher and a pool of subscribers on one stream.
+type workload struct {
+	duration  time.Duration
 	server    *Server
-	audience  *audience
+	pool      *subscriberPool
 	publisher *publisher
 }
 
-type stageOptions struct {
-	seating
+type workloadConfig struct {
+	poolConfig
 	batch, ahead, rate int
 }
 
-// open has the audience subscribe to server and frames published through another
-// one, which may be the same. It is ended at the case's end.
-func (o stageOptions) open(ctx context.Context, r *Run, server, through *Server) (*stage, error) {
-	r.Progressf("opening %d subscriptions", o.seats+o.held)
-	audience, err := o.seating.open(ctx, server, newGate(o.ahead, o.batch))
-	r.AtEnd(func(context.Context) error { return audience.close() })
+// open connects the subscribers and the publisher. They are closed when the case ends.
+func (o workloadConfig) open(ctx context.Context, r *Run, server *Server) (*workload, error) {
+	r.Progressf("opening %d subscriptions", o.subscribers+o.stalled)
+	pool, err := o.poolConfig.open(ctx, server, newGate(o.ahead, o.batch))
+	r.Cleanup(func(context.Context) error { return pool.close() })
 	if err != nil {
 		return nil, err
 	}
-	conn, err := through.dial(ctx, load.Options{})
+	conn, err := server.dial(ctx, load.Options{})
 	if err != nil {
 		return nil, err
 	}
-	r.AtEnd(func(context.Context) error { return conn.Close() })
-	return &stage{
-		length: r.Time, server: server, audience: audience,
+	r.Cleanup(func(context.Context) error { return conn.Close() })
+	return &workload{
+		duration: r.Time, server: server, pool: pool,
 		publisher: &publisher{
-			conn: conn, audience: audience, channel: o.channel, payload: make([]byte, r.Sizes.Bytes),
-			streams: o.streams, rate: o.rate,
+			conn: conn, pool: pool, channel: o.channel, payload: make([]byte, r.Sizes.Bytes),
+			rate: o.rate,
 		},
 	}, nil
 }
 
-// measure publishes for a while, and a moment before, so that nothing is cold.
-func (s *stage) measure(ctx context.Context) (fanned, error) {
-	if _, err := s.publisher.run(ctx, s.length/4); err != nil {
-		return fanned{}, err
+// measure warms up for a quarter of the duration and then measures one round.
+func (s *workload) measure(ctx context.Context) (fanoutResult, error) {
+	if _, err := s.publisher.run(ctx, s.duration/4); err != nil {
+		return fanoutResult{}, err
 	}
-	s.publisher.forget()
-	result := fanned{p50: math.NaN(), p99: math.NaN()}
-	began := time.Now()
+	s.publisher.resetCalls()
+	result := fanoutResult{p50: math.NaN(), p99: math.NaN()}
+	startedAt := time.Now()
 	var recorded []*arrivals
 	if s.publisher.rate > 0 {
-		frames := int(s.length.Seconds()*float64(s.publisher.rate)) + 1
-		recorded = s.audience.record(began, frames*s.audience.size()*5/4)
+		frames := int(s.duration.Seconds()*float64(s.publisher.rate)) + 1
+		recorded = s.pool.record(startedAt, frames*s.pool.size()*5/4)
 	}
-	before, err := readMeters(s.server)
+	before, err := readCPUTimes(s.server)
 	if err != nil {
 		return result, err
 	}
-	messages := s.audience.messages()
-	frames, err := s.publisher.run(ctx, s.length)
+	messages := s.pool.messages()
+	frames, err := s.publisher.run(ctx, s.duration)
 	if err != nil {
 		return result, err
 	}
-	after, err := readMeters(s.server)
+	after, err := readCPUTimes(s.server)
 	if err != nil {
 		return result, err
 	}
-	s.audience.stopRecording()
-	result.seconds = time.Since(began).Seconds()
-	result.server, result.client = after.server-before.server, after.client-before.client
-	result.frames, result.deliveries = float64(frames), float64(frames)
-	result.messages = float64(s.audience.messages() - messages)
-	if s.audience.shared {
-		result.deliveries *= float64(s.audience.size())
-	}
+	s.pool.stopRecording()
+	result.seconds = time.Since(startedAt).Seconds()
+	result.serverCPU, result.clientCPU = after.server-before.server, after.client-before.client
+	result.deliveries = float64(frames) * float64(s.pool.size())
+	result.messages = float64(s.pool.messages() - messages)
 	if recorded != nil {
-		took, err := s.publisher.latencies(began, recorded)
+		latencies, err := s.publisher.latencies(startedAt, recorded)
 		if err != nil {
 			return result, err
 		}
-		if len(took) != int(result.deliveries) {
-			return result, fmt.Errorf("%d deliveries were recorded of %.0f", len(took), result.deliveries)
+		if len(latencies) != int(result.deliveries) {
+			return result, fmt.Errorf("recorded %d of %.0f deliveries", len(latencies), result.deliveries)
 		}
-		result.p50, result.p99 = micros(Quantile(took, 0.5))/1000, micros(Quantile(took, 0.99))/1000
+		result.p50, result.p99 = micros(Quantile(latencies, 0.5))/1000, micros(Quantile(latencies, 0.99))/1000
 	}
 	return result, nil
 }
 
-// meters are processor seconds of the server and of this process; NaN where they are
-// not known.
-type meters struct{ server, client float64 }
+// cpuTimes holds the CPU seconds of the server and this process, or NaN if unknown.
+type cpuTimes struct{ server, client float64 }
 
-func readMeters(server *Server) (meters, error) {
-	m := meters{math.NaN(), math.NaN()}
-	if own, err := ReadUsage(os.Getpid()); err == nil {
-		m.client = own.CPU.Seconds()
+func readCPUTimes(server *Server) (cpuTimes, error) {
+	m := cpuTimes{math.NaN(), math.NaN()}
+	if self, err := ReadUsage(os.Getpid()); err == nil {
+		m.client = self.CPU.Seconds()
 	}
 	if server.PID == 0 {
 		return m, nil
@@ -302,4 +265,140 @@ func readMeters(server *Server) (meters, error) {
 	usage, err := server.Usage()
 	m.server = usage.CPU.Seconds()
 	return m, err
+}
+
+func latencyScenario() Scenario {
+	return Scenario{
+		Name:  "latency",
+		Short: "latency from publish to receive",
+		Cases: []Case{{
+			Name: "one-subscriber", Short: "50 frames per second, one subscriber",
+			Sizes: Sizes{Subscribers: 1, Connections: 1, Bytes: 200, Rate: 50},
+			Run:   latency,
+		}},
+	}
+}
+
+// listenReference names "benchref latency" in reports.
+const listenReference = "pgx commit and LISTEN"
+
+// latency measures an otherwise idle server, publishing and subscribing on separate
+// connections.
+func latency(ctx context.Context, r *Run) error {
+	server, err := r.Fanfare(ctx)
+	if err != nil {
+		return err
+	}
+	channel, err := server.NewChannel(ctx, r, defaultBacklog)
+	if err != nil {
+		return err
+	}
+	self, err := workloadConfig{
+		poolConfig: poolConfig{channel: channel, connections: r.Sizes.Connections, subscribers: r.Sizes.Subscribers},
+		batch:      1, ahead: maxPacedAhead, rate: r.Sizes.Rate,
+	}.open(ctx, r, server)
+	if err != nil {
+		return err
+	}
+	variants := []Variant[publishResult]{{Fanfare, func(ctx context.Context) (publishResult, error) {
+		m, err := self.measure(ctx)
+		return publishResult{P50: m.p50 * 1000, P99: m.p99 * 1000}, err
+	}}}
+	if r.Config.Reference != "" && r.Database != "" {
+		variants = append(variants, Variant[publishResult]{listenReference, func(ctx context.Context) (publishResult, error) {
+			var p publishResult
+			err := r.RunReference(ctx, &p, "latency", "--database", r.Database, "--bytes", strconv.Itoa(r.Sizes.Bytes),
+				"--rate", strconv.Itoa(r.Sizes.Rate), "--time", r.Time.String())
+			return p, err
+		}})
+	}
+	m, err := Rounds(ctx, r, variants...)
+	if err != nil {
+		return err
+	}
+	p50 := func(p publishResult) float64 { return p.P50 }
+	p99 := func(p publishResult) float64 { return p.P99 }
+	for _, metric := range []Metric{
+		{Name: "publish to receive, p50", Values: m.Of(Fanfare, p50), References: m.Of(listenReference, p50), Target: AtMost(1.3)},
+		{Name: "publish to receive, p99", Values: m.Of(Fanfare, p99), References: m.Of(listenReference, p99), Target: AtMost(2)},
+	} {
+		metric.Unit, metric.ComparedWith = "µs", listenReference
+		if err := r.ReportMetric(metric); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func slowScenario() Scenario {
+	return Scenario{
+		Name:  "slow",
+		Short: "effect of stalled subscribers on the others",
+		Cases: []Case{{
+			Name: "tenth-stalled", Short: "1,000 subscribers on 10 connections, 100 frames per second, 10% stalled",
+			Sizes: Sizes{Subscribers: 1000, Connections: 10, Bytes: 200, Rate: 100},
+			Run:   slow,
+		}},
+	}
+}
+
+// noneStalled names the baseline, in which all subscribers read.
+const noneStalled = "no stalled subscribers"
+
+// slow measures delivery while 10% of the subscribers on the same connections stop
+// reading. Each round subscribes again, because the server eventually disconnects
+// stalled subscribers.
+func slow(ctx context.Context, r *Run) error {
+	server, err := r.Fanfare(ctx)
+	if err != nil {
+		return err
+	}
+	variant := func(stalled int) func(context.Context) (fanoutResult, error) {
+		return func(ctx context.Context) (fanoutResult, error) { return slowOnce(ctx, r, server, stalled) }
+	}
+	m, err := Rounds(ctx, r, Variant[fanoutResult]{Fanfare, variant(r.Sizes.Subscribers / 10)}, Variant[fanoutResult]{noneStalled, variant(0)})
+	if err != nil {
+		return err
+	}
+	for _, metric := range []struct {
+		name, unit string
+		value      func(fanoutResult) float64
+	}{
+		{"publish to receive with 10% stalled, p50", "ms", func(f fanoutResult) float64 { return f.p50 }},
+		{"publish to receive with 10% stalled, p99", "ms", func(f fanoutResult) float64 { return f.p99 }},
+		{"server CPU per million deliveries with 10% stalled", "s", fanoutResult.perMillion},
+	} {
+		values := m.Of(Fanfare, metric.value)
+		if math.IsNaN(values[0]) {
+			continue
+		}
+		err := r.ReportMetric(Metric{
+			Name: metric.name, Unit: metric.unit, Values: values,
+			ComparedWith: noneStalled, References: m.Of(noneStalled, metric.value),
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// slowOnce measures one round with a new pool.
+func slowOnce(ctx context.Context, r *Run, server *Server, stalled int) (fanoutResult, error) {
+	channel, err := server.NewChannel(ctx, r, defaultBacklog)
+	if err != nil {
+		return fanoutResult{}, err
+	}
+	w, err := workloadConfig{
+		poolConfig: poolConfig{channel: channel, connections: r.Sizes.Connections, subscribers: r.Sizes.Subscribers - stalled, stalled: stalled},
+		batch:      1, ahead: maxPacedAhead, rate: r.Sizes.Rate,
+	}.open(ctx, r, server)
+	if err != nil {
+		return fanoutResult{}, err
+	}
+	result, err := w.measure(ctx)
+	if err != nil {
+		return fanoutResult{}, err
+	}
+	return result, cmp.Or(w.pool.verifyStalled(), w.pool.close())
 }

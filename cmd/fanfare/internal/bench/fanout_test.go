@@ -4,7 +4,6 @@ package bench
 
 import (
 	"context"
-	"math"
 	"os"
 	"strings"
 	"testing"
@@ -12,12 +11,16 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// measureRunning runs a case on a replica in this process and returns its lines.
-func measureRunning(t *testing.T, scenario, name string, sizes Sizes) map[string]Line {
+// measureReplica runs a case against an in-process replica and returns its lines by
+// metric.
+func measureReplica(t *testing.T, scenario, name string, sizes Sizes) map[string]Line {
 	t.Helper()
 	replica := servicetest.Start(t, "sqlite::memory:")
 	lines := map[string]Line{}
@@ -27,15 +30,14 @@ func measureRunning(t *testing.T, scenario, name string, sizes Sizes) map[string
 	}
 	s := Find(scenario)
 	require.NoError(t, s.Measure(t.Context(), config, s.Find(name)))
-	for what, l := range lines {
-		if l.Rounds != 2 || l.Value <= 0 || math.IsInf(l.Value, 0) {
-			t.Errorf("%s: the line is %+v", what, l)
-		}
+	for metricName, l := range lines {
+		require.Equal(t, 2, l.Rounds, metricName)
+		require.Positive(t, l.Value, metricName)
 	}
 	return lines
 }
 
-func TestFanoutScenarios(t *testing.T) {
+func TestFanout_ReportsMetrics(t *testing.T) {
 	small := Sizes{Subscribers: 30, Connections: 4, Bytes: 100}
 	paced := Sizes{Subscribers: 30, Connections: 4, Bytes: 100, Rate: 100}
 	for _, c := range []struct {
@@ -43,58 +45,52 @@ func TestFanoutScenarios(t *testing.T) {
 		sizes          Sizes
 		want           []string
 	}{
-		{"fanout", "1000-subscribers", small, []string{"server CPU for a million deliveries", "deliveries", "frames in a message"}},
-		{"fanout", "behind", small, []string{"server CPU for a million deliveries", "frames in a message"}},
-		{"fanout", "1000-paced", paced, []string{"server CPU for a million deliveries", "publish to receive, p50", "publish to receive, p99"}},
+		{"fanout", "1000-subscribers", small, []string{"server CPU per million deliveries", "deliveries", "frames per message"}},
+		{"fanout", "behind", small, []string{"server CPU per million deliveries", "frames per message"}},
+		{"fanout", "1000-paced", paced, []string{"server CPU per million deliveries", "publish to receive, p50", "publish to receive, p99"}},
 		{"latency", "one-subscriber", Sizes{}, []string{"publish to receive, p50", "publish to receive, p99"}},
 	} {
 		t.Run(c.scenario+" "+c.name, func(t *testing.T) {
-			lines := measureRunning(t, c.scenario, c.name, c.sizes)
-			for _, what := range c.want {
-				if _, there := lines[what]; !there {
-					t.Errorf("there is no line %q: %v", what, lines)
-				}
+			t.Parallel()
+			lines := measureReplica(t, c.scenario, c.name, c.sizes)
+			for _, metricName := range c.want {
+				require.Contains(t, lines, metricName)
 			}
-			if batched := lines["frames in a message"]; c.name == "behind" && batched.Value < 2 {
-				t.Errorf("frames published in batches of 64 came %.1f to a message", batched.Value)
+			if c.name == "behind" {
+				require.GreaterOrEqual(t, lines["frames per message"].Value, 2.0)
 			}
 		})
 	}
 }
 
-func TestStalledSubscribersAreComparedWithNone(t *testing.T) {
-	// Payloads so large that a few of them fill the window.
-	lines := measureRunning(t, "slow", "tenth-stalled", Sizes{Subscribers: 20, Connections: 2, Bytes: 5000})
-	l, there := lines["publish to receive with a tenth stalled, p99"]
-	if !there || l.ComparedWith != nobodyStalled || l.Ratio == nil {
-		t.Errorf("the lines are %v", lines)
-	}
+func TestSlow_ComparesWithBaseline(t *testing.T) {
+	// A few of these payloads fill the flow-control window.
+	lines := measureReplica(t, "slow", "tenth-stalled", Sizes{Subscribers: 20, Connections: 2, Bytes: 5000})
+	l, ok := lines["publish to receive with 10% stalled, p99"]
+	require.True(t, ok)
+	require.Equal(t, noneStalled, l.ComparedWith)
+	require.NotNil(t, l.Ratio)
 }
 
-// What stalled subscribers cost is not shown by some that got everything.
-func TestSubscribersThatDoNotStallFailTheCase(t *testing.T) {
+func TestSlow_FailsIfNoSubscriberStalls(t *testing.T) {
 	replica := servicetest.Start(t, "sqlite::memory:")
 	s := Find("slow")
 	err := s.Measure(t.Context(), Config{
 		Server: replica.Addr, Rounds: 1, Time: 20 * time.Millisecond, Sizes: Sizes{Subscribers: 20, Connections: 2, Bytes: 1},
 	}, s.Find("tenth-stalled"))
-	if err == nil || !strings.Contains(err.Error(), "was to stall got all") {
-		t.Errorf("got %v", err)
-	}
+	require.ErrorContains(t, err, "stalled subscription received all")
 }
 
-func TestAudienceThatIsRefused(t *testing.T) {
+func TestFanout_SubscriptionRejected(t *testing.T) {
 	replica := servicetest.Start(t, "sqlite::memory:", func(c *servicetest.Config) { c.Service.MaxSubscriptions = 5 })
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
-	a, err := seating{channel: "bench", connections: 2, seats: 20, streams: 1}.open(ctx, &Server{Address: replica.Addr}, newGate(1, 1))
-	defer a.close()
-	if err == nil || !strings.Contains(err.Error(), "a subscription ended") {
-		t.Errorf("20 subscriptions of a server that admits 5: %v", err)
-	}
+	pool, err := poolConfig{channel: "bench", connections: 2, subscribers: 20}.open(ctx, &Server{Address: replica.Addr}, newGate(1, 1))
+	defer pool.close()
+	require.Equal(t, codes.ResourceExhausted, status.Code(err))
 }
 
-func TestAudienceThatLosesItsServer(t *testing.T) {
+func TestFanout_ServerStops(t *testing.T) {
 	replica := servicetest.Start(t, "sqlite::memory:")
 	s := Find("fanout")
 	stopped := make(chan error, 1)
@@ -106,8 +102,6 @@ func TestAudienceThatLosesItsServer(t *testing.T) {
 			}
 		},
 	}, s.Find("1000-subscribers"))
-	if err == nil {
-		t.Error("an hour of publishing to a server that stopped is no failure")
-	}
+	require.Error(t, err)
 	assert.NoError(t, <-stopped)
 }

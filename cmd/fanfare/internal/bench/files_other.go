@@ -2,5 +2,5 @@
 
 package bench
 
-// needFiles allows any number of connections: open files are not limited here.
+// checkFileLimit does nothing on systems without RLIMIT_NOFILE.
 func needFiles(int) error { return nil }

@@ -8,18 +8,17 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// spareFiles are what a process has open beside the connections of a case.
+// spareFiles allows for open files other than the benchmark's connections.
 const spareFiles = 200
 
-// needFiles refuses a number of connections for which this process, or a server
-// that it starts, may not open enough files.
-func needFiles(connections int) error {
+// checkFileLimit verifies that RLIMIT_NOFILE allows the given number of connections.
+func checkFileLimit(connections int) error {
 	var limit unix.Rlimit
 	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &limit); err != nil {
-		return fmt.Errorf("ask for the limit of open files: %w", err)
+		return fmt.Errorf("read open file limit: %w", err)
 	}
 	if need := uint64(connections + spareFiles); need > uint64(limit.Cur) {
-		return fmt.Errorf("%d connections need %d open files, and a process may have %d here: raise the limit with ulimit -n, for the server too, or give fewer with --connections", connections, need, limit.Cur)
+		return fmt.Errorf("open file limit too low: %d connections need %d files, limit is %d; raise the limit with ulimit -n (also for the server) or lower --connections", connections, need, limit.Cur)
 	}
 	return nil
 }

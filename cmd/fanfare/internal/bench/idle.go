@@ -1,6 +1,7 @@
 package bench
 
 import (
+	"cmp"
 	"context"
 	"strconv"
 	"time"
@@ -11,31 +12,31 @@ import (
 func idleScenario() Scenario {
 	return Scenario{
 		Name:  "idle",
-		Short: "memory of subscriptions to which nothing is published",
+		Short: "memory per idle subscription",
 		Cases: []Case{
 			{
-				Name: "shared-connections", Short: "10,000 subscriptions of one stream on 100 connections",
+				Name: "shared-connections", Short: "10,000 subscriptions to one stream on 100 connections",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Streams: 1},
-				Run:   idle("memory of an idle subscription", AtMost(0.9)), Restarts: true, Meters: true,
+				Run:   idle("memory per idle subscription", AtMost(0.9)), Restarts: true, NeedsPID: true,
 			},
 			{
-				Name: "many-streams", Short: "10,000 subscriptions of as many streams on 100 connections",
+				Name: "many-streams", Short: "10,000 subscriptions to separate streams on 100 connections",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Streams: 10_000},
-				Run:   idle("memory of an idle subscription and its stream", Target{}), Restarts: true, Meters: true,
+				Run:   idle("memory per idle subscription and its stream", Target{}), Restarts: true, NeedsPID: true,
 			},
 			{
 				Name: "own-connections", Short: "10,000 connections with one subscription each",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 10_000, Streams: 1},
-				Run:   idle("memory of a connection with an idle subscription", AtMost(1.2)), Restarts: true, Meters: true,
+				Run:   idle("memory per connection with one idle subscription", AtMost(1.2)), Restarts: true, NeedsPID: true,
 			},
 		},
 	}
 }
 
-// bare is what streams and their deliveries are compared with.
-const bare = "bare grpc-go (c)"
+// bareReference names "benchref serve --mode bare" in reports.
+const bareReference = "bare grpc-go"
 
-func idle(what string, target Target) func(context.Context, *Run) error {
+func idle(metricName string, target Target) func(context.Context, *Run) error {
 	return func(ctx context.Context, r *Run) error {
 		perStream := func(start func(context.Context) (*Server, error)) func(context.Context) (float64, error) {
 			return func(ctx context.Context) (float64, error) {
@@ -44,47 +45,47 @@ func idle(what string, target Target) func(context.Context, *Run) error {
 					return 0, err
 				}
 				bytes, err := idleBytes(ctx, r, server)
-				return bytes / 1024, firstOf(err, server.Stop())
+				return bytes / 1024, cmp.Or(err, server.Stop())
 			}
 		}
-		// A process that has served subscriptions keeps their memory, so every round
-		// has a new one.
-		sides := []Side[float64]{{Fanfare, perStream(func(ctx context.Context) (*Server, error) { return r.Fanfare(ctx) })}}
+		// A process retains memory after subscriptions end, so each round starts a new
+		// one.
+		variants := []Variant[float64]{{Fanfare, perStream(func(ctx context.Context) (*Server, error) { return r.Fanfare(ctx) })}}
 		if r.Config.Reference != "" {
-			sides = append(sides, Side[float64]{bare, perStream(func(ctx context.Context) (*Server, error) {
+			variants = append(variants, Variant[float64]{bareReference, perStream(func(ctx context.Context) (*Server, error) {
 				return r.ReferenceServer(ctx, "--mode", "bare")
 			})})
 		}
-		m, err := Rounds(ctx, r, sides...)
+		m, err := Rounds(ctx, r, variants...)
 		if err != nil {
 			return err
 		}
-		figure := func(kilobytes float64) float64 { return kilobytes }
-		return r.ReportFigure(Figure{What: what, Unit: "KiB", Values: m.Of(Fanfare, figure), ComparedWith: bare, References: m.Of(bare, figure), Target: target})
+		metric := func(kilobytes float64) float64 { return kilobytes }
+		return r.ReportMetric(Metric{Name: metricName, Unit: "KiB", Values: m.Of(Fanfare, metric), ComparedWith: bareReference, References: m.Of(bareReference, metric), Target: target})
 	}
 }
 
-// idleBytes returns by how much a server's memory grew for one subscription.
+// idleBytes returns the server's memory growth per subscription.
 func idleBytes(ctx context.Context, r *Run, server *Server) (float64, error) {
-	// The first call of a process sets up what all others share.
-	first, err := gather(ctx, server, 1, 1, 0, liveRequests(r.Channel(), 1))
-	if err := firstOf(err, first.close()); err != nil {
+	// Warm up, to exclude one-time allocations.
+	first, err := subscribeAll(ctx, server, 1, 1, 0, liveRequests(r.Channel(), 1))
+	if err := cmp.Or(err, first.close()); err != nil {
 		return 0, err
 	}
 	before, err := settledMemory(ctx, server)
 	if err != nil {
 		return 0, err
 	}
-	crowd, err := gather(ctx, server, r.Sizes.Connections, r.Sizes.Subscribers, 0, liveRequests(r.Channel(), r.Sizes.Streams))
+	group, err := subscribeAll(ctx, server, r.Sizes.Connections, r.Sizes.Subscribers, 0, liveRequests(r.Channel(), r.Sizes.Streams))
 	if err != nil {
-		return 0, firstOf(err, crowd.close())
+		return 0, cmp.Or(err, group.close())
 	}
 	after, err := settledMemory(ctx, server)
-	return float64(after-before) / float64(r.Sizes.Subscribers), firstOf(err, crowd.close())
+	return float64(after-before) / float64(r.Sizes.Subscribers), cmp.Or(err, group.close())
 }
 
-// liveRequests returns what subscribes to some streams of a channel in turn,
-// from now on.
+// liveRequests returns a generator of live subscriptions, assigned round-robin to
+// streams.
 func liveRequests(channel string, streams int) func(int) *fanfarev1.SubscribeRequest {
 	return func(i int) *fanfarev1.SubscribeRequest {
 		return &fanfarev1.SubscribeRequest{Channel: channel, Scope: strconv.Itoa(i % streams), Start: &fanfarev1.SubscribeRequest_Live{Live: true}}
@@ -92,19 +93,17 @@ func liveRequests(channel string, streams int) func(int) *fanfarev1.SubscribeReq
 }
 
 const (
-	// settleStep is the time between two looks at a process's memory, and
-	// settleTimeout bounds how long it may go on changing.
-	settleStep    = 250 * time.Millisecond
-	settleTimeout = 5 * time.Second
-	// settledShare is the change between two looks below which it counts as none.
-	settledShare = 0.002
+	settleInterval = 250 * time.Millisecond
+	settleTimeout  = 5 * time.Second
+	// settleTolerance is the relative change between samples that counts as stable.
+	settleTolerance = 0.002
 )
 
-// settledMemory returns how much memory the server has once that does not change
-// any more, or at the end of a timeout.
+// settledMemory returns the server's resident memory once it is stable, or after
+// settleTimeout.
 func settledMemory(ctx context.Context, server *Server) (int64, error) {
-	looks := time.NewTicker(settleStep)
-	defer looks.Stop()
+	ticker := time.NewTicker(settleInterval)
+	defer ticker.Stop()
 	deadline := time.Now().Add(settleTimeout)
 	var last int64
 	for {
@@ -113,12 +112,12 @@ func settledMemory(ctx context.Context, server *Server) (int64, error) {
 			return 0, err
 		}
 		change := usage.Resident - last
-		if max(change, -change) <= int64(settledShare*float64(last)) || time.Now().After(deadline) {
+		if max(change, -change) <= int64(settleTolerance*float64(last)) || time.Now().After(deadline) {
 			return usage.Resident, nil
 		}
 		last = usage.Resident
 		select {
-		case <-looks.C:
+		case <-ticker.C:
 		case <-ctx.Done():
 			return 0, context.Cause(ctx)
 		}

@@ -20,7 +20,7 @@ import (
 func publishScenario() Scenario {
 	return Scenario{
 		Name:  "publish",
-		Short: "durable publishes: how many a second, how long one takes",
+		Short: "throughput and latency of durable publishes",
 		Cases: []Case{
 			{
 				Name: "64-callers", Short: "64 callers, 1,000 streams",
@@ -38,7 +38,7 @@ func publishScenario() Scenario {
 				Run:   publishRate(AtLeast(25), Target{}),
 			},
 			{
-				Name: "new-streams", Short: "512 callers, each frame to a stream of its own",
+				Name: "new-streams", Short: "512 callers, a new stream for every frame",
 				Sizes: Sizes{Callers: 512, Connections: 8, Bytes: 200},
 				Run:   publishRate(AtLeast(10), Target{}),
 			},
@@ -51,38 +51,38 @@ func publishScenario() Scenario {
 	}
 }
 
-// What publishes are compared with.
+// Names of the "benchref publish" modes in reports.
 const (
-	rowNotify = "row and NOTIFY in a transaction each (a)"
-	rows      = "the same rows in large transactions (b)"
+	notifyReference = "row and NOTIFY per transaction"
+	batchReference  = "batched INSERT without NOTIFY"
 )
 
-// published is what one round of publishing gives.
-type published struct {
+// publishResult is the result of one round. It also decodes benchref's output.
+type publishResult struct {
 	PerSecond float64 `json:"per_second"`
 	P50       float64 `json:"p50_us"`
 	P99       float64 `json:"p99_us"`
-	// cpu is the server's time for one publish in µs; NaN if it is not known.
+	// cpu is the server's CPU time per publish in µs, or NaN if unknown.
 	cpu float64
 }
 
-func publishRate(notified, plain Target) func(context.Context, *Run) error {
+func publishRate(notifyTarget, batchTarget Target) func(context.Context, *Run) error {
 	return func(ctx context.Context, r *Run) error {
-		m, err := publishRounds(ctx, r, plain.set)
+		m, err := publishRounds(ctx, r, batchTarget.set)
 		if err != nil {
 			return err
 		}
-		perSecond := func(p published) float64 { return p.PerSecond }
-		figures := []Figure{{What: "durable publishes", Unit: "/s", ComparedWith: rowNotify, References: m.Of(rowNotify, perSecond), Target: notified}}
-		if plain.set {
-			figures = append(figures, Figure{What: "durable publishes", Unit: "/s", ComparedWith: rows, References: m.Of(rows, perSecond), Target: plain})
-			if m.Of(rows, perSecond) == nil {
-				figures = figures[:1] // it would be the same line again
+		perSecond := func(p publishResult) float64 { return p.PerSecond }
+		metrics := []Metric{{Name: "durable publishes", Unit: "/s", ComparedWith: notifyReference, References: m.Of(notifyReference, perSecond), Target: notifyTarget}}
+		if batchTarget.set {
+			metrics = append(metrics, Metric{Name: "durable publishes", Unit: "/s", ComparedWith: batchReference, References: m.Of(batchReference, perSecond), Target: batchTarget})
+			if m.Of(batchReference, perSecond) == nil {
+				metrics = metrics[:1] // without references, one line is enough
 			}
 		}
-		for _, f := range figures {
+		for _, f := range metrics {
 			f.Values = m.Of(Fanfare, perSecond)
-			if err := r.ReportFigure(f); err != nil {
+			if err := r.ReportMetric(f); err != nil {
 				return err
 			}
 		}
@@ -95,55 +95,55 @@ func publishLatency(ctx context.Context, r *Run) error {
 	if err != nil {
 		return err
 	}
-	p50 := func(p published) float64 { return p.P50 }
-	p99 := func(p published) float64 { return p.P99 }
-	for _, f := range []Figure{
-		{What: "a publish takes, p50", Values: m.Of(Fanfare, p50), References: m.Of(rowNotify, p50), Target: AtMost(1.15)},
-		{What: "a publish takes, p99", Values: m.Of(Fanfare, p99), References: m.Of(rowNotify, p99)},
+	p50 := func(p publishResult) float64 { return p.P50 }
+	p99 := func(p publishResult) float64 { return p.P99 }
+	for _, f := range []Metric{
+		{Name: "publish latency, p50", Values: m.Of(Fanfare, p50), References: m.Of(notifyReference, p50), Target: AtMost(1.15)},
+		{Name: "publish latency, p99", Values: m.Of(Fanfare, p99), References: m.Of(notifyReference, p99)},
 	} {
-		f.Unit, f.ComparedWith = "µs", rowNotify
-		if err := r.ReportFigure(f); err != nil {
+		f.Unit, f.ComparedWith = "µs", notifyReference
+		if err := r.ReportMetric(f); err != nil {
 			return err
 		}
 	}
 	return reportPublishCPU(r, m)
 }
 
-func reportPublishCPU(r *Run, m *Measured[published]) error {
-	cpu := m.Of(Fanfare, func(p published) float64 { return p.cpu })
+func reportPublishCPU(r *Run, m *Results[publishResult]) error {
+	cpu := m.Of(Fanfare, func(p publishResult) float64 { return p.cpu })
 	if math.IsNaN(cpu[0]) {
-		return nil // nobody knows the process
+		return nil // the server's PID is unknown
 	}
-	return r.ReportFigure(Figure{What: "server CPU for a publish", Unit: "µs", Values: cpu})
+	return r.ReportMetric(Metric{Name: "server CPU per publish", Unit: "µs", Values: cpu})
 }
 
-// publishRounds measures the server and what it is compared with.
-func publishRounds(ctx context.Context, r *Run, withRows bool) (*Measured[published], error) {
+// publishRounds measures the server and its references.
+func publishRounds(ctx context.Context, r *Run, withBatch bool) (*Results[publishResult], error) {
 	server, err := r.Fanfare(ctx)
 	if err != nil {
 		return nil, err
 	}
-	p, err := newPublishers(ctx, r, server)
+	p, err := newPublisherPool(ctx, r, server)
 	if err != nil {
 		return nil, err
 	}
-	defer p.hangUp()
-	// The first publishes connect, plan statements and create streams.
+	defer p.close()
+	// Warm up: open connections, prepare statements and create streams.
 	if _, err := p.run(ctx, r.Time/4); err != nil {
 		return nil, err
 	}
-	sides := []Side[published]{{Name: Fanfare, Measure: func(ctx context.Context) (published, error) { return p.run(ctx, r.Time) }}}
-	if r.comparesStore() {
-		sides = append(sides, r.rowsSide(rowNotify, "row-notify"))
-		if withRows {
-			sides = append(sides, r.rowsSide(rows, "rows"))
+	variants := []Variant[publishResult]{{Name: Fanfare, Measure: func(ctx context.Context) (publishResult, error) { return p.run(ctx, r.Time) }}}
+	if r.hasSQLReference() {
+		variants = append(variants, r.insertVariant(notifyReference, "row-notify"))
+		if withBatch {
+			variants = append(variants, r.insertVariant(batchReference, "rows"))
 		}
 	}
-	return Rounds(ctx, r, sides...)
+	return Rounds(ctx, r, variants...)
 }
 
-// rowsSide is a reference that inserts rows by itself.
-func (r *Run) rowsSide(name, mode string) Side[published] {
+// insertVariant measures a mode of "benchref publish".
+func (r *Run) insertVariant(name, mode string) Variant[publishResult] {
 	args := []string{
 		"publish", "--mode", mode, "--database", r.Database, "--callers", strconv.Itoa(r.Sizes.Callers),
 		"--bytes", strconv.Itoa(r.Sizes.Bytes), "--time", r.Time.String(),
@@ -153,28 +153,28 @@ func (r *Run) rowsSide(name, mode string) Side[published] {
 	} else {
 		args = append(args, "--streams", strconv.Itoa(r.Sizes.Streams))
 	}
-	return Side[published]{name, func(ctx context.Context) (published, error) {
-		var p published
-		err := r.AskReference(ctx, &p, args...)
+	return Variant[publishResult]{name, func(ctx context.Context) (publishResult, error) {
+		var p publishResult
+		err := r.RunReference(ctx, &p, args...)
 		return p, err
 	}}
 }
 
-// publishers are callers that publish one frame after the other.
-type publishers struct {
+// publisherPool is a set of callers that each keep one publish in flight.
+type publisherPool struct {
 	server  *Server
 	conns   []*load.Conn
 	callers int
 	channel string
 	payload []byte
-	// streams check the answers; none if each frame has a stream of its own.
-	streams []numbering
-	// next numbers the streams of frames that have their own.
+	// streams is empty if every frame goes to a new stream.
+	streams []sequenceChecker
+	// next numbers those new streams.
 	next atomic.Int64
 }
 
-func newPublishers(ctx context.Context, r *Run, server *Server) (*publishers, error) {
-	p := &publishers{server: server, callers: r.Sizes.Callers, payload: make([]byte, r.Sizes.Bytes), streams: make([]numbering, r.Sizes.Streams)}
+func newPublisherPool(ctx context.Context, r *Run, server *Server) (*publisherPool, error) {
+	p := &publisherPool{server: server, callers: r.Sizes.Callers, payload: make([]byte, r.Sizes.Bytes), streams: make([]sequenceChecker, r.Sizes.Streams)}
 	var err error
 	if p.channel, err = server.NewChannel(ctx, r, 0); err != nil {
 		return nil, err
@@ -182,7 +182,7 @@ func newPublishers(ctx context.Context, r *Run, server *Server) (*publishers, er
 	for range r.Sizes.Connections {
 		conn, err := server.dial(ctx, load.Options{})
 		if err != nil {
-			p.hangUp()
+			p.close()
 			return nil, err
 		}
 		p.conns = append(p.conns, conn)
@@ -190,45 +190,44 @@ func newPublishers(ctx context.Context, r *Run, server *Server) (*publishers, er
 	return p, nil
 }
 
-func (p *publishers) hangUp() {
+func (p *publisherPool) close() {
 	for _, conn := range p.conns {
 		conn.Close()
 	}
 }
 
-// request encodes a publish to the i-th stream.
-func (p *publishers) request(i int) ([]byte, error) {
+// request encodes a publish to stream i.
+func (p *publisherPool) request(i int) ([]byte, error) {
 	return proto.Marshal(&fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: p.channel, Scope: strconv.Itoa(i), Payload: p.payload}})
 }
 
-// run publishes for some time. Every caller's last answer is awaited, also after
-// an interruption: a publish that commits after the streams were closed would open
-// one again.
-func (p *publishers) run(ctx context.Context, length time.Duration) (published, error) {
+// run publishes for the given duration. It waits for outstanding responses even after
+// cancellation, because a publish that commits after cleanup would reopen its stream.
+func (p *publisherPool) run(ctx context.Context, duration time.Duration) (publishResult, error) {
 	before, err := p.usage()
 	if err != nil {
-		return published{}, err
+		return publishResult{}, err
 	}
-	began := time.Now()
-	took := make([][]time.Duration, p.callers)
-	calling, callCtx := errgroup.WithContext(ctx)
+	startedAt := time.Now()
+	latencies := make([][]time.Duration, p.callers)
+	calls, callCtx := errgroup.WithContext(ctx)
 	for caller := range p.callers {
-		calling.Go(func() (err error) {
-			took[caller], err = p.call(callCtx, caller, began.Add(length))
+		calls.Go(func() (err error) {
+			latencies[caller], err = p.call(callCtx, caller, startedAt.Add(duration))
 			return err
 		})
 	}
-	if err := calling.Wait(); err != nil {
-		return published{}, fmt.Errorf("publish: %w", err)
+	if err := calls.Wait(); err != nil {
+		return publishResult{}, fmt.Errorf("publish: %w", err)
 	}
-	elapsed := time.Since(began)
+	elapsed := time.Since(startedAt)
 	after, err := p.usage()
 	if err != nil {
-		return published{}, err
+		return publishResult{}, err
 	}
-	all := slices.Concat(took...)
+	all := slices.Concat(latencies...)
 	slices.Sort(all)
-	result := published{
+	result := publishResult{
 		PerSecond: float64(len(all)) / elapsed.Seconds(),
 		P50:       micros(Quantile(all, 0.5)), P99: micros(Quantile(all, 0.99)),
 		cpu: math.NaN(),
@@ -241,24 +240,23 @@ func (p *publishers) run(ctx context.Context, length time.Duration) (published, 
 
 func micros(d time.Duration) float64 { return float64(d) / float64(time.Microsecond) }
 
-// usage is what the server uses; nothing if its process is not known.
-func (p *publishers) usage() (Usage, error) {
+// usage returns the server's usage, or zero if its PID is unknown.
+func (p *publisherPool) usage() (Usage, error) {
 	if p.server.PID == 0 {
 		return Usage{}, nil
 	}
 	return p.server.Usage()
 }
 
-// answerPatience bounds how long an answer is awaited after an interruption.
-const answerPatience = 5 * time.Second
+// responseGrace is how long a call may continue after cancellation.
+const responseGrace = 5 * time.Second
 
-// call is one caller: it publishes to each stream in turn until the end, and at
-// least once.
-func (p *publishers) call(ctx context.Context, caller int, end time.Time) (took []time.Duration, err error) {
+// call runs one caller. It publishes round-robin to the streams, at least once, until
+// end.
+func (p *publisherPool) call(ctx context.Context, caller int, end time.Time) (latencies []time.Duration, err error) {
 	conn := p.conns[caller%len(p.conns)]
-	answering, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	callCtx, cancel := withDelayedCancel(ctx, responseGrace)
 	defer cancel()
-	defer context.AfterFunc(ctx, func() { time.AfterFunc(answerPatience, cancel) })()
 	for i := caller; ; i += p.callers {
 		var stream int
 		if len(p.streams) > 0 {
@@ -270,32 +268,32 @@ func (p *publishers) call(ctx context.Context, caller int, end time.Time) (took 
 		if err != nil {
 			return nil, err
 		}
-		began := time.Now()
-		response, err := conn.Call(answering, fanfarev1.FanfareService_Publish_FullMethodName, request)
-		answered := time.Now()
+		startedAt := time.Now()
+		response, err := conn.Call(callCtx, fanfarev1.FanfareService_Publish_FullMethodName, request)
+		finishedAt := time.Now()
 		if err != nil {
 			return nil, err
 		}
-		took = append(took, answered.Sub(began))
-		if err := p.take(stream, response); err != nil {
+		latencies = append(latencies, finishedAt.Sub(startedAt))
+		if err := p.record(stream, response); err != nil {
 			return nil, err
 		}
-		if answered.After(end) || ctx.Err() != nil {
-			return took, nil
+		if finishedAt.After(end) || ctx.Err() != nil {
+			return latencies, nil
 		}
 	}
 }
 
-// take notes an answer.
-func (p *publishers) take(stream int, response []byte) error {
-	var answer fanfarev1.PublishResponse
-	if err := proto.Unmarshal(response, &answer); err != nil {
+// record passes an acknowledged sequence to its stream's checker.
+func (p *publisherPool) record(stream int, response []byte) error {
+	var result fanfarev1.PublishResponse
+	if err := proto.Unmarshal(response, &result); err != nil {
 		return err
 	}
-	sequence := answer.GetPosition().GetSequence()
+	sequence := result.GetPosition().GetSequence()
 	if len(p.streams) == 0 {
 		if sequence != 1 {
-			return fmt.Errorf("the first frame of a stream was given number %d", sequence)
+			return fmt.Errorf("first frame of a new stream has sequence %d, want 1", sequence)
 		}
 		return nil
 	}
@@ -303,9 +301,8 @@ func (p *publishers) take(stream int, response []byte) error {
 	return nil
 }
 
-// check says whether the streams' frames were numbered from 1 without holes. All
-// publishes must have been answered.
-func (p *publishers) check() error {
+// check verifies the sequences of every stream. No call may be in progress.
+func (p *publisherPool) check() error {
 	for i := range p.streams {
 		if err := p.streams[i].check(); err != nil {
 			return fmt.Errorf("stream %d: %w", i, err)
@@ -314,14 +311,14 @@ func (p *publishers) check() error {
 	return nil
 }
 
-// numbering checks the sequences that the answers of one stream gave, in any
-// order. Its methods may be called by several goroutines.
-type numbering struct {
-	mu                  sync.Mutex // guards what follows
+// sequenceChecker verifies a stream's acknowledged sequences, which may arrive in any
+// order. It is safe for concurrent use.
+type sequenceChecker struct {
+	mu                  sync.Mutex
 	count, highest, sum uint64
 }
 
-func (n *numbering) add(sequence uint64) {
+func (n *sequenceChecker) add(sequence uint64) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.count++
@@ -329,12 +326,12 @@ func (n *numbering) add(sequence uint64) {
 	n.highest = max(n.highest, sequence)
 }
 
-// check tells whether all sequences from 1 to the highest were given, each once.
-func (n *numbering) check() error {
+// check uses the count, maximum and sum to detect skipped or repeated sequences.
+func (n *sequenceChecker) check() error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.highest != n.count || n.sum != n.count*(n.count+1)/2 {
-		return fmt.Errorf("%d publishes were answered with numbers up to %d, not with each once", n.count, n.highest)
+		return fmt.Errorf("sequences are not contiguous: %d publishes, highest sequence %d", n.count, n.highest)
 	}
 	return nil
 }

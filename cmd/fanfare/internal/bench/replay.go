@@ -1,9 +1,11 @@
 package bench
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strconv"
+	"time"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
@@ -11,7 +13,7 @@ import (
 func replayScenario() Scenario {
 	return Scenario{
 		Name:  "replay",
-		Short: "a stream's backlog, read by one subscriber",
+		Short: "time to replay a stream's backlog",
 		Cases: []Case{{
 			Name: "10000-frames", Short: "10,000 frames to one subscriber",
 			Sizes: Sizes{Frames: 10_000, Bytes: 200, Subscribers: 1, Connections: 1},
@@ -20,24 +22,23 @@ func replayScenario() Scenario {
 	}
 }
 
-// bareSelect is what a replay is compared with.
-const bareSelect = "the bare SELECT through pgx"
+// selectReference names "benchref replay" in reports.
+const selectReference = "bare SELECT through pgx"
 
-// replayed is what one replay gives.
-type replayed struct {
+// replayResult is the result of one replay. It also decodes benchref's output.
+type replayResult struct {
 	Seconds float64 `json:"seconds"`
 }
 
-// replayTries is how often each side reads in a round; the best counts: a replay
-// is so short that it meets a busy moment as a whole.
+// replayTries is the number of replays per round. The fastest counts, because a brief
+// load spike can cover an entire replay.
 const replayTries = 3
 
 func replay(ctx context.Context, r *Run) error {
-	// Every replay is of a stream that nobody has subscribed to: the server has
-	// nothing of it in memory. The one before the first round counts for nothing,
-	// since a process's first replay connects to the store.
+	// Each replay uses a different stream, so nothing is cached in the hub. One extra
+	// stream warms up the store's connections.
 	scopes := r.Rounds*replayTries + 1
-	server, channel, err := r.filled(ctx, scopes)
+	server, channel, err := r.prefilledServer(ctx, scopes)
 	if err != nil {
 		return err
 	}
@@ -48,7 +49,7 @@ func replay(ctx context.Context, r *Run) error {
 		return err
 	}
 	next, reference := 0, 0
-	sides := []Side[replayed]{{Fanfare, func(ctx context.Context) (best replayed, err error) {
+	variants := []Variant[replayResult]{{Fanfare, func(ctx context.Context) (best replayResult, err error) {
 		for try := range replayTries {
 			once, err := replayOnce(ctx, r, server, channel, next)
 			if err != nil {
@@ -60,51 +61,49 @@ func replay(ctx context.Context, r *Run) error {
 		}
 		return best, nil
 	}}}
-	if r.comparesStore() {
-		sides = append(sides, Side[replayed]{bareSelect, func(ctx context.Context) (best replayed, err error) {
+	if r.hasSQLReference() {
+		variants = append(variants, Variant[replayResult]{selectReference, func(ctx context.Context) (best replayResult, err error) {
 			scope := strconv.Itoa(reference * replayTries)
 			reference++
-			err = r.AskReference(ctx, &best, "replay", "--database", r.Database, "--schema", Schema, "--channel", channel,
+			err = r.RunReference(ctx, &best, "replay", "--database", r.Database, "--schema", Schema, "--channel", channel,
 				"--scope", scope, "--frames", strconv.Itoa(r.Sizes.Frames), "--repeat", strconv.Itoa(replayTries))
 			return best, err
 		}})
 	}
-	m, err := Rounds(ctx, r, sides...)
+	m, err := Rounds(ctx, r, variants...)
 	if err != nil {
 		return err
 	}
-	milliseconds := func(a replayed) float64 { return a.Seconds * 1000 }
-	return r.ReportFigure(Figure{
-		What: "replay of " + strconv.Itoa(r.Sizes.Frames) + " frames", Unit: "ms", Values: m.Of(Fanfare, milliseconds),
-		ComparedWith: bareSelect, References: m.Of(bareSelect, milliseconds), Target: AtMost(2),
+	milliseconds := func(a replayResult) float64 { return a.Seconds * 1000 }
+	return r.ReportMetric(Metric{
+		Name: "replay of " + strconv.Itoa(r.Sizes.Frames) + " frames", Unit: "ms", Values: m.Of(Fanfare, milliseconds),
+		ComparedWith: selectReference, References: m.Of(selectReference, milliseconds), Target: AtMost(2),
 	})
 }
 
-// replayOnce has all subscribers replay one stream and returns how long it took
-// from the first request until the last one had everything.
-func replayOnce(ctx context.Context, r *Run, server *Server, channel string, scope int) (replayed, error) {
-	crowd, err := gather(ctx, server, r.Sizes.Connections, r.Sizes.Subscribers, uint64(r.Sizes.Frames), oldestRequests(channel, strconv.Itoa(scope)))
-	if err := firstOf(err, crowd.close()); err != nil {
-		return replayed{}, err
+// replayOnce measures the time until all subscribers have replayed a stream.
+func replayOnce(ctx context.Context, r *Run, server *Server, channel string, scope int) (replayResult, error) {
+	group, err := subscribeAll(ctx, server, r.Sizes.Connections, r.Sizes.Subscribers, uint64(r.Sizes.Frames), oldestRequests(channel, strconv.Itoa(scope)))
+	if err := cmp.Or(err, group.close()); err != nil {
+		return replayResult{}, err
 	}
-	return replayed{crowd.last.Sub(crowd.began).Seconds()}, nil
+	return replayResult{group.finishedAt.Sub(group.startedAt).Seconds()}, nil
 }
 
-// readAll reads every stream once without a subscription. The first to read new
-// rows of PostgreSQL notes on them that they are committed, which is no part of
-// what is measured.
+// readAll reads every stream once without subscribing. PostgreSQL sets hint bits on the
+// first read of new rows, which should not be measured.
 func (s *Server) readAll(ctx context.Context, channel string, scopes int) error {
-	client, hangUp, err := s.client()
+	client, closeClient, err := s.client()
 	if err != nil {
 		return err
 	}
-	defer hangUp()
+	defer closeClient()
 	for i := range scopes {
 		request := &fanfarev1.ReadFramesRequest{Channel: channel, Scope: strconv.Itoa(i)}
 		for {
 			page, err := client.ReadFrames(ctx, request)
 			if err != nil {
-				return fmt.Errorf("read what is to be replayed: %w", err)
+				return fmt.Errorf("warm up backlog: %w", err)
 			}
 			if len(page.GetFrames()) == 0 {
 				break
@@ -115,10 +114,169 @@ func (s *Server) readAll(ctx context.Context, channel string, scopes int) error 
 	return nil
 }
 
-// oldestRequests returns what subscribes to some streams of a channel in turn,
-// each with its backlog.
+// oldestRequests returns a generator of subscriptions from the oldest frame, assigned
+// round-robin to scopes.
 func oldestRequests(channel string, scopes ...string) func(int) *fanfarev1.SubscribeRequest {
 	return func(i int) *fanfarev1.SubscribeRequest {
 		return &fanfarev1.SubscribeRequest{Channel: channel, Scope: scopes[i%len(scopes)], Start: &fanfarev1.SubscribeRequest_Oldest{Oldest: true}}
 	}
+}
+
+func stormScenario() Scenario {
+	return Scenario{
+		Name:  "storm",
+		Short: "recovery time when all subscribers reconnect after a restart",
+		Cases: []Case{
+			{
+				Name: "many-streams", Short: "10,000 subscribers on separate streams, 5 frames each to replay",
+				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Streams: 10_000, Frames: 5, Bytes: 200},
+				Run:   storm("bare grpc-go, no replay", false, 40), Restarts: true,
+			},
+			{
+				Name: "one-stream", Short: "10,000 subscribers of one stream with 1,000 frames to replay",
+				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Streams: 1, Frames: 1000, Bytes: 200},
+				Run:   storm("bare grpc-go, same replay", true, 3), Restarts: true,
+			},
+		},
+	}
+}
+
+// maxStormRatio is the target for recovery time relative to the reference.
+const maxStormRatio = 1.5
+
+// stormResult is the result of one round.
+type stormResult struct {
+	seconds, cpu float64
+	// queries is the number of backlog reads, or nil if unavailable.
+	queries *int64
+}
+
+// storm measures the time until all subscribers have caught up. If replays is true, the
+// reference server replays the same frames.
+func storm(reference string, replays bool, maxQueries float64) func(context.Context, *Run) error {
+	return func(ctx context.Context, r *Run) error {
+		server, channel, err := r.prefilledServer(ctx, r.Sizes.Streams)
+		if err != nil {
+			return err
+		}
+		variants := []Variant[stormResult]{{Fanfare, func(ctx context.Context) (stormResult, error) {
+			if err := server.Restart(ctx); err != nil {
+				return stormResult{}, err
+			}
+			return stormOnce(ctx, r, server, channel, r.Sizes.Frames, true)
+		}}}
+		if r.Config.Reference != "" {
+			variants = append(variants, Variant[stormResult]{reference, func(ctx context.Context) (stormResult, error) {
+				return referenceStorm(ctx, r, replays)
+			}})
+		}
+		m, err := Rounds(ctx, r, variants...)
+		if err != nil {
+			return err
+		}
+		return reportStorm(r, m, reference, maxQueries)
+	}
+}
+
+func reportStorm(r *Run, m *Results[stormResult], reference string, maxQueries float64) error {
+	milliseconds := func(s stormResult) float64 { return s.seconds * 1000 }
+	metrics := []Metric{{
+		Name: "time until all subscribers have caught up", Unit: "ms", Values: m.Of(Fanfare, milliseconds),
+		ComparedWith: reference, References: m.Of(reference, milliseconds), Target: AtMost(maxStormRatio),
+	}}
+	if !r.External() || r.PID != 0 {
+		cpu := func(s stormResult) float64 { return s.cpu * 1000 }
+		metrics = append(metrics, Metric{
+			Name: "server CPU", Unit: "ms", Values: m.Of(Fanfare, cpu), ComparedWith: reference, References: m.Of(reference, cpu),
+		})
+	}
+	counted := true
+	queries := m.Of(Fanfare, func(s stormResult) float64 {
+		if s.queries == nil {
+			counted = false
+			return 0
+		}
+		return float64(*s.queries)
+	})
+	switch {
+	case counted:
+		metrics = append(metrics, Metric{Name: "backlog queries", Values: queries, Target: AtMost(maxQueries)})
+	case r.Database != "":
+		r.Notef("%s %s: counting backlog queries requires --reference and the pg_stat_statements extension", r.Scenario, r.Case)
+	}
+	for _, f := range metrics {
+		if err := r.ReportMetric(f); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// referenceStorm measures one round against a new reference server.
+func referenceStorm(ctx context.Context, r *Run, replays bool) (stormResult, error) {
+	frames := 0
+	if replays {
+		frames = r.Sizes.Frames
+	}
+	server, err := r.ReferenceServer(ctx, "--mode", "bare", "--backlog", strconv.Itoa(frames))
+	if err != nil {
+		return stormResult{}, err
+	}
+	channel := r.Channel()
+	if err := server.Fill(ctx, channel, r.Sizes.Streams, frames, r.Sizes.Bytes); err != nil {
+		return stormResult{}, err
+	}
+	s, err := stormOnce(ctx, r, server, channel, frames, false)
+	return s, cmp.Or(err, server.Stop())
+}
+
+// stormOnce connects all subscribers at once.
+func stormOnce(ctx context.Context, r *Run, server *Server, channel string, frames int, count bool) (s stormResult, err error) {
+	var before, after Usage
+	if server.PID != 0 {
+		if before, err = server.Usage(); err != nil {
+			return s, err
+		}
+	}
+	var queriesBefore, queriesAfter *int64
+	if count {
+		if queriesBefore, err = r.countQueries(ctx); err != nil {
+			return s, err
+		}
+	}
+	scopes := make([]string, r.Sizes.Streams)
+	for i := range scopes {
+		scopes[i] = strconv.Itoa(i)
+	}
+	startedAt := time.Now()
+	group, err := subscribeAll(ctx, server, r.Sizes.Connections, r.Sizes.Subscribers, uint64(frames), oldestRequests(channel, scopes...))
+	if err != nil {
+		return s, cmp.Or(err, group.close())
+	}
+	s.seconds = group.finishedAt.Sub(startedAt).Seconds()
+	if server.PID != 0 {
+		if after, err = server.Usage(); err != nil {
+			return s, cmp.Or(err, group.close())
+		}
+		s.cpu = (after.CPU - before.CPU).Seconds()
+	}
+	if queriesBefore != nil {
+		if queriesAfter, err = r.countQueries(ctx); err == nil && queriesAfter != nil {
+			n := *queriesAfter - *queriesBefore
+			s.queries = &n
+		}
+	}
+	return s, cmp.Or(err, group.close())
+}
+
+// countQueries returns the number of backlog reads so far, or nil if unavailable.
+func (r *Run) countQueries(ctx context.Context) (*int64, error) {
+	if r.Database == "" || r.Config.Reference == "" {
+		return nil, nil
+	}
+	var result struct {
+		Queries *int64 `json:"queries"`
+	}
+	err := r.RunReference(ctx, &result, "queries", "--database", r.Database)
+	return result.Queries, err
 }

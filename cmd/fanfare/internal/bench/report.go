@@ -4,25 +4,27 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
+	"time"
 )
 
-// Line is one line of a report: a figure, and how it compares.
+// Line is one result of a report. "fanfare bench --json" prints one per line.
 type Line struct {
 	Scenario string `json:"scenario"`
 	Case     string `json:"case"`
-	What     string `json:"what"`
+	What     string `json:"metric"`
 	Unit     string `json:"unit"`
 	// Value is the median of the rounds, Values its spread.
 	Value  float64 `json:"value"`
 	Values Spread  `json:"values"`
-	// ComparedWith is the reference's name; empty if there was none. Then the three
-	// that follow are nil, and a target is one of the value.
+	// ComparedWith names the reference. If it is empty, the next three fields are nil
+	// and Target applies to Value instead of Ratio.
 	ComparedWith string   `json:"compared_with,omitempty"`
 	Reference    *float64 `json:"reference"`
 	References   *Spread  `json:"references"`
 	Ratio        *Spread  `json:"ratio"`
-	// Target is nil if there is none for these sizes. It is the least that is
-	// wanted if AtLeast is true, otherwise the most.
+	// Target is a lower bound if AtLeast is true, and otherwise an upper bound. It is
+	// nil if no target applies.
 	Target  *float64 `json:"target"`
 	AtLeast bool     `json:"at_least"`
 	// Met is nil without a target.
@@ -31,64 +33,60 @@ type Line struct {
 	Parameters map[string]any `json:"parameters"`
 }
 
-// Target is what a figure should be. The zero value is none.
+// Target is a performance goal. The zero value means no goal.
 type Target struct {
 	bound   float64
 	atLeast bool
 	set     bool
 }
 
-// AtLeast and AtMost are targets of a ratio, or of a value that is compared with
-// nothing.
+// AtLeast returns a lower bound.
 func AtLeast(bound float64) Target { return Target{bound, true, true} }
-func AtMost(bound float64) Target  { return Target{bound, false, true} }
 
-// Figure is what a line reports.
-type Figure struct {
-	// What and Unit are for people, as "publishes" and "1/s".
-	What, Unit string
+// AtMost returns an upper bound.
+func AtMost(bound float64) Target { return Target{bound, false, true} }
+
+// Metric holds the raw measurements behind a Line.
+type Metric struct {
+	// Name and Unit are display strings, such as "deliveries" and "/s".
+	Name, Unit string
 	// Values are the measurements, one for each round.
 	Values []float64
-	// ComparedWith and References are the other side; no references, no
-	// comparison.
+	// ComparedWith names the reference. References is nil if it was not measured.
 	ComparedWith string
 	References   []float64
-	// Target holds for the ratio if the line has a comparison or is meant to have
-	// one, which ComparedWith tells, otherwise for the value.
+	// Target applies to the ratio if ComparedWith is set, and otherwise to the value.
 	Target Target
-	// Parameters are told beside the sizes.
-	Parameters map[string]any
 }
 
-// errNothingMeasured says that a figure has no value, or one that is no number.
-var errNothingMeasured = errors.New("nothing was measured")
+var errInvalidMeasurement = errors.New("missing or non-finite measurement")
 
-// ReportFigure reports a line.
-func (r *Run) ReportFigure(f Figure) error {
-	if len(f.Values) == 0 || !finite(f.Values) {
-		return fmt.Errorf("%s: %w: %v", f.What, errNothingMeasured, f.Values)
+// ReportMetric summarizes a metric and passes it to Config.Report.
+func (r *Run) ReportMetric(m Metric) error {
+	if len(m.Values) == 0 || !finite(m.Values) {
+		return fmt.Errorf("%s: %w: %v", m.Name, errInvalidMeasurement, m.Values)
 	}
-	values := spreadOf(f.Values)
+	values := spreadOf(m.Values)
 	line := Line{
-		Scenario: r.Scenario, Case: r.Case, What: f.What, Unit: f.Unit,
+		Scenario: r.Scenario, Case: r.Case, What: m.Name, Unit: m.Unit,
 		Value: values.Median, Values: values,
-		Rounds: len(f.Values), Parameters: r.parameters(f.Parameters),
+		Rounds: len(m.Values), Parameters: r.parameters(),
 	}
-	judged := values.Median
-	if f.References != nil {
-		divided := ratios(f.Values, f.References)
-		if !finite(f.References) || !finite(divided) {
-			return fmt.Errorf("%s of %s: %w: %v", f.What, f.ComparedWith, errNothingMeasured, f.References)
+	actual := values.Median
+	if m.References != nil {
+		divided := ratios(m.Values, m.References)
+		if !finite(m.References) || !finite(divided) {
+			return fmt.Errorf("%s of %s: %w: %v", m.Name, m.ComparedWith, errInvalidMeasurement, m.References)
 		}
-		references, ratio := spreadOf(f.References), spreadOf(divided)
-		line.ComparedWith, line.Reference, line.References, line.Ratio = f.ComparedWith, &references.Median, &references, &ratio
-		judged = ratio.Median
+		references, ratio := spreadOf(m.References), spreadOf(divided)
+		line.ComparedWith, line.Reference, line.References, line.Ratio = m.ComparedWith, &references.Median, &references, &ratio
+		actual = ratio.Median
 	}
-	// A target of a ratio says nothing where there is none.
-	comparable := f.ComparedWith == "" || f.References != nil
-	if f.Target.set && comparable && r.Sizes == r.defaults {
-		line.Target, line.AtLeast = &f.Target.bound, f.Target.atLeast
-		met := f.Target.met(judged)
+	// A target for a ratio applies only if the reference was measured.
+	applies := m.ComparedWith == "" || m.References != nil
+	if m.Target.set && applies && r.Sizes == r.defaults {
+		line.Target, line.AtLeast = &m.Target.bound, m.Target.atLeast
+		met := m.Target.met(actual)
 		line.Met = &met
 	}
 	if r.Report != nil {
@@ -113,17 +111,13 @@ func finite(values []float64) bool {
 	return true
 }
 
-// parameters are what a line was measured with: the sizes that are not 0, the
-// store, and what the figure adds.
-func (r *Run) parameters(more map[string]any) map[string]any {
+// parameters returns the store, duration and nonzero sizes of the run.
+func (r *Run) parameters() map[string]any {
 	parameters := map[string]any{"store": r.store(), "seconds": r.Time.Seconds()}
 	for name, size := range r.Sizes.named() {
 		if size != 0 {
 			parameters[name] = size
 		}
-	}
-	for name, value := range more {
-		parameters[name] = value
 	}
 	return parameters
 }
@@ -135,14 +129,55 @@ func (s Sizes) named() map[string]int {
 	}
 }
 
-// store is the kind of store that is measured.
 func (r *Run) store() string {
 	switch {
-	case r.Running():
+	case r.External():
 		return "running server"
 	case r.Database != "":
 		return "postgresql"
 	default:
 		return "sqlite"
 	}
+}
+
+// Spread summarizes repeated measurements.
+type Spread struct {
+	Median float64 `json:"median"`
+	Min    float64 `json:"min"`
+	Max    float64 `json:"max"`
+	// Q1 and Q3 are the first and third quartiles.
+	Q1 float64 `json:"q1"`
+	Q3 float64 `json:"q3"`
+}
+
+// spreadOf summarizes values, which must not be empty.
+func spreadOf(values []float64) Spread {
+	sorted := slices.Sorted(slices.Values(values))
+	return Spread{
+		Median: Quantile(sorted, 0.5),
+		Min:    sorted[0],
+		Max:    sorted[len(sorted)-1],
+		Q1:     Quantile(sorted, 0.25),
+		Q3:     Quantile(sorted, 0.75),
+	}
+}
+
+// Quantile returns the q-quantile of a nonempty sorted slice, using linear
+// interpolation.
+func Quantile[T float64 | time.Duration](sorted []T, q float64) T {
+	at := q * float64(len(sorted)-1)
+	below := int(at)
+	if below == len(sorted)-1 {
+		return sorted[below]
+	}
+	return sorted[below] + T((at-float64(below))*float64(sorted[below+1]-sorted[below]))
+}
+
+// ratios divides each value by the reference from the same round.
+func ratios(values, references []float64) []float64 {
+	divided := make([]float64, len(values))
+	for i, value := range values {
+		divided[i] = value / references[i]
+	}
+	return divided
 }

@@ -2,48 +2,57 @@ package bench
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
+	"net"
 	"net/url"
+	"strconv"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench/load"
 )
 
 func sseScenario() Scenario {
 	return Scenario{
 		Name:  "sse",
-		Short: "event streams to browsers: what an edge uses for a delivery and a connection, beside gRPC",
+		Short: "CPU, memory and latency of Server-Sent Events compared with gRPC",
 		Cases: []Case{
 			{
-				Name: "10000-connections", Short: "10,000 event streams of one stream on an edge, and 10,000 subscriptions on 100 connections, 10 frames a second",
-				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Bytes: 200, Rate: 10, Streams: 1}, Meters: true,
+				Name: "10000-connections", Short: "10,000 SSE clients vs. 10,000 gRPC subscribers on 100 connections, 10 frames per second",
+				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Bytes: 200, Rate: 10, Streams: 1}, NeedsPID: true,
 				Run: eventStreams,
 			},
 			{
-				Name: "own-connections", Short: "5,000 event streams on an edge, and as many subscriptions with a connection each, 10 frames a second",
-				Sizes: Sizes{Subscribers: 5000, Connections: 5000, Bytes: 200, Rate: 10, Streams: 1}, Meters: true,
+				Name: "own-connections", Short: "5,000 SSE clients vs. 5,000 gRPC connections, 10 frames per second",
+				Sizes: Sizes{Subscribers: 5000, Connections: 5000, Bytes: 200, Rate: 10, Streams: 1}, NeedsPID: true,
 				Run: eventStreams,
 			},
 		},
 	}
 }
 
-// subscribing is what event streams are compared with.
-const subscribing = "gRPC Subscribe"
+// grpcReference names the baseline for SSE in reports.
+const grpcReference = "gRPC Subscribe"
 
-// eventStreams measures an edge that serves a stream to browsers, and the server behind it
-// as it serves another one to subscribers.
+// eventStreams compares SSE delivery by "fanfare edge" with gRPC delivery by the server
+// behind it.
 func eventStreams(ctx context.Context, r *Run) error {
-	if r.Running() {
-		r.Notef("%s %s: this starts an edge of its own, and is not measured on a running server", r.Scenario, r.Case)
+	if r.External() {
+		r.Notef("%s %s: skipped on a running server; use --self or --database", r.Scenario, r.Case)
 		return nil
 	}
 	server, err := r.Fanfare(ctx)
 	if err != nil {
 		return err
 	}
-	alone := *r // with a connection each, as event streams have
-	alone.Sizes.Connections = r.Sizes.Subscribers
-	own, err := idleBytes(ctx, &alone, server)
+	unshared := *r // one connection per subscriber, as with SSE
+	unshared.Sizes.Connections = r.Sizes.Subscribers
+	grpcMemory, err := idleBytes(ctx, &unshared, server)
 	if err != nil {
 		return err
 	}
@@ -55,57 +64,215 @@ func eventStreams(ctx context.Context, r *Run) error {
 	if err != nil {
 		return err
 	}
-	payload := bytes.Repeat([]byte{'x'}, r.Sizes.Bytes) // text, as event streams carry
+	payload := bytes.Repeat([]byte{'x'}, r.Sizes.Bytes) // SSE carries text
 	streams.publisher.payload = payload
 	channel, err := server.NewChannel(ctx, r, defaultBacklog)
 	if err != nil {
 		return err
 	}
-	subscriptions, err := fanout{}.stage(ctx, r, server, channel)
+	subscriptions, err := fanoutCase{}.open(ctx, r, server, channel)
 	if err != nil {
 		return err
 	}
 	subscriptions.publisher.payload = payload
-	m, err := Rounds(ctx, r, Side[fanned]{Fanfare, streams.measure}, Side[fanned]{subscribing, subscriptions.measure})
+	m, err := Rounds(ctx, r, Variant[fanoutResult]{Fanfare, streams.measure}, Variant[fanoutResult]{grpcReference, subscriptions.measure})
 	if err != nil {
 		return err
 	}
-	for _, f := range []Figure{
-		{What: "memory of an event stream, its connection included", Unit: "KiB", Values: []float64{memory / 1024}, ComparedWith: subscribing, References: []float64{own / 1024}},
-		sseFigure(m, "CPU of the edge, or the server, for a million deliveries", "s", fanned.perMillion),
-		sseFigure(m, "publish to receive, p50", "ms", func(f fanned) float64 { return f.p50 }),
-		sseFigure(m, "publish to receive, p99", "ms", func(f fanned) float64 { return f.p99 }),
+	for _, f := range []Metric{
+		{Name: "memory per connection", Unit: "KiB", Values: []float64{memory / 1024}, ComparedWith: grpcReference, References: []float64{grpcMemory / 1024}},
+		sseMetric(m, "CPU per million deliveries", "s", fanoutResult.perMillion),
+		sseMetric(m, "publish to receive, p50", "ms", func(f fanoutResult) float64 { return f.p50 }),
+		sseMetric(m, "publish to receive, p99", "ms", func(f fanoutResult) float64 { return f.p99 }),
 	} {
 		if math.IsNaN(f.Values[0]) {
 			continue
 		}
-		if err := r.ReportFigure(f); err != nil {
+		if err := r.ReportMetric(f); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func sseFigure(m *Measured[fanned], what, unit string, of func(fanned) float64) Figure {
-	return Figure{What: what, Unit: unit, Values: m.Of(Fanfare, of), ComparedWith: subscribing, References: m.Of(subscribing, of)}
+func sseMetric(m *Results[fanoutResult], metricName, unit string, value func(fanoutResult) float64) Metric {
+	return Metric{Name: metricName, Unit: unit, Values: m.Of(Fanfare, value), ComparedWith: grpcReference, References: m.Of(grpcReference, value)}
 }
 
-// edge starts a fanfare edge in front of a server. Its address is where it serves HTTP.
+// edge starts "fanfare edge" in front of server. The result's Address is its HTTP
+// address.
 func (r *Run) edge(ctx context.Context, server *Server) (*Server, error) {
-	env, err := r.ownStore(ctx) // without this program's variables; an edge stores nothing
+	env, err := r.serverEnv(ctx) // only to remove inherited settings; an edge has no store
 	if err != nil {
 		return nil, err
 	}
 	edge, err := r.startServer(ctx, func(ctx context.Context) (*process, error) {
-		return start(ctx, r.Executable, env, "edge", "--server", server.Address, "--http", "127.0.0.1:0", "--drain-delay", "0s", "--log-level", "warn")
+		return startProcess(ctx, r.Executable, env, "edge", "--server", server.Address, "--http", "127.0.0.1:0", "--drain-delay", "0s", "--log-level", "warn")
 	})
 	if err != nil {
 		return nil, err
 	}
 	u, err := url.Parse(edge.Address)
 	if err != nil || u.Host == "" {
-		return nil, fmt.Errorf("the edge said that it serves on %q: %w", edge.Address, firstOf(err, errNoHost))
+		return nil, fmt.Errorf("invalid edge URL %q", edge.Address)
 	}
 	edge.Address = u.Host
 	return edge, nil
+}
+
+// eventReaders is a set of SSE clients with one connection each. They parse as little as
+// possible, to keep client cost out of the measurement.
+type eventReaders struct {
+	pool    *subscriberPool
+	sockets []net.Conn
+	reading errgroup.Group
+}
+
+// openEventStreams sets up the SSE workload. memory is the edge's growth per connection
+// in bytes.
+func openEventStreams(ctx context.Context, r *Run, server, edge *Server) (s *workload, memory float64, err error) {
+	channel, err := server.NewChannel(ctx, r, defaultBacklog)
+	if err != nil {
+		return nil, 0, err
+	}
+	r.Progressf("opening %d event streams", r.Sizes.Subscribers)
+	// Warm up, to exclude one-time allocations.
+	first, err := openReaders(ctx, edge.Address, channel, 1)
+	if err := cmp.Or(err, first.close()); err != nil {
+		return nil, 0, err
+	}
+	before, err := settledMemory(ctx, edge)
+	if err != nil {
+		return nil, 0, err
+	}
+	readers, err := openReaders(ctx, edge.Address, channel, r.Sizes.Subscribers)
+	r.Cleanup(func(context.Context) error { return readers.close() })
+	if err != nil {
+		return nil, 0, err
+	}
+	after, err := settledMemory(ctx, edge)
+	if err != nil {
+		return nil, 0, err
+	}
+	conn, err := server.dial(ctx, load.Options{})
+	if err != nil {
+		return nil, 0, err
+	}
+	r.Cleanup(func(context.Context) error { return conn.Close() })
+	return &workload{
+		duration: r.Time, server: edge, pool: readers.pool,
+		publisher: &publisher{conn: conn, pool: readers.pool, channel: channel, rate: r.Sizes.Rate},
+	}, float64(after-before) / float64(r.Sizes.Subscribers), nil
+}
+
+// openReaders opens n event streams and returns when each has caught up.
+func openReaders(ctx context.Context, address, channel string, n int) (*eventReaders, error) {
+	readers := &eventReaders{
+		pool:    &subscriberPool{conns: make([]*poolConn, n), gate: newGate(maxPacedAhead, 1), ready: make(chan struct{}), failed: make(chan error, 1)},
+		sockets: make([]net.Conn, n),
+	}
+	pool := readers.pool
+	pool.remaining.Store(int64(n))
+	for i := range pool.conns {
+		pool.conns[i] = &poolConn{pool: pool, subscribers: make([]subscriber, 1)}
+		pool.conns[i].subscribers[0].conn = pool.conns[i]
+	}
+	request := fmt.Appendf(nil, "GET /v1/streams?channel=%s&scope=0&from=live HTTP/1.1\r\nHost: %s\r\n\r\n", url.QueryEscape(channel), address)
+	dialers, openCtx := errgroup.WithContext(ctx)
+	dialers.SetLimit(maxConcurrentDials)
+	for i := range readers.sockets {
+		dialers.Go(func() error {
+			var dialer net.Dialer
+			socket, err := dialer.DialContext(openCtx, "tcp", address)
+			if err != nil {
+				return err
+			}
+			readers.sockets[i] = socket
+			readers.reading.Go(func() error { return pool.conns[i].readEvents(socket) })
+			_, err = socket.Write(request)
+			return err
+		})
+	}
+	if err := dialers.Wait(); err != nil {
+		return readers, err
+	}
+	return readers, pool.await(ctx)
+}
+
+// close ends all event streams and returns the pending error, if any.
+func (e *eventReaders) close() error {
+	for _, s := range e.sockets {
+		if s != nil {
+			_ = s.Close()
+		}
+	}
+	_ = e.reading.Wait() // readEvents reports errors to the pool
+	return e.pool.failure()
+}
+
+func (pc *poolConn) readEvents(socket net.Conn) error {
+	var text []byte
+	subscribed := false
+	buffer := make([]byte, 2<<10)
+	for {
+		n, err := socket.Read(buffer)
+		if err != nil {
+			if !errors.Is(err, net.ErrClosed) {
+				pc.pool.fail(fmt.Errorf("event stream ended unexpectedly: %w", err))
+			}
+			return nil
+		}
+		at := time.Now()
+		text = append(text, buffer[:n]...)
+		for {
+			block, rest, found := bytes.Cut(text, []byte("\n\n"))
+			if !found {
+				break
+			}
+			if err := pc.handleEvent(block, at, &subscribed); err != nil {
+				pc.pool.fail(err)
+				return nil
+			}
+			text = rest
+		}
+		text = append([]byte(nil), text...)
+	}
+}
+
+// handleEvent processes one raw SSE block. It may contain HTTP chunk framing, and the
+// first also contains the response headers.
+func (pc *poolConn) handleEvent(block []byte, at time.Time, subscribed *bool) error {
+	s := &pc.subscribers[0]
+	switch {
+	case bytes.Contains(block, []byte("event: fanfare.caught_up")):
+		s.Notice(load.CaughtUp, at)
+		return nil
+	case bytes.Contains(block, []byte("event: fanfare.")):
+		return fmt.Errorf("unexpected event %q", block)
+	case *subscribed && !bytes.Contains(block, []byte("\ndata: ")):
+		return nil // a heartbeat
+	}
+	sequence, err := eventSequence(block)
+	if err != nil {
+		return err
+	}
+	if !*subscribed {
+		*subscribed = true
+		s.Subscribed(sequence, at)
+		return nil
+	}
+	s.Frames(1, sequence, sequence, len(block), at)
+	return nil
+}
+
+// eventSequence parses the sequence from a block's "id: EPOCH-SEQUENCE" field.
+func eventSequence(block []byte) (uint64, error) {
+	_, id, _ := bytes.Cut(block, []byte("id: ")) // no earlier header or field contains this
+	id, _, _ = bytes.Cut(id, []byte("\n"))
+	_, sequence, _ := bytes.Cut(id, []byte("-"))
+	n, err := strconv.ParseUint(string(sequence), 10, 64)
+	if err != nil {
+		return 0, fmt.Errorf("invalid ID in event %.200q: %w", block, err)
+	}
+	return n, nil
 }

@@ -1,3 +1,15 @@
+// Package load is a minimal gRPC client for benchmarks. A grpc-go client would use more
+// CPU than the server being measured.
+//
+// It speaks plaintext HTTP/2 using the framer from golang.org/x/net/http2. Each [Conn]
+// has one read and one write goroutine. Responses are parsed in place, decoding only
+// each frame's sequence, and concurrent requests share socket writes.
+//
+// Flow-control windows are as large as HTTP/2 allows. Real clients use smaller windows,
+// which cost the server more. [Conn.SubscribeStalled] simulates a client that stops
+// reading.
+//
+// Arrival times are taken when the socket read returns.
 package load
 
 import (
@@ -17,38 +29,34 @@ import (
 )
 
 const (
-	// maxWindow is the greatest window of HTTP/2 (RFC 9113, section 6.9.1).
+	// maxWindow is the largest flow-control window (RFC 9113, section 6.9.1).
 	maxWindow = 1<<31 - 1
-	// initialWindow is the window of a connection, and of streams until SETTINGS
-	// say otherwise (RFC 9113, section 6.9.2).
+	// initialWindow is the default flow-control window (RFC 9113, section 6.9.2).
 	initialWindow = 1<<16 - 1
-	// windowDebt is how much of a window may be used up before it is widened again.
-	// Half of it is seldom enough to cost nothing, and early enough that a server
-	// never waits.
-	windowDebt = maxWindow / 2
-	// maxReadFrame is the longest frame that a server may send without having been
-	// told otherwise (RFC 9113, section 6.5.2).
+	// windowUpdateThreshold is the number of bytes consumed before a WINDOW_UPDATE.
+	// Updates are rare, yet early enough that the server never blocks.
+	windowUpdateThreshold = maxWindow / 2
+	// maxReadFrame is the default SETTINGS_MAX_FRAME_SIZE (RFC 9113, section 6.5.2).
 	maxReadFrame = 16 << 10
-	// maxOutbox bounds what waits for a server that does not read, in bytes.
-	maxOutbox = 64 << 20
-	// maxStreamID is the last one; a connection cannot open further streams.
-	maxStreamID = 1<<31 - 1
+	// maxWriteBuffer limits the bytes buffered for a server that stops reading.
+	maxWriteBuffer = 64 << 20
+	maxStreamID    = 1<<31 - 1
 )
 
-// ErrClosed is how streams and calls end that were open at Close.
-var ErrClosed = errors.New("the connection was closed here")
+// ErrClosed is the error of calls interrupted by, or started after, [Conn.Close].
+var ErrClosed = errors.New("connection closed by client")
 
-// ErrStreamLimit is returned for a stream that the server's bound on concurrent
-// streams of a connection does not admit.
-var ErrStreamLimit = errors.New("the server admits no further stream on this connection")
+// ErrStreamLimit is returned when a call would exceed the server's concurrent stream
+// limit or the connection has run out of stream IDs.
+var ErrStreamLimit = errors.New("connection stream limit reached")
 
 // Options tune a connection. The zero value is the default.
 type Options struct {
-	// StreamWindow is what a stream opened by SubscribeHeld takes, in bytes. All
-	// others are widened. 0: 2^31-1, with which no stream is held.
+	// StreamWindow is the number of bytes that a stalled subscription receives. It must
+	// be set to use SubscribeStalled. Other streams always get the maximum window.
 	StreamWindow uint32
-	// Metadata is sent with every call: names in lower case, and their values. It is not
-	// changed afterwards. Nil: nothing.
+	// Metadata is sent with every call. Keys must be lowercase, and the map must not be
+	// modified after Dial.
 	Metadata map[string]string
 }
 
@@ -56,54 +64,54 @@ type Options struct {
 type Conn struct {
 	socket  net.Conn
 	options Options
-	// running is the reader and the writer.
+	// running tracks the read and write goroutines.
 	running sync.WaitGroup
-	// ready is closed when the server's SETTINGS have come.
+	// ready is closed when the server's SETTINGS arrive.
 	ready chan struct{}
 	// ended is closed when the connection has failed or was closed.
 	ended chan struct{}
-	// wake tells the writer that there is something to write.
+	// wake signals the write goroutine that out has data.
 	wake chan struct{}
 
-	// What follows is the reader's.
-	in      *inbox
+	// Owned by the read goroutine.
+	in      *readBuffer
 	decoder *hpack.Decoder
-	// fields is what the header block at hand has said so far.
-	fields   fields
-	settled  bool
-	consumed uint32
+	// fields accumulates the current header block.
+	fields      headerFields
+	gotSettings bool
+	consumed    uint32
 
-	// mu guards what follows. Nothing blocks while holding it.
+	// mu guards the remaining fields and is never held during I/O.
 	mu  sync.Mutex
 	err error
-	// away is why no stream can be opened any more, although open ones go on.
-	away    error
-	streams map[uint32]*stream
-	nextID  uint32
-	// out is what the writer takes next; framer and encoder write to it. Streams are
-	// opened in the order of their headers in it.
+	// goAwayErr rejects new streams after a GOAWAY.
+	goAwayErr error
+	streams   map[uint32]*stream
+	nextID    uint32
+	// out buffers frames for the write goroutine. HEADERS must enter it in stream ID
+	// order.
 	out     bytes.Buffer
 	framer  *http2.Framer
 	encoder *hpack.Encoder
 	block   bytes.Buffer
-	// What the server admits.
+	// Limits set by the server.
 	maxStreams   uint32
 	maxFrame     int
 	streamWindow int64
 	connWindow   int64
-	// blocked are the streams whose request waits for a window, in their order.
+	// blocked lists the streams waiting for flow control, oldest first.
 	blocked []*stream
 }
 
 // Dial connects to a server without TLS, at host:port or unix:///PATH, and waits for
 // its SETTINGS.
 func Dial(ctx context.Context, address string, o Options) (*Conn, error) {
-	network, where := "tcp", address
+	network, target := "tcp", address
 	if path, ok := strings.CutPrefix(address, "unix://"); ok {
-		network, where = "unix", path
+		network, target = "unix", path
 	}
 	var d net.Dialer
-	socket, err := d.DialContext(ctx, network, where)
+	socket, err := d.DialContext(ctx, network, target)
 	if err != nil {
 		return nil, err
 	}
@@ -117,10 +125,10 @@ func Dial(ctx context.Context, address string, o Options) (*Conn, error) {
 		err = ctx.Err()
 	}
 	_ = c.Close()
-	return nil, fmt.Errorf("greet %s: %w", address, err)
+	return nil, fmt.Errorf("HTTP/2 handshake with %s: %w", address, err)
 }
 
-// newConn runs a connection on a socket.
+// newConn sends the client preface and starts the connection's goroutines.
 func newConn(socket net.Conn, o Options) *Conn {
 	if o.StreamWindow == 0 {
 		o.StreamWindow = maxWindow
@@ -128,11 +136,11 @@ func newConn(socket net.Conn, o Options) *Conn {
 	c := &Conn{
 		socket: socket, options: o,
 		ready: make(chan struct{}), ended: make(chan struct{}), wake: make(chan struct{}, 1),
-		in:      newInbox(socket),
+		in:      newReadBuffer(socket),
 		streams: map[uint32]*stream{}, nextID: 1,
 		maxStreams: maxStreamID, maxFrame: 16 << 10, streamWindow: initialWindow, connWindow: initialWindow,
 	}
-	c.decoder = hpack.NewDecoder(4096, c.fields.take)
+	c.decoder = hpack.NewDecoder(4096, c.fields.add)
 	c.decoder.SetMaxStringLength(maxHeaderBytes)
 	c.framer = http2.NewFramer(&c.out, nil)
 	c.encoder = hpack.NewEncoder(&c.block)
@@ -144,28 +152,28 @@ func newConn(socket net.Conn, o Options) *Conn {
 	))
 	c.must(c.framer.WriteWindowUpdate(0, maxWindow-initialWindow))
 	c.signal()
-	c.running.Go(c.read)
-	c.running.Go(c.write)
+	c.running.Go(c.readLoop)
+	c.running.Go(c.writeLoop)
 	return c
 }
 
-// Close ends the connection, and all that is open on it with ErrClosed, and waits
-// until no handler is called any more. A handler must not call it.
+// Close ends all open calls with ErrClosed and waits for their handlers to return. It
+// must not be called from a handler.
 func (c *Conn) Close() error {
 	c.fail(ErrClosed)
 	c.running.Wait()
 	return nil
 }
 
-// failure is what the connection ended with; nil while it has not.
+// failure returns the error that ended the connection, or nil.
 func (c *Conn) failure() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.err
 }
 
-// fail ends the connection with the first error that it is given. The reader ends
-// what is open.
+// fail closes the socket and keeps the first error. The read goroutine then ends the
+// open streams.
 func (c *Conn) fail(err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -177,8 +185,8 @@ func (c *Conn) fail(err error) {
 	_ = c.socket.Close()
 }
 
-// write sends what has been collected, as often as there is something.
-func (c *Conn) write() {
+// writeLoop flushes out to the socket until the connection ends.
+func (c *Conn) writeLoop() {
 	var sending bytes.Buffer
 	for {
 		select {
@@ -190,13 +198,12 @@ func (c *Conn) write() {
 		c.out, sending = sending, c.out
 		c.mu.Unlock()
 		if _, err := sending.WriteTo(c.socket); err != nil {
-			c.fail(lost(err))
+			c.fail(connectionLost(err))
 			return
 		}
 	}
 }
 
-// signal tells the writer that something waits.
 func (c *Conn) signal() {
 	select {
 	case c.wake <- struct{}{}:
@@ -204,22 +211,20 @@ func (c *Conn) signal() {
 	}
 }
 
-// must is for writes of frames to a buffer in memory: these fail only if a frame is
-// wrong.
+// must checks a write to a memory buffer, which fails only if the frame is invalid.
 func (c *Conn) must(err error) {
 	if err != nil {
 		panic(err)
 	}
 }
 
-// lost is the error of what was open when the connection broke.
-func lost(err error) error {
-	return status.Errorf(codes.Unavailable, "the connection was lost: %v", err)
+func connectionLost(err error) error {
+	return status.Errorf(codes.Unavailable, "connection lost: %v", err)
 }
 
-// inbox reads from a socket through a buffer that grows as long as reads fill it: a
-// connection with little to read needs little.
-type inbox struct {
+// readBuffer is a buffered reader that grows whenever a read fills it, so idle
+// connections stay small.
+type readBuffer struct {
 	socket net.Conn
 	buffer []byte
 	from   int
@@ -229,17 +234,17 @@ type inbox struct {
 }
 
 const (
-	minInbox = 4 << 10
-	maxInbox = 256 << 10
+	minReadBuffer = 4 << 10
+	maxReadBuffer = 256 << 10
 )
 
-func newInbox(socket net.Conn) *inbox {
-	return &inbox{socket: socket, buffer: make([]byte, minInbox)}
+func newReadBuffer(socket net.Conn) *readBuffer {
+	return &readBuffer{socket: socket, buffer: make([]byte, minReadBuffer)}
 }
 
-func (i *inbox) Read(p []byte) (int, error) {
+func (i *readBuffer) Read(p []byte) (int, error) {
 	if i.from == i.to {
-		if i.to == len(i.buffer) && i.to < maxInbox {
+		if i.to == len(i.buffer) && i.to < maxReadBuffer {
 			i.buffer = make([]byte, 2*len(i.buffer))
 		}
 		n, err := i.socket.Read(i.buffer)
@@ -251,4 +256,297 @@ func (i *inbox) Read(p []byte) (int, error) {
 	n := copy(p, i.buffer[i.from:i.to])
 	i.from += n
 	return n, nil
+}
+
+// readLoop handles incoming frames until the connection ends, then ends the open
+// streams.
+func (c *Conn) readLoop() {
+	framer := http2.NewFramer(nil, c.in)
+	framer.SetReuseFrames()
+	framer.SetMaxReadFrameSize(maxReadFrame)
+	for {
+		frame, err := framer.ReadFrame()
+		if err == nil {
+			err = c.handleFrame(frame)
+		}
+		var streamErr http2.StreamError
+		switch {
+		case err == nil:
+		case errors.As(err, &streamErr):
+			c.abort(streamErr.StreamID, status.Errorf(codes.Internal, "HTTP/2 protocol error: %v", err))
+		case errors.As(err, new(http2.ConnectionError)), errors.Is(err, http2.ErrFrameTooLarge):
+			c.fail(status.Errorf(codes.Internal, "HTTP/2 protocol error: %v", err))
+		default:
+			c.fail(connectionLost(err))
+		}
+		if c.endAll() {
+			return
+		}
+	}
+}
+
+// endAll ends every stream if the connection has ended.
+func (c *Conn) endAll() bool {
+	select {
+	case <-c.ended:
+	default:
+		return false
+	}
+	c.mu.Lock()
+	open, err := c.streams, c.err
+	c.streams = nil
+	c.blocked = nil
+	c.mu.Unlock()
+	for _, s := range open {
+		s.receiver.end(err)
+	}
+	return true
+}
+
+// protocolError returns an error that ends the connection.
+func protocolError(format string, arguments ...any) error {
+	return fmt.Errorf(format+": %w", append(arguments, http2.ConnectionError(http2.ErrCodeProtocol))...)
+}
+
+func (c *Conn) handleFrame(frame http2.Frame) error {
+	if settings, ok := frame.(*http2.SettingsFrame); ok {
+		return c.handleSettings(settings)
+	}
+	if !c.gotSettings {
+		return protocolError("%v before SETTINGS", frame.Header().Type)
+	}
+	switch f := frame.(type) {
+	case *http2.DataFrame:
+		return c.handleData(f)
+	case *http2.HeadersFrame:
+		return c.handleHeaders(f.StreamID, f.HeaderBlockFragment(), f.HeadersEnded(), f.StreamEnded())
+	case *http2.ContinuationFrame:
+		return c.handleHeaders(f.StreamID, f.HeaderBlockFragment(), f.HeadersEnded(), c.fields.last)
+	case *http2.RSTStreamFrame:
+		if s := c.remove(f.StreamID); s != nil {
+			s.receiver.end(resetError(f.ErrCode))
+		}
+	case *http2.WindowUpdateFrame:
+		return c.handleWindowUpdate(f.StreamID, int64(f.Increment))
+	case *http2.PingFrame:
+		if !f.IsAck() {
+			return c.queueControl(func() error { return c.framer.WritePing(true, f.Data) })
+		}
+	case *http2.GoAwayFrame:
+		c.handleGoAway(f.LastStreamID, f.ErrCode, string(f.DebugData()))
+	case *http2.PushPromiseFrame:
+		return protocolError("unexpected PUSH_PROMISE")
+	}
+	return nil
+}
+
+// queueControl buffers a control frame. It must not block, because the server may be
+// waiting for the read goroutine.
+func (c *Conn) queueControl(write func() error) error {
+	c.mu.Lock()
+	c.must(write())
+	waiting := c.out.Len()
+	c.mu.Unlock()
+	c.signal()
+	if waiting > maxWriteBuffer {
+		return errors.New("write buffer full: server is not reading")
+	}
+	return nil
+}
+
+func (c *Conn) handleSettings(f *http2.SettingsFrame) error {
+	if f.IsAck() {
+		return nil
+	}
+	c.mu.Lock()
+	err := f.ForeachSetting(func(s http2.Setting) error {
+		if err := s.Valid(); err != nil {
+			return err
+		}
+		switch s.ID {
+		case http2.SettingInitialWindowSize:
+			for _, open := range c.streams {
+				open.window += int64(s.Val) - c.streamWindow
+			}
+			c.streamWindow = int64(s.Val)
+		case http2.SettingMaxConcurrentStreams:
+			c.maxStreams = s.Val
+		case http2.SettingMaxFrameSize:
+			c.maxFrame = int(s.Val)
+		case http2.SettingHeaderTableSize:
+			c.encoder.SetMaxDynamicTableSizeLimit(s.Val)
+		}
+		return nil
+	})
+	c.sendBlockedLocked()
+	c.mu.Unlock()
+	if err != nil {
+		return err
+	}
+	if !c.gotSettings {
+		c.gotSettings = true
+		close(c.ready)
+	}
+	return c.queueControl(c.framer.WriteSettingsAck)
+}
+
+// handleData delivers a DATA frame and replenishes the windows. Data for canceled
+// streams still counts against the connection's window.
+func (c *Conn) handleData(f *http2.DataFrame) error {
+	c.consumed += f.Length
+	if c.consumed >= windowUpdateThreshold {
+		increment := c.consumed
+		c.consumed = 0
+		if err := c.queueControl(func() error { return c.framer.WriteWindowUpdate(0, increment) }); err != nil {
+			return err
+		}
+	}
+	s, err := c.find(f.StreamID)
+	if s == nil {
+		return err
+	}
+	s.consumed += f.Length
+	if s.consumed >= windowUpdateThreshold {
+		increment := s.consumed
+		s.consumed = 0
+		if err := c.queueControl(func() error { return c.framer.WriteWindowUpdate(f.StreamID, increment) }); err != nil {
+			return err
+		}
+	}
+	if err := s.consume(f.Data(), c.in.at); err != nil {
+		c.abort(f.StreamID, err)
+		return nil
+	}
+	if f.StreamEnded() {
+		if s := c.remove(f.StreamID); s != nil {
+			s.receiver.end(status.Error(codes.Internal, "call ended without a status"))
+		}
+	}
+	return nil
+}
+
+// handleHeaders decodes a header fragment. It does so even for canceled streams, because
+// the HPACK table is shared by the connection.
+func (c *Conn) handleHeaders(id uint32, fragment []byte, complete, last bool) error {
+	c.fields.last = last
+	c.fields.bytes += len(fragment)
+	if c.fields.bytes > maxHeaderBytes {
+		return protocolError("header block exceeds %d bytes", maxHeaderBytes)
+	}
+	if _, err := c.decoder.Write(fragment); err != nil {
+		return protocolError("decode headers: %v", err)
+	}
+	if !complete {
+		return nil
+	}
+	if err := c.decoder.Close(); err != nil {
+		return protocolError("decode headers: %v", err)
+	}
+	block := c.fields
+	c.fields = headerFields{}
+	s, err := c.find(id)
+	if s == nil {
+		return err
+	}
+	switch err := block.check(s.hasHeaders); {
+	case err != nil:
+		c.abort(id, err)
+	case last:
+		if s := c.remove(id); s != nil {
+			s.receiver.end(block.statusError(len(s.partial)))
+		}
+	default:
+		s.hasHeaders = true
+	}
+	return nil
+}
+
+func (c *Conn) handleWindowUpdate(id uint32, increment int64) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	window := &c.connWindow
+	if id != 0 {
+		s := c.streams[id]
+		if s == nil {
+			return nil
+		}
+		window = &s.window
+	}
+	if *window += increment; *window > maxWindow {
+		return protocolError("flow-control window exceeds 2^31-1 bytes")
+	}
+	c.sendBlockedLocked()
+	return nil
+}
+
+// handleGoAway rejects new streams and ends those that the server did not accept.
+func (c *Conn) handleGoAway(last uint32, code http2.ErrCode, text string) {
+	err := status.Errorf(codes.Unavailable, "server sent GOAWAY: %v %s", code, text)
+	var rejected []*stream
+	c.mu.Lock()
+	c.goAwayErr = err
+	for id, s := range c.streams {
+		if id > last {
+			rejected = append(rejected, s)
+			delete(c.streams, id)
+		}
+	}
+	c.mu.Unlock()
+	for _, s := range rejected {
+		s.receiver.end(err)
+	}
+}
+
+// find returns an open stream. It returns nil for a closed stream and an error for one
+// that never existed.
+func (c *Conn) find(id uint32) (*stream, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if s := c.streams[id]; s != nil {
+		return s, nil
+	}
+	if id >= c.nextID || id%2 == 0 {
+		return nil, protocolError("frame for unknown stream %d", id)
+	}
+	return nil, nil
+}
+
+// remove unregisters and returns a stream that the server ended, or nil if it is not
+// open. It sends RST_STREAM only if part of the request is unsent.
+func (c *Conn) remove(id uint32) *stream {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s := c.streams[id]
+	if s == nil {
+		return nil
+	}
+	delete(c.streams, id)
+	if len(s.unsent) > 0 {
+		s.unsent = nil
+		c.must(c.framer.WriteRSTStream(id, http2.ErrCodeNo))
+		c.signal()
+	}
+	return s
+}
+
+// abort cancels a stream and ends its receiver with err.
+func (c *Conn) abort(id uint32, err error) {
+	if s := c.cancel(id); s != nil {
+		s.receiver.end(err)
+	}
+}
+
+// cancel unregisters and resets a stream. It returns nil if the stream is not open.
+func (c *Conn) cancel(id uint32) *stream {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s := c.streams[id]
+	if s == nil {
+		return nil
+	}
+	delete(c.streams, id)
+	s.unsent = nil
+	c.must(c.framer.WriteRSTStream(id, http2.ErrCodeCancel))
+	c.signal()
+	return s
 }

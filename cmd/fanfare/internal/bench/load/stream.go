@@ -1,55 +1,58 @@
 package load
 
 import (
+	"context"
+	"encoding/base64"
 	"encoding/binary"
+	"net/url"
+	"strconv"
+	"strings"
 	"time"
 
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
+	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 )
 
 const (
-	// prefixBytes is what stands before a message of gRPC: whether it is compressed,
-	// and its length.
+	// prefixBytes is the size of gRPC's message prefix: a compression flag and a length.
 	prefixBytes = 5
 	// maxMessageBytes bounds a message, far above what servers send.
 	maxMessageBytes = 64 << 20
-	// keptBytes is how large a buffer of a stream may stay when it is empty.
-	keptBytes = 64 << 10
+	// maxIdleBuffer is the largest empty reassembly buffer that a stream keeps.
+	maxIdleBuffer = 64 << 10
 )
 
-// receiver takes what comes for a call, on the connection's reader.
+// receiver handles a call's responses on the read goroutine.
 type receiver interface {
-	// message is called with each message. The bytes are the caller's.
+	// message handles one message and must not retain b.
 	message(b []byte, at time.Time) error
 	// end is called once, last, with nil for the status OK.
 	end(err error)
 }
 
-// stream is one call's stream of HTTP/2.
+// stream is the HTTP/2 stream of one call.
 type stream struct {
 	id       uint32
 	receiver receiver
 
-	// What follows is the reader's. partial is the beginning of a message whose rest
-	// has not come.
+	// Owned by the read goroutine. partial holds an incomplete message.
 	partial    []byte
 	consumed   uint32
 	hasHeaders bool
 
-	// What follows is guarded by the connection's lock: what may be sent, and what of
-	// the request has not been sent.
+	// Guarded by Conn.mu: the send window and the rest of the request.
 	window int64
 	unsent []byte
 }
 
-// take takes the bytes of a DATA frame apart. Only a message that is not whole is
-// copied.
-func (s *stream) take(b []byte, at time.Time) error {
+// consume splits DATA into messages. It copies only incomplete ones.
+func (s *stream) consume(b []byte, at time.Time) error {
 	if !s.hasHeaders {
-		return status.Error(codes.Internal, "the server sent a message before its headers")
+		return status.Error(codes.Internal, "received a message before headers")
 	}
 	if len(s.partial) == 0 {
 		rest, err := s.messages(b, at)
@@ -59,37 +62,37 @@ func (s *stream) take(b []byte, at time.Time) error {
 	s.partial = append(s.partial, b...)
 	rest, err := s.messages(s.partial, at)
 	s.partial = s.partial[:copy(s.partial, rest)]
-	if len(rest) == 0 && cap(s.partial) > keptBytes {
+	if len(rest) == 0 && cap(s.partial) > maxIdleBuffer {
 		s.partial = nil
 	}
 	return err
 }
 
-// messages hands on the whole messages that b begins with and returns the rest.
+// messages delivers the complete messages in b and returns the remainder.
 func (s *stream) messages(b []byte, at time.Time) ([]byte, error) {
 	for len(b) >= prefixBytes {
 		size := binary.BigEndian.Uint32(b[1:])
 		switch {
 		case b[0] != 0:
-			return nil, status.Error(codes.Internal, "the server sent a compressed message")
+			return nil, status.Error(codes.Internal, "unexpected compressed message")
 		case size > maxMessageBytes:
-			return nil, status.Errorf(codes.Internal, "the server announced a message of %d bytes", size)
+			return nil, status.Errorf(codes.Internal, "message too large: %d bytes", size)
 		}
-		whole := prefixBytes + int(size)
-		if len(b) < whole {
+		end := prefixBytes + int(size)
+		if len(b) < end {
 			break
 		}
-		if err := s.receiver.message(b[prefixBytes:whole], at); err != nil {
+		if err := s.receiver.message(b[prefixBytes:end], at); err != nil {
 			return nil, err
 		}
-		b = b[whole:]
+		b = b[end:]
 	}
 	return b, nil
 }
 
-// open opens a stream for a call with one request, which it sends as far as the
-// windows allow. A held one takes no more than the connection's stream window.
-func (c *Conn) open(method string, request []byte, r receiver, held bool) (*stream, error) {
+// open starts a call and sends as much of the request as flow control allows. A stalled
+// stream keeps its initial receive window.
+func (c *Conn) open(method string, request []byte, r receiver, stalled bool) (*stream, error) {
 	unsent := make([]byte, prefixBytes, prefixBytes+len(request))
 	binary.BigEndian.PutUint32(unsent[1:], uint32(len(request)))
 	unsent = append(unsent, request...)
@@ -99,8 +102,8 @@ func (c *Conn) open(method string, request []byte, r receiver, held bool) (*stre
 	switch {
 	case c.err != nil:
 		return nil, c.err
-	case c.away != nil:
-		return nil, c.away
+	case c.goAwayErr != nil:
+		return nil, c.goAwayErr
 	case uint32(len(c.streams)) >= c.maxStreams, c.nextID > maxStreamID:
 		return nil, ErrStreamLimit
 	}
@@ -110,7 +113,7 @@ func (c *Conn) open(method string, request []byte, r receiver, held bool) (*stre
 	c.must(c.framer.WriteHeaders(http2.HeadersFrameParam{
 		StreamID: s.id, BlockFragment: c.headersLocked(method), EndHeaders: true,
 	}))
-	if !held && c.options.StreamWindow < maxWindow {
+	if !stalled && c.options.StreamWindow < maxWindow {
 		c.must(c.framer.WriteWindowUpdate(s.id, maxWindow-c.options.StreamWindow))
 	}
 	if len(c.blocked) > 0 || !c.sendLocked(s) {
@@ -120,8 +123,8 @@ func (c *Conn) open(method string, request []byte, r receiver, held bool) (*stre
 	return s, nil
 }
 
-// headersLocked encodes the headers of a call. After the first one they are a byte
-// each, but for values of almost 4 KiB or more, which HPACK's table has no room for.
+// headersLocked encodes request headers. After the first call HPACK reduces each to one
+// byte, unless it is too large for the 4 KiB table.
 func (c *Conn) headersLocked(method string) []byte {
 	c.block.Reset()
 	for _, field := range [...]hpack.HeaderField{
@@ -141,8 +144,8 @@ func (c *Conn) headersLocked(method string) []byte {
 	return c.block.Bytes()
 }
 
-// sendLocked sends what the windows allow of a request, and reports whether that was
-// all.
+// sendLocked sends as much of the request as flow control allows and reports whether it
+// finished.
 func (c *Conn) sendLocked(s *stream) bool {
 	for len(s.unsent) > 0 {
 		n := min(len(s.unsent), c.maxFrame, int(s.window), int(c.connWindow))
@@ -157,8 +160,8 @@ func (c *Conn) sendLocked(s *stream) bool {
 	return true
 }
 
-// sendBlockedLocked sends what the windows allow by now, in the order of the calls.
-// One that waits for its own window holds up no other.
+// sendBlockedLocked retries the blocked streams in order, skipping those whose own
+// window is still empty.
 func (c *Conn) sendBlockedLocked() {
 	if len(c.blocked) == 0 {
 		return
@@ -172,4 +175,140 @@ func (c *Conn) sendBlockedLocked() {
 	clear(c.blocked[len(waiting):])
 	c.blocked = waiting
 	c.signal()
+}
+
+// Call makes a unary call with an encoded request and returns the encoded response.
+// Concurrent calls beyond the server's stream limit fail with [ErrStreamLimit].
+func (c *Conn) Call(ctx context.Context, method string, request []byte) ([]byte, error) {
+	u := unary{done: make(chan struct{})}
+	s, err := c.open(method, request, &u, false)
+	if err != nil {
+		return nil, err
+	}
+	select {
+	case <-u.done:
+	case <-ctx.Done():
+		if c.cancel(s.id) != nil {
+			return nil, ctx.Err()
+		}
+		// The read goroutine is already finishing the call.
+		<-u.done
+	}
+	return u.response, u.err
+}
+
+// unary is the receiver of a unary call.
+type unary struct {
+	// done is closed once response and err are final.
+	done     chan struct{}
+	response []byte
+	err      error
+
+	received bool
+}
+
+func (u *unary) message(b []byte, _ time.Time) error {
+	if u.received {
+		return status.Error(codes.Internal, "duplicate response to a unary call")
+	}
+	u.received = true
+	u.response = append(make([]byte, 0, len(b)), b...)
+	return nil
+}
+
+func (u *unary) end(err error) {
+	switch {
+	case err != nil:
+		u.response, u.err = nil, err
+	case !u.received:
+		u.err = status.Error(codes.Internal, "unary call ended without a response")
+	}
+	close(u.done)
+}
+
+// maxHeaderBytes bounds the headers of a response.
+const maxHeaderBytes = 1 << 20
+
+// headerFields holds the relevant fields of a response header block.
+type headerFields struct {
+	// last is true if the block ends the stream. bytes is its encoded size so far.
+	last  bool
+	bytes int
+
+	httpStatus  string
+	contentType string
+	grpcStatus  string
+	grpcMessage string
+	details     string
+}
+
+func (f *headerFields) add(h hpack.HeaderField) {
+	switch h.Name {
+	case ":status":
+		f.httpStatus = h.Value
+	case "content-type":
+		f.contentType = h.Value
+	case "grpc-status":
+		f.grpcStatus = h.Value
+	case "grpc-message":
+		f.grpcMessage = h.Value
+	case "grpc-status-details-bin":
+		f.details = h.Value
+	}
+}
+
+// check validates response headers. For trailers it only checks that they end the
+// stream.
+func (f *headerFields) check(trailers bool) error {
+	switch {
+	case trailers && !f.last:
+		return status.Error(codes.Internal, "duplicate response headers")
+	case trailers:
+		return nil
+	case f.httpStatus != "200":
+		return status.Errorf(codes.Unknown, "unexpected HTTP status %q", f.httpStatus)
+	case !strings.HasPrefix(f.contentType, "application/grpc"):
+		return status.Errorf(codes.Unknown, "unexpected content type %q", f.contentType)
+	}
+	return nil
+}
+
+// statusError converts trailers to the call's error. leftover is the size of any
+// incomplete message.
+func (f *headerFields) statusError(leftover int) error {
+	code, err := strconv.ParseUint(f.grpcStatus, 10, 32)
+	switch {
+	case err != nil:
+		return status.Errorf(codes.Internal, "invalid grpc-status %q", f.grpcStatus)
+	case code == 0 && leftover > 0:
+		return status.Error(codes.Internal, "call ended with a truncated message")
+	case code == 0:
+		return nil
+	}
+	var details spb.Status
+	if raw, err := base64.RawStdEncoding.DecodeString(strings.TrimRight(f.details, "=")); err == nil && len(raw) > 0 &&
+		proto.Unmarshal(raw, &details) == nil && details.GetCode() == int32(code) {
+		return status.ErrorProto(&details)
+	}
+	message, err := url.PathUnescape(f.grpcMessage)
+	if err != nil {
+		message = f.grpcMessage
+	}
+	return status.Error(codes.Code(code), message)
+}
+
+// resetError maps a RST_STREAM code to a status, following gRPC's PROTOCOL-HTTP2.md.
+func resetError(code http2.ErrCode) error {
+	grpcCode := codes.Internal
+	switch code {
+	case http2.ErrCodeRefusedStream:
+		grpcCode = codes.Unavailable
+	case http2.ErrCodeCancel:
+		grpcCode = codes.Canceled
+	case http2.ErrCodeEnhanceYourCalm:
+		grpcCode = codes.ResourceExhausted
+	case http2.ErrCodeInadequateSecurity:
+		grpcCode = codes.PermissionDenied
+	}
+	return status.Errorf(grpcCode, "stream reset by server: %v", code)
 }

@@ -2,6 +2,7 @@ package load
 
 import (
 	"errors"
+	"fmt"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -12,10 +13,10 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// NoticeKind says what a subscriber is told beside frames.
+// NoticeKind identifies a notice other than Subscribed.
 type NoticeKind int
 
-// The numbers are those of the fields in SubscribeResponse.
+// The values are the field numbers in SubscribeResponse.
 const (
 	CaughtUp NoticeKind = iota + 3
 	Gap
@@ -34,16 +35,13 @@ func (k NoticeKind) String() string {
 	return names[k-CaughtUp]
 }
 
-// StreamHandler takes what a subscription gets. It is called on the connection's
-// reader, in the order of arrival, and must not block; a time is that of arrival.
-// After Cancel it may be called for what is being handed on at the moment, and then
-// no more.
+// StreamHandler receives a subscription's events with their arrival times. Its methods
+// run in order on the connection's read goroutine and must not block.
 type StreamHandler interface {
 	// Subscribed is called with the sequence after which delivery begins.
 	Subscribed(after uint64, at time.Time)
-	// Frames is called for n frames that stand one behind the other in one message:
-	// durable ones, whose sequences ascend by one from first to last; or ephemeral
-	// ones, with first and last 0. bytes is the size of their encodings.
+	// Frames reports n consecutive frames from one message, with their encoded size.
+	// They are either durable, with sequences first to last, or ephemeral, with both 0.
 	Frames(n int, first, last uint64, bytes int, at time.Time)
 	// Notice is called for notices other than Subscribed.
 	Notice(kind NoticeKind, at time.Time)
@@ -52,66 +50,41 @@ type StreamHandler interface {
 	End(err error)
 }
 
-// Stream is a subscription.
-type Stream struct {
-	conn   *Conn
-	stream *stream
-}
-
-// Subscribe begins a subscription and returns at once. h may be called before it
-// returns.
-func (c *Conn) Subscribe(r *fanfarev1.SubscribeRequest, h StreamHandler) (*Stream, error) {
+// Subscribe starts a subscription that lasts until the server ends it or the connection
+// closes. It does not block, and h may be called before it returns.
+func (c *Conn) Subscribe(r *fanfarev1.SubscribeRequest, h StreamHandler) error {
 	return c.subscribe(r, h, false)
 }
 
-// SubscribeHeld begins a subscription that takes Options.StreamWindow bytes and then
-// nothing more until Resume, as one whose client has stopped reading.
-func (c *Conn) SubscribeHeld(r *fanfarev1.SubscribeRequest, h StreamHandler) (*Stream, error) {
+// SubscribeStalled starts a subscription that stops reading after Options.StreamWindow
+// bytes.
+func (c *Conn) SubscribeStalled(r *fanfarev1.SubscribeRequest, h StreamHandler) error {
 	if c.options.StreamWindow == maxWindow {
-		return nil, errors.New("a stream cannot be held without a bound on its window")
+		return errors.New("stalled subscriptions require Options.StreamWindow")
 	}
 	return c.subscribe(r, h, true)
 }
 
-func (c *Conn) subscribe(r *fanfarev1.SubscribeRequest, h StreamHandler, held bool) (*Stream, error) {
+func (c *Conn) subscribe(r *fanfarev1.SubscribeRequest, h StreamHandler, stalled bool) error {
 	request, err := proto.Marshal(r)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	s, err := c.open(fanfarev1.FanfareService_Subscribe_FullMethodName, request, subscription{h}, held)
-	if err != nil {
-		return nil, err
-	}
-	return &Stream{conn: c, stream: s}, nil
+	_, err = c.open(fanfarev1.FanfareService_Subscribe_FullMethodName, request, subscription{h}, stalled)
+	return err
 }
 
-// Cancel ends the subscription, without a call of End.
-func (s *Stream) Cancel() { s.conn.giveUp(s.stream.id) }
-
-// Resume lets a held subscription take everything. It must be called at most once,
-// and not for others.
-func (s *Stream) Resume() {
-	c := s.conn
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.streams[s.stream.id] == nil {
-		return
-	}
-	c.must(c.framer.WriteWindowUpdate(s.stream.id, maxWindow-c.options.StreamWindow))
-	c.signal()
-}
-
-// subscription takes the messages of a Subscribe call apart.
+// subscription is the receiver of a Subscribe call.
 type subscription struct{ StreamHandler }
 
 func (s subscription) end(err error) { s.End(err) }
 
-var errMalformed = status.Error(codes.Internal, "the server sent a message that is no SubscribeResponse")
+var errMalformed = status.Error(codes.Internal, "malformed SubscribeResponse")
 
-// message reads a SubscribeResponse. A run of frames that ascend by one is handed on
-// as one; where they do not, the next run begins, for the handler to judge.
+// message parses a SubscribeResponse and reports each run of consecutive frames.
+// Checking the order between runs is left to the handler.
 func (s subscription) message(b []byte, at time.Time) error {
-	var run run
+	var run frameRun
 	for len(b) > 0 {
 		number, kind, tag := protowire.ConsumeTag(b)
 		if tag < 0 {
@@ -149,10 +122,10 @@ func (s subscription) message(b []byte, at time.Time) error {
 	return nil
 }
 
-// notice hands a notice on. One that this client does not know is ignored.
+// notice reports a notice and ignores unknown ones.
 func (s subscription) notice(number protowire.Number, value []byte, at time.Time) error {
 	switch kind := NoticeKind(number); {
-	case kind == CaughtUp-1:
+	case kind == CaughtUp-1: // Subscribed
 		var subscribed fanfarev1.Subscribed
 		if proto.Unmarshal(value, &subscribed) != nil {
 			return errMalformed
@@ -164,16 +137,15 @@ func (s subscription) notice(number protowire.Number, value []byte, at time.Time
 	return nil
 }
 
-// run is frames of one message that stand one behind the other.
-type run struct {
+// frameRun is a run of consecutive frames within one message.
+type frameRun struct {
 	n           int
 	first, last uint64
 	bytes       int
 }
 
-// add adds a frame, 0 for an ephemeral one, and reports whether it belongs to the
-// run.
-func (r *run) add(sequence uint64, bytes int) bool {
+// add extends the run if the frame continues it. sequence is 0 for an ephemeral frame.
+func (r *frameRun) add(sequence uint64, bytes int) bool {
 	switch {
 	case r.n == 0:
 		r.begin(sequence, bytes)
@@ -185,10 +157,10 @@ func (r *run) add(sequence uint64, bytes int) bool {
 	return false
 }
 
-func (r *run) begin(sequence uint64, bytes int) { *r = run{1, sequence, sequence, bytes} }
+func (r *frameRun) begin(sequence uint64, bytes int) { *r = frameRun{1, sequence, sequence, bytes} }
 
-// sequenceOf returns the sequence of an encoded Frame, 0 for an ephemeral one. It
-// looks no further than it must; servers write the position first.
+// sequenceOf returns the sequence of an encoded Frame, or 0 if it is ephemeral. It stops
+// at the position, which servers write first.
 func sequenceOf(frame []byte) (uint64, error) {
 	ephemeral := false
 	for len(frame) > 0 {
@@ -215,8 +187,8 @@ func sequenceOf(frame []byte) (uint64, error) {
 	return 0, nil
 }
 
-// sequenceOfPosition returns the sequence of an encoded Position, which a frame has
-// from 1 on.
+// sequenceOfPosition returns the sequence of an encoded Position, which must be at least
+// 1.
 func sequenceOfPosition(position []byte) (uint64, error) {
 	var sequence uint64
 	for len(position) > 0 {
@@ -237,4 +209,64 @@ func sequenceOfPosition(position []byte) (uint64, error) {
 		return 0, errMalformed
 	}
 	return sequence, nil
+}
+
+// Order verifies that a subscription receives durable frames in order, exactly once. The
+// zero value is ready to use. It is not safe for concurrent use.
+type Order struct {
+	started   bool
+	last      uint64
+	durable   uint64
+	ephemeral uint64
+	err       error
+}
+
+// Begin records a Subscribed notice. A resumed subscription must continue from the last
+// frame received.
+func (o *Order) Begin(after uint64) {
+	if o.started && after != o.last {
+		o.fail("last frame was %d, but the subscription resumed after %d", o.last, after)
+	}
+	o.started, o.last = true, after
+}
+
+// Frames records a call to [StreamHandler.Frames].
+func (o *Order) Frames(n int, first, last uint64) {
+	switch {
+	case !o.started:
+		o.fail("received frames before Subscribed")
+	case first == 0:
+		o.ephemeral += uint64(n)
+	case first != o.last+1:
+		o.fail("received frame %d after frame %d", first, o.last)
+		fallthrough
+	default:
+		o.durable += uint64(n)
+		o.last = last
+	}
+}
+
+// Notice records a notice. A Gap is a violation.
+func (o *Order) Notice(kind NoticeKind) {
+	if kind == Gap {
+		o.fail("received a Gap after frame %d", o.last)
+	}
+}
+
+// Last returns the last durable sequence received, or the start if there is none.
+func (o *Order) Last() uint64 { return o.last }
+
+// Durable returns the number of durable frames received.
+func (o *Order) Durable() uint64 { return o.durable }
+
+// Ephemeral returns the number of ephemeral frames received.
+func (o *Order) Ephemeral() uint64 { return o.ephemeral }
+
+// Err returns the first violation, or nil.
+func (o *Order) Err() error { return o.err }
+
+func (o *Order) fail(format string, arguments ...any) {
+	if o.err == nil {
+		o.err = fmt.Errorf(format, arguments...)
+	}
 }

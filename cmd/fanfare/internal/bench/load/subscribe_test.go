@@ -1,9 +1,7 @@
 package load
 
 import (
-	"errors"
 	"math/rand/v2"
-	"slices"
 	"testing"
 	"time"
 
@@ -28,7 +26,8 @@ func response(frames ...*fanfarev1.Frame) []byte {
 	return marshal(&fanfarev1.SubscribeResponse{Frames: frames})
 }
 
-// notice is a response with the notice of a field, whose last position is as given.
+// notice encodes a response with the given notice field. resumeAfter is used only for
+// Subscribed.
 func notice(field protowire.Number, resumeAfter *fanfarev1.Position) []byte {
 	switch field {
 	case 2:
@@ -48,37 +47,37 @@ func marshal(m proto.Message) []byte {
 	return b
 }
 
-// recorded is what a handler was called with.
-type recorded struct {
-	runs    []run
+// recorder is a StreamHandler that saves its calls.
+type recorder struct {
+	runs    []frameRun
 	notices []NoticeKind
 	after   uint64
 }
 
-func (r *recorded) Subscribed(after uint64, _ time.Time) { r.after = after }
+func (r *recorder) Subscribed(after uint64, _ time.Time) { r.after = after }
 
-func (r *recorded) Frames(n int, first, last uint64, bytes int, _ time.Time) {
-	r.runs = append(r.runs, run{n, first, last, bytes})
+func (r *recorder) Frames(n int, first, last uint64, bytes int, _ time.Time) {
+	r.runs = append(r.runs, frameRun{n, first, last, bytes})
 }
 
-func (r *recorded) Notice(kind NoticeKind, _ time.Time) { r.notices = append(r.notices, kind) }
+func (r *recorder) Notice(kind NoticeKind, _ time.Time) { r.notices = append(r.notices, kind) }
 
-func (r *recorded) End(error) {}
+func (r *recorder) End(error) {}
 
-func TestFramesAreHandedOnInRuns(t *testing.T) {
+func TestSubscription_GroupsConsecutiveFrames(t *testing.T) {
 	for _, test := range []struct {
 		name   string
 		frames []*fanfarev1.Frame
-		want   []run
+		want   []frameRun
 	}{
-		{"ascending", []*fanfarev1.Frame{durable(7), durable(8), durable(9)}, []run{{n: 3, first: 7, last: 9}}},
-		{"a hole", []*fanfarev1.Frame{durable(7), durable(9)}, []run{{n: 1, first: 7, last: 7}, {n: 1, first: 9, last: 9}}},
-		{"twice", []*fanfarev1.Frame{durable(7), durable(7)}, []run{{n: 1, first: 7, last: 7}, {n: 1, first: 7, last: 7}}},
+		{"ascending", []*fanfarev1.Frame{durable(7), durable(8), durable(9)}, []frameRun{{n: 3, first: 7, last: 9}}},
+		{"a hole", []*fanfarev1.Frame{durable(7), durable(9)}, []frameRun{{n: 1, first: 7, last: 7}, {n: 1, first: 9, last: 9}}},
+		{"twice", []*fanfarev1.Frame{durable(7), durable(7)}, []frameRun{{n: 1, first: 7, last: 7}, {n: 1, first: 7, last: 7}}},
 		{"both kinds", []*fanfarev1.Frame{ephemeral, ephemeral, durable(1), durable(2), ephemeral},
-			[]run{{n: 2}, {n: 2, first: 1, last: 2}, {n: 1}}},
+			[]frameRun{{n: 2}, {n: 2, first: 1, last: 2}, {n: 1}}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			var got recorded
+			var got recorder
 			b := response(test.frames...)
 			require.NoError(t, (subscription{&got}).message(b, time.Time{}))
 			bytes := 0
@@ -86,89 +85,73 @@ func TestFramesAreHandedOnInRuns(t *testing.T) {
 				bytes += got.runs[i].bytes
 				got.runs[i].bytes = 0
 			}
-			if !slices.Equal(got.runs, test.want) {
-				t.Errorf("got %v, want %v", got.runs, test.want)
-			}
-			if bytes != len(b) {
-				t.Errorf("got %d bytes of %d", bytes, len(b))
-			}
+			require.Equal(t, test.want, got.runs)
+			require.Equal(t, len(b), bytes)
 		})
 	}
 }
 
-func TestNotices(t *testing.T) {
-	var got recorded
+func TestSubscription_Notices(t *testing.T) {
+	var got recorder
 	for field := range protowire.Number(12) {
 		if field < 2 {
 			continue
 		}
-		if err := (subscription{&got}).message(notice(field, position(41)), time.Time{}); err != nil {
-			t.Errorf("field %d: %v", field, err)
-		}
+		require.NoError(t, (subscription{&got}).message(notice(field, position(41)), time.Time{}))
 	}
-	if want := []NoticeKind{CaughtUp, Gap, Progress, Status, Closed, Closing}; got.after != 41 || !slices.Equal(got.notices, want) {
-		t.Errorf("got %d and %v, want 41 and %v", got.after, got.notices, want)
-	}
-	// The numbers are those of the protocol.
+	require.Equal(t, uint64(41), got.after)
+	require.Equal(t, []NoticeKind{CaughtUp, Gap, Progress, Status, Closed, Closing}, got.notices)
+	// The constants must match the proto's field numbers.
 	fields := (&fanfarev1.SubscribeResponse{}).ProtoReflect().Descriptor().Fields()
 	for kind, name := range map[NoticeKind]string{
 		CaughtUp: "caught_up", Gap: "gap", Progress: "progress", Status: "status", Closed: "closed", Closing: "closing",
 	} {
-		if field := fields.ByNumber(protowire.Number(kind)); string(field.Name()) != name {
-			t.Errorf("%v has the number of %s", kind, field.Name())
-		}
+		require.Equal(t, name, string(fields.ByNumber(protowire.Number(kind)).Name()))
 	}
 }
 
-func TestMessagesThatAreNone(t *testing.T) {
+func TestSubscription_MalformedMessages(t *testing.T) {
 	field := func(number protowire.Number, value []byte) []byte {
 		return protowire.AppendBytes(protowire.AppendTag(nil, number, protowire.BytesType), value)
 	}
 	for name, b := range map[string][]byte{
-		"a tag without an end":        {0x80},
-		"a length beyond the end":     {0x0a, 5, 1},
-		"a frame of neither kind":     field(1, nil),
-		"a frame that ends in a tag":  field(1, []byte{0x80}),
-		"a frame with sequence 0":     field(1, field(1, nil)),
-		"a position that is cut":      field(1, field(1, []byte{0x09, 1, 2})),
-		"Subscribed that is none":     field(2, []byte{0xff}),
-		"a number that is no varint":  {0x50, 0xff},
-		"a frame that is not durable": field(1, []byte{0x38, 0}),
+		"truncated tag":                  {0x80},
+		"a length beyond the end":        {0x0a, 5, 1},
+		"a frame of neither kind":        field(1, nil),
+		"truncated tag in a frame":       field(1, []byte{0x80}),
+		"a frame with sequence 0":        field(1, field(1, nil)),
+		"truncated position":             field(1, field(1, []byte{0x09, 1, 2})),
+		"invalid Subscribed":             field(2, []byte{0xff}),
+		"invalid varint":                 {0x50, 0xff},
+		"durable frame without position": field(1, []byte{0x38, 0}),
 	} {
 		t.Run(name, func(t *testing.T) {
-			if err := (subscription{&recorded{}}).message(b, time.Time{}); !errors.Is(err, errMalformed) {
-				t.Errorf("it was taken: %v", err)
-			}
+			require.ErrorIs(t, (subscription{&recorder{}}).message(b, time.Time{}), errMalformed)
 		})
 	}
-	if err := (subscription{&recorded{}}).message([]byte{0x50, 1}, time.Time{}); err != nil {
-		t.Errorf("a field of a newer server: %v", err)
-	}
+	require.NoError(t, (subscription{&recorder{}}).message([]byte{0x50, 1}, time.Time{}), "unknown fields must be ignored")
 }
 
-// FuzzMessage compares the sequences that are found with those that the generated
-// code finds.
+// FuzzMessage compares the parser's frame count with that of the generated code.
 func FuzzMessage(f *testing.F) {
 	f.Add(response(durable(1), ephemeral, durable(2)))
 	f.Add(notice(2, position(3)))
 	f.Add([]byte{0x0a, 2, 0x0a, 0})
 	f.Fuzz(func(t *testing.T, b []byte) {
-		var got recorded
+		var got recorder
 		if (subscription{&got}).message(b, time.Time{}) != nil {
 			return
 		}
 		var want fanfarev1.SubscribeResponse
 		if proto.Unmarshal(b, &want) != nil {
-			// What stands behind a frame's position is not looked at.
+			// The parser does not validate fields after a frame's position.
 			return
 		}
 		n := 0
 		for _, run := range got.runs {
 			n += run.n
 		}
-		if n != len(want.GetFrames()) {
-			t.Errorf("found %d frames of %d", n, len(want.GetFrames()))
-		}
+		require.Equal(t, len(want.GetFrames()), n)
 	})
 }
 
@@ -191,20 +174,18 @@ func TestOrder(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			var o Order
 			test.run(&o)
-			if got := o.Err() == nil; got != test.good {
-				t.Errorf("it is judged: %v", o.Err())
-			}
+			require.Equal(t, test.good, o.Err() == nil)
 		})
 	}
 }
 
-// BenchmarkMessage is what a delivery of 200 bytes costs beyond HTTP/2.
+// BenchmarkMessage measures parsing one 200-byte frame.
 func BenchmarkMessage(b *testing.B) {
 	frame := durable(rand.Uint64())
 	frame.Payload, frame.Headers = make([]byte, 200), nil
 	message := response(frame)
-	s := subscription{&recorded{runs: make([]run, 0, 1)}}
-	r := s.StreamHandler.(*recorded)
+	s := subscription{&recorder{runs: make([]frameRun, 0, 1)}}
+	r := s.StreamHandler.(*recorder)
 	b.ReportAllocs()
 	for b.Loop() {
 		r.runs = r.runs[:0]

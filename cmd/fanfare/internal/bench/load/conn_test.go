@@ -1,0 +1,649 @@
+package load
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"fmt"
+	"io"
+	"net"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"go.uber.org/goleak"
+	"golang.org/x/net/http2"
+	"golang.org/x/net/http2/hpack"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+// testHandler is a StreamHandler whose state a test can wait for.
+type testHandler struct {
+	mu      sync.Mutex
+	order   Order
+	notices []NoticeKind
+	at      time.Time
+	bytes   int
+	ended   bool
+	err     error
+}
+
+func newTestHandler() *testHandler { return &testHandler{} }
+
+func (f *testHandler) Subscribed(after uint64, at time.Time) {
+	f.change(func() { f.order.Begin(after); f.at = at })
+}
+
+func (f *testHandler) Frames(n int, first, last uint64, bytes int, at time.Time) {
+	f.change(func() { f.order.Frames(n, first, last); f.bytes += bytes; f.at = at })
+}
+
+func (f *testHandler) Notice(kind NoticeKind, at time.Time) {
+	f.change(func() { f.order.Notice(kind); f.notices = append(f.notices, kind); f.at = at })
+}
+
+func (f *testHandler) End(err error) { f.change(func() { f.ended, f.err = true, err }) }
+
+func (f *testHandler) change(fn func()) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.ended {
+		panic("handler called after End")
+	}
+	fn()
+}
+
+// await waits for a condition, which is evaluated under f.mu.
+func (f *testHandler) await(t *testing.T, description string, match func() bool) {
+	t.Helper()
+	testenv.Eventually(t, description, func() bool {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		return match()
+	})
+}
+
+func (f *testHandler) awaitFrame(t *testing.T, sequence uint64) {
+	t.Helper()
+	f.await(t, fmt.Sprintf("frame %d", sequence), func() bool { return f.order.Last() >= sequence })
+}
+
+func (f *testHandler) awaitEnd(t *testing.T) error {
+	t.Helper()
+	f.await(t, "End", func() bool { return f.ended })
+	return f.err
+}
+
+func (f *testHandler) check(t *testing.T) {
+	t.Helper()
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	assert.NoError(t, f.order.Err())
+}
+
+// connect dials a server, and closes the connection when the test ends.
+func connect(t *testing.T, address string, o Options) *Conn {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	defer cancel()
+	c, err := Dial(ctx, address, o)
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = c.Close() })
+	return c
+}
+
+func startReplica(t *testing.T, options ...func(*servicetest.Config)) *servicetest.Replica {
+	return servicetest.Start(t, "sqlite::memory:", options...)
+}
+
+func live(channel string) *fanfarev1.SubscribeRequest {
+	return &fanfarev1.SubscribeRequest{Channel: channel, Start: &fanfarev1.SubscribeRequest_Live{Live: true}}
+}
+
+func encode(t *testing.T, m proto.Message) []byte {
+	t.Helper()
+	b, err := proto.Marshal(m)
+	require.NoError(t, err)
+	return b
+}
+
+// publish publishes a frame and returns its sequence.
+func publish(t *testing.T, c *Conn, frame *fanfarev1.FrameInput) uint64 {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	defer cancel()
+	b, err := c.Call(ctx, fanfarev1.FanfareService_Publish_FullMethodName, encode(t, &fanfarev1.PublishRequest{Frame: frame}))
+	require.NoError(t, err)
+	var ack fanfarev1.PublishResponse
+	require.NoError(t, proto.Unmarshal(b, &ack))
+	return ack.GetPosition().GetSequence()
+}
+
+func TestSubscribe_DurableAndEphemeralFrames(t *testing.T) {
+	c := connect(t, startReplica(t).Addr, Options{})
+	var handlers []*testHandler
+	for range 50 {
+		f := newTestHandler()
+		handlers = append(handlers, f)
+		err := c.Subscribe(live("orders"), f)
+		require.NoError(t, err)
+	}
+	for _, f := range handlers {
+		f.await(t, "CaughtUp", func() bool { return len(f.notices) > 0 })
+	}
+	payload := make([]byte, 200)
+	for i := range 20 {
+		publish(t, c, &fanfarev1.FrameInput{Channel: "orders", Payload: payload, Ephemeral: i%4 == 1})
+	}
+	for _, f := range handlers {
+		f.awaitFrame(t, 15)
+		f.check(t)
+		require.Equal(t, CaughtUp, f.notices[0])
+		require.Equal(t, uint64(15), f.order.Durable())
+		require.Equal(t, uint64(5), f.order.Ephemeral())
+		require.GreaterOrEqual(t, f.bytes, 20*len(payload))
+		require.LessOrEqual(t, f.bytes, 20*(len(payload)+50))
+	}
+}
+
+func TestConn_LargeMessages(t *testing.T) {
+	c := connect(t, startReplica(t).Addr, Options{})
+	f := newTestHandler()
+	err := c.Subscribe(live("large"), f)
+	require.NoError(t, err)
+	f.await(t, "CaughtUp", func() bool { return len(f.notices) > 0 })
+	// These requests exceed the server's initial 64 KiB window and block concurrently.
+	const frames = 8
+	var publishes sync.WaitGroup
+	for range frames {
+		publishes.Go(func() { publish(t, c, &fanfarev1.FrameInput{Channel: "large", Payload: make([]byte, 900<<10)}) })
+	}
+	publishes.Wait()
+	f.awaitFrame(t, frames)
+	f.check(t)
+	require.GreaterOrEqual(t, f.bytes, frames*900<<10)
+}
+
+func TestCall_Concurrent(t *testing.T) {
+	c := connect(t, startReplica(t).Addr, Options{})
+	var calls sync.WaitGroup
+	for range 256 {
+		calls.Go(func() {
+			for range 4 {
+				publish(t, c, &fanfarev1.FrameInput{Channel: "many", Payload: []byte("x")})
+			}
+		})
+	}
+	calls.Wait()
+	f := newTestHandler()
+	err := c.Subscribe(&fanfarev1.SubscribeRequest{Channel: "many", Start: &fanfarev1.SubscribeRequest_Last{Last: 1000}}, f)
+	require.NoError(t, err)
+	f.awaitFrame(t, 1024)
+	f.check(t)
+	require.Equal(t, uint64(1000), f.order.Durable())
+}
+
+func TestSubscribeStalled_StopsAtWindow(t *testing.T) {
+	const window, frames = 8 << 10, 200
+	c := connect(t, startReplica(t).Addr, Options{StreamWindow: window})
+	stalled, reading := newTestHandler(), newTestHandler()
+	err := c.SubscribeStalled(live("held"), stalled)
+	require.NoError(t, err)
+	err = c.Subscribe(live("held"), reading)
+	require.NoError(t, err)
+	for _, f := range []*testHandler{stalled, reading} {
+		f.await(t, "CaughtUp", func() bool { return len(f.notices) > 0 })
+	}
+	for range frames {
+		publish(t, c, &fanfarev1.FrameInput{Channel: "held", Payload: make([]byte, 200)})
+	}
+	reading.awaitFrame(t, frames)
+	stalled.mu.Lock()
+	received := stalled.bytes
+	stalled.mu.Unlock()
+	require.Positive(t, received)
+	require.LessOrEqual(t, received, window)
+	stalled.check(t)
+	reading.check(t)
+}
+
+func TestSubscribeStalled_RequiresWindow(t *testing.T) {
+	c := connect(t, startReplica(t).Addr, Options{})
+	require.Error(t, c.SubscribeStalled(live("held"), newTestHandler()))
+}
+
+func TestConn_ReturnsServerStatus(t *testing.T) {
+	c := connect(t, startReplica(t).Addr, Options{})
+	_, err := c.Call(t.Context(), fanfarev1.FanfareService_Publish_FullMethodName, encode(t, &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{}}))
+	s := status.Convert(err)
+	require.Equal(t, codes.InvalidArgument, s.Code())
+	require.NotZero(t, len(s.Details()))
+	require.NotEmpty(t, s.Message())
+	_, err = c.Call(t.Context(), "/fanfare.v1.FanfareService/Unknown", nil)
+	require.Equal(t, codes.Unimplemented, status.Code(err))
+	f := newTestHandler()
+	err = c.Subscribe(&fanfarev1.SubscribeRequest{}, f)
+	require.NoError(t, err)
+	require.Equal(t, codes.InvalidArgument, status.Code(f.awaitEnd(t)))
+}
+
+func TestSubscribe_EndedByServer(t *testing.T) {
+	replica := startReplica(t, func(c *servicetest.Config) { c.Service.DrainDelay = -1 })
+	c := connect(t, replica.Addr, Options{})
+	publish(t, c, &fanfarev1.FrameInput{Channel: "closed"})
+	closed, drained := newTestHandler(), newTestHandler()
+	for channel, f := range map[string]*testHandler{"closed": closed, "drained": drained} {
+		err := c.Subscribe(&fanfarev1.SubscribeRequest{Channel: channel}, f)
+		require.NoError(t, err)
+		f.await(t, "CaughtUp", func() bool { return len(f.notices) > 0 })
+	}
+	_, err := replica.Client.CloseStream(t.Context(), &fanfarev1.CloseStreamRequest{Channel: "closed"})
+	require.NoError(t, err)
+	require.NoError(t, closed.awaitEnd(t))
+	require.Equal(t, Closed, closed.notices[len(closed.notices)-1])
+	drain, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	defer cancel()
+	require.NoError(t, replica.Drain(drain))
+	require.Equal(t, codes.Unavailable, status.Code(drained.awaitEnd(t)))
+	require.Equal(t, Closing, drained.notices[len(drained.notices)-1])
+	require.Equal(t, codes.Unavailable, status.Code(c.Subscribe(live("drained"), newTestHandler())))
+}
+
+func TestCall_Canceled(t *testing.T) {
+	c := connect(t, startReplica(t).Addr, Options{})
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	_, err := c.Call(ctx, fanfarev1.FanfareService_Publish_FullMethodName, make([]byte, 1<<20))
+	require.ErrorIs(t, err, context.Canceled)
+	// The unsent remainder must not block later calls.
+	publish(t, c, &fanfarev1.FrameInput{Channel: "next", Payload: make([]byte, 500<<10)})
+}
+
+func TestConn_StreamLimit(t *testing.T) {
+	replica := startReplica(t, func(c *servicetest.Config) { c.Service.MaxConcurrentStreams = 2 })
+	c := connect(t, replica.Addr, Options{})
+	first, second := newTestHandler(), newTestHandler()
+	err := c.Subscribe(live("orders"), first)
+	require.NoError(t, err)
+	err = c.Subscribe(live("orders"), second)
+	require.NoError(t, err)
+	require.ErrorIs(t, c.Subscribe(live("orders"), newTestHandler()), ErrStreamLimit)
+}
+
+func TestConn_Close(t *testing.T) {
+	c := connect(t, startReplica(t).Addr, Options{})
+	f := newTestHandler()
+	err := c.Subscribe(live("orders"), f)
+	require.NoError(t, err)
+	require.NoError(t, c.Close())
+	require.True(t, f.ended)
+	require.ErrorIs(t, f.err, ErrClosed)
+	require.ErrorIs(t, c.Subscribe(live("orders"), newTestHandler()), ErrClosed)
+	_, err = c.Call(t.Context(), fanfarev1.FanfareService_Publish_FullMethodName, nil)
+	require.ErrorIs(t, err, ErrClosed)
+}
+
+// script lets a test act as the server, one HTTP/2 frame at a time.
+type script struct {
+	*http2.Framer
+	t       *testing.T
+	block   bytes.Buffer
+	encoder *hpack.Encoder
+}
+
+// serveScript accepts one connection, sends SETTINGS, calls run and closes the
+// connection.
+func serveScript(t *testing.T, network, address string, settings []http2.Setting, run func(*script)) string {
+	t.Helper()
+	socket, err := net.Listen(network, address)
+	require.NoError(t, err)
+	done := make(chan struct{})
+	t.Cleanup(func() { socket.Close(); <-done })
+	go func() {
+		defer close(done)
+		conn, err := socket.Accept()
+		if err != nil {
+			return
+		}
+		defer conn.Close()
+		_ = conn.SetDeadline(time.Now().Add(testenv.Timeout))
+		if _, err := io.ReadFull(conn, make([]byte, len(http2.ClientPreface))); err != nil {
+			t.Error(err)
+			return
+		}
+		s := &script{Framer: http2.NewFramer(conn, conn), t: t}
+		s.AllowIllegalWrites = true
+		s.encoder = hpack.NewEncoder(&s.block)
+		s.check(s.WriteSettings(settings...))
+		run(s)
+	}()
+	return socket.Addr().String()
+}
+
+func (s *script) check(err error) {
+	assert.NoError(s.t, err)
+}
+
+// await returns the next matching frame, or nil if the connection ends.
+func (s *script) await(match func(http2.Frame) bool) http2.Frame {
+	for {
+		frame, err := s.ReadFrame()
+		if err != nil {
+			return nil
+		}
+		if match(frame) {
+			return frame
+		}
+	}
+}
+
+// call reads a complete request and returns its stream ID.
+func (s *script) call() uint32 {
+	frame := s.await(func(f http2.Frame) bool {
+		data, ok := f.(*http2.DataFrame)
+		return ok && data.StreamEnded()
+	})
+	if frame == nil {
+		s.t.Error("script: connection closed before a request arrived")
+		return 1
+	}
+	return frame.Header().StreamID
+}
+
+// untilClosed reads until the client closes the connection.
+func (s *script) untilClosed() { s.await(func(http2.Frame) bool { return false }) }
+
+func (s *script) encode(fields ...string) []byte {
+	s.block.Reset()
+	for i := 0; i < len(fields); i += 2 {
+		s.check(s.encoder.WriteField(hpack.HeaderField{Name: fields[i], Value: fields[i+1]}))
+	}
+	return s.block.Bytes()
+}
+
+func (s *script) headers(id uint32, last bool, fields ...string) {
+	s.check(s.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: s.encode(fields...), EndHeaders: true, EndStream: last}))
+}
+
+func (s *script) begin(id uint32) {
+	s.headers(id, false, ":status", "200", "content-type", "application/grpc")
+}
+
+func (s *script) message(id uint32, b []byte) { s.check(s.WriteData(id, false, prefixed(b))) }
+
+// prefixed adds the gRPC message prefix.
+func prefixed(b []byte) []byte {
+	out := binary.BigEndian.AppendUint32([]byte{0}, uint32(len(b)))
+	return append(out, b...)
+}
+
+func (s *script) ok(id uint32) { s.headers(id, true, "grpc-status", "0", "grpc-message", "") }
+
+// scripted returns a connection to a scripted server.
+func scripted(t *testing.T, run func(*script)) *Conn {
+	return connect(t, serveScript(t, "tcp", "127.0.0.1:0", nil, run), Options{})
+}
+
+func TestConn_StreamErrors(t *testing.T) {
+	for _, test := range []struct {
+		name    string
+		respond func(*script, uint32)
+		code    codes.Code
+		text    string
+	}{
+		{"trailers only", func(s *script, id uint32) {
+			s.headers(id, true, ":status", "200", "content-type", "application/grpc", "grpc-status", "9", "grpc-message", "not%20yet")
+		}, codes.FailedPrecondition, "not yet"},
+		{"a reset", func(s *script, id uint32) { s.check(s.WriteRSTStream(id, http2.ErrCodeRefusedStream)) }, codes.Unavailable, "REFUSED_STREAM"},
+		{"an HTML page", func(s *script, id uint32) {
+			s.headers(id, false, ":status", "200", "content-type", "text/html")
+			s.check(s.WriteData(id, true, []byte("<html>")))
+		}, codes.Unknown, "text/html"},
+		{"an HTTP status", func(s *script, id uint32) { s.headers(id, true, ":status", "503") }, codes.Unknown, "503"},
+		{"no status", func(s *script, id uint32) { s.begin(id); s.check(s.WriteData(id, true, nil)) }, codes.Internal, "without a status"},
+		{"non-numeric status", func(s *script, id uint32) { s.begin(id); s.headers(id, true, "grpc-status", "fine") }, codes.Internal, "fine"},
+		{"no message", func(s *script, id uint32) { s.begin(id); s.ok(id) }, codes.Internal, "without a response"},
+		{"two messages", func(s *script, id uint32) { s.begin(id); s.message(id, nil); s.message(id, nil) }, codes.Internal, "duplicate"},
+		{"half a message", func(s *script, id uint32) {
+			s.begin(id)
+			s.check(s.WriteData(id, false, []byte{0, 0, 0, 0, 2, 1}))
+			s.ok(id)
+		}, codes.Internal, "truncated"},
+		{"a message before headers", func(s *script, id uint32) { s.message(id, nil) }, codes.Internal, "before headers"},
+		{"a compressed message", func(s *script, id uint32) { s.begin(id); s.check(s.WriteData(id, false, []byte{1, 0, 0, 0, 0})) }, codes.Internal, "compressed"},
+		{"oversized message", func(s *script, id uint32) {
+			s.begin(id)
+			s.check(s.WriteData(id, false, []byte{0, 255, 255, 255, 255}))
+		}, codes.Internal, "4294967295"},
+		{"headers twice", func(s *script, id uint32) { s.begin(id); s.begin(id) }, codes.Internal, "duplicate"},
+		{"zero window increment", func(s *script, id uint32) {
+			s.check(s.WriteRawFrame(http2.FrameWindowUpdate, 0, id, []byte{0, 0, 0, 0}))
+		}, codes.Internal, "protocol"},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			c := scripted(t, func(s *script) {
+				test.respond(s, s.call())
+				// The connection must remain usable.
+				next := s.call()
+				s.begin(next)
+				s.message(next, []byte("next"))
+				s.ok(next)
+				s.untilClosed()
+			})
+			_, err := c.Call(t.Context(), "/call", []byte("request"))
+			s := status.Convert(err)
+			require.Equal(t, test.code, s.Code())
+			require.Contains(t, s.Message(), test.text)
+			b, err := c.Call(t.Context(), "/call", nil)
+			require.NoError(t, err)
+			require.Equal(t, "next", string(b))
+		})
+	}
+}
+
+func TestConn_ConnectionErrors(t *testing.T) {
+	for _, test := range []struct {
+		name  string
+		fault func(*script)
+		code  codes.Code
+	}{
+		{"connection closed", func(*script) {}, codes.Unavailable},
+		{"headers for an unknown stream", func(s *script) { s.begin(7) }, codes.Internal},
+		{"server-initiated stream", func(s *script) { s.begin(2) }, codes.Internal},
+		{"data for an unknown stream", func(s *script) { s.message(9, nil) }, codes.Internal},
+		{"a push", func(s *script) {
+			s.check(s.WritePushPromise(http2.PushPromiseParam{StreamID: 1, PromiseID: 2, EndHeaders: true}))
+		}, codes.Internal},
+		{"invalid header block", func(s *script) {
+			s.check(s.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: []byte{0xff, 0xff, 0xff}, EndHeaders: true}))
+		}, codes.Internal},
+		{"oversized header block", func(s *script) {
+			s.check(s.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: make([]byte, 16<<10)}))
+			for range maxHeaderBytes >> 14 {
+				// The client may have closed the connection by then.
+				_ = s.WriteContinuation(1, false, bytes.Repeat([]byte{0x82}, 16<<10))
+			}
+		}, codes.Internal},
+		{"window overflow", func(s *script) { s.check(s.WriteWindowUpdate(0, maxWindow)) }, codes.Internal},
+		{"invalid setting", func(s *script) {
+			s.check(s.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 1 << 31}))
+		}, codes.Internal},
+		{"oversized frame", func(s *script) {
+			_ = s.WriteRawFrame(http2.FrameData, 0, 1, make([]byte, 1<<24-1))
+		}, codes.Internal},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			c := scripted(t, func(s *script) { s.call(); test.fault(s) })
+			_, err := c.Call(t.Context(), "/call", nil)
+			require.Equal(t, test.code, status.Code(err))
+			_, err = c.Call(t.Context(), "/call", nil)
+			require.Equal(t, test.code, status.Code(err))
+		})
+	}
+}
+
+func TestConn_GoAwayKeepsAcceptedStreams(t *testing.T) {
+	c := scripted(t, func(s *script) {
+		subscribed := s.call()
+		s.begin(subscribed)
+		s.call()
+		s.check(s.WriteGoAway(subscribed, http2.ErrCodeNo, []byte("maintenance")))
+		s.message(subscribed, notice(2, position(4)))
+		s.message(subscribed, response(durable(5)))
+		s.untilClosed()
+	})
+	f := newTestHandler()
+	err := c.Subscribe(live("orders"), f)
+	require.NoError(t, err)
+	for range 2 { // the call in flight, then a new one
+		_, err := c.Call(t.Context(), "/call", nil)
+		require.Equal(t, codes.Unavailable, status.Code(err))
+		require.ErrorContains(t, err, "maintenance")
+	}
+	f.awaitFrame(t, 5)
+	f.check(t)
+}
+
+func TestDial_InvalidHandshake(t *testing.T) {
+	for name, greeting := range map[string]string{
+		"HTTP/1.1":           "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\n\r\nno",
+		"nothing":            "",
+		"no SETTINGS":        "\x00\x00\x08\x06\x00\x00\x00\x00\x0012345678",
+		"noise":              strings.Repeat("\xfe\x01\x9c", 100),
+		"truncated SETTINGS": "\x00\x00\x06\x04\x00\x00",
+	} {
+		t.Run(name, func(t *testing.T) {
+			socket, err := net.Listen("tcp", "127.0.0.1:0")
+			require.NoError(t, err)
+			defer socket.Close()
+			go func() {
+				if conn, err := socket.Accept(); err == nil {
+					_, _ = io.WriteString(conn, greeting)
+					_ = conn.(*net.TCPConn).CloseWrite()
+					_, _ = io.Copy(io.Discard, conn)
+					conn.Close()
+				}
+			}()
+			ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+			defer cancel()
+			_, err = Dial(ctx, socket.Addr().String(), Options{})
+			require.Error(t, err)
+			require.NoError(t, ctx.Err(), "Dial must fail before the timeout")
+		})
+	}
+}
+
+func TestDial_Timeout(t *testing.T) {
+	socket, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	defer socket.Close()
+	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
+	defer cancel()
+	_, err = Dial(ctx, socket.Addr().String(), Options{})
+	require.ErrorIs(t, err, context.DeadlineExceeded)
+}
+
+func TestCall_RespectsFlowControl(t *testing.T) {
+	const window, size = 100, 100_000
+	settings := []http2.Setting{{ID: http2.SettingInitialWindowSize, Val: window}}
+	address := serveScript(t, "tcp", "127.0.0.1:0", settings, func(s *script) {
+		stream, connection, got := window, initialWindow, 0
+		for {
+			data, ok := s.await(func(f http2.Frame) bool { return f.Header().Type == http2.FrameData }).(*http2.DataFrame)
+			if !ok {
+				t.Error("connection closed before the request ended")
+				return
+			}
+			n := len(data.Data())
+			got, stream, connection = got+n, stream-n, connection-n
+			if stream < 0 || connection < 0 {
+				t.Errorf("window exceeded after %d bytes: stream %d, connection %d", got, stream, connection)
+				return
+			}
+			if data.StreamEnded() {
+				break
+			}
+			if connection == 0 {
+				s.check(s.WriteWindowUpdate(0, 50_000))
+				connection += 50_000
+			}
+			if stream == 0 {
+				s.check(s.WriteWindowUpdate(data.StreamID, 7_000))
+				stream += 7_000
+			}
+		}
+		assert.Equal(t, size+prefixBytes, got)
+		s.begin(1)
+		s.message(1, []byte("done"))
+		s.ok(1)
+		s.untilClosed()
+	})
+	b, err := connect(t, address, Options{}).Call(t.Context(), "/call", make([]byte, size))
+	require.NoError(t, err)
+	require.Equal(t, "done", string(b))
+}
+
+func TestConn_AcknowledgesPingAndSettings(t *testing.T) {
+	c := scripted(t, func(s *script) {
+		id := s.call()
+		s.check(s.WriteSettings(http2.Setting{ID: http2.SettingHeaderTableSize, Val: 0}))
+		s.check(s.WritePing(false, [8]byte{1, 2, 3}))
+		acknowledged := false
+		s.await(func(f http2.Frame) bool {
+			if settings, ok := f.(*http2.SettingsFrame); ok && settings.IsAck() {
+				acknowledged = true
+			}
+			ping, ok := f.(*http2.PingFrame)
+			return ok && ping.IsAck() && ping.Data == [8]byte{1, 2, 3}
+		})
+		assert.True(t, acknowledged, "SETTINGS must be acknowledged before the later PING")
+		s.begin(id)
+		s.message(id, nil)
+		s.ok(id)
+		s.untilClosed()
+	})
+	_, err := c.Call(t.Context(), "/call", nil)
+	assert.NoError(t, err)
+}
+
+func TestConn_ReassemblesFragments(t *testing.T) {
+	frames := append(prefixed(response(durable(3), durable(4), ephemeral)), prefixed(response(durable(5)))...)
+	frames = append(prefixed(notice(2, position(2))), frames...)
+	c := scripted(t, func(s *script) {
+		id := s.call()
+		block := s.encode(":status", "200", "content-type", "application/grpc+proto")
+		s.check(s.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block[:3]}))
+		s.check(s.WriteContinuation(id, true, block[3:]))
+		for _, b := range frames {
+			s.check(s.WriteDataPadded(id, false, []byte{b}, make([]byte, 3)))
+		}
+		s.ok(id)
+		s.untilClosed()
+	})
+	f := newTestHandler()
+	err := c.Subscribe(&fanfarev1.SubscribeRequest{Channel: "pieces"}, f)
+	require.NoError(t, err)
+	assert.NoError(t, f.awaitEnd(t))
+	f.check(t)
+	require.Equal(t, uint64(5), f.order.Last())
+	require.Equal(t, uint64(3), f.order.Durable())
+	require.Equal(t, uint64(1), f.order.Ephemeral())
+}
+
+func TestDial_UnixSocket(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "socket")
+	serveScript(t, "unix", path, nil, (*script).untilClosed)
+	connect(t, "unix://"+path, Options{})
+}

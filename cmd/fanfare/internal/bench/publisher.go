@@ -1,0 +1,261 @@
+package bench
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench/load"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+// gate limits the publisher's lead over the slowest subscriber. Each call acquires a
+// token, which is returned when all subscribers have the call's frames.
+type gate struct {
+	tokens chan struct{}
+	// frames is the number of frames per token.
+	frames uint64
+	// delivered counts the frames that all subscribers have received.
+	delivered atomic.Uint64
+}
+
+// newGate allows a lead of ahead frames, with the given number of frames per call.
+func newGate(ahead, frames int) *gate {
+	g := &gate{tokens: make(chan struct{}, max(1, ahead/frames)), frames: uint64(frames)}
+	for range cap(g.tokens) {
+		g.tokens <- struct{}{}
+	}
+	return g
+}
+
+// advance records that n more frames were delivered. It never blocks, because it returns
+// only tokens that were acquired.
+func (g *gate) advance(n uint64) {
+	after := g.delivered.Add(n)
+	for due := after/g.frames - (after-n)/g.frames; due > 0; due-- {
+		g.tokens <- struct{}{}
+	}
+}
+
+func (g *gate) acquire(ctx context.Context) error {
+	select {
+	case <-g.tokens:
+		return nil
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+}
+
+const deliveryTimeout = 30 * time.Second
+
+// drain waits until every published frame is delivered. No call may be in progress.
+func (g *gate) drain(ctx context.Context) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, deliveryTimeout,
+		fmt.Errorf("delivery timed out after frame %d (waited %s)", g.delivered.Load(), deliveryTimeout))
+	defer cancel()
+	for range cap(g.tokens) {
+		if err := g.acquire(ctx); err != nil {
+			return err
+		}
+	}
+	for range cap(g.tokens) {
+		g.tokens <- struct{}{}
+	}
+	return nil
+}
+
+// publisher publishes to the stream of a subscriberPool.
+type publisher struct {
+	conn    *load.Conn
+	pool    *subscriberPool
+	channel string
+	payload []byte
+	// rate is in calls per second. Zero means as fast as the gate allows.
+	rate int
+
+	mu    sync.Mutex // guards calls
+	calls []publishCall
+}
+
+// publishCall records when the publish of a sequence started.
+type publishCall struct {
+	sequence uint64
+	at       time.Time
+}
+
+// run publishes at least once and for the given duration, waits for delivery, and
+// returns the number of frames.
+func (p *publisher) run(ctx context.Context, duration time.Duration) (int, error) {
+	before := p.pool.gate.delivered.Load()
+	publish := p.flood
+	if p.rate > 0 {
+		publish = p.pace
+	}
+	err := p.publishAndDrain(ctx, func(ctx context.Context) error { return publish(ctx, duration) })
+	return int(p.pool.gate.delivered.Load() - before), err
+}
+
+// publishAndDrain runs publish and waits for delivery. It stops early if the pool fails.
+func (p *publisher) publishAndDrain(ctx context.Context, publish func(context.Context) error) error {
+	calls, ctx := errgroup.WithContext(ctx)
+	done := make(chan struct{})
+	calls.Go(func() error {
+		select {
+		case err := <-p.pool.failed:
+			return err
+		case <-done:
+			return nil
+		}
+	})
+	calls.Go(func() error {
+		defer close(done)
+		if err := publish(ctx); err != nil {
+			return err
+		}
+		return p.pool.gate.drain(ctx)
+	})
+	if err := calls.Wait(); err != nil {
+		return fmt.Errorf("publish to %d subscriptions: %w", p.pool.size(), err)
+	}
+	return nil
+}
+
+func (a *subscriberPool) size() (n int) {
+	for _, pc := range a.conns {
+		if pc != nil {
+			n += len(pc.subscribers)
+		}
+	}
+	return n
+}
+
+// flood publishes as fast as the gate allows.
+func (p *publisher) flood(ctx context.Context, duration time.Duration) error {
+	end := time.Now().Add(duration)
+	if err := p.publish(ctx, time.Time{}); err != nil {
+		return err
+	}
+	calls, ctx := errgroup.WithContext(ctx)
+	for range cap(p.pool.gate.tokens) {
+		calls.Go(func() error {
+			for !time.Now().After(end) {
+				if err := p.publish(ctx, time.Time{}); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	}
+	return calls.Wait()
+}
+
+// pace publishes at a fixed rate without waiting for earlier responses.
+func (p *publisher) pace(ctx context.Context, duration time.Duration) error {
+	interval := time.Second / time.Duration(p.rate)
+	ticker := time.NewTicker(interval)
+	defer ticker.Stop()
+	calls, ctx := errgroup.WithContext(ctx)
+	for range max(1, int(duration/interval)) {
+		select {
+		case <-ticker.C:
+		case <-ctx.Done():
+			return calls.Wait()
+		}
+		calledAt := time.Now()
+		calls.Go(func() error { return p.publish(ctx, calledAt) })
+	}
+	return calls.Wait()
+}
+
+// publish makes one call. If calledAt is nonzero, latency is measured from it, which
+// includes any wait at the gate.
+func (p *publisher) publish(ctx context.Context, calledAt time.Time) error {
+	if err := p.pool.gate.acquire(ctx); err != nil {
+		return err
+	}
+	// Wait for the response even after cancellation. A publish that commits after
+	// cleanup would reopen the stream.
+	ctx, stop := withDelayedCancel(ctx, responseGrace)
+	defer stop()
+	if p.pool.gate.frames > 1 {
+		return p.publishBatch(ctx)
+	}
+	request, err := proto.Marshal(&fanfarev1.PublishRequest{Frame: p.frame()})
+	if err != nil {
+		return err
+	}
+	response, err := p.conn.Call(ctx, fanfarev1.FanfareService_Publish_FullMethodName, request)
+	if err != nil {
+		return err
+	}
+	var result fanfarev1.PublishResponse
+	if err := proto.Unmarshal(response, &result); err != nil {
+		return err
+	}
+	if !calledAt.IsZero() {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.calls = append(p.calls, publishCall{result.GetPosition().GetSequence(), calledAt})
+	}
+	return nil
+}
+
+// withDelayedCancel returns a context that is canceled delay after ctx.
+func withDelayedCancel(ctx context.Context, delay time.Duration) (context.Context, func()) {
+	delayed, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
+	stop := context.AfterFunc(ctx, func() { time.AfterFunc(delay, func() { cancel(context.Cause(ctx)) }) })
+	return delayed, func() { stop(); cancel(nil) }
+}
+
+func (p *publisher) publishBatch(ctx context.Context) error {
+	batch := &fanfarev1.PublishBatchRequest{Frames: make([]*fanfarev1.FrameInput, p.pool.gate.frames)}
+	for i := range batch.Frames {
+		batch.Frames[i] = p.frame()
+	}
+	request, err := proto.Marshal(batch)
+	if err != nil {
+		return err
+	}
+	_, err = p.conn.Call(ctx, fanfarev1.FanfareService_PublishBatch_FullMethodName, request)
+	return err
+}
+
+func (p *publisher) frame() *fanfarev1.FrameInput {
+	return &fanfarev1.FrameInput{Channel: p.channel, Scope: "0", Payload: p.payload}
+}
+
+// resetCalls discards the recorded call times.
+func (p *publisher) resetCalls() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.calls = nil
+}
+
+// latencies returns the sorted publish-to-receive times and resets the recorded calls.
+func (p *publisher) latencies(startedAt time.Time, recorded []*arrivals) ([]time.Duration, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	calledAt := make(map[uint64]time.Duration, len(p.calls))
+	for _, c := range p.calls {
+		calledAt[c.sequence] = c.at.Sub(startedAt)
+	}
+	p.calls = nil
+	var latencies []time.Duration
+	for _, r := range recorded {
+		for _, a := range r.all {
+			at, ok := calledAt[a.sequence]
+			if !ok {
+				return nil, fmt.Errorf("received frame %d, which no publish acknowledged", a.sequence)
+			}
+			latencies = append(latencies, a.after-at)
+		}
+	}
+	slices.Sort(latencies)
+	return latencies, nil
+}

@@ -1,0 +1,83 @@
+package bench
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+func TestGate_ReturnsOneTokenPerCall(t *testing.T) {
+	g := newGate(512, 64)
+	require.Equal(t, 8, cap(g.tokens))
+	for range 8 {
+		<-g.tokens
+	}
+	for _, step := range []struct {
+		frames uint64
+		tokens int
+	}{{63, 0}, {1, 1}, {130, 3}, {61, 3}, {1, 4}, {256, 8}} {
+		g.advance(step.frames)
+		require.Len(t, g.tokens, step.tokens)
+	}
+}
+
+func TestGate_Drain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := newGate(4, 1)
+		<-g.tokens
+		<-g.tokens
+		startedAt := time.Now()
+		time.AfterFunc(time.Second, func() { g.advance(1) })
+		time.AfterFunc(2*time.Second, func() { g.advance(1) })
+		require.NoError(t, g.drain(t.Context()))
+		require.Equal(t, 2*time.Second, time.Since(startedAt))
+		require.Len(t, g.tokens, 4)
+		<-g.tokens
+		require.ErrorContains(t, g.drain(t.Context()), "timed out after frame 2")
+	})
+}
+
+func TestPublisher_StopsWhenPoolFails(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		failed := errors.New("subscriber failed")
+		p := &publisher{pool: fakePool(newGate(1, 1), 1)}
+		time.AfterFunc(time.Second, func() { p.pool.fail(failed) })
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		err := p.publishAndDrain(ctx, func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() })
+		assert.ErrorIs(t, err, failed)
+	})
+}
+
+func TestWithDelayedCancel(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		interrupted := errors.New("interrupted")
+		ctx, cancel := context.WithCancelCause(t.Context())
+		delayed, stop := withDelayedCancel(ctx, time.Second)
+		defer stop()
+		cancel(interrupted)
+		startedAt := time.Now()
+		<-delayed.Done()
+		require.Equal(t, time.Second, time.Since(startedAt))
+		require.ErrorIs(t, context.Cause(delayed), interrupted)
+	})
+}
+
+func TestPublisher_Latencies(t *testing.T) {
+	startedAt := time.Now()
+	p := &publisher{calls: []publishCall{{8, startedAt.Add(20 * time.Millisecond)}, {7, startedAt.Add(10 * time.Millisecond)}}}
+	recorded := []*arrivals{
+		{all: []arrival{{7, 15 * time.Millisecond}, {8, 21 * time.Millisecond}}},
+		{all: []arrival{{7, 12 * time.Millisecond}}},
+	}
+	latencies, err := p.latencies(startedAt, recorded)
+	require.NoError(t, err)
+	require.Equal(t, []time.Duration{time.Millisecond, 2 * time.Millisecond, 5 * time.Millisecond}, latencies)
+	_, err = p.latencies(startedAt, recorded)
+	require.Error(t, err, "arrivals without a recorded call")
+}

@@ -1,0 +1,440 @@
+package bench
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench/load"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+// Server is a server under test, either external or started by the benchmark.
+type Server struct {
+	// Address is host:port or unix:///PATH.
+	Address string
+	// PID is 0 if the process is unknown.
+	PID int
+
+	credentials credentials.PerRPCCredentials
+	// process and start are nil for an external server.
+	process *process
+	start   func(context.Context) (*process, error)
+}
+
+// Fanfare returns the external server, or starts one with a temporary store. A started
+// server is stopped when the case ends.
+func (r *Run) Fanfare(ctx context.Context) (*Server, error) {
+	if r.External() {
+		return &Server{Address: r.Server, PID: r.PID, credentials: r.Credentials}, nil
+	}
+	env, err := r.serverEnv(ctx)
+	if err != nil {
+		return nil, err
+	}
+	args := []string{"serve", "--grpc", "127.0.0.1:0", "--http", "off", "--drain-delay", "0s", "--log-level", "warn"}
+	return r.startServer(ctx, func(ctx context.Context) (*process, error) { return startProcess(ctx, r.Executable, env, args...) })
+}
+
+// serverEnv prepares a temporary store and returns the environment for a started server.
+// The URL goes in the environment because a command line would expose its password.
+// Inherited FANFARE_ variables are removed so that they cannot affect results.
+func (r *Run) serverEnv(ctx context.Context) ([]string, error) {
+	var env []string
+	for _, entry := range os.Environ() {
+		if !strings.HasPrefix(entry, "FANFARE_") {
+			env = append(env, entry)
+		}
+	}
+	if r.Database != "" {
+		return append(env, "FANFARE_STORE="+r.Database, "FANFARE_SCHEMA="+Schema), r.clearSchema(ctx)
+	}
+	dir, err := os.MkdirTemp("", "fanfare-bench-")
+	if err != nil {
+		return nil, err
+	}
+	r.Cleanup(func(context.Context) error { return os.RemoveAll(dir) })
+	return append(env, "FANFARE_STORE=sqlite:"+filepath.Join(dir, "fanfare.db")), nil
+}
+
+// Schema is the PostgreSQL schema used by servers that the benchmark starts.
+const Schema = "fanfare_bench"
+
+// clearSchema drops Schema before and after the case. This package runs no SQL itself,
+// so that requires benchref.
+func (r *Run) clearSchema(ctx context.Context) error {
+	if r.schemaCleared {
+		return nil
+	}
+	r.schemaCleared = true
+	if r.Config.Reference == "" {
+		r.Notef("schema %s stays in the database; drop it manually when you are done", Schema)
+		return nil
+	}
+	drop := func(ctx context.Context) error {
+		return r.RunReference(ctx, &struct{}{}, "drop", "--database", r.Database, "--schema", Schema)
+	}
+	r.Cleanup(drop)
+	return drop(ctx)
+}
+
+// ReferenceServer starts "benchref serve" with args. Config.Reference must be set.
+func (r *Run) ReferenceServer(ctx context.Context, args ...string) (*Server, error) {
+	args = append([]string{"serve", "--listen", "127.0.0.1:0"}, args...)
+	return r.startServer(ctx, func(ctx context.Context) (*process, error) {
+		return startProcess(ctx, r.Config.Reference, os.Environ(), args...)
+	})
+}
+
+func (r *Run) startServer(ctx context.Context, start func(context.Context) (*process, error)) (*Server, error) {
+	p, err := start(ctx)
+	if err != nil {
+		return nil, err
+	}
+	s := &Server{Address: p.address, PID: p.command.Process.Pid, process: p, start: start}
+	r.Cleanup(func(context.Context) error { return s.Stop() })
+	return s, nil
+}
+
+// RunReference runs benchref and decodes its JSON output into result.
+func (r *Run) RunReference(ctx context.Context, result any, args ...string) error {
+	command := exec.CommandContext(ctx, r.Config.Reference, args...)
+	command.Cancel = func() error { return command.Process.Signal(syscall.SIGTERM) }
+	command.WaitDelay = stopTimeout
+	stderr := &tailBuffer{}
+	command.Stderr = stderr
+	out, err := command.Output()
+	if err != nil {
+		return fmt.Errorf("%s %s: %w: %s", r.Config.Reference, args[0], err, stderr)
+	}
+	if err := json.Unmarshal(out, result); err != nil {
+		return fmt.Errorf("%s %s printed invalid JSON: %w: %q", r.Config.Reference, args[0], err, out)
+	}
+	return nil
+}
+
+// Restart restarts the server on the same store. It does nothing for an external server.
+func (s *Server) Restart(ctx context.Context) error {
+	if s.process == nil {
+		return nil
+	}
+	if err := s.Stop(); err != nil {
+		return err
+	}
+	p, err := s.start(ctx)
+	if err != nil {
+		return err
+	}
+	s.process, s.Address, s.PID = p, p.address, p.command.Process.Pid
+	return nil
+}
+
+// Stop stops a started server. It is idempotent and does nothing for an external server.
+func (s *Server) Stop() error {
+	if s.process == nil {
+		return nil
+	}
+	return s.process.stop()
+}
+
+// Usage returns the server's resource usage. PID must be set.
+func (s *Server) Usage() (Usage, error) { return ReadUsage(s.PID) }
+
+const (
+	// startTimeout limits server startup, including schema creation.
+	startTimeout = 30 * time.Second
+	// stopTimeout is the delay between SIGTERM and SIGKILL.
+	stopTimeout = 15 * time.Second
+)
+
+// process is a child server process.
+type process struct {
+	command *exec.Cmd
+	address string
+	stderr  *tailBuffer
+	// exited is closed after err is set to the exit status.
+	exited   chan struct{}
+	err      error
+	stopping bool
+}
+
+// startProcess runs a binary and waits for it to print "serving on ADDRESS".
+func startProcess(ctx context.Context, path string, env []string, args ...string) (*process, error) {
+	p := &process{command: exec.Command(path, args...), stderr: &tailBuffer{}, exited: make(chan struct{})}
+	p.command.Env, p.command.Stderr = env, p.stderr
+	// Avoid StdoutPipe, which Wait closes even if it is still being read.
+	reader, writer, err := os.Pipe()
+	if err != nil {
+		return nil, err
+	}
+	p.command.Stdout = writer
+	err = p.command.Start()
+	writer.Close()
+	if err != nil {
+		reader.Close()
+		return nil, fmt.Errorf("start server: %w", err)
+	}
+	serving := make(chan string, 1)
+	go func() {
+		readAddress(reader, serving)
+		reader.Close()
+		if p.err = p.command.Wait(); p.err == nil {
+			p.err = errors.New("exit status 0")
+		}
+		close(p.exited)
+	}()
+	return p, p.await(ctx, serving)
+}
+
+// await waits for the server's address, and stops the process on timeout or
+// cancellation.
+func (p *process) await(ctx context.Context, serving <-chan string) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout, fmt.Errorf("not ready after %s", startTimeout))
+	defer cancel()
+	select {
+	case p.address = <-serving:
+		return nil
+	case <-p.exited:
+		return fmt.Errorf("server %s exited during startup: %w: %s", p.command.Path, p.err, p.stderr)
+	case <-ctx.Done():
+		err := fmt.Errorf("server %s: %w: %s", p.command.Path, context.Cause(ctx), p.stderr)
+		return errors.Join(err, p.stop())
+	}
+}
+
+// readAddress sends the server's address and then discards its remaining output.
+func readAddress(out io.Reader, serving chan<- string) {
+	lines := bufio.NewScanner(out)
+	for lines.Scan() {
+		if address, ok := strings.CutPrefix(lines.Text(), "serving on "); ok {
+			address, _, _ = strings.Cut(address, ";")
+			serving <- strings.TrimSpace(address)
+			break
+		}
+	}
+	_, _ = io.Copy(io.Discard, out)
+}
+
+// stop terminates the process. It returns an error if the process had already exited on
+// its own.
+func (p *process) stop() error {
+	if p.stopping {
+		<-p.exited
+		return nil
+	}
+	p.stopping = true
+	select {
+	case <-p.exited:
+		return fmt.Errorf("server %s exited unexpectedly: %w: %s", p.command.Path, p.err, p.stderr)
+	default:
+	}
+	if err := p.command.Process.Signal(syscall.SIGTERM); err != nil {
+		// The process just exited, or the platform has no SIGTERM.
+		_ = p.command.Process.Kill()
+	}
+	select {
+	case <-p.exited:
+	case <-time.After(stopTimeout):
+		_ = p.command.Process.Kill()
+		<-p.exited
+	}
+	return nil
+}
+
+// tailBuffer keeps the last tailBufferSize bytes written to it.
+type tailBuffer struct {
+	mu   sync.Mutex // guards text
+	text []byte
+}
+
+const tailBufferSize = 1500
+
+func (e *tailBuffer) Write(p []byte) (int, error) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.text = append(e.text, p...)
+	if over := len(e.text) - tailBufferSize; over > 0 {
+		e.text = append(e.text[:0], e.text[over:]...)
+	}
+	return len(p), nil
+}
+
+// String returns the contents, omitting a truncated first line.
+func (e *tailBuffer) String() string {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	text := strings.TrimSpace(string(e.text))
+	if _, lines, cut := strings.Cut(text, "\n"); cut && len(e.text) == tailBufferSize {
+		return lines
+	}
+	return text
+}
+
+// ChannelPrefix is the prefix of all benchmark channels. Applications that share the
+// server must not use it.
+const ChannelPrefix = "fanfare.bench/"
+
+// Channel returns a new random channel name.
+func (r *Run) Channel() string {
+	return ChannelPrefix + r.Scenario + "-" + strings.ToLower(rand.Text()[:10])
+}
+
+// NewChannel returns a new channel whose policy keeps backlog frames per stream. On an
+// external server, cleanup closes its streams and removes the policy.
+func (s *Server) NewChannel(ctx context.Context, r *Run, backlog int) (string, error) {
+	channel := r.Channel()
+	client, closeClient, err := s.client()
+	if err != nil {
+		return "", err
+	}
+	defer closeClient()
+	if r.External() {
+		r.Cleanup(func(ctx context.Context) error { return s.removeChannel(ctx, channel) })
+	}
+	frames := uint64(backlog)
+	policy := &fanfarev1.Policy{Channel: channel, Backlog: &frames}
+	if _, err := client.SetPolicy(ctx, &fanfarev1.SetPolicyRequest{Policy: policy}); err != nil {
+		return "", fmt.Errorf("set a backlog of %d frames on %s: %w", backlog, channel, err)
+	}
+	return channel, nil
+}
+
+// client returns a regular gRPC client for setup and cleanup, and a function that closes
+// it.
+func (s *Server) client() (fanfarev1.FanfareServiceClient, func(), error) {
+	options := append(clientlib.DialOptions(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if s.credentials != nil {
+		options = append(options, grpc.WithPerRPCCredentials(s.credentials))
+	}
+	conn, err := grpc.NewClient(s.Address, options...)
+	if err != nil {
+		return nil, nil, err
+	}
+	return fanfarev1.NewFanfareServiceClient(conn), func() { conn.Close() }, nil
+}
+
+// dial connects the load generator. It fetches credentials once per connection to keep
+// that cost out of the measurement.
+func (s *Server) dial(ctx context.Context, o load.Options) (*load.Conn, error) {
+	if s.credentials != nil {
+		var err error
+		if o.Metadata, err = s.credentials.GetRequestMetadata(ctx); err != nil {
+			return nil, err
+		}
+	}
+	return load.Dial(ctx, s.Address, o)
+}
+
+const maxConcurrentCloses = 64
+
+// removeChannel closes all streams of a channel and removes its policy.
+func (s *Server) removeChannel(ctx context.Context, channel string) error {
+	client, closeClient, err := s.client()
+	if err != nil {
+		return err
+	}
+	defer closeClient()
+	if _, err := client.SetPolicy(ctx, &fanfarev1.SetPolicyRequest{Policy: &fanfarev1.Policy{Channel: channel}}); err != nil {
+		return fmt.Errorf("remove the policy of %s: %w", channel, err)
+	}
+	closers, ctx := errgroup.WithContext(ctx)
+	closers.SetLimit(maxConcurrentCloses)
+	request := &fanfarev1.ListStreamsRequest{Channel: channel, PageSize: 1000}
+	for {
+		page, err := client.ListStreams(ctx, request)
+		if err != nil {
+			return fmt.Errorf("close the streams of %s: %w", channel, cmp.Or(closers.Wait(), err))
+		}
+		for _, stream := range page.GetStreams() {
+			closers.Go(func() error {
+				_, err := client.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: channel, Scope: stream.GetScope()})
+				return err
+			})
+		}
+		if request.PageToken = page.GetNextPageToken(); request.PageToken == "" {
+			break
+		}
+	}
+	if err := closers.Wait(); err != nil {
+		return fmt.Errorf("close the streams of %s: %w", channel, err)
+	}
+	return nil
+}
+
+// prefilledServer returns a server and a channel with Sizes.Frames frames in each of the
+// scopes 0 to scopes-1.
+func (r *Run) prefilledServer(ctx context.Context, scopes int) (*Server, string, error) {
+	server, err := r.Fanfare(ctx)
+	if err != nil {
+		return nil, "", err
+	}
+	channel, err := server.NewChannel(ctx, r, r.Sizes.Frames)
+	if err != nil {
+		return nil, "", err
+	}
+	r.Progressf("filling the backlog")
+	return server, channel, server.Fill(ctx, channel, scopes, r.Sizes.Frames, r.Sizes.Bytes)
+}
+
+const (
+	// These stay below the server's batch limits.
+	batchFrames = 500
+	batchBytes  = 2 << 20
+)
+
+// Fill publishes the given number of frames to each of the scopes 0 to scopes-1.
+func (s *Server) Fill(ctx context.Context, channel string, scopes int, frames, bytes int) error {
+	conn, err := s.dial(ctx, load.Options{})
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	payload := make([]byte, bytes)
+	batch := &fanfarev1.PublishBatchRequest{}
+	publish := func() error {
+		request, err := proto.Marshal(batch)
+		if err != nil {
+			return err
+		}
+		batch.Frames = batch.Frames[:0]
+		_, err = conn.Call(ctx, fanfarev1.FanfareService_PublishBatch_FullMethodName, request)
+		return err
+	}
+	batchSize := max(1, min(batchFrames, batchBytes/max(1, bytes)))
+	for i := range scopes {
+		for range frames {
+			batch.Frames = append(batch.Frames, &fanfarev1.FrameInput{Channel: channel, Scope: strconv.Itoa(i), Payload: payload})
+			if len(batch.Frames) == batchSize {
+				if err := publish(); err != nil {
+					return fmt.Errorf("fill backlog: %w", err)
+				}
+			}
+		}
+	}
+	if len(batch.Frames) > 0 {
+		if err := publish(); err != nil {
+			return fmt.Errorf("fill backlog: %w", err)
+		}
+	}
+	return nil
+}
