@@ -5,6 +5,11 @@
 // Create a hub with [New], register it as the bus's [backlog.Sink], start [Hub.Run], and
 // call [Hub.Subscribe] for each subscriber.
 //
+// Three terms come from package backlog. A listen session is one uninterrupted
+// connection of the bus. An origin identifies a database history and changes on
+// failover. A stream epoch lasts from a stream's first frame to its close, after which
+// sequences restart at 1.
+//
 // # Tails and cursors
 //
 // A stream is resident (in memory) while it has subscriptions, and for [Config.Linger]
@@ -22,25 +27,25 @@
 //
 // # Invariants
 //
-//  1. The store is the source of truth. An announced frame is appended only if it
-//     directly follows the tail's head, in the same stream epoch and from the same
-//     origin. Duplicates are ignored. Any other announcement is held until a read that
-//     started after its arrival confirms or refutes it.
-//  2. A stream becomes resident before it is first read, and a read is applied only if
-//     the listen session in which it started is still active. Every commit is therefore
-//     visible to the read or announced afterward.
-//  3. Every read verifies the position at the tail's head. A mismatch means that the
-//     database lost commits or the stream was replaced, and subscribers get a [Gap].
-//     After a change of origin nothing is appended until this check has run, because a
-//     frame with the next sequence number would hide the loss.
+//  1. The store is the source of truth. An announced durable frame is appended only if
+//     it directly follows the tail's head, in the same stream epoch and from the same
+//     origin. Duplicates are ignored. Otherwise the announcement is held until a read
+//     that started after its arrival confirms or refutes it.
+//  2. A stream becomes resident before it is first read, and a load or refresh is
+//     applied only if the listen session in which it started is still active. Every
+//     commit is therefore visible to that read or announced afterward.
+//  3. Every load or refresh verifies the position at the tail's head. A mismatch means
+//     that the database lost commits or the stream was replaced, and subscribers get a
+//     [Gap]. After a change of origin nothing is appended until the head is verified,
+//     because a frame with the next sequence would hide the loss.
 //  4. A start position is rejected only by a read that started after the call to
 //     Subscribe. The tail may lag the store by a few milliseconds, so it can accept a
 //     position but never reject one.
 //  5. Ephemeral frames are never lost silently. The subscriber gets a [Gap] or
 //     [ErrSlowSubscriber].
-//  6. Memory for frames is bounded whatever clients do: per tail, per stream's held
-//     announcements, for all of these together, for all pages, and per load. See
-//     [Config].
+//  6. Memory for frames is bounded whatever clients do. There are limits on each tail,
+//     each stream's held announcements, each load, all tails together and all pages
+//     together; see [Config].
 //
 // # Reads
 //

@@ -200,7 +200,7 @@ func TestHub_SamplesRepeatedWarnings(t *testing.T) {
 			before := strings.Count(log.String(), "\n")
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
 				for _, s := range all[:broken] {
-					_, _, _ = s.sub.TryNext(1) // asks for its page
+					_, _, _ = s.sub.TryNext(1) // requests a page
 				}
 			}
 			return strings.Count(log.String(), "\n") - before

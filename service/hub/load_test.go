@@ -67,7 +67,7 @@ func TestLoad_BatchesSimultaneousSubscribers(t *testing.T) {
 }
 
 func TestLoad_ConcurrentPublish(t *testing.T) {
-	for _, moment := range []string{"before", "after"} {
+	for _, phase := range []string{"before", "after"} {
 		for _, stored := range []int{0, 5} {
 			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 				fx.publishMany(orders, 0, stored)
@@ -77,7 +77,7 @@ func TestLoad_ConcurrentPublish(t *testing.T) {
 					fx.store.after = nil
 					fx.publishMany(orders, stored, 3)
 				}
-				if moment == "before" {
+				if phase == "before" {
 					fx.store.setBefore(publish)
 				} else {
 					fx.store.after = publish

@@ -112,7 +112,7 @@ func TestStatus_ReachesEverySubscription(t *testing.T) {
 				time.Sleep(10 * time.Second)
 			}
 		})
-		paging.expectIdle() // asks for a page
+		paging.expectIdle() // requests a page
 		unread := fx.subscribe(orders, Live())
 		for range 3 {
 			fx.bus.disconnect()

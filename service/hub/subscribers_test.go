@@ -160,9 +160,9 @@ func TestMaxLag_RandomOperations(t *testing.T) {
 			}
 			resident := fx.hub.resident(name)
 			resident.mu.Lock()
-			listed := len(resident.subscribers.list)
+			setSize := len(resident.subscribers.list)
 			resident.mu.Unlock()
-			require.Equal(t, len(subs), listed)
+			require.Equal(t, len(subs), setSize)
 		})
 	}
 }

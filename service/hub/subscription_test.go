@@ -210,8 +210,8 @@ func TestSubscription_TryNotice(t *testing.T) {
 		}
 		require.Equal(t, before, woken(), "durable frames must not wake a paused subscription")
 		// Resuming delivers all of them.
-		rd := &subscriber{fixture: fx, name: name, sub: sub, position: sub.Position()}
-		rd.readSingly(11)
+		member := &subscriber{fixture: fx, name: name, sub: sub, position: sub.Position()}
+		member.readSingly(11)
 		expectNoNotice(t, sub)
 		fx.bus.publishEphemeral(name, "e")
 		expectNoNotice(t, sub)
@@ -357,8 +357,8 @@ func TestJoin_Model(t *testing.T) {
 						i, j := random.IntN(len(groups)), random.IntN(len(groups))
 						if groups[i][0].sub.Join(groups[j][0].sub) {
 							joined++
-							for _, rd := range groups[j] {
-								rd.sub = groups[i][0].sub
+							for _, member := range groups[j] {
+								member.sub = groups[i][0].sub
 							}
 							groups[i] = append(groups[i], groups[j]...)
 							groups = append(groups[:j], groups[j+1:]...)
@@ -372,8 +372,8 @@ func TestJoin_Model(t *testing.T) {
 							split := groups[i][k:]
 							sub := split[0].sub.Split(len(split))
 							fx.t.Cleanup(sub.Close)
-							for _, rd := range split {
-								rd.sub = sub
+							for _, member := range split {
+								member.sub = sub
 							}
 							groups[i] = groups[i][:k:k]
 							groups = append(groups, split)
@@ -391,8 +391,8 @@ func TestJoin_Model(t *testing.T) {
 					readGroup(t, g, 100)
 					synctest.Wait()
 				}
-				for _, rd := range g {
-					require.Len(t, rd.durable, published)
+				for _, member := range g {
+					require.Len(t, member.durable, published)
 				}
 			}
 		})
@@ -405,9 +405,9 @@ func readGroup(t *testing.T, group []*subscriber, maxBytes int) {
 	t.Helper()
 	d, ok, err := group[0].sub.TryNext(maxBytes)
 	require.NoError(t, err)
-	for _, rd := range group {
+	for _, member := range group {
 		if ok {
-			require.NoError(t, rd.record(d))
+			require.NoError(t, member.record(d))
 		}
 	}
 }
