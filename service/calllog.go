@@ -2,120 +2,105 @@ package service
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"strings"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/logsample"
 )
 
-const (
-	// callLogInterval is how often failures of one kind are logged. While the
-	// database is away every call of every client fails, and clients retry.
-	callLogInterval = 5 * time.Second
-	// errorsAtOnce is how many lines at level ERROR one kind may have in an interval:
-	// faults of the server are not all alike. At others it is one.
-	errorsAtOnce = 10
-)
+// errorLogBurst is the number of similar ERROR records logged per sampling interval.
+// It is above 1 because internal errors with the same code can have different causes.
+const errorLogBurst = 10
 
-// Names of fields of more than one kind of line.
-const (
-	codeField   = "grpc.code"
-	reasonField = "reason"
-)
-
-// callLog logs the ends of calls. The first failure of a kind is logged at once,
-// and those like it are counted: every callLogInterval one line tells how many there
-// were, with the last of them. What is logged at level DEBUG is not bounded.
+// callLog logs finished calls. Warnings and errors are sampled, because every call and
+// every retry fails during a database outage. DEBUG records are not sampled.
 //
-// There are as many kinds as methods have ways to fail, whatever clients do: calls
-// of unknown methods do not come this far.
+// The sampling key is the method, code and reason. Clients cannot create new keys,
+// since grpc-go rejects unknown methods before any interceptor runs.
 type callLog struct {
-	logger *slog.Logger
-	// counting has room for one: something was counted.
-	counting chan struct{}
-
-	mu    sync.Mutex // guards what follows
-	kinds map[callKind]*callsAlike
-}
-
-// callKind is what calls have in common that are told of together.
-type callKind struct{ service, method, code, reason string }
-
-// callsAlike are the calls of one kind.
-type callsAlike struct {
-	// since is when the interval began, lines how many lines it has had.
-	since time.Time
-	lines int
-	// leftOut counts calls of it without a line; level and fields are the last
-	// one's.
-	leftOut int
-	level   slog.Level
-	fields  []any
+	logger           *slog.Logger
+	warnings, errors logsample.Sampler
 }
 
 func newCallLog(logger *slog.Logger) *callLog {
-	return &callLog{logger: logger, counting: make(chan struct{}, 1), kinds: map[callKind]*callsAlike{}}
+	return &callLog{logger: logger, errors: logsample.Sampler{Burst: errorLogBurst}}
 }
 
-// run tells of what was counted until ctx ends, and then of the rest.
-func (l *callLog) run(ctx context.Context) {
-	defer l.tell()
-	for ctx.Err() == nil {
-		select {
-		case <-l.counting:
-			sleep(ctx, callLogInterval)
-			l.tell()
-		case <-ctx.Done():
-		}
-	}
-}
-
-// unary is the interceptor that logs the ends of unary calls; logStream is that of
-// the others.
-func (l *callLog) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	began := time.Now()
+func (l *callLog) interceptUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	start := time.Now()
 	response, err := handler(ctx, req)
-	l.ended(ctx, info.FullMethod, err, time.Since(began))
+	l.logCall(ctx, info.FullMethod, err, time.Since(start))
 	return response, err
 }
 
-// ended logs the end of a call. It costs little if no line is due: there are very
-// many calls.
-func (l *callLog) ended(ctx context.Context, fullMethod string, err error, duration time.Duration) {
-	service, method, _ := strings.Cut(strings.TrimPrefix(fullMethod, "/"), "/")
+func (l *callLog) interceptStream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+	start := time.Now()
+	err := handler(srv, stream)
+	l.logCall(stream.Context(), info.FullMethod, err, time.Since(start))
+	return err
+}
+
+// logCall logs a finished call. It runs for every call, so it checks the level before
+// building any fields.
+func (l *callLog) logCall(ctx context.Context, fullMethod string, err error, duration time.Duration) {
 	code := status.Code(err)
-	kind := callKind{service: service, method: method, code: code.String()}
-	if f, ok := err.(*failure); ok && f.reason != fanfarev1.ErrorReason_ERROR_REASON_UNSPECIFIED { //nolint:errorlint // handlers do not wrap it
-		kind.reason = reasonName(f.reason)
+	var reason fanfarev1.ErrorReason
+	if rpcErr, ok := errors.AsType[*rpcError](err); ok {
+		reason = rpcErr.reason
 	}
-	level := callLevel(code)
-	if kind.isNormal() {
-		level = slog.LevelDebug
-	}
+	level := callLevel(code, reason)
 	if !l.logger.Enabled(ctx, level) {
 		return
 	}
-	fields := append([]any{"grpc.service", kind.service, "grpc.method", kind.method}, peerFields(ctx)...)
-	fields = append(fields, codeField, kind.code)
+	service, method, _ := strings.Cut(strings.TrimPrefix(fullMethod, "/"), "/")
+	fields := append([]any{"grpc.service", service, "grpc.method", method}, peerFields(ctx)...)
+	fields = append(fields, "grpc.code", code.String())
 	if err != nil {
 		fields = append(fields, "grpc.error", err.Error())
 	}
-	if kind.reason != "" {
-		fields = append(fields, reasonField, kind.reason)
+	if reason != fanfarev1.ErrorReason_ERROR_REASON_UNSPECIFIED {
+		fields = append(fields, "reason", reasonName(reason))
 	}
-	l.log(ctx, kind, level, "finished call", append(fields, "grpc.duration", duration.String()))
+	fields = append(fields, "grpc.duration", duration.String())
+	l.write(ctx, level, fullMethod+code.String()+reason.String(), "finished call", fields)
 }
 
-// callLevel is the level of the line at the end of a call, unless its reason is
-// that of a normal end. What clients do wrong, and what is normal, must not fill the
-// log of a busy server.
-func callLevel(code codes.Code) slog.Level {
+// logItem logs the failure of one frame or subscription within a streaming call.
+// message must be a constant.
+func (l *callLog) logItem(ctx context.Context, message string, err *rpcError) {
+	code, reason := err.code.String(), reasonName(err.reason)
+	fields := append(peerFields(ctx), "grpc.code", code, "reason", reason, "grpc.error", err.Error())
+	l.write(ctx, callLevel(err.code, err.reason), message+code+reason, message, fields)
+}
+
+func (l *callLog) write(ctx context.Context, level slog.Level, key, message string, fields []any) {
+	switch level {
+	case slog.LevelError:
+		l.errors.LogKey(ctx, l.logger, level, key, message, fields...)
+	case slog.LevelWarn:
+		l.warnings.LogKey(ctx, l.logger, level, key, message, fields...)
+	default:
+		l.logger.Log(ctx, level, message, fields...)
+	}
+}
+
+// callLevel returns the log level for a status. Routine disconnects and client mistakes
+// are DEBUG, so that they do not fill the log of a busy server.
+func callLevel(code codes.Code, reason fanfarev1.ErrorReason) slog.Level {
+	switch reason {
+	case fanfarev1.ErrorReason_ERROR_REASON_DRAINING, fanfarev1.ErrorReason_ERROR_REASON_MAX_STREAM_AGE,
+		fanfarev1.ErrorReason_ERROR_REASON_TOKEN_EXPIRED:
+		return slog.LevelDebug
+	}
 	switch code {
 	case codes.OK, codes.Canceled, codes.InvalidArgument, codes.NotFound, codes.AlreadyExists, codes.Aborted,
 		codes.FailedPrecondition, codes.Unimplemented, codes.DeadlineExceeded:
@@ -127,65 +112,35 @@ func callLevel(code codes.Code) slog.Level {
 	}
 }
 
-// log logs a line, or counts it.
-func (l *callLog) log(ctx context.Context, kind callKind, level slog.Level, message string, fields []any) {
-	if level > slog.LevelDebug && !l.first(kind, level, fields) {
-		return
-	}
-	l.logger.Log(ctx, level, message, fields...)
-}
+const (
+	// inProcessNetwork is the network name of in-memory listeners
+	// (google.golang.org/grpc/test/bufconn), which only this process can dial.
+	inProcessNetwork = "bufconn"
+	// httpNetwork is the network name of a peer that an HTTP handler added to the
+	// context.
+	httpNetwork = "http"
+	// forwardedFor is the metadata key in which the HTTP gateway passes the client's
+	// address. It is trusted only from in-process peers.
+	forwardedFor = "x-forwarded-for"
+)
 
-// first reports whether a failure is to be logged at once; otherwise it is counted.
-func (l *callLog) first(kind callKind, level slog.Level, fields []any) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	alike := l.kinds[kind]
-	if alike == nil {
-		alike = &callsAlike{}
-		l.kinds[kind] = alike
+// peerFields returns the log attributes that identify the caller. For an HTTP client,
+// the address is that of the direct peer, which may be a proxy.
+func peerFields(ctx context.Context) []any {
+	p, ok := peer.FromContext(ctx)
+	if !ok || p.Addr == nil {
+		return nil
 	}
-	if alike.leftOut == 0 && time.Since(alike.since) >= callLogInterval {
-		*alike = callsAlike{since: time.Now()}
-	}
-	if alike.lines == 0 || level >= slog.LevelError && alike.lines < errorsAtOnce {
-		alike.lines++
-		return true
-	}
-	alike.leftOut++
-	alike.level, alike.fields = level, fields
-	select {
-	case l.counting <- struct{}{}:
-	default:
-	}
-	return false
-}
-
-// tell tells of everything that was counted.
-func (l *callLog) tell() {
-	for _, alike := range l.takeCounted() {
-		l.logger.Log(context.Background(), alike.level, "more failures alike, this is the last",
-			append([]any{"failures", alike.leftOut}, alike.fields...)...)
-	}
-}
-
-func (l *callLog) takeCounted() (counted []callsAlike) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	for _, alike := range l.kinds {
-		if alike.leftOut > 0 {
-			counted = append(counted, *alike)
-			*alike = callsAlike{since: time.Now(), lines: 1} // the line that tells of them
+	address, network := p.Addr.String(), p.Addr.Network()
+	if network == inProcessNetwork {
+		address = "in-process"
+		if client := metadata.ValueFromIncomingContext(ctx, forwardedFor); len(client) == 1 {
+			address, network = client[0], httpNetwork
 		}
 	}
-	return counted
-}
-
-// isNormal reports whether calls end so although nothing is wrong.
-func (k *callKind) isNormal() bool {
-	switch k.reason {
-	case reasonName(fanfarev1.ErrorReason_ERROR_REASON_DRAINING), reasonName(fanfarev1.ErrorReason_ERROR_REASON_MAX_STREAM_AGE),
-		reasonName(fanfarev1.ErrorReason_ERROR_REASON_TOKEN_EXPIRED):
-		return true
+	fields := []any{"peer.address", address}
+	if network == httpNetwork {
+		fields = append(fields, "peer.via", httpNetwork)
 	}
-	return false
+	return fields
 }

@@ -4,224 +4,194 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
-	"regexp"
-	"strconv"
-	"strings"
-	"sync"
+	"net"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/logsample"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
-
-// callLogWorld runs the call log of a server in a synctest bubble.
-type callLogWorld struct {
-	*Server
-	t   *testing.T
-	log *lines
-}
-
-func inCallLogWorld(t *testing.T, test func(w *callLogWorld)) {
-	synctest.Test(t, func(t *testing.T) {
-		s, log := loggedServer(t, nil)
-		s.logger = slog.New(slog.NewTextHandler(log, nil))
-		s.callLog = newCallLog(s.logger)
-		ctx, cancel := context.WithCancel(t.Context())
-		var running sync.WaitGroup
-		running.Go(func() { s.callLog.run(ctx) })
-		test(&callLogWorld{s, t, log})
-		cancel()
-		running.Wait()
-	})
-}
-
-// call ends a call with err, through the interceptor that logs.
-func (w *callLogWorld) call(method string, err error) {
-	_, _ = w.callLog.unary(w.t.Context(), nil, &grpc.UnaryServerInfo{FullMethod: method}, func(context.Context, any) (any, error) {
-		if err == nil {
-			return nil, nil
-		}
-		return nil, failureOf(err)
-	})
-}
-
-// logged returns how many lines there are, and of how many failures they tell.
-func (w *callLogWorld) logged() (count, failures int) {
-	w.log.mu.Lock()
-	defer w.log.mu.Unlock()
-	for _, line := range w.log.all {
-		if told := regexp.MustCompile(`failures=(\d+)`).FindStringSubmatch(line); told != nil {
-			n, _ := strconv.Atoi(told[1])
-			failures += n
-			continue
-		}
-		failures++
-	}
-	return len(w.log.all), failures
-}
 
 const publishMethod = fanfarev1.FanfareService_Publish_FullMethodName
 
-var errAway = fmt.Errorf("%w: %s", backlog.ErrUnavailable, driverText)
+var errStoreDown = fmt.Errorf("%w: %s", backlog.ErrUnavailable, driverText)
 
-// Symptom: publishers that retried while the database was away for a minute filled
-// the log, one line for each of their calls. They get one at once, then one every
-// few seconds, which count them all.
-func TestOutageDoesNotFloodTheLog(t *testing.T) {
-	inCallLogWorld(t, func(w *callLogWorld) {
-		const publishers, outage, retry = 50, time.Minute, 100 * time.Millisecond
-		w.call(publishMethod, errAway)
-		if count, _ := w.logged(); count != 1 {
-			t.Errorf("the first failure made %d lines at once", count)
-		}
-		var g sync.WaitGroup
-		for i := range publishers {
-			g.Go(func() {
-				time.Sleep(time.Duration(i) * time.Millisecond)
-				for range int(outage / retry) {
-					w.call(publishMethod, errAway)
-					time.Sleep(retry)
-				}
-			})
-		}
-		g.Wait()
-		time.Sleep(callLogInterval)
-		count, failures := w.logged()
-		if most := int(outage/callLogInterval) + 2; count > most || count < most-3 {
-			t.Errorf("an outage of %s made %d lines", outage, count)
-		}
-		if want := 1 + publishers*int(outage/retry); failures != want {
-			t.Errorf("the lines tell of %d failures, there were %d", failures, want)
-		}
-		line, _ := w.log.last()
-		for _, want := range []string{"level=WARN", "grpc.method=Publish", "grpc.code=Unavailable", "reason=STORE_UNAVAILABLE", driverText} {
-			if !strings.Contains(line, want) {
-				t.Errorf("the last line does not have %s: %s", want, line)
-			}
-		}
-		// The next outage is told of at once again.
-		time.Sleep(2 * callLogInterval)
-		w.call(publishMethod, errAway)
-		if again, _ := w.logged(); again != count+1 {
-			t.Errorf("the first failure after a while made %d lines", again-count)
-		}
-	})
-}
-
-// What fails in another way, or by another method, does not go under.
-func TestEachKindOfFailureIsLogged(t *testing.T) {
-	inCallLogWorld(t, func(w *callLogWorld) {
-		kinds := []struct {
-			method string
+func TestCallLog_Sampling(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const repeats = 50
+		logs := &testenv.Logs{}
+		l := newCallLog(logs.Logger())
+		// The cases share one log, so each also shows that earlier keys do not suppress it.
+		for _, tt := range []struct {
+			method string // empty for an item within a streaming call
 			err    error
+			level  string
+			want   int
 		}{
-			{publishMethod, errAway},
-			{fanfarev1.FanfareService_ReadFrames_FullMethodName, errAway},
-			{publishMethod, fmt.Errorf("%w: %s", backlog.ErrOutcomeUnknown, driverText)},
-			{publishMethod, backlog.ErrPublishQueueFull},
-			{publishMethod, backlog.ErrDiskFull},
-			{publishMethod, errors.New("a fault")},
-		}
-		for range 3 {
-			for _, kind := range kinds {
-				w.call(kind.method, kind.err)
+			{publishMethod, errStoreDown, "WARN", 1},
+			{fanfarev1.FanfareService_ReadFrames_FullMethodName, errStoreDown, "WARN", 1},
+			{"", errStoreDown, "WARN", 1},
+			{publishMethod, backlog.ErrOutcomeUnknown, "WARN", 1},
+			{publishMethod, backlog.ErrPublishQueueFull, "WARN", 1},
+			{publishMethod, backlog.ErrDiskFull, "WARN", 1},
+			{publishMethod, errors.New("a bug"), "ERROR", errorLogBurst},
+			{publishMethod, drainingError(time.Second), "DEBUG", repeats},
+			{publishMethod, maxAgeError(time.Second), "DEBUG", repeats},
+			{publishMethod, tokenExpiredError(), "DEBUG", repeats},
+		} {
+			before := len(logs.Lines("level=" + tt.level))
+			for range repeats {
+				if tt.method == "" {
+					l.logItem(t.Context(), "item failed", toRPCError(tt.err))
+				} else {
+					l.logCall(t.Context(), tt.method, toRPCError(tt.err), 0)
+				}
 			}
+			require.Len(t, logs.Lines("level="+tt.level), before+tt.want, "%s: %v", tt.method, tt.err)
 		}
-		// The fault of the server each time.
-		if count, _ := w.logged(); count != len(kinds)+2 {
-			t.Errorf("%d lines for %d kinds of failures", count, len(kinds))
-		}
-		time.Sleep(callLogInterval)
-		synctest.Wait()
-		if count, failures := w.logged(); count != 2*len(kinds)+1 || failures != 3*len(kinds) {
-			t.Errorf("%d lines tell of %d failures", count, failures)
-		}
+
+		time.Sleep(logsample.DefaultInterval)
+		l.logCall(t.Context(), publishMethod, toRPCError(errStoreDown), 0)
+		require.Len(t, logs.Lines("grpc.method=Publish", "grpc.code=Unavailable", "reason=STORE_UNAVAILABLE", driverText, "suppressed=49"), 1)
 	})
 }
 
-// Faults of the server are all logged while they are few, and bounded when they
-// are not.
-func TestFaultsAreLoggedWithinBounds(t *testing.T) {
-	inCallLogWorld(t, func(w *callLogWorld) {
-		for i := range 1000 {
-			w.call(publishMethod, fmt.Errorf("fault %d", i))
-		}
-		if count, _ := w.logged(); count != errorsAtOnce {
-			t.Errorf("1000 faults made %d lines at once", count)
-		}
-		time.Sleep(callLogInterval)
-		synctest.Wait()
-		count, failures := w.logged()
-		line, _ := w.log.last()
-		if count != errorsAtOnce+1 || failures != 1000 || !strings.Contains(line, "level=ERROR") || !strings.Contains(line, "fault 999") {
-			t.Errorf("%d lines tell of %d failures, the last is %s", count, failures, line)
-		}
-	})
-}
+type httpAddr string
 
-// Every stream of a server that drains ends UNAVAILABLE, as do those that are too
-// old: nothing is wrong.
-func TestNormalEndsAreNotLogged(t *testing.T) {
-	inCallLogWorld(t, func(w *callLogWorld) {
-		for range 5000 {
-			w.call(fanfarev1.FanfareService_Subscribe_FullMethodName, drainingFailure(time.Second))
-			w.call(fanfarev1.FanfareService_Subscribe_FullMethodName, oldAgeFailure(time.Second))
-			w.call(publishMethod, nil)
-		}
-		time.Sleep(callLogInterval)
-		synctest.Wait()
-		w.call(publishMethod, errAway) // the log works
-		if count, _ := w.logged(); count != 1 {
-			line, _ := w.log.last()
-			t.Errorf("%d lines, the last is %s", count, line)
-		}
-	})
-}
+func (httpAddr) Network() string  { return "http" }
+func (a httpAddr) String() string { return string(a) }
 
-// What was counted when the server ends is told of.
-func TestCallLogTellsTheRestAtTheEnd(t *testing.T) {
-	var end *callLogWorld
-	inCallLogWorld(t, func(w *callLogWorld) {
-		end = w
-		w.call(publishMethod, errAway)
-		w.call(publishMethod, errAway)
-	})
-	if count, failures := end.logged(); count != 2 || failures != 2 {
-		t.Errorf("%d lines tell of %d failures", count, failures)
+// x-forwarded-for is trusted only from in-process peers such as the HTTP gateway.
+func TestCallLog_PeerAddress(t *testing.T) {
+	t.Parallel()
+	fx := newAuthFixture(t)
+	inProcess := fx.conn
+	_, overTCP, _ := serve(t, fx.Server)
+	forwarded := func(addresses ...string) context.Context {
+		ctx := withAuthorization(t.Context(), "Bearer "+signToken(t, subscribeGrant("alice", "chat")))
+		for _, address := range addresses {
+			ctx = metadata.AppendToOutgoingContext(ctx, "x-forwarded-for", address)
+		}
+		return ctx
+	}
+	read := func(conn *grpc.ClientConn, ctx context.Context) {
+		_, _ = fanfarev1.NewFanfareServiceClient(conn).GetStream(ctx, &fanfarev1.GetStreamRequest{Channel: "chat", Scope: "kitchen"})
+	}
+	subscribe := func(conn *grpc.ClientConn, ctx context.Context) {
+		if call, err := fanfarev1.NewFanfareServiceClient(conn).Subscribe(ctx, &fanfarev1.SubscribeRequest{}); err == nil {
+			_, _ = call.Recv()
+		}
+	}
+	for _, c := range []struct {
+		name          string
+		call          func()
+		want, notWant string
+	}{
+		{"over HTTP", func() { read(inProcess, forwarded("192.0.2.7:1234")) }, "peer.address=192.0.2.7:1234 peer.via=http ", inProcessNetwork},
+		{"a stream over HTTP", func() { subscribe(inProcess, forwarded("192.0.2.7:1234")) }, "peer.address=192.0.2.7:1234 peer.via=http ", inProcessNetwork},
+		{"in-process", func() { read(inProcess, forwarded()) }, "peer.address=in-process grpc", "http"},
+		{"several forwarded addresses", func() { read(inProcess, forwarded("192.0.2.7:1", "192.0.2.8:1")) }, "peer.address=in-process grpc", "192.0.2"},
+		{"spoofed over TCP", func() { read(overTCP, forwarded("192.0.2.7:1234")) }, "peer.address=127.0.0.1:", "192.0.2"},
+		{"rejected by Authenticate", func() {
+			_ = fx.Authenticate(peer.NewContext(t.Context(), &peer.Peer{Addr: httpAddr("192.0.2.9:1")}))
+		}, "peer.address=192.0.2.9:1 peer.via=http ", inProcessNetwork},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			before := len(fx.log.String())
+			c.call()
+			require.Contains(t, fx.log.String()[before:], c.want)
+			require.NotContains(t, fx.log.String()[before:], c.notWant)
+		})
 	}
 }
 
-// Frames that a PublishStream refuses are calls of a kind: many streams at once are
-// told of together.
-func TestRefusedFramesDoNotFloodTheLog(t *testing.T) {
-	inCallLogWorld(t, func(w *callLogWorld) {
-		const streams, frames = 50, 100
-		for range streams {
-			p := &pipeline{server: w.Server, stream: publishStreamOf(t.Context())}
-			for range frames {
-				f := p.refused(1, 0, errAway)
-				if f.response.GetError().GetCode() != int32(codes.Unavailable) {
-					t.Fatalf("refused with %v", f.response)
-				}
-			}
-		}
-		time.Sleep(callLogInterval)
-		synctest.Wait()
-		if count, failures := w.logged(); count != 2 || failures != streams*frames {
-			t.Errorf("%d lines tell of %d failures", count, failures)
-		}
-	})
+func TestCallLog_FailedSessionSubscription(t *testing.T) {
+	t.Parallel()
+	s, log := loggedServer(nil)
+	client, _, _ := serve(t, s)
+	session, err := client.Session(t.Context())
+	require.NoError(t, err)
+	invalid := &fanfarev1.SessionSubscribe{SubscriptionId: 1, Request: &fanfarev1.SubscribeRequest{}}
+	require.NoError(t, session.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{Subscribe: invalid}}))
+	response, err := session.Recv()
+	require.NoError(t, err)
+	require.Equal(t, "request.channel", response.GetEnded().GetError().GetField())
+	require.Len(t, log.Lines("session subscription failed", "peer.address=127.0.0.1:"), 1)
 }
 
-// publishStreamOf is a PublishStream that has nothing but a context.
-func publishStreamOf(ctx context.Context) fanfarev1.FanfareService_PublishStreamServer {
-	return &grpc.GenericServerStream[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse]{
-		ServerStream: &stalledStream{ctx: ctx},
+// The log includes the cause, which the client must not see, and never the payload.
+func TestCallLog_LevelAndCause(t *testing.T) {
+	t.Parallel()
+	store := &fakeStore{}
+	s, log := loggedServer(store)
+	client, _, _ := serve(t, s)
+	var outcome func() error
+	store.onSubmit = func(_ context.Context, p backlog.Publication, done func(backlog.Outcome, error)) {
+		if err := outcome(); err != nil {
+			done(backlog.Outcome{}, err)
+			return
+		}
+		done(store.assignPosition(p), nil)
+	}
+	for i, test := range []struct {
+		outcome func() error
+		code    codes.Code
+		level   string
+		has     string
+	}{
+		{func() error { return nil }, codes.OK, "DEBUG", "grpc.code=OK"},
+		{func() error { return fmt.Errorf("%w: %s", backlog.ErrUnavailable, driverText) }, codes.Unavailable, "WARN", driverText},
+		{func() error { return &backlog.ExpectationError{} }, codes.Aborted, "DEBUG", "grpc.code=Aborted"},
+		{func() error { return fmt.Errorf("%w: %s", backlog.ErrOutcomeUnknown, driverText) }, codes.Unknown, "WARN", driverText},
+		{func() error { panic("a bug") }, codes.Internal, "ERROR", "calllog_test.go"},
+		{func() error { return nil }, codes.OK, "DEBUG", "grpc.code=OK"}, // the server survives the panic
+	} {
+		outcome = test.outcome
+		_, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Payload: []byte("a secret")}})
+		require.Equal(t, test.code, status.Code(err))
+		require.NotRegexp(t, `10\.0\.0\.7|a bug`, fmt.Sprint(err))
+		lines := log.Lines()
+		require.Len(t, lines, i+1)
+		require.Contains(t, lines[i], "level="+test.level)
+		require.Contains(t, lines[i], test.has)
+		require.NotContains(t, lines[i], "a secret")
+	}
+}
+
+func TestCallLog_RejectedFrames(t *testing.T) {
+	t.Parallel()
+	for _, tt := range []struct {
+		err         error
+		level, text string
+	}{
+		{backlog.ErrPublishQueueFull, "WARN", "reason=PUBLISH_QUEUE_FULL"},
+		{backlog.ErrNotificationQueueFull, "WARN", "reason=NOTIFICATION_QUEUE_FULL"},
+		{backlog.ErrDiskFull, "WARN", "reason=DISK_FULL"},
+		{backlog.ErrUnavailable, "WARN", "reason=STORE_UNAVAILABLE"},
+		{backlog.ErrOutcomeUnknown, "WARN", "reason=OUTCOME_UNKNOWN"},
+		{errStoreDown, "WARN", driverText},
+		{errors.New("a bug"), "ERROR", "a bug"},
+		{&backlog.LimitError{Field: "channel"}, "DEBUG", "reason=INVALID_FIELD"},
+		{&backlog.KeyConflictError{}, "DEBUG", "reason=KEY_CONFLICT"},
+		{backlog.ErrSequenceExhausted, "DEBUG", "reason=SEQUENCE_EXHAUSTED"},
+		{context.Canceled, "DEBUG", "grpc.code=Canceled"},
+	} {
+		s, log := loggedServer(nil)
+		ctx := peer.NewContext(t.Context(), &peer.Peer{Addr: &net.TCPAddr{IP: net.IPv4(10, 1, 2, 3), Port: 4567}})
+		stream := &grpc.GenericServerStream[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse]{ServerStream: &stalledStream{ctx: ctx}}
+		p := &pipeline{server: s, stream: stream}
+		p.reject(1, 0, tt.err)
+		require.Len(t, log.Lines("level="+tt.level, tt.text, "peer.address=10.1.2.3:4567"), 1, log.String())
 	}
 }

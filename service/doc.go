@@ -1,31 +1,37 @@
-// Package service is the gRPC surface of Fanfare: it validates requests, hands
-// publishes to a [backlog.Store], delivers what a [hub.Hub] has for each
-// subscriber, turns domain errors into statuses, reports readiness and drains.
-//
-// # Streaming calls
-//
-// A streaming call has two goroutines. One sends, and may block for as long as
-// the client does not read. The other is the call's handler: it waits, and ends
-// the call when the sender is done, when a send has made no progress for the
-// write timeout, or when the server drains. A blocked SendMsg is released by
-// grpc when the handler returns, so a stalled client never delays a drain; what
-// it costs until then is a cursor and one message.
-//
-// # Encoding
-//
-// A frame is encoded once, by [EncodeFrame], into the bytes of one element of
-// SubscribeResponse.frames. Every subscriber is sent those bytes: a message
-// with several frames is their concatenation, which the [Codec] passes through.
-//
-// # Errors
-//
-// Domain errors become statuses in one place, failureOf. What a driver said is
-// in the log and never in a status.
+// Package service implements Fanfare's gRPC API. It validates and authorizes requests,
+// publishes to a [backlog.Store], delivers frames from a [hub.Hub], reports readiness,
+// and drains connections on shutdown.
 //
 // # Lifecycle
 //
-// New starts nothing. Run keeps readiness, which the health service and /healthz
-// tell, and blocks. Drain ends serving and returns when every goroutine of every
-// call has ended, or an error if some have not. The package opens no socket and
-// no connection to a store.
+// [New] starts no goroutines, and the package opens no sockets. Build a grpc.Server with
+// [Server.ServerOptions], pass it to [Server.Register], and call [Server.Run] to keep
+// readiness up to date. [Server.Drain] shuts the server down gracefully.
+//
+// # Streaming calls
+//
+// The Subscribe and Session handlers only wait for their call to end. A shared pool of
+// goroutines sends the messages without ever blocking (see streamWriter and package
+// grpcsend), so a stalled client costs a cursor and a few buffered messages and delays
+// no other client.
+//
+// PublishStream has its own sending goroutine, which blocks while the client does not
+// read. The handler supervises it and returns after the write timeout, which makes
+// grpc-go abort the blocked send.
+//
+// # Encoding
+//
+// [EncodeFrame] encodes each frame once, as one element of SubscribeResponse.frames. All
+// subscribers share those bytes, and a message with several frames is their
+// concatenation.
+//
+// # Errors
+//
+// toRPCError maps domain errors to gRPC statuses. Database driver messages appear in the
+// log, never in a status.
+//
+// # Adding an RPC
+//
+// Declare it in proto/fanfare/v1/fanfare.proto, add it to the table in methods.go, and
+// implement it as a method of [Server].
 package service

@@ -9,11 +9,11 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Field numbers of the messages that EncodeFrame writes. TestEncodeFrame holds
-// them against the generated code.
+// Protobuf field numbers for the hand-written encoders. Tests compare their output with
+// the generated code.
 const (
-	responseFrames  = 1  // SubscribeResponse.frames and SessionResponse.frames
-	responseNumbers = 15 // SessionResponse.numbers
+	responseFrames          = 1  // SubscribeResponse.frames and SessionResponse.frames
+	responseSubscriptionIDs = 15 // SessionResponse.subscription_ids
 
 	framePosition    = 1
 	framePayload     = 2
@@ -33,11 +33,11 @@ const (
 	timestampNanos   = 2
 )
 
-// EncodeFrame returns the bytes of one element of SubscribeResponse.frames, with
-// its tag and length. Concatenations of such bytes are valid SubscribeResponse
-// messages, which is what lets one encoding serve every subscriber and every
-// batch. They equal what proto.Marshal writes with deterministic maps. The
-// position of an ephemeral frame, which is another frame's, is not among them.
+// EncodeFrame encodes f as one element of SubscribeResponse.frames, including the tag
+// and length. Any concatenation of results is a valid SubscribeResponse, so one encoding
+// serves every subscriber and batch. The output matches deterministic proto.Marshal.
+//
+// An ephemeral frame's Position refers to the preceding durable frame and is omitted.
 func EncodeFrame(f backlog.Frame) []byte {
 	frameSize := sizeFrame(f)
 	b := make([]byte, 0, sizeField(responseFrames, frameSize))
@@ -105,8 +105,8 @@ func sizePosition(p backlog.Position) int {
 	return n
 }
 
-// appendHeader writes a map entry. Unlike other fields, both halves are written
-// even if empty.
+// appendHeader writes a map entry. Like proto.Marshal, it writes the key and value even
+// if they are empty.
 func appendHeader(b []byte, name, value string) []byte {
 	b = appendTag(b, frameHeaders, sizeHeader(name, value))
 	b = appendTag(b, headerName, len(name))
@@ -123,7 +123,7 @@ func sizeTimestamp(seconds int64, nanos int) int {
 	return sizeVarint(timestampSeconds, uint64(seconds)) + sizeVarint(timestampNanos, uint64(nanos))
 }
 
-// appendTag writes the beginning of a length-delimited field of size bytes.
+// appendTag writes the tag and length of a length-delimited field.
 func appendTag(b []byte, field protowire.Number, size int) []byte {
 	b = protowire.AppendTag(b, field, protowire.BytesType)
 	return protowire.AppendVarint(b, uint64(size))

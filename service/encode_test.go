@@ -31,15 +31,15 @@ func encodeCases() map[string]backlog.Frame {
 			Position: backlog.Position{Epoch: backlog.MaxPositionValue, Sequence: backlog.MaxPositionValue},
 			Created:  time.Date(9999, 12, 31, 23, 59, 59, 999_999_000, time.UTC),
 		},
-		"before 1970":    {Position: position, Created: time.Date(1969, 1, 1, 0, 0, 0, 1000, time.UTC)},
-		"whole second":   {Position: position, Created: time.Unix(1_700_000_000, 0).UTC()},
-		"every byte":     {Position: position, Payload: allBytes},
-		"large payload":  {Position: position, Payload: bytes.Repeat([]byte{0xff}, 1<<20)},
-		"types":          {Position: position, ContentType: "text/plain", EventType: "düsseldorf"},
-		"empty header":   {Position: position, Headers: map[string]string{"empty": ""}},
-		"many headers":   {Position: position, Headers: headers},
-		"length borders": {Position: position, Payload: make([]byte, 127), ContentType: strings.Repeat("c", 128)},
-		"ephemeral":      {Position: position, Ephemeral: true},
+		"before 1970":       {Position: position, Created: time.Date(1969, 1, 1, 0, 0, 0, 1000, time.UTC)},
+		"whole second":      {Position: position, Created: time.Unix(1_700_000_000, 0).UTC()},
+		"every byte":        {Position: position, Payload: allBytes},
+		"large payload":     {Position: position, Payload: bytes.Repeat([]byte{0xff}, 1<<20)},
+		"types":             {Position: position, ContentType: "text/plain", EventType: "düsseldorf"},
+		"empty header":      {Position: position, Headers: map[string]string{"empty": ""}},
+		"many headers":      {Position: position, Headers: headers},
+		"varint boundaries": {Position: position, Payload: make([]byte, 127), ContentType: strings.Repeat("c", 128)},
+		"ephemeral":         {Position: position, Ephemeral: true},
 		"ephemeral, everything": {
 			Position: position, Ephemeral: true, Payload: bytes.Repeat([]byte("p"), 200), ContentType: "c", EventType: "e",
 			Headers: map[string]string{"b": "2", "a": "1"}, Created: time.Unix(1, 5000).UTC(),
@@ -51,19 +51,16 @@ func encodeCases() map[string]backlog.Frame {
 	}
 }
 
-func TestEncodeFrameEqualsProtoMarshal(t *testing.T) {
+func TestEncodeFrame_MatchesProtoMarshal(t *testing.T) {
+	t.Parallel()
 	for name, frame := range encodeCases() {
 		t.Run(name, func(t *testing.T) {
 			message := &fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{frameProto(frame)}}
 			want, err := proto.MarshalOptions{Deterministic: true}.Marshal(message)
 			require.NoError(t, err)
 			got := EncodeFrame(frame)
-			if !bytes.Equal(got, want) {
-				t.Errorf("EncodeFrame wrote\n%x\nproto.Marshal\n%x", got[:min(len(got), 200)], want[:min(len(want), 200)])
-			}
-			if cap(got) != len(got) {
-				t.Errorf("the size was estimated as %d, it is %d", cap(got), len(got))
-			}
+			require.Equal(t, want, got)
+			require.Equal(t, len(got), cap(got), "the size calculation must be exact")
 		})
 	}
 }
@@ -84,29 +81,6 @@ func FuzzEncodeFrame(f *testing.F) {
 		want, err := proto.MarshalOptions{Deterministic: true}.Marshal(
 			&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{frameProto(frame)}})
 		require.NoError(t, err)
-		if got := EncodeFrame(frame); !bytes.Equal(got, want) {
-			t.Errorf("EncodeFrame wrote\n%x\nproto.Marshal\n%x", got, want)
-		}
+		require.Equal(t, want, EncodeFrame(frame))
 	})
-}
-
-// Encoded frames concatenate to one message: what the codec relies on.
-func TestCodecPassesEncodedFramesThrough(t *testing.T) {
-	var frames encodedFrames
-	for i := range 3 {
-		frames = append(frames, EncodeFrame(backlog.Frame{Position: backlog.Position{Epoch: 1, Sequence: uint64(i + 1)}}))
-	}
-	data, err := newCodec().Marshal(&outgoing{frames: frames, flight: newInFlight(newConnection(noConn{}), nil)})
-	require.NoError(t, err)
-	defer data.Free()
-	var message fanfarev1.SubscribeResponse
-	require.NoError(t, newCodec().Unmarshal(data, &message))
-	if len(message.GetFrames()) != 3 {
-		t.Fatalf("three frames were decoded as %d", len(message.GetFrames()))
-	}
-	for i, f := range message.GetFrames() {
-		if f.GetPosition().GetSequence() != uint64(i+1) {
-			t.Errorf("frame %d has sequence %d", i, f.GetPosition().GetSequence())
-		}
-	}
 }

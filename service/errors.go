@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"runtime/debug"
 	"strconv"
 	"strings"
 	"time"
@@ -21,143 +22,147 @@ import (
 	"github.com/fanfare-io/fanfare/service/hub"
 )
 
-// ErrorDomain is the domain of every ErrorInfo.
+// ErrorDomain is the domain of the google.rpc.ErrorInfo in the server's error statuses.
 const ErrorDomain = "fanfare.dev"
 
-// How long clients are asked to wait before a retry.
+// Retry delays suggested to clients.
 const (
-	retryStore    = time.Second            // a store that restarts takes seconds
-	retryListen   = 500 * time.Millisecond // listening again is faster
-	retryQueue    = 200 * time.Millisecond // a publish queue empties with the next commits
-	retryOperator = 10 * time.Second       // an operator must act
+	retryStore    = time.Second            // a database restart takes seconds
+	retryListen   = 500 * time.Millisecond // the listener reconnects quickly
+	retryQueue    = 200 * time.Millisecond // the next commits empty the publish queue
+	retryOperator = 10 * time.Second       // an operator must intervene
 	retrySlow     = time.Second
-	retryLimit    = time.Second // and up to five times that, by jitter
+	retryLimit    = time.Second // jittered up to five times this value
 )
 
-// errEphemeralUnavailable refuses an ephemeral frame.
-var errEphemeralUnavailable = errors.New("this server does not listen to its database, so it cannot deliver ephemeral frames; publish a durable one")
+var errEphemeralUnavailable = errors.New("ephemeral frames are unavailable because this server polls its database; publish a durable frame")
 
-// failure is an error that a client is told about. Error is for the log and
-// includes the cause; GRPCStatus and item are what a client gets and do not.
+// rpcError is an error reported to a client. Error includes the cause and is meant for
+// the log; GRPCStatus and toProto omit the cause.
 //
-// It does not unwrap to its cause: a driver's io.EOF in there would make the
-// logging interceptor take the call for a good one.
-type failure struct {
+// It deliberately has no Unwrap method. Logging and metrics interceptors treat a wrapped
+// io.EOF, which a driver may return, as success.
+type rpcError struct {
 	code    codes.Code
 	reason  fanfarev1.ErrorReason
 	message string
-	// field is the path of the field at fault, as in "frames[3].payload".
+	// field is the path of the invalid field, such as "frames[3].payload".
 	field string
-	// position is told under the name positionName; it is not set if that is
-	// empty.
-	position     backlog.Position
-	positionName string
-	// retryIn 0 means that retrying does not help.
+	// position is reported in the ErrorInfo metadata under positionKey, unless
+	// positionKey is empty.
+	position    backlog.Position
+	positionKey string
+	// retryIn is 0 if retrying would not help.
 	retryIn time.Duration
 	cause   error
 }
 
-// Error is for the log.
-func (f *failure) Error() string {
-	if f.cause == nil {
-		return f.message
+func (e *rpcError) Error() string {
+	if e.cause == nil {
+		return e.message
 	}
-	return f.message + ": " + f.cause.Error()
+	return e.message + ": " + e.cause.Error()
 }
 
-// GRPCStatus is what grpc sends for the error.
-func (f *failure) GRPCStatus() *status.Status {
-	st := status.New(f.code, f.message)
-	if f.reason == fanfarev1.ErrorReason_ERROR_REASON_UNSPECIFIED {
+// GRPCStatus returns the status that grpc-go sends to the client.
+func (e *rpcError) GRPCStatus() *status.Status {
+	st := status.New(e.code, e.message)
+	if e.reason == fanfarev1.ErrorReason_ERROR_REASON_UNSPECIFIED {
 		return st
 	}
-	info := &errdetails.ErrorInfo{Domain: ErrorDomain, Reason: reasonName(f.reason)}
-	if f.positionName != "" {
-		info.Metadata = map[string]string{f.positionName: f.position.String()}
+	info := &errdetails.ErrorInfo{Domain: ErrorDomain, Reason: reasonName(e.reason)}
+	if e.positionKey != "" {
+		info.Metadata = map[string]string{e.positionKey: e.position.String()}
 	}
 	details := []protoadapt.MessageV1{info}
-	if f.retryIn > 0 {
-		details = append(details, &errdetails.RetryInfo{RetryDelay: durationpb.New(f.retryIn)})
+	if e.retryIn > 0 {
+		details = append(details, &errdetails.RetryInfo{RetryDelay: durationpb.New(e.retryIn)})
 	}
-	if f.field != "" {
+	if e.field != "" {
 		details = append(details, &errdetails.BadRequest{FieldViolations: []*errdetails.BadRequest_FieldViolation{
-			{Field: f.field, Description: f.message},
+			{Field: e.field, Description: e.message},
 		}})
 	}
 	detailed, err := st.WithDetails(details...)
 	if err != nil {
-		// Only for an OK status or an unmarshalable detail.
+		// WithDetails fails only for an OK status or a detail that cannot be marshaled.
 		return st
 	}
 	return detailed
 }
 
-// item is the same content as GRPCStatus for one item of a stream.
-func (f *failure) item() *fanfarev1.Error {
-	e := &fanfarev1.Error{Code: int32(f.code), Message: f.message, Reason: f.reason, Field: f.field}
-	if f.positionName != "" {
-		e.Position = positionProto(f.position)
+// toProto returns the equivalent of GRPCStatus for one frame or subscription in a
+// streaming call.
+func (e *rpcError) toProto() *fanfarev1.Error {
+	out := &fanfarev1.Error{Code: int32(e.code), Message: e.message, Reason: e.reason, Field: e.field}
+	if e.positionKey != "" {
+		out.Position = positionProto(e.position)
 	}
-	if f.retryIn > 0 {
-		e.RetryIn = durationpb.New(f.retryIn)
+	if e.retryIn > 0 {
+		out.RetryIn = durationpb.New(e.retryIn)
 	}
-	return e
+	return out
 }
 
-// reasonName is a reason as ErrorInfo has it: without the enum's prefix.
+// reasonName returns the reason as it appears in ErrorInfo, without the enum prefix.
 func reasonName(r fanfarev1.ErrorReason) string {
 	return strings.TrimPrefix(r.String(), "ERROR_REASON_")
 }
 
-// failureOf is the one place where errors of the domain become what a client is
-// told. Errors it does not know are INTERNAL.
-func failureOf(err error) *failure {
-	var already *failure
-	if errors.As(err, &already) {
-		return already
+// toRPCError maps a domain error to the status that the client receives. Unrecognized
+// errors become INTERNAL.
+func toRPCError(err error) *rpcError {
+	var rpcErr *rpcError
+	if errors.As(err, &rpcErr) {
+		return rpcErr
 	}
 	var batch *backlog.BatchError
 	if errors.As(err, &batch) {
-		return inBatch(batch)
+		return batchError(batch)
 	}
-	for _, f := range []func(error) *failure{requestFailure, storeFailure, callFailure} {
-		if f := f(err); f != nil {
-			return f
+	for _, convert := range []func(error) *rpcError{requestError, storeError, transportError} {
+		if rpcErr := convert(err); rpcErr != nil {
+			return rpcErr
 		}
 	}
-	return &failure{
+	return internalError(err)
+}
+
+func internalError(err error) *rpcError {
+	return &rpcError{
 		code:    codes.Internal,
 		reason:  fanfarev1.ErrorReason_ERROR_REASON_INTERNAL,
-		message: "a fault in the server; its log has the details",
+		message: "internal server error; see the server log for details",
 		cause:   err,
 	}
 }
 
-// readFailureOf is failureOf for calls that store nothing.
-func readFailureOf(err error) *failure {
-	return failureOf(err).saying(fanfarev1.ErrorReason_ERROR_REASON_STORE_UNAVAILABLE, backlog.ErrUnavailable.Error())
+// toReadError is toRPCError for read-only calls. It omits "nothing was stored".
+func toReadError(err error) *rpcError {
+	return toRPCError(err).withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_STORE_UNAVAILABLE, backlog.ErrUnavailable.Error())
 }
 
-// saying replaces the message of a failure that has the reason: the errors of a
-// store speak of publishing.
-func (f *failure) saying(reason fanfarev1.ErrorReason, message string) *failure {
-	if f.reason == reason {
-		f.message = message
+// withMessageFor replaces the message if the error has the given reason. The default
+// messages are written for publishes.
+func (e *rpcError) withMessageFor(reason fanfarev1.ErrorReason, message string) *rpcError {
+	if e.reason == reason {
+		e.message = message
 	}
-	return f
+	return e
 }
 
-func inBatch(batch *backlog.BatchError) *failure {
-	f := failureOf(batch.Err)
-	f.message = fmt.Sprintf("frames[%d]: %s", batch.Index, f.message)
-	if f.field != "" {
-		f.field = "frames[" + strconv.Itoa(batch.Index) + "]." + f.field
+func batchError(batch *backlog.BatchError) *rpcError {
+	e := toRPCError(batch.Err)
+	e.message = fmt.Sprintf("frames[%d]: %s", batch.Index, e.message)
+	if e.field != "" {
+		e.field = "frames[" + strconv.Itoa(batch.Index) + "]." + e.field
 	}
-	return f
+	return e
 }
 
-// requestFailure knows what is wrong with a request.
-func requestFailure(err error) *failure {
+// requestError converts errors caused by the request's content. It returns nil for other
+// errors.
+func requestError(err error) *rpcError {
 	var (
 		limit    *backlog.LimitError
 		conflict *backlog.KeyConflictError
@@ -165,30 +170,30 @@ func requestFailure(err error) *failure {
 	)
 	switch {
 	case errors.As(err, &limit):
-		return &failure{
+		return &rpcError{
 			code:    codes.InvalidArgument,
 			reason:  fanfarev1.ErrorReason_ERROR_REASON_INVALID_FIELD,
 			message: limit.Error(),
 			field:   limit.Field,
 		}
 	case errors.As(err, &conflict):
-		return &failure{
-			code:         codes.AlreadyExists,
-			reason:       fanfarev1.ErrorReason_ERROR_REASON_KEY_CONFLICT,
-			message:      conflict.Error(),
-			position:     conflict.Position,
-			positionName: "position",
+		return &rpcError{
+			code:        codes.AlreadyExists,
+			reason:      fanfarev1.ErrorReason_ERROR_REASON_KEY_CONFLICT,
+			message:     conflict.Error(),
+			position:    conflict.Position,
+			positionKey: "position",
 		}
 	case errors.As(err, &expected):
-		return &failure{
-			code:         codes.Aborted,
-			reason:       fanfarev1.ErrorReason_ERROR_REASON_EXPECTATION_FAILED,
-			message:      expected.Error(),
-			position:     expected.Head,
-			positionName: "head",
+		return &rpcError{
+			code:        codes.Aborted,
+			reason:      fanfarev1.ErrorReason_ERROR_REASON_EXPECTATION_FAILED,
+			message:     expected.Error(),
+			position:    expected.Head,
+			positionKey: "head",
 		}
 	case errors.Is(err, errEphemeralUnavailable):
-		return &failure{
+		return &rpcError{
 			code:    codes.FailedPrecondition,
 			reason:  fanfarev1.ErrorReason_ERROR_REASON_EPHEMERAL_UNAVAILABLE,
 			message: errEphemeralUnavailable.Error(),
@@ -197,21 +202,21 @@ func requestFailure(err error) *failure {
 	return nil
 }
 
-// storeFailures are what a store or a bus can refuse with, but for what is wrong
-// with a request's fields. Where an error is several of them the first counts.
-var storeFailures = []struct {
+// storeErrors maps the sentinel errors of stores and buses to statuses. The first match
+// wins.
+var storeErrors = []struct {
 	sentinel error
 	code     codes.Code
 	reason   fanfarev1.ErrorReason
 	retryIn  time.Duration
-	// message is the sentinel's if it is empty.
+	// message defaults to the sentinel's text.
 	message string
-	// expected is true if what wraps the sentinel is not worth a line of the log.
+	// expected is true if the wrapping error adds nothing worth logging.
 	expected bool
 }{
 	{
-		// Not UNAVAILABLE, which meshes and client libraries retry by themselves:
-		// that could store the frame twice.
+		// Not UNAVAILABLE: service meshes and client libraries retry that automatically,
+		// which could store the frame twice.
 		sentinel: backlog.ErrOutcomeUnknown, code: codes.Unknown,
 		reason: fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN, retryIn: retryStore,
 	},
@@ -252,35 +257,35 @@ var storeFailures = []struct {
 	{
 		sentinel: hub.ErrNotListening, code: codes.Unavailable,
 		reason: fanfarev1.ErrorReason_ERROR_REASON_NOT_LISTENING, retryIn: retryListen,
-		message: "the server is not told of new frames at the moment, so no subscription can begin; try again",
+		message: "cannot subscribe: the server is not receiving announcements; retry later",
 	},
 }
 
 var storeUnavailable = backlog.ErrUnavailable.Error() + "; nothing was stored"
 
-// storeFailure knows the storeFailures.
-func storeFailure(err error) *failure {
-	for _, known := range storeFailures {
+// storeError converts the errors in storeErrors. It returns nil for other errors.
+func storeError(err error) *rpcError {
+	for _, known := range storeErrors {
 		if !errors.Is(err, known.sentinel) {
 			continue
 		}
-		f := &failure{
+		e := &rpcError{
 			code:    known.code,
 			reason:  known.reason,
 			message: cmp.Or(known.message, known.sentinel.Error()),
 			retryIn: known.retryIn,
 		}
 		if !known.expected {
-			f.cause = causeOf(err, known.sentinel, f.message)
+			e.cause = trimCause(err, known.sentinel, e.message)
 		}
-		return f
+		return e
 	}
 	return nil
 }
 
-// causeOf is what err says beyond the message of its failure, which usually
-// repeats the sentinel; nil if that is nothing.
-func causeOf(err, sentinel error, message string) error {
+// trimCause removes the sentinel's text from err if message already starts with it, so
+// that the log does not repeat it. It returns nil if no text remains.
+func trimCause(err, sentinel error, message string) error {
 	repeated := sentinel.Error()
 	if !strings.HasPrefix(message, repeated) {
 		return err
@@ -292,72 +297,109 @@ func causeOf(err, sentinel error, message string) error {
 	return errors.New(strings.TrimSuffix(text, ": "))
 }
 
-// callFailure knows how a call ends by the client's doing.
-func callFailure(err error) *failure {
+// transportError converts context errors and gRPC statuses. It returns nil for other
+// errors.
+func transportError(err error) *rpcError {
 	switch {
 	case errors.Is(err, context.Canceled):
-		return &failure{code: codes.Canceled, message: "the call was cancelled"}
+		return &rpcError{code: codes.Canceled, message: "call canceled"}
 	case errors.Is(err, context.DeadlineExceeded):
-		return &failure{code: codes.DeadlineExceeded, message: "the call's deadline has passed"}
+		return &rpcError{code: codes.DeadlineExceeded, message: "deadline exceeded"}
 	}
-	// What grpc itself returned from sending or receiving.
+	// SendMsg and RecvMsg return statuses.
 	if st, ok := status.FromError(err); ok && st.Code() != codes.Unknown {
-		return &failure{code: st.Code(), message: st.Message()}
+		return &rpcError{code: st.Code(), message: st.Message()}
 	}
 	return nil
 }
 
-// drainingFailure ends a call because the server is going away.
-func drainingFailure(retryIn time.Duration) *failure {
-	return &failure{
+func drainingError(retryIn time.Duration) *rpcError {
+	return &rpcError{
 		code:    codes.Unavailable,
 		reason:  fanfarev1.ErrorReason_ERROR_REASON_DRAINING,
-		message: "the server is going away; go on with another replica, or with this one when it is back",
+		message: "server is shutting down; reconnect to resume on any replica",
 		retryIn: retryIn,
 	}
 }
 
-// oldAgeFailure ends a call because it has lasted as long as one may.
-func oldAgeFailure(retryIn time.Duration) *failure {
-	return &failure{
+func maxAgeError(retryIn time.Duration) *rpcError {
+	return &rpcError{
 		code:    codes.Unavailable,
 		reason:  fanfarev1.ErrorReason_ERROR_REASON_MAX_STREAM_AGE,
-		message: "the call has lasted as long as the server lets one last; go on with a new one",
+		message: "maximum stream age reached; reconnect to resume",
 		retryIn: retryIn,
 	}
 }
 
-// tooManyCalls refuses a streaming call, or a subscription of a session, of a server
-// that has limit of them.
-func tooManyCalls(limit int) *failure {
-	return &failure{
+func serverLimitError(limit int) *rpcError {
+	return &rpcError{
 		code:    codes.ResourceExhausted,
 		reason:  fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED,
-		message: fmt.Sprintf("the server has %d streaming calls and subscriptions of sessions, the most that it takes; try another replica, or this one later", limit),
+		message: fmt.Sprintf("server limit of %d streaming calls and session subscriptions reached; retry later or on another replica", limit),
 		retryIn: retryLimit + rand.N(4*retryLimit).Truncate(time.Millisecond),
 	}
 }
 
-// slowSubscriber ends a subscription whose client stopped reading. sent is the
-// last position whose frame was handed to the transport.
-func slowSubscriber(timeout time.Duration, sent backlog.Position) *failure {
-	return tooSlow(fmt.Sprintf("nothing was taken for %s while frames waited; resume with the last position", timeout), sent)
+// writeTimeoutError returns the status for a subscriber that has stopped reading. sent
+// is the last position passed to grpc-go.
+func writeTimeoutError(timeout time.Duration, sent backlog.Position) *rpcError {
+	return slowSubscriberError(fmt.Sprintf("write timeout: client has not read for %s; resume from the last position", timeout), sent)
 }
 
-// droppedFrames ends a subscription that was too far behind for ephemeral frames
-// to be kept for it. sent is its position.
-func droppedFrames(sent backlog.Position) *failure {
-	return tooSlow("ephemeral frames came faster than they were taken, or more came at once than the replica keeps of a stream "+
-		"(4,096 frames or 4 MiB by default), and some were dropped; resume with the last position", sent)
+// droppedFramesError returns the status for a subscriber that missed ephemeral frames.
+// sent is the subscription's position.
+func droppedFramesError(sent backlog.Position) *rpcError {
+	return slowSubscriberError("ephemeral frames dropped: a slow subscriber or a burst of frames overflowed the stream's buffer "+
+		"(4,096 frames or 4 MiB by default); resume from the last position", sent)
 }
 
-func tooSlow(message string, sent backlog.Position) *failure {
-	return &failure{
-		code:         codes.ResourceExhausted,
-		reason:       fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER,
-		message:      message,
-		position:     sent,
-		positionName: "position",
-		retryIn:      retrySlow,
+func slowSubscriberError(message string, sent backlog.Position) *rpcError {
+	return &rpcError{
+		code:        codes.ResourceExhausted,
+		reason:      fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER,
+		message:     message,
+		position:    sent,
+		positionKey: "position",
+		retryIn:     retrySlow,
 	}
+}
+
+// catchPanic converts a panic in fn into an error. Use it on goroutines started by
+// handlers, which the recovery interceptor does not cover.
+func catchPanic(fn func() error) (err error) {
+	defer func() {
+		if p := recover(); p != nil {
+			err = panicError(p)
+		}
+	}()
+	return fn()
+}
+
+func panicError(p any) *rpcError {
+	return internalError(fmt.Errorf("panic: %v\n%s", p, debug.Stack()))
+}
+
+func sessionWriteTimeoutError(timeout time.Duration) *rpcError {
+	return &rpcError{
+		code:    codes.ResourceExhausted,
+		reason:  fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER,
+		message: fmt.Sprintf("write timeout: client has not read for %s; resume each subscription from its last position", timeout),
+		retryIn: retrySlow,
+	}
+}
+
+func sessionLimitError(limit int) *rpcError {
+	return &rpcError{
+		code:    codes.ResourceExhausted,
+		reason:  fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED,
+		message: fmt.Sprintf("session limit of %d subscriptions reached; unsubscribe or open another session", limit),
+	}
+}
+
+// subscriptionError returns the status for a hub subscription that failed with err.
+func subscriptionError(sub *hub.Subscription, err error) *rpcError {
+	if errors.Is(err, hub.ErrSlowSubscriber) {
+		return droppedFramesError(sub.Position())
+	}
+	return toReadError(err)
 }

@@ -9,23 +9,27 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/hub"
 )
 
-// driverText stands for what a driver says: addresses, names of roles, SQL.
+// driverText is a typical driver error, with details that clients must not see.
 const driverText = "dial tcp 10.0.0.7:5432: password authentication failed for user fanfare"
 
-func wrapped(sentinel error) error {
+func withDriverError(sentinel error) error {
 	return fmt.Errorf("publish: %w: %w", sentinel, errors.New(driverText))
 }
 
-func TestFailureOf(t *testing.T) {
+func TestRPCError_Mapping(t *testing.T) {
+	t.Parallel()
 	head := backlog.Position{Epoch: 3, Sequence: 4}
 	for name, test := range map[string]struct {
 		err    error
@@ -42,36 +46,34 @@ func TestFailureOf(t *testing.T) {
 			reason: "INVALID_FIELD", field: "frames[2].payload"},
 		"partly duplicate":   {err: backlog.ErrPartlyDuplicate, code: codes.FailedPrecondition, reason: "PARTLY_DUPLICATE"},
 		"sequence exhausted": {err: backlog.ErrSequenceExhausted, code: codes.FailedPrecondition, reason: "SEQUENCE_EXHAUSTED"},
-		"outcome unknown":    {err: wrapped(backlog.ErrOutcomeUnknown), code: codes.Unknown, reason: "OUTCOME_UNKNOWN", retry: true},
-		"unavailable":        {err: wrapped(backlog.ErrUnavailable), code: codes.Unavailable, reason: "STORE_UNAVAILABLE", retry: true},
-		"unavailable by a deadline of its own": {err: fmt.Errorf("%w: %w", backlog.ErrUnavailable, context.DeadlineExceeded),
+		"outcome unknown":    {err: withDriverError(backlog.ErrOutcomeUnknown), code: codes.Unknown, reason: "OUTCOME_UNKNOWN", retry: true},
+		"unavailable":        {err: withDriverError(backlog.ErrUnavailable), code: codes.Unavailable, reason: "STORE_UNAVAILABLE", retry: true},
+		"store timeout": {err: fmt.Errorf("%w: %w", backlog.ErrUnavailable, context.DeadlineExceeded),
 			code: codes.Unavailable, reason: "STORE_UNAVAILABLE", retry: true},
-		"other server":       {err: wrapped(backlog.ErrOriginMismatch), code: codes.Unavailable, reason: "STORE_UNAVAILABLE", retry: true},
-		"queue full":         {err: wrapped(backlog.ErrPublishQueueFull), code: codes.ResourceExhausted, reason: "PUBLISH_QUEUE_FULL", retry: true},
-		"notification queue": {err: wrapped(backlog.ErrNotificationQueueFull), code: codes.ResourceExhausted, reason: "NOTIFICATION_QUEUE_FULL", retry: true},
-		"disk full":          {err: wrapped(backlog.ErrDiskFull), code: codes.ResourceExhausted, reason: "DISK_FULL", retry: true},
-		"too many policies":  {err: backlog.ErrTooManyPolicies, code: codes.ResourceExhausted, reason: "LIMIT_REACHED"},
-		"not listening":      {err: wrapped(hub.ErrNotListening), code: codes.Unavailable, reason: "NOT_LISTENING", retry: true},
-		"cancelled":          {err: context.Canceled, code: codes.Canceled},
-		"deadline":           {err: context.DeadlineExceeded, code: codes.DeadlineExceeded},
-		"of grpc":            {err: status.Error(codes.ResourceExhausted, "message too large"), code: codes.ResourceExhausted},
-		"anything else":      {err: errors.New(driverText), code: codes.Internal, reason: "INTERNAL"},
-		"an end of file":     {err: fmt.Errorf("read: %w", io.EOF), code: codes.Internal, reason: "INTERNAL"},
-		"a panic":            {err: recovering(func() error { panic(driverText) }), code: codes.Internal, reason: "INTERNAL"},
-		"draining":           {err: drainingFailure(time.Second), code: codes.Unavailable, reason: "DRAINING", retry: true},
-		"slow":               {err: slowSubscriber(time.Second, head), code: codes.ResourceExhausted, reason: "SLOW_SUBSCRIBER", retry: true, head: "3-4"},
+		"origin mismatch":      {err: withDriverError(backlog.ErrOriginMismatch), code: codes.Unavailable, reason: "STORE_UNAVAILABLE", retry: true},
+		"queue full":           {err: withDriverError(backlog.ErrPublishQueueFull), code: codes.ResourceExhausted, reason: "PUBLISH_QUEUE_FULL", retry: true},
+		"notification queue":   {err: withDriverError(backlog.ErrNotificationQueueFull), code: codes.ResourceExhausted, reason: "NOTIFICATION_QUEUE_FULL", retry: true},
+		"disk full":            {err: withDriverError(backlog.ErrDiskFull), code: codes.ResourceExhausted, reason: "DISK_FULL", retry: true},
+		"too many policies":    {err: backlog.ErrTooManyPolicies, code: codes.ResourceExhausted, reason: "LIMIT_REACHED"},
+		"not listening":        {err: withDriverError(hub.ErrNotListening), code: codes.Unavailable, reason: "NOT_LISTENING", retry: true},
+		"canceled":             {err: context.Canceled, code: codes.Canceled},
+		"deadline":             {err: context.DeadlineExceeded, code: codes.DeadlineExceeded},
+		"gRPC status":          {err: status.Error(codes.ResourceExhausted, "message too large"), code: codes.ResourceExhausted},
+		"unknown error":        {err: errors.New(driverText), code: codes.Internal, reason: "INTERNAL"},
+		"wrapped EOF":          {err: fmt.Errorf("read: %w", io.EOF), code: codes.Internal, reason: "INTERNAL"},
+		"a panic":              {err: catchPanic(func() error { panic(driverText) }), code: codes.Internal, reason: "INTERNAL"},
+		"draining":             {err: drainingError(time.Second), code: codes.Unavailable, reason: "DRAINING", retry: true},
+		"slow":                 {err: writeTimeoutError(time.Second, head), code: codes.ResourceExhausted, reason: "SLOW_SUBSCRIBER", retry: true, head: "3-4"},
+		"server limit":         {err: serverLimitError(1), code: codes.ResourceExhausted, reason: "LIMIT_REACHED", retry: true},
+		"no verification keys": {err: toAuthError(withDriverError(auth.ErrNoKeys)), code: codes.Unavailable, reason: "UNAUTHENTICATED", retry: true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			f := failureOf(test.err)
-			st := status.Convert(f)
-			if st.Code() != test.code {
-				t.Errorf("code %s, want %s", st.Code(), test.code)
-			}
-			if strings.Contains(st.String(), "10.0.0.7") || strings.Contains(f.item().String(), "10.0.0.7") {
-				t.Errorf("a driver's text reaches the client: %s", st)
-			}
-			if strings.Contains(test.err.Error(), driverText) && f.cause == nil && test.reason != "PUBLISH_QUEUE_FULL" {
-				t.Error("the cause is not kept for the log")
+			rpcErr := toRPCError(test.err)
+			st, item := status.Convert(rpcErr), rpcErr.toProto()
+			require.Equal(t, test.code, st.Code())
+			require.NotContains(t, st.String()+item.String(), "10.0.0.7")
+			if strings.Contains(test.err.Error(), driverText) && test.reason != "PUBLISH_QUEUE_FULL" {
+				require.ErrorContains(t, rpcErr, driverText, "the log must include the cause")
 			}
 			var got struct {
 				reason, field, position string
@@ -81,9 +83,7 @@ func TestFailureOf(t *testing.T) {
 				switch d := d.(type) {
 				case *errdetails.ErrorInfo:
 					got.reason = d.GetReason()
-					if d.GetDomain() != ErrorDomain {
-						t.Errorf("domain %q", d.GetDomain())
-					}
+					require.Equal(t, ErrorDomain, d.GetDomain())
 					for _, p := range d.GetMetadata() {
 						got.position = p
 					}
@@ -93,63 +93,68 @@ func TestFailureOf(t *testing.T) {
 					got.field = d.GetFieldViolations()[0].GetField()
 				}
 			}
-			if got.reason != test.reason || got.field != test.field || got.retry != test.retry || got.position != test.head {
-				t.Errorf("details are %+v, want reason %q, field %q, retry %t, position %q", got, test.reason, test.field, test.retry, test.head)
-			}
-			item := f.item()
-			if codes.Code(item.GetCode()) != test.code || item.GetField() != test.field || (item.GetRetryIn() != nil) != test.retry {
-				t.Errorf("the item says %v", item)
-			}
+			require.Equal(t, test.reason, got.reason)
+			require.Equal(t, test.field, got.field)
+			require.Equal(t, test.retry, got.retry)
+			require.Equal(t, test.head, got.position)
+			require.EqualValues(t, test.code, item.GetCode())
+			require.Equal(t, test.field, item.GetField())
+			require.Equal(t, test.retry, item.GetRetryIn() != nil)
 		})
 	}
 }
 
-// "Nothing was stored" is said once, and not to those who read; the log repeats
-// nothing either.
-func TestWordsOfAnUnavailableStore(t *testing.T) {
+func TestRPCError_DoesNotRepeatSentinelText(t *testing.T) {
+	t.Parallel()
 	err := fmt.Errorf("%w: load: %w", backlog.ErrUnavailable, fmt.Errorf("%w: %s", backlog.ErrUnavailable, driverText))
+	unavailable := backlog.ErrUnavailable.Error()
 	for _, c := range []struct {
-		f            *failure
+		err          *rpcError
 		message, log string
 	}{
-		{failureOf(err), "the store is not available; nothing was stored", "the store is not available; nothing was stored: load: " + driverText},
-		{readFailureOf(err), "the store is not available", "the store is not available: load: " + driverText},
-		{failureOf(backlog.ErrUnavailable), "the store is not available; nothing was stored", "the store is not available; nothing was stored"},
-		{readFailureOf(backlog.ErrOriginMismatch), "the store is not available", "the store is not available: " + backlog.ErrOriginMismatch.Error()},
-		{failureOf(wrapped(backlog.ErrOutcomeUnknown)), backlog.ErrOutcomeUnknown.Error(), backlog.ErrOutcomeUnknown.Error() + ": publish: " + driverText},
+		{toRPCError(err), storeUnavailable, storeUnavailable + ": load: " + driverText},
+		{toReadError(err), unavailable, unavailable + ": load: " + driverText},
+		{toRPCError(backlog.ErrUnavailable), storeUnavailable, storeUnavailable},
+		{toReadError(backlog.ErrOriginMismatch), unavailable, unavailable + ": " + backlog.ErrOriginMismatch.Error()},
+		{toRPCError(withDriverError(backlog.ErrOutcomeUnknown)), backlog.ErrOutcomeUnknown.Error(), backlog.ErrOutcomeUnknown.Error() + ": publish: " + driverText},
 	} {
-		if got := status.Convert(c.f).Message(); got != c.message {
-			t.Errorf("a client is told %q, want %q", got, c.message)
-		}
-		if got := c.f.Error(); got != c.log {
-			t.Errorf("the log says %q, want %q", got, c.log)
-		}
+		assert.Equal(t, c.message, status.Convert(c.err).Message())
+		assert.EqualError(t, c.err, c.log)
 	}
 }
 
-// Whoever closes a stream has no idempotency key to retry with, and a blind
-// retry could close the numbering after.
-func TestWordsOfACloseWithUnknownOutcome(t *testing.T) {
-	s := testServer(t, &fakeStore{err: wrapped(backlog.ErrOutcomeUnknown)})
+// CloseStream has no idempotency key, and a blind retry could close a reopened stream.
+func TestCloseStream_UnknownOutcome(t *testing.T) {
+	t.Parallel()
+	s := testServer(&fakeStore{err: withDriverError(backlog.ErrOutcomeUnknown)})
 	_, err := s.CloseStream(t.Context(), &fanfarev1.CloseStreamRequest{Channel: "c"})
-	st := status.Convert(err)
-	if st.Code() != codes.Unknown || !strings.Contains(st.Message(), "expected_epoch") || strings.Contains(st.Message(), "publish") {
-		t.Errorf("a client is told %s: %s", st.Code(), st.Message())
-	}
+	require.Contains(t, requireRPCError(t, err, "OUTCOME_UNKNOWN").message, "expected_epoch")
 }
 
-// An embedded store has neither a listener nor a database server. Only the error
-// that no other store than PostgreSQL has may name what it has.
-func TestMessagesFitEveryStore(t *testing.T) {
-	for _, known := range storeFailures {
-		if known.sentinel == backlog.ErrNotificationQueueFull {
-			continue
-		}
-		message := storeFailure(known.sentinel).message
-		for _, foreign := range []string{"listener", "database", "PostgreSQL", "connect"} {
-			if strings.Contains(message, foreign) {
-				t.Errorf("%s is told as %q", reasonName(known.reason), message)
-			}
-		}
+// The error must not recommend a retry for frames without an idempotency key.
+func TestPublish_UnknownOutcome(t *testing.T) {
+	t.Parallel()
+	store := &fakeStore{err: backlog.ErrOutcomeUnknown}
+	store.onSubmit = func(_ context.Context, _ backlog.Publication, done func(backlog.Outcome, error)) {
+		done(backlog.Outcome{}, backlog.ErrOutcomeUnknown)
+	}
+	s := testServer(store)
+	stream := openPublishStream(t, store)
+	for name, c := range map[string]struct {
+		frame *fanfarev1.FrameInput
+		want  string
+	}{
+		"with a key":    {&fanfarev1.FrameInput{Channel: "a", IdempotencyKey: "k"}, backlog.ErrOutcomeUnknown.Error()},
+		"without a key": {&fanfarev1.FrameInput{Channel: "a"}, "without an idempotency key"},
+		"ephemeral":     {&fanfarev1.FrameInput{Channel: "a", Ephemeral: true}, "without an idempotency key"},
+	} {
+		_, single := s.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: c.frame})
+		_, batch := s.PublishBatch(t.Context(), &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{{Channel: "a", IdempotencyKey: "other"}, c.frame}})
+		mustSend(t, stream, &fanfarev1.PublishStreamRequest{Frame: c.frame})
+		response, err := stream.Recv()
+		require.NoError(t, err)
+		require.Contains(t, status.Convert(single).Message(), c.want, name)
+		require.Contains(t, status.Convert(batch).Message(), c.want, name)
+		require.Contains(t, response.GetError().GetMessage(), c.want, name)
 	}
 }

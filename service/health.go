@@ -2,8 +2,11 @@ package service
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"log/slog"
+	"net/http"
+	"strconv"
 	"sync"
 	"time"
 
@@ -15,95 +18,91 @@ import (
 	"github.com/fanfare-io/fanfare/service/hub"
 )
 
-// LivenessService is the name under which the health service says SERVING while
-// the process runs. Probes that restart the process must use it: readiness
-// depends on the store, and restarting every replica does not bring that back.
+// LivenessService is the gRPC health service name that reports SERVING for as long as
+// the process runs. Use it for probes that restart the process: readiness depends on the
+// store, and restarting replicas does not fix a database outage.
 const LivenessService = "liveness"
 
-// Kinds of buses, for [Config.BusKind].
+// Values for [Config.BusKind].
 const (
-	// BusPostgreSQL is a listener connection.
+	// BusPostgreSQL receives announcements over a LISTEN connection.
 	BusPostgreSQL = "postgresql"
-	// BusPoll asks the database, which cannot be listened to.
+	// BusPoll polls a database that does not support LISTEN.
 	BusPoll = "poll"
-	// BusInProcess is that of an embedded store.
+	// BusInProcess receives announcements directly from an embedded store.
 	BusInProcess = "in-process"
 )
 
 const (
-	// outageTolerance is for how long the store or the bus may be away before
-	// readiness is withdrawn: a reconnect must not move all clients.
+	// outageTolerance is how long the store or bus may be unavailable before the server
+	// reports not ready. A brief reconnect must not move all clients to other replicas.
 	outageTolerance = time.Second
-	// busInterval is how often the bus is looked at, in memory: it tells of a
-	// listening at once, and not of its end.
+	// busInterval is how often the bus's in-memory state is polled. The bus offers a way
+	// to wait for a connection, but not for a disconnect.
 	busInterval = 100 * time.Millisecond
-	// pingInterval is how often the store is asked while it answers,
-	// pingRetryInterval while it does not: short enough to see within
-	// outageTolerance that a blip is over.
+	// The store is pinged every pingInterval, or every pingRetryInterval after a failure
+	// so that a recovery is noticed within outageTolerance.
 	pingInterval      = time.Second
 	pingRetryInterval = 250 * time.Millisecond
 	pingTimeout       = 2 * time.Second
 )
 
-// healthService judges readiness, in one place for everybody who asks:
-// grpc.health.v1, with readiness under "" and the name of FanfareService and
-// liveness under LivenessService, and /healthz.
+// healthService computes readiness for both grpc.health.v1 and /healthz. Over gRPC, it
+// reports readiness under "" and the FanfareService name, and liveness under
+// LivenessService.
 type healthService struct {
 	*health.Server
 
-	ping func(context.Context) error
-	bus  hub.Bus
-	// busKind is one of the kinds of buses.
+	ping    func(context.Context) error
+	bus     hub.Bus
 	busKind string
 	logger  *slog.Logger
 	started time.Time
 
-	mu    sync.Mutex // guards what follows
+	mu    sync.Mutex // guards state
 	state healthState
 }
 
-// healthState is what is known at one moment.
 type healthState struct {
-	// ready is the verdict; since is when it or draining became what it is.
 	ready, draining bool
-	since           time.Time
-	store, bus      condition
+	since           time.Time // when ready or draining last changed
+	store, bus      dependencyState
 }
 
-// condition is whether something readiness depends on is well.
-type condition struct {
-	// fault says why it is not; nil if it is.
-	fault *failure
-	// since is when it was first seen as it is.
+// dependencyState is the health of the store or the bus.
+type dependencyState struct {
+	// err is nil if the dependency is healthy.
+	err *rpcError
+	// since is when the current state was first observed.
 	since time.Time
 }
 
-func (c *condition) well(since time.Time) {
-	if c.fault != nil {
-		*c = condition{since: since}
+func (d *dependencyState) markHealthy(since time.Time) {
+	if d.err != nil {
+		*d = dependencyState{since: since}
 	}
 }
 
-func (c *condition) away(since time.Time, fault *failure) {
-	if c.fault == nil {
-		c.since = since
+func (d *dependencyState) markUnhealthy(since time.Time, err *rpcError) {
+	if d.err == nil {
+		d.since = since
 	}
-	c.fault = fault
+	d.err = err
 }
 
-func (c *condition) isWell() bool { return c.fault == nil }
+func (d *dependencyState) healthy() bool { return d.err == nil }
 
-// tolerable reports whether a server that is ready may stay so.
-func (c *condition) tolerable(now time.Time) bool {
-	return c.isWell() || now.Sub(c.since) < outageTolerance
+// tolerable reports whether a ready server may remain ready.
+func (d *dependencyState) tolerable(now time.Time) bool {
+	return d.healthy() || now.Sub(d.since) < outageTolerance
 }
 
-// String is for the log.
-func (c *condition) String() string {
-	if c.isWell() {
-		return "well"
+// String includes the error's cause, so it must not be shown to clients.
+func (d *dependencyState) String() string {
+	if d.healthy() {
+		return "healthy"
 	}
-	return c.fault.Error()
+	return d.err.Error()
 }
 
 func newHealthService(ping func(context.Context) error, bus hub.Bus, busKind string, logger *slog.Logger) *healthService {
@@ -118,34 +117,32 @@ func newHealthService(ping func(context.Context) error, bus hub.Bus, busKind str
 	}
 	h.state = healthState{
 		since: now,
-		store: condition{since: now, fault: &failure{message: "the store has not answered yet"}},
-		bus:   condition{since: now, fault: h.notListening()},
+		store: dependencyState{since: now, err: &rpcError{message: "store has not responded yet"}},
+		bus:   dependencyState{since: now, err: h.notListeningError()},
 	}
 	h.SetServingStatus(LivenessService, grpc_health_v1.HealthCheckResponse_SERVING)
 	h.publishLocked()
 	return h
 }
 
-// notListening is the fault of a bus without a listening.
-func (h *healthService) notListening() *failure {
+func (h *healthService) notListeningError() *rpcError {
 	switch h.busKind {
 	case BusInProcess:
-		return &failure{message: "the in-process bus does not run"}
+		return &rpcError{message: "in-process bus is not running"}
 	case BusPoll:
-		return &failure{message: "the database does not say whether there are new frames"}
+		return &rpcError{message: "database polling is not active"}
 	default:
-		return &failure{message: "the listener is not connected"}
+		return &rpcError{message: "listener is not connected"}
 	}
 }
 
-// current returns what is known.
 func (h *healthService) current() healthState {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.state
 }
 
-// run observes the store and the bus until ctx ends.
+// run monitors the store and the bus until ctx is canceled.
 func (h *healthService) run(ctx context.Context) error {
 	var g errgroup.Group
 	g.Go(func() error { h.watchStore(ctx); return nil })
@@ -155,50 +152,51 @@ func (h *healthService) run(ctx context.Context) error {
 
 func (h *healthService) watchStore(ctx context.Context) {
 	for ctx.Err() == nil {
-		began := time.Now()
-		err := h.askStore(ctx)
+		start := time.Now()
+		err := h.pingStore(ctx)
 		if ctx.Err() != nil {
 			return
 		}
 		wait := pingInterval
 		h.observe(func(s *healthState) {
 			if err == nil {
-				s.store.well(time.Now())
+				s.store.markHealthy(time.Now())
 				return
 			}
 			wait = pingRetryInterval
-			s.store.away(began, readFailureOf(err))
+			s.store.markUnhealthy(start, toReadError(err))
 		})
 		sleep(ctx, wait)
 	}
 }
 
-func (h *healthService) askStore(ctx context.Context) error {
+func (h *healthService) pingStore(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
 	defer cancel()
 	err := h.ping(ctx)
 	if err != nil && ctx.Err() != nil {
-		return &failure{message: fmt.Sprintf("the store does not answer within %s", pingTimeout), cause: err}
+		return &rpcError{message: fmt.Sprintf("store ping timed out after %s", pingTimeout), cause: err}
 	}
 	return err
 }
 
 func (h *healthService) watchBus(ctx context.Context) {
-	var before uint64
+	var previousID uint64
 	for ctx.Err() == nil {
-		listening := h.bus.Current().ID
-		changed := listening != before
-		before = listening
+		sessionID := h.bus.Current().ID
+		changed := sessionID != previousID
+		previousID = sessionID
 		h.observe(func(s *healthState) {
 			switch {
-			case listening == 0:
-				s.bus.away(time.Now(), h.notListening())
+			case sessionID == 0:
+				s.bus.markUnhealthy(time.Now(), h.notListeningError())
 			case changed:
-				// Also from one listening to the next: since is when the current one began.
-				s.bus = condition{since: time.Now()}
+				// Reset since even if the disconnect between two listen sessions went
+				// unobserved.
+				s.bus = dependencyState{since: time.Now()}
 			}
 		})
-		if listening == 0 {
+		if sessionID == 0 {
 			h.awaitListening(ctx)
 		} else {
 			sleep(ctx, busInterval)
@@ -206,13 +204,13 @@ func (h *healthService) watchBus(ctx context.Context) {
 	}
 }
 
-// awaitListening waits until there is a listening, for the busInterval at most: how
-// long there has been none decides, too.
+// awaitListening waits for a listen session. It gives up after busInterval so that the
+// caller can check whether the outage has exceeded outageTolerance.
 func (h *healthService) awaitListening(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, busInterval)
 	defer cancel()
 	if _, err := h.bus.Ensure(ctx); err != nil {
-		<-ctx.Done() // it may have failed for another reason, at once
+		<-ctx.Done() // avoid a busy loop if Ensure failed immediately
 	}
 }
 
@@ -225,7 +223,7 @@ func sleep(ctx context.Context, d time.Duration) {
 	}
 }
 
-// observe records what was seen and publishes readiness if that changes it.
+// observe updates the state with record and publishes any change in readiness.
 func (h *healthService) observe(record func(s *healthState)) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -235,9 +233,9 @@ func (h *healthService) observe(record func(s *healthState)) {
 		return
 	}
 	now := time.Now()
-	ready := s.store.isWell() && s.bus.isWell()
+	ready := s.store.healthy() && s.bus.healthy()
 	if s.ready {
-		// Both have been well before.
+		// Brief outages are tolerated only once the server is ready.
 		ready = s.store.tolerable(now) && s.bus.tolerable(now)
 	}
 	if ready == s.ready {
@@ -252,7 +250,7 @@ func (h *healthService) observe(record func(s *healthState)) {
 	h.publishLocked()
 }
 
-// drain withdraws readiness for good. Liveness stays.
+// drain permanently marks the server as not ready. Liveness is unaffected.
 func (h *healthService) drain() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -269,13 +267,175 @@ func (h *healthService) publishLocked() {
 	h.SetServingStatus(fanfarev1.FanfareService_ServiceDesc.ServiceName, status)
 }
 
-// faults says in our words what is not well, and nothing that a driver said.
-func (s *healthState) faults() []string {
-	faults := []string{}
-	for _, c := range []condition{s.store, s.bus} {
-		if !c.isWell() {
-			faults = append(faults, c.fault.message)
+// reasons describes the unhealthy dependencies, without driver messages.
+func (s *healthState) reasons() []string {
+	reasons := []string{}
+	for _, d := range []dependencyState{s.store, s.bus} {
+		if !d.healthy() {
+			reasons = append(reasons, d.err.message)
 		}
 	}
-	return faults
+	return reasons
+}
+
+// HTTPHandler returns a handler for the health endpoints:
+//
+//   - GET /healthz reports readiness as JSON, with status 200 if ready and 503
+//     otherwise. It always agrees with the gRPC health service and does not query the
+//     store.
+//   - GET /livez returns 200 for as long as the process runs.
+//
+// Responses never include database driver messages. The handler does not authenticate
+// requests or check the Host header.
+func (s *Server) HTTPHandler() http.Handler {
+	mux := http.NewServeMux()
+	mux.HandleFunc("GET /healthz", s.serveHealthz)
+	mux.HandleFunc("GET /livez", serveLivez)
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Cache-Control", "no-store")
+		w.Header().Set("X-Content-Type-Options", "nosniff")
+		mux.ServeHTTP(w, r)
+	})
+}
+
+// Readiness holds the /healthz fields common to replicas and edge servers. Create it
+// with [NewReadiness].
+type Readiness struct {
+	// Status is "ready" or "not ready". Since is when Status or Draining last changed,
+	// in UTC.
+	Status string    `json:"status"`
+	Since  time.Time `json:"since"`
+	// Reasons explains why the server is not ready. If it is ready, the list is empty,
+	// not null.
+	Reasons  []string `json:"reasons"`
+	Draining bool     `json:"draining"`
+}
+
+// NewReadiness returns a Readiness whose status is "ready" if reasons is empty.
+func NewReadiness(since time.Time, draining bool, reasons []string) Readiness {
+	r := Readiness{Status: "ready", Since: healthzTime(since), Reasons: []string{}, Draining: draining}
+	if len(reasons) > 0 {
+		r.Status, r.Reasons = "not ready", reasons
+	}
+	return r
+}
+
+// HTTPStatus returns 200 if ready and 503 otherwise.
+func (r *Readiness) HTTPStatus() int {
+	if len(r.Reasons) > 0 {
+		return http.StatusServiceUnavailable
+	}
+	return http.StatusOK
+}
+
+// healthz is the /healthz response body. Times are in UTC.
+type healthz struct {
+	Readiness
+	Channel healthzChannel `json:"channel"`
+	Store   healthzStore   `json:"store"`
+	Hub     healthzHub     `json:"hub"`
+	// Published counts the durable and ephemeral frames published through this server
+	// since it started.
+	Published uint64    `json:"published"`
+	Version   string    `json:"version,omitempty"`
+	Instance  string    `json:"instance,omitempty"`
+	Started   time.Time `json:"started"`
+	// Now is the server's clock, for computing durations from the other times.
+	Now time.Time `json:"now"`
+}
+
+type healthzChannel struct {
+	// Kind is BusPostgreSQL, BusPoll or BusInProcess.
+	Kind      string    `json:"kind"`
+	Listening bool      `json:"listening"`
+	Since     time.Time `json:"since"`
+}
+
+type healthzStore struct {
+	Reachable bool      `json:"answering"`
+	Since     time.Time `json:"since"`
+}
+
+// healthzHub holds the hub's gauges, and its counters since startup.
+type healthzHub struct {
+	// Streams counts resident streams, and Subscribers counts their subscriptions.
+	Streams     int `json:"streams"`
+	Subscribers int `json:"subscribers"`
+	// TailBytes is the memory used by stream tails, and PageBytes the memory used by
+	// replay pages.
+	TailBytes int64 `json:"tail_bytes"`
+	PageBytes int64 `json:"page_bytes"`
+	// Frames counts frames published to resident streams through any replica or SQL.
+	// Ephemeral counts the ephemeral ones among them.
+	Frames    uint64 `json:"frames"`
+	Ephemeral uint64 `json:"ephemeral"`
+	// SlowSubscribers counts subscriptions that ended because they missed ephemeral
+	// frames.
+	SlowSubscribers uint64 `json:"slow_subscribers"`
+}
+
+func (s *Server) healthzHub() healthzHub {
+	if s.hub == nil {
+		return healthzHub{} // the store is not open yet
+	}
+	stats := s.hub.Stats()
+	return healthzHub{
+		Streams:         stats.Streams,
+		Subscribers:     stats.Subscribers,
+		TailBytes:       stats.TailBytes,
+		PageBytes:       stats.PageBytes,
+		Frames:          stats.Appended + stats.Read + stats.Ephemeral,
+		Ephemeral:       stats.Ephemeral,
+		SlowSubscribers: stats.Slow,
+	}
+}
+
+func (s *Server) serveHealthz(w http.ResponseWriter, _ *http.Request) {
+	state := s.health.current()
+	document := s.healthz(&state)
+	writeJSON(w, document.HTTPStatus(), document)
+}
+
+func (s *Server) healthz(state *healthState) healthz {
+	var reasons []string
+	if !state.ready {
+		reasons = state.reasons()
+	}
+	if state.draining {
+		reasons = append(reasons, "server is draining")
+	}
+	return healthz{
+		Readiness: NewReadiness(state.since, state.draining, reasons),
+		Channel:   healthzChannel{Kind: s.cfg.BusKind, Listening: state.bus.healthy(), Since: healthzTime(state.bus.since)},
+		Store:     healthzStore{Reachable: state.store.healthy(), Since: healthzTime(state.store.since)},
+		Hub:       s.healthzHub(),
+		Published: s.publishes.Load(),
+		Version:   s.cfg.Version,
+		Instance:  s.cfg.Instance,
+		Started:   healthzTime(s.health.started),
+		Now:       healthzTime(time.Now()),
+	}
+}
+
+func healthzTime(t time.Time) time.Time { return t.UTC().Truncate(time.Millisecond) }
+
+func serveLivez(w http.ResponseWriter, _ *http.Request) {
+	writeJSON(w, http.StatusOK, struct {
+		Status string `json:"status"`
+	}{"alive"})
+}
+
+func writeJSON(w http.ResponseWriter, status int, document any) {
+	body, err := json.MarshalIndent(document, "", "  ")
+	if err != nil {
+		// This happens only for times after the year 9999.
+		http.Error(w, "cannot encode the response", http.StatusInternalServerError)
+		return
+	}
+	body = append(body, '\n')
+	w.Header().Set("Content-Type", "application/json")
+	// Set explicitly so that HEAD responses include it.
+	w.Header().Set("Content-Length", strconv.Itoa(len(body)))
+	w.WriteHeader(status)
+	_, _ = w.Write(body) // fails only if the client has disconnected
 }

@@ -1,163 +1,354 @@
 package service
 
 import (
+	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
+	"fmt"
+	"io"
 	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/hub"
 )
 
-// healthWorld is a health service that runs in a synctest bubble.
-type healthWorld struct {
+// healthFixture is a healthService that runs under synctest.
+type healthFixture struct {
 	*healthService
 	t     *testing.T
 	store *fakeStore
 	bus   *fakeBus
 }
 
-func inHealthWorld(t *testing.T, test func(w *healthWorld)) {
+func withHealthFixture(t *testing.T, test func(fx *healthFixture)) {
 	synctest.Test(t, func(t *testing.T) {
-		w := &healthWorld{t: t, store: &fakeStore{}, bus: &fakeBus{}}
-		w.healthService = newHealthService(w.store.Ping, w.bus, BusPostgreSQL, slog.New(slog.DiscardHandler))
-		w.running(func() { test(w) })
+		fx := &healthFixture{t: t, store: &fakeStore{}, bus: &fakeBus{}}
+		fx.healthService = newHealthService(fx.store.Ping, fx.bus, BusPostgreSQL, slog.New(slog.DiscardHandler))
+		fx.whileRunning(func() { test(fx) })
 	})
 }
 
-// running runs the health service while f does.
-func (w *healthWorld) running(f func()) {
-	ctx, cancel := context.WithCancel(w.t.Context())
+// whileRunning runs the health service for the duration of f.
+func (fx *healthFixture) whileRunning(f func()) {
+	ctx, cancel := context.WithCancel(fx.t.Context())
 	done := make(chan error, 1)
-	go func() { done <- w.run(ctx) }()
+	go func() { done <- fx.run(ctx) }()
 	f()
 	cancel()
-	assert.NoError(w.t, <-done)
+	assert.NoError(fx.t, <-done)
 }
 
-// after lets time pass.
-func (w *healthWorld) after(d time.Duration) { <-time.After(d) } // virtual
-
-func (w *healthWorld) want(ready bool) {
-	w.t.Helper()
+func (fx *healthFixture) requireReady(ready bool) {
+	fx.t.Helper()
 	for _, name := range []string{"", fanfarev1.FanfareService_ServiceDesc.ServiceName} {
-		if got := w.status(name); got != ready {
-			w.t.Errorf("readiness of %q is %t, want %t", name, got, ready)
-		}
+		require.Equal(fx.t, ready, fx.isServing(name), "readiness of %q", name)
 	}
-	if !w.status(LivenessService) {
-		w.t.Error("liveness is not SERVING")
-	}
+	require.True(fx.t, fx.isServing(LivenessService))
 }
 
-func (w *healthWorld) status(name string) bool {
-	answer, err := w.Check(w.t.Context(), &grpc_health_v1.HealthCheckRequest{Service: name})
-	assert.NoError(w.t, err)
-	return answer.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVING
+func (fx *healthFixture) isServing(name string) bool {
+	response, err := fx.Check(fx.t.Context(), &grpc_health_v1.HealthCheckRequest{Service: name})
+	assert.NoError(fx.t, err)
+	return response.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVING
 }
 
-func TestReadinessNeedsStoreAndListener(t *testing.T) {
-	inHealthWorld(t, func(w *healthWorld) {
-		w.want(false)
-		w.after(5 * time.Second)
-		w.want(false) // the listener has never listened
-		w.bus.set(1)
-		w.after(200 * time.Millisecond)
-		w.want(true)
+func TestHealth_NotReadyUntilListening(t *testing.T) {
+	t.Parallel()
+	withHealthFixture(t, func(fx *healthFixture) {
+		fx.requireReady(false)
+		time.Sleep(5 * time.Second)
+		fx.requireReady(false) // the listener has not connected yet
+		fx.bus.set(1)
+		time.Sleep(200 * time.Millisecond)
+		fx.requireReady(true)
 	})
 }
 
-// Symptom: half of all starts took a tenth of a second longer than the other half,
-// and so did every recovery. Cause: the bus was looked at every 100 ms. It is ready
-// at the moment at which the bus listens.
-func TestReadyAsSoonAsTheBusListens(t *testing.T) {
-	inHealthWorld(t, func(w *healthWorld) {
+// Readiness must not wait for the next poll, which would slow every start and recovery.
+func TestHealth_ReadyAsSoonAsListening(t *testing.T) {
+	t.Parallel()
+	withHealthFixture(t, func(fx *healthFixture) {
 		for i := range 20 {
-			w.bus.set(0)
-			w.after(5*time.Second + time.Duration(7*i)*time.Millisecond)
-			w.want(false)
-			w.bus.set(uint64(i + 1))
+			fx.bus.set(0)
+			time.Sleep(5*time.Second + time.Duration(7*i)*time.Millisecond)
+			fx.requireReady(false)
+			fx.bus.set(uint64(i + 1))
 			synctest.Wait()
-			w.want(true)
+			fx.requireReady(true)
 		}
 	})
 }
 
-// Scenario S162, symptom: readiness stayed good although the database was gone.
-// Cause: SERVING was set once at the start.
-func TestReadinessFollowsOutages(t *testing.T) {
-	inHealthWorld(t, func(w *healthWorld) {
-		w.bus.set(1)
-		w.after(time.Second)
-		w.want(true)
-		for name, outage := range map[string]struct{ begin, end func() }{
-			"listener": {func() { w.bus.set(0) }, func() { w.bus.set(2) }},
-			"store":    {func() { w.store.setErr(errors.New("gone")) }, func() { w.store.setErr(nil) }},
-		} {
-			outage.begin()
-			w.after(3 * time.Second)
-			w.want(false)
-			outage.end()
-			w.after(time.Second)
-			w.want(true)
-			if w.t.Failed() {
-				w.t.Fatalf("with the %s away", name)
-			}
-		}
-	})
-}
-
-// Readiness must not move all clients because of a reconnect.
-func TestReadinessDoesNotFlapOnABlip(t *testing.T) {
-	inHealthWorld(t, func(w *healthWorld) {
-		w.bus.set(1)
-		w.after(time.Second)
+func TestHealth_ToleratesBriefOutages(t *testing.T) {
+	t.Parallel()
+	withHealthFixture(t, func(fx *healthFixture) {
+		fx.bus.set(1)
+		time.Sleep(time.Second)
 		for i := range 50 {
-			w.bus.set(0)
-			w.store.setErr(errors.New("gone"))
+			fx.bus.set(0)
+			fx.store.setErr(errors.New("connection refused"))
 			for range 5 {
-				w.after(100 * time.Millisecond)
-				w.want(true)
+				time.Sleep(100 * time.Millisecond)
+				fx.requireReady(true)
 			}
-			w.bus.set(uint64(i + 2))
-			w.store.setErr(nil)
+			fx.bus.set(uint64(i + 2))
+			fx.store.setErr(nil)
 			for range 7 {
-				w.after(100*time.Millisecond + time.Duration(i)*time.Millisecond)
-				w.want(true)
+				time.Sleep(100*time.Millisecond + time.Duration(i)*time.Millisecond)
+				fx.requireReady(true)
 			}
 		}
 	})
 }
 
-// An outage of many short pieces is one as long as nothing was well between.
-func TestReadinessComesBackOnlyWhenBothAreWell(t *testing.T) {
-	inHealthWorld(t, func(w *healthWorld) {
-		w.bus.set(1)
-		w.after(time.Second)
-		w.bus.set(0)
-		w.store.setErr(errors.New("gone"))
-		w.after(5 * time.Second)
-		w.bus.set(2)
-		w.after(time.Second)
-		w.want(false)
-		w.store.setErr(nil)
-		w.after(500 * time.Millisecond)
-		w.want(true)
+func TestHealth_RecoveryNeedsStoreAndListener(t *testing.T) {
+	t.Parallel()
+	withHealthFixture(t, func(fx *healthFixture) {
+		fx.bus.set(1)
+		time.Sleep(time.Second)
+		fx.bus.set(0)
+		fx.store.setErr(errors.New("connection refused"))
+		time.Sleep(5 * time.Second)
+		fx.bus.set(2)
+		time.Sleep(time.Second)
+		fx.requireReady(false)
+		fx.store.setErr(nil)
+		time.Sleep(500 * time.Millisecond)
+		fx.requireReady(true)
 	})
 }
 
-func TestDrainWithdrawsReadinessForGood(t *testing.T) {
-	inHealthWorld(t, func(w *healthWorld) {
-		w.bus.set(1)
-		w.after(time.Second)
-		w.drain()
-		w.want(false)
-		w.after(10 * time.Second)
-		w.want(false)
+func TestHealth_DrainIsPermanent(t *testing.T) {
+	t.Parallel()
+	withHealthFixture(t, func(fx *healthFixture) {
+		fx.bus.set(1)
+		time.Sleep(time.Second)
+		fx.drain()
+		fx.requireReady(false)
+		time.Sleep(10 * time.Second)
+		fx.requireReady(false)
 	})
+}
+
+func makeReady(s *Server, at time.Time) {
+	s.health.observe(func(h *healthState) { h.store.markHealthy(at); h.bus.markHealthy(at) })
+}
+
+func serveHTTP(t *testing.T, s *Server, method, path string) *httptest.ResponseRecorder {
+	t.Helper()
+	response := httptest.NewRecorder()
+	s.HTTPHandler().ServeHTTP(response, httptest.NewRequestWithContext(t.Context(), method, "http://localhost"+path, http.NoBody))
+	return response
+}
+
+func readHealthz(t *testing.T, s *Server) (code int, document healthz) {
+	t.Helper()
+	response := serveHTTP(t, s, http.MethodGet, "/healthz")
+	require.NoError(t, json.Unmarshal(response.Body.Bytes(), &document))
+	return response.Code, document
+}
+
+// Operators and probes depend on these field names.
+func TestHealthz_Format(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) { // time is 2000-01-01T00:00:00Z
+		s := configuredServer(nil, Config{Version: "v1.2.3", Instance: "db1-17"})
+		time.Sleep(time.Second)
+		makeReady(s, time.Now())
+		time.Sleep(1500 * time.Millisecond)
+		const want = `{
+  "status": "ready",
+  "since": "2000-01-01T00:00:01Z",
+  "reasons": [],
+  "draining": false,
+  "channel": {
+    "kind": "postgresql",
+    "listening": true,
+    "since": "2000-01-01T00:00:01Z"
+  },
+  "store": {
+    "answering": true,
+    "since": "2000-01-01T00:00:01Z"
+  },
+  "hub": {
+    "streams": 0,
+    "subscribers": 0,
+    "tail_bytes": 0,
+    "page_bytes": 0,
+    "frames": 0,
+    "ephemeral": 0,
+    "slow_subscribers": 0
+  },
+  "published": 0,
+  "version": "v1.2.3",
+  "instance": "db1-17",
+  "started": "2000-01-01T00:00:00Z",
+  "now": "2000-01-01T00:00:02.5Z"
+}
+`
+		require.Equal(t, want, serveHTTP(t, s, http.MethodGet, "/healthz").Body.String())
+	})
+}
+
+func TestHealthz_FollowsOutages(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		store, bus := &fakeStore{}, &fakeBus{}
+		s := New(store, hub.New(bus, store, EncodeFrame, hub.Config{}), bus, Config{Logger: slog.New(slog.DiscardHandler)})
+		fx := &healthFixture{t: t, healthService: s.health, store: store, bus: bus}
+		start := time.Now().UTC()
+		const noListener = "listener is not connected"
+		noStore := backlog.ErrUnavailable.Error()
+		// check sleeps for d, then verifies both /healthz and the gRPC health service.
+		check := func(d time.Duration, ready bool, since time.Duration, reasons ...string) healthz {
+			t.Helper()
+			time.Sleep(d)
+			fx.requireReady(ready)
+			code, document := readHealthz(t, s)
+			status, wantCode := "not ready", http.StatusServiceUnavailable
+			if ready {
+				status, wantCode = "ready", http.StatusOK
+			}
+			require.Equal(t, wantCode, code)
+			require.Equal(t, status, document.Status)
+			require.ElementsMatch(t, reasons, document.Reasons)
+			requireBetween(t, document.Since.Sub(start), since, since+pingInterval+outageTolerance)
+			return document
+		}
+		check(0, false, 0, "store has not responded yet", noListener)
+		fx.whileRunning(func() {
+			check(time.Minute, false, 0, noListener)
+			bus.set(1)
+			check(time.Minute, true, time.Minute)
+
+			// A brief disconnect is visible but does not affect readiness.
+			bus.set(0)
+			document := check(500*time.Millisecond, true, time.Minute)
+			require.False(t, document.Channel.Listening)
+			require.WithinDuration(t, document.Now, document.Channel.Since, time.Second)
+			bus.set(2)
+			document = check(time.Minute, true, time.Minute)
+			// Operators detect a flapping listener by its recent timestamp.
+			require.True(t, document.Channel.Listening)
+			require.GreaterOrEqual(t, document.Channel.Since.Sub(start), 2*time.Minute)
+
+			store.setErr(fmt.Errorf("ping: %w: %s", backlog.ErrUnavailable, driverText))
+			document = check(time.Minute, false, 3*time.Minute, noStore)
+			require.False(t, document.Store.Reachable)
+			require.LessOrEqual(t, document.Store.Since, document.Since)
+			bus.set(0)
+			check(time.Minute, false, 3*time.Minute, noStore, noListener)
+			store.setErr(nil)
+			bus.set(3)
+			check(time.Minute, true, 5*time.Minute)
+			s.health.drain()
+			document = check(time.Minute, false, 6*time.Minute, "server is draining")
+			require.True(t, document.Draining)
+			require.True(t, document.Store.Reachable)
+		})
+	})
+}
+
+func TestHealthz_PingTimeout(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		store := &hangingStore{}
+		bus := &fakeBus{}
+		bus.set(1)
+		s := New(store, hub.New(bus, store, EncodeFrame, hub.Config{}), bus, Config{Logger: slog.New(slog.DiscardHandler)})
+		fx := &healthFixture{t: t, healthService: s.health, bus: bus}
+		fx.whileRunning(func() {
+			time.Sleep(10 * time.Second)
+			code, document := readHealthz(t, s)
+			require.Equal(t, http.StatusServiceUnavailable, code)
+			require.Equal(t, []string{"store ping timed out after 2s"}, document.Reasons)
+		})
+	})
+}
+
+func TestHealthz_BusKind(t *testing.T) {
+	t.Parallel()
+	for kind, want := range map[string]string{
+		"":            "listener",
+		BusPostgreSQL: "listener",
+		BusPoll:       "polling",
+		BusInProcess:  "in-process",
+	} {
+		s := configuredServer(nil, Config{BusKind: kind})
+		s.health.observe(func(h *healthState) { h.store.markHealthy(time.Now()) })
+		_, document := readHealthz(t, s)
+		require.Len(t, document.Reasons, 1)
+		require.Contains(t, document.Reasons[0], want)
+		require.Equal(t, cmp.Or(kind, BusPostgreSQL), document.Channel.Kind)
+	}
+}
+
+func TestHealthz_HidesDriverErrors(t *testing.T) {
+	t.Parallel()
+	s, logs := loggedServer(nil)
+	makeReady(s, time.Now())
+	s.health.observe(func(h *healthState) {
+		h.store.markUnhealthy(time.Now().Add(-time.Minute), toReadError(withDriverError(backlog.ErrUnavailable)))
+	})
+	require.NotContains(t, serveHTTP(t, s, http.MethodGet, "/healthz").Body.String(), "10.0.0.7")
+	require.Len(t, logs.Lines(driverText, "channel=healthy"), 1)
+}
+
+func TestHealthz_MethodsAndHeaders(t *testing.T) {
+	t.Parallel()
+	s := configuredServer(nil, Config{})
+	server := httptest.NewServer(s.HTTPHandler())
+	defer server.Close()
+	call := func(method, path string) (*http.Response, string) {
+		t.Helper()
+		request, err := http.NewRequestWithContext(t.Context(), method, server.URL+path, strings.NewReader(""))
+		require.NoError(t, err)
+		response, err := server.Client().Do(request)
+		require.NoError(t, err)
+		defer response.Body.Close()
+		body, err := io.ReadAll(response.Body)
+		require.NoError(t, err)
+		require.Equal(t, "no-store", response.Header.Get("Cache-Control"))
+		require.Equal(t, "nosniff", response.Header.Get("X-Content-Type-Options"))
+		return response, string(body)
+	}
+	for _, ready := range []bool{false, true} {
+		readiness := http.StatusServiceUnavailable
+		if ready {
+			makeReady(s, time.Now())
+			readiness = http.StatusOK
+		}
+		for path, code := range map[string]int{"/healthz": readiness, "/healthz?verbose": readiness, "/livez": http.StatusOK} {
+			response, body := call(http.MethodGet, path)
+			require.Equal(t, code, response.StatusCode, path)
+			require.Equal(t, "application/json", response.Header.Get("Content-Type"))
+			require.True(t, json.Valid([]byte(body)), body)
+			head, _ := call(http.MethodHead, path)
+			require.Equal(t, code, head.StatusCode, path)
+			require.Positive(t, head.ContentLength)
+		}
+	}
+	for _, path := range []string{"/healthz", "/livez"} {
+		for _, method := range []string{http.MethodPost, http.MethodPut, http.MethodDelete, http.MethodOptions, http.MethodTrace, "BREW"} {
+			response, _ := call(method, path)
+			require.Equal(t, http.StatusMethodNotAllowed, response.StatusCode, "%s %s", method, path)
+			require.Equal(t, "GET, HEAD", response.Header.Get("Allow"))
+		}
+	}
+	for _, path := range []string{"/", "/healthz/", "/healthz/x", "/metrics"} {
+		response, _ := call(http.MethodGet, path)
+		require.Equal(t, http.StatusNotFound, response.StatusCode, path)
+	}
 }

@@ -2,18 +2,17 @@ package service
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/grpc-ecosystem/go-grpc-middleware/v2/interceptors/recovery"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/encoding"
-	_ "google.golang.org/grpc/encoding/gzip" // clients may compress what they send
+	_ "google.golang.org/grpc/encoding/gzip" // accept compressed requests
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/fanfare-io/fanfare/backlog"
-	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
-	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
 const (
@@ -21,69 +20,67 @@ const (
 	connectionTimeout = 10 * time.Second
 	// maxHeaderListBytes bounds the metadata of a call.
 	maxHeaderListBytes = 16 << 10
-	// framingBytes is more than protobuf adds to a batch at its limits: tags and
+	// framingBytes is an upper bound on the protobuf overhead of a batch: the tags and
 	// lengths of 1,000 frames with 32 headers each.
 	framingBytes = 1 << 20
-	// streamWindow and connectionWindow are how many bytes of requests a client may
-	// send ahead of what is read. grpc's own windows grow with what comes, up to
-	// 16 MiB for each stream, and cost a ping, its answer and the system calls of both
-	// for nearly each request. A request that is larger is let in whole. They bound a
-	// PublishStream to 2.5 MB a second over a way of 100 ms.
+	// Fixed HTTP/2 receive windows. grpc-go's dynamic windows grow to 16 MiB per stream
+	// and cost a ping round trip for nearly every request. A single request may still
+	// exceed the window. At 100 ms round-trip time, they limit a PublishStream to 2.5
+	// MB/s.
 	streamWindow     = 256 << 10
 	connectionWindow = 1 << 20
 )
 
-// ServerOptions returns what the grpc server that serves s must be made with:
-// the codec, limits, keepalive and interceptors.
+// ServerOptions returns the required options for the grpc.Server that serves s:
+// credentials, codec, limits, keepalive and interceptors.
+//
+// Callers may append options, except for a codec, grpc.InTapHandle and grpc.Creds (use
+// [Config.Credentials]). Appended interceptor chains run after authentication.
 func (s *Server) ServerOptions() []grpc.ServerOption {
-	return []grpc.ServerOption{
-		grpc.Creds(connectionCredentials{insecure.NewCredentials()}),
-		grpc.ForceServerCodecV2(newCodec()),
+	return append(grpcsend.ServerOptions(s.cfg.Credentials),
 		grpc.MaxConcurrentStreams(s.cfg.MaxConcurrentStreams),
 		grpc.MaxRecvMsgSize(maxRequestBytes(s.cfg.MaxFrameBytes)),
 		grpc.MaxHeaderListSize(maxHeaderListBytes),
 		grpc.ConnectionTimeout(connectionTimeout),
 		grpc.StaticStreamWindowSize(streamWindow),
 		grpc.StaticConnWindowSize(connectionWindow),
-		// Pings find dead clients behind connections that nobody closed.
+		// Pings detect clients that disappeared without closing their connection.
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: s.cfg.Keepalive, Timeout: s.cfg.KeepaliveTimeout}),
-		// Subscribers are idle for long, so clients may ping, too, also between
-		// calls. Without this grpc ends a connection that pings more often than
-		// every 5 minutes.
+		// Subscribers can be idle for long periods, so let clients ping too. By default,
+		// grpc-go closes connections that ping more often than every 5 minutes.
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 10 * time.Second, PermitWithoutStream: true}),
-		// Stop waits for handlers, so that the store is closed under none of them.
+		// Make Stop wait for handlers, so that the store is not closed while in use.
 		grpc.WaitForHandlers(true),
 		grpc.ChainUnaryInterceptor(s.unaryInterceptors()...),
 		grpc.ChainStreamInterceptor(s.streamInterceptors()...),
-	}
+	)
 }
 
-// maxRequestBytes admits a whole batch, and a batch or frame somewhat above its
-// limit, so that it is refused with the limit's name instead of by the
-// transport.
+// maxRequestBytes leaves headroom above the batch and frame limits, so that a moderately
+// oversized request gets a validation error naming the field instead of a transport
+// error.
 func maxRequestBytes(maxFrameBytes int) int {
 	return max(2*backlog.MaxBatchBytes, maxFrameBytes) + framingBytes
 }
 
-// The order of interceptors, outermost first:
+// unaryInterceptors and streamInterceptors return the chains in this order, outermost
+// first:
 //
-//  1. The bound of pages that are not taken, since it alone returns something else
-//     than the response.
-//  2. Logging sees how the call really ended, a recovered panic included.
-//  3. Recovery.
-//  4. Authentication, if there is any: what follows knows who calls. Refusals are
-//     logged.
-//  5. Ending foreign streams (health's Watch, reflection) at a drain, and when their
-//     tokens expire. It runs what is inside on another goroutine, where a recovery of
-//     its own must catch panics.
-//  6. Responses are not compressed: per subscriber that costs twenty times the
-//     sending. grpc would answer with the compressor that the client used.
+//  1. Interceptors from Config, which see every call, including rejected ones.
+//  2. Unary only: the limit on unread responses. It wraps the response, so it runs
+//     outside the other built-in interceptors.
+//  3. Logging, which sees recovered panics and authentication failures.
+//  4. Panic recovery.
+//  5. Authentication, if enabled.
+//  6. Streaming only: closing on drain or token expiry, which needs the caller's
+//     identity.
+//  7. Disabling response compression.
 func (s *Server) unaryInterceptors() []grpc.UnaryServerInterceptor {
-	interceptors := []grpc.UnaryServerInterceptor{
-		boundUntaken,
-		s.callLog.unary,
-		recovery.UnaryServerInterceptor(recovery.WithRecoveryHandlerContext(recovered)),
-	}
+	interceptors := append(slices.Clone(s.cfg.UnaryInterceptors),
+		limitUnreadResponses,
+		s.callLog.interceptUnary,
+		recovery.UnaryServerInterceptor(recovery.WithRecoveryHandler(recovered)),
+	)
 	if s.cfg.Verifier != nil {
 		interceptors = append(interceptors, s.authenticateUnary)
 	}
@@ -91,15 +88,30 @@ func (s *Server) unaryInterceptors() []grpc.UnaryServerInterceptor {
 }
 
 func (s *Server) streamInterceptors() []grpc.StreamServerInterceptor {
-	recovering := recovery.StreamServerInterceptor(recovery.WithRecoveryHandlerContext(recovered))
-	interceptors := []grpc.StreamServerInterceptor{s.logStream, recovering}
+	interceptors := append(slices.Clone(s.cfg.StreamInterceptors),
+		s.callLog.interceptStream,
+		recovery.StreamServerInterceptor(recovery.WithRecoveryHandler(recovered)),
+	)
 	if s.cfg.Verifier != nil {
 		interceptors = append(interceptors, s.authenticateStream)
 	}
-	return append(interceptors, s.endForeignStreams, recovering, uncompressedStream)
+	return append(interceptors, s.closeOnDrainOrExpiry, uncompressedStream)
 }
 
-func recovered(_ context.Context, p any) error { return panicFailure(p) }
+func recovered(p any) error { return panicError(p) }
+
+// limitUnreadResponses bounds the memory that a client can pin by requesting large
+// responses without reading them. Calls beyond the connection's limit wait.
+func limitUnreadResponses(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	if !methods[info.FullMethod].largeResponse {
+		return handler(ctx, req)
+	}
+	conn, err := grpcsend.FromContext(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return conn.LimitUnread(ctx, req, handler)
+}
 
 func uncompressedUnary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	if err := sendUncompressed(ctx); err != nil {
@@ -115,44 +127,45 @@ func uncompressedStream(srv any, stream grpc.ServerStream, _ *grpc.StreamServerI
 	return handler(srv, stream)
 }
 
-// sendUncompressed has the responses of a call sent as they are. Of a call that
-// its client has given up already grpc says no more than that it is done, which
-// would be a fault of the server; the context says what it is.
+// sendUncompressed disables response compression. grpc-go would otherwise use the
+// client's compressor, which costs about twenty times as much per subscriber as the send
+// itself and defeats grpcsend's write tracking.
 func sendUncompressed(ctx context.Context) error {
 	err := grpc.SetSendCompressor(ctx, encoding.Identity)
 	switch {
 	case err == nil:
 		return nil
 	case ctx.Err() != nil:
-		return failureOf(ctx.Err())
+		// grpc-go returns a generic error for a canceled call, which would map to INTERNAL.
+		return toRPCError(ctx.Err())
 	default:
-		return failureOf(err)
+		return toRPCError(err)
 	}
 }
 
-// endForeignStreams ends streams of services that know nothing of a drain, which
-// would otherwise hold up GracefulStop until it is cut short, nor of tokens.
-func (s *Server) endForeignStreams(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-	switch info.FullMethod {
-	case fanfarev1.FanfareService_Subscribe_FullMethodName, fanfarev1.FanfareService_Session_FullMethodName,
-		fanfarev1.FanfareService_PublishStream_FullMethodName:
+// closeOnDrainOrExpiry ends streaming calls whose handlers do not do so themselves, such
+// as health watches and reflection. They would otherwise delay GracefulStop and outlive
+// their tokens.
+func (s *Server) closeOnDrainOrExpiry(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+	if methods[info.FullMethod].selfClosing {
 		return handler(srv, stream)
 	}
-	var expired <-chan time.Time // never, of a call that needs no token
-	if deadline := auth.FromContext(stream.Context()).Deadline(); !deadline.IsZero() {
-		timer := time.NewTimer(time.Until(deadline))
-		defer timer.Stop()
-		expired = timer.C
-	}
+	return s.superviseHandler(srv, stream, handler)
+}
+
+func (s *Server) superviseHandler(srv any, stream grpc.ServerStream, handler grpc.StreamHandler) error {
+	expired := s.tokenExpiry(stream.Context())
 	done := make(chan error, 1)
-	// It ends when the handler here has returned and grpc cancels the stream.
-	s.loops.Go(func() { done <- handler(srv, stream) })
+	// When this function returns, grpc-go cancels the stream, which stops the handler.
+	s.goroutines.Go(func() {
+		done <- catchPanic(func() error { return handler(srv, stream) })
+	})
 	select {
 	case err := <-done:
 		return err
 	case <-expired:
-		return tokenExpired()
-	case <-s.ending:
-		return drainingFailure(retryIn())
+		return tokenExpiredError()
+	case <-s.closing:
+		return drainingError(reconnectDelay())
 	}
 }

@@ -2,108 +2,47 @@ package service
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"fmt"
-	"log/slog"
-	"strings"
+	"net/http/httptest"
+	"path"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/encoding/gzip" // registers a compressor, as a client or another service of the process may
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/encoding/gzip"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
-	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
-// lines is a log that keeps what was logged.
-type lines struct {
-	mu  sync.Mutex
-	all []string
-}
-
-func (l *lines) Write(b []byte) (int, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.all = append(l.all, string(b))
-	return len(b), nil
-}
-
-// last returns the last line, and how many there are.
-func (l *lines) last() (string, int) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if len(l.all) == 0 {
-		return "", 0
-	}
-	return l.all[len(l.all)-1], len(l.all)
-}
-
-func loggedServer(t *testing.T, store backlog.Store) (*Server, *lines) {
-	t.Helper()
-	log := &lines{}
-	s := testServer(t, store)
-	s.logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))
-	s.callLog = newCallLog(s.logger)
-	return s, log
-}
-
-// One line at the end of each call, its level by its code, with the cause that
-// the client is not told and without what it sent.
-func TestCallsAreLogged(t *testing.T) {
-	store := &fakeStore{}
-	s, log := loggedServer(t, store)
-	client, _, _ := serve(t, s)
-	var outcome func() error
-	store.answer = func(_ context.Context, p backlog.Publication, done func(backlog.Outcome, error)) {
-		if err := outcome(); err != nil {
-			done(backlog.Outcome{}, err)
-			return
-		}
-		done(store.number(p), nil)
-	}
-	for i, test := range []struct {
-		outcome func() error
-		code    codes.Code
-		level   string
-		has     string
-	}{
-		{func() error { return nil }, codes.OK, "DEBUG", "grpc.code=OK"},
-		{func() error { return fmt.Errorf("%w: %s", backlog.ErrUnavailable, driverText) }, codes.Unavailable, "WARN", driverText},
-		{func() error { return &backlog.ExpectationError{} }, codes.Aborted, "DEBUG", "grpc.code=Aborted"},
-		{func() error { return fmt.Errorf("%w: %s", backlog.ErrOutcomeUnknown, driverText) }, codes.Unknown, "WARN", driverText},
-		{func() error { panic("a bug") }, codes.Internal, "ERROR", "options_test.go"},
-		{func() error { return nil }, codes.OK, "DEBUG", "grpc.code=OK"}, // and the server goes on
-	} {
-		outcome = test.outcome
-		_, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Payload: []byte("a secret")}})
-		if status.Code(err) != test.code || strings.Contains(fmt.Sprint(err), "10.0.0.7") || strings.Contains(fmt.Sprint(err), "a bug") {
-			t.Errorf("call %d ended with %v", i, err)
-		}
-		testenv.Eventually(t, "the call is logged", func() bool { _, n := log.last(); return n == i+1 })
-		line, _ := log.last()
-		if !strings.Contains(line, "level="+test.level) || !strings.Contains(line, test.has) || strings.Contains(line, "a secret") {
-			t.Errorf("call %d was logged as %s", i, line)
-		}
-	}
-}
-
-// compressions records how responses were compressed.
-type compressions struct {
+// compressionRecorder is a stats.Handler that records each response's compression.
+type compressionRecorder struct {
 	mu   sync.Mutex
 	seen []string
 }
 
-func (c *compressions) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context   { return ctx }
-func (c *compressions) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
-func (c *compressions) HandleConn(context.Context, stats.ConnStats)                       {}
-func (c *compressions) HandleRPC(_ context.Context, s stats.RPCStats) {
+func (c *compressionRecorder) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context {
+	return ctx
+}
+func (c *compressionRecorder) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context {
+	return ctx
+}
+func (c *compressionRecorder) HandleConn(context.Context, stats.ConnStats) {}
+func (c *compressionRecorder) HandleRPC(_ context.Context, s stats.RPCStats) {
 	if h, ok := s.(*stats.InHeader); ok {
 		c.mu.Lock()
 		defer c.mu.Unlock()
@@ -111,34 +50,29 @@ func (c *compressions) HandleRPC(_ context.Context, s stats.RPCStats) {
 	}
 }
 
-// grpc answers with the compressor that the client used, which costs a
-// subscription twenty times what sending does.
-func TestResponsesAreNotCompressed(t *testing.T) {
-	_, conn, _ := serve(t, testServer(t, nil))
-	seen := &compressions{}
-	compressing, err := grpc.NewClient(conn.Target(), append(insecureOptions(), grpc.WithStatsHandler(seen),
-		grpc.WithDefaultCallOptions(grpc.UseCompressor(gzip.Name)))...)
-	require.NoError(t, err)
-	defer compressing.Close() //nolint:errcheck // the test is over
+func TestServerOptions_ResponsesAreNotCompressed(t *testing.T) {
+	t.Parallel()
+	_, conn, _ := serve(t, testServer(nil))
+	recorder := &compressionRecorder{}
+	compressing := dial(t, conn.Target(), grpc.WithStatsHandler(recorder), grpc.WithDefaultCallOptions(grpc.UseCompressor(gzip.Name)))
 	client := fanfarev1.NewFanfareServiceClient(compressing)
 	frame := &fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, 10_000)}
-	_, err = client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: frame})
+	_, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: frame})
 	require.NoError(t, err)
 	stream, err := client.PublishStream(t.Context())
 	require.NoError(t, err)
 	mustSend(t, stream, &fanfarev1.PublishStreamRequest{Frame: frame})
 	_, err = stream.Recv()
 	require.NoError(t, err)
-	seen.mu.Lock()
-	defer seen.mu.Unlock()
-	if len(seen.seen) != 2 || seen.seen[0] != "" && seen.seen[0] != "identity" || seen.seen[1] != "" && seen.seen[1] != "identity" {
-		t.Errorf("responses were compressed: %q", seen.seen)
-	}
+	recorder.mu.Lock()
+	defer recorder.mu.Unlock()
+	require.Len(t, recorder.seen, 2)
+	require.Subset(t, []string{"", "identity"}, recorder.seen)
 }
 
-// A whole batch at its limits fits a request.
-func TestRequestsAtTheLimitsFit(t *testing.T) {
-	client, _, _ := serve(t, testServer(t, nil))
+func TestServerOptions_MaxRequestSize(t *testing.T) {
+	t.Parallel()
+	client, _, _ := serve(t, testServer(nil))
 	headers := map[string]string{}
 	for i := range backlog.MaxHeaders {
 		headers[fmt.Sprint(i)] = ""
@@ -149,35 +83,136 @@ func TestRequestsAtTheLimitsFit(t *testing.T) {
 	}
 	_, err := client.PublishBatch(t.Context(), batch)
 	assert.NoError(t, err)
-	// Above the limit the refusal names the field.
+	// An oversized frame gets a validation error, not a transport error.
 	_, err = client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, 5<<20)}})
-	refusedField(t, err, "frame.payload")
+	requireInvalidField(t, err, "frame.payload")
 }
 
-// A client that gave up its call before the server had begun with it left an
-// error in the log as if the server were at fault: grpc refuses to set the
-// compressor of a call that is done, and says nothing of why it is.
-func TestCallGivenUpAtOnce(t *testing.T) {
-	gone, cancel := context.WithCancel(t.Context())
+// SetSendCompressor fails on a call that is already canceled. That must not be logged as
+// INTERNAL.
+func TestSendUncompressed_CanceledCall(t *testing.T) {
+	t.Parallel()
+	canceled, cancel := context.WithCancel(t.Context())
 	cancel()
 	late, cancelLate := context.WithDeadline(t.Context(), time.Unix(0, 0))
 	defer cancelLate()
-	for _, c := range []struct {
-		name string
-		ctx  context.Context
-		want codes.Code
-	}{
-		{"cancelled", gone, codes.Canceled},
-		{"too late", late, codes.DeadlineExceeded},
-		{"another fault", t.Context(), codes.Internal},
+	for want, ctx := range map[codes.Code]context.Context{codes.Canceled: canceled, codes.DeadlineExceeded: late, codes.Internal: t.Context()} {
+		// These contexts have no gRPC stream, so SetSendCompressor always fails.
+		_, err := uncompressedUnary(ctx, nil, nil, nil)
+		require.Equal(t, want, status.Code(err))
+		require.Equal(t, want, status.Code(uncompressedStream(nil, &stalledStream{ctx: ctx}, nil, nil)))
+	}
+}
+
+// observedStream passes a copy of each response to onSend.
+type observedStream struct {
+	grpc.ServerStream
+	onSend func(proto.Message)
+}
+
+func (s observedStream) SendMsg(m any) error {
+	s.onSend(proto.Clone(m.(proto.Message)))
+	return s.ServerStream.SendMsg(m)
+}
+
+func TestServerOptions_InterceptorsSeeEntireStream(t *testing.T) {
+	t.Parallel()
+	for method, response := range map[string]proto.Message{
+		fanfarev1.FanfareService_Subscribe_FullMethodName: &fanfarev1.SubscribeResponse{},
+		fanfarev1.FanfareService_Session_FullMethodName:   &fanfarev1.SessionResponse{},
 	} {
-		t.Run(c.name, func(t *testing.T) {
-			// No grpc stream is in these contexts, so that nothing can be set.
-			_, unary := uncompressedUnary(c.ctx, nil, nil, func(context.Context, any) (any, error) { return nil, nil })
-			streaming := uncompressedStream(nil, &stalledStream{ctx: c.ctx}, nil, func(any, grpc.ServerStream) error { return nil })
-			if status.Code(unary) != c.want || status.Code(streaming) != c.want {
-				t.Errorf("unary %v, streaming %v, want %s", unary, streaming, c.want)
+		synctest.Test(t, func(t *testing.T) {
+			sent, results := make(chan proto.Message, 100), make(chan error, 2)
+			observe := func(srv any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+				err := handler(srv, observedStream{stream, func(m proto.Message) { sent <- m }})
+				results <- err
+				return err
 			}
+			// Install it twice: as the outermost and as the innermost interceptor.
+			fx := newFixture(t, func(c *Config) { c.StreamInterceptors = append(c.StreamInterceptors, observe) })
+			conn := serveInMemory(t, fx.server, insecure.NewCredentials(), grpc.ChainStreamInterceptor(observe))
+			desc := &grpc.StreamDesc{ServerStreams: true, ClientStreams: path.Base(method) == "Session"}
+			stream, err := conn.NewStream(t.Context(), desc, method)
+			require.NoError(t, err)
+			require.NoError(t, stream.SendMsg(validRequests[method]))
+
+			fx.publishEach(chatLobby, 2)
+			for range 4 { // Subscribed, CaughtUp and two frames
+				require.NoError(t, stream.RecvMsg(response))
+				requireProtoEqual(t, response, <-sent)
+				requireProtoEqual(t, response, <-sent)
+			}
+			require.Empty(t, results, "the handler returned while the call was still open")
+
+			close(fx.server.closing)
+			requireReason(t, <-results, "DRAINING")
+			requireReason(t, <-results, "DRAINING")
 		})
 	}
+}
+
+func TestServerOptions_ConfigInterceptorsRunBeforeAuthentication(t *testing.T) {
+	t.Parallel()
+	results := make(chan error, 1)
+	s := configuredServer(nil, Config{
+		Verifier: testVerifier(t),
+		UnaryInterceptors: []grpc.UnaryServerInterceptor{func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+			response, err := handler(ctx, req)
+			results <- err
+			return response, err
+		}},
+		StreamInterceptors: []grpc.StreamServerInterceptor{func(srv any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+			err := handler(srv, stream)
+			results <- err
+			return err
+		}},
+	})
+	fx := &authFixture{conn: serveInMemory(t, s, insecure.NewCredentials())}
+	for _, method := range []string{publishMethod, fanfarev1.FanfareService_Subscribe_FullMethodName} {
+		require.Equal(t, "UNAUTHENTICATED", fx.outcome(t, t.Context(), method))
+		require.Len(t, results, 1)
+		requireReason(t, <-results, "UNAUTHENTICATED")
+	}
+}
+
+func TestServerOptions_TLS(t *testing.T) {
+	t.Parallel()
+	// Borrow httptest's self-signed certificate for example.com.
+	source := httptest.NewTLSServer(nil)
+	source.Close()
+	roots := x509.NewCertPool()
+	roots.AddCert(source.Certificate())
+
+	peers := make(chan *peer.Peer, 1)
+	s := configuredServer(nil, Config{
+		Credentials: credentials.NewTLS(&tls.Config{Certificates: source.TLS.Certificates, ClientAuth: tls.RequireAnyClientCert}),
+		UnaryInterceptors: []grpc.UnaryServerInterceptor{func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+			p, _ := peer.FromContext(ctx)
+			peers <- p
+			return handler(ctx, req)
+		}},
+	})
+	list := func(creds credentials.TransportCredentials) error {
+		_, err := fanfarev1.NewFanfareServiceClient(serveInMemory(t, s, creds)).ListStreams(t.Context(), &fanfarev1.ListStreamsRequest{})
+		return err
+	}
+	require.NoError(t, list(credentials.NewTLS(&tls.Config{RootCAs: roots, Certificates: source.TLS.Certificates})))
+	info, ok := (<-peers).AuthInfo.(credentials.TLSInfo)
+	require.True(t, ok)
+	require.True(t, source.Certificate().Equal(info.State.PeerCertificates[0]))
+	require.Equal(t, codes.Unavailable, status.Code(list(insecure.NewCredentials())))
+}
+
+// Without connection tracking, the per-connection limits would silently stop applying.
+func TestServerOptions_MissingConnectionIsAnError(t *testing.T) {
+	t.Parallel()
+	s := testServer(nil)
+	conn := serveInMemory(t, s, insecure.NewCredentials(), grpc.Creds(insecure.NewCredentials()))
+	_, err := fanfarev1.NewFanfareServiceClient(conn).Publish(t.Context(), &fanfarev1.PublishRequest{Frame: newLobbyFrame()})
+	require.ErrorIs(t, err, grpcsend.ErrNoConn)
+
+	_, err = s.admitCall(t.Context())
+	require.ErrorIs(t, err, grpcsend.ErrNoConn)
+	_, err = limitUnreadResponses(t.Context(), nil, &grpc.UnaryServerInfo{FullMethod: fanfarev1.FanfareService_ReadFrames_FullMethodName}, nil)
+	require.ErrorIs(t, err, grpcsend.ErrNoConn)
 }

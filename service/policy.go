@@ -14,13 +14,13 @@ import (
 
 // GetPolicy implements FanfareService.
 func (s *Server) GetPolicy(ctx context.Context, req *fanfarev1.GetPolicyRequest) (*fanfarev1.GetPolicyResponse, error) {
-	policy, err := policyOf(&fanfarev1.Policy{Channel: req.GetChannel(), Prefix: req.GetPrefix()})
+	policy, err := parsePolicy(&fanfarev1.Policy{Channel: req.GetChannel(), Prefix: req.GetPrefix()})
 	if err != nil {
-		return nil, failureOf(err)
+		return nil, toRPCError(err)
 	}
 	policies, err := s.store.Policies(ctx)
 	if err != nil {
-		return nil, readFailureOf(err)
+		return nil, toReadError(err)
 	}
 	for _, p := range policies {
 		if p.Channel == policy.Channel && p.Prefix == policy.Prefix {
@@ -37,7 +37,7 @@ func (s *Server) GetPolicy(ctx context.Context, req *fanfarev1.GetPolicyRequest)
 func (s *Server) ListPolicies(ctx context.Context, _ *fanfarev1.ListPoliciesRequest) (*fanfarev1.ListPoliciesResponse, error) {
 	policies, err := s.store.Policies(ctx)
 	if err != nil {
-		return nil, readFailureOf(err)
+		return nil, toReadError(err)
 	}
 	response := &fanfarev1.ListPoliciesResponse{
 		Policies: make([]*fanfarev1.Policy, len(policies)),
@@ -52,43 +52,42 @@ func (s *Server) ListPolicies(ctx context.Context, _ *fanfarev1.ListPoliciesRequ
 // SetPolicy implements FanfareService.
 func (s *Server) SetPolicy(ctx context.Context, req *fanfarev1.SetPolicyRequest) (*fanfarev1.SetPolicyResponse, error) {
 	if req.GetPolicy() == nil {
-		return nil, failureOf(&backlog.LimitError{Field: "policy", Message: "must be set"})
+		return nil, toRPCError(&backlog.LimitError{Field: "policy", Message: "must be set"})
 	}
-	policy, err := policyOf(req.GetPolicy())
+	policy, err := parsePolicy(req.GetPolicy())
 	if err != nil {
-		return nil, failureOf(within("policy", err))
+		return nil, toRPCError(prefixField("policy", err))
 	}
 	if err := s.store.SetPolicy(ctx, policy); err != nil {
-		return nil, policyFailureOf(err)
+		return nil, toPolicyError(err)
 	}
-	// It deletes frames, for ever: whoever misses them must find out why.
+	// A policy can delete frames permanently, so leave an audit trail.
 	s.logger.InfoContext(ctx, "policy set", policyAttrs(policy)...)
 	policies, err := s.store.Policies(ctx)
 	if err != nil {
-		// Not UNAVAILABLE, which says that nothing was stored.
-		return nil, policyFailureOf(fmt.Errorf("%w: it was set, then: %w", backlog.ErrOutcomeUnknown, err))
+		// Not UNAVAILABLE, which would promise that nothing was stored.
+		return nil, toPolicyError(fmt.Errorf("%w: read policies after update: %w", backlog.ErrOutcomeUnknown, err))
 	}
 	return &fanfarev1.SetPolicyResponse{
 		Effective: boundsProto(backlog.BoundsOf(policies, policy.Channel, policy.Prefix)),
 	}, nil
 }
 
-// policyFailureOf is failureOf for SetPolicy.
-func policyFailureOf(err error) *failure {
-	return failureOf(err).saying(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
-		"the policy may or may not have been set; setting it again is safe")
+func toPolicyError(err error) *rpcError {
+	return toRPCError(err).withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
+		"outcome unknown: the policy may or may not have been set; setting it again is safe")
 }
 
-// policyOf reads and checks a policy. The error is a *backlog.LimitError.
-func policyOf(p *fanfarev1.Policy) (backlog.Policy, error) {
-	if err := checkText(text{"channel", p.GetChannel()}); err != nil {
+// parsePolicy converts and validates a policy. Errors are *backlog.LimitError.
+func parsePolicy(p *fanfarev1.Policy) (backlog.Policy, error) {
+	if err := checkUTF8(textField{"channel", p.GetChannel()}); err != nil {
 		return backlog.Policy{}, err
 	}
-	age, err := duration("retention_age", p.GetRetentionAge())
+	age, err := parseDuration("retention_age", p.GetRetentionAge())
 	if err != nil {
 		return backlog.Policy{}, err
 	}
-	retention, err := duration("stream_retention", p.GetStreamRetention())
+	retention, err := parseDuration("stream_retention", p.GetStreamRetention())
 	if err != nil {
 		return backlog.Policy{}, err
 	}
@@ -102,22 +101,22 @@ func policyOf(p *fanfarev1.Policy) (backlog.Policy, error) {
 	return policy, policy.Validate()
 }
 
-// duration reads a duration; nil if it is absent. One that time.Duration cannot
-// hold becomes the longest that it can, which is outside every limit.
-func duration(field string, d *durationpb.Duration) (*time.Duration, error) {
+// parseDuration returns nil if d is unset. A value that overflows time.Duration
+// saturates, and then fails policy validation.
+func parseDuration(field string, d *durationpb.Duration) (*time.Duration, error) {
 	if d == nil {
-		return nil, nil //nolint:nilnil // absent
+		return nil, nil
 	}
 	const second = int32(time.Second)
 	seconds, nanos := d.GetSeconds(), d.GetNanos()
 	if nanos <= -second || nanos >= second || seconds > 0 && nanos < 0 || seconds < 0 && nanos > 0 {
-		return nil, &backlog.LimitError{Field: field, Message: "must have nanos below a second and of the sign of its seconds"}
+		return nil, &backlog.LimitError{Field: field, Message: "must have nanos below one second and with the same sign as seconds"}
 	}
 	value := d.AsDuration()
 	return &value, nil
 }
 
-// EncodePolicy is a policy as the protocol has it; a bound that is nil is absent.
+// EncodePolicy converts a policy to its protobuf form. Nil limits are left unset.
 func EncodePolicy(p backlog.Policy) *fanfarev1.Policy {
 	return &fanfarev1.Policy{
 		Channel:         p.Channel,
@@ -128,7 +127,6 @@ func EncodePolicy(p backlog.Policy) *fanfarev1.Policy {
 	}
 }
 
-// durationProto is nil for nil.
 func durationProto(d *time.Duration) *durationpb.Duration {
 	if d == nil {
 		return nil
@@ -144,7 +142,7 @@ func boundsProto(b backlog.Bounds) *fanfarev1.Bounds {
 	}
 }
 
-// policyAttrs are what a log says of a policy: of the bounds those that are set.
+// policyAttrs returns a policy's log attributes, omitting unset limits.
 func policyAttrs(p backlog.Policy) []any {
 	attrs := []any{slog.String("channel", p.Channel), slog.Bool("prefix", p.Prefix)}
 	if p.Backlog != nil {

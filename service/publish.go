@@ -10,67 +10,67 @@ import (
 
 // Publish implements FanfareService.
 func (s *Server) Publish(ctx context.Context, req *fanfarev1.PublishRequest) (*fanfarev1.PublishResponse, error) {
-	p, err := s.publication("frame", req.GetFrame())
+	p, err := s.parseFrame("frame", req.GetFrame())
 	if err != nil {
-		return nil, failureOf(err)
+		return nil, toRPCError(err)
 	}
-	if err := s.permit(ctx, auth.Publish, p.Stream); err != nil {
+	if err := s.authorize(ctx, auth.Publish, p.Stream); err != nil {
 		return nil, err
 	}
 	outcome, err := backlog.Publish(ctx, s.store, p)
 	if err != nil {
-		return nil, publishFailureOf(err, p)
+		return nil, toPublishError(err, p)
 	}
-	return s.published(outcome), nil
+	return s.recordPublish(outcome), nil
 }
 
 // PublishBatch implements FanfareService.
 func (s *Server) PublishBatch(ctx context.Context, req *fanfarev1.PublishBatchRequest) (*fanfarev1.PublishBatchResponse, error) {
-	batch, err := s.batch(req.GetFrames())
+	batch, err := s.parseBatch(req.GetFrames())
 	if err != nil {
-		return nil, failureOf(err)
+		return nil, toRPCError(err)
 	}
 	for i, p := range batch {
-		if err := s.permit(ctx, auth.Publish, p.Stream); err != nil {
-			return nil, inBatch(&backlog.BatchError{Index: i, Err: err})
+		if err := s.authorize(ctx, auth.Publish, p.Stream); err != nil {
+			return nil, batchError(&backlog.BatchError{Index: i, Err: err})
 		}
 	}
 	outcomes, err := s.store.PublishBatch(ctx, batch)
 	if err != nil {
-		return nil, publishFailureOf(err, batch...)
+		return nil, toPublishError(err, batch...)
 	}
 	results := make([]*fanfarev1.PublishResponse, len(outcomes))
 	for i, o := range outcomes {
-		results[i] = s.published(o)
+		results[i] = s.recordPublish(o)
 	}
 	return &fanfarev1.PublishBatchResponse{Results: results}, nil
 }
 
-// publishFailureOf is failureOf for what was published together. Without keys, which
-// ephemeral frames never have, a retry tells nothing.
-func publishFailureOf(err error, publications ...backlog.Publication) *failure {
-	f := failureOf(err)
+// toPublishError is toRPCError for publishes. If any frame lacks an idempotency key, as
+// ephemeral frames always do, the OUTCOME_UNKNOWN message warns that a retry is unsafe.
+func toPublishError(err error, publications ...backlog.Publication) *rpcError {
+	rpcErr := toRPCError(err)
 	for _, p := range publications {
 		if p.IdempotencyKey == "" {
-			return f.saying(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
-				"the outcome of the publish is unknown; without an idempotency key a retry may publish again what was published")
+			return rpcErr.withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
+				"publish outcome unknown; retrying without an idempotency key may publish a duplicate")
 		}
 	}
-	return f
+	return rpcErr
 }
 
 // CloseStream implements FanfareService.
 func (s *Server) CloseStream(ctx context.Context, req *fanfarev1.CloseStreamRequest) (*fanfarev1.CloseStreamResponse, error) {
-	stream, err := streamName(req.GetChannel(), req.GetScope())
+	stream, err := parseStreamName(req.GetChannel(), req.GetScope())
 	if err != nil {
-		return nil, failureOf(err)
+		return nil, toRPCError(err)
 	}
 	if err := backlog.ValidateClose(stream, req.ExpectedEpoch); err != nil {
-		return nil, failureOf(err)
+		return nil, toRPCError(err)
 	}
 	outcome, err := s.store.CloseStream(ctx, stream, req.ExpectedEpoch)
 	if err != nil {
-		return nil, closeFailureOf(err)
+		return nil, toCloseError(err)
 	}
 	return &fanfarev1.CloseStreamResponse{
 		Last:          positionProto(outcome.Last),
@@ -78,8 +78,20 @@ func (s *Server) CloseStream(ctx context.Context, req *fanfarev1.CloseStreamRequ
 	}, nil
 }
 
-// closeFailureOf is failureOf for CloseStream.
-func closeFailureOf(err error) *failure {
-	return failureOf(err).saying(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
-		"the stream may or may not have been closed; closing it again is safe with expected_epoch")
+func toCloseError(err error) *rpcError {
+	return toRPCError(err).withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
+		"outcome unknown: the stream may or may not have been closed; retrying with expected_epoch is safe")
+}
+
+// recordPublish counts a successful publish and returns its response. Only ephemeral
+// frames have a zero position, since sequence numbers start at 1.
+func (s *Server) recordPublish(o backlog.Outcome) *fanfarev1.PublishResponse {
+	if !o.Duplicate {
+		s.publishes.Add(1)
+	}
+	response := &fanfarev1.PublishResponse{Duplicate: o.Duplicate}
+	if !o.Position.IsZero() {
+		response.Position = positionProto(o.Position)
+	}
+	return response
 }

@@ -8,15 +8,18 @@ import (
 	"time"
 
 	"golang.org/x/sync/semaphore"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
-// Bounds of what one PublishStream may have unanswered; beyond them its requests
-// are not read.
+// Limits on the unacknowledged requests of one PublishStream. At either limit, the
+// server stops reading requests.
 const (
 	maxPipelinedFrames = 1024
 	maxPipelinedBytes  = 8 << 20
@@ -25,65 +28,69 @@ const (
 // PublishStream implements FanfareService.
 func (s *Server) PublishStream(stream fanfarev1.FanfareService_PublishStreamServer) error {
 	p := &pipeline{
-		server:  s,
-		stream:  stream,
-		slots:   make(chan struct{}, maxPipelinedFrames),
-		bytes:   semaphore.NewWeighted(maxPipelinedBytes),
-		answers: make(chan answer, maxPipelinedFrames),
+		server: s,
+		stream: stream,
+		slots:  make(chan struct{}, maxPipelinedFrames),
+		bytes:  semaphore.NewWeighted(maxPipelinedBytes),
+		acks:   make(chan ack, maxPipelinedFrames),
 	}
-	return s.run(stream, p.loop, func(*writer, bool) error {
-		// Not RESOURCE_EXHAUSTED or UNAVAILABLE, which say that nothing was stored.
-		return &failure{
-			code:    codes.Unknown,
-			reason:  fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
-			message: "answers were not taken; the outcome of what was not answered is unknown",
-		}
-	})
+	return s.runSendLoop(stream, p.loop)
 }
 
-// pipeline is one PublishStream. A goroutine reads requests and submits them in
-// their order; the send loop sends answers as they come. A request holds a slot
-// from before it is submitted until its answer has been sent, so that answers
-// never overflow their channel and the store's callback never blocks.
-type pipeline struct {
-	server  *Server
-	stream  fanfarev1.FanfareService_PublishStreamServer
-	slots   chan struct{}
-	bytes   *semaphore.Weighted
-	answers chan answer
+// unreadAcksError returns the status for a publisher that has stopped reading responses.
+// The code is not RESOURCE_EXHAUSTED or UNAVAILABLE, which promise that nothing was stored.
+func unreadAcksError() *rpcError {
+	return &rpcError{
+		code:    codes.Unknown,
+		reason:  fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
+		message: "write timeout: client stopped reading responses; unacknowledged frames may or may not have been published",
+	}
+}
 
-	mu sync.Mutex // guards what follows
-	// admitted counts requests that will be answered.
+// pipeline is the state of one PublishStream. One goroutine reads requests and submits
+// them in order, and the send loop sends acks as they complete. A request holds a slot
+// from before submission until its ack is sent, so the acks channel never fills up and
+// the store's callback never blocks.
+type pipeline struct {
+	server *Server
+	stream fanfarev1.FanfareService_PublishStreamServer
+	slots  chan struct{}
+	bytes  *semaphore.Weighted
+	acks   chan ack
+
+	mu sync.Mutex // guards the fields below
+	// admitted counts the requests that are guaranteed an ack.
 	admitted int
 	// stopped is set when no further request may be admitted.
 	stopped bool
 }
 
-type answer struct {
+type ack struct {
 	response *fanfarev1.PublishStreamResponse
-	// weight is what the request held of pipeline.bytes.
+	// weight is the request's share of pipeline.bytes.
 	weight int64
 }
 
-// loop sends answers until every admitted request has one and no more come.
-func (p *pipeline) loop(ctx context.Context, w *writer, closing context.Context) error {
-	// Requests that arrive once the call is closing are not admitted; the client
-	// sees them unanswered, and nothing of them was stored.
+// loop is the call's sendLoop. It returns once admission has stopped and every admitted
+// request has been acknowledged.
+func (p *pipeline) loop(ctx context.Context, w *ackWriter, closing context.Context) error {
+	// Requests that arrive while the call is closing are neither published nor
+	// acknowledged.
 	received := make(chan error, 1)
-	p.server.loops.Go(func() {
-		received <- recovering(func() error { return p.receive(closing) })
+	p.server.goroutines.Go(func() {
+		received <- catchPanic(func() error { return p.receive(closing) })
 	})
 	var (
-		sent     int
-		total    = -1 // not known yet
-		result   error
-		farewell = closing.Done()
+		sent           int
+		total          = -1 // unknown until admission stops
+		result         error
+		closeRequested = closing.Done()
 	)
 	for total < 0 || sent < total {
 		select {
-		case a := <-p.answers:
+		case a := <-p.acks:
 			if err := w.send(a.response); err != nil {
-				return failureOf(err)
+				return toRPCError(err)
 			}
 			p.bytes.Release(a.weight)
 			<-p.slots
@@ -94,29 +101,28 @@ func (p *pipeline) loop(ctx context.Context, w *writer, closing context.Context)
 				break
 			}
 			total, result = p.stop(), err
-			if end := parting(closing); err != nil && end != nil && ctx.Err() == nil {
-				result = end // it waited for room when the call was told to go
+			if closeErr := closeCause(closing); err != nil && closeErr != nil && ctx.Err() == nil {
+				result = closeErr // closing interrupted a request that was waiting for a slot
 			}
-		case <-farewell:
-			farewell = nil
-			if end := parting(closing); total < 0 && end != nil && ctx.Err() == nil {
-				total, result = p.stop(), end
+		case <-closeRequested:
+			closeRequested = nil
+			if closeErr := closeCause(closing); total < 0 && closeErr != nil && ctx.Err() == nil {
+				total, result = p.stop(), closeErr
 			}
 		case <-ctx.Done():
-			return failureOf(ctx.Err())
+			return toRPCError(ctx.Err())
 		}
 	}
 	return result
 }
 
-// receive reads and submits requests until the client half-closes, which is
-// nil, or ctx ends.
+// receive reads and submits requests until ctx is canceled. It returns nil when the
+// client half-closes.
 func (p *pipeline) receive(ctx context.Context) error {
-	// The call's end, not ctx's: what was admitted before the call began to close is
-	// carried through. And not its deadline, by which the store would give up some
-	// publications before others: those of a call are all carried through or, from one
-	// on, withdrawn.
-	publishing, cancel := context.WithCancel(context.WithoutCancel(p.stream.Context()))
+	// Publishes are canceled with the call, not with ctx, so that admitted requests
+	// complete while the call is closing. They do not inherit the call's deadline
+	// either, because the store could then drop an earlier frame and commit a later one.
+	publishCtx, cancel := context.WithCancel(context.WithoutCancel(p.stream.Context()))
 	context.AfterFunc(p.stream.Context(), cancel)
 	for {
 		request, err := p.stream.Recv()
@@ -124,25 +130,25 @@ func (p *pipeline) receive(ctx context.Context) error {
 			return nil
 		}
 		if err != nil {
-			return failureOf(err)
+			return toRPCError(err)
 		}
-		if err := p.submit(ctx, publishing, request); err != nil {
-			return failureOf(err)
+		if err := p.submit(ctx, publishCtx, request); err != nil {
+			return toRPCError(err)
 		}
 	}
 }
 
-// submit waits for room, until ctx ends, and hands one request to the store, which
-// may withdraw it when publishing ends.
-func (p *pipeline) submit(ctx, publishing context.Context, request *fanfarev1.PublishStreamRequest) error {
-	number := request.GetRequestId()
-	publication, invalid := p.server.publication("frame", request.GetFrame())
+// submit waits for capacity, or for ctx to be canceled, and passes one request to the
+// store. The store may withdraw the frame if publishCtx is canceled.
+func (p *pipeline) submit(ctx, publishCtx context.Context, request *fanfarev1.PublishStreamRequest) error {
+	id := request.GetRequestId()
+	publication, rejectErr := p.server.parseFrame("frame", request.GetFrame())
 	caller := p.server.caller(p.stream.Context())
 	switch {
 	case caller.Expired(time.Now()):
-		return tokenExpired() // ends the call: the frame can be sent again on another
-	case invalid == nil:
-		invalid = permit(caller, auth.Publish, publication.Stream)
+		return tokenExpiredError() // ends the call, so that the client resends the frame with a new token
+	case rejectErr == nil:
+		rejectErr = authorize(caller, auth.Publish, publication.Stream)
 	}
 	weight := min(int64(publication.Size()), maxPipelinedBytes)
 	if err := p.bytes.Acquire(ctx, weight); err != nil {
@@ -156,33 +162,34 @@ func (p *pipeline) submit(ctx, publishing context.Context, request *fanfarev1.Pu
 	if !p.admit() {
 		return context.Canceled
 	}
-	if invalid != nil {
-		p.answers <- p.refused(number, weight, invalid)
+	if rejectErr != nil {
+		p.acks <- p.reject(id, weight, rejectErr)
 		return nil
 	}
-	p.server.store.Submit(publishing, publication, func(o backlog.Outcome, err error) {
+	p.server.store.Submit(publishCtx, publication, func(o backlog.Outcome, err error) {
 		if err != nil {
-			p.answers <- p.refused(number, weight, publishFailureOf(err, publication))
+			p.acks <- p.reject(id, weight, toPublishError(err, publication))
 			return
 		}
-		p.answers <- answer{weight: weight, response: &fanfarev1.PublishStreamResponse{
-			RequestId: number,
-			Outcome:   &fanfarev1.PublishStreamResponse_Published{Published: p.server.published(o)},
+		p.acks <- ack{weight: weight, response: &fanfarev1.PublishStreamResponse{
+			RequestId: id,
+			Outcome:   &fanfarev1.PublishStreamResponse_Published{Published: p.server.recordPublish(o)},
 		}}
 	})
 	return nil
 }
 
-func (p *pipeline) refused(number uint64, weight int64, err error) answer {
-	f := failureOf(err)
-	p.server.logItem(p.stream.Context(), "a frame of PublishStream", "refused a frame of a PublishStream", f)
-	return answer{weight: weight, response: &fanfarev1.PublishStreamResponse{
-		RequestId: number,
-		Outcome:   &fanfarev1.PublishStreamResponse_Error{Error: f.item()},
+func (p *pipeline) reject(id uint64, weight int64, err error) ack {
+	rpcErr := toRPCError(err)
+	p.server.callLog.logItem(p.stream.Context(), "PublishStream frame rejected", rpcErr)
+	return ack{weight: weight, response: &fanfarev1.PublishStreamResponse{
+		RequestId: id,
+		Outcome:   &fanfarev1.PublishStreamResponse_Error{Error: rpcErr.toProto()},
 	}}
 }
 
-// admit counts a request that will be answered, unless the call is closing.
+// admit counts a request that will be acknowledged. It returns false if the call is
+// closing.
 func (p *pipeline) admit() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -199,4 +206,139 @@ func (p *pipeline) stop() int {
 	defer p.mu.Unlock()
 	p.stopped = true
 	return p.admitted
+}
+
+// errCallEnded is returned by ackWriter.send after the handler has returned.
+var errCallEnded = errors.New("the call has ended")
+
+// ackWriter sends the responses of one PublishStream. The send loop may block in send,
+// while the handler monitors it and may end the call at any time.
+type ackWriter struct {
+	stream  grpc.ServerStream
+	tracker *grpcsend.Tracker
+	// out is reused for every message.
+	out grpcsend.Message
+
+	mu sync.Mutex // guards the fields below; never held while sending
+	// ended is set when the handler returns. grpc-go forbids SendMsg after that.
+	ended bool
+	// sendStart is when the current SendMsg started, or zero if none is running.
+	sendStart time.Time
+}
+
+// send blocks while the client is not reading, until the call ends.
+func (w *ackWriter) send(message proto.Message) error {
+	w.mu.Lock()
+	if w.ended {
+		w.mu.Unlock()
+		return errCallEnded
+	}
+	w.sendStart = time.Now()
+	w.mu.Unlock()
+
+	w.out = grpcsend.Message{Proto: message, Tracker: w.tracker}
+	err := w.stream.SendMsg(&w.out)
+	w.out.Proto = nil
+
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.sendStart = time.Time{}
+	return err
+}
+
+// blockedFor returns how long the current send has been running, or 0 if there is none.
+func (w *ackWriter) blockedFor() time.Duration {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.sendStart.IsZero() {
+		return 0
+	}
+	return time.Since(w.sendStart)
+}
+
+func (w *ackWriter) end() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.ended = true
+}
+
+// sendLoop sends all responses of a call and returns its final status. When closing is
+// canceled, it should finish its outstanding work and return closeCause(closing). When
+// ctx, the parent of closing, is canceled, it must return immediately.
+type sendLoop func(ctx context.Context, w *ackWriter, closing context.Context) error
+
+// closeCause returns the status with which the server is closing the call, or nil if the
+// server has not asked it to close.
+func closeCause(closing context.Context) *rpcError {
+	cause, _ := errors.AsType[*rpcError](context.Cause(closing))
+	return cause
+}
+
+// runSendLoop admits a streaming call and runs loop on a new goroutine. It returns the
+// loop's result, or unreadAcksError if a send exceeds the write timeout.
+func (s *Server) runSendLoop(stream grpc.ServerStream, loop sendLoop) error {
+	conn, err := s.admitCall(stream.Context())
+	if err != nil {
+		return err
+	}
+	w := &ackWriter{stream: stream, tracker: grpcsend.NewTracker(conn)}
+	defer s.releaseCall(stream.Context(), w.tracker)
+	ctx, cancel := context.WithCancel(stream.Context())
+	defer cancel()
+	closing, requestClose := context.WithCancelCause(ctx)
+	defer requestClose(nil)
+	defer w.end()
+
+	done := make(chan error, 1)
+	s.goroutines.Go(func() {
+		done <- catchPanic(func() error { return loop(ctx, w, closing) })
+	})
+	return s.superviseSendLoop(w, done, requestClose)
+}
+
+// superviseSendLoop waits for the loop's result and enforces the write timeout. It calls
+// requestClose at the maximum age, on token expiry and on drain.
+func (s *Server) superviseSendLoop(w *ackWriter, done <-chan error, requestClose context.CancelCauseFunc) error {
+	limit := s.cfg.WriteTimeout
+	stallTimer := time.NewTimer(limit)
+	defer stallTimer.Stop()
+	maxAge := afterUnlessZero(s.jitteredMaxAge())
+	expired := s.tokenExpiry(w.stream.Context())
+	serverClosing := s.closing
+	var drainClose <-chan time.Time
+	for {
+		select {
+		case err := <-done:
+			return err
+		case <-stallTimer.C:
+			blocked := w.blockedFor()
+			if blocked >= limit {
+				return unreadAcksError()
+			}
+			stallTimer.Reset(limit - blocked)
+		case <-maxAge:
+			// Unlike a drain, this is not urgent, so the full write timeout still
+			// applies.
+			requestClose(maxAgeError(reconnectDelay()))
+		case <-expired:
+			requestClose(tokenExpiredError())
+		case <-serverClosing:
+			// Ignore the maximum age from now on: the call must not close before GOAWAY
+			// is sent.
+			serverClosing, maxAge = nil, nil
+			drainClose = time.After(s.drainJitter())
+		case <-drainClose:
+			requestClose(drainingError(reconnectDelay()))
+			limit = min(limit, finalWriteTimeout)
+			stallTimer.Reset(limit)
+		}
+	}
+}
+
+// afterUnlessZero is like time.After, but never fires if d is 0.
+func afterUnlessZero(d time.Duration) <-chan time.Time {
+	if d == 0 {
+		return nil
+	}
+	return time.After(d)
 }

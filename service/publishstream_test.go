@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"net"
-	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -15,55 +13,54 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/health/grpc_health_v1"
-	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// heldStore answers publications when the test says so.
-type heldStore struct {
+// manualStore completes a publish only when the test calls release.
+type manualStore struct {
 	fakeStore
 
-	mu   sync.Mutex
-	held []func(backlog.Outcome, error)
+	mu        sync.Mutex
+	callbacks []func(backlog.Outcome, error)
 }
 
-func newHeldStore() *heldStore {
-	s := &heldStore{}
-	s.answer = func(_ context.Context, _ backlog.Publication, done func(backlog.Outcome, error)) {
+func newManualStore() *manualStore {
+	s := &manualStore{}
+	s.onSubmit = func(_ context.Context, _ backlog.Publication, done func(backlog.Outcome, error)) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		s.held = append(s.held, done)
+		s.callbacks = append(s.callbacks, done)
 	}
 	return s
 }
 
-func (s *heldStore) waiting() int {
+func (s *manualStore) waiting() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return len(s.held)
+	return len(s.callbacks)
 }
 
-// release answers the i-th publication that waits.
-func (s *heldStore) release(i int, sequence uint64) {
+// release completes the i-th publish with the given sequence number.
+func (s *manualStore) release(i int, sequence uint64) {
 	s.mu.Lock()
-	done := s.held[i]
+	done := s.callbacks[i]
 	s.mu.Unlock()
 	done(backlog.Outcome{Position: backlog.Position{Epoch: 1, Sequence: sequence}}, nil)
 }
 
-func publishRequest(number uint64, channel string) *fanfarev1.PublishStreamRequest {
-	return &fanfarev1.PublishStreamRequest{RequestId: number, Frame: &fanfarev1.FrameInput{Channel: channel}}
+func publishRequest(id uint64, channel string) *fanfarev1.PublishStreamRequest {
+	return &fanfarev1.PublishStreamRequest{RequestId: id, Frame: &fanfarev1.FrameInput{Channel: channel}}
 }
 
 func openPublishStream(t *testing.T, store backlog.Store) fanfarev1.FanfareService_PublishStreamClient {
 	t.Helper()
-	client, _, _ := serve(t, testServer(t, store))
+	client, _, _ := serve(t, testServer(store))
 	stream, err := client.PublishStream(t.Context())
 	require.NoError(t, err)
 	return stream
@@ -74,7 +71,8 @@ func mustSend(t *testing.T, stream fanfarev1.FanfareService_PublishStreamClient,
 	require.NoError(t, stream.Send(request))
 }
 
-func TestPublishStreamKeepsOrderAndAnswersAll(t *testing.T) {
+func TestPublishStream_PreservesOrder(t *testing.T) {
+	t.Parallel()
 	const n = 5000
 	store := &fakeStore{}
 	stream := openPublishStream(t, store)
@@ -86,161 +84,113 @@ func TestPublishStreamKeepsOrderAndAnswersAll(t *testing.T) {
 		}
 		_ = stream.CloseSend()
 	}()
-	answers := map[uint64]uint64{}
+	responses := map[uint64]uint64{}
 	for {
-		answer, err := stream.Recv()
+		response, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
 			break
 		}
 		require.NoError(t, err)
-		answers[answer.GetRequestId()] = answer.GetPublished().GetPosition().GetSequence()
+		responses[response.GetRequestId()] = response.GetPublished().GetPosition().GetSequence()
 	}
-	if len(answers) != n {
-		t.Fatalf("%d of %d requests were answered", len(answers), n)
-	}
-	for number, sequence := range answers {
-		if sequence != number/3+1 {
-			t.Fatalf("request %d got sequence %d, want %d", number, sequence, number/3+1)
-		}
+	require.Len(t, responses, n)
+	for id, sequence := range responses {
+		require.Equal(t, id/3+1, sequence, "request %d", id)
 	}
 }
 
-// A frame that is refused ends nothing, and answers come as they are ready.
-func TestPublishStreamAnswersAsTheyCome(t *testing.T) {
-	store := newHeldStore()
+// Invalid frames do not end the call, and a slow publish does not delay other acks.
+func TestPublishStream_AcksOutOfOrder(t *testing.T) {
+	t.Parallel()
+	store := newManualStore()
 	stream := openPublishStream(t, store)
 	mustSend(t, stream, publishRequest(1, "a"))
 	mustSend(t, stream, publishRequest(2, "b"))
 	mustSend(t, stream, &fanfarev1.PublishStreamRequest{RequestId: 3})
 	mustSend(t, stream, publishRequest(4, "a\n"))
-	testenv.Eventually(t, "two publications wait", func() bool { return store.waiting() == 2 })
+	expect := func(id uint64, invalidField string) {
+		t.Helper()
+		response, err := stream.Recv()
+		require.NoError(t, err)
+		require.Equal(t, id, response.GetRequestId())
+		require.Equal(t, invalidField, response.GetError().GetField())
+	}
+	expect(3, "frame")
+	expect(4, "frame.channel")
 	store.release(1, 7)
-	for _, want := range []struct {
-		number uint64
-		field  string
-	}{{3, "frame"}, {4, "frame.channel"}} {
-		answer, err := stream.Recv()
-		if err != nil || answer.GetRequestId() == 2 {
-			// The released one may come before or between.
-			answer, err = stream.Recv()
-		}
-		if err != nil || answer.GetRequestId() != want.number || answer.GetError().GetField() != want.field ||
-			answer.GetError().GetReason() != fanfarev1.ErrorReason_ERROR_REASON_INVALID_FIELD {
-			t.Fatalf("got %v, %v; want an error for number %d", answer, err, want.number)
-		}
-	}
-	store.release(0, 1)
+	expect(2, "")
 	require.NoError(t, stream.CloseSend())
-	for {
-		if _, err := stream.Recv(); errors.Is(err, io.EOF) {
-			return
-		} else if err != nil {
-			t.Fatal(err)
-		}
-	}
-}
-
-// Symptom: a publish queue that was full for minutes left no trace of what
-// PublishStreams lost by it, though Publish wrote of it: only frames whose failure
-// had a cause that the client is not told were logged. A frame is logged as a call
-// is, by its code, with who calls.
-func TestRefusedFramesAreLoggedLikeCalls(t *testing.T) {
-	for _, refused := range []struct {
-		err         error
-		level, text string
-	}{
-		{backlog.ErrPublishQueueFull, "WARN", "reason=PUBLISH_QUEUE_FULL"},
-		{backlog.ErrNotificationQueueFull, "WARN", "reason=NOTIFICATION_QUEUE_FULL"},
-		{backlog.ErrDiskFull, "WARN", "reason=DISK_FULL"},
-		{backlog.ErrUnavailable, "WARN", "reason=STORE_UNAVAILABLE"},
-		{backlog.ErrOutcomeUnknown, "WARN", "reason=OUTCOME_UNKNOWN"},
-		{errAway, "WARN", driverText},
-		{errors.New("a fault"), "ERROR", "a fault"},
-		{&backlog.LimitError{Field: "channel"}, "DEBUG", "reason=INVALID_FIELD"},
-		{&backlog.KeyConflictError{}, "DEBUG", "reason=KEY_CONFLICT"},
-		{backlog.ErrSequenceExhausted, "DEBUG", "reason=SEQUENCE_EXHAUSTED"},
-		{context.Canceled, "DEBUG", "grpc.code=Canceled"},
-	} {
-		s, log := loggedServer(t, nil)
-		ctx := peer.NewContext(t.Context(), &peer.Peer{Addr: &net.TCPAddr{IP: net.IPv4(10, 1, 2, 3), Port: 4567}})
-		p := &pipeline{server: s, stream: publishStreamOf(ctx)}
-		p.refused(1, 0, refused.err)
-		line, count := log.last()
-		if count != 1 || !strings.Contains(line, "level="+refused.level) || !strings.Contains(line, refused.text) || !strings.Contains(line, "peer.address=10.1.2.3:4567") {
-			t.Errorf("%v: %d lines, the last is %q; want level %s and %s", refused.err, count, line, refused.level, refused.text)
-		}
-	}
-}
-
-// What one stream may have unanswered is bounded, whatever a client sends.
-func TestPublishStreamIsBounded(t *testing.T) {
-	store := newHeldStore()
-	stream := openPublishStream(t, store)
-	go func() {
-		for i := range uint64(3 * maxPipelinedFrames) {
-			if stream.Send(publishRequest(i, "a")) != nil {
-				return
-			}
-		}
-	}()
-	testenv.Eventually(t, "the bound is reached", func() bool { return store.waiting() == maxPipelinedFrames })
 	store.release(0, 1)
+	expect(1, "")
 	_, err := stream.Recv()
-	require.NoError(t, err)
-	testenv.Eventually(t, "one more is read", func() bool { return store.waiting() == maxPipelinedFrames+1 })
-	if n := len(store.submissions()); n != maxPipelinedFrames+1 {
-		t.Errorf("%d publications were submitted, the bound is %d", n, maxPipelinedFrames)
-	}
+	require.ErrorIs(t, err, io.EOF)
 }
 
-func TestPublishStreamHandsItsCancellationOn(t *testing.T) {
+func TestPublishStream_Backpressure(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		store := newManualStore()
+		call := startFakePublishCall(t, testServer(store))
+		for i := range uint64(2 * maxPipelinedFrames) {
+			call.requests <- publishRequest(i, "a")
+		}
+		synctest.Wait()
+		require.Equal(t, maxPipelinedFrames, store.waiting())
+		store.release(0, 1)
+		synctest.Wait()
+		require.Equal(t, maxPipelinedFrames+1, store.waiting())
+	})
+}
+
+func TestPublishStream_PropagatesCancellation(t *testing.T) {
+	t.Parallel()
 	store := &fakeStore{}
-	cancelled := make(chan struct{})
-	store.answer = func(ctx context.Context, _ backlog.Publication, done func(backlog.Outcome, error)) {
+	canceled := make(chan struct{})
+	store.onSubmit = func(ctx context.Context, _ backlog.Publication, done func(backlog.Outcome, error)) {
 		context.AfterFunc(ctx, func() {
 			done(backlog.Outcome{}, ctx.Err())
-			close(cancelled)
+			close(canceled)
 		})
 	}
-	client, _, _ := serve(t, testServer(t, store))
+	client, _, _ := serve(t, testServer(store))
 	ctx, cancel := context.WithCancel(t.Context())
 	stream, err := client.PublishStream(ctx)
 	require.NoError(t, err)
 	mustSend(t, stream, publishRequest(1, "a"))
-	testenv.Eventually(t, "it was submitted", func() bool { return len(store.submissions()) == 1 })
+	testenv.Eventually(t, "the frame is submitted", func() bool { return len(store.submissions()) == 1 })
 	cancel()
 	select {
-	case <-cancelled:
-	case <-time.After(10 * time.Second):
-		t.Fatal("the store was not told")
+	case <-canceled:
+	case <-time.After(testenv.Timeout):
+		t.Fatal("the store's context was not canceled")
 	}
 }
 
-// fakePublishCall is a PublishStream in a bubble of synctest, whose client takes every
-// answer at once.
+// fakePublishCall is a PublishStream call for synctest. Its client reads every response
+// immediately.
 type fakePublishCall struct {
 	grpc.ServerStream
-	t        *testing.T
-	ctx      context.Context
-	requests chan *fanfarev1.PublishStreamRequest
-	answers  chan *fanfarev1.PublishStreamResponse
-	ended    chan error
+	t         *testing.T
+	ctx       context.Context
+	requests  chan *fanfarev1.PublishStreamRequest
+	responses chan *fanfarev1.PublishStreamResponse
+	ended     chan error
 }
 
-func beginPublishStream(t *testing.T, s *Server) *fakePublishCall {
-	ctx, cancel := context.WithCancel(t.Context())
+func startFakePublishCall(t *testing.T, s *Server) *fakePublishCall {
+	ctx, cancel := context.WithCancel(grpcsend.NewContext(t.Context(), newConn()))
 	c := &fakePublishCall{
 		t: t, ctx: ctx, ended: make(chan error, 1),
-		requests: make(chan *fanfarev1.PublishStreamRequest, 2*maxPipelinedFrames),
-		answers:  make(chan *fanfarev1.PublishStreamResponse, 2*maxPipelinedFrames),
+		requests:  make(chan *fanfarev1.PublishStreamRequest, 2*maxPipelinedFrames),
+		responses: make(chan *fanfarev1.PublishStreamResponse, 2*maxPipelinedFrames),
 	}
 	go func() {
-		defer cancel() // as in a call, whose context ends with it
+		defer cancel() // like grpc-go when the handler returns
 		c.ended <- s.PublishStream(&grpc.GenericServerStream[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse]{ServerStream: c})
 	}()
 	t.Cleanup(func() {
 		cancel()
-		s.loops.Wait()
+		s.goroutines.Wait()
 	})
 	return c
 }
@@ -258,164 +208,215 @@ func (c *fakePublishCall) RecvMsg(message any) error {
 }
 
 func (c *fakePublishCall) SendMsg(message any) error {
-	data, err := newCodec().Marshal(message)
+	data, err := grpcsend.NewCodec().Marshal(message)
 	if err != nil {
 		c.t.Error(err)
 		return err
 	}
 	defer data.Free()
-	answer := &fanfarev1.PublishStreamResponse{}
-	assert.NoError(c.t, proto.Unmarshal(data.Materialize(), answer))
-	c.answers <- answer
+	response := &fanfarev1.PublishStreamResponse{}
+	assert.NoError(c.t, proto.Unmarshal(data.Materialize(), response))
+	c.responses <- response
 	return nil
 }
 
-// send sends a request, and returns when it waits for something.
-func (c *fakePublishCall) send(number uint64) {
-	c.requests <- publishRequest(number, "a")
+// send sends a request and waits for the server to settle.
+func (c *fakePublishCall) send(id uint64) {
+	c.requests <- publishRequest(id, "a")
 	synctest.Wait()
 }
 
-// goesOn fails the test if the call has ended, or has had an answer.
-func (c *fakePublishCall) goesOn() {
+// requireWaiting checks that the call is open and has no new responses.
+func (c *fakePublishCall) requireWaiting() {
 	c.t.Helper()
 	synctest.Wait()
 	select {
 	case err := <-c.ended:
 		c.t.Fatalf("the call ended with %v", err)
-	case answer := <-c.answers:
-		c.t.Fatalf("it was answered with %v", answer)
+	case response := <-c.responses:
+		c.t.Fatalf("unexpected response %v", response)
 	default:
 	}
 }
 
-// In-flight publishes are answered after a drain has told the call to go; what is sent
-// from then on is not published.
-func TestDrainAnswersWhatIsInFlight(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		store := newHeldStore()
-		s := testServer(t, store)
-		call := beginPublishStream(t, s)
-		call.send(1)
-		close(s.ending)
-		time.Sleep(s.cfg.DrainGrace) // it has been told to go
-		call.send(2)
-		call.goesOn()
-		store.release(0, 5)
-		if answer := <-call.answers; answer.GetRequestId() != 1 || answer.GetPublished().GetPosition().GetSequence() != 5 {
-			t.Errorf("it was answered with %v", answer)
-		}
-		if f := failureOf(<-call.ended); f.reason != fanfarev1.ErrorReason_ERROR_REASON_DRAINING {
-			t.Errorf("the call ended with %+v", f)
-		}
-		if n := len(store.submissions()); n != 1 {
-			t.Errorf("%d publications were submitted", n)
-		}
-	})
+// A closing call acknowledges the frames that it has admitted, however long they take,
+// and publishes no others.
+func TestPublishStream_AcksBeforeClosing(t *testing.T) {
+	t.Parallel()
+	for reason, startClosing := range map[string]func(*Server){
+		"DRAINING":       func(s *Server) { close(s.closing) },
+		"MAX_STREAM_AGE": func(s *Server) { time.Sleep(s.cfg.MaxStreamAge) },
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			store := newManualStore()
+			s := configuredServer(store, Config{MaxStreamAge: time.Hour})
+			call := startFakePublishCall(t, s)
+			call.send(1)
+			startClosing(s)
+			time.Sleep(s.cfg.DrainGrace + 10*finalWriteTimeout)
+			call.send(2)
+			call.requireWaiting()
+			store.release(0, 5)
+			response := <-call.responses
+			require.EqualValues(t, 1, response.GetRequestId())
+			require.EqualValues(t, 5, response.GetPublished().GetPosition().GetSequence())
+			requireReason(t, <-call.ended, reason)
+			require.Len(t, store.submissions(), 1)
+		})
+	}
 }
 
-// A request that waits for room when the call is told to go is not published,
-// and the end of the call says why.
-func TestDrainOfAFullPublishStream(t *testing.T) {
+// A request that is waiting for a slot when the drain starts is not published.
+func TestPublishStream_DrainWhileFull(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		store := newHeldStore()
-		s := testServer(t, store)
-		call := beginPublishStream(t, s)
+		store := newManualStore()
+		s := testServer(store)
+		call := startFakePublishCall(t, s)
 		for i := range uint64(2 * maxPipelinedFrames) {
 			call.requests <- publishRequest(i, "a")
 		}
 		synctest.Wait()
-		close(s.ending)
-		time.Sleep(s.cfg.DrainGrace) // it has been told to go
-		call.goesOn()
-		if n := store.waiting(); n != maxPipelinedFrames {
-			t.Fatalf("%d publications wait, the bound is %d", n, maxPipelinedFrames)
-		}
+		close(s.closing)
+		time.Sleep(s.cfg.DrainGrace) // the call is now closing
+		call.requireWaiting()
+		require.Equal(t, maxPipelinedFrames, store.waiting())
 		for i := range maxPipelinedFrames {
 			store.release(i, uint64(i+1))
 		}
-		f := failureOf(<-call.ended)
-		if n := len(call.answers); n != maxPipelinedFrames || f.reason != fanfarev1.ErrorReason_ERROR_REASON_DRAINING {
-			t.Errorf("%d answers came, then %+v", n, f)
-		}
-		if n := len(store.submissions()); n != maxPipelinedFrames {
-			t.Errorf("%d publications were submitted", n)
-		}
+		requireReason(t, <-call.ended, "DRAINING")
+		require.Len(t, call.responses, maxPipelinedFrames)
+		require.Len(t, store.submissions(), maxPipelinedFrames)
 	})
 }
 
-// A call that has lasted as long as one may ends when everything that it took has
-// been answered.
-func TestPublishStreamOfItsAge(t *testing.T) {
+// stalledStream is a stream whose client never reads. SendMsg blocks until ctx is
+// canceled.
+type stalledStream struct {
+	grpc.ServerStream
+	ctx context.Context
+}
+
+func (s *stalledStream) Context() context.Context { return s.ctx }
+
+func (s *stalledStream) SendMsg(any) error {
+	<-s.ctx.Done()
+	return status.FromContextError(s.ctx.Err()).Err()
+}
+
+// runStalled runs loop on a stalledStream. Like grpc-go, it cancels the stream when the
+// handler returns.
+func runStalled(ctx context.Context, s *Server, loop sendLoop) error {
+	ctx, cancel := context.WithCancel(grpcsend.NewContext(ctx, newConn()))
+	defer cancel()
+	return s.runSendLoop(&stalledStream{ctx: ctx}, loop)
+}
+
+func sendOnce(_ context.Context, w *ackWriter, _ context.Context) error {
+	return w.send(&fanfarev1.PublishStreamResponse{})
+}
+
+func waitForCancel(ctx context.Context, _ *ackWriter, _ context.Context) error {
+	<-ctx.Done()
+	return toRPCError(ctx.Err())
+}
+
+// Reaching the maximum age neither shortens nor extends the write timeout.
+func TestSendLoop_WriteTimeout(t *testing.T) {
+	t.Parallel()
+	for _, maxAge := range []time.Duration{0, 15 * time.Second} {
+		synctest.Test(t, func(t *testing.T) {
+			s := configuredServer(nil, Config{MaxStreamAge: maxAge})
+			start := time.Now()
+			requireReason(t, runStalled(t.Context(), s, sendOnce), "OUTCOME_UNKNOWN")
+			require.Equal(t, s.cfg.WriteTimeout, time.Since(start))
+		})
+	}
+}
+
+func TestSendLoop_IdleCallDoesNotTimeOut(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		store := newHeldStore()
-		s := testServer(t, store)
-		s.cfg.MaxStreamAge = time.Hour
-		call := beginPublishStream(t, s)
-		call.send(1)
-		time.Sleep(s.cfg.MaxStreamAge)
-		call.send(2)
-		call.goesOn()
-		store.release(0, 5)
-		if answer := <-call.answers; answer.GetPublished().GetPosition().GetSequence() != 5 {
-			t.Errorf("it was answered with %v", answer)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+		defer cancel()
+		require.Equal(t, codes.DeadlineExceeded, status.Code(runStalled(ctx, testServer(nil), waitForCancel)))
+	})
+}
+
+func TestSendLoop_BlockedSendDoesNotDelayDrain(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := testServer(nil)
+		ended := make(chan error, 1)
+		go func() { ended <- runStalled(t.Context(), s, sendOnce) }()
+		synctest.Wait()
+		start := time.Now()
+		close(s.closing)
+		requireReason(t, <-ended, "OUTCOME_UNKNOWN")
+		require.Equal(t, minDrainJitter+finalWriteTimeout, time.Since(start))
+	})
+}
+
+func TestAckWriter_SendAfterHandlerReturned(t *testing.T) {
+	t.Parallel()
+	w := &ackWriter{stream: &stalledStream{ctx: t.Context()}}
+	w.end()
+	require.ErrorIs(t, w.send(&fanfarev1.PublishStreamResponse{}), errCallEnded)
+}
+
+func TestSendLoop_RecoversPanic(t *testing.T) {
+	t.Parallel()
+	err := runStalled(t.Context(), testServer(nil), func(context.Context, *ackWriter, context.Context) error { panic("a bug") })
+	requireReason(t, err, "INTERNAL")
+}
+
+func waitForClosing(_ context.Context, _ *ackWriter, closing context.Context) error {
+	<-closing.Done()
+	return context.Cause(closing)
+}
+
+// Without jitter, clients that connected together would reconnect together forever.
+func TestSendLoop_MaxAgeIsJittered(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const n, age = 1000, time.Hour
+		s := testServer(nil)
+		s.cfg.MaxStreamAge = age
+		start := time.Now()
+		ended := make(chan time.Duration, n)
+		for range n {
+			go func() {
+				assert.Equal(t, "MAX_STREAM_AGE", reasonOf(runStalled(t.Context(), s, waitForClosing)))
+				ended <- time.Since(start)
+			}()
 		}
-		if f := failureOf(<-call.ended); f.reason != fanfarev1.ErrorReason_ERROR_REASON_MAX_STREAM_AGE {
-			t.Errorf("the call ended with %+v", f)
+		const buckets = 10
+		var histogram [buckets]int
+		for range n {
+			elapsed := <-ended
+			requireBetween(t, elapsed, age*9/10, age)
+			histogram[min(buckets-1, int((elapsed-age*9/10)*buckets/(age/10)))]++
 		}
-		if n := len(store.submissions()); n != 1 {
-			t.Errorf("%d publications were submitted", n)
+		for _, count := range histogram {
+			requireBetween(t, count, n/buckets/3, n/buckets*2)
 		}
 	})
 }
 
-// Streams of health and reflection do not hold up a drain, and a watcher sees
-// NOT_SERVING first.
-func TestDrainEndsHealthWatchers(t *testing.T) {
-	s := testServer(t, nil)
-	s.cfg.DrainDelay = 50 * time.Millisecond
-	s.cfg.DrainGrace = time.Minute
-	_, conn, g := serve(t, s)
-	makeReady(s, time.Now())
-	watch, err := grpc_health_v1.NewHealthClient(conn).Watch(t.Context(), &grpc_health_v1.HealthCheckRequest{})
-	require.NoError(t, err)
-	if answer, err := watch.Recv(); err != nil || answer.GetStatus() != grpc_health_v1.HealthCheckResponse_SERVING {
-		t.Fatalf("got %v, %v", answer, err)
-	}
-	began := time.Now()
-	drained := make(chan error, 1)
-	go func() { drained <- s.Drain(t.Context(), g) }()
-	if answer, err := watch.Recv(); err != nil || answer.GetStatus() != grpc_health_v1.HealthCheckResponse_NOT_SERVING {
-		t.Errorf("got %v, %v", answer, err)
-	}
-	if _, err := watch.Recv(); status.Code(err) != codes.Unavailable {
-		t.Errorf("the watch ended with %v", err)
-	}
-	assert.NoError(t, <-drained)
-	if took := time.Since(began); took > 20*time.Second {
-		t.Errorf("the drain took %s", took)
-	}
-}
-
-// A drain that is cut short closes connections at once.
-func TestDrainCutShort(t *testing.T) {
-	store := newHeldStore()
-	s := testServer(t, store)
-	s.cfg.DrainDelay, s.cfg.DrainGrace = time.Hour, time.Hour
-	client, _, g := serve(t, s)
-	store.answer = func(ctx context.Context, _ backlog.Publication, done func(backlog.Outcome, error)) {
-		context.AfterFunc(ctx, func() { done(backlog.Outcome{}, backlog.ErrOutcomeUnknown) })
-	}
-	ended := make(chan error, 1)
-	go func() {
-		_, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c"}})
-		ended <- err
-	}()
-	testenv.Eventually(t, "it was submitted", func() bool { return len(store.submissions()) == 1 })
-	ctx, cancel := context.WithCancel(t.Context())
-	cancel()
-	assert.NoError(t, s.Drain(ctx, g))
-	if err := <-ended; err == nil {
-		t.Error("the publish succeeded")
-	}
+// Closing for age before GOAWAY would bring the client straight back to the draining
+// server.
+func TestSendLoop_DrainOverridesMaxAge(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := testServer(nil)
+		s.cfg.MaxStreamAge = time.Hour
+		ended := make(chan error, 1)
+		go func() { ended <- runStalled(t.Context(), s, waitForClosing) }()
+		// Stop just short of the smallest jittered age.
+		time.Sleep(s.cfg.MaxStreamAge*9/10 - time.Nanosecond)
+		s.cfg.DrainGrace = 10 * s.cfg.MaxStreamAge
+		s.usedSlots.Store(1e9) // spreads the drain over most of the grace period
+		close(s.closing)
+		requireReason(t, <-ended, "DRAINING")
+	})
 }

@@ -17,54 +17,53 @@ import (
 	"github.com/fanfare-io/fanfare/service/hub"
 )
 
-// Bounds of a page.
 const (
 	maxPageFrames      = 1000
-	maxPageBytes       = 1 << 20 // encoded; a single frame may be larger
+	maxPageBytes       = 1 << 20 // encoded size; a page with a single frame may be larger
 	defaultListPage    = 100
 	maxReadFramesTries = 3
 )
 
 // ReadFrames implements FanfareService.
 func (s *Server) ReadFrames(ctx context.Context, req *fanfarev1.ReadFramesRequest) (*fanfarev1.ReadFramesResponse, error) {
-	stream, err := streamName(req.GetChannel(), req.GetScope())
+	stream, err := parseStreamName(req.GetChannel(), req.GetScope())
 	if err != nil {
-		return nil, failureOf(err)
+		return nil, toRPCError(err)
 	}
-	if err := s.permit(ctx, auth.Subscribe, stream); err != nil {
+	if err := s.authorize(ctx, auth.Subscribe, stream); err != nil {
 		return nil, err
 	}
 	if req.GetLimit() > maxPageFrames {
-		return nil, failureOf(&backlog.LimitError{Field: "limit", Message: fmt.Sprintf("must be 0 to %d", maxPageFrames)})
+		return nil, toRPCError(&backlog.LimitError{Field: "limit", Message: fmt.Sprintf("must be 0 to %d", maxPageFrames)})
 	}
 	r := frameRead{load: backlog.LoadRequest{Stream: stream}, limit: cmp.Or(int(req.GetLimit()), maxPageFrames)}
 	if req.GetAfter() != nil {
-		after, err := position("after", req.GetAfter())
+		after, err := parsePosition("after", req.GetAfter())
 		if err != nil {
-			return nil, failureOf(err)
+			return nil, toRPCError(err)
 		}
 		r.start = hub.After(after)
 		r.load.Verify = []uint64{after.Sequence}
 	}
 	response, err := s.readFrames(ctx, r)
 	if err != nil {
-		return nil, readFailureOf(err)
+		return nil, toReadError(err)
 	}
 	return response, nil
 }
 
-// frameRead is a ReadFramesRequest that has been checked.
+// frameRead is a validated ReadFramesRequest.
 type frameRead struct {
 	load  backlog.LoadRequest
 	start hub.Start
 	limit int
-	// origin is that of the server that announces frames, if that is known: after
-	// a switchover the store may still reach the old one. 0 accepts any.
+	// origin identifies the database that the listener is connected to, or is 0 if
+	// unknown. It prevents reads from the old primary after a switchover.
 	origin uint64
 }
 
-// readFrames judges the start and reads what follows. What it judged may be
-// trimmed or replaced before it reads; then it judges again.
+// readFrames resolves the starting position and reads one page. It retries if the stream
+// is trimmed or reopened between those two steps.
 func (s *Server) readFrames(ctx context.Context, r frameRead) (*fanfarev1.ReadFramesResponse, error) {
 	r.origin = s.bus.Current().Origin
 	var err error
@@ -75,7 +74,7 @@ func (s *Server) readFrames(ctx context.Context, r frameRead) (*fanfarev1.ReadFr
 			return response, err
 		}
 	}
-	return nil, fmt.Errorf("%w: the stream changed under %d reads: %w", backlog.ErrUnavailable, maxReadFramesTries, err)
+	return nil, fmt.Errorf("%w: stream changed during %d consecutive reads: %w", backlog.ErrUnavailable, maxReadFramesTries, err)
 }
 
 func (s *Server) readFramesOnce(ctx context.Context, r frameRead) (*fanfarev1.ReadFramesResponse, error) {
@@ -84,48 +83,48 @@ func (s *Server) readFramesOnce(ctx context.Context, r frameRead) (*fanfarev1.Re
 		return nil, err
 	}
 	loaded := result.Streams[0]
-	verdict := hub.ResolveStart(r.start, loaded)
-	response := beginPage(loaded.State, verdict)
-	if verdict.Waits || verdict.After == loaded.State.Head {
+	resolved := hub.ResolveStart(r.start, loaded)
+	response := newPageResponse(loaded.State, resolved)
+	if resolved.Waits || resolved.After == loaded.State.Head {
 		return response, nil
 	}
 	page, err := s.store.ReadPage(ctx, r.origin, backlog.PageRequest{
 		Stream:      r.load.Stream,
 		StreamEpoch: loaded.State.StreamEpoch,
-		After:       verdict.After,
+		After:       resolved.After,
 		MaxFrames:   r.limit,
 		MaxBytes:    maxPageBytes,
 	})
 	if err != nil {
 		return nil, err
 	}
-	response.Frames = cutPage(page.Frames)
+	response.Frames = truncatePage(page.Frames)
 	if n := len(response.Frames); n > 0 {
 		response.Next = response.Frames[n-1].GetPosition()
 	}
 	return response, nil
 }
 
-// beginPage is the answer without frames.
-func beginPage(state backlog.StreamState, verdict hub.StartResult) *fanfarev1.ReadFramesResponse {
+// newPageResponse fills in every field except Frames.
+func newPageResponse(state backlog.StreamState, resolved hub.StartResult) *fanfarev1.ReadFramesResponse {
 	response := &fanfarev1.ReadFramesResponse{
-		Next:   positionProto(verdict.After),
+		Next:   positionProto(resolved.After),
 		Head:   positionProto(state.Head),
 		Closed: state.Closed,
 	}
-	if verdict.Gap != nil {
-		response.Gap = gapProto(*verdict.Gap)
-	} else if verdict.Waits {
-		// Of a closed stream the last position, so that what is read after the
-		// reopening begins with a Gap.
+	if resolved.Gap != nil {
+		response.Gap = gapProto(*resolved.Gap)
+	} else if resolved.Waits {
+		// Return a closed stream's last position, so that the first read after it
+		// reopens reports a Gap.
 		response.Next = response.GetHead()
 	}
 	return response
 }
 
-// cutPage converts as many frames as fit a page, at least one. The store counts
-// payloads; headers can be several times that.
-func cutPage(frames []backlog.Frame) []*fanfarev1.Frame {
+// truncatePage converts as many frames as fit in maxPageBytes, but at least one. The
+// store's limit counts only payloads, and headers can be several times larger.
+func truncatePage(frames []backlog.Frame) []*fanfarev1.Frame {
 	out := make([]*fanfarev1.Frame, 0, len(frames))
 	size := 0
 	for _, f := range frames {
@@ -141,23 +140,23 @@ func cutPage(frames []backlog.Frame) []*fanfarev1.Frame {
 
 // GetStream implements FanfareService.
 func (s *Server) GetStream(ctx context.Context, req *fanfarev1.GetStreamRequest) (*fanfarev1.GetStreamResponse, error) {
-	stream, err := streamName(req.GetChannel(), req.GetScope())
+	stream, err := parseStreamName(req.GetChannel(), req.GetScope())
 	if err != nil {
-		return nil, failureOf(err)
+		return nil, toRPCError(err)
 	}
-	if err := s.permit(ctx, auth.Subscribe, stream); err != nil {
+	if err := s.authorize(ctx, auth.Subscribe, stream); err != nil {
 		return nil, err
 	}
 	result, err := s.store.Load(ctx, s.bus.Current().Origin, []backlog.LoadRequest{{Stream: stream}})
 	if err != nil {
-		return nil, readFailureOf(err)
+		return nil, toReadError(err)
 	}
 	state := result.Streams[0].State
 	if !state.Exists {
-		return nil, &failure{
+		return nil, &rpcError{
 			code:    codes.NotFound,
 			reason:  fanfarev1.ErrorReason_ERROR_REASON_STREAM_NOT_FOUND,
-			message: "nothing was ever published to the stream",
+			message: fmt.Sprintf("stream not found: channel %q, scope %q", stream.Channel, stream.Scope),
 		}
 	}
 	return &fanfarev1.GetStreamResponse{Stream: s.streamProto(state)}, nil
@@ -165,13 +164,13 @@ func (s *Server) GetStream(ctx context.Context, req *fanfarev1.GetStreamRequest)
 
 // ListStreams implements FanfareService.
 func (s *Server) ListStreams(ctx context.Context, req *fanfarev1.ListStreamsRequest) (*fanfarev1.ListStreamsResponse, error) {
-	after, size, err := listStart(req)
+	after, size, err := parseListRequest(req)
 	if err != nil {
-		return nil, failureOf(err)
+		return nil, toRPCError(err)
 	}
-	states, more, err := s.listStreams(ctx, req.GetChannel(), after, size)
+	states, more, err := s.listVisibleStreams(ctx, req.GetChannel(), after, size)
 	if err != nil {
-		return nil, readFailureOf(err)
+		return nil, toReadError(err)
 	}
 	response := &fanfarev1.ListStreamsResponse{Streams: make([]*fanfarev1.Stream, len(states))}
 	for i, state := range states {
@@ -179,7 +178,7 @@ func (s *Server) ListStreams(ctx context.Context, req *fanfarev1.ListStreamsRequ
 	}
 	if len(states) == size {
 		if more, err = s.hasMore(ctx, req.GetChannel(), states[size-1].Stream); err != nil {
-			return nil, readFailureOf(err)
+			return nil, toReadError(err)
 		}
 	}
 	if more {
@@ -188,19 +187,18 @@ func (s *Server) ListStreams(ctx context.Context, req *fanfarev1.ListStreamsRequ
 	return response, nil
 }
 
-// hasMore reports whether there is, or may be, a stream after one in a list.
+// hasMore reports whether a stream visible to the caller may follow last.
 func (s *Server) hasMore(ctx context.Context, channel string, last backlog.StreamName) (bool, error) {
-	states, _, err := s.listStreams(ctx, channel, last, 1)
+	states, _, err := s.listVisibleStreams(ctx, channel, last, 1)
 	if errors.Is(err, errTooManyHidden) {
-		return true, nil // whoever asks for more is told of it then
+		return true, nil // the request for the next page reports the error
 	}
 	return len(states) > 0, err
 }
 
-// listStart reads and checks a ListStreamsRequest.
-func listStart(req *fanfarev1.ListStreamsRequest) (after backlog.StreamName, size int, err error) {
+func parseListRequest(req *fanfarev1.ListStreamsRequest) (after backlog.StreamName, size int, err error) {
 	if req.GetChannel() != "" {
-		if _, err := streamName(req.GetChannel(), ""); err != nil {
+		if _, err := parseStreamName(req.GetChannel(), ""); err != nil {
 			return after, 0, err
 		}
 	}
@@ -215,18 +213,18 @@ func listStart(req *fanfarev1.ListStreamsRequest) (after backlog.StreamName, siz
 	return after, size, err
 }
 
-// pageTokenVersion begins a page token, so that its form may change.
+// pageTokenVersion prefixes page tokens so that the format can change.
 const pageTokenVersion = "1"
 
-// pageToken names the last stream of a page and the channel that the list was
-// restricted to. Names have no control characters, so NUL separates them.
+// pageToken encodes the channel filter and the last stream of a page. NUL is a safe
+// separator because names cannot contain control characters.
 func pageToken(channel string, last backlog.StreamName) string {
 	parts := []string{pageTokenVersion, channel, last.Channel, last.Scope}
 	return base64.RawURLEncoding.EncodeToString([]byte(strings.Join(parts, "\x00")))
 }
 
 func parsePageToken(channel, token string) (backlog.StreamName, error) {
-	invalid := &backlog.LimitError{Field: "page_token", Message: "is not one that this server gave for the same channel"}
+	invalid := &backlog.LimitError{Field: "page_token", Message: "is invalid or was issued for a different channel"}
 	raw, err := base64.RawURLEncoding.DecodeString(token)
 	if err != nil {
 		return backlog.StreamName{}, invalid
@@ -240,4 +238,61 @@ func parsePageToken(channel, token string) (backlog.StreamName, error) {
 		return backlog.StreamName{}, invalid
 	}
 	return last, nil
+}
+
+const (
+	// maxListReads limits the store pages that one request may scan for streams that the
+	// caller is allowed to see.
+	maxListReads = 100
+	// maxFilteredLists limits concurrent scans, since each reads up to 100,000 streams.
+	maxFilteredLists = 4
+)
+
+// listVisibleStreams returns up to size streams that sort after the given name and that
+// the caller may subscribe to. A non-empty channel restricts the list.
+//
+// A short result is the end of the list, unless more is true because the scan reached
+// maxListReads. If the scan reaches that limit without a match, the error is
+// errTooManyHidden.
+func (s *Server) listVisibleStreams(ctx context.Context, channel string, after backlog.StreamName, size int) (visible []backlog.StreamState, more bool, err error) {
+	caller := s.caller(ctx)
+	if caller.AllowsAll(auth.Subscribe) {
+		visible, err = s.store.ListStreams(ctx, channel, after, size)
+		return visible, false, err
+	}
+	if err := s.listSem.Acquire(ctx, 1); err != nil {
+		return nil, false, err
+	}
+	defer s.listSem.Release(1)
+	for range maxListReads {
+		// Read full pages, since most streams may be filtered out.
+		states, err := s.store.ListStreams(ctx, channel, after, backlog.MaxListedStreams)
+		if err != nil {
+			return nil, false, err
+		}
+		for _, state := range states {
+			if !caller.Allows(auth.Subscribe, state.Stream.Channel, state.Stream.Scope) {
+				continue
+			}
+			if visible = append(visible, state); len(visible) == size {
+				return visible, false, nil
+			}
+		}
+		if len(states) < backlog.MaxListedStreams {
+			return visible, false, nil
+		}
+		after = states[len(states)-1].Stream
+	}
+	if len(visible) == 0 {
+		// An empty page would need a page token, which would leak the name of a hidden
+		// stream.
+		return nil, false, errTooManyHidden
+	}
+	return visible, true, nil
+}
+
+var errTooManyHidden error = &rpcError{
+	code:    codes.ResourceExhausted,
+	reason:  fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED,
+	message: fmt.Sprintf("scan limit reached: the token permits none of the next %d streams; filter by channel", maxListReads*backlog.MaxListedStreams),
 }

@@ -8,22 +8,22 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/hub"
+	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
-// Errors of this file are *backlog.LimitError, but for errEphemeralUnavailable.
+// The functions in this file convert and validate request fields. They report an invalid
+// field as a *backlog.LimitError.
 
-// streamName reads and checks a request's channel and scope.
-func streamName(channel, scope string) (backlog.StreamName, error) {
-	if err := checkText(text{"channel", channel}, text{"scope", scope}); err != nil {
+func parseStreamName(channel, scope string) (backlog.StreamName, error) {
+	if err := checkUTF8(textField{"channel", channel}, textField{"scope", scope}); err != nil {
 		return backlog.StreamName{}, err
 	}
 	name := backlog.StreamName{Channel: channel, Scope: scope}
 	return name, name.Validate()
 }
 
-// position reads and checks a position; nil is 0-0, as in protobuf an absent
-// message equals an empty one.
-func position(field string, p *fanfarev1.Position) (backlog.Position, error) {
+// parsePosition treats nil as 0-0, like an empty message.
+func parsePosition(field string, p *fanfarev1.Position) (backlog.Position, error) {
 	if p.GetEpoch() > backlog.MaxPositionValue {
 		return backlog.Position{}, &backlog.LimitError{Field: field + ".epoch", Message: "must be below 2^63"}
 	}
@@ -33,18 +33,16 @@ func position(field string, p *fanfarev1.Position) (backlog.Position, error) {
 	return backlog.Position{Epoch: p.GetEpoch(), Sequence: p.GetSequence()}, nil
 }
 
-// subscribeTo reads what to subscribe to, and from where.
-func subscribeTo(req *fanfarev1.SubscribeRequest) (backlog.StreamName, hub.Start, error) {
-	name, err := streamName(req.GetChannel(), req.GetScope())
+func parseSubscribeRequest(req *fanfarev1.SubscribeRequest) (backlog.StreamName, hub.Start, error) {
+	name, err := parseStreamName(req.GetChannel(), req.GetScope())
 	if err != nil {
 		return name, hub.Start{}, err
 	}
-	start, err := subscribeStart(req)
+	start, err := parseStart(req)
 	return name, start, err
 }
 
-// subscribeStart reads where a subscription begins.
-func subscribeStart(req *fanfarev1.SubscribeRequest) (hub.Start, error) {
+func parseStart(req *fanfarev1.SubscribeRequest) (hub.Start, error) {
 	switch start := req.GetStart().(type) {
 	case nil:
 		return hub.Oldest(), nil
@@ -59,18 +57,18 @@ func subscribeStart(req *fanfarev1.SubscribeRequest) (hub.Start, error) {
 		}
 		return hub.Live(), nil
 	case *fanfarev1.SubscribeRequest_After:
-		p, err := position("after", start.After)
+		p, err := parsePosition("after", start.After)
 		return hub.After(p), err
 	case *fanfarev1.SubscribeRequest_Last:
 		return hub.Last(start.Last), nil
 	default:
-		return hub.Start{}, &backlog.LimitError{Field: "start", Message: fmt.Sprintf("has a form that this server does not know: %T", start)}
+		return hub.Start{}, &backlog.LimitError{Field: "start", Message: fmt.Sprintf("has unsupported type %T", start)}
 	}
 }
 
-// publication reads and checks a frame to publish. path is where in the request
-// the frame stands; it begins the names of fields in errors.
-func (s *Server) publication(path string, f *fanfarev1.FrameInput) (backlog.Publication, error) {
+// parseFrame validates a frame to publish. path is the frame's location in the request,
+// and prefixes field names in errors. It can also return errEphemeralUnavailable.
+func (s *Server) parseFrame(path string, f *fanfarev1.FrameInput) (backlog.Publication, error) {
 	if f == nil {
 		return backlog.Publication{}, &backlog.LimitError{Field: path, Message: "must be set"}
 	}
@@ -87,7 +85,7 @@ func (s *Server) publication(path string, f *fanfarev1.FrameInput) (backlog.Publ
 		p.Expected = &backlog.Expectation{Sequence: f.GetExpectedSequence(), Epoch: f.ExpectedEpoch}
 	}
 	if err := checkPublication(f, &p, s.cfg.MaxFrameBytes); err != nil {
-		return p, within(path, err)
+		return p, prefixField(path, err)
 	}
 	if p.Ephemeral && s.cfg.RefuseEphemeral {
 		return p, errEphemeralUnavailable
@@ -95,10 +93,10 @@ func (s *Server) publication(path string, f *fanfarev1.FrameInput) (backlog.Publ
 	return p, nil
 }
 
-// within says that the field at fault is one of the message at path. Errors that
-// name no field stay as they are.
-func within(path string, err error) error {
-	if limit, ok := err.(*backlog.LimitError); ok { //nolint:errorlint // never wrapped
+// prefixField prepends path to the field name of a LimitError. Other errors are returned
+// unchanged.
+func prefixField(path string, err error) error {
+	if limit, ok := errors.AsType[*backlog.LimitError](err); ok {
 		return &backlog.LimitError{Field: path + "." + limit.Field, Message: limit.Message}
 	}
 	return err
@@ -106,38 +104,37 @@ func within(path string, err error) error {
 
 func checkPublication(f *fanfarev1.FrameInput, p *backlog.Publication, maxFrameBytes int) error {
 	if f.ExpectedEpoch != nil && f.ExpectedSequence == nil {
-		return &backlog.LimitError{Field: "expected_epoch", Message: "needs expected_sequence"}
+		return &backlog.LimitError{Field: "expected_epoch", Message: "requires expected_sequence"}
 	}
-	err := checkText(
-		text{"channel", p.Stream.Channel},
-		text{"scope", p.Stream.Scope},
-		text{"content_type", p.ContentType},
-		text{"event_type", p.EventType},
-		text{"idempotency_key", p.IdempotencyKey},
+	err := checkUTF8(
+		textField{"channel", p.Stream.Channel},
+		textField{"scope", p.Stream.Scope},
+		textField{"content_type", p.ContentType},
+		textField{"event_type", p.EventType},
+		textField{"idempotency_key", p.IdempotencyKey},
 	)
 	if err != nil {
 		return err
 	}
 	for name, value := range p.Headers {
-		if err := checkText(text{"headers", name}, text{"headers", value}); err != nil {
+		if err := checkUTF8(textField{"headers", name}, textField{"headers", value}); err != nil {
 			return err
 		}
 	}
 	return p.Validate(maxFrameBytes)
 }
 
-// batch reads and checks the frames of a PublishBatch.
-func (s *Server) batch(frames []*fanfarev1.FrameInput) ([]backlog.Publication, error) {
+func (s *Server) parseBatch(frames []*fanfarev1.FrameInput) ([]backlog.Publication, error) {
 	if len(frames) == 0 || len(frames) > backlog.MaxBatchFrames {
 		return nil, &backlog.LimitError{
 			Field:   "frames",
-			Message: fmt.Sprintf("has %d elements, it must have 1 to %d", len(frames), backlog.MaxBatchFrames),
+			Message: fmt.Sprintf("has %d elements; must have 1 to %d", len(frames), backlog.MaxBatchFrames),
 		}
 	}
 	batch := make([]backlog.Publication, len(frames))
 	size := 0
 	for i, f := range frames {
-		p, err := s.publication("frames["+strconv.Itoa(i)+"]", f)
+		p, err := s.parseFrame("frames["+strconv.Itoa(i)+"]", f)
 		if errors.Is(err, errEphemeralUnavailable) {
 			return nil, &backlog.BatchError{Index: i, Err: err}
 		}
@@ -150,8 +147,20 @@ func (s *Server) batch(frames []*fanfarev1.FrameInput) ([]backlog.Publication, e
 	if size > backlog.MaxBatchBytes {
 		return nil, &backlog.LimitError{
 			Field:   "frames",
-			Message: fmt.Sprintf("have %d bytes together, the limit is %d", size, backlog.MaxBatchBytes),
+			Message: fmt.Sprintf("total %d bytes; the limit is %d", size, backlog.MaxBatchBytes),
 		}
 	}
 	return batch, nil
+}
+
+type textField struct{ name, value string }
+
+// checkUTF8 rejects fields that the codec marked as invalid UTF-8.
+func checkUTF8(fields ...textField) error {
+	for _, field := range fields {
+		if field.value == grpcsend.InvalidText {
+			return &backlog.LimitError{Field: field.name, Message: "is not valid UTF-8"}
+		}
+	}
+	return nil
 }

@@ -1,84 +1,68 @@
 package service
 
 import (
+	"bytes"
 	"context"
-	"errors"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
-// refusedField checks that err is INVALID_ARGUMENT with a BadRequest.
-func refusedField(t *testing.T, err error, field string) {
-	t.Helper()
-	st := status.Convert(err)
-	if st.Code() != codes.InvalidArgument {
-		t.Fatalf("got %v, want INVALID_ARGUMENT for %s", err, field)
-	}
-	for _, d := range st.Details() {
-		if bad, ok := d.(*errdetails.BadRequest); ok {
-			if got := bad.GetFieldViolations()[0].GetField(); got != field {
-				t.Errorf("field %q is named, want %q", got, field)
-			}
-			return
-		}
-	}
-	t.Errorf("%v has no BadRequest", st)
-}
-
-func TestPublishNamesTheFieldOutsideItsLimit(t *testing.T) {
+func TestPublish_Validation(t *testing.T) {
+	t.Parallel()
 	long := strings.Repeat("x", 256)
 	manyHeaders := map[string]string{}
 	for i := range backlog.MaxHeaders + 1 {
 		manyHeaders[strings.Repeat("h", i+1)] = ""
 	}
-	above := uint64(1 << 63)
+	tooLarge := uint64(1 << 63)
 	one := uint64(1)
 	for name, test := range map[string]struct {
 		frame *fanfarev1.FrameInput
 		field string
 	}{
-		"no frame":            {nil, "frame"},
-		"no channel":          {&fanfarev1.FrameInput{}, "frame.channel"},
-		"long channel":        {&fanfarev1.FrameInput{Channel: long}, "frame.channel"},
-		"line break":          {&fanfarev1.FrameInput{Channel: "a\nb"}, "frame.channel"},
-		"long scope":          {&fanfarev1.FrameInput{Channel: "c", Scope: long}, "frame.scope"},
-		"NUL in scope":        {&fanfarev1.FrameInput{Channel: "c", Scope: "\x00"}, "frame.scope"},
-		"long content type":   {&fanfarev1.FrameInput{Channel: "c", ContentType: long}, "frame.content_type"},
-		"reserved event type": {&fanfarev1.FrameInput{Channel: "c", EventType: "fanfare.gap"}, "frame.event_type"},
-		"event type with CR":  {&fanfarev1.FrameInput{Channel: "c", EventType: "a\rb"}, "frame.event_type"},
-		"long key":            {&fanfarev1.FrameInput{Channel: "c", IdempotencyKey: long}, "frame.idempotency_key"},
-		"too many headers":    {&fanfarev1.FrameInput{Channel: "c", Headers: manyHeaders}, "frame.headers"},
-		"large headers":       {&fanfarev1.FrameInput{Channel: "c", Headers: map[string]string{"h": strings.Repeat("v", 8<<10)}}, "frame.headers"},
-		"large payload":       {&fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, 1<<20+1)}, "frame.payload"},
-		"expected sequence":   {&fanfarev1.FrameInput{Channel: "c", ExpectedSequence: &above}, "frame.expected_sequence"},
-		"expected epoch":      {&fanfarev1.FrameInput{Channel: "c", ExpectedSequence: &one, ExpectedEpoch: &above}, "frame.expected_epoch"},
-		"ephemeral with key":  {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, IdempotencyKey: "k"}, "frame.idempotency_key"},
-		"ephemeral at head":   {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, ExpectedSequence: &one}, "frame.expected_sequence"},
-		"ephemeral at epoch":  {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, ExpectedEpoch: &one}, "frame.expected_epoch"},
-		"large and ephemeral": {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, Payload: make([]byte, 1<<20+1)}, "frame.payload"},
-		"epoch alone":         {&fanfarev1.FrameInput{Channel: "c", ExpectedEpoch: &one}, "frame.expected_epoch"},
+		"no frame":                {nil, "frame"},
+		"no channel":              {&fanfarev1.FrameInput{}, "frame.channel"},
+		"long channel":            {&fanfarev1.FrameInput{Channel: long}, "frame.channel"},
+		"line break":              {&fanfarev1.FrameInput{Channel: "a\nb"}, "frame.channel"},
+		"long scope":              {&fanfarev1.FrameInput{Channel: "c", Scope: long}, "frame.scope"},
+		"NUL in scope":            {&fanfarev1.FrameInput{Channel: "c", Scope: "\x00"}, "frame.scope"},
+		"long content type":       {&fanfarev1.FrameInput{Channel: "c", ContentType: long}, "frame.content_type"},
+		"reserved event type":     {&fanfarev1.FrameInput{Channel: "c", EventType: "fanfare.gap"}, "frame.event_type"},
+		"event type with CR":      {&fanfarev1.FrameInput{Channel: "c", EventType: "a\rb"}, "frame.event_type"},
+		"long key":                {&fanfarev1.FrameInput{Channel: "c", IdempotencyKey: long}, "frame.idempotency_key"},
+		"too many headers":        {&fanfarev1.FrameInput{Channel: "c", Headers: manyHeaders}, "frame.headers"},
+		"large headers":           {&fanfarev1.FrameInput{Channel: "c", Headers: map[string]string{"h": strings.Repeat("v", 8<<10)}}, "frame.headers"},
+		"large payload":           {&fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, 1<<20+1)}, "frame.payload"},
+		"expected sequence":       {&fanfarev1.FrameInput{Channel: "c", ExpectedSequence: &tooLarge}, "frame.expected_sequence"},
+		"expected epoch":          {&fanfarev1.FrameInput{Channel: "c", ExpectedSequence: &one, ExpectedEpoch: &tooLarge}, "frame.expected_epoch"},
+		"ephemeral with key":      {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, IdempotencyKey: "k"}, "frame.idempotency_key"},
+		"ephemeral with sequence": {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, ExpectedSequence: &one}, "frame.expected_sequence"},
+		"ephemeral with epoch":    {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, ExpectedEpoch: &one}, "frame.expected_epoch"},
+		"large and ephemeral":     {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, Payload: make([]byte, 1<<20+1)}, "frame.payload"},
+		"epoch alone":             {&fanfarev1.FrameInput{Channel: "c", ExpectedEpoch: &one}, "frame.expected_epoch"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			store := &fakeStore{}
-			_, err := testServer(t, store).Publish(t.Context(), &fanfarev1.PublishRequest{Frame: test.frame})
-			refusedField(t, err, test.field)
-			if len(store.submissions()) != 0 {
-				t.Error("it reached the store")
-			}
+			_, err := testServer(store).Publish(t.Context(), &fanfarev1.PublishRequest{Frame: test.frame})
+			requireInvalidField(t, err, test.field)
+			require.Empty(t, store.submissions())
 		})
 	}
 }
 
-func TestPublishBatchLimits(t *testing.T) {
+func TestPublishBatch_Validation(t *testing.T) {
+	t.Parallel()
 	frames := func(n, payload int) []*fanfarev1.FrameInput {
 		out := make([]*fanfarev1.FrameInput, n)
 		for i := range out {
@@ -86,31 +70,31 @@ func TestPublishBatchLimits(t *testing.T) {
 		}
 		return out
 	}
-	s := testServer(t, nil)
+	s := testServer(nil)
 	for name, test := range map[string]struct {
 		frames []*fanfarev1.FrameInput
 		field  string
 	}{
-		"none":          {nil, "frames"},
-		"too many":      {frames(1001, 0), "frames"},
-		"too large":     {frames(5, 1<<20-1), "frames"},
-		"one is nil":    {[]*fanfarev1.FrameInput{{Channel: "c"}, nil}, "frames[1]"},
-		"one has a key": {[]*fanfarev1.FrameInput{{Channel: "c"}, {Channel: "c", Ephemeral: true, IdempotencyKey: "k"}}, "frames[1].idempotency_key"},
-		"one is refuse": {[]*fanfarev1.FrameInput{{Channel: "c"}, {Channel: ""}}, "frames[1].channel"},
+		"none":               {nil, "frames"},
+		"too many":           {frames(1001, 0), "frames"},
+		"too large":          {frames(5, 1<<20-1), "frames"},
+		"nil frame":          {[]*fanfarev1.FrameInput{{Channel: "c"}, nil}, "frames[1]"},
+		"ephemeral with key": {[]*fanfarev1.FrameInput{{Channel: "c"}, {Channel: "c", Ephemeral: true, IdempotencyKey: "k"}}, "frames[1].idempotency_key"},
+		"invalid channel":    {[]*fanfarev1.FrameInput{{Channel: "c"}, {Channel: ""}}, "frames[1].channel"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := s.PublishBatch(t.Context(), &fanfarev1.PublishBatchRequest{Frames: test.frames})
-			refusedField(t, err, test.field)
+			requireInvalidField(t, err, test.field)
 		})
 	}
-	answer, err := s.PublishBatch(t.Context(), &fanfarev1.PublishBatchRequest{Frames: frames(1000, 4<<10)})
-	if err != nil || len(answer.GetResults()) != 1000 {
-		t.Errorf("a batch at the limits: %v, %d results", err, len(answer.GetResults()))
-	}
+	response, err := s.PublishBatch(t.Context(), &fanfarev1.PublishBatchRequest{Frames: frames(1000, 4<<10)})
+	require.NoError(t, err)
+	require.Len(t, response.GetResults(), 1000)
 }
 
-func TestSubscribeRefusesStartsThatMeanNothing(t *testing.T) {
-	above := uint64(1 << 63)
+func TestSubscribe_Validation(t *testing.T) {
+	t.Parallel()
+	tooLarge := uint64(1 << 63)
 	for name, test := range map[string]struct {
 		req   *fanfarev1.SubscribeRequest
 		field string
@@ -118,19 +102,20 @@ func TestSubscribeRefusesStartsThatMeanNothing(t *testing.T) {
 		"no channel":     {&fanfarev1.SubscribeRequest{}, "channel"},
 		"oldest false":   {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_Oldest{}}, "oldest"},
 		"live false":     {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_Live{}}, "live"},
-		"epoch 2^63":     {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Epoch: above}}}, "after.epoch"},
-		"sequence 2^63":  {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Sequence: above}}}, "after.sequence"},
+		"epoch 2^63":     {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Epoch: tooLarge}}}, "after.epoch"},
+		"sequence 2^63":  {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Sequence: tooLarge}}}, "after.sequence"},
 		"escape in name": {&fanfarev1.SubscribeRequest{Channel: "a\x1b[2J"}, "channel"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			refusedField(t, testServer(t, nil).Subscribe(test.req, nil), test.field)
+			requireInvalidField(t, testServer(nil).Subscribe(test.req, nil), test.field)
 		})
 	}
 }
 
-func TestReadRequestsAreChecked(t *testing.T) {
-	s := testServer(t, nil)
-	above := uint64(1 << 63)
+func TestServer_ReadAndCloseValidation(t *testing.T) {
+	t.Parallel()
+	s := testServer(nil)
+	tooLarge := uint64(1 << 63)
 	for name, test := range map[string]struct {
 		call  func(context.Context) error
 		field string
@@ -144,7 +129,7 @@ func TestReadRequestsAreChecked(t *testing.T) {
 			return err
 		}, "limit"},
 		"read position": {func(ctx context.Context) error {
-			_, err := s.ReadFrames(ctx, &fanfarev1.ReadFramesRequest{Channel: "c", After: &fanfarev1.Position{Sequence: above}})
+			_, err := s.ReadFrames(ctx, &fanfarev1.ReadFramesRequest{Channel: "c", After: &fanfarev1.Position{Sequence: tooLarge}})
 			return err
 		}, "after.sequence"},
 		"get without channel": {func(ctx context.Context) error {
@@ -160,17 +145,17 @@ func TestReadRequestsAreChecked(t *testing.T) {
 			return err
 		}, "channel"},
 		"close epoch": {func(ctx context.Context) error {
-			_, err := s.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: "c", ExpectedEpoch: &above})
+			_, err := s.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: "c", ExpectedEpoch: &tooLarge})
 			return err
 		}, "expected_epoch"},
 	} {
-		t.Run(name, func(t *testing.T) { refusedField(t, test.call(t.Context()), test.field) })
+		t.Run(name, func(t *testing.T) { requireInvalidField(t, test.call(t.Context()), test.field) })
 	}
 }
 
-// Nothing that a client can leave out makes a handler panic.
-func TestNilMessages(t *testing.T) {
-	s := testServer(t, nil)
+func TestServer_NilRequests(t *testing.T) {
+	t.Parallel()
+	s := testServer(nil)
 	calls := map[string]func() error{
 		"Publish":      func() error { _, err := s.Publish(t.Context(), nil); return err },
 		"PublishBatch": func() error { _, err := s.PublishBatch(t.Context(), nil); return err },
@@ -178,113 +163,79 @@ func TestNilMessages(t *testing.T) {
 		"GetStream":    func() error { _, err := s.GetStream(t.Context(), nil); return err },
 		"CloseStream":  func() error { _, err := s.CloseStream(t.Context(), nil); return err },
 		"Subscribe":    func() error { return s.Subscribe(nil, nil) },
-		"Subscribe after nil": func() error {
-			_, err := subscribeStart(&fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_After{}})
-			if err != nil {
-				return err
-			}
-			return failureOf(&backlog.LimitError{})
-		},
 	}
 	for name, call := range calls {
-		if code := status.Code(call()); code != codes.InvalidArgument {
-			t.Errorf("%s answers %s", name, code)
-		}
+		assert.Equal(t, codes.InvalidArgument, status.Code(call()), name)
 	}
-	if _, err := s.ListStreams(t.Context(), nil); err != nil {
-		t.Errorf("ListStreams: %v", err)
-	}
+	_, err := s.ListStreams(t.Context(), nil)
+	require.NoError(t, err)
+	_, err = parseStart(&fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_After{}})
+	require.NoError(t, err)
 }
 
-func TestListStreamsPages(t *testing.T) {
+// A polling server cannot deliver ephemeral frames, so it must not report success for
+// them.
+func TestPublish_RejectEphemeral(t *testing.T) {
+	t.Parallel()
 	store := &fakeStore{}
-	for _, channel := range []string{"a", "b"} {
-		for _, scope := range []string{"", "1", "2"} {
-			store.streams = append(store.streams, backlog.StreamState{Exists: true, Stream: backlog.StreamName{Channel: channel, Scope: scope}})
-		}
-	}
-	s := testServer(t, store)
-	for _, size := range []uint32{1, 2, 3, 6, 7} {
-		var got []string
-		req := &fanfarev1.ListStreamsRequest{PageSize: size}
-		for pages := 0; ; pages++ {
-			answer, err := s.ListStreams(t.Context(), req)
-			require.NoError(t, err)
-			for _, stream := range answer.GetStreams() {
-				got = append(got, stream.GetChannel()+"/"+stream.GetScope())
-			}
-			if req.PageToken = answer.GetNextPageToken(); req.PageToken == "" {
-				break
-			}
-			if len(answer.GetStreams()) != int(size) || pages > 6 {
-				t.Fatalf("size %d: a page of %d with a token", size, len(answer.GetStreams()))
-			}
-		}
-		if want := "a/ a/1 a/2 b/ b/1 b/2"; strings.Join(got, " ") != want {
-			t.Errorf("size %d: %v", size, got)
-		}
-	}
-}
-
-func TestPageTokens(t *testing.T) {
-	token := pageToken("c", backlog.StreamName{Channel: "c", Scope: "s"})
-	_, err := parsePageToken("c", token)
-	assert.NoError(t, err)
-	for name, test := range map[string]struct{ channel, token string }{
-		"of another channel": {"d", token},
-		"garbage":            {"c", "%%%"},
-		"cut":                {"c", token[:len(token)-4]},
-		"not UTF-8":          {"c", invalidText},
-		"another version":    {"c", "Mg"},
-	} {
-		var limit *backlog.LimitError
-		if _, err := parsePageToken(test.channel, test.token); !errors.As(err, &limit) || limit.Field != "page_token" {
-			t.Errorf("%s: %v", name, err)
-		}
-	}
-}
-
-// Where nothing is announced an ephemeral frame would reach nobody, which must not
-// look like a success: it is refused by itself, and durable frames are not.
-func TestEphemeralFramesAreRefusedWithoutAnnouncements(t *testing.T) {
-	store := &fakeStore{}
-	s := testServer(t, store)
+	s := testServer(store)
 	s.cfg.RefuseEphemeral = true
 	client, _, _ := serve(t, s)
 	ephemeral := &fanfarev1.FrameInput{Channel: "c", Ephemeral: true}
 	durable := &fanfarev1.FrameInput{Channel: "c"}
-	want := func(err error, message string) {
-		t.Helper()
-		f := status.Convert(err)
-		if f.Code() != codes.FailedPrecondition || !strings.HasPrefix(f.Message(), message) {
-			t.Errorf("got %v, want %q", err, message)
-		}
-		if len(f.Details()) != 1 || f.Details()[0].(*errdetails.ErrorInfo).GetReason() != "EPHEMERAL_UNAVAILABLE" {
-			t.Errorf("the details are %v", f.Details())
-		}
-	}
 	_, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: ephemeral})
-	want(err, "this server does not listen")
+	requireReason(t, err, "EPHEMERAL_UNAVAILABLE")
 	_, err = client.PublishBatch(t.Context(), &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{durable, ephemeral}})
-	want(err, "frames[1]: this server does not listen")
-	// What is wrong with the frame itself comes first.
+	requireReason(t, err, "EPHEMERAL_UNAVAILABLE")
+	require.ErrorContains(t, err, "frames[1]")
+	// Validation errors take precedence.
 	_, err = client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Ephemeral: true}})
-	refusedField(t, err, "frame.channel")
-	if n := len(store.submissions()); n != 0 {
-		t.Errorf("%d frames reached the store", n)
-	}
+	requireInvalidField(t, err, "frame.channel")
+	require.Empty(t, store.submissions())
 
 	stream, err := client.PublishStream(t.Context())
 	require.NoError(t, err)
-	for number, frame := range []*fanfarev1.FrameInput{ephemeral, durable} {
-		require.NoError(t, stream.Send(&fanfarev1.PublishStreamRequest{RequestId: uint64(number), Frame: frame}))
-		answer, err := stream.Recv()
-		refused := answer.GetError().GetReason() == fanfarev1.ErrorReason_ERROR_REASON_EPHEMERAL_UNAVAILABLE
-		if err != nil || answer.GetRequestId() != uint64(number) || refused != frame.GetEphemeral() {
-			t.Errorf("frame %d: %v, %v", number, answer, err)
-		}
+	for id, frame := range []*fanfarev1.FrameInput{ephemeral, durable} {
+		require.NoError(t, stream.Send(&fanfarev1.PublishStreamRequest{RequestId: uint64(id), Frame: frame}))
+		response, err := stream.Recv()
+		require.NoError(t, err)
+		require.EqualValues(t, id, response.GetRequestId())
+		rejected := response.GetError().GetReason() == fanfarev1.ErrorReason_ERROR_REASON_EPHEMERAL_UNAVAILABLE
+		require.Equal(t, frame.GetEphemeral(), rejected)
 	}
-	if n := len(store.submissions()); n != 1 {
-		t.Errorf("%d frames reached the store", n)
+	require.Len(t, store.submissions(), 1)
+}
+
+// decodeInvalidUTF8 encodes m, replaces "@@" with invalid UTF-8, and decodes the result
+// back into m with the server's codec.
+func decodeInvalidUTF8(t *testing.T, m proto.Message) {
+	t.Helper()
+	b, err := proto.Marshal(m)
+	require.NoError(t, err)
+	b = bytes.ReplaceAll(b, []byte("@@"), []byte{0xc3, 0x28})
+	require.NoError(t, grpcsend.NewCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(b)}, m))
+}
+
+func TestPublish_InvalidUTF8(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		frame *fanfarev1.FrameInput
+		field string
+	}{
+		"channel":         {&fanfarev1.FrameInput{Channel: "@@"}, "frame.channel"},
+		"scope":           {&fanfarev1.FrameInput{Channel: "c", Scope: "a@@b"}, "frame.scope"},
+		"content type":    {&fanfarev1.FrameInput{Channel: "c", ContentType: "@@"}, "frame.content_type"},
+		"event type":      {&fanfarev1.FrameInput{Channel: "c", EventType: "@@"}, "frame.event_type"},
+		"idempotency key": {&fanfarev1.FrameInput{Channel: "c", IdempotencyKey: "@@"}, "frame.idempotency_key"},
+		"header name":     {&fanfarev1.FrameInput{Channel: "c", Headers: map[string]string{"@@": "v"}}, "frame.headers"},
+		"header value":    {&fanfarev1.FrameInput{Channel: "c", Headers: map[string]string{"n": "@@"}}, "frame.headers"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			request := &fanfarev1.PublishStreamRequest{RequestId: 9, Frame: test.frame}
+			decodeInvalidUTF8(t, request)
+			require.EqualValues(t, 9, request.GetRequestId())
+			_, err := testServer(nil).parseFrame("frame", request.GetFrame())
+			require.Equal(t, &backlog.LimitError{Field: test.field, Message: "is not valid UTF-8"}, err)
+		})
 	}
 }

@@ -1,19 +1,23 @@
 package service
 
 import (
+	"fmt"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/hub"
 )
 
 func positionProto(p backlog.Position) *fanfarev1.Position {
 	return &fanfarev1.Position{Epoch: p.Epoch, Sequence: p.Sequence}
 }
 
-// timestampProto is nil for the zero time.
+// timestampProto returns nil for the zero time.
 func timestampProto(t time.Time) *timestamppb.Timestamp {
 	if t.IsZero() {
 		return nil
@@ -36,24 +40,10 @@ func frameProto(f backlog.Frame) *fanfarev1.Frame {
 	return frame
 }
 
-// published counts a frame that the store has taken, and makes its answer, which is
-// without a position if the outcome is: that of an ephemeral frame. Durable frames
-// have a sequence of at least 1.
-func (s *Server) published(o backlog.Outcome) *fanfarev1.PublishResponse {
-	if !o.Duplicate {
-		s.publishes.Add(1)
-	}
-	answer := &fanfarev1.PublishResponse{Duplicate: o.Duplicate}
-	if !o.Position.IsZero() {
-		answer.Position = positionProto(o.Position)
-	}
-	return answer
-}
-
 func (s *Server) streamProto(state backlog.StreamState) *fanfarev1.Stream {
 	oldest := state.Base.Sequence + 1
 	if state.Closed {
-		// A new subscription waits for the next numbering.
+		// A closed stream has no backlog. New subscriptions wait for it to reopen.
 		oldest = state.Head.Sequence + 1
 	}
 	return &fanfarev1.Stream{
@@ -62,9 +52,101 @@ func (s *Server) streamProto(state backlog.StreamState) *fanfarev1.Stream {
 		Head:        positionProto(state.Head),
 		Oldest:      oldest,
 		Closed:      state.Closed,
-		Subscribers: uint32(s.hub.Subscribers(state.Stream)), //nolint:gosec // bounded by memory far below 2^32
+		Subscribers: uint32(s.hub.Subscribers(state.Stream)),
 		Created:     timestampProto(state.Created),
 		Updated:     timestampProto(state.Updated),
 		Behind:      s.hub.MaxLag(&state),
 	}
+}
+
+// noticeProto converts a hub notice. Sessions use it too: appending subscription IDs to
+// an encoded SubscribeResponse yields a valid SessionResponse.
+func noticeProto(n hub.Notice) *fanfarev1.SubscribeResponse {
+	switch n := n.(type) {
+	case hub.Subscribed:
+		return subscribedProto(n)
+	case hub.Gap:
+		return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: gapProto(n)}}
+	case hub.CaughtUp:
+		return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_CaughtUp{
+			CaughtUp: &fanfarev1.CaughtUp{Position: positionProto(n.Position)},
+		}}
+	case hub.Status:
+		return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Status{
+			Status: &fanfarev1.Status{Listening: n.Listening},
+		}}
+	case hub.Closed:
+		return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Closed{
+			Closed: &fanfarev1.Closed{Last: positionProto(n.Last)},
+		}}
+	default:
+		panic(fmt.Sprintf("unexpected notice type %T", n))
+	}
+}
+
+func subscribedProto(n hub.Subscribed) *fanfarev1.SubscribeResponse {
+	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{Subscribed: &fanfarev1.Subscribed{
+		Head:        positionProto(n.Head),
+		Oldest:      n.Oldest,
+		ResumeAfter: positionProto(n.ResumeAfter),
+		Resumed:     n.Resumed,
+		Ephemeral:   n.Ephemeral,
+	}}}
+}
+
+func progressProto(p backlog.Position) *fanfarev1.SubscribeResponse {
+	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Progress{
+		Progress: &fanfarev1.Progress{Position: positionProto(p)},
+	}}
+}
+
+func closingProto(last backlog.Position, retryIn time.Duration) *fanfarev1.SubscribeResponse {
+	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Closing{Closing: &fanfarev1.Closing{
+		ResumeAfter: positionProto(last),
+		RetryIn:     durationpb.New(retryIn),
+	}}}
+}
+
+func gapProto(g hub.Gap) *fanfarev1.Gap {
+	return &fanfarev1.Gap{
+		Reason:      gapReason(g.Reason),
+		Requested:   positionProto(g.Requested),
+		Oldest:      g.Oldest,
+		Head:        positionProto(g.Head),
+		ResumeAfter: positionProto(g.ResumeAfter),
+	}
+}
+
+// gapReason maps unknown reasons to UNSPECIFIED, which clients treat as data loss.
+func gapReason(r hub.GapReason) fanfarev1.GapReason {
+	switch r {
+	case hub.GapTrimmed:
+		return fanfarev1.GapReason_GAP_REASON_TRIMMED
+	case hub.GapEpochChanged:
+		return fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
+	case hub.GapAhead:
+		return fanfarev1.GapReason_GAP_REASON_AHEAD
+	case hub.GapEphemeralMaybeMissed:
+		return fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED
+	default:
+		return fanfarev1.GapReason_GAP_REASON_UNSPECIFIED
+	}
+}
+
+func sessionClosingProto(retryIn time.Duration) *fanfarev1.SessionResponse {
+	return &fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Closing{
+		Closing: &fanfarev1.Closing{RetryIn: durationpb.New(retryIn)},
+	}}
+}
+
+func sessionProgressProto() *fanfarev1.SessionResponse {
+	return &fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Progress{Progress: &fanfarev1.Progress{}}}
+}
+
+func authenticatedProto(caller *auth.Identity) *fanfarev1.SessionResponse {
+	authenticated := &fanfarev1.Authenticated{}
+	if caller != nil {
+		authenticated.Expires = timestampProto(caller.Expires)
+	}
+	return &fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Authenticated{Authenticated: authenticated}}
 }

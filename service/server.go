@@ -3,13 +3,17 @@ package service
 import (
 	"cmp"
 	"context"
+	"errors"
 	"log/slog"
+	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/reflection"
 
@@ -17,66 +21,79 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/hub"
+	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
-// Config tunes a Server. The zero value is the default.
+// Config configures a Server. Zero values select the defaults.
 type Config struct {
-	// Logger gets one line at the end of each call, fewer where many fail alike, and
-	// what must not reach clients. Nil: slog.Default.
+	// Logger receives one record per finished call, including error details that are
+	// hidden from clients. Repeated warnings and errors are sampled. Default:
+	// slog.Default().
 	Logger *slog.Logger
-	// MaxFrameBytes bounds a payload; it must be the store's limit. 0: 1 MiB.
+	// MaxFrameBytes is the maximum payload size. It must match the store's limit.
+	// Default: 1 MiB.
 	MaxFrameBytes int
-	// Heartbeat is how long a subscription may be idle before it is sent
-	// Progress. 0: 15 s.
+	// Heartbeat is how long a subscription may be idle before it receives Progress.
+	// Default: 15s.
 	Heartbeat time.Duration
-	// WriteTimeout ends a streaming call whose client has taken nothing for that
-	// long while something waits to be sent. 0: 30 s.
+	// WriteTimeout ends a streaming call whose client reads nothing for this long while
+	// messages are pending. Default: 30s.
 	WriteTimeout time.Duration
-	// UnreadTimeout closes a connection that has ended calls whose client does not
-	// take what they were sent, if it has taken nothing for that long, or leaves more
-	// than 100 calls so. 0: twice WriteTimeout.
+	// UnreadTimeout limits how long finished calls may hold unread messages. The
+	// connection is closed if its client reads nothing for this long, or has more than
+	// 100 such calls by then. Default: twice WriteTimeout.
 	UnreadTimeout time.Duration
-	// MaxConcurrentStreams bounds the calls of one connection; a client library
-	// queues further ones without saying so. 0: 10,000.
+	// MaxConcurrentStreams limits the concurrent calls per connection. gRPC clients
+	// silently queue additional calls. Default: 10,000.
 	MaxConcurrentStreams uint32
-	// MaxSubscriptions bounds the streaming calls of the server, which are Subscribe,
-	// PublishStream and Session, and the subscriptions of Sessions, together; further
-	// ones are refused, with the reason LIMIT_REACHED. Health checks do not count.
-	// 0: 100,000.
+	// MaxSubscriptions limits the server's total of Subscribe, PublishStream and Session
+	// calls plus session subscriptions. Additional ones fail with LIMIT_REACHED. Health
+	// checks do not count. Default: 100,000.
 	MaxSubscriptions int
-	// MaxSessionSubscriptions bounds the subscriptions of one Session; further ones are
-	// refused in the same way, and the session goes on. 0: 100,000.
+	// MaxSessionSubscriptions limits the subscriptions per session. Additional ones fail
+	// with LIMIT_REACHED, and the session continues. Default: 100,000.
 	MaxSessionSubscriptions int
-	// MaxStreamAge is how long a streaming call may last. It is then ended, Closing
-	// first, and its client resumes. Each call has an age of its own, at random from
-	// 0.9 of this to all of it, so that calls that began together do not end
-	// together. One whose client takes nothing at that moment ends when it does, or
-	// by WriteTimeout. A subscription stays while the bus does not listen, since a new
-	// one could not begin. 0: any age.
+	// MaxStreamAge limits the duration of a streaming call. Each call ends with
+	// MAX_STREAM_AGE at a random 90-100% of this value, so that clients do not all
+	// reconnect together. A stalled call ends when its client reads again, or after
+	// WriteTimeout. Subscriptions stay open while the listener is disconnected, because
+	// they could not resume. Default: no limit.
 	MaxStreamAge time.Duration
-	// RefuseEphemeral refuses ephemeral frames, with the reason
-	// EPHEMERAL_UNAVAILABLE: for a bus that does not announce anything.
+	// RejectEphemeral makes ephemeral publishes fail with EPHEMERAL_UNAVAILABLE. Set it
+	// if the bus polls instead of receiving announcements.
 	RefuseEphemeral bool
-	// Keepalive is how long a connection may be silent before it is pinged, 1 s at
-	// least, and KeepaliveTimeout how long that may go unanswered: a client that is
-	// gone without a word is let go after both. 0: 30 s, below the idle timeouts of
-	// common load balancers, and 10 s.
+	// Keepalive is how long a connection may be idle before the server pings it (at
+	// least 1s). The connection is closed if no reply arrives within KeepaliveTimeout.
+	// Defaults: 30s, which is below common load balancer idle timeouts, and 10s.
 	Keepalive, KeepaliveTimeout time.Duration
-	// DrainDelay is how long Drain goes on serving after readiness has been
-	// withdrawn, so that probes and balancers see it. 0: 5 s; negative: none.
+	// DrainDelay is how long Drain keeps accepting calls after reporting not ready, so
+	// that probes and load balancers notice. Negative means no delay. Default: 5s.
 	DrainDelay time.Duration
-	// DrainGrace is how long Drain then waits for calls to end. Streaming calls are
-	// told to go one by one, 500 a second or as many as must be for all to be told
-	// within its first two thirds. 0: 15 s.
+	// DrainGrace is how long Drain then waits for calls to finish. It closes about 500
+	// streaming calls per second, or more if needed to close all within two thirds of
+	// this period. Default: 15s.
 	DrainGrace time.Duration
-	// BusKind is what the bus is: BusPostgreSQL, BusPoll or BusInProcess. Operators
-	// are told by it what to look at. Empty: BusPostgreSQL.
+	// BusKind is BusPostgreSQL, BusPoll or BusInProcess. /healthz reports it as
+	// channel.kind. Default: BusPostgreSQL.
 	BusKind string
-	// Verifier verifies the tokens of calls, which come in the metadata authorization
-	// as "Bearer" and the token. Nil: everybody may do everything.
+	// Verifier verifies the bearer token in each call's "authorization" metadata. Nil
+	// disables authentication and permits every call.
 	Verifier *auth.Verifier
-	// Version and Instance are told by /healthz: what runs, and which of several.
-	// Empty: not told.
+	// Credentials secures the connections of every listener of the gRPC server, including
+	// Unix sockets and in-memory listeners. Interceptors get the handshake's AuthInfo, such
+	// as credentials.TLSInfo, from peer.FromContext. Default: plaintext.
+	Credentials credentials.TransportCredentials
+	// UnaryInterceptors and StreamInterceptors run in order outside the built-in ones, for
+	// metrics and tracing. They see every call's full duration and final status, including
+	// authentication failures. They must recover their own panics.
+	//
+	// Responses implement proto.Message but may not be the generated type, and must be
+	// passed on unchanged. A wrapper's SendMsg runs on a goroutine shared with other calls.
+	// It must not block or retain the message.
+	UnaryInterceptors  []grpc.UnaryServerInterceptor
+	StreamInterceptors []grpc.StreamServerInterceptor
+	// Version and Instance identify the build and the replica in /healthz. Empty values
+	// are omitted.
 	Version, Instance string
 }
 
@@ -94,81 +111,215 @@ func (c Config) withDefaults() Config {
 	c.DrainDelay = max(0, cmp.Or(c.DrainDelay, 5*time.Second))
 	c.DrainGrace = cmp.Or(c.DrainGrace, 15*time.Second)
 	c.BusKind = cmp.Or(c.BusKind, BusPostgreSQL)
+	if c.Credentials == nil {
+		c.Credentials = insecure.NewCredentials()
+	}
 	return c
 }
 
-// Server implements FanfareService over a store and a hub.
+// Server implements FanfareService on top of a store and a hub. It is safe for
+// concurrent use.
 type Server struct {
 	fanfarev1.UnimplementedFanfareServiceServer
 
-	store  backlog.Store
-	hub    *hub.Hub
-	bus    hub.Bus
-	cfg    Config
-	logger *slog.Logger
-	// callLog logs the ends of calls.
+	store   backlog.Store
+	hub     *hub.Hub
+	bus     hub.Bus
+	cfg     Config
+	logger  *slog.Logger
 	callLog *callLog
 	health  *healthService
 
-	// ending is closed when Drain tells streaming calls to go.
-	ending     chan struct{}
-	endingOnce sync.Once
-	// calls counts streaming calls and subscriptions of Sessions, for MaxSubscriptions.
-	calls atomic.Int64
-	// publishes counts the frames that clients of this server have published.
+	// closing is closed when Drain starts to close streaming calls.
+	closing     chan struct{}
+	closingOnce sync.Once
+	// usedSlots counts streaming calls and session subscriptions against
+	// MaxSubscriptions.
+	usedSlots atomic.Int64
+	// publishes counts the frames published through this server.
 	publishes atomic.Uint64
-	// looking has room for lists that look for what their callers may see.
-	looking *semaphore.Weighted
-	// loops counts goroutines that streaming calls started and that may outlive
-	// their handlers by the time grpc needs to release a blocked send.
-	loops sync.WaitGroup
-	// sender sends what subscriptions have.
-	sender sender
+	// listSem enforces maxFilteredLists.
+	listSem *semaphore.Weighted
+	// goroutines tracks the goroutines started by streaming calls, which can outlive
+	// their handlers.
+	goroutines sync.WaitGroup
+	// sendPool sends the messages of all Subscribe and Session calls.
+	sendPool grpcsend.Pool
 }
 
-// New returns a Server. store and h must be running while it serves; bus is the
-// one that h subscribes with.
+// New returns a Server. The store and the hub must be running while it serves calls, and
+// bus must be the hub's bus.
 func New(store backlog.Store, h *hub.Hub, bus hub.Bus, cfg Config) *Server {
 	cfg = cfg.withDefaults()
 	s := &Server{
-		store:   store,
-		hub:     h,
-		bus:     bus,
-		cfg:     cfg,
-		logger:  cfg.Logger,
-		callLog: newCallLog(cfg.Logger),
-		ending:  make(chan struct{}),
-		looking: semaphore.NewWeighted(maxLooking),
+		store:    store,
+		hub:      h,
+		bus:      bus,
+		cfg:      cfg,
+		logger:   cfg.Logger,
+		callLog:  newCallLog(cfg.Logger),
+		closing:  make(chan struct{}),
+		listSem:  semaphore.NewWeighted(maxFilteredLists),
+		sendPool: grpcsend.Pool{IdleInterval: cfg.Heartbeat},
 	}
-	s.sender.spawn = func(run func()) { go run() }
 	s.health = newHealthService(store.Ping, bus, cfg.BusKind, cfg.Logger)
 	return s
 }
 
-// Register adds the service, health and reflection to g, which must have been
-// made with [Server.ServerOptions].
+// Register registers FanfareService, health checking and reflection with g, which must
+// have been created with [Server.ServerOptions].
 func (s *Server) Register(g reflection.GRPCServer) {
 	fanfarev1.RegisterFanfareServiceServer(g, s)
 	grpc_health_v1.RegisterHealthServer(g, s.health)
 	reflection.Register(g)
 }
 
-// Run keeps readiness up to date, and logs how many calls failed, until ctx ends,
-// and returns nil. Until it has seen the store answer and the bus listen, the health
-// service says NOT_SERVING.
+// Run keeps readiness up to date until ctx is canceled, then returns nil. The server
+// reports NOT_SERVING until the store responds and the bus is listening.
 func (s *Server) Run(ctx context.Context) error {
-	var g errgroup.Group
-	g.Go(func() error { return s.health.run(ctx) })
-	g.Go(func() error { s.callLog.run(ctx); return nil })
-	return g.Wait()
+	return s.health.run(ctx)
 }
 
-// isEnding reports whether streaming calls are being told to go.
-func (s *Server) isEnding() bool {
+func (s *Server) isClosing() bool {
 	select {
-	case <-s.ending:
+	case <-s.closing:
 		return true
 	default:
 		return false
 	}
+}
+
+// admitCall reserves a MaxSubscriptions slot for a streaming call and returns the call's
+// connection. The caller must release the slot with releaseCall.
+func (s *Server) admitCall(ctx context.Context) (*grpcsend.Conn, error) {
+	conn, err := grpcsend.FromContext(ctx)
+	switch {
+	case err != nil:
+		return nil, err
+	case s.isClosing():
+		return nil, drainingError(reconnectDelay())
+	case !s.tryAcquireSlot():
+		return nil, serverLimitError(s.cfg.MaxSubscriptions)
+	default:
+		return conn, nil
+	}
+}
+
+// releaseCall frees a finished call's slot once grpc-go no longer holds its messages.
+// Freeing it earlier would let a client that never reads fill memory with finished calls.
+func (s *Server) releaseCall(ctx context.Context, tracker *grpcsend.Tracker) {
+	awaitFlush := tracker.Finish(ctx, s.cfg.UnreadTimeout)
+	if awaitFlush == nil {
+		s.usedSlots.Add(-1)
+		return
+	}
+	s.goroutines.Go(func() {
+		defer s.usedSlots.Add(-1)
+		awaitFlush()
+	})
+}
+
+func (s *Server) tryAcquireSlot() bool {
+	// With Add followed by a check, a rejected call would briefly hold a slot and could
+	// cause another rejection.
+	for {
+		n := s.usedSlots.Load()
+		if n >= int64(s.cfg.MaxSubscriptions) {
+			return false
+		}
+		if s.usedSlots.CompareAndSwap(n, n+1) {
+			return true
+		}
+	}
+}
+
+// jitteredMaxAge returns a random 90-100% of MaxStreamAge. 0 means no limit.
+func (s *Server) jitteredMaxAge() time.Duration {
+	tenth := s.cfg.MaxStreamAge / 10
+	return s.cfg.MaxStreamAge - rand.N(tenth+1)
+}
+
+// reconnectDelay returns a jittered retry delay for a call that the server closes.
+func reconnectDelay() time.Duration {
+	return 100*time.Millisecond + rand.N(900*time.Millisecond).Truncate(time.Millisecond)
+}
+
+// stopTimeout bounds the wait for handlers after their connections were closed.
+const stopTimeout = 5 * time.Second
+
+// ErrDrainIncomplete is returned by Drain if some calls are still running 5 seconds
+// after their connections were closed. The store and the hub may still be in use and
+// must not be closed.
+var ErrDrainIncomplete = errors.New("drain incomplete: calls are still running after their connections were closed")
+
+// Drain gracefully stops g, the gRPC server that s is registered with:
+//
+//  1. Readiness changes to NOT_SERVING. Calls are still accepted for DrainDelay, so that
+//     probes and load balancers notice before any call is rejected.
+//  2. GracefulStop closes the listeners and sends GOAWAY. Streaming calls then receive
+//     Closing at times spread over DrainGrace. If they closed earlier, their clients
+//     would reconnect to this server; if they never closed, GracefulStop would block
+//     forever.
+//  3. After DrainGrace, the remaining connections are closed.
+//
+// Canceling ctx skips the rest of the delay and the grace period. The store, hub and bus
+// must keep running until Drain returns. Call it only once.
+func (s *Server) Drain(ctx context.Context, g *grpc.Server) error {
+	s.health.drain()
+	s.logger.Info("draining", "delay", s.cfg.DrainDelay, "grace", s.cfg.DrainGrace)
+	sleep(ctx, s.cfg.DrainDelay)
+
+	graceful := make(chan struct{})
+	go func() {
+		defer close(graceful)
+		g.GracefulStop()
+	}()
+	s.closingOnce.Do(func() { close(s.closing) })
+
+	grace := time.NewTimer(s.cfg.DrainGrace)
+	defer grace.Stop()
+	select {
+	case <-graceful:
+	case <-grace.C:
+		s.logger.Warn("drain grace period expired; closing connections")
+	case <-ctx.Done():
+	}
+	return s.stop(g, graceful)
+}
+
+// stop closes the remaining connections and waits for the goroutines of all calls.
+func (s *Server) stop(g *grpc.Server, graceful <-chan struct{}) error {
+	stopped := make(chan struct{})
+	go func() {
+		defer close(stopped)
+		g.Stop()
+		<-graceful
+		s.goroutines.Wait()
+		s.sendPool.Wait()
+	}()
+	timeout := time.NewTimer(stopTimeout)
+	defer timeout.Stop()
+	select {
+	case <-stopped:
+		return nil
+	case <-timeout.C:
+		return ErrDrainIncomplete
+	}
+}
+
+// finalWriteTimeout replaces the write timeout once a drain is closing the call, so that
+// a stalled client cannot delay shutdown.
+const finalWriteTimeout = 2 * time.Second
+
+// minDrainJitter lets GOAWAY go out before any call is closed. Otherwise, the client
+// would retry on the same connection.
+const minDrainJitter = 50 * time.Millisecond
+
+// drainJitter returns how long a call stays open during a drain. Calls close at about
+// 500 per second, or faster if needed to finish within two thirds of the grace period,
+// so that clients do not hit the other replicas all at once.
+func (s *Server) drainJitter() time.Duration {
+	const perCall = 2 * time.Millisecond
+	spread := min(s.cfg.DrainGrace*2/3, time.Duration(s.usedSlots.Load())*perCall)
+	return minDrainJitter + rand.N(max(1, spread-minDrainJitter))
 }

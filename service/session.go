@@ -3,130 +3,118 @@ package service
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"maps"
-	"sync"
+	"math"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/hub"
 )
 
 const (
-	// maxNumbers bounds the numbers of one message of a Session, so that they are few
-	// beside what grpc accepts at once. What is for more subscriptions is sent again for
-	// the others.
-	maxNumbers = 1024
-	// maxAnswers is how many subscriptions may wait for the word that they have ended
-	// before further requests are received.
-	maxAnswers = 1024
+	// maxIDsPerMessage limits the subscription IDs in one response, so that their
+	// encoding fits in grpcsend.MaxSuffixBytes. Frames for more subscriptions are sent
+	// several times.
+	maxIDsPerMessage = 1024
+	// maxControlWeight limits the total responseWeight of queued control responses. At
+	// the limit, the session stops reading requests.
+	maxControlWeight = 1024
 )
 
-// session is one Session. Its subscriptions are grouped in cohorts, each of which asks
-// the hub for those of its members together. One goroutine receives requests, which is
-// bounded work; everything is sent in the turns of the outlet: first that
-// subscriptions have ended, then what the cohorts have, in turn one message of each.
+// session is the messageSource of a Session call. One goroutine handles requests, doing
+// bounded work for each. The streamWriter sends control responses first, and then one
+// message per subscriptionGroup in round-robin order.
 type session struct {
-	outlet
+	streamWriter
 	requests grpc.BidiStreamingServer[fanfarev1.SessionRequest, fanfarev1.SessionResponse]
-	ready    cohortQueue
-	// room has an entry if there may be room for answers.
-	room chan struct{}
+	ready    groupQueue
+	// controlSent wakes the request goroutine after a control response is sent.
+	controlSent chan struct{}
 
-	// What follows is guarded by outlet.mu.
+	// streamWriter.mu guards the fields below.
 
-	members census[uint32, *member]
-	// live are cohorts that others of the same stream may join.
-	live census[backlog.StreamName, *cohort]
-	// answers are notices that go before everything else, for so many subscriptions.
-	answers  []*fanfarev1.SessionResponse
-	answered int
-	// taken is what a cohort was handed and is not sent yet; nothing if its cohort is
-	// nil.
-	taken taken
-	// sending is what the next message is.
-	sending sending
-	// silent is true if the client was told that the server does not listen. Those that
-	// began since it was last told something, which is what told counts, were not.
-	silent bool
-	told   uint32
-	// beating is true if a heartbeat is due, halfClosed if the client has said that it
-	// wants nothing more.
-	beating, halfClosed bool
+	members shrinkingMap[uint32, *member]
+	// joinable holds, for each stream, the group that other groups may merge into.
+	joinable shrinkingMap[backlog.StreamName, *subscriptionGroup]
+	// control queues Unsubscribed, Ended and Authenticated responses. controlWeight is
+	// their total responseWeight.
+	control       []*fanfarev1.SessionResponse
+	controlWeight int
+	// current has been fetched from the hub but not yet sent. Its group is nil if there
+	// is no such delivery.
+	current groupDelivery
+	// pendingKind is the kind of the writer's pending message.
+	pendingKind messageKind
+	// listenerDown is the state in the latest Status broadcast, and statusVersion counts
+	// those broadcasts.
+	listenerDown             bool
+	statusVersion            uint32
+	heartbeatDue, halfClosed bool
 }
 
-type sending uint8
+type messageKind uint8
 
 const (
-	sendsNotice sending = iota // of the session
-	sendsAnswer
-	sendsTaken
+	kindSessionNotice messageKind = iota // Progress or Closing
+	kindControl
+	kindDelivery
 )
 
-// taken is what the hub handed a cohort.
-type taken struct {
-	cohort *cohort
+// groupDelivery is a hub delivery together with the group that fetched it.
+type groupDelivery struct {
+	group *subscriptionGroup
 	hub.Delivery
-	// toAll is true if it is sent to all subscriptions.
-	toAll bool
+	// broadcast is true if the delivery applies to all of the session's subscriptions.
+	broadcast bool
 }
 
 // Session implements FanfareService.
 func (s *Server) Session(stream fanfarev1.FanfareService_SessionServer) error {
-	session, err := s.beginSession(stream)
+	conn, err := s.admitCall(stream.Context())
 	if err != nil {
 		return err
 	}
-	return session.serve()
-}
-
-// beginSession begins a call, to be served.
-func (s *Server) beginSession(stream fanfarev1.FanfareService_SessionServer) (*session, error) {
-	if err := s.enter(); err != nil {
-		return nil, err
-	}
-	session := &session{requests: stream, room: make(chan struct{}, 1)}
-	session.open(s, stream, session)
-	s.loops.Go(func() {
-		if err := recovering(session.receive); err != nil {
+	session := &session{requests: stream, controlSent: make(chan struct{}, 1)}
+	session.open(s, conn, stream, session, (*fanfarev1.SessionResponse)(nil))
+	s.goroutines.Go(func() {
+		if err := catchPanic(session.receive); err != nil {
 			session.fail(err)
 		}
 	})
-	return session, nil
-}
 
-// serve returns how the call ends, when it does.
-func (s *session) serve() error {
-	err := s.wait()
-	s.closeAll()
-	s.server.leave(s.stream.Context(), s.flight)
+	err = session.wait()
+	session.closeAll()
+	s.releaseCall(stream.Context(), session.sender.Tracker())
 	return err
 }
 
-// closeAll ends the session, if it has not ended, and its subscriptions.
+// closeAll ends the call if it is still running, and releases all subscriptions.
 func (s *session) closeAll() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.endLocked(nil)
-	s.server.calls.Add(-int64(len(s.members.all)))
-	for _, m := range s.members.all {
-		m.cohort.sub.Close()
+	s.server.usedSlots.Add(-int64(len(s.members.entries)))
+	for _, m := range s.members.entries {
+		m.group.sub.Close()
 	}
-	s.members, s.live, s.answers, s.taken = census[uint32, *member]{}, census[backlog.StreamName, *cohort]{}, nil, taken{}
+	s.members, s.joinable, s.control, s.current = shrinkingMap[uint32, *member]{}, shrinkingMap[backlog.StreamName, *subscriptionGroup]{}, nil, groupDelivery{}
 }
 
-// fail ends the session.
 func (s *session) fail(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.endLocked(failureOf(err))
+	s.endLocked(toRPCError(err))
 }
 
-// receive takes requests until the client half-closes, which is nil, or the call
-// ends.
+// receive handles requests until the call ends. It returns nil when the client
+// half-closes.
 func (s *session) receive() error {
 	ctx := s.stream.Context()
 	for {
@@ -140,10 +128,10 @@ func (s *session) receive() error {
 		case request.GetAuthenticate() != nil:
 			err = s.reauthenticate(ctx, request.GetAuthenticate())
 		default:
-			err = s.take(request)
+			err = s.handleRequest(request)
 		}
 		if err == nil {
-			err = s.awaitRoom(ctx)
+			err = s.awaitControlCapacity(ctx)
 		}
 		if err != nil {
 			return err
@@ -158,11 +146,12 @@ func (s *session) halfClose() {
 	s.wake()
 }
 
-// awaitRoom waits while too many answers do.
-func (s *session) awaitRoom(ctx context.Context) error {
-	for s.isFull() {
+// awaitControlCapacity applies backpressure to a client that sends requests without
+// reading the responses.
+func (s *session) awaitControlCapacity(ctx context.Context) error {
+	for s.controlQueueFull() {
 		select {
-		case <-s.room:
+		case <-s.controlSent:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -170,245 +159,374 @@ func (s *session) awaitRoom(ctx context.Context) error {
 	return nil
 }
 
-func (s *session) isFull() bool {
+func (s *session) controlQueueFull() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.answered >= maxAnswers
+	return s.controlWeight >= maxControlWeight
 }
 
-// nextLocked implements source.
+// nextLocked chooses the pending message afresh on every call, so that a control
+// response can overtake a blocked delivery.
 func (s *session) nextLocked() bool {
 	for {
-		s.forgetLocked()
+		s.clearPendingLocked()
 		switch {
-		case len(s.answers) > 0:
-			s.messageLocked(s.answers[0])
-			s.sending = sendsAnswer
+		case len(s.control) > 0:
+			s.setMessageLocked(s.control[0])
+			s.pendingKind = kindControl
 			return true
-		case s.taken.cohort != nil:
-			s.takenLocked()
+		case s.current.group != nil:
+			s.setDeliveryLocked()
 			return true
-		case s.parting != nil:
-			s.noticeLocked(closingSession(s.parting.retryIn))
+		case s.closeErr != nil:
+			s.setNoticeLocked(sessionClosingProto(s.closeErr.retryIn))
 			s.final = true
 			return true
 		case s.halfClosed:
 			s.endLocked(nil)
 			return false
-		case s.beating:
-			s.noticeLocked(progressSession())
+		case s.heartbeatDue:
+			s.setNoticeLocked(sessionProgressProto())
 			return true
 		}
-		c := s.ready.pop()
-		if c == nil {
+		g := s.ready.pop()
+		if g == nil {
 			return false
 		}
-		s.askLocked(c)
+		s.pollGroupLocked(g)
 	}
 }
 
-func (s *session) noticeLocked(notice *fanfarev1.SessionResponse) {
-	s.messageLocked(notice)
-	s.sending = sendsNotice
+func (s *session) setNoticeLocked(notice *fanfarev1.SessionResponse) {
+	s.setMessageLocked(notice)
+	s.pendingKind = kindSessionNotice
 }
 
-// takenLocked makes what was taken the next message.
-func (s *session) takenLocked() {
-	t := &s.taken
+// setDeliveryLocked makes s.current the pending message.
+func (s *session) setDeliveryLocked() {
+	t := &s.current
 	if t.Notice == nil {
-		s.framesLocked(t.Frames)
+		s.setFramesLocked(t.Frames)
 	} else {
-		s.messageLocked(noticeProto(t.Notice))
+		s.setMessageLocked(noticeProto(t.Notice))
 	}
-	if !t.toAll {
-		s.out.numbers = t.cohort.numbers()
+	if !t.broadcast {
+		s.pending.Suffix = t.group.encodeIDs()
 	}
-	s.sending = sendsTaken
+	s.pendingKind = kindDelivery
 }
 
-// askLocked asks the hub what there is for a cohort.
-func (s *session) askLocked(c *cohort) {
-	if c.isEmpty() {
-		return // it has ended since it was queued
+// pollGroupLocked fetches g's next delivery, if any, into s.current.
+func (s *session) pollGroupLocked(g *subscriptionGroup) {
+	if g.isEmpty() {
+		return // the group ended or merged after it was queued
 	}
-	d, ok, err := c.next()
+	d, ok, err := g.next()
 	switch {
 	case err != nil:
-		s.endCohortLocked(c, err)
+		s.failGroupLocked(g, err)
 	case !ok:
 	default:
-		s.taken = taken{cohort: c, Delivery: d}
-		if status, ok := d.Notice.(hub.Status); ok && !s.tellLocked(status) {
-			s.goOnLocked()
+		s.current = groupDelivery{group: g, Delivery: d}
+		if status, ok := d.Notice.(hub.Status); ok && !s.shouldSendStatusLocked(status) {
+			s.advanceGroupLocked()
 		}
 	}
 }
 
-// tellLocked reports whether the status that was taken is to be sent. What all are told
-// of at about the same time is sent once, for all.
-func (s *session) tellLocked(status hub.Status) bool {
-	silent := !status.Listening
-	if s.silent != silent {
-		s.silent = silent
-		s.told++
-		s.taken.toAll = true
+// shouldSendStatusLocked deduplicates the Status notices that the hub delivers to every
+// group. The first notice of a change is broadcast. Later ones are dropped, except for a
+// group that subscribed after a disconnect was broadcast.
+func (s *session) shouldSendStatusLocked(status hub.Status) bool {
+	listenerDown := !status.Listening
+	if s.listenerDown != listenerDown {
+		s.listenerDown = listenerDown
+		s.statusVersion++
+		s.current.broadcast = true
 		return true
 	}
-	return silent && s.taken.cohort.told == s.told
+	return listenerDown && s.current.group.statusVersion == s.statusVersion
 }
 
-// sentLocked implements source.
-func (s *session) sentLocked(time.Time) bool {
-	switch s.sending {
-	case sendsAnswer:
-		s.answered -= answerWeight(s.answers[0])
-		s.answers[0] = nil
-		if s.answers = s.answers[1:]; len(s.answers) == 0 {
-			s.answers = nil
+func (s *session) onSentLocked() bool {
+	switch s.pendingKind {
+	case kindControl:
+		s.controlWeight -= responseWeight(s.control[0])
+		s.control[0] = nil
+		if s.control = s.control[1:]; len(s.control) == 0 {
+			s.control = nil
 		}
 		select {
-		case s.room <- struct{}{}:
+		case s.controlSent <- struct{}{}:
 		default:
 		}
-	case sendsTaken:
-		s.goOnLocked()
+	case kindDelivery:
+		s.advanceGroupLocked()
 	default:
-		s.beating = false
+		s.heartbeatDue = false
 	}
 	return true
 }
 
-// goOnLocked has the cohort go on whose message was sent.
-func (s *session) goOnLocked() {
-	c, d := s.taken.cohort, s.taken.Delivery
-	s.taken = taken{}
+// advanceGroupLocked updates the group of s.current after the delivery was sent or
+// skipped, and requeues the group if it may have more.
+func (s *session) advanceGroupLocked() {
+	g, d := s.current.group, s.current.Delivery
+	s.current = groupDelivery{}
 	switch d.Notice.(type) {
 	case nil:
-		c.spend(int64(s.bytes))
+		g.spendCredit(int64(s.pendingBytes))
 	case hub.Subscribed:
-		c.told = s.told
-		s.joinLocked(c, false)
+		g.statusVersion = s.statusVersion
+		s.mergeLocked(g, false)
 	case hub.Closed:
-		s.dropCohortLocked(c)
+		s.removeGroupLocked(g)
 	case hub.Status:
-		c.told = s.told - 1 // nobody of it has to be told of this one
+		g.statusVersion = s.statusVersion - 1 // all members now know the current status
 	}
-	s.settleLocked(c)
+	s.splitByCreditLocked(g)
 	switch {
-	case c.isEmpty():
+	case g.isEmpty():
 	case d.AtEnd:
-		s.joinLocked(c, true)
+		s.mergeLocked(g, true)
 	default:
-		s.ready.push(c)
+		s.ready.push(g)
 	}
 }
 
-// beganLocked implements source.
-func (s *session) beganLocked() bool { return true }
+func (s *session) startedLocked() bool { return true }
 
-func (s *session) dropLocked() { s.taken = taken{} }
+func (s *session) discardLocked() { s.current = groupDelivery{} }
 
-func (s *session) beatLocked() { s.beating = true }
+func (s *session) queueHeartbeatLocked() { s.heartbeatDue = true }
 
-func (s *session) slowLocked() *failure { return slowSession(s.server.cfg.WriteTimeout) }
+func (s *session) writeTimeoutErrorLocked() *rpcError {
+	return sessionWriteTimeoutError(s.server.cfg.WriteTimeout)
+}
 
-// endOf is how the call ends when a send fails.
-func (s *session) endOf(err error) error {
+func (s *session) exitError(err error) error {
 	if ctx := s.stream.Context(); ctx.Err() != nil {
-		return failureOf(ctx.Err())
+		return toRPCError(ctx.Err())
 	}
-	return readFailureOf(err)
+	return toReadError(err)
 }
 
-// answerLocked has an answer sent before everything else. Several Unsubscribed share a
-// message.
-func (s *session) answerLocked(answer *fanfarev1.SessionResponse) {
-	s.answered += answerWeight(answer)
-	if n := len(s.answers); n > 0 && answer.GetUnsubscribed() != nil {
-		last := s.answers[n-1]
-		if last.GetUnsubscribed() != nil && len(last.GetSubscriptionIds()) < maxNumbers {
-			last.SubscriptionIds = append(last.SubscriptionIds, answer.GetSubscriptionIds()...)
+// queueControlLocked queues a response ahead of all frames. Consecutive Unsubscribed
+// responses are merged.
+func (s *session) queueControlLocked(response *fanfarev1.SessionResponse) {
+	s.controlWeight += responseWeight(response)
+	if n := len(s.control); n > 0 && response.GetUnsubscribed() != nil {
+		last := s.control[n-1]
+		if last.GetUnsubscribed() != nil && len(last.GetSubscriptionIds()) < maxIDsPerMessage {
+			last.SubscriptionIds = append(last.SubscriptionIds, response.GetSubscriptionIds()...)
 			return
 		}
 	}
-	s.answers = append(s.answers, answer)
+	s.control = append(s.control, response)
 	s.wake()
 }
 
-// answerWeight is for how many subscriptions an answer is; one that is for all counts,
-// too.
-func answerWeight(answer *fanfarev1.SessionResponse) int {
-	return max(1, len(answer.GetSubscriptionIds()))
+// responseWeight is the number of subscriptions that a response names, but at least 1.
+func responseWeight(response *fanfarev1.SessionResponse) int {
+	return max(1, len(response.GetSubscriptionIds()))
 }
 
-// census is a map that gives back what it used when it had more entries.
-type census[K comparable, V any] struct {
-	all map[K]V
-	// most is how many there were since all was made.
-	most int
-}
-
-func (c *census[K, V]) set(key K, value V) {
-	if c.all == nil {
-		c.all = make(map[K]V)
+// handleRequest applies one request. An error ends the session.
+func (s *session) handleRequest(request *fanfarev1.SessionRequest) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.ended {
+		return context.Canceled
 	}
-	c.all[key] = value
-	c.most = max(c.most, len(c.all))
-}
-
-func (c *census[K, V]) remove(key K) {
-	const few = 64
-	delete(c.all, key)
-	if n := len(c.all); c.most > few && n < c.most/4 {
-		all := make(map[K]V, n)
-		maps.Copy(all, c.all)
-		c.all, c.most = all, n
+	switch r := request.GetRequest().(type) {
+	case *fanfarev1.SessionRequest_Subscribe:
+		return s.subscribeLocked(r.Subscribe)
+	case *fanfarev1.SessionRequest_Unsubscribe:
+		return s.unsubscribeLocked(r.Unsubscribe.GetSubscriptionId())
+	case *fanfarev1.SessionRequest_Credit:
+		return s.creditLocked(r.Credit)
+	default:
+		return &backlog.LimitError{Field: "request", Message: "must be one of subscribe, unsubscribe, credit or authenticate"}
 	}
 }
 
-// cohortQueue has the cohorts that may have something, in rounds.
-type cohortQueue struct {
-	mu    sync.Mutex // guards woken
-	woken []*cohort
-	// round are those of this round, from the first that has not had its turn. It
-	// belongs to whoever has the turn of the outlet.
-	round []*cohort
-	first int
-}
-
-// push has a cohort take part in the next round.
-func (q *cohortQueue) push(c *cohort) {
-	if c.queued.Swap(true) {
-		return
+// subscribeLocked starts a subscription or rejects it with Ended. Only an invalid ID
+// ends the session.
+func (s *session) subscribeLocked(r *fanfarev1.SessionSubscribe) error {
+	id := r.GetSubscriptionId()
+	if err := validateSubscriptionID("subscribe", id); err != nil {
+		return err
 	}
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	q.woken = append(q.woken, c)
+	if s.members.entries[id] != nil {
+		return &backlog.LimitError{Field: "subscribe.subscription_id", Message: fmt.Sprintf("%d is already in use", id)}
+	}
+	if err := s.addMemberLocked(r); err != nil {
+		s.queueEndedLocked(toRPCError(err), id)
+	}
+	return nil
 }
 
-// pop returns the next cohort, nil if there is none.
-func (q *cohortQueue) pop() *cohort {
-	if q.first == len(q.round) && !q.swap() {
+func (s *session) addMemberLocked(r *fanfarev1.SessionSubscribe) error {
+	if r.GetRequest() == nil {
+		return &backlog.LimitError{Field: "request", Message: "must be set"}
+	}
+	if r.GetCredit() > math.MaxInt64 {
+		return &backlog.LimitError{Field: "credit", Message: "must be below 2^63"}
+	}
+	name, start, err := parseSubscribeRequest(r.GetRequest())
+	if err != nil {
+		return prefixField("request", err)
+	}
+	if s.server.cfg.Verifier != nil {
+		if err := authorize(s.caller, auth.Subscribe, name); err != nil {
+			return err
+		}
+	}
+	if limit := s.server.cfg.MaxSessionSubscriptions; len(s.members.entries) >= limit {
+		return sessionLimitError(limit)
+	}
+	if !s.server.tryAcquireSlot() {
+		return serverLimitError(s.server.cfg.MaxSubscriptions)
+	}
+	m := &member{id: r.GetSubscriptionId(), limited: r.Credit != nil, credit: int64(r.GetCredit())}
+	s.members.set(m.id, m)
+	g := s.newGroupLocked(s.server.hub.Subscribe(name, start), m)
+	g.paused = !m.hasCredit()
+	g.wake()
+	return nil
+}
+
+// unsubscribeLocked ignores unknown IDs, because the request may have raced with Ended
+// or Closed.
+func (s *session) unsubscribeLocked(id uint32) error {
+	if err := validateSubscriptionID("unsubscribe", id); err != nil {
+		return err
+	}
+	if m := s.members.entries[id]; m != nil {
+		s.removeMemberLocked(m)
+		s.queueControlLocked(&fanfarev1.SessionResponse{
+			Notice:          &fanfarev1.SessionResponse_Unsubscribed{Unsubscribed: &fanfarev1.Unsubscribed{}},
+			SubscriptionIds: []uint32{id},
+		})
+	}
+	return nil
+}
+
+// creditLocked adds credit. It ignores unknown IDs and subscriptions without a credit
+// limit.
+func (s *session) creditLocked(r *fanfarev1.SessionCredit) error {
+	if err := validateSubscriptionID("credit", r.GetSubscriptionId()); err != nil {
+		return err
+	}
+	m := s.members.entries[r.GetSubscriptionId()]
+	if m == nil || !m.limited {
 		return nil
 	}
-	c := q.round[q.first]
-	q.round[q.first] = nil
-	q.first++
-	c.queued.Store(false)
-	return c
+	if r.GetBytes() > math.MaxInt64 || int64(r.GetBytes()) > math.MaxInt64-max(0, m.credit) {
+		s.removeMemberLocked(m)
+		s.queueEndedLocked(toRPCError(&backlog.LimitError{Field: "credit.bytes", Message: "must keep the total credit below 2^63"}), m.id)
+		return nil
+	}
+	m.credit += int64(r.GetBytes())
+	if m.group != s.current.group { // otherwise advanceGroupLocked does this after the send
+		s.splitByCreditLocked(m.group)
+	}
+	return nil
 }
 
-// swap begins the next round, unless nobody takes part.
-func (q *cohortQueue) swap() bool {
-	const few = 64
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	q.round, q.woken, q.first = q.woken, q.round[:0], 0
-	if len(q.round) > 0 {
-		return true
+func validateSubscriptionID(request string, id uint32) error {
+	if id == 0 {
+		return &backlog.LimitError{Field: request + ".subscription_id", Message: "must not be 0"}
 	}
-	if cap(q.round) > few || cap(q.woken) > few {
-		q.round, q.woken = nil, nil
+	return nil
+}
+
+func (s *session) queueEndedLocked(rpcErr *rpcError, ids ...uint32) {
+	s.server.callLog.logItem(s.stream.Context(), "session subscription failed", rpcErr)
+	s.queueControlLocked(&fanfarev1.SessionResponse{
+		Notice:          &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{Error: rpcErr.toProto()}},
+		SubscriptionIds: ids,
+	})
+}
+
+// reauthenticate replaces the session's token. It may block while keys are fetched,
+// which also delays later requests. An error ends the session: a client that presents an
+// invalid token, or another subject's, must not keep its previous permissions.
+func (s *session) reauthenticate(ctx context.Context, r *fanfarev1.SessionAuthenticate) error {
+	verifier := s.server.cfg.Verifier
+	if verifier == nil {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.queueControlLocked(authenticatedProto(nil))
+		return nil
 	}
-	return false
+	caller, err := verifier.Verify(ctx, r.GetToken())
+	if err != nil {
+		return toAuthError(err)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch {
+	case s.ended:
+		return context.Canceled
+	case s.caller.Subject != caller.Subject:
+		return subjectMismatchError()
+	}
+	s.caller = caller
+	s.setTimerLocked(time.Now())
+	s.queueControlLocked(authenticatedProto(caller))
+	s.endForbiddenLocked()
+	return nil
+}
+
+// endForbiddenLocked ends the subscriptions that the token does not allow.
+func (s *session) endForbiddenLocked() {
+	if s.caller.AllowsAll(auth.Subscribe) {
+		return
+	}
+	forbidden := map[*subscriptionGroup]struct{}{}
+	for _, m := range s.members.entries {
+		if stream := m.group.sub.Stream(); !s.caller.Allows(auth.Subscribe, stream.Channel, stream.Scope) {
+			forbidden[m.group] = struct{}{}
+		}
+	}
+	for g := range forbidden {
+		s.failGroupLocked(g, streamDeniedError(auth.Subscribe, g.sub.Stream()))
+	}
+}
+
+func subjectMismatchError() *rpcError {
+	return &rpcError{
+		// Not PERMISSION_DENIED, which clients treat as permanent. The token would work
+		// on a new call.
+		code:    codes.Unauthenticated,
+		reason:  fanfarev1.ErrorReason_ERROR_REASON_UNAUTHENTICATED,
+		message: "token subject does not match the session's; open a new session with this token",
+	}
+}
+
+// shrinkingMap is a map that releases memory after most entries are removed, which a
+// built-in map never does.
+type shrinkingMap[K comparable, V any] struct {
+	entries map[K]V
+	// peak is the maximum size of entries since it was allocated.
+	peak int
+}
+
+func (g *shrinkingMap[K, V]) set(key K, value V) {
+	if g.entries == nil {
+		g.entries = make(map[K]V)
+	}
+	g.entries[key] = value
+	g.peak = max(g.peak, len(g.entries))
+}
+
+func (g *shrinkingMap[K, V]) remove(key K) {
+	const shrinkThreshold = 64
+	delete(g.entries, key)
+	if n := len(g.entries); g.peak > shrinkThreshold && n < g.peak/4 {
+		entries := make(map[K]V, n)
+		maps.Copy(entries, g.entries)
+		g.entries, g.peak = entries, n
+	}
 }

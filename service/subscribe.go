@@ -1,113 +1,131 @@
 package service
 
 import (
-	"fmt"
-	"time"
-
-	"google.golang.org/grpc"
-	"google.golang.org/protobuf/types/known/durationpb"
+	"errors"
+	"io"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/hub"
+	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
 // Subscribe implements FanfareService.
 func (s *Server) Subscribe(req *fanfarev1.SubscribeRequest, stream fanfarev1.FanfareService_SubscribeServer) error {
-	d, err := s.begin(req, stream)
+	name, start, err := parseSubscribeRequest(req)
+	if err != nil {
+		return toRPCError(err)
+	}
+	ctx := stream.Context()
+	if err := s.authorize(ctx, auth.Subscribe, name); err != nil {
+		return err
+	}
+	conn, err := s.admitCall(ctx)
 	if err != nil {
 		return err
 	}
-	return d.serve()
+	c := &subscribeCall{sub: s.hub.Subscribe(name, start)}
+	c.open(s, conn, stream, c, (*fanfarev1.SubscribeResponse)(nil))
+	c.sub.SetWake(c.wake)
+	c.wake()
+
+	err = c.wait()
+	c.close()
+	c.sub.Close()
+	s.releaseCall(ctx, c.sender.Tracker())
+	return err
 }
 
-// begin begins the delivery of a call, to be served.
-func (s *Server) begin(req *fanfarev1.SubscribeRequest, stream grpc.ServerStream) (*delivery, error) {
-	name, start, err := subscribeTo(req)
+// subscribeCall is the messageSource of a Subscribe call. The hub subscription hides the
+// difference between replay and live delivery.
+type subscribeCall struct {
+	streamWriter
+	sub *hub.Subscription
+
+	// streamWriter.mu guards the fields below.
+
+	// subscribed is true once Subscribed has been sent.
+	subscribed bool
+	// atEnd is true if the pending message was fetched during the current flush and the
+	// hub had nothing after it.
+	atEnd bool
+	// pendingPosition is the client's position after the pending message. sentPosition
+	// is its position after all messages passed to grpc-go.
+	pendingPosition, sentPosition backlog.Position
+}
+
+func (c *subscribeCall) nextLocked() bool {
+	switch {
+	case c.hasPending:
+		c.atEnd = false // more may have arrived since the last flush
+		return true
+	case c.closeErr != nil:
+		return c.queueClosingLocked()
+	}
+	next, ok, err := c.sub.TryNext(grpcsend.MaxMessageBytes)
 	if err != nil {
-		return nil, failureOf(err)
+		c.endLocked(c.exitError(err))
+		return false
 	}
-	if err := s.permit(stream.Context(), auth.Subscribe, name); err != nil {
-		return nil, err
+	if !ok {
+		return false
 	}
-	if err := s.enter(); err != nil {
-		return nil, err
+	c.pendingPosition, c.atEnd = next.Last, next.AtEnd
+	if next.Notice == nil {
+		c.setFramesLocked(next.Frames)
+	} else {
+		c.setMessageLocked(noticeProto(next.Notice))
 	}
-	return s.newDelivery(stream, name, start), nil
+	return true
 }
 
-// noticeProto is the message of a notice. With numbers after it, it is a
-// SessionResponse.
-func noticeProto(n hub.Notice) *fanfarev1.SubscribeResponse {
-	switch n := n.(type) {
-	case hub.Subscribed:
-		return subscribedProto(n)
-	case hub.Gap:
-		return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: gapProto(n)}}
-	case hub.CaughtUp:
-		return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_CaughtUp{
-			CaughtUp: &fanfarev1.CaughtUp{Position: positionProto(n.Position)},
-		}}
-	case hub.Status:
-		return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Status{
-			Status: &fanfarev1.Status{Listening: n.Listening},
-		}}
-	case hub.Closed:
-		return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Closed{
-			Closed: &fanfarev1.Closed{Last: positionProto(n.Last)},
-		}}
+func (c *subscribeCall) setNoticeLocked(notice *fanfarev1.SubscribeResponse, last backlog.Position) {
+	c.setMessageLocked(notice)
+	c.pendingPosition, c.atEnd = last, false
+}
+
+// queueClosingLocked makes Closing the pending message and returns true. If Subscribed
+// was never sent, it ends the call instead.
+func (c *subscribeCall) queueClosingLocked() bool {
+	if !c.subscribed {
+		c.endLocked(c.closeErr)
+		return false
+	}
+	c.setNoticeLocked(closingProto(c.sentPosition, c.closeErr.retryIn), c.sentPosition)
+	c.final = true
+	return true
+}
+
+func (c *subscribeCall) onSentLocked() bool {
+	c.subscribed = true
+	c.sentPosition = c.pendingPosition
+	return !c.atEnd || c.closeErr != nil
+}
+
+func (c *subscribeCall) startedLocked() bool { return c.subscribed }
+
+func (c *subscribeCall) discardLocked() {}
+
+func (c *subscribeCall) queueHeartbeatLocked() {
+	position := c.sub.Position()
+	c.setNoticeLocked(progressProto(position), position)
+}
+
+func (c *subscribeCall) writeTimeoutErrorLocked() *rpcError {
+	return writeTimeoutError(c.server.cfg.WriteTimeout, c.sentPosition)
+}
+
+// exitError also maps errors from the hub subscription. io.EOF, which follows Closed,
+// becomes OK.
+func (c *subscribeCall) exitError(err error) error {
+	ctx := c.stream.Context()
+	switch {
+	case ctx.Err() != nil:
+		return toRPCError(ctx.Err())
+	case errors.Is(err, io.EOF):
+		return nil
 	default:
-		panic(fmt.Sprintf("a notice of type %T", n))
-	}
-}
-
-func subscribedProto(n hub.Subscribed) *fanfarev1.SubscribeResponse {
-	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{Subscribed: &fanfarev1.Subscribed{
-		Head:        positionProto(n.Head),
-		Oldest:      n.Oldest,
-		ResumeAfter: positionProto(n.ResumeAfter),
-		Resumed:     n.Resumed,
-		Ephemeral:   n.Ephemeral,
-	}}}
-}
-
-func progressProto(p backlog.Position) *fanfarev1.SubscribeResponse {
-	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Progress{
-		Progress: &fanfarev1.Progress{Position: positionProto(p)},
-	}}
-}
-
-func closingProto(last backlog.Position, retryIn time.Duration) *fanfarev1.SubscribeResponse {
-	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Closing{Closing: &fanfarev1.Closing{
-		ResumeAfter: positionProto(last),
-		RetryIn:     durationpb.New(retryIn),
-	}}}
-}
-
-func gapProto(g hub.Gap) *fanfarev1.Gap {
-	return &fanfarev1.Gap{
-		Reason:      gapReason(g.Reason),
-		Requested:   positionProto(g.Requested),
-		Oldest:      g.Oldest,
-		Head:        positionProto(g.Head),
-		ResumeAfter: positionProto(g.ResumeAfter),
-	}
-}
-
-// gapReason is UNSPECIFIED, which clients treat as loss, for a reason that the
-// protocol does not have.
-func gapReason(r hub.GapReason) fanfarev1.GapReason {
-	switch r {
-	case hub.GapTrimmed:
-		return fanfarev1.GapReason_GAP_REASON_TRIMMED
-	case hub.GapEpochChanged:
-		return fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
-	case hub.GapAhead:
-		return fanfarev1.GapReason_GAP_REASON_AHEAD
-	case hub.GapEphemeralMaybeMissed:
-		return fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED
-	default:
-		return fanfarev1.GapReason_GAP_REASON_UNSPECIFIED
+		return subscriptionError(c.sub, err)
 	}
 }

@@ -1,0 +1,206 @@
+package service
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"strings"
+	"time"
+
+	middleware "github.com/grpc-ecosystem/go-grpc-middleware/v2"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
+)
+
+const (
+	authorizationKey = "authorization"
+	bearer           = "bearer" // case-insensitive (RFC 9110, section 11.1)
+)
+
+// trusted is the identity of callers that need no token. It has all permissions.
+var trusted = auth.Trusted()
+
+func (s *Server) authenticateUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	ctx, err := s.authenticate(ctx, info.FullMethod)
+	if err != nil {
+		return nil, err
+	}
+	return handler(ctx, req)
+}
+
+func (s *Server) authenticateStream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+	ctx, err := s.authenticate(stream.Context(), info.FullMethod)
+	if err != nil {
+		return err
+	}
+	return handler(srv, &middleware.WrappedServerStream{ServerStream: stream, WrappedContext: ctx})
+}
+
+// authenticate verifies the caller's token, checks that it permits the method, and
+// returns ctx with the caller's identity. An unlisted method has no action, so it is
+// denied.
+func (s *Server) authenticate(ctx context.Context, method string) (context.Context, error) {
+	m := methods[method]
+	if m.Public {
+		return ctx, nil
+	}
+	caller, err := s.verifyCaller(ctx)
+	if err != nil {
+		return ctx, toAuthError(err)
+	}
+	if !caller.AllowsAny(m.action) {
+		return ctx, permissionDeniedError(m.action, "for "+method)
+	}
+	return auth.NewContext(ctx, caller), nil
+}
+
+// verifyCaller verifies the call's bearer token. Calls over a Unix socket need none,
+// because the socket's file mode controls access, but a token that they do send still
+// applies.
+func (s *Server) verifyCaller(ctx context.Context) (*auth.Identity, error) {
+	values := metadata.ValueFromIncomingContext(ctx, authorizationKey)
+	switch {
+	case len(values) == 0 && isUnixSocket(ctx):
+		return trusted, nil
+	case len(values) == 0:
+		return nil, errNoToken
+	case len(values) > 1:
+		return nil, fmt.Errorf("%w: %s metadata appears %d times", auth.ErrInvalid, authorizationKey, len(values))
+	}
+	scheme, token, _ := strings.Cut(values[0], " ")
+	if !strings.EqualFold(scheme, bearer) {
+		return nil, fmt.Errorf("%w: %s metadata does not use the Bearer scheme", auth.ErrInvalid, authorizationKey)
+	}
+	return s.cfg.Verifier.Verify(ctx, strings.TrimSpace(token))
+}
+
+var errNoToken = fmt.Errorf("%w: no token provided", auth.ErrInvalid)
+
+// isUnixSocket reports whether a call arrived directly on one of this server's Unix
+// sockets. A peer address supplied by an HTTP handler does not count.
+func isUnixSocket(ctx context.Context) bool {
+	p, ok := peer.FromContext(ctx)
+	if !ok {
+		return false
+	}
+	_, unix := p.Addr.(*net.UnixAddr)
+	_, err := grpcsend.FromContext(ctx)
+	return unix && err == nil
+}
+
+// caller returns the identity of the call's client. It is nil, which permits nothing, if
+// the call was not authenticated.
+func (s *Server) caller(ctx context.Context) *auth.Identity {
+	if s.cfg.Verifier == nil {
+		return trusted
+	}
+	return auth.FromContext(ctx)
+}
+
+// authorize returns an error unless the caller may perform the action on the stream.
+func (s *Server) authorize(ctx context.Context, a auth.Action, stream backlog.StreamName) error {
+	return authorize(s.caller(ctx), a, stream)
+}
+
+func authorize(caller *auth.Identity, a auth.Action, stream backlog.StreamName) error {
+	switch {
+	case caller.Expired(time.Now()):
+		return tokenExpiredError()
+	case !caller.Allows(a, stream.Channel, stream.Scope):
+		return streamDeniedError(a, stream)
+	default:
+		return nil
+	}
+}
+
+// toAuthError converts a verification error. It reveals only whether the token is
+// missing, invalid or expired; the details go to the log.
+func toAuthError(err error) *rpcError {
+	switch {
+	case errors.Is(err, auth.ErrExpired):
+		return tokenExpiredError()
+	case errors.Is(err, auth.ErrInvalid):
+		rpcErr := &rpcError{
+			code:    codes.Unauthenticated,
+			reason:  fanfarev1.ErrorReason_ERROR_REASON_UNAUTHENTICATED,
+			message: "invalid token; see the server log for details",
+			cause:   err,
+		}
+		if errors.Is(err, errNoToken) {
+			rpcErr.message, rpcErr.cause = `missing token; send the metadata "authorization: Bearer TOKEN"`, nil
+		}
+		return rpcErr
+	case errors.Is(err, auth.ErrNoKeys):
+		return &rpcError{
+			code:    codes.Unavailable,
+			reason:  fanfarev1.ErrorReason_ERROR_REASON_UNAUTHENTICATED,
+			message: "token verification is temporarily unavailable; the request was not processed; retry later",
+			retryIn: retryStore,
+			cause:   err,
+		}
+	default:
+		return toRPCError(err)
+	}
+}
+
+func tokenExpiredError() *rpcError {
+	return &rpcError{
+		code:    codes.Unauthenticated,
+		reason:  fanfarev1.ErrorReason_ERROR_REASON_TOKEN_EXPIRED,
+		message: "token expired; reconnect with a new token",
+	}
+}
+
+// permissionNames holds each action's name in token claims.
+var permissionNames = map[auth.Action]string{auth.Subscribe: "subscribe", auth.Publish: "publish", auth.Work: "work", auth.Admin: "admin"}
+
+func streamDeniedError(a auth.Action, stream backlog.StreamName) *rpcError {
+	return permissionDeniedError(a, fmt.Sprintf("on channel %q, scope %q", stream.Channel, stream.Scope))
+}
+
+func permissionDeniedError(a auth.Action, target string) *rpcError {
+	return &rpcError{
+		code:    codes.PermissionDenied,
+		reason:  fanfarev1.ErrorReason_ERROR_REASON_PERMISSION_DENIED,
+		message: fmt.Sprintf("permission denied: token lacks %q %s", permissionNames[a], target),
+	}
+}
+
+// tokenExpiry returns a channel that fires when the caller's token expires.
+func (s *Server) tokenExpiry(ctx context.Context) <-chan time.Time {
+	deadline := s.caller(ctx).Deadline()
+	if deadline.IsZero() {
+		return nil
+	}
+	return time.After(time.Until(deadline))
+}
+
+// proxiedMethod is the method name logged for requests that Authenticate rejects.
+var proxiedMethod = "/" + fanfarev1.FanfareService_ServiceDesc.ServiceName + "/*"
+
+// Authenticate verifies the values of a request's Authorization header, so that a proxy
+// can reject the request before reading its body. It does not check permissions.
+//
+// It returns nil if the token is valid or authentication is disabled. Otherwise it logs
+// and returns the gRPC status that the call would fail with. It may block for up to 5
+// seconds while keys are fetched, and is safe for concurrent use.
+func (s *Server) Authenticate(ctx context.Context, authorization ...string) error {
+	if s.cfg.Verifier == nil {
+		return nil
+	}
+	_, err := s.verifyCaller(metadata.NewIncomingContext(ctx, metadata.MD{authorizationKey: authorization}))
+	if err == nil {
+		return nil
+	}
+	rpcErr := toAuthError(err)
+	s.callLog.logCall(ctx, proxiedMethod, rpcErr, 0)
+	return rpcErr
+}

@@ -1,0 +1,820 @@
+package service
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"maps"
+	"net"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
+	reflectionv1 "google.golang.org/grpc/reflection/grpc_reflection_v1"
+	reflectionv1alpha "google.golang.org/grpc/reflection/grpc_reflection_v1alpha"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// authFixture is a gRPC server with authentication enabled, and a client connected to
+// it.
+type authFixture struct {
+	*Server
+	verifier *auth.Verifier
+	store    *sizedStore
+	conn     *grpc.ClientConn
+	log      *testenv.Logs
+}
+
+func newAuthFixture(t *testing.T) *authFixture {
+	t.Helper()
+	fx := &authFixture{verifier: testVerifier(t), log: &testenv.Logs{}}
+	base := newFixture(t, func(c *Config) {
+		c.Verifier = fx.verifier
+		c.Logger = fx.log.Logger()
+	})
+	fx.Server, fx.store = base.server, base.store
+	fx.store.streams = []backlog.StreamState{
+		{Stream: backlog.StreamName{Channel: "chat", Scope: "kitchen"}, Exists: true},
+		{Stream: chatLobby, Exists: true},
+		{Stream: backlog.StreamName{Channel: "orders"}, Exists: true},
+	}
+	fx.store.assignPosition(backlog.Publication{Stream: chatLobby})
+	fx.conn = serveInMemory(t, fx.Server, insecure.NewCredentials())
+	return fx
+}
+
+func withAuthorization(ctx context.Context, values ...string) context.Context {
+	for _, v := range values {
+		ctx = metadata.AppendToOutgoingContext(ctx, "authorization", v)
+	}
+	return ctx
+}
+
+// validRequests holds a valid request for each method. Requests that name a stream use
+// chatLobby.
+var validRequests = map[string]proto.Message{
+	fanfarev1.FanfareService_Publish_FullMethodName:       &fanfarev1.PublishRequest{Frame: newLobbyFrame()},
+	fanfarev1.FanfareService_PublishBatch_FullMethodName:  &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{newLobbyFrame()}},
+	fanfarev1.FanfareService_PublishStream_FullMethodName: &fanfarev1.PublishStreamRequest{RequestId: 1, Frame: newLobbyFrame()},
+	fanfarev1.FanfareService_Subscribe_FullMethodName:     &fanfarev1.SubscribeRequest{Channel: "chat", Scope: "lobby"},
+	fanfarev1.FanfareService_Session_FullMethodName: &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
+		Subscribe: &fanfarev1.SessionSubscribe{SubscriptionId: 1, Request: &fanfarev1.SubscribeRequest{Channel: "chat", Scope: "lobby"}},
+	}},
+	fanfarev1.FanfareService_ReadFrames_FullMethodName:   &fanfarev1.ReadFramesRequest{Channel: "chat", Scope: "lobby"},
+	fanfarev1.FanfareService_GetStream_FullMethodName:    &fanfarev1.GetStreamRequest{Channel: "chat", Scope: "lobby"},
+	fanfarev1.FanfareService_ListStreams_FullMethodName:  &fanfarev1.ListStreamsRequest{},
+	fanfarev1.FanfareService_CloseStream_FullMethodName:  &fanfarev1.CloseStreamRequest{Channel: "chat", Scope: "lobby"},
+	fanfarev1.FanfareService_GetPolicy_FullMethodName:    &fanfarev1.GetPolicyRequest{Channel: "chat"},
+	fanfarev1.FanfareService_ListPolicies_FullMethodName: &fanfarev1.ListPoliciesRequest{},
+	fanfarev1.FanfareService_SetPolicy_FullMethodName:    &fanfarev1.SetPolicyRequest{Policy: &fanfarev1.Policy{Channel: "chat"}},
+	grpc_health_v1.Health_Check_FullMethodName:           &grpc_health_v1.HealthCheckRequest{},
+	grpc_health_v1.Health_List_FullMethodName:            &grpc_health_v1.HealthListRequest{},
+	grpc_health_v1.Health_Watch_FullMethodName:           &grpc_health_v1.HealthCheckRequest{},
+	reflectionv1.ServerReflection_ServerReflectionInfo_FullMethodName: &reflectionv1.ServerReflectionRequest{
+		MessageRequest: &reflectionv1.ServerReflectionRequest_ListServices{},
+	},
+	reflectionv1alpha.ServerReflection_ServerReflectionInfo_FullMethodName: &reflectionv1.ServerReflectionRequest{
+		MessageRequest: &reflectionv1.ServerReflectionRequest_ListServices{}, // wire-compatible with v1alpha
+	},
+}
+
+func newLobbyFrame() *fanfarev1.FrameInput {
+	return &fanfarev1.FrameInput{Channel: "chat", Scope: "lobby", Payload: []byte("hello")}
+}
+
+// call invokes any method with one request and returns the first response, encoded.
+func (fx *authFixture) call(ctx context.Context, method string, request proto.Message) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(ctx, testenv.Timeout)
+	defer cancel()
+	stream, err := fx.conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method)
+	if err != nil {
+		return nil, err
+	}
+	if err := stream.SendMsg(request); err != nil && !errors.Is(err, io.EOF) {
+		return nil, err
+	}
+	switch method {
+	case fanfarev1.FanfareService_Session_FullMethodName, fanfarev1.FanfareService_PublishStream_FullMethodName:
+		// Half-closing would end these calls.
+	default:
+		if err := stream.CloseSend(); err != nil {
+			return nil, err
+		}
+	}
+	response := &emptypb.Empty{} // preserves unknown fields
+	if err := stream.RecvMsg(response); err != nil {
+		return nil, err
+	}
+	return response.ProtoReflect().GetUnknown(), nil
+}
+
+// outcome calls method with its valid request. It returns "ok", or the reason why the
+// call, frame or subscription was rejected.
+func (fx *authFixture) outcome(t *testing.T, ctx context.Context, method string) string {
+	t.Helper()
+	response, err := fx.call(ctx, method, validRequests[method])
+	if err != nil {
+		return reasonOf(err)
+	}
+	switch method {
+	case fanfarev1.FanfareService_PublishStream_FullMethodName:
+		return itemOutcome(t, response, &fanfarev1.PublishStreamResponse{}, (*fanfarev1.PublishStreamResponse).GetError)
+	case fanfarev1.FanfareService_Session_FullMethodName:
+		return itemOutcome(t, response, &fanfarev1.SessionResponse{}, func(r *fanfarev1.SessionResponse) *fanfarev1.Error { return r.GetEnded().GetError() })
+	}
+	return "ok"
+}
+
+func itemOutcome[M proto.Message](t *testing.T, response []byte, m M, getError func(M) *fanfarev1.Error) string {
+	t.Helper()
+	require.NoError(t, proto.Unmarshal(response, m))
+	if e := getError(m); e != nil {
+		return reasonName(e.GetReason())
+	}
+	return "ok"
+}
+
+func TestAuth_DeniesUnlistedMethod(t *testing.T) {
+	t.Parallel()
+	fx := newAuthFixture(t)
+	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs("authorization", "Bearer "+fx.verifier.Internal()))
+	_, err := fx.authenticate(ctx, "/x/Y")
+	requireReason(t, err, "PERMISSION_DENIED")
+}
+
+func TestAuth_RejectsBadCredentials(t *testing.T) {
+	t.Parallel()
+	fx := newAuthFixture(t)
+	valid := signToken(t, subscribeGrant("alice", "chat"))
+	tampered := []byte(valid)
+	tampered[len(tampered)-5] ^= 1
+	elsewhere := []auth.Permission{{Channel: "chat", Scope: "kitchen"}, {Channel: "orders", Scope: "*"}}
+	for name, c := range map[string]struct {
+		headers []string
+		want    string
+	}{
+		"no header":       {nil, "UNAUTHENTICATED"},
+		"empty header":    {[]string{""}, "UNAUTHENTICATED"},
+		"scheme only":     {[]string{"Bearer"}, "UNAUTHENTICATED"},
+		"blank token":     {[]string{"Bearer  "}, "UNAUTHENTICATED"},
+		"malformed token": {[]string{"Bearer garbage"}, "UNAUTHENTICATED"},
+		"wrong scheme":    {[]string{"Basic " + valid}, "UNAUTHENTICATED"},
+		"no scheme":       {[]string{valid}, "UNAUTHENTICATED"},
+		"two tokens":      {[]string{"Bearer " + valid, "Bearer " + valid}, "UNAUTHENTICATED"},
+		"tampered token":  {[]string{"Bearer " + string(tampered)}, "UNAUTHENTICATED"},
+		"expired token":   {[]string{"Bearer " + expiredToken(t)}, "TOKEN_EXPIRED"},
+		"no permissions":  {[]string{"Bearer " + signToken(t, subscribeGrant("alice"))}, "PERMISSION_DENIED"},
+		"other streams only": {[]string{"Bearer " + signToken(t, auth.Grant{Lifetime: testLifetime, Permissions: auth.Permissions{
+			Subscribe: elsewhere, Publish: elsewhere, Work: elsewhere,
+		}})}, "PERMISSION_DENIED"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			for m := range methods {
+				want := c.want
+				switch {
+				case methods[m].Public:
+					want = "ok"
+				case m == fanfarev1.FanfareService_ListStreams_FullMethodName && name == "other streams only":
+					want = "ok" // lists the permitted streams
+				}
+				assert.Equal(t, want, fx.outcome(t, withAuthorization(t.Context(), c.headers...), m), m)
+			}
+		})
+	}
+	require.Empty(t, fx.store.submissions())
+}
+
+// expiredToken returns an admin token signed on synctest's clock, which starts in 2000.
+func expiredToken(t *testing.T) (token string) {
+	synctest.Test(t, func(t *testing.T) { token = signToken(t, adminGrant) })
+	return token
+}
+
+func TestAuth_PermissionMatrix(t *testing.T) {
+	t.Parallel()
+	fx := newAuthFixture(t)
+	// Written out independently of the method table, so that a wrong entry there fails.
+	kinds := map[string]string{
+		"Check": "public", "List": "public", "Watch": "public",
+		"Publish": "publish", "PublishBatch": "publish", "PublishStream": "publish",
+		"Subscribe": "read", "Session": "read", "ReadFrames": "read", "GetStream": "read",
+		"ListStreams": "list",
+	}
+	one := func(channel, scope string) []auth.Permission {
+		return []auth.Permission{{Channel: channel, Scope: scope}}
+	}
+	for name, c := range map[string]struct {
+		permissions auth.Permissions
+		// allowed lists the kinds of methods that succeed.
+		allowed string
+	}{
+		"nothing":                   {auth.Permissions{}, ""},
+		"empty lists":               {auth.Permissions{Subscribe: []auth.Permission{}, Publish: []auth.Permission{}}, ""},
+		"publish":                   {auth.Permissions{Publish: one("chat", "lobby")}, "publish"},
+		"subscribe":                 {auth.Permissions{Subscribe: one("chat", "lobby")}, "read list"},
+		"work":                      {auth.Permissions{Work: one("chat", "lobby")}, ""},
+		"admin":                     {auth.Permissions{Admin: true}, "admin"},
+		"everything":                {auth.Permissions{Subscribe: one("*", "*"), Publish: one("*", "*"), Admin: true}, "publish read list admin"},
+		"another scope":             {auth.Permissions{Publish: one("chat", "kitchen"), Subscribe: one("chat", "kitchen")}, "list"},
+		"another channel":           {auth.Permissions{Publish: one("orders", "lobby"), Subscribe: one("orders", "lobby")}, "list"},
+		"no scope":                  {auth.Permissions{Publish: one("chat", ""), Subscribe: one("chat", "")}, "list"},
+		"no channel":                {auth.Permissions{Publish: one("", "lobby"), Subscribe: one("", "lobby")}, "list"},
+		"every scope":               {auth.Permissions{Publish: one("chat", "*"), Subscribe: one("chat", "*")}, "publish read list"},
+		"every channel":             {auth.Permissions{Publish: one("*", "lobby"), Subscribe: one("*", "lobby")}, "publish read list"},
+		"matching prefixes":         {auth.Permissions{Publish: one("ch*", "lob*"), Subscribe: one("ch*", "lob*")}, "publish read list"},
+		"other prefixes":            {auth.Permissions{Publish: one("chat/*", "*"), Subscribe: one("*", "lobby/*")}, "list"},
+		"wildcard in the middle":    {auth.Permissions{Publish: one("c*t", "*"), Subscribe: one("c*t", "lobby")}, "list"},
+		"channel and scope swapped": {auth.Permissions{Publish: one("lobby", "chat"), Subscribe: one("lobby", "chat")}, "list"},
+		"publish and subscribe":     {auth.Permissions{Publish: one("chat", "lobby"), Subscribe: one("orders", "*")}, "publish list"},
+		"second entry matches":      {auth.Permissions{Subscribe: append(one("chat", "kitchen"), one("chat", "lobby")...)}, "read list"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			ctx := withAuthorization(t.Context(), "Bearer "+signToken(t, auth.Grant{Lifetime: testLifetime, Permissions: c.permissions}))
+			for m := range methods {
+				want := "PERMISSION_DENIED"
+				if kind := cmp.Or(kinds[path.Base(m)], "admin"); kind == "public" || strings.Contains(c.allowed, kind) {
+					want = "ok"
+				}
+				assert.Equal(t, want, fx.outcome(t, ctx, m), m)
+			}
+		})
+	}
+}
+
+// The exemption for health checks must match exact method names, not prefixes.
+func TestAuth_LookalikeMethodsAreNotPublic(t *testing.T) {
+	t.Parallel()
+	fx := newAuthFixture(t)
+	for _, method := range []string{
+		"/grpc.health.v1.Health/../fanfare.v1.FanfareService/Publish", "/grpc.health.v1.Health/Check/Publish",
+		"/grpc.health.v1.Health/check", "/grpc.health.v1.Health/", "/grpc.health.v1.Healthy/Check", "//grpc.health.v1.Health/Check",
+		"/fanfare.v1.FanfareService/publish", "/fanfare.v1.FanfareService/Publish/", "/FanfareService/Publish", "/fanfare.v1.Future/Call",
+	} {
+		_, err := fx.call(t.Context(), method, validRequests[publishMethod])
+		assert.Error(t, err, method)
+	}
+}
+
+func TestAuth_UnixSocketNeedsNoToken(t *testing.T) {
+	t.Parallel()
+	fx := newAuthFixture(t)
+	// t.TempDir can exceed the length limit for socket paths.
+	dir, err := os.MkdirTemp("", "fanfare")
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	listener, err := net.Listen("unix", filepath.Join(dir, "s"))
+	require.NoError(t, err)
+	serveOn(t, fx.Server, listener)
+	fx.conn = dial(t, "unix://"+listener.Addr().String())
+	for m := range methods {
+		assert.Equal(t, "ok", fx.outcome(t, t.Context(), m), m)
+		// A token still applies if the client sends one.
+		for header, want := range map[string]string{
+			"": "UNAUTHENTICATED", "Bearer garbage": "UNAUTHENTICATED", "Bearer " + signToken(t, subscribeGrant("alice")): "PERMISSION_DENIED",
+		} {
+			if methods[m].Public {
+				want = "ok"
+			}
+			assert.Equal(t, want, fx.outcome(t, withAuthorization(t.Context(), header), m), "%s with %.14q", m, header)
+		}
+	}
+}
+
+func TestAuth_InternalToken(t *testing.T) {
+	t.Parallel()
+	fx := newAuthFixture(t)
+	for m := range methods {
+		assert.Equal(t, "ok", fx.outcome(t, withAuthorization(t.Context(), "bearer "+fx.verifier.Internal()), m), m)
+	}
+}
+
+func TestAuth_TokensDoNotLeak(t *testing.T) {
+	t.Parallel()
+	fx := newAuthFixture(t)
+	good := signToken(t, subscribeGrant("alice", "chat"))
+	foreignKey, err := auth.ParseSecret("", bytes.Repeat([]byte("foreign"), 10))
+	require.NoError(t, err)
+	foreign, err := auth.Sign(foreignKey, subscribeGrant("alice", "chat"))
+	require.NoError(t, err)
+	parts := strings.Split(good, ".")
+	tokens := []string{
+		good, foreign, good + "x", good[:len(good)-7], parts[0] + "." + parts[1] + ".", parts[1] + "." + parts[0] + "." + parts[2],
+		"eyJhbGciOiJub25lIn0." + parts[1] + ".", strings.Repeat("long-opaque-token-", 500), "short-opaque-token", fx.verifier.Internal() + "x",
+		fx.verifier.Internal(),
+	}
+	var clientErrors, loggedErrors strings.Builder
+	for _, token := range tokens {
+		// The log is sampled, so also collect the text that each rejection would log.
+		_, err := fx.verifyCaller(metadata.NewIncomingContext(t.Context(), metadata.Pairs("authorization", "Bearer "+token)))
+		if err != nil {
+			rpcErr := toAuthError(err)
+			fmt.Fprintln(&loggedErrors, rpcErr)
+			require.ErrorContains(t, rpcErr, err.Error(), "the log must include the cause")
+			require.Equal(t, toAuthError(auth.ErrInvalid).message, status.Convert(rpcErr).Message(), "the status must not depend on the cause")
+		}
+		for m := range methods {
+			_, err := fx.call(withAuthorization(t.Context(), "Bearer "+token), m, validRequests[m])
+			fmt.Fprintln(&clientErrors, err, status.Convert(err).Details())
+		}
+		session, err := fanfarev1.NewFanfareServiceClient(fx.conn).Session(withAuthorization(t.Context(), "Bearer "+good))
+		require.NoError(t, err)
+		err = session.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Authenticate{Authenticate: &fanfarev1.SessionAuthenticate{Token: token}}})
+		if err == nil {
+			_, err = session.Recv()
+		}
+		fmt.Fprintln(&clientErrors, err)
+	}
+	require.Contains(t, fx.log.String(), "UNAUTHENTICATED")
+	output := fx.log.String() + loggedErrors.String() + clientErrors.String()
+	for _, token := range tokens {
+		for i := 0; i+16 <= len(token); i += 8 {
+			require.NotContains(t, output, token[i:i+16])
+		}
+	}
+}
+
+func TestServer_Authenticate(t *testing.T) {
+	t.Parallel()
+	fx := newAuthFixture(t)
+	good := "Bearer " + signToken(t, subscribeGrant("alice", "chat"))
+	require.NoError(t, fx.Authenticate(t.Context(), good))
+	requireReason(t, fx.Authenticate(t.Context()), "UNAUTHENTICATED")
+	requireReason(t, fx.Authenticate(t.Context(), "Bearer garbage"), "UNAUTHENTICATED")
+	requireReason(t, fx.Authenticate(t.Context(), good, good), "UNAUTHENTICATED")
+	requireReason(t, fx.Authenticate(t.Context(), "Bearer "+expiredToken(t)), "TOKEN_EXPIRED")
+	require.NotEmpty(t, fx.log.Lines("reason=UNAUTHENTICATED"))
+	require.NoError(t, testServer(nil).Authenticate(t.Context()), "authentication disabled")
+}
+
+func TestAuth_PublishBatchChecksEveryFrame(t *testing.T) {
+	t.Parallel()
+	fx := newAuthFixture(t)
+	ctx := withAuthorization(t.Context(), "Bearer "+signToken(t, lobbyPublishGrant))
+	other := newLobbyFrame()
+	other.Scope = "kitchen"
+	_, err := fanfarev1.NewFanfareServiceClient(fx.conn).PublishBatch(ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{newLobbyFrame(), other}})
+	require.Equal(t, "PERMISSION_DENIED", reasonOf(err))
+	require.ErrorContains(t, err, "frames[1]")
+	require.ErrorContains(t, err, `"kitchen"`)
+	require.EqualValues(t, 1, fx.store.heads[chatLobby], "no frame may be published")
+	_, err = fanfarev1.NewFanfareServiceClient(fx.conn).PublishBatch(ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{newLobbyFrame(), newLobbyFrame()}})
+	assert.NoError(t, err)
+}
+
+func TestAuth_PublishStreamChecksEveryFrame(t *testing.T) {
+	t.Parallel()
+	fx := newAuthFixture(t)
+	ctx := withAuthorization(t.Context(), "Bearer "+signToken(t, lobbyPublishGrant))
+	call, err := fanfarev1.NewFanfareServiceClient(fx.conn).PublishStream(ctx)
+	require.NoError(t, err)
+	for i := range 10 {
+		f := newLobbyFrame()
+		if i%2 == 1 {
+			f.Scope = "kitchen"
+		}
+		require.NoError(t, call.Send(&fanfarev1.PublishStreamRequest{RequestId: uint64(i), Frame: f}))
+	}
+	require.NoError(t, call.CloseSend())
+	for range 10 {
+		response, err := call.Recv()
+		require.NoError(t, err)
+		if response.GetRequestId()%2 == 1 {
+			require.Equal(t, "PERMISSION_DENIED", reasonName(response.GetError().GetReason()))
+		} else {
+			require.NotZero(t, response.GetPublished().GetPosition().GetSequence())
+		}
+	}
+}
+
+// Every stored frame must be acknowledged before the call ends.
+func TestTokenExpiry_EndsPublishStream(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newAuthFixture(t)
+		start := time.Now()
+		ctx := withAuthorization(t.Context(), "Bearer "+signToken(t, lobbyPublishGrant))
+		client := fanfarev1.NewFanfareServiceClient(fx.conn)
+		idle, err := client.PublishStream(ctx)
+		require.NoError(t, err)
+		busy, err := client.PublishStream(ctx)
+		require.NoError(t, err)
+		for acked := 0; ; acked++ {
+			_ = busy.Send(&fanfarev1.PublishStreamRequest{Frame: newLobbyFrame()}) // Recv reports the error
+			response, err := busy.Recv()
+			if err != nil {
+				require.Equal(t, "TOKEN_EXPIRED", reasonOf(err))
+				require.Len(t, fx.store.submissions(), acked)
+				break
+			}
+			require.NotNil(t, response.GetPublished())
+			time.Sleep(time.Second)
+		}
+		_, err = idle.Recv()
+		require.Equal(t, "TOKEN_EXPIRED", reasonOf(err))
+		require.Equal(t, testLifetime+testLeeway, time.Since(start))
+	})
+}
+
+const (
+	testLifetime = time.Minute
+	testLeeway   = 5 * time.Second
+)
+
+var (
+	adminGrant        = auth.Grant{Lifetime: testLifetime, Permissions: auth.Permissions{Admin: true}}
+	lobbyPublishGrant = auth.Grant{Lifetime: testLifetime, Permissions: auth.Permissions{Publish: []auth.Permission{{Channel: "chat", Scope: "lobby"}}}}
+)
+
+func testKey() auth.Key {
+	key, err := auth.ParseSecret("", bytes.Repeat([]byte("secret"), 10))
+	if err != nil {
+		panic(err)
+	}
+	return key
+}
+
+func testVerifier(t testing.TB) *auth.Verifier {
+	t.Helper()
+	v, err := auth.NewVerifier(t.Context(), auth.Config{Keys: []auth.Key{testKey()}, Leeway: testLeeway})
+	require.NoError(t, err)
+	return v
+}
+
+// subscribeGrant permits subscribing to every scope of the channels, for testLifetime.
+func subscribeGrant(subject string, channels ...string) auth.Grant {
+	g := auth.Grant{Subject: subject, Lifetime: testLifetime}
+	for _, c := range channels {
+		g.Permissions.Subscribe = append(g.Permissions.Subscribe, auth.Permission{Channel: c, Scope: "*"})
+	}
+	return g
+}
+
+func signToken(t testing.TB, g auth.Grant) string {
+	t.Helper()
+	token, err := auth.Sign(testKey(), g)
+	require.NoError(t, err)
+	return token
+}
+
+// newTokenFixture returns a fixture whose calls use alice's subscribeGrant for the
+// channels.
+func newTokenFixture(t *testing.T, channels ...string) *fixture {
+	t.Helper()
+	var verifier *auth.Verifier
+	fx := newFixture(t, func(c *Config) {
+		verifier = testVerifier(t)
+		c.Verifier = verifier
+	})
+	caller, err := verifier.Verify(t.Context(), signToken(t, subscribeGrant("alice", channels...)))
+	require.NoError(t, err)
+	fx.caller = caller
+	return fx
+}
+
+var chatLobby = backlog.StreamName{Channel: "chat", Scope: "lobby"}
+
+func TestTokenExpiry_EndsSubscribe(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newTokenFixture(t, "chat")
+		call := fx.subscribe(chatLobby, newConn())
+		fx.publishEach(chatLobby, 3)
+		call.readAll()
+		time.Sleep(testLifetime + testLeeway - time.Nanosecond)
+		fx.publish(chatLobby, 1)
+		call.readAll()
+		call.requireRunning()
+		requireReason(t, call.endsAfter(time.Nanosecond), "TOKEN_EXPIRED")
+		fx.publish(chatLobby, 1)
+		call.readAll()
+		call.requireFrames(4)
+		call.requireClosing(4, 0)
+	})
+}
+
+// Expiry discards pending frames and does not wait for a stalled client.
+func TestTokenExpiry_DiscardsPendingFrames(t *testing.T) {
+	t.Parallel()
+	for _, large := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			fx := newTokenFixture(t, "chat")
+			if large {
+				fx.store.size = 100 << 10
+			}
+			call := fx.subscribe(chatLobby, newConn())
+			time.Sleep(testLifetime) // the write timeout has not expired yet
+			fx.publishEach(chatLobby, 20)
+			requireBetween(t, call.inFlight(), 1, grpcsend.MaxInFlight)
+			sent := call.stream.count.Load()
+			requireReason(t, call.endsAfter(testLeeway), "TOKEN_EXPIRED")
+			call.readAll()
+			require.Equal(t, sent, call.stream.count.Load())
+		})
+	}
+}
+
+func TestTokenExpiry_BeforeSubscribed(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newTokenFixture(t, "chat")
+		fx.store.loadGate = make(chan struct{})
+		call := fx.subscribe(chatLobby, newConn())
+		time.Sleep(testLifetime + testLeeway)
+		requireReason(t, call.wait(), "TOKEN_EXPIRED")
+		close(fx.store.loadGate)
+		call.readAll()
+		require.Empty(t, call.responses)
+	})
+}
+
+func TestTokenExpiry_EndsSession(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newTokenFixture(t, "chat")
+		s := fx.session(newConn())
+		s.subscribe(1, chatLobby)
+		fx.publishEach(chatLobby, 3)
+		s.readAll()
+		s.requireFrames(1, 3)
+		time.Sleep(testLifetime + testLeeway - time.Nanosecond)
+		fx.publish(chatLobby, 1)
+		s.readAll()
+		s.requireRunning()
+		time.Sleep(time.Nanosecond)
+		requireReason(t, s.wait(), "TOKEN_EXPIRED")
+		fx.publish(chatLobby, 1)
+		s.readAll()
+		s.requireFrames(1, 4)
+		require.NotNil(t, s.received[len(s.received)-1].GetClosing())
+	})
+}
+
+func TestReauthenticate_ExtendsSession(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newTokenFixture(t, "chat")
+		s := fx.session(newConn())
+		s.subscribe(1, chatLobby)
+		s.readAll()
+		for range 10 {
+			time.Sleep(testLifetime / 2)
+			s.authenticate(signToken(t, subscribeGrant("alice", "chat")))
+			responses := s.readAll()
+			i := slices.IndexFunc(responses, func(r *fanfarev1.SessionResponse) bool { return r.GetAuthenticated() != nil })
+			require.NotEqual(t, -1, i, "no Authenticated in %v", responses)
+			require.WithinDuration(t, time.Now().Add(testLifetime), responses[i].GetAuthenticated().GetExpires().AsTime(), 0)
+		}
+		fx.publishEach(chatLobby, 2)
+		s.readAll()
+		s.requireFrames(1, 2)
+		requireReason(t, s.endsAfter(testLifetime+testLeeway), "TOKEN_EXPIRED")
+	})
+}
+
+// Subscriptions that the new token forbids receive no frames after Authenticated.
+func TestReauthenticate_EndsForbiddenSubscriptions(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newTokenFixture(t, "a", "b", "c")
+		s := fx.session(newConn())
+		var streams []backlog.StreamName
+		for _, channel := range []string{"a", "b", "c"} {
+			streams = append(streams, backlog.StreamName{Channel: channel})
+		}
+		for i := range 30 {
+			s.subscribe(uint32(i+1), streams[i%3])
+		}
+		s.readAll()
+		// Publish enough that a delivery has been fetched from the hub but not yet sent.
+		for range 20 {
+			for _, stream := range streams {
+				fx.publish(stream, 1)
+			}
+			synctest.Wait()
+		}
+		s.authenticate(signToken(t, subscribeGrant("alice", "b", "d")))
+		synctest.Wait()
+		responses := s.readAll()
+		at := slices.IndexFunc(responses, func(r *fanfarev1.SessionResponse) bool { return r.GetAuthenticated() != nil })
+		requireBetween(t, at, 0, grpcsend.MaxInFlight)
+		ended := map[uint32]bool{}
+		for _, r := range responses[at:] {
+			for _, id := range r.GetSubscriptionIds() {
+				if id%3 == 2 { // channel "b"
+					require.Nil(t, r.GetEnded())
+					continue
+				}
+				require.Equal(t, "PERMISSION_DENIED", reasonName(r.GetEnded().GetError().GetReason()), summarize(r))
+				ended[id] = true
+			}
+		}
+		require.Len(t, ended, 20)
+		for id := uint32(2); id <= 30; id += 3 {
+			s.requireFrames(id, 20)
+		}
+		fx.requireUsedSlots(11)
+		s.subscribe(1, streams[0])
+		s.subscribe(31, backlog.StreamName{Channel: "d"})
+		s.readAll()
+		require.Nil(t, s.subs[1])
+		require.NotNil(t, s.subs[31])
+	})
+}
+
+func TestReauthenticate_EndsPausedAndLoadingSubscriptions(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newTokenFixture(t, "a", "b")
+		s := fx.session(newConn())
+		paused, kept := backlog.StreamName{Channel: "a", Scope: "paused"}, backlog.StreamName{Channel: "b"}
+		s.subscribeWithCredit(1, paused, new(uint64))
+		s.readAll()
+		fx.publishEach(paused, 3)
+		fx.store.loadGate = make(chan struct{})
+		s.subscribe(2, backlog.StreamName{Channel: "a", Scope: "slow"})
+		s.subscribe(3, kept)
+		synctest.Wait()
+		s.authenticate(signToken(t, subscribeGrant("alice", "b")))
+		for _, r := range s.readAll() {
+			if e := r.GetEnded().GetError(); e != nil {
+				require.Equal(t, "PERMISSION_DENIED", reasonName(e.GetReason()))
+			}
+		}
+		require.Equal(t, []uint32{3}, slices.Collect(maps.Keys(s.subs)))
+		s.addCredit(1, 1<<20)
+		close(fx.store.loadGate)
+		fx.publishEach(kept, 2)
+		s.readAll() // fails on any response for subscription 1 or 2
+		s.requireFrames(3, 2)
+	})
+}
+
+func TestReauthenticate_InvalidTokenEndsSession(t *testing.T) {
+	t.Parallel()
+	for name, token := range map[string]func(t *testing.T) string{
+		"garbage":           func(*testing.T) string { return "token" },
+		"empty":             func(*testing.T) string { return "" },
+		"different subject": func(t *testing.T) string { return signToken(t, subscribeGrant("bob", "chat")) },
+		"no subject":        func(t *testing.T) string { return signToken(t, subscribeGrant("", "chat")) },
+		"Bearer prefix":     func(t *testing.T) string { return "Bearer " + signToken(t, subscribeGrant("alice", "chat")) },
+		"oversized":         func(*testing.T) string { return string(make([]byte, 1<<20)) },
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			fx := newTokenFixture(t, "chat")
+			s := fx.session(newConn())
+			s.subscribe(1, chatLobby)
+			s.readAll()
+			s.authenticate(token(t))
+			t.Log(name)
+			requireReason(t, s.wait(), "UNAUTHENTICATED")
+			fx.publish(chatLobby, 1)
+			s.readAll()
+			require.Zero(t, s.subs[1].count)
+		})
+	}
+}
+
+func TestReauthenticate_ExpiredTokenEndsSession(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newTokenFixture(t, "chat")
+		s := fx.session(newConn())
+		short := subscribeGrant("alice", "chat")
+		short.Lifetime = time.Second
+		token := signToken(t, short)
+		time.Sleep(time.Second + testLeeway)
+		s.authenticate(token)
+		requireReason(t, s.wait(), "TOKEN_EXPIRED")
+	})
+}
+
+// Clients need not know whether a server has authentication enabled.
+func TestReauthenticate_AuthenticationDisabled(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		s := fx.session(newConn())
+		s.authenticate("token")
+		responses := s.readAll()
+		require.Len(t, responses, 1)
+		requireProtoEqual(t, &fanfarev1.Authenticated{}, responses[0].GetAuthenticated())
+	})
+}
+
+func TestReauthenticate_Backpressure(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newTokenFixture(t, "chat")
+		s := fx.session(newConn())
+		token := signToken(t, subscribeGrant("alice", "chat"))
+		const tokens = 3 * maxControlWeight
+		for range tokens {
+			s.authenticate(token)
+		}
+		synctest.Wait()
+		require.LessOrEqual(t, tokens-len(s.requests), maxControlWeight+2*grpcsend.MaxInFlight)
+		require.Len(t, s.readAll(), tokens)
+	})
+}
+
+func TestTokenExpiry_TrustedCallerNeverExpires(t *testing.T) {
+	t.Parallel()
+	for _, authentication := range []bool{false, true} {
+		t.Run(fmt.Sprint(authentication), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				fx := newFixture(t, func(c *Config) {
+					if authentication {
+						c.Verifier = testVerifier(t)
+					}
+				})
+				fx.caller = auth.Trusted()
+				call := fx.subscribe(chatLobby, newConn())
+				call.stream.readContinuously()
+				time.Sleep(24 * time.Hour)
+				call.requireRunning()
+			})
+		})
+	}
+}
+
+// Health is public, so a watch outlives the token that it was opened with.
+func TestTokenExpiry_EndsReflectionButNotHealth(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newAuthFixture(t)
+		start := time.Now()
+		ctx := withAuthorization(t.Context(), "Bearer "+signToken(t, adminGrant))
+		watch, err := grpc_health_v1.NewHealthClient(fx.conn).Watch(ctx, &grpc_health_v1.HealthCheckRequest{})
+		require.NoError(t, err)
+		_, err = watch.Recv()
+		require.NoError(t, err)
+		call, err := reflectionv1.NewServerReflectionClient(fx.conn).ServerReflectionInfo(ctx)
+		require.NoError(t, err)
+		list := &reflectionv1.ServerReflectionRequest{MessageRequest: &reflectionv1.ServerReflectionRequest_ListServices{}}
+		require.NoError(t, call.Send(list))
+		_, err = call.Recv()
+		require.NoError(t, err)
+		_, err = call.Recv()
+		require.Equal(t, "TOKEN_EXPIRED", reasonOf(err))
+		require.Equal(t, testLifetime+testLeeway, time.Since(start))
+
+		synctest.Wait()
+		fx.health.SetServingStatus("", grpc_health_v1.HealthCheckResponse_SERVICE_UNKNOWN)
+		response, err := watch.Recv()
+		require.NoError(t, err)
+		require.Equal(t, grpc_health_v1.HealthCheckResponse_SERVICE_UNKNOWN, response.GetStatus())
+	})
+}
+
+// Measures the overhead of authentication on a unary call, over loopback with a no-op
+// store.
+func BenchmarkPublishWithAuthentication(b *testing.B) {
+	for _, authentication := range []bool{false, true} {
+		b.Run(fmt.Sprint(authentication), func(b *testing.B) {
+			config := Config{Logger: slog.New(slog.DiscardHandler)}
+			ctx := b.Context()
+			if authentication {
+				config.Verifier = testVerifier(b)
+				ctx = withAuthorization(ctx, "Bearer "+signToken(b, lobbyPublishGrant))
+			}
+			client, _, _ := serve(b, configuredServer(&discardingStore{}, config))
+			request := &fanfarev1.PublishRequest{Frame: newLobbyFrame()}
+			b.ReportAllocs()
+			for b.Loop() {
+				if _, err := client.Publish(ctx, request); err != nil {
+					b.Fatal(err)
+				}
+			}
+		})
+	}
+}
+
+// discardingStore does not record publications.
+type discardingStore struct{ fakeStore }
+
+func (s *discardingStore) Submit(_ context.Context, p backlog.Publication, done func(backlog.Outcome, error)) {
+	done(s.assignPosition(p), nil)
+}

@@ -1,0 +1,231 @@
+package grpcsend
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"net"
+	"runtime"
+	"testing"
+	"testing/synctest"
+	"time"
+	"weak"
+
+	"github.com/stretchr/testify/require"
+	"go.uber.org/goleak" // These tests check the assumptions in the package documentation against real grpc-go.
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+const (
+	// clientWindow is the client's HTTP/2 receive window for each stream.
+	clientWindow = 64 << 10
+	// grpcHeaderBytes is the size of the prefix that gRPC adds to each message.
+	grpcHeaderBytes = 5
+)
+
+// testCall gives a test both ends of a streaming call.
+type testCall struct {
+	t          *testing.T
+	clientConn *grpc.ClientConn
+	client     grpc.ClientStream
+	server     grpc.ServerStream
+	conn       *Conn
+	// cancel cancels the call from the client. Closing finish makes the handler return.
+	cancel context.CancelFunc
+	finish chan struct{}
+}
+
+// startServer returns a function that starts calls on one connection to a new server.
+func startServer(t *testing.T) (startCall func() *testCall) {
+	calls := make(chan *testCall)
+	server := grpc.NewServer(append(ServerOptions(insecure.NewCredentials()),
+		grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+			c := &testCall{t: t, server: stream, finish: make(chan struct{})}
+			calls <- c
+			select {
+			case <-c.finish:
+			case <-stream.Context().Done():
+			}
+			return nil
+		}))...)
+	listener := bufconn.Listen(1 << 20)
+	go func() { _ = server.Serve(listener) }()
+	t.Cleanup(server.Stop)
+
+	clientConn, err := grpc.NewClient("passthrough:///test",
+		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithStaticStreamWindowSize(clientWindow),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }))
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = clientConn.Close() })
+
+	return func() *testCall {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+		t.Cleanup(cancel)
+		client, err := clientConn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, "/test.Service/Method")
+		require.NoError(t, err)
+		synctest.Wait()
+		select {
+		case c := <-calls:
+			c.clientConn, c.client, c.cancel = clientConn, client, cancel
+			c.conn, err = FromContext(c.server.Context())
+			require.NoError(t, err)
+			return c
+		default:
+			t.Fatalf("the call did not reach its handler: %v", client.RecvMsg(&wrapperspb.BytesValue{}))
+			return nil
+		}
+	}
+}
+
+// startStalledCall returns a call whose receive window is filled by exactly one message,
+// so that grpc-go can write nothing more until the client reads.
+func startStalledCall(t *testing.T) *testCall {
+	c := startServer(t)()
+	c.send(NewTracker(c.conn), clientWindow-grpcHeaderBytes)
+	return c
+}
+
+// startSend starts sending a message of size encoded bytes. The channel has the result on
+// return unless SendMsg is blocked.
+func (c *testCall) startSend(tracker *Tracker, size int) chan error {
+	value := wrapperspb.Bytes(make([]byte, size))
+	for proto.Size(value) > size {
+		value.Value = value.Value[1:]
+	}
+	result := make(chan error, 1)
+	go func() { result <- c.server.SendMsg(&Message{Proto: value, Tracker: tracker}) }()
+	synctest.Wait()
+	return result
+}
+
+func (c *testCall) send(tracker *Tracker, size int) {
+	c.t.Helper()
+	result := c.startSend(tracker, size)
+	require.Len(c.t, result, 1, "SendMsg of %d bytes blocked; has grpc-go's write quota shrunk?", size)
+	require.NoError(c.t, <-result)
+}
+
+func (c *testCall) receive() error {
+	defer synctest.Wait()
+	return c.client.RecvMsg(&wrapperspb.BytesValue{})
+}
+
+func TestGRPC_WriteQuota(t *testing.T) {
+	require.Less(t, (MaxInFlight-1)*(MaxMessageBytes+MaxSuffixBytes+grpcHeaderBytes), WriteQuota)
+	synctest.Test(t, func(t *testing.T) {
+		c := startStalledCall(t)
+		tracker := NewTracker(c.conn)
+		c.send(tracker, WriteQuota-grpcHeaderBytes-1)
+		c.send(tracker, 1<<20) // one byte of quota admits a message of any size
+		require.Empty(t, c.startSend(tracker, 0), "SendMsg should block once the quota is used up")
+	})
+}
+
+func TestGRPC_BufferLifetime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := startStalledCall(t)
+		tracker := NewTracker(c.conn)
+		c.send(tracker, 100)
+		c.send(tracker, 1<<20)
+		require.EqualValues(t, 2, tracker.InFlight())
+
+		require.NoError(t, c.receive()) // reopens the window
+		require.EqualValues(t, 1, tracker.InFlight(), "a partly written message is still in flight")
+		require.NoError(t, c.receive())
+		require.NoError(t, c.receive())
+		require.Zero(t, tracker.InFlight())
+
+		c.send(tracker, 0)
+		require.Zero(t, tracker.InFlight(), "an empty message must be freed too")
+	})
+}
+
+func TestGRPC_HandlerReturn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := startStalledCall(t)
+		tracker := NewTracker(c.conn)
+		c.send(tracker, 1<<20)
+		blocked := c.startSend(tracker, 100)
+		require.Empty(t, blocked)
+
+		close(c.finish)
+		synctest.Wait()
+		require.Len(t, blocked, 1, "SendMsg is still blocked")
+		require.Error(t, <-blocked)
+		require.EqualValues(t, 1, tracker.InFlight())
+
+		require.NoError(t, c.receive())
+		require.NoError(t, c.receive())
+		require.ErrorIs(t, c.receive(), io.EOF)
+		require.Zero(t, tracker.InFlight())
+	})
+}
+
+func TestGRPC_Cancellation(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := startStalledCall(t)
+		tracker := NewTracker(c.conn)
+		c.send(tracker, 100)
+		state, buffer := tracker.trackerState, weak.Make(tracker)
+
+		c.cancel()
+		synctest.Wait()
+		require.ErrorIs(t, c.server.Context().Err(), context.Canceled)
+		runtime.GC()
+		require.True(t, state.refs.Load() == 0 || buffer.Value() == nil, "grpc-go still holds the message")
+	})
+}
+
+func TestGRPC_ConnectionIdentity(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		startCall := startServer(t)
+		first, second, other := startCall(), startCall(), startServer(t)()
+		require.Same(t, first.conn, second.conn)
+		require.NotSame(t, first.conn, other.conn)
+
+		require.NoError(t, first.conn.Close())
+		require.Equal(t, codes.Unavailable, status.Code(second.receive()))
+		require.Error(t, second.server.Context().Err())
+
+		require.False(t, isClosed(other.conn))
+		require.NoError(t, other.clientConn.Close())
+		synctest.Wait()
+		require.True(t, isClosed(other.conn))
+	})
+}
+
+func TestGRPC_Codec(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		encode := func(m *fanfarev1.SessionResponse) []byte {
+			b, err := proto.Marshal(m)
+			require.NoError(t, err)
+			return b
+		}
+		want := &fanfarev1.SessionResponse{
+			Frames:          []*fanfarev1.Frame{{Payload: bytes.Repeat([]byte("a"), 40_000)}, {Payload: []byte("b")}},
+			SubscriptionIds: []uint32{1, 2},
+		}
+		shared := [][]byte{encode(&fanfarev1.SessionResponse{Frames: want.Frames[:1]}), encode(&fanfarev1.SessionResponse{Frames: want.Frames[1:]})}
+		suffix := encode(&fanfarev1.SessionResponse{SubscriptionIds: want.SubscriptionIds})
+
+		startCall := startServer(t)
+		for range 2 { // the second call would expose any change to the shared bytes
+			c := startCall()
+			require.NoError(t, c.server.SendMsg(&Message{Encoded: shared, Suffix: &suffix, Tracker: NewTracker(c.conn)}))
+			got := &fanfarev1.SessionResponse{}
+			require.NoError(t, c.client.RecvMsg(got))
+			require.True(t, proto.Equal(want, got))
+		}
+	})
+}

@@ -1,0 +1,164 @@
+package grpcsend
+
+import (
+	"fmt"
+	"unicode/utf8"
+
+	"google.golang.org/grpc/encoding"
+	grpcproto "google.golang.org/grpc/encoding/proto"
+	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
+
+// Message is a response whose delivery is tracked. On the wire it is Proto or Encoded,
+// followed by Suffix; protobuf decodes the concatenation as one message. The Message may
+// be reused after SendMsg returns, but the slices it refers to must never change.
+type Message struct {
+	// Proto is marshaled as usual. If it is nil, Encoded is sent instead.
+	Proto proto.Message
+	// Encoded holds pre-encoded fields. They are not copied, so streams can share them.
+	Encoded [][]byte
+	// Suffix optionally holds more pre-encoded fields. It is a pointer so that converting
+	// it to a mem.Buffer does not allocate.
+	Suffix *[]byte
+	// Type is the type that the client decodes. It may be nil if that is Proto's type and
+	// there is no Suffix.
+	Type protoreflect.MessageType
+	// Tracker counts the message until it is written. Required.
+	Tracker *Tracker
+}
+
+// ProtoReflect implements proto.Message, so that interceptors and stats handlers can
+// inspect responses. If Type is set, each call decodes a new copy; sending never does.
+func (m *Message) ProtoReflect() protoreflect.Message {
+	if m.Type == nil {
+		return m.Proto.ProtoReflect()
+	}
+	decoded := m.Type.New()
+	data, err := NewCodec().encode(m)
+	if err == nil {
+		defer data.Free()
+		err = proto.Unmarshal(data.Materialize(), decoded.Interface())
+	}
+	if err != nil {
+		panic(fmt.Sprintf("grpcsend: invalid %s: %v", decoded.Descriptor().FullName(), err))
+	}
+	return decoded
+}
+
+// Codec extends the protobuf codec to marshal a *[Message] and to tolerate invalid UTF-8
+// in requests.
+type Codec struct{ encoding.CodecV2 }
+
+// NewCodec returns the codec that [ServerOptions] installs.
+func NewCodec() Codec { return Codec{encoding.GetCodecV2(grpcproto.Name)} }
+
+// Marshal implements encoding.CodecV2.
+func (c Codec) Marshal(v any) (mem.BufferSlice, error) {
+	m, tracked := v.(*Message)
+	if !tracked {
+		return c.CodecV2.Marshal(v)
+	}
+	m.Tracker.Ref()
+	data, err := c.encode(m)
+	if err != nil {
+		m.Tracker.Free()
+		return nil, err
+	}
+	return append(data, m.Tracker), nil
+}
+
+func (c Codec) encode(m *Message) (data mem.BufferSlice, err error) {
+	if m.Proto != nil {
+		if data, err = c.CodecV2.Marshal(m.Proto); err != nil {
+			return nil, err
+		}
+	} else {
+		capacity := len(m.Encoded) + 1 // for the Tracker
+		if m.Suffix != nil {
+			capacity++
+		}
+		data = make(mem.BufferSlice, len(m.Encoded), capacity)
+		for i := range m.Encoded {
+			// SliceBuffer has no reference count, so many streams can send the same bytes.
+			// Storing a pointer in the interface avoids an allocation.
+			data[i] = (*mem.SliceBuffer)(&m.Encoded[i])
+		}
+	}
+	if m.Suffix != nil {
+		data = append(data, (*mem.SliceBuffer)(m.Suffix))
+	}
+	return data, nil
+}
+
+// InvalidText replaces each request string that is not valid UTF-8. It contains U+0000,
+// which no request field allows, so it cannot collide with a valid value.
+const InvalidText = "\x00invalid UTF-8"
+
+// Unmarshal implements encoding.CodecV2. The protobuf codec rejects invalid UTF-8, and
+// grpc-go then ends the call with INTERNAL. Unmarshal substitutes [InvalidText] instead,
+// so that validation can report the field and a streaming call can continue.
+func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
+	err := c.CodecV2.Unmarshal(data, v)
+	if err == nil {
+		return nil
+	}
+	message, ok := v.(proto.Message)
+	if !ok {
+		return err
+	}
+	marked, found := markInvalidText(data.Materialize(), message.ProtoReflect().Descriptor())
+	if !found {
+		return err
+	}
+	return proto.Unmarshal(marked, message)
+}
+
+// markInvalidText copies an encoded message, replacing invalid strings with InvalidText.
+// found is false if there were none or the encoding is malformed.
+func markInvalidText(b []byte, message protoreflect.MessageDescriptor) (marked []byte, found bool) {
+	out := make([]byte, 0, len(b))
+	for len(b) > 0 {
+		number, wireType, tagLength := protowire.ConsumeTag(b)
+		if tagLength < 0 {
+			return nil, false
+		}
+		valueLength := protowire.ConsumeFieldValue(number, wireType, b[tagLength:])
+		if valueLength < 0 {
+			return nil, false
+		}
+		record := b[:tagLength+valueLength]
+		b = b[tagLength+valueLength:]
+		field := message.Fields().ByNumber(number)
+		if field == nil || wireType != protowire.BytesType {
+			out = append(out, record...)
+			continue
+		}
+		value, _ := protowire.ConsumeBytes(record[tagLength:])
+		value, replaced := markInvalidField(value, field)
+		if !replaced {
+			out = append(out, record...)
+			continue
+		}
+		found = true
+		out = protowire.AppendTag(out, number, wireType)
+		out = protowire.AppendBytes(out, value)
+	}
+	return out, found
+}
+
+func markInvalidField(value []byte, field protoreflect.FieldDescriptor) ([]byte, bool) {
+	switch field.Kind() {
+	case protoreflect.StringKind:
+		if utf8.Valid(value) {
+			return nil, false
+		}
+		return []byte(InvalidText), true
+	case protoreflect.MessageKind:
+		return markInvalidText(value, field.Message())
+	default:
+		return nil, false
+	}
+}

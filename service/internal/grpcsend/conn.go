@@ -1,0 +1,152 @@
+package grpcsend
+
+import (
+	"context"
+	"io"
+	"net"
+	"runtime"
+	"sync"
+	"sync/atomic"
+
+	"golang.org/x/sync/semaphore"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/tap"
+	"google.golang.org/protobuf/proto"
+)
+
+// MaxUnreadResponses is the number of concurrent [Conn.LimitUnread] responses per
+// connection. grpc-go buffers each one in full for as long as the client does not read.
+const MaxUnreadResponses = 32
+
+// ErrNoConn is the INTERNAL status for a call that has no [Conn]. Serving such a call
+// would bypass the per-connection memory limits.
+var ErrNoConn = status.Error(codes.Internal,
+	"server misconfigured: connection tracking is disabled; build the gRPC server with ServerOptions, and set Config.Credentials instead of grpc.Creds")
+
+// ServerOptions returns the options that this package needs on a grpc.Server. Connections
+// are secured with creds. If a later grpc.Creds option replaces them, every call fails
+// with [ErrNoConn].
+func ServerOptions(creds credentials.TransportCredentials) []grpc.ServerOption {
+	return []grpc.ServerOption{
+		grpc.Creds(trackingCredentials{creds}),
+		grpc.InTapHandle(attachConn),
+		grpc.ForceServerCodecV2(NewCodec()),
+	}
+}
+
+// Conn holds the state shared by all calls on one client connection. It is safe for
+// concurrent use.
+type Conn struct {
+	transport io.Closer
+	closed    chan struct{}
+	closeOnce sync.Once
+	// flushes is incremented whenever a call's in-flight count drops to zero. A change
+	// shows that the client is still reading.
+	flushes atomic.Uint64
+	// unreadCalls counts finished calls that still have messages in flight.
+	unreadCalls   atomic.Int64
+	responseSlots *semaphore.Weighted
+	queue         writeQueue
+}
+
+// NewConn returns a Conn that closes transport when it is closed. Servers built with
+// [ServerOptions] create one for each connection.
+func NewConn(transport io.Closer) *Conn {
+	return &Conn{transport: transport, closed: make(chan struct{}), responseSlots: semaphore.NewWeighted(MaxUnreadResponses)}
+}
+
+// Close closes the connection, which ends all its calls.
+func (c *Conn) Close() error {
+	c.closeOnce.Do(func() { close(c.closed) })
+	return c.transport.Close()
+}
+
+// Done returns a channel that is closed when the connection is.
+func (c *Conn) Done() <-chan struct{} { return c.closed }
+
+// LimitUnread waits for one of the connection's [MaxUnreadResponses] slots, then runs a
+// unary handler. It returns the response as a *[Message] that holds the slot until grpc-go
+// has written or dropped it. The error is the handler's, or ctx's if it ends first.
+func (c *Conn) LimitUnread(ctx context.Context, req any, handler grpc.UnaryHandler) (any, error) {
+	if err := c.responseSlots.Acquire(ctx, 1); err != nil {
+		return nil, status.FromContextError(err).Err()
+	}
+	release := sync.OnceFunc(func() { c.responseSlots.Release(1) })
+	response, err := handler(ctx, req)
+	if err != nil {
+		release()
+		return nil, err
+	}
+	tracker := NewTracker(c)
+	tracker.onFlushed.Store(&release)
+	// grpc-go may drop the message without freeing it, and an outer interceptor may
+	// discard it before it is encoded.
+	runtime.AddCleanup(tracker, (*trackerState).notify, tracker.trackerState)
+	return &Message{Proto: response.(proto.Message), Tracker: tracker}, nil
+}
+
+type connKey struct{}
+
+// NewContext returns a copy of ctx that carries c.
+func NewContext(ctx context.Context, c *Conn) context.Context {
+	return context.WithValue(ctx, connKey{}, c)
+}
+
+// FromContext returns the connection of a call, or [ErrNoConn].
+func FromContext(ctx context.Context) (*Conn, error) {
+	c, ok := ctx.Value(connKey{}).(*Conn)
+	if !ok {
+		return nil, ErrNoConn
+	}
+	return c, nil
+}
+
+// trackingCredentials creates a Conn for each connection. The handshake is the only hook
+// in grpc-go that both sees the net.Conn and can pass a value to its calls.
+type trackingCredentials struct {
+	credentials.TransportCredentials
+}
+
+func (c trackingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	secured, info, err := c.TransportCredentials.ServerHandshake(raw)
+	if err != nil {
+		return nil, nil, err
+	}
+	conn := NewConn(secured)
+	return &trackedConn{secured, conn}, connAuthInfo{info, conn}, nil
+}
+
+func (c trackingCredentials) Clone() credentials.TransportCredentials {
+	return trackingCredentials{c.TransportCredentials.Clone()}
+}
+
+// trackedConn notifies a Conn when grpc-go closes the connection.
+type trackedConn struct {
+	net.Conn
+	conn *Conn
+}
+
+func (c *trackedConn) Close() error { return c.conn.Close() }
+
+// connAuthInfo carries a Conn from the handshake to attachConn.
+type connAuthInfo struct {
+	credentials.AuthInfo
+	conn *Conn
+}
+
+// attachConn moves the Conn into the call's context and restores the original AuthInfo,
+// so that interceptors and handlers can assert it to credentials.TLSInfo.
+func attachConn(ctx context.Context, _ *tap.Info) (context.Context, error) {
+	if p, ok := peer.FromContext(ctx); ok {
+		if info, ok := p.AuthInfo.(connAuthInfo); ok {
+			original := *p // p is shared by all calls on the connection
+			original.AuthInfo = info.AuthInfo
+			return NewContext(peer.NewContext(ctx, &original), info.conn), nil
+		}
+	}
+	return ctx, ErrNoConn
+}

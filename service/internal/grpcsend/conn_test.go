@@ -1,0 +1,113 @@
+package grpcsend
+
+import (
+	"context"
+	"io"
+	"runtime"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/mem"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func newTestConn() *Conn { return NewConn(io.NopCloser(nil)) }
+
+func isClosed(c *Conn) bool {
+	select {
+	case <-c.Done():
+		return true
+	default:
+		return false
+	}
+}
+
+// respond runs a unary call through LimitUnread and encodes its response.
+func respond(ctx context.Context, c *Conn, text string) (mem.BufferSlice, error) {
+	response, err := c.LimitUnread(ctx, nil, func(context.Context, any) (any, error) { return wrapperspb.String(text), nil })
+	if err != nil {
+		return nil, err
+	}
+	return NewCodec().Marshal(response)
+}
+
+func TestConn_LimitUnreadWaitsForSlot(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newTestConn()
+		for range MaxUnreadResponses {
+			data, err := respond(t.Context(), c, "x")
+			require.NoError(t, err)
+			time.AfterFunc(time.Minute, data.Free) // the client reads after a minute
+		}
+		start := time.Now()
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, err := respond(ctx, c, "x")
+		require.Equal(t, codes.DeadlineExceeded, status.Code(err))
+
+		data, err := respond(t.Context(), c, "x")
+		require.NoError(t, err)
+		data.Free()
+		require.Equal(t, time.Minute, time.Since(start))
+	})
+}
+
+func TestConn_LimitUnreadReleasesSlot(t *testing.T) {
+	c := newTestConn()
+	for _, text := range []string{"x", ""} {
+		data, err := respond(t.Context(), c, text)
+		require.NoError(t, err)
+		data.Free()
+	}
+	_, err := respond(t.Context(), c, "\xff")
+	require.Error(t, err, "invalid UTF-8 cannot be encoded")
+	_, err = c.LimitUnread(t.Context(), nil, func(context.Context, any) (any, error) { return nil, assert.AnError })
+	require.ErrorIs(t, err, assert.AnError)
+	require.True(t, c.responseSlots.TryAcquire(MaxUnreadResponses))
+}
+
+func TestConn_LimitUnreadReleasesDroppedResponses(t *testing.T) {
+	c := newTestConn()
+	// grpc-go drops this response after encoding it.
+	_, err := respond(t.Context(), c, "x")
+	require.NoError(t, err)
+	// An outer interceptor inspects this response and discards it.
+	response, err := c.LimitUnread(t.Context(), nil, func(context.Context, any) (any, error) { return wrapperspb.String("x"), nil })
+	require.NoError(t, err)
+	require.True(t, proto.Equal(wrapperspb.String("x"), response.(proto.Message)))
+
+	testenv.Eventually(t, "all slots are released", func() bool {
+		runtime.GC()
+		return c.responseSlots.TryAcquire(MaxUnreadResponses)
+	})
+}
+
+// A client that is still reading other calls keeps its connection, up to maxUnreadCalls.
+func TestConn_ClosedWithTooManyUnreadCalls(t *testing.T) {
+	for _, calls := range []int{maxUnreadCalls, maxUnreadCalls + 1} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newTestConn()
+			for range calls {
+				tracker := NewTracker(c)
+				tracker.Ref()
+				t.Cleanup(tracker.Free)
+				go tracker.Finish(t.Context(), time.Minute)()
+			}
+			healthy := NewTracker(c)
+			for range 10 {
+				time.Sleep(25 * time.Second)
+				healthy.Ref()
+				healthy.Free()
+			}
+			require.Equal(t, calls > maxUnreadCalls, isClosed(c))
+		})
+	}
+}

@@ -1,0 +1,31 @@
+// Package grpcsend sends messages on many gRPC streams without blocking, and reports when
+// grpc-go has written them. It is the only package that depends on undocumented or
+// experimental behavior of grpc-go's transport.
+//
+// [ServerOptions] attaches a [Conn] to every call and installs a [Codec] that accepts
+// pre-encoded bytes in a [Message]. Each Message has a [Tracker], which counts the
+// messages that grpc-go still holds. A [Stream] uses that count to avoid sends that would
+// block, so a small [Pool] of goroutines can serve all streams.
+//
+// # Assumptions about grpc-go
+//
+// assumptions_test.go checks each of these against a real server. If one of those tests
+// fails after an upgrade, adapt this package before releasing.
+//
+//  1. Write quota: SendMsg does not block, whatever the message size, while less than
+//     64 KiB of the stream's earlier messages are unwritten.
+//  2. Buffer lifetime: grpc-go holds exactly one reference to an empty trailing
+//     mem.Buffer until the message is written to the connection, and then frees it.
+//  3. Handler return: unwritten messages outlive the handler and are still delivered, and
+//     a blocked SendMsg returns when the handler does.
+//  4. Cancellation: grpc-go drops the unwritten messages of a canceled call. It frees
+//     them or leaves them to the garbage collector.
+//  5. Connection identity: the AuthInfo from ServerHandshake reaches the tap handle, whose
+//     context reaches the handler. Closing the handshake's net.Conn ends the connection's
+//     calls, and grpc-go closes it when the client disconnects.
+//  6. Codec: grpc-go passes messages to the server's codec unchanged, and sends the
+//     returned buffers in order without modifying them.
+//
+// Assumption 2 holds only for uncompressed responses, because compression copies the
+// message. Callers must disable it with grpc.SetSendCompressor.
+package grpcsend

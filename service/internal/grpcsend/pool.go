@@ -1,0 +1,325 @@
+package grpcsend
+
+import (
+	"runtime"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+)
+
+// These limits keep SendMsg from blocking. Three messages of MaxMessageBytes, each with a
+// Suffix of up to MaxSuffixBytes, stay below WriteQuota, so grpc-go accepts a fourth.
+const (
+	// WriteQuota mirrors grpc-go's private per-stream write quota.
+	WriteQuota = 64 << 10
+	// MaxMessageBytes is the largest message, excluding its Suffix, that may be in flight
+	// together with others. A larger message is sent alone.
+	MaxMessageBytes = 16 << 10
+	// MaxSuffixBytes is the largest Message.Suffix that a Stream may send.
+	MaxSuffixBytes = 5<<10 + 64
+	// MaxInFlight is the maximum number of unwritten messages per Stream.
+	MaxInFlight = 4
+)
+
+// maxBatch is the number of streams that a worker flushes before it moves on to the next
+// connection.
+const maxBatch = 256
+
+// Flusher produces the messages of a [Stream]. The pool calls its methods from one
+// goroutine at a time, possibly after [Stream.Close]. They must not block.
+type Flusher interface {
+	// Flush sends pending messages for as long as [Stream.CanSend] allows. now is the time
+	// at which the worker started its current batch, so it may be slightly stale.
+	Flush(now time.Time)
+	// CheckIdle reports whether the stream needs a Flush to send a heartbeat, and the
+	// latest time at which to check again. That must be within Pool.IdleInterval.
+	CheckIdle(now time.Time) (due bool, next time.Time)
+}
+
+// Stream schedules the sends of one streaming call on a [Pool]. Wake is safe for
+// concurrent use; the caller must serialize the other methods.
+type Stream struct {
+	pool    *Pool
+	flusher Flusher
+	tracker *Tracker
+	// woken is true while a Flush is scheduled.
+	woken atomic.Bool
+	// blocked is true while a message is waiting for earlier ones to be written.
+	blocked atomic.Bool
+	// large is true while a message above MaxMessageBytes may be in flight.
+	large bool
+	// index is the stream's position in writeQueue.all, guarded by writeQueue.mu.
+	index int
+}
+
+// Open registers the stream with conn. It must be called before any other method.
+func (s *Stream) Open(pool *Pool, conn *Conn, flusher Flusher) {
+	s.pool, s.flusher, s.tracker = pool, flusher, NewTracker(conn)
+	s.tracker.onFlushed.Store(new(s.onFlushed))
+
+	q := &conn.queue
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	s.index = len(q.all)
+	q.all = append(q.all, s)
+	switch {
+	case len(q.all) > 1: // the timer is running and fires before this stream is due
+	case q.idleTimer == nil:
+		q.idleTimer = time.AfterFunc(pool.IdleInterval, func() { pool.requestIdleCheck(q) })
+	default:
+		q.idleTimer.Reset(pool.IdleInterval)
+	}
+}
+
+// Close unregisters the stream. It must be called exactly once.
+func (s *Stream) Close() {
+	s.blocked.Store(false)
+	q := &s.tracker.conn.queue
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	last := len(q.all) - 1
+	q.all[s.index] = q.all[last]
+	q.all[s.index].index = s.index
+	q.all[last] = nil
+	if q.all = q.all[:last]; last == 0 {
+		q.all = nil
+		q.idleTimer.Stop()
+	}
+}
+
+// Tracker returns the tracker that counts the stream's messages.
+func (s *Stream) Tracker() *Tracker { return s.tracker }
+
+// Wake schedules a Flush. It never blocks, and repeated calls are coalesced.
+func (s *Stream) Wake() {
+	if s.woken.Swap(true) {
+		return
+	}
+	if q := &s.tracker.conn.queue; q.add(s) {
+		s.pool.push(q)
+	}
+}
+
+// CanSend reports whether a message of size bytes can be sent without blocking, and the
+// number of messages in flight. If it cannot, a Flush follows once they are all written.
+func (s *Stream) CanSend(size int) (ok bool, inFlight int64) {
+	inFlight = s.tracker.InFlight()
+	if inFlight == 0 {
+		s.large = false
+		return true, 0
+	}
+	if inFlight < MaxInFlight && !s.large && size <= MaxMessageBytes {
+		return true, inFlight
+	}
+	s.blocked.Store(true)
+	// The last write may have finished before blocked was set, and then woke nothing.
+	if s.tracker.InFlight() == 0 {
+		s.blocked.Store(false)
+		return true, 0
+	}
+	return false, inFlight
+}
+
+// Send sets m.Tracker and sends m on stream. CanSend must have accepted size first.
+func (s *Stream) Send(stream grpc.ServerStream, m *Message, size int) error {
+	s.large = s.large || size > MaxMessageBytes
+	m.Tracker = s.tracker
+	return stream.SendMsg(m)
+}
+
+func (s *Stream) onFlushed() {
+	if s.blocked.Load() && s.blocked.Swap(false) {
+		s.Wake()
+	}
+}
+
+// Pool flushes streams on at most GOMAXPROCS workers, which exit when there is no work.
+// Waking one goroutine per stream would cost more than the send itself. Workers flush a
+// connection's streams in batches, which also lets grpc-go combine their writes.
+//
+// Set the exported fields before first use. A Pool is safe for concurrent use.
+type Pool struct {
+	// IdleInterval is the maximum time between a stream's CheckIdle calls. Required.
+	IdleInterval time.Duration
+	// Spawn starts a worker, and lets tests control scheduling. Nil uses a go statement.
+	Spawn func(worker func())
+
+	mu sync.Mutex // guards the fields below
+	// ready holds the queues of connections with work, in round-robin order.
+	ready   []*writeQueue
+	workers int
+	// idle is signaled when workers drops to zero. Wait creates it.
+	idle *sync.Cond
+}
+
+// Wait blocks until no worker is running. A late Wake may start another one afterwards.
+func (p *Pool) Wait() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.idle == nil {
+		p.idle = sync.NewCond(&p.mu)
+	}
+	for p.workers > 0 {
+		p.idle.Wait()
+	}
+}
+
+func (p *Pool) requestIdleCheck(q *writeQueue) {
+	q.mu.Lock()
+	q.idleCheckDue = true
+	wasScheduled := q.scheduled
+	q.scheduled = true
+	q.mu.Unlock()
+	if !wasScheduled {
+		p.push(q)
+	}
+}
+
+func (p *Pool) push(q *writeQueue) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.ready = append(p.ready, q)
+	if p.workers >= runtime.GOMAXPROCS(0) {
+		return
+	}
+	p.workers++
+	if p.Spawn != nil {
+		p.Spawn(p.work)
+	} else {
+		go p.work()
+	}
+}
+
+func (p *Pool) work() {
+	for q := p.pop(nil); q != nil; {
+		now := time.Now()
+		batch, ok := q.nextBatch(now)
+		if !ok {
+			q = p.pop(nil)
+			continue
+		}
+		for i, s := range batch {
+			batch[i] = nil
+			s.woken.Store(false) // first, so that a Wake during Flush schedules another
+			s.flusher.Flush(now)
+		}
+		q = p.pop(q)
+	}
+}
+
+// pop appends requeue, unless it is nil, and returns the first ready queue. If there is
+// none it returns nil, and the worker must exit.
+func (p *Pool) pop(requeue *writeQueue) *writeQueue {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if requeue != nil {
+		p.ready = append(p.ready, requeue)
+	}
+	if len(p.ready) == 0 {
+		p.ready = nil
+		if p.workers--; p.workers == 0 && p.idle != nil {
+			p.idle.Broadcast()
+		}
+		return nil
+	}
+	q := p.ready[0]
+	p.ready[0] = nil
+	p.ready = p.ready[1:]
+	return q
+}
+
+// writeQueue tracks which streams of one connection need a Flush.
+type writeQueue struct {
+	// round[next:] holds the streams still to be flushed in the current round. Only the
+	// worker that popped the queue accesses these two fields.
+	round []*Stream
+	next  int
+
+	mu sync.Mutex // guards the fields below
+	// woken holds the streams for the next round.
+	woken []*Stream
+	// scheduled is true while the queue is in Pool.ready or held by a worker.
+	scheduled bool
+	// all holds the connection's open streams.
+	all []*Stream
+	// idleTimer sets idleCheckDue while there are open streams. Sharing one timer batches
+	// heartbeats; sent separately, each would cost as much as a frame.
+	idleTimer    *time.Timer
+	idleCheckDue bool
+}
+
+// add queues s for the next round, and reports whether the caller must push q to the pool.
+func (q *writeQueue) add(s *Stream) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.woken = append(q.woken, s)
+	wasScheduled := q.scheduled
+	q.scheduled = true
+	return !wasScheduled
+}
+
+// nextBatch returns the next streams to flush. The caller must requeue q if and only if ok
+// is true. That includes an empty batch, which occurs when only an idle check is pending.
+func (q *writeQueue) nextBatch(now time.Time) (batch []*Stream, ok bool) {
+	if q.next == len(q.round) {
+		q.checkIdle(now)
+		if !q.startRound() {
+			return nil, false
+		}
+	}
+	batch = q.round[q.next:min(q.next+maxBatch, len(q.round))]
+	q.next += len(batch)
+	return batch, true
+}
+
+// startRound moves the woken streams into a new round. If there is no work, it marks q as
+// unscheduled and returns false.
+func (q *writeQueue) startRound() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if len(q.woken) == 0 && !q.idleCheckDue {
+		q.scheduled = false
+		return false
+	}
+	q.round, q.woken, q.next = q.woken, q.round[:0], 0
+	return true
+}
+
+// checkIdle wakes idle streams and resets the timer, if a check is due. It calls CheckIdle
+// without q.mu, because flushers call Wake and Close while holding their own locks.
+func (q *writeQueue) checkIdle(now time.Time) {
+	streams := q.streamsToCheck()
+	if len(streams) == 0 {
+		return
+	}
+	var earliest time.Time
+	idle := streams[:0]
+	for _, s := range streams {
+		due, next := s.flusher.CheckIdle(now)
+		if due && !s.woken.Swap(true) {
+			idle = append(idle, s)
+		}
+		if earliest.IsZero() || next.Before(earliest) {
+			earliest = next
+		}
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.woken = append(q.woken, idle...)
+	if len(q.all) > 0 {
+		q.idleTimer.Reset(earliest.Sub(now))
+	}
+}
+
+func (q *writeQueue) streamsToCheck() []*Stream {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if !q.idleCheckDue {
+		return nil
+	}
+	q.idleCheckDue = false
+	return slices.Clone(q.all)
+}

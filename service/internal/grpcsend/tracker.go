@@ -1,0 +1,116 @@
+package grpcsend
+
+import (
+	"context"
+	"errors"
+	"runtime"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/mem"
+)
+
+// maxUnreadCalls limits the finished calls of one connection that may hold unread
+// messages past the timeout. Each one pins up to the write quota plus one message. Beyond
+// the limit the connection is closed, even though that also ends its healthy calls.
+const maxUnreadCalls = 100
+
+// Tracker counts a call's in-flight messages: those passed to grpc-go but not yet written
+// to the connection. It is an empty mem.Buffer that the codec appends to each message, and
+// that grpc-go frees once the message is written or dropped.
+//
+// If the client cancels during SendMsg, grpc-go may drop the message without freeing it.
+// The garbage collector detects that case, so callers must not keep a Tracker after the
+// call has ended.
+type Tracker struct {
+	mem.SliceBuffer
+	*trackerState
+}
+
+// trackerState is allocated separately so that it can be used without keeping the
+// Tracker alive.
+type trackerState struct {
+	conn *Conn
+	refs atomic.Int64
+	// onFlushed is called whenever refs drops to zero. It must not block.
+	onFlushed atomic.Pointer[func()]
+}
+
+// NewTracker returns a Tracker for one call on conn.
+func NewTracker(conn *Conn) *Tracker {
+	return &Tracker{trackerState: &trackerState{conn: conn}}
+}
+
+// InFlight returns the number of unwritten messages. It overcounts during SendMsg, when
+// grpc-go holds several references to the new message.
+func (t *Tracker) InFlight() int64 { return t.refs.Load() }
+
+// Ref implements mem.Buffer.
+func (t *Tracker) Ref() { t.refs.Add(1) }
+
+// Free implements mem.Buffer.
+func (t *Tracker) Free() {
+	if t.refs.Add(-1) == 0 {
+		t.conn.flushes.Add(1)
+		t.notify()
+	}
+}
+
+func (s *trackerState) notify() {
+	if onFlushed := s.onFlushed.Load(); onFlushed != nil {
+		(*onFlushed)()
+	}
+}
+
+// Finish must be called when a streaming call ends, with the call's context. It returns
+// nil if grpc-go holds none of the call's messages. Otherwise it returns a function that
+// blocks until they have been written or dropped.
+//
+// That function closes the connection if none of its calls is flushed for timeout, or if
+// more than 100 finished calls are waiting at that point. grpc-go offers no other way to
+// discard the messages of a finished call.
+func (t *Tracker) Finish(ctx context.Context, timeout time.Duration) (wait func()) {
+	state := t.trackerState // the closures below must not keep t alive
+	if state.refs.Load() == 0 || errors.Is(ctx.Err(), context.Canceled) {
+		return nil
+	}
+	flushed := make(chan struct{}, 1)
+	signal := func() {
+		select {
+		case flushed <- struct{}{}:
+		default:
+		}
+	}
+	state.onFlushed.Store(&signal)
+	runtime.AddCleanup(t, (*trackerState).releaseAll, state)
+	return func() { state.awaitFlush(flushed, timeout) }
+}
+
+// releaseAll accounts for messages that grpc-go dropped without freeing them.
+func (s *trackerState) releaseAll() {
+	if s.refs.Swap(0) != 0 {
+		s.notify()
+	}
+}
+
+func (s *trackerState) awaitFlush(flushed <-chan struct{}, timeout time.Duration) {
+	c := s.conn
+	c.unreadCalls.Add(1)
+	defer c.unreadCalls.Add(-1)
+	ticker := time.NewTicker(timeout)
+	defer ticker.Stop()
+	for previous := c.flushes.Load(); s.refs.Load() > 0; {
+		select {
+		case <-flushed:
+		case <-c.Done():
+			return
+		case <-ticker.C:
+			current := c.flushes.Load()
+			if current == previous || c.unreadCalls.Load() > maxUnreadCalls {
+				_ = c.Close()
+				return
+			}
+			previous = current
+		}
+	}
+}

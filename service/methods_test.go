@@ -1,0 +1,41 @@
+package service
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/health/grpc_health_v1"
+
+	"github.com/fanfare-io/fanfare/service/auth"
+)
+
+func TestMethods_MatchServiceDescriptors(t *testing.T) {
+	t.Parallel()
+	g := grpc.NewServer()
+	defer g.Stop()
+	testServer(nil).Register(g)
+	unmatched := Methods()
+	for service, info := range g.GetServiceInfo() {
+		for _, desc := range info.Methods {
+			name := "/" + service + "/" + desc.Name
+			m, ok := unmatched[name]
+			require.True(t, ok, "add %s to the method table", name)
+			require.Contains(t, validRequests, name, "the auth tests need a request for every method")
+			delete(unmatched, name)
+
+			assert.Equal(t, desc.IsClientStream || desc.IsServerStream, m.Streaming, "%s: Streaming", name)
+			assert.Equal(t, service == grpc_health_v1.Health_ServiceDesc.ServiceName, m.Public, "%s: Public", name)
+			assert.Equal(t, m.Public, m.action == 0, "%s: action", name)
+			assert.Equal(t, m.action == auth.Publish, m.Publishes, "%s: Publishes", name)
+			assert.Equal(t, strings.HasPrefix(service, "grpc.reflection."), m.GRPCOnly, "%s: GRPCOnly", name)
+			own := strings.HasPrefix(service, "fanfare.")
+			assert.Equal(t, own && m.Streaming, m.selfClosing, "%s: selfClosing", name)
+			paged := strings.HasPrefix(desc.Name, "List") || strings.HasPrefix(desc.Name, "Read")
+			assert.Equal(t, own && paged, m.largeResponse, "%s: largeResponse", name)
+		}
+	}
+	require.Empty(t, unmatched, "the table lists methods that are not registered")
+}

@@ -1,0 +1,809 @@
+package service
+
+import (
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/hub"
+	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestSession_ProtocolErrorEndsCall(t *testing.T) {
+	t.Parallel()
+	name := backlog.StreamName{Channel: "c"}
+	for desc, test := range map[string]struct {
+		request *fanfarev1.SessionRequest
+		field   string
+	}{
+		"empty request": {&fanfarev1.SessionRequest{}, "request"},
+		"subscribe 0": {&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
+			Subscribe: &fanfarev1.SessionSubscribe{Request: &fanfarev1.SubscribeRequest{Channel: "c"}},
+		}}, "subscribe.subscription_id"},
+		"unsubscribe 0": {&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Unsubscribe{}}, "unsubscribe.subscription_id"},
+		"credit 0": {&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Credit{
+			Credit: &fanfarev1.SessionCredit{Bytes: 1},
+		}}, "credit.subscription_id"},
+		"duplicate ID": {&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
+			Subscribe: &fanfarev1.SessionSubscribe{SubscriptionId: 1, Request: &fanfarev1.SubscribeRequest{Channel: "other"}},
+		}}, "subscribe.subscription_id"},
+	} {
+		t.Run(desc, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				fx := newFixture(t, nil)
+				s := fx.session(newConn())
+				s.subscribe(1, name)
+				s.readAll()
+				s.requests <- test.request
+				requireInvalidField(t, s.endsAfter(0), test.field)
+				s.readAll()
+				fx.requireUsedSlots(0)
+				require.Zero(t, fx.hub.Subscribers(name))
+			})
+		})
+	}
+}
+
+func TestSession_SurvivesRejectedSubscription(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		name := backlog.StreamName{Channel: "c"}
+		s := fx.session(newConn())
+		s.subscribe(1, name)
+		good := &fanfarev1.SubscribeRequest{Channel: "c"}
+		for _, tt := range []struct {
+			request *fanfarev1.SessionSubscribe
+			field   string
+		}{
+			{&fanfarev1.SessionSubscribe{}, "request"},
+			{&fanfarev1.SessionSubscribe{Request: &fanfarev1.SubscribeRequest{}}, "request.channel"},
+			{&fanfarev1.SessionSubscribe{Request: &fanfarev1.SubscribeRequest{Channel: "c", Scope: strings.Repeat("x", 256)}}, "request.scope"},
+			{&fanfarev1.SessionSubscribe{Request: &fanfarev1.SubscribeRequest{Channel: "c\x00"}}, "request.channel"},
+			{&fanfarev1.SessionSubscribe{Request: &fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_Live{}}}, "request.live"},
+			{&fanfarev1.SessionSubscribe{Request: &fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_After{
+				After: &fanfarev1.Position{Sequence: 1 << 63},
+			}}}, "request.after.sequence"},
+			{&fanfarev1.SessionSubscribe{Request: good, Credit: proto.Uint64(1 << 63)}, "credit"},
+			{&fanfarev1.SessionSubscribe{Request: good, Credit: proto.Uint64(math.MaxUint64)}, "credit"},
+		} {
+			tt.request.SubscriptionId = 7
+			s.sendSubscribe(tt.request)
+			e := s.requireEnded(7)
+			require.Equal(t, "INVALID_FIELD", reasonName(e.GetReason()))
+			require.Equal(t, tt.field, e.GetField())
+		}
+		s.subscribe(7, name)
+		fx.publish(name, 1)
+		s.readAll()
+		s.requireFrames(1, 1)
+		s.requireFrames(7, 1)
+		// Requests for unknown IDs are ignored, since the subscription may have just
+		// ended.
+		s.unsubscribe(8)
+		s.addCredit(8, math.MaxUint64)
+		s.addCredit(7, 1) // ignored without a credit limit
+		require.Empty(t, s.readAll())
+		s.requireRunning()
+	})
+}
+
+func TestSession_ReusesIDs(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		name, other := backlog.StreamName{Channel: "c"}, backlog.StreamName{Channel: "other"}
+		fx.publish(name, 5)
+		s := fx.session(newConn())
+		for range 100 {
+			s.subscribe(1, name)
+			s.unsubscribe(1)
+			s.readAll()
+			s.subscribe(1, other)
+			s.unsubscribe(1)
+			s.unsubscribe(1)
+			s.readAll()
+		}
+		require.Empty(t, s.subs)
+		require.Zero(t, fx.hub.Stats().Subscribers)
+		fx.requireUsedSlots(1)
+		s.subscribe(1, name)
+		s.readAll()
+		s.requireFrames(1, 5)
+	})
+}
+
+func TestSession_SubscriptionLimits(t *testing.T) {
+	t.Parallel()
+	for _, tt := range []struct {
+		server, session int
+		message         string
+		retry           bool
+	}{{10, 100, "server limit of 10 ", true}, {100, 9, "session limit of 9 ", false}} {
+		synctest.Test(t, func(t *testing.T) {
+			const limit = 9 // the session itself uses one server slot
+			fx := newFixture(t, func(c *Config) { c.MaxSubscriptions, c.MaxSessionSubscriptions = tt.server, tt.session })
+			name := backlog.StreamName{Channel: "c"}
+			s := fx.session(newConn())
+			for id := range uint32(limit) {
+				s.subscribe(id+1, name)
+			}
+			for range 3 {
+				s.readAll()
+				s.sendSubscribe(&fanfarev1.SessionSubscribe{SubscriptionId: 100, Request: &fanfarev1.SubscribeRequest{Channel: "c"}})
+				e := s.requireEnded(100)
+				require.EqualValues(t, codes.ResourceExhausted, e.GetCode())
+				require.Equal(t, "LIMIT_REACHED", reasonName(e.GetReason()))
+				require.Contains(t, e.GetMessage(), tt.message)
+				require.Equal(t, tt.retry, e.GetRetryIn() != nil)
+				s.unsubscribe(1)
+				s.readAll()
+				s.subscribe(1, name)
+			}
+			s.readAll()
+			for id := range uint32(limit) {
+				s.requireFrames(id+1, 0)
+			}
+			close(s.requests)
+			require.NoError(t, s.wait())
+			fx.requireUsedSlots(0)
+		})
+	}
+}
+
+// Earlier requests are still acknowledged before the call ends with OK.
+func TestSession_HalfClose(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		name := backlog.StreamName{Channel: "c"}
+		s := fx.session(newConn())
+		for id := range uint32(10) {
+			s.subscribe(id+1, name)
+		}
+		s.readAll()
+		fx.publishEach(name, 2*grpcsend.MaxInFlight) // blocks the writer
+		for id := range uint32(5) {
+			s.unsubscribe(id + 1)
+		}
+		close(s.requests)
+		s.readAll()
+		require.NoError(t, s.endsAfter(0))
+		require.Len(t, s.subs, 5)
+		fx.requireUsedSlots(0)
+	})
+}
+
+func TestSession_RequestBackpressure(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const rounds = 4 * maxControlWeight
+		fx := newFixture(t, func(c *Config) { c.WriteTimeout = time.Hour })
+		name := backlog.StreamName{Channel: "c"}
+		s := fx.session(newConn())
+		s.subscribe(1, name)
+		s.readAll()
+		fx.publishEach(name, 2*grpcsend.MaxInFlight) // blocks the writer
+		for i := range rounds {
+			if i%2 == 0 {
+				s.sendSubscribe(&fanfarev1.SessionSubscribe{SubscriptionId: 2})
+			} else {
+				s.subscribe(2, name)
+				s.unsubscribe(2)
+			}
+		}
+		synctest.Wait()
+		require.LessOrEqual(t, rounds*3/2-len(s.requests), 2*maxControlWeight, "requests read by the server")
+		acked := 0
+		for len(s.requests) > 0 || s.inFlight() > 0 {
+			for _, message := range s.stream.write(1) {
+				response := &fanfarev1.SessionResponse{}
+				require.NoError(t, proto.Unmarshal(message, response))
+				if response.GetEnded() != nil || response.GetUnsubscribed() != nil {
+					acked += len(response.GetSubscriptionIds())
+				}
+			}
+			synctest.Wait()
+		}
+		require.Equal(t, rounds, acked)
+	})
+}
+
+// Frames need credit but notices do not. Subscriptions split by credit and merge again
+// once they catch up.
+func TestSession_Credit(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		fx.store.size = 1000
+		name := backlog.StreamName{Channel: "credit"}
+		fx.publish(name, 50)
+		s := fx.session(newConn())
+		s.subscribe(1, name)
+		for id, credit := range []uint64{0, 1, 20_000, 1 << 40, math.MaxInt64} {
+			s.subscribeWithCredit(uint32(id+2), name, &credit)
+		}
+		counts := func() (counts []int) {
+			s.readAll()
+			for id := range uint32(6) {
+				counts = append(counts, s.subs[id+1].count)
+			}
+			return counts
+		}
+		perMessage := grpcsend.MaxMessageBytes / len(EncodeFrame(backlog.Frame{
+			Position: backlog.Position{Epoch: fakeEpoch, Sequence: 1}, Created: time.Now(), Payload: fx.store.payload(1),
+		}))
+		require.Equal(t, []int{50, 0, perMessage, 2 * perMessage, 50, 50}, counts())
+		require.Equal(t, []string{"subscribed"}, s.subs[2].notices)
+		s.addCredit(2, 1)
+		s.addCredit(3, 1<<20)
+		require.Equal(t, []int{50, perMessage, 50, 2 * perMessage, 50, 50}, counts())
+		s.addCredit(2, 1<<20)
+		s.addCredit(4, 1<<20)
+		counts()
+		fx.publish(name, 1)
+		s.readAll() // the groups merge after this frame at the latest
+		fx.publish(name, 1)
+		require.Len(t, s.readExactlyOne().GetSubscriptionIds(), 6)
+		s.addCredit(5, math.MaxInt64)
+		require.Equal(t, "credit.bytes", s.requireEnded(5).GetField())
+		for _, id := range []uint32{1, 2, 3, 4, 6} {
+			s.requireFrames(id, 52)
+		}
+		require.Equal(t, 5, fx.hub.Subscribers(name))
+	})
+}
+
+// A subscription that misses ephemeral frames receives Ended immediately, even without
+// credit.
+func TestSession_EndsSlowPausedSubscription(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const kept = 10
+		fx := newFixtureWithHub(t, hub.Config{TailFrames: kept}, nil)
+		name := backlog.StreamName{Channel: "c"}
+		fx.publish(name, 1)
+		s := fx.session(newConn())
+		s.subscribe(1, name)
+		none := uint64(0)
+		for id := range uint32(3) {
+			s.subscribeWithCredit(id+2, name, &none)
+			s.addCredit(id+2, 1) // used up by the first frame
+		}
+		s.readAll()
+		var got []*fanfarev1.SessionResponse
+		for range kept + 2 {
+			fx.publishEphemeral(name, 1)
+			synctest.Wait()
+			for _, message := range s.stream.write(s.inFlight()) {
+				response := &fanfarev1.SessionResponse{}
+				require.NoError(t, proto.Unmarshal(message, response))
+				got = append(got, response)
+			}
+		}
+		ended := map[uint32]bool{}
+		for _, r := range got {
+			for _, id := range r.GetSubscriptionIds() {
+				e := r.GetEnded().GetError()
+				if id == 1 {
+					require.Nil(t, e)
+					continue
+				}
+				ended[id] = true
+				require.Equal(t, "SLOW_SUBSCRIBER", reasonName(e.GetReason()))
+				require.EqualValues(t, 1, e.GetPosition().GetSequence())
+				require.NotNil(t, e.GetRetryIn())
+			}
+		}
+		require.Len(t, ended, 3)
+		require.Equal(t, kept+2, countFrameMessages(got))
+	})
+}
+
+func TestSession_StatusIsBroadcastOnce(t *testing.T) {
+	t.Parallel()
+	for _, pauseEvery := range []uint32{2, 1} { // half or all of the subscriptions have no credit
+		synctest.Test(t, func(t *testing.T) {
+			fx := newFixtureWithHub(t, hub.Config{StatusNotices: true}, nil)
+			s := fx.session(newConn())
+			none := uint64(0)
+			for id := range uint32(100) {
+				name := backlog.StreamName{Channel: "c", Scope: fmt.Sprint(id % 60)}
+				fx.publish(name, 1)
+				if id%pauseEvery == pauseEvery-1 {
+					s.subscribeWithCredit(id+1, name, &none)
+				} else {
+					s.subscribe(id+1, name)
+				}
+			}
+			s.readAll()
+			readStatuses := func() (statuses []string) {
+				for _, r := range s.readAll() {
+					if r.GetStatus() != nil {
+						statuses = append(statuses, fmt.Sprintf("%t for %v", r.GetStatus().GetListening(), r.GetSubscriptionIds()))
+					}
+				}
+				return statuses
+			}
+			for id := range uint64(3) {
+				fx.disconnect()
+				require.Equal(t, []string{"false for []"}, readStatuses())
+				fx.listen(id + 2)
+				require.Equal(t, []string{"true for []"}, readStatuses())
+			}
+			s.requireRunning()
+		})
+	}
+}
+
+func TestSession_PanicIsIsolated(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		name := backlog.StreamName{Channel: "c"}
+		s, other := fx.session(newConn()), fx.session(newConn())
+		s.subscribe(1, name)
+		other.subscribe(1, name)
+		s.readAll()
+		other.readAll()
+		s.stream.setSendHook(func() { panic("for a test") })
+		fx.publish(name, 1)
+		requireReason(t, s.endsAfter(0), "INTERNAL")
+		other.readAll()
+		other.requireFrames(1, 1)
+		fx.requireUsedSlots(2)
+	})
+}
+
+// A Status broadcast is fetched through one group. It must still be sent if that group
+// unsubscribes while the writer is blocked, because the other groups drop their copies.
+func TestSession_StatusSurvivesUnsubscribe(t *testing.T) {
+	t.Parallel()
+	for survivor := range uint32(3) { // any group may be the one that fetched it
+		synctest.Test(t, func(t *testing.T) {
+			fx := newFixtureWithHub(t, hub.Config{StatusNotices: true}, nil)
+			s := fx.session(newConn())
+			for id := range uint32(3) {
+				s.subscribe(id+1, backlog.StreamName{Channel: "c", Scope: fmt.Sprint(id)})
+			}
+			busy := backlog.StreamName{Channel: "busy"}
+			s.subscribe(9, busy)
+			s.readAll()
+			fx.publishEach(busy, grpcsend.MaxInFlight) // blocks the writer
+			fx.disconnect()
+			synctest.Wait()
+			for _, id := range []uint32{1, 2, 3, 9} {
+				if id != survivor+1 {
+					s.unsubscribe(id)
+				}
+			}
+			notices := 0
+			for _, r := range s.readAll() {
+				if status := r.GetStatus(); status != nil && !status.GetListening() {
+					notices++
+				}
+			}
+			require.Equal(t, 1, notices, "subscription %d", survivor+1)
+		})
+	}
+}
+
+// After any sequence of operations, once the client has read everything, each
+// subscription knows the listener's true state.
+func TestSession_StatusModel(t *testing.T) {
+	t.Parallel()
+	for seed := range testenv.Scale[uint64](40, 100) {
+		synctest.Test(t, func(t *testing.T) {
+			m := &statusModel{fixture: newFixtureWithHub(t, hub.Config{StatusNotices: true}, nil), listening: make(map[uint32]bool)}
+			m.session = m.fixture.session(newConn())
+			random := rand.New(rand.NewPCG(seed, 0))
+			for range 20 {
+				for range 1 + random.IntN(30) {
+					m.step(random)
+					if random.IntN(2) == 0 {
+						synctest.Wait()
+					}
+				}
+				m.apply(m.session.readAll())
+				for id, listening := range m.listening {
+					require.Equal(t, !m.listenerDown, listening, "seed %d, subscription %d", seed, id)
+				}
+			}
+		})
+	}
+}
+
+// statusModel drives a session at random and tracks each subscription's view of the
+// listener.
+type statusModel struct {
+	fixture   *fixture
+	session   *fakeSession
+	lastID    uint32
+	listening map[uint32]bool
+	// listenerDown is the listener's true state.
+	listenerDown bool
+	outages      uint64
+}
+
+func (m *statusModel) step(random *rand.Rand) {
+	fx, s := m.fixture, m.session
+	name := backlog.StreamName{Channel: "c", Scope: fmt.Sprint(random.IntN(4))}
+	switch id := 1 + random.Uint32N(m.lastID+1); random.IntN(10) {
+	case 0:
+		m.lastID++
+		s.subscribe(m.lastID, name)
+	case 1:
+		m.lastID++
+		s.subscribeWithCredit(m.lastID, name, new(random.Uint64N(100)))
+	case 2, 3:
+		s.unsubscribe(id)
+	case 4:
+		if m.listenerDown = !m.listenerDown; m.listenerDown {
+			fx.disconnect()
+		} else {
+			m.outages++
+			fx.listen(m.outages + 1)
+		}
+	case 5, 6:
+		if !m.listenerDown {
+			fx.publish(name, 1)
+		}
+	case 7:
+		s.addCredit(id, random.Uint64N(100))
+	default:
+		m.apply(s.read(random.IntN(3)))
+	}
+}
+
+// apply updates each subscription's view. Subscribed implies that the listener is
+// connected.
+func (m *statusModel) apply(responses []*fanfarev1.SessionResponse) {
+	for _, r := range responses {
+		switch r.GetNotice().(type) {
+		case *fanfarev1.SessionResponse_Subscribed:
+			for _, id := range r.GetSubscriptionIds() {
+				m.listening[id] = true
+			}
+		case *fanfarev1.SessionResponse_Status:
+			for id := range m.listening {
+				if len(r.GetSubscriptionIds()) == 0 {
+					m.listening[id] = r.GetStatus().GetListening()
+				}
+			}
+			for _, id := range r.GetSubscriptionIds() {
+				m.listening[id] = r.GetStatus().GetListening()
+			}
+		case *fanfarev1.SessionResponse_Unsubscribed, *fanfarev1.SessionResponse_Ended:
+			for _, id := range r.GetSubscriptionIds() {
+				delete(m.listening, id)
+			}
+		}
+	}
+}
+
+// With random frame sizes, requests and reads, no send blocks and every subscription
+// receives each frame once, in order.
+func TestSession_SendsNeverBlock(t *testing.T) {
+	t.Parallel()
+	for seed := range testenv.Scale[uint64](3, 12) {
+		synctest.Test(t, func(t *testing.T) {
+			const frames, streams = 60, 3
+			random := rand.New(rand.NewPCG(seed, 0))
+			fx := newFixture(t, func(c *Config) { c.WriteTimeout = time.Hour })
+			for sequence := range uint64(frames) {
+				fx.store.sizes[sequence+1] = randomSize(random)
+			}
+			var names []backlog.StreamName
+			for i := range streams {
+				names = append(names, backlog.StreamName{Channel: fmt.Sprint("sizes ", i)})
+				fx.publish(names[i], random.IntN(frames/2)) // to be replayed
+			}
+			s := fx.session(newConn())
+			var lastID uint32
+			for range 3000 {
+				name := names[random.IntN(streams)]
+				fx.publish(name, min(random.IntN(3), frames-int(fx.head(name))))
+				switch id := 1 + random.Uint32N(lastID+1); random.IntN(12) {
+				case 0:
+					if lastID < 40 {
+						lastID++
+						s.subscribe(lastID, name)
+					}
+				case 1:
+					if lastID < 40 {
+						lastID++
+						credit := random.Uint64N(100_000)
+						s.subscribeWithCredit(lastID, name, &credit)
+					}
+				case 2:
+					s.unsubscribe(id)
+				case 3, 4, 5:
+					s.addCredit(id, random.Uint64N(200_000))
+				}
+				s.read(random.IntN(5))
+				if random.IntN(3) > 0 {
+					synctest.Wait()
+				}
+				if random.IntN(50) == 0 {
+					time.Sleep(fx.server.cfg.Heartbeat)
+				}
+			}
+			for _, name := range names {
+				fx.publish(name, frames-int(fx.head(name)))
+			}
+			s.subscribe(lastID+1, names[0])
+			s.readAll()
+			for id := range s.subs {
+				s.addCredit(id, 1<<40)
+			}
+			s.readAll()
+			for id := range s.subs {
+				s.requireFrames(id, frames)
+			}
+			s.cancel()
+			require.Equal(t, codes.Canceled, status.Code(s.wait()), "seed %d", seed)
+			fx.requireUsedSlots(0)
+			require.Zero(t, fx.hub.Stats().Subscribers, "seed %d", seed)
+		})
+	}
+}
+
+// Subscriptions share messages even if they started at different times.
+func TestSession_SharesLiveFrames(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const members = 100
+		fx := newFixture(t, nil)
+		name := backlog.StreamName{Channel: "shared"}
+		s := fx.session(newConn())
+		for id := range uint32(members) {
+			s.subscribe(id+1, name)
+			if id%10 == 0 {
+				s.readAll()
+				fx.publish(name, 1)
+			}
+		}
+		s.readAll()
+		fx.publish(name, 1) // the groups merge after this frame at the latest
+		s.readAll()
+		for range 20 {
+			fx.publish(name, 1)
+			require.Len(t, s.readExactlyOne().GetSubscriptionIds(), members)
+		}
+		require.Equal(t, members, fx.hub.Subscribers(name))
+		for id := range uint32(members / 2) {
+			s.unsubscribe(id + 1)
+		}
+		s.readAll()
+		fx.publish(name, 1)
+		require.Len(t, s.readExactlyOne().GetSubscriptionIds(), members/2)
+		require.Equal(t, members/2, fx.hub.Subscribers(name))
+		for id := range uint32(members / 2) {
+			s.requireFrames(id+1+members/2, int(fx.head(name)))
+		}
+	})
+}
+
+func TestSession_SharesReplay(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const frames = 100
+		fx := newFixture(t, nil)
+		fx.store.size = 5000
+		name := backlog.StreamName{Channel: "replay"}
+		fx.publish(name, frames)
+		s := fx.session(newConn())
+		resume := fx.pauseSends() // so that no subscription gets ahead of the others
+		for id := range uint32(10) {
+			s.subscribe(id+1, name)
+		}
+		synctest.Wait()
+		resume()
+		// Three frames fit in a message, and the limit leaves some slack.
+		require.LessOrEqual(t, countFrameMessages(s.readAll()), frames/2)
+		for id := range uint32(10) {
+			s.requireFrames(id+1, frames)
+		}
+	})
+}
+
+func TestSession_IDsFitInSuffix(t *testing.T) {
+	t.Parallel()
+	g := &subscriptionGroup{members: slices.Repeat([]*member{{id: math.MaxUint32}}, maxIDsPerMessage)}
+	require.LessOrEqual(t, len(*g.encodeIDs()), grpcsend.MaxSuffixBytes)
+}
+
+func TestSession_LimitsIDsPerMessage(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const members = 2*maxIDsPerMessage + 10
+		fx := newFixture(t, nil)
+		name := backlog.StreamName{Channel: "many"}
+		s := fx.session(newConn())
+		for id := range uint32(members) {
+			s.subscribe(id+1, name)
+		}
+		s.readAll()
+		for range 2 {
+			fx.publish(name, 1)
+			got := s.readAll()
+			require.Len(t, got, 3)
+			for _, r := range got {
+				require.LessOrEqual(t, len(r.GetSubscriptionIds()), maxIDsPerMessage)
+			}
+		}
+		for id := range uint32(members) {
+			s.requireFrames(id+1, 2)
+		}
+	})
+}
+
+func TestSession_ControlResponsesOvertakeFrames(t *testing.T) {
+	t.Parallel()
+	for _, size := range []int{10, 5000, 100 << 10} {
+		synctest.Test(t, func(t *testing.T) {
+			fx := newFixture(t, nil)
+			fx.store.size = size
+			name, other := backlog.StreamName{Channel: "replay"}, backlog.StreamName{Channel: "other"}
+			fx.publish(name, 300)
+			s := fx.session(newConn())
+			s.subscribe(1, name)
+			s.subscribe(2, other)
+			for range 20 {
+				synctest.Wait()
+				s.read(1)
+			}
+			s.unsubscribe(2)
+			s.subscribeWithCredit(3, backlog.StreamName{}, nil) // invalid, so the response is Ended
+			before, messages := 0, 0
+			for len(s.subs) > 1 {
+				synctest.Wait()
+				for _, r := range s.read(1) {
+					messages++
+					for _, f := range r.GetFrames() {
+						before += len(f.GetPayload())
+					}
+				}
+			}
+			require.LessOrEqual(t, before, max(grpcsend.WriteQuota, size))
+			require.LessOrEqual(t, messages, grpcsend.MaxInFlight+2)
+			s.unsubscribe(1) // while it has a delivery pending
+			for len(s.subs) > 0 {
+				synctest.Wait()
+				require.NotEmpty(t, s.read(1))
+			}
+			require.Empty(t, s.readAll())
+		})
+	}
+}
+
+func TestSession_ReplayDoesNotStarveOthers(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		fx.store.size = 10_000
+		name, other := backlog.StreamName{Channel: "replay"}, backlog.StreamName{Channel: "other"}
+		fx.publish(name, 1000)
+		s := fx.session(newConn())
+		s.subscribe(1, other)
+		s.readAll()
+		for id := range uint32(3) {
+			s.subscribe(id+2, name)
+		}
+		for sent := 1; sent <= 50; sent++ {
+			synctest.Wait()
+			s.read(1)
+			fx.publish(other, 1)
+			for reads := 0; s.subs[1].count < sent; reads++ {
+				synctest.Wait()
+				s.read(1)
+				// Each of the three replays may send one message first.
+				require.LessOrEqual(t, reads, grpcsend.MaxInFlight+3)
+			}
+		}
+		require.Less(t, s.subs[2].count, 1000, "the replay finished too early to compete")
+		s.readAll()
+		for id := range uint32(3) {
+			s.requireFrames(id+2, 1000)
+		}
+	})
+}
+
+func TestSession_WriteTimeout(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		name := backlog.StreamName{Channel: "slow"}
+		s := fx.session(newConn())
+		s.subscribe(1, name)
+		for range 3 {
+			time.Sleep(fx.server.cfg.Heartbeat * 7 / 2)
+			s.readAll()
+			fx.publishEach(name, grpcsend.MaxInFlight+1)
+			time.Sleep(fx.server.cfg.WriteTimeout - time.Nanosecond)
+			s.readAll()
+		}
+		fx.publishEach(name, grpcsend.MaxInFlight+1)
+		requireReason(t, s.endsAfter(fx.server.cfg.WriteTimeout), "SLOW_SUBSCRIBER")
+		s.readAll()
+		s.requireFrames(1, int(fx.head(name))-1)
+	})
+}
+
+func TestSession_Heartbeat(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		name := backlog.StreamName{Channel: "idle"}
+		s := fx.session(newConn())
+		for _, subscribes := range []bool{true, false} {
+			for range 3 {
+				time.Sleep(fx.server.cfg.Heartbeat - time.Nanosecond)
+				require.Empty(t, s.readAll())
+				time.Sleep(time.Nanosecond)
+				heartbeat := s.readExactlyOne()
+				requireProtoEqual(t, &fanfarev1.Progress{}, heartbeat.GetProgress())
+				require.Empty(t, heartbeat.GetSubscriptionIds())
+			}
+			if subscribes {
+				s.subscribe(1, name)
+				fx.publish(name, 1)
+				s.readAll()
+			}
+		}
+		s.requireFrames(1, 1)
+	})
+}
+
+func TestSession_MaxAgeAndDrain(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const age = 5 * time.Minute
+		fx := newFixture(t, func(c *Config) { c.MaxStreamAge = age })
+		name := backlog.StreamName{Channel: "closing"}
+		old := fx.session(newConn())
+		start := time.Now()
+		old.subscribe(1, name)
+		for time.Since(start) < age*8/10 {
+			time.Sleep(time.Second)
+			old.readAll()
+		}
+		young := fx.session(newConn())
+		young.subscribe(1, name)
+		young.readAll()
+		for len(old.ended) == 0 {
+			time.Sleep(time.Second)
+			old.readAll()
+			young.readAll()
+		}
+		requireBetween(t, time.Since(start), age*9/10, age+time.Second)
+		requireSessionClosed(t, old, "MAX_STREAM_AGE")
+		young.requireRunning()
+		close(fx.server.closing)
+		time.Sleep(time.Second)
+		young.readAll()
+		requireSessionClosed(t, young, "DRAINING")
+	})
+}
+
+func requireSessionClosed(t *testing.T, s *fakeSession, reason string) {
+	t.Helper()
+	rpcErr := requireRPCError(t, s.wait(), reason)
+	last := s.received[len(s.received)-1]
+	requireProtoEqual(t, &fanfarev1.Closing{RetryIn: durationpb.New(rpcErr.retryIn)}, last.GetClosing())
+	require.Empty(t, last.GetSubscriptionIds())
+}

@@ -1,0 +1,353 @@
+package service
+
+import (
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
+)
+
+// messageSource supplies the messages of a streamWriter. All methods are called with
+// streamWriter.mu held.
+type messageSource interface {
+	// nextLocked sets the writer's pending message and reports whether there is one. It
+	// is called even when the writer cannot send, because the write timeout runs only
+	// while a message is pending, and because the source may need to end the call.
+	nextLocked() bool
+	// onSentLocked is called after the pending message was passed to grpc-go. It reports
+	// whether more messages may be ready.
+	onSentLocked() bool
+	// startedLocked reports whether the call may send Progress and Closing, which must
+	// not precede a Subscribe call's acknowledgment.
+	startedLocked() bool
+	// queueHeartbeatLocked schedules a Progress notice.
+	queueHeartbeatLocked()
+	// writeTimeoutErrorLocked returns the status for a client that has stopped reading.
+	writeTimeoutErrorLocked() *rpcError
+	// exitError returns the call's status after a failed send.
+	exitError(err error) error
+	// discardLocked drops frames that were fetched from the hub but not yet sent.
+	discardLocked()
+}
+
+// streamWriter is the sending side of a Subscribe or Session call. It handles
+// heartbeats, the write timeout, the maximum age, token expiry and draining. It has no
+// goroutine: the send pool calls Flush after a wake-up from the source, a completed
+// write or a timer.
+type streamWriter struct {
+	server *Server
+	stream grpc.ServerStream
+	source messageSource
+	sender grpcsend.Stream
+	// done receives the call's final status. Its capacity is 1.
+	done chan error
+	// ticked tells the next Flush to check the deadlines.
+	ticked atomic.Bool
+
+	mu sync.Mutex // guards the fields below
+	// ended is set before the handler returns. grpc-go forbids SendMsg after that.
+	ended bool
+	// pending is the next message, if hasPending is true. pendingBytes is the size of its
+	// frames. If final is true, the call ends after it is sent.
+	pending      grpcsend.Message
+	hasPending   bool
+	final        bool
+	pendingBytes int
+	// sentAt is when the last message was passed to grpc-go.
+	sentAt time.Time
+	// blockedAt is when the write timeout started, or zero if no message is blocked.
+	// blockedInFlight is the number of messages that were in flight then.
+	blockedAt       time.Time
+	blockedInFlight int64
+	// closeAt is when to start closing the call, or zero for never. The cause is a drain
+	// if draining is true, and the maximum age otherwise.
+	closeAt  time.Time
+	draining bool
+	// closingForDrain is true once a drain has set closeErr. It shortens the write timeout.
+	closingForDrain bool
+	// closeErr is the call's final status, set when closing starts.
+	closeErr *rpcError
+	// timer fires at tickAt. It is created only when a deadline is less than a heartbeat
+	// away, so most calls have none. Heartbeats use the connection's timer.
+	timer  *time.Timer
+	tickAt time.Time
+	// caller holds the token whose expiry ends the call. A session can replace it. It is
+	// nil if authentication is disabled.
+	caller *auth.Identity
+}
+
+// open initializes the writer. responseType is a nil pointer to the RPC's response
+// message.
+func (w *streamWriter) open(s *Server, conn *grpcsend.Conn, stream grpc.ServerStream, source messageSource, responseType proto.Message) {
+	now := time.Now()
+	w.server, w.stream, w.source = s, stream, source
+	w.done = make(chan error, 1)
+	w.sentAt = now
+	w.pending.Type = responseType.ProtoReflect().Type()
+	if s.cfg.Verifier != nil {
+		w.caller = auth.FromContext(stream.Context())
+	}
+	if age := s.jitteredMaxAge(); age > 0 {
+		w.closeAt = now.Add(age)
+	}
+	w.sender.Open(&s.sendPool, conn, w)
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.setTimerLocked(now)
+}
+
+// wait blocks until the call ends and returns its status.
+func (w *streamWriter) wait() error {
+	serverClosing := w.server.closing
+	for {
+		select {
+		case err := <-w.done:
+			return err
+		case <-w.stream.Context().Done():
+			return toRPCError(w.stream.Context().Err())
+		case <-serverClosing:
+			serverClosing = nil
+			w.drainAfter(w.server.drainJitter())
+		}
+	}
+}
+
+// close ends the call if it is still running. Nothing is sent after close returns.
+func (w *streamWriter) close() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.endLocked(nil)
+}
+
+func (w *streamWriter) wake() { w.sender.Wake() }
+
+func (w *streamWriter) tick() {
+	w.ticked.Store(true)
+	w.wake()
+}
+
+// drainAfter schedules the call to close with DRAINING after delay, overriding the
+// maximum age.
+func (w *streamWriter) drainAfter(delay time.Duration) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.ended {
+		return
+	}
+	now := time.Now()
+	w.closeAt, w.draining = now.Add(delay), true
+	w.setTimerLocked(now)
+}
+
+// Flush implements grpcsend.Flusher.
+func (w *streamWriter) Flush(now time.Time) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	defer func() {
+		if p := recover(); p != nil {
+			w.endLocked(panicError(p))
+		}
+	}()
+	if w.ticked.Load() && w.ticked.Swap(false) {
+		// The timer may have fired after now was read, while other streams were being
+		// flushed. With the stale time, the deadline would be missed and the timer never
+		// reset.
+		now = time.Now()
+		w.tickLocked(now)
+	}
+	if w.caller.Expired(now) {
+		w.expireLocked(now)
+	}
+	for !w.ended && w.source.nextLocked() && w.canSendLocked(now) {
+		if !w.sendLocked(now) {
+			return
+		}
+	}
+}
+
+func (w *streamWriter) setMessageLocked(message proto.Message) {
+	w.pending.Encoded, w.pending.Proto, w.pending.Suffix, w.pendingBytes = nil, message, nil, 0
+	w.hasPending = true
+}
+
+// setFramesLocked makes frames, each produced by EncodeFrame, the pending message.
+func (w *streamWriter) setFramesLocked(frames [][]byte) {
+	w.setMessageLocked(nil)
+	w.pending.Encoded = frames
+	for _, f := range frames {
+		w.pendingBytes += len(f)
+	}
+}
+
+func (w *streamWriter) clearPendingLocked() {
+	w.hasPending, w.pending.Encoded, w.pending.Proto, w.pending.Suffix = false, nil, nil, nil
+}
+
+// canSendLocked reports whether the pending message can be sent without blocking. If
+// not, it starts the write timeout.
+func (w *streamWriter) canSendLocked(now time.Time) bool {
+	ok, inFlight := w.sender.CanSend(w.pendingBytes)
+	if !ok && w.blockedAt.IsZero() {
+		w.blockedAt, w.blockedInFlight = now, inFlight
+		w.setTimerLocked(now)
+	}
+	return ok
+}
+
+// sendLocked sends the pending message and reports whether more may be ready.
+func (w *streamWriter) sendLocked(now time.Time) bool {
+	err := w.sender.Send(w.stream, &w.pending, w.pendingBytes)
+	w.clearPendingLocked()
+	switch {
+	case err != nil:
+		w.endLocked(w.source.exitError(err))
+		return false
+	case w.final:
+		w.endLocked(w.closeErr)
+	}
+	w.sentAt = now
+	w.blockedAt, w.blockedInFlight = time.Time{}, 0
+	return w.source.onSentLocked()
+}
+
+// tickLocked handles expired deadlines. now must have been read after the timer fired.
+func (w *streamWriter) tickLocked(now time.Time) {
+	if inFlight := w.sender.Tracker().InFlight(); inFlight < w.blockedInFlight {
+		w.blockedAt, w.blockedInFlight = now, inFlight // the client has read something
+	}
+	switch {
+	case w.ended:
+		return
+	case !w.blockedAt.IsZero() && now.Sub(w.blockedAt) >= w.writeTimeout():
+		w.endLocked(w.stallError())
+		return
+	case !w.closeAt.IsZero() && !now.Before(w.closeAt):
+		w.startClosingLocked(now)
+	case !w.hasPending && w.idleLocked(now) && w.source.startedLocked():
+		w.source.queueHeartbeatLocked()
+	}
+	w.setTimerLocked(now)
+}
+
+// startClosingLocked sets closeErr, which makes the source send Closing. Closing for age
+// is postponed while the client would be unable to resubscribe.
+func (w *streamWriter) startClosingLocked(now time.Time) {
+	if !w.draining && (!w.source.startedLocked() || w.server.bus.Current().ID == 0) {
+		w.closeAt = now.Add(time.Second + rand.N(w.server.cfg.MaxStreamAge/10+1))
+		return
+	}
+	w.closeAt = time.Time{}
+	if !w.draining {
+		w.closeErr = maxAgeError(reconnectDelay())
+		return
+	}
+	w.closeErr, w.closingForDrain = drainingError(reconnectDelay()), true
+	if !w.blockedAt.IsZero() {
+		w.blockedAt = now
+	}
+}
+
+// expireLocked ends a call whose token has expired, without sending more frames. The
+// client receives Closing only if it can be sent immediately.
+func (w *streamWriter) expireLocked(now time.Time) {
+	if w.ended || w.final {
+		return
+	}
+	w.clearPendingLocked()
+	w.pendingBytes = 0
+	w.source.discardLocked()
+	w.closeErr = tokenExpiredError()
+	if !w.source.startedLocked() || !w.canSendLocked(now) {
+		w.endLocked(w.closeErr)
+	}
+}
+
+func (w *streamWriter) writeTimeout() time.Duration {
+	if w.closingForDrain {
+		return min(w.server.cfg.WriteTimeout, finalWriteTimeout)
+	}
+	return w.server.cfg.WriteTimeout
+}
+
+// stallError returns the status for a call that exceeded its write timeout.
+func (w *streamWriter) stallError() error {
+	if w.closingForDrain {
+		return w.closeErr
+	}
+	return w.source.writeTimeoutErrorLocked()
+}
+
+// idleLocked reports whether a heartbeat is due.
+func (w *streamWriter) idleLocked(now time.Time) bool {
+	return now.Sub(w.sentAt) >= w.server.cfg.Heartbeat-w.server.heartbeatSlack()
+}
+
+// heartbeatSlack is how early a heartbeat may be sent, so that the calls on a connection
+// can be batched.
+func (s *Server) heartbeatSlack() time.Duration { return s.cfg.Heartbeat / 8 }
+
+// CheckIdle implements grpcsend.Flusher. It also starts the timer when a deadline gets
+// close.
+func (w *streamWriter) CheckIdle(now time.Time) (due bool, next time.Time) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	next = now.Add(w.server.cfg.Heartbeat)
+	if w.ended {
+		return false, next
+	}
+	w.setTimerLocked(now)
+	if !w.idleLocked(now) {
+		return false, w.sentAt.Add(w.server.cfg.Heartbeat)
+	}
+	w.ticked.Store(true)
+	return true, next
+}
+
+// setTimerLocked arms the timer for the earliest deadline within the next heartbeat
+// interval. CheckIdle picks up later deadlines.
+func (w *streamWriter) setTimerLocked(now time.Time) {
+	at := now.Add(w.server.cfg.Heartbeat)
+	needed := false
+	consider := func(t time.Time) {
+		if !t.After(at) {
+			at, needed = t, true
+		}
+	}
+	if !w.closeAt.IsZero() {
+		consider(w.closeAt)
+	}
+	if !w.blockedAt.IsZero() {
+		consider(w.blockedAt.Add(w.writeTimeout()))
+	}
+	if deadline := w.caller.Deadline(); !deadline.IsZero() {
+		consider(deadline)
+	}
+	switch {
+	case !needed, w.tickAt.After(now) && !w.tickAt.After(at): // no deadline, or the timer already fires in time
+	case w.timer == nil:
+		w.tickAt, w.timer = at, time.AfterFunc(at.Sub(now), w.tick)
+	default:
+		w.tickAt = at
+		w.timer.Reset(at.Sub(now))
+	}
+}
+
+// endLocked makes the handler return err. Only the first call has an effect.
+func (w *streamWriter) endLocked(err error) {
+	if w.ended {
+		return
+	}
+	w.ended = true
+	w.clearPendingLocked()
+	if w.timer != nil {
+		w.timer.Stop()
+	}
+	w.sender.Close()
+	w.done <- err
+}

@@ -1,0 +1,394 @@
+package service
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
+)
+
+// sendTimes holds the time at which recording started, followed by the time of each
+// send.
+type sendTimes struct {
+	mu sync.Mutex
+	at []time.Time
+}
+
+func recordSends(call *fakeCall) *sendTimes {
+	call.stream.readContinuously()
+	synctest.Wait()
+	s := &sendTimes{at: []time.Time{time.Now()}}
+	call.stream.setSendHook(func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.at = append(s.at, time.Now())
+	})
+	return s
+}
+
+// gaps calls check for each interval between sends, and for the one from the last send
+// until now.
+func (s *sendTimes) gaps(check func(gap time.Duration, at time.Time)) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	last := s.at[0]
+	for _, at := range append(s.at[1:len(s.at):len(s.at)], time.Now()) {
+		check(at.Sub(last), at)
+		last = at
+	}
+}
+
+// With a separate timer and write per heartbeat, 100,000 idle subscriptions used 20% of
+// a CPU.
+func TestHeartbeat_BatchedPerConnection(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const calls, rounds = 300, 10
+		fx := newFixture(t, nil)
+		interval, slack := fx.server.cfg.Heartbeat, fx.server.heartbeatSlack()
+		c := newConn()
+		var sent []*sendTimes
+		for i := range calls {
+			sent = append(sent, recordSends(fx.subscribe(backlog.StreamName{Channel: "idle", Scope: fmt.Sprint(i)}, c)))
+			time.Sleep(rand.N(2 * interval / calls))
+		}
+		time.Sleep(rounds * interval)
+		batches := map[time.Time]bool{}
+		total := 0
+		for _, s := range sent {
+			end := time.Now()
+			s.gaps(func(gap time.Duration, at time.Time) {
+				require.LessOrEqual(t, gap, interval)
+				if !at.Equal(end) {
+					require.GreaterOrEqual(t, gap, interval-slack)
+				}
+				batches[at] = true
+			})
+			total += len(s.at) - 1
+		}
+		require.GreaterOrEqual(t, total, calls*rounds)
+		require.LessOrEqual(t, len(batches), (rounds+2)*int(interval/slack))
+	})
+}
+
+func TestStreamWriter_NoTimerForDistantDeadline(t *testing.T) {
+	t.Parallel()
+	now := time.Now()
+	w := &streamWriter{server: testServer(nil), closeAt: now.Add(time.Hour)}
+	w.setTimerLocked(now)
+	require.Nil(t, w.timer)
+}
+
+// Calls start, end and receive frames at random. None may be silent for more than a heartbeat.
+func TestHeartbeat_NeverLate(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		interval := fx.server.cfg.Heartbeat
+		connections := []*grpcsend.Conn{newConn(), newConn(), newConn()}
+		type running struct {
+			call *fakeCall
+			sent *sendTimes
+		}
+		var all []running
+		end := func(i int) {
+			r := all[i]
+			r.sent.gaps(func(gap time.Duration, _ time.Time) {
+				require.LessOrEqual(t, gap, interval)
+			})
+			r.call.cancel()
+			synctest.Wait()
+			all[i] = all[len(all)-1]
+			all = all[:len(all)-1]
+		}
+		for range 2000 {
+			time.Sleep(rand.N(interval / 10))
+			switch s := (backlog.StreamName{Channel: "any", Scope: fmt.Sprint(rand.N(10))}); rand.N(4) {
+			case 0:
+				call := fx.subscribe(s, connections[rand.N(len(connections))])
+				all = append(all, running{call, recordSends(call)})
+			case 1:
+				if len(all) > 0 {
+					end(rand.N(len(all)))
+				}
+			default:
+				fx.publish(s, 1)
+			}
+		}
+		for len(all) > 0 {
+			end(0)
+		}
+	})
+}
+
+func TestHeartbeat_SentOnlyWhenIdle(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		interval := fx.server.cfg.Heartbeat
+		s := backlog.StreamName{Channel: "idle"}
+		call := fx.subscribe(s, newConn())
+		random := rand.New(rand.NewPCG(1, 0))
+		const frames = 100
+		for range frames {
+			time.Sleep(time.Duration(random.Int64N(int64(interval))))
+			fx.publish(s, 1)
+			call.readAll()
+		}
+		require.Empty(t, call.heartbeats())
+		for n := 1; n <= 3; n++ {
+			time.Sleep(interval - time.Nanosecond)
+			call.readAll()
+			require.Len(t, call.heartbeats(), n-1)
+			time.Sleep(time.Nanosecond)
+			call.readAll()
+			require.Len(t, call.heartbeats(), n)
+			require.EqualValues(t, frames, call.heartbeats()[n-1].GetSequence())
+		}
+		call.requireFrames(frames)
+	})
+}
+
+// The timeout starts each time a message blocks, and the error reports the last position
+// sent.
+func TestWriteTimeout_EndsStalledCall(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		timeout := fx.server.cfg.WriteTimeout
+		s := backlog.StreamName{Channel: "slow"}
+		call := fx.subscribe(s, newConn())
+		for range 3 { // stay idle, then read just before the timeout
+			time.Sleep(fx.server.cfg.Heartbeat * 7 / 2)
+			call.readAll()
+			fx.publishEach(s, grpcsend.MaxInFlight+1)
+			time.Sleep(timeout - time.Nanosecond)
+			call.readAll()
+			synctest.Wait()
+		}
+		time.Sleep(fx.server.cfg.Heartbeat / 3)
+		fx.publishEach(s, grpcsend.MaxInFlight)
+		time.Sleep(fx.server.cfg.Heartbeat / 3)
+		fx.publishEach(s, 3) // the first of these blocks
+		lastSent := fx.head(s) - 3
+		rpcErr := requireRPCError(t, call.endsAfter(timeout), "SLOW_SUBSCRIBER")
+		require.Equal(t, lastSent, rpcErr.position.Sequence)
+		call.readAll()
+		call.requireFrames(int(lastSent))
+	})
+}
+
+// The large frame was fetched from the hub but never sent, so it must not count toward
+// the position.
+func TestWriteTimeout_PositionExcludesPendingFrame(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		fx.store.sizes[2] = maxTestPayload
+		s := backlog.StreamName{Channel: "slow"}
+		call := fx.subscribe(s, newConn())
+		call.readAll()
+		fx.publishEach(s, 2)
+		require.EqualValues(t, 1, requireRPCError(t, call.wait(), "SLOW_SUBSCRIBER").position.Sequence)
+		call.readAll()
+		call.requireFrames(1)
+	})
+}
+
+func TestWriteTimeout_StartedByBlockedHeartbeat(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		s := backlog.StreamName{Channel: "idle"}
+		call := fx.subscribe(s, newConn())
+		call.readAll()
+		fx.publishEach(s, grpcsend.MaxInFlight)
+		rpcErr := requireRPCError(t, call.endsAfter(fx.server.cfg.Heartbeat+fx.server.cfg.WriteTimeout), "SLOW_SUBSCRIBER")
+		require.EqualValues(t, grpcsend.MaxInFlight, rpcErr.position.Sequence)
+	})
+}
+
+// A flush at the in-flight limit must not start the write timeout if it has nothing to
+// send, because only a later send would stop it.
+func TestWriteTimeout_NotStartedWithoutPendingMessage(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, func(c *Config) { c.Heartbeat, c.WriteTimeout = time.Minute, 20*time.Second })
+		s := backlog.StreamName{Channel: "quick"}
+		call := fx.subscribe(s, newConn())
+		call.readAll()
+		time.Sleep(fx.server.cfg.Heartbeat - time.Millisecond)
+		call.readAll()
+		fx.publishEach(s, grpcsend.MaxInFlight)
+		time.Sleep(time.Millisecond) // the idle check runs and finds nothing to send
+		call.readAll()
+		time.Sleep(fx.server.cfg.WriteTimeout * 2)
+		call.requireRunning()
+	})
+}
+
+func TestWriteTimeout_NotStartedBySentHeartbeat(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, func(c *Config) { c.Heartbeat, c.WriteTimeout = time.Minute, 20*time.Second })
+		s := backlog.StreamName{Channel: "quick"}
+		call := fx.subscribe(s, newConn())
+		call.readAll()
+		fx.publishEach(s, grpcsend.MaxInFlight-1)
+		time.Sleep(fx.server.cfg.Heartbeat)
+		call.readAll()
+		time.Sleep(fx.server.cfg.WriteTimeout * 2)
+		call.requireRunning()
+	})
+}
+
+func TestWriteTimeout_ResetByPartialRead(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, func(c *Config) { c.Heartbeat = time.Hour })
+		s := backlog.StreamName{Channel: "little"}
+		call := fx.subscribe(s, newConn())
+		call.readAll()
+		fx.publishEach(s, 20)
+		for call.count < 20 {
+			time.Sleep(fx.server.cfg.WriteTimeout / 3)
+			call.requireRunning()
+			call.read(1)
+		}
+	})
+}
+
+func TestWriteTimeout_NotExtendedByMaxAge(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, func(c *Config) { c.MaxStreamAge = 20 * time.Second })
+		s := backlog.StreamName{Channel: "age"}
+		call := fx.subscribe(s, newConn())
+		call.readAll()
+		fx.publishEach(s, grpcsend.MaxInFlight+1)
+		requireReason(t, call.endsAfter(fx.server.cfg.WriteTimeout), "SLOW_SUBSCRIBER")
+	})
+}
+
+// A read and the write timeout are handled in the same flush. The read must win.
+func TestWriteTimeout_ReadJustBeforeDeadline(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		s := backlog.StreamName{Channel: "late"}
+		call := fx.subscribe(s, newConn())
+		call.readAll()
+		fx.publishEach(s, grpcsend.MaxInFlight+1)
+		time.Sleep(fx.server.cfg.WriteTimeout - time.Nanosecond)
+		resume := fx.pauseSends()
+		call.read(grpcsend.MaxInFlight)
+		time.Sleep(time.Nanosecond) // the timer fires
+		synctest.Wait()
+		resume()
+		synctest.Wait()
+		call.requireRunning()
+	})
+}
+
+func TestMaxAge_SendsClosing(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const age = time.Hour
+		fx := newFixture(t, func(c *Config) { c.MaxStreamAge, c.Heartbeat = age, 2*age })
+		s := backlog.StreamName{Channel: "age"}
+		start := time.Now()
+		call := fx.subscribe(s, newConn())
+		fx.publish(s, 3)
+		rpcErr := requireRPCError(t, call.wait(), "MAX_STREAM_AGE")
+		requireBetween(t, time.Since(start), age*9/10, age)
+		call.readAll()
+		call.requireFrames(3)
+		call.requireClosing(3, rpcErr.retryIn)
+	})
+}
+
+// Clients could not resubscribe while the listener is down, so calls close only after it
+// reconnects.
+func TestMaxAge_PostponedWhileListenerIsDown(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const age = time.Minute
+		fx := newFixture(t, func(c *Config) { c.MaxStreamAge = age })
+		s := backlog.StreamName{Channel: "age"}
+		active := fx.subscribe(s, newConn())
+		active.readAll()
+		fx.disconnect()
+		waiting := fx.subscribe(s, newConn())
+		for range 20 {
+			time.Sleep(age / 2)
+			active.readAll()
+		}
+		active.requireRunning()
+		waiting.requireRunning()
+		waiting.readAll()
+		require.Empty(t, waiting.responses)
+		fx.listen(2)
+		reconnected := time.Now()
+		for _, call := range []*fakeCall{active, waiting} {
+			rpcErr := requireRPCError(t, call.wait(), "MAX_STREAM_AGE")
+			require.LessOrEqual(t, time.Since(reconnected), time.Second+age/10)
+			call.readAll()
+			call.requireClosing(0, rpcErr.retryIn)
+		}
+		require.NotNil(t, waiting.responses[0].GetSubscribed())
+	})
+}
+
+func TestMaxAge_PostponedUntilSubscribed(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const age = time.Minute
+		fx := newFixture(t, func(c *Config) { c.MaxStreamAge = age })
+		fx.store.loadGate = make(chan struct{})
+		call := fx.subscribe(backlog.StreamName{Channel: "age"}, newConn())
+		time.Sleep(3 * age)
+		call.requireRunning()
+		close(fx.store.loadGate)
+		rpcErr := requireRPCError(t, call.wait(), "MAX_STREAM_AGE")
+		call.readAll()
+		call.requireFrames(0)
+		call.requireClosing(0, rpcErr.retryIn)
+	})
+}
+
+// A call's timer can fire while earlier calls in the same batch are being flushed. If
+// Flush used the batch's start time, it would miss the deadline and never close the
+// call.
+func TestStreamWriter_TimerFiresDuringBatch(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		name := backlog.StreamName{Channel: "c"}
+		c := newConn()
+		calls := []*fakeCall{fx.subscribe(name, c), fx.subscribe(name, c)}
+		for _, call := range calls {
+			call.readAll()
+		}
+		slow := sync.OnceFunc(func() { time.Sleep(time.Second) })
+		for _, call := range calls {
+			call.stream.setSendHook(slow) // delays whichever call is flushed first
+		}
+		close(fx.server.closing)
+		synctest.Wait()
+		fx.publish(name, 1) // before the drain jitter has passed
+		start := time.Now()
+		for _, call := range calls {
+			rpcErr := requireRPCError(t, call.wait(), "DRAINING")
+			require.LessOrEqual(t, time.Since(start), time.Second)
+			call.readAll()
+			call.requireClosing(uint64(call.count), rpcErr.retryIn)
+		}
+	})
+}

@@ -1,0 +1,279 @@
+package service
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"runtime"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// With random frame sizes and an erratic reader, no send blocks and every frame arrives
+// once, in order.
+func TestSubscribe_SendsNeverBlock(t *testing.T) {
+	t.Parallel()
+	for seed := range testenv.Scale[uint64](4, 12) {
+		synctest.Test(t, func(t *testing.T) {
+			const frames = 80
+			random := rand.New(rand.NewPCG(seed, 0))
+			fx := newFixture(t, func(c *Config) { c.WriteTimeout = time.Hour })
+			for sequence := range uint64(frames) {
+				fx.store.sizes[sequence+1] = randomSize(random)
+			}
+			s := backlog.StreamName{Channel: "sizes"}
+			fx.publish(s, random.IntN(frames/2)) // to be replayed
+			call := fx.subscribe(s, newConn())
+			for tries := 0; call.count < frames; tries++ {
+				require.Less(t, tries, 100_000, "seed %d: stuck at frame %d", seed, call.count)
+				fx.publish(s, min(random.IntN(4), frames-int(fx.head(s))))
+				call.read(random.IntN(5))
+				if random.IntN(3) > 0 {
+					synctest.Wait()
+				}
+				if random.IntN(20) == 0 {
+					time.Sleep(fx.server.cfg.Heartbeat) // Progress between the frames
+				}
+			}
+			call.requireFrames(frames)
+			call.cancel()
+			require.Equal(t, codes.Canceled, status.Code(call.wait()), "seed %d", seed)
+		})
+	}
+}
+
+// A large message uses up the write quota, so even a small send behind it would block a
+// shared worker.
+func TestSubscribe_LargeFrameIsSentAlone(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		fx.store.sizes[2] = maxTestPayload
+		s := backlog.StreamName{Channel: "large"}
+		stalled, other := fx.subscribe(s, newConn()), fx.subscribe(s, newConn())
+		stalled.readAll()
+		fx.publish(s, 4)
+		other.readAll()
+		other.requireFrames(4)
+		for range 3 { // the first frame, the large frame, then the remaining two together
+			synctest.Wait()
+			require.Equal(t, 1, stalled.inFlight())
+			stalled.read(1)
+		}
+		stalled.requireFrames(4)
+		fx.publishEach(s, 2*grpcsend.MaxInFlight) // the normal limit applies again
+		require.Equal(t, grpcsend.MaxInFlight, stalled.inFlight())
+	})
+}
+
+func TestSubscribe_StalledCallIsIsolated(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const frames = 500
+		fx := newFixture(t, nil)
+		fx.store.size = 4000
+		s := backlog.StreamName{Channel: "stalled"}
+		c := newConn()
+		stalled := fx.subscribe(s, c)
+		others := []*fakeCall{fx.subscribe(s, c), fx.subscribe(s, c), fx.subscribe(s, newConn())}
+		start := time.Now()
+		for sent := 1; sent <= frames; sent++ {
+			fx.publish(s, 1)
+			for i, other := range others {
+				other.readAll()
+				require.Equal(t, sent, other.count, "call %d", i)
+			}
+		}
+		require.Zero(t, time.Since(start))
+		for _, other := range others {
+			other.requireFrames(frames)
+		}
+		require.Equal(t, grpcsend.MaxInFlight, stalled.inFlight())
+		stalled.readAll()
+		stalled.requireFrames(frames)
+	})
+}
+
+// No message follows Closed, so the call ends even if the client has not read it yet.
+func TestSubscribe_ClosedEndsCall(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		s := backlog.StreamName{Channel: "closed"}
+		call := fx.subscribe(s, newConn())
+		call.readAll()
+		fx.publishEach(s, grpcsend.MaxInFlight-1)
+		fx.hub.Announce([]backlog.Announcement{{
+			Kind: backlog.AnnounceClosed, Stream: s, StreamEpoch: fakeEpoch,
+			Frame: backlog.Frame{Position: backlog.Position{Epoch: fakeEpoch, Sequence: grpcsend.MaxInFlight - 1}},
+		}})
+		synctest.Wait()
+		require.Equal(t, grpcsend.MaxInFlight, call.inFlight())
+		require.NoError(t, call.endsAfter(0))
+	})
+}
+
+func TestSubscribe_PanicIsIsolated(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		s := backlog.StreamName{Channel: "panic"}
+		c := newConn()
+		before, panics, after := fx.subscribe(s, c), fx.subscribe(s, c), fx.subscribe(s, c)
+		fx.publish(s, 1)
+		for _, call := range []*fakeCall{before, panics, after} {
+			call.readAll()
+		}
+		panics.stream.setSendHook(func() { panic("a bug") })
+		fx.publish(s, 1)
+		require.ErrorContains(t, requireRPCError(t, panics.wait(), "INTERNAL"), "a bug")
+		fx.publish(s, 1)
+		for _, call := range []*fakeCall{before, after} {
+			call.readAll()
+			call.requireFrames(3)
+		}
+		panics.requireFrames(1)
+	})
+}
+
+// grpc-go forbids SendMsg after the handler returns. quotaStream and the race detector
+// catch violations.
+func TestSubscribe_NoSendAfterHandlerReturns(t *testing.T) {
+	t.Parallel()
+	fx := newFixture(t, nil)
+	s := backlog.StreamName{Channel: "ends"}
+	c := newConn()
+	ctx, cancel := context.WithCancel(context.Background())
+	published := make(chan struct{})
+	go func() {
+		defer close(published)
+		for ctx.Err() == nil {
+			fx.publish(s, 1)
+			runtime.Gosched()
+		}
+	}()
+	defer func() { cancel(); <-published }()
+	const calls = 20
+	for round := range testenv.Scale(10, 30) {
+		running := make([]*fakeCall, calls)
+		for i := range running {
+			running[i] = fx.subscribe(s, c)
+			running[i].stream.readContinuously()
+		}
+		testenv.Eventually(t, "all calls get frames", func() bool {
+			for _, call := range running {
+				if call.stream.count.Load() < int64(3+round%5) {
+					return false
+				}
+			}
+			return true
+		})
+		for _, call := range running {
+			call.cancel()
+		}
+		for _, call := range running {
+			<-call.ended
+		}
+	}
+}
+
+func TestSubscribe_FanOut(t *testing.T) {
+	t.Parallel()
+	for _, tt := range []struct{ connections, calls int }{{1, 600}, {300, 1}, {20, 20}} {
+		t.Run(fmt.Sprintf("%d connections with %d calls each", tt.connections, tt.calls), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				const frames = 3
+				fx := newFixture(t, nil)
+				s := backlog.StreamName{Channel: "fanout"}
+				start := time.Now()
+				var calls []*fakeCall
+				for range tt.connections {
+					c := newConn()
+					for range tt.calls {
+						calls = append(calls, fx.subscribe(s, c))
+					}
+				}
+				for range frames {
+					fx.publishEach(s, 1)
+					for _, call := range calls {
+						call.read(grpcsend.MaxInFlight)
+					}
+				}
+				for _, call := range calls {
+					call.readAll()
+					call.requireFrames(frames)
+				}
+				require.Zero(t, time.Since(start))
+			})
+		})
+	}
+}
+
+func TestSubscribe_PublishDuringSend(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const frames = 10
+		fx := newFixture(t, nil)
+		s := backlog.StreamName{Channel: "during"}
+		fx.publish(s, 1)
+		call := fx.subscribe(s, newConn())
+		call.readAll()
+		call.stream.readContinuously()
+		call.stream.setSendHook(func() {
+			if fx.head(s) < frames {
+				fx.publish(s, 1)
+			}
+		})
+		before := call.stream.count.Load()
+		fx.publish(s, 1)
+		synctest.Wait()
+		require.EqualValues(t, frames-1, call.stream.count.Load()-before)
+	})
+}
+
+// Publishes and reads race with flushes. A wake-up lost on a call's last frame would
+// leave it waiting.
+func TestSubscribe_NoLostWakeups(t *testing.T) {
+	t.Parallel()
+	const connections, perConnection, streams, frames = 4, 5, 5, 200
+	fx := newFixture(t, nil)
+	name := func(i int) backlog.StreamName { return backlog.StreamName{Channel: fmt.Sprint("lost", i)} }
+	var calls []*fakeCall
+	for range connections {
+		c := newConn()
+		for i := range perConnection {
+			calls = append(calls, fx.subscribe(name(i%streams), c))
+		}
+	}
+	var g sync.WaitGroup
+	for i := range streams {
+		g.Go(func() {
+			for left := frames; left > 0; {
+				n := min(left, 1+rand.IntN(3))
+				fx.publish(name(i), n)
+				left -= n
+				runtime.Gosched()
+			}
+		})
+	}
+	defer g.Wait()
+	deadline := time.Now().Add(testenv.Timeout)
+	for slices.ContainsFunc(calls, func(c *fakeCall) bool { return c.count < frames }) {
+		require.True(t, time.Now().Before(deadline), "timed out waiting for frames")
+		for _, call := range calls {
+			call.read(1 + rand.IntN(grpcsend.MaxInFlight))
+		}
+		runtime.Gosched()
+	}
+}
