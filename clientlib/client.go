@@ -3,14 +3,19 @@ package clientlib
 import (
 	"context"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/resolver"
+	"google.golang.org/grpc/resolver/manual"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// Client publishes and subscribes over one connection. Its methods may be called from
-// any goroutine.
+// Client publishes and subscribes over one gRPC connection. It is safe for concurrent
+// use.
 type Client struct {
 	config
 	conn       grpc.ClientConnInterface
@@ -21,21 +26,21 @@ type Client struct {
 
 	// tasks are the goroutines that Close waits for.
 	tasks sync.WaitGroup
-	// closing is closed when the client is, under mu.
+	// closing is closed by Close, with mu held.
 	closing chan struct{}
 
-	mu sync.Mutex // guards what follows
-	// ends end the contexts of the tasks, by their numbers.
-	ends map[uint64]context.CancelCauseFunc
-	last uint64
+	mu sync.Mutex // guards the fields below
+	// cancels holds the cancel function of each running task, by task ID.
+	cancels    map[uint64]context.CancelCauseFunc
+	lastTaskID uint64
 }
 
-// New returns a client that uses conn, usually a *grpc.ClientConn made with
-// [DialOptions]. conn stays the caller's, who closes it after the client.
+// New returns a client that uses conn, usually a *grpc.ClientConn from [Connect] or one
+// created with [DialOptions]. The caller owns conn and closes it after the client.
 func New(conn grpc.ClientConnInterface, options ...Option) *Client {
 	c := &Client{
 		config: configure(options), conn: conn, stub: fanfarev1.NewFanfareServiceClient(conn),
-		closing: make(chan struct{}), ends: map[uint64]context.CancelCauseFunc{},
+		closing: make(chan struct{}), cancels: map[uint64]context.CancelCauseFunc{},
 	}
 	c.tokenCache, c.telemetry = newTokenCache(c.tokens), c.newTelemetry()
 	if c.multiplexed {
@@ -44,26 +49,28 @@ func New(conn grpc.ClientConnInterface, options ...Option) *Client {
 	return c
 }
 
-// Close ends the client's subscriptions, publishers and session, and waits for their
-// goroutines. Frames of publishers that were not answered may have been published or
-// not; close those first. [Client.Publish] and [Client.PublishBatch] are ErrClosed from
-// now on; those under way are not waited for, and try no more. The connection stays open.
-// Close returns nil, and does nothing the second time.
+// Close stops the client's subscriptions, publishers and session, and waits for their
+// goroutines. Close publishers first, or their unacknowledged frames have an unknown
+// outcome.
+//
+// Later calls to [Client.Publish] and [Client.PublishBatch] return [ErrClosed]. Calls in
+// progress stop retrying, but Close does not wait for them. The connection stays open.
+// Close is idempotent and always returns nil.
 func (c *Client) Close() error {
-	c.endTasks()
+	c.cancelTasks()
 	c.tasks.Wait()
 	return nil
 }
 
-func (c *Client) endTasks() {
+func (c *Client) cancelTasks() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.isClosed() {
 		return
 	}
 	close(c.closing)
-	for _, end := range c.ends {
-		end(ErrClosed)
+	for _, cancel := range c.cancels {
+		cancel(ErrClosed)
 	}
 }
 
@@ -76,28 +83,72 @@ func (c *Client) isClosed() bool {
 	}
 }
 
-// run runs a task, unless the client is closed. The task's context ends with ctx, and
-// with ErrClosed when the client is closed, which waits for the task.
-func (c *Client) run(ctx context.Context, task func(ctx context.Context)) bool {
+// startTask runs task in a goroutine, or returns false if the client is closed. Close
+// cancels the task's context with ErrClosed and waits for it to return.
+func (c *Client) startTask(ctx context.Context, task func(ctx context.Context)) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.isClosed() {
 		return false
 	}
-	ctx, end := context.WithCancelCause(ctx)
-	c.last++
-	number := c.last
-	c.ends[number] = end
+	ctx, cancel := context.WithCancelCause(ctx)
+	c.lastTaskID++
+	id := c.lastTaskID
+	c.cancels[id] = cancel
 	c.tasks.Go(func() {
-		defer c.ended(number)
+		defer c.removeTask(id)
 		task(ctx)
 	})
 	return true
 }
 
-func (c *Client) ended(number uint64) {
+func (c *Client) removeTask(id uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.ends[number](nil)
-	delete(c.ends, number)
+	c.cancels[id](nil)
+	delete(c.cancels, id)
+}
+
+const (
+	// keepaliveTime must exceed the server's minimum ping interval of 10 s.
+	keepaliveTime    = 20 * time.Second
+	keepaliveTimeout = 10 * time.Second
+)
+
+// DialOptions returns the recommended options for a [Client]'s connection, without
+// transport credentials:
+//
+//   - Keepalive pings detect a dead connection within 30 s. Servers disconnect clients
+//     that ping more often than every 10 s.
+//   - Calls are balanced round-robin across the target's addresses.
+//   - Reconnects back off from 100 ms to 5 s.
+//
+// Options appended to the result take precedence.
+func DialOptions() []grpc.DialOption {
+	return []grpc.DialOption{
+		grpc.WithDefaultServiceConfig(`{"loadBalancingConfig": [{"round_robin": {}}]}`),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: keepaliveTimeout, PermitWithoutStream: true}),
+		grpc.WithConnectParams(grpc.ConnectParams{
+			Backoff:           backoff.Config{BaseDelay: defaultMinBackoff, Multiplier: 1.6, Jitter: 0.5, MaxDelay: defaultMaxBackoff},
+			MinConnectTimeout: 5 * time.Second,
+		}),
+	}
+}
+
+// Connect returns a connection that balances calls across the replicas at addresses
+// (each HOST:PORT), skipping unavailable ones. It dials lazily with [DialOptions]
+// followed by options, which must include transport credentials. The caller closes the
+// connection.
+//
+// Each replica's TLS certificate must be valid for the host in its address. If one DNS
+// name resolves to all replicas, grpc.NewClient works equally well.
+func Connect(addresses []string, options ...grpc.DialOption) (*grpc.ClientConn, error) {
+	var replicas resolver.State
+	for _, a := range addresses {
+		replicas.Endpoints = append(replicas.Endpoints, resolver.Endpoint{Addresses: []resolver.Address{{Addr: a, ServerName: a}}})
+	}
+	list := manual.NewBuilderWithScheme("fanfare")
+	list.InitialState(replicas)
+	all := append(DialOptions(), grpc.WithResolvers(list))
+	return grpc.NewClient("fanfare:///replicas", append(all, options...)...)
 }

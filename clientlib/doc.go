@@ -1,51 +1,49 @@
 // Package clientlib publishes frames to Fanfare servers and subscribes to streams.
 //
-// A [Client] works over one gRPC connection, which stays its user's. It is the one place
-// that decides what is tried again:
+// A [Client] uses one gRPC connection, owned by the caller, and handles all retries:
 //
-//   - A publish, where nothing was stored for certain, or where an idempotency key makes
-//     it safe. Durable frames get a key without being asked.
-//   - A subscription, always, but for errors that trying again cannot help. It goes on
-//     after the last position, on whichever replica the next call reaches.
+//   - A publish is retried if the frame was definitely not stored, or if an idempotency
+//     key makes the retry safe. Durable frames get a key by default.
+//   - A subscription reconnects after any transient error and resumes from its last
+//     position on any replica.
 //
-// Between attempts it waits, longer each time, for a random part of a bound, so that
-// clients that failed together do not come back together. A server that says how long to
-// wait is heard.
+// Retries use exponential backoff with jitter and honor the server's retry delay.
 //
-// # What a subscription promises
+// # Delivery guarantees
 //
-// Each durable frame of the stream comes once, in order, from the start on, over all calls
-// that end in between; or a [Gap] says that frames are missing, and where delivery goes on.
-// The library checks that itself: it hands on neither a repetition nor what follows a
-// hole. An ephemeral frame comes once if it is published while a call is in force, between
-// [Subscribed] and [Interrupted]. Those in between are missed; a Gap with
-// [EphemeralMaybeMissed] after the next Subscribed says so of streams that are known to
-// carry any.
+// A subscription receives each durable frame exactly once and in order, across
+// reconnects. If frames were lost, a [Gap] reports the loss and where delivery
+// continues. The client verifies this: it discards duplicates, and resubscribes if the
+// server skips a sequence number.
 //
-// [Subscription.Position] is the place after everything that Next has returned. Stored
-// when a frame has been dealt with, it makes a program that is run again handle each frame
-// at least once; stored together with what the frame led to, in one transaction, exactly
-// once.
+// Ephemeral frames are delivered once while the subscription is connected, that is, from
+// [Subscribed] until [Interrupted]. After reconnecting to a stream that is known to
+// carry ephemeral frames, the subscription reports a Gap with the reason
+// [EphemeralMaybeMissed].
+//
+// To resume after a restart, save [Subscription.Position] after processing each frame.
+// This gives at-least-once processing, or exactly-once processing if the position is
+// saved in the same transaction as the frame's effects.
 //
 // # Goroutines and memory
 //
-// A subscription has a goroutine and a call, with [WithSession] neither: then one call and
-// two goroutines carry all. Each reads ahead at most [WithReadAhead] and one message. A
-// [Publisher] has two goroutines and keeps at most its window.
+// Each subscription uses one goroutine and one RPC. With [WithSession], all
+// subscriptions share two goroutines and one RPC. A subscription buffers at most its
+// [WithReadAhead] limit plus one message. A [Publisher] uses two goroutines and buffers
+// at most its window.
 //
 // # Telemetry
 //
-// With [WithTracerProvider] each publish is a span, of kind producer, from the call to the
-// answer, retries included. With [WithPropagator] its context travels in the frame's
-// headers; [Client.FrameContext] takes it out. [WithMeterProvider] has these instruments:
+// [WithTracerProvider] records a producer span for each publish, including its retries.
+// [WithPropagator] adds the trace context to frame headers, and [Client.FrameContext]
+// extracts it. [WithMeterProvider] enables these instruments:
 //
-//   - messaging.client.operation.duration, a histogram in seconds, of publishes.
-//     error.type is a reason or a code.
-//   - messaging.client.consumed.messages, frames that subscriptions received.
-//   - fanfare.client.interruptions, ends of calls that something tries to get over, by
+//   - messaging.client.operation.duration: histogram of publish latency in seconds.
+//     error.type is the error reason or the gRPC code.
+//   - messaging.client.consumed.messages: frames received by subscriptions.
+//   - fanfare.client.interruptions: streaming RPCs that failed and were retried, by
 //     error.type.
-//   - fanfare.client.gaps, by fanfare.gap.reason.
+//   - fanfare.client.gaps: gaps, by fanfare.gap.reason.
 //
-// Without these options nothing is told, and nothing that is global to the process is
-// used.
+// Telemetry is off by default. The global OpenTelemetry providers are never used.
 package clientlib

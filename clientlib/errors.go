@@ -37,40 +37,41 @@ func ReasonName(reason fanfarev1.ErrorReason) string {
 	return strings.TrimPrefix(reason.String(), "ERROR_REASON_")
 }
 
-// Errors that errors.Is finds in what the library returns.
+// Sentinel errors, for use with errors.Is.
 var (
-	// ErrOutcomeUnknown: a frame may have been published or not. Only for frames
-	// without an idempotency key, and where the context ended before a retry told.
-	ErrOutcomeUnknown = errors.New("the outcome is unknown")
-	// ErrNotContiguous: the server delivered a stream with a hole, again and again.
-	ErrNotContiguous = errors.New("the delivered frames are not contiguous")
-	// ErrClosed: the client or publisher was closed before.
-	ErrClosed = errors.New("closed")
+	// ErrOutcomeUnknown means that a frame may or may not have been published. Either it
+	// had no idempotency key, or retries stopped before the outcome was known.
+	ErrOutcomeUnknown = errors.New("publish outcome unknown")
+	// ErrNotContiguous means that the server skipped frames without sending a [Gap].
+	ErrNotContiguous = errors.New("received frames are not contiguous")
+	// ErrClosed means that the client or publisher has been closed.
+	ErrClosed = errors.New("client or publisher is closed")
 )
 
-// Error is what the server, or the connection to it, answered.
+// Error is an error from the server or the transport.
 type Error struct {
-	// Code is the canonical code.
+	// Code is the gRPC status code.
 	Code codes.Code
-	// Reason is a name of fanfare.v1.ErrorReason without its prefix; empty if the
-	// error is not the server's own, such as a connection that broke.
+	// Reason is the [ReasonName] of a fanfare.v1.ErrorReason. It is empty for errors
+	// that did not come from the server, such as a broken connection.
 	Reason string
-	// Field is the field outside its limit; empty if none is.
+	// Field is the path of the invalid request field, if any, such as "frame.channel".
 	Field string
-	// Message is for people.
+	// Message is a human-readable description. Its wording may change.
 	Message string
-	// Position is the actual head if an expectation failed, the position published
-	// under the key if the key conflicts, the subscription's if it was too slow.
+	// Position depends on Reason. It is the stream's head for EXPECTATION_FAILED, the
+	// existing frame's position for KEY_CONFLICT, and the subscription's position for
+	// SLOW_SUBSCRIBER.
 	Position Position
-	// RetryIn is how long the server asks to wait before a retry; 0 if it does not.
+	// RetryIn is the minimum retry delay requested by the server, or zero.
 	RetryIn time.Duration
 
 	cause error
-	// unsent is true if the call never had a connection.
+	// unsent is true if the request never left the client.
 	unsent bool
 }
 
-// Error is the code, the reason and the message.
+// Error formats the code, reason and message.
 func (e *Error) Error() string {
 	if e.Reason == "" {
 		return fmt.Sprintf("%s: %s", e.Code, e.Message)
@@ -78,23 +79,23 @@ func (e *Error) Error() string {
 	return fmt.Sprintf("%s (%s): %s", e.Code, e.Reason, e.Message)
 }
 
-// Is makes errors.Is(err, ErrOutcomeUnknown) work.
+// Is supports errors.Is(err, ErrOutcomeUnknown).
 func (e *Error) Is(target error) bool {
 	return target == ErrOutcomeUnknown && e.Reason == ReasonOutcomeUnknown
 }
 
-// Unwrap returns what the error was made of; nil if that is nothing.
+// Unwrap returns the underlying error, if any.
 func (e *Error) Unwrap() error { return e.cause }
 
-// GRPCStatus makes status.Code and status.FromError work.
+// GRPCStatus supports status.Code and status.FromError.
 func (e *Error) GRPCStatus() *status.Status { return status.New(e.Code, e.Message) }
 
-// errorOf makes an *Error of what a call returned. Errors that have no status, such
-// as those of a context, get the code that grpc would give them.
-func errorOf(err error) *Error {
-	var already *Error
-	if errors.As(err, &already) {
-		return already
+// toError converts an RPC error to an *Error. Errors without a status, such as context
+// errors, get the code that grpc-go would assign.
+func toError(err error) *Error {
+	var existing *Error
+	if errors.As(err, &existing) {
+		return existing
 	}
 	st, ok := status.FromError(err)
 	if !ok {
@@ -124,13 +125,13 @@ func errorOf(err error) *Error {
 	return e
 }
 
-// itemError makes an *Error of one within a stream.
-func itemError(item *fanfarev1.Error) *Error {
+// errorFromProto converts an error embedded in a streaming response.
+func errorFromProto(item *fanfarev1.Error) *Error {
 	e := &Error{
-		Code:     codes.Code(item.GetCode()), //nolint:gosec // a google.rpc.Code
+		Code:     codes.Code(item.GetCode()),
 		Field:    item.GetField(),
 		Message:  item.GetMessage(),
-		Position: positionOf(item.GetPosition()),
+		Position: positionFromProto(item.GetPosition()),
 		RetryIn:  max(0, item.GetRetryIn().AsDuration()),
 	}
 	if r := item.GetReason(); r != fanfarev1.ErrorReason_ERROR_REASON_UNSPECIFIED {
@@ -139,11 +140,13 @@ func itemError(item *fanfarev1.Error) *Error {
 	return e
 }
 
-// checkText is the error of the first text that is not UTF-8, nil if there is none, of the
-// message at path, empty for the request. The server would say the same of it, but
-// protobuf does not send it: the call would fail, and a call that is shared with others.
-func checkText(path string, texts ...text) *Error {
-	for _, t := range texts {
+// validateUTF8 returns an INVALID_FIELD error for the first field that is not valid
+// UTF-8. path locates the fields' message in the request and is empty at the top level.
+//
+// This cannot be left to the server: protobuf fails to marshal such strings, which would
+// abort an RPC shared with other frames or subscriptions.
+func validateUTF8(path string, fields ...stringField) *Error {
+	for _, t := range fields {
 		if utf8.ValidString(t.value) {
 			continue
 		}
@@ -155,11 +158,11 @@ func checkText(path string, texts ...text) *Error {
 	return nil
 }
 
-type text struct{ field, value string }
+type stringField struct{ field, value string }
 
-// endsSubscription reports whether trying again cannot help a subscription.
-// UNAUTHENTICATED is final here; a new token comes before.
-func (e *Error) endsSubscription() bool {
+// isPermanent reports whether reconnecting cannot fix the error. UNAUTHENTICATED counts
+// as permanent, so callers try a token refresh first.
+func (e *Error) isPermanent() bool {
 	switch e.Code {
 	case codes.InvalidArgument, codes.NotFound, codes.PermissionDenied, codes.Unauthenticated,
 		codes.FailedPrecondition, codes.Unimplemented, codes.AlreadyExists:
@@ -171,8 +174,9 @@ func (e *Error) endsSubscription() bool {
 	}
 }
 
-// storedNothing reports whether nothing was stored for certain, and a retry may help.
-func (e *Error) storedNothing() bool {
+// alwaysRetryable reports whether the error is transient and nothing was stored, so a
+// retry needs no idempotency key.
+func (e *Error) alwaysRetryable() bool {
 	switch e.Code {
 	case codes.Unavailable:
 		return e.Reason != "" || e.unsent
@@ -183,8 +187,8 @@ func (e *Error) storedNothing() bool {
 	}
 }
 
-// mayHaveStored reports whether a publish that failed so may have been stored, so that
-// only an idempotency key makes a retry safe.
+// mayHaveStored reports whether the failed publish may have been stored, so a retry
+// needs an idempotency key.
 func (e *Error) mayHaveStored() bool {
 	if e.unsent {
 		return false
@@ -199,15 +203,15 @@ func (e *Error) mayHaveStored() bool {
 	}
 }
 
-// refusesAFrame reports whether a call of many frames that ended so did because of one of
-// them, such as one that is larger than grpc takes.
-func (e *Error) refusesAFrame() bool {
-	return e.Code != codes.Unauthenticated && !e.unsent && !e.storedNothing() && !e.mayHaveStored()
+// maybePoisonFrame reports whether a single frame may have aborted a PublishStream call,
+// for example by exceeding the gRPC message size limit.
+func (e *Error) maybePoisonFrame() bool {
+	return e.Code != codes.Unauthenticated && !e.unsent && !e.alwaysRetryable() && !e.mayHaveStored()
 }
 
-// tellsOfTheStore reports whether a refusal says that the frame is not stored, also of
-// earlier tries with its key: the server had looked.
-func (e *Error) tellsOfTheStore() bool {
+// provesNotStored reports whether the rejection also rules out that an earlier attempt
+// with the same idempotency key stored the frame.
+func (e *Error) provesNotStored() bool {
 	switch e.Code {
 	case codes.InvalidArgument, codes.AlreadyExists, codes.Aborted, codes.FailedPrecondition:
 		return true
@@ -216,17 +220,17 @@ func (e *Error) tellsOfTheStore() bool {
 	}
 }
 
-// outcomeUnknown is the error of a publish that may have been stored.
+// outcomeUnknown wraps e so that it matches ErrOutcomeUnknown.
 func (e *Error) outcomeUnknown() *Error {
 	if e.Reason == ReasonOutcomeUnknown {
 		return e
 	}
 	return &Error{
 		Code: codes.Unknown, Reason: ReasonOutcomeUnknown,
-		Message: "the frame may have been published or not: " + e.Error(),
+		Message: "the frame may or may not have been published: " + e.Error(),
 		cause:   e,
 	}
 }
 
-// ended is the error of work that ended for a cause, and the last error before it.
-func ended(cause, last error) error { return fmt.Errorf("%w; before that: %w", cause, last) }
+// withLastError combines the reason that retries stopped with the last attempt's error.
+func withLastError(cause, last error) error { return fmt.Errorf("%w; last error: %w", cause, last) }

@@ -2,124 +2,121 @@ package clientlib
 
 import (
 	"fmt"
+	"strings"
 	"time"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// Event is what a subscription yields: one of *[Frame], *[Subscribed], *[CaughtUp],
-// *[Gap], *[Status], *[Closed] and *[Interrupted].
+// Event is a value returned by a subscription: *[Frame], *[Subscribed], *[CaughtUp],
+// *[Gap], *[Status], *[Closed] or *[Interrupted].
 type Event interface{ event() }
 
-// Frame is a published frame. Its payload and headers must not be changed: subscriptions
-// of one stream may share them.
+// Frame is a published frame. Do not modify its payload or headers: subscriptions to the
+// same stream may share them.
 type Frame struct {
-	// Position is where the frame stands in its stream; zero if it is ephemeral.
+	// Position is the frame's position in its stream, or zero for an ephemeral frame.
 	Position Position
-	// Payload is the published bytes, unchanged; may be empty.
+	// Payload holds the published bytes. It may be empty.
 	Payload []byte
-	// ContentType is the publisher's; empty if it gave none.
+	// ContentType is the media type set by the publisher, if any.
 	ContentType string
-	// EventType is the publisher's; empty if it gave none.
+	// EventType is the event type set by the publisher, if any.
 	EventType string
-	// Headers are the publisher's; nil if it gave none.
+	// Headers holds the headers set by the publisher, or nil.
 	Headers map[string]string
-	// Created is when the frame was numbered or, if it is ephemeral, published, by the
-	// store's clock. Order is by position and delivery alone.
+	// Created is the store's time when the frame got its sequence number or, for an
+	// ephemeral frame, when it was published. Do not use it to order frames.
 	Created time.Time
-	// Ephemeral is true if the frame is not stored. It leaves the position as it is.
+	// Ephemeral is true if the frame is not stored. Such a frame does not advance the
+	// subscription's position.
 	Ephemeral bool
 }
 
-// Subscribed says that the subscription is in force: a frame that commits from now
-// on will be delivered. It comes first, and again after each [Interrupted] that the
-// subscription has got over.
+// Subscribed reports that the subscription is active: every frame committed from now on
+// will be delivered. It precedes all frames and is repeated after each reconnect.
 type Subscribed struct {
-	// Head is the stream's newest position; 0-0 if it does not exist.
+	// Head is the stream's newest position, or 0-0 if the stream does not exist.
 	Head Position
-	// Oldest is the oldest sequence that a new subscription could replay; head + 1 if
-	// there is none.
+	// Oldest is the oldest sequence available for replay, or Head.Sequence+1 if the
+	// backlog is empty.
 	Oldest uint64
-	// ResumeAfter is where delivery begins: the next frame is the one after it, unless
-	// a Gap follows.
+	// ResumeAfter is the position after which delivery starts, unless a Gap follows.
 	ResumeAfter Position
 	// Resumed is true if delivery continues from a position without a gap.
 	Resumed bool
-	// Ephemeral is true if the stream has ever carried an ephemeral frame. Where a
-	// subscription comes back to such a stream, a Gap with the reason
-	// [EphemeralMaybeMissed] follows.
+	// Ephemeral is true if the stream has ever carried an ephemeral frame. After a
+	// reconnect to such a stream, a Gap with the reason [EphemeralMaybeMissed] follows.
 	Ephemeral bool
 }
 
-// CaughtUp says that all frames stored before the subscription began have been
-// delivered. It comes once after each Subscribed and after each Gap that frames were
-// lost in.
+// CaughtUp reports that the backlog has been replayed. It occurs once after each
+// Subscribed and after each Gap that lost durable frames.
 type CaughtUp struct {
-	// Position is the subscription's.
+	// Position is the subscription's current position.
 	Position Position
 }
 
-// Gap says that frames are missing here.
+// Gap reports that frames are missing at this point in the stream.
 type Gap struct {
-	// Reason is why.
+	// Reason is the cause of the gap.
 	Reason GapReason
-	// Requested is the position that could not be continued from.
+	// Requested is the position from which delivery could not continue.
 	Requested Position
 	// Oldest is the oldest sequence that can be replayed.
 	Oldest uint64
 	// Head is the stream's newest position.
 	Head Position
-	// ResumeAfter is the subscription's new position: delivery goes on after it. With
-	// EphemeralMaybeMissed it is the same as Requested.
+	// ResumeAfter is the position after which delivery continues. For
+	// EphemeralMaybeMissed it equals Requested.
 	ResumeAfter Position
 }
 
-// GapReason says why frames are missing. Take an unknown one for a loss.
+// GapReason is the cause of a [Gap]. Treat unknown values as data loss.
 type GapReason int32
 
-// Reasons of a [Gap].
+// Gap reasons.
 const (
-	// Trimmed: frames after the position are no longer in the backlog.
+	// Trimmed means that frames after the position are no longer in the backlog.
 	Trimmed = GapReason(fanfarev1.GapReason_GAP_REASON_TRIMMED)
-	// EpochChanged: the position belongs to another numbering. The stream was closed
-	// and reopened, or the store lost commits.
+	// EpochChanged means that the position belongs to another epoch: the stream was
+	// closed and reopened, or the store lost commits.
 	EpochChanged = GapReason(fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED)
-	// Ahead: the position is ahead of the stream's head. The store lost commits.
+	// Ahead means that the position is beyond the stream's head: the store lost commits.
 	Ahead = GapReason(fanfarev1.GapReason_GAP_REASON_AHEAD)
-	// EphemeralMaybeMissed: ephemeral frames may have been missed here. No durable one
-	// was, and the position stays.
+	// EphemeralMaybeMissed means that ephemeral frames may have been missed. No durable
+	// frame was lost, and the position is unchanged.
 	EphemeralMaybeMissed = GapReason(fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED)
 )
 
-// String is the reason's name in the protocol, such as TRIMMED.
+// String returns the reason's protocol name, such as TRIMMED.
 func (r GapReason) String() string {
-	const prefix = "GAP_REASON_"
-	if name := fanfarev1.GapReason(r).String(); len(name) > len(prefix) && name[:len(prefix)] == prefix {
-		return name[len(prefix):]
+	if name, ok := strings.CutPrefix(fanfarev1.GapReason(r).String(), "GAP_REASON_"); ok {
+		return name
 	}
 	return fmt.Sprintf("GapReason(%d)", int32(r))
 }
 
-// Status tells of the server's listener. While it does not listen, durable frames
-// wait and ephemeral ones may be missed.
+// Status reports the state of the server's database listener. While the listener is
+// disconnected, durable frames are delayed and ephemeral frames may be missed.
 type Status struct {
-	// Listening is whether the server hears of new frames.
+	// Listening is true if the server is receiving notifications of new frames.
 	Listening bool
 }
 
-// Closed says that the stream was closed. It is the last event; io.EOF follows.
+// Closed reports that the stream was closed. It is the last event; io.EOF follows.
 type Closed struct {
-	// Last is the last position of the numbering that ended.
+	// Last is the stream's final position.
 	Last Position
 }
 
-// Interrupted says that the call ended, or could not begin, and that the
-// subscription tries again by itself. Ephemeral frames that are published until the
-// next Subscribed are missed; durable ones are not.
+// Interrupted reports that the RPC failed and that the subscription will reconnect
+// automatically. Ephemeral frames published before the next Subscribed are missed;
+// durable frames are replayed.
 type Interrupted struct {
-	// Err is why: usually an *[Error].
+	// Err is the cause, usually an *[Error].
 	Err error
-	// RetryIn is how long the subscription waits before it tries again.
+	// RetryIn is the delay before the next attempt.
 	RetryIn time.Duration
 }
 
@@ -131,9 +128,9 @@ func (*Status) event()      {}
 func (*Closed) event()      {}
 func (*Interrupted) event() {}
 
-func frameOf(f *fanfarev1.Frame) *Frame {
+func frameFromProto(f *fanfarev1.Frame) *Frame {
 	frame := &Frame{
-		Position:    positionOf(f.GetPosition()),
+		Position:    positionFromProto(f.GetPosition()),
 		Payload:     f.GetPayload(),
 		ContentType: f.GetContentType(),
 		EventType:   f.GetEventType(),

@@ -15,14 +15,17 @@ import (
 	sdktrace "go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
-// Publish a frame, and read the stream from its oldest frame on.
+// Publish a frame, then replay the stream.
 func Example() {
-	_, client, end := serve()
-	defer end()
+	_, client, stop := serve()
+	defer stop()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
@@ -31,7 +34,7 @@ func Example() {
 	if err != nil {
 		log.Panic(err)
 	}
-	fmt.Println("published as number", published.Position.Sequence)
+	fmt.Println("published with sequence", published.Position.Sequence)
 
 	subscription := client.Subscribe(ctx, order, clientlib.Oldest())
 	defer subscription.Close()
@@ -45,14 +48,14 @@ func Example() {
 		}
 	}
 	// Output:
-	// published as number 1
+	// published with sequence 1
 	// 1 paid
 }
 
-// One name that stands for all replicas, and what a program should decide for itself.
+// Connect through one DNS name or load balancer, with custom timeouts and logging.
 func ExampleNew() {
-	address, _, end := serve()
-	defer end()
+	address, _, stop := serve()
+	defer stop()
 	conn, err := grpc.NewClient(address, append(clientlib.DialOptions(), insecureConnection)...)
 	if err != nil {
 		log.Panic(err)
@@ -73,10 +76,10 @@ func ExampleNew() {
 	// Output: <nil>
 }
 
-// Several addresses: one that is away does not matter.
+// Connect to several replicas. Unavailable ones are skipped.
 func ExampleConnect() {
-	address, _, end := serve()
-	defer end()
+	address, _, stop := serve()
+	defer stop()
 	conn, err := clientlib.Connect([]string{"127.0.0.1:1", address}, insecureConnection)
 	if err != nil {
 		log.Panic(err)
@@ -92,19 +95,19 @@ func ExampleConnect() {
 	// Output: <nil>
 }
 
-// A frame that is stored only if nobody else published meanwhile.
+// Optimistic concurrency: store a frame only if the stream's head has not changed.
 func ExampleClient_Publish_expected() {
-	_, client, end := serve()
-	defer end()
+	_, client, stop := serve()
+	defer stop()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
 	seat := clientlib.Stream{Channel: "seats", Scope: "12F"}
 	book := func(name string) {
 		_, err := client.Publish(ctx, clientlib.FrameInput{Stream: seat, Payload: []byte(name), Expected: &clientlib.Expected{Sequence: 0}})
-		var refused *clientlib.Error
-		if errors.As(err, &refused) && refused.Reason == clientlib.ReasonExpectationFailed {
-			fmt.Println(name, "is too late, the head has sequence", refused.Position.Sequence)
+		var rejected *clientlib.Error
+		if errors.As(err, &rejected) && rejected.Reason == clientlib.ReasonExpectationFailed {
+			fmt.Println(name, "is too late, the head has sequence", rejected.Position.Sequence)
 			return
 		}
 		fmt.Println(name, "has the seat", err)
@@ -116,10 +119,11 @@ func ExampleClient_Publish_expected() {
 	// Grace is too late, the head has sequence 1
 }
 
-// With a key of one's own a whole program can be run again.
+// A caller-supplied idempotency key prevents duplicates across restarts of the
+// publisher.
 func ExampleClient_Publish_key() {
-	_, client, end := serve()
-	defer end()
+	_, client, stop := serve()
+	defer stop()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
@@ -133,26 +137,25 @@ func ExampleClient_Publish_key() {
 	// 1 true <nil>
 }
 
-// Without keys, and with ephemeral frames, it is for the caller to decide what an unknown
-// outcome means.
+// Without an idempotency key, the caller must handle an unknown outcome.
 func ExampleWithoutIdempotencyKeys() {
-	_, client, end := serve(clientlib.WithoutIdempotencyKeys())
-	defer end()
+	_, client, stop := serve(clientlib.WithoutIdempotencyKeys())
+	defer stop()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
 	_, err := client.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "cursors"}, Payload: []byte("3,4"), Ephemeral: true})
 	if errors.Is(err, clientlib.ErrOutcomeUnknown) {
-		err = nil // the next one comes in a moment
+		err = nil // the next cursor update supersedes this one
 	}
 	fmt.Println(err)
 	// Output: <nil>
 }
 
-// Frames of several streams, all or none.
+// Publish to several streams atomically.
 func ExampleClient_PublishBatch() {
-	_, client, end := serve()
-	defer end()
+	_, client, stop := serve()
+	defer stop()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
@@ -164,10 +167,10 @@ func ExampleClient_PublishBatch() {
 	// Output: 2 <nil>
 }
 
-// Many frames, without a round trip for each.
+// Publish many frames without waiting for each acknowledgment.
 func ExampleClient_NewPublisher() {
-	_, client, end := serve()
-	defer end()
+	_, client, stop := serve()
+	defer stop()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
@@ -193,10 +196,10 @@ func ExampleClient_NewPublisher() {
 	// Output: 1000 <nil>
 }
 
-// All kinds of events.
+// Handle every event type.
 func ExampleClient_Subscribe() {
-	_, client, end := serve()
-	defer end()
+	_, client, stop := serve()
+	defer stop()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	room := clientlib.Stream{Channel: "chat", Scope: "lobby"}
@@ -214,38 +217,37 @@ func ExampleClient_Subscribe() {
 			return // the stream was closed
 		}
 		if err != nil {
-			log.Panic(err) // trying again does not help
+			log.Panic(err) // transient errors are retried automatically
 		}
 		switch event := event.(type) {
 		case *clientlib.Subscribed:
-			fmt.Println("what is published from now on will come; the head is", event.Head.Sequence)
+			fmt.Println("subscribed; the head is", event.Head.Sequence)
 		case *clientlib.Frame:
 			fmt.Println(event.Position.Sequence, string(event.Payload))
 		case *clientlib.CaughtUp:
-			fmt.Println("this was the backlog")
+			fmt.Println("caught up")
 			caughtUp = true
 		case *clientlib.Gap:
 			fmt.Println("frames are missing:", event.Reason)
 		case *clientlib.Status:
-			fmt.Println("the server hears of new frames:", event.Listening)
+			fmt.Println("server is listening:", event.Listening)
 		case *clientlib.Interrupted:
-			fmt.Println("trying again in", event.RetryIn, "because of", event.Err)
+			fmt.Println("retrying in", event.RetryIn, "because of", event.Err)
 		case *clientlib.Closed:
 			fmt.Println("the stream was closed after", event.Last.Sequence)
 		}
 	}
 	// Output:
-	// what is published from now on will come; the head is 3
+	// subscribed; the head is 3
 	// 2 anybody here?
 	// 3 yes
-	// this was the backlog
+	// caught up
 }
 
-// A program that is run again goes on where it was: it stores the position when it has
-// dealt with a frame.
+// Save the position after each frame to resume after a restart.
 func ExampleSubscription_Position() {
-	_, client, end := serve()
-	defer end()
+	_, client, stop := serve()
+	defer stop()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	jobs := clientlib.Stream{Channel: "jobs"}
@@ -281,21 +283,21 @@ func ExampleSubscription_Position() {
 		}
 	}
 	runOnce(2)
-	fmt.Println("and again")
+	fmt.Println("restart")
 	runOnce(3)
 	// Output:
 	// job 1
 	// job 2
-	// and again
+	// restart
 	// job 3
 	// job 4
 	// job 5
 }
 
-// Many subscriptions over one call.
+// Multiplex many subscriptions over one RPC.
 func ExampleWithSession() {
-	_, client, end := serve(clientlib.WithSession())
-	defer end()
+	_, client, stop := serve(clientlib.WithSession())
+	defer stop()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
@@ -316,7 +318,7 @@ func ExampleWithSession() {
 	// Output: 100
 }
 
-// Tokens come from elsewhere, and are asked for again when one was refused.
+// Cache a token, and fetch a new one when the client asks for a refresh.
 func ExampleWithTokenSource() {
 	token := ""
 	source := func(ctx context.Context, refresh bool) (string, error) {
@@ -325,8 +327,8 @@ func ExampleWithTokenSource() {
 		}
 		return token, nil
 	}
-	_, client, end := serve(clientlib.WithTokenSource(source))
-	defer end()
+	_, client, stop := serve(clientlib.WithTokenSource(source))
+	defer stop()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	_, err := client.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "news"}, Payload: []byte("hello")})
@@ -334,15 +336,15 @@ func ExampleWithTokenSource() {
 	// Output: <nil>
 }
 
-// A trace that goes on where a frame is received.
+// Continue the publisher's trace in a subscriber.
 func ExampleClient_FrameContext() {
 	traces, meters := sdktrace.NewTracerProvider(), sdkmetric.NewMeterProvider()
-	_, client, end := serve(
+	_, client, stop := serve(
 		clientlib.WithTracerProvider(traces),
 		clientlib.WithMeterProvider(meters),
 		clientlib.WithPropagator(propagation.TraceContext{}),
 	)
-	defer end()
+	defer stop()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
@@ -360,4 +362,132 @@ func ExampleClient_FrameContext() {
 		}
 	}
 	// Output: true
+}
+
+// Classify a failed publish.
+func ExampleError() {
+	_, client, stop := serve()
+	defer stop()
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+
+	advice := func(err error) string {
+		var e *clientlib.Error
+		switch {
+		case err == nil:
+			return "published"
+		case errors.Is(err, clientlib.ErrOutcomeUnknown):
+			return "check whether it was published"
+		case errors.Is(err, clientlib.ErrClosed):
+			return "create a new client"
+		case !errors.As(err, &e):
+			return "nothing was sent"
+		}
+		switch e.Reason {
+		case clientlib.ReasonInvalidField:
+			return "fix " + e.Field
+		case clientlib.ReasonKeyConflict, clientlib.ReasonPartlyDuplicate:
+			return "use a different idempotency key"
+		case clientlib.ReasonExpectationFailed:
+			return fmt.Sprint("conflict: the head sequence is ", e.Position.Sequence)
+		case clientlib.ReasonPublishQueueFull, clientlib.ReasonLimitReached, clientlib.ReasonDraining:
+			return fmt.Sprint("retry in ", e.RetryIn)
+		default:
+			return "unexpected error"
+		}
+	}
+	news := clientlib.Stream{Channel: "news"}
+	for _, frame := range []clientlib.FrameInput{
+		{Stream: news, IdempotencyKey: "first"},
+		{Stream: news, IdempotencyKey: "first", Payload: []byte("another")},
+		{Stream: news, Expected: &clientlib.Expected{Sequence: 7}},
+		{Stream: news, EventType: "two\nlines"},
+	} {
+		_, err := client.Publish(ctx, frame)
+		fmt.Println(advice(err))
+	}
+	client.Close()
+	_, err := client.Subscribe(ctx, news, clientlib.Live()).Next(ctx)
+	fmt.Println(advice(err))
+	// Output:
+	// published
+	// use a different idempotency key
+	// conflict: the head sequence is 1
+	// fix frame.event_type
+	// create a new client
+}
+
+// After a gap, an application that depends on every frame must reload its state from
+// another source.
+func ExampleGap() {
+	_, client, stop := serve()
+	defer stop()
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	news := clientlib.Stream{Channel: "news"}
+	if _, err := client.Publish(ctx, clientlib.FrameInput{Stream: news, Payload: []byte("hello")}); err != nil {
+		log.Panic(err)
+	}
+
+	stale := clientlib.Position{Epoch: 1, Sequence: 1} // saved before the stream was recreated
+	subscription := client.Subscribe(ctx, news, clientlib.After(stale))
+	defer subscription.Close()
+	for event, err := range subscription.All(ctx) {
+		if err != nil {
+			log.Panic(err)
+		}
+		switch event := event.(type) {
+		case *clientlib.Gap:
+			switch event.Reason {
+			case clientlib.EphemeralMaybeMissed:
+				fmt.Println("no durable frame is missing")
+			case clientlib.Trimmed:
+				fmt.Println("frames before", event.Oldest, "were trimmed")
+			case clientlib.EpochChanged, clientlib.Ahead:
+				fmt.Println("history changed; continuing after", event.ResumeAfter.Sequence)
+			default:
+				fmt.Println("frames are missing:", event.Reason)
+			}
+		case *clientlib.Frame:
+			fmt.Printf("%d %s\n", event.Position.Sequence, event.Payload)
+			return
+		}
+	}
+	// Output:
+	// history changed; continuing after 0
+	// 1 hello
+}
+
+// Subscriptions recover from interruptions automatically, but some causes deserve an
+// alert.
+func ExampleInterrupted() {
+	shouldAlert := func(interrupted *clientlib.Interrupted) bool {
+		var e *clientlib.Error
+		if !errors.As(interrupted.Err, &e) {
+			return true
+		}
+		switch e.Reason {
+		case clientlib.ReasonDraining, clientlib.ReasonMaxStreamAge:
+			return false // routine server behavior
+		case clientlib.ReasonSlowSubscriber:
+			return true // the consumer is too slow
+		default:
+			return interrupted.RetryIn > time.Second // several attempts have failed
+		}
+	}
+	fmt.Println(shouldAlert(&clientlib.Interrupted{Err: &clientlib.Error{Reason: clientlib.ReasonDraining}}))
+	fmt.Println(shouldAlert(&clientlib.Interrupted{Err: &clientlib.Error{Reason: clientlib.ReasonSlowSubscriber}}))
+	// Output:
+	// false
+	// true
+}
+
+// insecureConnection is suitable only for a local server. Use TLS otherwise.
+var insecureConnection = grpc.WithTransportCredentials(insecure.NewCredentials())
+
+// serve starts an in-memory server and a client for an example. stop shuts down both.
+func serve(options ...clientlib.Option) (address string, client *clientlib.Client, stop func()) {
+	t := &clienttest.ExampleTB{}
+	address = servicetest.Start(t, clienttest.MemoryStore).Addr
+	return address, clienttest.New(t, address, options...), t.Close
 }

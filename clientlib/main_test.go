@@ -5,97 +5,114 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
+	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"go.uber.org/goleak"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(run(func() int { return pgtest.Run(m) })) }
+func TestMain(m *testing.M) { clienttest.Main(m) }
 
-// run is what goleak wants of a testing.M.
-type run func() int
+var (
+	frame     = clienttest.Frame
+	ephemeral = clienttest.Ephemeral
+	publish   = clienttest.Publish
+)
 
-func (r run) Run() int { return r() }
-
-// patience bounds what tests wait for.
-const patience = 20 * time.Second
-
-// quick are pauses for tests that are interrupted often.
-func quick() clientlib.Option {
-	return clientlib.WithBackoff(5*time.Millisecond, 100*time.Millisecond)
-}
-
-// connect returns a connection to addresses, which it calls in turn.
-func connect(t testing.TB, addresses ...string) *grpc.ClientConn {
-	t.Helper()
-	conn, err := clientlib.Connect(addresses, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = conn.Close() })
-	return conn
-}
-
-// newClient returns a client of addresses, with quick pauses.
-func newClient(t testing.TB, addresses []string, options ...clientlib.Option) *clientlib.Client {
-	t.Helper()
-	c := clientlib.New(connect(t, addresses...), append([]clientlib.Option{quick()}, options...)...)
-	t.Cleanup(func() { _ = c.Close() })
-	return c
-}
-
-func stream(scope string) clientlib.Stream { return clientlib.Stream{Channel: "orders", Scope: scope} }
-
-func frame(s clientlib.Stream, payload string) clientlib.FrameInput {
-	return clientlib.FrameInput{Stream: s, Payload: []byte(payload)}
-}
-
-func publish(t testing.TB, c *clientlib.Client, frames ...clientlib.FrameInput) (last clientlib.Position) {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
-	defer cancel()
-	for _, f := range frames {
-		p, err := c.Publish(ctx, f)
-		if err != nil {
-			t.Fatalf("publish %q: %v", f.Payload, err)
-		}
-		last = p.Position
+// numbers returns the integers from first to last as payloads.
+func numbers(first, last int) (payloads []string) {
+	for n := first; n <= last; n++ {
+		payloads = append(payloads, strconv.Itoa(n))
 	}
-	return last
+	return payloads
 }
 
-// reader reads a subscription.
+// errorWithCode asserts that err wraps a *clientlib.Error with the code, and returns it.
+func errorWithCode(t *testing.T, err error, code codes.Code) *clientlib.Error {
+	t.Helper()
+	var e *clientlib.Error
+	require.ErrorAs(t, err, &e)
+	require.Equal(t, code, e.Code, e)
+	return e
+}
+
+func requireCode(t *testing.T, err error, code codes.Code) {
+	t.Helper()
+	_ = errorWithCode(t, err, code)
+}
+
+// fixture is an in-memory replica with two clients.
+type fixture struct {
+	replica *servicetest.Replica
+	proxy   *pgtest.ProxyServer
+	client  *clientlib.Client // connects through proxy
+	direct  *clientlib.Client // bypasses proxy
+}
+
+func newFixture(t *testing.T, options ...clientlib.Option) *fixture {
+	r := servicetest.Start(t, clienttest.MemoryStore)
+	proxy := pgtest.Proxy(t, r.Addr)
+	return &fixture{replica: r, proxy: proxy, client: clienttest.New(t, proxy.Addr(), options...), direct: clienttest.New(t, r.Addr)}
+}
+
+// modes holds the client options for each RPC that can carry subscriptions.
+var modes = map[string][]clientlib.Option{"subscribe": nil, "session": {clientlib.WithSession()}}
+
+func forEachMode(t *testing.T, test func(*testing.T, *fixture)) {
+	t.Parallel()
+	for name, options := range modes {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			test(t, newFixture(t, options...))
+		})
+	}
+}
+
+func (f *fixture) awaitSubscribers(t *testing.T, n int) {
+	t.Helper()
+	testenv.Eventually(t, fmt.Sprint(n, " subscribers on the server"), func() bool { return f.replica.Hub.Stats().Subscribers == n })
+}
+
+// reader wraps a subscription with assertions.
 type reader struct {
 	*clientlib.Subscription
-	t testing.TB
-	// seen are all events, as text.
-	seen []string
+	t    *testing.T
+	seen []string // summaries of all events read
 }
 
-func read(t testing.TB, s *clientlib.Subscription) *reader {
-	t.Helper()
-	t.Cleanup(func() { _ = s.Close() })
-	return &reader{Subscription: s, t: t}
+func subscribe(t *testing.T, c *clientlib.Client, scope string, start clientlib.Start, options ...clientlib.SubscribeOption) *reader {
+	return &reader{Subscription: c.Subscribe(t.Context(), clienttest.Stream(scope), start, options...), t: t}
 }
 
-// next returns the next event within the time for it.
 func (r *reader) next() (clientlib.Event, error) {
-	ctx, cancel := context.WithTimeoutCause(context.Background(), patience, errors.New("nothing came in time"))
+	ctx, cancel := context.WithTimeoutCause(context.Background(), testenv.Timeout, errors.New("timed out waiting for an event"))
 	defer cancel()
 	e, err := r.Next(ctx)
 	if err == nil {
-		r.seen = append(r.seen, text(e))
+		r.seen = append(r.seen, summarize(e))
 	}
 	return e, err
 }
 
-// text is an event for comparisons, without what differs from run to run.
-func text(e clientlib.Event) string {
+// summarize formats the deterministic fields of an event. A durable frame becomes
+// "SEQUENCE PAYLOAD".
+func summarize(e clientlib.Event) string {
 	switch e := e.(type) {
 	case *clientlib.Frame:
 		if e.Ephemeral {
@@ -103,13 +120,14 @@ func text(e clientlib.Event) string {
 		}
 		return fmt.Sprintf("%d %s", e.Position.Sequence, e.Payload)
 	case *clientlib.Subscribed:
-		return fmt.Sprintf("subscribed after %d, resumed %t", e.ResumeAfter.Sequence, e.Resumed)
+		if e.Resumed {
+			return fmt.Sprintf("resumed after %d", e.ResumeAfter.Sequence)
+		}
+		return fmt.Sprintf("subscribed after %d", e.ResumeAfter.Sequence)
 	case *clientlib.CaughtUp:
 		return fmt.Sprintf("caught up at %d", e.Position.Sequence)
 	case *clientlib.Gap:
 		return fmt.Sprintf("gap %s after %d", e.Reason, e.ResumeAfter.Sequence)
-	case *clientlib.Status:
-		return fmt.Sprintf("listening %t", e.Listening)
 	case *clientlib.Closed:
 		return fmt.Sprintf("closed at %d", e.Last.Sequence)
 	case *clientlib.Interrupted:
@@ -119,51 +137,165 @@ func text(e clientlib.Event) string {
 	}
 }
 
-// expect reads events and compares all of them.
+// expect asserts the summaries of the next events.
 func (r *reader) expect(want ...string) {
 	r.t.Helper()
-	var got []string
-	for range want {
-		e, err := r.next()
-		if err != nil {
-			r.t.Fatalf("got %q and then %v, want %q; before: %q", got, err, want, r.seen)
-		}
-		got = append(got, text(e))
-	}
-	if !slices.Equal(got, want) {
-		r.t.Fatalf("got %q, want %q; all: %q", got, want, r.seen)
+	for _, summary := range want {
+		require.Equal(r.t, summary, summarize(await[clientlib.Event](r)), "events so far: %q", r.seen)
 	}
 }
 
-// until reads up to an event of a kind.
-func until[E clientlib.Event](r *reader) E {
+// expectFrames asserts the payloads of the next frames, skipping other events.
+func (r *reader) expectFrames(want ...string) {
+	r.t.Helper()
+	for _, payload := range want {
+		require.Equal(r.t, payload, string(await[*clientlib.Frame](r).Payload))
+	}
+}
+
+// await skips to the next event of type E.
+func await[E clientlib.Event](r *reader) E {
 	r.t.Helper()
 	for {
 		e, err := r.next()
-		if err != nil {
-			r.t.Fatalf("waiting for a %T: %v; before: %q", *new(E), err, r.seen)
-		}
+		require.NoError(r.t, err, "events so far: %q", r.seen)
 		if e, ok := e.(E); ok {
 			return e
 		}
 	}
 }
 
-// frames reads n frames, and skips notices.
-func (r *reader) frames(n int) (payloads []string) {
-	r.t.Helper()
-	for range n {
-		payloads = append(payloads, string(until[*clientlib.Frame](r).Payload))
-	}
-	return payloads
-}
-
-// ends reads to the end and returns what it was.
-func (r *reader) ends() error {
-	r.t.Helper()
+// drain reads all events and returns the error that ended the subscription.
+func (r *reader) drain() error {
 	for {
 		if _, err := r.next(); err != nil {
 			return err
 		}
 	}
 }
+
+// fakeServer simulates behavior that a real server cannot be made to show. It uses
+// in-memory connections, so it works inside synctest.
+//
+// Streaming RPCs are driven by the test, which accepts them with acceptPublishStream,
+// acceptSubscribe or acceptSession.
+type fakeServer struct {
+	fanfarev1.UnimplementedFanfareServiceServer
+	// onPublish, if set, decides whether a Publish or PublishBatch attempt fails.
+	// Attempts are numbered from 1.
+	onPublish     func(ctx context.Context, attempt int) error
+	noSession     bool
+	serverOptions []grpc.ServerOption
+	dialOptions   []grpc.DialOption
+
+	t     *testing.T
+	calls chan any
+
+	mu       sync.Mutex
+	received []*fanfarev1.FrameInput
+}
+
+// client starts the server and returns a client of it.
+func (s *fakeServer) client(t *testing.T, options ...clientlib.Option) *clientlib.Client {
+	s.t, s.calls = t, make(chan any, 100)
+	listener := bufconn.Listen(64 << 10)
+	server := grpc.NewServer(s.serverOptions...)
+	fanfarev1.RegisterFanfareServiceServer(server, s)
+	go func() { _ = server.Serve(listener) }()
+	t.Cleanup(server.Stop)
+	conn := clienttest.Connect(t, []string{"fake"}, append(clienttest.InMemory(listener), s.dialOptions...)...)
+	return clienttest.FromConn(t, conn, options...)
+}
+
+// frames returns the first frame of each Publish and PublishBatch attempt.
+func (s *fakeServer) frames() []*fanfarev1.FrameInput {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Clone(s.received)
+}
+
+func (s *fakeServer) Publish(ctx context.Context, r *fanfarev1.PublishRequest) (*fanfarev1.PublishResponse, error) {
+	s.mu.Lock()
+	s.received = append(s.received, r.GetFrame())
+	attempt := len(s.received)
+	s.mu.Unlock()
+	if s.onPublish != nil {
+		if err := s.onPublish(ctx, attempt); err != nil {
+			return nil, err
+		}
+	}
+	return &fanfarev1.PublishResponse{Position: fakePosition(1), Duplicate: attempt > 1}, nil
+}
+
+func (s *fakeServer) PublishBatch(ctx context.Context, r *fanfarev1.PublishBatchRequest) (*fanfarev1.PublishBatchResponse, error) {
+	result, err := s.Publish(ctx, &fanfarev1.PublishRequest{Frame: r.GetFrames()[0]})
+	return &fanfarev1.PublishBatchResponse{Results: slices.Repeat([]*fanfarev1.PublishResponse{result}, len(r.GetFrames()))}, err
+}
+
+// fakeCall is the server side of a streaming RPC. It stays open until the test calls end
+// or the client cancels it.
+type fakeCall struct {
+	t      *testing.T
+	ctx    context.Context
+	result chan error
+}
+
+func (s *fakeServer) newCall(stream grpc.ServerStream) fakeCall {
+	return fakeCall{t: s.t, ctx: stream.Context(), result: make(chan error, 1)}
+}
+
+func (c fakeCall) end(err error) { c.result <- err }
+
+func (c fakeCall) wait() error {
+	select {
+	case err := <-c.result:
+		return err
+	case <-c.ctx.Done():
+		return c.ctx.Err()
+	}
+}
+
+// accept returns the next streaming RPC, which must have type C.
+func accept[C any](s *fakeServer) C {
+	s.t.Helper()
+	var call any
+	select {
+	case call = <-s.calls:
+	case <-time.After(testenv.Timeout):
+		s.t.Fatal("timed out waiting for an RPC")
+	}
+	return call.(C)
+}
+
+// runSynctest runs a subtest in a synctest bubble.
+func runSynctest(t *testing.T, name string, test func(*testing.T)) {
+	t.Run(name, func(t *testing.T) { synctest.Test(t, test) })
+}
+
+func fakePosition(sequence uint64) *fanfarev1.Position {
+	return &fanfarev1.Position{Epoch: 7, Sequence: sequence}
+}
+
+// fakeFrames returns frames whose payloads are their sequence numbers.
+func fakeFrames(sequences ...uint64) (frames []*fanfarev1.Frame) {
+	for _, n := range sequences {
+		frames = append(frames, &fanfarev1.Frame{Position: fakePosition(n), Payload: fmt.Append(nil, n)})
+	}
+	return frames
+}
+
+func fakeSubscribed(r *fanfarev1.SubscribeRequest) *fanfarev1.Subscribed {
+	return &fanfarev1.Subscribed{ResumeAfter: fakePosition(r.GetAfter().GetSequence()), Resumed: r.GetAfter() != nil}
+}
+
+// serverError returns an error as a Fanfare server sends it.
+func serverError(code codes.Code, reason string, retryIn time.Duration) error {
+	st, _ := status.New(code, "injected error").WithDetails(
+		&errdetails.ErrorInfo{Domain: clientlib.ErrorDomain, Reason: reason},
+		&errdetails.RetryInfo{RetryDelay: durationpb.New(retryIn)},
+	)
+	return st.Err()
+}
+
+// plainError returns an error without details, as grpc-go or a proxy produces.
+func plainError(code codes.Code) error { return status.Error(code, "injected error") }

@@ -17,21 +17,26 @@ const (
 	defaultMinBackoff     = 100 * time.Millisecond
 	defaultMaxBackoff     = 5 * time.Second
 	defaultAttemptTimeout = 30 * time.Second
-	// defaultIdleTimeout is eight of the server's heartbeats.
+	// defaultIdleTimeout spans eight heartbeats at the server's default interval.
 	defaultIdleTimeout    = 2 * time.Minute
 	defaultReadAheadBytes = 256 << 10
 )
 
-// TokenSource returns a bearer token for calls. It is called before each call, one
-// call at a time, so it should keep its token. refresh is true if the server refused
-// the token returned last with UNAUTHENTICATED, or if that is a JSON Web Token that
-// expires within ten seconds, or within a minute or a fifth of its time while a session
-// uses it: then a new one is wanted. ctx ends with the call that the token is for. It is
-// also called, with refresh false, when a subscription of a session was denied: another
-// token than the session's is shown in its place.
+// TokenSource returns a bearer token. The client calls it before each RPC, never
+// concurrently, so it should cache the token. ctx is canceled when that RPC ends.
 //
-// An error, and a token that is not printable ASCII, fails a publish at once.
-// Subscriptions are interrupted, and try again as publishers do.
+// refresh is true if a new token is needed because the previous one:
+//
+//   - was rejected with UNAUTHENTICATED,
+//   - is a JWT that expires within 10 s, or
+//   - is used by a session and has reached the last fifth, at most one minute, of its
+//     remaining lifetime.
+//
+// After a subscription in a session is denied, the source is also called with refresh
+// false. If it returns a different token, the session switches to it.
+//
+// An error, or a token that is not printable ASCII, fails [Client.Publish] immediately.
+// Subscriptions and publishers retry with backoff.
 type TokenSource func(ctx context.Context, refresh bool) (string, error)
 
 // Option configures a [Client].
@@ -67,47 +72,50 @@ func configure(options []Option) config {
 	return c
 }
 
-// WithSession has the client's subscriptions share one call. That is worth it from
-// some hundreds of subscriptions on. A consumer that is slow pauses only its own. A
-// server that has no Session is sent one Subscribe for each, as without this option.
+// WithSession multiplexes the client's subscriptions over one Session RPC, which pays
+// off from a few hundred subscriptions. A slow consumer pauses only its own
+// subscription. If the server does not implement Session, the client falls back to one
+// Subscribe RPC per subscription.
 func WithSession() Option { return func(c *config) { c.multiplexed = true } }
 
-// WithBackoff bounds the pauses between attempts. The first is between shortest and
-// three times that, and later ones reach up to longest, at random. A server that says
-// how long to wait is heard; then the pause is that much more. Default: 100 ms and
-// 5 s. What is not positive is the default; longest is at least shortest.
-func WithBackoff(shortest, longest time.Duration) Option {
+// WithBackoff sets the range of retry delays. The first delay is random between minDelay
+// and 3*minDelay, and the upper bound triples with each attempt up to maxDelay. If the
+// server requests a delay, the random part is added to it.
+//
+// Values of zero or less select the defaults, 100 ms and 5 s. maxDelay is raised to
+// minDelay if it is smaller.
+func WithBackoff(minDelay, maxDelay time.Duration) Option {
 	return func(c *config) {
-		c.minBackoff, c.maxBackoff = orDefault(shortest, defaultMinBackoff), orDefault(longest, defaultMaxBackoff)
+		c.minBackoff, c.maxBackoff = orDefault(minDelay, defaultMinBackoff), orDefault(maxDelay, defaultMaxBackoff)
 		c.maxBackoff = max(c.maxBackoff, c.minBackoff)
 	}
 }
 
-// WithAttemptTimeout bounds one attempt of a publish whose retry is safe; the next
-// begins then. Default, and what is not positive: 30 s.
+// WithAttemptTimeout limits each attempt of a publish that has an idempotency key. An
+// attempt that times out is retried. Zero or less selects the default, 30 s.
 func WithAttemptTimeout(d time.Duration) Option {
 	return func(c *config) { c.attemptTimeout = orDefault(d, defaultAttemptTimeout) }
 }
 
-// WithIdleTimeout is how long a subscription bears to hear nothing, not even a
-// heartbeat, before it takes the call for dead and resumes. It must be longer than
-// several of the server's heartbeats (15 s by default) and only counts while the
-// subscription reads. A publisher bears as long that none of the frames on their way is
-// answered; a server answers within 30 s. Default, and what is not positive: 2 min.
+// WithIdleTimeout sets how long a streaming RPC may be silent before the client
+// reconnects. Zero or less selects the default, 2 min.
+//
+// For subscriptions it must span several server heartbeats (15 s apart by default); time
+// spent waiting for the consumer does not count. For a [Publisher] it applies while
+// frames are in flight; servers acknowledge within 30 s.
 func WithIdleTimeout(d time.Duration) Option {
 	return func(c *config) { c.idleTimeout = orDefault(d, defaultIdleTimeout) }
 }
 
-// WithoutIdempotencyKeys has the library make no keys. The server then has less to
-// keep, and a publish without a key of the caller's is retried only where nothing was
-// stored for certain.
+// WithoutIdempotencyKeys disables generated idempotency keys, which saves storage on the
+// server. A frame without a key is retried only if it was definitely not stored.
 func WithoutIdempotencyKeys() Option { return func(c *config) { c.noKeys = true } }
 
-// WithTokenSource sends a bearer token with each call. The library does not look
-// whether the connection is encrypted.
+// WithTokenSource sends a bearer token with each RPC. The client does not check that the
+// connection is encrypted.
 func WithTokenSource(source TokenSource) Option { return func(c *config) { c.tokens = source } }
 
-// WithTracerProvider makes a span of each publish. Default, and nil: none.
+// WithTracerProvider records a span for each publish. A nil provider is ignored.
 func WithTracerProvider(p trace.TracerProvider) Option {
 	return func(c *config) {
 		if p != nil {
@@ -116,8 +124,8 @@ func WithTracerProvider(p trace.TracerProvider) Option {
 	}
 }
 
-// WithMeterProvider counts and measures what the client does. Default, and nil: it
-// does not. The package documentation lists the instruments.
+// WithMeterProvider enables the metrics listed in the package documentation. A nil
+// provider is ignored.
 func WithMeterProvider(p metric.MeterProvider) Option {
 	return func(c *config) {
 		if p != nil {
@@ -126,15 +134,16 @@ func WithMeterProvider(p metric.MeterProvider) Option {
 	}
 }
 
-// WithPropagator puts the trace context into the headers of published frames, where
-// the header limits leave room for it and the caller gave no idempotency key: the
-// content under a key must not change with the trace. Default, and nil: it does not.
+// WithPropagator adds the trace context to the headers of published frames. It skips
+// frames that would exceed the header limits, and frames with a caller-supplied
+// idempotency key, whose content must be identical on every retry. By default no context
+// is propagated.
 func WithPropagator(p propagation.TextMapPropagator) Option {
 	return func(c *config) { c.propagator = p }
 }
 
-// WithLogger logs interruptions, thinned out while they go on, and recoveries.
-// Default, and nil: nothing.
+// WithLogger logs interruptions and recoveries. Repeated failures are logged with
+// decreasing frequency. By default, or if l is nil, nothing is logged.
 func WithLogger(l *slog.Logger) Option {
 	return func(c *config) {
 		if l != nil {
@@ -157,9 +166,9 @@ type subscribeConfig struct {
 	readAheadBytes int
 }
 
-// WithReadAhead is how many bytes of frames, as they are encoded, may wait for Next
-// before the subscription reads no more and the server waits. One frame, or one
-// message of 64 KiB, is always taken. Default, and what is not positive: 256 KiB.
+// WithReadAhead sets how many bytes of encoded frames a subscription buffers before it
+// applies backpressure to the server. The buffer may exceed the limit by one frame or
+// one 64 KiB message. Zero or less selects the default, 256 KiB.
 func WithReadAhead(bytes int) SubscribeOption {
 	return func(c *subscribeConfig) {
 		if bytes > 0 {
@@ -175,9 +184,9 @@ type publisherConfig struct {
 	frames, bytes int
 }
 
-// WithWindow bounds the frames of a publisher that have not been answered, in number
-// and in bytes of payloads; one frame is always taken. Default, and what is not
-// positive: 1,024 frames and 4 MiB.
+// WithWindow limits a publisher's unacknowledged frames by count and by payload bytes. A
+// frame larger than the byte limit occupies the entire limit. Values of zero or less
+// select the defaults, 1,024 frames and 4 MiB.
 func WithWindow(frames, bytes int) PublisherOption {
 	return func(c *publisherConfig) {
 		if frames > 0 {

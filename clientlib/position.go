@@ -8,18 +8,18 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// Stream names a stream, the unit of order, replay and close. Names are compared
-// byte by byte.
+// Stream identifies a stream, the unit of ordering and replay. Names are compared byte
+// by byte.
 type Stream struct {
-	// Channel is what kind of thing is published: 1 to 255 bytes of UTF-8 without
-	// control characters.
-	Channel string
-	// Scope is which one of them; 0 to 255 bytes of UTF-8 without control
+	// Channel is the topic, such as "orders": 1 to 255 bytes of UTF-8 without control
 	// characters.
+	Channel string
+	// Scope selects a stream within the channel, such as an order ID: 0 to 255 bytes of
+	// UTF-8 without control characters.
 	Scope string
 }
 
-// String is the channel and the scope, for people.
+// String returns the quoted channel and scope, for display.
 func (s Stream) String() string {
 	if s.Scope == "" {
 		return strconv.Quote(s.Channel)
@@ -27,33 +27,32 @@ func (s Stream) String() string {
 	return strconv.Quote(s.Channel) + " " + strconv.Quote(s.Scope)
 }
 
-// Position is a place in a stream. As a starting point it is exclusive: delivery
-// begins with the frame after it. The zero value, 0-0, is the place before the
-// first frame of a stream that has never existed.
+// Position identifies a frame in a stream. As a starting point it is exclusive: delivery
+// begins with the next frame. The zero value, 0-0, precedes the first frame of a stream
+// that has never existed.
 //
-// Compare positions for equality only. The epoch also changes, without a loss, from
-// one frame to the next when the database server has restarted; a [Gap] tells of
-// losses.
+// Compare positions for equality only. The epoch can change between consecutive frames
+// without data loss, for example after a database restart. Only a [Gap] indicates loss.
 type Position struct {
-	// Epoch is the identity of one numbering of the stream, below 2^63.
+	// Epoch identifies the stream history that Sequence belongs to. It is below 2^63.
 	Epoch uint64
-	// Sequence is the frame's number, from 1 without holes, below 2^63; 0 is before
-	// the first frame.
+	// Sequence numbers frames contiguously from 1 and is below 2^63. Zero precedes the
+	// first frame.
 	Sequence uint64
 }
 
 // IsZero reports whether p is 0-0.
 func (p Position) IsZero() bool { return p == Position{} }
 
-// String is the text form EPOCH-SEQUENCE, both decimal.
+// String returns EPOCH-SEQUENCE in decimal.
 func (p Position) String() string {
 	return strconv.FormatUint(p.Epoch, 10) + "-" + strconv.FormatUint(p.Sequence, 10)
 }
 
-// MarshalText is String, for JSON and the like.
+// MarshalText implements encoding.TextMarshaler using [Position.String].
 func (p Position) MarshalText() ([]byte, error) { return []byte(p.String()), nil }
 
-// UnmarshalText is [ParsePosition].
+// UnmarshalText implements encoding.TextUnmarshaler using [ParsePosition].
 func (p *Position) UnmarshalText(text []byte) error {
 	parsed, err := ParsePosition(string(text))
 	if err == nil {
@@ -62,8 +61,8 @@ func (p *Position) UnmarshalText(text []byte) error {
 	return err
 }
 
-// ParsePosition reads what [Position.String] writes, and nothing else: a damaged
-// position is refused instead of being taken for another one.
+// ParsePosition parses the output of [Position.String]. It accepts only that canonical
+// form, so that a malformed position is not mistaken for a different one.
 func ParsePosition(text string) (Position, error) {
 	epoch, sequence, found := strings.Cut(text, "-")
 	p := Position{}
@@ -71,12 +70,12 @@ func ParsePosition(text string) (Position, error) {
 	p.Epoch, epochOK = parseDecimal(epoch)
 	p.Sequence, sequenceOK = parseDecimal(sequence)
 	if !found || !epochOK || !sequenceOK {
-		return Position{}, fmt.Errorf("position %.64q is not EPOCH-SEQUENCE, two decimal numbers below 2^63 without leading zeros", text)
+		return Position{}, fmt.Errorf("invalid position %.64q: want EPOCH-SEQUENCE, two decimal numbers below 2^63 without leading zeros", text)
 	}
 	return p, nil
 }
 
-// parseDecimal accepts exactly what FormatUint writes.
+// parseDecimal parses a 63-bit number in canonical form.
 func parseDecimal(text string) (uint64, bool) {
 	n, err := strconv.ParseUint(text, 10, 63)
 	return n, err == nil && strconv.FormatUint(n, 10) == text
@@ -86,7 +85,50 @@ func (p Position) proto() *fanfarev1.Position {
 	return &fanfarev1.Position{Epoch: p.Epoch, Sequence: p.Sequence}
 }
 
-// positionOf is 0-0 for nil.
-func positionOf(p *fanfarev1.Position) Position {
+func positionFromProto(p *fanfarev1.Position) Position {
 	return Position{Epoch: p.GetEpoch(), Sequence: p.GetSequence()}
+}
+
+// Start selects where a subscription begins. The zero value is [Oldest].
+type Start struct {
+	kind     startKind
+	position Position
+	last     uint64
+}
+
+type startKind uint8
+
+const (
+	startOldest startKind = iota
+	startLive
+	startAfter
+	startLast
+)
+
+// Oldest replays the entire backlog.
+func Oldest() Start { return Start{} }
+
+// Live begins with the frames that commit after [Subscribed].
+func Live() Start { return Start{kind: startLive} }
+
+// After begins with the frame after p, typically a saved [Subscription.Position]. If
+// that frame is unavailable, a [Gap] follows Subscribed.
+func After(p Position) Start { return Start{kind: startAfter, position: p} }
+
+// Last replays up to n of the newest frames. Last(0) is equivalent to Live.
+func Last(n uint64) Start { return Start{kind: startLast, last: n} }
+
+func (s Start) request(stream Stream) *fanfarev1.SubscribeRequest {
+	r := &fanfarev1.SubscribeRequest{Channel: stream.Channel, Scope: stream.Scope}
+	switch s.kind {
+	case startOldest:
+		r.Start = &fanfarev1.SubscribeRequest_Oldest{Oldest: true}
+	case startLive:
+		r.Start = &fanfarev1.SubscribeRequest_Live{Live: true}
+	case startAfter:
+		r.Start = &fanfarev1.SubscribeRequest_After{After: s.position.proto()}
+	case startLast:
+		r.Start = &fanfarev1.SubscribeRequest_Last{Last: s.last}
+	}
+	return r
 }

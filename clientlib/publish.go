@@ -13,43 +13,42 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// Publish publishes one frame and returns after it was stored or, if it is ephemeral,
-// announced.
+// Publish publishes one frame and blocks until it is stored or, if ephemeral, announced.
 //
-// A durable frame without an idempotency key gets one: 128 random bits. With a key a
-// publish is tried again whatever became of the last try, without one only where nothing
-// was stored for certain; in between are pauses as [WithBackoff] has them, or longer
-// where the server asks for it. That goes on until ctx ends, so give it a deadline; the
-// error is then both ctx's and the last *[Error]. [Client.Close] ends it, too, in a pause
-// at once and else after the try under way, with [ErrClosed]. Other errors are at once: an
-// *[Error] with what the server said, and what a token source failed with. One that is
-// [ErrOutcomeUnknown] leaves open whether the frame was published.
+// A durable frame without an idempotency key gets a random 128-bit key. A frame with a
+// key is retried after any transient error; a frame without one only if it was
+// definitely not stored. Retries follow [WithBackoff] and continue until ctx is done, so
+// give ctx a deadline. The error then wraps both the context's cause and the last
+// *[Error]. [Client.Close] stops retries with [ErrClosed] once the current attempt ends.
+//
+// Permanent server errors (*[Error]) and token source errors are returned immediately.
+// If the error matches [ErrOutcomeUnknown], the frame may have been published.
 func (c *Client) Publish(ctx context.Context, frame FrameInput) (Published, error) {
-	ctx, task := c.telemetry.publish(ctx, []FrameInput{frame})
+	ctx, span := c.telemetry.startPublish(ctx, []FrameInput{frame})
 	var result Published
 	p, err := c.prepare(ctx, "frame", frame)
 	if err == nil {
-		err = c.retry(ctx, p.safe(), func(ctx context.Context, options ...grpc.CallOption) error {
-			answer, err := c.stub.Publish(ctx, &fanfarev1.PublishRequest{Frame: p.frame}, options...)
-			result = p.published(answer)
+		err = c.retry(ctx, p.idempotent(), func(ctx context.Context, options ...grpc.CallOption) error {
+			response, err := c.stub.Publish(ctx, &fanfarev1.PublishRequest{Frame: p.frame}, options...)
+			result = p.published(response)
 			return err
 		})
 	}
-	task.end(ctx, err)
+	span.end(ctx, err)
 	if err != nil {
 		return Published{}, err
 	}
 	return result, nil
 }
 
-// PublishBatch publishes frames of any streams in one transaction, all or none, and
-// returns what became of each, in their order. At most 1,000 frames and 4 MiB. Keys,
-// retries and errors are those of [Client.Publish]; frames of a batch with keys that are
-// partly known are FAILED_PRECONDITION with the reason PARTLY_DUPLICATE.
+// PublishBatch atomically publishes frames to any number of streams and returns their
+// results in order. A batch holds at most 1,000 frames and 4 MiB. Keys, retries and
+// errors work as in [Client.Publish]. If only some of the keys were already used, the
+// batch fails with FAILED_PRECONDITION and the reason PARTLY_DUPLICATE.
 func (c *Client) PublishBatch(ctx context.Context, frames []FrameInput) ([]Published, error) {
-	ctx, task := c.telemetry.publish(ctx, frames)
+	ctx, span := c.telemetry.startPublish(ctx, frames)
 	results, err := c.publishBatch(ctx, frames)
-	task.end(ctx, err)
+	span.end(ctx, err)
 	return results, err
 }
 
@@ -64,9 +63,9 @@ func (c *Client) publishBatch(ctx context.Context, frames []FrameInput) ([]Publi
 		batch[i], request.Frames[i] = p, p.frame
 	}
 	results := make([]Published, len(frames))
-	err := c.retry(ctx, allSafe(batch), func(ctx context.Context, options ...grpc.CallOption) error {
-		answer, err := c.stub.PublishBatch(ctx, request, options...)
-		for i, result := range answer.GetResults() {
+	err := c.retry(ctx, batchIdempotent(batch), func(ctx context.Context, options ...grpc.CallOption) error {
+		response, err := c.stub.PublishBatch(ctx, request, options...)
+		for i, result := range response.GetResults() {
 			if i < len(results) {
 				results[i] = batch[i].published(result)
 			}
@@ -79,134 +78,221 @@ func (c *Client) publishBatch(ctx context.Context, frames []FrameInput) ([]Publi
 	return results, nil
 }
 
-// prepared is a frame as each try sends it.
+// prepared is a frame in wire form, reused for every attempt.
 type prepared struct {
 	frame *fanfarev1.FrameInput
-	// madeKey is true if the key is the library's.
-	madeKey bool
+	// generatedKey is true if the client generated the idempotency key.
+	generatedKey bool
 }
 
-// prepare gives a frame, which is at path in its request, its key and trace context. The
-// error is that of a text that cannot be sent.
+// prepare validates f and adds its idempotency key and trace context. path locates the
+// frame in its request, for error messages.
 func (c *Client) prepare(ctx context.Context, path string, f FrameInput) (prepared, error) {
-	if e := f.checkText(path); e != nil {
+	if e := f.validateUTF8(path); e != nil {
 		return prepared{frame: f.proto()}, e
 	}
 	c.telemetry.inject(ctx, &f)
-	made := f.IdempotencyKey == "" && !f.Ephemeral && !c.noKeys
-	if made {
+	generate := f.IdempotencyKey == "" && !f.Ephemeral && !c.noKeys
+	if generate {
 		f.IdempotencyKey = rand.Text()
 	}
-	return prepared{frame: f.proto(), madeKey: made}, nil
+	return prepared{frame: f.proto(), generatedKey: generate}, nil
 }
 
-// safe reports whether the frame may be sent again though it may have been stored. That
-// holds with an expectation, too: the server looks at the key first.
-func (p prepared) safe() bool { return p.frame.GetIdempotencyKey() != "" }
+// idempotent reports whether the frame can be resent even if it may have been stored.
+// This includes conditional publishes: the server checks the key before the expected
+// head.
+func (p prepared) idempotent() bool { return p.frame.GetIdempotencyKey() != "" }
 
-// allSafe is safe of a batch. Its ephemeral frames are not announced again if the
-// durable ones are known.
-func allSafe(batch []prepared) bool {
+// batchIdempotent reports whether the batch has durable frames and all of them have
+// keys. The server does not announce the ephemeral frames of a duplicate batch again.
+func batchIdempotent(batch []prepared) bool {
 	durable := false
 	for _, p := range batch {
 		if p.frame.GetEphemeral() {
 			continue
 		}
-		if durable = true; !p.safe() {
+		if durable = true; !p.idempotent() {
 			return false
 		}
 	}
 	return durable
 }
 
-// published is the answer to a frame. One that is a duplicate under a key of the
-// library's was stored by an earlier try.
-func (p prepared) published(answer *fanfarev1.PublishResponse) Published {
+// published converts the server's response. A duplicate of a generated key was stored by
+// an earlier attempt, so it is not reported as a duplicate.
+func (p prepared) published(response *fanfarev1.PublishResponse) Published {
 	return Published{
-		Position:  positionOf(answer.GetPosition()),
-		Duplicate: answer.GetDuplicate() && !p.madeKey,
+		Position:  positionFromProto(response.GetPosition()),
+		Duplicate: response.GetDuplicate() && !p.generatedKey,
 	}
 }
 
-// retry tries a publish until it succeeds, fails for good, ctx ends or the client is
-// closed.
-func (c *Client) retry(ctx context.Context, safe bool, try func(context.Context, ...grpc.CallOption) error) error {
+// retry repeats a publish until it succeeds or fails permanently, ctx is done, or the
+// client is closed.
+func (c *Client) retry(ctx context.Context, idempotent bool, try func(context.Context, ...grpc.CallOption) error) error {
 	if c.isClosed() {
 		return ErrClosed
 	}
-	access, pauses := access{tokens: &c.tokenCache}, c.newPauses()
-	// unknown is true once a try may have stored the frame.
-	unknown := false
+	auth, backoff := authState{tokens: &c.tokenCache}, c.newBackoff()
+	maybeStored := false
 	for {
-		e, err := c.attempt(ctx, safe, &access, try)
-		if e == nil && err != nil && unknown {
-			return errorOf(err).outcomeUnknown()
+		e, err := c.attempt(ctx, idempotent, &auth, try)
+		if e == nil && err != nil && maybeStored {
+			return toError(err).outcomeUnknown()
 		}
 		if e == nil {
 			return err
 		}
-		unknown = unknown || e.mayHaveStored()
-		told := e
-		if unknown && !e.tellsOfTheStore() {
-			told = e.outcomeUnknown()
+		maybeStored = maybeStored || e.mayHaveStored()
+		lastErr := e
+		if maybeStored && !e.provesNotStored() {
+			lastErr = e.outcomeUnknown()
 		}
-		pause := time.Duration(0)
+		delay := time.Duration(0)
 		switch {
-		case ctx.Err() != nil, access.renew(e):
-		case e.storedNothing(), safe && (e.mayHaveStored() || e.unsent):
-			pause = pauses.next(e.RetryIn)
+		case ctx.Err() != nil, auth.renew(e):
+		case e.alwaysRetryable(), idempotent && (e.mayHaveStored() || e.unsent):
+			delay = backoff.next(e.RetryIn)
 		default:
-			return told
+			return lastErr
 		}
 		select {
-		case <-time.After(pause):
+		case <-time.After(delay):
 		case <-ctx.Done():
 		case <-c.closing:
 		}
 		switch {
 		case ctx.Err() != nil:
-			return ended(context.Cause(ctx), told)
+			return withLastError(context.Cause(ctx), lastErr)
 		case c.isClosed():
-			return ended(ErrClosed, told)
+			return withLastError(ErrClosed, lastErr)
 		}
 	}
 }
 
-// attempt is one try. Without e there is nothing to try again, and err is nil or what
-// else is wrong.
-func (c *Client) attempt(ctx context.Context, safe bool, access *access, try func(context.Context, ...grpc.CallOption) error) (e *Error, err error) {
-	if safe {
+// attempt makes one RPC. It returns an RPC failure in e, and a token source failure,
+// which is never retried, in err.
+func (c *Client) attempt(ctx context.Context, idempotent bool, auth *authState, try func(context.Context, ...grpc.CallOption) error) (e *Error, err error) {
+	if idempotent {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, c.attemptTimeout)
 		defer cancel()
 	}
-	if ctx, err = access.authorize(ctx); err != nil {
+	if ctx, err = auth.authorize(ctx); err != nil {
 		return nil, err
 	}
 	server := &peer.Peer{}
-	if err = try(ctx, answerOptions(server)...); err == nil {
+	if err = try(ctx, publishCallOptions(server)...); err == nil {
 		return nil, nil
 	}
-	return c.failed(err, server), nil
+	return c.publishError(err, server), nil
 }
 
-// answerOptions have a publish say which server got it, and take its answer whatever the
-// connection's limit is: grpc's error for one that is larger would look like a refusal of
-// what was stored.
-func answerOptions(server *peer.Peer) []grpc.CallOption {
+// publishCallOptions records the peer and overrides the connection's receive limit.
+// grpc-go reports an oversized response as RESOURCE_EXHAUSTED, which would make a stored
+// frame look rejected.
+func publishCallOptions(server *peer.Peer) []grpc.CallOption {
 	return []grpc.CallOption{grpc.Peer(server), grpc.MaxCallRecvMsgSize(maxMessageBytes)}
 }
 
-// failed is the error of a publish. grpc says which server got a call; if none did, the
-// frame was not sent. Other kinds of connections may not say it.
-func (c *Client) failed(err error, server *peer.Peer) *Error {
-	e := errorOf(err)
-	if _, says := c.conn.(*grpc.ClientConn); says && server.Addr == nil && e.Reason == "" {
+// publishError converts err and marks it unsent if the RPC never had a peer. Only
+// *grpc.ClientConn is known to report the peer.
+func (c *Client) publishError(err error, server *peer.Peer) *Error {
+	e := toError(err)
+	if _, reportsPeer := c.conn.(*grpc.ClientConn); reportsPeer && server.Addr == nil && e.Reason == "" {
 		switch e.Code {
 		case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled,
-			codes.Internal: // such as headers that are larger than the server takes
+			codes.Internal: // for example, headers above the server's size limit
 			e.unsent = true
 		}
 	}
 	return e
+}
+
+// FrameInput is a frame to publish. A field that violates its limits causes an [Error]
+// with the code INVALID_ARGUMENT and the field's name.
+//
+// Payload and Headers are not copied. Do not modify them until the publish completes.
+type FrameInput struct {
+	// Stream is the destination.
+	Stream
+	// Payload holds arbitrary bytes, up to the server's limit (1 MiB by default). It may
+	// be nil.
+	Payload []byte
+	// ContentType is 0 to 255 bytes of UTF-8 without control characters, by
+	// convention a media type.
+	ContentType string
+	// EventType is 0 to 255 bytes of UTF-8 without control characters, not beginning
+	// with "fanfare.".
+	EventType string
+	// Headers holds up to 32 entries, whose names and values total at most 8 KiB.
+	Headers map[string]string
+	// IdempotencyKey makes retries safe: if the stream has already seen the key, the
+	// server stores nothing and returns the original position. It is 0 to 255 bytes of
+	// UTF-8 without control characters. If it is empty, the client generates a key; see
+	// [Client.Publish].
+	IdempotencyKey string
+	// Expected, if not nil, makes the publish conditional on the stream's head. It is
+	// not allowed on ephemeral frames.
+	Expected *Expected
+	// Ephemeral sends the frame to current subscribers without storing it. The frame has
+	// no position, is never replayed, and may arrive twice if the caller retries.
+	Ephemeral bool
+}
+
+// Expected is a precondition on a stream's head. On a mismatch the publish fails with
+// ABORTED and the reason EXPECTATION_FAILED, and [Error.Position] holds the actual head.
+type Expected struct {
+	// Sequence is the expected head sequence. Zero requires an empty or closed stream.
+	Sequence uint64
+	// Epoch is the expected head epoch. Zero matches any epoch.
+	Epoch uint64
+}
+
+// Published is the result of a successful publish.
+type Published struct {
+	// Position is the frame's position or, for a duplicate, the original frame's. It is
+	// zero for an ephemeral frame.
+	Position Position
+	// Duplicate is true if the caller's idempotency key was already used, so nothing was
+	// stored. It is always false for generated keys, which can match only an earlier
+	// attempt of the same publish.
+	Duplicate bool
+}
+
+// validateUTF8 checks the frame's string fields. path locates the frame in its request.
+func (f *FrameInput) validateUTF8(path string) *Error {
+	e := validateUTF8(path,
+		stringField{"channel", f.Channel},
+		stringField{"scope", f.Scope},
+		stringField{"content_type", f.ContentType},
+		stringField{"event_type", f.EventType},
+		stringField{"idempotency_key", f.IdempotencyKey})
+	for name, value := range f.Headers {
+		if e == nil {
+			e = validateUTF8(path, stringField{"headers", name}, stringField{"headers", value})
+		}
+	}
+	return e
+}
+
+func (f *FrameInput) proto() *fanfarev1.FrameInput {
+	frame := &fanfarev1.FrameInput{
+		Channel:        f.Channel,
+		Scope:          f.Scope,
+		Payload:        f.Payload,
+		ContentType:    f.ContentType,
+		EventType:      f.EventType,
+		Headers:        f.Headers,
+		IdempotencyKey: f.IdempotencyKey,
+		Ephemeral:      f.Ephemeral,
+	}
+	if f.Expected != nil {
+		frame.ExpectedSequence = &f.Expected.Sequence
+		if f.Expected.Epoch != 0 {
+			frame.ExpectedEpoch = &f.Expected.Epoch
+		}
+	}
+	return frame
 }

@@ -1,10 +1,21 @@
 package clientlib
 
 import (
+	"cmp"
 	"context"
+	"errors"
+	"io"
+	"maps"
+	"slices"
 	"sync"
+	"time"
 
 	"golang.org/x/sync/semaphore"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
 // Defaults of a Publisher's window.
@@ -13,34 +24,33 @@ const (
 	defaultWindowBytes  = 4 << 20
 )
 
-// Publisher publishes many frames over one call without waiting for each. Its methods
-// may be called from any goroutine.
+// Publisher pipelines frames over one streaming RPC without waiting for each
+// acknowledgment. It is safe for concurrent use.
 //
-// When the call ends, or nothing is answered for as long as [WithIdleTimeout] says, it
-// makes another and sends again what was not answered. Frames of one stream are stored in
-// the order of the calls of Publish. Therefore a frame that the server refuses for a
-// moment is tried again only if no later one of its stream was stored; otherwise
-// [Pending.Wait] returns the error.
+// If the RPC fails or exceeds [WithIdleTimeout], the publisher reconnects and resends
+// unacknowledged frames. Frames of one stream are stored in the order of the Publish
+// calls. To preserve that order, a transiently rejected frame is retried only if no
+// later frame of its stream was stored; otherwise [Pending.Wait] returns the error.
 //
-// A frame that is larger than grpc takes is given up alone. Where it is the connection
-// that does not send it, by grpc.MaxCallSendMsgSize or an interceptor, grpc ends the call
-// without a word of the server: frames without an idempotency key that are on their way
-// are then of unknown outcome. So leave the limit to the server.
+// A frame above the server's gRPC message limit fails without affecting other frames.
+// Avoid client-side limits such as grpc.MaxCallSendMsgSize or a rejecting interceptor:
+// they abort the RPC, leaving in-flight frames without an idempotency key with an
+// unknown outcome.
 type Publisher struct {
 	client *Client
 	frames *semaphore.Weighted
 	bytes  *semaphore.Weighted
 	cfg    publisherConfig
 	cancel context.CancelCauseFunc
-	// left is closed when nothing of the publisher runs any more.
-	left chan struct{}
+	// done is closed when the publisher's goroutines have exited.
+	done chan struct{}
 
 	mu sync.Mutex // guards pipeline
 	pipeline
 }
 
-// NewPublisher returns a publisher that lives until Close, or the end of ctx or of the
-// client, which fails what has not been answered.
+// NewPublisher returns a publisher that runs until it is closed. Canceling ctx or
+// closing the client stops it early and fails its unacknowledged frames.
 func (c *Client) NewPublisher(ctx context.Context, options ...PublisherOption) *Publisher {
 	cfg := publisherConfig{frames: defaultWindowFrames, bytes: defaultWindowBytes}
 	for _, o := range options {
@@ -51,45 +61,46 @@ func (c *Client) NewPublisher(ctx context.Context, options ...PublisherOption) *
 		frames:   semaphore.NewWeighted(int64(cfg.frames)),
 		bytes:    semaphore.NewWeighted(int64(cfg.bytes)),
 		cfg:      cfg,
-		left:     make(chan struct{}),
+		done:     make(chan struct{}),
 		pipeline: newPipeline(c),
 	}
 	ctx, p.cancel = context.WithCancelCause(ctx)
-	if !c.run(ctx, p.run) {
-		p.end(ErrClosed)
-		close(p.left)
+	if !c.startTask(ctx, p.run) {
+		p.failAll(ErrClosed)
+		close(p.done)
 	}
 	return p
 }
 
-// Publish takes a frame and returns while it is being published. It blocks while the
-// window is full, until ctx ends; what became of the frame [Pending.Wait] says, and ctx
-// has no part in it. The error is ctx's, [ErrClosed] after Close, or what ended the
-// publisher: then the frame was not published.
+// Publish queues a frame, blocking while the window is full. Use [Pending.Wait] for the
+// result. Canceling ctx has no effect once the frame is queued.
+//
+// An error means that the frame was not published. It is the context's cause,
+// [ErrClosed], or the error that stopped the publisher.
 func (p *Publisher) Publish(ctx context.Context, frame FrameInput) (*Pending, error) {
 	pending := &Pending{size: min(int64(len(frame.Payload)), int64(p.cfg.bytes)), done: make(chan struct{})}
 	if err := p.acquire(ctx, pending.size); err != nil {
 		return nil, err
 	}
-	pending.given = frame
-	ctx, pending.task = p.client.telemetry.publish(ctx, []FrameInput{frame})
+	pending.input = frame
+	ctx, pending.span = p.client.telemetry.startPublish(ctx, []FrameInput{frame})
 	prepared, invalid := p.client.prepare(ctx, "frame", frame)
 	pending.prepared = prepared
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if err := p.addLocked(pending, invalid); err != nil {
-		pending.task.end(ctx, err)
+		pending.span.end(ctx, err)
 		p.release(pending.size)
 		return nil, err
 	}
 	return pending, nil
 }
 
-// acquire gets room in the window.
+// acquire reserves window capacity for one frame.
 func (p *Publisher) acquire(ctx context.Context, size int64) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	defer context.AfterFunc(p.over, func() { cancel(context.Cause(p.over)) })()
+	defer context.AfterFunc(p.failed, func() { cancel(context.Cause(p.failed)) })()
 	if p.frames.Acquire(ctx, 1) != nil {
 		return context.Cause(ctx)
 	}
@@ -105,39 +116,40 @@ func (p *Publisher) release(size int64) {
 	p.bytes.Release(size)
 }
 
-// Close takes no more frames, waits until every one has been answered, and ends the
-// publisher. While the server is not available that lasts; the end of NewPublisher's
-// context cuts it short. The error is what ended the publisher before its time; nil says
-// that Wait has an answer for every frame.
+// Close stops accepting frames and blocks until every queued frame has a result. To stop
+// waiting for an unavailable server, cancel the context passed to NewPublisher.
+//
+// Close returns the error that stopped the publisher early, if any. Errors of individual
+// frames are reported by [Pending.Wait].
 func (p *Publisher) Close() error {
 	p.mu.Lock()
 	p.closeLocked()
 	p.mu.Unlock()
-	<-p.left
+	<-p.done
 	return p.failure()
 }
 
 // Pending is a frame that is being published.
 type Pending struct {
-	given FrameInput
+	input FrameInput
 	prepared
-	number uint64
-	size   int64
-	task   publishing
-	// refused is why the server did not take the frame the last time.
-	refused *Error
-	// doubtful is true if an earlier call may have stored the frame.
-	doubtful bool
+	id   uint64
+	size int64
+	span publishSpan
+	// rejection is the server's most recent transient error.
+	rejection *Error
+	// maybeStored is true if an earlier attempt may have stored the frame.
+	maybeStored bool
 
-	// done is closed once what follows is set.
+	// done is closed once result and err are set.
 	done   chan struct{}
 	result Published
 	err    error
 }
 
-// Wait returns what became of the frame, waiting for it; as often as it is called, from
-// any goroutine. Errors are those of [Client.Publish]. If its ctx ends first it returns
-// the cause, and the frame is published nevertheless.
+// Wait blocks until the frame has a result. It may be called repeatedly and
+// concurrently. Errors are as for [Client.Publish]. If ctx is done first, Wait returns
+// its cause and the publish continues.
 func (p *Pending) Wait(ctx context.Context) (Published, error) {
 	select {
 	case <-p.done:
@@ -152,10 +164,487 @@ func (p *Pending) Wait(ctx context.Context) (Published, error) {
 	}
 }
 
-// Frame is what is being published, with its idempotency key: one that failed can be
-// published again under it.
+// Frame returns the frame with its final headers and idempotency key, so that the caller
+// can safely republish it after a failure.
 func (p *Pending) Frame() FrameInput {
-	f := p.given
+	f := p.input
 	f.Headers, f.IdempotencyKey = p.frame.GetHeaders(), p.frame.GetIdempotencyKey()
 	return f
+}
+
+// run keeps a PublishStream RPC open while frames are unresolved, until the publisher
+// stops.
+func (p *Publisher) run(ctx context.Context) {
+	defer close(p.done)
+	defer p.cancel(nil)
+	r := p.client.newRetryPolicy()
+	for p.awaitWork(ctx) {
+		e := p.call(ctx, &r)
+		if e == nil || ctx.Err() != nil {
+			continue
+		}
+		delay, final := r.onFailure(e)
+		if final {
+			p.failAll(e)
+			return
+		}
+		p.handleCallError(e)
+		p.client.telemetry.interrupted(e)
+		r.log("publisher interrupted", e, delay)
+		sleep(ctx, delay)
+	}
+	if !p.finished() {
+		p.failAll(context.Cause(ctx))
+	}
+}
+
+// awaitWork blocks until a frame is unresolved. It returns false if the publisher stops
+// first.
+func (p *Publisher) awaitWork(ctx context.Context) bool {
+	for ctx.Err() == nil && !p.finished() {
+		if !p.idle() {
+			return true
+		}
+		select {
+		case <-p.work:
+		case <-ctx.Done():
+		}
+	}
+	return false
+}
+
+// call runs one PublishStream RPC. It returns nil if the publisher is closed and
+// drained.
+func (p *Publisher) call(ctx context.Context, r *retryPolicy) *Error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	ctx, err := r.auth.authorize(ctx)
+	if err != nil {
+		return unsentError(err)
+	}
+	server := &peer.Peer{}
+	call, err := p.client.stub.PublishStream(ctx, publishCallOptions(server)...)
+	if err != nil {
+		return p.client.publishError(err, server)
+	}
+	idle := p.newIdleTimer(func() { cancel(errIdle) })
+	defer idle.stop()
+	sendErr := make(chan *Error, 1)
+	go func() {
+		e := p.send(ctx, call)
+		if e != nil {
+			cancel(e) // an interceptor's error does not abort the RPC by itself
+		}
+		sendErr <- e
+	}()
+	err = p.receive(call, r)
+	cancel(nil)
+	if e := <-sendErr; e != nil {
+		return e
+	}
+	if errors.Is(err, io.EOF) && p.finished() {
+		return nil
+	}
+	return p.client.publishError(recvError(ctx, err), server)
+}
+
+// newIdleTimer installs a stopped watchdog for a new RPC. It runs only while frames are
+// in flight.
+func (p *Publisher) newIdleTimer(onTimeout func()) watchdog {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.idleTimer = newWatchdog(p.client.idleTimeout, onTimeout)
+	p.idleTimer.stop()
+	return p.idleTimer
+}
+
+// unsentError converts an error that occurred before the request was sent.
+func unsentError(err error) *Error {
+	e := toError(err)
+	e.unsent = true
+	return e
+}
+
+// send sends queued frames until the publisher is drained or the RPC ends. It returns
+// only client-side errors; receive reports the RPC's status.
+func (p *Publisher) send(ctx context.Context, call grpc.BidiStreamingClient[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse]) *Error {
+	for {
+		f, finished := p.next()
+		switch {
+		case finished:
+			_ = call.CloseSend() // receive reports any failure
+			return nil
+		case f != nil:
+			err := call.Send(&fanfarev1.PublishStreamRequest{RequestId: f.id, Frame: f.frame})
+			if errors.Is(err, io.EOF) {
+				return nil
+			}
+			if err != nil {
+				return p.handleSendError(f, err)
+			}
+			continue
+		}
+		select {
+		case <-p.work:
+		case <-ctx.Done():
+			return nil
+		}
+	}
+}
+
+func (p *Publisher) receive(call grpc.BidiStreamingClient[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse], r *retryPolicy) error {
+	for {
+		response, err := call.Recv()
+		if err != nil {
+			return err
+		}
+		r.onAccepted()
+		r.onProgress()
+		p.handleResponse(response)
+	}
+}
+
+// maxPoisonAttempts is the number of consecutive RPCs that a frame may abort before it
+// fails. One is not enough, because a proxy that briefly rejects all RPCs returns the
+// same errors. Five attempts take several seconds with the default backoff.
+const maxPoisonAttempts = 5
+
+// pipeline tracks a Publisher's unresolved frames.
+//
+// A frame moves from queue to inFlight. After a transient rejection it is held in its
+// streamState, because later in-flight frames of that stream may still be stored and a
+// retry would then land out of order. Once the stream has nothing in flight, the held
+// frames return to the queue in order.
+type pipeline struct {
+	client *Client
+	// queue holds unsent frames in send order.
+	queue []*Pending
+	// inFlight holds the current RPC's unacknowledged frames by request ID.
+	inFlight map[uint64]*Pending
+	streams  map[Stream]*streamState
+	// unresolved counts queued, in-flight and held frames.
+	unresolved int
+	lastID     uint64
+	// When an unidentified frame aborts the RPC, the frames up to lastSuspectID are
+	// resent one at a time to find it. isolating is true while one of them is in flight.
+	lastSuspectID uint64
+	isolating     bool
+	// poisonAttempts counts consecutive RPCs aborted by the isolated frame.
+	poisonAttempts int
+	// idleTimer cancels the current RPC if acknowledgments stop.
+	idleTimer watchdog
+	backoff   retryBackoff
+	closed    bool
+	// work wakes the sender.
+	work chan struct{}
+
+	// failed is canceled with the error that stopped the publisher.
+	failed context.Context
+	fail   context.CancelCauseFunc
+}
+
+// streamState tracks a stream that has in-flight or held frames.
+type streamState struct {
+	inFlight int
+	// rejected holds frames awaiting a retry, and blocked the later frames that must not
+	// overtake them.
+	rejected, blocked []*Pending
+	// retryScheduled is true while a timer is set to requeue the held frames.
+	retryScheduled bool
+}
+
+func newPipeline(c *Client) pipeline {
+	failed, fail := context.WithCancelCause(context.Background())
+	return pipeline{
+		client:   c,
+		inFlight: map[uint64]*Pending{},
+		streams:  map[Stream]*streamState{},
+		backoff:  c.newBackoff(),
+		work:     make(chan struct{}, 1),
+		failed:   failed,
+		fail:     fail,
+	}
+}
+
+// addLocked queues f, or fails it immediately if invalid is not nil.
+func (p *Publisher) addLocked(f *Pending, invalid error) error {
+	switch {
+	case p.failed.Err() != nil:
+		return context.Cause(p.failed)
+	case p.closed:
+		return ErrClosed
+	}
+	p.unresolved++
+	if invalid != nil {
+		p.resolveLocked(f, Published{}, invalid)
+		return nil
+	}
+	p.lastID++
+	f.id = p.lastID
+	p.queue = append(p.queue, f)
+	signal(p.work)
+	return nil
+}
+
+func (p *Publisher) closeLocked() {
+	p.closed = true
+	signal(p.work)
+}
+
+// next returns the next frame to send and marks it in flight. It returns nil if no frame
+// is ready. finished is true once the publisher is closed and fully drained.
+func (p *Publisher) next() (f *Pending, finished bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for len(p.queue) > 0 {
+		f := p.queue[0]
+		suspect := f.id <= p.lastSuspectID
+		if len(p.inFlight) > 0 && (suspect || p.isolating) {
+			return nil, false
+		}
+		p.queue[0] = nil
+		p.queue = p.queue[1:]
+		state := p.streams[f.input.Stream]
+		if state == nil {
+			state = &streamState{}
+			p.streams[f.input.Stream] = state
+		}
+		if len(state.rejected) > 0 {
+			state.blocked = append(state.blocked, f)
+			continue
+		}
+		state.inFlight++
+		if len(p.inFlight) == 0 {
+			p.idleTimer.start()
+		}
+		p.inFlight[f.id], p.isolating = f, suspect
+		return f, false
+	}
+	return nil, p.closed && p.unresolved == 0
+}
+
+func (p *Publisher) idle() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.unresolved == 0
+}
+
+func (p *Publisher) finished() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.closed && p.unresolved == 0
+}
+
+// handleResponse resolves an in-flight frame or holds it for a retry.
+func (p *Publisher) handleResponse(r *fanfarev1.PublishStreamResponse) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	f := p.inFlight[r.GetRequestId()]
+	if f == nil {
+		return
+	}
+	delete(p.inFlight, f.id)
+	p.poisonAttempts = 0
+	p.idleTimer.start()
+	if len(p.inFlight) == 0 {
+		p.idleTimer.stop()
+		signal(p.work) // an isolated frame may be waiting
+	}
+	state := p.streams[f.input.Stream]
+	state.inFlight--
+	if r.GetError() == nil {
+		p.backoff.reset()
+		p.failOvertakenLocked(state, f.id)
+		p.resolveLocked(f, f.published(r.GetPublished()), nil)
+	} else if e := errorFromProto(r.GetError()); e.alwaysRetryable() || f.idempotent() && e.mayHaveStored() {
+		f.rejection, f.maybeStored = e, f.maybeStored || e.mayHaveStored()
+		state.rejected = append(state.rejected, f)
+	} else {
+		f.maybeStored = f.maybeStored || e.mayHaveStored()
+		p.resolveLocked(f, Published{}, f.rejectionError(e))
+	}
+	p.advanceStreamLocked(f.input.Stream, state)
+}
+
+// failOvertakenLocked fails the rejected frames that precede storedID. Retrying them
+// would reorder the stream.
+func (p *Publisher) failOvertakenLocked(state *streamState, storedID uint64) {
+	state.rejected = slices.DeleteFunc(state.rejected, func(f *Pending) bool {
+		if f.id > storedID {
+			return false
+		}
+		p.resolveLocked(f, Published{}, f.rejectionError(f.rejection))
+		return true
+	})
+}
+
+// advanceStreamLocked schedules a retry of the stream's rejected frames once it has
+// nothing in flight, and deletes unused state. Blocked frames are requeued as soon as no
+// rejected frame remains; otherwise newer frames would overtake them.
+func (p *Publisher) advanceStreamLocked(s Stream, state *streamState) {
+	if len(state.rejected) == 0 && len(state.blocked) > 0 {
+		p.requeueLocked(state.blocked)
+		state.blocked = nil
+	}
+	switch {
+	case state.inFlight > 0 || state.retryScheduled:
+	case len(state.rejected) > 0:
+		slices.SortFunc(state.rejected, byRequestID)
+		requested := time.Duration(0)
+		for _, f := range state.rejected {
+			requested = max(requested, f.rejection.RetryIn)
+		}
+		state.retryScheduled = true
+		time.AfterFunc(p.backoff.next(requested), func() { p.requeueHeld(s, state) })
+	default:
+		delete(p.streams, s)
+	}
+}
+
+// requeueHeld requeues a stream's held frames, unless handleCallError already has.
+func (p *Publisher) requeueHeld(s Stream, state *streamState) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.streams[s] != state {
+		return
+	}
+	delete(p.streams, s)
+	p.requeueLocked(slices.Concat(state.rejected, state.blocked))
+}
+
+// requeueLocked puts frames at the front of the queue. This preserves order because all
+// queued frames of the same streams are newer.
+func (p *Publisher) requeueLocked(frames []*Pending) {
+	p.queue = slices.Concat(frames, p.queue)
+	signal(p.work)
+}
+
+func byRequestID(a, b *Pending) int { return cmp.Compare(a.id, b.id) }
+
+// handleCallError requeues the frames that a failed RPC left unacknowledged. If they may
+// have been stored, frames without an idempotency key fail instead. So do rejected
+// frames that an in-flight frame may have overtaken.
+func (p *Publisher) handleCallError(e *Error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if e.maybePoisonFrame() {
+		p.isolatePoisonLocked(e)
+	} else {
+		p.poisonAttempts = 0
+	}
+	resend := slices.Collect(maps.Values(p.inFlight))
+	if e.mayHaveStored() {
+		resend = slices.DeleteFunc(resend, func(f *Pending) bool {
+			f.maybeStored = true
+			if !f.idempotent() {
+				p.resolveLocked(f, Published{}, f.rejectionError(e))
+			}
+			return !f.idempotent()
+		})
+		for _, state := range p.streams {
+			if state.inFlight > 0 {
+				p.failOvertakenLocked(state, p.lastID)
+			}
+		}
+	}
+	for _, state := range p.streams {
+		resend = slices.Concat(resend, state.rejected, state.blocked)
+	}
+	slices.SortFunc(resend, byRequestID)
+	clear(p.inFlight)
+	clear(p.streams)
+	p.requeueLocked(resend)
+}
+
+// isolatePoisonLocked searches for the frame that aborts the RPC, so that it cannot
+// block the others forever. It marks in-flight frames as suspects, and fails a frame
+// that aborts maxPoisonAttempts RPCs on its own.
+func (p *Publisher) isolatePoisonLocked(e *Error) {
+	for id, f := range p.inFlight {
+		if !p.isolating {
+			p.lastSuspectID = max(p.lastSuspectID, id)
+			continue
+		}
+		if p.poisonAttempts++; p.poisonAttempts == maxPoisonAttempts {
+			p.poisonAttempts = 0
+			delete(p.inFlight, id)
+			p.resolveLocked(f, Published{}, f.rejectionError(e))
+		}
+	}
+}
+
+// handleSendError fails a frame that was rejected on the client side, by a size limit,
+// codec or interceptor. It returns the error for the RPC, which has the code UNKNOWN:
+// the RPC is aborted before the server can acknowledge the other in-flight frames.
+func (p *Publisher) handleSendError(f *Pending, err error) *Error {
+	e := toError(err)
+	switch e.Code {
+	case codes.Unavailable, codes.Canceled, codes.DeadlineExceeded, codes.Unauthenticated:
+		// The RPC failed for a reason unrelated to the frame.
+	default:
+		p.failUnsent(f, e)
+	}
+	return &Error{Code: codes.Unknown, Message: "RPC aborted because a frame could not be sent: " + e.Error(), cause: e}
+}
+
+func (p *Publisher) failUnsent(f *Pending, e *Error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.inFlight[f.id] != f {
+		return // the server acknowledged a request it never received
+	}
+	delete(p.inFlight, f.id)
+	p.streams[f.input.Stream].inFlight--
+	p.resolveLocked(f, Published{}, f.abortError(e))
+}
+
+// failAll stops the publisher and fails all unresolved frames.
+func (p *Publisher) failAll(err error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.fail(err)
+	remaining := slices.Concat(slices.Collect(maps.Values(p.inFlight)), p.queue)
+	for _, state := range p.streams {
+		remaining = slices.Concat(remaining, state.rejected, state.blocked)
+	}
+	for _, f := range remaining {
+		f.maybeStored = f.maybeStored || p.inFlight[f.id] != nil
+		p.resolveLocked(f, Published{}, f.abortError(err))
+	}
+	p.queue = nil
+	clear(p.inFlight)
+	clear(p.streams)
+}
+
+// rejectionError returns the caller's error for a frame that the server rejected with e.
+func (f *Pending) rejectionError(e *Error) *Error {
+	if f.maybeStored && !e.provesNotStored() {
+		return e.outcomeUnknown()
+	}
+	return e
+}
+
+// abortError returns the caller's error for a frame that the client stopped sending.
+func (f *Pending) abortError(err error) error {
+	if f.maybeStored {
+		return toError(err).outcomeUnknown()
+	}
+	return err
+}
+
+// failure returns the error that stopped the publisher, if any.
+func (p *Publisher) failure() error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return context.Cause(p.failed)
+}
+
+func (p *Publisher) resolveLocked(f *Pending, result Published, err error) {
+	f.result, f.err = result, err
+	close(f.done)
+	f.span.end(context.Background(), err)
+	p.release(f.size)
+	if p.unresolved--; p.unresolved == 0 {
+		signal(p.work)
+	}
 }

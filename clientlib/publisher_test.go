@@ -3,397 +3,476 @@ package clientlib_test
 import (
 	"context"
 	"errors"
-	"fmt"
-	"io"
 	"slices"
-	"sync"
+	"strconv"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
-// Frames of a publisher whose connection breaks again and again are stored once, in the
-// order of the calls, where their answers say, and Close waits for all answers.
-func TestPublisherOverBrokenConnections(t *testing.T) {
-	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
-		r := servicetest.Start(t, db.URL)
-		proxy := pgtest.Proxy(t, r.Addr)
-		c := newClient(t, []string{proxy.Addr()})
-		direct := newClient(t, []string{r.Addr})
-		const streams, frames, cuts = 3, 100, 5
-		p := c.NewPublisher(t.Context(), clientlib.WithWindow(40, 0))
-		var pending [streams][]*clientlib.Pending
-		for i := range frames {
-			if i%(frames/cuts) == 0 {
-				proxy.Reset()
-			}
-			for n := range streams {
-				sent, err := p.Publish(t.Context(), frame(stream(fmt.Sprint("broken ", n)), fmt.Sprint(i)))
-				require.NoError(t, err)
-				pending[n] = append(pending[n], sent)
-			}
-		}
-		require.NoError(t, p.Close())
-		for n := range streams {
-			s := stream(fmt.Sprint("broken ", n))
-			publish(t, direct, frame(s, "marker"))
-			stored := map[clientlib.Position]string{}
-			for r := read(t, direct.Subscribe(t.Context(), s, clientlib.Oldest())); ; {
-				f := until[*clientlib.Frame](r)
-				if string(f.Payload) == "marker" {
-					break
-				}
-				stored[f.Position] = string(f.Payload)
-			}
-			if len(stored) != frames {
-				t.Errorf("%d frames are stored of %d", len(stored), frames)
-			}
-			for i, sent := range pending[n] {
-				got, err := sent.Wait(t.Context())
-				if err != nil || got.Duplicate || stored[got.Position] != fmt.Sprint(i) || got.Position.Sequence != uint64(i+1) {
-					t.Fatalf("frame %d: %+v, %v; there is %q", i, got, err, stored[got.Position])
-				}
-			}
-		}
-	})
+// publishCall is the server side of a PublishStream RPC. It identifies frames by payload.
+type publishCall struct {
+	fakeCall
+	stream fanfarev1.FanfareService_PublishStreamServer
+	ids    map[string]uint64
 }
 
-// answers plays a PublishStream: how to answer the nth request of all calls, 0 ending the
-// call.
-type answers struct {
-	mu   sync.Mutex
-	seen []string
-	// each is called with the payload and how often it has come.
-	each func(payload string, times int) *fanfarev1.Error
+func (s *fakeServer) PublishStream(stream fanfarev1.FanfareService_PublishStreamServer) error {
+	call := &publishCall{s.newCall(stream), stream, map[string]uint64{}}
+	s.calls <- call
+	return call.wait()
 }
 
-func (a *answers) serve(call fanfarev1.FanfareService_PublishStreamServer) error {
-	for {
-		r, err := call.Recv()
-		if errors.Is(err, io.EOF) {
-			return nil
-		}
-		if err != nil {
-			return err
-		}
-		payload := string(r.GetFrame().GetPayload())
-		a.mu.Lock()
-		a.seen = append(a.seen, payload)
-		times, sequence := 0, uint64(len(a.seen))
-		for _, p := range a.seen {
-			if p == payload {
-				times++
-			}
-		}
-		a.mu.Unlock()
-		answer := &fanfarev1.PublishStreamResponse{RequestId: r.GetRequestId()}
-		if e := a.each(payload, times); e != nil {
-			answer.Outcome = &fanfarev1.PublishStreamResponse_Error{Error: e}
-		} else {
-			answer.Outcome = &fanfarev1.PublishStreamResponse_Published{Published: &fanfarev1.PublishResponse{
-				Position: &fanfarev1.Position{Epoch: 7, Sequence: sequence},
-			}}
-		}
-		if err := call.Send(answer); err != nil {
-			return err
-		}
+func (s *fakeServer) acceptPublishStream() *publishCall { return accept[*publishCall](s) }
+
+// expect asserts the payloads of the next requests.
+func (c *publishCall) expect(payloads ...string) {
+	c.t.Helper()
+	for _, payload := range payloads {
+		r, err := c.stream.Recv()
+		require.NoError(c.t, err)
+		require.Equal(c.t, payload, string(r.GetFrame().GetPayload()))
+		c.ids[payload] = r.GetRequestId()
+	}
+}
+
+func (c *publishCall) ack(payload string) {
+	c.respond(&fanfarev1.PublishStreamResponse{RequestId: c.ids[payload], Outcome: &fanfarev1.PublishStreamResponse_Published{
+		Published: &fanfarev1.PublishResponse{Position: fakePosition(c.ids[payload])},
+	}})
+}
+
+func (c *publishCall) reject(payload string, e *fanfarev1.Error) {
+	c.respond(&fanfarev1.PublishStreamResponse{RequestId: c.ids[payload], Outcome: &fanfarev1.PublishStreamResponse_Error{Error: e}})
+}
+
+// respond sends r and waits until the client has processed it.
+func (c *publishCall) respond(r *fanfarev1.PublishStreamResponse) {
+	require.NoError(c.t, c.stream.Send(r))
+	synctest.Wait()
+}
+
+func (c *publishCall) expectAndAck(payloads ...string) {
+	c.t.Helper()
+	for _, payload := range payloads {
+		c.expect(payload)
+		c.ack(payload)
 	}
 }
 
 var queueFull = &fanfarev1.Error{
 	Code: int32(codes.ResourceExhausted), Reason: fanfarev1.ErrorReason_ERROR_REASON_PUBLISH_QUEUE_FULL,
-	RetryIn: durationpb.New(10 * time.Millisecond),
+	RetryIn: durationpb.New(time.Second),
 }
 
-// Frames that the server refuses for a moment are tried again, in order, if all that came
-// after them were refused, too. If a later one was stored they are not: they would come
-// after it.
-func TestPublisherTriesAgainWhatNothingOvertook(t *testing.T) {
-	for name, test := range map[string]struct {
-		refused []string
-		stored  []string // in order
-	}{
-		"the last":       {[]string{"3"}, []string{"1", "2", "3"}},
-		"the last two":   {[]string{"2", "3"}, []string{"1", "2", "3"}},
-		"all":            {[]string{"1", "2", "3"}, []string{"1", "2", "3"}},
-		"the first":      {[]string{"1"}, []string{"2", "3"}},
-		"first and last": {[]string{"1", "3"}, []string{"2", "3"}},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			a := &answers{}
-			var stored []string
-			gate := make(chan struct{})
-			a.each = func(payload string, times int) *fanfarev1.Error {
-				<-gate // all are on their way before the first is answered
-				if times == 1 && slices.Contains(test.refused, payload) {
-					return queueFull
-				}
-				stored = append(stored, payload)
-				return nil
+func newFakePublisher(t *testing.T, options ...grpc.DialOption) (*fakeServer, *clientlib.Publisher) {
+	server := &fakeServer{dialOptions: options}
+	return server, server.client(t).NewPublisher(clienttest.Context(t))
+}
+
+func enqueueFrame(t *testing.T, p *clientlib.Publisher, f clientlib.FrameInput) *clientlib.Pending {
+	t.Helper()
+	pending, err := p.Publish(t.Context(), f)
+	require.NoError(t, err)
+	return pending
+}
+
+func enqueue(t *testing.T, p *clientlib.Publisher, scope string, payloads ...string) (pending []*clientlib.Pending) {
+	t.Helper()
+	for _, payload := range payloads {
+		pending = append(pending, enqueueFrame(t, p, frame(scope, payload)))
+	}
+	return pending
+}
+
+func waitErr(t *testing.T, pending *clientlib.Pending) error {
+	_, err := pending.Wait(clienttest.Context(t))
+	return err
+}
+
+func requirePublished(t *testing.T, pending ...*clientlib.Pending) {
+	t.Helper()
+	for _, p := range pending {
+		require.NoError(t, waitErr(t, p), "frame %q", p.Frame().Payload)
+	}
+}
+
+func TestPublisher_StoresOnceInOrderAcrossResets(t *testing.T) {
+	t.Parallel()
+	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
+		r := servicetest.Start(t, db.URL)
+		proxy := pgtest.Proxy(t, r.Addr)
+		p := clienttest.New(t, proxy.Addr()).NewPublisher(t.Context(), clientlib.WithWindow(40, 0))
+		pending := map[string][]*clientlib.Pending{}
+		for i, payload := range numbers(1, 100) {
+			if i%20 == 0 {
+				proxy.Reset()
 			}
-			c := newClient(t, []string{(&fakeServer{publishStream: a.serve}).start(t)})
-			p := c.NewPublisher(t.Context())
-			var pending []*clientlib.Pending
-			for _, payload := range []string{"1", "2", "3"} {
-				sent, err := p.Publish(t.Context(), frame(stream(""), payload))
+			for _, scope := range []string{"a", "b", "c"} {
+				pending[scope] = append(pending[scope], enqueue(t, p, scope, payload)...)
+			}
+		}
+		require.NoError(t, p.Close())
+
+		direct := clienttest.New(t, r.Addr)
+		for scope, frames := range pending {
+			sub := subscribe(t, direct, scope, clientlib.Oldest())
+			for _, f := range frames {
+				got, err := f.Wait(t.Context())
 				require.NoError(t, err)
-				pending = append(pending, sent)
+				stored := await[*clientlib.Frame](sub)
+				require.Equal(t, f.Frame().Payload, stored.Payload)
+				require.Equal(t, clientlib.Published{Position: stored.Position}, got)
 			}
-			close(gate)
-			require.NoError(t, p.Close())
-			if !slices.Equal(stored, test.stored) {
-				t.Errorf("stored are %q, want %q", stored, test.stored)
-			}
-			for i, sent := range pending {
-				_, err := sent.Wait(t.Context())
-				if want := slices.Contains(test.stored, fmt.Sprint(i+1)); (err == nil) != want {
-					t.Errorf("frame %d: %v", i+1, err)
+			sub.expect("caught up at 100")
+		}
+	})
+}
+
+func TestPublisher_RetriesRejectedFramesUnlessOvertaken(t *testing.T) {
+	for name, test := range map[string]struct{ rejected, retried []string }{
+		"last":           {[]string{"3"}, []string{"3"}},
+		"last two":       {[]string{"2", "3"}, []string{"2", "3"}},
+		"all":            {[]string{"1", "2", "3"}, []string{"1", "2", "3"}},
+		"first":          {[]string{"1"}, nil},
+		"first and last": {[]string{"1", "3"}, []string{"3"}},
+	} {
+		runSynctest(t, name, func(t *testing.T) {
+			server, p := newFakePublisher(t)
+			payloads := numbers(1, 3)
+			pending := enqueue(t, p, "s", payloads...)
+			call := server.acceptPublishStream()
+			call.expect(payloads...)
+			for _, payload := range payloads {
+				if slices.Contains(test.rejected, payload) {
+					call.reject(payload, queueFull)
+				} else {
+					call.ack(payload)
 				}
-				var e *clientlib.Error
-				if err != nil && (!errors.As(err, &e) || e.Reason != clientlib.ReasonPublishQueueFull) {
-					t.Errorf("frame %d: %v", i+1, err)
+			}
+			call.expectAndAck(test.retried...)
+			for i, payload := range payloads {
+				if slices.Contains(test.rejected, payload) && !slices.Contains(test.retried, payload) {
+					require.Equal(t, clientlib.ReasonPublishQueueFull, errorWithCode(t, waitErr(t, pending[i]), codes.ResourceExhausted).Reason)
+				} else {
+					requirePublished(t, pending[i])
 				}
 			}
 		})
 	}
 }
 
-// What follows refused frames of its stream waits for them; other streams go on.
-func TestPublisherHoldsOnlyTheStream(t *testing.T) {
+func TestPublisher_RejectionBlocksOnlyItsStream(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, p := newFakePublisher(t)
+		enqueue(t, p, "a", "a1")
+		call := server.acceptPublishStream()
+		call.expect("a1")
+		call.reject("a1", queueFull)
+		enqueue(t, p, "a", "a2")
+		enqueue(t, p, "b", "b1")
+		call.expectAndAck("b1", "a1", "a2")
+	})
+}
+
+func TestPublisher_SendsUnblockedFramesBeforeNewOnes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, p := newFakePublisher(t)
+		pending := enqueue(t, p, "s", "1", "2", "3")
+		call := server.acceptPublishStream()
+		call.expect("1", "2", "3")
+		call.reject("1", queueFull)
+		pending = append(pending, enqueue(t, p, "s", "4")...) // blocked behind 1
+		synctest.Wait()
+		call.ack("2") // overtakes 1, which unblocks 4 while 3 is still in flight
+		requireCode(t, waitErr(t, pending[0]), codes.ResourceExhausted)
+		pending = append(pending, enqueue(t, p, "s", "5")...)
+		call.expectAndAck("4", "5")
+		call.ack("3")
+		requirePublished(t, pending[1:]...)
+	})
+}
+
+func TestPublisher_RemembersUnknownOutcome(t *testing.T) {
+	for name, ambiguous := range map[string]*fanfarev1.Error{
+		"unknown":  {Code: int32(codes.Unknown), Reason: fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN},
+		"internal": {Code: int32(codes.Internal), Reason: fanfarev1.ErrorReason_ERROR_REASON_INTERNAL},
+	} {
+		runSynctest(t, name+" then rejected", func(t *testing.T) {
+			ctx, cancel := context.WithCancel(t.Context())
+			server := &fakeServer{}
+			pending := enqueue(t, server.client(t).NewPublisher(ctx), "s", "1")
+			call := server.acceptPublishStream()
+			call.expect("1")
+			call.reject("1", ambiguous)
+			call.expect("1")
+			call.reject("1", queueFull)
+			cancel()
+			require.ErrorIs(t, waitErr(t, pending[0]), clientlib.ErrOutcomeUnknown)
+		})
+		runSynctest(t, name+" then overtaken", func(t *testing.T) {
+			server, p := newFakePublisher(t)
+			pending := enqueue(t, p, "s", "1", "2")
+			call := server.acceptPublishStream()
+			call.expect("1", "2")
+			call.reject("1", ambiguous)
+			call.ack("2")
+			require.ErrorIs(t, waitErr(t, pending[0]), clientlib.ErrOutcomeUnknown)
+		})
+	}
+	runSynctest(t, "disconnected then rejected locally", func(t *testing.T) {
+		server, p := newFakePublisher(t, failNthSend(2, codes.InvalidArgument))
+		pending := enqueue(t, p, "s", "1")
+		call := server.acceptPublishStream()
+		call.expect("1")
+		call.end(plainError(codes.Unavailable))
+		require.ErrorIs(t, waitErr(t, pending[0]), clientlib.ErrOutcomeUnknown)
+	})
+}
+
+func TestPublisher_ResendsOnlyKeyedFrames(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, p := newFakePublisher(t)
+		unkeyed, keyed := enqueueFrame(t, p, ephemeral("s", "1")), enqueueFrame(t, p, frame("s", "2"))
+		require.Empty(t, unkeyed.Frame().IdempotencyKey)
+		require.NotEmpty(t, keyed.Frame().IdempotencyKey)
+		call := server.acceptPublishStream()
+		call.expect("1", "2")
+		call.end(plainError(codes.Unavailable))
+		server.acceptPublishStream().expectAndAck("2")
+		require.ErrorIs(t, waitErr(t, unkeyed), clientlib.ErrOutcomeUnknown)
+		requirePublished(t, keyed)
+	})
+}
+
+func TestPublisher_ResendsInOrder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, p := newFakePublisher(t)
+		payloads := numbers(1, 60)
+		for i, payload := range payloads {
+			enqueue(t, p, strconv.Itoa(i%2), payload)
+		}
+		for ; len(payloads) > 0; payloads = payloads[10:] {
+			call := server.acceptPublishStream()
+			call.expectAndAck(payloads[:10]...)
+			call.expect(payloads[10:]...)
+			call.end(plainError(codes.Unavailable))
+		}
+		require.NoError(t, p.Close())
+	})
+}
+
+// A proxy can answer keepalive pings on behalf of a server that has hung.
+func TestPublisher_ReconnectsAfterIdleTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := &fakeServer{}
+		pending := enqueue(t, server.client(t, clientlib.WithIdleTimeout(time.Second)).NewPublisher(t.Context()), "s", "1", "2")
+		server.acceptPublishStream().expect("1", "2")
+		server.acceptPublishStream().expectAndAck("1", "2")
+		requirePublished(t, pending...)
+	})
+}
+
+// An oversized frame aborts every RPC that carries it. The other frames must be published
+// once and in order, even without a key.
+func TestPublisher_IsolatesOversizedFrame(t *testing.T) {
 	t.Parallel()
-	other := make(chan struct{})
-	a := &answers{each: func(payload string, times int) *fanfarev1.Error {
-		switch payload {
-		case "1":
-			if times == 1 {
-				return queueFull
-			}
-			<-other // it is tried again only after the other stream went on
-		case "other":
-			close(other)
+	c := newFixture(t).direct
+	sub := subscribe(t, c, "s", clientlib.Oldest())
+	await[*clientlib.CaughtUp](sub)
+	p := c.NewPublisher(clienttest.Context(t))
+	oversized := frame("s", strings.Repeat("x", 10<<20))
+	var good, bad []*clientlib.Pending
+	for i, payload := range numbers(1, 12) {
+		f := frame("s", payload)
+		f.Ephemeral = i%2 == 1
+		good = append(good, enqueueFrame(t, p, f))
+		if i%6 == 5 {
+			bad = append(bad, enqueueFrame(t, p, oversized))
+		}
+	}
+	require.NoError(t, p.Close())
+	requirePublished(t, good...)
+	for _, pending := range bad {
+		requireCode(t, waitErr(t, pending), codes.ResourceExhausted)
+	}
+	publish(t, c, "s", "marker")
+	sub.expectFrames(append(numbers(1, 12), "marker")...)
+}
+
+// A proxy's rate limit returns the same code as an oversized frame.
+func TestPublisher_SurvivesBriefProxyRejections(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, p := newFakePublisher(t)
+		pending := enqueue(t, p, "s", numbers(1, 5)...)
+		for range 5 {
+			call := server.acceptPublishStream()
+			call.expect("1")
+			call.end(plainError(codes.ResourceExhausted))
+		}
+		server.acceptPublishStream().expectAndAck(numbers(1, 5)...)
+		requirePublished(t, pending...)
+	})
+}
+
+const sendLimit = 1 << 10
+
+// limitedCodec fails to marshal messages larger than sendLimit.
+type limitedCodec struct{}
+
+func (limitedCodec) Name() string { return "proto" }
+
+func (limitedCodec) Marshal(message any) ([]byte, error) {
+	if proto.Size(message.(proto.Message)) > sendLimit {
+		return nil, errors.New("message too large")
+	}
+	return proto.Marshal(message.(proto.Message))
+}
+
+func (limitedCodec) Unmarshal(data []byte, message any) error {
+	return proto.Unmarshal(data, message.(proto.Message))
+}
+
+// hookedStream calls onSend before each send and onRecv, if set, after each receive.
+type hookedStream struct {
+	grpc.ClientStream
+	onSend func(message any) error
+	onRecv func(message any)
+}
+
+func withStreamHooks(onSend func(any) error, onRecv func(any)) grpc.DialOption {
+	return grpc.WithStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, next grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
+		stream, err := next(ctx, desc, cc, method, options...)
+		return hookedStream{stream, onSend, onRecv}, err
+	})
+}
+
+func (s hookedStream) SendMsg(message any) error {
+	if err := s.onSend(message); err != nil {
+		return err
+	}
+	return s.ClientStream.SendMsg(message)
+}
+
+func (s hookedStream) RecvMsg(message any) error {
+	err := s.ClientStream.RecvMsg(message)
+	if err == nil && s.onRecv != nil {
+		s.onRecv(message)
+	}
+	return err
+}
+
+// failNthSend fails the connection's nth streaming send without aborting the RPC.
+func failNthSend(n int, code codes.Code) grpc.DialOption {
+	return withStreamHooks(func(any) error {
+		if n--; n == 0 {
+			return plainError(code)
 		}
 		return nil
-	}}
-	c := newClient(t, []string{(&fakeServer{publishStream: a.serve}).start(t)}, clientlib.WithBackoff(200*time.Millisecond, 200*time.Millisecond))
-	p := c.NewPublisher(t.Context())
-	send := func(s, payload string) *clientlib.Pending {
-		sent, err := p.Publish(t.Context(), frame(stream(s), payload))
-		require.NoError(t, err)
-		return sent
-	}
-	send("s", "1")
-	if _, err := send("t", "marker").Wait(t.Context()); err != nil { // the refusal came before
-		t.Fatal(err)
-	}
-	send("s", "2")
-	_, err := send("t", "other").Wait(t.Context())
-	require.NoError(t, err)
-	require.NoError(t, p.Close())
-	if want := []string{"1", "marker", "other", "1", "2"}; !slices.Equal(a.seen, want) {
-		t.Errorf("the server saw %q, want %q", a.seen, want)
-	}
+	}, nil)
 }
 
-// The end of a call that may have stored what was not answered: frames with a key are sent
-// again, the others' outcome is unknown, and Pending.Frame has the key.
-func TestPublisherAfterACallThatBroke(t *testing.T) {
-	t.Parallel()
-	var calls sync.WaitGroup
-	first := true
-	a := &answers{each: func(string, int) *fanfarev1.Error { return nil }}
-	address := (&fakeServer{publishStream: func(call fanfarev1.FanfareService_PublishStreamServer) error {
-		calls.Add(1)
-		defer calls.Done()
-		if first {
-			first = false
-			for range 2 {
-				if _, err := call.Recv(); err != nil {
-					return err
-				}
-			}
-			return refusal(codes.Unavailable, "", 0)
-		}
-		return a.serve(call)
-	}}).start(t)
-	c := newClient(t, []string{address})
-	p := c.NewPublisher(t.Context())
-	ephemeral := frame(stream("broken"), "ephemeral")
-	ephemeral.Ephemeral = true
-	lost, err := p.Publish(t.Context(), ephemeral)
-	require.NoError(t, err)
-	kept, err := p.Publish(t.Context(), frame(stream("broken"), "durable"))
-	require.NoError(t, err)
-	if _, err := lost.Wait(t.Context()); !errors.Is(err, clientlib.ErrOutcomeUnknown) {
-		t.Errorf("without a key: %v", err)
-	}
-	if _, err := kept.Wait(t.Context()); err != nil {
-		t.Errorf("with a key: %v", err)
-	}
-	if kept.Frame().IdempotencyKey == "" || lost.Frame().IdempotencyKey != "" {
-		t.Errorf("the keys are %q and %q", kept.Frame().IdempotencyKey, lost.Frame().IdempotencyKey)
-	}
-	assert.NoError(t, p.Close())
-	calls.Wait()
-}
-
-// Each call goes on with the first frame that has no answer, in order, whatever was sent
-// before it broke.
-func TestPublisherSendsAgainInOrder(t *testing.T) {
-	t.Parallel()
-	var mu sync.Mutex
-	var sent [][]string
-	address := (&fakeServer{publishStream: func(call fanfarev1.FanfareService_PublishStreamServer) error {
-		mu.Lock()
-		n := len(sent)
-		sent = append(sent, nil)
-		mu.Unlock()
-		for i := 0; ; i++ {
-			r, err := call.Recv()
-			if errors.Is(err, io.EOF) {
-				return nil
-			}
-			if err != nil {
-				return err
-			}
-			mu.Lock()
-			sent[n] = append(sent[n], string(r.GetFrame().GetPayload()))
-			mu.Unlock()
-			if i >= 10 { // ten are answered, some more were read
-				if i == 15 && n < 5 {
-					return refusal(codes.Unavailable, "", 0)
-				}
-				if n < 5 {
-					continue
-				}
-			}
-			answer := &fanfarev1.PublishStreamResponse{RequestId: r.GetRequestId(), Outcome: &fanfarev1.PublishStreamResponse_Published{
-				Published: &fanfarev1.PublishResponse{Position: &fanfarev1.Position{Epoch: 7, Sequence: 1}},
-			}}
-			if err := call.Send(answer); err != nil {
-				return err
-			}
-		}
-	}}).start(t)
-	p := newClient(t, []string{address}).NewPublisher(t.Context())
-	for i := range 100 {
-		_, err := p.Publish(t.Context(), frame(stream(fmt.Sprint(i%2)), fmt.Sprint(i)))
-		require.NoError(t, err)
-	}
-	require.NoError(t, p.Close())
-	mu.Lock()
-	defer mu.Unlock()
-	for n, payloads := range sent {
-		for i, payload := range payloads {
-			if want := fmt.Sprint(10*n + i); payload != want {
-				t.Fatalf("call %d sent %q", n, payloads)
-			}
-		}
-	}
-	if len(sent) != 6 {
-		t.Errorf("%d calls", len(sent))
-	}
-}
-
-// A full window blocks Publish until there is an answer, or the caller's context ends.
-func TestPublisherWindow(t *testing.T) {
-	for name, window := range map[string]clientlib.PublisherOption{
-		"frames": clientlib.WithWindow(2, 0), "bytes": clientlib.WithWindow(0, 20),
+// A client-side rejection aborts the RPC before the server can acknowledge earlier frames,
+// so resending those without a key could publish them twice.
+func TestPublisher_ClientSideRejection(t *testing.T) {
+	for name, test := range map[string]struct {
+		option grpc.DialOption
+		code   codes.Code
+	}{
+		"size limit":  {grpc.WithDefaultCallOptions(grpc.MaxCallSendMsgSize(sendLimit)), codes.ResourceExhausted},
+		"codec":       {grpc.WithDefaultCallOptions(grpc.ForceCodec(limitedCodec{})), codes.Internal},
+		"interceptor": {failNthSend(3, codes.InvalidArgument), codes.InvalidArgument},
 	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			gate := make(chan struct{})
-			a := &answers{each: func(string, int) *fanfarev1.Error { <-gate; return nil }}
-			c := newClient(t, []string{(&fakeServer{publishStream: a.serve}).start(t)})
-			p := c.NewPublisher(t.Context(), window)
-			f := frame(stream("window"), "ten bytes.")
-			for range 2 {
-				_, err := p.Publish(t.Context(), f)
-				require.NoError(t, err)
-			}
-			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
-			defer cancel()
-			if _, err := p.Publish(ctx, f); !errors.Is(err, context.DeadlineExceeded) {
-				t.Errorf("a third frame: %v", err)
-			}
-			gate <- struct{}{}
-			if _, err := p.Publish(t.Context(), f); err != nil {
-				t.Errorf("after an answer: %v", err)
-			}
-			close(gate)
-			assert.NoError(t, p.Close())
+		runSynctest(t, name, func(t *testing.T) {
+			server, p := newFakePublisher(t, test.option)
+			unkeyed, keyed := enqueueFrame(t, p, ephemeral("s", "1")), enqueueFrame(t, p, frame("s", "2"))
+			server.acceptPublishStream().expect("1", "2")
+			rejected := enqueueFrame(t, p, ephemeral("s", strings.Repeat("x", 2*sendLimit)))
+			later := enqueueFrame(t, p, ephemeral("s", "3"))
+			server.acceptPublishStream().expectAndAck("2", "3")
+
+			require.NotErrorIs(t, errorWithCode(t, waitErr(t, rejected), test.code), clientlib.ErrOutcomeUnknown)
+			require.ErrorIs(t, waitErr(t, unkeyed), clientlib.ErrOutcomeUnknown)
+			requirePublished(t, keyed, later)
 		})
 	}
 }
 
-// What ends a publisher, and what its frames are told then.
-func TestPublisherEnds(t *testing.T) {
-	refuses := func(err error) *fakeServer {
-		return &fakeServer{publishStream: func(fanfarev1.FanfareService_PublishStreamServer) error { return err }}
+func TestPublisher_RetriesTransientSendError(t *testing.T) {
+	for _, code := range []codes.Code{codes.Unavailable, codes.Canceled, codes.DeadlineExceeded, codes.Unauthenticated} {
+		runSynctest(t, code.String(), func(t *testing.T) {
+			server, p := newFakePublisher(t, failNthSend(2, code))
+			enqueue(t, p, "s", "1")
+			server.acceptPublishStream().expectAndAck("1")
+			pending := enqueue(t, p, "s", "2")
+			server.acceptPublishStream().expectAndAck("2")
+			requirePublished(t, pending...)
+		})
 	}
-	t.Run("by an error that is final", func(t *testing.T) {
-		t.Parallel()
-		c := newClient(t, []string{refuses(refusal(codes.PermissionDenied, "", 0)).start(t)})
-		p := c.NewPublisher(t.Context())
-		sent, err := p.Publish(t.Context(), frame(stream("ends"), ""))
-		require.NoError(t, err)
-		var e *clientlib.Error
-		if _, err := sent.Wait(t.Context()); !errors.As(err, &e) {
-			t.Errorf("its frame: %v", err)
-		}
-		if err := p.Close(); !errors.As(err, &e) || e.Code != codes.PermissionDenied {
-			t.Errorf("Close: %v", err)
-		}
-		if _, err := p.Publish(t.Context(), frame(stream("ends"), "")); !errors.As(err, &e) {
-			t.Errorf("another frame: %v", err)
-		}
+}
+
+func TestPublisher_BlocksWhileWindowIsFull(t *testing.T) {
+	for name, window := range map[string]clientlib.PublisherOption{
+		"frames": clientlib.WithWindow(2, 0), "bytes": clientlib.WithWindow(0, 6),
+	} {
+		runSynctest(t, name, func(t *testing.T) {
+			server := &fakeServer{}
+			p := server.client(t).NewPublisher(clienttest.Context(t), window)
+			enqueue(t, p, "s", "aaa", "bbb")
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			defer cancel()
+			_, err := p.Publish(ctx, frame("s", "ccc"))
+			require.ErrorIs(t, err, context.DeadlineExceeded)
+			server.acceptPublishStream().expectAndAck("aaa")
+			enqueue(t, p, "s", "ccc")
+		})
+	}
+}
+
+func TestPublisher_Shutdown(t *testing.T) {
+	runSynctest(t, "permanent error", func(t *testing.T) {
+		server, p := newFakePublisher(t)
+		pending := enqueue(t, p, "s", "1")
+		server.acceptPublishStream().end(plainError(codes.PermissionDenied))
+		denied := errorWithCode(t, p.Close(), codes.PermissionDenied)
+		require.ErrorIs(t, waitErr(t, pending[0]), denied)
+		_, err := p.Publish(t.Context(), frame("s", "2"))
+		require.ErrorIs(t, err, denied)
 	})
-	t.Run("by its context", func(t *testing.T) {
-		t.Parallel()
-		c := newClient(t, []string{refuses(refusal(codes.Unavailable, "DRAINING", 0)).start(t)})
+	runSynctest(t, "context canceled", func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
-		p := c.NewPublisher(ctx)
-		sent, err := p.Publish(t.Context(), frame(stream("ends"), ""))
-		require.NoError(t, err)
+		p := new(fakeServer).client(t).NewPublisher(ctx)
+		pending := enqueue(t, p, "s", "1")
 		cancel()
-		if _, err := sent.Wait(t.Context()); !errors.Is(err, context.Canceled) {
-			t.Errorf("its frame: %v", err)
-		}
-		if err := p.Close(); !errors.Is(err, context.Canceled) {
-			t.Errorf("Close: %v", err)
-		}
+		require.ErrorIs(t, waitErr(t, pending[0]), context.Canceled)
+		require.ErrorIs(t, p.Close(), context.Canceled)
 	})
-	t.Run("by the client", func(t *testing.T) {
-		t.Parallel()
-		c := newClient(t, []string{refuses(refusal(codes.Unavailable, "DRAINING", 0)).start(t)})
+	runSynctest(t, "client closed", func(t *testing.T) {
+		c := new(fakeServer).client(t)
 		p := c.NewPublisher(t.Context())
 		require.NoError(t, c.Close())
-		if _, err := p.Publish(t.Context(), frame(stream("ends"), "")); !errors.Is(err, clientlib.ErrClosed) {
-			t.Errorf("a frame: %v", err)
-		}
-		if err := c.NewPublisher(t.Context()).Close(); !errors.Is(err, clientlib.ErrClosed) {
-			t.Errorf("another publisher: %v", err)
-		}
+		_, err := p.Publish(t.Context(), frame("s", "1"))
+		require.ErrorIs(t, err, clientlib.ErrClosed)
+		require.ErrorIs(t, c.NewPublisher(t.Context()).Close(), clientlib.ErrClosed)
 	})
-	t.Run("by Close", func(t *testing.T) {
-		t.Parallel()
-		a := &answers{each: func(string, int) *fanfarev1.Error { return nil }}
-		c := newClient(t, []string{(&fakeServer{publishStream: a.serve}).start(t)})
-		p := c.NewPublisher(t.Context())
-		for range 2 {
-			assert.NoError(t, p.Close())
-		}
-		if _, err := p.Publish(t.Context(), frame(stream("ends"), "")); !errors.Is(err, clientlib.ErrClosed) {
-			t.Errorf("a frame: %v", err)
-		}
+	runSynctest(t, "closed twice", func(t *testing.T) {
+		_, p := newFakePublisher(t)
+		require.NoError(t, p.Close())
+		require.NoError(t, p.Close())
+		_, err := p.Publish(t.Context(), frame("s", "1"))
+		require.ErrorIs(t, err, clientlib.ErrClosed)
 	})
 }

@@ -5,26 +5,28 @@ import (
 	"sync"
 )
 
-// queue is what waits for Next. One goroutine puts; any may take, and end it.
+// queue buffers events for Next. It has a single producer; any goroutine may consume
+// from it or end it.
 type queue struct {
-	mu    sync.Mutex // guards what follows
+	mu    sync.Mutex // guards the fields below
 	items []item
 	// bytes is the size of the frames in items.
 	bytes int
-	// taken is the size of frames taken and not credited to the server yet.
-	taken int
-	// position is after the last event taken.
+	// uncredited is the size of consumed frames not yet credited to the server. It is
+	// negative if the queue was over its limit when the RPC started.
+	uncredited int
+	// position is the position after the last consumed event.
 	position Position
-	// end is what take returns after the items; nil while more may come.
-	end error
+	// err is returned once items is drained. It is nil while the queue is open.
+	err error
 
 	limit int
-	// more and room have a token when there is something to take, or to put again.
-	more, room chan struct{}
+	// readable wakes a consumer, and writable wakes the producer.
+	readable, writable chan struct{}
 }
 
 func newQueue(limit int, position Position) queue {
-	return queue{limit: limit, position: position, more: make(chan struct{}, 1), room: make(chan struct{}, 1)}
+	return queue{limit: limit, position: position, readable: make(chan struct{}, 1), writable: make(chan struct{}, 1)}
 }
 
 func signal(c chan struct{}) {
@@ -35,30 +37,30 @@ func signal(c chan struct{}) {
 }
 
 // put appends items, or drops them if the queue has ended.
-func (q *queue) put(items ...item) {
+func (q *queue) push(items ...item) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.end != nil {
+	if q.err != nil {
 		return
 	}
 	for _, i := range items {
 		if i.event == nil {
-			q.taken += i.size
+			q.uncredited += i.size
 			continue
 		}
 		if _, ok := i.event.(*Interrupted); ok {
-			q.foldLocked()
+			q.coalesceLocked()
 		}
 		q.items = append(q.items, i)
 		q.bytes += i.size
 	}
-	signal(q.more)
+	signal(q.readable)
 }
 
-// foldLocked takes off the end an interruption that the subscription got over without
-// bringing anything, so that interruptions do not pile up while nobody takes them. The
-// next one stands for it.
-func (q *queue) foldLocked() {
+// coalesceLocked removes a trailing Interrupted event and its successors, unless they
+// include a frame or a loss. The next Interrupted replaces them, which bounds the queue
+// when the connection flaps and the consumer is not reading.
+func (q *queue) coalesceLocked() {
 	for n := len(q.items) - 1; n >= 0; n-- {
 		switch e := q.items[n].event.(type) {
 		case *Subscribed, *CaughtUp, *Status:
@@ -76,52 +78,53 @@ func (q *queue) foldLocked() {
 	}
 }
 
-// finish ends the queue after what is in it. The first end counts.
+// finish ends the queue after the buffered items. The first error wins.
 func (q *queue) finish(err error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.end == nil {
-		q.end = err
+	if q.err == nil {
+		q.err = err
 	}
-	signal(q.more)
+	signal(q.readable)
 }
 
-// drop ends the queue at once, unless everything of an ended one was taken.
-func (q *queue) drop(err error) {
+// abort discards the buffered items and ends the queue with err. A queue that was
+// already finished and drained keeps its error.
+func (q *queue) abort(err error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.end == nil || len(q.items) > 0 {
-		q.end = err
+	if q.err == nil || len(q.items) > 0 {
+		q.err = err
 	}
 	q.items, q.bytes = nil, 0
-	signal(q.more)
-	signal(q.room)
+	signal(q.readable)
+	signal(q.writable)
 }
 
-// take returns the next event, waiting for it. What ctx ends is not taken.
-func (q *queue) take(ctx context.Context) (Event, error) {
+// pop blocks for the next event. If ctx is done, it consumes nothing.
+func (q *queue) pop(ctx context.Context) (Event, error) {
 	for {
 		if ctx.Err() != nil {
 			return nil, context.Cause(ctx)
 		}
-		if e, err := q.tryTake(); e != nil || err != nil {
+		if e, err := q.tryPop(); e != nil || err != nil {
 			return e, err
 		}
 		select {
-		case <-q.more:
+		case <-q.readable:
 		case <-ctx.Done():
 		}
 	}
 }
 
-func (q *queue) tryTake() (Event, error) {
+func (q *queue) tryPop() (Event, error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if len(q.items) > 1 || q.end != nil {
-		signal(q.more) // another goroutine may wait, too
+	if len(q.items) > 1 || q.err != nil {
+		signal(q.readable) // wake the next waiting consumer
 	}
 	if len(q.items) == 0 {
-		return nil, q.end
+		return nil, q.err
 	}
 	i := q.items[0]
 	q.items[0] = item{}
@@ -129,17 +132,17 @@ func (q *queue) tryTake() (Event, error) {
 		q.items = nil
 	}
 	q.bytes -= i.size
-	q.taken += i.size
+	q.uncredited += i.size
 	q.position = i.position
-	signal(q.room)
+	signal(q.writable)
 	return i.event, nil
 }
 
-// waitForRoom waits until less than the limit is in the queue, or ctx ends.
-func (q *queue) waitForRoom(ctx context.Context) {
+// waitForSpace blocks until the queue is below its limit or ctx is done.
+func (q *queue) waitForSpace(ctx context.Context) {
 	for q.full() {
 		select {
-		case <-q.room:
+		case <-q.writable:
 		case <-ctx.Done():
 			return
 		}
@@ -152,38 +155,36 @@ func (q *queue) full() bool {
 	return q.bytes >= q.limit
 }
 
-// creditDue reports whether enough was taken for the server to be told.
+// creditDue reports whether enough bytes were consumed to send flow control credit.
 func (q *queue) creditDue() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return q.taken*creditShare >= q.limit
+	return q.uncredited*creditDivisor >= q.limit
 }
 
-// takenBytes returns the size of what was taken since the last call; 0 if that is less
-// than what was taken on credit.
-func (q *queue) takenBytes() int {
+// collectCredit returns and clears the credit owed to the server.
+func (q *queue) collectCredit() int {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.taken <= 0 {
+	if q.uncredited <= 0 {
 		return 0
 	}
-	bytes := q.taken
-	q.taken = 0
+	bytes := q.uncredited
+	q.uncredited = 0
 	return bytes
 }
 
-// restart returns the credit that a new call begins with: what there is room for. What
-// is there beyond the limit is taken before any more is credited.
-func (q *queue) restart() int {
+// resetCredit returns the initial credit for a new RPC, which is the free space. Bytes
+// above the limit must be consumed before further credit accrues.
+func (q *queue) resetCredit() int {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	room := q.limit - q.bytes
-	q.taken = min(room, 0)
-	return max(room, 0)
+	free := q.limit - q.bytes
+	q.uncredited = min(free, 0)
+	return max(free, 0)
 }
 
-// at returns the position after what was taken.
-func (q *queue) at() Position {
+func (q *queue) consumedPosition() Position {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.position

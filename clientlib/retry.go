@@ -9,41 +9,39 @@ import (
 	"github.com/cenkalti/backoff/v5"
 )
 
-// growth is by what the longest pause grows from one attempt to the next.
-const growth = 3
+const backoffMultiplier = 3
 
-// pauses are those between the attempts of one thing. Each is random over its whole
-// length, so that clients that failed together do not come back together.
-type pauses struct {
-	shortest time.Duration
-	longest  backoff.ExponentialBackOff
+// retryBackoff generates exponentially growing delays with full jitter, so that clients
+// that fail together do not retry together.
+type retryBackoff struct {
+	minDelay time.Duration
+	ceiling  backoff.ExponentialBackOff
 }
 
-func (c *config) newPauses() pauses {
-	return pauses{
-		shortest: c.minBackoff,
-		longest: backoff.ExponentialBackOff{
-			InitialInterval: min(growth*c.minBackoff, c.maxBackoff),
-			Multiplier:      growth,
+func (c *config) newBackoff() retryBackoff {
+	return retryBackoff{
+		minDelay: c.minBackoff,
+		ceiling: backoff.ExponentialBackOff{
+			InitialInterval: min(backoffMultiplier*c.minBackoff, c.maxBackoff),
+			Multiplier:      backoffMultiplier,
 			MaxInterval:     c.maxBackoff,
 		},
 	}
 }
 
-// next returns the next pause; asked is how long the server wants it to be at least,
-// 0 if it does not say.
-func (p *pauses) next(asked time.Duration) time.Duration {
-	longest := p.longest.NextBackOff()
-	if asked > 0 {
-		return asked + rand.N(longest+1)
+// next returns the next delay. requested is the server's minimum delay, or zero.
+func (p *retryBackoff) next(requested time.Duration) time.Duration {
+	maxDelay := p.ceiling.NextBackOff()
+	if requested > 0 {
+		return requested + rand.N(maxDelay+1)
 	}
-	return p.shortest + rand.N(longest-p.shortest+1)
+	return p.minDelay + rand.N(maxDelay-p.minDelay+1)
 }
 
-func (p *pauses) reset() { p.longest.Reset() }
+func (p *retryBackoff) reset() { p.ceiling.Reset() }
 
-// wait waits for d and reports whether ctx goes on.
-func wait(ctx context.Context, d time.Duration) bool {
+// sleep waits for d. It returns false if ctx is done.
+func sleep(ctx context.Context, d time.Duration) bool {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {
@@ -54,63 +52,60 @@ func wait(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// recovery decides what follows the end of a call that was to go on: of a
-// subscription's or a session's.
-type recovery struct {
-	client *Client
-	access access
-	pauses pauses
-	// failures are the calls in a row that brought nothing.
+// retryPolicy decides whether and when to reconnect a streaming RPC.
+type retryPolicy struct {
+	client  *Client
+	auth    authState
+	backoff retryBackoff
+	// failures counts consecutive RPCs that ended without progress.
 	failures int
-	// acknowledged is when the current call was, zero if it was not.
-	acknowledged time.Time
+	// acceptedAt is when the server accepted the current RPC, or zero.
+	acceptedAt time.Time
 }
 
-func (c *Client) newRecovery() recovery {
-	return recovery{client: c, access: access{tokens: &c.tokenCache}, pauses: c.newPauses()}
+func (c *Client) newRetryPolicy() retryPolicy {
+	return retryPolicy{client: c, auth: authState{tokens: &c.tokenCache}, backoff: c.newBackoff()}
 }
 
-// acknowledge notes that the server took the call.
-func (r *recovery) acknowledge() {
-	if r.acknowledged.IsZero() {
-		r.acknowledged = time.Now()
+// onAccepted records that the server accepted the RPC.
+func (r *retryPolicy) onAccepted() {
+	if r.acceptedAt.IsZero() {
+		r.acceptedAt = time.Now()
 	}
-	r.access.accepted()
+	r.auth.accepted()
 }
 
-// progress notes that a call brought something new. Being taken is not enough: where
-// the same frame ends each call anew, the pauses must grow.
-func (r *recovery) progress() {
+// onProgress resets the backoff after an RPC delivers data. Acceptance alone does not
+// reset it, because the same frame could abort every RPC.
+func (r *retryPolicy) onProgress() {
 	r.failures = 0
-	r.pauses.reset()
+	r.backoff.reset()
 }
 
-// after returns the pause after a call that ended with e; final is true if trying again
-// does not help.
-func (r *recovery) after(e *Error) (pause time.Duration, final bool) {
-	if !r.acknowledged.IsZero() && time.Since(r.acknowledged) >= r.client.maxBackoff {
-		r.progress()
+// onFailure returns the delay before the next attempt, or final if e is permanent.
+func (r *retryPolicy) onFailure(e *Error) (delay time.Duration, final bool) {
+	if !r.acceptedAt.IsZero() && time.Since(r.acceptedAt) >= r.client.maxBackoff {
+		r.onProgress()
 	}
-	r.acknowledged = time.Time{}
+	r.acceptedAt = time.Time{}
 	r.failures++
-	if !r.access.renew(e) && e.endsSubscription() {
+	if !r.auth.renew(e) && e.isPermanent() {
 		return 0, true
 	}
-	return r.pauses.next(e.RetryIn), false
+	return r.backoff.next(e.RetryIn), false
 }
 
-// log tells of a call that ended, and of what is the same again and again less and less:
-// of the first failure in a row, the second, the fourth, ….
-func (r *recovery) log(what string, e *Error, pause time.Duration, more ...any) {
-	if !r.worthLogging() {
+// log logs the 1st, 2nd, 4th, 8th and so on of consecutive failures.
+func (r *retryPolicy) log(msg string, e *Error, delay time.Duration, args ...any) {
+	if !r.shouldLog() {
 		return
 	}
 	level := slog.LevelWarn
 	if e.Reason == ReasonDraining || e.Reason == ReasonMaxStreamAge {
-		level = slog.LevelInfo // as a server does in the course of its life
+		level = slog.LevelInfo // routine server behavior
 	}
-	more = append(more, "error", e, "retry_in", pause, "failures", r.failures)
-	r.client.logger.Log(context.Background(), level, what, more...)
+	args = append(args, "error", e, "retry_in", delay, "failures", r.failures)
+	r.client.logger.Log(context.Background(), level, msg, args...)
 }
 
-func (r *recovery) worthLogging() bool { return r.failures&(r.failures-1) == 0 }
+func (r *retryPolicy) shouldLog() bool { return r.failures&(r.failures-1) == 0 }

@@ -5,24 +5,22 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 )
 
-// Pauses grow to their bound and no further, differ from one client to the next, and
-// begin anew after a success.
-func TestPausesAreBoundedAndSpread(t *testing.T) {
+func TestRetryBackoff_BoundsAndJitter(t *testing.T) {
 	c := configure(nil)
 	const clients, attempts = 200, 12
-	different := map[time.Duration]bool{}
+	distinct := map[time.Duration]bool{}
 	var first, last time.Duration
 	for range clients {
-		p := c.newPauses()
+		p := c.newBackoff()
 		for attempt := range attempts {
 			d := p.next(0)
-			different[d] = true
-			if d < defaultMinBackoff || d > defaultMaxBackoff {
-				t.Fatalf("pause %d is %s", attempt, d)
-			}
+			distinct[d] = true
+			require.GreaterOrEqual(t, d, defaultMinBackoff)
+			require.LessOrEqual(t, d, defaultMaxBackoff)
 			if attempt == 0 {
 				first += d
 			}
@@ -31,109 +29,85 @@ func TestPausesAreBoundedAndSpread(t *testing.T) {
 			}
 		}
 		p.reset()
-		if d := p.next(0); d > growth*defaultMinBackoff {
-			t.Fatalf("the first pause after a success is %s", d)
-		}
+		require.LessOrEqual(t, p.next(0), backoffMultiplier*defaultMinBackoff)
 	}
-	if len(different) < clients*attempts*9/10 {
-		t.Errorf("of %d pauses only %d differ", clients*attempts, len(different))
-	}
-	if first/clients > 300*time.Millisecond || last/clients < 2*time.Second {
-		t.Errorf("on average the first pause is %s and the last %s", first/clients, last/clients)
-	}
+	require.Greater(t, len(distinct), clients*attempts*9/10)
+	require.Less(t, first/clients, 300*time.Millisecond, "mean first delay")
+	require.Greater(t, last/clients, 2*time.Second, "mean last delay")
 }
 
-// A server that says how long to wait is heard, and its clients do not all come back at
-// that moment.
-func TestAskedPausesAreKeptAndSpread(t *testing.T) {
+func TestRetryBackoff_AddsJitterToServerDelay(t *testing.T) {
 	c := configure([]Option{WithBackoff(10*time.Millisecond, time.Second)})
-	different := map[time.Duration]bool{}
+	distinct := map[time.Duration]bool{}
 	for range 200 {
-		p := c.newPauses()
+		p := c.newBackoff()
 		for range 10 {
 			d := p.next(10 * time.Second)
-			if d < 10*time.Second || d > 11*time.Second {
-				t.Fatalf("a pause of 10s and up to 1s more is %s", d)
-			}
-			different[d] = true
+			require.GreaterOrEqual(t, d, 10*time.Second)
+			require.LessOrEqual(t, d, 11*time.Second)
+			distinct[d] = true
 		}
 	}
-	if len(different) < 1800 {
-		t.Errorf("of 2000 pauses only %d differ", len(different))
-	}
+	require.Greater(t, len(distinct), 1800)
 }
 
-func TestBackoffOptionIsMendedNotObeyed(t *testing.T) {
+func TestWithBackoff_CorrectsInvalidValues(t *testing.T) {
 	for _, d := range [][2]time.Duration{{0, 0}, {-1, -1}, {time.Minute, time.Second}} {
 		c := configure([]Option{WithBackoff(d[0], d[1])})
-		if c.minBackoff <= 0 || c.maxBackoff < c.minBackoff {
-			t.Errorf("WithBackoff(%s, %s) gives %s and %s", d[0], d[1], c.minBackoff, c.maxBackoff)
-		}
-		p := c.newPauses()
+		require.Positive(t, c.minBackoff)
+		require.GreaterOrEqual(t, c.maxBackoff, c.minBackoff)
+		p := c.newBackoff()
 		p.next(0) // must not panic
 	}
 }
 
-// Scenarios S63 and S169, symptom: calls, or lines of the log, at a fixed rate for as
-// long as something is wrong. Even where each call is taken and then fails the pauses
-// grow, and few failures are logged.
-func TestFailuresThatGoOnAreRare(t *testing.T) {
+// Retries and log lines must slow down even if the server accepts each RPC before it
+// fails.
+func TestRetryPolicy_BacksOffWithoutProgress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := New(nil)
-		r := c.newRecovery()
+		r := c.newRetryPolicy()
 		logged, calls := 0, 0
-		inTenSeconds := 0
-		for began := time.Now(); time.Since(began) < 10*time.Minute; calls++ {
-			r.acknowledge()
-			pause, final := r.after(&Error{Code: codes.Internal})
-			if final {
-				t.Fatal("INTERNAL is final")
-			}
-			if r.worthLogging() {
+		for start := time.Now(); time.Since(start) < 10*time.Minute; calls++ {
+			r.onAccepted()
+			delay, final := r.onFailure(&Error{Code: codes.Internal})
+			require.False(t, final)
+			if r.shouldLog() {
 				logged++
 			}
-			if time.Since(began) < 10*time.Second {
-				inTenSeconds++
-			}
-			time.Sleep(pause)
+			time.Sleep(delay)
 		}
-		if inTenSeconds >= 12 || logged > 10 {
-			t.Errorf("%d calls in the first 10 s, %d in all, %d lines in 10 min", inTenSeconds, calls, logged)
-		}
+		require.Less(t, calls, 300, "the mean delay should approach 2.5 s")
+		require.LessOrEqual(t, logged, 10)
 	})
 }
 
-// A call that lasted, or that brought a frame, begins the series anew.
-func TestSuccessResetsThePauses(t *testing.T) {
+func TestRetryPolicy_ResetsAfterSuccess(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := New(nil)
-		for name, succeed := range map[string]func(r *recovery){
-			"a frame": (*recovery).progress,
-			"time":    func(*recovery) { time.Sleep(defaultMaxBackoff) },
+		for name, succeed := range map[string]func(r *retryPolicy){
+			"frame received": (*retryPolicy).onProgress,
+			"long-lived RPC": func(*retryPolicy) { time.Sleep(defaultMaxBackoff) },
 		} {
-			r := c.newRecovery()
+			r := c.newRetryPolicy()
 			for range 10 {
-				r.after(&Error{Code: codes.Unavailable})
+				r.onFailure(&Error{Code: codes.Unavailable})
 			}
-			r.acknowledge()
+			r.onAccepted()
 			succeed(&r)
-			if pause, _ := r.after(&Error{Code: codes.Unavailable}); pause > growth*defaultMinBackoff {
-				t.Errorf("%s: the pause is %s", name, pause)
-			}
+			delay, _ := r.onFailure(&Error{Code: codes.Unavailable})
+			require.LessOrEqual(t, delay, backoffMultiplier*defaultMinBackoff, name)
 		}
 	})
 }
 
-// Scenario S165, symptom: a request that can never succeed was sent for ever.
-func TestErrorsThatEndASubscription(t *testing.T) {
+func TestError_IsPermanent(t *testing.T) {
 	final := map[codes.Code]bool{
 		codes.InvalidArgument: true, codes.NotFound: true, codes.PermissionDenied: true, codes.Unauthenticated: true,
 		codes.FailedPrecondition: true, codes.Unimplemented: true, codes.AlreadyExists: true,
 	}
 	for code := codes.Canceled; code <= codes.Unauthenticated; code++ {
-		if got := (&Error{Code: code}).endsSubscription(); got != final[code] {
-			t.Errorf("%s ends a subscription: %t, want %t", code, got, final[code])
-		}
+		require.Equal(t, final[code], (&Error{Code: code}).isPermanent(), code)
 	}
 	for _, test := range []struct {
 		e    Error
@@ -143,8 +117,6 @@ func TestErrorsThatEndASubscription(t *testing.T) {
 		{Error{Code: codes.ResourceExhausted, Reason: ReasonLimitReached, RetryIn: time.Second}, false},
 		{Error{Code: codes.ResourceExhausted, Reason: ReasonSlowSubscriber}, false},
 	} {
-		if got := test.e.endsSubscription(); got != test.want {
-			t.Errorf("%v ends a subscription: %t", &test.e, got)
-		}
+		require.Equal(t, test.want, test.e.isPermanent(), &test.e)
 	}
 }

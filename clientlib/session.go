@@ -2,111 +2,114 @@ package clientlib
 
 import (
 	"context"
+	"io"
+	"maps"
 	"slices"
 	"sync"
 	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
 const (
-	// maxAsked is how many subscriptions of a session wait for Subscribed at a time, so
-	// that a client that comes back with all of its own does not ask for them at once.
-	maxAsked = 1000
-	// creditShare is the part of a subscription's limit that is taken before it is
-	// credited: fewer requests, and the server never waits for the last byte.
-	creditShare = 4
+	// maxPendingSubscribes limits unacknowledged subscribe requests, so that a large
+	// session does not flood the server when it reconnects.
+	maxPendingSubscribes = 1000
+	// Credit is sent once 1/creditDivisor of the read-ahead limit has been consumed.
+	// This batches credit requests without stalling the server.
+	creditDivisor = 4
 )
 
-// session carries subscriptions over one call, which it makes again when it ends.
+// session multiplexes subscriptions over one Session RPC and reconnects when it fails.
 type session struct {
 	client *Client
-	// joined has a token when there may be a member to make a call for.
+	// joined wakes run when a member is added.
 	joined chan struct{}
-	// work has a token when there may be something to send.
+	// work wakes the sender.
 	work chan struct{}
 
-	// mu guards what follows, and the tracks of the members. A queue's mutex may be
-	// locked under it.
+	// mu guards the fields below and each member's resumeState. Lock it before queue.mu.
 	mu      sync.Mutex
 	members map[*member]struct{}
 	running bool
-	// refused is true once a server said that it has no Session.
-	refused bool
+	// unsupported is true once a server has returned UNIMPLEMENTED.
+	unsupported bool
 
-	// What follows is of the current call.
+	// The remaining fields describe the current RPC.
 
-	// connected is true while there is one.
 	connected bool
-	// numbers are those in use. nil is a subscription that was left and is not over yet:
-	// its number must not be used again.
-	numbers map[uint32]*member
-	last    uint32
-	// asked is how many members wait for Subscribed.
-	asked int
-	// Requests to send; subscribes come last.
+	// byID maps subscription IDs to members. A nil entry reserves the ID of a departed
+	// member until the server confirms that its subscription has ended.
+	byID   map[uint32]*member
+	lastID uint32
+	// pending counts members waiting for Subscribed.
+	pending int
+	// Queued requests, in priority order.
 	unsubscribes []uint32
 	credits      []*member
 	subscribes   []*member
-	// retryIn is what Closing asked for.
+	// retryIn is the delay requested by a Closing notice.
 	retryIn time.Duration
-	// token is to be sent; empty: none is. authenticated gets when the one that was sent
-	// expires.
+	// token is a new token to send, if not empty. authenticated receives its expiry time
+	// from the server.
 	token         string
 	authenticated chan time.Time
-	// denied has a token when the source may have another one, which allows what the
-	// session's does not.
+	// denied wakes renewTokens after PERMISSION_DENIED, because the token source may
+	// have a token with wider permissions.
 	denied chan struct{}
 }
 
-// phase is where a member stands in the current call.
+// phase is a member's state in the current RPC.
 type phase uint8
 
 const (
-	// resting: there is no call, or a pause goes on.
-	resting phase = iota
-	// queued: it is among subscribes.
-	queued
-	// asking: it has a number, and the server has not answered.
-	asking
-	// active: Subscribed has come.
-	active
+	phaseIdle    phase = iota // disconnected or backing off
+	phaseQueued               // in session.subscribes
+	phasePending              // request sent, waiting for Subscribed
+	phaseActive               // Subscribed received
 )
 
 // member is a subscription in a session. The session's mutex guards it.
 type member struct {
 	*Subscription
-	// alone gives it a call of its own, unless the client is closed.
-	alone func() bool
-	// stop undoes that the end of its context has it leave; false if it does already.
-	stop     func() bool
-	recovery recovery
-	phase    phase
-	number   uint32
-	// pause runs while it rests by itself; nil otherwise.
-	pause *time.Timer
-	// credited is true while it is among credits.
-	credited bool
+	// runStandalone starts a dedicated Subscribe RPC. It returns false if the client is
+	// closed.
+	runStandalone func() bool
+	// stop unregisters the context callback that calls leave. It returns false if the
+	// callback has already started.
+	stop  func() bool
+	retry retryPolicy
+	phase phase
+	id    uint32
+	// retryTimer is set while this member is backing off.
+	retryTimer *time.Timer
+	// creditQueued is true while the member is in session.credits.
+	creditQueued bool
 }
 
 func newSession(c *Client) *session {
 	return &session{client: c, joined: make(chan struct{}, 1), work: make(chan struct{}, 1), denied: make(chan struct{}, 1), members: map[*member]struct{}{}}
 }
 
-// join takes a subscription in until ctx ends, unless a server has no Session.
+// join adds sub to the session until ctx is done. It returns false if the client is
+// closed or the server does not support sessions.
 func (s *session) join(ctx context.Context, sub *Subscription) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.refused || s.client.isClosed() {
+	if s.unsupported || s.client.isClosed() {
 		return false
 	}
 	if !s.running {
-		if s.running = s.client.run(context.Background(), s.run); !s.running {
+		if s.running = s.client.startTask(context.Background(), s.run); !s.running {
 			return false
 		}
 	}
-	m := &member{Subscription: sub, recovery: s.client.newRecovery()}
-	m.alone = func() bool { return s.client.run(ctx, m.run) }
+	m := &member{Subscription: sub, retry: s.client.newRetryPolicy()}
+	m.runStandalone = func() bool { return s.client.startTask(ctx, m.run) }
 	sub.consumed = func() { s.credit(m) }
 	s.members[m] = struct{}{}
 	m.stop = context.AfterFunc(ctx, func() { s.leave(m, context.Cause(ctx)) })
@@ -115,93 +118,94 @@ func (s *session) join(ctx context.Context, sub *Subscription) bool {
 	return true
 }
 
-// leave takes a member out whose context has ended for a cause.
+// leave removes a member whose context is done.
 func (s *session) leave(m *member, cause error) {
 	s.mu.Lock()
-	if _, in := s.members[m]; !in {
+	if _, ok := s.members[m]; !ok {
 		s.mu.Unlock()
 		return
 	}
-	s.abandonLocked(m)
+	s.unsubscribeLocked(m)
 	s.removeLocked(m)
 	s.mu.Unlock()
-	m.queue.drop(cause)
-	close(m.left)
+	m.queue.abort(cause)
+	close(m.done)
 }
 
-// enqueueLocked has a member subscribe, if there is a call and no pause.
+// enqueueLocked queues a subscribe request, unless the session is disconnected or m is
+// backing off.
 func (s *session) enqueueLocked(m *member) {
-	if s.connected && m.phase == resting && m.pause == nil {
-		m.phase = queued
+	if s.connected && m.phase == phaseIdle && m.retryTimer == nil {
+		m.phase = phaseQueued
 		s.subscribes = append(s.subscribes, m)
 		signal(s.work)
 	}
 }
 
-// abandonLocked has the server end a member's subscription, if it has one.
-func (s *session) abandonLocked(m *member) {
-	if m.number != 0 {
-		s.numbers[m.number] = nil
-		s.unsubscribes = append(s.unsubscribes, m.number)
+// unsubscribeLocked queues an unsubscribe request if m has a subscription ID.
+func (s *session) unsubscribeLocked(m *member) {
+	if m.id != 0 {
+		s.byID[m.id] = nil
+		s.unsubscribes = append(s.unsubscribes, m.id)
 		signal(s.work)
 	}
-	s.restLocked(m)
+	s.setIdleLocked(m)
 }
 
-// endedLocked notes that a member's subscription is over, and its number free.
-func (s *session) endedLocked(m *member) {
-	delete(s.numbers, m.number)
-	s.restLocked(m)
+// releaseIDLocked frees the ID of a subscription that the server has ended.
+func (s *session) releaseIDLocked(m *member) {
+	delete(s.byID, m.id)
+	s.setIdleLocked(m)
 }
 
-func (s *session) restLocked(m *member) {
-	if m.phase == asking {
-		s.asked--
+func (s *session) setIdleLocked(m *member) {
+	if m.phase == phasePending {
+		s.pending--
 		signal(s.work)
 	}
-	m.phase, m.number = resting, 0
+	m.phase, m.id = phaseIdle, 0
 }
 
 func (s *session) removeLocked(m *member) {
 	delete(s.members, m)
-	if m.pause != nil {
-		m.pause.Stop()
+	if m.retryTimer != nil {
+		m.retryTimer.Stop()
 	}
 }
 
-// finishLocked takes a member out that has come to its end, after what is queued.
+// finishLocked removes m. Its consumer gets err after the buffered events.
 func (s *session) finishLocked(m *member, err error) {
 	s.removeLocked(m)
 	m.stop()
 	m.cancel(nil)
 	m.queue.finish(err)
-	close(m.left)
+	close(m.done)
 }
 
-// pauseLocked has a member subscribe again after a pause.
-func (s *session) pauseLocked(m *member, d time.Duration) {
-	m.pause = time.AfterFunc(d, func() {
+// retryLaterLocked resubscribes m after d.
+func (s *session) retryLaterLocked(m *member, d time.Duration) {
+	m.retryTimer = time.AfterFunc(d, func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		if _, in := s.members[m]; in {
-			m.pause = nil
+		if _, ok := s.members[m]; ok {
+			m.retryTimer = nil
 			s.enqueueLocked(m)
 		}
 	})
 }
 
-// credit has the server told of what a member's consumer took.
+// credit queues flow control credit for the bytes that m's consumer has read.
 func (s *session) credit(m *member) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if (m.phase == asking || m.phase == active) && !m.credited {
-		m.credited = true
+	if (m.phase == phasePending || m.phase == phaseActive) && !m.creditQueued {
+		m.creditQueued = true
 		s.credits = append(s.credits, m)
 		signal(s.work)
 	}
 }
 
-// next returns the next request to send; nil if there is none now.
+// next returns the next request to send, or nil.
 func (s *session) next() *fanfarev1.SessionRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -209,29 +213,29 @@ func (s *session) next() *fanfarev1.SessionRequest {
 		return request
 	}
 	if len(s.unsubscribes) > 0 {
-		number := s.unsubscribes[0]
+		id := s.unsubscribes[0]
 		s.unsubscribes = s.unsubscribes[1:]
 		return &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Unsubscribe{
-			Unsubscribe: &fanfarev1.SessionUnsubscribe{SubscriptionId: number},
+			Unsubscribe: &fanfarev1.SessionUnsubscribe{SubscriptionId: id},
 		}}
 	}
 	for len(s.credits) > 0 {
 		m := s.credits[0]
 		s.credits = s.credits[1:]
-		m.credited = false
-		if m.phase != asking && m.phase != active {
+		m.creditQueued = false
+		if m.phase != phasePending && m.phase != phaseActive {
 			continue
 		}
-		if bytes := m.queue.takenBytes(); bytes > 0 {
+		if bytes := m.queue.collectCredit(); bytes > 0 {
 			return &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Credit{
-				Credit: &fanfarev1.SessionCredit{SubscriptionId: m.number, Bytes: uint64(bytes)},
+				Credit: &fanfarev1.SessionCredit{SubscriptionId: m.id, Bytes: uint64(bytes)},
 			}}
 		}
 	}
-	for len(s.subscribes) > 0 && s.asked < maxAsked {
+	for len(s.subscribes) > 0 && s.pending < maxPendingSubscribes {
 		m := s.subscribes[0]
 		s.subscribes = s.subscribes[1:]
-		if m.phase == queued {
+		if m.phase == phaseQueued {
 			return s.subscribeLocked(m)
 		}
 	}
@@ -239,69 +243,71 @@ func (s *session) next() *fanfarev1.SessionRequest {
 }
 
 func (s *session) subscribeLocked(m *member) *fanfarev1.SessionRequest {
-	for inUse := true; inUse; _, inUse = s.numbers[s.last] {
-		if s.last++; s.last == 0 {
-			s.last++
+	for inUse := true; inUse; _, inUse = s.byID[s.lastID] {
+		if s.lastID++; s.lastID == 0 {
+			s.lastID++
 		}
 	}
-	s.numbers[s.last] = m
-	s.asked++
-	m.phase, m.number = asking, s.last
-	credit := uint64(m.queue.restart())
+	s.byID[s.lastID] = m
+	s.pending++
+	m.phase, m.id = phasePending, s.lastID
+	credit := uint64(m.queue.resetCredit())
 	return &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
-		Subscribe: &fanfarev1.SessionSubscribe{SubscriptionId: m.number, Request: m.track.begin(), Credit: &credit},
+		Subscribe: &fanfarev1.SessionSubscribe{SubscriptionId: m.id, Request: m.resume.begin(), Credit: &credit},
 	}}
 }
 
-// beginCall has all members subscribe that do not rest.
+// beginCall resets the per-RPC state and resubscribes the members that are not backing
+// off.
 func (s *session) beginCall() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.connected, s.numbers, s.retryIn = true, map[uint32]*member{}, 0
+	s.connected, s.byID, s.retryIn = true, map[uint32]*member{}, 0
 	s.token, s.authenticated = "", make(chan time.Time, 1)
 	for m := range s.members {
 		s.enqueueLocked(m)
 	}
 }
 
-// endCall puts all members to rest and returns those that wait for the next call now.
+// endCall marks all members idle and returns those that were not already backing off.
 func (s *session) endCall() (interrupted []*member) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for m := range s.members {
-		if m.pause == nil {
+		if m.retryTimer == nil {
 			interrupted = append(interrupted, m)
 		}
-		m.phase, m.number, m.credited = resting, 0, false
+		m.phase, m.id, m.creditQueued = phaseIdle, 0, false
 	}
-	s.connected, s.numbers, s.asked = false, nil, 0
+	s.connected, s.byID, s.pending = false, nil, 0
 	s.unsubscribes, s.credits, s.subscribes = nil, nil, nil
 	return interrupted
 }
 
-// endAll takes all members out: after what is queued, or at once.
-func (s *session) endAll(err error, atOnce bool) {
+// endAll ends every subscription with err. If discard is true, buffered events are
+// dropped.
+func (s *session) endAll(err error, discard bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for m := range s.members {
-		if atOnce {
-			m.queue.drop(err)
+		if discard {
+			m.queue.abort(err)
 		}
 		s.finishLocked(m, err)
 	}
 }
 
-// fallBack gives each member a call of its own, for good.
+// fallBack permanently switches to one Subscribe RPC per subscription.
 func (s *session) fallBack() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.refused = true
+	s.unsupported = true
 	for m := range s.members {
 		if !m.stop() {
-			continue // it is leaving
+			continue // leave will remove it
 		}
 		s.removeLocked(m)
-		if !m.alone() {
+		if !m.runStandalone() {
 			m.end(ErrClosed)
 		}
 	}
@@ -313,22 +319,347 @@ func (s *session) empty() bool {
 	return len(s.members) == 0
 }
 
-// addressees are the members that a response is for. The mutex is held.
-func (s *session) addresseesLocked(numbers []uint32) []*member {
-	if len(numbers) == 0 {
-		numbers = slices.Collect(func(yield func(uint32) bool) {
-			for n := range s.numbers {
-				if !yield(n) {
-					return
-				}
-			}
-		})
+// recipientsLocked returns the members with the given IDs. An empty list means all
+// members.
+func (s *session) recipientsLocked(ids []uint32) []*member {
+	if len(ids) == 0 {
+		ids = slices.Collect(maps.Keys(s.byID))
 	}
-	to := make([]*member, 0, len(numbers))
-	for _, n := range numbers {
-		if m := s.numbers[n]; m != nil {
-			to = append(to, m)
+	recipients := make([]*member, 0, len(ids))
+	for _, id := range ids {
+		if m := s.byID[id]; m != nil {
+			recipients = append(recipients, m)
 		}
 	}
-	return to
+	return recipients
+}
+
+// run keeps a Session RPC open while there are members. It returns when the client is
+// closed or the server turns out not to support sessions.
+func (s *session) run(ctx context.Context) {
+	r := s.client.newRetryPolicy()
+	for s.awaitMember(ctx) {
+		e := s.call(ctx, &r)
+		interrupted := s.endCall()
+		if ctx.Err() != nil {
+			break
+		}
+		if e.Code == codes.Unimplemented {
+			s.client.logger.Info("server does not support Session; using one Subscribe RPC per subscription")
+			s.fallBack()
+			return
+		}
+		if e.RetryIn == 0 {
+			e.RetryIn = s.retryIn
+		}
+		delay, final := r.onFailure(e)
+		if final {
+			s.endAll(e, false)
+			continue
+		}
+		s.client.telemetry.interrupted(e)
+		r.log("session interrupted", e, delay, "subscriptions", len(interrupted))
+		s.notifyInterrupted(interrupted, e, delay)
+		sleep(ctx, delay)
+	}
+	s.endAll(context.Cause(ctx), true)
+}
+
+// awaitMember blocks until the session has a member. It returns false if ctx is done.
+func (s *session) awaitMember(ctx context.Context) bool {
+	for ctx.Err() == nil {
+		if !s.empty() {
+			return true
+		}
+		select {
+		case <-s.joined:
+		case <-ctx.Done():
+		}
+	}
+	return false
+}
+
+func (s *session) notifyInterrupted(members []*member, e *Error, delay time.Duration) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, m := range members {
+		m.queue.push(item{event: &Interrupted{Err: e, RetryIn: delay}, position: m.resume.position})
+	}
+}
+
+// call runs one Session RPC and returns the error that ended it.
+func (s *session) call(ctx context.Context, r *retryPolicy) *Error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	ctx, err := r.auth.authorize(ctx)
+	if err != nil {
+		return toError(err)
+	}
+	idle := newWatchdog(s.client.idleTimeout, func() { cancel(errIdle) })
+	defer idle.stop()
+	call, err := s.client.stub.Session(ctx, grpc.MaxCallRecvMsgSize(maxMessageBytes))
+	if err != nil {
+		return toError(err)
+	}
+	s.beginCall()
+	var tasks sync.WaitGroup
+	tasks.Go(func() { s.send(ctx, call) })
+	if r.auth.tokens.source != nil {
+		tasks.Go(func() { s.renewTokens(ctx, &r.auth) })
+	}
+	defer func() {
+		cancel(nil)
+		tasks.Wait()
+	}()
+	for {
+		idle.start()
+		response, err := call.Recv()
+		idle.stop()
+		if err != nil {
+			return toError(recvError(ctx, err))
+		}
+		if e := s.dispatch(response, r); e != nil {
+			return e
+		}
+	}
+}
+
+// send sends queued requests until ctx is done or Send fails. Recv reports the failure.
+func (s *session) send(ctx context.Context, call grpc.BidiStreamingClient[fanfarev1.SessionRequest, fanfarev1.SessionResponse]) {
+	for {
+		if request := s.next(); request != nil {
+			if call.Send(request) != nil {
+				return
+			}
+			continue
+		}
+		select {
+		case <-s.work:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// dispatch routes a response to its members. A returned error ends the RPC.
+func (s *session) dispatch(response *fanfarev1.SessionResponse, r *retryPolicy) *Error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch {
+	case response.GetClosing() != nil:
+		s.retryIn = response.GetClosing().GetRetryIn().AsDuration()
+		return nil
+	case response.GetProgress() != nil:
+		return nil
+	case response.GetAuthenticated() != nil:
+		s.handleAuthenticatedLocked(response.GetAuthenticated().GetExpires())
+		return nil
+	case response.GetUnsubscribed() != nil:
+		s.handleUnsubscribedLocked(response.GetSubscriptionIds())
+		return nil
+	case response.GetEnded() != nil:
+		return s.handleEndedLocked(response, r)
+	}
+	for _, m := range s.recipientsLocked(response.GetSubscriptionIds()) {
+		s.deliverLocked(m, response)
+	}
+	if response.GetClosed() != nil {
+		s.releaseReservedLocked(response.GetSubscriptionIds())
+	}
+	if response.GetSubscribed() != nil {
+		r.onAccepted()
+	}
+	if len(response.GetFrames()) > 0 {
+		r.onProgress()
+	}
+	return nil
+}
+
+func (s *session) deliverLocked(m *member, response *fanfarev1.SessionResponse) {
+	if m.phase == phasePending && response.GetSubscribed() != nil {
+		s.pending--
+		m.phase = phaseActive
+		signal(s.work)
+	}
+	items, err := m.resume.handle(response)
+	m.deliver(&m.retry, items)
+	if m.queue.creditDue() && !m.creditQueued { // discarded duplicates earn credit without a call to Next
+		m.creditQueued = true
+		s.credits = append(s.credits, m)
+		signal(s.work)
+	}
+	switch {
+	case m.resume.closed:
+		s.releaseIDLocked(m)
+		s.finishLocked(m, io.EOF)
+	case err != nil:
+		s.unsubscribeLocked(m)
+		s.interruptLocked(m, toError(err))
+	}
+}
+
+// releaseReservedLocked frees the IDs of departed members whose stream closed before the
+// server saw their unsubscribe request.
+func (s *session) releaseReservedLocked(ids []uint32) {
+	for _, id := range ids {
+		if s.byID[id] == nil {
+			delete(s.byID, id)
+		}
+	}
+}
+
+// handleUnsubscribedLocked frees the IDs of departed members. A member that did not ask
+// to unsubscribe is resubscribed.
+func (s *session) handleUnsubscribedLocked(ids []uint32) {
+	for _, id := range ids {
+		if m := s.byID[id]; m != nil {
+			s.releaseIDLocked(m)
+			s.interruptLocked(m, &Error{Code: codes.Unavailable, Message: "server ended the subscription unexpectedly"})
+			continue
+		}
+		delete(s.byID, id)
+	}
+}
+
+// handleEndedLocked retries or fails the subscriptions in an Ended notice. It returns an
+// authentication error instead, so that the session reconnects with a new token.
+func (s *session) handleEndedLocked(response *fanfarev1.SessionResponse, r *retryPolicy) *Error {
+	for _, id := range response.GetSubscriptionIds() {
+		m := s.byID[id]
+		if m == nil {
+			delete(s.byID, id)
+			continue
+		}
+		e := errorFromProto(response.GetEnded().GetError())
+		if e.Code == codes.Unauthenticated && r.auth.tokens.source != nil {
+			return e
+		}
+		if e.Code == codes.PermissionDenied {
+			signal(s.denied)
+		}
+		s.releaseIDLocked(m)
+		s.interruptLocked(m, e)
+	}
+	return nil
+}
+
+// interruptLocked schedules a resubscribe, or ends m if the error is permanent.
+func (s *session) interruptLocked(m *member, e *Error) {
+	if m.resume.tooManyViolations() {
+		s.finishLocked(m, e)
+		return
+	}
+	delay, final := m.retry.onFailure(e)
+	if final {
+		s.finishLocked(m, e)
+		return
+	}
+	m.reportInterruption(&m.retry, e, delay)
+	s.retryLaterLocked(m, delay)
+}
+
+const (
+	// A session renews its token when 1/renewalDivisor of the remaining lifetime is
+	// left, but no earlier than maxRenewalMargin before expiry.
+	renewalDivisor   = 5
+	maxRenewalMargin = time.Minute
+	// renewalRetry is how long to wait after a token source has failed.
+	renewalRetry = time.Second
+)
+
+// renewTokens replaces the session's token without reconnecting: shortly before it
+// expires, and after a subscription is denied if the source has a different token. It
+// runs until ctx is done.
+//
+// The first token's expiry is known only if it is a JWT; the server reports the expiry
+// of later ones. If renewal fails, the server ends the RPC and the next one starts with
+// a new token.
+func (s *session) renewTokens(ctx context.Context, a *authState) {
+	expires, known := jwtExpiry(a.current)
+	for {
+		denied, ok := s.awaitRenewal(ctx, expires, known)
+		if !ok {
+			return
+		}
+		rejected := a.current
+		if denied {
+			rejected = "" // the token is still valid, so do not force a refresh
+		}
+		token, err := a.tokens.get(ctx, rejected)
+		if ctx.Err() != nil {
+			return
+		}
+		if err != nil {
+			s.client.logger.Warn("failed to renew session token", "error", err)
+			if !sleep(ctx, renewalRetry) {
+				return
+			}
+			known = known && time.Now().Before(expires)
+			continue
+		}
+		if denied && token == a.current {
+			continue
+		}
+		previous := expires
+		a.current = token
+		s.authenticate(token)
+		select {
+		case expires = <-s.authenticated:
+			// Stop scheduling renewals if the source has no longer-lived token.
+			known = expires.After(previous) || denied && !expires.IsZero()
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// awaitRenewal blocks until the token nears its known expiry or a subscription is
+// denied. ok is false if ctx is done.
+func (s *session) awaitRenewal(ctx context.Context, expires time.Time, known bool) (denied, ok bool) {
+	var due <-chan time.Time
+	if known {
+		remaining := time.Until(expires)
+		due = time.After(remaining - min(remaining/renewalDivisor, maxRenewalMargin))
+	}
+	select {
+	case <-due:
+		return false, ctx.Err() == nil
+	case <-s.denied:
+		return true, ctx.Err() == nil
+	case <-ctx.Done():
+		return false, false
+	}
+}
+
+// authenticate queues a new token for the server.
+func (s *session) authenticate(token string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.token = token
+	signal(s.work)
+}
+
+// authenticateLocked dequeues the pending Authenticate request, if any.
+func (s *session) authenticateLocked() *fanfarev1.SessionRequest {
+	if s.token == "" {
+		return nil
+	}
+	token := s.token
+	s.token = ""
+	return &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Authenticate{
+		Authenticate: &fanfarev1.SessionAuthenticate{Token: token},
+	}}
+}
+
+// handleAuthenticatedLocked passes the new token's expiry to renewTokens. nil means that
+// the token never expires.
+func (s *session) handleAuthenticatedLocked(expires *timestamppb.Timestamp) {
+	at := time.Time{}
+	if expires != nil {
+		at = expires.AsTime()
+	}
+	select {
+	case s.authenticated <- at:
+	default: // unsolicited notice
+	}
 }

@@ -2,417 +2,293 @@ package clientlib_test
 
 import (
 	"context"
-	"errors"
+	"encoding/base64"
 	"fmt"
 	"strings"
-	"sync"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
-	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// A server that has no Session, such as an older one, is sent Subscribe. Those that were
-// there already go over, and so do those that come.
-func TestSessionFallsBackToSubscribe(t *testing.T) {
-	t.Parallel()
-	c := &calls{}
-	c.plays = append(c.plays, idles(1, 2))
-	client := newClient(t, []string{(&fakeServer{subscribe: c.serve}).start(t)}, clientlib.WithSession())
-	for range 3 {
-		r := read(t, client.Subscribe(t.Context(), stream(""), clientlib.Oldest()))
-		r.expect("subscribed after 0, resumed false", "1 1", "2 2")
-		r.Close()
-	}
+// sessionCall is the server side of a Session RPC.
+type sessionCall struct {
+	fakeCall
+	stream fanfarev1.FanfareService_SessionServer
 }
 
-// A subscription that nobody reads pauses alone, its siblings go on, and no more is read
-// ahead of it than it may. When it is read again it has everything.
-func TestSlowConsumerPausesAlone(t *testing.T) {
-	t.Parallel()
-	r := servicetest.Start(t, "sqlite::memory:", func(c *servicetest.Config) {
-		backlog := int64(10_000)
-		c.Backlog = &backlog
-	})
-	meter := &creditMeter{FanfareServiceClient: r.Client}
-	address := (&fakeServer{session: meter.relay}).start(t)
-	client := newClient(t, []string{address}, clientlib.WithSession())
-	direct := newClient(t, []string{r.Addr})
-	const readAhead, frames = 32 << 10, 400
-	slowStream, fastStream := stream("slow"), stream("fast")
-	payload := strings.Repeat("x", 1000)
-	slow := read(t, client.Subscribe(t.Context(), slowStream, clientlib.Oldest(), clientlib.WithReadAhead(readAhead)))
-	fast := read(t, client.Subscribe(t.Context(), fastStream, clientlib.Oldest(), clientlib.WithReadAhead(readAhead)))
-	p := direct.NewPublisher(t.Context())
-	for range frames {
-		for _, s := range []clientlib.Stream{slowStream, fastStream} {
-			_, err := p.Publish(t.Context(), frame(s, payload))
-			require.NoError(t, err)
-		}
+func (s *fakeServer) Session(stream fanfarev1.FanfareService_SessionServer) error {
+	if s.noSession {
+		return plainError(codes.Unimplemented)
 	}
-	require.NoError(t, p.Close())
-	fast.frames(frames)
-	// Of one number came all, of the other what it may have: its credit, and one message
-	// of 16 KiB.
-	if got := meter.least(); got > readAhead+16<<10 {
-		t.Errorf("%d bytes were sent to a subscription that nobody reads, which may read %d ahead", got, readAhead)
-	}
-	for i := range frames {
-		if f := until[*clientlib.Frame](slow); f.Position.Sequence != uint64(i+1) {
-			t.Fatalf("frame %d is %s", i+1, f.Position)
-		}
-	}
-	// All that was taken was credited again, but for less than a part of it: otherwise
-	// the subscription would come to a stop sooner or later.
-	slack := int64(readAhead + readAhead/4)
-	testenv.Eventually(t, "the credit is what was sent, and the read-ahead", func() bool {
-		meter.mu.Lock()
-		defer meter.mu.Unlock()
-		for number, sent := range meter.sent {
-			if left := meter.credit[number] - sent; left < readAhead*3/4-1 || left > slack {
-				return false
-			}
-		}
-		return true
-	})
+	call := &sessionCall{s.newCall(stream), stream}
+	s.calls <- call
+	return call.wait()
 }
 
-// creditMeter relays a Session to a real server, and sums up what each number got.
-type creditMeter struct {
-	fanfarev1.FanfareServiceClient
-	mu           sync.Mutex
-	sent, credit map[uint32]int64
-}
+func (s *fakeServer) acceptSession() *sessionCall { return accept[*sessionCall](s) }
 
-// least is what the number got that got least.
-func (m *creditMeter) least() int64 {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	least := int64(1 << 62)
-	for _, sent := range m.sent {
-		least = min(least, sent)
-	}
-	return least
-}
-
-func (m *creditMeter) relay(call fanfarev1.FanfareService_SessionServer) error {
-	ctx, cancel := context.WithCancel(call.Context())
-	behind, err := m.Session(ctx)
-	if err != nil {
-		cancel()
-		return err
-	}
-	m.sent, m.credit = map[uint32]int64{}, map[uint32]int64{}
-	var asking sync.WaitGroup
-	asking.Go(func() {
-		for {
-			request, err := call.Recv()
-			if err != nil {
-				cancel()
-				return
-			}
-			m.mu.Lock()
-			if s := request.GetSubscribe(); s != nil {
-				m.credit[s.GetSubscriptionId()] += int64(s.GetCredit())
-			}
-			if c := request.GetCredit(); c != nil {
-				m.credit[c.GetSubscriptionId()] += int64(c.GetBytes())
-			}
-			m.mu.Unlock()
-			if behind.Send(request) != nil {
-				return
-			}
-		}
-	})
+// next returns the next request, skipping flow control credit.
+func (c *sessionCall) next() *fanfarev1.SessionRequest {
+	c.t.Helper()
 	for {
-		response, err := behind.Recv()
-		if err != nil {
-			return err
-		}
-		m.mu.Lock()
-		for _, n := range response.GetSubscriptionIds() {
-			m.sent[n] += int64(proto.Size(&fanfarev1.SubscribeResponse{Frames: response.GetFrames()}))
-		}
-		m.mu.Unlock()
-		if err := call.Send(response); err != nil {
-			return err
-		}
-	}
-}
-
-// Many subscriptions come back after their session's connection broke, and each gets what
-// it had not had.
-func TestManySubscriptionsComeBack(t *testing.T) {
-	onEachWay(t, func(t *testing.T, w *world) {
-		const subscriptions, streams = 1200, 20
-		readers := make([]*reader, subscriptions)
-		name := func(i int) clientlib.Stream { return stream(fmt.Sprint("many ", i%streams)) }
-		for i := range readers {
-			readers[i] = w.subscribe(name(i), clientlib.Oldest())
-		}
-		for _, r := range readers {
-			until[*clientlib.CaughtUp](r)
-		}
-		w.proxy.Reset()
-		for i := range streams {
-			publish(t, w.direct, frame(name(i), fmt.Sprint(i)))
-		}
-		for i, r := range readers {
-			if got := r.frames(1); got[0] != fmt.Sprint(i%streams) {
-				t.Fatalf("subscription %d got %q", i, got)
-			}
-		}
-		for _, r := range readers {
-			r.Close()
-		}
-		testenv.Eventually(t, "the server has no subscription", func() bool { return w.replica.Hub.Stats().Subscribers == 0 })
-	})
-}
-
-// sessionScript plays a Session by hand.
-type sessionScript struct {
-	t    *testing.T
-	call fanfarev1.FanfareService_SessionServer
-}
-
-// playSession returns a client whose sessions are played by a function, one after another.
-func playSession(t *testing.T, play func(s *sessionScript) error, options ...clientlib.Option) *clientlib.Client {
-	f := &fakeServer{session: func(call fanfarev1.FanfareService_SessionServer) error {
-		return play(&sessionScript{t: t, call: call})
-	}}
-	return newClient(t, []string{f.start(t)}, append(options, clientlib.WithSession())...)
-}
-
-// next returns the next request that is no credit.
-func (s *sessionScript) next() *fanfarev1.SessionRequest {
-	for {
-		r, err := s.call.Recv()
-		if err != nil {
-			return &fanfarev1.SessionRequest{}
-		}
+		r, err := c.stream.Recv()
+		require.NoError(c.t, err)
 		if r.GetCredit() == nil {
 			return r
 		}
 	}
 }
 
-func (s *sessionScript) frame(number uint32, sequence uint64) {
-	s.send(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{number}, Frames: []*fanfarev1.Frame{
-		{Position: &fanfarev1.Position{Epoch: 7, Sequence: sequence}, Payload: fmt.Append(nil, sequence)},
-	}})
+func (c *sessionCall) send(r *fanfarev1.SessionResponse, ids ...uint32) {
+	c.t.Helper()
+	r.SubscriptionIds = ids
+	require.NoError(c.t, c.stream.Send(r))
 }
 
-func (s *sessionScript) subscribed(number uint32, after uint64) {
-	s.send(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{number}, Notice: &fanfarev1.SessionResponse_Subscribed{
-		Subscribed: &fanfarev1.Subscribed{ResumeAfter: &fanfarev1.Position{Epoch: 7, Sequence: after}, Resumed: true},
-	}})
+// acceptSubscribe answers the next subscribe request with Subscribed and the given frames,
+// and returns the subscription ID.
+func (c *sessionCall) acceptSubscribe(sequences ...uint64) uint32 {
+	c.t.Helper()
+	r := c.next().GetSubscribe()
+	require.NotNil(c.t, r)
+	id := r.GetSubscriptionId()
+	c.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Subscribed{Subscribed: fakeSubscribed(r.GetRequest())}}, id)
+	c.sendFrames(id, sequences...)
+	return id
 }
 
-func (s *sessionScript) ended(number uint32, e *fanfarev1.Error) {
-	s.send(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{number}, Notice: &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{Error: e}}})
+func (c *sessionCall) sendFrames(id uint32, sequences ...uint64) {
+	c.send(&fanfarev1.SessionResponse{Frames: fakeFrames(sequences...)}, id)
 }
 
-func (s *sessionScript) send(r *fanfarev1.SessionResponse) {
-	if err := s.call.Send(r); err != nil {
-		s.t.Errorf("send %v: %v", r, err)
-	}
+func (c *sessionCall) sendEnded(id uint32, code codes.Code) {
+	c.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{Error: &fanfarev1.Error{Code: int32(code)}}}}, id)
 }
 
-// What ends one subscription of a session for a while has it subscribe again under another
-// number, after its position; what ends it for good ends it; its siblings see neither.
-func TestEndedEndsOneSubscription(t *testing.T) {
-	t.Parallel()
-	client := playSession(t, func(s *sessionScript) error {
-		numbers := map[string]uint32{}
-		for range 3 {
-			r := s.next().GetSubscribe()
-			numbers[r.GetRequest().GetScope()] = r.GetSubscriptionId()
-			s.subscribed(r.GetSubscriptionId(), 0)
-			s.frame(r.GetSubscriptionId(), 1)
+// acceptToken expects an Authenticate request with token and confirms it.
+func (c *sessionCall) acceptToken(token string, expires *timestamppb.Timestamp) {
+	c.t.Helper()
+	require.Equal(c.t, token, c.next().GetAuthenticate().GetToken())
+	c.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Authenticated{Authenticated: &fanfarev1.Authenticated{Expires: expires}}})
+}
+
+func newFakeSession(t *testing.T, options ...clientlib.Option) (*fakeServer, *clientlib.Client) {
+	server := &fakeServer{}
+	return server, server.client(t, append(options, clientlib.WithSession())...)
+}
+
+func TestSession_FallsBackToSubscribe(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := &fakeServer{noSession: true}
+		c := server.client(t, clientlib.WithSession())
+		for range 2 { // before and after the client sees UNIMPLEMENTED
+			r := subscribe(t, c, "s", clientlib.Oldest())
+			server.acceptSubscribe(1)
+			r.expect("subscribed after 0", "1 1")
+			require.NoError(t, r.Close())
 		}
-		s.ended(numbers["slow"], &fanfarev1.Error{
-			Code: int32(codes.ResourceExhausted), Reason: fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER,
-		})
-		s.ended(numbers["bad"], &fanfarev1.Error{Code: int32(codes.PermissionDenied)})
-		again := s.next().GetSubscribe()
-		if again.GetRequest().GetAfter().GetSequence() != 1 || again.GetSubscriptionId() == numbers["good"] {
-			t.Errorf("the next request is %v", again)
-		}
-		s.subscribed(again.GetSubscriptionId(), 1)
-		s.frame(again.GetSubscriptionId(), 2)
-		s.frame(numbers["good"], 2)
-		s.next()
-		return nil
 	})
-	good := read(t, client.Subscribe(t.Context(), stream("good"), clientlib.Oldest()))
-	slow := read(t, client.Subscribe(t.Context(), stream("slow"), clientlib.Oldest()))
-	bad := read(t, client.Subscribe(t.Context(), stream("bad"), clientlib.Oldest()))
-	var e *clientlib.Error
-	if err := bad.ends(); !errors.As(err, &e) || e.Code != codes.PermissionDenied {
-		t.Errorf("the bad one: %v", err)
-	}
-	slow.expect("subscribed after 0, resumed true", "1 1", "interrupted", "subscribed after 1, resumed true", "2 2")
-	good.expect("subscribed after 0, resumed true", "1 1", "2 2")
 }
 
-// What a session brings for a number whose subscription was closed is for nobody, and the
-// number is not used again before Unsubscribed.
-func TestFramesAfterCloseAreForNobody(t *testing.T) {
+func TestSession_SlowConsumerPausesOnlyItself(t *testing.T) {
 	t.Parallel()
-	client := playSession(t, func(s *sessionScript) error {
-		first := s.next().GetSubscribe().GetSubscriptionId()
-		s.subscribed(first, 0)
-		s.frame(first, 1)
-		if got := s.next().GetUnsubscribe().GetSubscriptionId(); got != first {
-			t.Errorf("unsubscribes %d, want %d", got, first)
-		}
-		s.frame(first, 2)
-		second := s.next().GetSubscribe().GetSubscriptionId()
-		if second == first {
-			t.Errorf("number %d is used again before Unsubscribed", second)
-		}
-		s.frame(first, 3)
-		s.send(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{first}, Notice: &fanfarev1.SessionResponse_Unsubscribed{Unsubscribed: &fanfarev1.Unsubscribed{}}})
-		s.subscribed(second, 1)
-		s.frame(second, 2)
-		s.next()
+	const readAhead, maxMessage = 32 << 10, 16 << 10
+	// Byte counts, indexed by subscription ID.
+	var received, balance [3]atomic.Int64
+	meter := withStreamHooks(func(message any) error {
+		r := message.(*fanfarev1.SessionRequest)
+		balance[r.GetSubscribe().GetSubscriptionId()].Add(int64(r.GetSubscribe().GetCredit()))
+		balance[r.GetCredit().GetSubscriptionId()].Add(int64(r.GetCredit().GetBytes()))
 		return nil
+	}, func(message any) {
+		r := message.(*fanfarev1.SessionResponse)
+		size := int64(proto.Size(&fanfarev1.SubscribeResponse{Frames: r.GetFrames()}))
+		for _, id := range r.GetSubscriptionIds() {
+			received[id].Add(size)
+			balance[id].Add(-size)
+		}
 	})
-	r := read(t, client.Subscribe(t.Context(), stream(""), clientlib.Oldest()))
-	r.expect("subscribed after 0, resumed true", "1 1")
-	r.Close()
-	again := read(t, client.Subscribe(t.Context(), stream(""), clientlib.After(r.Position())))
-	again.expect("subscribed after 1, resumed true", "2 2")
+	f := newFixture(t)
+	c := clienttest.FromConn(t, clienttest.Connect(t, []string{f.replica.Addr}, meter), clientlib.WithSession())
+	slow := subscribe(t, c, "slow", clientlib.Oldest(), clientlib.WithReadAhead(readAhead))
+	await[*clientlib.Subscribed](slow) // ensures that it has ID 1
+	fast := subscribe(t, c, "fast", clientlib.Oldest(), clientlib.WithReadAhead(readAhead))
+
+	payloads := numbers(1, 100)
+	for i := range payloads {
+		payloads[i] += strings.Repeat("x", 4000)
+	}
+	p := f.direct.NewPublisher(t.Context())
+	enqueue(t, p, "slow", payloads...)
+	enqueue(t, p, "fast", payloads...)
+	require.NoError(t, p.Close())
+	fast.expectFrames(payloads...)
+	require.LessOrEqual(t, received[1].Load(), int64(readAhead+maxMessage))
+	slow.expectFrames(payloads...)
+
+	// Leaked credit would eventually stall the subscription.
+	for id := 1; id <= 2; id++ {
+		testenv.Eventually(t, "consumed bytes to be credited", func() bool { return balance[id].Load() >= readAhead*3/4 })
+		require.LessOrEqual(t, balance[id].Load(), int64(readAhead))
+	}
 }
 
-// A hole in one subscription of a session has that one subscribe again.
-func TestHoleInASession(t *testing.T) {
-	t.Parallel()
-	client := playSession(t, func(s *sessionScript) error {
-		first := s.next().GetSubscribe().GetSubscriptionId()
-		s.subscribed(first, 0)
-		s.frame(first, 1)
-		s.frame(first, 3)
-		if got := s.next().GetUnsubscribe().GetSubscriptionId(); got != first {
-			t.Errorf("unsubscribes %d, want %d", got, first)
-		}
-		again := s.next().GetSubscribe()
-		if got := again.GetRequest().GetAfter().GetSequence(); got != 1 {
-			t.Errorf("asks for what follows %d", got)
-		}
-		s.subscribed(again.GetSubscriptionId(), 1)
-		s.frame(again.GetSubscriptionId(), 2)
-		s.next()
-		return nil
+func TestSession_EndedAffectsOneSubscription(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, c := newFakeSession(t)
+		healthy := subscribe(t, c, "healthy", clientlib.Oldest())
+		call := server.acceptSession()
+		healthyID := call.acceptSubscribe(1)
+
+		denied := subscribe(t, c, "denied", clientlib.Oldest())
+		call.sendEnded(call.acceptSubscribe(1), codes.PermissionDenied)
+		requireCode(t, denied.drain(), codes.PermissionDenied)
+
+		slow := subscribe(t, c, "slow", clientlib.Oldest())
+		call.sendEnded(call.acceptSubscribe(1), codes.ResourceExhausted)
+		call.acceptSubscribe(2)
+		slow.expect("subscribed after 0", "1 1", "interrupted", "resumed after 1", "2 2")
+
+		call.sendFrames(healthyID, 2)
+		healthy.expect("subscribed after 0", "1 1", "2 2")
 	})
-	r := read(t, client.Subscribe(t.Context(), stream(""), clientlib.Oldest()))
-	r.expect("subscribed after 0, resumed true", "1 1", "interrupted", "subscribed after 1, resumed true", "2 2")
 }
 
-// Closing says when to come back, and a session does not come sooner. A token that the
-// server refuses is replaced once.
-func TestSessionHonoursClosingAndTokens(t *testing.T) {
-	t.Parallel()
-	const asked = 300 * time.Millisecond
-	var ended time.Time
-	source := &tokens{}
-	sessions := 0
-	client := playSession(t, func(s *sessionScript) error {
-		sessions++
-		switch sessions {
-		case 1:
-			if got := sentToken(s.call.Context()); got != "Bearer token 0" {
-				t.Errorf("the token is %q", got)
-			}
-			return refusal(codes.Unauthenticated, "", 0)
-		case 2:
-			if got := sentToken(s.call.Context()); got != "Bearer token 1" {
-				t.Errorf("the token is %q", got)
-			}
-			s.subscribed(s.next().GetSubscribe().GetSubscriptionId(), 0)
-			closing := &fanfarev1.Closing{RetryIn: durationpb.New(asked)}
-			s.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Closing{Closing: closing}})
-			ended = time.Now()
-			return refusal(codes.Unavailable, "DRAINING", 0)
-		default:
-			if away := time.Since(ended); away < asked {
-				t.Errorf("came back after %s", away)
-			}
-			number := s.next().GetSubscribe().GetSubscriptionId()
-			s.subscribed(number, 0)
-			s.frame(number, 1)
-			s.next()
-			return nil
-		}
-	}, clientlib.WithTokenSource(source.token))
-	r := read(t, client.Subscribe(t.Context(), stream(""), clientlib.Oldest()))
-	if got := r.frames(1); got[0] != "1" || source.fetched != 1 {
-		t.Errorf("got %q with %d new tokens", got, source.fetched)
-	}
+func TestSession_DiscardsFramesForClosedSubscription(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, c := newFakeSession(t)
+		r := subscribe(t, c, "s", clientlib.Oldest())
+		call := server.acceptSession()
+		oldID := call.acceptSubscribe(1)
+		r.expectFrames("1")
+		require.NoError(t, r.Close())
+		require.Equal(t, oldID, call.next().GetUnsubscribe().GetSubscriptionId())
+		call.sendFrames(oldID, 2)
+
+		r = subscribe(t, c, "s", clientlib.After(r.Position()))
+		newID := call.acceptSubscribe()
+		require.NotEqual(t, oldID, newID)
+		call.sendFrames(oldID, 3)
+		call.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Unsubscribed{Unsubscribed: &fanfarev1.Unsubscribed{}}}, oldID)
+		call.sendFrames(newID, 2)
+		r.expect("resumed after 1", "2 2")
+	})
 }
 
-// Symptom: an edge whose token did not allow a stream went on with it for hours after its
-// file had one that does. Cause: a session looked for another token near the end of its own
-// only. A source that has no other one is asked, and the session left alone.
-func TestSessionTakesAnotherTokenWhenOneDoesNotAllowAStream(t *testing.T) {
-	t.Parallel()
-	var mu sync.Mutex
-	token, asked := "narrow", 0
-	source := func(_ context.Context, refresh bool) (string, error) {
-		mu.Lock()
-		defer mu.Unlock()
-		if refresh {
-			t.Error("a token that is valid is to be replaced by a new one")
+func TestSession_ResubscribesAfterSkippedFrame(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, c := newFakeSession(t)
+		r := subscribe(t, c, "s", clientlib.Oldest())
+		call := server.acceptSession()
+		id := call.acceptSubscribe(1, 3)
+		require.Equal(t, id, call.next().GetUnsubscribe().GetSubscriptionId())
+		call.acceptSubscribe(2)
+		r.expect("subscribed after 0", "1 1", "interrupted", "resumed after 1", "2 2")
+	})
+}
+
+func TestSession_HonorsClosingDelay(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, c := newFakeSession(t)
+		r := subscribe(t, c, "s", clientlib.Oldest())
+		call := server.acceptSession()
+		call.acceptSubscribe(1)
+		start := time.Now()
+		call.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Closing{Closing: &fanfarev1.Closing{RetryIn: durationpb.New(10 * time.Second)}}})
+		call.end(serverError(codes.Unavailable, "DRAINING", 0))
+		server.acceptSession().acceptSubscribe(2)
+		require.GreaterOrEqual(t, time.Since(start), 10*time.Second)
+		r.expectFrames("1", "2")
+	})
+}
+
+func TestSession_ReconnectsWhenHeartbeatsStop(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, c := newFakeSession(t, clientlib.WithIdleTimeout(3*time.Second))
+		r := subscribe(t, c, "s", clientlib.Oldest())
+		call := server.acceptSession()
+		call.acceptSubscribe(1)
+		for range 5 {
+			time.Sleep(2 * time.Second)
+			call.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Progress{Progress: &fanfarev1.Progress{}}})
 		}
-		asked++
-		return token, nil
-	}
-	askedTwice := func() bool {
-		mu.Lock()
-		defer mu.Unlock()
-		return asked >= 2
-	}
-	shown := make(chan struct{})
-	client := playSession(t, func(s *sessionScript) error {
-		for range 2 {
-			s.ended(s.next().GetSubscribe().GetSubscriptionId(), &fanfarev1.Error{Code: int32(codes.PermissionDenied)})
+		require.Empty(t, server.calls)
+		server.acceptSession().acceptSubscribe(2)
+		r.expect("subscribed after 0", "1 1", "interrupted", "resumed after 1", "2 2")
+	})
+}
+
+func TestSession_RefreshesRejectedToken(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, c := newFakeSession(t, withNumberedTokens())
+		subscribe(t, c, "s", clientlib.Oldest())
+		call := server.acceptSession()
+		require.Equal(t, "Bearer token-0", authorization(call.ctx))
+		call.end(plainError(codes.Unauthenticated))
+		require.Equal(t, "Bearer token-1", authorization(server.acceptSession().ctx))
+	})
+}
+
+func TestSession_RenewsTokenBeforeExpiry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		expires := time.Now().Add(time.Minute)
+		jwt := "e30." + base64.RawURLEncoding.EncodeToString(fmt.Appendf(nil, `{"exp":%d}`, expires.Unix())) + ".c2ln"
+		var refreshes atomic.Int64
+		server, c := newFakeSession(t, clientlib.WithTokenSource(func(_ context.Context, refresh bool) (string, error) {
+			if refresh {
+				return fmt.Sprint("token-", refreshes.Add(1)), nil
+			}
+			return jwt, nil
+		}))
+		subscribe(t, c, "s", clientlib.Oldest())
+		call := server.acceptSession()
+		call.acceptSubscribe()
+		for _, n := range numbers(1, 3) {
+			call.acceptToken("token-"+n, timestamppb.New(expires.Add(time.Minute)))
+			require.WithinRange(t, time.Now(), expires.Add(-20*time.Second), expires.Add(-10*time.Second))
+			expires = expires.Add(time.Minute)
 		}
-		if s.next().GetAuthenticate().GetToken() != "wide" {
-			return nil // the test waits for it in vain
-		}
-		close(shown)
-		s.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Authenticated{Authenticated: &fanfarev1.Authenticated{}}})
-		number := s.next().GetSubscribe().GetSubscriptionId()
-		s.subscribed(number, 0)
-		s.frame(number, 1)
-		s.next()
-		return nil
-	}, clientlib.WithTokenSource(source))
-	denied := func() {
-		t.Helper()
-		var e *clientlib.Error
-		if err := read(t, client.Subscribe(t.Context(), stream(""), clientlib.Oldest())).ends(); !errors.As(err, &e) || e.Code != codes.PermissionDenied {
-			t.Errorf("ended with %v", err)
-		}
-	}
-	denied()
-	testenv.Eventually(t, "the source is asked", askedTwice)
-	mu.Lock()
-	token = "wide"
-	mu.Unlock()
-	denied()
-	select {
-	case <-shown:
-	case <-time.After(patience):
-		t.Fatal("the session does not show the other token")
-	}
-	read(t, client.Subscribe(t.Context(), stream(""), clientlib.Oldest())).frames(1)
+
+		// Renewal stops once a refresh fails to extend the expiry.
+		call.acceptToken("token-4", timestamppb.New(expires))
+		time.Sleep(time.Minute)
+		require.EqualValues(t, 4, refreshes.Load())
+	})
+}
+
+// A token file may be replaced with wider permissions long before the old token expires.
+func TestSession_SwitchesTokenAfterPermissionDenied(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		token := "narrow"
+		server, c := newFakeSession(t, clientlib.WithTokenSource(func(_ context.Context, refresh bool) (string, error) {
+			assert.False(t, refresh, "a valid token must not be refreshed")
+			return token, nil
+		}))
+		subscribe(t, c, "s", clientlib.Oldest())
+		call := server.acceptSession()
+		call.sendEnded(call.acceptSubscribe(), codes.PermissionDenied)
+		synctest.Wait() // the token is unchanged, so the client sends nothing
+
+		token = "wide"
+		subscribe(t, c, "s", clientlib.Oldest())
+		call.sendEnded(call.acceptSubscribe(), codes.PermissionDenied)
+		call.acceptToken("wide", nil)
+
+		r := subscribe(t, c, "s", clientlib.Oldest())
+		call.acceptSubscribe(1)
+		r.expectFrames("1")
+	})
 }

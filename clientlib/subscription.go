@@ -5,39 +5,43 @@ import (
 	"errors"
 	"io"
 	"iter"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 )
 
-// Subscription yields the events of one stream. It gets over the ends of its calls by
-// itself: it calls again, and goes on after the last position. Close it when it is no
-// longer needed.
+// Subscription delivers the events of one stream. It reconnects automatically and
+// resumes from its last position. It is safe for concurrent use. Call Close to release
+// it.
 type Subscription struct {
 	client *Client
 	queue  queue
-	track  track
+	resume resumeState
 
-	// consumed tells a session that frames were taken; nil without one.
+	// consumed asks the session, if there is one, to send flow control credit.
 	consumed func()
 	cancel   context.CancelCauseFunc
-	// left is closed when nothing of the subscription runs any more.
-	left chan struct{}
+	// done is closed when the subscription has stopped.
+	done chan struct{}
 }
 
-// Subscribe subscribes to a stream, until ctx ends. It returns at once; the first
-// [Subscribed] says that the subscription is in force, and only then what is published
-// is certain to arrive. Errors come from [Subscription.Next]:
+// Subscribe subscribes to a stream until ctx is done. It does not block: delivery of new
+// frames is guaranteed only from the first [Subscribed] event. These errors end the
+// subscription and are returned by [Subscription.Next]:
 //
-//   - An *[Error] with a code that trying again cannot help: INVALID_ARGUMENT,
-//     NOT_FOUND, PERMISSION_DENIED, FAILED_PRECONDITION, UNIMPLEMENTED,
-//     ALREADY_EXISTS, RESOURCE_EXHAUSTED with the reason LIMIT_REACHED and no
-//     RetryIn, and UNAUTHENTICATED, with a token source if a new token did not help.
-//   - One that is [ErrNotContiguous]: five calls in a row had a hole at the same place.
-//   - The cause of ctx's end, and [ErrClosed] after [Client.Close].
+//   - An *[Error] with the code INVALID_ARGUMENT, NOT_FOUND, PERMISSION_DENIED,
+//     FAILED_PRECONDITION, UNIMPLEMENTED or ALREADY_EXISTS.
+//   - RESOURCE_EXHAUSTED with the reason LIMIT_REACHED and no RetryIn.
+//   - UNAUTHENTICATED, after one token refresh if there is a token source.
+//   - [ErrNotContiguous], after five consecutive attempts skipped the same frame.
+//   - The context's cause, or [ErrClosed] after [Client.Close].
 //
-// Everything else is an [Interrupted], and the subscription goes on.
+// Any other error produces an [Interrupted] event and a retry.
 //
-// The subscription reads ahead of Next, as far as [WithReadAhead] lets it. It keeps its
-// place if Next is not called for long, though the server ends a call of which nothing
-// is taken for its write timeout (30 s by default): then ephemeral frames are missed.
+// The subscription buffers frames up to the [WithReadAhead] limit. A consumer that stops
+// calling Next keeps its position, but misses ephemeral frames once the server's write
+// timeout (30 s by default) ends the RPC.
 func (c *Client) Subscribe(ctx context.Context, stream Stream, start Start, options ...SubscribeOption) *Subscription {
 	cfg := subscribeConfig{readAheadBytes: defaultReadAheadBytes}
 	for _, o := range options {
@@ -46,56 +50,56 @@ func (c *Client) Subscribe(ctx context.Context, stream Stream, start Start, opti
 	s := &Subscription{
 		client: c,
 		queue:  newQueue(cfg.readAheadBytes, start.position),
-		track:  newTrack(stream, start),
-		left:   make(chan struct{}),
+		resume: newResumeState(stream, start),
+		done:   make(chan struct{}),
 	}
 	ctx, s.cancel = context.WithCancelCause(ctx)
-	if e := checkText("", text{"channel", stream.Channel}, text{"scope", stream.Scope}); e != nil {
+	if e := validateUTF8("", stringField{"channel", stream.Channel}, stringField{"scope", stream.Scope}); e != nil {
 		s.end(e)
 		return s
 	}
 	if c.session != nil && c.session.join(ctx, s) {
 		return s
 	}
-	if !c.run(ctx, s.run) {
+	if !c.startTask(ctx, s.run) {
 		s.end(ErrClosed)
 	}
 	return s
 }
 
-// end ends a subscription of which nothing runs.
+// end fails a subscription that was never started.
 func (s *Subscription) end(err error) {
-	s.queue.drop(err)
+	s.queue.abort(err)
 	s.cancel(nil)
-	close(s.left)
+	close(s.done)
 }
 
-// run follows the stream until its end, or that of ctx.
 func (s *Subscription) run(ctx context.Context) {
-	defer close(s.left)
+	defer close(s.done)
 	defer s.cancel(nil)
-	err := s.follow(ctx)
+	err := s.reconnectLoop(ctx)
 	if ctx.Err() != nil {
-		s.queue.drop(context.Cause(ctx))
+		s.queue.abort(context.Cause(ctx))
 	}
 	s.queue.finish(err)
 }
 
-// Next returns the next event, waiting for it. After the end of the subscription it
-// returns what is left and then, every time, the error that ended it; io.EOF after
-// [Closed]. After Close it returns io.EOF at once. If its own ctx ends it returns the
-// cause, and the event is there for the next call. Any goroutine may call it; of several
-// at a time each gets other events.
+// Next blocks until the next event. Once the subscription has ended and its buffer is
+// drained, Next always returns the error that ended it, which is io.EOF after a [Closed]
+// event. After Close it returns io.EOF immediately.
+//
+// If ctx is done, Next returns its cause without consuming an event. Concurrent callers
+// receive different events.
 func (s *Subscription) Next(ctx context.Context) (Event, error) {
-	e, err := s.queue.take(ctx)
+	e, err := s.queue.pop(ctx)
 	if s.consumed != nil && s.queue.creditDue() {
 		s.consumed()
 	}
 	return e, err
 }
 
-// All yields what Next returns, until the end of the subscription. An error other than
-// io.EOF is the last that it yields. Leaving the loop does not close the subscription.
+// All iterates over the results of Next. It stops at io.EOF, or after yielding any other
+// error. Breaking out of the loop does not close the subscription.
 func (s *Subscription) All(ctx context.Context) iter.Seq2[Event, error] {
 	return func(yield func(Event, error) bool) {
 		for {
@@ -107,18 +111,137 @@ func (s *Subscription) All(ctx context.Context) iter.Seq2[Event, error] {
 	}
 }
 
-// Position is the place after everything that Next has returned, whatever has been read
-// ahead. Stored once that is dealt with, [After] goes on exactly there; stored before,
-// a failure in between skips an event. Until the first [Subscribed] it is that of the
-// start, or zero if the start was none of [After]. Any goroutine may call it.
-func (s *Subscription) Position() Position { return s.queue.at() }
+// Position returns the position after the last event returned by Next; buffered events
+// do not count. Pass it to [After] to resume. Save it only after processing the event,
+// or a crash could skip that event.
+//
+// Before the first [Subscribed] event it is the position given to After, or zero for
+// other starts.
+func (s *Subscription) Position() Position { return s.queue.consumedPosition() }
 
-// Close ends the subscription and waits until nothing of it runs any more. What was read
-// ahead is dropped, and does not move the position. Any goroutine may call it, also the
-// one that handles an event. It returns nil.
+// Close stops the subscription and waits for it to finish. Buffered events are discarded
+// and do not advance the position. Close may be called while handling an event. It
+// always returns nil.
 func (s *Subscription) Close() error {
-	s.queue.drop(io.EOF)
+	s.queue.abort(io.EOF)
 	s.cancel(io.EOF)
-	<-s.left
+	<-s.done
 	return nil
 }
+
+// maxMessageBytes exceeds the largest frame a server accepts, so that only the server's
+// limit applies.
+const maxMessageBytes = 64 << 20
+
+var errIdle = errors.New("idle timeout: no response or heartbeat from the server")
+
+// reconnectLoop repeats the Subscribe RPC until it fails permanently. It returns io.EOF
+// when the stream is closed or ctx is done.
+func (s *Subscription) reconnectLoop(ctx context.Context) error {
+	r := s.client.newRetryPolicy()
+	for {
+		err := s.call(ctx, &r)
+		if s.resume.closed || ctx.Err() != nil {
+			return io.EOF
+		}
+		e := toError(err)
+		if s.resume.tooManyViolations() {
+			return e
+		}
+		if e.RetryIn == 0 {
+			e.RetryIn = s.resume.retryIn
+		}
+		delay, final := r.onFailure(e)
+		if final {
+			return e
+		}
+		s.reportInterruption(&r, e, delay)
+		if !sleep(ctx, delay) {
+			return io.EOF
+		}
+	}
+}
+
+func (s *Subscription) reportInterruption(r *retryPolicy, e *Error, delay time.Duration) {
+	s.client.telemetry.interrupted(e)
+	r.log("subscription interrupted", e, delay, "stream", s.resume.stream.String())
+	s.queue.push(item{event: &Interrupted{Err: e, RetryIn: delay}, position: s.resume.position})
+}
+
+// call runs one Subscribe RPC and returns the error that ended it. The error is
+// meaningless if s.resume.closed is set.
+func (s *Subscription) call(ctx context.Context, r *retryPolicy) error {
+	parent := ctx
+	// Propagate cancellation but not the deadline. The server could enforce the deadline
+	// slightly before the client does, which would look like an interruption.
+	ctx, cancel := context.WithCancelCause(context.WithoutCancel(parent))
+	defer cancel(nil)
+	defer context.AfterFunc(parent, func() { cancel(context.Cause(parent)) })()
+	ctx, err := r.auth.authorize(ctx)
+	if err != nil {
+		return err
+	}
+	idle := newWatchdog(s.client.idleTimeout, func() { cancel(errIdle) })
+	defer idle.stop()
+	call, err := s.client.stub.Subscribe(ctx, s.resume.begin(), grpc.MaxCallRecvMsgSize(maxMessageBytes))
+	if err != nil {
+		return err
+	}
+	for {
+		idle.start()
+		response, err := call.Recv()
+		idle.stop()
+		if err != nil {
+			return recvError(ctx, err)
+		}
+		items, err := s.resume.handle(response)
+		s.deliver(r, items)
+		if err != nil {
+			return err
+		}
+		s.queue.waitForSpace(ctx)
+	}
+}
+
+// deliver queues received events and updates the retry policy and metrics.
+func (s *Subscription) deliver(r *retryPolicy, items []item) {
+	for _, i := range items {
+		switch e := i.event.(type) {
+		case *Subscribed:
+			if r.failures > 0 {
+				s.client.logger.Info("subscription resumed", "stream", s.resume.stream.String(), "after", e.ResumeAfter, "failures", r.failures)
+			}
+			r.onAccepted()
+		case *Frame:
+			r.onProgress()
+		}
+	}
+	s.client.telemetry.received(items)
+	s.queue.push(items...)
+}
+
+// recvError converts an idle timeout or an unexpected EOF to UNAVAILABLE.
+func recvError(ctx context.Context, err error) error {
+	switch {
+	case errors.Is(context.Cause(ctx), errIdle):
+		return &Error{Code: codes.Unavailable, Message: errIdle.Error(), cause: errIdle}
+	case errors.Is(err, io.EOF):
+		return &Error{Code: codes.Unavailable, Message: "server ended the RPC unexpectedly"}
+	default:
+		return err
+	}
+}
+
+// watchdog calls a function unless it is stopped or restarted within the timeout.
+type watchdog struct {
+	timer   *time.Timer
+	timeout time.Duration
+}
+
+func newWatchdog(timeout time.Duration, onTimeout func()) watchdog {
+	return watchdog{timer: time.AfterFunc(timeout, onTimeout), timeout: timeout}
+}
+
+func (w watchdog) start() { w.timer.Reset(w.timeout) }
+
+func (w watchdog) stop() { w.timer.Stop() }

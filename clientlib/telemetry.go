@@ -14,20 +14,20 @@ import (
 )
 
 const (
-	// instrumentation names the library to OpenTelemetry.
+	// instrumentation is the OpenTelemetry instrumentation scope.
 	instrumentation = "github.com/fanfare-io/fanfare/clientlib"
 
 	publishOperation = "publish"
 
-	// The server's limits of headers, which a trace context must not exceed.
+	// The server's header limits, which include the injected trace context.
 	maxHeaders     = 32
 	maxHeaderBytes = 8 << 10
 )
 
 var messagingSystem = semconv.MessagingSystemKey.String("fanfare")
 
-// telemetry is what a client tells OpenTelemetry. Streams are in spans only: as
-// attributes of metrics they would be without bound.
+// telemetry holds a client's OpenTelemetry instruments. Stream names appear only in
+// spans; as metric attributes they would have unbounded cardinality.
 type telemetry struct {
 	tracer     trace.Tracer
 	propagator propagation.TextMapPropagator // may be nil
@@ -42,39 +42,38 @@ func (c *config) newTelemetry() telemetry {
 	meter := c.meters.Meter(instrumentation, metric.WithSchemaURL(semconv.SchemaURL))
 	counter := func(name, unit, description string) metric.Int64Counter {
 		i, err := meter.Int64Counter(name, metric.WithUnit(unit), metric.WithDescription(description))
-		c.complain(err)
+		c.logInstrumentError(err)
 		return i
 	}
 	duration, err := meter.Float64Histogram("messaging.client.operation.duration",
-		metric.WithUnit("s"), metric.WithDescription("Duration of publishes with their retries."),
+		metric.WithUnit("s"), metric.WithDescription("Publish latency, including retries."),
 		metric.WithExplicitBucketBoundaries(0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 7.5, 10))
-	c.complain(err)
+	c.logInstrumentError(err)
 	return telemetry{
 		tracer:        c.tracers.Tracer(instrumentation, trace.WithSchemaURL(semconv.SchemaURL)),
 		propagator:    c.propagator,
 		duration:      duration,
-		consumed:      counter("messaging.client.consumed.messages", "{message}", "Frames that subscriptions received."),
-		interruptions: counter("fanfare.client.interruptions", "{interruption}", "Ends of calls that a subscription or publisher got over, or tries to."),
-		gaps:          counter("fanfare.client.gaps", "{gap}", "Places where frames are missing, or may be."),
+		consumed:      counter("messaging.client.consumed.messages", "{message}", "Frames received by subscriptions."),
+		interruptions: counter("fanfare.client.interruptions", "{interruption}", "Streaming RPCs that failed and were retried."),
+		gaps:          counter("fanfare.client.gaps", "{gap}", "Gaps reported to subscriptions."),
 	}
 }
 
-// complain tells of an instrument that counts nothing now; the client works without.
-func (c *config) complain(err error) {
+// logInstrumentError logs err, if any. The client works without the instrument.
+func (c *config) logInstrumentError(err error) {
 	if err != nil {
-		c.logger.Warn("an instrument does not measure", "error", err)
+		c.logger.Warn("failed to create metric instrument", "error", err)
 	}
 }
 
-// publishing is a publish while it goes on.
-type publishing struct {
+// publishSpan traces and times one publish.
+type publishSpan struct {
 	telemetry *telemetry
 	span      trace.Span
-	began     time.Time
+	start     time.Time
 }
 
-// publish begins the span of a publish of frames, at least one.
-func (t *telemetry) publish(ctx context.Context, frames []FrameInput) (context.Context, publishing) {
+func (t *telemetry) startPublish(ctx context.Context, frames []FrameInput) (context.Context, publishSpan) {
 	attributes := []attribute.KeyValue{
 		messagingSystem,
 		semconv.MessagingOperationName(publishOperation),
@@ -92,11 +91,11 @@ func (t *telemetry) publish(ctx context.Context, frames []FrameInput) (context.C
 		attributes = append(attributes, semconv.MessagingBatchMessageCount(len(frames)))
 	}
 	ctx, span := t.tracer.Start(ctx, name, trace.WithSpanKind(trace.SpanKindProducer), trace.WithAttributes(attributes...))
-	return ctx, publishing{telemetry: t, span: span, began: time.Now()}
+	return ctx, publishSpan{telemetry: t, span: span, start: time.Now()}
 }
 
-// end ends it with what the caller is told.
-func (p publishing) end(ctx context.Context, err error) {
+// end records the publish's final result.
+func (p publishSpan) end(ctx context.Context, err error) {
 	attributes := []attribute.KeyValue{messagingSystem, semconv.MessagingOperationName(publishOperation)}
 	if err != nil {
 		kind := semconv.ErrorTypeKey.String(errorType(err))
@@ -104,22 +103,22 @@ func (p publishing) end(ctx context.Context, err error) {
 		p.span.SetAttributes(kind)
 		p.span.SetStatus(otelcodes.Error, err.Error())
 	}
-	p.telemetry.duration.Record(ctx, time.Since(p.began).Seconds(), metric.WithAttributes(attributes...))
+	p.telemetry.duration.Record(ctx, time.Since(p.start).Seconds(), metric.WithAttributes(attributes...))
 	p.span.End()
 }
 
-// errorType is a reason or a code: few values.
+// errorType returns a low-cardinality label: the error's reason, or else its code.
 func errorType(err error) string {
-	e := errorOf(err)
+	e := toError(err)
 	if e.Reason != "" {
 		return e.Reason
 	}
 	return e.Code.String()
 }
 
-// inject adds the trace context of ctx to a frame's headers, in a copy. It leaves a
-// frame that has one, one without room for it, and one with a key of the caller's: the
-// digest under a key covers the headers, and another try would have another trace.
+// inject adds the trace context to a copy of f's headers, unless they already have one
+// or it would not fit. It also skips frames with a caller-supplied idempotency key: the
+// key's digest covers the headers, so a retry from another trace would conflict.
 func (t *telemetry) inject(ctx context.Context, f *FrameInput) {
 	if t.propagator == nil || f.IdempotencyKey != "" {
 		return
@@ -143,8 +142,8 @@ func (t *telemetry) inject(ctx context.Context, f *FrameInput) {
 	f.Headers = added
 }
 
-// FrameContext returns ctx with the trace context that the publisher put into a frame's
-// headers; ctx itself without [WithPropagator].
+// FrameContext returns ctx with the publisher's trace context, extracted from the
+// frame's headers. Without [WithPropagator] it returns ctx unchanged.
 func (c *Client) FrameContext(ctx context.Context, frame *Frame) context.Context {
 	if c.telemetry.propagator == nil {
 		return ctx

@@ -13,42 +13,43 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// expiryMargin is how long a token must still be good when a call begins.
+// expiryMargin is the minimum remaining token lifetime at the start of an RPC.
 const expiryMargin = 10 * time.Second
 
-// tokenCache has the token that the source returned last, so that calls that are all
-// refused at once fetch one new token, not one each.
+// tokenCache remembers the latest token, so that RPCs rejected at the same time share
+// one refresh.
 type tokenCache struct {
 	source TokenSource // may be nil
-	// turn guards last, and the source, as a mutex whose wait a context ends.
-	turn chan struct{}
+	// lock is a cancelable mutex that guards last and serializes calls to source.
+	lock chan struct{}
 	last string
 }
 
 func newTokenCache(source TokenSource) tokenCache {
-	return tokenCache{source: source, turn: make(chan struct{}, 1)}
+	return tokenCache{source: source, lock: make(chan struct{}, 1)}
 }
 
-// tokenError is the failure of a token source.
+// tokenError wraps a TokenSource failure.
 type tokenError struct{ err error }
 
-func (e *tokenError) Error() string { return fmt.Sprintf("get a token: %v", e.err) }
+func (e *tokenError) Error() string { return fmt.Sprintf("get token: %v", e.err) }
 
 func (e *tokenError) Unwrap() error { return e.err }
 
-// get returns a token that is not the one refused, if that is not empty.
-func (c *tokenCache) get(ctx context.Context, refused string) (string, error) {
+// get returns a token. If rejected is not empty, it returns a replacement for that
+// token.
+func (c *tokenCache) get(ctx context.Context, rejected string) (string, error) {
 	select {
-	case c.turn <- struct{}{}:
-		defer func() { <-c.turn }()
+	case c.lock <- struct{}{}:
+		defer func() { <-c.lock }()
 	case <-ctx.Done():
 		return "", &tokenError{context.Cause(ctx)}
 	}
-	if refused != "" && c.last != refused {
+	if rejected != "" && c.last != rejected {
 		return c.last, nil
 	}
-	token, err := c.source(ctx, refused != "")
-	if err == nil && refused == "" && expiresSoon(token) {
+	token, err := c.source(ctx, rejected != "")
+	if err == nil && rejected == "" && expiresSoon(token) {
 		token, err = c.source(ctx, true)
 	}
 	if err == nil {
@@ -61,24 +62,23 @@ func (c *tokenCache) get(ctx context.Context, refused string) (string, error) {
 	return token, nil
 }
 
-// checkToken is the error of a token that no header carries, such as one that was read
-// from a file with its line break: grpc would say that of a call, without what is wrong.
+// checkToken rejects a token that is not a valid header value, typically because of a
+// trailing newline. grpc-go would report it as a retryable INTERNAL error.
 func checkToken(token string) error {
 	if i := strings.IndexFunc(token, func(r rune) bool { return r < ' ' || r > '~' }); i >= 0 {
-		return fmt.Errorf("byte %d of the token is not printable ASCII", i)
+		return fmt.Errorf("invalid token: byte %d is not printable ASCII", i)
 	}
 	return nil
 }
 
-// expiresSoon reports whether token is a JSON Web Token whose expiration time is near or
-// past.
+// expiresSoon reports whether token is a JWT that expires within expiryMargin.
 func expiresSoon(token string) bool {
-	expires, known := expiryOf(token)
+	expires, known := jwtExpiry(token)
 	return known && expires.Before(time.Now().Add(expiryMargin).Truncate(time.Second))
 }
 
-// expiryOf is when a JSON Web Token (RFC 7519) expires. It verifies nothing.
-func expiryOf(token string) (expires time.Time, known bool) {
+// jwtExpiry returns the exp claim of a JWT (RFC 7519) without verifying the token.
+func jwtExpiry(token string) (expires time.Time, known bool) {
 	parts := strings.Split(token, ".")
 	if len(parts) != 3 {
 		return time.Time{}, false
@@ -96,35 +96,37 @@ func expiryOf(token string) (expires time.Time, known bool) {
 	return time.Unix(int64(min(*claims.Expires, math.MaxInt32<<8)), 0), true
 }
 
-// access is how one thing that calls again and again shows who it is.
-type access struct {
+// authState holds an operation's bearer token across retries.
+type authState struct {
 	tokens *tokenCache
-	// used is the token of the current call, refused one that the server did not take.
-	used, refused string
-	// renewed is true since a token was refused, until the server takes a call.
+	// current is the token in use. rejected, if set, must be replaced before the next
+	// RPC.
+	current, rejected string
+	// renewed limits refreshes to one until the server accepts an RPC.
 	renewed bool
 }
 
-// authorize adds a token to a call, if there is a source.
-func (a *access) authorize(ctx context.Context) (context.Context, error) {
+// authorize adds a bearer token to ctx if there is a token source.
+func (a *authState) authorize(ctx context.Context) (context.Context, error) {
 	if a.tokens.source == nil {
 		return ctx, nil
 	}
-	token, err := a.tokens.get(ctx, a.refused)
+	token, err := a.tokens.get(ctx, a.rejected)
 	if err != nil {
 		return ctx, err
 	}
-	a.used, a.refused = token, ""
+	a.current, a.rejected = token, ""
 	return metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token), nil
 }
 
-// renew reports whether another try with another token is due after e.
-func (a *access) renew(e *Error) bool {
+// renew reports whether to retry with a new token after e, and if so marks the current
+// token rejected.
+func (a *authState) renew(e *Error) bool {
 	if e.Code != codes.Unauthenticated || a.tokens.source == nil || a.renewed {
 		return false
 	}
-	a.refused, a.renewed = a.used, true
+	a.rejected, a.renewed = a.current, true
 	return true
 }
 
-func (a *access) accepted() { a.renewed = false }
+func (a *authState) accepted() { a.renewed = false }

@@ -3,7 +3,6 @@ package clientlib
 import (
 	"context"
 	"encoding/base64"
-	"errors"
 	"fmt"
 	"sync"
 	"testing"
@@ -16,31 +15,17 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// tokenSeries is a source that numbers its tokens, and takes a while for new ones.
-type tokenSeries struct {
-	mu      sync.Mutex
-	current int
-	fetched int
-}
-
-func (s *tokenSeries) token(_ context.Context, refresh bool) (string, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if refresh {
-		time.Sleep(time.Second)
-		s.current++
-		s.fetched++
-	}
-	return fmt.Sprint("token-", s.current), nil
-}
-
-// Scenario S61, symptom: each of many subscriptions fetched a token when all were
-// refused at once.
-func TestOneNewTokenForAllThatWereRefused(t *testing.T) {
+func TestAuthState_ConcurrentRejectionsShareOneRefresh(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		source := &tokenSeries{}
-		cache := newTokenCache(source.token)
-		var subscriptions [100]access
+		refreshes := 0
+		cache := newTokenCache(func(_ context.Context, refresh bool) (string, error) {
+			if refresh {
+				time.Sleep(time.Second)
+				refreshes++
+			}
+			return fmt.Sprint("token-", refreshes), nil
+		})
+		var subscriptions [100]authState
 		for i := range subscriptions {
 			subscriptions[i].tokens = &cache
 			_, err := subscriptions[i].authorize(t.Context())
@@ -50,31 +35,23 @@ func TestOneNewTokenForAllThatWereRefused(t *testing.T) {
 		for i := range subscriptions {
 			a := &subscriptions[i]
 			all.Go(func() {
-				if !a.renew(&Error{Code: codes.Unauthenticated}) {
-					t.Error("a refused token is not renewed")
-				}
+				rejection := &Error{Code: codes.Unauthenticated}
+				assert.True(t, a.renew(rejection))
 				ctx, err := a.authorize(t.Context())
+				assert.NoError(t, err)
 				md, _ := metadata.FromOutgoingContext(ctx)
-				if got := md.Get("authorization"); err != nil || len(got) != 1 || got[0] != "Bearer token-1" {
-					t.Errorf("sends %q, %v", got, err)
-				}
-				if a.renew(&Error{Code: codes.Unauthenticated}) {
-					t.Error("a second refusal in a row is not final")
-				}
+				assert.Equal(t, []string{"Bearer token-1"}, md.Get("authorization"))
+				assert.False(t, a.renew(rejection), "a second consecutive rejection is final")
 				a.accepted()
-				if !a.renew(&Error{Code: codes.Unauthenticated}) {
-					t.Error("a refusal after a success is final")
-				}
+				assert.True(t, a.renew(rejection))
 			})
 		}
 		all.Wait()
-		if source.fetched != 1 {
-			t.Errorf("%d tokens were fetched", source.fetched)
-		}
+		require.Equal(t, 1, refreshes)
 	})
 }
 
-func TestTokensThatExpireSoonAreRenewed(t *testing.T) {
+func TestTokenCache_RefreshesExpiringJWT(t *testing.T) {
 	jwt := func(claims string) string {
 		return "e30." + base64.RawURLEncoding.EncodeToString([]byte(claims)) + ".c2ln"
 	}
@@ -86,7 +63,7 @@ func TestTokensThatExpireSoonAreRenewed(t *testing.T) {
 		{jwt(fmt.Sprintf(`{"exp":%d}`, now+3600)), false},
 		{jwt(fmt.Sprintf(`{"exp":%d}`, now+5)), true},
 		{jwt(fmt.Sprintf(`{"exp":%d.5}`, now-5)), true},
-		{jwt(`{"sub":"somebody"}`), false},
+		{jwt(`{"sub":"alice"}`), false},
 		{jwt(`{"exp":"tomorrow"}`), false},
 		{"e30.%.c2ln", false},
 		{"opaque", false},
@@ -98,14 +75,12 @@ func TestTokensThatExpireSoonAreRenewed(t *testing.T) {
 			return test.token, nil
 		})
 		_, err := cache.get(t.Context(), "")
-		assert.NoError(t, err)
-		if renewed := len(refreshes) == 2 && refreshes[1]; renewed != test.want {
-			t.Errorf("%s: asked for %v", test.token, refreshes)
-		}
+		require.NoError(t, err)
+		require.Equal(t, test.want, len(refreshes) == 2 && refreshes[1], test.token)
 	}
 }
 
-func TestWaitingForATokenEndsWithTheContext(t *testing.T) {
+func TestTokenCache_WaitHonorsContext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cache := newTokenCache(func(ctx context.Context, _ bool) (string, error) {
 			<-ctx.Done()
@@ -117,8 +92,7 @@ func TestWaitingForATokenEndsWithTheContext(t *testing.T) {
 		synctest.Wait()
 		ctx, cancelShort := context.WithTimeout(t.Context(), time.Second)
 		defer cancelShort()
-		if _, err := cache.get(ctx, ""); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("got %v", err)
-		}
+		_, err := cache.get(ctx, "")
+		require.ErrorIs(t, err, context.DeadlineExceeded)
 	})
 }

@@ -6,22 +6,22 @@ import (
 	"time"
 )
 
-// stuckTime is after how long a write may be broken, if others need the memory that it
-// holds. Who takes anything at all with a working network is faster.
-const stuckTime = time.Second
+// stallTimeout is how long a write may block before its connection can be evicted to
+// free memory. A client that is reading over a working network is faster.
+const stallTimeout = time.Second
 
-// endedTime is how long a connection that was broken may need to give back what it holds,
-// before another is broken, too: it may not be the only one that held it.
-const endedTime = 50 * time.Millisecond
+// evictionInterval gives an evicted connection time to release its memory. Another
+// eviction may be needed, because connections share pages and entries.
+const evictionInterval = 50 * time.Millisecond
 
-// budget counts what connections hold that a ring may not, or not any more: pages, and
-// large entries of rings while they are written.
+// budget accounts for memory that the ring limits do not cover: replay pages, and large
+// ring entries that are being written and may outlive their ring slot.
 type budget struct {
 	limit int
 
-	mu    sync.Mutex // guards what follows
+	mu    sync.Mutex // guards the fields below
 	bytes int64
-	// freed is closed when less is held, while somebody waits for that.
+	// freed is closed when usage drops. It is nil if there are no waiters.
 	freed chan struct{}
 }
 
@@ -39,37 +39,38 @@ func (b *budget) addLocked(bytes int) {
 	}
 }
 
-// lend has one connection more hold an entry of a ring, if there is room for it, or it is
-// held already.
-func (b *budget) lend(e *entry) bool {
+// acquire adds a reference to e. An entry is charged once, so only the first reference
+// can fail for lack of capacity.
+func (b *budget) acquire(e *entry) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if e.holders == 0 && b.bytes >= int64(b.limit) {
+	if e.refs == 0 && b.bytes >= int64(b.limit) {
 		return false
 	}
-	e.holders++
-	b.addLocked(e.size - e.lent) // which grows when another form is added
-	e.lent = e.size
+	e.refs++
+	b.addLocked(e.size - e.charged) // e.size grows when another format is encoded
+	e.charged = e.size
 	return true
 }
 
-// takeBack is called once for each time that an entry was lent.
-func (b *budget) takeBack(e *entry) {
+// release undoes one successful acquire.
+func (b *budget) release(e *entry) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if e.holders--; e.holders == 0 {
-		b.addLocked(-e.lent)
-		e.lent = 0
+	if e.refs--; e.refs == 0 {
+		b.addLocked(-e.charged)
+		e.charged = 0
 	}
 }
 
-func (b *budget) held() int64 {
+func (b *budget) used() int64 {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.bytes
 }
 
-// full returns nil if there is room, or what is closed when there may be.
+// full returns nil if there is capacity, or else a channel that is closed when usage
+// drops.
 func (b *budget) full() <-chan struct{} {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -82,78 +83,76 @@ func (b *budget) full() <-chan struct{} {
 	return b.freed
 }
 
-// awaitRoom waits until little enough is held. Those that are stuck with theirs do not hold
-// up the others: each that waits ends one.
-func (h *Handler) awaitRoom(ctx context.Context) error {
+// awaitCapacity blocks until the budget has capacity. Waiters evict stalled connections
+// so that these cannot starve healthy ones.
+func (h *Handler) awaitCapacity(ctx context.Context) error {
 	for {
-		freed := h.holding.full()
+		freed := h.budget.full()
 		if freed == nil {
 			return nil
 		}
-		again := time.NewTimer(h.endStuck(time.Now()))
+		recheck := time.NewTimer(h.evictStalled(time.Now()))
 		select {
 		case <-freed:
-		case <-again.C:
+		case <-recheck.C:
 		case <-ctx.Done():
 		}
-		again.Stop()
+		recheck.Stop()
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
 	}
 }
 
-// endStuck breaks the write that has lasted longest of those that hold something, if it is
-// stuck, and returns when another may be.
-func (h *Handler) endStuck(now time.Time) (again time.Duration) {
+// evictStalled aborts the oldest write that holds budgeted memory, if it has exceeded
+// stallTimeout. It returns the delay until the next check.
+func (h *Handler) evictStalled(now time.Time) (recheck time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	var longest *conn
+	var oldest *conn
 	var since int64
 	for c := range h.conns {
-		if s := c.stuckSince.Load(); s != 0 && (longest == nil || s < since) {
-			longest, since = c, s
+		if s := c.writingSince.Load(); s != 0 && (oldest == nil || s < since) {
+			oldest, since = c, s
 		}
 	}
-	if longest == nil {
-		return stuckTime
+	if oldest == nil {
+		return stallTimeout
 	}
-	if left := stuckTime - now.Sub(time.Unix(0, since)); left > 0 {
-		return left
+	if remaining := stallTimeout - now.Sub(time.Unix(0, since)); remaining > 0 {
+		return remaining
 	}
-	if longest.stuckSince.CompareAndSwap(since, 0) {
-		_ = longest.control.SetWriteDeadline(now) // its handler has not returned, so the writer is its own
+	if oldest.writingSince.CompareAndSwap(since, 0) {
+		_ = oldest.control.SetWriteDeadline(now) // safe: a conn in h.conns is still inside ServeHTTP
 	}
-	return endedTime
+	return evictionInterval
 }
 
-// crowd are the relays that have a large entry for which there was no room.
-type crowd struct {
-	mu sync.Mutex // guards what follows, and the relays' waits
-	// relays are in the order in which they came.
+// waitQueue is a FIFO of relays with a large entry that is waiting for budget capacity.
+type waitQueue struct {
+	mu     sync.Mutex // guards the fields below and relay.queued
 	relays []*relay
-	// woken is true while there is a task that wakes them.
-	woken bool
+	// running is true while runWaitQueue is active.
+	running bool
 }
 
-// wakeWhenRoom has those who watch a relay woken when there may be room for its entry.
-func (h *Handler) wakeWhenRoom(r *relay) {
-	c := &h.crowd
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if !r.waits {
-		r.waits = true
-		c.relays = append(c.relays, r)
+// wakeOnCapacity wakes r's cursors once the budget has capacity.
+func (h *Handler) wakeOnCapacity(r *relay) {
+	q := &h.waitQueue
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if !r.queued {
+		r.queued = true
+		q.relays = append(q.relays, r)
 	}
-	if !c.woken {
-		_, c.woken = h.run(h.wakeCrowd)
+	if !q.running {
+		_, q.running = h.startTask(h.runWaitQueue)
 	}
 }
 
-// wakeCrowd wakes one relay after the other, each when there is room.
-func (h *Handler) wakeCrowd(ctx context.Context) {
-	for h.awaitRoom(ctx) == nil {
-		r := h.crowd.next()
+func (h *Handler) runWaitQueue(ctx context.Context) {
+	for h.awaitCapacity(ctx) == nil {
+		r := h.waitQueue.next()
 		if r == nil {
 			return
 		}
@@ -161,16 +160,16 @@ func (h *Handler) wakeCrowd(ctx context.Context) {
 	}
 }
 
-// next returns the next relay; nil ends the task.
-func (c *crowd) next() *relay {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if len(c.relays) == 0 {
-		c.relays, c.woken = nil, false
+// next dequeues a relay. After it returns nil, runWaitQueue must exit.
+func (q *waitQueue) next() *relay {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if len(q.relays) == 0 {
+		q.relays, q.running = nil, false
 		return nil
 	}
-	r := c.relays[0]
-	c.relays[0], c.relays = nil, c.relays[1:]
-	r.waits = false
+	r := q.relays[0]
+	q.relays[0], q.relays = nil, q.relays[1:]
+	r.queued = false
 	return r
 }

@@ -24,101 +24,102 @@ const (
 	defaultMaxReplayBytes   = 256 << 20
 )
 
-// Config says how a [Handler] serves. What is zero or negative has the default.
+// Config configures a [Handler]. Zero or negative values select the defaults.
 type Config struct {
-	// Authorize decides whether a request may see streams, all of them or none; nil:
-	// everybody may see everything. It may be called by many goroutines, and should
-	// answer within the request's context. A *[Refusal] is final for the browser; any
-	// other error is trouble that passes, which the browser comes back after, and is
-	// logged. It must not keep streams.
+	// Authorize decides whether a request may read all of streams. Return a *[Rejection]
+	// to deny it permanently. Any other error is logged, and the client is told to
+	// reconnect later.
+	//
+	// Authorize is called concurrently, should honor the request's context, and must not
+	// retain streams. If it is nil, all requests are allowed.
 	Authorize func(r *http.Request, streams []clientlib.Stream) (Grant, error)
-	// Begin is called before a request that Authorize allows is served, for who bounds what
-	// serves others, too, such as connections: not ok has the browser come back
-	// (LIMIT_REACHED), and end is called when the stream has ended. It may be called by
-	// many goroutines, and must not block. Nil: always ok.
+	// Begin is an optional admission hook, called after Authorize, for limits shared
+	// with other handlers. If ok is false, the client is told to reconnect later
+	// (LIMIT_REACHED). Otherwise end is called when the event stream ends. Begin is
+	// called concurrently and must not block.
 	Begin func(r *http.Request) (end func(), ok bool)
-	// Parameters are those of the query that Authorize looks at, beside a [Signer]'s. Other
-	// unknown ones are refused with 400.
+	// Parameters lists extra query parameters that Authorize reads. A [Signer]'s are
+	// always allowed. Unknown parameters are rejected with 400.
 	Parameters []string
-	// AllowedOrigins are the origins whose pages may read what is answered (CORS), such
-	// as https://app.example.com, with credentials. https://*.example.com stands for all
-	// origins below that domain, which has two labels or more. A * is nowhere else, but
-	// for "*" alone: then every origin may, and none with credentials. None: only
-	// pages of the handler's own origin may.
+	// AllowedOrigins lists the origins that may make CORS requests with credentials,
+	// such as "https://app.example.com". "https://*.example.com" matches all subdomains
+	// of a domain with at least two labels. "*" allows every origin but disables
+	// credentials for all. No other wildcards are valid. If it is empty, only
+	// same-origin requests are allowed.
 	AllowedOrigins []string
-	// Heartbeat is after how long of silence a comment and the id are sent, and how often
-	// who asks for heartbeat=event gets that. Default: 15 s.
+	// Heartbeat is the idle time after which a keepalive comment is sent, and the
+	// interval of the events requested with heartbeat=event. Default: 15 s.
 	Heartbeat time.Duration
-	// WriteTimeout is how long a browser may need for 16 KiB of what is written to it (with
-	// the default about 550 bytes/s), or for less if there is no more, before its
-	// connection is broken. A frame of any size passes at that rate. What the system
-	// buffers counts as taken, and it takes more only when a good part of its buffer is
-	// free: where that is large, a browser must be faster. Default: 30 s.
+	// WriteTimeout is the time allowed for each write of up to 16 KiB before the client
+	// is disconnected. It sets a minimum read rate (about 550 bytes/s by default) for
+	// frames of any size. Large socket buffers raise that rate, because the kernel
+	// accepts more data only after much of the buffer has drained. Default: 30 s.
 	WriteTimeout time.Duration
-	// SubscribeTimeout is how long a request waits to be subscribed, before it is
-	// answered that it should come back. Default: 10 s.
+	// SubscribeTimeout is how long a request waits for its upstream subscriptions before
+	// the client is told to reconnect later. Default: 10 s.
 	SubscribeTimeout time.Duration
-	// Retry is how long browsers are told to wait before they come back, at the
-	// shortest; the longest is three times that, and for each it is chosen at random.
-	// Default: 2 s.
+	// Retry is the minimum reconnect delay sent to clients. Each gets a random delay
+	// between Retry and 3*Retry. Default: 2 s.
 	Retry time.Duration
-	// Linger is how long a stream stays subscribed to after its last browser. Default:
-	// 10 s.
+	// Linger is how long an upstream subscription stays open after its last client
+	// disconnects. Default: 10 s.
 	Linger time.Duration
-	// MaxConnections is how many requests are served at a time; others are told to
-	// come back. Default: 20,000.
+	// MaxConnections limits concurrent event streams. Further clients are told to
+	// reconnect later. Default: 20,000.
 	MaxConnections int
-	// MaxStreams is how many streams one request may name. Default: 50.
+	// MaxStreams limits the streams in one request. Default: 50.
 	MaxStreams int
-	// MaxRelays is how many streams are subscribed to at a time, which is what the servers
-	// hold for this handler; a request that needs one more is told to come back. It should
-	// be below what the servers let a client have. Default: 50,000.
+	// MaxRelays limits the distinct streams subscribed to upstream. A client that needs
+	// another is told to reconnect later. Keep it below the server's subscription limit.
+	// Default: 50,000.
 	MaxRelays int
-	// RelayBytes is how much is kept of the newest events of one stream; one event is
-	// always kept. Default: 1 MiB.
+	// RelayBytes limits each stream's cache of recent events. The newest event is cached
+	// regardless of size. Default: 1 MiB.
 	RelayBytes int
-	// MaxRelayBytes is the same of all streams together. Default: 256 MiB.
+	// MaxRelayBytes limits the total size of those caches. Default: 256 MiB.
 	MaxRelayBytes int
-	// MaxReplays is how many pages are read at a time for browsers that are behind what
-	// is kept; others wait. Default: 32.
+	// MaxReplays limits concurrent upstream reads of replay pages, which serve clients
+	// that are behind the cache. Further reads wait. Default: 32.
 	MaxReplays int
-	// MaxReplayBytes is how much is held of such pages, from when they are read until they
-	// are written to all who need them, but for those that are being read; and of newest
-	// events above 16 KiB, while they are written, each once however many browsers it is
-	// written to. While there is more, no page is read and no such event begun, and of the
-	// browsers that have taken less than 16 KiB of theirs for a second, the one whose write
-	// has lasted longest is ended, for one that waits. Default: 256 MiB.
+	// MaxReplayBytes limits the memory held by replay pages that have been read but not
+	// yet written, and by cached events above 16 KiB while they are written. Shared data
+	// counts once.
+	//
+	// At the limit, page reads and large writes wait. To free memory for them, the
+	// client with the oldest blocked write is disconnected if it has read less than 16
+	// KiB in one second. Default: 256 MiB.
 	MaxReplayBytes int
-	// Logger is told of trouble, of each kind once a second at most, and of refusals, of
-	// each reason once in five seconds, at level WARN, or DEBUG if a credential has
-	// expired; and how often each was left out meanwhile. It is never told of URLs or
-	// headers, which have credentials. Nil: nobody is.
+	// Logger receives errors and rejected requests. Each message and rejection reason is
+	// logged at most once every 5 s, with a count of suppressed records. Rejections are
+	// logged at WARN, or at DEBUG for expired credentials. URLs and headers are never
+	// logged, because they may hold credentials. Nil disables logging.
 	Logger *slog.Logger
 }
 
-// Grant is what [Config.Authorize] allows.
+// Grant is the result of a successful [Config.Authorize].
 type Grant struct {
-	// Expires is when the connection ends; zero: never.
+	// Expires is when the connection is closed. Zero means never.
 	Expires time.Time
 }
 
-// Refusal is an error of [Config.Authorize] that is final for the browser.
+// Rejection is a [Config.Authorize] error that denies a request permanently.
 type Refusal struct {
-	// Status is 401 (no credential, or not a valid one) or 403 (valid, and does not
-	// allow this). Anything else is sent as 403.
+	// Status is 401 (missing or invalid credential) or 403 (insufficient permission).
+	// Other values are sent as 403.
 	Status int
-	// Reason is for programs, and is sent to the browser: TOKEN_EXPIRED if the credential
-	// was valid, so that a page can get another one without asking anybody. Empty:
-	// UNAUTHENTICATED with 401, PERMISSION_DENIED with 403.
+	// Reason is the machine-readable reason sent to the client. Use TOKEN_EXPIRED to
+	// signal that a refreshed credential would work. It defaults to UNAUTHENTICATED for
+	// 401 and PERMISSION_DENIED for 403. It must come from a fixed set, not from client
+	// input.
 	Reason string
-	// Message is for people. It is sent to the browser.
+	// Message is the human-readable description sent to the client.
 	Message string
-	// Cause is what the log is told instead of the message, and not the browser; it must
-	// not have the credential in it. It may be nil.
+	// Cause, if not nil, is logged in place of Message and is not sent to the client. It
+	// must not contain the credential.
 	Cause error
 }
 
-// Error is the message.
+// Error returns Message.
 func (r *Refusal) Error() string { return r.Message }
 
 // Unwrap returns the cause.

@@ -8,104 +8,106 @@ import (
 	"net/http"
 	"os"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/fanfare-io/fanfare/clientlib"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// writeBytes is how much a browser must take within the write timeout at least. Parts of
-// a batch that are smaller would cost a system call each.
+// writeBytes is the chunk size to which the write timeout applies. Smaller chunks would
+// cost more system calls.
 const writeBytes = 16 << 10
 
-// closeTimeout is how long Close waits for browsers that take nothing.
+// closeTimeout is how long Close waits for stalled writes.
 const closeTimeout = time.Second
 
-// Reasons of fanfare.reconnect.
-const (
-	reasonDraining     = "DRAINING"
-	reasonTokenExpired = "TOKEN_EXPIRED"
-	reasonLimitReached = "LIMIT_REACHED"
-	reasonUnavailable  = "UNAVAILABLE"
+// Reasons sent in fanfare.reconnect events.
+var (
+	reasonDraining     = clientlib.ReasonDraining
+	reasonLimitReached = clientlib.ReasonLimitReached
+	reasonTokenExpired = clientlib.ReasonName(fanfarev1.ErrorReason_ERROR_REASON_TOKEN_EXPIRED)
+	reasonUnavailable  = "UNAVAILABLE" // specific to SSE; not in the proto enum
 )
 
-// conn is one event stream. It belongs to the goroutine that serves the request.
+// conn is one event stream response. It is owned by the request's goroutine.
 type conn struct {
 	handler *Handler
-	request asked
+	request streamRequest
 	grant   Grant
 	writer  http.ResponseWriter
 	control *http.ResponseController
-	// clears is true if a write deadline must not pass between writes: over HTTP/2 it
-	// then ends the stream.
-	clears bool
-	// woken has a token when there is something to look at.
-	woken   chan struct{}
+	// http2 is true for HTTP/2 and later, where an expired write deadline resets the
+	// stream even between writes.
+	http2   bool
+	wakeup  chan struct{}
 	cursors []*cursor
-	// positions are the id: those after everything written. nil before it is known.
+	// positions holds each stream's last written position. Together they form the SSE
+	// id.
 	positions []clientlib.Position
-	wrote     time.Time
-	// heartbeat is the event, and beaten is when the last one was sent. nil: heartbeats are
-	// comments.
-	heartbeat []byte
-	beaten    time.Time
-	timer     *time.Timer
-	turn      int
-	// lends is true while a batch is written that holds something that the budget counts.
-	lends bool
-	// stuckSince is when the write that is under way began, in Unix nanoseconds, if
-	// something is held meanwhile that the budget counts, or may come to be; 0 otherwise.
-	// Others read it to find who is stuck.
-	stuckSince atomic.Int64
+	lastWrite time.Time
+	// heartbeat is the encoded heartbeat event, or nil if heartbeats are only comments.
+	heartbeat     []byte
+	lastHeartbeat time.Time
+	timer         *time.Timer
+	rotation      int
+	// holdsBudget is true while writing a batch that is charged to the budget.
+	holdsBudget bool
+	// writingSince is the start of the current write in Unix nanoseconds, if the
+	// connection holds or awaits budgeted memory, and zero otherwise. evictStalled reads
+	// it from other goroutines.
+	writingSince atomic.Int64
 }
 
-func (h *Handler) newConn(w http.ResponseWriter, r *http.Request, a asked, g Grant) *conn {
+func (h *Handler) newConn(w http.ResponseWriter, r *http.Request, req streamRequest, g Grant) *conn {
 	return &conn{
-		handler: h, request: a, grant: g, writer: w, control: http.NewResponseController(w),
-		clears: r.ProtoMajor > 1, woken: make(chan struct{}, 1),
+		handler: h, request: req, grant: g, writer: w, control: http.NewResponseController(w),
+		http2: r.ProtoMajor > 1, wakeup: make(chan struct{}, 1),
 	}
 }
 
-// wake may be called by any goroutine, and never blocks.
+// wake is safe for concurrent use and never blocks.
 func (c *conn) wake() {
 	select {
-	case c.woken <- struct{}{}:
+	case c.wakeup <- struct{}{}:
 	default:
 	}
 }
 
-// serve answers the request, until the connection ends.
+// serve streams events until the connection ends.
 func (c *conn) serve(ctx context.Context) {
-	// A server's timeouts are for requests and answers that end.
+	// http.Server.ReadTimeout must not end a long-lived response.
 	_ = c.control.SetReadDeadline(time.Time{})
 	c.timer = time.AfterFunc(c.handler.config.Heartbeat, c.wake)
 	defer c.timer.Stop()
 	defer context.AfterFunc(ctx, c.wake)()
-	defer c.leave()
+	defer c.closeCursors()
 	if !c.begin(ctx) {
 		return
 	}
-	for c.round(ctx) {
-		<-c.woken
+	for c.writePending(ctx) {
+		<-c.wakeup
 	}
 }
 
-// begin subscribes to all streams and sends the beginning, or answers why not.
+// begin waits until all streams are subscribed and starts the response. If it returns
+// false, the response is complete.
 func (c *conn) begin(ctx context.Context) bool {
 	if err := c.attach(); err != nil {
-		c.postpone(reasonOf(err))
+		c.postpone(reconnectReason(err))
 		return false
 	}
 	deadline := time.Now().Add(c.handler.config.SubscribeTimeout)
-	late := time.AfterFunc(time.Until(deadline), c.wake)
-	defer late.Stop()
+	timeout := time.AfterFunc(time.Until(deadline), c.wake)
+	defer timeout.Stop()
 	for {
-		all, err := c.beginAll()
+		ready, err := c.beginAll()
 		switch {
 		case ctx.Err() != nil:
 			return false
 		case err != nil:
-			c.refuse(ctx, err)
+			c.handleSubscribeError(ctx, err)
 			return false
 		case c.handler.draining():
 			c.postpone(reasonDraining)
@@ -113,37 +115,37 @@ func (c *conn) begin(ctx context.Context) bool {
 		case c.expired():
 			c.postpone(reasonTokenExpired)
 			return false
-		case all:
+		case ready:
 			return c.open()
 		case !time.Now().Before(deadline):
 			c.postpone(reasonUnavailable)
 			return false
 		}
-		<-c.woken
+		<-c.wakeup
 	}
 }
 
-// attach finds the streams' relays.
+// attach creates a cursor on each requested stream's relay.
 func (c *conn) attach() error {
-	as := plain
+	encoding := formatPlain
 	if c.request.json {
-		as = wrapped
+		encoding = formatJSON
 	}
 	for i, s := range c.request.streams {
 		r, err := c.handler.acquire(s)
 		if err != nil {
 			return err
 		}
-		cursor := &cursor{relay: r, wake: c.wake, index: i, form: as, start: c.request.starts[i], resumes: c.request.resumes}
+		cursor := &cursor{relay: r, wake: c.wake, index: i, format: encoding, start: c.request.starts[i], resuming: c.request.resuming}
 		c.cursors = append(c.cursors, cursor)
-		r.want(as)
+		r.enableFormat(encoding)
 		r.watch(cursor)
 	}
 	return nil
 }
 
-// reasonOf is what a browser is told of an error that passes.
-func reasonOf(err error) string {
+// reconnectReason maps a transient error to a fanfare.reconnect reason.
+func reconnectReason(err error) string {
 	switch {
 	case errors.Is(err, errHandlerClosed):
 		return reasonDraining
@@ -154,165 +156,166 @@ func reasonOf(err error) string {
 	}
 }
 
-func (c *conn) leave() {
+func (c *conn) closeCursors() {
 	for _, cursor := range c.cursors {
-		cursor.leave()
+		cursor.close()
 	}
 }
 
-func (c *conn) beginAll() (all bool, err error) {
-	all = true
+func (c *conn) beginAll() (ready bool, err error) {
+	ready = true
 	for _, cursor := range c.cursors {
-		begun, err := cursor.begin()
+		started, err := cursor.begin()
 		if err != nil {
 			return false, err
 		}
-		all = all && begun
+		ready = ready && started
 	}
-	return all, nil
+	return ready, nil
 }
 
-// open sends the beginning. Nothing is sent if there is nothing to come for ever.
+// open writes the headers, retry delay and initial id. If all streams are closed and
+// fully delivered it responds 204 instead, which stops EventSource from reconnecting.
 func (c *conn) open() bool {
-	over := true
+	done := true
 	for _, cursor := range c.cursors {
-		over = over && cursor.over()
+		done = done && cursor.startsClosed()
 		c.positions = append(c.positions, cursor.position)
 	}
-	if over {
+	if done {
 		c.writer.WriteHeader(http.StatusNoContent)
 		return false
 	}
-	c.header()
-	retry := c.handler.retry()
+	c.writeHeader()
+	retry := c.handler.retryDelay()
 	b := appendRetry(nil, retry)
 	b = append(appendID(b, c.positions), '\n')
-	if c.request.heartbeats {
+	if c.request.heartbeatEvents {
 		c.heartbeat = heartbeatBlock(c.handler.config.Heartbeat, retry)
 		b = append(b, c.heartbeat...)
-		c.beaten = time.Now()
+		c.lastHeartbeat = time.Now()
 	}
 	return c.write(b) && c.flush()
 }
 
-func (c *conn) header() {
+func (c *conn) writeHeader() {
 	h := c.writer.Header()
 	h.Set("Content-Type", "text/event-stream")
-	if !c.clears {
-		// It would be of little use to another request, has a write deadline, and the
-		// browser should come back through whatever spreads connections.
+	if !c.http2 {
+		// Prevent reuse: the connection has a write deadline, and reconnects should pass
+		// through the load balancer.
 		h.Set("Connection", "close")
 	}
 	c.writer.WriteHeader(http.StatusOK)
 }
 
-// postpone answers that the browser should come back. The id is sent again, because a
-// parser forgets the last one when a connection begins.
+// postpone sends a complete response that tells the client to reconnect later. It echoes
+// Last-Event-ID, because an SSE parser's id buffer starts empty on each connection.
 func (c *conn) postpone(reason string) {
 	c.handler.postponed.Add(1)
-	c.header()
+	c.writeHeader()
 	var b []byte
-	if c.request.resumes {
+	if c.request.resuming {
 		var positions []clientlib.Position
 		for _, s := range c.request.starts {
 			positions = append(positions, s.position)
 		}
 		b = append(appendID(b, positions), '\n')
 	}
-	_ = c.write(appendReconnect(b, reason, c.handler.retry())) && c.flush()
+	_ = c.write(appendReconnect(b, reason, c.handler.retryDelay())) && c.flush()
 }
 
-// refuse answers an error of a stream.
-func (c *conn) refuse(ctx context.Context, err error) {
+func (c *conn) handleSubscribeError(ctx context.Context, err error) {
 	var e *clientlib.Error
 	if errors.As(err, &e) && e.Reason == clientlib.ReasonInvalidField {
-		c.handler.refuse(c.writer, http.StatusBadRequest, problem{Message: e.Message, Reason: e.Reason, Field: e.Field})
+		c.handler.writeError(c.writer, http.StatusBadRequest, errorBody{Message: e.Message, Reason: e.Reason, Field: e.Field})
 		return
 	}
-	c.handler.log.tell(ctx, slog.LevelWarn, "cannot subscribe for a browser", err)
-	c.postpone(reasonOf(err))
+	c.handler.logError(ctx, slog.LevelWarn, "SSE subscribe failed", err)
+	c.postpone(reconnectReason(err))
 }
 
-// round writes what there is, and reports whether the connection goes on.
-func (c *conn) round(ctx context.Context) bool {
-	b := batches.Get().(*batch)
+// writePending writes all available events. It returns false if the connection must end.
+func (c *conn) writePending(ctx context.Context) bool {
+	b := batchPool.Get().(*batch)
 	defer b.release()
 	for {
 		switch {
 		case ctx.Err() != nil, c.handler.isClosed():
 			return false
 		case c.handler.draining():
-			return c.end(reasonDraining)
+			return c.sendReconnect(reasonDraining)
 		case c.expired():
-			return c.end(reasonTokenExpired)
-		case !c.beat():
+			return c.sendReconnect(reasonTokenExpired)
+		case !c.heartbeatIfDue():
 			return false
 		}
-		over, err := c.collect(b)
+		done, err := c.collect(b)
 		switch {
-		case len(b.outs) > 0:
+		case len(b.events) > 0:
 			if !c.writeBatch(b) {
 				return false
 			}
 		case err != nil:
-			return c.end(reasonOf(err))
-		case over:
+			return c.sendReconnect(reconnectReason(err))
+		case done:
 			return false
 		default:
-			c.rest()
+			c.armTimer()
 			return true
 		}
 	}
 }
 
-// collect fills a batch, which is empty, from another stream first each time.
-func (c *conn) collect(b *batch) (over bool, err error) {
-	over = true
-	c.turn++
+// collect fills an empty batch, rotating the first stream for fairness. done is true
+// once all cursors have finished.
+func (c *conn) collect(b *batch) (done bool, err error) {
+	done = true
+	c.rotation++
 	for i := range c.cursors {
-		cursor := c.cursors[(i+c.turn)%len(c.cursors)]
+		cursor := c.cursors[(i+c.rotation)%len(c.cursors)]
 		cursor.advance(b)
-		over = over && cursor.done
+		done = done && cursor.done
 		if cursor.err != nil {
 			err = cursor.err
 		}
 	}
-	return over, err
+	return done, err
 }
 
-// beat sends a heartbeat if one is due.
-func (c *conn) beat() bool {
+func (c *conn) heartbeatIfDue() bool {
 	now := time.Now()
-	if now.Before(c.nextBeat()) {
+	if now.Before(c.nextHeartbeat()) {
 		return true
 	}
 	b := append(appendID([]byte(":\n"), c.positions), '\n')
 	if c.heartbeat != nil {
 		b = append(b, c.heartbeat...)
-		c.beaten = now
+		c.lastHeartbeat = now
 	}
 	return c.write(b) && c.flush()
 }
 
-// nextBeat is when a heartbeat is due: a comment after silence, for proxies, and an event
-// whatever was sent meanwhile, as a page does not see events that it does not listen to.
-func (c *conn) nextBeat() time.Time {
-	last := c.wrote
+// nextHeartbeat returns when a heartbeat is due. Comments keep proxies from timing out,
+// so they are needed only when idle. Events are sent regardless of traffic, because a
+// script sees only the event types it listens for.
+func (c *conn) nextHeartbeat() time.Time {
+	last := c.lastWrite
 	if c.heartbeat != nil {
-		last = c.beaten
+		last = c.lastHeartbeat
 	}
 	return last.Add(c.handler.config.Heartbeat)
 }
 
-// rest sets the timer for what is due next.
-func (c *conn) rest() {
-	next := c.nextBeat()
+// armTimer schedules a wake-up for the next heartbeat, grant expiry or cursor timeout.
+func (c *conn) armTimer() {
+	next := c.nextHeartbeat()
 	if !c.grant.Expires.IsZero() && c.grant.Expires.Before(next) {
 		next = c.grant.Expires
 	}
 	for _, cursor := range c.cursors {
-		if cursor.rests && cursor.restsUntil.Before(next) {
-			next = cursor.restsUntil
+		if cursor.awaitingRelay && cursor.awaitDeadline.Before(next) {
+			next = cursor.awaitDeadline
 		}
 	}
 	c.timer.Reset(max(time.Until(next), time.Millisecond))
@@ -322,106 +325,186 @@ func (c *conn) expired() bool {
 	return !c.grant.Expires.IsZero() && !time.Now().Before(c.grant.Expires)
 }
 
-// end sends advice to come back. It returns false.
-func (c *conn) end(reason string) bool {
+// sendReconnect writes a final fanfare.reconnect event. It always returns false.
+func (c *conn) sendReconnect(reason string) bool {
 	b := append(appendID(nil, c.positions), '\n')
-	_ = c.write(appendReconnect(b, reason, c.handler.retry())) && c.flush()
+	_ = c.write(appendReconnect(b, reason, c.handler.retryDelay())) && c.flush()
 	return false
 }
 
-// writeBatch writes events with their ids, and gives back at once what they held: a
-// heartbeat may be written before the next batch, and be stuck.
+// writeBatch writes the events and their ids. It releases their memory immediately,
+// because a heartbeat could stall before the next batch.
 func (c *conn) writeBatch(b *batch) bool {
-	c.lends = b.lent != nil || len(b.spent) > 0
-	b.text = b.text[:0]
+	c.holdsBudget = b.pinned != nil || len(b.finishedPages) > 0
+	b.buf = b.buf[:0]
 	frames := uint64(0)
-	for _, o := range b.outs {
+	for _, o := range b.events {
 		c.positions[o.stream] = o.after
 		switch o.kind {
-		case frame:
-			b.text = appendID(b.text, c.positions)
+		case outFrame:
+			b.buf = appendID(b.buf, c.positions)
 			frames++
-		case passing:
+		case outEphemeral:
 			frames++
 		}
-		if len(o.block) > batchBytes { // not copied
-			if !c.write(b.text) || !c.write(o.block) {
+		if len(o.block) > batchBytes { // write large events without copying
+			if !c.write(b.buf) || !c.write(o.block) {
 				return false
 			}
-			b.text = b.text[:0]
+			b.buf = b.buf[:0]
 		} else {
-			b.text = append(b.text, o.block...)
+			b.buf = append(b.buf, o.block...)
 		}
 		switch o.kind {
-		case gap:
-			b.text = append(appendID(b.text, c.positions), '\n')
+		case outGap:
+			b.buf = append(appendID(b.buf, c.positions), '\n')
 			c.handler.gaps.Add(1)
-		case missedGap:
+		case outEphemeralGap:
 			c.handler.gaps.Add(1)
 		}
 	}
 	c.handler.frames.Add(frames)
-	if !c.write(b.text) || !c.flush() {
+	if !c.write(b.buf) || !c.flush() {
 		return false
 	}
 	b.reset()
-	c.lends = false
+	c.holdsBudget = false
 	return true
 }
 
-// write hands bytes to the server, in parts that each have the write timeout. What may be
-// written only by flush, which follows, is under way until then.
+// write writes b in chunks, each with its own deadline. The write counts as in progress
+// until the following flush completes.
 func (c *conn) write(b []byte) bool {
-	holds := c.lends || slices.ContainsFunc(c.cursors, (*cursor).replays)
+	evictable := c.holdsBudget || slices.ContainsFunc(c.cursors, (*cursor).replaying)
 	for len(b) > 0 {
-		part := b[:min(len(b), writeBytes)]
-		b = b[len(part):]
-		c.wrote = time.Now()
-		_ = c.control.SetWriteDeadline(c.wrote.Add(c.handler.config.WriteTimeout))
-		if holds {
-			c.stuckSince.Store(c.wrote.UnixNano())
+		chunk := b[:min(len(b), writeBytes)]
+		b = b[len(chunk):]
+		c.lastWrite = time.Now()
+		_ = c.control.SetWriteDeadline(c.lastWrite.Add(c.handler.config.WriteTimeout))
+		if evictable {
+			c.writingSince.Store(c.lastWrite.UnixNano())
 		}
-		c.hurry()
-		if _, err := c.writer.Write(part); err != nil {
-			return c.failed(err)
+		c.applyCloseDeadline()
+		if _, err := c.writer.Write(chunk); err != nil {
+			return c.handleWriteError(err)
 		}
-		c.handler.bytes.Add(uint64(len(part)))
+		c.handler.bytes.Add(uint64(len(chunk)))
 	}
 	return true
 }
 
-// hurry bounds the write that is under way, or begins, if the handler was closed. Close,
-// which may come at any moment, calls it, too, after it has closed the handler.
-func (c *conn) hurry() {
-	if last := c.handler.shut.Load(); last != nil {
+// applyCloseDeadline shortens the write deadline if the handler is closed. Both write
+// and Close call it, so the short deadline wins whichever runs first.
+func (c *conn) applyCloseDeadline() {
+	if last := c.handler.closeDeadline.Load(); last != nil {
 		_ = c.control.SetWriteDeadline(*last)
 	}
 }
 
 func (c *conn) flush() bool {
 	if err := c.control.Flush(); err != nil {
-		return c.failed(err)
+		return c.handleWriteError(err)
 	}
-	c.stuckSince.Store(0)
-	if c.clears {
+	c.writingSince.Store(0)
+	if c.http2 {
 		_ = c.control.SetWriteDeadline(time.Time{})
 	}
 	return true
 }
 
-func (c *conn) failed(err error) bool {
+func (c *conn) handleWriteError(err error) bool {
 	switch {
-	case c.handler.isClosed(): // which hurries the writes
+	case c.handler.isClosed(): // Close shortened the deadline; the client was not slow
 	case errors.Is(err, os.ErrDeadlineExceeded):
 		c.handler.slow.Add(1)
 	case errors.Is(err, http.ErrNotSupported):
-		c.handler.log.tell(context.Background(), slog.LevelError, "the server's ResponseWriter has no Flush and unwraps to none, which event streams need", err)
+		c.handler.logError(context.Background(), slog.LevelError, "SSE requires a ResponseWriter that implements Flush or Unwrap", err)
 	}
 	return false
 }
 
-// retry is how long a browser should wait. It differs, so that those that were ended
-// together do not come back together.
-func (h *Handler) retry() time.Duration {
+// retryDelay returns a jittered reconnect delay, so that clients disconnected together
+// do not reconnect together.
+func (h *Handler) retryDelay() time.Duration {
 	return h.config.Retry + rand.N(2*h.config.Retry)
+}
+
+// batchBytes is the size at which a batch is full; its last event may exceed it. A
+// stalled connection pins two or three times this much, plus one large event, which is
+// charged to the handler's budget.
+const batchBytes = 16 << 10
+
+// outKind determines how an event affects the SSE id.
+type outKind uint8
+
+const (
+	outFrame        outKind = iota // durable frame; carries the new id
+	outEphemeral                   // ephemeral frame; no id
+	outNotice                      // control event; no id
+	outGap                         // moves the position; followed by an id-only block
+	outEphemeralGap                // ephemeral frames may be missing; no id
+)
+
+// outEvent is an encoded event queued for one connection.
+type outEvent struct {
+	kind   outKind
+	stream int
+	// after is the stream's position after the event.
+	after clientlib.Position
+	block []byte
+}
+
+// batch collects the events for one write and flush.
+type batch struct {
+	events []outEvent
+	bytes  int
+	buf    []byte
+	// finishedPages are released once the batch is written.
+	finishedPages []*page
+	// pinned is the batch's large ring entry, if any. It is charged to budget.
+	pinned *entry
+	budget *budget
+}
+
+var batchPool = sync.Pool{New: func() any { return &batch{} }}
+
+// reset empties the batch and releases the memory it pinned.
+func (b *batch) reset() {
+	clear(b.events)
+	b.events, b.bytes = b.events[:0], 0
+	for _, p := range b.finishedPages {
+		p.release()
+	}
+	clear(b.finishedPages)
+	b.finishedPages = b.finishedPages[:0]
+	if b.pinned != nil {
+		b.budget.release(b.pinned)
+		b.pinned = nil
+	}
+}
+
+// pin charges a large ring entry to the budget, or returns false if the budget is
+// exhausted. The entry fills the batch, so a batch pins at most one.
+func (b *batch) pin(account *budget, e *entry) bool {
+	if !account.acquire(e) {
+		return false
+	}
+	b.pinned, b.budget = e, account
+	return true
+}
+
+// release returns the batch to the pool, so that idle connections hold no buffers.
+func (b *batch) release() {
+	b.reset()
+	if cap(b.buf) > 2*batchBytes {
+		b.buf = nil
+	}
+	batchPool.Put(b)
+}
+
+func (b *batch) hasSpace() bool { return b.bytes < batchBytes }
+
+func (b *batch) add(c *cursor, kind outKind, block []byte) {
+	b.events = append(b.events, outEvent{kind, c.index, c.position, block})
+	b.bytes += len(block)
 }

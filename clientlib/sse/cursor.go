@@ -7,79 +7,78 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-// restTime is how long a relay may be behind a page.
-const restTime = time.Second
+// relayLagTimeout is how long a cursor waits for a lagging relay before reading another
+// page.
+const relayLagTimeout = time.Second
 
 var (
-	// errHandlerClosed ends what begins after Close.
-	errHandlerClosed = errors.New("the handler is closed")
-	// errTooManyRelays ends what needs one more stream than may be subscribed to.
-	errTooManyRelays = errors.New("as many streams are subscribed to as may be")
+	errHandlerClosed = errors.New("handler is closed")
+	errTooManyRelays = errors.New("upstream subscription limit reached")
 )
 
-// cursor is one stream of one connection: a place in its relay's ring, or on the way
-// there through pages. It belongs to the connection's goroutine, and never blocks it.
+// cursor tracks one connection's position in one stream. It reads replay pages until it
+// reaches the relay's ring, and then follows the ring. It is owned by the connection's
+// goroutine and never blocks.
 type cursor struct {
 	relay *relay
-	// wake has the connection look at its cursors. Any goroutine may call it.
+	// wake wakes the connection. It is safe for concurrent use.
 	wake func()
-	// watcher is its place among the relay's watchers, and guarded as they are.
-	watcher int
-	// index is its place among the connection's cursors.
-	index int
-	form  form
-	start start
-	// resumes is true if the browser was connected before this cursor was attached.
-	resumes bool
+	// watcherIndex is the index in relay.watchers, guarded by relay.watchersMu.
+	watcherIndex int
+	// index is the index in conn.cursors.
+	index  int
+	format format
+	start  start
+	// resuming is true if the client was connected before this cursor attached.
+	resuming bool
 
-	// attached is true since what commits is for this cursor: the ephemeral entries from
-	// ephemeralFrom on.
+	// attached is true once the relay is ready, so that all new frames reach this
+	// cursor. Ephemeral entries are delivered from ring index ephemeralFrom.
 	attached      bool
 	ephemeralFrom uint64
-	// position is after everything handed on, once begun is true; judged if a server has
-	// taken it.
-	begun, judged bool
-	position      clientlib.Position
-	// follows, if not zero, is the frame that comes next, and was in the ring.
-	follows clientlib.Position
+	// position follows the last emitted event and is valid once started is true.
+	// verified is true if a server has confirmed it.
+	started, verified bool
+	position          clientlib.Position
+	// nextFrame, if not zero, is the ring frame at which the last page stopped.
+	nextFrame clientlib.Position
 
-	// placed is true while next is the next entry to look at, of which those of the
-	// numbering count from numberedFrom on.
-	placed       bool
-	next         uint64
-	numberedFrom uint64
-	// Once next has reached caughtUpAt, caught_up is due, unless caughtUp.
+	// While onRing is true, next is the ring index to read. Sequenced entries below
+	// sequencedFrom were already delivered and are skipped.
+	onRing        bool
+	next          uint64
+	sequencedFrom uint64
+	// caught_up is sent once, when next reaches caughtUpAt.
 	caughtUpAt uint64
 	caughtUp   bool
 
-	// page is what is handed on before the ring, from entry pageAt on; read is what will be.
-	page   *page
-	pageAt int
-	read   *pageRead
-	// rests is true while the ring does not hold the position, though the last page came up
-	// to it: the relay will, when it has taken in what ends behind restsAt, but at
-	// restsUntil another page is read.
-	rests      bool
-	restsAt    uint64
-	restsUntil time.Time
+	// page is the replay page being delivered, from entry pageIndex. read is a pending
+	// page read.
+	page      *page
+	pageIndex int
+	read      *pageRead
+	// awaitingRelay is true when replay has passed the end of the ring. The cursor reads
+	// no further page until ring.end moves from awaitEnd or awaitDeadline passes.
+	awaitingRelay bool
+	awaitEnd      uint64
+	awaitDeadline time.Time
 
-	// owesMissed is true if ephemeral frames may have been missed here.
-	owesMissed bool
-	// knowsEphemeral is true once the cursor has judged whether it has missed ephemeral
-	// frames, which it does when the relay knows that there are any, with the relay's
-	// lapses since it was attached.
-	knowsEphemeral bool
-	lapses         int
-	// done is true after the last event: the stream was closed, or err is why.
+	// ephemeralGapDue is true if an EPHEMERAL_MAYBE_MISSED gap must be sent next.
+	ephemeralGapDue bool
+	// ephemeralChecked is true once checkEphemeralGapLocked has decided. resubscribes is
+	// the relay's count when the cursor attached.
+	ephemeralChecked bool
+	resubscribes     int
+	// done is true after the last event. err is nil if the stream was closed.
 	done bool
 	err  error
 }
 
-// begin reports whether the place where delivery begins is known, and that all that
-// commits from now on will be delivered.
+// begin resolves the start position. It reports whether that is complete and all frames
+// committed from now on will be delivered.
 func (c *cursor) begin() (bool, error) {
 	switch {
-	case c.begun:
+	case c.started:
 		return true, nil
 	case c.read != nil:
 		return c.finishRead(), c.err
@@ -101,27 +100,27 @@ func (c *cursor) beginInRing() (found, ready bool) {
 	if c.err = r.err; c.err != nil || !c.attachLocked() {
 		return false, false
 	}
-	place, position := r.ring.end, r.position
+	index, position := r.ring.end, r.position
 	switch {
 	case c.start.kind == fromLive, c.start.kind == fromLast && c.start.last == 0:
 		if !r.caughtUp {
-			return false, false // its end is not the stream's
+			return false, false // the ring has not reached the stream's head
 		}
 	case c.start.kind == fromAfter:
 		position = c.start.position
-		if place, found = r.ring.find(position, false); !found {
+		if index, found = r.ring.find(position, false); !found {
 			return false, true
 		}
 	default:
 		return false, true
 	}
-	c.position, c.begun = position, true
-	c.placeLocked(place)
+	c.position, c.started = position, true
+	c.seekLocked(index)
 	return true, true
 }
 
-// attachLocked has what commits from now on be for the cursor, as soon as the relay is
-// ready, and reports whether it is.
+// attachLocked attaches the cursor if the relay is ready, and reports whether it is
+// attached.
 func (c *cursor) attachLocked() bool {
 	r := c.relay
 	if c.attached {
@@ -131,31 +130,32 @@ func (c *cursor) attachLocked() bool {
 		return false
 	}
 	c.attached, c.ephemeralFrom = true, r.ring.end
-	c.knowsEphemeral, c.lapses = false, r.lapses
-	c.judgeMissedLocked()
+	c.ephemeralChecked, c.resubscribes = false, r.resubscribes
+	c.checkEphemeralGapLocked()
 	return true
 }
 
-// judgeMissedLocked notes whether ephemeral frames may have been missed, as soon as the
-// relay knows of any. A relay that is new does not know what was published before.
-func (c *cursor) judgeMissedLocked() {
+// checkEphemeralGapLocked decides whether ephemeral frames may have been missed because
+// the client or the relay reconnected. The decision waits until the relay learns that
+// the stream carries such frames.
+func (c *cursor) checkEphemeralGapLocked() {
 	r := c.relay
-	if c.knowsEphemeral || !r.ephemeral {
+	if c.ephemeralChecked || !r.ephemeral {
 		return
 	}
-	c.knowsEphemeral = true
-	c.owesMissed = c.owesMissed || c.resumes || c.lapses != r.lapses
+	c.ephemeralChecked = true
+	c.ephemeralGapDue = c.ephemeralGapDue || c.resuming || c.resubscribes != r.resubscribes
 }
 
-// reattach goes to a new relay if the one at hand has ended before it was of use, which
-// happens when the stream is closed at the wrong moment.
+// reattach switches to a new relay if the stream closed before the cursor reached the
+// current relay's ring. It returns true if it switched or failed.
 func (c *cursor) reattach() bool {
 	r := c.relay
 	r.mu.RLock()
-	over := r.ended && r.err == nil
-	c.owesMissed = c.owesMissed || over && c.begun && r.ephemeral
+	done := r.ended && r.err == nil
+	c.ephemeralGapDue = c.ephemeralGapDue || done && c.started && r.ephemeral
 	r.mu.RUnlock()
-	if !over {
+	if !done {
 		return false
 	}
 	next, err := r.handler.acquire(r.stream)
@@ -163,19 +163,19 @@ func (c *cursor) reattach() bool {
 		c.fail(err)
 		return true
 	}
-	c.leave()
-	c.relay, c.attached, c.placed = next, false, false
-	c.resumes = c.resumes || c.begun
-	next.want(c.form)
+	c.close()
+	c.relay, c.attached, c.onRing = next, false, false
+	c.resuming = c.resuming || c.started
+	next.enableFormat(c.format)
 	next.watch(c)
-	c.wake() // it may have become ready meanwhile
+	c.wake() // the relay may have become ready before watch
 	return true
 }
 
-// leave gives back what the cursor holds of its relay.
-func (c *cursor) leave() {
+// close releases the cursor's page, pending read and relay.
+func (c *cursor) close() {
 	if c.read != nil {
-		c.relay.leavePage(c, c.read)
+		c.relay.abandonRead(c, c.read)
 		c.read = nil
 	}
 	if c.page != nil {
@@ -188,176 +188,178 @@ func (c *cursor) leave() {
 
 func (c *cursor) fail(err error) { c.done, c.err = true, err }
 
-// advance hands on what follows, as far as there is room in the batch.
+// advance adds events to b until it is full or none are available.
 func (c *cursor) advance(b *batch) {
-	for b.room() && !c.done {
+	for b.hasSpace() && !c.done {
 		switch {
-		case c.owesMissed && c.attached:
-			c.owesMissed = false
-			b.add(c, missedGap, c.missedBlock())
+		case c.ephemeralGapDue && c.attached:
+			c.ephemeralGapDue = false
+			b.add(c, outEphemeralGap, c.ephemeralGapBlock())
 		case c.page != nil:
-			c.takePage(b)
+			c.emitPage(b)
 		case c.read != nil:
 			if !c.finishRead() {
 				return
 			}
-		case !c.takeRing(b):
+		case !c.emitRing(b):
 			return
 		}
 	}
 }
 
-func (c *cursor) missedBlock() []byte {
+func (c *cursor) ephemeralGapBlock() []byte {
 	c.relay.mu.RLock()
 	defer c.relay.mu.RUnlock()
-	return c.missedBlockLocked()
+	return c.ephemeralGapBlockLocked()
 }
 
-// missedBlockLocked is a gap of ephemeral frames where the cursor is.
-func (c *cursor) missedBlockLocked() []byte {
+// ephemeralGapBlockLocked encodes an EPHEMERAL_MAYBE_MISSED gap at the cursor's
+// position.
+func (c *cursor) ephemeralGapBlockLocked() []byte {
 	r := c.relay
 	return gapBlock(r.stream, &clientlib.Gap{
 		Reason: clientlib.EphemeralMaybeMissed, Requested: c.position, Oldest: r.oldest, Head: r.position, ResumeAfter: c.position,
 	})
 }
 
-// takePage hands on a page, and drops it at its end.
-func (c *cursor) takePage(b *batch) {
-	for ; c.pageAt < len(c.page.entries); c.pageAt++ {
-		if !b.room() {
+// emitPage adds the page's entries to b. After the last one, b takes over the page
+// reference.
+func (c *cursor) emitPage(b *batch) {
+	for ; c.pageIndex < len(c.page.entries); c.pageIndex++ {
+		if !b.hasSpace() {
 			return
 		}
-		e := c.page.entries[c.pageAt]
-		c.hand(b, e)
-		if e.kind == closed {
+		e := c.page.entries[c.pageIndex]
+		c.emit(b, e)
+		if e.kind == kindClosed {
 			c.done = true
 			return
 		}
 	}
-	c.follows = c.page.next
-	c.rests, c.restsUntil = c.page.caughtUp || c.page.ahead, time.Time{}
+	c.nextFrame = c.page.next
+	c.awaitingRelay, c.awaitDeadline = c.page.caughtUp || c.page.ahead, time.Time{}
 	if c.page.caughtUp && !c.caughtUp {
 		c.caughtUp = true
-		b.add(c, notice, caughtUpBlock(c.relay.stream, c.position))
+		b.add(c, outNotice, caughtUpBlock(c.relay.stream, c.position))
 	}
-	b.spent, c.page = append(b.spent, c.page), nil
+	b.finishedPages, c.page = append(b.finishedPages, c.page), nil
 }
 
-// hand hands on an entry. The relay's mutex is held, unless it is of a page.
-func (c *cursor) hand(b *batch, e *entry) {
+// emit adds e to b. For ring entries the caller holds the relay's mutex.
+func (c *cursor) emit(b *batch, e *entry) {
 	switch e.kind {
-	case durable:
+	case kindDurable:
 		c.position = e.after
-		b.add(c, frame, e.blocks[c.form])
-	case loss:
+		b.add(c, outFrame, e.blocks[c.format])
+	case kindGap:
 		c.position, c.caughtUp = e.after, false
-		b.add(c, gap, e.blocks[c.form])
-	case closed:
-		b.add(c, notice, e.blocks[c.form])
-	case ephemeral:
-		b.add(c, passing, e.blocks[c.form])
-	case missed:
-		b.add(c, missedGap, c.missedBlockLocked()) // each is told where it stands
-	case status:
-		b.add(c, notice, e.blocks[c.form])
+		b.add(c, outGap, e.blocks[c.format])
+	case kindClosed:
+		b.add(c, outNotice, e.blocks[c.format])
+	case kindEphemeral:
+		b.add(c, outEphemeral, e.blocks[c.format])
+	case kindEphemeralGap:
+		b.add(c, outEphemeralGap, c.ephemeralGapBlockLocked()) // encoded per cursor, because it includes the position
+	case kindStatus:
+		b.add(c, outNotice, e.blocks[c.format])
 	}
 }
 
-// takeRing hands on what the ring has, and reports whether there is more to do.
-func (c *cursor) takeRing(b *batch) bool {
+// emitRing adds ring entries to b. It returns true if advance should continue.
+func (c *cursor) emitRing(b *batch) bool {
 	r := c.relay
 	r.mu.RLock()
-	if c.placed && c.next < r.ring.base {
+	if c.onRing && c.next < r.ring.base {
 		c.overtakenLocked()
 	}
-	if !c.placed && !c.findLocked() {
+	if !c.onRing && !c.findLocked() {
 		ended, end := r.ended, r.ring.end
 		r.mu.RUnlock()
-		return c.behind(ended, end)
+		return c.catchUp(ended, end)
 	}
 	defer r.mu.RUnlock()
-	if c.judgeMissedLocked(); c.owesMissed {
+	if c.checkEphemeralGapLocked(); c.ephemeralGapDue {
 		return true
 	}
-	for c.next < r.ring.end && b.room() {
-		e, number := r.ring.at(c.next), c.next
+	for c.next < r.ring.end && b.hasSpace() {
+		e, index := r.ring.at(c.next), c.next
 		from := c.ephemeralFrom
-		if e.kind.ofNumbering() {
-			from = c.numberedFrom
+		if e.kind.sequenced() {
+			from = c.sequencedFrom
 		}
-		if number < from {
+		if index < from {
 			c.next++
 			continue
 		}
-		if len(e.blocks[c.form]) > batchBytes && !b.borrow(&r.handler.holding, e) {
-			r.handler.wakeWhenRoom(r)
+		if len(e.blocks[c.format]) > batchBytes && !b.pin(&r.handler.budget, e) {
+			r.handler.wakeOnCapacity(r)
 			return false
 		}
 		c.next++
-		c.hand(b, e)
-		if e.kind == loss {
+		c.emit(b, e)
+		if e.kind == kindGap {
 			c.caughtUpAt = r.ring.end
 		}
 	}
-	if !c.caughtUp && r.caughtUp && c.next >= c.caughtUpAt && b.room() {
+	if !c.caughtUp && r.caughtUp && c.next >= c.caughtUpAt && b.hasSpace() {
 		c.caughtUp = true
-		b.add(c, notice, caughtUpBlock(r.stream, c.position))
+		b.add(c, outNotice, caughtUpBlock(r.stream, c.position))
 	}
-	if c.next < r.ring.end || !r.ended || !b.room() {
+	if c.next < r.ring.end || !r.ended || !b.hasSpace() {
 		return false
 	}
 	if c.fail(r.err); r.err == nil {
-		b.add(c, notice, r.closed)
+		b.add(c, outNotice, r.closed)
 	}
 	return false
 }
 
-// findLocked places the cursor, if the ring holds its position.
+// findLocked moves the cursor onto the ring if the ring contains its position.
 func (c *cursor) findLocked() bool {
 	if !c.attachLocked() {
 		return false
 	}
-	number, ok := c.relay.ring.find(c.position, c.judged)
-	if !ok && !c.follows.IsZero() {
-		number, ok = c.relay.ring.findFrame(c.follows)
+	index, ok := c.relay.ring.find(c.position, c.verified)
+	if !ok && !c.nextFrame.IsZero() {
+		index, ok = c.relay.ring.findFrame(c.nextFrame)
 	}
-	if c.follows = (clientlib.Position{}); ok {
-		c.placeLocked(number)
+	if c.nextFrame = (clientlib.Position{}); ok {
+		c.seekLocked(index)
 	}
 	return ok
 }
 
-// placeLocked has the cursor go on with entry number, and with the ephemeral ones that
-// came while it was on its way there.
-func (c *cursor) placeLocked(number uint64) {
+// seekLocked continues sequenced delivery at index. The cursor may start earlier, to
+// deliver the ephemeral entries that arrived during replay.
+func (c *cursor) seekLocked(index uint64) {
 	ring := &c.relay.ring
-	c.forgetMissedLocked(c.ephemeralFrom)
-	c.placed, c.numberedFrom, c.caughtUpAt = true, number, ring.end
-	c.rests = false
-	c.next = min(number, c.ephemeralFrom)
+	c.skipLostEphemeralLocked(c.ephemeralFrom)
+	c.onRing, c.sequencedFrom, c.caughtUpAt = true, index, ring.end
+	c.awaitingRelay = false
+	c.next = min(index, c.ephemeralFrom)
 }
 
-// overtakenLocked notes that the ring has dropped what the cursor needed.
+// overtakenLocked returns to replay after the ring evicted the cursor's next entry.
 func (c *cursor) overtakenLocked() {
 	c.relay.handler.overtaken.Add(1)
-	c.placed, c.judged = false, true // its position is one that was delivered
-	c.forgetMissedLocked(max(c.next, c.ephemeralFrom))
+	c.onRing, c.verified = false, true // the position came from a delivered event
+	c.skipLostEphemeralLocked(max(c.next, c.ephemeralFrom))
 }
 
-// forgetMissedLocked gives up the ephemeral entries from a number on that the ring has
-// dropped, or that follow what is only in an earlier numbering.
-func (c *cursor) forgetMissedLocked(from uint64) {
+// skipLostEphemeralLocked skips ephemeral entries that were evicted or precede the
+// ring's current segment. It schedules a gap if any were at or after index from.
+func (c *cursor) skipLostEphemeralLocked(from uint64) {
 	ring := &c.relay.ring
-	here := max(ring.base, ring.since)
-	if from < here && ring.lost > from {
-		c.owesMissed = true
+	first := max(ring.base, ring.segmentStart)
+	if from < first && ring.lostEnd > from {
+		c.ephemeralGapDue = true
 	}
-	c.ephemeralFrom = max(c.ephemeralFrom, here)
+	c.ephemeralFrom = max(c.ephemeralFrom, first)
 }
 
-// behind has a page read of what the ring does not hold, and reports whether there is
-// more to do at once.
-func (c *cursor) behind(ended bool, end uint64) bool {
+// catchUp requests a page, or waits for a lagging relay, when the cursor's position is
+// not in the ring. It returns true if advance should continue.
+func (c *cursor) catchUp(ended bool, end uint64) bool {
 	if ended {
 		if c.reattach() {
 			return !c.done && c.attached
@@ -366,14 +368,14 @@ func (c *cursor) behind(ended bool, end uint64) bool {
 		return false
 	}
 	switch now := time.Now(); {
-	case !c.rests:
-	case c.restsUntil.IsZero():
-		c.restsAt, c.restsUntil = end, now.Add(restTime)
+	case !c.awaitingRelay:
+	case c.awaitDeadline.IsZero():
+		c.awaitEnd, c.awaitDeadline = end, now.Add(relayLagTimeout)
 		return false
-	case c.restsAt == end && now.Before(c.restsUntil):
+	case c.awaitEnd == end && now.Before(c.awaitDeadline):
 		return false
 	}
-	c.rests = false
+	c.awaitingRelay = false
 	c.readPage(after(c.position))
 	return false
 }
@@ -387,7 +389,7 @@ func (c *cursor) readPage(from start) {
 	c.read = read
 }
 
-// finishRead takes the page that was read, and reports whether it is there.
+// finishRead adopts the result of the pending read, and reports whether a page is ready.
 func (c *cursor) finishRead() bool {
 	r := c.relay
 	r.mu.RLock()
@@ -401,21 +403,20 @@ func (c *cursor) finishRead() bool {
 		c.fail(err)
 		return false
 	}
-	if !c.begun {
-		c.begun, c.position = true, read.begins
+	if !c.started {
+		c.started, c.position = true, read.resumeAfter
 		if c.start.kind == fromAfter {
 			c.position = c.start.position
 		}
 	}
-	c.judged, c.page, c.pageAt = true, read, 0
+	c.verified, c.page, c.pageIndex = true, read, 0
 	return true
 }
 
-// replays reports whether the cursor holds a page, or waits for one.
-func (c *cursor) replays() bool { return c.page != nil || c.read != nil }
+// replaying reports whether the cursor holds or awaits a page.
+func (c *cursor) replaying() bool { return c.page != nil || c.read != nil }
 
-// over reports whether the page that the cursor begins with says only that the stream is
-// closed.
-func (c *cursor) over() bool {
-	return c.page != nil && len(c.page.entries) == 1 && c.page.entries[0].kind == closed
+// startsClosed reports whether the first page contains only the stream's close.
+func (c *cursor) startsClosed() bool {
+	return c.page != nil && len(c.page.entries) == 1 && c.page.entries[0].kind == kindClosed
 }

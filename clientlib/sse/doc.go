@@ -1,120 +1,119 @@
-// Package sse delivers streams to browsers: a [Handler] is an http.Handler that speaks
-// server-sent events, exactly as the WHATWG HTML standard has them (section 9.2), over
-// a [clientlib.Client] to Fanfare servers.
+// Package sse serves Fanfare streams to browsers as server-sent events (WHATWG HTML,
+// section 9.2). A [Handler] is an http.Handler that subscribes through a
+// [clientlib.Client].
 //
 // # Requests
 //
-//	GET /v1/streams/{channel}/{scope}            both percent-encoded; a slash in them is %2F
-//	GET /v1/streams?channel=CHANNEL&scope=SCOPE  any names; no scope is the empty one
-//	GET /v1/streams?stream=S&stream=S&…          several, at most 50, each once
+//	GET /v1/streams/{channel}/{scope}            percent-encoded; write a slash as %2F
+//	GET /v1/streams?channel=CHANNEL&scope=SCOPE  scope defaults to the empty scope
+//	GET /v1/streams?stream=S&stream=S&…          up to 50 distinct streams
 //
-// S is CHANNEL/SCOPE, each of the two percent-encoded by itself before the whole is
-// encoded as a query's value. In JavaScript:
+// S is CHANNEL/SCOPE. Percent-encode each name, then encode the result as a query value:
 //
 //	'stream=' + encodeURIComponent(encodeURIComponent(channel) + '/' + encodeURIComponent(scope))
 //
-// A connection begins after the position in the header Last-Event-ID or, without that,
-// where at most one of these says:
+// Delivery resumes after the Last-Event-ID header if it is present. Otherwise at most
+// one of these parameters selects the start:
 //
-//	after=POSITION   after a position
-//	last=N           with the newest N frames of each stream, or as many as may be replayed
-//	from=oldest      with everything that may be replayed; the default
-//	from=live        with what is published from now on
+//	after=POSITION   after the given position
+//	last=N           up to N of each stream's newest frames
+//	from=oldest      the entire backlog (the default)
+//	from=live        new frames only
 //
-// Two parameters say what is sent: format, below, and heartbeat, which is event or, by
-// default, comment.
-//
-// As for every subscriber, a closed stream that is asked for from the beginning is waited
-// for until it is opened again; a position of another numbering than the stream's is told
-// as a gap, and the next numbering is waited for in the same way if this one is closed.
-//
-// POSITION is EPOCH-SEQUENCE as everywhere, and with several streams those of all, in the
-// order of the URL, joined by commas: as many as there are streams.
+// POSITION is EPOCH-SEQUENCE. For several streams it is a comma-separated list with one
+// position per stream, in URL order. A position from another epoch produces a gap. If
+// the stream is closed, a request without a position in its last epoch waits for it to
+// reopen.
 //
 // # The event stream
 //
-// It is sent as soon as all streams are subscribed to: what commits after the first byte
-// arrives. It begins with retry: and a bare id:, a block without data, which moves
-// lastEventId and dispatches nothing. Idle connections get a comment and the id again,
-// every heartbeat.
+// The response starts only when all streams are subscribed, so every frame committed
+// after its first byte is delivered. It opens with a retry: field and an id-only block,
+// which sets lastEventId without dispatching an event.
 //
-// EventSource does not show comments, so that a page cannot tell a connection that is dead
-// from one that is idle. With heartbeat=event it gets fanfare.heartbeat: right after the
-// beginning, and then every heartbeat, idle or not, as a page does not see events of types
-// that it does not listen to either. Where none came for two or three times as long as the
-// last one said, the page should open the stream anew, after its last id. Where EventSource
-// tells of an error and comes back by itself, that is only after what retry: said, which it
-// shows pages as little; so the event says that, too.
+// Each frame is one event. A durable frame's id is the position to resume from. An
+// ephemeral frame has no id and leaves lastEventId unchanged.
 //
-// A frame is an event. Its id is the position after it; an ephemeral frame has none and
-// leaves lastEventId as it is. There are two formats.
+// With format=plain, the default for one stream, the event type is the frame's event
+// type (or "message") and the data is the payload. A frame that SSE cannot carry
+// unchanged is sent as JSON in a fanfare.frame event. That applies if:
 //
-// Plain, the default for one stream: the event's type is the frame's (without one it is
-// message), and its data the payload. What cannot be sent so is sent as the event
-// fanfare.frame, whose data is the frame as JSON. That is a payload that is not UTF-8 or
-// contains a carriage return or U+0000, and an event type that contains a line break or
-// U+0000, begins with "fanfare.", or is open or error, which are EventSource's own.
+//   - the payload is not UTF-8, or contains a carriage return or U+0000; or
+//   - the event type contains a line break or U+0000, starts with "fanfare.", or is
+//     "open" or "error", which EventSource reserves.
 //
-// With format=json, and always with several streams, each frame is a message event (no
-// event: line, whatever the frame's event type is), and its data the frame as JSON on
-// one line:
+// With format=json, and always for several streams, each frame is a "message" event
+// whose data is one line of JSON:
 //
 //	{"stream": {"channel": "orders", "scope": "7"}, "position": "5-12", "payload": "…",
 //	 "content_type": "text/plain", "event_type": "placed", "headers": {"name": "value"},
 //	 "created": "2026-01-02T15:04:05.123456Z"}
 //
 // An ephemeral frame has "ephemeral": true and no position. A payload that is not UTF-8
-// is payload_base64 (RFC 4648, section 4, padded) instead of payload. What is empty is
-// left out, but for the payload.
+// is sent as payload_base64 (RFC 4648, section 4, padded). Empty fields other than the
+// payload are omitted.
 //
-// What else a page must know comes as events without id, with JSON as data. All but
-// the last two name their stream as above; positions and sequences are strings.
+// Control events have JSON data and no id. Positions and sequence numbers are strings.
 //
 //	fanfare.gap        {"stream", "reason", "requested", "oldest", "head", "resume_after"}
-//	                   Frames are missing here. reason is TRIMMED, EPOCH_CHANGED, AHEAD or
-//	                   EPHEMERAL_MAYBE_MISSED; take another for a loss. A bare id: follows.
-//	fanfare.caught_up  {"stream", "position"}: what was stored before has been sent
-//	fanfare.status     {"stream", "listening"}: false while the server does not hear of new
-//	                   frames: durable ones wait, ephemeral ones may be missed
-//	fanfare.closed     {"stream", "last"}: the stream was closed. When all are, the
-//	                   connection ends
-//	fanfare.heartbeat  {"interval_ms", "retry_in_ms"}: the connection is alive, and this
-//	                   comes again after the one; the other is what its retry: said. With
-//	                   heartbeat=event only
-//	fanfare.reconnect  {"reason", "retry_in_ms"}: the connection ends, and EventSource comes
-//	                   back by itself. reason is DRAINING, TOKEN_EXPIRED, LIMIT_REACHED or
-//	                   UNAVAILABLE; treat another alike. A bare id: precedes it
+//	                   Frames are missing. reason is TRIMMED, EPOCH_CHANGED, AHEAD or
+//	                   EPHEMERAL_MAYBE_MISSED; treat other values as data loss. An
+//	                   id-only block follows if the position changed.
+//	fanfare.caught_up  {"stream", "position"}
+//	                   The backlog has been replayed.
+//	fanfare.status     {"stream", "listening"}
+//	                   While listening is false, durable frames are delayed and
+//	                   ephemeral frames may be missed.
+//	fanfare.closed     {"stream", "last"}
+//	                   The stream was closed. The response ends when all streams are.
+//	fanfare.heartbeat  {"interval_ms", "retry_in_ms"}
+//	                   Sent only with heartbeat=event.
+//	fanfare.reconnect  {"reason", "retry_in_ms"}
+//	                   The response ends and EventSource will reconnect. reason is
+//	                   DRAINING, TOKEN_EXPIRED, LIMIT_REACHED or UNAVAILABLE; treat other
+//	                   values alike. An id-only block precedes it.
 //
-// # Answers
+// # Heartbeats
 //
-// EventSource gives up for ever on any answer but 200. So that is what trouble gets that
-// may pass: 200, retry:, the request's Last-Event-ID as a bare id:, fanfare.reconnect, and
-// the end. Final are 400 (a field of the request is outside its limit, or a parameter of the
-// query is not known), 401 and 403 (refused), 404, 405, and 204: all streams are closed,
-// and the request's positions are at their ends. The body of an error is JSON, as that of
-// calls over HTTP: code, message, and as far as there are any reason and field. With 401
-// the reason is TOKEN_EXPIRED if another token will do, and UNAUTHENTICATED otherwise.
+// By default (heartbeat=comment), an idle connection gets a comment and its current id
+// at each heartbeat interval. EventSource hides comments, so a script cannot tell an
+// idle connection from a dead one.
+//
+// With heartbeat=event, fanfare.heartbeat is sent at the start and then at every
+// interval, even while frames are flowing. If none arrives for two or three intervals,
+// reopen the stream after the last id. retry_in_ms repeats the retry: field, which
+// EventSource also hides, so that a script can allow for the reconnect delay.
+//
+// # Status codes
+//
+// EventSource stops reconnecting after any status other than 200. A transient failure
+// therefore gets a short 200 response with the request's Last-Event-ID, a retry: field
+// and a fanfare.reconnect event. These responses are final:
+//
+//	204       all streams are closed and the client has received all their frames
+//	400       invalid field or unknown query parameter
+//	401       reason TOKEN_EXPIRED if a fresh token would work, else UNAUTHENTICATED
+//	403       permission denied
+//	404, 405  wrong path or method
+//
+// Error bodies are JSON with code, message and, where applicable, reason and field.
 //
 // # Ephemeral frames
 //
-// One arrives if it is published while a connection is in force, from its first byte on.
-// Those in between are missed, and a connection that goes on from Last-Event-ID is told so
-// (EPHEMERAL_MAYBE_MISSED), once: at its beginning if the stream has ever carried any, which
-// the server says when the edge subscribes; otherwise before the first that it hands on. It
-// is told of what may have been missed, so also where nothing was. The same is told to a
-// connection that stays, when the edge had to subscribe anew.
+// Ephemeral frames published while a client is disconnected are missed. A client that
+// resumes with Last-Event-ID gets one EPHEMERAL_MAYBE_MISSED gap, whether or not it
+// missed any. The gap comes first if the stream is known to carry ephemeral frames, and
+// otherwise just before the first one. Connected clients get the same gap when the
+// handler has to resubscribe upstream.
 //
-// One that was received may come a second time to a browser that changes to an edge which
-// is behind the one before: it has no position that would tell the two apart. A page for
-// which that matters gives them an identity in the payload.
+// A client that reconnects to a lagging handler may receive an ephemeral frame twice. If
+// that matters, put a unique ID in the payload.
 //
-// # How it works
+// # Implementation
 //
-// A relay subscribes to a stream once for all browsers that watch it, and keeps its
-// newest events in a ring, encoded once. A browser is a cursor into the ring, never a
-// queue. One whose position the ring does not hold reads pages by subscriptions of their
-// own, which those share who need the same, until it stands in the ring; how many are
-// read at a time is bounded, and so is what is held of them, and of large events, until it
-// is written. A browser that takes less than 16 KiB in the write timeout, of more, is ended,
-// and goes on after its last id. A relay stays for ten seconds after its last browser.
+// A relay holds one upstream subscription per stream and caches recent events, encoded
+// once, in a ring. Each client has a cursor into the ring rather than its own queue. A
+// client whose position is not in the ring first reads replay pages, which come from
+// short-lived subscriptions shared by clients at the same position. [Config] bounds the
+// rings, the pages and the time that a stalled client may hold them.
 package sse

@@ -11,16 +11,16 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-// form is how frames are sent.
-type form uint8
+// format is an encoding of frames as events.
+type format uint8
 
 const (
-	plain form = iota
-	wrapped
-	forms
+	formatPlain format = iota
+	formatJSON
+	numFormats
 )
 
-// Names of events that are not frames, and of frames that cannot be sent plainly.
+// Event types reserved by this package.
 const (
 	eventFrame     = "fanfare.frame"
 	eventGap       = "fanfare.gap"
@@ -33,35 +33,36 @@ const (
 	controlPrefix = "fanfare."
 )
 
-// frameBlock is a frame as an event, without its id.
-func frameBlock(stream clientlib.Stream, f *clientlib.Frame, as form) []byte {
+// frameBlock encodes a frame as an event without an id.
+func frameBlock(stream clientlib.Stream, f *clientlib.Frame, encoding format) []byte {
 	switch {
-	case as == wrapped:
+	case encoding == formatJSON:
 		return block("", frameJSON(stream, f))
 	case isPlain(f):
-		return plainBlock(f.EventType, f.Payload)
+		return block(f.EventType, f.Payload)
 	default:
 		return block(eventFrame, frameJSON(stream, f))
 	}
 }
 
-// isPlain reports whether a parser gives back exactly the frame's event type and payload,
-// and takes neither for something else. A carriage return would come back as a line feed.
+// isPlain reports whether the payload and event type survive SSE parsing unchanged and
+// cannot be mistaken for a reserved event. A parser turns a carriage return into a line
+// feed.
 func isPlain(f *clientlib.Frame) bool {
 	if !utf8.Valid(f.Payload) || bytes.ContainsAny(f.Payload, "\r\x00") {
 		return false
 	}
 	t := f.EventType
 	switch t {
-	case "open", "error": // EventSource dispatches events of its own under these
+	case "open", "error": // reserved by EventSource
 		return false
 	}
 	return !strings.HasPrefix(t, controlPrefix) && !strings.ContainsAny(t, "\r\n\x00") && utf8.ValidString(t)
 }
 
-// plainBlock writes data as so many lines as it has; the parser joins them again. The
-// space after each colon is there because the parser takes one away.
-func plainBlock(event string, data []byte) []byte {
+// block encodes an event, with one data field per line of data. Parsers strip one space
+// after the colon, so writing it preserves leading spaces.
+func block(event string, data []byte) []byte {
 	const field = "data: "
 	lines := bytes.Count(data, []byte{'\n'}) + 1
 	b := make([]byte, 0, len(data)+lines*len(field)+len(event)+len("event: \n")+2)
@@ -76,15 +77,10 @@ func plainBlock(event string, data []byte) []byte {
 	return append(b, '\n')
 }
 
-// block is an event whose data is one line.
-func block(event string, data []byte) []byte { return plainBlock(event, data) }
-
 type streamJSON struct {
 	Channel string `json:"channel"`
 	Scope   string `json:"scope"`
 }
-
-func nameJSON(s clientlib.Stream) streamJSON { return streamJSON(s) }
 
 func frameJSON(stream clientlib.Stream, f *clientlib.Frame) []byte {
 	v := struct {
@@ -98,7 +94,7 @@ func frameJSON(stream clientlib.Stream, f *clientlib.Frame) []byte {
 		Created       *time.Time          `json:"created,omitempty"`
 		Ephemeral     bool                `json:"ephemeral,omitempty"`
 	}{
-		Stream: nameJSON(stream), ContentType: f.ContentType, EventType: f.EventType,
+		Stream: streamJSON(stream), ContentType: f.ContentType, EventType: f.EventType,
 		Headers: f.Headers, Ephemeral: f.Ephemeral,
 	}
 	if !f.Ephemeral {
@@ -114,63 +110,62 @@ func frameJSON(stream clientlib.Stream, f *clientlib.Frame) []byte {
 	} else {
 		v.PayloadBase64 = f.Payload
 	}
-	return line(v)
+	return jsonLine(v)
 }
 
-// line is v as JSON on one line: line breaks in strings are escaped.
-func line(v any) []byte {
+// jsonLine encodes v as a single line of JSON.
+func jsonLine(v any) []byte {
 	var b bytes.Buffer
 	e := json.NewEncoder(&b)
 	e.SetEscapeHTML(false)
 	if err := e.Encode(v); err != nil {
-		panic(err) // the values here can all be encoded
+		panic(err) // callers pass only encodable types
 	}
 	return bytes.TrimSuffix(b.Bytes(), []byte{'\n'})
 }
 
 func gapBlock(stream clientlib.Stream, g *clientlib.Gap) []byte {
-	return block(eventGap, line(struct {
+	return block(eventGap, jsonLine(struct {
 		Stream      streamJSON         `json:"stream"`
 		Reason      string             `json:"reason"`
 		Requested   clientlib.Position `json:"requested"`
 		Oldest      uint64             `json:"oldest,string"`
 		Head        clientlib.Position `json:"head"`
 		ResumeAfter clientlib.Position `json:"resume_after"`
-	}{nameJSON(stream), g.Reason.String(), g.Requested, g.Oldest, g.Head, g.ResumeAfter}))
+	}{streamJSON(stream), g.Reason.String(), g.Requested, g.Oldest, g.Head, g.ResumeAfter}))
 }
 
 func caughtUpBlock(stream clientlib.Stream, p clientlib.Position) []byte {
-	return block(eventCaughtUp, line(struct {
+	return block(eventCaughtUp, jsonLine(struct {
 		Stream   streamJSON         `json:"stream"`
 		Position clientlib.Position `json:"position"`
-	}{nameJSON(stream), p}))
+	}{streamJSON(stream), p}))
 }
 
 func statusBlock(stream clientlib.Stream, listening bool) []byte {
-	return block(eventStatus, line(struct {
+	return block(eventStatus, jsonLine(struct {
 		Stream    streamJSON `json:"stream"`
 		Listening bool       `json:"listening"`
-	}{nameJSON(stream), listening}))
+	}{streamJSON(stream), listening}))
 }
 
 func closedBlock(stream clientlib.Stream, last clientlib.Position) []byte {
-	return block(eventClosed, line(struct {
+	return block(eventClosed, jsonLine(struct {
 		Stream streamJSON         `json:"stream"`
 		Last   clientlib.Position `json:"last"`
-	}{nameJSON(stream), last}))
+	}{streamJSON(stream), last}))
 }
 
 func heartbeatBlock(interval, retry time.Duration) []byte {
-	return block(eventHeartbeat, line(struct {
+	return block(eventHeartbeat, jsonLine(struct {
 		Interval int64 `json:"interval_ms"`
 		Retry    int64 `json:"retry_in_ms"`
 	}{interval.Milliseconds(), retry.Milliseconds()}))
 }
 
-// appendReconnect appends advice to come back after a while.
 func appendReconnect(b []byte, reason string, retry time.Duration) []byte {
 	b = appendRetry(b, retry)
-	return append(b, block(eventReconnect, line(struct {
+	return append(b, block(eventReconnect, jsonLine(struct {
 		Reason string `json:"reason"`
 		Millis int64  `json:"retry_in_ms"`
 	}{reason, retry.Milliseconds()}))...)
@@ -180,7 +175,7 @@ func appendRetry(b []byte, retry time.Duration) []byte {
 	return append(strconv.AppendInt(append(b, "retry: "...), retry.Milliseconds(), 10), '\n')
 }
 
-// appendID appends the line with the id that stands for positions.
+// appendID appends an id field with the comma-separated positions.
 func appendID(b []byte, positions []clientlib.Position) []byte {
 	b = append(b, "id: "...)
 	for i, p := range positions {

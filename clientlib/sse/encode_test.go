@@ -6,20 +6,20 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 	"strings"
 	"testing"
 	"time"
-	"unicode/utf8"
 
+	"github.com/stretchr/testify/require"
 	gosse "github.com/tmaxmax/go-sse"
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// independent reads an event stream by a library that knows nothing of this package.
-func independent(text []byte) (events []event, err error) {
+// parseThirdParty parses an event stream with an independent library.
+func parseThirdParty(text []byte) (events []event, err error) {
 	for e, err := range gosse.Read(bytes.NewReader(text), &gosse.ReadConfig{MaxEventSize: len(text) + 1}) {
 		if err != nil {
 			return nil, err
@@ -33,8 +33,7 @@ func independent(text []byte) (events []event, err error) {
 	return events, nil
 }
 
-// strict reads one by the test's own parser.
-func strict(source io.Reader) (events []event, err error) {
+func parseStrict(source io.Reader) (events []event, err error) {
 	p := newParser(source)
 	for {
 		e, err := p.next()
@@ -48,8 +47,8 @@ func strict(source io.Reader) (events []event, err error) {
 	}
 }
 
-// received is the frame that a page makes of an event, by the package's documentation.
-func received(e event, asJSON bool) (f clientlib.Frame, err error) {
+// decodeFrame reconstructs a frame from an event as the package documentation describes.
+func decodeFrame(e event, asJSON bool) (f clientlib.Frame, err error) {
 	if e.kind != "fanfare.frame" && !asJSON {
 		f.Payload, f.EventType = []byte(e.data), e.kind
 		if e.kind == "message" {
@@ -58,7 +57,7 @@ func received(e event, asJSON bool) (f clientlib.Frame, err error) {
 		f.Position, err = clientlib.ParsePosition(e.id)
 		return f, err
 	}
-	var d data
+	var d eventData
 	if err := json.Unmarshal([]byte(e.data), &d); err != nil {
 		return f, fmt.Errorf("%q: %w", e.data, err)
 	}
@@ -75,8 +74,8 @@ func received(e event, asJSON bool) (f clientlib.Frame, err error) {
 	return f, err
 }
 
-// checkEncoding has a frame between two others read by both parsers, in both formats: what
-// comes is exactly these three, and their ids.
+// checkEncoding verifies that f round-trips in both formats and with both parsers,
+// without affecting the frames around it.
 func checkEncoding(t testing.TB, f clientlib.Frame) {
 	t.Helper()
 	s := clientlib.Stream{Channel: "orders", Scope: "7"}
@@ -88,45 +87,40 @@ func checkEncoding(t testing.TB, f clientlib.Frame) {
 		for _, frame := range []*clientlib.Frame{&before, &f, &after} {
 			text = append(text, sse.FrameBlock(s, frame, asJSON)...)
 		}
-		own, err := strict(bytes.NewReader(text))
-		if err != nil {
-			t.Fatalf("the strict parser, json %t: %v in %.300q", asJSON, err, text)
-		}
-		others, err := independent(text)
-		if err != nil {
-			t.Fatalf("the independent parser, json %t: %v in %.300q", asJSON, err, text)
-		}
-		if !slices.Equal(own, others) {
-			t.Fatalf("json %t: the parsers differ: %.300q and %.300q", asJSON, own, others)
-		}
-		if len(own) != 3 || own[0].id != "5-1" || own[1].id != f.Position.String() || own[2].id != "5-3" {
-			t.Fatalf("json %t: %d events came of three frames: %.300q", asJSON, len(own), own)
-		}
+		events, err := parseStrict(bytes.NewReader(text))
+		require.NoError(t, err, "%.300q", text)
+		reference, err := parseThirdParty(text)
+		require.NoError(t, err, "%.300q", text)
+		require.Equal(t, reference, events)
+		require.Len(t, events, 3)
 		for i, want := range []*clientlib.Frame{&before, &f, &after} {
-			got, err := received(own[i], asJSON)
-			if !asJSON && want.EventType == "message" { // to a browser that is the same as none
+			got, err := decodeFrame(events[i], asJSON)
+			require.NoError(t, err)
+			if !asJSON && want.EventType == "message" { // indistinguishable from the default type
 				got.EventType = "message"
 			}
-			if err != nil || !bytes.Equal(got.Payload, want.Payload) || got.EventType != strings.ToValidUTF8(want.EventType, "\ufffd") || got.Position != want.Position {
-				t.Fatalf("json %t: frame %.100q of type %q came as %.100q of type %q: %v", asJSON, want.Payload, want.EventType, got.Payload, got.EventType, err)
-			}
+			require.Equal(t, string(want.Payload), string(got.Payload))
+			require.Equal(t, strings.ToValidUTF8(want.EventType, "\ufffd"), got.EventType)
+			require.Equal(t, want.Position, got.Position)
+			require.Equal(t, want.Position.String(), events[i].id)
 		}
 	}
 }
 
-// Names that would forge fields, or be taken for events of this package or the browser.
+// Event types that could inject fields or impersonate reserved events.
 var hostileNames = []string{
 	"", " ", " x", "x:y", "data", "id: 1", "message", "open", "error", "fanfare.gap", "fanfare.frame", "fanfare.", "fanfare",
 	"x\ndata: forged\n\nid: 1", "a\rb", "a\r\nb", "a\x00b", "a\u0085b", "a\u2028b\u2029", "\ufeff", "ünï😀", "\xff",
 }
 
-// Payloads at whose edges encoders slip.
+// Payloads that SSE encoders commonly mishandle.
 var hostilePayloads = []string{
 	"", " ", "\n", "\n\n", "\r", "\r\n", "\n\r", "a\n", "\na", "a\rb", "a\r\nb", "\x00", "a\x00b", ":", ": comment", "data: x\n\nid: 9-9",
 	"\ufeff", "\ufeffx", "x\ufeff", "\u2028\u2029\u0085", "\xff", "\xc3", "é", "😀", "\xed\xa0\x80", "{\"stream\":1}", "retry: 1", "id\n", "event: x\ndata: y\n\n",
 }
 
-func TestEveryByteAndHostileTextComesUnchanged(t *testing.T) {
+func TestEncode_RoundTrip(t *testing.T) {
+	t.Parallel()
 	for b := range 256 {
 		checkEncoding(t, clientlib.Frame{Payload: []byte{byte(b)}})
 		checkEncoding(t, clientlib.Frame{Payload: []byte{'a', byte(b), 'z'}, EventType: "kind"})
@@ -137,8 +131,9 @@ func TestEveryByteAndHostileTextComesUnchanged(t *testing.T) {
 			checkEncoding(t, clientlib.Frame{Payload: []byte(payload), EventType: name})
 		}
 	}
-	for _, huge := range []string{strings.Repeat("x", 4<<20), strings.Repeat("\n", 1<<17), strings.Repeat("é\r", 1<<17), strings.Repeat("\xff", 1<<20)} {
-		checkEncoding(t, clientlib.Frame{Payload: []byte(huge)})
+	size := testenv.Scale(32<<10, 1<<20)
+	for _, unit := range []string{"xxxx", "\n", "é\r", "\xff"} {
+		checkEncoding(t, clientlib.Frame{Payload: []byte(strings.Repeat(unit, size))})
 	}
 }
 
@@ -155,7 +150,7 @@ func FuzzEncode(f *testing.F) {
 	})
 }
 
-func TestAFrameAsJSONHasAllOfIt(t *testing.T) {
+func TestEncode_JSONFields(t *testing.T) {
 	created := time.Date(2026, 1, 2, 15, 4, 5, 123456000, time.UTC)
 	want := clientlib.Frame{
 		Position: clientlib.Position{Epoch: 1<<63 - 1, Sequence: 1<<63 - 2}, Payload: []byte("<p>\r\n"), ContentType: "text/html", EventType: "a",
@@ -165,35 +160,26 @@ func TestAFrameAsJSONHasAllOfIt(t *testing.T) {
 	const text = "id: 9223372036854775807-9223372036854775806\n" +
 		`data: {"stream":{"channel":"o","scope":"1"},"position":"9223372036854775807-9223372036854775806","payload":"<p>\r\n",` +
 		`"content_type":"text/html","event_type":"a","headers":{"n":"v\r\n"},"created":"2026-01-02T15:04:05.123456Z"}` + "\n\n"
-	if string(block) != text {
-		t.Errorf("got  %s\nwant %s", block, text)
-	}
+	require.Equal(t, text, string(block))
 	ephemeral := sse.FrameBlock(clientlib.Stream{Channel: "o"}, &clientlib.Frame{Payload: []byte{0xff}, Ephemeral: true}, true)
-	if want := `data: {"stream":{"channel":"o","scope":""},"payload_base64":"/w==","ephemeral":true}` + "\n\n"; string(ephemeral) != want {
-		t.Errorf("got  %s\nwant %s", ephemeral, want)
-	}
+	require.Equal(t, `data: {"stream":{"channel":"o","scope":""},"payload_base64":"/w==","ephemeral":true}`+"\n\n", string(ephemeral))
 }
 
-// What the tests read with must itself read by the standard: the same events wherever the
-// stream is cut, with each kind of line end, with comments, and with a byte order mark.
-func TestTheStrictParserReadsByTheStandard(t *testing.T) {
+// The test parser must handle all line endings, comments and a byte order mark, wherever
+// the input is split.
+func TestParser_FollowsStandard(t *testing.T) {
 	const text = "\ufeff: hello\nretry: 10\nid: 1\n\nevent:a\ndata:x\ndata:  y\n\nid: 2\ndata: \ufeffz\n\ndata:\n\n:\nid: 3\n\n"
 	want := []event{{"a", "x\n y", "1"}, {"message", "\ufeffz", "2"}, {"message", "", "2"}}
 	for _, end := range []string{"\n", "\r\n", "\r"} {
 		stream := strings.ReplaceAll(text, "\n", end)
 		for cut := range len(stream) {
-			got, err := strict(io.MultiReader(strings.NewReader(stream[:cut]), strings.NewReader(stream[cut:])))
-			if err != nil || !slices.Equal(got, want) {
-				t.Fatalf("cut at %d, line end %q: %q, %v", cut, end, got, err)
-			}
+			got, err := parseStrict(io.MultiReader(strings.NewReader(stream[:cut]), strings.NewReader(stream[cut:])))
+			require.NoError(t, err)
+			require.Equal(t, want, got, "split at %d, line ending %q", cut, end)
 		}
 	}
 	for _, bad := range []string{"data: x", "data: x\n", "x: y\n\n", "data\n\n", "data: \xff\n\n", "retry: 1s\n\n"} {
-		if got, err := strict(strings.NewReader(bad)); err == nil {
-			t.Errorf("%q was taken: %q", bad, got)
-		}
-	}
-	if !utf8.ValidString(text) {
-		t.Error("the text of the test is not UTF-8")
+		_, err := parseStrict(strings.NewReader(bad))
+		require.Error(t, err, "%q", bad)
 	}
 }

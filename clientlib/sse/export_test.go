@@ -2,15 +2,15 @@ package sse
 
 import "github.com/fanfare-io/fanfare/clientlib"
 
-// FrameBlock is a frame as an event stream has it, in either format.
+// FrameBlock encodes a frame as a complete event, including its id.
 func FrameBlock(s clientlib.Stream, f *clientlib.Frame, json bool) []byte {
-	as := plain
+	encoding := formatPlain
 	if json {
-		as = wrapped
+		encoding = formatJSON
 	}
 	var id []byte
 	if !f.Ephemeral {
 		id = appendID(nil, []clientlib.Position{f.Position})
 	}
-	return append(id, frameBlock(s, f, as)...)
+	return append(id, frameBlock(s, f, encoding)...)
 }

@@ -2,107 +2,117 @@ package sse
 
 import (
 	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
 	"net/http"
+	"regexp"
+	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/rs/cors"
+
 	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/service/logsample"
 )
 
-// Handler serves event streams. Make it with [New]. Its methods may be called from any
-// goroutine.
+// Handler serves event streams. Create one with [New]. It is safe for concurrent use.
 type Handler struct {
-	client *clientlib.Client
-	config Config
-	cors   http.Handler
-	log    *troubleLog
-	// turns are taken by pages that are being read.
-	turns chan struct{}
-	// tasks are the goroutines that Close waits for, and connections.
+	client  *clientlib.Client
+	config  Config
+	cors    http.Handler
+	sampler logsample.Sampler
+	// replaySlots is a semaphore that limits concurrent page reads.
+	replaySlots chan struct{}
+	// tasks tracks the background goroutines that Close waits for.
 	tasks sync.WaitGroup
 
-	mu     sync.Mutex // guards what follows
+	mu     sync.Mutex // guards the fields below
 	relays map[clientlib.Stream]*relay
-	// lingering are those of relays that nobody uses; forgotten are others, which have
-	// ended while somebody did, and still have their rings.
-	lingering, forgotten map[*relay]struct{}
-	conns                map[*conn]struct{}
-	// ends end the tasks, by their numbers.
-	ends map[uint64]context.CancelFunc
-	last uint64
-	// left is closed when the last connection has ended, while somebody waits for it.
-	left chan struct{}
+	// lingering holds the unused members of relays. retired holds relays that have ended
+	// but whose rings are still in use.
+	lingering, retired map[*relay]struct{}
+	conns              map[*conn]struct{}
+	// cancels holds the cancel function of each running task, by task ID.
+	cancels    map[uint64]context.CancelFunc
+	lastTaskID uint64
+	// drained is closed when conns becomes empty. It is nil if there are no waiters.
+	drained chan struct{}
 
-	// shrinking is held by who empties rings.
-	shrinking sync.Mutex
+	// evictMu allows one evictRings at a time.
+	evictMu sync.Mutex
 
-	drains atomic.Bool
-	// shut is set by Close: when the last write ends.
-	shut atomic.Pointer[time.Time]
-	// holding counts what connections hold.
-	holding budget
-	crowd   crowd
+	drainStarted atomic.Bool
+	// closeDeadline is set by Close. All writes must finish by then.
+	closeDeadline atomic.Pointer[time.Time]
+	budget        budget
+	waitQueue     waitQueue
 	counters
 }
 
-// counters are what Stats tells.
+// counters holds the values reported by Stats.
 type counters struct {
-	relayBytes, replaysWaiting                                                atomic.Int64
-	requests, refused, postponed, frames, bytes, pages, overtaken, gaps, slow atomic.Uint64
+	relayBytes, replaysWaiting                                                 atomic.Int64
+	requests, rejected, postponed, frames, bytes, pages, overtaken, gaps, slow atomic.Uint64
 }
 
-// New returns a handler that subscribes by client, which stays the caller's, and has an
-// identity of its own: who sends requests is authorized by [Config.Authorize]. A client
-// with many streams should have [clientlib.WithSession]. The handler starts nothing
-// before the first request. Mount it at /v1/streams and /v1/streams/, and close it before
-// the client. A server's WriteTimeout and ReadTimeout do not cut its streams. New panics
-// if [CheckOrigins] has something against [Config.AllowedOrigins]: ask it before, if they
-// come from outside the program.
+// New returns a handler that subscribes through client, using the client's credentials.
+// Requests are authorized separately by [Config.Authorize]. For many streams, create the
+// client with [clientlib.WithSession].
 //
-// A nil client is for a handler that stands in for one while there is no server yet, or no
-// more: it tells all whose requests it understands to come back, and authorizes nobody.
+// Mount the handler at /v1/streams and /v1/streams/, and close it before the client. It
+// starts no goroutines until the first request. The http.Server's ReadTimeout and
+// WriteTimeout do not end its streams.
+//
+// With a nil client the handler is a placeholder for use during startup or shutdown: it
+// tells every valid request to reconnect later, without calling Authorize.
+//
+// New panics if [Config.AllowedOrigins] is invalid. Validate user input with
+// [CheckOrigins] first.
 func New(client *clientlib.Client, config Config) *Handler {
 	h := &Handler{
 		client: client, config: config.withDefaults(),
-		relays: map[clientlib.Stream]*relay{}, lingering: map[*relay]struct{}{}, forgotten: map[*relay]struct{}{},
-		conns: map[*conn]struct{}{}, ends: map[uint64]context.CancelFunc{},
+		relays: map[clientlib.Stream]*relay{}, lingering: map[*relay]struct{}{}, retired: map[*relay]struct{}{},
+		conns: map[*conn]struct{}{}, cancels: map[uint64]context.CancelFunc{},
 	}
-	h.log = &troubleLog{logger: h.config.Logger, kinds: map[string]*troubleKind{}}
-	h.holding.limit = h.config.MaxReplayBytes
-	h.turns = make(chan struct{}, h.config.MaxReplays)
-	h.cors = corsFor(h.config.AllowedOrigins, http.HandlerFunc(h.answer))
+	h.budget.limit = h.config.MaxReplayBytes
+	h.replaySlots = make(chan struct{}, h.config.MaxReplays)
+	h.cors = withCORS(h.config.AllowedOrigins, http.HandlerFunc(h.serveRequest))
 	return h
 }
 
-// ServeHTTP answers as the package documentation says. The writer, or one that it
-// unwraps to, must be one of net/http's: a stream needs Flush and deadlines.
+// ServeHTTP implements the protocol described in the package documentation. w must
+// support flushing and deadlines through http.ResponseController.
 func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) { h.cors.ServeHTTP(w, r) }
 
-// Drain tells all connections to come back, which then reach another edge, and ends
-// them. Those that come here from now on are told the same. It returns when all have ended
-// or ctx has.
+// Drain tells current and future clients to reconnect, so that they move to another
+// server. It blocks until all connections have ended or ctx is done.
 func (h *Handler) Drain(ctx context.Context) {
-	h.drains.Store(true)
+	h.drainStarted.Store(true)
 	select {
 	case <-h.wakeAll():
 	case <-ctx.Done():
 	}
 }
 
-// Close ends all connections and subscriptions and waits for their goroutines, for a
-// second at most on browsers that take nothing. Drain comes before, where browsers are to
-// come back in order. It does nothing the second time.
+// Close ends all connections and subscriptions and waits for their goroutines. Stalled
+// writes are aborted after one second. Call Drain first for a graceful shutdown. Close
+// is idempotent.
 func (h *Handler) Close() {
-	last := time.Now().Add(closeTimeout)
-	h.shut.CompareAndSwap(nil, &last)
-	h.drains.Store(true)
-	left := h.wakeAll()
-	h.hurryAll()
-	<-left
+	deadline := time.Now().Add(closeTimeout)
+	h.closeDeadline.CompareAndSwap(nil, &deadline)
+	h.drainStarted.Store(true)
+	drained := h.wakeAll()
+	h.applyCloseDeadline()
+	<-drained
 	h.mu.Lock()
-	for _, end := range h.ends {
-		end()
+	for _, cancel := range h.cancels {
+		cancel()
 	}
 	for _, r := range h.relays {
 		r.stopLinger()
@@ -111,44 +121,44 @@ func (h *Handler) Close() {
 	h.tasks.Wait()
 }
 
-func (h *Handler) draining() bool { return h.drains.Load() }
+func (h *Handler) draining() bool { return h.drainStarted.Load() }
 
-func (h *Handler) isClosed() bool { return h.shut.Load() != nil }
+func (h *Handler) isClosed() bool { return h.closeDeadline.Load() != nil }
 
-// wakeAll has all connections look at the handler, and returns what is closed when none
-// is left.
+// wakeAll wakes every connection and returns a channel that is closed when none remain.
 func (h *Handler) wakeAll() <-chan struct{} {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for c := range h.conns {
 		c.wake()
 	}
-	if h.left == nil {
-		h.left = make(chan struct{})
+	if h.drained == nil {
+		h.drained = make(chan struct{})
 	}
-	left := h.left
-	h.leftLocked()
-	return left
+	drained := h.drained
+	h.signalDrainedLocked()
+	return drained
 }
 
-// hurryAll bounds the writes that are under way; those that begin later bound themselves.
-func (h *Handler) hurryAll() {
+// applyCloseDeadline shortens the deadline of writes in progress.
+func (h *Handler) applyCloseDeadline() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	for c := range h.conns { // their handlers have not returned, so the writer is theirs
-		c.hurry()
+	for c := range h.conns { // safe: a conn in h.conns is still inside ServeHTTP
+		c.applyCloseDeadline()
 	}
 }
 
-func (h *Handler) leftLocked() {
-	if len(h.conns) == 0 && h.left != nil {
-		close(h.left)
-		h.left = nil
+func (h *Handler) signalDrainedLocked() {
+	if len(h.conns) == 0 && h.drained != nil {
+		close(h.drained)
+		h.drained = nil
 	}
 }
 
-// join counts a connection, unless there are too many.
-func (h *Handler) join(c *conn) bool {
+// addConn registers c, or returns false if the handler is closed or at its connection
+// limit.
+func (h *Handler) addConn(c *conn) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.isClosed() || len(h.conns) >= h.config.MaxConnections {
@@ -158,38 +168,293 @@ func (h *Handler) join(c *conn) bool {
 	return true
 }
 
-func (h *Handler) leave(c *conn) {
+func (h *Handler) removeConn(c *conn) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	delete(h.conns, c)
-	h.leftLocked()
+	h.signalDrainedLocked()
 }
 
-// run runs a task until Close ends its context, or end does; false: Close was before.
-func (h *Handler) run(task func(ctx context.Context)) (end context.CancelFunc, ok bool) {
+// startTask runs task in a goroutine until cancel or Close is called. ok is false if the
+// handler is already closed.
+func (h *Handler) startTask(task func(ctx context.Context)) (cancel context.CancelFunc, ok bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.runLocked(task)
+	return h.startTaskLocked(task)
 }
 
-func (h *Handler) runLocked(task func(ctx context.Context)) (end context.CancelFunc, ok bool) {
+func (h *Handler) startTaskLocked(task func(ctx context.Context)) (cancel context.CancelFunc, ok bool) {
 	if h.isClosed() {
 		return nil, false
 	}
-	ctx, end := context.WithCancel(context.Background())
-	h.last++
-	number := h.last
-	h.ends[number] = end
+	ctx, cancel := context.WithCancel(context.Background())
+	h.lastTaskID++
+	id := h.lastTaskID
+	h.cancels[id] = cancel
 	h.tasks.Go(func() {
-		defer h.ended(number)
+		defer h.removeTask(id)
 		task(ctx)
 	})
-	return end, true
+	return cancel, true
 }
 
-func (h *Handler) ended(task uint64) {
+func (h *Handler) removeTask(task uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.ends[task]()
-	delete(h.ends, task)
+	h.cancels[task]()
+	delete(h.cancels, task)
+}
+
+// serveRequest handles a request after CORS processing.
+func (h *Handler) serveRequest(w http.ResponseWriter, r *http.Request) {
+	header := w.Header()
+	header.Set("Cache-Control", "no-store, no-transform")
+	header.Set("X-Accel-Buffering", "no")
+	header.Set("X-Content-Type-Options", "nosniff")
+	// A signed URL is a credential and must not leak through the Referer header.
+	header.Set("Referrer-Policy", "no-referrer")
+	if path := r.URL.EscapedPath(); path != route && !strings.HasPrefix(path, route+"/") {
+		h.writeError(w, http.StatusNotFound, errorBody{Message: "not found: event streams are served at " + route})
+		return
+	}
+	switch r.Method {
+	case http.MethodGet, http.MethodHead:
+		h.serveGet(w, r)
+	case http.MethodOptions:
+		header.Set("Allow", allowedMethods)
+		w.WriteHeader(http.StatusNoContent)
+	default:
+		header.Set("Allow", allowedMethods)
+		h.writeError(w, http.StatusMethodNotAllowed, errorBody{Message: "method not allowed: use " + allowedMethods})
+	}
+}
+
+const allowedMethods = "GET, HEAD, OPTIONS"
+
+func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
+	h.requests.Add(1)
+	req, err := parseRequest(r, h.config.MaxStreams, h.config.Parameters)
+	if bad := (*fieldError)(nil); errors.As(err, &bad) {
+		h.writeError(w, http.StatusBadRequest, errorBody{Message: bad.message, Reason: clientlib.ReasonInvalidField, Field: bad.field})
+		return
+	}
+	if h.client == nil {
+		h.newConn(w, r, req, Grant{}).postpone(reasonUnavailable)
+		return
+	}
+	grant, err := h.authorize(r, req.streams)
+	if rejection := (*Refusal)(nil); errors.As(err, &rejection) {
+		h.writeRejection(w, r, rejection)
+		return
+	}
+	c := h.newConn(w, r, req, grant)
+	switch {
+	case err != nil:
+		h.logAuthorizeError(r, err)
+		c.postpone(reasonUnavailable)
+	case r.Method == http.MethodHead:
+		c.writeHeader()
+	case !h.addConn(c):
+		c.postpone(reasonLimitReached)
+	default:
+		defer h.removeConn(c)
+		end, ok := h.config.Begin(r)
+		if !ok {
+			c.postpone(reasonLimitReached)
+			return
+		}
+		defer end()
+		c.serve(r.Context())
+	}
+}
+
+func (h *Handler) authorize(r *http.Request, streams []clientlib.Stream) (Grant, error) {
+	if h.config.Authorize == nil {
+		return Grant{}, nil
+	}
+	g, err := h.config.Authorize(r, slices.Clone(streams))
+	if err == nil && !g.Expires.IsZero() && !time.Now().Before(g.Expires) {
+		return g, &Refusal{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "credential has expired"}
+	}
+	return g, err
+}
+
+// Reject writes and logs a [Config.Authorize] error for a related endpoint that is not
+// an event stream, such as one that signs URLs. A *[Rejection] produces 401 or 403; any
+// other error produces 503.
+func (h *Handler) Refuse(w http.ResponseWriter, r *http.Request, err error) {
+	if rejection := (*Refusal)(nil); errors.As(err, &rejection) {
+		h.writeRejection(w, r, rejection)
+		return
+	}
+	h.logAuthorizeError(r, err)
+	w.Header().Set("Retry-After", "1")
+	h.writeError(w, http.StatusServiceUnavailable, errorBody{Message: "authorization is temporarily unavailable; retry later", Reason: reasonUnavailable})
+}
+
+func (h *Handler) logAuthorizeError(r *http.Request, err error) {
+	h.logError(r.Context(), slog.LevelError, "SSE authorization failed", err)
+}
+
+// logError writes a sampled log record. Errors caused by a client disconnecting are ignored.
+func (h *Handler) logError(ctx context.Context, level slog.Level, msg string, err error, args ...any) {
+	if ctx.Err() == nil && !errors.Is(err, context.Canceled) {
+		h.sampler.Log(ctx, h.config.Logger, level, msg, append(args, "error", err)...)
+	}
+}
+
+func (h *Handler) writeRejection(w http.ResponseWriter, r *http.Request, rejection *Refusal) {
+	status, body := http.StatusForbidden, errorBody{Message: rejection.Message, Reason: rejection.Reason}
+	if rejection.Status == http.StatusUnauthorized {
+		status = http.StatusUnauthorized
+		w.Header().Set("WWW-Authenticate", "Bearer")
+	}
+	if body.Reason == "" {
+		body.Reason = strings.ToUpper(codeByStatus[status])
+	}
+	level := slog.LevelWarn
+	if body.Reason == reasonTokenExpired { // expiry is routine
+		level = slog.LevelDebug
+	}
+	// Sample rejections with a cause separately, so that anonymous requests do not hide
+	// problems with real credentials.
+	key, err := body.Reason, error(rejection)
+	if rejection.Cause != nil {
+		key, err = key+" with cause", rejection.Cause
+	}
+	if ctx := r.Context(); ctx.Err() == nil && !errors.Is(err, context.Canceled) {
+		h.sampler.LogKey(ctx, h.config.Logger, level, key, "SSE request rejected", "peer.address", r.RemoteAddr, "reason", body.Reason, "error", err)
+	}
+	h.writeError(w, status, body)
+}
+
+// errorBody is the JSON body of an error response. It matches the HTTP API's errors.
+type errorBody struct {
+	// Code is the gRPC code in lower case.
+	Code    string `json:"code"`
+	Message string `json:"message"`
+	Reason  string `json:"reason,omitempty"`
+	Field   string `json:"field,omitempty"`
+}
+
+// codeByStatus maps an HTTP status to errorBody.Code.
+var codeByStatus = map[int]string{
+	http.StatusBadRequest:         "invalid_argument",
+	http.StatusUnauthorized:       "unauthenticated",
+	http.StatusForbidden:          "permission_denied",
+	http.StatusNotFound:           "unimplemented",
+	http.StatusMethodNotAllowed:   "unimplemented",
+	http.StatusServiceUnavailable: "unavailable",
+}
+
+// writeError sends an error response, after which EventSource does not reconnect.
+func (h *Handler) writeError(w http.ResponseWriter, status int, body errorBody) {
+	h.rejected.Add(1)
+	body.Code = codeByStatus[status]
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(status)
+	_, _ = w.Write(append(jsonLine(body), '\n'))
+}
+
+// preflightSeconds is the cache lifetime of a preflight response. Chromium caps it at
+// two hours.
+const preflightSeconds = 7200
+
+// withCORS handles preflight requests and adds CORS headers to all responses, including
+// errors. It panics if an origin is invalid.
+func withCORS(allowed []string, next http.Handler) http.Handler {
+	if err := CheckOrigins(allowed); err != nil {
+		panic(err)
+	}
+	if len(allowed) == 0 { // rs/cors would treat an empty list as "allow all"
+		return next
+	}
+	return cors.New(cors.Options{
+		AllowedOrigins:   allowed,
+		AllowedMethods:   []string{http.MethodGet, http.MethodHead},
+		AllowedHeaders:   []string{"Accept", "Authorization", "Cache-Control", "Last-Event-ID"},
+		AllowCredentials: !slices.Contains(allowed, "*"),
+		MaxAge:           preflightSeconds,
+	}).Handler(next)
+}
+
+// originPattern matches scheme://host[:port]. The host may start with "*." if at least
+// two labels follow and the last starts with a letter, which excludes IP addresses.
+var originPattern = regexp.MustCompile(`^[A-Za-z][A-Za-z0-9+.-]*://` +
+	`([^*/?#@\s]+|\*\.[^*/?#@:.\s]+(\.[^*/?#@:.\s]+)*\.[A-Za-z][^*/?#@:.\s]*(:[0-9]+)?)$`)
+
+// CheckOrigins validates a value for [Config.AllowedOrigins]. In particular it rejects
+// overly broad wildcards such as "https://*.com".
+func CheckOrigins(origins []string) error {
+	for _, o := range origins {
+		if o != "*" && !originPattern.MatchString(o) {
+			return fmt.Errorf("sse: invalid allowed origin %.300q: use the form https://app.example.com, https://*.example.com or *", o)
+		}
+	}
+	return nil
+}
+
+// Stats holds a [Handler]'s metrics. Signed fields are gauges; unsigned fields are
+// counters since the handler was created.
+type Stats struct {
+	// Connections is the number of open event streams, and Streams the number of streams
+	// subscribed to upstream.
+	Connections, Streams int
+	// RelayBytes is the size of all cached events.
+	RelayBytes int64
+	// ReplayBytes is the memory counted against [Config.MaxReplayBytes].
+	ReplayBytes int64
+	// Replays is the number of page reads in progress, and ReplaysWaiting the number
+	// waiting for a slot.
+	Replays, ReplaysWaiting int
+	// Requests counts event stream requests.
+	Requests uint64
+	// Rejected counts error responses, and Postponed counts requests that were told to
+	// reconnect later.
+	Refused, Postponed uint64
+	// Frames and Bytes count the output to all connections.
+	Frames, Bytes uint64
+	// Pages counts replay page reads.
+	Pages uint64
+	// Overtaken counts the times a client fell behind the cache.
+	Overtaken uint64
+	// Gaps counts the gap events sent.
+	Gaps uint64
+	// Slow counts clients disconnected by the write timeout or evicted to enforce
+	// [Config.MaxReplayBytes].
+	Slow uint64
+}
+
+// Stats returns the current metrics. It is cheap, but not an atomic snapshot.
+func (h *Handler) Stats() Stats {
+	h.mu.Lock()
+	connections, streams := len(h.conns), len(h.relays)
+	h.mu.Unlock()
+	return Stats{
+		Connections: connections, Streams: streams,
+		RelayBytes: h.relayBytes.Load(), ReplayBytes: h.budget.used(),
+		Replays: len(h.replaySlots), ReplaysWaiting: int(h.replaysWaiting.Load()),
+		Requests: h.requests.Load(), Refused: h.rejected.Load(), Postponed: h.postponed.Load(),
+		Frames: h.frames.Load(), Bytes: h.bytes.Load(),
+		Pages: h.pages.Load(), Overtaken: h.overtaken.Load(), Gaps: h.gaps.Load(), Slow: h.slow.Load(),
+	}
+}
+
+// ConnContext returns an http.Server.ConnContext hook that closes a connection when sent
+// data stays unacknowledged for timeout; 30 s is a good value. It has an effect only on
+// TCP connections on Linux.
+//
+// With it, a client that silently loses its network is detected within one heartbeat
+// plus timeout. Without it, small writes keep succeeding while the kernel retransmits
+// for about 15 minutes.
+func ConnContext(timeout time.Duration) func(ctx context.Context, c net.Conn) context.Context {
+	return func(ctx context.Context, c net.Conn) context.Context {
+		if t, ok := c.(*tls.Conn); ok {
+			c = t.NetConn()
+		}
+		if t, ok := c.(*net.TCPConn); ok {
+			setUserTimeout(t, timeout)
+		}
+		return ctx
+	}
 }

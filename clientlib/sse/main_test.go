@@ -1,251 +1,271 @@
 package sse_test
 
 import (
+	"bytes"
 	"context"
-	"errors"
+	"encoding/json"
 	"fmt"
+	"net"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"go.uber.org/goleak"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 
-	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
-	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(run(func() int { return pgtest.Run(m) })) }
+func TestMain(m *testing.M) { clienttest.Main(m) }
 
-// run is what goleak wants of a testing.M.
-type run func() int
+// streamPath is the URL path of clienttest.Stream("1").
+const streamPath = "/v1/streams/orders/1"
 
-func (r run) Run() int { return r() }
-
-// patience bounds what tests wait for.
-const patience = 20 * time.Second
-
-const embedded = "sqlite::memory:"
-
-// edge is a handler behind an HTTP server.
-type edge struct {
+// fixture is a Handler behind an HTTP server.
+type fixture struct {
 	*sse.Handler
-	t      testing.TB
-	url    string
-	client *clientlib.Client
-	server *httptest.Server
-	// replica is one that it reaches; nil if the test has said none.
-	replica *servicetest.Replica
+	t       *testing.T
+	client  *clientlib.Client
+	replica *servicetest.Replica // nil with a fake upstream
+	addr    string
+	dial    func(ctx context.Context, network, addr string) (net.Conn, error)
+	http    *http.Client
 }
 
-func connect(t testing.TB, addresses []string) *grpc.ClientConn {
-	t.Helper()
-	conn, err := clientlib.Connect(addresses, grpc.WithTransportCredentials(insecure.NewCredentials()))
+// newFixture serves over TCP, with a real replica upstream.
+func newFixture(t *testing.T, config sse.Config, options ...func(*http.Server)) *fixture {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
-	t.Cleanup(func() { _ = conn.Close() })
+	replica := servicetest.Start(t, clienttest.MemoryStore)
+	f := serveOn(t, listener, clienttest.New(t, replica.Addr, clientlib.WithSession()), config, options...)
+	f.replica = replica
+	return f
+}
+
+// newFakeFixture serves over pipes, with a fake upstream, so it works inside synctest.
+func newFakeFixture(t *testing.T, config sse.Config, options ...func(*http.Server)) (*fixture, *upstream) {
+	u, client := startUpstream(t)
+	return serveOn(t, newPipeListener(), client, config, options...), u
+}
+
+func serveOn(t *testing.T, listener net.Listener, client *clientlib.Client, config sse.Config, options ...func(*http.Server)) *fixture {
+	f := &fixture{Handler: sse.New(client, config), t: t, client: client, addr: listener.Addr().String(), dial: new(net.Dialer).DialContext}
+	if pipes, ok := listener.(*pipeListener); ok {
+		f.dial = pipes.dial
+	}
+	f.http = &http.Client{Transport: &http.Transport{DialContext: f.dial}}
+	server := &http.Server{Handler: f.Handler}
+	for _, option := range options {
+		option(server)
+	}
+	go func() { _ = server.Serve(listener) }()
+	t.Cleanup(func() {
+		_ = server.Close()
+		f.Close()
+		f.http.CloseIdleConnections()
+	})
+	return f
+}
+
+// pipeListener accepts unbuffered in-memory connections, so a client that stops reading
+// stalls the server's next write.
+type pipeListener struct {
+	conns  chan net.Conn
+	closed chan struct{}
+}
+
+func newPipeListener() *pipeListener {
+	return &pipeListener{conns: make(chan net.Conn), closed: make(chan struct{})}
+}
+
+func (l *pipeListener) dial(context.Context, string, string) (net.Conn, error) {
+	client, server := net.Pipe()
+	select {
+	case l.conns <- server:
+		return client, nil
+	case <-l.closed:
+		return nil, net.ErrClosed
+	}
+}
+
+func (l *pipeListener) Accept() (net.Conn, error) {
+	select {
+	case conn := <-l.conns:
+		return conn, nil
+	case <-l.closed:
+		return nil, net.ErrClosed
+	}
+}
+
+func (l *pipeListener) Close() error {
+	close(l.closed)
+	return nil
+}
+
+func (l *pipeListener) Addr() net.Addr { return &net.UnixAddr{Name: "pipe"} }
+
+func (f *fixture) publish(scope string, payloads ...string) clientlib.Position {
+	f.t.Helper()
+	return clienttest.Publish(f.t, f.client, scope, payloads...)
+}
+
+func (f *fixture) publishEphemeral(scope, payload string) {
+	f.t.Helper()
+	clienttest.PublishFrame(f.t, f.client, clienttest.Ephemeral(scope, payload))
+}
+
+// idleStats returns the stats once all goroutines in the synctest bubble are blocked.
+func (f *fixture) idleStats() sse.Stats {
+	synctest.Wait()
+	return f.Stats()
+}
+
+// withHeaders sets headers given as alternating names and values.
+func withHeaders(r *http.Request, headers []string) *http.Request {
+	for pair := range slices.Chunk(headers, 2) {
+		r.Header.Set(pair[0], pair[1])
+	}
+	return r
+}
+
+// record calls h directly. The response must end by itself.
+func record(h http.Handler, method, target string, headers ...string) *httptest.ResponseRecorder {
+	w := httptest.NewRecorder()
+	h.ServeHTTP(w, withHeaders(httptest.NewRequest(method, target, nil), headers))
+	return w
+}
+
+type errorBody struct{ Code, Reason, Field, Message string }
+
+func decodeError(t *testing.T, w *httptest.ResponseRecorder) (body errorBody) {
+	t.Helper()
+	require.NoError(t, json.Unmarshal(w.Body.Bytes(), &body))
+	return body
+}
+
+// rawGet sends a request and returns the connection without reading from it.
+func (f *fixture) rawGet(target, protocol string) net.Conn {
+	f.t.Helper()
+	conn, err := f.dial(f.t.Context(), "tcp", f.addr)
+	require.NoError(f.t, err)
+	f.t.Cleanup(func() { _ = conn.Close() })
+	require.NoError(f.t, conn.SetDeadline(time.Now().Add(testenv.Timeout)))
+	_, err = fmt.Fprintf(conn, "GET %s %s\r\nHost: test\r\n\r\n", target, protocol)
+	require.NoError(f.t, err)
 	return conn
 }
 
-// newClient returns a client of replicas with short pauses.
-func newClient(t testing.TB, addresses []string, options ...clientlib.Option) *clientlib.Client {
+// readThrough reads up to and including marker, and no further.
+func readThrough(t *testing.T, conn net.Conn, marker string) {
 	t.Helper()
-	conn := connect(t, addresses)
-	options = append([]clientlib.Option{clientlib.WithBackoff(5*time.Millisecond, 100*time.Millisecond)}, options...)
-	c := clientlib.New(conn, options...)
-	t.Cleanup(func() { _ = c.Close() })
-	return c
-}
-
-// newEdge serves a handler of a client until the test ends. tune may be nil.
-func newEdge(t testing.TB, client *clientlib.Client, tune func(*sse.Config, *http.Server)) *edge {
-	t.Helper()
-	return serveEdge(t, client, tune, (*httptest.Server).Start)
-}
-
-// startTLS is start over TLS, where clients speak HTTP/2.
-func startTLS(t testing.TB, tune func(*sse.Config, *http.Server)) *edge {
-	t.Helper()
-	replica := servicetest.Start(t, embedded)
-	client := newClient(t, []string{replica.Addr}, clientlib.WithSession())
-	return serveEdge(t, client, tune, func(s *httptest.Server) {
-		s.EnableHTTP2 = true
-		s.StartTLS()
-	})
-}
-
-func serveEdge(t testing.TB, client *clientlib.Client, tune func(*sse.Config, *http.Server), begin func(*httptest.Server)) *edge {
-	t.Helper()
-	var config sse.Config
-	server := httptest.NewUnstartedServer(nil)
-	if tune != nil {
-		tune(&config, server.Config)
-	}
-	h := sse.New(client, config)
-	server.Config.Handler = h
-	begin(server)
-	t.Cleanup(server.Close)
-	t.Cleanup(h.Close)
-	return &edge{Handler: h, t: t, url: server.URL, client: client, server: server}
-}
-
-// start serves an edge on a replica on the embedded store.
-func start(t testing.TB, tune func(*sse.Config, *http.Server)) *edge {
-	t.Helper()
-	replica := servicetest.Start(t, embedded)
-	e := newEdge(t, newClient(t, []string{replica.Addr}, clientlib.WithSession()), tune)
-	e.replica = replica
-	return e
-}
-
-func stream(scope string) clientlib.Stream { return clientlib.Stream{Channel: "orders", Scope: scope} }
-
-// publish publishes durable frames and returns the last one's position.
-func (e *edge) publish(scope string, payloads ...string) (last clientlib.Position) {
-	e.t.Helper()
-	for _, p := range payloads {
-		last = e.publishFrame(clientlib.FrameInput{Stream: stream(scope), Payload: []byte(p)})
-	}
-	return last
-}
-
-func (e *edge) publishEphemeral(scope string, payloads ...string) {
-	e.t.Helper()
-	for _, p := range payloads {
-		e.publishFrame(clientlib.FrameInput{Stream: stream(scope), Payload: []byte(p), Ephemeral: true})
+	var got []byte
+	for next := make([]byte, 1); !bytes.HasSuffix(got, []byte(marker)); got = append(got, next...) {
+		if _, err := conn.Read(next); err != nil {
+			t.Fatalf("waiting for %q: %v; read %q", marker, err, got)
+		}
 	}
 }
 
-func (e *edge) publishFrame(f clientlib.FrameInput) clientlib.Position {
-	e.t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
-	defer cancel()
-	p, err := e.client.Publish(ctx, f)
-	if err != nil {
-		e.t.Fatalf("publish %.40q: %v", f.Payload, err)
-	}
-	return p.Position
-}
-
-// closeStream closes a stream.
-func (e *edge) closeStream(scope string) {
-	e.t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
-	defer cancel()
-	_, err := e.replica.Client.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: stream(scope).Channel, Scope: scope})
-	require.NoError(e.t, err)
-}
-
-// browser reads an event stream as one does: it remembers the last id.
+// browser reads one SSE response, with assertions.
 type browser struct {
-	t        testing.TB
-	response *http.Response
-	cancel   context.CancelFunc
-	parser   *parser
-	// seen are all events, as text.
-	seen []string
+	t          *testing.T
+	response   *http.Response
+	parser     *parser
+	disconnect context.CancelFunc
+	seen       []string // all events read
 }
 
-// request sends a request and returns what is answered. The stream ends after patience.
-func (e *edge) request(method, target string, headers ...string) (*http.Response, context.CancelFunc) {
-	e.t.Helper()
-	ctx, cancel := context.WithTimeoutCause(context.Background(), patience, errors.New("nothing came in time"))
-	e.t.Cleanup(cancel)
-	r, err := http.NewRequestWithContext(ctx, method, e.url+target, nil)
-	require.NoError(e.t, err)
-	for i := 0; i < len(headers); i += 2 {
-		r.Header.Set(headers[i], headers[i+1])
-	}
-	response, err := e.server.Client().Do(r)
-	require.NoError(e.t, err)
-	e.t.Cleanup(func() { _ = response.Body.Close() })
-	return response, cancel
+func (f *fixture) get(target string, headers ...string) *browser {
+	f.t.Helper()
+	ctx, cancel := context.WithCancel(clienttest.Context(f.t))
+	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+f.addr+target, nil)
+	require.NoError(f.t, err)
+	response, err := f.http.Do(withHeaders(r, headers))
+	require.NoError(f.t, err)
+	f.t.Cleanup(func() { _ = response.Body.Close() })
+	return &browser{t: f.t, response: response, disconnect: cancel, parser: newParser(response.Body)}
 }
 
-// open opens an event stream.
-func (e *edge) open(target string, headers ...string) *browser {
-	e.t.Helper()
-	response, cancel := e.request(http.MethodGet, target, headers...)
-	if got := response.Header.Get("Content-Type"); response.StatusCode != http.StatusOK || got != "text/event-stream" {
-		e.t.Fatalf("GET %s was answered %s, %s", target, response.Status, got)
-	}
-	b := &browser{t: e.t, response: response, cancel: cancel, parser: newParser(response.Body)}
+func (f *fixture) status(target string, headers ...string) int {
+	f.t.Helper()
+	b := f.get(target, headers...)
+	defer b.disconnect()
+	return b.response.StatusCode
+}
+
+// open is like get, but requires an event stream response.
+func (f *fixture) open(target string, headers ...string) *browser {
+	f.t.Helper()
+	b := f.get(target, headers...)
+	require.Equal(f.t, http.StatusOK, b.response.StatusCode)
+	require.Equal(f.t, "text/event-stream", b.response.Header.Get("Content-Type"))
 	return b
 }
 
-// status returns what a request is answered.
-func (e *edge) status(target string, headers ...string) int {
-	e.t.Helper()
-	response, cancel := e.request(http.MethodGet, target, headers...)
-	defer cancel()
-	return response.StatusCode
+// openCaughtUp is like open, and then reads through fanfare.caught_up.
+func (f *fixture) openCaughtUp(target string, headers ...string) *browser {
+	f.t.Helper()
+	b := f.open(target, headers...)
+	b.await("fanfare.caught_up")
+	return b
 }
 
-func (b *browser) leave() { b.cancel() }
-
-// id is the last event's id.
 func (b *browser) id() string { return b.parser.lastEventID }
 
-// next returns the next event.
-func (b *browser) next() (event, error) {
+func (b *browser) next() event {
+	b.t.Helper()
 	e, err := b.parser.next()
-	if err == nil {
-		b.seen = append(b.seen, e.String())
-	}
-	return e, err
+	require.NoError(b.t, err, "events so far: %.200q", b.seen)
+	b.seen = append(b.seen, e.String())
+	return e
 }
 
-// expect reads events and compares them, as text.
+// expect asserts the next events, as formatted by event.String.
 func (b *browser) expect(want ...string) {
 	b.t.Helper()
-	for i, w := range want {
-		e, err := b.next()
-		if err != nil {
-			b.t.Fatalf("event %d is %v, want %q; before: %q", i+1, err, w, b.seen)
-		}
-		if e.String() != w {
-			b.t.Fatalf("event %d is %q, want %q; all: %q", i+1, e, w, b.seen)
-		}
+	for _, text := range want {
+		require.Equal(b.t, text, b.next().String(), "events so far: %.200q", b.seen)
 	}
 }
 
-// until reads up to an event that has a text.
-func (b *browser) until(part string) event {
+// await skips to the next event that contains substring.
+func (b *browser) await(substring string) event {
 	b.t.Helper()
 	for {
-		e, err := b.next()
-		if err != nil {
-			b.t.Fatalf("waiting for %q: %v; before: %q", part, err, b.seen)
-		}
-		if strings.Contains(e.String(), part) {
+		if e := b.next(); strings.Contains(e.String(), substring) {
 			return e
 		}
 	}
 }
 
-// ends reads to the end of the stream.
-func (b *browser) ends() {
+// expectEnd asserts that the response ends cleanly without another event.
+func (b *browser) expectEnd() {
 	b.t.Helper()
-	for {
-		if _, err := b.next(); err != nil {
-			if !errors.Is(err, errEnded) {
-				b.t.Fatalf("the stream ended with %v; before: %q", err, b.seen)
-			}
-			return
-		}
-	}
+	e, err := b.parser.next()
+	require.ErrorIs(b.t, err, errEnded, "got event %q", e)
 }
 
-// String is an event for comparisons.
-func (e event) String() string {
-	if e.kind == "message" {
-		return e.data
-	}
-	return fmt.Sprintf("%s %s", e.kind, e.data)
+// expectReconnect asserts that the response ends with a fanfare.reconnect event.
+func (b *browser) expectReconnect(reason, lastEventID string) {
+	b.t.Helper()
+	e := b.next()
+	require.Positive(b.t, b.parser.retry)
+	data := fmt.Sprintf(`{"reason":%q,"retry_in_ms":%d}`, reason, b.parser.retry.Milliseconds())
+	require.Equal(b.t, event{"fanfare.reconnect", data, lastEventID}, e)
+	b.expectEnd()
+}
+
+func (b *browser) ephemeralGaps() int {
+	return strings.Count(strings.Join(b.seen, "\n"), "EPHEMERAL_MAYBE_MISSED")
+}
+
+func caughtUpEvent(p clientlib.Position) string {
+	return fmt.Sprintf(`fanfare.caught_up {"stream":{"channel":"orders","scope":"1"},"position":%q}`, p)
 }

@@ -2,6 +2,7 @@ package sse_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
@@ -11,60 +12,60 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// modelBrowser reads one stream over many connections and checks each event against what
-// a browser may be sent.
+// modelBrowser follows one stream across reconnects and validates every event.
 type modelBrowser struct {
 	t        *testing.T
 	name     string
-	edge     *edge
+	fixture  *fixture
 	upstream *upstream
 	query    string
 
-	mu sync.Mutex // guards what follows
-	// position is where it stands; lastEventID is its text, empty before the first.
+	mu sync.Mutex // guards the fields below
+	// position is derived from the events, and must agree with lastEventID.
 	position    clientlib.Position
 	lastEventID string
 	seen        []string
-	// ephemeral is the number of the ephemeral frame that the next follows, while excused
-	// is false: after a gap any may be missing.
-	ephemeral int
-	excused   bool
-	leave     context.CancelFunc
+	// lastEphemeral is the number of the last ephemeral frame. The next must follow it
+	// directly unless sawGap is true.
+	lastEphemeral int
+	sawGap   bool
+	disconnect     context.CancelFunc
 }
 
-// run reads until ctx ends.
 func (b *modelBrowser) run(ctx context.Context) {
 	for ctx.Err() == nil {
-		b.connection(ctx)
+		b.connect(ctx)
 	}
 }
 
-func (b *modelBrowser) note(format string, args ...any) {
+func (b *modelBrowser) logf(format string, args ...any) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.seen = append(b.seen, fmt.Sprintf(format, args...))
 }
 
-func (b *modelBrowser) wrong(format string, args ...any) {
+func (b *modelBrowser) errorf(format string, args ...any) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.t.Errorf("%s: %s; it had seen %q", b.name, fmt.Sprintf(format, args...), b.seen[max(0, len(b.seen)-15):])
+	b.t.Errorf("%s: %s; recent events: %q", b.name, fmt.Sprintf(format, args...), b.seen[max(0, len(b.seen)-15):])
 }
 
-func (b *modelBrowser) connection(ctx context.Context) {
+func (b *modelBrowser) connect(ctx context.Context) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	b.mu.Lock()
-	b.leave = cancel
+	b.disconnect = cancel
 	id := b.lastEventID
 	b.mu.Unlock()
-	before := b.upstream.published()
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, b.edge.url+one+b.query, nil)
+	before := b.upstream.ephemeralPublished()
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+b.fixture.addr+streamPath+b.query, nil)
 	if err != nil {
 		b.t.Error(err)
 		return
@@ -72,22 +73,19 @@ func (b *modelBrowser) connection(ctx context.Context) {
 	if id != "" {
 		request.Header.Set("Last-Event-ID", id)
 	}
-	response, err := b.edge.server.Client().Do(request)
+	response, err := b.fixture.http.Do(request)
 	if err != nil {
 		return
 	}
-	defer response.Body.Close() //nolint:errcheck // of a test
-	b.note("%s from %q with %d", response.Status, id, before)
+	defer response.Body.Close()
+	b.logf("%s for Last-Event-ID %q after %d ephemeral frames", response.Status, id, before)
 	switch response.StatusCode {
 	case http.StatusOK:
-	case http.StatusNoContent: // a browser would stay away; this one looks again
-		select {
-		case <-time.After(5 * time.Millisecond):
-		case <-ctx.Done():
-		}
+	case http.StatusNoContent: // keep polling, because the stream may reopen
+		time.Sleep(5 * time.Millisecond)
 		return
 	default:
-		b.wrong("it was answered %s", response.Status)
+		b.errorf("unexpected status %s", response.Status)
 		return
 	}
 	b.read(newParser(response.Body), id)
@@ -100,102 +98,103 @@ func (b *modelBrowser) read(p *parser, id string) {
 		return
 	case dispatched:
 		if e.kind != "fanfare.reconnect" {
-			b.wrong("the stream began with %s", e)
+			b.errorf("response started with event %s", e)
 		}
 		if e.id != id {
-			b.wrong("what was postponed had the id %q, and the request %q", e.id, id)
+			b.errorf("reconnect event has id %q, want %q", e.id, id)
 		}
 		return
 	case id != "" && p.lastEventID != id:
-		b.wrong("the stream began with the id %q, and the request had %q", p.lastEventID, id)
+		b.errorf("initial id is %q, want %q", p.lastEventID, id)
 	}
 	at, err := clientlib.ParsePosition(p.lastEventID)
 	if err != nil {
-		b.wrong("%v", err)
+		b.errorf("%v", err)
 	}
 	b.mu.Lock()
 	b.position, b.lastEventID = at, p.lastEventID
-	// What is published from now on is for this connection. What was before may be.
-	b.ephemeral, b.excused = b.upstream.published(), false
+	// Ephemeral frames published from now on must arrive. Earlier ones may.
+	b.lastEphemeral, b.sawGap = b.upstream.ephemeralPublished(), false
 	b.mu.Unlock()
-	acked, first := b.ephemeral, true
+	atConnect, first := b.lastEphemeral, true
 	for {
 		e, dispatched, err := p.block()
 		if err != nil {
-			if strings.Contains(err.Error(), "the line") {
-				b.wrong("%v", err)
+			if errors.Is(err, errMalformed) {
+				b.errorf("%v", err)
 			}
 			return
 		}
 		if dispatched {
-			b.note("%s", e)
-			b.take(e, acked, &first)
+			b.logf("%s", e)
+			b.check(e, atConnect, &first)
 		} else {
-			b.note("id %s", p.lastEventID)
+			b.logf("id %s", p.lastEventID)
 		}
 		b.mu.Lock()
 		b.lastEventID = p.lastEventID
 		b.mu.Unlock()
-		if got := p.lastEventID; got != b.position.String() && !(e.kind == "fanfare.gap") {
-			b.wrong("the id is %s, and the position %s", got, b.position)
+		if got := p.lastEventID; got != b.position.String() && e.kind != "fanfare.gap" {
+			b.errorf("id is %s, want %s", got, b.position)
 		}
 	}
 }
 
-// take checks an event.
-func (b *modelBrowser) take(e event, acked int, first *bool) {
+// check validates an event. atConnect is the number of ephemeral frames published before
+// the response started, and first is true until one arrives.
+func (b *modelBrowser) check(e event, atConnect int, first *bool) {
 	switch {
 	case e.kind == "fanfare.gap":
 		_, text, _ := strings.Cut(e.data, `"resume_after":"`)
 		text, _, _ = strings.Cut(text, `"`)
 		p, err := clientlib.ParsePosition(text)
 		if err != nil {
-			b.wrong("%v", err)
+			b.errorf("%v", err)
 		}
 		if strings.Contains(e.data, "EPHEMERAL") && p != b.position {
-			b.wrong("a gap of ephemeral frames moved the position from %s to %s", b.position, p)
+			b.errorf("ephemeral gap moved the position from %s to %s", b.position, p)
 		}
-		b.position, b.excused = p, true
+		b.position, b.sawGap = p, true
 	case e.kind == "fanfare.closed", e.kind == "fanfare.caught_up", e.kind == "fanfare.status", e.kind == "fanfare.reconnect":
 	case strings.Contains(e.data, " after "):
-		b.takeEphemeral(e, acked, first)
+		b.checkEphemeral(e, atConnect, first)
 	default:
 		p, err := clientlib.ParsePosition(e.data)
 		if err != nil || e.id != e.data {
-			b.wrong("frame %q has the id %q: %v", e.data, e.id, err)
+			b.errorf("frame %q has the id %q: %v", e.data, e.id, err)
 		}
 		if p.Sequence != b.position.Sequence+1 {
-			b.wrong("frame %s came after %s", p, b.position)
+			b.errorf("frame %s came after %s", p, b.position)
 		}
 		b.position = p
 	}
 }
 
-func (b *modelBrowser) takeEphemeral(e event, acked int, first *bool) {
+func (b *modelBrowser) checkEphemeral(e event, atConnect int, first *bool) {
 	var number int
 	var after string
 	if _, err := fmt.Sscanf(e.data, "%d after %s", &number, &after); err != nil {
-		b.wrong("%q: %v", e.data, err)
+		b.errorf("%q: %v", e.data, err)
 		return
 	}
 	follows, err := clientlib.ParsePosition(after)
 	if err != nil {
-		b.wrong("%v", err)
+		b.errorf("%v", err)
 	}
 	switch {
 	case follows.Epoch == b.position.Epoch && b.position.Sequence < follows.Sequence:
-		b.wrong("ephemeral frame %q came at %s already", e.data, b.position)
-	case *first && number > acked+1 && !b.excused:
-		b.wrong("ephemeral frame %d came first, and %d had been published before the connection was in force", number, acked)
-	case !*first && number <= b.ephemeral:
-		b.wrong("ephemeral frame %d came after %d", number, b.ephemeral)
-	case !*first && number > b.ephemeral+1 && !b.excused:
-		b.wrong("ephemeral frame %d came after %d without a gap", number, b.ephemeral)
+		b.errorf("ephemeral frame %q arrived too early, at %s", e.data, b.position)
+	case *first && number > atConnect+1 && !b.sawGap:
+		b.errorf("first ephemeral frame is %d, but only %d were published before connecting", number, atConnect)
+	case !*first && number <= b.lastEphemeral:
+		b.errorf("ephemeral frame %d came after %d", number, b.lastEphemeral)
+	case !*first && number > b.lastEphemeral+1 && !b.sawGap:
+		b.errorf("ephemeral frame %d came after %d without a gap", number, b.lastEphemeral)
 	}
-	b.ephemeral, b.excused, *first = number, false, false
+	b.lastEphemeral, b.sawGap, *first = number, false, false
 }
 
-func (b *modelBrowser) stands() clientlib.Position {
+func (b *modelBrowser) resumePosition() clientlib.Position {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	p, _ := clientlib.ParsePosition(b.lastEventID)
@@ -205,50 +204,50 @@ func (b *modelBrowser) stands() clientlib.Position {
 func (b *modelBrowser) reload() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.leave != nil {
-		b.leave()
+	if b.disconnect != nil {
+		b.disconnect()
 	}
 }
 
-// Random operations at random moments: each browser gets each durable frame once, in
-// order, or a gap; an ephemeral one never before what it follows, never twice, and not at
-// all only after a gap; and at the end all stand at the end. The ring holds few frames, so
-// that replays, the seam and being overtaken are everyday. The long form runs for longer.
-func TestModel(t *testing.T) {
-	rounds, operations := 6, 150
-	if testenv.Long() {
-		rounds, operations = 200, 400
-	}
+// Under random operations, each browser must get every frame once and in order unless a
+// gap reports the loss, and must finally reach the head. An ephemeral frame must not
+// overtake a durable one. The ring is tiny, so cursors often switch between it and
+// replay pages.
+func TestHandler_Model(t *testing.T) {
+	t.Parallel()
+	rounds, operations := testenv.Scale(6, 200), testenv.Scale(150, 400)
 	var total sse.Stats
 	for range rounds {
 		seed := rand.Uint64()
 		if !t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			s := runModel(t, rand.New(rand.NewPCG(seed, 0)), operations)
-			total.Overtaken, total.Pages, total.Gaps, total.Frames = total.Overtaken+s.Overtaken, total.Pages+s.Pages, total.Gaps+s.Gaps, total.Frames+s.Frames
+			total.Overtaken += s.Overtaken
+			total.Pages += s.Pages
+			total.Gaps += s.Gaps
 		}) {
 			return
 		}
 	}
-	if total.Overtaken == 0 || total.Pages == 0 || total.Gaps == 0 {
-		t.Errorf("the model has tested little: %+v", total)
-	}
-	t.Logf("%+v", total)
+	// Guard against a model that no longer reaches the interesting paths.
+	require.Positive(t, total.Overtaken)
+	require.Positive(t, total.Pages)
+	require.Positive(t, total.Gaps)
 }
 
 func runModel(t *testing.T, random *rand.Rand, operations int) sse.Stats {
-	u, address := startUpstream(t)
-	options := []clientlib.Option{clientlib.WithBackoff(time.Millisecond, 5*time.Millisecond)}
-	e := newEdge(t, newClient(t, []string{address}, options...), func(c *sse.Config, _ *http.Server) {
-		c.RelayBytes, c.Linger, c.Retry, c.MaxReplays = 256*(2+random.IntN(20)), time.Duration(random.IntN(20))*time.Millisecond+1, time.Millisecond, 2
+	f, u := newFakeFixture(t, sse.Config{
+		RelayBytes: 256 * (2 + random.IntN(20)),
+		Linger:     time.Duration(random.IntN(20))*time.Millisecond + 1,
+		Retry:      time.Millisecond,
+		MaxReplays: 2,
 	})
 	ctx, cancel := context.WithCancel(context.Background())
-	defer cancel()
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer cancel()
 	var browsers []*modelBrowser
 	add := func() {
-		b := &modelBrowser{t: t, name: fmt.Sprint("browser ", len(browsers)), edge: e, upstream: u, query: []string{"", "?from=live", "?last=3"}[random.IntN(3)]}
+		b := &modelBrowser{t: t, name: fmt.Sprint("browser ", len(browsers)), fixture: f, upstream: u, query: []string{"", "?from=live", "?last=3"}[random.IntN(3)]}
 		browsers = append(browsers, b)
 		running.Go(func() { b.run(ctx) })
 	}
@@ -260,7 +259,7 @@ func runModel(t *testing.T, random *rand.Rand, operations int) sse.Stats {
 		case n < 40:
 			u.publish(1 + random.IntN(30))
 		case n < 60:
-			u.pass()
+			u.publishEphemeral()
 		case n < 80:
 			browsers[random.IntN(len(browsers))].reload()
 		case n < 84 && len(browsers) < 8:
@@ -276,13 +275,13 @@ func runModel(t *testing.T, random *rand.Rand, operations int) sse.Stats {
 		case n < 96:
 			u.loseCommits(1 + random.IntN(3))
 		case n < 98:
-			u.listen(false)
-			u.listen(true)
+			u.setListening(false)
+			u.setListening(true)
 		default:
-			stand := browsers[random.IntN(len(browsers))].stands()
-			testenv.Eventually(t, "a browser gets on", func() bool { // lets others catch up
+			previous := browsers[random.IntN(len(browsers))].resumePosition()
+			testenv.Eventually(t, "a browser to advance", func() bool { // lets others catch up
 				u.publish(1)
-				return browsers[0].stands() != stand || t.Failed()
+				return browsers[0].resumePosition() != previous || t.Failed()
 			})
 		}
 	}
@@ -291,8 +290,8 @@ func runModel(t *testing.T, random *rand.Rand, operations int) sse.Stats {
 	head := u.frames[len(u.frames)-1].GetPosition()
 	u.mu.Unlock()
 	last := clientlib.Position{Epoch: head.GetEpoch(), Sequence: head.GetSequence()}
-	testenv.Eventually(t, "all browsers stand at the end", func() bool {
-		return t.Failed() || !slices.ContainsFunc(browsers, func(b *modelBrowser) bool { return b.stands() != last })
+	testenv.Eventually(t, "all browsers to reach the head", func() bool {
+		return t.Failed() || !slices.ContainsFunc(browsers, func(b *modelBrowser) bool { return b.resumePosition() != last })
 	})
-	return e.Stats()
+	return f.Stats()
 }

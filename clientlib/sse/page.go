@@ -11,57 +11,55 @@ import (
 )
 
 const (
-	// pageBytes is after how many bytes a page ends; one frame is always taken.
+	// pageBytes is the size at which a page is full; its last frame may exceed it.
 	pageBytes = 64 << 10
-	// pageTime is after how long it ends, once it has anything: a browser should not wait for
-	// a page to be full when the servers are slow.
-	pageTime = 100 * time.Millisecond
+	// pageFillTimeout limits how long a non-empty page waits for more frames from a slow
+	// server.
+	pageFillTimeout = 100 * time.Millisecond
 )
 
-// page is a part of a stream that the ring does not have, or the answer that it is not
-// needed: what a subscription of its own yielded.
+// page is a run of events replayed from the server. It is empty if the start resolved to
+// a position in the ring.
 type page struct {
-	// begins is where the server said that delivery begins.
-	begins clientlib.Position
-	// entries are durable frames, gaps that move the position, and the stream's close.
+	// resumeAfter is the start position as resolved by the server.
+	resumeAfter clientlib.Position
+	// entries holds durable frames, gaps that move the position, and the stream's close.
 	entries []*entry
-	// next, if not zero, is the frame that follows, which is in the ring: so are the
+	// next, if not zero, is the following frame, which is in the ring together with the
 	// ephemeral frames before it.
 	next clientlib.Position
-	// caughtUp is true if the stream had nothing more. ahead is true if it had what the
-	// relay has not had yet.
+	// caughtUp is true if the page reached the stream's head, and ahead if it stopped at
+	// a frame that the relay has not received yet.
 	caughtUp, ahead bool
 
-	// bytes are those of the entries, which budget counts until the last of holders has
-	// written them.
-	bytes   int
-	budget  *budget
-	holders atomic.Int32
+	// bytes is the size of entries. It is charged to budget until refs drops to zero.
+	bytes  int
+	budget *budget
+	refs   atomic.Int32
 }
 
-// hold has the page counted until so many have released it.
-func (p *page) hold(by *budget, holders int) {
-	p.budget = by
-	p.holders.Store(int32(holders)) //nolint:gosec // connections
-	if holders > 0 {
-		by.add(p.bytes)
+// retain charges the page to b until release has been called refs times.
+func (p *page) retain(b *budget, refs int) {
+	p.budget = b
+	p.refs.Store(int32(refs))
+	if refs > 0 {
+		b.add(p.bytes)
 	}
 }
 
-// release is called once by each holder.
 func (p *page) release() {
-	if p.holders.Add(-1) == 0 {
+	if p.refs.Add(-1) == 0 {
 		p.budget.add(-p.bytes)
 	}
 }
 
-// pageRead is a page that is being read, or will be, for all who wait for it. The
-// relay's mutex guards it.
+// pageRead is a pending or completed read shared by its waiters. The relay's mutex
+// guards it.
 type pageRead struct {
 	waiters map[*cursor]struct{}
 	cancel  context.CancelFunc
-	begun   bool
-	// page or err are there once done is true.
+	started bool
+	// page and err are valid once done is true.
 	done bool
 	page *page
 	err  error
@@ -69,41 +67,41 @@ type pageRead struct {
 
 func newPageRead() *pageRead { return &pageRead{waiters: map[*cursor]struct{}{}} }
 
-// reads are those of one start: one at a time. Who comes while one has begun waits for
-// the next, because a verdict on a position must be younger than the request: another
-// server may know more than one did a moment before.
-type reads struct{ current, next *pageRead }
+// readQueue serializes the reads for one start. A cursor that arrives after current has
+// started waits for next: the client may have seen newer frames on another server, so
+// its position must be checked by a read that began after its request.
+type readQueue struct{ current, next *pageRead }
 
-// readPage has the page after a start read, and c woken when it is there. False: the
-// handler is closed.
+// readPage requests the page at from and wakes c when it is ready. It returns false if
+// the handler is closed.
 func (r *relay) readPage(c *cursor, from start) (*pageRead, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.reads == nil {
-		r.reads = map[start]*reads{}
+		r.reads = map[start]*readQueue{}
 	}
-	of := r.reads[from]
+	queue := r.reads[from]
 	switch {
-	case of == nil:
-		of = &reads{current: newPageRead()}
-		if _, ok := r.handler.run(func(ctx context.Context) { r.readPages(ctx, from, of) }); !ok {
+	case queue == nil:
+		queue = &readQueue{current: newPageRead()}
+		if _, ok := r.handler.startTask(func(ctx context.Context) { r.readPages(ctx, from, queue) }); !ok {
 			return nil, false
 		}
-		r.reads[from] = of
-		of.current.waiters[c] = struct{}{}
-		return of.current, true
-	case !of.current.begun:
-		of.current.waiters[c] = struct{}{}
-		return of.current, true
-	case of.next == nil:
-		of.next = newPageRead()
+		r.reads[from] = queue
+		queue.current.waiters[c] = struct{}{}
+		return queue.current, true
+	case !queue.current.started:
+		queue.current.waiters[c] = struct{}{}
+		return queue.current, true
+	case queue.next == nil:
+		queue.next = newPageRead()
 	}
-	of.next.waiters[c] = struct{}{}
-	return of.next, true
+	queue.next.waiters[c] = struct{}{}
+	return queue.next, true
 }
 
-// leavePage has c not wait any more.
-func (r *relay) leavePage(c *cursor, read *pageRead) {
+// abandonRead removes c from read. The read is canceled when its last waiter leaves.
+func (r *relay) abandonRead(c *cursor, read *pageRead) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if read.done {
@@ -118,40 +116,40 @@ func (r *relay) leavePage(c *cursor, read *pageRead) {
 	}
 }
 
-// readPages reads one page after the other while somebody waits for one.
-func (r *relay) readPages(ctx context.Context, from start, of *reads) {
+// readPages runs the reads in queue until it is empty.
+func (r *relay) readPages(ctx context.Context, from start, queue *readQueue) {
 	for {
-		r.readNext(ctx, from, of)
+		r.readNext(ctx, from, queue)
 		r.mu.Lock()
-		of.current, of.next = of.next, nil
-		over := of.current == nil
-		if over {
+		queue.current, queue.next = queue.next, nil
+		done := queue.current == nil
+		if done {
 			delete(r.reads, from)
 		}
 		r.mu.Unlock()
-		if over {
+		if done {
 			return
 		}
 	}
 }
 
-func (r *relay) readNext(ctx context.Context, from start, of *reads) {
-	ctx, cancel := context.WithTimeoutCause(ctx, r.handler.config.SubscribeTimeout, errors.New("the servers did not answer in time"))
+func (r *relay) readNext(ctx context.Context, from start, queue *readQueue) {
+	ctx, cancel := context.WithTimeoutCause(ctx, r.handler.config.SubscribeTimeout, errors.New("timed out reading a replay page"))
 	defer cancel()
 	r.mu.Lock()
-	read := of.current
+	read := queue.current
 	read.cancel = cancel
 	if len(read.waiters) == 0 {
 		cancel()
 	}
 	r.mu.Unlock()
-	p, err := r.takeTurn(ctx, from, read)
+	p, err := r.readWithinLimits(ctx, from, read)
 	r.mu.Lock()
 	read.done, read.page, read.err = true, p, err
 	waiters := read.waiters
 	read.waiters = nil
 	if p != nil {
-		p.hold(&r.handler.holding, len(waiters))
+		p.retain(&r.handler.budget, len(waiters))
 	}
 	r.mu.Unlock()
 	for c := range waiters {
@@ -159,83 +157,83 @@ func (r *relay) readNext(ctx context.Context, from start, of *reads) {
 	}
 }
 
-// takeTurn waits until few enough pages are being read, and little enough is held of them.
-func (r *relay) takeTurn(ctx context.Context, from start, read *pageRead) (*page, error) {
+// readWithinLimits reads a page once a replay slot and budget capacity are available.
+func (r *relay) readWithinLimits(ctx context.Context, from start, read *pageRead) (*page, error) {
 	h := r.handler
 	h.replaysWaiting.Add(1)
 	select {
-	case h.turns <- struct{}{}:
+	case h.replaySlots <- struct{}{}:
 		h.replaysWaiting.Add(-1)
-		defer func() { <-h.turns }()
+		defer func() { <-h.replaySlots }()
 	case <-ctx.Done():
 		h.replaysWaiting.Add(-1)
 		return nil, context.Cause(ctx)
 	}
-	if err := h.awaitRoom(ctx); err != nil {
+	if err := h.awaitCapacity(ctx); err != nil {
 		return nil, err
 	}
 	r.mu.Lock()
-	read.begun = true
+	read.started = true
 	r.mu.Unlock()
 	h.pages.Add(1)
 	return r.subscribePage(ctx, from)
 }
 
-// subscribePage reads a page by a subscription of its own.
+// subscribePage reads a page through a temporary subscription.
 func (r *relay) subscribePage(ctx context.Context, from start) (*page, error) {
 	s := r.handler.client.Subscribe(ctx, r.stream, from.upstream(), clientlib.WithReadAhead(pageBytes))
 	defer func() { _ = s.Close() }()
-	reading := pageReading{relay: r, from: from, page: &page{}}
-	patience := ctx
+	builder := pageBuilder{relay: r, from: from, page: &page{}}
+	nextCtx := ctx
 	for {
-		e, err := s.Next(patience)
+		e, err := s.Next(nextCtx)
 		switch {
 		case err == nil:
-		case errors.Is(err, io.EOF), reading.page.bytes > 0:
-			return reading.page, nil
+		case errors.Is(err, io.EOF), builder.page.bytes > 0:
+			return builder.page, nil
 		default:
 			return nil, err
 		}
-		if reading.take(e) {
-			return reading.page, nil
+		if builder.handle(e) {
+			return builder.page, nil
 		}
-		if reading.page.bytes > 0 && patience == ctx {
+		if builder.page.bytes > 0 && nextCtx == ctx {
 			var stop context.CancelFunc
-			patience, stop = context.WithTimeout(ctx, pageTime)
+			nextCtx, stop = context.WithTimeout(ctx, pageFillTimeout)
 			defer stop()
 		}
 	}
 }
 
-// pageReading is how far a page is.
-type pageReading struct {
+// pageBuilder assembles a page from subscription events.
+type pageBuilder struct {
 	relay *relay
 	from  start
 	page  *page
-	// awaitsClosed is true if the stream is closed and what is read is of the numbering
-	// that ended: Closed follows.
+	// awaitsClosed is true when replaying a closed stream, so a Closed event will
+	// follow.
 	awaitsClosed bool
 }
 
-// take takes in what the subscription yields and reports whether the page is full.
-// Ephemeral frames come from the ring.
-func (p *pageReading) take(event clientlib.Event) (full bool) {
+// handle processes one event and reports whether the page is complete. It ignores
+// ephemeral frames, which are delivered only from the ring.
+func (p *pageBuilder) handle(event clientlib.Event) (complete bool) {
 	r := p.relay
 	switch e := event.(type) {
 	case *clientlib.Subscribed:
-		return p.takeSubscribed(e)
+		return p.handleSubscribed(e)
 	case *clientlib.Frame:
 		if e.Ephemeral {
 			return false
 		}
-		return p.takeFrame(e)
+		return p.handleFrame(e)
 	case *clientlib.Gap:
 		if e.Reason != clientlib.EphemeralMaybeMissed {
 			p.awaitsClosed = false
-			p.add(newNotice(loss, e.ResumeAfter, gapBlock(r.stream, e)))
+			p.add(newNotice(kindGap, e.ResumeAfter, gapBlock(r.stream, e)))
 		}
 	case *clientlib.Closed:
-		p.add(newNotice(closed, e.Last, closedBlock(r.stream, e.Last)))
+		p.add(newNotice(kindClosed, e.Last, closedBlock(r.stream, e.Last)))
 		return true
 	case *clientlib.CaughtUp:
 		p.page.caughtUp = true
@@ -244,51 +242,51 @@ func (p *pageReading) take(event clientlib.Event) (full bool) {
 	return false
 }
 
-func (p *pageReading) takeFrame(f *clientlib.Frame) (full bool) {
+func (p *pageBuilder) handleFrame(f *clientlib.Frame) (complete bool) {
 	r := p.relay
-	switch where := r.locate(f.Position); {
-	case where == inRing:
+	switch loc := r.locate(f.Position); {
+	case loc == inRing:
 		p.page.next = f.Position
 		return true
-	case where == aheadOfRing && !p.awaitsClosed:
+	case loc == aheadOfRing && !p.awaitsClosed:
 		p.page.ahead = true
 		return true
 	default:
-		p.add(newEntry(r.stream, f, f.Position, r.formsWanted()))
-		return p.page.bytes >= pageBytes || where == beforeRing
+		p.add(newEntry(r.stream, f, f.Position, r.enabledFormats()))
+		return p.page.bytes >= pageBytes || loc == beforeRing
 	}
 }
 
-func (p *pageReading) takeSubscribed(e *clientlib.Subscribed) (full bool) {
+func (p *pageBuilder) handleSubscribed(e *clientlib.Subscribed) (complete bool) {
 	if p.page.bytes > 0 {
-		return true // it has begun anew in the middle
+		return true // the subscription reconnected mid-page
 	}
-	p.page.begins = e.ResumeAfter
+	p.page.resumeAfter = e.ResumeAfter
 	continues := p.from.kind != fromAfter || e.Resumed
 	p.awaitsClosed = p.from.kind == fromAfter && e.Resumed && p.relay.awaitsReopening()
-	return continues && !p.awaitsClosed && p.relay.holds(e.ResumeAfter)
+	return continues && !p.awaitsClosed && p.relay.contains(e.ResumeAfter)
 }
 
-func (p *pageReading) add(e *entry) {
+func (p *pageBuilder) add(e *entry) {
 	p.page.entries = append(p.page.entries, e)
 	p.page.bytes += e.size
 }
 
-// place is where a durable frame stands.
-type place uint8
+// location is a durable frame's position relative to the ring.
+type location uint8
 
 const (
-	// elsewhere: below the ring, or in another numbering.
-	elsewhere place = iota
-	// beforeRing: right before its oldest entry.
+	// outsideRing is older than the ring or in another epoch.
+	outsideRing location = iota
+	// beforeRing immediately precedes the oldest entry.
 	beforeRing
 	inRing
-	// aheadOfRing: the relay has not had it. It is left to the relay, because ephemeral
-	// frames that were published before it may be on their way there.
+	// aheadOfRing has not reached the relay. The frame must be delivered from the ring,
+	// so that it does not overtake earlier ephemeral frames.
 	aheadOfRing
 )
 
-func (r *relay) locate(p clientlib.Position) place {
+func (r *relay) locate(p clientlib.Position) location {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	if _, ok := r.ring.findFrame(p); ok {
@@ -300,14 +298,14 @@ func (r *relay) locate(p clientlib.Position) place {
 	case p.Sequence > r.position.Sequence:
 		return aheadOfRing
 	default:
-		return elsewhere
+		return outsideRing
 	}
 }
 
-func (r *relay) formsWanted() [forms]bool {
+func (r *relay) enabledFormats() [numFormats]bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	return r.wanted
+	return r.formats
 }
 
 func (r *relay) awaitsReopening() bool {

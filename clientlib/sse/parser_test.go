@@ -5,43 +5,50 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 	"unicode/utf8"
 )
 
-// errEnded is the end of an event stream that ended in order.
-var errEnded = errors.New("the stream has ended")
+var (
+	errEnded     = errors.New("event stream ended") // cleanly, between blocks
+	errMalformed = errors.New("malformed event stream")
+)
 
-// event is what a browser dispatches.
 type event struct {
 	kind, data, id string
 }
 
-// parser reads an event stream by the rules of the HTML standard, section 9.2.6, and
-// nothing else. What a server must not send, though browsers bear it, is an error: a line
-// that is no field, a field that does not exist, an end within a block, bytes that are
-// not UTF-8, and an id in an event that is no frame: it has none.
+// String returns the event's data, prefixed with its type unless that is "message".
+func (e event) String() string {
+	if e.kind == "message" {
+		return e.data
+	}
+	return e.kind + " " + e.data
+}
+
+// parser implements WHATWG HTML section 9.2.6, but is stricter than a browser. It
+// rejects lines without a colon, unknown fields, truncated blocks, invalid UTF-8 and
+// control events with an id.
 type parser struct {
 	source io.Reader
-	// rest is read and not parsed; begun is true after the first bytes, of which a byte
-	// order mark is dropped.
-	rest  []byte
-	begun bool
-	err   error
-	// searched is how much of rest has no line end.
+	// rest is the unparsed input. started is true after the first line, which may have a
+	// byte order mark.
+	rest    []byte
+	started bool
+	err     error
+	// searched is the length of the prefix of rest known to have no line ending.
 	searched int
 
 	data, kind  strings.Builder
 	idBuffer    string
 	lastEventID string
 	retry       time.Duration
-	// blocks counts those that dispatched nothing, comments the lines that are one.
+	// blocks counts blocks that dispatched no event, and comments counts comment lines.
 	blocks, comments int
-	// unfinished is true within a block.
-	unfinished bool
-	// named is true if the block has an id.
-	named bool
+	inBlock       bool
+	hasID            bool
 }
 
 func newParser(source io.Reader) *parser { return &parser{source: source} }
@@ -63,18 +70,18 @@ func (p *parser) block() (e event, dispatched bool, err error) {
 			return event{}, false, err
 		}
 		if line == "" {
-			p.unfinished = false
+			p.inBlock = false
 			e, dispatched = p.dispatch()
-			if p.named && dispatched && strings.HasPrefix(e.kind, "fanfare.") && e.kind != "fanfare.frame" {
-				return event{}, false, fmt.Errorf("the line with id %s is of the event %s", e.id, e)
+			if p.hasID && dispatched && strings.HasPrefix(e.kind, "fanfare.") && e.kind != "fanfare.frame" {
+				return event{}, false, fmt.Errorf("%w: control event %s has id %s", errMalformed, e, e.id)
 			}
-			p.named = false
+			p.hasID = false
 			if !dispatched {
 				p.blocks++
 			}
 			return e, dispatched, nil
 		}
-		p.unfinished = true
+		p.inBlock = true
 		if err := p.field(line); err != nil {
 			return event{}, false, err
 		}
@@ -97,34 +104,29 @@ func (p *parser) line() (string, error) {
 			}
 			text := string(line)
 			p.rest, p.searched = p.rest[end:], 0
-			if !p.begun {
-				p.begun = true
+			if !p.started {
+				p.started = true
 				text = strings.TrimPrefix(text, "\ufeff")
 			}
 			if !utf8.ValidString(text) {
-				return "", fmt.Errorf("the line %.80q is not UTF-8", text)
+				return "", fmt.Errorf("%w: invalid UTF-8 in %.80q", errMalformed, text)
 			}
 			return text, nil
 		}
 		if p.err != nil {
-			if len(p.rest) > 0 || p.unfinished {
-				return "", fmt.Errorf("the stream ended within a block, after %.80q: %w", p.rest, p.err)
+			if len(p.rest) > 0 || p.inBlock {
+				return "", fmt.Errorf("truncated block after %.80q: %w", p.rest, p.err)
 			}
 			if errors.Is(p.err, io.EOF) {
 				return "", errEnded
 			}
 			return "", p.err
 		}
-		_, p.err = p.fill()
+		p.rest = slices.Grow(p.rest, 4<<10)
+		var n int
+		n, p.err = p.source.Read(p.rest[len(p.rest):cap(p.rest)])
+		p.rest = p.rest[:len(p.rest)+n]
 	}
-}
-
-// fill reads more.
-func (p *parser) fill() (int, error) {
-	chunk := make([]byte, 16<<10)
-	n, err := p.source.Read(chunk)
-	p.rest = append(p.rest, chunk[:n]...)
-	return n, err
 }
 
 func (p *parser) field(line string) error {
@@ -134,7 +136,7 @@ func (p *parser) field(line string) error {
 	}
 	name, value, found := strings.Cut(line, ":")
 	if !found {
-		return fmt.Errorf("the line %.80q has no colon", line)
+		return fmt.Errorf("%w: no colon in %.80q", errMalformed, line)
 	}
 	value = strings.TrimPrefix(value, " ")
 	switch name {
@@ -145,18 +147,18 @@ func (p *parser) field(line string) error {
 		p.data.WriteString(value)
 		p.data.WriteByte('\n')
 	case "id":
-		p.named = true
+		p.hasID = true
 		if !strings.Contains(value, "\x00") {
 			p.idBuffer = value
 		}
 	case "retry":
 		var millis int
 		if _, err := fmt.Sscanf(value, "%d", &millis); err != nil || fmt.Sprint(millis) != value {
-			return fmt.Errorf("retry is %.80q", value)
+			return fmt.Errorf("%w: invalid retry %.80q", errMalformed, value)
 		}
 		p.retry = time.Duration(millis) * time.Millisecond
 	default:
-		return fmt.Errorf("the field of %.80q does not exist", line)
+		return fmt.Errorf("%w: unknown field in %.80q", errMalformed, line)
 	}
 	return nil
 }

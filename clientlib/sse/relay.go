@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
@@ -12,66 +13,64 @@ import (
 )
 
 const (
-	// relayHistory is how many frames a relay begins with, so that browsers that come
-	// back to an edge that is new find their place in the ring. Beginning with the whole
-	// backlog would have each stream's first browser wait for all of it.
+	// relayHistory is the number of frames a new relay preloads, so that reconnecting
+	// clients usually find their position in the ring. Loading the entire backlog would
+	// delay the first client.
 	relayHistory = 256
-	// relayReadAhead is small: a relay never waits, so nothing needs to wait for it.
+	// relayReadAhead can be small because a relay never blocks on its clients.
 	relayReadAhead = 64 << 10
 )
 
-// relay subscribes to one stream for all who watch it here.
+// relay shares one upstream subscription among all clients of a stream.
 type relay struct {
 	handler *Handler
 	stream  clientlib.Stream
 
-	// users, linger and cancel are guarded by the handler's mutex: how many hold it, what
-	// ends it when nobody does, and how.
-	users  int
+	// refs, linger and cancel are guarded by Handler.mu.
+	refs   int
 	linger *time.Timer
 	cancel context.CancelFunc
 
-	// waits is true if the relay is in the handler's crowd, whose mutex guards it.
-	waits bool
+	// queued is true while the relay is in the handler's waitQueue, whose mutex guards
+	// it.
+	queued bool
 
-	mu   sync.RWMutex // guards what follows
+	mu   sync.RWMutex // guards the fields below
 	ring ring
-	// wanted are the forms that somebody has asked for.
-	wanted [forms]bool
-	// begun is true once position is known.
-	begun bool
-	// inForce is true between Subscribed and Interrupted, caughtUp once the backlog has
-	// been delivered, and listening while the server hears of new frames.
-	inForce, caughtUp, listening bool
-	// position is after the newest entry.
+	// formats records the formats that clients have requested.
+	formats [numFormats]bool
+	// started is true once position is known.
+	started bool
+	// subscribed is true from Subscribed until Interrupted, caughtUp once the backlog is
+	// replayed, and listening while the server's listener is connected.
+	subscribed, caughtUp, listening bool
+	// position is the position after the newest entry.
 	position clientlib.Position
-	// oldest is what the server last said of it.
+	// oldest is the oldest replayable sequence, as last reported by the server.
 	oldest uint64
-	// closedHead is the last position of the numbering that is closed, while a relay
-	// waits for the next; zero otherwise.
+	// closedHead is the head of a closed stream while the relay waits for it to reopen,
+	// and zero otherwise.
 	closedHead clientlib.Position
-	// ephemeral is true once the stream is known to carry ephemeral frames. lapses is how
-	// often the subscription was renewed before: each time ephemeral frames may have been
-	// missed of which the client could not know. What it knows of, it tells as a Gap.
-	ephemeral bool
-	lapses    int
-	// ended is true when nothing more comes: the stream was closed, of which closed tells,
-	// or err is why.
-	ended  bool
-	closed []byte
-	err    error
-	// reads are the pages that are wanted, by where they begin.
-	reads map[start]*reads
-	// touched is when an entry came last.
-	touched time.Time
+	// ephemeral is true once the stream is known to carry ephemeral frames. resubscribes
+	// counts the reconnects before that, which may have missed such frames without
+	// clientlib reporting a Gap.
+	ephemeral    bool
+	resubscribes int
+	// ended is true after the subscription ends. Either closed holds the encoded
+	// fanfare.closed event, or err is set.
+	ended     bool
+	closed    []byte
+	err       error
+	reads     map[start]*readQueue
+	updatedAt time.Time
 
-	// watching guards watchers, which are woken when something came. It is apart from
-	// mu, so that those that wake up do not wait for all to be woken.
-	watching sync.Mutex
-	watchers []*cursor
+	// watchersMu guards watchers. It is separate from mu so that woken cursors can read
+	// the ring while the rest are being woken.
+	watchersMu sync.Mutex
+	watchers   []*cursor
 }
 
-// run follows the stream until ctx ends or nothing more comes.
+// run feeds the ring until the subscription ends or ctx is done.
 func (r *relay) run(ctx context.Context) {
 	s := r.handler.client.Subscribe(ctx, r.stream, clientlib.Last(relayHistory), clientlib.WithReadAhead(relayReadAhead))
 	defer func() { _ = s.Close() }()
@@ -81,88 +80,86 @@ func (r *relay) run(ctx context.Context) {
 			r.end(ctx, err)
 			return
 		}
-		r.take(e)
+		r.handle(e)
 		r.wake()
-		r.handler.boundRelays()
+		r.handler.evictRings()
 	}
 }
 
-// end notes that nothing more comes.
 func (r *relay) end(ctx context.Context, err error) {
 	if errors.Is(err, io.EOF) {
 		err = nil
 	} else {
-		r.handler.log.tell(ctx, slog.LevelError, "cannot follow a stream for browsers", err, "stream", r.stream.String())
+		r.handler.logError(ctx, slog.LevelError, "SSE upstream subscription failed", err, "stream", r.stream.String())
 	}
-	unused := r.handler.forget(r)
+	unused := r.handler.retire(r)
 	r.mu.Lock()
-	r.ended, r.err, r.inForce = true, err, false
+	r.ended, r.err, r.subscribed = true, err, false
 	r.mu.Unlock()
 	if unused {
-		r.empty()
+		r.clear()
 	}
 	r.wake()
 }
 
-// take takes in what the subscription yields.
-func (r *relay) take(event clientlib.Event) {
+func (r *relay) handle(event clientlib.Event) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	switch e := event.(type) {
 	case *clientlib.Frame:
-		r.takeFrameLocked(e)
+		r.handleFrameLocked(e)
 	case *clientlib.Subscribed:
-		r.takeSubscribedLocked(e)
+		r.handleSubscribedLocked(e)
 	case *clientlib.CaughtUp:
 		r.caughtUp = true
 	case *clientlib.Gap:
-		r.takeGapLocked(e)
+		r.handleGapLocked(e)
 	case *clientlib.Status:
-		r.listenLocked(e.Listening)
+		r.setListeningLocked(e.Listening)
 	case *clientlib.Interrupted:
-		r.inForce, r.caughtUp = false, false
-		r.listenLocked(false)
+		r.subscribed, r.caughtUp = false, false
+		r.setListeningLocked(false)
 	case *clientlib.Closed:
 		r.closed = closedBlock(r.stream, e.Last)
 	}
 }
 
-func (r *relay) takeFrameLocked(f *clientlib.Frame) {
+func (r *relay) handleFrameLocked(f *clientlib.Frame) {
 	if f.Ephemeral {
 		r.ephemeral = true
 	} else {
 		r.position, r.closedHead = f.Position, clientlib.Position{}
 	}
-	r.addLocked(newEntry(r.stream, f, r.position, r.wanted))
+	r.addLocked(newEntry(r.stream, f, r.position, r.formats))
 }
 
-func (r *relay) takeSubscribedLocked(e *clientlib.Subscribed) {
+func (r *relay) handleSubscribedLocked(e *clientlib.Subscribed) {
 	r.ephemeral = r.ephemeral || e.Ephemeral
 	switch {
-	case !r.begun:
-		r.begun = true
+	case !r.started:
+		r.started = true
 		r.moveLocked(e.ResumeAfter, e.Head)
 	case !r.ephemeral:
-		r.lapses++
+		r.resubscribes++
 	}
-	r.inForce, r.oldest = true, e.Oldest
-	r.listenLocked(true)
+	r.subscribed, r.oldest = true, e.Oldest
+	r.setListeningLocked(true)
 }
 
-func (r *relay) takeGapLocked(g *clientlib.Gap) {
+func (r *relay) handleGapLocked(g *clientlib.Gap) {
 	r.oldest = g.Oldest
 	if g.Reason == clientlib.EphemeralMaybeMissed {
 		r.ephemeral = true
-		r.addLocked(newNotice(missed, r.position, nil))
+		r.addLocked(newNotice(kindEphemeralGap, r.position, nil))
 		return
 	}
 	r.caughtUp = false
-	r.addLocked(newNotice(loss, g.ResumeAfter, gapBlock(r.stream, g)))
+	r.addLocked(newNotice(kindGap, g.ResumeAfter, gapBlock(r.stream, g)))
 	r.moveLocked(g.ResumeAfter, g.Head)
 }
 
-// moveLocked begins a numbering, or a part of it. At 0-0 the next frame is the first of
-// the next numbering, and head is that of the last.
+// moveLocked starts a new ring segment. Position 0-0 means that delivery continues with
+// the next stream epoch, and head is then the end of the previous one.
 func (r *relay) moveLocked(to, head clientlib.Position) {
 	r.position, r.closedHead = to, clientlib.Position{}
 	if to.IsZero() {
@@ -171,96 +168,229 @@ func (r *relay) moveLocked(to, head clientlib.Position) {
 	r.ring.restart(to, !r.closedHead.IsZero())
 }
 
-// listenLocked tells of a change. What the server has not told yet is no change.
-func (r *relay) listenLocked(listening bool) {
+// setListeningLocked adds a status event for each change except the initial connect.
+func (r *relay) setListeningLocked(listening bool) {
 	if r.listening == listening {
 		return
 	}
 	r.listening = listening
 	if r.ring.end > 0 || !listening {
-		r.addLocked(newNotice(status, r.position, statusBlock(r.stream, listening)))
+		r.addLocked(newNotice(kindStatus, r.position, statusBlock(r.stream, listening)))
 	}
 }
 
 func (r *relay) addLocked(e *entry) {
 	before := r.ring.bytes
 	r.ring.add(e)
-	r.touched = time.Now()
+	r.updatedAt = time.Now()
 	r.trimLocked(before)
 }
 
-// trimLocked bounds the ring, which had so many bytes before it grew.
+// trimLocked enforces RelayBytes and updates the handler's total. before is the ring's
+// size before it grew.
 func (r *relay) trimLocked(before int) {
 	r.ring.trim(r.handler.config.RelayBytes)
 	r.handler.relayBytes.Add(int64(r.ring.bytes - before))
 }
 
-// empty drops what is kept, and returns how much that was.
-func (r *relay) empty() int64 {
+// clear evicts all cached entries and returns their size.
+func (r *relay) clear() int64 {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	bytes := int64(r.ring.bytes)
-	r.ring.empty()
+	r.ring.clear()
 	r.handler.relayBytes.Add(-bytes)
 	return bytes
 }
 
-// want has entries encoded in a form from now on.
-func (r *relay) want(as form) {
-	if r.encode(as) {
-		r.handler.boundRelays()
+// enableFormat encodes cached and future entries in the given format.
+func (r *relay) enableFormat(encoding format) {
+	if r.encode(encoding) {
+		r.handler.evictRings()
 	}
 }
 
-// encode reports whether the form is a new one.
-func (r *relay) encode(as form) bool {
+// encode adds a format to the cached entries. It returns false if the format was already
+// enabled.
+func (r *relay) encode(encoding format) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.wanted[as] {
+	if r.formats[encoding] {
 		return false
 	}
-	r.wanted[as] = true
+	r.formats[encoding] = true
 	before := r.ring.bytes
 	for _, e := range r.ring.entries {
-		r.ring.bytes += e.encode(r.stream, as)
+		r.ring.bytes += e.encode(r.stream, encoding)
 	}
 	r.trimLocked(before)
 	return true
 }
 
-// readyLocked reports whether a browser that comes now gets all that commits from now on.
-func (r *relay) readyLocked() bool { return r.inForce && r.listening }
+// readyLocked reports whether every frame committed from now on will reach the ring.
+func (r *relay) readyLocked() bool { return r.subscribed && r.listening }
 
-// holds reports whether a position that a server just took is in the ring.
-func (r *relay) holds(p clientlib.Position) bool {
+// contains reports whether a position that the server has just verified is in the ring.
+func (r *relay) contains(p clientlib.Position) bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	_, ok := r.ring.find(p, true)
 	return ok
 }
 
-// watch has a cursor woken from now on.
+// watch registers c to be woken on every upstream event.
 func (r *relay) watch(c *cursor) {
-	r.watching.Lock()
-	defer r.watching.Unlock()
-	c.watcher = len(r.watchers)
+	r.watchersMu.Lock()
+	defer r.watchersMu.Unlock()
+	c.watcherIndex = len(r.watchers)
 	r.watchers = append(r.watchers, c)
 }
 
 func (r *relay) unwatch(c *cursor) {
-	r.watching.Lock()
-	defer r.watching.Unlock()
+	r.watchersMu.Lock()
+	defer r.watchersMu.Unlock()
 	last := len(r.watchers) - 1
 	moved := r.watchers[last]
-	r.watchers[c.watcher], moved.watcher = moved, c.watcher
+	r.watchers[c.watcherIndex], moved.watcherIndex = moved, c.watcherIndex
 	r.watchers[last] = nil
 	r.watchers = r.watchers[:last]
 }
 
 func (r *relay) wake() {
-	r.watching.Lock()
-	defer r.watching.Unlock()
+	r.watchersMu.Lock()
+	defer r.watchersMu.Unlock()
 	for _, c := range r.watchers {
 		c.wake()
 	}
+}
+
+// acquire returns a reference to the stream's relay, starting one if needed. The error
+// is errHandlerClosed or errTooManyRelays.
+func (h *Handler) acquire(s clientlib.Stream) (*relay, error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if r := h.relays[s]; r != nil {
+		r.refs++
+		r.stopLinger()
+		return r, nil
+	}
+	if len(h.relays) >= h.config.MaxRelays && !h.evictLingeringLocked() {
+		return nil, errTooManyRelays
+	}
+	r := &relay{handler: h, stream: s, refs: 1}
+	var ok bool
+	if r.cancel, ok = h.startTaskLocked(r.run); !ok {
+		return nil, errHandlerClosed
+	}
+	h.relays[s] = r
+	return r, nil
+}
+
+// evictLingeringLocked stops one unused relay, if there is any.
+func (h *Handler) evictLingeringLocked() bool {
+	for r := range h.lingering {
+		h.expireLocked(r)
+		return true
+	}
+	return false
+}
+
+// stopLinger requires Handler.mu.
+func (r *relay) stopLinger() {
+	delete(r.handler.lingering, r)
+	if r.linger != nil {
+		r.linger.Stop()
+		r.linger = nil
+	}
+}
+
+// release drops a reference. An unused relay lingers so that it survives a browser
+// reload.
+func (h *Handler) release(r *relay) {
+	h.mu.Lock()
+	r.refs--
+	unused, ended := r.refs == 0, h.relays[r.stream] != r
+	if unused {
+		delete(h.retired, r)
+	}
+	if unused && !ended {
+		h.lingering[r] = struct{}{}
+		r.linger = time.AfterFunc(h.config.Linger, func() { h.expire(r) })
+	}
+	h.mu.Unlock()
+	if unused && ended {
+		r.clear()
+	}
+}
+
+// expire stops a relay if it is still unused.
+func (h *Handler) expire(r *relay) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if r.refs == 0 && h.relays[r.stream] == r {
+		h.expireLocked(r)
+	}
+}
+
+func (h *Handler) expireLocked(r *relay) {
+	delete(h.relays, r.stream)
+	r.stopLinger()
+	r.cancel()
+}
+
+// retire unregisters an ended relay, so that the next request starts a new one.
+func (h *Handler) retire(r *relay) (unused bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.relays[r.stream] == r {
+		delete(h.relays, r.stream)
+	}
+	r.stopLinger()
+	if r.refs > 0 {
+		h.retired[r] = struct{}{}
+	}
+	return r.refs == 0
+}
+
+// evictRings enforces MaxRelayBytes by clearing the least recently updated rings. It
+// frees down to 7/8 of the limit, so that the next event does not trigger it again.
+func (h *Handler) evictRings() {
+	limit := int64(h.config.MaxRelayBytes)
+	if h.relayBytes.Load() <= limit || !h.evictMu.TryLock() {
+		return
+	}
+	defer h.evictMu.Unlock()
+	for _, r := range h.relaysByLastUpdate() {
+		if h.relayBytes.Load() <= limit/8*7 {
+			return
+		}
+		r.clear()
+	}
+}
+
+func (h *Handler) relaysByLastUpdate() []*relay {
+	type candidate struct {
+		*relay
+		at time.Time
+	}
+	var all []candidate
+	h.mu.Lock()
+	for _, r := range h.relays {
+		all = append(all, candidate{relay: r})
+	}
+	for r := range h.retired {
+		all = append(all, candidate{relay: r})
+	}
+	h.mu.Unlock()
+	for i, r := range all {
+		r.mu.RLock()
+		all[i].at = r.updatedAt
+		r.mu.RUnlock()
+	}
+	slices.SortFunc(all, func(a, b candidate) int { return a.at.Compare(b.at) })
+	relays := make([]*relay, len(all))
+	for i, r := range all {
+		relays[i] = r.relay
+	}
+	return relays
 }

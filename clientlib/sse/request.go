@@ -14,36 +14,36 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-// route is where a Handler's URLs begin, after a prefix that somebody strips.
+// route is the handler's base path. The caller must strip any prefix.
 const route = "/v1/streams"
 
-// maxNameBytes is the limit of channels and scopes.
+// maxNameBytes is the maximum length of a channel or scope.
 const maxNameBytes = 255
 
-// fieldError says what of a request is outside its limit. The message is a sentence.
+// fieldError describes an invalid request field.
 type fieldError struct{ field, message string }
 
 func (e *fieldError) Error() string { return e.message }
 
-// badField completes a sentence that begins with the field.
+// badField returns a fieldError whose message starts with the field's name.
 func badField(field, format string, args ...any) error {
 	return &fieldError{field, field + " " + fmt.Sprintf(format, args...)}
 }
 
-// asked is what a request asks for.
-type asked struct {
+// streamRequest is a parsed event stream request.
+type streamRequest struct {
 	streams []clientlib.Stream
-	// starts are where each begins.
+	// starts has one element per stream.
 	starts []start
-	// resumes is true if a Last-Event-ID said so: the browser was here before.
-	resumes bool
-	json    bool
-	// heartbeats is true if heartbeats are to be events.
-	heartbeats bool
+	// resuming is true if the request has a Last-Event-ID.
+	resuming bool
+	json     bool
+	// heartbeatEvents is true for heartbeat=event.
+	heartbeatEvents bool
 }
 
-// start is where a stream begins. It is comparable, unlike a clientlib.Start, so that
-// those who begin at the same place find each other.
+// start is an inspectable clientlib.Start. It is also the key by which clients share
+// page reads.
 type start struct {
 	kind     startKind
 	position clientlib.Position
@@ -74,90 +74,90 @@ func (s start) upstream() clientlib.Start {
 	}
 }
 
-// parse reads a request, of which others know some parameters of the query. The error is a
+// parseRequest parses r, allowing the query parameters in extra. The error is a
 // *fieldError.
-func parse(r *http.Request, maxStreams int, others []string) (asked, error) {
+func parseRequest(r *http.Request, maxStreams int, extra []string) (streamRequest, error) {
 	query, err := url.ParseQuery(r.URL.RawQuery)
 	if err != nil {
-		return asked{}, badField("query", "is not percent-encoded")
+		return streamRequest{}, badField("query", "has invalid percent-encoding")
 	}
-	if err := checkParameters(query, others); err != nil {
-		return asked{}, err
+	if err := checkParameters(query, extra); err != nil {
+		return streamRequest{}, err
 	}
-	var a asked
-	if a.streams, err = streamsOf(r.URL.EscapedPath(), query, maxStreams); err != nil {
-		return asked{}, err
+	var req streamRequest
+	if req.streams, err = parseStreams(r.URL.EscapedPath(), query, maxStreams); err != nil {
+		return streamRequest{}, err
 	}
-	if a.json, err = jsonOf(query, len(a.streams)); err != nil {
-		return asked{}, err
+	if req.json, err = wantsJSON(query, len(req.streams)); err != nil {
+		return streamRequest{}, err
 	}
-	if a.heartbeats, err = heartbeatsOf(query); err != nil {
-		return asked{}, err
+	if req.heartbeatEvents, err = wantsHeartbeatEvents(query); err != nil {
+		return streamRequest{}, err
 	}
-	a.starts, a.resumes, err = startsOf(r.Header.Values("Last-Event-ID"), query, len(a.streams))
-	return a, err
+	req.starts, req.resuming, err = parseStarts(r.Header.Values("Last-Event-ID"), query, len(req.streams))
+	return req, err
 }
 
-// parameters are those of the query; those of a signed URL follow.
+// parameters lists the known query parameters, apart from those of signed URLs.
 var parameters = []string{"channel", "scope", "stream", "after", "last", "from", "format", "heartbeat"}
 
-// checkParameters refuses a parameter that nobody knows: with one that is misspelt another
-// stream would be meant, and nobody told.
-func checkParameters(query url.Values, others []string) error {
+// checkParameters rejects unknown parameters. A misspelled one would otherwise silently
+// select the wrong stream.
+func checkParameters(query url.Values, extra []string) error {
 	for _, name := range slices.Sorted(maps.Keys(query)) {
-		if name != expiresField && name != signatureField && !slices.Contains(parameters, name) && !slices.Contains(others, name) {
-			known := strings.Join(append(slices.Clone(parameters), others...), ", ")
-			return &fieldError{name, fmt.Sprintf("the query has the parameter %.64q, which is none of %s", name, known)}
+		if name != expiresField && name != signatureField && !slices.Contains(parameters, name) && !slices.Contains(extra, name) {
+			known := strings.Join(append(slices.Clone(parameters), extra...), ", ")
+			return &fieldError{name, fmt.Sprintf("unknown query parameter %.64q; valid parameters are %s", name, known)}
 		}
 	}
 	return nil
 }
 
-// streamsOf reads the streams of a URL, at least one.
-func streamsOf(escapedPath string, query url.Values, maxStreams int) ([]clientlib.Stream, error) {
+// parseStreams returns the one or more streams named by a URL.
+func parseStreams(escapedPath string, query url.Values, maxStreams int) ([]clientlib.Stream, error) {
 	var streams []clientlib.Stream
-	switch rest, below := strings.CutPrefix(escapedPath, route+"/"); {
-	case below && (query.Has("channel") || query.Has("scope") || query.Has("stream")):
-		return nil, &fieldError{"stream", "the path names a stream, and the query must not name another"}
-	case below:
-		s, err := pairOf("path", rest)
+	switch rest, inPath := strings.CutPrefix(escapedPath, route+"/"); {
+	case inPath && (query.Has("channel") || query.Has("scope") || query.Has("stream")):
+		return nil, &fieldError{"stream", "specify the stream in either the path or the query, not both"}
+	case inPath:
+		s, err := parseStream("path", rest)
 		if err != nil {
 			return nil, err
 		}
 		streams = append(streams, s)
 	case query.Has("stream") && (query.Has("channel") || query.Has("scope")):
-		return nil, &fieldError{"stream", "stream excludes channel and scope; name several streams by stream=CHANNEL/SCOPE each"}
+		return nil, &fieldError{"stream", "stream cannot be combined with channel or scope; repeat stream=CHANNEL/SCOPE for several streams"}
 	case query.Has("stream"):
 		if n := len(query["stream"]); n > maxStreams {
-			return nil, badField("stream", "is there %d times, the limit is %d", n, maxStreams)
+			return nil, badField("stream", "appears %d times; the limit is %d", n, maxStreams)
 		}
 		for _, text := range query["stream"] {
-			s, err := pairOf("stream", text)
+			s, err := parseStream("stream", text)
 			if err != nil {
 				return nil, err
 			}
 			streams = append(streams, s)
 		}
 	case len(query["channel"]) > 1 || len(query["scope"]) > 1:
-		return nil, &fieldError{"channel", "channel and scope must be there once at most; name several streams by stream=CHANNEL/SCOPE each"}
+		return nil, &fieldError{"channel", "channel and scope cannot be repeated; repeat stream=CHANNEL/SCOPE for several streams"}
 	default:
 		streams = append(streams, clientlib.Stream{Channel: query.Get("channel"), Scope: query.Get("scope")})
 	}
 	return streams, checkStreams(streams)
 }
 
-// pairOf reads CHANNEL/SCOPE, both percent-encoded.
-func pairOf(field, text string) (clientlib.Stream, error) {
+// parseStream parses CHANNEL/SCOPE, where both names are percent-encoded.
+func parseStream(field, text string) (clientlib.Stream, error) {
 	channel, scope, found := strings.Cut(text, "/")
 	if !found || strings.Contains(scope, "/") {
-		return clientlib.Stream{}, badField(field, "is not CHANNEL/SCOPE with one slash; one in a name is %%2F")
+		return clientlib.Stream{}, badField(field, "must be CHANNEL/SCOPE; encode a slash within a name as %%2F")
 	}
 	s := clientlib.Stream{}
 	var channelErr, scopeErr error
 	s.Channel, channelErr = url.PathUnescape(channel)
 	s.Scope, scopeErr = url.PathUnescape(scope)
 	if channelErr != nil || scopeErr != nil {
-		return clientlib.Stream{}, badField(field, "is not percent-encoded")
+		return clientlib.Stream{}, badField(field, "has invalid percent-encoding")
 	}
 	return s, nil
 }
@@ -166,7 +166,7 @@ func checkStreams(streams []clientlib.Stream) error {
 	seen := map[clientlib.Stream]bool{}
 	for _, s := range streams {
 		if s.Channel == "" {
-			return badField("channel", "is empty; it has 1 to %d bytes", maxNameBytes)
+			return badField("channel", "is empty; it must be 1 to %d bytes", maxNameBytes)
 		}
 		if err := checkName("channel", s.Channel); err != nil {
 			return err
@@ -175,7 +175,7 @@ func checkStreams(streams []clientlib.Stream) error {
 			return err
 		}
 		if seen[s] {
-			return badField("stream", "names %s twice", s)
+			return badField("stream", "%s is listed twice", s)
 		}
 		seen[s] = true
 	}
@@ -184,7 +184,7 @@ func checkStreams(streams []clientlib.Stream) error {
 
 func checkName(field, name string) error {
 	if len(name) > maxNameBytes {
-		return badField(field, "has %d bytes, the limit is %d", len(name), maxNameBytes)
+		return badField(field, "is too long: %d bytes; the limit is %d", len(name), maxNameBytes)
 	}
 	if !utf8.ValidString(name) {
 		return badField(field, "is not valid UTF-8")
@@ -196,8 +196,8 @@ func checkName(field, name string) error {
 	return nil
 }
 
-func jsonOf(query url.Values, streams int) (bool, error) {
-	text, err := single(query, "format")
+func wantsJSON(query url.Values, streams int) (bool, error) {
+	text, err := singleValue(query, "format")
 	switch {
 	case err != nil:
 		return false, err
@@ -206,12 +206,12 @@ func jsonOf(query url.Values, streams int) (bool, error) {
 	case text == "" || text == "plain" && streams == 1:
 		return streams > 1, nil
 	default:
-		return false, badField("format", "is %.32q; it is json or, for one stream, plain", text)
+		return false, badField("format", "%.32q is invalid; use json or, for a single stream, plain", text)
 	}
 }
 
-func heartbeatsOf(query url.Values) (bool, error) {
-	text, err := single(query, "heartbeat")
+func wantsHeartbeatEvents(query url.Values) (bool, error) {
+	text, err := singleValue(query, "heartbeat")
 	switch {
 	case err != nil:
 		return false, err
@@ -220,23 +220,23 @@ func heartbeatsOf(query url.Values) (bool, error) {
 	case text == "" || text == "comment":
 		return false, nil
 	default:
-		return false, badField("heartbeat", "is %.32q; it is comment or event", text)
+		return false, badField("heartbeat", "%.32q is invalid; use comment or event", text)
 	}
 }
 
-// startsOf reads where the streams begin. What Last-Event-ID says beats the query, which
-// is the same at each reconnect of an EventSource.
-func startsOf(lastEventID []string, query url.Values, streams int) (starts []start, resumes bool, err error) {
+// parseStarts returns each stream's start. Last-Event-ID overrides the query, because
+// EventSource reuses the original URL when it reconnects.
+func parseStarts(lastEventID []string, query url.Values, streams int) (starts []start, resuming bool, err error) {
 	if len(lastEventID) > 1 {
-		return nil, false, badField("Last-Event-ID", "is there %d times", len(lastEventID))
+		return nil, false, badField("Last-Event-ID", "appears %d times; send it once", len(lastEventID))
 	}
 	if len(lastEventID) == 1 && lastEventID[0] != "" {
-		starts, err = positionsOf("Last-Event-ID", lastEventID[0], streams)
+		starts, err = parsePositions("Last-Event-ID", lastEventID[0], streams)
 		return starts, true, err
 	}
 	given := 0
 	for _, field := range []string{"after", "last", "from"} {
-		text, err := single(query, field)
+		text, err := singleValue(query, field)
 		if err != nil {
 			return nil, false, err
 		}
@@ -245,24 +245,24 @@ func startsOf(lastEventID []string, query url.Values, streams int) (starts []sta
 		}
 	}
 	if given > 1 {
-		return nil, false, &fieldError{"after", "after, last and from exclude each other"}
+		return nil, false, &fieldError{"after", "after, last and from are mutually exclusive"}
 	}
 	if text := query.Get("after"); text != "" {
-		starts, err = positionsOf("after", text, streams)
+		starts, err = parsePositions("after", text, streams)
 		return starts, false, err
 	}
-	s, err := startOf(query)
+	s, err := parseStart(query)
 	for range streams {
 		starts = append(starts, s)
 	}
 	return starts, false, err
 }
 
-func startOf(query url.Values) (start, error) {
+func parseStart(query url.Values) (start, error) {
 	if text := query.Get("last"); text != "" {
 		n, err := strconv.ParseUint(text, 10, 63)
 		if err != nil {
-			return start{}, badField("last", "is not a decimal number below 2^63")
+			return start{}, badField("last", "must be a decimal number below 2^63")
 		}
 		return start{kind: fromLast, last: n}, nil
 	}
@@ -272,15 +272,15 @@ func startOf(query url.Values) (start, error) {
 	case "live":
 		return start{kind: fromLive}, nil
 	default:
-		return start{}, badField("from", "is %.32q; it is oldest or live", text)
+		return start{}, badField("from", "%.32q is invalid; use oldest or live", text)
 	}
 }
 
-// positionsOf reads one position for each stream.
-func positionsOf(field, text string, streams int) ([]start, error) {
+// parsePositions parses a comma-separated list with one position per stream.
+func parsePositions(field, text string, streams int) ([]start, error) {
 	parts := strings.Split(text, ",")
 	if len(parts) != streams {
-		return nil, badField(field, "has %d positions, and there are %d streams", len(parts), streams)
+		return nil, badField(field, "must have one position per stream: got %d, want %d", len(parts), streams)
 	}
 	starts := make([]start, streams)
 	for i, part := range parts {
@@ -293,9 +293,9 @@ func positionsOf(field, text string, streams int) ([]start, error) {
 	return starts, nil
 }
 
-func single(query url.Values, field string) (string, error) {
+func singleValue(query url.Values, field string) (string, error) {
 	if n := len(query[field]); n > 1 {
-		return "", badField(field, "is there %d times", n)
+		return "", badField(field, "appears %d times; send it once", n)
 	}
 	return query.Get(field), nil
 }

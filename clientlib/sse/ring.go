@@ -6,173 +6,170 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-// kind is what an entry is.
-type kind uint8
+type entryKind uint8
 
 const (
-	durable kind = iota
-	ephemeral
-	// loss is a Gap that moves the position.
-	loss
-	// missed is a Gap of ephemeral frames only.
-	missed
-	status
-	// closed is only in pages: a ring's relay tells of it.
-	closed
+	kindDurable entryKind = iota
+	kindEphemeral
+	// kindGap is a gap that moves the position.
+	kindGap
+	// kindEphemeralGap is an EPHEMERAL_MAYBE_MISSED gap.
+	kindEphemeralGap
+	kindStatus
+	// kindClosed occurs only in pages. Cursors on the ring use relay.closed.
+	kindClosed
 )
 
-// ofNumbering reports whether an entry has its place among durable frames: who comes to
-// the ring behind it has had it. The others are for everybody who was there when they
-// came.
-func (k kind) ofNumbering() bool { return k == durable || k == loss || k == closed }
+// sequenced reports whether delivery of an entry depends on the cursor's position. Other
+// entries go to every cursor that was attached when they arrived.
+func (k entryKind) sequenced() bool { return k == kindDurable || k == kindGap || k == kindClosed }
 
-// entry is an event of a stream, encoded for all who get it. It does not change once it
-// can be seen, but for blocks that are added under the relay's mutex.
+// entry is an event encoded once for all clients. It is immutable once shared, except
+// that formats may be added under the relay's mutex.
 type entry struct {
-	kind kind
-	// after is the position after it.
+	kind entryKind
+	// after is the stream's position after the event.
 	after clientlib.Position
-	// frame is nil if it is none.
+	// frame is nil for control events.
 	frame *clientlib.Frame
-	// blocks are the event in each form; nil in one that nobody has asked for.
-	blocks [forms][]byte
+	// blocks holds the encoded event in each requested format.
+	blocks [numFormats][]byte
 	size   int
-	// holders are the connections that write it from a ring, if it is large, and lent what
-	// the budget counts for it, whose mutex guards them.
-	holders, lent int
+	// refs counts the connections writing a large ring entry, and charged is the size
+	// charged for it. budget.mu guards both.
+	refs, charged int
 }
 
-// entryOverhead is about what an entry takes beside its bytes.
+// entryOverhead approximates an entry's fixed memory cost.
 const entryOverhead = 256
 
-// newEntry encodes a frame in the forms wanted.
-func newEntry(stream clientlib.Stream, f *clientlib.Frame, after clientlib.Position, wanted [forms]bool) *entry {
-	e := &entry{kind: durable, after: after, frame: f, size: entryOverhead + len(f.Payload)}
+// newEntry encodes a frame in the given formats.
+func newEntry(stream clientlib.Stream, f *clientlib.Frame, after clientlib.Position, formats [numFormats]bool) *entry {
+	e := &entry{kind: kindDurable, after: after, frame: f, size: entryOverhead + len(f.Payload)}
 	if f.Ephemeral {
-		e.kind = ephemeral
+		e.kind = kindEphemeral
 	}
-	for as, want := range wanted {
-		if want {
-			e.encode(stream, form(as)) //nolint:gosec // one of two
+	for encoding, enabled := range formats {
+		if enabled {
+			e.encode(stream, format(encoding))
 		}
 	}
 	return e
 }
 
-// newNotice is an entry whose block is the same in all forms.
-func newNotice(k kind, after clientlib.Position, block []byte) *entry {
-	return &entry{kind: k, after: after, blocks: [forms][]byte{block, block}, size: entryOverhead + len(block)}
+// newNotice returns an entry for a control event, which is the same in all formats.
+func newNotice(k entryKind, after clientlib.Position, block []byte) *entry {
+	return &entry{kind: k, after: after, blocks: [numFormats][]byte{block, block}, size: entryOverhead + len(block)}
 }
 
-// encode adds a form and returns by how much the entry grew.
-func (e *entry) encode(stream clientlib.Stream, as form) int {
-	if e.frame == nil || e.blocks[as] != nil {
+// encode adds a format and returns the number of bytes added.
+func (e *entry) encode(stream clientlib.Stream, encoding format) int {
+	if e.frame == nil || e.blocks[encoding] != nil {
 		return 0
 	}
-	e.blocks[as] = frameBlock(stream, e.frame, as)
-	e.size += len(e.blocks[as])
-	return len(e.blocks[as])
+	e.blocks[encoding] = frameBlock(stream, e.frame, encoding)
+	e.size += len(e.blocks[encoding])
+	return len(e.blocks[encoding])
 }
 
-func (e *entry) isPassing() bool { return e.kind == ephemeral || e.kind == missed }
+func (e *entry) isEphemeral() bool { return e.kind == kindEphemeral || e.kind == kindEphemeralGap }
 
-// ring has the newest entries of a stream. They are counted from its beginning: entry
-// number base is the oldest there, and end is that of the next.
+// ring caches a stream's newest entries. Indexes increase forever; the ring holds those
+// in [base, end).
 type ring struct {
 	entries   []*entry
 	base, end uint64
 	bytes     int
-	// since is the number of the first entry of the current numbering, and before the
-	// position before the oldest entry of it that is there. Only in it positions are
-	// found: others are judged by a server.
-	since  uint64
-	before clientlib.Position
-	// reopens is true if the stream was closed when 0-0 became before: then 0-0 may
-	// be from before that numbering, which a server judges.
-	reopens bool
-	// passing is the number after the newest entry that is nowhere else: an ephemeral
-	// frame, or a notice of such. lost is the same of those that nobody who is placed now
-	// will get: they were dropped, or are of an earlier numbering.
-	passing, lost uint64
+	// A segment is a run of entries without a gap. segmentStart is the index at which
+	// the current segment began, and before is the position preceding its oldest cached
+	// entry. Lookups search only this segment; a server must resolve other positions.
+	segmentStart uint64
+	before       clientlib.Position
+	// awaitsReopen is true if before is 0-0 because the stream was closed. A client's
+	// 0-0 could then predate the closed epoch, so a server must resolve it.
+	awaitsReopen bool
+	// ephemeralEnd is the index after the newest ephemeral frame or ephemeral gap.
+	// lostEnd is the same for those that were evicted or are in an earlier segment.
+	ephemeralEnd, lostEnd uint64
 }
 
-// restart begins a numbering at a position.
-func (r *ring) restart(at clientlib.Position, reopens bool) {
-	r.since, r.before, r.reopens, r.lost = r.end, at, reopens, r.passing
+// restart begins a new segment.
+func (r *ring) restart(at clientlib.Position, awaitsReopen bool) {
+	r.segmentStart, r.before, r.awaitsReopen, r.lostEnd = r.end, at, awaitsReopen, r.ephemeralEnd
 }
 
 func (r *ring) add(e *entry) {
 	r.entries = append(r.entries, e)
 	r.end++
 	r.bytes += e.size
-	if e.isPassing() {
-		r.passing = r.end
+	if e.isEphemeral() {
+		r.ephemeralEnd = r.end
 	}
 }
 
-// trim drops the oldest entries until limit bytes are left, or the newest entry alone.
+// trim evicts the oldest entries until the ring fits limit, but keeps the newest.
 func (r *ring) trim(limit int) {
 	for r.bytes > limit && len(r.entries) > 1 {
-		r.drop()
+		r.evictOldest()
 	}
 }
 
-// empty drops all.
-func (r *ring) empty() {
+func (r *ring) clear() {
 	for len(r.entries) > 0 {
-		r.drop()
+		r.evictOldest()
 	}
 }
 
-func (r *ring) drop() {
+func (r *ring) evictOldest() {
 	e := r.entries[0]
 	r.entries[0] = nil
 	if r.entries = r.entries[1:]; len(r.entries) == 0 {
 		r.entries = nil
 	}
 	switch {
-	case e.isPassing():
-		r.lost = max(r.lost, r.base+1)
-	case e.kind == durable && r.base >= r.since:
-		r.before, r.reopens = e.after, false
+	case e.isEphemeral():
+		r.lostEnd = max(r.lostEnd, r.base+1)
+	case e.kind == kindDurable && r.base >= r.segmentStart:
+		r.before, r.awaitsReopen = e.after, false
 	}
 	r.base++
 	r.bytes -= e.size
 }
 
-func (r *ring) at(number uint64) *entry { return r.entries[number-r.base] }
+func (r *ring) at(index uint64) *entry { return r.entries[index-r.base] }
 
-// find returns the number of the entry that follows a position; ok is false if the ring
-// does not tell. judged is true if a server took the position a moment ago.
-func (r *ring) find(p clientlib.Position, judged bool) (number uint64, ok bool) {
-	if r.isBefore(p, judged) {
-		return max(r.since, r.base), true
+// find returns the index of the entry after p, if the ring contains p. verified is true
+// if a server has just confirmed p.
+func (r *ring) find(p clientlib.Position, verified bool) (index uint64, ok bool) {
+	if r.isBefore(p, verified) {
+		return max(r.segmentStart, r.base), true
 	}
-	number, ok = r.findFrame(p)
-	return number + 1, ok
+	index, ok = r.findFrame(p)
+	return index + 1, ok
 }
 
-// isBefore reports whether a position is the one before the oldest entry. That of a
-// stream without durable frames has an epoch from its first ephemeral frame on.
-func (r *ring) isBefore(p clientlib.Position, judged bool) bool {
+// isBefore reports whether p immediately precedes the current segment's oldest entry. A
+// verified 0-0 matches EPOCH-0, because an empty stream gains an epoch with its first
+// ephemeral frame.
+func (r *ring) isBefore(p clientlib.Position, verified bool) bool {
 	if p == r.before {
-		return judged || !r.reopens
+		return verified || !r.awaitsReopen
 	}
-	return judged && p.Sequence == 0 && r.before.Sequence == 0 && (p.Epoch == 0 || r.before.Epoch == 0)
+	return verified && p.Sequence == 0 && r.before.Sequence == 0 && (p.Epoch == 0 || r.before.Epoch == 0)
 }
 
-// findFrame returns the number of a durable frame.
-func (r *ring) findFrame(p clientlib.Position) (number uint64, ok bool) {
-	first := max(r.since, r.base)
+// findFrame returns the index of the durable frame at p.
+func (r *ring) findFrame(p clientlib.Position) (index uint64, ok bool) {
+	first := max(r.segmentStart, r.base)
 	n := r.end - first
-	i := uint64(sort.Search(int(n), func(i int) bool { //nolint:gosec // entries in memory
-		return r.at(first+uint64(i)).after.Sequence >= p.Sequence //nolint:gosec // not negative
+	i := uint64(sort.Search(int(n), func(i int) bool {
+		return r.at(first+uint64(i)).after.Sequence >= p.Sequence
 	}))
-	// An entry of another kind has the position of the frame before it. If it is the
-	// first with this sequence, that frame is not in the ring.
+	// Other entries repeat the preceding frame's position. If one of them matches first,
+	// that frame has been evicted.
 	if i == n {
 		return 0, false
 	}
 	e := r.at(first + i)
-	return first + i, e.kind == durable && e.after == p
+	return first + i, e.kind == kindDurable && e.after == p
 }

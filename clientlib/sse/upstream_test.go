@@ -2,52 +2,52 @@ package sse_test
 
 import (
 	"fmt"
-	"net"
+	"strings"
 	"sync"
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
 
+	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
-	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
-// upstream is a server of one stream that does what the protocol says, and to which
-// happens what a test wants: what takes a real one a failover, a restore or bad luck.
+// upstream is a fake server that can simulate failovers, lost commits and lag. It has
+// one stream, which it serves under every name.
 type upstream struct {
 	fanfarev1.UnimplementedFanfareServiceServer
 
-	mu sync.Mutex // guards what follows
-	// numbering is the epoch that the numbering began with, epoch that of the next frame;
-	// 0: there is no numbering.
-	numbering, epoch uint64
-	// frames are those of the numbering; what is up to floor is trimmed.
-	frames []*fanfarev1.Frame
-	floor  uint64
-	// closed is true while the stream is closed; everClosed once it has been.
+	mu sync.Mutex // guards the fields below
+	// firstEpoch is the epoch in which the stream was opened, or zero if it does not
+	// exist. epoch is the next frame's.
+	firstEpoch, epoch uint64
+	// Frames with sequence numbers up to floor count as trimmed.
+	frames             []*fanfarev1.Frame
+	floor              uint64
 	closed, everClosed bool
-	passed             int // ephemeral frames published
-	carries, deaf      bool
+	ephemeralCount             int
+	hasEphemeral, listenerDown      bool
 	calls              map[*upstreamCall]bool
-	// held says who is not answered; nil: nobody.
+	// held, if not nil, selects the Subscribe requests to delay.
 	held      func(*fanfarev1.SubscribeRequest) bool
 	changed   chan struct{}
 	lastEpoch uint64
 }
 
-// upstreamCall is a Subscribe.
+// upstreamCall is one Subscribe RPC.
 type upstreamCall struct {
 	pending []*fanfarev1.SubscribeResponse
-	more    chan struct{}
-	// end is what the call ends with after pending, once over is true.
-	over bool
-	end  error
-	// lags is true while pending is kept back.
-	lags bool
+	wakeup    chan struct{}
+	// Once done is true, the RPC returns err after sending pending.
+	done bool
+	err  error
+	// paused holds back pending.
+	paused bool
 }
 
 func (c *upstreamCall) send(r *fanfarev1.SubscribeResponse) {
@@ -56,41 +56,35 @@ func (c *upstreamCall) send(r *fanfarev1.SubscribeResponse) {
 }
 
 func (c *upstreamCall) finish(err error) {
-	c.over, c.end = true, err
+	c.done, c.err = true, err
 	c.signal()
 }
 
 func (c *upstreamCall) signal() {
 	select {
-	case c.more <- struct{}{}:
+	case c.wakeup <- struct{}{}:
 	default:
 	}
 }
 
-// startUpstream serves until the test ends, and returns the address.
-func startUpstream(t testing.TB) (*upstream, string) {
-	t.Helper()
+// startUpstream serves over in-memory connections until the test ends.
+func startUpstream(t testing.TB) (*upstream, *clientlib.Client) {
 	u := &upstream{calls: map[*upstreamCall]bool{}, changed: make(chan struct{})}
-	socket, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
+	listener := bufconn.Listen(256 << 10)
 	server := grpc.NewServer()
 	fanfarev1.RegisterFanfareServiceServer(server, u)
-	var serving sync.WaitGroup
-	serving.Go(func() { _ = server.Serve(socket) })
-	t.Cleanup(func() {
-		server.Stop()
-		serving.Wait()
-	})
-	return u, socket.Addr().String()
+	go func() { _ = server.Serve(listener) }()
+	t.Cleanup(server.Stop)
+	conn := clienttest.Connect(t, []string{"fake"}, clienttest.InMemory(listener)...)
+	return u, clienttest.FromConn(t, conn, clientlib.WithBackoff(time.Millisecond, 5*time.Millisecond))
 }
 
-// hold has nobody answered, or everybody again.
+// hold delays all new Subscribe requests, or releases them.
 func (u *upstream) hold(held bool) {
-	u.holdThose(func(*fanfarev1.SubscribeRequest) bool { return held })
+	u.holdMatching(func(*fanfarev1.SubscribeRequest) bool { return held })
 }
 
-// holdThose has those not answered that held says.
-func (u *upstream) holdThose(held func(*fanfarev1.SubscribeRequest) bool) {
+func (u *upstream) holdMatching(held func(*fanfarev1.SubscribeRequest) bool) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.held = held
@@ -110,11 +104,11 @@ func (u *upstream) Subscribe(r *fanfarev1.SubscribeRequest, s fanfarev1.FanfareS
 		}
 		u.mu.Lock()
 	}
-	if u.deaf {
+	if u.listenerDown {
 		u.mu.Unlock()
 		return status.Error(codes.Unavailable, "not listening")
 	}
-	c := &upstreamCall{more: make(chan struct{}, 1)}
+	c := &upstreamCall{wakeup: make(chan struct{}, 1)}
 	u.calls[c] = true
 	u.beginLocked(c, r)
 	u.mu.Unlock()
@@ -125,9 +119,9 @@ func (u *upstream) Subscribe(r *fanfarev1.SubscribeRequest, s fanfarev1.FanfareS
 	}()
 	for {
 		u.mu.Lock()
-		pending, over, end := c.pending, c.over, c.end
-		if c.lags {
-			pending, over = nil, false
+		pending, done, finalErr := c.pending, c.done, c.err
+		if c.paused {
+			pending, done = nil, false
 		} else {
 			c.pending = nil
 		}
@@ -137,33 +131,33 @@ func (u *upstream) Subscribe(r *fanfarev1.SubscribeRequest, s fanfarev1.FanfareS
 				return err
 			}
 		}
-		if over {
-			return end
+		if done {
+			return finalErr
 		}
 		select {
-		case <-c.more:
+		case <-c.wakeup:
 		case <-s.Context().Done():
 			return s.Context().Err()
 		}
 	}
 }
 
-// lag has the calls that there are lag behind, or catch up.
-func (u *upstream) lag(lags bool) {
+// pauseCalls pauses or resumes delivery on existing RPCs. New RPCs are unaffected.
+func (u *upstream) pauseCalls(paused bool) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	for c := range u.calls {
-		c.lags = lags
+		c.paused = paused
 		c.signal()
 	}
 }
 
 func (u *upstream) at(sequence uint64) *fanfarev1.Position {
 	switch {
-	case u.numbering == 0:
+	case u.firstEpoch == 0:
 		return &fanfarev1.Position{}
 	case sequence == 0:
-		return &fanfarev1.Position{Epoch: u.numbering}
+		return &fanfarev1.Position{Epoch: u.firstEpoch}
 	default:
 		return u.frames[sequence-1].GetPosition()
 	}
@@ -171,12 +165,12 @@ func (u *upstream) at(sequence uint64) *fanfarev1.Position {
 
 func (u *upstream) head() uint64 { return uint64(len(u.frames)) }
 
-// beginLocked queues what a new call gets at once.
+// beginLocked queues a new RPC's Subscribed notice and replay.
 func (u *upstream) beginLocked(c *upstreamCall, r *fanfarev1.SubscribeRequest) {
 	head := u.at(u.head())
-	subscribed := &fanfarev1.Subscribed{Head: head, Oldest: u.floor + 1, Ephemeral: u.carries}
+	subscribed := &fanfarev1.Subscribed{Head: head, Oldest: u.floor + 1, Ephemeral: u.hasEphemeral}
 	var gap *fanfarev1.Gap
-	from, waits := u.floor, u.closed
+	from, awaitsReopen := u.floor, u.closed
 	switch start := r.GetStart().(type) {
 	case *fanfarev1.SubscribeRequest_Live:
 		from = u.head()
@@ -187,15 +181,15 @@ func (u *upstream) beginLocked(c *upstreamCall, r *fanfarev1.SubscribeRequest) {
 		p := start.After
 		switch {
 		case p.GetEpoch() == 0 && p.GetSequence() == 0 && !u.everClosed && u.floor == 0:
-			from, waits = 0, false
-		case u.numbering != 0 && p.GetSequence() > u.head():
+			from, awaitsReopen = 0, false
+		case u.firstEpoch != 0 && p.GetSequence() > u.head():
 			reason = fanfarev1.GapReason_GAP_REASON_AHEAD
-		case u.numbering == 0 || u.at(p.GetSequence()).GetEpoch() != p.GetEpoch():
+		case u.firstEpoch == 0 || u.at(p.GetSequence()).GetEpoch() != p.GetEpoch():
 			reason = fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
 		case p.GetSequence() < u.floor:
 			reason = fanfarev1.GapReason_GAP_REASON_TRIMMED
 		default:
-			from, waits = p.GetSequence(), false
+			from, awaitsReopen = p.GetSequence(), false
 		}
 		subscribed.Resumed, subscribed.ResumeAfter = reason == 0, p
 		if reason != 0 {
@@ -203,7 +197,7 @@ func (u *upstream) beginLocked(c *upstreamCall, r *fanfarev1.SubscribeRequest) {
 		}
 	}
 	after := u.at(from)
-	if waits {
+	if awaitsReopen {
 		after = &fanfarev1.Position{}
 	}
 	if subscribed.ResumeAfter == nil {
@@ -214,14 +208,14 @@ func (u *upstream) beginLocked(c *upstreamCall, r *fanfarev1.SubscribeRequest) {
 		gap.ResumeAfter = after
 		c.send(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: gap}})
 	}
-	if !waits {
+	if !awaitsReopen {
 		for _, f := range u.frames[from:] {
 			c.send(&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}})
 		}
 		after = head
 	}
 	c.send(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_CaughtUp{CaughtUp: &fanfarev1.CaughtUp{Position: after}}})
-	if u.closed && !waits {
+	if u.closed && !awaitsReopen {
 		c.send(closedResponse(head))
 		c.finish(nil)
 	}
@@ -233,55 +227,57 @@ func closedResponse(last *fanfarev1.Position) *fanfarev1.SubscribeResponse {
 
 func (u *upstream) sendAllLocked(r *fanfarev1.SubscribeResponse) {
 	for c := range u.calls {
-		if !c.over {
+		if !c.done {
 			c.send(r)
 		}
 	}
 }
 
-// reopenLocked begins a numbering if there is none.
+// reopenLocked starts a new epoch if the stream is closed or does not exist.
 func (u *upstream) reopenLocked() {
-	if u.numbering == 0 || u.closed {
+	if u.firstEpoch == 0 || u.closed {
 		u.lastEpoch++
-		u.numbering, u.epoch, u.frames, u.floor, u.closed = u.lastEpoch, u.lastEpoch, nil, 0, false
+		u.firstEpoch, u.epoch, u.frames, u.floor, u.closed = u.lastEpoch, u.lastEpoch, nil, 0, false
 	}
 }
 
-// publish publishes durable frames, whose payload is their position.
-func (u *upstream) publish(n int) {
+// publish publishes n durable frames whose payloads are their positions.
+func (u *upstream) publish(n int) { u.publishPadded(n, 0) }
+
+// publishPadded is like publish, but appends padding bytes of "x" to each payload.
+func (u *upstream) publishPadded(n, padding int) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	for range n {
 		u.reopenLocked()
 		p := &fanfarev1.Position{Epoch: u.epoch, Sequence: u.head() + 1}
-		f := &fanfarev1.Frame{Position: p, Payload: []byte(positionText(p))}
+		f := &fanfarev1.Frame{Position: p, Payload: []byte(positionText(p) + strings.Repeat("x", padding))}
 		u.frames = append(u.frames, f)
 		u.sendAllLocked(&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}})
 	}
 }
 
-// pass publishes an ephemeral frame, whose payload is its number and what it follows.
-func (u *upstream) pass() {
+// publishEphemeral publishes "N after HEAD", where N counts ephemeral frames.
+func (u *upstream) publishEphemeral() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.reopenLocked()
-	u.passed++
-	u.carries = true
-	f := &fanfarev1.Frame{Ephemeral: true, Payload: fmt.Appendf(nil, "%d after %s", u.passed, positionText(u.at(u.head())))}
+	u.ephemeralCount++
+	u.hasEphemeral = true
+	f := &fanfarev1.Frame{Ephemeral: true, Payload: fmt.Appendf(nil, "%d after %s", u.ephemeralCount, positionText(u.at(u.head())))}
 	u.sendAllLocked(&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}})
 }
 
-// published is how many ephemeral frames have been.
-func (u *upstream) published() int {
+func (u *upstream) ephemeralPublished() int {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	return u.passed
+	return u.ephemeralCount
 }
 
 func (u *upstream) closeStream() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if u.numbering == 0 || u.closed {
+	if u.firstEpoch == 0 || u.closed {
 		return
 	}
 	u.closed, u.everClosed = true, true
@@ -298,7 +294,7 @@ func (u *upstream) trim(n uint64) {
 	u.floor = max(u.floor, u.head()-min(u.head(), n))
 }
 
-// moveOrigin has later frames in another epoch, as after a restart of the database.
+// moveOrigin changes the epoch of later frames, as a database restart does.
 func (u *upstream) moveOrigin() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -306,11 +302,11 @@ func (u *upstream) moveOrigin() {
 	u.epoch = u.lastEpoch
 }
 
-// loseCommits takes the newest frames back, as a failover can. All are told.
+// loseCommits discards the newest n frames, as a failover can, and sends a Gap.
 func (u *upstream) loseCommits(n int) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if u.numbering == 0 || u.closed || len(u.frames) < n || u.head()-uint64(n) < u.floor {
+	if u.firstEpoch == 0 || u.closed || len(u.frames) < n || u.head()-uint64(n) < u.floor {
 		return
 	}
 	requested := u.at(u.head())
@@ -318,7 +314,7 @@ func (u *upstream) loseCommits(n int) {
 	u.lastEpoch++
 	u.epoch = u.lastEpoch
 	if len(u.frames) == 0 {
-		u.numbering = u.epoch
+		u.firstEpoch = u.epoch
 	}
 	after := u.at(u.head())
 	u.sendAllLocked(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: &fanfarev1.Gap{
@@ -332,22 +328,21 @@ func (u *upstream) interrupt() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	for c := range u.calls {
-		c.finish(status.Error(codes.Unavailable, "as the test says"))
+		c.finish(status.Error(codes.Unavailable, "injected error"))
 	}
 }
 
-// listen has the server lose its listener, or have it back; then ephemeral frames may
-// have been missed.
-func (u *upstream) listen(listening bool) {
+// setListening simulates the database listener disconnecting or reconnecting.
+func (u *upstream) setListening(listening bool) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if u.deaf == !listening {
+	if u.listenerDown == !listening {
 		return
 	}
-	u.deaf = !listening
-	if listening && u.carries {
+	u.listenerDown = !listening
+	if listening && u.hasEphemeral {
 		for c := range u.calls {
-			if p := u.at(u.head()); !c.over {
+			if p := u.at(u.head()); !c.done {
 				c.send(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: &fanfarev1.Gap{
 					Reason: fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED, Requested: p, Head: p, ResumeAfter: p,
 				}}})
@@ -355,24 +350,4 @@ func (u *upstream) listen(listening bool) {
 		}
 	}
 	u.sendAllLocked(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Status{Status: &fanfarev1.Status{Listening: listening}}})
-}
-
-// The first byte says that what commits from now on arrives, so none may come before the
-// server has said so; and then it must come.
-func TestNothingIsSentBeforeTheSubscriptionIsInForce(t *testing.T) {
-	u, address := startUpstream(t)
-	e := newEdge(t, newClient(t, []string{address}), nil)
-	u.hold(true)
-	opened := make(chan *browser, 1)
-	go func() { opened <- e.open(one) }()
-	testenv.Eventually(t, "the edge waits for the server", func() bool { return e.Stats().Connections == 1 && e.Stats().Streams == 1 })
-	select {
-	case <-opened:
-		t.Fatal("the request was answered and the server was not")
-	case <-time.After(200 * time.Millisecond): // that nothing comes cannot be awaited
-	}
-	u.hold(false)
-	b := <-opened
-	u.pass()
-	b.until("1 after")
 }

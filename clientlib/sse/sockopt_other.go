@@ -7,4 +7,4 @@ import (
 	"time"
 )
 
-func breakUnacknowledged(*net.TCPConn, time.Duration) {}
+func setUserTimeout(*net.TCPConn, time.Duration) {}

@@ -1,0 +1,323 @@
+package clientlib_test
+
+import (
+	"context"
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"math/big"
+	mathrand "math/rand/v2"
+	"net"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// Invalid UTF-8 fails in protobuf marshaling with a retryable code. It must be rejected
+// before it can abort an RPC that other frames or subscriptions share.
+func TestClient_RejectsInvalidUTF8(t *testing.T) {
+	forEachMode(t, func(t *testing.T, f *fixture) {
+		ctx := clienttest.Context(t)
+		requireInvalid := func(err error, field string) {
+			t.Helper()
+			e := errorWithCode(t, err, codes.InvalidArgument)
+			require.Equal(t, clientlib.ReasonInvalidField, e.Reason)
+			require.Equal(t, field, e.Field)
+		}
+		sibling := subscribe(t, f.client, "s", clientlib.Oldest())
+		await[*clientlib.CaughtUp](sibling)
+		p := f.client.NewPublisher(ctx)
+		valid := clienttest.Stream("s")
+		for field, invalid := range map[string]clientlib.FrameInput{
+			"channel":         {Stream: clientlib.Stream{Channel: "a\xff"}},
+			"scope":           {Stream: clienttest.Stream("\xff")},
+			"content_type":    {Stream: valid, ContentType: "\xff"},
+			"event_type":      {Stream: valid, EventType: "\xff"},
+			"idempotency_key": {Stream: valid, IdempotencyKey: "\xff"},
+			"headers":         {Stream: valid, Headers: map[string]string{"name": "\xff"}},
+		} {
+			_, err := f.client.Publish(ctx, invalid)
+			requireInvalid(err, "frame."+field)
+			_, err = f.client.PublishBatch(ctx, []clientlib.FrameInput{frame("s", "valid"), invalid})
+			requireInvalid(err, "frames[1]."+field)
+			requireInvalid(waitErr(t, enqueueFrame(t, p, invalid)), "frame."+field)
+			if invalid.Stream != valid {
+				_, err = f.client.Subscribe(ctx, invalid.Stream, clientlib.Oldest()).Next(ctx)
+				requireInvalid(err, field)
+			}
+		}
+		requirePublished(t, enqueue(t, p, "s", "marker")...)
+		require.NoError(t, p.Close())
+		sibling.expect("1 marker")
+	})
+}
+
+func withToken(token string) clientlib.Option {
+	return clientlib.WithTokenSource(func(context.Context, bool) (string, error) { return token, nil })
+}
+
+// withNumberedTokens supplies "token-N", where N counts refreshes.
+func withNumberedTokens() clientlib.Option {
+	refreshes := 0
+	return clientlib.WithTokenSource(func(_ context.Context, refresh bool) (string, error) {
+		if refresh {
+			refreshes++
+		}
+		return fmt.Sprint("token-", refreshes), nil
+	})
+}
+
+func authorization(ctx context.Context) string {
+	return strings.Join(metadata.ValueFromIncomingContext(ctx, "authorization"), ",")
+}
+
+func TestClient_RefreshesRejectedToken(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := &fakeServer{onPublish: func(ctx context.Context, _ int) error {
+			if authorization(ctx) != "Bearer token-3" {
+				return plainError(codes.Unauthenticated)
+			}
+			return nil
+		}}
+		c := server.client(t, withNumberedTokens())
+		r := subscribe(t, c, "s", clientlib.Oldest())
+		server.acceptSubscribe(1).end(plainError(codes.Unauthenticated))
+		server.acceptSubscribe(2).end(plainError(codes.Unauthenticated))
+		require.Equal(t, "Bearer token-2", authorization(server.acceptSubscribe(3).ctx))
+		r.expect("subscribed after 0", "1 1", "interrupted", "resumed after 1", "2 2", "interrupted", "resumed after 2", "3 3")
+		publish(t, c, "s", "")
+	})
+}
+
+func TestClient_TokenSourceError(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var failing atomic.Bool
+		server := &fakeServer{onPublish: func(context.Context, int) error {
+			failing.Store(true)
+			return plainError(codes.Unavailable)
+		}}
+		c := server.client(t, clientlib.WithTokenSource(func(context.Context, bool) (string, error) {
+			if failing.Load() {
+				return "", assert.AnError
+			}
+			return "token", nil
+		}))
+		// The source fails after an attempt that may have stored the frame.
+		_, err := c.Publish(t.Context(), frame("s", ""))
+		require.ErrorIs(t, err, assert.AnError)
+		require.ErrorIs(t, err, clientlib.ErrOutcomeUnknown)
+
+		// The source fails before the first attempt.
+		_, err = c.Publish(t.Context(), frame("s", ""))
+		require.ErrorIs(t, err, assert.AnError)
+		require.NotErrorIs(t, err, clientlib.ErrOutcomeUnknown)
+
+		r := subscribe(t, c, "s", clientlib.Oldest())
+		require.ErrorIs(t, await[*clientlib.Interrupted](r).Err, assert.AnError)
+		failing.Store(false)
+		server.acceptSubscribe(1)
+		r.expectFrames("1")
+	})
+}
+
+func TestClient_RejectsNonPrintableToken(t *testing.T) {
+	for _, token := range []string{"token\n", "t\xf6ken"} {
+		_, err := new(fakeServer).client(t, withToken(token)).Publish(clienttest.Context(t), frame("s", ""))
+		require.ErrorContains(t, err, "invalid token")
+	}
+}
+
+// Each kind of streaming RPC is open on a real server while its token expires.
+func TestClient_TokenExpiry(t *testing.T) {
+	testenv.Integration(t)
+	t.Parallel()
+	key, err := auth.ParseSecret("", []byte(strings.Repeat("secret", 10)))
+	require.NoError(t, err)
+	// The client does not know the leeway, so it gives a loaded machine time to renew.
+	verifier, err := auth.NewVerifier(t.Context(), auth.Config{Keys: []auth.Key{key}, Leeway: 5 * time.Second})
+	require.NoError(t, err)
+	addr := servicetest.Start(t, clienttest.MemoryStore, func(c *servicetest.Config) { c.Service.Verifier = verifier }).Addr
+	sign := func(lifetime time.Duration) string {
+		orders := []auth.Permission{{Channel: "orders", Scope: "*"}}
+		token, err := auth.Sign(key, auth.Grant{Subject: "test", Lifetime: lifetime, Permissions: auth.Permissions{Subscribe: orders, Publish: orders}})
+		require.NoError(t, err)
+		return token
+	}
+	shortLived, longLived := sign(time.Second), sign(time.Hour)
+	withRenewal := func() clientlib.Option {
+		calls := 0
+		return clientlib.WithTokenSource(func(context.Context, bool) (string, error) {
+			if calls++; calls <= 2 { // the client asks twice for a token that is close to expiry
+				return shortLived, nil
+			}
+			return longLived, nil
+		})
+	}
+	standalone := subscribe(t, clienttest.New(t, addr, withRenewal()), "s", clientlib.Oldest())
+	session := subscribe(t, clienttest.New(t, addr, withRenewal(), clientlib.WithSession()), "s", clientlib.Oldest())
+	noRenewal := subscribe(t, clienttest.New(t, addr, withToken(shortLived), clientlib.WithSession()), "s", clientlib.Oldest())
+
+	// Publish without keys across the expiry, so that a wrongly resent frame is stored twice.
+	p := clienttest.New(t, addr, withRenewal(), clientlib.WithoutIdempotencyKeys()).NewPublisher(t.Context())
+	expired := make(chan error, 1)
+	go func() { expired <- noRenewal.drain() }()
+	for n, afterExpiry := 1, 0; afterExpiry < 3; n, afterExpiry = n+1, afterExpiry+len(expired) {
+		require.Less(t, n, 1000, "the token did not expire")
+		payload := strconv.Itoa(n)
+		requirePublished(t, enqueue(t, p, "s", payload)...)
+		standalone.expectFrames(payload)
+		session.expectFrames(payload)
+		time.Sleep(50 * time.Millisecond)
+	}
+	require.NoError(t, p.Close())
+	require.Equal(t, "TOKEN_EXPIRED", errorWithCode(t, <-expired, codes.Unauthenticated).Reason)
+	require.Contains(t, standalone.seen, "interrupted")
+	require.NotContains(t, session.seen, "interrupted")
+}
+
+// The TLS server name and :authority must be the replica's own host, not the resolver's
+// target, or certificate checks and host-based routing fail.
+func TestConnect_UsesReplicaHostName(t *testing.T) {
+	t.Parallel()
+	public, private, err := ed25519.GenerateKey(rand.Reader)
+	require.NoError(t, err)
+	template := &x509.Certificate{SerialNumber: big.NewInt(1), DNSNames: []string{"localhost"}, NotAfter: time.Now().Add(time.Hour)}
+	der, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
+	require.NoError(t, err)
+	certificate, err := x509.ParseCertificate(der)
+	require.NoError(t, err)
+	trusted := x509.NewCertPool()
+	trusted.AddCert(certificate)
+
+	listener, err := net.Listen("tcp", "localhost:0")
+	require.NoError(t, err)
+	authorities := make(chan []string, 1)
+	server := grpc.NewServer(
+		grpc.Creds(credentials.NewServerTLSFromCert(&tls.Certificate{Certificate: [][]byte{der}, PrivateKey: private})),
+		grpc.UnknownServiceHandler(func(_ any, call grpc.ServerStream) error {
+			md, _ := metadata.FromIncomingContext(call.Context())
+			authorities <- md.Get(":authority")
+			return status.Error(codes.NotFound, "injected error")
+		}),
+	)
+	go func() { _ = server.Serve(listener) }()
+	defer server.Stop()
+
+	_, port, err := net.SplitHostPort(listener.Addr().String())
+	require.NoError(t, err)
+	address := net.JoinHostPort("localhost", port)
+	conn, err := clientlib.Connect([]string{address}, grpc.WithTransportCredentials(credentials.NewClientTLSFromCert(trusted, "")))
+	require.NoError(t, err)
+	defer conn.Close()
+	_, err = clienttest.FromConn(t, conn).Publish(clienttest.Context(t), frame("s", ""))
+	requireCode(t, err, codes.NotFound)
+	require.Equal(t, []string{address}, <-authorities)
+}
+
+// Two replicas suffer network faults, drains and crashes while frames are published.
+// Every subscription must receive every frame once and in order.
+func TestClient_SurvivesChaos(t *testing.T) {
+	t.Parallel()
+	servicetest.OnEachStore(t, servicetest.Needs{servicetest.Replicas}, func(t *testing.T, db servicetest.Database) {
+		faults, streams := testenv.Scale(8, 200), testenv.Scale(4, 8)
+		cluster := clienttest.StartCluster(t, db.URL)
+		ctx, cancel := context.WithTimeout(t.Context(), testenv.Scale(2*testenv.Timeout, 10*time.Minute))
+		defer cancel()
+		group, ctx := errgroup.WithContext(ctx)
+
+		var interruptions atomic.Int64
+		for mode, options := range modes {
+			c := clienttest.FromConn(t, cluster.Connect(), options...)
+			for i := range 2 * streams {
+				sub := c.Subscribe(ctx, clienttest.Stream(strconv.Itoa(i%streams)), clientlib.Oldest(), clientlib.WithReadAhead(4<<10))
+				group.Go(func() error {
+					if err := verifySequence(ctx, sub, &interruptions); err != nil {
+						return fmt.Errorf("%s %d: %w", mode, i, err)
+					}
+					return nil
+				})
+			}
+		}
+		var stop atomic.Bool
+		publisher := clienttest.FromConn(t, cluster.Connect())
+		for i := range streams {
+			group.Go(func() error {
+				for n := 0; ; n++ {
+					f := frame(strconv.Itoa(i), strconv.Itoa(n))
+					if stop.Load() {
+						f.EventType = "last"
+					}
+					if _, err := publisher.Publish(ctx, f); err != nil || f.EventType == "last" {
+						return err
+					}
+				}
+			})
+		}
+
+		for n := range faults {
+			i := mathrand.IntN(len(cluster.Proxies))
+			switch fault := []string{"reset", "drain", "refuse", "crash", "cut", "reset"}[n%6]; fault {
+			case "cut":
+				cluster.Proxies[i].Cut()
+			case "reset":
+				cluster.Proxies[i].Reset()
+			case "refuse":
+				cluster.Proxies[i].Refuse()
+				cluster.Proxies[i].Reset()
+			case "drain":
+				cluster.Drain(i)
+			case "crash":
+				cluster.Crash(i)
+			}
+			time.Sleep(mathrand.N(300 * time.Millisecond)) // lets the next fault hit any stage of recovery
+			cluster.Proxies[i].Restore()
+		}
+		stop.Store(true)
+		require.NoError(t, group.Wait())
+		require.Positive(t, interruptions.Load())
+	})
+}
+
+// verifySequence checks that payloads count up from 0 until a frame of type "last".
+func verifySequence(ctx context.Context, sub *clientlib.Subscription, interruptions *atomic.Int64) error {
+	for next := 0; ; {
+		event, err := sub.Next(ctx)
+		if err != nil {
+			return fmt.Errorf("after %d frames: %w", next, err)
+		}
+		switch e := event.(type) {
+		case *clientlib.Frame:
+			if string(e.Payload) != strconv.Itoa(next) {
+				return fmt.Errorf("got frame %s, want %d", e.Payload, next)
+			}
+			if e.EventType == "last" {
+				return nil
+			}
+			next++
+		case *clientlib.Gap:
+			return fmt.Errorf("gap after %d frames: %+v", next, e)
+		case *clientlib.Interrupted:
+			interruptions.Add(1)
+		}
+	}
+}

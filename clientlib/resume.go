@@ -1,0 +1,228 @@
+package clientlib
+
+import (
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+// maxViolations is the number of consecutive ordering violations that end a
+// subscription.
+const maxViolations = 5
+
+// delivery is implemented by SubscribeResponse and SessionResponse.
+type delivery interface {
+	GetFrames() []*fanfarev1.Frame
+	GetSubscribed() *fanfarev1.Subscribed
+	GetCaughtUp() *fanfarev1.CaughtUp
+	GetGap() *fanfarev1.Gap
+	GetProgress() *fanfarev1.Progress
+	GetStatus() *fanfarev1.Status
+	GetClosed() *fanfarev1.Closed
+	GetClosing() *fanfarev1.Closing
+}
+
+// item is a buffered event.
+type item struct {
+	// event is nil for a discarded duplicate, which counts only toward flow control.
+	event Event
+	// position is the subscription's position after the event.
+	position Position
+	// size is the encoded size of a frame, or zero for other events.
+	size int
+}
+
+// resumeState tracks a subscription's position across RPCs and verifies ordering: it
+// discards duplicates and rejects frames that skip a sequence number. It does no I/O and
+// is not safe for concurrent use.
+type resumeState struct {
+	stream Stream
+	start  Start
+	// position is the position after the last emitted event. It is valid once started is
+	// true.
+	position Position
+	started  bool
+	// ephemeral is true once the stream is known to carry ephemeral frames.
+	ephemeral bool
+	// closedHead is the head of a closed stream while the subscription waits for it to
+	// reopen, and zero otherwise.
+	closedHead Position
+	violations int
+
+	// The remaining fields describe the current RPC.
+
+	// requested is the position to resume from, if resuming is true.
+	requested Position
+	resuming  bool
+	// subscribed and closed record that the corresponding notice has arrived.
+	subscribed, closed bool
+	// expectGap is true if the server could not resume and has not yet sent the Gap.
+	expectGap bool
+	// retryIn is the delay requested by a Closing notice.
+	retryIn time.Duration
+
+	items []item
+}
+
+func newResumeState(stream Stream, start Start) resumeState {
+	return resumeState{stream: stream, start: start, position: start.position}
+}
+
+// begin resets the per-RPC state and returns the next request. Once the server has
+// resolved the start to a position, requests resume from the last position: repeating
+// Live would miss the frames published while disconnected.
+func (s *resumeState) begin() *fanfarev1.SubscribeRequest {
+	start := s.start
+	if s.started {
+		start = After(s.position)
+	}
+	s.requested, s.resuming = start.position, start.kind == startAfter
+	s.subscribed, s.expectGap, s.retryIn = false, false, 0
+	return start.request(s.stream)
+}
+
+// handle converts a response to events, which are valid until the next call. After an
+// error the returned events are still correct, but the caller must resubscribe.
+func (s *resumeState) handle(r delivery) ([]item, error) {
+	clear(s.items)
+	s.items = s.items[:0]
+	for _, f := range r.GetFrames() {
+		if err := s.handleFrame(f); err != nil {
+			return s.items, err
+		}
+	}
+	return s.items, s.handleNotice(r)
+}
+
+func (s *resumeState) handleFrame(f *fanfarev1.Frame) error {
+	size := encodedSize(f)
+	p := positionFromProto(f.GetPosition())
+	switch {
+	case !s.subscribed:
+		return s.violation("received a frame before Subscribed")
+	case f.GetEphemeral():
+		s.ephemeral = true
+	case s.expectGap:
+		return s.violation("received frame %s without a Gap, although the server did not resume after %s", p, s.requested)
+	case p.Sequence == s.position.Sequence+1:
+		s.position, s.closedHead, s.violations = p, Position{}, 0
+	case p.Sequence <= s.position.Sequence && p.Epoch == s.position.Epoch:
+		s.items = append(s.items, item{size: size, position: s.position})
+		return nil
+	default:
+		return s.violation("received frame %s after %s without a Gap", p, s.position)
+	}
+	s.items = append(s.items, item{frameFromProto(f), s.position, size})
+	return nil
+}
+
+// encodedSize returns a frame's size in a response, which is its flow control cost.
+func encodedSize(f *fanfarev1.Frame) int {
+	return protowire.SizeTag(1) + protowire.SizeBytes(proto.Size(f))
+}
+
+func (s *resumeState) handleNotice(r delivery) error {
+	switch {
+	case r.GetSubscribed() != nil:
+		return s.handleSubscribed(r.GetSubscribed())
+	case r.GetClosing() != nil:
+		s.retryIn = r.GetClosing().GetRetryIn().AsDuration()
+	case r.GetStatus() != nil:
+		s.add(&Status{Listening: r.GetStatus().GetListening()})
+	case r.GetGap() != nil:
+		s.handleGap(r.GetGap())
+	case r.GetCaughtUp() != nil:
+		if err := s.checkReached("CaughtUp", r.GetCaughtUp().GetPosition()); err != nil {
+			return err
+		}
+		s.add(&CaughtUp{Position: s.position})
+	case r.GetProgress() != nil:
+		return s.checkReached("Progress", r.GetProgress().GetPosition())
+	case r.GetClosed() != nil:
+		if err := s.checkReached("Closed", r.GetClosed().GetLast()); err != nil {
+			return err
+		}
+		s.closed = true
+		s.add(&Closed{Last: positionFromProto(r.GetClosed().GetLast())})
+	}
+	return nil
+}
+
+func (s *resumeState) handleSubscribed(n *fanfarev1.Subscribed) error {
+	after, head := positionFromProto(n.GetResumeAfter()), positionFromProto(n.GetHead())
+	switch {
+	case s.subscribed:
+		return s.violation("received Subscribed twice")
+	case s.resuming && after.Sequence != s.requested.Sequence:
+		return s.violation("requested frames after %s, but the server resumed after %s", s.requested, after)
+	}
+	reconnected := s.started
+	s.started, s.subscribed = true, true
+	if s.expectGap = s.resuming && !n.GetResumed(); !s.expectGap { // otherwise the Gap sets the position
+		s.moveTo(after, head)
+	}
+	s.ephemeral = s.ephemeral || n.GetEphemeral()
+	s.add(&Subscribed{Head: head, Oldest: n.GetOldest(), ResumeAfter: after, Resumed: n.GetResumed(), Ephemeral: n.GetEphemeral()})
+	if reconnected && s.ephemeral {
+		s.add(&Gap{Reason: EphemeralMaybeMissed, Requested: after, Oldest: n.GetOldest(), Head: head, ResumeAfter: after})
+	}
+	return nil
+}
+
+func (s *resumeState) handleGap(n *fanfarev1.Gap) {
+	g := &Gap{
+		Reason:      GapReason(n.GetReason()),
+		Requested:   positionFromProto(n.GetRequested()),
+		Oldest:      n.GetOldest(),
+		Head:        positionFromProto(n.GetHead()),
+		ResumeAfter: positionFromProto(n.GetResumeAfter()),
+	}
+	if g.Reason == EphemeralMaybeMissed {
+		s.ephemeral = true
+		s.add(g)
+		return
+	}
+	s.expectGap = false
+	// A subscription waiting for a closed stream to reopen is at 0-0, so each reconnect
+	// gets a Gap. Suppress it if the head is unchanged, because nothing was missed.
+	stillClosed := s.position.IsZero() && g.ResumeAfter.IsZero() && g.Head == s.closedHead && !g.Head.IsZero()
+	s.moveTo(g.ResumeAfter, g.Head)
+	if !stillClosed {
+		s.add(g)
+	}
+}
+
+// moveTo sets the position. 0-0 means that delivery continues with the next stream
+// epoch, and head is then the end of the previous one.
+func (s *resumeState) moveTo(p, head Position) {
+	s.position, s.closedHead = p, Position{}
+	if p.IsZero() {
+		s.closedHead = head
+	}
+}
+
+// checkReached verifies that a notice's position is not ahead of the received frames.
+func (s *resumeState) checkReached(notice string, at *fanfarev1.Position) error {
+	if at == nil {
+		return nil
+	}
+	if p := positionFromProto(at); p.Sequence > s.position.Sequence {
+		return s.violation("received %s at %s after %s without a Gap", notice, p, s.position)
+	}
+	return nil
+}
+
+func (s *resumeState) add(e Event) { s.items = append(s.items, item{event: e, position: s.position}) }
+
+// violation counts an ordering violation and returns its error.
+func (s *resumeState) violation(format string, args ...any) error {
+	s.violations++
+	return &Error{Code: codes.DataLoss, Message: fmt.Sprintf(format, args...), cause: ErrNotContiguous}
+}
+
+func (s *resumeState) tooManyViolations() bool { return s.violations >= maxViolations }

@@ -1,0 +1,249 @@
+package clientlib
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+func at(epoch, sequence uint64) *fanfarev1.Position {
+	return &fanfarev1.Position{Epoch: epoch, Sequence: sequence}
+}
+
+func framesMsg(positions ...*fanfarev1.Position) *fanfarev1.SubscribeResponse {
+	r := &fanfarev1.SubscribeResponse{}
+	for _, p := range positions {
+		r.Frames = append(r.Frames, &fanfarev1.Frame{Position: p, Ephemeral: p == nil})
+	}
+	return r
+}
+
+func subscribedMsg(after, head *fanfarev1.Position, resumed bool) *fanfarev1.SubscribeResponse {
+	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{
+		Subscribed: &fanfarev1.Subscribed{ResumeAfter: after, Head: head, Resumed: resumed},
+	}}
+}
+
+func gapMsg(reason GapReason, requested, head, after *fanfarev1.Position) *fanfarev1.SubscribeResponse {
+	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{
+		Gap: &fanfarev1.Gap{Reason: fanfarev1.GapReason(reason), Requested: requested, Head: head, ResumeAfter: after},
+	}}
+}
+
+func caughtUpMsg(p *fanfarev1.Position) *fanfarev1.SubscribeResponse {
+	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_CaughtUp{CaughtUp: &fanfarev1.CaughtUp{Position: p}}}
+}
+
+func closedMsg(p *fanfarev1.Position) *fanfarev1.SubscribeResponse {
+	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Closed{Closed: &fanfarev1.Closed{Last: p}}}
+}
+
+func progressMsg(p *fanfarev1.Position) *fanfarev1.SubscribeResponse {
+	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Progress{Progress: &fanfarev1.Progress{Position: p}}}
+}
+
+// describe summarizes items for comparison.
+func describe(items []item) (events []string) {
+	for _, i := range items {
+		switch e := i.event.(type) {
+		case nil:
+			events = append(events, "dropped")
+		case *Frame:
+			events = append(events, e.Position.String())
+		case *Gap:
+			events = append(events, "gap "+e.Reason.String())
+		default:
+			events = append(events, fmt.Sprintf("%T", e)[len("*clientlib."):])
+		}
+	}
+	return events
+}
+
+// runCall simulates one RPC that receives responses, stopping at the first error.
+func runCall(state *resumeState, responses ...*fanfarev1.SubscribeResponse) (events []string, err error) {
+	state.begin()
+	for _, r := range responses {
+		var items []item
+		items, err = state.handle(r)
+		events = append(events, describe(items)...)
+		if err != nil {
+			return events, err
+		}
+	}
+	return events, nil
+}
+
+func TestResumeState_VerifiesOrder(t *testing.T) {
+	type responses = []*fanfarev1.SubscribeResponse
+	subscribed := subscribedMsg(at(7, 2), at(7, 9), true)
+	for name, test := range map[string]struct {
+		start     Start
+		responses responses
+		want      []string
+		violation bool
+	}{
+		"frames in order": {
+			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(at(7, 3), at(7, 4)), framesMsg(at(7, 5))},
+			want: []string{"Subscribed", "7-3", "7-4", "7-5"},
+		},
+		"epoch changes after a database restart": {
+			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(at(7, 3), at(8, 4))},
+			want: []string{"Subscribed", "7-3", "8-4"},
+		},
+		"interleaved ephemeral frames": {
+			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(nil, at(7, 3), nil, at(7, 4))},
+			want: []string{"Subscribed", "0-0", "7-3", "0-0", "7-4"},
+		},
+		"skipped frame": {
+			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(at(7, 3), at(7, 5))},
+			want: []string{"Subscribed", "7-3"}, violation: true,
+		},
+		"skipped first frame": {
+			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(at(7, 4))},
+			want: []string{"Subscribed"}, violation: true,
+		},
+		"duplicates": {
+			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(at(7, 3), at(7, 3), at(7, 2), at(7, 4))},
+			want: []string{"Subscribed", "7-3", "dropped", "dropped", "7-4"},
+		},
+		"repeated sequence in another epoch": {
+			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(at(7, 3), at(8, 3))},
+			want: []string{"Subscribed", "7-3"}, violation: true,
+		},
+		"frame before Subscribed": {
+			responses: responses{framesMsg(at(7, 1))}, violation: true,
+		},
+		"Subscribed twice": {
+			start: After(Position{7, 2}), responses: responses{subscribed, subscribed}, want: []string{"Subscribed"}, violation: true,
+		},
+		"resumed from the wrong position": {
+			start: After(Position{7, 2}), responses: responses{subscribedMsg(at(7, 3), at(7, 9), true)}, violation: true,
+		},
+		"stream created while disconnected": {
+			start: After(Position{}), responses: responses{subscribedMsg(at(7, 0), at(7, 1), true), framesMsg(at(7, 1))},
+			want: []string{"Subscribed", "7-1"},
+		},
+		"gap": {
+			start: After(Position{7, 2}),
+			responses: responses{
+				subscribedMsg(at(7, 2), at(7, 9), false), gapMsg(Trimmed, at(7, 2), at(7, 9), at(7, 7)),
+				framesMsg(at(7, 8)),
+			},
+			want: []string{"Subscribed", "gap TRIMMED", "7-8"},
+		},
+		"gap into a new epoch": {
+			start: After(Position{7, 2}), responses: responses{subscribed, gapMsg(EpochChanged, at(7, 2), at(9, 1), at(9, 0)), framesMsg(at(9, 1))},
+			want: []string{"Subscribed", "gap EPOCH_CHANGED", "9-1"},
+		},
+		"missing Gap after a failed resume": {
+			start: After(Position{7, 2}), responses: responses{subscribedMsg(at(7, 2), at(7, 9), false), framesMsg(at(7, 3))},
+			want: []string{"Subscribed"}, violation: true,
+		},
+		"ephemeral frames maybe missed": {
+			start: After(Position{7, 2}), responses: responses{subscribed, gapMsg(EphemeralMaybeMissed, at(7, 2), at(7, 9), at(7, 2)), framesMsg(at(7, 3))},
+			want: []string{"Subscribed", "gap EPHEMERAL_MAYBE_MISSED", "7-3"},
+		},
+		"CaughtUp ahead of received frames": {
+			start: After(Position{7, 2}), responses: responses{subscribed, caughtUpMsg(at(7, 3))},
+			want: []string{"Subscribed"}, violation: true,
+		},
+		"Closed ahead of received frames": {
+			start: After(Position{7, 2}), responses: responses{subscribed, closedMsg(at(7, 3))},
+			want: []string{"Subscribed"}, violation: true,
+		},
+		"Progress ahead of received frames": {
+			start: After(Position{7, 2}), responses: responses{subscribed, progressMsg(at(7, 3))},
+			want: []string{"Subscribed"}, violation: true,
+		},
+		"unknown notice is ignored": {
+			start: After(Position{7, 2}), responses: responses{subscribed, {}, framesMsg(at(7, 3))},
+			want: []string{"Subscribed", "7-3"},
+		},
+		"first frame of a reopened stream": {
+			responses: responses{subscribedMsg(at(0, 0), at(7, 9), false), framesMsg(at(8, 1))},
+			want:      []string{"Subscribed", "8-1"},
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			state := newResumeState(Stream{}, test.start)
+			got, err := runCall(&state, test.responses...)
+			require.Equal(t, test.want, got)
+			if test.violation {
+				require.ErrorIs(t, err, ErrNotContiguous)
+			} else {
+				require.NoError(t, err)
+			}
+		})
+	}
+}
+
+func TestResumeState_NextRequest(t *testing.T) {
+	state := newResumeState(Stream{"c", "s"}, Live())
+	first := state.begin()
+	require.Equal(t, Stream{"c", "s"}, Stream{first.GetChannel(), first.GetScope()})
+	require.True(t, first.GetLive())
+	require.True(t, state.begin().GetLive(), "the start is repeated until Subscribed arrives")
+	expectResume := func(want Position, responses ...*fanfarev1.SubscribeResponse) {
+		t.Helper()
+		_, _ = runCall(&state, responses...)
+		require.Equal(t, want, positionFromProto(state.begin().GetAfter()))
+	}
+	expectResume(Position{7, 4}, subscribedMsg(at(7, 4), at(7, 4), false))
+	expectResume(Position{7, 6}, subscribedMsg(at(7, 4), at(7, 6), true), framesMsg(at(7, 5), at(7, 6)))
+	expectResume(Position{7, 7}, subscribedMsg(at(7, 6), at(7, 9), true), framesMsg(at(7, 7), at(7, 9)))
+	expectResume(Position{7, 20}, subscribedMsg(at(7, 7), at(7, 30), false), gapMsg(Trimmed, at(7, 7), at(7, 30), at(7, 20)))
+	// The RPC ended before the Gap arrived, so the next one must get the Gap again.
+	expectResume(Position{7, 20}, subscribedMsg(at(7, 20), at(9, 3), false))
+}
+
+func TestResumeState_SuppressesGapWhileStreamStaysClosed(t *testing.T) {
+	state := newResumeState(Stream{}, Oldest())
+	zero, head := at(0, 0), at(7, 9)
+	got, err := runCall(&state, subscribedMsg(zero, head, false), caughtUpMsg(zero))
+	require.NoError(t, err)
+	require.Equal(t, []string{"Subscribed", "CaughtUp"}, got)
+
+	got, err = runCall(&state, subscribedMsg(zero, head, false), gapMsg(EpochChanged, zero, head, zero), caughtUpMsg(zero))
+	require.NoError(t, err)
+	require.Equal(t, []string{"Subscribed", "CaughtUp"}, got)
+
+	head = at(8, 2) // reopened and closed again while disconnected
+	got, err = runCall(&state, subscribedMsg(zero, head, false), gapMsg(EpochChanged, zero, head, zero))
+	require.NoError(t, err)
+	require.Equal(t, []string{"Subscribed", "gap EPOCH_CHANGED"}, got)
+}
+
+// The server sees a reconnect as a new subscription, so the client must add this Gap.
+func TestResumeState_ReportsEphemeralGapOnReconnect(t *testing.T) {
+	state := newResumeState(Stream{}, Live())
+	subscribed := subscribedMsg(at(7, 2), at(7, 2), true)
+	got, err := runCall(&state, subscribed, framesMsg(nil))
+	require.NoError(t, err)
+	require.Equal(t, []string{"Subscribed", "0-0"}, got)
+	for range 2 {
+		got, err := runCall(&state, subscribed)
+		require.NoError(t, err)
+		require.Equal(t, []string{"Subscribed", "gap EPHEMERAL_MAYBE_MISSED"}, got)
+	}
+}
+
+func TestResumeState_CountsConsecutiveViolations(t *testing.T) {
+	state := newResumeState(Stream{}, Oldest())
+	receive := func(after, sequence uint64) {
+		_, _ = runCall(&state, subscribedMsg(at(7, after), at(7, 9), true), framesMsg(at(7, sequence)))
+	}
+	for range maxViolations - 1 {
+		receive(0, 2)
+	}
+	require.False(t, state.tooManyViolations())
+	receive(0, 1) // a contiguous frame resets the count
+	for range maxViolations - 1 {
+		receive(1, 3)
+	}
+	require.False(t, state.tooManyViolations())
+	receive(1, 3)
+	require.True(t, state.tooManyViolations())
+}

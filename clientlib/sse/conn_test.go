@@ -1,0 +1,249 @@
+package sse_test
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/clientlib/sse"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestConn_Headers(t *testing.T) {
+	f, _ := newFakeFixture(t, sse.Config{})
+	b := f.openCaughtUp(streamPath, "Accept-Encoding", "gzip, br")
+	for name, want := range map[string]string{
+		"Cache-Control":          "no-store, no-transform",
+		"X-Accel-Buffering":      "no",
+		"Referrer-Policy":        "no-referrer",
+		"X-Content-Type-Options": "nosniff",
+		"Content-Encoding":       "",
+		"Content-Length":         "",
+	} {
+		require.Equal(t, want, b.response.Header.Get(name), name)
+	}
+	require.InDelta(t, 4, b.parser.retry.Seconds(), 2)
+	require.Equal(t, "0-0", b.id())
+}
+
+func TestConn_ReplayLiveAndClose(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, sse.Config{})
+	head := f.publish("1", "a", "b\nc\n", "")
+	// nginx uses HTTP/1.0 for upstream requests by default.
+	http10, err := http.ReadResponse(bufio.NewReader(f.rawGet(streamPath, "HTTP/1.0")), nil)
+	require.NoError(t, err)
+	require.Empty(t, http10.TransferEncoding)
+	browsers := []*browser{f.open(streamPath), {t: t, parser: newParser(http10.Body)}}
+	for _, b := range browsers {
+		b.expect("a", "b\nc\n", "", caughtUpEvent(head))
+		require.Equal(t, head.String(), b.id())
+	}
+	last := f.publish("1", "d")
+	for _, b := range browsers {
+		b.expect("d")
+		require.Equal(t, last.String(), b.id())
+	}
+	clienttest.CloseStream(t, f.replica, "1")
+	for _, b := range browsers {
+		b.expect(fmt.Sprintf(`fanfare.closed {"stream":{"channel":"orders","scope":"1"},"last":%q}`, last))
+		b.expectEnd()
+	}
+	require.Equal(t, http.StatusNoContent, f.status(streamPath, "Last-Event-ID", last.String()))
+}
+
+// "Connection: close" would shut down the shared HTTP/2 connection.
+func TestConn_HTTP2SharesOneConnection(t *testing.T) {
+	t.Parallel()
+	var connections atomic.Int64
+	f := newFixture(t, sse.Config{}, func(s *http.Server) {
+		s.Protocols = protocols(false, true)
+		s.ConnContext = func(ctx context.Context, _ net.Conn) context.Context {
+			connections.Add(1)
+			return ctx
+		}
+	})
+	f.http.Transport = &http.Transport{Protocols: protocols(false, true)}
+	var browsers []*browser
+	for i := range 30 {
+		browsers = append(browsers, f.openCaughtUp(fmt.Sprint("/v1/streams/orders/", i)))
+	}
+	for i, b := range browsers {
+		f.publish(strconv.Itoa(i), "a")
+		b.expect("a")
+	}
+	require.Equal(t, 400, f.status(streamPath+"?last=x"))
+	require.EqualValues(t, 1, connections.Load())
+}
+
+func TestConn_MultipleStreams(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, sse.Config{})
+	query := url.Values{}
+	var positions []string
+	for i := range 50 {
+		scope := fmt.Sprintf("a/%%b %d", i)
+		positions = append(positions, f.publish(scope, "first").String())
+		query.Add("stream", "orders/"+url.PathEscape(scope))
+	}
+	target := "/v1/streams?" + query.Encode()
+	b := f.open(target)
+	for range 100 { // one frame and one caught_up per stream
+		b.next()
+	}
+	require.Equal(t, strings.Join(positions, ","), b.id())
+	b.disconnect()
+
+	positions[7] = f.publish("a/%b 7", "second").String()
+	b = f.open(target, "Last-Event-ID", b.id())
+	second := b.await(`"second"`)
+	require.Equal(t, strings.Join(positions, ","), second.id)
+	require.Contains(t, second.data, `"stream":{"channel":"orders","scope":"a/%b 7"}`)
+	f.publishEphemeral("a/%b 8", "typing")
+	require.Equal(t, second.id, b.await(`"ephemeral":true`).id)
+}
+
+// The first byte promises that every later frame will arrive.
+func TestConn_SendsNothingUntilSubscribed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{})
+		u.hold(true)
+		start := time.Now()
+		time.AfterFunc(time.Second, func() { u.hold(false) })
+		b := f.open(streamPath)
+		require.Equal(t, time.Second, time.Since(start))
+		u.publishEphemeral()
+		b.await("1 after")
+	})
+}
+
+func TestConn_PostponedWhileUpstreamIsUnavailable(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{SubscribeTimeout: 50 * time.Millisecond})
+		u.publish(2)
+		u.setListening(false)
+		for range 3 {
+			f.open(streamPath, "Last-Event-ID", "1-1").expectReconnect("UNAVAILABLE", "1-1")
+		}
+		u.setListening(true)
+		f.open(streamPath, "Last-Event-ID", "1-1").expect("1-2")
+	})
+}
+
+func TestConn_EndsWhenGrantExpires(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		grant := sse.Grant{Expires: time.Now().Add(4 * time.Second)}
+		f, u := newFakeFixture(t, sse.Config{Authorize: func(*http.Request, []clientlib.Stream) (sse.Grant, error) { return grant, nil }})
+		u.publish(1)
+		f.openCaughtUp(streamPath).expectReconnect("TOKEN_EXPIRED", "1-1")
+		require.Zero(t, time.Until(grant.Expires))
+		require.Equal(t, 401, f.status(streamPath, "Last-Event-ID", "1-1"))
+	})
+}
+
+func TestConn_HeartbeatsOutliveServerTimeouts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{Heartbeat: 3 * time.Second}, func(s *http.Server) {
+			s.ReadTimeout, s.WriteTimeout, s.IdleTimeout = time.Second, time.Second, time.Second
+		})
+		b := f.openCaughtUp(streamPath)
+		for n := 1; n <= 3; n++ {
+			u.publish(1)
+			id := fmt.Sprint("1-", n)
+			b.expect(id)
+			b.parser.idBuffer = "" // the heartbeat must repeat the id
+			_, dispatched, err := b.parser.block()
+			require.NoError(t, err)
+			require.False(t, dispatched)
+			require.Equal(t, n, b.parser.comments)
+			require.Equal(t, id, b.id())
+		}
+	})
+}
+
+func TestConn_HeartbeatEvents(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{Heartbeat: time.Second})
+		start := time.Now()
+		b := f.open(streamPath + "?heartbeat=event")
+		first := b.next()
+		data := fmt.Sprintf(`{"interval_ms":1000,"retry_in_ms":%d}`, b.parser.retry.Milliseconds())
+		require.Equal(t, event{"fanfare.heartbeat", data, "0-0"}, first)
+		b.await("caught_up")
+
+		time.Sleep(time.Second / 2)
+		u.publish(1) // must not delay the next heartbeat
+		b.expect("1-1", first.String(), first.String())
+		require.Equal(t, 2*time.Second, time.Since(start))
+		require.Equal(t, "1-1", b.id())
+	})
+}
+
+func TestConn_StalledClientIsDisconnected(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const relayBytes = 256 << 10
+		f, u := newFakeFixture(t, sse.Config{WriteTimeout: time.Second, RelayBytes: relayBytes})
+		u.publish(1)
+		stalled, healthy := f.openCaughtUp(streamPath), f.openCaughtUp(streamPath)
+		for n := 2; n <= 10; n++ {
+			u.publishPadded(1, 50<<10)
+			require.Equal(t, fmt.Sprint("1-", n), healthy.next().id)
+		}
+		require.Zero(t, f.Stats().Slow, "the healthy client must not have waited for the timeout")
+		time.Sleep(time.Second)
+		stats := f.idleStats()
+		require.EqualValues(t, 1, stats.Slow)
+		require.Equal(t, 1, stats.Connections)
+		require.LessOrEqual(t, stats.RelayBytes, int64(relayBytes))
+
+		resumed := f.open(streamPath, "Last-Event-ID", stalled.id())
+		for n := 2; n <= 10; n++ {
+			require.Equal(t, fmt.Sprint("1-", n), resumed.next().id)
+		}
+	})
+}
+
+func TestConn_WriteTimeoutOverTCP(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, sse.Config{WriteTimeout: 200 * time.Millisecond}, func(s *http.Server) {
+		s.ConnContext = func(ctx context.Context, conn net.Conn) context.Context {
+			assert.NoError(t, conn.(*net.TCPConn).SetWriteBuffer(4<<10))
+			return ctx
+		}
+	})
+	f.rawGet(streamPath, "HTTP/1.1")
+	testenv.Eventually(t, "the socket buffers to fill and the write to time out", func() bool {
+		f.publish("1", strings.Repeat("x", 50<<10))
+		return f.Stats().Slow == 1
+	})
+}
+
+// The write timeout applies per chunk. Otherwise a slow client would restart a large frame forever.
+func TestConn_SlowClientReceivesLargeFrame(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{WriteTimeout: time.Second})
+		u.publishPadded(1, 160<<10)
+		conn := f.rawGet(streamPath, "HTTP/1.1")
+		for range 160 { // 40 KiB/s
+			_, err := io.CopyN(io.Discard, conn, 1<<10)
+			require.NoError(t, err)
+			time.Sleep(25 * time.Millisecond)
+		}
+		readThrough(t, conn, "caught_up")
+	})
+}

@@ -1,0 +1,206 @@
+package sse_test
+
+import (
+	"fmt"
+	"net"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/clientlib/sse"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+func TestCursor_Starts(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, sse.Config{})
+	second := f.publish("1", "a", "b").String()
+	head := f.publish("1", "c", "d", "e")
+	for _, c := range []struct{ query, lastEventID, want string }{
+		{"", "", "a b c d e"},
+		{"?from=oldest", "", "a b c d e"},
+		{"?from=live", "", ""},
+		{"?last=2", "", "d e"},
+		{"?last=0", "", ""},
+		{"?last=100", "", "a b c d e"},
+		{"?after=" + second, "", "c d e"},
+		{"?after=" + head.String(), "", ""},
+		{"?after=" + second, head.String(), ""},
+		{"?from=live", second, "c d e"},
+		{"?last=1", second, "c d e"},
+	} {
+		f.open(streamPath+c.query, "Last-Event-ID", c.lastEventID).expect(append(strings.Fields(c.want), caughtUpEvent(head))...)
+	}
+}
+
+func TestCursor_UnknownPositionProducesGap(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, sse.Config{})
+	head := f.publish("1", "a", "b")
+	for _, p := range []clientlib.Position{{Epoch: head.Epoch, Sequence: 1000}, {Epoch: head.Epoch ^ 1, Sequence: 1}, {Epoch: 1<<63 - 1, Sequence: 1<<63 - 1}} {
+		b := f.open(streamPath, "Last-Event-ID", p.String())
+		require.Regexp(t, `^fanfare.gap .*"reason":"(AHEAD|EPOCH_CHANGED)"`, b.next().String())
+		b.await("caught_up")
+		f.publish("1", "next")
+		b.expect("next")
+	}
+}
+
+// After a gap, the ring holds the same sequence numbers in two epochs.
+func TestCursor_FindsPositionInRingAfterGap(t *testing.T) {
+	f, u := newFakeFixture(t, sse.Config{})
+	u.publish(5)
+	b := f.openCaughtUp(streamPath)
+	u.loseCommits(5)
+	u.publish(3)
+	b.await("2-3")
+	pages := f.Stats().Pages
+	for id, want := range map[string][]string{"2-0": {"2-1", "2-2", "2-3"}, "2-1": {"2-2", "2-3"}, "2-2": {"2-3"}} {
+		f.open(streamPath, "Last-Event-ID", id).expect(want...)
+	}
+	require.Equal(t, pages, f.Stats().Pages)
+	f.open(streamPath, "Last-Event-ID", "1-3").expect(
+		`fanfare.gap {"stream":{"channel":"orders","scope":"1"},"reason":"EPOCH_CHANGED","requested":"1-3","oldest":"1","head":"2-3","resume_after":"2-0"}`)
+}
+
+// Ephemeral frames come only from the relay, so a page must not run ahead of it.
+func TestCursor_WaitsForLaggingRelay(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{})
+		u.publish(3)
+		earlier := f.openCaughtUp(streamPath)
+		u.pauseCalls(true)
+		u.publish(1)
+		u.publishEphemeral()
+		u.publish(1)
+		b := f.open(streamPath + "?last=1")
+		_, _, err := b.parser.block()
+		require.NoError(t, err)
+		require.Equal(t, "1-4", b.id())
+		u.publishEphemeral()
+		u.pauseCalls(false)
+		u.publish(1)
+
+		want := []string{"1 after 1-4", "1-5", "2 after 1-5", "1-6"}
+		earlier.expect("1-4")
+		earlier.expect(want...)
+		b.await("1-6")
+		require.Equal(t, want, slices.DeleteFunc(b.seen, func(e string) bool { return strings.HasPrefix(e, "fanfare.caught_up") }))
+	})
+}
+
+// Only the relay's subscription guarantees delivery of new frames. A successful page
+// read must not start the response.
+func TestCursor_RequiresSubscribedRelay(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{SubscribeTimeout: time.Second, RelayBytes: 1})
+		u.publish(3)
+		fromRelay := func(r *fanfarev1.SubscribeRequest) bool { return !r.GetOldest() }
+		u.holdMatching(fromRelay)
+		f.open(streamPath).expectReconnect("UNAVAILABLE", "")
+		u.hold(false)
+		b := f.openCaughtUp(streamPath)
+
+		u.holdMatching(fromRelay)
+		u.interrupt()
+		b.await(`"listening":false`)
+		for _, query := range []string{"", "?from=live", "?after=1-3"} {
+			f.open(streamPath+query).expectReconnect("UNAVAILABLE", "")
+		}
+		u.hold(false)
+		b = f.open(streamPath + "?after=1-3")
+		u.publishEphemeral()
+		b.await("1 after 1-3")
+	})
+}
+
+func TestCursor_LastWaiterCancelsPageRead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{MaxReplays: 1, RelayBytes: 1})
+		u.publish(3)
+		f.openCaughtUp(streamPath + "?from=live")
+		u.hold(true)
+		requireReads := func(running, waiting int) {
+			t.Helper()
+			stats := f.idleStats()
+			require.Equal(t, running, stats.Replays)
+			require.Equal(t, waiting, stats.ReplaysWaiting)
+		}
+		var conns []net.Conn
+		for i := range 40 { // two distinct starts
+			conns = append(conns, f.rawGet(fmt.Sprint(streamPath, "?last=", 1+i%2), "HTTP/1.1"))
+		}
+		requireReads(1, 1)
+		for _, conn := range conns[1:] {
+			require.NoError(t, conn.Close())
+		}
+		requireReads(1, 0)
+		require.NoError(t, conns[0].Close())
+		requireReads(0, 0)
+		u.hold(false)
+		f.openCaughtUp(streamPath + "?last=1")
+	})
+}
+
+// Such a stream has an epoch, but no durable frame by which to find the ring.
+func TestCursor_JoinsEphemeralOnlyStream(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, sse.Config{})
+	for i, query := range []string{"", "", "?from=live", "?last=5", "?after=0-0"} {
+		b := f.openCaughtUp(streamPath + query)
+		f.publishEphemeral("1", strconv.Itoa(i))
+		b.expect(strconv.Itoa(i))
+	}
+}
+
+func TestCursor_EphemeralGapAfterClientReconnects(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, sse.Config{})
+	head := f.publish("1", "a")
+	b := f.openCaughtUp(streamPath)
+	f.publishEphemeral("1", "x")
+	b.expect("x")
+	require.Equal(t, head.String(), b.id(), "ephemeral frames must not change the id")
+	b.disconnect()
+
+	// The second handler's relay has never seen an ephemeral frame.
+	for _, handler := range []*fixture{f, serveOn(t, newPipeListener(), f.client, sse.Config{})} {
+		fresh := handler.openCaughtUp(streamPath)
+		resumed := handler.open(streamPath, "Last-Event-ID", b.id())
+		resumed.expect(fmt.Sprintf(`fanfare.gap {"stream":{"channel":"orders","scope":"1"},"reason":"EPHEMERAL_MAYBE_MISSED",`+
+			`"requested":"%[1]s","oldest":"1","head":"%[1]s","resume_after":"%[1]s"}`, head), caughtUpEvent(head))
+		f.publishEphemeral("1", "y")
+		resumed.expect("y")
+		fresh.expect("y")
+		require.Zero(t, fresh.ephemeralGaps())
+	}
+}
+
+func TestCursor_EphemeralGapAfterRelayReconnects(t *testing.T) {
+	f, u := newFakeFixture(t, sse.Config{})
+	u.publish(1)
+	b := f.openCaughtUp(streamPath)
+	u.hold(true)
+	u.interrupt()
+	b.await(`"listening":false`)
+	u.publishEphemeral() // the stream's first ephemeral frame is missed
+	u.hold(false)
+	b.await(`"listening":true`)
+	for _, frame := range []string{"2 after", "3 after"} {
+		u.publishEphemeral()
+		b.await(frame)
+		require.Equal(t, 1, b.ephemeralGaps())
+	}
+
+	u.interrupt()
+	b.await("EPHEMERAL_MAYBE_MISSED")
+	u.publishEphemeral()
+	b.await("4 after")
+	require.Equal(t, 2, b.ephemeralGaps())
+}

@@ -1,0 +1,267 @@
+package sse_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/clientlib/sse"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestHandler_Methods(t *testing.T) {
+	f, _ := newFakeFixture(t, sse.Config{})
+	for _, c := range []struct {
+		method, target string
+		want           int
+	}{
+		{http.MethodHead, streamPath, 200},
+		{http.MethodHead, streamPath + "?after=x", 400},
+		{http.MethodOptions, streamPath, 204},
+		{http.MethodPost, streamPath, 405},
+		{http.MethodDelete, streamPath, 405},
+		{http.MethodGet, "/v1/streams2", 404},
+		{http.MethodGet, "/", 404},
+	} {
+		w := record(f, c.method, c.target)
+		require.Equal(t, c.want, w.Code, "%+v", c)
+		if c.want >= 404 {
+			require.Equal(t, "unimplemented", decodeError(t, w).Code)
+		}
+		if c.want == 405 {
+			require.Equal(t, "GET, HEAD, OPTIONS", w.Header().Get("Allow"))
+		}
+	}
+	require.Zero(t, f.Stats().Streams, "HEAD must not subscribe")
+}
+
+// failWith returns an Authorize function that returns the current value of *err.
+func failWith(err *error) func(*http.Request, []clientlib.Stream) (sse.Grant, error) {
+	return func(*http.Request, []clientlib.Stream) (sse.Grant, error) { return sse.Grant{}, *err }
+}
+
+func TestHandler_AuthorizeErrors(t *testing.T) {
+	var authErr error
+	f, _ := newFakeFixture(t, sse.Config{Authorize: failWith(&authErr)})
+	reject := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { f.Refuse(w, r, authErr) })
+	denied := errorBody{Code: "permission_denied", Reason: "PERMISSION_DENIED"}
+	for _, c := range []struct {
+		err    error
+		status int
+		body   errorBody
+	}{
+		{&sse.Refusal{Status: 401, Message: "log in", Cause: assert.AnError}, 401, errorBody{Code: "unauthenticated", Reason: "UNAUTHENTICATED", Message: "log in"}},
+		{&sse.Refusal{Status: 401, Reason: "TOKEN_EXPIRED"}, 401, errorBody{Code: "unauthenticated", Reason: "TOKEN_EXPIRED"}},
+		{fmt.Errorf("wrapped: %w", &sse.Refusal{Status: 403}), 403, denied},
+		{&sse.Refusal{}, 403, denied},
+		{&sse.Refusal{Status: 500}, 403, denied},
+	} {
+		authErr = c.err
+		for _, h := range []http.Handler{f, reject} {
+			w := record(h, http.MethodGet, streamPath)
+			require.Equal(t, c.status, w.Code)
+			require.Equal(t, c.body, decodeError(t, w))
+			require.Equal(t, c.status == 401, w.Header().Get("WWW-Authenticate") == "Bearer")
+		}
+	}
+
+	// A transient error must not stop EventSource from reconnecting. Other endpoints get 503.
+	authErr = assert.AnError
+	f.open("/v1/streams?stream=a/1&stream=b/2", "Last-Event-ID", "1-2,3-4").expectReconnect("UNAVAILABLE", "1-2,3-4")
+	w := record(reject, http.MethodPost, "/v1/signed-url")
+	require.Equal(t, http.StatusServiceUnavailable, w.Code)
+	require.Equal(t, "UNAVAILABLE", decodeError(t, w).Reason)
+	require.NotEmpty(t, w.Header().Get("Retry-After"))
+}
+
+func TestHandler_NilClientPostponesWithJitter(t *testing.T) {
+	var authErr error = &sse.Refusal{} // Authorize must not be called
+	f := serveOn(t, newPipeListener(), nil, sse.Config{Retry: time.Minute, Authorize: failWith(&authErr)})
+	delays := map[time.Duration]bool{}
+	for range 20 {
+		b := f.open(streamPath, "Last-Event-ID", "5-7")
+		b.expectReconnect("UNAVAILABLE", "5-7")
+		require.InDelta(t, 2, b.parser.retry.Minutes(), 1)
+		delays[b.parser.retry] = true
+	}
+	require.GreaterOrEqual(t, len(delays), 15)
+}
+
+func TestHandler_MaxConnections(t *testing.T) {
+	f, u := newFakeFixture(t, sse.Config{MaxConnections: 1})
+	b := f.openCaughtUp(streamPath)
+	f.open(streamPath).expectReconnect("LIMIT_REACHED", "")
+	u.publish(1)
+	b.expect("1-1")
+}
+
+func TestHandler_Drain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{WriteTimeout: time.Second})
+		u.publish(1)
+		var browsers []*browser
+		for range 20 {
+			browsers = append(browsers, f.openCaughtUp(streamPath))
+		}
+		f.openCaughtUp(streamPath) // stalls until the write timeout
+		ctx := clienttest.Context(t)
+		var drain sync.WaitGroup
+		drain.Go(func() { f.Drain(ctx) })
+		delays := map[time.Duration]bool{}
+		for _, b := range browsers {
+			b.expectReconnect("DRAINING", "1-1")
+			delays[b.parser.retry] = true
+		}
+		require.GreaterOrEqual(t, len(delays), 15)
+		drain.Wait()
+		require.NoError(t, ctx.Err())
+		require.Zero(t, f.Stats().Connections)
+		f.open(streamPath, "Last-Event-ID", "1-1").expectReconnect("DRAINING", "1-1")
+	})
+}
+
+func TestHandler_Close(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{WriteTimeout: time.Hour})
+		healthy := f.openCaughtUp(streamPath)
+		f.openCaughtUp(streamPath) // stalls on the next frame
+		u.publish(1)
+		healthy.expect("1-1")
+		synctest.Wait()
+
+		start := time.Now()
+		go f.Close()
+		healthy.expectEnd()
+		f.Close()
+		require.Equal(t, time.Second, time.Since(start), "Close must abort the stalled write")
+		stats := f.Stats()
+		require.Zero(t, stats.Connections)
+		require.Zero(t, stats.Streams)
+		require.Zero(t, stats.RelayBytes)
+		require.Zero(t, stats.Slow)
+		f.open(streamPath).await("fanfare.reconnect")
+	})
+}
+
+func TestHandler_LogOmitsCredentials(t *testing.T) {
+	var logs testenv.Logs
+	signer := newSigner(t, key1)
+	f, _ := newFakeFixture(t, sse.Config{Logger: logs.Logger(), Authorize: func(r *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
+		if r.Method == http.MethodHead {
+			return sse.Grant{}, assert.AnError
+		}
+		return signer.Verify(r, streams)
+	}})
+	signed := sign(t, signer, streamPath)
+	credentials := []string{"Authorization", "Bearer topsecret", "Cookie", "session=topsecret"}
+	record(f, http.MethodHead, signed, credentials...)
+	require.Equal(t, 400, f.status(signed+"&last=x", credentials...))
+	require.Equal(t, 401, f.status(signed+"x", credentials...))
+	f.openCaughtUp(signed, credentials...)
+	f.Close()
+	_, signature, _ := strings.Cut(signed, "signature=")
+	require.Len(t, logs.Lines(), 2)
+	require.NotContains(t, logs.String(), "topsecret")
+	require.NotContains(t, logs.String(), signature)
+}
+
+func TestHandler_LogSampling(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var logs testenv.Logs
+		authErr := assert.AnError
+		f, _ := newFakeFixture(t, sse.Config{Logger: logs.Logger(), Authorize: failWith(&authErr)})
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel()
+		f.ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, http.MethodGet, streamPath, nil))
+		require.Empty(t, logs.String(), "errors of disconnected clients are not logged")
+
+		cases := []struct {
+			err  error
+			want []string
+		}{
+			{errors.New("issuer down"), []string{"level=ERROR", "issuer down"}},
+			{&sse.Refusal{Status: 401, Message: "log in"}, []string{"level=WARN", "reason=UNAUTHENTICATED", "log in"}},
+			{&sse.Refusal{Status: 401, Cause: errors.New("unknown key")}, []string{"level=WARN", "reason=UNAUTHENTICATED", "unknown key"}},
+			{&sse.Refusal{Status: 401, Reason: "TOKEN_EXPIRED"}, []string{"level=DEBUG", "reason=TOKEN_EXPIRED"}},
+			{&sse.Refusal{Status: 403}, []string{"level=WARN", "reason=PERMISSION_DENIED", "peer.address=192.0.2.1:1234"}},
+		}
+		for window := 1; window <= 2; window++ {
+			for _, c := range cases {
+				authErr = c.err
+				for range 10 {
+					record(f, http.MethodGet, streamPath)
+				}
+				require.Len(t, logs.Lines(c.want...), window, logs.String())
+			}
+			time.Sleep(5 * time.Second)
+		}
+		require.Len(t, logs.Lines("suppressed=9"), len(cases))
+	})
+}
+
+const appOrigin = "https://app.example.com"
+
+func TestCORS_Origins(t *testing.T) {
+	const subdomains = "https://*.example.com"
+	for _, c := range []struct {
+		allowed      []string
+		origin, want string
+	}{
+		{nil, appOrigin, ""},
+		{[]string{appOrigin}, appOrigin, appOrigin},
+		{[]string{appOrigin}, "https://evil.example.com", ""},
+		{[]string{subdomains}, appOrigin, appOrigin},
+		{[]string{subdomains}, "https://a.b.example.com", "https://a.b.example.com"},
+		{[]string{subdomains}, "https://example.com", ""},
+		{[]string{subdomains}, "https://evilexample.com", ""},
+		{[]string{subdomains}, "https://app.example.com.evil.com", ""},
+		{[]string{subdomains}, "http://app.example.com", ""},
+		{[]string{"*"}, appOrigin, "*"},
+		{[]string{appOrigin, "*"}, appOrigin, "*"},
+	} {
+		h := sse.New(nil, sse.Config{AllowedOrigins: c.allowed})
+		const headers = "authorization,cache-control,last-event-id"
+		preflight := record(h, http.MethodOptions, streamPath, "Origin", c.origin, "Access-Control-Request-Method", "GET", "Access-Control-Request-Headers", headers)
+		if c.want != "" {
+			require.Equal(t, headers, preflight.Header().Get("Access-Control-Allow-Headers"))
+			require.Equal(t, "7200", preflight.Header().Get("Access-Control-Max-Age"))
+		}
+		for code, w := range map[int]*httptest.ResponseRecorder{
+			200: record(h, http.MethodGet, streamPath, "Origin", c.origin),
+			204: preflight,
+			400: record(h, http.MethodHead, streamPath+"?last=x", "Origin", c.origin),
+			404: record(h, http.MethodGet, "/unknown", "Origin", c.origin),
+		} {
+			require.Equal(t, code, w.Code)
+			require.Equal(t, c.want, w.Header().Get("Access-Control-Allow-Origin"), "%+v", c)
+			require.Equal(t, c.want == c.origin, w.Header().Get("Access-Control-Allow-Credentials") == "true", "%+v", c)
+		}
+	}
+}
+
+func TestCheckOrigins(t *testing.T) {
+	for _, origin := range []string{
+		"https://*", "https://*.com", "https://*.", "*://app.example.com", "https*", "*.example.com", "https://*example.com", "https://app.*", "https://app.*.com",
+		"https://*.*.example.com", "https://*.example.*", "https://*.example.com:*", "https://app*.example.com", "https://*.0.1", "https://*..com", "https://*.example.",
+		"**", "", "app.example.com", "https://app.example.com/", "https://user@app.example.com", "https://*.example.com/x",
+	} {
+		require.ErrorContains(t, sse.CheckOrigins([]string{appOrigin, origin}), strconv.Quote(origin))
+	}
+	for _, origin := range []string{"*", "https://app.example.com", "https://*.example.com", "https://*.app.example.com:8443", "http://localhost:3000", "http://127.0.0.1:8080", "http://[::1]:8080", "capacitor://localhost"} {
+		assert.NoError(t, sse.CheckOrigins([]string{origin}))
+	}
+	require.Panics(t, func() { sse.New(nil, sse.Config{AllowedOrigins: []string{"https://*"}}) })
+}

@@ -1,0 +1,114 @@
+package sse_test
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/clientlib/sse"
+)
+
+// subscriptions returns the number of open Subscribe RPCs once the synctest bubble is idle.
+func (u *upstream) subscriptions() int {
+	synctest.Wait()
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return len(u.calls)
+}
+
+func TestRelay_SharesOneSubscription(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const clients = 100
+		f, u := newFakeFixture(t, sse.Config{})
+		u.publish(1)
+		var browsers []*browser
+		for range clients {
+			browsers = append(browsers, f.openCaughtUp(streamPath))
+		}
+		require.Equal(t, 1, u.subscriptions())
+		u.publish(1)
+		for _, b := range browsers {
+			b.expect("1-2")
+		}
+		stats := f.Stats()
+		require.Equal(t, 1, stats.Streams)
+		require.Equal(t, clients, stats.Connections)
+		require.EqualValues(t, clients, stats.Requests)
+		require.EqualValues(t, 2*clients, stats.Frames)
+	})
+}
+
+func TestRelay_Lingers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{Linger: 3 * time.Second})
+		u.publish(1)
+		for range 3 {
+			f.openCaughtUp(streamPath).disconnect()
+			time.Sleep(2 * time.Second)
+			require.Equal(t, 1, u.subscriptions())
+		}
+		time.Sleep(time.Second)
+		require.Zero(t, u.subscriptions())
+		require.Zero(t, f.Stats().Streams)
+		require.Zero(t, f.Stats().RelayBytes)
+	})
+}
+
+func TestRelay_MaxRelaysEvictsOnlyUnused(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{MaxRelays: 2})
+		u.publish(1)
+		first := f.openCaughtUp("/v1/streams?stream=orders/1&stream=orders/2")
+		f.open("/v1/streams/orders/3", "Last-Event-ID", "1-1").expectReconnect("LIMIT_REACHED", "1-1")
+		require.EqualValues(t, 1, f.Stats().Postponed)
+		shared := f.openCaughtUp(streamPath)
+		first.disconnect()
+		require.Equal(t, 2, u.subscriptions())
+
+		f.open("/v1/streams/orders/3").expect("1-1") // evicts the lingering orders/2
+		require.Equal(t, 2, u.subscriptions())
+		u.publish(1)
+		shared.expect("1-2")
+	})
+}
+
+// A second format grows the ring without a new event to trigger trimming.
+func TestRelay_SecondFormatRespectsLimits(t *testing.T) {
+	const limit = 100 << 10
+	for _, config := range []sse.Config{{RelayBytes: limit}, {MaxRelayBytes: limit}} {
+		f, u := newFakeFixture(t, config)
+		u.publishPadded(50, 850)
+		plain := f.openCaughtUp(streamPath + "?from=live")
+		require.Greater(t, f.Stats().RelayBytes, int64(limit*9/10))
+		asJSON := f.openCaughtUp(streamPath + "?format=json&from=live")
+		require.LessOrEqual(t, f.Stats().RelayBytes, int64(limit))
+		u.publish(1)
+		plain.await("1-51")
+		asJSON.await("1-51")
+	}
+}
+
+// A stalled client keeps a closed stream's ring alive. That ring must stay evictable, or
+// it would displace the rings of live streams.
+func TestRelay_EvictsRingOfClosedStream(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const limit = 200 << 10
+		f, u := newFakeFixture(t, sse.Config{MaxRelayBytes: limit})
+		f.openCaughtUp(streamPath) // stalls
+		u.publishPadded(3, 25<<10)
+		u.closeStream()
+		require.Zero(t, f.idleStats().Streams)
+		require.Greater(t, f.Stats().RelayBytes, int64(limit/2))
+
+		time.Sleep(time.Second)
+		u.publishPadded(4, 10<<10)
+		f.openCaughtUp(streamPath + "?from=live")
+		pages := f.Stats().Pages
+		require.Equal(t, "2-4", f.openCaughtUp(streamPath, "Last-Event-ID", "2-1").id())
+		require.Equal(t, pages, f.Stats().Pages)
+		require.LessOrEqual(t, f.Stats().RelayBytes, int64(limit))
+		require.Equal(t, 3, f.Stats().Connections)
+	})
+}

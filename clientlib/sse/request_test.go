@@ -1,0 +1,67 @@
+package sse_test
+
+import (
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/clientlib/sse"
+)
+
+func TestRequest_Invalid(t *testing.T) {
+	h := sse.New(nil, sse.Config{MaxStreams: 2})
+	long := strings.Repeat("x", 256)
+	for _, c := range []struct {
+		target, lastEventID, field, message string
+	}{
+		{"/v1/streams", "", "channel", "channel is empty"},
+		{"/v1/streams?channel=" + long, "", "channel", "256 bytes; the limit is 255"},
+		{"/v1/streams?channel=a&scope=" + long, "", "scope", "256 bytes; the limit is 255"},
+		{"/v1/streams?channel=a%0Ab", "", "channel", "control character U+000A"},
+		{"/v1/streams?channel=a%C2%85b", "", "channel", "control character U+0085"},
+		{"/v1/streams?channel=%FF", "", "channel", "UTF-8"},
+		{"/v1/streams?channel=a&channel=b", "", "channel", "cannot be repeated"},
+		{"/v1/streams/orders", "", "path", "CHANNEL/SCOPE"},
+		{"/v1/streams/a/b/c", "", "path", "%2F"},
+		{"/v1/streams/a/b?channel=x", "", "stream", "path"},
+		{"/v1/streams?stream=a/1&stream=a/2&stream=a/3", "", "stream", "3 times; the limit is 2"},
+		{"/v1/streams?stream=a/1&stream=a/1", "", "stream", "twice"},
+		{"/v1/streams?stream=a", "", "stream", "CHANNEL/SCOPE"},
+		{"/v1/streams?stream=a/1&channel=b", "", "stream", "cannot be combined"},
+		{"/v1/streams?channel=%zz", "", "query", "percent-encoding"},
+		{streamPath + "?after=1", "", "after", "EPOCH-SEQUENCE"},
+		{streamPath + "?after=1-01", "", "after", "1-01"},
+		{streamPath + "?after=1--1", "", "after", "EPOCH-SEQUENCE"},
+		{streamPath + "?after=1-9223372036854775808", "", "after", "2^63"},
+		{streamPath + "?after=1-1,1-2", "", "after", "got 2, want 1"},
+		{streamPath + "?after=1-1&last=5", "", "after", "mutually exclusive"},
+		{"/v1/streams?channel=orders&scop=1", "", "scop", "valid parameters are channel, scope"},
+		{streamPath + "?token=secret&from=live", "", "token", "parameter \"token\""},
+		{streamPath + "?last=-1", "", "last", "decimal number"},
+		{streamPath + "?last=1.5", "", "last", "decimal number"},
+		{streamPath + "?from=newest", "", "from", "oldest or live"},
+		{streamPath + "?format=xml", "", "format", "json"},
+		{streamPath + "?heartbeat=15", "", "heartbeat", "comment or event"},
+		{streamPath + "?from=live&from=live", "", "from", "2 times"},
+		{streamPath, "1", "Last-Event-ID", "EPOCH-SEQUENCE"},
+		{streamPath, "1-1,2-2", "Last-Event-ID", "got 2, want 1"},
+		{"/v1/streams?stream=a/1&stream=a/2", "1-1", "Last-Event-ID", "got 1, want 2"},
+		{"/v1/streams?stream=a/1&stream=a/2&format=plain", "", "format", "plain"},
+	} {
+		w := record(h, http.MethodGet, c.target, "Last-Event-ID", c.lastEventID)
+		require.Equal(t, http.StatusBadRequest, w.Code, c.target)
+		body := decodeError(t, w)
+		require.Equal(t, errorBody{"invalid_argument", "INVALID_FIELD", c.field, body.Message}, body, c.target)
+		require.Contains(t, body.Message, c.message)
+	}
+	require.Positive(t, h.Stats().Refused)
+	require.Equal(t, h.Stats().Requests, h.Stats().Refused)
+}
+
+func TestRequest_ExtraParameters(t *testing.T) {
+	h := sse.New(nil, sse.Config{Parameters: []string{"ticket"}})
+	require.Equal(t, http.StatusOK, record(h, http.MethodGet, streamPath+"?ticket=7").Code)
+	require.Equal(t, http.StatusBadRequest, record(h, http.MethodGet, streamPath+"?tickets=7").Code)
+}

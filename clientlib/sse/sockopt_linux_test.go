@@ -1,0 +1,40 @@
+package sse_test
+
+import (
+	"net"
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/fanfare-io/fanfare/clientlib/sse"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// Heartbeats to an unreachable client fit in the socket buffer, so no write ever times out.
+func TestConnContext_ClosesUnreachableConnection(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, sse.Config{Heartbeat: 100 * time.Millisecond, Linger: time.Millisecond}, func(s *http.Server) {
+		s.ConnContext = sse.ConnContext(500 * time.Millisecond)
+	})
+	conn := f.rawGet(streamPath, "HTTP/1.1")
+	readThrough(t, conn, "caught_up")
+	dropPackets(t, conn.(*net.TCPConn))
+	testenv.Eventually(t, "the connection and its subscription to close", func() bool {
+		return f.Stats().Connections == 0 && f.replica.Hub.Stats().Subscribers == 0
+	})
+}
+
+// dropPackets makes the kernel discard incoming packets without acknowledging them.
+func dropPackets(t *testing.T, c *net.TCPConn) {
+	t.Helper()
+	raw, err := c.SyscallConn()
+	require.NoError(t, err)
+	dropAll := unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K}
+	require.NoError(t, raw.Control(func(fd uintptr) {
+		err = unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, &unix.SockFprog{Len: 1, Filter: &dropAll})
+	}))
+	require.NoError(t, err)
+}

@@ -1,0 +1,358 @@
+package clientlib_test
+
+import (
+	"context"
+	"io"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// subscribeCall is the server side of a Subscribe RPC.
+type subscribeCall struct {
+	fakeCall
+	stream  fanfarev1.FanfareService_SubscribeServer
+	request *fanfarev1.SubscribeRequest
+}
+
+func (s *fakeServer) Subscribe(r *fanfarev1.SubscribeRequest, stream fanfarev1.FanfareService_SubscribeServer) error {
+	call := &subscribeCall{s.newCall(stream), stream, r}
+	s.calls <- call
+	return call.wait()
+}
+
+// acceptSubscribe answers the next Subscribe RPC with Subscribed and the given frames.
+func (s *fakeServer) acceptSubscribe(sequences ...uint64) *subscribeCall {
+	s.t.Helper()
+	call := accept[*subscribeCall](s)
+	require.NoError(s.t, call.stream.Send(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{Subscribed: fakeSubscribed(call.request)}}))
+	require.NoError(s.t, call.stream.Send(&fanfarev1.SubscribeResponse{Frames: fakeFrames(sequences...)}))
+	return call
+}
+
+func TestSubscription_Starts(t *testing.T) {
+	forEachMode(t, func(t *testing.T, f *fixture) {
+		second := publish(t, f.direct, "s", "a", "b")
+		publish(t, f.direct, "s", "c", "d")
+		oldest := subscribe(t, f.client, "s", clientlib.Oldest())
+		oldest.expect("subscribed after 0", "1 a", "2 b", "3 c", "4 d", "caught up at 4")
+		after := subscribe(t, f.client, "s", clientlib.After(second))
+		require.Equal(t, second, after.Position())
+		after.expect("resumed after 2", "3 c", "4 d", "caught up at 4")
+		last := subscribe(t, f.client, "s", clientlib.Last(1))
+		last.expect("subscribed after 3", "4 d", "caught up at 4")
+		live := subscribe(t, f.client, "s", clientlib.Live())
+		live.expect("subscribed after 4", "caught up at 4")
+		ahead := subscribe(t, f.client, "s", clientlib.After(clientlib.Position{Epoch: second.Epoch, Sequence: 1000}))
+		ahead.expect("subscribed after 1000", "gap AHEAD after 0", "1 a", "2 b", "3 c", "4 d", "caught up at 4")
+
+		publish(t, f.direct, "s", "e")
+		for _, r := range []*reader{oldest, after, last, live, ahead} {
+			r.expect("5 e")
+		}
+	})
+}
+
+func TestSubscription_PreservesFrameFields(t *testing.T) {
+	forEachMode(t, func(t *testing.T, f *fixture) {
+		in := frame("s", "\x00\xff\n")
+		in.ContentType, in.EventType, in.Headers = "application/octet-stream", "paid", map[string]string{"a": "1", "b": ""}
+		position := clienttest.PublishFrame(t, f.direct, in)
+		got := await[*clientlib.Frame](subscribe(t, f.client, "s", clientlib.Oldest()))
+		require.NotZero(t, got.Created)
+		require.Equal(t, &clientlib.Frame{
+			Position: position, Payload: in.Payload, ContentType: in.ContentType, EventType: in.EventType, Headers: in.Headers, Created: got.Created,
+		}, got)
+	})
+}
+
+func TestSubscription_MissesNothingAfterSubscribed(t *testing.T) {
+	forEachMode(t, func(t *testing.T, f *fixture) {
+		for _, payload := range numbers(1, testenv.Scale(30, 100)) {
+			r := subscribe(t, f.client, "s", clientlib.Live())
+			await[*clientlib.Subscribed](r)
+			publish(t, f.direct, "s", payload)
+			r.expectFrames(payload)
+			// Closing before Subscribed must not leak a subscriber either.
+			require.NoError(t, subscribe(t, f.client, "s", clientlib.Live()).Close())
+			require.NoError(t, r.Close())
+		}
+		f.awaitSubscribers(t, 0)
+	})
+}
+
+func TestSubscription_ClosedAndReopenedStream(t *testing.T) {
+	forEachMode(t, func(t *testing.T, f *fixture) {
+		last := publish(t, f.direct, "s", "a")
+		r := subscribe(t, f.client, "s", clientlib.Oldest())
+		await[*clientlib.CaughtUp](r)
+		clienttest.CloseStream(t, f.replica, "s")
+		r.expect("closed at 1")
+		require.ErrorIs(t, r.drain(), io.EOF)
+		for e, err := range r.All(t.Context()) {
+			t.Errorf("All yielded %v, %v after io.EOF", e, err)
+		}
+		subscribe(t, f.client, "s", clientlib.After(last)).expect("resumed after 1", "caught up at 1", "closed at 1")
+
+		// A new subscription waits for the stream to reopen, and reconnects without a Gap.
+		waiting := subscribe(t, f.client, "s", clientlib.Oldest())
+		waiting.expect("subscribed after 0", "caught up at 0")
+		f.proxy.Reset()
+		await[*clientlib.Subscribed](waiting)
+		waiting.expect("caught up at 0")
+		publish(t, f.direct, "s", "b", "c")
+		waiting.expect("1 b", "2 c")
+		subscribe(t, f.client, "s", clientlib.After(last)).expect("subscribed after 1", "gap EPOCH_CHANGED after 0", "1 b", "2 c", "caught up at 2")
+	})
+}
+
+func TestSubscription_ResumesAfterOutage(t *testing.T) {
+	forEachMode(t, func(t *testing.T, f *fixture) {
+		publish(t, f.direct, "s", "a")
+		// Live must also resume from its position, although it has received no durable frame.
+		readers := []*reader{subscribe(t, f.client, "s", clientlib.Oldest()), subscribe(t, f.client, "s", clientlib.Live())}
+		for _, r := range readers {
+			await[*clientlib.CaughtUp](r)
+		}
+		clienttest.PublishFrame(t, f.direct, ephemeral("s", "e"))
+		for _, r := range readers {
+			r.expect("ephemeral e")
+		}
+		f.proxy.Refuse()
+		f.proxy.Reset()
+		for _, r := range readers {
+			interrupted := await[*clientlib.Interrupted](r)
+			require.Error(t, interrupted.Err)
+			require.Positive(t, interrupted.RetryIn)
+		}
+		publish(t, f.direct, "s", "b")
+		f.proxy.Restore()
+		for _, r := range readers {
+			require.True(t, await[*clientlib.Subscribed](r).Resumed)
+			r.expect("gap EPHEMERAL_MAYBE_MISSED after 1", "2 b", "caught up at 2")
+		}
+	})
+}
+
+func TestSubscription_ReconnectsDuringReplay(t *testing.T) {
+	forEachMode(t, func(t *testing.T, f *fixture) {
+		publish(t, f.direct, "s", numbers(1, 50)...)
+		r := subscribe(t, f.client, "s", clientlib.Oldest(), clientlib.WithReadAhead(100))
+		for i, payload := range numbers(1, 50) {
+			if i%5 == 4 {
+				f.proxy.Reset()
+			}
+			r.expectFrames(payload)
+			require.EqualValues(t, i+1, r.Position().Sequence)
+		}
+		publish(t, f.direct, "s", "marker")
+		r.expectFrames("marker")
+	})
+}
+
+func TestSubscription_RepeatedReconnects(t *testing.T) {
+	forEachMode(t, func(t *testing.T, f *fixture) {
+		r := subscribe(t, f.client, "s", clientlib.Oldest())
+		await[*clientlib.CaughtUp](r)
+		for range 6 {
+			f.proxy.Reset()
+			await[*clientlib.Interrupted](r)
+			await[*clientlib.Subscribed](r)
+		}
+		publish(t, f.direct, "s", "a", "b", "c")
+		r.expectFrames("a", "b", "c")
+		f.awaitSubscribers(t, 1)
+
+		// Each failed attempt is reported, and Close does not need the server.
+		f.proxy.Refuse()
+		f.proxy.Reset()
+		for range 3 {
+			await[*clientlib.Interrupted](r)
+		}
+		require.NoError(t, r.Close())
+		require.ErrorIs(t, r.drain(), io.EOF)
+	})
+}
+
+func TestSubscription_ManyResumeTogether(t *testing.T) {
+	testenv.Integration(t)
+	forEachMode(t, func(t *testing.T, f *fixture) {
+		scopes := numbers(1, 20)
+		readers := make([]*reader, 1200) // more than a session's limit on pending subscribes
+		for i := range readers {
+			readers[i] = subscribe(t, f.client, scopes[i%len(scopes)], clientlib.Oldest())
+		}
+		for _, r := range readers {
+			await[*clientlib.CaughtUp](r)
+		}
+		f.proxy.Reset()
+		for _, scope := range scopes {
+			publish(t, f.direct, scope, scope)
+		}
+		for i, r := range readers {
+			r.expectFrames(scopes[i%len(scopes)])
+			require.NoError(t, r.Close())
+		}
+		f.awaitSubscribers(t, 0)
+	})
+}
+
+func TestSubscription_CanceledNextLosesNoEvent(t *testing.T) {
+	forEachMode(t, func(t *testing.T, f *fixture) {
+		r := subscribe(t, f.client, "s", clientlib.Oldest())
+		await[*clientlib.CaughtUp](r)
+		for _, payload := range numbers(1, 20) {
+			ctx, cancel := context.WithCancel(t.Context())
+			var event clientlib.Event
+			var err error
+			var next sync.WaitGroup
+			next.Go(func() { event, err = r.Next(ctx) })
+			publish(t, f.direct, "s", payload)
+			cancel() // races with the frame's arrival
+			next.Wait()
+			if err != nil {
+				require.ErrorIs(t, err, context.Canceled)
+				_, err = r.Next(ctx)
+				require.ErrorIs(t, err, context.Canceled)
+				event = await[clientlib.Event](r)
+			}
+			require.Equal(t, payload+" "+payload, summarize(event))
+		}
+	})
+}
+
+func TestSubscription_CloseDiscardsBufferedFrames(t *testing.T) {
+	forEachMode(t, func(t *testing.T, f *fixture) {
+		publish(t, f.direct, "s", numbers(1, 10)...)
+		r := subscribe(t, f.client, "s", clientlib.Oldest())
+		r.expectFrames(numbers(1, 3)...)
+		require.NoError(t, r.Close())
+		_, err := r.next()
+		require.ErrorIs(t, err, io.EOF)
+		subscribe(t, f.client, "s", clientlib.After(r.Position())).expectFrames(numbers(4, 10)...)
+	})
+}
+
+func TestSubscription_EndsWithContextOrClient(t *testing.T) {
+	forEachMode(t, func(t *testing.T, f *fixture) {
+		ctx, cancel := context.WithCancelCause(t.Context())
+		canceled := &reader{Subscription: f.client.Subscribe(ctx, clienttest.Stream("s"), clientlib.Live()), t: t}
+		closed := subscribe(t, f.client, "s", clientlib.Live())
+		await[*clientlib.Subscribed](canceled)
+		await[*clientlib.Subscribed](closed)
+		cancel(assert.AnError)
+		require.ErrorIs(t, canceled.drain(), assert.AnError)
+		require.NoError(t, f.client.Close())
+		require.ErrorIs(t, closed.drain(), clientlib.ErrClosed)
+		require.ErrorIs(t, subscribe(t, f.client, "s", clientlib.Live()).drain(), clientlib.ErrClosed)
+		f.awaitSubscribers(t, 0)
+	})
+}
+
+func TestSubscription_InvalidRequestIsNotRetried(t *testing.T) {
+	forEachMode(t, func(t *testing.T, f *fixture) {
+		r := subscribe(t, f.client, "control\ncharacter", clientlib.Oldest())
+		for range 2 {
+			_, err := r.next()
+			requireCode(t, err, codes.InvalidArgument)
+		}
+	})
+}
+
+func TestSubscription_RetriesTransientErrors(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := &fakeServer{}
+		r := subscribe(t, server.client(t), "s", clientlib.Oldest())
+		call := server.acceptSubscribe()
+		for _, test := range []struct {
+			err      error
+			minDelay time.Duration
+		}{
+			{plainError(codes.Unavailable), 0},
+			{plainError(codes.Unknown), 0},
+			{plainError(codes.OutOfRange), 0},
+			{serverError(codes.Internal, "INTERNAL", 0), 0},
+			{serverError(codes.ResourceExhausted, "SLOW_SUBSCRIBER", time.Second), time.Second},
+			{serverError(codes.Unavailable, "MAX_STREAM_AGE", time.Second), time.Second},
+			{nil, 0}, // the server ends the RPC with OK
+		} {
+			start := time.Now()
+			call.end(test.err)
+			delay := await[*clientlib.Interrupted](r).RetryIn
+			require.GreaterOrEqual(t, delay, max(test.minDelay, time.Millisecond))
+			call = server.acceptSubscribe()
+			require.Equal(t, delay, time.Since(start))
+			r.expect("resumed after 0")
+		}
+		time.Sleep(time.Minute)
+		require.Empty(t, server.calls, "each failure must cause exactly one new RPC")
+	})
+}
+
+func TestSubscription_ProgressResetsBackoff(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := &fakeServer{}
+		r := subscribe(t, server.client(t, clientlib.WithBackoff(time.Second, time.Minute)), "s", clientlib.Oldest())
+		for n := range uint64(10) {
+			server.acceptSubscribe(n + 1).end(plainError(codes.Unavailable))
+			require.LessOrEqual(t, await[*clientlib.Interrupted](r).RetryIn, 3*time.Second)
+		}
+	})
+}
+
+func TestSubscription_SkippedFrame(t *testing.T) {
+	runSynctest(t, "once", func(t *testing.T) {
+		server := &fakeServer{}
+		r := subscribe(t, server.client(t), "s", clientlib.Oldest())
+		server.acceptSubscribe(1, 2, 4)
+		server.acceptSubscribe(3, 4)
+		r.expect("subscribed after 0", "1 1", "2 2", "interrupted", "resumed after 2", "3 3", "4 4")
+	})
+	runSynctest(t, "repeatedly", func(t *testing.T) {
+		server := &fakeServer{}
+		r := subscribe(t, server.client(t), "s", clientlib.Oldest())
+		for range 5 {
+			server.acceptSubscribe(1, 3)
+		}
+		require.ErrorIs(t, r.drain(), clientlib.ErrNotContiguous)
+		require.NotContains(t, r.seen, "3 3")
+	})
+}
+
+func TestSubscription_ReconnectsWhenHeartbeatsStop(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := &fakeServer{}
+		r := subscribe(t, server.client(t, clientlib.WithIdleTimeout(3*time.Second)), "s", clientlib.Oldest())
+		call := server.acceptSubscribe(1)
+		for range 5 {
+			time.Sleep(2 * time.Second)
+			require.NoError(t, call.stream.Send(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Progress{Progress: &fanfarev1.Progress{}}}))
+		}
+		require.Empty(t, server.calls)
+		requireCode(t, await[*clientlib.Interrupted](r).Err, codes.Unavailable)
+		server.acceptSubscribe(2)
+		r.expect("resumed after 1", "2 2")
+	})
+}
+
+// A server that enforced the deadline first would cause a spurious Interrupted event.
+func TestSubscription_DoesNotSendDeadline(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := &fakeServer{}
+		sub := server.client(t).Subscribe(clienttest.Context(t), clienttest.Stream("s"), clientlib.Oldest())
+		_, hasDeadline := accept[*subscribeCall](server).ctx.Deadline()
+		require.False(t, hasDeadline)
+		_, err := sub.Next(t.Context())
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+	})
+}
