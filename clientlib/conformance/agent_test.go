@@ -1,3 +1,5 @@
+//go:build e2e
+
 package conformance_test
 
 import (
@@ -13,16 +15,14 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// patience bounds every wait for an agent or a server.
-const patience = 30 * time.Second
+// startTimeout allows for an agent that first installs its dependencies.
+const startTimeout = 5 * time.Minute
 
-// startPatience bounds the start of an agent, which may have what it needs fetched and
-// built first.
-const startPatience = 5 * time.Minute
-
-// maxLine bounds a line of an agent: a frame of 1 MiB in base64, and more.
+// maxLine fits an event with a 1 MiB payload in base64.
 const maxLine = 4 << 20
 
 // message is a command or an event.
@@ -33,23 +33,23 @@ func (m message) text(field string) string {
 	return text
 }
 
-// agent is a client under test: a child process that takes commands and tells
-// events, one JSON object a line.
+// agent is a child process that drives the client under test. It exchanges commands and
+// events as JSON lines.
 type agent struct {
 	t        *testing.T
 	command  *exec.Cmd
 	stdin    io.WriteCloser
 	features []string
 
-	mu sync.Mutex // guards what follows
-	// events are those not taken yet, by id, and over says why no more will come.
+	mu sync.Mutex // guards the fields below
+	// events holds unread events by ID. err is set when the agent's output ends.
 	events  map[string][]message
-	over    error
+	err    error
 	changed chan struct{} // closed and replaced at every change
 }
 
-// startAgent starts an agent and has it connect to the targets, with tokens that are
-// good for so long from then on, if there are any.
+// startAgent starts an agent and connects it to targets. It gets one token for each
+// lifetime in tokens.
 func startAgent(t *testing.T, command []string, targets []string, session bool, tokens []duration) *agent {
 	t.Helper()
 	a := &agent{t: t, command: exec.Command(command[0], command[1:]...), events: make(map[string][]message), changed: make(chan struct{})}
@@ -60,17 +60,15 @@ func startAgent(t *testing.T, command []string, targets []string, session bool, 
 	stdout, err := a.command.StdoutPipe()
 	require.NoError(t, err)
 	require.NoError(t, a.command.Start())
-	read := make(chan struct{})
+	outputDone := make(chan struct{})
 	go func() {
-		defer close(read)
+		defer close(outputDone)
 		a.end(a.read(stdout))
 	}()
-	t.Cleanup(func() { a.quit(read) })
+	t.Cleanup(func() { a.quit(outputDone) })
 	a.send(message{"op": "connect", "targets": targets, "session": session, "tokens": len(tokens) > 0})
-	connected := a.nextWithin(startPatience, "")
-	if connected.text("event") != "connected" {
-		t.Fatalf("the answer to connect is %v", connected)
-	}
+	connected := a.nextWithin(startTimeout, "")
+	require.Equal(t, "connected", connected.text("event"), connected)
 	features, _ := connected["features"].([]any)
 	for _, f := range features {
 		a.features = append(a.features, fmt.Sprint(f))
@@ -78,14 +76,14 @@ func startAgent(t *testing.T, command []string, targets []string, session bool, 
 	if len(tokens) > 0 {
 		signed := make([]string, len(tokens))
 		for i, lifetime := range tokens {
-			signed[i] = token(t, time.Duration(lifetime))
+			signed[i] = signToken(t, time.Duration(lifetime))
 		}
 		a.send(message{"op": "tokens", "tokens": signed})
 	}
 	return a
 }
 
-func (a *agent) offers(feature string) bool { return slices.Contains(a.features, feature) }
+func (a *agent) supports(feature string) bool { return slices.Contains(a.features, feature) }
 
 func (a *agent) read(stdout io.Reader) error {
 	lines := bufio.NewScanner(stdout)
@@ -93,11 +91,11 @@ func (a *agent) read(stdout io.Reader) error {
 	for lines.Scan() {
 		var m message
 		if err := json.Unmarshal(lines.Bytes(), &m); err != nil {
-			return fmt.Errorf("not a line of JSON: %w: %.200q", err, lines.Text())
+			return fmt.Errorf("invalid JSON from agent: %w: %.200q", err, lines.Text())
 		}
 		a.mu.Lock()
 		a.events[m.text("id")] = append(a.events[m.text("id")], m)
-		a.tellLocked()
+		a.notifyLocked()
 		a.mu.Unlock()
 	}
 	if err := lines.Err(); err != nil {
@@ -109,11 +107,11 @@ func (a *agent) read(stdout io.Reader) error {
 func (a *agent) end(err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.over = err
-	a.tellLocked()
+	a.err = err
+	a.notifyLocked()
 }
 
-func (a *agent) tellLocked() {
+func (a *agent) notifyLocked() {
 	close(a.changed)
 	a.changed = make(chan struct{})
 }
@@ -122,58 +120,57 @@ func (a *agent) send(m message) {
 	a.t.Helper()
 	line, err := json.Marshal(m)
 	require.NoError(a.t, err)
-	if _, err := a.stdin.Write(append(line, '\n')); err != nil {
-		a.t.Fatalf("the agent takes no command %.200s: %v", line, err)
-	}
+	_, err = a.stdin.Write(append(line, '\n'))
+	require.NoError(a.t, err, "send %.200s", line)
 }
 
-// next waits for the next event with an id.
+// next waits for the next event with the given ID.
 func (a *agent) next(id string) message {
 	a.t.Helper()
-	return a.nextWithin(patience, id)
+	return a.nextWithin(testenv.Timeout, id)
 }
 
-func (a *agent) nextWithin(patience time.Duration, id string) message {
+func (a *agent) nextWithin(limit time.Duration, id string) message {
 	a.t.Helper()
-	timeout := time.After(patience)
+	timeout := time.After(limit)
 	for {
-		m, changed, over := a.take(id)
+		m, changed, err := a.pop(id)
 		switch {
 		case m != nil:
 			return m
-		case over != nil:
-			a.t.Fatalf("the agent ended, waiting for an event of %q: %v", id, over)
+		case err != nil:
+			a.t.Fatalf("agent exited while waiting for an event for %q: %v", id, err)
 		}
 		select {
 		case <-changed:
 		case <-timeout:
-			a.t.Fatalf("no event of %q after %v", id, patience)
+			a.t.Fatalf("no event for %q within %v", id, limit)
 		}
 	}
 }
 
-func (a *agent) take(id string) (m message, changed <-chan struct{}, over error) {
+func (a *agent) pop(id string) (m message, changed <-chan struct{}, err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if waiting := a.events[id]; len(waiting) > 0 {
 		a.events[id] = waiting[1:]
 		return waiting[0], nil, nil
 	}
-	return nil, a.changed, a.over
+	return nil, a.changed, a.err
 }
 
-// quit has the agent end, as it must, by itself.
-func (a *agent) quit(read <-chan struct{}) {
+// quit checks that the agent exits cleanly on request.
+func (a *agent) quit(outputDone <-chan struct{}) {
 	_, _ = io.WriteString(a.stdin, `{"op":"quit"}`+"\n")
 	_ = a.stdin.Close()
 	select {
-	case <-read:
-	case <-time.After(patience):
-		a.t.Errorf("the agent has not ended %v after quit", patience)
+	case <-outputDone:
+	case <-time.After(testenv.Timeout):
+		a.t.Errorf("agent still running %v after quit", testenv.Timeout)
 		_ = a.command.Process.Kill()
-		<-read
+		<-outputDone
 	}
 	if err := a.command.Wait(); err != nil && !a.t.Failed() {
-		a.t.Errorf("the agent ended with %v", err)
+		a.t.Errorf("agent failed: %v", err)
 	}
 }

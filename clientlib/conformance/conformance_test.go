@@ -1,98 +1,279 @@
-// Package conformance_test holds clients in any language to the protocol: it runs
-// the cases against an agent, a small program that uses the client, as README.md
-// says.
+//go:build e2e
+
+// Package conformance_test checks that clients in any language follow the protocol. See
+// README.md for the agent protocol and the case format.
 package conformance_test
 
 import (
+	"bytes"
+	"embed"
+	"encoding/json"
 	"fmt"
 	"maps"
 	"os"
+	"path"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// agentVariable names a command, its words separated by spaces, that is tested
-// instead of the agents here.
+// agentVariable holds a space-separated command to test instead of the built-in agents.
 const agentVariable = "FANFARE_CONFORMANCE_AGENT"
 
-func TestMain(m *testing.M) {
-	code := pgtest.Run(m)
-	os.RemoveAll(programDir)
-	os.Exit(code)
-}
+func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
 
-// numbers make the names of channels.
-var numbers atomic.Int64
+// lastChannelID gives each case a unique channel.
+var lastChannelID atomic.Int64
 
 func TestConformance(t *testing.T) {
-	all, err := scripts()
+	all, err := loadScripts()
 	require.NoError(t, err)
-	ofTokens := maps.Clone(all)
-	maps.DeleteFunc(all, func(_ string, s script) bool { return len(s.Tokens) > 0 })
-	maps.DeleteFunc(ofTokens, func(_ string, s script) bool { return len(s.Tokens) == 0 })
-	program := built(t, "fanfare", "../../cmd/fanfare")
+	// Token cases do not stop replicas, so all agents share one cluster for them.
+	authenticated := newCluster(t, authFlags(t)...)
 	for name, command := range agents(t) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			runCases(t, newFleet(t, program), command, all)
-		})
-		// Apart, since they wait for tokens to expire.
-		t.Run(name+" with tokens", func(t *testing.T) {
-			t.Parallel()
-			runCases(t, newFleet(t, program, guarded(t)...), command, ofTokens)
+			modes := []string{"subscribe"}
+			if startAgent(t, command, authenticated.addresses(), false, nil).supports("session") {
+				modes = append(modes, "session")
+			}
+			for _, mode := range modes {
+				t.Run(mode, func(t *testing.T) {
+					t.Parallel()
+					runCases(t, authenticated, command, all, mode == "session")
+				})
+			}
 		})
 	}
 }
 
-// runCases runs cases one after another, and again with sessions if the agent has them.
-func runCases(t *testing.T, f *fleet, command []string, all map[string]script) {
-	session := false
-	for _, name := range slices.Sorted(maps.Keys(all)) {
-		t.Run(name, func(t *testing.T) { session = runCase(t, f, command, all[name], false) })
+// runCases runs cases serially on a new cluster. Token cases mostly wait for expiry, so
+// they run in the background on the authenticated cluster.
+func runCases(t *testing.T, authenticated *cluster, command []string, all map[string]script, session bool) {
+	dedicated := newCluster(t)
+	var background sync.WaitGroup
+	defer background.Wait()
+	for name, s := range all {
+		if len(s.Tokens) > 0 {
+			background.Go(func() {
+				t.Run(name, func(t *testing.T) { runCase(t, authenticated, command, s, session) })
+			})
+		}
 	}
-	if !session {
-		return
-	}
 	for _, name := range slices.Sorted(maps.Keys(all)) {
-		t.Run("session/"+name, func(t *testing.T) { runCase(t, f, command, all[name], true) })
+		if s := all[name]; len(s.Tokens) == 0 {
+			t.Run(name, func(t *testing.T) { runCase(t, dedicated, command, s, session) })
+		}
 	}
 }
 
-// runCase runs a case, and reports whether the agent offers sessions.
-func runCase(t *testing.T, f *fleet, command []string, s script, session bool) bool {
-	f.t = t // the cases of an agent follow one another
-	f.start()
-	a := startAgent(t, command, f.addresses(), session, s.Tokens)
-	r := &run{
-		t: t, fleet: f, agent: a, renewsInTime: session && len(s.Tokens) > 0,
-		channel:   fmt.Sprintf("conformance/%d", numbers.Add(1)),
-		published: make(map[string][]published),
-		scopes:    make(map[string]string),
-		closed:    make(map[string]bool),
-		away:      make(map[string]bool),
+func runCase(t *testing.T, c *cluster, command []string, s script, session bool) {
+	c.start(t)
+	a := startAgent(t, command, c.addresses(), session, s.Tokens)
+	r := &runner{
+		t: t, cluster: c, agent: a, renewsInPlace: session && len(s.Tokens) > 0,
+		channel:      fmt.Sprintf("conformance/%d", lastChannelID.Add(1)),
+		published:    make(map[string][]published),
+		scopes:       make(map[string]string),
+		closed:       make(map[string]bool),
+		disconnected: make(map[string]bool),
 	}
 	defer r.publishers.Wait()
 	for _, step := range s.Steps {
 		r.do(step)
 	}
-	return a.offers("session")
 }
 
 // agents returns the commands of the agents to test, by language.
 func agents(t *testing.T) map[string][]string {
 	if command := os.Getenv(agentVariable); command != "" {
-		return map[string][]string{"own": strings.Fields(command)}
+		return map[string][]string{"custom": strings.Fields(command)}
 	}
 	return map[string][]string{
-		"go":             {built(t, "goagent", "./goagent")},
+		"go":             {testenv.Build(t, "clientlib/conformance/goagent")},
 		"python":         {"../python/agent.sh"},
 		"python asyncio": {"../python/agent.sh", "asyncio"},
 		"typescript":     {"../typescript/agent.sh"},
 	}
+}
+
+//go:embed cases/*.json
+var cases embed.FS
+
+// script is a conformance case, in the format described in README.md.
+type script struct {
+	About string `json:"about"`
+	// Tokens lists the lifetimes of the agent's tokens. If set, servers require
+	// authentication.
+	Tokens []duration `json:"tokens"`
+	Steps  []step     `json:"steps"`
+}
+
+// step has exactly one field set.
+type step struct {
+	Publish      *publishStep   `json:"publish,omitempty"`
+	PublishBatch *batchStep     `json:"publish_batch,omitempty"`
+	Load         *loadStep      `json:"load,omitempty"`
+	AwaitLoad    bool           `json:"await_load,omitempty"`
+	Close        *scopeStep     `json:"close,omitempty"`
+	Backlog      *backlogStep   `json:"backlog,omitempty"`
+	Subscribe    *subscribeStep `json:"subscribe,omitempty"`
+	Unsubscribe  *string        `json:"unsubscribe,omitempty"`
+	Expect       *expectStep    `json:"expect,omitempty"`
+	Kill         *replicaStep   `json:"kill,omitempty"`
+	Drain        *replicaStep   `json:"drain,omitempty"`
+	Start        bool           `json:"start,omitempty"`
+}
+
+// publishStep publishes one frame through the agent.
+type publishStep struct {
+	Scope       string            `json:"scope"`
+	Payload     payload           `json:"payload"`
+	ContentType string            `json:"content_type"`
+	EventType   string            `json:"event_type"`
+	Headers     map[string]string `json:"headers"`
+	Key         string            `json:"idempotency_key"`
+	Expected    *string           `json:"expected_sequence"`
+	Ephemeral   bool              `json:"ephemeral"`
+	// Error is the expected CODE/REASON, if any. DuplicateOf is the number of the
+	// earlier frame with the same key, if any.
+	Error       string `json:"error"`
+	DuplicateOf int    `json:"duplicate_of"`
+}
+
+type batchStep struct {
+	Frames []publishStep `json:"frames"`
+	Error  string        `json:"error"`
+}
+
+// loadStep publishes frames from the runner.
+type loadStep struct {
+	Scope      string   `json:"scope"`
+	Frames     int      `json:"frames"`
+	Bytes      int      `json:"bytes"`
+	Every      duration `json:"every"`
+	Background bool     `json:"background"`
+}
+
+type scopeStep struct {
+	Scope string `json:"scope"`
+}
+
+// backlogStep bounds the backlog of the case's streams.
+type backlogStep struct {
+	Frames uint64 `json:"frames"`
+}
+
+type subscribeStep struct {
+	ID    string          `json:"id"`
+	Scope string          `json:"scope"`
+	Start json.RawMessage `json:"start"`
+}
+
+// replicaStep selects all replicas, or the one serving the subscription to a scope.
+type replicaStep struct {
+	Serving string `json:"serving"`
+	All     bool   `json:"all"`
+}
+
+// expectStep lists a subscription's next events.
+type expectStep struct {
+	ID string `json:"id"`
+	// Resumed requires at least one interruption before the last event.
+	Resumed bool          `json:"resumed"`
+	Events  []expectation `json:"events"`
+}
+
+// expectation has exactly one field set.
+type expectation struct {
+	Subscribed map[string]any `json:"subscribed,omitempty"`
+	// Interrupted matches one or more interruptions.
+	Interrupted bool `json:"interrupted,omitempty"`
+	// Frames is "N" or "FROM-TO", counting the frames published to the scope.
+	Frames   string         `json:"frames,omitempty"`
+	CaughtUp string         `json:"caught_up,omitempty"`
+	Gap      map[string]any `json:"gap,omitempty"`
+	Closed   string         `json:"closed,omitempty"`
+	Ended    bool           `json:"ended,omitempty"`
+	Error    string         `json:"error,omitempty"`
+}
+
+// payload is a JSON string, or {"bytes": N} for N generated bytes.
+type payload []byte
+
+func (p *payload) UnmarshalJSON(raw []byte) error {
+	var text string
+	if err := json.Unmarshal(raw, &text); err == nil {
+		*p = payload(text)
+		return nil
+	}
+	var generated struct {
+		Bytes int `json:"bytes"`
+	}
+	if err := decodeStrict(raw, &generated); err != nil {
+		return err
+	}
+	*p = pattern(generated.Bytes, 0)
+	return nil
+}
+
+// pattern returns n bytes that cycle through all values, offset by seed.
+func pattern(n, seed int) []byte {
+	b := make([]byte, n)
+	for i := range b {
+		b[i] = byte(i*167 + i/256 + seed)
+	}
+	return b
+}
+
+type duration time.Duration
+
+func (d *duration) UnmarshalJSON(raw []byte) error {
+	var text string
+	if err := json.Unmarshal(raw, &text); err != nil {
+		return err
+	}
+	parsed, err := time.ParseDuration(text)
+	*d = duration(parsed)
+	return err
+}
+
+// decodeStrict rejects unknown fields, because a misspelled expectation would always
+// pass.
+func decodeStrict(raw []byte, v any) error {
+	decoder := json.NewDecoder(bytes.NewReader(raw))
+	decoder.DisallowUnknownFields()
+	return decoder.Decode(v)
+}
+
+// loadScripts returns the cases by name.
+func loadScripts() (map[string]script, error) {
+	entries, err := cases.ReadDir("cases")
+	if err != nil {
+		return nil, err
+	}
+	all := make(map[string]script)
+	for _, e := range entries {
+		raw, err := cases.ReadFile(path.Join("cases", e.Name()))
+		if err != nil {
+			return nil, err
+		}
+		var s script
+		if err := decodeStrict(raw, &s); err != nil {
+			return nil, fmt.Errorf("%s: %w", e.Name(), err)
+		}
+		if len(s.Steps) == 0 || s.About == "" {
+			return nil, fmt.Errorf("%s: steps and about are required", e.Name())
+		}
+		all[strings.TrimSuffix(e.Name(), ".json")] = s
+	}
+	return all, nil
 }

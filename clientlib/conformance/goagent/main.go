@@ -1,6 +1,5 @@
-// Command goagent is the agent of the Go client for the conformance cases: it takes
-// commands on standard input and tells events on standard output, one JSON object a
-// line. README.md beside it says which.
+// Command goagent is the Go client's conformance agent. It reads commands from standard
+// input and writes events to standard output as JSON lines; see ../README.md.
 package main
 
 import (
@@ -10,16 +9,21 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
+	"strconv"
 	"sync"
 
+	"google.golang.org/genproto/googleapis/rpc/code"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-// maxLine bounds a command: a frame of some MiB in base64.
+// maxLine fits a command with a payload of several MiB in base64.
 const maxLine = 16 << 20
 
 func main() { os.Exit(run(context.Background(), os.Stdin, os.Stdout, os.Stderr)) }
@@ -37,21 +41,20 @@ func run(ctx context.Context, stdin io.Reader, stdout, stderr io.Writer) int {
 	return 0
 }
 
-// agent plays the commands.
 type agent struct {
 	conn   *grpc.ClientConn
 	client *clientlib.Client
 	tasks  sync.WaitGroup
-	// subscriptions are by id. Only the goroutine that takes commands uses them.
+	// subscriptions is keyed by ID and used only by the serve goroutine.
 	subscriptions map[string]*clientlib.Subscription
 
-	mu  sync.Mutex // guards what follows
+	mu  sync.Mutex // guards the fields below
 	out io.Writer
-	// tokens are those that the source of the client has left.
+	// tokens holds the current token, followed by the unused ones.
 	tokens []string
 }
 
-// serve takes commands until quit or the end of input.
+// serve executes commands until quit or the end of input.
 func (a *agent) serve(ctx context.Context, stdin io.Reader) error {
 	lines := bufio.NewScanner(stdin)
 	lines.Buffer(nil, maxLine)
@@ -76,7 +79,7 @@ func (a *agent) do(ctx context.Context, c command) error {
 		return a.connect(c)
 	case "tokens":
 		a.mu.Lock()
-		a.tokens = c.Tokens.texts
+		a.tokens = c.Tokens.values
 		a.mu.Unlock()
 	case "publish":
 		a.tasks.Go(func() { a.publish(ctx, c) })
@@ -96,14 +99,14 @@ func (a *agent) do(ctx context.Context, c command) error {
 			return s.Close()
 		}
 	default:
-		a.tell(failure{ID: c.ID, Event: "error", Code: "UNIMPLEMENTED"})
+		a.emit(failure{ID: c.ID, Event: "error", Code: "UNIMPLEMENTED"})
 	}
 	return nil
 }
 
 func (a *agent) connect(c command) (err error) {
 	if a.client != nil {
-		return errors.New("connect came twice")
+		return errors.New("already connected")
 	}
 	a.conn, err = clientlib.Connect(c.Targets, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
@@ -113,15 +116,15 @@ func (a *agent) connect(c command) (err error) {
 	if c.Session {
 		options = append(options, clientlib.WithSession())
 	}
-	if c.Tokens.wanted {
+	if c.Tokens.enabled {
 		options = append(options, clientlib.WithTokenSource(a.token))
 	}
 	a.client = clientlib.New(a.conn, options...)
-	a.tell(map[string]any{"event": "connected", "language": "go", "features": []string{"session"}})
+	a.emit(map[string]any{"event": "connected", "language": "go", "features": []string{"session"}})
 	return nil
 }
 
-// token is a source of tokens: the next one if that is wanted and there is one.
+// token is a TokenSource that advances to the next token, if any, on refresh.
 func (a *agent) token(_ context.Context, refresh bool) (string, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -129,7 +132,7 @@ func (a *agent) token(_ context.Context, refresh bool) (string, error) {
 		a.tokens = a.tokens[1:]
 	}
 	if len(a.tokens) == 0 {
-		return "", errors.New("there are no tokens")
+		return "", errors.New("no tokens configured")
 	}
 	return a.tokens[0], nil
 }
@@ -146,10 +149,10 @@ func (a *agent) close() {
 func (a *agent) publish(ctx context.Context, c command) {
 	result, err := a.client.Publish(ctx, c.newFrame())
 	if err != nil {
-		a.tell(failureOf(c.ID, err))
+		a.emit(encodeFailure(c.ID, err))
 		return
 	}
-	a.tell(publishedOf(c.ID, result))
+	a.emit(encodePublished(c.ID, result))
 }
 
 func (a *agent) publishBatch(ctx context.Context, c command) {
@@ -159,35 +162,213 @@ func (a *agent) publishBatch(ctx context.Context, c command) {
 	}
 	results, err := a.client.PublishBatch(ctx, frames)
 	if err != nil {
-		a.tell(failureOf(c.ID, err))
+		a.emit(encodeFailure(c.ID, err))
 		return
 	}
-	told := publishedBatch{ID: c.ID, Event: "published_batch"}
+	batch := publishedBatch{ID: c.ID, Event: "published_batch"}
 	for _, r := range results {
-		told.Results = append(told.Results, resultOf(r))
+		batch.Results = append(batch.Results, encodeResult(r))
 	}
-	a.tell(told)
+	a.emit(batch)
 }
 
-// follow tells a subscription's events to its end.
+// follow emits a subscription's events until it ends.
 func (a *agent) follow(ctx context.Context, id string, s *clientlib.Subscription) {
 	for e, err := range s.All(ctx) {
 		if err != nil {
-			a.tell(failureOf(id, err))
+			a.emit(encodeFailure(id, err))
 			return
 		}
-		a.tell(eventOf(id, e))
+		a.emit(encodeEvent(id, e))
 	}
-	a.tell(notice{ID: id, Event: "ended"})
+	a.emit(notice{ID: id, Event: "ended"})
 }
 
-// tell writes an event. Where nobody reads them any more, the end of input comes next.
-func (a *agent) tell(event any) {
+// emit writes an event. It ignores write errors: if the runner is gone, stdin closes
+// too.
+func (a *agent) emit(event any) {
 	line, err := json.Marshal(event)
 	if err != nil {
-		panic(err) // all are made of strings, numbers and booleans
+		panic(err) // events contain only encodable types
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	_, _ = a.out.Write(append(line, '\n'))
+}
+
+// command is the union of all commands' fields. Bytes are base64, and 64-bit numbers are
+// strings.
+type command struct {
+	Op      string    `json:"op"`
+	ID      string    `json:"id"`
+	Targets []string  `json:"targets"`
+	Session bool      `json:"session"`
+	Tokens  tokens    `json:"tokens"`
+	Start   start     `json:"start"`
+	Frames  []command `json:"frames"`
+
+	Channel          string            `json:"channel"`
+	Scope            string            `json:"scope"`
+	Payload          []byte            `json:"payload"`
+	ContentType      string            `json:"content_type"`
+	EventType        string            `json:"event_type"`
+	Headers          map[string]string `json:"headers"`
+	IdempotencyKey   string            `json:"idempotency_key"`
+	ExpectedSequence *uint64           `json:"expected_sequence,string"`
+	Ephemeral        bool              `json:"ephemeral"`
+}
+
+// tokens is a boolean in the connect command and a list in the tokens command.
+type tokens struct {
+	enabled bool
+	values  []string
+}
+
+func (t *tokens) UnmarshalJSON(raw []byte) error {
+	if json.Unmarshal(raw, &t.enabled) == nil {
+		return nil
+	}
+	return json.Unmarshal(raw, &t.values)
+}
+
+func (c *command) stream() clientlib.Stream {
+	return clientlib.Stream{Channel: c.Channel, Scope: c.Scope}
+}
+
+func (c *command) newFrame() clientlib.FrameInput {
+	f := clientlib.FrameInput{
+		Stream:         c.stream(),
+		Payload:        c.Payload,
+		ContentType:    c.ContentType,
+		EventType:      c.EventType,
+		Headers:        c.Headers,
+		IdempotencyKey: c.IdempotencyKey,
+		Ephemeral:      c.Ephemeral,
+	}
+	if c.ExpectedSequence != nil {
+		f.Expected = &clientlib.Expected{Sequence: *c.ExpectedSequence}
+	}
+	return f
+}
+
+// start has exactly one field set.
+type start struct {
+	Oldest bool                `json:"oldest"`
+	Live   bool                `json:"live"`
+	After  *clientlib.Position `json:"after"`
+	Last   *uint64             `json:"last,string"`
+}
+
+func (s start) start() (clientlib.Start, error) {
+	switch {
+	case s.Oldest:
+		return clientlib.Oldest(), nil
+	case s.Live:
+		return clientlib.Live(), nil
+	case s.After != nil:
+		return clientlib.After(*s.After), nil
+	case s.Last != nil:
+		return clientlib.Last(*s.Last), nil
+	default:
+		return clientlib.Start{}, errors.New("subscribe has no start")
+	}
+}
+
+// notice is a subscription event without data.
+type notice struct {
+	ID    string `json:"id"`
+	Event string `json:"event"`
+}
+
+// failure reports a failed publish or subscription.
+type failure struct {
+	ID     string `json:"id"`
+	Event  string `json:"event"`
+	Code   string `json:"code"`
+	Reason string `json:"reason"`
+}
+
+func encodeFailure(id string, err error) failure {
+	f := failure{ID: id, Event: "error", Code: codeName(status.Code(err))}
+	var clientErr *clientlib.Error
+	if errors.As(err, &clientErr) {
+		f.Code, f.Reason = codeName(clientErr.Code), clientErr.Reason
+	}
+	return f
+}
+
+// codeName returns a code's canonical name, such as INVALID_ARGUMENT.
+func codeName(c codes.Code) string { return code.Code(c).String() }
+
+type result struct {
+	Position  *clientlib.Position `json:"position"`
+	Duplicate bool                `json:"duplicate"`
+}
+
+func encodeResult(p clientlib.Published) result {
+	return result{Position: optionalPosition(p.Position), Duplicate: p.Duplicate}
+}
+
+// optionalPosition returns nil for an ephemeral frame's zero position.
+func optionalPosition(p clientlib.Position) *clientlib.Position {
+	if p.IsZero() {
+		return nil
+	}
+	return &p
+}
+
+type published struct {
+	ID    string `json:"id"`
+	Event string `json:"event"`
+	result
+}
+
+func encodePublished(id string, p clientlib.Published) published {
+	return published{ID: id, Event: "published", result: encodeResult(p)}
+}
+
+type publishedBatch struct {
+	ID      string   `json:"id"`
+	Event   string   `json:"event"`
+	Results []result `json:"results"`
+}
+
+// encodeEvent converts a subscription event to its JSON fields.
+func encodeEvent(id string, e clientlib.Event) map[string]any {
+	fields := map[string]any{"id": id}
+	add := func(name string, extra map[string]any) map[string]any {
+		fields["event"] = name
+		maps.Copy(fields, extra)
+		return fields
+	}
+	switch e := e.(type) {
+	case *clientlib.Frame:
+		headers := e.Headers
+		if headers == nil {
+			headers = map[string]string{}
+		}
+		return add("frame", map[string]any{
+			"position": optionalPosition(e.Position), "payload": append([]byte{}, e.Payload...), "content_type": e.ContentType,
+			"event_type": e.EventType, "headers": headers, "ephemeral": e.Ephemeral,
+		})
+	case *clientlib.Subscribed:
+		return add("subscribed", map[string]any{
+			"head": e.Head, "oldest": strconv.FormatUint(e.Oldest, 10), "resume_after": e.ResumeAfter, "resumed": e.Resumed,
+		})
+	case *clientlib.CaughtUp:
+		return add("caught_up", map[string]any{"position": e.Position})
+	case *clientlib.Gap:
+		return add("gap", map[string]any{
+			"reason": e.Reason.String(), "requested": e.Requested, "oldest": strconv.FormatUint(e.Oldest, 10),
+			"head": e.Head, "resume_after": e.ResumeAfter,
+		})
+	case *clientlib.Status:
+		return add("status", map[string]any{"listening": e.Listening})
+	case *clientlib.Closed:
+		return add("closed", map[string]any{"last": e.Last})
+	case *clientlib.Interrupted:
+		return add("interrupted", nil)
+	default:
+		return add(fmt.Sprintf("%T", e), nil)
+	}
 }

@@ -1,0 +1,169 @@
+//go:build e2e
+
+package conformance_test
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"slices"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/golang-jwt/jwt/v5"
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// cluster is two fanfare processes that share a PostgreSQL database. Each keeps its
+// address across restarts.
+type cluster struct {
+	database string
+	flags    []string
+	replicas []*replica
+}
+
+type replica struct {
+	address string
+	process *servicetest.Process // nil while stopped
+	client  fanfarev1.FanfareServiceClient
+}
+
+func newCluster(t *testing.T, flags ...string) *cluster {
+	t.Helper()
+	c := &cluster{database: pgtest.NewDatabase(t), flags: flags}
+	for range 2 {
+		address := pgtest.FreeAddress(t)
+		conn := clienttest.Connect(t, []string{address}, grpc.WithConnectParams(fastReconnect), grpc.WithPerRPCCredentials(bearer(signToken(t, time.Hour))))
+		c.replicas = append(c.replicas, &replica{address: address, client: fanfarev1.NewFanfareServiceClient(conn)})
+	}
+	t.Cleanup(func() {
+		for _, r := range c.replicas {
+			if r.process == nil {
+				continue
+			}
+			r.process.Kill()
+			if t.Failed() {
+				t.Logf("log of %s:\n%s", r.address, r.process.Log())
+			}
+		}
+	})
+	c.start(t)
+	return c
+}
+
+var fastReconnect = grpc.ConnectParams{
+	Backoff:           backoff.Config{BaseDelay: 10 * time.Millisecond, Multiplier: 1, MaxDelay: 10 * time.Millisecond},
+	MinConnectTimeout: time.Second,
+}
+
+func (c *cluster) addresses() (all []string) {
+	for _, r := range c.replicas {
+		all = append(all, r.address)
+	}
+	return all
+}
+
+// start starts any stopped replicas. They outlive t.
+func (c *cluster) start(t *testing.T) {
+	t.Helper()
+	for _, r := range c.replicas {
+		if r.process != nil {
+			continue
+		}
+		args := []string{"serve", "--store", c.database, "--grpc", r.address, "--http", "off", "--drain-delay", "200ms", "--replicas", "2"}
+		var err error
+		r.process, err = servicetest.StartProcess(servicetest.Command(t, append(args, c.flags...)...))
+		require.NoError(t, err)
+		_, err = r.process.AwaitReady(t.Context())
+		require.NoError(t, err)
+	}
+}
+
+// selectReplicas returns the replicas that a kill or drain step targets.
+func (c *cluster) selectReplicas(t *testing.T, step replicaStep, channel string) []*replica {
+	t.Helper()
+	if step.All {
+		return c.running()
+	}
+	// A replica may briefly still count the subscription of awaitReplicas.
+	var serving []*replica
+	testenv.Eventually(t, "exactly one replica to serve scope "+step.Serving, func() bool {
+		serving = slices.DeleteFunc(c.running(), func(r *replica) bool {
+			got, err := r.client.GetStream(clienttest.Context(t), &fanfarev1.GetStreamRequest{Channel: channel, Scope: step.Serving}, grpc.WaitForReady(true))
+			require.NoError(t, err)
+			return got.GetStream().GetSubscribers() == 0
+		})
+		return len(serving) == 1
+	})
+	return serving
+}
+
+func (c *cluster) running() (running []*replica) {
+	for _, r := range c.replicas {
+		if r.process != nil {
+			running = append(running, r)
+		}
+	}
+	return running
+}
+
+func (c *cluster) kill(replicas []*replica) {
+	for _, r := range replicas {
+		r.process.Kill()
+		r.process = nil
+	}
+}
+
+// drain shuts replicas down gracefully.
+func (c *cluster) drain(t *testing.T, replicas []*replica) {
+	t.Helper()
+	for _, r := range replicas {
+		require.NoError(t, r.process.Signal(syscall.SIGTERM))
+	}
+	for _, r := range replicas {
+		require.NoError(t, r.process.AwaitEnd(t.Context()))
+		r.process = nil
+	}
+}
+
+const jwtSecret = "the secret of the conformance cases"
+
+// authFlags makes a server require tokens, with no leeway after expiry.
+func authFlags(t *testing.T) []string {
+	t.Helper()
+	file := filepath.Join(t.TempDir(), "secret")
+	require.NoError(t, os.WriteFile(file, []byte(jwtSecret), 0o600))
+	return []string{"--jwt-secret-file", file, "--jwt-leeway", "0s"}
+}
+
+// signToken returns a token with all permissions.
+func signToken(t *testing.T, lifetime time.Duration) string {
+	t.Helper()
+	everything := []map[string]string{{"channel": "*", "scope": "*"}}
+	signed, err := jwt.NewWithClaims(jwt.SigningMethodHS256, jwt.MapClaims{
+		"exp":     time.Now().Add(lifetime).Unix(),
+		"fanfare": map[string]any{"subscribe": everything, "publish": everything, "admin": true},
+	}).SignedString([]byte(jwtSecret))
+	require.NoError(t, err)
+	return signed
+}
+
+// bearer authenticates the runner's own RPCs.
+type bearer string
+
+// GetRequestMetadata implements credentials.PerRPCCredentials.
+func (b bearer) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	return map[string]string{"authorization": "Bearer " + string(b)}, nil
+}
+
+// RequireTransportSecurity implements credentials.PerRPCCredentials.
+func (b bearer) RequireTransportSecurity() bool { return false }

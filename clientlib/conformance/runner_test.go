@@ -1,0 +1,464 @@
+//go:build e2e
+
+package conformance_test
+
+import (
+	"bytes"
+	"context"
+	"encoding/base64"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/cenkalti/backoff/v5"
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// published records a frame for later comparison. Ephemeral frames have no position.
+type published struct {
+	position               string
+	payload                []byte
+	contentType, eventType string
+	headers                map[string]string
+	ephemeral              bool
+}
+
+// runner executes one case.
+type runner struct {
+	t          *testing.T
+	cluster    *cluster
+	agent      *agent
+	channel    string
+	mu         sync.Mutex             // guards published and closed
+	published  map[string][]published // by scope; frame N is at index N-1
+	publishers sync.WaitGroup         // background loads
+	// renewsInPlace is true if the client renews its token without an interruption.
+	renewsInPlace bool
+	scopes        map[string]string // by subscription ID
+	closed        map[string]bool   // scopes that were closed after their newest frame
+	disconnected  map[string]bool   // subscriptions that may report further interruptions
+	commands      int
+}
+
+func (r *runner) do(s step) {
+	r.t.Helper()
+	switch {
+	case s.Publish != nil:
+		r.publish(*s.Publish)
+	case s.PublishBatch != nil:
+		r.publishBatch(*s.PublishBatch)
+	case s.Load != nil:
+		r.load(*s.Load)
+	case s.AwaitLoad:
+		r.publishers.Wait()
+	case s.Close != nil:
+		r.callReplica(func(ctx context.Context, c fanfarev1.FanfareServiceClient) error {
+			_, err := c.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: r.channel, Scope: s.Close.Scope})
+			return err
+		})
+		r.mu.Lock()
+		r.closed[s.Close.Scope] = true
+		r.mu.Unlock()
+	case s.Backlog != nil:
+		r.setBacklog(s.Backlog.Frames)
+	case s.Subscribe != nil:
+		r.subscribe(*s.Subscribe)
+	case s.Unsubscribe != nil:
+		r.agent.send(message{"op": "unsubscribe", "id": *s.Unsubscribe})
+	case s.Expect != nil:
+		r.expect(*s.Expect)
+	case s.Kill != nil:
+		r.cluster.kill(r.cluster.selectReplicas(r.t, *s.Kill, r.channel))
+	case s.Drain != nil:
+		r.cluster.drain(r.t, r.cluster.selectReplicas(r.t, *s.Drain, r.channel))
+	case s.Start:
+		r.cluster.start(r.t)
+	default:
+		r.t.Fatal("empty step")
+	}
+}
+
+// setBacklog takes effect on both replicas immediately, because they read the policy
+// from the database.
+func (r *runner) setBacklog(frames uint64) {
+	r.t.Helper()
+	r.callReplica(func(ctx context.Context, c fanfarev1.FanfareServiceClient) error {
+		_, err := c.SetPolicy(ctx, &fanfarev1.SetPolicyRequest{Policy: &fanfarev1.Policy{Channel: r.channel, Backlog: &frames}})
+		return err
+	})
+}
+
+// callReplica calls a running replica, retrying while it is unavailable.
+func (r *runner) callReplica(call func(context.Context, fanfarev1.FanfareServiceClient) error) {
+	r.t.Helper()
+	ctx, cancel := context.WithTimeout(r.t.Context(), testenv.Timeout)
+	defer cancel()
+	err := retry(ctx, func() error {
+		err := call(ctx, r.cluster.running()[0].client)
+		if status.Code(err) != codes.Unavailable {
+			return backoff.Permanent(err)
+		}
+		return err
+	})
+	require.NoError(r.t, err)
+}
+
+// retry repeats try until it succeeds, fails permanently or ctx is done.
+func retry(ctx context.Context, try func() error) error {
+	_, err := backoff.Retry(ctx, func() (struct{}, error) { return struct{}{}, try() },
+		backoff.WithBackOff(backoff.NewConstantBackOff(10*time.Millisecond)))
+	return err
+}
+
+func (r *runner) encodeFrame(p publishStep) message {
+	m := message{
+		"channel": r.channel, "scope": p.Scope, "payload": base64.StdEncoding.EncodeToString(p.Payload),
+		"content_type": p.ContentType, "event_type": p.EventType, "headers": p.Headers,
+		"idempotency_key": p.Key, "ephemeral": p.Ephemeral,
+	}
+	if p.Headers == nil {
+		m["headers"] = map[string]string{}
+	}
+	if p.Expected != nil {
+		m["expected_sequence"] = *p.Expected
+	}
+	return m
+}
+
+func (r *runner) nextCommandID() string {
+	r.commands++
+	return "command-" + strconv.Itoa(r.commands)
+}
+
+func (r *runner) publish(p publishStep) {
+	r.t.Helper()
+	m := r.encodeFrame(p)
+	m["op"], m["id"] = "publish", r.nextCommandID()
+	r.agent.send(m)
+	response := r.agent.next(m.text("id"))
+	if r.checkError(response, p.Error) {
+		return
+	}
+	require.Equal(r.t, "published", response.text("event"), response)
+	r.record(p, response)
+}
+
+func (r *runner) publishBatch(b batchStep) {
+	r.t.Helper()
+	id := r.nextCommandID()
+	var frames []message
+	for _, f := range b.Frames {
+		frames = append(frames, r.encodeFrame(f))
+	}
+	r.agent.send(message{"op": "publish_batch", "id": id, "frames": frames})
+	response := r.agent.next(id)
+	if r.checkError(response, b.Error) {
+		return
+	}
+	results, _ := response["results"].([]any)
+	require.Equal(r.t, "published_batch", response.text("event"), response)
+	require.Len(r.t, results, len(b.Frames))
+	for i, f := range b.Frames {
+		result, _ := results[i].(map[string]any)
+		r.record(f, result)
+	}
+}
+
+// checkError asserts the expected error, and reports whether there is one.
+func (r *runner) checkError(response message, want string) bool {
+	r.t.Helper()
+	if want == "" {
+		return false
+	}
+	require.Equal(r.t, want, formatError(response), response)
+	return true
+}
+
+func formatError(m message) string {
+	if m.text("event") != "error" {
+		return "no error"
+	}
+	return m.text("code") + "/" + m.text("reason")
+}
+
+func (r *runner) record(p publishStep, response message) {
+	r.t.Helper()
+	position := response.text("position")
+	require.Equal(r.t, p.DuplicateOf > 0, response["duplicate"], response)
+	if p.DuplicateOf > 0 {
+		require.Equal(r.t, r.publishedFrame(p.Scope, p.DuplicateOf).position, position)
+		return
+	}
+	require.Equal(r.t, p.Ephemeral, position == "", response)
+	r.add(p.Scope, published{position, p.Payload, p.ContentType, p.EventType, p.Headers, p.Ephemeral})
+}
+
+func (r *runner) add(scope string, f published) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.published[scope] = append(r.published[scope], f)
+	r.closed[scope] = false
+}
+
+// publishedFrame returns a scope's nth frame, counting from 1.
+func (r *runner) publishedFrame(scope string, number int) published {
+	r.t.Helper()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if number < 1 || number > len(r.published[scope]) {
+		r.t.Fatalf("frame %d of scope %q was not published", number, scope)
+	}
+	return r.published[scope][number-1]
+}
+
+// load publishes frames in order, retrying across replica failures.
+func (r *runner) load(l loadStep) {
+	r.t.Helper()
+	publish := func() {
+		ticker := time.NewTicker(max(time.Duration(l.Every), 1))
+		defer ticker.Stop()
+		for i := range l.Frames {
+			<-ticker.C
+			if err := r.loadOne(l, i); err != nil {
+				r.t.Errorf("load of scope %q: %v", l.Scope, err)
+				return
+			}
+		}
+	}
+	if !l.Background {
+		publish()
+		return
+	}
+	r.publishers.Go(publish)
+}
+
+func (r *runner) loadOne(l loadStep, i int) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.t.Context()), testenv.Timeout)
+	defer cancel()
+	body := pattern(max(l.Bytes, 1), i)
+	request := &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{
+		Channel: r.channel, Scope: l.Scope, Payload: body,
+		IdempotencyKey: fmt.Sprintf("load-%d-%p", i, &body[0]),
+	}}
+	attempt := -1
+	return retry(ctx, func() error {
+		// Alternate between replicas, because one may be down.
+		attempt++
+		attemptCtx, cancel := context.WithTimeout(ctx, time.Second)
+		defer cancel()
+		response, err := r.cluster.replicas[attempt%len(r.cluster.replicas)].client.Publish(attemptCtx, request)
+		if err != nil {
+			return err
+		}
+		p := response.GetPosition()
+		r.add(l.Scope, published{position: fmt.Sprintf("%d-%d", p.GetEpoch(), p.GetSequence()), payload: body})
+		return nil
+	})
+}
+
+func (r *runner) subscribe(s subscribeStep) {
+	r.t.Helper()
+	r.scopes[s.ID] = s.Scope
+	r.awaitReplicas(s.Scope)
+	r.agent.send(message{"op": "subscribe", "id": s.ID, "channel": r.channel, "scope": s.Scope, "start": r.resolveStart(s)})
+}
+
+// resolveStart replaces a frame reference in the step's start with its position.
+func (r *runner) resolveStart(s subscribeStep) map[string]any {
+	r.t.Helper()
+	start := make(map[string]any)
+	require.NoError(r.t, decodeStrict(s.Start, &start))
+	if after, ok := start["after"].(string); ok {
+		start["after"] = r.position(s.Scope, after)
+	}
+	return start
+}
+
+// awaitReplicas waits until every replica has seen the scope's newest frame. On a
+// lagging replica, caught_up would arrive earlier than the case expects.
+func (r *runner) awaitReplicas(scope string) {
+	r.t.Helper()
+	newest := r.newest(scope)
+	if newest == "" {
+		return
+	}
+	for _, replica := range r.cluster.running() {
+		ctx, cancel := context.WithTimeout(r.t.Context(), testenv.Timeout)
+		stream, err := replica.client.Subscribe(ctx, &fanfarev1.SubscribeRequest{
+			Channel: r.channel, Scope: scope, Start: &fanfarev1.SubscribeRequest_Last{Last: 1},
+		})
+		for seen := ""; err == nil && seen != newest; {
+			var response *fanfarev1.SubscribeResponse
+			if response, err = stream.Recv(); len(response.GetFrames()) > 0 {
+				p := response.GetFrames()[len(response.GetFrames())-1].GetPosition()
+				seen = fmt.Sprintf("%d-%d", p.GetEpoch(), p.GetSequence())
+			}
+		}
+		cancel()
+		if err != nil && status.Code(err) != codes.Unavailable { // a replica that has just started has no stale state
+			r.t.Fatalf("read the newest frame of scope %q from %s: %v", scope, replica.address, err)
+		}
+	}
+}
+
+// newest returns the position of the newest durable frame of a scope, unless the
+// stream has been closed since.
+func (r *runner) newest(scope string) string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, f := range slices.Backward(r.published[scope]) {
+		if !f.ephemeral && !r.closed[scope] {
+			return f.position
+		}
+	}
+	return ""
+}
+
+// position resolves @N, the position of frame N of a scope.
+func (r *runner) position(scope, text string) string {
+	r.t.Helper()
+	number, ok := strings.CutPrefix(text, "@")
+	if !ok {
+		return text
+	}
+	n, err := strconv.Atoi(number)
+	require.NoError(r.t, err, "invalid frame reference %q", text)
+	return r.publishedFrame(scope, n).position
+}
+
+// expect checks a subscription's next events.
+func (r *runner) expect(e expectStep) {
+	r.t.Helper()
+	m := &matcher{runner: r, id: e.ID, scope: r.scopes[e.ID], resumed: e.Resumed && !r.renewsInPlace}
+	for _, want := range e.Events {
+		m.expect(want)
+	}
+	if m.resumed && m.interruptions == 0 {
+		r.t.Fatalf("%s was not interrupted", e.ID)
+	}
+}
+
+// matcher holds the state of one expect step.
+type matcher struct {
+	runner        *runner
+	id, scope     string
+	resumed       bool
+	interruptions int
+	// resuming is true from an interrupted event until the next subscribed event.
+	resuming bool
+}
+
+func (m *matcher) expect(want expectation) {
+	t := m.runner.t
+	t.Helper()
+	switch {
+	case want.Subscribed != nil:
+		m.checkFields(m.next("subscribed"), want.Subscribed)
+	case want.Frames != "":
+		from, to := parseRange(want.Frames)
+		for n := from; n <= to; n++ {
+			m.checkFrame(m.next("frame"), n)
+		}
+	case want.CaughtUp != "":
+		m.checkFields(m.next("caught_up"), map[string]any{"position": want.CaughtUp})
+	case want.Gap != nil:
+		m.checkFields(m.next("gap"), want.Gap)
+	case want.Closed != "":
+		m.checkFields(m.next("closed"), map[string]any{"last": want.Closed})
+	case want.Ended:
+		m.next("ended")
+	case want.Interrupted:
+		m.next("interrupted")
+		m.runner.disconnected[m.id] = true
+	case want.Error != "":
+		require.Equal(t, want.Error, formatError(m.next("error")), m.id)
+	default:
+		t.Fatal("empty expectation")
+	}
+}
+
+// next returns the next significant event, which must be of the given kind.
+func (m *matcher) next(kind string) message {
+	m.runner.t.Helper()
+	for {
+		msg := m.runner.agent.next(m.id)
+		got := msg.text("event")
+		if m.skip(msg, kind) || got == "interrupted" && m.runner.disconnected[m.id] {
+			continue
+		}
+		require.Equal(m.runner.t, kind, got, "%s: %v", m.id, msg)
+		delete(m.runner.disconnected, m.id)
+		return msg
+	}
+}
+
+// skip reports whether msg may be ignored while waiting for an event of the given kind.
+func (m *matcher) skip(msg message, kind string) bool {
+	m.runner.t.Helper()
+	switch event := msg.text("event"); {
+	case event == "status":
+		return true // may arrive at any time
+	case event == "interrupted" && kind == "error":
+		return true // the client retries once with a new token
+	case !m.resumed:
+		return false
+	case event == "interrupted":
+		m.interruptions++
+		m.resuming = true
+		return true
+	case event == "subscribed" && kind != "subscribed" && m.resuming:
+		require.Equal(m.runner.t, true, msg["resumed"], "%s: %v", m.id, msg)
+		m.resuming = false
+		return true
+	case event == "caught_up" && kind != "caught_up":
+		return true
+	default:
+		return event == "gap" && kind != "gap" && msg.text("reason") == "EPHEMERAL_MAYBE_MISSED"
+	}
+}
+
+// checkFields compares only the fields listed in want.
+func (m *matcher) checkFields(msg message, want map[string]any) {
+	m.runner.t.Helper()
+	for name, value := range want {
+		if text, ok := value.(string); ok {
+			value = m.runner.position(m.scope, text)
+		}
+		require.Equal(m.runner.t, value, msg[name], "%s: field %s of %v", m.id, name, msg)
+	}
+}
+
+// checkFrame compares an event with the published frame.
+func (m *matcher) checkFrame(msg message, number int) {
+	t := m.runner.t
+	t.Helper()
+	want := m.runner.publishedFrame(m.scope, number)
+	payload, err := base64.StdEncoding.DecodeString(msg.text("payload"))
+	require.NoError(t, err)
+	const format = "position %s, types %q %q, ephemeral %v, headers %v"
+	headers, _ := msg["headers"].(map[string]any)
+	require.Equal(t,
+		fmt.Sprintf(format, want.position, want.contentType, want.eventType, want.ephemeral, want.headers),
+		fmt.Sprintf(format, msg.text("position"), msg["content_type"], msg["event_type"], msg["ephemeral"], headers),
+		"%s: frame %d", m.id, number)
+	require.True(t, bytes.Equal(want.payload, payload), "%s: payload of frame %d differs", m.id, number)
+}
+
+// parseRange parses N or FROM-TO.
+func parseRange(text string) (from, to int) {
+	first, last, ok := strings.Cut(text, "-")
+	from, _ = strconv.Atoi(first)
+	if to = from; ok {
+		to, _ = strconv.Atoi(last)
+	}
+	return from, to
+}
