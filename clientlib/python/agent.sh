@@ -1,4 +1,4 @@
 #!/usr/bin/env bash
-# Runs the conformance agent; with the argument asyncio, that of fanfare.aio.
+# Runs the conformance agent. Pass "asyncio" to test fanfare.aio.
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-PYTHONPATH=$here exec "$here/../../deploy/python.sh" "$here/conformance_agent.py" "$@"
+exec "$here/python.sh" "$here/conformance_agent.py" "$@"

@@ -1,6 +1,7 @@
-"""The agent of ../conformance/README.md: takes commands, tells events, one JSON object a
-line, and uses nothing of the client but what its users have. With the argument asyncio
-it uses fanfare.aio."""
+"""The conformance agent; see ../conformance/README.md for its JSON lines protocol.
+
+It uses only the client's public API. Pass "asyncio" to test fanfare.aio.
+"""
 
 from __future__ import annotations
 
@@ -11,62 +12,62 @@ import logging
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Callable, Dict, List, Optional
+from typing import Any, Callable, Optional
 
 from fanfare import (
-    aio,
     CaughtUp,
     Client,
     Closed,
     Event,
     FanfareError,
     Frame,
+    FrameInput,
     Gap,
     Interrupted,
-    FrameInput,
     Position,
     Published,
     Start,
     Status,
     Subscribed,
     Subscription,
+    aio,
 )
 
-Message = Dict[str, Any]
+Message = dict[str, Any]
 
-_output = threading.Lock()
+_output_lock = threading.Lock()
 
 
-def tell(event: str, **fields: Any) -> None:
+def emit(event: str, **fields: Any) -> None:
     line = json.dumps({"event": event, **fields})
-    with _output:
+    with _output_lock:
         print(line, flush=True)
 
 
-def tell_error(error: FanfareError, **fields: Any) -> None:
-    tell("error", **fields, code=error.code.name, reason=error.reason)
+def emit_error(error: FanfareError, **fields: Any) -> None:
+    emit("error", **fields, code=error.code.name, reason=error.reason)
 
 
 class Tokens:
-    """Those that the source of the client has left."""
+    """The tokens supplied by the test, in order of use."""
 
     def __init__(self) -> None:
-        self.left: List[str] = []
+        self.remaining: list[str] = []
 
     def source(self, refresh: bool) -> str:
-        """Returns the next token if that is wanted and there is one."""
-        if refresh and len(self.left) > 1:
-            self.left.pop(0)
-        return self.left[0]
+        """Returns the current token, advancing to the next on refresh."""
+        if refresh and len(self.remaining) > 1:
+            self.remaining.pop(0)
+        return self.remaining[0]
 
 
 class Agent:
-    """With threads."""
+    """Drives the threaded client."""
 
     def __init__(self) -> None:
         self.client: Client
-        self.subscriptions: Dict[str, Subscription] = {}
-        self.readers: Dict[str, threading.Thread] = {}
+        self.subscriptions: dict[str, Subscription] = {}
+        self.readers: dict[str, threading.Thread] = {}
         self.tokens = Tokens()
         # One thread, so that frames keep the order of their commands.
         self.publisher = ThreadPoolExecutor(1)
@@ -76,33 +77,33 @@ class Agent:
             command = json.loads(line)
             if command["op"] == "quit":
                 break
-            self.take(command)
+            self.handle(command)
         self.quit()
 
-    def take(self, command: Message) -> None:
+    def handle(self, command: Message) -> None:
         op, id = command["op"], command.get("id", "")
         if op == "connect":
             self.client = Client(command["targets"], token=self.tokens.source if command.get("tokens") else None)
-            tell("connected", language="python", features=[])
+            emit("connected", language="python", features=[])
         elif op == "tokens":
-            self.tokens.left = command["tokens"]
+            self.tokens.remaining = command["tokens"]
         elif op in ("publish", "publish_batch"):
-            self.publisher.submit(answering, command, lambda: self.publish(command))
+            self.publisher.submit(run_command, command, lambda: self.publish(command))
         elif op == "subscribe":
             subscription = self.client.subscribe(command["channel"], command["scope"], start(command["start"]))
             reader = threading.Thread(target=follow, args=(id, subscription))
             self.subscriptions[id], self.readers[id] = subscription, reader
             reader.start()
         elif op == "unsubscribe":
-            self.subscriptions[id].close()  # its reader tells that it ended
+            self.subscriptions[id].close()  # the reader thread emits "ended"
         else:
-            tell("error", id=id, code="UNIMPLEMENTED", reason="")
+            emit("error", id=id, code="UNIMPLEMENTED", reason="")
 
     def publish(self, command: Message) -> None:
         if command["op"] == "publish":
-            tell_published(command, self.client.publish(**vars(new_frame(command))))
+            emit_published(command, self.client.publish(**vars(parse_frame(command))))
         else:
-            tell_published_batch(command, self.client.publish_batch(map(new_frame, command["frames"])))
+            emit_published_batch(command, self.client.publish_batch(map(parse_frame, command["frames"])))
 
     def quit(self) -> None:
         self.publisher.shutdown()
@@ -112,36 +113,36 @@ class Agent:
             reader.join()
 
 
-def answering(command: Message, work: Callable[[], None]) -> None:
-    """Does a command's work and answers with its error if it has one."""
+def run_command(command: Message, work: Callable[[], None]) -> None:
+    """Runs a command and emits an error event if it fails."""
     try:
         work()
     except FanfareError as error:
-        tell_error(error, id=command["id"])
+        emit_error(error, id=command["id"])
     except Exception:
         logging.exception("%s", command["op"])
-        tell("error", id=command["id"], code="INTERNAL", reason="")
+        emit("error", id=command["id"], code="INTERNAL", reason="")
 
 
 def follow(id: str, subscription: Subscription) -> None:
     try:
         for event in subscription:
-            tell_event(id, event)
+            emit_event(id, event)
     except FanfareError as error:
-        tell_error(error, id=id)
+        emit_error(error, id=id)
     else:
-        tell("ended", id=id)
+        emit("ended", id=id)
 
 
 class AioAgent:
-    """With asyncio."""
+    """Drives the asyncio client."""
 
     def __init__(self) -> None:
         self.client: aio.Client
-        self.subscriptions: Dict[str, aio.Subscription] = {}
-        self.tasks: List["asyncio.Task[None]"] = []
+        self.subscriptions: dict[str, aio.Subscription] = {}
+        self.tasks: list[asyncio.Task[None]] = []
         self.tokens = Tokens()
-        # First come, first served, so that frames keep the order of their commands.
+        # asyncio.Lock is FIFO, so frames keep the order of their commands.
         self.publishing = asyncio.Lock()
 
     async def run(self) -> None:
@@ -150,18 +151,18 @@ class AioAgent:
             command = json.loads(await loop.run_in_executor(None, sys.stdin.readline) or '{"op": "quit"}')
             if command["op"] == "quit":
                 break
-            await self.take(command)
+            await self.handle(command)
         if hasattr(self, "client"):
             await self.client.close()
         await asyncio.gather(*self.tasks)
 
-    async def take(self, command: Message) -> None:
+    async def handle(self, command: Message) -> None:
         op, id = command["op"], command.get("id", "")
         if op == "connect":
             self.client = aio.Client(command["targets"], token=self.token if command.get("tokens") else None)
-            tell("connected", language="python", features=[])
+            emit("connected", language="python", features=[])
         elif op == "tokens":
-            self.tokens.left = command["tokens"]
+            self.tokens.remaining = command["tokens"]
         elif op in ("publish", "publish_batch"):
             self.tasks.append(asyncio.create_task(self.publish(command)))
         elif op == "subscribe":
@@ -171,7 +172,7 @@ class AioAgent:
         elif op == "unsubscribe":
             self.subscriptions[id].close()
         else:
-            tell("error", id=id, code="UNIMPLEMENTED", reason="")
+            emit("error", id=id, code="UNIMPLEMENTED", reason="")
 
     async def token(self, refresh: bool) -> str:
         return self.tokens.source(refresh)
@@ -180,28 +181,28 @@ class AioAgent:
         try:
             async with self.publishing:
                 if command["op"] == "publish":
-                    tell_published(command, await self.client.publish(**vars(new_frame(command))))
+                    emit_published(command, await self.client.publish(**vars(parse_frame(command))))
                 else:
-                    tell_published_batch(command, await self.client.publish_batch(map(new_frame, command["frames"])))
+                    emit_published_batch(command, await self.client.publish_batch(map(parse_frame, command["frames"])))
         except FanfareError as error:
-            tell_error(error, id=command["id"])
+            emit_error(error, id=command["id"])
 
     async def follow(self, id: str, subscription: aio.Subscription) -> None:
         try:
             async for event in subscription:
-                tell_event(id, event)
+                emit_event(id, event)
         except FanfareError as error:
-            tell_error(error, id=id)
+            emit_error(error, id=id)
         else:
-            tell("ended", id=id)
+            emit("ended", id=id)
 
 
-def tell_event(id: str, event: Event) -> None:
+def emit_event(id: str, event: Event) -> None:
     if isinstance(event, Frame):
-        tell(
+        emit(
             "frame",
             id=id,
-            position=text(event.position),
+            position=format_position(event.position),
             payload=base64.b64encode(event.payload).decode(),
             content_type=event.content_type,
             event_type=event.event_type,
@@ -209,52 +210,52 @@ def tell_event(id: str, event: Event) -> None:
             ephemeral=event.ephemeral,
         )
     elif isinstance(event, Subscribed):
-        tell(
+        emit(
             "subscribed",
             id=id,
-            head=text(event.head),
+            head=format_position(event.head),
             oldest=str(event.oldest),
-            resume_after=text(event.resume_after),
+            resume_after=format_position(event.resume_after),
             resumed=event.resumed,
         )
     elif isinstance(event, CaughtUp):
-        tell("caught_up", id=id, position=text(event.position))
+        emit("caught_up", id=id, position=format_position(event.position))
     elif isinstance(event, Gap):
-        tell(
+        emit(
             "gap",
             id=id,
             reason=event.reason.name,
-            requested=text(event.requested),
+            requested=format_position(event.requested),
             oldest=str(event.oldest),
-            head=text(event.head),
-            resume_after=text(event.resume_after),
+            head=format_position(event.head),
+            resume_after=format_position(event.resume_after),
         )
     elif isinstance(event, Status):
-        tell("status", id=id, listening=event.listening)
+        emit("status", id=id, listening=event.listening)
     elif isinstance(event, Closed):
-        tell("closed", id=id, last=text(event.last))
+        emit("closed", id=id, last=format_position(event.last))
     elif isinstance(event, Interrupted):
-        logging.info("%s: %s; again in %.2f s", id, event.error, event.retry_in)
-        tell("interrupted", id=id)
+        logging.info("%s: %s; retrying in %.2f s", id, event.error, event.retry_in)
+        emit("interrupted", id=id)
 
 
-def text(position: Optional[Position]) -> Optional[str]:
+def format_position(position: Optional[Position]) -> Optional[str]:
     return None if position is None else str(position)
 
 
-def tell_published(command: Message, result: Published) -> None:
-    tell("published", id=command["id"], **published(result))
+def emit_published(command: Message, result: Published) -> None:
+    emit("published", id=command["id"], **published(result))
 
 
-def tell_published_batch(command: Message, results: List[Published]) -> None:
-    tell("published_batch", id=command["id"], results=[published(result) for result in results])
+def emit_published_batch(command: Message, results: list[Published]) -> None:
+    emit("published_batch", id=command["id"], results=[published(result) for result in results])
 
 
 def published(result: Published) -> Message:
-    return {"position": text(result.position), "duplicate": result.duplicate}
+    return {"position": format_position(result.position), "duplicate": result.duplicate}
 
 
-def new_frame(command: Message) -> FrameInput:
+def parse_frame(command: Message) -> FrameInput:
     expected = command.get("expected_sequence")
     return FrameInput(
         channel=command["channel"],

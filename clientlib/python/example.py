@@ -1,17 +1,16 @@
 """Publishes to a chat room and follows it.
 
-    python3 example.py follow ROOM [POSITION]   prints what is published, until Ctrl-C
-    python3 example.py say ROOM TEXT…           publishes a line
+    python3 example.py follow ROOM [POSITION]   print messages until Ctrl-C
+    python3 example.py say ROOM TEXT...         publish a message
 
-The server is FANFARE_SERVER, 127.0.0.1:7420 if that is not set; several are separated
-by commas.
+FANFARE_SERVER is a comma-separated list of servers (default 127.0.0.1:7420).
 """
 
 from __future__ import annotations
 
 import os
 import sys
-from typing import List, Optional
+from typing import Optional
 
 from fanfare import CaughtUp, Client, Closed, FanfareError, Frame, Gap, Interrupted, Start
 
@@ -31,19 +30,19 @@ def follow(client: Client, room: str, position: Optional[str]) -> None:
                 if isinstance(event, Frame):
                     print(event.payload.decode(errors="replace"))
                 elif isinstance(event, CaughtUp):
-                    print("(this was the backlog)")
+                    print("(caught up)")
                 elif isinstance(event, Gap):
                     print(f"(frames are missing: {event.reason.name})")
                 elif isinstance(event, Interrupted):
-                    print(f"(interrupted: {event.error}; again in {event.retry_in:.1f} s)")
+                    print(f"(interrupted: {event.error}; retrying in {event.retry_in:.1f} s)")
                 elif isinstance(event, Closed):
                     print("(the room was closed)")
                 sys.stdout.flush()
         finally:
-            print("go on with", subscription.position)
+            print("resume with", subscription.position)
 
 
-def main(arguments: List[str]) -> int:
+def main(arguments: list[str]) -> int:
     servers = os.environ.get("FANFARE_SERVER", "127.0.0.1:7420").split(",")
     with Client(servers) as client:
         try:

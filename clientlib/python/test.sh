@@ -1,15 +1,13 @@
 #!/usr/bin/env bash
-# Runs the tests of the Python client, at FANFARE_BIN or a fanfare built for them.
-# Arguments are those of unittest.
+# Runs the Python client's tests against the server binary in FANFARE_BIN, or builds
+# one. Arguments are passed to unittest.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 cd "$here"
 
 if [ -z "${FANFARE_BIN:-}" ]; then
-	built=$(mktemp -d)
-	trap 'rm -rf "$built"' EXIT
-	CGO_ENABLED=0 go build -C ../.. -o "$built/fanfare" ./cmd/fanfare
-	export FANFARE_BIN=$built/fanfare
+	export FANFARE_BIN=$here/../../bin/fanfare
+	go build -C ../.. -o "$FANFARE_BIN" ./cmd/fanfare
 fi
 [ $# -gt 0 ] || set -- discover -t . -s tests
-PYTHONPATH=$here ../../deploy/python.sh -W error -m unittest "$@"
+exec ./python.sh -W error -m unittest "$@"

@@ -1,4 +1,4 @@
-"""Publish frames to Fanfare, and follow streams of them.
+"""Publish and subscribe to Fanfare streams.
 
     from fanfare import Client, Frame, Gap
 
@@ -11,12 +11,10 @@
                 elif isinstance(event, Gap):
                     print("missed", event.reason)
 
-A stream is named by a channel and a scope. A subscription goes on at another replica,
-or the same one, when its call ends, and yields each durable frame once and in order.
-`fanfare.aio` has the same for asyncio.
+A stream is identified by a channel and a scope. Subscriptions reconnect automatically and
+yield each durable frame once, in order. `fanfare.aio` provides the same API for asyncio.
 """
 
-from ._version import __version__
 from .client import Client, Subscription
 from .errors import (
     ExpectationFailed,
@@ -36,6 +34,8 @@ from .events import (
     Subscribed,
 )
 from .frames import Frame, FrameInput, Position, Published, Start
+
+__version__ = "0.1.0"
 
 __all__ = [
     "CaughtUp",

@@ -1,29 +1,95 @@
-"""What the clients for threads and for asyncio have in common: everything but waiting."""
+"""Non-blocking logic shared by the threaded and asyncio clients."""
 
 from __future__ import annotations
 
+import random
+import threading
 import time
 from collections import deque
-from typing import Any, Callable, Deque, Generic, Optional, Sequence, Tuple, TypeVar, Union
+from collections.abc import Sequence
+from typing import Any, Callable, Generic, Optional, TypeVar, Union
 
 import grpc
 
-from ._access import Access, TokenCache
-from ._attempts import Attempts
-from ._backoff import Backoff
+from ._auth import AuthState, TokenCache
 from ._requests import check_stream
-from ._resumption import Hole, Received, Resumption
-from ._targets import Targets
-from .errors import FanfareError, helps_elsewhere
+from ._resumption import Received, Resumption, SequenceError
+from ._retry import Attempts, Backoff
+from .errors import FanfareError, should_fail_over
 from .events import Event
 from .frames import Position, Start
 from .v1 import fanfare_pb2 as pb
 
+# Keepalives detect a dead connection within 20 s, inside the default publish timeout.
+# The server allows one ping per 10 s. Connection attempts time out after 5 s.
+CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
+    ("grpc.keepalive_time_ms", 15_000),
+    ("grpc.keepalive_timeout_ms", 5_000),
+    ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.min_reconnect_backoff_ms", 5_000),
+    ("grpc.max_reconnect_backoff_ms", 5_000),
+    # With the global pool, a new client would inherit another client's reconnect
+    # backoff.
+    ("grpc.use_local_subchannel_pool", 1),
+    # The server enforces the size limits.
+    ("grpc.max_receive_message_length", -1),
+    ("grpc.max_send_message_length", -1),
+)
+
 Connection = TypeVar("Connection")
 
 
+class ClientClosed(ValueError):
+    """The client was used after it was closed."""
+
+    def __init__(self) -> None:
+        super().__init__("the client is closed")
+
+
+class Targets(Generic[Connection]):
+    """A thread-safe set of lazily created connections, one per target.
+
+    All calls use the current target until it fails. The first is random, to spread load.
+    """
+
+    def __init__(self, targets: Union[str, Sequence[str]], connect: Callable[[str], Connection]) -> None:
+        self._targets = [targets] if isinstance(targets, str) else list(targets)
+        if not self._targets:
+            raise ValueError("a client needs at least one target, as in Client('127.0.0.1:7420')")
+        self._connect = connect
+        self._lock = threading.Lock()  # guards the fields below
+        self._connections: dict[int, Connection] = {}
+        self._closed = False
+        self._current = random.randrange(len(self._targets))
+
+    def current(self) -> tuple[int, Connection]:
+        """Returns the current target's index and connection."""
+        with self._lock:
+            if self._closed:
+                raise ClientClosed
+            index = self._current
+            if index not in self._connections:
+                self._connections[index] = self._connect(self._targets[index])
+            return index, self._connections[index]
+
+    def failed(self, index: int) -> None:
+        """Moves to the next target, unless another call already did."""
+        with self._lock:
+            if index == self._current:
+                self._current = (index + 1) % len(self._targets)
+
+    def close(self) -> list[Connection]:
+        """Prevents new connections and returns the existing ones for the caller to close."""
+        with self._lock:
+            self._closed = True
+            connections = list(self._connections.values())
+            self._connections.clear()
+            return connections
+
+
 class ClientBase(Generic[Connection]):
-    """Targets, and how calls to them are repeated."""
+    """Holds a client's targets and retry settings."""
 
     def __init__(
         self,
@@ -32,60 +98,64 @@ class ClientBase(Generic[Connection]):
         timeout: float,
         attempt_timeout: float,
         idle_timeout: float,
-        backoff: Tuple[float, float],
-        has_source: bool,
+        backoff: tuple[float, float],
+        has_token: bool,
     ) -> None:
-        Backoff(*backoff)  # refuses bounds that are none
-        for name, seconds in (("timeout", timeout), ("attempt_timeout", attempt_timeout), ("idle_timeout", idle_timeout)):
+        Backoff(*backoff)  # validates the bounds
+        for name, seconds in (
+            ("timeout", timeout),
+            ("attempt_timeout", attempt_timeout),
+            ("idle_timeout", idle_timeout),
+        ):
             check_seconds(name, seconds)
         self._targets = Targets(targets, connect)
         self._timeout = timeout
         self._attempt_timeout = attempt_timeout
         self._idle_timeout = idle_timeout
         self._backoff = backoff
-        self._has_source = has_source
+        self._has_token = has_token
         self._token_cache = TokenCache()
 
-    def _access(self) -> Access:
-        return Access(self._has_source)
+    def _auth(self) -> AuthState:
+        return AuthState(self._has_token)
 
-    def _attempts(self, safe: bool, timeout: Optional[float]) -> Attempts:
+    def _attempts(self, idempotent: bool, timeout: Optional[float]) -> Attempts:
         if timeout is None:
             timeout = self._timeout
         check_seconds("timeout", timeout)
-        return Attempts(safe, timeout, self._attempt_timeout, Backoff(*self._backoff))
+        return Attempts(idempotent, timeout, self._attempt_timeout, Backoff(*self._backoff))
 
     def _resumption(self, channel: str, scope: str, start: Start) -> Resumption:
         if not isinstance(start, Start):
-            raise TypeError(f"start must be a Start, as Start.after(position) is, not {type(start).__name__}")
+            raise TypeError(f"start must be a Start, such as Start.after(position), not {type(start).__name__}")
         check_stream(channel, scope)
         return Resumption(channel, scope, start, Backoff(*self._backoff))
 
 
 class SubscriptionBase(Generic[Connection]):
-    """Where the reader of a subscription is, and what is ready for it."""
+    """Buffers received events and tracks the position of the last one yielded."""
 
-    def __init__(self, targets: Targets[Connection], resumption: Resumption, access: Access) -> None:
+    def __init__(self, targets: Targets[Connection], resumption: Resumption, auth: AuthState) -> None:
         self._targets = targets
         self._resumption = resumption
-        self._access = access
+        self._auth = auth
         self._position = resumption.position
-        self._ready: Deque[Received] = deque()
+        self._ready: deque[Received] = deque()
         self._failure: Optional[FanfareError] = None
-        self._over = False
+        self._finished = False
         self._call: Any = None
-        self._number = 0  # of the call's target
+        self._target_index = 0
         self._resume_at = 0.0
 
     @property
     def position(self) -> Position:
-        """The position after everything that was yielded. Store it with what was made
-        of the frames, and begin with ``Start.after`` of it later."""
+        """The position after the last yielded event. Save it to resume with `Start.after`."""
         return self._position
 
     def _next_ready(self) -> Optional[Event]:
-        """Returns the next event that is ready. If there is none, more must be received
-        unless the subscription is over; raises the error that ended it, once."""
+        """Returns the next buffered event or None. Once drained, raises any final error
+        once.
+        """
         while self._ready:
             event, self._position = self._ready.popleft()
             if event is not None:
@@ -95,31 +165,31 @@ class SubscriptionBase(Generic[Connection]):
             raise failure
         return None
 
-    def _take(self, response: pb.SubscribeResponse) -> None:
-        self._access.accepted()
+    def _handle_response(self, response: pb.SubscribeResponse) -> None:
+        self._auth.accepted()
         try:
-            self._ready.extend(self._resumption.take(response))
-        except Hole as hole:
-            self._ready.extend(hole.received)
+            self._ready.extend(self._resumption.handle(response))
+        except SequenceError as error:
+            self._ready.extend(error.received)
             self._call.cancel()
-            self._end(hole)
+            self._handle_end(error)
 
-    def _end(self, error: Optional[FanfareError]) -> None:
-        """Takes the end of the call."""
+    def _handle_end(self, error: Optional[FanfareError]) -> None:
+        """Handles the end of the current call."""
         self._call = None
-        if error is not None and helps_elsewhere(error):
-            self._targets.failed(self._number)
-        self._rest(error)
+        if error is not None and should_fail_over(error):
+            self._targets.failed(self._target_index)
+        self._schedule_retry(error)
 
-    def _rest(self, error: Optional[FanfareError]) -> None:
-        """Decides when the next call is made, if one is."""
+    def _schedule_retry(self, error: Optional[FanfareError]) -> None:
+        """Schedules the next call, or finishes the subscription if the end is final."""
         try:
-            interrupted = self._resumption.ended(error, renews=self._access.renews(error))
+            interrupted = self._resumption.ended(error, refreshing=self._auth.try_refresh(error))
         except FanfareError as final:
             self._failure = final
             interrupted = None
         if interrupted is None:
-            self._over = True
+            self._finished = True
             return
         self._resume_at = time.monotonic() + interrupted.retry_in
         self._ready.append(Received(interrupted, self._resumption.position))
@@ -127,12 +197,11 @@ class SubscriptionBase(Generic[Connection]):
 
 def check_seconds(name: str, seconds: float) -> None:
     if not seconds > 0:
-        raise ValueError(f"{name} must be above 0 s, and is {seconds}")
+        raise ValueError(f"{name} must be positive, got {seconds}")
 
 
-def nothing_came(limit: float) -> FanfareError:
-    """The error of a call that was ended since nothing came on it."""
+def idle_timeout_error(limit: float) -> FanfareError:
     return FanfareError(
         grpc.StatusCode.UNAVAILABLE,
-        f"nothing came for {limit:g} s, not even a heartbeat: the connection or the server is taken for dead",
+        f"idle timeout: no frame or heartbeat for {limit:g} s",
     )

@@ -1,11 +1,14 @@
-"""Reads the details of a status: google.rpc.Status with ErrorInfo, RetryInfo and
-BadRequest, of which only what Fanfare uses is described here. The names are this
-package's own, so that they never meet those of googleapis-common-protos."""
+"""Parses google.rpc.Status details: ErrorInfo, RetryInfo and BadRequest.
+
+The needed fields are declared here under a private proto package, which avoids both a
+dependency on googleapis-common-protos and name conflicts with it.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, Iterable, Optional, Tuple, Union
+from typing import Any, Optional, Union
 
 from google.protobuf import descriptor_pb2, message_factory
 from google.protobuf.message import DecodeError
@@ -13,47 +16,47 @@ from google.protobuf.message import DecodeError
 _DOMAIN = "fanfare.dev"
 _TRAILER = "grpc-status-details-bin"
 
-_F = descriptor_pb2.FieldDescriptorProto
+_Field = descriptor_pb2.FieldDescriptorProto
 _PACKAGE = "fanfare.status"
 
-# Message: fields by number, name, type, repeated.
+# Maps each message to its fields as (number, name, type, repeated).
 _MESSAGES = {
     "Status": ((3, "details", "Detail", True),),
-    "Detail": ((1, "type_url", _F.TYPE_STRING, False), (2, "value", _F.TYPE_BYTES, False)),
+    "Detail": ((1, "type_url", _Field.TYPE_STRING, False), (2, "value", _Field.TYPE_BYTES, False)),
     "ErrorInfo": (
-        (1, "reason", _F.TYPE_STRING, False),
-        (2, "domain", _F.TYPE_STRING, False),
+        (1, "reason", _Field.TYPE_STRING, False),
+        (2, "domain", _Field.TYPE_STRING, False),
         (3, "metadata", "Entry", True),
     ),
-    "Entry": ((1, "key", _F.TYPE_STRING, False), (2, "value", _F.TYPE_STRING, False)),
+    "Entry": ((1, "key", _Field.TYPE_STRING, False), (2, "value", _Field.TYPE_STRING, False)),
     "RetryInfo": ((1, "delay", "Delay", False),),
-    "Delay": ((1, "seconds", _F.TYPE_INT64, False), (2, "nanos", _F.TYPE_INT32, False)),
+    "Delay": ((1, "seconds", _Field.TYPE_INT64, False), (2, "nanos", _Field.TYPE_INT32, False)),
     "BadRequest": ((1, "violations", "Violation", True),),
-    "Violation": ((1, "field", _F.TYPE_STRING, False),),
+    "Violation": ((1, "field", _Field.TYPE_STRING, False),),
 }
 
 
-def _described() -> descriptor_pb2.FileDescriptorProto:
+def _file_descriptor() -> descriptor_pb2.FileDescriptorProto:
     file = descriptor_pb2.FileDescriptorProto(name="fanfare/status.proto", package=_PACKAGE, syntax="proto3")
     for name, fields in _MESSAGES.items():
         message = file.message_type.add(name=name)
         for number, field, kind, repeated in fields:
-            described = message.field.add(
-                name=field, number=number, label=_F.LABEL_REPEATED if repeated else _F.LABEL_OPTIONAL
+            descriptor = message.field.add(
+                name=field, number=number, label=_Field.LABEL_REPEATED if repeated else _Field.LABEL_OPTIONAL
             )
             if isinstance(kind, str):
-                described.type, described.type_name = _F.TYPE_MESSAGE, f".{_PACKAGE}.{kind}"
+                descriptor.type, descriptor.type_name = _Field.TYPE_MESSAGE, f".{_PACKAGE}.{kind}"
             else:
-                described.type = kind
+                descriptor.type = kind
     return file
 
 
-_classes: Any = message_factory.GetMessages([_described()])
+_classes: Any = message_factory.GetMessages([_file_descriptor()])
 
 
 @dataclass
 class Details:
-    """What the details of a status tell."""
+    """The status details that the client uses."""
 
     reason: str = ""
     field: str = ""
@@ -61,14 +64,14 @@ class Details:
     retry_in: Optional[float] = None
 
 
-def details_of(metadata: Iterable[Tuple[str, Union[str, bytes]]]) -> Details:
-    """Returns what the trailers of a call tell; nothing, if they are not Fanfare's."""
+def parse_details(metadata: Iterable[tuple[str, Union[str, bytes]]]) -> Details:
+    """Extracts the details from a call's trailers, ignoring unknown or malformed ones."""
     details = Details()
     for key, value in metadata:
         if key != _TRAILER or not isinstance(value, bytes):
             continue
         try:
-            for detail in _parsed("Status", value).details:
+            for detail in _parse("Status", value).details:
                 _add(details, detail.type_url.rpartition("/")[2], detail.value)
         except DecodeError:
             continue
@@ -77,18 +80,18 @@ def details_of(metadata: Iterable[Tuple[str, Union[str, bytes]]]) -> Details:
 
 def _add(details: Details, name: str, value: bytes) -> None:
     if name == "google.rpc.ErrorInfo":
-        info = _parsed("ErrorInfo", value)
+        info = _parse("ErrorInfo", value)
         if info.domain == _DOMAIN:
             details.reason = info.reason
-            told = {entry.key: entry.value for entry in info.metadata}
-            details.position = told.get("head", told.get("position", ""))
+            metadata = {entry.key: entry.value for entry in info.metadata}
+            details.position = metadata.get("head", metadata.get("position", ""))
     elif name == "google.rpc.RetryInfo":
-        delay = _parsed("RetryInfo", value).delay
+        delay = _parse("RetryInfo", value).delay
         details.retry_in = max(0.0, delay.seconds + delay.nanos / 1e9)
     elif name == "google.rpc.BadRequest":
-        for violation in _parsed("BadRequest", value).violations[:1]:
+        for violation in _parse("BadRequest", value).violations[:1]:
             details.field = violation.field
 
 
-def _parsed(name: str, data: bytes) -> Any:
+def _parse(name: str, data: bytes) -> Any:
     return _classes[f"{_PACKAGE}.{name}"].FromString(data)

@@ -1,37 +1,37 @@
-"""Requests, and what is read from their answers."""
+"""Request validation, and conversion to and from protobuf messages."""
 
 from __future__ import annotations
 
 import secrets
-from typing import Any, Iterable, List, Mapping, Optional, Tuple
+from collections.abc import Iterable, Mapping
+from typing import Any, Optional
 
 import grpc
 
 from .errors import InvalidField
-from .frames import FrameInput, Position, Published, Start, position_of
+from .frames import FrameInput, Position, Published, Start, position_from_proto
 from .v1 import fanfare_pb2 as pb
 
 
-def publish_request(frame: FrameInput) -> Tuple[pb.PublishRequest, bool]:
-    """Returns the request, and whether it is safe to repeat."""
-    message = _new_frame("frame", frame)
+def publish_request(frame: FrameInput) -> tuple[pb.PublishRequest, bool]:
+    """Returns the request and whether it is idempotent."""
+    message = _frame_to_proto("frame", frame)
     return pb.PublishRequest(frame=message), message.idempotency_key != ""
 
 
-def batch_request(frames: Iterable[FrameInput]) -> Tuple[pb.PublishBatchRequest, bool]:
-    """Returns the request, and whether it is safe to repeat.
+def batch_request(frames: Iterable[FrameInput]) -> tuple[pb.PublishBatchRequest, bool]:
+    """Returns the request and whether it is idempotent.
 
-    A batch of which all durable frames were published before does nothing, also with
-    its ephemeral ones.
+    If every durable frame is a duplicate, the server also skips the ephemeral ones.
     """
-    messages = [_new_frame(f"frames[{number}]", frame) for number, frame in enumerate(frames)]
+    messages = [_frame_to_proto(f"frames[{number}]", frame) for number, frame in enumerate(frames)]
     durable = [message for message in messages if not message.ephemeral]
-    safe = bool(durable) and all(message.idempotency_key for message in durable)
-    return pb.PublishBatchRequest(frames=messages), safe
+    idempotent = bool(durable) and all(message.idempotency_key for message in durable)
+    return pb.PublishBatchRequest(frames=messages), idempotent
 
 
-def _new_frame(path: str, frame: FrameInput) -> pb.FrameInput:
-    _check(path, frame)
+def _frame_to_proto(path: str, frame: FrameInput) -> pb.FrameInput:
+    _check_frame(path, frame)
     key = frame.idempotency_key
     if key is None:
         key = "" if frame.ephemeral else secrets.token_hex(16)
@@ -49,8 +49,8 @@ def _new_frame(path: str, frame: FrameInput) -> pb.FrameInput:
     )
 
 
-def _check(path: str, frame: FrameInput) -> None:
-    """Refuses what protobuf refuses without naming the field, or takes for another value."""
+def _check_frame(path: str, frame: FrameInput) -> None:
+    """Rejects values that protobuf would coerce, or reject without naming the field."""
     for name in ("channel", "scope", "content_type", "event_type"):
         _check_text(f"{path}.{name}", getattr(frame, name))
     if not isinstance(frame.payload, (bytes, bytearray, memoryview)):
@@ -69,7 +69,7 @@ def _check(path: str, frame: FrameInput) -> None:
 
 
 def check_stream(channel: str, scope: str) -> None:
-    """Refuses what protobuf refuses without naming the field, or takes for empty."""
+    """Validates the types of a stream's name. Protobuf would treat None as empty."""
     _check_text("channel", channel)
     _check_text("scope", scope)
 
@@ -87,16 +87,18 @@ def _check_number(path: str, value: object) -> None:
     if not isinstance(value, int):
         raise TypeError(f"{path} must be an int, not {type(value).__name__}")
     if not 0 <= value < 1 << 63:
-        raise _invalid(path, f"must be from 0 to 2^63-1, and is {value}")
+        raise _invalid(path, f"must be from 0 to 2^63-1, got {value}")
 
 
 def _invalid(path: str, message: str) -> InvalidField:
     return InvalidField(grpc.StatusCode.INVALID_ARGUMENT, f"{path} {message}", reason="INVALID_FIELD", field=path)
 
 
-def close_request(channel: str, scope: str, expected_epoch: Optional[int]) -> Tuple[pb.CloseStreamRequest, bool]:
-    """Returns the request, and whether it is safe to repeat: only if it cannot close
-    the numbering after."""
+def close_request(channel: str, scope: str, expected_epoch: Optional[int]) -> tuple[pb.CloseStreamRequest, bool]:
+    """Returns the request and whether it is idempotent.
+
+    Without an expected epoch, a retry could close the stream again after it was reopened.
+    """
     check_stream(channel, scope)
     if expected_epoch is not None:
         _check_number("expected_epoch", expected_epoch)
@@ -111,10 +113,10 @@ def subscribe_request(channel: str, scope: str, start: Start) -> pb.SubscribeReq
     return pb.SubscribeRequest(channel=channel, scope=scope, **{start._kind: value})
 
 
-def published(answer: pb.PublishResponse) -> Published:
-    position = position_of(answer.position) if answer.HasField("position") else None
-    return Published(position, answer.duplicate)
+def published(response: pb.PublishResponse) -> Published:
+    position = position_from_proto(response.position) if response.HasField("position") else None
+    return Published(position, response.duplicate)
 
 
-def published_batch(answer: pb.PublishBatchResponse) -> List[Published]:
-    return [published(result) for result in answer.results]
+def published_batch(response: pb.PublishBatchResponse) -> list[Published]:
+    return [published(result) for result in response.results]

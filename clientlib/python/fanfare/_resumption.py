@@ -1,52 +1,51 @@
-"""What a subscription has received, and how it goes on when its call ends. No I/O: the
-clients begin the calls, hand over what comes, and wait.
+"""The subscription state machine. It does no I/O; the clients feed it responses.
 
-The position that the next call begins with is that of the last frame or notice received.
-It is not the one that the reader sees, which follows what was yielded.
+Its position is that of the last frame or notice received. The position that the application
+sees lags behind, because it advances only as events are yielded.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from typing import Any, Callable, List, NamedTuple, Optional
+from typing import Any, Callable, NamedTuple, Optional
 
 import grpc
 
-from ._backoff import Backoff
 from ._requests import subscribe_request
-from .errors import FanfareError, ends_subscription
+from ._retry import Backoff
+from .errors import FanfareError, is_permanent
 from .events import CaughtUp, Closed, Event, Gap, GapReason, Interrupted, Status, Subscribed
-from .frames import Position, Start, frame_of, position_of
+from .frames import Position, Start, frame_from_proto, position_from_proto
 from .v1 import fanfare_pb2 as pb
 
 logger = logging.getLogger("fanfare")
 
-# So many calls in a row that skip frames without saying so end the subscription: the
-# server is at fault, and would be for ever.
-MAX_HOLES = 5
+# After this many consecutive calls skip frames without a Gap, the server is assumed to
+# be faulty and the subscription fails.
+MAX_SEQUENCE_ERRORS = 5
 
-# A call that lasted so long in seconds was worth it, and the backoff begins anew.
-HEALTHY = 5.0
+# A call that stays up this long resets the backoff.
+HEALTHY_SECONDS = 5.0
 
 
 class Received(NamedTuple):
-    """An event, if there is one to yield, and where the reader is after it."""
+    """An optional event to yield, and the subscription's position after it."""
 
     event: Optional[Event]
     position: Position
 
 
-class Hole(FanfareError):
-    """The server skipped frames without a Gap. What came before them is ``received``."""
+class SequenceError(FanfareError):
+    """The server skipped frames without a Gap. ``received`` holds the preceding events."""
 
-    def __init__(self, received: List[Received], message: str) -> None:
+    def __init__(self, received: list[Received], message: str) -> None:
         super().__init__(grpc.StatusCode.DATA_LOSS, message)
         self.received = received
 
 
 class Resumption:
-    """One subscription's state, from call to call."""
+    """The state of one subscription across reconnects."""
 
     def __init__(
         self,
@@ -61,68 +60,68 @@ class Resumption:
         self._start = start
         self._backoff = backoff
         self._clock = clock
-        # None until the server has said where delivery begins.
+        # None until the server reports the start position.
         self._position = start._value if isinstance(start._value, Position) else None
-        # The head of a closed stream of whose next numbering nothing has come yet.
-        self._awaits = Position()
+        # The head of a closed stream, while waiting for it to be reopened.
+        self._closed_head = Position()
         self._seen_ephemeral = False
-        self._holes = 0
+        self._sequence_errors = 0
         self._interrupted = False
-        # Calls in a row that were never in force.
+        # Consecutive calls that ended before Subscribed.
         self._failures = 0
         self._begin_call()
 
     def _begin_call(self) -> None:
         self._subscribed = False
         self._closed = False
-        # True from a Subscribed that did not resume to the Gap that says why.
-        self._owes_gap = False
+        # True between a Subscribed with resumed=False and the Gap that must follow.
+        self._expects_gap = False
         self._retry_in: Optional[float] = None
-        self._began = self._clock()
+        self._started_at = self._clock()
 
     @property
     def position(self) -> Position:
         return self._position or Position()
 
     def request(self) -> pb.SubscribeRequest:
-        """Begins a call and returns its request."""
+        """Resets the per-call state and returns the next request."""
         self._begin_call()
         start = self._start if self._position is None else Start.after(self._position)
         return subscribe_request(self._channel, self._scope, start)
 
-    def take(self, response: pb.SubscribeResponse) -> List[Received]:
-        """Takes a response, and raises `Hole` at a frame before which some are missing."""
-        received: List[Received] = []
+    def handle(self, response: pb.SubscribeResponse) -> list[Received]:
+        """Converts a response to events. Raises `SequenceError` if frames were skipped."""
+        received: list[Received] = []
         for frame in response.frames:
-            self._take_frame(frame, received)
+            self._handle_frame(frame, received)
         kind = response.WhichOneof("notice")
         if kind is not None:
-            self._take_notice(kind, response, received)
+            self._handle_notice(kind, response, received)
         return received
 
-    def _take_frame(self, message: pb.Frame, received: List[Received]) -> None:
+    def _handle_frame(self, message: pb.Frame, received: list[Received]) -> None:
         if not self._subscribed:
-            raise Hole(received, "a frame came before Subscribed")
+            raise SequenceError(received, "received a frame before Subscribed")
         if message.ephemeral:
             self._seen_ephemeral = True
         else:
-            position = position_of(message.position)
+            position = position_from_proto(message.position)
             if position.epoch == self.position.epoch and position.sequence <= self.position.sequence:
-                return  # a repetition
-            if self._owes_gap or position.sequence != self.position.sequence + 1:
-                raise Hole(received, f"frame {position} came after {self.position} without a Gap")
-            self._position, self._awaits = position, Position()
-            self._holes = 0
+                return  # duplicate
+            if self._expects_gap or position.sequence != self.position.sequence + 1:
+                raise SequenceError(received, f"received frame {position} after {self.position} without a Gap")
+            self._position, self._closed_head = position, Position()
+            self._sequence_errors = 0
             self._backoff.reset()
-        received.append(Received(frame_of(message), self.position))
+        received.append(Received(frame_from_proto(message), self.position))
 
-    def _take_notice(self, kind: str, response: pb.SubscribeResponse, received: List[Received]) -> None:
+    def _handle_notice(self, kind: str, response: pb.SubscribeResponse, received: list[Received]) -> None:
         event: Optional[Event] = None
         if kind == "subscribed":
-            self._take_subscribed(response.subscribed, received)
+            self._handle_subscribed(response.subscribed, received)
             return
         if kind == "gap":
-            event = self._take_gap(response.gap)
+            event = self._handle_gap(response.gap)
         elif kind == "caught_up":
             self._check_reached(response.caught_up.position, received)
             event = CaughtUp(self.position)
@@ -133,33 +132,34 @@ class Resumption:
         elif kind == "closed":
             self._check_reached(response.closed.last, received)
             self._closed = True
-            event = Closed(position_of(response.closed.last))
+            event = Closed(position_from_proto(response.closed.last))
         elif kind == "closing":
-            # Its position is that of the frame or notice before it.
+            # Closing repeats the current position, so only the delay is needed.
             self._retry_in = _seconds(response.closing.retry_in)
         received.append(Received(event, self.position))
 
-    def _check_reached(self, at: pb.Position, received: List[Received]) -> None:
-        """Raises `Hole` if the server believes to have sent what did not come."""
+    def _check_reached(self, at: pb.Position, received: list[Received]) -> None:
+        """Raises `SequenceError` if the server's position is past the last frame received."""
         if at.sequence > self.position.sequence:
-            raise Hole(received, f"the server is at {position_of(at)}, and {self.position} came last")
+            raise SequenceError(received, f"server position {position_from_proto(at)} is ahead of {self.position}")
 
-    def _take_subscribed(self, message: pb.Subscribed, received: List[Received]) -> None:
+    def _handle_subscribed(self, message: pb.Subscribed, received: list[Received]) -> None:
         self._subscribed = True
         self._failures = 0
         event = Subscribed(
-            head=position_of(message.head),
+            head=position_from_proto(message.head),
             oldest=message.oldest,
-            resume_after=position_of(message.resume_after),
+            resume_after=position_from_proto(message.resume_after),
             resumed=message.resumed,
             ephemeral=message.ephemeral,
         )
         if self._position is None:
-            # One that resumed keeps its position: if that is not good, a Gap follows,
-            # and comes again should the call end before it.
+            # Only the first call adopts the server's position. Later calls keep theirs
+            # until the Gap arrives, so that a disconnect in between cannot lose the
+            # Gap.
             self._move_to(event.resume_after, event.head)
         elif not event.resumed:
-            self._owes_gap = True
+            self._expects_gap = True
         received.append(Received(event, self.position))
         self._seen_ephemeral = self._seen_ephemeral or event.ephemeral
         if self._interrupted and self._seen_ephemeral:
@@ -174,45 +174,49 @@ class Resumption:
         self._interrupted = False
 
     def _move_to(self, position: Position, head: Position) -> None:
-        """At 0-0 delivery goes on with the next numbering, and head is that of the last."""
+        """Sets the position. 0-0 means delivery starts with the stream's next epoch."""
         self._position = position
-        self._awaits = head if position == Position() else Position()
+        self._closed_head = head if position == Position() else Position()
 
-    def _take_gap(self, message: pb.Gap) -> Optional[Gap]:
-        """Returns None for one that tells of no loss: who waits for the next numbering of
-        a closed stream is at 0-0, which the server cannot resume from. As long as it is
-        the same numbering that is closed there is nothing to miss."""
+    def _handle_gap(self, message: pb.Gap) -> Optional[Gap]:
+        """Applies a Gap, and returns None if nothing was lost.
+
+        A subscription that waits for a closed stream to reopen is at 0-0, so the server
+        sends a Gap on every reconnect. If the head is unchanged, no frame was missed.
+        """
         gap = Gap(
             reason=GapReason(message.reason),
-            requested=position_of(message.requested),
+            requested=position_from_proto(message.requested),
             oldest=message.oldest,
-            head=position_of(message.head),
-            resume_after=position_of(message.resume_after),
+            head=position_from_proto(message.head),
+            resume_after=position_from_proto(message.resume_after),
         )
         if gap.reason == GapReason.EPHEMERAL_MAYBE_MISSED:
             self._seen_ephemeral = True
             return gap
-        self._owes_gap = False
-        nowhere = Position()
-        waits = self.position == gap.resume_after == nowhere and gap.head == self._awaits != nowhere
+        self._expects_gap = False
+        zero = Position()
+        still_closed = self.position == gap.resume_after == zero and gap.head == self._closed_head != zero
         self._move_to(gap.resume_after, gap.head)
-        return None if waits else gap
+        return None if still_closed else gap
 
-    def ended(self, error: Optional[FanfareError], renews: bool = False) -> Optional[Interrupted]:
-        """Takes the end of a call, with its error or None if it ended OK, and whether
-        the next one has another token. Returns what the reader is told, None if the
-        stream was closed, and raises the error if the next call would fail as well."""
+    def ended(self, error: Optional[FanfareError], refreshing: bool = False) -> Optional[Interrupted]:
+        """Handles the end of a call; ``error`` is None for status OK.
+
+        Returns the event to yield, or None if the stream was closed. Raises permanent
+        errors, unless ``refreshing`` indicates that the next call will use a new token.
+        """
         if self._closed:
             return None
         if error is None:
-            error = FanfareError(grpc.StatusCode.UNAVAILABLE, "the call ended and no reason was given")
-        if isinstance(error, Hole):
-            self._holes += 1
-            if self._holes >= MAX_HOLES:
+            error = FanfareError(grpc.StatusCode.UNAVAILABLE, "the server ended the call unexpectedly")
+        if isinstance(error, SequenceError):
+            self._sequence_errors += 1
+            if self._sequence_errors >= MAX_SEQUENCE_ERRORS:
                 raise error
-        elif ends_subscription(error) and not renews:
+        elif is_permanent(error) and not refreshing:
             raise error
-        if self._subscribed and self._clock() - self._began >= HEALTHY:
+        if self._subscribed and self._clock() - self._started_at >= HEALTHY_SECONDS:
             self._backoff.reset()
         seconds = self._backoff.next(error.retry_in if self._retry_in is None else self._retry_in)
         self._interrupted = self._interrupted or self._subscribed
@@ -221,12 +225,13 @@ class Resumption:
         return Interrupted(error, seconds)
 
     def _log(self, error: FanfareError, seconds: float) -> None:
-        """Tells of calls that could not begin, the first in a row, the second, the
-        fourth, …: who asks for frames alone hears nothing of a server that is away."""
+        """Logs consecutive failures 1, 2, 4, 8, ..., for applications that ignore
+        Interrupted.
+        """
         self._failures += 1
         if self._failures & (self._failures - 1) == 0:
             logger.warning(
-                "subscribing to %r, scope %r, attempt %d: %s; again in %.1f s",
+                "subscribe to channel %r, scope %r failed (attempt %d): %s; retrying in %.1f s",
                 self._channel,
                 self._scope,
                 self._failures,

@@ -1,10 +1,10 @@
-"""The client for asyncio. It does what `fanfare.Client` does, in the same words.
+"""The asyncio client. Its API mirrors `fanfare.Client`.
 
-    async with fanfare.aio.Client("127.0.0.1:7420") as client:
-        await client.publish("chat/messages", "room-1", b"hello")
-        async with client.subscribe("chat/messages", "room-1") as subscription:
-            async for event in subscription:
-                ...
+async with fanfare.aio.Client("127.0.0.1:7420") as client:
+    await client.publish("chat/messages", "room-1", b"hello")
+    async with client.subscribe("chat/messages", "room-1") as subscription:
+        async for event in subscription:
+            ...
 """
 
 from __future__ import annotations
@@ -13,19 +13,26 @@ import asyncio
 import inspect
 import time
 import weakref
-from typing import Any, AsyncIterator, Awaitable, Callable, Iterable, List, Mapping, NamedTuple, Optional, Sequence, Tuple, Union, cast
+from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
+from typing import (
+    Any,
+    Callable,
+    NamedTuple,
+    Optional,
+    Union,
+    cast,
+)
 
 import grpc
 import grpc.aio
 
-from ._access import Access, Metadata, expires_soon, no_token
-from ._base import ClientBase, SubscriptionBase, nothing_came
+from ._auth import AuthState, Metadata, expires_soon, token_error
+from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, SubscriptionBase, idle_timeout_error
 from ._requests import batch_request, close_request, publish_request, published, published_batch
 from ._resumption import Resumption
-from ._targets import CHANNEL_OPTIONS, ClientClosed, Targets
-from .errors import FanfareError, error_of, helps_elsewhere
+from .errors import FanfareError, from_rpc_error, should_fail_over
 from .events import Event
-from .frames import FrameInput, Position, Published, Start, position_of
+from .frames import FrameInput, Position, Published, Start, position_from_proto
 from .v1 import fanfare_pb2_grpc as rpc
 
 
@@ -35,20 +42,22 @@ class _Connection(NamedTuple):
 
 
 class Client(ClientBase[_Connection]):
-    """`fanfare.Client` for asyncio: its arguments and methods are the same, and those
-    that wait are coroutines; ``token`` may be one, or not. It belongs to the event loop
-    that it is first used in."""
+    """The asyncio version of `fanfare.Client`, with the same arguments.
+
+    Blocking methods are coroutines, and ``token`` may be a coroutine function. A client is
+    bound to the event loop in which it is first used.
+    """
 
     def __init__(
         self,
         targets: Union[str, Sequence[str]],
         *,
         credentials: Optional[grpc.ChannelCredentials] = None,
-        options: Sequence[Tuple[str, Any]] = (),
+        options: Sequence[tuple[str, Any]] = (),
         timeout: float = 30.0,
         attempt_timeout: float = 10.0,
         idle_timeout: float = 60.0,
-        backoff: Tuple[float, float] = (0.1, 5.0),
+        backoff: tuple[float, float] = (0.1, 5.0),
         token: Optional[Callable[[bool], Union[str, Awaitable[str]]]] = None,
     ) -> None:
         all_options = (*options, *CHANNEL_OPTIONS)
@@ -62,8 +71,9 @@ class Client(ClientBase[_Connection]):
 
         super().__init__(targets, connect, timeout, attempt_timeout, idle_timeout, backoff, token is not None)
         self._token = token
-        # One call of the source at a time. Made in the event loop.
-        self._token_turn: Optional[asyncio.Lock] = None
+        # Serializes token callbacks. Created lazily so that it binds to the running
+        # loop.
+        self._token_lock: Optional[asyncio.Lock] = None
         self._closed = False
         self._subscriptions: weakref.WeakSet[Subscription] = weakref.WeakSet()
 
@@ -82,7 +92,7 @@ class Client(ClientBase[_Connection]):
         ephemeral: bool = False,
         timeout: Optional[float] = None,
     ) -> Published:
-        """Publishes a frame, as `fanfare.Client.publish` does."""
+        """Publishes a frame. See `fanfare.Client.publish`."""
         frame = FrameInput(
             channel,
             scope,
@@ -95,13 +105,13 @@ class Client(ClientBase[_Connection]):
             expected_epoch,
             ephemeral,
         )
-        request, safe = publish_request(frame)
-        return published(await self._call("Publish", request, safe, timeout))
+        request, idempotent = publish_request(frame)
+        return published(await self._call("Publish", request, idempotent, timeout))
 
-    async def publish_batch(self, frames: Iterable[FrameInput], *, timeout: Optional[float] = None) -> List[Published]:
-        """Publishes frames, all or none, as `fanfare.Client.publish_batch` does."""
-        request, safe = batch_request(frames)
-        return published_batch(await self._call("PublishBatch", request, safe, timeout))
+    async def publish_batch(self, frames: Iterable[FrameInput], *, timeout: Optional[float] = None) -> list[Published]:
+        """Publishes frames atomically. See `fanfare.Client.publish_batch`."""
+        request, idempotent = batch_request(frames)
+        return published_batch(await self._call("PublishBatch", request, idempotent, timeout))
 
     async def close_stream(
         self,
@@ -111,21 +121,20 @@ class Client(ClientBase[_Connection]):
         expected_epoch: Optional[int] = None,
         timeout: Optional[float] = None,
     ) -> Position:
-        """Closes a stream, as `fanfare.Client.close_stream` does."""
-        request, safe = close_request(channel, scope, expected_epoch)
-        return position_of((await self._call("CloseStream", request, safe, timeout)).last)
+        """Closes a stream. See `fanfare.Client.close_stream`."""
+        request, idempotent = close_request(channel, scope, expected_epoch)
+        return position_from_proto((await self._call("CloseStream", request, idempotent, timeout)).last)
 
     def subscribe(self, channel: str, scope: str = "", start: Start = Start.oldest()) -> Subscription:
-        """Subscribes to a stream, as `fanfare.Client.subscribe` does."""
+        """Subscribes to a stream. See `fanfare.Client.subscribe`."""
         if self._closed:
             raise ClientClosed
-        subscription = Subscription(self, self._resumption(channel, scope, start), self._access())
+        subscription = Subscription(self, self._resumption(channel, scope, start), self._auth())
         self._subscriptions.add(subscription)
         return subscription
 
     async def close(self) -> None:
-        """Ends the client's subscriptions, calls and connections, as
-        `fanfare.Client.close` does."""
+        """Closes all subscriptions and connections. See `fanfare.Client.close`."""
         self._closed = True
         for subscription in list(self._subscriptions):
             subscription.close()
@@ -138,50 +147,49 @@ class Client(ClientBase[_Connection]):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def _call(self, method: str, request: Any, safe: bool, timeout: Optional[float]) -> Any:
-        attempts, access = self._attempts(safe, timeout), self._access()
+    async def _call(self, method: str, request: Any, idempotent: bool, timeout: Optional[float]) -> Any:
+        attempts, auth = self._attempts(idempotent, timeout), self._auth()
         error: Optional[FanfareError] = None
         while True:
             try:
-                metadata = await self._metadata(access)
-                number, connection = self._targets.current()
+                metadata = await self._metadata(auth)
+                index, connection = self._targets.current()
                 call = getattr(connection.stub, method)(request, timeout=attempts.timeout(), metadata=metadata)
-                return await _answer(call)
-            except FanfareError as unsent:
-                raise attempts.given_up(unsent)
+                return await _await_response(call)
+            except FanfareError as token_failure:
+                raise attempts.final_error(token_failure)
             except grpc.RpcError as failed:
-                error = error_of(failed)
-            except (_Ended, ClientClosed) as ended:
-                if isinstance(ended, _Ended):
+                error = from_rpc_error(failed)
+            except (_CallCanceled, ClientClosed) as ended:
+                if isinstance(ended, _CallCanceled):
                     error = FanfareError(grpc.StatusCode.CANCELLED, "the client was closed")
                 elif error is None:
                     raise
                 attempts.failed(error)
-                raise attempts.given_up(error)
-            if access.renews(error):
+                raise attempts.final_error(error)
+            if auth.try_refresh(error):
                 continue
-            if helps_elsewhere(error):
-                self._targets.failed(number)
+            if should_fail_over(error):
+                self._targets.failed(index)
             await asyncio.sleep(attempts.failed(error))
 
-    async def _metadata(self, access: Access) -> Metadata:
-        """Returns what shows the server who calls. Raises a `FanfareError` if the
-        source of tokens has none."""
+    async def _metadata(self, auth: AuthState) -> Metadata:
+        """Returns the authorization metadata. Raises `FanfareError` if the callback fails."""
         if self._token is None:
-            return access.metadata(None)
-        if self._token_turn is None:
-            self._token_turn = asyncio.Lock()
-        async with self._token_turn:
-            token = self._token_cache.known(access.refused)
+            return auth.metadata(None)
+        if self._token_lock is None:
+            self._token_lock = asyncio.Lock()
+        async with self._token_lock:
+            token = self._token_cache.replacement(auth.rejected)
             if token is None:
                 try:
-                    token = await self._fetch(bool(access.refused))
-                    if not access.refused and expires_soon(token):
+                    token = await self._fetch(bool(auth.rejected))
+                    if not auth.rejected and expires_soon(token):
                         token = await self._fetch(True)
-                    self._token_cache.take(token)
+                    self._token_cache.store(token)
                 except Exception as cause:
-                    raise no_token(cause) from cause
-        return access.metadata(token)
+                    raise token_error(cause) from cause
+        return auth.metadata(token)
 
     async def _fetch(self, refresh: bool) -> str:
         assert self._token is not None
@@ -191,44 +199,45 @@ class Client(ClientBase[_Connection]):
         return cast(str, token)
 
 
-class _Ended(Exception):
-    """A call was cancelled, and not by who waits for it."""
+class _CallCanceled(Exception):
+    """The call was canceled by closing the client."""
 
 
-async def _answer(call: Any) -> Any:
-    """Waits for the answer of a call. To await the call itself would cancel its caller
-    when the client is closed, which cancels the call: the two look the same there."""
-    answer = asyncio.ensure_future(call)
+async def _await_response(call: Any) -> Any:
+    """Waits for a call's response.
+
+    Awaiting the call directly would raise CancelledError when the client is closed, which
+    is indistinguishable from cancellation of the calling task.
+    """
+    response = asyncio.ensure_future(call)
     try:
-        await asyncio.wait((answer,))
+        await asyncio.wait((response,))
     except asyncio.CancelledError:
-        answer.cancel()
+        response.cancel()
         raise
-    if answer.cancelled():
-        raise _Ended
-    return answer.result()
+    if response.cancelled():
+        raise _CallCanceled
+    return response.result()
 
 
 class Subscription(SubscriptionBase[_Connection]):
-    """An asynchronous iterator of a stream's events, made by `Client.subscribe`.
+    """An asynchronous iterator of a stream's events. See `fanfare.Subscription`.
 
-    It is `fanfare.Subscription` for asyncio. A wait for the next event may be
-    cancelled, by ``asyncio.wait_for`` for example: the next one goes on where it was.
-    One task at a time iterates. `close` may be called by any.
+    Canceling a wait, for example with ``asyncio.wait_for``, loses no events. Only one task
+    may iterate at a time; any task may call `close`.
     """
 
-    def __init__(self, client: Client, resumption: Resumption, access: Access) -> None:
-        super().__init__(client._targets, resumption, access)
+    def __init__(self, client: Client, resumption: Resumption, auth: AuthState) -> None:
+        super().__init__(client._targets, resumption, auth)
         self._client = client
         self._closing = asyncio.Event()
         self._read: Optional[asyncio.Future[Any]] = None
-        # True if the read was ended since nothing came.
-        self._late = False
-        if client._token is None:  # else with the first wait
-            self._call_with(access.metadata(None))
+        self._timed_out = False
+        if client._token is None:  # otherwise the first iteration fetches a token and calls
+            self._call_with(auth.metadata(None))
 
     def close(self) -> None:
-        """Ends the subscription, and an iteration that waits."""
+        """Ends the subscription and wakes a waiting iterator."""
         self._closing.set()
         if self._call is not None:
             self._call.cancel()
@@ -241,12 +250,12 @@ class Subscription(SubscriptionBase[_Connection]):
             event = self._next_ready()
             if event is not None:
                 return event
-            if self._over:
+            if self._finished:
                 break
             if self._call is not None:
                 await self._receive()
             elif not await self._closes_before(self._resume_at):
-                await self._begin()
+                await self._start_call()
         raise StopAsyncIteration
 
     async def __aenter__(self) -> Subscription:
@@ -255,69 +264,69 @@ class Subscription(SubscriptionBase[_Connection]):
     async def __aexit__(self, *_: object) -> None:
         self.close()
 
-    async def _closes_before(self, moment: float) -> bool:
+    async def _closes_before(self, deadline: float) -> bool:
         try:
-            await asyncio.wait_for(self._closing.wait(), moment - time.monotonic())
+            await asyncio.wait_for(self._closing.wait(), deadline - time.monotonic())
         except asyncio.TimeoutError:
             return False
         return True
 
-    async def _begin(self) -> None:
+    async def _start_call(self) -> None:
         try:
-            metadata = await self._client._metadata(self._access)
+            metadata = await self._client._metadata(self._auth)
         except FanfareError as error:
-            self._resumption.request()  # the call that is not made
-            self._rest(error)
+            self._resumption.request()  # resets the per-call state
+            self._schedule_retry(error)
             return
         if not self._closing.is_set():
             self._call_with(metadata)
 
     def _call_with(self, metadata: Metadata) -> None:
-        self._read, self._late = None, False
-        self._number, connection = self._targets.current()
+        self._read, self._timed_out = None, False
+        self._target_index, connection = self._targets.current()
         self._call = connection.stub.Subscribe(self._resumption.request(), metadata=metadata)
 
     async def _receive(self) -> None:
         if self._read is None:
             self._read = asyncio.ensure_future(self._call.read())
-            self._watch(self._read)
-        # grpc ends the call of a read that is cancelled, so the read goes on when the
-        # wait for it is.
+            self._start_idle_timer(self._read)
+        # Canceling a read would cancel the whole call. asyncio.wait leaves the read
+        # running when this task is canceled.
         await asyncio.wait((self._read,))
         read, self._read = self._read, None
         if read.cancelled():
-            if self._late:
-                self._end(nothing_came(self._client._idle_timeout))
+            if self._timed_out:
+                self._handle_end(idle_timeout_error(self._client._idle_timeout))
             elif not self._closing.is_set():
-                self._end(FanfareError(grpc.StatusCode.CANCELLED, "the call was cancelled"))
+                self._handle_end(FanfareError(grpc.StatusCode.CANCELLED, "the call was canceled"))
             return
         try:
             response = read.result()
         except grpc.RpcError as failed:
-            self._end(error_of(failed))
+            self._handle_end(from_rpc_error(failed))
             return
         if response is grpc.aio.EOF:
-            self._end(None)
+            self._handle_end(None)
         else:
-            self._take(response)
+            self._handle_response(response)
 
-    def _watch(self, read: asyncio.Future[Any]) -> None:
-        """Ends a read, and so its call, if it lasts too long, also between the waits for
-        it."""
+    def _start_idle_timer(self, read: asyncio.Future[Any]) -> None:
+        """Applies the idle timeout to a read, even while no task is awaiting it."""
         loop, limit = asyncio.get_running_loop(), self._client._idle_timeout
 
-        def late() -> None:
-            # Not at once: the event loop may have been busy, and what came not been read.
+        def on_timeout() -> None:
+            # Allow a grace period: a busy event loop may have a message still to
+            # process.
             if not read.done():
-                loop.call_later(min(1.0, limit / 10), end)
+                loop.call_later(min(1.0, limit / 10), cancel_read)
 
-        def end() -> None:
-            self._late = read.cancel()
+        def cancel_read() -> None:
+            self._timed_out = read.cancel()
 
         def done(_: Any) -> None:
             timer.cancel()
             if not read.cancelled():
-                read.exception()  # or asyncio complains of one that nobody waits for any more
+                read.exception()  # avoids asyncio's "exception was never retrieved"
 
-        timer = loop.call_later(limit, late)
+        timer = loop.call_later(limit, on_timeout)
         read.add_done_callback(done)

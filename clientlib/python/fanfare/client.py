@@ -1,4 +1,4 @@
-"""The client for programs with threads."""
+"""The blocking, thread-safe client."""
 
 from __future__ import annotations
 
@@ -6,19 +6,18 @@ import contextlib
 import threading
 import time
 import weakref
-from typing import Any, Callable, Iterable, Iterator, List, Mapping, NamedTuple, Optional, Sequence, Tuple, Union
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Callable, NamedTuple, Optional, Union
 
 import grpc
 
-from ._access import Access, Metadata, expires_soon, no_token
-from ._base import ClientBase, SubscriptionBase, nothing_came
-from ._idle import IdleWatch
+from ._auth import AuthState, Metadata, expires_soon, token_error
+from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, SubscriptionBase, idle_timeout_error
 from ._requests import batch_request, close_request, publish_request, published, published_batch
 from ._resumption import Resumption
-from ._targets import CHANNEL_OPTIONS, ClientClosed, Targets
-from .errors import FanfareError, error_of, helps_elsewhere
+from .errors import FanfareError, from_rpc_error, should_fail_over
 from .events import Event
-from .frames import FrameInput, Position, Published, Start, position_of
+from .frames import FrameInput, Position, Published, Start, position_from_proto
 from .v1 import fanfare_pb2_grpc as rpc
 
 
@@ -29,13 +28,16 @@ class _Connection(NamedTuple):
 
 @contextlib.contextmanager
 def _connecting(connection: _Connection) -> Iterator[None]:
-    """Has a connection made meanwhile. grpc gets on with one only while a call waits
-    for it, else every 5 seconds, and calls fail at once until then. Whether the server
-    is well is of no interest."""
+    """Keeps grpc reconnecting for the duration of the block.
+
+    Without a pending call, grpc polls a connection attempt only every 5 seconds, and calls
+    fail immediately until then. The health check serves as that call; its result is
+    ignored.
+    """
     check = connection.channel.unary_unary("/grpc.health.v1.Health/Check")
     try:
         call = check.future(b"", wait_for_ready=True)
-    except ValueError:  # the client was closed meanwhile, and its channels with it
+    except ValueError:  # the client was closed concurrently
         call = None
     try:
         yield
@@ -45,30 +47,23 @@ def _connecting(connection: _Connection) -> Iterator[None]:
 
 
 class Client(ClientBase[_Connection]):
-    """Publishes to and subscribes at the servers of one store.
+    """A client for one Fanfare deployment. It is thread-safe; create it after any fork.
 
-    ``targets`` is one server or several, in gRPC's form: "host:port" or
-    "unix:///path". All calls use one of them until it fails; then they use the next.
-    With ``credentials`` (such as ``grpc.ssl_channel_credentials()``) the connections
-    are encrypted. ``options`` are gRPC channel options, beside and before those that
-    the client sets.
-
-    A call that publishes ends within ``timeout`` seconds; an attempt that gets no answer
-    within ``attempt_timeout`` is followed by another one, if that is safe. ``backoff`` is
-    the shortest and the longest bound, in seconds, of the random time between attempts
-    of a call or a subscription. A subscription to which nothing came for
-    ``idle_timeout`` seconds, not even the heartbeat that servers send every 15, takes
-    its call for dead and resumes; that counts while it is read.
-
-    ``token`` returns a bearer token, which each call is sent with. It is called before
-    each call, one call at a time, so it should keep its token. Its argument is true if
-    the server refused the one before with UNAUTHENTICATED, as it does when that has
-    expired, or if it is a JSON Web Token that expires within ten seconds: then a new
-    one is wanted. If that is refused as well the error is final. What it raises ends a
-    publish; a subscription tries again later.
-
-    Threads may use a client at the same time. A process that forks makes its clients
-    after that.
+    Args:
+        targets: One or more gRPC targets, "host:port" or "unix:///path". Calls use one
+            target until it fails, then move to the next.
+        credentials: Enables TLS, for example ``grpc.ssl_channel_credentials()``.
+        options: gRPC channel options. They take precedence over the client's defaults.
+        timeout: Seconds allowed for a unary call, including retries.
+        attempt_timeout: Seconds allowed for each attempt of an idempotent call.
+        idle_timeout: Seconds a subscription waits for a message before it reconnects.
+            Servers send a heartbeat every 15 seconds.
+        backoff: Initial and maximum upper bound of the random retry delay, in seconds.
+        token: Returns a bearer token. It runs before every call, never concurrently, and
+            should cache its result. Its argument is true if a new token is needed: the
+            server rejected the last one, or it is a JWT that expires within 10 seconds.
+            A second rejection is final. An exception fails a publish; a subscription
+            retries.
     """
 
     def __init__(
@@ -76,11 +71,11 @@ class Client(ClientBase[_Connection]):
         targets: Union[str, Sequence[str]],
         *,
         credentials: Optional[grpc.ChannelCredentials] = None,
-        options: Sequence[Tuple[str, Any]] = (),
+        options: Sequence[tuple[str, Any]] = (),
         timeout: float = 30.0,
         attempt_timeout: float = 10.0,
         idle_timeout: float = 60.0,
-        backoff: Tuple[float, float] = (0.1, 5.0),
+        backoff: tuple[float, float] = (0.1, 5.0),
         token: Optional[Callable[[bool], str]] = None,
     ) -> None:
         all_options = (*options, *CHANNEL_OPTIONS)
@@ -94,10 +89,10 @@ class Client(ClientBase[_Connection]):
 
         super().__init__(targets, connect, timeout, attempt_timeout, idle_timeout, backoff, token is not None)
         self._token = token
-        self._token_turn = threading.Lock()  # one call of the source at a time
-        self._idle = IdleWatch(idle_timeout)
+        self._token_lock = threading.Lock()  # serializes token callbacks
+        self._idle = _IdleWatchdog(idle_timeout)
         self._closing = threading.Event()
-        self._lock = threading.Lock()  # guards _subscriptions, and orders closing
+        self._lock = threading.Lock()  # guards _subscriptions against a concurrent close
         self._subscriptions: weakref.WeakSet[Subscription] = weakref.WeakSet()
 
     def publish(
@@ -117,13 +112,12 @@ class Client(ClientBase[_Connection]):
     ) -> Published:
         """Publishes a frame and returns its position once it is stored.
 
-        The arguments are those of `FrameInput`. A durable frame is given an idempotency
-        key, so that the call is repeated where that helps, and stores the frame once.
-        An ephemeral one, or one with ``idempotency_key=""``, is sent again only if it
-        certainly was not published.
+        See `FrameInput` for the arguments. A durable frame gets an idempotency key, so
+        retries store it once. An ephemeral frame, or one with ``idempotency_key=""``, is
+        retried only if it was definitely not published.
 
         Raises `ExpectationFailed`, `KeyConflict`, `InvalidField`, `OutcomeUnknown` or
-        another `FanfareError`. In all cases but OutcomeUnknown nothing was published.
+        another `FanfareError`. Except after `OutcomeUnknown`, nothing was published.
         """
         frame = FrameInput(
             channel,
@@ -137,17 +131,16 @@ class Client(ClientBase[_Connection]):
             expected_epoch,
             ephemeral,
         )
-        request, safe = publish_request(frame)
-        return published(self._call("Publish", request, safe, timeout))
+        request, idempotent = publish_request(frame)
+        return published(self._call("Publish", request, idempotent, timeout))
 
-    def publish_batch(self, frames: Iterable[FrameInput], *, timeout: Optional[float] = None) -> List[Published]:
-        """Publishes frames of any streams, all or none, in one transaction; at most
-        1,000, together at most 4 MiB. Frames of one stream keep their order.
+    def publish_batch(self, frames: Iterable[FrameInput], *, timeout: Optional[float] = None) -> list[Published]:
+        """Atomically publishes up to 1,000 frames, 4 MiB in total, to any streams.
 
-        Repeated and refused as by `publish`.
+        Frames of the same stream keep their order. Retries and errors are as for `publish`.
         """
-        request, safe = batch_request(frames)
-        return published_batch(self._call("PublishBatch", request, safe, timeout))
+        request, idempotent = batch_request(frames)
+        return published_batch(self._call("PublishBatch", request, idempotent, timeout))
 
     def close_stream(
         self,
@@ -157,29 +150,33 @@ class Client(ClientBase[_Connection]):
         expected_epoch: Optional[int] = None,
         timeout: Optional[float] = None,
     ) -> Position:
-        """Closes a stream and returns its last position. Its subscribers get what came
-        before, then `Closed`. The next publish starts a new numbering.
+        """Closes a stream and returns its last position.
 
-        With ``expected_epoch``, only that numbering is closed (otherwise:
-        `ExpectationFailed`), and the call is repeated where that helps.
+        Subscribers receive the remaining frames, then `Closed`. The next publish starts a
+        new epoch. With ``expected_epoch`` the call is idempotent, and raises
+        `ExpectationFailed` if the stream has a different epoch.
         """
-        request, safe = close_request(channel, scope, expected_epoch)
-        return position_of(self._call("CloseStream", request, safe, timeout).last)
+        request, idempotent = close_request(channel, scope, expected_epoch)
+        return position_from_proto(self._call("CloseStream", request, idempotent, timeout).last)
 
     def subscribe(self, channel: str, scope: str = "", start: Start = Start.oldest()) -> Subscription:
-        """Subscribes to a stream, which need not exist yet, and returns at once, or when
-        the source of tokens has; errors come from the subscription's iteration."""
-        subscription = Subscription(self, self._resumption(channel, scope, start), self._access())
+        """Subscribes to a stream, which need not exist yet.
+
+        Blocks only on the token callback. Server errors are raised during iteration.
+        """
+        subscription = Subscription(self, self._resumption(channel, scope, start), self._auth())
         with self._lock:
             if self._closing.is_set():
                 raise ClientClosed
             self._subscriptions.add(subscription)
-        subscription._begin()
+        subscription._start_call()
         return subscription
 
     def close(self) -> None:
-        """Ends the client's subscriptions, calls and connections. A publish under way
-        raises `OutcomeUnknown` if the frame may have been published."""
+        """Closes all subscriptions and connections.
+
+        A publish in flight raises `OutcomeUnknown` if its frame may have been published.
+        """
         with self._lock:
             self._closing.set()
             subscriptions = list(self._subscriptions)
@@ -195,73 +192,71 @@ class Client(ClientBase[_Connection]):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _call(self, method: str, request: Any, safe: bool, timeout: Optional[float]) -> Any:
-        attempts, access = self._attempts(safe, timeout), self._access()
+    def _call(self, method: str, request: Any, idempotent: bool, timeout: Optional[float]) -> Any:
+        attempts, auth = self._attempts(idempotent, timeout), self._auth()
         error: Optional[FanfareError] = None
         while True:
             try:
-                metadata = self._metadata(access)
-                number, connection = self._targets.current()
+                metadata = self._metadata(auth)
+                index, connection = self._targets.current()
                 return getattr(connection.stub, method)(request, timeout=attempts.timeout(), metadata=metadata)
-            except FanfareError as unsent:
-                raise attempts.given_up(unsent)
+            except FanfareError as token_failure:
+                raise attempts.final_error(token_failure)
             except grpc.RpcError as failed:
-                error = error_of(failed)
+                error = from_rpc_error(failed)
             except ValueError:
-                # grpc's, too: the client was closed, and its channels with it.
+                # Either ClientClosed or grpc's error for a closed channel.
                 if not self._closing.is_set():
                     raise
-                raise ClientClosed() if error is None else attempts.given_up(error)
-            if access.renews(error):
+                raise ClientClosed() if error is None else attempts.final_error(error)
+            if auth.try_refresh(error):
                 continue
-            if helps_elsewhere(error):
-                self._targets.failed(number)
-            self._pause(attempts.failed(error))
+            if should_fail_over(error):
+                self._targets.failed(index)
+            self._wait_for_retry(attempts.failed(error))
             if self._closing.is_set():
-                raise attempts.given_up(error)
+                raise attempts.final_error(error)
 
-    def _pause(self, seconds: float) -> None:
+    def _wait_for_retry(self, seconds: float) -> None:
         """Waits before the next attempt, unless the client is closed."""
         with contextlib.suppress(ClientClosed), _connecting(self._targets.current()[1]):
             self._closing.wait(seconds)
 
-    def _metadata(self, access: Access) -> Metadata:
-        """Returns what shows the server who calls. Raises a `FanfareError` if the
-        source of tokens has none."""
+    def _metadata(self, auth: AuthState) -> Metadata:
+        """Returns the authorization metadata. Raises `FanfareError` if the callback fails."""
         if self._token is None:
-            return access.metadata(None)
-        with self._token_turn:
-            token = self._token_cache.known(access.refused)
+            return auth.metadata(None)
+        with self._token_lock:
+            token = self._token_cache.replacement(auth.rejected)
             if token is None:
                 try:
-                    token = self._token(bool(access.refused))
-                    if not access.refused and expires_soon(token):
+                    token = self._token(bool(auth.rejected))
+                    if not auth.rejected and expires_soon(token):
                         token = self._token(True)
-                    self._token_cache.take(token)
+                    self._token_cache.store(token)
                 except Exception as cause:
-                    raise no_token(cause) from cause
-        return access.metadata(token)
+                    raise token_error(cause) from cause
+        return auth.metadata(token)
 
 
 class Subscription(SubscriptionBase[_Connection]):
-    """An iterator of a stream's events, made by `Client.subscribe`.
+    """A blocking iterator of a stream's events, returned by `Client.subscribe`.
 
-    Iterating blocks until something comes, and ends when the stream is closed or
-    `close` is called. It raises a `FanfareError` only if subscribing again would be
-    refused as well; everything else is an `Interrupted`, after which it goes on. What
-    is not read waits at the server.
+    Iteration ends when the stream is closed or `close` is called. Permanent errors raise
+    `FanfareError`; transient ones yield `Interrupted` and are retried. A slow reader
+    applies backpressure to the server.
 
-    One thread at a time iterates. `close` may be called by any.
+    Only one thread may iterate at a time; any thread may call `close`.
     """
 
-    def __init__(self, client: Client, resumption: Resumption, access: Access) -> None:
-        super().__init__(client._targets, resumption, access)
+    def __init__(self, client: Client, resumption: Resumption, auth: AuthState) -> None:
+        super().__init__(client._targets, resumption, auth)
         self._client = client
         self._closing = threading.Event()
-        self._lock = threading.Lock()  # orders beginning a call and closing
+        self._lock = threading.Lock()  # prevents starting a call after close
 
     def close(self) -> None:
-        """Ends the subscription, and an iteration that waits."""
+        """Ends the subscription and wakes a blocked iterator."""
         with self._lock:
             self._closing.set()
             call = self._call
@@ -276,12 +271,12 @@ class Subscription(SubscriptionBase[_Connection]):
             event = self._next_ready()
             if event is not None:
                 return event
-            if self._over:
+            if self._finished:
                 break
             if self._call is not None:
                 self._receive()
             else:
-                self._begin()
+                self._start_call()
         raise StopIteration
 
     def __enter__(self) -> Subscription:
@@ -290,8 +285,8 @@ class Subscription(SubscriptionBase[_Connection]):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _begin(self) -> None:
-        """Begins a call when it is time to, unless the subscription was closed."""
+    def _start_call(self) -> None:
+        """Waits out the backoff and starts a call, unless the subscription is closed."""
         if self._resume_at:
             with contextlib.suppress(ClientClosed), _connecting(self._targets.current()[1]):
                 self._closing.wait(self._resume_at - time.monotonic())
@@ -299,27 +294,83 @@ class Subscription(SubscriptionBase[_Connection]):
             return
         request = self._resumption.request()
         try:
-            metadata = self._client._metadata(self._access)
+            metadata = self._client._metadata(self._auth)
         except FanfareError as error:
-            self._rest(error)
+            self._schedule_retry(error)
             return
         with self._lock:
             if not self._closing.is_set():
-                self._number, connection = self._targets.current()
+                self._target_index, connection = self._targets.current()
                 self._call = connection.stub.Subscribe(request, metadata=metadata)
 
     def _receive(self) -> None:
-        idle, late = self._client._idle, False
+        idle, timed_out = self._client._idle, False
         try:
             idle.begin(self._call)
             try:
                 response = next(self._call)
             finally:
-                late = idle.end(self._call)
+                timed_out = idle.end(self._call)
         except StopIteration:
-            self._end(None)
+            self._handle_end(None)
         except grpc.RpcError as failed:
             if not self._closing.is_set():
-                self._end(nothing_came(idle.limit) if late else error_of(failed))
+                self._handle_end(idle_timeout_error(idle.limit) if timed_out else from_rpc_error(failed))
         else:
-            self._take(response)
+            self._handle_response(response)
+
+
+class _IdleWatchdog:
+    """Cancels calls that wait more than ``limit`` seconds for a message.
+
+    One thread serves all of a client's subscriptions. It exits when none is waiting.
+    """
+
+    def __init__(self, limit: float) -> None:
+        self.limit = limit
+        self._closed = threading.Event()
+        self._lock = threading.Lock()  # guards the fields below
+        # Maps each waiting call to the time its wait started.
+        self._waiting: dict[Any, float] = {}
+        self._thread: Optional[threading.Thread] = None
+
+    def begin(self, call: Any) -> None:
+        """Records that a call started waiting for a message."""
+        with self._lock:
+            self._waiting[call] = time.monotonic()
+            if self._thread is None and not self._closed.is_set():
+                self._thread = threading.Thread(target=self._run, name="fanfare-idle", daemon=True)
+                self._thread.start()
+
+    def end(self, call: Any) -> bool:
+        """Records the end of a wait, and reports whether it timed out."""
+        with self._lock:
+            return self._waiting.pop(call, None) is None
+
+    def close(self) -> None:
+        """Stops the thread."""
+        self._closed.set()
+        with self._lock:
+            thread = self._thread
+        if thread is not None:
+            thread.join()
+
+    def _run(self) -> None:
+        delay: Optional[float] = self.limit
+        while delay is not None and not self._closed.wait(delay):
+            delay = self._cancel_expired()
+
+    def _cancel_expired(self) -> Optional[float]:
+        """Cancels expired calls. Returns the seconds until the next check, or None to exit."""
+        with self._lock:
+            now = time.monotonic()
+            expired = [call for call, since in self._waiting.items() if now - since >= self.limit]
+            for call in expired:
+                del self._waiting[call]
+            if self._waiting:
+                delay: Optional[float] = min(self._waiting.values()) + self.limit - now
+            else:
+                self._thread = delay = None
+        for call in expired:
+            call.cancel()
+        return delay

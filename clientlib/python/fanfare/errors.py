@@ -1,12 +1,12 @@
-"""Errors, with the reasons that the server gives."""
+"""Exceptions and their classification."""
 
 from __future__ import annotations
 
-from typing import Dict, Optional, Type
+from typing import Optional
 
 import grpc
 
-from ._details import Details, details_of
+from ._details import Details, parse_details
 from .frames import Position
 
 OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
@@ -15,12 +15,12 @@ OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
 class FanfareError(Exception):
     """A call failed.
 
-    ``code`` is the status code. ``reason`` is a name of ErrorReason in the protocol,
-    such as "STORE_UNAVAILABLE", or empty if the error is not the server's own but, say,
-    the network's. ``field`` is the path of the field that is outside its limit, as in
-    "frames[3].payload", and ``position`` the position that the error speaks of, if any.
-    ``retry_in`` is after how many seconds the server suggests to try again, if that
-    helps.
+    Attributes:
+        code: The gRPC status code.
+        reason: An ErrorReason name such as "STORE_UNAVAILABLE"; empty for transport errors.
+        field: The path of the invalid field, such as "frames[3].payload".
+        position: The position that the error refers to, if any.
+        retry_in: The retry delay suggested by the server, in seconds.
     """
 
     def __init__(
@@ -47,23 +47,25 @@ class FanfareError(Exception):
 
 
 class InvalidField(FanfareError):
-    """A field is outside its limit; ``field`` names it."""
+    """The request field named by ``field`` is invalid."""
 
 
 class KeyConflict(FanfareError):
-    """The idempotency key was used for another content, stored at ``position``."""
+    """The idempotency key belongs to a different frame, stored at ``position``."""
 
 
 class ExpectationFailed(FanfareError):
-    """The stream's newest position is not the expected one but ``position``."""
+    """The stream's head, ``position``, is not the expected one."""
 
 
 class OutcomeUnknown(FanfareError):
-    """What was asked for may or may not have been done. A publish with an idempotency
-    key can be repeated with the same key; of another one, look."""
+    """The call may or may not have taken effect.
+
+    Retry with the same idempotency key, or read the stream to find out.
+    """
 
 
-_CLASSES: Dict[str, Type[FanfareError]] = {
+_CLASSES: dict[str, type[FanfareError]] = {
     "INVALID_FIELD": InvalidField,
     "KEY_CONFLICT": KeyConflict,
     "EXPECTATION_FAILED": ExpectationFailed,
@@ -71,18 +73,18 @@ _CLASSES: Dict[str, Type[FanfareError]] = {
 }
 
 
-# How grpc's messages begin of calls that reached no server.
+# Prefixes of grpc's messages for calls that never reached a server.
 _NEVER_SENT = ("failed to connect to all addresses", "connections to all backends failing", "DNS resolution failed")
 
 
-def error_of(error: grpc.RpcError) -> FanfareError:
-    """Returns what grpc raised as an error of this package."""
+def from_rpc_error(error: grpc.RpcError) -> FanfareError:
+    """Converts a grpc error to a `FanfareError`."""
     code: grpc.StatusCode = error.code()
     message: str = error.details() or ""
     metadata = error.trailing_metadata() or ()
-    details = details_of(metadata)
+    details = parse_details(metadata)
     if code is grpc.StatusCode.UNAVAILABLE and not details.reason and not message.startswith(_NEVER_SENT):
-        # Why a connection is not there any more, such as a peer's GOAWAY, is there alone.
+        # Only the debug string includes the cause of a disconnect, such as a GOAWAY.
         message = f"{message} [{error.debug_error_string()}]"
     return _CLASSES.get(details.reason, FanfareError)(
         code,
@@ -95,22 +97,24 @@ def error_of(error: grpc.RpcError) -> FanfareError:
 
 
 def outcome_unknown(cause: FanfareError) -> OutcomeUnknown:
-    """Says that a call may have been executed whose answer did not come."""
+    """Wraps the error of a call that may have taken effect."""
     return OutcomeUnknown(
         grpc.StatusCode.UNKNOWN,
-        f"the answer did not come, what was asked for may have been done: {cause}",
+        f"the request may or may not have been applied: {cause}",
         reason=OUTCOME_UNKNOWN,
     )
 
 
 def never_sent(error: FanfareError) -> bool:
-    """Whether the call certainly reached no server. grpc tells it in words alone; what
-    is not recognised counts as sent."""
+    """Reports whether the call definitely reached no server.
+
+    grpc exposes this only in the message text. Unrecognized messages count as sent.
+    """
     return error.code is grpc.StatusCode.UNAVAILABLE and not error.reason and error.message.startswith(_NEVER_SENT)
 
 
-def helps_elsewhere(error: FanfareError) -> bool:
-    """Whether another replica may do what this one did not."""
+def should_fail_over(error: FanfareError) -> bool:
+    """Reports whether the call might succeed on another replica."""
     if error.code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
         return error.reason != "MAX_STREAM_AGE"
     if error.code is grpc.StatusCode.RESOURCE_EXHAUSTED:
@@ -135,8 +139,8 @@ _FINAL = frozenset(
 )
 
 
-def ends_subscription(error: FanfareError) -> bool:
-    """Whether subscribing again would be refused as well."""
+def is_permanent(error: FanfareError) -> bool:
+    """Reports whether subscribing again would fail with the same error."""
     return error.code in _FINAL or (error.reason == "LIMIT_REACHED" and error.retry_in is None)
 
 

@@ -1,4 +1,4 @@
-"""What a subscription yields: frames, and what else its reader must know."""
+"""The events that a subscription yields."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ from .frames import Frame, Position
 
 @dataclass(frozen=True)
 class Subscribed:
-    """The subscription is in force: what is published from now on is delivered.
+    """The subscription is active. This event starts each successful connection.
 
-    It comes first, and again after each `Interrupted`. ``head`` is the stream's newest
-    position, ``oldest`` the oldest sequence that may be replayed. Delivery begins after
-    ``resume_after``, unless a `Gap` follows. ``resumed``: it began with a position and
-    nothing is missing. ``ephemeral``: the stream has ever carried an ephemeral frame.
+    Attributes:
+        head: The stream's newest position.
+        oldest: The oldest sequence that can be replayed.
+        resume_after: The position after which delivery starts, unless a `Gap` follows.
+        resumed: True if the call started from a position and no frames are missing.
+        ephemeral: True if the stream has ever carried an ephemeral frame.
     """
 
     head: Position
@@ -38,15 +40,15 @@ class GapReason(enum.Enum):
     """Why frames are missing."""
 
     UNSPECIFIED = 0
-    """Another reason, which this version does not know."""
+    """A reason unknown to this client version."""
     TRIMMED = 1
-    """They are no longer stored."""
+    """The frames are no longer retained."""
     EPOCH_CHANGED = 2
     """The stream was closed and reopened, or the store lost commits."""
     AHEAD = 3
     """The position is ahead of the stream: the store lost commits."""
     EPHEMERAL_MAYBE_MISSED = 4
-    """Ephemeral frames may have been missed. No durable one was."""
+    """Ephemeral frames may have been missed. Durable frames are unaffected."""
 
     @classmethod
     def _missing_(cls, value: object) -> GapReason:
@@ -55,9 +57,11 @@ class GapReason(enum.Enum):
 
 @dataclass(frozen=True)
 class Gap:
-    """Frames after ``requested`` are not available; delivery goes on after
-    ``resume_after``. ``oldest`` is the oldest sequence that can be replayed, ``head``
-    the stream's newest position."""
+    """Frames after ``requested`` are unavailable; delivery continues after
+    ``resume_after``.
+
+    ``oldest`` is the oldest replayable sequence and ``head`` the stream's newest position.
+    """
 
     reason: GapReason
     requested: Position
@@ -68,8 +72,10 @@ class Gap:
 
 @dataclass(frozen=True)
 class Status:
-    """Whether the server hears of new frames. While it does not, durable frames wait
-    and ephemeral ones may be missed."""
+    """Reports whether the server's database listener is connected.
+
+    While it is not, durable frames are delayed and ephemeral frames may be missed.
+    """
 
     listening: bool
 
@@ -83,9 +89,10 @@ class Closed:
 
 @dataclass(frozen=True)
 class Interrupted:
-    """The call has ended, or could not begin, for ``error``, and the subscription goes
-    on by itself: the next attempt is made in ``retry_in`` seconds. Ephemeral frames that
-    are published until the next `Subscribed` are missed, durable ones are not.
+    """The call failed with ``error`` and will be retried in ``retry_in`` seconds.
+
+    Ephemeral frames published before the next `Subscribed` are missed; durable ones are
+    not.
     """
 
     error: FanfareError

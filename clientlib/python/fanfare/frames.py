@@ -1,11 +1,12 @@
-"""What is published and delivered, and where it stands in its stream."""
+"""Frames, positions and start points."""
 
 from __future__ import annotations
 
 import datetime
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Mapping, Optional, Union
+from typing import Optional, Union
 
 from .v1 import fanfare_pb2 as pb
 
@@ -14,12 +15,11 @@ _POSITION = re.compile(r"(0|[1-9][0-9]{0,18})-(0|[1-9][0-9]{0,18})", re.ASCII)
 
 @dataclass(frozen=True)
 class Position:
-    """A place in a stream; as a starting point, exclusive.
+    """A position in a stream. As a start point it is exclusive.
 
-    Positions are compared for equality only: the epoch is an identity, and may change
-    from one frame to the next when the database has restarted. ``str(position)`` is
-    "EPOCH-SEQUENCE", which `Position.parse` reads: store that, and go on with it.
-    ``Position()`` is before the first frame of a stream that has never existed.
+    Compare positions only for equality: the epoch is opaque, and may change between frames
+    after a database restart. Save ``str(position)`` to resume later. ``Position()``
+    precedes the first frame of a stream that has never existed.
     """
 
     epoch: int = 0
@@ -34,57 +34,57 @@ class Position:
 
     @classmethod
     def parse(cls, text: str) -> Position:
-        """Reads what ``str(position)`` wrote; anything else is a ValueError."""
+        """Parses "EPOCH-SEQUENCE". Raises ValueError for any other format."""
         match = _POSITION.fullmatch(text)
         if match is None:
-            raise ValueError(f"{text!r} is no position: EPOCH-SEQUENCE, two decimal numbers")
+            raise ValueError(f"invalid position {text!r}: expected EPOCH-SEQUENCE, two decimal numbers")
         return cls(int(match[1]), int(match[2]))
 
 
 @dataclass(frozen=True)
 class Start:
-    """Where a subscription begins: one of the four functions makes it."""
+    """The start point of a subscription. Create one with a class method."""
 
     _kind: str
     _value: Union[bool, int, Position]
 
     @classmethod
     def oldest(cls) -> Start:
-        """With everything that the stream may still replay."""
+        """Starts with the oldest retained frame."""
         return cls("oldest", True)
 
     @classmethod
     def live(cls) -> Start:
-        """With frames that are published from now on."""
+        """Starts with the next frame published."""
         return cls("live", True)
 
     @classmethod
     def after(cls, position: Union[Position, str]) -> Start:
-        """With the frame after a position, such as the last one of a subscription."""
+        """Starts with the frame after ``position``."""
         if isinstance(position, str):
             position = Position.parse(position)
         elif not isinstance(position, Position):
-            # None would be taken for no start, and all that is stored come again.
-            raise TypeError(f"the position must be a Position or its text, not {type(position).__name__}")
+            # Protobuf would treat None as unset and replay the whole backlog.
+            raise TypeError(f"position must be a Position or str, not {type(position).__name__}")
         return cls("after", position)
 
     @classmethod
     def last(cls, frames: int) -> Start:
-        """With the newest frames, at most so many."""
+        """Starts with up to ``frames`` of the most recent frames."""
         if not isinstance(frames, int):
             raise TypeError(f"the number of frames must be an int, not {type(frames).__name__}")
         if not 0 <= frames < 1 << 64:
-            raise ValueError(f"the number of frames must be from 0 to 2^64-1, and is {frames}")
+            raise ValueError(f"the number of frames must be from 0 to 2^64-1, got {frames}")
         return cls("last", frames)
 
 
 @dataclass(frozen=True)
 class Frame:
-    """A frame of a subscription's stream.
+    """A delivered frame.
 
-    ``position`` is None of an ephemeral frame, which is not stored and cannot be had
-    again. ``created`` is when it was numbered, or published if ephemeral, by the
-    store's clock: order is that of delivery alone.
+    ``position`` is None for an ephemeral frame, which cannot be replayed. ``created`` is
+    the store's time when the frame was sequenced (or published, if ephemeral); do not use
+    it for ordering.
     """
 
     position: Optional[Position]
@@ -100,11 +100,12 @@ class Frame:
 class FrameInput:
     """A frame to publish.
 
-    ``payload`` is bytes, or anything like them such as a bytearray; encode text. A
-    durable frame without a key is given one, which makes repeating the call safe;
-    ``idempotency_key=""`` is no key. ``expected_sequence``: it is stored only if the
-    stream's newest frame has this sequence then, 0 meaning that there is none;
-    ``expected_epoch``: and this epoch. An ephemeral frame has none of these.
+    Attributes:
+        payload: Any bytes-like object.
+        idempotency_key: None generates a random key; "" publishes without one.
+        expected_sequence: Publish only if the head has this sequence (0 for no frames).
+        expected_epoch: Publish only if the head also has this epoch.
+        ephemeral: Deliver without storing. Excludes the key and the expectations.
     """
 
     channel: str
@@ -121,23 +122,23 @@ class FrameInput:
 
 @dataclass(frozen=True)
 class Published:
-    """What became of a published frame.
+    """The result of publishing a frame.
 
-    ``position`` is None of an ephemeral one. ``duplicate``: its key was known, nothing
-    was stored, and the position is that of the frame that was stored under it.
+    ``position`` is None for an ephemeral frame. If ``duplicate`` is true, the idempotency
+    key was already used and ``position`` is that of the original frame.
     """
 
     position: Optional[Position]
     duplicate: bool
 
 
-def position_of(message: pb.Position) -> Position:
+def position_from_proto(message: pb.Position) -> Position:
     return Position(message.epoch, message.sequence)
 
 
-def frame_of(message: pb.Frame) -> Frame:
+def frame_from_proto(message: pb.Frame) -> Frame:
     return Frame(
-        position=None if message.ephemeral else position_of(message.position),
+        position=None if message.ephemeral else position_from_proto(message.position),
         payload=message.payload,
         content_type=message.content_type,
         event_type=message.event_type,

@@ -1,10 +1,10 @@
 import faulthandler
 import logging
 
-# A test that waits for ever ends the run, and shows where it waits.
+# Abort with a traceback if a test hangs.
 faulthandler.dump_traceback_later(300, exit=True)
 
-# What the client warns of is what the tests provoke.
+# The tests cause connection failures on purpose; silence the warnings.
 logging.getLogger("fanfare").addHandler(logging.NullHandler())
-# Starting and ending servers holds up the event loop, in tests.
+# Starting and stopping servers blocks the event loop; silence slow-callback warnings.
 logging.getLogger("asyncio").setLevel(logging.ERROR)

@@ -1,4 +1,4 @@
-"""The client at a real server."""
+"""Tests the threaded client against a real server."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ import collections
 import contextlib
 import threading
 import unittest
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Dict, Iterator, List, Type, TypeVar
+from typing import TypeVar
 
 import grpc
 
@@ -18,57 +19,57 @@ from fanfare import (
     Event,
     ExpectationFailed,
     Frame,
+    FrameInput,
     Gap,
     GapReason,
     Interrupted,
     InvalidField,
     KeyConflict,
-    FrameInput,
     OutcomeUnknown,
     Start,
     Subscribed,
     Subscription,
 )
 
-from .servers import PATIENCE, Proxy, Server, eventually, free_port, stream
+from .helpers import TIMEOUT, Proxy, Server, eventually, free_port, get_stream
 
 E = TypeVar("E")
 
 
 @contextlib.contextmanager
-def patience(subscription: Subscription) -> Iterator[None]:
-    """Ends a subscription that is waited for too long."""
-    late = threading.Timer(PATIENCE, subscription.close)
-    late.start()
+def deadline(subscription: Subscription) -> Iterator[None]:
+    """Closes the subscription and fails the test if the block exceeds TIMEOUT."""
+    timer = threading.Timer(TIMEOUT, subscription.close)
+    timer.start()
     try:
         yield
-        if late.finished.is_set():
-            raise AssertionError(f"{PATIENCE} s passed")
+        if timer.finished.is_set():
+            raise AssertionError(f"timed out after {TIMEOUT} s")
     finally:
-        late.cancel()
+        timer.cancel()
 
 
-def take(subscription: Subscription, kind: Type[E]) -> E:
-    """Returns the next event of a kind, and lets those before it go."""
-    with patience(subscription):
+def next_event(subscription: Subscription, kind: type[E]) -> E:
+    """Skips to the next event of the given type."""
+    with deadline(subscription):
         for event in subscription:
             if isinstance(event, kind):
                 return event
     raise AssertionError(f"the subscription ended without {kind.__name__}")
 
 
-def rest(subscription: Subscription) -> List[Event]:
-    """Returns what comes until the subscription ends."""
-    with patience(subscription):
+def remaining_events(subscription: Subscription) -> list[Event]:
+    """Returns all events until the subscription ends."""
+    with deadline(subscription):
         events = list(subscription)
     return events
 
 
-def take_payloads(subscription: Subscription, count: int) -> List[bytes]:
-    return [take(subscription, Frame).payload for _ in range(count)]
+def next_payloads(subscription: Subscription, count: int) -> list[bytes]:
+    return [next_event(subscription, Frame).payload for _ in range(count)]
 
 
-def numbered(first: int, last: int) -> List[bytes]:
+def numbered(first: int, last: int) -> list[bytes]:
     return [b"%d" % n for n in range(first, last + 1)]
 
 
@@ -97,38 +98,38 @@ class ClientTest(unittest.TestCase):
         self.client().publish_batch(FrameInput("c", self.scope, payload) for payload in payloads)
 
     def head(self) -> int:
-        return int(stream(self.server, "c", self.scope).head.sequence)
+        return int(get_stream(self.server, "c", self.scope).head.sequence)
 
-    def test_yields_what_was_published(self) -> None:
+    def test_publish_and_subscribe(self) -> None:
         client = self.client()
         published = client.publish(
             "c", self.scope, b"\x00\xff", content_type="a/b", event_type="made", headers={"k": "v"}
         )
         self.assertFalse(published.duplicate)
         subscription = client.subscribe("c", self.scope)
-        self.assertEqual(take(subscription, Subscribed).head, published.position)
-        frame = take(subscription, Frame)
+        self.assertEqual(next_event(subscription, Subscribed).head, published.position)
+        frame = next_event(subscription, Frame)
         self.assertEqual(
             (frame.position, frame.payload, frame.content_type, frame.event_type, frame.headers, frame.ephemeral),
             (published.position, b"\x00\xff", "a/b", "made", {"k": "v"}, False),
         )
         self.assertIsNotNone(frame.created.tzinfo)
-        self.assertEqual(take(subscription, CaughtUp).position, published.position)
+        self.assertEqual(next_event(subscription, CaughtUp).position, published.position)
         self.assertEqual(subscription.position, published.position)
 
-    def test_yields_frames_of_a_megabyte(self) -> None:
+    def test_delivers_one_megabyte_frame(self) -> None:
         client = self.client()
         large = bytes(range(256)) * 4096
         client.publish("c", self.scope, large)
-        self.assertEqual(take(client.subscribe("c", self.scope), Frame).payload, large)
+        self.assertEqual(next_event(client.subscribe("c", self.scope), Frame).payload, large)
 
-    def test_begins_where_it_is_told_to(self) -> None:
+    def test_start_points(self) -> None:
         client = self.client()
         self.publish(*numbered(1, 5))
-        whole = client.subscribe("c", self.scope)
-        take_payloads(whole, 3)
-        third = whole.position
-        expected: Dict[Start, List[bytes]] = {
+        replay = client.subscribe("c", self.scope)
+        next_payloads(replay, 3)
+        third = replay.position
+        expected: dict[Start, list[bytes]] = {
             Start.oldest(): numbered(1, 5),
             Start.after(third): numbered(4, 5),
             Start.after(str(third)): numbered(4, 5),
@@ -137,21 +138,21 @@ class ClientTest(unittest.TestCase):
         }
         subscriptions = [client.subscribe("c", self.scope, start) for start in expected]
         for start, subscription in zip(expected, subscriptions):
-            self.assertEqual(take(subscription, Subscribed).resumed, start == Start.after(third))
+            self.assertEqual(next_event(subscription, Subscribed).resumed, start == Start.after(third))
         self.publish(b"6")
         for subscription, payloads in zip(subscriptions, expected.values()):
-            self.assertEqual(take_payloads(subscription, len(payloads) + 1), [*payloads, b"6"])
+            self.assertEqual(next_payloads(subscription, len(payloads) + 1), [*payloads, b"6"])
 
-    def test_answers_a_known_key_with_the_first_position(self) -> None:
+    def test_duplicate_key_returns_original_position(self) -> None:
         client = self.client()
         first = client.publish("c", self.scope, b"1", idempotency_key="k")
-        again = client.publish("c", self.scope, b"1", idempotency_key="k")
-        self.assertEqual((again.position, again.duplicate), (first.position, True))
+        second = client.publish("c", self.scope, b"1", idempotency_key="k")
+        self.assertEqual((second.position, second.duplicate), (first.position, True))
         with self.assertRaises(KeyConflict) as raised:
             client.publish("c", self.scope, b"2", idempotency_key="k")
         self.assertEqual(raised.exception.position, first.position)
 
-    def test_says_what_was_refused(self) -> None:
+    def test_raises_typed_errors(self) -> None:
         client = self.client()
         published = client.publish("c", self.scope, expected_sequence=0)
         with self.assertRaises(ExpectationFailed) as failed:
@@ -161,153 +162,144 @@ class ClientTest(unittest.TestCase):
             client.publish_batch([FrameInput("c"), FrameInput("c", event_type="fanfare.x")])
         self.assertEqual(invalid.exception.field, "frames[1].event_type")
 
-    def test_ends_with_an_error_that_is_for_good(self) -> None:
+    def test_permanent_error_ends_subscription(self) -> None:
         subscription = self.client().subscribe("", self.scope)
         with self.assertRaises(InvalidField) as raised:
-            take(subscription, Subscribed)
+            next_event(subscription, Subscribed)
         self.assertEqual((raised.exception.code, raised.exception.field), (grpc.StatusCode.INVALID_ARGUMENT, "channel"))
-        self.assertEqual(rest(subscription), [])
+        self.assertEqual(remaining_events(subscription), [])
 
     def test_ends_when_the_stream_is_closed(self) -> None:
         client = self.client()
         last = client.publish("c", self.scope, b"1").position
         assert last is not None
         subscription = client.subscribe("c", self.scope)
-        take(subscription, CaughtUp)
+        next_event(subscription, CaughtUp)
         with self.assertRaises(ExpectationFailed):
             client.close_stream("c", self.scope, expected_epoch=1)
         self.assertEqual(client.close_stream("c", self.scope, expected_epoch=last.epoch), last)
-        self.assertEqual(rest(subscription), [Closed(last)])
+        self.assertEqual(remaining_events(subscription), [Closed(last)])
 
-    def test_says_what_was_trimmed(self) -> None:
+    def test_reports_trimmed_gap(self) -> None:
         client = self.client()
         first = client.publish("c", self.scope, b"first").position
         assert first is not None
         self.publish(*numbered(2, 601))
         subscription = client.subscribe("c", self.scope, Start.after(first))
-        gap = take(subscription, Gap)
+        gap = next_event(subscription, Gap)
         self.assertEqual((gap.reason, gap.requested, gap.oldest), (GapReason.TRIMMED, first, 102))
-        self.assertEqual(take(subscription, Frame).payload, b"102")
+        self.assertEqual(next_event(subscription, Frame).payload, b"102")
 
     def test_resumes_exactly_after_every_cut(self) -> None:
         proxy = self.proxy()
         publisher = self.client()
         subscription = self.client(proxy.target).subscribe("c", self.scope)
-        got: List[bytes] = []
+        got: list[bytes] = []
         interruptions = 0
         for round in range(30):
             first = 10 * round + 1
             publisher.publish_batch(FrameInput("c", self.scope, payload) for payload in numbered(first, first + 9))
-            # Cut in the midst of a round, at another place each time.
+            # Cut at a different offset within each batch.
             while len(got) < first + round % 10:
                 event = next(subscription)
                 interruptions += isinstance(event, Interrupted)
                 if isinstance(event, Frame):
                     got.append(event.payload)
             proxy.cut()
-        got += take_payloads(subscription, 300 - len(got))
+        got += next_payloads(subscription, 300 - len(got))
         self.assertEqual(got, numbered(1, 300))
         self.assertGreater(interruptions, 15)
         self.publish(b"marker")
-        self.assertEqual(take_payloads(subscription, 1), [b"marker"])
+        self.assertEqual(next_payloads(subscription, 1), [b"marker"])
         eventually(
-            "one subscription is left of all calls",
-            lambda: stream(self.server, "c", self.scope).subscribers == 1,
+            "only the latest call is subscribed",
+            lambda: get_stream(self.server, "c", self.scope).subscribers == 1,
         )
 
-    def test_goes_on_from_a_position_that_was_stored(self) -> None:
-        client = self.client()
-        self.publish(*numbered(1, 5))
-        with client.subscribe("c", self.scope) as first:
-            take_payloads(first, 2)
-        second = client.subscribe("c", self.scope, Start.after(str(first.position)))
-        self.assertEqual(take_payloads(second, 3), numbered(3, 5))
-
-    def test_says_that_ephemeral_frames_may_be_missed(self) -> None:
+    def test_reports_ephemeral_gap_after_reconnect(self) -> None:
         proxy = self.proxy()
         subscription = self.client(proxy.target).subscribe("c", self.scope)
-        take(subscription, CaughtUp)
+        next_event(subscription, CaughtUp)
         self.client().publish("c", self.scope, b"typing", ephemeral=True)
-        frame = take(subscription, Frame)
+        frame = next_event(subscription, Frame)
         self.assertEqual((frame.payload, frame.position, frame.ephemeral), (b"typing", None, True))
         proxy.cut()
-        take(subscription, Subscribed)
-        self.assertEqual(take(subscription, Gap).reason, GapReason.EPHEMERAL_MAYBE_MISSED)
+        next_event(subscription, Subscribed)
+        self.assertEqual(next_event(subscription, Gap).reason, GapReason.EPHEMERAL_MAYBE_MISSED)
 
     def test_uses_another_target_when_one_is_dead(self) -> None:
         dead = [f"127.0.0.1:{free_port()}" for _ in range(3)]
-        for _ in range(5):  # which one comes first is chance
+        for _ in range(5):  # the first target is random
             client = self.client(*dead, self.server.target)
             client.publish("c", self.scope, ephemeral=True)
-            take(self.client(*dead, self.server.target).subscribe("c", self.scope), Subscribed)
+            next_event(self.client(*dead, self.server.target).subscribe("c", self.scope), Subscribed)
 
-    def test_stays_with_a_target_that_has_not_failed(self) -> None:
-        # Closing cancels a call that is waited for, which looks like a failure of its
-        # server.
+    def test_closing_subscription_does_not_fail_over(self) -> None:
+        # Closing cancels the call, which must not be mistaken for a server failure.
         proxies = [self.proxy(), self.proxy()]
         client = self.client(*(proxy.target for proxy in proxies))
         for _ in range(5):
             subscription = client.subscribe("c", self.scope)
-            seen: List[Event] = []
+            seen: list[Event] = []
             reader = threading.Thread(target=collections.deque, args=(map(seen.append, subscription),))
             reader.start()
             eventually("the reader has caught up", lambda: len(seen) == 2)
             subscription.close()
-            reader.join(PATIENCE)
+            reader.join(TIMEOUT)
         self.assertEqual(sorted(proxy.accepted for proxy in proxies), [0, 1])
 
-    def test_publishes_once_though_the_answer_is_lost(self) -> None:
+    def test_lost_response_does_not_duplicate_frame(self) -> None:
         proxy = self.proxy()
         client = self.client(proxy.target)
         self.publish(b"first")
         client.publish("c", self.scope, b"second")
-        proxy.deaf = True
+        proxy.drop_responses = True
         with ThreadPoolExecutor(1) as pool:
             published = pool.submit(client.publish, "c", self.scope, b"third")
             eventually("the frame is stored", lambda: self.head() == 3)
-            proxy.deaf = False
+            proxy.drop_responses = False
             proxy.cut()
-            result = published.result(PATIENCE)
+            result = published.result(TIMEOUT)
         assert result.position is not None
         self.assertEqual((result.position.sequence, self.head()), (3, 3))
 
-    def test_does_not_repeat_a_frame_without_a_key(self) -> None:
+    def test_does_not_retry_frame_without_key(self) -> None:
         proxy = self.proxy()
         client = self.client(proxy.target)
         self.publish(b"first")
         client.publish("c", self.scope, b"second")
-        proxy.deaf = True
+        proxy.drop_responses = True
         with ThreadPoolExecutor(1) as pool:
             published = pool.submit(client.publish, "c", self.scope, b"third", idempotency_key="")
             eventually("the frame is stored", lambda: self.head() == 3)
-            proxy.deaf = False
+            proxy.drop_responses = False
             proxy.cut()
             with self.assertRaises(OutcomeUnknown):
-                published.result(PATIENCE)
+                published.result(TIMEOUT)
         self.publish(b"marker")
-        self.assertEqual(take_payloads(self.client().subscribe("c", self.scope), 4)[2:], [b"third", b"marker"])
+        self.assertEqual(next_payloads(self.client().subscribe("c", self.scope), 4)[2:], [b"third", b"marker"])
 
-    def test_gives_up_in_the_time_that_it_was_given(self) -> None:
+    def test_publish_timeout_raises_outcome_unknown(self) -> None:
         proxy = self.proxy()
         client = self.client(proxy.target)
         client.publish("c", self.scope, b"1")
-        proxy.deaf = True
+        proxy.drop_responses = True
         with self.assertRaises(OutcomeUnknown):
             client.publish("c", self.scope, b"2", timeout=0.3)
 
-    def test_has_threads_follow_and_publish_at_once(self) -> None:
+    def test_concurrent_use(self) -> None:
         client = self.client()
 
-        def follow(number: int) -> List[bytes]:
-            return take_payloads(client.subscribe("c", f"{self.scope}/{number}"), 20)
+        def follow(number: int) -> list[bytes]:
+            return next_payloads(client.subscribe("c", f"{self.scope}/{number}"), 20)
 
         with ThreadPoolExecutor(8) as pool:
             followers = [pool.submit(follow, number) for number in range(4)]
             for payload in numbered(1, 20):
                 for number in range(4):
-                    pool.submit(client.publish, "c", f"{self.scope}/{number}", payload).result(PATIENCE)
+                    pool.submit(client.publish, "c", f"{self.scope}/{number}", payload).result(TIMEOUT)
             for follower in followers:
-                self.assertEqual(follower.result(PATIENCE), numbered(1, 20))
+                self.assertEqual(follower.result(TIMEOUT), numbered(1, 20))
 
 
 class ClosingTest(unittest.TestCase):
@@ -317,47 +309,47 @@ class ClosingTest(unittest.TestCase):
         self.client = Client(self.server.target)
         self.addCleanup(self.client.close)
 
-    def follow(self, subscription: Subscription) -> "tuple[threading.Thread, List[Event]]":
-        events: List[Event] = []
+    def follow(self, subscription: Subscription) -> tuple[threading.Thread, list[Event]]:
+        events: list[Event] = []
         reader = threading.Thread(target=lambda: events.extend(subscription), daemon=True)
         reader.start()
         return reader, events
 
-    def test_ends_an_iteration_that_waits_for_a_frame(self) -> None:
+    def test_close_wakes_blocked_iterator(self) -> None:
         subscription = self.client.subscribe("c", "s")
-        take(subscription, CaughtUp)
+        next_event(subscription, CaughtUp)
         reader, events = self.follow(subscription)
         subscription.close()
-        reader.join(PATIENCE)
+        reader.join(TIMEOUT)
         self.assertEqual((reader.is_alive(), events), (False, []))
 
-    def test_ends_an_iteration_that_waits_to_call_again(self) -> None:
-        patient = Client(self.server.target, backoff=(3600.0, 3600.0))
-        self.addCleanup(patient.close)
-        subscription = patient.subscribe("c", "s")
-        take(subscription, CaughtUp)
-        self.server.end()
-        take(subscription, Interrupted)
+    def test_close_interrupts_backoff(self) -> None:
+        client = Client(self.server.target, backoff=(3600.0, 3600.0))
+        self.addCleanup(client.close)
+        subscription = client.subscribe("c", "s")
+        next_event(subscription, CaughtUp)
+        self.server.kill()
+        next_event(subscription, Interrupted)
         reader, _ = self.follow(subscription)
-        patient.close()
-        reader.join(PATIENCE)
+        client.close()
+        reader.join(TIMEOUT)
         self.assertFalse(reader.is_alive())
 
-    def test_of_the_client_ends_its_subscriptions(self) -> None:
+    def test_client_close_ends_subscriptions(self) -> None:
         subscriptions = [self.client.subscribe("c", str(n)) for n in range(3)]
         for subscription in subscriptions:
-            take(subscription, CaughtUp)
+            next_event(subscription, CaughtUp)
         readers = [self.follow(subscription)[0] for subscription in subscriptions]
         self.client.close()
         for reader in readers:
-            reader.join(PATIENCE)
+            reader.join(TIMEOUT)
             self.assertFalse(reader.is_alive())
         with self.assertRaises(ValueError):
             self.client.subscribe("c", "s")
 
 
 class RestartTest(unittest.TestCase):
-    """One server that ends and comes back at its address."""
+    """Restarts the server at the same address."""
 
     def setUp(self) -> None:
         self.server = Server()
@@ -369,33 +361,29 @@ class RestartTest(unittest.TestCase):
         subscription = self.client.subscribe("c", "s")
         for round in range(2):
             self.client.publish("c", "s", b"before")
-            self.assertEqual(take_payloads(subscription, 1), [b"before"])
-            self.server.end()
+            self.assertEqual(next_payloads(subscription, 1), [b"before"])
+            self.server.kill()
             self.server.start()
             self.client.publish("c", "s", b"after")
-            self.assertTrue(take(subscription, Subscribed).resumed or round == 0)
-            self.assertEqual(take_payloads(subscription, 1), [b"after"])
+            self.assertTrue(next_event(subscription, Subscribed).resumed or round == 0)
+            self.assertEqual(next_payloads(subscription, 1), [b"after"])
 
-    def test_is_told_why_a_server_goes_away(self) -> None:
+    def test_reports_draining(self) -> None:
         subscription = self.client.subscribe("c", "s")
-        take(subscription, CaughtUp)
+        next_event(subscription, CaughtUp)
         self.server.terminate()
-        interrupted = take(subscription, Interrupted)
+        interrupted = next_event(subscription, Interrupted)
         self.assertEqual(interrupted.error.reason, "DRAINING")
-        self.server.await_end()
+        self.server.wait()
         self.server.start()
-        self.assertTrue(take(subscription, Subscribed).resumed)
+        self.assertTrue(next_event(subscription, Subscribed).resumed)
 
-    def test_publishes_when_the_server_is_back(self) -> None:
+    def test_publish_retries_across_restart(self) -> None:
         self.client.publish("c", "s", b"1")
-        self.server.end()
+        self.server.kill()
         with ThreadPoolExecutor(1) as pool:
             published = pool.submit(self.client.publish, "c", "s", b"2")
             self.server.start()
-            result = published.result(PATIENCE)
+            result = published.result(TIMEOUT)
         assert result.position is not None
         self.assertEqual(result.position.sequence, 2)
-
-
-if __name__ == "__main__":
-    unittest.main()

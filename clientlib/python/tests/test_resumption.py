@@ -1,16 +1,33 @@
-"""The rules by which a subscription goes on, without a server."""
+"""Tests the subscription state machine."""
 
 from __future__ import annotations
 
 import unittest
-from typing import List, Optional
+from collections.abc import Iterator
+from typing import Any, Optional
 
 import grpc
 
-from fanfare import CaughtUp, Closed, FanfareError, Frame, Gap, GapReason, Interrupted, Position, Start, Subscribed
-from fanfare._backoff import Backoff
-from fanfare._resumption import HEALTHY, MAX_HOLES, Hole, Received, Resumption
+from fanfare import (
+    CaughtUp,
+    Client,
+    Closed,
+    FanfareError,
+    Frame,
+    Gap,
+    GapReason,
+    Interrupted,
+    Position,
+    Start,
+    Subscribed,
+)
+from fanfare._resumption import HEALTHY_SECONDS, MAX_SEQUENCE_ERRORS, Received, Resumption, SequenceError
+from fanfare._retry import Backoff
 from fanfare.v1 import fanfare_pb2 as pb
+from fanfare.v1 import fanfare_pb2_grpc as rpc
+
+from .helpers import serve
+from .test_client import next_event, next_payloads
 
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 
@@ -29,11 +46,11 @@ def subscribed(after: int, resumed: bool = False, head: int = 9) -> pb.Subscribe
     )
 
 
-def lost(message: str = "connection lost") -> FanfareError:
+def disconnect_error(message: str = "connection lost") -> FanfareError:
     return FanfareError(UNAVAILABLE, message)
 
 
-def payloads(received: List[Received]) -> List[bytes]:
+def payloads(received: list[Received]) -> list[bytes]:
     return [item.event.payload for item in received if isinstance(item.event, Frame)]
 
 
@@ -42,17 +59,17 @@ class ResumptionTest(unittest.TestCase):
         self.now = 0.0
 
     def resumption(self, start: Start = Start.oldest()) -> Resumption:
-        # The longest wait that the jitter could yield.
+        # Always use the maximum jitter.
         backoff = Backoff(0.1, 5.0, uniform=lambda low, high: high)
         return Resumption("c", "s", start, backoff, clock=lambda: self.now)
 
     def running(self, start: Start = Start.oldest(), after: int = 0) -> Resumption:
         resumption = self.resumption(start)
         resumption.request()
-        resumption.take(subscribed(after))
+        resumption.handle(subscribed(after))
         return resumption
 
-    def test_begins_with_the_start_that_was_asked_for(self) -> None:
+    def test_first_request_uses_given_start(self) -> None:
         for start, kind in (
             (Start.oldest(), "oldest"),
             (Start.live(), "live"),
@@ -65,160 +82,155 @@ class ResumptionTest(unittest.TestCase):
 
     def test_resumes_after_the_last_frame(self) -> None:
         resumption = self.running()
-        resumption.take(frames(1, 2))
-        resumption.take(frames(3))
-        self.assertIsInstance(resumption.ended(lost()), Interrupted)
+        resumption.handle(frames(1, 2))
+        resumption.handle(frames(3))
+        self.assertIsInstance(resumption.ended(disconnect_error()), Interrupted)
         self.assertEqual(resumption.request().after, position(3))
 
-    def test_resumes_where_delivery_began_if_no_frame_came(self) -> None:
-        # A live subscription that began again with live would miss what was
-        # published in between.
+    def test_resumes_from_start_position_without_frames(self) -> None:
+        # Reconnecting with Start.live() would miss the frames published in between.
         resumption = self.running(Start.live(), after=9)
-        resumption.ended(lost())
+        resumption.ended(disconnect_error())
         self.assertEqual(resumption.request().after, position(9))
 
-    def test_takes_a_position_ahead_of_what_came_for_a_hole(self) -> None:
-        # A server that believes to have sent frames that did not come.
+    def test_rejects_notice_ahead_of_last_frame(self) -> None:
         for notice in (
             pb.SubscribeResponse(progress=pb.Progress(position=position(4))),
             pb.SubscribeResponse(caught_up=pb.CaughtUp(position=position(4))),
             pb.SubscribeResponse(closed=pb.Closed(last=position(4))),
         ):
             resumption = self.running()
-            resumption.take(frames(1, 2))
-            with self.assertRaises(Hole):
-                resumption.take(notice)
+            resumption.handle(frames(1, 2))
+            with self.assertRaises(SequenceError):
+                resumption.handle(notice)
             self.assertEqual(resumption.request().after, position(2))
 
-    def test_takes_frames_of_another_numbering_for_a_hole(self) -> None:
+    def test_rejects_sequence_restart_without_gap(self) -> None:
         resumption = self.running()
-        resumption.take(frames(1, 2))
-        with self.assertRaises(Hole):
-            resumption.take(pb.SubscribeResponse(frames=[pb.Frame(position=position(1, epoch=9))]))
+        resumption.handle(frames(1, 2))
+        with self.assertRaises(SequenceError):
+            resumption.handle(pb.SubscribeResponse(frames=[pb.Frame(position=position(1, epoch=9))]))
         self.assertEqual(resumption.position, Position(7, 2))
 
-    def test_takes_frames_before_subscribed_for_a_hole(self) -> None:
+    def test_rejects_frame_before_subscribed(self) -> None:
         resumption = self.resumption()
         resumption.request()
-        with self.assertRaises(Hole):
-            resumption.take(frames(1))
+        with self.assertRaises(SequenceError):
+            resumption.handle(frames(1))
 
-    def test_takes_frames_for_a_hole_if_a_gap_is_due(self) -> None:
+    def test_rejects_frame_before_expected_gap(self) -> None:
         resumption = self.resumption(Start.after("7-2"))
         resumption.request()
-        resumption.take(subscribed(2))
-        with self.assertRaises(Hole):
-            resumption.take(frames(3))
+        resumption.handle(subscribed(2))
+        with self.assertRaises(SequenceError):
+            resumption.handle(frames(3))
 
-    def test_waits_for_a_reopening_without_telling_of_a_loss(self) -> None:
-        # 0-0 cannot be resumed from once the stream has been closed, so the server says
-        # Gap at each reconnect; what matters is whether it is still the same numbering.
+    def test_suppresses_gap_while_stream_stays_closed(self) -> None:
+        # The server sends a Gap on every reconnect from 0-0. Only a new head implies
+        # loss.
         resumption = self.running(Start.live(), after=0)
         resumption._move_to(Position(), Position(7, 9))  # the head of the closed stream
-        for head, told in ((position(9), False), (position(9), False), (position(1, epoch=8), True)):
-            resumption.ended(lost())
+        for head, reported in ((position(9), False), (position(9), False), (position(1, epoch=8), True)):
+            resumption.ended(disconnect_error())
             resumption.request()
-            nowhere = pb.Position()
-            resumption.take(
-                pb.SubscribeResponse(subscribed=pb.Subscribed(head=head, oldest=1, resume_after=nowhere))
-            )
-            gap = pb.Gap(reason=pb.GAP_REASON_EPOCH_CHANGED, requested=nowhere, head=head, resume_after=nowhere)
-            (received,) = resumption.take(pb.SubscribeResponse(gap=gap))
-            self.assertEqual(received.event is not None, told)
+            zero = pb.Position()
+            resumption.handle(pb.SubscribeResponse(subscribed=pb.Subscribed(head=head, oldest=1, resume_after=zero)))
+            gap = pb.Gap(reason=pb.GAP_REASON_EPOCH_CHANGED, requested=zero, head=head, resume_after=zero)
+            (received,) = resumption.handle(pb.SubscribeResponse(gap=gap))
+            self.assertEqual(received.event is not None, reported)
 
-    def test_takes_the_epoch_of_a_restarted_server_for_no_break(self) -> None:
+    def test_accepts_epoch_change_with_contiguous_sequence(self) -> None:
         resumption = self.running()
-        resumption.take(frames(1))
+        resumption.handle(frames(1))
         other = pb.SubscribeResponse(frames=[pb.Frame(position=position(2, epoch=8), payload=b"2")])
-        self.assertEqual(payloads(resumption.take(other)), [b"2"])
+        self.assertEqual(payloads(resumption.handle(other)), [b"2"])
         self.assertEqual(resumption.position, Position(8, 2))
 
-    def test_drops_repetitions(self) -> None:
+    def test_drops_duplicates(self) -> None:
         resumption = self.running()
-        resumption.take(frames(1, 2, 3))
-        self.assertEqual(payloads(resumption.take(frames(2, 3, 4))), [b"4"])
+        resumption.handle(frames(1, 2, 3))
+        self.assertEqual(payloads(resumption.handle(frames(2, 3, 4))), [b"4"])
 
-    def test_resumes_before_a_hole_and_yields_nothing_after_it(self) -> None:
+    def test_resumes_before_skipped_frame(self) -> None:
         resumption = self.running()
-        with self.assertRaises(Hole) as raised:
-            resumption.take(frames(1, 2, 4))
+        with self.assertRaises(SequenceError) as raised:
+            resumption.handle(frames(1, 2, 4))
         self.assertEqual(payloads(raised.exception.received), [b"1", b"2"])
         resumption.ended(raised.exception)
         self.assertEqual(resumption.request().after, position(2))
 
-    def test_fails_after_holes_in_a_row(self) -> None:
+    def test_fails_after_consecutive_sequence_errors(self) -> None:
         resumption = self.running()
-        for attempt in range(1, MAX_HOLES + 1):
-            with self.assertRaises(Hole) as raised:
-                resumption.take(frames(2))
-            if attempt < MAX_HOLES:
+        for attempt in range(1, MAX_SEQUENCE_ERRORS + 1):
+            with self.assertRaises(SequenceError) as raised:
+                resumption.handle(frames(2))
+            if attempt < MAX_SEQUENCE_ERRORS:
                 self.assertIsNotNone(resumption.ended(raised.exception))
                 resumption.request()
-                resumption.take(subscribed(0, resumed=True))
-        with self.assertRaises(Hole):
+                resumption.handle(subscribed(0, resumed=True))
+        with self.assertRaises(SequenceError):
             resumption.ended(raised.exception)
 
-    def test_goes_on_after_a_gap(self) -> None:
+    def test_continues_after_gap(self) -> None:
         resumption = self.running(Start.after("7-1"))
         gap = pb.Gap(
             reason=pb.GAP_REASON_TRIMMED, requested=position(1), oldest=5, head=position(9), resume_after=position(4)
         )
-        (received,) = resumption.take(pb.SubscribeResponse(gap=gap))
+        (received,) = resumption.handle(pb.SubscribeResponse(gap=gap))
         self.assertEqual(received.event, Gap(GapReason.TRIMMED, Position(7, 1), 5, Position(7, 9), Position(7, 4)))
-        self.assertEqual(payloads(resumption.take(frames(5))), [b"5"])
+        self.assertEqual(payloads(resumption.handle(frames(5))), [b"5"])
 
-    def test_keeps_its_position_until_the_gap_comes(self) -> None:
-        # If the call ends between Subscribed and its Gap, going on with another
-        # position would lose the Gap.
+    def test_keeps_position_until_gap_arrives(self) -> None:
+        # Otherwise a disconnect between Subscribed and Gap would lose the Gap.
         resumption = self.resumption(Start.after("7-1"))
         resumption.request()
-        resumption.take(subscribed(4, resumed=False))
-        resumption.ended(lost())
+        resumption.handle(subscribed(4, resumed=False))
+        resumption.ended(disconnect_error())
         self.assertEqual(resumption.request().after, position(1))
 
-    def test_takes_an_unknown_gap_reason_for_loss(self) -> None:
-        (received,) = self.running().take(pb.SubscribeResponse(gap=pb.Gap(reason=99)))  # type: ignore[arg-type]
+    def test_reports_unknown_gap_reason(self) -> None:
+        (received,) = self.running().handle(pb.SubscribeResponse(gap=pb.Gap(reason=99)))  # type: ignore[arg-type]
         assert isinstance(received.event, Gap)
         self.assertEqual(received.event.reason, GapReason.UNSPECIFIED)
 
-    def test_ignores_a_response_with_nothing_it_knows(self) -> None:
-        self.assertEqual(self.running().take(pb.SubscribeResponse()), [])
+    def test_ignores_unknown_response(self) -> None:
+        self.assertEqual(self.running().handle(pb.SubscribeResponse()), [])
 
-    def test_says_that_ephemeral_frames_may_be_missed_after_a_resumption(self) -> None:
+    def test_reports_ephemeral_gap_after_reconnect(self) -> None:
         resumption = self.running()
-        resumption.take(frames(1))
+        resumption.handle(frames(1))
         ephemeral = pb.SubscribeResponse(frames=[pb.Frame(payload=b"e", ephemeral=True)])
-        (received,) = resumption.take(ephemeral)
+        (received,) = resumption.handle(ephemeral)
         self.assertEqual(received.position, Position(7, 1))
-        resumption.ended(lost())
+        resumption.ended(disconnect_error())
         resumption.request()
-        resumption.ended(lost())  # an attempt that never was in force
+        resumption.ended(disconnect_error())  # fails before Subscribed
         resumption.request()
-        begun, missed = resumption.take(subscribed(1, resumed=True))
-        self.assertIsInstance(begun.event, Subscribed)
+        first, missed = resumption.handle(subscribed(1, resumed=True))
+        self.assertIsInstance(first.event, Subscribed)
         self.assertEqual(
             missed.event,
             Gap(GapReason.EPHEMERAL_MAYBE_MISSED, Position(7, 1), 1, Position(7, 9), Position(7, 1)),
         )
-        self.assertEqual(len(resumption.take(pb.SubscribeResponse(caught_up=pb.CaughtUp(position=position(1))))), 1)
+        self.assertEqual(len(resumption.handle(pb.SubscribeResponse(caught_up=pb.CaughtUp(position=position(1))))), 1)
 
-    def test_says_nothing_of_ephemeral_frames_to_streams_without_them(self) -> None:
+    def test_no_ephemeral_gap_on_durable_only_stream(self) -> None:
         resumption = self.running()
-        resumption.ended(lost())
+        resumption.ended(disconnect_error())
         resumption.request()
-        (begun,) = resumption.take(subscribed(0, resumed=True))
-        self.assertIsInstance(begun.event, Subscribed)
+        (first,) = resumption.handle(subscribed(0, resumed=True))
+        self.assertIsInstance(first.event, Subscribed)
 
     def test_ends_with_a_closed_stream(self) -> None:
         resumption = self.running()
-        (received,) = resumption.take(pb.SubscribeResponse(closed=pb.Closed(last=position(0))))
+        (received,) = resumption.handle(pb.SubscribeResponse(closed=pb.Closed(last=position(0))))
         self.assertEqual(received.event, Closed(Position(7, 0)))
         self.assertIsNone(resumption.ended(None))
 
-    def test_goes_on_if_a_call_ends_without_a_reason(self) -> None:
+    def test_retries_after_unexpected_ok_status(self) -> None:
         self.assertIsNotNone(self.running().ended(None))
 
-    def test_ends_with_errors_that_subscribing_again_would_meet_again(self) -> None:
+    def test_raises_only_permanent_errors(self) -> None:
         for code in ("INVALID_ARGUMENT", "NOT_FOUND", "PERMISSION_DENIED", "UNAUTHENTICATED", "UNIMPLEMENTED"):
             with self.assertRaises(FanfareError, msg=code):
                 self.running().ended(FanfareError(grpc.StatusCode[code], ""))
@@ -232,75 +244,109 @@ class ResumptionTest(unittest.TestCase):
         ):
             self.assertIsNotNone(self.running().ended(error))
 
-    def waits(self, resumption: Resumption, error: FanfareError, last: float = 0.0) -> Optional[float]:
+    def retry_delay(self, resumption: Resumption, error: FanfareError, duration: float = 0.0) -> Optional[float]:
         resumption.request()
-        self.now += last
+        self.now += duration
         interrupted = resumption.ended(error)
         return None if interrupted is None else interrupted.retry_in
 
-    def test_waits_longer_with_each_failure_up_to_a_bound(self) -> None:
+    def test_backoff_doubles_up_to_maximum(self) -> None:
         resumption = self.running()
         with self.assertLogs("fanfare", "WARNING"):
-            waits = [self.waits(resumption, lost()) for _ in range(8)]
-        self.assertEqual(waits, [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5.0, 5.0])
+            delays = [self.retry_delay(resumption, disconnect_error()) for _ in range(8)]
+        self.assertEqual(delays, [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5.0, 5.0])
 
-    def test_waits_as_long_as_the_server_asks_and_a_little_more(self) -> None:
+    def test_adds_jitter_to_server_delay(self) -> None:
         resumption = self.running()
-        resumption.take(pb.SubscribeResponse(closing=pb.Closing(resume_after=position(0), retry_in={"seconds": 2})))
+        resumption.handle(pb.SubscribeResponse(closing=pb.Closing(resume_after=position(0), retry_in={"seconds": 2})))
         interrupted = resumption.ended(FanfareError(UNAVAILABLE, "", reason="DRAINING", retry_in=9.0))
         assert interrupted is not None
         self.assertAlmostEqual(interrupted.retry_in, 2.1)
         with self.assertLogs("fanfare", "WARNING"):
-            self.assertEqual(self.waits(resumption, FanfareError(UNAVAILABLE, "", retry_in=3.0)), 3.2)
+            self.assertEqual(self.retry_delay(resumption, FanfareError(UNAVAILABLE, "", retry_in=3.0)), 3.2)
 
-    def test_waits_shortly_after_a_call_that_was_worth_it(self) -> None:
+    def test_healthy_call_resets_backoff(self) -> None:
         resumption = self.running()
         with self.assertLogs("fanfare", "WARNING"):
             for _ in range(5):
-                self.waits(resumption, lost())
+                self.retry_delay(resumption, disconnect_error())
         resumption.request()
-        resumption.take(subscribed(0, resumed=True))
-        resumption.take(frames(1))
-        interrupted = resumption.ended(lost())
+        resumption.handle(subscribed(0, resumed=True))
+        resumption.handle(frames(1))
+        interrupted = resumption.ended(disconnect_error())
         assert interrupted is not None
         self.assertEqual(interrupted.retry_in, 0.1)
         resumption.request()
-        resumption.take(subscribed(1, resumed=True))
-        self.now += HEALTHY
-        interrupted = resumption.ended(lost())
+        resumption.handle(subscribed(1, resumed=True))
+        self.now += HEALTHY_SECONDS
+        interrupted = resumption.ended(disconnect_error())
         assert interrupted is not None
         self.assertEqual(interrupted.retry_in, 0.1)
 
-    def test_tells_of_attempts_that_were_never_in_force(self) -> None:
-        # They were logged alone: who reads could not know that nothing is delivered.
+    def test_reports_failure_before_subscribed(self) -> None:
         resumption = self.resumption()
         resumption.request()
-        failure = lost("nobody there")
+        failure = disconnect_error("connection refused")
         with self.assertLogs("fanfare", "WARNING") as logs:
             interrupted = resumption.ended(failure)
         self.assertEqual(interrupted, Interrupted(failure, 0.1))
-        self.assertIn("nobody there", logs.output[0])
+        self.assertIn("connection refused", logs.output[0])
 
-    def test_logs_what_fails_again_and_again_less_and_less(self) -> None:
-        # Each attempt was logged: hundreds of lines in ten minutes, of each subscription.
+    def test_samples_repeated_failure_logs(self) -> None:
         resumption = self.resumption()
         with self.assertLogs("fanfare", "WARNING") as logs:
             for _ in range(100):
-                self.waits(resumption, lost())
+                self.retry_delay(resumption, disconnect_error())
         self.assertEqual(len(logs.output), 7)
         resumption.request()
-        resumption.take(subscribed(0))
-        resumption.ended(lost())
+        resumption.handle(subscribed(0))
+        resumption.ended(disconnect_error())
         with self.assertLogs("fanfare", "WARNING") as logs:
-            self.waits(resumption, lost())
-        self.assertIn("attempt 1:", logs.output[0])
+            self.retry_delay(resumption, disconnect_error())
+        self.assertIn("(attempt 1)", logs.output[0])
 
     def test_yields_caught_up(self) -> None:
         resumption = self.running()
-        resumption.take(frames(1, 2, 3))
-        (received,) = resumption.take(pb.SubscribeResponse(caught_up=pb.CaughtUp(position=position(3))))
+        resumption.handle(frames(1, 2, 3))
+        (received,) = resumption.handle(pb.SubscribeResponse(caught_up=pb.CaughtUp(position=position(3))))
         self.assertEqual(received, Received(CaughtUp(Position(7, 3)), Position(7, 3)))
 
 
-if __name__ == "__main__":
-    unittest.main()
+class SkippingService(rpc.FanfareServiceServicer):
+    """Omits frame 3 from the first ``times`` calls."""
+
+    def __init__(self, times: int) -> None:
+        self.times = times
+        self.requests: list[pb.SubscribeRequest] = []
+
+    def Subscribe(self, request: pb.SubscribeRequest, context: Any) -> Iterator[pb.SubscribeResponse]:
+        self.requests.append(request)
+        after = request.after.sequence
+        yield subscribed(after, resumed=request.HasField("after"))
+        sequences = [n for n in range(after + 1, 6) if n != 3 or len(self.requests) > self.times]
+        yield frames(*sequences)
+        yield pb.SubscribeResponse(closed=pb.Closed(last=position(5)))
+
+
+class SkippedFrameTest(unittest.TestCase):
+    def connect(self, servicer: SkippingService) -> Client:
+        client = Client(serve(self, servicer), backoff=(0.01, 0.01))
+        self.addCleanup(client.close)
+        return client
+
+    def test_recovers_by_resubscribing(self) -> None:
+        servicer = SkippingService(times=1)
+        subscription = self.connect(servicer).subscribe("c", "s")
+        self.assertEqual(next_payloads(subscription, 2), [b"1", b"2"])
+        self.assertEqual(next_event(subscription, Interrupted).error.code, grpc.StatusCode.DATA_LOSS)
+        self.assertEqual(next_payloads(subscription, 3), [b"3", b"4", b"5"])
+        self.assertEqual(servicer.requests[1].after, position(2))
+
+    def test_persistent_skip_ends_subscription(self) -> None:
+        servicer = SkippingService(times=100)
+        subscription = self.connect(servicer).subscribe("c", "s")
+        self.assertEqual(next_payloads(subscription, 2), [b"1", b"2"])
+        with self.assertRaises(FanfareError) as raised:
+            next_payloads(subscription, 1)
+        self.assertEqual(raised.exception.code, grpc.StatusCode.DATA_LOSS)
+        self.assertEqual(len(servicer.requests), MAX_SEQUENCE_ERRORS)

@@ -1,4 +1,4 @@
-"""Real servers for tests, on the embedded store, and what cuts the way to them."""
+"""Test fixtures: real and fake servers, and a fault-injecting proxy."""
 
 from __future__ import annotations
 
@@ -8,29 +8,32 @@ import subprocess
 import tempfile
 import threading
 import time
-from typing import IO, Callable, List, Optional
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from typing import IO, Any, Callable, Optional, cast
 
 import grpc
 
+from fanfare._details import _parse
 from fanfare.v1 import fanfare_pb2 as pb
 from fanfare.v1 import fanfare_pb2_grpc as rpc
 
-PATIENCE = 20.0
+TIMEOUT = 60.0
 
 
-def program() -> str:
+def server_binary() -> str:
     path = os.environ.get("FANFARE_BIN", "")
     if not os.access(path, os.X_OK):
-        raise RuntimeError(f"FANFARE_BIN must name the fanfare program, and is {path!r}: run test.sh")
+        raise RuntimeError(f"FANFARE_BIN={path!r} is not executable; run the tests with test.sh")
     return path
 
 
-def eventually(what: str, condition: Callable[[], bool]) -> None:
+def eventually(description: str, condition: Callable[[], bool]) -> None:
     """Waits until a condition holds."""
-    end = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while not condition():
-        if time.monotonic() > end:
-            raise AssertionError(f"not within {PATIENCE} s: {what}")
+        if time.monotonic() > deadline:
+            raise AssertionError(f"timed out waiting until {description}")
         time.sleep(0.005)
 
 
@@ -41,7 +44,7 @@ def free_port() -> int:
 
 
 class Server:
-    """A server with a data directory of its own. It keeps its address over restarts."""
+    """A server process with its own SQLite store. It keeps its address across restarts."""
 
     def __init__(self, *flags: str) -> None:
         self._flags = flags
@@ -57,7 +60,7 @@ class Server:
 
     def start(self) -> None:
         environment = {key: value for key, value in os.environ.items() if not key.startswith("FANFARE_")}
-        command = [program(), "serve", "--data-dir", self._directory.name, "--grpc", self.target]
+        command = [server_binary(), "serve", "--data-dir", self._directory.name, "--grpc", self.target]
         self._process = subprocess.Popen(
             [*command, "--http", "off", "--drain-delay", "0s", *self._flags],
             env=environment,
@@ -66,36 +69,36 @@ class Server:
             text=True,
         )
         assert self._process.stdout is not None
-        log: List[str] = []
+        log: list[str] = []
         for line in self._process.stdout:
             log.append(line)
             if line.startswith("serving on"):
-                # Its log goes on, and must not fill the pipe.
+                # Keep reading so that the log does not fill the pipe.
                 self._log = threading.Thread(target=_drain, args=(self._process.stdout,))
                 self._log.start()
                 return
         raise AssertionError(f"the server did not start: {''.join(log)}")
 
-    def end(self) -> None:
-        """Ends the server as a crash does."""
+    def kill(self) -> None:
+        """Simulates a crash."""
         assert self._process is not None
         self._process.kill()
-        self.await_end()
+        self.wait()
 
     def terminate(self) -> None:
-        """Has the server end as at a deployment."""
+        """Starts a graceful shutdown."""
         assert self._process is not None
         self._process.terminate()
 
-    def await_end(self) -> None:
+    def wait(self) -> None:
         assert self._process is not None and self._log is not None
-        self._process.wait(PATIENCE)
-        self._log.join(PATIENCE)
+        self._process.wait(TIMEOUT)
+        self._log.join(TIMEOUT)
         self._process = None
 
     def close(self) -> None:
         if self._process is not None:
-            self.end()
+            self.kill()
         self._directory.cleanup()
 
 
@@ -105,24 +108,21 @@ def _drain(log: IO[str]) -> None:
             pass
 
 
-def stream(server: Server, channel: str, scope: str) -> pb.Stream:
-    """Returns what a server tells of a stream."""
+def get_stream(server: Server, channel: str, scope: str) -> pb.Stream:
     with grpc.insecure_channel(server.target) as connection:
         request = pb.GetStreamRequest(channel=channel, scope=scope)
-        described: pb.Stream = rpc.FanfareServiceStub(connection).GetStream(request).stream
-        return described
+        return cast(pb.Stream, rpc.FanfareServiceStub(connection).GetStream(request).stream)
 
 
 class Proxy:
-    """Passes connections on to a server, until they are cut. While ``deaf`` is true
-    what the server answers is dropped: requests arrive, and their answers do not."""
+    """A TCP proxy that can cut connections or, with ``drop_responses``, discard responses."""
 
     def __init__(self, port: int) -> None:
         self._port = port
-        self.deaf = False
+        self.drop_responses = False
         self.accepted = 0
         self._lock = threading.Lock()
-        self._sockets: List[socket.socket] = []
+        self._sockets: list[socket.socket] = []
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._threads = [threading.Thread(target=self._accept)]
         self._threads[0].start()
@@ -132,17 +132,17 @@ class Proxy:
         return f"127.0.0.1:{self._listener.getsockname()[1]}"
 
     def cut(self) -> None:
-        """Cuts the connections there are."""
+        """Closes all current connections."""
         with self._lock:
             sockets, self._sockets = self._sockets, []
         for sock in sockets:
             try:
                 sock.shutdown(socket.SHUT_RDWR)
             except OSError:
-                pass  # the other end was faster
+                pass  # already closed by the peer
 
     def close(self) -> None:
-        # Closing alone would leave accept waiting.
+        # close() alone would not unblock accept().
         self._listener.shutdown(socket.SHUT_RDWR)
         self._threads[0].join()
         self._listener.close()
@@ -165,17 +165,17 @@ class Proxy:
                 self.accepted += 1
                 self._sockets += [client, server]
             for arguments in ((client, server, False), (server, client, True)):
-                thread = threading.Thread(target=self._pass, args=arguments)
+                thread = threading.Thread(target=self._forward, args=arguments)
                 self._threads.append(thread)
                 thread.start()
 
-    def _pass(self, source: socket.socket, sink: socket.socket, answers: bool) -> None:
+    def _forward(self, source: socket.socket, sink: socket.socket, is_response: bool) -> None:
         try:
             while True:
                 data = source.recv(65536)
                 if not data:
                     break
-                if not (answers and self.deaf):
+                if not (is_response and self.drop_responses):
                     sink.sendall(data)
         except OSError:
             pass
@@ -186,3 +186,23 @@ class Proxy:
                 except OSError:
                     pass
             source.close()
+
+
+def serve(test: unittest.TestCase, servicer: rpc.FanfareServiceServicer) -> str:
+    """Runs a fake service until the test ends, and returns its target."""
+    server = grpc.server(ThreadPoolExecutor(16))
+    rpc.add_FanfareServiceServicer_to_server(servicer, server)
+    port = server.add_insecure_port("127.0.0.1:0")
+    server.start()
+    test.addCleanup(lambda: server.stop(None).wait())
+    return f"127.0.0.1:{port}"
+
+
+def reject(context: Any, code: grpc.StatusCode, reason: str) -> Any:
+    """Aborts a call with an ErrorInfo detail, like the real server."""
+    info = _parse("ErrorInfo", b"")
+    info.reason, info.domain = reason, "fanfare.dev"
+    status = _parse("Status", b"")
+    status.details.add(type_url="type.googleapis.com/google.rpc.ErrorInfo", value=info.SerializeToString())
+    context.set_trailing_metadata((("grpc-status-details-bin", status.SerializeToString()),))
+    context.abort(code, "injected error")

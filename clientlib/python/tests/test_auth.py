@@ -1,4 +1,4 @@
-"""Bearer tokens: with which calls they are sent, and when a new one is asked for."""
+"""Tests sending and refreshing bearer tokens."""
 
 from __future__ import annotations
 
@@ -8,50 +8,50 @@ import json
 import threading
 import time
 import unittest
-from typing import Any, Iterator, List, Optional
+from collections.abc import Iterator
+from typing import Any, Optional
 
 import grpc
 
 from fanfare import Client, FanfareError, Frame, Interrupted, OutcomeUnknown, Subscribed, aio
-from fanfare._access import expires_soon
+from fanfare._auth import expires_soon
 from fanfare.v1 import fanfare_pb2 as pb
 from fanfare.v1 import fanfare_pb2_grpc as rpc
 
 from . import test_aio
-from .fakes import refuse, serve
-from .servers import PATIENCE
-from .test_client import take
+from .helpers import TIMEOUT, reject, serve
+from .test_client import next_event
 from .test_resumption import frames, subscribed
 
 UNAUTHENTICATED = grpc.StatusCode.UNAUTHENTICATED
 
 
-class Guarded(rpc.FanfareServiceServicer):
-    """Takes one token, until it expires: then its calls end, and the next one is good."""
+class AuthService(rpc.FanfareServiceServicer):
+    """Accepts "token 1" until `expire` ends its subscriptions, then accepts "token 2"."""
 
     def __init__(self) -> None:
-        self.good = "token 1"
+        self.valid_token = "token 1"
         self.expired = threading.Event()
-        self.over = threading.Event()
+        self.stop = threading.Event()
         self.lock = threading.Lock()
-        self.seen: List[Optional[str]] = []
-        self.lost = False
+        self.seen: list[Optional[str]] = []
+        self.lose_next_response = False
 
     def check(self, context: Any) -> None:
         token = dict(context.invocation_metadata()).get("authorization")
         with self.lock:
             self.seen.append(token)
-        if token != "Bearer " + self.good:
-            refuse(context, UNAUTHENTICATED, "UNAUTHENTICATED")
+        if token != "Bearer " + self.valid_token:
+            reject(context, UNAUTHENTICATED, "UNAUTHENTICATED")
 
     def expire(self) -> None:
-        self.good = "token 2"
+        self.valid_token = "token 2"
         self.expired.set()
 
     def Publish(self, request: pb.PublishRequest, context: Any) -> pb.PublishResponse:
-        if self.lost:
-            self.lost = False
-            context.abort(grpc.StatusCode.UNKNOWN, "the answer is lost")
+        if self.lose_next_response:
+            self.lose_next_response = False
+            context.abort(grpc.StatusCode.UNKNOWN, "response lost")
         self.check(context)
         return pb.PublishResponse(position=pb.Position(epoch=7, sequence=1))
 
@@ -62,25 +62,26 @@ class Guarded(rpc.FanfareServiceServicer):
         yield subscribed(after, resumed=request.HasField("after"))
         yield frames(after + 1)
         if expires:
-            self.expired.wait(PATIENCE)
-            refuse(context, UNAUTHENTICATED, "TOKEN_EXPIRED")
-        self.over.wait(PATIENCE)
+            self.expired.wait(TIMEOUT)
+            reject(context, UNAUTHENTICATED, "TOKEN_EXPIRED")
+        self.stop.wait(TIMEOUT)
 
 
-class Source:
-    """Returns tokens one after the other: the next one when that is asked for."""
+class TokenSource:
+    """A token callback that advances to the next token on each refresh."""
 
     def __init__(self, *tokens: str) -> None:
         self.tokens = list(tokens)
-        self.asked: List[bool] = []
+        self.calls: list[bool] = []
 
     def __call__(self, refresh: bool) -> str:
-        self.asked.append(refresh)
+        self.calls.append(refresh)
         if refresh:
             self.tokens.pop(0)
         if not self.tokens:
             raise RuntimeError("there are no more tokens")
         return self.tokens[0]
+
 
 def jwt(expires: float) -> str:
     claims = base64.urlsafe_b64encode(json.dumps({"exp": expires}).encode()).rstrip(b"=").decode()
@@ -89,102 +90,101 @@ def jwt(expires: float) -> str:
 
 class TokenTest(unittest.TestCase):
     def setUp(self) -> None:
-        self.server = Guarded()
+        self.server = AuthService()
         self.target = serve(self, self.server)
-        self.addCleanup(self.server.over.set)
+        self.addCleanup(self.server.stop.set)
+        self.addCleanup(self.server.expired.set)
 
-    def client(self, source: Source) -> Client:
+    def client(self, source: TokenSource) -> Client:
         client = Client(self.target, backoff=(0.01, 0.01), token=source)
         self.addCleanup(client.close)
         return client
 
-    def test_is_sent_with_each_call(self) -> None:
-        client = self.client(Source("token 1"))
+    def test_sent_with_each_call(self) -> None:
+        client = self.client(TokenSource("token 1"))
         client.publish("c")
-        take(client.subscribe("c"), Subscribed)
+        next_event(client.subscribe("c"), Subscribed)
         self.assertEqual(self.server.seen, ["Bearer token 1"] * 2)
 
-    def test_is_not_sent_without_a_source(self) -> None:
+    def test_omitted_without_callback(self) -> None:
         with Client(self.target) as client, self.assertRaises(FanfareError):
             client.publish("c")
         self.assertEqual(self.server.seen, [None])
 
-    def test_is_asked_for_anew_once_if_it_is_refused(self) -> None:
-        source = Source("old", "token 1")
+    def test_refreshed_once_after_rejection(self) -> None:
+        source = TokenSource("old", "token 1")
         client = self.client(source)
         client.publish("c")
-        self.assertEqual(source.asked, [False, True])
+        self.assertEqual(source.calls, [False, True])
         self.assertEqual(self.server.seen, ["Bearer old", "Bearer token 1"])
         client.publish("c")
-        self.assertEqual(source.asked, [False, True, False])
+        self.assertEqual(source.calls, [False, True, False])
 
-    def test_is_final_if_the_next_one_is_refused_too(self) -> None:
-        for call in (lambda client: client.publish("c"), lambda client: take(client.subscribe("c"), Frame)):
-            source = Source("old", "older", "token 1")
+    def test_second_rejection_is_final(self) -> None:
+        for call in (lambda client: client.publish("c"), lambda client: next_event(client.subscribe("c"), Frame)):
+            source = TokenSource("old", "older", "token 1")
             with self.assertRaises(FanfareError) as raised:
                 call(self.client(source))
             self.assertEqual((raised.exception.code, raised.exception.reason), (UNAUTHENTICATED, "UNAUTHENTICATED"))
-            self.assertEqual(source.asked, [False, True])
+            self.assertEqual(source.calls, [False, True])
 
-    def test_is_final_without_a_source(self) -> None:
+    def test_rejection_is_final_without_callback(self) -> None:
         with Client(self.target) as client, self.assertRaises(FanfareError) as raised:
-            take(client.subscribe("c"), Frame)
+            next_event(client.subscribe("c"), Frame)
         self.assertEqual(raised.exception.code, UNAUTHENTICATED)
 
-    def test_is_fetched_once_for_subscriptions_that_expire_together(self) -> None:
-        # Each would have had the source make a token of its own: a storm at who issues
-        # them, whenever one expires.
-        source = Source("token 1", "token 2", "token 3")
+    def test_subscriptions_share_one_refresh(self) -> None:
+        source = TokenSource("token 1", "token 2", "token 3")
         client = self.client(source)
         subscriptions = [client.subscribe("c", str(n)) for n in range(5)]
         for subscription in subscriptions:
-            self.assertEqual(take(subscription, Frame).payload, b"1")
+            self.assertEqual(next_event(subscription, Frame).payload, b"1")
         self.server.expire()
         for subscription in subscriptions:
-            self.assertEqual(take(subscription, Interrupted).error.reason, "TOKEN_EXPIRED")
-            self.assertEqual(take(subscription, Frame).payload, b"2")
-        self.assertEqual(source.asked, [False] * 5 + [True])
+            self.assertEqual(next_event(subscription, Interrupted).error.reason, "TOKEN_EXPIRED")
+            self.assertEqual(next_event(subscription, Frame).payload, b"2")
+        self.assertEqual(source.calls, [False] * 5 + [True])
         self.assertEqual(self.server.seen, ["Bearer token 1"] * 5 + ["Bearer token 2"] * 5)
 
-    def test_is_asked_for_again_by_a_subscription_whose_source_failed(self) -> None:
+    def test_subscription_retries_failed_callback(self) -> None:
         fail = True
 
         def source(refresh: bool) -> str:
             nonlocal fail
             if fail:
                 fail = False
-                raise ConnectionError("the issuer is away")
+                raise ConnectionError("issuer unavailable")
             return "token 1"
 
         with Client(self.target, backoff=(0.01, 0.01), token=source) as client:
             with self.assertLogs("fanfare", "WARNING") as log:
-                self.assertEqual(take(client.subscribe("c"), Frame).payload, b"1")
-        self.assertIn("get a token: the issuer is away", log.output[0])
+                self.assertEqual(next_event(client.subscribe("c"), Frame).payload, b"1")
+        self.assertIn("get token: issuer unavailable", log.output[0])
 
-    def test_is_what_a_publish_fails_for_if_there_is_none(self) -> None:
-        with self.assertRaisesRegex(FanfareError, "get a token: there are no more tokens") as raised:
-            self.client(Source()).publish("c")
+    def test_callback_error_fails_publish(self) -> None:
+        with self.assertRaisesRegex(FanfareError, "get token: there are no more tokens") as raised:
+            self.client(TokenSource()).publish("c")
         self.assertIsInstance(raised.exception.__cause__, RuntimeError)
-        # Not if an earlier attempt may have published the frame.
-        self.server.lost = True
+        # After an ambiguous attempt, the error must be OutcomeUnknown instead.
+        self.server.lose_next_response = True
         tokens = ["token 1"]
         client = Client(self.target, backoff=(0.01, 0.01), token=lambda refresh: tokens.pop())
         self.addCleanup(client.close)
         with self.assertRaises(OutcomeUnknown):
             client.publish("c")
 
-    def test_must_be_a_text(self) -> None:
+    def test_must_be_str(self) -> None:
         with self.assertRaisesRegex(FanfareError, "returned bytes, not str"):
             Client(self.target, token=lambda refresh: b"token 1").publish("c")  # type: ignore[arg-type, return-value]
 
-    def test_is_asked_for_anew_before_it_expires(self) -> None:
-        self.server.good = jwt(time.time() + 3600)
-        source = Source(jwt(time.time() + 5), self.server.good)
+    def test_refreshed_before_expiry(self) -> None:
+        self.server.valid_token = jwt(time.time() + 3600)
+        source = TokenSource(jwt(time.time() + 5), self.server.valid_token)
         self.client(source).publish("c")
-        self.assertEqual(source.asked, [False, True])
+        self.assertEqual(source.calls, [False, True])
         self.assertEqual(len(self.server.seen), 1)
 
-    def test_need_not_be_a_json_web_token(self) -> None:
+    def test_expires_soon_ignores_opaque_tokens(self) -> None:
         for token in ("", "a", "a.b.c", "a.!.c", "e30.bnVsbA.c", "e30.e30.c", jwt(time.time() + 60)):
             self.assertFalse(expires_soon(token), token)
         self.assertTrue(expires_soon(jwt(0)))
@@ -192,12 +192,13 @@ class TokenTest(unittest.TestCase):
 
 class AioTokenTest(unittest.IsolatedAsyncioTestCase):
     def setUp(self) -> None:
-        self.server = Guarded()
+        self.server = AuthService()
         self.target = serve(self, self.server)
-        self.addCleanup(self.server.over.set)
+        self.addCleanup(self.server.stop.set)
+        self.addCleanup(self.server.expired.set)
 
-    async def test_is_fetched_once_for_subscriptions_that_expire_together(self) -> None:
-        tokens = Source("token 1", "token 2", "token 3")
+    async def test_subscriptions_share_one_refresh(self) -> None:
+        tokens = TokenSource("token 1", "token 2", "token 3")
 
         async def source(refresh: bool) -> str:
             token = tokens(refresh)
@@ -207,29 +208,29 @@ class AioTokenTest(unittest.IsolatedAsyncioTestCase):
         async with aio.Client(self.target, backoff=(0.01, 0.01), token=source) as client:
             await client.publish("c")
             subscriptions = [client.subscribe("c", str(n)) for n in range(5)]
-            for frame in await asyncio.gather(*(test_aio.take(s, Frame) for s in subscriptions)):
+            for frame in await asyncio.gather(*(test_aio.next_event(s, Frame) for s in subscriptions)):
                 self.assertEqual(frame.payload, b"1")
             self.server.expire()
-            for frame in await asyncio.gather(*(test_aio.take(s, Frame) for s in subscriptions)):
+            for frame in await asyncio.gather(*(test_aio.next_event(s, Frame) for s in subscriptions)):
                 self.assertEqual(frame.payload, b"2")
-        self.assertEqual(tokens.asked, [False] * 6 + [True])
+        self.assertEqual(tokens.calls, [False] * 6 + [True])
 
-    async def test_is_final_if_the_next_one_is_refused_too(self) -> None:
-        # A source may be a function, too.
-        source = Source("old", "older", "token 1")
+    async def test_second_rejection_fails_publish(self) -> None:
+        # The callback may also be a plain function.
+        source = TokenSource("old", "older", "token 1")
         async with aio.Client(self.target, backoff=(0.01, 0.01), token=source) as client:
             with self.assertRaises(FanfareError) as raised:
                 await client.publish("c")
-            self.assertEqual((raised.exception.code, source.asked), (UNAUTHENTICATED, [False, True]))
+            self.assertEqual((raised.exception.code, source.calls), (UNAUTHENTICATED, [False, True]))
 
-    async def test_is_final_for_a_subscription(self) -> None:
-        source = Source("old", "older", "token 1")
+    async def test_second_rejection_fails_subscription(self) -> None:
+        source = TokenSource("old", "older", "token 1")
         async with aio.Client(self.target, backoff=(0.01, 0.01), token=source) as client:
             with self.assertRaises(FanfareError) as raised:
-                await test_aio.take(client.subscribe("c"), Frame)
-            self.assertEqual((raised.exception.code, source.asked), (UNAUTHENTICATED, [False, True]))
+                await test_aio.next_event(client.subscribe("c"), Frame)
+            self.assertEqual((raised.exception.code, source.calls), (UNAUTHENTICATED, [False, True]))
 
-    async def test_may_be_waited_for_again_if_the_wait_is_cancelled(self) -> None:
+    async def test_canceled_fetch_is_retried(self) -> None:
         gate = asyncio.Event()
 
         async def source(refresh: bool) -> str:
@@ -241,8 +242,4 @@ class AioTokenTest(unittest.IsolatedAsyncioTestCase):
             with self.assertRaises(asyncio.TimeoutError):
                 await asyncio.wait_for(subscription.__anext__(), 0.01)
             gate.set()
-            self.assertEqual((await test_aio.take(subscription, Frame)).payload, b"1")
-
-
-if __name__ == "__main__":
-    unittest.main()
+            self.assertEqual((await test_aio.next_event(subscription, Frame)).payload, b"1")

@@ -1,0 +1,89 @@
+"""Bearer token refresh logic, shared by the threaded and asyncio clients."""
+
+from __future__ import annotations
+
+import base64
+import json
+import time
+from typing import Optional
+
+import grpc
+
+from .errors import FanfareError
+
+# A token that expires within this many seconds is refreshed before the call.
+_EXPIRY_MARGIN = 10.0
+
+Metadata = tuple[tuple[str, str], ...]
+
+
+class TokenCache:
+    """Holds the latest token, so that calls rejected together share one refresh.
+
+    The caller must hold the client's token lock.
+    """
+
+    def __init__(self) -> None:
+        self._last = ""
+
+    def replacement(self, rejected: str) -> Optional[str]:
+        """Returns a newer token than ``rejected``, if another call already fetched one."""
+        return self._last if rejected and self._last != rejected else None
+
+    def store(self, token: str) -> None:
+        if not isinstance(token, str):
+            raise TypeError(f"the token callback returned {type(token).__name__}, not str")
+        self._last = token
+
+
+class AuthState:
+    """Tracks the token of one publish or subscription across its attempts."""
+
+    def __init__(self, has_token: bool) -> None:
+        self._has_token = has_token
+        self._used = ""
+        # The token that the server rejected, until a replacement is sent.
+        self.rejected = ""
+        # True from a rejection until the server accepts a call. Limits refreshes to
+        # one.
+        self._refreshed = False
+
+    def metadata(self, token: Optional[str]) -> Metadata:
+        """Returns the metadata for the next attempt."""
+        if token is None:
+            return ()
+        self._used, self.rejected = token, ""
+        return (("authorization", "Bearer " + token),)
+
+    def try_refresh(self, error: Optional[FanfareError]) -> bool:
+        """Reports whether to retry with a new token, and if so records the rejection."""
+        if error is None or error.code is not grpc.StatusCode.UNAUTHENTICATED:
+            return False
+        if not self._has_token or self._refreshed:
+            return False
+        self.rejected, self._refreshed = self._used, True
+        return True
+
+    def accepted(self) -> None:
+        """Records that the server accepted the token."""
+        self._refreshed = False
+
+
+def token_error(cause: Exception) -> FanfareError:
+    """Wraps an exception raised by the token callback."""
+    return FanfareError(grpc.StatusCode.UNKNOWN, f"get token: {cause}")
+
+
+def expires_soon(token: str) -> bool:
+    """Reports whether token is a JWT (RFC 7519) that is about to expire, without verifying
+    it.
+    """
+    parts = token.split(".") if isinstance(token, str) else ()
+    if len(parts) != 3:
+        return False
+    try:
+        claims = json.loads(base64.urlsafe_b64decode(parts[1] + "=" * (-len(parts[1]) % 4)))
+    except ValueError:
+        return False
+    expires = claims.get("exp") if isinstance(claims, dict) else None
+    return isinstance(expires, (int, float)) and expires < time.time() + _EXPIRY_MARGIN

@@ -1,0 +1,123 @@
+"""Backoff, and the retry policy for unary calls."""
+
+from __future__ import annotations
+
+import random
+import time
+from typing import Callable, Optional
+
+import grpc
+
+from .errors import FanfareError, OutcomeUnknown, never_sent, outcome_unknown
+
+
+class Backoff:
+    """Exponential backoff with full jitter, so that clients do not reconnect in lockstep.
+
+    The jitter is added to any delay that the server requests.
+    """
+
+    def __init__(
+        self,
+        minimum: float = 0.1,
+        maximum: float = 5.0,
+        uniform: Callable[[float, float], float] = random.uniform,
+    ) -> None:
+        if not 0 < minimum <= maximum:
+            raise ValueError(f"invalid backoff ({minimum}, {maximum}): need 0 < minimum <= maximum")
+        self._minimum = minimum
+        self._maximum = maximum
+        self._uniform = uniform
+        self._bound = minimum
+
+    def next(self, retry_in: Optional[float] = None) -> float:
+        """Returns the seconds to wait before the next attempt."""
+        bound = self._bound
+        self._bound = min(2 * bound, self._maximum)
+        return (retry_in or 0.0) + self._uniform(0.0, bound)
+
+    def reset(self) -> None:
+        """Returns to the minimum delay."""
+        self._bound = self._minimum
+
+
+# With these codes the call may have taken effect, because a server can fail after the
+# commit. The exception is UNAVAILABLE with a reason; see _retryable_without_effect.
+_AMBIGUOUS = frozenset(
+    (
+        grpc.StatusCode.UNAVAILABLE,
+        grpc.StatusCode.DEADLINE_EXCEEDED,
+        grpc.StatusCode.CANCELLED,
+        grpc.StatusCode.UNKNOWN,
+        grpc.StatusCode.INTERNAL,
+    )
+)
+
+# These codes also rule out that an earlier attempt succeeded: the request is invalid,
+# or the server looked up the idempotency key before rejecting it.
+_DEFINITIVE = frozenset(
+    (
+        grpc.StatusCode.INVALID_ARGUMENT,
+        grpc.StatusCode.ALREADY_EXISTS,
+        grpc.StatusCode.ABORTED,
+        grpc.StatusCode.FAILED_PRECONDITION,
+    )
+)
+
+
+class Attempts:
+    """Tracks the attempts of one unary call, for at most ``timeout`` seconds in total.
+
+    An idempotent call is retried on any transient error, and each attempt is limited to
+    ``attempt_timeout`` seconds. Other calls are retried only if they definitely had no
+    effect; otherwise they fail with `OutcomeUnknown`.
+    """
+
+    def __init__(
+        self,
+        idempotent: bool,
+        timeout: float,
+        attempt_timeout: float,
+        backoff: Backoff,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._idempotent = idempotent
+        self._attempt_timeout = attempt_timeout if idempotent else timeout
+        self._backoff = backoff
+        self._clock = clock
+        self._deadline = clock() + timeout
+        self._maybe_executed = False
+
+    def timeout(self) -> float:
+        """Returns how many seconds the next attempt may take."""
+        return min(self._attempt_timeout, max(0.0, self._deadline - self._clock()))
+
+    def failed(self, error: FanfareError) -> float:
+        """Returns the seconds to wait before retrying, or raises the call's final error."""
+        if _retryable_without_effect(error):
+            retry = True
+        elif error.code in _AMBIGUOUS:
+            self._maybe_executed = True
+            retry = self._idempotent
+        else:
+            retry = False
+        if retry:
+            delay = self._backoff.next(error.retry_in)
+            if self._clock() + delay < self._deadline:
+                return delay
+        raise self.final_error(error)
+
+    def final_error(self, error: FanfareError) -> FanfareError:
+        """Returns the error to raise when no further attempt will be made."""
+        if not self._maybe_executed or error.code in _DEFINITIVE or isinstance(error, OutcomeUnknown):
+            return error
+        unknown = outcome_unknown(error)
+        unknown.__cause__ = error
+        return unknown
+
+
+def _retryable_without_effect(error: FanfareError) -> bool:
+    """Reports whether the error is transient and the call definitely had no effect."""
+    if error.code is grpc.StatusCode.UNAVAILABLE:
+        return bool(error.reason) or never_sent(error)
+    return error.code is grpc.StatusCode.RESOURCE_EXHAUSTED and error.retry_in is not None
