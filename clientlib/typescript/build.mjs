@@ -1,7 +1,6 @@
-// Builds dist/ (ES modules and CommonJS) and, for tests and the conformance
-// agent, build/. The protocol's generated code is copied in from gen/ts, where
-// that of every language is, and the license, since a package cannot reach
-// outside of itself.
+// Builds the package into dist/ (ES modules and CommonJS), and the tests, examples and
+// conformance agent into build/. The generated code and the license are copied in
+// because an npm package cannot include files outside its directory.
 import { execFileSync } from 'node:child_process';
 import { cpSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
@@ -17,10 +16,10 @@ cpSync('../../gen/ts', 'src/gen', { recursive: true });
 cpSync('../../LICENSE', 'LICENSE');
 mkdirSync('dist/cjs', { recursive: true });
 
-// What CommonJS gets is compiled from the same sources. tsc takes the kind of
-// module from the nearest package.json, which calls the sources ES modules.
+// package.json declares ES modules, so the CommonJS build must override the module
+// settings. It skips type checking, which the first build has already done.
 compile('--project', 'tsconfig.json');
-compile('--project', 'tsconfig.json', '--outDir', 'dist/cjs', '--module', 'commonjs', '--moduleResolution', 'node10', '--verbatimModuleSyntax', 'false');
+compile('--project', 'tsconfig.json', '--noCheck', '--outDir', 'dist/cjs', '--module', 'commonjs', '--moduleResolution', 'node10', '--verbatimModuleSyntax', 'false');
 writeFileSync('dist/cjs/package.json', '{ "type": "commonjs" }\n');
 compile('--project', 'tsconfig.test.json');
 
@@ -28,6 +27,6 @@ function compile(...args) {
   try {
     execFileSync(process.execPath, [tsc, ...args], { stdio: 'inherit' });
   } catch {
-    process.exit(1); // tsc has said what is wrong
+    process.exit(1); // tsc already printed the errors
   }
 }

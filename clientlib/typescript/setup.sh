@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Installs what the package stands on and builds it, if either is out of date.
-# Everything it prints goes to standard error.
+# Installs dependencies and builds the package if either is out of date. All output goes
+# to standard error, because the conformance agent's protocol uses standard output.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 exec >&2

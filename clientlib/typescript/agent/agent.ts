@@ -1,5 +1,5 @@
-// The conformance agent: it does what the runner says, one JSON object a line, with
-// the client's public interface alone. clientlib/conformance describes the lines.
+// The conformance agent; see clientlib/conformance/README.md for its JSON lines
+// protocol. It uses only the client's public API.
 import { createInterface } from 'node:readline';
 
 import { Client, FanfareError, Position, type Event, type FrameInput, type Published, type Start, type Subscription } from '@fanfare/client';
@@ -26,7 +26,7 @@ interface Command extends FrameCommand {
 }
 
 let client: Client | undefined;
-/** Those that the source of the client has left. */
+/** The tokens supplied by the test, in order of use. */
 let tokens: string[] = [];
 const subscriptions = new Map<string, Subscription>();
 
@@ -38,8 +38,8 @@ for await (const line of createInterface({ input: process.stdin })) {
   if (command.op === 'quit') {
     break;
   }
-  // Commands run side by side: one that waits for a server holds up no other.
-  run(command).catch((error: unknown) => report('error', command.id, failure(error)));
+  // Commands run concurrently, so a blocked one does not delay the others.
+  run(command).catch((error: unknown) => report('error', command.id, encodeError(error)));
 }
 client?.close();
 process.exit(0);
@@ -58,11 +58,11 @@ async function run(command: Command): Promise<void> {
       tokens = command.tokens as string[];
       break;
     case 'publish':
-      report('published', command.id, result(await connected().publish(frameOf(command))));
+      report('published', command.id, encodeResult(await requireClient().publish(parseFrame(command))));
       break;
     case 'publish_batch': {
-      const results = await connected().publishBatch(command.frames.map(frameOf));
-      report('published_batch', command.id, { results: results.map(result) });
+      const results = await requireClient().publishBatch(command.frames.map(parseFrame));
+      report('published_batch', command.id, { results: results.map(encodeResult) });
       break;
     }
     case 'subscribe':
@@ -76,7 +76,7 @@ async function run(command: Command): Promise<void> {
   }
 }
 
-/** The next token if that is wanted and there is one. */
+/** Returns the current token, advancing to the next on refresh. */
 function token(refresh: boolean): string {
   if (refresh && tokens.length > 1) {
     tokens.shift();
@@ -84,24 +84,24 @@ function token(refresh: boolean): string {
   return tokens[0]!;
 }
 
-function connected(): Client {
+function requireClient(): Client {
   if (client === undefined) {
-    throw new FanfareError('FAILED_PRECONDITION', 'connect comes first');
+    throw new FanfareError('FAILED_PRECONDITION', 'send the connect command first');
   }
   return client;
 }
 
 async function follow({ id, channel, scope, start }: Command): Promise<void> {
-  const subscription = connected().subscribe({ channel, scope, start: startOf(start) });
+  const subscription = requireClient().subscribe({ channel, scope, start: parseStart(start) });
   subscriptions.set(id, subscription);
   for await (const event of subscription) {
-    const { name, ...fields } = described(event);
+    const { name, ...fields } = encodeEvent(event);
     report(name, id, fields);
   }
   report('ended', id, {});
 }
 
-function described(event: Event): Record<string, unknown> & { name: string } {
+function encodeEvent(event: Event): Record<string, unknown> & { name: string } {
   switch (event.type) {
     case 'frame':
       return {
@@ -124,12 +124,12 @@ function described(event: Event): Record<string, unknown> & { name: string } {
     case 'closed':
       return { name: 'closed', last: event.last };
     case 'interrupted':
-      console.error(`${event.error.code} ${event.error.reason}: ${event.error.message}; again in ${Math.round(event.retryIn)} ms`);
+      console.error(`${event.error.code} ${event.error.reason}: ${event.error.message}; retrying in ${Math.round(event.retryIn)} ms`);
       return { name: 'interrupted' };
   }
 }
 
-function frameOf(command: FrameCommand): FrameInput {
+function parseFrame(command: FrameCommand): FrameInput {
   return {
     channel: command.channel,
     scope: command.scope,
@@ -143,7 +143,7 @@ function frameOf(command: FrameCommand): FrameInput {
   };
 }
 
-function startOf(start: Command['start']): Start {
+function parseStart(start: Command['start']): Start {
   if (start.after !== undefined) {
     return { after: Position.parse(start.after) };
   }
@@ -153,11 +153,11 @@ function startOf(start: Command['start']): Start {
   return start.live ? 'live' : 'oldest';
 }
 
-function result({ position, duplicate }: Published): Record<string, unknown> {
+function encodeResult({ position, duplicate }: Published): Record<string, unknown> {
   return { position: position ?? null, duplicate };
 }
 
-function failure(error: unknown): Record<string, unknown> {
+function encodeError(error: unknown): Record<string, unknown> {
   console.error(error);
   return error instanceof FanfareError ? { code: error.code, reason: error.reason } : { code: 'INTERNAL', reason: '' };
 }

@@ -1,4 +1,4 @@
-// Publishes what is written on standard input, a frame for each line:
+// Publishes each line of standard input as a frame:
 //
 //   node build/js/example/publish.js 127.0.0.1:7420 lobby
 import { createInterface } from 'node:readline';
@@ -21,7 +21,7 @@ for await (const line of createInterface({ input: process.stdin })) {
     if (!(error instanceof FanfareError)) {
       throw error;
     }
-    console.error(`not published: ${error.message} (${error.code} ${error.reason})`);
+    console.error(`publish failed: ${error.message} (${error.code} ${error.reason})`);
     process.exitCode = 1;
   }
 }

@@ -1,4 +1,4 @@
-// Publishes a frame and prints what there is and comes, until it is ended:
+// Publishes a frame, then prints the backlog and new frames until interrupted:
 //
 //   node build/js/example/quickstart.js
 import { Client } from '@fanfare/client';

@@ -4,58 +4,57 @@ import { FanfareError } from './errors.js';
 import { onAbort } from './signals.js';
 
 /**
- * Returns a bearer token for calls. It is asked before each call, one call at a time,
- * so it should keep its token. `refresh` is true if the server refused the token
- * returned last with UNAUTHENTICATED, or if that is a JSON Web Token that expires
- * within ten seconds: then a new one is wanted.
+ * Returns a bearer token. It runs before every call, never concurrently, and should
+ * cache its result. `refresh` is true if a new token is needed: the server rejected the
+ * last one, or it is a JWT that expires within 10 seconds.
  */
 export type TokenSource = (refresh: boolean) => string | Promise<string>;
 
-// How long a token must still be good when a call begins.
-const marginSeconds = 10;
+// A token that expires within this margin is refreshed before the call.
+const expiryMarginSeconds = 10;
 
-/**
- * The tokens of a client. Calls that are all refused at once fetch one new token, not
- * one each.
- */
-export class Tokens {
+/** Holds a client's latest token, so that calls rejected together share one refresh. */
+export class TokenCache {
   readonly #source: TokenSource;
   #last: string | undefined;
-  /** Ends with the use of the source that came before. */
-  #turn: Promise<unknown> = Promise.resolve();
+  /** Serializes calls to the token source. */
+  #queue: Promise<unknown> = Promise.resolve();
 
   constructor(source: TokenSource) {
     this.#source = source;
   }
 
-  /** A token that is not the one refused, if one was. Rejects with a FanfareError. */
-  get(refused: string | undefined): Promise<string> {
-    const token = this.#turn.then(() => this.#next(refused));
-    this.#turn = token.catch(() => {});
+  /** Returns a token, refreshing it if it equals `rejected`. Rejects with a FanfareError. */
+  get(rejected: string | undefined): Promise<string> {
+    const token = this.#queue.then(() => this.#next(rejected));
+    this.#queue = token.catch(() => {});
     return token;
   }
 
-  async #next(refused: string | undefined): Promise<string> {
-    if (refused !== undefined && this.#last !== undefined && this.#last !== refused) {
+  async #next(rejected: string | undefined): Promise<string> {
+    if (rejected !== undefined && this.#last !== undefined && this.#last !== rejected) {
       return this.#last;
     }
     try {
-      let token = await this.#source(refused !== undefined);
-      if (refused === undefined && expiresSoon(token)) {
+      let token = await this.#source(rejected !== undefined);
+      if (rejected === undefined && expiresSoon(token)) {
         token = await this.#source(true);
       }
       if (typeof token !== 'string') {
-        throw new TypeError(`the source returned ${token === null ? 'null' : typeof token}, not a string`);
+        throw new TypeError(`the token source returned ${token === null ? 'null' : typeof token}, not a string`);
       }
       this.#last = token;
       return token;
     } catch (cause) {
-      throw new FanfareError('UNKNOWN', `get a token: ${cause instanceof Error ? cause.message : String(cause)}`, { cause });
+      throw new FanfareError('UNKNOWN', `get token: ${cause instanceof Error ? cause.message : String(cause)}`, { cause });
     }
   }
 }
 
-/** Whether a token is a JSON Web Token (RFC 7519) whose expiration time is near or past. Verifies nothing. */
+/**
+ * Reports whether token is a JWT (RFC 7519) that is about to expire, without verifying
+ * it.
+ */
 export function expiresSoon(token: unknown): boolean {
   const parts = typeof token === 'string' ? token.split('.') : [];
   if (parts.length !== 3) {
@@ -64,55 +63,55 @@ export function expiresSoon(token: unknown): boolean {
   try {
     const claims: unknown = JSON.parse(Buffer.from(parts[1]!, 'base64url').toString());
     const expires = (claims as { exp?: unknown } | null)?.exp;
-    return typeof expires === 'number' && expires < Date.now() / 1000 + marginSeconds;
+    return typeof expires === 'number' && expires < Date.now() / 1000 + expiryMarginSeconds;
   } catch {
-    return false; // some other kind of token
+    return false; // not a JWT
   }
 }
 
-/** How one thing that calls again and again shows who it is: not at all without tokens. */
-export class Access {
-  readonly #tokens: Tokens | undefined;
+/** Tracks the token of one publish or subscription across its attempts. */
+export class AuthState {
+  readonly #tokens: TokenCache | undefined;
   #used: string | undefined;
-  /** The token that the server did not take, until the next one is used. */
-  #refused: string | undefined;
-  /** True since a token was refused, until the server takes a call. */
-  #renewed = false;
+  /** The token that the server rejected, until a replacement is sent. */
+  #rejected: string | undefined;
+  /** True from a rejection until the server accepts a call. Limits refreshes to one. */
+  #refreshed = false;
 
-  constructor(tokens: Tokens | undefined) {
+  constructor(tokens: TokenCache | undefined) {
     this.#tokens = tokens;
   }
 
-  /** What to send with the next call. Rejects with a FanfareError. */
+  /** Returns the metadata for the next attempt. Rejects with a FanfareError. */
   async metadata(signal: AbortSignal): Promise<Metadata> {
     const metadata = new Metadata();
     if (this.#tokens !== undefined) {
-      this.#used = await unlessAborted(this.#tokens.get(this.#refused), signal);
-      this.#refused = undefined;
+      this.#used = await unlessAborted(this.#tokens.get(this.#rejected), signal);
+      this.#rejected = undefined;
       metadata.set('authorization', `Bearer ${this.#used}`);
     }
     return metadata;
   }
 
-  /** Whether to try once more, with another token, after an error. */
-  renews(error: FanfareError): boolean {
-    if (error.code !== 'UNAUTHENTICATED' || this.#tokens === undefined || this.#renewed) {
+  /** Reports whether to retry with a new token, and if so records the rejection. */
+  tryRefresh(error: FanfareError): boolean {
+    if (error.code !== 'UNAUTHENTICATED' || this.#tokens === undefined || this.#refreshed) {
       return false;
     }
-    this.#refused = this.#used;
-    this.#renewed = true;
+    this.#rejected = this.#used;
+    this.#refreshed = true;
     return true;
   }
 
-  /** Takes note that the server took a call. */
+  /** Records that the server accepted the token. */
   accepted(): void {
-    this.#renewed = false;
+    this.#refreshed = false;
   }
 }
 
 function unlessAborted<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
   return new Promise((resolve, reject) => {
-    const forget = onAbort(signal, () => reject(new FanfareError('CANCELLED', 'the call was cancelled')));
-    promise.finally(() => forget()).then(resolve, reject);
+    const unregister = onAbort(signal, () => reject(new FanfareError('CANCELLED', 'the call was canceled')));
+    promise.finally(() => unregister()).then(resolve, reject);
   });
 }

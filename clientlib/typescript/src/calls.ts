@@ -1,16 +1,15 @@
 import { fromBinary, toBinary, type DescMessage, type DescMethodServerStreaming, type DescMethodUnary, type MessageShape } from '@bufbuild/protobuf';
 import type { Client, Metadata, ServiceError } from '@grpc/grpc-js';
 
-import { errorOf, FanfareError } from './errors.js';
-import { longestTimer } from './retry.js';
+import { toFanfareError, FanfareError } from './errors.js';
+import { maxTimerMs } from './retry.js';
 import { onAbort } from './signals.js';
 
-// How long what has come may take to be read.
-const readingMilliseconds = 1_000;
+const idleGraceMs = 1_000;
 
-const unchanged = (bytes: Buffer): Buffer => bytes;
+const identity = (bytes: Buffer): Buffer => bytes;
 
-/** Encodes a request. What cannot be encoded is INVALID_ARGUMENT. */
+/** Encodes a request, or throws INVALID_ARGUMENT. */
 export function encode<I extends DescMessage>(schema: I, request: MessageShape<I>): Buffer {
   try {
     const bytes = toBinary(schema, request);
@@ -20,27 +19,23 @@ export function encode<I extends DescMessage>(schema: I, request: MessageShape<I
   }
 }
 
-/** Decodes a response, whose bytes fields are views of it. */
+/** Decodes a response. Its bytes fields share memory with the input. */
 function decode<O extends DescMessage>(schema: O, bytes: Buffer): MessageShape<O> {
-  // Not as a Buffer: its parts would be Buffers, too, whose slice is no copy.
+  // Decoding a Buffer would expose payloads as Buffers, whose slice() does not copy.
   return fromBinary(schema, new Uint8Array(bytes.buffer, bytes.byteOffset, bytes.byteLength));
 }
 
-function pathOf(method: { parent: { typeName: string }; name: string }): string {
+function methodPath(method: { parent: { typeName: string }; name: string }): string {
   return `/${method.parent.typeName}/${method.name}`;
 }
 
-/** What every call is made with. */
 export interface CallOptions {
   metadata: Metadata;
   /** Cancels the call when it is aborted. */
   signal: AbortSignal;
 }
 
-/**
- * Makes a call with one response, which may take so many milliseconds. It rejects with
- * a FanfareError.
- */
+/** Makes a unary call with a timeout in milliseconds. Rejects with a FanfareError. */
 export function callUnary<I extends DescMessage, O extends DescMessage>(
   client: Client,
   method: DescMethodUnary<I, O>,
@@ -50,25 +45,23 @@ export function callUnary<I extends DescMessage, O extends DescMessage>(
 ): Promise<MessageShape<O>> {
   return new Promise((resolve, reject) => {
     const done = (error: ServiceError | null, response?: MessageShape<O>) => {
-      forget();
+      unregister();
       if (error) {
-        reject(errorOf(error));
+        reject(toFanfareError(error));
       } else {
         resolve(response!);
       }
     };
     const call = client.makeUnaryRequest(
-      pathOf(method), unchanged, (bytes: Buffer) => decode(method.output, bytes), request, metadata,
+      methodPath(method), identity, (bytes: Buffer) => decode(method.output, bytes), request, metadata,
       timeout === Infinity ? {} : { deadline: Date.now() + timeout }, done);
-    const forget = onAbort(signal, () => call.cancel());
+    const unregister = onAbort(signal, () => call.cancel());
   });
 }
 
 /**
- * Makes a call with many responses, which are read as they are taken: a few
- * messages wait here, the rest in the server. It throws a FanfareError, also where
- * nothing came for so long that the way to the server must be broken: servers send
- * heartbeats.
+ * Makes a server-streaming call with backpressure. Throws a FanfareError if the call
+ * fails or if no message, including heartbeats, arrives for idleTimeout milliseconds.
  */
 export async function* callServerStreaming<I extends DescMessage, O extends DescMessage>(
   client: Client,
@@ -78,23 +71,23 @@ export async function* callServerStreaming<I extends DescMessage, O extends Desc
   idleTimeout: number,
 ): AsyncGenerator<MessageShape<O>, void, undefined> {
   const call = client.makeServerStreamRequest<Buffer, MessageShape<O>>(
-    pathOf(method), unchanged, (bytes) => decode(method.output, bytes), request, metadata);
+    methodPath(method), identity, (bytes) => decode(method.output, bytes), request, metadata);
   const cancel = () => call.cancel();
-  // The iterator throws errors while it is read. One that comes afterwards, of the
-  // cancellation, would have no listener and end the process.
+  // The iterator reports errors only while it is being read. Without this listener, a
+  // later cancellation error would crash the process.
   call.on('error', () => {});
-  const forget = onAbort(signal, cancel);
+  const unregister = onAbort(signal, cancel);
   let idle = false;
   try {
     const responses = call[Symbol.asyncIterator]() as AsyncIterator<MessageShape<O>>;
     for (;;) {
       let timer = setTimeout(() => {
-        // The process may have been busy, or stopped, and what came not been read.
+        // Allow a grace period: a busy or suspended process may have unread messages.
         timer = setTimeout(() => {
           idle = true;
           cancel();
-        }, readingMilliseconds);
-      }, Math.min(idleTimeout, longestTimer));
+        }, idleGraceMs);
+      }, Math.min(idleTimeout, maxTimerMs));
       const result = await responses.next().finally(() => clearTimeout(timer));
       if (result.done) {
         return;
@@ -102,9 +95,9 @@ export async function* callServerStreaming<I extends DescMessage, O extends Desc
       yield result.value;
     }
   } catch (thrown) {
-    throw idle ? new FanfareError('UNAVAILABLE', `nothing came from the server for ${idleTimeout} ms`) : errorOf(thrown);
+    throw idle ? new FanfareError('UNAVAILABLE', `idle timeout: no frame or heartbeat for ${idleTimeout} ms`) : toFanfareError(thrown);
   } finally {
-    forget();
+    unregister();
     cancel();
   }
 }

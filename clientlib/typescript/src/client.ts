@@ -1,73 +1,68 @@
 import { create } from '@bufbuild/protobuf';
 import { credentials as grpcCredentials, type ChannelCredentials, type ChannelOptions } from '@grpc/grpc-js';
 
-import { Access, Tokens, type TokenSource } from './access.js';
+import { AuthState, TokenCache, type TokenSource } from './auth.js';
 import { callServerStreaming, callUnary, encode, type CallOptions } from './calls.js';
-import { checkText, errorOf, FanfareError } from './errors.js';
-import { positionOf } from './events.js';
+import { checkText, toFanfareError, FanfareError } from './errors.js';
+import { positionFromProto } from './events.js';
 import { CloseStreamRequestSchema, FanfareService, PublishBatchRequestSchema, PublishRequestSchema, SubscribeRequestSchema, type SubscribeRequest, type SubscribeResponse } from './gen/fanfare/v1/fanfare_pb.js';
 import type { Position } from './position.js';
-import { isRepeatable, newFrameOf, publishedOf, type FrameInput, type Published, type PublishOptions } from './publish.js';
+import { isIdempotent, frameToProto, publishedFromProto, type FrameInput, type Published, type PublishOptions } from './publish.js';
 import { Replicas, type Replica } from './replicas.js';
-import { Backoff, isFinal, withRetries, type Attempt, type BackoffOptions } from './retry.js';
+import { Backoff, isPermanent, withRetries, type Attempt, type BackoffOptions } from './retry.js';
 import { Subscription, type SubscribeOptions } from './subscription.js';
 
 /** Options of a {@link Client}. */
 export interface ClientOptions {
   /**
-   * The servers' addresses, such as `'127.0.0.1:7420'`, `'dns:///fanfare:7420'` or
-   * `'unix:///run/fanfare.sock'`: one, or several replicas of which any will do.
+   * One address or a list of replicas, such as `'127.0.0.1:7420'`,
+   * `'dns:///fanfare:7420'` or `'unix:///run/fanfare.sock'`.
    */
   targets: string | readonly string[];
-  /** How to secure connections. Default: not at all, for loopback and Unix sockets. */
+  /** Transport credentials. Default: plaintext. */
   credentials?: ChannelCredentials | undefined;
-  /** Waits before retries and before a subscription is resumed. */
+  /** Backoff for retries and reconnects. */
   backoff?: BackoffOptions | undefined;
-  /** Milliseconds after which a publish is given up, with all its retries. Default 30,000. */
+  /** Milliseconds allowed for a publish, including retries. Default 30,000. */
   timeout?: number | undefined;
-  /**
-   * Milliseconds after which an attempt of a publish is given up and another one made,
-   * on the next target if there is one. Only for what may be attempted again though it
-   * may have been done. Default 10,000.
-   */
+  /** Milliseconds allowed for each attempt of an idempotent call. Default 10,000. */
   attemptTimeout?: number | undefined;
   /** Milliseconds to wait for a connection before the next target is tried. Default 5,000. */
   connectTimeout?: number | undefined;
   /**
-   * Milliseconds after which a subscription to which nothing comes is resumed over
-   * a new call. Must be longer than the servers' heartbeat, which comes every 15
-   * seconds. Default 60,000.
+   * Milliseconds a subscription waits for a message before it reconnects. Must exceed
+   * the server's 15-second heartbeat interval. Default 60,000.
    */
   idleTimeout?: number | undefined;
   /**
-   * Returns a bearer token, which every call is sent with. If the server refuses it, as
-   * it does when it has expired, a new one is asked for, once for all calls; if that is
-   * refused, too, the error is final. What the source throws ends a publish; a
-   * subscription tries again later. Default: none is sent.
+   * Supplies the bearer token for every call. A rejected token is refreshed once; a
+   * second rejection is final. An exception fails a publish; a subscription retries.
+   * Default: no token.
    */
   token?: TokenSource | undefined;
-  /** Options of `@grpc/grpc-js` for the connections, beside or instead of this library's. */
+  /** `@grpc/grpc-js` channel options. They override this library's defaults. */
   channelOptions?: ChannelOptions | undefined;
 }
 
 const channelDefaults: ChannelOptions = {
-  // A dead connection is noticed within 20 seconds. Servers allow a ping every 10.
+  // Detects a dead connection within 20 s. The server allows one ping per 10 s.
   'grpc.keepalive_time_ms': 15_000,
   'grpc.keepalive_timeout_ms': 5_000,
   'grpc.initial_reconnect_backoff_ms': 100,
   'grpc.max_reconnect_backoff_ms': 5_000,
-  // Servers decide how large a frame may be.
+  // The server enforces the size limits.
   'grpc.max_receive_message_length': -1,
   'grpc.max_send_message_length': -1,
-  // Otherwise clients of one process share connections, which none of them closes.
+  // With the global pool, clients would share connections and close() would leave them
+  // open.
   'grpc.use_local_subchannel_pool': 1,
-  // A service config found in DNS might retry publishes that must not be.
+  // A service config from DNS could enable retries of non-idempotent publishes.
   'grpc.service_config_disable_resolution': 1,
 };
 
 /**
  * Publishes frames and subscribes to streams. All its calls share one connection,
- * to one of the targets; when that fails they go on with the next one.
+ * to one of the targets, and fail over to the next.
  *
  * ```ts
  * const client = new Client({ targets: '127.0.0.1:7420' });
@@ -79,15 +74,15 @@ export class Client {
   readonly #backoff: BackoffOptions | undefined;
   readonly #timeout: number;
   readonly #attemptTimeout: number;
-  readonly #tokens: Tokens | undefined;
+  readonly #tokens: TokenCache | undefined;
   readonly #idleTimeout: number;
   readonly #subscriptions = new Set<Subscription>();
   readonly #closed = new AbortController();
 
   /**
-   * Connects with the first call. A client that is no longer needed must be closed.
+   * Creates a client, which connects on first use. Call {@link close} when done.
    *
-   * @throws TypeError without a target, RangeError if a time is not above 0.
+   * @throws TypeError if there are no targets, RangeError if a duration is not positive.
    */
   constructor(options: ClientOptions) {
     const targets = typeof options.targets === 'string' ? [options.targets] : options.targets;
@@ -95,7 +90,7 @@ export class Client {
       throw new TypeError('a client needs at least one target');
     }
     const { timeout, attemptTimeout, connectTimeout, idleTimeout, backoff } = options;
-    checkTimes({ timeout, attemptTimeout, connectTimeout, idleTimeout, 'backoff.min': backoff?.min, 'backoff.max': backoff?.max });
+    checkDurations({ timeout, attemptTimeout, connectTimeout, idleTimeout, 'backoff.min': backoff?.min, 'backoff.max': backoff?.max });
     this.#replicas = new Replicas(
       targets,
       options.credentials ?? grpcCredentials.createInsecure(),
@@ -105,46 +100,44 @@ export class Client {
     this.#backoff = options.backoff;
     this.#timeout = options.timeout ?? 30_000;
     this.#attemptTimeout = options.attemptTimeout ?? 10_000;
-    this.#tokens = options.token && new Tokens(options.token);
+    this.#tokens = options.token && new TokenCache(options.token);
     this.#idleTimeout = options.idleTimeout ?? 60_000;
   }
 
   /**
-   * Publishes one frame, and returns when it is committed. Retries where that is
-   * safe: with an idempotency key, which durable frames have by default, whatever
-   * fails; without one, where certainly nothing was published.
+   * Publishes a frame and resolves once it is committed. A frame with an idempotency key
+   * (the default for durable frames) is retried on any transient error. Other frames are
+   * retried only if they were definitely not published.
    *
-   * Rejects with a {@link FanfareError}. Its reason is `OUTCOME_UNKNOWN` if the
-   * frame may have been published, and `EXPECTATION_FAILED` if
-   * {@link FrameInput.expected} is not the head.
+   * Rejects with a {@link FanfareError}. Its reason is `OUTCOME_UNKNOWN` if the frame
+   * may have been published, and `EXPECTATION_FAILED` if {@link FrameInput.expected} is
+   * not the head.
    */
   async publish(frame: FrameInput, options: PublishOptions = {}): Promise<Published> {
-    const wire = newFrameOf(frame);
+    const wire = frameToProto(frame);
     const request = encode(PublishRequestSchema, create(PublishRequestSchema, { frame: wire }));
-    const response = await this.#retrying(isRepeatable([wire]), options, ({ client }, call, timeout) =>
+    const response = await this.#callWithRetries(isIdempotent([wire]), options, ({ client }, call, timeout) =>
       callUnary(client, FanfareService.method.publish, request, call, timeout));
-    return publishedOf(response);
+    return publishedFromProto(response);
   }
 
   /**
-   * Publishes frames of any streams, all or nothing, in one transaction: 1 to 1,000,
-   * together at most 4 MiB. What became of each is at its place in the result. It
-   * retries and rejects as {@link publish} does, and with `PARTLY_DUPLICATE` if
-   * some of the frames were published before and others were not.
+   * Atomically publishes 1 to 1,000 frames, at most 4 MiB in total, to any streams.
+   * Results are in input order. Retries and errors are as for {@link publish}, plus
+   * `PARTLY_DUPLICATE` if only some of the frames were already published.
    */
   async publishBatch(frames: readonly FrameInput[], options: PublishOptions = {}): Promise<Published[]> {
-    const wire = frames.map((frame, i) => newFrameOf(frame, `frames[${i}]`));
+    const wire = frames.map((frame, i) => frameToProto(frame, `frames[${i}]`));
     const request = encode(PublishBatchRequestSchema, create(PublishBatchRequestSchema, { frames: wire }));
-    const response = await this.#retrying(isRepeatable(wire), options, ({ client }, call, timeout) =>
+    const response = await this.#callWithRetries(isIdempotent(wire), options, ({ client }, call, timeout) =>
       callUnary(client, FanfareService.method.publishBatch, request, call, timeout));
-    return response.results.map(publishedOf);
+    return response.results.map(publishedFromProto);
   }
 
   /**
-   * Closes a stream, and returns its last position. Its subscribers get what came
-   * before, then `closed`; the next publish begins a new numbering. With an expected
-   * epoch only that numbering is closed, otherwise it rejects with
-   * `EXPECTATION_FAILED`; then it is repeated, as {@link publish} is with a key.
+   * Closes a stream and returns its last position. Subscribers receive the remaining
+   * frames, then `closed`. The next publish starts a new epoch. With `expectedEpoch` the
+   * call is idempotent, and rejects with `EXPECTATION_FAILED` if the epoch differs.
    */
   async closeStream(stream: { channel: string; scope?: string | undefined; expectedEpoch?: bigint | undefined }, options: PublishOptions = {}): Promise<Position> {
     const { channel, scope = '', expectedEpoch } = stream;
@@ -152,25 +145,25 @@ export class Client {
     checkText('scope', scope);
     const wire = create(CloseStreamRequestSchema, { channel, scope, ...(expectedEpoch !== undefined && { expectedEpoch }) });
     const request = encode(CloseStreamRequestSchema, wire);
-    const response = await this.#retrying(expectedEpoch !== undefined, options, ({ client }, call, timeout) =>
+    const response = await this.#callWithRetries(expectedEpoch !== undefined, options, ({ client }, call, timeout) =>
       callUnary(client, FanfareService.method.closeStream, request, call, timeout));
-    return positionOf(response.last);
+    return positionFromProto(response.last);
   }
 
   /**
-   * Subscribes to a stream. The call to the server is made when the first event is
-   * asked for; frames that commit after the `subscribed` event are delivered.
+   * Subscribes to a stream. The call starts on the first iteration. Every frame
+   * committed after the `subscribed` event is delivered.
    *
-   * @throws SyntaxError if `start.after` is a text and no position.
+   * @throws SyntaxError if `start.after` is a malformed position string.
    */
   subscribe(options: SubscribeOptions): Subscription {
-    const access = new Access(this.#tokens);
+    const auth = new AuthState(this.#tokens);
     return new Subscription(options, {
-      open: (request, signal) => this.#open(request, signal, access),
-      renews: (error) => access.renews(error),
+      open: (request, signal) => this.#open(request, signal, auth),
+      tryRefresh: (error) => auth.tryRefresh(error),
       backoff: this.#backoff,
-      began: (subscription) => this.#subscriptions.add(subscription),
-      ended: (subscription) => this.#subscriptions.delete(subscription),
+      onStart: (subscription) => this.#subscriptions.add(subscription),
+      onEnd: (subscription) => this.#subscriptions.delete(subscription),
     });
   }
 
@@ -183,70 +176,64 @@ export class Client {
     this.#replicas.close();
   }
 
-  async #retrying<T>(
-    repeatable: boolean,
+  async #callWithRetries<T>(
+    idempotent: boolean,
     options: PublishOptions,
     call: (replica: Replica, options: CallOptions, timeout: number) => Promise<T>,
   ): Promise<T> {
-    checkTimes({ timeout: options.timeout });
-    const access = new Access(this.#tokens);
-    const timeout = repeatable ? this.#attemptTimeout : Infinity;
-    const attempt: Attempt<T> = async (signal, sent) => {
-      const metadata = await access.metadata(signal);
+    checkDurations({ timeout: options.timeout });
+    const auth = new AuthState(this.#tokens);
+    const timeout = idempotent ? this.#attemptTimeout : Infinity;
+    const attempt: Attempt<T> = async (signal, markSent) => {
+      const metadata = await auth.metadata(signal);
       const replica = await this.#replicas.connected(signal);
-      sent();
-      return this.#watching(replica, () => call(replica, { metadata, signal }, timeout));
+      markSent();
+      return call(replica, { metadata, signal }, timeout).catch((thrown: unknown) => {
+        throw this.#recordFailure(replica, thrown);
+      });
     };
     return withRetries(attempt, {
-      repeatable,
-      renews: (error) => access.renews(error),
+      idempotent,
+      tryRefresh: (error) => auth.tryRefresh(error),
       backoff: new Backoff(this.#backoff),
       timeout: options.timeout ?? this.#timeout,
       signals: [options.signal, this.#closed.signal],
     });
   }
 
-  async #watching<T>(replica: Replica, call: () => Promise<T>): Promise<T> {
-    try {
-      return await call();
-    } catch (thrown) {
-      throw this.#noted(replica, thrown);
-    }
-  }
-
-  async *#open(request: SubscribeRequest, signal: AbortSignal, access: Access): AsyncGenerator<SubscribeResponse, void, undefined> {
+  async *#open(request: SubscribeRequest, signal: AbortSignal, auth: AuthState): AsyncGenerator<SubscribeResponse, void, undefined> {
     if (this.#closed.signal.aborted) {
       throw new FanfareError('FAILED_PRECONDITION', 'the client is closed');
     }
     const encoded = encode(SubscribeRequestSchema, request);
-    const metadata = await access.metadata(signal);
+    const metadata = await auth.metadata(signal);
     const replica = await this.#replicas.connected(signal);
     try {
       const responses = callServerStreaming(replica.client, FanfareService.method.subscribe, encoded, { metadata, signal }, this.#idleTimeout);
       for await (const response of responses) {
-        access.accepted();
+        auth.accepted();
         yield response;
       }
     } catch (thrown) {
-      throw this.#noted(replica, thrown);
+      throw this.#recordFailure(replica, thrown);
     }
   }
 
-  /** Has the next calls go elsewhere if what a call threw is the replica's doing. */
-  #noted(replica: Replica, thrown: unknown): FanfareError {
-    const error = errorOf(thrown);
-    if (!isFinal(error) && error.code !== 'CANCELLED' && error.code !== 'ABORTED' && error.reason !== 'SLOW_SUBSCRIBER') {
+  /** Converts an error, and fails over if the replica may be at fault. */
+  #recordFailure(replica: Replica, thrown: unknown): FanfareError {
+    const error = toFanfareError(thrown);
+    if (!isPermanent(error) && error.code !== 'CANCELLED' && error.code !== 'ABORTED' && error.reason !== 'SLOW_SUBSCRIBER') {
       this.#replicas.failed(replica);
     }
     return error;
   }
 }
 
-// 0 is no limit in other libraries; here it would be no time.
-function checkTimes(times: Record<string, number | undefined>): void {
-  for (const [name, milliseconds] of Object.entries(times)) {
+// Zero is rejected because callers may expect it to mean "no limit".
+function checkDurations(durations: Record<string, number | undefined>): void {
+  for (const [name, milliseconds] of Object.entries(durations)) {
     if (milliseconds !== undefined && !(milliseconds > 0)) {
-      throw new RangeError(`${name} must be above 0 ms, and is ${milliseconds}`);
+      throw new RangeError(`${name} must be positive, got ${milliseconds}`);
     }
   }
 }

@@ -8,40 +8,36 @@ import type { ErrorReason } from './gen/fanfare/v1/fanfare_pb.js';
 export type Code = Exclude<keyof typeof status, 'OK'>;
 
 /**
- * Why a server refused something: a name of the protocol's `ErrorReason`. Empty
- * if no Fanfare server said why, as for an error of the transport. Servers of
- * newer versions may have others.
+ * A name from the protocol's `ErrorReason` enum, or empty for a transport error. Newer
+ * servers may add values.
  */
 export type Reason = Exclude<keyof typeof ErrorReason, 'UNSPECIFIED'> | '' | (string & {});
 
-/** What a {@link FanfareError} says beside its message. */
+/** The optional fields of a {@link FanfareError}. */
 export interface ErrorDetails {
-  /** Why; see {@link Reason}. Default: empty. */
+  /** See {@link Reason}. Default: empty. */
   reason?: Reason | undefined;
-  /** The field outside its limit. */
+  /** The path of the invalid field. */
   field?: string | undefined;
-  /** Milliseconds to wait before a retry, if retrying helps. */
+  /** The suggested retry delay in milliseconds. */
   retryIn?: number | undefined;
-  /** What else the server told. */
+  /** The server's ErrorInfo metadata. */
   metadata?: Readonly<Record<string, string>> | undefined;
-  /** The error that this one comes from. */
+  /** The underlying error. */
   cause?: unknown;
 }
 
-/** An error of a call. */
+/** The error of a failed call. */
 export class FanfareError extends Error {
   /** The canonical status code, such as `'ABORTED'`. */
   readonly code: Code;
-  /** Why, such as `'EXPECTATION_FAILED'`; see {@link Reason}. */
+  /** The specific cause, such as `'EXPECTATION_FAILED'`. */
   readonly reason: Reason;
-  /** The field outside its limit, such as `'frames[3].payload'`, if one is. */
+  /** The path of the invalid field, such as `'frames[3].payload'`. */
   readonly field: string | undefined;
-  /** Milliseconds that the server asks to wait before a retry, if retrying helps. */
+  /** The retry delay suggested by the server, in milliseconds. */
   readonly retryIn: number | undefined;
-  /**
-   * What else the server told, such as `head`, the stream's position, with
-   * `EXPECTATION_FAILED`.
-   */
+  /** The server's ErrorInfo metadata, such as `head` for `EXPECTATION_FAILED`. */
   readonly metadata: Readonly<Record<string, string>>;
 
   constructor(code: Code, message: string, details: ErrorDetails = {}) {
@@ -54,8 +50,8 @@ export class FanfareError extends Error {
   }
 
   /**
-   * The position that the error speaks of, if any: the stream's head with
-   * `EXPECTATION_FAILED`, what is stored under the key with `KEY_CONFLICT`.
+   * The stream's head for `EXPECTATION_FAILED`, or the original frame's position for
+   * `KEY_CONFLICT`.
    */
   get position(): Position | undefined {
     const text = this.metadata.head ?? this.metadata.position;
@@ -66,26 +62,26 @@ export class FanfareError extends Error {
     }
   }
 }
-// On the prototype: a property of each instance would be printed with its fields.
+// Set on the prototype so that it is not printed among an instance's fields.
 Object.defineProperty(FanfareError.prototype, 'name', { value: 'FanfareError', configurable: true, writable: true });
 
-// Half of a surrogate pair alone is no text: encoders put U+FFFD in its place.
-const notText = /\p{Surrogate}/u;
+// Encoders silently replace a lone surrogate with U+FFFD.
+const loneSurrogate = /\p{Surrogate}/u;
 
-/** @throws FanfareError if a text cannot be sent as it is. */
+/** @throws FanfareError if the string cannot be encoded as UTF-8. */
 export function checkText(field: string, text: string | undefined): void {
-  if (text !== undefined && notText.test(text)) {
+  if (text !== undefined && loneSurrogate.test(text)) {
     throw invalidField(field, 'is not valid Unicode');
   }
 }
 
-/** The error of a field that the server would refuse if it could be sent. */
+/** Returns a client-side validation error in the same form as the server's. */
 export function invalidField(field: string, message: string): FanfareError {
   return new FanfareError('INVALID_ARGUMENT', `${field} ${message}`, { reason: 'INVALID_FIELD', field });
 }
 
-/** Makes a FanfareError of whatever a call threw. */
-export function errorOf(thrown: unknown): FanfareError {
+/** Converts any thrown value to a FanfareError. */
+export function toFanfareError(thrown: unknown): FanfareError {
   if (thrown instanceof FanfareError) {
     return thrown;
   }
@@ -93,14 +89,14 @@ export function errorOf(thrown: unknown): FanfareError {
     return new FanfareError('INTERNAL', thrown instanceof Error ? thrown.message : String(thrown), { cause: thrown });
   }
   const code = (status[thrown.code] ?? 'UNKNOWN') as Code;
-  return new FanfareError(code, thrown.details, { ...detailsOf(thrown), cause: thrown });
+  return new FanfareError(code, thrown.details, { ...parseDetails(thrown), cause: thrown });
 }
 
 function isServiceError(thrown: unknown): thrown is ServiceError {
   return thrown instanceof Error && typeof (thrown as ServiceError).code === 'number' && 'metadata' in thrown;
 }
 
-function detailsOf(error: ServiceError): ErrorDetails {
+function parseDetails(error: ServiceError): ErrorDetails {
   const [encoded] = error.metadata.get('grpc-status-details-bin');
   if (!(encoded instanceof Uint8Array)) {
     return {};
@@ -108,14 +104,14 @@ function detailsOf(error: ServiceError): ErrorDetails {
   try {
     return decodeStatus(encoded);
   } catch {
-    return {}; // not a google.rpc.Status: of some proxy, which has said what it can by the code
+    return {}; // not a google.rpc.Status; probably sent by a proxy
   }
 }
 
 const typePrefix = 'type.googleapis.com/google.rpc.';
 
-// The four messages of google.rpc that statuses carry are read by hand: no
-// package on npm has them without a second protobuf runtime.
+// The google.rpc messages are decoded by hand because every npm package that provides
+// them depends on a second protobuf runtime.
 
 function decodeStatus(encoded: Uint8Array): ErrorDetails {
   const details: ErrorDetails = {};
@@ -138,7 +134,7 @@ function decodeStatus(encoded: Uint8Array): ErrorDetails {
 
 function decodeErrorInfo(encoded: Uint8Array, details: ErrorDetails): void {
   if (strings(encoded, 2)[0] !== 'fanfare.dev') {
-    return; // a reason of somebody else's, with a meaning of its own
+    return; // reasons from other domains have different meanings
   }
   details.reason = strings(encoded, 1)[0] ?? '';
   details.metadata = Object.fromEntries(
@@ -182,12 +178,12 @@ function strings(encoded: Uint8Array, wanted: number): string[] {
   return messages(encoded, wanted).map((value) => decoder.decode(value));
 }
 
-/** Calls take for each field; what it does not take is skipped. */
-function eachField(encoded: Uint8Array, take: (field: number, reader: BinaryReader) => boolean): void {
+/** Calls read for each field, and skips the field if it returns false. */
+function eachField(encoded: Uint8Array, read: (field: number, reader: BinaryReader) => boolean): void {
   const reader = new BinaryReader(encoded);
   while (reader.pos < reader.len) {
     const [field, wireType] = reader.tag();
-    if (!take(field, reader)) {
+    if (!read(field, reader)) {
       reader.skip(wireType, field);
     }
   }

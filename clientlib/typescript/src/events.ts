@@ -5,29 +5,29 @@ import { GapReason as WireGapReason } from './gen/fanfare/v1/fanfare_pb.js';
 import type { Frame as WireFrame, Gap as WireGap, Position as WirePosition, Subscribed as WireSubscribed } from './gen/fanfare/v1/fanfare_pb.js';
 import { Position } from './position.js';
 
-/** What durable and ephemeral frames have in common. */
+/** The fields shared by durable and ephemeral frames. */
 export interface FrameContent {
   readonly type: 'frame';
-  /** The published bytes, unchanged. A view of the message that brought them. */
+  /** The published bytes. They share memory with the received message. */
   readonly payload: Uint8Array;
-  /** The publisher's content type; empty if it gave none. */
+  /** The content type, or empty. */
   readonly contentType: string;
-  /** The publisher's event type; empty if it gave none. */
+  /** The event type, or empty. */
   readonly eventType: string;
   /** The publisher's headers. */
   readonly headers: Readonly<Record<string, string>>;
-  /** When the frame was numbered or, if it is ephemeral, published, by the store's clock. */
+  /** The store's time when the frame was sequenced (or published, if ephemeral). */
   readonly created: Date;
 }
 
 /** A frame that is stored. */
 export interface DurableFrame extends FrameContent {
   readonly ephemeral: false;
-  /** Where the frame stands in its stream. */
+  /** The frame's position in its stream. */
   readonly position: Position;
 }
 
-/** A frame that is not stored: no replay has it, and it leaves the position as it is. */
+/** A frame that is not stored. It is never replayed and does not advance the position. */
 export interface EphemeralFrame extends FrameContent {
   readonly ephemeral: true;
   readonly position: undefined;
@@ -37,8 +37,8 @@ export interface EphemeralFrame extends FrameContent {
 export type Frame = DurableFrame | EphemeralFrame;
 
 /**
- * The subscription is in force: frames that commit from now on will be delivered.
- * It comes again each time that a call has been resumed.
+ * The subscription is active: frames committed from now on will be delivered. Repeated
+ * after each reconnect.
  */
 export interface Subscribed {
   readonly type: 'subscribed';
@@ -48,7 +48,7 @@ export interface Subscribed {
   readonly oldest: bigint;
   /** Where delivery begins, unless a gap follows. */
   readonly resumeAfter: Position;
-  /** Whether delivery goes on after a position without a gap. */
+  /** True if the call started from a position and no frames are missing. */
   readonly resumed: boolean;
   /** Whether the stream has ever carried an ephemeral frame. */
   readonly ephemeral: boolean;
@@ -61,16 +61,20 @@ export interface CaughtUp {
   readonly position: Position;
 }
 
-/** Why frames are missing; see {@link Gap}. Take `'UNSPECIFIED'`, which newer reasons become, for loss. */
+/**
+ * Why frames are missing; see {@link Gap}. Unknown reasons map to `'UNSPECIFIED'`; treat
+ * that as data loss.
+ */
 export type GapReason = keyof typeof WireGapReason;
 
-/** Frames after {@link Gap.requested} are not available; delivery goes on after {@link Gap.resumeAfter}. */
+/** Frames after {@link Gap.requested} are not available; delivery continues after {@link Gap.resumeAfter}. */
 export interface Gap {
   readonly type: 'gap';
   /**
-   * `TRIMMED`: the backlog no longer reaches back so far. `EPOCH_CHANGED`: the
-   * stream was closed and has begun anew, or the store lost commits. `AHEAD`: the
-   * store lost commits. `EPHEMERAL_MAYBE_MISSED`: no durable frame is missing.
+   * - `TRIMMED`: the frames are no longer retained.
+   * - `EPOCH_CHANGED`: the stream was closed and reopened, or the store lost commits.
+   * - `AHEAD`: the position is past the head because the store lost commits.
+   * - `EPHEMERAL_MAYBE_MISSED`: only ephemeral frames may be missing.
    */
   readonly reason: GapReason;
   /** The position that could not be resumed from. */
@@ -83,7 +87,10 @@ export interface Gap {
   readonly resumeAfter: Position;
 }
 
-/** The server's listener was lost, or is back. While it is lost, frames wait. */
+/**
+ * The server lost or regained its database listener. Frames are delayed while it is
+ * down.
+ */
 export interface Status {
   readonly type: 'status';
   readonly listening: boolean;
@@ -92,32 +99,31 @@ export interface Status {
 /** The stream was closed. It is the last event. */
 export interface Closed {
   readonly type: 'closed';
-  /** The last position of the numbering that ended. */
+  /** The stream's final position. */
   readonly last: Position;
 }
 
 /**
- * The call ended, or could not begin, and is resumed after {@link retryIn}, on
- * another target if there is one. Durable frames are not missed; ephemeral ones
- * are that are published until the next {@link Subscribed}.
+ * The call failed and will be retried, on another target if there is one. Ephemeral
+ * frames published before the next {@link Subscribed} are missed; durable ones are not.
  */
 export interface Interrupted {
   readonly type: 'interrupted';
-  /** Why. */
+  /** The cause of the interruption. */
   readonly error: FanfareError;
   /** Milliseconds until the next attempt. */
   readonly retryIn: number;
 }
 
-/** What a subscription brings. `type` tells which. */
+/** A subscription event, discriminated by `type`. */
 export type Event = Frame | Subscribed | CaughtUp | Gap | Status | Closed | Interrupted;
 
-/** The absent position of the protocol is 0-0. */
-export function positionOf(wire: WirePosition | undefined): Position {
+/** An unset position means 0-0. */
+export function positionFromProto(wire: WirePosition | undefined): Position {
   return wire === undefined ? Position.zero : new Position(wire.epoch, wire.sequence);
 }
 
-export function frameOf(wire: WireFrame): Frame {
+export function frameFromProto(wire: WireFrame): Frame {
   const content = {
     type: 'frame',
     payload: wire.payload,
@@ -128,27 +134,27 @@ export function frameOf(wire: WireFrame): Frame {
   } as const;
   return wire.ephemeral
     ? { ...content, ephemeral: true, position: undefined }
-    : { ...content, ephemeral: false, position: positionOf(wire.position) };
+    : { ...content, ephemeral: false, position: positionFromProto(wire.position) };
 }
 
-export function subscribedOf(wire: WireSubscribed): Subscribed {
+export function subscribedFromProto(wire: WireSubscribed): Subscribed {
   return {
     type: 'subscribed',
-    head: positionOf(wire.head),
+    head: positionFromProto(wire.head),
     oldest: wire.oldest,
-    resumeAfter: positionOf(wire.resumeAfter),
+    resumeAfter: positionFromProto(wire.resumeAfter),
     resumed: wire.resumed,
     ephemeral: wire.ephemeral,
   };
 }
 
-export function gapOf(wire: WireGap): Gap {
+export function gapFromProto(wire: WireGap): Gap {
   return {
     type: 'gap',
     reason: (WireGapReason[wire.reason] ?? 'UNSPECIFIED') as GapReason,
-    requested: positionOf(wire.requested),
+    requested: positionFromProto(wire.requested),
     oldest: wire.oldest,
-    head: positionOf(wire.head),
-    resumeAfter: positionOf(wire.resumeAfter),
+    head: positionFromProto(wire.head),
+    resumeAfter: positionFromProto(wire.resumeAfter),
   };
 }

@@ -1,7 +1,7 @@
 const limit = 1n << 63n;
 
 /**
- * A place in a stream. As a starting point it is exclusive: delivery begins with
+ * A position in a stream. As a starting point it is exclusive: delivery begins with
  * the frame after it.
  *
  * Compare positions for equality only, and store them as text:
@@ -13,8 +13,8 @@ export class Position {
   static readonly zero = new Position(0n, 0n);
 
   /**
-   * Identity of one numbering of the stream, and of the run of the server that
-   * the frame was stored in. It may change from one frame to the next.
+   * An opaque ID for the stream's history. It may change between frames after a database
+   * restart.
    */
   readonly epoch: bigint;
   /** The frame's number in the stream, from 1; 0 is before the first frame. */
@@ -24,7 +24,7 @@ export class Position {
   constructor(epoch: bigint, sequence: bigint) {
     for (const part of [epoch, sequence]) {
       if (part < 0n || part >= limit) {
-        throw new RangeError(`${part} is outside the numbers of a position, 0 to 2^63-1`);
+        throw new RangeError(`epoch and sequence must be from 0 to 2^63-1, got ${part}`);
       }
     }
     this.epoch = epoch;
@@ -32,19 +32,19 @@ export class Position {
   }
 
   /**
-   * Reads the text form, EPOCH-SEQUENCE.
+   * Parses EPOCH-SEQUENCE.
    *
-   * @throws SyntaxError if the text is none.
+   * @throws SyntaxError if the text is malformed.
    */
   static parse(text: string): Position {
     const parts = /^(0|[1-9][0-9]{0,18})-(0|[1-9][0-9]{0,18})$/.exec(text);
     if (!parts) {
-      throw new SyntaxError(`${JSON.stringify(text)} is no position: EPOCH-SEQUENCE is needed, both decimal`);
+      throw new SyntaxError(`invalid position ${JSON.stringify(text)}: expected EPOCH-SEQUENCE, two decimal numbers`);
     }
     return new Position(BigInt(parts[1]!), BigInt(parts[2]!));
   }
 
-  /** Whether both are the same place. */
+  /** Reports whether the epoch and sequence both match. */
   equals(other: Position): boolean {
     return this.epoch === other.epoch && this.sequence === other.sequence;
   }

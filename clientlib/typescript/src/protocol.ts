@@ -1,6 +1,5 @@
 /**
- * The protocol's own messages, and its service for `@grpc/grpc-js`, for the calls
- * that {@link Client} does not have.
+ * The generated messages and service definition, for RPCs that {@link Client} does not wrap.
  *
  * ```ts
  * const Stub = makeGenericClientConstructor(fanfareServiceDefinition, 'FanfareService');
@@ -15,7 +14,7 @@ import { FanfareService } from './gen/fanfare/v1/fanfare_pb.js';
 
 export * from './gen/fanfare/v1/fanfare_pb.js';
 
-/** Every call of FanfareService, as `@grpc/grpc-js` defines services. */
+/** The `@grpc/grpc-js` definition of FanfareService. */
 export const fanfareServiceDefinition: ServiceDefinition = Object.fromEntries(
   FanfareService.methods.map((method): [string, MethodDefinition<any, any>] => [
     method.localName,

@@ -3,8 +3,8 @@ import { randomUUID } from 'node:crypto';
 import { create, type MessageInitShape } from '@bufbuild/protobuf';
 
 import { checkText, invalidField } from './errors.js';
-import { positionOf } from './events.js';
-import { FrameInputSchema, type FrameInput as WireNewFrame, type PublishResponse } from './gen/fanfare/v1/fanfare_pb.js';
+import { positionFromProto } from './events.js';
+import { FrameInputSchema, type FrameInput as WireFrameInput, type PublishResponse } from './gen/fanfare/v1/fanfare_pb.js';
 import type { Position } from './position.js';
 
 /** A frame to publish. */
@@ -17,16 +17,14 @@ export interface FrameInput {
   payload?: Uint8Array | string | undefined;
   /** By convention a media type. Default: empty. */
   contentType?: string | undefined;
-  /** What kind of frame it is, in the application's words. Default: empty. */
+  /** An application-defined frame type. Default: empty. */
   eventType?: string | undefined;
   /** At most 32 entries and 8 KiB. */
   headers?: Readonly<Record<string, string>> | undefined;
   /**
-   * Makes retries safe: a server that knows the key answers with the position of
-   * the frame that was stored first. Default: a random one for each durable frame.
-   * Give one of your own if publishing again must be safe in another process, too;
-   * give an empty one, and a frame is published at most once, since it is not
-   * retried where it may have been stored.
+   * Makes retries safe: a repeated key returns the original frame's position. Set it to
+   * deduplicate across processes, or to `''` for at-most-once publishing. Default: a
+   * random key for each durable frame.
    */
   idempotencyKey?: string | undefined;
   /**
@@ -34,31 +32,31 @@ export interface FrameInput {
    * epoch. Sequence 0 means that the stream has no frame or is closed.
    */
   expected?: { readonly sequence: bigint; readonly epoch?: bigint | undefined } | undefined;
-  /** True: only those who are subscribed get the frame; it is not stored. */
+  /** Delivers the frame to current subscribers without storing it. */
   ephemeral?: boolean | undefined;
 }
 
-/** What became of a frame. */
+/** The result of publishing a frame. */
 export interface Published {
   /** The frame's position; undefined if it is ephemeral. */
   readonly position: Position | undefined;
   /**
-   * True if the idempotency key was known and nothing was stored now: by an earlier
-   * publish, or by an attempt of this one whose answer was lost.
+   * True if an earlier publish, or an earlier attempt of this one, already stored the
+   * frame.
    */
   readonly duplicate: boolean;
 }
 
 /** Options of a publish. */
 export interface PublishOptions {
-  /** Gives up when it is aborted; the frame may have been published all the same. */
+  /** Cancels the call. The frame may still have been published. */
   signal?: AbortSignal | undefined;
-  /** Milliseconds after which to give up. Default: the client's. */
+  /** Overrides the client's timeout, in milliseconds. */
   timeout?: number | undefined;
 }
 
-/** @throws FanfareError if something cannot be sent as it is; path is where the frame stands. */
-export function newFrameOf(frame: FrameInput, path = 'frame'): WireNewFrame {
+/** Validates and converts a frame. `path` prefixes the field names in errors. */
+export function frameToProto(frame: FrameInput, path = 'frame'): WireFrameInput {
   checkText(`${path}.channel`, frame.channel);
   checkText(`${path}.scope`, frame.scope);
   checkText(`${path}.content_type`, frame.contentType);
@@ -71,7 +69,7 @@ export function newFrameOf(frame: FrameInput, path = 'frame'): WireNewFrame {
   const wire: MessageInitShape<typeof FrameInputSchema> = {
     channel: frame.channel,
     scope: frame.scope ?? '',
-    payload: bytesOf(frame.payload ?? new Uint8Array(), `${path}.payload`),
+    payload: toBytes(frame.payload ?? new Uint8Array(), `${path}.payload`),
     contentType: frame.contentType ?? '',
     eventType: frame.eventType ?? '',
     headers: { ...frame.headers },
@@ -87,28 +85,27 @@ export function newFrameOf(frame: FrameInput, path = 'frame'): WireNewFrame {
   return create(FrameInputSchema, wire);
 }
 
-function bytesOf(payload: Uint8Array | string, field: string): Uint8Array {
+function toBytes(payload: Uint8Array | string, field: string): Uint8Array {
   if (typeof payload === 'string') {
     checkText(field, payload);
     return new TextEncoder().encode(payload);
   }
-  // By its tag: test runners give programs an Uint8Array of their own.
+  // instanceof fails across realms, such as a test runner's sandbox.
   if (payload[Symbol.toStringTag] !== 'Uint8Array') {
     throw invalidField(field, 'must be a Uint8Array or a string');
   }
   return payload;
 }
 
-export function publishedOf(wire: PublishResponse): Published {
-  return { position: wire.position && positionOf(wire.position), duplicate: wire.duplicate };
+export function publishedFromProto(wire: PublishResponse): Published {
+  return { position: wire.position && positionFromProto(wire.position), duplicate: wire.duplicate };
 }
 
 /**
- * Whether the frames may be published again, together, if they may have been
- * published already: a server that knows the keys of all durable ones does not
- * announce the ephemeral ones again either.
+ * Reports whether resending the frames is safe. If every durable frame is a duplicate,
+ * the server also skips the ephemeral ones.
  */
-export function isRepeatable(frames: readonly WireNewFrame[]): boolean {
+export function isIdempotent(frames: readonly WireFrameInput[]): boolean {
   const durable = frames.filter(({ ephemeral }) => !ephemeral);
   return durable.length > 0 && durable.every(({ idempotencyKey }) => idempotencyKey !== '');
 }

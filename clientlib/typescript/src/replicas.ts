@@ -9,16 +9,13 @@ export interface Replica {
   readonly client: Client;
 }
 
-/**
- * The targets of a client. One of them is used by all calls until it fails, then
- * the next one.
- */
+/** A client's targets. All calls use the current one until it fails. */
 export class Replicas {
   readonly #replicas: readonly Replica[];
   readonly #connectTimeout: number;
   #current: number;
 
-  /** Clients of many processes begin with any of the targets, to be spread over them. */
+  /** Starts with a random target to spread load across replicas. */
   constructor(targets: readonly string[], credentials: ChannelCredentials, options: ChannelOptions, connectTimeout: number) {
     this.#replicas = targets.map((target) => ({ target, client: new Client(target, credentials, options) }));
     this.#connectTimeout = connectTimeout;
@@ -26,9 +23,8 @@ export class Replicas {
   }
 
   /**
-   * The replica to call: the first from the current one on that is connected or
-   * can be. Rejects with UNAVAILABLE if none can, and with CANCELLED when the
-   * signal is aborted.
+   * Returns the first reachable replica, starting from the current one. Rejects with
+   * UNAVAILABLE if there is none, or CANCELLED if the signal is aborted.
    */
   async connected(signal: AbortSignal): Promise<Replica> {
     const first = this.#current;
@@ -37,7 +33,7 @@ export class Replicas {
       const replica = this.#replicas[index]!;
       const ready = await connect(replica.client.getChannel(), this.#connectTimeout, signal);
       if (signal.aborted) {
-        throw new FanfareError('CANCELLED', 'the call was cancelled');
+        throw new FanfareError('CANCELLED', 'the call was canceled');
       }
       if (ready) {
         this.#current = index;
@@ -47,15 +43,15 @@ export class Replicas {
     throw new FanfareError('UNAVAILABLE', `no connection to ${this.#replicas.map(({ target }) => target).join(', ')}`);
   }
 
-  /** Has calls go on with the next target. */
+  /** Fails over to the next target. */
   failed(replica: Replica): void {
-    // Of many calls that fail with one connection only the first moves on.
+    // Advance only once when many calls fail together.
     if (this.#replicas[this.#current] === replica) {
       this.#current = (this.#current + 1) % this.#replicas.length;
     }
   }
 
-  /** Closes the connections; calls under way end CANCELLED or UNAVAILABLE. */
+  /** Closes the connections. Calls in flight fail with CANCELLED or UNAVAILABLE. */
   close(): void {
     for (const { client } of this.#replicas) {
       client.close();
@@ -64,8 +60,8 @@ export class Replicas {
 }
 
 /**
- * Whether a channel has a connection, or gets one in time. Without the limit a
- * call to a host that answers nothing would wait for minutes.
+ * Reports whether the channel becomes ready within the timeout. Without one, an
+ * unresponsive host would block calls for minutes.
  */
 async function connect(channel: ReturnType<Client['getChannel']>, timeout: number, signal: AbortSignal): Promise<boolean> {
   const deadline = Date.now() + timeout;
@@ -77,19 +73,19 @@ async function connect(channel: ReturnType<Client['getChannel']>, timeout: numbe
     if (state === connectivityState.TRANSIENT_FAILURE || state === connectivityState.SHUTDOWN) {
       return false;
     }
-    if (!(await changed(channel, state, deadline, signal))) {
+    if (!(await waitForStateChange(channel, state, deadline, signal))) {
       return false;
     }
   }
   return false;
 }
 
-/** Waits until a channel's state is another; false at the deadline or the signal. */
-function changed(channel: ReturnType<Client['getChannel']>, state: connectivityState, deadline: number, signal: AbortSignal): Promise<boolean> {
+/** Waits for a state change. Resolves to false on deadline or abort. */
+function waitForStateChange(channel: ReturnType<Client['getChannel']>, state: connectivityState, deadline: number, signal: AbortSignal): Promise<boolean> {
   return new Promise((resolve) => {
-    const forget = onAbort(signal, () => resolve(false));
+    const unregister = onAbort(signal, () => resolve(false));
     channel.watchConnectivityState(state, deadline, (error) => {
-      forget();
+      unregister();
       resolve(!error);
     });
   });

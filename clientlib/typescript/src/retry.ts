@@ -1,7 +1,7 @@
-import { errorOf, FanfareError, type Code } from './errors.js';
+import { toFanfareError, FanfareError, type Code } from './errors.js';
 import { onAbort } from './signals.js';
 
-const finalCodes: ReadonlySet<Code> = new Set([
+const permanentCodes: ReadonlySet<Code> = new Set([
   'INVALID_ARGUMENT',
   'NOT_FOUND',
   'ALREADY_EXISTS',
@@ -11,43 +11,39 @@ const finalCodes: ReadonlySet<Code> = new Set([
   'UNIMPLEMENTED',
 ]);
 
-/** Whether subscribing again cannot help. */
-export function isFinal(error: FanfareError): boolean {
-  // Of what is exhausted only a limit stays so, until something is given up: a slow
-  // subscriber, or a server with too much to do, is well again by itself.
-  return finalCodes.has(error.code) || (error.reason === 'LIMIT_REACHED' && error.retryIn === undefined);
+/** Reports whether subscribing again would fail with the same error. */
+export function isPermanent(error: FanfareError): boolean {
+  // Other RESOURCE_EXHAUSTED errors, such as a slow subscriber or overload, are
+  // transient.
+  return permanentCodes.has(error.code) || (error.reason === 'LIMIT_REACHED' && error.retryIn === undefined);
 }
 
 const ambiguousCodes: ReadonlySet<Code> = new Set(['UNKNOWN', 'DEADLINE_EXCEEDED', 'CANCELLED', 'INTERNAL']);
 
-/** Whether a publish that was sent and failed this way may have been done all the same. */
-function mayBeDone(error: FanfareError): boolean {
-  // UNAVAILABLE with a reason is a server's, and says that nothing was stored. Without
-  // one it is an error of the way there or back, and does not tell which of the two.
+/** Reports whether a request that was sent may have taken effect despite the error. */
+function isAmbiguous(error: FanfareError): boolean {
+  // UNAVAILABLE with a reason comes from the server and guarantees that nothing was
+  // stored. Without one, either the request or the response may have been lost.
   return ambiguousCodes.has(error.code) || (error.code === 'UNAVAILABLE' && error.reason === '');
 }
 
-/** Whether a publish that failed this way was certainly not done, and another attempt may help. */
-function isNotDone(error: FanfareError, sent: boolean): boolean {
+/** Reports whether the error is transient and the call definitely had no effect. */
+function isRetryableWithoutEffect(error: FanfareError, sent: boolean): boolean {
   if (error.code === 'RESOURCE_EXHAUSTED') {
-    return error.retryIn !== undefined; // else, for one, a frame is too large
+    return error.retryIn !== undefined; // otherwise permanent, such as an oversized frame
   }
   return error.code === 'UNAVAILABLE' && (error.reason !== '' || !sent);
 }
 
-/** How waits before retries grow. */
+/** Configures exponential backoff. */
 export interface BackoffOptions {
-  /** Milliseconds below which the first wait is. Default 100. */
+  /** Upper bound of the first delay, in milliseconds. Default 100. */
   min?: number | undefined;
-  /** Milliseconds below which every wait is. Default 5,000. */
+  /** Upper bound of any delay, in milliseconds. Default 5,000. */
   max?: number | undefined;
 }
 
-/**
- * Exponential backoff with full jitter: each wait is anything between nothing and
- * a bound that doubles, so that clients that lost a server together do not come
- * back together.
- */
+/** Exponential backoff with full jitter, so that clients do not reconnect in lockstep. */
 export class Backoff {
   readonly #min: number;
   readonly #max: number;
@@ -60,104 +56,98 @@ export class Backoff {
     this.#random = random;
   }
 
-  /** Milliseconds to wait now; retryIn, which a server has asked for, is added. */
+  /** Returns the next delay in milliseconds, added to the server's requested delay. */
   next(retryIn = 0): number {
     const bound = Math.min(this.#max, this.#min * 2 ** this.#attempts++);
     return retryIn + this.#random() * bound;
   }
 
-  /** Begins anew. */
   reset(): void {
     this.#attempts = 0;
   }
 }
 
-/** Node fires timers at once that are longer than this. */
-export const longestTimer = 2 ** 31 - 1;
+/** Node fires timers with longer delays immediately. */
+export const maxTimerMs = 2 ** 31 - 1;
 
-/** Waits, or until the signal is aborted. It never rejects. */
+/** Resolves after the delay or when the signal is aborted. Never rejects. */
 export function sleep(milliseconds: number, signal: AbortSignal): Promise<void> {
   return new Promise((resolve) => {
     const timer = setTimeout(() => {
-      forget();
+      unregister();
       resolve();
-    }, Math.min(milliseconds, longestTimer));
-    const forget = onAbort(signal, () => {
+    }, Math.min(milliseconds, maxTimerMs));
+    const unregister = onAbort(signal, () => {
       clearTimeout(timer);
       resolve();
     });
   });
 }
 
-/** One attempt of a call. sent is called before anything leaves this process. */
-export type Attempt<T> = (signal: AbortSignal, sent: () => void) => Promise<T>;
+/** One attempt of a call. It must call markSent before sending the request. */
+export type Attempt<T> = (signal: AbortSignal, markSent: () => void) => Promise<T>;
 
 /** How to retry; see {@link withRetries}. */
-export interface Retries {
-  /** Whether what may have been done may be attempted again. */
-  repeatable: boolean;
-  /** Whether an error is mended by another token. Default: none is. */
-  renews?: (error: FanfareError) => boolean;
+export interface RetryOptions {
+  /** Whether to retry a call that may already have taken effect. */
+  idempotent: boolean;
+  /** Reports whether to retry immediately with a new token. */
+  tryRefresh?: (error: FanfareError) => boolean;
   backoff: Backoff;
-  /** Milliseconds for everything. */
+  /** Milliseconds allowed for all attempts together. */
   timeout: number;
-  /** Any of them ends it. */
+  /** Aborting any of these cancels the call. */
   signals: readonly (AbortSignal | undefined)[];
 }
 
 /**
- * Attempts a publish until it succeeds, cannot succeed, or time is over. An
- * attempt that may have been done is followed by another one only if it is
- * repeatable. Otherwise it is UNKNOWN with the reason OUTCOME_UNKNOWN, and never
- * UNAVAILABLE, which callers take for nothing done.
+ * Retries a call until it succeeds, fails permanently or times out. If it fails but may
+ * have taken effect, the error is UNKNOWN with reason OUTCOME_UNKNOWN, never
+ * UNAVAILABLE, which tells callers that nothing happened.
  */
-export async function withRetries<T>(attempt: Attempt<T>, { repeatable, renews, backoff, timeout, signals }: Retries): Promise<T> {
-  const over = new AbortController();
-  const end = () => over.abort();
-  const timer = setTimeout(end, Math.min(timeout, longestTimer));
-  const forgets = signals.map((signal) => onAbort(signal, end));
-  let doubtful = false;
+export async function withRetries<T>(attempt: Attempt<T>, { idempotent, tryRefresh, backoff, timeout, signals }: RetryOptions): Promise<T> {
+  const controller = new AbortController();
+  const abort = () => controller.abort();
+  const timer = setTimeout(abort, Math.min(timeout, maxTimerMs));
+  const cleanups = signals.map((signal) => onAbort(signal, abort));
+  let maybeExecuted = false;
   try {
     for (;;) {
       let sent = false;
       let failure: FanfareError;
       try {
-        return await attempt(over.signal, () => (sent = true));
+        return await attempt(controller.signal, () => (sent = true));
       } catch (thrown) {
-        failure = errorOf(thrown);
+        failure = toFanfareError(thrown);
       }
-      if (renews?.(failure) && !over.signal.aborted) {
+      if (tryRefresh?.(failure) && !controller.signal.aborted) {
         continue;
       }
-      const doubt = sent && mayBeDone(failure);
-      doubtful ||= doubt;
-      if (doubt ? repeatable : isNotDone(failure, sent)) {
-        await sleep(backoff.next(failure.retryIn), over.signal);
-        if (!over.signal.aborted) {
+      const ambiguous = sent && isAmbiguous(failure);
+      maybeExecuted ||= ambiguous;
+      if (ambiguous ? idempotent : isRetryableWithoutEffect(failure, sent)) {
+        await sleep(backoff.next(failure.retryIn), controller.signal);
+        if (!controller.signal.aborted) {
           continue;
         }
       }
-      throw doubtful && !settles(failure) ? outcomeUnknown(failure) : failure;
+      throw maybeExecuted && !definitiveCodes.has(failure.code) ? outcomeUnknown(failure) : failure;
     }
   } finally {
     clearTimeout(timer);
-    forgets.forEach((forget) => forget());
+    cleanups.forEach((unregister) => unregister());
   }
 }
 
-// A server that refuses so has looked for the key.
-const settlingCodes: ReadonlySet<Code> = new Set(['INVALID_ARGUMENT', 'ALREADY_EXISTS', 'ABORTED', 'FAILED_PRECONDITION']);
-
-/** Whether a refusal says of earlier attempts, too, that they stored nothing. */
-function settles(error: FanfareError): boolean {
-  return settlingCodes.has(error.code);
-}
+// These codes also rule out that an earlier attempt succeeded: the request is invalid,
+// or the server looked up the idempotency key before rejecting it.
+const definitiveCodes: ReadonlySet<Code> = new Set(['INVALID_ARGUMENT', 'ALREADY_EXISTS', 'ABORTED', 'FAILED_PRECONDITION']);
 
 function outcomeUnknown(failure: FanfareError): FanfareError {
   if (failure.reason === 'OUTCOME_UNKNOWN') {
     return failure;
   }
-  return new FanfareError('UNKNOWN', `${failure.message}; whether it was done all the same is unknown`, {
+  return new FanfareError('UNKNOWN', `${failure.message}; the request may or may not have been applied`, {
     reason: 'OUTCOME_UNKNOWN',
     cause: failure,
   });

@@ -1,12 +1,11 @@
-// Node warns of a leak where one signal has more than ten listeners, which a
-// hundred subscriptions of one client do not have: each signal gets one listener,
-// which calls everybody.
+// Node warns about a leak when a signal has more than ten listeners. Many subscriptions
+// may share a signal, so each signal gets one listener that runs all callbacks.
 const callbacks = new WeakMap<AbortSignal, Map<symbol, () => void>>();
 const listeners = new WeakMap<AbortSignal, () => void>();
 
 /**
- * Calls callback when the signal is aborted, at once if it is already. Returns what
- * forgets it again.
+ * Runs callback on abort, immediately if already aborted. Returns a function that
+ * unregisters it.
  */
 export function onAbort(signal: AbortSignal | undefined, callback: () => void): () => void {
   if (signal === undefined) {
@@ -18,7 +17,7 @@ export function onAbort(signal: AbortSignal | undefined, callback: () => void): 
   }
   const key = Symbol();
   callbacksOf(signal).set(key, callback);
-  return () => forget(signal, key);
+  return () => unregister(signal, key);
 }
 
 function callbacksOf(signal: AbortSignal): Map<symbol, () => void> {
@@ -34,7 +33,7 @@ function callbacksOf(signal: AbortSignal): Map<symbol, () => void> {
   return waiting;
 }
 
-function forget(signal: AbortSignal, key: symbol): void {
+function unregister(signal: AbortSignal, key: symbol): void {
   const waiting = callbacks.get(signal);
   waiting?.delete(key);
   if (waiting?.size === 0) {

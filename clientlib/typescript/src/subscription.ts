@@ -1,21 +1,20 @@
 import { create } from '@bufbuild/protobuf';
 import { durationMs } from '@bufbuild/protobuf/wkt';
 
-import { checkText, errorOf, FanfareError } from './errors.js';
-import { frameOf, gapOf, positionOf, subscribedOf, type Event, type Frame, type Gap, type Subscribed } from './events.js';
+import { checkText, toFanfareError, FanfareError } from './errors.js';
+import { frameFromProto, gapFromProto, positionFromProto, subscribedFromProto, type Event, type Frame, type Gap, type Subscribed } from './events.js';
 import { SubscribeRequestSchema, type Frame as WireFrame, type SubscribeRequest, type SubscribeResponse } from './gen/fanfare/v1/fanfare_pb.js';
 import { Position } from './position.js';
-import { Backoff, isFinal, sleep, type BackoffOptions } from './retry.js';
+import { Backoff, isPermanent, sleep, type BackoffOptions } from './retry.js';
 import { onAbort } from './signals.js';
 
 /**
- * Where a subscription begins: with everything that the backlog may replay, with
- * frames that commit after it is in force, after a position, or with at most the
- * newest frames.
+ * The start point: the oldest retained frame, the next frame published, the frame after
+ * a position, or the last N frames.
  */
 export type Start = 'oldest' | 'live' | { readonly after: Position | string } | { readonly last: number | bigint };
 
-/** What to subscribe to. */
+/** Options for {@link Client.subscribe}. */
 export interface SubscribeOptions {
   /** The stream's channel. */
   channel: string;
@@ -27,34 +26,32 @@ export interface SubscribeOptions {
   signal?: AbortSignal | undefined;
 }
 
-/** One call of Subscribe, to its end. It throws the error that the call ends with. */
+/** Makes one Subscribe call. Iteration throws the call's error. */
 export type Open = (request: SubscribeRequest, signal: AbortSignal) => AsyncIterable<SubscribeResponse>;
 
-/** What a subscription needs of its client. */
-export interface Surroundings {
+/** The client functions that a subscription depends on. */
+export interface SubscriptionDeps {
   open: Open;
-  /** Whether the next call has another token, which mends an error. */
-  renews: (error: FanfareError) => boolean;
+  /** Reports whether to retry with a new token. */
+  tryRefresh: (error: FanfareError) => boolean;
   backoff: BackoffOptions | undefined;
-  began: (subscription: Subscription) => void;
-  ended: (subscription: Subscription) => void;
+  onStart: (subscription: Subscription) => void;
+  onEnd: (subscription: Subscription) => void;
 }
 
-// How often in a row frames may be missing without a gap before that is an error.
-const maxHoles = 5;
+// The subscription fails after this many consecutive calls skip frames without a gap.
+const maxSequenceErrors = 5;
 
-// A call that has lasted this long was a good one: waits begin anew after it.
-const goodCallMilliseconds = 5000;
+// A call that stays up this long resets the backoff.
+const healthyCallMs = 5000;
 
 /**
- * The events of one stream, in order. Durable frames come each once, across as
- * many calls and servers as it takes; whatever else a subscriber must know comes
- * among them, as an event of its own.
+ * An async iterator of a stream's events. It reconnects automatically and yields each
+ * durable frame once, in order.
  *
- * It begins with the first call of `next`, and asks the server for no more than a
- * few messages ahead of what has been taken. It ends after the `closed` event, by
- * `break`, {@link close} or the signal, or with a {@link FanfareError} that
- * subscribing again cannot mend.
+ * It connects on the first `next` and buffers only a few messages. It ends after the
+ * `closed` event, on `break`, {@link close} or abort, or by throwing a permanent
+ * {@link FanfareError}.
  *
  * ```ts
  * for await (const event of client.subscribe({ channel: 'chat/messages', scope: 'lobby' })) {
@@ -72,52 +69,51 @@ export class Subscription implements AsyncIterableIterator<Event> {
 
   readonly #start: SubscribeRequest['start'];
   readonly #signal: AbortSignal | undefined;
-  readonly #surroundings: Surroundings;
+  readonly #deps: SubscriptionDeps;
   readonly #backoff: Backoff;
-  readonly #ending = new AbortController();
+  readonly #controller = new AbortController();
   readonly #events: AsyncGenerator<Event, undefined, undefined>;
 
-  #begun = false;
-  #forgetSignal = () => {};
+  #started = false;
+  #unregisterSignal = () => {};
   #position: Position | undefined;
-  // The head of a closed stream of whose next numbering nothing has come yet.
-  #awaits = Position.zero;
-  /** How long the server asked to wait, by Closing, before it ended the call. */
-  #closingIn: number | undefined;
-  /** When the call was acknowledged; undefined if it was not yet. */
-  #inForceSince: number | undefined;
-  /** True from a Subscribed that did not resume to the gap that says why. */
-  #owesGap = false;
-  #wasInForce = false;
+  // The head of a closed stream, while waiting for it to be reopened.
+  #closedHead = Position.zero;
+  /** The reconnect delay from the server's Closing notice. */
+  #closingDelay: number | undefined;
+  /** When the current call received Subscribed, if it has. */
+  #subscribedAt: number | undefined;
+  /** True between a Subscribed with resumed=false and the gap that must follow. */
+  #expectsGap = false;
+  #everSubscribed = false;
   #sawEphemeral = false;
-  #holes = 0;
+  #sequenceErrors = 0;
 
   /** Use {@link Client.subscribe}. @internal */
-  constructor(options: SubscribeOptions, surroundings: Surroundings) {
+  constructor(options: SubscribeOptions, deps: SubscriptionDeps) {
     this.channel = options.channel;
     this.scope = options.scope ?? '';
-    this.#start = startOf(options.start ?? 'oldest');
+    this.#start = startToProto(options.start ?? 'oldest');
     if (this.#start.case === 'after') {
-      this.#position = positionOf(this.#start.value);
+      this.#position = positionFromProto(this.#start.value);
     }
     this.#signal = options.signal;
-    this.#surroundings = surroundings;
-    this.#backoff = new Backoff(surroundings.backoff);
+    this.#deps = deps;
+    this.#backoff = new Backoff(deps.backoff);
     this.#events = this.#run();
   }
 
   /**
-   * After everything that `next` has returned: store it once that is dealt with,
-   * and go on with `start: { after: position }`. Undefined until the server has
-   * said where delivery begins.
+   * The position after the last yielded event. Save it to resume with `start: { after:
+   * position }`. Undefined until the start position is known.
    */
   get position(): Position | undefined {
     return this.#position;
   }
 
-  /** The next event; waits for it. */
+  /** Waits for the next event. */
   next(): Promise<IteratorResult<Event, undefined>> {
-    if (!this.#begun) {
+    if (!this.#started) {
       this.#begin();
     }
     return this.#events.next();
@@ -129,7 +125,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
     return this.#events.return(undefined);
   }
 
-  /** Ends the subscription. A `next` that waits returns that there is no more. */
+  /** Ends the subscription. A pending `next` resolves with `done: true`. */
   async close(): Promise<void> {
     await this.return();
   }
@@ -139,30 +135,30 @@ export class Subscription implements AsyncIterableIterator<Event> {
   }
 
   #begin(): void {
-    this.#begun = true;
-    this.#surroundings.began(this);
-    this.#forgetSignal = onAbort(this.#signal, () => this.#end());
+    this.#started = true;
+    this.#deps.onStart(this);
+    this.#unregisterSignal = onAbort(this.#signal, () => this.#end());
   }
 
   #end(): void {
-    this.#begun = true;
-    this.#ending.abort();
-    this.#forgetSignal();
-    this.#surroundings.ended(this);
+    this.#started = true;
+    this.#controller.abort();
+    this.#unregisterSignal();
+    this.#deps.onEnd(this);
   }
 
-  /** Call after call, each after the position that the one before came to. */
+  /** The reconnect loop. */
   async *#run(): AsyncGenerator<Event, undefined, undefined> {
-    const { signal } = this.#ending;
+    const { signal } = this.#controller;
     try {
       while (!signal.aborted) {
-        let failure = new FanfareError('UNAVAILABLE', 'the call ended without a reason');
-        this.#closingIn = undefined;
-        this.#inForceSince = undefined;
-        this.#owesGap = false;
+        let failure = new FanfareError('UNAVAILABLE', 'the server ended the call unexpectedly');
+        this.#closingDelay = undefined;
+        this.#subscribedAt = undefined;
+        this.#expectsGap = false;
         try {
-          for await (const response of this.#surroundings.open(this.#request(), signal)) {
-            for (const event of this.#eventsOf(response)) {
+          for await (const response of this.#deps.open(this.#request(), signal)) {
+            for (const event of this.#handleResponse(response)) {
               yield event;
               if (event.type === 'closed' || signal.aborted) {
                 return undefined;
@@ -170,15 +166,15 @@ export class Subscription implements AsyncIterableIterator<Event> {
             }
           }
         } catch (thrown) {
-          failure = errorOf(thrown);
+          failure = toFanfareError(thrown);
         }
         if (signal.aborted) {
           return undefined;
         }
-        if ((isFinal(failure) && !this.#surroundings.renews(failure)) || this.#holes >= maxHoles) {
+        if ((isPermanent(failure) && !this.#deps.tryRefresh(failure)) || this.#sequenceErrors >= maxSequenceErrors) {
           throw failure;
         }
-        const retryIn = this.#nextWait(failure);
+        const retryIn = this.#nextDelay(failure);
         yield { type: 'interrupted', error: failure, retryIn };
         await sleep(retryIn, signal);
       }
@@ -188,22 +184,25 @@ export class Subscription implements AsyncIterableIterator<Event> {
     }
   }
 
-  #nextWait(failure: FanfareError): number {
-    if (this.#inForceSince !== undefined && performance.now() - this.#inForceSince > goodCallMilliseconds) {
+  #nextDelay(failure: FanfareError): number {
+    if (this.#subscribedAt !== undefined && performance.now() - this.#subscribedAt > healthyCallMs) {
       this.#backoff.reset();
     }
-    return this.#backoff.next(failure.retryIn ?? this.#closingIn);
+    return this.#backoff.next(failure.retryIn ?? this.#closingDelay);
   }
 
-  /** What a message brings, each made when it is taken: it moves the position. */
-  *#eventsOf(response: SubscribeResponse): Generator<Event, void, undefined> {
+  /**
+   * Converts a response lazily, so that the position advances only as events are
+   * yielded.
+   */
+  *#handleResponse(response: SubscribeResponse): Generator<Event, void, undefined> {
     for (const wire of response.frames) {
-      const frame = this.#take(wire);
+      const frame = this.#handleFrame(wire);
       if (frame !== undefined) {
         yield frame;
       }
     }
-    yield* this.#notice(response.notice);
+    yield* this.#handleNotice(response.notice);
   }
 
   #request(): SubscribeRequest {
@@ -217,11 +216,14 @@ export class Subscription implements AsyncIterableIterator<Event> {
     });
   }
 
-  /** The frame to hand on; undefined if it was handed on before. */
-  #take(wire: WireFrame): Frame | undefined {
-    const frame = frameOf(wire);
-    if (this.#inForceSince === undefined) {
-      throw this.#hole('a frame came before Subscribed');
+  /**
+   * Checks a frame's sequence and advances the position. Returns undefined for a
+   * duplicate.
+   */
+  #handleFrame(wire: WireFrame): Frame | undefined {
+    const frame = frameFromProto(wire);
+    if (this.#subscribedAt === undefined) {
+      throw this.#sequenceError('received a frame before Subscribed');
     }
     if (frame.ephemeral) {
       this.#sawEphemeral = true;
@@ -230,117 +232,119 @@ export class Subscription implements AsyncIterableIterator<Event> {
       if (frame.position.epoch === last.epoch && frame.position.sequence <= last.sequence) {
         return undefined;
       }
-      // The epoch may change without a gap; the numbering goes on.
-      if (this.#owesGap || frame.position.sequence !== last.sequence + 1n) {
-        throw this.#hole(`the frame after ${last} is ${frame.position}, and no gap was told`);
+      // The epoch may change without a gap as long as the sequence is contiguous.
+      if (this.#expectsGap || frame.position.sequence !== last.sequence + 1n) {
+        throw this.#sequenceError(`received frame ${frame.position} after ${last} without a gap`);
       }
       this.#moveTo(frame.position, frame.position);
-      this.#holes = 0;
+      this.#sequenceErrors = 0;
     }
     this.#backoff.reset();
     return frame;
   }
 
-  *#notice(notice: SubscribeResponse['notice']): Generator<Event, void, undefined> {
+  *#handleNotice(notice: SubscribeResponse['notice']): Generator<Event, void, undefined> {
     switch (notice.case) {
       case 'subscribed':
-        yield* this.#subscribed(subscribedOf(notice.value));
+        yield* this.#handleSubscribed(subscribedFromProto(notice.value));
         break;
       case 'caughtUp': {
-        const position = positionOf(notice.value.position);
+        const position = positionFromProto(notice.value.position);
         this.#checkReached(position);
         yield { type: 'caughtUp', position };
         break;
       }
       case 'gap': {
-        const gap = gapOf(notice.value);
+        const gap = gapFromProto(notice.value);
         if (gap.reason === 'EPHEMERAL_MAYBE_MISSED') {
           this.#sawEphemeral = true;
           yield gap;
           break;
         }
-        this.#owesGap = false;
-        const waits = this.#stillWaits(gap);
+        this.#expectsGap = false;
+        const stillClosed = this.#isStillClosed(gap);
         this.#moveTo(gap.resumeAfter, gap.head);
-        if (!waits) {
+        if (!stillClosed) {
           yield gap;
         }
         break;
       }
       case 'progress':
-        this.#checkReached(positionOf(notice.value.position));
+        this.#checkReached(positionFromProto(notice.value.position));
         break;
       case 'status':
         yield { type: 'status', listening: notice.value.listening };
         break;
       case 'closed': {
-        const last = positionOf(notice.value.last);
+        const last = positionFromProto(notice.value.last);
         this.#checkReached(last);
         yield { type: 'closed', last };
         break;
       }
       case 'closing':
-        this.#closingIn = notice.value.retryIn && durationMs(notice.value.retryIn);
+        this.#closingDelay = notice.value.retryIn && durationMs(notice.value.retryIn);
         break;
-      default: // a notice of a newer server
+      default: // ignore notices added by newer servers
     }
   }
 
-  *#subscribed(subscribed: Subscribed): Generator<Event, void, undefined> {
-    const again = this.#wasInForce;
-    this.#inForceSince = performance.now();
-    this.#wasInForce = true;
+  *#handleSubscribed(subscribed: Subscribed): Generator<Event, void, undefined> {
+    const reconnected = this.#everSubscribed;
+    this.#subscribedAt = performance.now();
+    this.#everSubscribed = true;
     this.#sawEphemeral ||= subscribed.ephemeral;
-    // A position of one's own stays until a frame or a gap has moved it: otherwise
-    // a gap that a broken connection withheld would go unnoticed.
+    // Only the first call adopts the server's position. Later calls keep theirs until
+    // the gap arrives, so that a disconnect in between cannot lose the gap.
     if (this.#position === undefined) {
       this.#moveTo(subscribed.resumeAfter, subscribed.head);
     } else if (!subscribed.resumed) {
-      this.#owesGap = true;
+      this.#expectsGap = true;
     }
     yield subscribed;
-    if (again && this.#sawEphemeral) {
+    if (reconnected && this.#sawEphemeral) {
       yield missedEphemeral(subscribed, this.#position ?? Position.zero);
     }
   }
 
-  /** At 0-0 delivery goes on with the next numbering, and head is that of the last. */
+  /** Sets the position. 0-0 means delivery starts with the stream's next epoch. */
   #moveTo(position: Position, head: Position): void {
     this.#position = position;
-    this.#awaits = position.equals(Position.zero) ? head : Position.zero;
+    this.#closedHead = position.equals(Position.zero) ? head : Position.zero;
   }
 
   /**
-   * Whether a gap tells of no loss: who waits for the next numbering of a closed stream
-   * is at 0-0, which the server cannot resume from. As long as it is the same numbering
-   * that is closed there is nothing to miss.
+   * A subscription that waits for a closed stream to reopen is at 0-0, so the server
+   * sends a gap on every reconnect. If the head is unchanged, no frame was missed.
    */
-  #stillWaits(gap: Gap): boolean {
-    const nowhere = Position.zero;
+  #isStillClosed(gap: Gap): boolean {
+    const zero = Position.zero;
     return (
-      (this.#position ?? nowhere).equals(nowhere) &&
-      gap.resumeAfter.equals(nowhere) &&
-      gap.head.equals(this.#awaits) &&
-      !gap.head.equals(nowhere)
+      (this.#position ?? zero).equals(zero) &&
+      gap.resumeAfter.equals(zero) &&
+      gap.head.equals(this.#closedHead) &&
+      !gap.head.equals(zero)
     );
   }
 
-  /** Fails where the server believes to have sent frames that did not come. */
+  /** Throws if the server's position is past the last frame received. */
   #checkReached(position: Position): void {
     const last = this.#position ?? Position.zero;
     if (position.sequence > last.sequence) {
-      throw this.#hole(`the server is at ${position}, but the last frame that came is ${last}`);
+      throw this.#sequenceError(`server position ${position} is ahead of ${last}`);
     }
   }
 
-  /** Ends the call; the next one begins after the last good position. */
-  #hole(message: string): FanfareError {
-    this.#holes++;
+  /** Counts a skipped frame and returns the error that triggers a reconnect. */
+  #sequenceError(message: string): FanfareError {
+    this.#sequenceErrors++;
     return new FanfareError('DATA_LOSS', message);
   }
 }
 
-/** Servers tell of what one call missed; between two calls, the client knows. */
+/**
+ * The server reports losses only within a call, so the client reports those between
+ * calls.
+ */
 function missedEphemeral(subscribed: Subscribed, position: Position): Gap {
   return {
     type: 'gap',
@@ -352,7 +356,7 @@ function missedEphemeral(subscribed: Subscribed, position: Position): Gap {
   };
 }
 
-function startOf(start: Start): SubscribeRequest['start'] {
+function startToProto(start: Start): SubscribeRequest['start'] {
   if (start === 'oldest') {
     return { case: 'oldest', value: true };
   }

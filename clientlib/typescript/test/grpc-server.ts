@@ -4,19 +4,19 @@ import { create } from '@bufbuild/protobuf';
 import { fanfareServiceDefinition, PublishResponseSchema, type PublishRequest, type PublishResponse, type SubscribeRequest, type SubscribeResponse } from '@fanfare/client/protocol';
 import { Server, ServerCredentials, type sendUnaryData, type ServerUnaryCall, type ServerWritableStream } from '@grpc/grpc-js';
 
-export type Subscribing = ServerWritableStream<SubscribeRequest, SubscribeResponse>;
-export type Publishing = ServerUnaryCall<PublishRequest, PublishResponse>;
+export type SubscribeCall = ServerWritableStream<SubscribeRequest, SubscribeResponse>;
+export type PublishCall = ServerUnaryCall<PublishRequest, PublishResponse>;
 
-/** What a server says that no Fanfare server would. */
-export interface Said {
-  subscribe?(call: Subscribing): void;
-  publish?(call: Publishing, done: sendUnaryData<PublishResponse>): void;
+/** The RPC handlers of a fake server. */
+export interface Handlers {
+  subscribe?(call: SubscribeCall): void;
+  publish?(call: PublishCall, done: sendUnaryData<PublishResponse>): void;
 }
 
-/** Serves until the test ends, and returns the address. */
-export async function serve(t: TestContext, said: Said): Promise<string> {
+/** Runs a fake gRPC server until the test ends, and returns its address. */
+export async function serve(t: TestContext, handlers: Handlers): Promise<string> {
   const server = new Server();
-  server.addService(fanfareServiceDefinition, { ...said });
+  server.addService(fanfareServiceDefinition, { ...handlers });
   t.after(() => server.forceShutdown());
   return new Promise((resolve, reject) => {
     server.bindAsync('127.0.0.1:0', ServerCredentials.createInsecure(), (error, port) =>
@@ -24,7 +24,7 @@ export async function serve(t: TestContext, said: Said): Promise<string> {
   });
 }
 
-/** Answers a publish. */
-export function answer(_: Publishing, done: sendUnaryData<PublishResponse>): void {
+/** Responds to a publish with position 7-1. */
+export function ackPublish(_: PublishCall, done: sendUnaryData<PublishResponse>): void {
   done(null, create(PublishResponseSchema, { position: { epoch: 7n, sequence: 1n } }));
 }

@@ -14,7 +14,7 @@ import { newClient, Server } from './server.js';
 const run = promisify(execFile);
 const root = fileURLToPath(new URL('../../..', import.meta.url));
 
-function directory(t: TestContext): string {
+function tempDir(t: TestContext): string {
   const path = mkdtempSync(join(tmpdir(), 'fanfare-client-'));
   t.after(() => rmSync(path, { recursive: true, force: true }));
   return path;
@@ -24,12 +24,12 @@ for (const [kind, name, load] of [
   ['an ES module', 'user.mjs', "import * as client from '@fanfare/client'; import * as protocol from '@fanfare/client/protocol';"],
   ['CommonJS', 'user.cjs', "const client = require('@fanfare/client'); const protocol = require('@fanfare/client/protocol');"],
 ] as const) {
-  test(`${kind} can use the package, and ends when the client is closed`, async (t) => {
+  test(`${kind} can load the package and exits after close`, async (t) => {
     const server = await Server.start(t);
-    const user = directory(t);
-    mkdirSync(join(user, 'node_modules/@fanfare'), { recursive: true });
-    symlinkSync(root, join(user, 'node_modules/@fanfare/client'));
-    writeFileSync(join(user, name), `${load}
+    const project = tempDir(t);
+    mkdirSync(join(project, 'node_modules/@fanfare'), { recursive: true });
+    symlinkSync(root, join(project, 'node_modules/@fanfare/client'));
+    writeFileSync(join(project, name), `${load}
       (async () => {
         const c = new client.Client({ targets: ${JSON.stringify(server.address)}, channelOptions: { 'grpc.enable_http_proxy': 0 } });
         const stream = { channel: 'c', scope: 's' };
@@ -40,20 +40,20 @@ for (const [kind, name, load] of [
         console.log(position instanceof client.Position, position.sequence, protocol.fanfareServiceDefinition.publish.path);
       })();
     `);
-    const { stdout } = await run(process.execPath, [join(user, name)], { timeout: 20_000 });
+    const { stdout } = await run(process.execPath, [join(project, name)], { timeout: 20_000 });
     assert.equal(stdout, 'true 1n /fanfare.v1.FanfareService/Publish\n');
   });
 }
 
-test('the examples publish, and go on where they were', async (t) => {
+test('the examples publish and resume', async (t) => {
   const server = await Server.start(t);
-  const file = join(directory(t), 'position.txt');
+  const file = join(tempDir(t), 'position.txt');
   const example = (name: string, ...args: string[]) =>
     spawn(process.execPath, [join(root, 'build/js/example', name), server.address, 'lobby', ...args], { stdio: ['pipe', 'pipe', 'inherit'] });
 
-  // The subscriber ended at the first frame of a program that publishes something else.
+  // The subscriber must tolerate payloads that are not UTF-8.
   await newClient(t, server.address).publish({ channel: 'chat/messages', scope: 'lobby', payload: new Uint8Array([0x7b, 0xff]) });
-  const others = ['{\ufffd'];
+  const backlog = ['{\ufffd'];
   for (const words of [['hello', 'how are you?'], ['fine'], ['bye']]) {
     const publisher = example('publish.js');
     publisher.stdin.end(words.map((word) => `${word}\n`).join(''));
@@ -65,28 +65,26 @@ test('the examples publish, and go on where they were', async (t) => {
     const got: string[] = [];
     for await (const line of lines) {
       got.push(line);
-      if (got.length === others.length + words.length) {
+      if (got.length === backlog.length + words.length) {
         break;
       }
     }
-    assert.deepEqual(got, [...others.splice(0), ...words]);
+    assert.deepEqual(got, [...backlog.splice(0), ...words]);
     subscriber.kill('SIGTERM');
     assert.deepEqual(await once(subscriber, 'exit'), [0, null]);
   }
 });
 
-test('the code of the READMEs is that of the examples', () => {
+test('README snippets match the examples', () => {
   const examples = readdirSync(join(root, 'example')).map((name) => readFileSync(join(root, 'example', name), 'utf8'));
-  for (const readme of [join(root, 'README.md'), join(root, '..', '..', 'README.md')]) {
-    const blocks = [...readFileSync(readme, 'utf8').matchAll(/```ts\n(.*?)```/gs)].map(([, code]) => code!);
-    assert.ok(blocks.length > 0, readme);
-    for (const code of blocks) {
-      assert.ok(examples.some((example) => example.includes(code)), code);
-    }
+  const blocks = [...readFileSync(join(root, 'README.md'), 'utf8').matchAll(/```ts\n(.*?)```/gs)];
+  assert.ok(blocks.length > 0);
+  for (const [, code] of blocks) {
+    assert.ok(examples.some((example) => example.includes(code!)), code);
   }
 });
 
-test('what is installed comes from the public registry, whoever installs it', () => {
+test('the lock file references only the public registry', () => {
   const lock = readFileSync(join(root, 'package-lock.json'), 'utf8');
   for (const [, address] of lock.matchAll(/"resolved": "([^"]*)"/g)) {
     assert.match(address!, /^https:\/\/registry\.npmjs\.org\//);

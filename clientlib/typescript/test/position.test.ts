@@ -3,7 +3,7 @@ import { test } from 'node:test';
 
 import { Position } from '@fanfare/client';
 
-test('a position is written and read with every bit', () => {
+test('positions round-trip without losing precision', () => {
   for (const text of ['0-0', '7-5', '9223372036854775807-9223372036854775807', '9007199254740993-9007199254740995']) {
     const position = Position.parse(text);
     assert.equal(String(position), text);
@@ -16,7 +16,7 @@ test('a position is written and read with every bit', () => {
   assert.ok(Position.zero.equals(Position.parse('0-0')));
 });
 
-test('what is no position is refused', () => {
+test('rejects invalid positions', () => {
   for (const text of ['', '7', '7-', '-5', '7-5-3', '07-5', '7-05', '7--5', '-7-5', '+7-5', ' 7-5', '7-5\n', '7.0-5', '0x7-5', '7-5n', '٧-٥', '99999999999999999999-1']) {
     assert.throws(() => Position.parse(text), SyntaxError, JSON.stringify(text));
   }

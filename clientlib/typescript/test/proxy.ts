@@ -2,35 +2,35 @@ import { once } from 'node:events';
 import { connect, createServer, type AddressInfo, type Server as NetServer, type Socket } from 'node:net';
 import type { TestContext } from 'node:test';
 
-/** A wire to a server that can be held and cut. */
+/** A TCP proxy that can drop responses and cut connections. */
 export class Proxy {
   readonly #listener: NetServer;
-  readonly #pairs = new Set<{ near: Socket; far: Socket }>();
-  #held = false;
+  readonly #pairs = new Set<{ downstream: Socket; upstream: Socket }>();
+  #dropping = false;
   address = '';
-  /** Bytes that came from the server. */
+  /** Bytes received from the server. */
   received = 0;
 
   private constructor(target: string) {
     const [host, port] = target.split(':') as [string, string];
-    this.#listener = createServer((near) => {
-      const far = connect(Number(port), host);
-      const pair = { near, far };
+    this.#listener = createServer((downstream) => {
+      const upstream = connect(Number(port), host);
+      const pair = { downstream, upstream };
       this.#pairs.add(pair);
       const end = () => {
-        near.destroy();
-        far.destroy();
+        downstream.destroy();
+        upstream.destroy();
         this.#pairs.delete(pair);
       };
-      for (const socket of [near, far]) {
+      for (const socket of [downstream, upstream]) {
         socket.on('error', end).on('close', end);
       }
-      near.pipe(far);
-      far.on('data', (chunk: Buffer) => {
+      downstream.pipe(upstream);
+      upstream.on('data', (chunk: Buffer) => {
         this.received += chunk.length;
-        if (!this.#held && !near.write(chunk)) {
-          far.pause();
-          near.once('drain', () => far.resume());
+        if (!this.#dropping && !downstream.write(chunk)) {
+          upstream.pause();
+          downstream.once('drain', () => upstream.resume());
         }
       });
     });
@@ -45,26 +45,26 @@ export class Proxy {
     return proxy;
   }
 
-  /** Connections that are open. */
+  /** The number of open connections. */
   get open(): number {
     return this.#pairs.size;
   }
 
-  /** From now on nothing of what the server sends arrives. */
-  hold(): void {
-    this.#held = true;
+  /** Discards all data from the server until the next cut. */
+  dropResponses(): void {
+    this.#dropping = true;
   }
 
-  /** Cuts all connections; new ones are good again. */
+  /** Closes all connections. New ones work normally. */
   cut(): void {
-    this.#held = false;
-    for (const { near, far } of this.#pairs) {
-      near.destroy();
-      far.destroy();
+    this.#dropping = false;
+    for (const { downstream, upstream } of this.#pairs) {
+      downstream.destroy();
+      upstream.destroy();
     }
   }
 
-  /** Cuts all connections, and refuses new ones. */
+  /** Closes all connections and stops listening. */
   close(): void {
     this.cut();
     this.#listener.close();

@@ -6,35 +6,34 @@ import { FanfareError } from '../src/errors.js';
 import { Position } from '../src/position.js';
 import { Subscription, type SubscribeOptions } from '../src/subscription.js';
 
-/** What a call of the fake server does: it sends these, or throws. */
+/** A response to send, an error to throw, or 'wait' to block until canceled. */
 export type Step = SubscribeResponse | Error | 'wait';
 
-/** A server whose calls are written down before. */
-export class Fake {
+/** An in-memory server that plays one list of steps per call. */
+export class ScriptedServer {
   readonly requests: SubscribeRequest[] = [];
   readonly signals: AbortSignal[] = [];
-  /** Errors that another token mends. */
-  renews: (error: FanfareError) => boolean = () => false;
-  /** Responses that were taken. */
-  taken = 0;
+  tryRefresh: (error: FanfareError) => boolean = () => false;
+  /** The number of responses that the client has read. */
+  responsesRead = 0;
   readonly #calls: Step[][];
 
   constructor(...calls: Step[][]) {
     this.#calls = calls;
   }
 
-  /** A subscription to it that does not wait before it resumes. */
+  /** Returns a subscription with no backoff. */
   subscribe(options: Partial<SubscribeOptions> = {}, max = 0): Subscription {
     return new Subscription({ channel: 'c', scope: 's', ...options }, {
       open: (request, signal) => this.#open(request, signal),
-      renews: (error) => this.renews(error),
+      tryRefresh: (error) => this.tryRefresh(error),
       backoff: { min: 0, max },
-      began: () => {},
-      ended: () => {},
+      onStart: () => {},
+      onEnd: () => {},
     });
   }
 
-  /** The starts of all calls, as text. */
+  /** The start point of each request, as text. */
   get starts(): string[] {
     return this.requests.map(({ start }) => {
       const { case: name, value } = start;
@@ -55,7 +54,7 @@ export class Fake {
       } else if (step instanceof Error) {
         throw step;
       } else {
-        this.taken++;
+        this.responsesRead++;
         yield step;
       }
     }
@@ -97,8 +96,8 @@ export function gap(requested: string, resumeAfter: string, reason: number): Sub
   return notice({ case: 'gap', value: { reason, requested: at(requested), oldest: 1n, head: at(resumeAfter), resumeAfter: at(resumeAfter) } });
 }
 
-/** An event in a few words. */
-export function told(event: Event): string {
+/** Formats an event for comparison. */
+export function summarize(event: Event): string {
   switch (event.type) {
     case 'frame':
       return event.ephemeral ? 'ephemeral' : String(event.position);
@@ -117,11 +116,11 @@ export function told(event: Event): string {
   }
 }
 
-/** Everything that a subscription brings to its end. */
-export async function all(events: AsyncIterable<Event>): Promise<string[]> {
+/** Returns the summaries of all events until the subscription ends. */
+export async function collect(events: AsyncIterable<Event>): Promise<string[]> {
   const got: string[] = [];
   for await (const event of events) {
-    got.push(told(event));
+    got.push(summarize(event));
   }
   return got;
 }

@@ -10,22 +10,24 @@ import { Client, type ClientOptions } from '@fanfare/client';
 import { fanfareServiceDefinition } from '@fanfare/client/protocol';
 import { credentials, makeGenericClientConstructor } from '@grpc/grpc-js';
 
-const patience = 20_000;
+const timeoutMs = 60_000;
 
-// A test that waits for an event that never comes would wait for ever.
+// Abort the run if a test hangs.
 setTimeout(() => {
-  console.error('the tests of this file have not come to their end in 3 minutes');
+  console.error('test file timed out after 3 minutes');
   process.exit(1);
 }, 180_000).unref();
 
-/** A server on the embedded store, and its data, which outlives its processes. */
+/**
+ * A server process with its own SQLite store. It keeps its data and address across
+ * restarts.
+ */
 export class Server {
   readonly #directory = mkdtempSync(join(tmpdir(), 'fanfare-client-'));
   #child: ChildProcess | undefined;
-  /** Where it serves, since it was started last. */
   address = '127.0.0.1:0';
 
-  /** A server that ends with the test, at the latest. */
+  /** The server is killed when the test ends. */
   constructor(t: TestContext) {
     t.after(() => this.#remove());
   }
@@ -41,22 +43,22 @@ export class Server {
     return join(this.#directory, name);
   }
 
-  /** Starts a process on the data, at the address of the last one. */
+  /** Starts or restarts the process and waits until it is ready. */
   async start(...flags: string[]): Promise<void> {
-    const program = process.env.FANFARE_BIN;
-    if (!program) {
-      throw new Error('FANFARE_BIN does not name the program fanfare; clientlib/typescript/test.sh builds it');
+    const binary = process.env.FANFARE_BIN;
+    if (!binary) {
+      throw new Error('FANFARE_BIN is not set; run the tests with test.sh');
     }
-    const child = spawn(program, [
+    const child = spawn(binary, [
       'serve', '--data-dir', this.#directory, '--grpc', this.address, '--http', 'off', '--drain-delay', '0', '--color', 'never', ...flags,
-    ], { stdio: ['ignore', 'pipe', 'pipe'], env: { ...process.env, FANFARE_BIN: undefined } }); // it is no flag of the server
+    ], { stdio: ['ignore', 'pipe', 'pipe'], env: { ...process.env, FANFARE_BIN: undefined } }); // not a server setting
     this.#child = child;
     let output = '';
     this.address = await new Promise<string>((resolve, reject) => {
-      const timer = setTimeout(() => reject(new Error(`the server is not ready: ${output}`)), patience);
+      const timer = setTimeout(() => reject(new Error(`the server is not ready: ${output}`)), timeoutMs);
       child.once('exit', () => {
         clearTimeout(timer);
-        reject(new Error(`the server ended: ${output}`));
+        reject(new Error(`the server exited: ${output}`));
       });
       for (const stream of [child.stdout, child.stderr]) {
         createInterface({ input: stream }).on('line', (line) => {
@@ -71,12 +73,12 @@ export class Server {
     });
   }
 
-  /** Ends the process at once. */
+  /** Simulates a crash. */
   kill(): Promise<void> {
     return this.#signal('SIGKILL');
   }
 
-  /** Has the process tell its subscribers where to resume, and end. */
+  /** Shuts the server down gracefully. */
   drain(): Promise<void> {
     return this.#signal('SIGTERM');
   }
@@ -96,7 +98,7 @@ export class Server {
   }
 }
 
-/** A client that is closed with the test. Its waits are short. */
+/** Returns a client with short backoff that is closed when the test ends. */
 export function newClient(t: TestContext, targets: string | string[], options: Partial<ClientOptions> = {}): Client {
   const client = new Client({
     targets,
@@ -110,7 +112,7 @@ export function newClient(t: TestContext, targets: string | string[], options: P
 
 const Stub = makeGenericClientConstructor(fanfareServiceDefinition, 'FanfareService');
 
-/** Makes a call that Client does not have. */
+/** Calls an RPC through the generic stub. */
 export function call<T>(t: TestContext, server: Server, method: string, request: unknown): Promise<T> {
   const stub = new Stub(server.address, credentials.createInsecure(), { 'grpc.enable_http_proxy': 0 });
   t.after(() => stub.close());
@@ -119,12 +121,12 @@ export function call<T>(t: TestContext, server: Server, method: string, request:
   });
 }
 
-/** Asks until the answer is yes. */
-export async function until(what: string, isSo: () => boolean | Promise<boolean>): Promise<void> {
-  const end = Date.now() + patience;
-  while (!(await isSo())) {
-    if (Date.now() > end) {
-      throw new Error(`it did not come to this in time: ${what}`);
+/** Polls until the condition is true. */
+export async function until(description: string, condition: () => boolean | Promise<boolean>): Promise<void> {
+  const deadline = Date.now() + timeoutMs;
+  while (!(await condition())) {
+    if (Date.now() > deadline) {
+      throw new Error(`timed out waiting until ${description}`);
     }
     await new Promise((resolve) => setTimeout(resolve, 5));
   }

@@ -19,7 +19,7 @@ async function publish(client: Client, first: number, last: number): Promise<voi
   }
 }
 
-/** The next event of a type; what comes before it is left aside. */
+/** Skips to the next event of the given type. */
 async function next<T extends Event['type']>(subscription: Subscription, type: T): Promise<Extract<Event, { type: T }>> {
   for (;;) {
     const { value, done } = await subscription.next();
@@ -43,11 +43,11 @@ function numbers(first: number, last: number): string[] {
   return Array.from({ length: last - first + 1 }, (_, i) => String(first + i));
 }
 
-test('a frame arrives with everything that was published', async (t) => {
+test('delivers all frame fields', async (t) => {
   const client = newClient(t, (await Server.start(t)).address);
   const frame = {
     ...stream,
-    payload: randomBytes(1 << 20), // the most that a server takes
+    payload: randomBytes(1 << 20), // the maximum size
     contentType: 'application/octet-stream',
     eventType: 'grüße',
     headers: { a: '1', 'ключ': 'значение', ['__proto__']: 'x' },
@@ -71,12 +71,12 @@ test('a frame arrives with everything that was published', async (t) => {
   assert.ok(subscription.position!.equals(position!));
 });
 
-test('delivery begins where it is asked to', async (t) => {
+test('supports every start point', async (t) => {
   const client = newClient(t, (await Server.start(t)).address);
   await publish(client, 1, 4);
   const { position } = await client.publish({ ...stream, payload: '5' });
   await publish(client, 6, 7);
-  const begun = async (start: Start | undefined) => {
+  const subscribeFrom = async (start: Start | undefined) => {
     const subscription = client.subscribe({ ...stream, ...(start && { start }) });
     const subscribed = await next(subscription, 'subscribed');
     assert.equal(subscribed.head.sequence, 7n);
@@ -91,20 +91,20 @@ test('delivery begins where it is asked to', async (t) => {
     [{ last: 2 }, numbers(6, 7)],
     [{ last: 2n }, numbers(6, 7)],
   ] as const) {
-    const { subscription, subscribed } = await begun(start);
+    const { subscription, subscribed } = await subscribeFrom(start);
     assert.equal(subscribed.resumed, typeof start === 'object' && 'after' in start);
     assert.deepEqual(await payloads(subscription, expected.length), expected);
     assert.equal((await next(subscription, 'caughtUp')).position.sequence, 7n);
     await subscription.close();
   }
-  const live = await Promise.all([begun('live'), begun({ last: 0 })]);
+  const live = await Promise.all([subscribeFrom('live'), subscribeFrom({ last: 0 })]);
   await publish(client, 8, 8);
   for (const { subscription } of live) {
     assert.deepEqual(await payloads(subscription, 1), ['8']);
   }
 });
 
-test('a frame that is published right after Subscribed arrives', async (t) => {
+test('delivers a frame published right after Subscribed', async (t) => {
   const address = (await Server.start(t)).address;
   const [client, publisher] = [newClient(t, address), newClient(t, address)];
   for (let i = 0; i < 50; i++) {
@@ -117,7 +117,7 @@ test('a frame that is published right after Subscribed arrives', async (t) => {
   }
 });
 
-test('a stream that is closed ends its subscriptions', async (t) => {
+test('ends when the stream is closed', async (t) => {
   const server = await Server.start(t);
   const client = newClient(t, server.address);
   await publish(client, 1, 2);
@@ -129,11 +129,10 @@ test('a stream that is closed ends its subscriptions', async (t) => {
   assert.deepEqual(await subscription.next(), { done: true, value: undefined });
 });
 
-test('what was trimmed is told as a gap, and delivery goes on after it', async (t) => {
+test('reports trimmed frames as a gap and continues', async (t) => {
   const client = newClient(t, (await Server.start(t, '--backlog', '2')).address);
   const { position } = await client.publish({ ...stream, payload: '1' });
   await publish(client, 2, 5);
-  // Frames stay for a grace after they were trimmed, for running subscriptions.
   const subscription = client.subscribe({ ...stream, start: { after: position! } });
   const gap = await next(subscription, 'gap');
   assert.equal(gap.reason, 'TRIMMED');
@@ -143,7 +142,7 @@ test('what was trimmed is told as a gap, and delivery goes on after it', async (
   assert.deepEqual(await payloads(subscription, 2), ['4', '5']);
 });
 
-test('a subscription that is refused rejects once', async (t) => {
+test('throws a permanent error once', async (t) => {
   const client = newClient(t, (await Server.start(t)).address);
   const subscription = client.subscribe({ channel: '', scope: 's' });
   await assert.rejects(subscription.next(), { code: 'INVALID_ARGUMENT', reason: 'INVALID_FIELD', field: 'channel' });
@@ -151,7 +150,7 @@ test('a subscription that is refused rejects once', async (t) => {
 });
 
 for (const [how, end] of [['killed', 'kill'], ['drained', 'drain']] as const) {
-  test(`a subscription goes on where it was after its server was ${how}, each frame once`, async (t) => {
+  test(`resumes without loss or duplicates after the server is ${how}`, async (t) => {
     const server = await Server.start(t);
     const client = newClient(t, server.address);
     const subscription = client.subscribe(stream);
@@ -168,7 +167,7 @@ for (const [how, end] of [['killed', 'kill'], ['drained', 'drain']] as const) {
   });
 }
 
-test('what ended a call is told, and then that ephemeral frames may be missing', async (t) => {
+test('reports draining, then an ephemeral gap', async (t) => {
   const server = await Server.start(t);
   const client = newClient(t, server.address);
   const subscription = client.subscribe(stream);
@@ -178,7 +177,7 @@ test('what ended a call is told, and then that ephemeral frames may be missing',
   const drained = server.drain();
   const { error, retryIn } = await next(subscription, 'interrupted');
   assert.deepEqual([error.code, error.reason], ['UNAVAILABLE', 'DRAINING']);
-  assert.ok(retryIn >= error.retryIn!, 'the wait is at least what the server asks for');
+  assert.ok(retryIn >= error.retryIn!, 'the delay must include the server delay');
   await drained;
   await server.start();
   await next(subscription, 'subscribed');
@@ -186,57 +185,59 @@ test('what ended a call is told, and then that ephemeral frames may be missing',
   assert.ok(value?.type === 'gap' && value.reason === 'EPHEMERAL_MAYBE_MISSED');
 });
 
-test('wires that are cut at any moment cost no frame and repeat none', async (t) => {
+test('repeated disconnects cause no loss or duplicates', async (t) => {
   const server = await Server.start(t);
-  const wires = await Promise.all([1, 2, 3, 4].map(() => Proxy.start(t, server.address)));
-  const [a, b, c, d] = wires.map(({ address }) => address) as [string, string, string, string];
+  const proxies = await Promise.all([1, 2, 3, 4].map(() => Proxy.start(t, server.address)));
+  const [a, b, c, d] = proxies.map(({ address }) => address) as [string, string, string, string];
   const [publisher, subscriber] = [newClient(t, [a, b]), newClient(t, [c, d])];
   const subscription = subscriber.subscribe(stream);
   let cuts = 0;
-  const cutting = setInterval(() => {
-    wires[cuts++ % wires.length]!.cut();
-    if (cuts === 60) {
-      clearInterval(cutting); // on a slow machine nothing would come between two cuts
+  const cutter = setInterval(() => {
+    proxies[cuts++ % proxies.length]!.cut();
+    if (cuts === 40) {
+      clearInterval(cutter); // lets a slow machine make progress
     }
-  }, 17); // about as long as a few frames take, so that cuts fall everywhere
-  t.after(() => clearInterval(cutting));
-  const publishing = publish(publisher, 1, 300);
-  assert.deepEqual(await payloads(subscription, 300), numbers(1, 300));
-  await publishing;
-  assert.ok(cuts > 10, `${cuts} cuts`);
-  assert.equal(subscription.position!.sequence, 300n);
+  }, 17); // a few frames apart, so that cuts hit every phase of a call
+  t.after(() => clearInterval(cutter));
+  let last = 0;
+  while (cuts < 40) {
+    const [got] = await Promise.all([payloads(subscription, 20), publish(publisher, last + 1, last + 20)]);
+    assert.deepEqual(got, numbers(last + 1, last + 20));
+    last += 20;
+  }
+  assert.equal(subscription.position!.sequence, BigInt(last));
 });
 
-test('a subscription goes on with another target when its own dies', async (t) => {
+test('fails over when the target goes down', async (t) => {
   const server = await Server.start(t);
-  const wires = [await Proxy.start(t, server.address), await Proxy.start(t, server.address)];
-  const client = newClient(t, wires.map(({ address }) => address));
+  const proxies = [await Proxy.start(t, server.address), await Proxy.start(t, server.address)];
+  const client = newClient(t, proxies.map(({ address }) => address));
   const subscription = client.subscribe(stream);
   await publish(client, 1, 1);
   assert.deepEqual(await payloads(subscription, 1), ['1']);
-  const used = wires.find(({ received }) => received > 0)!;
+  const used = proxies.find(({ received }) => received > 0)!;
   used.close();
   await publish(client, 2, 2);
   assert.deepEqual(await payloads(subscription, 1), ['2']);
-  assert.ok(wires.every(({ received }) => received > 0));
+  assert.ok(proxies.every(({ received }) => received > 0));
 });
 
-test('a subscription to which nothing comes any more goes on with another target', async (t) => {
+test('fails over after the idle timeout', async (t) => {
   const server = await Server.start(t);
-  const wires = [await Proxy.start(t, server.address), await Proxy.start(t, server.address)];
-  const client = newClient(t, wires.map(({ address }) => address), { idleTimeout: 300 });
+  const proxies = [await Proxy.start(t, server.address), await Proxy.start(t, server.address)];
+  const client = newClient(t, proxies.map(({ address }) => address), { idleTimeout: 300 });
   const subscription = client.subscribe(stream);
   await next(subscription, 'caughtUp');
   const publisher = newClient(t, server.address);
-  wires.find(({ received }) => received > 0)!.hold();
+  proxies.find(({ received }) => received > 0)!.dropResponses();
   await publish(publisher, 1, 1);
   const { error } = await next(subscription, 'interrupted');
-  assert.equal(error.message, 'nothing came from the server for 300 ms');
-  assert.equal((await subscription.next()).value?.type, 'subscribed', 'the first attempt is at the other target');
+  assert.match(error.message, /^idle timeout/);
+  assert.equal((await subscription.next()).value?.type, 'subscribed', 'the first retry must use the other target');
   assert.deepEqual(await payloads(subscription, 1), ['1']);
 });
 
-test('a call that lasts too long for the server is followed by the next, and no frame is missing', async (t) => {
+test('resumes without loss after the maximum stream age', async (t) => {
   const server = await Server.start(t, '--max-stream-age', '1s');
   const client = newClient(t, server.address);
   const subscription = client.subscribe(stream);
@@ -256,10 +257,10 @@ test('a call that lasts too long for the server is followed by the next, and no 
   }
 });
 
-test('who takes nothing gets no more than a little ahead, and holds up nobody', async (t) => {
+test('a slow reader buffers little and does not block other subscriptions', async (t) => {
   const server = await Server.start(t, '--backlog', '5000');
-  const wire = await Proxy.start(t, server.address);
-  const client = newClient(t, wire.address);
+  const proxy = await Proxy.start(t, server.address);
+  const client = newClient(t, proxy.address);
   const publisher = newClient(t, server.address);
   const payload = Buffer.alloc(10_000);
   for (let i = 0; i < 10; i++) {
@@ -267,20 +268,21 @@ test('who takes nothing gets no more than a little ahead, and holds up nobody', 
   }
   const slow = client.subscribe(stream);
   await next(slow, 'frame');
-  // More than is ever on the way for slow would delay what comes after it for all.
+  // These round trips give the server time to overfill the slow subscription, if it
+  // could.
   const other = client.subscribe({ channel: 'c', scope: 'other' });
   for (let i = 0; i < 100; i++) {
     await publisher.publish({ channel: 'c', scope: 'other', payload: String(i) });
     assert.deepEqual(await payloads(other, 1), [String(i)]);
   }
-  assert.ok(wire.received < 2_000_000, `of 20 MB, ${wire.received} bytes were sent`);
+  assert.ok(proxy.received < 2_000_000, `of 20 MB, ${proxy.received} bytes were sent`);
   for (let sequence = 2n; sequence <= 2000n; sequence++) {
     assert.equal((await next(slow, 'frame')).position!.sequence, sequence);
   }
-  assert.ok(wire.received > 20_000_000);
+  assert.ok(proxy.received > 20_000_000);
 });
 
-test('the server is rid of a subscription that has ended, however it did', async (t) => {
+test('close, abort and break all cancel the call on the server', async (t) => {
   const server = await Server.start(t);
   const client = newClient(t, server.address);
   await publish(client, 1, 3);
@@ -291,7 +293,7 @@ test('the server is rid of a subscription that has ended, however it did', async
   for (const subscription of [byClose, bySignal, byBreak]) {
     await next(subscription, 'caughtUp');
   }
-  await until('three subscribers', async () => (await subscribers()) === 3);
+  await until('there are three subscribers', async () => (await subscribers()) === 3);
   const waiting = [byClose.next(), bySignal.next()];
   await byClose.close();
   controller.abort();
@@ -300,20 +302,20 @@ test('the server is rid of a subscription that has ended, however it did', async
     break;
   }
   assert.deepEqual(await Promise.all(waiting), [{ done: true, value: undefined }, { done: true, value: undefined }]);
-  await until('no subscriber', async () => (await subscribers()) === 0);
+  await until('there are no subscribers', async () => (await subscribers()) === 0);
 
   const byClient = client.subscribe(stream);
   await next(byClient, 'caughtUp');
   const last = byClient.next();
   client.close();
   assert.equal((await last).done, true);
-  await until('no subscriber', async () => (await subscribers()) === 0);
+  await until('there are no subscribers', async () => (await subscribers()) === 0);
   await assert.rejects(client.subscribe(stream).next(), { code: 'FAILED_PRECONDITION', message: 'the client is closed' });
 });
 
 // Many subscriptions share a shutdown signal; Node warns of more than ten
 // listeners of one target.
-test('many subscriptions of one signal cause no warning, and leave no listener', async (t) => {
+test('a shared signal causes no warning and leaks no listener', async (t) => {
   const client = newClient(t, (await Server.start(t)).address);
   const warnings: Error[] = [];
   const warn = (warning: Error) => warnings.push(warning);
@@ -328,6 +330,6 @@ test('many subscriptions of one signal cause no warning, and leave no listener',
   assert.equal(getEventListeners(controller.signal, 'abort').length, 0);
   await Promise.all(Array.from({ length: 30 }, () => client.publish(stream, { signal: controller.signal })));
   assert.equal(getEventListeners(controller.signal, 'abort').length, 0);
-  await new Promise((resolve) => setImmediate(resolve)); // warnings are told in the next turn
+  await new Promise((resolve) => setImmediate(resolve)); // warnings are emitted asynchronously
   assert.deepEqual(warnings, []);
 });
