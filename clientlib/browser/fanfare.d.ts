@@ -1,6 +1,9 @@
-// The types of fanfare.js, whose manual is README.md.
+// Type declarations for fanfare.js. See README.md for usage.
 
-/** One stream: what kind of thing is published, and which one. */
+/**
+ * Identifies a stream. The channel names a kind of event and the scope one instance,
+ * such as a room.
+ */
 export interface Stream {
   /** 1 to 255 bytes of UTF-8 without control characters. */
   readonly channel: string;
@@ -16,149 +19,152 @@ export interface StreamName {
 }
 
 /**
- * What to subscribe to: a stream, several (at most 50, each once) over one connection,
- * the address of either at a server, or a function that gets such an address, signed for
- * a while. The function is called before each connection, and again before the address
- * expires, which its field `expires` says (Unix time in seconds); the streams are the same
- * each time. `refresh` is true if the last address was refused (401), until there is another.
+ * A stream, up to 50 distinct streams, a stream URL, or a function that returns a signed
+ * URL. The function runs before each connection and again before the URL's `expires`
+ * parameter (Unix seconds), and must always return the same streams. `refresh` is true
+ * from a 401 until it returns a new URL.
  */
 export type Source =
   | StreamName
   | { streams: readonly StreamName[] }
   | string
   | URL
-  | { url(why: { refresh: boolean }): string | URL | Promise<string | URL> };
+  | { url(request: { refresh: boolean }): string | URL | Promise<string | URL> };
 
-/** How to reach a server. */
+/** Options shared by {@link subscribe} and {@link publish}. */
 export interface ConnectionOptions {
   /**
-   * The server's origin, with a prefix if it has one, such as
-   * `https://edge.example.com`, and with or without a slash at its end; not for a source
-   * that is an address. Default: the page's own origin.
+   * The server's origin and optional path prefix, such as `https://edge.example.com`.
+   * Ignored if the source is a URL. Default: the page's origin.
    */
   server?: string;
   /**
-   * Gets a token, which is sent in the header Authorization. It is called before each
-   * connection, so it should keep what it got; `refresh` is true after the server refused
-   * what it returned (401), until it has returned another: a token from memory is no help
-   * then. What it throws is taken for trouble that passes, and so is that it does not
-   * answer in time (maxSilence; 30 seconds at least): it is called again.
+   * Returns a bearer token. It runs before each connection, so it should cache its
+   * result. `refresh` is true from a 401 until it returns a new token. It is retried if
+   * it throws, or in a subscription if it times out (see `maxSilence`).
    */
-  token?: (why: { refresh: boolean }) => string | Promise<string>;
-  /** Whether cookies go to servers of other origins (`include`). Default: `same-origin`. */
+  token?: (request: { refresh: boolean }) => string | Promise<string>;
+  /** The cookie policy, as for `fetch`. Default: `same-origin`. */
   credentials?: 'same-origin' | 'include' | 'omit';
-  /** Ends it when aborted. */
+  /** Cancels the subscription or publish. */
   signal?: AbortSignal;
 }
 
-/** What a subscription is asked for and whom it tells. At most one of after, last and from. */
+/** Options for {@link subscribe}. Set at most one of `after`, `last` and `from`. */
 export interface SubscribeOptions extends ConnectionOptions {
   /**
-   * The position after which to begin, such as one that the page was made with; with
-   * several streams those of all in order, joined by commas. null and '' are none.
+   * Starts after this position. For several streams, join their positions with commas,
+   * in order. `null` and `''` mean unset.
    */
   after?: string | null;
-  /** Begin with the newest so many frames of each stream. */
+  /** Starts with the last N frames of each stream. */
   last?: number;
-  /** Begin with everything that may be replayed (`oldest`, the default) or with what is published from now on. */
+  /** Starts with the oldest retained frame (the default) or the next frame published. */
   from?: 'oldest' | 'live';
 
-  /** A frame, each durable one once and in order. */
+  /** Receives each frame. Durable frames arrive once, in order. */
   onframe?: (frame: Frame, subscription: Subscription) => void;
-  /** Frames are missing. */
+  /** Called when frames were missed. */
   ongap?: (gap: Gap, subscription: Subscription) => void;
-  /** What was stored before has been told. Comes again after each connection. */
+  /** Called when the backlog replay is complete, once per stream and connection. */
   oncaughtup?: (caughtUp: { readonly stream: Stream; readonly position: string }, subscription: Subscription) => void;
-  /** A stream was closed, with the last position of its numbering if it is known. */
+  /** Called when a stream is closed, with its final position if known. */
   onclosed?: (closed: { readonly stream: Stream; readonly last: string | undefined }, subscription: Subscription) => void;
-  /** The state has changed, or an attempt to connect has failed. */
+  /** Called when the state changes or a connection attempt fails. */
   onstatus?: (status: SubscriptionStatus, subscription: Subscription) => void;
-  /** The subscription has ended, since trying again cannot help. The last call. */
+  /** Called when the subscription fails permanently. No callback follows. */
   onerror?: (error: FanfareError, subscription: Subscription) => void;
 
   /**
-   * Milliseconds after which a page that nobody sees gives its connection up. It gets
-   * another one, and what it has missed, when it is shown. Default: never.
+   * Disconnects after the page has been hidden for this many milliseconds, and catches
+   * up when it becomes visible. Default: never.
    */
   pauseWhenHidden?: number;
   /**
-   * Milliseconds after which a connection over which nothing has come, not even a
-   * heartbeat, is given up, and another one is made from the position: a network that
-   * vanishes says nothing. Above 0; Infinity is never. The server's heartbeats, of whose
-   * interval it tells the page, are asked for. Default: three of them, which is 45,000 by
-   * the server's default and until it has told; never less than two. An answer, of the
-   * server as of `token` and `url`, is waited for as long, and at least 30,000; if
-   * EventSource comes back by itself, after the wait that the server has asked for.
+   * The idle timeout: reconnects after this many milliseconds without a frame or
+   * heartbeat. Must be positive; `Infinity` disables it. Default: three heartbeat
+   * intervals, normally 45,000. Values below two intervals are raised to that.
+   *
+   * It also limits the wait for response headers, `token` and `url`, with a minimum of
+   * 30,000 plus any reconnect delay that the server requested.
    */
   maxSilence?: number;
-  /** `fetch` has it used also where EventSource would do. */
+  /** Forces `fetch` instead of EventSource. */
   transport?: 'fetch';
 }
 
 /** The state of a subscription. */
 export interface SubscriptionStatus {
   /**
-   * `connecting`; `open`: what is published arrives, told by the first id or event of a
-   * stream and not by an answer alone, which may be a proxy's; `waiting` to connect again;
-   * `paused` while the page is hidden, frozen or left; `ended` for good.
+   * - `connecting`: no stream data has arrived on this attempt yet.
+   * - `open`: frames are being delivered.
+   * - `waiting`: backing off before a reconnect.
+   * - `paused`: the page is hidden, frozen or in the back/forward cache.
+   * - `ended`: the final state.
    */
   readonly state: 'connecting' | 'open' | 'waiting' | 'paused' | 'ended';
-  /** False while the server says that it does not hear of new frames: durable ones are late, ephemeral ones may be missed. */
+  /**
+   * False while the server's database listener is down: durable frames are delayed and
+   * ephemeral frames may be missed.
+   */
   readonly listening: boolean;
-  /** Why it waits or has ended. */
+  /** The cause of the `waiting` or `ended` state. */
   readonly error?: FanfareError;
-  /** In how many whole milliseconds it connects again, unless the page is shown or the network is back before; not if EventSource decides. */
+  /** Milliseconds until the next attempt. Unset while EventSource manages the retry. */
   readonly retryIn?: number;
 }
 
-/** Subscribes. Callbacks are called later, never before it has returned. */
+/** Subscribes to one or more streams. Callbacks never run before it returns. */
 export function subscribe(source: Source, options?: SubscribeOptions): Subscription;
 
 /** A subscription, made by {@link subscribe}. */
 export class Subscription {
   private constructor();
   /**
-   * The position after everything that was handed to the page, the event at hand
-   * included: what {@link SubscribeOptions.after} takes. Undefined until it is known.
+   * The position after the latest delivered event, for use as {@link
+   * SubscribeOptions.after}. Undefined until the start position is known.
    */
   readonly position: string | undefined;
-  /** What onstatus was told last. */
+  /** The status last passed to `onstatus`. */
   readonly status: SubscriptionStatus;
-  /** Ends it. Nothing is called any more but onstatus, once; closing again does nothing. */
+  /** Ends the subscription, with one final `onstatus` call. It is idempotent. */
   close(): void;
 }
 
-/** What was published. */
+/** A delivered frame. */
 export class Frame {
   private constructor();
   readonly stream: Stream;
-  /** Where it stands in its stream; undefined if it is ephemeral. */
+  /** The frame's position; undefined if it is ephemeral. */
   readonly position: string | undefined;
-  /** Whether it was not stored: it comes once, to who is there. */
+  /** True if the frame was not stored and cannot be replayed. */
   readonly ephemeral: boolean;
-  /** The publisher's content type; empty if it gave none. */
+  /** The content type, or empty. */
   readonly contentType: string;
-  /** The publisher's event type; empty if it gave none. */
+  /** The event type, or empty. */
   readonly eventType: string;
   /** The publisher's headers. */
   readonly headers: Readonly<Record<string, string>>;
   /** When it was published, by the store's clock. */
   readonly created: Date;
-  /** The payload as text; what is not UTF-8 in it becomes U+FFFD. */
+  /** The payload as text. Invalid UTF-8 becomes U+FFFD. */
   readonly text: string;
-  /** The payload, byte by byte as it was published. Made anew each time. */
+  /** The exact published bytes. Each access returns a new copy. */
   readonly payload: Uint8Array;
-  /** The payload as JSON. @throws SyntaxError if it is none. */
+  /** Parses the payload. @throws SyntaxError if it is not JSON. */
   json(): any;
 }
 
-/** Frames after `requested` are not available. Read the state anew from where it is kept. */
+/** Frames after `requested` are unavailable. Reload your state from its source. */
 export interface Gap {
   readonly stream: Stream;
   /**
-   * `TRIMMED`: the backlog no longer reaches back so far. `EPOCH_CHANGED`: the stream was
-   * closed and has begun anew, or the store lost commits. `AHEAD`: the store lost commits.
-   * `EPHEMERAL_MAYBE_MISSED`: no durable frame is missing. Take another for a loss.
+   * - `TRIMMED`: the frames are no longer retained.
+   * - `EPOCH_CHANGED`: the stream was closed and reopened, or the store lost commits.
+   * - `AHEAD`: the position is past the head because the store lost commits.
+   * - `EPHEMERAL_MAYBE_MISSED`: only ephemeral frames may be missing.
+   *
+   * Treat any other reason as data loss.
    */
   readonly reason: 'TRIMMED' | 'EPOCH_CHANGED' | 'AHEAD' | 'EPHEMERAL_MAYBE_MISSED' | (string & {});
   readonly requested: string;
@@ -166,45 +172,43 @@ export interface Gap {
   readonly oldest: bigint;
   /** The stream's newest position. */
   readonly head: string;
-  /** The position from which it goes on. */
+  /** The position after which delivery continues. */
   readonly resumeAfter: string;
 }
 
 /**
- * A position, taken apart. Its numbers are below 2^63, beyond what a number holds.
- * Positions are compared for equality only: an epoch may change from one frame to the
- * next.
+ * A parsed position. Its parts are bigints because they range up to 2^63-1. Compare
+ * positions only for equality, since the epoch may change between frames.
  */
 export class Position {
   private constructor();
   readonly epoch: bigint;
-  /** The frame's number in its stream, from 1 without holes. */
+  /** The frame's number in its stream, contiguous from 1. */
   readonly sequence: bigint;
-  /** EPOCH-SEQUENCE, as everywhere. */
+  /** The text form, EPOCH-SEQUENCE. */
   readonly text: string;
-  /** @throws TypeError if the text is no position. */
+  /** @throws TypeError if the text is malformed. */
   static parse(text: string): Position;
   toString(): string;
   toJSON(): string;
 }
 
-/** Why something failed. */
+/** The error of a failed subscription or publish. */
 export class FanfareError extends Error {
-  /** The status of the HTTP answer, or 0 if there was none. */
+  /** The HTTP status, or 0 if there was no response. */
   readonly status: number;
-  /** The canonical code of gRPC, such as `ABORTED`, as far as it is known. */
+  /** The gRPC status name, such as `ABORTED`, or empty if unknown. */
   readonly code: string;
   /**
-   * What a Fanfare server gave as the reason, such as `EXPECTATION_FAILED`; else empty. With
-   * the status 401 it is `TOKEN_EXPIRED` if another token will do, and `UNAUTHENTICATED` if
-   * somebody must log in.
+   * The server's error reason, such as `EXPECTATION_FAILED`, or empty. For a 401,
+   * `TOKEN_EXPIRED` calls for a new token and `UNAUTHENTICATED` for a login.
    */
   readonly reason: string;
-  /** The field that is outside its limit, if one is. */
+  /** The path of the invalid field, or empty. */
   readonly field: string;
-  /** Milliseconds that the server asks to wait before a retry. */
+  /** The retry delay suggested by the server, in milliseconds. */
   readonly retryIn: number | undefined;
-  /** Whether asking again, unchanged, cannot help. */
+  /** True if retrying the same request cannot succeed. */
   readonly final: boolean;
 }
 
@@ -215,35 +219,35 @@ export interface FrameInput {
   scope?: string;
   /** At most the server's limit, 1 MiB by default. Default: empty. */
   payload?: string | Uint8Array | ArrayBuffer;
-  /** Instead of payload: what is sent as JSON, with the content type application/json by default. */
+  /**
+   * A value to send as JSON instead of `payload`. The content type defaults to
+   * application/json.
+   */
   json?: unknown;
   contentType?: string;
-  /** Not beginning with `fanfare.`. */
+  /** Must not start with `fanfare.`. */
   eventType?: string;
   headers?: Record<string, string>;
-  /** Only for who is there: not stored, without a position. */
+  /** Delivers the frame to current subscribers without storing it. */
   ephemeral?: boolean;
-  /**
-   * Makes it safe to send the frame again: it is stored once. Default: a random one for a
-   * durable frame; empty is none.
-   */
+  /** Makes retries safe. Use `''` for no key. Default: a random key for a durable frame. */
   idempotencyKey?: string;
-  /** Publish only if the stream's head is there: its sequence and, if given, its epoch. */
+  /** Publishes only if the stream's head has this sequence and, if given, this epoch. */
   expected?: { sequence: bigint | number; epoch?: bigint };
 }
 
-/** How to publish. */
+/** Options for {@link publish}. */
 export interface PublishOptions extends ConnectionOptions {
-  /** Milliseconds for everything, retries included. Default: 30,000. */
+  /** Milliseconds allowed, including retries. Default: 30,000. */
   timeout?: number;
 }
 
 /**
- * Publishes a frame, and returns when it is committed. What failed is tried again where
- * that is safe: with an idempotency key, or where nothing was done for certain.
+ * Publishes a frame and resolves once it is committed. Transient errors are retried if
+ * the frame has an idempotency key or was definitely not published.
  *
- * @throws FanfareError With the reason `OUTCOME_UNKNOWN` whether it was published is not
- * known; with any other it was not.
+ * @throws FanfareError The frame may have been published only if the reason is
+ * `OUTCOME_UNKNOWN`.
  */
 export function publish(
   frame: FrameInput,
@@ -251,16 +255,16 @@ export function publish(
 ): Promise<{
   /** Undefined if the frame is ephemeral. */
   readonly position: string | undefined;
-  /** Whether the key was known: the position is the first one's, and nothing was stored. */
+  /** True if the key was already used. `position` is then that of the original frame. */
   readonly duplicate: boolean;
 }>;
 
-/** Reads text/event-stream from chunks that may be cut anywhere. */
+/** An incremental text/event-stream parser. Chunks may be split at any byte. */
 export class EventStreamParser {
   constructor(
     on: {
       event(event: { readonly type: string; readonly data: string; readonly lastEventId: string }): void;
-      /** A block without data, which is no event and may have moved the last event id. */
+      /** Called for a block without data, which may still change the last event ID. */
       id?(lastEventId: string): void;
       retry?(milliseconds: number): void;
     },

@@ -1,23 +1,22 @@
-// Fanfare's client for web pages. README.md beside this file is its manual, fanfare.d.ts
-// has its types. It is one file, however long, since that is what pages need: one request
-// and not a chain of them, and a copy that cannot lack a part or have one of another
-// version. A page imports what is served, or copies it, as it stands here.
+// Fanfare's browser client. See README.md for usage and fanfare.d.ts for the API.
+//
+// It is a single file so that pages can load it in one request, or copy it, without a
+// build step.
 
 /**
- * Subscribes to one stream or several over one connection. What it returns ends with
- * its close(), with options.signal, when all streams are closed, or with onerror.
- * Callbacks are called later, never before it has returned.
+ * Subscribes to one or more streams over one connection. Callbacks never run before it
+ * returns.
  *
  * @param {import('./fanfare.js').Source} source
  * @param {import('./fanfare.js').SubscribeOptions} [options]
  * @returns {Subscription}
- * @throws {TypeError} if a source or an option cannot be meant
+ * @throws {TypeError} if a source or an option is invalid
  */
 export function subscribe(source, options = {}) {
   return new Subscription(source, options);
 }
 
-/** What browsers have, for tests to replace. */
+/** The browser APIs that this module uses. Tests substitute fakes. */
 const browser = {
   fetch: (...args) => fetch(...args),
   get EventSource() {
@@ -40,66 +39,65 @@ const browser = {
   },
 };
 
-// Timers that are longer fire at once.
-const longestTimer = 2 ** 31 - 1;
+// Timers with longer delays fire immediately.
+const maxTimerMs = 2 ** 31 - 1;
 
-// A server says how often it sends heartbeats. Until it has, this is what it does by default.
+// The heartbeat interval to assume until the server reports its own.
 const defaultHeartbeat = 15_000;
 
-// Without a word for so many heartbeats a connection is given up; and never for fewer than
-// the least, whatever a page asks for, as it would be given up over and over.
-const [silentHeartbeats, leastHeartbeats] = [3, 2];
+// The default and minimum idle timeouts, in heartbeats. The minimum keeps a small
+// maxSilence from causing a reconnect loop.
+const [defaultIdleHeartbeats, minIdleHeartbeats] = [3, 2];
 
-// A page that did not run itself, while it was frozen or its machine slept, is given so
-// long to be handed what came meanwhile.
-const secondLook = 500;
+// After the idle timeout, a page that was suspended gets this long to process pending
+// data.
+const idleGraceMs = 500;
 
-// Bounds of waits before a retry. Each is anything between nothing and a bound that
-// doubles, so that pages that lost a server together do not come back together.
+// Initial and maximum upper bound of the retry delay, in milliseconds.
 const [minBackoff, maxBackoff] = [100, 5_000];
 
-// So often in a row a server may deliver a stream with a hole.
-const maxBreaks = 5;
+// The subscription fails after this many consecutive skipped frames or malformed events.
+const maxProtocolErrors = 5;
 
 /** A subscription; see {@link subscribe}. */
 export class Subscription {
-  #world;
+  #env;
   #options;
   #source;
-  // Where each stream stands; undefined until an address says which streams.
-  #track;
-  // Whether a server has said anything. Until then the page was nowhere, and begins.
-  #heard = false;
-  // The connection at hand; what another one says is not heard.
-  #link;
-  // The newest attempt to connect, which becomes the link once it has an address and a
-  // token; older ones go on no further.
+  // Undefined until the first URL identifies the streams.
+  #tracker;
+  // Last-Event-ID is sent only after an ID was received, because the server treats it as
+  // a reconnect and may report missed ephemeral frames.
+  #receivedId = false;
+  // The current connection. Events from any other are ignored.
+  #conn;
+  // The latest connection attempt. It becomes #conn once it has a URL and a token;
+  // superseded attempts are abandoned.
   #attempt;
-  // Milliseconds between heartbeats, once a server has told.
+  // The server's heartbeat interval in milliseconds, once known.
   #heartbeat;
   #status = { state: 'connecting', listening: true };
-  // Failures in a row, without a word of a stream in between; and those that were holes.
+  // Consecutive failed connections, and consecutive protocol errors.
   #failures = 0;
-  #breaks = 0;
-  // Whether another credential is to be asked for, after a refusal; and whether one was had,
-  // and nothing came since.
+  #protocolErrors = 0;
+  // #refresh requests new credentials after a 401. #refreshed is true until they are
+  // accepted, which makes a second 401 final.
   #refresh = false;
   #refreshed = false;
-  // EventSource knows the last id and comes back with it by itself; a page cannot give
-  // it to another one. Where it does not come back, fetch takes over.
-  #byFetch;
+  // Only an EventSource's own reconnects can send Last-Event-ID, so any reconnect that
+  // this class makes must use fetch.
+  #useFetch;
   #timers = new Map();
-  #ending = new AbortController();
+  #controller = new AbortController();
 
-  /** For subscribe(); tests give a world of their own. */
-  constructor(source, options, world = browser) {
-    this.#world = world;
+  /** Use {@link subscribe}. `env` is for tests. */
+  constructor(source, options, env = browser) {
+    this.#env = env;
     this.#options = checkOptions(options);
-    this.#source = sourceOf(source, options, world.base);
-    // EventSource sends no header, comes back to the same address, and always sends
-    // cookies to its own origin.
+    this.#source = normalizeSource(source, options, env.base);
+    // EventSource cannot set headers, change its URL or omit same-origin cookies.
     const { token, transport, credentials } = options;
-    this.#byFetch = Boolean(token || this.#source.renewed || transport || credentials === 'omit' || !world.EventSource);
+    this.#useFetch = Boolean(token || this.#source.renewable || transport || credentials === 'omit' || !env.EventSource);
     if (options.signal?.aborted) {
       this.#status = { state: 'ended', listening: true };
       return;
@@ -109,7 +107,7 @@ export class Subscription {
   }
 
   get position() {
-    return this.#track ? this.#track.position : this.#source.start.after;
+    return this.#tracker ? this.#tracker.position : this.#source.start.after;
   }
 
   get status() {
@@ -121,44 +119,44 @@ export class Subscription {
   }
 
   #watchPage() {
-    const { document, window } = this.#world;
-    const on = (target, type, f) => target?.addEventListener?.(type, f, { signal: this.#ending.signal });
+    const { document, window } = this.#env;
+    const on = (target, type, f) => target?.addEventListener?.(type, f, { signal: this.#controller.signal });
     on(this.#options.signal, 'abort', () => this.close());
-    on(window, 'online', () => this.#hasten());
+    on(window, 'online', () => this.#wake());
     if (!document) {
-      return; // a worker, whatever its pages do
+      return; // running in a worker
     }
-    const see = () => this.#see(document.visibilityState !== 'hidden');
-    // A page in the back/forward cache, or frozen, must not hold a connection. One that is
-    // thawed may still be hidden.
-    const leave = () => this.#pause();
-    const comeBack = () => {
+    const checkVisibility = () => this.#setVisible(document.visibilityState !== 'hidden');
+    // A page must not hold a connection while frozen or in the back/forward cache. It
+    // may still be hidden when it resumes.
+    const suspend = () => this.#pause();
+    const restore = () => {
       this.#resume();
-      see();
+      checkVisibility();
     };
-    on(window, 'pagehide', leave);
-    on(window, 'pageshow', comeBack);
-    on(document, 'freeze', leave);
-    on(document, 'resume', comeBack);
-    on(document, 'visibilitychange', see);
-    see();
+    on(window, 'pagehide', suspend);
+    on(window, 'pageshow', restore);
+    on(document, 'freeze', suspend);
+    on(document, 'resume', restore);
+    on(document, 'visibilitychange', checkVisibility);
+    checkVisibility();
   }
 
-  #see(visible) {
+  #setVisible(visible) {
     if (visible) {
-      this.#clear('hidden');
+      this.#clearTimer('hidden');
       this.#resume();
-      this.#hasten();
+      this.#wake();
     } else if (this.#options.pauseWhenHidden !== undefined) {
-      this.#after('hidden', this.#options.pauseWhenHidden, () => this.#pause());
+      this.#setTimer('hidden', this.#options.pauseWhenHidden, () => this.#pause());
     }
   }
 
   #pause() {
     if (!['paused', 'ended'].includes(this.#status.state)) {
-      this.#byFetch = true;
-      this.#drop();
-      this.#tell('paused');
+      this.#useFetch = true;
+      this.#disconnect();
+      this.#setStatus('paused');
     }
   }
 
@@ -168,83 +166,84 @@ export class Subscription {
     }
   }
 
-  // Somebody looks, or the network is back: what waits tries at once, and what seems to be
-  // open is looked at.
-  #hasten() {
+  // Called when the page becomes visible or the network returns. Skips any backoff, or
+  // checks that the connection is still alive.
+  #wake() {
     if (this.#status.state === 'waiting') {
-      this.#byFetch = true;
-      this.#drop();
+      this.#useFetch = true;
+      this.#disconnect();
       this.#connect();
     } else {
-      [this.#link, this.#attempt].forEach((link) => link && this.#watch(link));
+      [this.#conn, this.#attempt].forEach((conn) => conn && this.#checkIdle(conn));
     }
   }
 
-  // By both clocks: one may stand still while a machine sleeps, the other may be set.
+  // Both clocks are needed: the monotonic one may stop during system sleep, and the wall
+  // clock may be set back.
   get #clocks() {
-    return [this.#world.now(), this.#world.date()];
+    return [this.#env.now(), this.#env.date()];
   }
 
-  // From now on an answer is awaited, of a server or of whoever gives addresses and tokens.
-  #await(link) {
-    Object.assign(link, { heard: this.#clocks, answered: false });
-    this.#watch(link);
+  // Starts the timeout for a response, or for the url and token callbacks.
+  #expectResponse(conn) {
+    Object.assign(conn, { lastActivity: this.#clocks, responded: false });
+    this.#checkIdle(conn);
   }
 
-  // Something has come. EventSource may have come back by it.
-  #hear(link) {
-    link.heard = this.#clocks;
-    if (!link.answered) {
-      Object.assign(link, { answered: true, error: undefined });
-      this.#watch(link);
+  // Records incoming data, which may also mean that EventSource has reconnected.
+  #recordActivity(conn) {
+    conn.lastActivity = this.#clocks;
+    if (!conn.responded) {
+      Object.assign(conn, { responded: true, error: undefined });
+      this.#checkIdle(conn);
     }
   }
 
-  // For how many milliseconds nothing has come.
-  #silence({ heard }) {
-    return Math.max(...this.#clocks.map((clock, i) => clock - heard[i]));
+  // Returns the milliseconds since the last activity.
+  #idleTime({ lastActivity }) {
+    return Math.max(...this.#clocks.map((clock, i) => clock - lastActivity[i]));
   }
 
-  // For how many it is borne. Before there is an answer no heartbeats come, however short
-  // their interval is, and EventSource first waits for as long as the server has said.
-  #patience({ answered, retryIn = 0 }) {
+  // Returns the idle timeout in milliseconds. No heartbeats arrive before the response,
+  // so that wait has a higher minimum and includes EventSource's reconnect delay.
+  #idleTimeout({ responded, retryIn = 0 }) {
     const heartbeat = this.#heartbeat ?? defaultHeartbeat;
-    const least = leastHeartbeats * (answered ? heartbeat : Math.max(heartbeat, defaultHeartbeat));
-    const { maxSilence = silentHeartbeats * heartbeat } = this.#options;
-    return Math.max(maxSilence, least) + (answered ? 0 : retryIn);
+    const minimum = minIdleHeartbeats * (responded ? heartbeat : Math.max(heartbeat, defaultHeartbeat));
+    const { maxSilence = defaultIdleHeartbeats * heartbeat } = this.#options;
+    return Math.max(maxSilence, minimum) + (responded ? 0 : retryIn);
   }
 
-  // Looks whether something still comes: a network may vanish without a word. Where
-  // EventSource has shown nothing only because a large frame takes long, what follows it
-  // does better: over fetch each part counts.
-  #watch(link, again = false) {
-    const silence = this.#silence(link);
-    const left = this.#patience(link) - silence;
-    if (left <= 0 && again) {
-      this.#fail(link, new FanfareError(`${link.close ? 'nothing' : 'no address or token'} came for ${Math.round(silence)} ms`));
-    } else if (left < Infinity) {
-      // A timer, too, may have stood still, so the next look is never far away.
-      const name = this.#renews(link) ? 'renewal' : 'watch';
-      this.#after(name, left > 0 ? Math.min(left, defaultHeartbeat) : secondLook, () => this.#watch(link, left <= 0));
+  // Detects a silently dropped connection. A large, slow frame can trip this over
+  // EventSource, but the retry uses fetch, which counts every chunk as activity.
+  #checkIdle(conn, afterGrace = false) {
+    const idleTime = this.#idleTime(conn);
+    const remaining = this.#idleTimeout(conn) - idleTime;
+    if (remaining <= 0 && afterGrace) {
+      const problem = conn.close ? 'no data received for' : 'url or token callback timed out after';
+      this.#fail(conn, new FanfareError(`${problem} ${Math.round(idleTime)} ms`));
+    } else if (remaining < Infinity) {
+      // Timers stop during system sleep, so cap the interval between checks.
+      const name = this.#isRenewal(conn) ? 'renewal' : 'idle';
+      this.#setTimer(name, remaining > 0 ? Math.min(remaining, defaultHeartbeat) : idleGraceMs, () => this.#checkIdle(conn, remaining <= 0));
     }
   }
 
-  // Whether it is an attempt to have another connection in place of one that is open.
-  #renews(link) {
-    return this.#link && this.#link !== link;
+  // Reports whether conn is an attempt to replace a connection that is still open.
+  #isRenewal(conn) {
+    return this.#conn && this.#conn !== conn;
   }
 
-  // Gets an address and a token, and then a connection with them. A connection that is
-  // open stays until then.
+  // Fetches a URL and a token, then connects. An existing connection stays open until
+  // then.
   async #connect() {
     const attempt = (this.#attempt = {});
-    this.#await(attempt);
-    if (!this.#link) {
-      this.#tell('connecting');
+    this.#expectResponse(attempt);
+    if (!this.#conn) {
+      this.#setStatus('connecting');
     }
     try {
-      const why = { refresh: this.#refresh };
-      const [url, token] = await Promise.all([this.#source.url(why), this.#options.token?.(why)]);
+      const request = { refresh: this.#refresh };
+      const [url, token] = await Promise.all([this.#source.url(request), this.#options.token?.(request)]);
       if (attempt === this.#attempt) {
         this.#refreshed ||= this.#refresh;
         this.#refresh = false;
@@ -257,75 +256,75 @@ export class Subscription {
     }
   }
 
-  #fail(link, error) {
-    if (this.#renews(link)) {
+  #fail(conn, error) {
+    if (this.#isRenewal(conn)) {
       this.#attempt = undefined;
-      this.#after('renewal', this.#backoff(), () => this.#connect());
+      this.#setTimer('renewal', this.#backoff(), () => this.#connect());
     } else {
       this.#retry(error);
     }
   }
 
-  #open(link, url, token) {
-    this.#track ??= new Track(streamsOf(url), this.#source.start.after);
-    const resumes = this.#heard && this.#track.begun;
+  #open(conn, url, token) {
+    this.#tracker ??= new PositionTracker(parseStreams(url), this.#source.start.after);
+    const resumes = this.#receivedId && this.#tracker.known;
     const headers = {};
     if (token !== undefined) {
       headers.Authorization = `Bearer ${token}`;
     }
     if (resumes) {
-      headers['Last-Event-ID'] = this.#track.position;
+      headers['Last-Event-ID'] = this.#tracker.position;
     }
-    this.#link?.close();
-    this.#link = link;
-    const ofLink = (f) => (arg) => this.#link === link && f(arg);
-    const connect = this.#byFetch ? openFetch : openEventSource;
+    this.#conn?.close();
+    this.#conn = conn;
+    const ifCurrent = (f) => (arg) => this.#conn === conn && f(arg);
+    const connect = this.#useFetch ? openFetch : openEventSource;
     const { close } = connect(
-      this.#world,
+      this.#env,
       withQuery(url, { format: 'json', heartbeat: 'event', ...(resumes ? {} : this.#source.start) }),
       { headers, credentials: this.#options.credentials },
       {
-        heard: ofLink(() => this.#hear(link)),
-        id: ofLink((lastEventId) => {
-          this.#take(() => this.#takeIds(lastEventId));
+        activity: ifCurrent(() => this.#recordActivity(conn)),
+        id: ifCurrent((lastEventId) => {
+          this.#catchProtocolError(() => this.#handleId(lastEventId));
           if (lastEventId !== '') {
-            // The next event may be that the server has the page come back.
-            queueMicrotask(ofLink(() => link.error ?? this.#opened(link)));
+            // Deferred, because the same chunk may contain a fanfare.reconnect event.
+            queueMicrotask(ifCurrent(() => conn.error ?? this.#markOpen(conn)));
           }
         }),
-        event: ofLink((event) => this.#take(() => this.#takeEvent(event))),
-        retry: ofLink((milliseconds) => (link.retryIn = milliseconds)),
-        interrupted: ofLink(() => {
-          link.opened = false;
-          this.#await(link);
-          this.#tell('waiting', { error: link.error });
+        event: ifCurrent((event) => this.#catchProtocolError(() => this.#handleEvent(event))),
+        retry: ifCurrent((milliseconds) => (conn.retryIn = milliseconds)),
+        interrupted: ifCurrent(() => {
+          conn.opened = false;
+          this.#expectResponse(conn);
+          this.#setStatus('waiting', { error: conn.error });
         }),
-        gaveUp: ofLink(() => this.#retry(new FanfareError('EventSource has given up'))),
-        refused: ofLink((error) => this.#refuse(error)),
-        end: ofLink((error) => this.#retry(link.error ?? error)),
+        gaveUp: ifCurrent(() => this.#retry(new FanfareError('EventSource stopped reconnecting'))),
+        rejected: ifCurrent((error) => this.#handleRejection(error)),
+        end: ifCurrent((error) => this.#retry(conn.error ?? error)),
       },
     );
-    link.close = close;
-    this.#await(link);
-    this.#renew(url);
+    conn.close = close;
+    this.#expectResponse(conn);
+    this.#scheduleRenewal(url);
   }
 
-  // Connects with another address before the one at hand expires, if another one can be
-  // had. By a clock that is wrong it may have expired already; then the server tells.
-  #renew(url) {
-    const left = Number(queryOf(url).get('expires')) * 1000 - this.#world.date();
-    if (this.#source.renewed && left > 0) {
-      this.#after('renewal', left * (0.5 + 0.2 * this.#world.random()), () => this.#connect());
+  // Schedules a reconnect before a signed URL expires. If the local clock is wrong, the
+  // server's 401 triggers the renewal instead.
+  #scheduleRenewal(url) {
+    const remaining = Number(queryParams(url).get('expires')) * 1000 - this.#env.date();
+    if (this.#source.renewable && remaining > 0) {
+      this.#setTimer('renewal', remaining * (0.5 + 0.2 * this.#env.random()), () => this.#connect());
     }
   }
 
-  // Takes what the server says; a server that cannot be believed is left.
-  #take(f) {
+  // Runs an event handler and reconnects if it detects a protocol error.
+  #catchProtocolError(f) {
     try {
       f();
     } catch (error) {
-      this.#breaks++;
-      if (this.#breaks < maxBreaks) {
+      this.#protocolErrors++;
+      if (this.#protocolErrors < maxProtocolErrors) {
         this.#retry(FanfareError.of(error));
       } else {
         this.#finish(FanfareError.of(error));
@@ -333,106 +332,105 @@ export class Subscription {
     }
   }
 
-  // Something has come of a stream. An answer alone does not say that one is delivered: it
-  // may be a proxy's, which has EventSource come back while no server is there.
-  #opened(link) {
-    if (!link.opened) {
-      link.opened = true;
-      this.#tell('open');
+  // Reports 'open' on the first stream data. A 200 alone is not enough: proxies send one
+  // during an outage to keep EventSource retrying.
+  #markOpen(conn) {
+    if (!conn.opened) {
+      conn.opened = true;
+      this.#setStatus('open');
     }
   }
 
-  #takeIds(lastEventId) {
+  #handleId(lastEventId) {
     if (lastEventId !== '') {
-      this.#heard = true;
+      this.#receivedId = true;
       this.#failures = 0;
       this.#refreshed = false;
-      this.#track.takeIds(lastEventId);
+      this.#tracker.applyId(lastEventId);
     }
   }
 
-  #takeEvent({ type, data, lastEventId }) {
+  #handleEvent({ type, data, lastEventId }) {
     if (type !== 'message' && !controlEvents.includes(type)) {
-      return; // the server is newer than the page
+      return; // ignore events added by newer servers
     }
     const body = JSON.parse(data);
     if (body.retry_in_ms >= 0) {
-      this.#link.retryIn = body.retry_in_ms; // EventSource does not show what retry says
+      this.#conn.retryIn = body.retry_in_ms; // EventSource hides the retry field
     }
     if (type === 'fanfare.reconnect') {
-      this.#link.error = new FanfareError(`the server ends the connection: ${body.reason}`, { reason: body.reason });
+      this.#conn.error = new FanfareError(`the server requested a reconnect: ${body.reason}`, { reason: body.reason });
       return;
     }
-    this.#opened(this.#link);
-    if (!this.#link) {
-      return; // a callback has closed the subscription, here and below
+    this.#markOpen(this.#conn);
+    if (!this.#conn) {
+      return; // a callback closed the subscription
     }
     if (type === 'fanfare.heartbeat') {
       this.#heartbeat = body.interval_ms > 0 ? body.interval_ms : undefined;
-      this.#watch(this.#link);
+      this.#checkIdle(this.#conn);
     } else {
-      this.#takeOf(this.#track.find(body.stream), type, body);
+      this.#handleStreamEvent(this.#tracker.find(body.stream), type, body);
     }
-    // After a gap the last id is still the one before it.
-    if (this.#link && type !== 'fanfare.gap') {
-      this.#takeIds(lastEventId);
+    // A gap event still carries the ID from before the gap.
+    if (this.#conn && type !== 'fanfare.gap') {
+      this.#handleId(lastEventId);
     }
   }
 
-  // Takes a frame or a notice of a stream.
-  #takeOf(stream, type, body) {
-    const track = this.#track;
+  #handleStreamEvent(stream, type, body) {
+    const tracker = this.#tracker;
     switch (type) {
       case 'message':
         if (body.ephemeral) {
-          this.#call('onframe', new Frame(body));
-        } else if (track.takeFrame(stream, body.position)) {
-          this.#breaks = 0;
-          this.#call('onframe', new Frame(body));
+          this.#emit('onframe', new Frame(body));
+        } else if (tracker.applyFrame(stream, body.position)) {
+          this.#protocolErrors = 0;
+          this.#emit('onframe', new Frame(body));
         }
         break;
       case 'fanfare.gap':
-        if (track.takeGap(stream, body)) {
-          this.#call('ongap', gapOf(body));
+        if (tracker.applyGap(stream, body)) {
+          this.#emit('ongap', parseGap(body));
         }
         break;
       case 'fanfare.caught_up':
-        track.reach(stream, body.position, type);
-        this.#call('oncaughtup', { stream: body.stream, position: body.position });
+        tracker.checkReached(stream, body.position, type);
+        this.#emit('oncaughtup', { stream: body.stream, position: body.position });
         break;
       case 'fanfare.status':
-        this.#tell(this.#status.state, { listening: body.listening });
+        this.#setStatus(this.#status.state, { listening: body.listening });
         break;
       case 'fanfare.closed':
-        track.reach(stream, body.last, type);
-        this.#closed(stream, body.last);
+        tracker.checkReached(stream, body.last, type);
+        this.#handleClosed(stream, body.last);
         break;
     }
   }
 
-  #closed(stream, last) {
-    if (!this.#link) {
+  #handleClosed(stream, last) {
+    if (!this.#conn) {
       return; // a callback has closed the subscription
     }
     if (!stream.closed) {
       stream.closed = true;
-      this.#call('onclosed', { stream: { channel: stream.channel, scope: stream.scope }, last });
+      this.#emit('onclosed', { stream: { channel: stream.channel, scope: stream.scope }, last });
     }
-    if (this.#track.streams.every(({ closed }) => closed)) {
+    if (this.#tracker.streams.every(({ closed }) => closed)) {
       this.#finish();
     }
   }
 
-  // The server has answered something else than an event stream.
-  #refuse(error) {
-    const renewable = this.#options.token || this.#source.renewed;
+  // Handles a response that is not an event stream.
+  #handleRejection(error) {
+    const renewable = this.#options.token || this.#source.renewable;
     if (error.status === 204) {
-      for (const stream of this.#track.streams) {
-        this.#closed(stream, stream.position?.text);
+      for (const stream of this.#tracker.streams) {
+        this.#handleClosed(stream, stream.position?.text);
       }
     } else if (error.status === 401 && renewable && !this.#refreshed) {
       this.#refresh = true;
-      this.#drop();
+      this.#disconnect();
       this.#connect();
     } else if (error.final) {
       this.#finish(error);
@@ -442,82 +440,81 @@ export class Subscription {
   }
 
   #retry(error) {
-    // EventSource has waited already, for as long as there was no answer.
-    const waited = this.#link?.answered === false ? this.#silence(this.#link) : 0;
-    const asked = error.retryIn ?? Math.max(0, (this.#link?.retryIn ?? 0) - waited);
-    this.#byFetch = true;
-    this.#drop();
-    const retryIn = Math.round(asked + this.#backoff());
-    this.#after('retry', retryIn, () => this.#connect());
-    this.#tell('waiting', { error, retryIn });
+    // Subtract the time that EventSource has already waited.
+    const waited = this.#conn?.responded === false ? this.#idleTime(this.#conn) : 0;
+    const serverDelay = error.retryIn ?? Math.max(0, (this.#conn?.retryIn ?? 0) - waited);
+    this.#useFetch = true;
+    this.#disconnect();
+    const retryIn = Math.round(serverDelay + this.#backoff());
+    this.#setTimer('retry', retryIn, () => this.#connect());
+    this.#setStatus('waiting', { error, retryIn });
   }
 
-  // Milliseconds to wait now: exponential backoff with full jitter, so that pages that
-  // lost a server together do not come back together.
+  // Returns the next delay in milliseconds: exponential backoff with full jitter, so
+  // that clients do not reconnect in lockstep.
   #backoff() {
-    const bound = Math.min(maxBackoff, minBackoff * 2 ** Math.max(this.#failures, this.#breaks));
+    const bound = Math.min(maxBackoff, minBackoff * 2 ** Math.max(this.#failures, this.#protocolErrors));
     this.#failures++;
-    return this.#world.random() * bound;
+    return this.#env.random() * bound;
   }
 
   #finish(error) {
     if (this.#status.state === 'ended') {
       return;
     }
-    this.#drop();
-    this.#clear('hidden');
-    this.#ending.abort();
-    this.#tell('ended', { error });
+    this.#disconnect();
+    this.#clearTimer('hidden');
+    this.#controller.abort();
+    this.#setStatus('ended', { error });
     if (error) {
-      this.#call('onerror', error);
+      this.#emit('onerror', error);
     }
   }
 
-  // Leaves the connection, or the attempt to have one.
-  #drop() {
-    this.#link?.close?.();
-    this.#link = this.#attempt = undefined;
-    ['retry', 'watch', 'renewal'].forEach((name) => this.#clear(name));
+  // Closes the connection and abandons any pending attempt.
+  #disconnect() {
+    this.#conn?.close?.();
+    this.#conn = this.#attempt = undefined;
+    ['retry', 'idle', 'renewal'].forEach((name) => this.#clearTimer(name));
   }
 
-  #tell(state, { error, retryIn, listening } = {}) {
-    // What a server says of its listener holds for the connection to it.
+  #setStatus(state, { error, retryIn, listening } = {}) {
+    // The listener status applies only to the current connection.
     listening ??= state === 'open' ? this.#status.listening : true;
     this.#status = { state, listening, ...(error && { error }), ...(retryIn !== undefined && { retryIn }) };
-    this.#call('onstatus', this.#status);
+    this.#emit('onstatus', this.#status);
   }
 
-  // A callback that throws is reported as an event listener's is, and changes nothing
-  // for the subscription.
-  #call(name, event) {
+  // Runs an application callback. Exceptions are reported as for an event listener.
+  #emit(name, event) {
     try {
       this.#options[name]?.(event, this);
     } catch (error) {
-      this.#world.reportError(error);
+      this.#env.reportError(error);
     }
   }
 
-  #after(name, milliseconds, f) {
-    this.#clear(name);
-    this.#timers.set(name, this.#world.setTimeout(f, Math.min(milliseconds, longestTimer)));
+  #setTimer(name, milliseconds, f) {
+    this.#clearTimer(name);
+    this.#timers.set(name, this.#env.setTimeout(f, Math.min(milliseconds, maxTimerMs)));
   }
 
-  #clear(name) {
-    this.#world.clearTimeout(this.#timers.get(name));
+  #clearTimer(name) {
+    this.#env.clearTimeout(this.#timers.get(name));
     this.#timers.delete(name);
   }
 }
 
 const controlEvents = ['fanfare.gap', 'fanfare.caught_up', 'fanfare.status', 'fanfare.closed', 'fanfare.heartbeat', 'fanfare.reconnect'];
 
-// Both ways to connect tell what comes by the same functions, on.
+// The two transports report to the same set of handlers, `on`.
 
-function openEventSource(world, url, { credentials }, on) {
-  const source = new world.EventSource(url, { withCredentials: credentials === 'include' });
-  source.onopen = on.heard;
+function openEventSource(env, url, { credentials }, on) {
+  const source = new env.EventSource(url, { withCredentials: credentials === 'include' });
+  source.onopen = on.activity;
   for (const type of ['message', ...controlEvents]) {
     source.addEventListener(type, (event) => {
-      on.heard();
+      on.activity();
       on.event(event);
     });
   }
@@ -525,30 +522,30 @@ function openEventSource(world, url, { credentials }, on) {
   return { close: () => source.close() };
 }
 
-function openFetch(world, url, { headers, credentials = 'same-origin' }, on) {
-  const ending = new AbortController();
+function openFetch(env, url, { headers, credentials = 'same-origin' }, on) {
+  const controller = new AbortController();
   const read = async () => {
-    const answer = await world.fetch(url, { headers, credentials, cache: 'no-store', signal: ending.signal });
-    if (answer.status !== 200) {
-      on.refused(await refusalOf(answer));
+    const response = await env.fetch(url, { headers, credentials, cache: 'no-store', signal: controller.signal });
+    if (response.status !== 200) {
+      on.rejected(await errorFromResponse(response));
       return;
     }
-    const type = answer.headers.get('Content-Type') ?? '';
+    const type = response.headers.get('Content-Type') ?? '';
     if (!/^text\/event-stream *(;|$)/i.test(type)) {
-      on.refused(new FanfareError(`the answer is no event stream but ${JSON.stringify(type)}`, { status: 200 }));
+      on.rejected(new FanfareError(`expected an event stream, got Content-Type ${JSON.stringify(type)}`, { status: 200 }));
       return;
     }
-    on.heard();
+    on.activity();
     const parser = new EventStreamParser(on);
-    const reader = answer.body.getReader();
+    const reader = response.body.getReader();
     for (let part = await reader.read(); !part.done; part = await reader.read()) {
-      on.heard();
+      on.activity();
       parser.push(part.value);
     }
-    on.end(new FanfareError('the server has ended the connection'));
+    on.end(new FanfareError('the server closed the connection'));
   };
   read().catch((error) => on.end(FanfareError.of(error)));
-  return { close: () => ending.abort() };
+  return { close: () => controller.abort() };
 }
 
 /**
@@ -558,84 +555,84 @@ function openFetch(world, url, { headers, credentials = 'same-origin' }, on) {
  * @param {import('./fanfare.js').PublishOptions} [options]
  * @returns {Promise<{ position: string | undefined, duplicate: boolean }>}
  */
-export async function publish(frame, options = {}, world = browser) {
+export async function publish(frame, options = {}, env = browser) {
   const { token, signal, timeout = 30_000 } = options;
-  const body = newFrame(frame);
-  const over = new AbortController();
-  const end = () => over.abort();
-  const timer = world.setTimeout(end, Math.min(timeout, longestTimer));
+  const body = publishRequest(frame);
+  const controller = new AbortController();
+  const end = () => controller.abort();
+  const timer = env.setTimeout(end, Math.min(timeout, maxTimerMs));
   signal?.addEventListener('abort', end, { once: true });
   if (signal?.aborted) {
     end();
   }
-  // Whether an attempt may have been done; then only one with the key may follow.
-  let doubtful = false;
+  // Once an attempt may have succeeded, retrying requires an idempotency key.
+  let maybePublished = false;
   let refresh = false;
   try {
     for (let bound = minBackoff; ; bound = Math.min(maxBackoff, 2 * bound)) {
       let failure;
       let sent = false;
       try {
-        over.signal.throwIfAborted();
-        const credential = token && (await within(over.signal, token({ refresh })));
+        controller.signal.throwIfAborted();
+        const credential = token && (await abortable(controller.signal, token({ refresh })));
         sent = true;
-        return await post(world, body, credential, options, over.signal);
+        return await post(env, body, credential, options, controller.signal);
       } catch (error) {
         failure = FanfareError.of(error);
       }
       const renew = failure.status === 401 && token && !refresh;
-      // A server that gives a reason says by it that nothing was stored, with two exceptions.
-      doubtful ||= sent && !failure.final && ['', 'OUTCOME_UNKNOWN', 'INTERNAL'].includes(failure.reason);
-      const hopeless = failure.final || (doubtful && !body.frame.idempotencyKey);
-      if (!renew && !hopeless && !over.signal.aborted) {
-        await sleep(world, (failure.retryIn ?? 0) + world.random() * bound, over.signal);
+      // Every other reason guarantees that nothing was stored.
+      maybePublished ||= sent && !failure.final && ['', 'OUTCOME_UNKNOWN', 'INTERNAL'].includes(failure.reason);
+      const permanent = failure.final || (maybePublished && !body.frame.idempotencyKey);
+      if (!renew && !permanent && !controller.signal.aborted) {
+        await sleep(env, (failure.retryIn ?? 0) + env.random() * bound, controller.signal);
       }
-      if (over.signal.aborted || (hopeless && !renew)) {
-        throw outcome(failure, doubtful, over.signal.aborted && !signal?.aborted);
+      if (controller.signal.aborted || (permanent && !renew)) {
+        throw finalError(failure, maybePublished, controller.signal.aborted && !signal?.aborted);
       }
-      // A token that could not be had is still to be a new one.
+      // If the token callback failed, the refresh is still pending.
       refresh = Boolean(renew || (refresh && !sent));
     }
   } finally {
-    world.clearTimeout(timer);
+    env.clearTimeout(timer);
     signal?.removeEventListener('abort', end);
   }
 }
 
-// What is known after the last failure. A refusal of the key or the expectation says of
-// earlier attempts, too, that they stored nothing.
-function outcome(failure, doubtful, late) {
-  if (doubtful && !['KEY_CONFLICT', 'EXPECTATION_FAILED', 'OUTCOME_UNKNOWN'].includes(failure.reason)) {
-    const message = `${failure.message}; whether anything was published is unknown`;
+// Returns the error to throw after the last attempt. A key conflict or a failed
+// expectation also rules out that an earlier attempt succeeded.
+function finalError(failure, maybePublished, timedOut) {
+  if (maybePublished && !['KEY_CONFLICT', 'EXPECTATION_FAILED', 'OUTCOME_UNKNOWN'].includes(failure.reason)) {
+    const message = `${failure.message}; the frame may or may not have been published`;
     return new FanfareError(message, { status: failure.status, code: 'UNKNOWN', reason: 'OUTCOME_UNKNOWN', cause: failure });
   }
   if (failure.cause?.name === 'AbortError') {
-    const code = late ? 'DEADLINE_EXCEEDED' : 'CANCELLED';
-    return new FanfareError(late ? 'there was no time left' : 'aborted', { code, cause: failure.cause });
+    const code = timedOut ? 'DEADLINE_EXCEEDED' : 'CANCELLED';
+    return new FanfareError(timedOut ? 'publish timed out' : 'aborted', { code, cause: failure.cause });
   }
   return failure;
 }
 
-async function post(world, body, token, { server, credentials = 'same-origin' }, signal) {
+async function post(env, body, token, { server, credentials = 'same-origin' }, signal) {
   const headers = { 'Content-Type': 'application/json' };
   if (token !== undefined) {
     headers.Authorization = `Bearer ${token}`;
   }
-  const url = new URL(at(server, '/v1/publish'), world.base).href;
-  const answer = await world.fetch(url, { method: 'POST', headers, credentials, signal, body: JSON.stringify(body) });
-  if (answer.status !== 200) {
-    throw await refusalOf(answer);
+  const url = new URL(joinURL(server, '/v1/publish'), env.base).href;
+  const response = await env.fetch(url, { method: 'POST', headers, credentials, signal, body: JSON.stringify(body) });
+  if (response.status !== 200) {
+    throw await errorFromResponse(response);
   }
-  const { position, duplicate } = await answer.json();
+  const { position, duplicate } = await response.json();
   if (!position && !body.frame.ephemeral) {
-    throw new FanfareError('the answer is not that of a Fanfare server: it has no position', { status: 200 });
+    throw new FanfareError('invalid publish response: no position; is this a Fanfare server?', { status: 200 });
   }
   return { position: position ? `${position.epoch}-${position.sequence}` : undefined, duplicate: Boolean(duplicate) };
 }
 
-function newFrame({ channel, scope = '', payload, json, contentType, eventType, headers, ephemeral = false, idempotencyKey, expected }) {
+function publishRequest({ channel, scope = '', payload, json, contentType, eventType, headers, ephemeral = false, idempotencyKey, expected }) {
   if (payload !== undefined && json !== undefined) {
-    throw new TypeError('payload and json exclude each other');
+    throw new TypeError('payload and json are mutually exclusive');
   }
   let bytes = payload ?? '';
   if (json !== undefined) {
@@ -647,10 +644,9 @@ function newFrame({ channel, scope = '', payload, json, contentType, eventType, 
   } else if (bytes instanceof ArrayBuffer) {
     bytes = new Uint8Array(bytes);
   } else if (!(bytes instanceof Uint8Array)) {
-    throw new TypeError('a payload is a string, a Uint8Array or an ArrayBuffer; give what is to be JSON as json');
+    throw new TypeError('payload must be a string, Uint8Array or ArrayBuffer; use json for other values');
   }
-  const frame = { channel, scope, payload: base64Of(bytes), contentType, eventType, headers, ephemeral };
-  // With a key a frame whose answer was lost can be sent again, and is stored once.
+  const frame = { channel, scope, payload: encodeBase64(bytes), contentType, eventType, headers, ephemeral };
   frame.idempotencyKey = idempotencyKey ?? (ephemeral ? undefined : randomKey());
   if (expected !== undefined) {
     frame.expectedSequence = String(expected.sequence);
@@ -660,24 +656,24 @@ function newFrame({ channel, scope = '', payload, json, contentType, eventType, 
 }
 
 function randomKey() {
-  // Unlike randomUUID, also where a page came over plain HTTP.
+  // crypto.randomUUID is unavailable over plain HTTP.
   return Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, '0')).join('');
 }
 
-function sleep(world, milliseconds, signal) {
+function sleep(env, milliseconds, signal) {
   return new Promise((resolve) => {
     const end = () => {
-      world.clearTimeout(timer);
+      env.clearTimeout(timer);
       signal.removeEventListener('abort', end);
       resolve();
     };
-    const timer = world.setTimeout(end, Math.min(milliseconds, longestTimer));
+    const timer = env.setTimeout(end, Math.min(milliseconds, maxTimerMs));
     signal.addEventListener('abort', end);
   });
 }
 
-// What a promise comes to, unless signal is aborted before, which nobody may have told it.
-async function within(signal, promise) {
+// Awaits a promise that does not support cancellation, but rejects on abort.
+async function abortable(signal, promise) {
   let end;
   const aborted = new Promise((_, reject) => {
     end = () => reject(signal.reason);
@@ -690,39 +686,35 @@ async function within(signal, promise) {
   }
 }
 
-/**
- * Where the streams of a connection stand. Nothing is handed on that does not continue
- * what was before: neither a repetition nor what comes after a hole.
- */
-class Track {
+/** Tracks each stream's position, to drop duplicates and detect skipped frames. */
+class PositionTracker {
   constructor(streams, after) {
-    this.streams = streams.map(({ channel, scope }) => ({ channel, scope, position: undefined, awaits: undefined, closed: false }));
+    this.streams = streams.map(({ channel, scope }) => ({ channel, scope, position: undefined, closedHead: undefined, closed: false }));
     if (after !== undefined) {
-      this.takeIds(after);
+      this.applyId(after);
     }
   }
 
-  /** Whether all positions are known, so that a connection can go on after them. */
-  get begun() {
+  /** Whether every stream's position is known. */
+  get known() {
     return this.streams.every(({ position }) => position);
   }
 
   get position() {
-    return this.begun ? this.streams.map(({ position }) => position.text).join(',') : undefined;
+    return this.known ? this.streams.map(({ position }) => position.text).join(',') : undefined;
   }
 
   find(name) {
     const stream = this.streams.find(({ channel, scope }) => channel === name.channel && scope === name.scope);
     if (!stream) {
-      throw new FanfareError(`an event of a stream that was not asked for: ${name.channel}/${name.scope}`);
+      throw new FanfareError(`received an event for unexpected stream ${name.channel}/${name.scope}`);
     }
     return stream;
   }
 
-  // An id tells where streams stand of which nothing has come yet, and a new epoch for
-  // the same sequence, as when a stream has begun. It moves none further: a hole before it
-  // would not be seen.
-  takeIds(text) {
+  // An event ID sets unknown positions and may update an epoch. It never advances a
+  // sequence, because that could hide a skipped frame.
+  applyId(text) {
     const parts = text.split(',').map(Position.parse);
     if (parts.length !== this.streams.length) {
       return;
@@ -734,44 +726,44 @@ class Track {
     });
   }
 
-  /** Whether a frame is new. */
-  takeFrame(stream, text) {
-    const [at, was] = [Position.parse(text), stream.position];
-    if (was && at.sequence <= was.sequence && at.epoch === was.epoch) {
+  /** Advances the position. Returns false for a duplicate; throws if frames were skipped. */
+  applyFrame(stream, text) {
+    const [position, previous] = [Position.parse(text), stream.position];
+    if (previous && position.sequence <= previous.sequence && position.epoch === previous.epoch) {
       return false;
     }
-    // The epoch of contiguous frames may change: the server has restarted.
-    if (was && at.sequence !== was.sequence + 1n) {
-      throw new FanfareError(`frame ${at.text} came after ${was.text} without a gap`);
+    // The epoch may change after a database restart, but the sequence stays contiguous.
+    if (previous && position.sequence !== previous.sequence + 1n) {
+      throw new FanfareError(`received frame ${position.text} after ${previous.text} without a gap`);
     }
-    stream.position = at;
+    stream.position = position;
     return true;
   }
 
-  /** Whether a gap is to be told. */
-  takeGap(stream, { reason, head, resume_after: text }) {
+  /** Applies a gap and returns whether to report it. */
+  applyGap(stream, { reason, head, resume_after: text }) {
     if (reason === 'EPHEMERAL_MAYBE_MISSED') {
       return true;
     }
-    const [was, at] = [stream.position, Position.parse(text)];
-    // Who waits for the next numbering of a closed stream stands at 0-0, which a server
-    // cannot resume from. While it is the same numbering that is closed, nothing is missing.
-    const waits = at.text === '0-0' && was?.text === '0-0' && stream.awaits === head;
-    Object.assign(stream, { position: at, awaits: at.text === '0-0' ? head : undefined, closed: false });
-    return !waits;
+    const [previous, position] = [stream.position, Position.parse(text)];
+    // A subscription that waits for a closed stream to reopen is at 0-0, so the server
+    // sends a gap on every reconnect. If the head is unchanged, no frame was missed.
+    const stillClosed = position.text === '0-0' && previous?.text === '0-0' && stream.closedHead === head;
+    Object.assign(stream, { position: position, closedHead: position.text === '0-0' ? head : undefined, closed: false });
+    return !stillClosed;
   }
 
-  /** Takes the position of a notice, which must not be ahead of what came. */
-  reach(stream, text, notice) {
-    const at = Position.parse(text);
-    stream.position ??= at;
-    if (at.sequence > stream.position.sequence) {
-      throw new FanfareError(`${notice} said ${at.text} after ${stream.position.text} without a gap`);
+  /** Throws if a notice's position is past the last frame received. */
+  checkReached(stream, text, notice) {
+    const position = Position.parse(text);
+    stream.position ??= position;
+    if (position.sequence > stream.position.sequence) {
+      throw new FanfareError(`${notice} position ${position.text} is ahead of ${stream.position.text}`);
     }
   }
 }
 
-/** A place in a stream. Its numbers are below 2^63: bigints, and text on the wire. */
+/** A position in a stream. Its parts are bigints because they range up to 2^63-1. */
 export class Position {
   constructor(epoch, sequence) {
     this.epoch = epoch;
@@ -781,7 +773,7 @@ export class Position {
   static parse(text) {
     const parts = /^(0|[1-9][0-9]{0,18})-(0|[1-9][0-9]{0,18})$/.exec(text);
     if (!parts) {
-      throw new TypeError(`${JSON.stringify(text)} is no position: EPOCH-SEQUENCE is needed, both decimal`);
+      throw new TypeError(`invalid position ${JSON.stringify(text)}: expected EPOCH-SEQUENCE, two decimal numbers`);
     }
     return new Position(BigInt(parts[1]), BigInt(parts[2]));
   }
@@ -799,7 +791,7 @@ export class Position {
   }
 }
 
-/** A frame. */
+/** A delivered frame. */
 export class Frame {
   #text;
   #base64;
@@ -822,7 +814,7 @@ export class Frame {
   }
 
   get payload() {
-    return this.#base64 === undefined ? new TextEncoder().encode(this.#text) : bytesOf(this.#base64);
+    return this.#base64 === undefined ? new TextEncoder().encode(this.#text) : decodeBase64(this.#base64);
   }
 
   json() {
@@ -830,33 +822,33 @@ export class Frame {
   }
 }
 
-function gapOf({ stream, reason, requested, oldest, head, resume_after: resumeAfter }) {
+function parseGap({ stream, reason, requested, oldest, head, resume_after: resumeAfter }) {
   return { stream, reason, requested, oldest: BigInt(oldest), head, resumeAfter };
 }
 
-function bytesOf(base64) {
+function decodeBase64(base64) {
   const text = atob(base64);
   const bytes = new Uint8Array(text.length);
-  // Uint8Array.from is some twenty times as slow: a page would stand still for a megabyte.
+  // Uint8Array.from is about 20 times slower and would stall the page on large payloads.
   for (let i = 0; i < text.length; i++) {
     bytes[i] = text.charCodeAt(i);
   }
   return bytes;
 }
 
-function base64Of(bytes) {
+function encodeBase64(bytes) {
   let text = '';
-  // fromCharCode takes its bytes as arguments, of which there may not be too many.
+  // Convert in chunks to stay within the engine's argument limit.
   for (let i = 0; i < bytes.length; i += 8192) {
     text += String.fromCharCode(...bytes.subarray(i, i + 8192));
   }
   return btoa(text);
 }
 
-// The canonical codes of answers that no Fanfare server gave.
+// gRPC codes for HTTP errors without a Fanfare body, such as those from a proxy.
 const codes = { 400: 'INVALID_ARGUMENT', 401: 'UNAUTHENTICATED', 403: 'PERMISSION_DENIED', 404: 'UNIMPLEMENTED', 429: 'UNAVAILABLE', 502: 'UNAVAILABLE', 503: 'UNAVAILABLE', 504: 'UNAVAILABLE' };
 
-/** Why something failed. */
+/** The error of a failed subscription or publish. */
 export class FanfareError extends Error {
   constructor(message, { status = 0, code = '', reason = '', field = '', retryIn, cause } = {}) {
     super(message, cause === undefined ? undefined : { cause });
@@ -867,10 +859,10 @@ export class FanfareError extends Error {
     return error instanceof FanfareError ? error : new FanfareError(error?.message ?? String(error), { cause: error });
   }
 
-  /** Whether asking again, unchanged, cannot help. */
+  /** True if retrying the same request cannot succeed. */
   get final() {
     if (this.code === 'RESOURCE_EXHAUSTED' && this.reason !== '') {
-      // Without a delay something must be given up first, or a frame is too large.
+      // Without a retry delay this is a hard limit, such as the frame size.
       return this.retryIn === undefined;
     }
     return (this.status >= 400 && this.status < 500 && ![408, 425, 429].includes(this.status)) || this.status === 501;
@@ -878,98 +870,97 @@ export class FanfareError extends Error {
 }
 Object.defineProperty(FanfareError.prototype, 'name', { value: 'FanfareError' });
 
-// What an answer says that is not 200. Servers say why as JSON; a proxy on the way says
-// anything.
-async function refusalOf(answer) {
-  const body = await answer.text().catch(() => '');
-  let said = {};
+// Converts a non-200 response. Fanfare sends a JSON body; a proxy may send anything.
+async function errorFromResponse(response) {
+  const body = await response.text().catch(() => '');
+  let details = {};
   try {
-    said = Object(JSON.parse(body));
+    details = Object(JSON.parse(body));
   } catch {
-    // The status has to do.
+    // Fall back to the HTTP status.
   }
-  const seconds = said.retryIn ?? Number(answer.headers.get('Retry-After') || NaN);
-  return new FanfareError(said.message ?? `the server answered ${answer.status} ${answer.statusText}`.trim(), {
-    status: answer.status,
-    code: said.code?.toUpperCase() ?? codes[answer.status] ?? 'UNKNOWN',
-    reason: said.reason,
-    field: said.field,
+  const seconds = details.retryIn ?? Number(response.headers.get('Retry-After') || NaN);
+  return new FanfareError(details.message ?? `HTTP ${response.status} ${response.statusText}`.trim(), {
+    status: response.status,
+    code: details.code?.toUpperCase() ?? codes[response.status] ?? 'UNKNOWN',
+    reason: details.reason,
+    field: details.field,
     retryIn: seconds >= 0 ? Math.round(seconds * 1000) : undefined,
   });
 }
 
 function checkOptions(options) {
-  const given = Object.keys(startOf(options));
+  const given = Object.keys(startParams(options));
   if (given.length > 1) {
-    throw new TypeError(`${given.join(' and ')} exclude each other`);
+    throw new TypeError(`${given.join(' and ')} are mutually exclusive`);
   }
   if (given[0] === 'after') {
     options.after.split(',').forEach(Position.parse);
   }
   if (options.from !== undefined && !['oldest', 'live'].includes(options.from)) {
-    throw new TypeError(`from is ${JSON.stringify(options.from)}; it is 'oldest' or 'live'`);
+    throw new TypeError(`from must be 'oldest' or 'live', got ${JSON.stringify(options.from)}`);
   }
   if (options.last !== undefined && !(Number.isSafeInteger(options.last) && options.last >= 0)) {
-    throw new TypeError(`last is ${options.last}; it is a whole number`);
+    throw new TypeError(`last must be a non-negative integer, got ${options.last}`);
   }
   for (const [name, values] of [
     ['transport', ['fetch']],
     ['credentials', ['same-origin', 'include', 'omit']],
   ]) {
     if (options[name] !== undefined && !values.includes(options[name])) {
-      throw new TypeError(`${name} is ${JSON.stringify(options[name])}; it is one of ${values.join(', ')}`);
+      throw new TypeError(`${name} must be one of ${values.join(', ')}; got ${JSON.stringify(options[name])}`);
     }
   }
   const { pauseWhenHidden = 0, maxSilence = 1 } = options;
   if (!(pauseWhenHidden >= 0)) {
-    throw new TypeError(`pauseWhenHidden is ${pauseWhenHidden}; it is a number of milliseconds`);
+    throw new TypeError(`pauseWhenHidden must be a non-negative number of milliseconds, got ${pauseWhenHidden}`);
   }
   if (!(maxSilence > 0)) {
-    throw new TypeError(`maxSilence is ${maxSilence}; it is a number of milliseconds above 0`);
+    throw new TypeError(`maxSilence must be a positive number of milliseconds, got ${maxSilence}`);
   }
   return options;
 }
 
-// Where to begin, as far as options say. Storage has null and an attribute '' where there is
-// no position yet.
-function startOf({ after, last, from }) {
+// Returns the start options that are set. An `after` of null or '' counts as unset,
+// since it often comes from empty storage or an empty attribute.
+function startParams({ after, last, from }) {
   return Object.fromEntries(Object.entries({ after: after || undefined, last, from }).filter(([, value]) => value !== undefined));
 }
 
-// A source is an address, a function that gets one, or the names of streams.
-function sourceOf(source, options, base) {
-  const start = startOf(options);
+// Normalizes a URL, a URL callback or stream names to one form.
+function normalizeSource(source, options, base) {
+  const start = startParams(options);
   if (typeof source?.url === 'function') {
-    return { start, renewed: true, url: async (why) => new URL(await source.url(why), base).href };
+    return { start, renewable: true, url: async (request) => new URL(await source.url(request), base).href };
   }
-  const address = typeof source === 'string' || source instanceof URL ? source : at(options.server, pathOf(source));
+  const address = typeof source === 'string' || source instanceof URL ? source : joinURL(options.server, streamsPath(source));
   const { href } = new URL(address, base);
-  streamsOf(href);
-  return { start, renewed: false, url: () => href };
+  parseStreams(href);
+  return { start, renewable: false, url: () => href };
 }
 
-// The address of a path at a server, which may have a prefix, with or without a slash after it.
-function at(server = '', path) {
+// Appends a path to a server URL that may end in a slash.
+function joinURL(server = '', path) {
   return String(server).replace(/\/$/, '') + path;
 }
 
-function pathOf(source) {
+function streamsPath(source) {
   const streams = source?.streams ?? [source];
   const names = streams.map((stream) => {
     if (typeof stream?.channel !== 'string' || typeof (stream.scope ?? '') !== 'string') {
-      throw new TypeError('a source is an address, { url: a function }, { channel, scope } or { streams: [{ channel, scope }, …] }');
+      throw new TypeError('source must be a URL, { url: function }, { channel, scope } or { streams: [{ channel, scope }, …] }');
     }
     return `${encodeURIComponent(stream.channel)}/${encodeURIComponent(stream.scope ?? '')}`;
   });
   return `/v1/streams?${names.map((name) => `stream=${encodeURIComponent(name)}`).join('&')}`;
 }
 
-function queryOf(url) {
+function queryParams(url) {
   return new URL(url).searchParams;
 }
 
-function streamsOf(url) {
-  const query = queryOf(url);
+function parseStreams(url) {
+  const query = queryParams(url);
   const pair = (text) => {
     const [channel, scope = ''] = text.split('/').map(decodeURIComponent);
     return { channel, scope };
@@ -981,11 +972,10 @@ function streamsOf(url) {
   return query.has('stream') ? query.getAll('stream').map(pair) : [{ channel: query.get('channel') ?? '', scope: query.get('scope') ?? '' }];
 }
 
-// Sets fields of a query, and leaves the others byte by byte as they are: somebody may
-// have signed them.
+// Sets query parameters without re-encoding the others, which may be signed.
 function withQuery(url, fields) {
   const [, before, query = '', hash = ''] = /^([^?#]*)(?:\?([^#]*))?(#.*)?$/.exec(url);
-  // Only one start is possible.
+  // A new start parameter replaces any other.
   const starts = ['after', 'last', 'from'];
   const replaced = new Set([...Object.keys(fields), ...(starts.some((name) => name in fields) ? starts : [])]);
   const kept = query.split('&').filter((pair) => pair !== '' && !replaced.has(pair.split('=')[0]));
@@ -994,16 +984,15 @@ function withQuery(url, fields) {
 }
 
 /**
- * Reads text/event-stream as the WHATWG's HTML standard says ("Interpreting an event
- * stream"), from chunks that may end anywhere: within a character, within CRLF, within
- * a byte-order mark.
+ * An incremental text/event-stream parser, per "Interpreting an event stream" in the
+ * WHATWG HTML standard. Chunks may be split at any byte.
  */
 export class EventStreamParser {
-  // Decodes what is not UTF-8 to U+FFFD, and drops one leading byte-order mark.
+  // Replaces invalid UTF-8 with U+FFFD and drops one leading byte-order mark.
   #decoder = new TextDecoder();
   #afterCR = false;
-  // The parts of a line whose end has not come. Chunks are not joined before: a line
-  // of a megabyte would be copied for each.
+  // The chunks of an incomplete line. Joining them only at the end avoids quadratic
+  // copying.
   #line = [];
   #data = [];
   #type = '';
@@ -1015,9 +1004,9 @@ export class EventStreamParser {
    * @param {(event: {type: string, data: string, lastEventId: string}) => void} on.event
    *   called for each event
    * @param {(lastEventId: string) => void} [on.id] called for each block without data,
-   *   which is no event and may have moved the last event id
+   *   which may still change the last event ID
    * @param {(milliseconds: number) => void} [on.retry] called for each retry field
-   * @param {string} [lastEventId] what a connection before this one has set
+   * @param {string} [lastEventId] the last event ID of the previous connection
    */
   constructor(on, lastEventId = '') {
     this.#on = on;
@@ -1037,18 +1026,18 @@ export class EventStreamParser {
     for (let end = ends.exec(text); end; end = ends.exec(text)) {
       this.#line.push(text.slice(from, end.index));
       from = ends.lastIndex;
-      // Whether a line feed follows is seen in the next chunk; the line ends now.
+      // The LF of a CRLF may arrive in the next chunk.
       this.#afterCR = end[0] === '\r' && from === text.length;
       const line = this.#line.join('');
       this.#line = [];
-      this.#take(line);
+      this.#parseLine(line);
     }
     if (from < text.length) {
       this.#line.push(text.slice(from));
     }
   }
 
-  #take(line) {
+  #parseLine(line) {
     if (line === '') {
       this.#dispatch();
       return;

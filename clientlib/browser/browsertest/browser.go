@@ -1,3 +1,11 @@
+// Package browsertest drives headless Chromium from tests. It uses the browser named by
+// FANFARE_TEST_CHROMIUM, or finds one on PATH.
+//
+// Console output goes to the test log. Warnings, errors and exceptions fail the test
+// unless [Page.Allow] permits them.
+//
+// Methods fail the test on error or after [testenv.Timeout], so call them only from the
+// test's goroutine.
 package browsertest
 
 import (
@@ -5,6 +13,8 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
+	"sync"
 	"testing"
 	"time"
 
@@ -12,49 +22,36 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Patience bounds each wait.
-const Patience = 30 * time.Second
-
-// Browser is a headless Chromium of one test.
+// Browser is an isolated browser profile that belongs to one test.
 type Browser struct {
 	t testing.TB
-	// newTab returns the context of a new tab, which ends with the browser, and what
-	// closes the tab.
+	// newTab returns the context of a new tab and a function that closes it.
 	newTab func() (context.Context, context.CancelFunc)
 }
 
 // Option changes how [Start] starts Chromium.
 type Option func() []chromedp.ExecAllocatorOption
 
-// TrustEverybody has the browser take certificates that nobody vouches for, such as
-// those of httptest.
-func TrustEverybody() []chromedp.ExecAllocatorOption {
+// IgnoreCertErrors is an [Option] that accepts self-signed certificates, such as
+// httptest's.
+func IgnoreCertErrors() []chromedp.ExecAllocatorOption {
 	return []chromedp.ExecAllocatorOption{chromedp.IgnoreCertErrors}
 }
 
-// Flag gives Chromium a flag, without its dashes: a value, or true for one without.
-func Flag(name string, value any) Option {
-	return func() []chromedp.ExecAllocatorOption {
-		return []chromedp.ExecAllocatorOption{chromedp.Flag(name, value)}
-	}
-}
-
-// Start starts a browser, which ends with the test. Each has a profile of its own:
-// no cookie, cache or connection of another test. Where [Run] runs the tests, those
-// without options have one Chromium in common, as windows that know nothing of each
-// other.
+// Start returns a browser with an empty profile, and closes it when the test ends. Under
+// [Run], calls without options share one Chromium process.
 func Start(t testing.TB, options ...Option) *Browser {
 	t.Helper()
-	if len(options) == 0 && common.used() {
-		profile, leave, err := common.profile()
+	if len(options) == 0 && shared.enabled() {
+		profile, closeProfile, err := shared.profile()
 		require.NoError(t, err)
-		t.Cleanup(leave)
+		t.Cleanup(closeProfile)
 		return newBrowser(t, profile)
 	}
-	ctx, end, err := start(options)
+	ctx, shutdown, err := launch(options)
 	require.NoError(t, err)
 	t.Cleanup(func() {
-		if err := end(); err != nil {
+		if err := shutdown(); err != nil {
 			t.Logf("Chromium had to be killed: %v", err)
 		}
 	})
@@ -63,24 +60,32 @@ func Start(t testing.TB, options ...Option) *Browser {
 
 func newBrowser(t testing.TB, ctx context.Context) *Browser {
 	t.Helper()
-	// The first use of a context bounds the life of what it makes, so it has no deadline.
-	if err := chromedp.Do(ctx); err != nil {
-		t.Fatalf("opening a window: %v", err)
-	}
+	// chromedp ties the window's lifetime to the first context used, so set no deadline.
+	require.NoError(t, chromedp.Do(ctx), "open window")
 	return &Browser{t: t, newTab: func() (context.Context, context.CancelFunc) { return chromedp.NewContext(ctx) }}
 }
 
-// start starts Chromium, and returns its context and what ends it.
-func start(options []Option) (_ context.Context, end func() error, _ error) {
-	program := os.Getenv("FANFARE_TEST_CHROMIUM")
-	if program == "" {
-		return nil, nil, errors.New("FANFARE_TEST_CHROMIUM names no Chromium: run make test, which fetches one")
+func findChromium() (string, error) {
+	names := []string{"chromium", "chromium-browser", "google-chrome", "/Applications/Google Chrome.app/Contents/MacOS/Google Chrome"}
+	if name := os.Getenv("FANFARE_TEST_CHROMIUM"); name != "" {
+		names = []string{name}
 	}
-	if _, err := os.Stat(program); err != nil {
-		return nil, nil, fmt.Errorf("FANFARE_TEST_CHROMIUM: %w; run make test, which fetches one", err)
+	for _, name := range names {
+		if path, err := exec.LookPath(name); err == nil {
+			return path, nil
+		}
+	}
+	return "", fmt.Errorf(`browser not found (tried %q); run "apt-get install chromium" or "brew install --cask google-chrome", or set FANFARE_TEST_CHROMIUM`, names)
+}
+
+// launch starts Chromium and returns its context and a function that shuts it down.
+func launch(options []Option) (_ context.Context, shutdown func() error, _ error) {
+	binary, err := findChromium()
+	if err != nil {
+		return nil, nil, err
 	}
 	settings := []chromedp.ExecAllocatorOption{
-		chromedp.ExecPath(program),
+		chromedp.ExecPath(binary),
 		chromedp.Headless, chromedp.NoSandbox, chromedp.DisableGPU, chromedp.NoFirstRun,
 		chromedp.Flag("disable-background-networking", true),
 		chromedp.Flag("disable-component-update", true),
@@ -88,7 +93,7 @@ func start(options []Option) (_ context.Context, end func() error, _ error) {
 		chromedp.Flag("disable-sync", true),
 		// /dev/shm is small in containers.
 		chromedp.Flag("disable-dev-shm-usage", true),
-		// The same picture on every machine.
+		// Make screenshots reproducible.
 		chromedp.Flag("force-color-profile", "srgb"),
 		chromedp.Flag("hide-scrollbars", true),
 		chromedp.WindowSize(1280, 800),
@@ -100,13 +105,13 @@ func start(options []Option) (_ context.Context, end func() error, _ error) {
 	ctx, _ := chromedp.NewContext(allocator, chromedp.WithErrorf(func(string, ...any) {}))
 	if err := chromedp.Do(ctx); err != nil {
 		free()
-		return nil, nil, fmt.Errorf("starting %s: %w", program, err)
+		return nil, nil, fmt.Errorf("starting %s: %w", binary, err)
 	}
 	return ctx, func() error {
 		defer free()
-		limited, stop := context.WithTimeout(ctx, 10*time.Second)
+		withTimeout, stop := context.WithTimeout(ctx, 10*time.Second)
 		defer stop()
-		if err := chromedp.Cancel(limited); !errors.Is(err, context.Canceled) {
+		if err := chromedp.Cancel(withTimeout); !errors.Is(err, context.Canceled) {
 			return err
 		}
 		return nil
@@ -121,9 +126,75 @@ func (b *Browser) Open(url string) *Page {
 	return page
 }
 
-// Blank opens an empty page in a new window, for what must be set before a page is
-// loaded.
+// Blank opens an empty page, so that a test can configure it before navigating.
 func (b *Browser) Blank() *Page {
 	b.t.Helper()
 	return newPage(b)
+}
+
+// sharedChromium is the lazily started process that a package's tests share.
+type sharedChromium struct {
+	mu sync.Mutex // guards the fields below
+	// running is true while Run runs the tests.
+	running bool
+	// newProfile opens an isolated profile. It is nil while Chromium is not running.
+	newProfile func() (context.Context, context.CancelFunc)
+	exited     <-chan struct{} // closed when Chromium exits
+	shutdown   func() error
+}
+
+var shared sharedChromium
+
+// Run runs a package's tests from TestMain with one shared Chromium process, which
+// starts on first use. m is a *testing.M or a wrapper around one.
+func Run(m interface{ Run() int }) int {
+	shared.setRunning(true)
+	code := m.Run()
+	if err := shared.setRunning(false); err != nil {
+		fmt.Fprintf(os.Stderr, "Chromium had to be killed: %v\n", err)
+	}
+	return code
+}
+
+func (s *sharedChromium) setRunning(running bool) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.running = running
+	if running || s.newProfile == nil {
+		return nil
+	}
+	s.newProfile = nil
+	return s.shutdown()
+}
+
+func (s *sharedChromium) enabled() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.running
+}
+
+// profile opens an isolated profile, restarting Chromium if it has crashed.
+func (s *sharedChromium) profile() (context.Context, context.CancelFunc, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.newProfile != nil {
+		select {
+		case <-s.exited:
+			_ = s.shutdown() // release the crashed process's resources
+			s.newProfile = nil
+		default:
+		}
+	}
+	if s.newProfile == nil {
+		ctx, shutdown, err := launch(nil)
+		if err != nil {
+			return nil, nil, err
+		}
+		s.exited, s.shutdown = ctx.Done(), shutdown
+		s.newProfile = func() (context.Context, context.CancelFunc) {
+			return chromedp.NewContext(ctx, chromedp.WithNewBrowserContext())
+		}
+	}
+	ctx, closeProfile := s.newProfile()
+	return ctx, closeProfile, nil
 }

@@ -1,3 +1,5 @@
+//go:build e2e
+
 package browsertest_test
 
 import (
@@ -17,13 +19,13 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	goleak.VerifyTestMain(run(func() int { return browsertest.Run(m) }))
+	goleak.VerifyTestMain(runFunc(func() int { return browsertest.Run(m) }))
 }
 
-// run is what goleak wants of a testing.M.
-type run func() int
+// runFunc adapts a function to the Run method of testing.M.
+type runFunc func() int
 
-func (r run) Run() int { return r() }
+func (r runFunc) Run() int { return r() }
 
 // serve serves one page at every path.
 func serve(t *testing.T, html string) string {
@@ -35,62 +37,20 @@ func serve(t *testing.T, html string) string {
 	return server.URL
 }
 
-func TestAPageIsDrivenAndRead(t *testing.T) {
-	page := browsertest.Start(t).Open(serve(t, `<!doctype html><link rel=icon href="data:,">
-		<input id=name><button onclick="setTimeout(() => greeting.textContent = 'hello, ' + document.getElementById('name').value)">greet</button>
-		<p id=greeting></p>`))
-	page.Type("#name", "ann")
-	page.Click("button")
-	page.Wait("the greeting", `greeting.textContent !== ""`)
-	if got := page.Text("#greeting"); got != "hello, ann" {
-		t.Errorf("the page says %q", got)
-	}
-	if sum := browsertest.Eval[int](page, "Promise.resolve(1 + 2)"); sum != 3 {
-		t.Errorf("1 + 2 = %d", sum)
-	}
-	page.Run("window.before = true")
-	page.Reload()
-	page.Wait("another document", "window.before === undefined")
-}
-
-func TestTestsKnowNothingOfEachOther(t *testing.T) {
+func TestStart_IsolatesProfiles(t *testing.T) {
 	url := serve(t, `<!doctype html><link rel=icon href="data:,">`)
 	first := browsertest.Start(t).Open(url)
-	first.Run(`document.cookie = "who=ann"; localStorage.who = "ann"`)
+	first.Run(`document.cookie = "user=ann"; localStorage.user = "ann"`)
 	first.Reload()
-	if got := browsertest.Eval[string](first, "document.cookie + localStorage.who"); got != "who=annann" {
-		t.Errorf("the first page remembers %q", got)
-	}
+	const stored = "[document.cookie, localStorage.user ?? '']"
+	require.Equal(t, []string{"user=ann", "ann"}, browsertest.Eval[[]string](first, stored))
 	second := browsertest.Start(t).Open(url)
-	if got := browsertest.Eval[string](second, "document.cookie + localStorage.who"); got != "undefined" {
-		t.Errorf("the second page knows %q", got)
-	}
+	require.Equal(t, []string{"", ""}, browsertest.Eval[[]string](second, stored))
 	first.Hide()
-	if got := browsertest.Eval[string](second, "document.visibilityState"); got != "visible" {
-		t.Errorf("when the first page is hidden the second one is %s", got)
-	}
+	require.Equal(t, "visible", browsertest.Eval[string](second, "document.visibilityState"))
 }
 
-func TestAPageIsHiddenAndShown(t *testing.T) {
-	page := browsertest.Start(t).Open(serve(t, `<!doctype html><link rel=icon href="data:,">
-		<script>states = []; document.onvisibilitychange = () => states.push(document.visibilityState)</script>`))
-	page.Hide()
-	page.Show()
-	if states := browsertest.Eval[[]string](page, "states"); len(states) != 2 || states[0] != "hidden" || states[1] != "visible" {
-		t.Errorf("the page was told %q", states)
-	}
-}
-
-func TestAPageIsFrozenAndThawed(t *testing.T) {
-	page := browsertest.Start(t).Open(serve(t, `<!doctype html><link rel=icon href="data:,">
-		<script>states = []; document.onfreeze = document.onresume = (event) => states.push(event.type)</script>`))
-	page.Freeze()
-	page.Thaw()
-	page.Wait("both events", `states.join() === "freeze,resume"`, "states")
-	page.Show()
-}
-
-func TestAPageIsSeen(t *testing.T) {
+func TestPage_ScreenshotMatchesViewport(t *testing.T) {
 	page := browsertest.Start(t).Open(serve(t, `<!doctype html><link rel=icon href="data:,"><meta name=viewport content="width=device-width">`))
 	page.Size(390, 700, true)
 	page.Prefer("prefers-color-scheme", "dark")
@@ -100,59 +60,41 @@ func TestAPageIsSeen(t *testing.T) {
 	file, err := os.Open(path)
 	require.NoError(t, err)
 	defer file.Close()
-	if picture, err := png.DecodeConfig(file); err != nil || picture.Width != 390 || picture.Height != 700 {
-		t.Errorf("the picture is %dx%d, %v", picture.Width, picture.Height, err)
-	}
+	image, err := png.DecodeConfig(file)
+	require.NoError(t, err)
+	require.Equal(t, []int{390, 700}, []int{image.Width, image.Height})
 }
 
-func TestAPageIsTakenOffline(t *testing.T) {
-	page := browsertest.Start(t).Open(serve(t, `<!doctype html><link rel=icon href="data:,">
-		<script>states = []; ononline = onoffline = (event) => states.push(event.type)</script>`))
-	page.Allow("ERR_INTERNET_DISCONNECTED")
-	for _, want := range []string{"failed", "answered"} {
-		offline := want == "failed"
-		page.Offline(offline)
-		if got := browsertest.Eval[string](page, `fetch("/").then(() => "answered", () => "failed")`); got != want {
-			t.Errorf("offline is %v, and a request %s", offline, got)
-		}
-	}
-	page.Wait("both events", `states.join() === "offline,online"`, "states")
-}
-
-// report records how a test would have failed.
-type report struct {
+// fakeT records failures and cleanups instead of acting on them.
+type fakeT struct {
 	testing.TB
 	failures []string
 	cleanups []func()
 }
 
-func (r *report) Errorf(format string, args ...any) {
+func (r *fakeT) Errorf(format string, args ...any) {
 	r.failures = append(r.failures, fmt.Sprintf(format, args...))
 }
 
-func (r *report) Cleanup(f func()) { r.cleanups = append(r.cleanups, f) }
+func (r *fakeT) Cleanup(f func()) { r.cleanups = append(r.cleanups, f) }
 
-func TestWhatIsWrittenToTheConsoleFailsTheTest(t *testing.T) {
+func TestPage_ConsoleErrorsFailTest(t *testing.T) {
 	url := serve(t, `<!doctype html><link rel=icon href="data:,"><script>
-		console.log("all is well");
-		console.error("not so well");
-		console.warn("beware of the dog");
-		Promise.reject(new Error("nobody caught this"));
+		console.log("ignored");
+		console.error("broken");
+		console.warn("expected warning");
+		Promise.reject(new Error("rejected"));
 		throw new Error("thrown");
 	</script>`)
-	report := &report{TB: t}
-	page := browsertest.Start(report).Open(url)
-	page.Allow("of the d.g")
-	for i := len(report.cleanups) - 1; i >= 0; i-- {
-		report.cleanups[i]()
+	fake := &fakeT{TB: t}
+	page := browsertest.Start(fake).Open(url)
+	page.Allow("expected w.+")
+	for i := len(fake.cleanups) - 1; i >= 0; i-- {
+		fake.cleanups[i]()
 	}
-	got := strings.Join(report.failures, "\n")
-	for _, want := range []string{"error: not so well", "exception: Uncaught (in promise) Error: nobody caught this", "exception: Uncaught Error: thrown"} {
-		if !strings.Contains(got, want) {
-			t.Errorf("%q did not fail the test; failures:\n%s", want, got)
-		}
-	}
-	if len(report.failures) != 3 {
-		t.Errorf("also what was allowed, or no error, failed the test:\n%s", got)
-	}
+	got := strings.Join(fake.failures, "\n")
+	require.Len(t, fake.failures, 3)
+	require.Contains(t, got, "error: broken")
+	require.Contains(t, got, "Uncaught (in promise) Error: rejected")
+	require.Contains(t, got, "Uncaught Error: thrown")
 }

@@ -2,39 +2,44 @@ package browsertest
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
+	"sync"
 	"testing"
 	"time"
 
+	"github.com/chromedp/cdproto/browser"
 	"github.com/chromedp/cdproto/cdp"
 	"github.com/chromedp/cdproto/emulation"
+	"github.com/chromedp/cdproto/network"
+	"github.com/chromedp/cdproto/page"
 	"github.com/chromedp/chromedp"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // Page is a window of a [Browser] with one page in it.
 type Page struct {
 	t testing.TB
-	// limited is the context of the tab, bounded by Patience.
-	limited func() (context.Context, context.CancelFunc)
-	console *console
-	close   func()
+	// withTimeout returns the tab's context, limited to testenv.Timeout.
+	withTimeout func() (context.Context, context.CancelFunc)
+	console     *console
+	close       func()
 }
 
 func newPage(b *Browser) *Page {
 	b.t.Helper()
 	tab, closeTab := b.newTab()
-	if err := chromedp.Do(tab); err != nil {
-		b.t.Fatalf("opening a window: %v", err)
-	}
+	require.NoError(b.t, chromedp.Do(tab), "open window")
 	p := &Page{
 		t: b.t,
-		limited: func() (context.Context, context.CancelFunc) {
-			return context.WithTimeout(tab, Patience)
+		withTimeout: func() (context.Context, context.CancelFunc) {
+			return context.WithTimeout(tab, testenv.Timeout)
 		},
-		console: listen(b.t, tab),
+		console: watchConsole(b.t, tab),
 	}
 	closed := false
 	p.close = func() {
@@ -42,99 +47,91 @@ func newPage(b *Browser) *Page {
 			return
 		}
 		closed = true
-		p.console.settle(p)
+		p.console.flush(p)
 		closeTab()
-		p.console.wait()
+		p.console.verify()
 	}
 	b.t.Cleanup(p.close)
 	return p
 }
 
 // do runs actions in the page.
-func (p *Page) do(what string, actions ...chromedp.Action[chromedp.Void]) {
+func (p *Page) do(description string, actions ...chromedp.Action[chromedp.Void]) {
 	p.t.Helper()
-	ctx, cancel := p.limited()
+	ctx, cancel := p.withTimeout()
 	defer cancel()
-	if err := chromedp.Do(ctx, actions...); err != nil {
-		p.t.Fatalf("%s: %v", what, err)
-	}
+	require.NoError(p.t, chromedp.Do(ctx, actions...), description)
 }
 
-// Allow lets the page write to its console what matches a regular expression, such
-// as the browser's own word that a server was not reached. It holds for the whole
-// life of the page, also for what was written before.
+// Allow permits console warnings and errors that match a regular expression, including
+// those already logged.
 func (p *Page) Allow(pattern string) {
 	p.t.Helper()
 	p.console.allow(pattern)
 }
 
-// Navigate goes to an address and waits until the page is loaded.
+// Navigate opens a URL and waits for the page to load.
 func (p *Page) Navigate(url string) {
 	p.t.Helper()
 	p.do("opening "+url, chromedp.Navigate(url))
 }
 
-// Reload loads the page anew and waits until it is loaded.
+// Reload reloads the page and waits for it to load.
 func (p *Page) Reload() {
 	p.t.Helper()
 	p.do("reloading", chromedp.Reload())
 }
 
-// Back goes to the page before in the history, and does not wait for it: a browser that
-// has kept the page as it was left does not load it. Wait for something of it.
+// Back navigates back without waiting, because a page restored from the back/forward
+// cache fires no load event. Follow it with [Page.Wait].
 func (p *Page) Back() {
 	p.t.Helper()
 	p.Run("history.back()")
 }
 
-// Close closes the window, once everything that the page has written to its console
-// was judged. The end of the test does it, too.
+// Close closes the window and checks its console output. It also runs when the test
+// ends.
 func (p *Page) Close() { p.close() }
 
-// Run runs JavaScript in the page and waits until it has run; a promise that it
-// evaluates to is awaited.
+// Run executes JavaScript in the page, awaiting the result if it is a promise.
 func (p *Page) Run(script string) {
 	p.t.Helper()
 	p.do("running "+script, chromedp.Evaluate[chromedp.Void](script, chromedp.EvalAwaitPromise))
 }
 
-// Eval is the value of a JavaScript expression in the page, by way of JSON; a promise
-// is awaited.
+// Eval evaluates a JavaScript expression, awaits it, and decodes its JSON value into T.
 func Eval[T any](p *Page, expression string) T {
 	p.t.Helper()
 	value, err := evaluate[T](p, expression)
-	if err != nil {
-		p.t.Fatalf("%s: %v", expression, err)
-	}
+	require.NoError(p.t, err, expression)
 	return value
 }
 
 func evaluate[T any](p *Page, expression string) (T, error) {
-	ctx, cancel := p.limited()
+	ctx, cancel := p.withTimeout()
 	defer cancel()
 	return chromedp.Run(ctx, chromedp.Evaluate[T](expression, chromedp.EvalAwaitPromise))
 }
 
-// Wait waits until a JavaScript expression is true in the page, also across reloads,
-// and also where the page is hidden. shown are expressions whose values are told if
-// that does not happen.
-func (p *Page) Wait(what, expression string, shown ...string) {
+// Wait polls until a JavaScript expression is truthy. It works across reloads and in
+// hidden pages. On timeout it reports the values of the diagnostics expressions.
+func (p *Page) Wait(description, expression string, diagnostics ...string) {
 	p.t.Helper()
-	deadline := time.Now().Add(Patience)
+	deadline := time.Now().Add(testenv.Timeout)
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
 	for {
-		// A page that is being replaced cannot answer; the next one can.
-		holds, err := evaluate[bool](p, "Boolean("+expression+")")
-		if err == nil && holds {
+		// Evaluation fails during navigation, so errors are retried.
+		ok, err := evaluate[bool](p, "Boolean("+expression+")")
+		if err == nil && ok {
 			return
 		}
 		if time.Now().After(deadline) {
-			message := fmt.Sprintf("%s: %s did not become true within %v", what, expression, Patience)
+			message := fmt.Sprintf("waiting for %s: %s did not become true within %v", description, expression, testenv.Timeout)
 			if err != nil {
 				message += ": " + err.Error()
 			}
-			for _, expression := range shown {
+			for _, expression := range diagnostics {
 				value, err := evaluate[string](p, "JSON.stringify("+expression+") ?? 'undefined'")
 				message += fmt.Sprintf("\n%s = %s", expression, value)
 				if err != nil {
@@ -147,40 +144,36 @@ func (p *Page) Wait(what, expression string, shown ...string) {
 	}
 }
 
-// Text is the visible text of the first element that a CSS selector finds; it waits
-// until there is one.
+// Text waits for an element that matches a CSS selector and returns its visible text.
 func (p *Page) Text(selector string) string {
 	p.t.Helper()
-	ctx, cancel := p.limited()
+	ctx, cancel := p.withTimeout()
 	defer cancel()
 	text, err := chromedp.Run(ctx, chromedp.Text(chromedp.CSS(selector)))
-	if err != nil {
-		p.t.Fatalf("reading %s: %v", selector, err)
-	}
+	require.NoError(p.t, err, "read %s", selector)
 	return text
 }
 
-// Click clicks the first element that a CSS selector finds, as a mouse does; it waits
-// until it is visible.
+// Click waits for an element that matches a CSS selector to be visible, and clicks it.
 func (p *Page) Click(selector string) {
 	p.t.Helper()
 	p.do("clicking "+selector, chromedp.Click(chromedp.CSS(selector)))
 }
 
-// Type types into the first element that a CSS selector finds; "\r" is the Enter key.
+// Type types into the first element that matches a CSS selector. "\r" is the Enter key.
 func (p *Page) Type(selector, text string) {
 	p.t.Helper()
 	p.do("typing into "+selector, chromedp.SendKeys(chromedp.CSS(selector), text))
 }
 
-// Press presses keys where the focus is, such as kb.Tab of package chromedp/kb.
+// Press sends keys, such as chromedp/kb.Tab, to the focused element.
 func (p *Page) Press(keys string) {
 	p.t.Helper()
 	p.do("pressing a key", chromedp.KeyEvent(keys))
 }
 
-// Size changes the size of what is shown, in CSS pixels; mobile has the page treated
-// as on a phone.
+// SetViewport sets the viewport size in CSS pixels. If mobile is true, it emulates a
+// phone.
 func (p *Page) Size(width, height int, mobile bool) {
 	p.t.Helper()
 	var options []chromedp.EmulateViewportOption
@@ -190,11 +183,10 @@ func (p *Page) Size(width, height int, mobile bool) {
 	p.do("setting the size", chromedp.EmulateViewport(int64(width), int64(height), options...))
 }
 
-// Prefer sets a media feature that stands for a user's preference, such as
-// "prefers-color-scheme" to "dark".
+// EmulateMedia sets a CSS media feature, such as "prefers-color-scheme" to "dark".
 func (p *Page) Prefer(feature, value string) {
 	p.t.Helper()
-	p.do("preferring "+value, chromedp.Func(func(ctx context.Context, tab *chromedp.Target) error {
+	p.do("emulating "+feature, chromedp.Func(func(ctx context.Context, tab *chromedp.Target) error {
 		_, err := cdp.Call(ctx, tab, emulation.SetEmulatedMedia, emulation.SetEmulatedMediaParams{
 			Features: []*emulation.MediaFeature{{Name: feature, Value: value}},
 		})
@@ -202,17 +194,185 @@ func (p *Page) Prefer(feature, value string) {
 	}))
 }
 
-// Screenshot writes a picture of what is shown to a PNG file, whose directory is made
-// if it is not there.
+// Screenshot saves the viewport as a PNG file, creating its directory if necessary.
 func (p *Page) Screenshot(path string) {
 	p.t.Helper()
-	ctx, cancel := p.limited()
+	ctx, cancel := p.withTimeout()
 	defer cancel()
-	picture, err := chromedp.Run(ctx, chromedp.CaptureScreenshot())
-	if err == nil {
-		err = errors.Join(os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, picture, 0o644))
+	image, err := chromedp.Run(ctx, chromedp.CaptureScreenshot())
+	require.NoError(p.t, err)
+	require.NoError(p.t, os.MkdirAll(filepath.Dir(path), 0o755))
+	require.NoError(p.t, os.WriteFile(path, image, 0o644))
+}
+
+// Hide minimizes the window and waits for the page's visibility state to change.
+func (p *Page) Hide() {
+	p.t.Helper()
+	p.window(browser.WindowStateMinimized)
+	p.Wait("hiding the page", `document.visibilityState === "hidden"`)
+}
+
+// Show restores the window and waits for the page's visibility state to change.
+func (p *Page) Show() {
+	p.t.Helper()
+	p.window(browser.WindowStateNormal)
+	p.Wait("showing the page", `document.visibilityState === "visible"`)
+}
+
+func (p *Page) window(state browser.WindowState) {
+	p.t.Helper()
+	p.do("making the window "+string(state), chromedp.Func(func(ctx context.Context, tab *chromedp.Target) error {
+		window, err := cdp.Call(ctx, tab, browser.GetWindowForTarget, browser.GetWindowForTargetParams{})
+		if err != nil {
+			return err
+		}
+		_, err = cdp.Call(ctx, tab, browser.SetWindowBounds, browser.SetWindowBoundsParams{
+			WindowID: window.WindowID,
+			Bounds:   &browser.Bounds{WindowState: state},
+		})
+		return err
+	}))
+}
+
+// Freeze hides and freezes the page, as browsers do with background tabs. No script can
+// run until [Page.Thaw].
+func (p *Page) Freeze() {
+	p.t.Helper()
+	p.Hide()
+	p.setLifecycleState("frozen")
+}
+
+// Thaw resumes a frozen page. It stays hidden.
+func (p *Page) Thaw() {
+	p.t.Helper()
+	p.setLifecycleState("active")
+}
+
+func (p *Page) setLifecycleState(state string) {
+	p.t.Helper()
+	p.do("making the page "+state, chromedp.Func(func(ctx context.Context, tab *chromedp.Target) error {
+		_, err := cdp.Call(ctx, tab, page.SetWebLifecycleState, page.SetWebLifecycleStateParams{State: page.SetWebLifecycleStateState(state)})
+		return err
+	}))
+}
+
+// Offline emulates losing or regaining the network. It affects only new requests; close
+// existing connections from the server side.
+func (p *Page) Offline(offline bool) {
+	p.t.Helper()
+	p.do("going offline or online", chromedp.Func(func(ctx context.Context, tab *chromedp.Target) error {
+		if _, err := cdp.Call(ctx, tab, network.Enable, network.EnableParams{}); err != nil {
+			return err
+		}
+		conditions := []*network.Conditions{}
+		if offline {
+			conditions = append(conditions, &network.Conditions{Offline: true, DownloadThroughput: -1, UploadThroughput: -1})
+		}
+		_, err := cdp.Call(ctx, tab, network.EmulateNetworkConditionsByRule, network.EmulateNetworkConditionsByRuleParams{
+			MatchedNetworkConditions: conditions,
+		})
+		if err != nil {
+			return err
+		}
+		_, err = cdp.Call(ctx, tab, network.OverrideNetworkState, network.OverrideNetworkStateParams{
+			Offline: offline, DownloadThroughput: -1, UploadThroughput: -1,
+		})
+		return err
+	}))
+}
+
+// console records a page's console output and fails the test on unexpected problems.
+type console struct {
+	t    testing.TB
+	done chan struct{}
+
+	mu sync.Mutex
+	// problems are matched against allowed when the page closes.
+	allowed  []*regexp.Regexp
+	problems []string
+	// flushed is closed when flushMarker has been read.
+	flushed chan struct{}
+}
+
+// flushMarker is logged before a page closes, to detect that all earlier output was
+// read.
+const flushMarker = "browsertest: the page is closed"
+
+func watchConsole(t testing.TB, tab context.Context) *console {
+	c := &console{t: t, done: make(chan struct{}), flushed: make(chan struct{})}
+	messages := chromedp.Console(tab)
+	go func() {
+		defer close(c.done)
+		for message, err := range messages {
+			if err != nil {
+				return
+			}
+			c.record(message)
+		}
+	}()
+	return c
+}
+
+func (c *console) record(message chromedp.ConsoleMessage) {
+	if message.Text == flushMarker {
+		close(c.flushed)
+		return
 	}
-	if err != nil {
-		p.t.Fatalf("a screenshot for %s: %v", path, err)
+	line := message.String()
+	if message.URL != "" {
+		line += fmt.Sprintf(" (%s:%d)", message.URL, message.Line+1)
 	}
+	c.t.Log("console: " + line)
+	switch message.Type {
+	case chromedp.ConsoleWarning, chromedp.ConsoleError, chromedp.ConsoleException, "assert":
+		c.mu.Lock()
+		c.problems = append(c.problems, line)
+		c.mu.Unlock()
+	}
+}
+
+func (c *console) allow(pattern string) {
+	c.t.Helper()
+	compiled, err := regexp.Compile(pattern)
+	require.NoError(c.t, err)
+	c.mu.Lock()
+	c.allowed = append(c.allowed, compiled)
+	c.mu.Unlock()
+}
+
+// flush waits until all console output has been read.
+func (c *console) flush(p *Page) {
+	ctx, cancel := p.withTimeout()
+	defer cancel()
+	if err := chromedp.Do(ctx, chromedp.Evaluate[chromedp.Void]("console.debug('"+flushMarker+"')")); err != nil {
+		// A page that is frozen or crashed cannot write.
+		c.t.Logf("console output may be incomplete: %v", err)
+		return
+	}
+	select {
+	case <-c.flushed:
+	case <-time.After(testenv.Timeout):
+		c.t.Error("timed out reading console output")
+	}
+}
+
+// verify reports unexpected problems. Call it after closing the tab.
+func (c *console) verify() {
+	<-c.done
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, line := range c.problems {
+		if !c.isAllowed(line) {
+			c.t.Errorf("unexpected console message: %s", line)
+		}
+	}
+}
+
+func (c *console) isAllowed(line string) bool {
+	for _, pattern := range c.allowed {
+		if pattern.MatchString(line) {
+			return true
+		}
+	}
+	return false
 }

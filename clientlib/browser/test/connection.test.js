@@ -1,173 +1,173 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
-import { follow, stream, wire, World } from './world.js';
+import { subscribe, stream, wire, FakeBrowser } from './fake-browser.js';
 
-const fetching = { transport: 'fetch' };
+const viaFetch = { transport: 'fetch' };
 
-test('waits before retries grow to a bound, are random, and begin anew once something came', async () => {
-  const { world, subscription } = await follow(stream, fetching);
-  const waits = [];
+test('backoff doubles with jitter and resets after stream data', async () => {
+  const { env, subscription } = await subscribe(stream, viaFetch);
+  const delays = [];
   for (let i = 1; i <= 8; i++) {
-    await world.last(i).fail();
-    waits.push(subscription.status.retryIn);
-    await world.pass(subscription.status.retryIn);
+    await env.lastRequest(i).fail();
+    delays.push(subscription.status.retryIn);
+    await env.advance(subscription.status.retryIn);
   }
-  assert.deepEqual(waits, [100, 200, 400, 800, 1600, 3200, 5000, 5000]);
-  world.chance = 0.5;
-  await world.last(9).fail();
+  assert.deepEqual(delays, [100, 200, 400, 800, 1600, 3200, 5000, 5000]);
+  env.randomValue = 0.5;
+  await env.lastRequest(9).fail();
   assert.equal(subscription.status.retryIn, 2500);
-  await world.pass(2500);
-  await world.last(10).open();
-  await world.last().end();
-  assert.equal(subscription.status.retryIn, 2500, 'a connection over which nothing comes is a failure');
-  await world.pass(2500);
-  await world.last(11).open(wire.id('7-1'));
-  await world.last().end();
+  await env.advance(2500);
+  await env.lastRequest(10).open();
+  await env.lastRequest().end();
+  assert.equal(subscription.status.retryIn, 2500, 'a connection without data counts as a failure');
+  await env.advance(2500);
+  await env.lastRequest(11).open(wire.id('7-1'));
+  await env.lastRequest().end();
   assert.equal(subscription.status.retryIn, 50);
   subscription.close();
 });
 
-test('a server says how long to wait', async () => {
-  const { world, subscription } = await follow(stream, fetching);
-  await world.last(1).open('retry: 4000\n\n' + wire.id('7-1'));
-  await world.last().end();
+test('honors the retry field, reconnect events and Retry-After', async () => {
+  const { env, subscription } = await subscribe(stream, viaFetch);
+  await env.lastRequest(1).open('retry: 4000\n\n' + wire.id('7-1'));
+  await env.lastRequest().end();
   assert.equal(subscription.status.retryIn, 4100);
-  await world.pass(4100);
-  await world.last(2).open('retry: 4000\nid: 7-1\n\n' + wire.event('fanfare.reconnect', { reason: 'DRAINING', retry_in_ms: 1500 }));
-  await world.last().end();
+  await env.advance(4100);
+  await env.lastRequest(2).open('retry: 4000\nid: 7-1\n\n' + wire.event('fanfare.reconnect', { reason: 'DRAINING', retry_in_ms: 1500 }));
+  await env.lastRequest().end();
   assert.equal(subscription.status.retryIn, 1600);
   assert.equal(subscription.status.error.reason, 'DRAINING');
-  await world.pass(1600);
-  await world.last(3).answer(503, 'busy', { 'Retry-After': '7' });
+  await env.advance(1600);
+  await env.lastRequest(3).respond(503, 'busy', { 'Retry-After': '7' });
   assert.equal(subscription.status.retryIn, 7200);
   subscription.close();
 });
 
-test('trouble that passes is waited for; what asking again cannot help ends it', async () => {
+test('retries transient HTTP errors and ends on permanent ones', async () => {
   for (const status of [408, 425, 429, 500, 502, 503, 504]) {
-    const { world, subscription } = await follow(stream, fetching);
-    await world.last(1).answer(status, '<html>');
+    const { env, subscription } = await subscribe(stream, viaFetch);
+    await env.lastRequest(1).respond(status, '<html>');
     assert.equal(subscription.status.state, 'waiting', String(status));
     assert.equal(subscription.status.error.status, status);
     subscription.close();
   }
   for (const [status, body, message] of [
     [400, { code: 'invalid_argument', message: 'scope has 256 bytes', reason: 'INVALID_FIELD', field: 'scope' }, 'scope has 256 bytes'],
-    [403, 'no', 'the server answered 403'],
-    [404, '', 'the server answered 404'],
-    [401, { message: 'who are you?' }, 'who are you?'],
+    [403, 'no', 'HTTP 403'],
+    [404, '', 'HTTP 404'],
+    [401, { message: 'login required' }, 'login required'],
   ]) {
-    const { world, subscription, told } = await follow(stream, fetching);
-    await world.last(1).answer(status, body);
-    assert.deepEqual(told.slice(-2), ['ended', `error ${message}`]);
+    const { env, subscription, events } = await subscribe(stream, viaFetch);
+    await env.lastRequest(1).respond(status, body);
+    assert.deepEqual(events.slice(-2), ['ended', `error ${message}`]);
     assert.equal(subscription.status.error.status, status);
     if (status === 400) {
       const { code, reason, field } = subscription.status.error;
       assert.deepEqual([code, reason, field], ['INVALID_ARGUMENT', 'INVALID_FIELD', 'scope']);
     }
-    await world.pass(60_000);
-    world.last(1);
+    await env.advance(60_000);
+    env.lastRequest(1);
   }
 });
 
-test('an answer that is no event stream, as of a portal in between, is not read as one', async () => {
-  const { world, subscription, told } = await follow(stream, fetching);
-  await world.last(1).answer(200, wire.frame('7-1'), { 'Content-Type': 'text/html' });
-  assert.deepEqual(told, ['connecting', 'waiting']);
-  assert.match(subscription.status.error.message, /no event stream but "text\/html"/);
+test('rejects a response that is not an event stream', async () => {
+  const { env, subscription, events } = await subscribe(stream, viaFetch);
+  await env.lastRequest(1).respond(200, wire.frame('7-1'), { 'Content-Type': 'text/html' });
+  assert.deepEqual(events, ['connecting', 'waiting']);
+  assert.match(subscription.status.error.message, /Content-Type "text\/html"/);
   subscription.close();
 });
 
-test('when the network is back, what waits tries at once', async () => {
-  const { world, subscription, take } = await follow(stream, fetching);
-  await world.last(1).open('retry: 60000\n\n' + wire.id('7-1'));
-  await world.last().cut();
-  take();
-  await world.fire('online');
-  assert.equal(world.last(2).headers['Last-Event-ID'], '7-1');
-  assert.deepEqual(take(), ['connecting']);
-  await world.last().open();
-  await world.fire('online');
-  world.last(2);
+test('retries immediately when the network returns', async () => {
+  const { env, subscription, drainEvents } = await subscribe(stream, viaFetch);
+  await env.lastRequest(1).open('retry: 60000\n\n' + wire.id('7-1'));
+  await env.lastRequest().cut();
+  drainEvents();
+  await env.fire('online');
+  assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '7-1');
+  assert.deepEqual(drainEvents(), ['connecting']);
+  await env.lastRequest().open();
+  await env.fire('online');
+  env.lastRequest(2);
   subscription.close();
 });
 
 test('a hidden page keeps its connection by default', async () => {
-  const { world, subscription, take } = await follow(stream, fetching);
-  await world.last(1).open(wire.id('7-1'));
-  take();
-  await world.hide();
-  await world.pass(40_000);
-  await world.last(1).send(wire.frame('7-2'));
-  assert.deepEqual(take(), ['frame 7-2 payload 7-2']);
+  const { env, subscription, drainEvents } = await subscribe(stream, viaFetch);
+  await env.lastRequest(1).open(wire.id('7-1'));
+  drainEvents();
+  await env.hide();
+  await env.advance(40_000);
+  await env.lastRequest(1).send(wire.frame('7-2'));
+  assert.deepEqual(drainEvents(), ['frame 7-2 payload 7-2']);
   subscription.close();
 });
 
-test('a hidden page can give its connection up after a while, and catches up when it is shown', async () => {
-  const { world, subscription, take } = await follow(stream, { ...fetching, pauseWhenHidden: 30_000, maxSilence: Infinity });
-  await world.last(1).open(wire.id('7-1'));
-  take();
-  await world.hide();
-  await world.pass(29_000);
-  await world.show();
-  await world.pass(29_000);
-  assert.deepEqual(take(), [], 'it was shown in time');
-  await world.hide();
-  await world.pass(30_000);
-  assert.deepEqual(take(), ['paused']);
-  assert.ok(world.last(1).aborted);
-  assert.equal(world.timers, 0);
-  await world.fire('online');
-  world.last(1);
-  await world.show();
-  assert.equal(world.last(2).headers['Last-Event-ID'], '7-1');
-  await world.last().open(wire.frame('7-2'));
-  assert.deepEqual(take(), ['connecting', 'open', 'frame 7-2 payload 7-2']);
+test('pauseWhenHidden disconnects a hidden page and resumes when it is visible', async () => {
+  const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, pauseWhenHidden: 30_000, maxSilence: Infinity });
+  await env.lastRequest(1).open(wire.id('7-1'));
+  drainEvents();
+  await env.hide();
+  await env.advance(29_000);
+  await env.show();
+  await env.advance(29_000);
+  assert.deepEqual(drainEvents(), [], 'the page became visible before the timeout');
+  await env.hide();
+  await env.advance(30_000);
+  assert.deepEqual(drainEvents(), ['paused']);
+  assert.ok(env.lastRequest(1).aborted);
+  assert.equal(env.timers, 0);
+  await env.fire('online');
+  env.lastRequest(1);
+  await env.show();
+  assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '7-1');
+  await env.lastRequest().open(wire.frame('7-2'));
+  assert.deepEqual(drainEvents(), ['connecting', 'open', 'frame 7-2 payload 7-2']);
   subscription.close();
 });
 
-test('a page that was paused over EventSource goes on after its position', async () => {
-  const { world, subscription } = await follow(stream, { from: 'live' });
-  await world.last(1).open();
-  await world.last().event('fanfare.caught_up', { stream, position: '7-1' }, '7-1');
-  await world.fire('pagehide');
-  assert.ok(world.last(1).aborted);
-  await world.fire('pageshow');
-  assert.deepEqual([world.last(2).kind, world.last().headers['Last-Event-ID']], ['fetch', '7-1']);
+test('a paused EventSource resumes over fetch', async () => {
+  const { env, subscription } = await subscribe(stream, { from: 'live' });
+  await env.lastRequest(1).open();
+  await env.lastRequest().event('fanfare.caught_up', { stream, position: '7-1' }, '7-1');
+  await env.fire('pagehide');
+  assert.ok(env.lastRequest(1).aborted);
+  await env.fire('pageshow');
+  assert.deepEqual([env.lastRequest(2).kind, env.lastRequest().headers['Last-Event-ID']], ['fetch', '7-1']);
   subscription.close();
 });
 
-test('a page that is opened hidden connects, and gives up like others', async () => {
-  const world = new World();
-  world.document.visibilityState = 'hidden';
-  const { subscription } = await follow(stream, { ...fetching, pauseWhenHidden: 1000 }, world);
-  await world.last(1).open(wire.id('7-1'));
-  await world.pass(1000);
+test('a page that starts hidden connects, then pauses', async () => {
+  const env = new FakeBrowser();
+  env.document.visibilityState = 'hidden';
+  const { subscription } = await subscribe(stream, { ...viaFetch, pauseWhenHidden: 1000 }, env);
+  await env.lastRequest(1).open(wire.id('7-1'));
+  await env.advance(1000);
   assert.equal(subscription.status.state, 'paused');
   subscription.close();
 });
 
-for (const [leaving, coming, target] of [
+for (const [suspendEvent, resumeEvent, target] of [
   ['pagehide', 'pageshow', 'window'],
   ['freeze', 'resume', 'document'],
 ]) {
-  test(`a page holds no connection from ${leaving} to ${coming}`, async () => {
-    const { world, subscription, take } = await follow(stream, fetching);
-    await world.last(1).open(wire.id('7-1'));
-    take();
-    await world.fire(leaving, world[target]);
-    assert.deepEqual(take(), ['paused']);
-    assert.ok(world.last(1).aborted);
-    await world.fire(coming, world[target]);
-    assert.equal(world.last(2).headers['Last-Event-ID'], '7-1');
+  test(`a page holds no connection from ${suspendEvent} to ${resumeEvent}`, async () => {
+    const { env, subscription, drainEvents } = await subscribe(stream, viaFetch);
+    await env.lastRequest(1).open(wire.id('7-1'));
+    drainEvents();
+    await env.fire(suspendEvent, env[target]);
+    assert.deepEqual(drainEvents(), ['paused']);
+    assert.ok(env.lastRequest(1).aborted);
+    await env.fire(resumeEvent, env[target]);
+    assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '7-1');
     subscription.close();
   });
 }
 
-test('EventSource is used where it will do, and comes back by itself', async () => {
-  const { world, subscription, take } = await follow(stream, { from: 'live', credentials: 'include' });
-  const source = world.last(1);
+test('uses EventSource by default and lets it reconnect', async () => {
+  const { env, subscription, drainEvents } = await subscribe(stream, { from: 'live', credentials: 'include' });
+  const source = env.lastRequest(1);
   assert.deepEqual([source.kind, source.credentials], ['EventSource', 'include']);
   assert.equal(source.url.searchParams.get('from'), 'live');
   await source.open();
@@ -175,19 +175,19 @@ test('EventSource is used where it will do, and comes back by itself', async () 
   await source.event('message', { stream, position: '7-2', payload: 'two' }, '7-2');
   await source.event('message', { stream, payload: 'typing', ephemeral: true }, '7-2');
   await source.cut();
-  await world.pass(6_000);
+  await env.advance(6_000);
   await source.open();
   await source.event('message', { stream, position: '7-2', payload: 'two' }, '7-2');
   await source.event('message', { stream, position: '7-3', payload: 'three' }, '7-3');
-  assert.deepEqual(take(), ['connecting', 'open', 'caught up 7-1', 'frame 7-2 two', 'frame ephemeral typing', 'waiting', 'open', 'frame 7-3 three']);
-  world.last(1);
+  assert.deepEqual(drainEvents(), ['connecting', 'open', 'caught up 7-1', 'frame 7-2 two', 'frame ephemeral typing', 'waiting', 'open', 'frame 7-3 three']);
+  env.lastRequest(1);
   subscription.close();
   assert.ok(source.aborted);
 });
 
-test('why EventSource comes back is told as long as it is true', async () => {
-  const { world, subscription } = await follow(stream);
-  const source = world.last(1);
+test('clears the reconnect reason after EventSource reconnects', async () => {
+  const { env, subscription } = await subscribe(stream);
+  const source = env.lastRequest(1);
   await source.open();
   await source.event('fanfare.reconnect', { reason: 'DRAINING', retry_in_ms: 1 }, '');
   await source.cut();
@@ -198,121 +198,119 @@ test('why EventSource comes back is told as long as it is true', async () => {
   subscription.close();
 });
 
-test('without cookies fetch is used, since EventSource cannot leave them out', async () => {
-  const { world, subscription } = await follow(stream, { credentials: 'omit' });
-  assert.deepEqual([world.last(1).kind, world.last().credentials], ['fetch', 'omit']);
+test('uses fetch when credentials are omitted', async () => {
+  const { env, subscription } = await subscribe(stream, { credentials: 'omit' });
+  assert.deepEqual([env.lastRequest(1).kind, env.lastRequest().credentials], ['fetch', 'omit']);
   subscription.close();
 });
 
-test('where EventSource gives up for ever, fetch goes on after the last position and says why', async () => {
-  const { world, subscription, take } = await follow(stream);
-  const source = world.last(1);
+test('falls back to fetch when EventSource stops reconnecting', async () => {
+  const { env, subscription, drainEvents } = await subscribe(stream);
+  const source = env.lastRequest(1);
   await source.open();
   await source.event('message', { stream, position: '7-2', payload: 'two' }, '7-2');
   await source.cut(true);
-  take();
-  await world.pass(100);
-  assert.equal(world.last(2).kind, 'fetch');
-  assert.equal(world.last().headers['Last-Event-ID'], '7-2');
-  await world.last().answer(502, 'a proxy without a server');
-  await world.pass(200);
-  await world.last(3).open(wire.frame('7-3'));
-  assert.deepEqual(take(), ['connecting', 'waiting', 'connecting', 'open', 'frame 7-3 payload 7-3']);
+  drainEvents();
+  await env.advance(100);
+  assert.equal(env.lastRequest(2).kind, 'fetch');
+  assert.equal(env.lastRequest().headers['Last-Event-ID'], '7-2');
+  await env.lastRequest().respond(502, 'bad gateway');
+  await env.advance(200);
+  await env.lastRequest(3).open(wire.frame('7-3'));
+  assert.deepEqual(drainEvents(), ['connecting', 'waiting', 'connecting', 'open', 'frame 7-3 payload 7-3']);
   subscription.close();
 });
 
-test('where EventSource gives up because of 204, the stream is closed', async () => {
-  const { world, take } = await follow(stream, { after: '7-2' });
-  assert.equal(world.last(1).url.searchParams.get('after'), '7-2');
-  await world.last().cut(true);
-  await world.pass(100);
-  await world.last(2).answer(204);
-  assert.deepEqual(take(), ['connecting', 'waiting', 'connecting', 'closed 7-2', 'ended']);
+test('detects a closed stream after EventSource fails on a 204', async () => {
+  const { env, drainEvents } = await subscribe(stream, { after: '7-2' });
+  assert.equal(env.lastRequest(1).url.searchParams.get('after'), '7-2');
+  await env.lastRequest().cut(true);
+  await env.advance(100);
+  await env.lastRequest(2).respond(204);
+  assert.deepEqual(drainEvents(), ['connecting', 'waiting', 'connecting', 'closed 7-2', 'ended']);
 });
 
-test('a hole over EventSource is resumed over fetch', async () => {
-  const { world, subscription, take } = await follow(stream);
-  await world.last(1).open();
-  await world.last().event('message', { stream, position: '7-2', payload: 'two' }, '7-2');
-  await world.last().event('message', { stream, position: '7-4', payload: 'four' }, '7-4');
-  assert.deepEqual(take(), ['connecting', 'open', 'frame 7-2 two', 'waiting']);
-  assert.ok(world.last().aborted);
-  await world.pass(200);
-  assert.equal(world.last(2).headers['Last-Event-ID'], '7-2');
+test('recovers from a skipped frame over fetch', async () => {
+  const { env, subscription, drainEvents } = await subscribe(stream);
+  await env.lastRequest(1).open();
+  await env.lastRequest().event('message', { stream, position: '7-2', payload: 'two' }, '7-2');
+  await env.lastRequest().event('message', { stream, position: '7-4', payload: 'four' }, '7-4');
+  assert.deepEqual(drainEvents(), ['connecting', 'open', 'frame 7-2 two', 'waiting']);
+  assert.ok(env.lastRequest().aborted);
+  await env.advance(200);
+  assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '7-2');
   subscription.close();
 });
 
-test('a page that comes back does not wait for EventSource', async () => {
-  const { world, subscription } = await follow(stream);
-  await world.last(1).open();
-  await world.last().event('fanfare.caught_up', { stream, position: '7-1' }, '7-1');
-  await world.last().cut();
-  await world.fire('online');
-  assert.ok(world.last(2).kind === 'fetch' && world.requests[0].aborted);
-  assert.equal(world.last().headers['Last-Event-ID'], '7-1');
+test('skips the EventSource delay when the network returns', async () => {
+  const { env, subscription } = await subscribe(stream);
+  await env.lastRequest(1).open();
+  await env.lastRequest().event('fanfare.caught_up', { stream, position: '7-1' }, '7-1');
+  await env.lastRequest().cut();
+  await env.fire('online');
+  assert.ok(env.lastRequest(2).kind === 'fetch' && env.requests[0].aborted);
+  assert.equal(env.lastRequest().headers['Last-Event-ID'], '7-1');
   subscription.close();
 });
 
-// Symptom: a page that was hidden, paused, frozen and thawed held a connection, although
-// nobody had seen it. Cause: thawing was taken for being shown.
-test('a page that is thawed while it is hidden pauses again', async () => {
-  const { world, subscription, take } = await follow(stream, { ...fetching, pauseWhenHidden: 1000 });
-  await world.hide();
-  await world.pass(1000);
-  await world.fire('freeze', world.document);
-  await world.fire('resume', world.document);
-  take();
-  await world.pass(1000);
-  assert.deepEqual([take(), world.last().aborted, world.timers], [['paused'], true, 0]);
+test('a page that is unfrozen while hidden pauses again', async () => {
+  const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, pauseWhenHidden: 1000 });
+  await env.hide();
+  await env.advance(1000);
+  await env.fire('freeze', env.document);
+  await env.fire('resume', env.document);
+  drainEvents();
+  await env.advance(1000);
+  assert.deepEqual([drainEvents(), env.lastRequest().aborted, env.timers], [['paused'], true, 0]);
   subscription.close();
 });
 
-test('a page that is hidden, left and frozen at once pauses once', async () => {
-  const { world, subscription, take } = await follow(stream, { ...fetching, pauseWhenHidden: 0 });
-  await world.hide();
-  await world.pass(0);
-  await world.fire('pagehide');
-  await world.fire('freeze', world.document);
-  assert.deepEqual(take(), ['connecting', 'paused']);
+test('overlapping lifecycle events pause only once', async () => {
+  const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, pauseWhenHidden: 0 });
+  await env.hide();
+  await env.advance(0);
+  await env.fire('pagehide');
+  await env.fire('freeze', env.document);
+  assert.deepEqual(drainEvents(), ['connecting', 'paused']);
   subscription.close();
 });
 
-// Symptom: while no server was there, a page said every few seconds that it was connected.
-// A proxy answers 200 then, with a time and nothing else, so that EventSource comes back.
-test('an answer of a proxy in place of a server does not open a subscription', async () => {
-  const { world, subscription, take } = await follow(stream);
-  const source = world.last(1);
+// During an outage a proxy responds 200 with only a retry field, to keep EventSource
+// retrying.
+test('a 200 without stream data does not report open', async () => {
+  const { env, subscription, drainEvents } = await subscribe(stream);
+  const source = env.lastRequest(1);
   await source.open();
   await source.cut();
-  assert.deepEqual(take(), ['connecting', 'waiting']);
+  assert.deepEqual(drainEvents(), ['connecting', 'waiting']);
   await source.open();
-  assert.deepEqual(take(), []);
+  assert.deepEqual(drainEvents(), []);
   await source.event('fanfare.caught_up', { stream, position: '7-1' }, '7-1');
-  assert.deepEqual(take(), ['open', 'caught up 7-1']);
+  assert.deepEqual(drainEvents(), ['open', 'caught up 7-1']);
   subscription.close();
 
-  const other = await follow(stream, fetching);
-  await other.world.last(1).open('retry: 4000\n\n');
-  await other.world.last().end();
-  assert.deepEqual(other.take(), ['connecting', 'waiting']);
-  await other.world.pass(4100);
-  await other.world.last(2).open('retry: 4000\n' + wire.id('7-1'));
-  assert.deepEqual(other.take(), ['connecting', 'open'], 'the id of a stream is enough');
-  await other.world.last().end();
-  await other.world.pass(5_000);
-  await other.world.last(3).open(wire.id('7-1') + 'retry: 2000\n' + wire.event('fanfare.reconnect', { reason: 'UNAVAILABLE', retry_in_ms: 2000 }));
-  assert.deepEqual(other.take(), ['waiting', 'connecting'], 'a server that has the page come back opens nothing');
+  const other = await subscribe(stream, viaFetch);
+  await other.env.lastRequest(1).open('retry: 4000\n\n');
+  await other.env.lastRequest().end();
+  assert.deepEqual(other.drainEvents(), ['connecting', 'waiting']);
+  await other.env.advance(4100);
+  await other.env.lastRequest(2).open('retry: 4000\n' + wire.id('7-1'));
+  assert.deepEqual(other.drainEvents(), ['connecting', 'open'], 'an event ID counts as stream data');
+  await other.env.lastRequest().end();
+  await other.env.advance(5_000);
+  await other.env.lastRequest(3).open(wire.id('7-1') + 'retry: 2000\n' + wire.event('fanfare.reconnect', { reason: 'UNAVAILABLE', retry_in_ms: 2000 }));
+  assert.deepEqual(other.drainEvents(), ['waiting', 'connecting'], 'an immediate reconnect event must not report open');
   other.subscription.close();
 });
 
-test('a wait is told in whole milliseconds', async () => {
-  const world = new World();
-  world.chance = 1 / 3;
-  const { subscription } = await follow(stream, fetching, world);
-  await world.last(1).fail();
+test('rounds retry delays to whole milliseconds', async () => {
+  const env = new FakeBrowser();
+  env.randomValue = 1 / 3;
+  const { subscription } = await subscribe(stream, viaFetch, env);
+  await env.lastRequest(1).fail();
   assert.equal(subscription.status.retryIn, 33);
-  await world.pass(33);
-  await world.last(2).answer(503, { message: 'busy', retryIn: 0.0015 });
+  await env.advance(33);
+  await env.lastRequest(2).respond(503, { message: 'busy', retryIn: 0.0015 });
   assert.equal(subscription.status.error.retryIn, 2);
   subscription.close();
 });

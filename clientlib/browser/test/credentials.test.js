@@ -1,201 +1,197 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
-import { follow, stream, wire, World } from './world.js';
+import { subscribe, stream, wire, FakeBrowser } from './fake-browser.js';
 
-const fetching = { transport: 'fetch' };
+const viaFetch = { transport: 'fetch' };
 
-/** For so long an address or a token is waited for at least, the second look included. */
-const patience = 30_500;
+/** The minimum timeout for the url and token callbacks, including the grace period. */
+const callbackTimeout = 30_500;
 
-test('a token goes with each connection, and is asked for anew once when it is refused', async () => {
-  const asked = [];
+test('sends the token on each connection and refreshes it once after a 401', async () => {
+  const refreshes = [];
   let tokens = 0;
   const token = async ({ refresh }) => {
-    asked.push(refresh);
+    refreshes.push(refresh);
     return `token-${refresh ? ++tokens : tokens}`;
   };
-  const { world, subscription, told } = await follow(stream, { token });
-  assert.deepEqual([world.last(1).kind, world.last().headers.Authorization], ['fetch', 'Bearer token-0']);
-  await world.last().open(wire.id('7-1'));
-  await world.last().send(wire.event('fanfare.reconnect', { reason: 'TOKEN_EXPIRED', retry_in_ms: 0 }));
-  await world.last().end();
-  await world.pass(100);
-  await world.last(2).answer(401);
-  assert.equal(world.last(3).headers.Authorization, 'Bearer token-1', 'at once');
-  assert.equal(world.last().headers['Last-Event-ID'], '7-1');
-  await world.last().open(wire.frame('7-2'));
-  await world.last().end();
-  await world.pass(100);
-  await world.last(4).answer(401);
-  await world.last(5).answer(401, { message: 'no more' });
-  assert.deepEqual(asked, [false, false, true, false, true]);
-  assert.deepEqual(told.slice(-2), ['ended', 'error no more']);
-  await world.pass(60_000);
-  world.last(5);
+  const { env, subscription, events } = await subscribe(stream, { token });
+  assert.deepEqual([env.lastRequest(1).kind, env.lastRequest().headers.Authorization], ['fetch', 'Bearer token-0']);
+  await env.lastRequest().open(wire.id('7-1'));
+  await env.lastRequest().send(wire.event('fanfare.reconnect', { reason: 'TOKEN_EXPIRED', retry_in_ms: 0 }));
+  await env.lastRequest().end();
+  await env.advance(100);
+  await env.lastRequest(2).respond(401);
+  assert.equal(env.lastRequest(3).headers.Authorization, 'Bearer token-1', 'must retry without backoff');
+  assert.equal(env.lastRequest().headers['Last-Event-ID'], '7-1');
+  await env.lastRequest().open(wire.frame('7-2'));
+  await env.lastRequest().end();
+  await env.advance(100);
+  await env.lastRequest(4).respond(401);
+  await env.lastRequest(5).respond(401, { message: 'access revoked' });
+  assert.deepEqual(refreshes, [false, false, true, false, true]);
+  assert.deepEqual(events.slice(-2), ['ended', 'error access revoked']);
+  await env.advance(60_000);
+  env.lastRequest(5);
   assert.equal(subscription.status.error.status, 401);
 });
 
-// Symptom: a page whose token had expired while its network was bad ended for good. Cause:
-// the new token could not be had, and the next time the old one was asked for.
-test('a token that was refused is asked for anew until there is another', async () => {
-  const asked = [];
-  const trouble = [() => Promise.reject(new Error('the login server is away')), () => new Promise(() => {}), () => new Promise(() => {})];
+test('keeps requesting a refresh until the callback returns a token', async () => {
+  const refreshes = [];
+  const failures = [() => Promise.reject(new Error('the login server is unavailable')), () => new Promise(() => {}), () => new Promise(() => {})];
   const token = ({ refresh }) => {
-    asked.push(refresh);
-    return refresh && trouble.length > 0 ? trouble.shift()() : `token-${refresh}`;
+    refreshes.push(refresh);
+    return refresh && failures.length > 0 ? failures.shift()() : `token-${refresh}`;
   };
-  const { world, subscription } = await follow(stream, { token, maxSilence: 3000 });
-  await world.last(1).answer(401);
-  assert.equal(subscription.status.error.message, 'the login server is away');
-  await world.pass(100);
-  await world.pass(patience);
-  assert.match(subscription.status.error.message, /no address or token came/);
-  await world.pass(200);
-  await world.fire('pagehide');
-  await world.fire('pageshow');
-  assert.deepEqual(asked, [false, true, true, true, true]);
-  assert.equal(world.last(2).headers.Authorization, 'Bearer token-true');
-  await world.last().answer(401, { message: 'no more' });
+  const { env, subscription } = await subscribe(stream, { token, maxSilence: 3000 });
+  await env.lastRequest(1).respond(401);
+  assert.equal(subscription.status.error.message, 'the login server is unavailable');
+  await env.advance(100);
+  await env.advance(callbackTimeout);
+  assert.match(subscription.status.error.message, /callback timed out/);
+  await env.advance(200);
+  await env.fire('pagehide');
+  await env.fire('pageshow');
+  assert.deepEqual(refreshes, [false, true, true, true, true]);
+  assert.equal(env.lastRequest(2).headers.Authorization, 'Bearer token-true');
+  await env.lastRequest().respond(401, { message: 'access revoked' });
   assert.equal(subscription.status.state, 'ended');
 });
 
-test('a token that cannot be had now is asked for again later', async () => {
+test('retries a token callback that throws', async () => {
   let calls = 0;
   const token = async () => {
     if (++calls < 3) {
-      throw new Error('the login server is away');
+      throw new Error('the login server is unavailable');
     }
     return 'good';
   };
-  const { world, subscription } = await follow(stream, { token });
-  assert.equal(subscription.status.error.message, 'the login server is away');
-  assert.equal(world.requests.length, 0);
-  await world.pass(100);
-  await world.pass(200);
-  assert.equal(world.last(1).headers.Authorization, 'Bearer good');
+  const { env, subscription } = await subscribe(stream, { token });
+  assert.equal(subscription.status.error.message, 'the login server is unavailable');
+  assert.equal(env.requests.length, 0);
+  await env.advance(100);
+  await env.advance(200);
+  assert.equal(env.lastRequest(1).headers.Authorization, 'Bearer good');
   subscription.close();
 });
 
-test('a token that never comes is asked for again', async () => {
-  const answers = [];
-  const { world, subscription, take } = await follow(stream, { token: () => new Promise((f) => answers.push(f)), maxSilence: 3000 });
-  await world.pass(patience - 1);
-  assert.deepEqual(take(), ['connecting'], 'a login may take longer than a silence');
-  await world.pass(1);
-  assert.deepEqual(take(), ['waiting']);
-  assert.match(subscription.status.error.message, /no address or token came for 30500 ms/);
-  await world.pass(100);
-  assert.equal(answers.length, 2);
-  answers[0]('late');
-  await world.settle();
-  assert.equal(world.requests.length, 0);
-  answers[1]('good');
-  await world.settle();
-  assert.equal(world.last(1).headers.Authorization, 'Bearer good');
+test('retries a token callback that hangs', async () => {
+  const resolvers = [];
+  const { env, subscription, drainEvents } = await subscribe(stream, { token: () => new Promise((f) => resolvers.push(f)), maxSilence: 3000 });
+  await env.advance(callbackTimeout - 1);
+  assert.deepEqual(drainEvents(), ['connecting'], 'the callback timeout must exceed a short maxSilence');
+  await env.advance(1);
+  assert.deepEqual(drainEvents(), ['waiting']);
+  assert.match(subscription.status.error.message, /callback timed out after 30500 ms/);
+  await env.advance(100);
+  assert.equal(resolvers.length, 2);
+  resolvers[0]('late');
+  await env.settle();
+  assert.equal(env.requests.length, 0);
+  resolvers[1]('good');
+  await env.settle();
+  assert.equal(env.lastRequest(1).headers.Authorization, 'Bearer good');
   subscription.close();
 });
 
-test('a token that comes after the end is not used', async () => {
+test('ignores a token that arrives after close', async () => {
   let resolve;
-  const { world, subscription } = await follow(stream, { token: () => new Promise((f) => (resolve = f)) });
+  const { env, subscription } = await subscribe(stream, { token: () => new Promise((f) => (resolve = f)) });
   subscription.close();
   resolve('late');
-  await world.settle();
-  assert.equal(world.requests.length, 0);
+  await env.settle();
+  assert.equal(env.requests.length, 0);
 });
 
-test('a signed address is renewed before it expires, while the old connection still delivers', async () => {
-  const world = new World();
-  world.chance = 0;
-  const asked = [];
-  let answer = [];
+test('renews a signed URL before expiry while the old connection delivers', async () => {
+  const env = new FakeBrowser();
+  env.randomValue = 0;
+  const refreshes = [];
+  let settlers = [];
   const url = ({ refresh }) => {
-    asked.push(refresh);
-    return new Promise((resolve, reject) => (answer = [resolve, reject]));
+    refreshes.push(refresh);
+    return new Promise((resolve, reject) => (settlers = [resolve, reject]));
   };
-  const sign = (seconds) => `/v1/streams?stream=${encodeURIComponent('chat%2Fmessages/lobby')}&expires=${world.time / 1000 + seconds}&signature=s${asked.length}`;
-  const { subscription, take } = await follow({ url }, { maxSilence: Infinity }, world);
-  assert.equal(world.requests.length, 0);
-  answer[0](sign(100));
-  await world.settle();
-  assert.equal(world.last(1).url.searchParams.get('signature'), 's1');
-  await world.last().open(wire.id('7-1'));
-  take();
+  const sign = (seconds) => `/v1/streams?stream=${encodeURIComponent('chat%2Fmessages/lobby')}&expires=${env.time / 1000 + seconds}&signature=s${refreshes.length}`;
+  const { subscription, drainEvents } = await subscribe({ url }, { maxSilence: Infinity }, env);
+  assert.equal(env.requests.length, 0);
+  settlers[0](sign(100));
+  await env.settle();
+  assert.equal(env.lastRequest(1).url.searchParams.get('signature'), 's1');
+  await env.lastRequest().open(wire.id('7-1'));
+  drainEvents();
 
-  await world.pass(49_000);
-  assert.equal(asked.length, 1);
-  await world.pass(1_000);
-  assert.equal(asked.length, 2);
-  await world.last(1).send(wire.frame('7-2'));
-  assert.deepEqual(take(), ['frame 7-2 payload 7-2']);
-  answer[1](new Error('cannot be had now'));
-  await world.settle();
-  await world.pass(0);
-  assert.equal(asked.length, 3, 'it is asked for again');
-  assert.deepEqual(take(), [], 'and the connection is still open');
-  answer[0](sign(100));
-  await world.settle();
-  assert.ok(world.requests[0].aborted);
-  assert.equal(world.last(2).url.searchParams.get('signature'), 's3');
-  assert.equal(world.last().headers['Last-Event-ID'], '7-2');
-  await world.last().open(wire.frame('7-3'));
-  assert.deepEqual(take(), ['open', 'frame 7-3 payload 7-3']);
+  await env.advance(49_000);
+  assert.equal(refreshes.length, 1);
+  await env.advance(1_000);
+  assert.equal(refreshes.length, 2);
+  await env.lastRequest(1).send(wire.frame('7-2'));
+  assert.deepEqual(drainEvents(), ['frame 7-2 payload 7-2']);
+  settlers[1](new Error('signer unavailable'));
+  await env.settle();
+  await env.advance(0);
+  assert.equal(refreshes.length, 3, 'the renewal must be retried');
+  assert.deepEqual(drainEvents(), [], 'the connection must stay open');
+  settlers[0](sign(100));
+  await env.settle();
+  assert.ok(env.requests[0].aborted);
+  assert.equal(env.lastRequest(2).url.searchParams.get('signature'), 's3');
+  assert.equal(env.lastRequest().headers['Last-Event-ID'], '7-2');
+  await env.lastRequest().open(wire.frame('7-3'));
+  assert.deepEqual(drainEvents(), ['open', 'frame 7-3 payload 7-3']);
 
-  await world.last().end();
-  await world.pass(0);
-  answer[0](sign(-1));
-  await world.settle();
-  await world.last(3).answer(401);
-  assert.deepEqual(asked, [false, false, false, false, true], 'an address that is refused is renewed once');
-  answer[0](sign(-1));
-  await world.settle();
-  await world.last(4).answer(401);
+  await env.lastRequest().end();
+  await env.advance(0);
+  settlers[0](sign(-1));
+  await env.settle();
+  await env.lastRequest(3).respond(401);
+  assert.deepEqual(refreshes, [false, false, false, false, true], 'a 401 must request a refresh');
+  settlers[0](sign(-1));
+  await env.settle();
+  await env.lastRequest(4).respond(401);
   assert.equal(subscription.status.state, 'ended');
 });
 
-// Symptom: a page whose renewal was never answered asked for no other address, and lost its
-// connection when the one at hand expired.
-test('a renewal that is never answered is asked for again, while the old connection still delivers', async () => {
-  const world = new World();
-  world.chance = 0;
-  const answers = [];
-  const { subscription, take } = await follow({ url: () => new Promise((resolve) => answers.push(resolve)) }, { maxSilence: 3000 }, world);
-  const sign = (n) => answers[n](`/v1/streams?stream=${encodeURIComponent('chat%2Fmessages/lobby')}&expires=${world.time / 1000 + 100}&signature=s${n}`);
+test('retries a hanging renewal while the old connection delivers', async () => {
+  const env = new FakeBrowser();
+  env.randomValue = 0;
+  const resolvers = [];
+  const { subscription, drainEvents } = await subscribe({ url: () => new Promise((resolve) => resolvers.push(resolve)) }, { maxSilence: 3000 }, env);
+  const sign = (n) => resolvers[n](`/v1/streams?stream=${encodeURIComponent('chat%2Fmessages/lobby')}&expires=${env.time / 1000 + 100}&signature=s${n}`);
   sign(0);
-  await world.settle();
-  await world.last(1).open(wire.id('7-1') + wire.heartbeat(60_000));
-  take();
-  await world.pass(50_000);
-  assert.equal(answers.length, 2);
-  await world.last(1).send(wire.heartbeat(60_000));
-  await world.pass(119_999);
-  assert.equal(answers.length, 2);
-  await world.last(1).send(wire.frame('7-2'));
-  world.chance = 1;
-  await world.pass(1 + patience - 30_000);
-  await world.fire('online');
-  await world.pass(100);
-  assert.equal(answers.length, 3);
-  world.chance = 0;
-  assert.deepEqual(take(), ['frame 7-2 payload 7-2'], 'and nothing else is told');
+  await env.settle();
+  await env.lastRequest(1).open(wire.id('7-1') + wire.heartbeat(60_000));
+  drainEvents();
+  await env.advance(50_000);
+  assert.equal(resolvers.length, 2);
+  await env.lastRequest(1).send(wire.heartbeat(60_000));
+  await env.advance(119_999);
+  assert.equal(resolvers.length, 2);
+  await env.lastRequest(1).send(wire.frame('7-2'));
+  env.randomValue = 1;
+  await env.advance(1 + callbackTimeout - 30_000);
+  await env.fire('online');
+  await env.advance(100);
+  assert.equal(resolvers.length, 3);
+  env.randomValue = 0;
+  assert.deepEqual(drainEvents(), ['frame 7-2 payload 7-2'], 'the status must not change');
   sign(1);
-  await world.settle();
-  world.last(1);
+  await env.settle();
+  env.lastRequest(1);
   sign(2);
-  await world.settle();
-  assert.equal(world.last(2).url.searchParams.get('signature'), 's2');
-  await world.last().open(wire.frame('7-3'));
-  await world.pass(49_000);
-  assert.deepEqual([take(), answers.length], [['open', 'frame 7-3 payload 7-3'], 3]);
+  await env.settle();
+  assert.equal(env.lastRequest(2).url.searchParams.get('signature'), 's2');
+  await env.lastRequest().open(wire.frame('7-3'));
+  await env.advance(49_000);
+  assert.deepEqual([drainEvents(), resolvers.length], [['open', 'frame 7-3 payload 7-3'], 3]);
   subscription.close();
-  assert.equal(world.timers, 0);
+  assert.equal(env.timers, 0);
 });
 
-test('a page can tell whether to log in or to get another token', async () => {
+test('exposes the reason for a 401', async () => {
   for (const reason of ['UNAUTHENTICATED', 'TOKEN_EXPIRED']) {
-    const { world, subscription } = await follow(stream, fetching);
-    await world.last(1).answer(401, { code: 'unauthenticated', message: 'no', reason });
+    const { env, subscription } = await subscribe(stream, viaFetch);
+    await env.lastRequest(1).respond(401, { code: 'unauthenticated', message: 'no', reason });
     assert.equal(subscription.status.error.reason, reason);
   }
 });

@@ -3,29 +3,29 @@ import { webcrypto } from 'node:crypto';
 
 import { Subscription } from '../fanfare.js';
 
-// Node.js 18 has it, and not where browsers have it.
+// Node.js 18 has no global crypto.
 globalThis.crypto ??= webcrypto;
 
-/** A browser whose clock, network and page the test moves. */
-export class World {
+/** A fake browser whose clock, network and page state the test controls. */
+export class FakeBrowser {
   base = 'https://page.example/app/';
   window = new EventTarget();
   document = Object.assign(new EventTarget(), { visibilityState: 'visible' });
-  /** What random() returns: waits are at their bounds. */
-  chance = 1;
+  /** The value of random(). 1 gives the maximum backoff. */
+  randomValue = 1;
   time = 1_000_000;
-  /** For how long the machine has slept. */
+  /** Milliseconds spent in system sleep. */
   slept = 0;
   /** The requests, oldest first. */
   requests = [];
-  /** What pages threw. */
+  /** Exceptions thrown by callbacks. */
   reported = [];
   #timers = new Map();
   #ids = 0;
 
   now = () => this.time;
   date = () => this.time + this.slept;
-  random = () => this.chance;
+  random = () => this.randomValue;
   reportError = (error) => this.reported.push(error);
 
   setTimeout = (f, milliseconds) => {
@@ -38,37 +38,36 @@ export class World {
   fetch = (url, init) =>
     new Promise((resolve, reject) => {
       init.signal.throwIfAborted();
-      const request = new Request(url, init, resolve, reject);
+      const request = new FakeRequest(url, init, resolve, reject);
       init.signal.addEventListener('abort', () => request.abort());
       this.requests.push(request);
     });
 
   get EventSource() {
-    const world = this;
+    const env = this;
     return class extends FakeEventSource {
       constructor(url, init) {
         super(url, init);
-        world.requests.push(this);
+        env.requests.push(this);
       }
     };
   }
 
-  /** The last request; there are n now, if n is given. */
-  last(n) {
+  /** Returns the latest request. If n is given, asserts that there have been exactly n. */
+  lastRequest(n) {
     if (n !== undefined) {
-      assert.equal(this.requests.length, n, 'requests were made');
+      assert.equal(this.requests.length, n, 'number of requests');
     }
     return this.requests.at(-1);
   }
 
-  /** Lets everything happen that waits for nothing. */
+  /** Runs all pending promise callbacks. */
   async settle() {
-    // Nothing here does I/O: promises are all that is ever waited for.
     await new Promise(setImmediate);
   }
 
-  /** Moves the clock. */
-  async pass(milliseconds) {
+  /** Advances the clock, firing timers in order. */
+  async advance(milliseconds) {
     const until = this.time + milliseconds;
     for (;;) {
       await this.settle();
@@ -84,17 +83,17 @@ export class World {
     this.time = until;
   }
 
-  /** Time passes while nothing of the page runs: what is due fires late. */
-  stop(milliseconds) {
+  /** Advances the clock without firing timers, as if the page were frozen. */
+  suspend(milliseconds) {
     this.time += milliseconds;
   }
 
-  /** The machine sleeps: timers and the monotonic clock stand still. */
+  /** Simulates system sleep: only the wall clock advances. */
   sleep(milliseconds) {
     this.slept += milliseconds;
   }
 
-  /** Timers that run. */
+  /** The number of pending timers. */
   get timers() {
     return this.#timers.size;
   }
@@ -119,7 +118,7 @@ export class World {
 }
 
 /** A request over fetch. */
-class Request {
+class FakeRequest {
   kind = 'fetch';
   aborted = false;
   #body;
@@ -135,11 +134,11 @@ class Request {
     try {
       this.#body?.error(error);
     } catch {
-      // It has ended.
+      // Already closed.
     }
   }
 
-  /** Answers with an event stream, and its first bytes. */
+  /** Responds with an event stream that starts with text. */
   async open(text = '', headers = {}) {
     const body = new ReadableStream({ start: (controller) => (this.#body = controller) });
     this.resolve(new Response(body, { headers: { 'Content-Type': 'text/event-stream; charset=utf-8', ...headers } }));
@@ -163,7 +162,7 @@ class Request {
     await settle();
   }
 
-  async answer(status, body = '', headers = {}) {
+  async respond(status, body = '', headers = {}) {
     this.resolve(new Response(status === 204 ? null : typeof body === 'string' ? body : JSON.stringify(body), { status, headers }));
     await settle();
   }
@@ -203,9 +202,9 @@ class FakeEventSource extends EventTarget {
     await settle();
   }
 
-  /** The connection is lost; EventSource comes back unless it gives up. */
-  async cut(givesUp = false) {
-    this.readyState = givesUp ? 2 : 0;
+  /** Drops the connection. EventSource keeps retrying unless `permanent` is true. */
+  async cut(permanent = false) {
+    this.readyState = permanent ? 2 : 0;
     this.onerror?.(new Event('error'));
     await settle();
   }
@@ -213,12 +212,12 @@ class FakeEventSource extends EventTarget {
 
 const settle = () => new Promise(setImmediate);
 
-/** A subscription in a world, and what it told, in order. */
-export async function follow(source, options = {}, world = new World()) {
-  const told = [];
+/** Subscribes in a fake browser and records each callback as a line in `events`. */
+export async function subscribe(source, options = {}, env = new FakeBrowser()) {
+  const events = [];
   const on = (name, value) => ({
     [name]: (event, subscription) => {
-      told.push(value(event));
+      events.push(value(event));
       options[name]?.(event, subscription);
     },
   });
@@ -233,20 +232,20 @@ export async function follow(source, options = {}, world = new World()) {
       ...on('onstatus', ({ state }) => state),
       ...on('onerror', ({ message }) => `error ${message}`),
     },
-    world,
+    env,
   );
-  await world.settle();
-  return { world, subscription, told, take: () => told.splice(0) };
+  await env.settle();
+  return { env, subscription, events, drainEvents: () => events.splice(0) };
 }
 
 export const stream = { channel: 'chat/messages', scope: 'lobby' };
 
-/** Blocks as a server sends them. */
+/** Builders for SSE blocks in the server's format. */
 export const wire = {
   id: (position) => `id: ${position}\n\n`,
   event: (type, body) => `event: ${type}\ndata: ${JSON.stringify({ stream, ...body })}\n\n`,
-  frame: (position, payload = `payload ${position}`, more = {}) =>
-    `id: ${position}\ndata: ${JSON.stringify({ stream, position, payload, ...more })}\n\n`,
+  frame: (position, payload = `payload ${position}`, extra = {}) =>
+    `id: ${position}\ndata: ${JSON.stringify({ stream, position, payload, ...extra })}\n\n`,
   ephemeral: (payload) => `data: ${JSON.stringify({ stream, payload, ephemeral: true })}\n\n`,
   gap: (reason, requested, resumeAfter, head = resumeAfter) =>
     wire.event('fanfare.gap', { reason, requested, oldest: '1', head, resume_after: resumeAfter }) +

@@ -1,313 +1,304 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
-import { follow, stream, wire } from './world.js';
+import { subscribe, stream, wire } from './fake-browser.js';
 
-const fetching = { transport: 'fetch' };
+const viaFetch = { transport: 'fetch' };
 
-/** The second look at a connection that was silent comes so much later. */
-const secondLook = 500;
+/** The client's grace period after the idle timeout. */
+const gracePeriod = 500;
 
-/** An answer is awaited for two heartbeats as servers send them by default, or longer. */
-const leastForAnswer = 30_000;
+/** The minimum wait for a response: two default heartbeat intervals. */
+const responseTimeout = 30_000;
 
-/** Follows the stream over EventSource, with the server's first heartbeat. */
-async function listen(options, interval = 1000, retryIn = undefined) {
-  const all = await follow(stream, options);
-  const source = all.world.last(1);
+/** Subscribes over EventSource and delivers the first heartbeat. */
+async function connectEventSource(options, interval = 1000, retryIn = undefined) {
+  const fixture = await subscribe(stream, options);
+  const source = fixture.env.lastRequest(1);
   await source.open();
   const beat = () => source.event('fanfare.heartbeat', { interval_ms: interval, retry_in_ms: retryIn }, '7-1');
   await beat();
-  assert.deepEqual(all.take(), ['connecting', 'open']);
-  return { ...all, source, beat };
+  assert.deepEqual(fixture.drainEvents(), ['connecting', 'open']);
+  return { ...fixture, source, beat };
 }
 
-test('a connection over which not even heartbeats come is given up', async () => {
-  const { world, subscription, take } = await follow(stream, { ...fetching, maxSilence: 3000 });
-  await world.last(1).open(wire.id('7-1') + wire.heartbeat(1000));
+test('reconnects after the idle timeout over fetch', async () => {
+  const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, maxSilence: 3000 });
+  await env.lastRequest(1).open(wire.id('7-1') + wire.heartbeat(1000));
   for (let i = 0; i < 5; i++) {
-    await world.pass(2900);
-    await world.last(1).send(': heartbeat\n\n');
+    await env.advance(2900);
+    await env.lastRequest(1).send(': heartbeat\n\n');
   }
-  await world.pass(2999 + secondLook);
-  assert.deepEqual(take(), ['connecting', 'open']);
-  await world.pass(1);
-  assert.deepEqual(take(), ['waiting']);
-  assert.match(subscription.status.error.message, /nothing came for 3500 ms/);
-  assert.ok(world.last(1).aborted);
-  await world.pass(100);
-  assert.equal(world.last(2).headers['Last-Event-ID'], '7-1');
-  await world.pass(leastForAnswer + secondLook);
-  assert.deepEqual(take(), ['connecting', 'waiting'], 'nor is an answer waited for without end');
+  await env.advance(2999 + gracePeriod);
+  assert.deepEqual(drainEvents(), ['connecting', 'open']);
+  await env.advance(1);
+  assert.deepEqual(drainEvents(), ['waiting']);
+  assert.match(subscription.status.error.message, /no data received for 3500 ms/);
+  assert.ok(env.lastRequest(1).aborted);
+  await env.advance(100);
+  assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '7-1');
+  await env.advance(responseTimeout + gracePeriod);
+  assert.deepEqual(drainEvents(), ['connecting', 'waiting'], 'the wait for a response must also time out');
   subscription.close();
 });
 
-// Symptom: over EventSource a page whose network had forgotten its connection got nothing
-// more, and no error. EventSource does not show comments; heartbeats are asked for as events.
-test('an EventSource over which not even heartbeats come is given up, and fetch goes on after the last id', async () => {
-  const { world, subscription, take, source, beat } = await listen();
+// EventSource hides comments, so the client must request heartbeats as events.
+test('replaces an idle EventSource with fetch', async () => {
+  const { env, subscription, drainEvents, source, beat } = await connectEventSource();
   assert.equal(source.url.searchParams.get('heartbeat'), 'event');
-  assert.equal(subscription.position, '7-1', 'a heartbeat has the position with it');
+  assert.equal(subscription.position, '7-1', 'a heartbeat carries the position');
   for (let i = 0; i < 5; i++) {
-    await world.pass(2900);
+    await env.advance(2900);
     await beat();
   }
-  await world.pass(2900);
+  await env.advance(2900);
   await source.event('message', { stream, position: '7-2', payload: 'two' }, '7-2');
-  await world.pass(2999 + secondLook);
-  assert.deepEqual(take(), ['frame 7-2 two']);
-  await world.pass(1);
-  assert.deepEqual(take(), ['waiting']);
-  assert.match(subscription.status.error.message, /nothing came for 3500 ms/);
+  await env.advance(2999 + gracePeriod);
+  assert.deepEqual(drainEvents(), ['frame 7-2 two']);
+  await env.advance(1);
+  assert.deepEqual(drainEvents(), ['waiting']);
+  assert.match(subscription.status.error.message, /no data received for 3500 ms/);
   assert.ok(source.aborted);
-  await world.pass(100);
-  assert.deepEqual([world.last(2).kind, world.last().headers['Last-Event-ID']], ['fetch', '7-2']);
-  await world.last().open(wire.id('7-2') + wire.frame('7-3'));
-  assert.deepEqual(take(), ['connecting', 'open', 'frame 7-3 payload 7-3']);
+  await env.advance(100);
+  assert.deepEqual([env.lastRequest(2).kind, env.lastRequest().headers['Last-Event-ID']], ['fetch', '7-2']);
+  await env.lastRequest().open(wire.id('7-2') + wire.frame('7-3'));
+  assert.deepEqual(drainEvents(), ['connecting', 'open', 'frame 7-3 payload 7-3']);
   subscription.close();
 });
 
-test('a frame that takes long is no silence over fetch', async () => {
-  const { world, subscription, take } = await follow(stream, { ...fetching, maxSilence: 3000 });
-  await world.last(1).open(wire.id('7-1') + wire.heartbeat(1000));
+test('a slowly arriving frame counts as activity', async () => {
+  const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, maxSilence: 3000 });
+  await env.lastRequest(1).open(wire.id('7-1') + wire.heartbeat(1000));
   const block = wire.frame('7-2', 'x'.repeat(100));
   for (let i = 0; i < block.length; i += 20) {
-    await world.pass(2900);
-    await world.last(1).send(block.slice(i, i + 20));
+    await env.advance(2900);
+    await env.lastRequest(1).send(block.slice(i, i + 20));
   }
-  assert.deepEqual(take(), ['connecting', 'open', `frame 7-2 ${'x'.repeat(100)}`]);
+  assert.deepEqual(drainEvents(), ['connecting', 'open', `frame 7-2 ${'x'.repeat(100)}`]);
   subscription.close();
 });
 
-test('an EventSource that gets no answer, also when it comes back, is given up', async () => {
-  const first = await follow(stream, { maxSilence: 3000 });
-  await first.world.pass(leastForAnswer + secondLook);
-  assert.deepEqual(first.take(), ['connecting', 'waiting']);
+test('times out an EventSource that gets no response, also on reconnect', async () => {
+  const first = await subscribe(stream, { maxSilence: 3000 });
+  await first.env.advance(responseTimeout + gracePeriod);
+  assert.deepEqual(first.drainEvents(), ['connecting', 'waiting']);
   first.subscription.close();
 
-  const { world, subscription, take, source } = await listen();
-  await world.pass(2900);
+  const { env, subscription, drainEvents, source } = await connectEventSource();
+  await env.advance(2900);
   await source.cut();
-  await world.pass(leastForAnswer - 1 + secondLook);
-  assert.deepEqual(take(), ['waiting'], 'EventSource may come back');
-  await world.pass(1);
-  assert.deepEqual([take(), source.aborted], [['waiting'], true]);
-  await world.pass(100);
-  assert.equal(world.last(2).kind, 'fetch');
+  await env.advance(responseTimeout - 1 + gracePeriod);
+  assert.deepEqual(drainEvents(), ['waiting'], 'EventSource must get time to reconnect');
+  await env.advance(1);
+  assert.deepEqual([drainEvents(), source.aborted], [['waiting'], true]);
+  await env.advance(100);
+  assert.equal(env.lastRequest(2).kind, 'fetch');
   subscription.close();
 });
 
-test('an EventSource that tries in vain, and says so, is left to it', async () => {
-  const { world, subscription, source } = await listen();
+test('keeps an EventSource that is still retrying', async () => {
+  const { env, subscription, source } = await connectEventSource();
   for (let i = 0; i < 10; i++) {
-    await world.pass(2900);
+    await env.advance(2900);
     await source.cut();
   }
-  world.last(1);
+  env.lastRequest(1);
   assert.ok(!source.aborted);
   subscription.close();
 });
 
-// Symptom: after heartbeats of a second each attempt was given up after 3.5, and a page on a
-// slow line, or whose server was busy, never came back. Cause: an answer was waited for no
-// longer than a heartbeat.
-test('an answer may take longer than heartbeats', async () => {
-  for (const [maxSilence, late, least] of [
-    [undefined, leastForAnswer - 1, 3000],
-    [10, leastForAnswer - 1, 2000],
+// Otherwise a client on a slow link could never reconnect.
+test('a short heartbeat interval does not shorten the wait for a response', async () => {
+  for (const [maxSilence, responseDelay, idleTimeout] of [
+    [undefined, responseTimeout - 1, 3000],
+    [10, responseTimeout - 1, 2000],
     [10, 100, 2000],
   ]) {
-    const { world, subscription, take } = await follow(stream, { ...fetching, maxSilence });
-    await world.last(1).open(wire.id('7-1') + wire.heartbeat(1000));
-    await world.last(1).end();
-    await world.pass(100);
-    take();
-    await world.pass(late);
-    await world.last(2).open();
-    await world.pass(least + secondLook - 1);
-    assert.deepEqual(take(), []);
-    await world.pass(1);
-    assert.deepEqual(take(), ['waiting'], 'once there is an answer, heartbeats count');
+    const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, maxSilence });
+    await env.lastRequest(1).open(wire.id('7-1') + wire.heartbeat(1000));
+    await env.lastRequest(1).end();
+    await env.advance(100);
+    drainEvents();
+    await env.advance(responseDelay);
+    await env.lastRequest(2).open();
+    await env.advance(idleTimeout + gracePeriod - 1);
+    assert.deepEqual(drainEvents(), []);
+    await env.advance(1);
+    assert.deepEqual(drainEvents(), ['waiting'], 'the heartbeat interval applies after the response');
     subscription.close();
   }
 });
 
-test('an EventSource that is answered late is not given up before it had time to speak', async () => {
-  const { world, subscription } = await follow(stream);
-  await world.pass(44_900);
-  await world.last(1).open();
-  await world.pass(15_000);
-  await world.last(1).event('fanfare.heartbeat', { interval_ms: 15_000 }, '7-1');
+test('a late response restarts the idle timeout', async () => {
+  const { env, subscription } = await subscribe(stream);
+  await env.advance(44_900);
+  await env.lastRequest(1).open();
+  await env.advance(15_000);
+  await env.lastRequest(1).event('fanfare.heartbeat', { interval_ms: 15_000 }, '7-1');
   assert.equal(subscription.status.state, 'open');
-  world.last(1);
+  env.lastRequest(1);
   subscription.close();
 });
 
-// Symptom: a server told a page to come back in two minutes; it came after 46 seconds, or,
-// when it was sent away in order, after 166. Cause: the wait was taken for silence, and
-// begun anew after it.
-test('an EventSource is left the wait that the server asked for', async () => {
-  const ways = {
+test('the requested reconnect delay does not count as idle time', async () => {
+  const disconnects = {
     cut: async () => {},
     drained: (source) => source.event('fanfare.reconnect', { reason: 'DRAINING', retry_in_ms: 120_000 }, '7-1'),
   };
-  for (const [name, end] of Object.entries(ways)) {
-    const { world, subscription, take, source } = await listen({}, 1000, name === 'cut' ? 120_000 : 4000);
+  for (const [name, end] of Object.entries(disconnects)) {
+    const { env, subscription, drainEvents, source } = await connectEventSource({}, 1000, name === 'cut' ? 120_000 : 4000);
     await end(source);
     await source.cut();
-    await world.pass(120_000 + leastForAnswer - 1 + secondLook);
-    assert.deepEqual(take(), ['waiting'], name);
-    await world.pass(1);
-    assert.deepEqual(take(), ['waiting'], name);
-    assert.equal(subscription.status.retryIn, 100, `${name}: it has waited`);
+    await env.advance(120_000 + responseTimeout - 1 + gracePeriod);
+    assert.deepEqual(drainEvents(), ['waiting'], name);
+    await env.advance(1);
+    assert.deepEqual(drainEvents(), ['waiting'], name);
+    assert.equal(subscription.status.retryIn, 100, `${name}: the delay has already elapsed`);
     subscription.close();
 
-    const other = await listen({}, 1000, name === 'cut' ? 120_000 : 4000);
+    const other = await connectEventSource({}, 1000, name === 'cut' ? 120_000 : 4000);
     await end(other.source);
     await other.source.cut();
-    await other.world.pass(50_000);
+    await other.env.advance(50_000);
     await other.source.cut(true);
-    assert.equal(other.subscription.status.retryIn, 70_100, `${name}: the rest is waited`);
+    assert.equal(other.subscription.status.retryIn, 70_100, `${name}: only the rest of the delay applies`);
     other.subscription.close();
   }
 });
 
-test('an open connection that falls silent is waited after like one that ends', async () => {
-  const { world, subscription } = await listen({}, 1000, 4000);
-  await world.pass(3000 + secondLook);
+test('applies the requested reconnect delay after an idle timeout', async () => {
+  const { env, subscription } = await connectEventSource({}, 1000, 4000);
+  await env.advance(3000 + gracePeriod);
   assert.equal(subscription.status.retryIn, 4100);
   subscription.close();
 });
 
-test('three heartbeats are waited for, whatever their interval is', async () => {
+test('the idle timeout defaults to three heartbeats', async () => {
   for (const [interval, want] of [
     [200, 600],
     [60_000, 180_000],
     [undefined, 45_000],
   ]) {
-    const { world, subscription, take } = await follow(stream, fetching);
-    await world.last(1).open(wire.id('7-1') + (interval ? wire.heartbeat(interval) : ''));
-    take();
-    await world.pass(want + secondLook - 1);
-    assert.deepEqual(take(), [], String(interval));
-    await world.pass(1);
-    assert.deepEqual(take(), ['waiting'], String(interval));
+    const { env, subscription, drainEvents } = await subscribe(stream, viaFetch);
+    await env.lastRequest(1).open(wire.id('7-1') + (interval ? wire.heartbeat(interval) : ''));
+    drainEvents();
+    await env.advance(want + gracePeriod - 1);
+    assert.deepEqual(drainEvents(), [], String(interval));
+    await env.advance(1);
+    assert.deepEqual(drainEvents(), ['waiting'], String(interval));
     subscription.close();
   }
 });
 
-test('until the interval is known two heartbeats as they are by default are waited for', async () => {
-  const { world, subscription, take } = await follow(stream, { ...fetching, maxSilence: 10 });
-  await world.last(1).open(wire.id('7-1'));
-  take();
-  await world.pass(leastForAnswer - 1 + secondLook);
-  assert.deepEqual(take(), []);
-  await world.pass(1);
-  assert.deepEqual(take(), ['waiting']);
+test('assumes the default heartbeat interval until one is reported', async () => {
+  const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, maxSilence: 10 });
+  await env.lastRequest(1).open(wire.id('7-1'));
+  drainEvents();
+  await env.advance(responseTimeout - 1 + gracePeriod);
+  assert.deepEqual(drainEvents(), []);
+  await env.advance(1);
+  assert.deepEqual(drainEvents(), ['waiting']);
   subscription.close();
 });
 
-test('a page that waits for less than two heartbeats waits for two', async () => {
-  const { world, subscription, take } = await listen({ maxSilence: 10 });
-  await world.pass(1999 + secondLook);
-  assert.deepEqual(take(), []);
-  await world.pass(1);
-  assert.deepEqual(take(), ['waiting']);
+test('the idle timeout is at least two heartbeats', async () => {
+  const { env, subscription, drainEvents } = await connectEventSource({ maxSilence: 10 });
+  await env.advance(1999 + gracePeriod);
+  assert.deepEqual(drainEvents(), []);
+  await env.advance(1);
+  assert.deepEqual(drainEvents(), ['waiting']);
   subscription.close();
 });
 
-test('a page can wait for ever', async () => {
-  const { world, subscription, source } = await listen({ maxSilence: Infinity });
-  await world.pass(600_000);
+test('Infinity disables the idle timeout', async () => {
+  const { env, subscription, source } = await connectEventSource({ maxSilence: Infinity });
+  await env.advance(600_000);
   assert.ok(!source.aborted);
-  assert.equal(world.timers, 0, 'and is not woken up for nothing');
+  assert.equal(env.timers, 0, 'no timer should be pending');
   subscription.close();
 
-  const other = await follow(stream, { token: () => new Promise(() => {}), maxSilence: Infinity });
-  await other.world.pass(2 ** 31);
-  assert.deepEqual(other.take(), ['connecting']);
+  const other = await subscribe(stream, { token: () => new Promise(() => {}), maxSilence: Infinity });
+  await other.env.advance(2 ** 31);
+  assert.deepEqual(other.drainEvents(), ['connecting']);
   other.subscription.close();
 });
 
-test('an interval or a wait that cannot be meant is not taken', async () => {
-  for (const said of [0, -1, 'soon', null]) {
-    const { world, subscription, source } = await listen({}, said, said);
-    await world.pass(44_999 + secondLook);
-    assert.ok(!source.aborted, String(said));
-    await world.pass(1);
-    assert.ok(source.aborted, String(said));
-    assert.equal(subscription.status.retryIn, 100, String(said));
+test('ignores invalid intervals and delays', async () => {
+  for (const value of [0, -1, 'soon', null]) {
+    const { env, subscription, source } = await connectEventSource({}, value, value);
+    await env.advance(44_999 + gracePeriod);
+    assert.ok(!source.aborted, String(value));
+    await env.advance(1);
+    assert.ok(source.aborted, String(value));
+    assert.equal(subscription.status.retryIn, 100, String(value));
     subscription.close();
   }
 });
 
-// A page that was frozen, or stood at a breakpoint, has its timers fire first and is handed
-// what came meanwhile afterwards.
-test('a page that did not run itself does not take that for silence', async () => {
-  const { world, subscription, take, source, beat } = await listen();
-  world.stop(600_000);
-  await world.pass(1);
-  await source.event('message', { stream, position: '7-2', payload: 'while it stood' }, '7-2');
+// After a freeze or a breakpoint, timers fire before pending data is delivered.
+test('a suspended page processes pending data before timing out', async () => {
+  const { env, subscription, drainEvents, source, beat } = await connectEventSource();
+  env.suspend(600_000);
+  await env.advance(1);
+  await source.event('message', { stream, position: '7-2', payload: 'pending' }, '7-2');
   await beat();
-  await world.pass(2900);
-  assert.deepEqual(take(), ['frame 7-2 while it stood']);
-  world.last(1);
-  world.stop(600_000);
-  await world.pass(1 + secondLook);
-  assert.deepEqual(take(), ['waiting'], 'nothing had come');
+  await env.advance(2900);
+  assert.deepEqual(drainEvents(), ['frame 7-2 pending']);
+  env.lastRequest(1);
+  env.suspend(600_000);
+  await env.advance(1 + gracePeriod);
+  assert.deepEqual(drainEvents(), ['waiting'], 'no data was pending');
   subscription.close();
 });
 
-// The connection is dead when a laptop wakes, and no clock but one has gone on.
-test('after a sleep a connection over which nothing comes is given up at the next look', async () => {
-  const { world, subscription, take } = await listen({}, 15_000);
-  world.sleep(3600_000);
-  await world.pass(15_000 + secondLook);
-  assert.deepEqual(take(), ['waiting']);
+// Only the wall clock advances during system sleep.
+test('detects a dead connection after system sleep', async () => {
+  const { env, subscription, drainEvents } = await connectEventSource({}, 15_000);
+  env.sleep(3600_000);
+  await env.advance(15_000 + gracePeriod);
+  assert.deepEqual(drainEvents(), ['waiting']);
   subscription.close();
 
-  const other = await listen({}, 15_000);
-  other.world.sleep(-3600_000);
-  await other.world.pass(45_000 + secondLook);
-  assert.deepEqual(other.take(), ['waiting'], 'a clock that was set back does not hide a silence');
+  const other = await connectEventSource({}, 15_000);
+  other.env.sleep(-3600_000);
+  await other.env.advance(45_000 + gracePeriod);
+  assert.deepEqual(other.drainEvents(), ['waiting'], 'setting the clock back must not delay the timeout');
   other.subscription.close();
 });
 
-test('when the page is shown or the network back, a silent connection is given up without waiting for the next look', async () => {
-  for (const come of [(world) => world.show(), (world) => world.fire('online')]) {
-    const { world, subscription, take, beat } = await listen({}, 15_000);
-    await come(world);
-    await world.pass(secondLook);
-    assert.deepEqual(take(), [], 'it was not silent');
-    world.sleep(60_000);
-    await come(world);
-    await world.pass(secondLook - 1);
-    assert.deepEqual(take(), []);
+test('checks the connection as soon as the page is visible or online', async () => {
+  for (const wake of [(env) => env.show(), (env) => env.fire('online')]) {
+    const { env, subscription, drainEvents, beat } = await connectEventSource({}, 15_000);
+    await wake(env);
+    await env.advance(gracePeriod);
+    assert.deepEqual(drainEvents(), [], 'the connection was not idle');
+    env.sleep(60_000);
+    await wake(env);
+    await env.advance(gracePeriod - 1);
+    assert.deepEqual(drainEvents(), []);
     await beat();
-    await world.pass(1_000);
-    assert.deepEqual(take(), [], 'it lives');
-    world.sleep(60_000);
-    await come(world);
-    await world.pass(secondLook);
-    assert.deepEqual(take(), ['waiting']);
+    await env.advance(1_000);
+    assert.deepEqual(drainEvents(), [], 'the heartbeat must cancel the timeout');
+    env.sleep(60_000);
+    await wake(env);
+    await env.advance(gracePeriod);
+    assert.deepEqual(drainEvents(), ['waiting']);
     subscription.close();
   }
 });
 
-// Symptom: a page that was shown after a sleep waited once more for a token that could not
-// come any more. Cause: only connections were looked at.
-test('when the page is shown or the network back, whoever was asked for a token before a sleep is asked again', async () => {
-  for (const come of [(world) => world.show(), (world) => world.fire('online')]) {
-    const { world, subscription, take } = await follow(stream, { token: () => new Promise(() => {}) });
-    take();
-    await world.pass(1000);
-    world.sleep(60_000);
-    await come(world);
-    await world.pass(secondLook - 1);
-    assert.deepEqual(take(), []);
-    await world.pass(1);
-    assert.deepEqual(take(), ['waiting']);
-    assert.match(subscription.status.error.message, /no address or token came for 61500 ms/);
+test('checks a pending token callback as soon as the page is visible or online', async () => {
+  for (const wake of [(env) => env.show(), (env) => env.fire('online')]) {
+    const { env, subscription, drainEvents } = await subscribe(stream, { token: () => new Promise(() => {}) });
+    drainEvents();
+    await env.advance(1000);
+    env.sleep(60_000);
+    await wake(env);
+    await env.advance(gracePeriod - 1);
+    assert.deepEqual(drainEvents(), []);
+    await env.advance(1);
+    assert.deepEqual(drainEvents(), ['waiting']);
+    assert.match(subscription.status.error.message, /callback timed out after 61500 ms/);
     subscription.close();
   }
 });

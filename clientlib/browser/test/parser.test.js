@@ -5,23 +5,23 @@ import { EventStreamParser } from '../fanfare.js';
 
 const utf8 = (text) => new TextEncoder().encode(text);
 
-/** What a parser tells of a stream that comes in parts. */
+/** Parses the chunks and returns the callbacks made. */
 function parse(parts, lastEventId) {
-  const told = [];
+  const events = [];
   const parser = new EventStreamParser(
     {
-      event: ({ type, data, lastEventId }) => told.push({ type, data, lastEventId }),
-      id: (id) => told.push({ id }),
-      retry: (milliseconds) => told.push({ retry: milliseconds }),
+      event: ({ type, data, lastEventId }) => events.push({ type, data, lastEventId }),
+      id: (id) => events.push({ id }),
+      retry: (milliseconds) => events.push({ retry: milliseconds }),
     },
     lastEventId,
   );
   parts.forEach((part) => parser.push(part));
-  return told;
+  return events;
 }
 
-/** All ways to cut bytes into two parts, and the one into single bytes. */
-function* cuts(bytes) {
+/** Yields every split into two chunks, then a split into single bytes. */
+function* splits(bytes) {
   for (let at = 0; at <= bytes.length; at++) {
     yield [bytes.subarray(0, at), bytes.subarray(at)];
   }
@@ -49,7 +49,7 @@ const lines = [
   'data: never dispatched: the stream ends before the block does',
 ];
 
-const told = [
+const expected = [
   { retry: 2500 },
   { id: '7-0' },
   { type: 'placed', data: 'für 3 €, 𝄞\n\n two spaces before this', lastEventId: '7-1' },
@@ -62,37 +62,37 @@ for (const [name, ending] of Object.entries({ LF: '\n', CR: '\r', CRLF: '\r\n' }
     'a space after colons': (line) => line,
     'no space after colons': (line) => line.replace(/^([^:]+:) (?! )/, '$1'),
   })) {
-    test(`lines that end in ${name}, with ${spaces}, are the same events wherever they are cut`, () => {
+    test(`parses ${name} line endings with ${spaces} at every split`, () => {
       const bytes = utf8(lines.map((line) => write(line) + ending).join(''));
-      for (const parts of cuts(bytes)) {
-        assert.deepEqual(parse(parts), told, `cut after ${parts[0].length} bytes`);
+      for (const parts of splits(bytes)) {
+        assert.deepEqual(parse(parts), expected, `split after ${parts[0].length} bytes`);
       }
     });
   }
 }
 
-test('a byte-order mark is dropped where the stream begins, however it is cut, and only there', () => {
+test('drops only a leading byte-order mark', () => {
   const bytes = utf8('\uFEFFdata: \uFEFFfirst\n\n\uFEFFdata: a field of another name\n\ndata: last\n\n');
-  for (const parts of cuts(bytes)) {
+  for (const parts of splits(bytes)) {
     assert.deepEqual(
       parse(parts).filter(({ type }) => type),
       [
         { type: 'message', data: '\uFEFFfirst', lastEventId: '' },
         { type: 'message', data: 'last', lastEventId: '' },
       ],
-      `cut after ${parts[0].length} bytes`,
+      `split after ${parts[0].length} bytes`,
     );
   }
 });
 
-test('bytes that are not UTF-8 become U+FFFD and end nothing', () => {
+test('replaces invalid UTF-8 with U+FFFD', () => {
   const bytes = Uint8Array.from([...utf8('data: a'), 0xff, 0xc3, ...utf8('b\n\ndata: c\n\n')]);
-  for (const parts of cuts(bytes)) {
+  for (const parts of splits(bytes)) {
     assert.deepEqual(parse(parts).map(({ data }) => data), ['a\uFFFD\uFFFDb', 'c']);
   }
 });
 
-test('empty data is an event, no data is none', () => {
+test('dispatches empty data but not absent data', () => {
   assert.deepEqual(parse([utf8('data:\n\nevent: placed\n\ndata\ndata\n\n')]), [
     { type: 'message', data: '', lastEventId: '' },
     { id: '' },
@@ -105,25 +105,25 @@ test('an event type does not outlive its block', () => {
   assert.deepEqual(types, ['message', 'placed', 'message']);
 });
 
-test('an id with U+0000, a retry that is no number, and unknown fields are ignored', () => {
+test('ignores an ID with NUL, a non-numeric retry and unknown fields', () => {
   assert.deepEqual(parse([utf8('id: 1\nid: 2\0\nretry: 1e3\nretry: -1\nretry:\nData: x\n data: x\ndata : x\ndata: 3\n\n')]), [
     { type: 'message', data: '3', lastEventId: '1' },
   ]);
 });
 
-test('a parser goes on with the id of the connection before', () => {
+test('starts with the given last event ID', () => {
   assert.deepEqual(parse([utf8('data: 1\n\n')], '5-5'), [{ type: 'message', data: '1', lastEventId: '5-5' }]);
 });
 
-/** The standard, for a stream that is there as a whole. */
+/** A non-incremental reference implementation of the standard. */
 function reference(text) {
-  const told = [];
+  const events = [];
   let [data, type, id] = [[], '', ''];
-  const whole = text.replace(/^\uFEFF/, '').split(/\r\n|\r|\n/);
-  whole.pop(); // What has no end is no line.
-  for (const line of whole) {
+  const completeLines = text.replace(/^\uFEFF/, '').split(/\r\n|\r|\n/);
+  completeLines.pop(); // discard the unterminated line
+  for (const line of completeLines) {
     if (line === '') {
-      told.push(data.length ? { type: type || 'message', data: data.join('\n'), lastEventId: id } : { id });
+      events.push(data.length ? { type: type || 'message', data: data.join('\n'), lastEventId: id } : { id });
       [data, type] = [[], ''];
       continue;
     }
@@ -135,13 +135,13 @@ function reference(text) {
     } else if (field === 'id' && !value.includes('\0')) {
       id = value;
     } else if (field === 'retry' && /^[0-9]+$/.test(value)) {
-      told.push({ retry: Number(value) });
+      events.push({ retry: Number(value) });
     }
   }
-  return told;
+  return events;
 }
 
-test('random streams, cut at random, are the events of the standard', () => {
+test('matches the reference on random input and splits', () => {
   let seed = 20260102;
   const random = (n) => {
     // Marsaglia's xorshift.
@@ -164,7 +164,7 @@ test('random streams, cut at random, are the events of the standard', () => {
   }
 });
 
-test('a line of a megabyte in small parts is one event', () => {
+test('parses a one-megabyte line from small chunks', () => {
   const line = utf8(`data: ${'x'.repeat(2 ** 20)}\n\n`);
   const parts = [];
   for (let at = 0; at < line.length; at += 64) {

@@ -1,0 +1,795 @@
+//go:build e2e
+
+package browser_test
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"os"
+	"regexp"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/clientlib/browser/browsertest"
+	"github.com/fanfare-io/fanfare/clientlib/sse"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// Frames published between rendering and subscribing must arrive exactly once.
+func TestSubscribe_AfterServerRenderedPosition(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	f.mux.HandleFunc("/rendered", func(w http.ResponseWriter, r *http.Request) {
+		position := f.publish("rendered 1", "rendered 2")
+		servePage(w, r)
+		fmt.Fprintf(w, "<script>rendered = %q</script>", position)
+		f.publish("meanwhile 1", "meanwhile 2")
+	})
+	want := []string{"meanwhile 1", "meanwhile 2", "then 1", "then 2"}
+	chromium := browsertest.Start(t)
+	for name, script := range map[string]string{
+		"the module":  "follow(" + lobbyJS + ", {after: rendered})",
+		"over fetch":  "follow(" + lobbyJS + `, {after: rendered, transport: "fetch"})`,
+		"EventSource": `listen("` + lobbyURL + `&after=" + rendered)`,
+	} {
+		page := chromium.Open(f.url + "/rendered")
+		page.Wait("the module", "window.ready")
+		f.publish("then 1")
+		page.Run(script)
+		page.Wait("catch-up", `events.some((line) => line.startsWith("caughtup"))`)
+		f.publish("then 2")
+		require.Equal(t, want, awaitLast(page, "then 2"), name)
+		page.Close()
+	}
+}
+
+// The page saves its frames and position in sessionStorage and resumes from there.
+func TestSubscribe_ReloadDuringTrafficMissesNothing(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	f.mux.HandleFunc("/saved", func(w http.ResponseWriter, r *http.Request) {
+		servePage(w, r)
+		fmt.Fprintf(w, `<script type=module>
+			window.saved = JSON.parse(sessionStorage.getItem("saved") ?? '{"shown": []}');
+			follow(%s, {after: saved.position, onframe(frame) {
+				saved.shown.push(frame.text);
+				saved.position = frame.position;
+				sessionStorage.setItem("saved", JSON.stringify(saved));
+			}});
+		</script>`, lobbyJS)
+	})
+	page := browsertest.Start(t).Open(f.url + "/saved")
+
+	stop := make(chan struct{})
+	published := 0
+	var traffic errgroup.Group
+	traffic.Go(func() error {
+		for {
+			select {
+			case <-stop:
+				return nil
+			case <-time.After(5 * time.Millisecond):
+			}
+			_, err := f.client.Publish(t.Context(), clientlib.FrameInput{Stream: lobby, Payload: []byte(strconv.Itoa(published + 1))})
+			if err != nil {
+				return err
+			}
+			published++
+		}
+	})
+	for range 6 {
+		shown := browsertest.Eval[int](page, "saved.shown.length")
+		page.Wait("frames", fmt.Sprintf("saved.shown.length > %d", shown+5))
+		page.Reload()
+	}
+	close(stop)
+	require.NoError(t, traffic.Wait())
+	page.Wait("the last frame", fmt.Sprintf("saved.shown.at(-1) === %q", strconv.Itoa(published)), "saved.shown.length")
+	require.Equal(t, numbers(1, published), browsertest.Eval[[]string](page, "saved.shown"))
+}
+
+func TestSubscribe_EphemeralFramesDoNotMovePosition(t *testing.T) {
+	t.Parallel()
+	chromium := browsertest.Start(t)
+	for name, script := range map[string]string{
+		"the module":  "follow(" + lobbyJS + ")",
+		"EventSource": `listen("` + lobbyURL + `")`,
+	} {
+		f := newFixture(t, nil)
+		page := chromium.Open(f.url)
+		page.Wait("the module", "window.ready")
+		page.Allow(disconnectErrors)
+		page.Run(script)
+		first := f.publish("one").String()
+		awaitLast(page, "one")
+		publishFrame(t, f.client, clientlib.FrameInput{Stream: lobby, Payload: []byte("typing"), Ephemeral: true})
+		awaitLast(page, "typing")
+		want := []string{first, first}
+		if name == "the module" {
+			want[1] = "ephemeral"
+			require.Equal(t, first, browsertest.Eval[string](page, "subscription.position"))
+		}
+		require.Equal(t, want, browsertest.Eval[[]string](page, "positions"), name)
+
+		// The reconnect must resume right after the durable frame.
+		f.server.CloseClientConnections()
+		page.Wait("the disconnect", `events.includes("waiting")`)
+		f.publish("two")
+		require.Equal(t, []string{"one", "typing", "two"}, awaitLast(page, "two"), name)
+		page.Close()
+	}
+}
+
+func TestSubscribe_PreservesPayloadBytes(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	page := open(t, f.url)
+	allBytes := make([]byte, 256)
+	for i := range allBytes {
+		allBytes[i] = byte(i)
+	}
+	payloads := [][]byte{
+		allBytes, nil, []byte("\uFEFFmarked"), []byte("a\rb\r\nc\n\nd\n"), []byte("nul\x00"), []byte("\u2028\u0085 𝄞"),
+		[]byte("x\ndata: forged\n\nid: 1-1"), []byte("cut \xe2\x82"),
+	}
+	for _, transport := range []string{"undefined", `"fetch"`} {
+		page.Run("bytes = []; follow(" + lobbyJS + ", {from: 'live', transport: " + transport + ", onframe: (frame) => bytes.push([frame.eventType, frame.headers, ...frame.payload])})")
+		page.Wait("catch-up", `events.some((line) => line.startsWith("caughtup"))`)
+		var want []any
+		for i, payload := range payloads {
+			eventType, header := "fanfarer", strconv.Itoa(i)+"\r\ndata: forged\n\n"
+			publishFrame(t, f.client, clientlib.FrameInput{Stream: lobby, Payload: payload, EventType: eventType, Headers: map[string]string{"n": header}})
+			line := []any{eventType, map[string]string{"n": header}}
+			for _, b := range payload {
+				line = append(line, b)
+			}
+			want = append(want, line)
+		}
+		page.Wait("all frames", fmt.Sprintf("bytes.length === %d", len(payloads)), "bytes.length")
+		wantJSON, err := json.Marshal(want)
+		require.NoError(t, err)
+		require.JSONEq(t, string(wantJSON), browsertest.Eval[string](page, "JSON.stringify(bytes)"), "transport %s", transport)
+		page.Run("subscription.close()")
+	}
+}
+
+func TestSubscribe_MaximumPayloadSize(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	text := bytes.Repeat([]byte("a line, and “quotes”\n"), backlog.DefaultMaxFrameBytes/25)
+	noise := make([]byte, backlog.DefaultMaxFrameBytes)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(noise)
+	var want []string
+	for range 2 {
+		for _, payload := range [][]byte{text, noise} {
+			want = append(want, fmt.Sprintf("%x", sha256.Sum256(payload)))
+			publishFrame(t, f.client, clientlib.FrameInput{Stream: lobby, Payload: payload})
+		}
+	}
+	page := open(t, f.url)
+	for _, transport := range []string{"undefined", `"fetch"`} {
+		page.Run("payloads = []; follow(" + lobbyJS + ", {transport: " + transport + ", onframe: ({payload}) => payloads.push(payload)})")
+		page.Wait("all frames", fmt.Sprintf("payloads.length === %d", len(want)), "payloads.length", "events")
+		got := browsertest.Eval[[]string](page, `Promise.all(payloads.map(async (payload) =>
+			Array.from(new Uint8Array(await crypto.subtle.digest("SHA-256", payload)), (byte) => byte.toString(16).padStart(2, "0")).join("")))`)
+		require.Equal(t, want, got, "transport %s", transport)
+		page.Run("subscription.close()")
+	}
+}
+
+func TestSubscribe_FollowsRedirects(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	f.mux.HandleFunc("/old/v1/streams", func(w http.ResponseWriter, r *http.Request) {
+		http.Redirect(w, r, "/v1/streams?"+r.URL.RawQuery, http.StatusTemporaryRedirect)
+	})
+	chromium := browsertest.Start(t)
+	for _, transport := range []string{"undefined", `"fetch"`} {
+		page := chromium.Open(f.url)
+		page.Wait("the module", "window.ready")
+		page.Allow(disconnectErrors)
+		page.Run("follow(" + lobbyJS + ", {from: 'live', server: '/old/', transport: " + transport + "})")
+		page.Wait("catch-up", `events.at(-1)?.startsWith("caughtup")`, "events")
+		f.publish("one")
+		awaitLast(page, "one")
+		f.server.CloseClientConnections()
+		page.Wait("the disconnect", `events.includes("waiting")`, "events")
+		f.publish("two")
+		require.Equal(t, []string{"one", "two"}, awaitLast(page, "two"), "over transport "+transport)
+		page.Close()
+	}
+}
+
+func TestSubscribe_ReportsGapAndClose(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	first := f.publish("one")
+	f.publish("two")
+	closeStream(t, f)
+	reopened := f.publish("again")
+	epochStart := clientlib.Position{Epoch: reopened.Epoch}
+	page := open(t, f.url)
+	page.Run(fmt.Sprintf("follow(%s, {after: %q})", lobbyJS, first))
+	require.Equal(t, []string{"again"}, awaitLast(page, "again"))
+	page.Wait("catch-up", `events.at(-1).startsWith("caughtup")`, "events")
+	require.Equal(t, []string{"connecting", "open", "gap EPOCH_CHANGED " + epochStart.String(), "frame again", "caughtup " + reopened.String()}, browsertest.Eval[[]string](page, "events"))
+
+	closeStream(t, f)
+	page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
+	require.Equal(t, []string{"closed " + reopened.String(), "ended"}, browsertest.Eval[[]string](page, "events.slice(-2)"))
+
+	for _, transport := range []string{"undefined", `"fetch"`} {
+		page.Run(fmt.Sprintf("follow(%s, {after: %q, transport: %s})", lobbyJS, reopened, transport))
+		page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
+		require.Equal(t, []string{"closed " + reopened.String(), "ended"}, browsertest.Eval[[]string](page, "events.slice(-2)"))
+	}
+}
+
+func closeStream(t testing.TB, f *fixture) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
+	defer cancel()
+	_, err := f.replica.Client.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: lobby.Channel, Scope: lobby.Scope})
+	require.NoError(t, err)
+}
+
+// A client at position 0-0 must receive frames from a stream created while it was
+// disconnected.
+func TestSubscribe_BeforeStreamExists(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	chromium := browsertest.Start(t)
+	for n, script := range []string{
+		"follow(%s)", "follow(%s, {after: '0-0'})", "follow(%s, {transport: 'fetch'})",
+	} {
+		stream := clientlib.Stream{Channel: "new", Scope: strconv.Itoa(n)}
+		publishNew := func(payload string, ephemeral bool) {
+			publishFrame(t, f.client, clientlib.FrameInput{Stream: stream, Payload: []byte(payload), Ephemeral: ephemeral})
+		}
+		page := chromium.Open(f.url)
+		page.Wait("the module", "window.ready")
+		page.Allow(disconnectErrors)
+		page.Run(fmt.Sprintf(script, fmt.Sprintf("{channel: 'new', scope: '%d'}", n)))
+		page.Wait("catch-up", `events.at(-1)?.startsWith("caughtup")`, "events")
+		// Simulate navigating away.
+		page.Run("dispatchEvent(new Event('pagehide'))")
+		f.awaitConnections(0)
+		publishNew("typing", true)
+		publishNew("one", false)
+		page.Run("dispatchEvent(new Event('pageshow'))")
+		awaitLast(page, "one")
+		publishNew("two", false)
+		require.Equal(t, []string{"one", "two"}, awaitLast(page, "two"), script)
+		page.Close()
+	}
+}
+
+// disconnectErrors matches Chromium's console messages for a lost connection.
+const disconnectErrors = "ERR_INCOMPLETE_CHUNKED_ENCODING|ERR_CONNECTION_RE(FUSED|SET)|ERR_EMPTY_RESPONSE|ERR_SOCKET_NOT_CONNECTED"
+
+// replicaProcess is a "fanfare serve" process.
+type replicaProcess struct {
+	*servicetest.Process
+	client   *clientlib.Client
+	httpAddr string
+}
+
+func startReplica(t testing.TB, store, allowedOrigin string) *replicaProcess {
+	t.Helper()
+	process, grpcAddr := servicetest.Serve(t, "--store", store, "--http-allowed-origin", allowedOrigin)
+	match, err := process.AwaitOutput(t.Context(), `console on http://([^/]+)/`)
+	require.NoError(t, err)
+	return &replicaProcess{Process: process, client: newClient(t, grpcAddr), httpAddr: match[1]}
+}
+
+func TestSubscribe_FailsOverWhenReplicaIsKilled(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil) // serves only the page
+	database := pgtest.NewDatabase(t)
+	first, second := startReplica(t, database, f.url), startReplica(t, database, f.url)
+	proxy := pgtest.Proxy(t, first.httpAddr)
+	server := "http://" + proxy.Addr()
+
+	chromium := browsertest.Start(t)
+	pages := map[string]*browsertest.Page{}
+	for name, script := range map[string]string{
+		"the module":  fmt.Sprintf("follow(%s, {server: %q})", lobbyJS, server),
+		"over fetch":  fmt.Sprintf("follow(%s, {server: %q, transport: 'fetch'})", lobbyJS, server),
+		"EventSource": fmt.Sprintf("listen(%q)", server+lobbyURL),
+	} {
+		page := chromium.Open(f.url)
+		page.Allow(disconnectErrors)
+		page.Wait("the module", "window.ready")
+		page.Run(script)
+		pages[name] = page
+	}
+	publish(t, first.client, numbers(1, 50)...)
+	for _, page := range pages {
+		awaitLast(page, "50")
+	}
+	proxy.SetTarget(t, second.httpAddr)
+	publish(t, second.client, numbers(51, 60)...)
+	first.Kill()
+	publish(t, second.client, numbers(61, 100)...)
+	for name, page := range pages {
+		require.Equal(t, numbers(1, 100), awaitLast(page, "100"), name)
+	}
+}
+
+// openHidden opens a page, subscribes, and hides the page after the first frame.
+func openHidden(f *fixture, options string) *browsertest.Page {
+	f.t.Helper()
+	page := open(f.t, f.url)
+	page.Run("follow(" + lobbyJS + ", " + options + ")")
+	f.publish("seen")
+	awaitLast(page, "seen")
+	page.Hide()
+	return page
+}
+
+func TestSubscribe_PausesWhenHidden(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	page := openHidden(f, "{pauseWhenHidden: 100}")
+	page.Wait("the pause", `subscription.status.state === "paused"`, "events")
+	f.awaitConnections(0)
+	f.publish("unseen 1", "unseen 2")
+	page.Show()
+	awaitLast(page, "unseen 2")
+	f.publish("seen again")
+	require.Equal(t, []string{"seen", "unseen 1", "unseen 2", "seen again"}, awaitLast(page, "seen again"))
+}
+
+func TestSubscribe_StaysConnectedWhenHiddenByDefault(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	page := openHidden(f, "{}")
+	f.publish("unseen")
+	awaitLast(page, "unseen")
+	require.Equal(t, []string{"connecting", "open"}, states(page))
+}
+
+func TestSubscribe_ResumesFromBackForwardCache(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	f.mux.HandleFunc("/elsewhere", func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Content-Type", "text/html")
+		fmt.Fprint(w, `<!doctype html><link rel="icon" href="data:,">`)
+	})
+	page := open(t, f.url)
+	page.Run("saved = true; follow(" + lobbyJS + ")")
+	f.publish("before")
+	awaitLast(page, "before")
+	page.Navigate(f.url + "/elsewhere")
+	f.awaitConnections(0)
+	f.publish("meanwhile")
+	page.Back()
+	page.Wait("the cached page", "window.saved")
+	require.Equal(t, []string{"before", "meanwhile"}, awaitLast(page, "meanwhile"))
+	require.Equal(t, []string{"connecting", "open", "paused", "connecting", "open"}, states(page))
+}
+
+func TestSubscribe_ResumesAfterFreeze(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	page := open(t, f.url)
+	page.Run("follow(" + lobbyJS + ")")
+	f.publish("before")
+	awaitLast(page, "before")
+	page.Freeze()
+	f.awaitConnections(0)
+	f.publish("meanwhile")
+	page.Thaw()
+	require.Equal(t, []string{"before", "meanwhile"}, awaitLast(page, "meanwhile"))
+	require.Equal(t, []string{"connecting", "open", "paused", "connecting", "open"}, states(page))
+}
+
+func TestSubscribe_SkipsBackoffWhenNetworkReturns(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, func(o *options) { o.events.Retry = time.Hour })
+	page := open(t, f.url)
+	page.Allow("ERR_INTERNET_DISCONNECTED|" + disconnectErrors)
+	for _, transport := range []string{"undefined", `"fetch"`} {
+		page.Run("follow(" + lobbyJS + ", {from: 'live', transport: " + transport + "})")
+		page.Wait("catch-up", `events.at(-1).startsWith("caughtup")`)
+		page.Offline(true)
+		f.server.CloseClientConnections()
+		page.Wait("the disconnect", `events.at(-1) === "waiting"`, "events")
+		f.publish("meanwhile")
+		page.Offline(false)
+		require.Equal(t, []string{"meanwhile"}, awaitLast(page, "meanwhile"))
+		page.Run("subscription.close()")
+	}
+}
+
+func TestSubscribe_DetectsSilentlyDroppedConnection(t *testing.T) {
+	t.Parallel()
+	for name, transport := range map[string]string{"EventSource": "undefined", "fetch": `"fetch"`} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			f := newFixture(t, func(o *options) { o.events.Heartbeat = 200 * time.Millisecond })
+			proxy := pgtest.Proxy(t, f.server.Listener.Addr().String())
+			page := open(t, "http://"+proxy.Addr())
+			page.Allow(disconnectErrors)
+			page.Run("follow(" + lobbyJS + `, {from: "live", transport: ` + transport + `, maxSilence: 4000})`)
+			page.Wait("catch-up", `events.at(-1).startsWith("caughtup")`, "events")
+			// Heartbeats alone must keep the connection alive for longer than maxSilence.
+			page.Run(`beats = 0; other = new EventSource("` + lobbyURL + `&heartbeat=event"); other.addEventListener("fanfare.heartbeat", () => beats++); 0`)
+			page.Wait("beats > 25", "beats > 30", "beats")
+			page.Run("other.close()")
+			require.Empty(t, browsertest.Eval[[]string](page, "messages"))
+
+			proxy.Blackhole(pgtest.BothWays)
+			f.publish("missed")
+			page.Wait("the idle timeout", `messages.at(-1)?.startsWith("no data received for ")`, "messages")
+			// A client that ignored the heartbeat interval would apply its 30-second minimum.
+			require.Less(t, browsertest.Eval[int](page, `Number(messages.at(-1).match(/\d+/))`), 30_000)
+			// Cut the stalled connections so that only a new one can deliver the frame.
+			proxy.Cut()
+			proxy.Restore()
+			require.Equal(t, []string{"missed"}, awaitLast(page, "missed"))
+		})
+	}
+}
+
+func TestSubscribe_ResumesAfterDrain(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	second := sse.New(f.client, sse.Config{})
+	t.Cleanup(second.Close)
+	f.publish("from the first")
+	page := open(t, f.url)
+	page.Run("follow(" + lobbyJS + `, {transport: "fetch"})`)
+	awaitLast(page, "from the first")
+	f.serving.Store(second)
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	defer cancel()
+	f.events.Drain(ctx)
+	f.publish("from the second")
+	require.Equal(t, []string{"from the first", "from the second"}, awaitLast(page, "from the second"))
+	require.Equal(t, []string{"DRAINING"}, browsertest.Eval[[]string](page, "reasons"))
+}
+
+func TestPublish_CrossOrigin(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil) // serves only the page
+	replica := startReplica(t, "sqlite::memory:", f.url)
+	page := open(t, f.url)
+	page.Run(fmt.Sprintf("server = 'http://%s'; follow(%s, {server})", replica.httpAddr, lobbyJS))
+	page.Wait("catch-up", `events.at(-1)?.startsWith("caughtup")`, "events")
+	page.Run(`published = []; (async () => {
+		const frame = (more) => fanfare.publish({...` + lobbyJS + `, ...more}, {server, token: () => 'any'});
+		published.push(await frame({payload: 'text', eventType: 'said', headers: {by: 'ann'}, idempotencyKey: 'k'}));
+		published.push(await frame({payload: 'text', eventType: 'said', headers: {by: 'ann'}, idempotencyKey: 'k'}));
+		published.push(await frame({payload: Uint8Array.of(0xff, 0), ephemeral: true}));
+		published.push(await frame({json: {n: 1}, expected: fanfare.Position.parse(published[0].position)}));
+		published.push(await frame({json: {n: 2}, expected: {sequence: 1}}).catch((error) => error.code + ' ' + error.reason + ' ' + error.final));
+		published.push(await frame({channel: ''}).catch((error) => error.field));
+	})()`)
+	require.Equal(t, []string{"text", "\uFFFD\x00", `{"n":1}`}, awaitLast(page, `{"n":1}`))
+	page.Wait("all responses", "published.length === 6", "published")
+	page.Allow("the server responded with a status of 4")
+	got := browsertest.Eval[string](page, `JSON.stringify([published[1].duplicate, published[1].position === published[0].position, published[2].position ?? null,
+		published[0].position === positions[0], published[3].position === positions[2], published[4], published[5]])`)
+	require.JSONEq(t, `[true,true,null,true,true,"ABORTED EXPECTATION_FAILED true","frame.channel"]`, got)
+}
+
+func TestSubscribe_RefreshesExpiredToken(t *testing.T) {
+	t.Parallel()
+	var validToken atomic.Value
+	validToken.Store("first")
+	f := newFixture(t, func(o *options) {
+		o.events.Authorize = func(r *http.Request, _ []clientlib.Stream) (sse.Grant, error) {
+			switch token := strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer "); {
+			case token != validToken.Load():
+				return sse.Grant{}, &sse.Refusal{Status: http.StatusUnauthorized, Message: "rejected " + token}
+			case token == "first":
+				validToken.Store("second")
+				return sse.Grant{Expires: time.Now().Add(1500 * time.Millisecond)}, nil
+			default:
+				return sse.Grant{}, nil
+			}
+		}
+	})
+	f.publish("one")
+	page := open(t, f.url)
+	page.Allow("the server responded with a status of 401")
+	page.Run(`tokens = ["first", "second", "third"]; asked = [];
+		follow(` + lobbyJS + `, {token: async ({refresh}) => { asked.push(refresh); if (refresh) tokens.shift(); return tokens[0] }})`)
+	awaitLast(page, "one")
+	page.Wait("token expiry", `reasons.length > 0`, "events")
+	f.publish("two")
+	require.Equal(t, []string{"one", "two"}, awaitLast(page, "two"))
+	require.Equal(t, []string{"TOKEN_EXPIRED"}, browsertest.Eval[[]string](page, "reasons"))
+
+	validToken.Store("revoked")
+	f.server.CloseClientConnections()
+	page.Allow(disconnectErrors)
+	page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
+	require.Equal(t, []string{"ended", "error 401 rejected third"}, browsertest.Eval[[]string](page, "events.slice(-2)"))
+	require.Equal(t, []bool{false, false, true, false, true}, browsertest.Eval[[]bool](page, "asked"))
+}
+
+func TestSubscribe_RenewsSignedURLBeforeExpiry(t *testing.T) {
+	t.Parallel()
+	signer, err := sse.NewSigner(bytes.Repeat([]byte("k"), sse.MinKeyBytes))
+	require.NoError(t, err)
+	f := newFixture(t, func(o *options) { o.events.Authorize = signer.Verify })
+	f.mux.HandleFunc("/sign", func(w http.ResponseWriter, r *http.Request) {
+		u, err := url.Parse(lobbyURL)
+		if err == nil {
+			u, err = signer.Sign(u, time.Now().Add(6*time.Second))
+		}
+		if err != nil {
+			http.Error(w, err.Error(), http.StatusInternalServerError)
+			return
+		}
+		fmt.Fprint(w, u)
+	})
+	f.publish("one")
+	page := open(t, f.url)
+	page.Run("follow({url: async () => (await fetch('/sign')).text()})")
+	awaitLast(page, "one")
+	want := []string{"one"}
+	testenv.Eventually(t, "the renewed connection", func() bool {
+		renewed := browsertest.Eval[bool](page, `events.filter((line) => line === "open").length > 1`)
+		payload := fmt.Sprint(len(want))
+		want = append(want, payload)
+		f.publish(payload)
+		require.Equal(t, want, awaitLast(page, payload))
+		return renewed
+	})
+	require.Empty(t, browsertest.Eval[[]string](page, "reasons"))
+	page.Run("subscription.close()")
+
+	page.Allow("the server responded with a status of 401")
+	page.Run("follow(" + lobbyJS + ")")
+	page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
+	require.Equal(t, http.StatusUnauthorized, browsertest.Eval[int](page, "subscription.status.error.status"))
+}
+
+// Reconnecting is part of the test because CORS must also allow the Last-Event-ID
+// header.
+func TestSubscribe_CrossOrigin(t *testing.T) {
+	t.Parallel()
+	newOrigin := func() string {
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			w.Header().Set("Content-Type", "text/html; charset=utf-8")
+			fmt.Fprint(w, strings.Replace(pageHTML, "'/fanfare.js'", "'"+r.URL.Query().Get("server")+"/fanfare.js'", 1))
+		}))
+		t.Cleanup(server.Close)
+		return server.URL
+	}
+	allowed, foreign := newOrigin(), newOrigin()
+	f := newFixture(t, func(o *options) {
+		o.events.AllowedOrigins = []string{allowed}
+		o.events.Authorize = func(r *http.Request, _ []clientlib.Stream) (sse.Grant, error) {
+			cookie, _ := r.Cookie("session")
+			if r.Header.Get("Authorization") != "Bearer secret" && (cookie == nil || cookie.Value != "secret") {
+				return sse.Grant{}, &sse.Refusal{Status: http.StatusUnauthorized, Message: "login required"}
+			}
+			return sse.Grant{}, nil
+		}
+	})
+	f.mux.HandleFunc("/login", func(w http.ResponseWriter, _ *http.Request) {
+		http.SetCookie(w, &http.Cookie{Name: "session", Value: "secret", HttpOnly: true, SameSite: http.SameSiteLaxMode})
+		servePage(w, nil)
+	})
+	f.publish("one")
+	page := open(t, f.url+"/login")
+	page.Allow(disconnectErrors)
+	for name, options := range map[string]string{
+		"with a token over fetch":        `token: () => "secret"`,
+		"with a cookie over EventSource": `credentials: "include"`,
+		"with a cookie over fetch":       `credentials: "include", transport: "fetch"`,
+	} {
+		page.Navigate(allowed + "/?server=" + url.QueryEscape(f.url))
+		page.Wait("the module", "window.ready")
+		page.Run(fmt.Sprintf("follow(%s, {last: 1, server: %q, %s})", lobbyJS, f.url, options))
+		first := awaitLast(page, browsertest.Eval[string](page, "new Promise((f) => setInterval(() => got.length && f(got[0]), 10))"))
+		f.server.CloseClientConnections()
+		page.Wait("the disconnect", `events.includes("waiting")`, "events")
+		f.publish(name)
+		require.Equal(t, append(first, name), awaitLast(page, name), name)
+		page.Run("subscription.close()")
+	}
+	page.Run(fmt.Sprintf("follow(%s, {server: %q, token: () => 'wrong'})", lobbyJS, f.url))
+	page.Allow("the server responded with a status of 401")
+	page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
+	require.Equal(t, "error 401 login required", browsertest.Eval[string](page, "events.at(-1)"))
+
+	page.Navigate(foreign + "/?server=" + url.QueryEscape(f.url))
+	page.Allow("has been blocked by CORS policy|net::ERR_FAILED")
+	page.Wait("the module", "window.ready")
+	page.Run(fmt.Sprintf("follow(%s, {server: %q, credentials: 'include'})", lobbyJS, f.url))
+	page.Wait("repeated CORS failures", `events.filter((line) => line === "waiting").length > 2`, "events")
+	require.Empty(t, browsertest.Eval[[]string](page, "got"))
+}
+
+func TestEventSource_ThirtyStreamsOverHTTP2(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, func(o *options) { o.tls = true })
+	page := open(t, f.url, browsertest.IgnoreCertErrors)
+	page.Run(openEventSources(30))
+	page.Wait("all streams", `sources.every((source) => source.readyState === EventSource.OPEN)`, "sources.map((source) => source.readyState)")
+	require.Equal(t, "h2", browsertest.Eval[string](page, `fetch("/").then(() => performance.getEntriesByType("navigation")[0].nextHopProtocol)`))
+	for n := range 30 {
+		publishFrame(t, f.client, clientlib.FrameInput{Stream: tabStream(n), Payload: fmt.Append(nil, n)})
+	}
+	page.Wait("one frame per stream", `received.every((n, i) => n === String(i))`, "received")
+}
+
+// Verifies the limit that README.md warns about, and its workaround: one subscription to
+// many streams.
+func TestEventSource_SixConnectionLimitOverHTTP1(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	page := open(t, f.url)
+	page.Run(openEventSources(7))
+	page.Wait("six streams", `sources.filter((source) => source.readyState === EventSource.OPEN).length === 6`)
+	f.awaitConnections(6)
+	page.Run(`fetched = false; fetch("/").then(() => fetched = true); 0`)
+	// These round trips give a seventh connection time to open, if it could.
+	for n := range 6 {
+		publishFrame(t, f.client, clientlib.FrameInput{Stream: tabStream(n), Payload: fmt.Append(nil, n)})
+	}
+	page.Wait("one frame per stream", `received.filter(Boolean).length === 6`, "received")
+	require.False(t, browsertest.Eval[bool](page, "fetched || received[6] !== undefined"), "a seventh connection was opened")
+	page.Run(`sources[0].close(); sources[1].close()`)
+	page.Wait("the queued requests", `fetched && sources[6].readyState === EventSource.OPEN`, "fetched")
+	page.Run(`sources.forEach((source) => source.close())`)
+
+	var streams []string
+	for n := range 30 {
+		streams = append(streams, fmt.Sprintf("{channel: 'tabs', scope: '%d'}", n))
+	}
+	page.Run("follow({streams: [" + strings.Join(streams, ",") + "]}, {from: 'live'})")
+	page.Wait("all streams", `events.filter((line) => line.startsWith("caughtup")).length === 30`, "events")
+	for n := range 30 {
+		publishFrame(t, f.client, clientlib.FrameInput{Stream: tabStream(n), Payload: fmt.Append(nil, n)})
+	}
+	page.Wait("one frame per stream", `new Set(got).size === 30`, "got")
+	f.awaitConnections(1)
+	require.Len(t, strings.Split(browsertest.Eval[string](page, "subscription.position"), ","), 30)
+}
+
+func tabStream(n int) clientlib.Stream {
+	return clientlib.Stream{Channel: "tabs", Scope: fmt.Sprint(n)}
+}
+
+// openEventSources returns a script that opens an EventSource for each of n streams.
+func openEventSources(n int) string {
+	return fmt.Sprintf(`received = []; sources = Array.from({length: %d}, (_, i) => {
+		const source = new EventSource("/v1/streams/tabs/" + i);
+		source.onmessage = ({data}) => received[i] = data;
+		return source;
+	})`, n)
+}
+
+var codeBlocks = regexp.MustCompile("(?s)```(html|js)\n(.*?)```")
+
+func TestREADME_ExamplesRun(t *testing.T) {
+	t.Parallel()
+	readme, err := os.ReadFile("README.md")
+	require.NoError(t, err)
+	f := newFixture(t, nil)
+	position := f.publish(`{"text": "one"}`, `{"text": "two"}`)
+	f.mux.HandleFunc("POST /v1/signed-url", func(w http.ResponseWriter, r *http.Request) {
+		var request struct{ Streams []clientlib.Stream }
+		if err := json.NewDecoder(r.Body).Decode(&request); err != nil || len(request.Streams) != 1 || request.Streams[0] != lobby {
+			http.Error(w, "not the lobby", http.StatusBadRequest)
+			return
+		}
+		_ = json.NewEncoder(w).Encode(map[string]string{"url": lobbyURL})
+	})
+	f.mux.HandleFunc("POST /v1/publish", func(w http.ResponseWriter, r *http.Request) {
+		var request struct {
+			Frame struct {
+				Channel, Scope string
+				Payload        []byte
+			}
+		}
+		if err := json.NewDecoder(r.Body).Decode(&request); err != nil {
+			http.Error(w, err.Error(), http.StatusBadRequest)
+			return
+		}
+		frame := request.Frame
+		p := publishFrame(t, f.client, clientlib.FrameInput{Stream: clientlib.Stream{Channel: frame.Channel, Scope: frame.Scope}, Payload: frame.Payload})
+		fmt.Fprintf(w, `{"position": {"epoch": "%d", "sequence": "%d"}}`, p.Epoch, p.Sequence)
+	})
+	examples := codeBlocks.FindAllStringSubmatch(string(readme), -1)
+	require.GreaterOrEqual(t, len(examples), 6)
+	for i, block := range examples {
+		kind, code := block[1], block[2]
+		if kind == "js" {
+			code = fmt.Sprintf(prelude, position, strings.Replace(code, "const { position }", "window.published", 1))
+		}
+		f.mux.HandleFunc(fmt.Sprintf("/example/%d", i), func(w http.ResponseWriter, _ *http.Request) {
+			w.Header().Set("Content-Type", "text/html; charset=utf-8")
+			fmt.Fprint(w, `<!doctype html><link rel="icon" href="data:,"><script>shown = []; show = ({text}) => shown.push(text)</script><body>`, code)
+		})
+	}
+	chromium := browsertest.Start(t)
+	for i, block := range examples {
+		page := chromium.Open(fmt.Sprintf("%s/example/%d", f.url, i))
+		if strings.Contains(block[2], "publish(") {
+			page.Wait(fmt.Sprintf("example %d to publish", i), "window.published")
+			got, next := browsertest.Eval[string](page, "published.position"), f.publish("{}")
+			next.Sequence--
+			require.Equal(t, next.String(), got)
+		} else {
+			f.publish(`{"text": "three"}`)
+			page.Wait(fmt.Sprintf("example %d to show the last frame", i), `shown.at(-1) === "three"`, "shown")
+		}
+		page.Close()
+	}
+}
+
+// prelude defines the variables that the README examples assume.
+const prelude = `<script type="module">
+	import { subscribe } from '/fanfare.js';
+	window.prelude = {
+		subscribe,
+		stream: { channel: 'chat/messages', scope: 'lobby' },
+		onframe: (frame) => show(frame.json()),
+		session: { token: async ({ force }) => 'token ' + force },
+		token: () => 'token',
+		page: { dataset: { position: %q } },
+	};
+</script><script type="module">
+	const { subscribe, stream, onframe, session, token, page } = prelude;
+	%s
+</script>`
+
+func TestSubscribe_InSharedWorker(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil)
+	f.mux.HandleFunc("/worker.js", func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Content-Type", "text/javascript")
+		fmt.Fprintf(w, `import { subscribe } from '/fanfare.js';
+			const all = [], ports = [];
+			onconnect = ({ ports: [port] }) => {
+				ports.push(port);
+				all.forEach((text) => port.postMessage(text));
+			};
+			subscribe(%s, { onframe: ({ text }) => {
+				all.push(text);
+				ports.forEach((port) => port.postMessage(text));
+			} });`, lobbyJS)
+	})
+	chromium := browsertest.Start(t)
+	f.publish("one")
+	var tabs []*browsertest.Page
+	for range 3 {
+		tab := chromium.Open(f.url)
+		tab.Run(`got = []; worker = new SharedWorker("/worker.js", {type: "module"});
+			worker.onerror = (event) => console.error(event.message);
+			worker.port.onmessage = ({data}) => got.push(data)`)
+		tab.Wait("the first frame", `got.at(-1) === "one"`)
+		tabs = append(tabs, tab)
+	}
+	f.publish("two")
+	for _, tab := range tabs {
+		tab.Wait("the second frame", `got.at(-1) === "two"`)
+		require.Equal(t, []string{"one", "two"}, browsertest.Eval[[]string](tab, "got"))
+	}
+	f.awaitConnections(1)
+}
