@@ -1,11 +1,9 @@
-// Package console has the page on which people see a replica's streams and health,
-// watch a stream and publish to it.
+// Package console serves the web UI for browsing streams, tailing and publishing frames,
+// and checking a replica's health.
 //
-// The page is built from web/ into dist/, which is committed and embedded, so that
-// building the program takes no npm. It asks nothing but the server that it came from:
-// what it shows comes from the JSON endpoints, /healthz and the event streams beside it,
-// by addresses relative to its own, so that it works under the prefix of a proxy that
-// removes it.
+// The UI is built from web/ into dist/, which is committed and embedded so that go build
+// does not need npm. It uses only relative URLs, so it works behind a proxy that strips
+// a path prefix.
 package console
 
 import (
@@ -16,24 +14,26 @@ import (
 	"encoding/hex"
 	"io/fs"
 	"net/http"
+	"path"
+	"strconv"
 	"strings"
 	"sync"
 	"time"
 )
 
-// Path is where [Handler] is to be mounted.
+// Path is where [Handler] must be mounted.
 const Path = "/console/"
 
 //go:embed dist
 var dist embed.FS
 
-// contentSecurityPolicy lets the page load and ask what is on its own origin, and
-// nothing else: no inline script or style, no frame, no plug-in, no form that leaves.
+// contentSecurityPolicy allows only same-origin resources. It forbids inline scripts and
+// styles, framing and form submission.
 const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; " +
 	"connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
-// Handler serves the page at [Path] and what it loads below that. The answers are the
-// same for everybody and hold nothing of the server's: they need no authentication.
+// Handler serves the console's static files under [Path]. They contain no server data
+// and need no authentication.
 func Handler() http.Handler {
 	return http.HandlerFunc(serve)
 }
@@ -41,7 +41,7 @@ func Handler() http.Handler {
 func serve(w http.ResponseWriter, r *http.Request) {
 	if r.Method != http.MethodGet && r.Method != http.MethodHead {
 		w.Header().Set("Allow", "GET, HEAD")
-		http.Error(w, "the console is only read", http.StatusMethodNotAllowed)
+		http.Error(w, "method not allowed; use GET or HEAD", http.StatusMethodNotAllowed)
 		return
 	}
 	name := strings.TrimPrefix(r.URL.Path, Path)
@@ -56,17 +56,17 @@ func serve(w http.ResponseWriter, r *http.Request) {
 	f.serve(w, r)
 }
 
-// file is one of dist, ready to be served.
+// file is an embedded asset with its precomputed ETag and compressed form.
 type file struct {
 	contentType string
 	etag        string
 	plain, gzip []byte
 }
 
-// files are those of dist by their names.
+// files indexes the assets by their path within dist.
 var files = sync.OnceValue(func() map[string]*file {
 	out := make(map[string]*file)
-	// An embedded file system has no errors.
+	// Reading an embed.FS cannot fail.
 	_ = fs.WalkDir(dist, "dist", func(name string, entry fs.DirEntry, err error) error {
 		if err != nil || entry.IsDir() {
 			return err
@@ -87,11 +87,11 @@ func newFile(name string, content []byte) *file {
 		etag:        hex.EncodeToString(digest[:12]),
 		plain:       content,
 	}
-	var packed bytes.Buffer
-	z, _ := gzip.NewWriterLevel(&packed, gzip.BestCompression) // a level that there is
-	_, _ = z.Write(content)                                    // a buffer takes everything
+	var compressed bytes.Buffer
+	z, _ := gzip.NewWriterLevel(&compressed, gzip.BestCompression) // the level is valid
+	_, _ = z.Write(content)                                        // bytes.Buffer does not fail
 	_ = z.Close()
-	f.gzip = packed.Bytes()
+	f.gzip = compressed.Bytes()
 	return f
 }
 
@@ -103,7 +103,7 @@ func (f *file) serve(w http.ResponseWriter, r *http.Request) {
 	h.Set("X-Content-Type-Options", "nosniff")
 	h.Set("Cross-Origin-Opener-Policy", "same-origin")
 	h.Set("Cross-Origin-Resource-Policy", "same-origin")
-	// Kept, and asked for again each time: after an upgrade no page mixes versions.
+	// Always revalidate, so that a browser never mixes assets from different versions.
 	h.Set("Cache-Control", "no-cache")
 	h.Set("Vary", "Accept-Encoding")
 	body := f.plain
@@ -115,4 +115,47 @@ func (f *file) serve(w http.ResponseWriter, r *http.Request) {
 		h.Set("ETag", `"`+f.etag+`"`)
 	}
 	http.ServeContent(w, r, "", time.Time{}, bytes.NewReader(body))
+}
+
+// contentTypeOf avoids mime.TypeByExtension, whose results depend on the host.
+func contentTypeOf(name string) string {
+	switch path.Ext(name) {
+	case ".html":
+		return "text/html; charset=utf-8"
+	case ".js":
+		return "text/javascript; charset=utf-8"
+	case ".css":
+		return "text/css; charset=utf-8"
+	case ".svg":
+		return "image/svg+xml"
+	case ".txt":
+		return "text/plain; charset=utf-8"
+	}
+	return "application/octet-stream"
+}
+
+// acceptsGzip reads Accept-Encoding (RFC 9110, section 12.5.3).
+func acceptsGzip(r *http.Request) bool {
+	accepted := false
+	for _, field := range r.Header.Values("Accept-Encoding") {
+		for element := range strings.SplitSeq(field, ",") {
+			coding, parameters, _ := strings.Cut(element, ";")
+			switch strings.ToLower(strings.TrimSpace(coding)) {
+			case "gzip":
+				return hasPositiveQuality(parameters)
+			case "*":
+				accepted = hasPositiveQuality(parameters)
+			}
+		}
+	}
+	return accepted
+}
+
+func hasPositiveQuality(parameters string) bool {
+	_, weight, ok := strings.Cut(strings.ToLower(parameters), "q=")
+	if !ok {
+		return true
+	}
+	q, err := strconv.ParseFloat(strings.TrimSpace(weight), 64)
+	return err == nil && q > 0
 }

@@ -1,7 +1,6 @@
 package console
 
 import (
-	"bytes"
 	"compress/gzip"
 	"io"
 	"net/http"
@@ -13,39 +12,31 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func ask(t *testing.T, method, path string, header ...string) *httptest.ResponseRecorder {
+func doRequest(t *testing.T, method, path string, header ...string) *httptest.ResponseRecorder {
 	t.Helper()
 	request := httptest.NewRequestWithContext(t.Context(), method, "http://localhost"+path, http.NoBody)
 	for i := 0; i < len(header); i += 2 {
 		request.Header.Add(header[i], header[i+1])
 	}
-	answer := httptest.NewRecorder()
-	Handler().ServeHTTP(answer, request)
-	return answer
+	response := httptest.NewRecorder()
+	Handler().ServeHTTP(response, request)
+	return response
 }
 
-// The page names what it loads relative to itself: a proxy may put it under a prefix.
-func TestThePageLoadsOnlyWhatIsBesideIt(t *testing.T) {
-	page := ask(t, http.MethodGet, Path).Body.String()
-	named := regexp.MustCompile(`(?:src|href)="([^"]*)"`).FindAllStringSubmatch(page, -1)
-	if len(named) < 4 {
-		t.Fatalf("the page names %q", named)
-	}
-	for _, n := range named {
-		name := n[1]
-		if strings.HasPrefix(name, "../") {
-			continue // for who has no JavaScript
-		}
-		if answer := ask(t, http.MethodGet, Path+name); answer.Code != http.StatusOK {
-			t.Errorf("%s is answered %d", name, answer.Code)
+// Asset URLs must be relative, because a proxy may add a path prefix.
+func TestHandler_IndexUsesRelativeAssets(t *testing.T) {
+	page := doRequest(t, http.MethodGet, Path).Body.String()
+	links := regexp.MustCompile(`(?:src|href)="([^"]*)"`).FindAllStringSubmatch(page, -1)
+	require.GreaterOrEqual(t, len(links), 4)
+	for _, link := range links {
+		if name := link[1]; !strings.HasPrefix(name, "../") { // skip the <noscript> API links
+			require.Equal(t, http.StatusOK, doRequest(t, http.MethodGet, Path+name).Code, name)
 		}
 	}
-	if inline := regexp.MustCompile(`<script[^>]*>[^<]|<style|\son[a-z]+=|\sstyle=`).FindString(page); inline != "" {
-		t.Errorf("the page has inline %q, which its policy forbids", inline)
-	}
+	require.NotRegexp(t, `<script[^>]*>[^<]|<style|\son[a-z]+=|\sstyle=`, page, "the CSP forbids inline scripts and styles")
 }
 
-func TestEveryFileHasItsTypeAndItsPolicy(t *testing.T) {
+func TestHandler_SetsContentTypeAndSecurityHeaders(t *testing.T) {
 	for path, contentType := range map[string]string{
 		Path:                       "text/html; charset=utf-8",
 		Path + "console.js":        "text/javascript; charset=utf-8",
@@ -53,73 +44,58 @@ func TestEveryFileHasItsTypeAndItsPolicy(t *testing.T) {
 		Path + "icon.svg":          "image/svg+xml",
 		Path + "licenses.txt":      "text/plain; charset=utf-8",
 	} {
-		answer := ask(t, http.MethodGet, path)
-		h := answer.Header()
-		if answer.Code != http.StatusOK || h.Get("Content-Type") != contentType {
-			t.Errorf("%s: %d, %s", path, answer.Code, h.Get("Content-Type"))
-		}
-		if h.Get("Content-Security-Policy") != contentSecurityPolicy || h.Get("X-Content-Type-Options") != "nosniff" || h.Get("Referrer-Policy") != "no-referrer" {
-			t.Errorf("%s lacks what protects it: %v", path, h)
-		}
+		response := doRequest(t, http.MethodGet, path)
+		h := response.Header()
+		require.Equal(t, http.StatusOK, response.Code, path)
+		require.Equal(t, contentType, h.Get("Content-Type"), path)
+		require.Equal(t, contentSecurityPolicy, h.Get("Content-Security-Policy"), path)
+		require.Equal(t, "nosniff", h.Get("X-Content-Type-Options"), path)
+		require.Equal(t, "no-referrer", h.Get("Referrer-Policy"), path)
 	}
-	if strings.Contains(contentSecurityPolicy, "unsafe") {
-		t.Error("the policy lets something unsafe in")
-	}
+	require.NotContains(t, contentSecurityPolicy, "unsafe")
 }
 
-func TestFilesAreSentOnceAndCompressed(t *testing.T) {
+func TestHandler_CompressesAndRevalidates(t *testing.T) {
 	const script = Path + "console.js"
-	plain, packed := ask(t, http.MethodGet, script), ask(t, http.MethodGet, script, "Accept-Encoding", "br, gzip;q=0.8")
-	if packed.Header().Get("Content-Encoding") != "gzip" || plain.Header().Get("Content-Encoding") != "" {
-		t.Fatalf("compressed: %v, plain: %v", packed.Header(), plain.Header())
-	}
-	if n := packed.Body.Len(); n > 100<<10 {
-		t.Errorf("the script has %d bytes, compressed; it is to stay below 100 KiB", n)
-	}
-	z, err := gzip.NewReader(packed.Body)
+	plain, compressed := doRequest(t, http.MethodGet, script), doRequest(t, http.MethodGet, script, "Accept-Encoding", "br, gzip;q=0.8")
+	require.Equal(t, "gzip", compressed.Header().Get("Content-Encoding"))
+	require.Empty(t, plain.Header().Get("Content-Encoding"))
+	require.Less(t, compressed.Body.Len(), 100<<10, "bundle size budget")
+	z, err := gzip.NewReader(compressed.Body)
 	require.NoError(t, err)
-	if unpacked, err := io.ReadAll(z); err != nil || !bytes.Equal(unpacked, plain.Body.Bytes()) {
-		t.Errorf("%d bytes, %v; want the %d that are sent plain", len(unpacked), err, plain.Body.Len())
+	decompressed, err := io.ReadAll(z)
+	require.NoError(t, err)
+	require.Equal(t, plain.Body.Bytes(), decompressed)
+	for _, response := range []*httptest.ResponseRecorder{plain, compressed} {
+		h := response.Header()
+		require.Equal(t, "no-cache", h.Get("Cache-Control"))
+		require.Equal(t, "Accept-Encoding", h.Get("Vary"))
+		revalidated := doRequest(t, http.MethodGet, script, "If-None-Match", h.Get("ETag"), "Accept-Encoding", h.Get("Content-Encoding"))
+		require.Equal(t, http.StatusNotModified, revalidated.Code)
+		require.Zero(t, revalidated.Body.Len())
 	}
-	for _, answer := range []*httptest.ResponseRecorder{plain, packed} {
-		h := answer.Header()
-		if h.Get("Cache-Control") != "no-cache" || h.Get("Vary") != "Accept-Encoding" {
-			t.Errorf("it is kept without being asked for again: %v", h)
-		}
-		again := ask(t, http.MethodGet, script, "If-None-Match", h.Get("ETag"), "Accept-Encoding", h.Get("Content-Encoding"))
-		if again.Code != http.StatusNotModified || again.Body.Len() > 0 {
-			t.Errorf("asked for again with its ETag it is answered %d, with %d bytes", again.Code, again.Body.Len())
-		}
-	}
-	if plain.Header().Get("ETag") == packed.Header().Get("ETag") {
-		t.Error("what differs has one ETag")
-	}
+	require.NotEqual(t, plain.Header().Get("ETag"), compressed.Header().Get("ETag"))
 }
 
-func TestAcceptEncoding(t *testing.T) {
+func TestAcceptsGzip(t *testing.T) {
 	for value, want := range map[string]bool{
 		"": false, "gzip": true, "GZIP": true, "br": false, "*": true, "gzip;q=0": false, "gzip; q=0.000": false,
 		"*;q=0": false, "gzip;q=0, *": false, "*;q=0, gzip": true, "deflate, gzip;q=1.0": true, "gzip;q=x": false, "xgzip": false,
 	} {
 		r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", http.NoBody)
 		r.Header.Set("Accept-Encoding", value)
-		if got := acceptsGzip(r); got != want {
-			t.Errorf("%q: %t, want %t", value, got, want)
-		}
+		require.Equal(t, want, acceptsGzip(r), value)
 	}
 }
 
-func TestThereIsNothingElse(t *testing.T) {
+func TestHandler_RejectsUnknownPathsAndMethods(t *testing.T) {
 	for _, path := range []string{Path + "nothing", Path + "../console.go", Path + "dist/console.js", Path + "web/package.json", "/console"} {
-		if answer := ask(t, http.MethodGet, path); answer.Code != http.StatusNotFound {
-			t.Errorf("%s is answered %d", path, answer.Code)
-		}
+		require.Equal(t, http.StatusNotFound, doRequest(t, http.MethodGet, path).Code, path)
 	}
-	answer := ask(t, http.MethodPost, Path)
-	if answer.Code != http.StatusMethodNotAllowed || answer.Header().Get("Allow") != "GET, HEAD" {
-		t.Errorf("POST is answered %d, %v", answer.Code, answer.Header())
-	}
-	if head := ask(t, http.MethodHead, Path); head.Code != http.StatusOK || head.Body.Len() > 0 {
-		t.Errorf("HEAD is answered %d, with %d bytes", head.Code, head.Body.Len())
-	}
+	response := doRequest(t, http.MethodPost, Path)
+	require.Equal(t, http.StatusMethodNotAllowed, response.Code)
+	require.Equal(t, "GET, HEAD", response.Header().Get("Allow"))
+	head := doRequest(t, http.MethodHead, Path)
+	require.Equal(t, http.StatusOK, head.Code)
+	require.Zero(t, head.Body.Len())
 }

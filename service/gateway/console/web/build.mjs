@@ -1,5 +1,4 @@
-// Builds ../dist from src/ and what stands beside it. With --check it writes nothing
-// and fails if ../dist is not what it would write.
+// Builds src/ into ../dist. With --check, only verifies that ../dist is up to date.
 import { build } from 'esbuild';
 import { mkdir, readdir, readFile, rm, writeFile } from 'node:fs/promises';
 
@@ -8,7 +7,7 @@ const dist = new URL('../dist/', import.meta.url);
 
 const built = await build({
   absWorkingDir: web.pathname,
-  entryPoints: { console: 'src/main.tsx', theme: 'src/theme-first.ts', 'console-style': 'src/style.css' },
+  entryPoints: { console: 'src/main.tsx', theme: 'src/theme-init.ts', 'console-style': 'src/style.css' },
   outdir: 'out',
   bundle: true,
   write: false,
@@ -37,23 +36,21 @@ if (process.argv.includes('--check')) {
 }
 
 async function check() {
-  const there = new Set(await readdir(dist));
+  const existing = new Set(await readdir(dist));
   const differing = [];
   for (const [name, content] of files) {
-    if (!there.delete(name) || !content.equals(await readFile(new URL(name, dist)))) {
+    if (!existing.delete(name) || !content.equals(await readFile(new URL(name, dist)))) {
       differing.push(name);
     }
   }
-  differing.push(...there);
+  differing.push(...existing);
   if (differing.length > 0) {
-    console.error(
-      `service/gateway/console/dist is not what web/ builds: ${differing.join(', ')}; run make console`,
-    );
+    console.error(`service/gateway/console/dist is out of date: ${differing.join(', ')}; run make console`);
     process.exit(1);
   }
 }
 
-// The licenses of what is bundled ask to be passed on with it.
+// The bundled packages' licenses must be distributed with the bundle.
 async function licenses(names) {
   const texts = await Promise.all(
     names.map(async (name) => {

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs what the page is built with, if it is not there yet.
+# Installs the console's build dependencies if they are missing or out of date.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 if ! [ node_modules/.package-lock.json -nt package-lock.json ]; then

@@ -1,10 +1,10 @@
-// Calls of the server that the page came from.
+// HTTP requests and token handling.
 import { batch, signal } from '@preact/signals';
 
-/** Where the server's other paths are: the console is one directory below. */
+/** The API root, one directory above the console. */
 export const base = new URL('..', document.baseURI);
 
-export function at(path: string, query: Record<string, string | number | undefined> = {}): string {
+export function apiUrl(path: string, query: Record<string, string | number | undefined> = {}): string {
   const url = new URL(path, base);
   for (const [name, value] of Object.entries(query)) {
     if (value !== undefined && value !== '') {
@@ -24,13 +24,15 @@ function storedToken(): string {
   }
 }
 
-/** The reader's token, kept for this tab only; empty if there is none. */
+/** The user's token, or empty. It is stored for this tab only. */
 export const token = signal(storedToken());
 
-/** Why a token is needed; empty while none is. What needs one waits meanwhile. */
-export const tokenWanted = signal('');
-/** The reader is asked for one. */
-export const askingForToken = signal(false);
+/**
+ * The message explaining why a token is needed, or empty. Polling pauses while it is
+ * set.
+ */
+export const tokenPrompt = signal('');
+export const tokenDialogOpen = signal(false);
 
 export function setToken(value: string) {
   try {
@@ -40,50 +42,45 @@ export function setToken(value: string) {
       sessionStorage.setItem(tokenKey, value);
     }
   } catch {
-    // It holds until the page is closed.
+    // Storage is unavailable; keep the token in memory.
   }
   batch(() => {
-    tokenWanted.value = '';
-    askingForToken.value = false;
+    tokenPrompt.value = '';
+    tokenDialogOpen.value = false;
     token.value = value;
   });
 }
 
-/** What the server, or the way to it, says went wrong. */
+/** A failed request. */
 export class ApiError extends Error {
   constructor(
     message: string,
-    /** The status of HTTP; 0 if there was no answer. */
+    /** The HTTP status, or 0 if there was no response. */
     readonly status: number,
     /** A name of ErrorReason without its prefix; empty if there is none. */
     readonly reason = '',
-    /** The field of the request that is outside its limit, as the protocol names it. */
+    /** The proto path of the invalid field, or empty. */
     readonly field = '',
   ) {
     super(message);
   }
 }
 
-/** How the server tells of an error. */
+/** The JSON body of an error response. */
 interface Problem {
   message?: string;
   reason?: string;
   field?: string;
 }
 
-async function errorOf(response: Response): Promise<ApiError> {
+async function parseError(response: Response): Promise<ApiError> {
   let problem: Problem = {};
   try {
     problem = (await response.json()) as Problem;
   } catch {
-    // A proxy's page rather than the server's answer.
+    // Not JSON; probably a proxy's error page.
   }
-  return new ApiError(
-    problem.message || `the server answered ${response.status}`,
-    response.status,
-    problem.reason,
-    problem.field,
-  );
+  return new ApiError(problem.message || `HTTP ${response.status}`, response.status, problem.reason, problem.field);
 }
 
 async function request(path: string, init: RequestInit): Promise<Response> {
@@ -102,20 +99,19 @@ async function request(path: string, init: RequestInit): Promise<Response> {
     throw new ApiError('the server cannot be reached', 0);
   }
   if (response.status === 401 && used === token.value) {
-    wantToken();
+    promptForToken();
   }
   return response;
 }
 
-/** Asks the reader for a token, because the server wants one, or another. */
-export function wantToken() {
-  if (tokenWanted.value !== '') {
+/** Opens the sign-in dialog after a 401. */
+export function promptForToken() {
+  if (tokenPrompt.value !== '') {
     return;
   }
   batch(() => {
-    tokenWanted.value =
-      token.value === '' ? 'This server asks for a token.' : 'The server does not take this token (any more).';
-    askingForToken.value = true;
+    tokenPrompt.value = token.value === '' ? 'This server requires a token.' : 'The token is invalid or has expired.';
+    tokenDialogOpen.value = true;
   });
 }
 
@@ -124,30 +120,30 @@ export async function get<T>(
   query: Record<string, string | number | undefined> = {},
   signal?: AbortSignal,
 ): Promise<T> {
-  const response = await request(at(path, query), { signal: signal ?? null });
+  const response = await request(apiUrl(path, query), { signal: signal ?? null });
   if (!response.ok) {
-    throw await errorOf(response);
+    throw await parseError(response);
   }
   return (await response.json()) as T;
 }
 
 export async function post<T>(path: string, body: unknown): Promise<T> {
-  const response = await request(at(path), {
+  const response = await request(apiUrl(path), {
     method: 'POST',
     headers: { 'content-type': 'application/json' },
     body: JSON.stringify(body),
   });
   if (!response.ok) {
-    throw await errorOf(response);
+    throw await parseError(response);
   }
   return (await response.json()) as T;
 }
 
-/** Reads /healthz, which answers 503 with the same document when it is not ready. */
+/** Fetches /healthz. A 503 means not ready, and has the same body as a 200. */
 export async function getHealth<T>(signal: AbortSignal): Promise<T> {
-  const response = await request(at('healthz'), { signal });
+  const response = await request(apiUrl('healthz'), { signal });
   if (!response.ok && response.status !== 503) {
-    throw await errorOf(response);
+    throw await parseError(response);
   }
   try {
     return (await response.json()) as T;
@@ -155,13 +151,13 @@ export async function getHealth<T>(signal: AbortSignal): Promise<T> {
     if (signal.aborted) {
       throw err;
     }
-    throw await errorOf(response);
+    throw await parseError(response);
   }
 }
 
-export function messageOf(err: unknown): string {
+export function errorMessage(err: unknown): string {
   if (err instanceof ApiError && err.status === 403) {
-    return `Your token does not allow this: ${err.message}`;
+    return `${err.message} (try signing in with a different token)`;
   }
   return err instanceof Error ? err.message : String(err);
 }

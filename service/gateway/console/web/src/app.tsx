@@ -1,16 +1,16 @@
-// The frame around the views.
+// The application shell: header, notices and the current view.
 import { useEffect, useRef } from 'preact/hooks';
-import { askingForToken, setToken, token, tokenWanted } from './api';
+import { tokenDialogOpen, setToken, token, tokenPrompt } from './api';
 import { TokenDialog } from './dialogs';
 import { HealthView } from './health';
-import { Notice } from './parts';
+import { Notice } from './components';
 import { PublishForm } from './publish';
 import { health, unreachable, watchReplica } from './replica';
 import { link, route, type Route } from './route';
 import { StreamView } from './stream';
 import { StreamsView } from './streams';
 import { setTheme, theme, type Theme } from './theme';
-import { plain } from './visible';
+import { escapeText } from './text';
 
 const titles: Record<Route['view'], string> = {
   streams: 'Streams',
@@ -20,48 +20,46 @@ const titles: Record<Route['view'], string> = {
 };
 
 export function App() {
-  const { view, query, astray } = route.value;
+  const { view, query, warning } = route.value;
   const main = useRef<HTMLElement>(null);
   const channel = query.get('channel') ?? '';
   const scope = query.get('scope') ?? '';
-  const place = view === 'stream' ? `${view} ${channel}\0${scope}` : view;
-  const shown = useRef(place);
+  const viewKey = view === 'stream' ? `${view} ${channel}\0${scope}` : view;
+  const previousKey = useRef(viewKey);
 
   useEffect(watchReplica, []);
   useEffect(() => {
-    const of = view === 'stream' ? `${plain(channel)} ${plain(scope)}` : titles[view];
-    document.title = `${of} – Fanfare console`;
-    if (shown.current !== place) {
-      // As a new page would, so that the keyboard goes on from its beginning.
-      shown.current = place;
+    const title = view === 'stream' ? `${escapeText(channel)} ${escapeText(scope)}` : titles[view];
+    document.title = `${title} – Fanfare console`;
+    if (previousKey.current !== viewKey) {
+      // Reset focus and scroll position as a page load would.
+      previousKey.current = viewKey;
       main.current?.focus({ preventScroll: true });
       scrollTo(0, 0);
     }
-  }, [place]);
+  }, [viewKey]);
 
   return (
     <>
       <a class="skip" href="#main" onClick={(e) => (e.preventDefault(), main.current?.focus())}>
-        Skip to the content
+        Skip to content
       </a>
       <Header view={view} />
       <main id="main" ref={main} tabIndex={-1} aria-label={titles[view]}>
-        {tokenWanted.value !== '' && (
+        {tokenPrompt.value !== '' && (
           <Notice kind="warn">
-            {tokenWanted.value} Without one there is only its health to see.{' '}
-            <button type="button" class="small" onClick={() => (askingForToken.value = true)}>
+            {tokenPrompt.value} Only the health view is available until you sign in.{' '}
+            <button type="button" class="small" onClick={() => (tokenDialogOpen.value = true)}>
               Sign in
             </button>
           </Notice>
         )}
         {unreachable.value !== '' && (
-          <Notice kind="bad">
-            The console gets no answer: {unreachable.value}. It goes on asking; what it shows is what it heard last.
-          </Notice>
+          <Notice kind="bad">Connection lost: {unreachable.value}. Retrying; the data shown may be out of date.</Notice>
         )}
-        {astray !== '' && <Notice kind="warn">{astray}</Notice>}
+        {warning !== '' && <Notice kind="warn">{warning}</Notice>}
         {view === 'streams' && <StreamsView />}
-        {view === 'stream' && <StreamView key={place} name={{ channel, scope }} />}
+        {view === 'stream' && <StreamView key={viewKey} name={{ channel, scope }} />}
         {view === 'publish' && (
           <section class="panel narrow" aria-labelledby="publish-title">
             <h2 id="publish-title">Publish a frame</h2>
@@ -70,7 +68,7 @@ export function App() {
         )}
         {view === 'health' && <HealthView />}
       </main>
-      {askingForToken.value && <TokenDialog />}
+      {tokenDialogOpen.value && <TokenDialog />}
     </>
   );
 }
@@ -101,29 +99,29 @@ function Header({ view }: { view: Route['view'] }) {
         {item('health', 'Health')}
       </nav>
       <div class="top-end">
-        <State />
+        <ReplicaState />
         {token.value !== '' && (
           <button type="button" class="quiet small" onClick={() => setToken('')}>
-            Forget token
+            Sign out
           </button>
         )}
-        <ThemeChoice />
+        <ThemeSelect />
       </div>
     </header>
   );
 }
 
-function State() {
+function ReplicaState() {
   const h = health.value;
   const [kind, text] =
     unreachable.value !== ''
-      ? ['bad', 'no answer']
+      ? ['bad', 'unreachable']
       : !h
-        ? ['warn', 'asking']
+        ? ['warn', 'loading']
         : h.status === 'ready'
           ? h.channel.listening && h.store.answering
             ? ['good', 'ready']
-            : ['warn', 'ready, with a fault']
+            : ['warn', 'degraded']
           : h.draining
             ? ['warn', 'draining']
             : ['bad', 'not ready'];
@@ -131,17 +129,17 @@ function State() {
     <span role="status">
       <a class={`state ${kind}`} href={link('health')}>
         <span class="dot" aria-hidden="true" />
-        <span class="unseen">The replica is </span>
+        <span class="sr-only">The replica is </span>
         {text}
       </a>
     </span>
   );
 }
 
-function ThemeChoice() {
+function ThemeSelect() {
   return (
     <label class="theme">
-      <span class="unseen">Colours</span>
+      <span class="sr-only">Theme</span>
       <select value={theme.value} onChange={(e) => setTheme(e.currentTarget.value as Theme)}>
         <option value="system">System</option>
         <option value="light">Light</option>

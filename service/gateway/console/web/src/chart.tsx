@@ -1,13 +1,13 @@
-// Charts of the last minutes, drawn by uPlot, and the small ones in tables.
+// Time series charts (uPlot) and table sparklines.
 import uPlot from 'uplot';
 import { useEffect, useRef } from 'preact/hooks';
-import { brief } from './format';
+import { abbreviate } from './format';
 import { chartWindow } from './rates';
-import { shownTheme } from './theme';
+import { activeTheme } from './theme';
 
 export interface Series {
   label: string;
-  /** A custom property of the style sheet. */
+  /** The name of a CSS custom property. */
   color: string;
   points: { at: number; value: number }[];
 }
@@ -22,14 +22,14 @@ function colorOf(name: string): string {
   return getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 }
 
-/** Series of one chart have their points at the same times. */
+/** All series of a chart must have the same timestamps. */
 function dataOf(series: Series[]): uPlot.AlignedData {
   const times = series[0]!.points.map((p) => p.at / 1000);
   return [times, ...series.map((s) => s.points.map((p) => p.value))] as uPlot.AlignedData;
 }
 
 const height = 120;
-const whole = [1, 2, 5].flatMap((n) => Array.from({ length: 12 }, (_, i) => n * 10 ** i)).sort((a, b) => a - b);
+const integerSteps = [1, 2, 5].flatMap((n) => Array.from({ length: 12 }, (_, i) => n * 10 ** i)).sort((a, b) => a - b);
 
 function options(width: number, series: Series[]): uPlot.Options {
   const axis: uPlot.Axis = {
@@ -51,21 +51,21 @@ function options(width: number, series: Series[]): uPlot.Options {
     axes: [
       {
         ...axis,
-        // Below the 0 of the other axis, whose lower half hangs into this one.
+        // Leave room for the y-axis "0" label, which overhangs this axis.
         size: 27,
         gap: 9,
         space: 62,
         incrs: [60, 120, 300],
-        splits: (_, __, min, max, every) => {
+        splits: (_, __, min, max, step) => {
           const out = [];
-          for (let at = max; at > min - 1; at -= every) {
+          for (let at = max; at > min - 1; at -= step) {
             out.unshift(at);
           }
           return out;
         },
-        values: (u, splits) => splits.map((s) => minutesBack((u.scales['x']!.max ?? 0) - s)),
+        values: (u, splits) => splits.map((s) => minutesAgo((u.scales['x']!.max ?? 0) - s)),
       },
-      { ...axis, size: 46, space: 30, incrs: whole, values: (_, splits) => splits.map(brief) },
+      { ...axis, size: 46, space: 30, incrs: integerSteps, values: (_, splits) => splits.map(abbreviate) },
     ],
     series: [
       {},
@@ -74,45 +74,45 @@ function options(width: number, series: Series[]): uPlot.Options {
         stroke: colorOf(s.color),
         width: 2,
         points: { show: false },
-        // Lines that run together are still seen to be two.
+        // Dash later series so that overlapping lines stay distinguishable.
         ...(i === 0 ? { fill: colorOf(`${s.color}-fill`) } : { dash: [6, 4] }),
       })),
     ],
   };
 }
 
-function minutesBack(seconds: number): string {
+function minutesAgo(seconds: number): string {
   return seconds < 1 ? 'now' : `−${Math.round(seconds / 60)} min`;
 }
 
-/** What a chart shows, for those who do not see it. */
+/** Describes the chart for screen readers. */
 function description({ title, unit, series }: ChartProps): string {
   const lines = series.map((s) => {
     const values = s.points.map((p) => p.value);
     return values.length === 0
       ? `${s.label}: no values yet`
-      : `${s.label}: now ${brief(values.at(-1)!)} ${unit}, at most ${brief(Math.max(...values))}`;
+      : `${s.label}: now ${abbreviate(values.at(-1)!)} ${unit}, peak ${abbreviate(Math.max(...values))}`;
   });
   return `${title}, last 5 minutes. ${lines.join('. ')}.`;
 }
 
 export function Chart(props: ChartProps) {
-  const place = useRef<HTMLDivElement>(null);
+  const container = useRef<HTMLDivElement>(null);
   const plot = useRef<uPlot>(undefined);
-  const painted = shownTheme.value;
+  const theme = activeTheme.value;
   const { series } = props;
 
   useEffect(() => {
-    const element = place.current!;
-    const drawn = new uPlot(options(element.clientWidth, series), dataOf(series), element);
-    plot.current = drawn;
-    const sized = new ResizeObserver(() => drawn.setSize({ width: element.clientWidth, height }));
-    sized.observe(element);
+    const element = container.current!;
+    const chart = new uPlot(options(element.clientWidth, series), dataOf(series), element);
+    plot.current = chart;
+    const observer = new ResizeObserver(() => chart.setSize({ width: element.clientWidth, height }));
+    observer.observe(element);
     return () => {
-      sized.disconnect();
-      drawn.destroy();
+      observer.disconnect();
+      chart.destroy();
     };
-  }, [painted, series.map((s) => s.label).join()]);
+  }, [theme, series.map((s) => s.label).join()]);
   useEffect(() => plot.current?.setData(dataOf(series)));
 
   return (
@@ -122,17 +122,17 @@ export function Chart(props: ChartProps) {
         <span class="legend">
           {series.map((s) => (
             <span class={`key key${s.color}`} key={s.label}>
-              {s.label} <b>{s.points.length > 0 ? brief(s.points.at(-1)!.value) : '–'}</b> {props.unit}
+              {s.label} <b>{s.points.length > 0 ? abbreviate(s.points.at(-1)!.value) : '–'}</b> {props.unit}
             </span>
           ))}
         </span>
       </figcaption>
-      <div class="plot" ref={place} role="img" aria-label={description(props)} />
+      <div class="plot" ref={container} role="img" aria-label={description(props)} />
     </figure>
   );
 }
 
-/** The shape of a rate, in a row of a table. */
+/** A small rate chart for a table row. */
 export function Sparkline({ points }: { points: { value: number }[] }) {
   const shown = points.slice(-30);
   const max = Math.max(1, ...shown.map((p) => p.value));

@@ -1,41 +1,40 @@
-// The dialogs: for a token, and before a stream is closed.
 import { useState } from 'preact/hooks';
-import { askingForToken, messageOf, setToken, tokenWanted } from './api';
-import { Dialog, Notice } from './parts';
+import { tokenDialogOpen, errorMessage, setToken, tokenPrompt } from './api';
+import { Dialog, Notice } from './components';
 import { closeStream, positionText, type Stream } from './protocol';
 import { StreamText, Text } from './text';
 
-function notNow() {
-  askingForToken.value = false;
+function dismiss() {
+  tokenDialogOpen.value = false;
 }
 
 export function TokenDialog() {
   const submit = (event: Event) => {
     event.preventDefault();
     const value = String(new FormData(event.currentTarget as HTMLFormElement).get('token') ?? '');
-    const bare = value.trim().replace(/^bearer\s+/i, '');
-    if (bare !== '') {
-      setToken(bare);
+    const token = value.trim().replace(/^bearer\s+/i, '');
+    if (token !== '') {
+      setToken(token);
     }
   };
   return (
-    <Dialog title="Sign in with a token" onClose={notNow}>
+    <Dialog title="Sign in with a token" onClose={dismiss}>
       <form onSubmit={submit}>
-        <p role="alert">{tokenWanted.value}</p>
+        <p role="alert">{tokenPrompt.value}</p>
         <p>
-          Paste one that allows what you want to see: <i>subscribe</i> for streams, <i>publish</i> for the form,{' '}
-          <i>admin</i> for closing. It is kept in this tab only, until the tab is closed, and sent in a header.
+          The token needs <i>subscribe</i> permission to view streams, <i>publish</i> to publish and <i>admin</i> to
+          close streams. It is stored only until you close this tab.
         </p>
         <div class="field">
           <label for="token">Token</label>
           <input id="token" name="token" type="password" autocomplete="off" required autofocus spellcheck={false} />
         </div>
         <div class="dialog-buttons">
-          <button type="button" onClick={notNow}>
+          <button type="button" onClick={dismiss}>
             Not now
           </button>
           <button type="submit" class="primary">
-            Use it
+            Sign in
           </button>
         </div>
       </form>
@@ -44,16 +43,16 @@ export function TokenDialog() {
 }
 
 export function CloseDialog({ stream, onDone }: { stream: Stream; onDone: (closed: boolean) => void }) {
-  const [fault, setFault] = useState('');
+  const [error, setError] = useState('');
   const [busy, setBusy] = useState(false);
   const close = async () => {
     setBusy(true);
-    setFault('');
+    setError('');
     try {
       await closeStream({ channel: stream.channel, scope: stream.scope ?? '' }, stream.head?.epoch ?? '0');
       onDone(true);
     } catch (err) {
-      setFault(messageOf(err));
+      setError(errorMessage(err));
       setBusy(false);
     }
   };
@@ -63,21 +62,21 @@ export function CloseDialog({ stream, onDone }: { stream: Stream; onDone: (close
         <StreamText channel={stream.channel} scope={stream.scope ?? ''} />
       </p>
       <p>
-        Its subscribers, at every replica, get what was published before, then are told that it is closed, and end. What
-        it holds can no longer be replayed. The next publish opens it again, with a new numbering. Its head is{' '}
+        All subscriptions will end after receiving the remaining frames, and the backlog can no longer be replayed. The
+        next publish reopens the stream with a new epoch. The current head is{' '}
         <code class="position">{positionText(stream.head)}</code>.
       </p>
-      {fault !== '' && (
+      {error !== '' && (
         <Notice kind="bad">
-          Not closed: <Text value={fault} />
+          Could not close the stream: <Text value={error} />
         </Notice>
       )}
       <div class="dialog-buttons">
         <button type="button" autofocus onClick={() => onDone(false)}>
-          Keep it open
+          Cancel
         </button>
         <button type="button" class="danger" aria-disabled={busy} onClick={() => !busy && void close()}>
-          {busy ? 'Closing…' : 'Close the stream'}
+          {busy ? 'Closing…' : 'Close stream'}
         </button>
       </div>
     </Dialog>

@@ -1,5 +1,4 @@
-// fanfare.js is beside the console at every server, the same for all pages, and is
-// therefore not bundled.
+// Every server provides fanfare.js, so it is loaded at run time instead of bundled.
 import type * as fanfare from '../../../../../clientlib/browser/fanfare.js';
 import { base } from './api';
 
@@ -12,7 +11,7 @@ export type {
 
 let loading: Promise<typeof fanfare> | undefined;
 
-/** Loads it, once; after a failure the next call tries again. */
+/** Loads the module once. After a failure, the next call retries. */
 export function loadFanfare(): Promise<typeof fanfare> {
   loading ??= (import(new URL('fanfare.js', base).href) as Promise<typeof fanfare>).catch((err: unknown) => {
     loading = undefined;

@@ -1,162 +1,162 @@
-// The view of the replica's health, in words.
 import { health, serverNow, unreachable } from './replica';
-import { bytes, count, date, span } from './format';
-import { Fact, Notice } from './parts';
+import { bytes, count, date, duration } from './format';
+import { Stat, Notice } from './components';
 import type { Health } from './protocol';
 import { Overview } from './overview';
 import { Text } from './text';
 
 type Kind = 'good' | 'warn' | 'bad';
 
-interface Finding {
+interface Check {
   kind: Kind;
-  what: string;
-  /** What it means, and what to do. */
+  title: string;
+  /** The impact and the remedy. */
   advice: string;
 }
 
-const kinds: Record<string, string> = {
+const listenerKinds: Record<string, string> = {
   postgresql: 'a LISTEN connection to PostgreSQL',
-  'in-process': 'the process itself: the store is embedded',
-  poll: 'polls of the database',
+  'in-process': 'the embedded store',
+  poll: 'polling',
 };
 
-export function findings(h: Health): Finding[] {
-  const out: Finding[] = [];
+export function healthChecks(h: Health): Check[] {
+  const out: Check[] = [];
   const now = Date.parse(h.now);
-  const since = (time: string) => span(now - Date.parse(time));
-  const fresh = now - Date.parse(h.started) < 5000;
+  const since = (time: string) => duration(now - Date.parse(time));
+  const justStarted = now - Date.parse(h.started) < 5000;
   if (h.draining) {
     out.push({
       kind: 'warn',
-      what: 'The server is draining.',
-      advice:
-        'It is about to stop. Subscribers resume at another replica after their last position. Nothing is to be done.',
+      title: 'Server: draining',
+      advice: 'This replica is shutting down. Subscribers resume on other replicas; no action is needed.',
     });
   }
   if (h.store.answering) {
-    out.push({ kind: 'good', what: 'The store answers.', advice: `It has for ${since(h.store.since)}.` });
-  } else if (fresh) {
+    out.push({
+      kind: 'good',
+      title: `Database: connected for ${since(h.store.since)}`,
+      advice: 'Publishing and replay are available.',
+    });
+  } else if (justStarted) {
     out.push({
       kind: 'warn',
-      what: 'The store has not answered yet.',
-      advice: 'The server has just started. Wait a moment.',
+      title: 'Database: connecting',
+      advice: 'The server has just started.',
     });
   } else {
     out.push({
       kind: 'bad',
-      what: `The store has not answered for ${since(h.store.since)}.`,
+      title: `Database: unavailable for ${since(h.store.since)}`,
       advice:
-        'Nothing can be published or replayed here until it does; publishers are told that nothing was stored. See that ' +
-        'the database runs, that this host reaches it and that it allows one more connection. The server’s log has the driver’s words.',
+        'Publishing and replay fail on this replica. Check that the database is running, is reachable from this host ' +
+        'and has free connections. See the server log for the error.',
     });
   }
   if (h.channel.listening) {
     out.push({
       kind: 'good',
-      what: 'New frames are heard of.',
-      advice: `By ${kinds[h.channel.kind] ?? h.channel.kind}, for ${since(h.channel.since)}.`,
+      title: `Listener: connected for ${since(h.channel.since)}`,
+      advice: `New frames arrive through ${listenerKinds[h.channel.kind] ?? h.channel.kind}.`,
     });
   } else {
     out.push({
-      kind: fresh ? 'warn' : 'bad',
-      what: `New frames have not been heard of for ${since(h.channel.since)}.`,
+      kind: justStarted ? 'warn' : 'bad',
+      title: `Listener: disconnected for ${since(h.channel.since)}`,
       advice:
-        'Subscriptions that go on wait, and new ones cannot begin here. No durable frame is lost. The connection that listens must ' +
-        'reach PostgreSQL itself, not a pooler of transactions. The server tries again by itself; its log says why it fails.',
+        'Delivery is paused and new subscriptions cannot start, but no durable frames are lost. The listener needs a direct ' +
+        'connection to PostgreSQL, not a transaction pooler. The server retries automatically; see its log for the error.',
     });
   }
   if (h.channel.kind === 'poll') {
     out.push({
       kind: 'warn',
-      what: 'The server polls.',
+      title: 'Polling mode',
       advice:
-        'Frames come late by up to the interval of the polls, and ephemeral ones are refused. A direct connection to PostgreSQL lets it listen.',
+        'Frames are delayed by up to one poll interval, and ephemeral frames are rejected. Connect directly to PostgreSQL to use LISTEN.',
     });
   }
   if (h.hub.slow_subscribers > 0) {
     out.push({
       kind: 'warn',
-      what: `${count(h.hub.slow_subscribers)} slow ${h.hub.slow_subscribers === 1 ? 'subscription was' : 'subscriptions were'} ended since the start.`,
+      title: `Slow subscribers: ${count(h.hub.slow_subscribers)} disconnected since startup`,
       advice:
-        'Ephemeral frames came faster than they took them. They resume by themselves; if this goes on, find the subscribers that read slowly.',
+        'They could not keep up with ephemeral frames. Clients reconnect automatically; investigate if this number keeps growing.',
     });
   }
   return out;
 }
 
 const symbols: Record<Kind, string> = { good: '✓', warn: '!', bad: '✕' };
-const words: Record<Kind, string> = { good: 'well', warn: 'note', bad: 'fault' };
+const labels: Record<Kind, string> = { good: 'OK', warn: 'warning', bad: 'error' };
 
-/** What a replica that does not answer is found to be; what it said before is no longer so. */
-const silent: Finding[] = [
+/** Replaces the stale checks while the replica is unreachable. */
+const unreachableChecks: Check[] = [
   {
     kind: 'bad',
-    what: 'The server does not answer.',
+    title: 'Server: unreachable',
     advice:
-      'Nobody knows how it is. See that its process runs and that this browser reaches it. Its subscribers go on at ' +
-      'other replicas after their last positions, if there are some.',
+      'Check that the process is running and reachable from this browser. Subscribers resume on other replicas, if any.',
   },
 ];
 
 export function HealthView() {
   const h = health.value;
-  const away = unreachable.value !== '';
+  const offline = unreachable.value !== '';
   if (!h) {
-    return away ? null : <p class="empty">Asking for the health…</p>;
+    return offline ? null : <p class="empty">Loading…</p>;
   }
   return (
     <>
       <section class="panel" aria-labelledby="health-title">
         <h2 id="health-title">
-          {away
-            ? 'This replica gives no answer'
+          {offline
+            ? 'This replica is unreachable'
             : h.status === 'ready'
               ? 'This replica is ready'
               : 'This replica is not ready'}
-          {!away && <small> for {span(serverNow() - Date.parse(h.since))}</small>}
+          {!offline && <small> for {duration(serverNow() - Date.parse(h.since))}</small>}
         </h2>
-        {!away && h.reasons.length > 0 && (
+        {!offline && h.reasons.length > 0 && (
           <Notice kind={h.draining ? 'warn' : 'bad'}>
-            It says: <Text value={h.reasons.join('; ')} />
+            Reason: <Text value={h.reasons.join('; ')} />
           </Notice>
         )}
-        <ul class="findings">
-          {(away ? silent : findings(h)).map((f) => (
-            <li class={f.kind}>
-              <span class="symbol" role="img" aria-label={words[f.kind]}>
-                {symbols[f.kind]}
+        <ul class="checks">
+          {(offline ? unreachableChecks : healthChecks(h)).map((check) => (
+            <li class={check.kind}>
+              <span class="symbol" role="img" aria-label={labels[check.kind]}>
+                {symbols[check.kind]}
               </span>
               <div>
-                <b>{f.what}</b> <p>{f.advice}</p>
+                <b>{check.title}</b> <p>{check.advice}</p>
               </div>
             </li>
           ))}
         </ul>
       </section>
       <Overview />
-      <section class="panel" aria-labelledby="holds-title">
-        <h2 id="holds-title">What it holds</h2>
-        <dl class="facts held">
-          <Fact name="Subscriptions">{count(h.hub.subscribers)}</Fact>
-          <Fact name="Resident streams">{count(h.hub.streams)}</Fact>
-          <Fact name="Tails in memory">{bytes(h.hub.tail_bytes)}</Fact>
-          <Fact name="Pages being replayed">{bytes(h.hub.page_bytes)}</Fact>
-          <Fact name="Published here">{count(h.published)}</Fact>
-          <Fact name="Live frames">{count(h.hub.frames)}</Fact>
-          <Fact name="… of them ephemeral">{count(h.hub.ephemeral)}</Fact>
-          <Fact name="Started">{date(h.started)}</Fact>
-          <Fact name="Version">{h.version ? <Text value={h.version} /> : 'not known'}</Fact>
-          <Fact name="Instance">{h.instance ? <Text value={h.instance} /> : 'has no name'}</Fact>
+      <section class="panel" aria-labelledby="stats-title">
+        <h2 id="stats-title">Statistics</h2>
+        <dl class="stats replica-stats">
+          <Stat name="Subscriptions">{count(h.hub.subscribers)}</Stat>
+          <Stat name="Resident streams">{count(h.hub.streams)}</Stat>
+          <Stat name="Tail cache">{bytes(h.hub.tail_bytes)}</Stat>
+          <Stat name="Replay buffers">{bytes(h.hub.page_bytes)}</Stat>
+          <Stat name="Published frames">{count(h.published)}</Stat>
+          <Stat name="Live frames">{count(h.hub.frames)}</Stat>
+          <Stat name="Ephemeral frames">{count(h.hub.ephemeral)}</Stat>
+          <Stat name="Started">{date(h.started)}</Stat>
+          <Stat name="Version">{h.version ? <Text value={h.version} /> : 'unknown'}</Stat>
+          <Stat name="Instance">{h.instance ? <Text value={h.instance} /> : 'unnamed'}</Stat>
         </dl>
         <details class="about">
-          <summary>How these figures come about</summary>
+          <summary>About these numbers</summary>
           <p>
-            Everything is of this replica alone, except heads and backlogs, which are the store’s. Counts are since its
-            start. A rate is the difference of two counts, over the last 10 seconds in tables and between two polls in
-            charts; a poll goes 2 seconds after the answer to the one before, and none while this page is hidden. A
-            stream’s rate is how far its head has moved, so ephemeral frames are not in it. <i>Behind</i> is how many
-            durable frames the slowest subscriber of a stream has not been handed yet.
+            Heads and backlogs come from the database; all other numbers cover only this replica since it started. The
+            console refreshes every 2 seconds while visible. Tables show rates averaged over 10 seconds, and charts show
+            one point per refresh. Per-stream rates exclude ephemeral frames. <i>Lag</i> is the number of durable frames
+            not yet sent to a stream’s slowest subscriber.
           </p>
         </details>
       </section>

@@ -1,14 +1,13 @@
-// Which streams the list shows, and what is known of them.
+// Loads the stream list: pagination, search and per-stream rates.
 import { batch, signal } from '@preact/signals';
-import { ApiError, messageOf } from './api';
-import { getStream, keyOf, largestPage, listStreams, nameOf, sequenceOf, type Stream } from './protocol';
+import { ApiError, errorMessage } from './api';
+import { getStream, keyOf, maxPageSize, listStreams, nameOf, sequenceOf, type Stream } from './protocol';
 import { Counter } from './rates';
 
-/** Streams to a page of the list, and matches of a search that are shown. */
 export const pageSize = 50;
-const shownMatches = 25;
-/** How many pages of names a search reads at most before it asks for a closer word. */
-const searchedPages = 20;
+const maxMatches = 25;
+/** The maximum number of pages that a search scans. */
+const maxSearchPages = 20;
 
 export interface Row {
   stream: Stream;
@@ -17,111 +16,111 @@ export interface Row {
 
 export interface Listing {
   rows: Row[];
-  /** Where the next page begins; empty after the last. */
+  /** The next page token; empty on the last page. */
   next: string;
-  /** All that was looked at did not fit. */
-  more: boolean;
-  /** How many names were looked at, in a search. */
+  /** True if a search stopped at a limit. */
+  truncated: boolean;
+  /** The number of streams that a search scanned. */
   searched: number;
 }
 
 export const listing = signal<Listing | undefined>(undefined);
-export const listingFault = signal('');
+export const listingError = signal('');
 
-/** Counters outlive a page that is left and come back to, but not by much. */
+/** Rate counters for the currently listed streams. */
 let counters = new Map<string, Counter>();
 
-function show(streams: Stream[], rest: Omit<Listing, 'rows'>) {
+function setListing(streams: Stream[], rest: Omit<Listing, 'rows'>) {
   const kept = new Map<string, Counter>();
   const rows = streams.map((stream) => {
     const key = keyOf(stream);
     const counter = counters.get(key) ?? new Counter();
-    counter.read(sequenceOf(stream.head));
+    counter.record(sequenceOf(stream.head));
     kept.set(key, counter);
     return { stream, counter };
   });
   counters = kept;
   batch(() => {
     listing.value = { rows, ...rest };
-    listingFault.value = '';
+    listingError.value = '';
   });
 }
 
-/** Asks for what is shown, once. */
-export type Ask = (signal: AbortSignal) => Promise<void>;
+/** Refreshes the listing once. */
+export type Loader = (signal: AbortSignal) => Promise<void>;
 
-function telling(ask: Ask): Ask {
-  return async (aborted) => {
+function reportingErrors(load: Loader): Loader {
+  return async (abortSignal) => {
     try {
-      await ask(aborted);
+      await load(abortSignal);
     } catch (err) {
-      if (!aborted.aborted) {
-        listingFault.value = messageOf(err);
+      if (!abortSignal.aborted) {
+        listingError.value = errorMessage(err);
       }
     }
   };
 }
 
-/** One page, of all streams or of those of a channel. */
-export function pageOf(channel: string, pageToken: string): Ask {
-  return telling(async (aborted) => {
-    const page = await listStreams({ channel, size: pageSize, token: pageToken }, aborted);
-    if (!aborted.aborted) {
-      show(page.streams, { next: page.next, more: false, searched: 0 });
+/** Loads one page of streams, optionally limited to a channel. */
+export function pageLoader(channel: string, pageToken: string): Loader {
+  return reportingErrors(async (abortSignal) => {
+    const page = await listStreams({ channel, size: pageSize, token: pageToken }, abortSignal);
+    if (!abortSignal.aborted) {
+      setListing(page.streams, { next: page.next, truncated: false, searched: 0 });
     }
   });
 }
 
 /**
- * Streams whose channel or scope has a text in it. The names are read once; then those
- * that are shown are asked for one by one.
+ * Loads streams whose channel or scope contains text. The first call scans the list;
+ * later calls refresh only the matches.
  */
-export function matchesOf(text: string): Ask {
-  const wanted = text.toLowerCase();
+export function searchLoader(text: string): Loader {
+  const needle = text.toLowerCase();
   let found: Stream[] | undefined;
-  let more = false;
+  let truncated = false;
   let searched = 0;
 
-  const search = async (aborted: AbortSignal) => {
+  const search = async (abortSignal: AbortSignal) => {
     const matches: Stream[] = [];
     let pageToken = '';
-    for (let pages = 0; pages < searchedPages; pages++) {
-      const page = await listStreams({ size: largestPage, token: pageToken }, aborted);
+    for (let pages = 0; pages < maxSearchPages; pages++) {
+      const page = await listStreams({ size: maxPageSize, token: pageToken }, abortSignal);
       searched += page.streams.length;
-      matches.push(...page.streams.filter((s) => matchesText(s, wanted)));
+      matches.push(...page.streams.filter((s) => matchesText(s, needle)));
       pageToken = page.next;
-      if (pageToken === '' || matches.length > shownMatches) {
+      if (pageToken === '' || matches.length > maxMatches) {
         break;
       }
     }
-    more = pageToken !== '' || matches.length > shownMatches;
-    found = matches.slice(0, shownMatches);
+    truncated = pageToken !== '' || matches.length > maxMatches;
+    found = matches.slice(0, maxMatches);
   };
 
-  return telling(async (aborted) => {
+  return reportingErrors(async (abortSignal) => {
     if (!found) {
       searched = 0;
-      await search(aborted);
+      await search(abortSignal);
     } else {
-      found = await again(found, aborted);
+      found = await refetch(found, abortSignal);
     }
-    if (!aborted.aborted) {
-      show(found!, { next: '', more, searched });
+    if (!abortSignal.aborted) {
+      setListing(found!, { next: '', truncated, searched });
     }
   });
 }
 
-function matchesText(s: Stream, wanted: string): boolean {
-  return s.channel.toLowerCase().includes(wanted) || (s.scope ?? '').toLowerCase().includes(wanted);
+function matchesText(s: Stream, needle: string): boolean {
+  return s.channel.toLowerCase().includes(needle) || (s.scope ?? '').toLowerCase().includes(needle);
 }
 
-/** Asks for streams anew, a few at a time, without those that are gone. */
-async function again(streams: Stream[], aborted: AbortSignal): Promise<Stream[]> {
+/** Refetches streams, three at a time, and drops deleted ones. */
+async function refetch(streams: Stream[], abortSignal: AbortSignal): Promise<Stream[]> {
   const out: (Stream | undefined)[] = new Array(streams.length);
   let next = 0;
   const work = async () => {
     for (let i = next++; i < streams.length; i = next++) {
-      out[i] = await getStream(nameOf(streams[i]!), aborted).catch((err: unknown) => {
+      out[i] = await getStream(nameOf(streams[i]!), abortSignal).catch((err: unknown) => {
         if (err instanceof ApiError && err.status === 404) {
           return undefined;
         }

@@ -1,7 +1,7 @@
-// What the replica does in all.
+// Replica-wide statistics and charts.
 import { Chart } from './chart';
-import { brief, bytes, rate } from './format';
-import { health, heard, published, subscribers } from './replica';
+import { abbreviate, bytes, rate } from './format';
+import { health, liveFrames, published, subscribers } from './replica';
 
 function Tile({ label, value, unit, hint }: { label: string; value: string; unit?: string; hint: string }) {
   return (
@@ -15,17 +15,17 @@ function Tile({ label, value, unit, hint }: { label: string; value: string; unit
   );
 }
 
-/** With brief, a narrow window is spared what the tiles say already. */
-export function Overview({ brief: short }: { brief?: boolean }) {
+/** With `compact`, narrow screens show fewer details. */
+export function Overview({ compact }: { compact?: boolean }) {
   const h = health.value;
   return (
-    <section class={`overview ${short ? 'brief' : ''}`} aria-label="This replica">
+    <section class={`overview ${compact ? 'compact' : ''}`} aria-label="This replica">
       <dl class="tiles">
         <Tile label="Published" value={rate(published.rate())} unit="/s" hint="through this replica" />
-        <Tile label="Live" value={rate(heard.rate())} unit="/s" hint="frames for its subscribers" />
-        <Tile label="Subscribers" value={h ? brief(h.hub.subscribers) : '–'} hint="subscriptions here" />
-        <Tile label="Resident streams" value={h ? brief(h.hub.streams) : '–'} hint="in memory" />
-        <Tile label="Tails" value={h ? bytes(h.hub.tail_bytes) : '–'} hint="newest frames, in memory" />
+        <Tile label="Live" value={rate(liveFrames.rate())} unit="/s" hint="frames received for fan-out" />
+        <Tile label="Subscribers" value={h ? abbreviate(h.hub.subscribers) : '–'} hint="on this replica" />
+        <Tile label="Resident streams" value={h ? abbreviate(h.hub.streams) : '–'} hint="in memory" />
+        <Tile label="Tail cache" value={h ? bytes(h.hub.tail_bytes) : '–'} hint="newest frames, in memory" />
       </dl>
       <div class="charts">
         <Chart
@@ -33,7 +33,7 @@ export function Overview({ brief: short }: { brief?: boolean }) {
           unit="/s"
           series={[
             { label: 'published', color: '--series-1', points: published.rates() },
-            { label: 'live', color: '--series-2', points: heard.rates() },
+            { label: 'live', color: '--series-2', points: liveFrames.rates() },
           ]}
         />
         <Chart title="Subscribers" unit="" series={[{ label: 'now', color: '--series-2', points: subscribers }]} />

@@ -1,42 +1,46 @@
-// A frame's bytes as text, if they are text.
+// Formats payloads as text, JSON or hex.
 
 const decoder = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 
-/** What is shown of a payload at most, in characters or bytes. */
-const shownLimit = 64 << 10;
+/** Display limits, in bytes. */
+const fullLimit = 64 << 10;
 const previewLimit = 240;
 
-export interface Shown {
+export interface FormattedPayload {
   text: string;
   /** The payload is not UTF-8: text has its bytes in hexadecimal. */
   binary: boolean;
-  /** There is more than text has. */
-  cut: boolean;
+  /** True if text covers only the start of the payload. */
+  truncated: boolean;
 }
 
-export function preview(payload: Uint8Array): Shown {
-  return show(payload, previewLimit);
+export function formatPreview(payload: Uint8Array): FormattedPayload {
+  return format(payload, previewLimit);
 }
 
-export function full(payload: Uint8Array, contentType: string): Shown {
-  const shown = show(payload, shownLimit);
-  if (!shown.binary && !shown.cut && (contentType.includes('json') || /^\s*[[{]/.test(shown.text))) {
-    return { ...shown, text: indentJSON(shown.text) };
+export function formatFull(payload: Uint8Array, contentType: string): FormattedPayload {
+  const formatted = format(payload, fullLimit);
+  if (!formatted.binary && !formatted.truncated && (contentType.includes('json') || /^\s*[[{]/.test(formatted.text))) {
+    return { ...formatted, text: indentJSON(formatted.text) };
   }
-  return shown;
+  return formatted;
 }
 
-function show(payload: Uint8Array, limit: number): Shown {
-  // A cut within a character is no reason to take a text for bytes.
-  const cut = payload.length > limit;
+function format(payload: Uint8Array, limit: number): FormattedPayload {
+  // Truncate at a character boundary, or valid UTF-8 would be mistaken for binary.
+  const truncated = payload.length > limit;
   let end = Math.min(limit, payload.length);
-  for (let back = 0; cut && back < 3 && (payload[end]! & 0xc0) === 0x80; back++) {
+  for (let back = 0; truncated && back < 3 && (payload[end]! & 0xc0) === 0x80; back++) {
     end--;
   }
   try {
-    return { text: decoder.decode(payload.subarray(0, end)), binary: false, cut };
+    return { text: decoder.decode(payload.subarray(0, end)), binary: false, truncated };
   } catch {
-    return { text: hex(payload.subarray(0, Math.ceil(limit / 3))), binary: true, cut: payload.length > limit / 3 };
+    return {
+      text: hex(payload.subarray(0, Math.ceil(limit / 3))),
+      binary: true,
+      truncated: payload.length > limit / 3,
+    };
   }
 }
 
@@ -44,7 +48,7 @@ function hex(bytes: Uint8Array): string {
   return Array.from(bytes, (b) => b.toString(16).padStart(2, '0')).join(' ');
 }
 
-/** Indents JSON without reading its numbers, which may be greater than JavaScript's. */
+/** Indents JSON token by token, because re-serializing would round large numbers. */
 export function indentJSON(text: string): string {
   try {
     JSON.parse(text);
@@ -81,7 +85,7 @@ export function indentJSON(text: string): string {
 
 export function toBase64(bytes: Uint8Array): string {
   let binary = '';
-  // A call has a limit on its arguments.
+  // Convert in chunks to stay within the engine's argument limit.
   for (let from = 0; from < bytes.length; from += 0x8000) {
     binary += String.fromCharCode(...bytes.subarray(from, from + 0x8000));
   }

@@ -1,30 +1,32 @@
-// What is shown is asked for again and again, and nothing else is: not while the page
-// is hidden, and not for what has left the screen.
 import { effect, untracked } from '@preact/signals';
 import { useEffect, useRef } from 'preact/hooks';
-import { token, tokenWanted } from './api';
+import { token, tokenPrompt } from './api';
 
-/** How long after an answer the next question goes, in milliseconds. */
-export const pollEvery = 2000;
+/** Milliseconds between a response and the next request. */
+export const pollInterval = 2000;
 
 /**
- * Asks until it is stopped. It pauses while nobody sees the page and, unless it is for
- * anybody, while the server waits for a token.
+ * Calls load repeatedly and returns a function that stops it. Polling pauses while the
+ * page is hidden and, unless the endpoint is public, while a token is needed.
  */
-export function poll(ask: (signal: AbortSignal) => Promise<void>, every = pollEvery, forAnybody = false): () => void {
+export function poll(
+  load: (signal: AbortSignal) => Promise<void>,
+  interval = pollInterval,
+  isPublic = false,
+): () => void {
   let running: AbortController | undefined;
   let timer = 0;
 
-  const once = async () => {
+  const tick = async () => {
     const controller = new AbortController();
     running = controller;
     try {
-      await ask(controller.signal);
+      await load(controller.signal);
     } catch {
-      // Whoever asks shows its errors.
+      // The callback reports its own errors.
     }
     if (!controller.signal.aborted) {
-      timer = window.setTimeout(once, every);
+      timer = window.setTimeout(tick, interval);
     }
   };
   const stop = () => {
@@ -32,29 +34,33 @@ export function poll(ask: (signal: AbortSignal) => Promise<void>, every = pollEv
     running?.abort();
     running = undefined;
   };
-  const changed = () => {
+  const restart = () => {
     stop();
-    if (!document.hidden && (forAnybody || tokenWanted.value === '')) {
-      void once();
+    if (!document.hidden && (isPublic || tokenPrompt.value === '')) {
+      void tick();
     }
   };
-  document.addEventListener('visibilitychange', changed);
-  // Runs at once, and with each of the two.
-  const forget = effect(() => {
+  document.addEventListener('visibilitychange', restart);
+  // Runs immediately, and again when either signal changes.
+  const dispose = effect(() => {
     void token.value;
-    void tokenWanted.value;
-    untracked(changed);
+    void tokenPrompt.value;
+    untracked(restart);
   });
   return () => {
-    document.removeEventListener('visibilitychange', changed);
-    forget();
+    document.removeEventListener('visibilitychange', restart);
+    dispose();
     stop();
   };
 }
 
-/** Polls while a component is shown, anew when something of deps changes. */
-export function usePoll(ask: (signal: AbortSignal) => Promise<void>, deps: readonly unknown[], every = pollEvery) {
-  const latest = useRef(ask);
-  latest.current = ask;
-  useEffect(() => poll((signal) => latest.current(signal), every), [...deps, every]);
+/** Polls while the component is mounted, restarting when deps change. */
+export function usePoll(
+  load: (signal: AbortSignal) => Promise<void>,
+  deps: readonly unknown[],
+  interval = pollInterval,
+) {
+  const latest = useRef(load);
+  latest.current = load;
+  useEffect(() => poll((signal) => latest.current(signal), interval), [...deps, interval]);
 }

@@ -1,6 +1,6 @@
-// What the server's JSON holds, as far as the console reads it. Numbers of 64 bits are
-// strings; fields with their zero value may be absent.
-import { at, get, post } from './api';
+// The parts of the JSON API that the console uses. 64-bit integers are strings, and
+// zero-valued fields may be absent.
+import { apiUrl, get, post } from './api';
 
 export interface Position {
   epoch?: string;
@@ -68,37 +68,37 @@ export interface Page {
   next: string;
 }
 
-/** How many streams the server gives at most at once. */
-export const largestPage = 1000;
+/** The server's limit on pageSize. */
+export const maxPageSize = 1000;
 
 export async function listStreams(
   query: { channel?: string; size: number; token?: string },
   signal?: AbortSignal,
 ): Promise<Page> {
-  const answer = await get<{ streams?: Stream[]; nextPageToken?: string }>(
+  const response = await get<{ streams?: Stream[]; nextPageToken?: string }>(
     'v1/list-streams',
     { channel: query.channel, pageSize: query.size, pageToken: query.token },
     signal,
   );
-  return { streams: answer.streams ?? [], next: answer.nextPageToken ?? '' };
+  return { streams: response.streams ?? [], next: response.nextPageToken ?? '' };
 }
 
 export async function getStream(name: StreamName, signal?: AbortSignal): Promise<Stream> {
-  const answer = await get<{ stream: Stream }>('v1/stream', { ...name }, signal);
-  return answer.stream;
+  const response = await get<{ stream: Stream }>('v1/stream', { ...name }, signal);
+  return response.stream;
 }
 
 export function publish(frame: FrameInput): Promise<Published> {
   return post<Published>('v1/publish', { frame });
 }
 
-/** Closes the numbering that has the epoch, not one that has begun since. */
+/** Closes the stream only if it still has the given epoch. */
 export function closeStream(name: StreamName, epoch: string): Promise<{ last?: Position; alreadyClosed?: boolean }> {
   return post('v1/close', { ...name, expectedEpoch: epoch });
 }
 
 export function eventsUrl(name: StreamName): string {
-  return at('v1/streams', { channel: name.channel, scope: name.scope }) + (name.scope === '' ? '&scope=' : '');
+  return apiUrl('v1/streams', { channel: name.channel, scope: name.scope }) + (name.scope === '' ? '&scope=' : '');
 }
 
 export function positionText(p: Position | undefined): string {
@@ -111,11 +111,11 @@ export function sequenceOf(p: Position | undefined): bigint {
 
 /** How many frames a new subscription may replay. */
 export function backlogOf(s: Stream): bigint {
-  const kept = sequenceOf(s.head) + 1n - BigInt(s.oldest ?? 0);
-  return s.closed || kept < 0n ? 0n : kept;
+  const retained = sequenceOf(s.head) + 1n - BigInt(s.oldest ?? 0);
+  return s.closed || retained < 0n ? 0n : retained;
 }
 
-/** A stream's key in maps: names hold no control character. */
+/** Returns a unique map key. Names cannot contain NUL. */
 export function keyOf(s: { channel: string; scope?: string }): string {
   return `${s.channel}\0${s.scope ?? ''}`;
 }

@@ -1,15 +1,15 @@
 // The form that publishes a frame.
 import { useId, useRef, useState } from 'preact/hooks';
-import { ApiError, messageOf } from './api';
+import { ApiError, errorMessage } from './api';
 import { bytes } from './format';
-import { Notice } from './parts';
+import { Notice } from './components';
 import { toBase64 } from './payload';
 import { positionText, publish, type FrameInput, type Published, type StreamName } from './protocol';
 import { streamLink } from './route';
 import { Text } from './text';
 
 interface Failure {
-  /** The control that the server's field is; empty if it is none. */
+  /** The name of the invalid form control, or empty. */
   control: string;
   message: string;
 }
@@ -17,14 +17,14 @@ interface Failure {
 interface Props {
   stream: StreamName;
   text?: string;
-  /** The names are given by what is around the form. */
+  /** Hides the channel and scope inputs. */
   fixed?: boolean;
-  /** What is seldom needed is folded away. */
-  short?: boolean;
+  /** Collapses the advanced options. */
+  collapsed?: boolean;
   onPublished?: (name: StreamName) => void;
 }
 
-/** The controls by the fields of the protocol. */
+/** Maps proto field names to form control names. */
 const controls: Record<string, string> = {
   channel: 'channel',
   scope: 'scope',
@@ -36,17 +36,17 @@ const controls: Record<string, string> = {
   ephemeral: 'ephemeral',
 };
 
-export function PublishForm({ stream, text = '', fixed = false, short = false, onPublished }: Props) {
+export function PublishForm({ stream, text = '', fixed = false, collapsed = false, onPublished }: Props) {
   const form = useRef<HTMLFormElement>(null);
-  const more = useRef<HTMLDetailsElement>(null);
-  // What was typed outlives a look at the other source.
-  const typed = useRef(text);
+  const advanced = useRef<HTMLDetailsElement>(null);
+  // Preserves the text when switching to File and back.
+  const draft = useRef(text);
   const [fromFile, setFromFile] = useState(false);
   const [file, setFile] = useState<File>();
   const [ephemeral, setEphemeral] = useState(false);
   const [busy, setBusy] = useState(false);
   const [failure, setFailure] = useState<Failure>();
-  const [done, setDone] = useState<{ frame: FrameInput; answer: Published }>();
+  const [result, setResult] = useState<{ frame: FrameInput; response: Published }>();
 
   const submit = async (event: Event) => {
     event.preventDefault();
@@ -57,13 +57,13 @@ export function PublishForm({ stream, text = '', fixed = false, short = false, o
     const value = (name: string) => String(fields.get(name) ?? '');
     setBusy(true);
     setFailure(undefined);
-    setDone(undefined);
+    setResult(undefined);
     try {
       if (fromFile && !file) {
         setFailure({ control: 'payload', message: 'choose a file first' });
         return;
       }
-      const headers = headersOf(value('headers'));
+      const headers = parseHeaders(value('headers'));
       const payload = fromFile ? new Uint8Array(await file!.arrayBuffer()) : new TextEncoder().encode(value('payload'));
       const frame: FrameInput = {
         channel: fixed ? stream.channel : value('channel'),
@@ -75,17 +75,17 @@ export function PublishForm({ stream, text = '', fixed = false, short = false, o
         idempotencyKey: ephemeral ? '' : value('key'),
         ephemeral,
       };
-      const answer = await publish(frame);
-      setDone({ frame, answer });
+      const response = await publish(frame);
+      setResult({ frame, response });
       onPublished?.({ channel: frame.channel, scope: frame.scope });
     } catch (err) {
       const field = err instanceof ApiError ? err.field.replace(/^frame\./, '').replace(/\[.*/, '') : '';
       const control = controls[field] ?? '';
-      if (more.current?.querySelector(`[name="${control}"]`)) {
-        more.current.open = true;
+      if (advanced.current?.querySelector(`[name="${control}"]`)) {
+        advanced.current.open = true;
       }
-      // The control stands for the field, by a name that people know.
-      setFailure({ control, message: messageOf(err).replace(/\bframe\.(?=[a-z])/, '') });
+      // Drop the proto prefix from the field name.
+      setFailure({ control, message: errorMessage(err).replace(/\bframe\.(?=[a-z])/, '') });
     } finally {
       setBusy(false);
     }
@@ -102,11 +102,11 @@ export function PublishForm({ stream, text = '', fixed = false, short = false, o
     <form ref={form} class="publish" onSubmit={submit} onKeyDown={keyDown} noValidate>
       {!fixed && (
         <div class="pair">
-          <Field name="channel" label="Channel" hint="What kind of thing" failure={failure}>
-            {(a) => <input {...a} defaultValue={stream.channel} autocomplete="off" spellcheck={false} />}
+          <Field name="channel" label="Channel" hint="For example, chat/messages" failure={failure}>
+            {(attrs) => <input {...attrs} defaultValue={stream.channel} autocomplete="off" spellcheck={false} />}
           </Field>
-          <Field name="scope" label="Scope" hint="Which one; may be empty" failure={failure}>
-            {(a) => <input {...a} defaultValue={stream.scope} autocomplete="off" spellcheck={false} />}
+          <Field name="scope" label="Scope" hint="Optional; for example, a room ID" failure={failure}>
+            {(attrs) => <input {...attrs} defaultValue={stream.scope} autocomplete="off" spellcheck={false} />}
           </Field>
         </div>
       )}
@@ -121,30 +121,30 @@ export function PublishForm({ stream, text = '', fixed = false, short = false, o
           </label>
         </div>
         {fromFile ? (
-          <Field name="payload" label="File" hint={file ? bytes(file.size) : 'Its bytes, unchanged'} failure={failure}>
-            {(a) => <input {...a} type="file" onChange={(e) => setFile(e.currentTarget.files?.[0])} />}
+          <Field name="payload" label="File" hint={file ? bytes(file.size) : 'Uploaded unchanged'} failure={failure}>
+            {(attrs) => <input {...attrs} type="file" onChange={(e) => setFile(e.currentTarget.files?.[0])} />}
           </Field>
         ) : (
-          <Field name="payload" label="Text" hint="Ctrl+Enter or ⌘+Enter publishes it" failure={failure}>
-            {(a) => (
+          <Field name="payload" label="Text" hint="Ctrl+Enter or ⌘+Enter to publish" failure={failure}>
+            {(attrs) => (
               <textarea
-                {...a}
+                {...attrs}
                 rows={4}
                 spellcheck={false}
-                defaultValue={typed.current}
-                onInput={(e) => (typed.current = e.currentTarget.value)}
+                defaultValue={draft.current}
+                onInput={(e) => (draft.current = e.currentTarget.value)}
               />
             )}
           </Field>
         )}
       </fieldset>
-      <details class="more" ref={more} open={!short}>
-        <summary>Types, key, headers, ephemeral</summary>
+      <details class="advanced" ref={advanced} open={!collapsed}>
+        <summary>Advanced options</summary>
         <div class="pair">
           <Field name="content-type" label="Content type" failure={failure}>
-            {(a) => (
+            {(attrs) => (
               <input
-                {...a}
+                {...attrs}
                 key={`${fromFile} ${file?.type}`}
                 defaultValue={fromFile ? (file?.type ?? '') : 'text/plain'}
                 list="content-types"
@@ -158,20 +158,20 @@ export function PublishForm({ stream, text = '', fixed = false, short = false, o
             <option value="application/json" />
             <option value="application/octet-stream" />
           </datalist>
-          <Field name="event-type" label="Event type" hint="Browsers get it as the event’s name" failure={failure}>
-            {(a) => <input {...a} autocomplete="off" spellcheck={false} />}
+          <Field name="event-type" label="Event type" hint="Used as the SSE event name" failure={failure}>
+            {(attrs) => <input {...attrs} autocomplete="off" spellcheck={false} />}
           </Field>
         </div>
         <Field
           name="key"
           label="Idempotency key"
-          hint={ephemeral ? 'Not for ephemeral frames' : 'Published again with the same key, it is stored once'}
+          hint={ephemeral ? 'Not for ephemeral frames' : 'Prevents duplicates when you retry'}
           failure={failure}
         >
-          {(a) => <input {...a} disabled={ephemeral} autocomplete="off" spellcheck={false} />}
+          {(attrs) => <input {...attrs} disabled={ephemeral} autocomplete="off" spellcheck={false} />}
         </Field>
-        <Field name="headers" label="Headers" hint="A line for each, as name: value" failure={failure}>
-          {(a) => <textarea {...a} rows={2} autocomplete="off" spellcheck={false} />}
+        <Field name="headers" label="Headers" hint="One per line, as name: value" failure={failure}>
+          {(attrs) => <textarea {...attrs} rows={2} autocomplete="off" spellcheck={false} />}
         </Field>
         <label class="check">
           <input
@@ -182,7 +182,7 @@ export function PublishForm({ stream, text = '', fixed = false, short = false, o
           />
           <span>
             Ephemeral
-            <small>Reaches those who are subscribed now, and is not stored</small>
+            <small>Deliver to current subscribers without storing</small>
           </span>
         </label>
       </details>
@@ -190,14 +190,14 @@ export function PublishForm({ stream, text = '', fixed = false, short = false, o
         <button type="submit" class="primary" aria-disabled={busy}>
           {busy ? 'Publishing…' : 'Publish'}
         </button>
-        <Outcome failure={failure} done={done} fixed={fixed} />
+        <Outcome failure={failure} result={result} fixed={fixed} />
       </div>
     </form>
   );
 }
 
-/** Reads lines of names and values. */
-function headersOf(lines: string): Record<string, string> {
+/** Parses "name: value" lines. */
+function parseHeaders(lines: string): Record<string, string> {
   const headers: Record<string, string> = {};
   for (const line of lines.split('\n')) {
     if (line.trim() === '') {
@@ -206,10 +206,10 @@ function headersOf(lines: string): Record<string, string> {
     const colon = line.indexOf(':');
     const name = line.slice(0, Math.max(0, colon)).trim();
     if (name === '') {
-      throw new ApiError(`headers: “${line.trim()}” is not a name, a colon and a value`, 0, '', 'headers');
+      throw new ApiError(`invalid header “${line.trim()}”: expected name: value`, 0, '', 'headers');
     }
     if (Object.hasOwn(headers, name)) {
-      throw new ApiError(`headers: “${name}” stands there twice`, 0, '', 'headers');
+      throw new ApiError(`duplicate header “${name}”`, 0, '', 'headers');
     }
     headers[name] = line.slice(colon + 1).trim();
   }
@@ -218,28 +218,28 @@ function headersOf(lines: string): Record<string, string> {
 
 function Outcome(props: {
   failure: Failure | undefined;
-  done: { frame: FrameInput; answer: Published } | undefined;
+  result: { frame: FrameInput; response: Published } | undefined;
   fixed: boolean;
 }) {
   if (props.failure) {
     return (
       <Notice kind="bad">
-        Not published: <Text value={props.failure.message} />
+        Publish failed: <Text value={props.failure.message} />
       </Notice>
     );
   }
-  if (!props.done) {
+  if (!props.result) {
     return null;
   }
-  const { frame, answer } = props.done;
+  const { frame, response } = props.result;
   return (
     <Notice kind="good">
       {frame.ephemeral ? (
         'Published, not stored.'
       ) : (
         <>
-          {answer.duplicate ? 'Was published before, at ' : 'Published at '}
-          <code class="position">{positionText(answer.position)}</code>
+          {response.duplicate ? 'Already published at ' : 'Published at '}
+          <code class="position">{positionText(response.position)}</code>
         </>
       )}
       {!props.fixed && (
@@ -269,12 +269,12 @@ interface Attributes {
 
 function Field({ name, label, hint, failure, children }: FieldProps) {
   const id = useId();
-  const wrong = failure?.control === name;
+  const invalid = failure?.control === name;
   return (
-    <div class={`field ${wrong ? 'wrong' : ''}`}>
+    <div class={`field ${invalid ? 'invalid' : ''}`}>
       <label for={id}>{label}</label>
-      {children({ id, name, 'aria-invalid': wrong, 'aria-describedby': `${id}-hint` })}
-      <small id={`${id}-hint`}>{wrong ? <Text value={failure.message} /> : hint}</small>
+      {children({ id, name, 'aria-invalid': invalid, 'aria-describedby': `${id}-hint` })}
+      <small id={`${id}-hint`}>{invalid ? <Text value={failure.message} /> : hint}</small>
     </div>
   );
 }

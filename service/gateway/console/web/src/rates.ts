@@ -1,24 +1,22 @@
-// Rates are differences of counters between polls: the sequence of a stream's head,
-// and what /healthz counts. What was published and trimmed in between counts, too;
-// ephemeral frames have no sequence.
+// Derives rates from polled counters, such as a stream's head sequence.
 
-/** A counter's value at a time of performance.now(). */
+/** A counter value with its performance.now() timestamp. */
 export interface Reading {
   at: number;
   value: bigint;
 }
 
-/** How far back a rate looks, in milliseconds: long enough to be steady. */
-const window = 10_000;
-/** How far back charts look. */
+/** The averaging window for rates, in milliseconds. */
+const rateWindow = 10_000;
+/** The time span of charts, in milliseconds. */
 export const chartWindow = 5 * 60_000;
 
 /** The readings of one counter, for charts and rates. */
 export class Counter {
   readonly readings: Reading[] = [];
 
-  /** Takes a reading. A counter that goes back has begun anew. */
-  read(value: bigint, at = performance.now()) {
+  /** Records a value. A decrease means that the counter was reset. */
+  record(value: bigint, at = performance.now()) {
     const last = this.readings.at(-1);
     if (last && value < last.value) {
       this.readings.length = 0;
@@ -29,17 +27,17 @@ export class Counter {
     }
   }
 
-  /** The mean of the last seconds, per second; undefined before the second reading. */
+  /** The per-second rate over rateWindow; undefined with fewer than two readings. */
   rate(): number | undefined {
     const last = this.readings.at(-1);
     if (!last) {
       return undefined;
     }
-    const first = this.readings.find((r) => r.at >= last.at - window)!;
+    const first = this.readings.find((r) => r.at >= last.at - rateWindow)!;
     return last === first ? undefined : perSecond(first, last);
   }
 
-  /** The rate between each two readings, for a chart. */
+  /** The rates between consecutive readings. */
   rates(): { at: number; value: number }[] {
     return this.readings.slice(1).map((r, i) => ({ at: r.at, value: perSecond(this.readings[i]!, r) }));
   }

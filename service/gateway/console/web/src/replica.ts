@@ -1,52 +1,51 @@
-// The replica that the page came from: its health, polled as long as the page is seen,
-// and what of it is drawn over time.
+// Polls the replica's health and records its history for the charts.
 import { signal } from '@preact/signals';
-import { getHealth, messageOf } from './api';
-import { poll, pollEvery } from './poll';
+import { getHealth, errorMessage } from './api';
+import { poll, pollInterval } from './poll';
 import type { Health } from './protocol';
 import { chartWindow, Counter } from './rates';
 
 export const health = signal<Health | undefined>(undefined);
-/** Why the last question for it had no answer; empty if it had one. */
+/** The error of the last health request, or empty. */
 export const unreachable = signal('');
 /** How far the server's clock is ahead of this machine's, in milliseconds. */
-export const clockAhead = signal(0);
+export const clockOffset = signal(0);
 
 export const published = new Counter();
-export const heard = new Counter();
+export const liveFrames = new Counter();
 export const subscribers: { at: number; value: number }[] = [];
 
 export function serverNow(): number {
-  return Date.now() + clockAhead.value;
+  return Date.now() + clockOffset.value;
 }
 
 export function watchReplica(): () => void {
   return poll(
-    async (aborted) => {
-      let now: Health;
+    async (abortSignal) => {
+      let latest: Health;
       try {
-        now = await getHealth<Health>(aborted);
+        latest = await getHealth<Health>(abortSignal);
       } catch (err) {
-        if (!aborted.aborted) {
-          unreachable.value = messageOf(err);
+        if (!abortSignal.aborted) {
+          unreachable.value = errorMessage(err);
         }
         throw err;
       }
-      if (health.value && health.value.started !== now.started) {
-        published.readings.length = heard.readings.length = subscribers.length = 0;
+      if (health.value && health.value.started !== latest.started) {
+        published.readings.length = liveFrames.readings.length = subscribers.length = 0;
       }
       const at = performance.now();
-      published.read(BigInt(now.published), at);
-      heard.read(BigInt(now.hub.frames), at);
-      subscribers.push({ at, value: now.hub.subscribers });
+      published.record(BigInt(latest.published), at);
+      liveFrames.record(BigInt(latest.hub.frames), at);
+      subscribers.push({ at, value: latest.hub.subscribers });
       while (subscribers[0] && subscribers[0].at < at - chartWindow) {
         subscribers.shift();
       }
       unreachable.value = '';
-      clockAhead.value = Date.parse(now.now) - Date.now();
-      health.value = now;
+      clockOffset.value = Date.parse(latest.now) - Date.now();
+      health.value = latest;
     },
-    pollEvery,
+    pollInterval,
     true,
   );
 }

@@ -1,36 +1,35 @@
-// Where the reader is, kept behind the # of the address: the server is not asked for
-// it, whatever prefix it is behind. Names of streams are no secrets, tokens never
-// stand here.
+// Routing uses the URL fragment, so it works under any path prefix. Never put a token in
+// it.
 import { signal } from '@preact/signals';
 import type { StreamName } from './protocol';
 
 export interface Route {
   view: 'streams' | 'stream' | 'publish' | 'health';
   query: URLSearchParams;
-  /** Why the list is shown instead of what the address names; empty if it is not. */
-  astray: string;
+  /** Explains a fallback to the stream list; empty for a valid route. */
+  warning: string;
 }
 
 export function parseRoute(hash: string): Route {
   const [path = '', query = ''] = hash.replace(/^#\/?/, '').split('?', 2);
-  const asked = new URLSearchParams(query);
-  const instead = (astray: string): Route => ({ view: 'streams', query: new URLSearchParams(), astray });
+  const params = new URLSearchParams(query);
+  const fallback = (warning: string): Route => ({ view: 'streams', query: new URLSearchParams(), warning });
   switch (path) {
     case 'stream':
-      if (!asked.get('channel')) {
-        return instead('This address names no stream: a channel is missing in it. Here are all streams.');
+      if (!params.get('channel')) {
+        return fallback('The URL is missing a channel. Showing all streams.');
       }
       break;
     case '':
     case 'streams':
-      return { view: 'streams', query: asked, astray: '' };
+      return { view: 'streams', query: params, warning: '' };
     case 'publish':
     case 'health':
       break;
     default:
-      return instead('The console has nothing at this address. Here are all streams.');
+      return fallback('Page not found. Showing all streams.');
   }
-  return { view: path, query: asked, astray: '' };
+  return { view: path, query: params, warning: '' };
 }
 
 export const route = signal(parseRoute(location.hash));
@@ -46,11 +45,11 @@ export function streamLink(name: StreamName): string {
   return link('stream', { channel: name.channel, scope: name.scope });
 }
 
-export function go(to: string) {
+export function navigate(to: string) {
   location.hash = to;
 }
 
-/** Changes the address without a new entry in the history. */
+/** Navigates without adding a history entry. */
 export function replace(to: string) {
   history.replaceState(null, '', to);
   route.value = parseRoute(to);

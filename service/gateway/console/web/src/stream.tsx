@@ -1,10 +1,10 @@
 // The view of one stream.
 import { useMemo, useState } from 'preact/hooks';
-import { ApiError, messageOf } from './api';
+import { ApiError, errorMessage } from './api';
 import { Chart } from './chart';
 import { CloseDialog } from './dialogs';
 import { ago, count, date, rate } from './format';
-import { Fact, Notice } from './parts';
+import { Stat, Notice } from './components';
 import { usePoll } from './poll';
 import { backlogOf, getStream, positionText, sequenceOf, type Stream, type StreamName } from './protocol';
 import { PublishForm } from './publish';
@@ -14,41 +14,41 @@ import { link } from './route';
 import { TailView } from './tail-view';
 import { StreamText, Text } from './text';
 
-interface Known {
+interface StreamState {
   stream: Stream | undefined;
-  fault: string;
+  error: string;
 }
 
 export function StreamView({ name }: { name: StreamName }) {
-  const [known, setKnown] = useState<Known>();
+  const [state, setState] = useState<StreamState>();
   const [closing, setClosing] = useState(false);
   const counter = useMemo(() => new Counter(), [name.channel, name.scope]);
   const behind = useMemo<{ at: number; value: number }[]>(() => [], [name.channel, name.scope]);
 
   usePoll(
-    async (aborted) => {
-      let next: Known;
+    async (abortSignal) => {
+      let next: StreamState;
       try {
-        const stream = await getStream(name, aborted);
+        const stream = await getStream(name, abortSignal);
         const at = performance.now();
-        counter.read(sequenceOf(stream.head), at);
+        counter.record(sequenceOf(stream.head), at);
         behind.push({ at, value: Number(stream.behind ?? 0) });
         while (behind[0] && behind[0].at < at - chartWindow) {
           behind.shift();
         }
-        next = { stream, fault: '' };
+        next = { stream, error: '' };
       } catch (err) {
         const missing = err instanceof ApiError && err.status === 404;
-        next = { stream: missing ? undefined : known?.stream, fault: missing ? '' : messageOf(err) };
+        next = { stream: missing ? undefined : state?.stream, error: missing ? '' : errorMessage(err) };
       }
-      if (!aborted.aborted) {
-        setKnown(next);
+      if (!abortSignal.aborted) {
+        setState(next);
       }
     },
     [name.channel, name.scope],
   );
 
-  const stream = known?.stream;
+  const stream = state?.stream;
   return (
     <>
       <section class="panel stream-head" aria-labelledby="stream-title">
@@ -59,9 +59,9 @@ export function StreamView({ name }: { name: StreamName }) {
           </h2>
           <div class="actions">
             <a class="button" href={link('streams', { channel: name.channel })}>
-              Streams of this channel
+              Streams in this channel
             </a>
-            {/* Not disabled: that would take the focus away once it is closed. */}
+            {/* aria-disabled instead of disabled, which would drop keyboard focus. */}
             <button
               type="button"
               class="danger"
@@ -72,16 +72,16 @@ export function StreamView({ name }: { name: StreamName }) {
             </button>
           </div>
         </div>
-        {known && known.fault !== '' && unreachable.value === '' && (
+        {state && state.error !== '' && unreachable.value === '' && (
           <Notice kind="bad">
-            The stream cannot be described: <Text value={known.fault} />
+            Could not load the stream: <Text value={state.error} />
           </Notice>
         )}
-        {known && !stream && known.fault === '' && (
-          <Notice kind="warn">Nothing was published to this stream yet. It exists from its first frame on.</Notice>
+        {state && !stream && state.error === '' && (
+          <Notice kind="warn">This stream does not exist yet. Publishing a frame creates it.</Notice>
         )}
         {stream?.closed && <Notice kind="warn">The stream is closed. The next publish opens it again.</Notice>}
-        <Facts stream={stream} counter={counter} />
+        <StreamStats stream={stream} counter={counter} />
       </section>
       <div class="columns">
         <TailView name={name} />
@@ -93,14 +93,14 @@ export function StreamView({ name }: { name: StreamName }) {
               series={[{ label: 'published', color: '--series-1', points: counter.rates() }]}
             />
             <Chart
-              title="Behind"
+              title="Lag"
               unit="frames"
               series={[{ label: 'slowest subscriber', color: '--series-3', points: behind }]}
             />
           </section>
           <section class="panel" aria-labelledby="publish-title">
             <h3 id="publish-title">Publish to this stream</h3>
-            <PublishForm stream={name} fixed short />
+            <PublishForm stream={name} fixed collapsed />
           </section>
         </div>
       </div>
@@ -109,19 +109,19 @@ export function StreamView({ name }: { name: StreamName }) {
   );
 }
 
-function Facts({ stream, counter }: { stream: Stream | undefined; counter: Counter }) {
+function StreamStats({ stream, counter }: { stream: Stream | undefined; counter: Counter }) {
   const now = serverNow();
   return (
-    <dl class="facts">
-      <Fact name="Frames/s">{rate(counter.rate())}</Fact>
-      <Fact name="Subscribers">{stream ? count(stream.subscribers ?? 0) : '–'}</Fact>
-      <Fact name="Behind">{stream ? count(BigInt(stream.behind ?? 0)) : '–'}</Fact>
-      <Fact name="Backlog">{stream ? count(backlogOf(stream)) : '–'}</Fact>
-      <Fact name="Head" wide>
+    <dl class="stats">
+      <Stat name="Frames/s">{rate(counter.rate())}</Stat>
+      <Stat name="Subscribers">{stream ? count(stream.subscribers ?? 0) : '–'}</Stat>
+      <Stat name="Lag">{stream ? count(BigInt(stream.behind ?? 0)) : '–'}</Stat>
+      <Stat name="Backlog">{stream ? count(backlogOf(stream)) : '–'}</Stat>
+      <Stat name="Head" wide>
         {stream ? <code class="position">{positionText(stream.head)}</code> : '–'}
-      </Fact>
-      <Fact name="Changed">{stream ? <span title={date(stream.updated)}>{ago(stream.updated, now)}</span> : '–'}</Fact>
-      <Fact name="Created">{stream ? date(stream.created) : '–'}</Fact>
+      </Stat>
+      <Stat name="Updated">{stream ? <span title={date(stream.updated)}>{ago(stream.updated, now)}</span> : '–'}</Stat>
+      <Stat name="Created">{stream ? date(stream.created) : '–'}</Stat>
     </dl>
   );
 }

@@ -1,9 +1,9 @@
 // The view of all streams.
 import { useState, useEffect, useMemo } from 'preact/hooks';
-import { tokenWanted } from './api';
-import { ago, brief, count, plural, rate } from './format';
-import { listing, listingFault, matchesOf, pageOf, type Row } from './listing';
-import { Notice } from './parts';
+import { tokenPrompt } from './api';
+import { ago, abbreviate, count, plural, rate } from './format';
+import { listing, listingError, searchLoader, pageLoader, type Row } from './listing';
+import { Notice } from './components';
 import { usePoll } from './poll';
 import { backlogOf, nameOf, sequenceOf } from './protocol';
 import { serverNow, unreachable } from './replica';
@@ -16,51 +16,55 @@ import { Welcome } from './welcome';
 type Order = 'name' | 'rate' | 'subscribers' | 'behind';
 
 export function StreamsView() {
-  const words = route.value.query.get('q') ?? '';
+  const query = route.value.query.get('q') ?? '';
   const channel = route.value.query.get('channel') ?? '';
-  const [tokens, setTokens] = useState<string[]>([]);
+  const [pageTokens, setPageTokens] = useState<string[]>([]);
   const [order, setOrder] = useState<Order>('name');
-  const pageToken = tokens.at(-1) ?? '';
+  const pageToken = pageTokens.at(-1) ?? '';
 
-  useEffect(() => setTokens([]), [words, channel]);
+  useEffect(() => setPageTokens([]), [query, channel]);
   useEffect(() => {
     listing.value = undefined;
-  }, [words, channel, pageToken]);
-  const ask = useMemo(
-    () => (words === '' ? pageOf(channel, pageToken) : matchesOf(words)),
-    [words, channel, pageToken],
+  }, [query, channel, pageToken]);
+  const load = useMemo(
+    () => (query === '' ? pageLoader(channel, pageToken) : searchLoader(query)),
+    [query, channel, pageToken],
   );
-  usePoll(ask, [ask], words === '' ? 2000 : 3000);
+  usePoll(load, [load], query === '' ? 2000 : 3000);
 
-  const shown = listing.value;
-  if (shown && shown.rows.length === 0 && words === '' && channel === '' && pageToken === '') {
+  const list = listing.value;
+  if (list && list.rows.length === 0 && query === '' && channel === '' && pageToken === '') {
     return <Welcome />;
   }
   return (
     <>
-      <Overview brief />
+      <Overview compact />
       <section class="panel" aria-labelledby="streams-title">
         <div class="panel-head">
           <h2 id="streams-title">Streams</h2>
-          <Search words={words} channel={channel} />
+          <Search query={query} channel={channel} />
         </div>
-        {listingFault.value !== '' && unreachable.value === '' && (
+        {listingError.value !== '' && unreachable.value === '' && (
           <Notice kind="bad">
-            The streams cannot be listed: <Text value={listingFault.value} />
+            Could not list streams: <Text value={listingError.value} />
           </Notice>
         )}
-        <Said words={words} channel={channel} />
-        {shown && shown.rows.length > 0 && <Table rows={sorted(shown.rows, order)} order={order} onOrder={setOrder} />}
-        {!shown && listingFault.value === '' && (
-          <p class="empty">{tokenWanted.value === '' ? 'Asking for the streams…' : 'Sign in to see the streams.'}</p>
+        <FilterSummary query={query} channel={channel} />
+        {list && list.rows.length > 0 && <Table rows={sorted(list.rows, order)} order={order} onOrder={setOrder} />}
+        {!list && listingError.value === '' && (
+          <p class="empty">{tokenPrompt.value === '' ? 'Loading streams…' : 'Sign in to see the streams.'}</p>
         )}
-        {shown && (tokens.length > 0 || shown.next !== '') && (
-          <nav class="pages" aria-label="Pages of the list">
-            <button type="button" disabled={tokens.length === 0} onClick={() => setTokens(tokens.slice(0, -1))}>
+        {list && (pageTokens.length > 0 || list.next !== '') && (
+          <nav class="pages" aria-label="Pagination">
+            <button
+              type="button"
+              disabled={pageTokens.length === 0}
+              onClick={() => setPageTokens(pageTokens.slice(0, -1))}
+            >
               ← Previous
             </button>
-            <span>Page {tokens.length + 1}</span>
-            <button type="button" disabled={shown.next === ''} onClick={() => setTokens([...tokens, shown.next])}>
+            <span>Page {pageTokens.length + 1}</span>
+            <button type="button" disabled={list.next === ''} onClick={() => setPageTokens([...pageTokens, list.next])}>
               Next →
             </button>
           </nav>
@@ -70,7 +74,7 @@ export function StreamsView() {
   );
 }
 
-function Search({ words, channel }: { words: string; channel: string }) {
+function Search({ query, channel }: { query: string; channel: string }) {
   const submit = (event: Event) => {
     event.preventDefault();
     const text = String(new FormData(event.currentTarget as HTMLFormElement).get('q') ?? '').trim();
@@ -78,56 +82,57 @@ function Search({ words, channel }: { words: string; channel: string }) {
   };
   return (
     <form class="search" role="search" onSubmit={submit}>
-      <label for="search">Find</label>
+      <label for="search">Search</label>
       <input
         id="search"
         name="q"
         type="search"
-        key={words + channel}
-        defaultValue={words || channel}
+        key={query + channel}
+        defaultValue={query || channel}
         placeholder="channel or scope"
         spellcheck={false}
       />
-      <button type="submit">Find</button>
-      {(words !== '' || channel !== '') && (
+      <button type="submit">Search</button>
+      {(query !== '' || channel !== '') && (
         <a class="button" href={link('streams')}>
-          All
+          Clear
         </a>
       )}
     </form>
   );
 }
 
-/** What the list is of, when it is not of everything. */
-function Said({ words, channel }: { words: string; channel: string }) {
-  const shown = listing.value;
-  if (!shown || (words === '' && channel === '')) {
+/** Describes the active search or channel filter. */
+function FilterSummary({ query, channel }: { query: string; channel: string }) {
+  const list = listing.value;
+  if (!list || (query === '' && channel === '')) {
     return null;
   }
-  let said;
+  let summary;
   if (channel !== '') {
-    said = (
+    summary = (
       <>
-        Streams of the channel <Text value={channel} />.
+        Streams in channel <Text value={channel} />.
       </>
     );
-  } else if (shown.rows.length === 0) {
-    said = (
+  } else if (list.rows.length === 0) {
+    summary = (
       <>
-        None of {plural(shown.searched, 'stream')} has “<Text value={words} />” in its channel or scope.
+        No match for “<Text value={query} />” in {plural(list.searched, 'stream')}.
       </>
     );
   } else {
-    said = (
+    summary = (
       <>
-        {plural(shown.rows.length, 'stream')} with “<Text value={words} />” in the channel or scope.
+        {plural(list.rows.length, 'stream')} with “<Text value={query} />” in the channel or scope.
       </>
     );
   }
   return (
-    <p class="said" role="status">
-      {said}
-      {shown.more && ` ${count(shown.searched)} names were looked at and there are more: a longer text finds fewer.`}
+    <p class="filter-summary" role="status">
+      {summary}
+      {list.truncated &&
+        ` Results are incomplete (${count(list.searched)} streams scanned). Try a more specific search.`}
     </p>
   );
 }
@@ -144,24 +149,30 @@ function sorted(rows: Row[], order: Order): Row[] {
   return [...rows].sort((a, b) => by[order](b) - by[order](a));
 }
 
-function Heading(props: { order: Order; is: Order; onOrder: (o: Order) => void; children: string; number?: boolean }) {
-  const chosen = props.order === props.is;
+function SortHeader(props: {
+  order: Order;
+  column: Order;
+  onOrder: (o: Order) => void;
+  children: string;
+  number?: boolean;
+}) {
+  const chosen = props.order === props.column;
   return (
     <th
       scope="col"
       class={props.number ? 'number' : ''}
-      aria-sort={chosen ? (props.is === 'name' ? 'ascending' : 'descending') : 'none'}
+      aria-sort={chosen ? (props.column === 'name' ? 'ascending' : 'descending') : 'none'}
     >
-      <button type="button" class="sort" onClick={() => props.onOrder(props.is)}>
+      <button type="button" class="sort" onClick={() => props.onOrder(props.column)}>
         {props.children}
-        {chosen && <span aria-hidden="true">{props.is === 'name' ? '▲' : '▼'}</span>}
+        {chosen && <span aria-hidden="true">{props.column === 'name' ? '▲' : '▼'}</span>}
       </button>
     </th>
   );
 }
 
 /** Moves between the rows' links with the arrow keys. */
-function walk(event: KeyboardEvent) {
+function moveFocus(event: KeyboardEvent) {
   const step = event.key === 'ArrowDown' ? 1 : event.key === 'ArrowUp' ? -1 : 0;
   if (step === 0 || !(event.target instanceof HTMLAnchorElement)) {
     return;
@@ -174,30 +185,30 @@ function walk(event: KeyboardEvent) {
 function Table({ rows, order, onOrder }: { rows: Row[]; order: Order; onOrder: (o: Order) => void }) {
   const now = serverNow();
   return (
-    <table class="streams" onKeyDown={walk}>
-      <caption class="unseen">Streams; the arrow keys move between their links</caption>
+    <table class="streams" onKeyDown={moveFocus}>
+      <caption class="sr-only">Streams; the arrow keys move between their links</caption>
       <thead>
         <tr>
-          <Heading order={order} is="name" onOrder={onOrder}>
+          <SortHeader order={order} column="name" onOrder={onOrder}>
             Stream
-          </Heading>
-          <Heading order={order} is="rate" onOrder={onOrder} number>
+          </SortHeader>
+          <SortHeader order={order} column="rate" onOrder={onOrder} number>
             Frames/s
-          </Heading>
+          </SortHeader>
           <th scope="col" class="number">
             Head
           </th>
           <th scope="col" class="number">
             Backlog
           </th>
-          <Heading order={order} is="subscribers" onOrder={onOrder} number>
+          <SortHeader order={order} column="subscribers" onOrder={onOrder} number>
             Subscribers
-          </Heading>
-          <Heading order={order} is="behind" onOrder={onOrder} number>
-            Behind
-          </Heading>
+          </SortHeader>
+          <SortHeader order={order} column="behind" onOrder={onOrder} number>
+            Lag
+          </SortHeader>
           <th scope="col" class="number">
-            Changed
+            Updated
           </th>
         </tr>
       </thead>
@@ -234,10 +245,10 @@ function StreamRow({ row, now }: { row: Row; now: number }) {
       <td class="number" data-label="Subscribers">
         {count(stream.subscribers ?? 0)}
       </td>
-      <td class={`number ${behind > 0 ? 'some' : ''}`} data-label="Behind">
-        {brief(behind)}
+      <td class={`number ${behind > 0 ? 'lagging' : ''}`} data-label="Lag">
+        {abbreviate(behind)}
       </td>
-      <td class="number" data-label="Changed">
+      <td class="number" data-label="Updated">
         {ago(stream.updated, now)}
       </td>
     </tr>

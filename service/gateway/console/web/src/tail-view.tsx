@@ -1,15 +1,14 @@
-// The live tail, shown: newest first, one row to a frame, which opens.
+// Renders the live tail as expandable rows, newest first.
 import { useEffect, useMemo, useRef, useState } from 'preact/hooks';
 import { bytes, clock, plural } from './format';
-import { full, preview } from './payload';
+import { formatFull, formatPreview } from './payload';
 import type { StreamName } from './protocol';
-import { Tail, type Item, type Note, type ShownFrame } from './tail';
+import { Tail, type Item, type Note, type FrameItem } from './tail';
 import type { Frame, SubscriptionStatus } from './fanfare-module';
-import { Text } from './text';
-import { plain } from './visible';
+import { escapeText, Text } from './text';
 
-/** How often new frames are said at most to those who listen, in milliseconds. */
-const sayEvery = 3000;
+/** The minimum time between screen reader announcements, in milliseconds. */
+const announceInterval = 3000;
 
 export function TailView({ name }: { name: StreamName }) {
   const tail = useMemo(() => new Tail(name), [name.channel, name.scope]);
@@ -29,17 +28,16 @@ export function TailView({ name }: { name: StreamName }) {
             aria-pressed={paused}
             onClick={() => (paused ? tail.resume() : tail.pause())}
           >
-            Pause{paused && tail.waiting.value > 0 && ` (${tail.waiting.value} new)`}
+            Pause{paused && tail.pending.value > 0 && ` (${tail.pending.value} new)`}
           </button>
         </div>
       </div>
       <p class="tail-state">
-        <StatusText status={tail.status.value} />{' '}
-        {paused ? 'Paused: what comes is kept and not shown.' : 'Newest first.'}
+        <StatusText status={tail.status.value} /> {paused ? 'Paused; new frames are buffered.' : 'Newest first.'}
       </p>
-      <Spoken tail={tail} />
+      <Announcer tail={tail} />
       {tail.shown.value.length === 0 ? (
-        <p class="empty">No frame yet. Publish one, and it appears here at once.</p>
+        <p class="empty">No frames yet. New frames appear here as they are published.</p>
       ) : (
         <ol class="tail-list" tabIndex={0} aria-label="Frames, newest first" reversed>
           {tail.shown.value.map((item) => (
@@ -58,11 +56,11 @@ function StatusText({ status }: { status: SubscriptionStatus }) {
     case 'waiting':
       return (
         <>
-          Interrupted, and tried again: <Text value={status.error?.message ?? 'no answer'} />.
+          Reconnecting: <Text value={status.error?.message ?? 'no response'} />.
         </>
       );
     case 'paused':
-      return <>Not connected while the page is out of sight.</>;
+      return <>Disconnected while the page is hidden.</>;
     case 'ended':
       return <>Ended.</>;
     default:
@@ -70,27 +68,27 @@ function StatusText({ status }: { status: SubscriptionStatus }) {
   }
 }
 
-/** Says what came, gathered, and nothing while the tail is paused. */
-function Spoken({ tail }: { tail: Tail }) {
-  const [said, say] = useState('');
-  const told = useRef(0);
+/** Periodically announces new frames to screen readers, except while paused. */
+function Announcer({ tail }: { tail: Tail }) {
+  const [message, setMessage] = useState('');
+  const announced = useRef(0);
   useEffect(() => {
     const id = window.setInterval(() => {
-      const n = tail.arrived.value - told.current;
+      const n = tail.renderedCount.value - announced.current;
       const newest = tail.shown.value.find((item) => item.kind === 'frame');
       if (n > 0 && newest) {
-        told.current = tail.arrived.value;
-        const { text, binary } = preview(newest.payload);
-        say(
-          `${plural(n, 'new frame')}, the newest: ${binary ? bytes(newest.payload.length) : plain(text.slice(0, 120))}`,
+        announced.current = tail.renderedCount.value;
+        const { text, binary } = formatPreview(newest.payload);
+        setMessage(
+          `${plural(n, 'new frame')}, the newest: ${binary ? bytes(newest.payload.length) : escapeText(text.slice(0, 120))}`,
         );
       }
-    }, sayEvery);
+    }, announceInterval);
     return () => window.clearInterval(id);
   }, [tail]);
   return (
-    <p class="unseen" role="log" aria-live="polite" aria-label="New frames">
-      {said}
+    <p class="sr-only" role="log" aria-live="polite" aria-label="New frames">
+      {message}
     </p>
   );
 }
@@ -107,10 +105,10 @@ function NoteRow({ note }: { note: Note }) {
   );
 }
 
-function FrameRow({ item }: { item: ShownFrame }) {
+function FrameRow({ item }: { item: FrameItem }) {
   const [open, setOpen] = useState(false);
   const { frame, payload } = item;
-  const shown = preview(payload);
+  const formatted = formatPreview(payload);
   return (
     <details onToggle={(e) => setOpen(e.currentTarget.open)}>
       <summary>
@@ -121,35 +119,35 @@ function FrameRow({ item }: { item: ShownFrame }) {
           <span>{bytes(payload.length)}</span>
         </span>
         <span class="tail-preview">
-          {payload.length === 0 ? <i>empty</i> : <Text value={shown.text} />}
-          {shown.cut && '…'}
+          {payload.length === 0 ? <i>empty</i> : <Text value={formatted.text} />}
+          {formatted.truncated && '…'}
         </span>
       </summary>
-      {open && <Opened item={item} />}
+      {open && <FrameDetails item={item} />}
     </details>
   );
 }
 
-function Opened({ item: { frame, payload } }: { item: ShownFrame }) {
-  const shown = full(payload, frame.contentType);
+function FrameDetails({ item: { frame, payload } }: { item: FrameItem }) {
+  const formatted = formatFull(payload, frame.contentType);
   const headers = Object.entries(frame.headers);
   return (
-    <div class="tail-more">
-      <dl class="facts">
-        <div class="fact wide">
+    <div class="tail-details">
+      <dl class="stats">
+        <div class="stat wide">
           <dt>Position</dt>
-          <dd>{frame.position ? <code class="position">{frame.position}</code> : 'none: it is ephemeral'}</dd>
+          <dd>{frame.position ? <code class="position">{frame.position}</code> : 'none (ephemeral)'}</dd>
         </div>
-        <div class="fact">
+        <div class="stat">
           <dt>Content type</dt>
           <dd>{frame.contentType === '' ? '–' : <Text value={frame.contentType} />}</dd>
         </div>
-        <div class="fact">
+        <div class="stat">
           <dt>Event type</dt>
           <dd>{frame.eventType === '' ? '–' : <Text value={frame.eventType} />}</dd>
         </div>
         {headers.map(([name, value]) => (
-          <div class="fact" key={name}>
+          <div class="stat" key={name}>
             <dt>
               <Text value={name} />
             </dt>
@@ -159,14 +157,14 @@ function Opened({ item: { frame, payload } }: { item: ShownFrame }) {
           </div>
         ))}
       </dl>
-      <pre tabIndex={0} role="group" aria-label={shown.binary ? 'Payload in hexadecimal' : 'Payload'}>
-        <Text value={shown.text} keep={'\n\t'} />
+      <pre tabIndex={0} role="group" aria-label={formatted.binary ? 'Payload in hexadecimal' : 'Payload'}>
+        <Text value={formatted.text} keep={'\n\t'} />
       </pre>
       <p class="tail-state">
-        {shown.binary && 'The payload is not UTF-8: its bytes are shown in hexadecimal. '}
-        {shown.cut && `Only the beginning of ${bytes(payload.length)} is shown. `}
+        {formatted.binary && 'The payload is not UTF-8: its bytes are shown in hexadecimal. '}
+        {formatted.truncated && `Truncated; the full payload is ${bytes(payload.length)}. `}
         <button type="button" class="small" onClick={() => save(frame, payload)}>
-          Save the payload
+          Download payload
         </button>
       </p>
     </div>

@@ -1,7 +1,6 @@
-// The live tail of one stream: what arrives is gathered within bounds, and shown a few
-// times a second at most.
+// The state of a live tail: a bounded buffer of frames with throttled rendering.
 import { batch, effect, signal, untracked } from '@preact/signals';
-import { token, wantToken } from './api';
+import { token, promptForToken } from './api';
 import {
   loadFanfare,
   type Frame,
@@ -11,45 +10,44 @@ import {
 } from './fanfare-module';
 import { eventsUrl, type StreamName } from './protocol';
 
-/** How much a tail keeps. What is older is in the stream's backlog. */
-const keptItems = 300;
-const keptBytes = 8 << 20;
-/** How often it is shown anew, in milliseconds. */
-const showEvery = 200;
-/** How many of the newest frames it begins with. */
-const beginsWith = 50;
-/** After so long out of sight, in milliseconds, the connection is given back. */
+/** Buffer limits. The oldest items are dropped first. */
+const maxItems = 300;
+const maxBytes = 8 << 20;
+/** The minimum time between renders, in milliseconds. */
+const renderInterval = 200;
+/** The number of recent frames to load initially. */
+const initialFrames = 50;
+/** Disconnect after the page has been hidden for this many milliseconds. */
 const pauseWhenHidden = 60_000;
 
-interface Kept {
+interface ItemBase {
   key: number;
   bytes: number;
 }
 
-export interface ShownFrame extends Kept {
+export interface FrameItem extends ItemBase {
   kind: 'frame';
   frame: Frame;
   payload: Uint8Array;
 }
 
-export interface Note extends Kept {
-  /** A loss is of frames; a fault is of the connection. */
-  kind: 'note' | 'loss' | 'fault';
+export interface Note extends ItemBase {
+  kind: 'note' | 'gap' | 'error';
   text: string;
   at: Date;
 }
 
-export type Item = ShownFrame | Note;
+export type Item = FrameItem | Note;
 
 export class Tail {
-  /** What is shown, newest first. */
+  /** The rendered items, newest first. */
   readonly shown = signal<readonly Item[]>([]);
-  /** How many frames came since it was paused. */
-  readonly waiting = signal(0);
+  /** The number of frames received while paused. */
+  readonly pending = signal(0);
   readonly paused = signal(false);
   readonly status = signal<SubscriptionStatus>({ state: 'connecting', listening: true });
-  /** How many frames have been shown. */
-  readonly arrived = signal(0);
+  /** The total number of frames rendered. */
+  readonly renderedCount = signal(0);
 
   private items: Item[] = [];
   private bytes = 0;
@@ -61,18 +59,21 @@ export class Tail {
 
   constructor(private readonly name: StreamName) {}
 
-  /** Watches the stream, with each new token anew, until what it returns is called. */
+  /**
+   * Subscribes, and resubscribes when the token changes. Returns a function that stops
+   * it.
+   */
   watch(): () => void {
-    const forget = effect(() => {
+    const dispose = effect(() => {
       void token.value;
       untracked(() => {
-        this.leave();
-        void this.open(this.frames === 0 ? { last: beginsWith } : { from: 'live' });
+        this.unsubscribe();
+        void this.open(this.frames === 0 ? { last: initialFrames } : { from: 'live' });
       });
     });
     return () => {
-      forget();
-      this.leave();
+      dispose();
+      this.unsubscribe();
       clearTimeout(this.timer);
     };
   }
@@ -83,7 +84,7 @@ export class Tail {
 
   resume() {
     this.paused.value = false;
-    this.show();
+    this.render();
   }
 
   clear() {
@@ -92,7 +93,7 @@ export class Tail {
     this.resume();
   }
 
-  private leave() {
+  private unsubscribe() {
     this.attempt++;
     this.subscription?.close();
     this.subscription = undefined;
@@ -106,7 +107,7 @@ export class Tail {
         this.subscription = fanfare.subscribe(eventsUrl(this.name), { ...start, ...this.options() });
       }
     } catch {
-      this.note('fault', 'The client for browsers, fanfare.js, cannot be loaded: reload the page.');
+      this.note('error', 'Could not load fanfare.js. Reload the page.');
     }
   }
 
@@ -118,17 +119,17 @@ export class Tail {
       onframe: (frame) => {
         const payload = frame.payload;
         this.frames++;
-        // A row costs something beside its bytes.
+        // Add an estimate of the per-row overhead.
         this.add({ kind: 'frame', frame, payload, bytes: payload.length + 1000, key: this.nextKey++ });
       },
       ongap: (gap) =>
         gap.reason === 'EPHEMERAL_MAYBE_MISSED'
-          ? this.note('loss', 'Ephemeral frames may have been missed here.')
-          : this.note('loss', `Frames are missing between ${gap.requested} and ${gap.resumeAfter}: ${gap.reason}.`),
+          ? this.note('gap', 'Ephemeral frames may have been missed here.')
+          : this.note('gap', `Frames are missing between ${gap.requested} and ${gap.resumeAfter}: ${gap.reason}.`),
       onclosed: ({ last }) => {
-        this.note('note', `The stream was closed after ${last ?? 'its last frame'}. The next numbering is waited for.`);
-        // It has ended; another one waits for what comes next.
-        this.leave();
+        this.note('note', `The stream was closed after ${last ?? 'its last frame'}. Waiting for it to reopen.`);
+        // Closing ends the subscription, so start a new one for the next epoch.
+        this.unsubscribe();
         void this.open({ from: 'live' });
       },
       onstatus: (status) => {
@@ -136,16 +137,16 @@ export class Tail {
           this.note(
             'note',
             status.listening
-              ? 'The server hears of new frames again.'
-              : 'The server does not hear of new frames at the moment.',
+              ? 'The database listener reconnected.'
+              : 'The database listener is disconnected. New frames are delayed.',
           );
         }
         this.status.value = status;
       },
       onerror: (error) => {
-        this.note('fault', error.message);
+        this.note('error', error.message);
         if (error.status === 401) {
-          wantToken();
+          promptForToken();
         }
       },
     };
@@ -158,24 +159,24 @@ export class Tail {
   private add(item: Item) {
     this.items.unshift(item);
     this.bytes += item.bytes;
-    while (this.items.length > keptItems || (this.bytes > keptBytes && this.items.length > 1)) {
+    while (this.items.length > maxItems || (this.bytes > maxBytes && this.items.length > 1)) {
       this.bytes -= this.items.pop()!.bytes;
     }
     if (this.timer === 0) {
-      this.timer = window.setTimeout(() => this.show(), showEvery);
+      this.timer = window.setTimeout(() => this.render(), renderInterval);
     }
   }
 
-  private show() {
+  private render() {
     clearTimeout(this.timer);
     this.timer = 0;
     if (this.paused.value) {
-      this.waiting.value = this.frames - this.arrived.value;
+      this.pending.value = this.frames - this.renderedCount.value;
       return;
     }
     batch(() => {
-      this.arrived.value = this.frames;
-      this.waiting.value = 0;
+      this.renderedCount.value = this.frames;
+      this.pending.value = 0;
       this.shown.value = [...this.items];
     });
   }

@@ -1,15 +1,72 @@
-import { nameParts, parts, plain, type Part } from './visible';
+// Renders untrusted names and payloads. Control, bidirectional and zero-width characters
+// are shown as escapes so that they cannot disguise text.
 
-/** Text of others, inert: isolated from what stands around it, and with escapes. */
+/** A run of ordinary text, or one escaped character. */
+export interface Part {
+  text: string;
+  escaped: boolean;
+}
+
+const unsafeCharacters =
+  /[\u0000-\u001f\u007f-\u009f\u00ad\u061c\u180e\u200b\u200e\u200f\u2028-\u202e\u2060-\u2064\u2066-\u206f\ufeff\ufff9-\ufffb\u{e0000}-\u{e007f}]|[\ud800-\udfff]/gu;
+
+export function escapeParts(text: string, keep = ''): Part[] {
+  const out: Part[] = [];
+  let from = 0;
+  for (const match of text.matchAll(unsafeCharacters)) {
+    if (keep.includes(match[0])) {
+      continue;
+    }
+    if (match.index > from) {
+      out.push({ text: text.slice(from, match.index), escaped: false });
+    }
+    out.push({ text: escape(match[0]), escaped: true });
+    from = match.index + match[0].length;
+  }
+  if (from < text.length) {
+    out.push({ text: text.slice(from), escaped: false });
+  }
+  return out;
+}
+
+/** Like escapeParts, but also escapes leading and trailing whitespace. */
+export function nameParts(name: string): Part[] {
+  const start = name.length - name.trimStart().length;
+  const end = Math.max(start, name.trimEnd().length);
+  const escapes = (text: string) => Array.from(text, (c) => ({ text: escape(c), escaped: true }));
+  return [...escapes(name.slice(0, start)), ...escapeParts(name.slice(start, end)), ...escapes(name.slice(end))];
+}
+
+/** Escapes text for titles and screen reader announcements. */
+export function escapeText(text: string): string {
+  return escapeParts(text)
+    .map((p) => p.text)
+    .join('');
+}
+
+function escape(character: string): string {
+  switch (character) {
+    case '\n':
+      return '\\n';
+    case '\r':
+      return '\\r';
+    case '\t':
+      return '\\t';
+  }
+  const code = character.codePointAt(0)!.toString(16);
+  return code.length > 4 ? `\\u{${code}}` : `\\u${code.padStart(4, '0')}`;
+}
+
+/** Renders untrusted text with escapes and bidirectional isolation. */
 export function Text({ value, keep }: { value: string; keep?: string }) {
-  return <Isolated parts={parts(value, keep)} />;
+  return <Isolated parts={escapeParts(value, keep)} />;
 }
 
 function Isolated({ parts }: { parts: Part[] }) {
   return <bdi>{parts.map((p) => (p.escaped ? <span class="escape">{p.text}</span> : p.text))}</bdi>;
 }
 
-/** How much of a name is seen at once, about, where room is short. */
+/** Longer names may be clipped, so they get a tooltip. */
 const longName = 100;
 
 /** A stream's name. The scope may be empty. */
@@ -17,7 +74,11 @@ export function StreamText({ channel, scope }: { channel: string; scope: string 
   return (
     <span
       class="stream-name"
-      title={channel.length > longName || scope.length > longName ? `${plain(channel)} › ${plain(scope)}` : undefined}
+      title={
+        channel.length > longName || scope.length > longName
+          ? `${escapeText(channel)} › ${escapeText(scope)}`
+          : undefined
+      }
     >
       <span class="channel">
         <Isolated parts={nameParts(channel)} />

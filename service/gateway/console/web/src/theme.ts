@@ -1,11 +1,10 @@
-// The colours follow the system unless the reader has chosen.
+// The theme follows the system unless the user selects one.
 import { effect, signal } from '@preact/signals';
 
 export type Theme = 'system' | 'light' | 'dark';
 
 const key = 'fanfare.theme';
 
-/** What is stored; a browser that keeps nothing has the system's. */
 function stored(): Theme {
   try {
     const value = localStorage.getItem(key);
@@ -21,14 +20,13 @@ const system = matchMedia('(prefers-color-scheme: dark)');
 const systemIsDark = signal(system.matches);
 system.addEventListener('change', () => (systemIsDark.value = system.matches));
 
-/** Which of the two is shown. */
-export const shownTheme = signal<'light' | 'dark'>('light');
+/** The theme in effect, with 'system' resolved. */
+export const activeTheme = signal<'light' | 'dark'>('light');
 
-// theme-first.ts has done the same before the page was painted.
 effect(() => {
   const shown = theme.value === 'system' ? (systemIsDark.value ? 'dark' : 'light') : theme.value;
   document.documentElement.dataset['theme'] = shown;
-  shownTheme.value = shown;
+  activeTheme.value = shown;
 });
 
 export function setTheme(value: Theme) {
@@ -36,6 +34,6 @@ export function setTheme(value: Theme) {
   try {
     localStorage.setItem(key, value);
   } catch {
-    // It holds until the page is closed.
+    // Storage is unavailable; keep the choice in memory.
   }
 }

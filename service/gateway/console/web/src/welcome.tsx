@@ -1,34 +1,36 @@
 // The first screen of a server without streams.
-import { at, token } from './api';
-import { Command } from './parts';
+import { apiUrl, token } from './api';
+import { Command } from './components';
 import { PublishForm } from './publish';
-import { go, streamLink } from './route';
+import { navigate, streamLink } from './route';
 
-const first = { channel: 'chat/messages', scope: 'lobby' };
+const exampleStream = { channel: 'chat/messages', scope: 'lobby' };
 
 export function Welcome() {
   return (
     <div class="welcome">
       <section class="panel">
-        <h2>{token.value === '' ? 'No stream yet' : 'No stream yet, or none that your token shows'}</h2>
+        <h2>{token.value === '' ? 'No streams yet' : 'No streams yet, or none visible to your token'}</h2>
         <p>
-          A stream exists from its first frame on. It is named by a <b>channel</b>, what kind of thing is published, and
-          a <b>scope</b>, which one. Publish a frame here, and you see it arrive.
+          Publish a frame to create your first stream. A stream is identified by a <b>channel</b>, such as chat
+          messages, and a <b>scope</b>, such as one room.
         </p>
-        <PublishForm stream={first} text="hello, world" short onPublished={(name) => go(streamLink(name))} />
+        <PublishForm
+          stream={exampleStream}
+          text="hello, world"
+          collapsed
+          onPublished={(name) => navigate(streamLink(name))}
+        />
       </section>
       <section class="panel">
         <h2>Or from a terminal</h2>
-        <p>
-          Leave one of the first two running, and publish with one of the others. This page shows the stream as soon as
-          it is there.
-        </p>
-        <Command label="Subscribe with the program" text="fanfare subscribe chat/messages lobby" />
-        <Command label="Subscribe with curl" text={`curl -N '${at('v1/streams', { ...first })}'`} />
-        <Command label="Publish with the program" text="fanfare publish chat/messages lobby --data 'hello, world'" />
+        <p>Subscribe in one terminal and publish from another. The stream will appear on this page.</p>
+        <Command label="Subscribe with the CLI" text="fanfare subscribe chat/messages lobby" />
+        <Command label="Subscribe with curl" text={`curl -N '${apiUrl('v1/streams', { ...exampleStream })}'`} />
+        <Command label="Publish with the CLI" text="fanfare publish chat/messages lobby --data 'hello, world'" />
         <Command
-          label="Publish with curl; a payload is base64"
-          text={`curl '${at('v1/publish')}' \\
+          label="Publish with curl (base64 payload)"
+          text={`curl '${apiUrl('v1/publish')}' \\
   -H 'content-type: application/json' \\
   -d '{"frame": {"channel": "chat/messages",
     "scope": "lobby", "payload": "aGVsbG8="}}'`}

@@ -1,10 +1,10 @@
-// Runs before anything is painted, so that no page flashes up in the other colours. The
-// key is theme.ts's, which goes on from here.
+// Applies the theme before the first paint to avoid a flash. Keep the key in sync with
+// theme.ts.
 let chosen: string | null = null;
 try {
   chosen = localStorage.getItem('fanfare.theme');
 } catch {
-  // Nothing is stored here.
+  // Storage is unavailable.
 }
 if (chosen !== 'light' && chosen !== 'dark') {
   chosen = matchMedia('(prefers-color-scheme: dark)').matches ? 'dark' : 'light';

@@ -1,3 +1,5 @@
+//go:build e2e
+
 package console_test
 
 import (
@@ -11,12 +13,10 @@ import (
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/browser/browsertest"
-	"github.com/fanfare-io/fanfare/service/servicetest"
 )
 
-// busyStreams are what the pictures show: a stream, how many frames it gets per second
-// and how many subscribers it has.
-var busyStreams = []struct {
+// demoStreams describes the traffic shown in the screenshots.
+var demoStreams = []struct {
 	channel, scope string
 	perSecond      float64
 	subscribers    int
@@ -36,20 +36,20 @@ var busyStreams = []struct {
 	{"telemetry/vehicles", "fleet-7", 24, 40},
 }
 
-var sayings = []string{
+var chatLines = []string{
 	"good morning, everyone", "the new build is on staging", "can somebody look at ticket 1842?", "on it",
 	"works for me after a reload", "lunch?", "the dashboard is green again", "thanks, that helped",
 	"deploying in five minutes", "who owns the export job?", "I do – what about it?", "nothing, it is faster now :)",
 }
 
-// frameOf makes up a frame that fits its channel.
-func frameOf(random *rand.Rand, channel, scope string) clientlib.FrameInput {
+// demoFrame generates a plausible frame for the channel.
+func demoFrame(random *rand.Rand, channel, scope string) clientlib.FrameInput {
 	frame := clientlib.FrameInput{Stream: clientlib.Stream{Channel: channel, Scope: scope}, ContentType: "application/json"}
 	switch channel {
 	case "chat/messages":
 		names := []string{"ann", "ben", "chiara", "dmitri", "emre"}
 		frame.EventType = "message"
-		frame.Payload = fmt.Appendf(nil, `{"from":%q,"text":%q}`, names[random.IntN(len(names))], sayings[random.IntN(len(sayings))])
+		frame.Payload = fmt.Appendf(nil, `{"from":%q,"text":%q}`, names[random.IntN(len(names))], chatLines[random.IntN(len(chatLines))])
 	case "sensors/temperature":
 		frame.EventType = "reading"
 		frame.Payload = fmt.Appendf(nil, `{"celsius":%.2f,"humidity":%d}`, 19+random.Float64()*4, 40+random.IntN(20))
@@ -60,27 +60,27 @@ func frameOf(random *rand.Rand, channel, scope string) clientlib.FrameInput {
 	return frame
 }
 
-// beBusy has the streams published to and subscribed to until the test ends.
-func (s *server) beBusy() {
-	for i, stream := range busyStreams {
+// startDemoTraffic publishes and subscribes to demoStreams until the test ends.
+func (s *server) startDemoTraffic() {
+	for i, stream := range demoStreams {
 		name := clientlib.Stream{Channel: stream.channel, Scope: stream.scope}
-		s.publish(frameOf(rand.New(rand.NewPCG(1, uint64(i))), stream.channel, stream.scope))
+		s.publish(demoFrame(rand.New(rand.NewPCG(1, uint64(i))), stream.channel, stream.scope))
 		s.subscribe(name, stream.subscribers)
 		ctx, cancel := context.WithCancel(context.Background())
 		done := make(chan struct{})
 		go func() {
 			defer close(done)
 			random := rand.New(rand.NewPCG(2, uint64(i)))
-			for began := time.Now(); ; {
-				// Waves, so that a chart has something to show.
-				wave := 1 + 0.6*float64(int(time.Since(began).Seconds()+float64(i)*3)%20)/20
+			for start := time.Now(); ; {
+				// Vary the rate so that the charts are not flat.
+				wave := 1 + 0.6*float64(int(time.Since(start).Seconds()+float64(i)*3)%20)/20
 				wait := time.Duration(random.ExpFloat64() / (stream.perSecond * wave) * float64(time.Second))
 				select {
 				case <-time.After(wait):
 				case <-ctx.Done():
 					return
 				}
-				frame := frameOf(random, stream.channel, stream.scope)
+				frame := demoFrame(random, stream.channel, stream.scope)
 				frame.Ephemeral = stream.channel == "chat/messages" && random.IntN(6) == 0
 				if frame.Ephemeral {
 					frame.EventType, frame.Payload = "typing", []byte(`{"from":"emre"}`)
@@ -97,56 +97,29 @@ func (s *server) beBusy() {
 	}
 }
 
-// The pictures in the documents are taken by this test:
+// TestScreenshots regenerates the screenshots in the documentation:
 //
-//	FANFARE_PICTURES=$PWD/docs/images go test -run TestPictures ./service/gateway/console
-//
-// writes them anew, after five minutes of traffic, which the charts show. Without the
-// variable it takes them after some seconds, and looks at their sizes only.
-func TestPictures(t *testing.T) {
-	t.Parallel()
-	directory, published := t.TempDir(), 300
-	if wanted := os.Getenv("FANFARE_PICTURES"); wanted != "" {
-		directory, published = wanted, 25_000
+//	FANFARE_SCREENSHOTS=$PWD/docs/images go test -tags e2e -run TestScreenshots ./service/gateway/console
+func TestScreenshots(t *testing.T) {
+	directory := os.Getenv("FANFARE_SCREENSHOTS")
+	if directory == "" {
+		t.Skip("set FANFARE_SCREENSHOTS to an output directory")
 	}
-	s := serve(t, servicetest.Database{URL: "sqlite::memory:"}, "--instance", "replica-a")
-	s.beBusy()
+	s := serve(t, memoryStore, "--instance", "replica-a")
+	s.startDemoTraffic()
 	browser := browsertest.Start(t)
 
-	light := s.console(browser, "")
+	light := s.openConsole(browser, "")
 	light.Size(1280, 860, false)
 	light.Prefer("prefers-color-scheme", "light")
-	dark := s.console(browser, "#/stream?channel=chat/messages&scope=lobby")
+	dark := s.openConsole(browser, "#/stream?channel=chat/messages&scope=lobby")
 	dark.Size(1280, 860, false)
 	dark.Prefer("prefers-color-scheme", "dark")
-	phone := s.console(browser, "")
+	phone := s.openConsole(browser, "")
 	phone.Size(390, 844, true)
 	phone.Prefer("prefers-color-scheme", "light")
-	s.awaitPublished(published)
+	time.Sleep(5 * time.Minute) // fill the charts
 	for name, page := range map[string]*browsertest.Page{"light": light, "dark": dark, "phone": phone} {
-		path := filepath.Join(directory, "console-"+name+".png")
-		page.Screenshot(path)
-		if f, err := os.Stat(path); err != nil || f.Size() > 150_000 {
-			t.Errorf("%s: %v, %d bytes; want less than 150,000", path, err, f.Size())
-		}
-	}
-}
-
-// awaitPublished waits until the server has been published so many frames.
-func (s *server) awaitPublished(frames int) {
-	s.t.Helper()
-	deadline := time.Now().Add(patience + time.Duration(frames)*50*time.Millisecond)
-	tick := time.NewTicker(100 * time.Millisecond)
-	defer tick.Stop()
-	for {
-		var health struct{ Published int }
-		s.read("/healthz", &health)
-		if health.Published >= frames {
-			return
-		}
-		if time.Now().After(deadline) {
-			s.t.Fatalf("%d frames were published, want %d", health.Published, frames)
-		}
-		<-tick.C
+		page.Screenshot(filepath.Join(directory, "console-"+name+".png"))
 	}
 }

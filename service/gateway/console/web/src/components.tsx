@@ -1,8 +1,8 @@
-// Small pieces that several views have.
+// Components shared by several views.
 import type { ComponentChildren } from 'preact';
 import { useLayoutEffect, useRef, useState } from 'preact/hooks';
 
-/** A message that stays; it is read aloud when it appears. */
+/** A persistent message that screen readers announce. */
 export function Notice({ kind, children }: { kind: 'bad' | 'warn' | 'good'; children: ComponentChildren }) {
   return (
     <div class={`notice ${kind}`} role={kind === 'bad' ? 'alert' : 'status'}>
@@ -13,13 +13,13 @@ export function Notice({ kind, children }: { kind: 'bad' | 'warn' | 'good'; chil
 
 /** A command with a button that copies it. */
 export function Command({ label, text }: { label: string; text: string }) {
-  const [said, say] = useState('');
+  const [feedback, setFeedback] = useState('');
   const copy = async () => {
     try {
       await navigator.clipboard.writeText(text);
-      say('Copied');
+      setFeedback('Copied');
     } catch {
-      say('Select it and copy');
+      setFeedback('Copy failed');
     }
   };
   return (
@@ -27,7 +27,7 @@ export function Command({ label, text }: { label: string; text: string }) {
       <div class="command-head">
         <span>{label}</span>
         <button type="button" class="quiet small" onClick={copy} aria-label={`Copy: ${label}`}>
-          <span aria-live="polite">{said || 'Copy'}</span>
+          <span aria-live="polite">{feedback || 'Copy'}</span>
         </button>
       </div>
       <pre tabIndex={0} role="group" aria-label={label}>
@@ -37,19 +37,18 @@ export function Command({ label, text }: { label: string; text: string }) {
   );
 }
 
-/** A dialog that is open while it is there. */
+/** A modal dialog that is open while mounted. */
 export function Dialog(props: { title: string; onClose: () => void; children: ComponentChildren }) {
   const element = useRef<HTMLDialogElement>(null);
   useLayoutEffect(() => {
     const dialog = element.current!;
-    const before = document.activeElement;
+    const opener = document.activeElement;
     dialog.showModal();
     return () => {
       dialog.close();
-      // What opened it may be gone by now; where nothing has the focus, the keyboard would
-      // go on from the beginning of the page.
-      const back = before instanceof HTMLElement && before !== document.body && before.isConnected;
-      (back ? before : document.getElementById('main'))?.focus({ preventScroll: true });
+      // Restore focus to the opener, or to the main content if the opener was removed.
+      const canRestore = opener instanceof HTMLElement && opener !== document.body && opener.isConnected;
+      (canRestore ? opener : document.getElementById('main'))?.focus({ preventScroll: true });
     };
   }, []);
   return (
@@ -67,9 +66,9 @@ export function Dialog(props: { title: string; onClose: () => void; children: Co
   );
 }
 
-export function Fact({ name, wide, children }: { name: string; wide?: boolean; children: ComponentChildren }) {
+export function Stat({ name, wide, children }: { name: string; wide?: boolean; children: ComponentChildren }) {
   return (
-    <div class={`fact ${wide ? 'wide' : ''}`}>
+    <div class={`stat ${wide ? 'wide' : ''}`}>
       <dt>{name}</dt>
       <dd>{children}</dd>
     </div>

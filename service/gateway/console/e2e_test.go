@@ -1,0 +1,688 @@
+//go:build e2e
+
+package console_test
+
+import (
+	"bytes"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/chromedp/chromedp/kb"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/clientlib/browser/browsertest"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// js quotes text as a JavaScript string literal.
+func js(text string) string { return strconv.QuoteToASCII(text) }
+
+// fill replaces the contents of a form control.
+func fill(page *browsertest.Page, selector, text string) {
+	page.Run(fmt.Sprintf("document.querySelector(%s).select()", js(selector)))
+	page.Press(kb.Delete)
+	if text != "" {
+		page.Type(selector, text)
+	}
+}
+
+// shows returns a JavaScript condition: the first element matching selector contains
+// text.
+func shows(selector, text string) string {
+	return fmt.Sprintf("document.querySelector(%s)?.innerText.includes(%s)", js(selector), js(text))
+}
+
+// stat returns a JavaScript expression for the value of a labeled statistic.
+func stat(name string) string {
+	return fmt.Sprintf("[...document.querySelectorAll('.stat')].find((f) => f.querySelector('dt').innerText === %s)?.querySelector('dd').innerText", js(name))
+}
+
+// cell returns a JavaScript expression for a cell of the streams table.
+func cell(scope, column string) string {
+	return fmt.Sprintf("[...document.querySelectorAll('.streams tbody tr')].find((r) => r.querySelector('.scope').innerText === %s)?.querySelector('[data-label=%s]').innerText.trim()", js(scope), js(column))
+}
+
+func TestConsole_PublishAndWatchFirstStream(t *testing.T) {
+	t.Parallel()
+	s := serve(t, pgtest.NewDatabase(t))
+	browser := browsertest.Start(t)
+	page := s.openConsole(browser, "")
+	page.Wait("the ready state", shows(".state", "ready"))
+	page.Wait("the welcome screen", shows(".welcome", "No streams yet"))
+	for _, command := range []string{"fanfare publish chat/messages lobby", "fanfare subscribe chat/messages lobby", "curl '" + s.url + "/v1/publish'", "curl -N '" + s.url + "/v1/streams?"} {
+		page.Wait("the example command", shows(".welcome", command), "document.querySelector('.welcome').innerText")
+	}
+	fill(page, "[name=payload]", "hello from the form")
+	page.Click("button[type=submit]")
+	page.Wait("the stream view", `location.hash.startsWith("#/stream?")`)
+	page.Wait("the frame", shows(".tail-list", "hello from the form"))
+
+	lobby := clientlib.Stream{Channel: "chat/messages", Scope: "lobby"}
+	stop := s.subscribe(lobby, 3)
+	s.publish(textFrame("chat/messages", "lobby", "hello from a client"))
+	page.Wait("the client's frame", shows(".tail-list > li", "hello from a client"))
+	page.Wait("three subscribers plus the tail", stat("Subscribers")+" === '4'", stat("Subscribers"))
+	page.Wait("the new head", stat("Head")+".endsWith('-2')")
+	stop()
+	page.Wait("the subscriber count to drop", stat("Subscribers")+" === '1'", stat("Subscribers"))
+
+	s.publish(clientlib.FrameInput{Stream: lobby, Payload: []byte("typing"), Ephemeral: true})
+	page.Wait("the ephemeral badge", shows(".tail-list > li", "ephemeral"))
+
+	published := 2
+	testenv.Eventually(t, "a nonzero stream rate", func() bool {
+		s.publish(textFrame("chat/messages", "lobby", "traffic"))
+		published++
+		return browsertest.Eval[bool](page, stat("Frames/s")+" > 1")
+	})
+	page.Navigate(s.url + "/console/#/streams")
+	page.Wait("the head in the list", fmt.Sprintf("%s?.replace(',', '') === '%d'", cell("lobby", "Head"), published), cell("lobby", "Head"))
+	page.Wait("a nonzero rate in the chart", "/peak [1-9]/.test(document.querySelector('.plot').ariaLabel)", "document.querySelector('.plot')?.ariaLabel")
+	requireSameOrigin(t, page)
+}
+
+// requireSameOrigin checks that the page loaded resources only from its own origin.
+func requireSameOrigin(t *testing.T, page *browsertest.Page) {
+	t.Helper()
+	foreign := browsertest.Eval[[]string](page, `performance.getEntriesByType("resource").map((e) => e.name).filter((n) => !n.startsWith(location.origin + "/"))`)
+	require.Empty(t, foreign)
+	require.GreaterOrEqual(t, browsertest.Eval[int](page, `performance.getEntriesByType("resource").length`), 4, "resource timings were not recorded")
+}
+
+func TestPublishForm_ValidatesAndSubmits(t *testing.T) {
+	t.Parallel()
+	s := serve(t, memoryStore)
+	page := s.openConsole(browsertest.Start(t), "#/publish?channel=c&scope=s")
+	page.Allow("400|409|413")
+	submit := func() {
+		page.Click("form.publish button[type=submit]")
+	}
+	requireError := func(control, message string) {
+		t.Helper()
+		page.Wait("the error message", shows("form.publish [role=alert]", message), "document.querySelector('form.publish').innerText")
+		require.Equal(t, control, browsertest.Eval[string](page, `document.querySelector('form.publish [aria-invalid=true]')?.name ?? ''`))
+	}
+	fill(page, "[name=payload]", "kept")
+	fill(page, "[name=channel]", "")
+	submit()
+	requireError("channel", "channel")
+	fill(page, "[name=channel]", "c")
+	fill(page, "[name=event-type]", "fanfare.gap")
+	submit()
+	requireError("event-type", "fanfare.")
+	fill(page, "[name=event-type]", "greeting")
+	fill(page, "[name=headers]", "trace 7")
+	submit()
+	requireError("headers", "invalid header “trace 7”")
+	fill(page, "[name=headers]", "trace: 7:8\n\nby:form")
+	fill(page, "[name=key]", "k1")
+	page.Run(`document.querySelector("[name=payload]").dispatchEvent(
+		new KeyboardEvent("keydown", { key: "Enter", ctrlKey: true, bubbles: true, cancelable: true }))`)
+	page.Wait("Ctrl+Enter to publish", shows("form.publish .notice.good", "Published at"))
+	page.Run(`document.querySelector("[name=headers]").dispatchEvent(
+		new KeyboardEvent("keydown", { key: "Enter", metaKey: true, bubbles: true, cancelable: true }))`)
+	page.Wait("Cmd+Enter to report a duplicate", shows("form.publish .notice.good", "Already published"))
+	fill(page, "[name=payload]", "another")
+	submit()
+	requireError("", "key")
+	page.Click("[name=ephemeral]")
+	submit()
+	page.Wait("the ephemeral result", shows("form.publish .notice.good", "not stored"))
+
+	// Upload a binary file.
+	page.Click("[name=ephemeral]")
+	page.Run(`[...document.querySelectorAll("[name=source]")].at(-1).click()`)
+	page.Wait("the file input", `document.querySelector("[type=file]")`)
+	page.Run(`(() => {
+		const files = new DataTransfer();
+		files.items.add(new File([Uint8Array.from({ length: 256 }, (_, i) => i)], "bytes.bin", { type: "image/x-bytes" }));
+		const input = document.querySelector("[type=file]");
+		input.files = files.files;
+		input.dispatchEvent(new Event("change", { bubbles: true }));
+	})()`)
+	fill(page, "[name=key]", "")
+	submit()
+	page.Wait("the upload result", shows("form.publish .notice.good", "Published at"))
+	var frames struct {
+		Frames []struct {
+			Payload     []byte
+			ContentType string
+			EventType   string
+			Headers     map[string]string
+		}
+	}
+	s.getJSON("/v1/frames?channel=c&scope=s", &frames)
+	last := frames.Frames[len(frames.Frames)-1]
+	require.Len(t, last.Payload, 256)
+	require.EqualValues(t, 255, last.Payload[255])
+	require.Equal(t, "image/x-bytes", last.ContentType)
+	require.Equal(t, "greeting", last.EventType)
+	first := frames.Frames[0]
+	require.Equal(t, "kept", string(first.Payload), "errors must not clear the form")
+	require.Equal(t, "text/plain", first.ContentType)
+	require.Equal(t, map[string]string{"trace": "7:8", "by": "form"}, first.Headers)
+}
+
+func TestConsole_CloseStreamNeedsConfirmation(t *testing.T) {
+	t.Parallel()
+	s := serve(t, memoryStore)
+	s.publish(textFrame("c", "s", "before"))
+	page := s.openConsole(browsertest.Start(t), "#/stream?channel=c&scope=s")
+	page.Wait("the frame", shows(".tail-list", "before"))
+	page.Click(".stream-head .danger")
+	page.Wait("the dialog", shows("dialog", "Close this stream?"))
+	require.Equal(t, "Cancel", browsertest.Eval[string](page, "document.activeElement.innerText"))
+	page.Press(kb.Escape)
+	page.Wait("Escape to dismiss the dialog", `!document.querySelector("dialog")`)
+	requireFocusRestored := func() {
+		t.Helper()
+		page.Wait("focus on the close button", `document.activeElement.matches(".stream-head .danger")`, "document.activeElement.outerHTML")
+	}
+	requireFocusRestored()
+	page.Press(kb.Enter)
+	page.Wait("the dialog", shows("dialog", "Close this stream?"))
+	page.Press(kb.Enter)
+	page.Wait("Cancel to dismiss the dialog", `!document.querySelector("dialog")`)
+	requireFocusRestored()
+	page.Click(".stream-head .danger")
+	page.Click("dialog .danger")
+	page.Wait("the closed notice", shows(".stream-head", "The stream is closed."))
+	page.Wait("the closed entry in the tail", shows(".tail-list", "The stream was closed after"))
+	requireFocusRestored()
+	page.Press(kb.Enter)
+	s.publish(textFrame("c", "s", "opened again"))
+	page.Wait("a frame of the new epoch", shows(".tail-list > li", "opened again"))
+	page.Wait("the closed notice to disappear", "!"+shows(".stream-head", "The stream is closed."))
+	require.True(t, browsertest.Eval[bool](page, `!document.querySelector("dialog")`), "the close button must do nothing on a closed stream")
+	require.Contains(t, page.Text(".tail-list"), "before")
+}
+
+func TestTail_BuffersWhilePaused(t *testing.T) {
+	t.Parallel()
+	s := serve(t, memoryStore)
+	s.publish(textFrame("c", "s", "first"))
+	page := s.openConsole(browsertest.Start(t), "#/stream?channel=c&scope=s")
+	page.Wait("the frame", shows(".tail-list", "first"))
+	page.Wait("the screen reader announcement", shows(".tail [role=log]", "first"))
+	page.Run("[...document.querySelectorAll('.tail button')].find((b) => b.innerText.startsWith('Pause')).click()")
+	s.publish(textFrame("c", "s", "second"))
+	page.Wait("the pending count", shows(".tail [aria-pressed=true]", "1 new"))
+	require.NotContains(t, page.Text(".tail"), "second")
+	page.Click(".tail [aria-pressed=true]")
+	page.Wait("the buffered frame", shows(".tail-list > li", "second"))
+	page.Wait("the screen reader announcement", shows(".tail [role=log]", "second"))
+}
+
+func TestConsole_InvalidRouteShowsStreamList(t *testing.T) {
+	t.Parallel()
+	s := serve(t, memoryStore)
+	s.publish(textFrame("c", "s", "there"))
+	page := s.openConsole(browsertest.Start(t), "#/stream")
+	for route, warning := range map[string]string{
+		"#/stream":                  "missing a channel",
+		"#/stream?channel=&scope=s": "missing a channel",
+		"#/nowhere":                 "Page not found",
+	} {
+		page.Navigate(s.url + "/console/" + route)
+		page.Wait("the warning for "+route, shows("main .notice", warning), "document.querySelector('main').innerText")
+		page.Wait("the list", cell("s", "Head")+" === '1'")
+	}
+	page.Navigate(s.url + "/console/#/streams")
+	page.Wait("the warning to disappear", "!document.querySelector('main .notice')")
+}
+
+// requests returns a JavaScript expression that counts the page's requests to path.
+func requests(path string) string {
+	return fmt.Sprintf(`performance.getEntriesByType("resource").filter((e) => new URL(e.name).pathname.endsWith(%s)).length`, js(path))
+}
+
+func TestStreamList_PaginatesAndSearches(t *testing.T) {
+	t.Parallel()
+	const streams = 2000
+	s := serve(t, memoryStore)
+	for from := 0; from < streams; from += 1000 {
+		batch := make([]clientlib.FrameInput, 1000)
+		for i := range batch {
+			n := from + i
+			batch[i] = textFrame(fmt.Sprintf("tenant/%02d", n/100), fmt.Sprintf("order-%04d", n), "x")
+		}
+		_, err := s.client.PublishBatch(t.Context(), batch)
+		require.NoError(t, err)
+	}
+	browser := browsertest.Start(t)
+	page := s.openConsole(browser, "#/streams")
+	rows := "document.querySelectorAll('.streams tbody tr').length"
+	page.Wait("a full page", rows+" === 50", rows)
+	page.Wait("the first page", shows(".streams tbody tr", "order-0000"))
+	page.Run("[...document.querySelectorAll('.pages button')].at(-1).click()")
+	page.Wait("the second page", shows(".streams tbody tr", "order-0050"))
+	page.Wait("the page number", shows(".pages", "Page 2"))
+	page.Run("document.querySelector('.pages button').click()")
+	page.Wait("the first page", shows(".streams tbody tr", "order-0000"))
+
+	search := func(query string) {
+		t.Helper()
+		fill(page, "#search", query+"\r")
+	}
+	search("order-1987")
+	page.Wait("the scope match", rows+" === 1 && "+shows(".streams tbody tr", "order-1987"), rows)
+	s.publish(textFrame("tenant/19", "order-1987", "y"))
+	page.Wait("the match to update", cell("order-1987", "Head")+" === '2'")
+	page.Wait("the match's rate", "Number("+cell("order-1987", "Frames/s")+") > 0")
+	search("TENANT/07")
+	page.Wait("the first 25 channel matches", rows+" === 25", rows)
+	page.Wait("the truncation notice", shows(".filter-summary", "Results are incomplete"))
+	search("not there")
+	page.Wait("the empty result", shows(".filter-summary", "in 2,000 streams"))
+	page.Navigate(s.url + "/console/#/streams?channel=tenant/07")
+	page.Wait("the channel's first page", rows+" === 50 && "+shows(".streams tbody tr", "order-0700"), rows)
+}
+
+func TestConsole_StopsPollingWhileHidden(t *testing.T) {
+	t.Parallel()
+	s := serve(t, memoryStore)
+	s.publish(textFrame("c", "s", "first"))
+	browser := browsertest.Start(t)
+	page := s.openConsole(browser, "#/streams")
+	page.Wait("the list", cell("s", "Head")+" === '1'")
+	page.Hide()
+	page.Run("fetches = 0; realFetch = fetch; fetch = (...args) => (fetches++, realFetch(...args)); 0")
+	s.publish(textFrame("c", "s", "second"))
+	visible := s.openConsole(browser, "#/streams")
+	visible.Wait("a full poll interval in a visible page", requests("/v1/list-streams")+" >= 3")
+	visible.Close()
+	require.Zero(t, browsertest.Eval[int](page, "fetches"))
+	page.Show()
+	page.Wait("polling to resume", cell("s", "Head")+" === '2'")
+}
+
+func TestConsole_PromptsForTokenWithoutLeakingIt(t *testing.T) {
+	t.Parallel()
+	secret := filepath.Join(t.TempDir(), "secret")
+	require.NoError(t, os.WriteFile(secret, bytes.Repeat([]byte("0123456789abcdef"), 4), 0o600))
+	s := serve(t, memoryStore, "--jwt-secret-file", secret)
+	out, err := servicetest.Command(t, "token", "--jwt-secret-file", secret, "--subscribe", "*", "--publish", "c=s", "--admin").Output()
+	require.NoError(t, err)
+	token := strings.TrimSpace(string(out))
+	page := s.openConsole(browsertest.Start(t), "#/publish?channel=c&scope=s")
+	page.Allow("401|403")
+	page.Wait("health without a token", shows(".state", "ready"))
+	page.Navigate(s.url + "/console/#/streams")
+	page.Wait("the token dialog", shows("dialog", "requires a token"))
+	page.Type("#token", "not a token\r")
+	page.Wait("the rejection", shows("dialog", "invalid or has expired"))
+	page.Type("#token", token+"\r")
+	page.Wait("the welcome screen", shows("main", "No streams yet"))
+	fill(page, "form.publish [name=channel]", "c")
+	fill(page, "form.publish [name=scope]", "s")
+	fill(page, "form.publish [name=payload]", "with a token")
+	page.Click("form.publish button[type=submit]")
+	page.Wait("the authenticated tail", shows(".tail-list", "with a token"), "document.querySelector('.tail')?.innerText")
+	page.Reload()
+	page.Wait("the token to survive a reload", shows(".tail-list", "with a token"))
+	requireCompactHeader(t, page)
+	require.NotContains(t, browsertest.Eval[string](page, "JSON.stringify([localStorage, document.cookie, location.href, history.state])"), token)
+	require.NotContains(t, browsertest.Eval[string](page, `performance.getEntriesByType("resource").map((e) => e.name).join("\n")`), token)
+	page.Navigate(s.url + "/console/#/publish?channel=other&scope=s")
+	page.Click("form.publish button[type=submit]")
+	page.Wait("the permission error", shows("form.publish [role=alert]", "different token"), "document.querySelector('form.publish').innerText")
+	page.Run(`[...document.querySelectorAll("header button")].find((b) => b.innerText === "Sign out").click()`)
+	page.Navigate(s.url + "/console/#/streams")
+	page.Wait("the token dialog", shows("dialog", "requires a token"))
+	page.Run(`[...document.querySelectorAll("dialog button")].find((b) => b.innerText === "Not now").click()`)
+	page.Wait("the sign-in notice", shows("main .notice", "Only the health view"))
+	page.Wait("the empty list", shows("main .empty", "Sign in to see the streams"))
+	require.NotContains(t, s.process.Log(), token)
+}
+
+func TestConsole_WorksUnderPathPrefix(t *testing.T) {
+	t.Parallel()
+	s := serve(t, memoryStore)
+	s.publish(textFrame("c", "s", "behind a proxy"))
+	target, err := url.Parse(s.url)
+	require.NoError(t, err)
+	proxy := &httputil.ReverseProxy{FlushInterval: -1, Rewrite: func(r *httputil.ProxyRequest) { r.SetURL(target) }}
+	proxyServer := httptest.NewServer(http.StripPrefix("/messages/fanfare", proxy))
+	t.Cleanup(proxyServer.Close)
+	page := browsertest.Start(t).Open(proxyServer.URL + "/messages/fanfare/console/")
+	page.Wait("the list", shows(".streams", "c"))
+	page.Wait("the ready state", shows(".state", "ready"))
+	page.Click(".streams tbody a")
+	page.Wait("the tail", shows(".tail-list", "behind a proxy"))
+	page.Type("form.publish [name=payload]", "through the proxy")
+	page.Click("form.publish button[type=submit]")
+	page.Wait("the published frame", shows(".tail-list > li", "through the proxy"), "document.querySelector('form.publish').innerText")
+	outsidePrefix := browsertest.Eval[[]string](page, `performance.getEntriesByType("resource").map((e) => new URL(e.name).pathname).filter((p) => !p.startsWith("/messages/fanfare/"))`)
+	require.Empty(t, outsidePrefix)
+}
+
+func TestConsole_ReportsOutagesAndRecovers(t *testing.T) {
+	t.Parallel()
+	database := pgtest.NewDatabase(t)
+	proxy := pgtest.Proxy(t, database)
+	address := pgtest.FreeAddress(t)
+	s := serve(t, proxy.URL(database), "--http", address)
+	s.publish(textFrame("c", "s", "before"))
+	browser := browsertest.Start(t)
+	tail := s.openConsole(browser, "#/stream?channel=c&scope=s")
+	tail.Wait("the frame", shows(".tail-list", "before"))
+	page := s.openConsole(browser, "#/health")
+	for _, page := range []*browsertest.Page{page, tail} {
+		page.Allow("503|Failed to load|ERR_")
+	}
+	page.Wait("a healthy replica", shows(".checks", "Database: connected")+" && "+shows("#health-title", "is ready"))
+	proxy.Refuse()
+	proxy.Cut()
+	page.Wait("the database outage", shows(".checks", "Database: unavailable"), "document.querySelector('main').innerText")
+	page.Wait("the listener outage", shows(".checks", "Listener: disconnected"))
+	page.Wait("the not-ready state", shows(".state", "not ready"))
+	proxy.Restore()
+	page.Wait("recovery", shows(".checks", "Database: connected")+" && "+shows(".state", "ready")+" && !"+shows(".state", "not"))
+	s.process.Kill()
+	page.Wait("the connection error", shows("main .notice", "Connection lost"))
+	page.Wait("the unreachable state", shows(".state", "unreachable"))
+	page.Wait("the stale health to disappear", shows("#health-title", "unreachable")+" && !"+shows(".checks", "Database: connected"), "document.querySelector('main').innerText")
+	requireCompactHeader(t, page)
+	tail.Wait("the tail to disconnect", shows(".tail-state", "Reconnecting"))
+	tail.Wait("a single error notice", "document.querySelectorAll('main .notice').length === 1", "document.querySelector('main').innerText")
+
+	s = serve(t, database, "--http", address)
+	page.Wait("recovery", shows("#health-title", "is ready")+" && !document.querySelector('main .notice')")
+	s.publish(textFrame("c", "s", "after"))
+	tail.Wait("the tail to resume", shows(".tail-list > li", "after")+" && "+shows(".tail-list", "before"))
+}
+
+// requireCompactHeader checks the header's height on a phone screen.
+func requireCompactHeader(t *testing.T, page *browsertest.Page) {
+	t.Helper()
+	page.Size(360, 740, true)
+	require.LessOrEqual(t, browsertest.Eval[int](page, "document.querySelector('header').offsetHeight"), 105)
+	page.Size(1280, 800, false)
+}
+
+// views lists each route with a selector that appears once it has loaded.
+var views = []struct{ route, selector string }{
+	{"#/streams", ".streams"},
+	{"#/streams?q=nothing+has+this", ".filter-summary"},
+	{"#/stream?channel=chat/messages&scope=lobby", ".tail-list"},
+	{"#/publish", "form.publish"},
+	{"#/health", ".checks"},
+}
+
+// hostile contains injection attempts. U+202E is the right-to-left override.
+var hostile = struct{ channel, scope, eventType, payload string }{
+	channel:   `<img src=x onerror="window.injected=1">`,
+	scope:     "\u202egnp.exe\u2066 <script>window.injected=2</script> " + strings.Repeat("long", 30),
+	eventType: `"><svg onload=window.injected=3>`,
+	payload:   "<script>window.injected=4</script>\x00\x1b[31m\r\n\u202egpj\u2069 <a href='javascript:window.injected=5'>x</a>",
+}
+
+// serveSamples starts a server with ordinary, long, hostile and binary frames.
+func serveSamples(t *testing.T) *server {
+	t.Helper()
+	s := serve(t, memoryStore)
+	for i := range 12 {
+		s.publish(textFrame("chat/messages", "lobby", fmt.Sprint("frame ", i)))
+	}
+	s.publish(textFrame("deployments", "", strings.Repeat("a very long line ", 400)))
+	s.publish(clientlib.FrameInput{
+		Stream:  clientlib.Stream{Channel: hostile.channel, Scope: hostile.scope},
+		Payload: []byte(hostile.payload), EventType: hostile.eventType, ContentType: "text/html",
+		Headers: map[string]string{"<b>name</b>": "<i>value\u202e</i>"},
+	})
+	s.publish(clientlib.FrameInput{
+		Stream:  clientlib.Stream{Channel: "binary", Scope: "b"},
+		Payload: []byte{0xff, 0xfe, 0x00, 0x01},
+	})
+	return s
+}
+
+// No view may scroll horizontally, and touch targets must be 24 by 24 pixels (WCAG
+// 2.5.8).
+func TestConsole_FitsPhoneScreen(t *testing.T) {
+	t.Parallel()
+	s := serveSamples(t)
+	browser := browsertest.Start(t)
+	page := s.openConsole(browser, "")
+	for _, width := range []int{320, 390} {
+		page.Size(width, 800, true)
+		for _, view := range views {
+			page.Navigate(s.url + "/console/" + view.route)
+			page.Wait(view.route, fmt.Sprintf("document.querySelector(%s)", js(view.selector)))
+			require.LessOrEqual(t, browsertest.Eval[int](page, "document.documentElement.scrollWidth"), width, view.route)
+			small := browsertest.Eval[[]string](page, `[...document.querySelectorAll("button, select, input, summary, nav a")]
+				.map((e) => [e, e.getBoundingClientRect()]).filter(([e, r]) => r.width > 0 && (r.height < 24 || r.width < 24) && !e.closest("label")).map(([e]) => e.outerHTML.slice(0, 100))`)
+			require.Empty(t, small, "undersized touch targets in %s", view.route)
+		}
+	}
+	hostileNames := fmt.Sprintf("#/stream?channel=%s&scope=%s", url.QueryEscape(hostile.channel), url.QueryEscape(hostile.scope))
+	page.Navigate(s.url + "/console/" + hostileNames)
+	page.Wait("the frame", `document.querySelector(".tail-list summary")`)
+	page.Click(".tail-list summary")
+	page.Wait("the frame details", `document.querySelector(".tail-details pre")`)
+	require.LessOrEqual(t, browsertest.Eval[int](page, "document.documentElement.scrollWidth"), 390)
+}
+
+// lowContrastJS lists text below the WCAG AA contrast ratio: 4.5, or 3 for large text.
+const lowContrastJS = `(() => {
+	const canvas = document.createElement("canvas").getContext("2d", { willReadFrequently: true });
+	const rgba = (color) => {
+		canvas.clearRect(0, 0, 1, 1);
+		canvas.fillStyle = color;
+		canvas.fillRect(0, 0, 1, 1);
+		const [r, g, b, a] = canvas.getImageData(0, 0, 1, 1).data;
+		return [r, g, b, a / 255];
+	};
+	const over = (top, below) => top.slice(0, 3).map((c, i) => c * top[3] + below[i] * (1 - top[3]));
+	const backgroundOf = (e) => {
+		const layers = [];
+		for (let at = e; at; at = at.parentElement) layers.push(rgba(getComputedStyle(at).backgroundColor));
+		return layers.reverse().reduce((below, layer) => over(layer, below), [255, 255, 255]);
+	};
+	const luminance = (c) => {
+		const [r, g, b] = c.map((v) => ((v /= 255) <= 0.04045 ? v / 12.92 : ((v + 0.055) / 1.055) ** 2.4));
+		return 0.2126 * r + 0.7152 * g + 0.0722 * b;
+	};
+	const bad = [];
+	let checked = 0;
+	const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+	for (let node = walker.nextNode(); node; node = walker.nextNode()) {
+		const e = node.parentElement;
+		if (!node.data.trim() || e.closest(":disabled, [aria-disabled=true], noscript") || !e.checkVisibility()) continue;
+		const style = getComputedStyle(e);
+		const below = backgroundOf(e);
+		const [a, b] = [luminance(over(rgba(style.color), below)), luminance(below)].sort((x, y) => y - x);
+		const size = parseFloat(style.fontSize);
+		const large = size >= 24 || (size >= 18.66 && style.fontWeight >= 700);
+		const contrast = (a + 0.05) / (b + 0.05);
+		checked++;
+		if (contrast < (large ? 3 : 4.5)) bad.push(contrast.toFixed(2) + " " + node.data.trim().slice(0, 40) + " <" + e.tagName + " " + e.className + ">");
+	}
+	return checked > 10 ? bad : ["only " + checked + " text nodes were checked"];
+})()`
+
+func TestConsole_ThemesHaveSufficientContrast(t *testing.T) {
+	t.Parallel()
+	s := serveSamples(t)
+	s.subscribe(clientlib.Stream{Channel: "chat/messages", Scope: "lobby"}, 1)
+	page := s.openConsole(browsertest.Start(t), "")
+	page.Prefer("prefers-color-scheme", "light")
+	background := func() string {
+		t.Helper()
+		return browsertest.Eval[string](page, "getComputedStyle(document.body).backgroundColor")
+	}
+	light := background()
+	page.Prefer("prefers-color-scheme", "dark")
+	page.Wait("the dark system theme", fmt.Sprintf("getComputedStyle(document.body).backgroundColor !== %s", js(light)))
+	dark := background()
+	choose := func(theme string) {
+		t.Helper()
+		page.Run(fmt.Sprintf(`(() => {
+			const select = document.querySelector(".theme select");
+			select.value = %s;
+			select.dispatchEvent(new Event("change", { bubbles: true }));
+		})()`, js(theme)))
+	}
+	for _, theme := range []string{"light", "dark"} {
+		choose(theme)
+		page.Reload()
+		want := map[string]string{"light": light, "dark": dark}[theme]
+		require.Equal(t, want, background(), "the %s theme must survive a reload", theme)
+		for _, view := range views {
+			page.Navigate(s.url + "/console/" + view.route)
+			page.Wait(view.route, fmt.Sprintf("document.querySelector(%s)", js(view.selector)))
+			page.Run("Promise.all(document.getAnimations().map((a) => a.finished))")
+			require.Empty(t, browsertest.Eval[[]string](page, lowContrastJS), "%s in the %s theme", view.route, theme)
+		}
+	}
+	choose("system")
+	page.Prefer("prefers-color-scheme", "light")
+	page.Wait("the light system theme", fmt.Sprintf("getComputedStyle(document.body).backgroundColor === %s", js(light)))
+}
+
+func TestConsole_KeyboardNavigation(t *testing.T) {
+	t.Parallel()
+	s := serveSamples(t)
+	page := s.openConsole(browsertest.Start(t), "#/streams")
+	page.Wait("the list", `document.querySelectorAll(".streams tbody a").length === 4`)
+	focused := func() string {
+		t.Helper()
+		return browsertest.Eval[string](page, `(document.activeElement.labels?.[0]?.innerText || document.activeElement.ariaLabel || document.activeElement.innerText || "").trim()`)
+	}
+	// tabTo presses Tab until the named control has focus, checking each focus outline.
+	tabTo := func(name string) {
+		t.Helper()
+		var visited []string
+		for range 40 {
+			page.Press(kb.Tab)
+			current := focused()
+			outlined := browsertest.Eval[bool](page, `(() => {
+				const style = getComputedStyle(document.activeElement);
+				return document.activeElement === document.body || (style.outlineStyle !== "none" && parseFloat(style.outlineWidth) >= 2);
+			})()`)
+			require.True(t, outlined, "no focus outline on %q", current)
+			if strings.HasPrefix(current, name) {
+				return
+			}
+			visited = append(visited, current)
+		}
+		t.Fatalf("Tab never reached %q; visited %q", name, visited)
+	}
+	tabTo("Skip to content")
+	page.Press(kb.Enter)
+	page.Wait("focus on the content", `document.activeElement.id === "main"`)
+	tabTo("Search")
+	page.Press("lobby" + kb.Enter)
+	page.Wait("one search result", `document.querySelectorAll(".streams tbody a").length === 1`)
+	tabTo("Clear")
+	page.Press(kb.Enter)
+	page.Wait("the full list", `document.querySelectorAll(".streams tbody a").length === 4`)
+	// The focused link was removed, so restart from the top of the page.
+	page.Run("document.activeElement.blur()")
+	tabTo("Skip to content")
+	page.Press(kb.Enter)
+	tabTo("Subscribers")
+	page.Press(kb.Enter)
+	page.Wait("the new sort order", `[...document.querySelectorAll("th[aria-sort]")].find((h) => h.ariaSort === "descending")?.innerText.startsWith("Subscribers")`)
+	page.Run("document.querySelector('.streams tbody a').focus()")
+	first := focused()
+	page.Press(kb.ArrowDown)
+	require.NotEqual(t, first, focused())
+	page.Press(kb.ArrowUp)
+	require.Equal(t, first, focused())
+	page.Run(`[...document.querySelectorAll(".streams tbody a")].find((a) => a.innerText.includes("chat/messages")).focus()`)
+	page.Press(kb.Enter)
+	page.Wait("the stream view", shows(".tail-list", "frame 11"))
+	page.Wait("focus on the content", `document.activeElement.id === "main"`)
+	tabTo("Frames, newest first")
+	page.Press(kb.Tab + kb.Enter)
+	page.Wait("the frame details", shows(".tail-details", "frame 11"))
+	tabTo("Text") // the radio button
+	tabTo("Text") // the text area
+	page.Press("typed with keys")
+	tabTo("Publish")
+	page.Press(kb.Enter)
+	page.Wait("the publish result", shows("form.publish .notice.good", "Published at"))
+	page.Wait("the frame in the tail", shows(".tail-list > li", "typed with keys"))
+	unnamed := browsertest.Eval[[]string](page, `[...document.querySelectorAll("input, select, textarea, button, a[href]")]
+		.filter((e) => !(e.labels?.length || e.ariaLabel || e.innerText.trim())).map((e) => e.outerHTML)`)
+	require.Empty(t, unnamed, "controls without an accessible name")
+}
+
+func TestConsole_RendersWhitespaceAndLongNames(t *testing.T) {
+	t.Parallel()
+	s := serve(t, memoryStore)
+	long := strings.Repeat("long", 60)
+	for _, scope := range []string{"", "  ", "a b", "a  b", " a b", long + "1"} {
+		s.publish(textFrame("c", scope, "x"))
+	}
+	page := s.openConsole(browsertest.Start(t), "#/streams")
+	page.Wait("the list", `document.querySelectorAll(".streams tbody a").length === 6`)
+	widths := browsertest.Eval[map[string]float64](page, `Object.fromEntries([...document.querySelectorAll(".streams .scope")].map((e) =>
+		[e.innerText, e.getBoundingClientRect().width]))`)
+	for _, scope := range []string{"no scope", `\u0020\u0020`, "a b", "a  b", `\u0020a b`} {
+		require.NotZero(t, widths[scope], "%q is missing from %v", scope, widths)
+	}
+	require.Greater(t, widths["a  b"], widths["a b"], "spaces must not collapse")
+	for width, maxHeight := range map[int]int{1280: 90, 360: 190} {
+		page.Size(width, 800, width < 500)
+		height := browsertest.Eval[int](page, `Math.max(...[...document.querySelectorAll(".streams tbody tr")].map((r) => r.offsetHeight))`)
+		require.LessOrEqual(t, height, maxHeight, "row height at width %d", width)
+	}
+	require.Contains(t, browsertest.Eval[string](page, `document.querySelector(".streams [title]").title`), long+"1")
+}
+
+func TestConsole_EscapesUntrustedContent(t *testing.T) {
+	t.Parallel()
+	s := serveSamples(t)
+	page := s.openConsole(browsertest.Start(t), "#/streams")
+	page.Wait("the list", `document.querySelectorAll(".streams tbody a").length === 4`)
+	page.Wait("the escaped channel", shows(".streams", hostile.channel))
+	page.Wait("the escaped scope", shows(".streams", `\u202egnp.exe\u2066 <script>`))
+	page.Run(`[...document.querySelectorAll(".streams tbody a")].find((a) => a.innerText.includes("onerror")).click()`)
+	page.Wait("the stream view", shows("#stream-title", hostile.channel))
+	page.Wait("the frame", `document.querySelector(".tail-list summary")`)
+	page.Click(".tail-list summary")
+	page.Wait("the escaped payload", shows(".tail-details pre", `<script>window.injected=4</script>\u0000\u001b[31m\r`), `document.querySelector(".tail-details pre")?.innerText`)
+	page.Wait("the escaped event type", shows(".tail-details", hostile.eventType))
+	page.Wait("the escaped headers", shows(".tail-details", `<i>value\u202e</i>`))
+	page.Click(".stream-head .danger")
+	page.Wait("the escaped name in the dialog", shows("dialog", `\u202egnp.exe`))
+	page.Press(kb.Escape)
+	require.NotContains(t, browsertest.Eval[string](page, "document.title"), "\u202e")
+	raw := browsertest.Eval[[]string](page, `(() => {
+		const bad = [];
+		const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+		for (let n = walker.nextNode(); n; n = walker.nextNode()) if (/[\u202a-\u202e\u2066-\u2069\u0000\u001b]/.test(n.data)) bad.push(n.data);
+		return bad;
+	})()`)
+	require.Empty(t, raw, "unescaped control characters")
+	require.Equal(t, "undefined", browsertest.Eval[string](page, "String(window.injected)"))
+	require.Zero(t, browsertest.Eval[int](page, `document.querySelectorAll("main img, main script, main svg[onload], main a[href^=javascript]").length`))
+
+	page.Navigate(s.url + "/console/#/stream?channel=binary&scope=b")
+	page.Wait("the frame", `document.querySelector(".tail-list summary")`)
+	page.Click(".tail-list summary")
+	page.Wait("the hex dump", shows(".tail-details pre", "ff fe 00 01"))
+	requireSameOrigin(t, page)
+
+	// The CSP must block inline scripts.
+	page.Allow("Content Security Policy")
+	page.Run(`(() => {
+		const script = document.createElement("script");
+		script.textContent = "window.injected = 6";
+		document.body.append(script);
+	})()`)
+	require.Equal(t, "undefined", browsertest.Eval[string](page, "String(window.injected)"))
+}
