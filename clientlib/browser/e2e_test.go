@@ -512,8 +512,8 @@ func TestSubscribe_RefreshesExpiredToken(t *testing.T) {
 	f.publish("one")
 	page := open(t, f.url)
 	page.Allow("the server responded with a status of 401")
-	page.Run(`tokens = ["first", "second", "third"]; asked = [];
-		follow(` + lobbyJS + `, {token: async ({refresh}) => { asked.push(refresh); if (refresh) tokens.shift(); return tokens[0] }})`)
+	page.Run(`tokens = ["first", "second", "third"]; refreshes = [];
+		follow(` + lobbyJS + `, {token: async ({refresh}) => { refreshes.push(refresh); if (refresh) tokens.shift(); return tokens[0] }})`)
 	awaitLast(page, "one")
 	page.Wait("token expiry", `reasons.length > 0`, "events")
 	f.publish("two")
@@ -525,7 +525,7 @@ func TestSubscribe_RefreshesExpiredToken(t *testing.T) {
 	page.Allow(disconnectErrors)
 	page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
 	require.Equal(t, []string{"ended", "error 401 rejected third"}, browsertest.Eval[[]string](page, "events.slice(-2)"))
-	require.Equal(t, []bool{false, false, true, false, true}, browsertest.Eval[[]bool](page, "asked"))
+	require.Equal(t, []bool{false, false, true, false, true}, browsertest.Eval[[]bool](page, "refreshes"))
 }
 
 func TestSubscribe_RenewsSignedURLBeforeExpiry(t *testing.T) {

@@ -126,7 +126,7 @@ def should_fail_over(error: FanfareError) -> bool:
     )
 
 
-_FINAL = frozenset(
+_PERMANENT = frozenset(
     (
         grpc.StatusCode.INVALID_ARGUMENT,
         grpc.StatusCode.NOT_FOUND,
@@ -141,7 +141,7 @@ _FINAL = frozenset(
 
 def is_permanent(error: FanfareError) -> bool:
     """Reports whether subscribing again would fail with the same error."""
-    return error.code in _FINAL or (error.reason == "LIMIT_REACHED" and error.retry_in is None)
+    return error.code in _PERMANENT or (error.reason == "LIMIT_REACHED" and error.retry_in is None)
 
 
 def _position(details: Details) -> Optional[Position]:

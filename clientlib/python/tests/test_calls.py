@@ -137,7 +137,7 @@ class RequestsTest(unittest.TestCase):
 
     def test_accepts_bytes_like_payloads(self) -> None:
         for payload in (b"ab", bytearray(b"ab"), memoryview(b"xaby")[1:3]):
-            self.assertEqual(publish_request(FrameInput("c", payload=payload))[0].frame.payload, b"ab")
+            self.assertEqual(publish_request(FrameInput("c", payload=payload))[0].frame.payload, b"ab")  # type: ignore[arg-type]
 
     def test_ephemeral_frame_is_not_idempotent(self) -> None:
         request, idempotent = publish_request(FrameInput("c", ephemeral=True))
@@ -255,7 +255,7 @@ class ArgumentsTest(unittest.TestCase):
         with Client("127.0.0.1:1") as client:
             for start in ("7-5", Position(7, 5), invalid):
                 with self.assertRaisesRegex(TypeError, "start must be a Start"):
-                    client.subscribe("c", "s", start)
+                    client.subscribe("c", "s", start)  # type: ignore[arg-type]
             with self.assertRaisesRegex(TypeError, "scope must be a str"):
                 client.subscribe("c", invalid)
 

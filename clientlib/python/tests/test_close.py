@@ -64,7 +64,7 @@ class CloseTest(unittest.TestCase):
             in_backoff.set()
             wait(10 * TIMEOUT)
 
-        client._wait_for_retry = wait_long  # type: ignore[assignment]
+        client._wait_for_retry = wait_long  # type: ignore[method-assign]
         errors: list[BaseException] = []
 
         def publish() -> None:

@@ -391,7 +391,7 @@ func TestConsole_ReportsOutagesAndRecovers(t *testing.T) {
 	page.Wait("recovery", shows(".checks", "Database: connected")+" && "+shows(".state", "ready")+" && !"+shows(".state", "not"))
 	s.process.Kill()
 	page.Wait("the connection error", shows("main .notice", "Connection lost"))
-	page.Wait("the unreachable state", shows(".state", "unreachable"))
+	page.Wait("the offline state", shows(".state", "offline"))
 	page.Wait("the stale health to disappear", shows("#health-title", "unreachable")+" && !"+shows(".checks", "Database: connected"), "document.querySelector('main').innerText")
 	requireCompactHeader(t, page)
 	tail.Wait("the tail to disconnect", shows(".tail-state", "Reconnecting"))

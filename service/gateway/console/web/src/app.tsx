@@ -115,7 +115,7 @@ function ReplicaState() {
   const h = health.value;
   const [kind, text] =
     unreachable.value !== ''
-      ? ['bad', 'unreachable']
+      ? ['bad', 'offline']
       : !h
         ? ['warn', 'loading']
         : h.status === 'ready'
