@@ -1,0 +1,93 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"encoding/json"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// runBench runs one round of a benchmark and returns its results. It also checks that the
+// benchmark removes its temporary files.
+func runBench(t *testing.T, line string, flags ...string) (results []bench.Line) {
+	t.Helper()
+	cmd := command(t, "bench --json --rounds 1 --time 100ms "+line, flags...)
+	tempDir := t.TempDir()
+	cmd.Env = append(cmd.Env, "TMPDIR="+tempDir)
+	for text := range strings.Lines(output(t, cmd)) {
+		var result bench.Line
+		require.NoError(t, json.Unmarshal([]byte(text), &result))
+		require.Nil(t, result.Target, "targets apply only to the default sizes: %s", text)
+		if result.Unit != "" {
+			require.Positive(t, result.Value, text)
+		}
+		results = append(results, result)
+	}
+	require.NotEmpty(t, results, line)
+	files, err := os.ReadDir(tempDir)
+	require.NoError(t, err)
+	require.Empty(t, files)
+	return results
+}
+
+// countBaselines returns the number of distinct baselines that results have a ratio to.
+func countBaselines(results []bench.Line) int {
+	names := map[string]bool{}
+	for _, result := range results {
+		if result.Ratio != nil && result.Ratio.Median > 0 {
+			names[result.ComparedWith] = true
+		}
+	}
+	return len(names)
+}
+
+func TestBench_SQLite(t *testing.T) {
+	t.Parallel()
+	reference := " --reference " + testenv.Build(t, "cmd/benchref")
+	for line, baselines := range map[string]int{
+		"publish 64-callers new-streams one-caller --callers 4 --connections 2":                   0,
+		"idle shared-connections --subscribers 50 --connections 5":                                0,
+		"replay --frames 300 --rounds 2":                                                          0,
+		"storm many-streams --subscribers 40 --streams 20 --connections 4 --frames 30":            0,
+		"sse 10000-connections --subscribers 20 --connections 2":                                  1,
+		"fanout 1000-subscribers 1000-paced behind --subscribers 200 --connections 4" + reference: 2,
+	} {
+		results := runBench(t, line, "--self")
+		require.Equal(t, "sqlite", results[0].Parameters["store"])
+		require.Equal(t, baselines, countBaselines(results), "%+v", results)
+	}
+}
+
+func TestBench_PostgreSQL(t *testing.T) {
+	t.Parallel()
+	database := pgtest.Start(t, "shared_preload_libraries=pg_stat_statements").NewDatabase(t)
+	var all []bench.Line
+	for line, minBaselines := range map[string]int{
+		"publish 512-callers one-caller --callers 4 --connections 2": 2,
+		"replay --frames 300": 1,
+		"storm one-stream --subscribers 40 --streams 20 --connections 4 --frames 30": 1,
+		"idle own-connections --subscribers 50 --connections 5":                      1,
+		"latency --rate 100": 1,
+	} {
+		results := runBench(t, line, "--database", database, "--reference", testenv.Build(t, "cmd/benchref"))
+		require.Equal(t, "postgresql", results[0].Parameters["store"])
+		require.GreaterOrEqual(t, countBaselines(results), minBaselines, "%+v", results)
+		all = append(all, results...)
+	}
+	queries := slices.IndexFunc(all, func(result bench.Line) bool { return strings.Contains(result.What, "queries") })
+	require.NotEqual(t, -1, queries, "the storm benchmark should count queries")
+	require.Positive(t, all[queries].Value)
+	require.LessOrEqual(t, all[queries].Value, 40.0)
+	require.Zero(t, pgtest.Query[int](t, pgtest.Dial(t, database),
+		`select count(*)::int from pg_namespace where nspname not like 'pg\_%' and nspname not in ('information_schema', 'public')`),
+		"schemas left behind")
+}

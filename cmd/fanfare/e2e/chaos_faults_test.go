@@ -1,0 +1,417 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+)
+
+// faultKind describes one kind of fault.
+type faultKind struct {
+	name string
+	// The duration range is zero for instantaneous faults.
+	minDuration, maxDuration time.Duration
+	inject                   func(c *campaign, f chaosFault) error
+	// uses lists the resources that the fault needs exclusively. replicaParts lists
+	// more, which belong to the targeted replica.
+	uses, replicaParts []string
+}
+
+// Resources that faults use exclusively.
+const (
+	usesServer  = "server"
+	usesProcess = "process"
+	usesPool    = "pool"
+	usesListen  = "listen"
+	usesClients = "clients"
+)
+
+// chaosFault is one scheduled fault.
+type chaosFault struct {
+	kind faultKind
+	// at is the offset from the start of the round.
+	at       time.Duration
+	replica  int
+	duration time.Duration
+	// pick is a random number that selects the fault's target or variant.
+	pick uint64
+}
+
+func (f chaosFault) String() string {
+	return fmt.Sprintf("%s at %s, replica %d, for %s", f.kind.name, f.at.Round(time.Millisecond), f.replica, f.duration.Round(time.Millisecond))
+}
+
+// chaosRound is a period of overlapping faults of every kind, followed by an isolation
+// window.
+type chaosRound struct {
+	faults          []chaosFault
+	isolationFaults []chaosFault
+	window          time.Duration
+}
+
+const (
+	chaosRoundLength = time.Minute
+	isolationWindow  = 9 * time.Second
+	// recoveryTime is the typical time from the last fault to full recovery.
+	recoveryTime = 6 * time.Second
+)
+
+// planChaos returns a schedule that depends only on seed and length. Actual timing
+// varies, because faults wait for resources and windows wait for recovery.
+func planChaos(seed uint64, length time.Duration) []chaosRound {
+	rng := rand.New(rand.NewPCG(seed, 0))
+	rounds := make([]chaosRound, max(1, int(length/chaosRoundLength)))
+	roundLength := length / time.Duration(len(rounds))
+	for i := range rounds {
+		rounds[i] = planRound(rng, max(roundLength-isolationWindow-recoveryTime, 5*time.Second))
+	}
+	return rounds
+}
+
+// planRound schedules each kind of fault once, at a random offset within length.
+func planRound(rng *rand.Rand, length time.Duration) chaosRound {
+	r := chaosRound{window: isolationWindow}
+	kinds := faultKinds()
+	rng.Shuffle(len(kinds), func(i, j int) { kinds[i], kinds[j] = kinds[j], kinds[i] })
+	for _, kind := range kinds {
+		r.faults = append(r.faults, planFault(rng, kind, length))
+	}
+	slices.SortStableFunc(r.faults, func(a, b chaosFault) int { return int(a.at - b.at) })
+	for _, kind := range isolationKinds() {
+		f := planFault(rng, kind, 1)
+		f.at, f.duration = 0, isolationWindow
+		r.isolationFaults = append(r.isolationFaults, f)
+	}
+	return r
+}
+
+func planFault(rng *rand.Rand, kind faultKind, within time.Duration) chaosFault {
+	f := chaosFault{kind: kind, replica: rng.IntN(2), pick: rng.Uint64(), at: time.Duration(rng.Int64N(int64(within)))}
+	f.duration = kind.minDuration
+	if kind.maxDuration > kind.minDuration {
+		f.duration += time.Duration(rng.Int64N(int64(kind.maxDuration - kind.minDuration)))
+	}
+	return f
+}
+
+func TestPlanChaos(t *testing.T) {
+	plan := func(seed uint64) string { return fmt.Sprint(planChaos(seed, 10*time.Minute)) }
+	first := plan(5)
+	require.Equal(t, first, plan(5))
+	require.NotEqual(t, first, plan(6))
+	rounds := planChaos(5, 10*time.Minute)
+	require.Len(t, rounds, 10)
+	for _, r := range rounds {
+		kinds := map[string]bool{}
+		for _, f := range r.faults {
+			kinds[f.kind.name] = true
+			require.Less(t, f.at, chaosRoundLength-isolationWindow)
+			require.GreaterOrEqual(t, f.duration, f.kind.minDuration)
+			require.LessOrEqual(t, f.duration, f.kind.maxDuration)
+		}
+		require.Len(t, kinds, len(faultKinds()))
+		require.Len(t, r.isolationFaults, len(isolationKinds()))
+	}
+}
+
+// faultKinds returns every kind of fault. Reordering them changes the schedule of each
+// seed.
+func faultKinds() []faultKind {
+	const instant = time.Millisecond
+	server := []string{usesServer}
+	kinds := []faultKind{
+		{name: "listener backend killed", uses: server, inject: (*campaign).killListener},
+		{name: "pool backends killed", uses: server, inject: (*campaign).killPool},
+		{name: "all backends killed", uses: server, inject: (*campaign).killAll},
+		{name: "PostgreSQL restarted, fast", minDuration: instant, maxDuration: 2 * time.Second, uses: server, inject: restartServer("fast")},
+		{name: "PostgreSQL restarted, immediate", minDuration: instant, maxDuration: 2 * time.Second, uses: server, inject: restartServer("immediate")},
+		{name: "backend crashed", uses: server, inject: (*campaign).crashBackend},
+		{name: "commit response lost", minDuration: instant, maxDuration: time.Second, replicaParts: []string{usesPool}, inject: (*campaign).loseReply},
+		{name: "replica killed", minDuration: instant, maxDuration: 2 * time.Second, replicaParts: []string{usesProcess}, inject: (*campaign).killReplica},
+		{name: "replica drained", minDuration: instant, maxDuration: 2 * time.Second, replicaParts: []string{usesProcess}, inject: (*campaign).drainReplica},
+		{name: "replica suspended", minDuration: time.Second, maxDuration: 6 * time.Second, replicaParts: []string{usesProcess}, inject: (*campaign).suspendReplica},
+		{name: "notify lock held", minDuration: time.Second, maxDuration: 4 * time.Second, uses: server, inject: (*campaign).holdNotifyLock},
+		{name: "stream closed", uses: []string{"closing"}, inject: (*campaign).closeStream},
+		{name: "policy changed", minDuration: time.Second, maxDuration: 4 * time.Second, uses: []string{"policy"}, inject: (*campaign).shrinkBacklog},
+		{name: "database clock stepped", uses: []string{usesServer, replicaResource(usesProcess, 0), replicaResource(usesProcess, 1)}, inject: (*campaign).stepClock},
+	}
+	kinds = append(kinds, isolationKinds()...)
+	for _, p := range []struct{ name, part string }{
+		{"listener connection", usesListen}, {"pool connections", usesPool}, {"client connections", usesClients},
+	} {
+		parts := []string{p.part}
+		for _, fault := range networkFaults {
+			kinds = append(kinds, faultKind{name: p.name + " " + fault.name, replicaParts: parts, minDuration: fault.minDuration, maxDuration: fault.maxDuration,
+				inject: func(c *campaign, f chaosFault) error { return c.breakNetwork(f, p.part, fault) }})
+		}
+	}
+	return kinds
+}
+
+// isolationKinds returns the faults that must not affect other streams or subscribers.
+func isolationKinds() []faultKind {
+	return []faultKind{
+		{name: "stream locked", minDuration: time.Second, maxDuration: 4 * time.Second, inject: (*campaign).holdStream},
+		{name: "stream creation locked", minDuration: time.Second, maxDuration: 4 * time.Second, inject: (*campaign).holdCreation},
+		{name: "subscriber stalled", minDuration: time.Second, maxDuration: 8 * time.Second, inject: (*campaign).stallSubscriber},
+	}
+}
+
+// replicaResource returns the resource name for one part of a replica.
+func replicaResource(name string, replica int) string { return fmt.Sprint(name, " of ", replica) }
+
+// networkFault is a fault applied to a TCP proxy.
+type networkFault struct {
+	name                     string
+	minDuration, maxDuration time.Duration
+	apply                    func(p *pgtest.ProxyServer)
+}
+
+var networkFaults = []networkFault{
+	{"cut", 0, 0, (*pgtest.ProxyServer).Cut},
+	{"reset", 0, 0, (*pgtest.ProxyServer).Reset},
+	{"blackholed to the server", 500 * time.Millisecond, 9 * time.Second, blackhole(pgtest.ToServer)},
+	{"blackholed to the client", 500 * time.Millisecond, 9 * time.Second, blackhole(pgtest.ToClient)},
+	{"blackholed", 500 * time.Millisecond, 9 * time.Second, blackhole(pgtest.BothWays)},
+	{"delayed", 500 * time.Millisecond, 4 * time.Second, func(p *pgtest.ProxyServer) { p.Delay(100 * time.Millisecond) }},
+}
+
+func blackhole(direction pgtest.Direction) func(p *pgtest.ProxyServer) {
+	return func(p *pgtest.ProxyServer) { p.Blackhole(direction) }
+}
+
+// breakNetwork applies a fault to a proxy's open connections. Delayed or blackholed data
+// is delivered afterward in half of the cases, and lost in the others.
+func (c *campaign) breakNetwork(f chaosFault, part string, fault networkFault) error {
+	r := c.replicas[f.replica]
+	p := map[string]*pgtest.ProxyServer{usesListen: r.listen, usesPool: r.pool, usesClients: r.clients}[part]
+	if err := c.await("connections to break", func() bool { return p.Connections() > 0 }); err != nil {
+		return err
+	}
+	fault.apply(p)
+	c.sleep(f.duration)
+	if f.duration > 0 && f.pick%2 == 0 {
+		p.Cut()
+	}
+	p.Restore()
+	return nil
+}
+
+// loseReply lets a publish reach PostgreSQL and drops the response.
+func (c *campaign) loseReply(f chaosFault) error {
+	p := c.replicas[f.replica].pool
+	select {
+	case <-p.HoldReply(unaryPayloadPrefix):
+	case <-time.After(chaosTimeout):
+		p.Restore()
+		return errors.New("nothing was published")
+	case <-c.ctx.Done():
+		return c.ctx.Err()
+	}
+	c.sleep(f.duration)
+	p.Cut()
+	p.Restore()
+	return nil
+}
+
+func (c *campaign) killListener(f chaosFault) error {
+	_, err := c.db.KillBackends(c.ctx, "^fanfare-listen/"+c.replicas[f.replica].name+"-")
+	return err
+}
+
+func (c *campaign) killPool(f chaosFault) error {
+	_, err := c.db.KillBackends(c.ctx, "^fanfare-(?!listen)[a-z]+/"+c.replicas[f.replica].name+"-")
+	return err
+}
+
+func (c *campaign) killAll(chaosFault) error {
+	_, err := c.db.KillBackends(c.ctx, "")
+	return err
+}
+
+func restartServer(mode string) func(*campaign, chaosFault) error {
+	return func(c *campaign, f chaosFault) error {
+		c.db.Server.Stop(mode)
+		c.sleep(f.duration)
+		c.db.Server.StartAgain()
+		return nil
+	}
+}
+
+func (c *campaign) crashBackend(chaosFault) error { return c.db.CrashBackend(c.ctx) }
+
+func (c *campaign) killReplica(f chaosFault) error {
+	r := c.replicas[f.replica]
+	r.kill(c.t)
+	c.sleep(f.duration)
+	return r.start(c.ctx, c.t)
+}
+
+func (c *campaign) drainReplica(f chaosFault) error {
+	r := c.replicas[f.replica]
+	err := r.drain(c.ctx, c.t)
+	if err != nil {
+		err = fmt.Errorf("drained replica exited with an error: %w", err)
+	}
+	c.sleep(f.duration)
+	return errors.Join(err, r.start(c.ctx, c.t))
+}
+
+func (c *campaign) suspendReplica(f chaosFault) error {
+	p := c.replicas[f.replica].process()
+	if err := p.Signal(syscall.SIGSTOP); err != nil {
+		return err
+	}
+	c.sleep(f.duration)
+	return p.Signal(syscall.SIGCONT)
+}
+
+func (c *campaign) holdNotifyLock(f chaosFault) error {
+	release, err := c.db.HoldNotifyLock(c.ctx)
+	if err != nil {
+		return err
+	}
+	c.sleep(f.duration)
+	return release()
+}
+
+func (c *campaign) holdStream(f chaosFault) error {
+	return c.withLock(f, func() (func(), error) { return c.db.HoldStream(c.ctx, c.heldStream(f)) })
+}
+
+// heldStream returns the existing stream that f locks.
+func (c *campaign) heldStream(f chaosFault) backlog.StreamName {
+	return chaosStream("held", int(f.pick%heldStreams))
+}
+
+// holdCreation creates a stream in an open transaction, publishes to it concurrently,
+// and then rolls the transaction back.
+func (c *campaign) holdCreation(f chaosFault) error {
+	s := createdStream(f)
+	return c.withLock(f, func() (func(), error) {
+		release, err := c.db.HoldCreation(c.ctx, s)
+		if err == nil {
+			c.traffic.Go(func() error { return c.publishFirstFrame(s) })
+		}
+		return release, err
+	})
+}
+
+func createdStream(f chaosFault) backlog.StreamName {
+	return backlog.StreamName{Channel: "created", Scope: fmt.Sprint(f.pick)}
+}
+
+// withLock holds a database lock for the duration of f. Acquiring it is retried, because
+// other faults may kill the session.
+func (c *campaign) withLock(f chaosFault, hold func() (release func(), err error)) error {
+	var release func()
+	var lastErr error
+	err := c.await("a lock", func() bool {
+		release, lastErr = hold()
+		return lastErr == nil
+	})
+	if err != nil {
+		return errors.Join(err, lastErr)
+	}
+	c.sleep(f.duration)
+	release()
+	return nil
+}
+
+func (c *campaign) stallSubscriber(f chaosFault) error {
+	resume := c.stalled(f).Stall()
+	c.sleep(f.duration)
+	resume()
+	return nil
+}
+
+// closeStream closes a stream and waits until publishers have reopened it and a follower
+// has seen the new epoch.
+func (c *campaign) closeStream(f chaosFault) error {
+	s := chaosStream("closing", int(f.pick%closingStreams))
+	epochChanged := c.followerOf(s, "steady").Expect("an epoch change", func(e servicetest.Event) bool {
+		return e.Kind == servicetest.SawGap && e.Reason == fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
+	})
+	return c.closeAndAwait(s, f.replica, epochChanged)
+}
+
+// closeWhileHealthy closes a stream while no fault is active, so that a follower is
+// certain to see the Closed event. A disconnected follower sees only the epoch change.
+func (c *campaign) closeWhileHealthy(i int) error {
+	s := chaosStream("closing", i%closingStreams)
+	closed := c.followerOf(s, "steady").Expect("a Closed event", func(e servicetest.Event) bool {
+		return e.Kind == servicetest.SawClosed
+	})
+	return c.closeAndAwait(s, i%len(c.replicas), closed)
+}
+
+func (c *campaign) closeAndAwait(s backlog.StreamName, replica int, seen func(context.Context) error) error {
+	err := c.call("close a stream", replica, func(ctx context.Context, client fanfarev1.FanfareServiceClient) error {
+		response, err := client.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: s.Channel, Scope: s.Scope})
+		if err == nil && response.GetAlreadyClosed() {
+			err = errors.New("stream is already closed")
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(c.ctx, chaosTimeout)
+	defer cancel()
+	return seen(ctx)
+}
+
+// shrinkBacklog lowers a channel's backlog until the intermittent follower sees a gap.
+func (c *campaign) shrinkBacklog(f chaosFault) error {
+	follower := c.followerOf(chaosStream("shrinking", int(f.pick>>8%shrinkingStreams)), "intermittent")
+	trimmed := follower.Expect("a gap", func(e servicetest.Event) bool {
+		return e.Kind == servicetest.SawGap && e.Reason == fanfarev1.GapReason_GAP_REASON_TRIMMED
+	})
+	set := func(policy *fanfarev1.Policy) error {
+		policy.Channel = "shrinking"
+		return c.call("set a policy", f.replica, func(ctx context.Context, client fanfarev1.FanfareServiceClient) error {
+			_, err := client.SetPolicy(ctx, &fanfarev1.SetPolicyRequest{Policy: policy})
+			return err
+		})
+	}
+	if err := set(&fanfarev1.Policy{Backlog: new(uint64(f.pick % 4))}); err != nil {
+		return err
+	}
+	c.sleep(f.duration)
+	ctx, cancel := context.WithTimeout(c.ctx, chaosTimeout)
+	defer cancel()
+	return errors.Join(trimmed(ctx), set(&fanfarev1.Policy{}))
+}
+
+// stepClock moves the database clock forward or backward by up to ten minutes while both
+// replicas are down.
+func (c *campaign) stepClock(f chaosFault) error {
+	step := time.Duration(f.pick%600+1) * time.Second
+	if f.pick>>32%2 == 0 {
+		step = -step
+	}
+	for _, r := range c.replicas {
+		r.kill(c.t)
+	}
+	err := c.db.TryStepClock(c.ctx, step)
+	var starting errgroup.Group
+	for _, r := range c.replicas {
+		starting.Go(func() error { return r.start(c.ctx, c.t) })
+	}
+	return errors.Join(err, starting.Wait())
+}

@@ -1,0 +1,618 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"runtime/debug"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"text/tabwriter"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/cli"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// TestChaosCampaign runs two replicas on one PostgreSQL server under mixed traffic,
+// injects every fault listed in docs/operations/reliability.md, and checks the recorded
+// run against the guarantees. FANFARE_CHAOS_SEED and FANFARE_CHAOS_TIME determine the
+// fault schedule; "make chaos" sets both.
+func TestChaosCampaign(t *testing.T) {
+	// Not parallel: load from other tests would count against the Isolated guarantee.
+	seed, length := chaosSettings(t)
+	c := newCampaign(t, seed, length)
+	for i, round := range planChaos(seed, length) {
+		c.round(i, round)
+	}
+	c.finish()
+	run := c.recorder.Run()
+	results := servicetest.Judge(run, servicetest.UnbrokenExcept(mayHaveGaps))
+	c.printReport(run, results)
+	servicetest.Report(t, results)
+	c.checkCoverage(run)
+}
+
+// chaosSettings defaults to a short campaign with a fixed seed. Setting only the time
+// selects a random seed.
+func chaosSettings(t *testing.T) (seed uint64, length time.Duration) {
+	t.Helper()
+	seed, length = 1, 25*time.Second
+	var err error
+	if text := os.Getenv("FANFARE_CHAOS_TIME"); text != "" {
+		length, err = time.ParseDuration(text)
+		require.NoError(t, err)
+		seed = rand.Uint64N(1_000_000)
+	}
+	if text := os.Getenv("FANFARE_CHAOS_SEED"); text != "" {
+		seed, err = strconv.ParseUint(text, 10, 64)
+		require.NoError(t, err)
+	}
+	return seed, length
+}
+
+// campaign is the state of one chaos run.
+type campaign struct {
+	t        *testing.T
+	ctx      context.Context
+	seed     uint64
+	length   time.Duration
+	db       servicetest.Database
+	recorder *servicetest.Recorder
+	replicas [2]*chaosReplica
+	// resources serializes faults that use the same resource. The map is guarded by mu.
+	resources map[string]*sync.Mutex
+
+	traffic     errgroup.Group
+	stopTraffic context.CancelFunc
+	trafficCtx  context.Context
+
+	following     errgroup.Group
+	stopFollowing context.CancelFunc
+	followCtx     context.Context
+	followers     []*chaosFollower
+
+	mu     sync.Mutex
+	faults map[string]int // number injected, by kind
+}
+
+// chaosTimeout bounds waits that faults can prolong. Several faults in a row may keep a
+// replica from starting.
+const chaosTimeout = 3 * time.Minute
+
+// memoryBound returns the limit on a replica's resident memory. The campaign's streams
+// are far too small to fill the hub's tails.
+func memoryBound() int64 {
+	if raceDetector() {
+		return 2 << 30 // shadow memory
+	}
+	return 256 << 20
+}
+
+func raceDetector() bool {
+	info, ok := debug.ReadBuildInfo()
+	return ok && slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"})
+}
+
+func newCampaign(t *testing.T, seed uint64, length time.Duration) *campaign {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), 2*length+5*time.Minute)
+	t.Cleanup(cancel)
+	c := &campaign{
+		t: t, ctx: ctx, seed: seed, length: length,
+		db:        servicetest.NewPostgreSQL(t),
+		recorder:  servicetest.NewRecorder(),
+		resources: map[string]*sync.Mutex{},
+		faults:    map[string]int{},
+	}
+	c.trafficCtx, c.stopTraffic = context.WithCancel(ctx)
+	c.followCtx, c.stopFollowing = context.WithCancel(ctx)
+	for i, name := range []string{"a", "b"} {
+		c.replicas[i] = newChaosReplica(t, name, c.db)
+		require.NoError(t, c.replicas[i].start(ctx, t))
+	}
+	t.Cleanup(c.stop)
+	c.startTraffic()
+	c.traffic.Go(c.sampleMemory)
+	return c
+}
+
+// stop ends all publishers and followers. It also runs after a failure.
+func (c *campaign) stop() {
+	c.stopTraffic()
+	c.stopFollowing()
+	_ = c.traffic.Wait() // finish reports errors
+	_ = c.following.Wait()
+}
+
+// round injects the scheduled faults, waits for recovery, and runs the isolation window.
+func (c *campaign) round(i int, r chaosRound) {
+	start := time.Now()
+	var wg sync.WaitGroup
+	for _, f := range r.faults {
+		c.sleep(f.at - time.Since(start))
+		wg.Go(func() { c.inject(f) })
+	}
+	wg.Wait()
+	if err := c.settle(fmt.Sprint("round ", i)); err != nil {
+		c.t.Errorf("round %d: no recovery after faults: %v", i, err)
+		return
+	}
+	if err := c.closeWhileHealthy(i); err != nil {
+		c.t.Errorf("round %d: close a stream: %v", i, err)
+	}
+	c.isolate(r)
+}
+
+// isolate records a window with only the faults that must not affect other streams or
+// subscribers.
+func (c *campaign) isolate(r chaosRound) {
+	w := servicetest.Window{From: c.recorder.Moment()}
+	var wg sync.WaitGroup
+	for _, f := range r.isolationFaults {
+		switch f.kind.name {
+		case "subscriber stalled":
+			w.Stalled = append(w.Stalled, c.stalled(f).Name())
+		default:
+			w.Held = append(w.Held, c.heldStream(f), createdStream(f))
+		}
+		wg.Go(func() { c.inject(f) })
+	}
+	c.sleep(r.window)
+	w.To = c.recorder.Moment()
+	c.recorder.Window(w)
+	wg.Wait()
+}
+
+// inject runs a fault once the resources that it uses are free.
+func (c *campaign) inject(f chaosFault) {
+	uses := slices.Clone(f.kind.uses)
+	for _, p := range f.kind.replicaParts {
+		uses = append(uses, replicaResource(p, f.replica))
+	}
+	slices.Sort(uses) // a fixed lock order prevents deadlock
+	for _, name := range uses {
+		m := c.resource(name)
+		m.Lock()
+		defer m.Unlock()
+	}
+	start := c.recorder.Moment()
+	if err := f.kind.inject(c, f); err != nil {
+		c.t.Errorf("fault %s: %v", f, err)
+		return
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.faults[f.kind.name]++
+	c.t.Logf("%8.3f to %8.3f s: %s", start.Seconds(), c.recorder.Moment().Seconds(), f)
+}
+
+func (c *campaign) resource(name string) *sync.Mutex {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.resources[name] == nil {
+		c.resources[name] = &sync.Mutex{}
+	}
+	return c.resources[name]
+}
+
+// settle publishes a marker to each stream and waits until all steady subscribers have
+// it. Only then does it count LISTEN connections, because during a network fault
+// PostgreSQL may still hold a dead one.
+func (c *campaign) settle(marker string) error {
+	ctx, cancel := context.WithTimeout(c.ctx, testenv.Timeout)
+	defer cancel()
+	for _, s := range chaosStreams() {
+		content, err := c.publishMarker(ctx, s, marker)
+		if err != nil {
+			return fmt.Errorf("publish to %s: %w", s, err)
+		}
+		for _, f := range c.followers {
+			if f.Stream() == s && f.steady {
+				if err := f.AwaitFrame(ctx, content); err != nil {
+					return err
+				}
+			}
+		}
+	}
+	connections, err := c.db.ListenerConnections(ctx)
+	for replica, n := range connections {
+		c.recorder.Sample(replica, n)
+	}
+	return err
+}
+
+// finish stops the publishers and waits until every follower has the last frame of its
+// stream. It adds one follower per stream that replays from the beginning.
+func (c *campaign) finish() {
+	c.stopTraffic()
+	if err := c.traffic.Wait(); err != nil {
+		c.t.Errorf("publish: %v", err)
+	}
+	ctx, cancel := context.WithTimeout(c.ctx, chaosTimeout)
+	defer cancel()
+	for _, s := range chaosStreams() {
+		content, err := c.publishMarker(ctx, s, "last")
+		if err != nil {
+			c.t.Errorf("publish the last frame of %s: %v", s, err)
+			return
+		}
+		c.follow("late", s, servicetest.FollowerConfig{})
+		for _, f := range c.followers {
+			if f.Stream() == s {
+				assert.NoError(c.t, f.AwaitLastFrame(ctx, content))
+			}
+		}
+	}
+	c.stopFollowing()
+	if err := c.following.Wait(); err != nil {
+		c.t.Errorf("follow: %v", err)
+	}
+}
+
+// sampleMemory records the replicas' memory use until publishing stops.
+func (c *campaign) sampleMemory() error {
+	for c.trafficCtx.Err() == nil {
+		for _, r := range c.replicas {
+			if bytes, err := r.process().Memory(); err == nil { // fails while the replica is down
+				c.recorder.SampleMemory(r.name, bytes, memoryBound())
+			}
+		}
+		sleepContext(c.trafficCtx, 500*time.Millisecond)
+	}
+	return nil
+}
+
+func (c *campaign) sleep(d time.Duration) { sleepContext(c.ctx, d) }
+
+func sleepContext(ctx context.Context, d time.Duration) {
+	timer := time.NewTimer(d)
+	defer timer.Stop()
+	select {
+	case <-timer.C:
+	case <-ctx.Done():
+	}
+}
+
+// await is like testenv.Eventually but returns an error, because faults run in their own
+// goroutines.
+func (c *campaign) await(description string, condition func() bool) error {
+	ctx, cancel := context.WithTimeout(c.ctx, chaosTimeout)
+	defer cancel()
+	for !condition() {
+		if sleepContext(ctx, 20*time.Millisecond); ctx.Err() != nil {
+			return fmt.Errorf("wait for %s: %w", description, ctx.Err())
+		}
+	}
+	return nil
+}
+
+// call retries an RPC on one replica until it succeeds.
+func (c *campaign) call(description string, replica int, call func(ctx context.Context, client fanfarev1.FanfareServiceClient) error) error {
+	var lastErr error
+	err := c.await(description, func() bool {
+		ctx, cancel := context.WithTimeout(c.ctx, 10*time.Second)
+		defer cancel()
+		lastErr = call(ctx, c.replicas[replica].stubs[0])
+		return lastErr == nil
+	})
+	if err != nil {
+		return fmt.Errorf("%w: %w", err, lastErr)
+	}
+	return nil
+}
+
+// serveVariable makes the test binary act as fanfare, so that under go test -race the
+// replicas also run with the race detector. Such a process exits when its standard input
+// closes, so it cannot outlive a killed test.
+const serveVariable = "TEST_BINARY_IS_FANFARE"
+
+func init() {
+	if os.Getenv(serveVariable) == "" {
+		return
+	}
+	go func() {
+		_, _ = io.Copy(io.Discard, os.Stdin)
+		os.Exit(1)
+	}()
+	os.Exit(cli.Main(""))
+}
+
+// deadAddress refuses all connections.
+const deadAddress = "127.0.0.1:1"
+
+// clientGroups is the number of client connections to each replica.
+const clientGroups = 3
+
+// chaosReplica is a replica across restarts of its process. All of its connections pass
+// through fault-injecting proxies.
+type chaosReplica struct {
+	name                  string
+	pool, listen, clients *pgtest.ProxyServer
+	// stubs connect through the clients proxy. Those with an odd index multiplex their
+	// subscriptions on a Session.
+	stubs [clientGroups]fanfarev1.FanfareServiceClient
+	url   string
+
+	mu      sync.Mutex // guards the fields below
+	current *servicetest.Process
+	started []*servicetest.Process
+}
+
+func newChaosReplica(t *testing.T, name string, db servicetest.Database) *chaosReplica {
+	r := &chaosReplica{
+		name:    name,
+		url:     db.URL,
+		pool:    pgtest.Proxy(t, db.URL),
+		listen:  pgtest.Proxy(t, db.URL),
+		clients: pgtest.Proxy(t, deadAddress),
+	}
+	for i := range r.stubs {
+		r.stubs[i] = dialWithFastReconnect(t, r.clients.Addr())
+		if i%2 == 1 {
+			r.stubs[i] = servicetest.NewSessions(r.stubs[i])
+		}
+	}
+	t.Cleanup(func() {
+		if p := r.process(); p != nil {
+			p.Kill()
+		}
+		if t.Failed() {
+			for i, log := range r.logs() {
+				t.Logf("log of replica %s-%d:\n%s", r.name, i, log)
+			}
+		}
+	})
+	return r
+}
+
+// start launches a process and routes clients to it once it is ready. An early exit
+// fails the test, whatever the state of the database, and the process is restarted so
+// that the campaign can continue.
+func (r *chaosReplica) start(ctx context.Context, t *testing.T) error {
+	ctx, cancel := context.WithTimeout(ctx, chaosTimeout)
+	defer cancel()
+	for {
+		p, err := r.launch(t)
+		if err != nil {
+			return err
+		}
+		address, err := p.AwaitReady(ctx)
+		for errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
+			address, err = p.AwaitReady(ctx) // its own timeout is shorter than chaosTimeout
+		}
+		if err == nil {
+			r.clients.SetTarget(t, address)
+			return nil
+		}
+		if ctx.Err() != nil {
+			return fmt.Errorf("%s: %w", r.name, err)
+		}
+		t.Errorf("%s: %v", r.name, err)
+		sleepContext(ctx, 100*time.Millisecond)
+	}
+}
+
+func (r *chaosReplica) launch(t *testing.T) (*servicetest.Process, error) {
+	executable, err := os.Executable()
+	if err != nil {
+		return nil, err
+	}
+	command := exec.Command(executable, "serve", "--store", r.pool.URL(r.url), "--listen-database-url", r.listen.URL(r.url),
+		"--grpc", "127.0.0.1:0", "--http", "off", "--drain-delay", "200ms", "--replicas", "2",
+		"--backlog", "1000000000", "--instance", r.nextInstance())
+	isFanfareVariable := func(variable string) bool { return strings.HasPrefix(variable, "FANFARE_") }
+	command.Env = append(slices.DeleteFunc(os.Environ(), isFanfareVariable), serveVariable+"=1")
+	stdin, err := command.StdinPipe()
+	if err != nil {
+		return nil, err
+	}
+	t.Cleanup(func() { stdin.Close() })
+	p, err := servicetest.StartProcess(command)
+	if err != nil {
+		return nil, err
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.current, r.started = p, append(r.started, p)
+	return p, nil
+}
+
+// nextInstance returns a name that identifies the next process in pg_stat_activity.
+func (r *chaosReplica) nextInstance() string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return fmt.Sprint(r.name, "-", len(r.started))
+}
+
+func (r *chaosReplica) process() *servicetest.Process {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.current
+}
+
+func (r *chaosReplica) kill(t *testing.T) {
+	r.process().Kill()
+	r.clients.SetTarget(t, deadAddress) // another process may reuse the port
+}
+
+func (r *chaosReplica) drain(ctx context.Context, t *testing.T) error {
+	p := r.process()
+	if err := p.Signal(syscall.SIGTERM); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, chaosTimeout)
+	defer cancel()
+	err := p.AwaitEnd(ctx)
+	for errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
+		err = p.AwaitEnd(ctx)
+	}
+	r.clients.SetTarget(t, deadAddress)
+	return err
+}
+
+// logs returns the output of every process started so far.
+func (r *chaosReplica) logs() (logs []string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, p := range r.started {
+		logs = append(logs, p.Log())
+	}
+	return logs
+}
+
+// tally is a set of named counters in insertion order.
+type tally struct {
+	names  []string
+	counts map[string]int
+}
+
+func (t *tally) add(name string, n int) {
+	if t.counts == nil {
+		t.counts = map[string]int{}
+	}
+	if _, known := t.counts[name]; !known {
+		t.names = append(t.names, name)
+	}
+	t.counts[name] += n
+}
+
+// printReport logs the campaign's statistics and the command that reproduces it.
+func (c *campaign) printReport(run servicetest.Run, results []servicetest.Verdict) {
+	var text strings.Builder
+	w := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
+	table := func(title string, rows tally) {
+		fmt.Fprintf(w, "\n%s\t\n", title)
+		for _, name := range rows.names {
+			fmt.Fprintf(w, "  %s\t%d\n", name, rows.counts[name])
+		}
+	}
+	table("frames sent", sentTally(run))
+	table("seen by subscribers", seenTally(run))
+	table("replicas", c.replicaTally(run))
+	var faults, violations tally
+	for _, kind := range faultKinds() {
+		faults.add(kind.name, c.faults[kind.name])
+	}
+	table("faults", faults)
+	for _, v := range results {
+		violations.add(v.Name, len(v.Violations))
+	}
+	table("violations", violations)
+	_ = w.Flush()
+	c.t.Logf("campaign of %s, seed %d; to reproduce: make chaos TIME=%s SEED=%d\n%s", c.length, c.seed, c.length, c.seed, text.String())
+}
+
+func sentTally(run servicetest.Run) (rows tally) {
+	kinds := map[bool]string{false: "durable", true: "ephemeral"}
+	results := []string{servicetest.Unknown: "outcome unknown", servicetest.Confirmed: "confirmed", servicetest.Refused: "rejected", servicetest.RolledBack: "rolled back"}
+	for _, ephemeral := range []bool{false, true} {
+		for _, result := range []servicetest.Result{servicetest.Confirmed, servicetest.Unknown, servicetest.Refused, servicetest.RolledBack} {
+			rows.add(kinds[ephemeral]+", "+results[result], 0)
+		}
+	}
+	for _, p := range run.Publishes {
+		rows.add(kinds[p.Ephemeral]+", "+results[p.Result], 1)
+	}
+	return rows
+}
+
+func seenTally(run servicetest.Run) (rows tally) {
+	rows.add("subscribers", len(run.Subscribers))
+	for _, name := range []string{"durable frames", "ephemeral frames", "subscriptions", "streams closed"} {
+		rows.add(name, 0)
+	}
+	for _, s := range run.Subscribers {
+		for _, e := range s.Events {
+			switch e.Kind {
+			case servicetest.SawFrame:
+				rows.add("durable frames", 1)
+			case servicetest.SawEphemeral:
+				rows.add("ephemeral frames", 1)
+			case servicetest.SawSubscribed:
+				rows.add("subscriptions", 1)
+			case servicetest.SawClosed:
+				rows.add("streams closed", 1)
+			case servicetest.SawEnd:
+				rows.add("ended "+e.Ended, 1)
+			case servicetest.SawGap:
+				rows.add("gap "+strings.TrimPrefix(e.Reason.String(), "GAP_REASON_"), 1)
+			}
+		}
+	}
+	return rows
+}
+
+func (c *campaign) replicaTally(run servicetest.Run) (rows tally) {
+	var peak int64
+	for _, m := range run.Memory {
+		peak = max(peak, m.Bytes)
+	}
+	var errorCount int
+	processes := 0
+	for _, r := range c.replicas {
+		for _, log := range r.logs() {
+			processes++
+			errorCount += strings.Count(log, "level=ERROR")
+		}
+	}
+	rows.add("processes", processes)
+	rows.add("peak memory, KiB", int(peak>>10))
+	rows.add("errors logged", errorCount)
+	var windows time.Duration
+	for _, window := range run.Windows {
+		windows += window.To - window.From
+	}
+	rows.add("seconds of isolation windows", int(windows.Seconds()))
+	return rows
+}
+
+// checkCoverage fails the test if the campaign missed a kind of fault, event or publish
+// outcome, or if a replica crashed.
+func (c *campaign) checkCoverage(run servicetest.Run) {
+	for _, kind := range faultKinds() {
+		if c.faults[kind.name] == 0 {
+			c.t.Errorf("fault %q was never injected", kind.name)
+		}
+	}
+	seen, sent := seenTally(run), sentTally(run)
+	for _, name := range []string{"durable frames", "ephemeral frames", "streams closed", "gap TRIMMED", "gap EPOCH_CHANGED", "gap EPHEMERAL_MAYBE_MISSED"} {
+		if seen.counts[name] == 0 {
+			c.t.Errorf("no subscriber saw: %s", name)
+		}
+	}
+	for name, n := range sent.counts {
+		if n == 0 && name != "ephemeral, rolled back" {
+			c.t.Errorf("no publish with the outcome: %s", name)
+		}
+	}
+	assert.NotEmpty(c.t, run.Windows)
+	assert.NotEmpty(c.t, run.Memory)
+	assert.NotEmpty(c.t, run.Samples)
+	for _, r := range c.replicas {
+		for i, log := range r.logs() {
+			for _, bad := range []string{"DATA RACE", "panic:", "fatal error:"} {
+				if _, after, found := strings.Cut(log, bad); found {
+					c.t.Errorf("replica %s-%d: %s%s", r.name, i, bad, after[:min(len(after), 4000)])
+				}
+			}
+		}
+	}
+}

@@ -1,0 +1,335 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+)
+
+// Number of streams in each channel of the campaign.
+const (
+	chatStreams      = 4 // durable frames; even-numbered streams also get ephemeral ones
+	presenceStreams  = 2 // ephemeral frames
+	closingStreams   = 2 // closed and reopened by faults
+	shrinkingStreams = 2 // backlog reduced by faults
+	heldStreams      = 2 // locked by faults; has dedicated publishers, so that no others block
+	bulkStreams      = 1 // large frames that overflow the tail and force paged reads
+)
+
+func chaosStream(channel string, i int) backlog.StreamName {
+	return backlog.StreamName{Channel: channel, Scope: fmt.Sprint(i)}
+}
+
+func chaosStreams() (streams []backlog.StreamName) {
+	add := func(channel string, n int) {
+		for i := range n {
+			streams = append(streams, chaosStream(channel, i))
+		}
+	}
+	add("chat", chatStreams)
+	add("presence", presenceStreams)
+	add("closing", closingStreams)
+	add("shrinking", shrinkingStreams)
+	add("held", heldStreams)
+	add("bulk", bulkStreams)
+	return streams
+}
+
+// mayHaveGaps reports whether faults legitimately discard durable frames of s.
+func mayHaveGaps(s backlog.StreamName) bool {
+	return s.Channel == "closing" || s.Channel == "shrinking"
+}
+
+// unaryPayloadPrefix identifies the unary publishers' frames, for loseReply.
+const unaryPayloadPrefix = "unary "
+
+type chaosFollower struct {
+	*servicetest.Follower
+	kind   string
+	steady bool // reads promptly and never disconnects by itself
+}
+
+// startTraffic starts subscribers and publishers of all kinds.
+func (c *campaign) startTraffic() {
+	for i, s := range chaosStreams() {
+		c.follow("steady", s, servicetest.FollowerConfig{})
+		c.follow("reconnecting", s, servicetest.FollowerConfig{ReconnectEvery: 700 * time.Millisecond})
+		switch {
+		case s.Channel == "chat" && i%2 == 0:
+			c.follow("live", s, servicetest.FollowerConfig{Start: &fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_Live{Live: true}}})
+		case s.Channel == "chat":
+			c.follow("slow", s, servicetest.FollowerConfig{Rest: 50 * time.Millisecond})
+		case s.Channel == "presence":
+			c.follow("last", s, servicetest.FollowerConfig{Start: &fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_Last{Last: 3}}})
+		case s.Channel == "shrinking":
+			c.follow("intermittent", s, servicetest.FollowerConfig{ReconnectEvery: time.Second, Away: time.Second})
+		}
+	}
+	for i := range 2 {
+		c.publish("unary", i, (*chaosPublisher).publishUnary)
+		c.publish("idempotent", i, (*chaosPublisher).publishIdempotent)
+		c.publish("sql", i, (*chaosPublisher).publishSQL)
+		c.publish("held", i, (*chaosPublisher).publishHeld)
+	}
+	c.publish("burst", 0, (*chaosPublisher).publishStreaming)
+	c.publish("batch", 0, (*chaosPublisher).publishBatch)
+	c.publish("new-stream", 0, (*chaosPublisher).publishNewStream)
+	c.publish("bulk", 0, (*chaosPublisher).publishBulk)
+	c.publish("reader", 0, (*chaosPublisher).readBulk)
+}
+
+func (c *campaign) follow(name string, s backlog.StreamName, cfg servicetest.FollowerConfig) *chaosFollower {
+	group := len(c.followers) % clientGroups
+	cfg.Pick = func() fanfarev1.FanfareServiceClient { return c.replicas[rand.N(2)].stubs[group] }
+	if s.Channel == "closing" {
+		cfg.Returns = 200 * time.Millisecond
+	}
+	f := &chaosFollower{
+		Follower: c.recorder.Follower(fmt.Sprint(name, " ", len(c.followers)), s, cfg),
+		kind:     name,
+		steady:   name == "steady" || name == "live",
+	}
+	c.followers = append(c.followers, f)
+	c.following.Go(func() error { return f.Run(c.followCtx) })
+	return f
+}
+
+// stalled returns the steady follower that f stalls.
+func (c *campaign) stalled(f chaosFault) *chaosFollower {
+	var steady []*chaosFollower
+	for _, f := range c.followers {
+		if f.steady {
+			steady = append(steady, f)
+		}
+	}
+	return steady[f.pick%uint64(len(steady))]
+}
+
+// followerOf returns the follower of s with the given kind.
+func (c *campaign) followerOf(s backlog.StreamName, kind string) *chaosFollower {
+	i := slices.IndexFunc(c.followers, func(f *chaosFollower) bool { return f.Stream() == s && f.kind == kind })
+	return c.followers[i]
+}
+
+type chaosPublisher struct {
+	servicetest.Publisher
+	run  *campaign
+	rng  *rand.Rand
+	sent int
+	conn *pgx.Conn
+}
+
+func (c *campaign) publisher(name string, i int) *chaosPublisher {
+	return &chaosPublisher{
+		run: c,
+		rng: rand.New(rand.NewPCG(c.seed, rand.Uint64())),
+		Publisher: servicetest.Publisher{
+			Name: fmt.Sprint(name, " ", i), Recorder: c.recorder, Timeout: 20 * time.Second,
+			Client: func() fanfarev1.FanfareServiceClient { return c.replicas[rand.N(2)].stubs[i%clientGroups] },
+		},
+	}
+}
+
+// publish starts a publisher that repeats step until traffic stops.
+func (c *campaign) publish(name string, i int, step func(p *chaosPublisher, ctx context.Context) error) {
+	p := c.publisher(name, i)
+	c.traffic.Go(func() error {
+		defer p.disconnect()
+		for c.trafficCtx.Err() == nil {
+			if err := step(p, c.trafficCtx); err != nil && c.trafficCtx.Err() == nil {
+				return fmt.Errorf("%s: %w", p.Name, err)
+			}
+			sleepContext(c.trafficCtx, p.randomDelay(50*time.Millisecond))
+		}
+		return nil
+	})
+}
+
+func (p *chaosPublisher) randomDelay(limit time.Duration) time.Duration {
+	return time.Duration(p.rng.Int64N(int64(limit)))
+}
+
+// frame returns a unique frame for s. A few are too large to fit in a NOTIFY payload.
+func (p *chaosPublisher) frame(s backlog.StreamName, ephemeral bool) *fanfarev1.FrameInput {
+	p.sent++
+	pad := p.rng.IntN(300)
+	if p.rng.IntN(20) == 0 {
+		pad = p.rng.IntN(20_000)
+	}
+	return &fanfarev1.FrameInput{
+		Channel: s.Channel, Scope: s.Scope, Ephemeral: ephemeral,
+		Payload: fmt.Appendf(nil, "%s/%d %s", p.Name, p.sent, strings.Repeat("x", pad)),
+	}
+}
+
+// randomFrame returns a frame for any channel except held and bulk.
+func (p *chaosPublisher) randomFrame() *fanfarev1.FrameInput {
+	switch n := p.rng.IntN(10); {
+	case n < 6:
+		i := p.rng.IntN(chatStreams)
+		return p.frame(chaosStream("chat", i), i%2 == 0 && p.rng.IntN(3) == 0)
+	case n == 6:
+		return p.frame(chaosStream("presence", p.rng.IntN(presenceStreams)), true)
+	case n == 7:
+		return p.frame(chaosStream("closing", p.rng.IntN(closingStreams)), p.rng.IntN(4) == 0)
+	default:
+		return p.frame(chaosStream("shrinking", p.rng.IntN(shrinkingStreams)), false)
+	}
+}
+
+func (p *chaosPublisher) randomFrames(limit int) []*fanfarev1.FrameInput {
+	frames := make([]*fanfarev1.FrameInput, 1+p.rng.IntN(limit))
+	for i := range frames {
+		frames[i] = p.randomFrame()
+	}
+	return frames
+}
+
+// ignoreTransient backs off after an error that a fault can cause, and returns any
+// other.
+func (p *chaosPublisher) ignoreTransient(ctx context.Context, err error) error {
+	if !servicetest.Passes(err) {
+		return err
+	}
+	if err != nil {
+		sleepContext(ctx, p.randomDelay(200*time.Millisecond))
+	}
+	return nil
+}
+
+func (p *chaosPublisher) publishUnary(ctx context.Context) error {
+	_, err := p.Publish(ctx, p.randomFrame())
+	return p.ignoreTransient(ctx, err)
+}
+
+func (p *chaosPublisher) publishIdempotent(ctx context.Context) error {
+	f := p.randomFrame()
+	if !f.Ephemeral {
+		f.IdempotencyKey = fmt.Sprint(p.Name, "/", p.sent)
+		_, err := p.PublishUntilAnswered(ctx, f)
+		return err
+	}
+	_, err := p.Publish(ctx, f)
+	return p.ignoreTransient(ctx, err)
+}
+
+func (p *chaosPublisher) publishStreaming(ctx context.Context) error {
+	return p.ignoreTransient(ctx, p.PublishBurst(ctx, p.randomFrames(16)))
+}
+
+func (p *chaosPublisher) publishBatch(ctx context.Context) error {
+	return p.ignoreTransient(ctx, p.PublishBatch(ctx, p.randomFrames(6)))
+}
+
+func (p *chaosPublisher) publishHeld(ctx context.Context) error {
+	_, err := p.Publish(ctx, p.frame(chaosStream("held", p.rng.IntN(heldStreams)), false))
+	return p.ignoreTransient(ctx, err)
+}
+
+// publishSQL publishes in an application transaction. It locks streams in sorted order,
+// as applications should, and rolls back one time in five.
+func (p *chaosPublisher) publishSQL(ctx context.Context) error {
+	if p.conn == nil || p.conn.IsClosed() {
+		var err error
+		if p.conn, err = pgx.Connect(ctx, p.run.db.URL); err != nil {
+			return nil // PostgreSQL is down
+		}
+	}
+	frames := p.randomFrames(4)
+	slices.SortStableFunc(frames, func(a, b *fanfarev1.FrameInput) int {
+		return strings.Compare(a.GetChannel()+a.GetScope(), b.GetChannel()+b.GetScope())
+	})
+	// Broken connections and deadlocks with batches are expected. The recorder has the
+	// outcome.
+	_ = p.PublishInTransaction(ctx, p.conn, frames, p.randomDelay(20*time.Millisecond), p.rng.IntN(5) > 0)
+	return nil
+}
+
+func (p *chaosPublisher) disconnect() {
+	if p.conn != nil {
+		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+		defer cancel()
+		_ = p.conn.Close(ctx)
+	}
+}
+
+func (p *chaosPublisher) publishBulk(ctx context.Context) error {
+	f := p.frame(chaosStream("bulk", 0), p.rng.IntN(4) == 0)
+	if f.Ephemeral {
+		_, err := p.Publish(ctx, f)
+		return p.ignoreTransient(ctx, err)
+	}
+	f.Payload = append(f.Payload, make([]byte, 40_000+p.rng.IntN(160_000))...)
+	f.IdempotencyKey = fmt.Sprint(p.sent)
+	_, err := p.PublishUntilAnswered(ctx, f)
+	sleepContext(ctx, p.randomDelay(300*time.Millisecond))
+	return err
+}
+
+// readBulk replays more frames than the tail holds, until it has caught up.
+func (p *chaosPublisher) readBulk(ctx context.Context) error {
+	p.sent++
+	start := &fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_Last{Last: 50 + p.rng.Uint64N(50)}}
+	err := p.withFollower(ctx, chaosStream("bulk", 0), start, func(f *servicetest.Follower) error {
+		return f.Await(ctx, "the end of the replay", func(e servicetest.Event) bool { return e.Kind == servicetest.SawCaughtUp })
+	})
+	sleepContext(ctx, 2*time.Second+p.randomDelay(2*time.Second))
+	return err
+}
+
+// withFollower runs do while a temporary follower is subscribed to s.
+func (p *chaosPublisher) withFollower(ctx context.Context, s backlog.StreamName, start *fanfarev1.SubscribeRequest, do func(f *servicetest.Follower) error) error {
+	f := p.Recorder.Follower(fmt.Sprint("follower of ", p.Name, ", ", p.sent), s, servicetest.FollowerConfig{Pick: p.Client, Start: start})
+	followCtx, cancel := context.WithCancel(ctx)
+	done := make(chan error, 1)
+	go func() { done <- f.Run(followCtx) }()
+	err := do(f)
+	cancel()
+	return errors.Join(err, <-done)
+}
+
+// publishNewStream checks that a subscriber to a stream that does not exist yet receives
+// its first frames.
+func (p *chaosPublisher) publishNewStream(ctx context.Context) error {
+	s := chaosStream("new", p.sent)
+	err := p.withFollower(ctx, s, nil, func(f *servicetest.Follower) error {
+		err := f.AwaitSubscribed(ctx)
+		for range 3 {
+			if err != nil {
+				break
+			}
+			frame := p.frame(s, false)
+			frame.IdempotencyKey = fmt.Sprint(p.sent)
+			if _, err = p.PublishUntilAnswered(ctx, frame); err == nil {
+				err = f.AwaitLastFrame(ctx, servicetest.ContentOf(frame))
+			}
+		}
+		return err
+	})
+	sleepContext(ctx, p.randomDelay(time.Second))
+	return err
+}
+
+func (c *campaign) publishFirstFrame(s backlog.StreamName) error {
+	_, err := c.publishMarker(c.ctx, s, "first")
+	return err
+}
+
+// publishMarker publishes a unique frame, retrying until it is confirmed.
+func (c *campaign) publishMarker(ctx context.Context, s backlog.StreamName, marker string) (servicetest.Content, error) {
+	f := &fanfarev1.FrameInput{Channel: s.Channel, Scope: s.Scope, Payload: fmt.Appendf(nil, "%s of %s", marker, s), IdempotencyKey: marker}
+	_, err := c.publisher("marker", 0).PublishUntilAnswered(ctx, f)
+	return servicetest.ContentOf(f), err
+}

@@ -1,0 +1,102 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestPublishLines_LargeRoundTrip(t *testing.T) {
+	t.Parallel()
+	count := testenv.Scale(20_000, 100_000)
+	var input strings.Builder
+	special := []string{"", "carriage return\r", "\x00\x1b\xff", strings.Repeat("long ", 1000)}
+	for i := range count {
+		if i%100 < len(special) {
+			fmt.Fprintln(&input, special[i%100])
+		} else {
+			fmt.Fprintln(&input, i)
+		}
+	}
+	_, address := servicetest.Serve(t, "--data-dir", t.TempDir(), "--backlog", strconv.Itoa(count))
+	publish := command(t, "publish c s --lines --server", address)
+	publish.Stdin = strings.NewReader(input.String())
+	require.Equal(t, count, strings.Count(output(t, publish), "\n"))
+	require.Equal(t, input.String(), output(t, command(t, "subscribe c s --server", address, "--count", strconv.Itoa(count))))
+}
+
+func TestPublishLines_ServerKilled(t *testing.T) {
+	t.Parallel()
+	server, address := serveInMemory(t)
+	publisher := servicetest.Launch(t, endlessPublisher(t, address))
+	await(t, publisher, `-3\n`)
+	server.Kill()
+	require.EqualError(t, publisher.AwaitEnd(t.Context()), "exit status 1")
+	require.Regexp(t, `connection to \S+ lost; lines 1-\d+ were stored; .*input after line \d+ was not sent`, publisher.Stderr.String())
+}
+
+// publish must survive SIGPIPE to report the frames it stored. Read-only commands die
+// silently, like other Unix tools.
+func TestBrokenPipe(t *testing.T) {
+	t.Parallel()
+	_, address := serveInMemory(t)
+	stderrOf := func(cmd *exec.Cmd, wantExit string) string {
+		reader, writer, err := os.Pipe()
+		require.NoError(t, err)
+		defer writer.Close()
+		require.NoError(t, reader.Close())
+		var stderr strings.Builder
+		cmd.Stdout, cmd.Stderr = writer, &stderr
+		require.EqualError(t, cmd.Run(), wantExit)
+		return stderr.String()
+	}
+	stderr := stderrOf(endlessPublisher(t, address), "exit status 1")
+	stored := headSequence(t, address)
+	require.Contains(t, stderr, fmt.Sprintf("stored; input after line %d was not sent; to resume: tail -n +%d ", stored, stored+1))
+	require.Contains(t, stderrOf(command(t, "publish c s --server", address), "exit status 1"), "broken pipe; the frame was stored")
+	require.Empty(t, stderrOf(command(t, "streams --server", address), "signal: broken pipe"))
+}
+
+func TestCompletion_Bash(t *testing.T) {
+	t.Parallel()
+	_, address := serveInMemory(t)
+	for _, channel := range []string{"chat/messages", "chat/$(touch injected)", "orders"} {
+		output(t, command(t, "publish --server", address, channel, "s"))
+	}
+	const script = `
+# A minimal replacement for the bash-completion package.
+_get_comp_words_by_ref() { words=("${COMP_WORDS[@]}") cword=$COMP_CWORD cur=${COMP_WORDS[COMP_CWORD]} prev=${COMP_WORDS[COMP_CWORD - 1]}; }
+fanfare() { "$FANFARE_TEST_BINARY" "$@"; }
+source <(fanfare completion bash)
+complete_words() {
+	COMP_WORDS=("$@") COMP_CWORD=$(($# - 1)) COMP_LINE="$*" COMP_POINT=${#COMP_LINE} COMP_TYPE=9 COMPREPLY=()
+	__start_fanfare
+	printf '%s\n' "${COMPREPLY[*]}"
+}
+complete_words fanfare subscribe ch
+complete_words fanfare subscribe chat/messages s --from l
+complete_words fanfare strea
+`
+	dir := t.TempDir()
+	var words []string
+	testenv.Eventually(t, "server responds within the completion timeout", func() bool {
+		bash := exec.Command("bash", "--norc", "-c", script)
+		bash.Dir = dir
+		bash.Env = append(os.Environ(), "FANFARE_TEST_BINARY="+testenv.Build(t, "cmd/fanfare"), "FANFARE_SERVER="+address)
+		words = strings.Fields(output(t, bash))
+		return len(words) != 2
+	})
+	require.Equal(t, []string{"chat/messages", "live", "streams"}, words)
+	require.NoFileExists(t, filepath.Join(dir, "injected"))
+}

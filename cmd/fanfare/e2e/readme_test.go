@@ -1,0 +1,49 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// variableText matches epochs, timestamps and retry delays, which differ between runs.
+var variableText = regexp.MustCompile(`[1-9][0-9]{13,18}|[0-9-]{10}T[0-9:.]+Z|retry: [0-9]+`)
+
+func normalize(text string) string {
+	return strings.TrimSpace(variableText.ReplaceAllString(text, "*"))
+}
+
+// TestREADME_CurlExamples runs, in order, the "$ curl" commands in the README's console
+// blocks. Each must print the lines that follow it.
+func TestREADME_CurlExamples(t *testing.T) {
+	t.Parallel()
+	readme, err := os.ReadFile(filepath.Join(testenv.Root(t), "README.md"))
+	require.NoError(t, err)
+	server, _ := serveInMemory(t)
+	rewriteURL := strings.NewReplacer("http://127.0.0.1:7480", httpURL(t, server), "http://localhost:7480", httpURL(t, server))
+	examples := 0
+	for _, block := range regexp.MustCompile("(?s)```console(\n.*?)```").FindAllStringSubmatch(string(readme), -1) {
+		for _, example := range strings.Split(strings.ReplaceAll(block[1], "\\\n", ""), "\n$ ") {
+			line, want, _ := strings.Cut(example, "\n")
+			if !strings.HasPrefix(line, "curl ") {
+				continue
+			}
+			examples++
+			// An event stream never ends, so wait for the output and then kill curl.
+			curl := servicetest.Launch(t, exec.Command("sh", "-c", "exec "+rewriteURL.Replace(line)))
+			testenv.Eventually(t, line+" prints:\n"+want, func() bool { return normalize(curl.Stdout.String()) == normalize(want) })
+			curl.Kill()
+		}
+	}
+	require.GreaterOrEqual(t, examples, 2)
+}

@@ -1,0 +1,56 @@
+// Package app runs the two server processes, [Serve] and [Edge]: it opens their sockets
+// and stores, connects the components and shuts them down in order. It is configured by
+// structs and knows nothing about flags or environment variables.
+package app
+
+import (
+	"cmp"
+	"log/slog"
+	"net"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/service/gateway"
+)
+
+// MaxMessageBytes is the largest gRPC message that connections made by [Dial] receive. It
+// is well above the largest frame that a server accepts.
+const MaxMessageBytes = 16 << 20
+
+// Dial returns a lazy connection to one gRPC target, or to several HOST:PORT addresses.
+// The client commands, the edge and the benchmarks all connect through it.
+func Dial(targets []string, options ...grpc.DialOption) (*grpc.ClientConn, error) {
+	options = append([]grpc.DialOption{
+		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxMessageBytes)),
+	}, options...)
+	if len(targets) == 1 {
+		return grpc.NewClient(targets[0], append(clientlib.DialOptions(), options...)...)
+	}
+	return clientlib.Connect(targets, options...)
+}
+
+// Addresses are the bound addresses of a process, as HOST:PORT or unix:///PATH. An empty
+// address is not served.
+type Addresses struct{ GRPC, HTTP string }
+
+const shuttingDown = "shutting down; send a second signal to exit immediately"
+
+// newGateway returns a gateway that uses at most half of the process's file descriptors
+// for streams. The rest are for gRPC clients and the store.
+func newGateway(lis net.Listener, cfg gateway.Config, logger *slog.Logger) *gateway.Gateway {
+	cfg.Logger = logger
+	if files, known := openFileLimit(); known && cmp.Or(cfg.MaxConnections, gateway.DefaultMaxConnections) > files/2 {
+		log := logger.Warn
+		if cfg.MaxConnections == 0 {
+			log = logger.Debug // only the default is reduced
+		}
+		cfg.MaxConnections = max(files/2, 1)
+		log("HTTP connection limit reduced to fit the open file limit; raise it with ulimit -n",
+			"connections", cfg.MaxConnections, "open_files", files)
+	}
+	warnIfExposed(lis.Addr(), cfg.Verifier != nil || cfg.Signer != nil, logger)
+	return gateway.New(lis, cfg)
+}

@@ -1,0 +1,38 @@
+package app
+
+import (
+	"context"
+	"log/slog"
+	"net"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"go.uber.org/goleak"
+)
+
+// Serve and Edge are mostly tested through their commands, in package cli.
+
+var discardLogger = slog.New(slog.DiscardHandler)
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+func TestGCPercent(t *testing.T) {
+	for liveMiB, want := range map[uint64]int{0: 800, 2: 800, 16: 400, 64: 100, 1000: 100} {
+		require.Equal(t, want, gcPercent(liveMiB<<20), "%d MiB", liveMiB)
+	}
+}
+
+func TestEdge_FailureInterruptsDrainDelay(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		failed := make(chan error, 1)
+		time.AfterFunc(time.Second, func() { failed <- net.ErrClosed })
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel()
+		e := &edge{cfg: EdgeConfig{DrainDelay: time.Hour, Logger: discardLogger}}
+		start := time.Now()
+		require.ErrorIs(t, e.run(ctx, failed), net.ErrClosed)
+		require.Equal(t, time.Second, time.Since(start))
+	})
+}

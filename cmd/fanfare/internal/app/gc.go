@@ -1,0 +1,74 @@
+package app
+
+import (
+	"context"
+	"runtime"
+	"runtime/debug"
+	"runtime/metrics"
+)
+
+const (
+	// minHeapGrowth is the target amount of allocation between garbage collections.
+	minHeapGrowth = 64 << 20
+	// defaultGCPercent is the runtime's default GOGC.
+	defaultGCPercent = 100
+	// maxGCPercent limits the overshoot if the heap grows suddenly, before the
+	// percentage is next adjusted.
+	maxGCPercent = 800
+)
+
+// TuneGC adjusts GOGC after each collection so that about 64 MiB is allocated before the
+// next one. By default Go collects when the heap doubles. A server's live heap is often
+// only a few MiB, so under publish load it would spend a quarter of its CPU time in the
+// collector. Larger heaps and GOMEMLIMIT are unaffected.
+//
+// The setting is process-wide. The returned function restores the default.
+func TuneGC() (stop func()) {
+	ctx, cancel := context.WithCancel(context.Background())
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		defer debug.SetGCPercent(defaultGCPercent)
+		for awaitCollection(ctx) {
+			debug.SetGCPercent(gcPercent(liveBytes()))
+		}
+	}()
+	return func() {
+		cancel()
+		<-done
+	}
+}
+
+// sentinel is allocated to detect a collection. The pointer keeps it out of the tiny
+// allocator, where it could share a block with live objects.
+type sentinel struct{ _ *sentinel }
+
+// awaitCollection waits for the next collection. It returns false if ctx is done first.
+func awaitCollection(ctx context.Context) bool {
+	collected := make(chan struct{})
+	runtime.AddCleanup(new(sentinel), func(collected chan struct{}) { close(collected) }, collected)
+	select {
+	case <-collected:
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
+// liveBytes returns the size that GOGC is relative to: the live heap plus stacks and
+// globals. See https://go.dev/doc/gc-guide.
+func liveBytes() uint64 {
+	samples := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/stack:bytes"}, {Name: "/gc/scan/globals:bytes"}}
+	metrics.Read(samples)
+	var bytes uint64
+	for _, sample := range samples {
+		bytes += sample.Value.Uint64()
+	}
+	return bytes
+}
+
+// gcPercent returns the GOGC value for the given live size.
+func gcPercent(bytes uint64) int {
+	percent := 100 * minHeapGrowth / max(bytes, 1)
+	return int(min(max(percent, defaultGCPercent), maxGCPercent))
+}

@@ -1,0 +1,271 @@
+package app
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/http"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/cenkalti/backoff/v5"
+	"google.golang.org/grpc"
+	healthgrpc "google.golang.org/grpc/health/grpc_health_v1"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
+	"github.com/fanfare-io/fanfare/backlog/sqlitebacklog"
+	"github.com/fanfare-io/fanfare/clientlib"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service"
+	"github.com/fanfare-io/fanfare/service/gateway"
+	"github.com/fanfare-io/fanfare/service/hub"
+	"github.com/fanfare-io/fanfare/service/replica"
+)
+
+// ServeConfig configures [Serve].
+type ServeConfig struct {
+	// SQLite selects the embedded store. If it is nil, PostgreSQL is used.
+	SQLite     *sqlitebacklog.Config
+	PostgreSQL replica.PostgreSQLConfig
+	// Migrate updates the PostgreSQL schema at startup, through the listener's URL.
+	Migrate bool
+
+	// GRPCAddress and HTTPAddress are HOST:PORT or unix:///PATH. An empty HTTPAddress
+	// disables HTTP.
+	GRPCAddress, HTTPAddress string
+	// HTTPOptional disables HTTP, instead of failing, if HTTPAddress is in use.
+	HTTPOptional bool
+	// DrainDelay is how long to keep serving after shutdown begins. Zero means no delay.
+	// It overrides Service.DrainDelay.
+	DrainDelay time.Duration
+
+	Service service.Config
+	Gateway gateway.Config
+
+	// Logger is required.
+	Logger *slog.Logger
+	// OnReady is called once, when the server first reports ready. It is required.
+	OnReady func(Addresses)
+}
+
+// ErrOpenSQLite wraps errors from opening the embedded store.
+var ErrOpenSQLite = errors.New("cannot open SQLite store")
+
+const waitingForDatabase = "server is waiting for the database"
+
+var reasonStoreUnavailable = clientlib.ReasonName(fanfarev1.ErrorReason_ERROR_REASON_STORE_UNAVAILABLE)
+
+// Serve runs a replica until ctx is canceled and then drains it. It returns nil after a
+// clean shutdown, including one that interrupts startup.
+func Serve(ctx context.Context, cfg ServeConfig) error {
+	cfg.Service.DrainDelay = cmp.Or(cfg.DrainDelay, -1) // negative disables the default
+	s := &server{cfg: cfg, lifecycle: replica.NewLifecycle()}
+	err := s.start(ctx)
+	if err == nil {
+		err = s.run(ctx)
+	} else if ctx.Err() != nil {
+		err = nil
+	}
+	// After an incomplete drain, handlers still use the components. Process exit frees them.
+	if !errors.Is(err, service.ErrDrainIncomplete) {
+		s.lifecycle.Stop()
+	}
+	return err
+}
+
+type server struct {
+	cfg       ServeConfig
+	lifecycle *replica.Lifecycle
+	addresses Addresses
+	replica   *replica.Replica
+	gateway   *gateway.Gateway // nil if HTTP is disabled
+}
+
+func (s *server) start(ctx context.Context) error {
+	var store *replica.Store
+	if s.cfg.SQLite != nil {
+		// Open the file before the sockets, so that a second server on the same file reports
+		// the lock and not a port conflict.
+		backend, err := sqlitebacklog.Open(ctx, *s.cfg.SQLite)
+		if err != nil {
+			return fmt.Errorf("%w: %w", ErrOpenSQLite, err)
+		}
+		store = replica.NewEmbeddedStore(backend, backend.Bus())
+		defer func() {
+			if s.replica == nil { // otherwise the replica owns the store
+				store.Close()
+			}
+		}()
+	}
+
+	lis, err := listen(ctx, "grpc", s.cfg.GRPCAddress, s.cfg.Logger)
+	if err != nil {
+		return err
+	}
+	s.lifecycle.OnStop(func() { _ = lis.Close() })
+	s.addresses.GRPC = dialAddress(lis)
+	warnIfExposed(lis.Addr(), s.cfg.Service.Verifier != nil, s.cfg.Logger)
+	if err := s.startGateway(ctx); err != nil {
+		return err
+	}
+	if store == nil {
+		if store, err = s.awaitPostgreSQL(ctx, lis); err != nil {
+			return err
+		}
+	}
+
+	s.replica = replica.Start(store, replica.Config{Service: s.cfg.Service, Logger: s.cfg.Logger})
+	s.lifecycle.OnStop(s.replica.Stop)
+	if s.gateway != nil {
+		err := s.gateway.AttachServer(gateway.Backend{
+			Service:       s.replica.Server,
+			Serve:         s.replica.Serve,
+			MaxFrameBytes: store.MaxFrameBytes(),
+			// Leave half of the subscriptions to gRPC clients.
+			MaxRelays: max(1, min(s.cfg.Service.MaxSubscriptions, s.cfg.Service.MaxSessionSubscriptions)/2),
+		})
+		if err != nil {
+			return err
+		}
+		s.lifecycle.OnStop(s.gateway.Detach)
+	}
+	s.replica.Serve(lis)
+	return nil
+}
+
+// startGateway opens the HTTP port. Only the health endpoints work until the replica is
+// attached.
+func (s *server) startGateway(ctx context.Context) error {
+	if s.cfg.HTTPAddress == "" {
+		return nil
+	}
+	lis, err := listen(ctx, "http", s.cfg.HTTPAddress, s.cfg.Logger)
+	if s.cfg.HTTPOptional && errors.Is(err, syscall.EADDRINUSE) {
+		s.cfg.Logger.Warn("HTTP disabled: address already in use", "address", s.cfg.HTTPAddress)
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	s.addresses.HTTP = dialAddress(lis)
+	s.gateway = newGateway(lis, s.cfg.Gateway, s.cfg.Logger)
+	s.gateway.SetUnavailable(s.startupHealth(), reasonStoreUnavailable, waitingForDatabase)
+	s.lifecycle.Start("http", s.gateway.Run)
+	return nil
+}
+
+// startupHealth returns health endpoints that report "not ready" in the usual format.
+// They belong to a service that is never run, so its store and bus are never called.
+func (s *server) startupHealth() http.Handler {
+	cfg := s.cfg.Service
+	cfg.Logger = s.cfg.Logger
+	switch {
+	case s.cfg.SQLite != nil:
+		cfg.BusKind = service.BusInProcess
+	case s.cfg.PostgreSQL.PollInterval > 0:
+		cfg.BusKind = service.BusPoll
+	default:
+		cfg.BusKind = service.BusPostgreSQL
+	}
+	return service.New(struct{ backlog.Store }{}, nil, struct{ hub.Bus }{}, cfg).HTTPHandler()
+}
+
+// awaitPostgreSQL opens the store, retrying for as long as the database is unreachable.
+// Meanwhile a startupServer serves lis. Other errors are not retried.
+func (s *server) awaitPostgreSQL(ctx context.Context, lis socket) (*replica.Store, error) {
+	startup := serveStartup(lis)
+	store, err := backoff.Retry(ctx,
+		func() (*replica.Store, error) {
+			store, err := s.openPostgreSQL(ctx)
+			if err != nil && !errors.Is(err, backlog.ErrUnavailable) {
+				return nil, backoff.Permanent(err)
+			}
+			return store, err
+		},
+		backoff.WithBackOff(&backoff.ExponentialBackOff{
+			InitialInterval:     200 * time.Millisecond,
+			RandomizationFactor: 0.5,
+			Multiplier:          2,
+			MaxInterval:         5 * time.Second,
+		}),
+		backoff.WithMaxElapsedTime(0),
+		backoff.WithNotify(func(err error, delay time.Duration) {
+			message := strings.Join(strings.Fields(err.Error()), " ") // driver errors span lines
+			s.cfg.Logger.Warn("waiting for the database", "error", message, "retry_in", delay.Round(time.Millisecond))
+		}))
+	startup.stop()
+	if err != nil {
+		return nil, err
+	}
+	// Clear the deadline that interrupted the startup server's Accept.
+	if err := lis.SetDeadline(time.Time{}); err != nil {
+		store.Close()
+		return nil, err
+	}
+	return store, nil
+}
+
+func (s *server) openPostgreSQL(ctx context.Context) (*replica.Store, error) {
+	cfg := s.cfg.PostgreSQL
+	if s.cfg.Migrate {
+		if err := pgbacklog.Migrate(ctx, cmp.Or(cfg.Listener.URL, cfg.Store.URL), cfg.Store.Schema, s.cfg.Logger); err != nil {
+			return nil, err
+		}
+	}
+	return replica.NewPostgreSQLStore(ctx, cfg)
+}
+
+// run blocks until a component fails, or until ctx is canceled and the drain is over.
+func (s *server) run(ctx context.Context) error {
+	ctx, cancel := context.WithCancel(ctx)
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	defer cancel()
+	wg.Go(func() {
+		if awaitReady(ctx, s.addresses.GRPC) == nil {
+			s.cfg.OnReady(s.addresses)
+		}
+	})
+	select {
+	case err := <-s.lifecycle.Failed():
+		return err
+	case err := <-s.replica.Failed():
+		return err
+	case <-ctx.Done():
+	}
+
+	s.cfg.Logger.Info(shuttingDown)
+	drainCtx := context.WithoutCancel(ctx)
+	if s.gateway != nil {
+		wg.Go(func() {
+			time.Sleep(s.cfg.DrainDelay) // the replica waits equally long before it ends calls
+			s.gateway.Drain(drainCtx)
+		})
+	}
+	return s.replica.Drain(drainCtx)
+}
+
+// awaitReady waits until the server reports SERVING. It connects like an external probe,
+// so that OnReady agrees with the result that probes get.
+func awaitReady(ctx context.Context, address string) error {
+	conn, err := Dial([]string{address})
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	watch, err := healthgrpc.NewHealthClient(conn).Watch(ctx, &healthgrpc.HealthCheckRequest{}, grpc.WaitForReady(true))
+	if err != nil {
+		return err
+	}
+	for {
+		response, err := watch.Recv()
+		if err != nil || response.GetStatus() == healthgrpc.HealthCheckResponse_SERVING {
+			return err
+		}
+	}
+}

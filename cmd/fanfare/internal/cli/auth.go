@@ -1,0 +1,359 @@
+package cli
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net/netip"
+	"net/url"
+	"os"
+	"regexp"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/status"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/service/auth"
+)
+
+// maxKeyFileBytes guards against reading a large file named by mistake.
+const maxKeyFileBytes = 1 << 20
+
+// authOptions are the JWT verification flags of serve and edge.
+type authOptions struct {
+	secretFiles    []string
+	publicKeyFiles []string
+	jwksURL        string
+	issuer         string
+	audience       string
+	leeway         time.Duration
+
+	// keys is loaded by check.
+	keys []auth.Key
+}
+
+func (o *authOptions) addFlags(cmd *cobra.Command) {
+	f := cmd.Flags()
+	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "require JWTs signed with the HMAC secret in the file `[KID=]PATH` (repeatable)")
+	f.StringArrayVar(&o.publicKeyFiles, "jwt-public-key-file", nil, "require JWTs verified by a PEM public key in the file `[KID=]PATH` (repeatable)")
+	f.StringVar(&o.jwksURL, "jwt-jwks-url", "", "require JWTs verified by the JWKS at this `URL` (https, or http on loopback)")
+	f.StringVar(&o.issuer, "jwt-issuer", "", "required iss claim (default: any)")
+	f.StringVar(&o.audience, "jwt-audience", "", "required aud claim (default: any)")
+	f.DurationVar(&o.leeway, "jwt-leeway", 30*time.Second, "allowed clock skew when validating JWTs")
+}
+
+// configured reports whether authentication is enabled.
+func (o *authOptions) configured() bool {
+	return len(o.secretFiles) > 0 || len(o.publicKeyFiles) > 0 || o.jwksURL != ""
+}
+
+// check validates the flags and loads the key files.
+func (o *authOptions) check() error {
+	switch {
+	case o.leeway < 0 || o.leeway > maxLeeway:
+		return usagef("--jwt-leeway must be between 0 and %s", formatDuration(maxLeeway))
+	case !o.configured() && (o.issuer != "" || o.audience != ""):
+		return usagef("--jwt-issuer and --jwt-audience require %s", jwtKeyFlags)
+	case o.jwksURL != "":
+		// An attacker who can modify the keys in transit can forge tokens.
+		if u, err := url.Parse(o.jwksURL); err != nil || u.Host == "" || u.Scheme != "https" && (u.Scheme != "http" || !isLoopbackName(u.Hostname())) {
+			// Do not echo the URL, which may contain a password.
+			return usagef("--jwt-jwks-url must be an https:// URL, or an http:// URL on a loopback address")
+		}
+	}
+	o.keys = nil
+	for _, file := range o.secretFiles {
+		err := readKeyFile("jwt-secret-file", file, func(id string, text []byte) error {
+			key, err := auth.ParseSecret(id, text)
+			o.keys = append(o.keys, key)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+	}
+	for _, file := range o.publicKeyFiles {
+		err := readKeyFile("jwt-public-key-file", file, func(id string, text []byte) error {
+			keys, err := auth.ParsePublicKeys(id, text)
+			o.keys = append(o.keys, keys...)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// isLoopbackName reports whether host is localhost or a loopback IP, without using DNS.
+func isLoopbackName(host string) bool {
+	address, err := netip.ParseAddr(host)
+	return err == nil && address.Unmap().IsLoopback() || strings.EqualFold(host, "localhost")
+}
+
+const (
+	maxLeeway   = time.Hour
+	jwtKeyFlags = "--jwt-secret-file, --jwt-public-key-file or --jwt-jwks-url"
+)
+
+// keyFilePattern matches KID=PATH.
+var keyFilePattern = regexp.MustCompile(`^([A-Za-z0-9._-]+)=(.+)$`)
+
+// readKeyFile reads the file named by a [KID=]PATH flag value and passes it to parse.
+func readKeyFile(flag, value string, parse func(id string, text []byte) error) error {
+	id, path := "", value
+	if m := keyFilePattern.FindStringSubmatch(value); m != nil {
+		id, path = m[1], m[2]
+	}
+	text, err := readSmallFile(path)
+	if err == nil {
+		err = parse(id, text)
+	}
+	if err != nil {
+		return usagef("--%s %s: %v", flag, path, err)
+	}
+	return nil
+}
+
+// readSmallFile reads a file of at most maxKeyFileBytes.
+func readSmallFile(path string) ([]byte, error) {
+	file, err := os.Open(path)
+	if err != nil {
+		return nil, errors.Unwrap(err) // callers add the path
+	}
+	defer file.Close()
+	text, err := io.ReadAll(io.LimitReader(file, maxKeyFileBytes+1))
+	if err == nil && len(text) > maxKeyFileBytes {
+		err = fmt.Errorf("file exceeds %d bytes", maxKeyFileBytes)
+	}
+	return text, err
+}
+
+// verifier returns nil if authentication is disabled. The verifier refreshes its keys
+// until ctx is canceled.
+func (o *authOptions) verifier(ctx context.Context, logger *slog.Logger) (*auth.Verifier, error) {
+	if !o.configured() {
+		return nil, nil
+	}
+	config := auth.Config{
+		Keys: o.keys, JWKSURL: o.jwksURL, Issuer: o.issuer, Audience: o.audience, Leeway: o.leeway, Logger: logger,
+	}
+	if o.leeway == 0 {
+		config.Leeway = -1 // negative disables the default
+	}
+	return auth.NewVerifier(ctx, config)
+}
+
+const (
+	tokenFlag     = "token"
+	tokenFileFlag = "token-file"
+)
+
+// clientToken supplies the bearer token of a client command. It is safe for concurrent
+// use.
+type clientToken struct {
+	file  string // --token-file
+	fixed string // FANFARE_TOKEN
+
+	mu          sync.Mutex // guards the cache below
+	cached      string
+	cachedState fileState
+}
+
+// fileState is used to detect changes to a file.
+type fileState struct {
+	modTime time.Time
+	size    int64
+}
+
+func (t *clientToken) addFlags(cmd *cobra.Command) {
+	f := cmd.Flags()
+	f.StringVar(&t.file, tokenFileFlag, "", "`PATH` of a bearer token, reread when it changes (or set FANFARE_TOKEN)")
+	f.StringVar(&t.fixed, tokenFlag, "", "bearer token; accepted only from the environment")
+	_ = f.MarkHidden(tokenFlag) // fails only for an unknown flag
+}
+
+// check verifies that the token, if one is configured, can be read.
+func (t *clientToken) check() error {
+	if t.credentials() == nil {
+		return nil
+	}
+	if _, err := t.current(); err != nil {
+		return usagef("%v", err)
+	}
+	return nil
+}
+
+// source returns the token for use with clientlib, or nil if none is configured.
+func (t *clientToken) source() clientlib.TokenSource {
+	if t.credentials() == nil {
+		return nil
+	}
+	return func(context.Context, bool) (string, error) { return t.current() }
+}
+
+// credentials returns the token for use with gRPC, or nil if none is configured.
+func (t *clientToken) credentials() credentials.PerRPCCredentials {
+	if t.file == "" && t.fixed == "" {
+		return nil
+	}
+	return t
+}
+
+// GetRequestMetadata implements credentials.PerRPCCredentials.
+func (t *clientToken) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	token, err := t.current()
+	if err != nil {
+		return nil, status.Error(codes.Unauthenticated, err.Error())
+	}
+	return map[string]string{"authorization": "Bearer " + token}, nil
+}
+
+// RequireTransportSecurity implements credentials.PerRPCCredentials. Securing the
+// connection is left to the deployment.
+func (*clientToken) RequireTransportSecurity() bool { return false }
+
+// current returns the token, rereading its file if it has changed.
+func (t *clientToken) current() (string, error) {
+	if t.file == "" {
+		return checkToken(variableName(tokenFlag), t.fixed)
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	info, err := os.Stat(t.file)
+	if err != nil {
+		return "", fmt.Errorf("--%s %s: %w", tokenFileFlag, t.file, errors.Unwrap(err))
+	}
+	state := fileState{info.ModTime(), info.Size()}
+	if t.cached != "" && state == t.cachedState {
+		return t.cached, nil
+	}
+	text, err := readSmallFile(t.file)
+	if err != nil {
+		return "", fmt.Errorf("--%s %s: %w", tokenFileFlag, t.file, err)
+	}
+	token, err := checkToken("--"+tokenFileFlag+" "+t.file, string(bytes.TrimSpace(text)))
+	if err != nil {
+		return "", err
+	}
+	t.cached, t.cachedState = token, state
+	return token, nil
+}
+
+// checkToken rejects a token that is not a valid header value. The error names the
+// token's source and never includes the token.
+func checkToken(source, token string) (string, error) {
+	invalid := func(r rune) bool { return r <= ' ' || r > '~' }
+	if token == "" || strings.ContainsFunc(token, invalid) {
+		return "", fmt.Errorf("invalid token in %s: must be non-empty printable ASCII without spaces", source)
+	}
+	return token, nil
+}
+
+// tokenOptions are the flags of fanfare token.
+type tokenOptions struct {
+	secretFiles              []string
+	subscribe, publish, work []string
+	admin                    bool
+	subject                  string
+	issuer, audience         string
+	expiresIn                time.Duration
+}
+
+func (p *program) tokenCommand() *cobra.Command {
+	var o tokenOptions
+	cmd := &cobra.Command{
+		Use:   "token",
+		Short: "Sign a JWT for development and testing",
+		Long: `Sign a JWT with the server's --jwt-secret-file and print it. The token grants the
+permissions given by the flags until it expires. In production, issue tokens with
+the same claims from your own identity service.
+
+--subscribe and --publish accept CHANNEL=SCOPE, or CHANNEL for all of its scopes.
+A trailing * matches any suffix. Names that contain = are not supported here.`,
+		Example: `  head -c 32 /dev/urandom | base64 > secret
+  fanfare serve --jwt-secret-file secret
+  fanfare token --jwt-secret-file secret --subscribe 'chat/*' --publish chat/messages=lobby > token
+  fanfare publish chat/messages lobby --data hello --token-file token`,
+		Args: noArguments,
+		RunE: action(func(*cobra.Command, []string) error {
+			token, err := o.sign()
+			if err != nil {
+				return err
+			}
+			if _, err := fmt.Fprintln(p.stdout, token); err != nil {
+				return &outputError{err}
+			}
+			return nil
+		}),
+	}
+	f := cmd.Flags()
+	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "sign with the HMAC secret in the file `[KID=]PATH`; if repeated, the first is used")
+	f.StringArrayVar(&o.subscribe, "subscribe", nil, "allow subscribing to `CHANNEL[=SCOPE]` (repeatable)")
+	f.StringArrayVar(&o.publish, "publish", nil, "allow publishing to `CHANNEL[=SCOPE]` (repeatable)")
+	f.StringArrayVar(&o.work, "work", nil, "allow claiming tasks from `CHANNEL[=GROUP]` (repeatable; reserved for future use)")
+	f.BoolVar(&o.admin, "admin", false, "allow closing streams and managing policies")
+	f.StringVar(&o.subject, "subject", "", "value of the sub claim")
+	f.StringVar(&o.issuer, "jwt-issuer", "", "value of the iss claim")
+	f.StringVar(&o.audience, "jwt-audience", "", "value of the aud claim")
+	f.DurationVar(&o.expiresIn, "expires-in", time.Hour, "token lifetime")
+	onlyOnCommandLine(cmd, "subscribe", "publish", "work", "admin", "subject", "expires-in")
+	return cmd
+}
+
+func (o *tokenOptions) sign() (string, error) {
+	if len(o.secretFiles) == 0 {
+		return "", usagef("--jwt-secret-file is required; use the same file as the server")
+	}
+	if o.expiresIn < time.Second {
+		return "", usagef("--expires-in must be at least 1s")
+	}
+	granted := auth.Permissions{Admin: o.admin}
+	for _, grant := range []struct {
+		flag     string
+		patterns []string
+		dest     *[]auth.Permission
+	}{
+		{"subscribe", o.subscribe, &granted.Subscribe}, {"publish", o.publish, &granted.Publish}, {"work", o.work, &granted.Work},
+	} {
+		var err error
+		if *grant.dest, err = parsePermissions(grant.flag, grant.patterns); err != nil {
+			return "", err
+		}
+	}
+	var key auth.Key
+	err := readKeyFile("jwt-secret-file", o.secretFiles[0], func(id string, text []byte) (err error) {
+		key, err = auth.ParseSecret(id, text)
+		return err
+	})
+	if err != nil {
+		return "", err
+	}
+	return auth.Sign(key, auth.Grant{
+		Subject: o.subject, Issuer: o.issuer, Audience: o.audience, Lifetime: o.expiresIn, Permissions: granted,
+	})
+}
+
+// parsePermissions parses flag values of the form CHANNEL[=SCOPE].
+func parsePermissions(flag string, patterns []string) ([]auth.Permission, error) {
+	var all []auth.Permission
+	for _, pattern := range patterns {
+		channel, scope, hasScope := strings.Cut(pattern, "=")
+		if strings.Contains(scope, "=") {
+			return nil, usagef("--%s %q is ambiguous because it contains more than one =; use a JWT library for such names", flag, pattern)
+		}
+		if !hasScope {
+			scope = "*"
+		}
+		all = append(all, auth.Permission{Channel: channel, Scope: scope})
+	}
+	return all, nil
+}

@@ -1,0 +1,75 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+const testSecret = "0123456789abcdefghijklmnopqrstuvwxyz"
+
+// signToken returns a token signed with testSecret.
+func signToken(t *testing.T, flags string) string {
+	t.Helper()
+	return strings.TrimSpace(newShell(t).mustRun("token "+flags, "--jwt-secret-file", tempFile(t, testSecret)))
+}
+
+func (sh shell) withToken(token string) shell { return sh.withEnv("FANFARE_TOKEN=" + token) }
+
+func TestKeyFiles_Invalid(t *testing.T) {
+	t.Parallel()
+	sh := newShell(t).withEnv("FANFARE_STORE=sqlite::memory:")
+	valid, short := tempFile(t, testSecret), tempFile(t, "hunter2 hunter2")
+	for _, path := range []string{short, "/nowhere", t.TempDir(), tempFile(t, strings.Repeat("x", maxKeyFileBytes+1))} {
+		for _, line := range []string{
+			"serve --jwt-secret-file", "serve --jwt-public-key-file", "edge --signed-url-key-file", "token --jwt-secret-file", "streams --token-file",
+		} {
+			sh.run(line, path).expectError(exitUsage, strings.Fields(line)[1]+" "+path)
+		}
+	}
+	sh.run("serve --jwt-secret-file", "id="+short).expectError(exitUsage, "--jwt-secret-file "+short)
+	sh.withEnv("FANFARE_JWT_SECRET_FILE="+valid+"\n"+short).run("serve").expectError(exitUsage, "--jwt-secret-file "+short)
+	sh.run("serve --signed-url-key-file", valid).expectError(exitUsage, "requires --jwt-secret-file")
+}
+
+func TestAuthOptions_JWKSRequiresTLSOrLoopback(t *testing.T) {
+	t.Parallel()
+	for _, url := range []string{"https://issuer.example/keys", "http://localhost:8080/keys", "http://127.0.0.1/keys", "http://[::1]:1/keys"} {
+		require.NoError(t, (&authOptions{jwksURL: url}).check(), url)
+	}
+	for _, url := range []string{"issuer.example/keys", "ftp://localhost/keys", "http://127.0.0.1.issuer.example/keys"} {
+		require.Error(t, (&authOptions{jwksURL: url}).check(), url)
+	}
+}
+
+func TestToken_GrantsPermissions(t *testing.T) {
+	t.Parallel()
+	sh := newShell(t).withEnv("FANFARE_JWT_SECRET_FILE=dev="+tempFile(t, testSecret), "FANFARE_JWT_AUDIENCE=fanfare")
+	s := sh.serve("--store", "sqlite::memory:", "--log-level", "debug")
+	s.mustRun("health")
+	for _, line := range []string{"streams", "subscribe c s"} {
+		s.run(line).expectError(exitFailed, "UNAUTHENTICATED", "--token-file or FANFARE_TOKEN")
+	}
+	s.withToken(signToken(t, "--admin --jwt-audience other")).run("policy").expectError(exitFailed, "UNAUTHENTICATED")
+
+	token := sh.mustRun("token --subscribe chat/* --publish chat/x=lobby")
+	user := s.withEnv("FANFARE_TOKEN_FILE=" + tempFile(t, token))
+	user.mustRun("publish chat/x lobby --data a")
+	user.withInput("b\n").mustRun("publish chat/x lobby --lines")
+	require.Equal(t, "a\nb\n", user.mustRun("subscribe chat/x lobby --count 2"))
+	require.Contains(t, user.mustRun("streams"), "lobby")
+	for _, line := range []string{"publish chat/x other", "publish chat/x other --lines", "subscribe orders 1", "close chat/x lobby", "policy"} {
+		user.withInput("x\n").run(line).expectError(exitFailed, "PERMISSION_DENIED")
+	}
+
+	admin := s.withToken(strings.TrimSpace(sh.mustRun("token --admin")))
+	admin.mustRun("policy")
+	admin.mustRun("close chat/x lobby")
+	admin.run("streams").expectError(exitFailed, "PERMISSION_DENIED")
+
+	r := s.stop()
+	for _, secret := range append(strings.Split(token, "."), testSecret) {
+		require.NotContains(t, r.stdout+r.stderr, secret[:16])
+	}
+}

@@ -1,0 +1,376 @@
+package cli
+
+import (
+	"bufio"
+	"context"
+	"encoding/json"
+	"fmt"
+	"math"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+// benchOptions are the flags of fanfare bench.
+type benchOptions struct {
+	connection
+	self      bool
+	pid       int
+	database  string
+	reference string
+	rounds    int
+	time      time.Duration
+	sizes     bench.Sizes
+	json      bool
+}
+
+const (
+	defaultRounds    = 7
+	defaultBenchTime = 3 * time.Second
+	maxRounds        = 1000
+	minBenchTime     = 10 * time.Millisecond
+	maxBenchTime     = time.Hour
+	// maxSize caps the size flags, well above the capacity of one machine.
+	maxSize = 10_000_000
+)
+
+func (p *program) benchCommand() *cobra.Command {
+	var o benchOptions
+	cmd := &cobra.Command{
+		Use:   "bench SCENARIO [CASE]...",
+		Short: "Benchmark a server",
+		Long: `Benchmark a server and verify that every frame arrives once and in order.
+
+Choose the server with one of these flags:
+
+  --server     use a running server (the default)
+  --self       start one on a temporary SQLite file
+  --database   start one on PostgreSQL, in the schema ` + bench.Schema + `
+
+On a running server, the benchmark uses only channels that start with
+"` + bench.ChannelPrefix + `" and closes their streams afterward. If a token is required,
+it must grant admin, and publish and subscribe on those channels. CPU and memory
+are measured only on Linux, and require --pid for a running server.
+
+Each result is the median of --rounds rounds. With --reference, every round also
+measures a baseline, in alternating order, and the median ratio is reported. On
+a busy machine, only ratios are meaningful. Targets are Fanfare's performance
+goals for the default sizes; missing one does not fail the command.
+
+` + scenarioHelp(),
+		Example: `  fanfare bench publish --self
+  fanfare bench storm many-streams --self --subscribers 1000 --streams 1000
+  fanfare bench idle --server 127.0.0.1:7420 --pid 4711
+  fanfare bench fanout --server 127.0.0.1:7420 --token-file token
+  fanfare bench publish 64-callers --database postgres://localhost/bench --reference bin/benchref
+  fanfare bench replay --self --json | jq .value`,
+		Args:              benchArguments,
+		ValidArgsFunction: completeBench,
+		RunE: action(func(cmd *cobra.Command, args []string) error {
+			if err := o.check(onCommandLine(cmd.Flags(), tokenFileFlag)); err != nil {
+				return err
+			}
+			return p.bench(cmd.Context(), cmd, &o, args)
+		}),
+	}
+	o.addFlags(cmd)
+	f := cmd.Flags()
+	f.BoolVar(&o.self, "self", false, "start a server on a temporary SQLite file")
+	f.IntVar(&o.pid, "pid", 0, "process ID of the local server at --server, for CPU and memory measurements")
+	f.StringVar(&o.database, "database", "", "start a server on this PostgreSQL `URL`")
+	f.StringVar(&o.reference, "reference", "", "`PATH` of the baseline binary, built from cmd/benchref")
+	f.IntVar(&o.rounds, "rounds", defaultRounds, "number of rounds")
+	f.DurationVar(&o.time, "time", defaultBenchTime, "duration of each measurement in a round")
+	for _, size := range o.benchSizes() {
+		f.IntVar(size.value, size.flag, 0, size.usage+" (default: set by the case)")
+	}
+	f.BoolVar(&o.json, "json", false, "print one JSON object per result")
+	return cmd
+}
+
+type benchSize struct {
+	flag, usage string
+	value       *int
+}
+
+func (o *benchOptions) benchSizes() []benchSize {
+	return []benchSize{
+		{"callers", "number of concurrent publishers", &o.sizes.Callers},
+		{"streams", "number of streams", &o.sizes.Streams},
+		{"subscribers", "number of subscriptions", &o.sizes.Subscribers},
+		{"connections", "number of client connections", &o.sizes.Connections},
+		{"frames", "frames to replay per stream", &o.sizes.Frames},
+		{"bytes", "payload size in bytes", &o.sizes.Bytes},
+		{"rate", "frames published per second", &o.sizes.Rate},
+	}
+}
+
+func scenarioHelp() string {
+	var text strings.Builder
+	text.WriteString("Scenarios and their cases (all cases run if CASE is omitted):\n")
+	for _, s := range bench.Scenarios() {
+		fmt.Fprintf(&text, "\n  %-9s %s\n", s.Name, s.Short)
+		for _, c := range s.Cases {
+			fmt.Fprintf(&text, "    %-20s %s\n", c.Name, c.Short)
+		}
+	}
+	return strings.TrimRight(text.String(), "\n")
+}
+
+// benchArguments validates SCENARIO [CASE]... arguments.
+func benchArguments(_ *cobra.Command, args []string) error {
+	var names []string
+	for _, s := range bench.Scenarios() {
+		names = append(names, s.Name)
+	}
+	if len(args) == 0 {
+		return usagef("SCENARIO is required; choose from %s", strings.Join(names, ", "))
+	}
+	scenario := bench.Find(args[0])
+	if scenario == nil {
+		return &usageError{fmt.Sprintf("unknown scenario %q; choose from %s", args[0], strings.Join(names, ", ")), didYouMean(closest(args[0], names))}
+	}
+	names = nil
+	for _, c := range scenario.Cases {
+		names = append(names, c.Name)
+	}
+	for _, name := range args[1:] {
+		if scenario.Find(name) == nil {
+			return &usageError{fmt.Sprintf("unknown %s case %q; choose from %s", scenario.Name, name, strings.Join(names, ", ")), didYouMean(closest(name, names))}
+		}
+	}
+	return nil
+}
+
+func completeBench(_ *cobra.Command, args []string, _ string) ([]cobra.Completion, cobra.ShellCompDirective) {
+	var words []cobra.Completion
+	if len(args) == 0 {
+		for _, s := range bench.Scenarios() {
+			words = append(words, cobra.CompletionWithDesc(s.Name, s.Short))
+		}
+	} else if scenario := bench.Find(args[0]); scenario != nil {
+		for _, c := range scenario.Cases {
+			words = append(words, cobra.CompletionWithDesc(c.Name, c.Short))
+		}
+	}
+	return words, cobra.ShellCompDirectiveNoFileComp
+}
+
+func (o *benchOptions) startsServer() bool { return o.self || o.database != "" }
+
+// check validates the flags. withToken reports whether --token-file is on the command
+// line.
+func (o *benchOptions) check(withToken bool) error {
+	switch {
+	case withToken && o.startsServer():
+		return usagef("--%s applies only to a running server, not to --self or --database", tokenFileFlag)
+	case o.rounds < 1 || o.rounds > maxRounds:
+		return usagef("--rounds must be between 1 and %d", maxRounds)
+	case o.time < minBenchTime || o.time > maxBenchTime:
+		return usagef("--time must be between %s and %s", minBenchTime, formatDuration(maxBenchTime))
+	case o.pid < 0:
+		return usagef("--pid must not be negative")
+	case o.pid > 0 && o.startsServer():
+		return usagef("--pid applies only to a running server, not to --self or --database")
+	}
+	for _, size := range o.benchSizes() {
+		if *size.value < 0 || *size.value > maxSize {
+			return usagef("--%s must be between 0 and %d", size.flag, maxSize)
+		}
+	}
+	if o.database == "" {
+		return nil
+	}
+	if !strings.HasPrefix(o.database, "postgres://") && !strings.HasPrefix(o.database, "postgresql://") {
+		// Do not echo the URL, which may contain a password.
+		return usagef("--database must have the form %s", postgresForm)
+	}
+	if err := (pgbacklog.Config{URL: o.database}).Check(); err != nil {
+		return usagef("--database: %v", err)
+	}
+	return nil
+}
+
+func (o *benchOptions) config(ctx context.Context, report func(bench.Line)) (bench.Config, error) {
+	config := bench.Config{
+		Database: o.database, Reference: o.reference, Rounds: o.rounds, Time: o.time, Sizes: o.sizes,
+		Report: report,
+	}
+	if o.startsServer() {
+		var err error
+		config.Executable, err = os.Executable()
+		return config, err
+	}
+	// Make one RPC first, to report connection and permission problems clearly.
+	o.timeout = healthTimeout
+	err := o.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
+		_, err := fanfarev1.NewFanfareServiceClient(conn).ListPolicies(ctx, &fanfarev1.ListPoliciesRequest{})
+		return withPermissionHint(err)
+	})
+	config.Server, config.PID, config.Credentials = o.server, o.pid, o.token.credentials()
+	if err == nil && o.pid != 0 {
+		_, err = bench.ReadUsage(o.pid)
+	}
+	return config, err
+}
+
+// withPermissionHint lists the required permissions in a PERMISSION_DENIED error. The
+// result is not a gRPC status, so explain keeps the hint.
+func withPermissionHint(err error) error {
+	if status.Code(err) != codes.PermissionDenied {
+		return err
+	}
+	return fmt.Errorf("%s; the token must grant admin, and publish and subscribe on %s*", err.Error(), bench.ChannelPrefix)
+}
+
+func (p *program) bench(ctx context.Context, cmd *cobra.Command, o *benchOptions, args []string) error {
+	report := p.newBenchReport(o.json)
+	config, err := o.config(ctx, report.add)
+	if err != nil {
+		return err
+	}
+	progress := &term.StatusLine{Out: p.stderr, Display: p.display(p.stderr)}
+	config.Progress = progress.Show
+	printed := map[string]bool{}
+	config.Note = func(text string) {
+		if !printed[text] { // several cases may emit the same note
+			printed[text] = true
+			progress.Clear()
+			p.warn(cmd, text)
+		}
+	}
+	scenario := bench.Find(args[0])
+	cases := args[1:]
+	if len(cases) == 0 {
+		for _, c := range scenario.Cases {
+			cases = append(cases, c.Name)
+		}
+	}
+	for _, name := range cases {
+		if err = scenario.Measure(ctx, config, scenario.Find(name)); err != nil || report.err != nil {
+			break
+		}
+	}
+	progress.Clear()
+	// Print partial results even after an error.
+	if flushErr := report.flush(); flushErr != nil {
+		return flushErr
+	}
+	if ctx.Err() != nil {
+		return errInterrupted
+	}
+	return withPermissionHint(err)
+}
+
+// benchReport prints benchmark results, either immediately as JSON lines or as a table
+// on flush.
+type benchReport struct {
+	out   *bufio.Writer
+	lines *json.Encoder
+	table *term.Table
+	empty bool
+	// err is the first write error.
+	err error
+}
+
+func (p *program) newBenchReport(asJSON bool) *benchReport {
+	r := &benchReport{out: bufio.NewWriter(p.stdout), empty: true}
+	if asJSON {
+		r.lines = p.display(p.stdout).JSONEncoder(r.out)
+		return r
+	}
+	r.table = term.NewTable(r.out, p.display(p.stdout), term.Column{Title: "CASE"}, term.Column{Title: "METRIC"}, term.Column{Title: "MEASURED", Numeric: true},
+		term.Column{Title: "COMPARED WITH"}, term.Column{Title: "REFERENCE", Numeric: true}, term.Column{Title: "RATIO", Numeric: true}, term.Column{Title: "SPREAD"},
+		term.Column{Title: "TARGET", Numeric: true}, term.Column{Title: "MET"})
+	return r
+}
+
+func (r *benchReport) add(line bench.Line) {
+	r.empty = false
+	if r.lines == nil {
+		r.table.Row(benchCells(line)...)
+		return
+	}
+	err := r.lines.Encode(line)
+	if err == nil {
+		err = r.out.Flush()
+	}
+	if err != nil && r.err == nil {
+		r.err = &outputError{err}
+	}
+}
+
+func (r *benchReport) flush() error {
+	if r.err != nil || r.table == nil || r.empty {
+		return r.err
+	}
+	if err := r.table.Flush(); err != nil {
+		return &outputError{err}
+	}
+	return flush(r.out)
+}
+
+// emptyCell is a placeholder that keeps the number of columns constant for scripts.
+const emptyCell = "-"
+
+func benchCells(line bench.Line) []term.Cell {
+	compared, reference, ratio, spread, target := emptyCell, emptyCell, emptyCell, line.Values, emptyCell
+	met := term.Cell{Text: emptyCell, Style: term.Dim}
+	if line.Ratio != nil {
+		compared, reference = line.ComparedWith, withUnit(*line.Reference, line.Unit)
+		ratio, spread = formatNumber(line.Ratio.Median)+"×", *line.Ratio
+	}
+	if line.Target != nil {
+		sign := "≤ "
+		if line.AtLeast {
+			sign = "≥ "
+		}
+		target = sign + strconv.FormatFloat(*line.Target, 'f', -1, 64)
+		if line.Ratio != nil {
+			target += "×"
+		}
+		met = term.Cell{Text: "no", Style: term.Warning}
+		if *line.Met {
+			met = term.Cell{Text: "yes", Style: term.Success}
+		}
+	}
+	return []term.Cell{
+		{Text: line.Scenario + " " + line.Case},
+		{Text: line.What},
+		{Text: withUnit(line.Value, line.Unit)},
+		{Text: compared, Style: term.Dim},
+		{Text: reference},
+		{Text: ratio, Style: term.Bold},
+		{Text: formatNumber(spread.Min) + "–" + formatNumber(spread.Max), Style: term.Dim},
+		{Text: target},
+		met,
+	}
+}
+
+// withUnit formats a value and its unit, as in "12.0 ms" or "12.0/s".
+func withUnit(value float64, unit string) string {
+	if unit == "" || unit[0] == '/' {
+		return formatNumber(value) + unit
+	}
+	return formatNumber(value) + " " + unit
+}
+
+// formatNumber rounds to three significant digits, but keeps all integer digits.
+func formatNumber(value float64) string {
+	if value == 0 {
+		return "0"
+	}
+	integerDigits := int(math.Floor(math.Log10(math.Abs(value)))) + 1
+	return strconv.FormatFloat(value, 'f', max(0, min(6, 3-integerDigits)), 64)
+}

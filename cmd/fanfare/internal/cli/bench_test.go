@@ -1,0 +1,87 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// smallBenchmarks can run against a server whose process ID is unknown. Benchmarks that
+// start their own servers are tested in package e2e.
+var smallBenchmarks = []string{
+	"publish --callers 4 --connections 2 --time 20ms",
+	"replay --frames 100",
+	"storm --subscribers 8 --streams 4 --connections 2 --frames 10",
+	"latency --rate 100 --time 50ms",
+	"fanout 1000-paced --subscribers 20 --connections 2 --time 50ms",
+}
+
+func TestBench_RunningServer(t *testing.T) {
+	testenv.Integration(t)
+	t.Parallel()
+	s := startServer(t, "--jwt-secret-file", tempFile(t, testSecret))
+	admin := s.withToken(signToken(t, "--admin --publish * --subscribe *"))
+	admin.mustRun("publish orders 1")
+	otherStreams := admin.mustRun("streams --channel orders")
+	openStreams := func() int { return strings.Count(admin.mustRun("streams --json"), `"closed":false`) }
+
+	publish, subscribe := " --publish "+bench.ChannelPrefix+"*", " --subscribe "+bench.ChannelPrefix+"*"
+	for _, insufficient := range []string{publish + subscribe, "--admin" + subscribe} {
+		s.withToken(signToken(t, insufficient)).run("bench publish one-caller").expectError(exitFailed, "the token must grant")
+	}
+	sh := s.withToken(signToken(t, "--admin"+publish+subscribe))
+	for _, args := range smallBenchmarks {
+		results := decodeLines(t, sh.mustRun("bench --rounds 1 --json "+args))
+		require.NotEmpty(t, results, args)
+		require.Positive(t, results[0]["value"], args)
+	}
+
+	interrupted := sh.start("bench publish one-stream --time 1h")
+	testenv.Eventually(t, "benchmark opens its stream", func() bool { return openStreams() == 2 })
+	interrupted.stop().expectError(exitFailed, "interrupted")
+
+	require.Equal(t, 1, openStreams())
+	require.Equal(t, otherStreams, admin.mustRun("streams --channel orders"))
+	require.NotContains(t, admin.mustRun("policy"), bench.ChannelPrefix)
+}
+
+func TestBench_Failures(t *testing.T) {
+	testenv.Integration(t)
+	t.Parallel()
+	s := startServer(t)
+	for args, want := range map[string]string{
+		"idle":                        "--pid",
+		"publish --pid 2000000000":    "2000000000",
+		"storm --connections 9999999": "ulimit -n",
+		"publish one-caller --bytes 2000000 --time 10ms": "one-caller",
+	} {
+		s.run("bench "+args).expectError(exitFailed, want)
+	}
+
+	running := s.start("bench publish one-caller --time 1h")
+	testenv.Eventually(t, "benchmark opens its stream", func() bool { return strings.Contains(s.mustRun("streams"), " open ") })
+	s.stop()
+	running.wait().expectError(exitFailed, "one-caller")
+}
+
+func TestBenchReport_Table(t *testing.T) {
+	t.Parallel()
+	var out strings.Builder
+	report := newProgram(nil, nil, &out, nil).newBenchReport(false)
+	report.add(bench.Line{
+		Scenario: "publish", Case: "64-callers", What: "durable publishes", Unit: "/s", Value: 12345.6, ComparedWith: "rows", Reference: new(999.6),
+		Ratio: &bench.Spread{Median: 12.34, Min: 9.876, Max: 14.0}, Target: new(12.0), AtLeast: true, Met: new(true),
+	})
+	report.add(bench.Line{Scenario: "storm", Case: "one", What: "queries", Value: 4, Values: bench.Spread{Min: 0, Max: 5}, Target: new(3.0), Met: new(false)})
+	report.add(bench.Line{Scenario: "idle", Case: "one", What: "memory", Unit: "KiB", Value: -2.5, Values: bench.Spread{Min: 0.0123, Max: 99.96}})
+	require.NoError(t, report.flush())
+	require.Equal(t, `CASE                METRIC             MEASURED   COMPARED WITH  REFERENCE  RATIO  SPREAD        TARGET  MET
+publish 64-callers  durable publishes  12346/s    rows           1000/s     12.3×  9.88–14.0     ≥ 12×   yes
+storm one           queries            4.00       -              -          -      0–5.00        ≤ 3     no
+idle one            memory             -2.50 KiB  -              -          -      0.0123–100.0  -       -
+`, out.String())
+}

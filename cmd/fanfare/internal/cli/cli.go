@@ -1,0 +1,242 @@
+// Package cli implements the fanfare command: its subcommands, flags, environment
+// variables and output. The servers themselves run in package app.
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/signal"
+	"runtime"
+	"runtime/debug"
+	"strings"
+	"syscall"
+
+	"github.com/spf13/cobra"
+
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
+)
+
+// Exit codes. Scripts depend on these values.
+const (
+	exitOK     = 0
+	exitFailed = 1
+	exitUsage  = 2
+)
+
+// Main runs the process's command line and returns the exit code. version is the release
+// version, or empty in a development build.
+func Main(version string) int {
+	ctx, cancel := context.WithCancel(context.Background())
+	go watchSignals(cancel)
+	p := newProgram(os.Environ(), os.Stdin, os.Stdout, os.Stderr)
+	p.version = cmp.Or(version, p.version)
+	return p.run(ctx, os.Args[1:])
+}
+
+// watchSignals starts a graceful shutdown on the first signal and exits on the second. It
+// cannot rely on the default action, because PID 1 in a container and background jobs of
+// a shell ignore these signals by default.
+func watchSignals(cancel context.CancelFunc) {
+	signals := make(chan os.Signal, 2)
+	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
+	<-signals
+	cancel()
+	<-signals
+	fmt.Fprintln(os.Stderr, "fanfare: second signal received; exiting immediately")
+	os.Exit(exitFailed)
+}
+
+// run executes args and returns the exit code. Canceling ctx acts like the first signal.
+func (p *program) run(ctx context.Context, args []string) int {
+	root := p.rootCommand()
+	root.SetArgs(args)
+	cmd, err := root.ExecuteContextC(ctx)
+	if err == nil {
+		return exitOK
+	}
+	var runErr *runError
+	if errors.As(err, &runErr) {
+		p.report(term.Error, cmd, runErr.Error())
+		return exitFailed
+	}
+	if message := errorText(err); message != "" {
+		p.report(term.Error, cmd, fmt.Sprintf("%s; %s", message, strings.TrimSpace(hintText(cmd, err)+" see "+cmd.CommandPath()+" --help")))
+	}
+	return exitUsage
+}
+
+// program holds the environment and standard streams of one invocation.
+type program struct {
+	env     map[string]string
+	stdin   io.Reader
+	stdout  io.Writer
+	stderr  io.Writer
+	version string
+	color   colorMode // empty unless --color has been applied
+}
+
+func newProgram(env []string, stdin io.Reader, stdout, stderr io.Writer) *program {
+	p := &program{env: parseEnvironment(env), stdin: stdin, stdout: stdout, stderr: stderr, version: "(devel)"}
+	if build, ok := debug.ReadBuildInfo(); ok && build.Main.Version != "" {
+		p.version = build.Main.Version
+	}
+	return p
+}
+
+// Command groups in the help output.
+const (
+	serverGroup  = "server"
+	streamGroup  = "streams"
+	settingGroup = "settings"
+	otherGroup   = "other"
+)
+
+func (p *program) rootCommand() *cobra.Command {
+	var version bool
+	root := &cobra.Command{
+		Use:   "fanfare",
+		Short: "Ordered, resumable publish/subscribe on PostgreSQL or SQLite",
+		Long: `Fanfare delivers each published message (a frame) to every subscriber of its
+stream, in order and exactly once. If frames are no longer available, the
+subscriber is notified. A stream is named by a channel and a scope, such as
+"chat/messages" and "lobby".
+
+"fanfare serve" needs no setup and stores streams in a SQLite file. Use --store
+with a PostgreSQL URL to run several servers and to publish from your own SQL
+transactions.
+
+Most flags can be set as environment variables: --drain-delay is
+FANFARE_DRAIN_DELAY. For repeatable flags, put one value on each line. Flags
+override the environment.
+
+Exit codes: 0 success, 1 failure, 2 usage error.`,
+		Example: `  # Run each of these in its own terminal:
+  fanfare serve
+  fanfare subscribe chat/messages lobby
+  fanfare publish chat/messages lobby --data 'hello'
+
+  # Publish each line of a file, then read the lines back:
+  fanfare publish import run-12 --lines < rows.jsonl
+  fanfare subscribe import run-12 --count 1000 > copy.jsonl
+
+  # List streams and change their retention:
+  fanfare streams
+  fanfare policy set import --backlog 100000 --retention-age 7d`,
+		SilenceErrors:      true,
+		SilenceUsage:       true,
+		DisableSuggestions: true, // hintText makes suggestions that fit on one line
+		PersistentPreRunE:  func(cmd *cobra.Command, _ []string) error { return p.applyEnvironment(cmd) },
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if version {
+				return action(p.printVersion)(cmd, nil)
+			}
+			cmd.SetOut(p.stderr)
+			if err := cmd.Help(); err != nil {
+				return &runError{err}
+			}
+			return errors.New("") // a usage error with no message beyond the help
+		},
+	}
+	root.SetIn(p.stdin)
+	root.SetOut(p.stdout)
+	root.SetErr(p.stderr)
+	root.PersistentFlags().Var(&p.color, "color", "`WHEN` to use color: auto, always or never; auto respects NO_COLOR (default auto)")
+	root.Flags().BoolVar(&version, "version", false, "print the version")
+	p.addCommands(root)
+	return root
+}
+
+func (p *program) addCommands(root *cobra.Command) {
+	for _, group := range []struct {
+		id, title string
+		commands  []*cobra.Command
+	}{
+		{streamGroup, "Publish and subscribe:", []*cobra.Command{p.publishCommand(), p.subscribeCommand(), p.streamsCommand(), p.closeCommand()}},
+		{settingGroup, "Manage retention:", []*cobra.Command{p.policyCommand()}},
+		{serverGroup, "Run a server:", []*cobra.Command{p.serveCommand(), p.edgeCommand(), p.healthCommand(), p.migrateCommand(), p.benchCommand()}},
+		{otherGroup, "Other commands:", []*cobra.Command{p.tokenCommand(), p.versionCommand()}},
+	} {
+		root.AddGroup(&cobra.Group{ID: group.id, Title: group.title})
+		for _, command := range group.commands {
+			command.GroupID = group.id
+			root.AddCommand(command)
+		}
+	}
+	root.SetHelpCommandGroupID(otherGroup)
+	root.SetCompletionCommandGroupID(otherGroup)
+	root.InitDefaultHelpCmd()
+	root.InitDefaultCompletionCmd()
+	p.addCompletion(root)
+}
+
+func (p *program) versionCommand() *cobra.Command {
+	return &cobra.Command{
+		Use:     "version",
+		Short:   "Print the version",
+		Example: "  fanfare version",
+		Args:    noArguments,
+		RunE:    action(p.printVersion),
+	}
+}
+
+func (p *program) printVersion(*cobra.Command, []string) error {
+	if _, err := fmt.Fprintf(p.stdout, "fanfare %s %s %s/%s\n", p.version, runtime.Version(), runtime.GOOS, runtime.GOARCH); err != nil {
+		return &outputError{err}
+	}
+	return nil
+}
+
+func noArguments(_ *cobra.Command, args []string) error {
+	if len(args) > 0 {
+		return usagef("unexpected argument %q", args[0])
+	}
+	return nil
+}
+
+func (p *program) warn(cmd *cobra.Command, message string) { p.report(term.Warning, cmd, message) }
+
+// report writes message to standard error as a single line, prefixed by the command name.
+func (p *program) report(style term.Style, cmd *cobra.Command, message string) {
+	d := p.display(p.stderr)
+	fmt.Fprintf(p.stderr, "%s %s\n", d.Paint(style, cmd.CommandPath()+":"), d.Escape(oneLine(message)))
+}
+
+// runError marks a failure of a correctly invoked command. All other errors, including
+// cobra's own, are usage errors.
+type runError struct{ err error }
+
+func (f *runError) Error() string { return f.err.Error() }
+func (f *runError) Unwrap() error { return f.err }
+
+// action wraps a RunE function so that its errors become runErrors, except for
+// usageErrors.
+func action(do func(cmd *cobra.Command, args []string) error) func(*cobra.Command, []string) error {
+	return func(cmd *cobra.Command, args []string) error {
+		err := do(cmd, args)
+		var usage *usageError
+		if err == nil || errors.As(err, &usage) {
+			return err
+		}
+		return &runError{err}
+	}
+}
+
+// usageError reports an invalid flag or argument.
+type usageError struct {
+	message string
+	// hint is an optional suggestion, ending in punctuation.
+	hint string
+}
+
+func (e *usageError) Error() string { return e.message }
+
+func usagef(format string, args ...any) error {
+	return &usageError{message: fmt.Sprintf(format, args...)}
+}
+
+// oneLine collapses all whitespace, including newlines, to single spaces.
+func oneLine(s string) string { return strings.Join(strings.Fields(s), " ") }

@@ -1,0 +1,94 @@
+package cli
+
+import (
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// complete returns the suggestions for the last word of line, followed by cobra's
+// directive: ":0" for files, ":4" for no files, ":6" for no space, ":16" for directories.
+func (sh shell) complete(line string) string {
+	sh.t.Helper()
+	return oneLine(sh.mustRun("__completeNoDesc", strings.Split(line, " ")...))
+}
+
+func TestCompletion_NamesFromServer(t *testing.T) {
+	t.Parallel()
+	s := startServer(t)
+	for _, channel := range []string{"orders", "chat/x", "urn:x", "$(touch x)", "`id`", "a;b", "--lines", "_activeHelp_"} {
+		s.mustRun("publish --", channel, "1")
+	}
+	for _, scope := range []string{"é-2", "", "a b"} {
+		s.mustRun("publish orders", scope)
+	}
+	s.mustRun("policy set metrics/ --prefix --backlog 1")
+	paged := startFake(t, listStreams("b", "a\x1b[31m", "a"))
+	for line, want := range map[string]string{
+		"publish ":                              "chat/x orders urn:x :4",
+		"streams --channel ":                    "chat/x orders urn:x :4",
+		"subscribe orders ":                     "1 é-2 :4",
+		"subscribe orders 1 ":                   ":4",
+		"policy set ":                           "chat/x metrics/ orders urn:x :4",
+		"policy get c ":                         ":4",
+		"close --server " + paged.address + " ": "a b :4",
+	} {
+		// A loaded machine can exceed completionTimeout, which truncates the result.
+		var got string
+		testenv.Eventually(t, "all suggestions for: "+line, func() bool {
+			got = s.complete(line)
+			return len(got) >= len(want)
+		})
+		require.Equal(t, want, got, line)
+	}
+}
+
+func TestCompletion_UnavailableServer(t *testing.T) {
+	t.Parallel()
+	for _, address := range []string{deadAddress, startFake(t, (*fakeCall).hang).address, "http://x", ""} {
+		require.Equal(t, ":4", newShell(t).complete("publish --server "+address+" "))
+	}
+}
+
+func TestCompletion_StaticValues(t *testing.T) {
+	t.Parallel()
+	sh := newShell(t)
+	for line, want := range map[string]string{
+		"subscribe c s --from ":            "oldest live :4",
+		"streams --color ":                 "auto always never :4",
+		"policy set c --stream-retention ": "24h 7d 30d inherit :4",
+		"publish c s --data ":              ":4",
+		"publish c s --file ":              ":0",
+		"serve --data-dir ":                ":16",
+		"serve --store ":                   "sqlite: postgres:// :6",
+		"serve ":                           ":4",
+		"health ":                          "liveness fanfare.v1.FanfareService :4",
+		"policy g":                         "get :4",
+		"completion b":                     "bash :4",
+		"bench unknown ":                   ":4",
+	} {
+		require.Equal(t, want, sh.complete(line), line)
+	}
+	require.Contains(t, sh.complete("bench "), "storm")
+	require.Contains(t, sh.complete("bench publish "), "one-caller")
+}
+
+func TestCompletion_TablesMatchFlags(t *testing.T) {
+	t.Parallel()
+	var names []string
+	eachCommand(newRoot(), func(c *cobra.Command) {
+		c.NonInheritedFlags().VisitAll(func(f *pflag.Flag) {
+			names = append(names, f.Name)
+			_, registered := c.GetFlagCompletionFunc(f.Name)
+			require.True(t, registered || slices.Contains(fileFlags, f.Name), "%s --%s", c.CommandPath(), f.Name)
+		})
+	})
+	require.Subset(t, names, slices.Concat(prefixFlags, fileFlags, directoryFlags, slices.Collect(maps.Keys(flagValues))))
+}

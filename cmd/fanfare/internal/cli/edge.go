@@ -1,0 +1,107 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
+	"github.com/fanfare-io/fanfare/service/auth"
+)
+
+// edgeOptions are the flags of fanfare edge.
+type edgeOptions struct {
+	serverOptions
+	servers []string
+	token   clientToken
+}
+
+func (p *program) edgeCommand() *cobra.Command {
+	var o edgeOptions
+	cmd := &cobra.Command{
+		Use:   "edge",
+		Short: "Relay streams from servers to browsers",
+		Long: `Relay streams from Fanfare servers to browsers as Server-Sent Events.
+
+An edge holds one subscription per stream, however many browsers watch it, and
+fails over between servers. It stores nothing, and browsers can resume on any
+edge, so you can run as many as you need. Use a reverse proxy for TLS.
+
+An edge is read-only. It serves /v1/streams, /v1/signed-url, /fanfare.js, /healthz
+and /livez. To publish over HTTP, use the HTTP port of "fanfare serve". /healthz
+returns 200 while a ready server is connected and accepts the edge's token.
+
+The edge's own token (--token-file or FANFARE_TOKEN) must allow subscribing to
+every stream that it relays. The edge authorizes each browser by one of:
+
+  - a JWT in the Authorization header or in a cookie (--jwt-*, --http-cookie)
+  - a signed URL (--signed-url-key-file)
+
+If both are configured, browsers can exchange a JWT for a signed URL. With only a
+signing key, your application signs the URLs with the same key. With neither, all
+streams are readable and the edge listens only on loopback or a Unix socket.
+
+On SIGTERM or SIGINT, /healthz returns 503, the edge keeps serving for
+--drain-delay, and browsers are then asked to reconnect. A second signal exits
+immediately.`,
+		Example: `  fanfare edge --http 127.0.0.1:7580
+  fanfare edge --server 10.0.0.1:7420 --server 10.0.0.2:7420 --http 0.0.0.0:7480 --jwt-jwks-url https://id.example.com/keys
+  fanfare edge --server dns:///fanfare:7420 --token-file /run/secrets/token --signed-url-key-file /run/secrets/urls`,
+		Args: noArguments,
+		RunE: action(func(cmd *cobra.Command, _ []string) error {
+			if err := o.check(cmd.Context(), cmd.Flags()); err != nil {
+				return err
+			}
+			return p.edge(cmd.Context(), &o)
+		}),
+	}
+	o.addFlags(cmd)
+	o.token.addFlags(cmd)
+	f := cmd.Flags()
+	f.StringArrayVar(&o.servers, "server", []string{defaultAddress}, "server `ADDRESS`: HOST:PORT (repeatable), unix:///PATH, or dns:///NAME:PORT for all addresses of a name")
+	f.StringVar(&o.http, "http", defaultHTTPAddress, "HTTP listen `ADDRESS`: HOST:PORT or unix:///PATH (mode 0600)")
+	return cmd
+}
+
+func (o *edgeOptions) check(ctx context.Context, flags *pflag.FlagSet) error {
+	for _, server := range o.servers {
+		if server == "" {
+			return usagef("--server must not be empty")
+		}
+		if err := checkServer(server); err != nil {
+			return err
+		}
+		if hint := portHint(server); hint != "" {
+			return &usageError{fmt.Sprintf("invalid --server %q", server), hint}
+		}
+	}
+	if err := o.serverOptions.check(flags); err != nil {
+		return err
+	}
+	if o.http == httpOff {
+		return usagef("--http cannot be off, because an edge serves only HTTP")
+	}
+	return checkAddress(ctx, "http", o.http, o.remoteAllowed())
+}
+
+func (p *program) edge(ctx context.Context, o *edgeOptions) error {
+	return p.runServer(ctx, &o.serverOptions, func(logger *slog.Logger, verifier *auth.Verifier) error {
+		return app.Edge(ctx, app.EdgeConfig{
+			Servers:     o.servers,
+			Token:       o.token.source(),
+			HTTPAddress: o.http,
+			Gateway:     o.gatewayConfig(verifier),
+			DrainDelay:  o.drainDelay,
+			Version:     p.version,
+			Logger:      logger,
+			OnReady: func(addresses app.Addresses) {
+				fmt.Fprintf(p.stdout, "relaying streams from %s\nhealth on %s\nserving on %s\n",
+					strings.Join(o.servers, ", "), httpURL(addresses.HTTP, "/healthz"), httpURL(addresses.HTTP, "/v1/streams"))
+			},
+		})
+	})
+}

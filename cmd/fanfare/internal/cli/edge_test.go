@@ -1,0 +1,175 @@
+package cli
+
+import (
+	"bufio"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/clientlib/sse"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+const edgeOnFreePort = "edge --http 127.0.0.1:0 --drain-delay 0"
+
+// eventStream reads a Server-Sent Events response line by line.
+type eventStream struct {
+	t     *testing.T
+	lines *bufio.Scanner
+}
+
+func openEvents(t *testing.T, url string, headers ...string) eventStream {
+	t.Helper()
+	response := httpDo(t, http.MethodGet, url, headers...)
+	require.Equal(t, http.StatusOK, response.StatusCode)
+	return eventStream{t, bufio.NewScanner(response.Body)}
+}
+
+// await returns the next line that matches pattern.
+func (s eventStream) await(pattern string) string {
+	s.t.Helper()
+	re := regexp.MustCompile(pattern)
+	for s.lines.Scan() {
+		if re.MatchString(s.lines.Text()) {
+			return s.lines.Text()
+		}
+	}
+	s.t.Fatalf("event stream ended without a match for %q: %v", pattern, s.lines.Err())
+	return ""
+}
+
+// awaitHealth waits until /healthz has the given status and substring, and returns its body.
+func awaitHealth(t *testing.T, url string, status int, substring string) (body string) {
+	t.Helper()
+	testenv.Eventually(t, "/healthz reports "+substring, func() bool {
+		response := httpDo(t, http.MethodGet, url+"/healthz")
+		data, err := io.ReadAll(response.Body)
+		require.NoError(t, err)
+		body = string(data)
+		return response.StatusCode == status && strings.Contains(body, substring)
+	})
+	return body
+}
+
+func TestEdge_ServesOnlyEventStreams(t *testing.T) {
+	t.Parallel()
+	s := startServer(t)
+	edge := s.start(edgeOnFreePort)
+	for path, want := range map[string]int{
+		"/healthz": 200, "/livez": 200, "/fanfare.js": 200, "/v1/streams?channel=": 400,
+		"/": 404, "/console/": 404, "/v1/list-streams": 404, "/openapi.json": 404, "/v1/publish": 404, "/fanfare.v1.FanfareService/Publish": 404,
+	} {
+		require.Equal(t, want, httpStatus(t, edge.url()+path), path)
+	}
+	require.Equal(t, http.StatusForbidden, httpStatus(t, edge.url()+"/v1/streams/c/s", "Host", "attacker.example"))
+	events := openEvents(t, edge.url()+"/v1/streams/c/s")
+	s.mustRun("publish c s --data x")
+	events.await("^data: x$")
+	edge.stop().expect(exitOK)
+	events.await("DRAINING")
+}
+
+func TestEdge_WaitsForServer(t *testing.T) {
+	t.Parallel()
+	edge := newShell(t).withServer(deadAddress).start(edgeOnFreePort)
+	edge.await("waiting for a ready server.*" + deadAddress)
+	edge.stop().expect(exitOK)
+}
+
+func TestEdge_FailsOver(t *testing.T) {
+	t.Parallel()
+	database := pgtest.NewDatabase(t)
+	servers := []*server{startServer(t, "--store", database), startServer(t, "--store", database)}
+	proxies := []*pgtest.ProxyServer{pgtest.Proxy(t, servers[0].address), pgtest.Proxy(t, servers[1].address)}
+	url := newShell(t).start(edgeOnFreePort, "--server", proxies[0].Addr(), "--server", proxies[1].Addr()).url()
+	browsers := []eventStream{openEvents(t, url+"/v1/streams/c/s"), openEvents(t, url+"/v1/streams/c/s")}
+	deliver := func(first, last int) {
+		servers[0].withInput(numberedLines("%d", first, last)).mustRun("publish c s --lines")
+		for _, browser := range browsers {
+			for n := first; n <= last; n++ {
+				require.Equal(t, fmt.Sprint("data: ", n), browser.await(`^data: \d`))
+			}
+		}
+	}
+	deliver(1, 20)
+	active := slices.IndexFunc(servers, func(s *server) bool { return strings.Contains(s.mustRun("streams --json"), `"subscribers":1,`) })
+	require.NotEqual(t, -1, active, "both browsers should share one subscription")
+	proxies[active].Refuse()
+	proxies[active].Cut()
+	deliver(21, 40)
+
+	proxies[active].Restore()
+	proxies[1-active].Refuse()
+	proxies[1-active].Cut()
+	deliver(41, 60)
+}
+
+func TestEdge_AuthorizesBrowsersAndRenewsToken(t *testing.T) {
+	testenv.Integration(t)
+	t.Parallel()
+	secret := tempFile(t, testSecret)
+	s := startServer(t, "--jwt-secret-file", secret, "--jwt-leeway", "0s")
+	shortLived := signToken(t, "--subscribe c --expires-in 3s")
+	file := tempFile(t, shortLived)
+	url := s.start(edgeOnFreePort, "--token-file", file, "--jwt-secret-file", secret).url() + "/v1/streams/c/"
+	token := signToken(t, "--subscribe c=s --publish c")
+	require.Equal(t, http.StatusUnauthorized, httpStatus(t, url+"s"))
+	require.Equal(t, http.StatusForbidden, httpStatus(t, url+"other", "Authorization", "Bearer "+token))
+
+	// On a loaded machine the token can expire before the stream opens; issue another then.
+	var events eventStream
+	testenv.Eventually(t, "stream opens under a short-lived token", func() bool {
+		shortLived = signToken(t, "--subscribe c --expires-in 3s")
+		replaceFile(t, file, shortLived)
+		events = openEvents(t, url+"s", "Authorization", "Bearer "+token)
+		return events.await("^event: ") != "event: fanfare.reconnect"
+	})
+	replaceFile(t, file, signToken(t, "--subscribe c --subject renewed"))
+	s.withToken(shortLived).run("subscribe c s").expect(exitFailed, "TOKEN_EXPIRED") // waits for the expiry
+	s.withToken(token).mustRun("publish c s --data x")
+	events.await("^data: x$")
+}
+
+func TestEdge_ReportsUnusableToken(t *testing.T) {
+	testenv.Integration(t)
+	t.Parallel()
+	s := startServer(t, "--jwt-secret-file", tempFile(t, testSecret))
+	file := tempFile(t, "invalid")
+	url := s.start(edgeOnFreePort, "--token-file", file).url()
+	awaitHealth(t, url, http.StatusServiceUnavailable, "edge token rejected")
+	require.NoError(t, os.Remove(file))
+	require.NotContains(t, awaitHealth(t, url, http.StatusServiceUnavailable, "cannot read edge token"), file)
+	replaceFile(t, file, signToken(t, "--subscribe other"))
+	awaitHealth(t, url, http.StatusOK, `"ready"`)
+
+	// A broader token must take effect even though a session is open under the old one.
+	openEvents(t, url+"/v1/streams/other/s").await("fanfare.caught_up")
+	openEvents(t, url+"/v1/streams/c/s").await("fanfare.reconnect")
+	replaceFile(t, file, signToken(t, "--subscribe *"))
+	testenv.Eventually(t, "edge uses the new token", func() bool {
+		return openEvents(t, url+"/v1/streams/c/s").await("^event: ") != "event: fanfare.reconnect"
+	})
+}
+
+// Without JWT keys the edge cannot identify callers, so it must not issue signed URLs.
+func TestEdge_SigningKeyWithoutJWT(t *testing.T) {
+	t.Parallel()
+	base := startServer(t).start(edgeOnFreePort, "--signed-url-key-file", tempFile(t, testSecret)).url()
+	require.Equal(t, http.StatusForbidden, httpDo(t, http.MethodPost, base+"/v1/signed-url").StatusCode)
+	require.Equal(t, http.StatusUnauthorized, httpStatus(t, base+"/v1/streams/c/s"))
+	signer, err := sse.NewSigner([]byte(testSecret))
+	require.NoError(t, err)
+	signed, err := signer.Sign(&url.URL{Path: "/v1/streams", RawQuery: "channel=c&scope=s"}, time.Now().Add(time.Minute))
+	require.NoError(t, err)
+	openEvents(t, base+signed.String()).await("fanfare.caught_up")
+}

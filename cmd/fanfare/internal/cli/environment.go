@@ -1,0 +1,175 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+)
+
+const environmentPrefix = "FANFARE_"
+
+// ignoredPrefixes are exempt from the unknown variable warning. Kubernetes sets the
+// first two for a Service named "fanfare", and the tests use the third.
+var ignoredPrefixes = []string{environmentPrefix + "SERVICE_", environmentPrefix + "PORT", environmentPrefix + "TEST_"}
+
+// exclusions lists mutually exclusive flags.
+var exclusions = [][2]string{
+	{"data", "file"}, {"data", "lines"}, {"file", "lines"},
+	{"lines", "key"}, {"lines", "expected"},
+	{"ephemeral", "key"}, {"ephemeral", "expected"},
+	{"from", "last"},
+	{"prefix", "default"},
+	{"self", "server"}, {"database", "server"},
+	{tokenFlag, tokenFileFlag},
+}
+
+// commandLineOnly annotates flags that the environment cannot set, so that a stray
+// variable cannot change a policy or a token's permissions.
+const commandLineOnly = "fanfare_command_line_only"
+
+func onlyOnCommandLine(cmd *cobra.Command, flags ...string) {
+	for _, name := range flags {
+		_ = cmd.Flags().SetAnnotation(name, commandLineOnly, nil) // fails only for an unknown flag
+	}
+}
+
+// fromVariable annotates flags that were set from the environment.
+const fromVariable = "fanfare_from_variable"
+
+// onCommandLine reports whether a flag was set by an argument, not by the environment.
+func onCommandLine(flags *pflag.FlagSet, name string) bool {
+	f := flags.Lookup(name)
+	_, variable := f.Annotations[fromVariable]
+	return f.Changed && !variable
+}
+
+// hasVariable reports whether the environment can set f.
+func hasVariable(f *pflag.Flag) bool {
+	_, excluded := f.Annotations[commandLineOnly]
+	return !excluded && f.Name != "help" && f.Name != "version"
+}
+
+// parseEnvironment turns "NAME=value" entries into a map.
+func parseEnvironment(env []string) map[string]string {
+	variables := map[string]string{}
+	for _, entry := range env {
+		name, value, _ := strings.Cut(entry, "=")
+		variables[name] = value
+	}
+	return variables
+}
+
+// variableName returns a flag's environment variable: drain-delay is
+// FANFARE_DRAIN_DELAY.
+func variableName(flag string) string {
+	return environmentPrefix + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
+}
+
+// applyEnvironment sets the flags that are not on the command line from non-empty
+// environment variables. It warns about FANFARE_ variables that match no flag of any
+// command, since they are probably misspelled.
+func (p *program) applyEnvironment(cmd *cobra.Command) error {
+	given := givenFlags(cmd)
+	if given[tokenFlag] {
+		return usagef("--%s is not allowed because other users can see command-line arguments; use --%s or %s", tokenFlag, tokenFileFlag, variableName(tokenFlag))
+	}
+	var errs []string
+	cmd.Flags().VisitAll(func(f *pflag.Flag) {
+		value := p.env[variableName(f.Name)]
+		if !hasVariable(f) || value == "" || given[f.Name] || excludedBy(f.Name, given) {
+			return
+		}
+		if err := setFromVariable(cmd.Flags(), f, value); err != nil {
+			errs = append(errs, variableError(f, err))
+		}
+	})
+	if len(errs) > 0 {
+		return usagef("%s", strings.Join(errs, "; "))
+	}
+	p.warnUnknownVariables(cmd)
+	return checkExclusions(cmd)
+}
+
+func givenFlags(cmd *cobra.Command) map[string]bool {
+	given := map[string]bool{}
+	cmd.Flags().Visit(func(f *pflag.Flag) { given[f.Name] = true })
+	return given
+}
+
+// excludedBy reports whether one of the given flags is mutually exclusive with name. The
+// command line wins, so name's variable is then ignored.
+func excludedBy(name string, given map[string]bool) bool {
+	return slices.ContainsFunc(exclusions, func(pair [2]string) bool {
+		return pair[0] == name && given[pair[1]] || pair[1] == name && given[pair[0]]
+	})
+}
+
+// setFromVariable sets f to value. A repeatable flag gets one value per line.
+func setFromVariable(flags *pflag.FlagSet, f *pflag.Flag, value string) error {
+	values := []string{value}
+	if f.Value.Type() == "stringArray" {
+		values = strings.Split(strings.TrimSuffix(value, "\n"), "\n")
+	}
+	for _, v := range values {
+		if err := flags.Set(f.Name, v); err != nil {
+			return err
+		}
+	}
+	return flags.SetAnnotation(f.Name, fromVariable, nil)
+}
+
+func variableError(f *pflag.Flag, err error) string {
+	var invalid *pflag.InvalidValueError
+	if errors.As(err, &invalid) {
+		if text := invalidValue(variableName(f.Name), invalid); text != "" {
+			return text
+		}
+	}
+	return fmt.Sprintf("%s: %v", variableName(f.Name), err)
+}
+
+func checkExclusions(cmd *cobra.Command) error {
+	for _, pair := range exclusions {
+		if cmd.Flags().Changed(pair[0]) && cmd.Flags().Changed(pair[1]) {
+			return usagef("--%s and --%s are mutually exclusive", pair[0], pair[1])
+		}
+	}
+	return nil
+}
+
+func (p *program) warnUnknownVariables(cmd *cobra.Command) {
+	known := map[string]bool{}
+	eachCommand(cmd.Root(), func(c *cobra.Command) {
+		c.LocalFlags().VisitAll(func(f *pflag.Flag) {
+			if hasVariable(f) {
+				known[variableName(f.Name)] = true
+			}
+		})
+	})
+	var unknown []string
+	for name := range p.env {
+		if !strings.HasPrefix(name, environmentPrefix) {
+			continue
+		}
+		ignored := slices.ContainsFunc(ignoredPrefixes, func(prefix string) bool { return strings.HasPrefix(name, prefix) })
+		if !known[name] && !ignored {
+			unknown = append(unknown, name)
+		}
+	}
+	if len(unknown) > 0 {
+		slices.Sort(unknown)
+		p.warn(cmd, "warning: unknown environment variables: "+strings.Join(unknown, ", "))
+	}
+}
+
+// eachCommand visits cmd and all of its descendants.
+func eachCommand(cmd *cobra.Command, visit func(*cobra.Command)) {
+	visit(cmd)
+	for _, c := range cmd.Commands() {
+		eachCommand(c, visit)
+	}
+}

@@ -1,0 +1,133 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+)
+
+// hintText suggests a correction for a usage error, or returns "".
+func hintText(cmd *cobra.Command, err error) string {
+	var usage *usageError
+	var unknown *pflag.NotExistError
+	var word string
+	switch {
+	case errors.As(err, &usage):
+		return usage.hint
+	case errors.As(err, &unknown):
+		return flagHint(cmd, unknown)
+	}
+	// cobra has no error type for unknown commands.
+	if _, scanErr := fmt.Sscanf(err.Error(), "unknown command %q", &word); scanErr == nil {
+		return didYouMean(closest(word, commandNames(cmd)))
+	}
+	return ""
+}
+
+// flagHint suggests similar flags. It also handles a long flag written with one dash.
+func flagHint(cmd *cobra.Command, unknown *pflag.NotExistError) string {
+	var names []string
+	cmd.Flags().VisitAll(func(f *pflag.Flag) {
+		if !f.Hidden {
+			names = append(names, f.Name)
+		}
+	})
+	typed := unknown.GetSpecifiedName()
+	if shorthands := unknown.GetSpecifiedShortnames(); shorthands != "" {
+		typed, _, _ = strings.Cut(shorthands, "=")
+		if len(typed) == 1 {
+			return "" // too short to compare
+		}
+	}
+	matches := closest(typed, names)
+	for i := range matches {
+		matches[i] = "--" + matches[i]
+	}
+	return didYouMean(matches)
+}
+
+// valueTypes describes the accepted values of each pflag type.
+var valueTypes = map[string]string{
+	"uint64":   "an integer from 0 to 18446744073709551615",
+	"int64":    "a 64-bit integer",
+	"int":      "an integer",
+	"duration": "a duration such as 500ms, 30s or 5m",
+	"bool":     "true or false",
+}
+
+// errorText returns the message for a usage error.
+func errorText(err error) string {
+	var invalid *pflag.InvalidValueError
+	if errors.As(err, &invalid) {
+		if text := invalidValue("--"+invalid.GetFlag().Name, invalid); text != "" {
+			return text
+		}
+	}
+	return err.Error()
+}
+
+// invalidValue replaces pflag's strconv error with a description of the accepted values.
+// name is the flag or variable that the user set. It returns "" for custom flag types,
+// which have their own messages.
+func invalidValue(name string, err *pflag.InvalidValueError) string {
+	expected := valueTypes[err.GetFlag().Value.Type()]
+	if expected == "" {
+		return ""
+	}
+	return fmt.Sprintf("%s must be %s, got %q", name, expected, err.GetValue())
+}
+
+func commandNames(parent *cobra.Command) []string {
+	var names []string
+	for _, c := range parent.Commands() {
+		if c.IsAvailableCommand() {
+			names = append(names, c.Name())
+			names = append(names, c.Aliases...)
+		}
+	}
+	return names
+}
+
+// synonyms maps commands and values to the words that other tools use for them.
+var synonyms = map[string]string{
+	"subscribe": "consume follow listen sub tail watch",
+	"publish":   "emit produce pub push send",
+	"serve":     "daemon run server start",
+	"streams":   "channels list ls topics",
+	"policy":    "policies retention",
+	"health":    "ping ready status",
+	"get":       "show",
+	"set":       "put",
+	"remove":    "delete rm unset",
+	"oldest":    "all beginning earliest first start",
+	"live":      "end latest new newest now tail",
+}
+
+// closest returns the words that typed is a misspelling, prefix or synonym of.
+func closest(typed string, words []string) []string {
+	// cobra exposes its matching only for commands.
+	parent := &cobra.Command{SuggestionsMinimumDistance: 2}
+	for _, word := range words {
+		command := &cobra.Command{Use: word, Run: func(*cobra.Command, []string) {}}
+		if slices.Contains(strings.Fields(synonyms[word]), strings.ToLower(typed)) {
+			command.SuggestFor = []string{typed}
+		}
+		parent.AddCommand(command)
+	}
+	return slices.Compact(parent.SuggestionsFor(typed))
+}
+
+func didYouMean(words []string) string {
+	switch n := len(words); n {
+	case 0:
+		return ""
+	case 1:
+		return fmt.Sprintf("did you mean %s?", words[0])
+	default:
+		return fmt.Sprintf("did you mean %s or %s?", strings.Join(words[:n-1], ", "), words[n-1])
+	}
+}

@@ -1,0 +1,206 @@
+package cli
+
+import (
+	"bufio"
+	"bytes"
+	"fmt"
+	"io"
+	"math"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+func TestPublishLines_RoundTrip(t *testing.T) {
+	t.Parallel()
+	s := startServer(t)
+	require.Empty(t, s.mustRun("publish c s --lines"))
+	const count = maxLinesInFlight + 100
+	input := "\na\r\n\x00\xff\n" + strings.Repeat("x", 1<<20) + "\n" + numberedLines("%d", 5, count)
+	positions := s.withInput(strings.TrimSuffix(input, "\n")).mustRun("publish c s --lines")
+	epoch, _, _ := strings.Cut(positions, "-")
+	require.Equal(t, numberedLines(epoch+"-%d", 1, count), positions)
+	require.Equal(t, input, s.mustRun("subscribe c s --count", strconv.Itoa(count)))
+}
+
+func TestPublishLines_StopsWhileInputIsOpen(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "--max-frame-bytes", "10")
+	for _, cause := range []string{"INVALID_FIELD", "interrupted"} {
+		stdin, writer := io.Pipe()
+		defer writer.Close()
+		publisher := s.withStdin(stdin).start("publish --lines c", cause)
+		for n := 1; n <= 3; n++ {
+			fmt.Fprintln(writer, n)
+			publisher.await(fmt.Sprintf(`-%d\n`, n))
+		}
+		if cause == "interrupted" {
+			publisher.interrupt()
+		} else {
+			fmt.Fprintln(writer, "more than ten bytes")
+		}
+		publisher.wait().expect(exitFailed, cause, "lines 1-3 were stored; input after line", "tail -n +4")
+	}
+}
+
+func stored(line uint64) *fanfarev1.PublishStreamResponse {
+	return &fanfarev1.PublishStreamResponse{RequestId: line, Outcome: &fanfarev1.PublishStreamResponse_Published{
+		Published: &fanfarev1.PublishResponse{Position: positionAt(line)},
+	}}
+}
+
+func failed(line uint64, code codes.Code) *fanfarev1.PublishStreamResponse {
+	return &fanfarev1.PublishStreamResponse{RequestId: line, Outcome: &fanfarev1.PublishStreamResponse_Error{
+		Error: &fanfarev1.Error{Code: int32(code), Message: "failure"},
+	}}
+}
+
+func rejected(line uint64) proto.Message { return failed(line, codes.Unavailable) }
+func unknown(line uint64) proto.Message  { return failed(line, codes.Unknown) }
+
+// recvLines receives up to limit requests and returns their number.
+func (c *fakeCall) recvLines(limit int) (n int) {
+	for n < limit && c.RecvMsg(new(fanfarev1.PublishStreamRequest)) == nil {
+		n++
+	}
+	return n
+}
+
+func TestPublishLines_ReportsEveryOutcome(t *testing.T) {
+	t.Parallel()
+	draining, err := status.New(codes.Unavailable, "draining").WithDetails(&errdetails.ErrorInfo{Reason: clientlib.ReasonDraining})
+	require.NoError(t, err)
+	type responses = []proto.Message
+	for name, tc := range map[string]struct {
+		flags           string
+		responses       responses // to four lines
+		end             func(*fakeCall) error
+		positions, want string
+	}{
+		"out of order": {responses: responses{stored(3), stored(2), stored(4), stored(1)}, positions: "7-1 7-2 7-3 7-4"},
+		"one rejected": {
+			responses: responses{stored(1), rejected(2), stored(3), stored(4)}, positions: "7-1 7-3 7-4",
+			want: "line 2 was not stored: failure (Unavailable); lines 1 and 3-4 were stored",
+		},
+		"last two rejected": {
+			responses: responses{stored(1), stored(2), rejected(3), rejected(4)}, positions: "7-1 7-2",
+			want: "line 3 was not stored: failure (Unavailable); line 4 was not stored either; lines 1-2 were stored; to resume: tail -n +3 FILE | fanfare publish ...",
+		},
+		"all rejected, ephemeral": {
+			flags: "--ephemeral", responses: responses{rejected(1), rejected(2), rejected(3), rejected(4)},
+			want: "line 1 was not published: failure (Unavailable); lines 2-4 were not published either; no line was published",
+		},
+		"first failure unknown": {
+			responses: responses{rejected(4), rejected(3), unknown(2), stored(1)}, positions: "7-1",
+			want: "line 2 may have been stored: failure (Unknown); lines 3-4 were not stored; line 1 was stored",
+		},
+		"several unknown": {
+			responses: responses{stored(1), unknown(2), stored(3), unknown(4)}, positions: "7-1 7-3",
+			want: "line 2 may have been stored: failure (Unknown); lines 1 and 3 were stored; line 4 may have been stored",
+		},
+		"disconnect": {
+			responses: responses{stored(1), rejected(2), stored(4)}, end: (*fakeCall).disconnect, positions: "7-1 7-4",
+			want: "line 2 was not stored: failure (Unavailable); connection to ADDRESS lost; lines 1 and 4 were stored; line 3 may have been stored",
+		},
+		"disconnect before any response": {
+			end:  (*fakeCall).disconnect,
+			want: "connection to ADDRESS lost; no line is known to be stored; lines 1-4 may have been stored",
+		},
+		"drain": {
+			responses: responses{stored(1), stored(2)}, end: func(*fakeCall) error { return draining.Err() }, positions: "7-1 7-2",
+			want: "draining (Unavailable, DRAINING); lines 3-4 were not stored; lines 1-2 were stored; to resume: tail -n +3 FILE | fanfare publish ...",
+		},
+		"call ends early": {
+			responses: responses{stored(1)}, positions: "7-1",
+			want: "server at ADDRESS ended the call early; line 1 was stored; lines 2-4 may have been stored",
+		},
+		"response to an unsent line": {
+			responses: responses{stored(1), stored(2), stored(3), stored(4), unknown(5)}, positions: "7-1 7-2 7-3 7-4",
+			want: "line 5 may have been stored: failure (Unknown); server responded to a line that is not in flight; lines 1-4 were stored",
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := startFake(t, func(call *fakeCall) error {
+				assert.Equal(t, 4, call.recvLines(math.MaxInt))
+				if err := call.send(tc.responses...); err != nil || tc.end == nil {
+					return err
+				}
+				return tc.end(call)
+			})
+			r := s.withInput("a\nb\nc\nd\n").run("publish c s --lines " + tc.flags)
+			require.Equal(t, tc.positions, oneLine(r.stdout))
+			if tc.want == "" {
+				require.Empty(t, r.expect(exitOK).stderr)
+			} else {
+				r.expect(exitFailed, "fanfare publish: "+strings.ReplaceAll(tc.want, "ADDRESS", s.address)+"\n")
+			}
+		})
+	}
+}
+
+func TestPublishLines_StopsSendingAfterFailure(t *testing.T) {
+	t.Parallel()
+	received := make(chan int, 1)
+	s := startFake(t, func(call *fakeCall) error {
+		n := call.recvLines(3)
+		assert.NoError(t, call.send(stored(3), rejected(2))) // line 1 never gets a response
+		received <- n + call.recvLines(math.MaxInt)
+		return call.hang()
+	})
+	r := s.withInput(strings.Repeat("x\n", 10*maxLinesInFlight)).run("publish c s --lines --json --timeout 50ms")
+	r.expect(exitFailed, "line 2 was not stored", "timed out waiting for a response", "line 3 was stored", "may have been stored; input after line")
+	require.Equal(t, `{"type":"published","position":"7-3","duplicate":false,"line":3}`+"\n", r.stdout)
+	require.LessOrEqual(t, <-received, maxLinesInFlight)
+}
+
+func TestLineOutcomes_BoundsPendingResponses(t *testing.T) {
+	t.Parallel()
+	o := newLineOutcomes("stored")
+	for line := uint64(2); line <= maxLinesInFlight; line++ {
+		settled, err := o.add(stored(line))
+		require.NoError(t, err)
+		require.Empty(t, settled)
+	}
+	_, err := o.add(stored(maxLinesInFlight + 1))
+	require.ErrorIs(t, err, errUnexpectedResponse)
+	settled, err := o.add(stored(1))
+	require.NoError(t, err)
+	require.Len(t, settled, maxLinesInFlight)
+	require.Empty(t, o.pending)
+	_, err = o.add(stored(1))
+	require.ErrorIs(t, err, errUnexpectedResponse)
+}
+
+func TestReadLine_TooLong(t *testing.T) {
+	t.Parallel()
+	_, err := readLine(bufio.NewReaderSize(bytes.NewReader(make([]byte, app.MaxMessageBytes+1)), app.MaxMessageBytes+1))
+	require.ErrorContains(t, err, "line exceeds")
+}
+
+func FuzzReadLine(f *testing.F) {
+	long := strings.Repeat("x", 100)
+	for _, seed := range []string{"", "\n", "\n\n", "a", "a\n", "a\r\n\nb\r", "\x00\xff\n", long + "\n" + long} {
+		f.Add([]byte(seed))
+	}
+	f.Fuzz(func(t *testing.T, input []byte) {
+		r := bufio.NewReaderSize(bytes.NewReader(input), 16)
+		for want := range bytes.Lines(input) {
+			line, err := readLine(r)
+			require.NoError(t, err)
+			require.Equal(t, bytes.TrimSuffix(want, []byte("\n")), line)
+		}
+		_, err := readLine(r)
+		require.ErrorIs(t, err, io.EOF)
+	})
+}

@@ -1,0 +1,126 @@
+package cli
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"errors"
+	"io"
+
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
+)
+
+// display returns the capabilities of w. Call it after the flags are parsed.
+func (p *program) display(w io.Writer) term.Display {
+	terminal := term.IsTerminal(w)
+	d := term.Display{Terminal: terminal, Redraw: terminal && p.env["TERM"] != "dumb"}
+	// Usage errors are printed before the environment is applied, so check it here too.
+	switch cmp.Or(p.color, colorMode(p.env[variableName("color")])) {
+	case colorAlways:
+		d.Colors = true
+	case colorNever:
+	default:
+		d.Colors = d.Redraw && p.env["NO_COLOR"] == "" // https://no-color.org
+	}
+	return d
+}
+
+// progressBar returns a bar on standard error. It returns nil if data, the command's
+// input or output, is a terminal, where the bar would mix with typed or printed frames.
+func (p *program) progressBar(data any) *term.ProgressBar {
+	if term.IsTerminal(data) {
+		return nil
+	}
+	return term.NewProgressBar(p.stderr, p.display(p.stderr))
+}
+
+// colorMode is the pflag.Value of --color. CLICOLOR_FORCE and similar variables are
+// ignored: CI systems set them globally, which would change the output that scripts parse.
+type colorMode string
+
+const (
+	colorAuto   colorMode = "auto"
+	colorAlways colorMode = "always"
+	colorNever  colorMode = "never"
+)
+
+func (m *colorMode) Set(value string) error {
+	switch mode := colorMode(value); mode {
+	case colorAuto, colorAlways, colorNever:
+		*m = mode
+		return nil
+	default:
+		return errors.New("must be auto, always or never")
+	}
+}
+
+func (m *colorMode) String() string { return string(*m) }
+func (m *colorMode) Type() string   { return "when" }
+
+// output calls write with a buffered standard output and flushes it.
+func (p *program) output(write func(out io.Writer) error) error {
+	out := bufio.NewWriter(p.stdout)
+	if err := write(out); err != nil {
+		return &outputError{err}
+	}
+	return flush(out)
+}
+
+func flush(out *bufio.Writer) error {
+	if err := out.Flush(); err != nil {
+		return &outputError{err}
+	}
+	return nil
+}
+
+// received is the result of one blocking read.
+type received[T any] struct {
+	message T
+	err     error
+}
+
+// receive calls recv in a goroutine and sends the results on the returned channel. It
+// closes the channel after the first error or once stopped is closed.
+func receive[T any](recv func() (T, error), stopped <-chan struct{}) <-chan received[T] {
+	c := make(chan received[T], 16)
+	go func() {
+		defer close(c)
+		for {
+			message, err := recv()
+			select {
+			case c <- received[T]{message, err}:
+			case <-stopped:
+				return
+			}
+			if err != nil {
+				return
+			}
+		}
+	}()
+	return c
+}
+
+// nextFlushed returns the next value from c, flushing out first if it would block.
+// Output is thus batched under load and never delayed when idle.
+func nextFlushed[T any](c <-chan received[T], out *bufio.Writer) (T, error) {
+	var r received[T]
+	open := true
+	select {
+	case r, open = <-c:
+	default:
+		if err := out.Flush(); err != nil {
+			return r.message, &outputError{err}
+		}
+		r, open = <-c
+	}
+	if !open {
+		return r.message, context.Canceled
+	}
+	return r.message, r.err
+}
+
+// outputError is a failed write to standard output.
+type outputError struct{ err error }
+
+func (e *outputError) Error() string { return "writing to standard output: " + e.err.Error() }
+func (e *outputError) Unwrap() error { return e.err }

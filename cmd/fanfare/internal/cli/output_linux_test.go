@@ -1,0 +1,239 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"regexp"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// pty is an 80-column pseudo-terminal that records the bytes written to its device.
+type pty struct {
+	t      *testing.T
+	device *os.File
+	output testenv.Logs
+	reader sync.WaitGroup
+}
+
+func newPTY(t *testing.T) *pty {
+	t.Helper()
+	fd, err := unix.Open("/dev/ptmx", unix.O_RDWR|unix.O_NOCTTY|unix.O_CLOEXEC, 0)
+	require.NoError(t, err)
+	require.NoError(t, unix.IoctlSetPointerInt(fd, unix.TIOCSPTLCK, 0))
+	number, err := unix.IoctlGetInt(fd, unix.TIOCGPTN)
+	require.NoError(t, err)
+	p := &pty{t: t}
+	p.device, err = os.OpenFile(fmt.Sprintf("/dev/pts/%d", number), os.O_RDWR|unix.O_NOCTTY, 0)
+	require.NoError(t, err)
+	mode, err := unix.IoctlGetTermios(fd, unix.TCGETS)
+	require.NoError(t, err)
+	mode.Oflag &^= unix.OPOST // do not translate newlines
+	require.NoError(t, unix.IoctlSetTermios(fd, unix.TCSETS, mode))
+	require.NoError(t, unix.IoctlSetWinsize(fd, unix.TIOCSWINSZ, &unix.Winsize{Row: 24, Col: 80}))
+	p.reader.Go(func() {
+		master := os.NewFile(uintptr(fd), "ptmx")
+		defer master.Close()
+		_, _ = io.Copy(&p.output, master) // fails with EIO once the device is closed
+	})
+	t.Cleanup(func() { p.close() })
+	return p
+}
+
+// close closes the terminal and returns everything written to it.
+func (p *pty) close() string {
+	_ = p.device.Close()
+	p.reader.Wait()
+	return p.output.String()
+}
+
+// screen closes the terminal and returns its output without the erased progress bars.
+func (p *pty) screen() string {
+	return regexp.MustCompile(`.*\x1b\[2K\r`).ReplaceAllString(p.close(), "")
+}
+
+func (p *pty) await(pattern string) {
+	p.t.Helper()
+	re := regexp.MustCompile(pattern)
+	testenv.Eventually(p.t, "terminal shows "+pattern, func() bool { return re.MatchString(p.output.String()) })
+}
+
+// onTerminal runs a command with both outputs on a terminal and returns the raw output.
+func (sh shell) onTerminal(line string, args ...string) string {
+	terminal := newPTY(sh.t)
+	sh.stdout, sh.stderr = terminal.device, terminal.device
+	sh.run(line, args...)
+	return terminal.close()
+}
+
+func TestColor_Selection(t *testing.T) {
+	t.Parallel()
+	prefix := map[bool]string{false: `^fanfare streams: [^\x1b]*$`, true: `^\x1b\[31;1mfanfare streams:\x1b`}
+	for _, tc := range []struct {
+		env, flags         string
+		onTerminal, onPipe bool
+	}{
+		{"", "", true, false},
+		{"TERM=xterm-256color CLICOLOR_FORCE=1 FORCE_COLOR=1 NO_COLOR=", "", true, false},
+		{"NO_COLOR=1", "", false, false},
+		{"TERM=dumb", "", false, false},
+		{"", "--color never", false, false},
+		{"FANFARE_COLOR=never", "", false, false},
+		{"FANFARE_COLOR=never NO_COLOR=1 TERM=dumb", "--color always", true, true},
+		{"FANFARE_COLOR=always", "", true, true},
+		{"FANFARE_COLOR=always", "--color auto", true, false},
+	} {
+		sh := newShell(t).withServer(deadAddress).withEnv(strings.Fields(tc.env)...)
+		for _, line := range []string{" streams", " streams --invalid"} {
+			require.Regexp(t, prefix[tc.onTerminal], sh.onTerminal(tc.flags+line), "%+v", tc)
+			require.Regexp(t, prefix[tc.onPipe], sh.run(tc.flags+line).stderr, "%+v", tc)
+		}
+	}
+}
+
+func TestTerminal_EscapesUntrustedText(t *testing.T) {
+	t.Parallel()
+	const hostile = "\x1b]0;x\x07\u009b\x7f\u202e"
+	payloads := startServer(t).shell
+	payloads.withInput(hostile).mustRun("publish c s")
+	names := startFake(t, listStreams(hostile)).shell
+	messages := startFake(t, func(*fakeCall) error { return status.Error(codes.Internal, hostile) }).shell
+	notices := startFake(t, func(call *fakeCall) error {
+		var request fanfarev1.SubscribeRequest
+		if call.RecvMsg(&request) == nil && request.GetAfter() == nil {
+			return cmp.Or(call.send(subscribed(1, 1)), status.Error(codes.Unavailable, hostile))
+		}
+		return status.Error(codes.NotFound, "end of script")
+	}).shell
+	for line, sh := range map[string]shell{
+		"subscribe c s --count 1": payloads, "subscribe c s --count 1 --json": payloads, "subscribe c s": notices,
+		"streams": names, "streams --json": names, "close c s": messages, "publish c s --lines": messages,
+	} {
+		shown := sh.withEnv("TERM=dumb").onTerminal(line)
+		require.Contains(t, shown, `\u202e`, line)
+		require.NotRegexp(t, `[^\n -~]`, shown, line)
+		r := sh.run(line)
+		require.Contains(t, r.stdout+r.stderr, "\u202e", line)
+	}
+}
+
+func TestTerminal_ExtraMessages(t *testing.T) {
+	t.Parallel()
+	s := startServer(t)
+	require.Equal(t, "\x1b[2mpublished, not stored\x1b[22m\n", s.onTerminal("publish c e --ephemeral"))
+	require.Contains(t, s.withInput("a\nb\n").onTerminal("publish c e --ephemeral --lines"), "2 lines published, not stored")
+	s.mustRun("publish c s")
+	require.Regexp(t, `\x1b\[33mgap: .*: `+gapDetails[clientlib.EpochChanged], s.onTerminal("subscribe c s --count 1 --from 1-1"))
+
+	typing := s.withStdin(newPTY(t).device).start("publish c s")
+	typing.await("press Ctrl-D")
+	typing.stop().expect(exitFailed)
+}
+
+func TestProgress_PublishLines(t *testing.T) {
+	t.Parallel()
+	const summary = `100 lines published in \S+ \(\d+/s\)\n$`
+	input, positions := numberedLines("%099d", 1, 100), numberedLines("7-%d", 1, 100)
+	for name, tc := range map[string]struct {
+		stdinIsPipe, stdoutIsPipe, interrupt bool
+		bar, screen, stdout                  string
+	}{
+		"file":         {bar: `60% \[=+>\.+\] \(6\.0/10 kB`, screen: positions + summary},
+		"unknown size": {stdinIsPipe: true, bar: `lines \(60, `, screen: positions + summary},
+		"redirected":   {stdoutIsPipe: true, bar: `60%`, screen: summary, stdout: positions},
+		"interrupted":  {interrupt: true, bar: `60%`, screen: `(7-\d+\n)+fanfare publish: interrupted; lines 1-60 were stored.*\n$`},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			paused, resume := context.WithCancel(t.Context())
+			defer resume()
+			sh := startFake(t, func(call *fakeCall) error {
+				for line := uint64(1); call.recvLines(1) == 1 && call.send(stored(line)) == nil; line++ {
+					if line == 60 {
+						<-paused.Done()
+					}
+				}
+				return nil
+			}).withEnv("NO_COLOR=1").withInput(input)
+			terminal := newPTY(t)
+			sh.stderr = terminal.device
+			if !tc.stdoutIsPipe {
+				sh.stdout = terminal.device
+			}
+			if !tc.stdinIsPipe {
+				file, err := os.Open(tempFile(t, input))
+				require.NoError(t, err)
+				defer file.Close()
+				sh.stdin = file
+			}
+			j := sh.start("publish c s --lines")
+			terminal.await(tc.bar)
+			if tc.interrupt {
+				j.interrupt()
+			} else {
+				resume()
+			}
+			require.Equal(t, tc.stdout, j.wait().stdout)
+			require.Regexp(t, "^"+tc.screen, terminal.screen())
+		})
+	}
+}
+
+func TestProgress_Replay(t *testing.T) {
+	t.Parallel()
+	for count, bar := range map[string]string{"0": `50% \[=+>\.+\] \(500/1000, `, "625": `80% \[=+>\.+\] \(500/625, `} {
+		sh := startFake(t, func(call *fakeCall) error {
+			return cmp.Or(call.send(subscribed(200, 1200), frames(201, 700)), call.hang())
+		}).withEnv("NO_COLOR=1")
+		terminal := newPTY(t)
+		sh.stderr = terminal.device
+		j := sh.start("subscribe c s --count", count)
+		terminal.await(bar)
+		require.Equal(t, numberedLines("%d", 201, 700), j.stop().expect(exitOK).stdout)
+		require.Equal(t, "subscribed after 7-200; newest position is 7-1200\n", terminal.screen())
+	}
+}
+
+func TestProgress_Disabled(t *testing.T) {
+	t.Parallel()
+	terminal := newPTY(t).device
+	require.Nil(t, newProgram(nil, nil, nil, terminal).progressBar(terminal))
+	require.Nil(t, newProgram([]string{"TERM=dumb"}, nil, nil, terminal).progressBar(io.Discard))
+	require.Nil(t, newProgram([]string{"FANFARE_COLOR=always"}, nil, nil, io.Discard).progressBar(io.Discard))
+}
+
+func TestSubscribe_ExitsWhenIdleOutputIsClosed(t *testing.T) {
+	t.Parallel()
+	sh := startServer(t).shell
+	pipeReader, pipeWriter, err := os.Pipe()
+	require.NoError(t, err)
+	sockets, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
+	require.NoError(t, err)
+	for reader, writer := range map[*os.File]*os.File{
+		pipeReader: pipeWriter,
+		os.NewFile(uintptr(sockets[0]), "reader"): os.NewFile(uintptr(sockets[1]), "writer"),
+	} {
+		defer writer.Close()
+		sh.stdout = writer
+		interrupted, idle := sh.start("subscribe c s"), sh.start("subscribe c s")
+		interrupted.await("caught up")
+		interrupted.stop().expect(exitOK)
+		idle.await("caught up")
+		require.False(t, idle.exited())
+		require.NoError(t, reader.Close())
+		idle.wait().expect(exitOK)
+	}
+}

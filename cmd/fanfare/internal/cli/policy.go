@@ -1,0 +1,678 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service"
+)
+
+func (p *program) policyCommand() *cobra.Command {
+	list := p.policyListCommand()
+	cmd := &cobra.Command{
+		Use:   "policy",
+		Short: "Show and change retention policies",
+		Long: `A policy sets retention limits for one channel, for all channels with a prefix,
+or as the default for all channels. There are three limits:
+
+  backlog            number of frames kept for replay per stream
+  retention-age      maximum age of those frames
+  stream-retention   how long a closed or empty stream is kept
+
+Each limit comes from the first of these that sets it: the channel's policy, the
+matching prefix policies (longest first), the default policy, the built-in value.
+
+Without a subcommand, list all policies. Inherited limits are in parentheses.`,
+		Example: `  fanfare policy
+  fanfare policy get chat/messages                               # effective limits
+  fanfare policy set chat/messages --backlog 5000 --retention-age 7d
+  fanfare policy set metrics/ --prefix --backlog 0               # all channels under metrics/
+  fanfare policy set --default --stream-retention 30d
+  fanfare policy remove metrics/ --prefix`,
+		Args: func(cmd *cobra.Command, args []string) error {
+			if len(args) > 0 {
+				return unknownSubcommand(cmd, args[0])
+			}
+			return nil
+		},
+		RunE: list.RunE,
+	}
+	cmd.Flags().AddFlagSet(list.Flags())
+	cmd.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
+		if given := c.Flags().Args(); c == cmd && len(given) > 0 {
+			return unknownSubcommand(cmd, given[0]) // the flag probably belongs to the intended subcommand
+		}
+		return err
+	})
+	cmd.AddCommand(list, p.policyGetCommand(), p.policySetCommand(), p.policyRemoveCommand())
+	return cmd
+}
+
+func unknownSubcommand(cmd *cobra.Command, word string) error {
+	return fmt.Errorf("unknown command %q for %q", word, cmd.CommandPath())
+}
+
+func (p *program) policyListCommand() *cobra.Command {
+	var c connection
+	var asJSON bool
+	cmd := &cobra.Command{
+		Use:   "list",
+		Short: "List all policies",
+		Long: `List the built-in limits and all policies, sorted bytewise by channel. Inherited
+limits are in parentheses.
+
+With --json, inherited limits are null, a retention age of 0 means unlimited, and
+"effective" holds the resolved values.`,
+		Example: `  fanfare policy list
+  fanfare policy list --json | jq -r 'select(.prefix) | .channel'`,
+		Args: noArguments,
+		RunE: action(func(cmd *cobra.Command, _ []string) error {
+			response, err := c.listPolicies(cmd.Context())
+			if err != nil {
+				return err
+			}
+			return p.output(func(out io.Writer) error { return printPolicies(out, p.display(p.stdout), asJSON, response) })
+		}),
+	}
+	c.addFlags(cmd)
+	c.addTimeoutFlag(cmd, defaultTimeout, "request timeout")
+	cmd.Flags().BoolVar(&asJSON, "json", false, "print one JSON object per policy")
+	return cmd
+}
+
+func (c *connection) listPolicies(ctx context.Context) (response *fanfarev1.ListPoliciesResponse, err error) {
+	err = c.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
+		response, err = fanfarev1.NewFanfareServiceClient(conn).ListPolicies(ctx, &fanfarev1.ListPoliciesRequest{})
+		return err
+	})
+	return response, err
+}
+
+func printPolicies(out io.Writer, d term.Display, asJSON bool, response *fanfarev1.ListPoliciesResponse) error {
+	set := decodePolicySet(response)
+	if asJSON {
+		lines := d.JSONEncoder(out)
+		for _, policy := range set.policies {
+			if err := lines.Encode(newPolicyJSON(policy, set.effective(policyTarget{policy.Channel, policy.Prefix}))); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+	t := term.NewTable(out, d, term.Column{Title: "APPLIES TO"}, term.Column{Title: "CHANNEL"},
+		term.Column{Title: "BACKLOG", Numeric: true}, term.Column{Title: "RETENTION AGE", Numeric: true}, term.Column{Title: "STREAM RETENTION", Numeric: true})
+	t.Row(policyRow("built-in", "", backlog.Policy{
+		Backlog: &set.builtIn.Backlog, RetentionAge: &set.builtIn.RetentionAge, StreamRetention: &set.builtIn.StreamRetention,
+	}, set.builtIn)...)
+	for _, policy := range set.policies {
+		target := policyTarget{policy.Channel, policy.Prefix}
+		t.Row(policyRow(target.kind(), policy.Channel, policy, set.effective(target))...)
+	}
+	return t.Flush()
+}
+
+func policyRow(kind, channel string, p backlog.Policy, b backlog.Bounds) []term.Cell {
+	return []term.Cell{
+		{Text: kind},
+		{Text: channel},
+		boundCell(p.Backlog != nil, formatBacklog(b.Backlog)),
+		boundCell(p.RetentionAge != nil, formatRetentionAge(b.RetentionAge)),
+		boundCell(p.StreamRetention != nil, formatDuration(b.StreamRetention)),
+	}
+}
+
+func boundCell(set bool, text string) term.Cell {
+	if set {
+		return term.Cell{Text: text}
+	}
+	return term.Cell{Text: "(" + text + ")", Style: term.Dim}
+}
+
+// policyTarget identifies a policy. The default policy has an empty prefix.
+type policyTarget struct {
+	channel string
+	prefix  bool
+}
+
+func (t policyTarget) kind() string {
+	switch {
+	case !t.prefix:
+		return "channel"
+	case t.channel == "":
+		return "default"
+	default:
+		return "prefix"
+	}
+}
+
+// policyOptions are the flags shared by policy get, set and remove.
+type policyOptions struct {
+	connection
+	prefix, useDefault bool
+	json               bool
+}
+
+func (o *policyOptions) addFlags(cmd *cobra.Command) {
+	o.connection.addFlags(cmd)
+	o.addTimeoutFlag(cmd, defaultTimeout, "timeout for each request")
+	f := cmd.Flags()
+	f.BoolVar(&o.prefix, "prefix", false, "treat CHANNEL as a prefix")
+	f.BoolVar(&o.useDefault, "default", false, "select the default policy instead of a CHANNEL")
+	f.BoolVar(&o.json, "json", false, "print a JSON object")
+	onlyOnCommandLine(cmd, "prefix", "default")
+}
+
+// target returns the policy selected by the arguments and flags.
+func (o *policyOptions) target(args []string) (policyTarget, error) {
+	switch {
+	case o.useDefault && len(args) == 0:
+		return policyTarget{prefix: true}, nil
+	case o.useDefault:
+		return policyTarget{}, usagef("--default cannot be used with a CHANNEL, got %q", args[0])
+	case len(args) != 1:
+		return policyTarget{}, usagef("expected one CHANNEL or --default, got %s", pluralize(len(args), "argument"))
+	}
+	t := policyTarget{args[0], o.prefix}
+	return t, checkPolicy(backlog.Policy{Channel: t.channel, Prefix: t.prefix})
+}
+
+func checkPolicy(p backlog.Policy) error {
+	return limitToUsageError(p.Validate(), map[string]string{
+		"backlog": "backlog", "retention_age": "retention-age", "stream_retention": "stream-retention",
+	})
+}
+
+func (p *program) policyGetCommand() *cobra.Command {
+	var o policyOptions
+	cmd := &cobra.Command{
+		Use:   "get CHANNEL",
+		Short: "Show a channel's policy and effective limits",
+		Long: `Show the limits set for a channel, the effective limits after inheritance, and the
+policy that each one comes from. The channel does not need a policy of its own.
+
+With --prefix, show the limits for channels that start with CHANNEL and have no
+more specific policy.`,
+		Example: `  fanfare policy get chat/messages
+  fanfare policy get chat/ --prefix
+  fanfare policy get --default
+  fanfare policy get chat/messages --json | jq .effective.backlog`,
+		RunE: action(func(cmd *cobra.Command, args []string) error {
+			target, err := o.target(args)
+			if err != nil {
+				return err
+			}
+			set, err := o.policySet(cmd.Context())
+			if err != nil {
+				return err
+			}
+			return p.printPolicy(&o, set, target, set.effective(target))
+		}),
+	}
+	o.addFlags(cmd)
+	return cmd
+}
+
+// policySet fetches all policies from the server.
+func (o *policyOptions) policySet(ctx context.Context) (policySet, error) {
+	response, err := o.listPolicies(ctx)
+	return decodePolicySet(response), err
+}
+
+// setPolicy replaces a policy and returns the new effective limits.
+func (o *policyOptions) setPolicy(ctx context.Context, policy backlog.Policy) (bounds backlog.Bounds, err error) {
+	err = o.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
+		response, err := fanfarev1.NewFanfareServiceClient(conn).SetPolicy(ctx, &fanfarev1.SetPolicyRequest{Policy: service.EncodePolicy(policy)})
+		bounds = decodeBounds(response.GetEffective())
+		return err
+	})
+	return bounds, ifNoResponse(err, "the policy may have been changed; it is safe to retry")
+}
+
+// printPolicy prints the limits set for t, the effective limits b, and their sources.
+func (p *program) printPolicy(o *policyOptions, set policySet, t policyTarget, b backlog.Bounds) error {
+	d := p.display(p.stdout)
+	policy, from := set.policy(t), set.sources(t)
+	return p.output(func(out io.Writer) error {
+		if o.json {
+			object := newPolicyJSON(policy, b)
+			object.Source = newSourcesJSON(from)
+			return d.JSONEncoder(out).Encode(object)
+		}
+		rows := term.NewTable(out, d, term.Column{Title: "LIMIT"}, term.Column{Title: "SET", Numeric: true}, term.Column{Title: "EFFECTIVE", Numeric: true}, term.Column{Title: "SOURCE"})
+		rows.Row(boundRow("backlog", formatBound(policy.Backlog, formatBacklog), formatBacklog(b.Backlog), from.backlog)...)
+		rows.Row(boundRow("retention-age", formatBound(policy.RetentionAge, formatRetentionAge), formatRetentionAge(b.RetentionAge), from.retentionAge)...)
+		rows.Row(boundRow("stream-retention", formatBound(policy.StreamRetention, formatDuration), formatDuration(b.StreamRetention), from.streamRetention)...)
+		return rows.Flush()
+	})
+}
+
+func boundRow(name, set, effective string, from source) []term.Cell {
+	style := term.Dim
+	if set != inheritWord {
+		style = nil
+	}
+	return []term.Cell{{Text: name}, {Text: set, Style: style}, {Text: effective, Style: term.Success}, {Text: formatSource(from), Style: term.Dim}}
+}
+
+// formatBound formats a limit in the syntax of the policy set flags.
+func formatBound[T uint64 | time.Duration](bound *T, text func(T) string) string {
+	if bound == nil {
+		return inheritWord
+	}
+	return text(*bound)
+}
+
+// boundFlags are the limit flags of policy set.
+type boundFlags struct{ backlog, retentionAge, streamRetention string }
+
+func (b *boundFlags) addFlags(cmd *cobra.Command) {
+	f := cmd.Flags()
+	f.StringVar(&b.backlog, "backlog", "", "frames kept for replay per stream: `N`, 0 for none, or inherit")
+	f.StringVar(&b.retentionAge, "retention-age", "", "maximum frame age: a `DURATION` such as 90m or 7d, any for no limit, or inherit")
+	f.StringVar(&b.streamRetention, "stream-retention", "", "how long to keep a closed or empty stream: a `DURATION`, or inherit")
+	// FANFARE_BACKLOG configures fanfare serve and must not leak into policies.
+	onlyOnCommandLine(cmd, "backlog", "retention-age", "stream-retention")
+}
+
+func (b *boundFlags) anySet(cmd *cobra.Command) bool {
+	f := cmd.Flags()
+	return f.Changed("backlog") || f.Changed("retention-age") || f.Changed("stream-retention")
+}
+
+// apply updates policy with the flags that were set, and validates it.
+func (b *boundFlags) apply(cmd *cobra.Command, policy *backlog.Policy) error {
+	var err error
+	f := cmd.Flags()
+	if f.Changed("backlog") {
+		if policy.Backlog, err = parseBacklog(b.backlog); err != nil {
+			return err
+		}
+	}
+	if f.Changed("retention-age") {
+		text := b.retentionAge
+		if text == anyWord {
+			text = "0"
+		}
+		if policy.RetentionAge, err = parseAge("retention-age", text, anyWord+" or "+inheritWord); err != nil {
+			return err
+		}
+	}
+	if f.Changed("stream-retention") {
+		if policy.StreamRetention, err = parseAge("stream-retention", b.streamRetention, inheritWord); err != nil {
+			return err
+		}
+	}
+	return checkPolicy(*policy)
+}
+
+func (p *program) policySetCommand() *cobra.Command {
+	var o policyOptions
+	var bounds boundFlags
+	cmd := &cobra.Command{
+		Use:   "set CHANNEL",
+		Short: "Change the limits of a policy",
+		Long: `Change the given limits, keep the others, and show the result. The value "inherit"
+unsets a limit. A policy with no limits left is removed.
+
+Changes apply to existing streams immediately. Frames outside the new limits are
+deleted soon afterward, and raising a limit does not restore them.
+
+The command reads the policy and writes it back, so concurrent changes to the
+same policy can overwrite each other.`,
+		Example: `  fanfare policy set chat/messages --backlog 5000
+  fanfare policy set chat/messages --retention-age 7d            # the backlog stays 5000
+  fanfare policy set chat/messages --backlog inherit
+  fanfare policy set audit/ --prefix --backlog 1000000 --retention-age any --stream-retention 365d
+  fanfare policy set --default --retention-age 24h`,
+		RunE: action(func(cmd *cobra.Command, args []string) error {
+			target, err := o.target(args)
+			if err != nil {
+				return err
+			}
+			if !bounds.anySet(cmd) {
+				return usagef("at least one of --backlog, --retention-age and --stream-retention is required")
+			}
+			// Validate the flags before contacting the server.
+			if err := bounds.apply(cmd, &backlog.Policy{Channel: target.channel, Prefix: target.prefix}); err != nil {
+				return err
+			}
+			set, err := o.policySet(cmd.Context())
+			if err != nil {
+				return err
+			}
+			policy := set.policy(target)
+			if err := bounds.apply(cmd, &policy); err != nil {
+				return err
+			}
+			effective, err := o.setPolicy(cmd.Context(), policy)
+			if err != nil {
+				return err
+			}
+			return withPolicyOutcome(p.printPolicy(&o, set.with(policy), target, effective))
+		}),
+	}
+	o.addFlags(cmd)
+	bounds.addFlags(cmd)
+	return cmd
+}
+
+// withPolicyOutcome adds to an output error that the change itself succeeded.
+func withPolicyOutcome(err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("%w; the policy was changed", err)
+}
+
+func (p *program) policyRemoveCommand() *cobra.Command {
+	var o policyOptions
+	cmd := &cobra.Command{
+		Use:   "remove CHANNEL",
+		Short: "Remove a policy",
+		Long: `Remove a policy and show the limits that are now inherited. Removing the default
+policy restores the built-in limits. Removing a policy that does not exist is not
+an error.`,
+		Example: `  fanfare policy remove chat/messages
+  fanfare policy remove metrics/ --prefix
+  fanfare policy remove --default`,
+		RunE: action(func(cmd *cobra.Command, args []string) error {
+			target, err := o.target(args)
+			if err != nil {
+				return err
+			}
+			set, err := o.policySet(cmd.Context())
+			if err != nil {
+				return err
+			}
+			removed := backlog.Policy{Channel: target.channel, Prefix: target.prefix}
+			effective, err := o.setPolicy(cmd.Context(), removed)
+			if err != nil {
+				return err
+			}
+			if before := set.policy(target); !before.Sets() {
+				fmt.Fprintln(p.stderr, "policy does not exist")
+			}
+			return withPolicyOutcome(p.printPolicy(&o, set.with(removed), target, effective))
+		}),
+	}
+	o.addFlags(cmd)
+	return cmd
+}
+
+// policySet holds all of a server's policies.
+type policySet struct {
+	policies []backlog.Policy
+	// builtIn holds the server's fallback limits, which may differ from this binary's.
+	builtIn backlog.Bounds
+}
+
+func decodePolicySet(response *fanfarev1.ListPoliciesResponse) policySet {
+	s := policySet{builtIn: decodeBounds(response.GetBuiltIn())}
+	for _, policy := range response.GetPolicies() {
+		s.policies = append(s.policies, decodePolicy(policy))
+	}
+	return s
+}
+
+// policy returns t's policy, or an empty one if it has none.
+func (s policySet) policy(t policyTarget) backlog.Policy {
+	if i := s.index(t); i >= 0 {
+		return s.policies[i]
+	}
+	return backlog.Policy{Channel: t.channel, Prefix: t.prefix}
+}
+
+func (s policySet) index(t policyTarget) int {
+	return slices.IndexFunc(s.policies, func(p backlog.Policy) bool { return policyTarget{p.Channel, p.Prefix} == t })
+}
+
+// with returns a copy of the set in which p is added or replaced.
+func (s policySet) with(p backlog.Policy) policySet {
+	s.policies = slices.Clone(s.policies)
+	if i := s.index(policyTarget{p.Channel, p.Prefix}); i >= 0 {
+		s.policies[i] = p
+	} else {
+		s.policies = append(s.policies, p)
+	}
+	return s
+}
+
+// effective resolves t's limits.
+func (s policySet) effective(t policyTarget) backlog.Bounds {
+	// Model the built-in limits as a second default policy. It is last, so a real
+	// default takes precedence.
+	fallback := backlog.Policy{Prefix: true, Backlog: &s.builtIn.Backlog, RetentionAge: &s.builtIn.RetentionAge, StreamRetention: &s.builtIn.StreamRetention}
+	return backlog.BoundsOf(append(slices.Clip(s.policies), fallback), t.channel, t.prefix)
+}
+
+// source is the policy that a limit comes from, or nil for a built-in limit.
+type source *policyTarget
+
+type sources struct{ backlog, retentionAge, streamRetention source }
+
+// sources finds the policy that supplies each of t's effective limits.
+func (s policySet) sources(t policyTarget) sources {
+	// Reuse the resolution rules by replacing each policy's values with its index.
+	count := len(s.policies)
+	indexed := policySet{builtIn: backlog.Bounds{Backlog: uint64(count), RetentionAge: time.Duration(count), StreamRetention: time.Duration(count)}}
+	for i, p := range s.policies {
+		number, age := uint64(i), time.Duration(i)
+		n := backlog.Policy{Channel: p.Channel, Prefix: p.Prefix}
+		if p.Backlog != nil {
+			n.Backlog = &number
+		}
+		if p.RetentionAge != nil {
+			n.RetentionAge = &age
+		}
+		if p.StreamRetention != nil {
+			n.StreamRetention = &age
+		}
+		indexed.policies = append(indexed.policies, n)
+	}
+	target := func(i int) source {
+		if i == count {
+			return nil
+		}
+		return &policyTarget{s.policies[i].Channel, s.policies[i].Prefix}
+	}
+	b := indexed.effective(t)
+	return sources{target(int(b.Backlog)), target(int(b.RetentionAge)), target(int(b.StreamRetention))}
+}
+
+// formatSource returns channel, prefix "NAME", default or built-in.
+func formatSource(s source) string {
+	object := newSourceJSON(s)
+	if object.AppliesTo == "prefix" {
+		return fmt.Sprintf("prefix %q", object.Channel)
+	}
+	return object.AppliesTo
+}
+
+func newSourceJSON(s source) sourceJSON {
+	if s == nil {
+		return sourceJSON{AppliesTo: "built-in"}
+	}
+	return sourceJSON{(*policyTarget)(s).kind(), s.channel}
+}
+
+func newSourcesJSON(s sources) *sourcesJSON {
+	return &sourcesJSON{newSourceJSON(s.backlog), newSourceJSON(s.retentionAge), newSourceJSON(s.streamRetention)}
+}
+
+// Keywords accepted by the limit flags.
+const (
+	inheritWord = "inherit"
+	anyWord     = "any"
+)
+
+const day = 24 * time.Hour
+
+// parseBacklog parses --backlog. It returns nil for "inherit".
+func parseBacklog(text string) (*uint64, error) {
+	if text == inheritWord {
+		return nil, nil
+	}
+	n, err := strconv.ParseUint(text, 10, 64)
+	if errors.Is(err, strconv.ErrRange) {
+		return nil, usagef("--backlog must be below 2^63")
+	}
+	if err != nil {
+		return nil, usagef("--backlog must be a number of frames or %s, got %q", inheritWord, text)
+	}
+	return &n, nil
+}
+
+// parseAge parses a duration flag. It returns nil for "inherit". keywords lists the
+// flag's other values for the error message.
+func parseAge(flag, text, keywords string) (*time.Duration, error) {
+	if text == inheritWord {
+		return nil, nil
+	}
+	d, err := parseDuration(text)
+	if err != nil {
+		return nil, usagef("--%s must be a duration (such as 90m or 7d) or %s, got %q", flag, keywords, text)
+	}
+	return &d, nil
+}
+
+// parseDuration extends time.ParseDuration with a leading number of 24-hour days, as in
+// "7d" or "1d12h".
+func parseDuration(text string) (time.Duration, error) {
+	days, rest, found := strings.Cut(text, "d")
+	if !found {
+		return time.ParseDuration(text)
+	}
+	n, err := strconv.ParseInt(days, 10, 64)
+	if err != nil {
+		return 0, err
+	}
+	// Clamp to avoid overflow. The result is still out of range for a policy.
+	n = max(min(n, int64(backlog.MaxPolicyAge/day)+1), -1)
+	d := time.Duration(n) * day
+	if rest == "" {
+		return d, nil
+	}
+	remainder, err := time.ParseDuration(rest)
+	if err != nil || n < 0 || remainder < 0 || rest[0] == '+' {
+		return 0, fmt.Errorf("invalid duration %q after the number of days", rest)
+	}
+	return d + min(remainder, backlog.MaxPolicyAge), nil
+}
+
+func formatBacklog(n uint64) string { return strconv.FormatUint(n, 10) }
+
+// formatDuration is the inverse of parseDuration. It omits trailing zero units: "7d",
+// "36h", "1h30m".
+func formatDuration(d time.Duration) string {
+	if d != 0 && d%day == 0 {
+		return strconv.FormatInt(int64(d/day), 10) + "d"
+	}
+	text := d.String()
+	if strings.HasSuffix(text, "m0s") {
+		text = strings.TrimSuffix(text, "0s")
+	}
+	if strings.HasSuffix(text, "h0m") {
+		text = strings.TrimSuffix(text, "0m")
+	}
+	return text
+}
+
+func formatRetentionAge(d time.Duration) string {
+	if d == 0 {
+		return anyWord
+	}
+	return formatDuration(d)
+}
+
+func decodePolicy(p *fanfarev1.Policy) backlog.Policy {
+	if p == nil {
+		return backlog.Policy{}
+	}
+	return backlog.Policy{
+		Channel:         p.GetChannel(),
+		Prefix:          p.GetPrefix(),
+		Backlog:         p.Backlog,
+		RetentionAge:    decodeDuration(p.GetRetentionAge()),
+		StreamRetention: decodeDuration(p.GetStreamRetention()),
+	}
+}
+
+func decodeDuration(d *durationpb.Duration) *time.Duration {
+	if d == nil {
+		return nil
+	}
+	value := d.AsDuration()
+	return &value
+}
+
+func decodeBounds(b *fanfarev1.Bounds) backlog.Bounds {
+	return backlog.Bounds{
+		Backlog:         b.GetBacklog(),
+		RetentionAge:    b.GetRetentionAge().AsDuration(),
+		StreamRetention: b.GetStreamRetention().AsDuration(),
+	}
+}
+
+// Output of policy --json. A null limit is inherited, and a retention age of 0 is
+// unlimited.
+type (
+	policyJSON struct {
+		Channel string `json:"channel"`
+		Prefix  bool   `json:"prefix"`
+		setJSON
+		Effective effectiveJSON `json:"effective"`
+		// Source is omitted by policy list.
+		Source *sourcesJSON `json:"source,omitempty"`
+	}
+	setJSON struct {
+		Backlog         *uint64  `json:"backlog"`
+		RetentionAge    *float64 `json:"retention_age_seconds"`
+		StreamRetention *float64 `json:"stream_retention_seconds"`
+	}
+	effectiveJSON struct {
+		Backlog         uint64  `json:"backlog"`
+		RetentionAge    float64 `json:"retention_age_seconds"`
+		StreamRetention float64 `json:"stream_retention_seconds"`
+	}
+	sourcesJSON struct {
+		Backlog         sourceJSON `json:"backlog"`
+		RetentionAge    sourceJSON `json:"retention_age_seconds"`
+		StreamRetention sourceJSON `json:"stream_retention_seconds"`
+	}
+	sourceJSON struct {
+		// AppliesTo is channel, prefix, default or built-in.
+		AppliesTo string `json:"applies_to"`
+		// Channel is the channel name or prefix.
+		Channel string `json:"channel,omitempty"`
+	}
+)
+
+func newPolicyJSON(p backlog.Policy, b backlog.Bounds) policyJSON {
+	return policyJSON{
+		Channel:   p.Channel,
+		Prefix:    p.Prefix,
+		setJSON:   setJSON{p.Backlog, seconds(p.RetentionAge), seconds(p.StreamRetention)},
+		Effective: effectiveJSON{b.Backlog, b.RetentionAge.Seconds(), b.StreamRetention.Seconds()},
+	}
+}
+
+func seconds(d *time.Duration) *float64 {
+	if d == nil {
+		return nil
+	}
+	s := d.Seconds()
+	return &s
+}

@@ -1,0 +1,68 @@
+package cli
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+)
+
+func TestPolicy_Transcript(t *testing.T) {
+	t.Parallel()
+	succeeds := func(r result) { r.expect(exitOK) }
+	t.Run("sqlite", func(t *testing.T) { startServer(t).runTranscript("testdata/policy.txt", succeeds) })
+	t.Run("postgresql", func(t *testing.T) {
+		startServer(t, "--store", pgtest.NewDatabase(t)).runTranscript("testdata/policy.txt", succeeds)
+	})
+}
+
+func TestPolicySet_UsesServerBuiltInLimits(t *testing.T) {
+	t.Parallel()
+	set := policySet{
+		policies: []backlog.Policy{{Prefix: true, RetentionAge: new(time.Hour)}, {Channel: "a", Prefix: true, Backlog: new(uint64(5))}, {Channel: "ab"}},
+		builtIn:  backlog.Bounds{Backlog: 77, RetentionAge: time.Minute, StreamRetention: time.Second},
+	}
+	target := policyTarget{channel: "ab"}
+	require.Equal(t, backlog.Bounds{Backlog: 5, RetentionAge: time.Hour, StreamRetention: time.Second}, set.effective(target))
+	require.Equal(t, sources{backlog: &policyTarget{"a", true}, retentionAge: &policyTarget{"", true}}, set.sources(target))
+	require.EqualValues(t, 77, set.effective(policyTarget{prefix: true}).Backlog)
+}
+
+func TestParseDuration(t *testing.T) {
+	t.Parallel()
+	for text, want := range map[string]string{
+		"7d": "7d", "1d12h": "36h", "0d": "0s", "0": "0s", "36500d": "36500d", "1d0h": "1d", "1d90m": "25h30m", "24h": "1d",
+		"1.5h": "1h30m", "-1d": "-1d", "1d1µs": "24h0m0.000001s", "10m": "10m", "10s": "10s", "90s": "1m30s", "500ms": "500ms",
+	} {
+		d, err := parseDuration(text)
+		require.NoError(t, err)
+		require.Equal(t, want, formatDuration(d))
+	}
+	for _, invalid := range []string{"", "d", "7", "1.5d", "1h1d", "1d-1h", "1d+1h", "-1d1h", "d7", "7 d", "7d ", "1d1", "1d1d", "９d", "99999999999999999999d", "1e3d"} {
+		_, err := parseDuration(invalid)
+		require.Error(t, err, invalid)
+	}
+	for _, huge := range []string{"36501d", "999999999d", "9223372036854775807d", "36500d1h", "36500d2562047h"} {
+		d, err := parseDuration(huge)
+		require.NoError(t, err)
+		require.Greater(t, d, backlog.MaxPolicyAge, "%s overflowed", huge)
+	}
+}
+
+func FuzzParseDuration(f *testing.F) {
+	for _, seed := range []string{"7d", "1d12h", "90m", "-1d", "1d1µs", "9223372036854775807d", "d", "1dd", "1d-1h"} {
+		f.Add(seed)
+	}
+	f.Fuzz(func(t *testing.T, text string) {
+		d, err := parseDuration(text)
+		if err != nil {
+			return
+		}
+		reparsed, err := parseDuration(formatDuration(d))
+		require.NoError(t, err)
+		require.Equal(t, d, reparsed)
+	})
+}

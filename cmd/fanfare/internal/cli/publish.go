@@ -1,0 +1,301 @@
+package cli
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"os"
+	"os/signal"
+	"strings"
+	"syscall"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+// publishOptions are the flags of fanfare publish.
+type publishOptions struct {
+	connection
+	data, file             string
+	lines                  bool
+	eventType, contentType string
+	headers                []string
+	key                    string
+	expected               uint64
+	ephemeral              bool
+	json                   bool
+}
+
+// verb describes a successful publish in messages.
+func (o *publishOptions) verb() string {
+	if o.ephemeral {
+		return "published"
+	}
+	return "stored"
+}
+
+func (p *program) publishCommand() *cobra.Command {
+	var o publishOptions
+	cmd := &cobra.Command{
+		Use:   "publish CHANNEL SCOPE",
+		Short: "Publish a frame, or one frame per input line",
+		Long: `Publish a frame and print its position (EPOCH-SEQUENCE) once it is committed. The
+payload comes from --data, --file or standard input.
+
+With --lines, each line of standard input becomes a frame, including empty lines.
+Only the trailing line feed is removed. Positions are printed in input order.
+Sending stops at the first failure, but lines already in flight may still be
+stored. The error lists which lines were stored, which were not, and which have
+an unknown outcome.
+
+With --ephemeral, the frame is delivered to current subscribers but not stored.
+It has no position, so none is printed (null with --json).`,
+		Example: `  fanfare publish chat/messages lobby --data 'hello'
+  fanfare publish images plan-7 --file plan.png --content-type image/png
+  fanfare publish import run-12 --lines < rows.jsonl > positions
+  jq -c '.[]' rows.json | fanfare publish import run-12 --lines
+  fanfare publish orders 4711 --data paid --key payment-99       # safe to retry
+  fanfare publish orders 4711 --data paid --expected 3           # only as sequence 4
+  fanfare publish chat/typing lobby --data ann --ephemeral       # not stored`,
+		Args: streamArguments,
+		RunE: action(func(cmd *cobra.Command, args []string) error {
+			frame, err := o.frame(cmd, args)
+			if err != nil {
+				return err
+			}
+			// Survive a closed output pipe, so that the error can report which frames were stored.
+			signal.Ignore(syscall.SIGPIPE)
+			if o.lines {
+				return p.publishLines(cmd.Context(), &o, frame)
+			}
+			return p.publishOne(cmd.Context(), &o, cmd, frame)
+		}),
+	}
+	o.addFlags(cmd)
+	o.addTimeoutFlag(cmd, defaultTimeout, "request timeout; with --lines, it starts after the last line is sent")
+	f := cmd.Flags()
+	f.StringVar(&o.data, "data", "", "use this text as the payload")
+	f.StringVar(&o.file, "file", "", "read the payload from `PATH`")
+	f.BoolVar(&o.lines, "lines", false, "publish each input line as a frame (not with --key or --expected)")
+	f.StringVar(&o.eventType, "event-type", "", "application-defined event type")
+	f.StringVar(&o.contentType, "content-type", "", "media type of the payload, such as application/json")
+	f.StringArrayVar(&o.headers, "header", nil, "add the header `NAME=VALUE` (repeatable)")
+	f.StringVar(&o.key, "key", "", "idempotency key; a retry with the same key stores nothing and prints the original position")
+	f.Uint64Var(&o.expected, "expected", 0, "publish only if the stream's newest sequence number is `N` (0 for an empty stream)")
+	f.BoolVar(&o.ephemeral, "ephemeral", false, "deliver without storing (not with --key or --expected)")
+	f.BoolVar(&o.json, "json", false, "print one JSON object per published frame")
+	return cmd
+}
+
+// frame builds the frame from the flags, without its payload.
+func (o *publishOptions) frame(cmd *cobra.Command, args []string) (*fanfarev1.FrameInput, error) {
+	stream := streamFromArgs(args)
+	frame := &fanfarev1.FrameInput{
+		Channel:        stream.Channel,
+		Scope:          stream.Scope,
+		ContentType:    o.contentType,
+		EventType:      o.eventType,
+		IdempotencyKey: o.key,
+		Ephemeral:      o.ephemeral,
+	}
+	if cmd.Flags().Changed("expected") {
+		frame.ExpectedSequence = &o.expected
+	}
+	var err error
+	if frame.Headers, err = parseHeaders(o.headers); err != nil {
+		return nil, err
+	}
+	return frame, checkFrame(frame)
+}
+
+// fieldFlags maps FrameInput fields to their flags.
+var fieldFlags = map[string]string{
+	"content_type":      "content-type",
+	"event_type":        "event-type",
+	"headers":           "header",
+	"idempotency_key":   "key",
+	"expected_sequence": "expected",
+}
+
+// checkFrame validates the protocol's fixed limits. The payload limit is left to the
+// server, where it is configurable.
+func checkFrame(frame *fanfarev1.FrameInput) error {
+	publication := backlog.Publication{
+		Stream:         backlog.StreamName{Channel: frame.GetChannel(), Scope: frame.GetScope()},
+		ContentType:    frame.GetContentType(),
+		EventType:      frame.GetEventType(),
+		Headers:        frame.GetHeaders(),
+		IdempotencyKey: frame.GetIdempotencyKey(),
+		Ephemeral:      frame.GetEphemeral(),
+	}
+	if frame.ExpectedSequence != nil {
+		publication.Expected = &backlog.Expectation{Sequence: frame.GetExpectedSequence()}
+	}
+	return limitToUsageError(publication.Validate(math.MaxInt), fieldFlags)
+}
+
+func parseHeaders(entries []string) (map[string]string, error) {
+	if len(entries) == 0 {
+		return nil, nil
+	}
+	headers := make(map[string]string, len(entries))
+	for _, entry := range entries {
+		name, value, found := strings.Cut(entry, "=")
+		if !found || name == "" {
+			return nil, usagef("--header must be NAME=VALUE, got %q", entry)
+		}
+		if _, duplicate := headers[name]; duplicate {
+			return nil, usagef("duplicate --header %q", name)
+		}
+		headers[name] = value
+	}
+	return headers, nil
+}
+
+// publishOne publishes one frame and prints its position.
+func (p *program) publishOne(ctx context.Context, o *publishOptions, cmd *cobra.Command, frame *fanfarev1.FrameInput) error {
+	var err error
+	if frame.Payload, err = p.payload(ctx, o, cmd); err != nil {
+		return err
+	}
+	err = o.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
+		response, err := fanfarev1.NewFanfareServiceClient(conn).Publish(ctx, &fanfarev1.PublishRequest{Frame: frame})
+		if err != nil {
+			return err
+		}
+		out := bufio.NewWriter(p.stdout)
+		if err := cmp.Or(positionPrinter{out, o.json}.print(response, 0), flush(out)); err != nil {
+			return withPublishOutcome(err, response)
+		}
+		switch {
+		case o.json:
+		case response.GetDuplicate():
+			fmt.Fprintln(p.stderr, "duplicate key: nothing was stored; the position is that of the original frame")
+		case response.GetPosition() == nil:
+			p.confirmEphemeral("")
+		}
+		return nil
+	})
+	switch {
+	case o.ephemeral:
+		return ifNoResponse(err, "the frame may have been published; a retry could deliver it twice")
+	case o.key == "":
+		return ifNoResponse(err, "the frame may have been stored; a retry could store it twice (use --key to make retries safe)")
+	default:
+		return ifNoResponse(err, "the frame may have been stored; it is safe to retry with the same --key")
+	}
+}
+
+// confirmEphemeral prints a confirmation on a terminal, since ephemeral frames have no
+// position to print.
+func (p *program) confirmEphemeral(prefix string) {
+	if term.IsTerminal(p.stderr) {
+		fmt.Fprintln(p.stderr, p.display(p.stderr).Paint(term.Dim, prefix+"published, not stored"))
+	}
+}
+
+// withPublishOutcome adds the result of the publish to an output error, so that the user
+// does not retry and store the frame twice.
+func withPublishOutcome(err error, response *fanfarev1.PublishResponse) error {
+	if response.GetPosition() == nil {
+		return fmt.Errorf("%w; the ephemeral frame was published", err)
+	}
+	position := formatPosition(response.GetPosition())
+	if response.GetDuplicate() {
+		return fmt.Errorf("%w; duplicate key: the original frame is at %s", err, position)
+	}
+	return fmt.Errorf("%w; the frame was stored at %s", err, position)
+}
+
+func (p *program) payload(ctx context.Context, o *publishOptions, cmd *cobra.Command) ([]byte, error) {
+	switch {
+	case cmd.Flags().Changed("data"):
+		return []byte(o.data), nil
+	case cmd.Flags().Changed("file"):
+		file, err := os.Open(o.file)
+		if err != nil {
+			return nil, err
+		}
+		defer file.Close()
+		return readPayload(file)
+	default:
+		if term.IsTerminal(p.stdin) {
+			fmt.Fprintln(p.stderr, "reading payload from the terminal; press Ctrl-D to finish, or use --data")
+		}
+		return interruptible(ctx, func() ([]byte, error) { return readPayload(p.stdin) })
+	}
+}
+
+func readPayload(r io.Reader) ([]byte, error) {
+	payload, err := io.ReadAll(io.LimitReader(r, app.MaxMessageBytes+1))
+	if err != nil {
+		return nil, fmt.Errorf("reading the payload: %w", err)
+	}
+	if len(payload) > app.MaxMessageBytes {
+		return nil, fmt.Errorf("payload exceeds %d bytes", app.MaxMessageBytes)
+	}
+	return payload, nil
+}
+
+// interruptible runs read but returns early if ctx is canceled. A read from standard
+// input cannot be canceled, so its goroutine then lasts until the process exits.
+func interruptible[T any](ctx context.Context, read func() (T, error)) (T, error) {
+	c := make(chan received[T], 1)
+	go func() {
+		value, err := read()
+		c <- received[T]{value, err}
+	}()
+	select {
+	case r := <-c:
+		return r.message, r.err
+	case <-ctx.Done():
+		var zero T
+		return zero, errors.New("interrupted while reading standard input; nothing was published")
+	}
+}
+
+// positionPrinter prints the results of successful publishes.
+type positionPrinter struct {
+	out  io.Writer
+	json bool
+}
+
+// publishedJSON is one line of publish --json.
+type publishedJSON struct {
+	Type string `json:"type"`
+	// Position is nil for an ephemeral frame.
+	Position  *string `json:"position"`
+	Duplicate bool    `json:"duplicate"`
+	// Line is the 1-based input line number, with --lines.
+	Line uint64 `json:"line,omitempty"`
+}
+
+// print prints one result. line is 0 without --lines. Ephemeral frames produce output
+// only as JSON.
+func (p positionPrinter) print(response *fanfarev1.PublishResponse, line uint64) error {
+	var position *string
+	if response.GetPosition() != nil {
+		position = new(formatPosition(response.GetPosition()))
+	}
+	var err error
+	switch {
+	case p.json:
+		err = json.NewEncoder(p.out).Encode(publishedJSON{"published", position, response.GetDuplicate(), line})
+	case position != nil:
+		_, err = fmt.Fprintln(p.out, *position)
+	}
+	if err != nil {
+		return &outputError{err}
+	}
+	return nil
+}

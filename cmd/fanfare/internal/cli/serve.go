@@ -1,0 +1,293 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
+	"github.com/fanfare-io/fanfare/backlog/sqlitebacklog"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
+	"github.com/fanfare-io/fanfare/listener"
+	"github.com/fanfare-io/fanfare/service"
+	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/replica"
+)
+
+// serveOptions are the flags of fanfare serve.
+type serveOptions struct {
+	storeOptions
+	serverOptions
+	replicas                int
+	listenURL               string
+	migrate                 string
+	grpc                    string
+	instance                string
+	pollInterval            time.Duration
+	maxStreamAge            time.Duration
+	maxSubscriptions        int
+	maxSessionSubscriptions int
+	maxFrameBytes           int
+	backlog                 int64
+	backlogSet              bool // only an explicit --backlog changes the stored default
+}
+
+const (
+	defaultMaxSubscriptions        = 100_000
+	defaultMaxSessionSubscriptions = 100_000
+	// subscriptionsCeiling is well above the capacity of one machine.
+	subscriptionsCeiling = 10_000_000
+	// minStreamAge prevents clients from spending all their time reconnecting.
+	minStreamAge = time.Second
+	// The poll interval trades database load against delivery latency.
+	minPollInterval = 100 * time.Millisecond
+	maxPollInterval = time.Hour
+)
+
+func (p *program) serveCommand() *cobra.Command {
+	var o serveOptions
+	cmd := &cobra.Command{
+		Use:   "serve",
+		Short: "Run a Fanfare server",
+		Long: `Run a Fanfare server.
+
+By default, streams are stored in the SQLite file fanfare.db in the data
+directory, which only one server can use at a time. With a PostgreSQL URL in
+--store, any number of servers can share one schema. Each delivers the frames
+published through any server or through SQL.
+
+The HTTP port serves the web console, Server-Sent Events, a JSON API, Connect and
+gRPC-Web; see /openapi.json. If --http is not set and the default port is in use,
+HTTP is disabled. Use a reverse proxy for TLS.
+
+Without authentication, the server listens only on loopback addresses and Unix
+sockets. Set --jwt-secret-file, --jwt-public-key-file or --jwt-jwks-url to require
+tokens and allow other addresses. gRPC clients on a Unix socket need no token; the
+socket's file permissions control access.
+
+If your database or pooler does not support LISTEN, use --poll-interval. Frames
+are then delayed by up to that interval, and ephemeral frames are rejected.
+
+On SIGTERM or SIGINT, the server reports NOT_SERVING, keeps serving for
+--drain-delay, sends each subscriber its resume position, and exits with code 0.
+A second signal exits immediately.`,
+		Example: `  fanfare serve
+  fanfare serve --data-dir /var/lib/fanfare --grpc unix:///run/fanfare.sock --http off
+  fanfare serve --store postgres://localhost/app
+  FANFARE_STORE=postgres://fanfare:secret@db/app fanfare serve --migrate off --replicas 3
+
+  # Query through a transaction pooler, and LISTEN on a direct connection:
+  fanfare serve --store postgres://pooler:6432/app --listen-database-url postgres://db:5432/app
+
+  # Poll if no direct connection is available:
+  fanfare serve --store postgres://pooler:6432/app --migrate off --poll-interval 1s`,
+		Args: noArguments,
+		RunE: action(func(cmd *cobra.Command, _ []string) error {
+			if err := o.check(cmd.Context(), p.env, cmd.Flags()); err != nil {
+				return err
+			}
+			return p.serve(cmd.Context(), &o)
+		}),
+	}
+	o.addFlags(cmd)
+	return cmd
+}
+
+func (o *serveOptions) addFlags(cmd *cobra.Command) {
+	o.storeOptions.addFlags(cmd)
+	o.serverOptions.addFlags(cmd)
+	f := cmd.Flags()
+	f.IntVar(&o.replicas, "replicas", 1, "number of servers sharing the database, used to check its connection limit at startup (PostgreSQL only)")
+	f.StringVar(&o.listenURL, "listen-database-url", "", "direct database `URL` for LISTEN and migrations, if --store points to a pooler (PostgreSQL only)")
+	f.StringVar(&o.migrate, "migrate", "auto", "auto updates the schema at startup; off requires running fanfare migrate first (PostgreSQL only)")
+	f.StringVar(&o.grpc, "grpc", defaultAddress, "gRPC listen `ADDRESS`: HOST:PORT or unix:///PATH (mode 0600)")
+	f.StringVar(&o.http, "http", defaultHTTPAddress, "HTTP listen `ADDRESS`: HOST:PORT, unix:///PATH or "+httpOff)
+	f.Int64Var(&o.backlog, "backlog", 1000, "frames kept for replay per stream; if set, it is saved as the store's default")
+	f.IntVar(&o.maxFrameBytes, "max-frame-bytes", 0, "maximum payload size in bytes (default: the store's setting, initially 1 MiB)")
+	f.DurationVar(&o.pollInterval, "poll-interval", 0, "poll for new frames at this interval instead of using LISTEN (PostgreSQL only)")
+	f.DurationVar(&o.maxStreamAge, "max-stream-age", 0, "end streaming RPCs after 90-100% of this time, so that clients reconnect and resume (default: no limit)")
+	f.IntVar(&o.maxSubscriptions, "max-subscriptions", defaultMaxSubscriptions, "maximum concurrent streaming RPCs and session subscriptions")
+	f.IntVar(&o.maxSessionSubscriptions, "max-session-subscriptions", defaultMaxSessionSubscriptions, "maximum subscriptions per session")
+	f.StringVar(&o.instance, "instance", "", "server name in logs and pg_stat_activity (default: HOSTNAME-PID)")
+}
+
+// check validates the flags and fills in derived values.
+func (o *serveOptions) check(ctx context.Context, env map[string]string, flags *pflag.FlagSet) error {
+	o.backlogSet = flags.Changed("backlog")
+	if err := o.serverOptions.check(flags); err != nil {
+		return err
+	}
+	if o.signer != nil && !o.auth.configured() {
+		// Signed URLs protect only event streams. The other APIs would remain open.
+		return usagef("--signed-url-key-file requires %s", jwtKeyFlags)
+	}
+	if err := o.storeOptions.check(env, flags); err != nil {
+		return err
+	}
+	switch {
+	case o.migrate != "auto" && o.migrate != "off":
+		return usagef("--migrate must be auto or off, got %q", o.migrate)
+	case o.replicas < 1:
+		return usagef("--replicas must be at least 1")
+	case o.backlog < 0:
+		return usagef("--backlog must not be negative")
+	case o.maxFrameBytes < 0 || o.maxFrameBytes > backlog.MaxBatchBytes:
+		return usagef("--max-frame-bytes must be between 0 and %d", backlog.MaxBatchBytes)
+	case o.maxStreamAge != 0 && o.maxStreamAge < minStreamAge:
+		return usagef("--max-stream-age must be at least %s, or 0 for no limit", minStreamAge)
+	case o.maxSubscriptions < 1 || o.maxSubscriptions > subscriptionsCeiling:
+		return usagef("--max-subscriptions must be between 1 and %d", subscriptionsCeiling)
+	case o.maxSessionSubscriptions < 1 || o.maxSessionSubscriptions > subscriptionsCeiling:
+		return usagef("--max-session-subscriptions must be between 1 and %d", subscriptionsCeiling)
+	}
+	checkStore := o.checkPostgreSQL
+	if o.embedded() {
+		checkStore = o.checkEmbedded
+	}
+	if err := checkStore(); err != nil {
+		return err
+	}
+	if o.instance == "" {
+		o.instance = defaultInstance()
+	}
+	return o.checkAddresses(ctx)
+}
+
+func (o *serveOptions) checkPostgreSQL() error {
+	if o.pollInterval != 0 && (o.pollInterval < minPollInterval || o.pollInterval > maxPollInterval) {
+		return usagef("--poll-interval must be between %s and %s, or 0 to use LISTEN", minPollInterval, formatDuration(maxPollInterval))
+	}
+	if o.listenURL == "" {
+		o.listenURL = o.store
+	}
+	if err := (pgbacklog.Config{URL: o.listenURL}).Check(); err != nil {
+		return usagef("--listen-database-url: %v", err)
+	}
+	return nil
+}
+
+// checkEmbedded rejects the flags that require PostgreSQL.
+func (o *serveOptions) checkEmbedded() error {
+	switch {
+	case o.replicas > 1:
+		return o.postgreSQLOnly(fmt.Sprintf("--replicas %d", o.replicas))
+	case o.listenURL != "":
+		return o.postgreSQLOnly("--listen-database-url")
+	case o.migrate == "off":
+		return o.postgreSQLOnly("--migrate off")
+	case o.pollInterval != 0:
+		return o.postgreSQLOnly("--poll-interval")
+	}
+	return nil
+}
+
+func (o *serveOptions) checkAddresses(ctx context.Context) error {
+	if err := checkAddress(ctx, "grpc", o.grpc, o.remoteAllowed()); err != nil {
+		return err
+	}
+	if o.http == httpOff {
+		return nil
+	}
+	if err := checkAddress(ctx, "http", o.http, o.remoteAllowed()); err != nil {
+		return err
+	}
+	if o.httpSet && o.http == o.grpc && !strings.HasSuffix(o.http, ":0") {
+		return usagef("--grpc and --http must differ, but both are %s", o.http)
+	}
+	return nil
+}
+
+func (p *program) serve(ctx context.Context, o *serveOptions) error {
+	return p.runServer(ctx, &o.serverOptions, func(logger *slog.Logger, verifier *auth.Verifier) error {
+		if err := o.createDataDir(); err != nil {
+			return err
+		}
+		cfg := o.config(logger, verifier)
+		cfg.Service.Version = p.version
+		cfg.OnReady = func(addresses app.Addresses) { fmt.Fprint(p.stdout, o.banner(addresses)) }
+		err := app.Serve(ctx, cfg)
+		if errors.Is(err, app.ErrOpenSQLite) {
+			return o.withDataDirHint(err)
+		}
+		return err
+	})
+}
+
+func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.ServeConfig {
+	cfg := app.ServeConfig{
+		Migrate:     o.migrate == "auto",
+		GRPCAddress: o.grpc,
+		// A second server on a host should need only a different --grpc.
+		HTTPOptional: !o.httpSet,
+		DrainDelay:   o.drainDelay,
+		Service: service.Config{
+			Verifier:                verifier,
+			MaxStreamAge:            o.maxStreamAge,
+			MaxSubscriptions:        o.maxSubscriptions,
+			MaxSessionSubscriptions: o.maxSessionSubscriptions,
+			Instance:                o.instance,
+		},
+		Gateway: o.gatewayConfig(verifier),
+		Logger:  logger,
+	}
+	if o.http != httpOff {
+		cfg.HTTPAddress = o.http
+	}
+	var defaultBacklog *int64
+	if o.backlogSet {
+		defaultBacklog = &o.backlog
+	}
+	if o.embedded() {
+		cfg.SQLite = &sqlitebacklog.Config{Path: o.path, Backlog: defaultBacklog, MaxFrameBytes: o.maxFrameBytes, Logger: logger}
+		return cfg
+	}
+	cfg.PostgreSQL = replica.PostgreSQLConfig{
+		Store: pgbacklog.Config{
+			URL:           o.store,
+			Schema:        o.schema,
+			Instance:      o.instance,
+			Backlog:       defaultBacklog,
+			MaxFrameBytes: o.maxFrameBytes,
+			Replicas:      o.replicas,
+			Logger:        logger,
+		},
+		Listener:     listener.Config{URL: o.listenURL},
+		PollInterval: o.pollInterval,
+	}
+	return cfg
+}
+
+// banner returns the startup message. Scripts and tests wait for its last line.
+func (o *serveOptions) banner(addresses app.Addresses) string {
+	var b strings.Builder
+	fmt.Fprintf(&b, "data in %s\n", o.location())
+	switch {
+	case addresses.HTTP != "":
+		fmt.Fprintf(&b, "health on %s\nconsole on %s\n", httpURL(addresses.HTTP, "/healthz"), httpURL(addresses.HTTP, "/"))
+	case o.http != httpOff:
+		fmt.Fprintf(&b, "HTTP disabled: %s is in use; use --http to choose another address\n", o.http)
+	}
+	serverFlag := ""
+	if addresses.GRPC != defaultAddress {
+		serverFlag = " --server " + addresses.GRPC
+	}
+	fmt.Fprintf(&b, "serving on %s; try: fanfare subscribe chat/messages lobby%s\n", addresses.GRPC, serverFlag)
+	return b.String()
+}
+
+func defaultInstance() string {
+	host, err := os.Hostname()
+	if err != nil {
+		host = "unknown"
+	}
+	return host + "-" + strconv.Itoa(os.Getpid())
+}

@@ -1,0 +1,256 @@
+package cli
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/fanfare-io/fanfare/clientlib/sse"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
+	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/gateway"
+)
+
+const (
+	defaultHTTPAddress = "127.0.0.1:7480"
+	// httpOff is the value of --http that disables HTTP.
+	httpOff = "off"
+
+	maxHTTPConnections = 1_000_000
+
+	defaultHTTPRetry = 2 * time.Second
+	minHTTPRetry     = 100 * time.Millisecond
+	maxHTTPRetry     = time.Hour
+)
+
+// serverOptions are the flags that serve and edge share.
+type serverOptions struct {
+	auth           authOptions
+	http           string
+	maxConnections int
+	allowedOrigins []string
+	cookie         string
+	signingKeys    []string
+	retry          time.Duration
+	allowRemote    bool
+	drainDelay     time.Duration
+	logLevel       string
+	logFormat      string
+
+	// Set by check.
+	signer                     *sse.Signer // nil without signingKeys
+	httpSet, maxConnectionsSet bool
+}
+
+// addFlags registers all shared flags except --http, whose help differs by command.
+func (o *serverOptions) addFlags(cmd *cobra.Command) {
+	o.auth.addFlags(cmd)
+	f := cmd.Flags()
+	f.IntVar(&o.maxConnections, "http-max-connections", gateway.DefaultMaxConnections, "maximum concurrent event streams and streaming RPCs over HTTP; capped at half the open file limit")
+	f.StringArrayVar(&o.allowedOrigins, "http-allowed-origin", nil, "allow CORS requests from `ORIGIN`: https://app.example.com, https://*.example.com, or * for any origin without cookies (repeatable)")
+	f.DurationVar(&o.retry, "http-retry", defaultHTTPRetry, "minimum reconnect delay for browsers; each gets a random delay of up to three times this")
+	f.StringVar(&o.cookie, "http-cookie", "", "`NAME` of a cookie that can carry the token for event streams")
+	f.StringArrayVar(&o.signingKeys, "signed-url-key-file", nil, "enable signed event stream URLs with the key at `PATH` (32 bytes or more); if repeated, the first signs and all verify")
+	f.BoolVar(&o.allowRemote, "insecure-allow-remote", false, "allow non-loopback addresses without authentication, exposing all streams to the network")
+	f.DurationVar(&o.drainDelay, "drain-delay", 5*time.Second, "time to keep serving after a shutdown signal, so that load balancers can react")
+	f.StringVar(&o.logLevel, "log-level", "info", "minimum log level: debug, info, warn or error")
+	f.StringVar(&o.logFormat, "log-format", "text", "log format: text or json")
+}
+
+// check validates the flags and loads the key files.
+func (o *serverOptions) check(flags *pflag.FlagSet) error {
+	o.httpSet, o.maxConnectionsSet = flags.Changed("http"), flags.Changed("http-max-connections")
+	switch {
+	case o.maxConnections < 1 || o.maxConnections > maxHTTPConnections:
+		return usagef("--http-max-connections must be between 1 and %d", maxHTTPConnections)
+	case o.retry < minHTTPRetry || o.retry > maxHTTPRetry:
+		return usagef("--http-retry must be between %s and %s", minHTTPRetry, formatDuration(maxHTTPRetry))
+	case o.cookie != "" && (&http.Cookie{Name: o.cookie, Value: "x"}).Valid() != nil:
+		return usagef("--http-cookie %q is not a valid cookie name", o.cookie)
+	case o.cookie != "" && !o.auth.configured():
+		return usagef("--http-cookie requires %s", jwtKeyFlags)
+	case o.drainDelay < 0:
+		return usagef("--drain-delay must not be negative")
+	}
+	for _, origin := range o.allowedOrigins {
+		if err := checkOrigin(origin); err != nil {
+			return err
+		}
+	}
+	if err := o.auth.check(); err != nil {
+		return err
+	}
+	return o.loadSigner()
+}
+
+// authenticated reports whether clients need a token or a signed URL.
+func (o *serverOptions) authenticated() bool { return o.auth.configured() || o.signer != nil }
+
+func (o *serverOptions) remoteAllowed() bool { return o.allowRemote || o.authenticated() }
+
+func (o *serverOptions) gatewayConfig(verifier *auth.Verifier) gateway.Config {
+	cfg := gateway.Config{
+		AllowedOrigins: o.allowedOrigins,
+		// --insecure-allow-remote applies only to an explicit --http address. Opening the gRPC
+		// port must not expose the default HTTP port to DNS rebinding.
+		LoopbackOnly: !o.authenticated() && (!o.allowRemote || !o.httpSet),
+		Verifier:     verifier,
+		Cookie:       o.cookie,
+		Signer:       o.signer,
+		Retry:        o.retry,
+	}
+	if o.maxConnectionsSet {
+		cfg.MaxConnections = o.maxConnections
+	}
+	return cfg
+}
+
+// runServer sets up logging, authentication and GC tuning, and then calls run.
+func (p *program) runServer(ctx context.Context, o *serverOptions, run func(*slog.Logger, *auth.Verifier) error) error {
+	logger, err := newLogger(p.stderr, o.logLevel, o.logFormat)
+	if err != nil {
+		return err
+	}
+	verifier, err := o.auth.verifier(ctx, logger)
+	if err != nil {
+		return err
+	}
+	if p.env["GOGC"] == "" {
+		defer app.TuneGC()()
+	}
+	return withListenHint(run(logger, verifier))
+}
+
+func checkOrigin(origin string) error {
+	if origin == "*" {
+		return nil
+	}
+	if sse.CheckOrigins([]string{origin}) != nil && strings.Contains(origin, "*") {
+		return usagef("invalid wildcard in --http-allowed-origin %q: use * alone, or for the subdomains of a domain, as in https://*.example.com", origin)
+	}
+	u, err := url.Parse(strings.Replace(origin, "*", "any", 1))
+	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.User != nil || u.Path+u.RawQuery+u.Fragment != "" || strings.Contains(u.Host, "*") {
+		return usagef("invalid --http-allowed-origin %q: use an origin such as https://app.example.com", origin)
+	}
+	return nil
+}
+
+func (o *serverOptions) loadSigner() error {
+	if len(o.signingKeys) == 0 {
+		return nil
+	}
+	var keys [][]byte
+	for _, path := range o.signingKeys {
+		key, err := readSmallFile(path)
+		if err != nil {
+			return usagef("--signed-url-key-file %s: %v", path, err)
+		}
+		if key = bytes.TrimSpace(key); len(key) < sse.MinKeyBytes {
+			return usagef("--signed-url-key-file %s is too short (%d bytes, minimum %d); generate a key with head -c 32 /dev/urandom | base64", path, len(key), sse.MinKeyBytes)
+		}
+		keys = append(keys, key)
+	}
+	signer, err := sse.NewSigner(keys...)
+	o.signer = signer
+	return err
+}
+
+func newLogger(w io.Writer, level, format string) (*slog.Logger, error) {
+	options := &slog.HandlerOptions{}
+	var threshold slog.Level
+	if err := threshold.UnmarshalText([]byte(level)); err != nil {
+		return nil, usagef("--log-level must be debug, info, warn or error, got %q", level)
+	}
+	options.Level = threshold
+	switch format {
+	case "text":
+		return slog.New(slog.NewTextHandler(w, options)), nil
+	case "json":
+		return slog.New(slog.NewJSONHandler(w, options)), nil
+	default:
+		return nil, usagef("--log-format must be text or json, got %q", format)
+	}
+}
+
+// checkAddress validates a listen address without opening it. Unless allowRemote is set,
+// it accepts only loopback addresses and Unix sockets.
+func checkAddress(ctx context.Context, flag, address string, allowRemote bool) error {
+	if path, ok := strings.CutPrefix(address, "unix:"); ok {
+		if !strings.HasPrefix(path, "///") {
+			return usagef("invalid --%s %q: use unix:///PATH with an absolute path", flag, address)
+		}
+		if err := app.CheckSocketPath(strings.TrimPrefix(path, "//")); err != nil {
+			return usagef("--%s %s: %v", flag, address, err)
+		}
+		return nil
+	}
+	host, port, err := net.SplitHostPort(address)
+	if err != nil {
+		return usagef("invalid --%s %q: use HOST:PORT or unix:///PATH", flag, address)
+	}
+	if _, err := net.DefaultResolver.LookupPort(ctx, "tcp", port); err != nil {
+		return usagef("invalid --%s %q: port must be between 0 and 65535", flag, address)
+	}
+	if allowRemote {
+		return nil
+	}
+	loopback, err := isLoopback(ctx, host)
+	if err != nil {
+		return usagef("invalid --%s %q: cannot resolve %s (%s); use a local address such as 127.0.0.1", flag, address, host, lookupCause(err))
+	}
+	if loopback {
+		return nil
+	}
+	return usagef("--%s %s would accept remote connections without authentication; use 127.0.0.1 or a Unix socket, configure JWT keys, or pass --insecure-allow-remote", flag, address)
+}
+
+// isLoopback reports whether host resolves only to loopback addresses. An empty host
+// means all interfaces.
+func isLoopback(ctx context.Context, host string) (bool, error) {
+	if host == "" {
+		return false, nil
+	}
+	ips, err := net.DefaultResolver.LookupIPAddr(ctx, host)
+	if err != nil {
+		return false, err
+	}
+	hasRemote := slices.ContainsFunc(ips, func(ip net.IPAddr) bool { return !ip.IP.IsLoopback() })
+	return len(ips) > 0 && !hasRemote, nil
+}
+
+// lookupCause returns a DNS error's message without the host and resolver names.
+func lookupCause(err error) string {
+	var lookup *net.DNSError
+	if errors.As(err, &lookup) {
+		return lookup.Err
+	}
+	return err.Error()
+}
+
+// withListenHint adds the relevant flag to an error from opening an address.
+func withListenHint(err error) error {
+	if listenErr, ok := errors.AsType[*app.ListenError](err); ok {
+		return fmt.Errorf("%w; use --%s to choose another address", err, listenErr.Protocol)
+	}
+	return err
+}
+
+// httpURL formats the location of an HTTP path for the startup banner.
+func httpURL(address, path string) string {
+	if strings.HasPrefix(address, app.UnixPrefix) {
+		return address + ", " + path
+	}
+	return "http://" + address + path
+}

@@ -1,0 +1,190 @@
+package cli
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"io"
+	"time"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+// streamsPageSize is the largest page that ListStreams allows.
+const streamsPageSize = 1000
+
+func (p *program) streamsCommand() *cobra.Command {
+	var c connection
+	var channel string
+	var asJSON bool
+	cmd := &cobra.Command{
+		Use:   "streams",
+		Short: "List streams",
+		Long: `List streams, sorted bytewise by channel and scope. HEAD is the newest position,
+and OLDEST is the oldest sequence number that can be replayed. The table
+truncates long names; --json prints them in full.`,
+		Example: `  fanfare streams
+  fanfare streams --channel chat/messages
+  fanfare streams --json | jq -r 'select(.closed) | .scope'`,
+		Args: noArguments,
+		RunE: action(func(cmd *cobra.Command, _ []string) error {
+			if channel != "" {
+				if err := limitToUsageError(backlog.StreamName{Channel: channel}.Validate(), map[string]string{"channel": "channel"}); err != nil {
+					return err
+				}
+			}
+			out := bufio.NewWriter(p.stdout)
+			err := c.listStreams(cmd.Context(), channel, newStreamLister(out, p.display(p.stdout), asJSON))
+			if flushErr := flush(out); err == nil {
+				err = flushErr
+			}
+			return err
+		}),
+	}
+	c.addFlags(cmd)
+	c.addTimeoutFlag(cmd, defaultTimeout, "timeout for each page of results")
+	cmd.Flags().StringVar(&channel, "channel", "", "list only the streams of this channel")
+	cmd.Flags().BoolVar(&asJSON, "json", false, "print one JSON object per stream")
+	return cmd
+}
+
+// listStreams calls list with each page of streams.
+func (c *connection) listStreams(ctx context.Context, channel string, list func([]*fanfarev1.Stream) error) error {
+	request := &fanfarev1.ListStreamsRequest{Channel: channel, PageSize: streamsPageSize}
+	for {
+		var page *fanfarev1.ListStreamsResponse
+		err := c.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
+			page, err = fanfarev1.NewFanfareServiceClient(conn).ListStreams(ctx, request)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		if err := list(page.GetStreams()); err != nil {
+			return &outputError{err}
+		}
+		if request.PageToken = page.GetNextPageToken(); request.PageToken == "" {
+			return nil
+		}
+	}
+}
+
+// newStreamLister returns a function that prints one page as JSON lines or table rows.
+func newStreamLister(out io.Writer, d term.Display, asJSON bool) func([]*fanfarev1.Stream) error {
+	if asJSON {
+		lines := d.JSONEncoder(out)
+		return func(page []*fanfarev1.Stream) error {
+			for _, stream := range page {
+				if err := lines.Encode(newStreamJSON(stream)); err != nil {
+					return err
+				}
+			}
+			return nil
+		}
+	}
+	t := term.NewTable(out, d, term.Column{Title: "CHANNEL"}, term.Column{Title: "SCOPE"}, term.Column{Title: "HEAD"}, term.Column{Title: "OLDEST", Numeric: true},
+		term.Column{Title: "STATE"}, term.Column{Title: "SUBSCRIBERS", Numeric: true}, term.Column{Title: "UPDATED"})
+	return func(page []*fanfarev1.Stream) error {
+		for _, s := range page {
+			t.Row(streamCells(s, d)...)
+		}
+		// Align each page separately, to bound memory.
+		return t.Flush()
+	}
+}
+
+func streamCells(s *fanfarev1.Stream, d term.Display) []term.Cell {
+	state := term.Cell{Text: "open"}
+	if s.GetClosed() {
+		state = term.Cell{Text: "closed", Style: term.Dim}
+	}
+	subscribers := term.Cell{Text: fmt.Sprint(s.GetSubscribers())}
+	if s.GetSubscribers() > 0 {
+		subscribers.Style = term.Success
+	}
+	return []term.Cell{
+		{Text: truncate(d.Escape(s.GetChannel()))},
+		{Text: truncate(d.Escape(s.GetScope()))},
+		{Text: formatPosition(s.GetHead())},
+		{Text: fmt.Sprint(s.GetOldest())},
+		state,
+		subscribers,
+		{Text: s.GetUpdated().AsTime().Format(time.RFC3339), Style: term.Dim},
+	}
+}
+
+// maxColumnRunes keeps one long name from pushing the other columns off the screen.
+const maxColumnRunes = 40
+
+func truncate(name string) string {
+	if utf8.RuneCountInString(name) <= maxColumnRunes {
+		return name
+	}
+	return string([]rune(name)[:maxColumnRunes-1]) + "…"
+}
+
+// streamJSON is one line of streams --json.
+type streamJSON struct {
+	Channel     string    `json:"channel"`
+	Scope       string    `json:"scope"`
+	Head        string    `json:"head"`
+	Oldest      uint64    `json:"oldest"`
+	Closed      bool      `json:"closed"`
+	Subscribers uint32    `json:"subscribers"`
+	Created     time.Time `json:"created"`
+	Updated     time.Time `json:"updated"`
+}
+
+func newStreamJSON(s *fanfarev1.Stream) streamJSON {
+	return streamJSON{
+		Channel:     s.GetChannel(),
+		Scope:       s.GetScope(),
+		Head:        formatPosition(s.GetHead()),
+		Oldest:      s.GetOldest(),
+		Closed:      s.GetClosed(),
+		Subscribers: s.GetSubscribers(),
+		Created:     s.GetCreated().AsTime(),
+		Updated:     s.GetUpdated().AsTime(),
+	}
+}
+
+func (p *program) closeCommand() *cobra.Command {
+	var c connection
+	cmd := &cobra.Command{
+		Use:   "close CHANNEL SCOPE",
+		Short: "Close a stream and end its subscriptions",
+		Long: `Close a stream and print its last position. Current subscribers receive every
+frame up to that position, and then their subscriptions end. Publishing again
+reopens the stream with a new epoch, starting at sequence 1.
+
+Closing a stream that is already closed or does not exist is not an error.`,
+		Example: `  fanfare close orders 4711`,
+		Args:    streamArguments,
+		RunE: action(func(cmd *cobra.Command, args []string) error {
+			stream := streamFromArgs(args)
+			err := c.call(cmd.Context(), func(ctx context.Context, conn *grpc.ClientConn) error {
+				response, err := fanfarev1.NewFanfareServiceClient(conn).CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: stream.Channel, Scope: stream.Scope})
+				if err != nil {
+					return err
+				}
+				if response.GetAlreadyClosed() {
+					fmt.Fprintln(p.stderr, "stream is already closed or does not exist")
+				}
+				if _, err := fmt.Fprintln(p.stdout, formatPosition(response.GetLast())); err != nil {
+					return fmt.Errorf("%w; the stream was closed", &outputError{err})
+				}
+				return nil
+			})
+			return ifNoResponse(err, "the stream may have been closed; it is safe to retry")
+		}),
+	}
+	c.addFlags(cmd)
+	c.addTimeoutFlag(cmd, defaultTimeout, "request timeout")
+	return cmd
+}

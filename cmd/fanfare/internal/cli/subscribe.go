@@ -1,0 +1,365 @@
+package cli
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"math"
+	"strings"
+	"syscall"
+	"time"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
+)
+
+// flushDelay is the longest that subscribe buffers output. Buffering saves a system call
+// per frame during a replay.
+const flushDelay = time.Millisecond
+
+var errFlushDue = errors.New("output flush is due")
+
+// subscribeOptions are the flags of fanfare subscribe.
+type subscribeOptions struct {
+	connection
+	from  string
+	last  uint64
+	count uint64
+	json  bool
+}
+
+func (p *program) subscribeCommand() *cobra.Command {
+	var o subscribeOptions
+	cmd := &cobra.Command{
+		Use:   "subscribe CHANNEL SCOPE",
+		Short: "Print a stream's frames as they are published",
+		Long: `Print a stream's stored frames, then each new frame as it is published. The command
+exits on Ctrl-C, after --count frames, or when the stream or the output pipe is
+closed.
+
+Payloads go to standard output, each followed by a newline, and status messages go
+to standard error. On a terminal, control characters in payloads are shown as
+escapes such as \x1b. Files and pipes receive the exact bytes.
+
+With --json, every event is one JSON object on standard output. Its "type" is
+subscribed, frame, caught_up, gap, status, interrupted or closed. Pass its
+"position" to --from to resume after it. Ephemeral frames have no position.
+
+The command fails if the first attempt to subscribe fails. After that, it
+reconnects automatically and resumes without skipping or repeating stored frames.
+When its token expires, it rereads --token-file.`,
+		Example: `  fanfare subscribe chat/messages lobby
+  fanfare subscribe chat/messages lobby --from live
+  fanfare subscribe orders 4711 --last 10 --count 10 --json
+  fanfare subscribe orders 4711 --from 6121518418436913241-17    # resume after it`,
+		Args: streamArguments,
+		RunE: action(func(cmd *cobra.Command, args []string) error {
+			start, err := o.start(cmd)
+			if err != nil {
+				return err
+			}
+			return p.subscribe(cmd.Context(), &o, clientlib.Stream{Channel: args[0], Scope: args[1]}, start)
+		}),
+	}
+	o.addFlags(cmd)
+	f := cmd.Flags()
+	f.StringVar(&o.from, "from", "oldest", "`START` point: oldest, live, or a position (EPOCH-SEQUENCE) to resume after")
+	f.Uint64Var(&o.last, "last", 0, "start with the newest `N` frames (not with --from)")
+	f.Uint64Var(&o.count, "count", 0, "exit after `N` frames (default: no limit)")
+	f.BoolVar(&o.json, "json", false, "print one JSON object per event")
+	return cmd
+}
+
+func (o *subscribeOptions) start(cmd *cobra.Command) (clientlib.Start, error) {
+	switch {
+	case cmd.Flags().Changed("last"):
+		return clientlib.Last(o.last), nil
+	case o.from == "oldest":
+		return clientlib.Oldest(), nil
+	case o.from == "live":
+		return clientlib.Live(), nil
+	}
+	position, err := clientlib.ParsePosition(o.from)
+	if err == nil {
+		return clientlib.After(position), nil
+	}
+	hint := didYouMean(closest(o.from, []string{"oldest", "live"}))
+	if o.from != "" && strings.Trim(o.from, "0123456789") == "" {
+		hint = "include the epoch, as printed by publish and streams;"
+	}
+	return clientlib.Start{}, &usageError{fmt.Sprintf("--from must be oldest, live or a position (EPOCH-SEQUENCE), got %.64q", o.from), hint}
+}
+
+func (p *program) subscribe(ctx context.Context, o *subscribeOptions, stream clientlib.Stream, start clientlib.Start) error {
+	conn, err := o.dialWith() // clientlib adds the token, so that it can renew it
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	client := clientlib.New(conn, clientlib.WithTokenSource(o.token.source()), clientlib.WithLogger(slog.New(slog.DiscardHandler)))
+	defer client.Close()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer term.WatchPipe(p.stdout, cancel)()
+
+	bar := p.progressBar(p.stdout)
+	printer := &eventPrinter{
+		sub:           client.Subscribe(ctx, stream, start),
+		out:           bufio.NewWriterSize(p.stdout, 64<<10),
+		outDisplay:    p.display(p.stdout),
+		notices:       bar.Wrap(p.stderr),
+		noticeDisplay: p.display(p.stderr),
+		remaining:     cmp.Or(o.count, math.MaxUint64),
+		bar:           bar,
+	}
+	if o.json {
+		printer.json = printer.outDisplay.JSONEncoder(printer.out)
+	}
+	err = bar.Run(ctx, func() error { return printer.run(ctx) })
+	_ = printer.sub.Close()
+	if errors.Is(err, io.EOF) || errors.Is(err, syscall.EPIPE) || ctx.Err() != nil {
+		return nil
+	}
+	// After an output error, the position may be ahead of the frames that were written.
+	if _, outputFailed := errors.AsType[*outputError](err); printer.subscribed && !outputFailed {
+		fmt.Fprintf(p.stderr, "resume with --from %s\n", printer.sub.Position())
+	}
+	return o.explain(ctx, err)
+}
+
+// eventPrinter prints the events of a subscription.
+type eventPrinter struct {
+	sub           *clientlib.Subscription
+	out           *bufio.Writer
+	outDisplay    term.Display
+	notices       io.Writer
+	noticeDisplay term.Display
+	json          *json.Encoder // nil without --json
+
+	remaining  uint64 // frames left to print
+	subscribed bool   // a Subscribed event has been received
+
+	bar         *term.ProgressBar
+	replayStart uint64 // the sequence number at which the bar is empty
+}
+
+// run prints events until the subscription ends. It returns io.EOF when the stream is
+// closed or enough frames have been printed.
+func (p *eventPrinter) run(ctx context.Context) error {
+	for {
+		// Wait for one event, then batch the events that arrive within flushDelay.
+		err := p.printNext(ctx)
+		batchCtx, cancel := context.WithTimeoutCause(ctx, flushDelay, errFlushDue)
+		for err == nil {
+			err = p.printNext(batchCtx)
+		}
+		cancel()
+		if err = cmp.Or(flush(p.out), err); !errors.Is(err, errFlushDue) {
+			return err
+		}
+	}
+}
+
+func (p *eventPrinter) printNext(ctx context.Context) error {
+	if p.remaining == 0 {
+		return io.EOF
+	}
+	event, err := p.sub.Next(ctx)
+	if err != nil {
+		return err
+	}
+	switch e := event.(type) {
+	case *clientlib.Frame:
+		p.remaining--
+		if e.Position.Sequence > p.replayStart {
+			p.bar.Set(int64(e.Position.Sequence - p.replayStart))
+		}
+	case *clientlib.Subscribed:
+		p.subscribed = true
+		p.startReplay(e.ResumeAfter, e.Head)
+	case *clientlib.Gap:
+		if e.Reason != clientlib.EphemeralMaybeMissed {
+			p.startReplay(e.ResumeAfter, e.Head)
+		}
+	case *clientlib.CaughtUp:
+		p.bar.Stop()
+	case *clientlib.Interrupted:
+		if !p.subscribed {
+			return e.Err // probably a wrong address or token, so do not retry
+		}
+	}
+	if frame, ok := event.(*clientlib.Frame); ok {
+		err = p.printFrame(frame)
+	} else if n := newNotice(event, p.sub.Position()); n != nil {
+		err = p.printNotice(n)
+	}
+	if err != nil {
+		return &outputError{err}
+	}
+	return nil
+}
+
+func (p *eventPrinter) startReplay(after, head clientlib.Position) {
+	p.replayStart = after.Sequence
+	if head.Sequence <= after.Sequence {
+		p.bar.Stop()
+		return
+	}
+	p.bar.Start(int64(min(head.Sequence-after.Sequence, p.remaining)), term.Frames)
+}
+
+func (p *eventPrinter) printFrame(frame *clientlib.Frame) error {
+	if p.json != nil {
+		return p.json.Encode(newFrameJSON(frame))
+	}
+	if _, err := p.out.Write(p.outDisplay.EscapePayload(frame.Payload)); err != nil {
+		return err
+	}
+	return p.out.WriteByte('\n')
+}
+
+func (p *eventPrinter) printNotice(n *notice) error {
+	if p.json != nil {
+		return p.json.Encode(n.object)
+	}
+	// Keep frames and notices in order when they share a terminal.
+	if err := p.out.Flush(); err != nil {
+		return err
+	}
+	text, style := n.text, term.Dim
+	if p.noticeDisplay.Terminal && n.detail != "" {
+		text += ": " + n.detail
+	}
+	if n.warning {
+		style = term.Warning
+	}
+	_, err := fmt.Fprintln(p.notices, p.noticeDisplay.Paint(style, p.noticeDisplay.Escape(text)))
+	return err
+}
+
+// Output of subscribe --json.
+type (
+	// eventJSON holds the common fields. Position is the resume point after the event.
+	eventJSON struct {
+		Type     string `json:"type"`
+		Position string `json:"position,omitempty"`
+	}
+	// frameJSON has Data if the payload is valid UTF-8, and DataBase64 otherwise.
+	frameJSON struct {
+		eventJSON
+		Ephemeral   bool              `json:"ephemeral,omitempty"`
+		Data        *string           `json:"data,omitempty"`
+		DataBase64  []byte            `json:"data_base64,omitempty"`
+		ContentType string            `json:"content_type,omitempty"`
+		EventType   string            `json:"event_type,omitempty"`
+		Headers     map[string]string `json:"headers,omitempty"`
+		Created     time.Time         `json:"created"`
+	}
+	subscribedJSON struct {
+		eventJSON
+		Head    clientlib.Position `json:"head"`
+		Oldest  uint64             `json:"oldest"`
+		Resumed bool               `json:"resumed"`
+	}
+	gapJSON struct {
+		eventJSON
+		Reason    string             `json:"reason"`
+		Requested clientlib.Position `json:"requested"`
+		Oldest    uint64             `json:"oldest"`
+		Head      clientlib.Position `json:"head"`
+	}
+	statusJSON struct {
+		eventJSON
+		Listening bool `json:"listening"`
+	}
+	interruptedJSON struct {
+		eventJSON
+		Error         string `json:"error"`
+		RetryInMillis int64  `json:"retry_in_ms"`
+	}
+)
+
+func newFrameJSON(frame *clientlib.Frame) frameJSON {
+	object := frameJSON{
+		eventJSON:   eventJSON{Type: "frame"},
+		Ephemeral:   frame.Ephemeral,
+		ContentType: frame.ContentType,
+		EventType:   frame.EventType,
+		Headers:     frame.Headers,
+		Created:     frame.Created,
+	}
+	if !frame.Ephemeral {
+		object.Position = frame.Position.String()
+	}
+	if utf8.Valid(frame.Payload) {
+		object.Data = new(string(frame.Payload))
+	} else {
+		object.DataBase64 = frame.Payload
+	}
+	return object
+}
+
+// notice is the printable form of an event other than a frame.
+type notice struct {
+	object  any // for --json
+	text    string
+	detail  string // appended to text on a terminal
+	warning bool
+}
+
+// newNotice describes event, after which the subscription is at position. It returns nil
+// for an unknown event type.
+func newNotice(event clientlib.Event, position clientlib.Position) *notice {
+	at := position.String()
+	switch e := event.(type) {
+	case *clientlib.Subscribed:
+		return &notice{
+			object: subscribedJSON{eventJSON{"subscribed", at}, e.Head, e.Oldest, e.Resumed},
+			text:   fmt.Sprintf("subscribed after %s; newest position is %s", at, e.Head),
+		}
+	case *clientlib.CaughtUp:
+		return &notice{object: eventJSON{"caught_up", at}, text: "caught up at " + at}
+	case *clientlib.Gap:
+		missing := fmt.Sprintf("frames after %s are not available", e.Requested)
+		if e.Reason == clientlib.EphemeralMaybeMissed {
+			missing = "ephemeral frames may have been missed"
+		}
+		return &notice{
+			object:  gapJSON{eventJSON{"gap", at}, e.Reason.String(), e.Requested, e.Oldest, e.Head},
+			text:    fmt.Sprintf("gap: %s (%s); continuing after %s", missing, e.Reason, at),
+			detail:  gapDetails[e.Reason],
+			warning: true,
+		}
+	case *clientlib.Status:
+		text := "server lost its LISTEN connection; stored frames are delayed and ephemeral frames may be missed"
+		if e.Listening {
+			text = "server restored its LISTEN connection"
+		}
+		return &notice{object: statusJSON{eventJSON{"status", at}, e.Listening}, text: text, warning: !e.Listening}
+	case *clientlib.Interrupted:
+		return &notice{
+			object:  interruptedJSON{eventJSON{"interrupted", at}, e.Err.Error(), e.RetryIn.Milliseconds()},
+			text:    fmt.Sprintf("interrupted at %s: %s; reconnecting in %s", at, oneLine(e.Err.Error()), e.RetryIn.Round(time.Millisecond)),
+			warning: true,
+		}
+	case *clientlib.Closed:
+		return &notice{object: eventJSON{"closed", e.Last.String()}, text: "stream closed at " + e.Last.String()}
+	default:
+		return nil
+	}
+}
+
+var gapDetails = map[clientlib.GapReason]string{
+	clientlib.Trimmed:              "the frames are outside the retention limits; see fanfare policy",
+	clientlib.EpochChanged:         "the stream was closed and reopened, or the position belongs to another stream",
+	clientlib.Ahead:                "the position is beyond the end of the stream",
+	clientlib.EphemeralMaybeMissed: "live delivery was interrupted; no stored frames were missed",
+}

@@ -1,0 +1,145 @@
+package cli
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestSubscribe_StartPoints(t *testing.T) {
+	t.Parallel()
+	s := startServer(t)
+	positions := strings.Fields(s.withInput("a\nb\nc\n").mustRun("publish c s --lines"))
+	require.Equal(t, "a\nb\n", s.mustRun("subscribe c s --count 2"))
+	require.Equal(t, "b\n", s.mustRun("subscribe c s --count 1 --last 2"))
+	require.Equal(t, "c\n", s.mustRun("subscribe c s --count 1 --from", positions[1]))
+
+	live := s.start("subscribe c s --from live")
+	live.await("caught up")
+	s.mustRun("publish c s --data d")
+	live.await("^d\n") // a single frame must be flushed
+	live.stop().expect(exitOK)
+}
+
+func TestSubscribe_JSON(t *testing.T) {
+	t.Parallel()
+	s := startServer(t)
+	for _, payload := range []string{"<&>\n\u2028", "\xff\x00", ""} {
+		s.withInput(payload).mustRun("publish c s")
+	}
+	subscriber := s.start("subscribe c s --json")
+	subscriber.await("caught_up")
+	s.mustRun("close c s")
+	r := subscriber.wait().expect(exitOK)
+	require.Empty(t, r.stderr)
+	events := decodeLines(t, r.stdout)
+	require.Equal(t, []any{"subscribed", "frame", "frame", "frame", "caught_up", "closed"}, field(events, "type"))
+	require.Equal(t, []any{"<&>\n\u2028", ""}, field(events, "data"))
+	require.Equal(t, []any{"/wA="}, field(events, "data_base64"))
+	require.Len(t, field(events, "position"), len(events))
+}
+
+func TestSubscribe_ReportsGap(t *testing.T) {
+	t.Parallel()
+	s := startServer(t)
+	old := strings.TrimSpace(s.mustRun("publish c s --data old"))
+	s.mustRun("close c s")
+	s.mustRun("publish c s --data new")
+	r := s.run("subscribe c s --count 1 --from", old).expect(exitOK, "gap: frames after "+old+" are not available (EPOCH_CHANGED)")
+	require.Equal(t, "new\n", r.stdout)
+}
+
+func TestSubscribe_SurvivesRestart(t *testing.T) {
+	testenv.Integration(t)
+	t.Parallel()
+	flags := []string{"--data-dir", t.TempDir(), "--grpc", socketAddress(t)}
+	s := newShell(t).serve(flags...)
+	position := strings.TrimSpace(s.mustRun("publish c s --data before"))
+	subscriber := s.start("subscribe c s --count 2")
+	subscriber.await("caught up")
+	s.stop().expect(exitOK)
+	newShell(t).serve(flags...).mustRun("publish c s --data after")
+	r := subscriber.wait().expect(exitOK, "interrupted at "+position, "DRAINING")
+	require.Equal(t, "before\nafter\n", r.stdout)
+	require.NotContains(t, r.stderr, "gap")
+}
+
+func TestSubscribe_ResumesAfterMaxStreamAge(t *testing.T) {
+	testenv.Integration(t)
+	t.Parallel()
+	s := startServer(t, "--max-stream-age", "1s")
+	s.mustRun("publish c s --data before")
+	subscriber := s.start("subscribe c s --count 2")
+	subscriber.await("MAX_STREAM_AGE")
+	s.mustRun("publish c s --data after")
+	require.Equal(t, "before\nafter\n", subscriber.wait().expect(exitOK).stdout)
+}
+
+func subscribed(after, head uint64) proto.Message {
+	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{
+		Subscribed: &fanfarev1.Subscribed{Head: positionAt(head), ResumeAfter: positionAt(after), Resumed: true},
+	}}
+}
+
+// frames returns a response whose frames have their sequence number as the payload.
+func frames(first, last uint64) proto.Message {
+	response := &fanfarev1.SubscribeResponse{}
+	for n := first; n <= last; n++ {
+		response.Frames = append(response.Frames, &fanfarev1.Frame{Position: positionAt(n), Payload: fmt.Append(nil, n)})
+	}
+	return response
+}
+
+func TestSubscribe_RereadsRejectedToken(t *testing.T) {
+	t.Parallel()
+	file := tempFile(t, "first")
+	tokens := make(chan string, 3)
+	s := startFake(t, func(call *fakeCall) error {
+		tokens <- strings.Join(metadata.ValueFromIncomingContext(call.Context(), "authorization"), ",")
+		if len(tokens) == 1 {
+			assert.NoError(t, call.send(subscribed(0, 2), frames(1, 2)))
+			assert.NoError(t, os.WriteFile(file, []byte("second"), 0o600))
+		}
+		return status.Error(codes.Unauthenticated, "expired")
+	})
+	r := s.run("subscribe c s --token-file", file).expect(exitFailed, "resume with --from 7-2\n", "expired (Unauthenticated)")
+	require.Equal(t, "1\n2\n", r.stdout)
+	require.Len(t, tokens, 2)
+	require.Equal(t, []string{"Bearer first", "Bearer second"}, []string{<-tokens, <-tokens})
+}
+
+func TestNewNotice(t *testing.T) {
+	t.Parallel()
+	at := func(sequence uint64) clientlib.Position { return clientlib.Position{Epoch: 7, Sequence: sequence} }
+	var out strings.Builder
+	for _, event := range []clientlib.Event{
+		&clientlib.Subscribed{Head: at(9), Oldest: 5, Resumed: true},
+		&clientlib.CaughtUp{},
+		&clientlib.Gap{Reason: clientlib.Trimmed, Requested: at(2), Oldest: 5, Head: at(9)},
+		&clientlib.Gap{Reason: clientlib.EphemeralMaybeMissed, Requested: at(4), Oldest: 5, Head: at(9)},
+		&clientlib.Status{},
+		&clientlib.Status{Listening: true},
+		&clientlib.Interrupted{Err: io.ErrUnexpectedEOF, RetryIn: 1500 * time.Millisecond},
+		&clientlib.Closed{Last: at(4)},
+	} {
+		n := newNotice(event, at(4))
+		fmt.Fprintln(&out, n.text)
+		require.NoError(t, json.NewEncoder(&out).Encode(n.object))
+	}
+	requireGolden(t, "testdata/notices.txt", out.String())
+}

@@ -1,0 +1,63 @@
+//go:build unix
+
+package term
+
+import (
+	"errors"
+	"io"
+	"os"
+	"sync"
+
+	"golang.org/x/sys/unix"
+)
+
+// WatchPipe calls onClose when the reading end of w, a pipe or socket, is closed.
+// Without it, "fanfare subscribe | head -1" would run until its next write, which may
+// never come. The stop function waits for the watcher to exit.
+func WatchPipe(w io.Writer, onClose func()) (stop func()) {
+	noop := func() {}
+	file, ok := w.(*os.File)
+	if !ok {
+		return noop
+	}
+	info, err := file.Stat()
+	if err != nil || info.Mode()&(os.ModeNamedPipe|os.ModeSocket) == 0 {
+		return noop
+	}
+	conn, err := file.SyscallConn()
+	if err != nil {
+		return noop
+	}
+	// stop interrupts poll by closing this pipe.
+	stopReader, stopWriter, err := os.Pipe()
+	if err != nil {
+		return noop
+	}
+	var watcher sync.WaitGroup
+	watcher.Go(func() {
+		defer stopReader.Close()
+		_ = conn.Control(func(fd uintptr) {
+			if awaitHangUp(int32(fd), int32(stopReader.Fd())) {
+				onClose()
+			}
+		})
+	})
+	return func() {
+		stopWriter.Close()
+		watcher.Wait()
+	}
+}
+
+// awaitHangUp blocks until one of two descriptors hangs up, and reports whether
+// the first did.
+func awaitHangUp(watched, other int32) bool {
+	// poll(2) always reports POLLERR and POLLHUP, so no events are requested.
+	fds := []unix.PollFd{{Fd: watched}, {Fd: other}}
+	for {
+		_, err := unix.Poll(fds, -1)
+		if errors.Is(err, unix.EINTR) || errors.Is(err, unix.EAGAIN) {
+			continue
+		}
+		return err == nil && fds[0].Revents&(unix.POLLERR|unix.POLLHUP) != 0 && fds[1].Revents == 0
+	}
+}
