@@ -21,10 +21,9 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench/load"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
@@ -322,11 +321,11 @@ func (s *Server) NewChannel(ctx context.Context, r *Run, backlog int) (string, e
 // client returns a regular gRPC client for setup and cleanup, and a function that closes
 // it.
 func (s *Server) client() (fanfarev1.FanfareServiceClient, func(), error) {
-	options := append(clientlib.DialOptions(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	var options []grpc.DialOption
 	if s.credentials != nil {
 		options = append(options, grpc.WithPerRPCCredentials(s.credentials))
 	}
-	conn, err := grpc.NewClient(s.Address, options...)
+	conn, err := app.Dial([]string{s.Address}, options...)
 	if err != nil {
 		return nil, nil, err
 	}
