@@ -37,8 +37,17 @@ func (s *Server) authenticateUnary(ctx context.Context, req any, info *grpc.Unar
 }
 
 func (s *Server) authenticateStream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-	ctx, err := s.authenticate(stream.Context(), info.FullMethod)
-	if err != nil {
+	// Verify on a temporary goroutine. Parsing a JWT would double this goroutine's stack
+	// to 16 KiB, and it would keep that memory for as long as the call lasts.
+	ctx := stream.Context()
+	result := make(chan error, 1)
+	go func() {
+		result <- catchPanic(func() (err error) {
+			ctx, err = s.authenticate(ctx, info.FullMethod)
+			return err
+		})
+	}()
+	if err := <-result; err != nil {
 		return err
 	}
 	return handler(srv, &middleware.WrappedServerStream{ServerStream: stream, WrappedContext: ctx})

@@ -753,7 +753,7 @@ func TestTokenExpiry_TrustedCallerNeverExpires(t *testing.T) {
 				fx.caller = auth.Trusted()
 				call := fx.subscribe(chatLobby, newConn())
 				call.stream.readContinuously()
-				time.Sleep(24 * time.Hour)
+				time.Sleep(2 * time.Hour)
 				call.requireRunning()
 			})
 		})

@@ -381,7 +381,7 @@ func TestSendLoop_MaxAgeIsJittered(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const n, age = 1000, time.Hour
 		s := testServer(nil)
-		s.cfg.MaxStreamAge = age
+		s.cfg.MaxStreamAge, s.cfg.WriteTimeout = age, age
 		start := time.Now()
 		ended := make(chan time.Duration, n)
 		for range n {

@@ -15,6 +15,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
@@ -82,6 +83,7 @@ func TestListStreams_FiltersByPermission(t *testing.T) {
 }
 
 func TestListStreams_ScanLimit(t *testing.T) {
+	testenv.Integration(t)
 	t.Parallel()
 	const hidden = maxListReads * backlog.MaxListedStreams
 	states := slices.Concat(makeStreams("a", 3), makeStreams("b", hidden+backlog.MaxListedStreams), makeStreams("c", 3))
@@ -102,6 +104,7 @@ func TestListStreams_ScanLimit(t *testing.T) {
 // A scan that reaches its limit after finding some streams returns a short page, not an
 // error.
 func TestListStreams_ContinuesPastHiddenStreams(t *testing.T) {
+	testenv.Integration(t)
 	t.Parallel()
 	const hidden = maxListReads * backlog.MaxListedStreams * 2 / 3
 	states := slices.Concat(makeStreams("a", 1), makeStreams("b", hidden), makeStreams("b+", 1), makeStreams("bb", hidden), makeStreams("c", 1))

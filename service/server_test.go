@@ -122,7 +122,7 @@ func TestDrain_SendsClosing(t *testing.T) {
 // it stalled.
 func TestDrain_StalledSubscriber(t *testing.T) {
 	t.Parallel()
-	for name, blockedFirst := range map[string]bool{"blocked before": true, "blocked on Closing": false} {
+	for name, blockedFirst := range map[string]bool{"blocked on a frame": true, "blocked on Closing": false} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				fx := newFixture(t, nil)

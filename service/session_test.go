@@ -360,7 +360,7 @@ func TestSession_PanicIsIsolated(t *testing.T) {
 		other.subscribe(1, name)
 		s.readAll()
 		other.readAll()
-		s.stream.setSendHook(func() { panic("for a test") })
+		s.stream.setSendHook(func() { panic("a bug") })
 		fx.publish(name, 1)
 		requireReason(t, s.endsAfter(0), "INTERNAL")
 		other.readAll()
@@ -498,6 +498,7 @@ func (m *statusModel) apply(responses []*fanfarev1.SessionResponse) {
 // With random frame sizes, requests and reads, no send blocks and every subscription
 // receives each frame once, in order.
 func TestSession_SendsNeverBlock(t *testing.T) {
+	testenv.Integration(t)
 	t.Parallel()
 	for seed := range testenv.Scale[uint64](3, 12) {
 		synctest.Test(t, func(t *testing.T) {
