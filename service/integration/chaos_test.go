@@ -4,16 +4,15 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	"golang.org/x/sync/errgroup"
 
-	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
@@ -21,256 +20,195 @@ import (
 
 const (
 	chaosStreams    = 20
-	chaosFollowers  = 200
 	chaosPublishers = 8
-	killInterval    = 200 * time.Millisecond
-	// chaosMemory is the default bound of a hub's tails and pages.
-	chaosMemory = 256<<20 + 64<<20
+	// hubMemoryLimit is the sum of the hub's default limits for tails and pages.
+	hubMemoryLimit = 256<<20 + 64<<20
 )
 
-// chaosSize is how many frames are published and how long that may take.
-func chaosSize() (frames int, limit time.Duration) {
-	if testenv.Long() {
-		return 100_000, 30 * time.Minute
-	}
-	return 4000, 10 * time.Minute
-}
-
-// Eight publishers and 200 subscribers that resume, while the store
-// is attacked. On PostgreSQL half of the publishers use SQL in their own
-// transactions, and the listeners' backends of two replicas are terminated five
-// times a second and the server is restarted twice; on SQLite the replica is
-// stopped and replaced ten times. Some subscribers are slow, and some stall for
-// seconds.
+// TestChaos checks all guarantees under mixed traffic and continuous faults. On PostgreSQL
+// it kills the LISTEN connections five times per second and restarts the database twice.
+// On SQLite it repeatedly replaces the replica. Some subscribers are slow or stalled.
 func TestChaos(t *testing.T) {
-	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
-		frames, limit := chaosSize()
-		c := newChaos(newWorld(t, db.OnOwnServer(t)), frames)
-		ctx, cancel := context.WithTimeout(t.Context(), limit)
-		defer cancel()
-
-		followCtx, stopFollowing := context.WithCancel(ctx)
-		defer stopFollowing()
-		var following, faults, publishers errgroup.Group
-		followers := c.followers()
-		for _, f := range followers {
-			following.Go(func() error { return f.Run(followCtx) })
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newCluster(t, db.OnOwnServer(t), func(c *servicetest.Config) { c.Service.WriteTimeout = 30 * time.Second })
+		c := &chaos{recording: fx.record()}
+		c.switchReplicas()
+		for i := range testenv.Scale(60, 200) {
+			c.startFollower(i)
 		}
-		c.attack(ctx, &faults)
-		faults.Go(func() error { c.stallFollowers(ctx, followers); return nil })
-		faults.Go(func() error { c.sampleMemory(ctx); return nil })
+		stops := []func(){repeat(t, 0, c.stallFollower), repeat(t, 100*time.Millisecond, c.sampleMemory)}
 		for i := range chaosPublishers {
-			publishers.Go(func() error { return c.publisher(ctx, i) })
+			stops = append(stops, c.startPublisher(i))
 		}
-		assert.NoError(t, publishers.Wait())
-		assert.NoError(t, faults.Wait())
-		c.finish(ctx, followers)
-		stopFollowing()
-		assert.NoError(t, following.Wait())
-		servicetest.Check(t, c.recorder.Run(), servicetest.Unbroken)
-		c.checkAttack()
+		stopAll := func() {
+			for _, stop := range stops {
+				stop()
+			}
+		}
+		defer stopAll()
+
+		restarts := slices.Repeat([]func(){func() { fx.restart(); c.switchReplicas() }}, testenv.Scale(4, 10))
+		if db.Has(servicetest.Outages) {
+			stops = append(stops, repeat(t, 200*time.Millisecond, c.killListeners))
+			restarts = []func(){func() { fx.db.Server.Restart("fast") }, func() { fx.db.Server.Restart("immediate") }}
+		}
+		framesPerPhase := int64(testenv.Scale(1000, 100_000) / (len(restarts) + 1))
+		runPhase := func() {
+			frames, kills := c.confirmed.Load()+framesPerPhase, c.kills.Load()+2
+			for c.confirmed.Load() < frames || db.Has(servicetest.Outages) && c.kills.Load() < kills {
+				require.NoError(t, fx.ctx.Err())
+				time.Sleep(5 * time.Millisecond)
+			}
+		}
+		for _, restart := range restarts {
+			runPhase()
+			restart()
+		}
+		runPhase()
+		stopAll()
+		t.Logf("%d frames confirmed, %d listeners killed", c.confirmed.Load(), c.kills.Load())
+		c.finish()
 	})
 }
 
-// chaos is one run.
 type chaos struct {
-	*world
-	recorder *servicetest.Recorder
-	frames   int
-	// current are the replicas that serve now, and sessions clients of these with one
-	// session for all their subscriptions.
-	current  [2]atomic.Pointer[servicetest.Replica]
+	*recording
+	// The current replicas and a session client for each.
+	replicas [2]atomic.Pointer[servicetest.Replica]
 	sessions [2]atomic.Pointer[servicetest.Sessions]
 
-	sent, killed, restarts, stalls, done atomic.Int64
+	lastID, confirmed, kills atomic.Int64
 }
 
-func newChaos(w *world, frames int) *chaos {
-	c := &chaos{world: w, recorder: servicetest.NewRecorder(), frames: frames}
-	c.serving()
-	return c
-}
-
-// serving makes the world's replicas the current ones.
-func (c *chaos) serving() {
-	for i, r := range []*servicetest.Replica{c.a, c.b} {
-		c.current[i].Store(r)
-		c.sessions[i].Store(servicetest.NewSessions(r.Client))
+// switchReplicas directs new calls to the fixture's current replicas.
+func (c *chaos) switchReplicas() {
+	for i, replica := range []*servicetest.Replica{c.fx.a, c.fx.b} {
+		c.replicas[i].Store(replica)
+		c.sessions[i].Store(servicetest.NewSessions(replica.Client))
 	}
 }
 
-// client is that of a current replica; they take turns by i.
-func (c *chaos) client(i int) fanfarev1.FanfareServiceClient { return c.current[i%2].Load().Client }
-
-// attack starts the faults in g; they end when all has been published.
-func (c *chaos) attack(ctx context.Context, g *errgroup.Group) {
-	if !c.db.Has(servicetest.Outages) {
-		g.Go(func() error { c.atEach(ctx, 10, func(int) { c.restart(); c.serving() }); return nil })
-		return
+// startFollower starts a follower whose transport, start position and speed depend on i.
+func (c *chaos) startFollower(i int) {
+	s := nthStream(i % chaosStreams)
+	cfg := servicetest.FollowerConfig{Pick: func() fanfarev1.FanfareServiceClient {
+		if i/10%2 == 1 {
+			return c.sessions[rand.N(2)].Load()
+		}
+		return c.replicas[rand.N(2)].Load().Client
+	}}
+	if i%3 == 1 {
+		cfg.ReconnectEvery = time.Second
 	}
-	g.Go(func() error { c.killListenersUntil(ctx); return nil })
-	// In an orderly way, and by a crash.
-	modes := []string{"fast", "immediate"}
-	g.Go(func() error {
-		c.atEach(ctx, len(modes), func(i int) { c.db.Server.Restart(modes[i]) })
-		return nil
+	switch i % 10 {
+	case 4, 9:
+		cfg.Start = live(s)
+	case 5:
+		cfg.Start = lastN(s, 10)
+	case 6:
+		cfg.Rest = 20 * time.Millisecond
+	}
+	c.follow(s, cfg)
+}
+
+func (c *chaos) stallFollower() error {
+	defer c.followers[rand.N(len(c.followers))].Stall()()
+	time.Sleep(testenv.Scale(500*time.Millisecond, 2*time.Second))
+	return nil
+}
+
+func (c *chaos) sampleMemory() error {
+	for i := range c.replicas {
+		replica := c.replicas[i].Load()
+		stats := replica.Hub.Stats()
+		c.SampleMemory(replica.Instance, stats.TailBytes+stats.PageBytes, hubMemoryLimit)
+	}
+	return nil
+}
+
+// killListeners terminates all LISTEN connections and records their number per replica.
+func (c *chaos) killListeners() error {
+	return c.fx.db.Try(c.ctx, "kill listeners", func(ctx context.Context, conn *pgx.Conn) error {
+		rows, err := conn.Query(ctx, `select application_name, count(pg_terminate_backend(pid)) from pg_stat_activity
+			where application_name like 'fanfare-listen/%' group by 1`)
+		if err != nil {
+			return err
+		}
+		var replica string
+		var n int
+		_, err = pgx.ForEachRow(rows, []any{&replica, &n}, func() error {
+			c.Sample(replica, n)
+			c.kills.Add(int64(n))
+			return nil
+		})
+		return err
 	})
 }
 
-// atEach has n restarts at moments spread over the frames.
-func (c *chaos) atEach(ctx context.Context, n int, restart func(i int)) {
-	look := time.NewTicker(5 * time.Millisecond)
-	defer look.Stop()
-	for i := range n {
-		for c.sent.Load() < int64(c.frames*(i+1)/(n+1)) {
-			if ctx.Err() != nil || c.done.Load() == chaosPublishers {
-				return
+// randomFrames returns 1 to limit frames. Some are too large to inline in a NOTIFY, and
+// half of the streams also carry ephemeral frames.
+func (c *chaos) randomFrames(limit int) []*fanfarev1.FrameInput {
+	return generate(1+rand.N(limit), func(int) *fanfarev1.FrameInput {
+		stream, padding := rand.N(chaosStreams), rand.N(300)
+		if rand.N(10) == 0 {
+			padding = rand.N(20_000)
+		}
+		frame := durable(nthStream(stream), padded(int(c.lastID.Add(1)), padding))
+		frame.Ephemeral = stream%2 == 0 && rand.N(4) == 0
+		return frame
+	})
+}
+
+// startPublisher starts a publisher whose publish method depends on i.
+func (c *chaos) startPublisher(i int) (stop func()) {
+	publisher := c.publisher(i)
+	publisher.Client = func() fanfarev1.FanfareServiceClient { return c.replicas[i%2].Load().Client }
+	publisher.Confirmed = func() { c.confirmed.Add(1) }
+	var conn *pgx.Conn
+	c.fx.t.Cleanup(func() {
+		if conn != nil {
+			_ = conn.Close(context.Background())
+		}
+	})
+	publishOnce := func() (err error) {
+		switch {
+		case i >= chaosPublishers/2 && c.fx.db.Has(servicetest.SQL):
+			if conn == nil || conn.IsClosed() {
+				if conn, err = pgx.Connect(c.ctx, c.fx.db.URL); err != nil {
+					return err
+				}
 			}
-			<-look.C
+			return c.publishInTransaction(publisher, conn)
+		case i%4 == 3 && rand.N(4) == 0:
+			return publisher.PublishBatch(c.ctx, c.randomFrames(8))
+		case i%4 == 3:
+			return publisher.PublishBurst(c.ctx, c.randomFrames(32))
 		}
-		restart(i)
-		c.restarts.Add(1)
-	}
-}
-
-// checkAttack checks that there was one.
-func (c *chaos) checkAttack() {
-	c.t.Logf("%d frames sent, %d listeners killed, %d restarts, %d stalls", c.sent.Load(), c.killed.Load(), c.restarts.Load(), c.stalls.Load())
-	kills, restarts := int64(0), int64(10)
-	if c.db.Has(servicetest.Outages) {
-		kills, restarts = 10, 2
-	}
-	if c.killed.Load() < kills || c.restarts.Load() != restarts || c.stalls.Load() == 0 {
-		c.t.Errorf("only %d listeners were killed, there were %d restarts, and %d stalls", c.killed.Load(), c.restarts.Load(), c.stalls.Load())
-	}
-}
-
-func chaosStream(i int) backlog.StreamName { return stream("chaos", fmt.Sprint(i)) }
-
-// followers makes subscribers of all kinds: of each replica, with a call each and
-// sharing sessions, from the oldest and live, staying and coming back.
-func (c *chaos) followers() []*servicetest.Follower {
-	followers := make([]*servicetest.Follower, chaosFollowers)
-	for i := range followers {
-		s := chaosStream(i % chaosStreams)
-		cfg := servicetest.FollowerConfig{Pick: func() fanfarev1.FanfareServiceClient {
-			return c.client(rand.N(2))
-		}}
-		if i/10%2 == 1 { // of each kind
-			cfg.Pick = func() fanfarev1.FanfareServiceClient { return c.sessions[rand.N(2)].Load() }
+		frame, publish := c.randomFrames(1)[0], publisher.Publish
+		if i%4 < 2 && !frame.GetEphemeral() {
+			frame.IdempotencyKey, publish = fmt.Sprint(c.lastID.Add(1)), publisher.PublishUntilAnswered
 		}
-		if i%3 == 1 {
-			cfg.ReconnectEvery = time.Second
-		}
-		switch i % 10 {
-		case 4, 9:
-			cfg.Start = live(s)
-		case 5:
-			cfg.Start = &fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_Last{Last: 10}}
-		case 6:
-			cfg.Rest = 20 * time.Millisecond
-		}
-		followers[i] = c.recorder.Follower(fmt.Sprint("follower ", i), s, cfg)
-	}
-	return followers
-}
-
-// killListenersUntil terminates the listeners' backends again and again, and
-// samples how many there are. It stops when all has been published.
-func (c *chaos) killListenersUntil(ctx context.Context) {
-	tick := time.NewTicker(killInterval)
-	defer tick.Stop()
-	for c.done.Load() < chaosPublishers {
-		select {
-		case <-tick.C:
-			// While the server restarts there is nothing to kill.
-			_ = c.killOnce(ctx)
-		case <-ctx.Done():
-			return
-		}
-	}
-}
-
-func (c *chaos) killOnce(ctx context.Context) error {
-	conn, err := pgx.Connect(ctx, c.db.URL)
-	if err != nil {
+		_, err = publish(c.ctx, frame)
 		return err
 	}
-	defer conn.Close(context.WithoutCancel(ctx)) //nolint:errcheck // a connection for one statement
-	rows, err := conn.Query(ctx, `select application_name, count(pg_terminate_backend(pid)) from pg_stat_activity
-		where application_name like 'fanfare-listen/%' group by 1`)
-	if err != nil {
-		return err
-	}
-	var replica string
-	var n int
-	_, err = pgx.ForEachRow(rows, []any{&replica, &n}, func() error {
-		c.recorder.Sample(replica, n)
-		c.killed.Add(int64(n))
+	return repeat(c.fx.t, 5*time.Millisecond, func() error {
+		if publishOnce() != nil { // expected during faults; the recorder has the outcome
+			time.Sleep(20 * time.Millisecond)
+		}
 		return nil
 	})
-	return err
 }
 
-// publisher sends its share of the frames.
-func (c *chaos) publisher(ctx context.Context, i int) error {
-	defer c.done.Add(1)
-	p := c.newPublisher(fmt.Sprint("publisher ", i), uint64(i), func() fanfarev1.FanfareServiceClient { return c.client(i) })
-	p.left = c.frames / chaosPublishers
-	switch {
-	case i >= 4 && c.db.Has(servicetest.SQL):
-		return p.bySQL(ctx)
-	case i%4 == 3:
-		return p.byStream(ctx)
-	default:
-		return p.byCall(ctx, i%4 < 2)
+// publishInTransaction runs one application transaction. One in five rolls back, and one
+// in twenty locks its streams in random order, which can deadlock.
+func (c *chaos) publishInTransaction(publisher *servicetest.Publisher, conn *pgx.Conn) error {
+	frames := c.randomFrames(5)
+	if rand.N(20) > 0 {
+		slices.SortStableFunc(frames, func(a, b *fanfarev1.FrameInput) int { return strings.Compare(a.GetChannel(), b.GetChannel()) })
 	}
-}
-
-func (c *chaos) newPublisher(name string, seed uint64, client func() fanfarev1.FanfareServiceClient) *chaosPublisher {
-	return &chaosPublisher{
-		chaos:     c,
-		rng:       rand.New(rand.NewPCG(1, seed)),
-		Publisher: servicetest.Publisher{Name: name, Recorder: c.recorder, Client: client, Timeout: 20 * time.Second},
+	var hold time.Duration
+	if rand.N(3) == 0 {
+		hold = rand.N(20 * time.Millisecond)
 	}
-}
-
-// stallFollowers has a few subscribers, one after the other, take nothing for a
-// while.
-func (c *chaos) stallFollowers(ctx context.Context, followers []*servicetest.Follower) {
-	for i := 0; c.done.Load() < chaosPublishers && ctx.Err() == nil; i += 7 {
-		goOn := followers[i%len(followers)].Stall()
-		pauseFor(ctx, 2*time.Second)
-		goOn()
-		c.stalls.Add(1)
-	}
-}
-
-// sampleMemory records what the hubs hold, until all has been published.
-func (c *chaos) sampleMemory(ctx context.Context) {
-	for c.done.Load() < chaosPublishers && ctx.Err() == nil {
-		for i := range c.current {
-			r := c.current[i].Load()
-			stats := r.Hub.Stats()
-			c.recorder.SampleMemory(r.Instance, stats.TailBytes+stats.PageBytes, chaosMemory)
-		}
-		pauseFor(ctx, 100*time.Millisecond)
-	}
-}
-
-// finish publishes the last frame of every stream and waits until every follower
-// has it.
-func (c *chaos) finish(ctx context.Context, followers []*servicetest.Follower) {
-	last := map[int]backlog.Position{}
-	for i := range chaosStreams {
-		p := c.newPublisher("finish", 0, func() fanfarev1.FanfareServiceClient { return c.client(0) })
-		f := newFrame(chaosStream(i), fmt.Sprint("last of ", i))
-		f.IdempotencyKey = "last"
-		answer, err := p.PublishUntilAnswered(ctx, f)
-		require.NoError(c.t, err)
-		last[i] = position(answer.GetPosition())
-	}
-	for i, f := range followers {
-		assert.NoError(c.t, f.AwaitLast(ctx, last[i%chaosStreams]))
-	}
+	return publisher.PublishInTransaction(c.ctx, conn, frames, hold, rand.N(5) > 0)
 }

@@ -2,150 +2,138 @@ package integration
 
 import (
 	"os/exec"
+	"slices"
 	"strings"
 	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-const module = "github.com/fanfare-io/fanfare"
+// Package patterns are relative to the module root or are external import paths. A
+// trailing "/..." also matches subpackages.
+const (
+	drivers      = "github.com/jackc/... modernc.org/... database/sql "
+	stores       = "./backlog/pgbacklog/... ./backlog/sqlitebacklog/... "
+	grpcAndProto = "google.golang.org/... ./gen/... "
+	cobra        = "github.com/spf13/... "
+	testOnly     = "./cmd/benchref ./backlog/backlogtest ./backlog/pgbacklog/pgtest ./backlog/pgbacklog/sqltest ./service/servicetest/... ./clientlib/browser/browsertest "
+)
 
-// ban forbids packages to depend on others. A name ending in "/..." stands for
-// everything below it, too.
-type ban struct {
-	packages, forbidden []string
-	// direct bans imports only, not what those import.
-	direct bool
+var importBans = []struct {
 	reason string
+	// Space-separated package patterns. The ban does not apply to packages in except.
+	packages, except, forbidden string
+	// directOnly permits transitive dependencies.
+	directOnly bool
+}{
+	{
+		reason:    "every package may import these, so they use only the standard library",
+		packages:  "./backlog ./service/logsample",
+		forbidden: "./... google.golang.org/... github.com/...",
+	},
+	{
+		reason:    "the hub is independent of gRPC and SQL",
+		packages:  "./service/hub",
+		forbidden: grpcAndProto + drivers + stores + "./listener",
+	},
+	{
+		reason:    "the service works with any store and bus",
+		packages:  "./service",
+		forbidden: drivers + stores + "./listener",
+	},
+	{
+		reason:    "client libraries must not link drivers or server code",
+		packages:  "./clientlib ./clientlib/sse ./clientlib/browser",
+		forbidden: drivers + "./service/... ./listener ./backlog/...",
+	},
+	{
+		reason:    "the transcoder reaches the server only through gRPC",
+		packages:  "./service/gateway/transcode",
+		forbidden: drivers + stores + "./service/... ./clientlib/... ./listener",
+	},
+	{
+		reason:    "token verification is independent of the transport and the store",
+		packages:  "./service/auth",
+		forbidden: grpcAndProto + drivers + "./backlog/... ./clientlib/...",
+	},
+	{
+		reason:    "the listener is independent of the service and the stores",
+		packages:  "./listener",
+		forbidden: grpcAndProto + stores + "modernc.org/... ./service/...",
+	},
+	{
+		reason:    "a store is independent of the service and of other stores",
+		packages:  "./backlog/pgbacklog",
+		forbidden: grpcAndProto + "modernc.org/... ./service/... ./listener ./backlog/sqlitebacklog/...",
+	},
+	{
+		reason:    "a store is independent of the service and of other stores",
+		packages:  "./backlog/sqlitebacklog",
+		forbidden: grpcAndProto + "github.com/jackc/... ./service/... ./listener ./backlog/pgbacklog/...",
+	},
+	{
+		reason:    "applications that embed a replica must not link SQLite",
+		packages:  "./service/replica ./clientlib/failover",
+		forbidden: "modernc.org/... ./backlog/sqlitebacklog/...",
+	},
+	{
+		reason:    "only the CLI parses flags",
+		packages:  "./service/... ./clientlib/... ./cmd/fanfare/internal/app/...",
+		forbidden: cobra,
+	},
+	{
+		reason:     "only the stores and the listener use database drivers",
+		packages:   "./cmd/... ./service/replica ./clientlib/failover",
+		except:     testOnly,
+		forbidden:  drivers,
+		directOnly: true,
+	},
+	{
+		reason:    "every test may import testenv, so it imports no product code",
+		packages:  "./service/servicetest/testenv",
+		forbidden: "./...",
+	},
+	{reason: "libraries must not import commands", packages: "./...", except: "./cmd/...", forbidden: "./cmd/..."},
+	{reason: "product code must not import test helpers", packages: "./...", except: testOnly, forbidden: testOnly},
 }
 
-var bans = []ban{
-	{
-		packages:  []string{module + "/backlog"},
-		forbidden: []string{module + "/...", "google.golang.org/...", "github.com/..."},
-		reason:    "the stores' contract is the standard library only, so that everybody can import it",
-	},
-	{
-		packages:  []string{module + "/service/hub"},
-		forbidden: []string{"google.golang.org/...", "github.com/jackc/...", "modernc.org/...", "database/sql", module + "/gen/...", module + "/listener", module + "/backlog/pgbacklog/...", module + "/backlog/sqlitebacklog/..."},
-		reason:    "the hub knows streams, tails and cursors; it knows neither gRPC nor SQL",
-	},
-	{
-		packages:  []string{module + "/service"},
-		forbidden: []string{"github.com/jackc/...", "modernc.org/...", "database/sql", module + "/listener", module + "/backlog/pgbacklog/...", module + "/backlog/sqlitebacklog/..."},
-		reason:    "the gRPC surface serves any store and any bus",
-	},
-	{
-		packages:  []string{module + "/clientlib", module + "/clientlib/sse", module + "/clientlib/browser"},
-		forbidden: []string{"github.com/jackc/...", "modernc.org/...", module + "/service/...", module + "/listener", module + "/backlog/..."},
-		reason:    "users import them: no drivers and no server code",
-	},
-	{
-		packages:  []string{module + "/service/gateway/transcode"},
-		forbidden: []string{"github.com/jackc/...", "modernc.org/...", module + "/service/...", module + "/clientlib/...", module + "/listener", module + "/backlog/pgbacklog/...", module + "/backlog/sqlitebacklog/..."},
-		reason:    "it stands in front of any server, which it reaches by gRPC alone",
-	},
-	{
-		packages:  []string{module + "/service/auth"},
-		forbidden: []string{"google.golang.org/...", "github.com/jackc/...", "modernc.org/...", module + "/gen/...", module + "/backlog/...", module + "/clientlib/..."},
-		reason:    "it verifies tokens for gRPC and HTTP alike",
-	},
-	{
-		packages:  []string{module + "/listener"},
-		forbidden: []string{"google.golang.org/...", "modernc.org/...", module + "/gen/...", module + "/service/...", module + "/backlog/pgbacklog/...", module + "/backlog/sqlitebacklog/..."},
-		reason:    "one connection and its envelopes; it knows neither gRPC nor the store",
-	},
-	{
-		packages:  []string{module + "/backlog/pgbacklog"},
-		forbidden: []string{"google.golang.org/...", "modernc.org/...", module + "/gen/...", module + "/service/...", module + "/listener", module + "/backlog/sqlitebacklog/..."},
-		reason:    "a store does not know who serves it, nor other stores",
-	},
-	{
-		packages:  []string{module + "/backlog/sqlitebacklog"},
-		forbidden: []string{"google.golang.org/...", "github.com/jackc/...", module + "/gen/...", module + "/service/...", module + "/listener", module + "/backlog/pgbacklog/..."},
-		reason:    "a store does not know who serves it, nor other stores",
-	},
-	{
-		packages:  []string{module + "/service/replica", module + "/clientlib/failover"},
-		forbidden: []string{"modernc.org/...", module + "/backlog/sqlitebacklog/...", "github.com/spf13/..."},
-		reason:    "workers' programs carry them: no embedded store and no command line",
-	},
-	{
-		packages:  []string{module + "/cmd/...", module + "/service/replica", module + "/clientlib/failover"},
-		forbidden: []string{"github.com/jackc/...", "modernc.org/...", "database/sql"},
-		direct:    true,
-		reason:    "drivers are only in the stores and the listener",
-	},
+func matches(patterns, pkg string) bool {
+	return slices.ContainsFunc(strings.Fields(patterns), func(pattern string) bool {
+		base, recursive := strings.CutSuffix(pattern, "/...")
+		return pkg == base || recursive && strings.HasPrefix(pkg, base+"/")
+	})
 }
 
-// testPackages are for tests only.
-var testPackages = []string{module + "/cmd/benchref", module + "/backlog/backlogtest", module + "/backlog/pgbacklog/pgtest", module + "/backlog/pgbacklog/sqltest", module + "/service/servicetest", module + "/clientlib/browser/browsertest"}
-
-// goList runs go list at the module's root and returns lines of fields.
-func goList(t *testing.T, args ...string) [][]string {
-	t.Helper()
-	command := exec.CommandContext(t.Context(), "go", append([]string{"list"}, args...)...)
-	command.Dir = "../.."
-	out, err := command.Output()
-	if err != nil {
-		t.Fatalf("go list %v: %v", args, err)
-	}
-	var lines [][]string
-	for line := range strings.Lines(string(out)) {
-		lines = append(lines, strings.Fields(strings.TrimSpace(line)))
-	}
-	return lines
-}
-
-func matches(pattern, name string) bool {
-	base, below := strings.CutSuffix(pattern, "/...")
-	return name == base || below && strings.HasPrefix(name, base+"/")
-}
-
-func matchesAny(patterns []string, name string) bool {
-	for _, p := range patterns {
-		if matches(p, name) {
-			return true
-		}
-	}
-	return false
-}
-
-// Dependencies go one way.
 func TestImportBans(t *testing.T) {
-	direct, all := map[string][]string{}, map[string][]string{}
-	for _, line := range goList(t, "-f", `{{.ImportPath}} {{join .Imports " "}}`, "./...") {
-		direct[line[0]] = line[1:]
+	parallel(t)
+	out, err := exec.Command("go", "list", "-C", testenv.Root(t), "-f", `{{.ImportPath}}|{{join .Imports " "}}|{{join .Deps " "}}`, "./...").Output()
+	require.NoError(t, err)
+	direct, transitive := map[string][]string{}, map[string][]string{}
+	for line := range strings.Lines(strings.ReplaceAll(string(out), "github.com/fanfare-io/fanfare", ".")) {
+		fields := strings.Split(line, "|")
+		direct[fields[0]], transitive[fields[0]] = strings.Fields(fields[1]), strings.Fields(fields[2])
 	}
-	for _, line := range goList(t, "-f", `{{.ImportPath}} {{join .Deps " "}}`, "./...") {
-		all[line[0]] = line[1:]
-	}
-	for _, b := range bans {
-		for _, p := range b.packages {
-			if _, ok := direct[p]; !ok && !strings.HasSuffix(p, "/...") {
-				t.Errorf("there is no package %s", p)
-			}
+	for _, ban := range importBans {
+		for pattern := range strings.FieldsSeq(ban.packages) {
+			_, exists := direct[pattern]
+			assert.True(t, exists || strings.HasSuffix(pattern, "/..."), "unknown package %s", pattern)
 		}
-		imports := all
-		if b.direct {
-			imports = direct
+		graph := transitive
+		if ban.directOnly {
+			graph = direct
 		}
-		for name, imported := range imports {
-			if !matchesAny(b.packages, name) {
+		for pkg, dependencies := range graph {
+			if !matches(ban.packages, pkg) || matches(ban.except, pkg) {
 				continue
 			}
-			for _, i := range imported {
-				if matchesAny(b.forbidden, i) {
-					t.Errorf("%s depends on %s: %s", name, i, b.reason)
+			for _, dependency := range dependencies {
+				// Any package may use logsample.
+				if dependency != "./service/logsample" && matches(ban.forbidden, dependency) {
+					t.Errorf("%s depends on %s: %s", pkg, dependency, ban.reason)
 				}
-			}
-		}
-	}
-	for name, imported := range direct {
-		for _, i := range imported {
-			if matches(module+"/cmd/...", i) && !matches(module+"/cmd/...", name) {
-				t.Errorf("%s imports %s: nobody imports a command", name, i)
-			}
-			if matchesAny(testPackages, i) && !matchesAny(testPackages, name) {
-				t.Errorf("%s imports %s, which is for tests only", name, i)
 			}
 		}
 	}

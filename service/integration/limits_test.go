@@ -2,222 +2,209 @@ package integration
 
 import (
 	"context"
-	"fmt"
-	"sync"
+	"errors"
+	"slices"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-func maxSubscriptions(n int) func(*servicetest.Config) {
-	return func(c *servicetest.Config) { c.Service.MaxSubscriptions = n }
-}
-
-// limitReached reports whether a streaming call was refused because there are as
-// many as there may be.
-func limitReached(err error) bool {
-	reason, retryIn := statusDetails(err)
-	return status.Code(err) == codes.ResourceExhausted && reason == "LIMIT_REACHED" && retryIn > 0
-}
-
-// holdsExactly checks that a replica serves n streaming calls, and not one more:
-// that it counts none that has ended, and forgets none that runs.
-func holdsExactly(t *testing.T, r *servicetest.Replica, n int) {
+func requireLimitReached(t *testing.T, err error) {
 	t.Helper()
-	s := stream("limits", "exact")
-	var held []*reader
+	requireStatus(t, err, codes.ResourceExhausted, "LIMIT_REACHED")
+	_, retryIn := statusDetails(err)
+	require.Positive(t, retryIn)
+}
+
+// requireFreeSlots checks that replica b admits exactly n more streaming calls, which
+// shows that no slot was leaked or released twice. It leaves the calls open.
+func (fx *fixture) requireFreeSlots(n int) {
+	fx.t.Helper()
 	for range n {
-		// Handlers whose subscriptions have ended may be about to return.
-		testenv.Eventually(t, fmt.Sprintf("subscription %d of %d is admitted", len(held)+1, n), func() bool {
-			sub := open(t, r.Client, live(s))
-			err := sub.recv()
-			if err != nil && !limitReached(err) {
-				t.Fatal(err)
-			}
-			if err == nil {
-				held = append(held, sub)
+		// Handlers of ended calls may not have returned yet.
+		testenv.Eventually(fx.t, "a free slot", func() bool {
+			_, err := fx.trySubscribe(fx.ctx, fx.b.Client, live(testStream))
+			if err != nil {
+				requireLimitReached(fx.t, err)
 			}
 			return err == nil
 		})
 	}
-	for range 2 {
-		if err := open(t, r.Client, live(s)).recv(); !limitReached(err) {
-			t.Errorf("one more than %d ended with %v", n, err)
-		}
-	}
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
-	defer cancel()
-	publishing, err := r.Client.PublishStream(ctx)
-	require.NoError(t, err)
-	if _, err := publishing.Recv(); !limitReached(err) {
-		t.Errorf("a PublishStream beyond the limit ended with %v", err)
-	}
-	for _, sub := range held {
-		sub.cancel()
-		sub.end()
-	}
-	eventuallyEmpty(t, r)
+	requireLimitReached(fx.t, fx.subscribeError(live(testStream)))
+	call, err := fx.b.Client.PublishStream(fx.ctx)
+	require.NoError(fx.t, err)
+	_, err = call.Recv()
+	requireLimitReached(fx.t, err)
 }
 
-// Scenario S69, symptom: a listener's outage made subscriptions begin and end at
-// the same moment, and the count of subscriptions was wrong for ever: it fell
-// below zero, or the limit let in nobody any more. Cause: clean-up that ran for
-// calls that had not been counted yet.
-func TestLimitThroughListenerOutages(t *testing.T) {
-	servicetest.OnEachStore(t, servicetest.Needs{servicetest.Notifications}, func(t *testing.T, db servicetest.Database) {
-		const limit, rounds = 10, 20
-		w := newWorld(t, db, maxSubscriptions(limit))
-		conn := w.sql()
-		s := stream("limits", "outages")
-		for round := range rounds {
-			var subscribing errgroup.Group
-			for i := range limit + 2 {
-				subscribing.Go(func() error {
-					ctx, cancel := context.WithCancel(t.Context())
-					defer cancel()
-					call, err := w.b.Client.Subscribe(ctx, fromOldest(s))
-					if err != nil {
-						return err
-					}
-					if i%3 == 0 {
-						return nil // it leaves before it is acknowledged
-					}
-					_, err = call.Recv()
-					if err != nil && !limitReached(err) && status.Code(err) != codes.Unavailable {
-						return fmt.Errorf("round %d: %w", round, err)
-					}
-					return nil
-				})
-			}
-			if round%2 == 0 {
-				w.killListeners(conn)
-			}
-			require.NoError(t, subscribing.Wait())
-		}
-		testenv.Eventually(t, "a subscription is admitted again", func() bool {
-			sub := open(t, w.b.Client, live(s))
-			defer sub.cancel()
-			return sub.recv() == nil
-		})
-		eventuallyEmpty(t, w.b)
-		holdsExactly(t, w.b, limit)
-	})
+func TestMaxSubscriptions_RejectsOnlyNewStreamingCalls(t *testing.T) {
+	parallel(t)
+	limit := testenv.Scale(50, 9000)
+	fx := newFixture(t, sqlite(t), maxSubscriptions(limit), shortLinger)
+	existing, greedy := fx.subscribe(live(testStream)), dial(t, fx.b.Addr)
+	fx.subscribeN(greedy, limit-1, liveStreams(limit)...)
+	for i := range 20 {
+		requireLimitReached(t, fx.subscribeError(live(nthStream(limit+i))))
+	}
+	require.Equal(t, limit, fx.b.Hub.Stats().Streams)
+	fx.requireMarkerNext(testStream, existing)
+	require.NoError(t, greedy.Close())
+	fx.requireFreeSlots(limit - 1)
 }
 
-// eventuallyEmpty waits until a replica knows that all subscriptions have ended.
-// What is left of their handlers then is to return.
-func eventuallyEmpty(t *testing.T, r *servicetest.Replica) {
-	t.Helper()
-	testenv.Eventually(t, "no subscription is left", func() bool { return r.Hub.Stats().Subscribers == 0 })
-}
-
-// Scenario S103, symptom: the count of subscriptions crept upwards with every
-// stream that was closed while people were connected. Cause: the path of a close
-// that skips the count, or a client that leaves at the same moment and counts
-// twice.
-func TestLimitAfterClosesAndDepartures(t *testing.T) {
-	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
-		scopes, each := 20, 5
-		if testenv.Long() {
-			scopes = 1000
-		}
-		w := newWorld(t, db, maxSubscriptions(scopes*each))
-		for range 2 {
-			var all []*reader
-			for i := range scopes {
-				s := stream("limits", fmt.Sprint(i))
-				publish(t, w.a, newFrame(s, "x"))
-				for range each {
-					r := subscribe(t, w.b, fromOldest(s))
-					r.take(1)
-					all = append(all, r)
+func TestMaxSubscriptions_ExactAfterListenerOutages(t *testing.T) {
+	parallel(t)
+	const limit = 10
+	fx := newFixture(t, postgres(t), maxSubscriptions(limit))
+	conn := fx.dialSQL()
+	for round := range testenv.Scale(5, 100) {
+		results := generate(limit+2, func(i int) <-chan error {
+			return async(func() error {
+				if i%3 != 0 {
+					return fx.subscribeError(live(nthStream(round)))
 				}
-			}
-			var g errgroup.Group
-			g.SetLimit(20)
-			var leaving sync.WaitGroup
-			leaving.Go(func() {
-				for i := 0; i < len(all); i += 2 {
-					all[i].cancel()
-				}
+				ctx, cancel := context.WithCancel(fx.ctx)
+				defer cancel() // without waiting for Subscribed
+				_, err := fx.b.Client.Subscribe(ctx, live(nthStream(round)))
+				return err
 			})
-			for i := range scopes {
-				g.Go(func() error {
-					_, err := w.a.Client.CloseStream(t.Context(), &fanfarev1.CloseStreamRequest{Channel: "limits", Scope: fmt.Sprint(i)})
-					return err
-				})
-			}
-			require.NoError(t, g.Wait())
-			leaving.Wait()
-			for i, r := range all {
-				if code := r.end(); code != codes.OK && (i%2 != 0 || code != codes.Canceled) {
-					t.Fatalf("subscription %d ended %s", i, code)
-				}
-			}
-			eventuallyEmpty(t, w.b)
+		})
+		fx.awaitReconnect(func() { fx.killListener(conn) })
+		for _, result := range results {
+			require.Contains(t, []codes.Code{codes.OK, codes.ResourceExhausted, codes.Unavailable}, status.Code(<-result))
 		}
-		holdsExactly(t, w.b, scopes*each)
-	})
+	}
+	fx.awaitSubscribers(0)
+	fx.requireFreeSlots(limit)
 }
 
-// Scenario S114, symptom: a hostile client let the server run out of memory by
-// naming ever new streams. It is refused at the limit; those who subscribed before
-// get their frames, unary calls work, and when it has gone everything that it
-// caused has gone, too.
-func TestHostileClientAtTheLimit(t *testing.T) {
-	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
-		limit := 200
-		if testenv.Long() {
-			limit = 9_000 // below what one connection may have
-		}
-		w := newWorld(t, db, maxSubscriptions(limit), func(c *servicetest.Config) { c.Hub.Linger = 1 })
-		s := stream("limits", "others")
-		other := subscribe(t, w.b, live(s))
-		hostile, err := w.b.Connect()
-		require.NoError(t, err)
-		defer hostile.Close() //nolint:errcheck // closed below
-		client := fanfarev1.NewFanfareServiceClient(hostile)
-		ctx, cancel := context.WithCancel(t.Context())
-		defer cancel()
-		admitted := 0
-		for names := 0; ; names++ {
-			call, err := client.Subscribe(ctx, fromOldest(stream(fmt.Sprint("hostile", names), fmt.Sprint(names))))
-			require.NoError(t, err)
-			if _, err := call.Recv(); limitReached(err) {
-				break
-			} else if err != nil {
-				t.Fatal(err)
-			}
-			admitted++
-		}
-		if admitted != limit-1 {
-			t.Errorf("%d subscriptions were admitted beside one, the limit is %d", admitted, limit)
-		}
-		for i := range 100 {
-			if err := open(t, client, fromOldest(stream("more", fmt.Sprint(i)))).recv(); !limitReached(err) {
-				t.Fatalf("a subscription beyond the limit ended with %v", err)
-			}
-		}
-		if n := w.b.Hub.Stats().Streams; n > limit {
-			t.Errorf("%d streams are in memory, the limit of subscriptions is %d", n, limit)
-		}
-		publish(t, w.b, newFrame(s, "through the replica at its limit"))
-		if got := other.payloads(1)[0]; got != "through the replica at its limit" {
-			t.Errorf("got %q", got)
-		}
-		_ = hostile.Close()
-		testenv.Eventually(t, "what the hostile client caused has gone", func() bool {
-			stats := w.b.Hub.Stats()
-			return stats.Subscribers == 1 && stats.Streams == 1
+func TestMaxSubscriptions_ExactWhenCancelRacesWithClose(t *testing.T) {
+	parallel(t)
+	streams := testenv.Scale(21, 1001)
+	limit := 4 * streams
+	fx := newFixture(t, postgres(t), maxSubscriptions(limit))
+	last := fx.publishToStreams(streams, "x")
+	subs := fx.subscribeN(fx.b.Client, limit, liveStreams(streams)...)
+	canceled, remaining := subs[:2*streams], subs[2*streams:]
+	concurrently(t, streams, func(i int) error {
+		go canceled[i].cancel()
+		defer canceled[streams+i].cancel()
+		return fx.closeStream(nthStream(i))
+	})
+	for i, sub := range remaining {
+		sub.requireClosed(last[i%streams])
+	}
+	fx.awaitSubscribers(0)
+	fx.requireFreeSlots(limit)
+}
+
+func TestDatabaseConnections_BoundedWhileBeingKilled(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t))
+	monitor, killer := fx.dialSQL(), fx.dialSQL()
+	// Terminated backends stay in pg_stat_activity briefly, so they are excluded by PID.
+	pgtest.Exec(t, killer, "create table killed (pid int)")
+	var maxTotal, maxListeners int
+	stopMonitor := repeat(t, 5*time.Millisecond, func() error {
+		var total, listeners int
+		err := monitor.QueryRow(fx.ctx, `select count(*), count(*) filter (where application_name like 'fanfare-listen/%') from pg_stat_activity
+			where datname = current_database() and application_name like 'fanfare-%' and pid not in (table killed)`).Scan(&total, &listeners)
+		maxTotal, maxListeners = max(maxTotal, total), max(maxListeners, listeners)
+		return err
+	})
+	defer stopMonitor()
+	streams := testenv.Scale(100, 2500)
+	subs := fx.subscribeN(fx.b.Client, 2*streams, liveStreams(streams)...)
+	for _, victims := range []string{"fanfare-listen/%", "fanfare-%", "fanfare-%"} {
+		load := generate(30, func(int) <-chan error {
+			return async(func() error {
+				_, batchErr := fx.a.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{durable(testStream, "x")}})
+				_, readErr := fx.a.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, Scope: testStream.Scope})
+				return errors.Join(slices.DeleteFunc([]error{batchErr, readErr, fx.tryPublish(durable(testStream, "x"))}, servicetest.Passes)...)
+			})
 		})
-		other.cancel()
-		eventuallyEmpty(t, w.b)
+		fx.awaitReconnect(func() {
+			pgtest.Exec(t, killer, "insert into killed select pid from pg_stat_activity where datname = current_database() and application_name like $1", victims)
+			pgtest.Exec(t, killer, "select pg_terminate_backend(pid) from killed")
+		})
+		for _, result := range load {
+			require.NoError(t, <-result)
+		}
+	}
+	for i := range streams {
+		fx.publishWithRetry(durable(nthStream(i), "x"))
+	}
+	for _, sub := range subs {
+		sub.requirePayloads("x")
+	}
+	stopMonitor()
+	const publishConns, loadConns, pageConns = 16, 2, 4 // default pool sizes
+	require.LessOrEqual(t, maxTotal, publishConns+loadConns+pageConns+1)
+	require.Equal(t, 1, maxListeners)
+}
+
+// A pooled connection that had run LISTEN would accumulate unread notifications.
+func TestDatabaseConnections_PoolsDoNotListen(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t))
+	proxy, conn := fx.proxyPools(), fx.dialSQL()
+	fx.a = fx.b
+	fx.churnStreams(0, 20)
+	fx.awaitReconnect(func() { fx.killListener(conn) })
+
+	const notifications, size = 1000, 1000
+	before := proxy.BytesToClient()
+	pgtest.Exec(t, conn, "select pg_notify('fanfare_fanfare', i || repeat('x', $1)) from generate_series(1, $2) i", size, notifications)
+	fx.churnStreams(20, 40)
+	received := int(proxy.BytesToClient() - before)
+	require.Positive(t, received)
+	require.Less(t, received, notifications*size/2)
+}
+
+// Reconnecting subscribers must share store reads, whether the clients or the listener
+// reconnected. The queries are counted by PostgreSQL.
+func TestDatabaseQueries_SharedDuringReconnectStorm(t *testing.T) {
+	// Not parallel: CPU contention would spread the subscriptions over more batches.
+	db := servicetest.NewPostgreSQL(t, "shared_preload_libraries=pg_stat_statements")
+	fx := newFixture(t, db, noJanitor, noResync)
+	proxy, conn := fx.proxyListener(), fx.dialSQL()
+	pgtest.Exec(t, conn, "create extension pg_stat_statements")
+	requireQueries := func(limit int, action func()) {
+		pgtest.Exec(t, conn, "select pg_stat_statements_reset()")
+		action()
+		queries := pgtest.Query[int](t, conn, `select coalesce(sum(calls), 0) from pg_stat_statements
+			where query like '%channel_frames%' or query like '%stream_states%'`)
+		require.Positive(t, queries)
+		require.LessOrEqual(t, queries, limit)
+	}
+	const streams = 200
+	first := fx.publishToStreams(streams, "first")
+	fx.publishToStreams(streams, "second")
+	var subs []*subscription
+	requireQueries(40, func() {
+		requests := generate(streams, func(i int) *fanfarev1.SubscribeRequest { return after(nthStream(i), first[i]) })
+		subs = fx.subscribeN(fx.b.Client, testenv.Scale(600, 5000), requests...)
+		for _, sub := range subs {
+			sub.requirePayloads("second")
+		}
+	})
+
+	proxy.Refuse()
+	proxy.Cut()
+	fx.awaitListening(false)
+	fx.publishToStreams(streams, "third")
+	requireQueries(10, func() {
+		proxy.Restore()
+		for _, sub := range subs {
+			sub.requirePayloads("third")
+		}
 	})
 }

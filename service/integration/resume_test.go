@@ -1,273 +1,162 @@
 package integration
 
 import (
-	"context"
-	"fmt"
-	"slices"
+	"database/sql"
+	"path/filepath"
+	"strconv"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Scenario S15, symptom: a client that resumed from an id the server had never
-// seen got neither an error nor the rest. Cause: the position was matched by
-// equality instead of by order.
-func TestResumeFromPositionsThatMeanNothing(t *testing.T) {
-	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
-		w := newWorld(t, db)
-		s, other := stream("resume", "mine"), stream("resume", "other")
-		stored := publishMany(t, w.a, s, 3, numbered)
-		foreign := publishMany(t, w.a, other, 2, numbered)[1]
-		epoch := stored[0].GetEpoch()
-		for name, test := range map[string]struct {
-			after  *fanfarev1.Position
-			reason fanfarev1.GapReason
-		}{
-			"above the head":         {&fanfarev1.Position{Epoch: epoch, Sequence: 999}, fanfarev1.GapReason_GAP_REASON_AHEAD},
-			"of another stream":      {foreign, fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED},
-			"of another epoch":       {&fanfarev1.Position{Epoch: epoch + 1, Sequence: 2}, fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED},
-			"of epoch 0":             {&fanfarev1.Position{Sequence: 2}, fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED},
-			"the greatest there are": {&fanfarev1.Position{Epoch: 1<<63 - 1, Sequence: 1<<63 - 1}, fanfarev1.GapReason_GAP_REASON_AHEAD},
+func TestResume_FromEveryPositionAfterRestart(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newFixture(t, db)
+		positions := fx.publishN(testStream, 5, 0)
+		fx.restart()
+		for i, start := range append([]backlog.Position{{}}, positions...) {
+			sub := fx.resume(testStream, start)
+			sub.awaitCaughtUp()
+			for _, frames := range [][]*fanfarev1.Frame{sub.frames, fx.readFrames(testStream, toProto(start)).GetFrames()} {
+				require.Equal(t, positions[i:], generate(len(frames), func(j int) backlog.Position { return toPosition(frames[j].GetPosition()) }))
+			}
+		}
+	})
+}
+
+func TestResume_UnknownPositionReportsGap(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newCluster(t, db)
+		epoch := fx.publishN(testStream, 3, 0)[0].Epoch
+		otherEpoch := fx.publish(durable(otherStream, "x")).Epoch
+		var subs []*subscription
+		for start, reason := range map[backlog.Position]fanfarev1.GapReason{
+			{Epoch: epoch, Sequence: 4}:             gapAhead,
+			{Epoch: 1<<63 - 1, Sequence: 1<<63 - 1}: gapAhead,
+			{Epoch: otherEpoch, Sequence: 2}:        gapEpochChanged,
+			{Epoch: 0, Sequence: 2}:                 gapEpochChanged,
 		} {
-			t.Run(name, func(t *testing.T) {
-				r := subscribe(t, w.b, after(s, test.after))
-				r.t = t
-				if r.subscribed.GetResumed() {
-					t.Error("it says that it resumed")
+			sub := fx.subscribe(after(testStream, start))
+			require.False(t, sub.subscribed.GetResumed())
+			gap := sub.requireGap(reason)
+			require.Equal(t, start, toPosition(gap.GetRequested()))
+			require.EqualValues(t, 1, gap.GetOldest())
+			require.EqualValues(t, 3, gap.GetHead().GetSequence())
+			sub.requireSequences(1, 3)
+			subs = append(subs, sub)
+
+			page := fx.readFrames(testStream, toProto(start))
+			require.Equal(t, reason, page.GetGap().GetReason())
+			require.Len(t, page.GetFrames(), 3)
+		}
+		fx.requireMarkerNext(testStream, subs...)
+
+		outOfRange := backlog.Position{Epoch: epoch, Sequence: 1 << 63}
+		requireCode(t, fx.subscribeError(after(testStream, outOfRange)), codes.InvalidArgument)
+		_, err := fx.b.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, After: toProto(outOfRange)})
+		requireCode(t, err, codes.InvalidArgument)
+	})
+}
+
+func TestResume_AlternatingReplicasUnderLoad(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newCluster(t, db)
+		position := fx.publish(durable(testStream, "first"))
+		for range 4 {
+			defer repeat(t, 0, func() error { return fx.tryPublish(durable(testStream, "x")) })()
+		}
+		for round := range testenv.Scale(40, 400) {
+			sub := fx.subscribeVia(fx.client(round), after(testStream, position))
+			require.True(t, sub.subscribed.GetResumed())
+			require.Equal(t, position, sub.position)
+			sub.awaitCaughtUp()
+			require.NoError(t, sub.skipTo(sub.position.Sequence+2))
+			position = sub.position
+			sub.cancel()
+		}
+	})
+}
+
+// Frames of one transaction share a timestamp, so paging must not depend on time.
+func TestResume_WithinOneTransaction(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newFixture(t, db, smallTail)
+		const frames = 200
+		positions := fx.publishN(testStream, frames, 0)
+		for i := 7; i < frames; i += 45 {
+			require.NoError(t, fx.resume(testStream, positions[i]).skipTo(frames))
+		}
+	})
+}
+
+// A float64 cannot represent every integer above 2^53.
+func TestResume_LargeSequenceNumbers(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newCluster(t, db)
+		for i, last := range []uint64{1<<53 + 3, 1<<63 - 1} {
+			s := nthStream(i)
+			fx.publish(durable(s, "first"))
+			db.SetHead(t, s, last-5)
+			for j, position := range fx.publishN(s, 5, 0) {
+				fx.resume(s, position).requireSequences(last-3+uint64(j), last)
+			}
+		}
+		requireCode(t, fx.tryPublish(durable(nthStream(1), "overflow")), codes.FailedPrecondition)
+	})
+}
+
+func TestResume_AfterClockStep(t *testing.T) {
+	parallel(t)
+	// After a step forward, the first five frames exceed the retention age.
+	for step, oldest := range map[time.Duration]uint64{-time.Hour: 1, time.Hour: 6} {
+		t.Run(step.String(), func(t *testing.T) {
+			onEachStore(t, func(t *testing.T, db servicetest.Database) {
+				fx := newFixture(t, db)
+				keyed := durable(testStream, "keyed")
+				keyed.IdempotencyKey = "key"
+				positions := append(fx.publishN(testStream, 4, 0), fx.publish(keyed))
+				require.NoError(t, fx.a.Stop())
+				db.StepClock(t, step)
+				fx.restart()
+
+				for _, position := range append(positions, fx.publishN(testStream, 5, 0)...) {
+					require.NoError(t, fx.resume(testStream, position).skipTo(10))
 				}
-				gap := r.untilGap()
-				if gap.GetReason() != test.reason || gap.GetRequested().GetSequence() != test.after.GetSequence() ||
-					gap.GetOldest() != 1 || gap.GetHead().GetSequence() != 3 || gap.GetResumeAfter().GetSequence() != 0 {
-					t.Errorf("the gap is %v", gap)
-				}
-				if got := r.payloads(3); !slices.Equal(got, []string{"frame 0", "frame 1", "frame 2"}) {
-					t.Errorf("after the gap came %q", got)
-				}
-				r.cancel()
+				require.Equal(t, positions[4], fx.publish(keyed))
+				fx.setPolicy(&fanfarev1.Policy{Channel: testStream.Channel, RetentionAge: durationpb.New(30 * time.Minute)}, oldest)
+				fx.subscribe(fromOldest(testStream)).requireSequences(oldest, 10)
 			})
-		}
-		r := subscribe(t, w.b, after(s, &fanfarev1.Position{Epoch: epoch, Sequence: 999}))
-		r.take(3)
-		r.silent("live", func() { publish(t, w.a, newFrame(s, "live")) })
-	})
+		})
+	}
 }
 
-// Scenario S157, symptom: a position above the end was an internal error, and the
-// client took what came instead for final. It is answered like any other that
-// cannot be resumed, and delivery goes on; above 2^63 no position can be.
-func TestPositionsBeyondTheHead(t *testing.T) {
-	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
-		w := newWorld(t, db)
-		s := stream("beyond", "")
-		head := publishMany(t, w.a, s, 3, numbered)[2]
-		for _, sequence := range []uint64{4, 1003, 1<<63 - 1} {
-			beyond := &fanfarev1.Position{Epoch: head.GetEpoch(), Sequence: sequence}
-			page, err := w.b.Client.ReadFrames(t.Context(), &fanfarev1.ReadFramesRequest{Channel: s.Channel, After: beyond})
-			if err != nil || page.GetGap().GetReason() != fanfarev1.GapReason_GAP_REASON_AHEAD || len(page.GetFrames()) != 3 {
-				t.Errorf("ReadFrames after %d: %v, %v", sequence, page, err)
-			}
-			r := subscribe(t, w.b, after(s, beyond))
-			if gap := r.untilGap(); gap.GetReason() != fanfarev1.GapReason_GAP_REASON_AHEAD || gap.GetHead().GetSequence() != head.GetSequence() {
-				t.Errorf("after %d: %v", sequence, gap)
-			}
-			contiguous(t, r.take(3), 1)
-			r.silent("live", func() { head = publish(t, w.a, newFrame(s, "live")) })
-			_, err = w.a.Client.CloseStream(t.Context(), &fanfarev1.CloseStreamRequest{Channel: s.Channel})
-			require.NoError(t, err)
-			head = publishMany(t, w.a, s, 3, numbered)[2]
-			r.cancel()
-		}
-		for _, sequence := range []uint64{1 << 63, 1<<64 - 1} {
-			beyond := &fanfarev1.Position{Epoch: head.GetEpoch(), Sequence: sequence}
-			_, err := w.b.Client.ReadFrames(t.Context(), &fanfarev1.ReadFramesRequest{Channel: s.Channel, After: beyond})
-			if code := open(t, w.b.Client, after(s, beyond)).end(); code != codes.InvalidArgument || status.Code(err) != codes.InvalidArgument {
-				t.Errorf("after %d: %s and %v", sequence, code, err)
-			}
-		}
-	})
-}
+func TestResume_OnRestoredSQLiteBackup(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, sqlite(t))
+	beforeBackup := fx.publishN(testStream, 20, 0)[9]
+	conn, err := sql.Open("sqlite", fx.db.File())
+	require.NoError(t, err)
+	defer conn.Close()
+	backup := filepath.Join(t.TempDir(), "backup.db")
+	stop := repeat(t, 0, func() error { return fx.tryPublish(durable(testStream, "x")) })
+	_, err = conn.ExecContext(fx.ctx, "vacuum into $1", backup)
+	stop()
+	require.NoError(t, err)
+	afterBackup := fx.publish(durable(testStream, "lost"))
 
-// Scenario S28, symptom: a notification that came twice let frames through
-// twice, or too early. Cause: notifications taken to arrive once per row.
-func TestRepeatedNotifications(t *testing.T) {
-	servicetest.OnEachStore(t, servicetest.Needs{servicetest.Notifications}, func(t *testing.T, db servicetest.Database) {
-		w := newWorld(t, db)
-		s := stream("repeat", "")
-		conn := w.sql()
-		w.exec(conn, "listen fanfare_fanfare")
-		publish(t, w.a, newFrame(s, "one"))
-		ctx, cancel := context.WithTimeout(t.Context(), patience)
-		defer cancel()
-		notification, err := conn.WaitForNotification(ctx)
-		require.NoError(t, err)
-		second := publish(t, w.a, newFrame(s, "two"))
-		past := subscribe(t, w.b, fromOldest(s))
-		past.take(2)
-		beyond := subscribe(t, w.b, after(s, second))
-		for range 5 {
-			w.exec(conn, "select pg_notify('fanfare_fanfare', $1)", notification.Payload)
-		}
-		publish(t, w.a, newFrame(s, "three"))
-		for _, r := range []*reader{past, beyond} {
-			if got := r.payloads(1)[0]; got != "three" {
-				t.Errorf("got %q", got)
-			}
-		}
-	})
-}
-
-// Scenario S31, symptom: items were processed again after a cut. Cause: the
-// position moved only with the marker at the end of a page.
-func TestResumeInTheMiddleOfAReplay(t *testing.T) {
-	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
-		w := newWorld(t, db)
-		s := stream("cut", "")
-		publishMany(t, w.a, s, 10, numbered)
-		r := subscribe(t, w.a, fromOldest(s))
-		third := r.take(3)[2]
-		r.cancel()
-		resumed := subscribe(t, w.b, after(s, third.GetPosition()))
-		contiguous(t, resumed.take(7), 4)
-		resumed.silent("marker", func() { publish(t, w.a, newFrame(s, "marker")) })
-	})
-}
-
-// Scenarios S32 and S36, symptom: an item was delivered again, or each replica
-// numbered frames by itself. Cause: a start taken for inclusive; counters per
-// connection used as positions.
-func TestPositionsAreExclusiveAndTheSameEverywhere(t *testing.T) {
-	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
-		w := newWorld(t, db)
-		s := stream("exclusive", "")
-		positions := publishMany(t, w.a, s, 5, numbered)
-		starts := append([]*fanfarev1.Position{{}}, positions...)
-		for n, start := range starts {
-			for _, replica := range []*servicetest.Replica{w.a, w.b} {
-				r := subscribe(t, replica, after(s, start))
-				if !r.subscribed.GetResumed() || r.subscribed.GetResumeAfter().GetSequence() != uint64(n) {
-					t.Errorf("after %d: %v", n, r.subscribed)
-				}
-				got := r.take(5 - n)
-				r.untilCaughtUp()
-				if len(r.frames) != 0 {
-					t.Errorf("after %d: %d frames too many", n, len(r.frames))
-				}
-				page, err := replica.Client.ReadFrames(t.Context(), &fanfarev1.ReadFramesRequest{Channel: s.Channel, Scope: s.Scope, After: start})
-				if err != nil || len(page.GetFrames()) != 5-n {
-					t.Fatalf("ReadFrames after %d: %d frames, %v", n, len(page.GetFrames()), err)
-				}
-				for i := range got {
-					want := position(positions[n+i])
-					if position(got[i].GetPosition()) != want || position(page.GetFrames()[i].GetPosition()) != want {
-						t.Errorf("after %d: frame %d stands at %v and %v, published at %v", n, i,
-							got[i].GetPosition(), page.GetFrames()[i].GetPosition(), positions[n+i])
-					}
-				}
-				r.cancel()
-			}
-		}
-	})
-}
-
-// What the backlog no longer holds is announced, never skipped.
-func TestTrimmedHistoryIsAnnounced(t *testing.T) {
-	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
-		w := newWorld(t, db, func(c *servicetest.Config) { c.Backlog = new(int64(5)) })
-		s := stream("trimmed", "")
-		first := publishMany(t, w.a, s, 20, numbered)[0]
-		oldest := subscribe(t, w.b, fromOldest(s))
-		contiguous(t, oldest.take(5), 16)
-		r := subscribe(t, w.b, after(s, first))
-		if gap := r.untilGap(); gap.GetReason() != fanfarev1.GapReason_GAP_REASON_TRIMMED || gap.GetOldest() != 16 {
-			t.Errorf("the gap is %v", gap)
-		}
-		contiguous(t, r.take(5), 16)
-		last := subscribe(t, w.b, &fanfarev1.SubscribeRequest{Channel: s.Channel, Start: &fanfarev1.SubscribeRequest_Last{Last: 2}})
-		contiguous(t, last.take(2), 19)
-	})
-}
-
-// Closing, reopening and positions of the numbering before.
-func TestCloseAndReopen(t *testing.T) {
-	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
-		w := newWorld(t, db)
-		s := stream("closed", "")
-		old := publishMany(t, w.a, s, 3, numbered)
-		reader := subscribe(t, w.b, fromOldest(s))
-		reader.take(3)
-		closing := &fanfarev1.CloseStreamRequest{Channel: s.Channel, Scope: s.Scope, ExpectedEpoch: new(old[2].GetEpoch())}
-		_, err := w.a.Client.CloseStream(t.Context(), closing)
-		require.NoError(t, err)
-		if code := reader.end(); code != codes.OK {
-			t.Errorf("the subscription ended %s", code)
-		}
-		late := subscribe(t, w.b, after(s, old[1]))
-		contiguous(t, late.take(1), 3)
-		if code := late.end(); code != codes.OK || late.notices[len(late.notices)-1].GetClosed().GetLast().GetSequence() != 3 {
-			t.Errorf("a position of the closed numbering: %s, %v", code, late.notices)
-		}
-
-		waiting := subscribe(t, w.b, fromOldest(s))
-		reopened := publish(t, w.a, newFrame(s, "reopened"))
-		if reopened.GetSequence() != 1 || reopened.GetEpoch() == old[0].GetEpoch() {
-			t.Errorf("reopened at %v", reopened)
-		}
-		if got := waiting.payloads(1)[0]; got != "reopened" {
-			t.Errorf("got %q", got)
-		}
-		for _, start := range []*fanfarev1.Position{old[1], {}} {
-			r := subscribe(t, w.b, after(s, start))
-			if gap := r.untilGap(); gap.GetReason() != fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED {
-				t.Errorf("after %v: %v", start, gap)
-			}
-			if got := r.payloads(1)[0]; got != "reopened" {
-				t.Errorf("after %v: %q", start, got)
-			}
-		}
-		if _, err := w.a.Client.CloseStream(t.Context(), closing); err == nil {
-			t.Error("a late retry closed the next numbering")
-		}
-	})
-}
-
-// Scenario S27, symptom: a publish that overlapped a close left a frame behind
-// in a stream that no longer was. Here a frame is before Closed, or of the next
-// numbering.
-func TestPublishAndCloseOverlap(t *testing.T) {
-	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
-		w := newWorld(t, db)
-		for round := range 100 {
-			s := stream("overlap", fmt.Sprint(round))
-			first := publish(t, w.a, newFrame(s, "first"))
-			r := subscribe(t, w.b, fromOldest(s))
-			published := make(chan *fanfarev1.Position, 1)
-			go func() { published <- publish(t, w.a, newFrame(s, "second")) }()
-			if round%2 == 0 {
-				time.Sleep(time.Duration(round) * 20 * time.Microsecond) // a moment, not a wait
-			}
-			answer, err := w.b.Client.CloseStream(t.Context(), &fanfarev1.CloseStreamRequest{Channel: s.Channel, Scope: s.Scope})
-			require.NoError(t, err)
-			if code := r.end(); code != codes.OK {
-				t.Fatalf("the subscription ended %s", code)
-			}
-			second := <-published
-			delivered := len(r.frames) == 2
-			if before := second.GetEpoch() == first.GetEpoch(); before != delivered {
-				t.Fatalf("round %d: published at %v, closed after %v, %d frames delivered", round, second, answer.GetLast(), len(r.frames))
-			}
-			if !delivered {
-				next := subscribe(t, w.a, fromOldest(s))
-				if got := next.take(1)[0]; got.GetPosition().GetSequence() != 1 || string(got.GetPayload()) != "second" {
-					t.Fatalf("round %d: the next numbering begins with %v", round, got)
-				}
-				next.cancel()
-			}
-		}
-	})
+	fx.db.URL = "sqlite:" + backup
+	fx.restart()
+	fx.resume(testStream, beforeBackup).requirePayloads(generate(20, strconv.Itoa)[10:]...)
+	fx.subscribe(after(testStream, afterBackup)).requireGap(gapAhead)
+	// The lost position stays invalid after its sequence number is reused.
+	fx.publishN(testStream, int(afterBackup.Sequence), 0)
+	fx.subscribe(after(testStream, afterBackup)).requireGap(gapEpochChanged)
 }

@@ -2,185 +2,158 @@ package integration
 
 import (
 	"context"
-	"fmt"
+	"math/rand/v2"
+	"net"
 	"slices"
-	"strings"
+	"strconv"
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	"golang.org/x/sync/errgroup"
-	"google.golang.org/grpc/codes"
 
-	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Scenario S06, symptom: a frame whose transaction committed after later ones
-// was never delivered. Cause: the position moved past numbers that were given
-// but not committed. Here numbers are given in commit order.
-func TestATransactionThatCommitsLate(t *testing.T) {
-	for name, disturb := range map[string]func(w *world, r *reader){
-		"caught up":             func(_ *world, r *reader) { r.untilCaughtUp() },
-		"replaying":             func(*world, *reader) {},
-		"listener reconnecting": func(w *world, r *reader) { r.untilCaughtUp(); w.killListeners(w.sql()) },
-	} {
-		t.Run(name, func(t *testing.T) {
-			servicetest.OnEachStore(t, servicetest.Needs{servicetest.SQL}, func(t *testing.T, db servicetest.Database) {
-				w := newWorld(t, db)
-				s := stream("gate", "")
-				publish(t, w.a, newFrame(s, "before"))
-				tx, err := w.sql().Begin(t.Context())
-				require.NoError(t, err)
-				_, err = tx.Exec(t.Context(), "select fanfare.publish($1, $2, $3)", s.Channel, s.Scope, []byte("late"))
-				require.NoError(t, err)
-				var g errgroup.Group
-				for i := range 10 {
-					g.Go(func() error {
-						ctx, cancel := context.WithTimeout(t.Context(), patience)
-						defer cancel()
-						_, err := w.a.Client.Publish(ctx, &fanfarev1.PublishRequest{Frame: newFrame(s, numbered(i))})
-						return err
-					})
-				}
-				r := subscribe(t, w.b, fromOldest(s))
-				disturb(w, r)
-				require.NoError(t, tx.Commit(t.Context()))
-				frames := r.take(12)
-				contiguous(t, frames, 1)
-				if !slices.ContainsFunc(frames, func(f *fanfarev1.Frame) bool { return string(f.GetPayload()) == "late" }) {
-					t.Error("the frame of the late transaction is missing")
-				}
-				assert.NoError(t, g.Wait())
-			})
-		})
-	}
+// PostgreSQL deduplicates identical notifications within a transaction, and a savepoint
+// rollback reuses sequence numbers. Neither may lose a frame or force a resync.
+func TestTransaction_AnnouncesOnlyCommittedFrames(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), noResync)
+	sub := fx.subscribe(live(testStream))
+	fx.publish(ephemeral(testStream, "first"))
+	sub.requirePayloads("first")
+	fx.requireMarkerNext(testStream, sub)
+	before := fx.b.Hub.Stats()
+
+	pgtest.Exec(t, fx.dialSQL(), `
+		begin;
+		select fanfare.publish('test', 'main', 'rolled back');
+		select fanfare.publish_ephemeral('test', 'main', 'rolled back');
+		rollback;
+		begin;
+		select fanfare.publish('test', 'main', 'durable') from generate_series(1, 2);
+		savepoint s;
+		select fanfare.publish('test', 'main', 'rolled back') from generate_series(1, 2);
+		rollback to s;
+		select fanfare.publish('test', 'main', 'durable');
+		release s;
+		select fanfare.publish_ephemeral('test', 'main', 'ephemeral') from generate_series(1, 2);
+		commit`)
+	sub.requirePayloads("durable", "durable", "durable", "ephemeral", "ephemeral")
+	fx.requireMarkerNext(testStream, sub)
+
+	hubStats, busStats := fx.b.Hub.Stats(), fx.b.ListenerBus.Stats()
+	require.Equal(t, before.Loads, hubStats.Loads)
+	require.Equal(t, before.Hints, hubStats.Hints)
+	require.Zero(t, busStats.Replayed+busStats.Forged+busStats.Unreadable)
 }
 
-// Scenario S17, symptom: rows that shared a timestamp at a page's border were
-// dropped. Cause: paging by time; the frames of one transaction share theirs.
-func TestManyFramesOfOneTransaction(t *testing.T) {
-	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
-		w := newWorld(t, db)
-		s := stream("transaction", "")
-		publishMany(t, w.a, s, backlog.MaxBatchFrames, numbered)
-		resumeThroughout(w, s, backlog.MaxBatchFrames)
-	})
-}
-
-// The same of an application's transaction, which may publish more.
-func TestManyFramesOfAnApplicationsTransaction(t *testing.T) {
-	servicetest.OnEachStore(t, servicetest.Needs{servicetest.SQL}, func(t *testing.T, db servicetest.Database) {
-		w := newWorld(t, db)
-		s := stream("transaction", "")
-		conn := w.sql()
-		tx, err := conn.Begin(t.Context())
-		require.NoError(t, err)
-		for range 2 {
-			_, err := tx.Exec(t.Context(), `select count(*) from fanfare.publish_batch(array_fill($1::text, array[750]),
-			array_fill(''::text, array[750]), array_fill('x'::bytea, array[750]))`, s.Channel)
-			require.NoError(t, err)
+// Sequence numbers follow commit order, so later publishes cannot overtake an open
+// transaction and make subscribers skip its frame.
+func TestTransaction_LateCommitIsNotSkipped(t *testing.T) {
+	parallel(t)
+	fx := newCluster(t, postgres(t), smallTail)
+	conn := fx.dialSQL()
+	for i, killListener := range []bool{false, true} {
+		const stored = 150
+		s := nthStream(i)
+		fx.publishN(s, stored, 4000)
+		pgtest.Exec(t, conn, "begin")
+		pgtest.Exec(t, conn, "select fanfare.publish($1, $2, 'late')", s.Channel, s.Scope)
+		published := async(func() error { return fx.tryPublish(durable(s, "blocked")) })
+		fx.awaitLockWait()
+		caughtUp, replaying := fx.subscribe(live(s)), fx.subscribeVia(dial(t, fx.b.Addr), fromOldest(s))
+		if killListener {
+			fx.killListener(fx.dialSQL())
 		}
-		require.NoError(t, tx.Commit(t.Context()))
-		resumeThroughout(w, s, 1500)
-	})
-}
 
-// resumeThroughout replays the n frames of a stream from places all over it.
-func resumeThroughout(w *world, s backlog.StreamName, n int) {
-	w.t.Helper()
-	frames := subscribe(w.t, w.b, fromOldest(s)).take(n)
-	contiguous(w.t, frames, 1)
-	for i := 37; i < n; i += 75 {
-		r := subscribe(w.t, w.b, after(s, frames[i].GetPosition()))
-		contiguous(w.t, r.take(n-i-1), uint64(i)+2)
-		r.cancel()
+		pgtest.Exec(t, conn, "commit")
+		require.NoError(t, <-published)
+		caughtUp.requirePayloads("late", "blocked")
+		replaying.requireSequences(1, stored)
+		replaying.requirePayloads("late", "blocked")
 	}
 }
 
-// Scenario S27 with a transaction that has published and not yet committed: the
-// close waits for it, and its frame comes before Closed.
-func TestCloseWaitsForATransaction(t *testing.T) {
-	servicetest.OnEachStore(t, servicetest.Needs{servicetest.SQL}, func(t *testing.T, db servicetest.Database) {
-		w := newWorld(t, db)
-		s := stream("gated", "")
-		publish(t, w.a, newFrame(s, "first"))
-		r := subscribe(t, w.b, fromOldest(s))
-		tx, err := w.sql().Begin(t.Context())
-		require.NoError(t, err)
-		_, err = tx.Exec(t.Context(), "select fanfare.publish($1, $2, $3)", s.Channel, s.Scope, []byte("gated"))
-		require.NoError(t, err)
-		closed := make(chan error, 1)
+// Large frames are announced by reference, so their rows must be visible by then.
+func TestTransaction_ConcurrentLargeFrames(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), noResync)
+	publishers, frames := testenv.Scale(8, 16), testenv.Scale(15, 50)
+	subs := fx.subscribeN(fx.b.Client, publishers, liveStreams(publishers)...)
+	conns := generate(publishers, func(int) *pgx.Conn { return fx.dialSQL() })
+	concurrently(t, publishers, func(p int) (err error) {
+		for i := 0; i < frames && err == nil; i++ {
+			_, err = conns[p].Exec(fx.ctx, "select fanfare.publish($1, '', $2)", nthStream(p).Channel, []byte(padded(i, 9000)))
+		}
+		return err
+	})
+	for _, sub := range subs {
+		sub.requirePayloads(generate(frames, strconv.Itoa)...)
+	}
+	require.Zero(t, fx.b.Hub.Stats().Dropped)
+}
+
+// A transaction that waited for a client or the network would hold its locks meanwhile.
+// Slow uploads, canceled calls and database latency must never leave one open.
+func TestTransaction_NeverWaitsForClient(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), noJanitor)
+	fx.proxyPools().Delay(5 * time.Millisecond)
+	fx.a = fx.b
+	conn := fx.dialSQL()
+	defer repeat(t, time.Millisecond, func() error {
+		var queries []string
+		err := conn.QueryRow(fx.ctx, `select array_agg(query) from pg_stat_activity where datname = current_database()
+			and application_name like 'fanfare%' and state like 'idle in transaction%'`).Scan(&queries)
+		assert.Empty(t, queries, "sessions are idle in a transaction")
+		return err
+	})()
+
+	for range 5 {
+		uploader := dial(t, fx.a.Addr, wrapSocket(func(conn net.Conn) net.Conn { return throttledConn{conn, fx.ctx.Done()} }))
 		go func() {
-			_, err := w.a.Client.CloseStream(t.Context(), &fanfarev1.CloseStreamRequest{Channel: s.Channel, Scope: s.Scope})
-			closed <- err
+			_, _ = uploader.Publish(fx.ctx, &fanfarev1.PublishRequest{Frame: durable(testStream, padded(0, 1_000_000))})
 		}()
-		select {
-		case err := <-closed:
-			t.Fatalf("the close did not wait: %v", err)
-		case <-time.After(200 * time.Millisecond):
+		defer repeat(t, 0, func() error {
+			ctx, cancel := context.WithTimeout(fx.ctx, rand.N(15*time.Millisecond))
+			defer cancel()
+			if _, err := fx.a.Client.Publish(ctx, &fanfarev1.PublishRequest{Frame: durable(otherStream, "x")}); !servicetest.Passes(err) {
+				return err
+			}
+			return nil
+		})()
+	}
+	concurrently(t, testenv.Scale(8, 64), func(int) (err error) {
+		for i := 0; i < 30 && err == nil; i++ {
+			err = fx.tryPublish(durable(testStream, "x"))
 		}
-		require.NoError(t, tx.Commit(t.Context()))
-		require.NoError(t, <-closed)
-		if code := r.end(); code != codes.OK {
-			t.Errorf("the subscription ended %s", code)
-		}
-		if len(r.frames) != 2 || !strings.HasPrefix(string(r.frames[1].GetPayload()), "gated") {
-			t.Errorf("delivered before the close: %v", r.frames)
-		}
+		return err
 	})
 }
 
-// Scenario S27 from the other side: the close has not committed yet. A publish
-// waits for it, and then begins the next numbering, or goes on with this one if
-// the close is rolled back. Nothing comes after Closed.
-func TestPublishWaitsForAClose(t *testing.T) {
-	servicetest.OnEachStore(t, servicetest.Needs{servicetest.SQL}, func(t *testing.T, db servicetest.Database) {
-		w := newWorld(t, db)
-		for _, end := range []string{"commit", "rollback"} {
-			t.Run(end, func(t *testing.T) {
-				s := stream("closing", end)
-				first := publish(t, w.a, newFrame(s, "first"))
-				r := subscribe(t, w.b, fromOldest(s))
-				conn := w.sql()
-				w.exec(conn, "begin")
-				w.exec(conn, "select fanfare.close_stream($1, $2)", s.Channel, s.Scope)
-				published := make(chan *fanfarev1.Position, 1)
-				go func() {
-					ctx, cancel := context.WithTimeout(context.Background(), patience)
-					defer cancel()
-					answer, err := w.a.Client.Publish(ctx, &fanfarev1.PublishRequest{Frame: newFrame(s, "second")})
-					if err != nil {
-						t.Errorf("publish: %v", err)
-					}
-					published <- answer.GetPosition()
-				}()
-				select {
-				case p := <-published:
-					t.Fatalf("the publish did not wait: %v", p)
-				case <-time.After(200 * time.Millisecond):
-				}
-				w.exec(conn, end)
-				second := <-published
-				if end == "rollback" {
-					if second.GetEpoch() != first.GetEpoch() || second.GetSequence() != 2 {
-						t.Errorf("published at %v after %v", second, first)
-					}
-					contiguous(t, r.take(2), 1)
-					return
-				}
-				if second.GetEpoch() == first.GetEpoch() || second.GetSequence() != 1 {
-					t.Errorf("published at %v after %v was closed", second, first)
-				}
-				if code := r.end(); code != codes.OK || len(r.frames) != 1 {
-					t.Errorf("the subscription ended %s after %d frames", code, len(r.frames))
-				}
-				if got := fmt.Sprint(subscribe(t, w.b, fromOldest(s)).payloads(1)); got != "[second]" {
-					t.Errorf("the next numbering begins with %s", got)
-				}
-			})
+// throttledConn writes 1 kB per second, and fails once done is closed.
+type throttledConn struct {
+	net.Conn
+	done <-chan struct{}
+}
+
+func (c throttledConn) Write(p []byte) (written int, err error) {
+	for chunk := range slices.Chunk(p, 100) {
+		n, err := c.Conn.Write(chunk)
+		if written += n; err != nil {
+			return written, err
 		}
-	})
+		select {
+		case <-time.After(100 * time.Millisecond):
+		case <-c.done:
+			return written, net.ErrClosed
+		}
+	}
+	return written, nil
 }

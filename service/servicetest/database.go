@@ -56,11 +56,13 @@ const (
 	SQLite     = "sqlite"
 )
 
+var (
+	postgreSQLStore = Store{PostgreSQL, []Capability{Replicas, SQL, Notifications, Outages}}
+	sqliteStore     = Store{SQLite, []Capability{File}}
+)
+
 // Stores lists all store implementations.
-var Stores = []Store{
-	{PostgreSQL, []Capability{Replicas, SQL, Notifications, Outages}},
-	{SQLite, []Capability{File}},
-}
+var Stores = []Store{postgreSQLStore, sqliteStore}
 
 func (s Store) has(needs ...Capability) bool {
 	for _, need := range needs {
@@ -92,17 +94,19 @@ func OnEachStore(t *testing.T, needs Needs, test func(t *testing.T, db Database)
 			continue
 		}
 		ran = true
-		t.Run(s.Kind, func(t *testing.T) { test(t, newDatabase(t, s)) })
+		t.Run(s.Kind, func(t *testing.T) { test(t, NewDatabase(t, s.Kind)) })
 	}
 	require.True(t, ran, "no store has all of %v", needs)
 }
 
-func newDatabase(t *testing.T, s Store) Database {
+// NewDatabase returns an empty database of the given kind: a database on the shared
+// PostgreSQL server, or a temporary SQLite file.
+func NewDatabase(t testing.TB, kind string) Database {
 	t.Helper()
-	if s.Kind == PostgreSQL {
-		return Database{URL: pgtest.NewDatabase(t), store: s}
+	if kind == PostgreSQL {
+		return Database{URL: pgtest.NewDatabase(t), store: postgreSQLStore}
 	}
-	return Database{URL: sqlitePrefix + filepath.Join(t.TempDir(), "fanfare.db"), store: s}
+	return Database{URL: sqlitePrefix + filepath.Join(t.TempDir(), "fanfare.db"), store: sqliteStore}
 }
 
 // NewPostgreSQL returns a database on a dedicated PostgreSQL server. See [pgtest.Start]
@@ -110,7 +114,7 @@ func newDatabase(t *testing.T, s Store) Database {
 func NewPostgreSQL(t testing.TB, settings ...string) Database {
 	t.Helper()
 	server := pgtest.Start(t, settings...)
-	return Database{URL: server.NewDatabase(t), Server: server, store: Stores[0]}
+	return Database{URL: server.NewDatabase(t), Server: server, store: postgreSQLStore}
 }
 
 // OnDedicatedServer is like NewPostgreSQL if db is on PostgreSQL, and returns db

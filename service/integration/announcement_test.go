@@ -1,0 +1,154 @@
+package integration
+
+import (
+	"encoding/base64"
+	"fmt"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// muteAnnouncements makes the database store frames without sending NOTIFY.
+func (fx *fixture) muteAnnouncements() (restore func()) {
+	conn := fx.dialSQL()
+	pgtest.Exec(fx.t, conn, `alter function fanfare._announce(text[], bigint) rename to _announce_muted;
+		create function fanfare._announce(p_entries text[], p_origin bigint) returns int language sql as 'select 0';
+		delete from fanfare.announcing -- disables the fast path, which does not call _announce`)
+	return func() {
+		pgtest.Exec(fx.t, conn, `drop function fanfare._announce(text[], bigint);
+			alter function fanfare._announce_muted(text[], bigint) rename to _announce;
+			update fanfare.settings set inline_bytes = inline_bytes; -- a trigger refills announcing
+			select fanfare._remember_origin()`)
+	}
+}
+
+func TestAnnouncement_LossRepairedByNextAnnouncement(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), noResync)
+	sub := fx.subscribe(live(testStream))
+	fx.requireMarkerNext(testStream, sub)
+	envelopes := fx.b.ListenerBus.Stats().Envelopes
+	restore := fx.muteAnnouncements()
+	fx.publish(durable(testStream, "unannounced"))
+	restore()
+	fx.publish(durable(testStream, "announced"))
+	sub.requirePayloads("unannounced", "announced")
+	require.Equal(t, envelopes+1, fx.b.ListenerBus.Stats().Envelopes)
+	fx.requireMarkerNext(testStream, sub)
+}
+
+func TestAnnouncement_LossRepairedByResync(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Hub.ResyncInterval = 100 * time.Millisecond })
+	sub := fx.subscribe(live(testStream))
+	fx.requireMarkerNext(testStream, sub)
+	fx.muteAnnouncements()
+	last := fx.publish(durable(testStream, "unannounced"))
+	sub.requirePayloads("unannounced")
+	require.NoError(t, fx.closeStream(testStream))
+	sub.requireClosed(last)
+}
+
+// Any role that can connect to the database can LISTEN and NOTIFY on Fanfare's channel.
+func TestAnnouncement_ForgeriesAreIgnored(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t))
+	attacker := fx.dialSQL()
+	pgtest.Exec(t, attacker, "listen fanfare_fanfare")
+	sub := fx.subscribe(fromOldest(testStream))
+	fx.requireMarkerNext(testStream, sub)
+	genuine, err := attacker.WaitForNotification(fx.ctx)
+	require.NoError(t, err)
+	var epoch, origin int64
+	require.NoError(t, attacker.QueryRow(fx.ctx, "select epoch, fanfare._origin() from fanfare.streams").Scan(&epoch, &origin))
+
+	firstLine, _, _ := strings.Cut(genuine.Payload, "\n")
+	fields := strings.Split(firstLine, "\t")
+	fields[4], fields[5] = fmt.Sprint(attacker.PgConn().PID()), "9000000000000000000" // sender and transaction ID
+	header := strings.Join(fields, "\t")
+	entry := func(kind string, epoch, sequence int64, rest any) string {
+		return fmt.Sprintf("\n%s\t%s\t%s\t%d\t%d\t%v", kind, testStream.Channel, testStream.Scope, epoch, sequence, rest)
+	}
+	frame := func(epoch, sequence int64) string {
+		return entry("D", epoch, sequence, "1700000000000000\t\t\t\t"+base64.StdEncoding.EncodeToString([]byte("forged")))
+	}
+	for name, payload := range map[string]string{
+		"replay":           genuine.Payload,
+		"appended entry":   genuine.Payload + frame(epoch, 2),
+		"next frame":       header + frame(epoch, 2),
+		"future frame":     header + frame(epoch, 1_000_000),
+		"other epoch":      header + frame(epoch+1, 2),
+		"negative numbers": header + frame(-1, -5),
+		"missing row":      header + entry("P", epoch, 2, "00000000-0000-0000-0000-000000000000"),
+		"close":            header + entry("C", epoch, 1, origin),
+		"no signature":     strings.Replace(header, fields[2], "", 1) + frame(epoch, 2),
+		"newer version":    "F2" + strings.TrimPrefix(genuine.Payload, "F1"),
+		"garbage":          "\x01\x02 not an envelope",
+		"empty":            "",
+		"long":             strings.Repeat("F1\t", 2600),
+	} {
+		_, err := attacker.Exec(fx.ctx, "select pg_notify('fanfare_fanfare', $1)", payload)
+		require.NoError(t, err, name)
+	}
+	fx.requireMarkerNext(testStream, sub)
+	require.Len(t, sub.notices, 1, "only CaughtUp")
+	require.Positive(t, fx.b.ListenerBus.Stats().Forged)
+}
+
+func pollMode(c *servicetest.Config) { c.PollInterval = 50 * time.Millisecond }
+
+func TestPollMode_SurvivesDatabaseRestarts(t *testing.T) {
+	parallel(t)
+	fx := newCluster(t, servicetest.NewPostgreSQL(t), pollMode)
+	rec := fx.record()
+	const streams = 3
+	for i := range 4 * streams {
+		rec.follow(nthStream(i%streams), servicetest.FollowerConfig{Pick: fx.randomClient})
+	}
+	var sent atomic.Int64
+	stop := repeat(t, 5*time.Millisecond, func() error {
+		i := int(sent.Add(1))
+		frame := durable(nthStream(i%streams), strconv.Itoa(i))
+		frame.IdempotencyKey = strconv.Itoa(i)
+		_, err := rec.publisher(i%2).PublishUntilAnswered(fx.ctx, frame)
+		return err
+	})
+	defer stop()
+	for _, mode := range []string{"fast", "immediate"} {
+		target := sent.Load() + 20
+		testenv.Eventually(t, "more frames", func() bool { return sent.Load() >= target })
+		fx.db.Server.Restart(mode)
+	}
+	stop()
+	rec.finish()
+	require.Zero(t, pgtest.Query[int](t, fx.dialSQL(), "select count(*) from pg_stat_activity where application_name like 'fanfare-listen%'"))
+}
+
+func TestPollMode_EphemeralFramesAndClose(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), pollMode)
+	requireStatus(t, fx.tryPublish(ephemeral(testStream, "x")), codes.FailedPrecondition, "EPHEMERAL_UNAVAILABLE")
+
+	// SQL publishers cannot be rejected, so subscribers get one Gap instead.
+	subs := []*subscription{fx.subscribe(live(testStream))}
+	pgtest.Exec(t, fx.dialSQL(), "select fanfare.publish_ephemeral('test', 'main', 'x')")
+	subs = append(subs, fx.subscribe(live(testStream)))
+	for _, sub := range subs {
+		sub.requireGap(gapEphemeral)
+	}
+	fx.requireMarkerNext(testStream, subs...)
+	require.NoError(t, fx.closeStream(testStream))
+	for _, sub := range subs {
+		sub.requireClosed(sub.position)
+		require.Len(t, sub.gaps(), 1)
+	}
+}

@@ -1,0 +1,142 @@
+package integration
+
+import (
+	"slices"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// The stalled calls fill the connection's flow-control window and fall behind the tail in
+// every round. They must catch up from the store without affecting the other calls.
+func TestStalledSubscriber_DoesNotBlockConnection(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newCluster(t, db, smallTail)
+		client := dial(t, fx.b.Addr, grpc.WithStaticConnWindowSize(64<<10))
+		active := fx.subscribeN(client, testenv.Scale(4, 200), fromOldest(testStream))
+		stalled := fx.subscribeN(client, testenv.Scale(2, 100), fromOldest(testStream))
+		for range testenv.Scale(2, 20) {
+			const frames = 120
+			last := fx.publishN(testStream, frames, 4000)[frames-1]
+			concurrently(t, len(active), func(i int) error { return active[i].skipTo(last.Sequence) })
+			concurrently(t, len(stalled), func(i int) error { return stalled[i].skipTo(last.Sequence) })
+		}
+		fx.requireMarkerNext(testStream, slices.Concat(active, stalled)...)
+		require.Positive(t, fx.b.Hub.Stats().Pages)
+	})
+}
+
+func TestStalledSubscriber_EvictedAfterWriteTimeout(t *testing.T) {
+	parallel(t)
+	fx := newCluster(t, postgres(t), smallTail, shortWriteTimeout)
+	client := dial(t, fx.b.Addr)
+	active, stalled := fx.subscribeVia(client, live(testStream)), fx.subscribeN(client, testenv.Scale(3, 100), live(testStream))
+	const frames = 150
+	received := async(func() error { return active.skipTo(frames) })
+	fx.publishN(testStream, frames, 4000)
+	require.NoError(t, <-received)
+	fx.awaitSubscribers(1)
+	fx.requireMarkerNext(testStream, active)
+	for _, sub := range stalled {
+		sub.requireEvicted()
+		require.NoError(t, fx.resume(testStream, sub.position).skipTo(frames))
+	}
+}
+
+// Ephemeral frames cannot be read back from the store. A subscriber that falls behind the
+// tail must get an error instead of a silent hole.
+func TestStalledSubscriber_EvictedWhenEphemeralFramesExpire(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newCluster(t, db, smallTail)
+		fx.publish(durable(testStream, "first"))
+		client := dial(t, fx.b.Addr, grpc.WithStaticConnWindowSize(64<<10))
+		active, stalled := fx.subscribeVia(client, live(testStream)), fx.subscribeVia(client, live(testStream))
+		for i := range 70 {
+			fx.publish(ephemeral(testStream, padded(i, 16_000)))
+			active.requirePayloads(strconv.Itoa(i))
+		}
+		stalled.requireEvicted()
+		require.NotEmpty(t, stalled.frames)
+		require.Equal(t, generate(len(stalled.frames), strconv.Itoa), payloads(stalled.frames))
+		fx.requireMarkerNext(testStream, active, fx.resume(testStream, stalled.position))
+	})
+}
+
+func TestStalledSubscriber_RemovedOnConnectionReset(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t))
+	active := fx.subscribe(live(testStream))
+	for round := range testenv.Scale(4, 100) {
+		client := dial(t, fx.b.Addr)
+		fx.subscribeN(client, 3, live(testStream))
+		const frames = 60
+		fx.publishAll(generate(frames, func(i int) *fanfarev1.FrameInput {
+			frame := durable(testStream, padded(i, 8000))
+			frame.Ephemeral = round%2 == 1
+			return frame
+		})...)
+		active.requirePayloads(generate(frames, strconv.Itoa)...)
+		client.reset()
+		fx.awaitSubscribers(1)
+	}
+}
+
+func shortUnreadTimeout(c *servicetest.Config) { c.Service.UnreadTimeout = 2 * time.Second }
+
+// The final status of a call queues behind its unread frames, and the client still
+// answers pings, so only closing the connection releases it.
+func TestStalledConnection_IsClosed(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), shortWriteTimeout, shortUnreadTimeout)
+	const calls, frames = 5, 100
+	stalled, active := dialRaw(t, fx.b.Addr), fx.subscribe(live(testStream))
+	stalled.startCalls(calls, fanfarev1.FanfareService_Subscribe_FullMethodName, live(testStream))
+	fx.awaitSubscribers(calls + 1)
+	fx.publishN(testStream, frames, 4000)
+	active.requireSequences(1, frames)
+	stalled.awaitClosed()
+	fx.awaitSubscribers(1)
+	fx.requireMarkerNext(testStream, active)
+}
+
+// The transport keeps an ended call's unread frames in memory, so the call must count
+// toward the limit until they are released.
+func TestUnreadCalls_KeepTheirSlots(t *testing.T) {
+	parallel(t)
+	const limit = 5
+	fx := newFixture(t, postgres(t), shortWriteTimeout, maxSubscriptions(limit))
+	fx.publishN(testStream, 20, 50_000)
+	client := dial(t, fx.b.Addr)
+	fx.subscribeN(client, limit, fromOldest(testStream))
+	fx.awaitSubscribers(0)
+	requireLimitReached(t, fx.subscribeError(live(testStream)))
+	require.NoError(t, client.Close())
+	fx.requireFreeSlots(limit)
+}
+
+// A connection that is otherwise active may leave up to 100 ended calls unread.
+func TestUnreadCalls_LimitedPerConnection(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), shortWriteTimeout, shortUnreadTimeout)
+	fx.publishN(testStream, 20, 50_000)
+	defer repeat(t, 50*time.Millisecond, func() error { return fx.tryPublish(durable(otherStream, "x")) })()
+	connect := func(unreadCalls int) (activeCallEnded <-chan error) {
+		client := dial(t, fx.b.Addr)
+		activeCallEnded = async(fx.subscribeVia(client, live(otherStream)).readToEnd)
+		fx.subscribeN(client, unreadCalls, fromOldest(testStream))
+		return activeCallEnded
+	}
+	belowLimit, aboveLimit := connect(3), connect(110)
+	requireCode(t, <-aboveLimit, codes.Unavailable)
+	fx.awaitSubscribers(1)
+	time.Sleep(2 * time.Second) // another unread timeout
+	require.Empty(t, belowLimit)
+}

@@ -1,0 +1,134 @@
+package integration
+
+import (
+	"math/rand/v2"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestCloseStream_ReachesLiveAndReplayingSubscribers(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newCluster(t, db, smallTail)
+		const frames = 150
+		last := fx.publishN(testStream, frames, 4000)[frames-1]
+		var subs []*subscription
+		for _, addr := range []string{fx.a.Addr, fx.b.Addr} {
+			subs = append(subs, fx.subscribeN(dial(t, addr), 2, live(testStream), fromOldest(testStream))...)
+		}
+		require.NoError(t, fx.closeStream(testStream))
+		for _, sub := range subs {
+			sub.requireClosed(last)
+			require.Empty(t, sub.gaps())
+		}
+	})
+}
+
+func TestCloseStream_PublishReopensWithNewEpoch(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newCluster(t, db)
+		old := fx.publishN(testStream, 3, 0)
+		sub := fx.subscribe(fromOldest(testStream))
+		request := &fanfarev1.CloseStreamRequest{Channel: testStream.Channel, Scope: testStream.Scope, ExpectedEpoch: &old[2].Epoch}
+		response, err := fx.a.Client.CloseStream(fx.ctx, request)
+		require.NoError(t, err)
+		require.Equal(t, old[2], toPosition(response.GetLast()))
+		require.False(t, response.GetAlreadyClosed())
+		sub.requireClosed(old[2])
+		fx.resume(testStream, old[1]).requireClosed(old[2])
+
+		waiting := fx.subscribe(fromOldest(testStream))
+		reopened := fx.publish(durable(testStream, "reopened"))
+		require.EqualValues(t, 1, reopened.Sequence)
+		require.NotEqual(t, old[0].Epoch, reopened.Epoch)
+		waiting.requirePayloads("reopened")
+		for _, start := range []backlog.Position{old[1], {}} {
+			stale := fx.subscribe(after(testStream, start))
+			stale.requireGap(gapEpochChanged)
+			stale.requirePayloads("reopened")
+		}
+		_, err = fx.a.Client.CloseStream(fx.ctx, request)
+		require.Error(t, err, "a late retry must not close the new epoch")
+	})
+}
+
+// The frame must either arrive before Closed or start the next epoch.
+func TestCloseStream_RacesWithPublish(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newCluster(t, db)
+		for round := range testenv.Scale(20, 100) {
+			s := nthStream(round)
+			first := fx.publish(durable(s, "first"))
+			sub := fx.subscribe(fromOldest(s))
+			closed := async(func() error {
+				time.Sleep(rand.N(2 * time.Millisecond))
+				return fx.closeStream(s)
+			})
+			time.Sleep(rand.N(2 * time.Millisecond))
+			second := fx.publish(durable(s, "second"))
+			require.NoError(t, <-closed)
+			if second.Epoch == first.Epoch {
+				sub.requireClosed(second)
+			} else {
+				sub.requireClosed(first)
+				fx.subscribe(fromOldest(s)).requirePayloads("second")
+			}
+		}
+	})
+}
+
+// awaitLockWait waits until a session in the test's database is blocked on a lock.
+func (fx *fixture) awaitLockWait() {
+	fx.t.Helper()
+	conn := fx.dialSQL()
+	testenv.Eventually(fx.t, "a blocked session", func() bool {
+		return pgtest.Query[bool](fx.t, conn, `select exists (select from pg_stat_activity
+			where datname = current_database() and wait_event in ('transactionid', 'tuple'))`)
+	})
+}
+
+func TestCloseStream_WaitsForPublishingTransaction(t *testing.T) {
+	parallel(t)
+	fx := newCluster(t, postgres(t), noResync)
+	first := fx.publish(durable(testStream, "first"))
+	sub := fx.subscribe(fromOldest(testStream))
+	conn := fx.dialSQL()
+	pgtest.Exec(t, conn, "begin; select fanfare.publish('test', 'main', 'second')")
+	closed := async(func() error { return fx.closeStream(testStream) })
+	fx.awaitLockWait()
+	fx.awaitReconnect(func() { fx.killListener(fx.dialSQL()) })
+	require.Empty(t, closed)
+
+	pgtest.Exec(t, conn, "commit")
+	require.NoError(t, <-closed)
+	sub.requireClosed(backlog.Position{Epoch: first.Epoch, Sequence: 2})
+}
+
+func TestCloseStream_InTransactionBlocksPublish(t *testing.T) {
+	parallel(t)
+	fx := newCluster(t, postgres(t))
+	conn := fx.dialSQL()
+	publishDuringClose := func(outcome string) {
+		pgtest.Exec(t, conn, "begin; select fanfare.close_stream('test', 'main')")
+		published := async(func() error { return fx.tryPublish(durable(testStream, "after "+outcome)) })
+		fx.awaitLockWait()
+		require.Empty(t, published)
+		pgtest.Exec(t, conn, outcome)
+		require.NoError(t, <-published)
+	}
+	fx.publish(durable(testStream, "first"))
+	sub := fx.subscribe(fromOldest(testStream))
+
+	publishDuringClose("rollback")
+	sub.requirePayloads("first", "after rollback")
+	publishDuringClose("commit")
+	sub.requireClosed(sub.position)
+	fx.subscribe(fromOldest(testStream)).requirePayloads("after commit")
+}

@@ -1,0 +1,123 @@
+package integration
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"net"
+	"os"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/net/http2"
+	"google.golang.org/grpc/codes"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// shortKeepalive pings after one second, which is the minimum that grpc-go allows.
+func shortKeepalive(c *servicetest.Config) {
+	c.Service.Keepalive, c.Service.KeepaliveTimeout = time.Second, 3*time.Second
+}
+
+func TestKeepalive_KeepsIdleConnections(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, sqlite(t), shortKeepalive)
+	sub := fx.subscribe(live(testStream))
+	state := dialRaw(t, fx.b.Addr).await("three pings", func(s rawState) bool { return s.pings >= 3 })
+	require.Empty(t, state.goAways)
+	fx.requireMarkerNext(testStream, sub)
+}
+
+func TestKeepalive_RejectsPingFlood(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, sqlite(t))
+	sub, flooder := fx.subscribe(live(testStream)), dialRaw(t, fx.b.Addr)
+	for range 4 { // grpc-go tolerates two early pings after the first
+		flooder.write(func(f *http2.Framer) error { return f.WritePing(false, [8]byte{}) })
+	}
+	require.Contains(t, flooder.awaitClosed().goAways, http2.ErrCodeEnhanceYourCalm)
+	fx.requireMarkerNext(testStream, sub)
+}
+
+func TestKeepalive_ReleasesUnreachableClients(t *testing.T) {
+	parallel(t)
+	n := testenv.Scale(50, 1000)
+	fx := newFixture(t, sqlite(t), shortKeepalive, shortLinger, maxSubscriptions(n+1))
+	reachable := fx.subscribe(live(testStream))
+	proxy := pgtest.Proxy(t, fx.b.Addr)
+	defer proxy.Cut()
+	fx.subscribeN(dial(t, proxy.Addr()), n, liveStreams(n)...)
+	proxy.Blackhole(pgtest.BothWays)
+	fx.requireMarkerNext(testStream, reachable)
+	testenv.Eventually(t, "eviction of the unreachable client's streams", func() bool { return fx.b.Hub.Stats().Streams == 1 })
+	fx.requireFreeSlots(n)
+}
+
+func TestHeartbeat_KeepsStreamOpenThroughProxy(t *testing.T) {
+	parallel(t)
+	const heartbeat, idleTimeout = 200 * time.Millisecond, 3 * time.Second
+	subscribeViaProxy := func(fx *fixture) *subscription {
+		proxy := pgtest.Proxy(t, fx.b.Addr)
+		proxy.SetIdleTimeout(idleTimeout)
+		return fx.subscribeVia(dial(t, proxy.Addr()), live(testStream))
+	}
+	fx := newFixture(t, sqlite(t), func(c *servicetest.Config) { c.Service.Heartbeat = heartbeat })
+	sub := subscribeViaProxy(fx)
+	withoutHeartbeat := subscribeViaProxy(newFixture(t, sqlite(t), func(c *servicetest.Config) { c.Service.Heartbeat = time.Hour }))
+
+	requireCode(t, withoutHeartbeat.readToEnd(), codes.Unavailable)
+	fx.requireMarkerNext(testStream, sub)
+	require.Positive(t, sub.heartbeats)
+}
+
+// This test waits for the server's fixed 10-second handshake timeout.
+func TestConnection_IncompleteHandshakeTimesOut(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, sqlite(t), shortKeepalive)
+	sub := fx.subscribe(live(testStream))
+	request := bytes.NewBufferString(http2.ClientPreface)
+	framer := http2.NewFramer(request, nil)
+	require.NoError(t, framer.WriteSettings())
+	require.NoError(t, framer.WriteRawFrame(http2.FrameHeaders, http2.FlagHeadersEndHeaders, 1, make([]byte, 100)))
+
+	conns := map[string]net.Conn{}
+	for name, length := range map[string]int{
+		"no data":         0,
+		"partial preface": 5,
+		"no settings":     len(http2.ClientPreface),
+		"partial headers": request.Len() - 50, // ended by keepalive
+	} {
+		conn, err := net.Dial("tcp", fx.b.Addr)
+		require.NoError(t, err)
+		defer conn.Close()
+		require.NoError(t, conn.SetDeadline(time.Now().Add(testenv.Timeout)))
+		_, err = conn.Write(request.Bytes()[:length])
+		require.NoError(t, err)
+		conns[name] = conn
+	}
+	for name, conn := range conns {
+		_, err := io.Copy(io.Discard, conn)
+		require.NotErrorIs(t, err, os.ErrDeadlineExceeded, name)
+	}
+	fx.requireMarkerNext(testStream, sub)
+}
+
+func TestConnection_MaxConcurrentStreams(t *testing.T) {
+	parallel(t)
+	const limit = 10
+	fx := newFixture(t, sqlite(t), func(c *servicetest.Config) { c.Service.MaxConcurrentStreams = limit })
+	full := dial(t, fx.b.Addr)
+	subs := fx.subscribeN(full, limit, live(testStream))
+
+	ctx, cancel := context.WithTimeout(fx.ctx, 200*time.Millisecond)
+	defer cancel()
+	_, err := fx.trySubscribe(ctx, full, live(testStream))
+	requireCode(t, err, codes.DeadlineExceeded)
+	fx.subscribe(live(testStream)) // other connections are unaffected
+	subs[0].cancel()
+	fx.subscribeVia(full, live(testStream))
+}

@@ -1,0 +1,254 @@
+package integration
+
+import (
+	"errors"
+	"io"
+	"math/rand/v2"
+	"runtime"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/net/http2"
+	"golang.org/x/sync/errgroup"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// The tests in this file measure the whole process, so they must not run in parallel.
+
+func heapBytes() int {
+	// Finalized objects and sync.Pool contents are freed by the second collection.
+	runtime.GC()
+	runtime.GC()
+	var stats runtime.MemStats
+	runtime.ReadMemStats(&stats)
+	return int(stats.HeapAlloc)
+}
+
+// leakCheck records the goroutine count. The returned function waits until the hub is
+// empty and the count is back at that level.
+func (fx *fixture) leakCheck() (awaitCleanup func()) {
+	fx.publish(durable(otherStream, "warm-up"))
+	limit := runtime.NumGoroutine() + 5 // connection pools may grow
+	return func() {
+		fx.t.Helper()
+		testenv.Eventually(fx.t, "an empty hub", func() bool {
+			stats := fx.b.Hub.Stats()
+			return stats.Streams == 0 && stats.Subscribers == 0 && stats.TailBytes == 0 && stats.PageBytes == 0
+		})
+		testenv.Eventually(fx.t, "goroutines to exit", func() bool { return runtime.NumGoroutine() <= limit })
+	}
+}
+
+// churnStreams subscribes to the streams in [from, to) and ends each subscription in one
+// of three ways: canceled while the stream is empty, canceled after a frame, or closed.
+func (fx *fixture) churnStreams(from, to int) {
+	fx.t.Helper()
+	var g errgroup.Group
+	g.SetLimit(20)
+	for i := from; i < to; i++ {
+		g.Go(func() error {
+			s := nthStream(i)
+			sub, err := fx.trySubscribe(fx.ctx, fx.b.Client, fromOldest(s))
+			defer sub.cancel()
+			if err != nil || i%3 == 0 {
+				return err
+			}
+			if err := errors.Join(fx.tryPublish(durable(s, "x")), sub.skipTo(1)); err != nil || i%3 == 1 {
+				return err
+			}
+			if err := fx.closeStream(s); err != nil {
+				return err
+			}
+			if err := sub.readToEnd(); !errors.Is(err, io.EOF) {
+				return err
+			}
+			return nil
+		})
+	}
+	require.NoError(fx.t, g.Wait())
+}
+
+func TestMemory_ShortLivedStreams(t *testing.T) {
+	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
+		fx := newFixture(t, db, shortLinger)
+		awaitCleanup := fx.leakCheck()
+		streams := testenv.Scale(400, 60_000)
+		fx.churnStreams(0, streams/4)
+		awaitCleanup()
+		before := heapBytes()
+		fx.churnStreams(streams/4, streams)
+		awaitCleanup()
+		require.Less(t, heapBytes()-before, testenv.Scale(1<<20, 2<<20))
+	})
+}
+
+func TestMemory_LongLivedSubscription(t *testing.T) {
+	const batch = 200
+	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Hub.TailFrames = batch })
+	sub := fx.subscribe(live(testStream))
+	frames := generate(batch, func(i int) *fanfarev1.FrameInput { return ephemeral(testStream, padded(i, 200)) })
+	deliver := func(n int) {
+		for range n / batch {
+			fx.publishAll(frames...)
+			sub.next(batch)
+		}
+	}
+	deliver(1000)
+	heap, goroutines := heapBytes(), runtime.NumGoroutine()
+	deliver(testenv.Scale(5000, 2_000_000))
+	require.Less(t, heapBytes()-heap, 512<<10)
+	testenv.Eventually(t, "a stable goroutine count", func() bool { return runtime.NumGoroutine() <= goroutines+2 })
+}
+
+func TestMemory_StalledSubscribers(t *testing.T) {
+	const tailBytes, frameBytes, stalled = 1 << 20, 50_000, 10
+	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Hub.TailBytes = tailBytes })
+	active := fx.subscribe(live(testStream))
+	fx.subscribeN(dial(t, fx.b.Addr), stalled, live(testStream))
+	before := heapBytes()
+	for i := range testenv.Scale(200, 3600) {
+		frame := durable(testStream, padded(i, frameBytes))
+		frame.Ephemeral = i%2 == 1
+		fx.publish(frame)
+		active.next(1)
+	}
+	// Each stalled call holds its flow-control window, the server's write quota and a frame.
+	const perCall, slack = 2*64<<10 + frameBytes, 2 << 20
+	require.Less(t, heapBytes()-before, tailBytes+stalled*perCall+slack)
+}
+
+// The server must not load a page for every ReadFrames call of a client that reads none.
+func TestMemory_UnreadPages(t *testing.T) {
+	fx := newFixture(t, postgres(t))
+	const calls, pageBytes = 100, 1_000_000
+	fx.publishN(testStream, 1, pageBytes)
+	before := heapBytes()
+	client := dialRaw(t, fx.b.Addr)
+	client.startCalls(calls, fanfarev1.FanfareService_ReadFrames_FullMethodName, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, Scope: testStream.Scope})
+	// Other connections are still served. These reads also give the stalled calls time to run.
+	for range calls {
+		require.Len(t, fx.readFrames(testStream, nil).GetFrames(), 1)
+	}
+	require.Less(t, heapBytes()-before, calls*pageBytes*6/10)
+
+	// Canceling some calls and opening the windows lets the others finish.
+	for i := range uint32(calls / 2) {
+		client.write(func(f *http2.Framer) error { return f.WriteRSTStream(2*i+1, http2.ErrCodeCancel) })
+	}
+	client.write(func(f *http2.Framer) error {
+		return errors.Join(f.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 1 << 30}), f.WriteWindowUpdate(0, 1<<30))
+	})
+	client.await("the remaining responses", func(s rawState) bool { return s.succeeded == calls/2 })
+}
+
+func TestMemory_SubscribersDisconnectDuringDelivery(t *testing.T) {
+	fx := newFixture(t, postgres(t), shortLinger)
+	awaitCleanup := fx.leakCheck()
+	stop := repeat(t, time.Millisecond, func() error { return fx.tryPublish(ephemeral(testStream, "x")) })
+	defer stop()
+	for range testenv.Scale(4, 100) {
+		clients := generate(testenv.Scale(30, 200), func(int) *clientConn { return dial(t, fx.b.Addr) })
+		concurrently(t, len(clients), func(i int) error {
+			defer clients[i].reset()
+			sub, err := fx.trySubscribe(fx.ctx, clients[i], live(testStream))
+			if err != nil {
+				return err
+			}
+			_, err = sub.tryNext(rand.N(6))
+			switch i % 3 {
+			case 0:
+				sub.cancel()
+			case 1:
+				_ = clients[i].Close()
+			}
+			return err
+		})
+	}
+	stop()
+	awaitCleanup()
+}
+
+func TestMemory_AbortedSessions(t *testing.T) {
+	const limit = 200
+	fx := newFixture(t, postgres(t), shortLinger, maxSubscriptions(limit), shortWriteTimeout, shortUnreadTimeout)
+	for i := range 4 {
+		fx.publishN(nthStream(i), 20, 20_000)
+	}
+	awaitCleanup := fx.leakCheck()
+	for round := range testenv.Scale(20, 400) {
+		client := dial(t, fx.b.Addr)
+		session := fx.openSession(client)
+		n := rand.N(40)
+		for id := 1; id <= n; id++ {
+			request := subscribeRequest(id, fromOldest(nthStream(id%6)))
+			if id%5 == 0 {
+				request.GetSubscribe().Credit = new(rand.Uint64N(100_000))
+			}
+			session.send(request)
+			if id%7 == 0 {
+				session.send(unsubscribeRequest(id - 1))
+			}
+		}
+		for range rand.N(n/4 + 1) {
+			require.NoError(t, session.recv())
+		}
+		switch round % 4 {
+		case 0:
+			session.cancel()
+		case 1:
+			require.NoError(t, client.Close())
+		case 2:
+			require.NoError(t, session.call.CloseSend())
+			require.ErrorIs(t, session.readToEnd(), io.EOF)
+		}
+		client.reset()
+	}
+	awaitCleanup()
+	fx.requireFreeSlots(limit)
+}
+
+func TestMemory_SessionSubscriptions(t *testing.T) {
+	fx := newFixture(t, postgres(t), shortLinger)
+	n, maxBytesEach := testenv.Scale(2000, 20_000), testenv.Scale(2048, 1024)
+	call := fx.openSession(fx.b.Client).call
+	awaitCleanup := fx.leakCheck()
+	// exchange sends one request per subscription and discards responses until n match.
+	exchange := func(request func(id int) *fanfarev1.SessionRequest, match func(*fanfarev1.SessionResponse) bool) {
+		sent := async(func() (err error) {
+			for id := 1; id <= n && err == nil; id++ {
+				err = call.Send(request(id))
+			}
+			return err
+		})
+		for matched := 0; matched < n; {
+			response, err := call.Recv()
+			require.NoError(t, err)
+			if match(response) {
+				matched += len(response.GetSubscriptionIds())
+			}
+		}
+		require.NoError(t, <-sent)
+	}
+	measure := func(streams int) (used, retained int) {
+		before := heapBytes()
+		exchange(func(id int) *fanfarev1.SessionRequest { return subscribeRequest(id, live(nthStream(id%streams))) },
+			func(r *fanfarev1.SessionResponse) bool { return r.GetCaughtUp() != nil })
+		require.Equal(t, n, fx.b.Hub.Stats().Subscribers)
+		used = heapBytes() - before
+		exchange(unsubscribeRequest, func(r *fanfarev1.SessionResponse) bool { return r.GetUnsubscribed() != nil })
+		awaitCleanup()
+		return used, heapBytes() - before
+	}
+	for _, streams := range []int{1, n} {
+		const maxBytesPerStream = 1536
+		measure(streams) // warm up maps and buffers
+		used, retained := measure(streams)
+		t.Logf("%d streams: %d bytes per subscription", streams, used/n)
+		require.Less(t, used, n*maxBytesEach+streams*maxBytesPerStream)
+		require.Less(t, retained, n*maxBytesEach/8+1<<20)
+	}
+}

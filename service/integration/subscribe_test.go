@@ -1,0 +1,227 @@
+package integration
+
+import (
+	"context"
+	"errors"
+	"math/rand/v2"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding/gzip"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestSubscribe_ReceivesFramePublishedRightAfterAck(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newCluster(t, db, noResync)
+		for i := range testenv.Scale(40, 300) {
+			sub := fx.subscribe(live(nthStream(i)))
+			fx.requireMarkerNext(nthStream(i), sub)
+			sub.cancel()
+		}
+	})
+}
+
+// Each round publishes a single frame, because more traffic would hide a lost wake-up.
+func TestSubscribe_RacesWithPublish(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newCluster(t, db, noResync)
+		clients := []fanfarev1.FanfareServiceClient{fx.b.Client, sessionClient(t, fx.b)}
+		concurrently(t, 10, func(worker int) error {
+			for round := range testenv.Scale(12, 100) {
+				// Each stream is used twice: first new, then resident in the hub.
+				s, sequence := nthStream(1000*worker+round/2), uint64(1+round%2)
+				published := async(func() error {
+					time.Sleep(rand.N(3 * time.Millisecond))
+					return fx.tryPublish(durable(s, "x"))
+				})
+				sub, err := fx.trySubscribe(fx.ctx, clients[worker%2], fromOldest(s))
+				if err != nil {
+					return err
+				}
+				if err := errors.Join(sub.skipTo(sequence), <-published); err != nil {
+					return err
+				}
+				sub.cancel()
+			}
+			return nil
+		})
+	})
+}
+
+// The database finds no frames, new frames commit, and only then does the stale query
+// result reach the replica.
+func TestSubscribe_FramesCommittedDuringLoad(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), noResync)
+	proxy, conn := fx.proxyPools(), fx.dialSQL()
+	head := fx.publish(durable(nthStream(1), "head"))
+	for i, request := range []*fanfarev1.SubscribeRequest{fromOldest(nthStream(0)), after(nthStream(1), head)} {
+		s := nthStream(i)
+		queried := proxy.HoldReply(s.Channel)
+		var sub *subscription
+		subscribed := async(func() (err error) {
+			sub, err = fx.trySubscribe(fx.ctx, fx.b.Client, request)
+			return err
+		})
+		select {
+		case <-queried:
+		case err := <-subscribed:
+			t.Fatalf("Subscribe returned without loading the stream: %v", err)
+		}
+		testenv.Eventually(t, "the load query to finish", func() bool {
+			return pgtest.Query[bool](t, conn, `select bool_and(state = 'idle') from pg_stat_activity
+				where datname = current_database() and application_name like 'fanfare-load%'`)
+		})
+		fx.publishN(s, 3, 0)
+		proxy.Restore()
+		require.NoError(t, <-subscribed)
+		sub.requirePayloads("0", "1", "2")
+		fx.requireMarkerNext(s, sub)
+	}
+}
+
+func TestSubscribe_WaitsForListener(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t))
+	proxy := fx.proxyListener()
+	proxy.Refuse()
+	proxy.Cut()
+	fx.awaitListening(false)
+
+	var sub *subscription
+	subscribed := async(func() (err error) {
+		sub, err = fx.trySubscribe(fx.ctx, fx.b.Client, live(testStream))
+		return err
+	})
+	ctx, cancel := context.WithTimeout(fx.ctx, 200*time.Millisecond)
+	defer cancel()
+	_, err := fx.trySubscribe(ctx, fx.b.Client, live(testStream))
+	require.Contains(t, []codes.Code{codes.DeadlineExceeded, codes.Unavailable}, status.Code(err))
+
+	proxy.Restore()
+	require.NoError(t, <-subscribed)
+	fx.requireMarkerNext(testStream, sub)
+	fx.awaitSubscribers(1)
+}
+
+// Half of the calls time out within milliseconds, which must not affect the others.
+func TestSubscribe_BurstAtStartup(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newFixture(t, db)
+		subs := make([]*subscription, testenv.Scale(50, 200))
+		concurrently(t, 2*len(subs), func(i int) (err error) {
+			if i%2 == 0 {
+				subs[i/2], err = fx.trySubscribe(fx.ctx, fx.b.Client, live(nthStream(i/2)))
+				return err
+			}
+			ctx, cancel := context.WithTimeout(fx.ctx, rand.N(10*time.Millisecond))
+			defer cancel()
+			_, _ = fx.trySubscribe(ctx, fx.b.Client, live(nthStream(i)))
+			return nil
+		})
+		fx.publishToStreams(len(subs), "x")
+		for _, sub := range subs {
+			sub.requirePayloads("x")
+		}
+	})
+}
+
+func TestSubscribe_ReplayPrecedesLiveFrames(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newCluster(t, db, func(c *servicetest.Config) { c.Hub.TailFrames, c.Hub.PageFrames = 50, 50 })
+		const stored = 200
+		fx.publishN(testStream, stored, 4000)
+		sub := fx.subscribeVia(dial(t, fx.b.Addr), fromOldest(testStream))
+		sub.requireSequences(1, 10)
+
+		// The subscriber is stalled in the middle of its replay.
+		for i := range 10 {
+			fx.publish(ephemeral(testStream, strconv.Itoa(2*i)))
+			fx.publish(durable(testStream, strconv.Itoa(2*i+1)))
+		}
+		sub.awaitCaughtUp()
+		require.GreaterOrEqual(t, sub.position.Sequence, uint64(stored))
+		sub.requireSequences(11, stored)
+		sub.requirePayloads(generate(20, strconv.Itoa)...)
+		fx.requireMarkerNext(testStream, sub)
+		require.Len(t, sub.notices, 1)
+	})
+}
+
+func TestSubscribe_ConcurrentPublishersShareOneOrder(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newCluster(t, db)
+		rec := fx.record()
+		for i := range 4 {
+			rec.follow(testStream, servicetest.FollowerConfig{Pick: fx.randomClient, ReconnectEvery: time.Duration(i) * 100 * time.Millisecond})
+		}
+		concurrently(t, 16, func(p int) error {
+			for i := range testenv.Scale(15, 250) {
+				// Every other frame is too large to inline in a NOTIFY.
+				if _, err := rec.publisher(p).Publish(fx.ctx, durable(testStream, padded(1000*p+i, i%2*9000))); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+		rec.follow(testStream, servicetest.FollowerConfig{Pick: fx.randomClient})
+		rec.finish()
+	})
+}
+
+func TestSubscribe_BatchesFramesUpTo64KiB(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t))
+	const frames = 3 * 100
+	for range 3 {
+		fx.publishN(testStream, 99, 1000)
+		fx.publishN(testStream, 1, 100_000)
+	}
+	sub := fx.subscribe(fromOldest(testStream))
+	messages := 0
+	for received := 0; received < frames; messages++ {
+		response, err := sub.call.Recv()
+		require.NoError(t, err)
+		require.Nil(t, response.GetNotice())
+		if len(response.GetFrames()) > 1 {
+			require.LessOrEqual(t, proto.Size(response), 64<<10)
+		}
+		received += len(response.GetFrames())
+	}
+	require.Less(t, messages, frames/5)
+}
+
+func TestSubscribe_HeartbeatsInterleaveWithFrames(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Service.Heartbeat = time.Millisecond })
+	subs := fx.subscribeN(fx.b.Client, 4, liveStreams(4)...)
+	concurrently(t, len(subs), func(i int) error {
+		defer repeat(t, 3*time.Millisecond, func() error { return fx.tryPublish(durable(nthStream(i), padded(0, rand.N(20_000)))) })()
+		defer subs[i].cancel()
+		return subs[i].readUntil(func() bool { return len(subs[i].frames) >= testenv.Scale(30, 150) && subs[i].heartbeats >= 3 })
+	})
+}
+
+// A compressor that buffered small messages would delay each frame until the next one.
+func TestSubscribe_GzipClient(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, sqlite(t))
+	client := dial(t, fx.b.Addr, grpc.WithDefaultCallOptions(grpc.UseCompressor(gzip.Name)))
+	sub := fx.subscribeVia(client, live(testStream))
+	for i := range 3 {
+		_, err := client.Publish(fx.ctx, &fanfarev1.PublishRequest{Frame: durable(testStream, padded(i, 1000))})
+		require.NoError(t, err)
+		sub.requirePayloads(strconv.Itoa(i))
+	}
+}
