@@ -16,16 +16,15 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 )
 
-// Mode says where calls may go.
+// Mode selects which servers a Conn may use.
 type Mode int
 
-// Modes.
 const (
-	// Automatic goes to the hub, and to a server in this process when the hub fails.
+	// Automatic uses the hub and fails over to an in-process server.
 	Automatic Mode = iota
-	// HubOnly waits for the hub when it fails, as an ordinary connection does.
+	// HubOnly never fails over. It behaves like an ordinary gRPC connection to the hub.
 	HubOnly
-	// LocalOnly has no hub: the process serves itself from its first call.
+	// LocalOnly always uses an in-process server, which starts on the first call.
 	LocalOnly
 )
 
@@ -37,55 +36,58 @@ func (m Mode) String() string {
 	case HubOnly:
 		return "hub only"
 	case LocalOnly:
-		return "own only"
+		return "local only"
 	default:
 		return "mode " + strconv.Itoa(int(m))
 	}
 }
 
-// Config configures a Conn. Hub and Database are required, but for HubOnly, which
-// needs no Database, and LocalOnly, which needs no Hub.
+// Config configures a Conn.
 type Config struct {
-	// Hub is the address of the host's hub, as its --grpc: unix:///PATH, or host:port
-	// of a loopback address.
+	// Hub is the hub's --grpc address: unix:///PATH, or a loopback host:port. It is
+	// required unless Mode is LocalOnly.
 	Hub string
-	// Database is the URL of the hub's database, for the process's own connections.
-	// Its schema has been migrated; the role needs what a server's needs. At most 10
-	// connections are held beside one that listens, two or three when little happens.
+	// Database is the PostgreSQL URL that the local server uses. It must name the hub's
+	// database, already migrated, and a role with a server's privileges. It is required
+	// unless Mode is HubOnly.
+	//
+	// The local server holds one LISTEN connection and up to 10 others (two or three
+	// under light load).
 	Database string
-	// ListenDatabase is where LISTEN goes if Database leads through a transaction
-	// pooler. Empty: Database.
+	// ListenDatabase is the URL for the LISTEN connection. Set it if Database points to
+	// a transaction pooler. The default is Database.
 	ListenDatabase string
-	// Schema is the hub's --schema. Empty: fanfare.
+	// Schema must match the hub's --schema. The default is "fanfare".
 	Schema string
-	// Mode is Automatic unless set.
+	// Mode defaults to Automatic.
 	Mode Mode
 
-	// ConnectTimeout is how long the hub may take to answer a new connection. 0: 5 s.
+	// ConnectTimeout limits connecting to the hub, including the HTTP/2 handshake. The
+	// default is 5 s.
 	ConnectTimeout time.Duration
-	// AckTimeout is how long the hub may leave a subscription without any answer while
-	// the client waits for one. A hub answers within 20 s if its database does not. 0:
-	// 30 s.
+	// AckTimeout limits the wait for the hub's first response to a subscription. A
+	// working hub responds within 20 s even if its database is down. The default is 30
+	// s.
 	AckTimeout time.Duration
-	// RestartWait is how long a hub that has said it is going away may be absent.
-	// Meanwhile calls wait. 0: 5 s; negative: not at all.
+	// RestartWait is how long calls wait for a draining hub to restart before the Conn
+	// fails over. The default is 5 s; a negative value disables waiting.
 	RestartWait time.Duration
 
-	// Instance names this process in pg_stat_activity while it serves itself. Empty:
-	// own:HOST-PID.
+	// Instance identifies the local server's connections in pg_stat_activity. The
+	// default is "local:HOST-PID".
 	Instance string
-	// MaxMessageBytes bounds what is received in one message; it must be above the
-	// largest payload by about 30 KiB. 0: 16 MiB.
+	// MaxMessageBytes limits the size of a received message. It must exceed the largest
+	// payload by about 30 KiB. The default is 16 MiB.
 	MaxMessageBytes int
-	// DialOptions are added to those of the connections to the hub and to the own
-	// server: interceptors, credentials for each call, handlers of statistics.
+	// DialOptions, such as interceptors, per-RPC credentials and stats handlers, apply
+	// to both the hub and the local server.
 	DialOptions []grpc.DialOption
-	// Logger gets a line when the Conn goes elsewhere, and what a server logs while
-	// the process serves itself. Nil: slog.Default.
+	// Logger receives failover events and the local server's logs. The default is
+	// slog.Default().
 	Logger *slog.Logger
-	// OnFailover, if not nil, is called each time that the process has begun to serve
-	// itself instead of calling the hub, with the reason and what was seen. It must not
-	// block; calls wait for it.
+	// OnFailover, if not nil, is called after each switch from the hub to the local
+	// server, with the reason and the underlying error. It must not block, because calls
+	// wait for it.
 	OnFailover func(Reason, error)
 }
 
@@ -103,25 +105,24 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// defaultInstance tells the own connections of workers from those of servers.
 func defaultInstance() string {
 	host, err := os.Hostname()
 	if err != nil {
 		host = "unknown"
 	}
-	return "own:" + host + "-" + strconv.Itoa(os.Getpid())
+	return "local:" + host + "-" + strconv.Itoa(os.Getpid())
 }
 
-// check expects defaults to be set.
-func (c *Config) check() error {
+// validate must be called after withDefaults.
+func (c *Config) validate() error {
 	switch {
 	case c.Mode < Automatic || c.Mode > LocalOnly:
-		return fmt.Errorf("there is no %s", c.Mode)
+		return fmt.Errorf("invalid %s: use Automatic, HubOnly or LocalOnly", c.Mode)
 	case c.ConnectTimeout < 0 || c.AckTimeout < 0 || c.MaxMessageBytes < 0:
 		return errors.New("ConnectTimeout, AckTimeout and MaxMessageBytes must not be negative")
 	}
 	if c.Mode != LocalOnly {
-		if _, _, err := socketOf(c.Hub); err != nil {
+		if _, _, err := parseAddress(c.Hub); err != nil {
 			return err
 		}
 	}
@@ -129,15 +130,15 @@ func (c *Config) check() error {
 		return nil
 	}
 	if c.Database == "" {
-		return fmt.Errorf("the mode %s needs a Database", c.Mode)
+		return fmt.Errorf("missing Database: required in %s mode", c.Mode)
 	}
-	return errors.Join(c.store(c.Database).Check(), c.store(c.ListenDatabase).Check())
+	return errors.Join(c.storeConfig(c.Database).Check(), c.storeConfig(c.ListenDatabase).Check())
 }
 
-// store is the configuration of the own store. A worker serves itself only, so
-// that few connections do; those for publishing are the batch, two for streams that
-// foreign transactions hold, one each for batches and policies, and two shared.
-func (c *Config) store(url string) pgbacklog.Config {
+// storeConfig returns the local server's store configuration. The pools are small
+// because they serve a single process. Publishing uses up to seven connections: one for
+// group commits, two lanes, one for batches, one for policies and two shared.
+func (c *Config) storeConfig(url string) pgbacklog.Config {
 	return pgbacklog.Config{
 		URL:        url,
 		Schema:     c.Schema,
@@ -150,17 +151,17 @@ func (c *Config) store(url string) pgbacklog.Config {
 	}
 }
 
-// socketOf returns how to dial an address.
-func socketOf(address string) (network, name string, err error) {
+// parseAddress converts a hub address to arguments for net.Dial.
+func parseAddress(address string) (network, name string, err error) {
 	if name, ok := strings.CutPrefix(address, "unix:"); ok {
 		name, ok = strings.CutPrefix(name, "//")
 		if !ok || !path.IsAbs(name) {
-			return "", "", fmt.Errorf("the hub's address %q is not unix:///PATH, with an absolute path", address)
+			return "", "", fmt.Errorf("invalid hub address %q: use unix:///PATH with an absolute path", address)
 		}
 		return "unix", name, nil
 	}
 	if !strings.Contains(address, ":") {
-		return "", "", fmt.Errorf("the hub's address %q is neither unix:///PATH nor host:port", address)
+		return "", "", fmt.Errorf("invalid hub address %q: use unix:///PATH or host:port", address)
 	}
 	return "tcp", address, nil
 }

@@ -3,54 +3,58 @@ package failover
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"sync"
 	"time"
 
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service"
 )
 
-// Conn is a connection to the hub or to a server in this process. It implements
-// grpc.ClientConnInterface; its methods may be called concurrently. A process makes
-// one and shares it.
+// Conn is a gRPC client connection that sends calls to the hub or to a local server. It
+// is safe for concurrent use. Create one per process and share it.
 type Conn struct {
 	cfg Config
 	// running counts the goroutines that Close waits for.
 	running sync.WaitGroup
-	// returning has room for one ReturnToHub at a time.
+	// returning is a semaphore that serializes ReturnToHub.
 	returning chan struct{}
 
-	mu sync.Mutex // guards what follows; nothing blocks while it is held
-	// way is where calls go; nil for LocalOnly before the first.
-	way *way
-	// ways are those that have not closed: that one, and those that were left and have
-	// calls.
-	ways map[*way]struct{}
-	// since, reason and seen tell of it; see State.
+	mu sync.Mutex // guards the fields below; never held while blocking
+	// route receives new calls. In LocalOnly mode it is nil until the first call.
+	route *route
+	// routes holds the current route and the retired routes that still have calls.
+	routes map[*route]struct{}
+	// since, reason and cause are reported by State.
 	since  time.Time
 	reason Reason
-	seen   error
-	// starting is a start of the own server under way; nil if there is none.
-	starting *start
-	// waitUntil is how long a hub that drains may be absent.
-	waitUntil time.Time
-	outage    outage
-	closed    bool
+	cause  error
+	// starting is the local server startup in progress, or nil.
+	starting *startup
+	// restartDeadline is when calls stop waiting for a draining hub to restart.
+	restartDeadline time.Time
+	backoff         startBackoff
+	closed          bool
 }
 
 var _ grpc.ClientConnInterface = (*Conn)(nil)
 
-// New returns a Conn, which connects when it is first used. The caller closes it. An
-// error is one of cfg.
+// New returns a Conn that connects on first use. It fails only if cfg is invalid. The
+// caller must call Close.
 func New(cfg Config) (*Conn, error) {
 	cfg = cfg.withDefaults()
-	if err := cfg.check(); err != nil {
+	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
-	c := &Conn{cfg: cfg, returning: make(chan struct{}, 1), ways: map[*way]struct{}{}, since: time.Now(), outage: newOutage()}
+	c := &Conn{cfg: cfg, returning: make(chan struct{}, 1), routes: map[*route]struct{}{}, since: time.Now(), backoff: newStartBackoff()}
 	if cfg.Mode == LocalOnly {
 		return c, nil
 	}
@@ -58,101 +62,98 @@ func New(cfg Config) (*Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	c.useLocked(c.hubWay(h)) // nobody else has c
+	c.setRouteLocked(c.hubRoute(h)) // c is not shared yet
 	return c, nil
 }
 
-func (c *Conn) hubWay(h *hubLink) *way {
-	return newWay(h.conn, h, func() {
-		_ = h.conn.Close() // it is open
-	})
+func (c *Conn) hubRoute(h *hubConn) *route {
+	return newRoute(h.conn, h, func() { _ = h.conn.Close() })
 }
 
-// useLocked has calls go a new way, which Close waits for from now on.
-func (c *Conn) useLocked(w *way) {
-	c.way = w
-	c.ways[w] = struct{}{}
+// setRouteLocked sends new calls to r and makes Close wait for it.
+func (c *Conn) setRouteLocked(r *route) {
+	c.route = r
+	c.routes[r] = struct{}{}
 	c.running.Go(func() {
-		<-w.closed
+		<-r.closed
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		delete(c.ways, w)
+		delete(c.routes, r)
 	})
 }
 
-// State tells where calls go.
+// State describes which server a Conn is using.
 type State struct {
-	// Hub is true if calls go to the hub, or would if there were one.
+	// Hub is true if calls go to the hub. It does not imply that the hub is reachable.
 	Hub bool
-	// Since is when that began.
+	// Since is the time of the last switch, or of New if there was none.
 	Since time.Time
-	// Reason is why the hub was left, and Err what was seen; of an own server that was
-	// not chosen by the mode.
+	// Reason and Err explain the failover. They are zero while the hub is in use, and in
+	// LocalOnly mode.
 	Reason Reason
 	Err    error
 }
 
-// State returns where calls go now.
+// State returns the current state.
 func (c *Conn) State() State {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return State{Hub: c.usesHubLocked(), Since: c.since, Reason: c.reason, Err: c.seen}
+	return State{Hub: c.usesHubLocked(), Since: c.since, Reason: c.reason, Err: c.cause}
 }
 
 // UsesHub reports whether calls go to the hub.
 func (c *Conn) UsesHub() bool { return c.State().Hub }
 
-func (c *Conn) usesHubLocked() bool { return c.cfg.Mode != LocalOnly && c.way.hub != nil }
+func (c *Conn) usesHubLocked() bool { return c.cfg.Mode != LocalOnly && c.route.hub != nil }
 
-// Close ends all calls and the own server, and waits for that. Unary calls that go on
-// where the Conn has left are ended, too. Calls that begin later are CANCELED. It returns
-// nil, and does nothing the second time.
+// Close cancels all calls, including unary calls that started before a switch, stops the
+// local server and waits for it. Later calls fail with CANCELED. Close is idempotent and
+// always returns nil.
 func (c *Conn) Close() error {
 	c.mu.Lock()
 	c.closed = true
-	ways, s := slices.Collect(maps.Keys(c.ways)), c.starting
+	routes, s := slices.Collect(maps.Keys(c.routes)), c.starting
 	c.mu.Unlock()
 	if s != nil {
 		s.cancel()
 	}
-	for _, w := range ways {
-		w.leave(errClosed, true)
+	for _, r := range routes {
+		r.retire(errClosed, true)
 	}
 	c.running.Wait()
 	return nil
 }
 
-// errClosed is the cause of calls that Close ended.
-var errClosed = errors.New("the connection has been closed")
+var errClosed = errors.New("connection closed")
 
 // Invoke implements grpc.ClientConnInterface.
 func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	call, err := c.begin(ctx, cancel, true)
+	call, err := c.startCall(ctx, cancel, true)
 	if err != nil {
 		return err
 	}
 	defer call.end()
-	err = call.way.conn.Invoke(ctx, method, args, reply, c.optionsFor(call.way, opts)...)
-	return c.judge(ctx, call.way, err)
+	err = call.route.conn.Invoke(ctx, method, args, reply, c.callOptions(call.route, opts)...)
+	return c.handleError(ctx, call.route, err)
 }
 
 // NewStream implements grpc.ClientConnInterface.
 func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption) (grpc.ClientStream, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
-	call, err := c.begin(ctx, cancel, false)
+	call, err := c.startCall(ctx, cancel, false)
 	if err != nil {
 		cancel(nil)
 		return nil, err
 	}
-	acks := c.acksFor(call, method)
-	// It waits while the hub takes no more calls on this connection.
-	acks.waiting(true)
-	s, err := call.way.conn.NewStream(ctx, desc, method, c.optionsFor(call.way, opts)...)
-	acks.waiting(false)
+	acks := c.ackTimerFor(call, method)
+	// NewStream blocks while the connection is at the hub's concurrent stream limit.
+	acks.setWaiting(true)
+	s, err := call.route.conn.NewStream(ctx, desc, method, c.callOptions(call.route, opts)...)
+	acks.setWaiting(false)
 	if err != nil {
-		err = c.judge(ctx, call.way, err)
+		err = c.handleError(ctx, call.route, err)
 		call.end()
 		cancel(nil)
 		return nil, err
@@ -160,35 +161,35 @@ func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method stri
 	return newStream(ctx, c, call, s, acks), nil
 }
 
-// acksFor watches for the acknowledgements that are due to a call; nil for none.
-func (c *Conn) acksFor(call *call, method string) *acks {
-	if !c.watches(call.way) {
+// ackTimerFor returns nil if the call needs no ack timeout.
+func (c *Conn) ackTimerFor(call *call, method string) *ackTimer {
+	if !c.canFailOver(call.route) {
 		return nil
 	}
-	return newAcks(method, c.cfg.AckTimeout, func() { call.cancel(errNotAcknowledged) })
+	return newAckTimer(method, c.cfg.AckTimeout, func() { call.cancel(errNotAcknowledged) })
 }
 
-// optionsFor has calls on the hub fail when it is away, whatever the caller asked
-// for: otherwise nobody would notice.
-func (c *Conn) optionsFor(w *way, opts []grpc.CallOption) []grpc.CallOption {
-	if !c.watches(w) {
+// callOptions disables WaitForReady for calls to the hub, because it would hide the
+// failures that trigger a failover.
+func (c *Conn) callOptions(r *route, opts []grpc.CallOption) []grpc.CallOption {
+	if !c.canFailOver(r) {
 		return opts
 	}
 	return append(opts[:len(opts):len(opts)], grpc.WaitForReady(false))
 }
 
-// watches reports whether w is to be left when it fails.
-func (c *Conn) watches(w *way) bool { return w.hub != nil && c.cfg.Mode == Automatic }
+// canFailOver reports whether a failure of r triggers a failover.
+func (c *Conn) canFailOver(r *route) bool { return r.hub != nil && c.cfg.Mode == Automatic }
 
-// begin picks the way of a new call, waiting for one if it must.
-func (c *Conn) begin(ctx context.Context, cancel context.CancelCauseFunc, unary bool) (*call, error) {
+// startCall registers a call on the current route, waiting for a failover if necessary.
+func (c *Conn) startCall(ctx context.Context, cancel context.CancelCauseFunc, unary bool) (*call, error) {
 	for {
-		w, s, err := c.pick()
+		r, s, err := c.pick()
 		if err != nil {
 			return nil, err
 		}
-		if s == nil && c.watches(w) {
-			if s, err = c.reachHub(ctx, w); err != nil {
+		if s == nil && c.canFailOver(r) {
+			if s, err = c.connectHub(ctx, r); err != nil {
 				return nil, err
 			}
 		}
@@ -198,94 +199,233 @@ func (c *Conn) begin(ctx context.Context, cancel context.CancelCauseFunc, unary 
 			}
 			continue
 		}
-		if call := w.begin(cancel, unary); call != nil {
+		if call := r.startCall(cancel, unary); call != nil {
 			return call, nil
 		}
 	}
 }
 
-// pick returns the way, or the start under way that decides it.
-func (c *Conn) pick() (*way, *start, error) {
+// pick returns the current route and any startup that is about to replace it.
+func (c *Conn) pick() (*route, *startup, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
 	case c.closed:
 		return nil, nil, status.Error(codes.Canceled, errClosed.Error())
-	case c.starting == nil && c.way == nil:
+	case c.starting == nil && c.route == nil:
 		return nil, c.startLocked(nil, "", nil), nil
 	default:
-		return c.way, c.starting, nil
+		return c.route, c.starting, nil
 	}
 }
 
-// reachHub returns when the hub can be called or has been left already, or the start
-// of the own server if it is being left.
-func (c *Conn) reachHub(ctx context.Context, w *way) (*start, error) {
-	err := w.hub.reach(ctx, c.hubMayReturnUntil)
-	if err != nil && w.hub.wentOrderly(err) {
-		c.expectReturn()
-		err = w.hub.reach(ctx, c.hubMayReturnUntil)
+// connectHub waits until the hub is connected or r is retired. If the hub is
+// unreachable, it starts a failover and returns the startup to wait for.
+func (c *Conn) connectHub(ctx context.Context, r *route) (*startup, error) {
+	err := r.hub.connect(ctx, c.hubRestartDeadline)
+	if err != nil && r.hub.detectDrain(err) {
+		c.expectRestart()
+		err = r.hub.connect(ctx, c.hubRestartDeadline)
 	}
-	var refused *refusedError
+	var denied *permissionError
 	switch {
-	case err == nil, errors.Is(err, errLeft):
+	case err == nil, errors.Is(err, errRetired):
 		return nil, nil
 	case ctx.Err() != nil:
 		return nil, status.FromContextError(ctx.Err()).Err()
-	case errors.As(err, &refused):
-		return nil, status.Error(codes.PermissionDenied, refused.Error())
+	case errors.As(err, &denied):
+		return nil, status.Error(codes.PermissionDenied, denied.Error())
 	default:
-		return c.leaveHub(w, Absent, err), nil
+		return c.failOver(r, Absent, err), nil
 	}
 }
 
-func (c *Conn) hubMayReturnUntil() time.Time {
+func (c *Conn) hubRestartDeadline() time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.waitUntil
+	return c.restartDeadline
 }
 
-// judge looks at how a call ended, may have the hub left for it, and returns what
-// the caller is told.
-func (c *Conn) judge(ctx context.Context, w *way, err error) error {
+// handleError starts a failover if a call's error requires one, and returns the error
+// for the caller.
+func (c *Conn) handleError(ctx context.Context, r *route, err error) error {
 	if err == nil {
 		return nil
 	}
 	cause := context.Cause(ctx)
-	if told := endedBy(cause); told != nil {
+	if canceled := cancellationStatus(cause); canceled != nil {
 		if errors.Is(cause, errNotAcknowledged) {
-			c.leaveHub(w, NotAcknowledged, errNotAcknowledged)
+			c.failOver(r, NotAcknowledged, errNotAcknowledged)
 		}
-		return told
+		return canceled
 	}
-	if w.hub == nil || cause != nil {
+	if r.hub == nil || cause != nil {
 		return err
 	}
-	switch signOf(err) {
-	case goingAway:
-		c.expectReturn()
-	case lost:
-		if refused := w.hub.refusal(); refused != nil {
-			return status.Error(codes.PermissionDenied, refused.Error())
+	switch classify(err) {
+	case classDraining:
+		c.expectRestart()
+	case classConnectionLost:
+		if denied := r.hub.permissionDenied(); denied != nil {
+			return status.Error(codes.PermissionDenied, denied.Error())
 		}
-		if w.hub.wentOrderly(nil) {
-			c.expectReturn()
+		if r.hub.detectDrain(nil) {
+			c.expectRestart()
 		}
-		if !c.expectsReturn() {
-			c.leaveHub(w, Lost, errors.New(status.Convert(err).Message()))
+		if !c.expectsRestart() {
+			c.failOver(r, Lost, errors.New(status.Convert(err).Message()))
 		}
-	case evicted:
-		c.leaveHub(w, Evicted, errors.New(status.Convert(err).Message()))
-	case nothing:
+	case classEvicted:
+		c.failOver(r, Evicted, errors.New(status.Convert(err).Message()))
+	case classOther:
 	}
 	return err
 }
 
-// expectReturn has the hub be waited for when it is absent.
-func (c *Conn) expectReturn() {
+// expectRestart makes calls wait for an unreachable hub for up to RestartWait.
+func (c *Conn) expectRestart() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.waitUntil = time.Now().Add(c.cfg.RestartWait)
+	c.restartDeadline = time.Now().Add(c.cfg.RestartWait)
 }
 
-func (c *Conn) expectsReturn() bool { return time.Now().Before(c.hubMayReturnUntil()) }
+func (c *Conn) expectsRestart() bool { return time.Now().Before(c.hubRestartDeadline()) }
+
+// ReturnToHub switches back to the hub and waits until the local server has stopped.
+// Streaming calls on the local server end with UNAVAILABLE so that their clients resume;
+// unary calls may finish.
+//
+// It does nothing if the hub is already in use. If the hub is unreachable or not ready,
+// it returns an error and the Conn stays on the local server.
+func (c *Conn) ReturnToHub(ctx context.Context) error {
+	if c.cfg.Mode == LocalOnly {
+		return fmt.Errorf("cannot return to the hub in %s mode", LocalOnly)
+	}
+	select {
+	case c.returning <- struct{}{}:
+		defer func() { <-c.returning }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	if c.UsesHub() {
+		return nil
+	}
+	h, err := c.connectReadyHub(ctx)
+	if err != nil {
+		return fmt.Errorf("return to the hub: %w", err)
+	}
+	previous, err := c.switchToHub(h)
+	if err != nil {
+		return err
+	}
+	c.cfg.Logger.Info("returned to the hub", "hub", c.cfg.Hub)
+	previous.retire(errSwitched, false)
+	select {
+	case <-previous.closed:
+		return nil
+	case <-ctx.Done():
+		return fmt.Errorf("returned to the hub, but local calls are still running: %w", ctx.Err())
+	}
+}
+
+// connectReadyHub connects to the hub and verifies that it is ready.
+func (c *Conn) connectReadyHub(ctx context.Context) (*hubConn, error) {
+	h, err := dialHub(&c.cfg)
+	if err != nil {
+		return nil, err
+	}
+	err = h.connect(ctx, func() time.Time { return time.Time{} })
+	if err == nil {
+		err = checkReady(ctx, h, c.cfg.ConnectTimeout)
+	}
+	if err != nil {
+		return nil, errors.Join(err, h.conn.Close())
+	}
+	return h, nil
+}
+
+func checkReady(ctx context.Context, h *hubConn, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	response, err := grpc_health_v1.NewHealthClient(h.conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
+	switch {
+	case err != nil:
+		return fmt.Errorf("check hub readiness: %w", err)
+	case response.GetStatus() != grpc_health_v1.HealthCheckResponse_SERVING:
+		return fmt.Errorf("hub is not ready: status %s", response.GetStatus())
+	default:
+		return nil
+	}
+}
+
+// switchToHub sends new calls to h and returns the previous route.
+func (c *Conn) switchToHub(h *hubConn) (previous *route, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.closed {
+		return nil, errors.Join(errClosed, h.conn.Close())
+	}
+	if c.starting != nil {
+		return nil, errors.Join(errors.New("local server is starting; try again"), h.conn.Close())
+	}
+	previous = c.route
+	c.setRouteLocked(c.hubRoute(h))
+	c.since, c.reason, c.cause = time.Now(), "", nil
+	c.restartDeadline = time.Time{}
+	return previous, nil
+}
+
+// Reason is the cause of a failover.
+type Reason string
+
+const (
+	// Absent means that the Conn could not connect to the hub.
+	Absent Reason = "absent"
+	// Lost means that the connection to the hub broke.
+	Lost Reason = "lost"
+	// NotAcknowledged means that a subscription got no response within AckTimeout.
+	NotAcknowledged Reason = "not acknowledged"
+	// Evicted means that the hub ended a subscription for being too slow.
+	Evicted Reason = "evicted"
+)
+
+var errNotAcknowledged = errors.New("timed out waiting for the hub to acknowledge a subscription")
+
+// errorClass is the meaning of a call's error for failover.
+type errorClass int
+
+const (
+	classOther errorClass = iota
+	classDraining
+	classConnectionLost
+	classEvicted
+)
+
+// classify classifies the error of a call to the hub. Server errors always carry a
+// reason, so UNAVAILABLE without one comes from grpc-go and means a broken connection.
+func classify(err error) errorClass {
+	st, _ := status.FromError(err)
+	for _, detail := range st.Details() {
+		if info, ok := detail.(*errdetails.ErrorInfo); ok && info.GetDomain() == service.ErrorDomain {
+			return classifyReason(info.GetReason())
+		}
+	}
+	if st.Code() == codes.Unavailable {
+		return classConnectionLost
+	}
+	return classOther
+}
+
+func classifyReason(reason string) errorClass {
+	switch reason {
+	case reasonName(fanfarev1.ErrorReason_ERROR_REASON_DRAINING):
+		return classDraining
+	case reasonName(fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER):
+		return classEvicted
+	default:
+		return classOther
+	}
+}
+
+// reasonName returns r as it appears in ErrorInfo.
+func reasonName(r fanfarev1.ErrorReason) string { return r.String()[len("ERROR_REASON_"):] }

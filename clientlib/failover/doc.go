@@ -1,58 +1,46 @@
-// Package failover connects the worker processes of one host to Fanfare through one
-// process, their hub, so that the host holds one LISTEN connection however many
-// workers it runs; and has each worker serve itself when the hub fails it.
+// Package failover lets the worker processes on a host share one Fanfare server, the hub,
+// so that the host needs only one LISTEN connection. If the hub fails, each worker falls
+// back to a local server that runs inside the worker process.
 //
-// A [Conn] is a gRPC connection to whichever serves at the moment. Subscriptions and
-// publishes go over it as over any other, by the client library or by the generated
-// stubs. The hub is an ordinary server on a Unix socket of the host:
+// A [Conn] is a gRPC connection for use with clientlib or the generated stubs. The hub is
+// an ordinary server, usually on a Unix socket:
 //
-//	fanfare serve --store postgres://… --grpc unix:///run/fanfare/fanfare.sock
+//	fanfare serve --store postgres://... --grpc unix:///run/fanfare/fanfare.sock
 //
-// # States
+// # Failover
 //
-// Calls go to the hub at first. The Conn leaves it, for good, when it
+// A Conn starts on the hub and fails over when:
 //
-//   - is absent: nothing serves on its socket, or what does not answer within
-//     [Config.ConnectTimeout];
-//   - is lost: the connection broke, because the hub died, or stands still, or has
-//     given up a worker that stood still itself;
-//   - does not acknowledge a subscription within [Config.AckTimeout];
-//   - has ended a subscription as too slow.
+//   - it cannot connect within [Config.ConnectTimeout] ([Absent]);
+//   - the connection breaks because the hub crashed or either process froze ([Lost]);
+//   - a subscription gets no response within [Config.AckTimeout] ([NotAcknowledged]);
+//   - the hub ends a subscription for being too slow ([Evicted]).
 //
-// It then runs a server in this process, on a LISTEN connection and a few others of
-// its own (see [Config.Database]). When that server is there, calls under way on the
-// hub are ended UNAVAILABLE, all subscriptions among them, and new ones go to it. A
-// client that resumes from its positions, as the client library does by itself,
-// misses no durable frame; after a resume, ephemeral frames may have been missed,
-// and the client library says so with a Gap.
+// Once the local server is ready, new calls go to it and streaming calls on the hub end
+// with UNAVAILABLE. Clients that resume from their last position, as clientlib does, miss
+// no durable frames. They may miss ephemeral frames, which clientlib reports with a Gap.
 //
-// The process keeps its own connections until it ends or the Conn is told to come
-// back ([Conn.ReturnToHub]). A hub that comes and goes therefore moves each worker
-// once.
+// The Conn stays on the local server until [Conn.ReturnToHub] is called, so an unstable
+// hub causes only one failover per worker.
 //
-// Nothing else leaves the hub. One that drains is waited for, for
-// [Config.RestartWait], since it is usually being replaced. A call that is as old as
-// calls may be goes on at the hub, as does one that is refused, whatever for. While
-// the hub says that its database is away, an own connection would not help, and as
-// many of them as there are workers would hinder the database's return.
+// Other errors do not cause a failover. A draining hub is usually being restarted, so
+// calls wait for up to [Config.RestartWait]. Rejected requests and calls that reach the
+// maximum stream age are normal. If the hub reports that the database is unavailable, a
+// local server would not help, and the extra connections would slow the recovery.
 //
-// All workers of a hub that dies come to the database at the same time. They are let in
-// one by one, and only while a tenth of the server's connections, and five at least,
-// stay free for others.
+// # Database connections
 //
-// If the own server cannot be started either, calls fail UNAVAILABLE with both
-// reasons, and the next ones try the hub first.
+// When a hub crashes, all its workers connect to PostgreSQL at once. They are admitted one
+// at a time, and only while 10% of the connections, and at least five, remain free. If the
+// local server cannot start, calls fail with UNAVAILABLE and both causes, and later calls
+// try the hub again.
 //
-// # Calls under way
+// In pg_stat_activity, a local server's LISTEN connection has the application_name
+// fanfare-listen/local:HOST-PID; see [Config.Instance].
 //
-// A unary call that could not be sent to the hub is sent to the own server instead;
-// its caller sees nothing. One that was sent when the hub died is answered
-// UNAVAILABLE, and whether it was done is not known: publish with an idempotency
-// key, which means the same frame on the hub and on the own connection, and try
-// again. The client library does both.
+// # Calls in flight
 //
-// # Counting
-//
-// In pg_stat_activity a worker that serves itself has the application_name
-// fanfare-listen/own:HOST-PID, unless [Config.Instance] says otherwise.
+// A unary call that could not be sent to the hub goes to the local server transparently.
+// A call that was already sent fails with UNAVAILABLE, and its outcome is unknown. Publish
+// with an idempotency key and retry, as clientlib does: both servers share the same keys.
 package failover

@@ -4,51 +4,20 @@ import (
 	"context"
 	"fmt"
 	"log"
-	"log/slog"
 	"os"
-	"path/filepath"
-	"slices"
-	"testing"
+	"os/signal"
+	"syscall"
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/failover"
 )
 
-// exampleDatabase makes a database for an example, and what drops it.
-func exampleDatabase() (url string, drop func()) {
-	t := &exampleT{}
-	return migrated(t), t.end
-}
-
-// exampleT is what helpers of tests need of one.
-type exampleT struct {
-	testing.TB
-	cleanups []func()
-}
-
-func (t *exampleT) Helper()                      {}
-func (t *exampleT) Cleanup(f func())             { t.cleanups = append(t.cleanups, f) }
-func (t *exampleT) Fatal(args ...any)            { log.Panic(args...) }
-func (t *exampleT) Fatalf(f string, args ...any) { log.Panicf(f, args...) }
-func (t *exampleT) Errorf(f string, args ...any) { log.Panicf(f, args...) }
-
-func (t *exampleT) end() {
-	for _, f := range slices.Backward(t.cleanups) {
-		f()
-	}
-}
-
-// A worker publishes and subscribes with the client library, by the hub of its host if
-// there is one, as here there is not.
-func ExampleNew() {
-	database, drop := exampleDatabase()
-	defer drop()
+func Example() {
 	conn, err := failover.New(failover.Config{
-		Hub:      "unix:///nowhere/fanfare/fanfare.sock",
-		Database: database,
-		Logger:   slog.New(slog.DiscardHandler),
-		OnFailover: func(reason failover.Reason, _ error) {
-			fmt.Println("serving itself, since the hub is", reason)
+		Hub:      "unix:///run/fanfare/fanfare.sock",
+		Database: "postgres://app@db.internal/app",
+		OnFailover: func(reason failover.Reason, err error) {
+			log.Printf("failed over to a local server (%s): %v", reason, err)
 		},
 	})
 	if err != nil {
@@ -74,13 +43,9 @@ func ExampleNew() {
 			break
 		}
 	}
-	// Output:
-	// serving itself, since the hub is absent
-	// got hello
 }
 
-// With the hub alone, a worker that may not, or need not, reach the database waits for
-// the hub. A process on a host without a hub serves itself from the beginning.
+// Use HubOnly for workers without database access, and LocalOnly on hosts without a hub.
 func ExampleMode() {
 	for _, cfg := range []failover.Config{
 		{Hub: "unix:///run/fanfare/fanfare.sock", Mode: failover.HubOnly},
@@ -95,40 +60,10 @@ func ExampleMode() {
 	}
 	// Output:
 	// hub only true
-	// own only false
+	// local only false
 }
 
-// What a team wants to know of when a worker has left its hub.
-func ExampleReason() {
-	what := func(reason failover.Reason) string {
-		switch reason {
-		case failover.Absent, failover.Lost:
-			return "start the hub again"
-		case failover.NotAcknowledged:
-			return "look what holds the hub up"
-		case failover.Evicted:
-			return "look what holds this worker up"
-		default:
-			return "look into the log"
-		}
-	}
-	conn, err := failover.New(failover.Config{
-		Hub:      "unix:///run/fanfare/fanfare.sock",
-		Database: "postgres://app@db.internal/app",
-		Mode:     failover.Automatic, // as without it
-		OnFailover: func(reason failover.Reason, err error) {
-			log.Println(what(reason)+":", err)
-		},
-	})
-	if err != nil {
-		log.Fatal(err)
-	}
-	defer conn.Close()
-	fmt.Println(what(failover.Evicted))
-	// Output: look what holds this worker up
-}
-
-// A health page tells operators which workers serve themselves.
+// State is useful for health endpoints.
 func ExampleConn_State() {
 	conn, err := failover.New(failover.Config{
 		Hub:      "unix:///run/fanfare/fanfare.sock",
@@ -139,39 +74,28 @@ func ExampleConn_State() {
 	}
 	defer conn.Close()
 	if state := conn.State(); state.Hub {
-		fmt.Println("by the hub")
+		fmt.Println("using the hub")
 	} else {
-		fmt.Println("by itself since", state.Since, "because the hub was", state.Reason, state.Err)
+		fmt.Printf("using a local server since %s (%s): %v\n", state.Since, state.Reason, state.Err)
 	}
-	// Output: by the hub
+	// Output: using the hub
 }
 
-// A worker is told to return, perhaps by a signal, when the hub is well again.
+// Return to the hub when an operator sends SIGHUP.
 func ExampleConn_ReturnToHub() {
-	database, drop := exampleDatabase()
-	defer drop()
-	dir, err := os.MkdirTemp("", "fanfare-example-")
-	if err != nil {
-		log.Fatal(err)
-	}
-	defer os.RemoveAll(dir)
 	conn, err := failover.New(failover.Config{
-		Hub:      "unix://" + filepath.Join(dir, "fanfare.sock"),
-		Database: database,
-		Logger:   slog.New(slog.DiscardHandler),
+		Hub:      "unix:///run/fanfare/fanfare.sock",
+		Database: "postgres://app@db.internal/app",
 	})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer conn.Close()
-	client := clientlib.New(conn)
-	defer client.Close()
-	if _, err := client.Publish(context.Background(), clientlib.FrameInput{
-		Stream: clientlib.Stream{Channel: "example/returns"}, Payload: []byte("by itself"),
-	}); err != nil {
-		log.Fatal(err)
+	signals := make(chan os.Signal, 1)
+	signal.Notify(signals, syscall.SIGHUP)
+	for range signals {
+		if err := conn.ReturnToHub(context.Background()); err != nil {
+			log.Print(err)
+		}
 	}
-	err = conn.ReturnToHub(context.Background())
-	fmt.Println("returned:", err == nil, "- by the hub:", conn.UsesHub())
-	// Output: returned: false - by the hub: false
 }

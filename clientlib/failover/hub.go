@@ -18,45 +18,43 @@ import (
 )
 
 const (
-	// A hub that stands still is found within the sum. Servers take pings every 10 s,
-	// and grpc makes none more often.
+	// Keepalive detects a frozen hub within the sum of these. Ten seconds is the
+	// shortest interval that both grpc-go and the server allow.
 	pingAfter, pingTimeout = 10 * time.Second, 5 * time.Second
-	// streamWindowBytes is what a call may receive before it is read, beside a message
-	// that is larger; connWindowBytes what all together may before grpc has it.
+	// HTTP/2 flow-control windows.
 	streamWindowBytes, connWindowBytes = 64 << 10, 1 << 20
-	// retryPause is between attempts to connect to a hub that is coming back.
-	retryPause = 50 * time.Millisecond
+	// reconnectDelay is the time between attempts to connect to a restarting hub.
+	reconnectDelay = 50 * time.Millisecond
 )
 
-// errLeft is that the way has been left meanwhile.
-var errLeft = errors.New("left")
+var errRetired = errors.New("route retired")
 
-// hubLink is a connection to the hub.
-type hubLink struct {
+// hubConn is a connection to the hub.
+type hubConn struct {
 	conn    *grpc.ClientConn
 	address string
-	// path is that of a Unix socket; empty for others.
+	// path is the Unix socket's path, or empty for TCP.
 	path string
 	dial func(context.Context) (net.Conn, error)
 	// timeout bounds an attempt to connect.
 	timeout time.Duration
 
-	mu sync.Mutex // guards what follows
-	// failed is how the last attempt to dial failed; nil if it did not.
-	failed error
-	// reached is true if there has been a connection that the hub answered.
-	reached bool
-	// missed is true if it has been gone in an orderly way since.
-	missed bool
+	mu sync.Mutex // guards the fields below
+	// dialErr is the result of the last dial.
+	dialErr error
+	// everConnected is true once a handshake has succeeded.
+	everConnected bool
+	// drainReported is true if detectDrain has returned true since the last handshake.
+	drainReported bool
 }
 
-// dialHub makes a link, which connects when it is asked to.
-func dialHub(cfg *Config) (*hubLink, error) {
-	network, name, err := socketOf(cfg.Hub)
+// dialHub returns a hubConn that connects lazily.
+func dialHub(cfg *Config) (*hubConn, error) {
+	network, name, err := parseAddress(cfg.Hub)
 	if err != nil {
 		return nil, err
 	}
-	h := &hubLink{
+	h := &hubConn{
 		address: cfg.Hub,
 		timeout: cfg.ConnectTimeout,
 		dial:    func(ctx context.Context) (net.Conn, error) { return (&net.Dialer{}).DialContext(ctx, network, name) },
@@ -68,61 +66,60 @@ func dialHub(cfg *Config) (*hubLink, error) {
 		grpc.WithAuthority("localhost"),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
 			conn, err := h.dial(ctx)
-			h.dialled(err)
+			h.recordDial(err)
 			return conn, err
 		}),
 		grpc.WithConnectParams(grpc.ConnectParams{
-			// For all of a new connection, the hub's first words included.
+			// This timeout includes the HTTP/2 handshake.
 			MinConnectTimeout: cfg.ConnectTimeout,
 			Backoff:           backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 2 * time.Second},
 		}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingAfter, Timeout: pingTimeout}),
-		// It is used rarely, perhaps, but the first call after that must not find a hub
-		// that has been gone for long.
+		// Stay connected while idle, so that the state of the hub is known at the next
+		// call.
 		grpc.WithIdleTimeout(0))
 	if h.conn, err = grpc.NewClient("passthrough:///"+name, append(options, cfg.DialOptions...)...); err != nil {
-		return nil, fmt.Errorf("the hub's address %q: %w", cfg.Hub, err)
+		return nil, fmt.Errorf("invalid hub address %q: %w", cfg.Hub, err)
 	}
 	return h, nil
 }
 
-// commonOptions are those of both ways.
+// commonOptions returns the dial options for both the hub and the local server.
 func commonOptions(cfg *Config) []grpc.DialOption {
 	return []grpc.DialOption{
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(cfg.MaxMessageBytes)),
-		// Windows that grow with what a network holds are measured with a ping for each
-		// message. On one host that is a third of all writes, and gains nothing.
+		// Dynamic window sizing sends a ping for each message. Within one host that adds
+		// a third of all writes and has no benefit.
 		grpc.WithStaticStreamWindowSize(streamWindowBytes),
 		grpc.WithStaticConnWindowSize(connWindowBytes),
 	}
 }
 
-func (h *hubLink) dialled(err error) {
+func (h *hubConn) recordDial(err error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.failed = err
+	h.dialErr = err
 }
 
-// reach returns nil when there is a connection that the hub answered. It waits for
-// the end of an attempt to connect, and tries again until the time that waitUntil
-// returns. Its errors are those of ctx, errLeft, and why the hub cannot be reached:
-// a *refusedError if an operator must act.
-func (h *hubLink) reach(ctx context.Context, waitUntil func() time.Time) error {
+// connect waits until the connection is ready. It makes at least one attempt and retries
+// until retryUntil(). It returns ctx's error, errRetired, a *permissionError or the
+// connection error.
+func (h *hubConn) connect(ctx context.Context, retryUntil func() time.Time) error {
 	for tried := false; ; {
 		state := h.conn.GetState()
 		switch state {
 		case connectivity.Ready:
-			h.answered()
+			h.markConnected()
 			return nil
 		case connectivity.Shutdown:
-			return errLeft
+			return errRetired
 		case connectivity.TransientFailure:
-			again := time.Now().Before(waitUntil())
-			if tried && !again {
-				return h.failure()
+			retry := time.Now().Before(retryUntil())
+			if tried && !retry {
+				return h.connectError()
 			}
-			if err := h.tryAgain(ctx, again); err != nil {
+			if err := h.reconnect(ctx, retry); err != nil {
 				return err
 			}
 			tried = true
@@ -138,93 +135,94 @@ func (h *hubLink) reach(ctx context.Context, waitUntil func() time.Time) error {
 	}
 }
 
-// tryAgain tries to connect although the last attempt failed, for which grpc would
-// take its time. It does not tell of the end of an attempt that fails, so whether
-// anybody is there is found out apart. With pause it rests before.
-func (h *hubLink) tryAgain(ctx context.Context, pause bool) error {
-	if pause {
-		rest := time.NewTimer(retryPause)
-		defer rest.Stop()
+// reconnect retries immediately, or after reconnectDelay, instead of waiting for
+// grpc-go's backoff. grpc-go stays in TRANSIENT_FAILURE without signaling that a retry
+// failed, so reconnect first probes the address with its own dial.
+func (h *hubConn) reconnect(ctx context.Context, delay bool) error {
+	if delay {
+		timer := time.NewTimer(reconnectDelay)
+		defer timer.Stop()
 		select {
-		case <-rest.C:
+		case <-timer.C:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 	}
-	bounded, cancel := context.WithTimeout(ctx, h.timeout)
+	dialCtx, cancel := context.WithTimeout(ctx, h.timeout)
 	defer cancel()
-	conn, err := h.dial(bounded)
-	h.dialled(err)
+	conn, err := h.dial(dialCtx)
+	h.recordDial(err)
 	if err != nil {
 		return ctx.Err()
 	}
 	_ = conn.Close() // nothing was sent
 	h.conn.ResetConnectBackoff()
-	h.conn.WaitForStateChange(bounded, connectivity.TransientFailure)
+	h.conn.WaitForStateChange(dialCtx, connectivity.TransientFailure)
 	return ctx.Err()
 }
 
-func (h *hubLink) answered() {
+func (h *hubConn) markConnected() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.reached, h.missed = true, false
+	h.everConnected, h.drainReported = true, false
 }
 
-// wentOrderly reports whether the hub has removed its socket, as it does when it
-// drains and not when it dies: it is probably being replaced. Some calls of this
-// process find that out before any is told. seen is why the hub could not be reached,
-// if that was tried: there may be a socket again. It reports it once for each time.
-func (h *hubLink) wentOrderly(seen error) bool {
+// detectDrain reports whether the hub has removed its socket, which it does when it
+// drains but not when it crashes. This can be visible before any call gets a DRAINING
+// error. It returns true once per drain.
+//
+// connectErr is the last connection error, if any. It reveals the removal even if a new
+// hub has already created the socket again.
+func (h *hubConn) detectDrain(connectErr error) bool {
 	if h.path == "" {
 		return false
 	}
-	if !errors.Is(seen, fs.ErrNotExist) {
+	if !errors.Is(connectErr, fs.ErrNotExist) {
 		if _, err := os.Lstat(h.path); !errors.Is(err, fs.ErrNotExist) {
 			return false
 		}
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	first := h.reached && !h.missed
-	h.missed = h.missed || first
+	first := h.everConnected && !h.drainReported
+	h.drainReported = h.drainReported || first
 	return first
 }
 
-// failure is why there is no connection.
-func (h *hubLink) failure() error {
-	if refused := h.refusal(); refused != nil {
-		return refused
+// connectError explains why the connection failed.
+func (h *hubConn) connectError() error {
+	if denied := h.permissionDenied(); denied != nil {
+		return denied
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.failed == nil {
-		return fmt.Errorf("what serves on %s does not answer", h.address)
+	if h.dialErr == nil {
+		return fmt.Errorf("hub at %s did not complete the handshake", h.address)
 	}
-	return fmt.Errorf("no server answers on %s: %w", h.address, h.failed)
+	return fmt.Errorf("connect to hub at %s: %w", h.address, h.dialErr)
 }
 
-// refusal is that the process has never been let use the socket; nil if that is not
-// so.
-func (h *hubLink) refusal() *refusedError {
+// permissionDenied returns an error if the process has never had access to the socket.
+func (h *hubConn) permissionDenied() *permissionError {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.reached || !errors.Is(h.failed, fs.ErrPermission) {
+	if h.everConnected || !errors.Is(h.dialErr, fs.ErrPermission) {
 		return nil
 	}
-	return &refusedError{address: h.address, err: h.failed}
+	return &permissionError{address: h.address, err: h.dialErr}
 }
 
-// refusedError is that this process may not use the hub's socket. That is no failure
-// of the hub: to serve itself would hide it, with as many connections as there are
-// workers.
-type refusedError struct {
+// permissionError means that the process may not open the hub's socket. It does not
+// trigger a failover, which would hide the misconfiguration and open database
+// connections from every worker.
+type permissionError struct {
 	address string
 	err     error
 }
 
-func (e *refusedError) Error() string {
-	return fmt.Sprintf("the user with id %d may not connect to the hub on %s (%s): run the worker as the user that the hub runs as, or let it use the socket and its directory",
+func (e *permissionError) Error() string {
+	return fmt.Sprintf("permission denied: uid %d cannot connect to the hub at %s (%s); run the worker as the hub's user, or grant it access to the socket and its directory",
 		os.Getuid(), e.address, e.err)
 }
 
-func (e *refusedError) Unwrap() error { return e.err }
+func (e *permissionError) Unwrap() error { return e.err }

@@ -3,6 +3,7 @@ package failover
 import (
 	"context"
 	"errors"
+	"sync"
 	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -10,23 +11,25 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// errMoved is the cause of calls that were ended because the Conn goes elsewhere.
-var errMoved = errors.New("the calls of this process go elsewhere from now on")
+// errSwitched cancels calls when the Conn switches to another server.
+var errSwitched = errors.New("connection switched to another server; retry the call")
 
-// movedRetryIn is when a client comes back after that: there is where to go already.
-const movedRetryIn = time.Millisecond
+// switchRetryDelay is minimal because the new server is already running.
+const switchRetryDelay = time.Millisecond
 
-// endedBy is what the caller is told of a call that was cancelled here; nil for
-// other causes.
-func endedBy(cause error) error {
+// cancellationStatus returns the status for a call that this package canceled, or nil.
+func cancellationStatus(cause error) error {
 	switch {
 	case errors.Is(cause, errClosed):
 		return status.Error(codes.Canceled, errClosed.Error())
-	case errors.Is(cause, errMoved), errors.Is(cause, errNotAcknowledged):
-		// No reason: whether a publish under way was stored is not known.
-		st, err := status.New(codes.Unavailable, cause.Error()).WithDetails(&errdetails.RetryInfo{RetryDelay: durationpb.New(movedRetryIn)})
+	case errors.Is(cause, errSwitched), errors.Is(cause, errNotAcknowledged):
+		// The status has no reason, because the outcome of a publish in flight is
+		// unknown.
+		st, err := status.New(codes.Unavailable, cause.Error()).WithDetails(&errdetails.RetryInfo{RetryDelay: durationpb.New(switchRetryDelay)})
 		if err != nil {
 			return status.Error(codes.Unavailable, cause.Error())
 		}
@@ -36,55 +39,165 @@ func endedBy(cause error) error {
 	}
 }
 
-// stream is a streaming call, which counts on its way until it has ended.
+// stream is a streaming call. It keeps its route open until it ends.
 type stream struct {
 	grpc.ClientStream
-	// judge is Conn.judge with the call's context. That of the ClientStream ends with the
-	// call, too.
-	judge func(err error) error
-	conn  *Conn
-	call  *call
-	// acks watches for acknowledgements; nil if none are awaited.
-	acks *acks
-	// forget takes back that the end of the context ends the call.
-	forget func() bool
+	// handleError is Conn.handleError bound to the caller's context.
+	// ClientStream.Context cannot be used for that, because it is canceled whenever the
+	// call ends.
+	handleError func(err error) error
+	conn        *Conn
+	call        *call
+	// acks may be nil.
+	acks *ackTimer
+	// stopAfterFunc unregisters the context.AfterFunc set in newStream.
+	stopAfterFunc func() bool
 }
 
-func newStream(ctx context.Context, c *Conn, call *call, s grpc.ClientStream, acks *acks) *stream {
-	judge := func(err error) error { return c.judge(ctx, call.way, err) }
-	t := &stream{ClientStream: s, judge: judge, conn: c, call: call, acks: acks}
-	// A caller that has given up need not say so.
-	t.forget = context.AfterFunc(s.Context(), call.end)
-	return t
+func newStream(ctx context.Context, c *Conn, call *call, s grpc.ClientStream, acks *ackTimer) *stream {
+	handleError := func(err error) error { return c.handleError(ctx, call.route, err) }
+	wrapped := &stream{ClientStream: s, handleError: handleError, conn: c, call: call, acks: acks}
+	// A caller may cancel the context and never call RecvMsg again.
+	wrapped.stopAfterFunc = context.AfterFunc(s.Context(), call.end)
+	return wrapped
 }
 
 // SendMsg implements grpc.ClientStream.
 func (s *stream) SendMsg(m any) error {
-	err := s.ClientStream.SendMsg(m)
-	if err == nil {
-		s.acks.sent(m)
-	}
-	return err
+	// Register first: another goroutine can receive the ack before SendMsg returns.
+	s.acks.onSend(m)
+	return s.ClientStream.SendMsg(m)
 }
 
 // RecvMsg implements grpc.ClientStream.
 func (s *stream) RecvMsg(m any) error {
-	s.acks.waiting(true)
+	s.acks.setWaiting(true)
 	err := s.ClientStream.RecvMsg(m)
-	s.acks.waiting(false)
+	s.acks.setWaiting(false)
 	if err == nil {
-		if s.acks.received(m) {
-			s.conn.leaveHub(s.call.way, Evicted, errors.New("the hub ended a subscription of a session as too slow"))
+		if s.acks.onReceive(m) {
+			s.conn.failOver(s.call.route, Evicted, errors.New("hub evicted a slow session subscription"))
 		}
 		return nil
 	}
-	err = s.judge(err)
+	err = s.handleError(err)
 	s.end()
 	return err
 }
 
 func (s *stream) end() {
-	s.forget()
+	s.stopAfterFunc()
 	s.call.end()
 	s.call.cancel(nil)
+}
+
+// ackTimer detects subscriptions of one call that the hub does not acknowledge. It
+// counts only the time the client spends blocked on the hub, so a client that is slow to
+// call Recv does not trigger a failover. A nil *ackTimer does nothing.
+type ackTimer struct {
+	limit   time.Duration
+	expired func()
+	session bool
+
+	mu sync.Mutex // guards the fields below
+	// pending holds the IDs of unacknowledged subscriptions. A Subscribe call uses ID 0.
+	pending map[uint32]struct{}
+	// receiving is true while the client waits for a message.
+	receiving bool
+	// waited is the time spent waiting since the last ack, excluding the running timer.
+	waited time.Duration
+	// timer is nil unless the client is waiting for an ack.
+	timer      *time.Timer
+	timerStart time.Time
+}
+
+// newAckTimer returns nil for methods other than Subscribe and Session.
+func newAckTimer(method string, limit time.Duration, expired func()) *ackTimer {
+	a := &ackTimer{limit: limit, expired: expired, pending: map[uint32]struct{}{}}
+	switch method {
+	case fanfarev1.FanfareService_Subscribe_FullMethodName:
+		a.pending[0] = struct{}{}
+	case fanfarev1.FanfareService_Session_FullMethodName:
+		a.session = true
+	default:
+		return nil
+	}
+	return a
+}
+
+// onSend marks the subscription in a session's subscribe request as pending.
+func (a *ackTimer) onSend(m any) {
+	request, ok := m.(*fanfarev1.SessionRequest)
+	if a == nil || !ok {
+		return
+	}
+	subscribe := request.GetSubscribe()
+	if subscribe == nil {
+		return
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.pending[subscribe.GetSubscriptionId()] = struct{}{}
+	a.updateLocked()
+}
+
+// setWaiting records whether the client is blocked on the hub.
+func (a *ackTimer) setWaiting(waiting bool) {
+	if a == nil {
+		return
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.receiving = waiting
+	a.updateLocked()
+}
+
+// onReceive records the acks in a response. It reports whether the response evicts a
+// session's subscription for being slow.
+func (a *ackTimer) onReceive(m any) (evicted bool) {
+	if a == nil {
+		return false
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	response, ok := m.(*fanfarev1.SessionResponse)
+	switch {
+	case !a.session:
+		clear(a.pending)
+	case ok && isAck(response):
+		for _, id := range response.GetSubscriptionIds() {
+			delete(a.pending, id)
+		}
+		evicted = response.GetEnded().GetError().GetReason() == fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER
+	default:
+		return false
+	}
+	a.stopLocked()
+	a.waited = 0
+	a.updateLocked()
+	return evicted
+}
+
+// isAck reports whether r resolves a pending subscription, successfully or not.
+func isAck(r *fanfarev1.SessionResponse) bool {
+	return r.GetSubscribed() != nil || r.GetUnsubscribed() != nil || r.GetEnded() != nil || r.GetClosed() != nil
+}
+
+// updateLocked starts or stops the timer to match the current state.
+func (a *ackTimer) updateLocked() {
+	switch running := a.timer != nil; {
+	case !a.receiving || len(a.pending) == 0:
+		a.stopLocked()
+	case !running:
+		a.timerStart = time.Now()
+		a.timer = time.AfterFunc(a.limit-a.waited, a.expired)
+	}
+}
+
+func (a *ackTimer) stopLocked() {
+	if a.timer != nil {
+		a.timer.Stop()
+		a.timer = nil
+		a.waited += time.Since(a.timerStart)
+	}
 }

@@ -1,0 +1,461 @@
+package failover_test
+
+import (
+	"context"
+	"io"
+	"net"
+	"net/url"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/net/http2"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/clientlib/failover"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestConn_WorkersShareHub(t *testing.T) {
+	fx := newFixture(t)
+	fx.startHub()
+	subscriber, publisher := fx.newWorker(failover.Config{}), fx.newWorker(failover.Config{})
+	sub := subscriber.subscribe(nil)
+	publisher.publish("a")
+	sub.requirePayloads("a")
+	subscriber.requireOnHub()
+	publisher.requireOnHub()
+	fx.awaitListeners(1, 0)
+}
+
+func TestConn_HubAbsent(t *testing.T) {
+	t.Parallel()
+	for name, setup := range map[string]func(*fixture){
+		"no directory": func(fx *fixture) { fx.socket = filepath.Join(fx.socket, "missing") },
+		"no socket":    func(*fixture) {},
+		"stale socket": (*fixture).createStaleSocket,
+		"no handshake": func(fx *fixture) { fx.listen() },
+	} {
+		t.Run(name, func(t *testing.T) {
+			fx := newFixture(t)
+			setup(fx)
+			hubOnly := fx.newWorker(failover.Config{ConnectTimeout: 200 * time.Millisecond, Mode: failover.HubOnly})
+			requireCode(t, <-hubOnly.publishAsync("rejected"), codes.Unavailable)
+
+			w := fx.newWorker(failover.Config{ConnectTimeout: 200 * time.Millisecond})
+			w.publish("a")
+			w.requireFailover(failover.Absent)
+			sub := w.subscribe(nil)
+			w.publish("b")
+			sub.requirePayloads("a", "b")
+			fx.awaitListeners(0, 1)
+		})
+	}
+}
+
+func TestConn_HubOnlyWaitsForHub(t *testing.T) {
+	fx := newFixture(t)
+	w := fx.newWorker(failover.Config{Mode: failover.HubOnly})
+	require.ErrorContains(t, <-w.publishAsync("a"), fx.socket)
+	published := w.publishAsync("a", grpc.WaitForReady(true))
+	fx.startHub()
+	require.NoError(t, <-published)
+	w.requireOnHub()
+}
+
+func TestConn_LocalOnly(t *testing.T) {
+	fx := newFixture(t)
+	w := fx.newWorker(failover.Config{Mode: failover.LocalOnly})
+	connections := func() int { return fx.countSessions("application_name like 'fanfare-%/local:%'") }
+	require.Zero(t, connections(), "the server starts on the first call")
+	sub := w.subscribe(nil)
+	w.publish("a")
+	sub.requirePayloads("a")
+	fx.awaitListeners(0, 1)
+	require.False(t, w.UsesHub())
+	require.Empty(t, w.failovers)
+	require.Error(t, w.ReturnToHub(fx.ctx))
+	require.NoError(t, w.Close())
+	testenv.Eventually(t, "connections to close", func() bool { return connections() == 0 })
+}
+
+func TestConn_HubAndDatabaseUnavailable(t *testing.T) {
+	fx := newFixture(t)
+	fx.createStaleSocket()
+	missing, err := url.Parse(fx.database)
+	require.NoError(t, err)
+	missing.Path = "/missing"
+	var workers []*worker
+	for _, database := range []string{"postgres://postgres@127.0.0.1:1/db", missing.String()} {
+		w := fx.newWorker(failover.Config{Database: database})
+		for range 3 {
+			err := <-w.publishAsync("a")
+			requireCode(t, err, codes.Unavailable)
+			require.ErrorContains(t, err, fx.socket)
+			require.ErrorContains(t, err, "local server")
+		}
+		workers = append(workers, w)
+	}
+	fx.startHub()
+	for _, w := range workers {
+		w.publish("b")
+		w.requireOnHub()
+	}
+}
+
+func TestConn_HubCrash(t *testing.T) {
+	fx := newFixture(t)
+	hub, w := fx.startHub(), fx.newWorker(failover.Config{})
+	sub := w.subscribe(nil)
+	keyed := publishRequest("a")
+	keyed.Frame.IdempotencyKey = "key"
+	first, err := w.Publish(fx.ctx, keyed)
+	require.NoError(t, err)
+	sub.requirePayloads("a")
+
+	require.NoError(t, hub.crash())
+	requireCode(t, sub.readToEnd(), codes.Unavailable)
+	w.requireFailover(failover.Lost)
+	retried, err := w.Publish(fx.ctx, keyed)
+	require.NoError(t, err)
+	require.True(t, retried.GetDuplicate())
+	require.True(t, proto.Equal(first.GetPosition(), retried.GetPosition()))
+	w.publish("b")
+	w.subscribe(sub.position).requirePayloads("b")
+	fx.awaitListeners(0, 1)
+}
+
+// A worker sees its eviction only if it reads the stalled call again. Otherwise the hub
+// closes the connection. Either way all its subscriptions move and other workers stay.
+func TestConn_SlowSubscriber(t *testing.T) {
+	t.Parallel()
+	for reason, unreadTimeout := range map[failover.Reason]time.Duration{failover.Evicted: time.Hour, failover.Lost: time.Second} {
+		t.Run(string(reason), func(t *testing.T) {
+			fx := newFixture(t)
+			hub := fx.startHub(func(c *servicetest.Config) {
+				c.Service.WriteTimeout, c.Service.UnreadTimeout = 2*time.Second, unreadTimeout
+			})
+			slow, healthy := fx.newWorker(failover.Config{}), fx.newWorker(failover.Config{})
+			stalled, active, unaffected := slow.subscribe(nil), slow.subscribe(nil), healthy.subscribe(nil)
+			large := strings.Repeat("x", 100_000)
+			for range 6 {
+				healthy.publish(large)
+				active.requirePayloads(large)
+				unaffected.requirePayloads(large)
+			}
+			testenv.Eventually(t, "the eviction", func() bool { return hub.Hub.Stats().Subscribers <= 2 })
+			if reason == failover.Evicted {
+				requireCode(t, stalled.readToEnd(), codes.ResourceExhausted)
+			}
+			requireCode(t, active.readToEnd(), codes.Unavailable)
+			slow.requireFailover(reason)
+
+			healthy.publish("marker")
+			unaffected.requirePayloads("marker")
+			healthy.requireOnHub()
+			slow.subscribe(active.position).requirePayloads("marker")
+			fx.awaitListeners(1, 1)
+		})
+	}
+}
+
+func TestConn_AckTimeoutCancelsUnaryCalls(t *testing.T) {
+	fx := newFixture(t)
+	publishing := fx.startHungHub(nil)
+	w := fx.newWorker(failover.Config{AckTimeout: 100 * time.Millisecond})
+	published := w.publishAsync("a")
+	<-publishing
+	requireCode(t, w.subscribeError("c"), codes.Unavailable)
+	w.requireFailover(failover.NotAcknowledged)
+	err := <-published
+	requireCode(t, err, codes.Unavailable)
+	require.Len(t, status.Convert(err).Details(), 1, "only RetryInfo: a reason would claim that nothing was stored")
+	w.publish("b")
+	w.subscribe(nil).requirePayloads("b")
+}
+
+func TestConn_AckTimeoutInSession(t *testing.T) {
+	fx := newFixture(t)
+	fx.startHungHub(nil)
+	w := fx.newWorker(failover.Config{AckTimeout: 100 * time.Millisecond})
+	client := clientlib.New(w, clientlib.WithSession())
+	defer client.Close()
+	sub := client.Subscribe(fx.ctx, clientlib.Stream{Channel: "c"}, clientlib.Oldest())
+	for subscribed := false; !subscribed; {
+		event, err := sub.Next(fx.ctx)
+		require.NoError(t, err)
+		_, subscribed = event.(*clientlib.Subscribed)
+	}
+	w.requireFailover(failover.NotAcknowledged)
+}
+
+// grpc-go silently queues calls beyond the server's concurrent stream limit.
+func TestConn_AckTimeoutAtStreamLimit(t *testing.T) {
+	fx := newFixture(t)
+	fx.startHub(func(c *servicetest.Config) { c.Service.MaxConcurrentStreams = 1 })
+	w := fx.newWorker(failover.Config{AckTimeout: 100 * time.Millisecond})
+	first, err := w.PublishStream(fx.ctx)
+	require.NoError(t, err)
+	requireCode(t, w.subscribeError("c"), codes.Unavailable)
+	w.requireFailover(failover.NotAcknowledged)
+	_, err = first.Recv()
+	requireCode(t, err, codes.Unavailable)
+	w.publish("a")
+	w.subscribe(nil).requirePayloads("a")
+}
+
+func TestConn_MaxStreamAgeDoesNotFailOver(t *testing.T) {
+	fx := newFixture(t)
+	fx.startHub(func(c *servicetest.Config) { c.Service.MaxStreamAge = 100 * time.Millisecond })
+	w := fx.newWorker(failover.Config{})
+	call, err := w.Subscribe(fx.ctx, &fanfarev1.SubscribeRequest{Channel: "c"})
+	for err == nil {
+		_, err = call.Recv()
+	}
+	requireCode(t, err, codes.Unavailable)
+	w.publish("a")
+	w.requireOnHub()
+}
+
+func TestConn_RejectedCallsDoNotFailOver(t *testing.T) {
+	fx := newFixture(t)
+	fx.startHub(func(c *servicetest.Config) { c.Service.MaxSubscriptions = 1 })
+	w := fx.newWorker(failover.Config{})
+	w.subscribe(nil)
+	requireCode(t, w.subscribeError(""), codes.InvalidArgument)
+	requireCode(t, w.subscribeError("c"), codes.ResourceExhausted)
+	expired, cancel := context.WithTimeout(fx.ctx, 0)
+	defer cancel()
+	_, err := w.Publish(expired, publishRequest("a"))
+	requireCode(t, err, codes.DeadlineExceeded)
+	w.publish("a")
+	w.requireOnHub()
+}
+
+// A worker learns of a drain from a subscription's status or from the removal of the socket.
+func TestConn_WaitsForHubRestart(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct{ tcp, subscribe bool }{
+		"subscriber on Unix socket": {subscribe: true},
+		"subscriber on TCP":         {subscribe: true, tcp: true},
+		"publisher on Unix socket":  {},
+	} {
+		t.Run(name, func(t *testing.T) {
+			fx := newFixture(t)
+			cfg := failover.Config{RestartWait: testenv.Timeout}
+			if test.tcp {
+				cfg.Hub = pgtest.FreeAddress(t)
+			}
+			startHub := func() *servicetest.Replica {
+				if !test.tcp {
+					return fx.startHub().Replica
+				}
+				hub := fx.startReplica()
+				lis, err := net.Listen("tcp", cfg.Hub)
+				require.NoError(t, err)
+				hub.Serve(lis)
+				return hub
+			}
+			hub, w := startHub(), fx.newWorker(cfg)
+			w.publish("a")
+			var sub *subscription
+			if test.subscribe {
+				sub = w.subscribe(nil)
+			}
+			require.NoError(t, hub.Drain(fx.ctx))
+			if test.subscribe {
+				requireCode(t, sub.readToEnd(), codes.Unavailable)
+			}
+			published := w.publishAsync("b")
+			startHub()
+			require.NoError(t, <-published)
+			w.subscribe(nil).requirePayloads("a", "b")
+			w.requireOnHub()
+		})
+	}
+}
+
+func TestConn_FailsOverAfterRestartWait(t *testing.T) {
+	fx := newFixture(t)
+	const restartWait = 300 * time.Millisecond
+	hub, w := fx.startHub(), fx.newWorker(failover.Config{RestartWait: restartWait})
+	sub := w.subscribe(nil)
+	require.NoError(t, hub.Drain(fx.ctx))
+	start := time.Now()
+	requireCode(t, sub.readToEnd(), codes.Unavailable)
+	w.publish("a")
+	require.GreaterOrEqual(t, time.Since(start), restartWait)
+	w.requireFailover(failover.Absent)
+	w.subscribe(sub.position).requirePayloads("a")
+}
+
+func TestConn_ReturnToHub(t *testing.T) {
+	fx := newFixture(t)
+	w := fx.newWorker(failover.Config{})
+	sub := w.subscribe(nil)
+	w.requireFailover(failover.Absent)
+	require.Error(t, w.ReturnToHub(fx.ctx))
+	require.False(t, w.UsesHub())
+	w.publish("a")
+	sub.requirePayloads("a")
+
+	fx.startHub()
+	w.returnToHub()
+	requireCode(t, sub.readToEnd(), codes.Unavailable)
+	w.requireOnHub()
+	w.publish("b")
+	w.subscribe(sub.position).requirePayloads("b")
+	fx.awaitListeners(1, 0)
+	require.NoError(t, w.ReturnToHub(fx.ctx))
+}
+
+func TestConn_FlappingHubLosesNothing(t *testing.T) {
+	fx := newFixture(t)
+	hub, w := fx.startHub(), fx.newWorker(failover.Config{RestartWait: 100 * time.Millisecond})
+	traffic := servicetest.StartTraffic(t, func() fanfarev1.FanfareServiceClient { return w })
+	for round := range testenv.Scale(2, 8) {
+		traffic.AwaitAcknowledged(100)
+		if round%2 == 0 {
+			require.NoError(t, hub.crash())
+		} else {
+			require.NoError(t, hub.Drain(fx.ctx))
+		}
+		testenv.Eventually(t, "a failover", func() bool { return !w.UsesHub() })
+		traffic.AwaitAcknowledged(100)
+		hub = fx.startHub()
+		w.returnToHub()
+	}
+	traffic.Finish()
+}
+
+func TestConn_FailoverLeavesDatabaseConnectionsFree(t *testing.T) {
+	const usable, keptFree = 27, 5
+	fx := newFixture(t, "max_connections=30", "superuser_reserved_connections=3")
+	fx.createStaleSocket()
+	results := map[*worker]<-chan error{}
+	for range 12 {
+		w := fx.newWorker(failover.Config{})
+		results[w] = w.publishAsync("a")
+	}
+	var rejected []*worker
+	for w, result := range results {
+		if err := <-result; err != nil {
+			requireCode(t, err, codes.Unavailable)
+			require.ErrorContains(t, err, "max_connections")
+			rejected = append(rejected, w)
+		}
+	}
+	require.NotEmpty(t, rejected)
+	require.Less(t, len(rejected), len(results))
+	fx.awaitListeners(0, len(results)-len(rejected))
+	require.LessOrEqual(t, fx.countSessions("application_name like 'fanfare-%'"), usable-keptFree)
+
+	fx.startHub()
+	for w := range results {
+		w.publish("b")
+		require.Equal(t, slices.Contains(rejected, w), w.UsesHub())
+	}
+}
+
+func TestConn_CloseCancelsCalls(t *testing.T) {
+	fx := newFixture(t)
+	fx.startHub()
+	for _, mode := range []failover.Mode{failover.Automatic, failover.LocalOnly} {
+		w := fx.newWorker(failover.Config{Mode: mode})
+		sub := w.subscribe(nil)
+		require.NoError(t, w.Close())
+		requireCode(t, sub.readToEnd(), codes.Canceled)
+		requireCode(t, <-w.publishAsync("a"), codes.Canceled)
+		require.NoError(t, w.Close())
+	}
+}
+
+// Unary calls outlive a switch, so Close must cancel them on retired routes too.
+func TestConn_CloseCancelsCallOnPreviousHub(t *testing.T) {
+	fx := newFixture(t)
+	evicted, err := status.New(codes.ResourceExhausted, "slow").WithDetails(&errdetails.ErrorInfo{Domain: service.ErrorDomain, Reason: "SLOW_SUBSCRIBER"})
+	require.NoError(t, err)
+	publishing := fx.startHungHub(evicted.Err())
+	w := fx.newWorker(failover.Config{})
+	published := w.publishAsync("a")
+	<-publishing
+	requireCode(t, w.subscribeError("c"), codes.ResourceExhausted)
+	w.requireFailover(failover.Evicted)
+
+	require.Empty(t, published)
+	require.NoError(t, w.Close())
+	requireCode(t, <-published, codes.Canceled)
+}
+
+func TestConn_CloseCancelsCallOnPreviousLocalServer(t *testing.T) {
+	fx := newFixture(t)
+	w := fx.newWorker(failover.Config{})
+	w.publish("a")
+	pgtest.Exec(t, pgtest.Dial(t, fx.database), "begin; select from fanfare.streams for update")
+	published := w.publishAsync("blocked")
+	testenv.Eventually(t, "the publish to block", func() bool { return fx.countSessions("wait_event = 'transactionid'") > 0 })
+	fx.startHub()
+	testenv.Eventually(t, "the switch to the hub", func() bool {
+		ctx, cancel := context.WithTimeout(fx.ctx, 500*time.Millisecond)
+		defer cancel()
+		require.Error(t, w.ReturnToHub(ctx), "the blocked publish keeps the local server running")
+		return w.UsesHub()
+	})
+
+	require.Empty(t, published)
+	require.NoError(t, w.Close())
+	requireCode(t, <-published, codes.Canceled)
+}
+
+func TestConn_MaxMessageBytesDoesNotLimitSends(t *testing.T) {
+	fx := newFixture(t)
+	fx.startHub()
+	for _, mode := range []failover.Mode{failover.HubOnly, failover.LocalOnly} {
+		fx.newWorker(failover.Config{Mode: mode, MaxMessageBytes: 1 << 10}).publish(strings.Repeat("x", 100<<10))
+	}
+}
+
+// recordingConn copies the bytes that it sends to a writer.
+type recordingConn struct {
+	net.Conn
+	sent io.Writer
+}
+
+func (c recordingConn) Write(p []byte) (int, error) { return io.MultiWriter(c.sent, c.Conn).Write(p) }
+
+// With dynamic window sizing, grpc-go would send a ping for every received message.
+func TestConn_SendsNoPingPerMessage(t *testing.T) {
+	fx := newFixture(t)
+	fx.startHub()
+	var sent testenv.Logs
+	dialer := grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) {
+		conn, err := net.Dial("unix", fx.socket)
+		return recordingConn{conn, &sent}, err
+	})
+	w := fx.newWorker(failover.Config{DialOptions: []grpc.DialOption{dialer}})
+	sub := w.subscribe(nil)
+	const messages = 50
+	for range messages {
+		w.publish("a")
+		sub.requirePayloads("a")
+	}
+	counts := map[http2.FrameType]int{}
+	framer := http2.NewFramer(nil, strings.NewReader(strings.TrimPrefix(sent.String(), http2.ClientPreface)))
+	for frame, err := framer.ReadFrame(); err == nil; frame, err = framer.ReadFrame() {
+		counts[frame.Header().Type]++
+	}
+	require.GreaterOrEqual(t, counts[http2.FrameData], messages)
+	require.LessOrEqual(t, counts[http2.FramePing], 5)
+}

@@ -1,0 +1,212 @@
+//go:build e2e && unix
+
+package e2e
+
+import (
+	"bufio"
+	"context"
+	"encoding/gob"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log"
+	"log/slog"
+	"math/rand/v2"
+	"os"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/clientlib/failover"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// workerEnv holds a JSON workerConfig. If it is set, the test binary runs as a worker.
+const workerEnv = "TEST_BINARY_IS_WORKER"
+
+func TestMain(m *testing.M) {
+	config := os.Getenv(workerEnv)
+	if config == "" {
+		os.Exit(pgtest.Run(m))
+	}
+	var cfg workerConfig
+	if err := json.Unmarshal([]byte(config), &cfg); err != nil {
+		log.Fatal(err)
+	}
+	if err := runWorker(cfg); err != nil {
+		log.Fatal(err)
+	}
+}
+
+// workerConfig configures a worker process, which subscribes to all streams and
+// optionally publishes to them.
+type workerConfig struct {
+	Name          string
+	Hub, Database string
+	Mode          failover.Mode
+	Session       bool
+	Publishes     bool
+	// Record is the file to which the worker writes its servicetest.Run.
+	Record string
+}
+
+const workerStreams = 3
+
+// A worker reads commands from stdin and prints events to stdout, one per line.
+const (
+	commandQuiesce = "quiesce" // stop publishing
+	commandFinish  = "finish"  // wait for each stream's final frame, write the record and exit
+
+	eventReady     = "event: ready"
+	eventPublished = "event: published" // after every tenth frame
+	eventFailover  = "event: failover"  // followed by the reason
+	eventQuiesced  = "event: quiesced"
+)
+
+const finalPayload = "final"
+
+func workerStream(i int) backlog.StreamName {
+	return backlog.StreamName{Channel: "work", Scope: fmt.Sprint(i)}
+}
+
+// now returns a timestamp that is comparable across the processes of one host.
+func now() servicetest.Tick {
+	var ts unix.Timespec
+	if err := unix.ClockGettime(unix.CLOCK_MONOTONIC, &ts); err != nil {
+		panic(err)
+	}
+	return servicetest.Tick(ts.Nano())
+}
+
+func runWorker(cfg workerConfig) error {
+	conn, err := failover.New(failover.Config{
+		Hub: cfg.Hub, Database: cfg.Database, Mode: cfg.Mode,
+		ConnectTimeout: testenv.Timeout,
+		Logger:         slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn})),
+		OnFailover:     func(reason failover.Reason, _ error) { fmt.Println(eventFailover, reason) },
+	})
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	options := []clientlib.Option{clientlib.WithBackoff(5*time.Millisecond, 500*time.Millisecond)}
+	if cfg.Session {
+		options = append(options, clientlib.WithSession())
+	}
+	client := clientlib.New(conn, options...)
+	defer client.Close()
+
+	run := servicetest.Run{Subscribers: make([]servicetest.Subscriber, workerStreams)}
+	var following, publishing sync.WaitGroup
+	for i := range workerStreams {
+		subscribed := make(chan struct{})
+		following.Go(func() { run.Subscribers[i] = follow(client, cfg.Name, workerStream(i), subscribed) })
+		<-subscribed
+	}
+	fmt.Println(eventReady)
+	var quiesce atomic.Bool
+	if cfg.Publishes {
+		publishing.Go(func() { run.Publishes = publish(client, cfg.Name, &quiesce) })
+	}
+	for commands := bufio.NewScanner(os.Stdin); commands.Scan(); {
+		switch commands.Text() {
+		case commandQuiesce:
+			quiesce.Store(true)
+			publishing.Wait()
+			fmt.Println(eventQuiesced)
+		case commandFinish:
+			following.Wait()
+			file, err := os.Create(cfg.Record)
+			if err != nil {
+				return err
+			}
+			return errors.Join(gob.NewEncoder(file).Encode(run), file.Close())
+		}
+	}
+	return errors.New("stdin closed")
+}
+
+// publish publishes frames until stop is set. It exits the process on any error.
+func publish(client *clientlib.Client, name string, stop *atomic.Bool) (history []servicetest.Publish) {
+	for n := 1; !stop.Load(); n++ {
+		s, payload := workerStream(rand.N(workerStreams)), fmt.Appendf(nil, "%s/%d", name, n)
+		start := now()
+		result, err := client.Publish(context.Background(), clientlib.FrameInput{Stream: clientlib.Stream(s), Payload: payload})
+		if err != nil {
+			log.Fatal(err)
+		}
+		history = append(history, confirmedPublish(name, s, payload, start, backlog.Position(result.Position)))
+		if n%10 == 0 {
+			fmt.Println(eventPublished)
+		}
+		time.Sleep(5 * time.Millisecond) // leave CPU time for the other processes
+	}
+	return history
+}
+
+func confirmedPublish(publisher string, s backlog.StreamName, payload []byte, start servicetest.Tick, position backlog.Position) servicetest.Publish {
+	return servicetest.Publish{
+		Publisher: publisher, Stream: s, Content: servicetest.ContentOf(&fanfarev1.FrameInput{Payload: payload}),
+		Began: start, Ended: now(), Result: servicetest.Confirmed, Position: position,
+	}
+}
+
+// follow records a stream's events up to its final frame, and closes subscribed at the
+// first event. It exits the process on any error.
+func follow(client *clientlib.Client, name string, s backlog.StreamName, subscribed chan<- struct{}) servicetest.Subscriber {
+	ctx := context.Background()
+	sub := client.Subscribe(ctx, clientlib.Stream(s), clientlib.Oldest())
+	defer sub.Close()
+	history := servicetest.Subscriber{Name: name, Stream: s}
+	var position *clientlib.Position
+	for !history.Complete {
+		event, err := sub.Next(ctx)
+		if err != nil {
+			log.Fatal(err)
+		}
+		recorded := eventOf(event, position)
+		if recorded.Kind == 0 {
+			continue
+		}
+		if position == nil {
+			close(subscribed)
+		}
+		position, recorded.Tick = new(sub.Position()), now()
+		history.Events = append(history.Events, recorded)
+		frame, isFrame := event.(*clientlib.Frame)
+		history.Complete = isFrame && string(frame.Payload) == finalPayload
+	}
+	return history
+}
+
+// eventOf converts a client event for the guarantee checker. position is the
+// subscription's position before the event, or nil at the start.
+func eventOf(event clientlib.Event, position *clientlib.Position) servicetest.Event {
+	switch e := event.(type) {
+	case *clientlib.Subscribed:
+		s := servicetest.Event{Kind: servicetest.SawSubscribed, Position: backlog.Position(e.ResumeAfter), Resumed: e.Resumed, Start: servicetest.StartOldest}
+		if position != nil {
+			s.Start, s.Asked = servicetest.StartAfter, backlog.Position(*position)
+		}
+		return s
+	case *clientlib.Frame:
+		return servicetest.Event{Kind: servicetest.SawFrame, Position: backlog.Position(e.Position),
+			Content: servicetest.ContentOf(&fanfarev1.FrameInput{Payload: e.Payload})}
+	case *clientlib.Gap:
+		return servicetest.Event{Kind: servicetest.SawGap, Position: backlog.Position(e.ResumeAfter), Reason: fanfarev1.GapReason(e.Reason)}
+	case *clientlib.CaughtUp:
+		return servicetest.Event{Kind: servicetest.SawCaughtUp, Position: backlog.Position(e.Position)}
+	case *clientlib.Interrupted:
+		return servicetest.Event{Kind: servicetest.SawEnd, Explained: e.Err != nil, Ended: fmt.Sprint(e.Err)}
+	default:
+		return servicetest.Event{}
+	}
+}

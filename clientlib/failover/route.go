@@ -1,0 +1,93 @@
+package failover
+
+import (
+	"context"
+	"sync"
+
+	"google.golang.org/grpc"
+)
+
+// route is a connection to the hub or to a local server, with its active calls. Every
+// switch retires the old route and creates a new one. A retired route closes when its
+// last call ends.
+type route struct {
+	conn *grpc.ClientConn
+	// hub is nil for a local server.
+	hub *hubConn
+	// close releases the connection and any local server.
+	close func()
+	// closed is closed when close has returned.
+	closed chan struct{}
+
+	mu sync.Mutex // guards the fields below; never held while blocking
+	// retired is set once the route accepts no new calls.
+	retired bool
+	calls   map[*call]struct{}
+}
+
+// call is an RPC in progress.
+type call struct {
+	route  *route
+	cancel context.CancelCauseFunc
+	unary  bool
+}
+
+func newRoute(conn *grpc.ClientConn, hub *hubConn, release func()) *route {
+	return &route{conn: conn, hub: hub, close: release, closed: make(chan struct{}), calls: map[*call]struct{}{}}
+}
+
+// startCall registers a call. It returns nil if the route is retired.
+func (r *route) startCall(cancel context.CancelCauseFunc, unary bool) *call {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.retired {
+		return nil
+	}
+	c := &call{route: r, cancel: cancel, unary: unary}
+	r.calls[c] = struct{}{}
+	return c
+}
+
+// end unregisters the call. It is idempotent.
+func (c *call) end() {
+	r := c.route
+	r.mu.Lock()
+	_, known := r.calls[c]
+	delete(r.calls, c)
+	last := known && r.retired && len(r.calls) == 0
+	r.mu.Unlock()
+	if last {
+		r.finish()
+	}
+}
+
+// retire rejects new calls and cancels the streaming calls. Unary calls may finish
+// unless force is set. It does not wait, and may be called again with force.
+func (r *route) retire(cause error, force bool) {
+	r.mu.Lock()
+	first := !r.retired
+	r.retired = true
+	var toCancel []*call
+	for c := range r.calls {
+		if force || !c.unary {
+			toCancel = append(toCancel, c)
+		}
+	}
+	unused := first && len(r.calls) == 0
+	r.mu.Unlock()
+	for _, c := range toCancel {
+		c.cancel(cause)
+	}
+	if unused {
+		r.finish()
+	}
+}
+
+// finish closes the route and is called exactly once. It uses a new goroutine because
+// the caller may be a call that close waits for.
+func (r *route) finish() {
+	go func() {
+		defer close(r.closed)
+		r.close()
+	}()
+}
