@@ -46,7 +46,10 @@ func TestConn_HubAbsent(t *testing.T) {
 		"no directory": func(fx *fixture) { fx.socket = filepath.Join(fx.socket, "missing") },
 		"no socket":    func(*fixture) {},
 		"stale socket": (*fixture).createStaleSocket,
-		"no handshake": func(fx *fixture) { fx.listen() },
+		"no handshake": func(fx *fixture) {
+			lis := fx.listen()
+			fx.t.Cleanup(func() { _ = lis.Close() })
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			fx := newFixture(t)

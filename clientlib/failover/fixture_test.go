@@ -61,7 +61,6 @@ func (fx *fixture) listen() *socketListener {
 	fx.t.Helper()
 	lis, err := net.Listen("unix", fx.socket+".new")
 	require.NoError(fx.t, err)
-	fx.t.Cleanup(func() { _ = lis.Close() })
 	require.NoError(fx.t, os.Rename(fx.socket+".new", fx.socket))
 	return &socketListener{Listener: lis, path: fx.socket}
 }

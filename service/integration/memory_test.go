@@ -214,10 +214,9 @@ func TestMemory_AbortedSessions(t *testing.T) {
 func TestMemory_SessionSubscriptions(t *testing.T) {
 	fx := newFixture(t, postgres(t), shortLinger)
 	n, maxBytesEach := testenv.Scale(2000, 20_000), testenv.Scale(2048, 1024)
-	call := fx.openSession(fx.b.Client).call
 	awaitCleanup := fx.leakCheck()
 	// exchange sends one request per subscription and discards responses until n match.
-	exchange := func(request func(id int) *fanfarev1.SessionRequest, match func(*fanfarev1.SessionResponse) bool) {
+	exchange := func(call fanfarev1.FanfareService_SessionClient, request func(id int) *fanfarev1.SessionRequest, match func(*fanfarev1.SessionResponse) bool) {
 		sent := async(func() (err error) {
 			for id := 1; id <= n && err == nil; id++ {
 				err = call.Send(request(id))
@@ -234,12 +233,14 @@ func TestMemory_SessionSubscriptions(t *testing.T) {
 		require.NoError(t, <-sent)
 	}
 	measure := func(streams int) (used, retained int) {
+		session := fx.openSession(fx.b.Client)
+		defer session.cancel()
 		before := heapBytes()
-		exchange(func(id int) *fanfarev1.SessionRequest { return subscribeRequest(id, live(nthStream(id%streams))) },
+		exchange(session.call, func(id int) *fanfarev1.SessionRequest { return subscribeRequest(id, live(nthStream(id%streams))) },
 			func(r *fanfarev1.SessionResponse) bool { return r.GetCaughtUp() != nil })
 		require.Equal(t, n, fx.b.Hub.Stats().Subscribers)
 		used = heapBytes() - before
-		exchange(unsubscribeRequest, func(r *fanfarev1.SessionResponse) bool { return r.GetUnsubscribed() != nil })
+		exchange(session.call, unsubscribeRequest, func(r *fanfarev1.SessionResponse) bool { return r.GetUnsubscribed() != nil })
 		awaitCleanup()
 		return used, heapBytes() - before
 	}

@@ -48,7 +48,7 @@ func TestTransaction_AnnouncesOnlyCommittedFrames(t *testing.T) {
 	fx.requireMarkerNext(testStream, sub)
 
 	hubStats, busStats := fx.b.Hub.Stats(), fx.b.ListenerBus.Stats()
-	require.Equal(t, before.Loads, hubStats.Loads)
+	require.Equal(t, before.Appended+4, hubStats.Appended, "durable frames taken from announcements")
 	require.Equal(t, before.Hints, hubStats.Hints)
 	require.Zero(t, busStats.Replayed+busStats.Forged+busStats.Unreadable)
 }
