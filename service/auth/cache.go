@@ -7,18 +7,18 @@ import (
 )
 
 const (
-	// cacheEntries is how many tokens a generation of the cache holds.
+	// cacheEntries is the capacity of one cache generation.
 	cacheEntries = 8192
-	// cacheAge is how long a token is not verified again. It bounds for how long a token
-	// is taken whose key the issuer has withdrawn.
+	// cacheAge is how long a verification is reused, and therefore how long a token can
+	// outlive the removal of its key.
 	cacheAge = time.Minute
 )
 
-// cache has the tokens that were verified last, by their hashes: verifying a signature
-// costs more than publishing a frame. It has two generations, of which the older is
-// forgotten when the newer is full, so that its size is bounded without an order to keep.
+// cache holds recently verified tokens, because checking a signature costs more than
+// publishing a frame. It approximates LRU with two generations: when the newer one fills
+// up, the older one is dropped.
 type cache struct {
-	mu           sync.Mutex // guards what follows
+	mu           sync.Mutex
 	newer, older map[tokenHash]cached
 }
 
@@ -29,7 +29,7 @@ type cached struct {
 	verified time.Time
 }
 
-// get returns who has a token that was verified not long ago; nil otherwise.
+// get returns nil if the token was not verified within cacheAge.
 func (c *cache) get(token tokenHash, now time.Time) *Identity {
 	c.mu.Lock()
 	defer c.mu.Unlock()

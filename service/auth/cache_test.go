@@ -1,16 +1,15 @@
 package auth
 
 import (
-	"errors"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 )
 
-// A cached token is refused as soon as it expires.
-func TestCachedTokensExpire(t *testing.T) {
+func TestCache_HonorsTokenExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		v := newVerifier(t, Config{Keys: secretSigner().keys(t, ""), Leeway: 10 * time.Second})
 		token := secretSigner().sign(t, claim("exp", time.Now().Add(20*time.Second).Unix()))
@@ -18,17 +17,15 @@ func TestCachedTokensExpire(t *testing.T) {
 		require.NoError(t, err)
 		time.Sleep(30*time.Second - time.Nanosecond)
 		if again, err := v.Verify(t.Context(), token); again != first || err != nil {
-			t.Errorf("before the deadline: %v, %v; it is not cached", again, err)
+			t.Errorf("before the deadline: got %v, %v; want the cached identity", again, err)
 		}
 		time.Sleep(time.Nanosecond)
-		if _, err := v.Verify(t.Context(), token); !errors.Is(err, ErrExpired) {
-			t.Errorf("at the deadline: %v", err)
-		}
+		assert.ErrorIs(t, verifyError(t, v, token), ErrExpired)
 	})
 }
 
-// What was verified long ago is verified again: its key may have been withdrawn.
-func TestCachedTokensAreVerifiedAgain(t *testing.T) {
+// Cache entries expire so that removing a key takes effect.
+func TestCache_EntriesExpire(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		v := newVerifier(t, Config{Keys: secretSigner().keys(t, "")})
 		token := secretSigner().sign(t)
@@ -36,17 +33,13 @@ func TestCachedTokensAreVerifiedAgain(t *testing.T) {
 		require.NoError(t, err)
 		v.keys = ed25519Signer().keys(t, "")
 		time.Sleep(cacheAge - time.Nanosecond)
-		if _, err := v.Verify(t.Context(), token); err != nil {
-			t.Errorf("within a minute: %v", err)
-		}
+		assert.NoError(t, verifyError(t, v, token))
 		time.Sleep(time.Nanosecond)
-		if _, err := v.Verify(t.Context(), token); !errors.Is(err, ErrInvalid) {
-			t.Errorf("after a minute: %v", err)
-		}
+		assert.ErrorIs(t, verifyError(t, v, token), ErrInvalid)
 	})
 }
 
-func TestCacheIsBounded(t *testing.T) {
+func TestCache_IsBounded(t *testing.T) {
 	t.Parallel()
 	var c cache
 	now := time.Now()
@@ -58,16 +51,12 @@ func TestCacheIsBounded(t *testing.T) {
 	c.put(hash(0), used, now)
 	for i := 1; i < 10*cacheEntries; i++ {
 		c.put(hash(i), &Identity{}, now)
-		if c.get(hash(0), now) != used {
-			t.Fatalf("what is used is forgotten after %d others", i)
-		}
+		require.Equal(t, used, c.get(hash(0), now))
 		if n := len(c.newer) + len(c.older); n > 2*cacheEntries {
 			t.Fatalf("it has %d entries", n)
 		}
 	}
-	if c.get(hash(1), now) != nil {
-		t.Error("what is not used is kept")
-	}
+	require.Nil(t, c.get(hash(1), now))
 }
 
 func BenchmarkVerify(b *testing.B) {

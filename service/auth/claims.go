@@ -10,59 +10,59 @@ import (
 	"github.com/golang-jwt/jwt/v5"
 )
 
-// claims are those of a token that matter here.
+// claims holds the JWT claims that Fanfare uses.
 type claims struct {
 	jwt.RegisteredClaims
 	Fanfare Permissions `json:"fanfare"`
 }
 
-// UnmarshalJSON implements json.Unmarshaler. Other claims do not matter: issuers add their
-// own.
+// UnmarshalJSON implements json.Unmarshaler. It ignores unknown claims, since issuers
+// add their own.
 func (c *claims) UnmarshalJSON(text []byte) error {
 	*c = claims{}
-	_, err := readMembers(text, map[string]any{
+	_, err := decodeObject(text, map[string]any{
 		"iss": &c.Issuer, "sub": &c.Subject, "aud": &c.Audience, "fanfare": &c.Fanfare,
 		"exp": &date{&c.ExpiresAt}, "nbf": &date{&c.NotBefore}, "iat": &date{&c.IssuedAt},
 	})
 	return err
 }
 
-// UnmarshalJSON implements json.Unmarshaler. It refuses names that it does not know: they
-// could be meant to restrict, or be misspelt.
+// UnmarshalJSON implements json.Unmarshaler. It rejects unknown fields, which could be
+// typos or intended restrictions.
 func (p *Permissions) UnmarshalJSON(text []byte) error {
 	*p = Permissions{}
 	if string(text) == "null" {
 		return nil
 	}
-	return readAllMembers(text, map[string]any{"subscribe": &p.Subscribe, "publish": &p.Publish, "work": &p.Work, "admin": &p.Admin})
+	return decodeObjectStrict(text, map[string]any{"subscribe": &p.Subscribe, "publish": &p.Publish, "work": &p.Work, "admin": &p.Admin})
 }
 
-// UnmarshalJSON implements json.Unmarshaler. It refuses names that it does not know.
+// UnmarshalJSON implements json.Unmarshaler. It rejects unknown fields.
 func (p *Permission) UnmarshalJSON(text []byte) error {
 	*p = Permission{}
-	return readAllMembers(text, map[string]any{"channel": &p.Channel, "scope": &p.Scope})
+	return decodeObjectStrict(text, map[string]any{"channel": &p.Channel, "scope": &p.Scope})
 }
 
-// readAllMembers is readMembers for an object in which no other name may be.
-func readAllMembers(text []byte, into map[string]any) error {
-	others, err := readMembers(text, into)
-	if err == nil && len(others) > 0 {
-		return fmt.Errorf("the name %.*q is not known", maxLoggedName, others[0])
+// decodeObjectStrict is like decodeObject but rejects unknown fields.
+func decodeObjectStrict(text []byte, fields map[string]any) error {
+	unknown, err := decodeObject(text, fields)
+	if err == nil && len(unknown) > 0 {
+		return fmt.Errorf("unknown field %.*q", maxLoggedName, unknown[0])
 	}
 	return err
 }
 
-// maxLoggedName is how many characters of a name an error tells: anybody can make up
-// tokens, and what is wrong with them is logged.
+// maxLoggedName truncates field names in errors, which come from untrusted tokens and
+// are logged.
 const maxLoggedName = 64
 
-// readMembers reads the members of a JSON object by their names, and returns the names of
-// the others. encoding/json alone would take exp from EXP, too, and of several members the
-// last. RFC 7519, section 4, has names compared as they are, and be there once.
-func readMembers(text []byte, into map[string]any) (others []string, err error) {
+// decodeObject decodes a JSON object into fields and returns the unknown names. Unlike
+// encoding/json, it matches names case-sensitively and rejects duplicates (RFC 7519,
+// sections 4 and 7.3).
+func decodeObject(text []byte, fields map[string]any) (unknown []string, err error) {
 	d := json.NewDecoder(bytes.NewReader(text))
 	if start, err := d.Token(); err != nil || start != json.Delim('{') {
-		return nil, errors.New("it is not a JSON object")
+		return nil, errors.New("expected a JSON object")
 	}
 	seen := make(map[string]bool)
 	for d.More() {
@@ -70,29 +70,29 @@ func readMembers(text []byte, into map[string]any) (others []string, err error) 
 		if err != nil {
 			return nil, err
 		}
-		name, _ := token.(string) // between members there are names alone
+		name, _ := token.(string) // object keys are always strings
 		if seen[name] {
-			return nil, fmt.Errorf("the name %.*q is there twice", maxLoggedName, name)
+			return nil, fmt.Errorf("duplicate field %.*q", maxLoggedName, name)
 		}
 		seen[name] = true
-		value, known := into[name]
+		value, known := fields[name]
 		if !known {
-			others = append(others, name)
+			unknown = append(unknown, name)
 			value = new(json.RawMessage)
 		}
 		if err := d.Decode(value); err != nil {
 			return nil, fmt.Errorf("%.*q: %w", maxLoggedName, name, err)
 		}
 	}
-	return others, nil
+	return unknown, nil
 }
 
-// latestDate is the end of the times that the protocol can tell, the year 10000, in
-// seconds since 1970.
+// latestDate is the start of the year 10000 in Unix seconds, the limit of a protobuf
+// Timestamp.
 const latestDate = 253402300800
 
-// date reads a time in seconds since 1970 (NumericDate of RFC 7519, section 2), null as
-// none. It refuses numbers that an int64 cannot hold: golang-jwt makes any time of them.
+// date decodes a nullable NumericDate (RFC 7519, section 2). It checks the range because
+// golang-jwt turns values that overflow int64 into arbitrary times.
 type date struct{ to **jwt.NumericDate }
 
 // UnmarshalJSON implements json.Unmarshaler.
@@ -102,29 +102,29 @@ func (d *date) UnmarshalJSON(text []byte) error {
 		return err
 	}
 	if *seconds <= -latestDate || *seconds >= latestDate {
-		return fmt.Errorf("the time %g is not between -%d and %d", *seconds, int64(latestDate), int64(latestDate))
+		return fmt.Errorf("timestamp %g is out of range (-%d to %d)", *seconds, int64(latestDate), int64(latestDate))
 	}
 	*d.to = new(jwt.NumericDate)
 	return (*d.to).UnmarshalJSON(text)
 }
 
-// Grant is what a token that is signed here says.
+// Grant describes a token for [Sign].
 type Grant struct {
-	Subject, Issuer, Audience string // empty: none
-	// Lifetime is for how long the token is valid from now on, 1 s at least.
+	Subject, Issuer, Audience string // omitted if empty
+	// Lifetime is how long the token is valid. It must be at least one second.
 	Lifetime    time.Duration
 	Permissions Permissions
 }
 
-// Sign makes a token, signed with HS256 and a key of [ParseSecret], for development and
-// for tests.
+// Sign creates an HS256 token for development and tests. key must come from
+// [ParseSecret].
 func Sign(key Key, g Grant) (string, error) {
 	secret, ok := key.material.([]byte)
 	switch {
 	case !ok:
-		return "", errors.New("only a secret signs tokens here")
+		return "", errors.New("signing requires an HMAC secret")
 	case g.Lifetime < time.Second:
-		return "", fmt.Errorf("a token cannot be valid for %s, but for a second at least", g.Lifetime)
+		return "", fmt.Errorf("token lifetime %s is too short; the minimum is 1s", g.Lifetime)
 	}
 	now := time.Now()
 	c := claims{

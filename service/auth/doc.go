@@ -1,19 +1,18 @@
-// Package auth verifies the tokens that callers show, and says what they allow.
+// Package auth verifies bearer tokens and evaluates their permissions.
 //
-// A token is a JSON Web Token (RFC 7519) that somebody else has signed. Beside the
-// registered claims exp, which is required, nbf, iat, iss, aud and sub it has the claim
-// fanfare, which holds permissions:
+// Tokens are externally issued JSON Web Tokens (RFC 7519). The "exp" claim is required;
+// "nbf", "iat", "iss", "aud" and "sub" are supported. The "fanfare" claim lists
+// permissions:
 //
 //	{"subscribe": [{"channel": "chat/*", "scope": "room-1"}], "publish": […], "work": […], "admin": true}
 //
-// A pattern is an exact name, or a prefix and "*" behind it; "*" alone is every name. A
-// list that is empty or missing gives no right. Admin does not include the others.
+// A pattern is an exact name or a prefix followed by "*"; "*" alone matches every name.
+// An empty or missing list grants nothing, and admin does not imply the other
+// permissions.
 //
-// Which algorithms a token may be signed with follows from the configured keys alone:
-// HS256, HS384 and HS512 from a secret, RS… and PS… from an RSA key, ES256, ES384 or
-// ES512 from the curve of an EC key, EdDSA from an Ed25519 key. What a token says of
-// its own key beside the kid, such as jwk, jku or x5u, is never looked at.
+// The configured keys alone determine the accepted algorithms: HS256, HS384 and HS512
+// for a secret, RS* and PS* for RSA, ES256, ES384 or ES512 according to an EC key's
+// curve, and EdDSA for Ed25519. The "jwk", "jku" and "x5u" headers are ignored.
 //
-// A [Verifier] starts one goroutine if its keys come from a URL, which ends with the
-// context of [NewVerifier]. Everything may be used from any goroutine.
+// [Verifier] and [Identity] are safe for concurrent use.
 package auth

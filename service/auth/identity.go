@@ -6,29 +6,28 @@ import (
 	"time"
 )
 
-// Action is something that a permission allows. There is none with the value 0.
+// Action is an operation that a token can permit. The zero value is never permitted.
 type Action uint8
 
 const (
-	// Subscribe is to see a stream: its frames, its state, and that it exists.
+	// Subscribe permits listing a stream and reading its frames and state.
 	Subscribe Action = iota + 1
-	// Publish is to publish frames to a stream, and tasks to a group.
+	// Publish permits publishing frames and enqueuing tasks.
 	Publish
-	// Work is to take tasks.
+	// Work permits claiming tasks.
 	Work
-	// Admin is to close streams, to see and set policies, and reflection.
+	// Admin permits closing streams, reading and setting policies, and gRPC reflection.
 	Admin
 )
 
-// Permission is a pair of patterns, for the channel and the scope of streams. A pattern
-// is an exact name, or a prefix and "*" behind it. The empty one is the empty name, so a
-// scope that is left out is the empty scope.
+// Permission matches streams by channel and scope. Each pattern is an exact name or a
+// prefix followed by "*". An omitted Scope matches only the empty scope.
 type Permission struct {
 	Channel string `json:"channel"`
 	Scope   string `json:"scope,omitempty"`
 }
 
-// Permissions are what a token allows: the claim fanfare.
+// Permissions is the value of a token's "fanfare" claim.
 type Permissions struct {
 	Subscribe []Permission `json:"subscribe,omitempty"`
 	Publish   []Permission `json:"publish,omitempty"`
@@ -36,29 +35,29 @@ type Permissions struct {
 	Admin     bool         `json:"admin,omitempty"`
 }
 
-// everything allows everything.
-func everything() Permissions {
+func allPermissions() Permissions {
 	all := []Permission{{Channel: "*", Scope: "*"}}
 	return Permissions{Subscribe: all, Publish: all, Work: all, Admin: true}
 }
 
-// Identity is a caller, and what it may do. It does not change. A nil one may do
-// nothing.
+// Identity is an authenticated caller and its permissions. It must not be modified. A
+// nil Identity has no permissions.
 type Identity struct {
-	// Subject is the claim sub; empty if there is none.
+	// Subject is the "sub" claim, if any.
 	Subject string
-	// Expires is the claim exp; zero: never.
+	// Expires is the "exp" claim. Zero means the identity never expires.
 	Expires time.Time
 
 	leeway      time.Duration
 	permissions Permissions
 }
 
-// Trusted is who may do everything, for ever: a caller that needs no token.
-func Trusted() *Identity { return &Identity{permissions: everything()} }
+// Trusted returns an identity that has all permissions and never expires, for callers
+// that need no token.
+func Trusted() *Identity { return &Identity{permissions: allPermissions()} }
 
-// Deadline is when what the identity began must end, which is Expires and the leeway of
-// the verifier; zero: never, also for a nil identity.
+// Deadline returns the time at which the caller's streams must end: Expires plus the
+// verifier's leeway. It is zero if i is nil or never expires.
 func (i *Identity) Deadline() time.Time {
 	if i == nil || i.Expires.IsZero() {
 		return time.Time{}
@@ -66,14 +65,14 @@ func (i *Identity) Deadline() time.Time {
 	return i.Expires.Add(i.leeway)
 }
 
-// Expired reports whether the deadline has come. A nil identity has none.
+// Expired reports whether now is at or after a nonzero Deadline.
 func (i *Identity) Expired(now time.Time) bool {
 	deadline := i.Deadline()
 	return !deadline.IsZero() && !now.Before(deadline)
 }
 
-// Allows reports whether the identity may do a to the stream of a channel and a scope.
-// They do not matter for Admin. It does not look at the deadline.
+// Allows reports whether the action is permitted on a stream. channel and scope are
+// ignored for Admin. It does not check expiry.
 func (i *Identity) Allows(a Action, channel, scope string) bool {
 	if a == Admin {
 		return i != nil && i.permissions.Admin
@@ -86,7 +85,7 @@ func (i *Identity) Allows(a Action, channel, scope string) bool {
 	return false
 }
 
-// AllowsAny reports whether there is a stream to which the identity may do a.
+// AllowsAny reports whether the action is permitted on at least one stream.
 func (i *Identity) AllowsAny(a Action) bool {
 	if a == Admin {
 		return i.Allows(a, "", "")
@@ -94,7 +93,7 @@ func (i *Identity) AllowsAny(a Action) bool {
 	return len(i.list(a)) > 0
 }
 
-// AllowsAll reports whether the identity may do a to every stream there can be.
+// AllowsAll reports whether the action is permitted on every possible stream.
 func (i *Identity) AllowsAll(a Action) bool {
 	if a == Admin {
 		return i.Allows(a, "", "")
@@ -107,7 +106,7 @@ func (i *Identity) AllowsAll(a Action) bool {
 	return false
 }
 
-// list are the permissions to do a; none for an action that there is not.
+// list returns the patterns granted for an action.
 func (i *Identity) list(a Action) []Permission {
 	if i == nil {
 		return nil
@@ -138,7 +137,7 @@ func NewContext(ctx context.Context, i *Identity) context.Context {
 	return context.WithValue(ctx, contextKey{}, i)
 }
 
-// FromContext returns the identity that a context holds; nil if it holds none.
+// FromContext returns the identity in ctx, or nil.
 func FromContext(ctx context.Context) *Identity {
 	i, _ := ctx.Value(contextKey{}).(*Identity)
 	return i

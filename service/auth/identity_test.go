@@ -6,11 +6,11 @@ import (
 	"fmt"
 	"testing"
 	"time"
+
+	"github.com/stretchr/testify/require"
 )
 
-// Scenario S133, symptom: a subscriber got frames of a stream that its token did not
-// list. Cause: rights were checked by the form of the token, not by what was asked for.
-func TestPatterns(t *testing.T) {
+func TestIdentity_Patterns(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
 		channel, scope string
@@ -54,26 +54,23 @@ func TestPatterns(t *testing.T) {
 	}
 }
 
-func TestNobodyAndAdminMayDoNothingElse(t *testing.T) {
+func TestIdentity_DeniesByDefault(t *testing.T) {
 	t.Parallel()
 	for name, i := range map[string]*Identity{"nil": nil, "without permissions": {}, "admin": {permissions: Permissions{Admin: true}}} {
 		for _, a := range []Action{0, Subscribe, Publish, Work, Admin, Admin + 1} {
 			want := a == Admin && name == "admin"
-			if i.Allows(a, "chat", "") != want || i.AllowsAny(a) != want || i.AllowsAll(a) != want {
-				t.Errorf("%s: %v is %t, %t, %t", name, a, i.Allows(a, "chat", ""), i.AllowsAny(a), i.AllowsAll(a))
-			}
+			require.Equal(t, want, i.Allows(a, "chat", ""), name)
+			require.Equal(t, want, i.AllowsAny(a), name)
+			require.Equal(t, want, i.AllowsAll(a), name)
 		}
 	}
-	if got := FromContext(context.Background()); got != nil {
-		t.Errorf("a context without an identity has %v", got)
-	}
+	require.Nil(t, FromContext(context.Background()))
 	if i := Trusted(); FromContext(NewContext(context.Background(), i)) != i {
 		t.Error("a context has another identity")
 	}
 }
 
-// The forms of the claim that the documentation shows are what is read.
-func TestFormOfTheClaim(t *testing.T) {
+func TestPermissions_UnmarshalJSON(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]string{
 		`{}`:                                     "{[] [] [] false}",
@@ -90,20 +87,18 @@ func TestFormOfTheClaim(t *testing.T) {
 	}
 }
 
-func TestDeadline(t *testing.T) {
+func TestIdentity_Deadline(t *testing.T) {
 	t.Parallel()
 	expires := time.Unix(1000, 0)
 	i := &Identity{Expires: expires, leeway: time.Minute}
 	for after, want := range map[time.Duration]bool{0: false, time.Minute - 1: false, time.Minute: true, time.Hour: true} {
-		if i.Expired(expires.Add(after)) != want {
-			t.Errorf("expired after %s: %t", after, !want)
-		}
+		require.Equal(t, want, i.Expired(expires.Add(after)))
 	}
 	if !i.Deadline().Equal(expires.Add(time.Minute)) {
 		t.Errorf("the deadline is %s", i.Deadline())
 	}
-	var nobody *Identity
-	if nobody.Expired(expires) || !nobody.Deadline().IsZero() {
-		t.Error("nobody expires")
+	var anonymous *Identity
+	if anonymous.Expired(expires) || !anonymous.Deadline().IsZero() {
+		t.Error("a nil identity must not expire")
 	}
 }

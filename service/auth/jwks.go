@@ -2,6 +2,7 @@ package auth
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -12,149 +13,148 @@ import (
 	"sync"
 	"time"
 
+	"github.com/MicahParks/jwkset"
 	"golang.org/x/time/rate"
 )
 
 const (
-	// jwksRefresh is how often the keys of an issuer are fetched, jwksRetry after how long
-	// again if they could not be.
+	// Delays until the next scheduled fetch after a success and after a failure.
 	jwksRefresh = 5 * time.Minute
 	jwksRetry   = 30 * time.Second
 	// jwksTimeout bounds one fetch.
 	jwksTimeout = 5 * time.Second
-	// jwksPause is at least between two fetches that tokens of unknown keys cause, but for
-	// one that follows another: anybody can make up such tokens.
-	jwksPause = 10 * time.Second
-	// maxJWKSBytes bounds a set: hundreds of keys, with their certificates.
+	// jwksMinInterval rate-limits fetches triggered by unknown key IDs, which any client
+	// can forge.
+	jwksMinInterval = 10 * time.Second
+	// maxJWKSBytes allows hundreds of keys with certificates.
 	maxJWKSBytes = 1 << 20
 )
 
-// jwks are the keys of an issuer, fetched from a URL by one goroutine. What was fetched
-// last stays in force while they cannot be fetched, however long that takes: who keeps the
-// issuer away must not keep everybody from the server.
+// jwks caches an issuer's JSON Web Key Set, which one goroutine refreshes. If fetching
+// fails the last keys stay valid indefinitely, so that an issuer outage or an attack on
+// it does not lock out every client.
 type jwks struct {
 	url    string
 	client *http.Client
 	logger *slog.Logger
-	// wanted has room for one: a fetch has begun that a token has caused. ended is
-	// closed when there will be no more.
-	wanted, ended chan struct{}
-	// failing is true if the last fetch failed, or there was none. It is the goroutine's.
+	// trigger (capacity 1) requests an on-demand fetch. stopped is closed when run
+	// returns.
+	trigger, stopped chan struct{}
+	// failing is true unless the last fetch succeeded. Only the fetching goroutine uses
+	// it.
 	failing bool
 
-	mu    sync.Mutex // guards what follows
+	mu    sync.Mutex // guards the fields below
 	limit *rate.Limiter
-	// under is closed when the fetch that is under way has ended; nil if none is.
-	under chan struct{}
-	// begun and done number the fetches that began and ended last, from 1.
-	begun, done uint64
-	// unpermitted is true if the one that began last needed no permit of limit.
-	unpermitted bool
-	// keys are replaced together; none of them changes. They are of the fetch number of,
-	// which ended at last; 0: there are none yet.
-	keys []Key
-	of   uint64
-	last time.Time
+	// inFlight is closed when the current fetch ends. It is nil between fetches.
+	inFlight chan struct{}
+	// started and finished count fetches. Fetches are numbered from 1.
+	started, finished uint64
+	// bypassedLimit is true if the latest fetch was exempt from the rate limit.
+	bypassedLimit bool
+	// keys is replaced, never modified. It came from fetch number keysVersion (0 if none
+	// has succeeded) at fetchedAt.
+	keys        []Key
+	keysVersion uint64
+	fetchedAt   time.Time
 }
 
-// newJWKS tries to fetch the keys, and does so again and again until ctx ends.
+// newJWKS attempts one fetch and then refreshes in the background until ctx ends.
 func newJWKS(ctx context.Context, address string, logger *slog.Logger) (*jwks, error) {
 	if _, err := url.ParseRequestURI(address); err != nil {
-		return nil, errors.New("the URL of the keys cannot be parsed") // it may hold a password
+		return nil, errors.New("invalid JWKS URL") // the URL may contain credentials
 	}
 	j := &jwks{
 		url: address, client: &http.Client{CheckRedirect: noRedirect, Timeout: jwksTimeout}, logger: logger,
-		wanted: make(chan struct{}, 1), ended: make(chan struct{}),
-		limit: rate.NewLimiter(rate.Every(jwksPause), 1), failing: true,
+		trigger: make(chan struct{}, 1), stopped: make(chan struct{}),
+		limit: rate.NewLimiter(rate.Every(jwksMinInterval), 1), failing: true,
 	}
-	j.beginLocked()
+	j.startLocked()
 	j.fetch(ctx)
 	go j.run(ctx)
 	return j, nil
 }
 
-// fitting are the keys that may have signed a token, of those that are known; kid is empty
-// if it names none.
-func (j *jwks) fitting(algorithm, kid string) []Key {
+// matchingKeys returns the cached keys that could have signed a token. An empty kid
+// matches any key.
+func (j *jwks) matchingKeys(algorithm, kid string) []Key {
 	j.mu.Lock()
 	keys := j.keys
 	j.mu.Unlock()
-	var fit []Key
+	var matched []Key
 	for _, k := range keys {
 		if slices.Contains(k.algorithms, algorithm) && (kid == "" || k.id == "" || k.id == kid) {
-			fit = append(fit, k)
+			matched = append(matched, k)
 		}
 	}
-	return fit
+	return matched
 }
 
-// numbers returns those of the fetches that began last and ended last, and of that which
-// the keys are of.
-func (j *jwks) numbers() (begun, done, of uint64) {
+func (j *jwks) counters() (started, finished, keysVersion uint64) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	return j.begun, j.done, j.of
+	return j.started, j.finished, j.keysVersion
 }
 
-// refetched waits for the end of a fetch after number done: of that which is under way, or
-// else of one that it begins. It reports whether there was one. The fetch does not end with
-// ctx: it is for all who come meanwhile. follows says that the caller came while number
-// done was under way.
-func (j *jwks) refetched(ctx context.Context, done uint64, follows bool) bool {
-	under, over := j.begin(done, follows)
-	if under == nil {
-		return over
+// awaitFetch waits for a fetch numbered higher than finished, starting one if allowed,
+// and reports whether one completed. Fetches are shared, so canceling ctx ends only the
+// wait. followUp means the caller arrived during fetch number finished.
+func (j *jwks) awaitFetch(ctx context.Context, finished uint64, followUp bool) bool {
+	inFlight, completed := j.startOrJoin(finished, followUp)
+	if inFlight == nil {
+		return completed
 	}
 	select {
-	case <-under:
+	case <-inFlight:
 		return true
 	case <-ctx.Done():
-	case <-j.ended:
+	case <-j.stopped:
 	}
 	return false
 }
 
-// begin returns what is closed at the end of the fetch that is under way, or that begins;
-// nil if none may begin, or if one after number done is over. Those who came while one was
-// under way have another without a permit: its answer may be older than their key, and
-// anybody can have one begin. Those who come during that one have not, as such fetches would
-// never end.
-func (j *jwks) begin(done uint64, follows bool) (under chan struct{}, over bool) {
+// startOrJoin returns the channel of a new or in-flight fetch. The channel is nil if a
+// later fetch has already completed or the rate limit forbids a new one.
+//
+// A follow-up bypasses the limit: the previous response may predate the caller's key,
+// and an attacker could have triggered that fetch. Two bypasses in a row are not
+// allowed, or fetching would be unlimited.
+func (j *jwks) startOrJoin(finished uint64, followUp bool) (inFlight chan struct{}, completed bool) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	if j.under != nil || j.done > done {
-		return j.under, j.done > done
+	if j.inFlight != nil || j.finished > finished {
+		return j.inFlight, j.finished > finished
 	}
-	unpermitted := follows && !j.unpermitted
-	if !unpermitted && !j.limit.Allow() {
+	bypass := followUp && !j.bypassedLimit
+	if !bypass && !j.limit.Allow() {
 		return nil, false
 	}
-	j.beginLocked()
-	j.unpermitted = unpermitted
-	j.wanted <- struct{}{} // there is room: it is taken before the fetch ends
-	return j.under, false
+	j.startLocked()
+	j.bypassedLimit = bypass
+	j.trigger <- struct{}{} // never blocks: run drains it before each fetch
+	return j.inFlight, false
 }
 
-func (j *jwks) beginLocked() {
-	j.under = make(chan struct{})
-	j.begun++
-	j.unpermitted = false
+func (j *jwks) startLocked() {
+	j.inFlight = make(chan struct{})
+	j.started++
+	j.bypassedLimit = false
 }
 
 // run fetches the keys until ctx ends.
 func (j *jwks) run(ctx context.Context) {
-	defer close(j.ended)
+	defer close(j.stopped)
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-j.wanted:
-		case <-time.After(j.rest()):
+		case <-j.trigger:
+		case <-time.After(j.refreshDelay()):
 			j.mu.Lock()
-			if j.under == nil {
-				j.beginLocked()
+			if j.inFlight == nil {
+				j.startLocked()
 			} else {
-				<-j.wanted // this is the fetch
+				<-j.trigger // merge with the pending on-demand fetch
 			}
 			j.mu.Unlock()
 		}
@@ -162,89 +162,148 @@ func (j *jwks) run(ctx context.Context) {
 	}
 }
 
-// rest is how long to wait with the next fetch.
-func (j *jwks) rest() time.Duration {
+func (j *jwks) refreshDelay() time.Duration {
 	if j.failing {
 		return jwksRetry
 	}
 	return jwksRefresh
 }
 
-// fetch fetches the keys, and wakes who waits for that.
+// fetch refreshes the keys and wakes waiters.
 func (j *jwks) fetch(ctx context.Context) {
-	keys, leftOut, err := j.get(ctx)
+	keys, skipped, err := j.get(ctx)
 	if ctx.Err() != nil {
-		return // ended tells
+		return // closing stopped wakes them
 	}
-	j.log(ctx, len(keys), leftOut, err)
+	j.log(ctx, len(keys), skipped, err)
 	j.failing = err != nil
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	j.done = j.begun
+	j.finished = j.started
 	if err == nil {
-		j.keys, j.of, j.last = keys, j.done, time.Now()
+		j.keys, j.keysVersion, j.fetchedAt = keys, j.finished, time.Now()
 	}
-	close(j.under)
-	j.under = nil
+	close(j.inFlight)
+	j.inFlight = nil
 }
 
-// log tells how a fetch ended, unless it went well, as the last one did.
-func (j *jwks) log(ctx context.Context, keys, leftOut int, err error) {
+// log reports a fetch's result, except for repeated successes.
+func (j *jwks) log(ctx context.Context, keys, skipped int, err error) {
 	j.mu.Lock()
-	last := j.last
+	last := j.fetchedAt
 	j.mu.Unlock()
 	switch {
 	case err != nil && last.IsZero():
-		j.logger.WarnContext(ctx, "the keys of the issuer of tokens cannot be fetched, and none are known", "error", err)
+		j.logger.WarnContext(ctx, "JWKS fetch failed; no keys available yet", "error", err)
 	case err != nil:
-		j.logger.WarnContext(ctx, "the keys of the issuer of tokens cannot be fetched; those that are known stay in force",
+		j.logger.WarnContext(ctx, "JWKS fetch failed; using cached keys",
 			"error", err, "age", time.Since(last).Round(time.Second))
 	case keys == 0:
-		j.logger.WarnContext(ctx, "the issuer of tokens has no key that verifies any", "left_out", leftOut)
+		j.logger.WarnContext(ctx, "JWKS contains no usable keys", "skipped", skipped)
 	case j.failing:
-		j.logger.InfoContext(ctx, "the keys of the issuer of tokens were fetched", "keys", keys, "left_out", leftOut)
+		j.logger.InfoContext(ctx, "JWKS fetched", "keys", keys, "skipped", skipped)
 	}
 }
 
-// get fetches a set, and returns its keys that verify tokens, and how many others it has.
-func (j *jwks) get(ctx context.Context) (keys []Key, leftOut int, err error) {
+// get downloads and parses the key set.
+func (j *jwks) get(ctx context.Context) (keys []Key, skipped int, err error) {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, j.url, http.NoBody)
 	if err != nil {
-		return nil, 0, withoutSecrets(err)
+		return nil, 0, redactURL(err)
 	}
 	response, err := j.client.Do(request)
 	if err != nil {
-		return nil, 0, withoutSecrets(err)
+		return nil, 0, redactURL(err)
 	}
 	defer response.Body.Close()
 	if response.StatusCode != http.StatusOK {
-		return nil, 0, fmt.Errorf("the answer has the status %d, not 200", response.StatusCode)
+		return nil, 0, fmt.Errorf("unexpected HTTP status %d", response.StatusCode)
 	}
 	text, err := io.ReadAll(io.LimitReader(response.Body, maxJWKSBytes+1))
 	switch {
 	case err != nil:
 		return nil, 0, err
 	case len(text) > maxJWKSBytes:
-		return nil, 0, fmt.Errorf("the answer has more than %d bytes", maxJWKSBytes)
+		return nil, 0, fmt.Errorf("response exceeds %d bytes", maxJWKSBytes)
 	}
 	return parseKeySet(text)
 }
 
-// withoutSecrets is why a fetch failed, with the place of its URL alone: its user and its
-// query may hold a password.
-func withoutSecrets(err error) error {
-	var failed *url.Error
-	if !errors.As(err, &failed) {
+// redactURL strips the user info and query, which may contain credentials, from the URL
+// in err.
+func redactURL(err error) error {
+	var urlErr *url.Error
+	if !errors.As(err, &urlErr) {
 		return err
 	}
-	u, err := url.Parse(failed.URL)
+	u, err := url.Parse(urlErr.URL)
 	if err != nil {
-		return errors.New("the URL of the keys cannot be parsed")
+		return errors.New("invalid JWKS URL")
 	}
-	place := url.URL{Scheme: u.Scheme, Host: u.Host, Path: u.Path, RawPath: u.RawPath}
-	return &url.Error{Op: failed.Op, URL: place.String(), Err: failed.Err}
+	redacted := url.URL{Scheme: u.Scheme, Host: u.Host, Path: u.Path, RawPath: u.RawPath}
+	return &url.Error{Op: urlErr.Op, URL: redacted.String(), Err: urlErr.Err}
 }
 
-// noRedirect has whoever answers with a redirection not be followed: it could lead to a
-// place without TLS, or into the network of the server.
+// noRedirect disables redirects, which could downgrade from TLS or reach the server's
+// internal network.
 func noRedirect(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+
+// keySet is a JWK Set (RFC 7517, section 5).
+type keySet []json.RawMessage
+
+// UnmarshalJSON implements json.Unmarshaler. It requires the "keys" array; otherwise any
+// JSON object would parse as an empty set and revoke all keys.
+func (s *keySet) UnmarshalJSON(text []byte) error {
+	var keys []json.RawMessage
+	if _, err := decodeObject(text, map[string]any{"keys": &keys}); err != nil {
+		return err
+	}
+	if keys == nil {
+		return errors.New(`missing "keys" array`)
+	}
+	*s = keys
+	return nil
+}
+
+// parseKeySet returns the usable keys and the number skipped. RFC 7517, section 5, says
+// to ignore unsupported, incomplete and out-of-range keys.
+func parseKeySet(text []byte) (keys []Key, skipped int, err error) {
+	var set keySet
+	if err := json.Unmarshal(text, &set); err != nil {
+		return nil, 0, fmt.Errorf("invalid JWKS: %w", err)
+	}
+	for _, raw := range set {
+		if key, ok := parseKey(raw); ok {
+			keys = append(keys, key)
+		} else {
+			skipped++
+		}
+	}
+	return keys, skipped, nil
+}
+
+// parseKey accepts only public signature keys.
+func parseKey(raw json.RawMessage) (Key, bool) {
+	var m jwkset.JWKMarshal
+	if json.Unmarshal(raw, &m) != nil || checkKeyID(m.KID) != nil {
+		return Key{}, false
+	}
+	// Trust comes from the JWKS URL. Ignore certificate fields, which some issuers
+	// encode in nonstandard ways that would fail validation.
+	m.X5C, m.X5T, m.X5TS256, m.X5U = nil, "", "", ""
+	parsed, err := jwkset.NewJWKFromMarshal(m, jwkset.JWKMarshalOptions{}, jwkset.JWKValidateOptions{})
+	if err != nil {
+		return Key{}, false
+	}
+	if m.USE != "" && m.USE != jwkset.UseSig || len(m.KEYOPS) > 0 && !slices.Contains(m.KEYOPS, jwkset.KeyOpsVerify) {
+		return Key{}, false
+	}
+	key, err := newPublicKey(m.KID, parsed.Key())
+	if err != nil {
+		return Key{}, false
+	}
+	if m.ALG != "" {
+		key.algorithms = slices.DeleteFunc(key.algorithms, func(a string) bool { return a != m.ALG.String() })
+	}
+	return key, len(key.algorithms) > 0
+}

@@ -12,6 +12,7 @@ import (
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -21,6 +22,7 @@ import (
 
 	"github.com/MicahParks/jwkset"
 	"github.com/golang-jwt/jwt/v5"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/time/rate"
 )
@@ -31,7 +33,7 @@ type issuerServer struct {
 	// fetched counts requests.
 	fetched atomic.Int64
 
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards respond
 	respond http.HandlerFunc
 }
 
@@ -40,32 +42,30 @@ func startIssuer(t *testing.T) *issuerServer {
 	i := &issuerServer{}
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		i.fetched.Add(1)
+		// Avoid pooled connections: closing any parallel test's server closes them all.
+		w.Header().Set("Connection", "close")
 		i.mu.Lock()
 		respond := i.respond
 		i.mu.Unlock()
 		respond(w, r)
 	}))
-	t.Cleanup(func() {
-		server.Close()
-		http.DefaultTransport.(*http.Transport).CloseIdleConnections()
-	})
+	t.Cleanup(server.Close)
 	i.url = server.URL
 	i.serve(jwkSet())
 	return i
 }
 
-func (i *issuerServer) answer(respond http.HandlerFunc) {
+func (i *issuerServer) setHandler(respond http.HandlerFunc) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	i.respond = respond
 }
 
-// serve serves a set from now on.
 func (i *issuerServer) serve(set []byte) {
-	i.answer(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write(set) })
+	i.setHandler(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write(set) })
 }
 
-// jwk is the public key of a signer in a set.
+// jwk returns the signer's public JWK, with extra fields given as name-value pairs.
 func jwk(s signer, id string, more ...string) map[string]any {
 	key := must(jwkset.NewJWKFromKey(s.key, jwkset.JWKOptions{Metadata: jwkset.JWKMetadataOptions{KID: id}}))
 	var fields map[string]any
@@ -85,14 +85,14 @@ func jwkSet(keys ...map[string]any) []byte {
 	return must(json.Marshal(map[string]any{"keys": keys}))
 }
 
-// permitRefetch has the verifier fetch again for the next unknown key.
+// permitRefetch resets the on-demand fetch rate limit.
 func permitRefetch(v *Verifier) {
 	v.jwks.mu.Lock()
 	defer v.jwks.mu.Unlock()
-	v.jwks.limit = rate.NewLimiter(rate.Every(jwksPause), 1)
+	v.jwks.limit = rate.NewLimiter(rate.Every(jwksMinInterval), 1)
 }
 
-func TestKeysOfAnIssuer(t *testing.T) {
+func TestJWKS_KeySelection(t *testing.T) {
 	i := startIssuer(t)
 	other := newEd25519Signer()
 	secretKey := map[string]any{"kty": "oct", "kid": "secret", "k": base64.RawURLEncoding.EncodeToString(secret)}
@@ -112,23 +112,20 @@ func TestKeysOfAnIssuer(t *testing.T) {
 		{"EC", p256Signer().sign(t, header("kid", "ec")), nil},
 		{"Ed25519", ed25519Signer().sign(t, header("kid", "ed")), nil},
 		{"without kid", p256Signer().sign(t), nil},
-		{"of a key without kid", other.sign(t, header("kid", "another")), nil},
-		{"another algorithm than the key's", psSigner.sign(t, header("kid", "rsa")), ErrInvalid},
-		{"of a key for encryption", p384Signer().sign(t, header("kid", "encryption")), ErrInvalid},
+		{"key without kid", other.sign(t, header("kid", "another")), nil},
+		{"wrong algorithm", psSigner.sign(t, header("kid", "rsa")), ErrInvalid},
+		{"encryption key", p384Signer().sign(t, header("kid", "encryption")), ErrInvalid},
 		{"a secret in the set", secretSigner().sign(t, header("kid", "secret")), ErrInvalid},
 		{"the kid of another key", p256Signer().sign(t, header("kid", "ed")), ErrInvalid},
 		{"an unknown kid", p256Signer().sign(t, header("kid", "x")), ErrInvalid},
 		{"an unknown key", ecSigner(jwt.SigningMethodES256, elliptic.P256()).sign(t, header("kid", "ec")), ErrInvalid},
 	} {
-		if _, err := v.Verify(t.Context(), c.token); !errors.Is(err, c.want) {
-			t.Errorf("%s: %v", c.name, err)
-		}
+		assert.ErrorIs(t, verifyError(t, v, c.token), c.want, c.name)
 	}
 }
 
-// A new key is found when the first token of it comes, however many come at once, and what
-// the issuer has withdrawn is refused.
-func TestKeysOfAnIssuerChange(t *testing.T) {
+// Concurrent tokens for a new key share one fetch, which also drops removed keys.
+func TestJWKS_Rotation(t *testing.T) {
 	i := startIssuer(t)
 	old, next := p256Signer(), ecSigner(jwt.SigningMethodES256, elliptic.P256())
 	i.serve(jwkSet(jwk(old, "old")))
@@ -141,128 +138,106 @@ func TestKeysOfAnIssuerChange(t *testing.T) {
 	for n := range 50 {
 		token := next.sign(t, header("kid", "next"), claim("n", n))
 		all.Go(func() {
-			if _, err := v.Verify(t.Context(), token); err != nil {
-				t.Errorf("a token of the new key: %v", err)
-			}
+			assert.NoError(t, verifyError(t, v, token))
 		})
 	}
 	all.Wait()
-	if fetched := i.fetched.Load() - before; fetched != 1 {
-		t.Errorf("the keys were fetched %d times", fetched)
-	}
-	if _, err := v.Verify(t.Context(), old.sign(t, header("kid", "old"), claim("again", true))); !errors.Is(err, ErrInvalid) {
-		t.Errorf("a token of the old key: %v", err)
-	}
+	require.EqualValues(t, 1, i.fetched.Load()-before)
+	assert.ErrorIs(t, verifyError(t, v, old.sign(t, header("kid", "old"), claim("again", true))), ErrInvalid)
 }
 
-// Symptom: nobody could use a new key for as long as somebody sent tokens with the kid of
-// a known key and another algorithm. Cause: they used up the fetches, and fetched nothing.
-func TestTokensThatNameAKnownKeyDoNotUseUpFetches(t *testing.T) {
+// A token with a known kid and the wrong algorithm must not consume the rate limit
+// without fetching, or an attacker could block key rotation.
+func TestJWKS_WrongAlgorithmDoesNotBlockRotation(t *testing.T) {
 	i := startIssuer(t)
 	next := ecSigner(jwt.SigningMethodES256, elliptic.P256())
 	i.serve(jwkSet(jwk(p256Signer(), "old")))
 	v := newVerifier(t, Config{JWKSURL: i.url})
 	i.serve(jwkSet(jwk(p256Signer(), "old"), jwk(next, "next")))
-	if _, err := v.Verify(t.Context(), rsaSigner().sign(t, header("kid", "old"))); !errors.Is(err, ErrInvalid) {
-		t.Errorf("another algorithm: %v", err)
-	}
-	if _, err := v.Verify(t.Context(), next.sign(t, header("kid", "next"))); err != nil {
-		t.Errorf("the new key: %v", err)
-	}
+	assert.ErrorIs(t, verifyError(t, v, rsaSigner().sign(t, header("kid", "old"))), ErrInvalid)
+	assert.NoError(t, verifyError(t, v, next.sign(t, header("kid", "next"))))
 }
 
-// Symptom: nobody could use a new key for as long as somebody began calls and gave them
-// up. Cause: the fetch ended with the call that had begun it.
-func TestFetchOutlivesTheCallThatBeganIt(t *testing.T) {
+// If fetches ended with their caller, an attacker could block key rotation by canceling
+// calls.
+func TestJWKS_FetchOutlivesCaller(t *testing.T) {
 	i := startIssuer(t)
 	i.serve(jwkSet(jwk(p256Signer(), "old")))
 	v := newVerifier(t, Config{JWKSURL: i.url})
 	ctx, cancel := context.WithCancel(t.Context())
 	next := ecSigner(jwt.SigningMethodES256, elliptic.P256())
-	i.answer(func(w http.ResponseWriter, _ *http.Request) {
+	i.setHandler(func(w http.ResponseWriter, _ *http.Request) {
 		cancel()
 		_, _ = w.Write(jwkSet(jwk(next, "next")))
 	})
 	if _, err := v.Verify(ctx, next.sign(t, header("kid", "next"))); !errors.Is(err, context.Canceled) {
-		t.Errorf("the call that is given up: %v", err)
+		t.Errorf("canceled call: %v", err)
 	}
-	if _, err := v.Verify(t.Context(), next.sign(t, header("kid", "next"))); err != nil {
-		t.Errorf("the next call: %v", err)
-	}
+	assert.NoError(t, verifyError(t, v, next.sign(t, header("kid", "next"))))
 }
 
-// Symptom: who had a token of a key that was withdrawn, with all others, was told for ever
-// to try again.
-func TestWithdrawingAllKeysIsFinal(t *testing.T) {
+// An empty key set yields ErrInvalid, not the retryable ErrNoKeys.
+func TestJWKS_EmptySetRevokesKeys(t *testing.T) {
 	i := startIssuer(t)
 	i.serve(jwkSet(jwk(p256Signer(), "ec")))
 	v := newVerifier(t, Config{JWKSURL: i.url})
 	i.serve(jwkSet())
-	if _, err := v.Verify(t.Context(), p256Signer().sign(t, header("kid", "other"))); !errors.Is(err, ErrInvalid) {
-		t.Errorf("a token of a key that was never there: %v", err)
-	}
-	if _, err := v.Verify(t.Context(), p256Signer().sign(t, header("kid", "ec"))); !errors.Is(err, ErrInvalid) {
-		t.Errorf("a token of the key: %v", err)
-	}
+	assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", "other"))), ErrInvalid)
+	assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", "ec"))), ErrInvalid)
 }
 
-// Symptom: a page with a good token was refused for ever. Cause: somebody had made up a kid
-// just before, and the set that was fetched for that one was older than the token's key.
-func TestKeyThatIsYoungerThanTheFetchUnderWay(t *testing.T) {
+// A key published while a fetch is in flight needs a follow-up fetch. Otherwise a forged
+// kid could get a valid token rejected permanently.
+func TestJWKS_FollowUpFetch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		i := newSlowIssuer(t, jwkSet(jwk(p256Signer(), "old")))
-		begun := i.fetches()
-		madeUp := i.verify(t, p256Signer().sign(t, header("kid", "made up")))
+		start := i.fetches()
+		forged := i.verify(t, p256Signer().sign(t, header("kid", "forged")))
 		i.set = jwkSet(jwk(ed25519Signer(), "next"))
 		good := i.verify(t, ed25519Signer().sign(t, header("kid", "next")))
 		late := i.verify(t, p256Signer().sign(t, header("kid", "late")))
 		i.release()
-		if err := <-madeUp; !errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnknownKey) {
-			t.Errorf("the token that was made up: %v", err)
+		if err := <-forged; !errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnknownKey) {
+			t.Errorf("forged token: %v", err)
 		}
 		synctest.Wait()
-		// Only one follows without a permit. Who comes during that one is not told for good.
+		// There is only one follow-up. A token that arrives during it gets a retryable
+		// error.
 		young := i.verify(t, ed25519Signer().sign(t, header("kid", "younger")))
 		i.release()
-		if err := <-good; err != nil {
-			t.Errorf("the token of the new key: %v", err)
-		}
+		require.NoError(t, <-good)
 		if err := <-late; !errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnknownKey) {
-			t.Errorf("a token of no key: %v", err)
+			t.Errorf("unknown key: %v", err)
 		}
-		if err := <-young; !errors.Is(err, ErrUnknownKey) {
-			t.Errorf("a token that came during the last fetch: %v", err)
-		}
-		if n := i.fetches() - begun; n != 2 {
-			t.Errorf("the keys were fetched %d times", n)
-		}
+		require.ErrorIs(t, <-young, ErrUnknownKey)
+		require.EqualValues(t, 2, i.fetches()-start)
 	})
 }
 
-// What an issuer does not say is not known: until it has been asked after a token came, and
-// has answered, the token is not refused for good.
-func TestUnknownKeysAreRefusedForGoodOnceTheIssuerHasSaidSo(t *testing.T) {
+// An unknown key is retryable until a fetch that started after the token arrived
+// succeeds.
+func TestJWKS_UnknownKeyIsRetryableUntilRefresh(t *testing.T) {
 	i := startIssuer(t)
 	i.serve(jwkSet(jwk(p256Signer(), "ec")))
 	v := newVerifier(t, Config{JWKSURL: i.url})
 	token := ed25519Signer().sign(t, header("kid", "unknown"))
-	look := func(what string, unknown bool) {
+	check := func(label string, unknown bool) {
 		t.Helper()
 		if _, err := v.Verify(t.Context(), token); !errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnknownKey) != unknown {
-			t.Errorf("%s: %v", what, err)
+			t.Errorf("%s: %v", label, err)
 		}
 	}
-	look("when the issuer has said so", false)
-	look("within the pause", true)
-	i.answer(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
+	check("after a successful fetch", false)
+	check("while rate-limited", true)
+	i.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
 	permitRefetch(v)
-	look("while the issuer is away", true)
+	check("while the issuer is unavailable", true)
 	token = p256Signer().sign(t, header("kid", "ec"), claim("exp", "soon"))
-	look("of a key that is known", false)
+	check("known key with invalid claims", false)
 }
 
-// slowIssuer answers each fetch but the first when the test says so, with the set that there
-// was when it began.
+// slowIssuer blocks every fetch after the first until release. It responds with the set
+// that was current when the fetch started.
 type slowIssuer struct {
 	verifier *Verifier
 	set      []byte
@@ -270,7 +245,7 @@ type slowIssuer struct {
 	released chan struct{}
 }
 
-// newSlowIssuer is for a test in a bubble of synctest.
+// newSlowIssuer must be called inside synctest.Test.
 func newSlowIssuer(t *testing.T, set []byte) *slowIssuer {
 	i := &slowIssuer{set: set, released: make(chan struct{})}
 	transport := http.DefaultTransport
@@ -288,13 +263,13 @@ func newSlowIssuer(t *testing.T, set []byte) *slowIssuer {
 
 func (i *slowIssuer) fetches() int64 { return i.fetched.Load() }
 
-// release has the fetch that is under way answered.
+// release completes the fetch in flight.
 func (i *slowIssuer) release() {
 	i.released <- struct{}{}
 	synctest.Wait()
 }
 
-// verify begins to verify a token, and returns when it waits for a fetch, or is done.
+// verify starts a verification and returns once it has blocked or finished.
 func (i *slowIssuer) verify(t *testing.T, token string) <-chan error {
 	done := make(chan error, 1)
 	go func() {
@@ -305,31 +280,28 @@ func (i *slowIssuer) verify(t *testing.T, token string) <-chan error {
 	return done
 }
 
-// Anybody can make up kids; they must not have the issuer asked each time.
-func TestMadeUpKeysDoNotFloodTheIssuer(t *testing.T) {
+func TestJWKS_RateLimitsFetches(t *testing.T) {
 	i := startIssuer(t)
 	i.serve(jwkSet(jwk(p256Signer(), "ec")))
 	v := newVerifier(t, Config{JWKSURL: i.url})
-	begun := time.Now()
+	start := time.Now()
 	for n := range 200 {
-		if _, err := v.Verify(t.Context(), p256Signer().sign(t, header("kid", fmt.Sprint(n)))); !errors.Is(err, ErrInvalid) {
-			t.Fatal(err)
-		}
+		assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", fmt.Sprint(n)))), ErrInvalid)
 	}
-	allowed := 2 + int64(time.Since(begun)/jwksPause)
+	allowed := 2 + int64(time.Since(start)/jwksMinInterval)
 	if fetched := i.fetched.Load(); fetched > allowed {
 		t.Errorf("the keys were fetched %d times, %d are allowed", fetched, allowed)
 	}
 }
 
-// A server starts while the issuer is away, says so, and finds the keys when it is back.
-// What it has fetched stays in force while the issuer is away again.
-func TestIssuerThatIsAway(t *testing.T) {
+// The verifier starts during an issuer outage, recovers afterwards, and keeps its keys
+// through the next outage.
+func TestJWKS_IssuerOutage(t *testing.T) {
 	i := startIssuer(t)
 	good := p256Signer().sign(t, header("kid", "ec"))
-	for name, away := range map[string]http.HandlerFunc{
+	for name, unavailable := range map[string]http.HandlerFunc{
 		"an error":     func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) },
-		"a page":       func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("<html>")) },
+		"an HTML page": func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("<html>")) },
 		"an empty set": func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write(jwkSet()) },
 		"a redirection": func(w http.ResponseWriter, r *http.Request) {
 			if r.URL.Path == "/other" {
@@ -342,50 +314,41 @@ func TestIssuerThatIsAway(t *testing.T) {
 			_, _ = w.Write(jwkSet(jwk(p256Signer(), "ec"), map[string]any{"kty": "FUTURE", "x": strings.Repeat("x", maxJWKSBytes)}))
 		},
 	} {
-		i.answer(away)
+		i.setHandler(unavailable)
 		var log bytes.Buffer
 		v, err := NewVerifier(t.Context(), Config{JWKSURL: i.url, Logger: slog.New(slog.NewTextHandler(&log, nil))})
-		if err != nil {
-			t.Fatalf("%s: %v", name, err)
-		}
+		require.NoError(t, err, name)
 		want := ErrNoKeys
 		if name == "an empty set" {
-			want = ErrInvalid // the issuer is there, and has no keys
+			want = ErrInvalid // a successful fetch
 		}
-		if _, err := v.Verify(t.Context(), good); !errors.Is(err, want) {
-			t.Errorf("%s: %v", name, err)
-		}
-		if logged := strings.Contains(log.String(), "the keys of the issuer of tokens cannot be fetched"); logged == (name == "an empty set") {
+		assert.ErrorIs(t, verifyError(t, v, good), want, name)
+		if logged := strings.Contains(log.String(), "JWKS fetch failed"); logged == (name == "an empty set") {
 			t.Errorf("%s: the log is %q", name, log.String())
 		}
 		i.serve(jwkSet(jwk(p256Signer(), "ec")))
 		permitRefetch(v)
-		if _, err := v.Verify(t.Context(), good); err != nil {
-			t.Errorf("%s, when it is back: %v", name, err)
-		}
+		assert.NoError(t, verifyError(t, v, good), "%s, after recovery", name)
 		if name == "an empty set" {
-			continue // the issuer has withdrawn its keys
+			continue // a second empty set would revoke the keys
 		}
-		i.answer(away)
+		i.setHandler(unavailable)
 		permitRefetch(v)
 		for _, token := range []string{p256Signer().sign(t, header("kid", "unknown")), p256Signer().sign(t, header("kid", "ec"), claim("x", 1))} {
 			_, err = v.Verify(t.Context(), token)
 		}
-		if err != nil {
-			t.Errorf("%s, when it is away again: %v", name, err)
-		}
+		require.NoError(t, err)
 	}
 }
 
-// Symptom: a key for the API of the issuer stood in the log. Cause: net/http keeps
-// passwords alone out of its errors, and not what else a URL may hold.
-func TestLogHasNoSecretOfTheURLOfKeys(t *testing.T) {
+// net/http redacts only the password from URLs in errors.
+func TestJWKS_RedactsURLInLogs(t *testing.T) {
 	i := startIssuer(t)
-	i.answer(func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) })
-	place := strings.TrimPrefix(i.url, "http://")
+	i.setHandler(func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) })
+	host := strings.TrimPrefix(i.url, "http://")
 	var log bytes.Buffer
 	_, err := NewVerifier(t.Context(), Config{
-		JWKSURL: "http://hunter1:hunter2@" + place + "?api_key=hunter3&x=%68unter4",
+		JWKSURL: "http://hunter1:hunter2@" + host + "?api_key=hunter3&x=%68unter4",
 		Logger:  slog.New(slog.NewTextHandler(&log, nil)),
 	})
 	require.NoError(t, err)
@@ -394,47 +357,42 @@ func TestLogHasNoSecretOfTheURLOfKeys(t *testing.T) {
 	}
 }
 
-// The keys of files count while the issuer is away, and beside its own.
-func TestKeysOfFilesBesideThoseOfAnIssuer(t *testing.T) {
+func TestJWKS_CombinedWithStaticKeys(t *testing.T) {
 	i := startIssuer(t)
-	i.answer(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
+	i.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
 	v := newVerifier(t, Config{JWKSURL: i.url, Keys: append(p256Signer().keys(t, ""), secretSigner().keys(t, "")...)})
 	for _, s := range []signer{p256Signer(), secretSigner()} {
-		if _, err := v.Verify(t.Context(), s.sign(t)); err != nil {
-			t.Errorf("%s: %v", s.method.Alg(), err)
-		}
+		assert.NoError(t, verifyError(t, v, s.sign(t)), s.method.Alg())
 	}
 	second := ecSigner(jwt.SigningMethodES256, elliptic.P256())
 	i.serve(jwkSet(jwk(second, "second")))
 	permitRefetch(v)
 	for _, s := range []signer{second, p256Signer()} {
-		if _, err := v.Verify(t.Context(), s.sign(t, header("kid", "second"))); err != nil {
-			t.Errorf("of the issuer, or of the file: %v", err)
-		}
+		assert.NoError(t, verifyError(t, v, s.sign(t, header("kid", "second"))))
 	}
 }
 
-func TestWaitingForKeysEndsWithTheCall(t *testing.T) {
+func TestJWKS_WaitHonorsContext(t *testing.T) {
 	i := startIssuer(t)
 	i.serve(jwkSet(jwk(p256Signer(), "ec")))
 	v := newVerifier(t, Config{JWKSURL: i.url})
-	asked, release := make(chan struct{}), make(chan struct{})
-	i.answer(func(http.ResponseWriter, *http.Request) {
-		close(asked)
+	requested, release := make(chan struct{}), make(chan struct{})
+	i.setHandler(func(http.ResponseWriter, *http.Request) {
+		close(requested)
 		<-release
 	})
 	var first sync.WaitGroup
 	first.Go(func() {
 		ctx, cancel := context.WithCancel(t.Context())
 		go func() {
-			<-asked
+			<-requested
 			cancel()
 		}()
 		if _, err := v.Verify(ctx, p256Signer().sign(t, header("kid", "1"))); !errors.Is(err, context.Canceled) {
 			t.Errorf("the call that fetches: %v", err)
 		}
 	})
-	<-asked
+	<-requested
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if _, err := v.Verify(ctx, p256Signer().sign(t, header("kid", "2"))); !errors.Is(err, context.Canceled) {
@@ -444,8 +402,7 @@ func TestWaitingForKeysEndsWithTheCall(t *testing.T) {
 	first.Wait()
 }
 
-// The goroutine that fetches keys ends with its context, and fetches until then.
-func TestKeysAreFetchedAgainAndAgain(t *testing.T) {
+func TestJWKS_RefreshSchedule(t *testing.T) {
 	var fetched, status atomic.Int64
 	status.Store(http.StatusOK)
 	transport := http.DefaultTransport
@@ -456,32 +413,29 @@ func TestKeysAreFetchedAgainAndAgain(t *testing.T) {
 	defer func() { http.DefaultTransport = transport }()
 	synctest.Test(t, func(t *testing.T) {
 		v := newVerifier(t, Config{JWKSURL: "http://issuer.example/keys"})
-		look := func(what string, want int64, last time.Time) {
+		check := func(label string, want int64, last time.Time) {
 			t.Helper()
 			synctest.Wait()
 			v.jwks.mu.Lock()
 			defer v.jwks.mu.Unlock()
-			if fetched.Load() != want || !v.jwks.last.Equal(last) || len(v.jwks.keys) != 1 {
-				t.Errorf("%s: %d fetches, the last that succeeded at %s, want %d and %s; %d keys", what, fetched.Load(), v.jwks.last, want, last, len(v.jwks.keys))
+			if fetched.Load() != want || !v.jwks.fetchedAt.Equal(last) || len(v.jwks.keys) != 1 {
+				t.Errorf("%s: %d fetches, the last that succeeded at %s, want %d and %s; %d keys", label, fetched.Load(), v.jwks.fetchedAt, want, last, len(v.jwks.keys))
 			}
 		}
 		time.Sleep(10*jwksRefresh + time.Second)
 		kept := time.Now().Add(-time.Second)
-		look("in 50 min", 11, kept)
-		// They are tried for sooner while they cannot be fetched, and those that are known
-		// stay, however long that takes.
+		check("in 50 min", 11, kept)
+		// During an outage, fetches are more frequent and cached keys never expire.
 		status.Store(http.StatusBadGateway)
 		time.Sleep(jwksRefresh + 24*time.Hour)
 		failed := 24*int64(time.Hour/jwksRetry) + 1
-		look("in a day without the issuer", 11+failed, kept)
-		if _, err := v.Verify(t.Context(), p256Signer().sign(t, header("kid", "ec"))); err != nil {
-			t.Errorf("a day after the last fetch: %v", err)
-		}
+		check("in a day without the issuer", 11+failed, kept)
+		assert.NoError(t, verifyError(t, v, p256Signer().sign(t, header("kid", "ec"))))
 		status.Store(http.StatusOK)
 		time.Sleep(jwksRetry)
-		look("when it is back", 12+failed, time.Now().Add(-time.Second))
+		check("after recovery", 12+failed, time.Now().Add(-time.Second))
 		time.Sleep(jwksRefresh)
-		look("afterwards", 13+failed, time.Now().Add(-time.Second))
+		check("afterwards", 13+failed, time.Now().Add(-time.Second))
 	})
 }
 
@@ -489,9 +443,194 @@ type roundTripper func(*http.Request) (*http.Response, error)
 
 func (f roundTripper) RoundTrip(r *http.Request) (*http.Response, error) { return f(r) }
 
-func TestURLOfKeysThatIsNone(t *testing.T) {
+func TestJWKS_InvalidURL(t *testing.T) {
 	t.Parallel()
 	if _, err := NewVerifier(t.Context(), Config{JWKSURL: "://user:password@x"}); err == nil || strings.Contains(err.Error(), "password") {
 		t.Errorf("got %v", err)
 	}
+}
+
+// A 200 response that is not a key set, such as a proxy's JSON error, must not clear the
+// keys.
+func TestJWKS_InvalidResponseKeepsKeys(t *testing.T) {
+	t.Parallel()
+	set := string(jwkSet(jwk(p256Signer(), "ec")))
+	for _, response := range []string{
+		`{}`, `{"error": "try again"}`, `{"keys": null}`, `{"KEYS": []}`, `{"keys": {}}`, `{"keys": "none"}`, `null`, `[]`, `[` + set + `]`, `"keys"`, "",
+		set[:len(set)-1], set + "<html>", set + set, "\xff" + set,
+	} {
+		i := startIssuer(t)
+		i.serve([]byte(set))
+		v := newVerifier(t, Config{JWKSURL: i.url})
+		i.serve([]byte(response))
+		if _, err := v.Verify(t.Context(), p256Signer().sign(t, header("kid", "unknown"))); !errors.Is(err, ErrInvalid) || i.fetched.Load() != 2 {
+			t.Fatalf("%q: %v after %d fetches", response, err, i.fetched.Load())
+		}
+		assert.NoError(t, verifyError(t, v, p256Signer().sign(t, header("kid", "ec"))), "after %q the key is gone", response)
+	}
+}
+
+func TestJWKS_SkipsUnsupportedKeys(t *testing.T) {
+	t.Parallel()
+	good := func() map[string]any { return jwk(p256Signer(), "invalid") }
+	with := func(fields ...any) map[string]any {
+		key := good()
+		for n := 0; n < len(fields); n += 2 {
+			key[fields[n].(string)] = fields[n+1]
+		}
+		return key
+	}
+	for name, invalid := range map[string]any{
+		"another type":             map[string]any{"kty": "FUTURE", "kid": "invalid"},
+		"no type":                  map[string]any{"kid": "invalid"},
+		"another use":              with("use", "tls"),
+		"a numeric use":            with("use", 1),
+		"another operation":        with("key_ops", []string{"future"}),
+		"operations as text":       with("key_ops", "verify"),
+		"a kid that is a number":   with("kid", 7),
+		"a kid that is too long":   with("kid", strings.Repeat("k", maxKeyIDBytes+1)),
+		"a point not on the curve": with("x", good()["y"]),
+		"a coordinate missing":     with("y", ""),
+		"invalid base64":           with("x", "!"),
+		"another curve":            with("crv", "secp256k1"),
+		"a weak RSA key":           map[string]any{"kty": "RSA", "kid": "invalid", "n": "AQAB", "e": "AQAB"},
+		"a short Ed25519 key":      map[string]any{"kty": "OKP", "crv": "Ed25519", "kid": "invalid", "x": "AQAB"},
+		"a number":                 1,
+		"null":                     nil,
+		"a list":                   []any{},
+	} {
+		i := startIssuer(t)
+		i.serve(must(json.Marshal(map[string]any{"keys": []any{invalid, jwk(ed25519Signer(), "good")}})))
+		v := newVerifier(t, Config{JWKSURL: i.url})
+		assert.NoError(t, verifyError(t, v, ed25519Signer().sign(t, header("kid", "good"))), "next to a key with %s", name)
+		assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", "invalid"))), ErrInvalid, "with %s", name)
+	}
+}
+
+func TestJWKS_IgnoresCertificates(t *testing.T) {
+	t.Parallel()
+	i := startIssuer(t)
+	i.serve(jwkSet(jwk(p256Signer(), "ec", "x5t", "not-a-thumbprint", "x5t#S256", "neither", "x5u", "http://127.0.0.1:1/")))
+	v := newVerifier(t, Config{JWKSURL: i.url})
+	_, err := v.Verify(t.Context(), p256Signer().sign(t, header("kid", "ec")))
+	assert.NoError(t, err)
+}
+
+// An issuer may reuse a kid during rotation, so all keys with that ID are tried.
+func TestJWKS_DuplicateKeyIDs(t *testing.T) {
+	t.Parallel()
+	i := startIssuer(t)
+	other := newEd25519Signer()
+	i.serve(jwkSet(jwk(ed25519Signer(), "same"), jwk(other, "same"), jwk(p256Signer(), "same")))
+	v := newVerifier(t, Config{JWKSURL: i.url})
+	for _, s := range []signer{ed25519Signer(), other, p256Signer()} {
+		assert.NoError(t, verifyError(t, v, s.sign(t, header("kid", "same"))), s.method.Alg())
+	}
+}
+
+// Keys without an ID must not push the matching key beyond maxTriedKeys.
+func TestJWKS_PrefersMatchingKeyID(t *testing.T) {
+	t.Parallel()
+	i := startIssuer(t)
+	var keys []map[string]any
+	for range maxTriedKeys {
+		keys = append(keys, jwk(newEd25519Signer(), ""))
+	}
+	i.serve(jwkSet(append(keys, jwk(ed25519Signer(), "last"))...))
+	var staticKeys []Key
+	for range maxTriedKeys {
+		staticKeys = append(staticKeys, newEd25519Signer().keys(t, "")...)
+	}
+	v := newVerifier(t, Config{JWKSURL: i.url, Keys: staticKeys})
+	_, err := v.Verify(t.Context(), ed25519Signer().sign(t, header("kid", "last")))
+	assert.NoError(t, err)
+}
+
+func TestJWKS_StaticKeysNeedNoFetch(t *testing.T) {
+	t.Parallel()
+	i := startIssuer(t)
+	v := newVerifier(t, Config{JWKSURL: i.url, Keys: append(p256Signer().keys(t, "file"), ed25519Signer().keys(t, "")...)})
+	release := make(chan struct{})
+	i.setHandler(func(http.ResponseWriter, *http.Request) { <-release })
+	defer close(release)
+	for _, token := range []string{p256Signer().sign(t, header("kid", "file")), ed25519Signer().sign(t), ed25519Signer().sign(t, header("kid", "any"))} {
+		_, err := v.Verify(t.Context(), token)
+		assert.NoError(t, err)
+	}
+	require.EqualValues(t, 1, i.fetched.Load())
+}
+
+// Until the first fetch succeeds, a token that may be the issuer's gets a retryable
+// error, even if a static key has the same algorithm.
+func TestJWKS_RetryableBeforeFirstFetch(t *testing.T) {
+	t.Parallel()
+	i := startIssuer(t)
+	i.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
+	v := newVerifier(t, Config{JWKSURL: i.url, Keys: p256Signer().keys(t, "")})
+	issuer := ecSigner(jwt.SigningMethodES256, p256Curve)
+	for _, token := range []string{issuer.sign(t), issuer.sign(t, header("kid", "issuer")), ed25519Signer().sign(t)} {
+		assert.ErrorIs(t, verifyError(t, v, token), ErrNoKeys)
+	}
+	for name, token := range map[string]string{"garbage": "token", "HMAC": secretSigner().sign(t), "crit": issuer.sign(t, header("crit", []string{"x"}))} {
+		assert.ErrorIs(t, verifyError(t, v, token), ErrInvalid, "%s, which cannot be the issuer's", name)
+	}
+}
+
+func TestJWKS_LogsFetchResults(t *testing.T) {
+	i := startIssuer(t)
+	i.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
+	var log bytes.Buffer
+	v, err := NewVerifier(t.Context(), Config{JWKSURL: i.url, Logger: slog.New(slog.NewTextHandler(&log, nil))})
+	require.NoError(t, err)
+	check := func(kid string, want string) {
+		t.Helper()
+		log.Reset()
+		permitRefetch(v)
+		_, _ = v.Verify(t.Context(), ed25519Signer().sign(t, header("kid", kid)))
+		if text := log.String(); want == "" && text != "" || !strings.Contains(text, want) {
+			t.Errorf("the log is %q, want %q", text, want)
+		}
+	}
+	if text := log.String(); !strings.Contains(text, "JWKS fetch failed") || !strings.Contains(text, "502") {
+		t.Errorf("the log is %q", text)
+	}
+	i.serve(jwkSet(jwk(p256Signer(), "ec"), map[string]any{"kty": "FUTURE"}))
+	check("1", "fetched")
+	check("2", "") // repeated successes are not logged
+	i.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusServiceUnavailable) })
+	check("3", "503")
+	i.serve(jwkSet(jwk(p256Signer(), "ec")))
+	check("4", "skipped=0")
+	i.serve(jwkSet(map[string]any{"kty": "FUTURE"}))
+	check("5", "level=WARN")
+}
+
+// Any input yields only supported public keys, and none of them panics or accepts a zero
+// signature.
+func FuzzKeySet(f *testing.F) {
+	for _, seed := range []string{
+		`{}`, `{"keys": []}`, `{"keys": [1, null, {}]}`, `{"keys": [{"kty": "RSA", "n": "AQAB", "e": "AA"}]}`,
+		`{"keys": [{"kty": "oct", "k": "AQAB"}]}`, `{"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "AQAB", "d": "AQAB"}]}`,
+		string(jwkSet(jwk(rsaSigner(), "rsa", "alg", "RS256"), jwk(p256Signer(), "ec", "use", "sig"))),
+		string(jwkSet(jwk(ed25519Signer(), "ed"), jwk(p521Signer(), ""))),
+	} {
+		f.Add([]byte(seed))
+	}
+	f.Fuzz(func(t *testing.T, text []byte) {
+		keys, skipped, err := parseKeySet(text)
+		if err != nil && (len(keys) > 0 || skipped > 0) {
+			t.Fatalf("%d keys, %d skipped, despite %v", len(keys), skipped, err)
+		}
+		for _, k := range keys {
+			allowed, err := algorithmsOf(k.material)
+			if err != nil || len(k.algorithms) == 0 || len(k.id) > maxKeyIDBytes {
+				t.Fatalf("%+v: %v", k, err)
+			}
+			for _, algorithm := range k.algorithms {
+				if !slices.Contains(allowed, algorithm) || jwt.GetSigningMethod(algorithm).Verify("x", make([]byte, 256), k.material) == nil {
+					t.Fatalf("%T verifies %s", k.material, algorithm)
+				}
+			}
+		}
+	})
 }

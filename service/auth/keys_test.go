@@ -14,22 +14,22 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestSecretsThatAreRefused(t *testing.T) {
+func TestParseSecret_Validation(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
 		name, id string
 		text     []byte
-		want     string // empty: it is taken
+		want     string // error substring; empty means accepted
 	}{
 		{"empty", "", nil, "has 0 bytes"},
-		{"short", "", secret[:31], "has 31 bytes, a secret must have 32 at least"},
-		{"short but for its line break", "", append(bytes.Clone(secret[:31]), '\n'), "has 31 bytes"},
-		{"short but for its line break of Windows", "", append(bytes.Clone(secret[:31]), '\r', '\n'), "has 31 bytes"},
+		{"short", "", secret[:31], "too short: has 31 bytes"},
+		{"short plus LF", "", append(bytes.Clone(secret[:31]), '\n'), "has 31 bytes"},
+		{"short plus CRLF", "", append(bytes.Clone(secret[:31]), '\r', '\n'), "has 31 bytes"},
 		{"long enough", "", secret, ""},
 		{"with a line break", "", append(bytes.Clone(secret), '\n'), ""},
-		{"long", "", bytes.Repeat([]byte{'x'}, 4097), "may have 4096 at most"},
-		{"public key", "", p256Signer().public(), "it is a PEM file with a PUBLIC KEY, not a secret"},
-		{"id", strings.Repeat("k", 257), secret, "the key id has 257 bytes"},
+		{"long", "", bytes.Repeat([]byte{'x'}, 4097), "the limit is 4096"},
+		{"public key", "", p256Signer().public(), "PEM file with a PUBLIC KEY"},
+		{"id", strings.Repeat("k", 257), secret, "key ID too long"},
 	} {
 		_, err := ParseSecret(c.id, c.text)
 		if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
@@ -41,8 +41,8 @@ func TestSecretsThatAreRefused(t *testing.T) {
 	}
 }
 
-// A final line break is not part of a secret: editors and echo add one.
-func TestLineBreakIsNotPartOfASecret(t *testing.T) {
+// Editors and echo add a trailing newline.
+func TestParseSecret_TrimsNewline(t *testing.T) {
 	t.Parallel()
 	for _, ending := range []string{"\n", "\r\n"} {
 		key, err := ParseSecret("", append(bytes.Clone(secret), ending...))
@@ -53,7 +53,7 @@ func TestLineBreakIsNotPartOfASecret(t *testing.T) {
 	}
 }
 
-func TestPublicKeysThatAreRefused(t *testing.T) {
+func TestParsePublicKeys_Validation(t *testing.T) {
 	t.Parallel()
 	block := func(kind string, der []byte) []byte {
 		return pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der})
@@ -69,12 +69,12 @@ func TestPublicKeysThatAreRefused(t *testing.T) {
 	}{
 		{"empty", nil, 0, "no PEM block"},
 		{"secret", secret, 0, "no PEM block"},
-		{"private key", block("PRIVATE KEY", private), 0, "has a PRIVATE KEY"},
-		{"certificate", block("CERTIFICATE", []byte{1}), 0, "has a CERTIFICATE"},
-		{"damaged", block("PUBLIC KEY", []byte{1, 2, 3}), 0, "asn1"},
-		{"short RSA key", publicPEM(&weak.PublicKey), 0, "has 1024 bits, it must have 2048 to 8192"},
-		{"another curve", publicPEM(&p224.PublicKey), 0, "of the curve P-224"},
-		{"good and damaged", append(p256Signer().public(), block("PUBLIC KEY", []byte{1})...), 0, "asn1"},
+		{"private key", block("PRIVATE KEY", private), 0, "block PRIVATE KEY"},
+		{"certificate", block("CERTIFICATE", []byte{1}), 0, "block CERTIFICATE"},
+		{"corrupt", block("PUBLIC KEY", []byte{1, 2, 3}), 0, "asn1"},
+		{"short RSA key", publicPEM(&weak.PublicKey), 0, "1024 bits"},
+		{"another curve", publicPEM(&p224.PublicKey), 0, "curve P-224"},
+		{"good and corrupt", append(p256Signer().public(), block("PUBLIC KEY", []byte{1})...), 0, "asn1"},
 		{"good", p256Signer().public(), 1, ""},
 		{"PKCS #1", block("RSA PUBLIC KEY", x509.MarshalPKCS1PublicKey(&rsaSigner().key.(*rsa.PrivateKey).PublicKey)), 1, ""},
 		{"several", append(p256Signer().public(), ed25519Signer().public()...), 2, ""},
@@ -85,7 +85,6 @@ func TestPublicKeysThatAreRefused(t *testing.T) {
 			t.Errorf("%s: %d keys, %v", c.name, len(keys), err)
 		}
 	}
-	if _, err := ParsePublicKeys(strings.Repeat("k", 257), p256Signer().public()); err == nil {
-		t.Error("a long id is taken")
-	}
+	_, err := ParsePublicKeys(strings.Repeat("k", 257), p256Signer().public())
+	require.ErrorContains(t, err, "key ID too long")
 }

@@ -17,47 +17,41 @@ import (
 	"github.com/golang-jwt/jwt/v5"
 )
 
-// MaxTokenBytes bounds a token.
+// MaxTokenBytes is the size of the largest accepted token.
 const MaxTokenBytes = 8 << 10
 
-// maxTriedKeys bounds how many keys are tried on a token that does not say which is its
-// own, so what a token that somebody made up can cost.
+// maxTriedKeys limits the signature checks that one forged token can cause.
 const maxTriedKeys = 16
 
-// defaultLeeway is what clocks of issuer and server may differ by.
 const defaultLeeway = 30 * time.Second
 
-// Errors of [Verifier.Verify]. What wraps them is for logs alone; it never has the token
-// in it.
+// Errors returned by [Verifier.Verify]. Wrapped details are meant for logs, not clients,
+// and never include the token.
 var (
-	// ErrInvalid: the token is not one that a configured key has signed for this server.
-	ErrInvalid = errors.New("the token is not valid")
-	// ErrExpired: the token was valid.
-	ErrExpired = errors.New("the token has expired")
-	// ErrNoKeys: the issuer's keys have not been fetched yet, so nothing is known of the
-	// token. Trying again may help.
-	ErrNoKeys = errors.New("the keys of the issuer have not been fetched yet")
-	// ErrUnknownKey is an ErrInvalid that is not final: no key that is known can have
-	// signed the token, and the issuer could not be asked since the token came. Trying
-	// again after 10 s may help.
-	ErrUnknownKey = fmt.Errorf("%w with the keys that are known by now", ErrInvalid)
+	// ErrInvalid means the token's format, signature or claims failed verification.
+	ErrInvalid = errors.New("invalid token")
+	// ErrExpired means the token has expired but is otherwise valid.
+	ErrExpired = errors.New("token expired")
+	// ErrNoKeys means no JWKS fetch has succeeded yet. A retry may succeed.
+	ErrNoKeys = errors.New("JWKS not fetched yet")
+	// ErrUnknownKey is a retryable ErrInvalid: no cached key matches the token, and the
+	// JWKS could not be refreshed after it arrived. Retry after 10 seconds.
+	ErrUnknownKey = fmt.Errorf("%w: unknown signing key", ErrInvalid)
 )
 
-// Config says which tokens are valid. There must be a key or a URL of keys.
+// Config configures a Verifier. At least one of Keys and JWKSURL is required.
 type Config struct {
-	// Keys are those that tokens may be signed with, of [ParseSecret] and
-	// [ParsePublicKeys].
+	// Keys are static verification keys.
 	Keys []Key
-	// JWKSURL is where the issuer's public keys are (RFC 7517, section 5); empty: nowhere.
+	// JWKSURL is the URL of the issuer's JSON Web Key Set (RFC 7517, section 5).
 	JWKSURL string
-	// Issuer is what iss must be; empty: anything, or nothing.
+	// Issuer, if not empty, must equal the "iss" claim.
 	Issuer string
-	// Audience is what aud must have; empty: anything, or nothing.
+	// Audience, if not empty, must appear in the "aud" claim.
 	Audience string
-	// Leeway is by how much the clocks of issuer and server may differ. 0: 30 s;
-	// negative: none.
+	// Leeway is the allowed clock skew. Zero means 30 seconds; negative means none.
 	Leeway time.Duration
-	// Logger is told when keys cannot be fetched. Nil: slog.Default.
+	// Logger receives JWKS fetch results. Nil means slog.Default().
 	Logger *slog.Logger
 }
 
@@ -78,14 +72,16 @@ type Verifier struct {
 	cache    cache
 }
 
-// NewVerifier returns a Verifier. With a JWKSURL it tries for 5 s to fetch the keys, and
-// succeeds also if it cannot: they are fetched later. They are then fetched every 5 min
-// until ctx ends, every 30 s while they cannot be, and when a token names one that is not
-// known, but not within 10 s of the last time, unless one came while they were fetched.
+// NewVerifier returns a Verifier.
+//
+// With a JWKSURL it blocks for up to 5 seconds on the first fetch, whose failure is not
+// an error. Until ctx ends, a goroutine then refreshes the keys every 5 minutes, or 30
+// seconds after a failure. Tokens with an unknown key trigger at most one extra fetch
+// per 10 seconds, and those that arrive during a fetch trigger one follow-up.
 func NewVerifier(ctx context.Context, config Config) (*Verifier, error) {
 	config = config.withDefaults()
 	if len(config.Keys) == 0 && config.JWKSURL == "" {
-		return nil, errors.New("a key, or a URL of keys, is needed to verify tokens")
+		return nil, errors.New("token verification requires a key or a JWKS URL")
 	}
 	v := &Verifier{leeway: config.Leeway, keys: config.Keys, trusted: Trusted()}
 	methods := algorithms(config.Keys)
@@ -117,24 +113,23 @@ func newParser(methods []string, config Config) *jwt.Parser {
 	return jwt.NewParser(options...)
 }
 
-// Internal returns a token that only this process knows and that allows everything, for
-// connections of the server to itself. It must not leave the process.
+// Internal returns a random token with all permissions, for the server's connections to
+// itself. It must not leave the process.
 func (v *Verifier) Internal() string { return v.internal }
 
-// Verify returns who has a token, which is without the word Bearer. If no key that is known
-// has signed it, it may wait until the issuer's are fetched, for 10 s at most. The error is
-// ErrExpired, ErrInvalid, ErrUnknownKey, ErrNoKeys or that of ctx. A token that was verified
-// within the last minute costs a hash.
+// Verify authenticates a token, given without the "Bearer " prefix. If its key is
+// unknown, Verify may wait up to 10 seconds for the JWKS. Successes are cached for a
+// minute. The error is ErrExpired, ErrInvalid, ErrUnknownKey, ErrNoKeys or ctx's error.
 func (v *Verifier) Verify(ctx context.Context, token string) (*Identity, error) {
 	if subtle.ConstantTimeCompare([]byte(token), []byte(v.internal)) == 1 {
 		return v.trusted, nil
 	}
 	if len(token) > MaxTokenBytes {
-		return nil, fmt.Errorf("%w: it has %d bytes, the limit is %d", ErrInvalid, len(token), MaxTokenBytes)
+		return nil, fmt.Errorf("%w: too long (%d bytes, the limit is %d)", ErrInvalid, len(token), MaxTokenBytes)
 	}
 	if strings.ContainsAny(token, "\r\n") {
-		// encoding/base64 leaves them out, and many texts would be one token.
-		return nil, fmt.Errorf("%w: it has a line break in it", ErrInvalid)
+		// encoding/base64 skips line breaks, which would make tokens malleable.
+		return nil, fmt.Errorf("%w: contains a line break", ErrInvalid)
 	}
 	now, hash := time.Now(), tokenHash(sha256.Sum256([]byte(token)))
 	if known := v.cache.get(hash, now); known != nil {
@@ -150,78 +145,78 @@ func (v *Verifier) Verify(ctx context.Context, token string) (*Identity, error) 
 	return identity, err
 }
 
-// verify tries the keys that are known. Only if none of them has signed the token, and one
-// of the issuer's that is not known may have, those are fetched.
+// verify tries the available keys first, and refreshes the JWKS only if a new key could
+// change the result.
 func (v *Verifier) verify(ctx context.Context, token string) (*Identity, error) {
 	if v.jwks == nil {
 		identity, _, err := v.verifyKnown(token)
-		return identity, refusal(err)
+		return identity, classifyError(err)
 	}
-	came, done, of := v.jwks.numbers()
+	startedAtArrival, finished, keysVersion := v.jwks.counters()
 	identity, missing, err := v.verifyKnown(token)
-	// A fetch that had begun before the token came may bring keys that are older than its.
-	for follows := false; missing && done <= came && v.jwks.refetched(ctx, done, follows); follows = true {
-		_, done, of = v.jwks.numbers()
+	// Only a fetch that started after the token arrived is sure to include its key.
+	for followUp := false; missing && finished <= startedAtArrival && v.jwks.awaitFetch(ctx, finished, followUp); followUp = true {
+		_, finished, keysVersion = v.jwks.counters()
 		identity, missing, err = v.verifyKnown(token)
 	}
 	switch {
 	case ctx.Err() != nil:
 		return nil, ctx.Err()
-	case missing && of == 0:
+	case missing && keysVersion == 0:
 		return nil, ErrNoKeys
-	case missing && of <= came:
+	case missing && keysVersion <= startedAtArrival:
 		return nil, fmt.Errorf("%w: %w", ErrUnknownKey, err)
 	}
-	return identity, refusal(err)
+	return identity, classifyError(err)
 }
 
-// verifyKnown verifies a token with the keys that are known. missing is true if none of
-// them has signed it, and none is known of the issuer that could have.
+// verifyKnown verifies a token without fetching. missing means verification failed and
+// the JWKS has no matching key, so a refresh might help.
 func (v *Verifier) verifyKnown(token string) (identity *Identity, missing bool, err error) {
 	var c claims
 	_, err = v.parser.ParseWithClaims(token, &c, func(t *jwt.Token) (keys any, err error) {
-		keys, missing, err = v.keysOf(t)
+		keys, missing, err = v.candidateKeys(t)
 		return keys, err
 	})
 	switch {
 	case err == nil:
 		return &Identity{Subject: c.Subject, Expires: c.ExpiresAt.Time, leeway: v.leeway, permissions: c.Fanfare}, false, nil
-	case errors.Is(err, errNoKeyFits), errors.Is(err, jwt.ErrTokenSignatureInvalid):
+	case errors.Is(err, errNoMatchingKey), errors.Is(err, jwt.ErrTokenSignatureInvalid):
 		return nil, missing, err
 	default:
 		return nil, false, err
 	}
 }
 
-var errNoKeyFits = errors.New("no key has its algorithm and its kid")
+var errNoMatchingKey = errors.New("no key matches the token's alg and kid")
 
-// keysOf are the keys that may have signed a token. missing is true if none of them is the
-// issuer's, and one could be.
-func (v *Verifier) keysOf(t *jwt.Token) (set any, missing bool, err error) {
-	// Who does not understand what crit names must refuse the token (RFC 7515, section
-	// 4.1.11), and nothing that it may name is understood here.
+// candidateKeys returns the keys to try. missing means the token could come from the
+// JWKS issuer but matches none of its cached keys.
+func (v *Verifier) candidateKeys(t *jwt.Token) (set any, missing bool, err error) {
+	// Unsupported critical extensions invalidate a token (RFC 7515, section 4.1.11), and
+	// this package supports none.
 	if _, has := t.Header["crit"]; has {
-		return nil, false, errors.New("its header has crit, of which no extension is known")
+		return nil, false, errors.New("unsupported crit header")
 	}
 	kid, err := keyID(t)
 	if err != nil {
 		return nil, false, err
 	}
 	algorithm := t.Method.Alg()
-	keys := fitting(v.keys, algorithm, kid)
+	keys := matchingKeys(v.keys, algorithm, kid)
 	if v.jwks != nil && slices.Contains(publicAlgorithms, algorithm) {
-		theirs := v.jwks.fitting(algorithm, kid)
-		missing = len(theirs) == 0
-		keys = append(keys, theirs...)
+		issuerKeys := v.jwks.matchingKeys(algorithm, kid)
+		missing = len(issuerKeys) == 0
+		keys = append(keys, issuerKeys...)
 	}
 	if len(keys) == 0 {
-		return nil, missing, errNoKeyFits
+		return nil, missing, errNoMatchingKey
 	}
-	return triedKeys(keys, kid), missing, nil
+	return selectKeys(keys, kid), missing, nil
 }
 
-// triedKeys are as many of some keys as are tried, those that a token names before others.
-func triedKeys(keys []Key, kid string) jwt.VerificationKeySet {
+// selectKeys returns up to maxTriedKeys keys, exact ID matches first.
+func selectKeys(keys []Key, kid string) jwt.VerificationKeySet {
 	slices.SortStableFunc(keys, func(a, b Key) int {
 		switch {
 		case a.id == kid && b.id != kid:
@@ -239,7 +234,7 @@ func triedKeys(keys []Key, kid string) jwt.VerificationKeySet {
 	return set
 }
 
-// keyID is the kid of a token; empty if it has none.
+// keyID returns the token's "kid" header, or "" if it is absent.
 func keyID(t *jwt.Token) (string, error) {
 	value, has := t.Header["kid"]
 	if !has {
@@ -247,17 +242,17 @@ func keyID(t *jwt.Token) (string, error) {
 	}
 	kid, ok := value.(string)
 	if !ok || kid == "" || checkKeyID(kid) != nil {
-		return "", fmt.Errorf("its kid is not a text of 1 to %d bytes", maxKeyIDBytes)
+		return "", fmt.Errorf("kid must be a string of 1 to %d bytes", maxKeyIDBytes)
 	}
 	return kid, nil
 }
 
-// refusal is why a token is refused; nil if it is not.
-func refusal(err error) error {
+// classifyError maps a golang-jwt error to ErrInvalid or ErrExpired.
+func classifyError(err error) error {
 	if err == nil {
 		return nil
 	}
-	for _, other := range otherFaults {
+	for _, other := range nonExpiryErrors {
 		if errors.Is(err, other) {
 			return fmt.Errorf("%w: %w", ErrInvalid, err)
 		}
@@ -268,9 +263,9 @@ func refusal(err error) error {
 	return fmt.Errorf("%w: %w", ErrInvalid, err)
 }
 
-// otherFaults are what may be wrong with a token that has expired, too: then a fresh one
-// like it would not do.
-var otherFaults = []error{
+// nonExpiryErrors take precedence over expiry, because renewing the token would not fix
+// them.
+var nonExpiryErrors = []error{
 	jwt.ErrTokenMalformed, jwt.ErrTokenUnverifiable, jwt.ErrTokenSignatureInvalid, jwt.ErrTokenRequiredClaimMissing,
 	jwt.ErrTokenInvalidAudience, jwt.ErrTokenInvalidIssuer, jwt.ErrTokenUsedBeforeIssued, jwt.ErrTokenNotValidYet,
 }

@@ -1,17 +1,28 @@
 package auth
 
 import (
+	"bytes"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/sha512"
+	"encoding/base64"
+	"encoding/json"
+	"encoding/pem"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/golang-jwt/jwt/v5"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 )
 
-func TestTokensOfEveryKindOfKey(t *testing.T) {
+func TestVerifier_AllKeyTypes(t *testing.T) {
 	t.Parallel()
 	signers := []signer{secretSigner(), rsaSigner(), p256Signer(), p384Signer(), p521Signer(), ed25519Signer()}
 	var all []Key
@@ -27,7 +38,7 @@ func TestTokensOfEveryKindOfKey(t *testing.T) {
 				t.Errorf("%s: %v", s.method.Alg(), err)
 				continue
 			}
-			if identity.Subject != "somebody" || !identity.Allows(Subscribe, "chat/messages", "lobby") || identity.Allows(Publish, "chat/messages", "lobby") {
+			if identity.Subject != "alice" || !identity.Allows(Subscribe, "chat/messages", "lobby") || identity.Allows(Publish, "chat/messages", "lobby") {
 				t.Errorf("%s: %+v", s.method.Alg(), identity)
 			}
 		}
@@ -35,15 +46,12 @@ func TestTokensOfEveryKindOfKey(t *testing.T) {
 			if s.method.Alg() == other.method.Alg() {
 				continue
 			}
-			if _, err := alone.Verify(t.Context(), other.sign(t)); !errors.Is(err, ErrInvalid) {
-				t.Errorf("with a key for %s a token of %s: %v", s.method.Alg(), other.method.Alg(), err)
-			}
+			assert.ErrorIs(t, verifyError(t, alone, other.sign(t)), ErrInvalid, "with a key for %s a token of %s", s.method.Alg(), other.method.Alg())
 		}
 	}
 }
 
-// Tokens with the kid of a key are verified with that key, those without one with any.
-func TestKeysByTheirIDs(t *testing.T) {
+func TestVerifier_KeyIDs(t *testing.T) {
 	t.Parallel()
 	old, current, unnamed := ecSigner(p256Signer().method, p256Curve), p256Signer(), ed25519Signer()
 	v := newVerifier(t, Config{Keys: append(append(old.keys(t, "old"), current.keys(t, "new")...), unnamed.keys(t, "")...)})
@@ -52,28 +60,24 @@ func TestKeysByTheirIDs(t *testing.T) {
 		token string
 		want  error
 	}{
-		{"of the old key", old.sign(t, header("kid", "old")), nil},
-		{"of the new key", current.sign(t, header("kid", "new")), nil},
-		{"of the new key under the old name", current.sign(t, header("kid", "old")), ErrInvalid},
-		{"of the new key under a name that there is not", current.sign(t, header("kid", "newer")), ErrInvalid},
-		{"of the new key without a name", current.sign(t), ErrInvalid},
-		{"of the key without a name", unnamed.sign(t), nil},
-		{"of the key without a name, with one", unnamed.sign(t, header("kid", "any")), nil},
-		{"with an empty name", unnamed.sign(t, header("kid", "")), ErrInvalid},
-		{"with a number for a name", unnamed.sign(t, header("kid", 1)), ErrInvalid},
-		{"with a long name", unnamed.sign(t, header("kid", strings.Repeat("k", 257))), ErrInvalid},
+		{"old key", old.sign(t, header("kid", "old")), nil},
+		{"new key", current.sign(t, header("kid", "new")), nil},
+		{"new key, old kid", current.sign(t, header("kid", "old")), ErrInvalid},
+		{"new key, unknown kid", current.sign(t, header("kid", "newer")), ErrInvalid},
+		{"new key, no kid", current.sign(t), ErrInvalid},
+		{"key without ID, no kid", unnamed.sign(t), nil},
+		{"key without ID, any kid", unnamed.sign(t, header("kid", "any")), nil},
+		{"empty kid", unnamed.sign(t, header("kid", "")), ErrInvalid},
+		{"numeric kid", unnamed.sign(t, header("kid", 1)), ErrInvalid},
+		{"oversized kid", unnamed.sign(t, header("kid", strings.Repeat("k", 257))), ErrInvalid},
 	} {
-		if _, err := v.Verify(t.Context(), c.token); !errors.Is(err, c.want) {
-			t.Errorf("%s: %v", c.name, err)
-		}
+		assert.ErrorIs(t, verifyError(t, v, c.token), c.want, c.name)
 	}
 }
 
-// Scenario S154, symptom: tokens fresh from an issuer whose clock was ahead were refused
-// as used before their time. Cause: no leeway.
-func TestClocksMayDiffer(t *testing.T) {
+func TestVerifier_Leeway(t *testing.T) {
 	for _, c := range []struct {
-		leeway time.Duration // of Config
+		leeway time.Duration // Config.Leeway
 		claim  string
 		at     time.Duration
 		want   error
@@ -96,81 +100,69 @@ func TestClocksMayDiffer(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				v := newVerifier(t, Config{Keys: secretSigner().keys(t, ""), Leeway: c.leeway})
 				_, err := v.Verify(t.Context(), secretSigner().sign(t, claim(c.claim, time.Now().Add(c.at).Unix())))
-				if !errors.Is(err, c.want) {
-					t.Errorf("got %v, want %v", err, c.want)
-				}
+				require.ErrorIs(t, err, c.want)
 			})
 		})
 	}
 }
 
-func TestWhatIsRequiredOfClaims(t *testing.T) {
+func TestVerifier_ValidatesClaims(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
 	past := claim("exp", now.Add(-time.Hour).Unix())
-	anybody := Config{Keys: secretSigner().keys(t, "")}
-	strict := Config{Keys: anybody.Keys, Issuer: "https://issuer.example", Audience: "fanfare"}
+	lenient := Config{Keys: secretSigner().keys(t, "")}
+	strict := Config{Keys: lenient.Keys, Issuer: "https://issuer.example", Audience: "fanfare"}
 	for _, c := range []struct {
 		name    string
 		config  Config
-		changes []change
+		options []tokenOption
 		want    error
 	}{
-		{"no exp", anybody, []change{claim("exp", nil)}, ErrInvalid},
-		{"exp as text", anybody, []change{claim("exp", "tomorrow")}, ErrInvalid},
-		{"exp null", anybody, []change{claim("exp", (*int)(nil))}, ErrInvalid},
-		{"exp of fractions", anybody, []change{claim("exp", float64(now.Unix())+100.5)}, nil},
-		{"exp after the year 9999", anybody, []change{claim("exp", 253402300800)}, ErrInvalid},
-		{"exp beyond numbers", anybody, []change{claim("exp", 1e300)}, nil}, // judged below
-		{"negative exp", anybody, []change{claim("exp", -1)}, ErrExpired},
-		{"issuer and audience do not matter", anybody, []change{claim("iss", "x"), claim("aud", "y")}, nil},
-		{"no issuer", strict, []change{claim("aud", "fanfare")}, ErrInvalid},
-		{"another issuer", strict, []change{claim("iss", "https://issuer.example.evil"), claim("aud", "fanfare")}, ErrInvalid},
-		{"no audience", strict, []change{claim("iss", strict.Issuer)}, ErrInvalid},
-		{"another audience", strict, []change{claim("iss", strict.Issuer), claim("aud", "fanfare2")}, ErrInvalid},
-		{"one audience", strict, []change{claim("iss", strict.Issuer), claim("aud", "fanfare")}, nil},
-		{"several audiences", strict, []change{claim("iss", strict.Issuer), claim("aud", []string{"other", "fanfare"})}, nil},
-		{"expired", strict, []change{claim("iss", strict.Issuer), claim("aud", "fanfare"), past}, ErrExpired},
-		{"expired and of another issuer", strict, []change{claim("iss", "x"), claim("aud", "fanfare"), past}, ErrInvalid},
-		{"no subject", anybody, []change{claim("sub", nil)}, nil},
-		{"permissions of another form", anybody, []change{claim("fanfare", "admin")}, ErrInvalid},
-		{"a permission that there is not", anybody, []change{claim("fanfare", map[string]any{"deny": []Permission{}})}, ErrInvalid},
-		{"a misspelt pattern", anybody, []change{claim("fanfare", map[string]any{"subscribe": []map[string]string{{"chanel": "x"}}})}, ErrInvalid},
-		{"admin as text", anybody, []change{claim("fanfare", map[string]any{"admin": "false"})}, ErrInvalid},
-		{"no permissions", anybody, []change{claim("fanfare", nil)}, nil},
-		{"permissions null", anybody, []change{claim("fanfare", (*Permissions)(nil))}, nil},
+		{"no exp", lenient, []tokenOption{claim("exp", nil)}, ErrInvalid},
+		{"exp as text", lenient, []tokenOption{claim("exp", "tomorrow")}, ErrInvalid},
+		{"exp null", lenient, []tokenOption{claim("exp", (*int)(nil))}, ErrInvalid},
+		{"fractional exp", lenient, []tokenOption{claim("exp", float64(now.Unix())+100.5)}, nil},
+		{"exp after the year 9999", lenient, []tokenOption{claim("exp", 253402300800)}, ErrInvalid},
+		{"exp overflows", lenient, []tokenOption{claim("exp", 1e300)}, ErrInvalid},
+		{"negative exp", lenient, []tokenOption{claim("exp", -1)}, ErrExpired},
+		{"issuer and audience do not matter", lenient, []tokenOption{claim("iss", "x"), claim("aud", "y")}, nil},
+		{"no issuer", strict, []tokenOption{claim("aud", "fanfare")}, ErrInvalid},
+		{"another issuer", strict, []tokenOption{claim("iss", "https://issuer.example.evil"), claim("aud", "fanfare")}, ErrInvalid},
+		{"no audience", strict, []tokenOption{claim("iss", strict.Issuer)}, ErrInvalid},
+		{"another audience", strict, []tokenOption{claim("iss", strict.Issuer), claim("aud", "fanfare2")}, ErrInvalid},
+		{"one audience", strict, []tokenOption{claim("iss", strict.Issuer), claim("aud", "fanfare")}, nil},
+		{"several audiences", strict, []tokenOption{claim("iss", strict.Issuer), claim("aud", []string{"other", "fanfare"})}, nil},
+		{"expired", strict, []tokenOption{claim("iss", strict.Issuer), claim("aud", "fanfare"), past}, ErrExpired},
+		{"expired and wrong issuer", strict, []tokenOption{claim("iss", "x"), claim("aud", "fanfare"), past}, ErrInvalid},
+		{"no subject", lenient, []tokenOption{claim("sub", nil)}, nil},
+		{"permissions as a string", lenient, []tokenOption{claim("fanfare", "admin")}, ErrInvalid},
+		{"unknown permission", lenient, []tokenOption{claim("fanfare", map[string]any{"deny": []Permission{}})}, ErrInvalid},
+		{"misspelled field", lenient, []tokenOption{claim("fanfare", map[string]any{"subscribe": []map[string]string{{"chanel": "x"}}})}, ErrInvalid},
+		{"admin as text", lenient, []tokenOption{claim("fanfare", map[string]any{"admin": "false"})}, ErrInvalid},
+		{"no permissions", lenient, []tokenOption{claim("fanfare", nil)}, nil},
+		{"permissions null", lenient, []tokenOption{claim("fanfare", (*Permissions)(nil))}, nil},
 	} {
 		v := newVerifier(t, c.config)
-		identity, err := v.Verify(t.Context(), secretSigner().sign(t, c.changes...))
-		if c.name == "exp beyond numbers" {
-			if err == nil {
-				t.Errorf("%s: valid until %s", c.name, identity.Expires)
-			}
-			continue
-		}
-		if !errors.Is(err, c.want) {
-			t.Errorf("%s: got %v, want %v", c.name, err, c.want)
-		}
+		identity, err := v.Verify(t.Context(), secretSigner().sign(t, c.options...))
+		require.ErrorIs(t, err, c.want, c.name)
 		if err != nil && identity != nil {
-			t.Errorf("%s: an identity beside %v", c.name, err)
+			t.Errorf("%s: got an identity despite %v", c.name, err)
 		}
 	}
 }
 
-func TestTokensAreBounded(t *testing.T) {
+func TestVerifier_TokenSizeLimit(t *testing.T) {
 	t.Parallel()
 	v := newVerifier(t, Config{Keys: secretSigner().keys(t, "")})
 	base := len(secretSigner().sign(t, claim("x", "")))
 	fill := func(n int) string { return secretSigner().sign(t, claim("x", strings.Repeat("x", n))) }
-	if _, err := v.Verify(t.Context(), fill((MaxTokenBytes-base)*3/4-3)); err != nil {
-		t.Errorf("a token below the limit: %v", err)
-	}
+	assert.NoError(t, verifyError(t, v, fill((MaxTokenBytes-base)*3/4-3)))
 	if _, err := v.Verify(t.Context(), fill((MaxTokenBytes-base)*3/4+6)); !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "8192") {
 		t.Errorf("a token above the limit: %v", err)
 	}
 }
 
-func TestInternalTokenAllowsEverythingHereAlone(t *testing.T) {
+func TestVerifier_InternalToken(t *testing.T) {
 	t.Parallel()
 	config := Config{Keys: secretSigner().keys(t, "")}
 	v, other := newVerifier(t, config), newVerifier(t, config)
@@ -180,23 +172,20 @@ func TestInternalTokenAllowsEverythingHereAlone(t *testing.T) {
 		t.Errorf("got %+v, %v", identity, err)
 	}
 	for _, token := range []string{other.Internal(), v.Internal() + "x", v.Internal()[:len(v.Internal())-1], "internal-", ""} {
-		if _, err := v.Verify(t.Context(), token); !errors.Is(err, ErrInvalid) {
-			t.Errorf("%q: %v", token, err)
-		}
+		assert.ErrorIs(t, verifyError(t, v, token), ErrInvalid, "%q", token)
 	}
 	if v.Internal() == other.Internal() || len(v.Internal()) < 40 {
 		t.Errorf("the tokens are %q and %q", v.Internal(), other.Internal())
 	}
 }
 
-func TestVerifierNeedsKeys(t *testing.T) {
+func TestNewVerifier_RequiresKeys(t *testing.T) {
 	t.Parallel()
-	if _, err := NewVerifier(t.Context(), Config{Issuer: "x"}); err == nil {
-		t.Error("there is a verifier without a key")
-	}
+	_, err := NewVerifier(t.Context(), Config{Issuer: "x"})
+	require.Error(t, err)
 }
 
-func TestSignedTokensAreValid(t *testing.T) {
+func TestSign(t *testing.T) {
 	t.Parallel()
 	key := secretSigner().keys(t, "development")[0]
 	v := newVerifier(t, Config{Keys: []Key{key}, Issuer: "me", Audience: "it"})
@@ -208,10 +197,158 @@ func TestSignedTokensAreValid(t *testing.T) {
 		t.Errorf("got %+v, %v", identity, err)
 	}
 	grant.Lifetime = time.Second - 1
-	if _, err := Sign(key, grant); err == nil {
-		t.Error("it is signed for less than a second")
+	_, err = Sign(key, grant)
+	require.ErrorContains(t, err, "lifetime")
+	_, err = Sign(ed25519Signer().keys(t, "")[0], Grant{Lifetime: time.Minute})
+	require.ErrorContains(t, err, "secret")
+}
+
+var p256Curve = elliptic.P256()
+
+// forge builds a token with all permissions. A nil sign leaves the signature empty.
+func forge(header map[string]any, sign func(text string) []byte) string {
+	claims := map[string]any{"exp": time.Now().Add(time.Hour).Unix(), "sub": "root", "fanfare": allPermissions()}
+	part := func(v any) string { return base64.RawURLEncoding.EncodeToString(must(json.Marshal(v))) }
+	text := part(header) + "." + part(claims)
+	if sign == nil {
+		return text + "."
 	}
-	if _, err := Sign(ed25519Signer().keys(t, "")[0], Grant{Lifetime: time.Minute}); err == nil {
-		t.Error("a public key has signed")
+	return text + "." + base64.RawURLEncoding.EncodeToString(sign(text))
+}
+
+// A token's header must not be able to disable verification, supply its own key or have
+// a public key used as an HMAC secret.
+func TestVerifier_RejectsAlgorithmConfusion(t *testing.T) {
+	t.Parallel()
+	for _, s := range []signer{rsaSigner(), p256Signer(), ed25519Signer()} {
+		alg := s.method.Alg()
+		withoutID := newVerifier(t, Config{Keys: s.keys(t, "")})
+		withID := newVerifier(t, Config{Keys: s.keys(t, "current")})
+		block, _ := pem.Decode(s.public())
+		forged := map[string]string{
+			"an empty signature":   forge(map[string]any{"alg": alg}, nil),
+			"a signature of zeros": forge(map[string]any{"alg": alg}, func(string) []byte { return make([]byte, 64) }),
+			"no alg":               forge(map[string]any{}, nil),
+			"alg as a number":      forge(map[string]any{"alg": 256}, nil),
+			"alg as a list":        forge(map[string]any{"alg": []string{alg}}, nil),
+			"crit":                 forge(map[string]any{"alg": alg, "crit": []string{"exp"}}, nil),
+			"no parts":             "token",
+			"four parts":           s.sign(t) + ".x",
+			"two parts":            s.sign(t)[:strings.LastIndexByte(s.sign(t), '.')],
+			"a JWE algorithm":      forge(map[string]any{"alg": "RSA-OAEP", "enc": "A256GCM"}, nil),
+		}
+		for _, none := range []string{"none", "None", "NONE", "nOnE", ""} {
+			forged["alg "+none] = forge(map[string]any{"alg": none}, nil)
+		}
+		for name, secret := range map[string][]byte{
+			"PEM":                       s.public(),
+			"PEM without final newline": bytes.TrimSpace(s.public()),
+			"DER":                       block.Bytes,
+			"nothing":                   {},
+		} {
+			for _, method := range []*jwt.SigningMethodHMAC{jwt.SigningMethodHS256, jwt.SigningMethodHS384, jwt.SigningMethodHS512} {
+				forged[method.Alg()+" with "+name] = forge(map[string]any{"alg": method.Alg()}, func(text string) []byte { return must(method.Sign(text, secret)) })
+			}
+		}
+		attacker := newEd25519Signer()
+		for _, h := range []map[string]any{
+			{"jwk": map[string]string{"kty": "OKP", "crv": "Ed25519", "x": base64.RawURLEncoding.EncodeToString(attacker.public())}},
+			{"jku": "https://attacker.example/keys"}, {"x5u": "https://attacker.example/cert"}, {"x5c": []string{"MII"}},
+			{"kid": "../../../../dev/null"}, {"kid": "' UNION SELECT 'key' --"}, {"kid": "withdrawn"}, {"kid": "current\x00"},
+			{"kid": []string{"current"}}, {"kid": map[string]string{}},
+		} {
+			h["alg"] = "EdDSA"
+			forged[fmt.Sprint(h)] = forge(h, func(text string) []byte { return must(attacker.method.Sign(text, attacker.key)) })
+		}
+		for name, token := range forged {
+			for _, v := range []*Verifier{withoutID, withID} {
+				identity, err := v.Verify(t.Context(), token)
+				require.ErrorIs(t, err, ErrInvalid)
+				require.Nil(t, identity)
+				if err != nil && leaks(err.Error(), token) {
+					t.Errorf("%s, %s: the error has the token in it: %v", alg, name, err)
+				}
+			}
+		}
+		assert.NoError(t, verifyError(t, withID, s.sign(t, header("kid", "current"))), "%s: a good token", alg)
 	}
+}
+
+func TestVerifier_AlgorithmMustMatchKey(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		s    signer
+		algs []string
+	}{
+		{secretSigner(), []string{"HS256", "HS384", "HS512"}},
+		{rsaSigner(), []string{"RS256", "RS384", "RS512", "PS256", "PS384", "PS512"}},
+		{p256Signer(), []string{"ES256"}},
+		{p384Signer(), []string{"ES384"}},
+		{p521Signer(), []string{"ES512"}},
+		{ed25519Signer(), []string{"EdDSA"}},
+	} {
+		v := newVerifier(t, Config{Keys: c.s.keys(t, "")})
+		for _, alg := range append(append([]string{}, publicAlgorithms...), "HS256", "HS384", "HS512", "none") {
+			method := jwt.GetSigningMethod(alg)
+			signature, err := method.Sign("x", c.s.key)
+			canSign := err == nil && len(signature) > 0
+			token := forge(map[string]any{"alg": alg}, func(text string) []byte {
+				signature, _ := method.Sign(text, c.s.key)
+				return signature
+			})
+			_, err = v.Verify(t.Context(), token)
+			if want := slices.Contains(c.algs, alg); (err == nil) != want || want && !canSign {
+				t.Errorf("a key for %v with %s: %v", c.algs, alg, err)
+			}
+		}
+	}
+}
+
+func TestVerifier_RejectsWrongCurve(t *testing.T) {
+	t.Parallel()
+	v := newVerifier(t, Config{Keys: append(p256Signer().keys(t, ""), p384Signer().keys(t, "")...)})
+	// golang-jwt would verify ES384 with a P-256 key but cannot produce such a
+	// signature.
+	token := forge(map[string]any{"alg": "ES384"}, func(text string) []byte {
+		digest := sha512.Sum384([]byte(text))
+		r, s, err := ecdsa.Sign(rand.Reader, p256Signer().key.(*ecdsa.PrivateKey), digest[:])
+		require.NoError(t, err)
+		signature := make([]byte, 96)
+		r.FillBytes(signature[:48])
+		s.FillBytes(signature[48:])
+		return signature
+	})
+	assert.ErrorIs(t, verifyError(t, v, token), ErrInvalid)
+}
+
+// encoding/base64 skips line breaks, but RFC 7515, section 2, forbids them.
+func TestVerifier_RejectsInsertedCharacters(t *testing.T) {
+	t.Parallel()
+	for _, s := range []signer{secretSigner(), p256Signer()} {
+		v := newVerifier(t, Config{Keys: s.keys(t, "")})
+		token := s.sign(t)
+		for at := range len(token) + 1 {
+			for _, invalid := range []string{"\n", "\r", "\r\n", " ", "=", "\x00"} {
+				assert.ErrorIs(t, verifyError(t, v, token[:at]+invalid+token[at:]), ErrInvalid, "%s with %q at %d", s.method.Alg(), invalid, at)
+			}
+		}
+	}
+}
+
+// Only the one properly signed token may verify.
+func FuzzVerify(f *testing.F) {
+	v := newVerifier(f, Config{Keys: append(secretSigner().keys(f, ""), p256Signer().keys(f, "id")...)})
+	good := secretSigner().sign(f)
+	for _, seed := range []string{"", ".", "..", "...", "e30.e30.", good, good + "=", good + "\n", good[1:], forge(map[string]any{"alg": "none"}, nil), forge(map[string]any{"alg": "ES256", "kid": "id"}, nil)} {
+		f.Add(seed)
+	}
+	f.Fuzz(func(t *testing.T, token string) {
+		identity, err := v.Verify(t.Context(), token)
+		if (identity == nil) == (err == nil) {
+			t.Fatalf("%+v and %v", identity, err)
+		}
+		if err == nil && token != good {
+			t.Fatalf("accepted forged token %q", token)
+		}
+	})
 }

@@ -17,9 +17,10 @@ import (
 
 	"github.com/golang-jwt/jwt/v5"
 	"github.com/stretchr/testify/require"
+	"go.uber.org/goleak"
 )
 
-// secret is one of 32 bytes, the shortest there may be.
+// secret has the minimum length, 32 bytes.
 var secret = []byte("0123456789abcdef0123456789abcdef")
 
 // signer signs tokens with a private key or a secret.
@@ -28,7 +29,7 @@ type signer struct {
 	key    any
 }
 
-// Private keys of the kinds that there are, made once: RSA keys take long.
+// Keys are generated once because RSA key generation is slow.
 var (
 	rsaSigner     = sync.OnceValue(func() signer { return signer{jwt.SigningMethodRS256, must(rsa.GenerateKey(rand.Reader, 2048))} })
 	p256Signer    = sync.OnceValue(func() signer { return ecSigner(jwt.SigningMethodES256, elliptic.P256()) })
@@ -65,7 +66,7 @@ func publicPEM(public any) []byte {
 	return pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: der})
 }
 
-// keys are what a verifier needs to know of the signer, under an id.
+// keys returns the signer's verification keys with the given ID.
 func (s signer) keys(t testing.TB, id string) []Key {
 	t.Helper()
 	if text, ok := s.key.([]byte); ok {
@@ -78,13 +79,13 @@ func (s signer) keys(t testing.TB, id string) []Key {
 	return keys
 }
 
-// change is something about a token that is not as usual.
-type change func(*jwt.Token)
+// tokenOption modifies a token before it is signed.
+type tokenOption func(*jwt.Token)
 
-func header(name string, value any) change { return func(t *jwt.Token) { t.Header[name] = value } }
+func header(name string, value any) tokenOption { return func(t *jwt.Token) { t.Header[name] = value } }
 
-// claim sets a claim; nil takes it away.
-func claim(name string, value any) change {
+// claim sets a claim, or removes it if value is nil.
+func claim(name string, value any) tokenOption {
 	return func(t *jwt.Token) {
 		if value == nil {
 			delete(t.Claims.(jwt.MapClaims), name)
@@ -94,16 +95,15 @@ func claim(name string, value any) change {
 	}
 }
 
-// sign makes a token of somebody who may subscribe to chat/*, which is valid for an hour
-// but for the changes.
-func (s signer) sign(t testing.TB, changes ...change) string {
+// sign returns a token that, by default, may subscribe to chat/* for one hour.
+func (s signer) sign(t testing.TB, options ...tokenOption) string {
 	t.Helper()
 	token := jwt.NewWithClaims(s.method, jwt.MapClaims{
-		"sub":     "somebody",
+		"sub":     "alice",
 		"exp":     time.Now().Add(time.Hour).Unix(),
 		"fanfare": Permissions{Subscribe: []Permission{{Channel: "chat/*", Scope: "*"}}},
 	})
-	for _, c := range changes {
+	for _, c := range options {
 		c(token)
 	}
 	text, err := token.SignedString(s.key)
@@ -111,7 +111,6 @@ func (s signer) sign(t testing.TB, changes ...change) string {
 	return text
 }
 
-// newVerifier returns a Verifier without a log.
 func newVerifier(t testing.TB, config Config) *Verifier {
 	t.Helper()
 	config.Logger = slog.New(slog.DiscardHandler)
@@ -120,8 +119,12 @@ func newVerifier(t testing.TB, config Config) *Verifier {
 	return v
 }
 
-// leaks reports whether a text has a part of a token in it that is long enough to be of
-// use.
+func verifyError(t testing.TB, v *Verifier, token string) error {
+	_, err := v.Verify(t.Context(), token)
+	return err
+}
+
+// leaks reports whether text contains a 12-character fragment of token.
 func leaks(text, token string) bool {
 	for _, part := range strings.Split(token, ".") {
 		for i := 0; i+12 <= len(part); i += 4 {
@@ -132,3 +135,5 @@ func leaks(text, token string) bool {
 	}
 	return false
 }
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
