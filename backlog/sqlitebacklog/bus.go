@@ -9,68 +9,66 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// maxPassed is how many announcements go to the sink at once, so that room in the
-// queue is made bit by bit.
-const maxPassed = 1024
+// maxDeliveryBatch limits the announcements per Sink.Announce call, so that queue
+// capacity is released gradually.
+const maxDeliveryBatch = 1024
 
-// Errors of a Bus.
 var (
-	errBusRuns  = errors.New("the bus has a sink")
-	errBusEnded = errors.New("the bus has ended")
+	errBusRunning = errors.New("bus is already running")
+	errBusStopped = errors.New("bus stopped")
 )
 
-// Bus is the in-process bus of a store: it tells a sink what was committed, whole
-// frames whatever their size, in the order of commit, from a goroutine of its own,
-// so that committing does not wait for the sink until the queue between them is
-// full. Nothing is lost on the way, ephemeral frames included, so a listening ends
-// only with Run.
+// Bus delivers a store's commits to an in-process sink, in commit order. Frames of any
+// size are delivered inline. Commits wait for the sink only when the bus's queue is
+// full. No announcement is dropped, so a listen session lasts until Run returns.
+//
+// A Bus is safe for concurrent use.
 type Bus struct {
 	origin   uint64
-	maxBytes int64 // of what is queued
+	maxBytes int64 // queue capacity
 
-	// ready has a token if Run has something to do.
+	// ready wakes Run.
 	ready chan struct{}
 
 	// mu guards the fields below. Nothing blocks while holding it.
 	mu sync.Mutex
 	// runs counts the calls of Run.
 	runs uint64
-	// open is true while a sink is there, from just before it is told so.
+	// open is true from just before OnListen until Run returns.
 	open bool
-	// told is the listening that the sink knows of.
-	told backlog.ListenSession
-	// changed is closed and replaced when told changes.
+	// session is set once the sink's OnListen has returned.
+	session backlog.ListenSession
+	// changed is closed and replaced when session changes.
 	changed chan struct{}
 	queue   []backlog.Announcement
-	// bytes is the size of the queue and of what the sink is being told.
+	// bytes counts queued announcements and those being delivered.
 	bytes int64
-	// room is closed and replaced when bytes shrinks.
-	room    chan struct{}
-	hintDue bool
+	// freed is closed and replaced when bytes shrinks.
+	freed     chan struct{}
+	resyncDue bool
 }
 
-// newBus returns a bus that queues announcements up to maxBytes, or one
-// transaction's whatever their size. origin is the store's.
+// newBus returns a bus that queues up to maxBytes. An empty queue accepts a transaction
+// of any size.
 func newBus(origin uint64, maxBytes int64) *Bus {
 	return &Bus{
 		origin: origin, maxBytes: maxBytes,
 		ready:   make(chan struct{}, 1),
 		changed: make(chan struct{}),
-		room:    make(chan struct{}),
+		freed:   make(chan struct{}),
 	}
 }
 
-// Run tells sink what is committed until ctx ends, and then returns nil. It may
-// be called again after it has returned, which begins a new listening; it fails
-// while another call runs.
+// Run delivers announcements to sink until ctx ends, then returns nil. Each call starts
+// a new listen session. It returns an error if another call is in progress.
 func (b *Bus) Run(ctx context.Context, sink backlog.Sink) error {
 	l, err := b.begin()
 	if err != nil {
 		return err
 	}
 	sink.OnListen(l)
-	b.tell(l)
-	defer sink.OnDisconnect(errBusEnded)
+	b.setSession(l)
+	defer sink.OnDisconnect(errBusStopped)
 	defer b.end()
 	for {
 		select {
@@ -79,23 +77,23 @@ func (b *Bus) Run(ctx context.Context, sink backlog.Sink) error {
 		case <-b.ready:
 		}
 		for more := true; more && ctx.Err() == nil; {
-			more = b.pass(sink)
-			if b.takeHint() {
+			more = b.deliver(sink)
+			if b.takeResync() {
 				sink.Resync()
 			}
 		}
 	}
 }
 
-// Ensure returns the current listening, waiting for Run until ctx ends; then it
-// returns ctx's error.
+// Ensure returns the current listen session, waiting for Run to start if necessary. It
+// fails only if ctx ends first.
 func (b *Bus) Ensure(ctx context.Context) (backlog.ListenSession, error) {
 	for {
 		b.mu.Lock()
-		told, changed := b.told, b.changed
+		session, changed := b.session, b.changed
 		b.mu.Unlock()
-		if told.ID != 0 {
-			return told, nil
+		if session.ID != 0 {
+			return session, nil
 		}
 		select {
 		case <-changed:
@@ -105,79 +103,78 @@ func (b *Bus) Ensure(ctx context.Context) (backlog.ListenSession, error) {
 	}
 }
 
-// Current returns the current listening; Number is 0 if there is none.
+// Current returns the current listen session, whose ID is 0 if Run is not running.
 func (b *Bus) Current() backlog.ListenSession {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.told
+	return b.session
 }
 
-// begin opens the queue. That is before the sink and those who wait in Ensure are
-// told, so what commits after Ensure returned is queued.
+// begin opens the queue. It runs before the session is published, so every commit after
+// Ensure returns is queued.
 func (b *Bus) begin() (backlog.ListenSession, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.open {
-		return backlog.ListenSession{}, errBusRuns
+		return backlog.ListenSession{}, errBusRunning
 	}
 	b.open = true
 	b.runs++
 	return backlog.ListenSession{ID: b.runs, Origin: b.origin}, nil
 }
 
-func (b *Bus) tell(l backlog.ListenSession) {
+func (b *Bus) setSession(l backlog.ListenSession) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.tellLocked(l)
+	b.setSessionLocked(l)
 }
 
-func (b *Bus) tellLocked(l backlog.ListenSession) {
-	b.told = l
+func (b *Bus) setSessionLocked(l backlog.ListenSession) {
+	b.session = l
 	close(b.changed)
 	b.changed = make(chan struct{})
 }
 
-// end closes the queue and forgets what is in it: the next sink begins by reading
-// the store.
+// end closes and discards the queue. The next sink starts by reading the store.
 func (b *Bus) end() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.open = false
-	b.queue, b.hintDue = nil, false
-	b.shrinkLocked(b.bytes)
-	b.tellLocked(backlog.ListenSession{})
+	b.queue, b.resyncDue = nil, false
+	b.releaseLocked(b.bytes)
+	b.setSessionLocked(backlog.ListenSession{})
 }
 
-// announce hands over what a transaction that has committed tells, in the order
-// of commit. It waits while the queue is full. When ctx ends it waits no longer
-// and queues nevertheless: what is committed is announced. Without a sink there
-// is nobody to tell. The bus owns announcements.
+// announce queues a committed transaction's announcements and takes ownership of them.
+// Calls must be in commit order. It blocks while the queue is full; if ctx ends it
+// exceeds the limit rather than drop a commit. Without a sink it does nothing.
 func (b *Bus) announce(ctx context.Context, announcements []backlog.Announcement) {
 	size := int64(0)
 	for i := range announcements {
 		size += announcementBytes(&announcements[i])
 	}
 	for {
-		queued, room := b.enqueue(announcements, size, ctx.Err() != nil)
+		queued, freed := b.enqueue(announcements, size, ctx.Err() != nil)
 		if queued {
 			return
 		}
 		select {
-		case <-room:
+		case <-freed:
 		case <-ctx.Done():
 		}
 	}
 }
 
-// enqueue returns what is closed when there may be room if there is none.
-func (b *Bus) enqueue(announcements []backlog.Announcement, size int64, always bool) (queued bool, room <-chan struct{}) {
+// enqueue tries to queue announcements. If they do not fit, it returns a channel that is
+// closed when capacity is freed.
+func (b *Bus) enqueue(announcements []backlog.Announcement, size int64, force bool) (queued bool, freed <-chan struct{}) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if !b.open || len(announcements) == 0 {
 		return true, nil
 	}
-	if b.bytes > 0 && b.bytes+size > b.maxBytes && !always {
-		return false, b.room
+	if b.bytes > 0 && b.bytes+size > b.maxBytes && !force {
+		return false, b.freed
 	}
 	b.queue = append(b.queue, announcements...)
 	b.bytes += size
@@ -185,22 +182,22 @@ func (b *Bus) enqueue(announcements []backlog.Announcement, size int64, always b
 	return true, nil
 }
 
-// hint makes the sink read again what it holds, soon.
-func (b *Bus) hint() {
+// requestResync schedules a Sink.Resync call. Pending requests are coalesced.
+func (b *Bus) requestResync() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.open {
-		b.hintDue = true
+		b.resyncDue = true
 		b.wake()
 	}
 }
 
-// takeHint reports whether a hint is due, which it then no longer is.
-func (b *Bus) takeHint() bool {
+// takeResync returns and clears the pending resync request.
+func (b *Bus) takeResync() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	due := b.hintDue
-	b.hintDue = false
+	due := b.resyncDue
+	b.resyncDue = false
 	return due
 }
 
@@ -211,12 +208,12 @@ func (b *Bus) wake() {
 	}
 }
 
-// pass tells the sink of the first announcements in the queue and reports whether
-// there were any. They count as queued until the sink has taken them.
-func (b *Bus) pass(sink backlog.Sink) bool {
+// deliver sends the next batch to the sink and reports whether there was one. The batch
+// counts against maxBytes until Announce returns.
+func (b *Bus) deliver(sink backlog.Sink) bool {
 	b.mu.Lock()
-	n := min(len(b.queue), maxPassed)
-	passed := b.queue[:n:n]
+	n := min(len(b.queue), maxDeliveryBatch)
+	batch := b.queue[:n:n]
 	if b.queue = b.queue[n:]; len(b.queue) == 0 {
 		b.queue = nil // the sink owns the array
 	}
@@ -225,23 +222,23 @@ func (b *Bus) pass(sink backlog.Sink) bool {
 		return false
 	}
 	size := int64(0)
-	for i := range passed {
-		size += announcementBytes(&passed[i])
+	for i := range batch {
+		size += announcementBytes(&batch[i])
 	}
-	sink.Announce(passed)
+	sink.Announce(batch)
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.shrinkLocked(size)
+	b.releaseLocked(size)
 	return true
 }
 
-func (b *Bus) shrinkLocked(n int64) {
+func (b *Bus) releaseLocked(n int64) {
 	b.bytes -= n
-	close(b.room)
-	b.room = make(chan struct{})
+	close(b.freed)
+	b.freed = make(chan struct{})
 }
 
-// announcementOverhead is about what an announcement takes beside its contents.
+// announcementOverhead approximates the fixed size of an Announcement in bytes.
 const announcementOverhead = 256
 
 func announcementBytes(a *backlog.Announcement) int64 {

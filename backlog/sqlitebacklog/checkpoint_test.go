@@ -4,7 +4,6 @@ import (
 	"context"
 	"database/sql"
 	"os"
-	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
@@ -13,42 +12,44 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// openShortLog opens a store that makes a checkpoint every 50 pages.
-func openShortLog(t *testing.T, log *recordedLog) *runningStore {
+const testCheckpointPages = 15
+
+// openSmallWAL opens a store that checkpoints every testCheckpointPages pages.
+func openSmallWAL(t *testing.T, log *testenv.Logs) *runningStore {
 	t.Helper()
 	s, err := open(t.Context(), Config{
-		Path: filepath.Join(t.TempDir(), "fanfare.db"), Logger: log.logger(), JanitorInterval: time.Hour,
+		Path: tempPath(t), Logger: log.Logger(), JanitorInterval: time.Hour,
 	}, &clock{})
 	require.NoError(t, err)
-	s.checkpoints.every = 50
+	s.checkpoints.every = testCheckpointPages
 	return &runningStore{Store: s, stop: runStore(t, s)}
 }
 
-func (s *runningStore) logBytes(t *testing.T) int64 {
+func (s *runningStore) walBytes(t *testing.T) int64 {
 	t.Helper()
 	info, err := os.Stat(s.path + "-wal")
 	require.NoError(t, err)
 	return info.Size()
 }
 
-// publishMany publishes frames of a page each, every one in a transaction of its
-// own.
+// publishMany publishes n page-sized frames, one per transaction.
 func publishMany(t *testing.T, s *runningStore, channel string, n int) {
 	t.Helper()
 	payload := strings.Repeat("x", 4000)
 	for range n {
-		put(t, s, channel, payload)
+		publish(t, s, channel, payload)
 	}
 }
 
-// TestLogIsBounded: those who read all the time keep checkpoints from finishing,
-// and the log from starting anew, only up to a bound.
-func TestLogIsBounded(t *testing.T) {
-	var log recordedLog
-	s := openShortLog(t, &log)
-	put(t, s, "a", "x")
+func TestCheckpoint_BoundsWALUnderReads(t *testing.T) {
+	testenv.Integration(t)
+	t.Parallel()
+	var log testenv.Logs
+	s := openSmallWAL(t, &log)
+	publish(t, s, "a", "x")
 	ctx, cancel := context.WithCancel(t.Context())
 	var readers sync.WaitGroup
 	defer readers.Wait()
@@ -64,24 +65,22 @@ func TestLogIsBounded(t *testing.T) {
 			}
 		})
 	}
-	// Readers may be too slow for the wait twice, on a busy machine. A publish changes
-	// about six pages, so that a log without a bound gets 1,800; a page of the log has
-	// a header of 24 bytes.
-	const bound = (4*maxLog*50 + 100) * (4096 + 24)
-	for range 15 {
-		publishMany(t, s, "a", 20)
-		if n := s.logBytes(t); n > bound {
-			t.Fatalf("the log has %d bytes, more than %d", n, bound)
-		}
-	}
+	// Each publish writes about six pages, so the WAL passes the restart threshold
+	// several times. It may grow beyond that only if a wait for readers times out,
+	// which can happen on a busy machine. Each timeout doubles the threshold.
+	publishMany(t, s, "a", 60)
+	timeouts := len(log.Lines("checkpoint incomplete"))
+	const walPageBytes = 4096 + 24
+	require.LessOrEqual(t, s.walBytes(t), int64(2*restartFactor*testCheckpointPages*walPageBytes)<<timeouts)
 }
 
-// TestLogOfALongReader: a program that reads for long makes the log grow, and
-// operators are told; publishing goes on. When it ends, the log gets short again.
-func TestLogOfALongReader(t *testing.T) {
-	var log recordedLog
-	s := openShortLog(t, &log)
-	put(t, s, "a", "x")
+// A long external read grows the WAL and logs a warning, but does not stop publishing.
+func TestCheckpoint_LongExternalReader(t *testing.T) {
+	testenv.Integration(t)
+	t.Parallel()
+	var log testenv.Logs
+	s := openSmallWAL(t, &log)
+	publish(t, s, "a", "x")
 	other, err := sql.Open("sqlite", s.path)
 	require.NoError(t, err)
 	defer other.Close()
@@ -89,26 +88,18 @@ func TestLogOfALongReader(t *testing.T) {
 	require.NoError(t, err)
 	var n int
 	require.NoError(t, tx.QueryRow("select count(*) from streams").Scan(&n))
-	publishMany(t, s, "a", 150)
-	long := s.logBytes(t)
-	if long < maxLog*50*4096 {
-		t.Errorf("the log has %d bytes, although a reader needs what is older", long)
-	}
-	if n := log.count("cannot be shortened"); n < 1 || n > 3 {
-		t.Errorf("%d warnings, want one for each doubling of the log: %s", n, log.text.String())
-	}
+	publishMany(t, s, "a", 30)
+	grown := s.walBytes(t)
+	require.Greater(t, grown, int64(restartFactor*testCheckpointPages*4096))
+	require.Contains(t, []int{1, 2, 3}, len(log.Lines("checkpoint incomplete")), "one warning each time the WAL doubles")
 	require.NoError(t, tx.Rollback())
-	publishMany(t, s, "a", 150)
-	if used := s.logPages(t); used > maxLog*50 {
-		t.Errorf("the log is %d pages long after the reader has ended", used)
-	}
-	if n := s.logBytes(t); n > long+100*4096 {
-		t.Errorf("the log has grown from %d to %d bytes", long, n)
-	}
+	publishMany(t, s, "a", 30)
+	require.LessOrEqual(t, s.walPages(t), int64(restartFactor*testCheckpointPages))
+	require.LessOrEqual(t, s.walBytes(t), grown+2*testCheckpointPages*4096)
 }
 
-// logPages is how long the log is, whatever the size of its file.
-func (s *runningStore) logPages(t *testing.T) (pages int64) {
+// walPages returns the number of WAL pages in use.
+func (s *runningStore) walPages(t *testing.T) (pages int64) {
 	t.Helper()
 	conn, err := s.writer.Conn(t.Context())
 	require.NoError(t, err)

@@ -4,4 +4,4 @@ package sqlitebacklog
 
 import "errors"
 
-func dropRights() error { return errors.New("on this system there is no user to become") }
+func dropRights() error { return errors.New("dropping privileges is not supported") }

@@ -3,25 +3,30 @@ package sqlitebacklog
 import (
 	"bufio"
 	"context"
+	"database/sql"
 	"fmt"
 	"io"
 	"os"
 	"os/exec"
+	"strconv"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"go.uber.org/goleak"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Tests that need another process, other rights or other limits run the test's
-// binary again, which then plays one of these roles instead of testing.
+// Tests that need a separate process, user or resource limit re-execute the test binary.
+// These variables make it run one of childRoles instead of the tests.
 const (
 	childRole = "FANFARE_TEST_CHILD"
 	childPath = "FANFARE_TEST_PATH"
-	// childRights, if it is set, makes the child give up root's.
-	childRights = "FANFARE_TEST_RIGHTS"
+	// childUnprivileged, if set, makes the child drop root privileges.
+	childUnprivileged = "FANFARE_TEST_RIGHTS"
 )
 
 var childRoles = map[string]func(path string) error{
@@ -31,46 +36,54 @@ var childRoles = map[string]func(path string) error{
 	"publish": childPublishes,
 }
 
-func init() {
+func TestMain(m *testing.M) {
 	role := os.Getenv(childRole)
 	if role == "" {
+		goleak.VerifyTestMain(m)
 		return
 	}
-	play := childRoles[role]
+	// Children use syscall.Exit to skip the coverage hook, which fails without privileges.
+	run := childRoles[role]
 	var err error
-	if play == nil { // testing would make more children
-		err = fmt.Errorf("there is no role %q", role)
-	} else if os.Getenv(childRights) != "" {
-		err = dropRights()
+	if run == nil {
+		err = fmt.Errorf("unknown role %q", role)
+	} else if os.Getenv(childUnprivileged) != "" {
+		err = dropPrivileges()
 	}
 	if err == nil {
-		err = play(os.Getenv(childPath))
+		err = run(os.Getenv(childPath))
 	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
-		os.Exit(1)
+		syscall.Exit(1)
 	}
-	os.Exit(0)
+	syscall.Exit(0)
 }
 
-// addRole is for initializing a variable, which comes before every init.
-func addRole(role string, play func(path string) error) struct{} {
-	childRoles[role] = play
+// addRole registers a child role from a package-level variable initializer.
+func addRole(role string, run func(path string) error) struct{} {
+	childRoles[role] = run
 	return struct{}{}
 }
 
-// child makes the command of a child. It is killed when the test ends.
+// child returns a command that runs role. The process is killed when the test ends.
+//
+// Callers must not use t.Parallel: between fork and exec a child shares this process's
+// file locks, which could make another test's Open fail.
 func child(t *testing.T, role, path string) *exec.Cmd {
 	t.Helper()
+	testenv.Integration(t)
 	binary, err := os.Executable()
 	require.NoError(t, err)
 	c := exec.CommandContext(t.Context(), binary)
 	c.Env = append(os.Environ(), childRole+"="+role, childPath+"="+path)
+	// Children exit without running hooks, so a race must stop them immediately.
+	c.Env = append(c.Env, "GORACE=halt_on_error=1")
 	return c
 }
 
-// runChild runs a child to its end and returns what it said on standard error.
-func runChild(t *testing.T, c *exec.Cmd) (said string, failed bool) {
+// runChild runs a child to completion and returns its standard error.
+func runChild(t *testing.T, c *exec.Cmd) (output string, failed bool) {
 	t.Helper()
 	var stderr strings.Builder
 	c.Stderr = &stderr
@@ -81,12 +94,10 @@ func runChild(t *testing.T, c *exec.Cmd) (said string, failed bool) {
 	return stderr.String(), err != nil
 }
 
-// unprivileged makes a child give up root's rights, which file modes do not apply
-// to.
-func unprivileged(c *exec.Cmd) { c.Env = append(c.Env, childRights+"=none") }
+// unprivileged makes a child drop root privileges so that file modes apply.
+func unprivileged(c *exec.Cmd) { c.Env = append(c.Env, childUnprivileged+"=none") }
 
-// startChild starts a child and returns the lines that it prints. It must be
-// waited for.
+// startChild starts a child and returns its output lines. The caller must call Wait.
 func startChild(t *testing.T, c *exec.Cmd) *bufio.Scanner {
 	t.Helper()
 	stdout, err := c.StdoutPipe()
@@ -143,4 +154,27 @@ func runInChild(s *Store) (stop func()) {
 
 func publishText(s *Store, stream backlog.StreamName, payload string) (backlog.Outcome, error) {
 	return backlog.Publish(context.Background(), s, backlog.Publication{Stream: stream, Payload: []byte(payload)})
+}
+
+// countFramesInChild counts frames from another process, like the sqlite3 shell.
+func countFramesInChild(t *testing.T, path string) int {
+	t.Helper()
+	out, err := child(t, "count", path).Output()
+	require.NoError(t, err)
+	n, err := strconv.Atoi(string(out))
+	require.NoError(t, err)
+	return n
+}
+
+func childCounts(path string) error {
+	db, err := sql.Open("sqlite", path)
+	if err != nil {
+		return err
+	}
+	var n int
+	if err := db.QueryRow("select count(*) from channel_frames").Scan(&n); err != nil {
+		return err
+	}
+	fmt.Print(n)
+	return db.Close()
 }

@@ -8,8 +8,8 @@ import (
 	"syscall"
 )
 
-// dropRights makes the process one of an ordinary user, if it is root's.
-func dropRights() error {
+// dropPrivileges switches from root to the user "nobody".
+func dropPrivileges() error {
 	if os.Geteuid() != 0 {
 		return nil
 	}

@@ -6,55 +6,47 @@ import (
 )
 
 const (
-	// stepTolerance is the least difference of the two clocks that counts as a
-	// step: less is the time between reading one and the other.
+	// stepTolerance is the drift between wall and monotonic time that is treated as
+	// measurement noise.
 	stepTolerance = time.Second
-	// maxSteps bounds the steps that are remembered.
+	// maxSteps limits the recorded clock steps.
 	maxSteps = 64
 )
 
-// clock is the store's idea of time. Two things are asked of it: when something
-// happened, which is what the wall clock says, and what is older than an age,
-// which decides what is deleted for good.
+// clock provides timestamps and retention cutoffs.
 //
-// A wall clock steps: it is set by hand, by a virtual machine that wakes up, by
-// the first answer of a time server. The stored times are the wall clock's, so
-// the clock remembers by how much it has stepped against the time that this
-// process has measured, and leaves steps out of ages:
+// Stored timestamps use the wall clock, which can step (manual changes, VM resume, first
+// NTP sync; system sleep looks the same). Deletion is irreversible, so clock detects
+// steps against monotonic time and excludes them from ages:
 //
-//   - The clock jumps forward by two hours: nothing is two hours older at once,
-//     and nothing is deleted early, whether or not it is set right again.
-//   - The clock jumps back by two hours: what was stored before the jump, and
-//     what follows it in the same stream until the clock has caught up, stays for
-//     up to two hours longer, not for ever.
+//   - After a step forward, nothing expires early, whether or not the clock is corrected
+//     later.
+//   - After a step back by d, earlier rows are kept up to d longer, as are later rows of
+//     the same stream until the clock catches up.
 //
-// A step matters to ages for as long as there may be something that is not older
-// than the age and was stored before the step. Time that a machine sleeps may
-// look like a step. Between two processes the clock is believed. The zero value
-// is the system's clock.
+// Steps that happen while the process is not running cannot be detected. The zero value
+// uses the system clock.
 type clock struct {
-	// read, if not nil, replaces the system's clocks in tests: it returns what time
-	// it is, and how much of it has passed since some moment.
-	read func() (wall time.Time, passed time.Duration)
+	// read, if not nil, replaces the system's wall and monotonic clocks in tests.
+	read func() (wall time.Time, elapsed time.Duration)
 
-	// mu guards what follows: what the two clocks gave when they were last
-	// compared, and the steps of the wall clock, the newest last.
-	mu         sync.Mutex
-	compared   bool
-	lastWall   time.Time
-	lastPassed time.Duration
-	steps      []step
+	// mu guards the last readings and steps, which is ordered oldest first.
+	mu          sync.Mutex
+	compared    bool
+	lastWall    time.Time
+	lastElapsed time.Duration
+	steps       []step
 }
 
-// step is a step of the wall clock.
+// step is a jump of the wall clock.
 type step struct {
-	at, by time.Duration // at by the time that has passed
+	at, by time.Duration // monotonic time and size of the jump
 }
 
 // processStart carries the monotonic reading that time.Since measures from.
 var processStart = time.Now()
 
-// now returns the wall clock's time in UTC with microseconds.
+// now returns the wall time in UTC, truncated to microseconds.
 func (c *clock) now() time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -62,47 +54,46 @@ func (c *clock) now() time.Time {
 	return c.lastWall.UTC().Truncate(time.Microsecond)
 }
 
-// before returns the time before which things were stored that are older than
-// age, in microseconds since 1970.
-func (c *clock) before(age time.Duration) int64 {
+// cutoff returns the timestamp, in Unix microseconds, before which rows are older than
+// age.
+func (c *clock) cutoff(age time.Duration) int64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.compareLocked()
 	return c.lastWall.Add(-age - c.leadLocked(age)).UnixMicro()
 }
 
-// leadLocked returns by how much more than what has passed the wall clock may
-// have gone on since something was stored that is not older than age. A step that
-// is longer ago than age came before all that.
+// leadLocked returns the most that the wall clock has gained on monotonic time since any
+// moment within the last age.
 func (c *clock) leadLocked(age time.Duration) time.Duration {
 	lead, sum := time.Duration(0), time.Duration(0)
-	for i := len(c.steps) - 1; i >= 0 && c.lastPassed-c.steps[i].at <= age; i-- {
+	for i := len(c.steps) - 1; i >= 0 && c.lastElapsed-c.steps[i].at <= age; i-- {
 		sum += c.steps[i].by
 		lead = max(lead, sum)
 	}
 	return lead
 }
 
-// compareLocked notices a step of the wall clock since the last call.
+// compareLocked records any step since the previous call.
 func (c *clock) compareLocked() {
-	wall, passed := c.readLocked()
-	if by := wall.Sub(c.lastWall) - (passed - c.lastPassed); c.compared && by.Abs() > stepTolerance {
-		c.stepLocked(step{at: passed, by: by})
+	wall, elapsed := c.readLocked()
+	if by := wall.Sub(c.lastWall) - (elapsed - c.lastElapsed); c.compared && by.Abs() > stepTolerance {
+		c.stepLocked(step{at: elapsed, by: by})
 	}
-	c.compared, c.lastWall, c.lastPassed = true, wall, passed
+	c.compared, c.lastWall, c.lastElapsed = true, wall, elapsed
 }
 
-func (c *clock) readLocked() (wall time.Time, passed time.Duration) {
+func (c *clock) readLocked() (wall time.Time, elapsed time.Duration) {
 	if c.read != nil {
 		return c.read()
 	}
 	now := time.Now()
-	// Round takes the monotonic reading away, which Sub would use.
+	// Round(0) strips the monotonic reading, which Sub would otherwise use.
 	return now.Round(0), now.Sub(processStart)
 }
 
-// stepLocked remembers a step. The two oldest of too many become one that keeps
-// things at least as long.
+// stepLocked records a step. Beyond maxSteps it merges the oldest two, erring toward
+// longer retention.
 func (c *clock) stepLocked(s step) {
 	c.steps = append(c.steps, s)
 	if len(c.steps) > maxSteps {

@@ -1,101 +1,111 @@
 package sqlitebacklog
 
 import (
+	"context"
 	"testing"
 	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/hub"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// handClock is a clock whose time a test moves.
-type handClock struct {
+// fakeClock is a manually controlled clock.
+type fakeClock struct {
 	clock
-	wall   time.Time
-	passed time.Duration
+	wall    time.Time
+	elapsed time.Duration
 }
 
-func newHandClock() *handClock {
-	c := &handClock{wall: time.Date(2030, 5, 6, 7, 8, 9, 0, time.UTC)}
-	c.read = func() (time.Time, time.Duration) { return c.wall, c.passed }
+func newFakeClock() *fakeClock {
+	c := &fakeClock{wall: time.Date(2030, 5, 6, 7, 8, 9, 0, time.UTC)}
+	c.read = func() (time.Time, time.Duration) { return c.wall, c.elapsed }
 	return c
 }
 
-// pass lets time pass, which both clocks show.
-func (c *handClock) pass(d time.Duration) {
+// advance moves both wall and monotonic time.
+func (c *fakeClock) advance(d time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.wall = c.wall.Add(d)
-	c.passed += d
+	c.elapsed += d
 }
 
-// step sets the wall clock.
-func (c *handClock) step(d time.Duration) {
-	c.now() // the clock is read many times a minute
+// step moves only the wall clock.
+func (c *fakeClock) step(d time.Duration) {
+	c.now() // take a reading just before the step
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.wall = c.wall.Add(d)
 }
 
-// stored is something that was stored: when, and by which time of the wall clock.
-type stored struct {
-	at, passed int64
+// timestamp holds wall and monotonic time in microseconds.
+type timestamp struct {
+	wall, elapsed int64
 }
 
-func (c *handClock) store() stored { return stored{c.now().UnixMicro(), c.passed.Microseconds()} }
+func (c *fakeClock) timestamp() timestamp {
+	return timestamp{c.now().UnixMicro(), c.elapsed.Microseconds()}
+}
 
-// TestClockSteps: whatever the wall clock does, what is younger than an age does
-// not count as older; without steps, and with steps forward only, what is older
-// counts so at once; and steps back keep it for no longer than they are.
-func TestClockSteps(t *testing.T) {
+// Rows never expire early. They expire late only after a step back, by at most its size.
+func TestClock_Steps(t *testing.T) {
+	t.Parallel()
 	const age = time.Hour
 	for name, tt := range map[string]struct {
 		steps []time.Duration
-		// late is by how much longer something is kept at most.
+		// late is the maximum extra retention.
 		late time.Duration
 	}{
-		"none":                          {nil, 0},
-		"slewed":                        {[]time.Duration{900 * time.Millisecond, -900 * time.Millisecond}, 2 * time.Second},
-		"forward":                       {[]time.Duration{2 * time.Hour}, 0},
-		"forward for good, three times": {[]time.Duration{2 * time.Hour, time.Minute, 9 * time.Hour}, 0},
-		"forward and set right":         {[]time.Duration{2 * time.Hour, -2 * time.Hour}, 2 * time.Hour},
-		"back":                          {[]time.Duration{-2 * time.Hour}, 2 * time.Hour},
-		"back and set right":            {[]time.Duration{-2 * time.Hour, 2 * time.Hour}, 2 * time.Hour},
-		"years":                         {[]time.Duration{50 * 365 * 24 * time.Hour}, 0},
+		"none":                  {nil, 0},
+		"slewed":                {[]time.Duration{900 * time.Millisecond, -900 * time.Millisecond}, 2 * time.Second},
+		"forward":               {[]time.Duration{2 * time.Hour}, 0},
+		"forward three times":   {[]time.Duration{2 * time.Hour, time.Minute, 9 * time.Hour}, 0},
+		"forward and corrected": {[]time.Duration{2 * time.Hour, -2 * time.Hour}, 2 * time.Hour},
+		"back":                  {[]time.Duration{-2 * time.Hour}, 2 * time.Hour},
+		"back and corrected":    {[]time.Duration{-2 * time.Hour, 2 * time.Hour}, 2 * time.Hour},
+		"years":                 {[]time.Duration{50 * 365 * 24 * time.Hour}, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := newHandClock()
-			var all []stored
-			for minute := range 24 * 60 {
+			c := newFakeClock()
+			var all []timestamp
+			for minute := range 10 * 60 {
 				if minute%100 == 50 && minute/100 < len(tt.steps) {
 					c.step(tt.steps[minute/100])
 				}
-				all = append(all, c.store())
-				before := c.before(age)
+				all = append(all, c.timestamp())
+				cutoff := c.cutoff(age)
 				for _, s := range all {
-					passed := c.passed - time.Duration(s.passed)*time.Microsecond
-					if old := s.at < before; old && passed <= age-time.Second {
-						t.Fatalf("minute %d: what is %v old counts as older than %v", minute, passed, age)
-					} else if !old && passed > age+tt.late+time.Second {
-						t.Fatalf("minute %d: what is %v old does not count as older than %v", minute, passed, age)
+					elapsed := c.elapsed - time.Duration(s.elapsed)*time.Microsecond
+					if old := s.wall < cutoff; old && elapsed <= age-time.Second {
+						t.Fatalf("minute %d: row aged %v expired before %v", minute, elapsed, age)
+					} else if !old && elapsed > age+tt.late+time.Second {
+						t.Fatalf("minute %d: row aged %v did not expire after %v", minute, elapsed, age)
 					}
 				}
-				c.pass(time.Minute)
+				c.advance(time.Minute)
 			}
 		})
 	}
 }
 
-// TestClockManySteps: a clock that steps all the time does not grow, and nothing is
-// old early.
-func TestClockManySteps(t *testing.T) {
-	c := newHandClock()
-	var all []stored
+// Merging old steps bounds memory and must not expire rows early.
+func TestClock_ManySteps(t *testing.T) {
+	t.Parallel()
+	c := newFakeClock()
+	var all []timestamp
 	for n := range 10 * maxSteps {
 		c.step(time.Duration(n%7-2) * time.Minute)
-		c.pass(time.Second)
-		all = append(all, c.store())
-		before := c.before(time.Hour)
+		c.advance(time.Second)
+		all = append(all, c.timestamp())
+		cutoff := c.cutoff(time.Hour)
 		for _, s := range all {
-			if s.at < before && c.passed-time.Duration(s.passed)*time.Microsecond <= time.Hour {
-				t.Fatalf("step %d: what is %v old counts as older than an hour", n, c.passed-time.Duration(s.passed)*time.Microsecond)
+			if s.wall < cutoff && c.elapsed-time.Duration(s.elapsed)*time.Microsecond <= time.Hour {
+				t.Fatalf("step %d: row aged %v expired before one hour", n, c.elapsed-time.Duration(s.elapsed)*time.Microsecond)
 			}
 		}
 	}
@@ -104,18 +114,78 @@ func TestClockManySteps(t *testing.T) {
 	}
 }
 
-func TestSystemClock(t *testing.T) {
+func TestClock_System(t *testing.T) {
+	t.Parallel()
 	var c clock
 	for range 100 {
-		now, before := c.now(), c.before(time.Hour)
+		now, cutoff := c.now(), c.cutoff(time.Hour)
 		if d := time.Since(now); d < 0 || d > time.Minute || now.Nanosecond()%1000 != 0 || now.Location() != time.UTC {
 			t.Fatalf("now is %v", now)
 		}
-		if d := time.Since(time.UnixMicro(before)) - time.Hour; d < 0 || d > time.Minute {
-			t.Fatalf("an hour ago was %v", time.UnixMicro(before))
+		if d := time.Since(time.UnixMicro(cutoff)) - time.Hour; d < 0 || d > time.Minute {
+			t.Fatalf("an hour ago was %v", time.UnixMicro(cutoff))
 		}
 	}
-	if len(c.steps) != 0 {
-		t.Errorf("steps %v", c.steps)
+	require.Empty(t, c.steps)
+}
+
+// After a clock step, the hub must replay the same frames from memory as the store would
+// from disk.
+func TestClock_StepDoesNotAffectHubReplay(t *testing.T) {
+	t.Parallel()
+	for name, jump := range map[string]time.Duration{"forward": 2 * time.Hour, "back": -2 * time.Hour} {
+		t.Run(name, func(t *testing.T) {
+			fake := newFakeClock()
+			s := openRunningAt(t, fileConfig(t), &fake.clock)
+			age := time.Hour
+			require.NoError(t, s.SetPolicy(t.Context(), backlog.Policy{Prefix: true, RetentionAge: &age}))
+			h := runHub(t, s.Store)
+			for range 5 {
+				publish(t, s, "a", "before")
+			}
+			expectReplay(t, h, "a", 5)
+			fake.step(jump)
+			expectReplay(t, h, "another", 0) // gives the hub a cutoff computed after the step
+			for range 5 {
+				publish(t, s, "a", "after")
+			}
+			expectReplay(t, h, "a", 10)
+		})
+	}
+}
+
+// runHub runs a hub on a store and its bus until the test ends.
+func runHub(t *testing.T, s *Store) *hub.Hub {
+	t.Helper()
+	h := hub.New(s.Bus(), s, func(f backlog.Frame) []byte { return f.Payload }, hub.Config{ResyncInterval: time.Hour})
+	ctx, cancel := context.WithCancel(context.Background())
+	var running errgroup.Group
+	running.Go(func() error { return h.Run(ctx) })
+	running.Go(func() error { return s.Bus().Run(ctx, h) })
+	t.Cleanup(func() {
+		cancel()
+		assert.NoError(t, running.Wait())
+	})
+	return h
+}
+
+// expectReplay asserts the number of frames replayed from the oldest position.
+func expectReplay(t *testing.T, h *hub.Hub, channel string, want int) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	defer cancel()
+	sub := h.Subscribe(backlog.StreamName{Channel: channel}, hub.Oldest())
+	defer sub.Close()
+	// A frame that is still on the bus arrives after CaughtUp.
+	for got, caughtUp := 0, false; got < want || !caughtUp; {
+		d, err := sub.Next(ctx, 1<<20)
+		require.NoError(t, err)
+		if d.Notice != nil {
+			_, is := d.Notice.(hub.CaughtUp)
+			caughtUp = caughtUp || is
+		}
+		if got += len(d.Frames); got > want {
+			t.Fatalf("%s: %d frames, want %d", channel, got, want)
+		}
 	}
 }

@@ -3,57 +3,55 @@ package sqlitebacklog
 import (
 	"container/list"
 	"context"
+	"database/sql"
+	"errors"
 	"sync"
 
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// A committer writes what is submitted, many publications in one transaction.
+// committer implements group commit.
 //
-// A commit waits for the disk, so a transaction for each publication would not
-// scale with the number of publishers. Publications are gathered while a
-// transaction is in flight, and the next one carries them all: there is no timer,
-// and no delay when idle.
+// Each commit waits for a disk flush, so items that arrive during one transaction are
+// all written by the next. There is no timer, and no delay when idle.
 //
-// There is one queue for everything, and one transaction at a time takes from its
-// front, so everything keeps the order in which it was submitted. Nothing in the
-// queue waits for anything but the transactions before it: nobody else locks
-// streams.
+// A single FIFO queue and one transaction at a time preserve submission order. Unlike on
+// PostgreSQL, no other transaction can lock an individual stream.
 type committer struct {
 	store *Store
-	// statements are prepared on the writing connection; whoever has that may use
-	// them.
+	// statements is guarded by the write connection.
 	statements statements
-	// tx and taken are used again and again by the goroutine that commits.
+	// tx and batch are buffers reused by the commit goroutine.
 	tx    transaction
-	taken []*item
-	// failing is true from a failed transaction to one that writes, so that an
-	// outage is logged once. It is that goroutine's, too.
+	batch []*item
+	// failing is true from a failed transaction until the next successful write, so that
+	// an outage is logged once. Only the commit goroutine uses it.
 	failing bool
 
-	// mu guards what follows and the queue's part of every item. Nothing blocks
-	// while it is held, and no caller's code is called.
+	// mu guards the fields below and each item's queue state. It is never held while
+	// blocking or running a callback.
 	mu sync.Mutex
-	// work is signalled when the queue has items or stopped is set.
+	// work is signaled when the queue has items or stopped is set.
 	work    sync.Cond
 	stopped bool
 	// queued counts all unfinished items, in flight or not.
-	queued  load
+	queued  usage
 	waiting list.List // of *item
 }
 
-// load is an amount of items.
-type load struct {
+// usage is the total size of a set of items.
+type usage struct {
 	frames int
 	bytes  int64
 }
 
-func (l *load) add(it *item)    { l.frames += it.frames(); l.bytes += it.size }
-func (l *load) remove(it *item) { l.frames -= it.frames(); l.bytes -= it.size }
+func (u *usage) add(it *item)    { u.frames += it.frames(); u.bytes += it.size }
+func (u *usage) remove(it *item) { u.frames -= it.frames(); u.bytes -= it.size }
 
-// fits reports whether it may be added to l within limits. One item always may.
-func (l *load) fits(it *item, frames int, bytes int64) bool {
-	return l.frames == 0 || l.frames+it.frames() <= frames && l.bytes+it.size <= bytes
+// fits reports whether adding the item stays within the limits. The first item always
+// fits.
+func (u *usage) fits(it *item, frames int, bytes int64) bool {
+	return u.frames == 0 || u.frames+it.frames() <= frames && u.bytes+it.size <= bytes
 }
 
 func newCommitter(s *Store) *committer {
@@ -62,99 +60,97 @@ func newCommitter(s *Store) *committer {
 	return c
 }
 
-// submit queues an item, whose caller is answered once, possibly before submit
-// returns.
+// submit queues an item. Its callback runs exactly once, possibly before submit returns.
 func (c *committer) submit(ctx context.Context, it *item) {
 	if err := ctx.Err(); err != nil {
 		it.err = err
-		it.answer()
+		it.finish()
 		return
 	}
 	if ctx.Done() != nil {
-		// Outside the lock: a context that has ended meanwhile calls at once.
-		it.gone, it.stop = ctx.Err, context.AfterFunc(ctx, func() { c.withdraw(it, ctx.Err()) })
+		// Register outside the lock: the callback starts immediately if ctx has just
+		// ended.
+		it.ctxErr, it.stop = ctx.Err, context.AfterFunc(ctx, func() { c.withdraw(it, ctx.Err()) })
 	}
 	c.mu.Lock()
 	err := c.enqueueLocked(it)
 	c.mu.Unlock()
 	if err != nil {
 		it.err = err
-		it.answer()
+		it.finish()
 	}
 }
 
-// enqueueLocked puts a new item behind everything else, or returns why it may not
-// be.
 func (c *committer) enqueueLocked(it *item) error {
 	switch {
-	case it.state == itemAnswered:
+	case it.state == itemFinished:
 		return it.err // withdrawn before it was queued
 	case c.stopped:
-		it.state = itemAnswered
+		it.state = itemFinished
 		return backlog.ErrUnavailable
 	case !c.queued.fits(it, c.store.cfg.MaxQueuedFrames, c.store.cfg.MaxQueuedBytes):
-		it.state = itemAnswered
+		it.state = itemFinished
 		return backlog.ErrPublishQueueFull
 	}
 	it.state = itemWaiting
 	c.queued.add(it)
-	it.place = c.waiting.PushBack(it)
+	it.element = c.waiting.PushBack(it)
 	c.work.Signal()
 	return nil
 }
 
 // withdraw is called when a caller's context has ended.
 func (c *committer) withdraw(it *item, cause error) {
-	answer := false
+	finished := false
 	c.mu.Lock()
 	switch it.state {
-	case itemNew: // submit answers
-		it.state, it.err = itemAnswered, cause
+	case itemNew: // submit runs the callback
+		it.state, it.err = itemFinished, cause
 	case itemWaiting:
-		c.waiting.Remove(it.place)
+		c.waiting.Remove(it.element)
 		c.queued.remove(it)
-		it.state, it.err, answer = itemAnswered, cause, true
+		it.state, it.err, finished = itemFinished, cause, true
 	case itemInFlight: // it counts as queued until the transaction ends
-		it.state, it.err, answer = itemAnswered, backlog.ErrOutcomeUnknown, true
+		it.state, it.err, finished = itemFinished, backlog.ErrOutcomeUnknown, true
 	}
 	c.mu.Unlock()
-	if answer {
-		it.answer()
+	if finished {
+		it.finish()
 	}
 }
 
-// runCommitter commits what is submitted until ctx ends. Then it finishes the
-// transaction in flight and fails the rest with backlog.ErrUnavailable.
+// runCommitter commits queued items until ctx ends. It then finishes the transaction in
+// flight and fails the remaining items with backlog.ErrUnavailable.
 func (s *Store) runCommitter(ctx context.Context) error {
 	c := s.committer
 	defer context.AfterFunc(ctx, c.stop)()
 	for c.await() {
 		c.commitNext(ctx)
 	}
-	c.stop() // whoever cut await short may still be at it
+	c.stop() // the AfterFunc call may still be running
 	return nil
 }
 
-// stop refuses what is submitted from now on and fails what waits.
+// stop fails waiting items and rejects new ones.
 func (c *committer) stop() {
 	var failed []*item
 	c.mu.Lock()
 	c.stopped = true
 	for c.waiting.Len() > 0 {
 		it := c.waiting.Front().Value.(*item)
-		c.waiting.Remove(it.place)
+		c.waiting.Remove(it.element)
 		c.queued.remove(it)
-		it.state, it.err = itemAnswered, backlog.ErrUnavailable
+		it.state, it.err = itemFinished, backlog.ErrUnavailable
 		failed = append(failed, it)
 	}
 	c.work.Signal()
 	c.mu.Unlock()
 	for _, it := range failed {
-		it.answer()
+		it.finish()
 	}
 }
 
-// await waits until there is something to commit; false: stopped.
+// await blocks until the queue has items. It returns false once stopped.
 func (c *committer) await() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -164,55 +160,139 @@ func (c *committer) await() bool {
 	return !c.stopped
 }
 
-// take takes from the front of the queue what goes into one transaction. The
-// result is valid until the next call. What it meets whose callers have left is
-// answered: they have all that waits withdrawn, in any order, and none of it may be
-// stored without what they had submitted before.
+// take dequeues the items for one transaction. The result is valid until the next call.
+//
+// It fails canceled items itself because withdraw callbacks run in arbitrary order: an
+// item must not be stored after an earlier one with the same context was withdrawn.
 func (c *committer) take() []*item {
-	c.taken = c.taken[:0]
-	var left []*item
-	var amount load
+	c.batch = c.batch[:0]
+	var canceled []*item
+	var size usage
 	c.mu.Lock()
 	for c.waiting.Len() > 0 {
 		it := c.waiting.Front().Value.(*item)
-		if it.gone != nil && it.gone() != nil {
-			c.waiting.Remove(it.place)
+		if it.ctxErr != nil && it.ctxErr() != nil {
+			c.waiting.Remove(it.element)
 			c.queued.remove(it)
-			it.state, it.err = itemAnswered, it.gone()
-			left = append(left, it)
+			it.state, it.err = itemFinished, it.ctxErr()
+			canceled = append(canceled, it)
 			continue
 		}
-		if !amount.fits(it, c.store.cfg.MaxBatchFrames, c.store.cfg.MaxBatchBytes) {
+		if !size.fits(it, c.store.cfg.MaxBatchFrames, c.store.cfg.MaxBatchBytes) {
 			break
 		}
-		c.waiting.Remove(it.place)
+		c.waiting.Remove(it.element)
 		it.state = itemInFlight
-		amount.add(it)
-		c.taken = append(c.taken, it)
+		size.add(it)
+		c.batch = append(c.batch, it)
 	}
 	c.mu.Unlock()
-	for _, it := range left {
-		it.answer()
+	for _, it := range canceled {
+		it.finish()
 	}
-	return c.taken
+	return c.batch
 }
 
-// settle answers the callers of a transaction that has ended, in the order in
-// which they came.
-func (c *committer) settle(taken []*item) {
+// settle reports a finished transaction's results in submission order.
+func (c *committer) settle(batch []*item) {
 	c.mu.Lock()
-	for i, it := range taken {
+	for i, it := range batch {
 		c.queued.remove(it)
-		if it.state == itemAnswered { // its caller left
-			taken[i] = nil
+		if it.state == itemFinished { // canceled in flight
+			batch[i] = nil
 			continue
 		}
-		it.state, it.err = itemAnswered, it.refusal
+		it.state, it.err = itemFinished, it.rejection
 	}
 	c.mu.Unlock()
-	for _, it := range taken {
+	for _, it := range batch {
 		if it != nil {
-			it.answer()
+			it.finish()
 		}
 	}
+}
+
+// commitNext commits one transaction. It dequeues only after acquiring the write
+// connection, so items can still be added or withdrawn during that wait.
+func (c *committer) commitNext(ctx context.Context) {
+	conn, err := c.store.writer.Conn(ctx)
+	if ctx.Err() != nil {
+		c.stop()
+	}
+	items := c.take() // empty if stopped
+	if err != nil {
+		c.fail(items, acquireError(ctx, err))
+		return
+	}
+	defer conn.Close()
+	if len(items) == 0 {
+		return
+	}
+	c.commit(ctx, conn, items)
+	clear(items) // release the payloads
+	c.store.checkpoint(context.WithoutCancel(ctx), conn)
+}
+
+// commit writes items in one transaction and reports their results. If one item may have
+// caused a failure, it bisects the batch so that the others still succeed.
+func (c *committer) commit(ctx context.Context, conn *sql.Conn, items []*item) {
+	err := c.write(context.WithoutCancel(ctx), conn, items)
+	if isDataError(err) && len(items) > 1 {
+		half := len(items) / 2
+		c.commit(ctx, conn, items[:half])
+		c.commit(ctx, conn, items[half:])
+		return
+	}
+	if err != nil {
+		c.fail(items, writeError("publish", err))
+		return
+	}
+	// Duplicates and most ephemeral frames write nothing and succeed even on a full
+	// disk, so they do not indicate recovery.
+	if c.failing && c.tx.hasWrites() {
+		c.failing = false
+		c.store.logger.Info("publishing recovered", "file", c.store.Path())
+	}
+	// Announce before acknowledging, so that a client that subscribes after its ack
+	// finds its frame already announced.
+	c.store.bus.announce(ctx, c.tx.announcements)
+	c.settle(items)
+}
+
+func (c *committer) fail(items []*item, err error) {
+	// Corruption affects only some pages. It is logged separately, as are missing files.
+	if !c.failing && len(items) > 0 && !isCorruption(err) && !errors.Is(err, errFileReplaced) {
+		c.failing = true
+		c.store.logger.Warn("publishing failed", "file", c.store.Path(), "error", err)
+	}
+	for _, it := range items {
+		it.rejection = err
+	}
+	c.settle(items)
+}
+
+// write runs one transaction and, on success, leaves each item's result in the item.
+func (c *committer) write(ctx context.Context, conn *sql.Conn, items []*item) error {
+	return c.store.transact(ctx, conn, func() error {
+		err := conn.Raw(func(driverConn any) error {
+			if err := c.statements.prepare(ctx, driverConn); err != nil {
+				return err
+			}
+			c.tx.begin(c.store, &c.statements)
+			return c.tx.run(ctx, items)
+		})
+		if err != nil {
+			return err
+		}
+		return c.tx.trim(ctx, conn)
+	})
+}
+
+// closeStatements must be called before the write connection is closed.
+func (c *committer) closeStatements(conn *sql.Conn) {
+	// Raw fails only if the connection is already closed.
+	_ = conn.Raw(func(driverConn any) error {
+		c.statements.close(driverConn)
+		return nil
+	})
 }

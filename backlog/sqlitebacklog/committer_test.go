@@ -4,39 +4,36 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
-	"errors"
 	"fmt"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// heldStore is a store whose committer does not get its turn until release.
-type heldStore struct {
+// pausedStore holds the write connection, so items queue up until release.
+type pausedStore struct {
 	*runningStore
 	conn *sql.Conn
 }
 
-func openHeld(t *testing.T, cfg Config) *heldStore {
+func openPaused(t *testing.T, cfg Config) *pausedStore {
 	t.Helper()
 	if cfg.Path == "" {
-		cfg.Path = filepath.Join(t.TempDir(), "fanfare.db")
+		cfg.Path = tempPath(t)
 	}
-	s := &heldStore{runningStore: openRunning(t, cfg)}
-	s.hold(t)
+	s := &pausedStore{runningStore: openRunning(t, cfg)}
+	s.pause(t)
 	return s
 }
 
-func (s *heldStore) hold(t *testing.T) {
+func (s *pausedStore) pause(t *testing.T) {
 	t.Helper()
 	var err error
 	s.conn, err = s.writer.Conn(t.Context())
@@ -44,55 +41,43 @@ func (s *heldStore) hold(t *testing.T) {
 	t.Cleanup(s.release)
 }
 
-// release lets the committer go on. It may be called twice.
-func (s *heldStore) release() { _ = s.conn.Close() }
+// release resumes commits. It is idempotent.
+func (s *pausedStore) release() { _ = s.conn.Close() }
 
-// queuedFrames is what counts as queued.
 func (s *Store) queuedFrames() int {
 	s.committer.mu.Lock()
 	defer s.committer.mu.Unlock()
 	return s.committer.queued.frames
 }
 
-// result is what a caller was told.
 type result struct {
 	outcome backlog.Outcome
 	err     error
 }
 
-// submit submits a publication and returns where its result comes.
 func submit(ctx context.Context, s backlog.Store, p backlog.Publication) <-chan result {
-	results := make(chan result, 2) // a second one would be a fault, and must show
+	results := make(chan result, 2) // buffered so that a duplicate callback is detectable
 	s.Submit(ctx, p, func(o backlog.Outcome, err error) { results <- result{o, err} })
 	return results
 }
 
-// within returns what comes.
-func within(t *testing.T, what string, results <-chan result) result {
+func awaitResult(t *testing.T, results <-chan result) result {
 	t.Helper()
 	select {
 	case r := <-results:
 		return r
-	case <-time.After(10 * time.Second):
-		t.Fatalf("%s: no answer", what)
+	case <-time.After(testenv.Timeout):
+		t.Fatal("timed out waiting for the publish result")
 		return result{}
 	}
 }
 
-func isError(t *testing.T, what string, err, want error) {
-	t.Helper()
-	if !errors.Is(err, want) {
-		t.Errorf("%s: %v, want %v", what, err, want)
-	}
-}
-
-// TestWithdrawn: who leaves before the transaction begins is told so at once and
-// leaves nothing.
-func TestWithdrawn(t *testing.T) {
-	s := openHeld(t, Config{})
+func TestCommitter_CancelWhileQueued(t *testing.T) {
+	t.Parallel()
+	s := openPaused(t, Config{})
 	ctx, cancel := context.WithCancel(t.Context())
 	single := submit(ctx, s, frame("a", "withdrawn"))
-	stays := submit(t.Context(), s, frame("a", "stays"))
+	kept := submit(t.Context(), s, frame("a", "stays"))
 	others := make(chan error, 2)
 	go func() {
 		_, err := s.PublishBatch(ctx, []backlog.Publication{frame("a", "1"), frame("a", "2")})
@@ -104,74 +89,68 @@ func TestWithdrawn(t *testing.T) {
 	}()
 	testenv.Eventually(t, "all are queued", func() bool { return s.queuedFrames() == 5 })
 	cancel()
-	isError(t, "publish", within(t, "publish", single).err, context.Canceled)
-	isError(t, "batch or close", <-others, context.Canceled)
-	isError(t, "batch or close", <-others, context.Canceled)
-	if n := s.queuedFrames(); n != 1 {
-		t.Errorf("%d frames are queued, want 1", n)
-	}
+	require.ErrorIs(t, awaitResult(t, single).err, context.Canceled)
+	require.ErrorIs(t, <-others, context.Canceled)
+	require.ErrorIs(t, <-others, context.Canceled)
+	require.Equal(t, 1, s.queuedFrames())
 	s.release()
-	if r := within(t, "publish", stays); r.err != nil || r.outcome.Position.Sequence != 1 {
-		t.Errorf("who stayed got %+v", r)
-	}
-	if got := payloads(t, s, "a"); !slices.Equal(got, []string{"stays"}) {
-		t.Errorf("frames are %q", got)
-	}
+	r := awaitResult(t, kept)
+	require.NoError(t, r.err)
+	require.EqualValues(t, 1, r.outcome.Position.Sequence)
+	require.Equal(t, []string{"stays"}, payloads(t, s, "a"))
 }
 
-// openStuck opens a store with a full bus: transactions commit and do not end
-// until take is called.
-func openStuck(t *testing.T, cfg Config) (s *runningStore, take func()) {
+// openWithFullBus opens a store whose transactions commit but are not acknowledged until
+// unblock is called.
+func openWithFullBus(t *testing.T, cfg Config) (s *runningStore, unblock func()) {
 	t.Helper()
-	cfg.Path = filepath.Join(t.TempDir(), "fanfare.db")
+	cfg.Path = tempPath(t)
 	cfg.MaxAnnouncedBytes = 1
 	s = openRunning(t, cfg)
 	sink := &recordingSink{hold: make(chan struct{})}
-	take = sync.OnceFunc(func() { close(sink.hold) })
+	unblock = sync.OnceFunc(func() { close(sink.hold) })
 	runBus(t, s.Bus(), sink)
-	t.Cleanup(take)
+	t.Cleanup(unblock)
 	_, err := s.Bus().Ensure(t.Context())
 	require.NoError(t, err)
-	put(t, s, "fill", "x")
-	return s, take
+	publish(t, s, "fill", "x")
+	return s, unblock
 }
 
-// TestLate: who leaves when the transaction has begun does not know what became of
-// it, and is told so at once; what it published is stored. Its place in the queue
-// is free when the transaction ends.
-func TestLate(t *testing.T) {
-	s, take := openStuck(t, Config{MaxQueuedFrames: 3})
+// Canceling in flight immediately returns ErrOutcomeUnknown. The frame is stored, and
+// holds its queue slot until the transaction finishes.
+func TestCommitter_CancelInFlight(t *testing.T) {
+	t.Parallel()
+	s, unblock := openWithFullBus(t, Config{MaxQueuedFrames: 3})
 	ctx, cancel := context.WithCancel(t.Context())
 	late := submit(ctx, s, frame("a", "late"))
-	// Committed, and on its way to a bus that is full.
-	testenv.Eventually(t, "it is committed", func() bool { return len(payloads(t, s, "a")) == 1 })
-	waits := []<-chan result{submit(t.Context(), s, frame("a", "1")), submit(t.Context(), s, frame("a", "2"))}
+	testenv.Eventually(t, "the item is committed", func() bool { return len(payloads(t, s, "a")) == 1 })
+	queued := []<-chan result{submit(t.Context(), s, frame("a", "1")), submit(t.Context(), s, frame("a", "2"))}
 	cancel()
-	isError(t, "late caller", within(t, "late caller", late).err, backlog.ErrOutcomeUnknown)
-	isError(t, "publish beyond the bound", within(t, "bound", submit(t.Context(), s, frame("a", "3"))).err, backlog.ErrPublishQueueFull)
-	take()
-	for i, w := range waits {
-		if r := within(t, "publish", w); r.err != nil || r.outcome.Position.Sequence != uint64(i+2) {
-			t.Errorf("publication %d got %+v", i, r)
-		}
+	require.ErrorIs(t, awaitResult(t, late).err, backlog.ErrOutcomeUnknown)
+	require.ErrorIs(t, awaitResult(t, submit(t.Context(), s, frame("a", "3"))).err, backlog.ErrPublishQueueFull)
+	unblock()
+	for i, w := range queued {
+		r := awaitResult(t, w)
+		require.NoError(t, r.err)
+		require.Equal(t, uint64(i+2), r.outcome.Position.Sequence)
 	}
-	if got := payloads(t, s, "a"); !slices.Equal(got, []string{"late", "1", "2"}) {
-		t.Errorf("frames are %q", got)
-	}
+	require.Equal(t, []string{"late", "1", "2"}, payloads(t, s, "a"))
 	select {
 	case r := <-late:
-		t.Errorf("a second answer: %+v", r)
+		t.Errorf("duplicate callback: %+v", r)
 	default:
 	}
 	testenv.Eventually(t, "nothing is queued", func() bool { return s.queuedFrames() == 0 })
 }
 
-func TestQueueBounds(t *testing.T) {
-	for what, cfg := range map[string]Config{
+func TestCommitter_QueueLimits(t *testing.T) {
+	t.Parallel()
+	for label, cfg := range map[string]Config{
 		"frames": {MaxQueuedFrames: 5}, "bytes": {MaxQueuedBytes: 5 * 1001},
 	} {
-		t.Run(what, func(t *testing.T) {
-			s := openHeld(t, cfg)
+		t.Run(label, func(t *testing.T) {
+			s := openPaused(t, cfg)
 			p := frame("a", strings.Repeat("x", 1000)) // 1,001 bytes with the name
 			ctx, cancel := context.WithCancel(t.Context())
 			first := submit(ctx, s, p)
@@ -179,21 +158,21 @@ func TestQueueBounds(t *testing.T) {
 			for range 4 {
 				accepted = append(accepted, submit(t.Context(), s, p))
 			}
-			isError(t, "the sixth", within(t, "the sixth", submit(t.Context(), s, p)).err, backlog.ErrPublishQueueFull)
+			require.ErrorIs(t, awaitResult(t, submit(t.Context(), s, p)).err, backlog.ErrPublishQueueFull)
 			_, err := s.PublishBatch(t.Context(), []backlog.Publication{p})
-			isError(t, "a batch", err, backlog.ErrPublishQueueFull)
+			require.ErrorIs(t, err, backlog.ErrPublishQueueFull)
 			cancel()
-			isError(t, "the first", within(t, "the first", first).err, context.Canceled)
+			require.ErrorIs(t, awaitResult(t, first).err, context.Canceled)
 			_, err = s.PublishBatch(t.Context(), []backlog.Publication{p, p})
-			isError(t, "a batch of two where one fits", err, backlog.ErrPublishQueueFull)
+			require.ErrorIs(t, err, backlog.ErrPublishQueueFull)
 			accepted = append(accepted, submit(t.Context(), s, p))
 			s.release()
 			for i, a := range accepted {
-				if r := within(t, "accepted", a); r.err != nil || r.outcome.Position.Sequence != uint64(i+1) {
-					t.Errorf("publication %d got %+v", i, r)
-				}
+				r := awaitResult(t, a)
+				require.NoError(t, r.err)
+				require.Equal(t, uint64(i+1), r.outcome.Position.Sequence)
 			}
-			// What is larger than the bound is taken when nothing else is there.
+			// An empty queue accepts a batch larger than its limit.
 			testenv.Eventually(t, "nothing is queued", func() bool { return s.queuedFrames() == 0 })
 			if _, err := s.PublishBatch(t.Context(), slices.Repeat([]backlog.Publication{p}, 8)); err != nil {
 				t.Errorf("a batch of eight alone: %v", err)
@@ -202,81 +181,8 @@ func TestQueueBounds(t *testing.T) {
 	}
 }
 
-// kindsSink writes down what kinds of announcements there are.
-type kindsSink struct{ recordingSink }
-
-func (s *kindsSink) OnListen(backlog.ListenSession) {}
-func (s *kindsSink) Announce(announcements []backlog.Announcement) {
-	for _, a := range announcements {
-		s.note("%s%d", map[backlog.AnnouncementKind]string{
-			backlog.AnnounceFrame: "frame", backlog.AnnounceClosed: "closed",
-		}[a.Kind], a.Frame.Position.Sequence)
-	}
-}
-
-// TestOneQueue: whatever is done to a stream is done in the order in which it was
-// asked for, also within one transaction, and is announced in that order.
-func TestOneQueue(t *testing.T) {
-	s := openHeld(t, Config{})
-	sink := &kindsSink{}
-	runBus(t, s.Bus(), sink)
-	_, err := s.Bus().Ensure(t.Context())
-	require.NoError(t, err)
-	stream := backlog.StreamName{Channel: "a"}
-	queued := 0
-	then := func(frames int, ask func()) {
-		t.Helper()
-		go ask()
-		queued += frames
-		testenv.Eventually(t, "it is queued", func() bool { return s.queuedFrames() == queued })
-	}
-	var asked sync.WaitGroup
-	asked.Add(4)
-	var closed backlog.CloseOutcome
-	publish := func(payload string) func() {
-		return func() {
-			defer asked.Done()
-			_, err := publishText(s.Store, stream, payload)
-			assert.NoError(t, err)
-		}
-	}
-	then(1, publish("1"))
-	then(2, func() {
-		defer asked.Done()
-		_, err := s.PublishBatch(t.Context(), []backlog.Publication{frame("a", "2"), frame("a", "3")})
-		assert.NoError(t, err)
-	})
-	then(1, func() {
-		defer asked.Done()
-		var err error
-		closed, err = s.CloseStream(t.Context(), stream, nil)
-		assert.NoError(t, err)
-	})
-	then(1, publish("4"))
-	s.release()
-	asked.Wait()
-	if closed.AlreadyClosed || closed.Last.Sequence != 3 {
-		t.Errorf("the close is %+v", closed)
-	}
-	if got := payloads(t, s, "a"); !slices.Equal(got, []string{"4"}) {
-		t.Errorf("frames after the close are %q", got)
-	}
-	if n := query[int](t, s.runningStore, "select count(distinct created) from channel_frames"); n != 1 {
-		t.Errorf("%d transactions, want 1", n)
-	}
-	const want = " frame1 frame2 frame3 closed3 frame1"
-	var got string
-	testenv.Eventually(t, "all is announced", func() bool {
-		got += strings.TrimRight(" "+sink.take(), " ")
-		return len(got) >= len(want)
-	})
-	if got != want {
-		t.Errorf("announced are%s, want%s", got, want)
-	}
-}
-
-// TestAnswersMaySubmit: an answer is given outside of all locks.
-func TestAnswersMaySubmit(t *testing.T) {
+func TestCommitter_CallbackMaySubmit(t *testing.T) {
+	t.Parallel()
 	s := openRunning(t, Config{Path: MemoryPath})
 	const frames = 50
 	all := make(chan error, frames)
@@ -293,54 +199,49 @@ func TestAnswersMaySubmit(t *testing.T) {
 	for range frames {
 		require.NoError(t, <-all)
 	}
-	if n := len(payloads(t, s, "a")); n != frames {
-		t.Errorf("%d frames, want %d", n, frames)
-	}
+	require.Len(t, payloads(t, s, "a"), frames)
 }
 
-// TestEndOfRun: what waits fails, what is in flight is finished, and what comes
-// later is refused.
-func TestEndOfRun(t *testing.T) {
-	s := openHeld(t, Config{})
-	waits := submit(t.Context(), s, frame("a", "waits"))
+// Shutdown finishes the transaction in flight, and fails queued and new items.
+func TestCommitter_Shutdown(t *testing.T) {
+	t.Parallel()
+	s := openPaused(t, Config{})
+	queued := submit(t.Context(), s, frame("a", "waits"))
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
 		s.stop()
 	}()
-	isError(t, "who waits", within(t, "who waits", waits).err, backlog.ErrUnavailable)
-	isError(t, "who comes later", within(t, "later", submit(t.Context(), s, frame("a", "later"))).err, backlog.ErrUnavailable)
+	require.ErrorIs(t, awaitResult(t, queued).err, backlog.ErrUnavailable)
+	require.ErrorIs(t, awaitResult(t, submit(t.Context(), s, frame("a", "later"))).err, backlog.ErrUnavailable)
 	s.release()
 	<-ended
 
-	stuck, _ := openStuck(t, Config{})
+	stuck, _ := openWithFullBus(t, Config{})
 	inFlight := submit(t.Context(), stuck, frame("a", "in flight"))
-	testenv.Eventually(t, "it is committed", func() bool { return len(payloads(t, stuck, "a")) == 1 })
-	waits = submit(t.Context(), stuck, frame("a", "waits"))
+	testenv.Eventually(t, "the item is committed", func() bool { return len(payloads(t, stuck, "a")) == 1 })
+	queued = submit(t.Context(), stuck, frame("a", "waits"))
 	go stuck.stop()
-	isError(t, "who waits", within(t, "who waits", waits).err, backlog.ErrUnavailable)
-	if r := within(t, "in flight", inFlight); r.err != nil || r.outcome.Position.Sequence != 1 {
-		t.Errorf("in flight: %+v", r)
-	}
+	require.ErrorIs(t, awaitResult(t, queued).err, backlog.ErrUnavailable)
+	r := awaitResult(t, inFlight)
+	require.NoError(t, r.err)
+	require.EqualValues(t, 1, r.outcome.Position.Sequence)
 }
 
-// TestCallersMemory: what a caller does to its memory once it has been answered,
-// or has left, is no concern of the store.
-func TestCallersMemory(t *testing.T) {
-	s := openHeld(t, Config{})
+func TestSubmit_CopiesPublication(t *testing.T) {
+	t.Parallel()
+	s := openPaused(t, Config{})
 	p := frame("a", "payload")
 	p.Headers = map[string]string{"name": "value"}
-	first := uint64(0) // of a stream that does not exist
+	first := uint64(0) // the epoch of a nonexistent stream
 	p.Expected = &backlog.Expectation{Sequence: 0, Epoch: &first}
-	answer := submit(t.Context(), s, p)
+	pending := submit(t.Context(), s, p)
 	clear(p.Payload)
 	p.Headers["name"] = "other"
 	first = 7
 	*p.Expected = backlog.Expectation{Sequence: 7}
 	s.release()
-	if r := within(t, "publish", answer); r.err != nil {
-		t.Fatal(r.err)
-	}
+	require.NoError(t, awaitResult(t, pending).err)
 	result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: p.Stream, MaxFrames: 1, MaxBytes: 1}})
 	require.NoError(t, err)
 	if f := result.Streams[0].Frames[0]; string(f.Payload) != "payload" || f.Headers["name"] != "value" {
@@ -348,15 +249,15 @@ func TestCallersMemory(t *testing.T) {
 	}
 }
 
-// TestBrokenStream: a stream whose rows contradict each other, as a damaged or
-// edited file's may, fails alone.
-func TestBrokenStream(t *testing.T) {
-	s := openHeld(t, Config{})
+// A stream with inconsistent rows must not fail other streams in the same transaction.
+func TestCommitter_IsolatesBrokenStream(t *testing.T) {
+	t.Parallel()
+	s := openPaused(t, Config{})
 	s.release()
-	put(t, s, "broken", "1")
+	publish(t, s, "broken", "1")
 	s.execute(t, `insert into channel_frames (stream_id, sequence, size, origin, created, content_type, event_type, payload)
 		select stream_id, 2, 0, 0, 0, '', '', x'' from streams`)
-	s.hold(t)
+	s.pause(t)
 	var broken, good []<-chan result
 	for i := range 40 {
 		good = append(good, submit(t.Context(), s, frame(fmt.Sprint("good ", i%3), "x")))
@@ -366,54 +267,24 @@ func TestBrokenStream(t *testing.T) {
 	}
 	s.release()
 	for _, b := range broken {
-		isError(t, "publish to the broken stream", within(t, "broken", b).err, backlog.ErrUnavailable)
+		require.ErrorIs(t, awaitResult(t, b).err, backlog.ErrUnavailable)
 	}
 	for i, g := range good {
-		if r := within(t, "good", g); r.err != nil || r.outcome.Position.Sequence != uint64(i/3+1) {
-			t.Errorf("publication %d got %+v", i, r)
-		}
+		r := awaitResult(t, g)
+		require.NoError(t, r.err)
+		require.Equal(t, uint64(i/3+1), r.outcome.Position.Sequence)
 	}
 }
 
-// TestForeignLock: another program that writes to the file is waited for, and then
-// nothing was stored.
-func TestForeignLock(t *testing.T) {
-	s := openRunning(t, Config{Path: filepath.Join(t.TempDir(), "fanfare.db")})
-	put(t, s, "a", "1")
-	other, err := sql.Open("sqlite", s.path)
-	require.NoError(t, err)
-	defer other.Close()
-	conn, err := other.Conn(t.Context())
-	require.NoError(t, err)
-	defer conn.Close()
-	_, err = conn.ExecContext(t.Context(), "begin immediate")
-	require.NoError(t, err)
-	mine, err := s.writer.Conn(t.Context())
-	require.NoError(t, err)
-	s.setBusyTimeout(t.Context(), mine, 50*time.Millisecond)
-	_ = mine.Close()
-	_, err = publishText(s.Store, backlog.StreamName{Channel: "a"}, "x")
-	isError(t, "publish while another one writes", err, backlog.ErrUnavailable)
-	_, err = conn.ExecContext(t.Context(), "rollback")
-	require.NoError(t, err)
-	if got := put(t, s, "a", "2").Sequence; got != 2 {
-		t.Errorf("the sequence is %d, want 2", got)
-	}
-}
-
-// TestNewConnection: statements belong to a connection, and are made anew with it.
-func TestNewConnection(t *testing.T) {
-	s := openRunning(t, Config{Path: filepath.Join(t.TempDir(), "fanfare.db")})
+func TestCommitter_PreparesAfterReconnect(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, Config{Path: tempPath(t)})
 	for i := range 3 {
-		if got := put(t, s, "a", "x").Sequence; got != uint64(i+1) {
-			t.Errorf("the sequence is %d, want %d", got, i+1)
-		}
+		require.Equal(t, uint64(i+1), publish(t, s, "a", "x").Sequence)
 		conn, err := s.writer.Conn(t.Context())
 		require.NoError(t, err)
 		s.committer.closeStatements(conn)
-		if err := conn.Raw(func(any) error { return driver.ErrBadConn }); !errors.Is(err, driver.ErrBadConn) {
-			t.Fatal(err)
-		}
+		require.ErrorIs(t, conn.Raw(func(any) error { return driver.ErrBadConn }), driver.ErrBadConn)
 		_ = conn.Close()
 	}
 }

@@ -1,56 +1,44 @@
-// Package sqlitebacklog is Fanfare's store on SQLite, embedded in the process
-// that serves: the contract of package backlog in one file, with nothing else to
-// install, for one process.
+// Package sqlitebacklog implements [backlog.Store] on an embedded SQLite database, for
+// single-process deployments.
 //
 // # Durability
 //
-// The file is in WAL mode with synchronous=FULL: every commit is flushed to the
-// disk before anybody is told of it, so a publish that was acknowledged survives
-// a kill of the process and a loss of power, and a sequence that a subscriber has
-// seen is never given to another frame. NORMAL, SQLite's advice for WAL, flushes
-// at checkpoints only and could lose the newest commits. A flush is an fdatasync
-// where the system has it, for the whole process (sqlite.Fdatasync). What it costs
-// is shared: publications are gathered while one is in flight, and the next
-// transaction carries them all.
+// The database uses a write-ahead log (WAL) with synchronous=FULL. Every commit is
+// flushed before it is acknowledged or announced, so it survives a crash or power loss
+// and its sequence numbers are never reused. synchronous=NORMAL, the usual choice with a
+// WAL, could lose the newest commits. Group commit amortizes the flush. [Open] enables
+// fdatasync where available, for the whole process.
 //
 // # Concurrency
 //
-// One connection writes, all writes of the process, in the order in which they
-// came; others read, each read in a snapshot of its own. A file next to the
-// database, with the suffix .lock, is locked while a store has it open, so that a
-// second process is refused instead of numbering the same streams. On Linux the
-// database's file is locked itself, too, which holds whatever becomes of that file
-// and for every name of the database.
+// One connection performs all writes. Reads use other connections, each in its own
+// snapshot. The file PATH.lock keeps a second process from opening the database. On
+// Linux the database file is locked too, which covers hard links and a deleted lock
+// file.
 //
-// A commit appends to a write-ahead log next to the database, with the suffix
-// -wal; checkpoints move what it holds into the database between transactions, as
-// a rule at some 16 MiB, so that it can be written from its start again. While
-// somebody reads it may have to grow further; at some 64 MiB the store waits for
-// those who read, and only a program that reads for longer than that makes it grow
-// beyond. While a store has the file open, a copy of it is made by
-// SQLite's own backup (sqlite3 PATH ".backup COPY"): a plain copy lacks the log.
+// The WAL (PATH-wal) is checkpointed between transactions at about 16 MiB. Active
+// readers can make it grow further; at about 64 MiB the store briefly waits for them, so
+// only a long-running external reader makes it exceed that. To back up an open database,
+// run sqlite3 PATH ".backup COPY"; a plain file copy misses the WAL.
 //
-// # Bad days
+// # Failures
 //
-// A process that was killed leaves nothing to repair: the next one finds in the
-// log what was committed. A full disk refuses publishes with
-// [backlog.ErrDiskFull], reading goes on, and so does publishing when there is
-// room. A transaction whose COMMIT meets an error of the disk is made again at
-// once. If that fails too and the error was one of the flush, its outcome is
-// unknown; a failed write has stored nothing. When the database, its log or its
-// lock has been removed, moved or replaced, the transaction in flight has an
-// unknown outcome, nothing is written from then on, and pings fail until the store
-// is opened again; closing it touches nothing that has got their names. A lock of
-// another program that a write has met fails pings until it is gone. A damage of
-// the file that shows while it is open fails what needs the damaged pages and every
-// ping from then on. All of these are logged once. What a file is not to be opened
-// for is listed at [Open]. A clock that steps deletes nothing early; frames are in
-// order by sequence, and times within a stream never descend.
+// A crash needs no repair, and a clock step never expires data early. Other failures are
+// logged once and handled as follows:
 //
-// # The bus
+//   - Disk full: publishes fail with [backlog.ErrDiskFull] until space is freed. Reads
+//     continue.
+//   - I/O error during COMMIT: the transaction is retried once. If that also fails, the
+//     outcome is unknown after a flush error; after a write error nothing was stored.
+//   - Database, WAL or lock file removed, moved or replaced: the transaction in flight
+//     has an unknown outcome, and writes and pings fail until the store is reopened.
+//     Close leaves any replacement files untouched.
+//   - Write lock held by another process: once a write has timed out, pings fail until
+//     the lock is released.
+//   - Corruption: operations that need the affected pages fail, as do all later pings.
 //
-// The [Bus] tells the hub of the process what was committed, in the order of
-// commits. There is no other process to tell. Ephemeral frames go the same way,
-// through the same transactions, so that they keep their place among the durable
-// ones; but for the first of a stream, which marks its row, they write nothing.
+// # Bus
+//
+// The [Bus] delivers commits to the in-process hub. Ephemeral frames go through the same
+// transactions as durable ones, which keeps them in order, but normally write nothing.
 package sqlitebacklog

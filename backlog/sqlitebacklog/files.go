@@ -7,96 +7,98 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 
+	"github.com/gofrs/flock"
 	"modernc.org/sqlite"
 )
 
-// logSuffix and the database's path make up the path of its write-ahead log.
-const logSuffix = "-wal"
+const walSuffix = "-wal"
 
-// errFileReplaced: a file of the database is not what was opened. What is written
-// goes to one that no name leads to, and is gone with the process.
-var errFileReplaced = errors.New("the file was removed, moved or replaced while it is open")
+// errFileReplaced means a path no longer refers to the file that the store opened, so
+// further writes would be lost when the process exits.
+var errFileReplaced = errors.New("file was removed, moved or replaced while in use")
 
-// files are those of an open database, as they were when they were opened. Open
-// alone adds to them; there are none in memory.
+// files records the identities of the database, WAL and lock files. Only Open adds to
+// it. It is empty for an in-memory database.
 type files struct {
 	opened []openedFile
-	// gone is the first of them that was found to be gone, with advice. It stays: it
-	// may come back, but not what has been opened by its name meanwhile.
+	// gone is the error for the first file found missing. It is never cleared: the file
+	// may be restored, but something else may have been opened at its path meanwhile.
 	gone atomic.Pointer[error]
 }
 
 type openedFile struct {
 	path string
 	info os.FileInfo
-	// advice is what to do when it is gone.
+	// advice is the remedy to report if the file goes missing.
 	advice string
 }
 
 func (f *files) add(path string, info os.FileInfo, advice string) {
-	// Windows looks up the identity when it is first compared.
+	// Windows loads a file's identity lazily, on the first comparison.
 	os.SameFile(info, info)
 	f.opened = append(f.opened, openedFile{path: path, info: info, advice: advice})
 }
 
 const (
-	databaseAdvice = "stop the server, put the file and its log back, and start it again; until it is stopped, frames can still be read from it"
-	logAdvice      = "stop the server in an orderly way, which moves what it holds of the log into the database, and start it again; do not kill it"
-	lockAdvice     = "stop the server and start it again, and let nobody remove the lock while it runs"
+	databaseAdvice = "stop the server, restore the database and its WAL, and start it again; frames remain readable until the server stops"
+	walAdvice      = "stop the server gracefully, which checkpoints the open WAL into the database, and start it again; do not kill it"
+	lockAdvice     = "stop the server and start it again; do not remove the lock file while it runs"
 )
 
-// checkFiles fails if the files are not where they were opened any more. Whoever
-// opens the database next would not find what is written now. It looks at the
-// entries of directories, three times in some 5 µs, and opens nothing: closing the
-// database's file would end the locks that SQLite has on it, which belong to the
-// process (fcntl(2)).
+// checkFiles fails if any of the store's files has been removed, moved or replaced,
+// because the next process would not see new writes. It takes about 5 µs. It must not
+// open the database: closing any descriptor for a file releases all of the process's
+// fcntl(2) locks on it, including SQLite's.
 func (s *Store) checkFiles() error {
 	if gone := s.files.gone.Load(); gone != nil {
 		return *gone
 	}
 	for i := range s.files.opened {
 		f := &s.files.opened[i]
-		info, err := os.Lstat(f.path) // a link to it is not it: logs are found by names
+		info, err := os.Lstat(f.path) // a symlink does not count: it changes the WAL's path
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return fmt.Errorf("%q cannot be looked at: %w", f.path, err)
+			return fmt.Errorf("stat %q: %w", f.path, err)
 		}
 		if err != nil || !os.SameFile(info, f.info) {
-			return s.noteGone(f)
+			return s.recordMissing(f)
 		}
 	}
 	return nil
 }
 
-// noteGone remembers that a file is gone, and says so once.
-func (s *Store) noteGone(f *openedFile) error {
+// recordMissing records and logs the first missing file.
+func (s *Store) recordMissing(f *openedFile) error {
 	gone := fmt.Errorf("%q: %w; %s", f.path, errFileReplaced, f.advice)
 	if s.files.gone.CompareAndSwap(nil, &gone) {
-		s.logger.Error("a file of the store is gone: nothing is stored any more, and the store reports that it is not ready",
+		s.logger.Error("database file was removed or replaced; writes and readiness checks will fail",
 			"file", f.path, "error", gone)
 	}
 	return *s.files.gone.Load()
 }
 
-// claimed has the stores of this process that have a file. Two on one file, by two
-// names, would end each other's locks by closing it, so the second must not even
-// open it.
+// claimed tracks the database files open in this process. A second store must not even
+// open the same file under another name, because closing it would release the first
+// store's fcntl locks.
 var claimed struct {
-	mu    sync.Mutex // guards what follows, and is held while a file is opened
+	mu    sync.Mutex // guards files; held while opening a file
 	files map[*Store]os.FileInfo
 }
 
-// holdFile opens the database's file, creating it if need be, and holds it against
-// other processes where that is possible.
+// holdFile opens or creates the database file and, where supported, locks it against
+// other processes.
 func (s *Store) holdFile() error {
 	claimed.mu.Lock()
 	defer claimed.mu.Unlock()
 	if info, err := os.Stat(s.path); err == nil {
 		for _, other := range claimed.files {
 			if os.SameFile(info, other) {
-				return fmt.Errorf("%q is open in this process already, by another name", s.path)
+				return fmt.Errorf("%q is already open in this process under another name", s.path)
 			}
 		}
 	}
@@ -104,14 +106,14 @@ func (s *Store) holdFile() error {
 	if err != nil {
 		return err
 	}
-	held, err := hold(file)
+	held, err := flockDatabase(file)
 	if err == nil && held {
-		s.held = file // to the end, see releaseFile
+		s.held = file // closed by releaseFile
 	} else {
 		defer file.Close()
 	}
 	if err != nil {
-		return fmt.Errorf("%q is in use by another process, by another name of the file (a hard link), or its lock %q was removed; one process at a time may use --store sqlite:%s",
+		return fmt.Errorf("%q is in use by another process (through a hard link, or the lock file %q was removed); only one process can use --store sqlite:%s",
 			s.path, s.path+lockSuffix, s.path)
 	}
 	info, err := file.Stat()
@@ -127,8 +129,8 @@ func (s *Store) holdFile() error {
 	return err
 }
 
-// releaseFile is called when SQLite has closed the file: closing it before would
-// end SQLite's locks.
+// releaseFile must be called after SQLite has closed the file, or it would release
+// SQLite's locks.
 func (s *Store) releaseFile() {
 	claimed.mu.Lock()
 	defer claimed.mu.Unlock()
@@ -138,47 +140,45 @@ func (s *Store) releaseFile() {
 	delete(claimed.files, s)
 }
 
-// checkLogAlone refuses a log whose database is missing or empty: SQLite would
-// begin a new one and remove the log, which in a young store holds everything. No
-// start leads there that was cut short: the database has a page before it has a
-// log.
-func checkLogAlone(path string) error {
-	log, err := os.Stat(path + logSuffix)
-	if err != nil || log.Size() == 0 {
+// checkOrphanedWAL rejects a WAL whose database is missing or empty. SQLite would create
+// a new database and delete the WAL, which holds all data until the first checkpoint. An
+// interrupted first start cannot cause this state, because the database's first page is
+// written before the WAL exists.
+func checkOrphanedWAL(path string) error {
+	wal, err := os.Stat(path + walSuffix)
+	if err != nil || wal.Size() == 0 {
 		return nil
 	}
-	what := "is empty"
+	problem := "is empty"
 	info, err := os.Stat(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		what = "is missing"
+		problem = "is missing"
 	case err != nil || info.Size() > 0:
 		return nil
 	}
-	return fmt.Errorf("%q %s, but not its log %q, which may hold all frames; put back the database that the log belongs to, or, to begin with nothing, move the log away",
-		path, what, path+logSuffix)
+	return fmt.Errorf("%q %s, but its WAL %q may contain frames; restore the matching database, or remove the WAL to start empty",
+		path, problem, path+walSuffix)
 }
 
-// addLog is called when SQLite has opened the write-ahead log, which it does with
-// the first statement, and before anything of a caller is written to it. From then
-// on the log's file is the same until the last connection is closed: checkpoints
-// write it from its start again, and cut it.
-func (s *Store) addLog() error {
-	info, err := os.Lstat(s.path + logSuffix)
+// trackWAL records the WAL's identity. It must be called after the first statement has
+// created the WAL and before any publish. Checkpoints reuse the file, so its identity is
+// stable until the last connection closes.
+func (s *Store) trackWAL() error {
+	info, err := os.Lstat(s.path + walSuffix)
 	if err != nil {
-		return fmt.Errorf("the log of %q: %w", s.path, err)
+		return fmt.Errorf("stat WAL of %q: %w", s.path, err)
 	}
-	s.files.add(s.path+logSuffix, info, logAdvice)
+	s.files.add(s.path+walSuffix, info, walAdvice)
 	return s.checkFiles()
 }
 
-// guardedConnector connects to the store's own file and to no other that has got
-// its name.
+// guardedConnector rejects new connections once the store's files have been replaced.
 type guardedConnector struct {
 	driver.Connector
 	store *Store
-	// keepsLog: see keepLog.
-	keepsLog bool
+	// keepsWAL applies keepWAL to each connection.
+	keepsWAL bool
 }
 
 // Connect implements driver.Connector.
@@ -191,8 +191,8 @@ func (g guardedConnector) Connect(ctx context.Context) (driver.Conn, error) {
 		return nil, err
 	}
 	err = g.store.checkFiles()
-	if err == nil && g.keepsLog {
-		err = keepLog(conn)
+	if err == nil && g.keepsWAL {
+		err = keepWAL(conn)
 	}
 	if err != nil {
 		_ = conn.Close()
@@ -201,14 +201,101 @@ func (g guardedConnector) Connect(ctx context.Context) (driver.Conn, error) {
 	return conn, nil
 }
 
-// keepLog makes the last close of a connection leave the log's name alone, which
-// may be that of another database's log. What is in the log is nevertheless moved
-// into the database if that is where it was.
-func keepLog(conn any) error {
+// keepWAL stops the connection from deleting the WAL on close, because that path may now
+// belong to another database. The final checkpoint still runs if the database has not
+// moved.
+func keepWAL(conn any) error {
 	control, ok := conn.(sqlite.FileControl)
 	if !ok {
-		return fmt.Errorf("the driver's %T has no file control", conn)
+		return fmt.Errorf("driver connection %T does not support file control", conn)
 	}
 	_, err := control.FileControlPersistWAL("main", 1)
 	return err
+}
+
+const lockSuffix = ".lock"
+
+// maxLinks limits symlink resolution.
+const maxLinks = 40
+
+// resolvePath makes path absolute and resolves symlinks. SQLite names the WAL after the
+// real file, and the lock file must do the same. Only the directory has to exist.
+func resolvePath(path string) (string, error) {
+	resolved, err := filepath.Abs(path)
+	if err != nil {
+		return "", fmt.Errorf("resolve database path: %w", err)
+	}
+	for range maxLinks {
+		directory, err := filepath.EvalSymlinks(filepath.Dir(resolved))
+		if errors.Is(err, fs.ErrNotExist) {
+			return "", fmt.Errorf("the directory of %q does not exist; create it, or use another path", path)
+		}
+		if err != nil {
+			return "", fmt.Errorf("resolve directory of %q: %w", path, err)
+		}
+		resolved = filepath.Join(directory, filepath.Base(resolved))
+		target, err := os.Readlink(resolved)
+		if err != nil { // not a symlink, or missing
+			return resolved, nil
+		}
+		if !filepath.IsAbs(target) {
+			target = filepath.Join(directory, target)
+		}
+		resolved = target
+	}
+	return "", fmt.Errorf("path %q has more than %d levels of symbolic links", path, maxLinks)
+}
+
+// lockFile acquires the lock file for the resolved database path. Two processes cannot
+// share a database because each bus sees only its own process's commits. The operating
+// system releases the lock when the process exits.
+func lockFile(path string) (*flock.Flock, error) {
+	for {
+		lock := flock.New(path + lockSuffix)
+		locked, err := lock.TryLock()
+		if err != nil {
+			return nil, fmt.Errorf("%q cannot be locked: %w; its directory must be writable for the user that runs fanfare", path, err)
+		}
+		if !locked {
+			return nil, inUseError(path)
+		}
+		if isCurrent(lock) {
+			// Best effort: the PID is only used by inUseError.
+			_ = os.WriteFile(lock.Path(), []byte(strconv.Itoa(os.Getpid())+"\n"), 0o600)
+			return lock, nil
+		}
+		// The file was removed, and possibly recreated, between open and lock.
+		_ = lock.Unlock()
+	}
+}
+
+// isCurrent reports whether the lock's path still refers to the locked file.
+func isCurrent(lock *flock.Flock) bool {
+	locked, err := lock.Stat()
+	if err != nil {
+		return false
+	}
+	found, err := os.Stat(lock.Path())
+	return err == nil && os.SameFile(locked, found)
+}
+
+// unlockFile removes the lock file, unless it was replaced, and then unlocks it. The
+// reverse order could remove a file that another process has just locked.
+func unlockFile(lock *flock.Flock) {
+	if isCurrent(lock) {
+		// A leftover lock file is harmless.
+		_ = os.Remove(lock.Path())
+	}
+	_ = lock.Unlock()
+}
+
+func inUseError(path string) error {
+	holder := ""
+	content, _ := os.ReadFile(path + lockSuffix)
+	if pid, err := strconv.Atoi(strings.TrimSpace(string(content))); err == nil && pid != os.Getpid() {
+		holder = fmt.Sprintf("process %d, ", pid)
+	} else if err == nil {
+		return fmt.Errorf("%q is already open in this process (lock file %q)", path, path+lockSuffix)
+	}
+	return fmt.Errorf("%q is in use by another process (%slock file %q); only one process can use --store sqlite:%s", path, holder, path+lockSuffix, path)
 }

@@ -10,21 +10,20 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Sizes of the janitor's transactions. Each keeps publishers waiting, for some
+// Batch sizes keep each janitor transaction, which blocks publishers, to a few
 // milliseconds.
 const (
 	sweepKeys    = 500
-	sweepTrims   = 16 // streams or earlier numberings
+	sweepTrims   = 16 // streams or retired epochs
 	sweepRemoved = 128
-	sweepPage    = 1000 // streams looked at by one statement, which nobody waits for
+	sweepPage    = 1000 // streams scanned per read, which does not block publishers
 )
 
-// sweepLimit bounds what a transaction deletes of frames.
+// sweepLimit caps the frames deleted per janitor transaction.
 var sweepLimit = trimLimit{frames: 256, bytes: 8 << 20}
 
-// restRatio keeps the janitor from being busy for more than one part in so many,
-// however much there is to do.
-const restRatio = 20
+// The janitor works for at most 1/throttleFactor of the time.
+const throttleFactor = 20
 
 const (
 	// sweepKeysSQL finds the oldest keys by idempotency_keys_created.
@@ -38,7 +37,7 @@ const (
 		 where stream_id = ?1`
 	removeRetiredSQL = `delete from retired_streams where stream_id = ?1`
 
-	// candidatesSQL looks at a page of streams in the order of the primary key.
+	// candidatesSQL scans a page of streams in primary key order.
 	candidatesSQL = `select s.channel, s.scope, s.head, s.floor, s.closed_at, s.updated, s.ephemeral,
 		case when s.floor < s.head then (select f.created from channel_frames f
 			where f.stream_id = s.stream_id and f.sequence > s.floor order by f.sequence limit 1) end
@@ -48,37 +47,35 @@ const (
 		where channel = ?1 and scope = ?2 and floor = head and coalesce(closed_at, updated) + ephemeral * ?4 < ?3`
 )
 
-// A janitor deletes what the bounds no longer keep: idempotency keys past their
-// window, frames beyond the backlog or the age after the grace, numberings that a
-// reopening ended, and streams of which nothing is left. Publishing trims busy
-// streams; the janitor comes for the rest.
+// janitor enforces retention. It deletes expired idempotency keys, frames and retired
+// epochs whose grace period has ended, and expired empty streams. Busy streams are also
+// trimmed on publish.
 type janitor struct {
 	store *Store
-	// pause waits, or reports that ctx has ended.
-	pause func(ctx context.Context, d time.Duration) bool
+	// sleep is replaced in tests.
+	sleep func(ctx context.Context, d time.Duration) bool
 }
 
-// runJanitor sweeps until ctx ends and returns nil then. A sweep that fails is
-// logged and tried again.
+// runJanitor sweeps periodically until ctx ends, then returns nil.
 func (s *Store) runJanitor(ctx context.Context) error {
-	j := &janitor{store: s, pause: pause}
+	j := &janitor{store: s, sleep: sleep}
 	failed := false
-	for j.pause(ctx, s.cfg.JanitorInterval) {
+	for j.sleep(ctx, s.cfg.JanitorInterval) {
 		err := j.sweep(ctx)
 		if ctx.Err() != nil {
 			return nil
 		}
-		// Logged when it begins, not at every attempt of an outage.
+		// Log only the first failure of an outage.
 		if err != nil && !failed {
-			s.logger.Warn("old frames and keys could not be removed; trying again", "file", s.Path(), "error", err)
+			s.logger.Warn("retention sweep failed; retrying", "file", s.Path(), "error", err)
 		}
 		failed = err != nil
 	}
 	return nil
 }
 
-// pause waits for d and reports whether ctx is still alive.
-func pause(ctx context.Context, d time.Duration) bool {
+// sleep waits for d. It returns false if ctx ends first.
+func sleep(ctx context.Context, d time.Duration) bool {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {
@@ -89,60 +86,58 @@ func pause(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// sweep does everything there is to do now.
+// sweep runs one complete retention pass.
 func (j *janitor) sweep(ctx context.Context) error {
 	for _, part := range []struct {
-		what string
+		name string
 		do   func(context.Context) error
 	}{
 		{"remove idempotency keys", j.sweepKeys},
-		{"remove frames of earlier numberings", j.sweepRetired},
+		{"remove retired epochs", j.sweepRetired},
 		{"trim and remove streams", j.sweepStreams},
 	} {
 		if err := part.do(ctx); err != nil {
-			return fmt.Errorf("%s: %w", part.what, err)
+			return fmt.Errorf("%s: %w", part.name, err)
 		}
 	}
 	return nil
 }
 
-// repeat runs do in transactions of their own until it reports that there is no
-// more. A transaction whose COMMIT failed is made again with what is left to do;
-// what the first one had done waits for the next sweep. After each it rests for a
-// multiple of what that took, so that publishers have the rest of the time.
+// repeat runs do in separate, throttled transactions until it returns false. If a COMMIT
+// fails and is retried, do continues with its remaining work; the rolled-back part is
+// left for the next sweep.
 func (j *janitor) repeat(ctx context.Context, do func(context.Context, *sql.Conn) (more bool, err error)) error {
 	for more := true; more; {
-		var began time.Time // after the wait for the turn
-		err := j.store.exclusively(ctx, func(ctx context.Context, conn *sql.Conn) (err error) {
-			began = time.Now()
+		var start time.Time // excludes the wait for the write connection
+		err := j.store.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) (err error) {
+			start = time.Now()
 			more, err = do(ctx, conn)
 			return err
 		})
 		if err != nil {
 			return err
 		}
-		if !j.pause(ctx, (restRatio-1)*time.Since(began)) {
+		if !j.sleep(ctx, (throttleFactor-1)*time.Since(start)) {
 			return ctx.Err()
 		}
 	}
 	return nil
 }
 
-// windows returns the times before which keys are forgotten, and before which the
-// grace of what was retired is over.
-func (j *janitor) windows(ctx context.Context, conn *sql.Conn) (keys, grace int64, err error) {
+// cutoffs returns the expiry cutoffs for idempotency keys and the grace period.
+func (j *janitor) cutoffs(ctx context.Context, conn *sql.Conn) (keys, grace int64, err error) {
 	var window, graceMicroseconds int64
 	err = conn.QueryRowContext(ctx, sweepWindowsSQL).Scan(&graceMicroseconds, &window)
-	return j.store.clock.before(microseconds(window)), j.store.clock.before(microseconds(graceMicroseconds)), err
+	return j.store.clock.cutoff(microseconds(window)), j.store.clock.cutoff(microseconds(graceMicroseconds)), err
 }
 
 func (j *janitor) sweepKeys(ctx context.Context) error {
 	return j.repeat(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
-		forgotten, _, err := j.windows(ctx, conn)
+		cutoff, _, err := j.cutoffs(ctx, conn)
 		if err != nil {
 			return false, err
 		}
-		result, err := conn.ExecContext(ctx, sweepKeysSQL, forgotten, sweepKeys)
+		result, err := conn.ExecContext(ctx, sweepKeysSQL, cutoff, sweepKeys)
 		if err != nil {
 			return false, err
 		}
@@ -151,23 +146,22 @@ func (j *janitor) sweepKeys(ctx context.Context) error {
 	})
 }
 
-// sweepRetired deletes the frames of numberings whose grace is over, from the
-// floor up, and then the numberings.
+// sweepRetired deletes retired epochs whose grace period has ended, oldest frames first.
 func (j *janitor) sweepRetired(ctx context.Context) error {
 	return j.repeat(ctx, func(ctx context.Context, conn *sql.Conn) (more bool, err error) {
-		_, over, err := j.windows(ctx, conn)
+		_, cutoff, err := j.cutoffs(ctx, conn)
 		if err != nil {
 			return false, err
 		}
-		retired, err := j.retired(ctx, conn, over)
+		retired, err := j.retired(ctx, conn, cutoff)
 		if err != nil {
 			return false, err
 		}
-		most := sweepLimit
+		budget := sweepLimit
 		err = j.store.withStatements(ctx, conn, func(prepared *statements) (err error) {
-			for i := 0; i < len(retired) && !most.reached() && err == nil; i++ {
+			for i := 0; i < len(retired) && !budget.reached() && err == nil; i++ {
 				t := &retired[i]
-				t.statements, t.most = prepared, &most
+				t.statements, t.budget = prepared, &budget
 				err = t.deleteRetired(ctx)
 			}
 			return err
@@ -176,16 +170,16 @@ func (j *janitor) sweepRetired(ctx context.Context) error {
 	})
 }
 
-// retired finds some numberings that ended before a time.
-func (j *janitor) retired(ctx context.Context, conn *sql.Conn, before int64) ([]trimming, error) {
+// retired returns up to sweepTrims epochs that were retired before the given time.
+func (j *janitor) retired(ctx context.Context, conn *sql.Conn, before int64) ([]trimmer, error) {
 	rows, err := conn.QueryContext(ctx, sweepRetiredSQL, before, sweepTrims)
 	if err != nil {
 		return nil, err
 	}
 	defer rows.Close()
-	var retired []trimming
+	var retired []trimmer
 	for rows.Next() {
-		t := trimming{store: j.store, storedBytes: math.MaxInt64} // how many there are is not known
+		t := trimmer{store: j.store, storedBytes: math.MaxInt64} // size unknown
 		if err := rows.Scan(&t.id, &t.head, &t.floor); err != nil {
 			return nil, err
 		}
@@ -194,14 +188,14 @@ func (j *janitor) retired(ctx context.Context, conn *sql.Conn, before int64) ([]
 	return retired, rows.Err()
 }
 
-// deleteRetired deletes frames of an earlier numbering, and the numbering with the
-// last of them.
-func (t *trimming) deleteRetired(ctx context.Context) error {
-	cut, err := t.bounded(ctx, t.head)
+// deleteRetired deletes a batch of a retired epoch's frames, and its row once none
+// remain.
+func (t *trimmer) deleteRetired(ctx context.Context) error {
+	cut, err := t.withinBudget(ctx, t.head)
 	if err != nil {
 		return err
 	}
-	if _, err := t.take(ctx, cut); err != nil {
+	if _, err := t.charge(ctx, cut); err != nil {
 		return err
 	}
 	if cut < t.head {
@@ -215,16 +209,15 @@ func (t *trimming) deleteRetired(ctx context.Context) error {
 	return t.exec(ctx, deleteFramesSQL, t.id, t.floor, cut)
 }
 
-// sweepStreams goes once through all streams.
 func (j *janitor) sweepStreams(ctx context.Context) error {
 	var page streamPage
 	for more := true; more; more = page.count == sweepPage {
-		began := time.Now()
+		start := time.Now()
 		var err error
 		if page, err = j.candidates(ctx, page.last); err != nil {
 			return err
 		}
-		if !j.pause(ctx, (restRatio-1)*time.Since(began)) {
+		if !j.sleep(ctx, (throttleFactor-1)*time.Since(start)) {
 			return ctx.Err()
 		}
 		if err := j.trim(ctx, page.trim); err != nil {
@@ -237,7 +230,7 @@ func (j *janitor) sweepStreams(ctx context.Context) error {
 	return nil
 }
 
-// streamPage is what candidatesSQL found, and what there is to do.
+// streamPage is the work found in one page of candidatesSQL.
 type streamPage struct {
 	count        int
 	last         backlog.StreamName
@@ -253,49 +246,48 @@ type candidate struct {
 	ephemeral        bool
 }
 
-// candidates finds the streams of a page that have something to do.
+// candidates scans the next page of streams for ones to trim or remove.
 func (j *janitor) candidates(ctx context.Context, after backlog.StreamName) (streamPage, error) {
 	var page streamPage
-	err := j.store.read(ctx, j.store.reading.lanes.pages, "look for what is old", func(n *snapshot) error {
+	err := j.store.read(ctx, j.store.reads.limits.pages, "find expired streams", func(snap *snapshot) error {
 		var grace, window int64
-		err := n.each(ctx, n.statements.windows, nil, []any{&grace, &window}, func() error { return nil })
+		err := snap.each(ctx, snap.statements.windows, nil, []any{&grace, &window}, func() error { return nil })
 		if err != nil {
 			return err
 		}
-		graceOver := j.store.clock.before(microseconds(grace))
+		graceCutoff := j.store.clock.cutoff(microseconds(grace))
 		var c candidate
-		into := []any{&c.name.Channel, &c.name.Scope, &c.head, &c.floor, &c.closedAt, &c.updated, &c.ephemeral, &c.oldest}
-		return n.each(ctx, n.statements.candidates, []any{after.Channel, after.Scope, sweepPage}, into, func() error {
-			page.add(&c, j.store, graceOver)
+		dest := []any{&c.name.Channel, &c.name.Scope, &c.head, &c.floor, &c.closedAt, &c.updated, &c.ephemeral, &c.oldest}
+		return snap.each(ctx, snap.statements.candidates, []any{after.Channel, after.Scope, sweepPage}, dest, func() error {
+			page.add(&c, j.store, graceCutoff)
 			return nil
 		})
 	})
 	return page, err
 }
 
-// add decides what to do about a stream: trim it where the oldest frame is past
-// the grace and beyond the backlog, the age or a close, and remove it where nothing
-// is left of it and it has been closed or idle for its retention.
-func (p *streamPage) add(c *candidate, s *Store, graceOver int64) {
+// add marks a stream for trimming if its oldest frame is past the grace period and no
+// longer replayable, or for removal if it is empty and past its StreamRetention.
+func (p *streamPage) add(c *candidate, s *Store, graceCutoff int64) {
 	p.count++
 	p.last = c.name
 	bounds := s.bounds(c.name.Channel)
 	if c.floor == c.head {
-		if c.idleSince() < s.clock.before(bounds.StreamRetention) {
+		if c.idleSince() < s.clock.cutoff(bounds.StreamRetention) {
 			p.remove = append(p.remove, c.name)
 		}
 		return
 	}
-	if !c.oldest.Valid || c.oldest.Int64 >= graceOver {
+	if !c.oldest.Valid || c.oldest.Int64 >= graceCutoff {
 		return
 	}
-	beyond := c.head-bigint(bounds.Backlog) > c.floor || c.closedAt.Valid && c.closedAt.Int64 < graceOver
-	if age := bounds.RetentionAge; beyond || age > 0 && c.oldest.Int64 < s.clock.before(age) {
+	beyond := c.head-bigint(bounds.Backlog) > c.floor || c.closedAt.Valid && c.closedAt.Int64 < graceCutoff
+	if age := bounds.RetentionAge; beyond || age > 0 && c.oldest.Int64 < s.clock.cutoff(age) {
 		p.trim = append(p.trim, c.name)
 	}
 }
 
-// idleSince is the time since which nothing has used a stream, at the latest.
+// idleSince returns an upper bound on the time the stream was last used.
 func (c *candidate) idleSince() int64 {
 	since := c.updated
 	if c.closedAt.Valid {
@@ -307,16 +299,15 @@ func (c *candidate) idleSince() int64 {
 	return since
 }
 
-// trim trims streams, several in a transaction and each as often as there is
-// something to delete.
+// trim fully trims the streams, several per transaction.
 func (j *janitor) trim(ctx context.Context, names []backlog.StreamName) error {
 	if len(names) == 0 {
 		return nil
 	}
 	return j.repeat(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
-		most := sweepLimit
-		for trims := 0; trims < sweepTrims && len(names) > 0 && !most.reached(); trims++ {
-			deleted, err := j.store.trimUpTo(ctx, conn, names[0].Channel, names[0].Scope, &most)
+		budget := sweepLimit
+		for trims := 0; trims < sweepTrims && len(names) > 0 && !budget.reached(); trims++ {
+			deleted, err := j.store.trimUpTo(ctx, conn, names[0].Channel, names[0].Scope, &budget)
 			if err != nil {
 				return false, err
 			}
@@ -328,7 +319,7 @@ func (j *janitor) trim(ctx context.Context, names []backlog.StreamName) error {
 	})
 }
 
-// remove removes streams, if they are still as candidates found them.
+// remove deletes those of the streams that are still empty and expired.
 func (j *janitor) remove(ctx context.Context, names []backlog.StreamName) error {
 	if len(names) == 0 {
 		return nil
@@ -336,7 +327,7 @@ func (j *janitor) remove(ctx context.Context, names []backlog.StreamName) error 
 	return j.repeat(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
 		n := min(len(names), sweepRemoved)
 		for _, name := range names[:n] {
-			since := j.store.clock.before(j.store.bounds(name.Channel).StreamRetention)
+			since := j.store.clock.cutoff(j.store.bounds(name.Channel).StreamRetention)
 			if _, err := conn.ExecContext(ctx, removeStreamSQL, name.Channel, name.Scope, since, backlog.UseInterval.Microseconds()); err != nil {
 				return false, err
 			}

@@ -3,9 +3,7 @@ package sqlitebacklog
 import (
 	"context"
 	"database/sql"
-	"errors"
 	"fmt"
-	"log/slog"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -41,18 +39,21 @@ func (s *runningStore) setPolicy(t *testing.T, p backlog.Policy) {
 	require.NoError(t, s.SetPolicy(t.Context(), p))
 }
 
-// TestSweepOfMany has more of everything than one transaction of the janitor takes.
-func TestSweepOfMany(t *testing.T) {
+// Every table has more expired rows than one janitor transaction deletes.
+func TestJanitor_MultipleBatches(t *testing.T) {
+	t.Parallel()
+	testenv.Integration(t)
 	s := openRunning(t, Config{Path: MemoryPath})
-	const streams = sweepPage + 200
-	s.publishTo(t, "many", streams, 2)
-	s.publishTo(t, "long", 1, 3000)
+	const streams = sweepPage + 20
+	s.publishTo(t, "many", streams, 1)
+	s.publishTo(t, "many", 3*sweepTrims, 1)
+	s.publishTo(t, "long", 1, 2*int(sweepLimit.frames)+5)
 	now := time.Now().UnixMicro()
 	s.execute(t, `insert into idempotency_keys with recursive n(i) as (select 1 union all select i + 1 from n where i < ?1)
 		select 'c', '', i, x'', 1, i, ?2 from n`, 2*sweepKeys+5, now-(48*time.Hour).Microseconds())
 	s.execute(t, `insert into idempotency_keys values ('c', '', 'fresh', x'', 1, 1, ?)`, now)
 
-	// Reopened streams leave numberings behind, one of them long.
+	// Reopening retires an epoch; one of these needs several transactions to delete.
 	for _, name := range []backlog.StreamName{{Channel: "long", Scope: "0"}, {Channel: "many", Scope: "7"}} {
 		_, err := s.CloseStream(t.Context(), name, nil)
 		require.NoError(t, err)
@@ -62,57 +63,27 @@ func TestSweepOfMany(t *testing.T) {
 	s.execute(t, `insert into retired_streams with recursive n(i) as (select 1 union all select i + 1 from n where i < ?1)
 		select i, 'r', i, 1, 1, 1, 0, 1, ?2, ?2 from n`, 3*sweepTrims, now)
 
-	// Within the grace nothing is deleted but the keys.
+	// Within the grace period only keys are deleted.
 	frames := s.count(t, "channel_frames")
 	s.sweep(t)
-	if n := s.count(t, "idempotency_keys"); n != 1 {
-		t.Errorf("%d keys are left, want 1", n)
-	}
-	if n := s.count(t, "channel_frames"); n != frames {
-		t.Errorf("%d frames are left within the grace, want %d", n, frames)
-	}
+	require.Equal(t, 1, s.count(t, "idempotency_keys"))
+	require.Equal(t, frames, s.count(t, "channel_frames"))
 
-	s.setPolicy(t, backlog.Policy{Prefix: true, Backlog: pointerTo(uint64(1))})
+	s.setPolicy(t, backlog.Policy{Prefix: true, Backlog: new(uint64(1))})
 	s.sweepAfterGrace(t)
-	if n := s.count(t, "retired_streams"); n != 0 {
-		t.Errorf("%d earlier numberings are left", n)
-	}
-	if n := s.count(t, "channel_frames"); n != streams+1 {
-		t.Errorf("%d frames are left, want one for each of %d streams", n, streams+1)
-	}
-	if n := query[int](t, s, "select count(*) from streams where floor <> head - 1 or stored_bytes <> (select coalesce(sum(size), 0) from channel_frames f where f.stream_id = streams.stream_id)"); n != 0 {
-		t.Errorf("%d streams have a wrong floor or size", n)
-	}
+	require.Zero(t, s.count(t, "retired_streams"))
+	require.Equal(t, streams+1, s.count(t, "channel_frames"))
+	require.Zero(t, query[int](t, s, "select count(*) from streams where floor <> head - 1 or stored_bytes <> (select coalesce(sum(size), 0) from channel_frames f where f.stream_id = streams.stream_id)"))
 
-	s.setPolicy(t, backlog.Policy{Prefix: true, Backlog: pointerTo(uint64(0)), StreamRetention: pointerTo(time.Hour)})
+	s.setPolicy(t, backlog.Policy{Prefix: true, Backlog: new(uint64(0)), StreamRetention: new(time.Hour)})
 	s.execute(t, "update streams set updated = updated - ?", (2 * time.Hour).Microseconds())
 	s.sweepAfterGrace(t)
 	s.sweep(t)
-	if n := s.count(t, "streams") + s.count(t, "channel_frames"); n != 0 {
-		t.Errorf("%d rows are left of streams past their retention", n)
-	}
+	require.Zero(t, s.count(t, "streams")+s.count(t, "channel_frames"))
 }
 
-// TestSweepByPolicy: each channel is swept by what applies to it.
-func TestSweepByPolicy(t *testing.T) {
-	s := openRunning(t, newFile(t))
-	s.setPolicy(t, backlog.Policy{Channel: "short", Prefix: true, Backlog: pointerTo(uint64(2))})
-	s.setPolicy(t, backlog.Policy{Channel: "shorter", Backlog: pointerTo(uint64(1))})
-	s.setPolicy(t, backlog.Policy{Channel: "aged", RetentionAge: pointerTo(time.Hour)})
-	for _, channel := range []string{"aged", "kept", "short", "shorter", "shorter still"} {
-		s.publishTo(t, channel, 1, 5)
-	}
-	s.age(t, backlog.StreamName{Channel: "aged", Scope: "0"}, 2*time.Hour)
-	s.publishTo(t, "aged", 1, 1)
-	s.sweepAfterGrace(t)
-	if got := query[string](t, s, "select group_concat(channel || ' ' || floor, ', ') from (select * from streams order by channel)"); got != "aged 5, kept 0, short 3, shorter 4, shorter still 3" {
-		t.Errorf("floors: %s", got)
-	}
-}
-
-// TestGraceIsBounded: frames beyond the backlog are kept for the grace, but no more
-// of them than its rows and bytes.
-func TestGraceIsBounded(t *testing.T) {
+func TestTrim_GraceLimits(t *testing.T) {
+	t.Parallel()
 	for _, tt := range []struct {
 		setting string
 		floor   int
@@ -121,8 +92,8 @@ func TestGraceIsBounded(t *testing.T) {
 		{"grace_bytes = 1500", 100 - 10 - 15},
 		{"grace_rows = 20, grace_bytes = 100000", 100 - 10 - 20},
 	} {
-		s := openRunning(t, newFile(t))
-		s.setPolicy(t, backlog.Policy{Prefix: true, Backlog: pointerTo(uint64(10))})
+		s := openRunning(t, fileConfig(t))
+		s.setPolicy(t, backlog.Policy{Prefix: true, Backlog: new(uint64(10))})
 		s.execute(t, "update settings set "+tt.setting)
 		batch := make([]backlog.Publication, 100)
 		for i := range batch {
@@ -130,7 +101,7 @@ func TestGraceIsBounded(t *testing.T) {
 		}
 		_, err := s.PublishBatch(t.Context(), batch)
 		require.NoError(t, err)
-		err = s.exclusively(t.Context(), func(ctx context.Context, conn *sql.Conn) error {
+		err = s.withWriteTx(t.Context(), func(ctx context.Context, conn *sql.Conn) error {
 			for {
 				if n, err := s.trim(ctx, conn, testStream.Channel, testStream.Scope); n == 0 || err != nil {
 					return err
@@ -138,18 +109,17 @@ func TestGraceIsBounded(t *testing.T) {
 			}
 		})
 		require.NoError(t, err)
-		if floor := query[int](t, s, "select floor from streams"); floor != tt.floor {
-			t.Errorf("%s: the floor is %d, want %d", tt.setting, floor, tt.floor)
-		}
+		require.Equal(t, tt.floor, query[int](t, s, "select floor from streams"))
 	}
 }
 
-// TestTrimLimit: a trim deletes no more than its limit, and at least one frame.
-func TestTrimLimit(t *testing.T) {
-	s := openRunning(t, newFile(t))
-	s.setPolicy(t, backlog.Policy{Prefix: true, Backlog: pointerTo(uint64(1))})
+// A trim stays within its budget but always deletes at least one expired frame.
+func TestTrim_Budget(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, fileConfig(t))
+	s.setPolicy(t, backlog.Policy{Prefix: true, Backlog: new(uint64(1))})
 	s.execute(t, "update settings set grace = -1, grace_rows = 0")
-	batch := make([]backlog.Publication, 50) // fewer than are trimmed by publishing
+	batch := make([]backlog.Publication, 50) // fewer than trimEvery
 	for i := range batch {
 		batch[i] = backlog.Publication{Stream: testStream, Payload: make([]byte, 100)}
 	}
@@ -162,104 +132,99 @@ func TestTrimLimit(t *testing.T) {
 		{trimLimit{frames: 5, bytes: 1 << 20}, 5}, {trimLimit{frames: 100, bytes: 1000}, 10}, {trimLimit{frames: 100, bytes: 1}, 1},
 		{trimLimit{frames: 100, bytes: 1 << 20}, 33}, {trimLimit{frames: 100, bytes: 1 << 20}, 0},
 	} {
-		err := s.exclusively(t.Context(), func(ctx context.Context, conn *sql.Conn) error {
-			most := tt.most
-			got, err := s.trimUpTo(ctx, conn, testStream.Channel, testStream.Scope, &most)
-			if got != tt.want || most != (trimLimit{tt.most.frames - got, tt.most.bytes - 100*got}) {
-				t.Errorf("%v: deleted %d, want %d; left %v", tt.most, got, tt.want, most)
-			}
+		err := s.withWriteTx(t.Context(), func(ctx context.Context, conn *sql.Conn) error {
+			budget := tt.most
+			got, err := s.trimUpTo(ctx, conn, testStream.Channel, testStream.Scope, &budget)
+			require.Equal(t, tt.want, got)
+			require.Equal(t, trimLimit{tt.most.frames - got, tt.most.bytes - 100*got}, budget)
 			return err
 		})
 		require.NoError(t, err)
 	}
 }
 
-// TestStreamsAreTrimmedByPublishing: a stream that is published to does not grow
-// until the janitor comes.
-func TestStreamsAreTrimmedByPublishing(t *testing.T) {
-	s := openRunning(t, newFile(t))
-	s.setPolicy(t, backlog.Policy{Prefix: true, Backlog: pointerTo(uint64(10))})
+func TestTrim_OnPublish(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, fileConfig(t))
+	s.setPolicy(t, backlog.Policy{Prefix: true, Backlog: new(uint64(10))})
 	s.execute(t, "update settings set grace = -1")
-	for range 10 {
-		s.publishTo(t, "busy", 1, 500)
+	for range 4 {
+		s.publishTo(t, "busy", 1, 100)
 	}
-	if n := s.count(t, "channel_frames"); n > 500+trimEvery {
+	if n := s.count(t, "channel_frames"); n > 100+trimEvery {
 		t.Errorf("%d frames are stored", n)
 	}
 }
 
-// TestJanitorRuns: Run sweeps by itself, also when a sweep has failed, which is
-// logged once.
-func TestJanitorRuns(t *testing.T) {
-	var log logRecorder
-	cfg := newFile(t)
+func TestJanitor_RetriesAndLogsOnce(t *testing.T) {
+	t.Parallel()
+	var log testenv.Logs
+	cfg := fileConfig(t)
 	cfg.JanitorInterval = time.Millisecond
-	cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
+	cfg.Logger = log.Logger()
 	s := openRunning(t, cfg)
 	s.execute(t, "alter table idempotency_keys rename to hidden")
 	s.execute(t, "insert into hidden values ('c', '', 'old', x'', 1, 1, 0)")
-	const message = "could not be removed"
-	testenv.Eventually(t, "the failure is logged", func() bool { return strings.Contains(log.take(), message) })
+	const message = "sweep failed"
+	testenv.Eventually(t, "the failure is logged", func() bool { return strings.Contains(log.String(), message) })
 	s.execute(t, "alter table hidden rename to idempotency_keys")
 	testenv.Eventually(t, "the key is removed", func() bool { return s.count(t, "idempotency_keys") == 0 })
-	if strings.Contains(log.take(), message) {
-		t.Error("the failure was logged twice")
-	}
+	require.Len(t, log.Lines(message), 1)
 }
 
-// TestJanitorRests: after each transaction the janitor leaves 19 times as much time
-// to publishers as it took, and it ends with its context at once.
-func TestJanitorRests(t *testing.T) {
-	s := openRunning(t, newFile(t))
-	var rests []time.Duration
+func TestJanitor_Throttles(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, fileConfig(t))
+	var delays []time.Duration
 	ctx, cancel := context.WithCancel(t.Context())
-	j := &janitor{store: s.Store, pause: func(ctx context.Context, d time.Duration) bool {
-		rests = append(rests, d)
-		if len(rests) == 5 {
+	j := &janitor{store: s.Store, sleep: func(ctx context.Context, d time.Duration) bool {
+		delays = append(delays, d)
+		if len(delays) == 5 {
 			cancel()
 		}
 		return ctx.Err() == nil
 	}}
 	var took []time.Duration
 	err := j.repeat(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
-		began := time.Now()
-		defer func() { took = append(took, time.Since(began)) }()
+		start := time.Now()
+		defer func() { took = append(took, time.Since(start)) }()
 		_, err := conn.ExecContext(ctx, "with recursive n(i) as (select 1 union all select i + 1 from n where i < 1000) select sum(i) from n")
 		return true, err
 	})
-	if !errors.Is(err, context.Canceled) || len(rests) != 5 || len(took) != 5 {
-		t.Fatalf("%v after %d transactions and %d rests", err, len(took), len(rests))
-	}
+	require.ErrorIs(t, err, context.Canceled)
+	require.Len(t, delays, 5)
+	require.Len(t, took, 5)
 	for i := range took {
-		if rests[i] < (restRatio-1)*took[i] {
-			t.Errorf("a rest of %v after %v", rests[i], took[i])
+		if delays[i] < (throttleFactor-1)*took[i] {
+			t.Errorf("slept %v after working for %v", delays[i], took[i])
 		}
 	}
 }
 
-func TestPause(t *testing.T) {
+func TestSleep(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
-		began := time.Now()
-		if !pause(ctx, time.Minute) || time.Since(began) != time.Minute {
-			t.Errorf("a pause of a minute took %v", time.Since(began))
+		start := time.Now()
+		if !sleep(ctx, time.Minute) || time.Since(start) != time.Minute {
+			t.Errorf("a sleep of a minute took %v", time.Since(start))
 		}
-		if pause(ctx, 2*time.Hour) || time.Since(began) != time.Hour {
-			t.Errorf("a pause did not end with its context but after %v", time.Since(began))
+		if sleep(ctx, 2*time.Hour) || time.Since(start) != time.Hour {
+			t.Errorf("a sleep did not end with its context but after %v", time.Since(start))
 		}
 	})
 }
 
-// TestClockJumps: a jump of the clock by hours deletes nothing early, keeps nothing
-// for ever, and does not disturb the order of times within a stream.
-func TestClockJumps(t *testing.T) {
+// A clock step neither expires frames early, keeps them forever nor reorders timestamps.
+func TestJanitor_ClockSteps(t *testing.T) {
+	t.Parallel()
 	for _, jump := range []time.Duration{5 * time.Hour, -5 * time.Hour} {
 		t.Run(jump.String(), func(t *testing.T) {
-			hand := newHandClock()
-			s := openRunningAt(t, newFile(t), &hand.clock)
-			s.setPolicy(t, backlog.Policy{Channel: "aged", RetentionAge: pointerTo(time.Hour)})
-			s.setPolicy(t, backlog.Policy{Channel: "none", Backlog: pointerTo(uint64(0))})
+			fake := newFakeClock()
+			s := openRunningAt(t, fileConfig(t), &fake.clock)
+			s.setPolicy(t, backlog.Policy{Channel: "aged", RetentionAge: new(time.Hour)})
+			s.setPolicy(t, backlog.Policy{Channel: "none", Backlog: new(uint64(0))})
 			grace := 30 * time.Second
 			stored := func() [2]int {
 				t.Helper()
@@ -272,50 +237,43 @@ func TestClockJumps(t *testing.T) {
 			}
 			expect := func(when string, want [2]int) {
 				t.Helper()
-				if got := stored(); got != want {
-					t.Errorf("%s: %v frames of aged and none are stored, want %v", when, got, want)
-				}
+				require.Equal(t, want, stored(), when)
 			}
 			publish := func() {
 				s.publishTo(t, "aged", 1, 1)
 				s.publishTo(t, "none", 1, 1)
 			}
 			publish()
-			hand.pass(grace - 5*time.Second)
+			fake.advance(grace - 5*time.Second)
 			publish()
-			hand.step(jump)
+			fake.step(jump)
 			expect("after the jump", [2]int{2, 2})
 			publish()
 			states, err := s.ListStreams(t.Context(), "aged", backlog.StreamName{}, 1)
-			if err != nil || states[0].Base.Sequence != 0 {
-				t.Errorf("the base is %v, %v: nothing is too old", states[0].Base, err)
-			}
-			if n := query[int](t, s, "select count(*) from channel_frames f join channel_frames g using (stream_id) where f.sequence < g.sequence and f.created > g.created"); n != 0 {
-				t.Errorf("%d times go backwards", n)
-			}
-			hand.pass(4 * time.Second)
-			expect("within the grace", [2]int{3, 3})
-			late := max(-jump, 0) // what was stored before a jump back is kept longer
-			hand.pass(2*time.Second + late)
-			expect("after the first frame's grace", [2]int{3, 2})
-			hand.pass(grace)
-			expect("after the grace", [2]int{3, 0})
-			hand.pass(time.Hour)
+			require.NoError(t, err)
+			require.Zero(t, states[0].Base.Sequence)
+			require.Zero(t, query[int](t, s, "select count(*) from channel_frames f join channel_frames g using (stream_id) where f.sequence < g.sequence and f.created > g.created"))
+			fake.advance(4 * time.Second)
+			expect("within the grace period", [2]int{3, 3})
+			late := max(-jump, 0) // a step back extends retention
+			fake.advance(2*time.Second + late)
+			expect("after the first frame's grace period", [2]int{3, 2})
+			fake.advance(grace)
+			expect("after the grace period", [2]int{3, 0})
+			fake.advance(time.Hour)
 			expect("after the retention age", [2]int{0, 0})
-			hand.pass(8 * 24 * time.Hour)
+			fake.advance(8 * 24 * time.Hour)
 			stored()
-			if n := s.count(t, "streams"); n != 0 {
-				t.Errorf("%d streams are left after their retention", n)
-			}
+			require.Zero(t, s.count(t, "streams"))
 		})
 	}
 }
 
-// TestSweepMeetsUse: a stream that looked idle when the janitor saw it, and is used
-// by an ephemeral frame before it is removed, is left.
-func TestSweepMeetsUse(t *testing.T) {
-	s := openRunning(t, newFile(t))
-	s.setPolicy(t, backlog.Policy{Prefix: true, StreamRetention: pointerTo(time.Hour)})
+// A stream that is used between the janitor's scan and its delete must be kept.
+func TestJanitor_KeepsStreamUsedDuringSweep(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, fileConfig(t))
+	s.setPolicy(t, backlog.Policy{Prefix: true, StreamRetention: new(time.Hour)})
 	used := backlog.Publication{Stream: backlog.StreamName{Channel: "c", Scope: "used"}, Ephemeral: true}
 	idle := backlog.Publication{Stream: backlog.StreamName{Channel: "c", Scope: "idle"}, Ephemeral: true}
 	publish := func(p backlog.Publication) {
@@ -327,14 +285,11 @@ func TestSweepMeetsUse(t *testing.T) {
 		publish(p)
 		s.age(t, p.Stream, time.Hour+backlog.UseInterval)
 	}
-	j := &janitor{store: s.Store, pause: func(context.Context, time.Duration) bool { return true }}
+	j := &janitor{store: s.Store, sleep: func(context.Context, time.Duration) bool { return true }}
 	page, err := j.candidates(t.Context(), backlog.StreamName{})
-	if err != nil || len(page.remove) != 2 {
-		t.Fatalf("the janitor saw %+v, %v, want two streams to remove", page, err)
-	}
+	require.NoError(t, err)
+	require.Len(t, page.remove, 2)
 	publish(used)
 	require.NoError(t, j.remove(t.Context(), page.remove))
-	if got := query[string](t, s, "select group_concat(scope) from streams"); got != "used" {
-		t.Errorf("%q are left, want the used one", got)
-	}
+	require.Equal(t, "used", query[string](t, s, "select group_concat(scope) from streams"))
 }

@@ -9,36 +9,37 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// model is what a store should hold, kept the simple way. Times are the time that
-// has passed by the test's clock.
+// model is a naive reference implementation of the store. Times are the fake clock's
+// monotonic time.
 type model struct {
 	streams map[backlog.StreamName]*modelStream
-	retired []*modelNumbering
+	retired []*modelEpoch
 	keys    map[string]*modelKey
 	policy  map[string]backlog.Policy // by channel; "" is the default
 }
 
 type modelStream struct {
-	*modelNumbering
+	*modelEpoch
 	everClosed bool
 	ephemeral  bool
-	previous   uint64 // own epoch
+	previous   uint64 // previous stream epoch
 	touched    time.Duration
 }
 
-// modelNumbering is one numbering of a stream.
-type modelNumbering struct {
-	name     backlog.StreamName
-	ownEpoch uint64
-	start    backlog.Position // the one before the first frame
-	frames   []modelFrame     // all that were ever stored
-	closed   bool
-	closedAt time.Duration
-	retired  time.Duration
-	// deletable is the largest sequence up to which the store may ever have
-	// deleted, floor that up to which it has.
+// modelEpoch is one epoch of a stream.
+type modelEpoch struct {
+	name        backlog.StreamName
+	streamEpoch uint64
+	start       backlog.Position // position before the first frame
+	frames      []modelFrame     // including trimmed frames
+	closed      bool
+	closedAt    time.Duration
+	retired     time.Duration
+	// deletable is the highest sequence that the store was ever allowed to delete, and
+	// floor the highest that it has deleted.
 	deletable, floor uint64
 }
 
@@ -59,10 +60,9 @@ const (
 	modelWindow = 24 * time.Hour
 )
 
-func (n *modelNumbering) head() uint64 { return uint64(len(n.frames)) }
+func (n *modelEpoch) head() uint64 { return uint64(len(n.frames)) }
 
-// position is the one with a sequence.
-func (n *modelNumbering) position(sequence uint64) backlog.Position {
+func (n *modelEpoch) position(sequence uint64) backlog.Position {
 	if sequence == 0 {
 		return n.start
 	}
@@ -78,7 +78,7 @@ func (m *model) bounds(channel string) backlog.Bounds {
 }
 
 // base is the sequence before the oldest frame that may be replayed.
-func (m *model) base(n *modelNumbering, now time.Duration) uint64 {
+func (m *model) base(n *modelEpoch, now time.Duration) uint64 {
 	b := m.bounds(n.name.Channel)
 	base := n.floor
 	for _, f := range n.frames {
@@ -91,7 +91,7 @@ func (m *model) base(n *modelNumbering, now time.Duration) uint64 {
 }
 
 // mayDelete is the sequence up to which the store may delete now.
-func (m *model) mayDelete(n *modelNumbering, now time.Duration) uint64 {
+func (m *model) mayDelete(n *modelEpoch, now time.Duration) uint64 {
 	limit := m.base(n, now)
 	if n.closed && now-n.closedAt > modelGrace {
 		limit = n.head()
@@ -102,33 +102,34 @@ func (m *model) mayDelete(n *modelNumbering, now time.Duration) uint64 {
 	return limit
 }
 
-// modelRun is a store beside its model.
+// modelRun applies operations to both a store and its model.
 type modelRun struct {
 	*testing.T
 	model
 	store  *runningStore
-	clock  *handClock
+	clock  *fakeClock
 	random *rand.Rand
 	count  int
 }
 
-// TestModel runs random operations on a store and compares what can be read with a
-// naive model after each.
-func TestModel(t *testing.T) {
+// Runs random operations and compares the store with the model after each.
+func TestStore_MatchesModel(t *testing.T) {
+	t.Parallel()
+	testenv.Integration(t)
 	for _, tt := range []struct {
 		cfg   Config
 		seeds []uint64
 		steps int
 	}{
-		{Config{Path: MemoryPath}, []uint64{1, 2, 3, 4}, 150}, {newFile(t), []uint64{5}, 100},
+		{Config{Path: MemoryPath}, testenv.Scale([]uint64{1}, []uint64{1, 2, 3, 4}), 150}, {fileConfig(t), []uint64{5}, 100},
 	} {
 		for _, seed := range tt.seeds {
 			t.Run(fmt.Sprintf("seed %d", seed), func(t *testing.T) {
-				hand := newHandClock()
+				fake := newFakeClock()
 				r := &modelRun{
 					T:     t,
 					model: model{streams: map[backlog.StreamName]*modelStream{}, keys: map[string]*modelKey{}, policy: map[string]backlog.Policy{}},
-					store: openRunningAt(t, tt.cfg, &hand.clock), clock: hand, random: rand.New(rand.NewPCG(seed, seed)),
+					store: openRunningAt(t, tt.cfg, &fake.clock), clock: fake, random: rand.New(rand.NewPCG(seed, seed)),
 				}
 				for range tt.steps {
 					r.step()
@@ -140,13 +141,13 @@ func TestModel(t *testing.T) {
 
 func (r *modelRun) step() {
 	r.Helper()
-	// Twice: what time alone has made old, and what the operation has.
-	r.age()
+	// Frames can become deletable both before and after the operation.
+	r.updateDeletable()
 	switch n := r.random.IntN(100); {
 	case n < 30:
 		r.publish()
 	case n < 40:
-		r.pass()
+		r.publishEphemeral()
 	case n < 50:
 		r.publishMany()
 	case n < 60:
@@ -163,17 +164,17 @@ func (r *modelRun) step() {
 		r.clock.step(time.Duration(r.random.IntN(10)) * time.Hour)
 		r.clock.now()
 	case n < 98:
-		r.clock.pass(time.Duration(r.random.IntN(40)) * time.Second)
+		r.clock.advance(time.Duration(r.random.IntN(40)) * time.Second)
 	default:
-		r.clock.pass(time.Duration(r.random.IntN(30)) * time.Hour)
+		r.clock.advance(time.Duration(r.random.IntN(30)) * time.Hour)
 	}
-	r.age()
+	r.updateDeletable()
 	r.compare()
 }
 
-func (r *modelRun) age() {
+func (r *modelRun) updateDeletable() {
 	for _, s := range r.streams {
-		s.deletable = max(s.deletable, r.mayDelete(s.modelNumbering, r.clock.passed))
+		s.deletable = max(s.deletable, r.mayDelete(s.modelEpoch, r.clock.elapsed))
 	}
 }
 
@@ -192,7 +193,7 @@ func (r *modelRun) publish() {
 	expected := backlog.Expectation{}
 	if s != nil && !s.closed {
 		expected.Sequence = s.head()
-		expected.Epoch = pointerTo(s.position(s.head()).Epoch)
+		expected.Epoch = new(s.position(s.head()).Epoch)
 	}
 	if r.random.IntN(2) == 0 {
 		p.Expected = &expected
@@ -214,52 +215,52 @@ func (r *modelRun) publish() {
 
 // published adds a frame to the model.
 func (r *modelRun) published(p backlog.Publication, position backlog.Position) {
-	s := r.numbered(p.Stream, position.Epoch^r.store.origin)
-	s.touched = r.clock.passed
-	s.frames = append(s.frames, modelFrame{position, string(p.Payload), r.clock.passed})
+	s := r.openStream(p.Stream, position.Epoch^r.store.origin)
+	s.touched = r.clock.elapsed
+	s.frames = append(s.frames, modelFrame{position, string(p.Payload), r.clock.elapsed})
 }
 
-// numbered returns a stream whose own epoch is own since something was published.
-func (r *modelRun) numbered(name backlog.StreamName, own uint64) *modelStream {
-	now := r.clock.passed
-	begun := &modelNumbering{name: name, ownEpoch: own, start: backlog.Position{Epoch: own ^ r.store.origin}}
+// openStream returns the model's stream after a publish, creating or reopening it with
+// the given epoch if necessary.
+func (r *modelRun) openStream(name backlog.StreamName, epoch uint64) *modelStream {
+	now := r.clock.elapsed
+	next := &modelEpoch{name: name, streamEpoch: epoch, start: backlog.Position{Epoch: epoch ^ r.store.origin}}
 	s := r.streams[name]
 	switch {
 	case s == nil:
-		s = &modelStream{modelNumbering: begun, touched: now}
+		s = &modelStream{modelEpoch: next, touched: now}
 		r.streams[name] = s
 	case s.closed:
-		old := s.modelNumbering
+		old := s.modelEpoch
 		old.retired = now
 		r.retired = append(r.retired, old)
-		s.previous = old.ownEpoch
-		s.modelNumbering, s.touched = begun, now
+		s.previous = old.streamEpoch
+		s.modelEpoch, s.touched = next, now
 	}
-	if s.ownEpoch != own {
-		r.Fatalf("the own epoch went from %d to %d", s.ownEpoch, own)
+	if s.streamEpoch != epoch {
+		r.Fatalf("stream epoch changed from %d to %d", s.streamEpoch, epoch)
 	}
 	return s
 }
 
-// pass publishes an ephemeral frame.
-func (r *modelRun) pass() {
+func (r *modelRun) publishEphemeral() {
 	p := r.publication(r.name())
 	p.Ephemeral = true
 	if o, err := backlog.Publish(r.Context(), r.store, p); err != nil || o != (backlog.Outcome{}) {
 		r.Fatalf("publish an ephemeral frame: %v, %v", o, err)
 	}
-	r.passed(p.Stream)
+	r.markEphemeral(p.Stream)
 }
 
-// passed marks a stream that has carried an ephemeral frame.
-func (r *modelRun) passed(name backlog.StreamName) {
-	own := r.state(name).StreamEpoch
-	if old := r.streams[name]; old != nil && old.closed && old.ownEpoch == own {
+// markEphemeral records an ephemeral publish in the model.
+func (r *modelRun) markEphemeral(name backlog.StreamName) {
+	epoch := r.state(name).StreamEpoch
+	if old := r.streams[name]; old != nil && old.closed && old.streamEpoch == epoch {
 		r.Fatalf("%v was reopened with its old epoch", name)
 	}
-	s := r.numbered(name, own)
+	s := r.openStream(name, epoch)
 	if !s.ephemeral {
-		s.ephemeral, s.touched = true, r.clock.passed
+		s.ephemeral, s.touched = true, r.clock.elapsed
 	}
 }
 
@@ -276,7 +277,7 @@ func (r *modelRun) publishMany() {
 	}
 	for i, o := range outcomes {
 		if batch[i].Ephemeral {
-			r.passed(batch[i].Stream)
+			r.markEphemeral(batch[i].Stream)
 		} else {
 			r.published(batch[i], o.Position)
 		}
@@ -296,14 +297,14 @@ func (r *modelRun) publishKeyed() {
 	case err != nil:
 		r.Fatal(err)
 	case known == nil && o.Duplicate:
-		r.Fatalf("a new key is known at %v", o.Position)
+		r.Fatalf("unused key reported as a duplicate of %v", o.Position)
 	case known != nil && o.Duplicate && o.Position != known.position:
 		r.Fatalf("the duplicate is at %v, want %v", o.Position, known.position)
-	case known != nil && !o.Duplicate && r.clock.passed-known.at <= modelWindow:
-		r.Fatalf("a key of %v ago was forgotten", r.clock.passed-known.at)
+	case known != nil && !o.Duplicate && r.clock.elapsed-known.at <= modelWindow:
+		r.Fatalf("key expired after only %v", r.clock.elapsed-known.at)
 	case !o.Duplicate:
 		r.published(p, o.Position)
-		r.keys[id] = &modelKey{o.Position, string(p.Payload), r.clock.passed}
+		r.keys[id] = &modelKey{o.Position, string(p.Payload), r.clock.elapsed}
 	}
 }
 
@@ -322,7 +323,7 @@ func (r *modelRun) close() {
 		r.Fatalf("closed as %v, want %v", o, want)
 	}
 	if !want.AlreadyClosed {
-		s.closed, s.everClosed, s.closedAt, s.touched = true, true, r.clock.passed, r.clock.passed
+		s.closed, s.everClosed, s.closedAt, s.touched = true, true, r.clock.elapsed, r.clock.elapsed
 	}
 }
 
@@ -330,13 +331,13 @@ func (r *modelRun) setPolicy() {
 	p := backlog.Policy{Channel: []string{"", "a", "b"}[r.random.IntN(3)]}
 	p.Prefix = p.Channel == ""
 	if r.random.IntN(3) > 0 {
-		p.Backlog = pointerTo(r.random.Uint64N(50))
+		p.Backlog = new(r.random.Uint64N(50))
 	}
 	if r.random.IntN(3) == 0 {
-		p.RetentionAge = pointerTo(time.Duration(r.random.IntN(3)) * 20 * time.Minute)
+		p.RetentionAge = new(time.Duration(r.random.IntN(3)) * 20 * time.Minute)
 	}
 	if r.random.IntN(3) == 0 {
-		p.StreamRetention = pointerTo(time.Duration(1+r.random.IntN(3)) * time.Hour)
+		p.StreamRetention = new(time.Duration(1+r.random.IntN(3)) * time.Hour)
 	}
 	r.store.setPolicy(r.T, p)
 	r.policy[p.Channel] = p
@@ -344,17 +345,17 @@ func (r *modelRun) setPolicy() {
 
 // sweep sweeps twice: the second time removes streams that the first has emptied.
 func (r *modelRun) sweep() {
-	now := r.clock.passed
+	now := r.clock.elapsed
 	r.store.sweep(r.T)
 	r.store.sweep(r.T)
 	for name, s := range r.streams {
 		state := r.state(name)
-		if want := max(s.floor, r.mayDelete(s.modelNumbering, now)); state.Exists && state.Floor != want {
+		if want := max(s.floor, r.mayDelete(s.modelEpoch, now)); state.Exists && state.Floor != want {
 			r.Fatalf("the floor of %v is %d after a sweep, want %d", name, state.Floor, want)
 		}
-		empty := r.mayDelete(s.modelNumbering, now) == s.head() || s.floor == s.head()
+		empty := r.mayDelete(s.modelEpoch, now) == s.head() || s.floor == s.head()
 		old := now-s.touched > r.bounds(name.Channel).StreamRetention
-		if state.Exists != !(empty && old) {
+		if state.Exists == (empty && old) {
 			r.Fatalf("%v exists: %v; empty: %v, past its retention: %v", name, state.Exists, empty, old)
 		}
 		if !state.Exists {
@@ -366,11 +367,110 @@ func (r *modelRun) sweep() {
 			delete(r.keys, id)
 		}
 	}
-	r.retired = slices.DeleteFunc(r.retired, func(n *modelNumbering) bool {
+	r.retired = slices.DeleteFunc(r.retired, func(n *modelEpoch) bool {
 		gone := now-n.retired > modelGrace
 		if _, err := r.page(n, backlog.Position{}); gone && !errors.Is(err, backlog.ErrEpochGone) {
-			r.Fatalf("a numbering of %v ago: %v", now-n.retired, err)
+			r.Fatalf("epoch retired %v ago: got %v, want ErrEpochGone", now-n.retired, err)
 		}
 		return gone
 	})
+}
+
+func (r *modelRun) state(name backlog.StreamName) backlog.StreamState {
+	return r.store.loadOne(r.T, backlog.LoadRequest{Stream: name}).State
+}
+
+func (r *modelRun) page(n *modelEpoch, after backlog.Position) (backlog.Page, error) {
+	return r.store.ReadPage(r.Context(), 0, backlog.PageRequest{
+		Stream: n.name, StreamEpoch: n.streamEpoch, After: after, Running: true, MaxFrames: 1 + r.random.IntN(100), MaxBytes: 1 + r.random.IntN(200),
+	})
+}
+
+// compare checks all readable state against the model.
+func (r *modelRun) compare() {
+	r.Helper()
+	states, err := r.store.ListStreams(r.Context(), "", backlog.StreamName{}, 100)
+	if err != nil || len(states) != len(r.streams) {
+		r.Fatalf("%d streams are listed, %v; want %d", len(states), err, len(r.streams))
+	}
+	for _, state := range states {
+		s := r.streams[state.Stream]
+		if s == nil {
+			r.Fatalf("%v exists", state.Stream)
+		}
+		r.compareStream(s, state)
+	}
+	for _, n := range r.retired {
+		r.comparePage(n)
+	}
+}
+
+func (r *modelRun) compareStream(s *modelStream, listed backlog.StreamState) {
+	r.Helper()
+	verify := uint64(r.random.IntN(len(s.frames) + 1))
+	l := r.store.loadOne(r.T, backlog.LoadRequest{Stream: s.name, MaxFrames: 1 << 20, MaxBytes: 1 << 30, Verify: []uint64{verify}})
+	state := l.State
+	if state != listed {
+		r.Fatalf("the state is %v, listed is %v", state, listed)
+	}
+	if state.Floor < s.floor || state.Floor > s.deletable {
+		r.Fatalf("the floor of %v is %d; it was %d, and up to %d may be deleted", s.name, state.Floor, s.floor, s.deletable)
+	}
+	s.floor = state.Floor
+	want := backlog.StreamState{
+		Stream: s.name, Exists: true, StreamEpoch: s.streamEpoch, Head: s.position(s.head()), Floor: s.floor,
+		Closed: s.closed, EverClosed: s.everClosed, Ephemeral: s.ephemeral, PreviousStreamEpoch: s.previous, Backlog: r.bounds(s.name.Channel).Backlog,
+		RetentionAge: r.bounds(s.name.Channel).RetentionAge, Created: state.Created, Updated: state.Updated, Base: state.Base,
+	}
+	base := r.base(s.modelEpoch, r.clock.elapsed)
+	if state != want || state.Base.Sequence != base {
+		r.Fatalf("the state is %+v, want %+v with base %d", state, want, base)
+	}
+	if base >= s.floor && state.Base != s.position(base) {
+		r.Fatalf("the base is %v, want %v", state.Base, s.position(base))
+	}
+	r.compareFrames("loaded", l.Frames, s.frames[s.floor:])
+	known := backlog.Position{Sequence: verify}
+	if verify >= s.floor {
+		known = s.position(verify)
+	}
+	if l.Verified[0] != known {
+		r.Fatalf("verified %v, want %v", l.Verified[0], known)
+	}
+	r.comparePage(s.modelEpoch)
+}
+
+func (r *modelRun) compareFrames(label string, got []backlog.Frame, want []modelFrame) {
+	r.Helper()
+	if len(got) != len(want) {
+		r.Fatalf("%s %d frames, want %d", label, len(got), len(want))
+	}
+	for i, f := range got {
+		if f.Position != want[i].position || string(f.Payload) != want[i].payload || i > 0 && f.Created.Before(got[i-1].Created) {
+			r.Fatalf("%s %v %q of %v, want %v", label, f.Position, f.Payload, f.Created, want[i])
+		}
+	}
+}
+
+// comparePage checks a page read from a random position in the epoch.
+func (r *modelRun) comparePage(n *modelEpoch) {
+	r.Helper()
+	var after backlog.Position
+	if at := r.random.IntN(len(n.frames) + 1); at > 0 {
+		after = n.frames[at-1].position
+	}
+	page, err := r.page(n, after)
+	if after.Sequence < n.floor {
+		if !errors.Is(err, backlog.ErrTrimmed) {
+			r.Fatalf("page after %v, below the floor %d: %v", after, n.floor, err)
+		}
+		return
+	}
+	if err != nil {
+		r.Fatalf("page after %v of %d: %v", after, n.head(), err)
+	}
+	if len(page.Frames) == 0 && after.Sequence < n.head() {
+		r.Fatalf("an empty page after %v", after)
+	}
+	r.compareFrames("page has", page.Frames, n.frames[after.Sequence:][:len(page.Frames)])
 }

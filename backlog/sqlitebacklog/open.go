@@ -1,41 +1,45 @@
 package sqlitebacklog
 
 import (
+	"bytes"
 	"context"
 	"database/sql"
+	"embed"
+	"encoding/binary"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"math/rand/v2"
 	"net/url"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"time"
 
+	"github.com/pressly/goose/v3"
 	"modernc.org/sqlite"
 	sqlite3 "modernc.org/sqlite/lib"
 )
 
-// busyTimeout bounds the wait for a lock that another program holds, such as the
-// sqlite3 command line. Fanfare's own connections do not get into each other's
-// way: there is one writer, and readers lock nothing.
+// busyTimeout limits the wait for a lock held by another process, such as the sqlite3
+// shell. The store's own connections never contend: there is one writer, and readers do
+// not block it.
 const busyTimeout = 5 * time.Second
 
-// epochBit is set in own epochs and clear in origins, so that what combines them
-// is never 0.
+// epochBit is set in stream epochs and clear in origins, so their XOR is never 0.
 const epochBit = 1 << 62
 
-// Open opens the database in a file, creates it if there is none, and brings it
-// to this binary's version. What cannot be used is refused with an error that
-// names the file, what is wrong with it and what to do: a file that another
-// process has open, that cannot be written to, that is damaged, of a newer version,
-// or not Fanfare's, and a log without its database. The database and the log are
-// then as they were before. The caller runs Run, and Close after it.
+// Open opens or creates the database and migrates its schema. The caller must then call
+// Run, and finally Close.
 //
-// A process that was killed leaves nothing to repair: SQLite finds in its log
-// what was committed. Only a file of up to maxCheckedBytes is checked page by
-// page, since that takes as long as reading it; a damage in a larger one shows
-// when the page is needed.
+// Open rejects a file that is in use, read-only, corrupt, too new or another
+// application's, and a WAL without its database. The error names the file and a remedy,
+// and the database and WAL are left unchanged.
+//
+// Only databases up to 64 MiB get an integrity check, which reads the whole file. In
+// larger ones, corruption is detected when the affected page is used.
 func Open(ctx context.Context, cfg Config) (*Store, error) {
 	return open(ctx, cfg, &clock{})
 }
@@ -46,7 +50,7 @@ func open(ctx context.Context, cfg Config, clock *clock) (_ *Store, err error) {
 		return nil, err
 	}
 	s := &Store{cfg: cfg, logger: cfg.Logger, clock: clock, origin: newOrigin(), checkpoints: checkpoints{every: checkpointPages}}
-	s.reading.lanes = newLanes(&cfg)
+	s.reads.limits = newReadLimits(&cfg)
 	s.committer = newCommitter(s)
 	s.bus = newBus(s.origin, cfg.MaxAnnouncedBytes)
 	defer func() {
@@ -62,14 +66,14 @@ func open(ctx context.Context, cfg Config, clock *clock) (_ *Store, err error) {
 	if err := s.openDatabase(ctx); err != nil {
 		return nil, s.explain(ctx, err)
 	}
-	if err := s.openReading(ctx); err != nil {
+	if err := s.initReads(ctx); err != nil {
 		return nil, s.explain(ctx, err)
 	}
-	s.clock.before(0) // from here on it notices a jump
+	s.clock.cutoff(0) // baseline reading for step detection
 	return s, nil
 }
 
-// newOrigin draws an origin: 62 bits, not 0.
+// newOrigin returns a random nonzero 62-bit value.
 func newOrigin() uint64 {
 	for {
 		if origin := rand.Uint64() & (epochBit - 1); origin != 0 {
@@ -78,20 +82,19 @@ func newOrigin() uint64 {
 	}
 }
 
-// claimFile finds out which file is meant, locks it, and checks that it is one to
-// write to. Nothing opens the file before it is locked: closing it would end the
-// locks that SQLite has on it if this process has it open already.
+// claimFile resolves, validates and locks the database path. The database must not be
+// opened before the lock file is held; see claimed.
 func (s *Store) claimFile() (err error) {
 	if s.path, err = resolvePath(s.cfg.Path); err != nil {
 		return err
 	}
 	if info, err := os.Stat(s.path); err == nil && info.IsDir() {
-		return fmt.Errorf("%q is a directory; give the path of a file in it, such as %q", s.path, filepath.Join(s.path, "fanfare.db"))
+		return fmt.Errorf("%q is a directory; use the path of a file in it, such as %q", s.path, filepath.Join(s.path, "fanfare.db"))
 	} else if err == nil && !info.Mode().IsRegular() {
-		return fmt.Errorf("%q is not a regular file; give another path", s.path)
+		return fmt.Errorf("%q is not a regular file; use another path", s.path)
 	}
 	if len(s.path) > maxPathBytes {
-		return fmt.Errorf("the path %q has %d bytes, the limit of SQLite is %d; give a shorter one", s.path, len(s.path), maxPathBytes)
+		return fmt.Errorf("path too long: %q has %d bytes, SQLite's limit is %d; use a shorter path", s.path, len(s.path), maxPathBytes)
 	}
 	if s.lock, err = lockFile(s.path); err != nil {
 		return err
@@ -100,7 +103,7 @@ func (s *Store) claimFile() (err error) {
 	if err != nil {
 		return fmt.Errorf("%q: %w", s.lock.Path(), err)
 	}
-	if err := checkLogAlone(s.path); err != nil {
+	if err := checkOrphanedWAL(s.path); err != nil {
 		return err
 	}
 	if err := s.holdFile(); err != nil {
@@ -110,16 +113,13 @@ func (s *Store) claimFile() (err error) {
 	return nil
 }
 
-// maxPathBytes is the longest path that SQLite takes, which has 512 bytes for the
-// longest of the names that it makes of it.
+// maxPathBytes is SQLite's 512-byte path limit minus the longest suffix that it appends.
 const maxPathBytes = 512 - len("-journal")
 
-// openFile opens the file at path to read and write, and creates it if it is
-// missing, for its owner alone.
 func openFile(path string) (*os.File, error) {
 	file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o600)
 	if errors.Is(err, fs.ErrPermission) {
-		return nil, fmt.Errorf("%q cannot be written to: %w; make it writable for the user that runs fanfare, or give another path", path, err)
+		return nil, fmt.Errorf("%q cannot be written to: %w; make it writable for the user that runs fanfare, or use another path", path, err)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%q cannot be opened: %w", path, err)
@@ -127,24 +127,23 @@ func openFile(path string) (*os.File, error) {
 	return file, nil
 }
 
-// dsn is the database's name for the driver, with pragmas for each connection.
+// dsn returns a read-write DSN with additional pragmas.
 //
-// synchronous: see the package comment. wal_autocheckpoint: checkpoints are made
-// between transactions and not within them; see checkpoints. fullfsync is for
-// macOS, whose fsync does not reach the disk.
+// See the package comment for synchronous. wal_autocheckpoint is off because
+// Store.checkpoint runs between transactions instead. fullfsync is for macOS, where
+// fsync does not flush the drive's cache.
 func (s *Store) dsn(pragmas ...string) string {
-	// The file is there: SQLite must not make another one where it was.
-	return s.name(map[string]string{"mode": "rw"}, append([]string{
+	// mode=rw stops SQLite from recreating a file that has been removed.
+	return s.buildDSN(map[string]string{"mode": "rw"}, append([]string{
 		fmt.Sprintf("busy_timeout(%d)", busyTimeout.Milliseconds()),
 		"synchronous(FULL)", "fullfsync(1)", "checkpoint_fullfsync(1)", "wal_autocheckpoint(0)",
-		fmt.Sprintf("journal_size_limit(%d)", maxLogBytes),
+		fmt.Sprintf("journal_size_limit(%d)", maxWALBytes),
 		"foreign_keys(0)", "temp_store(MEMORY)", "trusted_schema(0)",
 	}, pragmas...)...)
 }
 
-// name is the database's name with parameters, which are for files only, and
-// pragmas.
-func (s *Store) name(parameters map[string]string, pragmas ...string) string {
+// buildDSN ignores parameters for an in-memory database.
+func (s *Store) buildDSN(parameters map[string]string, pragmas ...string) string {
 	query := url.Values{"_pragma": pragmas, "_dqs": {"0"}, "_error_rc": {"1"}}
 	if s.cfg.inMemory() {
 		return "file:" + MemoryPath + "?" + query.Encode()
@@ -157,8 +156,8 @@ func (s *Store) name(parameters map[string]string, pragmas ...string) string {
 
 // openDatabase checks, connects and prepares the database.
 func (s *Store) openDatabase(ctx context.Context) (err error) {
-	// fdatasync is what SQLite uses on Linux elsewhere; it spares a commit the
-	// flush of the file's times. Where there is none, fsync is used.
+	// Like C SQLite on Linux, use fdatasync to avoid flushing timestamps on each commit.
+	// Other systems fall back to fsync.
 	_, _ = sqlite.Fdatasync(true)
 	if err := s.inspect(ctx); err != nil {
 		return err
@@ -171,29 +170,27 @@ func (s *Store) openDatabase(ctx context.Context) (err error) {
 	if err := s.prepareDatabase(ctx); err != nil || s.cfg.inMemory() {
 		return err
 	}
-	if err := s.addLog(); err != nil {
+	if err := s.trackWAL(); err != nil {
 		return err
 	}
 	if s.reader, err = s.connect(true, "query_only(1)"); err != nil {
 		return err
 	}
-	s.reader.SetMaxOpenConns(s.reading.lanes.conns())
-	s.reader.SetMaxIdleConns(s.reading.lanes.conns())
+	s.reader.SetMaxOpenConns(s.reads.limits.conns())
+	s.reader.SetMaxIdleConns(s.reads.limits.conns())
 	return nil
 }
 
-// connect makes a pool of connections. Those with keepsLog do not remove the log
-// when they are the last to be closed.
-func (s *Store) connect(keepsLog bool, pragmas ...string) (*sql.DB, error) {
+// connect creates a connection pool. See keepWAL for keepsWAL.
+func (s *Store) connect(keepsWAL bool, pragmas ...string) (*sql.DB, error) {
 	connector, err := sqlite.NewConnector(s.dsn(pragmas...))
 	if err != nil {
 		return nil, err
 	}
-	return sql.OpenDB(guardedConnector{Connector: connector, store: s, keepsLog: keepsLog}), nil
+	return sql.OpenDB(guardedConnector{Connector: connector, store: s, keepsWAL: keepsWAL}), nil
 }
 
-// prepareDatabase marks a new database, puts it into WAL mode, and makes its
-// tables.
+// prepareDatabase sets the application ID, enables the WAL and runs migrations.
 func (s *Store) prepareDatabase(ctx context.Context) error {
 	isNew, err := s.identify(ctx, s.writer)
 	if err != nil {
@@ -204,14 +201,14 @@ func (s *Store) prepareDatabase(ctx context.Context) error {
 			return err
 		}
 	}
-	if err := s.useLog(ctx); err != nil {
+	if err := s.enableWAL(ctx); err != nil {
 		return err
 	}
 	return s.migrate(ctx)
 }
 
-// useLog puts the database into WAL mode, which it keeps.
-func (s *Store) useLog(ctx context.Context) error {
+// enableWAL switches to WAL mode, which persists in the file.
+func (s *Store) enableWAL(ctx context.Context) error {
 	if s.cfg.inMemory() {
 		return nil
 	}
@@ -220,40 +217,291 @@ func (s *Store) useLog(ctx context.Context) error {
 		return err
 	}
 	if mode != "wal" {
-		return fmt.Errorf("the file system of %q cannot share memory between connections, as network file systems cannot; give a path on a local disk", s.path)
+		return fmt.Errorf("cannot enable WAL mode for %q: the file system lacks shared memory support (is it a network mount?); use a local disk", s.path)
 	}
 	return nil
 }
 
-// explain says what an error of SQLite means to whoever starts fanfare.
+// explain adds the path and a remedy to an error from Open.
 func (s *Store) explain(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return fmt.Errorf("open %q: %w", s.Path(), ctx.Err())
 	}
 	if errors.Is(err, sql.ErrNoRows) {
-		return s.damagedError(errors.New("the row of its settings is missing"))
+		return s.corruptError(errors.New("settings row is missing"))
 	}
 	switch primaryCode(err) {
 	case 0:
 		return err
 	case sqlite3.SQLITE_ERROR:
-		return s.damagedError(fmt.Errorf("its tables are not those of its version: %w", err))
+		return s.corruptError(fmt.Errorf("tables do not match the schema version: %w", err))
 	case sqlite3.SQLITE_NOTADB:
 		return notDatabaseError(s.path)
 	case sqlite3.SQLITE_CORRUPT:
-		return s.damagedError(err)
+		return s.corruptError(err)
 	case sqlite3.SQLITE_READONLY, sqlite3.SQLITE_PERM, sqlite3.SQLITE_AUTH:
-		return fmt.Errorf("%q cannot be written to: %w; make it and the files next to it writable for the user that runs fanfare", s.path, err)
+		return fmt.Errorf("%q cannot be written to: %w; make it and its -wal and -shm files writable for the user that runs fanfare", s.path, err)
 	case sqlite3.SQLITE_CANTOPEN:
 		return fmt.Errorf("%q cannot be opened: %w; its directory must be writable for the user that runs fanfare", s.path, err)
 	case sqlite3.SQLITE_FULL:
-		return fmt.Errorf("the disk of %q is full: %w; make room on it", s.path, err)
+		return fmt.Errorf("disk full while opening %q: %w; free some space", s.path, err)
 	case sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED:
-		return fmt.Errorf("%q is locked by another program: %w; end that, and do not write to the file while fanfare uses it", s.path, err)
+		return fmt.Errorf("%q is locked by another process: %w; stop that process, and do not write to the file while fanfare is running", s.path, err)
 	}
 	return fmt.Errorf("open %q: %w", s.Path(), err)
 }
 
-func (s *Store) damagedError(err error) error {
-	return fmt.Errorf("%q is damaged (%w); restore it from a backup, or save what is readable: sqlite3 %q .recover", s.Path(), err, s.Path())
+func (s *Store) corruptError(err error) error {
+	return fmt.Errorf("%q is corrupt (%w); restore it from a backup, or salvage its data with: sqlite3 %q .recover", s.Path(), err, s.Path())
+}
+
+// magic starts every SQLite database (https://sqlite.org/fileformat.html).
+const magic = "SQLite format 3\x00"
+
+// applicationID ("Fnfr") marks a database as Fanfare's. The first transaction writes it
+// to the file header.
+const (
+	applicationID       = 0x466e6672
+	applicationIDOffset = 68
+	headerBytes         = 100
+)
+
+// defaultPageBytes is the page size of databases that this package creates.
+const defaultPageBytes = 4096
+
+// readHeader returns the database header, which is empty for a new file. It rejects
+// files that are not SQLite databases.
+func readHeader(path string, file io.ReaderAt) ([]byte, error) {
+	header := make([]byte, headerBytes)
+	n, err := file.ReadAt(header, 0)
+	switch {
+	case err != nil && !errors.Is(err, io.EOF):
+		return nil, fmt.Errorf("%q cannot be read: %w", path, err)
+	case n > 0 && !bytes.HasPrefix(header[:n], []byte(magic)):
+		return nil, notDatabaseError(path)
+	}
+	return header[:n], nil
+}
+
+func notDatabaseError(path string) error {
+	return fmt.Errorf("%q is not an SQLite database, or its header is corrupt; use another path, or restore the file from a backup", path)
+}
+
+// inspect rejects an unusable database without modifying it. It uses a read-only
+// connection because closing a writable one checkpoints and deletes the WAL.
+func (s *Store) inspect(ctx context.Context) error {
+	if s.cfg.inMemory() {
+		return nil
+	}
+	info, err := os.Stat(s.path)
+	if err != nil || info.Size() == 0 {
+		return err
+	}
+	if sizeOf(s.path+"-journal") > 0 {
+		return s.inspectInterrupted(info.Size())
+	}
+	db, err := sql.Open("sqlite", s.inspectDSN())
+	if err != nil {
+		return err
+	}
+	defer db.Close()
+	db.SetMaxOpenConns(1)
+	return s.checkDatabase(ctx, db)
+}
+
+// inspectDSN returns a read-only DSN. Without a WAL there is nothing to recover, so
+// immutable mode avoids creating any files. With one, PATH-shm may be created.
+func (s *Store) inspectDSN() string {
+	values := map[string]string{"mode": "ro"}
+	if sizeOf(s.path+walSuffix) == 0 {
+		values["immutable"] = "1"
+	}
+	return s.buildDSN(values, fmt.Sprintf("busy_timeout(%d)", busyTimeout.Milliseconds()), "query_only(1)", "trusted_schema(0)")
+}
+
+// sizeOf returns the size of a file, 0 if it is missing.
+func sizeOf(path string) int64 {
+	info, err := os.Stat(path)
+	if err != nil {
+		return 0
+	}
+	return info.Size()
+}
+
+// inspectInterrupted checks a database with a hot rollback journal, which a read-only
+// connection cannot recover. Fanfare uses that journal only during creation, while it
+// sets the application ID and enables the WAL.
+func (s *Store) inspectInterrupted(size int64) error {
+	if size <= defaultPageBytes || len(s.header) < headerBytes || binary.BigEndian.Uint32(s.header[applicationIDOffset:]) == applicationID {
+		return nil
+	}
+	return s.foreignError()
+}
+
+// checkDatabase rejects a database that belongs to another application, is corrupt or
+// has an incompatible schema.
+func (s *Store) checkDatabase(ctx context.Context, db *sql.DB) error {
+	if _, err := s.identify(ctx, db); err != nil {
+		return err
+	}
+	if err := s.checkPages(ctx, db); err != nil {
+		return err
+	}
+	return s.checkTables(ctx, db)
+}
+
+// identify rejects another application's database. isNew means the application ID is not
+// set yet.
+func (s *Store) identify(ctx context.Context, db *sql.DB) (isNew bool, err error) {
+	var id, tables int64
+	if err := db.QueryRowContext(ctx, "pragma application_id").Scan(&id); err != nil {
+		return false, err
+	}
+	if err := db.QueryRowContext(ctx, "select count(*) from sqlite_schema").Scan(&tables); err != nil {
+		return false, err
+	}
+	if id != applicationID && (id != 0 || tables > 0) {
+		return false, s.foreignError()
+	}
+	return id == 0, nil
+}
+
+func (s *Store) foreignError() error {
+	return fmt.Errorf("%q belongs to another application; use another path", s.path)
+}
+
+// maxCheckedBytes is the largest database that gets an integrity check on Open. The
+// check takes about 2 ms per MiB.
+const maxCheckedBytes = 64 << 20
+
+func (s *Store) checkPages(ctx context.Context, db *sql.DB) error {
+	var pages, pageBytes int64
+	if err := db.QueryRowContext(ctx, "pragma page_count").Scan(&pages); err != nil {
+		return err
+	}
+	if err := db.QueryRowContext(ctx, "pragma page_size").Scan(&pageBytes); err != nil {
+		return err
+	}
+	if pages*pageBytes > maxCheckedBytes {
+		return nil
+	}
+	var found string
+	if err := db.QueryRowContext(ctx, "pragma quick_check(1)").Scan(&found); err != nil {
+		return err
+	}
+	if found != "ok" {
+		return s.corruptError(errors.New(strings.Join(strings.Fields(found), " "))) // collapse to one line
+	}
+	return nil
+}
+
+// tables lists the tables present in every schema version.
+var tables = []string{"channel_frames", "idempotency_keys", "policies", "retired_streams", "settings", "streams"}
+
+// checkTables rejects an incompatible or incomplete schema. Migrations are atomic, so a
+// valid database has either all tables or none.
+func (s *Store) checkTables(ctx context.Context, db *sql.DB) error {
+	var found int
+	var missing []string
+	for _, table := range tables {
+		var exists bool
+		err := db.QueryRowContext(ctx, "select exists (select 1 from sqlite_schema where type = 'table' and name = ?)", table).Scan(&exists)
+		switch {
+		case err != nil:
+			return err
+		case exists:
+			found++
+		default:
+			missing = append(missing, table)
+		}
+	}
+	if found == 0 {
+		return nil
+	}
+	if !slices.Contains(missing, "settings") {
+		if err := s.checkVersion(ctx, db); err != nil {
+			return err
+		}
+	}
+	if len(missing) > 0 {
+		return s.corruptError(fmt.Errorf("the table %s is missing", missing[0]))
+	}
+	return nil
+}
+
+func (s *Store) checkVersion(ctx context.Context, db *sql.DB) error {
+	version, oldest, err := readVersion(ctx, db)
+	if err != nil {
+		return err
+	}
+	if version > schemaVersion && oldest > schemaVersion {
+		return fmt.Errorf("%q has schema version %d and requires support for version %d or later, but this binary supports version %d; use a newer fanfare or another path",
+			s.path, version, oldest, schemaVersion)
+	}
+	return nil
+}
+
+//go:embed migrations/*.sql
+var migrationFiles embed.FS
+
+// schemaVersion is the version that this binary creates. It can also use a newer schema
+// if settings.oldest_binary allows it.
+const schemaVersion = 1
+
+// migrate creates or upgrades the schema. A compatible newer schema is left unchanged.
+func (s *Store) migrate(ctx context.Context) error {
+	// Check again: an interrupted transaction may have been rolled back since inspect.
+	if err := s.checkTables(ctx, s.writer); err != nil {
+		return err
+	}
+	version, _, err := readVersion(ctx, s.writer)
+	if err != nil {
+		return err
+	}
+	if version < schemaVersion {
+		if err := s.runMigrations(ctx); err != nil {
+			return err
+		}
+	}
+	limit := s.writer.QueryRowContext(ctx, "select max_frame_bytes from settings")
+	if err := limit.Scan(&s.maxFrameBytes); err != nil {
+		return err
+	}
+	if s.cfg.MaxFrameBytes > 0 {
+		s.maxFrameBytes = s.cfg.MaxFrameBytes
+	}
+	return nil
+}
+
+// readVersion returns the schema version (0 for an empty database) and the oldest
+// version that it is compatible with.
+func readVersion(ctx context.Context, db *sql.DB) (version, oldest int, err error) {
+	var exists bool
+	err = db.QueryRowContext(ctx, "select exists (select 1 from sqlite_schema where name = 'settings')").Scan(&exists)
+	if err != nil || !exists {
+		return 0, 0, err
+	}
+	err = db.QueryRowContext(ctx, "select schema_version, oldest_binary from settings").Scan(&version, &oldest)
+	return version, oldest, err
+}
+
+func (s *Store) runMigrations(ctx context.Context) error {
+	files, err := fs.Sub(migrationFiles, "migrations")
+	if err != nil {
+		return err
+	}
+	provider, err := goose.NewProvider(goose.DialectSQLite3, s.writer, files, goose.WithDisableGlobalRegistry(true))
+	if err != nil {
+		return err
+	}
+	results, err := provider.Up(ctx)
+	for _, r := range results {
+		if r.Error == nil {
+			s.logger.Info("migrated", "file", s.Path(), "version", r.Source.Version, "duration", r.Duration)
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("migrate: %w", err)
+	}
+	return nil
 }

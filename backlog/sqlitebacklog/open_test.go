@@ -2,8 +2,10 @@ package sqlitebacklog
 
 import (
 	"bytes"
+	"context"
 	"database/sql"
 	"fmt"
+	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"slices"
@@ -14,11 +16,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-func TestConfigRefused(t *testing.T) {
+func TestOpen_InvalidConfig(t *testing.T) {
+	t.Parallel()
 	negative := int64(-1)
-	for what, cfg := range map[string]Config{
+	for label, cfg := range map[string]Config{
 		"path":              {},
 		"NUL":               {Path: "a\x00b"},
 		"MaxFrameBytes":     {Path: MemoryPath, MaxFrameBytes: backlog.MaxBatchBytes + 1},
@@ -34,41 +38,39 @@ func TestConfigRefused(t *testing.T) {
 		s, err := Open(t.Context(), cfg)
 		if err == nil {
 			s.Close()
-			t.Errorf("%s: opened", what)
+			t.Errorf("%s: opened", label)
 			continue
 		}
-		says(t, err.Error(), what)
+		requireContains(t, err.Error(), label)
 	}
 }
 
-// TestOddPaths: no character of a path means something to the driver.
-func TestOddPaths(t *testing.T) {
+// The driver must not interpret any character of the path as DSN syntax.
+func TestOpen_SpecialPaths(t *testing.T) {
+	testenv.Integration(t)
 	dir := realTempDir(t)
-	for _, name := range []string{"a b.db", "what?mode=ro&vfs=x", "50%25.db", "a#b", "ü 😀", "file:x", "it's \"quoted\"", `back\slash`, ":memory:.db"} {
+	for _, name := range []string{"a b.db", "label?mode=ro&vfs=x", "50%25.db", "a#b", "ü 😀", "file:x", "it's \"quoted\"", `back\slash`, ":memory:.db"} {
 		path := filepath.Join(dir, name)
 		s := openRunning(t, Config{Path: path})
-		put(t, s, "a", name)
+		publish(t, s, "a", name)
 		s.stop()
 		if _, err := os.Stat(path); err != nil {
 			t.Errorf("%q: %v", name, err)
 		}
 		s = openRunning(t, Config{Path: path})
-		if got := payloads(t, s, "a"); !slices.Equal(got, []string{name}) {
-			t.Errorf("%q holds %q", name, got)
-		}
+		require.Equal(t, []string{name}, payloads(t, s, "a"))
 		s.stop()
 	}
 	t.Chdir(dir)
 	s := openRunning(t, Config{Path: "relative.db"})
-	if want := filepath.Join(dir, "relative.db"); s.Path() != want {
-		t.Errorf("the path is %q, want %q", s.Path(), want)
-	}
+	require.Equal(t, filepath.Join(dir, "relative.db"), s.Path())
 }
 
-func TestNewFileIsItsOwners(t *testing.T) {
-	path := filepath.Join(realTempDir(t), "fanfare.db")
+func TestOpen_CreatesPrivateFiles(t *testing.T) {
+	t.Parallel()
+	path := tempPath(t)
 	s := openRunning(t, Config{Path: path})
-	put(t, s, "a", "x")
+	publish(t, s, "a", "x")
 	for _, suffix := range []string{"", "-wal", "-shm", ".lock"} {
 		info, err := os.Stat(path + suffix)
 		if err != nil {
@@ -79,17 +81,16 @@ func TestNewFileIsItsOwners(t *testing.T) {
 	}
 }
 
-func TestNotAFile(t *testing.T) {
+func TestOpen_NotAFile(t *testing.T) {
+	t.Parallel()
 	dir := realTempDir(t)
-	says(t, openError(t, dir), "is a directory", filepath.Join(dir, "fanfare.db"))
-	says(t, openError(t, filepath.Join(dir, "missing", "fanfare.db")), "directory", "does not exist")
+	requireContains(t, openError(t, dir), "is a directory", filepath.Join(dir, "fanfare.db"))
+	requireContains(t, openError(t, filepath.Join(dir, "missing", "fanfare.db")), "directory", "does not exist")
 	file := filepath.Join(dir, "file")
 	require.NoError(t, os.WriteFile(file, nil, 0o600))
 	_, err := Open(t.Context(), Config{Path: filepath.Join(file, "fanfare.db")})
-	if err == nil {
-		t.Fatal("a file served as a directory")
-	}
-	says(t, err.Error(), "fanfare.db")
+	require.Error(t, err, "a file served as a directory")
+	requireContains(t, err.Error(), "fanfare.db")
 }
 
 // usedFile makes a database with a frame in it.
@@ -97,7 +98,7 @@ func usedFile(t *testing.T, dir string) (path string) {
 	t.Helper()
 	path = filepath.Join(dir, "fanfare.db")
 	s := openRunning(t, Config{Path: path})
-	put(t, s, "a", "x")
+	publish(t, s, "a", "x")
 	s.stop()
 	return path
 }
@@ -115,7 +116,7 @@ func overwrite(t *testing.T, path string, at int64, content []byte) {
 // largeFile makes a database of many pages.
 func largeFile(t *testing.T) (path string) {
 	t.Helper()
-	path = filepath.Join(realTempDir(t), "fanfare.db")
+	path = tempPath(t)
 	s := openRunning(t, Config{Path: path})
 	batch := make([]backlog.Publication, 500)
 	for i := range batch {
@@ -128,37 +129,38 @@ func largeFile(t *testing.T) (path string) {
 	return path
 }
 
-func TestOpenDamaged(t *testing.T) {
+func TestOpen_Corrupt(t *testing.T) {
+	testenv.Integration(t)
+	t.Parallel()
 	garbage := bytes.Repeat([]byte{0xa5, 0x5a, 0x00, 0xff}, 1024)
-	for what, tt := range map[string]struct {
-		damage func(t *testing.T, path string, size int64)
-		says   string
+	for label, tt := range map[string]struct {
+		corrupt  func(t *testing.T, path string, size int64)
+		wantText string
 	}{
-		"beginning":          {func(t *testing.T, path string, _ int64) { overwrite(t, path, 0, garbage[:16]) }, "not an SQLite database, or its beginning is damaged"},
-		"header":             {func(t *testing.T, path string, _ int64) { overwrite(t, path, 16, garbage[:80]) }, "damaged"},
-		"first page":         {func(t *testing.T, path string, _ int64) { overwrite(t, path, 100, garbage[:3996]) }, "damaged"},
-		"page in the middle": {func(t *testing.T, path string, size int64) { overwrite(t, path, size/2/4096*4096, garbage) }, "damaged"},
-		"last page":          {func(t *testing.T, path string, size int64) { overwrite(t, path, size-4096, garbage) }, "damaged"},
-		"cut in the middle": {func(t *testing.T, path string, size int64) {
+		"magic":              {func(t *testing.T, path string, _ int64) { overwrite(t, path, 0, garbage[:16]) }, "not an SQLite database, or its header is corrupt"},
+		"header":             {func(t *testing.T, path string, _ int64) { overwrite(t, path, 16, garbage[:80]) }, "corrupt"},
+		"first page":         {func(t *testing.T, path string, _ int64) { overwrite(t, path, 100, garbage[:3996]) }, "corrupt"},
+		"page in the middle": {func(t *testing.T, path string, size int64) { overwrite(t, path, size/2/4096*4096, garbage) }, "corrupt"},
+		"last page":          {func(t *testing.T, path string, size int64) { overwrite(t, path, size-4096, garbage) }, "corrupt"},
+		"truncated in the middle": {func(t *testing.T, path string, size int64) {
 			require.NoError(t, os.Truncate(path, size/2/4096*4096))
-		}, "damaged"},
-		"cut in a page": {func(t *testing.T, path string, size int64) {
+		}, "corrupt"},
+		"truncated in a page": {func(t *testing.T, path string, size int64) {
 			require.NoError(t, os.Truncate(path, size-5000))
-		}, "damaged"},
+		}, "corrupt"},
 	} {
-		t.Run(what, func(t *testing.T) {
+		t.Run(label, func(t *testing.T) {
 			path := largeFile(t)
 			info, err := os.Stat(path)
 			require.NoError(t, err)
-			tt.damage(t, path, info.Size())
-			says(t, openError(t, path), tt.says, "backup")
+			tt.corrupt(t, path, info.Size())
+			requireContains(t, openError(t, path), tt.wantText, "backup")
 		})
 	}
 }
 
-// TestForeignFiles: what is not Fanfare's is refused, and stays as it was, byte
-// for byte.
-func TestForeignFiles(t *testing.T) {
+func TestOpen_ForeignFiles(t *testing.T) {
+	t.Parallel()
 	dir := realTempDir(t)
 	database := func(name string, statements string) {
 		db, err := sql.Open("sqlite", filepath.Join(dir, name))
@@ -182,76 +184,72 @@ func TestForeignFiles(t *testing.T) {
 		path := filepath.Join(dir, e.Name())
 		content, err := os.ReadFile(path)
 		require.NoError(t, err)
-		want := "is a database of another application"
+		want := "belongs to another application"
 		if _, text := files[e.Name()]; text {
 			want = "is not an SQLite database"
 		}
-		says(t, openError(t, path), want, "give another path")
+		requireContains(t, openError(t, path), want, "use another path")
 		after, err := os.ReadFile(path)
 		if err != nil || !bytes.Equal(after, content) {
 			t.Errorf("%s was changed (%v)", path, err)
 		}
 	}
 	after, err := os.ReadDir(dir)
-	if err != nil || len(after) != len(before) {
-		t.Errorf("files afterwards: %v, %v", after, err)
-	}
+	require.NoError(t, err)
+	require.Len(t, after, len(before))
 }
 
-// TestBegunFiles: a process that was killed while it made the file leaves one that
-// the next start completes.
-func TestBegunFiles(t *testing.T) {
-	for what, statements := range map[string]string{
-		"empty":        "",
-		"marked":       fmt.Sprintf("pragma application_id = %d", applicationID),
-		"log":          fmt.Sprintf("pragma application_id = %d; pragma journal_mode = wal", applicationID),
-		"only a log":   "pragma journal_mode = wal",
-		"goose's only": fmt.Sprintf("pragma application_id = %d; create table goose_db_version (id integer primary key autoincrement, version_id integer not null, is_applied integer not null, tstamp timestamp default (datetime('now'))); insert into goose_db_version (version_id, is_applied) values (0, 1)", applicationID),
+// Open completes a database whose creation was interrupted at any stage.
+func TestOpen_PartiallyCreated(t *testing.T) {
+	t.Parallel()
+	for label, statements := range map[string]string{
+		"empty":                  "",
+		"application ID":         fmt.Sprintf("pragma application_id = %d", applicationID),
+		"application ID and WAL": fmt.Sprintf("pragma application_id = %d; pragma journal_mode = wal", applicationID),
+		"WAL only":               "pragma journal_mode = wal",
+		"migration table only":   fmt.Sprintf("pragma application_id = %d; create table goose_db_version (id integer primary key autoincrement, version_id integer not null, is_applied integer not null, tstamp timestamp default (datetime('now'))); insert into goose_db_version (version_id, is_applied) values (0, 1)", applicationID),
 	} {
-		t.Run(what, func(t *testing.T) {
-			path := filepath.Join(realTempDir(t), "fanfare.db")
+		t.Run(label, func(t *testing.T) {
+			path := tempPath(t)
 			require.NoError(t, os.WriteFile(path, nil, 0o600))
 			db, err := sql.Open("sqlite", path)
 			require.NoError(t, err)
 			_, err = db.Exec(statements)
 			require.NoError(t, err)
 			db.Close()
-			put(t, openRunning(t, Config{Path: path}), "a", "x")
+			publish(t, openRunning(t, Config{Path: path}), "a", "x")
 		})
 	}
 }
 
-func TestVersions(t *testing.T) {
+func TestOpen_NewerSchema(t *testing.T) {
+	t.Parallel()
 	path := usedFile(t, realTempDir(t))
 	set := func(version, oldest int) {
 		t.Helper()
 		db, err := sql.Open("sqlite", path)
 		require.NoError(t, err)
 		defer db.Close()
-		// As a later version's migration would.
+		// Simulate a migration by a newer binary.
 		_, err = db.Exec(`update settings set schema_version = ?, oldest_binary = ?; alter table streams add column later text`, version, oldest)
 		require.NoError(t, err)
 	}
 	set(schemaVersion+3, schemaVersion+1)
-	says(t, openError(t, path), fmt.Sprint("version ", schemaVersion+3), fmt.Sprint("version ", schemaVersion+1), "newer fanfare")
+	requireContains(t, openError(t, path), fmt.Sprint("version ", schemaVersion+3), fmt.Sprint("version ", schemaVersion+1), "newer fanfare")
 	db, err := sql.Open("sqlite", path)
 	require.NoError(t, err)
 	_, err = db.Exec(`update settings set oldest_binary = ?`, schemaVersion)
 	require.NoError(t, err)
 	db.Close()
 	s := openRunning(t, Config{Path: path})
-	if got := put(t, s, "a", "y").Sequence; got != 2 {
-		t.Errorf("the sequence is %d, want 2", got)
-	}
-	put(t, s, "b", "z")
-	if got := query[int](t, s, "select schema_version from settings"); got != schemaVersion+3 {
-		t.Errorf("the version is %d afterwards", got)
-	}
+	require.EqualValues(t, 2, publish(t, s, "a", "y").Sequence)
+	publish(t, s, "b", "z")
+	require.Equal(t, schemaVersion+3, query[int](t, s, "select schema_version from settings"))
 }
 
-// TestRestart: nothing depends on what was in memory, and no log is left.
-func TestRestart(t *testing.T) {
-	path := filepath.Join(realTempDir(t), "fanfare.db")
+func TestStore_Restart(t *testing.T) {
+	t.Parallel()
+	path := tempPath(t)
 	origins := map[uint64]bool{}
 	for i := range 3 {
 		s := openRunning(t, Config{Path: path})
@@ -259,36 +257,27 @@ func TestRestart(t *testing.T) {
 			t.Errorf("origin %d", s.origin)
 		}
 		origins[s.origin] = true
-		if got := put(t, s, "a", fmt.Sprint(i)).Sequence; got != uint64(i+1) {
-			t.Errorf("the sequence is %d, want %d", got, i+1)
-		}
+		require.Equal(t, uint64(i+1), publish(t, s, "a", fmt.Sprint(i)).Sequence)
 		s.stop()
 		if _, err := os.Stat(path + "-wal"); err == nil {
-			t.Error("the log is left after the store was closed")
+			t.Error("the WAL remains after the store was closed")
 		}
 	}
 	s := openRunning(t, Config{Path: path})
-	if got := payloads(t, s, "a"); !slices.Equal(got, []string{"0", "1", "2"}) {
-		t.Errorf("frames are %q", got)
-	}
+	require.Equal(t, []string{"0", "1", "2"}, payloads(t, s, "a"))
 }
 
-func TestSettings(t *testing.T) {
-	path := filepath.Join(realTempDir(t), "fanfare.db")
+func TestOpen_Settings(t *testing.T) {
+	t.Parallel()
+	path := tempPath(t)
 	s := openRunning(t, Config{Path: path})
-	if s.MaxFrameBytes() != backlog.DefaultMaxFrameBytes {
-		t.Errorf("the limit of a payload is %d", s.MaxFrameBytes())
-	}
+	require.Equal(t, backlog.DefaultMaxFrameBytes, s.MaxFrameBytes())
 	s.execute(t, "update settings set max_frame_bytes = 100")
 	s = s.reopen(t)
-	if s.MaxFrameBytes() != 100 {
-		t.Errorf("the limit of a payload is %d, want the file's", s.MaxFrameBytes())
-	}
+	require.Equal(t, 100, s.MaxFrameBytes())
 	s.stop()
 	s = openRunning(t, Config{Path: path, MaxFrameBytes: 10})
-	if s.MaxFrameBytes() != 10 {
-		t.Errorf("the limit of a payload is %d, want the configured one", s.MaxFrameBytes())
-	}
+	require.Equal(t, 10, s.MaxFrameBytes())
 	for pragma, want := range map[string]int{"synchronous": 2, "fullfsync": 1, "checkpoint_fullfsync": 1, "wal_autocheckpoint": 0, "query_only": 0} {
 		conn, err := s.writer.Conn(t.Context())
 		require.NoError(t, err)
@@ -298,19 +287,237 @@ func TestSettings(t *testing.T) {
 		}
 		_ = conn.Close()
 	}
-	if got := query[string](t, s, "pragma journal_mode"); got != "wal" {
-		t.Errorf("journal_mode is %s", got)
-	}
+	require.Equal(t, "wal", query[string](t, s, "pragma journal_mode"))
 	if _, err := s.reader.Exec("delete from streams"); err == nil {
 		t.Error("the reader can write")
 	}
 	s.stop()
 }
 
-func TestRunTwice(t *testing.T) {
+func TestStore_RunTwice(t *testing.T) {
+	t.Parallel()
 	s := openRunning(t, Config{Path: MemoryPath})
-	put(t, s, "a", "x") // it runs
-	if err := s.Run(t.Context()); err == nil {
-		t.Error("Run ran twice")
+	publish(t, s, "a", "x") // ensures that Run has started
+	require.Error(t, s.Run(t.Context()))
+}
+
+var (
+	_ = addRole("leave a WAL", childLeavesWAL)
+	_ = addRole("leave a newer WAL", childLeavesNewerWAL)
+	_ = addRole("leave a foreign WAL", childLeavesForeignWAL)
+)
+
+// killSelf simulates a crash.
+func killSelf() error {
+	p, err := os.FindProcess(os.Getpid())
+	if err != nil {
+		return err
 	}
+	if err := p.Kill(); err != nil {
+		return err
+	}
+	select {}
+}
+
+// childLeavesWAL publishes frames and crashes before a checkpoint.
+func childLeavesWAL(path string) error {
+	s, _, err := openInChild(Config{Path: path})
+	if err != nil {
+		return err
+	}
+	for i := range 20 {
+		if _, err := publishText(s, backlog.StreamName{Channel: "log"}, strings.Repeat(fmt.Sprint(i), 1000)); err != nil {
+			return err
+		}
+	}
+	return killSelf()
+}
+
+// childLeavesNewerWAL crashes with a newer schema version recorded only in the WAL.
+func childLeavesNewerWAL(path string) error {
+	s, _, err := openInChild(Config{Path: path})
+	if err != nil {
+		return err
+	}
+	err = s.withWriteTx(context.Background(), func(ctx context.Context, conn *sql.Conn) error {
+		_, err := conn.ExecContext(ctx, "update settings set schema_version = ?1, oldest_binary = ?1", schemaVersion+1)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	return killSelf()
+}
+
+// childLeavesForeignWAL creates another application's database and crashes before its
+// first checkpoint.
+func childLeavesForeignWAL(path string) error {
+	db, err := sql.Open("sqlite", path)
+	if err != nil {
+		return err
+	}
+	db.SetMaxOpenConns(1)
+	if _, err := db.Exec("pragma journal_mode = wal; pragma wal_autocheckpoint = 0; create table t (x); insert into t values (1), (2)"); err != nil {
+		return err
+	}
+	return killSelf()
+}
+
+// leaveWAL runs a child that crashes and leaves a WAL behind.
+func leaveWAL(t *testing.T, role, path string) {
+	t.Helper()
+	c := child(t, role, path)
+	if output, failed := runChild(t, c); output != "" || !failed {
+		t.Fatalf("the child was not killed: %s", output)
+	}
+	if sizeOf(path+"-wal") == 0 {
+		t.Fatal("no WAL was written")
+	}
+}
+
+// An operator may need the untouched database and WAL for recovery.
+func TestOpen_LeavesRejectedFilesUnchanged(t *testing.T) {
+	testenv.Integration(t)
+	prepared := map[string]struct {
+		prepare  func(t *testing.T) (path string)
+		wantText string
+	}{
+		"corrupt": {func(t *testing.T) string {
+			path := largeFile(t)
+			leaveWAL(t, "leave a WAL", path)
+			overwrite(t, path, sizeOf(path)/2/4096*4096, bytes.Repeat([]byte{0xa5}, 4096))
+			return path
+		}, "is corrupt"},
+		"corrupt header": {func(t *testing.T) string {
+			path := largeFile(t)
+			leaveWAL(t, "leave a WAL", path)
+			overwrite(t, path, 0, bytes.Repeat([]byte{0xa5}, 16))
+			return path
+		}, "header is corrupt"},
+		"newer": {func(t *testing.T) string {
+			path := largeFile(t)
+			leaveWAL(t, "leave a newer WAL", path)
+			return path
+		}, "newer fanfare"},
+		"newer, never checkpointed": {func(t *testing.T) string {
+			path := tempPath(t)
+			leaveWAL(t, "leave a newer WAL", path)
+			return path
+		}, "newer fanfare"},
+		"foreign": {func(t *testing.T) string {
+			path := tempPath(t)
+			leaveWAL(t, "leave a foreign WAL", path)
+			return path
+		}, "another application"},
+		"empty": {func(t *testing.T) string {
+			path := largeFile(t)
+			leaveWAL(t, "leave a WAL", path)
+			require.NoError(t, os.Truncate(path, 0))
+			return path
+		}, "is empty"},
+	}
+	for name, tt := range prepared {
+		for _, shared := range []string{"kept", "removed"} {
+			t.Run(name+", shared memory "+shared, func(t *testing.T) {
+				path := tt.prepare(t)
+				if shared == "removed" { // as in a copy
+					require.NoError(t, os.Remove(path+"-shm"))
+				}
+				before := readFiles(t, path)
+				for range 2 {
+					requireContains(t, openError(t, path), tt.wantText)
+					if after := readFiles(t, path); !slices.EqualFunc(before, after, bytes.Equal) {
+						t.Errorf("the database has %d bytes after %d, the WAL %d after %d, or they have changed",
+							len(after[0]), len(before[0]), len(after[1]), len(before[1]))
+					}
+				}
+			})
+		}
+	}
+}
+
+// readFiles returns the contents of a closed database and its WAL.
+func readFiles(t *testing.T, path string) (contents [][]byte) {
+	t.Helper()
+	for _, suffix := range []string{"", "-wal"} {
+		content, err := os.ReadFile(path + suffix)
+		require.NoError(t, err)
+		contents = append(contents, content)
+	}
+	return contents
+}
+
+func TestOpen_OrphanedWAL(t *testing.T) {
+	path := tempPath(t)
+	leaveWAL(t, "leave a WAL", path)
+	log, err := os.ReadFile(path + "-wal")
+	require.NoError(t, err)
+	moved := path + ".moved"
+	require.NoError(t, os.Rename(path, moved))
+	for range 2 {
+		requireContains(t, openError(t, path), "is missing", path+"-wal", "restore the matching database")
+		if _, err := os.Stat(path); err == nil {
+			t.Fatal("a database was created")
+		}
+		if after, err := os.ReadFile(path + "-wal"); err != nil || !bytes.Equal(after, log) {
+			t.Fatalf("the WAL was changed: %v", err)
+		}
+	}
+	require.NoError(t, os.Rename(moved, path))
+	require.Len(t, payloads(t, openRunning(t, Config{Path: path}), "log"), 20)
+}
+
+func TestOpen_AfterCrashDuringCreation(t *testing.T) {
+	longest := 20 * time.Millisecond // grows until the child survives long enough to publish
+	for round := range testenv.Scale(8, 25) {
+		path := tempPath(t)
+		c := child(t, "publish", path)
+		lines := startChild(t, c)
+		killer := time.AfterFunc(time.Duration(rand.Int64N(int64(longest))), func() { _ = c.Process.Kill() })
+		acknowledged := ackedFrames{}
+		for lines.Scan() {
+			recordAck(t, acknowledged, lines.Text())
+		}
+		killer.Stop()
+		_ = c.Wait()
+		if len(acknowledged) == 0 {
+			longest += longest / 2
+		}
+		s := openRunning(t, Config{Path: path})
+		checkAcknowledged(t, s, round, acknowledged)
+		publish(t, s, "a", "x")
+		s.stop()
+	}
+}
+
+func TestOpen_AlteredSchema(t *testing.T) {
+	t.Parallel()
+	for _, statement := range []string{
+		"delete from settings", "drop table settings", "drop table streams", "drop table policies", "alter table channel_frames drop column headers",
+	} {
+		t.Run(statement, func(t *testing.T) {
+			path := usedFile(t, realTempDir(t))
+			db, err := sql.Open("sqlite", path)
+			require.NoError(t, err)
+			_, err = db.Exec(statement)
+			require.NoError(t, err)
+			db.Close()
+			requireContains(t, openError(t, path), "is corrupt", "backup")
+		})
+	}
+}
+
+func TestOpen_PathTooLong(t *testing.T) {
+	t.Parallel()
+	dir := realTempDir(t)
+	for len(dir) < maxPathBytes-150 {
+		dir = filepath.Join(dir, strings.Repeat("d", min(100, maxPathBytes-120-len(dir))))
+	}
+	require.NoError(t, os.MkdirAll(dir, 0o700))
+	longest := filepath.Join(dir, strings.Repeat("f", maxPathBytes-len(dir)-1))
+	requireContains(t, openError(t, longest+"f"), fmt.Sprint(maxPathBytes+1, " bytes"), fmt.Sprint("limit is ", maxPathBytes), "shorter")
+	if entries, err := os.ReadDir(dir); err != nil || len(entries) > 0 {
+		t.Errorf("unexpected files %v, error %v", entries, err)
+	}
+	publish(t, openRunning(t, Config{Path: longest}), "a", "x")
 }

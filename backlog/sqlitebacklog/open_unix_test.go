@@ -9,17 +9,18 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Tests of what file modes and kinds of files mean on Unix.
-
-func TestPipe(t *testing.T) {
+func TestOpen_NamedPipe(t *testing.T) {
+	t.Parallel()
 	pipe := filepath.Join(realTempDir(t), "pipe")
 	require.NoError(t, syscall.Mkfifo(pipe, 0o600))
-	says(t, openError(t, pipe), "not a regular file")
+	requireContains(t, openError(t, pipe), "not a regular file")
 }
 
-// publicDir is a directory of the test that every user may go through.
+// publicDir returns a temporary directory that any user can traverse.
 func publicDir(t *testing.T) string {
 	t.Helper()
 	dir := realTempDir(t)
@@ -29,10 +30,11 @@ func publicDir(t *testing.T) string {
 	return dir
 }
 
-func TestReadOnly(t *testing.T) {
-	for what, tt := range map[string]struct {
+func TestOpen_ReadOnly(t *testing.T) {
+	testenv.Integration(t)
+	for label, tt := range map[string]struct {
 		fileMode, dirMode os.FileMode
-		says              []string
+		wantText          []string
 	}{
 		"file":                {0o444, 0o777, []string{"cannot be written to", "permission denied", "make it writable"}},
 		"unreadable file":     {0o000, 0o777, []string{"cannot be written to", "permission denied"}},
@@ -40,21 +42,18 @@ func TestReadOnly(t *testing.T) {
 		"file and directory":  {0o444, 0o555, []string{"cannot be locked", "permission denied", "directory must be writable"}},
 		"forbidden directory": {0o666, 0o000, []string{"permission denied"}},
 	} {
-		t.Run(what, func(t *testing.T) {
+		t.Run(label, func(t *testing.T) {
 			dir := publicDir(t)
 			path := usedFile(t, dir)
-			for name, mode := range map[string]os.FileMode{path: tt.fileMode, dir: tt.dirMode} {
-				require.NoError(t, os.Chmod(name, mode))
-			}
+			require.NoError(t, os.Chmod(path, tt.fileMode))
+			require.NoError(t, os.Chmod(dir, tt.dirMode))
 			t.Cleanup(func() { _ = os.Chmod(dir, 0o700) })
 			c := child(t, "open", path)
 			unprivileged(c)
-			said, failed := runChild(t, c)
-			if !failed {
-				t.Fatal("the file was opened")
-			}
-			oneLine(t, path, said)
-			says(t, said, tt.says...)
+			output, failed := runChild(t, c)
+			require.True(t, failed, "the file was opened")
+			requireOneLineError(t, path, output)
+			requireContains(t, output, tt.wantText...)
 		})
 	}
 	t.Run("new file in a directory", func(t *testing.T) {
@@ -64,11 +63,9 @@ func TestReadOnly(t *testing.T) {
 		path := filepath.Join(dir, "fanfare.db")
 		c := child(t, "open", path)
 		unprivileged(c)
-		said, failed := runChild(t, c)
-		if !failed {
-			t.Fatal("the file was created")
-		}
-		oneLine(t, path, said)
-		says(t, said, "permission denied", "directory must be writable")
+		output, failed := runChild(t, c)
+		require.True(t, failed, "the file was created")
+		requireOneLineError(t, path, output)
+		requireContains(t, output, "permission denied", "directory must be writable")
 	})
 }

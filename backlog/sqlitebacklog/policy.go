@@ -12,22 +12,20 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// policyCache holds the policies of the file, which nobody but this process
-// changes.
+// policyCache mirrors the policies table, which only this process modifies.
 type policyCache struct {
 	// set is nil until the policies have been read.
 	set atomic.Pointer[policySet]
-	// changing has a token of whoever changes the policies, from before that is
-	// written until it applies.
-	changing chan struct{}
+	// updateLock is a cancelable mutex, held while updating both the table and set.
+	updateLock chan struct{}
 }
 
-// policySet is all policies at one time. Nobody changes it.
+// policySet is an immutable, indexed snapshot of all policies.
 type policySet struct {
 	all []backlog.Policy // in the order of backlog.ComparePolicies
-	// exact has those of channels, prefixes those of prefixes, by channel.
+	// exact and prefixes are keyed by Policy.Channel.
 	exact, prefixes map[string]backlog.Policy
-	// lengths has the lengths of the prefixes, in bytes.
+	// lengths lists the distinct prefix lengths in bytes.
 	lengths []int
 }
 
@@ -46,7 +44,7 @@ func newPolicySet(all []backlog.Policy) *policySet {
 	return set
 }
 
-// bounds resolves what applies to a channel, from the few policies that match it.
+// bounds is backlog.BoundsOf without the linear scan.
 func (set *policySet) bounds(channel string) backlog.Bounds {
 	var matching []backlog.Policy
 	if p, ok := set.exact[channel]; ok {
@@ -62,9 +60,9 @@ func (set *policySet) bounds(channel string) backlog.Bounds {
 	return backlog.BoundsOf(matching, channel, false)
 }
 
-// bounds returns what applies to the streams of a channel.
+// bounds returns a channel's effective retention bounds.
 func (s *Store) bounds(channel string) backlog.Bounds {
-	set := s.reading.policies.set.Load()
+	set := s.reads.policies.set.Load()
 	if set == nil {
 		return backlog.DefaultBounds
 	}
@@ -76,13 +74,13 @@ func (s *Store) Policies(ctx context.Context) ([]backlog.Policy, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, readError(ctx, "read policies", err)
 	}
-	if set := s.reading.policies.set.Load(); set != nil {
+	if set := s.reads.policies.set.Load(); set != nil {
 		return clonePolicies(set.all), nil
 	}
 	return nil, nil
 }
 
-// clonePolicies makes copies that callers may change.
+// clonePolicies returns a deep copy.
 func clonePolicies(all []backlog.Policy) []backlog.Policy {
 	cloned := slices.Clone(all)
 	for i := range cloned {
@@ -100,16 +98,15 @@ func clonePointer[T any](p *T) *T {
 	return &v
 }
 
-// SetPolicy implements backlog.Store. The hub is told to read its streams' states
-// again.
+// SetPolicy implements backlog.Store. It also triggers a Resync of the bus's sink.
 func (s *Store) SetPolicy(ctx context.Context, p backlog.Policy) error {
 	if err := p.Validate(); err != nil {
 		return err
 	}
-	cache := &s.reading.policies
+	cache := &s.reads.policies
 	select {
-	case cache.changing <- struct{}{}:
-		defer func() { <-cache.changing }()
+	case cache.updateLock <- struct{}{}:
+		defer func() { <-cache.updateLock }()
 	case <-ctx.Done():
 		return fmt.Errorf("set a policy: %w", ctx.Err())
 	}
@@ -118,17 +115,16 @@ func (s *Store) SetPolicy(ctx context.Context, p backlog.Policy) error {
 	if len(after) > max(len(before), backlog.MaxPolicies) {
 		return backlog.ErrTooManyPolicies
 	}
-	err := s.exclusively(ctx, func(ctx context.Context, conn *sql.Conn) error { return writePolicy(ctx, conn, p) })
+	err := s.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) error { return writePolicy(ctx, conn, p) })
 	if err != nil {
 		return err
 	}
 	cache.set.Store(newPolicySet(after))
-	s.bus.hint()
+	s.bus.requestResync()
 	return nil
 }
 
-// withPolicy returns policies, which it does not change, with p in place of what
-// was set before.
+// withPolicy returns a copy of all with p added, replaced or removed.
 func withPolicy(all []backlog.Policy, p backlog.Policy) []backlog.Policy {
 	at, found := slices.BinarySearchFunc(all, p, backlog.ComparePolicies)
 	rest := all[at:]
@@ -141,32 +137,31 @@ func withPolicy(all []backlog.Policy, p backlog.Policy) []backlog.Policy {
 	return slices.Concat(all[:at], clonePolicies([]backlog.Policy{p}), rest)
 }
 
-// loadPolicies reads the policies, and sets the configured backlog.
+// loadPolicies fills the cache and applies Config.Backlog.
 func (s *Store) loadPolicies(ctx context.Context) error {
 	all, err := readPolicies(ctx, s.reader)
 	if err != nil {
 		return err
 	}
-	s.reading.policies.changing = make(chan struct{}, 1)
-	s.reading.policies.set.Store(newPolicySet(all))
+	s.reads.policies.updateLock = make(chan struct{}, 1)
+	s.reads.policies.set.Store(newPolicySet(all))
 	if s.cfg.Backlog == nil {
 		return nil
 	}
 	return s.setDefaultBacklog(ctx, uint64(*s.cfg.Backlog))
 }
 
-// setDefaultBacklog changes the backlog of the default policy and nothing else of
-// it. Nothing is written if it is what it should be, so that a full disk does not
-// matter then.
+// setDefaultBacklog updates only the default policy's backlog. It skips the write if the
+// value is unchanged, so the store can start on a full disk.
 func (s *Store) setDefaultBacklog(ctx context.Context, frames uint64) error {
-	p := s.reading.policies.set.Load().prefixes[""]
+	p := s.reads.policies.set.Load().prefixes[""]
 	if p.Backlog != nil && *p.Backlog == frames {
 		return nil
 	}
 	p.Prefix, p.Backlog = true, &frames
 	err := s.SetPolicy(ctx, p)
 	if errors.Is(err, backlog.ErrTooManyPolicies) {
-		return fmt.Errorf("set the default backlog in %q: %w; remove one, or start without a default backlog", s.Path(), err)
+		return fmt.Errorf("set the default backlog in %q: %w, or start without a default backlog", s.Path(), err)
 	}
 	if err != nil {
 		return err
@@ -192,7 +187,7 @@ func writePolicy(ctx context.Context, conn *sql.Conn, p backlog.Policy) error {
 	return err
 }
 
-// nullable converts what p points to, and nil to null.
+// nullable converts *p to an SQL integer, or nil to NULL.
 func nullable[T any](p *T, convert func(T) int64) any {
 	if p == nil {
 		return nil
@@ -200,7 +195,7 @@ func nullable[T any](p *T, convert func(T) int64) any {
 	return convert(*p)
 }
 
-// readPolicies reads all policies, in their order.
+// readPolicies returns all policies in backlog.ComparePolicies order.
 func readPolicies(ctx context.Context, db *sql.DB) ([]backlog.Policy, error) {
 	rows, err := db.QueryContext(ctx, policiesSQL)
 	if err != nil {
@@ -214,15 +209,15 @@ func readPolicies(ctx context.Context, db *sql.DB) ([]backlog.Policy, error) {
 		if err := rows.Scan(&p.Channel, &p.Prefix, &frames, &age, &retention); err != nil {
 			return nil, err
 		}
-		p.Backlog = pointer(frames, func(n int64) uint64 { return uint64(n) })
-		p.RetentionAge = pointer(age, microseconds)
-		p.StreamRetention = pointer(retention, microseconds)
+		p.Backlog = fromNullable(frames, func(n int64) uint64 { return uint64(n) })
+		p.RetentionAge = fromNullable(age, microseconds)
+		p.StreamRetention = fromNullable(retention, microseconds)
 		all = append(all, p)
 	}
 	return all, rows.Err()
 }
 
-func pointer[T any](v sql.NullInt64, convert func(int64) T) *T {
+func fromNullable[T any](v sql.NullInt64, convert func(int64) T) *T {
 	if !v.Valid {
 		return nil
 	}
@@ -230,7 +225,8 @@ func pointer[T any](v sql.NullInt64, convert func(int64) T) *T {
 	return &converted
 }
 
-// microseconds converts without overflowing: ages may have been written by hand.
+// microseconds converts n to a Duration, clamping manually edited values that could
+// overflow.
 func microseconds(n int64) time.Duration {
 	return time.Duration(min(n, int64(backlog.MaxPolicyAge/time.Microsecond))) * time.Microsecond
 }

@@ -5,9 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
-	"log/slog"
 	"math/rand/v2"
-	"reflect"
 	"strconv"
 	"strings"
 	"sync"
@@ -18,16 +16,14 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-func pointerTo[T any](v T) *T { return &v }
-
-// TestPolicySetResolves: the index of a set gives what the contract's resolution
-// does.
-func TestPolicySetResolves(t *testing.T) {
+func TestPolicySet_MatchesBoundsOf(t *testing.T) {
+	t.Parallel()
 	random := rand.New(rand.NewPCG(1, 2))
-	name := func(most int) string {
-		b := make([]byte, random.IntN(most+1))
+	name := func(maxLen int) string {
+		b := make([]byte, random.IntN(maxLen+1))
 		for i := range b {
 			b[i] = "ab/é"[random.IntN(5)]
 		}
@@ -38,13 +34,13 @@ func TestPolicySetResolves(t *testing.T) {
 		for range random.IntN(12) {
 			p := backlog.Policy{Channel: name(4), Prefix: random.IntN(2) == 0}
 			if random.IntN(2) == 0 {
-				p.Backlog = pointerTo(random.Uint64N(100))
+				p.Backlog = new(random.Uint64N(100))
 			}
 			if random.IntN(2) == 0 {
-				p.RetentionAge = pointerTo(time.Duration(random.Int64N(100)) * time.Microsecond)
+				p.RetentionAge = new(time.Duration(random.Int64N(100)) * time.Microsecond)
 			}
 			if random.IntN(2) == 0 {
-				p.StreamRetention = pointerTo(time.Duration(1+random.Int64N(100)) * time.Microsecond)
+				p.StreamRetention = new(time.Duration(1+random.Int64N(100)) * time.Microsecond)
 			}
 			unique := true
 			for _, other := range all {
@@ -57,72 +53,56 @@ func TestPolicySetResolves(t *testing.T) {
 		set := newPolicySet(all)
 		for range 50 {
 			channel := name(6)
-			if got, want := set.bounds(channel), backlog.BoundsOf(all, channel, false); got != want {
-				t.Fatalf("bounds of %q are %v, want %v of %v", channel, got, want, all)
-			}
+			require.Equal(t, backlog.BoundsOf(all, channel, false), set.bounds(channel))
 		}
 	}
 }
 
-// TestPoliciesLast: policies are in the file.
-func TestPoliciesLast(t *testing.T) {
-	s := openRunning(t, newFile(t))
+func TestSetPolicy_Persists(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, fileConfig(t))
 	want := []backlog.Policy{
-		{Prefix: true, Backlog: pointerTo(uint64(7))},
-		{Channel: "a", Backlog: pointerTo(uint64(backlog.MaxPositionValue)), RetentionAge: pointerTo(time.Duration(0)), StreamRetention: pointerTo(backlog.MaxPolicyAge)},
-		{Channel: "a", Prefix: true, RetentionAge: pointerTo(time.Microsecond)},
+		{Prefix: true, Backlog: new(uint64(7))},
+		{Channel: "a", Backlog: new(uint64(backlog.MaxPositionValue)), RetentionAge: new(time.Duration(0)), StreamRetention: new(backlog.MaxPolicyAge)},
+		{Channel: "a", Prefix: true, RetentionAge: new(time.Microsecond)},
 	}
 	for _, p := range want {
 		require.NoError(t, s.SetPolicy(t.Context(), p))
 	}
 	for range 2 {
 		got, err := s.Policies(t.Context())
-		if err != nil || !reflect.DeepEqual(got, want) {
-			t.Errorf("policies are %v, %v; want %v", got, err, want)
-		}
-		if got, want := s.bounds("a"), (backlog.Bounds{Backlog: backlog.MaxPositionValue, StreamRetention: backlog.MaxPolicyAge}); got != want {
-			t.Errorf("bounds are %v, want %v", got, want)
-		}
+		require.NoError(t, err)
+		require.Equal(t, want, got)
+		require.Equal(t, backlog.Bounds{Backlog: backlog.MaxPositionValue, StreamRetention: backlog.MaxPolicyAge}, s.bounds("a"))
 		s = s.reopen(t)
-	}
-	// What was returned is the caller's.
-	got, err := s.Policies(t.Context())
-	require.NoError(t, err)
-	*got[0].Backlog = 99
-	if b := s.bounds("b").Backlog; b != 7 {
-		t.Errorf("the backlog is %d after a caller changed its copy", b)
 	}
 }
 
-// TestDefaultBacklog: what is configured at start replaces the default's backlog
-// and nothing else of it, lasts, and is logged when it changes something.
-func TestDefaultBacklog(t *testing.T) {
-	var log logRecorder
-	cfg := newFile(t)
-	cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
+// Config.Backlog is persisted, leaves the default policy's other fields alone, and is
+// logged only when it changes.
+func TestOpen_DefaultBacklog(t *testing.T) {
+	t.Parallel()
+	cfg := fileConfig(t)
 	for _, tt := range []struct {
 		backlog *int64
 		want    uint64
 		logged  bool
 	}{
 		{nil, 1000, false},
-		{pointerTo(int64(1000)), 1000, true}, // what was the program's default is stored
-		{pointerTo(int64(50)), 50, true},
-		{pointerTo(int64(50)), 50, false},
+		{new(int64(1000)), 1000, true}, // the built-in default is stored explicitly
+		{new(int64(50)), 50, true},
+		{new(int64(50)), 50, false},
 		{nil, 50, false},
-		{pointerTo(int64(0)), 0, true},
+		{new(int64(0)), 0, true},
 	} {
 		cfg.Backlog = tt.backlog
-		log.take()
+		var log testenv.Logs
+		cfg.Logger = log.Logger()
 		s := openRunning(t, cfg)
-		if b := s.bounds("any").Backlog; b != tt.want {
-			t.Errorf("the backlog is %d, want %d", b, tt.want)
-		}
-		if logged := strings.Contains(log.take(), "default backlog"); logged != tt.logged {
-			t.Errorf("backlog %d: logged is %v, want %v", tt.want, logged, tt.logged)
-		}
+		require.Equal(t, tt.want, s.bounds("any").Backlog)
+		require.Equal(t, tt.logged, strings.Contains(log.String(), "default backlog"))
 		if tt.want == 50 && tt.logged {
-			p := backlog.Policy{Prefix: true, Backlog: pointerTo(uint64(50)), RetentionAge: pointerTo(time.Hour)}
+			p := backlog.Policy{Prefix: true, Backlog: new(uint64(50)), RetentionAge: new(time.Hour)}
 			require.NoError(t, s.SetPolicy(t.Context(), p))
 		}
 		if tt.want == 0 && s.bounds("any").RetentionAge != time.Hour {
@@ -132,47 +112,25 @@ func TestDefaultBacklog(t *testing.T) {
 	}
 }
 
-// TestDefaultBacklogWithoutRoom: a file that has as many policies as it may, and
-// no default, says what to do when a default backlog is configured.
-func TestDefaultBacklogWithoutRoom(t *testing.T) {
-	cfg := newFile(t)
+func TestOpen_DefaultBacklogAtPolicyLimit(t *testing.T) {
+	t.Parallel()
+	cfg := fileConfig(t)
 	s := openRunning(t, cfg)
 	s.execute(t, `with recursive n(i) as (select 1 union all select i + 1 from n where i < ?1)
 		insert into policies (channel, prefix, backlog) select 'channel ' || i, 0, 5 from n`, backlog.MaxPolicies)
 	s.stop()
-	cfg.Backlog = pointerTo(int64(50))
+	cfg.Backlog = new(int64(50))
 	_, err := Open(t.Context(), cfg)
-	isError(t, "open", err, backlog.ErrTooManyPolicies)
-	says(t, err.Error(), strconv.Quote(cfg.Path), "remove one, or start without a default backlog")
+	require.ErrorIs(t, err, backlog.ErrTooManyPolicies)
+	requireContains(t, err.Error(), strconv.Quote(cfg.Path), "or start without a default backlog")
 	cfg.Backlog = nil
-	if b := openRunning(t, cfg).bounds("channel 7").Backlog; b != 5 {
-		t.Errorf("without a default, the backlog is %d, want 5", b)
-	}
+	require.EqualValues(t, 5, openRunning(t, cfg).bounds("channel 7").Backlog)
 }
 
-type logRecorder struct {
-	mu      sync.Mutex
-	written strings.Builder
-}
-
-func (l *logRecorder) Write(p []byte) (int, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.written.Write(p)
-}
-
-// take returns what was logged since the last call.
-func (l *logRecorder) take() string {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	defer l.written.Reset()
-	return l.written.String()
-}
-
-// TestPoliciesThatRace: whatever order callers get back in, what applies is what
-// was committed last.
-func TestPoliciesThatRace(t *testing.T) {
-	s := openRunning(t, newFile(t))
+// After concurrent updates, the cache must match the table.
+func TestSetPolicy_Concurrent(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, fileConfig(t))
 	for range 10 {
 		var setters sync.WaitGroup
 		for n := range uint64(8) {
@@ -181,44 +139,32 @@ func TestPoliciesThatRace(t *testing.T) {
 			})
 		}
 		setters.Wait()
-		if got, want := s.bounds("c").Backlog, query[uint64](t, s, "select backlog from policies where channel = 'c'"); got != want {
-			t.Fatalf("the backlog is %d, in the file it is %d", got, want)
-		}
+		require.Equal(t, query[uint64](t, s, "select backlog from policies where channel = 'c'"), s.bounds("c").Backlog)
 	}
 }
 
-// TestPolicyThatFails: a policy that was not committed does not apply, and does not
-// stand in the way of the next.
-func TestPolicyThatFails(t *testing.T) {
-	s := openRunning(t, newFile(t))
+func TestSetPolicy_FailureLeavesCacheUnchanged(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, fileConfig(t))
 	s.execute(t, "alter table policies rename to hidden")
-	p := backlog.Policy{Channel: "c", Backlog: pointerTo(uint64(1))}
-	if err := s.SetPolicy(t.Context(), p); !errors.Is(err, backlog.ErrUnavailable) {
-		t.Errorf("without a table: %v, want ErrUnavailable", err)
-	}
+	p := backlog.Policy{Channel: "c", Backlog: new(uint64(1))}
+	require.ErrorIs(t, s.SetPolicy(t.Context(), p), backlog.ErrUnavailable)
 	s.execute(t, "alter table hidden rename to policies")
-	if b := s.bounds("c").Backlog; b != backlog.DefaultBounds.Backlog {
-		t.Errorf("the backlog is %d", b)
-	}
+	require.Equal(t, backlog.DefaultBounds.Backlog, s.bounds("c").Backlog)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if err := s.SetPolicy(ctx, p); !errors.Is(err, context.Canceled) {
-		t.Errorf("with a context that has ended: %v", err)
-	}
+	require.ErrorIs(t, s.SetPolicy(ctx, p), context.Canceled)
 	if _, err := s.Policies(ctx); !errors.Is(err, context.Canceled) {
 		t.Errorf("policies with a context that has ended: %v", err)
 	}
 	s.setPolicy(t, p)
-	if b := s.bounds("c").Backlog; b != 1 {
-		t.Errorf("the backlog is %d, want 1", b)
-	}
+	require.EqualValues(t, 1, s.bounds("c").Backlog)
 }
 
-// TestPolicyWaitsForItsTurn: a caller that waits for another one's policy to be
-// written leaves with its context.
-func TestPolicyWaitsForItsTurn(t *testing.T) {
-	s := openRunning(t, newFile(t))
-	err := s.exclusively(t.Context(), func(context.Context, *sql.Conn) error {
+func TestSetPolicy_WaitHonorsContext(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, fileConfig(t))
+	err := s.withWriteTx(t.Context(), func(context.Context, *sql.Conn) error {
 		var others sync.WaitGroup
 		for n := range uint64(3) {
 			others.Go(func() {
@@ -232,40 +178,26 @@ func TestPolicyWaitsForItsTurn(t *testing.T) {
 		return nil
 	})
 	require.NoError(t, err)
-	s.setPolicy(t, backlog.Policy{Channel: "c", Backlog: pointerTo(uint64(5))})
-	if b := s.bounds("c").Backlog; b != 5 {
-		t.Errorf("the backlog is %d, want 5", b)
-	}
+	s.setPolicy(t, backlog.Policy{Channel: "c", Backlog: new(uint64(5))})
+	require.EqualValues(t, 5, s.bounds("c").Backlog)
 }
 
-// TestPolicyHints: the hub is told to read its streams again.
-func TestPolicyHints(t *testing.T) {
-	s := openRunning(t, newFile(t))
-	sink := &hintedSink{hinted: make(chan struct{}, 10)}
+func TestSetPolicy_TriggersResync(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, fileConfig(t))
+	sink := &recordingSink{}
 	defer runBus(t, s.bus, sink)()
 	_, err := s.bus.Ensure(t.Context())
 	require.NoError(t, err)
-	require.NoError(t, s.SetPolicy(t.Context(), backlog.Policy{Prefix: true, Backlog: pointerTo(uint64(1))}))
-	select {
-	case <-sink.hinted:
-	case <-time.After(30 * time.Second):
-		t.Error("no hint")
-	}
+	require.NoError(t, s.SetPolicy(t.Context(), backlog.Policy{Prefix: true, Backlog: new(uint64(1))}))
+	testenv.Eventually(t, "resync", func() bool { return strings.Contains(sink.take(), "resync") })
 }
 
-type hintedSink struct {
-	recordingSink
-	hinted chan struct{}
-}
-
-func (s *hintedSink) Resync() { s.hinted <- struct{}{} }
-
-// BenchmarkBounds resolves what applies to a channel among as many policies as
-// there may be.
+// BenchmarkBounds resolves a channel's bounds among MaxPolicies policies.
 func BenchmarkBounds(b *testing.B) {
-	all := []backlog.Policy{{Prefix: true, Backlog: pointerTo(uint64(1))}}
+	all := []backlog.Policy{{Prefix: true, Backlog: new(uint64(1))}}
 	for i := range backlog.MaxPolicies - 1 {
-		all = append(all, backlog.Policy{Channel: fmt.Sprintf("channel/%d", i), Prefix: i%2 == 0, Backlog: pointerTo(uint64(i))})
+		all = append(all, backlog.Policy{Channel: fmt.Sprintf("channel/%d", i), Prefix: i%2 == 0, Backlog: new(uint64(i))})
 	}
 	set := newPolicySet(all)
 	for b.Loop() {

@@ -1,145 +1,367 @@
 package sqlitebacklog
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"encoding/json"
+	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// reading is what the reading half of a Store keeps.
-type reading struct {
-	lanes      lanes
-	statements readStatements
-	policies   policyCache
-}
+// Frame queries. The size column precedes the payload, so reading sizes touches no
+// overflow pages.
+const (
+	newestSizesSQL = `select sequence, size from channel_frames where stream_id = ?1 and sequence > ?2 order by sequence desc limit ?3`
+	oldestSizesSQL = `select sequence, size from channel_frames where stream_id = ?1 and sequence > ?2 order by sequence limit ?3`
+	// framesSQL takes [stream_id, after, last] tuples. It has no ORDER BY because
+	// sorting would copy the payloads.
+	framesSQL = `select j.key, f.sequence, f.origin, f.created, f.content_type, f.event_type, f.headers, f.payload
+		from json_each(?1) j cross join channel_frames f
+		  on f.stream_id = j.value->>0 and f.sequence > j.value->>1 and f.sequence <= j.value->>2`
+)
 
-// readStatements are prepared on each connection of the reader once.
-type readStatements struct {
-	streams, retired, young, origins                    *sql.Stmt
-	newestSizes, oldestSizes, frames                    *sql.Stmt
-	listAll, listChannel, candidates, windows, readable *sql.Stmt
-}
-
-// openReading prepares what reads need. Open calls it last, when there is a
-// database of this version.
-func (s *Store) openReading(ctx context.Context) error {
-	r := &s.reading.statements
-	for _, p := range []struct {
-		statement **sql.Stmt
-		sql       string
-	}{
-		{&r.streams, streamsSQL}, {&r.retired, retiredSQL}, {&r.young, youngSQL}, {&r.origins, originsSQL},
-		{&r.newestSizes, newestSizesSQL}, {&r.oldestSizes, oldestSizesSQL}, {&r.frames, framesSQL},
-		{&r.listAll, listAllSQL}, {&r.listChannel, listChannelSQL}, {&r.candidates, candidatesSQL},
-		{&r.windows, sweepWindowsSQL}, {&r.readable, readableSQL},
-	} {
-		var err error
-		if *p.statement, err = s.reader.PrepareContext(ctx, p.sql); err != nil {
-			return err
+// Load implements backlog.Store. All streams are read in one snapshot.
+func (s *Store) Load(ctx context.Context, origin uint64, requests []backlog.LoadRequest) (backlog.LoadResult, error) {
+	if err := backlog.ValidateLoad(requests); err != nil {
+		return backlog.LoadResult{}, err
+	}
+	if err := s.checkOrigin(origin); err != nil {
+		return backlog.LoadResult{}, err
+	}
+	var result backlog.LoadResult
+	err := s.read(ctx, s.reads.limits.loads, "load", func(snap *snapshot) (err error) {
+		result, err = s.load(ctx, snap, requests)
+		if isCorruption(err) {
+			s.recordCorruption(err)
+			result, err = s.loadIndividually(ctx, snap, requests)
 		}
-	}
-	return s.loadPolicies(ctx)
-}
-
-// snapshot is a read transaction: all its statements see the database as it was
-// when the first of them began, whatever is committed meanwhile.
-type snapshot struct {
-	tx         *sql.Tx
-	statements *readStatements
-}
-
-// read runs do in a snapshot. It waits for its turn in a lane, and never for a
-// writer: in WAL mode those who read and who writes do not wait for each other.
-// Only in memory there is one connection for both. what is for the error.
-func (s *Store) read(ctx context.Context, lane lane, what string, do func(*snapshot) error) error {
-	err := s.readInLane(ctx, lane, do)
-	if err != nil {
-		s.noteDamage(err)
-		return readError(ctx, what, err)
-	}
-	return nil
-}
-
-func (s *Store) readInLane(ctx context.Context, lane lane, do func(*snapshot) error) error {
-	if err := lane.enter(ctx); err != nil {
 		return err
-	}
-	defer lane.leave()
-	tx, err := s.reader.BeginTx(ctx, &sql.TxOptions{ReadOnly: true})
+	})
 	if err != nil {
-		return err
+		return backlog.LoadResult{}, err
 	}
-	// A rollback ends a transaction that has only read, and cannot fail usefully.
-	defer tx.Rollback()
-	return do(&snapshot{tx: tx, statements: &s.reading.statements})
+	return result, nil
 }
 
-// readError is what a failed read returns: the context's error if that ended,
-// otherwise backlog.ErrUnavailable.
-func readError(ctx context.Context, what string, err error) error {
-	if ctx.Err() != nil {
-		return fmt.Errorf("%s: %w", what, ctx.Err())
-	}
-	return fmt.Errorf("%w: %s: %w", backlog.ErrUnavailable, what, err)
-}
-
-// each runs a statement and calls do for each row, which has been scanned into
-// into.
-func (n *snapshot) each(ctx context.Context, statement *sql.Stmt, args, into []any, do func() error) error {
-	rows, err := n.tx.StmtContext(ctx, statement).QueryContext(ctx, args...)
-	if err != nil {
-		return err
-	}
-	defer rows.Close()
-	for rows.Next() {
-		if err := rows.Scan(into...); err != nil {
-			return err
+// loadIndividually is the fallback for a corrupt database, so that one bad stream does
+// not fail the others. A stream with unreadable frames is returned without frames, and a
+// later ReadPage reports the error. An unreadable state or position still fails the
+// whole load.
+func (s *Store) loadIndividually(ctx context.Context, snap *snapshot, requests []backlog.LoadRequest) (backlog.LoadResult, error) {
+	var result backlog.LoadResult
+	for _, request := range requests {
+		one, err := s.load(ctx, snap, []backlog.LoadRequest{request})
+		if isCorruption(err) {
+			request.MaxFrames = 0
+			one, err = s.load(ctx, snap, []backlog.LoadRequest{request})
 		}
-		if err := do(); err != nil {
-			return err
+		if err != nil {
+			return result, err
 		}
+		one.Streams = append(result.Streams, one.Streams...)
+		result = one
 	}
-	return rows.Err()
+	return result, nil
 }
 
-// asked is what a statement that works on many things at once is asked: a tuple
-// of values for each of them.
-type asked[T any] struct {
-	tuples [][]any
-	of     []T // by index in tuples
+// load uses a fixed number of queries, plus one per stream that exceeds its MaxBytes.
+func (s *Store) load(ctx context.Context, snap *snapshot, requests []backlog.LoadRequest) (backlog.LoadResult, error) {
+	result := backlog.LoadResult{Streams: make([]backlog.Loaded, len(requests))}
+	names := make([]backlog.StreamName, len(requests))
+	for i := range requests {
+		names[i] = requests[i].Stream
+	}
+	rows, err := snap.streams(ctx, names)
+	if err != nil {
+		return result, err
+	}
+	lookups, err := s.applyBounds(ctx, snap, rows)
+	if err != nil {
+		return result, err
+	}
+	var ranges []frameRange
+	for i := range requests {
+		loaded := &result.Streams[i]
+		if loaded.Before.Sequence, err = snap.loadStart(ctx, &rows[i], &requests[i]); err != nil {
+			return result, err
+		}
+		lookups = append(lookups, positionLookup{row: &rows[i], position: &loaded.Before})
+		loaded.Verified = make([]backlog.Position, len(requests[i].Verify))
+		for j, sequence := range requests[i].Verify {
+			loaded.Verified[j].Sequence = sequence
+			lookups = append(lookups, positionLookup{row: &rows[i], position: &loaded.Verified[j]})
+		}
+		ranges = append(ranges, frameRange{row: &rows[i], after: int64(loaded.Before.Sequence), last: rows[i].head, frames: &loaded.Frames})
+	}
+	if err := snap.resolve(ctx, lookups); err != nil {
+		return result, err
+	}
+	if err := snap.frames(ctx, ranges); err != nil {
+		return result, err
+	}
+	for i := range rows {
+		result.Streams[i].State = rows[i].state()
+		if age := rows[i].bounds.RetentionAge; rows[i].exists && age > 0 {
+			result.Streams[i].NotBefore = timeOf(s.clock.cutoff(age))
+		}
+		result.Streams[i].KeepContiguous()
+	}
+	result.Origin = s.origin
+	return result, nil
 }
 
-func (a *asked[T]) add(of T, tuple ...any) {
-	a.tuples = append(a.tuples, tuple)
-	a.of = append(a.of, of)
+// loadStart returns the sequence just before the first frame to load.
+func (snap *snapshot) loadStart(ctx context.Context, row *epochRow, request *backlog.LoadRequest) (uint64, error) {
+	maxFrames := int64(max(request.MaxFrames, 0))
+	after := max(bigint(request.After), row.floor, row.head-maxFrames)
+	if after >= row.head {
+		return uint64(row.head), nil
+	}
+	if row.storedBytes <= int64(request.MaxBytes) {
+		return uint64(after), nil
+	}
+	last, err := snap.lastFitting(ctx, snap.statements.newestSizes, row.id, after, maxFrames, request.MaxBytes)
+	if err != nil || last == 0 {
+		return uint64(row.head), err
+	}
+	return uint64(last - 1), nil
 }
 
-// eachAsked runs a statement whose parameter is a's tuples, and calls do for each
-// row with what it is about: its first column is the index of a tuple, the others
-// have been scanned into into. It does nothing if nothing is asked.
-//
-// The parameter is an array of arrays in JSON, which has all integers of 64 bits
-// and all texts that are valid UTF-8.
-func eachAsked[T any](ctx context.Context, n *snapshot, statement *sql.Stmt, a *asked[T], into []any, do func(of T) error) error {
-	if len(a.tuples) == 0 {
+// errStopScan ends snapshot.each early.
+var errStopScan = errors.New("stop scan")
+
+// lastFitting scans frame sizes in the statement's order and returns the last sequence
+// that fits in maxBytes. The first frame always fits. It returns 0 if there are no
+// frames.
+func (snap *snapshot) lastFitting(ctx context.Context, statement *sql.Stmt, id, after, maxFrames int64, maxBytes int) (int64, error) {
+	var last, sequence, size, bytes int64
+	err := snap.each(ctx, statement, []any{id, after, maxFrames}, []any{&sequence, &size}, func() error {
+		bytes += size
+		if last != 0 && bytes > int64(maxBytes) {
+			return errStopScan
+		}
+		last = sequence
 		return nil
+	})
+	if errors.Is(err, errStopScan) {
+		err = nil
 	}
-	parameter, err := json.Marshal(a.tuples)
-	if err != nil {
-		return err
-	}
-	var i int
-	return n.each(ctx, statement, []any{string(parameter)}, append([]any{&i}, into...), func() error { return do(a.of[i]) })
+	return last, err
 }
 
-// checkOrigin refuses a read that is for another server. A store has one origin
-// from its opening to its end.
-func (s *Store) checkOrigin(origin uint64) error {
-	if origin != 0 && origin != s.origin {
-		return backlog.ErrOriginMismatch
+// frameRange is a range of frames to read, and their destination.
+type frameRange struct {
+	row *epochRow
+	// after and last are sequences: the range is after < sequence <= last.
+	after, last int64
+	frames      *[]backlog.Frame
+}
+
+// frames reads all ranges in one query.
+func (snap *snapshot) frames(ctx context.Context, ranges []frameRange) error {
+	var a queryBatch[*frameRange]
+	for i := range ranges {
+		if r := &ranges[i]; r.after < r.last {
+			a.add(r, r.row.id, r.after, r.last)
+		}
 	}
-	return nil
+	var row frameRow
+	err := eachInBatch(ctx, snap, snap.statements.frames, &a, row.columns(), func(r *frameRange) error {
+		f, err := row.frame(r.row)
+		*r.frames = append(*r.frames, f)
+		return err
+	})
+	for _, r := range a.targets {
+		slices.SortFunc(*r.frames, func(a, b backlog.Frame) int { return cmp.Compare(a.Position.Sequence, b.Position.Sequence) })
+	}
+	return err
+}
+
+// frameRow is a row of channel_frames.
+type frameRow struct {
+	sequence, origin, created int64
+	contentType, eventType    string
+	headers                   []byte // JSON, nil if there are none
+	payload                   []byte
+}
+
+func (r *frameRow) columns() []any {
+	return []any{&r.sequence, &r.origin, &r.created, &r.contentType, &r.eventType, &r.headers, &r.payload}
+}
+
+func (r *frameRow) frame(epoch *epochRow) (backlog.Frame, error) {
+	f := backlog.Frame{
+		Position:    epoch.position(r.sequence, r.origin),
+		ContentType: r.contentType,
+		EventType:   r.eventType,
+		Payload:     r.payload,
+		Created:     timeOf(r.created),
+	}
+	if r.headers != nil {
+		if err := json.Unmarshal(r.headers, &f.Headers); err != nil {
+			return f, fmt.Errorf("headers of frame %s: %w", f.Position, err)
+		}
+	}
+	return f, nil
+}
+
+// ReadPage implements backlog.Store. For a retired epoch, Page.State describes that
+// epoch: it is closed, and its Base precedes the oldest frame still stored.
+func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.PageRequest) (backlog.Page, error) {
+	if err := request.Stream.Validate(); err != nil {
+		return backlog.Page{}, err
+	}
+	if err := s.checkOrigin(origin); err != nil {
+		return backlog.Page{}, err
+	}
+	var page backlog.Page
+	after := backlog.Position{Sequence: request.After.Sequence} // resolve fills in the stored epoch
+	err := s.read(ctx, s.reads.limits.pages, "read a page", func(snap *snapshot) error {
+		row, lookups, err := s.findEpoch(ctx, snap, &request)
+		if err != nil {
+			return err
+		}
+		if err := snap.resolve(ctx, append(lookups, positionLookup{row: row, position: &after})); err != nil {
+			return err
+		}
+		page = backlog.Page{State: row.state()}
+		page.Frames, err = snap.framesAfter(ctx, row, &request)
+		return err
+	})
+	if err != nil {
+		return backlog.Page{}, err
+	}
+	if err := request.Resolve(&page, after); err != nil {
+		return backlog.Page{}, err
+	}
+	return page, nil
+}
+
+// findEpoch returns the current or retired epoch that request refers to.
+func (s *Store) findEpoch(ctx context.Context, snap *snapshot, request *backlog.PageRequest) (*epochRow, []positionLookup, error) {
+	rows, err := snap.streams(ctx, []backlog.StreamName{request.Stream})
+	if err != nil {
+		return nil, nil, err
+	}
+	if request.StreamEpoch == 0 || uint64(rows[0].epoch) == request.StreamEpoch {
+		lookups, err := s.applyBounds(ctx, snap, rows)
+		return &rows[0], lookups, err
+	}
+	row := epochRow{name: request.Stream}
+	args := []any{request.Stream.Channel, request.Stream.Scope, bigint(request.StreamEpoch)}
+	err = snap.each(ctx, snap.statements.retired, args, row.columns(), func() error {
+		row.exists = true
+		row.base = row.position(row.floor, row.floorOrigin)
+		return nil
+	})
+	return &row, nil, err
+}
+
+// framesAfter reads the oldest frames that follow the request's position.
+func (snap *snapshot) framesAfter(ctx context.Context, row *epochRow, request *backlog.PageRequest) ([]backlog.Frame, error) {
+	after := bigint(request.After.Sequence)
+	if after < row.floor || after >= row.head {
+		return nil, nil
+	}
+	maxFrames := min(int64(max(request.MaxFrames, 1)), row.head-after)
+	last := after + maxFrames
+	if row.storedBytes > int64(request.MaxBytes) {
+		var err error
+		if last, err = snap.lastFitting(ctx, snap.statements.oldestSizes, row.id, after, maxFrames, request.MaxBytes); err != nil {
+			return nil, err
+		}
+	}
+	var frames []backlog.Frame
+	err := snap.frames(ctx, []frameRange{{row: row, after: after, last: last, frames: &frames}})
+	return frames, err
+}
+
+// Changed implements backlog.Store.
+func (s *Store) Changed(ctx context.Context, origin uint64, known []backlog.StreamState) ([]int, error) {
+	if err := backlog.ValidateKnown(known); err != nil {
+		return nil, err
+	}
+	if err := s.checkOrigin(origin); err != nil {
+		return nil, err
+	}
+	names := make([]backlog.StreamName, len(known))
+	for i := range known {
+		names[i] = known[i].Stream
+	}
+	var changed []int
+	err := s.read(ctx, s.reads.limits.loads, "check for changes", func(snap *snapshot) error {
+		rows, err := snap.streams(ctx, names)
+		changed = nil
+		for i := range rows {
+			rows[i].bounds = s.bounds(rows[i].name.Channel)
+			if state := rows[i].state(); state.ChangedFrom(&known[i]) {
+				changed = append(changed, i)
+			}
+		}
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return changed, nil
+}
+
+// Both queries use the primary key (channel, scope), which compares bytewise.
+const (
+	listAllSQL = `select ` + streamColumns + ` from streams s
+		where (s.channel, s.scope) > (?1, ?2) order by s.channel, s.scope limit ?3`
+	listChannelSQL = `select ` + streamColumns + ` from streams s
+		where s.channel = ?1 and (?3 or s.scope > ?2) order by s.scope limit ?4`
+)
+
+// ListStreams implements backlog.Store.
+func (s *Store) ListStreams(ctx context.Context, channel string, after backlog.StreamName, limit int) ([]backlog.StreamState, error) {
+	if err := backlog.ValidateList(channel, after, limit); err != nil {
+		return nil, err
+	}
+	if after.Channel > channel && channel != "" {
+		return nil, nil
+	}
+	var states []backlog.StreamState
+	err := s.read(ctx, s.reads.limits.loads, "list streams", func(snap *snapshot) (err error) {
+		statement, args := snap.statements.listAll, []any{after.Channel, after.Scope, limit}
+		if channel != "" {
+			// If the cursor precedes the channel, include the empty scope.
+			statement, args = snap.statements.listChannel, []any{channel, after.Scope, after.Channel < channel, limit}
+		}
+		states, err = s.list(ctx, snap, statement, args)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return states, nil
+}
+
+func (s *Store) list(ctx context.Context, snap *snapshot, statement *sql.Stmt, args []any) ([]backlog.StreamState, error) {
+	var rows []epochRow
+	row := epochRow{exists: true}
+	err := snap.each(ctx, statement, args, row.columns(), func() error {
+		rows = append(rows, row)
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	lookups, err := s.applyBounds(ctx, snap, rows)
+	if err != nil {
+		return nil, err
+	}
+	if err := snap.resolve(ctx, lookups); err != nil {
+		return nil, err
+	}
+	var states []backlog.StreamState
+	for i := range rows {
+		states = append(states, rows[i].state())
+	}
+	return states, nil
 }

@@ -4,9 +4,12 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"fmt"
 	"log/slog"
 	"os"
+	"strings"
 	"sync/atomic"
+	"time"
 
 	"github.com/gofrs/flock"
 	"golang.org/x/sync/errgroup"
@@ -14,51 +17,47 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Store is a backlog.Store on SQLite. Open makes one.
+// Store implements backlog.Store on SQLite. Create one with [Open].
 type Store struct {
 	cfg    Config
 	logger *slog.Logger
-	// path is the file's, absolute and without symbolic links; empty in memory.
+	// path is the resolved database path, or empty in memory.
 	path string
 	lock *flock.Flock // nil in memory
-	// held is the database's file, locked, where that is possible; see hold.
+	// held is the descriptor locked by flockDatabase, or nil.
 	held *os.File
-	// header is the beginning of the file when it was opened, empty if it was new.
+	// header is the file header at Open, or empty for a new file.
 	header []byte
 	files  files
-	// writer has one connection, and whoever has it may write. reader is for
-	// everybody else; in memory it is the writer itself, since another connection
-	// would have a database of its own.
+	// writer has a single connection, so holding it acts as the write lock. In memory,
+	// reader is the same pool, because a second connection would see a separate
+	// database.
 	writer, reader *sql.DB
 	bus            *Bus
-	// origin is the store's: random, 62 bits, not 0.
-	origin uint64
-	// clock gives the times that are stored, and tells what is how old.
+	// origin is chosen at random by Open.
+	origin        uint64
 	clock         *clock
 	maxFrameBytes int
 
-	committer *committer
-	// checkpoints keeps the write-ahead log short.
+	committer   *committer
 	checkpoints checkpoints
-	// reading is what the reading half keeps.
-	reading reading
-	// damage is the first damage of the file that was met, with advice.
-	damage atomic.Pointer[error]
-	// locked is true while another program's lock keeps the store from writing.
+	reads       readState
+	// corruption is the first corruption error detected.
+	corruption atomic.Pointer[error]
+	// locked is true while another process's lock is blocking writes.
 	locked  atomic.Bool
 	started atomic.Bool
 }
 
 var _ backlog.Store = (*Store)(nil)
 
-// MaxFrameBytes is the limit of a payload: the configured one or the file's.
+// MaxFrameBytes returns the effective payload size limit in bytes.
 func (s *Store) MaxFrameBytes() int { return s.maxFrameBytes }
 
-// Bus is what tells the hub of commits.
+// Bus returns the bus that announces this store's commits.
 func (s *Store) Bus() *Bus { return s.bus }
 
-// Path is the database's file, absolute and without symbolic links, or
-// MemoryPath.
+// Path returns the absolute database path with symlinks resolved, or MemoryPath.
 func (s *Store) Path() string {
 	if s.cfg.inMemory() {
 		return MemoryPath
@@ -77,21 +76,21 @@ func (s *Store) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// Close implements backlog.Store. It moves what the write-ahead log holds into
-// the database, and removes the log, unless a file has gone.
+// Close implements backlog.Store. It checkpoints the WAL and, unless one of the store's
+// files was replaced, deletes it.
 func (s *Store) Close() {
-	// Errors have no reader here, and what was acknowledged is on the disk: an
-	// incomplete close costs the next Open a recovery.
+	// Errors are ignored: acknowledged data is already on disk, and the next Open
+	// recovers from an unclean close.
 	gone := s.checkFiles() != nil
 	if s.reader != nil && s.reader != s.writer {
 		_ = s.reader.Close()
 	}
-	// When a file has gone, no new connection can be made to close anything.
+	// Conn fails if a file is missing and a new connection is needed.
 	if s.writer != nil {
 		if conn, err := s.writer.Conn(context.Background()); err == nil {
 			s.committer.closeStatements(conn)
 			if gone {
-				_ = conn.Raw(keepLog)
+				_ = conn.Raw(keepWAL)
 			}
 			_ = conn.Close()
 		}
@@ -102,3 +101,89 @@ func (s *Store) Close() {
 		unlockFile(s.lock)
 	}
 }
+
+// MemoryPath selects an in-memory database, which is lost when the store is closed.
+const MemoryPath = ":memory:"
+
+// Config configures a Store. Path is required; other fields default when zero.
+type Config struct {
+	// Path is the database file, or MemoryPath. A missing file is created with mode
+	// 0600; its directory must exist.
+	Path string
+	// Backlog, if not nil, is saved as the default policy's backlog, in frames.
+	Backlog *int64
+	// MaxFrameBytes limits the payload size, up to backlog.MaxBatchBytes. The default
+	// comes from the settings table: 1 MiB in a new database.
+	MaxFrameBytes int
+	// MaxBatchFrames and MaxBatchBytes limit a transaction, though it always includes at
+	// least one request. Defaults: 512 frames, 1 MiB.
+	MaxBatchFrames int
+	MaxBatchBytes  int64
+	// MaxQueuedFrames and MaxQueuedBytes limit unfinished requests; further ones fail
+	// with backlog.ErrPublishQueueFull. An empty queue accepts a request of any size.
+	// Defaults: 10,000 frames, 64 MiB.
+	MaxQueuedFrames int
+	MaxQueuedBytes  int64
+	// MaxAnnouncedBytes limits committed frames that the Bus has yet to deliver. Commits
+	// block at the limit. Default 16 MiB.
+	MaxAnnouncedBytes int64
+	// ReadConns limits concurrent ReadPage calls. Other reads use separate connections.
+	// It is ignored for an in-memory database, which has one connection. Default 4.
+	ReadConns int
+	// JanitorInterval is the delay between retention sweeps. Default 30 s.
+	JanitorInterval time.Duration
+	// Logger receives operational events. Nil disables logging.
+	Logger *slog.Logger
+}
+
+func (c Config) withDefaults() Config {
+	setDefault(&c.MaxBatchFrames, 512)
+	setDefault(&c.MaxBatchBytes, 1<<20)
+	setDefault(&c.MaxQueuedFrames, 10_000)
+	setDefault(&c.MaxQueuedBytes, 64<<20)
+	setDefault(&c.MaxAnnouncedBytes, 16<<20)
+	setDefault(&c.ReadConns, 4)
+	setDefault(&c.JanitorInterval, 30*time.Second)
+	if c.Logger == nil {
+		c.Logger = slog.New(slog.DiscardHandler)
+	}
+	return c
+}
+
+func setDefault[T comparable](field *T, value T) {
+	var zero T
+	if *field == zero {
+		*field = value
+	}
+}
+
+// validate must be called after withDefaults.
+func (c Config) validate() error {
+	switch {
+	case c.Path == "":
+		return errors.New("database path is required")
+	case strings.IndexByte(c.Path, 0) >= 0:
+		return fmt.Errorf("the path %q must not contain NUL", c.Path)
+	}
+	for _, f := range []struct {
+		name  string
+		value int64
+	}{
+		{"MaxFrameBytes", int64(c.MaxFrameBytes)}, {"MaxBatchFrames", int64(c.MaxBatchFrames)}, {"MaxBatchBytes", c.MaxBatchBytes},
+		{"MaxQueuedFrames", int64(c.MaxQueuedFrames)}, {"MaxQueuedBytes", c.MaxQueuedBytes}, {"MaxAnnouncedBytes", c.MaxAnnouncedBytes},
+		{"ReadConns", int64(c.ReadConns)}, {"JanitorInterval", int64(c.JanitorInterval)},
+	} {
+		if f.value < 0 {
+			return fmt.Errorf("%s must not be negative", f.name)
+		}
+	}
+	if c.Backlog != nil && *c.Backlog < 0 {
+		return errors.New("the backlog must not be negative")
+	}
+	if c.MaxFrameBytes > backlog.MaxBatchBytes {
+		return fmt.Errorf("MaxFrameBytes is %d, the limit is %d", c.MaxFrameBytes, backlog.MaxBatchBytes)
+	}
+	return nil
+}
+
+func (c *Config) inMemory() bool { return c.Path == MemoryPath }

@@ -6,26 +6,25 @@ import (
 	"database/sql/driver"
 )
 
-// trimLimit is how much a transaction may still delete.
+// trimLimit is a transaction's remaining deletion budget.
 type trimLimit struct{ frames, bytes int64 }
 
 func (l *trimLimit) reached() bool { return l.frames <= 0 || l.bytes <= 0 }
 
-// publishLimit is that of a publisher, which trims its stream every 64 frames: it
-// is more than that many frames of the largest size, so that a stream does not
-// grow beyond its bounds.
+// publishLimit is the budget for trims on publish. It covers trimEvery frames of the
+// maximum size, so trimming keeps up with publishing.
 var publishLimit = trimLimit{frames: 2048, bytes: 256 << 20}
 
 const (
 	trimStreamSQL = `select s.stream_id, s.head, s.floor, s.closed_at, s.stored_bytes, g.grace, g.grace_rows, g.grace_bytes
 		from streams s, settings g where s.channel = ?1 and s.scope = ?2`
-	// firstYoungSQL finds the first frame of a range that was stored at or after a
-	// time. Times ascend within a stream.
-	firstYoungSQL = `select sequence from channel_frames
+	// firstUnexpiredSQL finds the first frame in a range created at or after a cutoff.
+	// Timestamps never decrease within a stream.
+	firstUnexpiredSQL = `select sequence from channel_frames
 		where stream_id = ?1 and sequence > ?2 and sequence <= ?3 and created >= ?4 order by sequence limit 1`
-	// overBytesSQL finds the newest frame of a range that has, with those of the
-	// range that are newer, more bytes than are wanted; underBytesSQL the oldest with
-	// which those that are older reach them.
+	// overBytesSQL sums sizes from the newest frame in a range and returns the frame
+	// that exceeds a byte limit. underBytesSQL sums from the oldest and returns the
+	// frame that reaches it.
 	overBytesSQL = `select max(sequence) from (
 		select sequence, sum(size) over (order by sequence desc) as bytes from channel_frames
 		 where stream_id = ?1 and sequence > ?2 and sequence <= ?3) where bytes > ?4`
@@ -34,47 +33,46 @@ const (
 		 where stream_id = ?1 and sequence > ?2 and sequence <= ?3) where bytes >= ?4`
 	trimmedBytesSQL = `select coalesce(sum(size), 0) from channel_frames where stream_id = ?1 and sequence > ?2 and sequence <= ?3`
 	deleteFramesSQL = `delete from channel_frames where stream_id = ?1 and sequence > ?2 and sequence <= ?3`
-	// moveFloorSQL comes before the frames are deleted, one of which has the floor's
-	// origin.
+	// moveFloorSQL must run before deleteFramesSQL, because it reads the origin of the
+	// frame at the new floor.
 	moveFloorSQL = `update streams
 		   set floor = ?3, stored_bytes = max(stored_bytes - ?4, 0),
 		       floor_origin = coalesce((select f.origin from channel_frames f where f.stream_id = streams.stream_id and f.sequence = ?3), floor_origin)
 		 where channel = ?1 and scope = ?2`
 )
 
-// trimming is a stream that is being trimmed, in a transaction that writes.
-type trimming struct {
+// trimmer deletes the oldest frames of one stream epoch within a write transaction.
+type trimmer struct {
 	store                        *Store
 	statements                   *statements
-	most                         *trimLimit
+	budget                       *trimLimit
 	id, head, floor, storedBytes int64
 	closedAt                     sql.NullInt64
 	grace, graceRows, graceBytes int64
 }
 
-// trim deletes what is beyond a stream's bounds and its grace, from the floor up,
-// in the transaction of a publisher. It returns how many sequences are gone; there
-// may be more to delete if it is not 0.
+// trim deletes a stream's expired frames, oldest first, in the caller's transaction. It
+// returns how far the floor advanced; if that is not 0, more may remain.
 func (s *Store) trim(ctx context.Context, conn *sql.Conn, channel, scope string) (deleted int64, err error) {
-	most := publishLimit
-	return s.trimUpTo(ctx, conn, channel, scope, &most)
+	budget := publishLimit
+	return s.trimUpTo(ctx, conn, channel, scope, &budget)
 }
 
-// trimUpTo is trim with another limit, from which it takes what it deletes.
+// trimUpTo is like trim but charges its deletions to budget.
 //
-// What the backlog, the age or a close leave to nobody is kept for the grace, but
-// not more of it than the grace's rows and bytes.
-func (s *Store) trimUpTo(ctx context.Context, conn *sql.Conn, channel, scope string, most *trimLimit) (deleted int64, err error) {
+// Frames that are no longer replayable are kept for the grace period, up to the
+// grace_rows and grace_bytes settings.
+func (s *Store) trimUpTo(ctx context.Context, conn *sql.Conn, channel, scope string, budget *trimLimit) (deleted int64, err error) {
 	err = s.withStatements(ctx, conn, func(prepared *statements) error {
-		t := trimming{store: s, statements: prepared, most: most}
+		t := trimmer{store: s, statements: prepared, budget: budget}
 		deleted, err = t.trim(ctx, channel, scope)
 		return err
 	})
 	return deleted, err
 }
 
-// withStatements gives do the statements that are prepared on the writing
-// connection: trims are too frequent to prepare theirs each time.
+// withStatements calls do with the write connection's prepared statements. Trims are too
+// frequent to prepare their own.
 func (s *Store) withStatements(ctx context.Context, conn *sql.Conn, do func(*statements) error) error {
 	return conn.Raw(func(driverConn any) error {
 		prepared := &s.committer.statements
@@ -85,24 +83,24 @@ func (s *Store) withStatements(ctx context.Context, conn *sql.Conn, do func(*sta
 	})
 }
 
-func (t *trimming) trim(ctx context.Context, channel, scope string) (deleted int64, err error) {
+func (t *trimmer) trim(ctx context.Context, channel, scope string) (deleted int64, err error) {
 	found, err := t.read(ctx, channel, scope)
 	if err != nil || !found || t.floor >= t.head {
 		return 0, err
 	}
-	limit, err := t.limit(ctx, channel)
+	limit, err := t.replayBase(ctx, channel)
 	if err != nil || limit <= t.floor {
 		return 0, err
 	}
-	cut, err := t.cut(ctx, limit)
+	cut, err := t.newFloor(ctx, limit)
 	if err != nil || cut <= t.floor {
 		return 0, err
 	}
 	return cut - t.floor, t.delete(ctx, channel, scope, cut)
 }
 
-// read reads the stream and the grace.
-func (t *trimming) read(ctx context.Context, channel, scope string) (found bool, err error) {
+// read loads the stream's row and the grace settings.
+func (t *trimmer) read(ctx context.Context, channel, scope string) (found bool, err error) {
 	row, err := t.query(ctx, trimStreamSQL, 8, channel, scope)
 	if err != nil || row == nil {
 		return false, err
@@ -116,9 +114,9 @@ func (t *trimming) read(ctx context.Context, channel, scope string) (found bool,
 	return true, nil
 }
 
-// limit returns the sequence at or below which nobody may begin to read.
-func (t *trimming) limit(ctx context.Context, channel string) (int64, error) {
-	if t.closedAt.Valid && t.closedAt.Int64 < t.store.clock.before(microseconds(t.grace)) {
+// replayBase returns the highest sequence that new subscriptions cannot replay.
+func (t *trimmer) replayBase(ctx context.Context, channel string) (int64, error) {
+	if t.closedAt.Valid && t.closedAt.Int64 < t.store.clock.cutoff(microseconds(t.grace)) {
 		return t.head, nil
 	}
 	bounds := t.store.bounds(channel)
@@ -126,13 +124,12 @@ func (t *trimming) limit(ctx context.Context, channel string) (int64, error) {
 	if bounds.RetentionAge == 0 {
 		return limit, nil
 	}
-	return t.firstYoung(ctx, limit, t.head, t.store.clock.before(bounds.RetentionAge))
+	return t.lastExpired(ctx, limit, t.head, t.store.clock.cutoff(bounds.RetentionAge))
 }
 
-// cut returns the sequence at or below which frames are deleted, of those up to
-// limit.
-func (t *trimming) cut(ctx context.Context, limit int64) (int64, error) {
-	cut, err := t.firstYoung(ctx, t.floor, limit, t.store.clock.before(microseconds(t.grace)))
+// newFloor returns the highest sequence, up to limit, that can be deleted now.
+func (t *trimmer) newFloor(ctx context.Context, limit int64) (int64, error) {
+	cut, err := t.lastExpired(ctx, t.floor, limit, t.store.clock.cutoff(microseconds(t.grace)))
 	if err != nil {
 		return 0, err
 	}
@@ -146,14 +143,14 @@ func (t *trimming) cut(ctx context.Context, limit int64) (int64, error) {
 			cut = max(cut, over.Int64)
 		}
 	}
-	return t.bounded(ctx, cut)
+	return t.withinBudget(ctx, cut)
 }
 
-// bounded returns cut, or less if that would delete more than the limit.
-func (t *trimming) bounded(ctx context.Context, cut int64) (int64, error) {
-	cut = min(cut, t.floor+t.most.frames)
-	if t.storedBytes > t.most.bytes {
-		enough, err := t.find(ctx, underBytesSQL, t.floor, cut, t.most.bytes)
+// withinBudget lowers cut to fit the deletion budget.
+func (t *trimmer) withinBudget(ctx context.Context, cut int64) (int64, error) {
+	cut = min(cut, t.floor+t.budget.frames)
+	if t.storedBytes > t.budget.bytes {
+		enough, err := t.find(ctx, underBytesSQL, t.floor, cut, t.budget.bytes)
 		if err != nil {
 			return 0, err
 		}
@@ -164,18 +161,18 @@ func (t *trimming) bounded(ctx context.Context, cut int64) (int64, error) {
 	return cut, nil
 }
 
-// firstYoung returns the sequence before the first frame of a range that was
-// stored at or after a time, or the range's last.
-func (t *trimming) firstYoung(ctx context.Context, after, last, since int64) (int64, error) {
-	first, err := t.find(ctx, firstYoungSQL, after, last, since)
+// lastExpired returns the highest sequence in (after, last] created before since, or
+// after if there is none.
+func (t *trimmer) lastExpired(ctx context.Context, after, last, since int64) (int64, error) {
+	first, err := t.find(ctx, firstUnexpiredSQL, after, last, since)
 	if err != nil || !first.Valid {
 		return last, err
 	}
 	return first.Int64 - 1, nil
 }
 
-// find returns a sequence of the range after < sequence <= last, if there is one.
-func (t *trimming) find(ctx context.Context, query string, after, last, value int64) (found sql.NullInt64, err error) {
+// find runs a query that selects one sequence in (after, last].
+func (t *trimmer) find(ctx context.Context, query string, after, last, value int64) (found sql.NullInt64, err error) {
 	row, err := t.query(ctx, query, 1, t.id, after, last, value)
 	if err != nil || row == nil {
 		return found, err
@@ -183,9 +180,9 @@ func (t *trimming) find(ctx context.Context, query string, after, last, value in
 	return integer(row[0]), nil
 }
 
-// delete deletes what is at or below cut and moves the floor there.
-func (t *trimming) delete(ctx context.Context, channel, scope string, cut int64) error {
-	bytes, err := t.take(ctx, cut)
+// delete removes the frames up to cut and makes cut the floor.
+func (t *trimmer) delete(ctx context.Context, channel, scope string, cut int64) error {
+	bytes, err := t.charge(ctx, cut)
 	if err != nil {
 		return err
 	}
@@ -195,37 +192,36 @@ func (t *trimming) delete(ctx context.Context, channel, scope string, cut int64)
 	return t.exec(ctx, deleteFramesSQL, t.id, t.floor, cut)
 }
 
-// take takes what is at or below cut from the limit and returns how many bytes
-// that is.
-func (t *trimming) take(ctx context.Context, cut int64) (bytes int64, err error) {
+// charge deducts the frames up to cut from the budget and returns their size.
+func (t *trimmer) charge(ctx context.Context, cut int64) (bytes int64, err error) {
 	row, err := t.query(ctx, trimmedBytesSQL, 1, t.id, t.floor, cut)
 	if err != nil || row == nil {
 		return 0, err
 	}
 	bytes = integer(row[0]).Int64
-	t.most.frames -= cut - t.floor
-	t.most.bytes -= bytes
+	t.budget.frames -= cut - t.floor
+	t.budget.bytes -= bytes
 	return bytes, nil
 }
 
-// query returns the only row of a statement, nil if there is none.
-func (t *trimming) query(ctx context.Context, query string, columns int, values ...driver.Value) ([]driver.Value, error) {
-	statement, err := t.statements.other(ctx, query)
+// query returns the first row, or nil if there is none.
+func (t *trimmer) query(ctx context.Context, query string, columns int, values ...driver.Value) ([]driver.Value, error) {
+	statement, err := t.statements.cached(ctx, query)
 	if err != nil {
 		return nil, err
 	}
 	return t.statements.query(ctx, statement, columns, values...)
 }
 
-func (t *trimming) exec(ctx context.Context, query string, values ...driver.Value) error {
-	statement, err := t.statements.other(ctx, query)
+func (t *trimmer) exec(ctx context.Context, query string, values ...driver.Value) error {
+	statement, err := t.statements.cached(ctx, query)
 	if err != nil {
 		return err
 	}
 	return t.statements.exec(ctx, statement, values...)
 }
 
-// integer is a column of integers, which the tables are strict about.
+// integer converts a column that, in a STRICT table, is either an integer or NULL.
 func integer(v driver.Value) sql.NullInt64 {
 	n, ok := v.(int64)
 	return sql.NullInt64{Int64: n, Valid: ok}

@@ -7,25 +7,22 @@ import (
 	"errors"
 	"fmt"
 
+	"modernc.org/sqlite"
 	sqlite3 "modernc.org/sqlite/lib"
 
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// exclusively runs work in a transaction of its own, in turn with the committer,
-// and commits it unless work returns an error. work may be run twice, see
-// transact. ctx bounds the wait for the turn;
-// what has begun is finished, and work's context does not end: half a
-// transaction would be rolled back for nothing. work keeps everybody's publishes
-// waiting, so it must be short.
-//
-// Errors of SQLite become those of the store, others stay as they are.
-func (s *Store) exclusively(ctx context.Context, work func(ctx context.Context, conn *sql.Conn) error) error {
+// withWriteTx runs work in its own write transaction and commits unless work fails. work
+// blocks all publishes, so it must be short, and it may run twice (see transact). ctx
+// limits only the wait for the connection; a started transaction is not canceled. Errors
+// are mapped by writeError.
+func (s *Store) withWriteTx(ctx context.Context, work func(ctx context.Context, conn *sql.Conn) error) error {
 	conn, err := s.writer.Conn(ctx)
 	if err != nil {
-		return turnError(ctx, err)
+		return acquireError(ctx, err)
 	}
-	defer conn.Close() // gives the turn to the next
+	defer conn.Close()
 	ctx = context.WithoutCancel(ctx)
 	err = s.transact(ctx, conn, func() error { return work(ctx, conn) })
 	if err == nil {
@@ -34,32 +31,26 @@ func (s *Store) exclusively(ctx context.Context, work func(ctx context.Context, 
 	return writeError("write", err)
 }
 
-// turnError is why there was no connection to write on.
-func turnError(ctx context.Context, err error) error {
+// acquireError maps a failure to acquire the write connection.
+func acquireError(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
 	return fmt.Errorf("%w: connect: %w", backlog.ErrUnavailable, err)
 }
 
-// transact runs work in a transaction, and once more in another one if COMMIT
-// meets an error of the disk. An error means that this process sees nothing of
-// either; a *commitError that is unknown, that a restart may.
+// transact runs work in a transaction and retries once if COMMIT hits an I/O error.
+// After an error, this process sees neither attempt; after a *commitError with unknown
+// set, a restart may recover one.
 //
-// Such an unknown error may come when all pages of the transaction, with the mark of the
-// commit, are in the log, so they may get to the disk. But SQLite has rolled back
-// by then: no connection sees what is behind the end of the log that they share in
-// memory (PATH-shm), which moves after the flush, and the next transaction is
-// written over it. So if that does the same and succeeds, everything is there
-// once. If the process ends in between, the next one finds in the log the first
-// transaction, or the second, or neither, never both: each page's checksum covers
-// all pages before it, so none of the first counts behind one of the second. To
-// callers that is an end in the middle of a COMMIT like any other. The flush that
-// succeeds covers the pages of the one that failed, which are written again.
+// The retry cannot apply work twice. A failed flush may leave a complete transaction in
+// the WAL, but the WAL's end marker in shared memory (PATH-shm) advances only after a
+// successful flush. No connection sees those pages, and the retry overwrites and flushes
+// them. After a crash, recovery finds the first attempt, the second or neither, never
+// both, because each WAL page's checksum covers all earlier pages.
 //
-// There is no second time if the connection had to be discarded. The end of the
-// log would be read from the file if no other connection had it open, and what
-// is behind it would count.
+// There is no retry if the connection was discarded: a new connection might rebuild the
+// end marker from the file and recover the first attempt.
 func (s *Store) transact(ctx context.Context, conn *sql.Conn, work func() error) error {
 	usable, err := s.transactOnce(ctx, conn, work)
 	var first *commitError
@@ -67,20 +58,20 @@ func (s *Store) transact(ctx context.Context, conn *sql.Conn, work func() error)
 		return err
 	}
 	if _, err = s.transactOnce(ctx, conn, work); err != nil && first.unknown {
-		// Whatever it met: the first one may not have been written over.
-		return &commitError{fmt.Errorf("%w; again: %w", first.err, err), true}
+		// The first attempt may not have been overwritten, so the outcome stays unknown.
+		return &commitError{fmt.Errorf("%w; retry: %w", first.err, err), true}
 	} else if err != nil {
 		return err
 	}
-	s.logger.Warn("the disk failed a commit, which was then made again", "file", s.path, "error", first)
+	s.logger.Warn("commit hit an I/O error and succeeded on retry", "file", s.path, "error", first)
 	return nil
 }
 
-// transactOnce runs work between BEGIN and COMMIT. After an error this process
-// sees nothing of the transaction, unless the files are gone; usable is then
-// whether another one may follow.
+// transactOnce runs work between BEGIN and COMMIT. After an error the transaction is
+// rolled back, unless a file went missing during it. usable reports whether conn can run
+// another transaction.
 func (s *Store) transactOnce(ctx context.Context, conn *sql.Conn, work func() error) (usable bool, err error) {
-	defer func() { s.noteDamage(err) }()
+	defer func() { s.recordCorruption(err) }()
 	if err := s.checkFiles(); err != nil {
 		return false, fmt.Errorf("%w: %w", backlog.ErrUnavailable, err)
 	}
@@ -89,7 +80,7 @@ func (s *Store) transactOnce(ctx context.Context, conn *sql.Conn, work func() er
 	}
 	if err = work(); err == nil {
 		if _, err = conn.ExecContext(ctx, "commit"); err == nil {
-			return s.committed()
+			return s.verifyCommit()
 		}
 		if primaryCode(err) == sqlite3.SQLITE_IOERR {
 			err = newDiskError(err)
@@ -100,24 +91,99 @@ func (s *Store) transactOnce(ctx context.Context, conn *sql.Conn, work func() er
 	return s.rollback(ctx, conn), err
 }
 
-// committed makes sure, before anybody is answered, that the files which got a
-// transaction are those that the next process will open.
-func (s *Store) committed() (usable bool, err error) {
+// verifyCommit checks, before any ack, that the commit went to the files that the next
+// process will open.
+func (s *Store) verifyCommit() (usable bool, err error) {
 	if err := s.checkFiles(); err != nil {
 		return false, &commitError{err, true}
 	}
 	return true, nil
 }
 
-// rollback ends a failed transaction, which SQLite may have ended by itself. It
-// reports whether the connection is still there.
+// rollback ends a failed transaction, if SQLite has not already done so, and reports
+// whether the connection is still usable.
 func (s *Store) rollback(ctx context.Context, conn *sql.Conn) bool {
 	_, err := conn.ExecContext(ctx, "rollback")
-	if err == nil || code(err) == sqlite3.SQLITE_ERROR || s.cfg.inMemory() { // ERROR: there is none
+	if err == nil || extendedCode(err) == sqlite3.SQLITE_ERROR || s.cfg.inMemory() { // SQLITE_ERROR: no active transaction
 		return true
 	}
-	// A connection that is stuck in a transaction would fail all that follow.
+	// Discard the connection, or its open transaction would fail all later ones.
 	s.committer.closeStatements(conn)
 	_ = conn.Raw(func(any) error { return driver.ErrBadConn })
 	return false
+}
+
+// extendedCode returns err's extended SQLite result code, or 0 for other errors.
+func extendedCode(err error) int {
+	var sqliteErr *sqlite.Error
+	if !errors.As(err, &sqliteErr) {
+		return 0
+	}
+	return sqliteErr.Code()
+}
+
+// primaryCode returns err's primary SQLite result code.
+func primaryCode(err error) int { return extendedCode(err) & 0xff }
+
+// commitError is an I/O error or a missing file detected at COMMIT.
+type commitError struct {
+	err error
+	// unknown means the transaction may be on disk and reappear after a restart.
+	unknown bool
+}
+
+func (e *commitError) Error() string { return "commit: " + e.err.Error() }
+func (e *commitError) Unwrap() error { return e.err }
+
+// newDiskError classifies an I/O error from COMMIT.
+//
+// SQLite writes the commit record to the WAL last and then flushes, so a write error
+// means the record is missing or incomplete. (With psow=0 it would write padding after
+// the record; this package never sets that.) Any other error may come from the flush,
+// leaving the outcome unknown until another transaction overwrites the record or a
+// restart recovers it.
+func newDiskError(err error) *commitError {
+	return &commitError{err: err, unknown: extendedCode(err) != sqlite3.SQLITE_IOERR_WRITE}
+}
+
+// writeError maps a transaction's SQLite error to a backlog error. Other errors are
+// returned unchanged.
+//
+// SQLITE_FULL is a write error, so nothing was stored. File size limits and quotas
+// surface as generic I/O errors and become ErrUnavailable.
+func writeError(op string, err error) error {
+	var commitErr *commitError
+	if errors.As(err, &commitErr) && commitErr.unknown {
+		return fmt.Errorf("%w: %s: %w", backlog.ErrOutcomeUnknown, op, err)
+	}
+	switch primaryCode(err) {
+	case 0:
+		return err
+	case sqlite3.SQLITE_FULL:
+		return fmt.Errorf("%w: %s: %w", backlog.ErrDiskFull, op, err)
+	}
+	return fmt.Errorf("%w: %s: %w", backlog.ErrUnavailable, op, err)
+}
+
+// isDataError reports whether a single item's content or rows may have caused err.
+func isDataError(err error) bool {
+	switch primaryCode(err) {
+	case sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_TOOBIG, sqlite3.SQLITE_MISMATCH:
+		return true
+	}
+	return false
+}
+
+// begin starts a write transaction. IMMEDIATE acquires the write lock up front, so
+// contention cannot fail a later statement.
+func (s *Store) begin(ctx context.Context, conn *sql.Conn) error {
+	_, err := conn.ExecContext(ctx, "begin immediate")
+	s.locked.Store(primaryCode(err) == sqlite3.SQLITE_BUSY)
+	switch {
+	case err == nil:
+		return nil
+	case s.locked.Load():
+		return fmt.Errorf("begin: %w: %w", errLocked, err)
+	}
+	return fmt.Errorf("begin: %w", err)
 }

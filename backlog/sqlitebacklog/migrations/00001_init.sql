@@ -1,6 +1,5 @@
--- Fanfare's tables on SQLite, version 1. They are those of PostgreSQL in SQLite's
--- types: times are microseconds since 1970 in UTC, ages are microseconds, and
--- texts are compared byte by byte.
+-- SQLite schema, version 1, mirroring the PostgreSQL schema. Timestamps are Unix
+-- microseconds, durations are microseconds, and text compares bytewise.
 
 -- +goose Up
 
@@ -8,7 +7,7 @@
 create table settings (
   only_row           integer primary key check (only_row = 1),
   schema_version     integer not null,
-  oldest_binary      integer not null, -- the lowest schema version whose binaries may use this file
+  oldest_binary      integer not null, -- oldest schemaVersion of a binary that may use this file
   max_frame_bytes    integer not null default 1048576,
   grace              integer not null default 30000000,
   grace_rows         integer not null default 16384,    -- per stream, beyond the backlog
@@ -17,7 +16,7 @@ create table settings (
 ) strict;
 insert into settings (only_row, schema_version, oldest_binary) values (1, 1, 1);
 
--- What a new subscription may replay; see backlog.Policy. Null is inherited.
+-- Retention policies; see backlog.Policy. NULL inherits the value.
 create table policies (
   channel          text    not null,
   prefix           integer not null check (prefix in (0, 1)),
@@ -31,9 +30,9 @@ create table policies (
 create table streams (
   channel        text    not null,
   scope          text    not null,
-  stream_id      integer not null,           -- identity of this numbering; random
-  epoch          integer not null,           -- the stream's own epoch; random, bit 62 set
-  previous_epoch integer,                    -- that of the numbering before
+  stream_id      integer not null,           -- random; changes with each epoch
+  epoch          integer not null,           -- stream epoch; random, bit 62 set
+  previous_epoch integer,                    -- epoch before the last reopen
   head           integer not null default 0, -- newest sequence
   head_origin    integer not null,           -- origin of the frame at head
   floor          integer not null default 0, -- frames at or below it may be gone
@@ -48,9 +47,8 @@ create table streams (
   primary key (channel, scope)
 ) strict, without rowid;
 
--- Rows are never updated. They are appended in the order of commit, whatever
--- their stream is; id is that order. The payload is last, so that sizes are read
--- without it.
+-- Rows are never updated; id follows commit order across all streams. The payload is
+-- last so that the other columns can be read without its overflow pages.
 create table channel_frames (
   id           integer primary key,
   stream_id    integer not null,
@@ -65,7 +63,7 @@ create table channel_frames (
 ) strict;
 create unique index channel_frames_position on channel_frames (stream_id, sequence);
 
--- Numberings that a reopening ended. Their frames stay for the grace.
+-- Previous epochs of reopened streams. Their frames are kept for the grace period.
 create table retired_streams (
   stream_id    integer primary key,
   channel      text    not null,
@@ -80,8 +78,7 @@ create table retired_streams (
 ) strict;
 create index retired_streams_name on retired_streams (channel, scope);
 
--- Keyed by name, not by identity: a key stays known when the stream is closed,
--- reopened or trimmed.
+-- Keyed by stream name instead of stream_id, so keys survive a close, reopen or trim.
 create table idempotency_keys (
   channel  text    not null,
   scope    text    not null,

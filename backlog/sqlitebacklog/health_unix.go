@@ -4,6 +4,6 @@ package sqlitebacklog
 
 import "golang.org/x/sys/unix"
 
-// checkAccess reports why this process may not write to a file; a file system
-// that was mounted again without writing is a reason.
+// checkAccess fails if the process cannot write to path, for example after a read-only
+// remount.
 func checkAccess(path string) error { return unix.Access(path, unix.W_OK) }

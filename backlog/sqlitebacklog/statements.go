@@ -3,6 +3,7 @@ package sqlitebacklog
 import (
 	"context"
 	"database/sql/driver"
+	"errors"
 	"fmt"
 	"io"
 )
@@ -14,7 +15,7 @@ const (
 		stored_bytes, created, updated, closed_at, channel, scope) values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)`
 	updateStreamSQL = `update streams set stream_id = ?, epoch = ?, previous_epoch = ?, head = ?, head_origin = ?, floor = ?, floor_origin = ?,
 		closed = ?, ever_closed = ?, ephemeral = ?, stored_bytes = ?, created = ?, updated = ?, closed_at = ? where channel = ? and scope = ?`
-	// advanceStreamSQL is for a row that has only got frames.
+	// advanceStreamSQL covers the common case of only appending frames.
 	advanceStreamSQL = `update streams set head = ?, head_origin = ?, stored_bytes = ?, updated = ? where channel = ? and scope = ?`
 	insertFrameSQL   = `insert into channel_frames (stream_id, sequence, size, origin, created, content_type, event_type, headers, payload)
 		values (?, ?, ?, ?, ?, ?, ?, ?, ?)`
@@ -24,46 +25,43 @@ const (
 		values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)`
 )
 
-// statements are the committer's, prepared on one connection of the driver. They
-// are used without database/sql, which would convert every argument by reflection
-// and lock the connection for every call.
+// statements holds the write connection's prepared statements. They bypass database/sql
+// to avoid its per-call argument conversion and locking.
 type statements struct {
-	conn any // nil: none
+	conn any // driver connection; nil until prepared
 
 	selectStream, insertStream, updateStream, advanceStream driver.Stmt
 	insertFrame, selectKey, insertKey, insertRetired        driver.Stmt
-	// others are prepared when they are first needed, by their texts.
-	others map[string]driver.Stmt
+	// cache holds statements prepared on demand, keyed by SQL text.
+	cache map[string]driver.Stmt
 
-	args [16]driver.NamedValue // of the call in progress
+	args [16]driver.NamedValue // reused by every call
 	row  [14]driver.Value
 }
 
-// all lists the statements.
-func (s *statements) all() []struct {
+type statementDef struct {
 	statement *driver.Stmt
 	sql       string
-} {
-	return []struct {
-		statement *driver.Stmt
-		sql       string
-	}{
+}
+
+func (s *statements) all() []statementDef {
+	return []statementDef{
 		{&s.selectStream, selectStreamSQL}, {&s.insertStream, insertStreamSQL}, {&s.updateStream, updateStreamSQL},
 		{&s.advanceStream, advanceStreamSQL}, {&s.insertFrame, insertFrameSQL}, {&s.selectKey, selectKeySQL}, {&s.insertKey, insertKeySQL},
 		{&s.insertRetired, insertRetiredSQL},
 	}
 }
 
-// prepare prepares the statements on conn unless they are.
+// prepare prepares the statements, unless they are already prepared on conn.
 func (s *statements) prepare(ctx context.Context, conn any) error {
 	if s.conn == conn {
 		return nil
 	}
 	preparer, ok := conn.(driver.ConnPrepareContext)
 	if !ok {
-		return fmt.Errorf("the driver's %T does not prepare statements", conn)
+		return fmt.Errorf("driver connection %T does not support prepared statements", conn)
 	}
-	*s = statements{conn: conn, others: map[string]driver.Stmt{}}
+	*s = statements{conn: conn, cache: map[string]driver.Stmt{}}
 	for _, p := range s.all() {
 		var err error
 		if *p.statement, err = preparer.PrepareContext(ctx, p.sql); err != nil {
@@ -74,35 +72,35 @@ func (s *statements) prepare(ctx context.Context, conn any) error {
 	return nil
 }
 
-// close ends the statements if they are conn's.
+// close closes the statements if they were prepared on conn.
 func (s *statements) close(conn any) {
 	if s.conn != conn {
 		return
 	}
 	for _, p := range s.all() {
 		if *p.statement != nil {
-			_ = (*p.statement).Close() // its error is that of the last call
+			_ = (*p.statement).Close() // only repeats the last execution's error
 		}
 	}
-	for _, statement := range s.others {
+	for _, statement := range s.cache {
 		_ = statement.Close()
 	}
 	*s = statements{}
 }
 
-// other returns a statement that is not the committer's own.
-func (s *statements) other(ctx context.Context, sql string) (driver.Stmt, error) {
-	if statement := s.others[sql]; statement != nil {
+// cached returns the statement for sql, preparing it on first use.
+func (s *statements) cached(ctx context.Context, sql string) (driver.Stmt, error) {
+	if statement := s.cache[sql]; statement != nil {
 		return statement, nil
 	}
 	statement, err := s.conn.(driver.ConnPrepareContext).PrepareContext(ctx, sql)
 	if err == nil {
-		s.others[sql] = statement
+		s.cache[sql] = statement
 	}
 	return statement, err
 }
 
-// bind fills the arguments of a call, which are valid until the next one.
+// bind converts arguments. The result is valid until the next call.
 func (s *statements) bind(values []driver.Value) []driver.NamedValue {
 	for i, v := range values {
 		s.args[i] = driver.NamedValue{Ordinal: i + 1, Value: v}
@@ -115,8 +113,8 @@ func (s *statements) exec(ctx context.Context, statement driver.Stmt, values ...
 	return err
 }
 
-// query returns the only row of columns values, nil if there is none. It is valid
-// until the next query.
+// query returns the first row, or nil if there is none. The row is valid until the next
+// query.
 func (s *statements) query(ctx context.Context, statement driver.Stmt, columns int, values ...driver.Value) ([]driver.Value, error) {
 	rows, err := statement.(driver.StmtQueryContext).QueryContext(ctx, s.bind(values))
 	if err != nil {
@@ -124,7 +122,7 @@ func (s *statements) query(ctx context.Context, statement driver.Stmt, columns i
 	}
 	defer rows.Close()
 	row := s.row[:columns]
-	if err := rows.Next(row); err == io.EOF {
+	if err := rows.Next(row); errors.Is(err, io.EOF) {
 		return nil, nil
 	} else if err != nil {
 		return nil, err

@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"fmt"
 	"log/slog"
+	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -13,14 +14,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// BenchmarkPublishers compares publishes of 200 bytes with what remains without
-// Fanfare: rows of the same size, gathered into transactions in the same way,
-// through the same driver with the same settings. Each iteration is a pair of
-// short runs, so that both meet the same disk; run it with -benchtime 5x or so.
-// Reported are the medians of publishes a second and of the pairs' ratios.
+// BenchmarkPublishers compares 200-byte publishes with plain group-committed inserts
+// that use the same driver and settings. Each iteration runs both, so they see similar
+// disk conditions. It reports medians; run it with about -benchtime 5x.
 func BenchmarkPublishers(b *testing.B) {
 	for _, streams := range []int{1, 1000} {
 		for _, callers := range []int{1, 64, 512} {
@@ -48,17 +49,16 @@ func BenchmarkPublishers(b *testing.B) {
 	}
 }
 
-// rate calls publish from many callers for half a second and returns how many
-// calls succeeded a second.
+// rate calls publish concurrently for half a second and returns calls per second.
 func rate(b *testing.B, callers int, publish func(ctx context.Context, i int) error) float64 {
 	b.Helper()
 	var done atomic.Int64
 	var failed atomic.Pointer[error]
 	var wg sync.WaitGroup
-	began := time.Now()
+	start := time.Now()
 	for caller := range callers {
 		wg.Go(func() {
-			for i := caller; time.Since(began) < 500*time.Millisecond; i += callers {
+			for i := caller; time.Since(start) < 500*time.Millisecond; i += callers {
 				if err := publish(b.Context(), i); err != nil {
 					failed.Store(&err)
 					return
@@ -71,14 +71,15 @@ func rate(b *testing.B, callers int, publish func(ctx context.Context, i int) er
 	if err := failed.Load(); err != nil {
 		b.Fatal(*err)
 	}
-	return float64(done.Load()) / time.Since(began).Seconds()
+	return float64(done.Load()) / time.Since(start).Seconds()
 }
 
-// newGroupedInserts returns a function that inserts a row and returns after the
-// commit, which rows of up to 512 callers share.
+// newGroupedInserts returns a function that inserts a row and waits for a commit shared
+// by up to 512 callers.
 func newGroupedInserts(b *testing.B) func(payload []byte) error {
 	b.Helper()
 	s := &Store{path: filepath.Join(b.TempDir(), "plain.db")}
+	require.NoError(b, os.WriteFile(s.path, nil, 0o600)) // the DSN does not create it
 	db, err := sql.Open("sqlite", s.dsn("journal_mode(WAL)", "wal_autocheckpoint(4000)"))
 	if err != nil {
 		b.Fatal(err)
@@ -138,9 +139,8 @@ func median(values []float64) float64 {
 	return values[len(values)/2]
 }
 
-// BenchmarkCheckpoints measures, with 64 callers and 1,000 streams, how long a
-// checkpoint keeps the next transaction waiting, and what part of the time
-// checkpoints take.
+// BenchmarkCheckpoints measures checkpoint latency and its share of total time, with 64
+// publishers and 1,000 streams.
 func BenchmarkCheckpoints(b *testing.B) {
 	for _, every := range []int64{1000, 4000, 16000} {
 		b.Run(fmt.Sprint("every=", every), func(b *testing.B) {
@@ -152,7 +152,7 @@ func BenchmarkCheckpoints(b *testing.B) {
 			s.checkpoints.every = every
 			stop := runStore(b, s)
 			payload := make([]byte, 200)
-			began, publishes := time.Now(), 0.0
+			start, publishes := time.Now(), 0.0
 			for b.Loop() {
 				publishes += rate(b, 64, func(ctx context.Context, i int) error {
 					_, err := backlog.Publish(ctx, s, backlog.Publication{
@@ -161,7 +161,7 @@ func BenchmarkCheckpoints(b *testing.B) {
 					return err
 				})
 			}
-			took := time.Since(began)
+			took := time.Since(start)
 			stop()
 			sum := time.Duration(0)
 			for _, d := range durations.all {
@@ -178,7 +178,7 @@ func BenchmarkCheckpoints(b *testing.B) {
 	}
 }
 
-// checkpointDurations keeps what is logged of checkpoints.
+// checkpointDurations collects durations from checkpoint log records.
 type checkpointDurations struct {
 	slog.Handler
 	all []time.Duration // written by one goroutine
@@ -194,4 +194,37 @@ func (h *checkpointDurations) Handle(_ context.Context, r slog.Record) error {
 		return true
 	})
 	return nil
+}
+
+// BenchmarkLoad reads the states and the newest frames of many streams, which hold
+// 100 frames of 100 bytes each.
+func BenchmarkLoad(b *testing.B) {
+	s := startStore(b, Config{Path: filepath.Join(b.TempDir(), "fanfare.db")})
+	requests := make([]backlog.LoadRequest, backlog.MaxLoadRequests)
+	for i := range requests {
+		stream := backlog.StreamName{Channel: "bench", Scope: fmt.Sprint(i)}
+		requests[i] = backlog.LoadRequest{Stream: stream, MaxBytes: 1 << 20, Verify: []uint64{50}}
+		batch := make([]backlog.Publication, 100)
+		for j := range batch {
+			batch[j] = backlog.Publication{Stream: stream, Payload: make([]byte, 100)}
+		}
+		if _, err := s.PublishBatch(b.Context(), batch); err != nil {
+			b.Fatal(err)
+		}
+	}
+	for _, tt := range []struct{ streams, frames, bytes int }{
+		{1, 0, 1 << 20}, {1, 100, 1 << 20}, {1, 100, 5000}, {1000, 0, 1 << 20}, {1000, 10, 1 << 20}, {1000, 100, 5000},
+	} {
+		for i := range requests {
+			requests[i].MaxFrames, requests[i].MaxBytes = tt.frames, tt.bytes
+		}
+		b.Run(fmt.Sprintf("streams=%d/frames=%d/bytes=%d", tt.streams, tt.frames, tt.bytes), func(b *testing.B) {
+			b.ReportAllocs()
+			for b.Loop() {
+				if _, err := s.Load(b.Context(), 0, requests[:tt.streams]); err != nil {
+					b.Fatal(err)
+				}
+			}
+		})
+	}
 }

@@ -2,5 +2,5 @@
 
 package sqlitebacklog
 
-// checkAccess: here the file's mode says it all.
+// checkAccess does nothing: on these systems the file mode check is sufficient.
 func checkAccess(string) error { return nil }

@@ -12,6 +12,8 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
@@ -20,12 +22,9 @@ var (
 	_ = addRole("full disk", childFillsDisk)
 )
 
-func init() { disks = append(disks, mountedDisk) }
-
-// mountedDisk is a small disk in memory, where the system lets the test mount one.
-// Elsewhere the limited file stands for a disk that refuses to write, and TestFull
-// for what the store makes of one that is full.
-func mountedDisk(t *testing.T) (name string, c *exec.Cmd) {
+// This test needs permission to mount a tmpfs. Without it, TestStore_FileSizeLimit and
+// TestStore_DiskFull cover the same error paths.
+func TestStore_FullFileSystem(t *testing.T) {
 	mounting := func(role string) *exec.Cmd {
 		c := child(t, role, realTempDir(t))
 		c.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNS}
@@ -37,12 +36,13 @@ func mountedDisk(t *testing.T) (name string, c *exec.Cmd) {
 		return c
 	}
 	if mounting("mount").Run() != nil {
-		return "", nil
+		t.Skip("cannot mount a tmpfs")
 	}
-	return "full disk", mounting("full disk")
+	output, failed := runChild(t, mounting("full disk"))
+	require.False(t, failed, output)
 }
 
-// childMounts mounts a disk of 2 MiB, which nobody else sees.
+// childMounts mounts a private 2 MiB tmpfs.
 func childMounts(dir string) error {
 	if err := syscall.Mount("none", "/", "", syscall.MS_REC|syscall.MS_PRIVATE, ""); err != nil {
 		return err
@@ -54,12 +54,12 @@ func childFillsDisk(dir string) error {
 	if err := childMounts(dir); err != nil {
 		return err
 	}
-	d := disk{path: filepath.Join(dir, "fanfare.db"), refuses: backlog.ErrDiskFull}
-	d.leave = func(bytes int64) error { return leaveRoom(filepath.Join(dir, "ballast"), bytes) }
+	d := disk{path: filepath.Join(dir, "fanfare.db"), wantErr: backlog.ErrDiskFull}
+	d.setFree = func(bytes int64) error { return setFreeSpace(filepath.Join(dir, "ballast"), bytes) }
 	d.whenFull = func() error {
 		other := filepath.Join(dir, "other.db")
 		_, err := Open(context.Background(), Config{Path: other})
-		if err == nil || !strings.Contains(err.Error(), strconv.Quote(other)) || !strings.Contains(err.Error(), "full") || !strings.Contains(err.Error(), "make room") {
+		if err == nil || !strings.Contains(err.Error(), strconv.Quote(other)) || !strings.Contains(err.Error(), "full") || !strings.Contains(err.Error(), "free some space") {
 			return fmt.Errorf("open a new file: %w", err)
 		}
 		return nil
@@ -67,8 +67,8 @@ func childFillsDisk(dir string) error {
 	return d.check()
 }
 
-// leaveRoom fills a disk with ballast until only so much room is left.
-func leaveRoom(ballast string, bytes int64) error {
+// setFreeSpace sizes a ballast file so that the given number of bytes stay free.
+func setFreeSpace(ballast string, bytes int64) error {
 	file, err := os.Create(ballast)
 	if err != nil {
 		return err

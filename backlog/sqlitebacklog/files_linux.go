@@ -1,0 +1,18 @@
+package sqlitebacklog
+
+import (
+	"errors"
+	"os"
+
+	"golang.org/x/sys/unix"
+)
+
+// flockDatabase locks the database's inode until file is closed. On Linux's local file
+// systems, flock(2) locks do not conflict with SQLite's fcntl(2) locks.
+func flockDatabase(file *os.File) (held bool, err error) {
+	err = unix.Flock(int(file.Fd()), unix.LOCK_EX|unix.LOCK_NB)
+	if errors.Is(err, unix.EWOULDBLOCK) {
+		return false, err
+	}
+	return err == nil, nil // without flock support, rely on the lock file
+}

@@ -1,0 +1,38 @@
+package sqlitebacklog
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// A second process is rejected even through a hard link or after the lock file is
+// removed.
+func TestLock_DatabaseInode(t *testing.T) {
+	path := tempPath(t)
+	link := filepath.Join(filepath.Dir(path), "link.db")
+	s := openRunning(t, Config{Path: path})
+	publish(t, s, "a", "1")
+	require.NoError(t, os.Link(path, link))
+	output, failed := runChild(t, child(t, "open", link))
+	require.True(t, failed, "a second process opened the file by another name")
+	requireOneLineError(t, link, output)
+	requireContains(t, output, "in use by another process", "hard link")
+	publish(t, s, "a", "2")
+	require.NoError(t, os.Remove(path+".lock"))
+	output, failed = runChild(t, child(t, "open", path))
+	require.True(t, failed, "a second process opened the file when the lock next to it was removed")
+	requireOneLineError(t, path, output)
+	requireContains(t, output, "in use by another process", path+".lock")
+	entries, err := os.ReadDir(filepath.Dir(path))
+	require.NoError(t, err)
+	for _, e := range entries {
+		if strings.HasPrefix(e.Name(), "link.db-") || strings.HasSuffix(e.Name(), ".lock") {
+			t.Errorf("%s was created", e.Name())
+		}
+	}
+	require.Len(t, payloads(t, s, "a"), 2)
+}

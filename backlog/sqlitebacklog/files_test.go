@@ -1,0 +1,112 @@
+package sqlitebacklog
+
+import (
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// openError asserts that Open fails with a one-line error naming path, and returns it.
+func openError(t *testing.T, path string) string {
+	t.Helper()
+	s, err := Open(t.Context(), Config{Path: path})
+	if err == nil {
+		s.Close()
+		t.Fatalf("%s was opened", path)
+	}
+	requireOneLineError(t, path, err.Error())
+	return err.Error()
+}
+
+func requireOneLineError(t *testing.T, path, message string) {
+	t.Helper()
+	message = strings.TrimSuffix(message, "\n")
+	if strings.Contains(message, "\n") || !strings.Contains(message, strconv.Quote(path)) {
+		t.Errorf("the error is not one line that names %q: %s", path, message)
+	}
+}
+
+func TestLock_SecondProcess(t *testing.T) {
+	path := tempPath(t)
+	c := child(t, "hold", path)
+	input, err := c.StdinPipe()
+	require.NoError(t, err)
+	lines := startChild(t, c)
+	if !lines.Scan() {
+		t.Fatal("the child did not open the store")
+	}
+	requireContains(t, openError(t, path), "in use by another process", "process "+strconv.Itoa(c.Process.Pid), path+".lock", "--store sqlite:"+path)
+	// A crash releases the lock.
+	require.NoError(t, c.Process.Kill())
+	_ = c.Wait()
+	_ = input.Close()
+	startStore(t, Config{Path: path})
+	output, failed := runChild(t, child(t, "open", path))
+	require.True(t, failed, "a second process opened the file")
+	requireContains(t, output, "in use by another process", strconv.Itoa(os.Getpid()))
+}
+
+func TestLock_SameProcess(t *testing.T) {
+	path := tempPath(t)
+	s := openRunning(t, Config{Path: path})
+	requireContains(t, openError(t, path), "already open in this process")
+	// The failed Open must not have released the first store's locks.
+	output, failed := runChild(t, child(t, "open", path))
+	require.True(t, failed, "a second process opened the file")
+	requireContains(t, output, "in use by another process")
+	publish(t, s, "a", "x")
+	s.stop()
+	openRunning(t, Config{Path: path})
+}
+
+// All paths to a database share one lock file and WAL.
+func TestLock_Symlinks(t *testing.T) {
+	t.Parallel()
+	dir := realTempDir(t)
+	path := filepath.Join(dir, "real", "fanfare.db")
+	require.NoError(t, os.Mkdir(filepath.Dir(path), 0o700))
+	for link, target := range map[string]string{
+		"file.db": path, "relative.db": filepath.Join("real", "fanfare.db"), "chain.db": filepath.Join(dir, "file.db"), "directory": filepath.Dir(path),
+		"circle.db": filepath.Join(dir, "circle.db"),
+	} {
+		require.NoError(t, os.Symlink(target, filepath.Join(dir, link)))
+	}
+	paths := []string{"file.db", "relative.db", "chain.db", "directory/fanfare.db"}
+	for i, p := range paths { // the first link dangles until Open creates the file
+		s := openRunning(t, Config{Path: filepath.Join(dir, p)})
+		require.Equal(t, path, s.Path())
+		require.Equal(t, uint64(i+1), publish(t, s, "a", "x").Sequence)
+		for _, other := range append(paths, "real/fanfare.db") {
+			_, err := Open(t.Context(), Config{Path: filepath.Join(dir, other)})
+			require.Error(t, err)
+			requireContains(t, err.Error(), "already open in this process", path+".lock")
+		}
+		s.stop()
+	}
+	_, err := Open(t.Context(), Config{Path: filepath.Join(dir, "circle.db")})
+	require.Error(t, err, "a link to itself was opened")
+	requireContains(t, err.Error(), "circle.db")
+}
+
+func TestLock_FileRemovedOnClose(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	path := filepath.Join(dir, "fanfare.db")
+	s := openRunning(t, Config{Path: path})
+	publish(t, s, "a", "x")
+	s.stop()
+	foreign := filepath.Join(dir, "letter.txt")
+	require.NoError(t, os.WriteFile(foreign, []byte("Dear SQLite,"), 0o600))
+	openError(t, foreign)
+	entries, err := os.ReadDir(dir)
+	require.NoError(t, err)
+	for _, e := range entries {
+		if e.Name() != "fanfare.db" && e.Name() != "letter.txt" {
+			t.Errorf("leftover file %s", e.Name())
+		}
+	}
+}

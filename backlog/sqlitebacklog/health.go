@@ -1,0 +1,123 @@
+package sqlitebacklog
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"time"
+
+	sqlite3 "modernc.org/sqlite/lib"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+const readableSQL = `select schema_version from settings`
+
+// Ping implements backlog.Store without writing. It fails while the database is
+// unreadable, read-only or known to be locked by another process, and permanently once
+// corruption or a missing file has been detected.
+func (s *Store) Ping(ctx context.Context) error {
+	if err := s.pingCorruption(); err != nil {
+		return err
+	}
+	if err := s.checkFiles(); err != nil {
+		return fmt.Errorf("%w: ping: %w", backlog.ErrUnavailable, err)
+	}
+	err := s.read(ctx, s.reads.limits.pings, "ping", func(snap *snapshot) error {
+		var version int
+		return snap.each(ctx, snap.statements.readable, nil, []any{&version}, func() error { return nil })
+	})
+	if err != nil || s.cfg.inMemory() {
+		return err
+	}
+	if err := s.checkWritable(); err != nil {
+		return fmt.Errorf("%w: ping: %w", backlog.ErrUnavailable, err)
+	}
+	return s.pingExternalLock(ctx)
+}
+
+// errReadOnly means the database became read-only after Open.
+var errReadOnly = errors.New("file or file system is read-only")
+
+// checkWritable must not open the file; see checkFiles.
+func (s *Store) checkWritable() error {
+	info, err := os.Stat(s.path)
+	if err != nil {
+		return err
+	}
+	// Honor a read-only mode even when running as root, which access(2) would allow.
+	if info.Mode().Perm()&0o222 == 0 {
+		return fmt.Errorf("%q: %w", s.path, errReadOnly)
+	}
+	if err := checkAccess(s.path); err != nil {
+		return fmt.Errorf("%q: %w: %w", s.path, errReadOnly, err)
+	}
+	return nil
+}
+
+// errLocked means a write timed out waiting for another process's lock.
+var errLocked = errors.New("database is locked by another process; stop that process, and do not write to the file while fanfare is running")
+
+// pingWriterTimeout is how long Ping waits for the write connection.
+const pingWriterTimeout = 100 * time.Millisecond
+
+// pingExternalLock fails while another process holds the write lock. After a write has
+// hit that lock, it probes the lock itself: an unready server may receive no publishes
+// that would reveal the recovery.
+func (s *Store) pingExternalLock(ctx context.Context) error {
+	if !s.locked.Load() {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, pingWriterTimeout)
+	defer cancel()
+	conn, err := s.writer.Conn(ctx)
+	if err != nil { // the connection's holder may be waiting for the lock
+		return s.lockedError()
+	}
+	defer conn.Close()
+	probeCtx := context.WithoutCancel(ctx)
+	s.setBusyTimeout(probeCtx, conn, 0)
+	defer s.setBusyTimeout(probeCtx, conn, busyTimeout)
+	if s.begin(probeCtx, conn) == nil {
+		s.rollback(probeCtx, conn)
+	}
+	return s.lockedError()
+}
+
+// lockedError returns an error if the last write attempt found the database locked.
+func (s *Store) lockedError() error {
+	if s.locked.Load() {
+		return fmt.Errorf("%w: ping: %q: %w", backlog.ErrUnavailable, s.path, errLocked)
+	}
+	return nil
+}
+
+func isCorruption(err error) bool {
+	switch primaryCode(err) {
+	case sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB:
+		return true
+	}
+	return false
+}
+
+// recordCorruption records and logs err if it is the first corruption error. Reads and
+// publishes continue, because those that avoid the corrupt pages still succeed.
+func (s *Store) recordCorruption(err error) {
+	if !isCorruption(err) {
+		return
+	}
+	corruption := s.corruptError(err)
+	if s.corruption.CompareAndSwap(nil, &corruption) {
+		s.logger.Error("database is corrupt; operations on the affected pages and readiness checks will fail",
+			"file", s.Path(), "error", corruption)
+	}
+}
+
+// pingCorruption fails if corruption has been detected since Open.
+func (s *Store) pingCorruption() error {
+	if corruption := s.corruption.Load(); corruption != nil {
+		return fmt.Errorf("%w: ping: %w", backlog.ErrUnavailable, *corruption)
+	}
+	return nil
+}

@@ -1,0 +1,201 @@
+package sqlitebacklog
+
+import (
+	"bytes"
+	"context"
+	"database/sql"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// Ping fails once a publish has timed out on an external lock, and recovers without
+// another publish.
+func TestPing_ExternalLock(t *testing.T) {
+	t.Parallel()
+	var log testenv.Logs
+	cfg := fileConfig(t)
+	cfg.Logger = log.Logger()
+	s := openRunning(t, cfg)
+	publish(t, s, "a", "1")
+	other, err := sql.Open("sqlite", s.path)
+	require.NoError(t, err)
+	defer other.Close()
+	other.SetMaxOpenConns(1)
+	statement := func(text string) {
+		t.Helper()
+		_, err := other.ExecContext(t.Context(), text)
+		require.NoError(t, err)
+	}
+	for range 2 {
+		statement("begin immediate")
+		require.NoError(t, s.Ping(t.Context()))
+		conn, err := s.writer.Conn(t.Context())
+		require.NoError(t, err)
+		s.setBusyTimeout(t.Context(), conn, time.Millisecond)
+		_ = conn.Close()
+		_, err = backlog.Publish(t.Context(), s, frame("a", "x"))
+		require.ErrorIs(t, err, backlog.ErrUnavailable)
+		require.ErrorIs(t, err, errLocked)
+		for range 3 {
+			err := s.Ping(t.Context())
+			require.ErrorIs(t, err, backlog.ErrUnavailable)
+			require.ErrorIs(t, err, errLocked)
+		}
+		statement("rollback")
+		testenv.Eventually(t, "ping recovers", func() bool { return s.Ping(t.Context()) == nil })
+	}
+	require.EqualValues(t, 2, publish(t, s, "a", "2").Sequence)
+	require.Len(t, log.Lines("publishing failed"), 1)
+	require.Len(t, log.Lines("publishing recovered"), 1)
+	require.Len(t, log.Lines(errLocked.Error()), 1)
+}
+
+func TestPing_DoesNotWaitForBlockedWriter(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, fileConfig(t))
+	s.locked.Store(true)
+	conn, err := s.writer.Conn(t.Context())
+	require.NoError(t, err)
+	require.ErrorIs(t, s.Ping(t.Context()), errLocked)
+	_ = conn.Close()
+	testenv.Eventually(t, "ping recovers", func() bool { return s.Ping(t.Context()) == nil })
+}
+
+func TestPing_ReadOnlyFile(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, fileConfig(t))
+	require.NoError(t, s.Ping(t.Context()))
+	require.NoError(t, os.Chmod(s.path, 0o400))
+	err := s.Ping(t.Context())
+	require.ErrorIs(t, err, backlog.ErrUnavailable)
+	require.ErrorIs(t, err, errReadOnly)
+	require.NoError(t, os.Chmod(s.path, 0o600))
+	require.NoError(t, s.Ping(t.Context()))
+}
+
+// If Ping opened and closed the database it would release SQLite's locks, and another
+// process would then delete the WAL on exit.
+func TestPing_KeepsFileLocks(t *testing.T) {
+	s := openRunning(t, fileConfig(t))
+	s.publishPayloads(t, "1")
+	require.NoError(t, s.Ping(t.Context()))
+	info, err := os.Stat(s.path + "-wal")
+	require.NoError(t, err)
+	require.Equal(t, 1, countFramesInChild(t, s.path))
+	after, err := os.Stat(s.path + "-wal")
+	require.NoError(t, err)
+	require.True(t, os.SameFile(info, after))
+	s.publishPayloads(t, "2")
+}
+
+// openCorrupt opens a store and then corrupts the payloads of channel "bad". Channel
+// "good" stays readable.
+func openCorrupt(t *testing.T, log *testenv.Logs) *runningStore {
+	t.Helper()
+	s := openRunning(t, fileConfig(t))
+	for range 3 {
+		publish(t, s, "bad", strings.Repeat("x", 100<<10))
+		publish(t, s, "good", strings.Repeat("y", 100<<10))
+	}
+	s.cfg.Logger = log.Logger()
+	s = s.reopen(t) // checkpoints the WAL and empties the caches
+	if n := corruptPages(t, s.path, 'x'); n < 60 {
+		t.Fatalf("only %d overflow pages were corrupted", n)
+	}
+	require.NoError(t, s.Ping(t.Context()))
+	return s
+}
+
+// expectCorruptionReported asserts that Ping fails and the remedy was logged once.
+func expectCorruptionReported(t *testing.T, s *runningStore, log *testenv.Logs) {
+	t.Helper()
+	for range 2 {
+		err := s.Ping(t.Context())
+		require.ErrorIs(t, err, backlog.ErrUnavailable)
+		if err != nil {
+			requireContains(t, err.Error(), s.path, "is corrupt", "restore it from a backup", ".recover")
+		}
+	}
+	require.Len(t, log.Lines("level=ERROR"), 1)
+	require.Len(t, log.Lines("restore it from a backup"), 1)
+}
+
+// The hub batches loads, so one corrupt stream must not fail the others.
+func TestLoad_Corruption(t *testing.T) {
+	t.Parallel()
+	var log testenv.Logs
+	s := openCorrupt(t, &log)
+	bad, good := backlog.StreamName{Channel: "bad"}, backlog.StreamName{Channel: "good"}
+	for range 3 {
+		result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{allFrames(bad), allFrames(good), allFrames(testStream)})
+		require.NoError(t, err)
+		require.Equal(t, s.origin, result.Origin)
+		require.Len(t, result.Streams, 3)
+		if l := result.Streams[0]; len(l.Frames) != 0 || l.Before != l.State.Head || l.State.Head.Sequence != 3 || l.State.Base.Sequence != 0 {
+			t.Errorf("the corrupt stream has %d frames after %v; its state is %+v", len(l.Frames), l.Before, l.State)
+		}
+		if l := result.Streams[1]; len(l.Frames) != 3 || l.State.Stream != good {
+			t.Errorf("the good stream has %d frames; its state is %+v", len(l.Frames), l.State)
+		}
+		if l := result.Streams[2]; l.State.Exists || l.State.Stream != testStream {
+			t.Errorf("a stream that does not exist has the state %+v", l.State)
+		}
+	}
+	expectCorruptionReported(t, s, &log)
+	publish(t, s, "good", "more")
+	require.Len(t, payloads(t, s, "good"), 4)
+}
+
+func TestReadPage_Corruption(t *testing.T) {
+	t.Parallel()
+	var log testenv.Logs
+	s := openCorrupt(t, &log)
+	for range 3 {
+		_, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: backlog.StreamName{Channel: "bad"}, MaxFrames: 9, MaxBytes: 1 << 30})
+		require.ErrorIs(t, err, backlog.ErrUnavailable)
+	}
+	if page, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: backlog.StreamName{Channel: "good"}, MaxFrames: 9, MaxBytes: 1 << 30}); err != nil || len(page.Frames) != 3 {
+		t.Errorf("a page of the good stream: %d frames, %v", len(page.Frames), err)
+	}
+	expectCorruptionReported(t, s, &log)
+}
+
+func TestTransact_Corruption(t *testing.T) {
+	t.Parallel()
+	var log testenv.Logs
+	s := openCorrupt(t, &log)
+	s.execute(t, "pragma shrink_memory") // evict intact pages from the writer's cache
+	for range 3 {
+		err := s.withWriteTx(t.Context(), func(ctx context.Context, conn *sql.Conn) error {
+			_, err := conn.ExecContext(ctx, "delete from channel_frames where size > 1000")
+			return err
+		})
+		require.ErrorIs(t, err, backlog.ErrUnavailable)
+	}
+	expectCorruptionReported(t, s, &log)
+	publish(t, s, "good", "more")
+}
+
+// A corrupt header fails new connections, while existing ones keep working.
+func TestStore_CorruptHeader(t *testing.T) {
+	t.Parallel()
+	var log testenv.Logs
+	s := openCorrupt(t, &log)
+	file, err := os.OpenFile(s.path, os.O_RDWR, 0)
+	require.NoError(t, err)
+	t.Cleanup(func() { file.Close() }) // closing earlier would release SQLite's locks
+	_, err = file.WriteAt(bytes.Repeat([]byte{0xa5}, 100), 0)
+	require.NoError(t, err)
+	s.reader.SetMaxIdleConns(0) // force a new connection for each read
+	_, err = s.Load(t.Context(), 0, []backlog.LoadRequest{allFrames(backlog.StreamName{Channel: "good"})})
+	require.ErrorIs(t, err, backlog.ErrUnavailable)
+	expectCorruptionReported(t, s, &log)
+	publish(t, s, "good", "more")
+}

@@ -1,0 +1,333 @@
+package sqlitebacklog
+
+import (
+	"context"
+	"database/sql"
+	"encoding/json"
+	"fmt"
+	"math"
+	"time"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// readState is the state of a Store's read path.
+type readState struct {
+	limits     readLimits
+	statements readStatements
+	policies   policyCache
+}
+
+// readStatements are prepared once per read connection.
+type readStatements struct {
+	streams, retired, unexpired, origins                *sql.Stmt
+	newestSizes, oldestSizes, frames                    *sql.Stmt
+	listAll, listChannel, candidates, windows, readable *sql.Stmt
+}
+
+// initReads prepares the read statements and loads policies. The schema must be migrated
+// first.
+func (s *Store) initReads(ctx context.Context) error {
+	r := &s.reads.statements
+	for _, p := range []struct {
+		statement **sql.Stmt
+		sql       string
+	}{
+		{&r.streams, streamsSQL}, {&r.retired, retiredSQL}, {&r.unexpired, unexpiredSQL}, {&r.origins, originsSQL},
+		{&r.newestSizes, newestSizesSQL}, {&r.oldestSizes, oldestSizesSQL}, {&r.frames, framesSQL},
+		{&r.listAll, listAllSQL}, {&r.listChannel, listChannelSQL}, {&r.candidates, candidatesSQL},
+		{&r.windows, sweepWindowsSQL}, {&r.readable, readableSQL},
+	} {
+		var err error
+		if *p.statement, err = s.reader.PrepareContext(ctx, p.sql); err != nil {
+			return err
+		}
+	}
+	return s.loadPolicies(ctx)
+}
+
+// snapshot is a read transaction. It sees the database as of its first statement.
+type snapshot struct {
+	tx         *sql.Tx
+	statements *readStatements
+}
+
+// read acquires a slot from sem and runs do in a snapshot. It never waits for the
+// writer, except in memory, where they share a connection. op names the operation in
+// errors.
+func (s *Store) read(ctx context.Context, sem semaphore, op string, do func(*snapshot) error) error {
+	err := s.runSnapshot(ctx, sem, do)
+	if err != nil {
+		s.recordCorruption(err)
+		return readError(ctx, op, err)
+	}
+	return nil
+}
+
+func (s *Store) runSnapshot(ctx context.Context, sem semaphore, do func(*snapshot) error) error {
+	if err := sem.acquire(ctx); err != nil {
+		return err
+	}
+	defer sem.release()
+	tx, err := s.reader.BeginTx(ctx, &sql.TxOptions{ReadOnly: true})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = tx.Rollback() }() // read-only, so there is nothing to undo
+	return do(&snapshot{tx: tx, statements: &s.reads.statements})
+}
+
+// readError wraps the context's error if it has ended, and backlog.ErrUnavailable
+// otherwise.
+func readError(ctx context.Context, op string, err error) error {
+	if ctx.Err() != nil {
+		return fmt.Errorf("%s: %w", op, ctx.Err())
+	}
+	return fmt.Errorf("%w: %s: %w", backlog.ErrUnavailable, op, err)
+}
+
+// each runs a query and calls do after scanning each row into dest.
+func (snap *snapshot) each(ctx context.Context, statement *sql.Stmt, args, dest []any, do func() error) error {
+	rows, err := snap.tx.StmtContext(ctx, statement).QueryContext(ctx, args...)
+	if err != nil {
+		return err
+	}
+	defer rows.Close()
+	for rows.Next() {
+		if err := rows.Scan(dest...); err != nil {
+			return err
+		}
+		if err := do(); err != nil {
+			return err
+		}
+	}
+	return rows.Err()
+}
+
+// queryBatch holds the argument tuples of a set-based query, each with a target for its
+// results.
+type queryBatch[T any] struct {
+	tuples  [][]any
+	targets []T // parallel to tuples
+}
+
+func (batch *queryBatch[T]) add(target T, tuple ...any) {
+	batch.tuples = append(batch.tuples, tuple)
+	batch.targets = append(batch.targets, target)
+}
+
+// eachInBatch runs a query with the batch's tuples as its only parameter. The first
+// column must be a tuple's index. For each row it scans the other columns into dest and
+// calls do with that tuple's target.
+//
+// The tuples are passed as JSON, which preserves 64-bit integers and valid UTF-8.
+func eachInBatch[T any](ctx context.Context, snap *snapshot, statement *sql.Stmt, batch *queryBatch[T], dest []any, do func(target T) error) error {
+	if len(batch.tuples) == 0 {
+		return nil
+	}
+	parameter, err := json.Marshal(batch.tuples)
+	if err != nil {
+		return err
+	}
+	var i int
+	return snap.each(ctx, statement, []any{string(parameter)}, append([]any{&i}, dest...), func() error { return do(batch.targets[i]) })
+}
+
+// checkOrigin needs no query because a store's origin is fixed at Open.
+func (s *Store) checkOrigin(origin uint64) error {
+	if origin != 0 && origin != s.origin {
+		return backlog.ErrOriginMismatch
+	}
+	return nil
+}
+
+// readLimits caps concurrent reads by kind, so that heavy replay cannot delay new
+// subscriptions (loads) or health checks (pings).
+//
+// An in-memory database has one connection, which database/sql hands to waiters in
+// random order. Each limit is then 1, so a write competes with at most three reads.
+type readLimits struct {
+	pages semaphore // ReadPage and the janitor's scan
+	loads semaphore // Load, Changed and ListStreams
+	pings semaphore
+}
+
+// maxConcurrentLoads can be small: the hub batches loads, and one connection reads
+// hundreds of streams in a few milliseconds.
+const maxConcurrentLoads = 2
+
+func newReadLimits(cfg *Config) readLimits {
+	if cfg.inMemory() {
+		return readLimits{pages: make(semaphore, 1), loads: make(semaphore, 1), pings: make(semaphore, 1)}
+	}
+	return readLimits{pages: make(semaphore, cfg.ReadConns), loads: make(semaphore, maxConcurrentLoads), pings: make(semaphore, 1)}
+}
+
+// conns returns the number of read connections needed.
+func (l *readLimits) conns() int { return cap(l.pages) + cap(l.loads) + cap(l.pings) }
+
+// semaphore admits waiters in FIFO order.
+type semaphore chan struct{}
+
+func (l semaphore) acquire(ctx context.Context) error {
+	select {
+	case l <- struct{}{}:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+func (l semaphore) release() { <-l }
+
+// streamColumns matches epochRow.columns, for table alias s.
+const streamColumns = `s.channel, s.scope, s.stream_id, s.epoch, s.previous_epoch, s.head, s.head_origin, s.floor, s.floor_origin,
+	s.closed, s.ever_closed, s.ephemeral, s.stored_bytes, s.created, s.updated`
+
+// Stream queries. Those with json_each take a queryBatch. CROSS JOIN makes the batch the
+// outer loop, so each tuple is one lookup in the primary key or channel_frames_position.
+const (
+	// streamsSQL takes [channel, scope] tuples.
+	streamsSQL = `select j.key, ` + streamColumns + `
+		from json_each(?1) j cross join streams s on s.channel = j.value->>0 and s.scope = j.value->>1`
+	// retiredSQL reads a retired epoch in the shape of streamColumns. Its size is
+	// unknown, so stored_bytes is the maximum.
+	retiredSQL = `select r.channel, r.scope, r.stream_id, r.epoch, null, r.head, r.head_origin, r.floor, r.floor_origin,
+		1, 1, 0, 9223372036854775807, r.created, r.retired
+		from retired_streams r where r.channel = ?1 and r.scope = ?2 and r.epoch = ?3`
+	// unexpiredSQL takes [stream_id, after, cutoff] tuples and finds the first frame
+	// created at or after cutoff. Timestamps never decrease within a stream.
+	unexpiredSQL = `select j.key, (select f.sequence from channel_frames f
+		where f.stream_id = j.value->>0 and f.sequence > j.value->>1 and f.created >= j.value->>2 order by f.sequence limit 1)
+		from json_each(?1) j`
+	// originsSQL takes [stream_id, sequence] tuples.
+	originsSQL = `select j.key, f.origin
+		from json_each(?1) j cross join channel_frames f on f.stream_id = j.value->>0 and f.sequence = j.value->>1`
+)
+
+// epochRow describes one epoch of a stream: a row of streams or retired_streams.
+type epochRow struct {
+	exists                        bool
+	name                          backlog.StreamName
+	id, epoch                     int64
+	previousEpoch                 sql.NullInt64
+	head, headOrigin              int64
+	floor, floorOrigin            int64
+	closed, everClosed, ephemeral bool
+	storedBytes                   int64
+	created, updated              int64 // microseconds since 1970
+	bounds                        backlog.Bounds
+	base                          backlog.Position
+}
+
+func (r *epochRow) columns() []any {
+	return []any{&r.name.Channel, &r.name.Scope, &r.id, &r.epoch, &r.previousEpoch, &r.head, &r.headOrigin, &r.floor, &r.floorOrigin,
+		&r.closed, &r.everClosed, &r.ephemeral, &r.storedBytes, &r.created, &r.updated}
+}
+
+// state converts the row. The caller must first set bounds and, if needed, base.
+func (r *epochRow) state() backlog.StreamState {
+	if !r.exists {
+		return backlog.StreamState{Stream: r.name}
+	}
+	return backlog.StreamState{
+		Stream:              r.name,
+		Exists:              true,
+		StreamEpoch:         uint64(r.epoch),
+		Head:                r.position(r.head, r.headOrigin),
+		Base:                r.base,
+		Floor:               uint64(r.floor),
+		Closed:              r.closed,
+		EverClosed:          r.everClosed,
+		PreviousStreamEpoch: uint64(r.previousEpoch.Int64),
+		Ephemeral:           r.ephemeral,
+		Backlog:             r.bounds.Backlog,
+		RetentionAge:        r.bounds.RetentionAge,
+		Created:             timeOf(r.created),
+		Updated:             timeOf(r.updated),
+	}
+}
+
+func (r *epochRow) position(sequence, origin int64) backlog.Position {
+	return backlog.Position{Epoch: uint64(r.epoch ^ origin), Sequence: uint64(sequence)}
+}
+
+func timeOf(microseconds int64) time.Time { return time.UnixMicro(microseconds).UTC() }
+
+// bigint clamps n to SQLite's integer range, which covers every valid sequence.
+func bigint(n uint64) int64 { return int64(min(n, math.MaxInt64)) }
+
+// streams returns a row for each name, in order. For a missing stream only the name is
+// set.
+func (snap *snapshot) streams(ctx context.Context, names []backlog.StreamName) ([]epochRow, error) {
+	var batch queryBatch[*epochRow]
+	found := make([]epochRow, len(names))
+	for i, name := range names {
+		found[i].name = name
+		batch.add(&found[i], name.Channel, name.Scope)
+	}
+	var row epochRow
+	err := eachInBatch(ctx, snap, snap.statements.streams, &batch, row.columns(), func(target *epochRow) error {
+		row.exists = true
+		*target = row
+		return nil
+	})
+	return found, err
+}
+
+// positionLookup asks for the epoch of a position whose sequence is known.
+type positionLookup struct {
+	row *epochRow
+	// position receives its Epoch if the frame is stored or is the head or floor.
+	position *backlog.Position
+}
+
+// resolve performs the lookups with at most one query.
+func (snap *snapshot) resolve(ctx context.Context, lookups []positionLookup) error {
+	var batch queryBatch[positionLookup]
+	for _, lookup := range lookups {
+		switch sequence := bigint(lookup.position.Sequence); {
+		case !lookup.row.exists || lookup.position.Sequence > backlog.MaxPositionValue:
+		case sequence == lookup.row.head:
+			lookup.position.Epoch = uint64(lookup.row.epoch ^ lookup.row.headOrigin)
+		case sequence == lookup.row.floor:
+			lookup.position.Epoch = uint64(lookup.row.epoch ^ lookup.row.floorOrigin)
+		case sequence < lookup.row.head && sequence > lookup.row.floor:
+			batch.add(lookup, lookup.row.id, sequence)
+		}
+	}
+	var origin int64
+	return eachInBatch(ctx, snap, snap.statements.origins, &batch, []any{&origin}, func(lookup positionLookup) error {
+		lookup.position.Epoch = uint64(lookup.row.epoch ^ origin)
+		return nil
+	})
+}
+
+// applyBounds sets each row's bounds and base sequence. It returns the lookups that
+// complete the base positions.
+func (s *Store) applyBounds(ctx context.Context, snap *snapshot, rows []epochRow) ([]positionLookup, error) {
+	var lookups []positionLookup
+	var batch queryBatch[*epochRow]
+	for i := range rows {
+		row := &rows[i]
+		if !row.exists {
+			continue
+		}
+		row.bounds = s.bounds(row.name.Channel)
+		base := max(row.floor, row.head-bigint(row.bounds.Backlog))
+		if age := row.bounds.RetentionAge; age > 0 && base < row.head {
+			batch.add(row, row.id, base, s.clock.cutoff(age))
+		}
+		row.base.Sequence = uint64(base)
+		lookups = append(lookups, positionLookup{row: row, position: &row.base})
+	}
+	var first sql.NullInt64
+	err := eachInBatch(ctx, snap, snap.statements.unexpired, &batch, []any{&first}, func(target *epochRow) error {
+		target.base.Sequence = uint64(target.head)
+		if first.Valid {
+			target.base.Sequence = uint64(first.Int64 - 1)
+		}
+		return nil
+	})
+	return lookups, err
+}

@@ -1,0 +1,480 @@
+package sqlitebacklog
+
+import (
+	"bytes"
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// transaction applies items in memory, in submission order, and then writes the result.
+// Each stream's row is read once and written once. A rejected atomic batch is undone in
+// memory before anything is written.
+//
+// The rules mirror pgbacklog's SQL functions _publish and _close.
+type transaction struct {
+	store      *Store
+	statements *statements
+	now        int64 // microseconds
+
+	rows map[backlog.StreamName]*streamRow
+	// order lists rows in order of first use.
+	order []*streamRow
+	keys  map[keyName]keyRow
+
+	frames        []pendingFrame
+	newKeys       []keyName
+	retired       []streamRow // rows just before they were reopened
+	announcements []backlog.Announcement
+
+	// atomic is true while applying an atomic batch. undo then holds a copy of each row
+	// before each change.
+	atomic bool
+	undo   []streamRow
+}
+
+// pendingFrame is a row to insert into channel_frames.
+type pendingFrame struct {
+	*publication
+	streamID, sequence, created int64
+}
+
+type keyName struct {
+	backlog.StreamName
+	key string
+}
+
+// keyRow is a row of idempotency_keys.
+type keyRow struct {
+	digest   []byte
+	position backlog.Position
+}
+
+// trimEvery is the number of frames between trims of a stream, which amortizes the cost
+// of deleting.
+const trimEvery = 64
+
+// begin resets t for reuse.
+func (t *transaction) begin(s *Store, statements *statements) {
+	t.store, t.statements, t.now = s, statements, s.clock.now().UnixMicro()
+	if t.rows == nil {
+		t.rows, t.keys = map[backlog.StreamName]*streamRow{}, map[keyName]keyRow{}
+	}
+	clear(t.rows)
+	clear(t.keys)
+	clear(t.order)
+	clear(t.frames)
+	clear(t.newKeys)
+	t.order, t.frames, t.newKeys, t.retired, t.undo = t.order[:0], t.frames[:0], t.newKeys[:0], t.retired[:0], t.undo[:0]
+	t.announcements = nil // now owned by the bus
+}
+
+// run applies and writes items. On error the transaction must be rolled back.
+func (t *transaction) run(ctx context.Context, items []*item) error {
+	for _, it := range items {
+		if err := t.apply(ctx, it); err != nil {
+			return err
+		}
+	}
+	return t.write(ctx)
+}
+
+func (t *transaction) apply(ctx context.Context, it *item) (err error) {
+	switch {
+	case it.close != nil:
+		it.rejection, err = t.applyClose(ctx, it.close)
+	case it.atomic:
+		it.rejection, err = t.applyBatch(ctx, it.publications)
+	default:
+		it.rejection, err = t.applyPublication(ctx, &it.publications[0])
+	}
+	return err
+}
+
+// applyPublication applies one frame. rejection fails only that frame, whereas err fails
+// the transaction. Ephemeral frames are never rejected.
+func (t *transaction) applyPublication(ctx context.Context, p *publication) (rejection, err error) {
+	row, err := t.row(ctx, p.Stream)
+	if err != nil {
+		return nil, err
+	}
+	if p.Ephemeral {
+		t.applyEphemeral(row, p)
+		return nil, nil
+	}
+	// Check the key first: a retry gets its original result even if the stream has
+	// advanced or closed.
+	if p.digest != nil {
+		known, err := t.key(ctx, keyName{p.Stream, p.IdempotencyKey})
+		switch {
+		case err != nil:
+			return nil, err
+		case known.digest != nil && !bytes.Equal(known.digest, p.digest):
+			return &backlog.KeyConflictError{Position: known.position}, nil
+		case known.digest != nil:
+			p.outcome = backlog.Outcome{Position: known.position, Duplicate: true}
+			return nil, nil
+		}
+	}
+	head := row.expectedHead()
+	if e := p.Expected; e != nil && (e.Sequence != head.Sequence || e.Epoch != nil && *e.Epoch != head.Epoch) {
+		return &backlog.ExpectationError{Head: head}, nil
+	}
+	if head.Sequence == backlog.MaxPositionValue {
+		return backlog.ErrSequenceExhausted, nil
+	}
+	t.appendFrame(row, p)
+	return nil, nil
+}
+
+// appendFrame assigns the stream's next sequence number to p.
+func (t *transaction) appendFrame(row *streamRow, p *publication) {
+	t.saveUndo(row)
+	t.open(row)
+	row.head++
+	row.headOrigin = int64(t.store.origin)
+	row.storedBytes += int64(len(p.Payload))
+	created := row.touch(t.now)
+	p.outcome = backlog.Outcome{Position: row.position()}
+	t.frames = append(t.frames, pendingFrame{publication: p, streamID: row.streamID, sequence: row.head, created: created})
+	if p.digest != nil {
+		name := keyName{p.Stream, p.IdempotencyKey}
+		t.keys[name] = keyRow{p.digest, p.outcome.Position}
+		t.newKeys = append(t.newKeys, name)
+	}
+	t.announce(backlog.AnnounceFrame, row, p, created)
+}
+
+// applyEphemeral announces an ephemeral frame at the stream's current head. It changes
+// the row only to create, reopen or flag the stream, and to record activity once per
+// backlog.UseInterval.
+func (t *transaction) applyEphemeral(row *streamRow, p *publication) {
+	if !row.exists || row.closed || !row.ephemeral {
+		t.saveUndo(row)
+		t.open(row)
+		row.ephemeral, row.fullUpdate = true, true
+		row.touch(t.now)
+	}
+	if row.updated < t.now-backlog.UseInterval.Microseconds() {
+		t.saveUndo(row)
+		row.touch(t.now)
+	}
+	p.outcome = backlog.Outcome{} // ephemeral frames have no position
+	t.announce(backlog.AnnounceEphemeral, row, p, max(row.updated, t.now))
+}
+
+// open creates or reopens the stream if necessary.
+func (t *transaction) open(row *streamRow) {
+	switch origin := int64(t.store.origin); {
+	case !row.exists:
+		row.create(origin, t.now)
+	case row.closed:
+		t.retired = append(t.retired, *row)
+		row.reopen(origin)
+	}
+}
+
+// announce queues an announcement of p at the stream's head.
+func (t *transaction) announce(kind backlog.AnnouncementKind, row *streamRow, p *publication, created int64) {
+	t.announcements = append(t.announcements, backlog.Announcement{
+		Kind: kind, Stream: p.Stream, StreamEpoch: uint64(row.epoch), Origin: t.store.origin,
+		Frame: backlog.Frame{
+			Position: row.position(), Ephemeral: p.Ephemeral, ContentType: p.ContentType, EventType: p.EventType,
+			Headers: p.Headers, Payload: p.Payload, Created: timeOf(created),
+		},
+	})
+}
+
+// applyBatch applies all of a batch or none of it. If its durable frames are all
+// duplicates it succeeds without republishing its ephemeral frames.
+func (t *transaction) applyBatch(ctx context.Context, batch []publication) (rejection, err error) {
+	before := t.savepoint()
+	t.atomic = true
+	defer func() { t.atomic, t.undo = false, t.undo[:0] }()
+	durable, duplicates := 0, 0
+	for i := range batch {
+		rejection, err = t.applyPublication(ctx, &batch[i])
+		if err != nil {
+			return nil, err
+		}
+		if rejection != nil {
+			rejection = &backlog.BatchError{Index: i, Err: rejection}
+			break
+		}
+		if !batch[i].Ephemeral {
+			durable++
+		}
+		if batch[i].outcome.Duplicate {
+			duplicates++
+		}
+	}
+	if rejection == nil && duplicates == 0 {
+		return nil, nil
+	}
+	if rejection == nil && duplicates < durable {
+		rejection = backlog.ErrPartlyDuplicate
+	}
+	t.rollbackTo(before)
+	return rejection, nil
+}
+
+// savepoint records the lengths of a transaction's pending changes.
+type savepoint struct{ frames, newKeys, retired, announcements int }
+
+func (t *transaction) savepoint() savepoint {
+	return savepoint{len(t.frames), len(t.newKeys), len(t.retired), len(t.announcements)}
+}
+
+// rollbackTo undoes the current batch.
+func (t *transaction) rollbackTo(to savepoint) {
+	for i := len(t.undo) - 1; i >= 0; i-- {
+		*t.rows[t.undo[i].name] = t.undo[i]
+	}
+	for _, name := range t.newKeys[to.newKeys:] {
+		t.keys[name] = keyRow{}
+	}
+	t.frames, t.newKeys = t.frames[:to.frames], t.newKeys[:to.newKeys]
+	t.retired, t.announcements = t.retired[:to.retired], t.announcements[:to.announcements]
+}
+
+// saveUndo must be called before a publication changes row.
+func (t *transaction) saveUndo(row *streamRow) {
+	if t.atomic {
+		t.undo = append(t.undo, *row)
+	}
+}
+
+func (t *transaction) applyClose(ctx context.Context, c *closeRequest) (rejection, err error) {
+	row, err := t.row(ctx, c.stream)
+	if err != nil {
+		return nil, err
+	}
+	last := row.position()
+	switch {
+	case row.exists && c.epoch != nil && *c.epoch != last.Epoch:
+		return &backlog.ExpectationError{Head: last}, nil
+	case !row.exists || row.closed:
+		c.outcome = backlog.CloseOutcome{Last: last, AlreadyClosed: true}
+		return nil, nil
+	}
+	row.close(t.now)
+	c.outcome = backlog.CloseOutcome{Last: last}
+	t.announcements = append(t.announcements, backlog.Announcement{
+		Kind: backlog.AnnounceClosed, Stream: c.stream, StreamEpoch: uint64(row.epoch), Origin: uint64(row.headOrigin),
+		Frame: backlog.Frame{Position: last},
+	})
+	return nil, nil
+}
+
+// row returns the stream's working copy, reading it on first use.
+func (t *transaction) row(ctx context.Context, name backlog.StreamName) (*streamRow, error) {
+	if row := t.rows[name]; row != nil {
+		return row, nil
+	}
+	row, err := readRow(ctx, t.statements, name)
+	if err != nil {
+		return nil, err
+	}
+	t.rows[name] = row
+	t.order = append(t.order, row)
+	return row, nil
+}
+
+// key looks up an idempotency key. The digest is nil if the key is unused.
+func (t *transaction) key(ctx context.Context, name keyName) (keyRow, error) {
+	if known, ok := t.keys[name]; ok {
+		return known, nil
+	}
+	s := t.statements
+	values, err := s.query(ctx, s.selectKey, 3, name.Channel, name.Scope, name.key)
+	if err != nil || values == nil {
+		return keyRow{}, err
+	}
+	digest, ok := values[0].([]byte)
+	epoch, ok1 := values[1].(int64)
+	sequence, ok2 := values[2].(int64)
+	if !ok || !ok1 || !ok2 {
+		return keyRow{}, fmt.Errorf("idempotency_keys row has unexpected types %T, %T and %T", values[0], values[1], values[2])
+	}
+	known := keyRow{digest, backlog.Position{Epoch: uint64(epoch), Sequence: uint64(sequence)}}
+	t.keys[name] = known
+	return known, nil
+}
+
+// hasWrites reports whether the transaction changes any stored data.
+func (t *transaction) hasWrites() bool {
+	return slices.ContainsFunc(t.order, func(row *streamRow) bool { return row.changed })
+}
+
+// write executes the pending changes.
+func (t *transaction) write(ctx context.Context) error {
+	s := t.statements
+	for i := range t.frames {
+		f := &t.frames[i]
+		var headers driver.Value
+		if f.headers != "" {
+			headers = f.headers
+		}
+		if err := s.exec(ctx, s.insertFrame, f.streamID, f.sequence, int64(len(f.Payload)), int64(t.store.origin), f.created,
+			f.ContentType, f.EventType, headers, f.Payload); err != nil {
+			return err
+		}
+	}
+	for _, k := range t.newKeys {
+		known := t.keys[k]
+		if err := s.exec(ctx, s.insertKey, k.Channel, k.Scope, k.key, known.digest,
+			int64(known.position.Epoch), int64(known.position.Sequence), t.now); err != nil {
+			return err
+		}
+	}
+	for i := range t.retired {
+		r := &t.retired[i]
+		if err := s.exec(ctx, s.insertRetired, r.streamID, r.name.Channel, r.name.Scope, r.epoch, r.head, r.headOrigin, r.floor, r.floorOrigin,
+			r.created, t.now); err != nil {
+			return err
+		}
+	}
+	for _, row := range t.order {
+		if row.changed {
+			if err := row.write(ctx, s); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// trim trims each stream whose head crossed a multiple of trimEvery.
+func (t *transaction) trim(ctx context.Context, conn *sql.Conn) error {
+	for _, row := range t.order {
+		if !row.changed || row.initialHead/trimEvery == row.head/trimEvery {
+			continue
+		}
+		if uint64(row.head-row.floor) <= t.store.bounds(row.name.Channel).Backlog {
+			continue
+		}
+		if _, err := t.store.trim(ctx, conn, row.name.Channel, row.name.Scope); err != nil {
+			return fmt.Errorf("trim: %w", err)
+		}
+	}
+	return nil
+}
+
+// streamRow is a write transaction's working copy of a row of streams.
+type streamRow struct {
+	name   backlog.StreamName
+	exists bool
+
+	streamID, epoch, previousEpoch int64
+	head, headOrigin               int64
+	floor, floorOrigin             int64
+	closed, everClosed, ephemeral  bool
+	hasPrevious                    bool
+	storedBytes                    int64
+	created, updated, closedAt     int64 // closedAt is null unless closed
+
+	// stored means the row is in the table, changed that it must be written back, and
+	// fullUpdate that advanceStreamSQL does not cover the changes.
+	stored, changed, fullUpdate bool
+	// initialHead is the head before this transaction, or 0 if it started the epoch.
+	initialHead int64
+}
+
+// selectStreamColumns is how many columns selectStreamSQL has.
+const selectStreamColumns = 14
+
+// readRow reads a stream's row. If there is none, the result has exists unset.
+func readRow(ctx context.Context, s *statements, name backlog.StreamName) (*streamRow, error) {
+	r := &streamRow{name: name}
+	values, err := s.query(ctx, s.selectStream, selectStreamColumns, name.Channel, name.Scope)
+	if err != nil || values == nil {
+		return r, err
+	}
+	var n [selectStreamColumns]int64
+	for i, v := range values {
+		var ok bool
+		if n[i], ok = v.(int64); !ok && v != nil {
+			return nil, fmt.Errorf("column %d of streams has unexpected type %T", i, v)
+		}
+	}
+	r.exists, r.stored = true, true
+	r.streamID, r.epoch, r.previousEpoch, r.hasPrevious = n[0], n[1], n[2], values[2] != nil
+	r.head, r.headOrigin, r.floor, r.floorOrigin, r.initialHead = n[3], n[4], n[5], n[6], n[3]
+	r.closed, r.everClosed, r.ephemeral = n[7] != 0, n[8] != 0, n[9] != 0
+	r.storedBytes, r.created, r.updated, r.closedAt = n[10], n[11], n[12], n[13]
+	return r, nil
+}
+
+func (r *streamRow) write(ctx context.Context, s *statements) error {
+	if r.stored && !r.fullUpdate {
+		return s.exec(ctx, s.advanceStream, r.head, r.headOrigin, r.storedBytes, r.updated, r.name.Channel, r.name.Scope)
+	}
+	statement := s.updateStream
+	if !r.stored {
+		statement = s.insertStream
+	}
+	var previous, closedAt driver.Value
+	if r.hasPrevious {
+		previous = r.previousEpoch
+	}
+	if r.closed {
+		closedAt = r.closedAt
+	}
+	return s.exec(ctx, statement, r.streamID, r.epoch, previous, r.head, r.headOrigin, r.floor, r.floorOrigin,
+		r.closed, r.everClosed, r.ephemeral, r.storedBytes, r.created, r.updated, closedAt, r.name.Channel, r.name.Scope)
+}
+
+// position returns the head's position.
+func (r *streamRow) position() backlog.Position {
+	if !r.exists {
+		return backlog.Position{}
+	}
+	return backlog.Position{Epoch: uint64(r.epoch ^ r.headOrigin), Sequence: uint64(r.head)}
+}
+
+// expectedHead returns the position that an Expectation must match: 0-0 if the stream is
+// closed or does not exist.
+func (r *streamRow) expectedHead() backlog.Position {
+	if r.closed || r.head == 0 && !r.ephemeral {
+		return backlog.Position{}
+	}
+	return r.position()
+}
+
+func (r *streamRow) create(origin, now int64) {
+	r.exists = true
+	r.created, r.updated = now, now
+	r.startEpoch(origin)
+}
+
+func (r *streamRow) reopen(origin int64) {
+	r.previousEpoch, r.hasPrevious = r.epoch, true
+	r.closed = false
+	r.startEpoch(origin)
+}
+
+func (r *streamRow) startEpoch(origin int64) {
+	r.streamID = rand.Int64N(epochBit)
+	r.epoch = rand.Int64N(epochBit) | epochBit
+	r.head, r.floor, r.initialHead, r.storedBytes = 0, 0, 0, 0
+	r.headOrigin, r.floorOrigin = origin, origin
+	r.fullUpdate = true
+}
+
+func (r *streamRow) close(now int64) {
+	r.closed, r.everClosed, r.fullUpdate = true, true, true
+	r.closedAt = r.touch(now)
+}
+
+// touch marks the row as changed and returns the change's timestamp. Timestamps within a
+// stream never decrease, even if the clock steps back.
+func (r *streamRow) touch(now int64) int64 {
+	r.updated = max(r.updated, now)
+	r.changed = true
+	return r.updated
+}

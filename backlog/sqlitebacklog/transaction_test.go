@@ -1,0 +1,452 @@
+package sqlitebacklog
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"reflect"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/hub"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// operation is a publish, an atomic batch or a close.
+type operation struct {
+	batch   []backlog.Publication // a single frame unless atomic
+	atomic  bool
+	closing *backlog.StreamName
+}
+
+// randomOperations generates operations that collide on streams and keys.
+func randomOperations(random *rand.Rand, n int) []operation {
+	stream := func() backlog.StreamName { return backlog.StreamName{Channel: fmt.Sprint("s", random.IntN(3))} }
+	publication := func() backlog.Publication {
+		p := backlog.Publication{Stream: stream(), Payload: fmt.Append(nil, random.IntN(3))}
+		if random.IntN(3) == 0 {
+			p.Ephemeral = true
+			return p
+		}
+		if random.IntN(2) == 0 {
+			p.IdempotencyKey = fmt.Sprint("key ", random.IntN(6))
+		}
+		if random.IntN(3) == 0 {
+			p.Expected = &backlog.Expectation{Sequence: uint64(random.IntN(6))}
+		}
+		return p
+	}
+	ops := make([]operation, n)
+	for i := range ops {
+		switch random.IntN(5) {
+		case 0:
+			name := stream()
+			ops[i].closing = &name
+		case 1, 2:
+			ops[i].atomic = true
+			for range 1 + random.IntN(5) {
+				ops[i].batch = append(ops[i].batch, publication())
+			}
+		default:
+			ops[i].batch = []backlog.Publication{publication()}
+		}
+	}
+	return ops
+}
+
+// run performs the operation and describes its result, omitting the random epochs.
+func (w *operation) run(ctx context.Context, s backlog.Store) string {
+	switch {
+	case w.closing != nil:
+		o, err := s.CloseStream(ctx, *w.closing, nil)
+		return fmt.Sprint("closed after ", o.Last.Sequence, o.AlreadyClosed, err)
+	case w.atomic:
+		outcomes, err := s.PublishBatch(ctx, w.batch)
+		text := "batch " + describeError(err)
+		for _, o := range outcomes {
+			text += fmt.Sprint(" ", o.Position.Sequence, o.Duplicate)
+		}
+		return text
+	default:
+		o, err := backlog.Publish(ctx, s, w.batch[0])
+		return fmt.Sprint("publish ", o.Position.Sequence, o.Duplicate, " ", describeError(err))
+	}
+}
+
+// describeError formats err without epochs.
+func describeError(err error) string {
+	text := ""
+	var batch *backlog.BatchError
+	if errors.As(err, &batch) {
+		text = fmt.Sprint("frame ", batch.Index, " ")
+	}
+	var conflict *backlog.KeyConflictError
+	var unexpected *backlog.ExpectationError
+	switch {
+	case errors.As(err, &conflict):
+		return text + fmt.Sprint("conflict with ", conflict.Position.Sequence)
+	case errors.As(err, &unexpected):
+		return text + fmt.Sprint("head is ", unexpected.Head.Sequence)
+	default:
+		return text + fmt.Sprint(err)
+	}
+}
+
+// dumpRows returns the store's rows without random values or timestamps.
+func dumpRows(t *testing.T, s *runningStore) (rows []string) {
+	t.Helper()
+	for _, statement := range []string{
+		`select 'stream ' || channel || ' ' || head || ' ' || floor || ' ' || closed || ' ' || ever_closed || ' ' || ephemeral || ' ' || stored_bytes
+			|| ' ' || (previous_epoch is null) || ' ' || (closed_at is null) from streams order by channel`,
+		`select 'frame ' || coalesce(s.channel, r.channel || ' retired') || ' ' || f.sequence || ' ' || f.size || ' ' || hex(f.payload) from channel_frames f
+			left join streams s on s.stream_id = f.stream_id left join retired_streams r on r.stream_id = f.stream_id order by f.id`,
+		`select 'retired ' || channel || ' ' || head from retired_streams order by channel, head`,
+		`select 'key ' || channel || ' ' || key || ' ' || sequence from idempotency_keys order by channel, key`,
+	} {
+		result, err := s.reader.QueryContext(t.Context(), statement)
+		require.NoError(t, err)
+		defer result.Close()
+		for result.Next() {
+			var row string
+			require.NoError(t, result.Scan(&row))
+			rows = append(rows, row)
+		}
+	}
+	return rows
+}
+
+// Running operations in one transaction must produce the same results, rows and
+// announcements as running each in its own.
+func TestTransaction_GroupedMatchesSeparate(t *testing.T) {
+	t.Parallel()
+	for range testenv.Scale(3, 10) {
+		seed := rand.Uint64()
+		t.Logf("seed %d", seed)
+		ops := randomOperations(rand.New(rand.NewPCG(seed, 0)), 40)
+		separate := openRunning(t, Config{Path: tempPath(t)})
+		drainSeparate := collect(t, separate.Store)
+		var want []string
+		for i := range ops {
+			want = append(want, ops[i].run(t.Context(), separate))
+		}
+		grouped := openPaused(t, Config{})
+		drainGrouped := collect(t, grouped.Store)
+		got := make([]string, len(ops))
+		done := make(chan struct{})
+		queued := 0
+		for i := range ops {
+			go func() {
+				got[i] = ops[i].run(t.Context(), grouped)
+				done <- struct{}{}
+			}()
+			queued += max(1, len(ops[i].batch))
+			testenv.Eventually(t, "the item is queued", func() bool { return grouped.queuedFrames() == queued })
+		}
+		grouped.release()
+		for range ops {
+			<-done
+		}
+		require.Equal(t, want, got)
+		require.Equal(t, dumpRows(t, separate), dumpRows(t, grouped.runningStore))
+		require.Equal(t, summarize(drainSeparate()), summarize(drainGrouped()))
+		separate.stop()
+		grouped.stop()
+	}
+}
+
+func ephemeralFrame(channel, payload string) backlog.Publication {
+	p := frame(channel, payload)
+	p.Ephemeral = true
+	return p
+}
+
+func publishEphemeral(tb testing.TB, s backlog.Store, channel, payload string) {
+	tb.Helper()
+	if o, err := backlog.Publish(tb.Context(), s, ephemeralFrame(channel, payload)); err != nil || o != (backlog.Outcome{}) {
+		tb.Fatalf("publish an ephemeral frame to %q: %v, %v", channel, o, err)
+	}
+}
+
+// collectingSink stores announcements until they are drained.
+type collectingSink struct {
+	recordingSink
+	list []backlog.Announcement
+	// marked signals that drain's marker has arrived.
+	marked chan struct{}
+}
+
+const markerChannel = "marker"
+
+func newCollectingSink() *collectingSink { return &collectingSink{marked: make(chan struct{}, 1)} }
+
+func (s *collectingSink) Announce(announcements []backlog.Announcement) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, a := range announcements {
+		if a.Stream.Channel == markerChannel {
+			s.marked <- struct{}{}
+			continue
+		}
+		s.list = append(s.list, a)
+	}
+}
+
+// drain publishes a marker frame, then returns and clears the announcements before it.
+func (s *collectingSink) drain(ctx context.Context, store backlog.Store) ([]backlog.Announcement, error) {
+	if _, err := backlog.Publish(ctx, store, ephemeralFrame(markerChannel, "")); err != nil {
+		return nil, err
+	}
+	select {
+	case <-s.marked:
+	case <-time.After(testenv.Timeout):
+		return nil, errors.New("timed out waiting for the marker")
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	list := s.list
+	s.list = nil
+	return list, nil
+}
+
+// collect runs the store's bus with a collectingSink and returns its drain function.
+func collect(t *testing.T, s *Store) (drain func() []backlog.Announcement) {
+	t.Helper()
+	sink := newCollectingSink()
+	t.Cleanup(runBus(t, s.bus, sink))
+	_, err := s.bus.Ensure(t.Context())
+	require.NoError(t, err)
+	return func() []backlog.Announcement {
+		t.Helper()
+		list, err := sink.drain(context.Background(), s)
+		require.NoError(t, err)
+		return list
+	}
+}
+
+// summarize formats announcements without their random epochs, flagging inconsistent
+// ones.
+func summarize(announcements []backlog.Announcement) []string {
+	list := make([]string, len(announcements))
+	for i, a := range announcements {
+		kind := map[backlog.AnnouncementKind]string{
+			backlog.AnnounceFrame: "durable", backlog.AnnounceEphemeral: "ephemeral", backlog.AnnounceClosed: "closed",
+		}[a.Kind]
+		if a.Frame.Position.Epoch != a.StreamEpoch^a.Origin || a.Frame.Ephemeral != (a.Kind == backlog.AnnounceEphemeral) {
+			kind = fmt.Sprintf("wrong %+v", a)
+		}
+		list[i] = strings.TrimSpace(fmt.Sprintf("%s %s%d %s", kind, a.Stream.Channel, a.Frame.Position.Sequence, a.Frame.Payload))
+	}
+	return list
+}
+
+// Durable frames, ephemeral frames and closes are announced in submission order, whether
+// or not they share a transaction.
+func TestTransaction_AnnouncementOrder(t *testing.T) {
+	t.Parallel()
+	steps := []func(ctx context.Context, s *Store) error{
+		publishStep(ephemeralFrame("a", "x")), publishStep(ephemeralFrame("a", "x")), publishStep(frame("a", "1")), publishStep(ephemeralFrame("a", "x")),
+		publishStep(ephemeralFrame("b", "x"), frame("b", "1"), ephemeralFrame("a", "x"), ephemeralFrame("a", "x"), frame("a", "2"), ephemeralFrame("b", "x")),
+		publishStep(frame("a", "3")), publishStep(ephemeralFrame("a", "")), closeStep("a"), publishStep(ephemeralFrame("a", "x")), publishStep(frame("a", "1")),
+		publishStep(ephemeralFrame("b", "y"), ephemeralFrame("b", "y")), closeStep("b"), publishStep(ephemeralFrame("b", "z"), frame("b", "1"), ephemeralFrame("b", "z")),
+	}
+	want := []string{
+		"ephemeral a0 x", "ephemeral a0 x", "durable a1 1", "ephemeral a1 x",
+		"ephemeral b0 x", "durable b1 1", "ephemeral a1 x", "ephemeral a1 x", "durable a2 2", "ephemeral b1 x",
+		"durable a3 3", "ephemeral a3", "closed a3", "ephemeral a0 x", "durable a1 1",
+		"ephemeral b1 y", "ephemeral b1 y", "closed b1", "ephemeral b0 z", "durable b1 1", "ephemeral b1 z",
+	}
+	t.Run("separate transactions", func(t *testing.T) {
+		s := openRunning(t, fileConfig(t))
+		drain := collect(t, s.Store)
+		for _, step := range steps {
+			assert.NoError(t, step(t.Context(), s.Store))
+		}
+		require.Equal(t, want, summarize(drain()))
+	})
+	t.Run("one transaction", func(t *testing.T) {
+		s := openPaused(t, Config{})
+		drain := collect(t, s.Store)
+		var wg sync.WaitGroup
+		for i, step := range steps {
+			wg.Go(func() {
+				assert.NoError(t, step(t.Context(), s.Store))
+			})
+			testenv.Eventually(t, "the item is queued", func() bool { return s.queuedItems() == i+1 })
+		}
+		s.release()
+		wg.Wait()
+		require.Equal(t, 1, query[int](t, s.runningStore, "select count(distinct created) from channel_frames"))
+		require.Equal(t, want, summarize(drain()))
+	})
+}
+
+// publishStep returns a step that publishes one frame or an atomic batch.
+func publishStep(batch ...backlog.Publication) func(ctx context.Context, s *Store) error {
+	return func(ctx context.Context, s *Store) error {
+		if len(batch) == 1 {
+			_, err := backlog.Publish(ctx, s, batch[0])
+			return err
+		}
+		_, err := s.PublishBatch(ctx, batch)
+		return err
+	}
+}
+
+func closeStep(channel string) func(ctx context.Context, s *Store) error {
+	return func(ctx context.Context, s *Store) error {
+		_, err := s.CloseStream(ctx, backlog.StreamName{Channel: channel}, nil)
+		return err
+	}
+}
+
+func (s *Store) queuedItems() int {
+	s.committer.mu.Lock()
+	defer s.committer.mu.Unlock()
+	return s.committer.waiting.Len()
+}
+
+func TestTransaction_UndoneBatchAnnouncesNothing(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, fileConfig(t))
+	drain := collect(t, s.Store)
+	known, late := frame("a", "known"), frame("a", "late")
+	known.IdempotencyKey = "key"
+	late.Expected = &backlog.Expectation{Sequence: 7}
+	batch := func(last ...backlog.Publication) error {
+		_, err := s.PublishBatch(t.Context(), append([]backlog.Publication{ephemeralFrame("a", "x"), ephemeralFrame("b", "x")}, last...))
+		return err
+	}
+	require.NoError(t, batch(known))
+	require.Equal(t, []string{"ephemeral a0 x", "ephemeral b0 x", "durable a1 known"}, summarize(drain()))
+	if err := batch(frame("b", "1"), late); !errors.As(err, new(*backlog.ExpectationError)) {
+		t.Errorf("a wrong expectation: %v", err)
+	}
+	require.ErrorIs(t, batch(known, frame("b", "1")), backlog.ErrPartlyDuplicate)
+	require.NoError(t, batch(known))
+	require.Empty(t, summarize(drain()))
+}
+
+// An ephemeral frame is announced intact, at the head's position, even if the head was
+// written under an earlier origin.
+func TestEphemeral_Content(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, fileConfig(t))
+	stream := backlog.StreamName{Channel: "c", Scope: "s"}
+	_, err := publishText(s.Store, stream, "1")
+	require.NoError(t, err)
+	s = s.reopen(t)
+	drain := collect(t, s.Store)
+	large := make([]byte, backlog.DefaultMaxFrameBytes)
+	for i := range large {
+		large[i] = byte(i)
+	}
+	before := time.Now().Truncate(time.Microsecond)
+	for _, p := range []backlog.Publication{
+		{Payload: large, ContentType: "t", EventType: "e", Headers: map[string]string{"a": "1", "b": ""}},
+		{Payload: []byte("\x00\xff\ufeff")}, {Headers: map[string]string{}}, {},
+	} {
+		p.Stream, p.Ephemeral = stream, true
+		want := backlog.Frame{Ephemeral: true, ContentType: p.ContentType, EventType: p.EventType, Payload: slices.Clone(p.Payload)}
+		if want.Payload == nil {
+			want.Payload = []byte{}
+		}
+		if len(p.Headers) > 0 {
+			want.Headers = map[string]string{"a": "1", "b": ""}
+		}
+		_, err := backlog.Publish(t.Context(), s, p)
+		require.NoError(t, err)
+		clear(p.Payload) // the store must have copied it
+		clear(p.Headers)
+		state := s.loadOne(t, backlog.LoadRequest{Stream: stream}).State
+		want.Position = state.Head
+		got := drain()
+		require.Len(t, got, 1)
+		created := got[0].Frame.Created
+		if created.Before(before) || created.After(time.Now()) || created.Location() != time.UTC {
+			t.Errorf("created at %v", created)
+		}
+		got[0].Frame.Created = time.Time{}
+		if a := (backlog.Announcement{
+			Kind: backlog.AnnounceEphemeral, Stream: stream, StreamEpoch: state.StreamEpoch, Origin: s.origin, Frame: want,
+		}); !reflect.DeepEqual(got[0], a) {
+			t.Errorf("announced %.300q, want %.300q", fmt.Sprintf("%+v", got[0]), fmt.Sprintf("%+v", a))
+		}
+		if want.Position.Sequence != 1 || want.Position.Epoch == state.StreamEpoch^s.origin {
+			t.Errorf("head %v should have the previous origin", want.Position)
+		}
+	}
+}
+
+func TestEphemeral_TimestampsAfterClockStep(t *testing.T) {
+	t.Parallel()
+	fake := newFakeClock()
+	s := openRunningAt(t, fileConfig(t), &fake.clock)
+	drain := collect(t, s.Store)
+	publishEphemeral(t, s, "a", "x")
+	fake.advance(time.Minute)
+	publish(t, s, "a", "1")
+	stored := s.loadOne(t, allFrames(backlog.StreamName{Channel: "a"})).Frames[0].Created
+	fake.step(-time.Hour)
+	publishEphemeral(t, s, "a", "x")
+	fake.step(2 * time.Hour)
+	publishEphemeral(t, s, "a", "x")
+	var got []time.Duration
+	for _, a := range drain() {
+		got = append(got, a.Frame.Created.Sub(stored))
+	}
+	require.Equal(t, []time.Duration{-time.Minute, 0, 0, time.Hour}, got)
+}
+
+func TestEphemeral_OnlyFirstWrites(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, fileConfig(t))
+	publishEphemeral(t, s, "a", "first")
+	publish(t, s, "b", "x")
+	publishEphemeral(t, s, "b", "first")
+	// Any write would grow the WAL.
+	before, rows := s.walBytes(t), dumpRows(t, s)
+	for i := range 10 {
+		publishEphemeral(t, s, "a", strings.Repeat("x", 10_000))
+		publishEphemeral(t, s, "b", fmt.Sprint(i))
+	}
+	require.Equal(t, before, s.walBytes(t))
+	require.Equal(t, rows, dumpRows(t, s))
+}
+
+// Live subscribers receive ephemeral frames in order; replays omit them.
+func TestEphemeral_HubDelivery(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, fileConfig(t))
+	h := runHub(t, s.Store)
+	sub := h.Subscribe(backlog.StreamName{Channel: "a"}, hub.Oldest())
+	defer sub.Close()
+	if _, err := sub.Next(t.Context(), 1); err != nil { // Subscribed
+		t.Fatal(err)
+	}
+	publishEphemeral(t, s, "a", "x")
+	publishEphemeral(t, s, "a", "x")
+	publish(t, s, "a", "1")
+	_, err := s.PublishBatch(t.Context(), []backlog.Publication{ephemeralFrame("a", "y"), frame("a", "2"), ephemeralFrame("a", "z"), ephemeralFrame("a", "z")})
+	require.NoError(t, err)
+	publish(t, s, "a", "3")
+	got := []string{}
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	defer cancel()
+	for want := []string{"x", "x", "1", "y", "2", "z", "z", "3"}; len(got) < len(want); {
+		d, err := sub.Next(ctx, 1<<20)
+		require.NoError(t, err)
+		for _, f := range d.Frames {
+			got = append(got, string(f))
+		}
+		require.Equal(t, want[:min(len(got), len(want))], got)
+	}
+	expectReplay(t, h, "a", 3)
+}
