@@ -263,7 +263,7 @@ func (c *committer) fail(items []*item, err error) {
 	// Corruption affects only some pages. It is logged separately, as are missing files.
 	if !c.failing && len(items) > 0 && !isCorruption(err) && !errors.Is(err, errFileReplaced) {
 		c.failing = true
-		c.store.logger.Warn("publishing failed", "file", c.store.Path(), "error", err)
+		c.store.logger.Warn("publish transaction failed", "file", c.store.Path(), "error", err)
 	}
 	for _, it := range items {
 		it.rejection = err

@@ -52,7 +52,7 @@ func TestPing_ExternalLock(t *testing.T) {
 		testenv.Eventually(t, "ping recovers", func() bool { return s.Ping(t.Context()) == nil })
 	}
 	require.EqualValues(t, 2, publish(t, s, "a", "2").Sequence)
-	require.Len(t, log.Lines("publishing failed"), 1)
+	require.Len(t, log.Lines("publish transaction failed"), 1)
 	require.Len(t, log.Lines("publishing recovered"), 1)
 	require.Len(t, log.Lines(errLocked.Error()), 1)
 }

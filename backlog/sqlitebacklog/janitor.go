@@ -67,7 +67,7 @@ func (s *Store) runJanitor(ctx context.Context) error {
 		}
 		// Log only the first failure of an outage.
 		if err != nil && !failed {
-			s.logger.Warn("retention sweep failed; retrying", "file", s.Path(), "error", err)
+			s.logger.Warn("failed to remove expired frames and keys; will retry", "file", s.Path(), "error", err)
 		}
 		failed = err != nil
 	}

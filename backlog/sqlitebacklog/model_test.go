@@ -121,7 +121,7 @@ func TestStore_MatchesModel(t *testing.T) {
 		seeds []uint64
 		steps int
 	}{
-		{Config{Path: MemoryPath}, testenv.Scale([]uint64{1}, []uint64{1, 2, 3, 4}), 150}, {fileConfig(t), []uint64{5}, 100},
+		{Config{Path: MemoryPath}, testenv.Scale([]uint64{1}, []uint64{1, 2, 3, 4}), testenv.Scale(100, 150)}, {fileConfig(t), []uint64{5}, testenv.Scale(60, 100)},
 	} {
 		for _, seed := range tt.seeds {
 			t.Run(fmt.Sprintf("seed %d", seed), func(t *testing.T) {

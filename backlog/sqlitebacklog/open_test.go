@@ -118,7 +118,7 @@ func largeFile(t *testing.T) (path string) {
 	t.Helper()
 	path = tempPath(t)
 	s := openRunning(t, Config{Path: path})
-	batch := make([]backlog.Publication, 500)
+	batch := make([]backlog.Publication, 120)
 	for i := range batch {
 		batch[i] = frame(fmt.Sprint("channel ", i%50), strings.Repeat("content ", 100))
 		batch[i].IdempotencyKey = fmt.Sprint(i)

@@ -166,7 +166,7 @@ func (s *Store) setDefaultBacklog(ctx context.Context, frames uint64) error {
 	if err != nil {
 		return err
 	}
-	s.logger.Info("the default backlog was changed", "file", s.Path(), "frames", frames)
+	s.logger.Info("default backlog changed", "file", s.Path(), "frames", frames)
 	return nil
 }
 

@@ -90,7 +90,7 @@ func TestStore_DiskFull(t *testing.T) {
 		t.Errorf("publish a batch: %v", err)
 	}
 	assert.NoError(t, checkFrameCount(s.Store, "a", stored))
-	require.Len(t, log.Lines("publishing failed"), 1)
+	require.Len(t, log.Lines("publish transaction failed"), 1)
 	require.Empty(t, log.Lines("publishing recovered"))
 	again, err := backlog.Publish(t.Context(), s, known)
 	require.NoError(t, err)
@@ -100,11 +100,11 @@ func TestStore_DiskFull(t *testing.T) {
 	if _, err := publishText(s.Store, backlog.StreamName{Channel: "b"}, strings.Repeat("x", 10_000)); !errors.Is(err, backlog.ErrDiskFull) {
 		t.Errorf("publish while still full: %v", err)
 	}
-	require.Len(t, log.Lines("publishing failed"), 1)
+	require.Len(t, log.Lines("publish transaction failed"), 1)
 	require.Empty(t, log.Lines("publishing recovered"))
 	limit(1 << 30)
 	assert.NoError(t, checkRecovered(s.Store, "a", stored))
-	require.Len(t, log.Lines("publishing failed"), 1)
+	require.Len(t, log.Lines("publish transaction failed"), 1)
 	require.Len(t, log.Lines("publishing recovered"), 1)
 }
 

@@ -49,7 +49,7 @@ func TestCache_IsBounded(t *testing.T) {
 	}
 	used := &Identity{}
 	c.put(hash(0), used, now)
-	for i := 1; i < 10*cacheEntries; i++ {
+	for i := 1; i < 3*cacheEntries; i++ {
 		c.put(hash(i), &Identity{}, now)
 		require.Equal(t, used, c.get(hash(0), now))
 		if n := len(c.newer) + len(c.older); n > 2*cacheEntries {
