@@ -6,81 +6,78 @@ import (
 )
 
 const (
-	// maxSplitBytes bounds an entry that is put together of parts. It is more than
-	// a frame with the largest payload takes as base64.
+	// maxSplitBytes limits a reassembled entry. It exceeds the base64 size of the
+	// largest frame.
 	maxSplitBytes = 8 << 20
-	// partPatience is how long the next part of an entry is awaited. PostgreSQL
-	// sends what a transaction notified at once, and a connection that stalls for as
-	// long is given up, so that only an entry whose rest was never notified waits.
-	partPatience = 10 * time.Second
+	// partTimeout is how long to wait for the next part. PostgreSQL sends a
+	// transaction's notifications together and the ping detects a stalled connection
+	// sooner, so it expires only if the part was never sent.
+	partTimeout = 10 * time.Second
 )
 
-// assembler puts entries together that are split over envelopes. It holds the
-// parts of one entry at a time: those of a transaction arrive with nothing between
-// them, since PostgreSQL queues all that a transaction notifies under one lock. It
-// is given nothing but authentic envelopes, so that others neither begin an entry
-// nor interrupt one. It is for one goroutine.
+// assembler reassembles entries that are split across envelopes. It buffers one entry at
+// a time: PostgreSQL queues a transaction's notifications under one lock, so parts of
+// different entries never interleave. It must see only verified envelopes, so that a
+// forger can neither start nor interrupt an entry. It is not safe for concurrent use.
 type assembler struct {
-	patience time.Duration
+	timeout time.Duration
 
-	// key is of the entry that is being put together, or of the last one. Its
-	// remaining parts say nothing new if it was broken.
-	key  splitKey
-	of   uint32
-	next uint32 // 0 if no entry is being put together
-	text strings.Builder
-	last time.Time // when the last part came
+	// key identifies the current or most recent entry, so that the remaining parts of a
+	// broken entry are not counted again.
+	key   splitKey
+	total uint32
+	next  uint32 // next expected part, or 0 when idle
+	text  strings.Builder
+	last  time.Time // arrival time of the latest part
 }
 
-// splitKey names a split entry.
 type splitKey struct {
 	pid             uint32
 	transaction, id uint64
 }
 
-func newAssembler() *assembler { return &assembler{patience: partPatience} }
+func newAssembler() *assembler { return &assembler{timeout: partTimeout} }
 
-// join replaces the parts in an envelope by what they complete, in its place, and
-// reports how many entries are lost because parts are missing, or are not of an
-// entry.
+// join consumes e.Parts and inserts the entries they complete into e.Announcements,
+// preserving order. It returns the number of incomplete or malformed entries dropped.
 func (a *assembler) join(e *Envelope, now time.Time) (broken int) {
-	parts, whole := e.Parts, e.Announcements
+	parts, complete := e.Parts, e.Announcements
 	e.Parts = nil
 	if len(parts) == 0 {
 		return a.interrupt()
 	}
 	e.Announcements = nil
-	passed := 0
-	pass := func(place int) {
-		if place > passed {
+	copied := 0
+	copyUpTo := func(offset int) {
+		if offset > copied {
 			broken += a.interrupt()
-			e.Announcements = append(e.Announcements, whole[passed:place]...)
-			passed = place
+			e.Announcements = append(e.Announcements, complete[copied:offset]...)
+			copied = offset
 		}
 	}
 	for _, p := range parts {
-		pass(p.Place)
+		copyUpTo(p.Offset)
 		text, lost := a.add(splitKey{e.PID, e.Transaction, p.ID}, p, now)
 		broken += lost
-		if text != "" && (kindOf(text) == "S" || e.read(text) != nil) {
+		if text != "" && (kindOf(text) == "S" || e.addEntry(text) != nil) {
 			broken++
 		}
 	}
-	pass(len(whole))
+	copyUpTo(len(complete))
 	return broken
 }
 
-// add takes in a part, and returns the text of the entry if it is complete.
+// add buffers a part and returns the entry's text once it is complete.
 func (a *assembler) add(key splitKey, p Part, now time.Time) (text string, broken int) {
-	if a.next != 0 && (key != a.key || p.Number != a.next || p.Of != a.of) {
+	if a.next != 0 && (key != a.key || p.Number != a.next || p.Total != a.total) {
 		broken = a.interrupt()
 	}
 	switch {
 	case a.next != 0:
 	case p.Number == 1:
-		a.key, a.of, a.next = key, p.Of, 1
+		a.key, a.total, a.next = key, p.Total, 1
 	case key == a.key:
-		return "", broken // of the entry that is lost already
+		return "", broken // this entry was already counted as broken
 	default:
 		a.key = key
 		return "", broken + 1
@@ -90,7 +87,7 @@ func (a *assembler) add(key splitKey, p Part, now time.Time) (text string, broke
 	}
 	a.text.WriteString(p.Chunk)
 	a.last = now
-	if a.next < a.of {
+	if a.next < a.total {
 		a.next++
 		return "", broken
 	}
@@ -102,8 +99,7 @@ func (a *assembler) add(key splitKey, p Part, now time.Time) (text string, broke
 	return text, broken
 }
 
-// interrupt gives up an entry that is not complete, and reports how many that
-// are: 0 or 1.
+// interrupt discards the incomplete entry, if any, and returns the number discarded.
 func (a *assembler) interrupt() (broken int) {
 	if a.next == 0 {
 		return 0
@@ -112,14 +108,13 @@ func (a *assembler) interrupt() (broken int) {
 	return 1
 }
 
-// clear lets go of the text.
 func (a *assembler) clear() {
 	a.next = 0
 	a.text.Reset()
 }
 
-// wait returns how long the next part is still awaited, not positive if it is
-// overdue; waiting is false if none is.
+// wait returns the time left until the next part is overdue, and whether a part is
+// expected at all.
 func (a *assembler) wait(now time.Time) (left time.Duration, waiting bool) {
-	return a.last.Add(a.patience).Sub(now), a.next != 0
+	return a.last.Add(a.timeout).Sub(now), a.next != 0
 }

@@ -12,29 +12,25 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Errors of judging an envelope.
+// Errors returned by [Authenticator.Open].
 var (
-	// ErrUnknownKey: the envelope names a key that the Authenticator does not
-	// have.
-	ErrUnknownKey = errors.New("the envelope is signed with an unknown key")
-	// ErrForged: the digest is wrong, or the notification came from another server
-	// process than the envelope says.
-	ErrForged = errors.New("the envelope is not authentic")
-	// ErrReplayed: the envelope is not newer than the last one of its server
-	// process, or older than the connection.
-	ErrReplayed = errors.New("the envelope was notified before")
+	// ErrUnknownKey means that the Authenticator has no key with the envelope's key ID.
+	ErrUnknownKey = errors.New("unknown envelope signing key")
+	// ErrForged means that the digest is wrong, or that the envelope names a different
+	// backend than the one that sent it.
+	ErrForged = errors.New("envelope verification failed")
+	// ErrReplayed means that the envelope is no newer than its backend's previous one, or
+	// predates the connection.
+	ErrReplayed = errors.New("replayed envelope")
 )
 
-// Refusals that the Bus treats in ways of their own. The first is certain; what the
-// others refuse may be genuine.
+// More specific errors that the Bus handles separately.
 var (
-	// errOtherProcess: whatever the keys are, the envelope was made elsewhere.
-	errOtherProcess = fmt.Errorf("%w: it is of another server process", ErrForged)
-	// errForgotten: nothing is known of the process, and the transaction is too old
-	// to tell whether the envelope is new.
-	errForgotten = fmt.Errorf("%w, or its transaction is older than can be judged", ErrReplayed)
-	// errUnreadableEntry: an authentic envelope has an entry that cannot be read.
-	errUnreadableEntry = fmt.Errorf("%w: it is authentic, but has an entry that cannot be read", ErrUnreadable)
+	// errPIDMismatch is certainly a forgery, so reloading the keys cannot help.
+	errPIDMismatch = fmt.Errorf("%w: sent by a different backend", ErrForged)
+	// errTooOld and errUnreadableEntry may reject a genuine envelope.
+	errTooOld          = fmt.Errorf("%w, or transaction too old to check", ErrReplayed)
+	errUnreadableEntry = fmt.Errorf("%w: valid signature but invalid entry", ErrUnreadable)
 )
 
 // Key is a secret that publishers sign envelopes with.
@@ -43,32 +39,29 @@ type Key struct {
 	Secret []byte
 }
 
-// maxMarks bounds how many server processes an Authenticator remembers, about
-// 1 MiB.
+// maxMarks limits the number of backends an Authenticator tracks, to about 1 MiB.
 const maxMarks = 16384
 
-// Authenticator tells envelopes that publishers wrote from those that anybody
-// else who may NOTIFY made up or repeated. It is for one goroutine.
+// Authenticator rejects forged and replayed envelopes. It is needed because any role
+// that can connect to the database can NOTIFY. It is not safe for concurrent use.
 //
-// A transaction id is never given twice, and the transactions of one server
-// process get ascending ones. So an envelope must be above the last one of its
-// process, even if the process id has passed to another session.
+// Transaction IDs are never reused and increase within a backend. Each envelope must
+// therefore be newer than the previous one from its PID, even if the PID was reused.
 type Authenticator struct {
 	signers map[int64]*signer
 	origin  uint64
-	// floor: envelopes of transactions below it are refused, whatever their
-	// process.
+	// floor is the lowest transaction ID accepted from any backend.
 	floor uint64
-	marks map[uint32]mark
+	marks map[uint32]watermark
 	limit int
 }
 
-// mark is the place of the last envelope of a server process.
-type mark struct{ transaction, index uint64 }
+// watermark identifies the latest envelope accepted from a backend.
+type watermark struct{ transaction, index uint64 }
 
-// NewAuthenticator returns one that has no keys.
+// NewAuthenticator returns an Authenticator without keys.
 func NewAuthenticator() *Authenticator {
-	return &Authenticator{marks: map[uint32]mark{}, limit: maxMarks}
+	return &Authenticator{marks: map[uint32]watermark{}, limit: maxMarks}
 }
 
 // SetKeys replaces all keys.
@@ -82,76 +75,75 @@ func (a *Authenticator) SetKeys(keys []Key) {
 // HasKeys reports whether there is any key.
 func (a *Authenticator) HasKeys() bool { return len(a.signers) > 0 }
 
-// Connected prepares for a new connection. What the processes of the same server
-// have notified stays known. Another server (a promoted standby) may give lower
-// transaction ids.
+// Connected prepares for a new connection. Replay state is kept only if the origin is
+// unchanged, because a promoted standby may issue lower transaction IDs.
 func (a *Authenticator) Connected(c Connected) {
-	if c.Listening.Origin != a.origin || c.Listening.Origin == 0 {
+	if c.Session.Origin != a.origin || c.Session.Origin == 0 {
 		clear(a.marks)
 		a.floor = 0
 	}
-	a.origin = c.Listening.Origin
+	a.origin = c.Session.Origin
 	a.floor = max(a.floor, c.OldestTransaction)
 }
 
-// Open judges a notification and reads it. Errors are ErrUnknownVersion,
-// ErrUnreadable, ErrUnknownKey, ErrForged and ErrReplayed. After ErrUnknownKey
-// and ErrForged the same notification may be judged again with other keys.
+// Open verifies and decodes a notification. It fails with ErrUnknownVersion,
+// ErrUnreadable, ErrUnknownKey, ErrForged or ErrReplayed. After ErrUnknownKey or
+// ErrForged the notification may be retried with new keys.
 func (a *Authenticator) Open(n Notification) (Envelope, error) { return a.open(n, nil) }
 
-// open is Open that reads only what is announced of streams that are heard, if hears
-// is not nil.
-func (a *Authenticator) open(n Notification, hears func(backlog.StreamName) bool) (Envelope, error) {
+// open is like Open, but skips the entries of streams that a non-nil isResident rejects.
+func (a *Authenticator) open(n Notification, isResident func(backlog.StreamName) bool) (Envelope, error) {
 	h, err := parseHeader(n.Payload)
 	if err != nil {
 		return Envelope{}, err
 	}
 	if h.PID != n.PID {
-		return Envelope{}, errOtherProcess
+		return Envelope{}, errPIDMismatch
 	}
 	signer := a.signers[h.KeyID]
 	if signer == nil {
 		return Envelope{}, ErrUnknownKey
 	}
-	if !signer.signed(h.prefix, h.rest, h.digest) {
+	if !signer.verify(h.prefix, h.rest, h.digest) {
 		return Envelope{}, ErrForged
 	}
-	if err := a.advance(h.PID, mark{h.Transaction, h.Index}); err != nil {
+	if err := a.advance(h.PID, watermark{h.Transaction, h.Index}); err != nil {
 		return Envelope{}, err
 	}
-	e, err := h.open(hears)
+	e, err := h.decode(isResident)
 	if err != nil {
 		return Envelope{}, errUnreadableEntry
 	}
 	return e, nil
 }
 
-// advance moves the mark of a process, unless next is not above it.
-func (a *Authenticator) advance(pid uint32, next mark) error {
+// advance raises a backend's watermark, or fails if next is not newer.
+func (a *Authenticator) advance(pid uint32, next watermark) error {
 	last, known := a.marks[pid]
 	switch {
 	case known && !next.above(last):
 		return ErrReplayed
 	case next.transaction < a.floor:
-		return errForgotten
+		return errTooOld
 	case !known && len(a.marks) >= a.limit:
-		a.forget()
+		a.evictOldest()
 	}
 	a.marks[pid] = next
 	return nil
 }
 
-func (m mark) above(other mark) bool {
+func (m watermark) above(other watermark) bool {
 	if m.transaction != other.transaction {
 		return m.transaction > other.transaction
 	}
 	return m.index > other.index
 }
 
-// forget drops the older half of the marks. What they refused the floor refuses
-// from now on, and with it what transactions as old have yet to notify: that
-// takes one that stays open while thousands of sessions come, publish and go.
-func (a *Authenticator) forget() {
+// evictOldest drops the older half of the watermarks and raises the floor so that their
+// envelopes still cannot be replayed. This also rejects an equally old transaction that
+// commits later, which requires it to stay open while thousands of other sessions
+// publish.
+func (a *Authenticator) evictOldest() {
 	transactions := make([]uint64, 0, len(a.marks))
 	for _, m := range a.marks {
 		transactions = append(transactions, m.transaction)
@@ -166,23 +158,22 @@ func (a *Authenticator) forget() {
 	a.floor = max(a.floor, middle+1)
 }
 
-// signer makes digests: HMAC-SHA-256, RFC 2104. It is for one goroutine.
+// signer computes HMAC-SHA-256 (RFC 2104). Its buffers avoid allocations, so it is not
+// safe for concurrent use.
 type signer struct {
-	mac hash.Hash
-	// text is what is signed: a hash takes no strings.
-	text []byte
-	sum  [sha256.Size]byte
-	hex  [2 * sha256.Size]byte
-	// given is a digest that is compared.
+	mac   hash.Hash
+	text  []byte
+	sum   [sha256.Size]byte
+	hex   [2 * sha256.Size]byte
 	given [2 * sha256.Size]byte
 }
 
 func newSigner(secret []byte) *signer { return &signer{mac: hmac.New(sha256.New, secret)} }
 
-// digest signs an envelope without its digest.
+// digest signs the text before and after an envelope's digest field.
 func (s *signer) digest(prefix, rest string) string { return string(s.sign(prefix, rest)) }
 
-// sign is digest; the result is valid until the next call.
+// sign is like digest, but its result is valid only until the next call.
 func (s *signer) sign(prefix, rest string) []byte {
 	s.mac.Reset()
 	s.text = append(append(s.text[:0], prefix...), rest...)
@@ -191,8 +182,8 @@ func (s *signer) sign(prefix, rest string) []byte {
 	return s.hex[:]
 }
 
-// signed reports whether digest is that of the envelope.
-func (s *signer) signed(prefix, rest, digest string) bool {
+// verify checks digest in constant time.
+func (s *signer) verify(prefix, rest, digest string) bool {
 	n := copy(s.given[:], digest)
 	return n == len(digest) && hmac.Equal(s.sign(prefix, rest), s.given[:n])
 }

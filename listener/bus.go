@@ -3,53 +3,48 @@ package listener
 import (
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/logsample"
 )
 
 const (
-	// hintInterval is the least time between two calls of Sink.Hint, and between two
-	// of Sink.Missed: each makes the hub read the heads of all its streams, and
-	// anybody who may NOTIFY can cause one.
-	hintInterval = time.Second
-	// reloadInterval is the least time between two reloads of the keys. For the
-	// same reason.
+	// resyncInterval rate-limits Sink.Resync and Sink.OnMissed. Each call makes the hub
+	// read all its stream heads, and any database user can trigger one with NOTIFY.
+	resyncInterval = time.Second
+	// reloadInterval rate-limits key reloads, which NOTIFY can also trigger.
 	reloadInterval = time.Second
 	// reloadTimeout bounds a reload; announcements wait for it.
 	reloadTimeout = 2 * time.Second
-	// maxPassed is about how many announcements go to the sink at once.
-	maxPassed = 1024
+	// announceBatchSize is the number of pending announcements that triggers a flush.
+	announceBatchSize = 1024
 )
 
-// BusStats counts what a Bus has seen.
+// BusStats holds the cumulative counters of a Bus.
 type BusStats struct {
-	// Envelopes were authentic, and carried Announcements, of which Unheard were of
-	// streams that nobody hears.
-	Envelopes, Announcements, Unheard uint64
-	// Refused notifications, by reason.
+	// Envelopes counts verified envelopes and Announcements their entries. NonResident
+	// counts the announcements skipped because the sink does not track their stream.
+	Envelopes, Announcements, NonResident uint64
+	// Rejected notifications, by reason.
 	Unreadable, UnknownVersion, UnknownKey, Forged, Replayed uint64
-	// SkippedEntries of authentic envelopes are of a kind this program does not
-	// know.
+	// SkippedEntries counts entries of an unknown kind in verified envelopes.
 	SkippedEntries uint64
-	// BrokenEntries were split over envelopes, and not all parts came, or they made
-	// no entry.
+	// BrokenEntries counts split entries that were incomplete or malformed.
 	BrokenEntries uint64
-	// Overflows counts how often notifications that waited were dropped because
-	// they were too many.
+	// Overflows counts how often the notification buffer filled up and was discarded.
 	Overflows uint64
-	// Hints and Missed count the calls of the sink, and Reloads those of the keys.
-	Hints, Missed, Reloads uint64
+	// Resyncs and Missed count calls of Sink.Resync and Sink.OnMissed. Reloads counts
+	// key loads.
+	Resyncs, Missed, Reloads uint64
 }
 
-// Bus turns the notifications of one notify channel into announcements: it
-// judges, reads and passes on. It works in a goroutine of its own, so that
-// neither a slow sink nor a reload of the keys holds up the listener; only where
-// nothing has to wait, a notification is judged as it comes (see [inbox]).
+// Bus verifies and decodes the notifications of one notify channel and passes them to a
+// [backlog.Sink]. It runs on its own goroutine, so a slow sink or a key reload never
+// blocks the Listener. Its methods are safe for concurrent use.
 type Bus struct {
 	listener      *Listener
 	notifyChannel string
@@ -58,27 +53,26 @@ type Bus struct {
 	inbox         *inbox
 	counters      busCounters
 
-	// Run's goroutine alone uses these; while it rests, the first two are guarded by
-	// the inbox.
+	// These fields belong to Run's goroutine. While it is idle, the inbox's fast path
+	// uses the first two under inbox.mu.
 	authenticator *Authenticator
 	assembler     *assembler
-	logs          throttle
-	overflowLogs  throttle // of its own: whoever may NOTIFY can use up logs
+	logs          logsample.Sampler
 	lastReload    time.Time
-	hints         pace
-	missed        pace
+	resyncs       coalescer
+	missed        coalescer
 
 	// mu guards the fields below.
 	mu sync.Mutex
-	// told is the listening that the sink knows of.
-	told backlog.ListenSession
-	// changed is closed and replaced when told changes.
+	// reported is the session last reported to the sink.
+	reported backlog.ListenSession
+	// changed is closed and replaced when reported changes.
 	changed chan struct{}
 }
 
 type busCounters struct {
-	envelopes, announcements, unheard, unreadable, unknownVersion, unknownKey, forged, replayed,
-	skippedEntries, brokenEntries, overflows, hints, missed, reloads atomic.Uint64
+	envelopes, announcements, nonResident, unreadable, unknownVersion, unknownKey, forged, replayed,
+	skippedEntries, brokenEntries, overflows, resyncs, missed, reloads atomic.Uint64
 }
 
 // NewBus returns a bus for a notify channel. keys returns all keys that
@@ -96,7 +90,6 @@ func NewBus(l *Listener, notifyChannel string, keys func(context.Context) ([]Key
 		inbox:         newInbox(),
 		authenticator: NewAuthenticator(),
 		assembler:     newAssembler(),
-		overflowLogs:  throttle{burst: 1},
 		changed:       make(chan struct{}),
 	}
 }
@@ -104,43 +97,43 @@ func NewBus(l *Listener, notifyChannel string, keys func(context.Context) ([]Key
 // Run passes announcements to sink until ctx ends, and then returns nil. It may
 // be called once.
 func (b *Bus) Run(ctx context.Context, sink backlog.Sink) error {
-	b.inbox.open = func(i *item) bool { return b.open(sink, i) }
+	b.inbox.fastPath = func(i *item) bool { return b.fastPath(sink, i) }
 	detach, err := b.listener.Attach(b.notifyChannel, b.inbox)
 	if err != nil {
 		return err
 	}
-	defer b.tell(backlog.ListenSession{})
+	defer b.setSession(backlog.ListenSession{})
 	defer detach()
 	wake := time.NewTimer(0)
 	defer wake.Stop()
 	for {
-		b.inbox.rest()
+		b.inbox.setIdle()
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-b.inbox.ready:
 		case <-wake.C:
 		}
-		items := b.inbox.take()
-		b.pass(ctx, sink, items)
+		items := b.inbox.drain()
+		b.dispatch(ctx, sink, items)
 		if len(items) == 0 {
-			b.giveUpParts() // after a slow sink the rest may be in the inbox
+			b.expireParts() // after a slow sink the rest may be in the inbox
 		}
-		if wait := b.hint(sink); wait > 0 {
+		if wait := b.flushSignals(sink); wait > 0 {
 			wake.Reset(wait)
 		}
 	}
 }
 
-// Ensure returns the current listening once it includes the bus's notify channel
-// and the sink knows of it. It waits until ctx ends, or for the listener's
-// EnsureTimeout, and then fails with ErrNotListening. Run must be running.
+// Ensure waits until LISTEN is active on the bus's notify channel and the sink has been
+// notified, and returns that session. It fails with ErrNotListening when ctx ends or
+// Config.EnsureTimeout expires. Run must be running.
 func (b *Bus) Ensure(ctx context.Context) (backlog.ListenSession, error) {
 	return b.listener.await(ctx, b.current)
 }
 
-// Current returns the current listening; Number is 0 if there is none, or the
-// sink does not know of it yet.
+// Current returns the active session. Its ID is 0 if there is none or the sink has not
+// been notified yet.
 func (b *Bus) Current() backlog.ListenSession {
 	current, _ := b.current()
 	return current
@@ -150,37 +143,35 @@ func (b *Bus) Current() backlog.ListenSession {
 func (b *Bus) Stats() BusStats {
 	c := &b.counters
 	return BusStats{
-		Envelopes: c.envelopes.Load(), Announcements: c.announcements.Load(), Unheard: c.unheard.Load(),
+		Envelopes: c.envelopes.Load(), Announcements: c.announcements.Load(), NonResident: c.nonResident.Load(),
 		Unreadable: c.unreadable.Load(), UnknownVersion: c.unknownVersion.Load(), UnknownKey: c.unknownKey.Load(),
 		Forged: c.forged.Load(), Replayed: c.replayed.Load(),
 		SkippedEntries: c.skippedEntries.Load(), BrokenEntries: c.brokenEntries.Load(),
-		Overflows: c.overflows.Load(), Hints: c.hints.Load(), Missed: c.missed.Load(), Reloads: c.reloads.Load(),
+		Overflows: c.overflows.Load(), Resyncs: c.resyncs.Load(), Missed: c.missed.Load(), Reloads: c.reloads.Load(),
 	}
 }
 
-// current returns what the listener and the sink agree on, and what is closed
-// when the sink is told something else.
+// current is like Current, and also returns a channel that is closed at the next change.
 func (b *Bus) current() (backlog.ListenSession, <-chan struct{}) {
 	b.mu.Lock()
-	told, changed := b.told, b.changed
+	reported, changed := b.reported, b.changed
 	b.mu.Unlock()
-	if told != b.listener.onChannel(b.notifyChannel) {
+	if reported != b.listener.sessionFor(b.notifyChannel) {
 		return backlog.ListenSession{}, changed
 	}
-	return told, changed
+	return reported, changed
 }
 
-func (b *Bus) tell(l backlog.ListenSession) {
+func (b *Bus) setSession(l backlog.ListenSession) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.told = l
+	b.reported = l
 	close(b.changed)
 	b.changed = make(chan struct{})
 }
 
-// pass hands items to the sink in their order, announcements together as far as
-// nothing stands between them.
-func (b *Bus) pass(ctx context.Context, sink backlog.Sink, items []item) {
+// dispatch passes items to the sink in order, batching consecutive announcements.
+func (b *Bus) dispatch(ctx context.Context, sink backlog.Sink, items []item) {
 	var pending []backlog.Announcement
 	flush := func() {
 		if len(pending) > 0 {
@@ -191,125 +182,124 @@ func (b *Bus) pass(ctx context.Context, sink backlog.Sink, items []item) {
 	for _, i := range items {
 		if i.kind != itemNotification {
 			flush()
-			b.passEvent(ctx, sink, i)
+			b.dispatchEvent(ctx, sink, i)
 			continue
 		}
-		announcements := b.judge(ctx, sink, i)
-		if b.missed.now() {
+		announcements := b.verify(ctx, sink, i)
+		if b.missed.ready() {
 			flush()
-			b.miss(sink)
+			b.reportMissed(sink)
 		}
-		if pending = append(pending, announcements...); len(pending) >= maxPassed {
+		if pending = append(pending, announcements...); len(pending) >= announceBatchSize {
 			flush()
 		}
 	}
 	flush()
 }
 
-func (b *Bus) passEvent(ctx context.Context, sink backlog.Sink, i item) {
+func (b *Bus) dispatchEvent(ctx context.Context, sink backlog.Sink, i item) {
 	switch i.kind {
-	case itemListening:
+	case itemListen:
 		b.authenticator.Connected(i.connected)
-		b.missed.due = false // the new listening says as much
-		sink.OnListen(i.connected.Listening)
-		b.tell(i.connected.Listening)
+		b.missed.pending = false // a new session already implies missed frames
+		sink.OnListen(i.connected.Session)
+		b.setSession(i.connected.Session)
 		if !b.authenticator.HasKeys() {
-			b.reload(ctx) // before the first frame waits for it
+			b.reload(ctx) // so that the first frame does not wait for the keys
 		}
-	case itemLost:
-		b.tell(backlog.ListenSession{})
-		// The rest does not come. The next listening says what that means.
+	case itemDisconnect:
+		b.setSession(backlog.ListenSession{})
+		// No OnMissed is needed: the next OnListen implies the loss.
 		b.counters.brokenEntries.Add(uint64(b.assembler.interrupt()))
 		sink.OnDisconnect(i.err)
 	case itemOverflow:
 		b.counters.overflows.Add(1)
-		b.overflowLogs.log(b.logger, slog.LevelWarn, "too many notifications waited; they were dropped, and the streams are read again", "notify_channel", b.notifyChannel)
-		b.broke(b.assembler.interrupt())
-		b.mayHaveMissed()
-		if b.missed.now() {
-			b.miss(sink) // before what was notified after
+		b.log("notification buffer overflow; resyncing streams from the database")
+		b.recordBroken(b.assembler.interrupt())
+		b.scheduleMissed()
+		if b.missed.ready() {
+			b.reportMissed(sink) // must precede later announcements
 		}
 	}
 }
 
-// open judges a notification on the goroutine that received it, and reports whether
-// nothing is left to do, since nobody hears what it announces. It waits for nothing:
-// what takes keys, or is to be told, is left to Run's goroutine.
-func (b *Bus) open(sink backlog.Sink, i *item) (done bool) {
+// fastPath verifies a notification on the listener's goroutine and reports whether it
+// needs no further work. It must not block, so key reloads and deliveries are left to
+// Run's goroutine.
+func (b *Bus) fastPath(sink backlog.Sink, i *item) (done bool) {
 	envelope, err := b.authenticator.open(i.notification, sink.IsResident)
-	if err == nil && b.assembler.next == 0 && envelope.tellsNothing() {
+	if err == nil && b.assembler.next == 0 && envelope.isEmpty() {
 		b.count(&envelope)
 		return true
 	}
-	i.verdict = &verdict{envelope, err}
+	i.result = &verifyResult{envelope, err}
 	return false
 }
 
-// tellsNothing reports whether nobody hears what an envelope announces.
-func (e *Envelope) tellsNothing() bool {
-	return len(e.Announcements) == 0 && len(e.Parts) == 0 && !e.Hint && e.Skipped == 0
+// isEmpty reports whether the envelope has nothing for the sink.
+func (e *Envelope) isEmpty() bool {
+	return len(e.Announcements) == 0 && len(e.Parts) == 0 && !e.Resync && e.Skipped == 0
 }
 
 func (b *Bus) count(e *Envelope) {
 	b.counters.envelopes.Add(1)
-	b.counters.announcements.Add(uint64(len(e.Announcements) + e.Unheard))
-	b.counters.unheard.Add(uint64(e.Unheard))
+	b.counters.announcements.Add(uint64(len(e.Announcements) + e.NonResident))
+	b.counters.nonResident.Add(uint64(e.NonResident))
 }
 
-// judge returns the announcements of a notification that are heard, none if it is
-// refused.
-func (b *Bus) judge(ctx context.Context, sink backlog.Sink, i item) []backlog.Announcement {
+// verify returns a notification's announcements for resident streams, or nil if the
+// notification is rejected.
+func (b *Bus) verify(ctx context.Context, sink backlog.Sink, i item) []backlog.Announcement {
 	n := i.notification
-	if i.verdict == nil {
-		i.verdict = &verdict{}
-		i.verdict.envelope, i.verdict.err = b.authenticator.open(n, sink.IsResident)
+	if i.result == nil {
+		i.result = &verifyResult{}
+		i.result.envelope, i.result.err = b.authenticator.open(n, sink.IsResident)
 	}
-	envelope, err := i.verdict.envelope, i.verdict.err
-	// Known keys may have been replaced under their ids, in a schema made anew.
-	if errors.Is(err, ErrUnknownKey) || errors.Is(err, ErrForged) && !errors.Is(err, errOtherProcess) {
+	envelope, err := i.result.envelope, i.result.err
+	// A recreated schema has new secrets under the old key IDs.
+	if errors.Is(err, ErrUnknownKey) || errors.Is(err, ErrForged) && !errors.Is(err, errPIDMismatch) {
 		if b.reload(ctx) {
 			envelope, err = b.authenticator.open(n, sink.IsResident)
 		} else {
-			b.mayHaveMissed() // it may be signed with a key that could not be got
+			b.scheduleMissed() // it may be genuine, with a key that is not loaded yet
 		}
 	}
 	if err != nil {
-		b.refuse(n, err)
+		b.reject(n, err)
 		return nil
 	}
-	b.broke(b.assembler.join(&envelope, time.Now()))
+	b.recordBroken(b.assembler.join(&envelope, time.Now()))
 	b.count(&envelope)
 	b.counters.skippedEntries.Add(uint64(envelope.Skipped))
-	if envelope.Hint {
-		b.hints.due = true
+	if envelope.Resync {
+		b.resyncs.pending = true
 	}
 	if envelope.Skipped > 0 {
-		b.mayHaveMissed() // what is unknown may be an ephemeral frame
+		b.scheduleMissed() // an unknown entry may be an ephemeral frame
 	}
 	return envelope.Announcements
 }
 
-// giveUpParts gives up an entry whose next part is overdue.
-func (b *Bus) giveUpParts() {
+// expireParts discards a split entry whose next part is overdue.
+func (b *Bus) expireParts() {
 	if left, waiting := b.assembler.wait(time.Now()); waiting && left <= 0 {
-		b.broke(b.assembler.interrupt())
+		b.recordBroken(b.assembler.interrupt())
 	}
 }
 
-// broke counts split entries that are lost.
-func (b *Bus) broke(entries int) {
+func (b *Bus) recordBroken(entries int) {
 	if entries == 0 {
 		return
 	}
 	b.counters.brokenEntries.Add(uint64(entries))
-	b.mayHaveMissed()
-	b.log("dropped what was announced in parts: not all of them came, or they made nothing that can be read")
+	b.scheduleMissed()
+	b.log("dropped an incomplete or malformed split announcement")
 }
 
-func (b *Bus) mayHaveMissed() { b.missed.due = true }
+func (b *Bus) scheduleMissed() { b.missed.pending = true }
 
-// reload gets the keys unless they were got a moment ago. What arrives meanwhile
-// is held in the inbox, in order.
+// reload loads the keys, at most once per reloadInterval, and reports whether it did.
+// Notifications queue in the inbox meanwhile.
 func (b *Bus) reload(ctx context.Context) bool {
 	if !b.lastReload.IsZero() && time.Since(b.lastReload) < reloadInterval {
 		return false
@@ -320,16 +310,15 @@ func (b *Bus) reload(ctx context.Context) bool {
 	b.lastReload = time.Now()
 	b.counters.reloads.Add(1)
 	if err != nil {
-		b.log("could not load the keys of announcements", "error", err)
+		b.log("failed to load announcement signing keys", "error", err)
 		return false
 	}
 	b.authenticator.SetKeys(keys)
 	return true
 }
 
-// refuse counts a notification that is not an authentic envelope, and takes it
-// as a hint.
-func (b *Bus) refuse(n Notification, err error) {
+// reject counts an invalid notification and schedules a resync.
+func (b *Bus) reject(n Notification, err error) {
 	c := &b.counters
 	switch {
 	case errors.Is(err, ErrUnknownVersion):
@@ -343,49 +332,176 @@ func (b *Bus) refuse(n Notification, err error) {
 	default:
 		c.unreadable.Add(1)
 	}
-	b.hints.due = true
-	if errors.Is(err, ErrUnknownVersion) || errors.Is(err, errUnreadableEntry) || errors.Is(err, errForgotten) {
-		b.mayHaveMissed()
+	b.resyncs.pending = true
+	if errors.Is(err, ErrUnknownVersion) || errors.Is(err, errUnreadableEntry) || errors.Is(err, errTooOld) {
+		b.scheduleMissed()
 	}
-	b.log(fmt.Sprintf("refused a notification: %v", err), "pid", n.PID, "bytes", len(n.Payload))
+	b.log("rejected notification", "error", err, "pid", n.PID, "bytes", len(n.Payload))
 }
 
 func (b *Bus) log(message string, attributes ...any) {
-	b.logs.log(b.logger, slog.LevelWarn, message, append(attributes, "notify_channel", b.notifyChannel)...)
+	b.logs.Log(context.Background(), b.logger, slog.LevelWarn, message, append(attributes, "notify_channel", b.notifyChannel)...)
 }
 
-// hint tells the sink what is due. It returns after how long it wants to be called
-// again, 0 if nothing waits.
-func (b *Bus) hint(sink backlog.Sink) time.Duration {
-	if b.missed.now() {
-		b.miss(sink)
+// flushSignals makes the OnMissed and Resync calls that are due. It returns the time
+// until the next deadline, or 0 if there is none.
+func (b *Bus) flushSignals(sink backlog.Sink) time.Duration {
+	if b.missed.ready() {
+		b.reportMissed(sink)
 	}
-	if b.hints.now() {
-		b.hints.done()
-		b.counters.hints.Add(1)
+	if b.resyncs.ready() {
+		b.resyncs.done()
+		b.counters.resyncs.Add(1)
 		sink.Resync()
 	}
 	var wait time.Duration
-	sooner := func(d time.Duration) {
+	wakeWithin := func(d time.Duration) {
 		if d = max(d, time.Millisecond); wait == 0 || d < wait {
 			wait = d
 		}
 	}
-	for _, p := range []*pace{&b.missed, &b.hints} {
-		if p.due {
-			sooner(p.wait())
+	for _, p := range []*coalescer{&b.missed, &b.resyncs} {
+		if p.pending {
+			wakeWithin(p.wait())
 		}
 	}
 	if left, waiting := b.assembler.wait(time.Now()); waiting {
-		sooner(left)
+		wakeWithin(left)
 	}
 	return wait
 }
 
-// miss calls Sink.Missed, which is a hint too.
-func (b *Bus) miss(sink backlog.Sink) {
+// reportMissed calls Sink.OnMissed, which also satisfies a pending resync.
+func (b *Bus) reportMissed(sink backlog.Sink) {
 	b.missed.done()
-	b.hints.done()
+	b.resyncs.done()
 	b.counters.missed.Add(1)
 	sink.OnMissed()
 }
+
+// Bounds of an inbox.
+const (
+	maxInboxNotifications = 16384
+	maxInboxBytes         = 16 << 20
+)
+
+// inbox is the Consumer that buffers events for a Bus. It never blocks: when full, it
+// replaces all buffered notifications with an overflow marker.
+//
+// When the inbox is empty and the Bus is idle, notifications are verified directly on
+// the listener's goroutine. Most are for non-resident streams, and discarding them there
+// is cheaper than waking the Bus.
+type inbox struct {
+	// ready signals that items may be non-empty.
+	ready chan struct{}
+	// fastPath is Bus.fastPath, or nil before the Bus runs. It is called with mu held.
+	fastPath func(*item) (done bool)
+
+	// mu guards the fields below.
+	mu            sync.Mutex
+	items         []item
+	notifications int
+	bytes         int
+	// idle is true while the Bus is waiting for items.
+	idle bool
+}
+
+// item is a buffered event. kind determines which fields are set.
+type item struct {
+	kind         itemKind
+	notification Notification
+	result       *verifyResult // nil until verified
+	connected    Connected
+	err          error
+}
+
+type verifyResult struct {
+	envelope Envelope
+	err      error
+}
+
+type itemKind uint8
+
+const (
+	itemNotification itemKind = iota
+	itemListen
+	itemDisconnect
+	itemOverflow
+)
+
+func newInbox() *inbox { return &inbox{ready: make(chan struct{}, 1)} }
+
+// OnListen implements Consumer.
+func (b *inbox) OnListen(c Connected) { b.add(item{kind: itemListen, connected: c}) }
+
+// OnDisconnect implements Consumer.
+func (b *inbox) OnDisconnect(err error) { b.add(item{kind: itemDisconnect, err: err}) }
+
+// OnNotify implements Consumer.
+func (b *inbox) OnNotify(n Notification) { b.add(item{kind: itemNotification, notification: n}) }
+
+// setIdle enables the fast path until the next drain.
+func (b *inbox) setIdle() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.idle = true
+}
+
+func (b *inbox) add(i item) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if i.kind == itemNotification {
+		if b.idle && len(b.items) == 0 && b.fastPath != nil && b.fastPath(&i) {
+			return
+		}
+		if b.notifications >= maxInboxNotifications || b.bytes+len(i.notification.Payload) > maxInboxBytes {
+			b.overflowLocked()
+		}
+		b.notifications++
+		b.bytes += len(i.notification.Payload)
+	}
+	b.items = append(b.items, i)
+	select {
+	case b.ready <- struct{}{}:
+	default:
+	}
+}
+
+// overflowLocked drops the notifications and keeps connection events in order.
+func (b *inbox) overflowLocked() {
+	kept := make([]item, 0, 64)
+	for _, i := range b.items {
+		if i.kind == itemListen || i.kind == itemDisconnect {
+			kept = append(kept, i)
+		}
+	}
+	b.items = append(kept, item{kind: itemOverflow})
+	b.notifications, b.bytes = 0, 0
+}
+
+// drain removes all items and disables the fast path until setIdle.
+func (b *inbox) drain() []item {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	items := b.items
+	b.items, b.notifications, b.bytes, b.idle = nil, 0, 0, false
+	return items
+}
+
+// coalescer limits an action to once per resyncInterval. The zero value is ready to use.
+type coalescer struct {
+	pending bool
+	last    time.Time
+}
+
+// wait returns the time until the action may run again.
+func (p *coalescer) wait() time.Duration {
+	if p.last.IsZero() {
+		return 0
+	}
+	return resyncInterval - time.Since(p.last)
+}
+
+func (p *coalescer) ready() bool { return p.pending && p.wait() <= 0 }
+
+func (p *coalescer) done() { p.pending, p.last = false, time.Now() }

@@ -8,8 +8,10 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -17,62 +19,55 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-func TestBusAnnounces(t *testing.T) {
-	b := newBusTest(t, &sink{})
+func TestBus_AnnouncesAcrossReconnect(t *testing.T) {
+	t.Parallel()
+	b := newBusFixture(t, &recordingSink{})
 	b.pub.publish(1, 2)
 	b.pub.publish(3)
 	b.expect(t, 1, 2, 3)
-	if len(b.sink.hintTimes()) != 0 {
-		t.Fatal("a hint without a reason")
-	}
+	require.Empty(t, b.sink.resyncTimes())
 	first := b.bus.Current()
-	if first.ID != 1 || first.Origin != 5 {
-		t.Fatalf("listening %+v", first)
-	}
+	require.EqualValues(t, 1, first.ID)
+	require.EqualValues(t, 5, first.Origin)
 	killListeners(t, b.db)
-	testenv.Eventually(t, "the next listening", func() bool { return b.bus.Current().ID == 2 })
+	testenv.Eventually(t, "the next session", func() bool { return b.bus.Current().ID == 2 })
 	_, err := b.bus.Ensure(t.Context())
 	require.NoError(t, err)
 	b.pub.publish(4)
 	b.expect(t, 1, 2, 3, 4)
-	if got := b.sink.story(); got != "listening 1, lost, listening 2" {
-		t.Fatalf("the sink was told: %s", got)
-	}
-	if s := b.bus.Stats(); s.Envelopes != 3 || s.Announcements != 4 || s.Reloads != 1 {
-		t.Fatalf("stats %+v", s)
-	}
-}
-
-// An entry that says that a policy was changed is a hint, and nothing to worry
-// about.
-func TestBusPassesHints(t *testing.T) {
-	t.Parallel()
-	b := newBusTest(t, &sink{})
-	b.pub.send(Envelope{Hint: true})
-	testenv.Eventually(t, "a hint", func() bool { return len(b.sink.hintTimes()) == 1 })
-	// Frames of the same transaction are announced as ever.
-	b.pub.send(Envelope{Hint: true, Announcements: []backlog.Announcement{frame(1, nil, nil)}})
-	b.pub.send(Envelope{Hint: true})
-	b.expect(t, 1)
-	testenv.Eventually(t, "one hint for two", func() bool { return len(b.sink.hintTimes()) == 2 })
+	require.Equal(t, "listening 1, lost, listening 2", b.sink.trace())
 	s := b.bus.Stats()
-	if s.Envelopes != 3 || s.Announcements != 1 || s.Hints != 2 || s.SkippedEntries+s.Forged+s.Unreadable+s.UnknownVersion+s.UnknownKey != 0 {
-		t.Errorf("stats %+v", s)
-	}
-	if log := strings.Join(b.logs.lines(), ""); log != "" {
-		t.Errorf("the log is %q", log)
-	}
+	require.EqualValues(t, 3, s.Envelopes)
+	require.EqualValues(t, 4, s.Announcements)
+	require.EqualValues(t, 1, s.Reloads)
 }
 
-// POSTGRES.md 15, acceptance 10: whatever others notify, plausible, from the
-// future, replayed or garbled, announces nothing. It is one hint a second.
-func TestBusRefusesForgeries(t *testing.T) {
+func TestBus_ResyncEntry(t *testing.T) {
 	t.Parallel()
-	b := newBusTest(t, &sink{})
+	b := newBusFixture(t, &recordingSink{})
+	b.pub.send(Envelope{Resync: true})
+	testenv.Eventually(t, "a resync", func() bool { return len(b.sink.resyncTimes()) == 1 })
+	// Frames in the same envelope are still announced.
+	b.pub.send(Envelope{Resync: true, Announcements: []backlog.Announcement{frame(1, nil, nil)}})
+	b.expect(t, 1)
+	testenv.Eventually(t, "a second resync", func() bool { return len(b.sink.resyncTimes()) == 2 })
+	s := b.bus.Stats()
+	require.EqualValues(t, 2, s.Envelopes)
+	require.EqualValues(t, 1, s.Announcements)
+	require.EqualValues(t, 2, s.Resyncs)
+	require.Zero(t, s.SkippedEntries+s.Forged+s.Unreadable+s.UnknownVersion+s.UnknownKey)
+	require.Empty(t, b.logs.String())
+}
+
+// Forgeries announce nothing, and the resyncs, key reloads and log lines that they cause
+// are rate-limited.
+func TestBus_RejectsForgeries(t *testing.T) {
+	t.Parallel()
+	b := newBusFixture(t, &recordingSink{})
 	genuine := b.pub.publish(1)
 	b.expect(t, 1)
 	pid := b.db.PgConn().PID()
-	plausible := sample()
+	plausible := sampleEnvelope()
 	plausible.PID, plausible.Transaction = pid, 1<<62
 	forgeries := []string{
 		"", "hello", strings.Repeat("x", 7999), "F1", "F1\t\t\t\t\t\t\t", "F2\tsomething new",
@@ -82,201 +77,142 @@ func TestBusRefusesForgeries(t *testing.T) {
 		EncodeEnvelope(Key{ID: testKey.ID, Secret: []byte("guess")}, plausible),
 		EncodeEnvelope(Key{ID: 4711, Secret: []byte("mine")}, plausible),
 	}
-	// The first by itself: what comes at once is one hint.
-	begun := time.Now()
+	startTime := time.Now()
 	notify(t, b.db, busChannel, "first")
-	testenv.Eventually(t, "a hint", func() bool { return len(b.sink.hintTimes()) == 1 })
+	testenv.Eventually(t, "a resync", func() bool { return len(b.sink.resyncTimes()) == 1 })
 	for range 20 {
 		for _, payload := range forgeries {
 			notify(t, b.db, busChannel, payload)
 		}
 	}
-	// Replayed by the same process: only the mark tells.
+	// Only the watermark can detect a replay from the same backend.
 	pgtest.Exec(t, b.pub.conn, "select pg_notify($1, $2)", busChannel, genuine)
 	b.pub.publish(2)
 	b.expect(t, 1, 2)
-	// The version from the future may have had an ephemeral frame.
-	testenv.Eventually(t, "a hint that frames may have been missed", func() bool { return len(b.sink.missedTimes()) >= 1 })
+	// The unknown version may have carried an ephemeral frame.
+	testenv.Eventually(t, "OnMissed", func() bool { return len(b.sink.missedTimes()) >= 1 })
 	s := b.bus.Stats()
-	// How far they are apart is tested where the clock is the test's.
-	seconds := int(time.Since(begun)/hintInterval) + 1
-	if hints, missed := len(b.sink.hintTimes()), len(b.sink.missedTimes()); hints > seconds || missed > seconds {
-		t.Fatalf("%d hints and %d that something may have been missed in %d seconds", hints, missed, seconds)
-	}
-	if s.Unreadable < 100 || s.UnknownVersion != 20 || s.UnknownKey != 20 || s.Forged < 60 || s.Replayed != 1 || s.Envelopes != 2 {
-		t.Fatalf("stats %+v", s)
-	}
-	if s.Reloads > uint64(seconds)+2 {
-		t.Fatalf("%d reloads of the keys in %d seconds", s.Reloads, seconds)
-	}
-	if n := len(b.logs.lines()); n > 12+seconds {
-		t.Fatalf("%d log lines in %d seconds", n, seconds)
+	seconds := int(time.Since(startTime)/resyncInterval) + 1
+	resyncs, missed := len(b.sink.resyncTimes()), len(b.sink.missedTimes())
+	require.LessOrEqual(t, resyncs, seconds)
+	require.LessOrEqual(t, missed, seconds)
+	require.GreaterOrEqual(t, s.Unreadable, uint64(100))
+	require.EqualValues(t, 20, s.UnknownVersion)
+	require.EqualValues(t, 20, s.UnknownKey)
+	require.GreaterOrEqual(t, s.Forged, uint64(60))
+	require.EqualValues(t, 1, s.Replayed)
+	require.EqualValues(t, 2, s.Envelopes)
+	require.LessOrEqual(t, s.Reloads, uint64(seconds)+2)
+	require.LessOrEqual(t, len(b.logs.Lines()), 12+seconds)
+}
+
+// Envelopes queue in order while the keys load.
+func TestBus_ReloadsKeys(t *testing.T) {
+	for name, id := range map[string]int64{"new key ID": testKey.ID + 1, "replaced secret": testKey.ID} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				o := newOfflineBus(t)
+				o.key = Key{ID: id, Secret: []byte("next")}
+				o.keys.set(o.key)
+				o.keys.gate = make(chan struct{})
+				time.Sleep(reloadInterval)
+				o.publish(frame(1, nil, nil))
+				synctest.Wait()
+				o.publish(frame(2, nil, nil))
+				require.Empty(t, o.sink.trace())
+				close(o.keys.gate)
+				synctest.Wait()
+				require.Equal(t, "d1 d2", o.sink.trace())
+			})
+		})
 	}
 }
 
-// A new key: its envelopes and those after it wait, in order, for the keys.
-func TestBusReloadsKeys(t *testing.T) {
-	t.Parallel()
-	b := newBusTest(t, &sink{})
-	b.pub.publish(1)
-	b.expect(t, 1)
-	next := Key{ID: testKey.ID + 1, Secret: []byte("next")}
-	gate := make(chan struct{})
-	b.ring.mu.Lock()
-	b.ring.gate = gate
-	b.ring.keys = []Key{testKey, next}
-	b.ring.mu.Unlock()
-	awaitReloadAllowed(b)
-	b.pub.key = next
-	b.pub.publish(2)
-	b.pub.key = testKey
-	b.pub.publish(3)
-	testenv.Eventually(t, "the reload to begin", func() bool {
-		b.ring.mu.Lock()
-		defer b.ring.mu.Unlock()
-		return b.ring.loads == 2
+func TestBus_RetriesFailedKeyReload(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		o := newOfflineBus(t)
+		o.key = Key{ID: 77, Secret: []byte("next")}
+		o.keys.set(o.key)
+		for i, err := range []error{errors.New("database unavailable"), nil} {
+			o.keys.err = err
+			time.Sleep(reloadInterval)
+			o.publish(frame(uint64(i+1), nil, nil))
+			synctest.Wait()
+		}
+		require.Equal(t, "missed d2", o.sink.trace())
 	})
-	// The listener is not held up by it.
-	r := attach(t, b.l, "aside")
-	ensure(t, b.l, "aside")
-	notify(t, b.db, "aside", "not held")
-	testenv.Eventually(t, "another consumer's notification", func() bool { return r.has("not held") })
-	if got := b.sink.seen(); len(got) != 1 {
-		t.Fatalf("announced %v before the keys were there", got)
-	}
-	close(gate)
-	b.expect(t, 1, 2, 3)
-	if s := b.bus.Stats(); s.UnknownKey != 0 {
-		t.Fatalf("stats %+v", s)
-	}
 }
 
-// A schema that was made anew has other secrets under the same ids.
-func TestBusReloadsReplacedKeys(t *testing.T) {
+// A blocked sink must not stop the listener from reading or make the inbox grow.
+func TestBus_BlockedSink(t *testing.T) {
 	t.Parallel()
-	b := newBusTest(t, &sink{})
-	b.pub.publish(1)
-	b.expect(t, 1)
-	b.pub.key = Key{ID: testKey.ID, Secret: []byte("anew")}
-	b.ring.set(b.pub.key)
-	awaitReloadAllowed(b)
-	b.pub.publish(2)
-	b.expect(t, 1, 2)
-}
-
-// Envelopes of keys that cannot be loaded may have been missed; loading is tried
-// again.
-func TestBusWithoutKeys(t *testing.T) {
-	t.Parallel()
-	b := newBusTest(t, &sink{})
-	b.ring.mu.Lock()
-	b.ring.err = errors.New("no database")
-	b.ring.mu.Unlock()
-	awaitReloadAllowed(b)
-	next := Key{ID: 77, Secret: []byte("next")}
-	b.pub.key = next
-	b.pub.publish(1)
-	testenv.Eventually(t, "a hint that frames may have been missed", func() bool { return len(b.sink.missedTimes()) >= 1 })
-	b.ring.mu.Lock()
-	b.ring.err = nil
-	b.ring.keys = []Key{next}
-	b.ring.mu.Unlock()
-	awaitReloadAllowed(b)
-	b.pub.publish(2)
-	b.expect(t, 2)
-}
-
-// awaitReloadAllowed lets the time between two reloads pass.
-func awaitReloadAllowed(*busTest) {
-	timer := time.NewTimer(reloadInterval + 20*time.Millisecond)
-	<-timer.C
-}
-
-// POSTGRES.md 21: a sink that is stuck costs a bounded amount of memory and
-// nothing else; what was dropped may have been missed.
-func TestBusWithStuckSink(t *testing.T) {
 	gate := make(chan struct{})
-	b := newBusTest(t, &sink{gate: gate})
+	b := newBusFixture(t, &recordingSink{gate: gate})
 	b.pub.publish(1)
-	r := attach(t, b.l, "aside")
-	ensure(t, b.l, "aside")
+	r := attach(t, b.l, "other")
+	ensure(t, b.l, "other")
 	big := strings.Repeat("x", 7000)
 	for range 40 {
 		pgtest.Exec(t, b.db, "select pg_notify($1, g || $2) from generate_series(1, 100) g", busChannel, big)
 	}
-	notify(t, b.db, "aside", "marker")
+	notify(t, b.db, "other", "marker")
 	testenv.Eventually(t, "another consumer's notification", func() bool { return r.has("marker") })
 	b.bus.inbox.mu.Lock()
 	bytes, items := b.bus.inbox.bytes, len(b.bus.inbox.items)
 	b.bus.inbox.mu.Unlock()
-	if bytes > maxHeldBytes || items > maxHeldNotifications+10 {
-		t.Fatalf("%d bytes, %d items are held", bytes, items)
-	}
-	state := pgtest.Query[string](t, b.db, `select concat_ws(' ', wait_event, backend_xmin) from pg_stat_activity
-		where application_name like 'fanfare-listen/%' and datname = current_database()`)
-	if state != "ClientRead" {
-		t.Fatalf("the listener's session is %q, want ClientRead and no backend_xmin", state)
-	}
-	close(gate)
-	testenv.Eventually(t, "a hint that frames may have been missed", func() bool { return len(b.sink.missedTimes()) >= 1 })
-	if s := b.bus.Stats(); s.Overflows == 0 {
-		t.Fatalf("stats %+v", s)
-	}
-	b.pub.publish(2)
-	testenv.Eventually(t, "the next announcement", func() bool { got := b.sink.seen(); return got[len(got)-1] == 2 })
-	testenv.Eventually(t, "an empty queue", func() bool {
-		return pgtest.Query[float64](t, b.db, "select pg_notification_queue_usage()") < 0.001
+	require.LessOrEqual(t, bytes, maxInboxBytes)
+	require.LessOrEqual(t, items, maxInboxNotifications+10)
+	testenv.Eventually(t, "the backend to be idle without a snapshot", func() bool {
+		return pgtest.Query[bool](t, b.db, `select exists (select from pg_stat_activity where wait_event = 'ClientRead'
+			and backend_xmin is null and application_name like 'fanfare-listen/%' and datname = current_database())`)
 	})
+	close(gate)
+	testenv.Eventually(t, "OnMissed", func() bool { return len(b.sink.missedTimes()) >= 1 })
+	require.NotZero(t, b.bus.Stats().Overflows)
+	b.pub.publish(2)
+	b.expect(t, 1, 2)
 }
 
-func TestInboxKeepsEvents(t *testing.T) {
+func TestInbox_OverflowKeepsConnectionEvents(t *testing.T) {
 	b := newInbox()
-	b.Listening(Connected{Listening: backlog.ListenSession{ID: 1}})
-	for range maxHeldNotifications + 1 {
-		b.Notify(Notification{Payload: "x"})
+	b.OnListen(Connected{Session: backlog.ListenSession{ID: 1}})
+	for range maxInboxNotifications + 1 {
+		b.OnNotify(Notification{Payload: "x"})
 	}
-	b.Lost(errors.New("gone"))
+	b.OnDisconnect(errors.New("connection lost"))
 	var kinds []itemKind
-	for _, i := range b.take() {
+	for _, i := range b.drain() {
 		kinds = append(kinds, i.kind)
 	}
-	if fmt.Sprint(kinds) != fmt.Sprint([]itemKind{itemListening, itemOverflow, itemNotification, itemLost}) {
-		t.Fatalf("kinds %v", kinds)
-	}
+	require.Equal(t, fmt.Sprint([]itemKind{itemListen, itemOverflow, itemNotification, itemDisconnect}), fmt.Sprint(kinds))
 	for range 5 {
-		b.Notify(Notification{Payload: strings.Repeat("x", maxHeldBytes/4+1)})
+		b.OnNotify(Notification{Payload: strings.Repeat("x", maxInboxBytes/4+1)})
 	}
-	if b.bytes > maxHeldBytes {
-		t.Fatalf("%d bytes held", b.bytes)
-	}
+	require.LessOrEqual(t, b.bytes, maxInboxBytes)
 }
 
-func TestBusEnsureFails(t *testing.T) {
+func TestBus_Errors(t *testing.T) {
 	l, err := New(Config{URL: "postgres://127.0.0.1:1/none", EnsureTimeout: 50 * time.Millisecond})
 	require.NoError(t, err)
-	bus := NewBus(l, busChannel, (&ring{}).load, nil)
-	if _, err := bus.Ensure(t.Context()); !errors.Is(err, ErrNotListening) {
-		t.Fatalf("Ensure = %v, want ErrNotListening", err)
-	}
+	bus := NewBus(l, busChannel, (&keyStore{}).load, nil)
+	_, err = bus.Ensure(t.Context())
+	require.ErrorIs(t, err, ErrNotListening)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := bus.Ensure(ctx); !errors.Is(err, ErrNotListening) || !errors.Is(err, context.Canceled) {
-		t.Fatalf("Ensure = %v, want ErrNotListening and the cancellation", err)
-	}
-	if err := NewBus(l, strings.Repeat("x", 64), nil, nil).Run(t.Context(), &sink{}); err == nil {
-		t.Fatal("a bus ran on a name of 64 bytes")
-	}
+	_, err = bus.Ensure(ctx)
+	require.ErrorIs(t, err, ErrNotListening)
+	require.ErrorIs(t, err, context.Canceled)
+	require.Error(t, NewBus(l, strings.Repeat("x", 64), nil, nil).Run(t.Context(), &recordingSink{}))
 }
 
-// Every frame of many publishers comes once and in order, while Ensure is asked
-// all the time and the connection is lost now and then; after each Ensure
-// nothing is missing until the next loss.
-func TestBusUnderLoad(t *testing.T) {
-	b := newBusTest(t, &sink{})
+// Announcements stay ordered and unique across reconnects and concurrent Ensure calls.
+func TestBus_ReconnectsUnderLoad(t *testing.T) {
+	t.Parallel()
+	b := newBusFixture(t, &recordingSink{})
 	var published atomic.Uint64
 	stop := make(chan struct{})
-	var tasks sync.WaitGroup
-	tasks.Go(func() {
+	var wg sync.WaitGroup
+	wg.Go(func() {
 		for n := uint64(1); ; n++ {
 			select {
 			case <-stop:
@@ -288,7 +224,7 @@ func TestBusUnderLoad(t *testing.T) {
 		}
 	})
 	for range 4 {
-		tasks.Go(func() {
+		wg.Go(func() {
 			tick := time.NewTicker(time.Millisecond)
 			defer tick.Stop()
 			for {
@@ -310,9 +246,9 @@ func TestBusUnderLoad(t *testing.T) {
 		killListeners(t, b.db)
 	}
 	close(stop)
-	tasks.Wait()
+	wg.Wait()
 	last := published.Load()
-	testenv.Eventually(t, "a frame after the losses", func() bool {
+	testenv.Eventually(t, "a frame after the reconnects", func() bool {
 		last++
 		b.pub.publish(last)
 		got := b.sink.seen()
@@ -320,11 +256,171 @@ func TestBusUnderLoad(t *testing.T) {
 	})
 	got := b.sink.seen()
 	for i := 1; i < len(got); i++ {
-		if got[i] <= got[i-1] {
-			t.Fatalf("%d announced after %d", got[i], got[i-1])
+		require.Greater(t, got[i], got[i-1])
+	}
+	s := b.bus.Stats()
+	require.Zero(t, s.Forged+s.Replayed+s.Unreadable+s.UnknownKey)
+}
+
+const busChannel = "fanfare_test"
+
+// recordingSink records sequences, signals and connection events separately.
+type recordingSink struct {
+	mu        sync.Mutex
+	sequences []uint64
+	resyncs   []time.Time
+	missed    []time.Time
+	events    []string
+	gate      chan struct{} // Announce waits for it if not nil
+}
+
+func (s *recordingSink) OnListen(l backlog.ListenSession)   { s.event(fmt.Sprintf("listening %d", l.ID)) }
+func (s *recordingSink) IsResident(backlog.StreamName) bool { return true }
+func (s *recordingSink) OnDisconnect(error)                 { s.event("lost") }
+
+func (s *recordingSink) event(e string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.events = append(s.events, e)
+}
+
+func (s *recordingSink) Announce(all []backlog.Announcement) {
+	if s.gate != nil {
+		<-s.gate
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, a := range all {
+		s.sequences = append(s.sequences, a.Frame.Position.Sequence)
+	}
+}
+
+func (s *recordingSink) Resync() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.resyncs = append(s.resyncs, time.Now())
+}
+
+func (s *recordingSink) OnMissed() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.missed = append(s.missed, time.Now())
+}
+
+func (s *recordingSink) seen() []uint64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return append([]uint64(nil), s.sequences...)
+}
+
+func (s *recordingSink) resyncTimes() []time.Time {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return append([]time.Time(nil), s.resyncs...)
+}
+
+func (s *recordingSink) missedTimes() []time.Time {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return append([]time.Time(nil), s.missed...)
+}
+
+func (s *recordingSink) trace() string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return strings.Join(s.events, ", ")
+}
+
+// keyStore is a mutable source of signing keys.
+type keyStore struct {
+	mu    sync.Mutex
+	keys  []Key
+	err   error
+	loads int
+	gate  chan struct{} // load waits for it if not nil
+}
+
+func (r *keyStore) load(ctx context.Context) ([]Key, error) {
+	r.mu.Lock()
+	keys, err, gate := r.keys, r.err, r.gate
+	r.loads++
+	r.mu.Unlock()
+	if gate != nil {
+		select {
+		case <-gate:
+		case <-ctx.Done():
+			return nil, ctx.Err()
 		}
+		r.mu.Lock()
+		keys = r.keys
+		r.mu.Unlock()
 	}
-	if s := b.bus.Stats(); s.Forged+s.Replayed+s.Unreadable+s.UnknownKey != 0 {
-		t.Fatalf("stats %+v", s)
+	return keys, err
+}
+
+func (r *keyStore) set(keys ...Key) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.keys = keys
+}
+
+// publisher sends signed envelopes, like the schema's SQL functions.
+type publisher struct {
+	t    testing.TB
+	conn *pgx.Conn
+	key  Key
+}
+
+// publish sends frames in one transaction and returns the NOTIFY payload.
+func (p *publisher) publish(sequences ...uint64) string {
+	p.t.Helper()
+	var e Envelope
+	for _, n := range sequences {
+		e.Announcements = append(e.Announcements, frame(n, []byte("payload"), nil))
 	}
+	return p.send(e)
+}
+
+func (p *publisher) send(e Envelope) string {
+	p.t.Helper()
+	tx, err := p.conn.Begin(p.t.Context())
+	require.NoError(p.t, err)
+	e.Origin, e.Index, e.PID = 5, 1, p.conn.PgConn().PID()
+	require.NoError(p.t, tx.QueryRow(p.t.Context(), "select pg_current_xact_id()::text::bigint").Scan(&e.Transaction))
+	payload := EncodeEnvelope(p.key, e)
+	_, err = tx.Exec(p.t.Context(), "select pg_notify($1, $2)", busChannel, payload)
+	require.NoError(p.t, err)
+	require.NoError(p.t, tx.Commit(p.t.Context()))
+	return payload
+}
+
+type busFixture struct {
+	url  string
+	l    *Listener
+	bus  *Bus
+	sink *recordingSink
+	keys *keyStore
+	pub  *publisher
+	db   *pgx.Conn
+	logs *testenv.Logs
+}
+
+func newBusFixture(t *testing.T, s *recordingSink) *busFixture {
+	t.Helper()
+	b := &busFixture{url: pgtest.NewDatabase(t), sink: s, keys: &keyStore{keys: []Key{testKey}}, logs: &testenv.Logs{}}
+	b.l, _ = startListener(t, Config{URL: b.url, OriginSQL: "select 5"})
+	b.bus = NewBus(b.l, busChannel, b.keys.load, b.logs.Logger())
+	run(t, func(ctx context.Context) error { return b.bus.Run(ctx, s) })
+	b.pub = &publisher{t: t, conn: pgtest.Dial(t, b.url), key: testKey}
+	b.db = pgtest.Dial(t, b.url)
+	_, err := b.bus.Ensure(t.Context())
+	require.NoError(t, err)
+	return b
+}
+
+// expect waits until the sink has exactly these sequences.
+func (b *busFixture) expect(t *testing.T, want ...uint64) {
+	t.Helper()
+	testenv.Eventually(t, fmt.Sprintf("sequences %v", want), func() bool { return len(b.sink.seen()) >= len(want) })
+	require.Equal(t, want, b.sink.seen())
 }

@@ -30,39 +30,39 @@ const maxIdentifierBytes = 63
 
 // Config configures a Listener. URL is required.
 type Config struct {
-	// URL of the database to listen in. It must lead to PostgreSQL itself or to a
-	// pooler in session mode: LISTEN does not survive a transaction pooler. With
-	// several hosts the first one that is not in recovery is taken.
+	// URL is the database's connection string. It must point to PostgreSQL or a
+	// session-mode pooler; LISTEN does not work through a transaction-mode pooler. With
+	// several hosts, the first one not in recovery is used.
 	URL string
 	// Instance names the replica in pg_stat_activity: application_name is
-	// fanfare-listen/INSTANCE, cut to 63 bytes.
+	// fanfare-listen/INSTANCE, truncated to 63 bytes.
 	Instance string
-	// OriginSQL is a query for the server's origin, one bigint, run once on each
-	// connection. Empty: origin 0.
+	// OriginSQL is a query that returns the server's origin as one bigint. It runs once
+	// per connection. If it is empty, the origin is 0.
 	OriginSQL string
-	// Logger gets what operators should see. Nil: nothing is logged.
+	// Logger receives connection events. Nil disables logging.
 	Logger *slog.Logger
 
 	// PingInterval is the time between checks of the connection. Default 3 s.
 	PingInterval time.Duration
-	// PingTimeout bounds a check and every other command on a connection that
-	// listens; a slower answer counts as a loss. Default 2 s. A half-open connection
-	// is found within PingInterval plus PingTimeout.
+	// PingTimeout limits pings and all other commands once LISTEN is active; a timeout
+	// causes a reconnect. Default 2 s. A half-open connection is detected within
+	// PingInterval plus PingTimeout.
 	PingTimeout time.Duration
 	// ConnectTimeout bounds dial, TLS, authentication and settings, for each host
 	// of the URL. Default 5 s, or the URL's connect_timeout.
 	ConnectTimeout time.Duration
-	// CommandTimeout bounds each command on a new connection, until it listens.
+	// CommandTimeout bounds each command on a new connection, until LISTEN is active.
 	// Default 5 s.
 	CommandTimeout time.Duration
 	// EnsureTimeout bounds Ensure in addition to its context. Default 10 s.
 	EnsureTimeout time.Duration
-	// HealthyAfter is how long a connection must have lived for the time between
-	// retries to start from its smallest again. Default 10 s.
+	// HealthyAfter is how long a connection must last to reset the reconnect backoff.
+	// Default 10 s.
 	HealthyAfter time.Duration
 
 	// Probe commits a NOTIFY of payload on notifyChannel through the URL that
-	// publishers use, and returns after the commit. Nil: nothing is probed.
+	// publishers use, and returns after the commit. Nil disables probing.
 	Probe func(ctx context.Context, notifyChannel, payload string) error
 	// ProbeTimeout is how long after its commit a probe may take to arrive.
 	// Default 2 s.
@@ -82,29 +82,28 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// connection returns how to connect. Nothing of the URL is in the error that
-// could be a password.
-func (c Config) connection() (*pgconn.Config, error) {
+// connConfig builds the pgconn configuration. Its errors never contain the password.
+func (c Config) connConfig() (*pgconn.Config, error) {
 	if c.URL == "" {
-		return nil, errors.New("no URL to listen at")
+		return nil, errors.New("listen database URL is required")
 	}
 	config, err := pgconn.ParseConfig(c.URL)
 	if err != nil {
-		return nil, fmt.Errorf("URL to listen at: %w", err)
+		return nil, fmt.Errorf("invalid listen database URL: %w", err)
 	}
 	for name := range config.RuntimeParams {
 		if name == "application_name" || isClientSetting(name) {
 			delete(config.RuntimeParams, name)
 		}
 	}
-	config.RuntimeParams["application_name"] = cutBytes("fanfare-listen/"+c.Instance, maxIdentifierBytes)
+	config.RuntimeParams["application_name"] = truncateUTF8("fanfare-listen/"+c.Instance, maxIdentifierBytes)
 	config.RuntimeParams["client_encoding"] = "UTF8"
 	config.ConnectTimeout = cmp.Or(c.ConnectTimeout, config.ConnectTimeout, DefaultConnectTimeout)
 	return config, nil
 }
 
-// isClientSetting tells parameters of pgx and its pool, which may stand in a
-// URL that both use, from those that the server knows.
+// isClientSetting reports whether name is a pgx or pgxpool parameter. These appear in a
+// URL shared with the pool, and the server would reject them.
 func isClientSetting(name string) bool {
 	switch name {
 	case "default_query_exec_mode", "statement_cache_capacity", "description_cache_capacity":
@@ -113,8 +112,8 @@ func isClientSetting(name string) bool {
 	return strings.HasPrefix(name, "pool_")
 }
 
-// cutBytes cuts s to at most limit bytes, between characters.
-func cutBytes(s string, limit int) string {
+// truncateUTF8 shortens s to at most limit bytes without splitting a character.
+func truncateUTF8(s string, limit int) string {
 	if len(s) <= limit {
 		return s
 	}
@@ -124,15 +123,15 @@ func cutBytes(s string, limit int) string {
 	return s[:limit]
 }
 
-// checkNotifyChannel refuses names that PostgreSQL would change.
+// checkNotifyChannel rejects names that PostgreSQL would change.
 func checkNotifyChannel(name string) error {
 	switch {
 	case name == "":
-		return errors.New("the name of the notify channel is empty")
+		return errors.New("notify channel name is empty")
 	case len(name) > maxIdentifierBytes:
-		return fmt.Errorf("the name of the notify channel %q has %d bytes, PostgreSQL's limit is %d", name, len(name), maxIdentifierBytes)
+		return fmt.Errorf("notify channel name too long: %q has %d bytes, PostgreSQL's limit is %d", name, len(name), maxIdentifierBytes)
 	case !utf8.ValidString(name) || strings.IndexByte(name, 0) >= 0:
-		return fmt.Errorf("the name of the notify channel %q is not valid text", name)
+		return fmt.Errorf("invalid notify channel name %q: must be UTF-8 without NUL", name)
 	}
 	return nil
 }

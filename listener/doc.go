@@ -1,66 +1,48 @@
-// Package listener owns a replica's one LISTEN connection, and turns what
-// PostgreSQL notifies on it into announcements.
+// Package listener manages a replica's single LISTEN connection and turns PostgreSQL
+// notifications into announcements. [Listener] owns the connection, [Bus] verifies and
+// decodes notifications, and [Poll] replaces both where LISTEN is unavailable.
 //
-// # Who does what
+// # Concurrency
 //
-// The goroutine of [Listener.Run] is the only one that touches the connection:
-// it dials, executes, waits and closes. The connection never comes from a pool
-// and never goes to one, because a pooled connection would hand its
-// notifications to whoever borrows it next. Everyone else changes the set of
-// wanted notify channels under a mutex and interrupts the wait; cancelling a
-// wait is the one cancellation that leaves a pgx connection healthy, and it
-// loses nothing.
+// Only the goroutine of [Listener.Run] uses the connection. It is never pooled, because
+// a pooled connection would deliver notifications to its next borrower. Other goroutines
+// update the set of notify channels under a mutex and interrupt the read, which keeps
+// the connection usable and loses no data.
 //
-// A notify channel is wanted as long as somebody holds a reference
-// ([Listener.Ensure]) or a [Consumer] is attached to it ([Listener.Attach]).
-// Consumers of one channel are independent of each other. They are called by
-// the listener's goroutine and must not block: a LISTEN session that does not
-// read fills the server's notification queue, holds back vacuum and in the end
-// fails every publisher of the cluster. A [Bus] is such a consumer; it only
-// queues, within bounds, and works in a goroutine of its own.
+// The listener listens on a notify channel while it has a reference ([Listener.Ensure])
+// or a [Consumer] ([Listener.Attach]). Consumers run on the listener's goroutine and
+// must not block: a session that stops reading fills the server's notification queue,
+// holds back vacuum and eventually fails every NOTIFY in the cluster.
 //
-// # States
+// # Connection lifecycle
 //
-// The listener is down or up. It is up from the moment LISTEN has been executed
-// for every wanted channel on a new connection until that connection is lost in
-// any way; each time gets the next number ([backlog.Listening]). There is no
-// list of errors that mean a loss: every error does.
+// A [backlog.ListenSession] lasts from a successful LISTEN until the first error of any
+// kind on that connection.
 //
-//   - Connecting: a new dial, so that a changed DNS answer is seen; all hosts of
-//     the URL in turn. A server in recovery is refused, since nothing is ever
-//     notified there. The session's settings are pinned against defaults of the
-//     role.
-//   - LISTEN comes before anything is read: a notification is certain only for
-//     transactions that commit after LISTEN did. So consumers are told of a new
-//     listening first and then read what they missed.
-//   - On the first connection a probe (a NOTIFY through the pool's URL) shows
-//     that notifications arrive at all, before anything is acknowledged. A probe
-//     that was committed and does not arrive ends Run with a [ProbeError] that
-//     names the likely cause. Later probes only log.
-//   - Up: notifications are dispatched as they come. A ping in regular intervals
-//     finds half-open connections, demoted servers and lost registrations.
-//   - Down: the first retry comes within milliseconds, later ones after an
-//     exponentially growing, jittered time. [Listener.Ensure] waits, within
-//     bounds, and fails with [ErrNotListening].
+//  1. Connect. Each attempt resolves DNS again and tries every host in the URL. Servers
+//     in recovery are rejected because they deliver no notifications. Session settings
+//     override the role's defaults.
+//  2. LISTEN. PostgreSQL delivers notifications only for transactions that commit after
+//     LISTEN, so consumers learn of the session first and then read missed frames from
+//     the table.
+//  3. Probe. On the first connection, a test NOTIFY through the publishers' URL must
+//     arrive before the session starts. If it commits but does not arrive, Run returns a
+//     [ProbeError]. On later connections a failed probe is only logged.
+//  4. Serve. Periodic pings detect half-open connections, demoted servers and lost
+//     LISTEN registrations.
+//  5. Reconnect, at first within milliseconds and then with jittered exponential
+//     backoff.
 //
-// # Trust
+// # Authentication
 //
-// Every role that can connect to a database can NOTIFY there. The [Authenticator]
-// accepts an envelope only with a digest under a key that publishers hold, from
-// the server process that it names, and once. Whatever else arrives is counted
-// and becomes, at most once a second, a hint to read the table.
+// Any role that can connect to a database can NOTIFY in it. The [Authenticator] accepts
+// an envelope only once, with a valid signature, and from the backend that it names.
+// Other notifications are counted and trigger at most one resync per second.
 //
 // # Ephemeral frames
 //
-// An ephemeral frame exists only in its announcement, so that no loss may be
-// silent. A [Sink] is told that one may have been missed ([Sink.Missed]) whenever
-// something is dropped that may have been one: notifications that were too many,
-// an envelope of another version, or that cannot be judged because its key could
-// not be loaded, an entry of an unknown kind, a split entry with a part missing.
-// What is known to be a forgery is none of these.
-//
-// # Without LISTEN
-//
-// [Poll] is the bus for databases that cannot LISTEN. It has no connection of its
-// own and announces nothing.
+// An ephemeral frame exists only in its announcement, so its loss must be reported. The
+// Bus calls the sink's OnMissed whenever it drops data that could have been one: after a
+// buffer overflow, an unknown envelope version or entry kind, a key that could not be
+// loaded, or an incomplete split entry. Proven forgeries do not count.
 package listener

@@ -4,95 +4,93 @@ import (
 	"encoding/base64"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"strconv"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Errors of reading an envelope.
+// Errors returned by [DecodeEnvelope].
 var (
-	// ErrUnreadable: the payload is no envelope.
-	ErrUnreadable = errors.New("the notification is not a readable envelope")
-	// ErrUnknownVersion: the payload is an envelope of a version that this program
-	// does not know; there may be a newer replica.
-	ErrUnknownVersion = errors.New("the envelope has an unknown version")
+	// ErrUnreadable means that the payload is not a well-formed envelope.
+	ErrUnreadable = errors.New("malformed envelope")
+	// ErrUnknownVersion means that the envelope has an unsupported format version, for
+	// example during an upgrade.
+	ErrUnknownVersion = errors.New("unknown envelope version")
 )
 
-// version begins every envelope of this version.
+// version is the prefix of the current envelope format.
 const version = "F1\t"
 
-// Envelope is the content of one NOTIFY. Its text form, whose fields are
-// separated by TAB, is a line
+// Envelope is the payload of one NOTIFY. Its text form consists of LF-separated lines of
+// TAB-separated fields. The first line is the header:
 //
 //	F1 KEYID DIGEST ORIGIN PID TRANSACTION INDEX
 //
-// and then, each after a LF, its entries
+// Each further line is an entry:
 //
-//	D CHANNEL SCOPE OWNEPOCH SEQUENCE MICROSECONDS CONTENTTYPE EVENTTYPE HEADERS PAYLOAD
-//	P CHANNEL SCOPE OWNEPOCH SEQUENCE ROWID
-//	C CHANNEL SCOPE OWNEPOCH SEQUENCE HEADORIGIN
-//	E CHANNEL SCOPE OWNEPOCH SEQUENCE HEADORIGIN MICROSECONDS CONTENTTYPE EVENTTYPE HEADERS PAYLOAD
-//	H
-//	S ID PART PARTS CHUNK
+//	D CHANNEL SCOPE STREAMEPOCH SEQUENCE CONTENT             durable frame
+//	P CHANNEL SCOPE STREAMEPOCH SEQUENCE ROWID               pointer to a large durable frame
+//	C CHANNEL SCOPE STREAMEPOCH SEQUENCE HEADORIGIN          stream closed
+//	E CHANNEL SCOPE STREAMEPOCH SEQUENCE HEADORIGIN CONTENT  ephemeral frame
+//	H                                                        resync after a policy change
+//	S ID PART PARTS CHUNK                                    part of a split entry
 //
-// for a durable frame, a pointer to one, a close, an ephemeral frame, a hint: a
-// policy was changed, and a part of an entry that is too large for an envelope. Of
-// an ephemeral frame the sequence and the head's origin are of the durable frame
-// that it follows. Numbers are decimal, the digest is hexadecimal, headers are a
-// JSON object or empty, a payload is base64. Names and types have no control
-// characters, so nothing is escaped. Fields may be added at the end of a line,
-// except after a chunk, which may contain TABs. See [Part] for how parts are put
-// together.
+// CONTENT stands for MICROSECONDS CONTENTTYPE EVENTTYPE HEADERS PAYLOAD. An ephemeral
+// frame has the SEQUENCE and HEADORIGIN of the durable frame before it.
+//
+// Numbers are decimal, DIGEST is hexadecimal, HEADERS is a JSON object or empty, and
+// PAYLOAD is base64. Names and types contain no control characters, so nothing is
+// escaped. Later versions may append fields to any line except S, whose CHUNK may
+// contain TABs.
 type Envelope struct {
-	// KeyID names the key of the digest.
+	// KeyID identifies the signing key.
 	KeyID int64
-	// Origin is that of the server that notified.
+	// Origin is the origin of the sending server.
 	Origin uint64
-	// PID and Transaction are the server process and its transaction.
+	// PID and Transaction identify the sending backend and its transaction.
 	PID         uint32
 	Transaction uint64
 	// Index numbers the envelopes of the transaction, from 1.
 	Index uint64
-	// Announcements are in the order of commit.
+	// Announcements are in commit order.
 	Announcements []backlog.Announcement
-	// Hint is true if something has changed that is read rather than announced: the
-	// bounds of streams.
-	Hint bool
+	// Resync asks the receiver to reread its streams because a retention policy changed.
+	Resync bool
 	// Parts of entries that are too large for an envelope, in order.
 	Parts []Part
-	// Skipped counts entries of a kind that this program does not know.
+	// Skipped counts entries of an unknown kind.
 	Skipped int
-	// Unheard counts announcements that were not read, since nobody hears their
-	// streams.
-	Unheard int
+	// NonResident counts entries left undecoded because their stream is not resident.
+	NonResident int
 }
 
-// Part is a part of an entry that is split over consecutive envelopes of one
-// transaction, one part in each. The chunks one after another are the entry's
-// text.
+// Part is a fragment of an entry that is split across consecutive envelopes of one
+// transaction, one part per envelope. The concatenated chunks form the entry.
 type Part struct {
-	// Place is how many announcements of the envelope come before the part.
-	Place int
-	// ID is of all parts of an entry, and of no other entry of the transaction: the
-	// index of the envelope with the first part.
+	// Offset is the number of announcements that precede the part in its envelope.
+	Offset int
+	// ID identifies the entry within its transaction. It is the Index of the envelope
+	// that holds the first part.
 	ID uint64
-	// Number is from 1 to Of.
-	Number, Of uint32
-	// Chunk is of the text, and does not cut a character.
+	// Number runs from 1 to Total.
+	Number, Total uint32
+	// Chunk ends on a UTF-8 character boundary.
 	Chunk string
 }
 
-// DecodeEnvelope reads an envelope's text form. It does not check who wrote it:
-// see [Authenticator]. Errors are ErrUnknownVersion and ErrUnreadable. Nothing in
-// the result refers to payload's memory.
+// DecodeEnvelope parses an envelope without verifying it; see [Authenticator]. It fails
+// with ErrUnknownVersion or ErrUnreadable. The announcements do not share memory with
+// payload.
 func DecodeEnvelope(payload string) (Envelope, error) {
 	h, err := parseHeader(payload)
 	if err != nil {
 		return Envelope{}, err
 	}
-	return h.open(nil)
+	return h.decode(nil)
 }
 
 // header is an envelope whose entries have not been read.
@@ -127,7 +125,7 @@ func parseHeader(payload string) (header, error) {
 			return header{}, ErrUnreadable
 		}
 	}
-	var n numbers
+	var n numberParser
 	h.KeyID = int64(n.parse(id, 63))
 	h.Origin = n.parse(fields[0], 63)
 	h.PID = uint32(n.parse(fields[1], 32))
@@ -139,11 +137,11 @@ func parseHeader(payload string) (header, error) {
 	return h, nil
 }
 
-// versionError tells another version from garbage.
+// versionError distinguishes an unknown version from a malformed payload.
 func versionError(payload string) error {
 	tag, _, found := strings.Cut(payload, "\t")
 	if found && len(tag) > 1 && len(tag) <= 6 && tag[0] == 'F' {
-		var n numbers
+		var n numberParser
 		if n.parse(tag[1:], 32); !n.failed {
 			return ErrUnknownVersion
 		}
@@ -151,33 +149,32 @@ func versionError(payload string) error {
 	return ErrUnreadable
 }
 
-// open reads the entries; if hears is not nil, only those about streams that are
-// heard, which are found by their names before anything else is read.
-func (h *header) open(hears func(backlog.StreamName) bool) (Envelope, error) {
+// decode parses the entries, skipping streams that a non-nil isResident rejects.
+func (h *header) decode(isResident func(backlog.StreamName) bool) (Envelope, error) {
 	e := h.Envelope
 	for rest, entry := h.entries, ""; rest != ""; {
 		entry, rest = rest[1:], ""
 		if i := strings.IndexByte(entry, '\n'); i >= 0 {
 			entry, rest = entry[:i], entry[i:]
 		}
-		if hears != nil {
-			if stream, ok := streamOf(entry); ok && !hears(stream) {
-				e.Unheard++
+		if isResident != nil {
+			if stream, ok := streamOf(entry); ok && !isResident(stream) {
+				e.NonResident++
 				continue
 			}
 		}
 		if e.Announcements == nil {
 			e.Announcements = make([]backlog.Announcement, 0, 1+strings.Count(rest, "\n"))
 		}
-		if err := e.read(entry); err != nil {
+		if err := e.addEntry(entry); err != nil {
 			return Envelope{}, err
 		}
 	}
 	return e, nil
 }
 
-// streamOf returns the stream that an entry is about; ok is false if it is about none,
-// or of a kind that is not known. Nothing is copied.
+// streamOf extracts an entry's stream name without allocating. ok is false for unknown
+// kinds and for entries that have no stream.
 func streamOf(entry string) (stream backlog.StreamName, ok bool) {
 	if len(entry) < 2 || entry[1] != '\t' || strings.IndexByte("DPCE", entry[0]) < 0 {
 		return stream, false
@@ -190,15 +187,14 @@ func streamOf(entry string) (stream backlog.StreamName, ok bool) {
 	return stream, ok
 }
 
-// read reads an entry and adds what it says.
-func (e *Envelope) read(entry string) error {
+func (e *Envelope) addEntry(entry string) error {
 	switch kindOf(entry) {
 	case "H":
-		e.Hint = true
+		e.Resync = true
 		return nil
 	case "S":
 		p, err := parsePart(entry)
-		p.Place = len(e.Announcements)
+		p.Offset = len(e.Announcements)
 		e.Parts = append(e.Parts, p)
 		return err
 	}
@@ -214,15 +210,15 @@ func (e *Envelope) read(entry string) error {
 	return nil
 }
 
-var errUnknownKind = errors.New("unknown kind of entry")
+var errUnknownKind = errors.New("unknown entry kind")
 
 func kindOf(entry string) string {
 	kind, _, _ := strings.Cut(entry, "\t")
 	return kind
 }
 
-// parseEntry reads an entry about a stream. Strings of the result share one copy of the entry
-// without its payload: a frame that is kept must not keep its envelope.
+// parseEntry parses a D, E, P or C entry. It copies the strings, so that a retained
+// frame does not keep the entire envelope in memory.
 func parseEntry(entry string, origin uint64) (backlog.Announcement, error) {
 	switch kind := kindOf(entry); kind {
 	case "D":
@@ -235,27 +231,27 @@ func parseEntry(entry string, origin uint64) (backlog.Announcement, error) {
 			return backlog.Announcement{}, ErrUnreadable
 		}
 		if kind == "P" {
-			return parseWhere(backlog.AnnouncePointer, fields, origin, fields[5])
+			return parseCommon(backlog.AnnouncePointer, fields, origin, fields[5])
 		}
-		var n numbers
+		var n numberParser
 		headOrigin := n.parse(fields[5], 63)
 		if n.failed {
 			return backlog.Announcement{}, ErrUnreadable
 		}
-		return parseWhere(backlog.AnnounceClosed, fields, headOrigin, "")
+		return parseCommon(backlog.AnnounceClosed, fields, headOrigin, "")
 	}
 	return backlog.Announcement{}, errUnknownKind
 }
 
-// parseWhere reads what all kinds of entries begin with.
-func parseWhere(kind backlog.AnnouncementKind, fields []string, origin uint64, rowID string) (backlog.Announcement, error) {
+// parseCommon parses the fields that all stream entries start with.
+func parseCommon(kind backlog.AnnouncementKind, fields []string, origin uint64, rowID string) (backlog.Announcement, error) {
 	a := backlog.Announcement{
 		Kind:   kind,
 		Stream: backlog.StreamName{Channel: fields[1], Scope: fields[2]},
 		Origin: origin,
 		RowID:  rowID,
 	}
-	var n numbers
+	var n numberParser
 	a.StreamEpoch = n.parse(fields[3], 63)
 	a.Frame.Position = backlog.Position{Epoch: a.StreamEpoch ^ origin, Sequence: n.parse(fields[4], 63)}
 	if n.failed || a.Stream.Validate() != nil {
@@ -265,12 +261,12 @@ func parseWhere(kind backlog.AnnouncementKind, fields []string, origin uint64, r
 }
 
 func parseFrame(entry string, origin uint64) (backlog.Announcement, error) {
-	var room [fieldsBeforePayload]string
-	fields, payload, err := cutPayload(entry, room[:fieldsBeforePayload-1])
+	var buf [fieldsBeforePayload]string
+	fields, payload, err := cutPayload(entry, buf[:fieldsBeforePayload-1])
 	if err != nil {
 		return backlog.Announcement{}, err
 	}
-	a, err := parseWhere(backlog.AnnounceFrame, fields, origin, "")
+	a, err := parseCommon(backlog.AnnounceFrame, fields, origin, "")
 	if err != nil {
 		return a, err
 	}
@@ -278,16 +274,16 @@ func parseFrame(entry string, origin uint64) (backlog.Announcement, error) {
 }
 
 func parseEphemeral(entry string, origin uint64) (backlog.Announcement, error) {
-	var room [fieldsBeforePayload]string
-	fields, payload, err := cutPayload(entry, room[:])
+	var buf [fieldsBeforePayload]string
+	fields, payload, err := cutPayload(entry, buf[:])
 	if err != nil {
 		return backlog.Announcement{}, err
 	}
-	a, err := parseWhere(backlog.AnnounceEphemeral, fields, origin, "")
+	a, err := parseCommon(backlog.AnnounceEphemeral, fields, origin, "")
 	if err != nil {
 		return a, err
 	}
-	var n numbers
+	var n numberParser
 	a.Frame.Position.Epoch = a.StreamEpoch ^ n.parse(fields[5], 63)
 	if n.failed {
 		return backlog.Announcement{}, ErrUnreadable
@@ -296,12 +292,12 @@ func parseEphemeral(entry string, origin uint64) (backlog.Announcement, error) {
 	return a, parseContent(&a.Frame, fields[6:], payload)
 }
 
-// fieldsBeforePayload is how many an ephemeral frame has; a durable one has one less.
+// fieldsBeforePayload is the field count of an E entry. A D entry has one fewer.
 const fieldsBeforePayload = 10
 
-// cutPayload fills fields with those before the payload, and returns them and the
-// payload, which is not copied. The fields' array is the caller's, so that it may be
-// on the stack: this runs for every frame of the schema.
+// cutPayload splits an entry into its leading fields, which are copied, and its payload,
+// which is not. The caller supplies fields to keep it on the stack, since this runs for
+// every frame.
 func cutPayload(entry string, fields []string) (_ []string, payload string, err error) {
 	end := 0
 	for range fields {
@@ -319,8 +315,7 @@ func cutPayload(entry string, fields []string) (_ []string, payload string, err 
 	return fields, payload, nil
 }
 
-// parseContent reads what a frame has besides its place; fields begin with the
-// time.
+// parseContent parses the CONTENT fields of an entry.
 func parseContent(f *backlog.Frame, fields []string, payload string) error {
 	micros, err := strconv.ParseInt(fields[0], 10, 64)
 	if err != nil {
@@ -344,14 +339,14 @@ func parsePart(entry string) (Part, error) {
 	if len(fields) < 5 {
 		return Part{}, ErrUnreadable
 	}
-	var n numbers
+	var n numberParser
 	p := Part{
 		ID:     n.parse(fields[1], 64),
 		Number: uint32(n.parse(fields[2], 32)),
-		Of:     uint32(n.parse(fields[3], 32)),
+		Total:  uint32(n.parse(fields[3], 32)),
 		Chunk:  fields[4],
 	}
-	if n.failed || p.Number < 1 || p.Number > p.Of {
+	if n.failed || p.Number < 1 || p.Number > p.Total {
 		return Part{}, ErrUnreadable
 	}
 	return p, nil
@@ -360,18 +355,144 @@ func parsePart(entry string) (Part, error) {
 var strictBase64 = base64.StdEncoding.Strict()
 
 func decodeBase64(s string) ([]byte, error) {
-	// The decoder skips CR and LF wherever they stand; a CR is damage.
+	// Even the strict decoder ignores CR, which a valid entry never contains.
 	if strings.IndexByte(s, '\r') >= 0 {
 		return nil, ErrUnreadable
 	}
 	return strictBase64.DecodeString(s)
 }
 
-// numbers parses decimal numbers and remembers whether one failed.
-type numbers struct{ failed bool }
+// numberParser parses decimal numbers and remembers whether one failed.
+type numberParser struct{ failed bool }
 
-func (n *numbers) parse(s string, bits int) uint64 {
+func (n *numberParser) parse(s string, bits int) uint64 {
 	v, err := strconv.ParseUint(s, 10, bits)
 	n.failed = n.failed || err != nil
 	return v
+}
+
+const (
+	// maxEnvelopeBytes is PostgreSQL's limit for a NOTIFY payload.
+	maxEnvelopeBytes = 7999
+	// maxChunkBytes leaves room for the longest header of an envelope and of a part.
+	maxChunkBytes = 7500
+)
+
+// EncodeEnvelope returns the text form of e, signed with key. It ignores e.KeyID and
+// e.Skipped. It is for tests and benchmarks; real envelopes are built in SQL.
+func EncodeEnvelope(key Key, e Envelope) string {
+	var entries []string
+	parts := e.Parts
+	for i := 0; i <= len(e.Announcements); i++ {
+		for len(parts) > 0 && parts[0].Offset <= i {
+			entries = append(entries, encodePart(parts[0]))
+			parts = parts[1:]
+		}
+		if i < len(e.Announcements) {
+			entries = append(entries, encodeEntry(e.Announcements[i]))
+		}
+	}
+	if e.Resync {
+		entries = append(entries, "H")
+	}
+	return signEnvelope(key, &e, entries)
+}
+
+// EncodeTransaction is like [EncodeEnvelope], but spreads the announcements over as many
+// NOTIFY payloads as needed and splits oversized entries. The envelopes are numbered
+// from e.Index. It ignores e.Parts.
+func EncodeTransaction(key Key, e Envelope) []string {
+	var envelopes, entries []string
+	flush := func() {
+		if len(entries) > 0 {
+			envelopes = append(envelopes, signEnvelope(key, &e, entries))
+			e.Index++
+			entries = nil
+		}
+	}
+	add := func(entry string) {
+		if len(signEnvelope(key, &e, append(entries[:len(entries):len(entries)], entry))) > maxEnvelopeBytes {
+			flush()
+		}
+		entries = append(entries, entry)
+	}
+	for _, a := range e.Announcements {
+		entry := encodeEntry(a)
+		if len(signEnvelope(key, &e, []string{entry})) <= maxEnvelopeBytes {
+			add(entry)
+			continue
+		}
+		flush()
+		for _, p := range split(entry, e.Index, maxChunkBytes) {
+			entries = []string{encodePart(p)}
+			flush()
+		}
+	}
+	if e.Resync {
+		add("H")
+	}
+	flush()
+	return envelopes
+}
+
+func signEnvelope(key Key, e *Envelope, entries []string) string {
+	prefix := version + strconv.FormatInt(key.ID, 10) + "\t"
+	var rest strings.Builder
+	fmt.Fprintf(&rest, "%d\t%d\t%d\t%d", e.Origin, e.PID, e.Transaction, e.Index)
+	for _, entry := range entries {
+		rest.WriteByte('\n')
+		rest.WriteString(entry)
+	}
+	return prefix + newSigner(key.Secret).digest(prefix, rest.String()) + "\t" + rest.String()
+}
+
+// split cuts an entry into parts of at most maxBytes, between characters.
+func split(entry string, id uint64, maxBytes int) []Part {
+	var parts []Part
+	for entry != "" {
+		end := min(maxBytes, len(entry))
+		for end < len(entry) && !utf8.RuneStart(entry[end]) {
+			end--
+		}
+		parts = append(parts, Part{ID: id, Number: uint32(len(parts) + 1), Chunk: entry[:end]})
+		entry = entry[end:]
+	}
+	for i := range parts {
+		parts[i].Total = uint32(len(parts))
+	}
+	return parts
+}
+
+func encodePart(p Part) string {
+	return fmt.Sprintf("S\t%d\t%d\t%d\t%s", p.ID, p.Number, p.Total, p.Chunk)
+}
+
+func encodeEntry(a backlog.Announcement) string {
+	common := fmt.Sprintf("\t%s\t%s\t%d\t%d\t", a.Stream.Channel, a.Stream.Scope, a.StreamEpoch, a.Frame.Position.Sequence)
+	switch a.Kind {
+	case backlog.AnnouncePointer:
+		return "P" + common + a.RowID
+	case backlog.AnnounceClosed:
+		return "C" + common + strconv.FormatUint(a.Origin, 10)
+	case backlog.AnnounceEphemeral:
+		headOrigin := strconv.FormatUint(a.StreamEpoch^a.Frame.Position.Epoch, 10)
+		return "E" + common + headOrigin + "\t" + encodeContent(&a.Frame)
+	default:
+		return "D" + common + encodeContent(&a.Frame)
+	}
+}
+
+func encodeContent(f *backlog.Frame) string {
+	headers := ""
+	if f.Headers != nil {
+		b, err := json.Marshal(f.Headers)
+		if err != nil {
+			panic(err)
+		}
+		headers = string(b)
+	}
+	return strings.Join([]string{
+		strconv.FormatInt(f.Created.UnixMicro(), 10), f.ContentType, f.EventType, headers,
+		base64.StdEncoding.EncodeToString(f.Payload),
+	}, "\t")
 }

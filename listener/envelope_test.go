@@ -2,11 +2,10 @@ package listener
 
 import (
 	"errors"
-	"reflect"
-	"slices"
 	"strings"
 	"testing"
 	"time"
+	"unsafe"
 
 	"github.com/stretchr/testify/require"
 
@@ -35,7 +34,7 @@ func announcement(kind backlog.AnnouncementKind, origin, sequence uint64, change
 	return a
 }
 
-// ephemeral is an announcement by origin 5 of a frame that follows one of origin 7.
+// ephemeral returns a frame sent from origin 5 on a stream whose head has origin 7.
 func ephemeral(sequence uint64, payload []byte) backlog.Announcement {
 	return announcement(backlog.AnnounceEphemeral, 5, sequence, func(a *backlog.Announcement) {
 		a.Frame.Position.Epoch = a.StreamEpoch ^ 7
@@ -46,9 +45,8 @@ func ephemeral(sequence uint64, payload []byte) backlog.Announcement {
 	})
 }
 
-// sample has every kind of entry; its origin is 5, that of the closed stream's
-// head 9.
-func sample() Envelope {
+// sampleEnvelope contains every kind of entry.
+func sampleEnvelope() Envelope {
 	all := make([]byte, 256)
 	for i := range all {
 		all[i] = byte(i)
@@ -66,24 +64,22 @@ func sample() Envelope {
 			ephemeral(0, all),
 		},
 		Parts: []Part{
-			{Place: 0, ID: 1<<64 - 1, Number: 1, Of: 1<<32 - 1, Chunk: "E\tä\t\t"},
-			{Place: 3, ID: 1, Number: 7, Of: 7},
-			{Place: 5, ID: 2, Number: 1, Of: 2, Chunk: "x"},
+			{Offset: 0, ID: 1<<64 - 1, Number: 1, Total: 1<<32 - 1, Chunk: "E\tä\t\t"},
+			{Offset: 3, ID: 1, Number: 7, Total: 7},
+			{Offset: 5, ID: 2, Number: 1, Total: 2, Chunk: "x"},
 		},
-		Hint: true,
+		Resync: true,
 	}
 }
 
-func TestEnvelopeRoundTrip(t *testing.T) {
-	want := sample()
+func TestEnvelope_RoundTrip(t *testing.T) {
+	want := sampleEnvelope()
 	got, err := DecodeEnvelope(EncodeEnvelope(testKey, want))
 	require.NoError(t, err)
-	if !reflect.DeepEqual(got, want) {
-		t.Fatalf("decoded\n%+v, want\n%+v", got, want)
-	}
+	require.Equal(t, want, got)
 }
 
-func TestEnvelopeText(t *testing.T) {
+func TestEnvelope_TextFormat(t *testing.T) {
 	e := Envelope{KeyID: 1, Origin: 2, PID: 3, Transaction: 4, Index: 1, Announcements: []backlog.Announcement{
 		announcement(backlog.AnnounceFrame, 2, 8, func(a *backlog.Announcement) {
 			a.Frame.Created = time.UnixMicro(99).UTC()
@@ -91,33 +87,27 @@ func TestEnvelopeText(t *testing.T) {
 		}),
 		announcement(backlog.AnnounceClosed, 6, 8, func(*backlog.Announcement) {}),
 	}}
-	// The digest is that of: printf '…' | openssl dgst -sha256 -hmac secret
 	want := "F1\t1\t" + newSigner([]byte("secret")).digest("F1\t1\t", "2\t3\t4\t1\nD\tchat/messages\träum 1\t4611686018427387907\t8\t99\tt\te\t{\"k\":\"v\"}\taGk=\nC\tchat/messages\träum 1\t4611686018427387907\t8\t6") +
 		"\t2\t3\t4\t1\nD\tchat/messages\träum 1\t4611686018427387907\t8\t99\tt\te\t{\"k\":\"v\"}\taGk=\nC\tchat/messages\träum 1\t4611686018427387907\t8\t6"
-	if got := EncodeEnvelope(Key{ID: 1, Secret: []byte("secret")}, e); got != want {
-		t.Fatalf("encoded\n%q, want\n%q", got, want)
-	}
+	require.Equal(t, want, EncodeEnvelope(Key{ID: 1, Secret: []byte("secret")}, e))
 	// RFC 4231, test case 2.
-	if got := newSigner([]byte("Jefe")).digest("what do ya want ", "for nothing?"); got != "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843" {
-		t.Fatalf("digest %s", got)
-	}
+	require.Equal(t, "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843", newSigner([]byte("Jefe")).digest("what do ya want ", "for nothing?"))
 }
 
-func TestEphemeralText(t *testing.T) {
+func TestEnvelope_EphemeralTextFormat(t *testing.T) {
 	a := announcement(backlog.AnnounceEphemeral, 2, 8, func(a *backlog.Announcement) {
 		a.Frame.Position.Epoch = a.StreamEpoch ^ 6
 		a.Frame.Ephemeral, a.Frame.Created = true, time.UnixMicro(99).UTC()
 		a.Frame.ContentType, a.Frame.EventType, a.Frame.Headers, a.Frame.Payload = "t", "e", map[string]string{"k": "v"}, []byte("hi")
 	})
-	e := Envelope{Origin: 2, PID: 3, Transaction: 4, Index: 1, Announcements: []backlog.Announcement{a}, Parts: []Part{{Place: 1, ID: 1, Number: 2, Of: 3, Chunk: "a\tb"}}}
+	e := Envelope{Origin: 2, PID: 3, Transaction: 4, Index: 1, Announcements: []backlog.Announcement{a}, Parts: []Part{{Offset: 1, ID: 1, Number: 2, Total: 3, Chunk: "a\tb"}}}
 	want := "2\t3\t4\t1\nE\tchat/messages\träum 1\t4611686018427387907\t8\t6\t99\tt\te\t{\"k\":\"v\"}\taGk=\nS\t1\t2\t3\ta\tb"
-	if got := EncodeEnvelope(testKey, e); !strings.HasSuffix(got, "\t"+want) {
-		t.Fatalf("encoded\n%q, want\n%q", got, want)
-	}
+	require.True(t, strings.HasSuffix(EncodeEnvelope(testKey, e), "\t"+want))
 }
 
-// The nested sha256() calls of the database's functions give the same digest.
-func TestDigestInSQL(t *testing.T) {
+// The schema computes the HMAC with nested sha256() calls.
+func TestSigner_MatchesSQL(t *testing.T) {
+	t.Parallel()
 	db := pgtest.Dial(t, pgtest.NewDatabase(t))
 	pad := func(with byte) []byte {
 		p := make([]byte, 64)
@@ -129,23 +119,23 @@ func TestDigestInSQL(t *testing.T) {
 	}
 	for _, text := range []string{"", "F1\t12\t", "grüße\nzwei"} {
 		got := pgtest.Query[string](t, db, "select encode(sha256($1::bytea || sha256($2::bytea || convert_to($3, 'UTF8'))), 'hex')", pad(0x5c), pad(0x36), text)
-		if want := newSigner(testKey.Secret).digest("", text); got != want {
-			t.Fatalf("SQL digest %s of %q, want %s", got, text, want)
-		}
+		require.Equal(t, newSigner(testKey.Secret).digest("", text), got, text)
 	}
 }
 
 // A newer writer may add fields to lines and kinds of entries.
-func TestNewerEntries(t *testing.T) {
+func TestDecodeEnvelope_ForwardCompatible(t *testing.T) {
 	got, err := DecodeEnvelope("F1\t1\tdigest\t2\t3\t4\t1\tnew\nZ\twhat ever\nC\tc\ts\t8\t9\t10\tnew\nD\tc\ts\t8\t9\t99\t\t\t\taGk=\tnew\nH\tnew\nHZ\nE\tc\ts\t8\t9\t7\t99\t\t\t\taGk=\tnew\nP\tc\ts\t8\t9\tid\tnew")
 	require.NoError(t, err)
-	if got.Skipped != 2 || !got.Hint || len(got.Announcements) != 4 || string(got.Announcements[1].Frame.Payload) != "hi" ||
-		string(got.Announcements[2].Frame.Payload) != "hi" || got.Announcements[3].RowID != "id" {
-		t.Fatalf("decoded %+v", got)
-	}
+	require.Equal(t, 2, got.Skipped)
+	require.True(t, got.Resync)
+	require.Len(t, got.Announcements, 4)
+	require.Equal(t, "hi", string(got.Announcements[1].Frame.Payload))
+	require.Equal(t, "hi", string(got.Announcements[2].Frame.Payload))
+	require.Equal(t, "id", got.Announcements[3].RowID)
 }
 
-func TestUnreadableEnvelopes(t *testing.T) {
+func TestDecodeEnvelope_Malformed(t *testing.T) {
 	head := "F1\t1\tdigest\t2\t3\t4\t1"
 	for name, test := range map[string]struct {
 		payload string
@@ -190,21 +180,20 @@ func TestUnreadableEnvelopes(t *testing.T) {
 		"part without an id":     {head + "\nS\t\t1\t2\tx", ErrUnreadable},
 		"bad time":               {head + "\nD\tc\ts\t8\t9\tnow\t\t\t\taGk=", ErrUnreadable},
 	} {
-		if _, err := DecodeEnvelope(test.payload); !errors.Is(err, test.want) {
-			t.Errorf("%s: %v, want %v", name, err, test.want)
-		}
+		_, err := DecodeEnvelope(test.payload)
+		require.ErrorIs(t, err, test.want, name)
 	}
 }
 
-// A frame that is kept must not keep the 8 kB of its envelope.
-func TestDecodedNamesAreCopies(t *testing.T) {
-	b := []byte(EncodeEnvelope(testKey, sample()))
+// A retained frame must not keep its 8 kB envelope in memory.
+func TestDecodeEnvelope_CopiesStrings(t *testing.T) {
+	b := []byte(EncodeEnvelope(testKey, sampleEnvelope()))
 	payload := string(b)
 	e, err := DecodeEnvelope(payload)
 	require.NoError(t, err)
-	within := func(s string) bool {
+	sharesMemory := func(s string) bool {
 		for i := 0; i+len(s) <= len(payload) && s != ""; i++ {
-			if payload[i:i+len(s)] == s && sameMemory(payload[i:i+len(s)], s) {
+			if payload[i:i+len(s)] == s && unsafe.StringData(payload[i:]) == unsafe.StringData(s) {
 				return true
 			}
 		}
@@ -212,15 +201,13 @@ func TestDecodedNamesAreCopies(t *testing.T) {
 	}
 	for _, a := range e.Announcements {
 		for _, s := range []string{a.Stream.Channel, a.Stream.Scope, a.Frame.ContentType, a.Frame.EventType, a.RowID} {
-			if within(s) {
-				t.Fatalf("%q is part of the envelope's memory", s)
-			}
+			require.False(t, sharesMemory(s), s)
 		}
 	}
 }
 
 func FuzzDecodeEnvelope(f *testing.F) {
-	f.Add(EncodeEnvelope(testKey, sample()))
+	f.Add(EncodeEnvelope(testKey, sampleEnvelope()))
 	f.Add("F1\t1\tdigest\t2\t3\t4\t1\nZ\tx\nC\tc\ts\t8\t9\t10\tnew")
 	f.Add("F1\t1\tdigest\t2\t3\t4\t1\nH\nH\tx\n")
 	f.Add("F1\t1\tdigest\t2\t3\t4\t1\nE\tc\ts\t8\t9\t7\t99\t\t\t{\"k\":\"v\"}\taGk=\nS\t1\t1\t2\tE\tc")
@@ -230,30 +217,29 @@ func FuzzDecodeEnvelope(f *testing.F) {
 	f.Fuzz(func(t *testing.T, payload string) {
 		e, err := DecodeEnvelope(payload)
 		if err != nil {
-			if !errors.Is(err, ErrUnreadable) && !errors.Is(err, ErrUnknownVersion) {
-				t.Fatalf("unknown error %v", err)
+			if !errors.Is(err, ErrUnreadable) {
+				require.ErrorIs(t, err, ErrUnknownVersion)
 			}
 			return
 		}
 		for _, a := range e.Announcements {
-			if a.Stream.Validate() != nil || a.Frame.Position.Epoch > backlog.MaxPositionValue || a.Frame.Position.Sequence > backlog.MaxPositionValue {
-				t.Fatalf("accepted %+v", a)
-			}
+			require.NoError(t, a.Stream.Validate())
+			require.LessOrEqual(t, a.Frame.Position.Epoch, uint64(backlog.MaxPositionValue))
+			require.LessOrEqual(t, a.Frame.Position.Sequence, uint64(backlog.MaxPositionValue))
 			if strings.ContainsAny(a.Frame.ContentType+a.Frame.EventType+a.RowID, "\t\n") {
-				return // cannot be written
+				return // cannot be encoded
 			}
 		}
 		e.Skipped = 0
 		again, err := DecodeEnvelope(EncodeEnvelope(Key{ID: e.KeyID}, e))
-		if err != nil || len(again.Announcements) != len(e.Announcements) || again.Hint != e.Hint || !slices.Equal(again.Parts, e.Parts) {
-			t.Fatalf("written again: %v", err)
-		}
+		require.NoError(t, err)
+		require.Len(t, again.Announcements, len(e.Announcements))
+		require.Equal(t, e.Resync, again.Resync)
+		require.Equal(t, e.Parts, again.Parts)
 		for i := range e.Announcements {
-			if again.Announcements[i].Kind != e.Announcements[i].Kind ||
-				!reflect.DeepEqual(again.Announcements[i].Frame.Position, e.Announcements[i].Frame.Position) ||
-				!reflect.DeepEqual(again.Announcements[i].Frame.Payload, e.Announcements[i].Frame.Payload) {
-				t.Fatalf("written again %+v, want %+v", again.Announcements[i], e.Announcements[i])
-			}
+			require.Equal(t, e.Announcements[i].Kind, again.Announcements[i].Kind)
+			require.Equal(t, e.Announcements[i].Frame.Position, again.Announcements[i].Frame.Position)
+			require.Equal(t, e.Announcements[i].Frame.Payload, again.Announcements[i].Frame.Payload)
 		}
 	})
 }

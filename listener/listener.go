@@ -10,50 +10,50 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/logsample"
 )
 
-// ErrNotListening means that no connection listens to the notify channel now.
-// What wraps it says why.
+// ErrNotListening means that LISTEN is not active on the notify channel. It is returned
+// wrapped together with the cause.
 var ErrNotListening = errors.New("not listening")
 
-var errStopped = errors.New("the listener has stopped")
+var errStopped = errors.New("listener stopped")
 
-// Notification is what one NOTIFY of a committed transaction carried.
+// Notification is a received NOTIFY.
 type Notification struct {
-	// PID is the id of the server process that notified, as PostgreSQL says.
+	// PID is the sending backend, as reported by PostgreSQL.
 	PID     uint32
 	Payload string
 }
 
 // Connected describes a new connection on which LISTEN was executed.
 type Connected struct {
-	Listening backlog.ListenSession
-	// OldestTransaction is the id of the oldest transaction that was running
-	// before LISTEN: whatever is notified from now on comes from it or from later
-	// ones.
+	Session backlog.ListenSession
+	// OldestTransaction is the ID of the oldest transaction running before LISTEN. No
+	// notification on this connection can come from an older one.
 	OldestTransaction uint64
 }
 
-// Consumer is told what happens on one notify channel. Its methods are called
-// by the listener's goroutine, one at a time, and must not block.
+// Consumer receives the events of one notify channel. Its methods run on the listener's
+// goroutine, one at a time, and must not block.
 type Consumer interface {
-	// Listening says that LISTEN has been executed on a new connection. What was
-	// notified since the one before was lost.
-	Listening(c Connected)
-	// Notify delivers a notification. It comes between Listening and Lost, in the
-	// order of commit.
-	Notify(n Notification)
-	// Lost says that the connection is gone.
-	Lost(err error)
+	// OnListen reports a new session. Notifications sent between sessions are lost.
+	OnListen(c Connected)
+	// OnNotify delivers notifications in commit order, between OnListen and
+	// OnDisconnect.
+	OnNotify(n Notification)
+	// OnDisconnect reports the end of the session.
+	OnDisconnect(err error)
 }
 
-// State describes a listener at one instant.
+// State is a snapshot of a Listener's status.
 type State struct {
-	// Listening has Number 0 while the listener is down.
-	Listening backlog.ListenSession
+	// Session has ID 0 while the listener is down.
+	Session backlog.ListenSession
 	// Since is when the listener went up or down; zero before it was ever up.
 	Since time.Time
 	// Err is the last error; nil if there was none since the listener went up.
@@ -63,12 +63,12 @@ type State struct {
 	// QueueUsage is how full the server's notification queue was at the last
 	// ping, from 0 to 1. A full one fails every publisher of the cluster.
 	QueueUsage float64
-	// BackendPID is the id of the server process, 0 while down.
+	// BackendPID is the connection's pg_backend_pid(), or 0 while down.
 	BackendPID uint32
-	// Pooled is true if that id is not the one of the handshake: something stands
-	// between the listener and PostgreSQL.
+	// Pooled reports that BackendPID differs from the PID in the handshake, which
+	// indicates a pooler or proxy.
 	Pooled bool
-	// ProbeErr says why the last probe failed or could not be committed.
+	// ProbeErr is the result of the latest probe.
 	ProbeErr error
 }
 
@@ -76,55 +76,54 @@ type State struct {
 // methods may be called from any goroutine.
 type Listener struct {
 	config     Config
-	connection *pgconn.Config
+	connConfig *pgconn.Config
 	logger     *slog.Logger
-	logs       throttle // used by Run's goroutine alone
+	logs       logsample.Sampler
 
 	// mu guards the fields below. Nothing blocks while it is held.
 	mu       sync.Mutex
 	started  bool
 	stopped  bool
-	channels map[string]*wanted
-	// dirty is set when channels differs from what the connection listens to, or
-	// an attachment has not been told. Whoever sets it calls interrupt.
-	dirty     bool
-	interrupt context.CancelFunc // ends the wait in progress; nil if there is none
-	state     State
-	proven    bool // a probe has come through a pooler
-	// changed is closed and replaced whenever Ensure may have got an answer.
+	channels map[string]*registration
+	// dirty means that the session has not applied the latest change to channels.
+	// Setting it must be followed by interrupt.
+	dirty         bool
+	interrupt     context.CancelFunc // ends the wait in progress; nil if there is none
+	state         State
+	sessionPooler bool // a probe arrived through the pooler, so it is in session mode
+	// changed is closed and replaced to wake callers of Ensure.
 	changed chan struct{}
 }
 
-// wanted is a notify channel that somebody wants.
-type wanted struct {
-	references  int // of Ensure
+// registration tracks the users of one notify channel.
+type registration struct {
+	references  int // Ensure calls not yet released
 	attachments []*attachment
-	// listening is the number of the connection that has executed LISTEN for it.
-	listening uint64
+	// sessionID is the latest session that executed LISTEN for the channel.
+	sessionID uint64
 }
 
 // attachment is one consumer of one notify channel.
 type attachment struct {
 	consumer Consumer
-	told     bool // of the current connection; used by Run's goroutine alone
-	// listening is the number of the connection it has been told of; guarded by
-	// Listener.mu.
-	listening uint64
+	active   bool // between OnListen and OnDisconnect; owned by Run's goroutine
+	// sessionID is the latest session passed to OnListen. Listener.mu guards it.
+	sessionID uint64
 }
 
-// New returns a listener that does nothing until Run. The error says what is
-// wrong with the configuration.
+// New validates config and returns a Listener. It does not connect until Run.
 func New(config Config) (*Listener, error) {
 	config = config.withDefaults()
-	connection, err := config.connection()
+	connection, err := config.connConfig()
 	if err != nil {
 		return nil, err
 	}
 	return &Listener{
 		config:     config,
-		connection: connection,
+		connConfig: connection,
 		logger:     config.Logger,
-		channels:   map[string]*wanted{},
+		logs:       logsample.Sampler{Burst: logBurst},
+		channels:   map[string]*registration{},
 		changed:    make(chan struct{}),
 	}, nil
 }
@@ -134,80 +133,81 @@ func New(config Config) (*Listener, error) {
 // that trying again would not help. Run may be called once.
 func (l *Listener) Run(ctx context.Context) error {
 	l.mu.Lock()
-	again := l.started
+	started := l.started
 	l.started = true
 	l.mu.Unlock()
-	if again {
-		return errors.New("the listener has been run before")
+	if started {
+		return errors.New("listener already started")
 	}
 	defer l.stop()
 	return l.keepConnected(ctx)
 }
 
-// Ensure adds a reference to a notify channel and returns once LISTEN has been
-// executed for it on the current connection and its consumers know: what commits
-// from then on is delivered to them, or that listening ends. It waits until ctx ends, or for
-// Config.EnsureTimeout, and then fails with ErrNotListening and without a
-// reference. Each success is to be followed by one Release.
+// Ensure adds a reference to a notify channel and waits until LISTEN is active and the
+// channel's consumers have been notified. They then receive every later notification
+// until the returned session ends. Call Release after each successful Ensure.
+//
+// If ctx ends or Config.EnsureTimeout expires first, Ensure fails with ErrNotListening
+// and holds no reference.
 func (l *Listener) Ensure(ctx context.Context, notifyChannel string) (backlog.ListenSession, error) {
 	if err := checkNotifyChannel(notifyChannel); err != nil {
 		return backlog.ListenSession{}, err
 	}
-	l.change(func() { l.wantLocked(notifyChannel).references++ })
-	listening, err := l.await(ctx, func() (backlog.ListenSession, <-chan struct{}) { return l.known(notifyChannel), nil })
+	l.change(func() { l.registerLocked(notifyChannel).references++ })
+	active, err := l.await(ctx, func() (backlog.ListenSession, <-chan struct{}) { return l.readySession(notifyChannel), nil })
 	if err != nil {
 		l.Release(notifyChannel)
 	}
-	return listening, err
+	return active, err
 }
 
-// Release gives a reference back. Without references and consumers the
-// listener stops listening to the channel.
+// Release drops a reference added by Ensure. The listener executes UNLISTEN once a
+// channel has no references or consumers.
 func (l *Listener) Release(notifyChannel string) {
 	l.change(func() {
-		w := l.channels[notifyChannel]
-		if w == nil || w.references == 0 {
-			return // more often released than ensured
+		reg := l.channels[notifyChannel]
+		if reg == nil || reg.references == 0 {
+			return // unbalanced Release
 		}
-		w.references--
-		l.dropUnwantedLocked(notifyChannel)
+		reg.references--
+		l.removeIfUnusedLocked(notifyChannel)
 	})
 }
 
-// Attach adds a consumer to a notify channel. It is told of the current
-// connection soon, if there is one. A call to the consumer may still be running
-// when detach returns; none begins later.
+// Attach adds a consumer to a notify channel. If a session is active, OnListen is called
+// asynchronously. Detaching is asynchronous too: the consumer may still receive events
+// that are already being dispatched.
 func (l *Listener) Attach(notifyChannel string, c Consumer) (detach func(), err error) {
 	if err := checkNotifyChannel(notifyChannel); err != nil {
 		return nil, err
 	}
 	a := &attachment{consumer: c}
 	l.change(func() {
-		w := l.wantLocked(notifyChannel)
-		w.attachments = append(slices.Clone(w.attachments), a)
+		reg := l.registerLocked(notifyChannel)
+		reg.attachments = append(slices.Clone(reg.attachments), a)
 	})
 	return func() {
 		l.change(func() {
-			w := l.channels[notifyChannel]
+			reg := l.channels[notifyChannel]
 			i := -1
-			if w != nil {
-				i = slices.Index(w.attachments, a)
+			if reg != nil {
+				i = slices.Index(reg.attachments, a)
 			}
 			if i < 0 {
-				return // detached before
+				return // already detached
 			}
 			// A copy: the listener's goroutine iterates without the lock.
-			w.attachments = slices.Delete(slices.Clone(w.attachments), i, i+1)
-			l.dropUnwantedLocked(notifyChannel)
+			reg.attachments = slices.Delete(slices.Clone(reg.attachments), i, i+1)
+			l.removeIfUnusedLocked(notifyChannel)
 		})
 	}, nil
 }
 
-// Current returns the current listening; Number is 0 if there is none.
+// Current returns the active session, or the zero value if there is none.
 func (l *Listener) Current() backlog.ListenSession {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.state.Listening
+	return l.state.Session
 }
 
 // State returns the listener's state.
@@ -217,22 +217,22 @@ func (l *Listener) State() State {
 	return l.state
 }
 
-func (l *Listener) wantLocked(notifyChannel string) *wanted {
-	w := l.channels[notifyChannel]
-	if w == nil {
-		w = &wanted{}
-		l.channels[notifyChannel] = w
+func (l *Listener) registerLocked(notifyChannel string) *registration {
+	reg := l.channels[notifyChannel]
+	if reg == nil {
+		reg = &registration{}
+		l.channels[notifyChannel] = reg
 	}
-	return w
+	return reg
 }
 
-func (l *Listener) dropUnwantedLocked(notifyChannel string) {
-	if w := l.channels[notifyChannel]; w.references == 0 && len(w.attachments) == 0 {
+func (l *Listener) removeIfUnusedLocked(notifyChannel string) {
+	if reg := l.channels[notifyChannel]; reg.references == 0 && len(reg.attachments) == 0 {
 		delete(l.channels, notifyChannel)
 	}
 }
 
-// change changes the set of channels and makes the connection follow.
+// change runs f under the lock and wakes the session to apply the new channel set.
 func (l *Listener) change(f func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -243,33 +243,34 @@ func (l *Listener) change(f func()) {
 	}
 }
 
-// onChannel returns the current listening if it includes the notify channel.
-func (l *Listener) onChannel(notifyChannel string) backlog.ListenSession {
+// sessionFor returns the active session if it listens on the notify channel.
+func (l *Listener) sessionFor(notifyChannel string) backlog.ListenSession {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if w := l.channels[notifyChannel]; w != nil && w.listening != 0 && w.listening == l.state.Listening.ID {
-		return l.state.Listening
+	if reg := l.channels[notifyChannel]; reg != nil && reg.sessionID != 0 && reg.sessionID == l.state.Session.ID {
+		return l.state.Session
 	}
 	return backlog.ListenSession{}
 }
 
-// known is onChannel once all consumers of the channel have been told.
-func (l *Listener) known(notifyChannel string) backlog.ListenSession {
-	listening := l.onChannel(notifyChannel)
+// readySession is like sessionFor, but also requires that all of the channel's consumers
+// have received OnListen.
+func (l *Listener) readySession(notifyChannel string) backlog.ListenSession {
+	active := l.sessionFor(notifyChannel)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if w := l.channels[notifyChannel]; w != nil {
-		for _, a := range w.attachments {
-			if a.listening != listening.ID {
+	if reg := l.channels[notifyChannel]; reg != nil {
+		for _, a := range reg.attachments {
+			if a.sessionID != active.ID {
 				return backlog.ListenSession{}
 			}
 		}
 	}
-	return listening
+	return active
 }
 
-// await waits until current returns a listening. It looks again whenever the
-// listener changes, or the channel that current returned is closed.
+// await waits until current returns a session. It checks again when the listener's state
+// changes or the channel returned by current is closed.
 func (l *Listener) await(ctx context.Context, current func() (backlog.ListenSession, <-chan struct{})) (backlog.ListenSession, error) {
 	timeout := time.NewTimer(l.config.EnsureTimeout)
 	defer timeout.Stop()
@@ -277,25 +278,25 @@ func (l *Listener) await(ctx context.Context, current func() (backlog.ListenSess
 		l.mu.Lock()
 		changed, stopped := l.changed, l.stopped
 		l.mu.Unlock()
-		listening, other := current()
+		active, callerChanged := current()
 		switch {
-		case listening.ID != 0:
-			return listening, nil
+		case active.ID != 0:
+			return active, nil
 		case stopped:
 			return backlog.ListenSession{}, fmt.Errorf("%w: %w", ErrNotListening, errStopped)
 		}
 		select {
 		case <-changed:
-		case <-other:
+		case <-callerChanged:
 		case <-ctx.Done():
 			return backlog.ListenSession{}, l.notListening(context.Cause(ctx))
 		case <-timeout.C:
-			return backlog.ListenSession{}, l.notListening(fmt.Errorf("waited %s", l.config.EnsureTimeout))
+			return backlog.ListenSession{}, l.notListening(fmt.Errorf("timed out after %s", l.config.EnsureTimeout))
 		}
 	}
 }
 
-// notListening says why there is no listening, as far as it is known.
+// notListening wraps ErrNotListening with cause and the last connection error.
 func (l *Listener) notListening(cause error) error {
 	if err := l.State().Err; err != nil {
 		return fmt.Errorf("%w: %w (%w)", ErrNotListening, err, cause)
@@ -308,59 +309,59 @@ func (l *Listener) broadcastLocked() {
 	l.changed = make(chan struct{})
 }
 
-// up publishes a new connection. Its consumers have been told.
-func (l *Listener) up(s *session) {
+// markUp publishes a new session. Consumers must have been notified first.
+func (l *Listener) markUp(s *session) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if s.connected.Listening.ID > 1 {
+	if s.connected.Session.ID > 1 {
 		l.state.Reconnects++
 	}
-	l.state.Listening = s.connected.Listening
+	l.state.Session = s.connected.Session
 	l.state.Since = time.Now()
 	l.state.Err = nil
 	l.state.BackendPID = s.backendPID
 	l.state.Pooled = s.pooled
 }
 
-// admit lets Ensure return for all channels that the connection listens to.
-func (l *Listener) admit(s *session) {
+// markReady unblocks Ensure for the session's channels.
+func (l *Listener) markReady(s *session) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for name, attachments := range s.listened {
-		if w := l.channels[name]; w != nil {
-			w.listening = s.connected.Listening.ID
+		if reg := l.channels[name]; reg != nil {
+			reg.sessionID = s.connected.Session.ID
 		}
 		for _, a := range attachments {
-			a.listening = s.connected.Listening.ID
+			a.sessionID = s.connected.Session.ID
 		}
 	}
 	l.broadcastLocked()
 }
 
-// down ends the current connection for everyone who asks. It must precede
-// Consumer.Lost, so that nobody told of the loss still sees the connection.
-func (l *Listener) down(err error) {
+// markDown clears the session. It must precede Consumer.OnDisconnect, so that a consumer
+// cannot see a session as current after learning that it ended.
+func (l *Listener) markDown(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.state.Listening.ID != 0 {
+	if l.state.Session.ID != 0 {
 		l.state.Since = time.Now()
 	}
-	l.state.Listening = backlog.ListenSession{}
+	l.state.Session = backlog.ListenSession{}
 	l.state.BackendPID = 0
 	l.state.Err = err
 	l.broadcastLocked()
 }
 
 func (l *Listener) stop() {
-	l.down(errStopped)
+	l.markDown(errStopped)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.stopped = true
 	l.broadcastLocked()
 }
 
-// names returns the wanted notify channels, for logs.
-func (l *Listener) names() string {
+// channelNames lists the registered notify channels for log messages.
+func (l *Listener) channelNames() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	names := make([]string, 0, len(l.channels))
@@ -368,9 +369,147 @@ func (l *Listener) names() string {
 		names = append(names, name)
 	}
 	slices.Sort(names)
-	const few = 8
-	if len(names) > few {
-		names = append(names[:few], fmt.Sprintf("and %d more", len(names)-few))
+	const maxNames = 8
+	if len(names) > maxNames {
+		names = append(names[:maxNames], fmt.Sprintf("and %d more", len(names)-maxNames))
 	}
 	return strings.Join(names, ", ")
+}
+
+// Reconnect delays. A healthy connection is replaced immediately, because frames are
+// delayed until it is. Short-lived connections are spaced up to maxLossRetry apart,
+// including their lifetime, which limits the rate without prolonging outages. Failed
+// attempts back off up to maxDialRetry.
+const (
+	minRetry     = 5 * time.Millisecond
+	maxLossRetry = 200 * time.Millisecond
+	maxDialRetry = 2 * time.Second
+)
+
+// reconnectBackoff computes the jittered delay before the next attempt.
+type reconnectBackoff struct {
+	lost   *backoff.ExponentialBackOff // after an established session ends
+	failed *backoff.ExponentialBackOff // after a failed attempt
+}
+
+func newReconnectBackoff() *reconnectBackoff {
+	series := func(longest time.Duration) *backoff.ExponentialBackOff {
+		return &backoff.ExponentialBackOff{InitialInterval: minRetry, RandomizationFactor: 0.5, Multiplier: 2, MaxInterval: longest}
+	}
+	return &reconnectBackoff{lost: series(maxLossRetry), failed: series(maxDialRetry)}
+}
+
+// after returns the delay after a session that lasted for uptime. A negative uptime
+// means that the attempt failed.
+func (r *reconnectBackoff) after(uptime, healthy time.Duration) time.Duration {
+	if uptime < 0 {
+		return r.failed.NextBackOff()
+	}
+	r.failed.Reset()
+	if uptime >= healthy {
+		r.lost.Reset()
+		return 0
+	}
+	return max(0, r.lost.NextBackOff()-uptime)
+}
+
+// outage tracks reconnect attempts for logging.
+type outage struct {
+	since    time.Time
+	attempts int
+}
+
+// keepConnected runs one session after another.
+func (l *Listener) keepConnected(ctx context.Context) error {
+	retries := newReconnectBackoff()
+	var sessionID uint64
+	var down outage
+	for {
+		uptime, err := l.runSession(ctx, &sessionID, &down)
+		var probeErr *ProbeError
+		switch {
+		case ctx.Err() != nil:
+			return nil
+		case errors.As(err, &probeErr):
+			return err
+		}
+		if uptime >= 0 {
+			down = outage{since: time.Now()}
+		}
+		down.attempts++
+		delay := retries.after(uptime, l.config.HealthyAfter)
+		l.log(slog.LevelWarn, "channel reconnect "+l.channelNames(), "error", err, "attempt", down.attempts, "retry_in", delay)
+		if !sleep(ctx, delay) {
+			return nil
+		}
+	}
+}
+
+func sleep(ctx context.Context, d time.Duration) bool {
+	timer := time.NewTimer(d)
+	defer timer.Stop()
+	select {
+	case <-timer.C:
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
+// runSession connects and serves until the connection fails. It returns the session's
+// uptime, or -1 if LISTEN never became active.
+func (l *Listener) runSession(ctx context.Context, sessionID *uint64, down *outage) (time.Duration, error) {
+	s, err := l.connect(ctx)
+	if err != nil {
+		l.markDown(err)
+		return -1, err
+	}
+	defer s.close()
+	if err := s.begin(ctx, sessionID); err != nil {
+		l.markDown(err)
+		return -1, err
+	}
+	l.logConnected(s, down)
+	startTime := time.Now()
+	err = s.serve(ctx)
+	s.disconnect(err)
+	return time.Since(startTime), err
+}
+
+// begin executes LISTEN, assigns the session ID and notifies consumers.
+func (s *session) begin(ctx context.Context, sessionID *uint64) error {
+	if err := s.listenFirst(ctx); err != nil {
+		return err
+	}
+	if *sessionID == 0 {
+		if err := s.probeFirst(ctx); err != nil {
+			return err
+		}
+	}
+	*sessionID++
+	s.connected.Session.ID = *sessionID
+	s.activateConsumers()
+	s.listener.markUp(s)
+	s.listener.markReady(s)
+	return nil
+}
+
+func (l *Listener) logConnected(s *session, down *outage) {
+	attributes := []any{"session", s.connected.Session.ID, "origin", s.connected.Session.Origin, "backend_pid", s.backendPID}
+	if !down.since.IsZero() {
+		attributes = append(attributes, "downtime", time.Since(down.since), "attempts", down.attempts)
+	}
+	l.log(slog.LevelInfo, "channel listen "+l.channelNames(), attributes...)
+	if s.pooled && s.connected.Session.ID == 1 {
+		l.logger.Warn("listener is connected through a pooler or proxy; unless it is in session mode, set --listen-database-url to reach PostgreSQL directly",
+			"handshake_pid", s.conn.PID(), "backend_pid", s.backendPID)
+	}
+}
+
+// logBurst is the number of connection events of each kind logged per sampling interval.
+const logBurst = 4
+
+// log samples by level rather than by message, because messages contain channel names.
+func (l *Listener) log(level slog.Level, message string, attributes ...any) {
+	l.logs.LogKey(context.Background(), l.logger, level, level.String(), message, attributes...)
 }

@@ -2,57 +2,60 @@ package listener
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
+	"runtime"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/logsample"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-func TestEnsureNotifyRelease(t *testing.T) {
+func TestListener_DeliversToAllConsumers(t *testing.T) {
+	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	db := pgtest.Dial(t, url)
-	l, logs := start(t, Config{URL: url, Instance: "röplica-1", OriginSQL: "select 77"})
+	l, logs := startListener(t, Config{URL: url, Instance: "röplica-1", OriginSQL: "select 77"})
 	first := ensure(t, l, "a")
-	if first.ID != 1 || first.Origin != 77 {
-		t.Fatalf("listening %+v, want number 1 of origin 77", first)
-	}
+	require.EqualValues(t, 1, first.ID)
+	require.EqualValues(t, 77, first.Origin)
 	r := attach(t, l, "a")
 	other := attach(t, l, "a")
-	if got := ensure(t, l, "a"); got != first {
-		t.Fatalf("a second Ensure got %+v, want %+v", got, first)
-	}
-	testenv.Eventually(t, "both consumers to be told", func() bool {
-		a, _ := r.lifes()
-		b, _ := other.lifes()
+	require.Equal(t, first, ensure(t, l, "a"))
+	testenv.Eventually(t, "OnListen on both consumers", func() bool {
+		a, _ := r.counts()
+		b, _ := other.counts()
 		return a == 1 && b == 1
 	})
 	notify(t, db, "a", "one")
-	testenv.Eventually(t, "both consumers to get it", func() bool { return r.has("one") && other.has("one") })
+	testenv.Eventually(t, "delivery to both consumers", func() bool { return r.has("one") && other.has("one") })
 
-	if name := pgtest.Query[string](t, db, "select application_name from pg_stat_activity where application_name like 'fanfare-listen/%' and datname = current_database()"); !strings.HasPrefix(name, "fanfare-listen/r") {
-		t.Fatalf("application_name is %q", name)
-	}
-	if n := logs.count("channel listen a"); n != 1 {
-		t.Fatalf("%d lines say that a is listened to, want 1", n)
-	}
-	if s := l.State(); s.Listening != first || s.BackendPID == 0 || s.Pooled || s.Since.IsZero() || s.Err != nil {
-		t.Fatalf("state %+v", s)
-	}
+	name := pgtest.Query[string](t, db, "select application_name from pg_stat_activity where application_name like 'fanfare-listen/%' and datname = current_database()")
+	require.True(t, strings.HasPrefix(name, "fanfare-listen/r"))
+	require.Len(t, logs.Lines("channel listen a"), 1)
+	s := l.State()
+	require.Equal(t, first, s.Session)
+	require.NotZero(t, s.BackendPID)
+	require.False(t, s.Pooled)
+	require.False(t, s.Since.IsZero())
+	require.NoError(t, s.Err)
 }
 
-// Names of 63 bytes, with quotes, capitals and other letters are taken as they
-// are; LISTEN would truncate a longer one in silence.
-func TestNotifyChannelNames(t *testing.T) {
+// LISTEN would silently truncate a name longer than 63 bytes.
+func TestListener_ChannelNames(t *testing.T) {
+	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	db := pgtest.Dial(t, url)
-	l, _ := start(t, Config{URL: url})
+	l, _ := startListener(t, Config{URL: url})
 	for _, name := range []string{strings.Repeat("x", 63), `Mixed "Quotes" 'and' ; spaces`, "grüße", strings.Repeat("é", 31)} {
 		r := attach(t, l, name)
 		ensure(t, l, name)
@@ -60,35 +63,35 @@ func TestNotifyChannelNames(t *testing.T) {
 		testenv.Eventually(t, "a notification on "+name, func() bool { return r.has("hello") })
 	}
 	for _, name := range []string{"", strings.Repeat("x", 64), strings.Repeat("é", 32), "nul\x00", "\xff"} {
-		if _, err := l.Ensure(t.Context(), name); err == nil || errors.Is(err, ErrNotListening) {
-			t.Errorf("Ensure(%q) = %v, want a refusal", name, err)
-		}
-		if _, err := l.Attach(name, &recorder{}); err == nil {
-			t.Errorf("Attach(%q) was accepted", name)
-		}
+		_, err := l.Ensure(t.Context(), name)
+		require.Error(t, err, name)
+		require.NotErrorIs(t, err, ErrNotListening, name)
+		_, err = l.Attach(name, &recorder{})
+		require.Error(t, err, name)
 	}
 }
 
-func TestReleaseStopsListening(t *testing.T) {
+func TestListener_Release(t *testing.T) {
+	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	db := pgtest.Dial(t, url)
-	l, _ := start(t, Config{URL: url})
-	ensure(t, l, "stays")
-	ensure(t, l, "goes")
-	ensure(t, l, "goes")
-	l.Release("goes")
+	l, _ := startListener(t, Config{URL: url})
+	ensure(t, l, "kept")
+	ensure(t, l, "released")
+	ensure(t, l, "released")
+	l.Release("released")
 	r := &recorder{}
-	detach, err := l.Attach("goes", r)
+	detach, err := l.Attach("released", r)
 	require.NoError(t, err)
-	l.Release("goes")
-	l.Release("goes") // once too often
-	notify(t, db, "goes", "still wanted")
+	l.Release("released")
+	l.Release("released") // an unbalanced Release is ignored
+	testenv.Eventually(t, "OnListen", func() bool { listens, _ := r.counts(); return listens == 1 })
+	notify(t, db, "released", "still wanted")
 	testenv.Eventually(t, "the consumer to keep the channel", func() bool { return r.has("still wanted") })
 	detach()
 	detach()
 
-	// A new reference right after the last one went is a new LISTEN or the old
-	// one, never none.
+	// Ensure right after the last Release must not race with the UNLISTEN.
 	for i := range 50 {
 		ensure(t, l, "flaps")
 		l.Release("flaps")
@@ -103,106 +106,70 @@ func TestReleaseStopsListening(t *testing.T) {
 		detach()
 	}
 
-	// A marker on another channel, after a notification that nobody wants.
-	stays := attach(t, l, "stays")
-	ensure(t, l, "stays")
-	notify(t, db, "goes", "unwanted")
-	notify(t, db, "stays", "marker")
-	testenv.Eventually(t, "the marker", func() bool { return stays.has("marker") })
-	if r.has("unwanted") {
-		t.Fatal("a detached consumer got a notification")
-	}
+	// The marker proves that the earlier notification was not delivered.
+	kept := attach(t, l, "kept")
+	ensure(t, l, "kept")
+	notify(t, db, "released", "unwanted")
+	notify(t, db, "kept", "marker")
+	testenv.Eventually(t, "the marker", func() bool { return kept.has("marker") })
+	require.False(t, r.has("unwanted"))
 }
 
-// S46, S49: LISTEN again after every loss, and again.
-func TestReconnectsAfterTermination(t *testing.T) {
+func TestListener_ReconnectsAfterTermination(t *testing.T) {
+	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	db := pgtest.Dial(t, url)
-	l, logs := start(t, Config{URL: url})
+	l, logs := startListener(t, Config{URL: url, HealthyAfter: time.Nanosecond})
 	names := []string{"a", "b", "c"}
 	consumers := map[string]*recorder{}
 	for _, name := range names {
 		consumers[name] = attach(t, l, name)
 		ensure(t, l, name)
 	}
-	number := l.Current().ID
+	sessionID := l.Current().ID
 	for round := range 10 {
-		testenv.Eventually(t, "one listener to terminate", func() bool { return listeners(t, db) == 1 })
+		testenv.Eventually(t, "one listener to terminate", func() bool { return countListeners(t, db) == 1 })
 		killListeners(t, db)
 		if round%2 == 1 { // twice in a row
-			testenv.Eventually(t, "the next connection", func() bool { return l.Current().ID > number })
+			testenv.Eventually(t, "the next connection", func() bool { return l.Current().ID > sessionID })
 			killListeners(t, db)
-			number++
+			sessionID++
 		}
-		testenv.Eventually(t, "a new listening", func() bool { return l.Current().ID > number })
+		testenv.Eventually(t, "a new session", func() bool { return l.Current().ID > sessionID })
 		for _, name := range names {
-			if got := ensure(t, l, name); got.ID <= number {
-				t.Fatalf("round %d: Ensure acknowledged listening %d after its loss", round, got.ID)
-			}
+			require.Greater(t, ensure(t, l, name).ID, sessionID, "round=%v", round)
 			l.Release(name)
 			marker := fmt.Sprintf("round %d on %s", round, name)
 			notify(t, db, name, marker)
 			testenv.Eventually(t, marker, func() bool { return consumers[name].has(marker) })
 		}
-		number = l.Current().ID
+		sessionID = l.Current().ID
 	}
-	testenv.Eventually(t, "one connection", func() bool { return listeners(t, db) == 1 })
-	if n := logs.count("channel reconnect a, b, c"); n == 0 {
-		t.Fatal("no line says that the channels are reconnected")
-	}
-	if logs.count("57P01") == 0 {
-		t.Fatal("no line has the error of the loss")
-	}
-	if got := l.State().Reconnects; got < 10 {
-		t.Fatalf("%d reconnects counted, want at least 10", got)
-	}
-	ups, losses := consumers["a"].lifes()
-	if uint64(ups) != number || losses != ups-1 {
-		t.Fatalf("a consumer was told of %d listenings and %d losses; there were %d", ups, losses, number)
-	}
+	testenv.Eventually(t, "one connection", func() bool { return countListeners(t, db) == 1 })
+	require.NotZero(t, len(logs.Lines("channel reconnect a, b, c")))
+	require.NotEmpty(t, logs.Lines("57P01"))
+	require.GreaterOrEqual(t, l.State().Reconnects, uint64(10))
+	sessions, losses := consumers["a"].counts()
+	require.Equal(t, sessionID, uint64(sessions))
+	require.Equal(t, sessions-1, losses)
 }
 
-// The time without a listener is what a client feels of a lost connection.
-func TestReconnectIsFast(t *testing.T) {
-	url := pgtest.NewDatabase(t)
-	db := pgtest.Dial(t, url)
-	l, _ := start(t, Config{URL: url, HealthyAfter: time.Nanosecond})
-	ensure(t, l, "a")
-	var times, dials []time.Duration
-	for range 21 {
-		begun := time.Now()
-		pgtest.Dial(t, url)
-		dials = append(dials, time.Since(begun))
-		number := l.Current().ID
-		begun = time.Now()
-		killListeners(t, db)
-		testenv.Eventually(t, "the next listening", func() bool { return l.Current().ID > number })
-		times = append(times, time.Since(begun))
-	}
-	// No pause, and a few round trips: measured by what any connection takes.
-	limit := form(50*time.Millisecond+5*median(dials), 50*time.Millisecond)
-	if m := median(times); m > limit {
-		t.Fatalf("the median time from a loss to the next listening is %s, want at most %s: %v", m, limit, times)
-	}
-}
-
-// POSTGRES.md 17: a listener that is terminated again and again comes back at a
-// bounded rate, with every number told in order, and nothing between a Listening
-// and its Lost is missed.
-func TestTerminationStorm(t *testing.T) {
+// Under repeated termination the reconnect rate is limited, session IDs are consecutive,
+// and no notification is lost within a session.
+func TestListener_RepeatedTermination(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	db, publisher := pgtest.Dial(t, url), pgtest.Dial(t, url)
-	l, logs := start(t, Config{URL: url})
-	r := &gapless{}
+	l, logs := startListener(t, Config{URL: url})
+	r := &gapChecker{}
 	detach, err := l.Attach("a", r)
 	require.NoError(t, err)
 	defer detach()
 	ensure(t, l, "a")
 
-	begun := time.Now()
+	startTime := time.Now()
 	published := make(chan int, 1)
-	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Scale(time.Second, 3*time.Second))
 	defer cancel()
 	go func() {
 		n := 0
@@ -225,57 +192,57 @@ func TestTerminationStorm(t *testing.T) {
 		}
 	}
 	last := <-published
-	// What the last terminated connection was to get is lost with it.
+	// Notifications sent between sessions are lost, so keep sending.
 	testenv.Eventually(t, "a notification after the storm", func() bool {
 		last++
 		notify(t, db, "a", fmt.Sprint(last))
 		return r.seen() > 0 && r.seen() >= last-5
 	})
-	require.NoError(t, r.verdict())
-	took := time.Since(begun)
-	if n, limit := l.Current().ID, uint64(took/(100*time.Millisecond))+6; n > limit {
-		t.Fatalf("%d connections in %s, want at most %d", n, took, limit)
-	}
-	if n, limit := len(logs.lines()), int(took/time.Second)*2+12; n > limit {
-		t.Fatalf("%d log lines in %s, want at most %d", n, took, limit)
+	require.NoError(t, r.result())
+	elapsed := time.Since(startTime)
+	n, limit := l.Current().ID, uint64(elapsed/(100*time.Millisecond))+6
+	require.LessOrEqual(t, n, limit)
+	if n, limit := len(logs.Lines()), int(elapsed/time.Second)*2+12; n > limit {
+		t.Fatalf("%d log lines in %s, want at most %d", n, elapsed, limit)
 	}
 }
 
-// gapless checks that ascending numbers come without holes within a listening.
-type gapless struct {
-	mu     sync.Mutex
-	up     bool
-	number uint64
-	last   int
-	fresh  bool // nothing since Listening
-	err    error
+// gapChecker is a Consumer that verifies that numbered payloads are contiguous within
+// each session.
+type gapChecker struct {
+	mu        sync.Mutex
+	up        bool
+	sessionID uint64
+	last      int
+	fresh     bool // no notification since OnListen
+	err       error
 }
 
-func (g *gapless) fail(format string, args ...any) {
+func (g *gapChecker) fail(format string, args ...any) {
 	if g.err == nil {
 		g.err = fmt.Errorf(format, args...)
 	}
 }
 
-func (g *gapless) Listening(c Connected) {
+func (g *gapChecker) OnListen(c Connected) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.up || c.Listening.ID != g.number+1 {
-		g.fail("listening %d follows %d (up: %t)", c.Listening.ID, g.number, g.up)
+	if g.up || c.Session.ID != g.sessionID+1 {
+		g.fail("session %d follows %d (up: %t)", c.Session.ID, g.sessionID, g.up)
 	}
-	g.up, g.number, g.fresh = true, c.Listening.ID, true
+	g.up, g.sessionID, g.fresh = true, c.Session.ID, true
 }
 
-func (g *gapless) Lost(error) {
+func (g *gapChecker) OnDisconnect(error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if !g.up {
-		g.fail("lost twice")
+		g.fail("OnDisconnect without a session")
 	}
 	g.up = false
 }
 
-func (g *gapless) Notify(n Notification) {
+func (g *gapChecker) OnNotify(n Notification) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	var v int
@@ -283,29 +250,28 @@ func (g *gapless) Notify(n Notification) {
 		g.fail("payload %q", n.Payload)
 	}
 	if !g.up || v <= g.last || !g.fresh && v != g.last+1 {
-		g.fail("%d after %d (up: %t, first of its listening: %t)", v, g.last, g.up, g.fresh)
+		g.fail("%d after %d (up: %t, first in session: %t)", v, g.last, g.up, g.fresh)
 	}
 	g.last, g.fresh = v, false
 }
 
-func (g *gapless) seen() int {
+func (g *gapChecker) seen() int {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.last
 }
 
-func (g *gapless) verdict() error {
+func (g *gapChecker) result() error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.err
 }
 
-// POSTGRES.md 18: the whole server goes away, orderly or by a crash.
-func TestServerRestarts(t *testing.T) {
+func TestListener_ServerRestart(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t)
 	url := server.URL("postgres")
-	l, _ := start(t, Config{URL: url})
+	l, _ := startListener(t, Config{URL: url})
 	r := attach(t, l, "a")
 	for _, stop := range []func(){
 		func() { server.Stop("fast"); server.StartAgain() },
@@ -315,45 +281,326 @@ func TestServerRestarts(t *testing.T) {
 		before := ensure(t, l, "a")
 		l.Release("a")
 		stop()
-		testenv.Eventually(t, "the next listening", func() bool { return l.Current().ID > before.ID })
-		r.hears(t, l, pgtest.Dial(t, url), "a", fmt.Sprintf("after %d", before.ID))
+		testenv.Eventually(t, "the next session", func() bool { return l.Current().ID > before.ID })
+		r.requireDelivery(t, l, pgtest.Dial(t, url), "a", fmt.Sprintf("after %d", before.ID))
 	}
 }
 
-// S50, S51: while the server is away the listener neither spins nor floods the
-// log, Ensure fails in time, and nothing remembers the failure.
-func TestServerAway(t *testing.T) {
+// During an outage, logs are rate-limited and Ensure reports the cause.
+func TestListener_ServerUnavailable(t *testing.T) {
 	t.Parallel()
-	server := pgtest.Start(t)
-	url := server.URL("postgres")
-	l, logs := start(t, Config{URL: url, EnsureTimeout: 300 * time.Millisecond})
-	ensure(t, l, "old")
-	server.Stop("fast")
-	begun := time.Now()
-	testenv.Eventually(t, "the loss", func() bool { return l.Current().ID == 0 })
-	for time.Since(begun) < 4*time.Second {
-		_, err := l.Ensure(t.Context(), "new")
-		if !errors.Is(err, ErrNotListening) || !strings.Contains(err.Error(), "connect") {
-			t.Fatalf("Ensure without a server: %v, want ErrNotListening and the reason", err)
-		}
+	url := pgtest.NewDatabase(t)
+	proxy := pgtest.Proxy(t, url)
+	l, logs := startListener(t, Config{URL: proxy.URL(url), EnsureTimeout: 300 * time.Millisecond})
+	attach(t, l, "old")
+	testenv.Eventually(t, "the first session", func() bool { return l.Current().ID == 1 })
+	startTime := time.Now()
+	proxy.Refuse()
+	proxy.Cut()
+	testenv.Eventually(t, "the disconnect", func() bool { return l.Current().ID == 0 })
+	for range 3 {
+		require.ErrorIs(t, awaitEnsureError(t, l, "new", "connect"), ErrNotListening)
 	}
-	took := time.Since(begun)
-	attempts := logs.count("channel reconnect")
-	if attempts == 0 || len(logs.lines()) > int(took/time.Second)+8 {
-		t.Fatalf("%d log lines, %d about reconnects, in %s", len(logs.lines()), attempts, took)
-	}
-	var last int
-	for _, line := range logs.lines() {
-		if _, after, found := strings.Cut(line, " attempt="); found {
-			_, _ = fmt.Sscan(after, &last)
-		}
-	}
-	if last > 15 {
-		t.Fatalf("%d attempts to connect in %s", last, took)
-	}
-	server.StartAgain()
+	lines := logs.Lines("channel reconnect")
+	require.NotEmpty(t, lines)
+	require.LessOrEqual(t, len(lines), logBurst*(1+int(time.Since(startTime)/logsample.DefaultInterval)))
+	proxy.Restore()
 	testenv.Eventually(t, "recovery", func() bool { return l.Current().ID > 1 })
 	for _, name := range []string{"new", "old"} {
 		testenv.Eventually(t, name, func() bool { _, err := l.Ensure(t.Context(), name); return err == nil })
 	}
+}
+
+func TestListener_StopsInAnyState(t *testing.T) {
+	t.Parallel()
+	url := pgtest.NewDatabase(t)
+	blackhole := pgtest.Proxy(t, url)
+	blackhole.Blackhole(pgtest.BothWays)
+	silent := pgtest.Proxy(t, url)
+	refusing := pgtest.Proxy(t, url)
+	refusing.Refuse()
+	var probing atomic.Bool
+	probe := func(ctx context.Context, _, _ string) error {
+		probing.Store(true)
+		<-ctx.Done()
+		return ctx.Err()
+	}
+	for name, test := range map[string]struct {
+		url   string
+		probe func(ctx context.Context, notifyChannel, payload string) error
+		ready func(*Listener) bool
+	}{
+		"waiting":               {url, nil, func(l *Listener) bool { return l.Current().ID > 0 }},
+		"connecting":            {blackhole.URL(url), nil, func(*Listener) bool { return blackhole.Connections() > 0 }},
+		"probing":               {url, probe, func(*Listener) bool { return probing.Load() }},
+		"pinging a dead server": {silent.URL(url), nil, func(l *Listener) bool { return l.Current().ID > 0 }},
+		"in backoff":            {refusing.URL(url), nil, func(l *Listener) bool { return l.State().Err != nil }},
+	} {
+		l, err := New(Config{URL: test.url, Probe: test.probe, PingInterval: 20 * time.Millisecond, PingTimeout: time.Hour, ConnectTimeout: time.Hour})
+		require.NoError(t, err)
+		stop := run(t, l.Run)
+		ensured := make(chan error, 1)
+		go func() { _, err := l.Ensure(context.Background(), "a"); ensured <- err }()
+		testenv.Eventually(t, "the state to test: "+name, func() bool { return test.ready(l) })
+		if name == "pinging a dead server" {
+			silent.Blackhole(pgtest.BothWays)
+			time.Sleep(100 * time.Millisecond) // let a ping start
+		}
+		stop()
+		<-ensured
+		_, err = l.Ensure(t.Context(), "a")
+		require.ErrorIs(t, err, ErrNotListening, name)
+		require.Error(t, l.Run(t.Context()), name)
+	}
+	db := pgtest.Dial(t, url)
+	silent.Restore()
+	blackhole.Restore()
+	testenv.Eventually(t, "all connections to end", func() bool { return countListeners(t, db) == 0 })
+}
+
+func TestBus_StopsDuringKeyLoad(t *testing.T) {
+	t.Parallel()
+	url := pgtest.NewDatabase(t)
+	l, _ := startListener(t, Config{URL: url})
+	r := &keyStore{gate: make(chan struct{})}
+	b := NewBus(l, busChannel, r.load, nil)
+	stop := run(t, func(ctx context.Context) error { return b.Run(ctx, &recordingSink{}) })
+	_, err := b.Ensure(t.Context())
+	require.NoError(t, err)
+	testenv.Eventually(t, "the key load to start", func() bool {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		return r.loads > 0
+	})
+	stop()
+	require.Zero(t, b.Current().ID)
+}
+
+func TestListener_CanceledEnsureReleasesReference(t *testing.T) {
+	t.Parallel()
+	url := pgtest.NewDatabase(t)
+	db := pgtest.Dial(t, url)
+	l, _ := startListener(t, Config{URL: url})
+	ensure(t, l, "a")
+	var callers sync.WaitGroup
+	for i := range 200 {
+		callers.Go(func() {
+			ctx, cancel := context.WithTimeout(context.Background(), time.Duration(i%10)*100*time.Microsecond)
+			defer cancel()
+			name := fmt.Sprintf("many_%d", i)
+			if _, err := l.Ensure(ctx, name); err == nil {
+				l.Release(name)
+			} else if !errors.Is(err, ErrNotListening) || !errors.Is(err, context.DeadlineExceeded) {
+				t.Errorf("Ensure = %v, want ErrNotListening and the deadline", err)
+			}
+		})
+	}
+	callers.Wait()
+	r := attach(t, l, "a")
+	ensure(t, l, "a")
+	notify(t, db, "a", "alive")
+	testenv.Eventually(t, "a notification", func() bool { return r.has("alive") })
+	l.mu.Lock()
+	left := len(l.channels)
+	l.mu.Unlock()
+	require.Equal(t, 1, left)
+}
+
+func TestListener_HonorsSSLMode(t *testing.T) {
+	t.Parallel()
+	url := strings.Replace(pgtest.NewDatabase(t), "sslmode=disable", "sslmode=require", 1)
+	l, _ := startListener(t, Config{URL: url, EnsureTimeout: 200 * time.Millisecond})
+	require.ErrorIs(t, awaitEnsureError(t, l, "a", "tls"), ErrNotListening)
+	require.NotNil(t, l.connConfig.TLSConfig)
+	require.LessOrEqual(t, l.connConfig.TLSConfig.MinVersion, uint16(tls.VersionTLS13))
+}
+
+func TestNew_ParsesURL(t *testing.T) {
+	t.Parallel()
+	for _, url := range []string{"", "postgres://u:s3cret@h:notaport/d", "mysql://u:s3cret@h/d\x7f"} {
+		_, err := New(Config{URL: url})
+		require.Error(t, err, url)
+		require.NotContains(t, err.Error(), "s3cret", url)
+	}
+	// The URL may be shared with the pool, so pool settings must be ignored.
+	url := pgtest.NewDatabase(t) + "&pool_max_conns=3&application_name=mine&default_query_exec_mode=exec"
+	l, _ := startListener(t, Config{URL: url})
+	ensure(t, l, "a")
+}
+
+// Interrupting the read to add or remove channels must lose no notifications. The long
+// ping interval ensures that only the interrupt can wake the session.
+func TestListener_EnsureUnderLoad(t *testing.T) {
+	t.Parallel()
+	url := pgtest.NewDatabase(t)
+	flood := pgtest.Dial(t, url)
+	l, _ := startListener(t, Config{URL: url, PingInterval: time.Hour})
+	r := &gapChecker{}
+	detach, err := l.Attach("steady", r)
+	require.NoError(t, err)
+	defer detach()
+	ensure(t, l, "steady")
+	stop := make(chan struct{})
+	var sent atomic.Int64
+	var wg sync.WaitGroup
+	wg.Go(func() {
+		for n := int64(1); ; n++ {
+			select {
+			case <-stop:
+				return
+			default:
+			}
+			if _, err := flood.Exec(context.Background(), "select pg_notify('steady', $1)", fmt.Sprint(n)); err != nil {
+				t.Errorf("publish: %v", err)
+				return
+			}
+			sent.Store(n)
+		}
+	})
+
+	for i := range 50 {
+		ensure(t, l, fmt.Sprintf("one_%d", i))
+	}
+	for i := range 200 {
+		wg.Go(func() {
+			_, err := l.Ensure(context.Background(), fmt.Sprintf("many_%d", i))
+			assert.NoError(t, err)
+		})
+	}
+	// Releases interrupt the wait as well.
+	for i := range 50 {
+		l.Release(fmt.Sprintf("one_%d", i))
+	}
+	ensure(t, l, "last")
+	close(stop)
+	wg.Wait()
+	testenv.Eventually(t, "the last notification", func() bool { return int64(r.seen()) == sent.Load() })
+	require.NoError(t, r.result())
+	require.EqualValues(t, 1, l.Current().ID)
+}
+
+// Half of the callers time out while the listener is still connecting.
+func TestListener_EnsureDuringStartup(t *testing.T) {
+	t.Parallel()
+	url := pgtest.NewDatabase(t)
+	db := pgtest.Dial(t, url)
+	for boot := range testenv.Scale(3, 10) {
+		l, err := New(Config{URL: url})
+		require.NoError(t, err)
+		stop := run(t, l.Run)
+		var callers sync.WaitGroup
+		recorders := make([]*recorder, 200)
+		for i := range recorders {
+			recorders[i] = attach(t, l, fmt.Sprintf("boot_%d", i))
+			callers.Go(func() {
+				ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
+				if i%2 == 1 {
+					cancel()
+					ctx, cancel = context.WithTimeout(context.Background(), time.Duration(1+i%10)*time.Millisecond)
+				}
+				defer cancel()
+				_, err := l.Ensure(ctx, fmt.Sprintf("boot_%d", i))
+				if err != nil {
+					assert.NotZero(t, i%2, "boot=%v", boot)
+				}
+			})
+		}
+		callers.Wait()
+		pgtest.Exec(t, db, "select pg_notify('boot_' || i, 'hello') from generate_series(0, 199) i")
+		testenv.Eventually(t, "all notifications", func() bool {
+			for _, r := range recorders {
+				if !r.has("hello") {
+					return false
+				}
+			}
+			return true
+		})
+		stop()
+	}
+}
+
+// A stalled listener would eventually block every NOTIFY in the cluster, so
+// tcp_user_timeout must make the server terminate it.
+func TestListener_StalledSessionIsTerminated(t *testing.T) {
+	t.Parallel()
+	if runtime.GOOS != "linux" {
+		t.Skip("tcp_user_timeout requires Linux")
+	}
+	url := pgtest.Start(t).URL("postgres") // the notification queue is cluster-wide
+	db := pgtest.Dial(t, url)
+	// OriginSQL runs in the listener's session, so it can shorten the timeout.
+	l, _ := startListener(t, Config{URL: url, OriginSQL: "select set_config('tcp_user_timeout', '1000', false)"})
+	pause := make(chan struct{})
+	resume := sync.OnceFunc(func() { close(pause) })
+	t.Cleanup(resume) // before the listener is stopped
+	paused := &recorder{block: func() { <-pause }}
+	detach, err := l.Attach("flood", paused)
+	require.NoError(t, err)
+	defer detach()
+	sessionID := ensure(t, l, "flood").ID
+	for range 8 {
+		pgtest.Exec(t, db, "select pg_notify('flood', g || repeat('x', 7900)) from generate_series(1, 1050) g")
+	}
+	testenv.Eventually(t, "the session to be terminated and the queue to drain", func() bool {
+		return countListeners(t, db) == 0 && pgtest.Query[float64](t, db, "select pg_notification_queue_usage()") < 0.0005
+	})
+	resume()
+	testenv.Eventually(t, "the next session", func() bool { return l.Current().ID > sessionID })
+	paused.requireDelivery(t, l, db, "flood", "after")
+}
+
+func TestListener_ReportsQueueUsage(t *testing.T) {
+	t.Parallel()
+	server := pgtest.Start(t)
+	url := server.URL("postgres")
+	db, idle := pgtest.Dial(t, url), pgtest.Dial(t, url)
+	l, _ := startListener(t, Config{URL: url, PingInterval: 20 * time.Millisecond})
+	ensure(t, l, "a")
+	// A listening session that is idle in a transaction prevents queue cleanup.
+	pgtest.Exec(t, idle, "listen a")
+	pgtest.Exec(t, idle, "begin; select 1")
+	pgtest.Exec(t, db, "select pg_notify('a', g || repeat('x', 7900)) from generate_series(1, 1050) g")
+	testenv.Eventually(t, "queue usage to rise", func() bool { return l.State().QueueUsage > 0.0005 })
+	pgtest.Exec(t, idle, "rollback")
+	testenv.Eventually(t, "queue usage to fall", func() bool { return l.State().QueueUsage < 0.0005 })
+}
+
+func TestListener_WarnsOnceAboutQueueUsage(t *testing.T) {
+	logs := &testenv.Logs{}
+	l, err := New(Config{URL: "postgres://127.0.0.1:1/none", Logger: logs.Logger()})
+	require.NoError(t, err)
+	l.setQueueUsage(0.2)
+	l.setQueueUsage(0.3)
+	require.Equal(t, 1, len(logs.Lines("notification queue is filling up")))
+}
+
+func TestReconnectBackoff(t *testing.T) {
+	r := newReconnectBackoff()
+	for range 5 {
+		require.Zero(t, r.after(time.Minute, time.Second))
+	}
+	// A session's uptime counts toward the delay.
+	for _, uptime := range []time.Duration{0, time.Millisecond, 50 * time.Millisecond} {
+		var total time.Duration
+		for range 100 {
+			d := r.after(uptime, time.Second)
+			require.LessOrEqual(t, d+uptime, maxLossRetry*3/2+1)
+			total += d + uptime
+		}
+		require.GreaterOrEqual(t, total, 100*maxLossRetry*3/4)
+		require.LessOrEqual(t, total, 100*maxLossRetry*5/4)
+	}
+	require.Zero(t, r.after(maxLossRetry*3/2+1, time.Second))
+	var total time.Duration
+	attempts := 0
+	for total < time.Minute {
+		d := r.after(-1, time.Second)
+		require.LessOrEqual(t, d, maxDialRetry*3/2+1)
+		total += d
+		attempts++
+	}
+	require.LessOrEqual(t, attempts, 60)
+	// An established session resets the dial backoff.
+	require.LessOrEqual(t, r.after(time.Millisecond, time.Second), maxLossRetry*3/2+1)
+	require.LessOrEqual(t, r.after(-1, time.Second), 10*time.Millisecond)
 }

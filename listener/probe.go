@@ -11,17 +11,17 @@ import (
 	"time"
 )
 
-// ProbeError means that notifications do not reach the listener although its
-// connection works. It is a matter of configuration.
+// ProbeError reports a misconfiguration: the connection works, but notifications do not
+// arrive on it.
 type ProbeError struct {
 	// Cause is the likely reason.
 	Cause string
-	// Remedy says what to set.
+	// Remedy is the suggested configuration change.
 	Remedy string
 }
 
 func (e *ProbeError) Error() string {
-	return "LISTEN does not work: a notification was committed and did not arrive. " + e.Cause + ". " + e.Remedy
+	return "LISTEN does not work: a test notification was committed but not received. " + e.Cause + ". " + e.Remedy
 }
 
 const (
@@ -30,9 +30,9 @@ const (
 	probeCommitTimeout = 5 * time.Second
 )
 
-// probe is a notification of the listener's own, on its way through the pool.
+// probe is a test notification sent through the publishers' pool.
 type probe struct {
-	// notifyChannel is known to nobody else, so that what arrives is this probe.
+	// notifyChannel is random, so that it carries no other traffic.
 	notifyChannel string
 	payload       string
 	// arrived is written and read by the listener's goroutine.
@@ -40,28 +40,28 @@ type probe struct {
 	committed chan error // buffered; the outcome of the NOTIFY
 	cancel    context.CancelFunc
 	// due is when the probe must have arrived; zero until it has been committed.
-	due time.Time
-	err error // of the NOTIFY
+	deadline time.Time
+	err      error // the value received from committed
 }
 
 func (p *probe) received(payload string) { p.arrived = p.arrived || payload == p.payload }
 
-// settle learns the outcome of the NOTIFY if there is one.
-func (p *probe) settle(allowed time.Duration) {
+// checkCommit starts the delivery timeout once the NOTIFY has finished.
+func (p *probe) checkCommit(timeout time.Duration) {
 	select {
 	case p.err = <-p.committed:
-		p.due = time.Now().Add(allowed)
+		p.deadline = time.Now().Add(timeout)
 	default:
 	}
 }
 
-// startProbe listens to a new notify channel and has the pool notify it; sent is
-// called when that has ended.
+// startProbe listens on a new notify channel and sends the NOTIFY in the background. It
+// calls sent when the NOTIFY has succeeded or failed.
 func (s *session) startProbe(ctx context.Context, sent func()) error {
 	l := s.listener
 	p := &probe{notifyChannel: probePrefix + strings.ToLower(rand.Text()), payload: rand.Text(), committed: make(chan error, 1)}
 	if _, err := s.execute(ctx, "listen "+quote(p.notifyChannel)); err != nil {
-		return explain(err)
+		return withAdvice(err)
 	}
 	s.listened[p.notifyChannel] = nil
 	commit, cancel := context.WithTimeout(ctx, probeCommitTimeout)
@@ -74,30 +74,29 @@ func (s *session) startProbe(ctx context.Context, sent func()) error {
 	return nil
 }
 
-// endProbe forgets the probe and stops listening to its notify channel.
+// endProbe cancels the probe and stops listening to its notify channel.
 func (s *session) endProbe(ctx context.Context) error {
 	name := s.probe.notifyChannel
 	s.dropProbe()
 	delete(s.listened, name)
 	if _, err := s.execute(ctx, "unlisten "+quote(name)); err != nil {
-		return explain(err)
+		return withAdvice(err)
 	}
 	return nil
 }
 
-// dropProbe forgets the probe and waits for its goroutine.
+// dropProbe cancels the probe and waits for its goroutine.
 func (s *session) dropProbe() {
 	p := s.probe
 	s.probe = nil
 	p.cancel()
-	if p.due.IsZero() {
+	if p.deadline.IsZero() {
 		<-p.committed
 	}
 }
 
-// probeFirst makes sure, before anything is acknowledged, that notifications
-// arrive. Others that arrive meanwhile are dropped: nobody has been told that
-// anyone listens.
+// probeFirst verifies delivery before the first session starts. Other notifications are
+// dropped meanwhile, which is safe because no consumer has received OnListen.
 func (s *session) probeFirst(ctx context.Context) error {
 	if s.listener.config.Probe == nil {
 		return nil
@@ -111,11 +110,11 @@ func (s *session) probeFirst(ctx context.Context) error {
 		return err
 	}
 	if s.pooled && s.probe.arrived {
-		if _, err := s.execute(ctx, "select "+pins); err != nil {
-			return explain(err)
+		if _, err := s.execute(ctx, "select "+sessionSettings); err != nil {
+			return withAdvice(err)
 		}
 	}
-	s.judgeProbe()
+	s.recordProbe()
 	return s.endProbe(ctx)
 }
 
@@ -124,64 +123,64 @@ func (s *session) probeFirst(ctx context.Context) error {
 func (s *session) awaitProbe(ctx, sent context.Context) error {
 	p := s.probe
 	for {
-		p.settle(s.listener.config.ProbeTimeout)
+		p.checkCommit(s.listener.config.ProbeTimeout)
 		wait, cancel := sent, context.CancelFunc(func() {})
 		switch {
-		case p.arrived || !p.due.IsZero() && p.err != nil:
+		case p.arrived || !p.deadline.IsZero() && p.err != nil:
 			return nil
-		case p.due.IsZero():
-		case !time.Now().Before(p.due):
+		case p.deadline.IsZero():
+		case !time.Now().Before(p.deadline):
 			return s.diagnose(ctx)
 		default:
-			wait, cancel = context.WithDeadline(ctx, p.due)
+			wait, cancel = context.WithDeadline(ctx, p.deadline)
 		}
 		err := s.conn.WaitForNotification(wait)
 		s.deliver()
-		over := wait.Err() != nil && !s.conn.IsClosed()
+		interrupted := wait.Err() != nil && !s.conn.IsClosed()
 		cancel()
 		switch {
 		case ctx.Err() != nil:
 			return ctx.Err()
-		case err != nil && !over:
-			return explain(err)
+		case err != nil && !interrupted:
+			return withAdvice(err)
 		}
 	}
 }
 
-// diagnose finds out why a committed probe did not arrive. If the connection
-// fails meanwhile that is the reason, and no verdict.
+// diagnose returns a *ProbeError with the likely reason for a missing probe. If the
+// connection fails, it returns that error instead, so that the listener reconnects.
 func (s *session) diagnose(ctx context.Context) error {
 	results, err := s.execute(ctx, fmt.Sprintf(
 		"select pg_backend_pid(), current_database(), (select count(*) from pg_listening_channels() c where c = '%s')", s.probe.notifyChannel))
 	s.deliver()
 	if err != nil {
-		return explain(err)
+		return withAdvice(err)
 	}
 	row, err := onlyRow(results, 3)
 	if err != nil {
 		return err
 	}
 	if s.probe.arrived {
-		return nil // late, yet it came
+		return nil // it arrived late
 	}
 	pid, handshake := string(row[0]), strconv.FormatUint(uint64(s.conn.PID()), 10)
 	if pid != handshake || string(row[2]) != "1" {
 		return &ProbeError{
-			Cause: fmt.Sprintf("The connection seems to lead through a pooler in transaction mode, where LISTEN is lost "+
-				"(process id %s in the handshake, %s in the session)", handshake, pid),
+			Cause: fmt.Sprintf("The connection appears to use a pooler in transaction mode, which does not support LISTEN "+
+				"(handshake PID %s, backend PID %s)", handshake, pid),
 			Remedy: "Set --listen-database-url to a URL that reaches PostgreSQL directly, or a pooler in session mode",
 		}
 	}
 	return &ProbeError{
-		Cause:  fmt.Sprintf("The URL that publishes and the one that listens (database %q) seem to lead to different databases or servers", row[1]),
-		Remedy: "Set --listen-database-url to a URL of the same database on the same server, or leave it out",
+		Cause:  fmt.Sprintf("The publish URL and the listen URL (database %q) appear to point to different databases or servers", row[1]),
+		Remedy: "Set --listen-database-url to a URL of the same database on the same server, or omit it",
 	}
 }
 
-// probeAside probes without gating anything, one step at each ping, until a
-// probe has been committed on the connection. A connection that dies young is
-// not probed.
-func (s *session) probeAside(ctx context.Context) error {
+// probeInBackground advances a probe by one step per ping, until one has committed on
+// this connection. It does not delay the session, and short-lived connections are never
+// probed.
+func (s *session) probeInBackground(ctx context.Context) error {
 	switch {
 	case s.listener.config.Probe == nil || s.probed:
 		return nil
@@ -189,49 +188,49 @@ func (s *session) probeAside(ctx context.Context) error {
 		return s.startProbe(ctx, func() {})
 	}
 	p := s.probe
-	p.settle(s.listener.config.ProbeTimeout)
-	if !p.arrived && (p.due.IsZero() || p.err == nil && time.Now().Before(p.due)) {
+	p.checkCommit(s.listener.config.ProbeTimeout)
+	if !p.arrived && (p.deadline.IsZero() || p.err == nil && time.Now().Before(p.deadline)) {
 		return nil
 	}
 	if !p.arrived && p.err == nil {
-		var deaf *ProbeError
-		if err := s.diagnose(ctx); err != nil && !errors.As(err, &deaf) {
+		var probeErr *ProbeError
+		if err := s.diagnose(ctx); err != nil && !errors.As(err, &probeErr) {
 			return err
 		} else if err != nil {
 			s.probed = true
-			s.listener.noteProbe(s, err)
-			s.listener.logger.Error("the listener's probe did not arrive", "error", err)
+			s.listener.setProbeResult(s, err)
+			s.listener.logger.Error("listener probe not received", "error", err)
 			return s.endProbe(ctx)
 		}
 	}
-	s.judgeProbe()
+	s.recordProbe()
 	return s.endProbe(ctx)
 }
 
-// judgeProbe records a probe that arrived or could not be committed.
-func (s *session) judgeProbe() {
+// recordProbe records a probe that arrived or could not be committed.
+func (s *session) recordProbe() {
 	if s.probe.arrived {
 		s.probed = true
-		s.listener.noteProbe(s, nil)
+		s.listener.setProbeResult(s, nil)
 		return
 	}
-	s.listener.noteProbe(s, s.probe.err)
-	s.listener.log(slog.LevelWarn, "the listener's probe could not be committed; whether notifications arrive is not known", "error", s.probe.err)
+	s.listener.setProbeResult(s, s.probe.err)
+	s.listener.log(slog.LevelWarn, "listener probe failed to commit; notification delivery is unverified", "error", s.probe.err)
 }
 
-// noteProbe records the result of a probe. One that arrived proves that a pooler
-// in between, if there is one, is in session mode.
-func (l *Listener) noteProbe(s *session, err error) {
+// setProbeResult stores a probe's result. Success through a pooler proves that the
+// pooler is in session mode.
+func (l *Listener) setProbeResult(s *session, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.state.ProbeErr = err
 	if err == nil && s.pooled {
-		l.proven = true
+		l.sessionPooler = true
 	}
 }
 
-func (l *Listener) poolerProven() bool {
+func (l *Listener) hasSessionPooler() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.proven
+	return l.sessionPooler
 }

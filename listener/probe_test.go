@@ -3,7 +3,6 @@ package listener
 import (
 	"context"
 	"errors"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -16,11 +15,11 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// POSTGRES.md 26: a transaction pooler hides notifications. The first connection
-// ends Run with an error that names it and the option.
-func TestTransactionPoolerIsNamed(t *testing.T) {
+// A transaction-mode pooler reports its own PID and drops notifications.
+func TestProbe_DetectsTransactionPooler(t *testing.T) {
+	t.Parallel()
 	url := pgtest.NewDatabase(t)
-	w := newWire(t, url)
+	w := newWireProxy(t, url)
 	w.set(nil, func(m pgproto3.BackendMessage) pgproto3.BackendMessage {
 		switch m := m.(type) {
 		case *pgproto3.NotificationResponse:
@@ -34,87 +33,80 @@ func TestTransactionPoolerIsNamed(t *testing.T) {
 	require.NoError(t, err)
 	ensured := make(chan error, 1)
 	go func() { _, err := l.Ensure(context.Background(), "a"); ensured <- err }()
-	var deaf *ProbeError
+	var probeErr *ProbeError
 	err = l.Run(t.Context())
-	if !errors.As(err, &deaf) || !strings.Contains(err.Error(), "pooler in transaction mode") || !strings.Contains(err.Error(), "--listen-database-url") {
-		t.Fatalf("Run = %v, want a ProbeError that names the pooler and the option", err)
-	}
-	if err := <-ensured; !errors.Is(err, ErrNotListening) {
-		t.Fatalf("Ensure = %v, want ErrNotListening", err)
-	}
+	require.ErrorAs(t, err, &probeErr)
+	require.ErrorContains(t, err, "pooler in transaction mode")
+	require.ErrorContains(t, err, "--listen-database-url")
+	require.ErrorIs(t, <-ensured, ErrNotListening)
 	db := pgtest.Dial(t, url)
-	testenv.Eventually(t, "the connection to end", func() bool { return listeners(t, db) == 0 })
+	testenv.Eventually(t, "the connection to end", func() bool { return countListeners(t, db) == 0 })
 }
 
-// A pooler in session mode shows another process id too, and works: one warning.
-func TestSessionPoolerIsWarnedOf(t *testing.T) {
+// A session-mode pooler reports its own PID but delivers notifications.
+func TestProbe_AcceptsSessionPooler(t *testing.T) {
+	t.Parallel()
 	url := pgtest.NewDatabase(t)
-	w := newWire(t, url)
+	w := newWireProxy(t, url)
 	w.set(nil, func(m pgproto3.BackendMessage) pgproto3.BackendMessage {
 		if m, ok := m.(*pgproto3.BackendKeyData); ok {
 			return &pgproto3.BackendKeyData{ProcessID: 7, SecretKey: m.SecretKey}
 		}
 		return m
 	})
-	l, logs := start(t, Config{URL: w.url(url), Probe: prober(url)})
+	l, logs := startListener(t, Config{URL: w.url(url), Probe: prober(url)})
 	ensure(t, l, "a")
-	if s := l.State(); !s.Pooled || s.ProbeErr != nil {
-		t.Fatalf("state %+v, want Pooled and no probe error", s)
-	}
+	s := l.State()
+	require.True(t, s.Pooled)
+	require.NoError(t, s.ProbeErr)
 	db := pgtest.Dial(t, url)
 	for range 2 {
 		before := l.Current().ID
 		killListeners(t, db)
-		testenv.Eventually(t, "the next listening", func() bool { return l.Current().ID > before })
+		testenv.Eventually(t, "the next session", func() bool { return l.Current().ID > before })
 	}
-	if n := logs.count("stands between"); n != 1 {
-		t.Fatalf("%d warnings of a pooler, want 1", n)
-	}
+	require.Equal(t, 1, len(logs.Lines("pooler or proxy")))
 }
 
-// The two URLs lead to different databases.
-func TestOtherDatabaseIsNamed(t *testing.T) {
+func TestProbe_DetectsWrongDatabase(t *testing.T) {
 	t.Parallel()
 	url, other := pgtest.NewDatabase(t), pgtest.NewDatabase(t)
 	l, err := New(Config{URL: url, Probe: prober(other), ProbeTimeout: 300 * time.Millisecond})
 	require.NoError(t, err)
-	var deaf *ProbeError
-	if err := l.Run(t.Context()); !errors.As(err, &deaf) || !strings.Contains(err.Error(), "different databases") || !strings.Contains(err.Error(), "--listen-database-url") {
-		t.Fatalf("Run = %v, want a ProbeError that names the databases", err)
-	}
+	var probeErr *ProbeError
+	err = l.Run(t.Context())
+	require.ErrorAs(t, err, &probeErr)
+	require.ErrorContains(t, err, "different databases")
+	require.ErrorContains(t, err, "--listen-database-url")
 }
 
-// A probe that could not be committed says nothing about LISTEN: the listener
-// works, and the state has the detail until a probe gets through.
-func TestProbeThatCannotCommit(t *testing.T) {
+// A probe that fails to commit says nothing about LISTEN, so the session starts anyway.
+func TestProbe_CommitFailure(t *testing.T) {
+	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	var broken atomic.Bool
 	broken.Store(true)
 	good := prober(url)
-	l, _ := start(t, Config{URL: url, PingInterval: 50 * time.Millisecond, Probe: func(ctx context.Context, name, payload string) error {
+	l, _ := startListener(t, Config{URL: url, PingInterval: 50 * time.Millisecond, Probe: func(ctx context.Context, name, payload string) error {
 		if broken.Load() {
-			return errors.New("the pool is away")
+			return errors.New("pool unavailable")
 		}
 		return good(ctx, name, payload)
 	}})
 	first := ensure(t, l, "a")
-	if err := l.State().ProbeErr; err == nil || !strings.Contains(err.Error(), "the pool is away") {
-		t.Fatalf("probe error %v, want the pool's", err)
-	}
+	err := l.State().ProbeErr
+	require.ErrorContains(t, err, "pool unavailable")
 	broken.Store(false)
 	testenv.Eventually(t, "a probe to get through", func() bool { return l.State().ProbeErr == nil })
-	if l.Current() != first {
-		t.Fatal("probing cost the connection")
-	}
+	require.Equal(t, first, l.Current())
 }
 
-// Later probes gate nothing, whatever becomes of them.
-func TestLaterProbesAreAside(t *testing.T) {
+func TestProbe_FailureAfterReconnectIsNotFatal(t *testing.T) {
 	t.Parallel()
 	url, other := pgtest.NewDatabase(t), pgtest.NewDatabase(t)
 	var wrong atomic.Bool
 	good, bad := prober(url), prober(other)
-	l, logs := start(t, Config{URL: url, PingInterval: 50 * time.Millisecond, ProbeTimeout: 100 * time.Millisecond, Probe: func(ctx context.Context, name, payload string) error {
+	l, logs := startListener(t, Config{URL: url, PingInterval: 50 * time.Millisecond, ProbeTimeout: 100 * time.Millisecond, Probe: func(ctx context.Context, name, payload string) error {
 		if wrong.Load() {
 			return bad(ctx, name, payload)
 		}
@@ -125,20 +117,20 @@ func TestLaterProbesAreAside(t *testing.T) {
 	wrong.Store(true)
 	db := pgtest.Dial(t, url)
 	killListeners(t, db)
-	testenv.Eventually(t, "the next listening", func() bool { return l.Current().ID == 2 })
+	testenv.Eventually(t, "the next session", func() bool { return l.Current().ID == 2 })
 	testenv.Eventually(t, "the probe to fail", func() bool { return l.State().ProbeErr != nil })
-	notify(t, db, "a", "still heard")
-	testenv.Eventually(t, "a notification", func() bool { return r.has("still heard") })
-	if n := l.Current().ID; n != 2 || logs.count("probe did not arrive") != 1 {
-		t.Fatalf("connection %d, log %v", n, logs.lines())
-	}
-	// The failure is told before the session has gone on to UNLISTEN.
-	testenv.Eventually(t, "no session to end with a probe's LISTEN", func() bool {
+	notify(t, db, "a", "delivered")
+	testenv.Eventually(t, "a notification", func() bool { return r.has("delivered") })
+	n := l.Current().ID
+	require.EqualValues(t, 2, n)
+	require.Len(t, logs.Lines("probe not received"), 1)
+	// The failure is recorded before UNLISTEN runs.
+	testenv.Eventually(t, "UNLISTEN of the probe channel", func() bool {
 		return pgtest.Query[int](t, db, "select count(*) from pg_stat_activity where query ilike 'listen %probe%'") == 0
 	})
 }
 
-// prober notifies through a URL, as a pool would.
+// prober returns a Config.Probe that sends its NOTIFY through url.
 func prober(url string) func(context.Context, string, string) error {
 	return func(ctx context.Context, name, payload string) error {
 		conn, err := pgx.Connect(ctx, url)

@@ -4,9 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -14,15 +16,14 @@ import (
 )
 
 var (
-	errRecovery = errors.New("the server is in recovery (a standby, or a demoted primary), where nothing is ever notified")
-	errDeaf     = errors.New("the connection no longer listens to all its notify channels")
+	errRecovery         = errors.New("server is in recovery (standby or demoted primary) and delivers no notifications")
+	errRegistrationLost = errors.New("connection lost its LISTEN registrations")
 )
 
-// pins are the session's settings, whatever the defaults of server, database and
-// role. A session that does not read is ended by tcp_user_timeout, before it
-// fills the notification queue. idle_session_timeout is not reset by received
-// notifications, so it would end a busy listener.
-const pins = `set_config('tcp_user_timeout', '10000', false), ` +
+// sessionSettings override the server, database and role defaults. tcp_user_timeout
+// terminates a session that stops reading before it fills the notification queue.
+// idle_session_timeout is disabled because notifications do not reset it.
+const sessionSettings = `set_config('tcp_user_timeout', '10000', false), ` +
 	`set_config('tcp_keepalives_idle', '10', false), ` +
 	`set_config('tcp_keepalives_interval', '5', false), ` +
 	`set_config('tcp_keepalives_count', '3', false), ` +
@@ -39,45 +40,43 @@ type session struct {
 	conn     *pgconn.PgConn
 	dialer   *dialer
 
-	// timeout bounds a command: CommandTimeout until everyone has been told of the
-	// connection, then PingTimeout, since a dead connection may meet any of them.
+	// timeout limits each command. It drops from CommandTimeout to PingTimeout once the
+	// session is active, since any command may be the first to hit a dead connection.
 	timeout    time.Duration
 	connected  Connected
 	backendPID uint32
 	pooled     bool
-	// listened has the notify channels for which LISTEN was executed, with their
-	// consumers.
+	// listened maps the notify channels with an active LISTEN to their consumers.
 	listened map[string][]*attachment
 	// received has notifications not yet delivered; pgconn's callback appends.
 	received []pgconn.Notification
 	nextPing time.Time
-	probe    *probe // nil if none is on its way
+	probe    *probe // nil unless a probe is in flight
 	probed   bool   // a probe has been committed on this connection
 }
 
-// connect dials, pins settings and refuses a server in recovery.
+// connect dials, applies sessionSettings and rejects servers in recovery.
 func (l *Listener) connect(ctx context.Context) (*session, error) {
 	s := &session{listener: l, dialer: newDialer(), timeout: l.config.CommandTimeout, listened: map[string][]*attachment{}}
-	config := l.connection.Copy()
+	config := l.connConfig.Copy()
 	config.DialFunc = s.dialer.dial
 	config.OnNotification = func(_ *pgconn.PgConn, n *pgconn.Notification) { s.received = append(s.received, *n) }
-	// Part of connecting, so that the next host is tried after a refusal.
+	// Validating here makes pgconn try the next host after a rejection.
 	config.ValidateConnect = s.prepare
 	conn, err := pgconn.ConnectConfig(ctx, config)
 	if err != nil {
 		s.dialer.abandon()
-		return nil, explain(err)
+		return nil, withAdvice(err)
 	}
 	s.conn = conn
 	return s, nil
 }
 
-// prepare is a pgconn.ValidateConnectFunc. Through a pooler the settings would
-// stay on a session that belongs to others, unless it is known to be in session
-// mode.
+// prepare is a pgconn.ValidateConnectFunc. Behind a pooler that is not known to be in
+// session mode it skips sessionSettings, which would leak to other clients.
 func (s *session) prepare(ctx context.Context, conn *pgconn.PgConn) error {
 	sql := fmt.Sprintf("select pg_is_in_recovery(), pg_backend_pid(), pg_snapshot_xmin(pg_current_snapshot()); select %s where pg_backend_pid() = %d or %t",
-		pins, conn.PID(), s.listener.poolerProven())
+		sessionSettings, conn.PID(), s.listener.hasSessionPooler())
 	results, err := conn.Exec(ctx, sql).ReadAll()
 	if err != nil {
 		return err
@@ -91,7 +90,7 @@ func (s *session) prepare(ctx context.Context, conn *pgconn.PgConn) error {
 	}
 	pid, err := strconv.ParseUint(string(row[1]), 10, 32)
 	if err != nil {
-		return fmt.Errorf("process id of the session: %w", err)
+		return fmt.Errorf("parse backend PID: %w", err)
 	}
 	s.backendPID = uint32(pid)
 	s.pooled = s.backendPID != conn.PID()
@@ -102,7 +101,7 @@ func (s *session) prepare(ctx context.Context, conn *pgconn.PgConn) error {
 // onlyRow returns the row of the first result.
 func onlyRow(results []*pgconn.Result, columns int) ([][]byte, error) {
 	if len(results) == 0 || len(results[0].Rows) != 1 || len(results[0].Rows[0]) != columns {
-		return nil, errors.New("the server answered a query with something else than its row")
+		return nil, errors.New("unexpected query result shape")
 	}
 	return results[0].Rows[0], nil
 }
@@ -114,8 +113,8 @@ func (s *session) execute(ctx context.Context, sql string) ([]*pgconn.Result, er
 	return s.conn.Exec(ctx, sql).ReadAll()
 }
 
-// listenFirst makes a new connection listen to all that is wanted, and asks the
-// server who it is, in one round trip: frames wait for it.
+// listenFirst reads the origin and executes the initial LISTENs in one round trip, to
+// keep reconnects short.
 func (s *session) listenFirst(ctx context.Context) error {
 	changes := s.changes()
 	origin := s.listener.config.OriginSQL
@@ -127,35 +126,34 @@ func (s *session) listenFirst(ctx context.Context) error {
 		if len(results) > 0 && results[0].Err == nil {
 			return s.listenFailed(ctx, err)
 		}
-		return fmt.Errorf("read the server's origin: %w", explain(err))
+		return fmt.Errorf("read the server's origin: %w", withAdvice(err))
 	}
 	row, err := onlyRow(results, 1)
 	if err != nil {
 		return fmt.Errorf("read the server's origin: %w", err)
 	}
-	if s.connected.Listening.Origin, err = strconv.ParseUint(string(row[0]), 10, 63); err != nil {
+	if s.connected.Session.Origin, err = strconv.ParseUint(string(row[0]), 10, 63); err != nil {
 		return fmt.Errorf("read the server's origin: %w", err)
 	}
 	s.listened = changes.wanted
 	return nil
 }
 
-// listen makes the connection follow what is wanted, in one round trip. It
-// returns the names of channels it did not listen to before.
+// listen applies pending LISTENs and UNLISTENs and returns the added channels.
 func (s *session) listen(ctx context.Context) ([]string, error) {
 	changes := s.changes()
 	return changes.added, s.apply(ctx, changes)
 }
 
-// changes is how to get from what a connection listens to to what is wanted.
-type changes struct {
+// channelDiff is the difference between the session's channels and the registered ones.
+type channelDiff struct {
 	wanted map[string][]*attachment
 	added  []string
 	sql    string // empty if there is nothing to do
 }
 
-func (s *session) changes() changes {
-	c := changes{wanted: s.listener.takeWanted()}
+func (s *session) changes() channelDiff {
+	c := channelDiff{wanted: s.listener.snapshotChannels()}
 	var sql strings.Builder
 	for name := range c.wanted {
 		if _, ok := s.listened[name]; !ok {
@@ -178,7 +176,7 @@ func (s *session) changes() changes {
 	return c
 }
 
-func (s *session) apply(ctx context.Context, c changes) error {
+func (s *session) apply(ctx context.Context, c channelDiff) error {
 	if c.sql != "" {
 		if _, err := s.execute(ctx, c.sql); err != nil {
 			return s.listenFailed(ctx, err)
@@ -190,21 +188,21 @@ func (s *session) apply(ctx context.Context, c changes) error {
 
 func quote(name string) string { return pgx.Identifier{name}.Sanitize() }
 
-// listenFailed handles a bug of servers before 15.17, 16.13, 17.9 and 18.3:
-// LISTEN reads queue entries whose commit log VACUUM has truncated. Asking for
-// the queue's usage moves its tail, which helps the next connection.
+// listenFailed works around a bug in PostgreSQL before 15.17, 16.13, 17.9 and 18.3,
+// where LISTEN reads queue entries whose commit log VACUUM has truncated. Querying the
+// queue usage advances the queue's tail, so the next attempt can succeed.
 func (s *session) listenFailed(ctx context.Context, err error) error {
-	var refused *pgconn.PgError
-	if errors.As(err, &refused) && refused.Code == undefinedFile {
-		// Whether it helps is seen at the next LISTEN.
+	var pgErr *pgconn.PgError
+	if errors.As(err, &pgErr) && pgErr.Code == undefinedFile {
+		// Best effort: the next LISTEN shows whether it worked.
 		_, _ = s.execute(ctx, "select pg_notification_queue_usage()")
 	}
-	return explain(err)
+	return withAdvice(err)
 }
 
-// takeWanted returns the wanted channels with their consumers; later changes
-// make the set dirty again.
-func (l *Listener) takeWanted() map[string][]*attachment {
+// snapshotChannels returns the registered channels with their consumers and clears
+// dirty.
+func (l *Listener) snapshotChannels() map[string][]*attachment {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.dirty = false
@@ -215,36 +213,34 @@ func (l *Listener) takeWanted() map[string][]*attachment {
 	return all
 }
 
-// tell tells consumers that their channels are listened to. It precedes the
-// answer of Ensure, so that a consumer never hears of a listening later than
-// those who ensured it.
-func (s *session) tell() {
+// activateConsumers calls OnListen on new consumers. It must precede markReady, so that
+// consumers know of a session before Ensure returns it.
+func (s *session) activateConsumers() {
 	for _, attachments := range s.listened {
 		for _, a := range attachments {
-			if !a.told {
-				a.told = true
-				a.consumer.Listening(s.connected)
+			if !a.active {
+				a.active = true
+				a.consumer.OnListen(s.connected)
 			}
 		}
 	}
 }
 
-// lost tells everyone that the connection is gone. Before, its consumers get
-// what arrived.
-func (s *session) lost(err error) {
+// disconnect delivers the remaining notifications and reports the end of the session.
+func (s *session) disconnect(err error) {
 	s.deliver()
-	s.listener.down(err)
+	s.listener.markDown(err)
 	for _, attachments := range s.listened {
 		for _, a := range attachments {
-			if a.told {
-				a.told = false
-				a.consumer.Lost(err)
+			if a.active {
+				a.active = false
+				a.consumer.OnDisconnect(err)
 			}
 		}
 	}
 }
 
-// close ends the connection and waits for what belongs to it.
+// close stops the probe goroutine and closes the connection.
 func (s *session) close() {
 	if s.probe != nil {
 		s.dropProbe()
@@ -258,11 +254,11 @@ func (s *session) serve(ctx context.Context) error {
 	s.timeout = s.listener.config.PingTimeout
 	s.nextPing = time.Now().Add(s.listener.config.PingInterval)
 	for ctx.Err() == nil {
-		if err := s.follow(ctx); err != nil {
+		if err := s.syncChannels(ctx); err != nil {
 			return err
 		}
 		if !time.Now().Before(s.nextPing) {
-			if err := s.check(ctx); err != nil {
+			if err := s.ping(ctx); err != nil {
 				return err
 			}
 		}
@@ -273,8 +269,8 @@ func (s *session) serve(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// follow makes the connection follow changes of the set.
-func (s *session) follow(ctx context.Context) error {
+// syncChannels applies changes to the registered channels.
+func (s *session) syncChannels(ctx context.Context) error {
 	if !s.listener.isDirty() {
 		return nil
 	}
@@ -283,10 +279,10 @@ func (s *session) follow(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	s.tell()
-	s.listener.admit(s)
+	s.activateConsumers()
+	s.listener.markReady(s)
 	for _, name := range added {
-		s.listener.logger.Info("channel listen "+name, "listening", s.connected.Listening.ID)
+		s.listener.logger.Info("channel listen "+name, "session", s.connected.Session.ID)
 	}
 	return nil
 }
@@ -306,38 +302,37 @@ func (s *session) wait(ctx context.Context) error {
 		return nil
 	}
 	defer s.listener.waitEnded()
-	defer s.endReadsWith(ctx)()
+	defer s.interruptReadsOn(ctx)()
 	// Steady traffic must not keep pings and changes waiting.
 	for ctx.Err() == nil {
-		// pgconn would begin to watch ctx, and stop, for each notification.
+		// Passing ctx would make pgconn set up a context watcher per notification.
 		err := s.conn.WaitForNotification(context.Background())
 		s.deliver()
 		if err != nil && (ctx.Err() == nil || s.conn.IsClosed()) {
-			return explain(err)
+			return withAdvice(err)
 		}
 	}
 	return nil
 }
 
-// endReadsWith has reads fail once ctx has ended, until the function that it returns is
-// called. As with a wait that pgconn cancels, the connection stays healthy: what was
-// read of a message is kept for the next read.
-func (s *session) endReadsWith(ctx context.Context) (stop func()) {
+// interruptReadsOn makes reads time out once ctx ends, until stop is called. The
+// connection remains usable, because pgconn keeps a partially read message.
+func (s *session) interruptReadsOn(ctx context.Context) (stop func()) {
 	socket, done := s.conn.Conn(), make(chan struct{})
-	watched := context.AfterFunc(ctx, func() {
+	unwatch := context.AfterFunc(ctx, func() {
 		defer close(done)
-		_ = socket.SetReadDeadline(time.Unix(1, 0)) // closed, if this fails
+		_ = socket.SetReadDeadline(time.Unix(1, 0)) // fails only on a closed socket
 	})
 	return func() {
-		if !watched() {
+		if !unwatch() {
 			<-done
 			_ = socket.SetReadDeadline(time.Time{})
 		}
 	}
 }
 
-// waitUnlessDirty registers the cancellation of a wait. A change that came
-// before is seen here; one that comes later cancels.
+// waitUnlessDirty registers interrupt unless a change is already pending. Doing both
+// under the lock prevents a lost wake-up.
 func (l *Listener) waitUnlessDirty(interrupt context.CancelFunc) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -354,7 +349,7 @@ func (l *Listener) waitEnded() {
 	l.interrupt = nil
 }
 
-// deliver hands out what was received, also during other commands.
+// deliver dispatches buffered notifications, which can arrive during any command.
 func (s *session) deliver() {
 	for _, n := range s.received {
 		if s.probe != nil && n.Channel == s.probe.notifyChannel {
@@ -362,25 +357,25 @@ func (s *session) deliver() {
 			continue
 		}
 		for _, a := range s.listened[n.Channel] {
-			if a.told {
-				a.consumer.Notify(Notification{PID: n.PID, Payload: n.Payload})
+			if a.active {
+				a.consumer.OnNotify(Notification{PID: n.PID, Payload: n.Payload})
 			}
 		}
 	}
-	clear(s.received) // lets go of the payloads
+	clear(s.received) // release the payloads
 	s.received = s.received[:0]
 }
 
-// check pings: does the server answer in time, is it still a primary, and does
-// the session still listen? A server that was demoted keeps its connections.
-func (s *session) check(ctx context.Context) error {
-	if err := s.probeAside(ctx); err != nil {
+// ping verifies that the server responds, is still a primary (a demoted server keeps its
+// connections) and still has the session's LISTEN registrations.
+func (s *session) ping(ctx context.Context) error {
+	if err := s.probeInBackground(ctx); err != nil {
 		return err
 	}
 	results, err := s.execute(ctx, "select pg_is_in_recovery(), pg_notification_queue_usage(), (select count(*) from pg_listening_channels())")
 	s.deliver()
 	if err != nil {
-		return fmt.Errorf("ping: %w", explain(err))
+		return fmt.Errorf("ping: %w", withAdvice(err))
 	}
 	row, err := onlyRow(results, 3)
 	if err != nil {
@@ -389,28 +384,143 @@ func (s *session) check(ctx context.Context) error {
 	if string(row[0]) != "f" {
 		return errRecovery
 	}
-	// A session that listens to less has been swapped by a pooler or reset.
+	// A mismatch means that a pooler swapped or reset the session.
 	if string(row[2]) != strconv.Itoa(len(s.listened)) {
-		return errDeaf
+		return errRegistrationLost
 	}
 	if usage, err := strconv.ParseFloat(string(row[1]), 64); err == nil {
-		s.listener.noteQueueUsage(usage)
+		s.listener.setQueueUsage(usage)
 	}
 	s.nextPing = time.Now().Add(s.listener.config.PingInterval)
 	return nil
 }
 
-// queueAlarm is a use of the notification queue that is worth a look: it is
-// near 0 unless a session of the cluster listens and does not read.
-const queueAlarm = 0.1
+// queueWarnThreshold is the notification queue usage that triggers a warning. Usage
+// stays near 0 unless a listening session in the cluster stops reading.
+const queueWarnThreshold = 0.1
 
-func (l *Listener) noteQueueUsage(usage float64) {
+func (l *Listener) setQueueUsage(usage float64) {
 	l.mu.Lock()
 	before := l.state.QueueUsage
 	l.state.QueueUsage = usage
 	l.mu.Unlock()
-	if usage >= queueAlarm && before < queueAlarm {
-		l.logger.Warn("PostgreSQL's notification queue fills up: a session that listens does not read, or is idle in a transaction; when the queue is full every publish fails",
+	if usage >= queueWarnThreshold && before < queueWarnThreshold {
+		l.logger.Warn("PostgreSQL notification queue is filling up, and publishes will fail when it is full; look for a LISTEN session that is not reading or is idle in a transaction",
 			"usage", usage)
 	}
+}
+
+// dialer tracks the sockets of one connection so that all can be closed at once. After a
+// failure, pgx dials again in the background to cancel the query and waits up to 15 s,
+// which would leak sockets and goroutines when the server is unresponsive.
+type dialer struct {
+	net net.Dialer
+
+	// mu guards the fields below.
+	mu        sync.Mutex
+	sockets   []net.Conn
+	abandoned bool
+}
+
+func newDialer() *dialer {
+	return &dialer{net: net.Dialer{
+		// Keepalives detect dead peers between pings and preserve firewall state.
+		KeepAliveConfig: net.KeepAliveConfig{Enable: true, Idle: 10 * time.Second, Interval: 5 * time.Second, Count: 3},
+	}}
+}
+
+// dial is a pgconn.DialFunc.
+func (d *dialer) dial(ctx context.Context, network, address string) (net.Conn, error) {
+	if d.isAbandoned() {
+		return nil, net.ErrClosed
+	}
+	socket, err := d.net.DialContext(ctx, network, address)
+	if err != nil {
+		return nil, err
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.abandoned {
+		_ = socket.Close()
+		return nil, net.ErrClosed
+	}
+	d.sockets = append(d.sockets, socket)
+	return socket, nil
+}
+
+func (d *dialer) isAbandoned() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.abandoned
+}
+
+// abandon closes all sockets and fails later dials.
+func (d *dialer) abandon() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.abandoned = true
+	for _, s := range d.sockets {
+		_ = s.Close() // may already be closed
+	}
+	d.sockets = nil
+}
+
+// close tries a graceful close and then closes the sockets.
+func (d *dialer) close(conn *pgconn.PgConn) {
+	// The caller's context is already canceled at shutdown, which would skip the
+	// Terminate message.
+	ctx, cancel := context.WithTimeout(context.Background(), 250*time.Millisecond)
+	defer cancel()
+	_ = conn.Close(ctx)
+	d.abandon()
+}
+
+// SQLSTATEs with a known remedy.
+const (
+	undefinedFile        = "58P01"
+	protocolViolation    = "08P01"
+	invalidAuthorization = "28000"
+	invalidPassword      = "28P01"
+	unknownDatabase      = "3D000"
+	noPrivilege          = "42501"
+	tooManyConnections   = "53300"
+	undefinedFunction    = "42883"
+	undefinedSchema      = "3F000"
+)
+
+// withAdvice appends a remedy to err, if one is known.
+func withAdvice(err error) error {
+	if advice := adviceFor(err); advice != "" {
+		return fmt.Errorf("%w: %s", err, advice)
+	}
+	return err
+}
+
+func adviceFor(err error) string {
+	if errors.Is(err, errRecovery) {
+		return "point --listen-database-url at the primary"
+	}
+	var pgErr *pgconn.PgError
+	if !errors.As(err, &pgErr) {
+		return ""
+	}
+	switch pgErr.Code {
+	case undefinedFile:
+		return "known PostgreSQL bug before 15.17, 16.13, 17.9 and 18.3; retrying after notification queue cleanup"
+	case protocolViolation:
+		if strings.Contains(pgErr.Message, "startup parameter") {
+			return "this is a pooler; set --listen-database-url to a URL that reaches PostgreSQL directly"
+		}
+	case invalidAuthorization, invalidPassword:
+		return "check user and password of --listen-database-url and the server's pg_hba.conf"
+	case unknownDatabase:
+		return "check the database of --listen-database-url"
+	case noPrivilege:
+		return "grant the role of --listen-database-url CONNECT on the database and USAGE on the schema"
+	case tooManyConnections:
+		return "raise max_connections or close other sessions; a replica needs one connection to listen"
+	case undefinedFunction, undefinedSchema:
+		return "check that the schema has been migrated in the database of --listen-database-url"
+	}
+	return ""
 }

@@ -1,0 +1,375 @@
+package listener
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net"
+	"net/url"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgproto3"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"go.uber.org/goleak"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestMain(m *testing.M) {
+	code := pgtest.Run(m)
+	if err := goleak.Find(); err != nil {
+		fmt.Fprintln(os.Stderr, err)
+		code = 1
+	}
+	os.Exit(code)
+}
+
+// run runs f in the background until stop is called or the test ends. f must return nil.
+func run(t testing.TB, f func(context.Context) error) (stop func()) {
+	t.Helper()
+	ctx, cancel := context.WithCancel(context.Background())
+	ended := make(chan error, 1)
+	go func() { ended <- f(ctx) }()
+	var once sync.Once
+	stop = func() {
+		once.Do(func() {
+			cancel()
+			select {
+			case err := <-ended:
+				assert.NoError(t, err)
+			case <-time.After(testenv.Timeout):
+				t.Error("Run did not return")
+			}
+		})
+	}
+	t.Cleanup(stop)
+	return stop
+}
+
+// startListener runs a Listener until the test ends. Unset timeouts are generous, so
+// that a busy machine causes no reconnects.
+func startListener(t testing.TB, config Config) (*Listener, *testenv.Logs) {
+	t.Helper()
+	logs := &testenv.Logs{}
+	config.Logger = logs.Logger()
+	for _, timeout := range []*time.Duration{&config.PingTimeout, &config.CommandTimeout, &config.ConnectTimeout, &config.EnsureTimeout} {
+		*timeout = cmp.Or(*timeout, testenv.Timeout)
+	}
+	l, err := New(config)
+	require.NoError(t, err)
+	run(t, l.Run)
+	t.Cleanup(func() {
+		if t.Failed() {
+			t.Logf("listener log:\n%s", logs)
+		}
+	})
+	return l, logs
+}
+
+func ensure(t testing.TB, l *Listener, name string) backlog.ListenSession {
+	t.Helper()
+	active, err := l.Ensure(t.Context(), name)
+	require.NoError(t, err)
+	return active
+}
+
+// requireDelivery sends payload and waits for r to receive it, resending after a
+// reconnect.
+func (r *recorder) requireDelivery(t testing.TB, l *Listener, conn *pgx.Conn, name, payload string) {
+	t.Helper()
+	for deadline := time.Now().Add(testenv.Timeout); !r.has(payload); {
+		require.False(t, time.Now().After(deadline))
+		active := ensure(t, l, name)
+		l.Release(name)
+		notify(t, conn, name, payload)
+		testenv.Eventually(t, fmt.Sprintf("%q, or another connection", payload), func() bool {
+			return r.has(payload) || l.Current().ID > active.ID
+		})
+	}
+}
+
+// awaitEnsureError retries Ensure until its error contains substring. On a busy machine,
+// the first calls may time out before the cause is known.
+func awaitEnsureError(t testing.TB, l *Listener, name, substring string) (err error) {
+	t.Helper()
+	testenv.Eventually(t, "Ensure to fail because of "+substring, func() bool {
+		_, err = l.Ensure(t.Context(), name)
+		require.Error(t, err)
+		return strings.Contains(strings.ToLower(err.Error()), substring)
+	})
+	return err
+}
+
+func notify(t testing.TB, conn *pgx.Conn, name, payload string) {
+	t.Helper()
+	pgtest.Exec(t, conn, "select pg_notify($1, $2)", name, payload)
+}
+
+// killListeners terminates the listener sessions in conn's database.
+func killListeners(t testing.TB, conn *pgx.Conn) int {
+	t.Helper()
+	return pgtest.Query[int](t, conn, `select count(pg_terminate_backend(pid)) from pg_stat_activity
+		where application_name like 'fanfare-listen/%' and datname = current_database()`)
+}
+
+func countListeners(t testing.TB, conn *pgx.Conn) int {
+	t.Helper()
+	return pgtest.Query[int](t, conn, `select count(*) from pg_stat_activity
+		where application_name like 'fanfare-listen/%' and datname = current_database()`)
+}
+
+// recorder is a Consumer that records its calls.
+type recorder struct {
+	mu       sync.Mutex
+	payloads []string
+	sessions []Connected
+	losses   int
+	block    func() // if set, OnNotify calls it to simulate a stalled consumer
+}
+
+func (r *recorder) OnListen(c Connected) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.sessions = append(r.sessions, c)
+}
+
+func (r *recorder) OnDisconnect(error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.losses++
+}
+
+func (r *recorder) OnNotify(n Notification) {
+	if r.block != nil {
+		r.block()
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.payloads = append(r.payloads, n.Payload)
+}
+
+func (r *recorder) has(payload string) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Contains(r.payloads, payload)
+}
+
+func (r *recorder) counts() (sessions, losses int) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return len(r.sessions), r.losses
+}
+
+func attach(t testing.TB, l *Listener, name string) *recorder {
+	t.Helper()
+	r := &recorder{}
+	detach, err := l.Attach(name, r)
+	require.NoError(t, err)
+	t.Cleanup(detach)
+	return r
+}
+
+// crashBackend sends SIGKILL to a backend, which forces crash recovery.
+func crashBackend(t testing.TB, url string) {
+	t.Helper()
+	pid := pgtest.Query[int](t, pgtest.Dial(t, url), "select pg_backend_pid()")
+	require.NoError(t, syscall.Kill(pid, syscall.SIGKILL))
+}
+
+// wireProxy rewrites PostgreSQL protocol messages to simulate poolers and faulty
+// servers.
+type wireProxy struct {
+	t        testing.TB
+	listener net.Listener
+	server   string
+	tasks    sync.WaitGroup
+
+	mu sync.Mutex
+	// respond may return a response to a query instead of forwarding it.
+	respond func(sql string) []pgproto3.BackendMessage
+	// filter may replace a server message, or drop it by returning nil.
+	filter func(m pgproto3.BackendMessage) pgproto3.BackendMessage
+	links  []*wireLink
+}
+
+// wireLink is one connection; send guards writes to the client.
+type wireLink struct {
+	client, server net.Conn
+	send           sync.Mutex
+	backend        *pgproto3.Backend
+}
+
+func newWireProxy(t testing.TB, databaseURL string) *wireProxy {
+	t.Helper()
+	u, err := url.Parse(databaseURL)
+	require.NoError(t, err)
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	w := &wireProxy{t: t, listener: l, server: u.Host}
+	w.tasks.Go(func() {
+		for {
+			client, err := l.Accept()
+			if err != nil {
+				return
+			}
+			w.tasks.Go(func() { w.serve(client) })
+		}
+	})
+	t.Cleanup(func() {
+		_ = l.Close()
+		w.each(func(k *wireLink) { _, _ = k.client.Close(), k.server.Close() })
+		w.tasks.Wait()
+	})
+	return w
+}
+
+func (w *wireProxy) url(databaseURL string) string {
+	u, err := url.Parse(databaseURL)
+	require.NoError(w.t, err)
+	u.Host = w.listener.Addr().String()
+	return u.String()
+}
+
+func (w *wireProxy) set(respond func(string) []pgproto3.BackendMessage, filter func(pgproto3.BackendMessage) pgproto3.BackendMessage) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.respond, w.filter = respond, filter
+}
+
+func (w *wireProxy) hooks() (func(string) []pgproto3.BackendMessage, func(pgproto3.BackendMessage) pgproto3.BackendMessage) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.respond, w.filter
+}
+
+// each calls f for every connection that is open.
+func (w *wireProxy) each(f func(*wireLink)) {
+	w.mu.Lock()
+	links := append([]*wireLink(nil), w.links...)
+	w.mu.Unlock()
+	for _, l := range links {
+		f(l)
+	}
+}
+
+func (w *wireProxy) add(l *wireLink) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.links = append(w.links, l)
+}
+
+func (w *wireProxy) drop(l *wireLink) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for i, other := range w.links {
+		if other == l {
+			w.links = append(w.links[:i], w.links[i+1:]...)
+			return
+		}
+	}
+}
+
+func (w *wireProxy) serve(client net.Conn) {
+	defer client.Close()
+	server, err := net.Dial("tcp", w.server)
+	if err != nil {
+		return
+	}
+	defer server.Close()
+	l := &wireLink{client: client, server: server, backend: pgproto3.NewBackend(client, client)}
+	w.add(l)
+	defer w.drop(l)
+	startup, err := l.backend.ReceiveStartupMessage()
+	if err != nil {
+		return
+	}
+	frontend := pgproto3.NewFrontend(server, server)
+	if m, ok := startup.(*pgproto3.StartupMessage); ok {
+		frontend.Send(m)
+		_ = frontend.Flush()
+	} else {
+		return // TLS and cancel requests are not supported
+	}
+	var wg sync.WaitGroup
+	wg.Go(func() { w.toClient(l, frontend); _ = client.Close() })
+	w.toServer(l, frontend)
+	_ = server.Close()
+	wg.Wait()
+}
+
+func (w *wireProxy) toServer(l *wireLink, frontend *pgproto3.Frontend) {
+	for {
+		m, err := l.backend.Receive()
+		if err != nil {
+			return
+		}
+		if q, ok := m.(*pgproto3.Query); ok {
+			if respond, _ := w.hooks(); respond != nil {
+				if messages := respond(q.String); messages != nil {
+					l.write(messages...)
+					continue
+				}
+			}
+		}
+		frontend.Send(m)
+		if frontend.Flush() != nil {
+			return
+		}
+	}
+}
+
+func (w *wireProxy) toClient(l *wireLink, frontend *pgproto3.Frontend) {
+	for {
+		m, err := frontend.Receive()
+		if err != nil {
+			return
+		}
+		if _, filter := w.hooks(); filter != nil {
+			if m = filter(m); m == nil {
+				continue
+			}
+		}
+		if !l.write(m) {
+			return
+		}
+	}
+}
+
+func (l *wireLink) write(messages ...pgproto3.BackendMessage) bool {
+	l.send.Lock()
+	defer l.send.Unlock()
+	for _, m := range messages {
+		l.backend.Send(m)
+	}
+	return l.backend.Flush() == nil
+}
+
+// raw sends arbitrary bytes to the client.
+func (l *wireLink) raw(b []byte) {
+	l.send.Lock()
+	defer l.send.Unlock()
+	_, _ = l.client.Write(b)
+}
+
+func errorResponse(code, message string) []pgproto3.BackendMessage {
+	return []pgproto3.BackendMessage{
+		&pgproto3.ErrorResponse{Severity: "ERROR", SeverityUnlocalized: "ERROR", Code: code, Message: message},
+		&pgproto3.ReadyForQuery{TxStatus: 'I'},
+	}
+}
+
+func fatal(code string) *pgproto3.ErrorResponse {
+	return &pgproto3.ErrorResponse{Severity: "FATAL", SeverityUnlocalized: "FATAL", Code: code, Message: "injected error"}
+}
+
+func isListen(sql string) bool { return strings.Contains(sql, "listen ") }
