@@ -13,18 +13,17 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// schemaVersion is the newest migration that this binary carries, and the
-// version by which a schema's oldest_binary names it.
+// schemaVersion is the newest embedded migration. It is also the version of this binary
+// that is compared with settings.oldest_binary.
 const schemaVersion = 1
 
 // minServerVersion is in the form of server_version_num.
 const minServerVersion = 150000
 
-// mendedServerVersions are the first releases of each major version in which
-// VACUUM cannot remove commit logs that entries of the notification queue still
-// refer to, and without the regressions of the release that mended it. LISTEN
-// may fail on older ones.
-var mendedServerVersions = map[int]int{15: 150017, 16: 160013, 17: 170009, 18: 180003}
+// fixedServerVersions maps each major version to its first release with a
+// regression-free fix for a LISTEN failure: VACUUM could truncate commit logs that the
+// notification queue still referenced.
+var fixedServerVersions = map[int]int{15: 150017, 16: 160013, 17: 170009, 18: 180003}
 
 // querier is a pool, a connection or a transaction.
 type querier interface {
@@ -32,46 +31,44 @@ type querier interface {
 	QueryRow(ctx context.Context, sql string, args ...any) pgx.Row
 }
 
-// server is what a server says of itself.
-type server struct {
+type serverInfo struct {
 	version            int // as server_version_num
 	release, encoding  string
 	recovery, readOnly bool
 }
 
-// checkServer refuses servers that the store cannot work on and warns of those
-// with known bugs.
+// checkServer rejects unsupported servers and warns about releases with known bugs.
 func checkServer(ctx context.Context, q querier, logger *slog.Logger) error {
-	var s server
+	var s serverInfo
 	err := q.QueryRow(ctx, `select current_setting('server_version_num')::int, current_setting('server_version'),
 		current_setting('server_encoding'), pg_is_in_recovery(), current_setting('transaction_read_only')::boolean`).
 		Scan(&s.version, &s.release, &s.encoding, &s.recovery, &s.readOnly)
 	if err != nil {
 		return explainConnect(err)
 	}
-	return s.judge(logger)
+	return s.validate(logger)
 }
 
-func (s server) judge(logger *slog.Logger) error {
+func (s serverInfo) validate(logger *slog.Logger) error {
 	switch {
 	case s.version < minServerVersion:
-		return fmt.Errorf("the server is PostgreSQL %s; Fanfare needs 15 or newer", s.release)
+		return fmt.Errorf("unsupported PostgreSQL version %s; Fanfare needs 15 or newer", s.release)
 	case s.encoding != "UTF8":
-		return fmt.Errorf("the database's encoding is %s; Fanfare needs UTF8: create the database with ENCODING 'UTF8'", s.encoding)
+		return fmt.Errorf("unsupported database encoding %s; create the database with ENCODING 'UTF8'", s.encoding)
 	case s.recovery:
-		return errors.New("the server is in recovery (a replica): it can neither be written to nor listened to; use the primary's URL, or list all hosts and add target_session_attrs=read-write")
+		return errors.New("server is in recovery (a standby) and supports neither writes nor LISTEN; use the primary's URL, or list all hosts and add target_session_attrs=read-write")
 	case s.readOnly:
-		return errors.New("transactions are read-only here; unset default_transaction_read_only for the role and the database")
+		return errors.New("connection is read-only; unset default_transaction_read_only for the role and the database")
 	}
-	if mended := mendedServerVersions[s.version/10000]; s.version < mended {
+	if fixed := fixedServerVersions[s.version/10000]; s.version < fixed {
 		logger.Warn("this PostgreSQL release has a bug that can make LISTEN fail; update the server",
-			"release", s.release, "mended_in", fmt.Sprintf("%d.%d", mended/10000, mended%10000))
+			"release", s.release, "fixed_in", fmt.Sprintf("%d.%d", fixed/10000, fixed%10000))
 	}
 	return nil
 }
 
-// versionError says that binary and schema do not go together. 0 means that
-// there is no schema.
+// versionError returns an error if this binary cannot use the schema. Version 0 means
+// that the schema is not migrated.
 func versionError(schema string, version, oldestBinary int) error {
 	switch {
 	case version == 0:
@@ -79,13 +76,13 @@ func versionError(schema string, version, oldestBinary int) error {
 	case version < schemaVersion:
 		return fmt.Errorf("schema %q has version %d, this binary needs version %d; run fanfare migrate%s with this binary", schema, version, schemaVersion, schemaFlag(schema))
 	case version > schemaVersion && oldestBinary > schemaVersion:
-		return fmt.Errorf("schema %q has version %d, which binaries of version %d or newer may use; this binary has version %d: use a newer one",
+		return fmt.Errorf("schema %q has version %d and requires a binary of version %d or newer; this binary has version %d, so upgrade Fanfare",
 			schema, version, oldestBinary, schemaVersion)
 	}
 	return nil
 }
 
-// schemaFlag is what the command needs for another schema than the default.
+// schemaFlag returns the --schema flag for a suggested command, if one is needed.
 func schemaFlag(schema string) string {
 	if schema == DefaultSchema {
 		return ""
@@ -93,7 +90,7 @@ func schemaFlag(schema string) string {
 	return fmt.Sprintf(" --schema %q", schema)
 }
 
-// schemaSettings is the row of the table settings, as far as the store needs it.
+// schemaSettings holds the columns of the settings table that the store uses.
 type schemaSettings struct {
 	version, oldestBinary int // version 0: not migrated
 	notifyChannel         string
@@ -115,13 +112,13 @@ func readSettings(ctx context.Context, q querier, schema string) (schemaSettings
 	case !exists || (usable && !migrated):
 		return s, nil
 	case !usable:
-		return s, rightsError(ctx, q, schema, []string{"usage of the schema"})
+		return s, privilegeError(ctx, q, schema, []string{"usage of the schema"})
 	}
 	table := pgx.Identifier{schema, "settings"}.Sanitize()
 	err = q.QueryRow(ctx, `select schema_version, oldest_binary, notify_channel, max_frame_bytes from `+table).
 		Scan(&s.version, &s.oldestBinary, &s.notifyChannel, &s.maxFrameBytes)
 	if hasCode(err, codeInsufficientPrivilege) {
-		return s, rightsError(ctx, q, schema, []string{"select on settings"})
+		return s, privilegeError(ctx, q, schema, []string{"select on settings"})
 	}
 	if err != nil {
 		return s, fmt.Errorf("read the settings of schema %q: %w", schema, err)
@@ -129,63 +126,61 @@ func readSettings(ctx context.Context, q querier, schema string) (schemaSettings
 	return s, nil
 }
 
-// checkRights names everything that the role of the connection lacks, at start
-// rather than one by one when it is first needed. Everything is there, as
-// checkObjects found.
-func checkRights(ctx context.Context, q querier, schema string) error {
+// checkPrivileges reports all missing privileges at startup, rather than one at a time
+// on first use. It must run after checkObjects.
+func checkPrivileges(ctx context.Context, q querier, schema string) error {
 	missing, err := queryNames(ctx, q, objectsSQL+`
-		select r || ' on ' || o.name from object o, unnest(o.rights) r where not has_table_privilege(o.oid, r)
+		select r || ' on ' || o.name from object o, unnest(o.privileges) r where not has_table_privilege(o.oid, r)
 		union all
 		select 'execute on ' || split_part(f.signature, '(', 1) from func f where not has_function_privilege(f.oid, 'execute')`, schema)
 	if err != nil {
 		return err
 	}
 	if len(missing) > 0 {
-		return rightsError(ctx, q, schema, missing)
+		return privilegeError(ctx, q, schema, missing)
 	}
 	return nil
 }
 
-// checkObjects names everything of the schema that the store uses and that is
-// not there, although the schema says that its version will do: builds before the
-// first release have made schemas of version 1 that differ, and somebody may have
-// dropped something.
+// checkObjects reports missing tables, views and functions. The version number is not
+// enough: pre-release builds created differing schemas that all claim version 1, and
+// objects can be dropped by hand.
 func checkObjects(ctx context.Context, q querier, schema string) error {
 	missing, err := queryNames(ctx, q, objectsSQL+`
-		select 'the table or view ' || o.name from object o where o.oid is null
+		select 'table or view ' || o.name from object o where o.oid is null
 		union all
-		select 'the function ' || f.signature from func f where f.oid is null`, schema)
+		select 'function ' || f.signature from func f where f.oid is null`, schema)
 	if err != nil {
 		return err
 	}
 	if len(missing) > 0 {
-		return fmt.Errorf("schema %q lacks %s, although it is of a version that this binary can use: a build before the first release made it, or it was changed by hand; "+
-			"use the build that made it, or have Fanfare begin anew, which deletes all frames: as the schema's owner run DROP SCHEMA %s CASCADE, then fanfare migrate%s",
+		return fmt.Errorf("incompatible schema %q: missing %s; it was created by a pre-release build or modified by hand; "+
+			"use the build that created it, or recreate it, which deletes all frames: as the schema's owner run DROP SCHEMA %s CASCADE, then fanfare migrate%s",
 			schema, strings.Join(missing, ", "), pgx.Identifier{schema}.Sanitize(), schemaFlag(schema))
 	}
 	return nil
 }
 
-// objectsSQL lists what the store uses of schema $1: object has tables and views
-// with the rights to them, func the functions. oid is null of what is not there.
+// objectsSQL lists the relations, privileges and functions that the store needs in
+// schema $1. oid is null for a missing object.
 const objectsSQL = `
 	with object as (
-	  select c.oid, v.name, string_to_array(v.rights, ' ') as rights
+	  select c.oid, v.name, string_to_array(v.privileges, ' ') as privileges
 	    from (values ('streams', 'select update delete'), ('channel_frames', 'select delete'), ('retired_streams', 'select update delete'),
 	                 ('idempotency_keys', 'select delete'), ('policies', 'select'), ('settings', 'select'),
-	                 ('announcement_keys', 'select'), ('stream_states', 'select')) v(name, rights)
+	                 ('announcement_keys', 'select'), ('stream_states', 'select')) v(name, privileges)
 	    left join pg_class c on c.relname = v.name and c.relnamespace = (select oid from pg_namespace where nspname = $1)),
 	func as (
 	  select to_regprocedure(quote_ident($1) || '.' || signature)::oid as oid, signature
 	    from unnest(array['_origin()', '_remember_origin()', '_publish(text[],text[],bytea[],text[],text[],text[],text[],bigint[],bigint[],boolean[],text,int)',
 	                      '_batch_frame(text,text,bytea,text,text,text,uuid,int)',
 	                      '_batch_frames(text[],text[],int[],bigint[],uuid[],int[],int[],uuid[],text[],text[],bytea[],text[],text[],text[],int)',
-	                      '_close(text,text,bigint,int)', '_await_stream(text,text,int)', '_held_streams(text[],text[])', '_trim(text,text)', '_policy(text)', '_use_interval()',
+	                      '_close(text,text,bigint,int)', '_await_stream(text,text,int)', '_locked_streams(text[],text[])', '_trim(text,text)', '_policy(text)', '_use_interval()',
 	                      '_set_policy(text,boolean,bigint,interval,interval,int)', '_set_default_backlog(bigint,int)']) signature)`
 
-// queryNames runs a query about schema that returns texts.
+// queryNames runs a single-column query with schema as its parameter.
 func queryNames(ctx context.Context, q querier, sql, schema string) ([]string, error) {
-	// An error of Query is returned by CollectRows.
+	// CollectRows also returns any error from Query.
 	rows, _ := q.Query(ctx, sql, schema)
 	names, err := pgx.CollectRows(rows, pgx.RowTo[string])
 	if err != nil {
@@ -194,38 +189,18 @@ func queryNames(ctx context.Context, q querier, sql, schema string) ([]string, e
 	return names, nil
 }
 
-func rightsError(ctx context.Context, q querier, schema string, missing []string) error {
+func privilegeError(ctx context.Context, q querier, schema string, missing []string) error {
 	role := "the role"
-	// Without the name the advice is still right.
+	// On error the placeholder is good enough.
 	_ = q.QueryRow(ctx, `select current_user`).Scan(&role)
 	s, r := pgx.Identifier{schema}.Sanitize(), pgx.Identifier{role}.Sanitize()
-	return fmt.Errorf("role %q lacks %s in schema %q; as the schema's owner run: "+
+	return fmt.Errorf("permission denied: role %q lacks %s in schema %q; as the schema's owner run: "+
 		"GRANT USAGE ON SCHEMA %s TO %s; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA %s TO %s; GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA %s TO %s",
 		role, strings.Join(missing, ", "), schema, s, r, s, r, s, r)
 }
 
-// SQLSTATE codes, appendix A of the PostgreSQL manual.
-const (
-	codeInvalidPassword       = "28P01"
-	codeInvalidAuthorization  = "28000"
-	codeInvalidCatalogName    = "3D000"
-	codeProtocolViolation     = "08P01"
-	codeInsufficientPrivilege = "42501"
-	codeLockNotAvailable      = "55P03"
-	codeDeadlockDetected      = "40P01"
-	codeSerializationFailure  = "40001"
-	codeFeatureNotSupported   = "0A000"
-	codeInvalidStatementName  = "26000"
-)
-
-// hasCode reports whether err is an error of the server with that SQLSTATE.
-func hasCode(err error, code string) bool {
-	var pg *pgconn.PgError
-	return errors.As(err, &pg) && pg.Code == code
-}
-
-// explainConnect says what to do about an error met while connecting. Neither
-// the server's messages nor pgx's contain a password.
+// explainConnect adds a remedy to a connection error. Wrapping is safe, because neither
+// PostgreSQL nor pgx puts the password in its errors.
 func explainConnect(err error) error {
 	user, database := "", ""
 	var connect *pgconn.ConnectError
@@ -234,15 +209,15 @@ func explainConnect(err error) error {
 	}
 	switch {
 	case hasCode(err, codeInvalidPassword), hasCode(err, codeInvalidAuthorization):
-		return fmt.Errorf("PostgreSQL refused the login of role %q; check the URL's user and password, and pg_hba.conf: %w", user, err)
+		return fmt.Errorf("PostgreSQL authentication failed for role %q; check the URL's user and password, and pg_hba.conf: %w", user, err)
 	case hasCode(err, codeInvalidCatalogName):
 		return fmt.Errorf("database %q does not exist; create it with CREATE DATABASE, ENCODING 'UTF8': %w", database, err)
 	case hasCode(err, codeInsufficientPrivilege):
 		return fmt.Errorf("role %q may not connect to database %q; GRANT CONNECT ON DATABASE: %w", user, database, err)
 	case hasCode(err, codeProtocolViolation):
-		return fmt.Errorf("the server refused the connection's parameters, as connection poolers do; use the direct URL of PostgreSQL: %w", err)
+		return fmt.Errorf("server rejected the startup parameters, which suggests a connection pooler; use a direct PostgreSQL URL: %w", err)
 	case isTLSAlert(err):
-		return fmt.Errorf("PostgreSQL refused the TLS session; check the URL's sslcert and sslkey: %w", err)
+		return fmt.Errorf("PostgreSQL rejected the TLS handshake; check the URL's sslcert and sslkey: %w", err)
 	}
-	return fmt.Errorf("%w: PostgreSQL cannot be reached; check the URL's host and port and that the server runs: %w", backlog.ErrUnavailable, err)
+	return fmt.Errorf("%w: PostgreSQL cannot be reached; check the URL's host and port and that the server is running: %w", backlog.ErrUnavailable, err)
 }

@@ -13,34 +13,31 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// committerConfig bounds a committer. Zero values are defaults.
+// committerConfig holds a committer's limits. Zero values select the defaults.
 type committerConfig struct {
 	// Schema holds the functions; default DefaultSchema.
 	Schema string
-	// MaxBatchFrames and MaxBatchBytes cut a transaction, which carries at least
-	// one frame whatever its size. Defaults: 512 frames, 1 MiB.
+	// MaxBatchFrames and MaxBatchBytes limit one transaction, which always has at least
+	// one frame. Defaults: 512 frames, 1 MiB.
 	MaxBatchFrames int
 	MaxBatchBytes  int64
-	// MaxQueuedFrames and MaxQueuedBytes bound what has been submitted and is not
-	// yet finished, in flight or not. Defaults: 10,000 frames, 64 MiB. One lane
-	// may hold a quarter of it and all lanes together a half, so that streams
-	// which others hold locked leave room for the rest; so may calls, in lanes or
-	// not. A call counts as one frame.
+	// MaxQueuedFrames and MaxQueuedBytes limit all unfinished items, including those in
+	// flight. Defaults: 10,000 frames, 64 MiB. To keep locked streams from starving the
+	// rest, one lane may use a quarter, all lanes a half, and all operations a half. An
+	// operation counts as one frame.
 	MaxQueuedFrames int
 	MaxQueuedBytes  int64
-	// Lanes bounds lanes that run at a time, each on a connection; default 8.
+	// Lanes is the number of lane workers, each using one connection; default 8.
 	Lanes int
-	// BatchConns bounds atomic batches and closes that run at a time without
-	// waiting for a stream that is held; default 4.
+	// BatchConns limits concurrent operations outside lanes; default 4.
 	BatchConns int
 	// ConnectTimeout bounds the wait for a connection; default 5 s.
 	ConnectTimeout time.Duration
-	// CallTimeout bounds a transaction in flight; then its outcome is unknown.
-	// Default 30 s.
-	CallTimeout time.Duration
-	// RetryTimeout bounds, when a caller has no deadline, how long a publication of
-	// unknown outcome is retried under its key, and how long a batch, a close or a
-	// policy is tried while others hold what it locks; default 30 s.
+	// TxTimeout limits one transaction, whose outcome is then unknown; default 30 s.
+	TxTimeout time.Duration
+	// RetryTimeout applies to callers without a deadline. It limits the retries of a
+	// keyed publication after an unknown outcome, and the total time of an operation;
+	// default 30 s.
 	RetryTimeout time.Duration
 }
 
@@ -53,87 +50,82 @@ func (c committerConfig) withDefaults() committerConfig {
 	setDefault(&c.Lanes, 8)
 	setDefault(&c.BatchConns, 4)
 	setDefault(&c.ConnectTimeout, 5*time.Second)
-	setDefault(&c.CallTimeout, 30*time.Second)
+	setDefault(&c.TxTimeout, 30*time.Second)
 	setDefault(&c.RetryTimeout, 30*time.Second)
 	return c
 }
 
-// A committer publishes what is submitted, many publications in one transaction.
+// A committer implements group commit: it publishes many frames per transaction.
 //
-// PostgreSQL makes commits that notify wait for each other through the flush, so
-// a transaction for each publication would not scale with the number of
-// publishers. Publications are gathered while a transaction is in flight, and
-// the next one carries them all: there is no timer, and no delay when idle.
+// PostgreSQL serializes commits that NOTIFY, including their WAL flush, so one
+// transaction per frame would not scale. Publications accumulate while a transaction is
+// in flight, and the next one carries them all. There is no batching timer, so an idle
+// committer adds no latency.
 //
-// A stream is either in the batch or in a lane. It starts in the batch, whose
-// transactions never wait for a lock that somebody else holds on a stream. What
-// they could not have at once, and what must be retried because its outcome is
-// unknown, moves to the stream's lane, and what is submitted for the stream
-// afterwards joins it. A lane's transactions carry nothing but its stream, and
-// wait. When one has succeeded and nothing is unresolved, the batch takes the
-// stream again.
+// A stream's items are either in the shared queue or in the stream's lane. Transactions
+// of the shared queue skip streams that another transaction has locked. Skipped items,
+// and keyed items with an unknown outcome, move to a lane along with all later items of
+// their stream. A lane's transactions cover only that stream and wait for its lock. Once
+// one succeeds and no outcome is unknown, the stream returns to the shared queue.
 //
-// Atomic batches and closes, the calls, have a transaction each and wait for a
-// foreign lock for moments only. One that finds a stream held joins its lane,
-// where it is attempted in its turn; so nothing that waits for long occupies the
-// connections of calls for other streams.
+// Atomic batches and closes (see [operation]) also move to a lane when a stream is
+// locked, so long waits never occupy the connections that other streams need.
 //
-// Order: an item is either in flight or in one queue, behind everything
-// submitted for its stream before it; what goes back into a queue goes to its
-// front; and a stream has one transaction in flight at a time.
+// Three invariants preserve each stream's order:
+//   - An item is in flight or in exactly one queue, behind its stream's earlier items.
+//   - Retried items return to the front of their queue.
+//   - The queues have at most one transaction in flight per stream.
 type committer struct {
 	cfg    committerConfig
 	pool   *pgxpool.Pool
 	logger *slog.Logger
-	// call runs one transaction: runPublish, which tests of the queues replace.
-	call callFunc
-	// These call the schema's functions.
-	publishSQL, batchFrameSQL, batchFramesSQL, closeSQL, awaitSQL, heldSQL, setPolicySQL, prepareSQL string
-	// pinIsolation is true if transactions must say which isolation level they need.
+	// runTx is runPublish, except in tests.
+	runTx txFunc
+	// Schema-qualified statements.
+	publishSQL, batchFrameSQL, batchFramesSQL, closeSQL, awaitSQL, lockedStreamsSQL, setPolicySQL, prepareSQL string
+	// pinIsolation disables the fast path once the role's default isolation level has
+	// turned out not to be READ COMMITTED.
 	pinIsolation atomic.Bool
-	// lockTimeout, a time.Duration, is the longest wait for one lock. It is set
-	// when a connection is prepared.
+	// lockTimeout is the maximum wait for one lock, as a time.Duration. prepare sets it.
 	lockTimeout atomic.Int64
 	// failing is true from a failed transaction to one that succeeds, so that an
 	// outage is logged once.
 	failing atomic.Bool
-	// batchSlots bounds first attempts of calls. policySlot is apart, since one
-	// foreign transaction that has set a policy holds up all who set one.
-	batchSlots, policySlot slots
+	// operationSlots limits operations outside lanes. policySlot is separate because one
+	// open set_policy transaction blocks all policy changes.
+	operationSlots, policySlot slots
 
-	// mu guards what follows and the queue's part of every item. Nothing blocks
-	// while it is held, and no caller's code is called.
+	// mu guards the fields below and the queue state of all items. Code that holds it
+	// must neither block nor run callbacks.
 	mu sync.Mutex
-	// batchWork is signalled when batch has items or stopped is set, laneWork when
-	// ready has lanes or stopped is set.
+	// batchWork signals items in shared, and laneWork signals lanes in ready. Both also
+	// signal stopped.
 	batchWork, laneWork sync.Cond
 	stopped             bool
-	// queued counts all unfinished items, laned those of lanes, calling the calls.
-	queued, laned, calling load
-	batch                  line
-	// inFlight is what the batch's transaction carries, until what it puts back is
-	// where it belongs.
+	// Usage of all unfinished items, of those in lanes, and of operations.
+	queued, inLanes, operations usage
+	shared                      queue
+	// inFlight holds the shared queue's current batch until its retries are requeued.
 	inFlight []*item
 	lanes    map[backlog.StreamName]*lane
-	// ready holds the lanes that wait for a turn, each at most once.
+	// ready holds the lanes waiting for a worker, each at most once.
 	ready []*lane
-	// heldUntil has the streams that were found held and not free again, with the
-	// time until which that is believed.
-	heldUntil map[backlog.StreamName]time.Time
+	// lockedUntil caches streams recently found locked, with the entry's expiry time.
+	lockedUntil map[backlog.StreamName]time.Time
 }
 
-// load is an amount of items.
-type load struct {
+// usage is the queue capacity that a set of items occupies.
+type usage struct {
 	frames int
 	bytes  int64
 }
 
-func (l *load) add(it *item)    { l.frames++; l.bytes += it.size }
-func (l *load) remove(it *item) { l.frames--; l.bytes -= it.size }
+func (l *usage) add(it *item)    { l.frames++; l.bytes += it.size }
+func (l *usage) remove(it *item) { l.frames--; l.bytes -= it.size }
 
-// fits reports whether it may be added to l within a share of limits. One item
-// always may.
-func (l load) fits(it *item, frames int, bytes int64) bool {
+// fits reports whether the item can be added within the limits. The first item always
+// fits.
+func (l usage) fits(it *item, frames int, bytes int64) bool {
 	return l.frames == 0 || l.frames < frames && l.bytes+it.size <= bytes
 }
 
@@ -141,30 +133,30 @@ func newCommitter(pool *pgxpool.Pool, cfg committerConfig, logger *slog.Logger) 
 	cfg = cfg.withDefaults()
 	schema := pgx.Identifier{cfg.Schema}.Sanitize()
 	c := &committer{
-		cfg:            cfg,
-		pool:           pool,
-		logger:         logger,
-		publishSQL:     "select status, epoch, sequence from " + schema + publishCall,
-		batchFrameSQL:  "select " + schema + batchFrameCall,
-		batchFramesSQL: "select epoch, before, status, others_epoch, others_sequence from " + schema + batchFramesCall,
-		closeSQL:       "select outcome, epoch, sequence from " + schema + closeCall,
-		setPolicySQL:   "select " + schema + setPolicyCall,
-		awaitSQL:       "select " + schema + awaitCall,
-		heldSQL:        "select " + schema + heldCall,
-		prepareSQL:     "select setting::bigint from pg_settings, " + schema + prepareCall + " where name = 'deadlock_timeout'",
-		batchSlots:     make(slots, cfg.BatchConns),
-		policySlot:     make(slots, policyConns),
-		lanes:          make(map[backlog.StreamName]*lane),
-		heldUntil:      make(map[backlog.StreamName]time.Time),
+		cfg:              cfg,
+		pool:             pool,
+		logger:           logger,
+		publishSQL:       "select status, epoch, sequence from " + schema + publishCall,
+		batchFrameSQL:    "select " + schema + batchFrameCall,
+		batchFramesSQL:   "select epoch, before, status, fallback_epoch, fallback_sequence from " + schema + batchFramesCall,
+		closeSQL:         "select outcome, epoch, sequence from " + schema + closeCall,
+		setPolicySQL:     "select " + schema + setPolicyCall,
+		awaitSQL:         "select " + schema + awaitCall,
+		lockedStreamsSQL: "select " + schema + lockedStreamsCall,
+		prepareSQL:       "select setting::bigint from pg_settings, " + schema + prepareCall + " where name = 'deadlock_timeout'",
+		operationSlots:   make(slots, cfg.BatchConns),
+		policySlot:       make(slots, policyConns),
+		lanes:            make(map[backlog.StreamName]*lane),
+		lockedUntil:      make(map[backlog.StreamName]time.Time),
 	}
-	c.call = c.runPublish
+	c.runTx = c.runPublish
 	c.batchWork.L = &c.mu
 	c.laneWork.L = &c.mu
 	return c
 }
 
-// run commits what is submitted until ctx ends. Then it finishes the
-// transactions in flight and fails the rest with backlog.ErrUnavailable.
+// run commits submitted items until ctx ends. It then finishes the transactions in
+// flight and fails the remaining items with backlog.ErrUnavailable.
 func (c *committer) run(ctx context.Context) error {
 	var workers sync.WaitGroup
 	workers.Go(func() {
@@ -176,18 +168,18 @@ func (c *committer) run(ctx context.Context) error {
 		workers.Go(func() { c.runLanes(ctx) })
 	}
 	workers.Wait()
-	c.stop() // what the last transactions put back
+	c.stop() // fail items that the last transactions requeued
 	return nil
 }
 
-// stop refuses what is submitted from now on and fails what waits.
+// stop rejects new items and fails the queued ones.
 func (c *committer) stop() {
-	var settled answers
+	var settled completions
 	c.mu.Lock()
 	c.stopped = true
-	c.failWaitingLocked(&settled, &c.batch, backlog.ErrUnavailable, true)
+	c.failWaitingLocked(&settled, &c.shared, backlog.ErrUnavailable, true)
 	for _, l := range c.lanes {
-		c.failWaitingLocked(&settled, &l.line, backlog.ErrUnavailable, true)
+		c.failWaitingLocked(&settled, &l.queue, backlog.ErrUnavailable, true)
 	}
 	c.batchWork.Broadcast()
 	c.laneWork.Broadcast()
@@ -204,30 +196,29 @@ func (c *committer) submit(ctx context.Context, p backlog.Publication, done func
 	it := newItem(p, done)
 	it.deadline, _ = ctx.Deadline()
 	if ctx.Done() != nil {
-		// Outside the lock: a context that has ended meanwhile calls at once.
-		it.gone, it.stop = ctx.Err, context.AfterFunc(ctx, func() { c.withdraw(it, ctx.Err()) })
+		// withdraw may run before the item is queued; see itemNew.
+		it.ctxErr, it.stop = ctx.Err, context.AfterFunc(ctx, func() { c.withdraw(it, ctx.Err()) })
 	}
 	c.mu.Lock()
 	err := c.enqueueLocked(it)
 	c.mu.Unlock()
 	if err != nil {
 		it.err = err
-		answers{it}.deliver()
+		completions{it}.deliver()
 	}
 }
 
-// enqueueLocked puts a new item behind everything of its stream, or returns why
-// it may not be.
+// enqueueLocked appends a new item to its stream's lane, or else to the shared queue.
 func (c *committer) enqueueLocked(it *item) error {
 	l := c.lanes[it.publication.Stream]
 	switch {
-	case it.state == itemAnswered:
+	case it.state == itemDone:
 		return it.err // withdrawn before it was queued
 	case c.stopped:
-		it.state = itemAnswered
+		it.state = itemDone
 		return backlog.ErrUnavailable
-	case !c.hasRoomLocked(it, l):
-		it.state = itemAnswered
+	case !c.hasCapacityLocked(it, l):
+		it.state = itemDone
 		return backlog.ErrPublishQueueFull
 	}
 	it.state = itemWaiting
@@ -236,76 +227,160 @@ func (c *committer) enqueueLocked(it *item) error {
 		c.joinLaneLocked(it, l)
 		return nil
 	}
-	c.batch.waiting.pushBack(it)
+	c.shared.waiting.pushBack(it)
 	c.batchWork.Signal()
 	return nil
 }
 
-func (c *committer) hasRoomLocked(it *item, l *lane) bool {
+func (c *committer) hasCapacityLocked(it *item, l *lane) bool {
 	frames, bytes := c.cfg.MaxQueuedFrames, c.cfg.MaxQueuedBytes
 	if !c.queued.fits(it, frames, bytes) {
 		return false
 	}
-	return l == nil || c.hasLaneRoomLocked(it, l)
+	return l == nil || c.hasLaneCapacityLocked(it, l)
 }
 
-func (c *committer) hasLaneRoomLocked(it *item, l *lane) bool {
+func (c *committer) hasLaneCapacityLocked(it *item, l *lane) bool {
 	frames, bytes := c.cfg.MaxQueuedFrames, c.cfg.MaxQueuedBytes
-	return l.load.fits(it, frames/4, bytes/4) && c.laned.fits(it, frames/2, bytes/2)
+	return l.usage.fits(it, frames/4, bytes/4) && c.inLanes.fits(it, frames/2, bytes/2)
 }
 
 // withdraw is called when a caller's context has ended.
 func (c *committer) withdraw(it *item, cause error) {
-	var settled answers
+	var settled completions
 	c.mu.Lock()
 	switch it.state {
-	case itemNew: // submit answers
-		it.state, it.err = itemAnswered, cause
+	case itemNew: // submit reports the error
+		it.state, it.err = itemDone, cause
 	case itemWaiting:
 		it.list.remove(it)
-		c.answerLocked(&settled, it, backlog.Outcome{}, it.certain(cause))
-	case itemInFlight: // it keeps its place in the queue's bounds until the transaction ends
-		it.state, it.err = itemAnswered, backlog.ErrOutcomeUnknown
+		c.completeLocked(&settled, it, backlog.Outcome{}, it.errOrUnknown(cause))
+	case itemInFlight: // its capacity is released when the transaction ends
+		it.state, it.err = itemDone, backlog.ErrOutcomeUnknown
 		settled = append(settled, it)
 	}
 	c.mu.Unlock()
 	settled.deliver()
 }
 
-// answerLocked finishes an item that is in no list.
-func (c *committer) answerLocked(settled *answers, it *item, outcome backlog.Outcome, err error) {
+// completeLocked releases an unlinked item's capacity and records its result.
+func (c *committer) completeLocked(settled *completions, it *item, outcome backlog.Outcome, err error) {
 	c.queued.remove(it)
-	if it.call != nil {
-		c.calling.remove(it)
+	if it.op != nil {
+		c.operations.remove(it)
 	}
 	if it.lane != nil {
-		c.laned.remove(it)
-		it.lane.load.remove(it)
+		c.inLanes.remove(it)
+		it.lane.usage.remove(it)
 	}
-	if it.state == itemAnswered {
-		return // its caller left while it was in flight
+	if it.state == itemDone {
+		return // canceled while in flight
 	}
-	it.state, it.outcome, it.err = itemAnswered, outcome, err
+	it.state, it.outcome, it.err = itemDone, outcome, err
 	*settled = append(*settled, it)
 }
 
-// failWaitingLocked answers what waits in l with err. What is unresolved goes on
-// waiting unless all is true.
-func (c *committer) failWaitingLocked(settled *answers, l *line, err error, all bool) {
-	for it := l.waiting.front; it != nil; {
+// failWaitingLocked fails the items in q with err. Items with an unknown outcome stay
+// queued unless all is true.
+func (c *committer) failWaitingLocked(settled *completions, q *queue, err error, all bool) {
+	for it := q.waiting.front; it != nil; {
 		next := it.next
 		if all || !it.unresolved {
-			l.waiting.remove(it)
-			c.answerLocked(settled, it, backlog.Outcome{}, it.certain(err))
+			q.waiting.remove(it)
+			c.completeLocked(settled, it, backlog.Outcome{}, it.errOrUnknown(err))
 		}
 		it = next
 	}
 }
 
-// putBackLocked puts items that were in flight in front of what waits in l.
-func (c *committer) putBackLocked(l *line, items []*item) {
+// requeueLocked returns in-flight items to the front of q, in order.
+func (c *committer) requeueLocked(q *queue, items []*item) {
 	for i := len(items) - 1; i >= 0; i-- {
 		items[i].state = itemWaiting
-		l.waiting.pushFront(items[i])
+		q.waiting.pushFront(items[i])
+	}
+}
+
+// runBatches commits the shared queue, one transaction at a time, until stop.
+func (c *committer) runBatches(ctx context.Context) {
+	for c.awaitBatch() {
+		if wait := c.commitBatch(ctx); wait > 0 {
+			sleep(ctx, wait)
+		}
+	}
+}
+
+// awaitBatch waits for items in the shared queue. It returns false after stop.
+func (c *committer) awaitBatch() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for c.shared.waiting.len == 0 && !c.stopped {
+		c.batchWork.Wait()
+	}
+	return !c.stopped
+}
+
+// commitBatch runs one transaction and returns the delay before the next.
+func (c *committer) commitBatch(ctx context.Context) time.Duration {
+	var batch []*item
+	start := time.Now()
+	results, err := c.runTx(ctx, modeBatch, func() (_ []*item, lockTimeout time.Duration) {
+		batch, lockTimeout = c.dequeueBatch()
+		return batch, lockTimeout
+	})
+	outcome, err := classifyTxError(err)
+	c.logOutcome(outcome, len(batch), err)
+
+	var settled completions
+	c.mu.Lock()
+	retry := c.settleLocked(&settled, &c.shared, batch, results, outcome, err)
+	c.requeueLocked(&c.shared, retry)
+	wait := c.shared.backoff(time.Since(start))
+	c.mu.Unlock()
+	// Deliver results before a lane can commit later items, so that each stream's
+	// callbacks run in order.
+	settled.deliver()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if outcome != txCommitted && outcome != txUnknown {
+		retry = nil // retried in the shared queue
+	}
+	c.openLanesLocked(retry)
+	return wait
+}
+
+// dequeueBatch returns the next batch and its lock timeout. The schema and NOTIFY locks
+// that it needs are normally brief, and one short deadline should not abort the entire
+// batch, so deadlines limit the wait only after a failure.
+func (c *committer) dequeueBatch() ([]*item, time.Duration) {
+	c.mu.Lock()
+	if c.shared.failures > 0 {
+		c.mu.Unlock()
+		return c.dequeueWithDeadlines(&c.shared)
+	}
+	var settled completions
+	batch := c.dequeueLocked(&settled, &c.shared)
+	c.mu.Unlock()
+	settled.deliver()
+	return batch, 0
+}
+
+// logOutcome logs rejected frames and the start and end of an outage. n is the number of
+// items in the transaction.
+func (c *committer) logOutcome(outcome txOutcome, n int, err error) {
+	switch outcome {
+	case txCommitted:
+		if n > 0 && c.failing.Load() && c.failing.Swap(false) {
+			c.logger.Info("publishing recovered")
+		}
+	case txDataError:
+		if n == 1 {
+			c.logger.Error("failed to store frame", "error", err)
+		}
+	case txLocked: // lock contention is not an outage
+	default:
+		if !c.failing.Swap(true) {
+			c.logger.Warn("publish transaction failed", "outcome", outcome, "error", err)
+		}
 	}
 }

@@ -2,6 +2,7 @@ package pgbacklog
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"sync"
@@ -9,11 +10,14 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// modelDatabase stores what random transactions commit. A transaction may find
-// streams busy, be rolled back, or get lost before or after its commit.
+// modelDatabase simulates a database that randomly reports busy streams, rolls back, or
+// loses the connection before or after a commit.
 type modelDatabase struct {
 	t      *testing.T
 	random *rand.Rand
@@ -25,11 +29,11 @@ type modelDatabase struct {
 	inFlight map[string]int
 }
 
-func (m *modelDatabase) call(_ context.Context, mode string, take func() ([]*item, time.Duration)) ([]result, error) {
+func (m *modelDatabase) runTx(_ context.Context, mode string, dequeue func() ([]*item, time.Duration)) ([]result, error) {
 	if m.chance(30) {
-		return nil, &notSentError{errLost}
+		return nil, &notSentError{errConnLost}
 	}
-	items, _ := take()
+	items, _ := dequeue()
 	if len(items) == 0 {
 		return nil, nil
 	}
@@ -40,7 +44,7 @@ func (m *modelDatabase) call(_ context.Context, mode string, take func() ([]*ite
 	case m.chance(20):
 		return nil, errLock
 	case m.chance(30):
-		return nil, errLost
+		return nil, errConnLost
 	case m.chance(40):
 		return nil, errDisk
 	}
@@ -51,7 +55,7 @@ func (m *modelDatabase) call(_ context.Context, mode string, take func() ([]*ite
 	}
 	results := m.store(mode, items)
 	if m.chance(30) {
-		return nil, errLost
+		return nil, errConnLost
 	}
 	return results, nil
 }
@@ -73,9 +77,8 @@ func (m *modelDatabase) enter(items []*item, n int) {
 		scopes[it.publication.Stream.Scope] = true
 	}
 	for scope := range scopes {
-		if m.inFlight[scope] += n; m.inFlight[scope] > 1 {
-			m.t.Errorf("stream %s has %d transactions in flight", scope, m.inFlight[scope])
-		}
+		m.inFlight[scope] += n
+		assert.LessOrEqual(m.t, m.inFlight[scope], 1, scope)
 	}
 }
 
@@ -106,11 +109,11 @@ func (m *modelDatabase) store(mode string, items []*item) []result {
 	return results
 }
 
-// Whatever happens to transactions and callers, every publication is answered
-// once, what is answered well is stored at the position told, what is answered
-// as certainly not stored is not, and each stream keeps its order.
-func TestModel(t *testing.T) {
-	for seed := range uint64(60) {
+// Under random faults and cancellations, each publication completes exactly once,
+// successes are stored at the reported position, definite failures are not stored, and
+// each stream keeps its order.
+func TestCommitter_Model(t *testing.T) {
+	for seed := range testenv.Scale[uint64](30, 300) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) { runModel(t, seed) })
 		})
@@ -118,23 +121,23 @@ func TestModel(t *testing.T) {
 }
 
 type modelOutcome struct {
-	outcome backlog.Outcome
-	err     error
-	call    bool // which is told no position
+	outcome     backlog.Outcome
+	err         error
+	isOperation bool // operations report no position
 }
 
-// sendCall has a call that stores p wait in the lane of its stream.
-func sendCall(ctx context.Context, c *committer, p backlog.Publication, done func(backlog.Outcome, error)) {
+// submitOperation queues p as an operation in its stream's lane.
+func submitOperation(ctx context.Context, c *committer, p backlog.Publication, done func(backlog.Outcome, error)) {
 	it := newItem(p, done)
-	it.call = &call{repeatable: p.IdempotencyKey != ""}
+	it.op = &operation{retryable: p.IdempotencyKey != ""}
 	it.deadline, _ = ctx.Deadline()
-	if err := c.admit(it); err != nil {
+	if err := c.reserve(it); err != nil {
 		done(backlog.Outcome{}, err)
 		return
 	}
 	it.stop = context.AfterFunc(ctx, func() { c.withdraw(it, ctx.Err()) })
 	c.mu.Lock()
-	err := c.enqueueCallLocked(it, p.Stream)
+	err := c.enqueueOperationLocked(it, p.Stream)
 	c.mu.Unlock()
 	if err != nil {
 		it.stop()
@@ -148,7 +151,7 @@ func runModel(t *testing.T, seed uint64) {
 		stored: make(map[string][]string), keys: make(map[string]backlog.Position), inFlight: make(map[string]int),
 	}
 	c, _ := startFake(t, committerConfig{MaxBatchFrames: 8, Lanes: 3, MaxQueuedFrames: 200})
-	c.call = m.call
+	c.runTx = m.runTx
 
 	const publications = 500
 	outcomes := make(map[string]modelOutcome)
@@ -172,20 +175,19 @@ func runModel(t *testing.T, seed uint64) {
 		}
 		order[p.Stream.Scope] = append(order[p.Stream.Scope], payload)
 		send := c.submit
-		call := m.chance(8)
-		if call {
+		isOperation := m.chance(8)
+		if isOperation {
 			send = func(ctx context.Context, p backlog.Publication, done func(backlog.Outcome, error)) {
-				sendCall(ctx, c, p, done)
+				submitOperation(ctx, c, p, done)
 			}
 		}
 		send(ctx, p, func(o backlog.Outcome, err error) {
 			cancel()
 			mu.Lock()
 			defer mu.Unlock()
-			if _, twice := outcomes[payload]; twice {
-				t.Errorf("done was called twice for %s", payload)
-			}
-			outcomes[payload] = modelOutcome{o, err, call}
+			_, twice := outcomes[payload]
+			assert.False(t, twice)
+			outcomes[payload] = modelOutcome{o, err, isOperation}
 		})
 		if m.chance(3) {
 			time.Sleep(time.Duration(m.number(10)) * time.Millisecond)
@@ -194,12 +196,10 @@ func runModel(t *testing.T, seed uint64) {
 	time.Sleep(2 * time.Minute) // longer than any retry
 	mu.Lock()
 	defer mu.Unlock()
-	// What was stored for a caller who had left was stored after its answer.
+	// A canceled caller's transaction may write after the callback, so lock here too.
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if len(outcomes) != publications {
-		t.Errorf("%d of %d publications were answered", len(outcomes), publications)
-	}
+	assert.Len(t, outcomes, publications)
 	for scope, submitted := range order {
 		checkModelStream(t, scope, submitted, m.stored[scope], outcomes)
 	}
@@ -209,23 +209,20 @@ func checkModelStream(t *testing.T, scope string, submitted, stored []string, ou
 	at := make(map[string]uint64)
 	last := ""
 	for i, payload := range stored {
-		if _, twice := at[payload]; twice {
-			t.Errorf("%s: %s is stored twice", scope, payload)
-		}
+		_, twice := at[payload]
+		assert.False(t, twice, payload)
 		at[payload] = uint64(i + 1)
-		if payload < last {
-			t.Errorf("%s: %s is stored after %s", scope, payload, last)
-		}
+		assert.GreaterOrEqual(t, payload, last, payload)
 		last = payload
 	}
 	for _, payload := range submitted {
 		o := outcomes[payload]
 		switch {
-		case o.err == nil && o.call && at[payload] == 0:
-			t.Errorf("%s: %s was told to be stored and is not", scope, payload)
-		case o.err == nil && !o.call && o.outcome.Position.Sequence != at[payload]:
-			t.Errorf("%s: %s was told %d and is at %d", scope, payload, o.outcome.Position.Sequence, at[payload])
-		case o.err != nil && o.err != backlog.ErrOutcomeUnknown && at[payload] != 0:
+		case o.err == nil && o.isOperation && at[payload] == 0:
+			t.Errorf("%s: %s succeeded but is not stored", scope, payload)
+		case o.err == nil && !o.isOperation && o.outcome.Position.Sequence != at[payload]:
+			t.Errorf("%s: %s was reported at %d but is stored at %d", scope, payload, o.outcome.Position.Sequence, at[payload])
+		case o.err != nil && !errors.Is(o.err, backlog.ErrOutcomeUnknown) && at[payload] != 0:
 			t.Errorf("%s: %s is stored although it ended with %v", scope, payload, o.err)
 		}
 	}

@@ -3,32 +3,38 @@ package pgbacklog
 import (
 	"context"
 	"errors"
+	"fmt"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-func TestBatchCarriesWhatCameMeanwhile(t *testing.T) {
+func TestCommitter_GroupsWaitingFrames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFake(t, committerConfig{})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "a1")
 		first := f.next().expect(t, "batch: a1")
 		p.publish(t.Context(), "a2", "b1", "a3")
-		f.none() // one batch at a time
+		f.requireIdle() // one batch at a time
 		first.commit()
 		p.expect(nil, "a1")
 		p.waiting("a2", "b1", "a3")
 		f.next().expect(t, "batch: a2 b1 a3").commit()
 		p.expect(nil, "a2", "b1", "a3")
-		f.none()
+		f.requireIdle()
 	})
 }
 
-func TestBatchIsCut(t *testing.T) {
+func TestCommitter_BatchLimits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFake(t, committerConfig{MaxBatchFrames: 3, MaxBatchBytes: 100})
 		p := newCaller(t, c)
@@ -36,10 +42,10 @@ func TestBatchIsCut(t *testing.T) {
 		p.publish(t.Context(), "b1")
 		f.next().commit()
 		p.publish(t.Context(), "b2")
-		hold := f.next()
+		blocker := f.next()
 		p.publish(t.Context(), names("a", 2, 8)...)
 		p.publish(t.Context(), large, "a9")
-		hold.commit()
+		blocker.commit()
 		f.next().expect(t, "batch: a2 a3 a4").commit()
 		f.next().expect(t, "batch: a5 a6 a7").commit()
 		f.next().expect(t, "batch: a8").commit() // the next one would exceed the bytes
@@ -48,7 +54,7 @@ func TestBatchIsCut(t *testing.T) {
 	})
 }
 
-func TestQueueIsBounded(t *testing.T) {
+func TestCommitter_QueueLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFake(t, committerConfig{MaxQueuedFrames: 3})
 		p := newCaller(t, c)
@@ -64,12 +70,12 @@ func TestQueueIsBounded(t *testing.T) {
 	})
 }
 
-func TestQueueIsBoundedInBytes(t *testing.T) {
+func TestCommitter_QueueByteLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFake(t, committerConfig{MaxQueuedBytes: 100})
 		p := newCaller(t, c)
 		alone := "a1" + strings.Repeat("x", 200)
-		p.publish(t.Context(), alone) // nothing else is there, so it fits
+		p.publish(t.Context(), alone) // an oversized item fits into an empty queue
 		tx := f.next()
 		p.publish(t.Context(), "a2")
 		p.expect(backlog.ErrPublishQueueFull, "a2")
@@ -78,7 +84,7 @@ func TestQueueIsBoundedInBytes(t *testing.T) {
 	})
 }
 
-func TestWithdrawnBeforeItsTransactionStarts(t *testing.T) {
+func TestCommitter_CancelWhileQueued(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFake(t, committerConfig{})
 		p := newCaller(t, c)
@@ -93,11 +99,11 @@ func TestWithdrawnBeforeItsTransactionStarts(t *testing.T) {
 		f.next().expect(t, "batch: a3").commit()
 		p.publish(ctx, "a4")
 		p.expect(context.Canceled, "a4")
-		f.none()
+		f.requireIdle()
 	})
 }
 
-func TestCallerLeavesInFlight(t *testing.T) {
+func TestCommitter_CancelInFlight(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFake(t, committerConfig{})
 		p := newCaller(t, c)
@@ -108,16 +114,14 @@ func TestCallerLeavesInFlight(t *testing.T) {
 		p.publish(t.Context(), "b1")
 		time.Sleep(time.Second)
 		p.expect(backlog.ErrOutcomeUnknown, "a1")
-		if c.queued.frames != 2 {
-			t.Errorf("queued %d frames; what is in flight must count", c.queued.frames)
-		}
-		tx.fail(errLock) // rolled back, and its caller is gone
+		require.Equal(t, 2, c.queued.frames, "the canceled item still counts while in flight")
+		tx.fail(errLock) // not retried, because its caller has canceled
 		f.next().expect(t, "batch: b1").commit()
 		p.expect(nil, "b1")
 	})
 }
 
-func TestLocksAtTheCommitAreRetried(t *testing.T) {
+func TestCommitter_RetriesLockTimeoutAtCommit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFake(t, committerConfig{})
 		p := newCaller(t, c)
@@ -128,28 +132,28 @@ func TestLocksAtTheCommitAreRetried(t *testing.T) {
 		p.publish(ctx, "a2")
 		tx.fail(&commitError{errLock})
 		p.publish(ctx, "a3")
-		time.Sleep(maxPause)
+		time.Sleep(maxBackoff)
 		f.next().expect(t, "batch: a1 a2 a3").fail(&commitError{errLock})
-		time.Sleep(maxPause)
+		time.Sleep(maxBackoff)
 		f.next().expect(t, "batch: a1 a2 a3").commit()
 		p.expect(nil, "a1", "a2", "a3")
 	})
 }
 
-// One frame that the database refuses must fail alone, within few transactions.
-func TestCulpritIsFound(t *testing.T) {
+// Bisection must isolate a rejected frame within a few transactions.
+func TestCommitter_IsolatesRejectedFrame(t *testing.T) {
 	for _, position := range []int{1, 77, 300, 512} {
 		synctest.Test(t, func(t *testing.T) {
 			c, f := startFake(t, committerConfig{})
 			p := newCaller(t, c)
 			p.publish(t.Context(), "a1")
-			hold := f.next()
+			blocker := f.next()
 			p.publish(t.Context(), names("b", 1, 512)...)
-			hold.commit()
+			blocker.commit()
 			culprit := names("b", position, position)[0]
 			transactions := 0
 			for range 100 {
-				if p.answered() == 513 {
+				if p.completed() == 513 {
 					break
 				}
 				transactions++
@@ -160,22 +164,18 @@ func TestCulpritIsFound(t *testing.T) {
 					tx.commit()
 				}
 			}
-			if transactions > 40 {
-				t.Errorf("%d transactions for one culprit at %d", transactions, position)
-			}
+			require.LessOrEqual(t, transactions, 40, "position=%v", position)
 			for payload, err := range p.outcomes {
-				if (err != nil) != (payload == culprit) {
-					t.Errorf("%s ended with %v; the culprit is %s", payload, err, culprit)
-				}
+				require.Equal(t, payload == culprit, err != nil, payload)
 			}
-			if _, err := p.outcome(culprit); errors.Is(err, backlog.ErrUnavailable) || errors.Is(err, backlog.ErrOutcomeUnknown) {
-				t.Errorf("the culprit ended with %v, which asks for a retry", err)
-			}
+			_, err := p.outcome(culprit)
+			require.NotErrorIs(t, err, backlog.ErrUnavailable)
+			require.NotErrorIs(t, err, backlog.ErrOutcomeUnknown)
 		})
 	}
 }
 
-func TestNoConnectionAnswersWhatWaits(t *testing.T) {
+func TestCommitter_NoConnectionFailsQueue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFake(t, committerConfig{})
 		p := newCaller(t, c)
@@ -186,7 +186,7 @@ func TestNoConnectionAnswersWhatWaits(t *testing.T) {
 		tx.commit()
 		p.expect(nil, "a1")
 		p.expect(backlog.ErrUnavailable, "a2", "b1")
-		time.Sleep(maxPause)
+		time.Sleep(maxBackoff)
 		f.dialError = nil
 		p.publish(t.Context(), "a3")
 		f.next().expect(t, "batch: a3").commit()
@@ -194,7 +194,7 @@ func TestNoConnectionAnswersWhatWaits(t *testing.T) {
 	})
 }
 
-func TestRefusedTransactionFailsItsItems(t *testing.T) {
+func TestCommitter_RollbackFailsBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFake(t, committerConfig{})
 		p := newCaller(t, c)
@@ -203,21 +203,21 @@ func TestRefusedTransactionFailsItsItems(t *testing.T) {
 		p.publish(t.Context(), "a2")
 		tx.fail(errDisk)
 		p.expect(backlog.ErrDiskFull, "a1")
-		time.Sleep(maxPause)
+		time.Sleep(maxBackoff)
 		f.next().expect(t, "batch: a2").fail(&commitError{serverError("ERROR", "54000")})
 		p.expect(backlog.ErrNotificationQueueFull, "a2")
 	})
 }
 
-func TestRunEnds(t *testing.T) {
+func TestCommitter_Stop(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFake(t, committerConfig{})
 		c2 := newCommitter(nil, committerConfig{}, c.logger)
-		c2.call = f.call
+		c2.runTx = f.runTx
 		ctx, cancel := context.WithCancel(t.Context())
-		ended := make(chan struct{})
+		done := make(chan struct{})
 		go func() {
-			defer close(ended)
+			defer close(done)
 			_ = c2.run(ctx)
 		}()
 		p := newCaller(t, c2)
@@ -238,6 +238,224 @@ func TestRunEnds(t *testing.T) {
 		p.expect(nil, "b1")
 		lane.fail(errLock)
 		p.expect(backlog.ErrUnavailable, "a1")
-		<-ended
+		<-done
 	})
+}
+
+// fakeTransactions lets a test decide the result of each committer transaction.
+type fakeTransactions struct {
+	t *testing.T
+	// dialError, if set, simulates a connection failure.
+	dialError error
+	calls     chan *fakeTransaction
+	// done is closed when the test ends, so that a failed one does not hang.
+	done chan struct{}
+}
+
+// fakeTransaction is a transaction in flight.
+type fakeTransaction struct {
+	mode        string
+	items       []*item
+	lockTimeout time.Duration
+	end         chan fakeEnd
+}
+
+type fakeEnd struct {
+	results []result
+	err     error
+}
+
+// startFake runs a committer on fake transactions until the test ends. It must
+// be called in a synctest bubble.
+func startFake(t *testing.T, cfg committerConfig) (*committer, *fakeTransactions) {
+	t.Helper()
+	f := &fakeTransactions{t: t, calls: make(chan *fakeTransaction, 100), done: make(chan struct{})}
+	c := newCommitter(nil, cfg, discard)
+	c.runTx = f.runTx
+	ctx, cancel := context.WithCancel(t.Context())
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		assert.NoError(t, c.run(ctx))
+	}()
+	t.Cleanup(func() {
+		close(f.done)
+		cancel()
+		<-done
+		assert.Equal(t, usage{}, c.queued)
+		assert.Equal(t, usage{}, c.inLanes)
+		assert.Equal(t, usage{}, c.operations)
+		assert.Zero(t, c.shared.waiting.len)
+	})
+	return c, f
+}
+
+func (f *fakeTransactions) runTx(_ context.Context, mode string, dequeue func() ([]*item, time.Duration)) ([]result, error) {
+	if f.dialError != nil {
+		return nil, &notSentError{f.dialError}
+	}
+	items, lockTimeout := dequeue()
+	if len(items) == 0 {
+		return nil, nil
+	}
+	tx := &fakeTransaction{mode, items, lockTimeout, make(chan fakeEnd)}
+	f.calls <- tx
+	select {
+	case end := <-tx.end:
+		return end.results, end.err
+	case <-f.done:
+		return nil, &notSentError{errors.New("the test is over")}
+	}
+}
+
+// next returns the oldest unclaimed transaction in flight, or fails the test.
+func (f *fakeTransactions) next() *fakeTransaction {
+	f.t.Helper()
+	synctest.Wait()
+	select {
+	case tx := <-f.calls:
+		return tx
+	default:
+		f.t.Fatal("there is no transaction in flight")
+		return nil
+	}
+}
+
+// none fails the test if a transaction is in flight that next has not returned.
+func (f *fakeTransactions) requireIdle() {
+	f.t.Helper()
+	synctest.Wait()
+	select {
+	case tx := <-f.calls:
+		f.t.Fatalf("unexpected transaction: %s", tx)
+	default:
+	}
+}
+
+// String returns the mode and payloads, such as "batch: a1 b1".
+func (tx *fakeTransaction) String() string {
+	var payloads []string
+	for _, it := range tx.items {
+		payloads = append(payloads, string(it.publication.Payload))
+	}
+	return tx.mode + ": " + strings.Join(payloads, " ")
+}
+
+// expect checks the transaction's String form.
+func (tx *fakeTransaction) expect(t *testing.T, want string) *fakeTransaction {
+	t.Helper()
+	require.Equal(t, want, tx.String())
+	return tx
+}
+
+// commit succeeds, reporting statusBusy for items of the given scopes.
+func (tx *fakeTransaction) commit(busy ...string) {
+	results := make([]result, len(tx.items))
+	for i, it := range tx.items {
+		for _, scope := range busy {
+			if it.publication.Stream.Scope == scope {
+				results[i].status = statusBusy
+			}
+		}
+	}
+	tx.end <- fakeEnd{results, nil}
+	synctest.Wait()
+}
+
+func (tx *fakeTransaction) fail(err error) {
+	tx.end <- fakeEnd{nil, err}
+	synctest.Wait()
+}
+
+// Transaction errors in the form that pgx returns them.
+var (
+	errConnLost = errors.New("unexpected EOF")
+	errLock     = serverError("ERROR", "55P03")
+	errData     = serverError("ERROR", "22021")
+	errDisk     = serverError("ERROR", "53100")
+)
+
+func serverError(severity, code string) error {
+	return &pgconn.PgError{Severity: severity, SeverityUnlocalized: severity, Code: code, Message: "test"}
+}
+
+// caller records the outcomes of publications by their payload.
+type caller struct {
+	t *testing.T
+	c *committer
+
+	mu       sync.Mutex // guards outcomes
+	outcomes map[string]error
+}
+
+func newCaller(t *testing.T, c *committer) *caller {
+	return &caller{t: t, c: c, outcomes: make(map[string]error)}
+}
+
+// publish submits one publication per payload. The payload "a1" goes to scope "a", and
+// the suffix "k", as in "a1k", adds an idempotency key.
+func (p *caller) publish(ctx context.Context, payloads ...string) {
+	for _, payload := range payloads {
+		publication := backlog.Publication{
+			Stream:  backlog.StreamName{Channel: "c", Scope: payload[:strings.IndexAny(payload, "0123456789")]},
+			Payload: []byte(payload),
+		}
+		if strings.HasSuffix(payload, "k") {
+			publication.IdempotencyKey = payload
+		}
+		p.c.submit(ctx, publication, func(_ backlog.Outcome, err error) {
+			p.mu.Lock()
+			defer p.mu.Unlock()
+			_, twice := p.outcomes[payload]
+			assert.False(p.t, twice, payload)
+			p.outcomes[payload] = err
+		})
+	}
+}
+
+// expect checks the outcomes of payloads: want is tested with errors.Is.
+func (p *caller) expect(want error, payloads ...string) {
+	p.t.Helper()
+	synctest.Wait()
+	for _, payload := range payloads {
+		completed, err := p.outcome(payload)
+		if !completed {
+			p.t.Errorf("%s has no outcome, want %v", payload, want)
+		} else if !errors.Is(err, want) {
+			p.t.Errorf("%s ended with %v, want %v", payload, err, want)
+		}
+	}
+}
+
+// waiting checks that payloads have no outcome yet.
+func (p *caller) waiting(payloads ...string) {
+	p.t.Helper()
+	synctest.Wait()
+	for _, payload := range payloads {
+		completed, _ := p.outcome(payload)
+		assert.False(p.t, completed, payload)
+	}
+}
+
+// outcome reports whether payload has completed, and its error.
+func (p *caller) outcome(payload string) (bool, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	err, completed := p.outcomes[payload]
+	return completed, err
+}
+
+func (p *caller) completed() int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return len(p.outcomes)
+}
+
+// names returns prefix followed by the numbers from first to last.
+func names(prefix string, first, last int) []string {
+	var s []string
+	for i := first; i <= last; i++ {
+		s = append(s, fmt.Sprint(prefix, i))
+	}
+	return s
 }

@@ -17,67 +17,62 @@ import (
 // DefaultSchema is the schema used when none is configured.
 const DefaultSchema = "fanfare"
 
-// notifyChannelPrefix and the schema's name make up the notify channel of
-// frames. That of tasks has a suffix; it counts for the length from the start,
-// so that no schema has to be renamed when it begins to carry tasks.
+// The notify channel is notifyChannelPrefix plus the schema name. Space for the suffix
+// is reserved now, so that adding a task channel will not require renaming schemas.
 const (
 	notifyChannelPrefix      = "fanfare_"
 	notifyChannelTasksSuffix = "_tasks"
 )
 
-// maxIdentifierBytes is NAMEDATALEN-1. LISTEN cuts a longer name silently while
-// pg_notify refuses it, so a longer one would be a listener that hears nothing.
+// maxIdentifierBytes is NAMEDATALEN-1. LISTEN silently truncates a longer name, while
+// pg_notify rejects it.
 const maxIdentifierBytes = 63
 
-// Config says where the store is and how much it may use. The zero value of
-// every field but URL is its default.
+// Config configures a Store. URL is required; other zero values select the defaults.
 type Config struct {
-	// URL is a PostgreSQL connection URL or keyword/value string. It may lead
-	// through a transaction pooler: the store keeps no session state. Add
-	// default_query_exec_mode=exec for a pooler that does not know prepared
-	// statements.
+	// URL is a PostgreSQL connection URL or keyword/value string. It may point to a
+	// transaction pooler, because the store keeps no session state. Add
+	// default_query_exec_mode=exec if the pooler does not support prepared statements.
 	URL string
-	// Schema holds the tables and functions; default "fanfare". It is used as it
-	// is, capitals and odd characters included.
+	// Schema holds the tables and functions; default "fanfare". The name is quoted, so
+	// it is case-sensitive. It may have at most 49 bytes.
 	Schema string
-	// Instance tells replicas apart in pg_stat_activity; it may be empty.
+	// Instance optionally identifies the replica in pg_stat_activity.
 	Instance string
 	// Replicas is how many replicas share the database; default 1. Open warns if
 	// all of them, configured like this one, may need more connections than the
 	// server allows.
 	Replicas int
-	// Logger gets warnings about the server and what the janitor could not do;
-	// default slog.Default().
+	// Logger receives startup warnings and background failures; default slog.Default().
 	Logger *slog.Logger
 
-	// Backlog, if not nil, becomes the backlog of the schema's default policy, which
-	// applies where no other one sets a backlog. It is stored in the database, for
-	// publishers by SQL too, and a change is logged; nil leaves what is stored there.
+	// Backlog, if not nil, sets the number of replayable frames in the schema's default
+	// policy. The value is stored in the database and affects all replicas and SQL
+	// publishers. Nil keeps the stored value.
 	Backlog *int64
 	// MaxFrameBytes bounds a payload; 0 means the schema's setting, which is
 	// backlog.DefaultMaxFrameBytes in a new schema.
 	MaxFrameBytes int
 
-	// MaxQueuedFrames and MaxQueuedBytes bound the publishes that wait for a
-	// transaction, lanes included, and the batches and closes, each of which counts
-	// as one frame; beyond, they are refused with backlog.ErrPublishQueueFull.
+	// MaxQueuedFrames and MaxQueuedBytes limit unfinished writes; further ones fail with
+	// backlog.ErrPublishQueueFull. An atomic batch or a close counts as one frame.
 	// Defaults: 10,000 frames, 64 MiB.
 	MaxQueuedFrames int
 	MaxQueuedBytes  int64
 
-	// Lanes bounds the connections that wait for rows which foreign transactions
-	// hold; default 8. BatchConns bounds concurrent atomic batches and closes that
-	// wait for no such row; default 4.
+	// Lanes limits the connections that wait for streams locked by other transactions;
+	// default 8. BatchConns limits concurrent atomic batches and closes on unlocked
+	// streams; default 4.
 	Lanes, BatchConns int
-	// LoadConns serve loads and catch-up, PageConns serve subscribers that read
-	// what is no longer in memory. Defaults: 2 and 4. They are apart from each
-	// other and from publishing, so that slow readers delay nobody else.
+	// LoadConns is the pool size for Load and other metadata reads; default 2. PageConns
+	// is the pool size for ReadPage; default 4. The pools are separate so that long
+	// replays delay neither live delivery nor publishing.
 	LoadConns, PageConns int
 
 	// ConnectTimeout bounds one attempt to connect when the URL has no
 	// connect_timeout; default 5 s.
 	ConnectTimeout time.Duration
-	// JanitorInterval is how long the janitor rests between sweeps; default 5 s.
+	// JanitorInterval is the minimum time between cleanup sweeps; default 5 s.
 	JanitorInterval time.Duration
 }
 
@@ -106,11 +101,10 @@ func setDefault[T comparable](field *T, value T) {
 	}
 }
 
-// validate checks what can be checked without a server. It expects defaults to
-// be set.
+// validate checks the fields after withDefaults.
 func (c Config) validate() error {
 	if c.URL == "" {
-		return errors.New("no database URL is configured")
+		return errors.New("database URL is required")
 	}
 	if err := validateSchema(c.Schema); err != nil {
 		return err
@@ -129,7 +123,7 @@ func (c Config) validate() error {
 		}
 	}
 	if c.Backlog != nil && *c.Backlog < 0 {
-		return errors.New("the backlog must not be negative")
+		return errors.New("backlog must not be negative")
 	}
 	if c.MaxFrameBytes > backlog.MaxBatchBytes {
 		return fmt.Errorf("MaxFrameBytes is %d, the limit is %d", c.MaxFrameBytes, backlog.MaxBatchBytes)
@@ -137,21 +131,21 @@ func (c Config) validate() error {
 	return nil
 }
 
-// validateSchema refuses what PostgreSQL would refuse, and a name whose notify
-// channel it would cut.
+// validateSchema rejects names that PostgreSQL reserves or that make the notify channel
+// too long.
 func validateSchema(schema string) error {
 	switch {
 	case schema == "":
-		return errors.New("the schema's name must not be empty")
+		return errors.New("schema name must not be empty")
 	case !utf8.ValidString(schema) || strings.IndexByte(schema, 0) >= 0:
-		return fmt.Errorf("the schema's name %q must be valid UTF-8 without NUL", schema)
+		return fmt.Errorf("schema name %q must be valid UTF-8 without NUL", schema)
 	case strings.HasPrefix(schema, "pg_") || schema == "information_schema" || schema == "$user":
-		// $user means another schema wherever it stands in a search_path.
-		return fmt.Errorf("the schema's name %q is reserved by PostgreSQL; choose another one", schema)
+		// search_path replaces $user with the role name.
+		return fmt.Errorf("schema name %q is reserved by PostgreSQL; choose another one", schema)
 	}
 	const affixes = len(notifyChannelPrefix) + len(notifyChannelTasksSuffix)
 	if n := affixes + len(schema); n > maxIdentifierBytes {
-		return fmt.Errorf("the schema's name %q makes a notify channel of %d bytes, PostgreSQL allows %d; choose a name of at most %d bytes",
+		return fmt.Errorf("schema name too long: %q gives a notify channel of %d bytes, PostgreSQL allows %d; choose a name of at most %d bytes",
 			schema, n, maxIdentifierBytes, maxIdentifierBytes-affixes)
 	}
 	return nil
@@ -159,8 +153,7 @@ func validateSchema(schema string) error {
 
 func notifyChannelOf(schema string) string { return notifyChannelPrefix + schema }
 
-// poolConfig describes one of the store's pools; purpose is what it is for, as
-// shown in pg_stat_activity.
+// poolConfig configures one pool. purpose becomes part of application_name.
 func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 	p, err := pgxpool.ParseConfig(c.URL)
 	if err != nil {
@@ -177,8 +170,8 @@ func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 	return p, nil
 }
 
-// pinEncoding overrides the role's and the URL's client_encoding: text is sent as
-// it is in memory, and the server would convert it from whatever they say.
+// pinEncoding overrides any client_encoding from the role or URL. pgx always sends
+// UTF-8, which the server would otherwise misinterpret.
 func pinEncoding(config *pgx.ConnConfig) { config.RuntimeParams["client_encoding"] = "UTF8" }
 
 // committer is the committer's part of the configuration.
@@ -193,7 +186,7 @@ func (c Config) committer() committerConfig {
 	}
 }
 
-// applicationName is cut by the server at 63 bytes.
+// applicationName may exceed 63 bytes, in which case the server truncates it.
 func applicationName(purpose, instance string) string {
 	if instance == "" {
 		return "fanfare-" + purpose
@@ -201,15 +194,25 @@ func applicationName(purpose, instance string) string {
 	return "fanfare-" + purpose + "/" + instance
 }
 
-// urlError explains a connection URL that cannot be parsed. The reason that the
-// parser gives for a keyword/value string may quote a piece of the password, so
-// it is repeated for URLs only.
+// urlError reports an unparsable connection string. It omits the parser's message for
+// keyword/value strings, because that may quote part of the password.
 func urlError(url string, err error) error {
-	const advice = "the database URL cannot be parsed; expected postgres://USER:PASSWORD@HOST:PORT/DATABASE, with special characters of the password percent-encoded"
+	const advice = "database URL cannot be parsed; expected postgres://USER:PASSWORD@HOST:PORT/DATABASE, with special characters of the password percent-encoded"
 	reason := errors.Unwrap(err)
 	isURL := strings.HasPrefix(url, "postgres://") || strings.HasPrefix(url, "postgresql://")
 	if reason == nil || !isURL {
 		return errors.New(advice)
 	}
 	return fmt.Errorf("%s: %w", advice, reason)
+}
+
+// Check validates the URL, schema name and limits without connecting. Open does the
+// same.
+func (c Config) Check() error {
+	c = c.withDefaults()
+	if err := c.validate(); err != nil {
+		return err
+	}
+	_, err := c.poolConfig("", 1)
+	return err
 }

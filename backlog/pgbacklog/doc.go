@@ -1,33 +1,32 @@
-// Package pgbacklog is the backlog.Store on PostgreSQL 15 and newer.
+// Package pgbacklog implements [backlog.Store] on PostgreSQL 15 and later.
 //
-// The schema holds streams, frames and the functions that publish; applications
-// call the same functions in their own transactions. A frame's row, its number
-// and its announcement are committed together. The package writes announcements
-// and never listens: package listener does.
+// Publishing is implemented by SQL functions (see the migrations directory), which
+// applications can also call in their own transactions. A frame's row, sequence number
+// and NOTIFY commit together. Package listener receives the notifications.
 //
 // # Writing
 //
-// The committer gathers publications while a transaction is in flight and
-// publishes them in the next one; see its comment. Atomic batches and closes
-// have transactions of their own.
+// Publications that arrive while a transaction is in flight share the next one (group
+// commit). A stream locked by another transaction gets a separate queue, its lane, so
+// that it does not delay other streams. Atomic batches and closes run in their own
+// transactions.
 //
 // # Reading
 //
-// A load, like a page, is one statement: state, frames, the server's origin and
-// whether it is in recovery come from one snapshot of one server. What comes
-// from another server than the listener's is discarded, and the pools reconnect.
-// Frames are read by (stream_id, sequence) alone; no reader follows an order of
-// rows across streams, because that is not the order of commits.
+// Load and ReadPage each use one statement, so stream state, frames and the server's
+// origin come from the same snapshot. A result from a standby or an unexpected origin is
+// discarded, and the pools reconnect. Frames are read only by (stream_id, sequence),
+// because no ordering across streams matches commit order.
 //
-// # Bounds
+// # Retention
 //
-// What a new subscription may replay is computed when it is asked for, exactly.
-// Rows stay for the grace beyond that; publishing deletes those of busy streams,
-// the janitor of one replica at a time those of the others.
+// The replayable range is computed from the policies at read time. Rows outside it are
+// kept for a grace period so that running subscriptions can finish. Publishing trims
+// busy streams, and a background janitor, on one replica at a time, trims the rest.
 //
 // # Lifecycle
 //
-// [Migrate] brings a schema up to date, over a direct URL. [Open] connects and
-// checks, and starts nothing; [Store.Run] owns all goroutines of the store but
-// those of the drivers' pools, which [Store.Close] ends.
+// [Migrate] creates or upgrades the schema. [Open] connects and validates it.
+// [Store.Run] runs the background work, and [Store.Close] closes the pools after Run has
+// returned.
 package pgbacklog

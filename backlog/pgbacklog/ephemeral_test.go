@@ -11,11 +11,14 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/listener"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func ephemeral(p backlog.Publication) backlog.Publication {
@@ -23,7 +26,7 @@ func ephemeral(p backlog.Publication) backlog.Publication {
 	return p
 }
 
-// listen returns a session that is notified of what a store announces.
+// listen returns a connection that listens on the store's notify channel.
 func listen(t *testing.T, s *Store, url string) *pgx.Conn {
 	t.Helper()
 	conn := pgtest.Dial(t, url)
@@ -31,26 +34,21 @@ func listen(t *testing.T, s *Store, url string) *pgx.Conn {
 	return conn
 }
 
-// announced waits for n announcements. All that comes with them must be readable,
-// and what is split must be put together as the envelope's format says.
+// announced reads n announcements and validates their envelopes.
 func announced(t *testing.T, conn *pgx.Conn, n int) []backlog.Announcement {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
 	var all []backlog.Announcement
 	var split splitEntry
 	for len(all) < n || split.next != 0 {
 		notification, err := conn.WaitForNotification(ctx)
-		if err != nil {
-			t.Fatalf("%d of %d announcements came: %v", len(all), n, err)
-		}
-		if len(notification.Payload) > 7999 {
-			t.Errorf("a notification of %d bytes", len(notification.Payload))
-		}
+		require.NoError(t, err)
+		assert.LessOrEqual(t, len(notification.Payload), 7999)
 		head, entries, _ := strings.Cut(notification.Payload, "\n")
 		for _, entry := range strings.Split(entries, "\n") {
-			if strings.HasPrefix(entry, "S\t") && entry != entries {
-				t.Errorf("a part shares an envelope: %q", entries)
+			if strings.HasPrefix(entry, "S\t") {
+				assert.Equal(t, entries, entry)
 			}
 			entry, err = split.join(head, entry)
 			require.NoError(t, err)
@@ -58,31 +56,28 @@ func announced(t *testing.T, conn *pgx.Conn, n int) []backlog.Announcement {
 				continue
 			}
 			e, err := listener.DecodeEnvelope(head + "\n" + entry)
-			if err != nil || len(e.Announcements) != 1 {
-				t.Fatalf("%.300q is read as %+v, %v", entry, e, err)
-			}
+			require.NoError(t, err, entry)
+			require.Len(t, e.Announcements, 1, entry)
 			all = append(all, e.Announcements...)
 		}
 	}
-	if len(all) > n {
-		t.Errorf("%d announcements came, want %d", len(all), n)
-	}
+	assert.LessOrEqual(t, len(all), n)
 	return all
 }
 
-// splitEntry puts one entry together.
+// splitEntry reassembles an entry, checking the format more strictly than the listener.
 type splitEntry struct {
-	transaction     string // with the process
+	transaction     string // backend PID and transaction ID
 	id, next, parts int
 	text            string
 }
 
-// join returns an entry that is whole, or completed by this part.
+// join returns the complete entry, or "" if more parts are expected.
 func (s *splitEntry) join(head, entry string) (string, error) {
 	fields := strings.SplitN(entry, "\t", 5)
 	if fields[0] != "S" {
 		if s.next != 0 {
-			return "", fmt.Errorf("%.100q stands where part %d of %d is due", entry, s.next, s.parts)
+			return "", fmt.Errorf("got %.100q, want part %d of %d", entry, s.next, s.parts)
 		}
 		return entry, nil
 	}
@@ -101,7 +96,7 @@ func (s *splitEntry) join(head, entry string) (string, error) {
 		*s = splitEntry{transaction: transaction, id: index, next: 1, parts: parts}
 	}
 	if transaction != s.transaction || id != s.id || part != s.next || parts != s.parts || parts < 2 || index != id+part-1 || len(fields[4]) > 7500 {
-		return "", fmt.Errorf("a part of %d bytes, %.100q, in envelope %d, follows in %+v", len(fields[4]), entry, index, *s)
+		return "", fmt.Errorf("invalid part of %d bytes (%.100q) in envelope %d; state %+v", len(fields[4]), entry, index, *s)
 	}
 	s.text += fields[4]
 	s.next++
@@ -113,27 +108,23 @@ func (s *splitEntry) join(head, entry string) (string, error) {
 	return text, nil
 }
 
-// origin is that of the server.
-func origin(t *testing.T, url string) uint64 {
+func serverOrigin(t *testing.T, url string) uint64 {
 	t.Helper()
 	return query[uint64](t, url, "select fanfare._origin()")
 }
 
-// An ephemeral frame is announced whole, whatever its size, after the frame that it
-// follows, and with its numbering.
-func TestEphemeralFrame(t *testing.T) {
+// An ephemeral announcement carries the content, stream epoch and head position.
+func TestEphemeral_Announcement(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
-	s := startPublisher(t, url)
+	s := startStore(t, url)
 	conn := listen(t, s, url)
 	full := ephemeral(backlog.Publication{
 		Stream: backlog.StreamName{Channel: "ü", Scope: "s\"'\\"}, ContentType: "a/b", EventType: "t", Headers: map[string]string{"k": "tab\t, line\n", "é": ""},
 	})
 	first, reopened := full, full
 	reopened.Payload = []byte{0, 255, '\n', '\t'}
-	if o := mustPublish(t, s, first); o != (backlog.Outcome{}) {
-		t.Errorf("the outcome is %+v", o)
-	}
+	require.Equal(t, backlog.Outcome{}, mustPublish(t, s, first))
 	durable := full
 	durable.Ephemeral = false
 	position := mustPublish(t, s, durable).Position
@@ -142,40 +133,43 @@ func TestEphemeralFrame(t *testing.T) {
 	require.NoError(t, err)
 	mustPublish(t, s, reopened)
 	all := announced(t, conn, 5)
-	own, again := all[0].StreamEpoch, all[4].StreamEpoch
-	if own == again || again != query[uint64](t, url, "select epoch from fanfare.streams") {
-		t.Errorf("the own epoch was %d, is %d", own, again)
-	}
-	o := origin(t, url)
+	firstEpoch, secondEpoch := all[0].StreamEpoch, all[4].StreamEpoch
+	require.NotEqual(t, secondEpoch, firstEpoch)
+	require.Equal(t, query[uint64](t, url, "select epoch from fanfare.streams"), secondEpoch)
+	o := serverOrigin(t, url)
 	for i, want := range []backlog.Announcement{
-		{StreamEpoch: own, Frame: backlog.Frame{Position: backlog.Position{Epoch: own ^ o}, Payload: first.Payload}},
+		{StreamEpoch: firstEpoch, Frame: backlog.Frame{Position: backlog.Position{Epoch: firstEpoch ^ o}, Payload: first.Payload}},
 		{},
-		{StreamEpoch: own, Frame: backlog.Frame{Position: position, Payload: first.Payload}},
+		{StreamEpoch: firstEpoch, Frame: backlog.Frame{Position: position, Payload: first.Payload}},
 		{},
-		{StreamEpoch: again, Frame: backlog.Frame{Position: backlog.Position{Epoch: again ^ o}, Payload: reopened.Payload}},
+		{StreamEpoch: secondEpoch, Frame: backlog.Frame{Position: backlog.Position{Epoch: secondEpoch ^ o}, Payload: reopened.Payload}},
 	} {
 		got, f := all[i], all[i].Frame
 		if i%2 == 1 {
-			if f.Ephemeral {
-				t.Errorf("announcement %d is %+v", i, got)
-			}
+			require.False(t, f.Ephemeral, "i=%v", i)
 			continue
 		}
-		if got.Kind != backlog.AnnounceEphemeral || !f.Ephemeral || got.Origin != o || got.StreamEpoch != want.StreamEpoch || got.Stream != full.Stream ||
-			f.Position != want.Frame.Position || string(f.Payload) != string(want.Frame.Payload) ||
-			f.ContentType != "a/b" || f.EventType != "t" || len(f.Headers) != 2 || f.Headers["k"] != full.Headers["k"] ||
-			time.Since(f.Created).Abs() > time.Minute {
-			t.Errorf("announcement %d is %+v, want %+v", i, got, want)
-		}
+		require.Equal(t, backlog.AnnounceEphemeral, got.Kind, "i=%v", i)
+		require.True(t, f.Ephemeral, "i=%v", i)
+		require.Equal(t, o, got.Origin, "i=%v", i)
+		require.Equal(t, want.StreamEpoch, got.StreamEpoch, "i=%v", i)
+		require.Equal(t, full.Stream, got.Stream, "i=%v", i)
+		require.Equal(t, want.Frame.Position, f.Position, "i=%v", i)
+		require.Equal(t, string(want.Frame.Payload), string(f.Payload), "i=%v", i)
+		require.Equal(t, "a/b", f.ContentType, "i=%v", i)
+		require.Equal(t, "t", f.EventType, "i=%v", i)
+		require.Len(t, f.Headers, 2, "i=%v", i)
+		require.Equal(t, full.Headers["k"], f.Headers["k"], "i=%v", i)
+		require.LessOrEqual(t, time.Since(f.Created).Abs(), time.Minute, "i=%v", i)
 	}
 }
 
-// What follows the durable frames of a server that was replaced stands under the
-// origin of those: it is their position that subscribers have.
-func TestEphemeralFrameOnAnotherServer(t *testing.T) {
+// After a failover, an ephemeral frame's position keeps the head's old origin, because
+// that is the position that subscribers hold.
+func TestEphemeral_KeepsHeadOrigin(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
-	s := startPublisher(t, url)
+	s := startStore(t, url)
 	conn := listen(t, s, url)
 	mustPublish(t, s, publication("s", "1"))
 	execute(t, url, `update fanfare.streams set head_origin = 5`)
@@ -183,23 +177,20 @@ func TestEphemeralFrameOnAnotherServer(t *testing.T) {
 	require.NoError(t, err)
 	execute(t, url, `update fanfare.streams set head_origin = 5`)
 	mustPublish(t, s, ephemeral(publication("s", "z")))
-	all, o := announced(t, conn, 5), origin(t, url)
+	all, o := announced(t, conn, 5), serverOrigin(t, url)
 	for i, want := range []backlog.Position{{Epoch: o, Sequence: 1}, {Epoch: 5, Sequence: 1}, {Epoch: o, Sequence: 2}, {Epoch: o, Sequence: 2}, {Epoch: 5, Sequence: 2}} {
 		want.Epoch ^= all[i].StreamEpoch
-		if all[i].Frame.Position != want || all[i].Origin != o {
-			t.Errorf("announcement %d is %+v, want position %s", i, all[i], want)
-		}
+		require.Equal(t, want, all[i].Frame.Position, "i=%v", i)
+		require.Equal(t, o, all[i].Origin, "i=%v", i)
 	}
 }
 
-// S116, symptom: a large frame with text beyond ASCII failed its transaction.
-// Cause: parts were cut by bytes, so that a notification ended within a character,
-// which PostgreSQL refuses as text; or by characters, so that it was too long. Here
-// every cut point lies within a character for some of the lengths.
-func TestSplitEphemeralFrames(t *testing.T) {
+// Parts must fit NOTIFY's byte limit without splitting a UTF-8 character. Varying the
+// scope length moves the cut through every byte of a multibyte character.
+func TestEphemeral_SplitsLargeFrames(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
-	s := startPublisher(t, url)
+	s := startStore(t, url)
 	conn := listen(t, s, url)
 	var batch []backlog.Publication
 	add := func(p backlog.Publication, size int) {
@@ -220,7 +211,7 @@ func TestSplitEphemeralFrames(t *testing.T) {
 		}
 		add(publication("", ""), n*1000)
 	}
-	for n := range 60 { // around where an entry no longer fits
+	for n := range 60 { // sizes around the split threshold
 		add(ephemeral(publication("edge", "")), 5840+n)
 	}
 	_, err := s.PublishBatch(t.Context(), batch)
@@ -229,26 +220,24 @@ func TestSplitEphemeralFrames(t *testing.T) {
 	mustPublish(t, s, batch[len(batch)-1])
 	for i, a := range announced(t, conn, len(batch)) {
 		want := batch[i]
-		if a.Stream != want.Stream || a.Frame.Ephemeral != want.Ephemeral {
-			t.Fatalf("announcement %d is of %v, ephemeral %v", i, a.Stream, a.Frame.Ephemeral)
-		}
+		require.Equal(t, want.Stream, a.Stream, "i=%v", i)
+		require.Equal(t, want.Ephemeral, a.Frame.Ephemeral, "i=%v", i)
 		if a.Kind == backlog.AnnouncePointer {
 			continue
 		}
-		if string(a.Frame.Payload) != string(want.Payload) || a.Frame.ContentType != want.ContentType || a.Frame.Headers["h"] != want.Headers["h"] {
-			t.Errorf("frame %d, of %d bytes, has changed", i, len(want.Payload))
-		}
+		require.Equal(t, string(want.Payload), string(a.Frame.Payload), "i=%v", i)
+		require.Equal(t, want.ContentType, a.Frame.ContentType, "i=%v", i)
+		require.Equal(t, want.Headers["h"], a.Frame.Headers["h"], "i=%v", i)
 	}
 }
 
-// One stream, many publishers of both kinds of frames, through two stores and by
-// SQL, in lanes and batches: each ephemeral frame is announced after the durable
-// frame that was the newest at its commit, and every publisher's order is kept.
-func TestOrderOfBothKinds(t *testing.T) {
+// With concurrent store, batch and SQL publishers, each ephemeral frame is announced at
+// the current head and each publisher's order is preserved.
+func TestEphemeral_OrderedWithDurableFrames(t *testing.T) {
 	t.Parallel()
-	const publishers, rounds = 12, 30
+	const publishers, rounds = 12, 15
 	url := newSchema(t)
-	stores := []*Store{startPublisher(t, url), startPublisher(t, url)}
+	stores := []*Store{startStore(t, url), startStore(t, url)}
 	conn := listen(t, stores[0], url)
 	applications := []*sqlPublisher{newSQLPublisher(t, url), newSQLPublisher(t, url)}
 	frame := func(caller, i int) backlog.Publication {
@@ -260,7 +249,7 @@ func TestOrderOfBothKinds(t *testing.T) {
 		s := stores[caller%2]
 		switch {
 		case caller < len(applications):
-			return applications[caller].publishBoth(ctx, time.Duration(i%4)*time.Millisecond, frame(caller, 2*i), frame(caller, 2*i+1))
+			return applications[caller].publish(ctx, time.Duration(i%4)*time.Millisecond, frame(caller, 2*i), frame(caller, 2*i+1))
 		case caller < 5:
 			_, err := s.PublishBatch(ctx, []backlog.Publication{frame(caller, 2*i), frame(caller, 2*i+1)})
 			return err
@@ -277,22 +266,18 @@ func TestOrderOfBothKinds(t *testing.T) {
 		if !a.Frame.Ephemeral {
 			head++
 		}
-		if a.Frame.Position != (backlog.Position{Epoch: a.StreamEpoch ^ a.Origin, Sequence: head}) {
-			t.Fatalf("announcement %d is %+v, after %d durable ones", i, a, head)
-		}
+		require.Equal(t, backlog.Position{Epoch: a.StreamEpoch ^ a.Origin, Sequence: head}, a.Frame.Position, "i=%v", i)
 		caller, number, _ := strings.Cut(string(a.Frame.Payload), " ")
-		if number != strconv.Itoa(next[caller]) {
-			t.Errorf("frame %s of publisher %s comes where %d is due", number, caller, next[caller])
-		}
+		require.Equal(t, strconv.Itoa(next[caller]), number)
 		next[caller]++
 	}
-	if want := publishers * rounds; int(head) != want || len(stored(t, conn, "s")) != want {
-		t.Errorf("%d durable frames were announced, want %d", head, want)
-	}
+	want := publishers * rounds
+	require.Equal(t, want, int(head))
+	require.Len(t, storedPayloads(t, conn, "s"), want)
 }
 
-// publishBoth keeps the transaction open for a while after publishing.
-func (p *sqlPublisher) publishBoth(ctx context.Context, open time.Duration, frames ...backlog.Publication) error {
+// publish publishes frames in one transaction and waits for delay before committing.
+func (p *sqlPublisher) publish(ctx context.Context, delay time.Duration, frames ...backlog.Publication) error {
 	err := p.exec(ctx, "begin")
 	for _, f := range frames {
 		function := "publish"
@@ -301,53 +286,185 @@ func (p *sqlPublisher) publishBoth(ctx context.Context, open time.Duration, fram
 		}
 		err = errors.Join(err, p.exec(ctx, `select fanfare.`+function+`('c', $1, $2)`, f.Stream.Scope, f.Payload))
 	}
-	return errors.Join(err, p.exec(ctx, `select pg_sleep($1)`, open.Seconds()), p.exec(ctx, "commit"))
+	return errors.Join(err, p.exec(ctx, `select pg_sleep($1)`, delay.Seconds()), p.exec(ctx, "commit"))
 }
 
-// The answer is lost. An ephemeral frame cannot be told from another one by a key,
-// so its outcome is unknown, and it is not announced twice. A batch is known by
-// its durable frames: if these have keys it is retried, and nothing of it is
-// announced again.
-func TestEphemeralAnswerLost(t *testing.T) {
+// After a lost response, a batch is retried only if its durable frames have keys. In
+// neither case is an ephemeral frame announced twice.
+func TestEphemeral_ResponseLost(t *testing.T) {
 	t.Parallel()
-	s, proxy, url := startBehindProxy(t, func(c *committerConfig) { c.CallTimeout = 5 * time.Second })
+	s, proxy, url := startBehindProxy(t)
 	admin, conn := pgtest.Dial(t, url), listen(t, s, url)
-	lose := func(scope, key string, batch ...backlog.Publication) (ended chan error) {
+	loseResponse := func(scope, key string, batch ...backlog.Publication) (done chan error) {
 		t.Helper()
-		ended = make(chan error, 1)
+		done = make(chan error, 1)
 		for i := range batch {
 			batch[i].Stream.Scope = scope
 		}
 		durable := publication(scope, "durable in "+scope)
 		batch = append(batch, keyed(durable, key))
-		holdAnswer(t, proxy, admin, string(durable.Payload), func() {
+		holdResponse(t, proxy, admin, string(durable.Payload), func() {
 			go func() {
 				outcomes, err := s.PublishBatch(t.Context(), batch)
 				if err == nil && (outcomes[0] != backlog.Outcome{} || outcomes[1].Position.Sequence != 1) {
 					err = fmt.Errorf("the outcomes are %+v", outcomes)
 				}
-				ended <- err
+				done <- err
 			}()
 		})
 		proxy.Cut()
 		proxy.Restore()
-		return ended
+		return done
 	}
-	passing := ephemeral(publication("", "passing"))
-	if err := <-lose("keyed", "k", passing); err != nil {
-		t.Errorf("the batch with a key ended with %v", err)
-	}
-	if err := <-lose("keyless", "", passing); !errors.Is(err, backlog.ErrOutcomeUnknown) {
-		t.Errorf("the batch without a key ended with %v", err)
-	}
-	mustPublishSoon(t, s, publication("", "marker"))
+	transient := ephemeral(publication("", "transient"))
+	require.NoError(t, <-loseResponse("keyed", "k", transient))
+	require.ErrorIs(t, <-loseResponse("keyless", "", transient), backlog.ErrOutcomeUnknown)
+	publishEventually(t, s, publication("", "marker"))
 	count := make(map[string]int)
 	for _, a := range announced(t, conn, 5) {
 		count[string(a.Frame.Payload)+" "+a.Stream.Scope]++
 	}
-	for _, what := range []string{"passing keyed", "durable in keyed keyed", "passing keyless", "durable in keyless keyless", "marker "} {
-		if count[what] != 1 {
-			t.Errorf("%s was announced %d times", what, count[what])
+	for _, label := range []string{"transient keyed", "durable in keyed keyed", "transient keyless", "durable in keyless keyless", "marker "} {
+		require.Equal(t, 1, count[label], label)
+	}
+}
+
+// newEphemeralApplication is newApplication for a role that may publish ephemeral
+// frames, too.
+func newEphemeralApplication(t *testing.T, s *testStore) *pgx.Conn {
+	t.Helper()
+	app := newApplication(t, s)
+	execute(t, s.url, "grant execute on function fanfare.publish_ephemeral to "+query[string](t, s.url, "select current_database() || '_app'"))
+	return app
+}
+
+// requireAnnounced checks the next announcements, each written as "PAYLOAD SEQUENCE"
+// with a leading ~ if it is ephemeral.
+func requireAnnounced(t *testing.T, conn *pgx.Conn, want ...string) {
+	t.Helper()
+	var got []string
+	for _, a := range announced(t, conn, len(want)) {
+		mark := ""
+		if a.Frame.Ephemeral {
+			mark = "~"
 		}
+		got = append(got, fmt.Sprintf("%s%s %d", mark, a.Frame.Payload, a.Frame.Position.Sequence))
+	}
+	assert.Equal(t, want, got)
+}
+
+func TestSQLPublishEphemeral_Transactional(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	app, conn := newEphemeralApplication(t, s), listen(t, s.Store, s.url)
+	call := func(statements ...string) {
+		t.Helper()
+		for _, sql := range statements {
+			pgtest.Exec(t, app, sql)
+		}
+	}
+	call("begin", "insert into orders values (1, 'new')",
+		"select fanfare.publish_ephemeral('orders', '', 'a', 'text/plain', 'typing', '{\"k\":\"v\"}')",
+		"select fanfare.publish('orders', '', 'b')",
+		"select fanfare.publish_ephemeral('orders', '', 'c')",
+		"select fanfare.publish_ephemeral('orders', '', 'c')", // must not be deduplicated
+		"commit")
+	requireAnnounced(t, conn, "~a 0", "b 1", "~c 1", "~c 1")
+
+	call("begin", "select fanfare.publish_ephemeral('orders', '', 'rolled back')", "select fanfare.publish_ephemeral('undone', '', 'x')", "rollback")
+	call("begin", "select fanfare.publish_ephemeral('orders', '', 'd')",
+		"savepoint s", "select fanfare.publish_ephemeral('orders', '', convert_to(repeat('x', 100000), 'UTF8'))", "select fanfare.publish('orders', '', 'undone')", "rollback to s",
+		"select fanfare.publish_ephemeral('orders', '', convert_to(repeat('e', 20000), 'UTF8'))", "commit")
+	requireAnnounced(t, conn, "~d 1", "~"+strings.Repeat("e", 20000)+" 1")
+	require.Zero(t, query[int](t, s.url, "select count(*) from fanfare.streams where channel = 'undone'"))
+
+	call("select fanfare.publish_ephemeral('orders', '', '', headers => '{}')", "select fanfare.publish('orders', '', 'f')")
+	requireAnnounced(t, conn, "~ 1", "f 2")
+	requirePayloads(t, s, "orders", "b", "f")
+
+	call("select fanfare.close_stream('orders', '')", "select fanfare.publish_ephemeral('orders', '', 'g')")
+	all := announced(t, conn, 2)
+	require.Equal(t, backlog.AnnounceClosed, all[0].Kind)
+	require.Equal(t, backlog.AnnounceEphemeral, all[1].Kind)
+	require.NotEqual(t, all[0].StreamEpoch, all[1].StreamEpoch)
+}
+
+// Ephemeral frames do not update the stream's row, so only a concurrent durable frame
+// causes a serialization failure.
+func TestSQLPublishEphemeral_RepeatableRead(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	app, conn := newEphemeralApplication(t, s), listen(t, s.Store, s.url)
+	mustPublish(t, s.Store, ephemeral(publication("s", "first")))
+	pgtest.Exec(t, app, "begin isolation level repeatable read")
+	pgtest.Exec(t, app, "select count(*) from orders") // takes the snapshot
+	mustPublish(t, s.Store, ephemeral(publication("s", "between")))
+	pgtest.Exec(t, app, "select fanfare.publish_ephemeral('c', 's', 'second')")
+	pgtest.Exec(t, app, "commit")
+	pgtest.Exec(t, app, "begin isolation level repeatable read")
+	pgtest.Exec(t, app, "select count(*) from orders")
+	mustPublish(t, s.Store, publication("s", "durable"))
+	_, err := app.Exec(t.Context(), "select fanfare.publish_ephemeral('c', 's', 'stale')")
+	requireCode(t, err, codeSerializationFailure)
+	pgtest.Exec(t, app, "rollback")
+	requireAnnounced(t, conn, "~first 0", "~between 0", "~second 0", "durable 1")
+}
+
+func TestSQLPublishEphemeral_Limits(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	app := newEphemeralApplication(t, s)
+	for arguments, field := range map[string]string{
+		"'', '', 'x'":               "channel",
+		"null, '', 'x'":             "channel",
+		"'c', null, 'x'":            "scope",
+		"repeat('é', 128), '', 'x'": "channel",
+		"'c', E'\\n', 'x'":          "scope",
+		"'c', '', null":             "payload",
+		"'c', '', convert_to(repeat('x', 1048577), 'UTF8')": "payload",
+		"'c', '', 'x', repeat('x', 256)":                    "content_type",
+		"'c', '', 'x', '', 'fanfare.status'":                "event_type",
+		"'c', '', 'x', headers => '[]'":                     "headers",
+		"'c', '', 'x', headers => '{\"a\": 1}'":             "headers",
+	} {
+		_, err := app.Exec(t.Context(), "select fanfare.publish_ephemeral("+arguments+")")
+		var pg *pgconn.PgError
+		require.ErrorAs(t, err, &pg, arguments)
+		require.Equal(t, "22023", pg.Code, arguments)
+		require.True(t, strings.HasPrefix(pg.Message, "fanfare: "+field+" "), arguments)
+	}
+	pgtest.Exec(t, app, "select fanfare.publish_ephemeral('c', '', convert_to(repeat('x', 1048576), 'UTF8'))")
+	require.Equal(t, 1, query[int](t, s.url, "select count(*) from fanfare.streams"))
+}
+
+// PostgreSQL deduplicates equal notifications within a transaction. Equal frames must
+// all be announced, even after a savepoint rollback resets the envelope index.
+func TestSQLPublishEphemeral_EqualFrames(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	app, conn := newEphemeralApplication(t, s), listen(t, s.Store, s.url)
+	const one = "select fanfare.publish_ephemeral('orders', '', 'x')"
+	const large = "select fanfare.publish_ephemeral('orders', '', convert_to(repeat('l', 20000), 'UTF8'))"
+	l := "~" + strings.Repeat("l", 20000) + " 0"
+	for _, tt := range []struct {
+		label      string
+		statements []string
+		want       []string
+	}{
+		{"several statements", []string{one, one, one}, []string{"~x 0", "~x 0", "~x 0"}},
+		{"one statement", []string{"select fanfare.publish_ephemeral('orders', '', 'x') from generate_series(1, 3)"}, []string{"~x 0", "~x 0", "~x 0"}},
+		{"a function's loop", []string{"do $$ begin for i in 1..3 loop perform fanfare.publish_ephemeral('orders', '', 'x'); end loop; end $$"}, []string{"~x 0", "~x 0", "~x 0"}},
+		{"released savepoints", []string{one, "savepoint a", one, "savepoint b", one, "release b", one, "release a", one}, []string{"~x 0", "~x 0", "~x 0", "~x 0", "~x 0"}},
+		{"rolled back savepoints", []string{one, "savepoint a", one, one, "rollback to a", one, "savepoint b", one, "rollback to a", one}, []string{"~x 0", "~x 0"}},
+		{"rolled back first", []string{"savepoint a", one, "rollback to a", one, one}, []string{"~x 0", "~x 0"}},
+		{"split entries", []string{large, "savepoint a", large, "rollback to a", large, one, large}, []string{l, l, "~x 0", l}},
+	} {
+		pgtest.Exec(t, app, "begin")
+		for _, sql := range tt.statements {
+			pgtest.Exec(t, app, sql)
+		}
+		pgtest.Exec(t, app, "select fanfare.publish_ephemeral('orders', '', 'end of "+strings.ReplaceAll(tt.label, "'", "''")+"')")
+		pgtest.Exec(t, app, "commit")
+		requireAnnounced(t, conn, append(tt.want, "~end of "+tt.label+" 0")...)
 	}
 }

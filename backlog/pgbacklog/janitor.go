@@ -15,39 +15,37 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Sizes of the janitor's transactions, each of which holds its locks for some
-// milliseconds.
+// Batch sizes that keep each janitor transaction to a few milliseconds.
 const (
-	sweepKeys           = 2000
-	sweepRetiredStreams = 16
-	sweepPage           = 1000 // streams looked at by one statement
-	sweepTrimmed        = 16   // streams trimmed by one transaction
-	sweepRemoved        = 256
+	sweepKeysBatch    = 2000
+	sweepRetiredBatch = 16
+	sweepPageSize     = 1000 // streams scanned per statement
+	sweepTrimBatch    = 16   // streams trimmed by one transaction
+	sweepRemoveBatch  = 256
 )
 
-// restRatio keeps the janitor from being busy for more than one part in so many,
-// however many streams there are.
-const restRatio = 20
+// idleRatio is the minimum ratio of idle time to sweep time. It keeps the janitor's duty
+// cycle under 5% regardless of the number of streams.
+const idleRatio = 20
 
 type janitorStatements struct {
 	lock, keys, retired, candidates, trim, removeStreams string
 }
 
-// One janitor at a time works in a schema, on whichever replica gets the lock.
-// 3 tells this lock from the schema's other advisory locks.
+// janitorLockSQL allows one janitor per schema at a time. The seed 3 distinguishes it
+// from the schema's other advisory locks.
 const janitorLockSQL = `select pg_try_advisory_xact_lock(hashtextextended($1::text, 3))`
 
-// Keys are inserted in the order of their age, so that the block range index
-// finds the oldest ones.
+// Keys are inserted in time order, so the BRIN index finds the expired ones.
 const sweepKeysSQL = `
 delete from fanfare.idempotency_keys
  where ctid = any (array(
    select k.ctid from fanfare.idempotency_keys k
     where k.created < clock_timestamp() - (select idempotency_window from fanfare.settings) limit $1::int))`
 
-// sweepRetiredSQL deletes up to 1,000 frames of each of some retired numberings
-// whose grace is over, from the floor up, and the numberings that are then
-// empty. It returns how many numberings it worked on.
+// sweepRetiredSQL processes up to $1 retired epochs whose grace period has ended. It
+// deletes the oldest 1,000 frames of each, removes those left empty, and returns the
+// number processed.
 const sweepRetiredSQL = `
 with retired as materialized (
   select r.* from fanfare.retired_streams r
@@ -66,11 +64,11 @@ removed as (
   delete from fanfare.retired_streams t using retired r where t.stream_id = r.stream_id and r.floor + 1000 >= r.head)
 select count(*) from retired`
 
-// candidatesSQL looks at a page of streams in the order of the primary key and
-// returns those that have something to do: 'trim' where the oldest row is past
-// the grace and beyond the backlog, the retention age or a close; 'remove' where
-// nothing is left of a stream that is closed or idle; 'none' for the page's
-// last, from which the next page goes on.
+// candidatesSQL scans a page of streams in primary key order and labels each:
+//   - 'trim' if its oldest frame is past the grace period and is outside the backlog,
+//     too old or in a closed stream
+//   - 'remove' if it is empty and has been closed or idle for its stream retention
+//   - 'none' otherwise
 const candidatesSQL = `
 with page as materialized (
   select s.* from fanfare.streams s
@@ -90,8 +88,8 @@ select s.channel, s.scope,
   cross join lateral fanfare._policy(s.channel) p
  order by s.channel, s.scope`
 
-// trimSQL trims the given streams but those whose rows somebody holds. It
-// returns how many rows it deleted.
+// trimSQL trims the given streams, skipping locked ones, and returns the number of
+// deleted frames.
 const trimSQL = `
 with locked as materialized (
   select s.channel, s.scope
@@ -100,8 +98,7 @@ with locked as materialized (
      for no key update of s skip locked)
 select coalesce(sum(fanfare._trim(l.channel, l.scope)), 0)::bigint from locked l`
 
-// removeStreamsSQL removes the given streams, if they are still as candidatesSQL
-// found them and nobody holds their rows.
+// removeStreamsSQL deletes the given streams if they are unlocked and still expired.
 const removeStreamsSQL = `
 with locked as materialized (
   select s.channel, s.scope
@@ -113,10 +110,9 @@ with locked as materialized (
      for update of s skip locked)
 delete from fanfare.streams s using locked l where s.channel = l.channel and s.scope = l.scope`
 
-// A janitor deletes what the bounds no longer keep: idempotency keys past their
-// window, frames beyond the backlog or the age after the grace, numberings that
-// a reopening ended, and streams of which nothing is left. Publishing trims busy
-// streams; the janitor comes for the rest. It never waits for a row.
+// A janitor deletes expired idempotency keys, frames, retired epochs and empty streams.
+// It complements the trimming that publishes do on busy streams, and never waits for a
+// row lock.
 type janitor struct {
 	pool     *pgxpool.Pool
 	sql      janitorStatements
@@ -132,29 +128,29 @@ func newJanitor(pool *pgxpool.Pool, sql statements, schema string, interval time
 // run sweeps until ctx ends and returns nil then. A sweep that fails is logged
 // and tried again.
 func (j *janitor) run(ctx context.Context) error {
-	// Replicas that were started together do not sweep together.
-	rest := rand.N(j.interval)
+	// Jitter keeps replicas that start together from sweeping together.
+	delay := rand.N(j.interval)
 	failed := false
 	for {
-		if !pause(ctx, rest) {
+		if !sleep(ctx, delay) {
 			return nil
 		}
-		began := time.Now()
+		start := time.Now()
 		err := j.sweep(ctx)
 		if ctx.Err() != nil {
 			return nil
 		}
-		// Logged when it begins, not at every attempt of an outage.
+		// Log only the first failure of an outage.
 		if err != nil && !failed {
-			j.logger.Warn("old frames and keys could not be removed; trying again", "schema", j.schema, "error", err)
+			j.logger.Warn("failed to remove expired frames and keys; will retry", "schema", j.schema, "error", err)
 		}
 		failed = err != nil
-		rest = max(j.interval, restRatio*time.Since(began))
+		delay = max(j.interval, idleRatio*time.Since(start))
 	}
 }
 
-// pause waits for d and reports whether ctx is still alive.
-func pause(ctx context.Context, d time.Duration) bool {
+// sleep waits for d and reports whether ctx is still alive.
+func sleep(ctx context.Context, d time.Duration) bool {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {
@@ -165,26 +161,25 @@ func pause(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// errOtherJanitor: the janitor of another replica is at work.
-var errOtherJanitor = errors.New("another replica's janitor is at work")
+var errOtherJanitor = errors.New("another replica holds the janitor lock")
 
-// sweep does everything there is to do now, in small transactions. It ends early
-// when another replica's janitor is at work.
+// sweep performs all pending cleanup in small transactions. It returns early if another
+// replica is sweeping.
 func (j *janitor) sweep(ctx context.Context) error {
-	for _, part := range []struct {
-		what string
-		do   func(context.Context) error
+	for _, step := range []struct {
+		label string
+		do    func(context.Context) error
 	}{
 		{"remove idempotency keys", j.sweepKeys},
-		{"remove frames of earlier numberings", j.sweepRetired},
+		{"remove retired epochs", j.sweepRetired},
 		{"trim and remove streams", j.sweepStreams},
 	} {
-		err := part.do(ctx)
+		err := step.do(ctx)
 		if errors.Is(err, errOtherJanitor) {
 			return nil
 		}
 		if err != nil {
-			return fmt.Errorf("%s: %w", part.what, err)
+			return fmt.Errorf("%s: %w", step.label, err)
 		}
 	}
 	return nil
@@ -192,23 +187,22 @@ func (j *janitor) sweep(ctx context.Context) error {
 
 func (j *janitor) sweepKeys(ctx context.Context) error {
 	return j.repeat(ctx, func(tx pgx.Tx) (bool, error) {
-		tag, err := tx.Exec(ctx, j.sql.keys, sweepKeys)
-		return tag.RowsAffected() == sweepKeys, err
+		tag, err := tx.Exec(ctx, j.sql.keys, sweepKeysBatch)
+		return tag.RowsAffected() == sweepKeysBatch, err
 	})
 }
 
 func (j *janitor) sweepRetired(ctx context.Context) error {
 	return j.repeat(ctx, func(tx pgx.Tx) (bool, error) {
-		var worked int
-		err := tx.QueryRow(ctx, j.sql.retired, sweepRetiredStreams).Scan(&worked)
-		return worked > 0, err
+		var processed int
+		err := tx.QueryRow(ctx, j.sql.retired, sweepRetiredBatch).Scan(&processed)
+		return processed > 0, err
 	})
 }
 
-// sweepStreams goes once through all streams.
 func (j *janitor) sweepStreams(ctx context.Context) error {
 	var page streamPage
-	for more := true; more; more = page.count == sweepPage {
+	for more := true; more; more = page.count == sweepPageSize {
 		err := j.repeat(ctx, func(tx pgx.Tx) (_ bool, err error) {
 			page, err = j.candidates(ctx, tx, page.last)
 			return false, err
@@ -216,14 +210,14 @@ func (j *janitor) sweepStreams(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if err := j.work(ctx, page); err != nil {
+		if err := j.cleanPage(ctx, page); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// streamPage is what candidatesSQL found.
+// streamPage is one page of candidatesSQL results.
 type streamPage struct {
 	count        int
 	last         backlog.StreamName
@@ -233,13 +227,13 @@ type streamPage struct {
 func (j *janitor) candidates(ctx context.Context, tx pgx.Tx, after backlog.StreamName) (streamPage, error) {
 	var page streamPage
 	var name backlog.StreamName
-	var work string
-	// An error of Query is returned by ForEachRow.
-	rows, _ := tx.Query(ctx, j.sql.candidates, after.Channel, after.Scope, sweepPage)
-	_, err := pgx.ForEachRow(rows, []any{&name.Channel, &name.Scope, &work}, func() error {
+	var action string
+	// ForEachRow also returns any error from Query.
+	rows, _ := tx.Query(ctx, j.sql.candidates, after.Channel, after.Scope, sweepPageSize)
+	_, err := pgx.ForEachRow(rows, []any{&name.Channel, &name.Scope, &action}, func() error {
 		page.count++
 		page.last = name
-		switch work {
+		switch action {
 		case "trim":
 			page.trim = append(page.trim, name)
 		case "remove":
@@ -250,10 +244,9 @@ func (j *janitor) candidates(ctx context.Context, tx pgx.Tx, after backlog.Strea
 	return page, err
 }
 
-// work trims and removes what a page found.
-func (j *janitor) work(ctx context.Context, page streamPage) error {
-	for names := range slices.Chunk(page.trim, sweepTrimmed) {
-		channels, scopes := split(names)
+func (j *janitor) cleanPage(ctx context.Context, page streamPage) error {
+	for names := range slices.Chunk(page.trim, sweepTrimBatch) {
+		channels, scopes := nameArrays(names)
 		err := j.repeat(ctx, func(tx pgx.Tx) (bool, error) {
 			var deleted int64
 			err := tx.QueryRow(ctx, j.sql.trim, channels, scopes).Scan(&deleted)
@@ -263,8 +256,8 @@ func (j *janitor) work(ctx context.Context, page streamPage) error {
 			return err
 		}
 	}
-	for names := range slices.Chunk(page.remove, sweepRemoved) {
-		channels, scopes := split(names)
+	for names := range slices.Chunk(page.remove, sweepRemoveBatch) {
+		channels, scopes := nameArrays(names)
 		err := j.repeat(ctx, func(tx pgx.Tx) (bool, error) {
 			_, err := tx.Exec(ctx, j.sql.removeStreams, channels, scopes)
 			return false, err
@@ -276,8 +269,8 @@ func (j *janitor) work(ctx context.Context, page streamPage) error {
 	return nil
 }
 
-// split turns names into two arrays for unnest.
-func split(names []backlog.StreamName) (channels, scopes []string) {
+// nameArrays turns names into two arrays for unnest.
+func nameArrays(names []backlog.StreamName) (channels, scopes []string) {
 	for _, n := range names {
 		channels = append(channels, n.Channel)
 		scopes = append(scopes, n.Scope)
@@ -285,20 +278,20 @@ func split(names []backlog.StreamName) (channels, scopes []string) {
 	return channels, scopes
 }
 
-// repeat runs do in transactions of their own, each under the janitors' lock,
-// until it reports that there is no more.
+// repeat runs do until it returns false, each time in a new transaction under the
+// janitor lock.
 func (j *janitor) repeat(ctx context.Context, do func(pgx.Tx) (more bool, err error)) error {
-	// READ COMMITTED whatever the role's default: a row that changed meanwhile is
-	// looked at again instead of failing the transaction.
+	// Under READ COMMITTED a concurrently updated row is rechecked instead of causing a
+	// serialization failure.
 	options := pgx.TxOptions{IsoLevel: pgx.ReadCommitted, AccessMode: pgx.ReadWrite}
 	for more := true; more; {
 		err := pgx.BeginTxFunc(ctx, j.pool, options, func(tx pgx.Tx) error {
-			var mine bool
-			err := tx.QueryRow(ctx, j.sql.lock, j.schema).Scan(&mine)
+			var acquired bool
+			err := tx.QueryRow(ctx, j.sql.lock, j.schema).Scan(&acquired)
 			if err != nil {
 				return err
 			}
-			if !mine {
+			if !acquired {
 				return errOtherJanitor
 			}
 			more, err = do(tx)

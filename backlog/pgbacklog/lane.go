@@ -8,20 +8,19 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// A lane holds everything for one stream that the batch could not have, or whose
-// newest outcome is unknown. It is in the committer's lanes from its first item
-// on until it is empty or the batch takes the stream again; meanwhile it is in
-// ready, or running, or pausing.
+// A lane queues all items of a stream that is locked or has an item with an unknown
+// outcome. It exists until it is empty or the stream returns to the shared queue. At any
+// time it is parked, ready, running or backing off.
 type lane struct {
-	line
+	queue
 	stream backlog.StreamName
-	load   load
-	// free is true while its newest transaction did not wait in vain.
-	free bool
+	usage  usage
+	// unlocked is true if the lane's latest transaction acquired the stream's lock.
+	unlocked bool
 }
 
-// openLanesLocked ends the batch's flight, gives the streams of items that it put
-// back lanes, and moves everything for them there.
+// openLanesLocked finishes the in-flight batch. It moves the streams of the requeued
+// items to lanes and schedules the parked lanes.
 func (c *committer) openLanesLocked(items []*item) {
 	parked := c.parkedLanesLocked()
 	c.inFlight = nil
@@ -38,8 +37,8 @@ func (c *committer) openLanesLocked(items []*item) {
 	}
 }
 
-// parkedLanesLocked returns the lanes that must not have a turn before the
-// batch's transaction has ended, since it carries items of their streams.
+// parkedLanesLocked returns the lanes that must not run yet, because the in-flight batch
+// contains earlier items of their streams.
 func (c *committer) parkedLanesLocked() (parked []*lane) {
 	for _, it := range c.inFlight {
 		if l := c.lanes[it.publication.Stream]; l != nil && !slices.Contains(parked, l) {
@@ -49,7 +48,7 @@ func (c *committer) parkedLanesLocked() (parked []*lane) {
 	return parked
 }
 
-// openLaneLocked gives a stream that has none a lane.
+// openLaneLocked creates a lane and schedules it, unless it must be parked.
 func (c *committer) openLaneLocked(stream backlog.StreamName) *lane {
 	l := &lane{stream: stream}
 	c.lanes[stream] = l
@@ -59,13 +58,13 @@ func (c *committer) openLaneLocked(stream backlog.StreamName) *lane {
 	return l
 }
 
-// fillLanesLocked moves what waits in the batch for streams that have lanes to
-// these. What is in a lane already came later: a lane is opened with what waits.
+// fillLanesLocked moves items from the shared queue to their streams' lanes. They go to
+// the front, because anything already in a lane was submitted later.
 func (c *committer) fillLanesLocked() {
-	for it := c.batch.waiting.back; it != nil; {
+	for it := c.shared.waiting.back; it != nil; {
 		prev := it.prev
 		if l := c.lanes[it.publication.Stream]; l != nil {
-			c.batch.waiting.remove(it)
+			c.shared.waiting.remove(it)
 			c.enterLaneLocked(it, l)
 			l.waiting.pushFront(it)
 		}
@@ -73,7 +72,7 @@ func (c *committer) fillLanesLocked() {
 	}
 }
 
-// joinLaneLocked puts an item of no list at the end of a lane.
+// joinLaneLocked appends an unlinked item to a lane.
 func (c *committer) joinLaneLocked(it *item, l *lane) {
 	c.enterLaneLocked(it, l)
 	l.waiting.pushBack(it)
@@ -81,46 +80,44 @@ func (c *committer) joinLaneLocked(it *item, l *lane) {
 
 func (c *committer) enterLaneLocked(it *item, l *lane) {
 	it.lane = l
-	c.laned.add(it)
-	l.load.add(it)
+	c.inLanes.add(it)
+	l.usage.add(it)
 }
 
 func (c *committer) leaveLaneLocked(it *item) {
-	c.laned.remove(it)
-	it.lane.load.remove(it)
+	c.inLanes.remove(it)
+	it.lane.usage.remove(it)
 	it.lane = nil
 }
 
-// closeLaneLocked gives what waits in a lane back to the batch. It goes to the
-// front, having waited longer than the rest; of its stream there is nothing else
-// in the batch.
+// closeLaneLocked moves a lane's items to the front of the shared queue. They have
+// waited longest, and the shared queue has no other items of their stream.
 func (c *committer) closeLaneLocked(l *lane) {
 	delete(c.lanes, l.stream)
 	for it := l.waiting.back; it != nil; it = l.waiting.back {
 		l.waiting.remove(it)
 		c.leaveLaneLocked(it)
-		c.batch.waiting.pushFront(it)
+		c.shared.waiting.pushFront(it)
 	}
-	if c.batch.waiting.len > 0 {
+	if c.shared.waiting.len > 0 {
 		c.batchWork.Signal()
 	}
 }
 
-// readyLocked puts a lane behind the others that wait for a turn.
+// readyLocked schedules a lane, round-robin.
 func (c *committer) readyLocked(l *lane) {
 	c.ready = append(c.ready, l)
 	c.laneWork.Signal()
 }
 
-// runLanes gives turns to lanes, one transaction each, until the committer is
-// stopped.
+// runLanes is a lane worker. It runs one transaction per scheduled lane until stop.
 func (c *committer) runLanes(ctx context.Context) {
 	for l := c.nextLane(); l != nil; l = c.nextLane() {
 		c.commitLane(ctx, l)
 	}
 }
 
-// nextLane waits for a lane that is ready; nil: stopped.
+// nextLane waits for a ready lane. It returns nil after stop.
 func (c *committer) nextLane() *lane {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -136,52 +133,52 @@ func (c *committer) nextLane() *lane {
 	return l
 }
 
-// commitLane runs one transaction of a lane and decides what becomes of it.
+// commitLane runs one transaction and then closes or reschedules the lane.
 func (c *committer) commitLane(ctx context.Context, l *lane) {
-	var taken []*item
+	var batch []*item
 	start := time.Now()
-	results, err := c.call(ctx, modeLane, func() (items []*item, lockTimeout time.Duration) {
-		taken, lockTimeout = c.takeUnderDeadlines(&l.line)
-		return taken, lockTimeout
+	results, err := c.runTx(ctx, modeLane, func() (items []*item, lockTimeout time.Duration) {
+		batch, lockTimeout = c.dequeueWithDeadlines(&l.queue)
+		return batch, lockTimeout
 	})
-	f, err := judge(err)
-	c.report(f, len(taken), err)
+	outcome, err := classifyTxError(err)
+	c.logOutcome(outcome, len(batch), err)
 
-	var settled answers
+	var settled completions
 	c.mu.Lock()
-	again := c.settleLocked(&settled, &l.line, taken, results, f, err)
-	if elsewhere := heldElsewhere(err, l.stream); elsewhere != nil && len(again) == 1 {
-		c.moveCallLocked(&settled, again[0], *elsewhere)
-		again, f = nil, fateCommitted // of this stream it has the lock
-		l.learn(f, 0)
+	retry := c.settleLocked(&settled, &l.queue, batch, results, outcome, err)
+	if other := otherLockedStream(err, l.stream); other != nil && len(retry) == 1 {
+		c.moveOperationLocked(&settled, retry[0], *other)
+		retry, outcome = nil, txCommitted // this lane's own lock was acquired
+		l.recordOutcome(outcome, 0)
 	}
 	switch {
-	case f == fateCommitted && len(taken) > 0:
-		l.free = true
-		delete(c.heldUntil, l.stream)
-	case lockedByRow(err):
-		l.free = false
-		c.noteHeldLocked(l.stream, time.Now())
+	case outcome == txCommitted && len(batch) > 0:
+		l.unlocked = true
+		delete(c.lockedUntil, l.stream)
+	case isStreamLockTimeout(err):
+		l.unlocked = false
+		c.recordContentionLocked(l.stream, time.Now())
 	}
-	c.putBackLocked(&l.line, again)
-	c.expireLocked(&settled, &l.line, time.Now()) // there may be no connection for a long time
+	c.requeueLocked(&l.queue, retry)
+	c.expireLocked(&settled, &l.queue, time.Now()) // dequeue is not reached while there is no connection
 	c.mu.Unlock()
-	// Before the batch may commit what follows: callers of one stream are answered
-	// in its order.
+	// Deliver results before the shared queue can commit later items, so that the
+	// stream's callbacks run in order.
 	settled.deliver()
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	first := l.waiting.front
 	switch {
-	case first == nil, len(again) == 0 && f == fateCommitted && !first.unresolved && l.limit == 0 && !l.waiting.hasCall():
+	case first == nil, len(retry) == 0 && outcome == txCommitted && !first.unresolved && l.limit == 0 && !l.waiting.hasOperation():
 		c.closeLaneLocked(l)
 	default:
-		c.readyAfterLocked(l, l.pause(time.Since(start)))
+		c.readyAfterLocked(l, l.backoff(time.Since(start)))
 	}
 }
 
-// readyAfterLocked gives a lane its next turn no sooner than after d.
+// readyAfterLocked schedules a lane after the delay d.
 func (c *committer) readyAfterLocked(l *lane, d time.Duration) {
 	if d <= 0 {
 		c.readyLocked(l)
@@ -194,20 +191,18 @@ func (c *committer) readyAfterLocked(l *lane, d time.Duration) {
 	})
 }
 
-// minLaneTimeout is what a lane's turn waits for its stream however many lanes
-// there are.
 const minLaneTimeout = 10 * time.Millisecond
 
-// laneTimeout is the longest wait of a lane's turn for its stream, 0 for any:
-// the shorter the more lanes wait for a turn, so that one whose stream is free
-// again has it about as soon as if they were few.
+// laneTimeout returns a lane's row lock timeout, or 0 for the default. It shrinks as
+// more lanes wait, so that a full round takes roughly constant time and an unlocked
+// stream is served promptly.
 func (c *committer) laneTimeout() time.Duration {
 	c.mu.Lock()
-	behind := len(c.ready)
+	waiting := len(c.ready)
 	c.mu.Unlock()
-	if behind == 0 {
+	if waiting == 0 {
 		return 0
 	}
-	share := time.Duration(c.lockTimeout.Load()) * time.Duration(c.cfg.Lanes) / time.Duration(c.cfg.Lanes+behind)
+	share := time.Duration(c.lockTimeout.Load()) * time.Duration(c.cfg.Lanes) / time.Duration(c.cfg.Lanes+waiting)
 	return max(share, minLaneTimeout)
 }

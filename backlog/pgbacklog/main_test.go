@@ -1,24 +1,320 @@
 package pgbacklog
 
 import (
+	"context"
+	"errors"
 	"fmt"
+	"log/slog"
 	"os"
+	"slices"
+	"sync"
 	"testing"
+	"time"
 
+	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func TestMain(m *testing.M) { os.Exit(run(m)) }
 
 func run(m *testing.M) int {
 	code := pgtest.Run(m)
-	// Whatever a store, a migration or a test started must have ended. pgx closes
-	// an abandoned connection within seconds, which Find waits for.
+	// pgx closes abandoned connections in the background, which Find waits for briefly.
 	if err := goleak.Find(); err != nil && code == 0 {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
 	}
 	return code
+}
+
+// newSchema returns the URL of a new, migrated database.
+func newSchema(t testing.TB) string {
+	t.Helper()
+	return migrated(t, pgtest.NewDatabase(t))
+}
+
+func migrated(t testing.TB, url string) string {
+	t.Helper()
+	require.NoError(t, Migrate(context.Background(), url, DefaultSchema, discard))
+	return url
+}
+
+// startStore runs a store until the test ends. tune can adjust the committer's limits.
+func startStore(t testing.TB, url string, tune ...func(*committerConfig)) *Store {
+	t.Helper()
+	return openStoreOn(t, Config{URL: url}, tune...).Store
+}
+
+// expectDeadlineExceeded collects the results of runConcurrently and returns an error
+// unless all are context.DeadlineExceeded.
+func expectDeadlineExceeded(results chan error) error {
+	var errs []error
+	for range cap(results) {
+		if err := <-results; !errors.Is(err, context.DeadlineExceeded) {
+			errs = append(errs, fmt.Errorf("got %w, want DeadlineExceeded", err))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+func requireErrorIsOneOf(t *testing.T, err error, targets ...error) {
+	t.Helper()
+	matches := func(target error) bool { return errors.Is(err, target) }
+	require.True(t, slices.ContainsFunc(targets, matches), "got %v, want one of %v", err, targets)
+}
+
+// requireCode checks that err has the given SQLSTATE.
+func requireCode(t *testing.T, err error, code string) {
+	t.Helper()
+	require.True(t, hasCode(err, code), "got %v, want SQLSTATE %s", err, code)
+}
+
+// retryIfUnknown calls do with growing timeouts while it returns ErrOutcomeUnknown. That
+// is a legitimate result when a busy machine delays the server's response beyond the
+// margin before the deadline.
+func retryIfUnknown(timeout time.Duration, do func(timeout time.Duration) error) error {
+	for {
+		err := do(timeout)
+		if !errors.Is(err, backlog.ErrOutcomeUnknown) || timeout > 10*time.Second {
+			return err
+		}
+		timeout += timeout / 2
+	}
+}
+
+func publication(scope, payload string) backlog.Publication {
+	return backlog.Publication{Stream: backlog.StreamName{Channel: "c", Scope: scope}, Payload: []byte(payload)}
+}
+
+func keyed(p backlog.Publication, key string) backlog.Publication {
+	p.IdempotencyKey = key
+	return p
+}
+
+func mustPublish(t testing.TB, s *Store, p backlog.Publication) backlog.Outcome {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	defer cancel()
+	o, err := backlog.Publish(ctx, s, p)
+	require.NoError(t, err)
+	return o
+}
+
+// pending is a publication that was submitted.
+type pending struct {
+	done    chan struct{}
+	outcome backlog.Outcome
+	err     error
+}
+
+func submit(ctx context.Context, s *Store, p backlog.Publication) *pending {
+	r := &pending{done: make(chan struct{})}
+	s.Submit(ctx, p, func(o backlog.Outcome, err error) {
+		r.outcome, r.err = o, err
+		close(r.done)
+	})
+	return r
+}
+
+func (r *pending) wait(t testing.TB) (backlog.Outcome, error) {
+	t.Helper()
+	select {
+	case <-r.done:
+		return r.outcome, r.err
+	case <-time.After(testenv.Timeout):
+		t.Fatal("timed out waiting for a publish result")
+		return backlog.Outcome{}, nil
+	}
+}
+
+func (r *pending) must(t testing.TB) backlog.Outcome {
+	t.Helper()
+	o, err := r.wait(t)
+	require.NoError(t, err)
+	return o
+}
+
+func (r *pending) waiting() bool {
+	select {
+	case <-r.done:
+		return false
+	default:
+		return true
+	}
+}
+
+// storedPayloads returns the payloads of a stream's current epoch, in order, and checks
+// that their sequence numbers are contiguous.
+func storedPayloads(t testing.TB, conn *pgx.Conn, scope string) []string {
+	t.Helper()
+	rows, err := conn.Query(t.Context(), `select f.sequence, convert_from(f.payload, 'UTF8')
+		from fanfare.streams s join fanfare.channel_frames f using (stream_id)
+		where s.channel = 'c' and s.scope = $1 order by f.sequence`, scope)
+	require.NoError(t, err)
+	var payloads []string
+	var sequence int64
+	var payload string
+	_, err = pgx.ForEachRow(rows, []any{&sequence, &payload}, func() error {
+		payloads = append(payloads, payload)
+		if int(sequence) != len(payloads) {
+			return fmt.Errorf("sequence %d of %s follows %d", sequence, scope, len(payloads)-1)
+		}
+		return nil
+	})
+	require.NoError(t, err)
+	return payloads
+}
+
+// publishAll calls publish n times on each of callers goroutines and joins their errors.
+func publishAll(ctx context.Context, callers, n int, publish func(ctx context.Context, caller, i int) error) error {
+	var wg sync.WaitGroup
+	errs := make([]error, callers)
+	for caller := range callers {
+		wg.Go(func() {
+			for i := range n {
+				if err := publish(ctx, caller, i); err != nil {
+					errs[caller] = fmt.Errorf("caller %d, frame %d: %w", caller, i, err)
+					return
+				}
+			}
+		})
+	}
+	wg.Wait()
+	return errors.Join(errs...)
+}
+
+// testStore is a running Store with access to its database.
+type testStore struct {
+	*Store
+	url  string
+	stop func() // ends Run and closes; may be called twice
+}
+
+// openStore opens a running store on a new database.
+func openStore(t *testing.T) *testStore {
+	t.Helper()
+	return openStoreOn(t, Config{URL: newSchema(t)})
+}
+
+// openStoreOn runs a store on a migrated schema, effectively without background sweeps.
+func openStoreOn(t testing.TB, cfg Config, tune ...func(*committerConfig)) *testStore {
+	t.Helper()
+	cfg.Logger = discard
+	cfg.JanitorInterval = 1000 * time.Hour
+	cfg.ConnectTimeout = testenv.Timeout
+	store, err := Open(t.Context(), cfg)
+	require.NoError(t, err)
+	for _, f := range tune {
+		f(&store.committer.cfg)
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	done := make(chan error, 1)
+	go func() { done <- store.Run(ctx) }()
+	stop := sync.OnceFunc(func() {
+		cancel()
+		select {
+		case err := <-done:
+			assert.NoError(t, err)
+		case <-time.After(testenv.Timeout):
+			t.Error("Run did not return")
+		}
+		store.Close()
+	})
+	t.Cleanup(stop)
+	return &testStore{Store: store, url: cfg.URL, stop: stop}
+}
+
+var discard = slog.New(slog.DiscardHandler)
+
+func migrate(t *testing.T, url, schema string) {
+	t.Helper()
+	require.NoError(t, Migrate(t.Context(), url, schema, discard))
+}
+
+// execute runs SQL on a new connection.
+func execute(t *testing.T, url string, sql string, args ...any) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
+	defer cancel()
+	conn, err := pgx.Connect(ctx, url)
+	require.NoError(t, err)
+	defer conn.Close(ctx)
+	_, err = conn.Exec(ctx, sql, args...)
+	require.NoError(t, err)
+}
+
+// query returns a single value, using a new connection.
+func query[T any](t *testing.T, url string, sql string, args ...any) T {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
+	defer cancel()
+	conn, err := pgx.Connect(ctx, url)
+	require.NoError(t, err)
+	defer conn.Close(ctx)
+	var v T
+	require.NoError(t, conn.QueryRow(ctx, sql, args...).Scan(&v))
+	return v
+}
+
+// execute runs SQL in which "fanfare." stands for the store's schema.
+func (s *testStore) execute(t *testing.T, sql string, args ...any) {
+	t.Helper()
+	execute(t, s.url, qualify(s.cfg.Schema, sql), args...)
+}
+
+// sweep runs the janitor with no grace period.
+func (s *testStore) sweep(t *testing.T) {
+	t.Helper()
+	s.execute(t, `update fanfare.settings set grace = '0'`)
+	require.NoError(t, s.janitor.sweep(t.Context()))
+	s.execute(t, `update fanfare.settings set grace = default`)
+}
+
+// age backdates a stream, its frames and its keys by d.
+func (s *testStore) age(t *testing.T, stream backlog.StreamName, d time.Duration) {
+	t.Helper()
+	s.execute(t, `
+		with s as (update fanfare.streams set created = created - $3::interval, updated = updated - $3, closed_at = closed_at - $3
+		            where channel = $1 and scope = $2 returning stream_id),
+		k as (update fanfare.idempotency_keys set created = created - $3 where channel = $1 and scope = $2)
+		update fanfare.channel_frames f set created = f.created - $3 from s where f.stream_id = s.stream_id`,
+		stream.Channel, stream.Scope, d)
+}
+
+// lockStreams publishes to the streams in a transaction that it leaves open.
+func lockStreams(t testing.TB, conn *pgx.Conn, scopes ...string) {
+	t.Helper()
+	pgtest.Exec(t, conn, "begin")
+	for _, scope := range scopes {
+		pgtest.Exec(t, conn, `select fanfare.publish('c', $1, 'external')`, scope)
+	}
+}
+
+func closeStream(ctx context.Context, s *Store, scope string) error {
+	_, err := s.CloseStream(ctx, publication(scope, "").Stream, nil)
+	return err
+}
+
+func publishBatch(ctx context.Context, s *Store, payload string, scopes ...string) error {
+	var batch []backlog.Publication
+	for _, scope := range scopes {
+		batch = append(batch, publication(scope, payload))
+	}
+	_, err := s.PublishBatch(ctx, batch)
+	return err
+}
+
+// runConcurrently runs call on n goroutines and returns a channel of their results.
+func runConcurrently(n int, call func(i int) error) (done chan error) {
+	done = make(chan error, n)
+	for i := range n {
+		go func() { done <- call(i) }()
+	}
+	return done
 }

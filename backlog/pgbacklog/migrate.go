@@ -20,22 +20,20 @@ import (
 var migrationFiles embed.FS
 
 const (
-	// migrationLockTimeout bounds how long a migration waits for a table: while it
-	// waits, everybody who comes after it waits too.
+	// migrationLockTimeout is short because a waiting migration blocks all later queries
+	// on the table.
 	migrationLockTimeout = 2 * time.Second
-	// migrationRetryTime is how long a migration that could not get a lock is
-	// tried again.
+	// migrationRetryTime limits the retries after lock timeouts.
 	migrationRetryTime = 2 * time.Minute
 )
 
-// Migrate creates the schema or brings it to this binary's version. It is safe
-// to run while other replicas start or serve: starts wait for each other, and
-// migrations only add. A newer schema that lists this binary is left alone.
+// Migrate creates the schema or upgrades it to this binary's version. It is safe while
+// other replicas start or serve, because migrations are serialized and additive. A newer
+// schema that is compatible with this binary is left unchanged.
 //
-// url must lead to PostgreSQL directly, since the lock that concurrent starts
-// wait for belongs to a session. The role must own the schema or be allowed to
-// create it. A server that cannot be reached, or is lost meanwhile, is
-// backlog.ErrUnavailable. logger may be nil.
+// url must point directly to PostgreSQL, since migrations use a session-level lock. The
+// role must own the schema or be allowed to create it. Connection failures wrap
+// backlog.ErrUnavailable. An empty schema means DefaultSchema, and logger may be nil.
 func Migrate(ctx context.Context, url, schema string, logger *slog.Logger) error {
 	cfg := Config{URL: url, Schema: schema, Logger: logger}.withDefaults()
 	if err := cfg.validate(); err != nil {
@@ -46,7 +44,7 @@ func Migrate(ctx context.Context, url, schema string, logger *slog.Logger) error
 		return err
 	}
 	if err := checkDirect(ctx, connConfig, cfg.Logger); err != nil {
-		return unlessLost(err)
+		return classifyStartupError(err)
 	}
 	db := stdlib.OpenDB(*connConfig)
 	defer db.Close()
@@ -63,15 +61,14 @@ func Migrate(ctx context.Context, url, schema string, logger *slog.Logger) error
 		return struct{}{}, err
 	}, backoff.WithBackOff(wait), backoff.WithMaxElapsedTime(migrationRetryTime))
 	if err != nil {
-		return fmt.Errorf("migrate schema %q: %w", cfg.Schema, explainMigration(cfg.Schema, unlessLost(err)))
+		return fmt.Errorf("migrate schema %q: %w", cfg.Schema, explainMigration(cfg.Schema, classifyStartupError(err)))
 	}
 	return nil
 }
 
-// migrationConfig makes every session of the migration see Fanfare's schema and
-// nothing else: migrations use unqualified names, and the functions that they
-// create keep this search_path. pg_temp is named because it would be searched
-// first otherwise, and a caller's temporary table would stand for the schema's.
+// migrationConfig restricts search_path to the target schema. Migrations use unqualified
+// names, and the functions they create capture this path. pg_temp is listed last;
+// otherwise a caller's temporary tables would shadow the schema's.
 func migrationConfig(cfg Config) (*pgx.ConnConfig, error) {
 	config, err := pgx.ParseConfig(cfg.URL)
 	if err != nil {
@@ -83,14 +80,14 @@ func migrationConfig(cfg Config) (*pgx.ConnConfig, error) {
 	config.RuntimeParams["application_name"] = applicationName("migrate", cfg.Instance)
 	pinEncoding(config)
 	config.RuntimeParams["search_path"] = pgx.Identifier{cfg.Schema}.Sanitize() + ", pg_temp"
-	// A role's own settings must not end a migration half-way.
+	// The role's timeouts must not abort a migration.
 	config.RuntimeParams["statement_timeout"] = "0"
 	config.RuntimeParams["lock_timeout"] = "0"
 	config.RuntimeParams["idle_in_transaction_session_timeout"] = "0"
 	return config, nil
 }
 
-// checkDirect checks the server, and that no pooler stands before it.
+// checkDirect runs checkServer and rejects connections through a pooler.
 func checkDirect(ctx context.Context, config *pgx.ConnConfig, logger *slog.Logger) error {
 	conn, err := pgx.ConnectConfig(ctx, config)
 	if err != nil {
@@ -105,13 +102,13 @@ func checkDirect(ctx context.Context, config *pgx.ConnConfig, logger *slog.Logge
 		return explainConnect(err)
 	}
 	if pid != conn.PgConn().PID() {
-		return errors.New("a connection pooler stands before PostgreSQL; migrations need the direct URL, because a pooler may hand their session's lock to others")
+		return errors.New("cannot migrate through a connection pooler, because migrations hold a session-level lock; use a direct PostgreSQL URL")
 	}
 	return nil
 }
 
-// migrateOnce runs what migrations are missing, each in a transaction of its
-// own, under the lock that makes concurrent starts wait for each other.
+// migrateOnce applies the pending migrations under the migration lock, one transaction
+// each.
 func migrateOnce(ctx context.Context, db *sql.DB, cfg Config) (err error) {
 	if err := lockMigrations(ctx, db, cfg.Schema); err != nil {
 		return err
@@ -127,8 +124,8 @@ func migrateOnce(ctx context.Context, db *sql.DB, cfg Config) (err error) {
 	if err != nil {
 		return err
 	}
-	// goose's own locker comes after it has created its table, and before the
-	// schema exists that table would be a temporary one.
+	// goose's own locker is not used: it locks only after creating the version table,
+	// which would end up in pg_temp if the schema did not exist yet.
 	provider, err := goose.NewProvider(goose.DialectPostgres, db, files, goose.WithDisableGlobalRegistry(true))
 	if err != nil {
 		return err
@@ -142,13 +139,12 @@ func migrateOnce(ctx context.Context, db *sql.DB, cfg Config) (err error) {
 	return err
 }
 
-// migrationLockKey is an advisory lock's key, by schema. 2 tells it from the
-// schema's other advisory locks.
+// migrationLockKey is the advisory lock key for schema $1. The seed 2 distinguishes it
+// from the schema's other advisory locks.
 const migrationLockKey = `hashtextextended($1, 2)`
 
-// lockMigrations asks again and again instead of waiting in the server: a
-// session that waits there holds a snapshot, for which a concurrent index build
-// waits.
+// lockMigrations polls for the lock. A blocked session would hold a snapshot, which
+// CREATE INDEX CONCURRENTLY in the running migration would wait for.
 func lockMigrations(ctx context.Context, db *sql.DB, schema string) error {
 	wait := backoff.NewExponentialBackOff()
 	wait.InitialInterval, wait.MaxInterval = 20*time.Millisecond, time.Second
@@ -158,7 +154,7 @@ func lockMigrations(ctx context.Context, db *sql.DB, schema string) error {
 		if err != nil || locked {
 			return err
 		}
-		if !pause(ctx, wait.NextBackOff()) {
+		if !sleep(ctx, wait.NextBackOff()) {
 			return fmt.Errorf("another migration of the schema is running: %w", ctx.Err())
 		}
 	}
@@ -169,9 +165,8 @@ func unlockMigrations(ctx context.Context, db *sql.DB, schema string) error {
 	return err
 }
 
-// needsMigration is false if the schema has this binary's version, or a newer one
-// that lists this binary: then a role without rights to change it may go on. One
-// that does not list it is an error.
+// needsMigration reports whether the schema is older than this binary. If it is not,
+// Migrate needs no DDL privileges. An incompatible newer schema is an error.
 func needsMigration(ctx context.Context, db *sql.DB, cfg Config) (bool, error) {
 	var settings schemaSettings
 	err := withConn(ctx, db, func(conn *pgx.Conn) (err error) {
@@ -187,7 +182,7 @@ func needsMigration(ctx context.Context, db *sql.DB, cfg Config) (bool, error) {
 	return false, versionError(cfg.Schema, settings.version, settings.oldestBinary)
 }
 
-// withConn lends the driver's connection.
+// withConn calls do with the underlying pgx connection.
 func withConn(ctx context.Context, db *sql.DB, do func(*pgx.Conn) error) error {
 	conn, err := db.Conn(ctx)
 	if err != nil {
@@ -197,9 +192,8 @@ func withConn(ctx context.Context, db *sql.DB, do func(*pgx.Conn) error) error {
 	return conn.Raw(func(driver any) error { return do(driver.(*stdlib.Conn).Conn()) })
 }
 
-// createSchema creates the schema if it does not exist: IF NOT EXISTS alone would
-// ask for the right to create it all the same. From then on the session gives up
-// a lock that it does not get.
+// createSchema creates the schema if needed and sets the session's lock_timeout. It
+// avoids IF NOT EXISTS, which requires the CREATE privilege even if the schema exists.
 func createSchema(ctx context.Context, db *sql.DB, schema string) error {
 	var exists bool
 	err := db.QueryRowContext(ctx, `select exists (select from pg_namespace where nspname = $1)`, schema).Scan(&exists)
@@ -215,20 +209,20 @@ func createSchema(ctx context.Context, db *sql.DB, schema string) error {
 	err = db.QueryRowContext(ctx, `select coalesce(current_schema(), ''), set_config('lock_timeout', $1, false)`,
 		fmt.Sprintf("%dms", migrationLockTimeout.Milliseconds())).Scan(&current, new(string))
 	if err == nil && current != schema {
-		// A role that may not use the schema would migrate its temporary one.
-		return fmt.Errorf("the role may not use schema %q; migrate as its owner", schema)
+		// Without USAGE on the schema, search_path would fall through to pg_temp.
+		return fmt.Errorf("permission denied for schema %q; migrate as its owner", schema)
 	}
 	return err
 }
 
-// explainMigration says what to do about an error of a migration.
+// explainMigration adds a remedy to a migration error.
 func explainMigration(schema string, err error) error {
 	switch {
 	case hasCode(err, codeInsufficientPrivilege):
-		return fmt.Errorf("the role may not create or change the schema; migrate as its owner, or run as the database's owner: "+
+		return fmt.Errorf("permission denied to create or change the schema; migrate as its owner, or run as the database's owner: "+
 			"CREATE SCHEMA %s AUTHORIZATION <role>: %w", pgx.Identifier{schema}.Sanitize(), err)
 	case hasCode(err, codeLockNotAvailable):
-		return fmt.Errorf("other transactions hold the schema's tables; end them and try again: %w", err)
+		return fmt.Errorf("schema tables are locked by other transactions; end them and retry: %w", err)
 	}
 	return err
 }

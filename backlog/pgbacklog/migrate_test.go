@@ -2,13 +2,11 @@ package pgbacklog
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io/fs"
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/assert"
@@ -19,30 +17,19 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// TestSchemaVersion: the binary's version is its newest migration's, and that is
-// what the migrations record.
-func TestSchemaVersion(t *testing.T) {
+func TestMigrate_RecordsSchemaVersion(t *testing.T) {
 	t.Parallel()
 	files, err := fs.Glob(migrationFiles, "migrations/*.sql")
-	if err != nil || len(files) == 0 {
-		t.Fatalf("migrations: %v, %v", files, err)
-	}
-	if newest := fmt.Sprintf("migrations/%05d_", schemaVersion); !strings.HasPrefix(files[len(files)-1], newest) {
-		t.Errorf("the newest migration is %s, but schemaVersion is %d", files[len(files)-1], schemaVersion)
-	}
+	require.NoError(t, err)
+	require.NotEmpty(t, files)
+	require.True(t, strings.HasPrefix(files[len(files)-1], fmt.Sprintf("migrations/%05d_", schemaVersion)))
 	u := pgtest.NewDatabase(t)
 	migrate(t, u, "")
-	if v := query[int](t, u, "select schema_version from fanfare.settings"); v != schemaVersion {
-		t.Errorf("the migrated schema says version %d, want %d", v, schemaVersion)
-	}
-	if v := query[int](t, u, "select max(version_id) from fanfare.goose_db_version"); v != schemaVersion {
-		t.Errorf("the last applied migration is %d, want %d", v, schemaVersion)
-	}
+	require.Equal(t, schemaVersion, query[int](t, u, "select schema_version from fanfare.settings"))
+	require.Equal(t, schemaVersion, query[int](t, u, "select max(version_id) from fanfare.goose_db_version"))
 }
 
-// TestConcurrentMigrations: replicas that start together on an empty database
-// all come up.
-func TestConcurrentMigrations(t *testing.T) {
+func TestMigrate_Concurrent(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
 	schemas := []string{"fanfare", "other", `We"ird; -- 'x' %s $1 é😀`, `back\slash "fanfare."`}
@@ -55,37 +42,27 @@ func TestConcurrentMigrations(t *testing.T) {
 	wg.Wait()
 	for _, schema := range schemas {
 		table := pgx.Identifier{schema, "settings"}.Sanitize()
-		if n := query[int](t, u, "select count(*) from "+table); n != 1 {
-			t.Errorf("schema %q has %d rows of settings, want 1", schema, n)
-		}
-		if c := query[string](t, u, "select notify_channel from "+table); c != "fanfare_"+schema {
-			t.Errorf("schema %q has notify channel %q", schema, c)
-		}
+		require.Equal(t, 1, query[int](t, u, "select count(*) from "+table), schema)
+		require.Equal(t, "fanfare_"+schema, query[string](t, u, "select notify_channel from "+table), schema)
 	}
-	if n := query[int](t, u, "select count(*) from pg_class where relnamespace = 'public'::regnamespace"); n != 0 {
-		t.Errorf("%d objects were made outside the schemas", n)
-	}
-	if n := query[int](t, u, "select count(*) from pg_locks where locktype = 'advisory' and database = (select oid from pg_database where datname = current_database())"); n != 0 {
-		t.Errorf("%d advisory locks are still held", n)
-	}
+	require.Zero(t, query[int](t, u, "select count(*) from pg_class where relnamespace = 'public'::regnamespace"))
+	testenv.Eventually(t, "the advisory locks to be released", func() bool {
+		return query[int](t, u, "select count(*) from pg_locks where locktype = 'advisory' and database = (select oid from pg_database where datname = current_database())") == 0
+	})
 }
 
-// TestLongSchemaNames: a name whose notify channel would be cut is refused
-// before anything is created; the longest one that fits works.
-func TestLongSchemaNames(t *testing.T) {
+func TestMigrate_SchemaNameLength(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
 	long := strings.Repeat("s", 50)
-	wantError(t, Migrate(t.Context(), u, long, discard), "notify channel of 64 bytes", "at most 49")
-	if n := query[int](t, u, "select count(*) from pg_namespace where nspname like 's%s'"); n != 0 {
-		t.Error("the refused schema was created")
-	}
+	requireErrorContains(t, Migrate(t.Context(), u, long, discard), "notify channel of 64 bytes", "at most 49")
+	require.Zero(t, query[int](t, u, "select count(*) from pg_namespace where nspname like 's%s'"))
 	migrate(t, u, long[1:])
-	checkWorks(t, Config{URL: u, Schema: long[1:]})
+	exerciseStore(t, Config{URL: u, Schema: long[1:]})
 }
 
-// checkWorks uses every part of a store.
-func checkWorks(t *testing.T, cfg Config) *testStore {
+// exerciseStore opens a store and runs each kind of query on it.
+func exerciseStore(t *testing.T, cfg Config) *testStore {
 	t.Helper()
 	s := openStoreOn(t, cfg)
 	stream := backlog.StreamName{Channel: "works"}
@@ -93,100 +70,89 @@ func checkWorks(t *testing.T, cfg Config) *testStore {
 	pgtest.Exec(t, listener, "listen "+pgx.Identifier{s.NotifyChannel()}.Sanitize())
 	for want := uint64(1); want <= 3; want++ {
 		o, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream, Payload: []byte("x")})
-		if err != nil || o.Position.Sequence != want {
-			t.Fatalf("published at %s, %v", o.Position, err)
-		}
+		require.NoError(t, err)
+		require.Equal(t, want, o.Position.Sequence)
 	}
-	if _, err := listener.WaitForNotification(t.Context()); err != nil {
-		t.Errorf("no announcement: %v", err)
-	}
+	_, err := listener.WaitForNotification(t.Context())
+	assert.NoError(t, err)
 	result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: stream, MaxFrames: 5, MaxBytes: 5}})
-	if err != nil || len(result.Streams[0].Frames) != 3 {
-		t.Errorf("loaded %v, %v", result, err)
-	}
+	assert.NoError(t, err)
+	assert.Len(t, result.Streams[0].Frames, 3)
 	page, err := s.ReadPage(t.Context(), result.Origin, backlog.PageRequest{Stream: stream, MaxFrames: 5, MaxBytes: 5})
-	if err != nil || len(page.Frames) != 3 {
-		t.Errorf("read %v, %v", page, err)
-	}
+	assert.NoError(t, err)
+	assert.Len(t, page.Frames, 3)
 	states, err := s.ListStreams(t.Context(), "", backlog.StreamName{}, 10)
-	if err != nil || len(states) != 1 {
-		t.Errorf("listed %v, %v", states, err)
-	}
-	if keys, err := s.AnnouncementKeys(t.Context()); err != nil || len(keys) != 1 {
-		t.Errorf("%d keys, %v", len(keys), err)
-	}
+	assert.NoError(t, err)
+	assert.Len(t, states, 1)
+	keys, err := s.AnnouncementKeys(t.Context())
+	assert.NoError(t, err)
+	assert.Len(t, keys, 1)
 	_, err = s.CloseStream(t.Context(), stream, nil)
 	assert.NoError(t, err)
 	assert.NoError(t, s.janitor.sweep(t.Context()))
 	return s
 }
 
-func TestOddSchemaNames(t *testing.T) {
+func TestMigrate_QuotesSchemaNames(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
 	for _, schema := range []string{`a"b`, `Fanfare`, `public`, `select`, `"; drop schema fanfare; --`, "a.b", "😀", " ", "fanfare.x", "user"} {
 		migrate(t, u, schema)
-		checkWorks(t, Config{URL: u, Schema: schema}).stop()
+		exerciseStore(t, Config{URL: u, Schema: schema}).stop()
 	}
 }
 
-// TestTwoSchemas: installations in one database see nothing of each other.
-func TestTwoSchemas(t *testing.T) {
+func TestMigrate_SchemasAreIndependent(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
 	migrate(t, u, "fanfare")
 	migrate(t, u, "second")
-	checkWorks(t, Config{URL: u, Schema: "second"})
+	exerciseStore(t, Config{URL: u, Schema: "second"})
 	first := openStoreOn(t, Config{URL: u})
 	states, err := first.ListStreams(t.Context(), "", backlog.StreamName{}, 10)
-	if err != nil || len(states) != 0 {
-		t.Errorf("the first schema has streams of the second: %v, %v", states, err)
-	}
-	checkWorks(t, Config{URL: u})
+	require.NoError(t, err)
+	require.Empty(t, states)
+	exerciseStore(t, Config{URL: u})
 	a, err := first.AnnouncementKeys(t.Context())
 	require.NoError(t, err)
 	b, err := openStoreOn(t, Config{URL: u, Schema: "second"}).AnnouncementKeys(t.Context())
 	require.NoError(t, err)
-	if string(a[0].Secret) == string(b[0].Secret) {
-		t.Error("two schemas sign with the same key")
-	}
+	require.NotEqual(t, string(b[0].Secret), string(a[0].Secret))
 }
 
-// TestMigrationGivesWay: a migration that waits for a lock stops everybody who
-// comes after it, so it gives up soon and tries again.
-func TestMigrationGivesWay(t *testing.T) {
+// A waiting migration blocks later queries, so it must time out and retry.
+func TestMigrate_RetriesAfterLockTimeout(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
-	foreign := pgtest.Dial(t, u)
-	pgtest.Exec(t, foreign, "create schema fanfare")
-	pgtest.Exec(t, foreign, "begin")
-	pgtest.Exec(t, foreign, "create table fanfare.settings()")
+	external := pgtest.Dial(t, u)
+	pgtest.Exec(t, external, "create schema fanfare")
+	pgtest.Exec(t, external, "begin")
+	pgtest.Exec(t, external, "create table fanfare.settings()")
 	done := make(chan error, 1)
 	go func() { done <- Migrate(t.Context(), u, "", discard) }()
 	waits := func() bool {
 		return query[bool](t, u, `select exists (select from pg_stat_activity where datname = current_database()
 			and application_name = 'fanfare-migrate' and wait_event_type = 'Lock')`)
 	}
-	testenv.Eventually(t, "the migration waits", waits)
-	testenv.Eventually(t, "the migration gives way", func() bool { return !waits() })
-	pgtest.Exec(t, foreign, "rollback")
+	testenv.Eventually(t, "the migration to block", waits)
+	testenv.Eventually(t, "the lock timeout", func() bool { return !waits() })
+	pgtest.Exec(t, external, "rollback")
 	require.NoError(t, <-done)
 	openStoreOn(t, Config{URL: u})
 }
 
-func TestMigrateRefusesStandbys(t *testing.T) {
+func TestMigrate_RejectsStandby(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t)
 	u := server.URL("postgres")
 	migrate(t, u, "")
 	standby := server.Standby().URL("postgres")
 	for _, err := range []error{openError(t, Config{URL: standby}), Migrate(t.Context(), standby, "", discard)} {
-		wantError(t, err, "in recovery", "target_session_attrs=read-write")
+		requireErrorContains(t, err, "in recovery", "target_session_attrs=read-write")
 	}
 }
 
-// A role's defaults must not change what migrations and transactions do.
-func TestRoleDefaults(t *testing.T) {
+func TestStore_IgnoresDatabaseDefaults(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
 	execute(t, u, `do $$ begin
@@ -204,36 +170,34 @@ func TestRoleDefaults(t *testing.T) {
 		execute format('alter database %I set transform_null_equals = on', current_database());
 		end $$`)
 	migrate(t, u, "")
-	s := checkWorks(t, Config{URL: u})
+	s := exerciseStore(t, Config{URL: u})
 	for range 3 {
 		_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: backlog.StreamName{Channel: "again"}, IdempotencyKey: "k"})
 		assert.NoError(t, err)
 	}
-	// Read as LATIN1, the name's two bytes would be two characters, and another
-	// stream than the one that announcements and subscribers name.
+	// Interpreted as LATIN1, this name would identify a different stream.
 	name := backlog.StreamName{Channel: "é"}
 	_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: name, Headers: map[string]string{"é": "ü"}})
 	require.NoError(t, err)
-	if n := query[int](t, u, `select count(*) from fanfare.streams where convert_to(channel, 'UTF8') = decode('c3a9', 'hex')`); n != 1 {
-		t.Error("the name was converted")
-	}
+	require.Equal(t, 1, query[int](t, u, `select count(*) from fanfare.streams where convert_to(channel, 'UTF8') = decode('c3a9', 'hex')`))
 	got, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: name, MaxFrames: 1, MaxBytes: 1}})
-	if err != nil || len(got.Streams[0].Frames) != 1 || got.Streams[0].Frames[0].Headers["é"] != "ü" {
-		t.Errorf("loaded %+v, %v", got, err)
-	}
+	require.NoError(t, err)
+	require.Len(t, got.Streams[0].Frames, 1)
+	require.Equal(t, "ü", got.Streams[0].Frames[0].Headers["é"])
 }
 
-func TestMigrateEndsWithItsContext(t *testing.T) {
+func TestMigrate_Canceled(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
 	holder := pgtest.Dial(t, u)
 	pgtest.Exec(t, holder, `select pg_advisory_lock(`+migrationLockKey+`)`, DefaultSchema)
-	// Long enough to have connected, on a busy machine, too.
-	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	err := Migrate(ctx, u, "", discard)
-	if !errors.Is(err, ctx.Err()) || ctx.Err() == nil {
-		t.Errorf("got %v, want the context's error", err)
-	}
-	wantError(t, err, "another migration of the schema is running")
+	done := runConcurrently(1, func(int) error { return Migrate(ctx, u, "", discard) })
+	testenv.Eventually(t, "the migration to poll the lock", func() bool {
+		return pgtest.Query[bool](t, holder, `select exists (select from pg_stat_activity where datname = current_database()
+			and application_name = 'fanfare-migrate' and state = 'idle' and query like '%pg_try_advisory_lock%')`)
+	})
+	cancel()
+	require.ErrorIs(t, <-done, context.Canceled)
 }

@@ -17,8 +17,7 @@ import (
 // codeTooManyPolicies is raised by the schema's _set_policy.
 const codeTooManyPolicies = "FN005"
 
-// setBacklogWait bounds the wait for a transaction that has set a policy and not
-// ended, at start.
+// setBacklogWait limits the wait for the policy lock during Open.
 const setBacklogWait = 5 * time.Second
 
 const (
@@ -28,12 +27,11 @@ const (
 	setDefaultBacklogSQL = "select fanfare._set_default_backlog($1::bigint, $2::int)"
 )
 
-// errPoliciesLocked says why a policy could not be set.
-var errPoliciesLocked = errors.New("a transaction that has set a policy has not ended")
+var errPoliciesLocked = errors.New("timed out waiting for policies locked by another transaction")
 
-// SetPolicy implements backlog.Store. It waits for transactions of applications
-// that have set a policy and not ended, until ctx ends; if that has no deadline,
-// for 30 seconds at most, and then the error is backlog.ErrUnavailable.
+// SetPolicy implements backlog.Store. It waits for open transactions that have called
+// set_policy, until ctx ends. Without a deadline it fails with backlog.ErrUnavailable
+// after 30 s.
 func (s *Store) SetPolicy(ctx context.Context, p backlog.Policy) error {
 	if err := p.Validate(); err != nil {
 		return err
@@ -41,24 +39,22 @@ func (s *Store) SetPolicy(ctx context.Context, p backlog.Policy) error {
 	return s.committer.setPolicy(ctx, p)
 }
 
-// setPolicy sets a policy. It is retried when its outcome is unknown: setting it
-// again changes nothing.
-//
-// One caller at a time waits in the database, the others for their turn.
+// setPolicy is idempotent, so it retries after an unknown outcome. Only one caller at a
+// time waits in the database.
 func (c *committer) setPolicy(ctx context.Context, p backlog.Policy) error {
 	var frames *int64
 	if p.Backlog != nil {
 		n := int64(*p.Backlog)
 		frames = &n
 	}
-	bounded, cancel := withDefaultTimeout(ctx, c.cfg.RetryTimeout)
+	retryCtx, cancel := withDefaultTimeout(ctx, c.cfg.RetryTimeout)
 	defer cancel()
-	err := c.direct(bounded, c.policySlot, &item{call: &call{repeatable: true}}, func(ctx context.Context, conn *pgxpool.Conn, w waits) error {
+	err := c.runDirect(retryCtx, c.policySlot, &item{op: &operation{retryable: true}}, func(ctx context.Context, conn *pgxpool.Conn, w lockWaits) error {
 		var changed bool
 		err := c.transact(ctx, conn, w, []any{&changed}, c.setPolicySQL,
 			p.Channel, p.Prefix, frames, p.RetentionAge, p.StreamRetention, c.rowTimeoutMillis(w))
 		if hasCode(err, codeTooManyPolicies) {
-			return &refusedError{backlog.ErrTooManyPolicies}
+			return &rejectedError{backlog.ErrTooManyPolicies}
 		}
 		return err
 	})
@@ -68,15 +64,15 @@ func (c *committer) setPolicy(ctx context.Context, p backlog.Policy) error {
 // Policies implements backlog.Store.
 func (s *Store) Policies(ctx context.Context) ([]backlog.Policy, error) {
 	var policies []backlog.Policy
-	err := attempt(func() error {
-		// An error of Query is returned by CollectRows.
-		rows, _ := s.loading.Query(ctx, s.sql.policies)
+	err := retryRead(func() error {
+		// CollectRows also returns any error from Query.
+		rows, _ := s.loadPool.Query(ctx, s.sql.policies)
 		var err error
 		policies, err = pgx.CollectRows(rows, scanPolicy)
 		return err
 	})
 	if err != nil {
-		return nil, readError(ctx, "read the policies", err)
+		return nil, readError(ctx, "read policies", err)
 	}
 	slices.SortFunc(policies, backlog.ComparePolicies)
 	return policies, nil
@@ -105,15 +101,13 @@ func duration(n *int64) *time.Duration {
 	return &d
 }
 
-// setBacklog stores the configured default backlog, if there is one, and leaves
-// what else the schema's default policy sets.
+// setBacklog stores Config.Backlog, keeping the default policy's other fields.
 func (s *Store) setBacklog(ctx context.Context, conn *pgxpool.Conn) error {
 	if s.cfg.Backlog == nil {
 		return nil
 	}
 	var changed bool
-	// READ COMMITTED whatever the role's default: what another replica commits
-	// while this one waits for it must be seen.
+	// READ COMMITTED makes another replica's change visible after waiting for its lock.
 	err := pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{IsoLevel: pgx.ReadCommitted, AccessMode: pgx.ReadWrite}, func(tx pgx.Tx) error {
 		return tx.QueryRow(ctx, s.sql.setDefaultBacklog, *s.cfg.Backlog, setBacklogWait.Milliseconds()).Scan(&changed)
 	})
@@ -121,7 +115,7 @@ func (s *Store) setBacklog(ctx context.Context, conn *pgxpool.Conn) error {
 	switch {
 	case err == nil && !changed:
 	case err == nil:
-		s.logger.Info("the schema's default backlog was changed", "schema", s.cfg.Schema, "backlog", *s.cfg.Backlog)
+		s.logger.Info("default backlog changed", "schema", s.cfg.Schema, "backlog", *s.cfg.Backlog)
 	case hasCode(err, codeTooManyPolicies):
 		return fmt.Errorf("set the default backlog: %w; remove one, or start without a default backlog", backlog.ErrTooManyPolicies)
 	case hasCode(err, codeLockNotAvailable) || !errors.As(err, &pg):

@@ -1,11 +1,9 @@
 package pgbacklog
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"math/rand/v2"
 	"strings"
 	"testing"
@@ -18,23 +16,23 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// TestPolicyIsBoundsOf: the schema resolves policies as backlog.BoundsOf does,
-// which other parts of a replica use.
-func TestPolicyIsBoundsOf(t *testing.T) {
+// The SQL and Go implementations of policy resolution must agree.
+func TestPolicy_MatchesBoundsOf(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	conn := pgtest.Dial(t, s.url)
 	letters := []string{"a", "b", "A", "é", "e\u0301", "日", "😀", "%", "_", `\`, " ", "/", "'"}
-	name := func(most int) string {
+	name := func(limit int) string {
 		var b strings.Builder
-		for range rand.IntN(most + 1) {
+		for range rand.IntN(limit + 1) {
 			b.WriteString(letters[rand.IntN(min(len(letters), 2+rand.IntN(len(letters))))])
 		}
 		return b.String()
 	}
-	for round := range 60 {
+	for round := range testenv.Scale(15, 60) {
 		pgtest.Exec(t, conn, "truncate fanfare.policies")
 		for range rand.IntN(40) {
 			p := randomPolicy(name(4))
@@ -49,10 +47,8 @@ func TestPolicyIsBoundsOf(t *testing.T) {
 				channels[i] = policies[rand.IntN(len(policies))].Channel + name(1)
 			}
 		}
-		for i, got := range bounds(t, conn, channels) {
-			if want := backlog.BoundsOf(policies, channels[i], false); got != want {
-				t.Fatalf("round %d: the bounds of %q are %v, want %v", round, channels[i], got, want)
-			}
+		for i, got := range sqlBounds(t, conn, channels) {
+			require.Equal(t, backlog.BoundsOf(policies, channels[i], false), got, "round=%v", round)
 		}
 	}
 }
@@ -76,8 +72,8 @@ func randomPolicy(channel string) backlog.Policy {
 	return p
 }
 
-// bounds asks the schema for the bounds of channels.
-func bounds(t testing.TB, conn *pgx.Conn, channels []string) []backlog.Bounds {
+// sqlBounds resolves the channels' policies with _policy.
+func sqlBounds(t testing.TB, conn *pgx.Conn, channels []string) []backlog.Bounds {
 	t.Helper()
 	rows, _ := conn.Query(t.Context(), `
 		select p.backlog, coalesce((extract(epoch from p.retention_age) * 1000000)::bigint, 0), (extract(epoch from p.stream_retention) * 1000000)::bigint
@@ -87,15 +83,12 @@ func bounds(t testing.TB, conn *pgx.Conn, channels []string) []backlog.Bounds {
 		err := row.Scan(&n, &age, &retention)
 		return backlog.Bounds{Backlog: uint64(n), RetentionAge: microseconds(age), StreamRetention: microseconds(retention)}, err
 	})
-	if err != nil || len(all) != len(channels) {
-		t.Fatalf("%d bounds for %d channels: %v", len(all), len(channels), err)
-	}
+	require.NoError(t, err)
+	require.Len(t, all, len(channels))
 	return all
 }
 
-// TestPublishesTrimByPolicy: a publish trims its stream to what the policy of its
-// channel keeps, by the way for one frame and by that for many.
-func TestPublishesTrimByPolicy(t *testing.T) {
+func TestPublish_TrimsByPolicy(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	execute(t, s.url, `update fanfare.settings set grace = '0'; select fanfare.set_policy('short', true, 3); select fanfare.set_policy('long', false, 50)`)
@@ -113,15 +106,12 @@ func TestPublishesTrimByPolicy(t *testing.T) {
 	}
 	for channel, want := range map[string]int{"short/1": 64 - 3, "long": 64 - 50, "other": 0} {
 		for _, scope := range []string{"", "batch"} {
-			if floor := query[int](t, s.url, "select floor from fanfare.streams where channel = $1 and scope = $2", channel, scope); floor != want {
-				t.Errorf("the floor of %q %q is %d, want %d", channel, scope, floor, want)
-			}
+			require.Equal(t, want, query[int](t, s.url, "select floor from fanfare.streams where channel = $1 and scope = $2", channel, scope), channel)
 		}
 	}
 }
 
-// TestSetPolicyBySQL: an application's policies are those that replicas see.
-func TestSetPolicyBySQL(t *testing.T) {
+func TestSQLSetPolicy_VisibleToStore(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	app := newApplication(t, s)
@@ -130,62 +120,34 @@ func TestSetPolicyBySQL(t *testing.T) {
 	hour := time.Hour
 	for _, c := range []struct {
 		call string
-		want *backlog.Policy // nil: none is left
+		want *backlog.Policy // nil if no policy should exist
 	}{
 		{"'a'", nil},
-		{"'a', backlog => 7", &backlog.Policy{Channel: "a", Backlog: uint64Of(7)}},
-		{"'a', true, 0", &backlog.Policy{Channel: "a", Prefix: true, Backlog: uint64Of(0)}},
+		{"'a', backlog => 7", &backlog.Policy{Channel: "a", Backlog: new(uint64(7))}},
+		{"'a', true, 0", &backlog.Policy{Channel: "a", Prefix: true, Backlog: new(uint64(0))}},
 		{"'', true, retention_age => '0'", &backlog.Policy{Prefix: true, RetentionAge: new(time.Duration)}},
 		{"'é%', retention_age => '1 hour', stream_retention => '3600 seconds'", &backlog.Policy{Channel: "é%", RetentionAge: &hour, StreamRetention: &hour}},
 		// A month has 30 days, a year 365.25, a day 24 hours.
 		{"'a', retention_age => '1 month 2 days', stream_retention => '2 years'",
-			&backlog.Policy{Channel: "a", RetentionAge: durationOf(32 * 24 * time.Hour), StreamRetention: durationOf(2 * 8766 * time.Hour)}},
+			&backlog.Policy{Channel: "a", RetentionAge: new(32 * 24 * time.Hour), StreamRetention: new(2 * 8766 * time.Hour)}},
 		{"'a', retention_age => '876000 hours', stream_retention => '0.000001 seconds', backlog => 9223372036854775807",
-			&backlog.Policy{Channel: "a", Backlog: uint64Of(backlog.MaxPositionValue), RetentionAge: durationOf(backlog.MaxPolicyAge), StreamRetention: durationOf(time.Microsecond)}},
+			&backlog.Policy{Channel: "a", Backlog: new(uint64(backlog.MaxPositionValue)), RetentionAge: new(backlog.MaxPolicyAge), StreamRetention: new(time.Microsecond)}},
 	} {
 		pgtest.Exec(t, app, "select fanfare.set_policy("+c.call+")")
 		policies, err := s.Policies(t.Context())
 		require.NoError(t, err)
 		if c.want == nil {
-			if len(policies) != 0 {
-				t.Errorf("set_policy(%s): there are %d policies, want none", c.call, len(policies))
-			}
+			require.Empty(t, policies, c.call)
 			continue
 		}
-		if len(policies) != 1 || showPolicy(policies[0]) != showPolicy(*c.want) {
-			t.Errorf("set_policy(%s): the policies are %v, want %s", c.call, policies, showPolicy(*c.want))
-		}
-		// Set again by a replica it is the same, and then it is removed.
+		require.Equal(t, []backlog.Policy{*c.want}, policies)
 		require.NoError(t, s.SetPolicy(t.Context(), *c.want))
 		pgtest.Exec(t, app, "select fanfare.set_policy($1, $2)", c.want.Channel, c.want.Prefix)
 	}
-	if n := query[int](t, s.url, "select count(*) from fanfare.policies"); n != 0 {
-		t.Errorf("%d policies are left", n)
-	}
+	require.Zero(t, query[int](t, s.url, "select count(*) from fanfare.policies"))
 }
 
-func uint64Of(n uint64) *uint64 { return &n }
-
-func durationOf(d time.Duration) *time.Duration { return &d }
-
-func showPolicy(p backlog.Policy) string {
-	var b strings.Builder
-	fmt.Fprintf(&b, "%q %v", p.Channel, p.Prefix)
-	if p.Backlog != nil {
-		fmt.Fprintf(&b, " backlog %d", *p.Backlog)
-	}
-	if p.RetentionAge != nil {
-		fmt.Fprintf(&b, " retention age %v", *p.RetentionAge)
-	}
-	if p.StreamRetention != nil {
-		fmt.Fprintf(&b, " stream retention %v", *p.StreamRetention)
-	}
-	return b.String()
-}
-
-// TestSetPolicyBySQLRefuses: what is outside a limit is refused by its name, as
-// by RPC.
-func TestSetPolicyBySQLRefuses(t *testing.T) {
+func TestSQLSetPolicy_Limits(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	conn := pgtest.Dial(t, s.url)
@@ -209,24 +171,20 @@ func TestSetPolicyBySQLRefuses(t *testing.T) {
 	} {
 		_, err := conn.Exec(t.Context(), "select fanfare.set_policy("+call+")")
 		var pg *pgconn.PgError
-		if !errors.As(err, &pg) || pg.Code != "22023" || !strings.HasPrefix(pg.Message, "fanfare: "+want) {
-			t.Errorf("set_policy(%s): %v, want SQLSTATE 22023 %q", call, err, want)
-		}
+		require.ErrorAs(t, err, &pg, call)
+		require.Equal(t, "22023", pg.Code, call)
+		require.True(t, strings.HasPrefix(pg.Message, "fanfare: "+want), call)
 	}
 	execute(t, s.url, "insert into fanfare.policies select n::text, false, 1 from generate_series(1, 1000) n")
 	_, err := conn.Exec(t.Context(), "select fanfare.set_policy('one more', false, 1)")
-	if !hasCode(err, codeTooManyPolicies) {
-		t.Errorf("one policy more than may be: %v, want SQLSTATE FN005", err)
-	}
+	requireCode(t, err, codeTooManyPolicies)
 	pgtest.Exec(t, conn, "select fanfare.set_policy('1', false, 2)")
 	pgtest.Exec(t, conn, "select fanfare.set_policy('1')")
 	pgtest.Exec(t, conn, "select fanfare.set_policy('one more', false, 1)")
 }
 
-// TestSetPolicyIsTransactional: a policy and its announcement come with the
-// commit of the application's transaction, and nothing is announced of what
-// changes nothing.
-func TestSetPolicyIsTransactional(t *testing.T) {
+// A policy change is announced at commit, and only if it changed something.
+func TestSQLSetPolicy_Transactional(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	listener := pgtest.Dial(t, s.url)
@@ -245,30 +203,27 @@ func TestSetPolicyIsTransactional(t *testing.T) {
 	pgtest.Exec(t, app, "select fanfare.publish('marker', '', '')")
 	var kinds []string
 	for len(kinds) < 3 {
-		ctx, cancel := context.WithTimeout(t.Context(), patience)
+		ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 		n, err := listener.WaitForNotification(ctx)
 		cancel()
 		require.NoError(t, err)
 		_, entry, _ := strings.Cut(n.Payload, "\n")
 		kinds = append(kinds, entry[:1])
-		if entry[:1] == "H" && entry != "H" {
-			t.Errorf("the entry is %q, want H alone", entry)
+		if entry[:1] == "H" {
+			require.Equal(t, "H", entry)
 		}
 	}
-	if got := strings.Join(kinds, ""); got != "HHD" {
-		t.Errorf("announced were %q, want one H for each change and the marker", got)
-	}
+	require.Equal(t, "HHD", strings.Join(kinds, ""))
 }
 
-// TestOpenSetsTheBacklog: the default's backlog is changed and logged, and
-// nothing else of it.
-func TestOpenSetsTheBacklog(t *testing.T) {
+// Open changes only the default policy's backlog, and logs the change.
+func TestOpen_SetsDefaultBacklog(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
 	migrate(t, u, "")
 	logged := func(n *int64) string {
-		var log bytes.Buffer
-		s, err := Open(t.Context(), Config{URL: u, Backlog: n, Logger: slog.New(slog.NewTextHandler(&log, nil))})
+		var log testenv.Logs
+		s, err := Open(t.Context(), Config{URL: u, Backlog: n, Logger: log.Logger()})
 		require.NoError(t, err)
 		s.Close()
 		if !strings.Contains(log.String(), "default backlog") {
@@ -298,18 +253,172 @@ func TestOpenSetsTheBacklog(t *testing.T) {
 			execute(t, u, step.before)
 		}
 		log := logged(step.backlog)
-		if (log != "") != step.logged {
-			t.Errorf("the log is %q, want a line: %v", log, step.logged)
+		require.Equal(t, step.logged, log != "")
+		if step.logged {
+			require.Contains(t, log, fmt.Sprint("backlog=", *step.backlog))
 		}
-		if step.logged && !strings.Contains(log, fmt.Sprint("backlog=", *step.backlog)) {
-			t.Errorf("the log %q does not name the backlog", log)
-		}
-		if got := stored(); got != step.want {
-			t.Errorf("the policies are %q, want %q", got, step.want)
-		}
+		require.Equal(t, step.want, stored(), step.want)
 	}
 
 	execute(t, u, "truncate fanfare.policies; insert into fanfare.policies select n::text, false, 1 from generate_series(1, 1000) n")
 	err := openError(t, Config{URL: u, Backlog: &seven})
 	assert.ErrorIs(t, err, backlog.ErrTooManyPolicies)
+}
+
+func TestSetPolicy_WaitsForOpenTransaction(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	app := pgtest.Dial(t, s.url)
+	pgtest.Exec(t, app, "begin")
+	pgtest.Exec(t, app, "select fanfare.set_policy('app', false, 1)")
+
+	err := retryIfUnknown(300*time.Millisecond, func(timeout time.Duration) error {
+		ctx, cancel := context.WithTimeout(t.Context(), timeout)
+		defer cancel()
+		return s.SetPolicy(ctx, backlog.Policy{Channel: "late", Backlog: new(uint64(1))})
+	})
+	assert.ErrorIs(t, err, context.DeadlineExceeded)
+	mustPublish(t, s.Store, publication("s", "not blocked"))
+	waiting := make(chan error, 1)
+	go func() {
+		ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
+		defer cancel()
+		waiting <- s.SetPolicy(ctx, backlog.Policy{Channel: "waiting", Backlog: new(uint64(1))})
+	}()
+	testenv.Eventually(t, "SetPolicy to block", func() bool {
+		return query[int](t, s.url, blockedSessionsSQL) > 0
+	})
+	pgtest.Exec(t, app, "commit")
+	require.NoError(t, <-waiting)
+	require.Equal(t, "app waiting", query[string](t, s.url, "select string_agg(channel, ' ' order by channel) from fanfare.policies"))
+}
+
+// Blocked SetPolicy calls must not use the connections of closes and batches.
+func TestSetPolicy_DoesNotBlockPublishing(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	mustPublish(t, s.Store, publication("s", "to be closed"))
+	app := pgtest.Dial(t, s.url)
+	pgtest.Exec(t, app, "begin")
+	pgtest.Exec(t, app, "select fanfare.set_policy('app', false, 1)")
+
+	const callers = 20
+	done := make(chan error, callers)
+	for i := range callers {
+		go func() {
+			done <- s.SetPolicy(context.Background(), backlog.Policy{Channel: fmt.Sprint("c", i), Backlog: new(uint64(1))})
+		}()
+	}
+	const waiting = "select count(*) from pg_locks where locktype = 'advisory' and not granted and database = (select oid from pg_database where datname = current_database())"
+	testenv.Eventually(t, "SetPolicy to block", func() bool { return query[int](t, s.url, waiting) > 0 })
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	for range 5 {
+		require.LessOrEqual(t, query[int](t, s.url, waiting), policyConns)
+		_, err := s.PublishBatch(ctx, []backlog.Publication{publication("a", "1"), publication("b", "1")})
+		require.NoError(t, err)
+		_, err = s.CloseStream(ctx, publication("s", "").Stream, nil)
+		require.NoError(t, err)
+		mustPublish(t, s.Store, publication("s", "again"))
+	}
+	require.Empty(t, done)
+	pgtest.Exec(t, app, "commit")
+	for range callers {
+		require.NoError(t, <-done)
+	}
+	require.Equal(t, callers+1, query[int](t, s.url, "select count(*) from fanfare.policies"))
+}
+
+func TestSetPolicy_RetryTimeout(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	app := pgtest.Dial(t, s.url)
+	pgtest.Exec(t, app, "begin")
+	pgtest.Exec(t, app, "select fanfare.set_policy('app', false, 1)")
+	err := retryIfUnknown(500*time.Millisecond, func(timeout time.Duration) error {
+		s := startStore(t, s.url, func(c *committerConfig) { c.RetryTimeout = timeout })
+		done := runConcurrently(3, func(int) error {
+			return s.SetPolicy(t.Context(), backlog.Policy{Channel: "late", Backlog: new(uint64(1))})
+		})
+		return errors.Join(<-done, <-done, <-done)
+	})
+	require.ErrorIs(t, err, errPoliciesLocked)
+	require.ErrorIs(t, err, backlog.ErrUnavailable)
+	require.NotErrorIs(t, err, context.DeadlineExceeded)
+	pgtest.Exec(t, app, "commit")
+	assert.NoError(t, s.SetPolicy(t.Context(), backlog.Policy{Channel: "later", Backlog: new(uint64(1))}))
+	require.Equal(t, "app later", query[string](t, s.url, "select string_agg(channel, ' ' order by channel) from fanfare.policies"))
+}
+
+// seedStreamsAndPolicies creates 1,000 streams on distinct channels and the given number
+// of policies, most of which match no stream. It returns a load request per stream.
+func seedStreamsAndPolicies(t testing.TB, url string, policies int) []backlog.LoadRequest {
+	t.Helper()
+	conn := pgtest.Dial(t, url)
+	pgtest.Exec(t, conn, `
+		insert into fanfare.policies
+		select 'shop/' || case n % 3 when 0 then 'orders/' when 1 then 'carts/' else '' end || left(md5(n::text), 3 + n % 4), n % 2 = 0, n
+		  from generate_series(1, $1) n on conflict do nothing`, policies)
+	pgtest.Exec(t, conn, `
+		select fanfare.publish_batch(array_agg('shop/orders/' || md5(n::text)), array_agg('4711'::text), array_agg('x'::bytea)) from generate_series(1, 1000) n`)
+	pgtest.Exec(t, conn, "analyze fanfare.policies, fanfare.streams, fanfare.channel_frames")
+	rows, _ := conn.Query(t.Context(), "select channel, scope from fanfare.streams")
+	requests, err := pgx.CollectRows(rows, func(row pgx.CollectableRow) (backlog.LoadRequest, error) {
+		r := backlog.LoadRequest{MaxFrames: 10, MaxBytes: 1 << 20}
+		return r, row.Scan(&r.Stream.Channel, &r.Stream.Scope)
+	})
+	require.NoError(t, err)
+	require.Len(t, requests, backlog.MaxLoadRequests)
+	return requests
+}
+
+// Scanning all policies per stream would cost about 200 ms per 1,000 streams.
+func TestPolicy_LookupUsesIndex(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	requests := seedStreamsAndPolicies(t, s.url, backlog.MaxPolicies)
+	for label, statement := range map[string]struct {
+		sql  string
+		args []any
+	}{
+		"load":       {s.sql.load, loadArguments(requests)},
+		"list":       {s.sql.listAll, []any{"", "", 1000}},
+		"candidates": {s.sql.janitor.candidates, []any{"", "", sweepPageSize}},
+	} {
+		rows := scannedPolicies(t, s.url, statement.sql, statement.args)
+		// One full scan collects the prefix lengths.
+		require.LessOrEqual(t, rows, 5*backlog.MaxPolicies, label)
+	}
+}
+
+// scannedPolicies returns the number of policy rows that a statement reads.
+func scannedPolicies(t *testing.T, url, sql string, args []any) int {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	defer cancel()
+	conn := pgtest.Dial(t, url)
+	rows, _ := conn.Query(ctx, "explain (analyze, format json) "+sql, args...)
+	plans, err := pgx.CollectRows(rows, pgx.RowTo[[]struct{ Plan planNode }])
+	require.NoError(t, err)
+	return plans[0][0].Plan.rowsOf("policies")
+}
+
+// planNode is a node of EXPLAIN ANALYZE output.
+type planNode struct {
+	Relation string  `json:"Relation Name"`
+	Rows     float64 `json:"Actual Rows"` // average per loop
+	Removed  float64 `json:"Rows Removed by Filter"`
+	Loops    float64 `json:"Actual Loops"`
+	Plans    []planNode
+}
+
+func (p planNode) rowsOf(relation string) int {
+	n := 0
+	if strings.EqualFold(p.Relation, relation) {
+		n = int((p.Rows + p.Removed) * p.Loops)
+	}
+	for _, child := range p.Plans {
+		n += child.rowsOf(relation)
+	}
+	return n
 }

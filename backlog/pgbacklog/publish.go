@@ -1,7 +1,16 @@
 package pgbacklog
 
 import (
+	"cmp"
 	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/fanfare-io/fanfare/backlog"
 )
@@ -15,10 +24,9 @@ func (s *Store) Submit(ctx context.Context, p backlog.Publication, done func(bac
 	s.committer.submit(ctx, p, done)
 }
 
-// PublishBatch implements backlog.Store. It waits for transactions of applications
-// that hold a stream, until ctx ends; if that has no deadline, for 30 seconds at
-// most, and then the error is backlog.ErrUnavailable. What waits is in the bounds
-// of the publish queue, beyond which the error is backlog.ErrPublishQueueFull.
+// PublishBatch implements backlog.Store. It waits for locked streams until ctx ends.
+// Without a deadline it fails with backlog.ErrUnavailable after 30 s. Waiting batches
+// count against the queue limits, so it may also return backlog.ErrPublishQueueFull.
 func (s *Store) PublishBatch(ctx context.Context, batch []backlog.Publication) ([]backlog.Outcome, error) {
 	if err := backlog.ValidateBatch(batch, s.maxFrameBytes); err != nil {
 		return nil, err
@@ -32,4 +40,128 @@ func (s *Store) CloseStream(ctx context.Context, stream backlog.StreamName, epoc
 		return backlog.CloseOutcome{}, err
 	}
 	return s.committer.closeStream(ctx, stream, epoch)
+}
+
+// Errors that _publish raises for an atomic batch.
+const (
+	codeKeyConflict       = "FN001"
+	codeExpectationFailed = "FN002"
+	codePartlyDuplicate   = "FN003"
+	codeExhausted         = "FN004"
+)
+
+// publishBatch publishes a batch atomically. After an unknown outcome it retries only if
+// the batch has durable frames and all of them have keys. A retry that finds duplicates
+// announces nothing, not even the batch's ephemeral frames.
+func (c *committer) publishBatch(ctx context.Context, batch []backlog.Publication) ([]backlog.Outcome, error) {
+	items := make([]*item, len(batch))
+	var keys, keyless int
+	var size int64
+	var streams []backlog.StreamName
+	for i, p := range batch {
+		items[i] = newItem(p, nil)
+		switch {
+		case p.IdempotencyKey != "":
+			keys++
+		case !p.Ephemeral:
+			keyless++
+		}
+		size += items[i].size + itemBytes
+		streams = append(streams, p.Stream)
+	}
+	slices.SortFunc(streams, compareStreams)
+	var results []result
+	err := c.runOperation(ctx, &operation{
+		streams:   slices.Compact(streams),
+		size:      size,
+		retryable: keys > 0 && keyless == 0,
+		run: func(ctx context.Context, conn *pgxpool.Conn, w lockWaits) (err error) {
+			results, err = c.publish(ctx, conn, modeAtomic, items, w)
+			return batchRejection(err)
+		},
+	})
+	if err != nil {
+		return nil, err
+	}
+	outcomes := make([]backlog.Outcome, len(results))
+	for i, r := range results {
+		if outcomes[i], err = r.outcome(); err != nil {
+			return nil, &backlog.BatchError{Index: i, Err: err}
+		}
+	}
+	return outcomes, nil
+}
+
+// rejectedError is a definitive result, such as a key conflict, that the schema reports
+// by raising an error. It is not a database failure and is not retried.
+type rejectedError struct{ err error }
+
+func (e *rejectedError) Error() string { return e.err.Error() }
+
+// batchRejection converts _publish's FN errors to a *rejectedError and returns other
+// errors unchanged.
+func batchRejection(err error) error {
+	var pg *pgconn.PgError
+	if !errors.As(err, &pg) {
+		return err
+	}
+	switch pg.Code {
+	case codePartlyDuplicate:
+		return &rejectedError{backlog.ErrPartlyDuplicate}
+	case codeKeyConflict, codeExpectationFailed, codeExhausted:
+		var detail struct {
+			Index    int
+			Status   int16
+			Epoch    int64 // absent or null: 0
+			Sequence int64
+		}
+		if json.Unmarshal([]byte(pg.Detail), &detail) != nil {
+			return err
+		}
+		return &rejectedError{&backlog.BatchError{Index: detail.Index, Err: statusError(detail.Status, position(detail.Epoch, detail.Sequence))}}
+	}
+	return err
+}
+
+func compareStreams(a, b backlog.StreamName) int {
+	return cmp.Or(strings.Compare(a.Channel, b.Channel), strings.Compare(a.Scope, b.Scope))
+}
+
+// Outcomes of the schema's _close.
+const (
+	closeDone          = 0
+	closeNoop          = 1 // already closed, or does not exist
+	closeEpochMismatch = 3
+)
+
+// closeStream closes a stream. It does not retry after an unknown outcome, because a
+// publish may have reopened the stream in between.
+func (c *committer) closeStream(ctx context.Context, stream backlog.StreamName, epoch *uint64) (backlog.CloseOutcome, error) {
+	var expected *int64
+	if epoch != nil {
+		e := int64(*epoch)
+		expected = &e
+	}
+	var outcome int16
+	var headEpoch, headSequence int64
+	err := c.runOperation(ctx, &operation{
+		streams: []backlog.StreamName{stream},
+		size:    itemBytes,
+		run: func(ctx context.Context, conn *pgxpool.Conn, w lockWaits) error {
+			return c.transact(ctx, conn, w, []any{&outcome, &headEpoch, &headSequence}, c.closeSQL,
+				stream.Channel, stream.Scope, expected, c.rowTimeoutMillis(w))
+		},
+	})
+	if err != nil {
+		return backlog.CloseOutcome{}, err
+	}
+	last := position(headEpoch, headSequence)
+	switch outcome {
+	case closeDone, closeNoop:
+		return backlog.CloseOutcome{Last: last, AlreadyClosed: outcome == closeNoop}, nil
+	case closeEpochMismatch:
+		return backlog.CloseOutcome{}, &backlog.ExpectationError{Head: last}
+	default:
+		return backlog.CloseOutcome{}, fmt.Errorf("unexpected outcome %d from _close", outcome)
+	}
 }

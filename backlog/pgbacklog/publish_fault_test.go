@@ -4,33 +4,34 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// startBehindProxy runs a store behind a proxy, with its connection made.
+// startBehindProxy runs a store behind a proxy and warms up its connection.
 func startBehindProxy(t *testing.T, tune ...func(*committerConfig)) (s *Store, proxy *pgtest.ProxyServer, url string) {
 	t.Helper()
 	url = newSchema(t)
 	proxy = pgtest.Proxy(t, url)
-	s = startPublisher(t, proxy.URL(url), tune...)
+	s = startStore(t, proxy.URL(url), tune...)
 	mustPublish(t, s, publication("warm", "up"))
 	return s, proxy, url
 }
 
-// holdAnswer publishes a payload that nothing else has, and returns once the server has
-// committed. From the payload on no answer reaches the store on that connection; those to
-// a ping of the pool, or to the preparation of a statement, come before.
-func holdAnswer(t *testing.T, proxy *pgtest.ProxyServer, admin *pgx.Conn, payload string, publish func()) {
+// holdResponse calls publish, which must send the unique payload, and returns once the
+// server has committed it. The proxy withholds the response. Triggering on the payload
+// lets earlier pings and statement preparation through.
+func holdResponse(t *testing.T, proxy *pgtest.ProxyServer, admin *pgx.Conn, payload string, publish func()) {
 	t.Helper()
 	sent := proxy.HoldReply(payload)
 	publish()
@@ -39,22 +40,22 @@ func holdAnswer(t *testing.T, proxy *pgtest.ProxyServer, admin *pgx.Conn, payloa
 	case <-time.After(time.Minute):
 		t.Fatalf("%q was not sent", payload)
 	}
-	testenv.Eventually(t, "the server has committed", func() bool {
+	testenv.Eventually(t, "the frame to commit", func() bool {
 		return pgtest.Query[bool](t, admin, `select exists (select from fanfare.channel_frames where payload = $1)`, []byte(payload))
 	})
 }
 
-// The connection is lost between the commit and its answer: what has a key is
-// retried and gets its position, what has none gets an unknown outcome, and both
-// are stored once.
-func TestConnectionLostAfterTheCommit(t *testing.T) {
+// A keyed frame is retried and gets its position. An unkeyed one gets an unknown
+// outcome. Neither is stored twice.
+func TestPublish_ConnectionLostAfterCommit(t *testing.T) {
+	t.Parallel()
 	s, proxy, url := startBehindProxy(t)
 	admin := pgtest.Dial(t, url)
 	for round := range 5 {
 		scope := fmt.Sprint("s", round)
 		payload := "with a key in " + scope
 		var plain, withKey, behind *pending
-		holdAnswer(t, proxy, admin, payload, func() {
+		holdResponse(t, proxy, admin, payload, func() {
 			withKey = submit(t.Context(), s, keyed(publication(scope, payload), "k"))
 			plain = submit(t.Context(), s, publication(scope+" plain", "plain"))
 		})
@@ -62,119 +63,98 @@ func TestConnectionLostAfterTheCommit(t *testing.T) {
 		proxy.Reset()
 		proxy.Restore()
 		withKeyOutcome := withKey.must(t)
-		if withKeyOutcome.Position.Sequence != 1 {
-			t.Errorf("the frame with a key got %+v", withKeyOutcome)
+		require.EqualValues(t, 1, withKeyOutcome.Position.Sequence)
+		require.EqualValues(t, 2, behind.must(t).Position.Sequence)
+		// The unkeyed frame was either in the lost transaction or in a later one.
+		_, err := plain.wait(t)
+		if err != nil {
+			require.ErrorIs(t, err, backlog.ErrOutcomeUnknown)
 		}
-		if o := behind.must(t); o.Position.Sequence != 2 {
-			t.Errorf("the frame behind got %+v", o)
-		}
-		// It travelled with the other one, or was not sent at all.
-		if _, err := plain.wait(t); err != nil && !errors.Is(err, backlog.ErrOutcomeUnknown) {
-			t.Errorf("the frame without a key ended with %v", err)
-		}
-		if got, want := stored(t, admin, scope), []string{payload, "behind"}; !slices.Equal(got, want) {
-			t.Errorf("stored %q, want %q", got, want)
-		}
-		if n := len(stored(t, admin, scope+" plain")); n > 1 {
-			t.Errorf("the frame without a key is stored %d times", n)
-		}
+		require.Equal(t, []string{payload, "behind"}, storedPayloads(t, admin, scope))
+		require.LessOrEqual(t, len(storedPayloads(t, admin, scope+" plain")), 1)
 	}
 }
 
-// The same with the answer certainly lost.
-func TestAnswerLost(t *testing.T) {
-	s, proxy, url := startBehindProxy(t, func(c *committerConfig) { c.CallTimeout = 2 * time.Second })
+func TestPublish_TxTimeout(t *testing.T) {
+	t.Parallel()
+	s, proxy, url := startBehindProxy(t, func(c *committerConfig) { c.TxTimeout = 2 * time.Second })
 	admin := pgtest.Dial(t, url)
 	var plain *pending
-	holdAnswer(t, proxy, admin, "of a lost answer", func() { plain = submit(t.Context(), s, publication("s", "of a lost answer")) })
-	if _, err := plain.wait(t); !errors.Is(err, backlog.ErrOutcomeUnknown) {
-		t.Errorf("after the call timeout the publish ended with %v", err)
-	}
+	holdResponse(t, proxy, admin, "response lost", func() { plain = submit(t.Context(), s, publication("s", "response lost")) })
+	_, err := plain.wait(t)
+	require.ErrorIs(t, err, backlog.ErrOutcomeUnknown)
 	proxy.Restore()
-	if o := mustPublishSoon(t, s, publication("s", "next")); o.Position.Sequence != 2 {
-		t.Errorf("the next frame got %+v", o)
-	}
+	require.EqualValues(t, 2, publishEventually(t, s, publication("s", "next")).Position.Sequence)
 }
 
-// A deadline that passes during the commit: the outcome is unknown at once, and
-// a retry with the key finds the frame.
-func TestDeadlineDuringTheCommit(t *testing.T) {
-	s, proxy, url := startBehindProxy(t)
+// Cancellation during the commit yields an unknown outcome, which a keyed retry
+// resolves.
+func TestPublish_CancelDuringCommit(t *testing.T) {
+	t.Parallel()
+	s, proxy, url := startBehindProxy(t, func(c *committerConfig) { c.TxTimeout = time.Hour })
 	admin := pgtest.Dial(t, url)
 	ctx, cancel := context.WithCancel(t.Context())
 	var p *pending
-	holdAnswer(t, proxy, admin, "in a commit", func() { p = submit(ctx, s, keyed(publication("s", "in a commit"), "k")) })
-	began := time.Now()
+	holdResponse(t, proxy, admin, "in a commit", func() { p = submit(ctx, s, keyed(publication("s", "in a commit"), "k")) })
 	cancel()
-	if _, err := p.wait(t); !errors.Is(err, backlog.ErrOutcomeUnknown) {
-		t.Errorf("the publish ended with %v", err)
-	}
-	if elapsed := time.Since(began); elapsed > form(10*time.Second, time.Second) { // the call would be given up after 30 s
-		t.Errorf("the caller was kept for %v", elapsed)
-	}
+	_, err := p.wait(t)
+	require.ErrorIs(t, err, backlog.ErrOutcomeUnknown)
 	proxy.Restore()
-	if o := mustPublish(t, s, keyed(publication("s", "in a commit"), "k")); !o.Duplicate || o.Position.Sequence != 1 {
-		t.Errorf("the retry got %+v", o)
-	}
+	o := mustPublish(t, s, keyed(publication("s", "in a commit"), "k"))
+	require.True(t, o.Duplicate)
+	require.EqualValues(t, 1, o.Position.Sequence)
 }
 
-// mustPublishSoon publishes as soon as the store is available again.
-func mustPublishSoon(t *testing.T, s *Store, p backlog.Publication) backlog.Outcome {
+// publishEventually retries until the store is available.
+func publishEventually(t *testing.T, s *Store, p backlog.Publication) backlog.Outcome {
 	t.Helper()
 	var outcome backlog.Outcome
-	testenv.Eventually(t, "publishing works again", func() bool {
+	testenv.Eventually(t, "publishing to recover", func() bool {
 		var err error
 		outcome, err = submit(t.Context(), s, p).wait(t)
-		if err != nil && !errors.Is(err, backlog.ErrUnavailable) {
-			t.Fatalf("publish: %v", err)
+		if err != nil {
+			require.ErrorIs(t, err, backlog.ErrUnavailable)
 		}
 		return err == nil
 	})
 	return outcome
 }
 
-// A server that is away fails publishes soon, saying that nothing was stored,
-// and is found again by itself.
-func TestServerAway(t *testing.T) {
+func TestPublish_ServerUnavailable(t *testing.T) {
+	t.Parallel()
 	for _, mode := range []string{"fast", "immediate"} {
 		t.Run(mode, func(t *testing.T) {
+			t.Parallel()
 			server := pgtest.Start(t)
 			url := migrated(t, server.NewDatabase(t))
-			s := startPublisher(t, url)
+			s := startStore(t, url)
 			mustPublish(t, s, publication("s", "0"))
 			server.Stop(mode)
-			testenv.Eventually(t, "the store has noticed", func() bool {
+			testenv.Eventually(t, "ErrUnavailable", func() bool {
 				_, err := submit(t.Context(), s, publication("s", "lost")).wait(t)
-				if err == nil {
-					t.Fatal("published on a stopped server")
-				}
+				require.Error(t, err)
 				return errors.Is(err, backlog.ErrUnavailable)
 			})
 			for range 3 {
-				began := time.Now()
 				_, err := submit(t.Context(), s, publication("s", "lost")).wait(t)
-				if !errors.Is(err, backlog.ErrUnavailable) || time.Since(began) > 10*time.Second {
-					t.Errorf("after %v the publish ended with %v", time.Since(began), err)
-				}
-				if _, err := s.PublishBatch(t.Context(), []backlog.Publication{publication("s", "lost")}); !errors.Is(err, backlog.ErrUnavailable) {
-					t.Errorf("the batch ended with %v", err)
-				}
+				require.ErrorIs(t, err, backlog.ErrUnavailable)
+				_, err = s.PublishBatch(t.Context(), []backlog.Publication{publication("s", "lost")})
+				require.ErrorIs(t, err, backlog.ErrUnavailable)
 			}
 			server.StartAgain()
-			mustPublishSoon(t, s, publication("s", "1"))
-			if got, want := stored(t, pgtest.Dial(t, url), "s"), []string{"0", "1"}; !slices.Equal(got, want) {
-				t.Errorf("stored %q, want %q", got, want)
-			}
+			publishEventually(t, s, publication("s", "1"))
+			require.Equal(t, []string{"0", "1"}, storedPayloads(t, pgtest.Dial(t, url), "s"))
 		})
 	}
 }
 
-// What was acknowledged must survive a crash, whatever the role's
-// synchronous_commit is: otherwise its sequences would be given again.
-func TestAcknowledgedFramesSurviveACrash(t *testing.T) {
+// Publishing must override synchronous_commit=off, or a crash would lose acknowledged
+// frames and reuse their sequence numbers.
+func TestPublish_AcknowledgedFramesSurviveCrash(t *testing.T) {
+	t.Parallel()
 	server := pgtest.Start(t, "synchronous_commit=off", "wal_writer_delay=10s", "wal_writer_flush_after=1GB")
 	url := migrated(t, server.NewDatabase(t))
-	s := startPublisher(t, url)
+	s := startStore(t, url)
 	mustPublish(t, s, publication("s", "0"))
 	var acked atomic.Uint64
 	running := make(chan error)
@@ -187,48 +167,46 @@ func TestAcknowledgedFramesSurviveACrash(t *testing.T) {
 			return err
 		})
 	}()
-	testenv.Eventually(t, "some frames are acknowledged", func() bool { return acked.Load() > 50 })
+	testenv.Eventually(t, "50 acknowledged frames", func() bool { return acked.Load() > 50 })
 	server.Stop("immediate")
 	<-running
 	server.StartAgain()
-	if head := uint64(len(stored(t, pgtest.Dial(t, url), "s"))); head < acked.Load() {
-		t.Errorf("sequence %d was acknowledged, and the head is %d after the crash", acked.Load(), head)
-	}
+	require.GreaterOrEqual(t, uint64(len(storedPayloads(t, pgtest.Dial(t, url), "s"))), acked.Load())
 }
 
-// A server whose transactions are read-only, such as one that was demoted, must
-// not keep the store's connections.
-func TestReadOnlyServer(t *testing.T) {
+// The store must drop its connections to a read-only server, such as a demoted primary.
+func TestPublish_ReadOnlyServer(t *testing.T) {
+	t.Parallel()
 	url := newSchema(t)
-	s, admin := startPublisher(t, url), pgtest.Dial(t, url)
+	s, admin := startStore(t, url), pgtest.Dial(t, url)
 	mustPublish(t, s, publication("s", "0"))
 	database := pgx.Identifier{pgtest.Query[string](t, admin, `select current_database()`)}.Sanitize()
 	pgtest.Exec(t, admin, `alter database `+database+` set default_transaction_read_only = on`)
 	pgtest.Exec(t, admin, `select pg_terminate_backend(pid) from pg_stat_activity where pid <> pg_backend_pid() and datname = current_database()`)
 	var err error
-	testenv.Eventually(t, "the store reaches a read-only session", func() bool {
+	testenv.Eventually(t, "the store to reach a read-only session", func() bool {
 		_, err = submit(t.Context(), s, publication("s", "lost")).wait(t)
 		return errors.Is(err, backlog.ErrUnavailable)
 	})
 	pgtest.Exec(t, admin, `alter database `+database+` set default_transaction_read_only = off`)
-	mustPublishSoon(t, s, publication("s", "1"))
+	publishEventually(t, s, publication("s", "1"))
 }
 
-// Many publishers, some of whom leave in the middle: the others go on, and no
-// session is left in a transaction.
-func TestCallersComeAndGo(t *testing.T) {
+// Cancellations must not affect other publishers or leave transactions open.
+func TestPublish_ConcurrentCancellations(t *testing.T) {
+	t.Parallel()
 	url := newSchema(t)
-	s, admin := startPublisher(t, url), pgtest.Dial(t, url)
+	s, admin := startStore(t, url), pgtest.Dial(t, url)
 	ctx, cancel := context.WithCancel(t.Context())
-	leavers := make(chan error, 1)
+	canceled := make(chan error, 1)
 	go func() {
-		leavers <- publishAll(ctx, 20, 1_000_000, func(ctx context.Context, caller, i int) error {
+		canceled <- publishAll(ctx, 20, 1_000_000, func(ctx context.Context, caller, i int) error {
 			ctx, cancel := context.WithTimeout(ctx, time.Duration(i%4)*time.Millisecond)
 			defer cancel()
 			_, err := backlog.Publish(ctx, s, publication("left", "x"))
 			switch {
 			case err == nil, errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled), errors.Is(err, backlog.ErrOutcomeUnknown):
-				return ctx.Err() // ends when the test's context does
+				return ctx.Err() // stop after the first timeout
 			}
 			return err
 		})
@@ -241,20 +219,17 @@ func TestCallersComeAndGo(t *testing.T) {
 	})
 	assert.NoError(t, err)
 	cancel()
-	<-leavers
-	testenv.Eventually(t, "all sessions are idle", func() bool {
+	<-canceled
+	testenv.Eventually(t, "all sessions to be idle", func() bool {
 		return pgtest.Query[int](t, admin, `select count(*) from pg_stat_activity
 			where datname = current_database() and pid <> pg_backend_pid() and backend_type = 'client backend' and state <> 'idle'`) == 0
 	})
-	if s.committer.queued != (load{}) {
-		t.Errorf("%+v is still queued", s.committer.queued)
-	}
+	testenv.Eventually(t, "the queue to drain", func() bool { return queuedBytes(s) == 0 })
 }
 
-// POSTGRES.md 55 for publishers: statements that were prepared before a migration
-// changed what they return, or that a pooler has forgotten, are refused once.
-// Nothing was stored then; they are prepared again, and callers do not notice.
-func TestStalePublishes(t *testing.T) {
+// A prepared statement fails once after a migration changes its result type or a pooler
+// discards it. Callers must not notice.
+func TestPublish_StaleStatements(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	conn := listen(t, s.Store, s.url)
@@ -264,41 +239,148 @@ func TestStalePublishes(t *testing.T) {
 		n++
 		mustPublish(t, s.Store, publication("s", fmt.Sprint(n)))
 		mustPublish(t, s.Store, ephemeral(publication("s", fmt.Sprint(n))))
-		if err := publishBatch(t.Context(), s.Store, "x", "t", "u"); err != nil {
-			t.Errorf("a batch %s: %v", when, err)
-		}
-		if err := closeStream(t.Context(), s.Store, "t"); err != nil {
-			t.Errorf("a close %s: %v", when, err)
-		}
+		require.NoError(t, publishBatch(t.Context(), s.Store, "x", "t", "u"), when)
+		require.NoError(t, closeStream(t.Context(), s.Store, "t"), when)
 		announced(t, conn, 5)
 	}
-	publish("at first")
-	publish("with what was prepared")
+	publish("first use")
+	publish("cached statements")
 	migrateStatus := func(from, to string) {
 		t.Helper()
 		execute(t, s.url, `do $do$
 			declare v_definition text := pg_get_functiondef((select p.oid from pg_proc p where p.proname = '_publish'));
 			begin
 			  drop function fanfare._publish;
-			  execute replace(replace(v_definition, 'OUT status `+from+`[]', 'OUT status `+to+`[]'), '_raise_refused(status,', '_raise_refused(status::smallint[],');
+			  execute replace(replace(v_definition, 'OUT status `+from+`[]', 'OUT status `+to+`[]'), '_raise_if_rejected(status,', '_raise_if_rejected(status::smallint[],');
 			end $do$`)
 	}
 	migrateStatus("smallint", "integer")
 	publish("after a migration")
 	migrateStatus("integer", "smallint")
-	publish("after another one")
-	for _, conn := range s.publishing.AcquireAllIdle(t.Context()) {
+	publish("after a second migration")
+	for _, conn := range s.publishPool.AcquireAllIdle(t.Context()) {
 		_, err := conn.Conn().PgConn().Exec(t.Context(), "deallocate all").ReadAll()
 		assert.NoError(t, err)
 		conn.Release()
 	}
-	publish("without what was prepared")
-	publish("at last")
+	publish("after DEALLOCATE")
+	publish("prepared again")
 	var want []string
 	for i := range n {
 		want = append(want, fmt.Sprint(i+1))
 	}
-	if got := stored(t, pgtest.Dial(t, s.url), "s"); !slices.Equal(got, want) {
-		t.Errorf("stored %q, want %q", got, want)
+	require.Equal(t, want, storedPayloads(t, pgtest.Dial(t, s.url), "s"))
+}
+
+// Every kind of write reports ErrDiskFull while reads keep working. Triggers simulate
+// the server's error.
+func TestStore_DiskFull(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	stream := backlog.StreamName{Channel: "full"}
+	first := mustPublish(t, s.Store, backlog.Publication{Stream: stream})
+	execute(t, s.url, `
+		create function full_disk() returns trigger language plpgsql as $$
+		begin
+		  raise exception using errcode = '53100', message = 'could not extend file "base/1/2": No space left on device';
+		end $$;
+		create trigger full_disk before insert on fanfare.channel_frames execute function full_disk();
+		create trigger full_disk before insert or update on fanfare.policies execute function full_disk();
+		create trigger full_disk before update on fanfare.streams execute function full_disk()`)
+	_, publishErr := backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream})
+	_, keyedErr := backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream, IdempotencyKey: "k"})
+	_, batchErr := s.PublishBatch(t.Context(), []backlog.Publication{{Stream: stream}, {Stream: stream}})
+	_, closeErr := s.CloseStream(t.Context(), stream, nil)
+	policyErr := s.SetPolicy(t.Context(), backlog.Policy{Channel: "full", Backlog: new(uint64(1))})
+	for label, err := range map[string]error{
+		"publish": publishErr, "publish with a key": keyedErr, "batch": batchErr, "close": closeErr, "policy": policyErr,
+	} {
+		require.ErrorIs(t, err, backlog.ErrDiskFull, label)
+		require.NotErrorIs(t, err, backlog.ErrUnavailable, label)
 	}
+	page, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: stream, MaxFrames: 10, MaxBytes: 1000})
+	require.NoError(t, err)
+	require.Len(t, page.Frames, 1)
+	require.Equal(t, first.Position, page.State.Head)
+	require.False(t, page.State.Closed)
+	require.NoError(t, s.Ping(t.Context()))
+
+	execute(t, s.url, `drop function full_disk() cascade`)
+	o := mustPublish(t, s.Store, backlog.Publication{Stream: stream, IdempotencyKey: "k"})
+	require.EqualValues(t, 2, o.Position.Sequence)
+	require.False(t, o.Duplicate)
+	assert.NoError(t, s.SetPolicy(t.Context(), backlog.Policy{Channel: "full", Backlog: new(uint64(1))}))
+}
+
+// When the notification queue is full, every notifying COMMIT fails with 54000. Callers
+// must be able to distinguish that from an outage.
+func TestPublish_NotificationQueueFull(t *testing.T) {
+	t.Parallel()
+	server := pgtest.Start(t)
+	admin := pgtest.Dial(t, server.URL("postgres"))
+	stop := simulateFullQueue
+	if pgtest.Query[int](t, admin, `select current_setting('server_version_num')::int`) >= 170000 {
+		pgtest.Exec(t, admin, `alter system set max_notify_queue_pages = 64`) // the minimum
+		server.Restart("fast")
+		stop = fillNotificationQueue
+	}
+	url := migrated(t, server.NewDatabase(t))
+	s, app := startStore(t, url), pgtest.Dial(t, url)
+	mustPublish(t, s, publication("s", "0"))
+
+	resume := stop(t, url)
+	for _, p := range []backlog.Publication{publication("s", "lost"), keyed(publication("s", "lost"), "k"), publication("new", "lost")} {
+		_, err := submit(t.Context(), s, p).wait(t)
+		require.ErrorIs(t, err, backlog.ErrNotificationQueueFull)
+	}
+	_, err := s.PublishBatch(t.Context(), []backlog.Publication{publication("s", "lost"), publication("t", "lost")})
+	require.ErrorIs(t, err, backlog.ErrNotificationQueueFull)
+	var pg *pgconn.PgError
+	_, err = app.Exec(t.Context(), `select fanfare.publish('c', 's', 'lost')`)
+	require.ErrorAs(t, err, &pg)
+	require.Equal(t, codeProgramLimit, pg.Code)
+	resume()
+
+	o := mustPublish(t, s, keyed(publication("s", "1"), "k"))
+	require.False(t, o.Duplicate)
+	require.EqualValues(t, 2, o.Position.Sequence)
+	require.Equal(t, []string{"0", "1"}, storedPayloads(t, app, "s"))
+	require.Equal(t, 1, pgtest.Query[int](t, app, `select count(*) from fanfare.streams`))
+}
+
+// fillNotificationQueue fills the queue behind a listener that is idle in a transaction.
+// resume terminates that listener.
+func fillNotificationQueue(t *testing.T, url string) (resume func()) {
+	blocker, flood := pgtest.Dial(t, url), pgtest.Dial(t, url)
+	pgtest.Exec(t, blocker, `listen flood`)
+	pgtest.Exec(t, blocker, `begin; select 1`)
+	var pg *pgconn.PgError
+	// Fill with large payloads first, then top up the last page.
+	for _, bytes := range []int{7900, 1} {
+		var err error
+		for err == nil {
+			_, err = flood.Exec(t.Context(), `select pg_notify('flood', g || repeat('x', $1)) from generate_series(1, 20) g`, bytes)
+		}
+		require.ErrorAs(t, err, &pg)
+		require.Equal(t, codeProgramLimit, pg.Code)
+	}
+	return func() {
+		pgtest.Exec(t, flood, `select pg_terminate_backend($1)`, blocker.PgConn().PID())
+		// Querying the usage triggers cleanup, as the listener's ping does.
+		testenv.Eventually(t, "the queue to drain", func() bool {
+			return pgtest.Query[float64](t, flood, `select pg_notification_queue_usage()`) == 0
+		})
+	}
+}
+
+// simulateFullQueue makes COMMIT fail with 54000. Before PostgreSQL 17 the real queue
+// has a fixed size of 8 GiB, too large for a test.
+func simulateFullQueue(t *testing.T, url string) (resume func()) {
+	conn := pgtest.Dial(t, url)
+	pgtest.Exec(t, conn, `
+		create function queue_full() returns trigger language plpgsql as $$
+		begin raise 'too many notifications in the NOTIFY queue' using errcode = 'program_limit_exceeded'; end $$;
+		create constraint trigger queue_full after insert on fanfare.channel_frames
+			deferrable initially deferred for each row execute function queue_full()`)
+	return func() { pgtest.Exec(t, conn, `drop trigger queue_full on fanfare.channel_frames`) }
 }

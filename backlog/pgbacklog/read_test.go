@@ -2,12 +2,16 @@ package pgbacklog
 
 import (
 	"context"
-	"errors"
 	"fmt"
+	"regexp"
+	"strconv"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -16,23 +20,23 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// TestStaleStatements: a migration that changes what a prepared statement returns
-// makes the server refuse it once; readers must not notice.
-func TestStaleStatements(t *testing.T) {
+// A prepared statement fails once after a migration changes its result type. Readers
+// must not notice.
+func TestRead_StaleStatements(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	stream := backlog.StreamName{Channel: "stale"}
 	read := func() {
 		t.Helper()
-		if result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: stream, MaxFrames: 9, MaxBytes: 9}}); err != nil || len(result.Streams[0].Frames) != 1 {
-			t.Errorf("load: %v, %v", result, err)
-		}
-		if page, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: stream, MaxFrames: 9, MaxBytes: 9}); err != nil || len(page.Frames) != 1 {
-			t.Errorf("page: %v, %v", page, err)
-		}
-		if states, err := s.ListStreams(t.Context(), "", backlog.StreamName{}, 9); err != nil || len(states) != 1 {
-			t.Errorf("list: %v, %v", states, err)
-		}
+		result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: stream, MaxFrames: 9, MaxBytes: 9}})
+		assert.NoError(t, err)
+		assert.Len(t, result.Streams[0].Frames, 1)
+		page, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: stream, MaxFrames: 9, MaxBytes: 9})
+		assert.NoError(t, err)
+		assert.Len(t, page.Frames, 1)
+		states, err := s.ListStreams(t.Context(), "", backlog.StreamName{}, 9)
+		assert.NoError(t, err)
+		assert.Len(t, states, 1)
 	}
 	_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream, Payload: []byte("x")})
 	require.NoError(t, err)
@@ -42,49 +46,44 @@ func TestStaleStatements(t *testing.T) {
 	definition := query[string](t, s.url, "select pg_get_viewdef('fanfare.stream_states'::regclass)")
 	execute(t, s.url, "drop view fanfare.stream_states; create view fanfare.stream_states as "+
 		strings.Replace(definition, "p.backlog,", "p.backlog::numeric as backlog,", 1))
-	// Proof that the statements are refused.
-	conn, err := s.loading.Acquire(t.Context())
+	// Confirm that the statement really is stale.
+	conn, err := s.loadPool.Acquire(t.Context())
 	require.NoError(t, err)
 	_, err = conn.Exec(t.Context(), s.sql.listAll, "", "", 9)
 	conn.Release()
-	if !isStaleStatement(err) {
-		t.Fatalf("the statement was not refused: %v", err)
-	}
-	s.paging.Reset()
+	require.True(t, isStaleStatement(err))
+	s.pagePool.Reset()
 	for range 3 {
 		read()
 	}
 }
 
-// TestForeignDeletions: rows that somebody deleted by hand leave a break that
-// readers are told of, never frames that look contiguous.
-func TestForeignDeletions(t *testing.T) {
+// Manually deleted rows must be reported as a gap.
+func TestRead_MissingRows(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	s.publishPayloads(t, "1", "2", "3", "4", "5")
 	execute(t, s.url, "delete from fanfare.channel_frames where sequence = 3")
 	loaded, _ := s.loadAll(t)
-	if got := fmt.Sprint(len(loaded.Frames), loaded.Before.Sequence, loaded.Before.Epoch); got != "2 3 0" {
-		t.Errorf("loaded %s, want frames 4 and 5, and an unknown position 3 before them", got)
-	}
-	wantPage(t, s, backlog.Position{}, "1", "2")
+	require.Len(t, loaded.Frames, 2)
+	require.Equal(t, backlog.Position{Sequence: 3}, loaded.Before)
+	requirePage(t, s, backlog.Position{}, "1", "2")
 	_, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: failoverStream, After: backlog.Position{Epoch: loaded.State.Head.Epoch, Sequence: 2}, MaxFrames: 9, MaxBytes: 99})
 	assert.ErrorIs(t, err, backlog.ErrTrimmed)
 	execute(t, s.url, "delete from fanfare.channel_frames where sequence = 5")
-	if loaded, _ = s.loadAll(t); len(loaded.Frames) != 0 || loaded.Before != loaded.State.Head {
-		t.Errorf("loaded %v without the newest row", loaded)
-	}
+	loaded, _ = s.loadAll(t)
+	require.Empty(t, loaded.Frames)
+	require.Equal(t, loaded.State.Head, loaded.Before)
 }
 
-// TestReadsUseTheKey: statements keep their plans, and a plan made while tables
-// were small must not read them whole when they have grown.
-func TestReadsUseTheKey(t *testing.T) {
+// A plan cached while the tables were small must not scan them after they grow.
+func TestRead_UsesPrimaryKey(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	p := s.publishPayloads(t, "1", "2", "3")
 	load := func() {
 		t.Helper()
-		for range 10 { // the server takes a generic plan after the fifth
+		for range 10 { // PostgreSQL may switch to a generic plan after five executions
 			_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: failoverStream, After: 1, MaxFrames: 2, MaxBytes: 9, Verify: []uint64{1, 2}}})
 			require.NoError(t, err)
 			_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: failoverStream, After: p[0], MaxFrames: 2, MaxBytes: 9})
@@ -104,16 +103,15 @@ func TestReadsUseTheKey(t *testing.T) {
 		t.Helper()
 		var n [2]int
 		for i, table := range []string{"channel_frames", "streams"} {
-			// Pages of the tables that were read, in memory or not.
 			n[i] = query[int](t, s.url, `select coalesce(sum(seq_tup_read), 0) from pg_stat_user_tables where schemaname = 'fanfare' and relname = $1`, table)
 		}
 		return n
 	}
 	flush := func() {
 		// Counters are reported when a session ends.
-		s.loading.Reset()
-		s.paging.Reset()
-		testenv.Eventually(t, "the sessions end", func() bool {
+		s.loadPool.Reset()
+		s.pagePool.Reset()
+		testenv.Eventually(t, "the sessions to end", func() bool {
 			return query[int](t, s.url, `select count(*) from pg_stat_activity where datname = current_database() and application_name in ('fanfare-load', 'fanfare-page')`) == 0
 		})
 	}
@@ -123,20 +121,19 @@ func TestReadsUseTheKey(t *testing.T) {
 	flush()
 	after := reads()
 	for i, table := range []string{"channel_frames", "streams"} {
-		if n := after[i] - before[i]; n > 20000 {
-			t.Errorf("30 reads of a few rows went through %d rows of %s", n, table)
-		}
+		n := after[i] - before[i]
+		require.LessOrEqual(t, n, 20000, table)
 	}
 }
 
-func TestReadsEndWithTheirContext(t *testing.T) {
+func TestRead_Deadline(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	s.publishPayloads(t, "1")
 	holder := pgtest.Dial(t, s.url)
 	pgtest.Exec(t, holder, "begin")
 	pgtest.Exec(t, holder, "lock table fanfare.channel_frames in access exclusive mode")
-	for what, read := range map[string]func(context.Context) error{
+	for label, read := range map[string]func(context.Context) error{
 		"load": func(ctx context.Context) error {
 			_, err := s.Load(ctx, 0, []backlog.LoadRequest{{Stream: failoverStream, MaxFrames: 1}})
 			return err
@@ -146,17 +143,15 @@ func TestReadsEndWithTheirContext(t *testing.T) {
 			return err
 		},
 	} {
-		ctx, cancel := contextWithTimeout(t)
-		if err := read(ctx); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("%s: %v, want the context's error", what, err)
-		}
+		ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
+		require.ErrorIs(t, read(ctx), context.DeadlineExceeded, label)
 		cancel()
 	}
 	pgtest.Exec(t, holder, "rollback")
-	wantPage(t, s, backlog.Position{}, "1")
+	requirePage(t, s, backlog.Position{}, "1")
 }
 
-func TestAttempt(t *testing.T) {
+func TestRetryRead(t *testing.T) {
 	stale := &pgconn.PgError{Code: codeFeatureNotSupported, Routine: "RevalidateCachedQuery"}
 	other := &pgconn.PgError{Code: codeFeatureNotSupported, Routine: "somethingElse"}
 	conflict := &pgconn.PgError{Code: codeSerializationFailure}
@@ -172,12 +167,73 @@ func TestAttempt(t *testing.T) {
 		{[]error{context.Canceled}, context.Canceled},
 	} {
 		calls := 0
-		err := attempt(func() error {
+		err := retryRead(func() error {
 			calls++
 			return tt.errs[calls-1]
 		})
-		if err != tt.want || calls != len(tt.errs) {
-			t.Errorf("%v: %v after %d calls, want %v", tt.errs, err, calls, tt.want)
-		}
+		require.Equal(t, tt.want, err)
+		require.Equal(t, len(tt.errs), calls)
+	}
+}
+
+// The generic plan assumes ten requests, so a join between two lists in loadSQL would
+// become a quadratic nested loop.
+func TestLoad_PlanIsLinear(t *testing.T) {
+	t.Parallel()
+	const streams, frames = 300, 3
+	s := openStore(t)
+	requests := make([]backlog.LoadRequest, streams)
+	for i := range requests {
+		requests[i] = backlog.LoadRequest{Stream: backlog.StreamName{Channel: "c", Scope: strconv.Itoa(i)}, MaxFrames: 9, MaxBytes: 9, Verify: []uint64{1, 2}}
+	}
+	execute(t, s.url, fmt.Sprintf(`select count(*) from generate_series(0, %d) i, generate_series(1, %d), fanfare.publish('c', i::text, 'xxxx')`, streams-1, frames))
+	conn := pgtest.Dial(t, s.url)
+	pgtest.Exec(t, conn, "begin")
+	pgtest.Exec(t, conn, planSQL)
+	// EXPLAIN shows the generic plan only for a prepared statement.
+	_, err := conn.Prepare(t.Context(), "load", s.sql.load)
+	require.NoError(t, err)
+	var lists []string
+	for _, list := range loadArguments(requests) {
+		lists = append(lists, fmt.Sprintf("'{%s}'", strings.Join(strings.Fields(strings.Trim(fmt.Sprint(list), "[]")), ",")))
+	}
+	rows, err := conn.Query(t.Context(), "explain (analyze, costs off) execute load("+strings.Join(lists, ",")+")", pgx.QueryExecModeSimpleProtocol)
+	require.NoError(t, err)
+	var plan strings.Builder
+	for rows.Next() {
+		fmt.Fprintf(&plan, "%s\n", rows.RawValues()[0])
+	}
+	require.NoError(t, rows.Err())
+	touched := 0
+	for _, m := range regexp.MustCompile(`rows=(\d+)(?:\.\d+)? loops=(\d+)`).FindAllStringSubmatch(plan.String(), -1) {
+		n, _ := strconv.Atoi(m[1])
+		loops, _ := strconv.Atoi(m[2])
+		touched += n * loops
+	}
+	for _, m := range regexp.MustCompile(`Rows Removed by .*: (\d+)`).FindAllStringSubmatch(plan.String(), -1) {
+		n, _ := strconv.Atoi(m[1])
+		touched += n * streams // the count is per loop
+	}
+	limit := 20 * streams * (1 + frames)
+	require.GreaterOrEqual(t, touched, streams*frames)
+	require.LessOrEqual(t, touched, limit)
+}
+
+// Planning a read costs more than executing it.
+func TestRead_UsesGenericPlan(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	p := s.publishPayloads(t, "1", "2")
+	for range 3 {
+		_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: failoverStream, MaxFrames: 9, MaxBytes: 9}})
+		require.NoError(t, err)
+		requirePage(t, s, p[0], "2")
+	}
+	for sql, pool := range map[string]*pgxpool.Pool{s.sql.load: s.loadPool, s.sql.page: s.pagePool} {
+		conn, err := pool.Acquire(t.Context())
+		require.NoError(t, err)
+		n := pgtest.Query[int](t, conn.Conn(), `select coalesce(sum(custom_plans), -1) from pg_prepared_statements where statement = $1`, sql)
+		conn.Release()
+		require.Zero(t, n, sql)
 	}
 }

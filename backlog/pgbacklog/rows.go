@@ -13,21 +13,20 @@ import (
 	"github.com/jackc/pgx/v5/pgtype"
 )
 
-// row is one that a reading statement returned. Its values are decoded here where
-// they are of the expected type and binary, as those of prepared statements are: pgx
-// takes an indirect call and mostly an allocation for each, which for the rows of a
-// replay is more work than PostgreSQL has with them. All others, such as those in text
-// form (default_query_exec_mode), pgx decodes.
+// row decodes the result rows of read statements. Binary values of the expected type are
+// decoded by hand: pgx needs an indirect call and usually an allocation per value, which
+// made a replay cost more CPU here than in PostgreSQL. Other values, such as those in
+// text format, fall back to pgx.
 //
-// What cannot be decoded fails the read; see eachRow.
+// The first decoding error is kept in err and returned by eachRow.
 type row struct {
 	types  *pgtype.Map
 	fields []pgconn.FieldDescription
-	values [][]byte // by column; of the connection's buffer, until the next row
-	err    error    // the first
+	values [][]byte // aliases the connection's buffer until the next row
+	err    error
 
-	texts    []string // by column: the last one, which the next row often has, too
-	payloads chunks
+	texts    []string // each column's previous string, reused if the value repeats
+	payloads arena
 }
 
 // eachRow calls do with every row, which is overwritten by the next one, and closes
@@ -48,7 +47,6 @@ func eachRow(rows pgx.Rows, do func(*row)) error {
 	return rows.Err()
 }
 
-// isNull reports whether a column has no value.
 func (r *row) isNull(column int) bool { return r.values[column] == nil }
 
 // number returns a bigint, 0 for null.
@@ -60,13 +58,13 @@ func (r *row) number(column int) int64 {
 	case r.isBinary(column, pgtype.Int8OID) && len(raw) == 8:
 		return int64(binary.BigEndian.Uint64(raw))
 	default:
-		return scanned[int64](r, column)
+		return scanWithPgx[int64](r, column)
 	}
 }
 
 // text returns a text, "" for null.
 func (r *row) text(column int) string {
-	// In both formats a text is its bytes.
+	// The text and binary formats are identical for this type.
 	if raw := r.values[column]; r.texts[column] != string(raw) {
 		r.texts[column] = string(raw)
 	}
@@ -78,21 +76,22 @@ func (r *row) payload(column int) []byte {
 	if r.isBinary(column, pgtype.ByteaOID) {
 		return r.payloads.copyOf(r.values[column])
 	}
-	return scanned[[]byte](r, column)
+	return scanWithPgx[[]byte](r, column)
 }
 
-// microsecondsOf2000 is when the binary form of a timestamptz begins.
-const microsecondsOf2000 = 946_684_800_000_000
+// postgresEpochMicros is 2000-01-01, the zero of a binary timestamptz, in Unix
+// microseconds.
+const postgresEpochMicros = 946_684_800_000_000
 
 // time returns a timestamptz in UTC.
 func (r *row) time(column int) time.Time {
 	if raw := r.values[column]; r.isBinary(column, pgtype.TimestamptzOID) && len(raw) == 8 {
-		return time.UnixMicro(int64(binary.BigEndian.Uint64(raw)) + microsecondsOf2000).UTC()
+		return time.UnixMicro(int64(binary.BigEndian.Uint64(raw)) + postgresEpochMicros).UTC()
 	}
-	return scanned[time.Time](r, column).UTC()
+	return scanWithPgx[time.Time](r, column).UTC()
 }
 
-// jsonbVersion precedes the text of a jsonb in its binary form, and begins no JSON.
+// jsonbVersion is the first byte of binary jsonb. It cannot start JSON text.
 const jsonbVersion = 1
 
 // headers returns a frame's headers, nil for null.
@@ -115,20 +114,19 @@ func (r *row) headers(column int) map[string]string {
 func (r *row) numbers(column int, list []pgtype.Int8) []pgtype.Int8 {
 	raw := r.values[column]
 	if !r.isBinary(column, pgtype.Int8ArrayOID) {
-		return append(list, scanned[[]pgtype.Int8](r, column)...)
+		return append(list, scanWithPgx[[]pgtype.Int8](r, column)...)
 	}
 	list, ok := appendNumbers(list, raw)
 	if !ok {
-		r.fail(column, errors.New("is no list of bigint"))
+		r.fail(column, errors.New("malformed bigint array"))
 	}
 	return list
 }
 
-// appendNumbers decodes the binary form of a bigint[] of one dimension: how many
-// dimensions there are, flags, the type of the elements, and of a dimension how many
-// they are and the first one's index; then the length and the value of each, where
-// the length of a null is -1. All are of 4 bytes, but for the values. Without elements
-// there is no dimension.
+// appendNumbers decodes a one-dimensional binary bigint[] (see array_send in
+// PostgreSQL). The header has five int32 fields: dimensions, flags, element type, length
+// and lower bound. An empty array has zero dimensions and omits the last two. Each
+// element is an int32 size, -1 for null, followed by the value.
 func appendNumbers(list []pgtype.Int8, raw []byte) ([]pgtype.Int8, bool) {
 	const dimensions, count, elements = 0, 12, 20
 	if len(raw) < count {
@@ -170,8 +168,8 @@ func (r *row) isBinary(column int, oid uint32) bool {
 	return f.Format == pgx.BinaryFormatCode && f.DataTypeOID == oid
 }
 
-// scanned has pgx decode a value.
-func scanned[T any](r *row, column int) (value T) {
+// scanWithPgx is the fallback decoder.
+func scanWithPgx[T any](r *row, column int) (value T) {
 	f := &r.fields[column]
 	if err := r.types.Scan(f.DataTypeOID, f.Format, r.values[column], &value); err != nil {
 		r.fail(column, err)
@@ -181,13 +179,13 @@ func scanned[T any](r *row, column int) (value T) {
 
 func (r *row) fail(column int, err error) {
 	if r.err == nil {
-		r.err = fmt.Errorf("column %s of the answer: %w", r.fields[column].Name, err)
+		r.err = fmt.Errorf("decode column %s: %w", r.fields[column].Name, err)
 	}
 }
 
-// chunks are allocations that several byte slices share, each as large as the last two
-// up to maxChunk. Whoever keeps one of the slices keeps a chunk.
-type chunks struct {
+// arena packs small byte slices into shared chunks, which double in size up to maxChunk.
+// Retaining a slice retains its entire chunk.
+type arena struct {
 	free []byte
 	size int
 }
@@ -195,7 +193,7 @@ type chunks struct {
 const minChunk, maxChunk = 1 << 10, 32 << 10
 
 // copyOf returns a copy, which is not nil.
-func (c *chunks) copyOf(b []byte) []byte {
+func (c *arena) copyOf(b []byte) []byte {
 	n := len(b)
 	if n > maxChunk/8 {
 		return bytes.Clone(b)

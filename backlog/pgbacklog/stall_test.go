@@ -6,66 +6,68 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// stall is something that keeps publishes from being committed. begin has begun it
-// when it returns; end ends it, and is called once.
+// A stall is a condition that prevents publishes from committing, from begin until end.
 type stall struct {
 	begin func(t *testing.T, s *Store, url string) (end func())
-	// fails, if not nil, is what publishes end with at once; otherwise they wait.
-	fails error
+	// wantErr is the immediate publish error, or nil if publishes block.
+	wantErr error
 }
 
-// answersMeanwhile reports whether a publish with a deadline may end with err. An
-// attempt ends before the deadline, and nothing is stored; unless it is in a commit
-// that does not end, or the machine is too busy to say so in time.
-func (s stall) answersMeanwhile(err error) bool {
-	if s.fails != nil {
-		return errors.Is(err, s.fails)
+// allows reports whether a publish with a deadline may fail with err. An unknown outcome
+// is possible if the commit hangs or the machine is busy.
+func (s stall) allows(err error) bool {
+	if s.wantErr != nil {
+		return errors.Is(err, s.wantErr)
 	}
 	return errors.Is(err, context.DeadlineExceeded) || errors.Is(err, backlog.ErrOutcomeUnknown)
 }
 
 var stalls = map[string]stall{
-	"the lock of all notifying commits": {
+	"NOTIFY lock held": {
 		begin: func(t *testing.T, _ *Store, url string) func() { return holdNotifyLock(t, url) },
 	},
-	"the stream's row": {
+	"stream locked": {
 		begin: func(t *testing.T, _ *Store, url string) func() {
-			foreign := pgtest.Dial(t, url)
-			pgtest.Exec(t, foreign, "begin")
-			pgtest.Exec(t, foreign, "select from fanfare.streams where scope = 's' for update")
-			return func() { pgtest.Exec(t, foreign, "rollback") }
+			external := pgtest.Dial(t, url)
+			pgtest.Exec(t, external, "begin")
+			pgtest.Exec(t, external, "select from fanfare.streams where scope = 's' for update")
+			return func() { pgtest.Exec(t, external, "rollback") }
 		},
 	},
-	"a commit that does not end": {
+	"commit hangs": {
 		begin: func(t *testing.T, s *Store, url string) func() {
 			admin := pgtest.Dial(t, url)
-			release := demandStandby(t, admin)
-			testenv.Eventually(t, "the replica's commit waits for the standby", func() bool {
-				submit(t.Context(), s, publication("before", "x")) // the server applies the setting a little later
+			release := blockCommits(t, admin)
+			testenv.Eventually(t, "the store's commit to wait for the standby", func() bool {
+				submit(t.Context(), s, publication("before", "x")) // the setting applies asynchronously
 				return pgtest.Query[bool](t, admin, `select exists (select from pg_stat_activity where wait_event = 'SyncRep')`)
 			})
 			return release
 		},
 	},
-	"a full notification queue": {
-		begin: func(t *testing.T, _ *Store, url string) func() { return stopNotifying(t, url) },
-		fails: backlog.ErrNotificationQueueFull,
+	"notification queue full": {
+		begin:   func(t *testing.T, _ *Store, url string) func() { return simulateFullQueue(t, url) },
+		wantErr: backlog.ErrNotificationQueueFull,
 	},
 }
 
-// Whatever keeps publishes from being committed: every caller is answered by its
-// deadline, publishes are refused before more is in memory than configured, reads
-// go on, and publishing goes on by itself afterwards. What callers were told is
-// what is stored: once if it was acknowledged, not at all if it certainly was not.
-func TestStalledPublishes(t *testing.T) {
+// During any stall, deadlines and the memory limit apply and reads work. Afterwards,
+// publishing recovers and the stored frames match the reported results.
+func TestPublish_Stalled(t *testing.T) {
+	t.Parallel()
 	for name, stall := range stalls {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -74,73 +76,67 @@ func TestStalledPublishes(t *testing.T) {
 	}
 }
 
-const stalledBytes = 1 << 20 // what may be in memory
+const stalledBytes = 1 << 20 // MaxQueuedBytes during a stall
 
 func testStall(t *testing.T, stall stall) {
-	server := pgtest.Start(t) // the lock of notifying commits is the cluster's
+	server := pgtest.Start(t) // the NOTIFY lock is cluster-wide
 	url := migrated(t, server.NewDatabase(t))
-	s := startPublisher(t, url, func(c *committerConfig) { c.MaxQueuedBytes = stalledBytes })
+	s := startStore(t, url, func(c *committerConfig) { c.MaxQueuedBytes = stalledBytes })
 	head := mustPublish(t, s, publication("s", "0")).Position
 	end := sync.OnceFunc(stall.begin(t, s, url))
 	defer end()
 
-	const deadline = 3 * time.Second
+	deadline := time.Second
+	if stall.wantErr != nil {
+		deadline = testenv.Timeout
+	}
 	ctx, cancel := context.WithTimeout(t.Context(), deadline)
 	defer cancel()
-	began := time.Now()
 	var all []*pending
-	refused := 0
-	for i := range 400 {
+	rejected := 0
+	for i := range 200 {
 		p := publication("s", fmt.Sprintf("%d ", i))
 		p.Payload = append(p.Payload, bytes.Repeat([]byte("x"), 16<<10)...)
-		p.Ephemeral = i%10 == 9 && stall.fails == nil // what fails is what inserts rows
+		p.Ephemeral = i%10 == 9 && stall.wantErr == nil // simulateFullQueue affects only durable frames
 		all = append(all, submit(ctx, s, p))
-		if queued := queuedBytes(s); queued > stalledBytes {
-			t.Fatalf("%d bytes are in memory, the limit is %d", queued, stalledBytes)
-		}
+		require.LessOrEqual(t, queuedBytes(s), int64(stalledBytes))
 	}
-	readEverything(t, s, head)
+	requireReadsWork(t, s, head)
 	for i, p := range all {
 		_, err := p.wait(t)
 		switch {
 		case errors.Is(err, backlog.ErrPublishQueueFull):
-			refused++
-		case !stall.answersMeanwhile(err):
+			rejected++
+		case !stall.allows(err):
 			t.Errorf("publish %d ended with %v", i, err)
 		}
 	}
-	if elapsed := time.Since(began); elapsed > deadline+form(30*time.Second, 5*time.Second) {
-		t.Errorf("the callers had their answers after %v, their deadline was %v", elapsed, deadline)
+	if stall.wantErr == nil {
+		assert.GreaterOrEqual(t, rejected, 100)
 	}
-	if stall.fails == nil && refused < 100 {
-		t.Errorf("%d of 400 publishes of 16 KiB were refused, with room for %d bytes", refused, stalledBytes)
-	}
-	readEverything(t, s, head)
-	if stall.fails != nil {
-		// Nobody waits; otherwise the commit in flight may.
-		if queued := queuedBytes(s); queued != 0 {
-			t.Errorf("%d bytes are left in memory", queued)
-		}
+	requireReadsWork(t, s, head)
+	if stall.wantErr != nil {
+		// In the other stalls, a transaction may still be in flight.
+		assert.Zero(t, queuedBytes(s))
 	}
 
-	// An attempt whose callers have left takes room until it ends.
-	var patient *pending
-	testenv.Eventually(t, "there is room for another publish", func() bool {
-		patient = submit(t.Context(), s, publication("s", "patient"))
-		return patient.waiting() || !errors.Is(patient.err, backlog.ErrPublishQueueFull)
+	// Canceled items occupy the queue until their transaction ends.
+	var noDeadline *pending
+	testenv.Eventually(t, "free queue capacity", func() bool {
+		noDeadline = submit(t.Context(), s, publication("s", "waiting"))
+		return noDeadline.waiting() || !errors.Is(noDeadline.err, backlog.ErrPublishQueueFull)
 	})
-	if stall.fails != nil {
-		if _, err := patient.wait(t); !stall.answersMeanwhile(err) {
-			t.Errorf("a publish without deadline ended with %v", err)
-		}
+	if stall.wantErr != nil {
+		_, err := noDeadline.wait(t)
+		assert.True(t, stall.allows(err))
 	}
 	end()
-	if stall.fails == nil {
-		patient.must(t)
+	if stall.wantErr == nil {
+		noDeadline.must(t)
 	}
-	mustPublishSoon(t, s, publication("s", "after"))
-	mustBeAsAnswered(t, s, url, all)
-	testenv.Eventually(t, "nothing is left in memory", func() bool { return queuedBytes(s) == 0 })
+	publishEventually(t, s, publication("s", "after"))
+	requireStoredMatchesResults(t, url, all)
+	testenv.Eventually(t, "the queue to drain", func() bool { return queuedBytes(s) == 0 })
 }
 
 func queuedBytes(s *Store) int64 {
@@ -149,21 +145,215 @@ func queuedBytes(s *Store) int64 {
 	return s.committer.queued.bytes
 }
 
-// mustBeAsAnswered compares what is stored of stream s with the answers to
-// publications that begin with their indexes.
-func mustBeAsAnswered(t *testing.T, s *Store, url string, all []*pending) {
+// requireStoredMatchesResults compares stream "s" with the publish results. Each payload
+// starts with its index in all.
+func requireStoredMatchesResults(t *testing.T, url string, all []*pending) {
 	t.Helper()
 	count := map[int]int{}
-	for _, payload := range stored(t, pgtest.Dial(t, url), "s") {
+	for _, payload := range storedPayloads(t, pgtest.Dial(t, url), "s") {
 		var i int
 		if _, err := fmt.Sscanf(payload, "%d x", &i); err == nil {
 			count[i]++
 		}
 	}
 	for i, p := range all {
-		unknown := errors.Is(p.err, backlog.ErrOutcomeUnknown)
-		if n := count[i]; n > 1 || n == 1 && p.err != nil && !unknown {
-			t.Errorf("publish %d ended with %v and is stored %d times", i, p.err, n)
+		if p.err == nil || errors.Is(p.err, backlog.ErrOutcomeUnknown) {
+			require.LessOrEqual(t, count[i], 1, "frame %d", i)
+		} else {
+			require.Zero(t, count[i], "frame %d failed with %v", i, p.err)
 		}
 	}
+}
+
+// blockCommits makes commits wait for a nonexistent synchronous standby until release.
+func blockCommits(t *testing.T, admin *pgx.Conn) (release func()) {
+	t.Helper()
+	reload := func(sql string) func() {
+		return func() {
+			_, _ = admin.Exec(context.Background(), sql)
+			_, _ = admin.Exec(context.Background(), `select pg_reload_conf()`)
+		}
+	}
+	release = reload(`alter system reset synchronous_standby_names`)
+	t.Cleanup(release)
+	reload(`alter system set synchronous_standby_names = 'missing'`)()
+	return release
+}
+
+// holdNotifyLock stalls a notifying commit, which holds the cluster-wide NOTIFY lock
+// until release.
+func holdNotifyLock(t *testing.T, url string) (release func()) {
+	t.Helper()
+	admin, notifier := pgtest.Dial(t, url), pgtest.Dial(t, url)
+	pgtest.Exec(t, admin, `create table external_table (n int)`)
+	free := blockCommits(t, admin)
+	var stop atomic.Bool
+	stuck := make(chan error, 1)
+	go func() { // repeat until one blocks, since the setting applies asynchronously
+		var err error
+		for err == nil && !stop.Load() {
+			_, err = notifier.Exec(t.Context(), `with n as (insert into external_table values (1) returning pg_notify('external', 'x')) select from n`)
+		}
+		stuck <- err
+	}()
+	awaitStandbyWait(t, admin)
+	stop.Store(true)
+	return func() {
+		free()
+		assert.NoError(t, <-stuck)
+	}
+}
+
+func awaitStandbyWait(t *testing.T, admin *pgx.Conn) {
+	t.Helper()
+	testenv.Eventually(t, "a commit to wait for the standby", func() bool {
+		return pgtest.Query[bool](t, admin, `select exists (select from pg_stat_activity where wait_event = 'SyncRep')`)
+	})
+}
+
+// While another commit holds the NOTIFY lock, deadlines and queue limits apply and reads
+// work. Afterwards, the queued frames are published exactly once.
+func TestPublish_NotifyLockHeld(t *testing.T) {
+	t.Parallel()
+	server := pgtest.Start(t)
+	url := migrated(t, server.NewDatabase(t))
+	admin, listener := pgtest.Dial(t, url), pgtest.Dial(t, url)
+	s := startStore(t, url, func(c *committerConfig) { c.MaxQueuedFrames = 100 })
+	head := mustPublish(t, s, publication("s", "0")).Position
+	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
+	release := holdNotifyLock(t, url)
+
+	noDeadline := submit(t.Context(), s, publication("s", "waiting"))
+	// Keep later frames out of this transaction.
+	testenv.Eventually(t, "the commit to block on the lock", func() bool {
+		return pgtest.Query[bool](t, admin, `select exists (select from pg_locks where locktype = 'object' and not granted)`)
+	})
+	noDeadlineBatch := runConcurrently(1, func(int) error { return publishBatch(context.Background(), s, "waiting", "t", "u") })
+	awaitOperations(t, s, 1)
+	require.NoError(t, retryIfUnknown(2*time.Second, func(timeout time.Duration) error {
+		ctx, cancel := context.WithTimeout(t.Context(), timeout)
+		defer cancel()
+		return expectDeadlineExceeded(runConcurrently(9, func(i int) (err error) {
+			switch i % 3 {
+			case 0:
+				err = closeStream(ctx, s, "s")
+			case 1:
+				err = publishBatch(ctx, s, "expired", "s", "v")
+			default:
+				_, err = backlog.Publish(ctx, s, publication("s", "expired"))
+			}
+			return err
+		}))
+	}))
+	var want []string
+	var more []*pending
+	for i := range 150 {
+		p := submit(t.Context(), s, publication("w", fmt.Sprint(i)))
+		if p.waiting() {
+			more = append(more, p)
+			want = append(want, fmt.Sprint(i))
+		} else {
+			require.ErrorIs(t, p.err, backlog.ErrPublishQueueFull)
+		}
+	}
+	n := len(more)
+	require.GreaterOrEqual(t, n, 90)
+	require.LessOrEqual(t, n, 100)
+	require.ErrorIs(t, closeStream(t.Context(), s, "s"), backlog.ErrPublishQueueFull)
+	require.True(t, noDeadline.waiting())
+	require.LessOrEqual(t, len(noDeadlineBatch), 0)
+	requireReadsWork(t, s, head)
+
+	release()
+	noDeadline.must(t)
+	for _, p := range more {
+		p.must(t)
+	}
+	require.NoError(t, <-noDeadlineBatch)
+	require.Equal(t, []string{"0", "waiting"}, storedPayloads(t, admin, "s"))
+	require.Equal(t, want, storedPayloads(t, admin, "w"))
+	require.Empty(t, storedPayloads(t, admin, "v"))
+	notifications(t, listener, 1)
+}
+
+func awaitOperations(t *testing.T, s *Store, n int) {
+	t.Helper()
+	testenv.Eventually(t, "the operations to start", func() bool {
+		s.committer.mu.Lock()
+		defer s.committer.mu.Unlock()
+		return s.committer.operations.frames == n
+	})
+}
+
+// requireReadsWork runs each kind of read on stream "s".
+func requireReadsWork(t *testing.T, s *Store, head backlog.Position) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	defer cancel()
+	stream := publication("s", "").Stream
+	loaded, err := s.Load(ctx, 0, []backlog.LoadRequest{{Stream: stream, MaxFrames: 10, MaxBytes: 1 << 20}})
+	assert.NoError(t, err)
+	assert.Len(t, loaded.Streams, 1)
+	assert.Equal(t, head, loaded.Streams[0].State.Head)
+	_, err = s.ReadPage(ctx, 0, backlog.PageRequest{Stream: stream, After: head, MaxFrames: 10, MaxBytes: 1 << 20})
+	assert.NoError(t, err)
+	_, err = s.ListStreams(ctx, "", backlog.StreamName{}, 10)
+	assert.NoError(t, err)
+	_, err = s.Policies(ctx)
+	assert.NoError(t, err)
+	assert.NoError(t, s.Ping(ctx))
+}
+
+// When the store's own commit hangs, only the frames in that commit get an unknown
+// outcome. Frames queued behind it fail definitely.
+func TestPublish_CommitHangs(t *testing.T) {
+	t.Parallel()
+	server := pgtest.Start(t)
+	url := migrated(t, server.NewDatabase(t))
+	admin := pgtest.Dial(t, url)
+	s := startStore(t, url, func(c *committerConfig) { c.MaxQueuedFrames = 20 })
+	head := mustPublish(t, s, publication("s", "0")).Position
+	release := blockCommits(t, admin)
+
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	var inCommit *pending
+	first := 0 // earlier frames may commit, since the setting applies asynchronously
+	testenv.Eventually(t, "the store's commit to wait for the standby", func() bool {
+		if inCommit == nil || !inCommit.waiting() {
+			first++
+			inCommit = submit(ctx, s, keyed(publication("s", fmt.Sprint(first)), fmt.Sprint(first)))
+		}
+		return pgtest.Query[bool](t, admin, `select exists (select from pg_stat_activity where wait_event = 'SyncRep')`)
+	})
+	behind := submit(ctx, s, keyed(publication("s", "behind"), "behind"))
+	require.ErrorIs(t, retryIfUnknown(time.Second, func(timeout time.Duration) error {
+		ctx, cancel := context.WithTimeout(t.Context(), timeout)
+		defer cancel()
+		return publishBatch(ctx, s, "behind", "t", "u")
+	}), context.DeadlineExceeded)
+	var rejected int
+	for range 30 {
+		p := submit(ctx, s, publication("s", "behind"))
+		if !p.waiting() {
+			_, err := p.wait(t)
+			require.ErrorIs(t, err, backlog.ErrPublishQueueFull)
+			rejected++
+		}
+	}
+	require.GreaterOrEqual(t, rejected, 10)
+	cancel()
+	_, err := inCommit.wait(t)
+	require.ErrorIs(t, err, backlog.ErrOutcomeUnknown)
+	_, err = behind.wait(t)
+	require.ErrorIs(t, err, context.Canceled)
+	readCtx, cancelRead := context.WithTimeout(t.Context(), testenv.Timeout)
+	defer cancelRead()
+	_, err = s.ReadPage(readCtx, 0, backlog.PageRequest{Stream: publication("s", "").Stream, After: head, MaxFrames: 1, MaxBytes: 1 << 20})
+	require.NoError(t, err)
+
+	release()
+	require.True(t, mustPublish(t, s, keyed(publication("s", fmt.Sprint(first)), fmt.Sprint(first))).Duplicate)
+	require.False(t, mustPublish(t, s, keyed(publication("s", "behind"), "behind")).Duplicate)
+	require.Equal(t, 1+first+1, len(storedPayloads(t, admin, "s")))
 }

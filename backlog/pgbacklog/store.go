@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -17,7 +18,8 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Store is a backlog.Store on PostgreSQL. Open makes one.
+// Store is a backlog.Store on PostgreSQL. Create one with [Open]. It is safe for
+// concurrent use.
 type Store struct {
 	cfg           Config
 	logger        *slog.Logger
@@ -25,9 +27,9 @@ type Store struct {
 	maxFrameBytes int
 	sql           statements
 
-	// publishing is used by the committer, the janitor, Ping and Notify; loading
-	// by Load and ListStreams; paging by ReadPage.
-	publishing, loading, paging *pgxpool.Pool
+	// publishPool serves the committer, the janitor, Ping and Notify. loadPool serves
+	// Load and metadata reads. pagePool serves ReadPage.
+	publishPool, loadPool, pagePool *pgxpool.Pool
 
 	committer *committer
 	janitor   *janitor
@@ -40,11 +42,10 @@ type Store struct {
 
 var _ backlog.Store = (*Store)(nil)
 
-// Open connects to a migrated schema and checks that the store can work there:
-// the server's version, encoding and role, the schema's version and what is in it,
-// and the rights of the URL's role. Errors say what to do; a server that cannot be
-// reached, or is lost meanwhile, is backlog.ErrUnavailable. The caller runs Run, and
-// Close after it.
+// Open connects to a migrated schema and validates the server's version, encoding and
+// writability, the schema's version and objects, and the role's privileges. Connection
+// failures wrap backlog.ErrUnavailable. The caller must call Run, and Close after Run
+// returns.
 func Open(ctx context.Context, cfg Config) (*Store, error) {
 	cfg = cfg.withDefaults()
 	if err := cfg.validate(); err != nil {
@@ -56,23 +57,23 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 	}
 	if err := s.prepare(ctx); err != nil {
 		s.Close()
-		return nil, unlessLost(err)
+		return nil, classifyStartupError(err)
 	}
-	s.committer = newCommitter(s.publishing, cfg.committer(), s.logger)
-	s.janitor = newJanitor(s.publishing, s.sql, cfg.Schema, cfg.JanitorInterval, s.logger)
+	s.committer = newCommitter(s.publishPool, cfg.committer(), s.logger)
+	s.janitor = newJanitor(s.publishPool, s.sql, cfg.Schema, cfg.JanitorInterval, s.logger)
 	return s, nil
 }
 
-// openPools makes the pools; they connect when they are used.
+// openPools creates the pools, which connect lazily.
 func (s *Store) openPools(ctx context.Context) error {
 	for _, p := range []struct {
 		pool    **pgxpool.Pool
 		purpose string
 		conns   int
 	}{
-		{&s.publishing, "publish", s.cfg.publishConns()},
-		{&s.loading, "load", s.cfg.LoadConns},
-		{&s.paging, "page", s.cfg.PageConns},
+		{&s.publishPool, "publish", s.cfg.publishConns()},
+		{&s.loadPool, "load", s.cfg.LoadConns},
+		{&s.pagePool, "page", s.cfg.PageConns},
 	} {
 		config, err := s.cfg.poolConfig(p.purpose, p.conns)
 		if err != nil {
@@ -81,16 +82,15 @@ func (s *Store) openPools(ctx context.Context) error {
 		}
 		if *p.pool, err = pgxpool.NewWithConfig(ctx, config); err != nil {
 			s.Close()
-			return fmt.Errorf("open a pool of connections: %w", err)
+			return fmt.Errorf("open connection pool: %w", err)
 		}
 	}
 	return nil
 }
 
-// prepare checks server and schema and stores what the configuration sets for
-// the whole schema.
+// prepare validates the server and schema and applies Config.Backlog.
 func (s *Store) prepare(ctx context.Context) error {
-	conn, err := s.publishing.Acquire(ctx)
+	conn, err := s.publishPool.Acquire(ctx)
 	if err != nil {
 		return explainConnect(err)
 	}
@@ -115,7 +115,7 @@ func (s *Store) prepare(ctx context.Context) error {
 	if err := checkObjects(ctx, conn, s.cfg.Schema); err != nil {
 		return err
 	}
-	if err := checkRights(ctx, conn, s.cfg.Schema); err != nil {
+	if err := checkPrivileges(ctx, conn, s.cfg.Schema); err != nil {
 		return err
 	}
 	s.maxFrameBytes = s.cfg.MaxFrameBytes
@@ -127,13 +127,13 @@ func (s *Store) prepare(ctx context.Context) error {
 // announced.
 func (s *Store) NotifyChannel() string { return s.notifyChannel }
 
-// MaxFrameBytes is the limit of a payload: the configured one or the schema's.
+// MaxFrameBytes returns the payload limit from Config, or else from the schema.
 func (s *Store) MaxFrameBytes() int { return s.maxFrameBytes }
 
 // Run implements backlog.Store. It returns nil after ctx has ended.
 func (s *Store) Run(ctx context.Context) error {
 	if s.started.Swap(true) {
-		return errors.New("the store's Run was called twice")
+		return errors.New("store is already running")
 	}
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.committer.run(ctx) })
@@ -143,7 +143,7 @@ func (s *Store) Run(ctx context.Context) error {
 
 // Close implements backlog.Store.
 func (s *Store) Close() {
-	for _, pool := range []*pgxpool.Pool{s.publishing, s.loading, s.paging} {
+	for _, pool := range []*pgxpool.Pool{s.publishPool, s.loadPool, s.pagePool} {
 		if pool != nil {
 			pool.Close()
 		}
@@ -153,13 +153,13 @@ func (s *Store) Close() {
 // Ping implements backlog.Store.
 func (s *Store) Ping(ctx context.Context) error {
 	var recovery, readOnly bool
-	err := s.publishing.QueryRow(ctx, `select pg_is_in_recovery(), current_setting('transaction_read_only')::boolean`).Scan(&recovery, &readOnly)
+	err := s.publishPool.QueryRow(ctx, `select pg_is_in_recovery(), current_setting('transaction_read_only')::boolean`).Scan(&recovery, &readOnly)
 	if err != nil {
 		return readError(ctx, "ping", err)
 	}
 	if recovery || readOnly {
 		s.resetPools()
-		return fmt.Errorf("%w: the server reached cannot be written to", backlog.ErrUnavailable)
+		return fmt.Errorf("%w: server is read-only or in recovery", backlog.ErrUnavailable)
 	}
 	return nil
 }
@@ -173,35 +173,33 @@ type Key struct {
 // AnnouncementKeys reads the keys of the schema's announcements, oldest first.
 func (s *Store) AnnouncementKeys(ctx context.Context) ([]Key, error) {
 	var keys []Key
-	err := attempt(func() error {
-		// An error of Query is returned by CollectRows.
-		rows, _ := s.publishing.Query(ctx, s.sql.announcementKeys)
+	err := retryRead(func() error {
+		// CollectRows also returns any error from Query.
+		rows, _ := s.publishPool.Query(ctx, s.sql.announcementKeys)
 		var err error
 		keys, err = pgx.CollectRows(rows, pgx.RowToStructByPos[Key])
 		return err
 	})
 	if err != nil {
-		return nil, readError(ctx, "read the announcement keys", err)
+		return nil, readError(ctx, "read announcement keys", err)
 	}
 	return keys, nil
 }
 
-// Notify sends a notification in a transaction of its own and returns after the
-// commit. It goes the way that publishes go, so a listener can test with it that
-// it hears them.
+// Notify commits a NOTIFY through the publish pool. The listener uses it as a probe to
+// verify that it receives the publishers' notifications.
 func (s *Store) Notify(ctx context.Context, notifyChannel, payload string) error {
-	if _, err := s.publishing.Exec(ctx, `select pg_notify($1::text, $2::text)`, notifyChannel, payload); err != nil {
+	if _, err := s.publishPool.Exec(ctx, `select pg_notify($1::text, $2::text)`, notifyChannel, payload); err != nil {
 		return readError(ctx, "notify", err)
 	}
 	return nil
 }
 
-// minResetInterval keeps reads that reach another server from throwing away the
-// connections which others have just made, over and over.
+// minResetInterval keeps concurrent origin mismatches from repeatedly discarding new
+// connections.
 const minResetInterval = time.Second
 
-// resetPools makes every pool reconnect: its connections may lead to a server
-// that has been replaced.
+// resetPools reconnects all pools after a suspected failover.
 func (s *Store) resetPools() {
 	s.resetMu.Lock()
 	defer s.resetMu.Unlock()
@@ -209,98 +207,92 @@ func (s *Store) resetPools() {
 		return
 	}
 	s.lastReset = time.Now()
-	s.logger.Warn("the store reached another server than expected; reconnecting", "schema", s.cfg.Schema)
-	for _, pool := range []*pgxpool.Pool{s.publishing, s.loading, s.paging} {
+	s.logger.Warn("connected to an unexpected or read-only server; resetting connection pools", "schema", s.cfg.Schema)
+	for _, pool := range []*pgxpool.Pool{s.publishPool, s.loadPool, s.pagePool} {
 		pool.Reset()
 	}
 }
 
-// answerer identifies the server that answered a read.
-type answerer struct {
+// serverIdentity identifies the server that executed a read.
+type serverIdentity struct {
 	origin   int64
 	recovery bool
 }
 
-// read runs a query and calls scan with its rows. scan says who answered; if
-// that is not the server with the wanted origin (0: any that is not in
-// recovery) the connection is closed, the pools are reset and the error is
-// backlog.ErrOtherServer.
-func (s *Store) read(ctx context.Context, pool *pgxpool.Pool, wanted uint64, what, sql string, args []any, scan func(pgx.Rows) (answerer, error)) error {
-	var who answerer
-	err := attempt(func() (err error) {
-		who, err = queryOnce(ctx, pool, wanted, sql, args, scan)
+// read runs a query and passes its rows to scan. If the server is in recovery or its
+// origin differs from a nonzero wantOrigin, read resets the pools and returns
+// backlog.ErrOriginMismatch.
+func (s *Store) read(ctx context.Context, pool *pgxpool.Pool, wantOrigin uint64, label, sql string, args []any, scan func(pgx.Rows) (serverIdentity, error)) error {
+	var identity serverIdentity
+	err := retryRead(func() (err error) {
+		identity, err = queryOnce(ctx, pool, wantOrigin, sql, args, scan)
 		return err
 	})
 	if err != nil {
-		return readError(ctx, what, err)
+		return readError(ctx, label, err)
 	}
-	if who.isOther(wanted) {
+	if identity.mismatches(wantOrigin) {
 		s.resetPools()
-		return fmt.Errorf("%w: %s", backlog.ErrOriginMismatch, what)
+		return fmt.Errorf("%w: %s", backlog.ErrOriginMismatch, label)
 	}
 	return nil
 }
 
-func (a answerer) isOther(wanted uint64) bool {
-	return a.recovery || (wanted != 0 && uint64(a.origin) != wanted)
+func (a serverIdentity) mismatches(wantOrigin uint64) bool {
+	return a.recovery || (wantOrigin != 0 && uint64(a.origin) != wantOrigin)
 }
 
-// planSQL has the statement that follows in the same transaction planned for what it
-// is: many small lookups by primary keys. By its estimates, which are far too high,
-// the planner would rather read whole tables, and compile the statement, which takes
-// longer than to execute it. And the plan that a session keeps for all parameters is
-// used from the first execution on: to plan a read takes longer than to read a stream,
-// and with these settings parameters change nothing. Nothing of this outlives the
-// transaction, so that a pooler may give the session to others.
+// planSQL tunes the planner for reads, which are many small primary key lookups. Its row
+// estimates are far too high, so it would choose sequential scans and JIT compilation. A
+// generic plan is forced because planning costs more than reading a stream. The settings
+// are transaction-local and therefore safe behind a pooler.
 const planSQL = "select set_config('jit', 'off', true), set_config('random_page_cost', '0', true), set_config('plan_cache_mode', 'force_generic_plan', true), " +
 	"set_config('enable_bitmapscan', 'off', true), set_config('enable_seqscan', 'off', true), " +
 	"set_config('enable_hashjoin', 'off', true), set_config('enable_mergejoin', 'off', true)"
 
-func queryOnce(ctx context.Context, pool *pgxpool.Pool, wanted uint64, sql string, args []any, scan func(pgx.Rows) (answerer, error)) (answerer, error) {
+func queryOnce(ctx context.Context, pool *pgxpool.Pool, wantOrigin uint64, sql string, args []any, scan func(pgx.Rows) (serverIdentity, error)) (serverIdentity, error) {
 	conn, err := pool.Acquire(ctx)
 	if err != nil {
-		return answerer{}, err
+		return serverIdentity{}, err
 	}
 	defer conn.Release()
 	var batch pgx.Batch
 	batch.Queue(planSQL)
 	batch.Queue(sql, args...)
 	results := conn.SendBatch(ctx, &batch)
-	who, err := secondResult(results, scan)
-	// What the end of the transaction says comes last.
-	if end := results.Close(); err == nil {
-		err = end
+	identity, err := secondResult(results, scan)
+	if closeErr := results.Close(); err == nil {
+		err = closeErr
 	}
-	if err == nil && who.isOther(wanted) {
-		// Before Release, so that nobody else is given it. ctx bounds the goodbye.
+	if err == nil && identity.mismatches(wantOrigin) {
+		// Close before Release, so that the pool cannot reuse the connection.
 		_ = conn.Conn().Close(ctx)
 	}
-	return who, err
+	return identity, err
 }
 
 // secondResult scans the result of a batch's second statement.
-func secondResult(results pgx.BatchResults, scan func(pgx.Rows) (answerer, error)) (answerer, error) {
+func secondResult(results pgx.BatchResults, scan func(pgx.Rows) (serverIdentity, error)) (serverIdentity, error) {
 	if _, err := results.Exec(); err != nil {
-		return answerer{}, err
+		return serverIdentity{}, err
 	}
 	rows, err := results.Query()
 	if err != nil {
-		return answerer{}, err
+		return serverIdentity{}, err
 	}
 	defer rows.Close()
 	return scan(rows)
 }
 
-// maxAttempts bounds how often a read is tried at once: a stale statement fails
-// once for each connection that has prepared it.
-const maxAttempts = 5
+// maxReadAttempts allows several retries, because a stale statement fails once on each
+// connection that prepared it.
+const maxReadAttempts = 5
 
-// attempt repeats a read whose error says that the same may succeed at once.
-func attempt(read func() error) error {
+// retryRead retries immediately after a stale statement or serialization failure.
+func retryRead(read func() error) error {
 	var err error
-	for range maxAttempts {
-		// A statement runs under the isolation of the role's default, which may be
-		// SERIALIZABLE.
+	for range maxReadAttempts {
+		// Reads use the role's default isolation level, which may be SERIALIZABLE.
 		if err = read(); !isStaleStatement(err) && !hasCode(err, codeSerializationFailure) {
 			return err
 		}
@@ -319,11 +311,51 @@ func isStaleStatement(err error) bool {
 	return (pg.Code == codeFeatureNotSupported && pg.Routine == "RevalidateCachedQuery") || pg.Code == codeInvalidStatementName
 }
 
-// readError is what a failed read returns: the context's error if that ended,
-// otherwise backlog.ErrUnavailable.
-func readError(ctx context.Context, what string, err error) error {
+// readError wraps ctx's error if ctx has ended, and backlog.ErrUnavailable otherwise.
+func readError(ctx context.Context, label string, err error) error {
 	if ctx.Err() != nil {
-		return fmt.Errorf("%s: %w", what, ctx.Err())
+		return fmt.Errorf("%s: %w", label, ctx.Err())
 	}
-	return fmt.Errorf("%w: %s: %w", backlog.ErrUnavailable, what, err)
+	return fmt.Errorf("%w: %s: %w", backlog.ErrUnavailable, label, err)
+}
+
+// OriginSQL returns a query for the server's origin as one bigint. The listener runs it
+// so that reads can be checked against the server it listens to.
+func (s *Store) OriginSQL() string {
+	return "select " + pgx.Identifier{s.cfg.Schema}.Sanitize() + "._origin()"
+}
+
+// statements holds the store's schema-qualified SQL, which works under any search_path.
+type statements struct {
+	load, changed, page, listAll, listChannel string
+	announcementKeys                          string
+	policies, setDefaultBacklog               string
+	janitor                                   janitorStatements
+}
+
+// qualify replaces "fanfare." by the schema's quoted name.
+func qualify(schema, sql string) string {
+	return strings.ReplaceAll(sql, "fanfare.", pgx.Identifier{schema}.Sanitize()+".")
+}
+
+func newStatements(schema string) statements {
+	qualified := func(sql string) string { return qualify(schema, sql) }
+	return statements{
+		load:              qualified(loadSQL),
+		changed:           qualified(changedSQL),
+		page:              qualified(pageSQL),
+		listAll:           qualified(listAllSQL),
+		listChannel:       qualified(listChannelSQL),
+		announcementKeys:  qualified(`select key_id, key from fanfare.announcement_keys order by key_id`),
+		policies:          qualified(policiesSQL),
+		setDefaultBacklog: qualified(setDefaultBacklogSQL),
+		janitor: janitorStatements{
+			lock:          qualified(janitorLockSQL),
+			keys:          qualified(sweepKeysSQL),
+			retired:       qualified(sweepRetiredSQL),
+			candidates:    qualified(candidatesSQL),
+			trim:          qualified(trimSQL),
+			removeStreams: qualified(removeStreamsSQL),
+		},
+	}
 }

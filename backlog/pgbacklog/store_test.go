@@ -2,108 +2,488 @@ package pgbacklog
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"log/slog"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/backlogtest"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// testStore is a Store that runs, and what its tests need to reach behind it.
-type testStore struct {
-	*Store
-	url  string
-	stop func() // ends Run and closes; may be called twice
+func requireErrorContains(t *testing.T, err error, parts ...string) {
+	t.Helper()
+	for _, part := range parts {
+		assert.ErrorContains(t, err, part, part)
+	}
 }
 
-// openStore opens a running store on a new database.
-func openStore(t *testing.T) *testStore {
+// withUser returns a URL with another user and password.
+func withUser(t *testing.T, databaseURL, user, password string) string {
 	t.Helper()
-	url := pgtest.NewDatabase(t)
-	migrate(t, url, "")
-	return openStoreOn(t, Config{URL: url})
-}
-
-// openStoreOn opens a running store on a migrated schema. Its janitor sweeps
-// when the test says so.
-func openStoreOn(t *testing.T, cfg Config) *testStore {
-	t.Helper()
-	cfg.Logger = discard
-	cfg.JanitorInterval = time.Hour
-	store, err := Open(t.Context(), cfg)
+	u, err := url.Parse(databaseURL)
 	require.NoError(t, err)
-	ctx, cancel := context.WithCancel(context.Background())
-	done := make(chan error, 1)
-	go func() { done <- store.Run(ctx) }()
-	stopped := false
-	stop := func() {
-		if stopped {
-			return
-		}
-		stopped = true
-		cancel()
-		select {
-		case err := <-done:
-			if err != nil {
-				t.Errorf("Run: %v", err)
-			}
-		case <-time.After(patience):
-			t.Error("Run does not end")
-		}
+	u.User = url.UserPassword(user, password)
+	return u.String()
+}
+
+// openError returns the error of an Open that must fail.
+func openError(t *testing.T, cfg Config) error {
+	t.Helper()
+	setDefault(&cfg.Logger, discard)
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	defer cancel()
+	store, err := Open(ctx, cfg)
+	if err == nil {
 		store.Close()
+		t.Fatal("the store was opened")
 	}
-	t.Cleanup(stop)
-	return &testStore{Store: store, url: cfg.URL, stop: stop}
+	return err
 }
 
-// patience bounds what should take milliseconds.
-const patience = 30 * time.Second
-
-var discard = slog.New(slog.DiscardHandler)
-
-func migrate(t *testing.T, url, schema string) {
-	t.Helper()
-	require.NoError(t, Migrate(t.Context(), url, schema, discard))
+func TestOpen_InvalidConfig(t *testing.T) {
+	const u = "postgres://localhost/db"
+	negative := int64(-1)
+	for _, tt := range []struct {
+		cfg  Config
+		want string
+	}{
+		{Config{}, "URL is required"},
+		{Config{URL: u, Schema: strings.Repeat("s", 50)}, "at most 49 bytes"},
+		{Config{URL: u, Schema: strings.Repeat("é", 25)}, "notify channel of 64 bytes"},
+		{Config{URL: u, Schema: "a\x00b"}, "NUL"},
+		{Config{URL: u, Schema: "a\xffb"}, "UTF-8"},
+		{Config{URL: u, Schema: "pg_fanfare"}, "reserved"},
+		{Config{URL: u, Schema: "information_schema"}, "reserved"},
+		{Config{URL: u, Schema: "$user"}, "reserved"},
+		{Config{URL: u, Backlog: &negative}, "backlog"},
+		{Config{URL: u, MaxFrameBytes: backlog.MaxBatchBytes + 1}, "MaxFrameBytes"},
+		{Config{URL: u, LoadConns: -1}, "LoadConns"},
+	} {
+		requireErrorContains(t, openError(t, tt.cfg), tt.want)
+		require.Error(t, tt.cfg.Check())
+	}
 }
 
-// execute runs SQL statements in a session of their own.
-func execute(t *testing.T, url string, sql string, args ...any) {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
-	defer cancel()
-	conn, err := pgx.Connect(ctx, url)
+func TestOpen_URLErrorsOmitPassword(t *testing.T) {
+	for _, u := range []string{
+		"postgres://user:sec ret@host/db", "postgres://user:sec%zzret@host/db", "postgres://user:sec/ret@host/db", "postgres://user:secret@host:99999/db",
+		"postgres://user:secret@host/db?sslmode=wrong", "host=x password=sec ret port=5432", "mysql://user:secret@host/db", "postgres://user:secret@host/db?connect_timeout=x",
+	} {
+		for label, err := range map[string]error{
+			"open":    openError(t, Config{URL: u}),
+			"migrate": Migrate(t.Context(), u, "", discard),
+		} {
+			requireErrorContains(t, err, "cannot be parsed")
+			for _, secret := range []string{"sec", "ret@", "ret "} {
+				require.NotContains(t, err.Error(), secret, label)
+			}
+		}
+	}
+}
+
+func TestOpen_MissingSchemaOrDatabase(t *testing.T) {
+	t.Parallel()
+	u := pgtest.NewDatabase(t)
+	requireErrorContains(t, openError(t, Config{URL: u}), `"fanfare" is not migrated`, "fanfare migrate")
+	requireErrorContains(t, openError(t, Config{URL: u, Schema: "shop"}), `"shop" is not migrated; run fanfare migrate --schema "shop"`)
+	execute(t, u, "create schema fanfare")
+	requireErrorContains(t, openError(t, Config{URL: u}), `"fanfare" is not migrated`)
+
+	missing := strings.Replace(u, "fanfare_test_", "not_there_", 1)
+	for _, err := range []error{openError(t, Config{URL: missing}), Migrate(t.Context(), missing, "", discard)} {
+		requireErrorContains(t, err, "not_there_", "does not exist", "CREATE DATABASE")
+	}
+}
+
+func TestOpen_ServerUnreachable(t *testing.T) {
+	t.Parallel()
+	err := openError(t, Config{URL: "postgres://u:secret@127.0.0.1:1/db"})
+	requireErrorContains(t, err, "cannot be reached")
+	assert.ErrorIs(t, err, backlog.ErrUnavailable)
+	require.NotContains(t, err.Error(), "secret")
+}
+
+// A connection lost at any step of startup must count as a transient failure.
+func TestOpen_ConnectionLost(t *testing.T) {
+	t.Parallel()
+	u := pgtest.NewDatabase(t)
+	proxy := pgtest.Proxy(t, u)
+	migrate := func() error { return Migrate(t.Context(), proxy.URL(u), "", discard) }
+	open := func() error { return openError(t, Config{URL: proxy.URL(u)}) }
+	for _, tt := range []struct {
+		start   func() error
+		trigger string // identifies the statement whose response is lost
+	}{
+		{migrate, "server_version_num"}, {migrate, "pg_backend_pid"}, {migrate, "pg_try_advisory_lock"}, {migrate, "pg_namespace"},
+		{migrate, "goose_db_version"}, {migrate, "create table streams"},
+		{open, "server_version_num"}, {open, "max_connections"}, {open, `"fanfare"."settings"`}, {open, "has_table_privilege"},
+	} {
+		if tt.trigger == "max_connections" {
+			// The remaining cases need the schema.
+			require.NoError(t, migrate())
+		}
+		for _, end := range []func(){proxy.Cut, proxy.Reset} {
+			held := proxy.HoldReply(tt.trigger)
+			done := make(chan error, 1)
+			go func() { done <- tt.start() }()
+			select {
+			case <-held:
+				end()
+			case err := <-done:
+				t.Fatalf("%q was never sent: %v", tt.trigger, err)
+			case <-time.After(testenv.Timeout):
+				t.Fatalf("%q was never sent", tt.trigger)
+			}
+			require.ErrorIs(t, <-done, backlog.ErrUnavailable, tt.trigger)
+			proxy.Restore()
+		}
+	}
+}
+
+func TestOpen_AuthenticationFailure(t *testing.T) {
+	t.Parallel()
+	// Readable by the server's user, unlike t.TempDir.
+	dir, err := os.MkdirTemp("", "fanfare-hba-")
 	require.NoError(t, err)
-	defer conn.Close(ctx)
-	if _, err := conn.Exec(ctx, sql, args...); err != nil {
-		t.Fatalf("%s: %v", sql, err)
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	file := filepath.Join(dir, "pg_hba.conf")
+	rules := "host all postgres all trust\nhost all locked_out all reject\nhost all all all scram-sha-256\n"
+	require.NoError(t, errors.Join(os.Chmod(dir, 0o755), os.WriteFile(file, []byte(rules), 0o644)))
+	server := pgtest.Start(t, "hba_file="+file)
+	u := server.NewDatabase(t)
+	execute(t, u, "create role alice login password 'right'; create role locked_out login")
+	for _, user := range []string{"alice", "locked_out"} {
+		wrong := withUser(t, u, user, "s3cret")
+		for _, err := range []error{openError(t, Config{URL: wrong}), Migrate(t.Context(), wrong, "", discard)} {
+			requireErrorContains(t, err, "authentication failed", user, "pg_hba.conf")
+			require.NotContains(t, err.Error(), "s3cret")
+		}
 	}
 }
 
-// query returns the only value of a query's only row.
-func query[T any](t *testing.T, url string, sql string, args ...any) T {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
-	defer cancel()
-	conn, err := pgx.Connect(ctx, url)
+func TestOpen_RequiresUTF8(t *testing.T) {
+	t.Parallel()
+	server := pgtest.Start(t)
+	execute(t, server.URL("postgres"), "create database ascii template template0 encoding 'SQL_ASCII'")
+	ascii := server.URL("ascii")
+	for _, err := range []error{openError(t, Config{URL: ascii}), Migrate(t.Context(), ascii, "", discard)} {
+		requireErrorContains(t, err, "SQL_ASCII", "ENCODING 'UTF8'")
+	}
+}
+
+func TestOpen_RejectsReadOnly(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	require.NoError(t, s.Ping(t.Context()))
+	execute(t, s.url, `do $$ begin execute format('alter database %I set default_transaction_read_only = on', current_database()); end $$`)
+	requireErrorContains(t, openError(t, Config{URL: s.url}), "read-only")
+	// New connections of an open store notice, too.
+	s.publishPool.Reset()
+	require.ErrorIs(t, s.Ping(t.Context()), backlog.ErrUnavailable)
+}
+
+func TestServerInfo_Validate(t *testing.T) {
+	good := serverInfo{version: 150018, release: "15.18", encoding: "UTF8"}
+	for _, tt := range []struct {
+		change  func(*serverInfo)
+		err     string // "" if accepted
+		warning string // "" if none
+	}{
+		{func(s *serverInfo) {}, "", ""},
+		{func(s *serverInfo) { s.version, s.release = 140022, "14.22" }, "14.22; Fanfare needs 15", ""},
+		{func(s *serverInfo) { s.version, s.release = 150016, "15.16" }, "", "fixed_in=15.17"},
+		{func(s *serverInfo) { s.version, s.release = 160012, "16.12" }, "", "fixed_in=16.13"},
+		{func(s *serverInfo) { s.version = 160013 }, "", ""},
+		{func(s *serverInfo) { s.version, s.release = 170000, "17.0" }, "", "fixed_in=17.9"},
+		{func(s *serverInfo) { s.version, s.release = 180002, "18.2" }, "", "fixed_in=18.3"},
+		{func(s *serverInfo) { s.version, s.release = 190000, "19.0" }, "", ""},
+		{func(s *serverInfo) { s.encoding = "LATIN1" }, "LATIN1", ""},
+		{func(s *serverInfo) { s.recovery = true }, "in recovery", ""},
+		{func(s *serverInfo) { s.readOnly = true }, "read-only", ""},
+	} {
+		s := good
+		tt.change(&s)
+		var log testenv.Logs
+		err := s.validate(log.Logger())
+		if tt.err != "" {
+			requireErrorContains(t, err, tt.err)
+		} else if err != nil {
+			t.Errorf("%+v: %v", s, err)
+		}
+		require.Equal(t, log.String() == "", tt.warning == "", tt.warning)
+		require.Contains(t, log.String(), tt.warning, tt.warning)
+	}
+}
+
+// Following the errors' advice must give a non-owner role everything that it needs.
+func TestOpen_MissingPrivileges(t *testing.T) {
+	t.Parallel()
+	u := pgtest.NewDatabase(t)
+	migrate(t, u, "")
+	role := query[string](t, u, "select current_database() || '_role'")
+	execute(t, u, "create role "+role+" login password 'x'")
+	t.Cleanup(func() { execute(t, u, "drop owned by "+role+"; drop role "+role) })
+	limited := Config{URL: withUser(t, u, role, "x")}
+
+	requireErrorContains(t, openError(t, limited), role, "usage of the schema", "GRANT USAGE ON SCHEMA")
+	execute(t, u, "grant usage on schema fanfare to "+role)
+	requireErrorContains(t, openError(t, limited), "select on settings")
+	execute(t, u, "grant select on all tables in schema fanfare to "+role)
+	requireErrorContains(t, openError(t, limited), "delete on channel_frames", "update on streams", "execute on _publish", "execute on _remember_origin", "GRANT EXECUTE ON ALL FUNCTIONS")
+	execute(t, u, "grant select, insert, update, delete on all tables in schema fanfare to "+role+"; grant execute on all functions in schema fanfare to "+role)
+
+	s := openStoreOn(t, limited)
+	stream := backlog.StreamName{Channel: "rights"}
+	_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream})
 	require.NoError(t, err)
-	defer conn.Close(ctx)
-	var v T
-	if err := conn.QueryRow(ctx, sql, args...).Scan(&v); err != nil {
-		t.Fatalf("%s: %v", sql, err)
+	_, err = s.CloseStream(t.Context(), stream, nil)
+	require.NoError(t, err)
+	_, err = backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream, IdempotencyKey: "k"})
+	require.NoError(t, err)
+	execute(t, u, `update fanfare.settings set grace = '0', idempotency_window = '0'; select fanfare.set_policy('', true, 0, null, '1 microsecond')`)
+	for range 2 { // the first empties the stream, the second removes it
+		require.NoError(t, s.janitor.sweep(t.Context()))
 	}
-	return v
+	n := query[int](t, u, `select (select count(*) from fanfare.streams) + (select count(*) from fanfare.retired_streams)
+		+ (select count(*) from fanfare.channel_frames) + (select count(*) from fanfare.idempotency_keys)`)
+	require.Zero(t, n)
+	// An up-to-date schema needs no DDL privileges.
+	require.NoError(t, Migrate(t.Context(), limited.URL, "", discard))
+	err = Migrate(t.Context(), limited.URL, "another", discard)
+	requireErrorContains(t, err, "CREATE SCHEMA", "AUTHORIZATION")
 }
 
-// TestConformance gives each of the suite's tests a schema of its own: creating
-// and dropping databases would take most of the time.
-func TestConformance(t *testing.T) {
+func TestOpen_SchemaVersions(t *testing.T) {
+	t.Parallel()
+	u := pgtest.NewDatabase(t)
+	migrate(t, u, "")
+	set := func(version, oldest int) {
+		execute(t, u, `update fanfare.settings set schema_version = $1, oldest_binary = $2`, version, oldest)
+	}
+	set(schemaVersion+7, schemaVersion+1)
+	for _, err := range []error{openError(t, Config{URL: u}), Migrate(t.Context(), u, "", discard)} {
+		requireErrorContains(t, err, "has version 8", "this binary has version 1")
+	}
+	set(schemaVersion+7, schemaVersion) // an additive change: replicas can be upgraded one by one
+	openStoreOn(t, Config{URL: u})
+	migrate(t, u, "")
+	set(schemaVersion-1, 0)
+	requireErrorContains(t, versionError("fanfare", schemaVersion-1, 0), "not migrated")
+	set(schemaVersion, schemaVersion)
+	openStoreOn(t, Config{URL: u})
+
+	execute(t, u, `alter schema fanfare rename to other`)
+	requireErrorContains(t, openError(t, Config{URL: u, Schema: "other"}), "fanfare_other", "UPDATE")
+}
+
+// Pre-release builds created different schemas that all claim version 1.
+func TestOpen_MissingSchemaObjects(t *testing.T) {
+	t.Parallel()
+	for _, test := range []struct {
+		change string
+		want   string
+	}{
+		{"drop function fanfare._set_policy, fanfare._set_default_backlog",
+			"missing function _set_policy(text,boolean,bigint,interval,interval,int), function _set_default_backlog(bigint,int);"},
+		{"drop function fanfare._close; create function fanfare._close(text, text) returns int language sql return 1",
+			"missing function _close(text,text,bigint,int);"},
+		{"drop view fanfare.stream_states", "missing table or view stream_states;"},
+		{"alter function fanfare._locked_streams rename to _old_name", "missing function _locked_streams("},
+	} {
+		u := pgtest.NewDatabase(t)
+		migrate(t, u, "Odd name")
+		execute(t, u, strings.ReplaceAll(test.change, "fanfare.", `"Odd name".`))
+		requireErrorContains(t, openError(t, Config{URL: u, Schema: "Odd name"}), test.want, `schema "Odd name"`, `DROP SCHEMA "Odd name" CASCADE`, `fanfare migrate --schema "Odd name"`)
+	}
+}
+
+func TestStore_MaxFrameBytes(t *testing.T) {
+	t.Parallel()
+	u := pgtest.NewDatabase(t)
+	migrate(t, u, "")
+	execute(t, u, `update fanfare.settings set max_frame_bytes = 10`)
+	for limit, cfg := range map[int]Config{10: {URL: u}, 20: {URL: u, MaxFrameBytes: 20}} {
+		s := openStoreOn(t, cfg)
+		p := backlog.Publication{Stream: backlog.StreamName{Channel: "limit"}, Payload: make([]byte, limit)}
+		_, err := backlog.Publish(t.Context(), s, p)
+		assert.NoError(t, err)
+		p.Payload = append(p.Payload, 0)
+		_, err = backlog.Publish(t.Context(), s, p)
+		var rejected *backlog.LimitError
+		require.ErrorAs(t, err, &rejected)
+	}
+}
+
+func TestStore_RunTwice(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	testenv.Eventually(t, "Run to begin", s.started.Load)
+	requireErrorContains(t, s.Run(t.Context()), "already running")
+}
+
+func TestStore_NotifyAndKeys(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	listener := pgtest.Dial(t, s.url)
+	pgtest.Exec(t, listener, `listen "fanfare_probe"`)
+	require.NoError(t, s.Notify(t.Context(), "fanfare_probe", "hello"))
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	defer cancel()
+	n, err := listener.WaitForNotification(ctx)
+	require.NoError(t, err)
+	require.Equal(t, "hello", n.Payload)
+	keys, err := s.AnnouncementKeys(t.Context())
+	require.NoError(t, err)
+	require.Len(t, keys, 1)
+	require.NotZero(t, keys[0].ID)
+	require.Len(t, keys[0].Secret, 32)
+	require.Equal(t, "fanfare_fanfare", s.NotifyChannel())
+}
+
+func TestStore_PublishAfterStop(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	testenv.Eventually(t, "Run to begin", s.started.Load)
+	s.stop()
+	_, err := backlog.Publish(context.Background(), s, backlog.Publication{Stream: backlog.StreamName{Channel: "late"}})
+	assert.ErrorIs(t, err, backlog.ErrUnavailable)
+}
+
+// Some transaction poolers do not support prepared statements.
+func TestStore_WithoutPreparedStatements(t *testing.T) {
+	for _, mode := range []string{"exec", "simple_protocol"} {
+		t.Run(mode, func(t *testing.T) {
+			t.Parallel()
+			testWithoutPreparedStatements(t, mode)
+		})
+	}
+}
+
+func testWithoutPreparedStatements(t *testing.T, mode string) {
+	url := newSchema(t)
+	external := pgtest.Dial(t, url)
+	s := startStore(t, url+"&default_query_exec_mode="+mode)
+	head := mustPublish(t, s, keyed(publication("s", "1"), "k")).Position
+	publishWithoutPreparedStatements(t, s, url)
+	lockStreams(t, external, "s", "new")
+	calls := runConcurrently(3, func(i int) error {
+		switch i {
+		case 0:
+			return publishBatch(context.Background(), s, "2", "a", "new", "s")
+		case 1:
+			return closeStream(context.Background(), s, "new")
+		default:
+			return s.SetPolicy(context.Background(), backlog.Policy{Channel: "c", Backlog: new(uint64(10))})
+		}
+	})
+	frame := submit(t.Context(), s, publication("s", "2"))
+	awaitLaneItems(t, s, 3)
+	requireReadsWork(t, s, head)
+	pgtest.Exec(t, external, "commit")
+	frame.must(t)
+	for range cap(calls) {
+		assert.NoError(t, <-calls)
+	}
+	sessions := s.publishPool.AcquireAllIdle(t.Context())
+	assert.NotEmpty(t, sessions)
+	for _, conn := range sessions {
+		assert.Zero(t, pgtest.Query[int](t, conn.Conn(), `select count(*) from pg_prepared_statements where name <> ''`))
+		conn.Release()
+	}
+	_, err := s.ListStreams(t.Context(), "c", publication("a", "").Stream, 10)
+	assert.NoError(t, err)
+	assert.NoError(t, s.Notify(t.Context(), "fanfare_probe", "x"))
+	assert.NoError(t, s.janitor.sweep(t.Context()))
+	for scope, want := range map[string]int{"s": 4, "a": 1} {
+		assert.Equal(t, want, len(storedPayloads(t, external, scope)), scope)
+	}
+}
+
+// publishWithoutPreparedStatements mixes ephemeral and durable frames, to exercise the
+// text encoding of all parameters, including the nullable boolean array.
+func publishWithoutPreparedStatements(t *testing.T, s *Store, url string) {
+	t.Helper()
+	conn := listen(t, s, url)
+	content := ephemeral(publication("mixed", "\\x00\x00é'\\\n\"{,}"))
+	content.ContentType, content.EventType, content.Headers = "a'b", `c"\`, map[string]string{`k{"`: `,}'`}
+	mustPublish(t, s, content)
+	a := announced(t, conn, 1)[0].Frame
+	assert.True(t, a.Ephemeral)
+	assert.Equal(t, string(content.Payload), string(a.Payload))
+	assert.Equal(t, content.ContentType, a.ContentType)
+	assert.Equal(t, content.EventType, a.EventType)
+	assert.Equal(t, content.Headers, a.Headers)
+	for i, p := range []backlog.Publication{publication("mixed", "1"), ephemeral(publication("mixed", "x")), ephemeral(publication("mixed", "x")), publication("mixed", "2")} {
+		_, err := submit(t.Context(), s, p).wait(t)
+		assert.NoError(t, err, "i=%v", i)
+	}
+	batch := []backlog.Publication{ephemeral(publication("mixed", "y")), keyed(publication("mixed", "3"), "k"), ephemeral(publication("mixed", "y"))}
+	for range 2 { // the second is a duplicate
+		_, err := s.PublishBatch(t.Context(), batch)
+		assert.NoError(t, err)
+	}
+	mustPublish(t, s, ephemeral(publication("mixed", "marker")))
+	requireAnnounced(t, conn, "1 1", "~x 1", "~x 1", "2 2", "~y 2", "3 3", "~y 3", "~marker 3")
+}
+
+// At max_connections, writes fail with ErrUnavailable and later recover.
+func TestStore_TooManyConnections(t *testing.T) {
+	t.Parallel()
+	server := pgtest.Start(t, "max_connections=12", "superuser_reserved_connections=0")
+	url := migrated(t, server.NewDatabase(t))
+	s, admin := startStore(t, url), pgtest.Dial(t, url)
+	mustPublish(t, s, publication("s", "0"))
+	var others []*pgx.Conn
+	closeAll := func() {
+		for _, conn := range others {
+			_ = conn.Close(context.Background())
+		}
+		others = nil
+	}
+	defer closeAll()
+	occupy := func() {
+		for {
+			conn, err := pgx.Connect(t.Context(), url)
+			if err != nil {
+				return
+			}
+			others = append(others, conn)
+		}
+	}
+	var err error
+	testenv.Eventually(t, "a too_many_connections error", func() bool {
+		pgtest.Exec(t, admin, `select pg_terminate_backend(pid, 60000) from pg_stat_activity where application_name like 'fanfare%'`)
+		occupy()
+		_, err = submit(t.Context(), s, publication("s", "lost")).wait(t)
+		return err != nil && hasCode(err, "53300")
+	})
+	assert.ErrorIs(t, err, backlog.ErrUnavailable)
+	before := pgtest.Query[int](t, admin, `select count(*) from fanfare.channel_frames`)
+	for range 3 {
+		require.ErrorIs(t, publishBatch(t.Context(), s, "lost", "s", "t"), backlog.ErrUnavailable)
+		require.ErrorIs(t, closeStream(t.Context(), s, "s"), backlog.ErrUnavailable)
+	}
+	require.Equal(t, before, pgtest.Query[int](t, admin, `select count(*) from fanfare.channel_frames`))
+	closeAll()
+	publishEventually(t, s, publication("s", "1"))
+	assert.NoError(t, publishBatch(t.Context(), s, "1", "s", "t"))
+}
+
+// Each test gets its own schema, which is cheaper than a database.
+func TestStore_Conformance(t *testing.T) {
+	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	var schemas atomic.Int32
 	open := func(t *testing.T) backlog.Store {
@@ -129,29 +509,4 @@ func TestConformance(t *testing.T) {
 	}
 	backlogtest.Run(t, open, hooks)
 	backlogtest.RunEphemeral(t, open, hooks)
-}
-
-// execute runs SQL in which "fanfare." stands for the store's schema.
-func (s *testStore) execute(t *testing.T, sql string, args ...any) {
-	t.Helper()
-	execute(t, s.url, qualify(s.cfg.Schema, sql), args...)
-}
-
-// sweep lets the grace of what is stored pass and sweeps.
-func (s *testStore) sweep(t *testing.T) {
-	t.Helper()
-	s.execute(t, `update fanfare.settings set grace = '0'`)
-	require.NoError(t, s.janitor.sweep(t.Context()))
-	s.execute(t, `update fanfare.settings set grace = default`)
-}
-
-// age makes a stream and what belongs to it older.
-func (s *testStore) age(t *testing.T, stream backlog.StreamName, d time.Duration) {
-	t.Helper()
-	s.execute(t, `
-		with s as (update fanfare.streams set created = created - $3::interval, updated = updated - $3, closed_at = closed_at - $3
-		            where channel = $1 and scope = $2 returning stream_id),
-		k as (update fanfare.idempotency_keys set created = created - $3 where channel = $1 and scope = $2)
-		update fanfare.channel_frames f set created = f.created - $3 from s where f.stream_id = s.stream_id`,
-		stream.Channel, stream.Scope, d)
 }

@@ -1,26 +1,26 @@
--- Fanfare's schema, version 1.
+-- Fanfare schema, version 1.
 --
--- It is run with a search_path that holds Fanfare's schema alone, so names are
--- unqualified here. Functions that are called from outside keep that path (SET
--- search_path FROM CURRENT) whatever their callers' is. Those without the clause
--- are only called by them, since setting the path for each call costs more than
--- most of them do. Functions whose names begin with an underscore are for Fanfare
--- itself.
+-- The migration runs with search_path set to the target schema, so names are
+-- unqualified. Entry points capture that path with SET search_path FROM CURRENT. Helper
+-- functions inherit it from them, because a SET clause costs more than most helpers and
+-- prevents inlining. Functions with a leading underscore are internal.
+--
+-- A position's epoch is the stream epoch XOR (#) the origin of its frame.
 
 -- +goose Up
 
--- pg_temp last: unless it is named it comes first, and a caller's temporary
--- tables would stand in for these.
+-- Unless pg_temp is listed it is searched first, and a caller's temporary tables could
+-- shadow ours.
 select set_config('search_path', quote_ident(current_schema()) || ', pg_temp', true);
 
--- One row. Values that functions need, because applications publish by SQL.
+-- Schema-wide settings (one row). They are stored here because applications can publish through SQL without a Fanfare server.
 create table settings (
   only_row           boolean  primary key default true check (only_row),
   schema_version     int      not null,
-  oldest_binary      int      not null, -- the lowest schema version whose binaries may use this schema
+  oldest_binary      int      not null, -- minimum schema version of a compatible binary
   envelope_version   int      not null default 1,
   notify_channel     text     collate "C" not null,
-  inline_bytes       int      not null default 4096,     -- payloads up to this travel in the announcement
+  inline_bytes       int      not null default 4096,     -- larger payloads are announced by pointer
   max_frame_bytes    int      not null default 1048576,
   grace              interval not null default '30 seconds',
   grace_rows         int      not null default 16384,    -- per stream, beyond the backlog
@@ -30,23 +30,21 @@ create table settings (
 insert into settings (schema_version, oldest_binary, notify_channel)
 values (1, 1, 'fanfare_' || current_schema());
 
--- What new subscriptions may replay of a channel's streams, or of those of all
--- channels that begin with it, and how long streams are kept. Null is inherited,
--- as _policy says; the row of the empty prefix, if there is one, is the schema's
--- default. set_policy writes it.
+-- Retention policies by channel or channel prefix, written by set_policy. Null fields
+-- are inherited; see _policy. The empty prefix is the schema's default.
 create table policies (
   channel          text     collate "C" not null check (octet_length(channel) <= 255),
   prefix           boolean  not null,
   backlog          bigint   check (backlog >= 0),
-  retention_age    interval check (retention_age >= '0'), -- 0: any age
+  retention_age    interval check (retention_age >= '0'), -- 0 means unlimited
   stream_retention interval check (stream_retention > '0'),
   primary key (channel, prefix),
   check (prefix or channel <> ''),
   check (num_nonnulls(backlog, retention_age, stream_retention) > 0)
-) with (fillfactor = 10); -- few rows a page, or the planner would rather read them all than use the index
+) with (fillfactor = 10); -- sparse pages make the planner prefer the index
 
--- Keys of the digest by which replicas tell announcements of these functions
--- from those of any role that can connect. pads: RFC 2104 with SHA-256.
+-- HMAC keys that sign announcements, since any role can NOTIFY. The pads are precomputed
+-- as in RFC 2104 for SHA-256.
 create table announcement_keys (
   key_id    bigint generated always as identity primary key,
   key       bytea not null,
@@ -55,16 +53,15 @@ create table announcement_keys (
   created   timestamptz not null default now()
 );
 
--- A stream's row is its lock and its counter. Everything that changes with a
--- publish is outside the index, and pages are left half empty, so that updates
--- stay heap-only. Names have no CHECK, which every update would read, plan and
--- evaluate again: who publishes has checked them.
+-- A stream's row is its lock and its sequence counter. Updated columns are unindexed and
+-- pages are half full, so that updates stay HOT. Names are validated by callers, because
+-- a CHECK constraint would be planned and evaluated on every update.
 create table streams (
   channel      text   collate "C" not null,
   scope        text   collate "C" not null,
-  stream_id    bigint not null,            -- identity of this numbering; random
-  epoch        bigint not null,            -- the stream's own epoch; random, bit 62 set
-  previous_epoch bigint,                   -- that of the numbering before
+  stream_id    bigint not null,            -- random; changes when the stream is reopened
+  epoch        bigint not null,            -- stream epoch: random, with bit 62 set
+  previous_epoch bigint,                   -- stream epoch before the last reopening
   head         bigint not null default 0,  -- newest sequence
   head_origin  bigint not null,            -- origin of the frame at head
   floor        bigint not null default 0,  -- frames at or below it may be gone
@@ -98,8 +95,8 @@ create table channel_frames (
 -- Payloads are opaque and often compressed already.
 alter table channel_frames alter column payload set storage external;
 
--- Numberings that a reopening ended. Their frames stay for the grace, so that
--- subscriptions that were reading them can finish.
+-- Earlier epochs of reopened streams. Their frames are kept for the grace period so that
+-- running subscriptions can finish.
 create table retired_streams (
   stream_id    bigint primary key,
   channel      text   collate "C" not null,
@@ -114,8 +111,8 @@ create table retired_streams (
 );
 create index retired_streams_name on retired_streams (channel, scope);
 
--- Keyed by name, not by identity: a key stays known when the stream is closed,
--- reopened or trimmed.
+-- Keyed by stream name rather than stream_id, so that keys survive closing, reopening
+-- and trimming.
 create table idempotency_keys (
   channel  text   collate "C" not null,
   scope    text   collate "C" not null,
@@ -143,24 +140,23 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- A random number of 62 bits. Without a SET clause, so that it is inlined.
+-- Returns 62 random bits. Inlined.
 -- +goose StatementBegin
 create function _random() returns bigint language sql volatile as $$
   select ('x' || substr(replace(gen_random_uuid()::text, '-', ''), 17, 16))::bit(64)::bigint & 4611686018427387903
 $$;
 -- +goose StatementEnd
 
--- One row: what an announcement needs besides its frames, so that a publish reads it
--- at once. It follows settings and announcement_keys by their triggers.
+-- Denormalized data that a publish needs for its announcement, in one row. Triggers on
+-- settings and announcement_keys maintain it.
 --
--- The origin is the last computed one, because computing one reads the control
--- file, which costs more than a publish. It is used while start and timeline are the
--- same.
-create table announcing (
+-- origin is cached because computing it reads the control file, which costs more than a
+-- publish. It is valid while started and timeline match the server.
+create table announcement_config (
   only_row       boolean     primary key default true check (only_row),
   notify_channel text        collate "C" not null,
   inline_bytes   int         not null,
-  prefix         text        collate "C" not null, -- of every envelope: its version and the key
+  prefix         text        collate "C" not null, -- envelope version and key ID
   inner_prefix   bytea       not null,             -- the key's inner pad and the prefix
   outer_pad      bytea       not null,
   started        timestamptz not null default '-infinity',
@@ -169,10 +165,10 @@ create table announcing (
 );
 
 -- +goose StatementBegin
-create function _follow_settings() returns trigger
+create function _refresh_announcement_config() returns trigger
 language plpgsql security definer set search_path from current as $$
 begin
-  insert into announcing as a (notify_channel, inline_bytes, prefix, inner_prefix, outer_pad)
+  insert into announcement_config as a (notify_channel, inline_bytes, prefix, inner_prefix, outer_pad)
   select g.notify_channel, g.inline_bytes, p.prefix, k.inner_pad || convert_to(p.prefix, 'UTF8'), k.outer_pad
     from settings g, announcement_keys k, concat(E'F1\t', k.key_id, E'\t') p(prefix)
    order by k.key_id desc limit 1
@@ -180,32 +176,30 @@ begin
     set notify_channel = excluded.notify_channel, inline_bytes = excluded.inline_bytes, prefix = excluded.prefix,
         inner_prefix = excluded.inner_prefix, outer_pad = excluded.outer_pad;
   -- Without a key nothing can be announced, and publishing fails.
-  delete from announcing where not exists (select from settings) or not exists (select from announcement_keys);
+  delete from announcement_config where not exists (select from settings) or not exists (select from announcement_keys);
   return null;
 end $$;
 -- +goose StatementEnd
-create trigger announcing after insert or update or delete on settings for each statement execute function _follow_settings();
-create trigger announcing after insert or update or delete on announcement_keys for each statement execute function _follow_settings();
-update settings set notify_channel = notify_channel; -- the first row
+create trigger announcement_config after insert or update or delete on settings for each statement execute function _refresh_announcement_config();
+create trigger announcement_config after insert or update or delete on announcement_keys for each statement execute function _refresh_announcement_config();
+update settings set notify_channel = notify_channel; -- fires the trigger to create the row
 
--- Of what ephemeral frames use a stream, updated notes at most one in this time,
--- so that they write nothing but rarely; a stream that has carried one is kept for
--- so much longer.
+-- Ephemeral publishes refresh streams.updated at most once per this interval, to avoid
+-- writes. Such streams are retained this much longer to compensate.
 -- +goose StatementBegin
 create function _use_interval() returns interval language sql immutable as $$ select interval '1 minute' $$;
 -- +goose StatementEnd
 
--- This server's origin, 62 bits: it differs between a server and one that was
--- restored or promoted from it, so that a sequence given twice is not the same
--- position. Origins have bit 62 clear and own epochs have it set, so a combined
--- epoch is never 0.
+-- Returns the server's 62-bit origin. It changes after a restart, restore or promotion,
+-- so a reused sequence number never yields the same position. Bit 62 is clear in origins
+-- and set in stream epochs, so their XOR is never 0.
 -- +goose StatementBegin
 create function _server_origin() returns bigint language plpgsql stable as $$
 declare
   v_timeline text := case when pg_is_in_recovery() then 'recovery' else substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) end;
   v_origin   bigint;
 begin
-  select a.origin into v_origin from announcing a where a.started = pg_postmaster_start_time() and a.timeline = v_timeline;
+  select a.origin into v_origin from announcement_config a where a.started = pg_postmaster_start_time() and a.timeline = v_timeline;
   if not found then
     select ('x' || encode(substr(sha256(convert_to(
               c.system_identifier || ' ' || v_timeline || ' ' || extract(epoch from pg_postmaster_start_time()), 'UTF8')),
@@ -217,7 +211,7 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- The same for callers from outside.
+-- Entry point for _server_origin.
 -- +goose StatementBegin
 create function _origin() returns bigint language plpgsql stable security definer set search_path from current as $$
 begin
@@ -225,26 +219,26 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- Stores the origin for _server_origin, and returns it. Fanfare calls it whenever
--- it has connected to a server; without it that is slower, not wrong.
+-- Caches and returns the origin. Fanfare calls it on each new connection. A stale cache
+-- affects only speed.
 -- +goose StatementBegin
 create function _remember_origin() returns bigint language plpgsql volatile security definer set search_path from current as $$
 declare
   v_timeline text := substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8);
   v_origin   bigint := _server_origin();
 begin
-  if exists (select from announcing a where a.origin = v_origin and a.started = pg_postmaster_start_time() and a.timeline = v_timeline) then
+  if exists (select from announcement_config a where a.origin = v_origin and a.started = pg_postmaster_start_time() and a.timeline = v_timeline) then
     return v_origin;
   end if;
   perform _pin_settings(800); -- another replica may be doing the same
-  update announcing set started = pg_postmaster_start_time(), timeline = v_timeline, origin = v_origin;
+  update announcement_config set started = pg_postmaster_start_time(), timeline = v_timeline, origin = v_origin;
   return v_origin;
 end $$;
 -- +goose StatementEnd
 
--- The key of the advisory lock under which a stream's row is created. Every
--- creator takes it first: an INSERT … ON CONFLICT alone would wait for an
--- uncommitted one. Without a SET clause, so that it is inlined.
+-- Returns the advisory lock key that must be held to create a stream. It lets a batch
+-- skip a stream that is being created, whereas INSERT ... ON CONFLICT would wait for the
+-- other transaction. Inlined.
 -- +goose StatementBegin
 create function _creation_lock(p_channel text, p_scope text) returns bigint
 language sql stable as $$
@@ -252,10 +246,10 @@ language sql stable as $$
 $$;
 -- +goose StatementEnd
 
--- Sends entries to the replicas, in order, in few notifications; one that is too
--- long for a notification, in parts. The digest and the number of each envelope let
--- a receiver tell it from forgeries and replays; the number also keeps PostgreSQL
--- from folding equal payloads of a transaction into one. Returns how many it sent.
+-- Packs entries into signed envelopes, in order, and sends them with NOTIFY. Oversized
+-- entries are split. Each envelope has an index within the transaction, which exposes
+-- replays and stops PostgreSQL from deduplicating equal payloads. Returns the number of
+-- notifications. See listener.Envelope for the format.
 -- +goose StatementBegin
 create function _announce(p_entries text[], p_origin bigint) returns int
 language plpgsql volatile as $$
@@ -265,8 +259,8 @@ declare
   v_inner   bytea;
   v_outer   bytea;
   v_index   bigint;
-  v_head    text; -- of each envelope, after the digest
-  v_room    int;  -- for entries, of which each takes a byte more than its length
+  v_head    text; -- header fields after the digest
+  v_space   int;  -- bytes available for entries and their separators
   v_longest int;
   v_sent    int := 0;
   v_from    int := 1;
@@ -274,14 +268,14 @@ declare
 begin
   if p_entries is null then return 0; end if;
   select a.notify_channel, a.prefix, a.inner_prefix, a.outer_pad, (select max(octet_length(e.entry)) + 1 from unnest(p_entries) e(entry))
-    into strict v_channel, v_prefix, v_inner, v_outer, v_longest from announcing a;
+    into strict v_channel, v_prefix, v_inner, v_outer, v_longest from announcement_config a;
   v_index := coalesce(nullif(current_setting('fanfare.envelopes', true), ''), '0')::bigint;
   v_head := concat_ws(E'\t', p_origin, pg_backend_pid(), pg_current_xact_id(), '');
   -- 65: digest and tab.
-  v_room := 7999 - 65 - octet_length(v_prefix) - octet_length(v_head) - length((v_index + cardinality(p_entries))::text);
-  if v_longest > v_room then
+  v_space := 7999 - 65 - octet_length(v_prefix) - octet_length(v_head) - length((v_index + cardinality(p_entries))::text);
+  if v_longest > v_space then
     for i in 1 .. cardinality(p_entries) loop
-      if octet_length(p_entries[i]) >= v_room then
+      if octet_length(p_entries[i]) >= v_space then
         v_sent := v_sent + _announce(nullif(p_entries[v_from:i - 1], '{}'), p_origin);
         v_index := coalesce(nullif(current_setting('fanfare.envelopes', true), ''), '0')::bigint;
         v_sent := v_sent + _announce_parts(p_entries[i], p_origin, v_index + 1);
@@ -290,33 +284,31 @@ begin
     end loop;
     return v_sent + _announce(nullif(p_entries[v_from:], '{}'), p_origin);
   end if;
-  -- Those that begin within so many bytes of the whole share an envelope: then it has
-  -- room for its last one, whichever that is.
-  v_room := v_room - v_longest + 1;
+  -- Entries are grouped by their starting offset. Reserving space for the longest entry
+  -- guarantees that each group fits.
+  v_space := v_space - v_longest + 1;
   select count(pg_notify(v_channel,
            v_prefix || encode(sha256(v_outer || sha256(v_inner || convert_to(n.body, 'UTF8'))), 'hex') || E'\t' || n.body))
     into v_sent
     from (select concat(v_head, v_index + row_number() over (order by e.envelope), E'\n', string_agg(e.entry, E'\n' order by e.ord)) as body
-            from (select u.entry, u.ord, (sum(octet_length(u.entry) + 1) over (order by u.ord rows unbounded preceding) - octet_length(u.entry) - 1) / v_room as envelope
+            from (select u.entry, u.ord, (sum(octet_length(u.entry) + 1) over (order by u.ord rows unbounded preceding) - octet_length(u.entry) - 1) / v_space as envelope
                     from unnest(p_entries) with ordinality u(entry, ord)) e
            group by e.envelope
            order by e.envelope
-          offset 0) n; -- a fence, or the body would be made twice
+          offset 0) n; -- optimization fence, so that body is computed once
   v_ignored := set_config('fanfare.envelopes', (v_index + v_sent)::text, true);
   return v_sent;
 end $$;
 -- +goose StatementEnd
 
--- Sends the parts of an entry, each in an envelope of its own, of which the first
--- has the given number. They are cut at 7,500 bytes or before the character that
--- would be cut: every part is text, as a notification must be. Returns how many it
--- sent.
+-- Sends an oversized entry in parts, one per envelope, starting at envelope p_index.
+-- Parts have at most 7,500 bytes and end on a character boundary, because a NOTIFY
+-- payload must be valid text. Returns the number of parts.
 -- +goose StatementBegin
 create function _announce_parts(p_entry text, p_origin bigint, p_index bigint) returns int
 language plpgsql volatile as $$
 declare
-  -- Bytes, of which a slice is found at once; characters would be counted from the
-  -- beginning for each.
+  -- bytea can be sliced in constant time, unlike UTF-8 text.
   v_entry   bytea := convert_to(p_entry, 'UTF8');
   v_length  int := octet_length(v_entry);
   v_from    int := 0;
@@ -326,7 +318,7 @@ declare
 begin
   while v_from < v_length loop
     v_to := least(v_from + 7500, v_length);
-    while v_to < v_length and get_byte(v_entry, v_to) & 192 = 128 loop -- within a character
+    while v_to < v_length and get_byte(v_entry, v_to) & 192 = 128 loop -- UTF-8 continuation byte
       v_to := v_to - 1;
     end loop;
     v_parts := v_parts || convert_from(substr(v_entry, v_from + 1, v_to - v_from), 'UTF8');
@@ -340,9 +332,8 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- The entry of an announcement for a frame: whole if it fits, otherwise null, and
--- _pointer stands for it. p_micros is its time. Without a SET clause, so that it is
--- inlined.
+-- Returns the entry for a durable frame, or null if the frame is too large and needs
+-- _pointer. p_micros is its creation time in Unix microseconds. Inlined.
 -- +goose StatementBegin
 create function _entry(p_channel text, p_scope text, p_epoch bigint, p_sequence bigint, p_micros bigint,
   p_content_type text, p_event_type text, p_headers text, p_payload bytea, p_inline_bytes int) returns text language sql stable as $$
@@ -355,7 +346,7 @@ create function _entry(p_channel text, p_scope text, p_epoch bigint, p_sequence 
 $$;
 -- +goose StatementEnd
 
--- The entry for a frame that does not fit, or null if it has no row.
+-- Returns the pointer entry for a stored frame, or null if the row does not exist.
 -- +goose StatementBegin
 create function _pointer(p_channel text, p_scope text, p_epoch bigint, p_stream bigint, p_sequence bigint) returns text
 language plpgsql stable as $$
@@ -365,9 +356,9 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- The entry for an ephemeral frame, always whole: it is nowhere else. p_epoch is
--- the stream's own, p_sequence and p_head_origin are the head's, which the frame
--- follows. Without a SET clause, so that it is inlined.
+-- Returns the entry for an ephemeral frame. It always includes the payload, which is
+-- stored nowhere else. p_epoch is the stream epoch; p_sequence and p_head_origin
+-- describe the current head. Inlined.
 -- +goose StatementBegin
 create function _ephemeral_entry(p_channel text, p_scope text, p_epoch bigint, p_sequence bigint, p_head_origin bigint, p_micros bigint,
   p_content_type text, p_event_type text, p_headers text, p_payload bytea) returns text language sql stable as $$
@@ -376,16 +367,15 @@ create function _ephemeral_entry(p_channel text, p_scope text, p_epoch bigint, p
 $$;
 -- +goose StatementEnd
 
--- The bounds of a channel's streams. Each comes from the closest policy that sets
--- it: that of the channel, then those of its prefixes from the longest on, then
--- the built-in one. retention_age null means any age.
+-- Returns a channel's effective policy. Each field comes from the most specific policy
+-- that sets it: the exact channel, the longest prefix, then the built-in default. A null
+-- retention_age means unlimited.
 --
--- Of a channel as many prefixes are looked up as policies have lengths, by the
--- primary key: going through all policies for each of many streams would take
--- longer than the rest of a read.
+-- It does one primary key lookup per distinct prefix length, because scanning all
+-- policies for every stream would dominate large reads.
 --
--- The body is parsed here, so that it finds its table under any search_path, and
--- has no SET clause, so that it is inlined.
+-- BEGIN ATOMIC resolves table names at creation, so the function works under any
+-- search_path without a SET clause and can be inlined.
 -- +goose StatementBegin
 create function _policy(p_channel text) returns table (backlog bigint, retention_age interval, stream_retention interval)
 language sql stable begin atomic
@@ -401,9 +391,9 @@ language sql stable begin atomic
 end;
 -- +goose StatementEnd
 
--- Deletes what is beyond the backlog and the grace of a stream whose row the
--- caller has locked, at most 4,096 rows and 128 MiB. The range is bounded from below by the
--- floor, so that dead index entries of earlier trims are not scanned again.
+-- Deletes a stream's frames that are outside both the backlog and the grace period, up
+-- to 4,096 rows or about 128 MiB, and returns their number. The caller holds the row
+-- lock. Scans start at the floor to skip dead index entries of earlier trims.
 -- +goose StatementBegin
 create function _trim(p_channel text, p_scope text) returns bigint
 language plpgsql volatile set search_path from current as $$
@@ -446,7 +436,7 @@ begin
   end if;
   v_cut := least(v_cut, s.floor + 4096);
   if s.stored_bytes > g.grace_bytes then
-    -- Large payloads have many pieces to delete, while the row is locked.
+    -- Limit the TOAST chunks deleted while the row is locked.
     select min(w.sequence) into v_first
       from (select f.sequence, sum(f.size) over (order by f.sequence) as bytes
               from channel_frames f
@@ -456,21 +446,21 @@ begin
   end if;
   if v_cut <= s.floor then return 0; end if;
   select f.origin into v_origin from channel_frames f where f.stream_id = s.stream_id and f.sequence = v_cut;
-  with gone as (
+  with deleted as (
     delete from channel_frames f
      where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_cut
     returning f.size)
-  select coalesce(sum(size), 0) into v_bytes from gone;
+  select coalesce(sum(size), 0) into v_bytes from deleted;
   update streams set floor = v_cut, floor_origin = coalesce(v_origin, s.floor_origin), stored_bytes = stored_bytes - v_bytes
    where channel = p_channel and scope = p_scope;
   return v_cut - s.floor;
 end $$;
 -- +goose StatementEnd
 
--- Pins what the transaction needs to its end, also for its commit, which waits
--- for PostgreSQL's lock of notifying transactions. A lost flush would give the
--- same sequences to other frames. A SET clause of a function would be undone
--- before the commit.
+-- Forces synchronous commit and sets lock_timeout for the rest of the transaction. A
+-- commit lost in a crash would let other frames reuse its sequence numbers. A function's
+-- SET clause is not enough: it is reverted before COMMIT, which flushes the WAL and
+-- waits for the NOTIFY lock.
 -- +goose StatementBegin
 create function _pin_settings(p_lock_timeout_ms int) returns void
 language plpgsql volatile as $$
@@ -486,44 +476,43 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- Locks a stream's row, creating it if need be, and waits for whoever holds it.
--- place is where the row is as long as this transaction does not change it: an
--- update that finds it there need not look for it again, among all versions of it
--- that an old transaction of the database keeps.
+-- Locks a stream's row, waiting or creating it as needed. row_tid is valid until this
+-- transaction updates the row. Updating by ctid avoids a second search through the dead
+-- row versions that a long-running transaction retains.
 -- +goose StatementBegin
-create function _lock_stream(p_channel text, p_scope text, p_origin bigint, out r streams, out place tid)
+create function _lock_stream(p_channel text, p_scope text, p_origin bigint, out r streams, out row_tid tid)
 language plpgsql volatile as $$
 declare
   v record;
 begin
   loop
-    select t as r, t.ctid as place into v from streams t where t.channel = p_channel and t.scope = p_scope for no key update;
+    select t as r, t.ctid as row_tid into v from streams t where t.channel = p_channel and t.scope = p_scope for no key update;
     exit when found;
     perform pg_advisory_xact_lock(_creation_lock(p_channel, p_scope));
     insert into streams as t (channel, scope, stream_id, epoch, head_origin, floor_origin, created, updated)
     select p_channel, p_scope, _random(), _random() | 4611686018427387904, p_origin, p_origin, clock_timestamp(), clock_timestamp()
      where not exists (select from streams t where t.channel = p_channel and t.scope = p_scope)
-    on conflict do nothing -- a creation that this REPEATABLE READ snapshot does not see: 40001 rather than 23505
-    returning t as r, t.ctid as place into v;
+    on conflict do nothing -- under REPEATABLE READ, a concurrent insert then raises 40001 instead of 23505
+    returning t as r, t.ctid as row_tid into v;
     exit when found;
   end loop;
   r := v.r;
-  place := v.place;
+  row_tid := v.row_tid;
 end $$;
 -- +goose StatementEnd
 
--- Raises XX000: an update of a locked stream found no row at its place. A frame
--- above a head that stayed behind would be one that nobody is sent.
+-- Raises XX000 when an update by ctid matched no row. Continuing would store a frame
+-- above the stream's head, where no subscriber would see it.
 -- +goose StatementBegin
-create function _raise_missed() returns void
+create function _raise_row_not_updated() returns void
 language plpgsql volatile as $$
 begin
-  raise exception using errcode = 'XX000', message = 'fanfare: a stream''s row is not where it was locked';
+  raise exception using errcode = 'XX000', message = 'fanfare: internal error: locked stream row was not updated';
 end $$;
 -- +goose StatementEnd
 
--- Waits until nobody else holds a stream or is creating it, and holds it or keeps
--- others from creating it. It comes before a transaction has locked anything.
+-- Acquires a stream's row lock, or its creation lock if it does not exist. Call it
+-- before taking any other lock.
 -- +goose StatementBegin
 create function _await_stream(p_channel text, p_scope text, p_lock_timeout_ms int) returns void
 language plpgsql volatile security definer set search_path from current as $$
@@ -536,31 +525,31 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- The indexes, from 1, of the named streams that others hold or are creating,
--- without waiting. FOR SHARE, so that two who ask at once do not see each other.
+-- Returns the 1-based indexes of the streams that other transactions have locked or are
+-- creating. It never waits. Shared locks keep concurrent calls from reporting each
+-- other.
 -- +goose StatementBegin
-create function _held_streams(p_channel text[], p_scope text[]) returns int[]
+create function _locked_streams(p_channel text[], p_scope text[]) returns int[]
 language plpgsql volatile security definer set search_path from current as $$
 declare
-  v_held int[] := '{}';
+  v_locked int[] := '{}';
 begin
   for i in 1 .. cardinality(p_channel) loop
     perform from streams t where t.channel = p_channel[i] and t.scope = p_scope[i] for share skip locked;
     continue when found;
     if exists (select from streams t where t.channel = p_channel[i] and t.scope = p_scope[i])
        or not pg_try_advisory_xact_lock_shared(_creation_lock(p_channel[i], p_scope[i])) then
-      v_held := v_held || i;
+      v_locked := v_locked || i;
     end if;
   end loop;
-  return v_held;
+  return v_locked;
 end $$;
 -- +goose StatementEnd
 
--- Creates those of the named streams that do not exist and that nobody else is
--- creating, without waiting. The rows are locked by being new. places are where
--- they are, as for _lock_stream.
+-- Creates the missing streams without waiting, skipping those that another transaction
+-- is creating. Returns the new rows, which are implicitly locked, and their ctids.
 -- +goose StatementBegin
-create function _create_streams(p_channel text[], p_scope text[], p_origin bigint, out made streams[], out places tid[])
+create function _create_streams(p_channel text[], p_scope text[], p_origin bigint, out new_rows streams[], out tids tid[])
 language plpgsql volatile as $$
 declare
   v_channel text[];
@@ -578,23 +567,23 @@ begin
     insert into streams (channel, scope, stream_id, epoch, head_origin, floor_origin, created, updated)
     select m.channel, m.scope, _random(), _random() | 4611686018427387904, p_origin, p_origin, v_now, v_now
       from unnest(v_channel, v_scope) m(channel, scope)
-     -- Committed between the two statements: then it counts as busy, this time.
+     -- A stream committed since the previous statement is reported as busy.
      where not exists (select from streams t where t.channel = m.channel and t.scope = m.scope)
-    returning streams as r, streams.ctid as place)
-  select array_agg(n.r), array_agg(n.place) into made, places from n;
+    returning streams as r, streams.ctid as row_tid)
+  select array_agg(n.r), array_agg(n.row_tid) into new_rows, tids from n;
 end $$;
 -- +goose StatementEnd
 
--- The short way for one frame without key and expectation, which is what most
--- applications publish, and lanes, and who publishes ephemeral frames. status is null
--- if it takes the long way.
+-- Fast path of _publish for a single frame without a key or expectation, the usual case
+-- for SQL publishers, lanes and ephemeral frames. status is null if the caller must use
+-- the general path.
 -- +goose StatementBegin
 create function _publish_one(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text,
   p_ephemeral boolean, p_mode text, p_origin bigint, out status smallint, out epoch bigint, out sequence bigint)
 language plpgsql volatile as $$
 declare
-  -- The stream's row. Variables of their own cost less than a composite one.
-  v_place       tid; -- as _lock_stream says
+  -- The stream's row. Scalar variables are cheaper than a record.
+  v_tid         tid; -- see _lock_stream
   v_stream      bigint;
   v_epoch       bigint;
   v_head        bigint;
@@ -611,17 +600,17 @@ declare
 begin
   loop
     if p_mode = 'batch' then
-      select t.ctid, t.stream_id, t.epoch, t.head, t.head_origin, t.closed, t.ephemeral, t.stored_bytes, t.updated, (select a.inline_bytes from announcing a)
-        into v_place, v_stream, v_epoch, v_head, v_head_origin, v_closed, v_ephemeral, v_bytes, v_updated, v_inline
+      select t.ctid, t.stream_id, t.epoch, t.head, t.head_origin, t.closed, t.ephemeral, t.stored_bytes, t.updated, (select a.inline_bytes from announcement_config a)
+        into v_tid, v_stream, v_epoch, v_head, v_head_origin, v_closed, v_ephemeral, v_bytes, v_updated, v_inline
         from streams t where t.channel = p_channel and t.scope = p_scope for no key update skip locked;
       exit when found;
-      if (_create_streams(array[p_channel], array[p_scope], p_origin)).made is null then
+      if (_create_streams(array[p_channel], array[p_scope], p_origin)).new_rows is null then
         status := 5;
         return;
       end if;
     else
-      select t.ctid, t.stream_id, t.epoch, t.head, t.head_origin, t.closed, t.ephemeral, t.stored_bytes, t.updated, (select a.inline_bytes from announcing a)
-        into v_place, v_stream, v_epoch, v_head, v_head_origin, v_closed, v_ephemeral, v_bytes, v_updated, v_inline
+      select t.ctid, t.stream_id, t.epoch, t.head, t.head_origin, t.closed, t.ephemeral, t.stored_bytes, t.updated, (select a.inline_bytes from announcement_config a)
+        into v_tid, v_stream, v_epoch, v_head, v_head_origin, v_closed, v_ephemeral, v_bytes, v_updated, v_inline
         from streams t where t.channel = p_channel and t.scope = p_scope for no key update;
       exit when found;
       perform _lock_stream(p_channel, p_scope, p_origin);
@@ -634,8 +623,8 @@ begin
     epoch := v_epoch # v_head_origin;
     sequence := v_head;
     if not v_ephemeral or v_updated < v_now - _use_interval() then
-      update streams t set ephemeral = true, updated = v_now where t.ctid = v_place;
-      if not found then perform _raise_missed(); end if;
+      update streams t set ephemeral = true, updated = v_now where t.ctid = v_tid;
+      if not found then perform _raise_row_not_updated(); end if;
     end if;
     v_entry := _ephemeral_entry(p_channel, p_scope, v_epoch, v_head, v_head_origin, (extract(epoch from v_now) * 1000000)::bigint,
       p_content_type, p_event_type, p_headers, p_payload);
@@ -647,8 +636,8 @@ begin
     values (v_stream, _publish_one.sequence, gen_random_uuid(), p_payload, octet_length(p_payload), p_content_type, p_event_type, p_headers::jsonb, p_origin, v_now);
     update streams t
        set head = _publish_one.sequence, head_origin = p_origin, stored_bytes = v_bytes + octet_length(p_payload), updated = v_now
-     where t.ctid = v_place;
-    if not found then perform _raise_missed(); end if;
+     where t.ctid = v_tid;
+    if not found then perform _raise_row_not_updated(); end if;
     if v_head >> 6 <> sequence >> 6 then
       perform _trim(p_channel, p_scope);
     end if;
@@ -660,25 +649,27 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- Publishes frames. The caller has checked the limits. p_key, p_expected,
--- p_expected_epoch and p_ephemeral may be null as a whole. Ephemeral frames have
--- neither a key nor an expectation; they create and reopen a stream and take
--- their place in its order as durable ones do, but are announced only, and the head
--- stays where it is.
+-- Publishes frames that the caller has validated. p_key, p_expected, p_expected_epoch
+-- and p_ephemeral may be null arrays. Ephemeral frames have no key or expectation. They
+-- create or reopen a stream and are ordered like durable frames, but are not stored and
+-- do not advance the head.
 --
--- p_mode 'batch' never waits for a lock that an application may hold: items of
--- streams it cannot have at once come back with status 5. 'lane' waits.
--- 'atomic' waits, and raises if an item is refused (FN001 to FN004), with the
--- item's index in the detail.
+-- p_mode is one of:
+--   - 'batch': skip locked streams, returning status 5 for their frames
+--   - 'lane': wait for locks
+--   - 'atomic': wait for locks, and raise FN001 to FN004 if any frame is rejected
 --
--- random_page_cost: of streams, rows are found by name alone. A plan that was made
--- while they were few, and reads them all, would be used until they are analysed.
+-- Each frame gets a status and, as noted, a position in epoch and sequence:
+--   0 stored (its position)
+--   1 duplicate (the original's position)
+--   2 key reused with different content (the original's position)
+--   3 expectation failed (the head)
+--   4 sequence numbers exhausted
+--   5 stream busy
+--   6 ephemeral: announced now, or earlier if the batch is a duplicate (the head)
 --
--- status: 0 stored, 1 duplicate, 2 key used for another content, 3 expectation
--- failed, 4 sequence exhausted, 5 busy, 6 ephemeral and announced or, if the rest
--- of an atomic batch are duplicates, announced before. epoch (combined) and
--- sequence are the frame's for 0, of the frame published first for 1 and 2, the
--- head's for 3 and 6.
+-- random_page_cost = 0 forces index lookups. Otherwise a sequential scan planned while
+-- streams was small would stay cached until the next ANALYZE.
 -- +goose StatementBegin
 create function _publish(
   p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[],
@@ -690,47 +681,47 @@ declare
   v_n       int := cardinality(p_channel);
   v_now     timestamptz;
   v_origin  bigint := _server_origin();
-  rows      streams[];  -- the rows that this transaction has locked; a change is made here first
-  places    tid[];      -- where they are, as _lock_stream says
-  v_retired streams[];  -- those that it reopens, as they were
-  v_special boolean;    -- a row of rows is closed or near the last sequence
-  v_repeat  boolean := false; -- an atomic batch that was published before
+  rows      streams[];  -- working copies of the locked rows
+  tids      tid[];      -- their ctids; see _lock_stream
+  v_retired streams[];  -- previous state of reopened streams
+  v_special boolean;    -- a stream is closed or near the maximum sequence
+  v_repeat  boolean := false; -- the atomic batch is a duplicate
   v_channel text;
   v_scope   text;
-  i_row     int[];      -- by item: index in rows, null if the stream is busy
+  i_row     int[];      -- per frame: index into rows, or null if the stream is busy
   v_key     idempotency_keys;
   v_digest  bytea;
   r         int;
   v_head    bigint;
   v_epoch   bigint;
-  v_due     streams[];  -- those to trim
-  v_all     boolean;    -- every stream with a new durable frame has its new head
+  v_due     streams[];  -- streams due for trimming
+  v_updated boolean;    -- all heads were updated
   v_micros  bigint;
-  one       record;
+  v_result  record;
   v_ignored text;
 begin
-  v_ignored := _pin_settings(p_lock_timeout_ms); -- assigned and not performed: PERFORM starts an executor
+  v_ignored := _pin_settings(p_lock_timeout_ms); -- assignment is cheaper than PERFORM, which starts an executor
 
   -- A stream's row lock is held to the commit: that is what makes sequence order
   -- equal commit order. Statements after it see what its last holder committed,
   -- because each takes a new snapshot (READ COMMITTED, VOLATILE).
   if p_mode = 'batch' then
-    -- One batch at a time in the schema: replicas would skip each other's streams.
+    -- Serialize batches per schema, or replicas would skip each other's streams as busy.
     v_ignored := pg_advisory_xact_lock(hashtextextended(current_schema(), 0));
   end if;
   if v_n = 1 and (p_key is null or p_key[1] is null) and (p_expected is null or p_expected[1] is null) then
-    one := _publish_one(p_channel[1], p_scope[1], p_payload[1], p_content_type[1], p_event_type[1], p_headers[1],
+    v_result := _publish_one(p_channel[1], p_scope[1], p_payload[1], p_content_type[1], p_event_type[1], p_headers[1],
       coalesce(p_ephemeral[1], false), p_mode, v_origin);
-    if one.status is not null then
-      status := array[one.status];
-      epoch := array[one.epoch];
-      sequence := array[one.sequence];
+    if v_result.status is not null then
+      status := array[v_result.status];
+      epoch := array[v_result.epoch];
+      sequence := array[v_result.sequence];
       return;
     end if;
   end if;
   if p_mode = 'batch' then
-    select array_agg(l.r), array_agg(l.place) into rows, places
-      from (select t as r, t.ctid as place
+    select array_agg(l.r), array_agg(l.row_tid) into rows, tids
+      from (select t as r, t.ctid as row_tid
               from (select distinct u.channel, u.scope from unnest(p_channel, p_scope) u(channel, scope)) n
               join streams t on t.channel = n.channel and t.scope = n.scope
              order by t.channel, t.scope
@@ -739,9 +730,9 @@ begin
     for v_channel, v_scope in
       select distinct u.channel collate "C", u.scope collate "C" from unnest(p_channel, p_scope) u(channel, scope) order by 1, 2
     loop
-      one := _lock_stream(v_channel, v_scope, v_origin);
-      rows := rows || one.r;
-      places := places || one.place;
+      v_result := _lock_stream(v_channel, v_scope, v_origin);
+      rows := rows || v_result.r;
+      tids := tids || v_result.row_tid;
     end loop;
   end if;
   for v_attempt in 1 .. 2 loop
@@ -750,14 +741,14 @@ begin
       from unnest(p_channel, p_scope) with ordinality u(channel, scope, ord)
       left join unnest(rows) with ordinality t on t.channel = u.channel and t.scope = u.scope;
     exit when p_mode <> 'batch' or v_attempt = 2 or array_position(i_row, null) is null;
-    one := _create_streams(p_channel, p_scope, v_origin);
-    rows := rows || one.made;
-    places := places || one.places;
+    v_result := _create_streams(p_channel, p_scope, v_origin);
+    rows := rows || v_result.new_rows;
+    tids := tids || v_result.tids;
   end loop;
-  v_now := clock_timestamp(); -- under the locks: ascends with the sequence unless the clock steps
+  v_now := clock_timestamp(); -- read under the locks, so it increases with the sequence
 
   if v_special or array_remove(p_key, null) <> '{}' or array_remove(p_expected, null) <> '{}' then
-    -- Decided one by one, in order of arrival.
+    -- General case: process the frames one at a time, in order.
     status := array_fill(5::smallint, array[v_n]);
     epoch := array_fill(null::bigint, array[v_n]);
     sequence := epoch;
@@ -775,7 +766,8 @@ begin
         sequence[i] := rows[r].head;
         continue;
       end if;
-      -- Before the rest: a retry gets its old answer, also of a closed stream.
+      -- Check the key first, so that a retry gets its original result even after a
+      -- close.
       if p_key[i] is not null then
         v_digest := sha256(sha256(p_payload[i]) || convert_to(
           p_content_type[i] || E'\n' || p_event_type[i] || E'\n' || coalesce(p_headers[i]::jsonb::text, ''), 'UTF8'));
@@ -818,10 +810,10 @@ begin
       end if;
     end loop;
     if p_mode = 'atomic' then
-      perform _raise_refused(status, epoch, sequence);
+      perform _raise_if_rejected(status, epoch, sequence);
       v_repeat := 1 = any (status);
     end if;
-    -- Streams created for items that were all refused do not exist.
+    -- Undo the creation of streams whose frames were all rejected.
     delete from streams t
      using unnest(rows) n
      where n.head = 0 and (not n.ephemeral or v_repeat) and not t.ephemeral and not t.closed and t.channel = n.channel and t.scope = n.scope;
@@ -832,7 +824,7 @@ begin
         from unnest(v_retired) t;
     end if;
   else
-    -- n: the durable ones up to the item.
+    -- Set-based case. n counts the stream's durable frames up to this one.
     select array_agg(case when q.r is null then 5::smallint when q.ephemeral then 6::smallint else 0::smallint end order by q.ord),
            array_agg(q.epoch # case when q.n = 0 then q.head_origin else v_origin end order by q.ord), array_agg(q.head + q.n order by q.ord)
       into status, epoch, sequence
@@ -860,15 +852,15 @@ begin
              where u.status in (0, 6)
              group by u.r) g
       join unnest(rows) with ordinality n on n.ordinality = g.r
-     where t.ctid = places[g.r] and (g.head is not null or t.closed or not t.ephemeral or t.updated < v_now - _use_interval())
+     where t.ctid = tids[g.r] and (g.head is not null or t.closed or not t.ephemeral or t.updated < v_now - _use_interval())
     returning t as r, g.before)
-  -- Every 64 frames of a stream: a trim at every publish would scan the dead
-  -- index entries of the last ones again and again.
+  -- Trim once per 64 frames. Trimming on every publish would keep rescanning recently
+  -- deleted index entries.
   select array_agg(c.r) filter (where c.before >> 6 <> (c.r).head >> 6),
          count(c.before) = (select count(distinct u.r) from unnest(status, i_row) u(status, r) where u.status = 0)
-    into v_due, v_all
+    into v_due, v_updated
     from changed c;
-  if not v_all then perform _raise_missed(); end if;
+  if not v_updated then perform _raise_row_not_updated(); end if;
   if v_due is not null then
     perform _trim(d.channel, d.scope) from unnest(v_due) d cross join lateral _policy(d.channel) p
       where d.head - p.backlog > d.floor;
@@ -884,7 +876,7 @@ begin
                                               e.content_type, e.event_type, e.headers, e.payload) end order by e.ord), v_origin)
      from unnest(status, i_row, _publish.epoch, _publish.sequence, p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers)
           with ordinality e(status, r, epoch, sequence, channel, scope, payload, content_type, event_type, headers, ord)
-    cross join announcing a
+    cross join announcement_config a
     where e.status in (0, 6);
 end $$;
 -- +goose StatementEnd
@@ -897,10 +889,9 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- Pins what a batch of the service needs to its end, and waits for the batches of
--- other replicas, which would skip each other's streams. It is an expression for the
--- cost of a statement. 40001: the caller has relied on the role's isolation level
--- where that is not READ COMMITTED.
+-- Applies the settings of _pin_settings and takes the per-schema batch lock of _publish.
+-- It is a single expression to avoid per-statement overhead. Raises 40001 unless the
+-- isolation level is READ COMMITTED.
 -- +goose StatementBegin
 create function _begin_batch(p_lock_timeout_ms int) returns text language sql volatile as $$
   select case when current_setting('transaction_isolation') = 'read committed' then '' else _raise_isolation() end
@@ -910,16 +901,14 @@ create function _begin_batch(p_lock_timeout_ms int) returns text language sql vo
 $$;
 -- +goose StatementEnd
 
--- Publishes a durable frame that has neither key nor expectation, in a transaction of
--- its own, with what _publish guarantees in mode 'batch', of which it is the short way:
--- {status, epoch, sequence} as there. p_id is a random id for its row: making one here
--- would take a tenth of the whole.
+-- Fast path of _publish in 'batch' mode for one durable frame without a key or
+-- expectation. It must be alone in its transaction. Returns {status, epoch, sequence}.
+-- The caller supplies the row ID p_id, since generating it here would add about 10%.
 --
--- One statement locks, numbers, stores and announces, since starting a statement
--- costs more than what most of it does. It takes the row only as its snapshot sees
--- it: one that another transaction has changed after that, and has unlocked since, is
--- not found at its place. Then, and whenever it is not as simple as that, nothing is
--- done, and the long way looks again.
+-- One statement locks, numbers, stores and announces the frame, because statement
+-- startup dominates the cost. The update matches nothing if the row changed after the
+-- snapshot, the origin cache is stale, or the stream is missing, locked, closed or
+-- exhausted. The function then falls back to _publish.
 -- +goose StatementBegin
 create function _batch_frame(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text, p_id uuid, p_lock_timeout_ms int)
 returns bigint[]
@@ -934,7 +923,7 @@ begin
   with s as (
     update streams t
        set head = t.head + 1, head_origin = a.origin, stored_bytes = t.stored_bytes + octet_length(p_payload), updated = clock_timestamp()
-      from announcing a
+      from announcement_config a
      where t.ctid = (select l.ctid from streams l where l.channel = p_channel and l.scope = p_scope for no key update skip locked)
        and not t.closed and t.head < 9223372036854775807
        and a.started = pg_postmaster_start_time() and a.timeline = substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)
@@ -964,47 +953,47 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- The same for many frames, which come by stream. The first five arrays are by stream,
--- each once: its name, how many of the frames and how many bytes of payload are for
--- it, and a random number of which a new stream is made. The others are by frame:
--- p_stream is the index of its stream, from 1, and p_nth counts those of the stream,
--- from 1.
+-- Like _batch_frame for many frames, grouped by stream.
 --
--- By stream, epoch (combined) is that of its frames, and before the sequence that the
--- first of them follows; null if it was not as simple as that, or another holds it.
--- status, others_epoch and others_sequence are what _publish returns for the frames of
--- those streams, null if there are none.
+-- The first five arrays have one element per stream: channel, scope, frame count,
+-- payload bytes, and a random seed used if the stream is new. The others have one per
+-- frame: p_stream indexes the stream arrays and p_nth numbers the frame within its
+-- stream, both from 1.
+--
+-- Per stream, epoch is the new frames' position epoch and before is the previous head.
+-- Both are null if the stream fell back to _publish. status, fallback_epoch and
+-- fallback_sequence are _publish's results for those streams' frames, if any.
 -- +goose StatementBegin
 create function _batch_frames(p_stream_channel text[], p_stream_scope text[], p_count int[], p_bytes bigint[], p_seed uuid[],
   p_stream int[], p_nth int[], p_id uuid[], p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[], p_lock_timeout_ms int,
-  out epoch bigint[], out before bigint[], out status smallint[], out others_epoch bigint[], out others_sequence bigint[])
+  out epoch bigint[], out before bigint[], out status smallint[], out fallback_epoch bigint[], out fallback_sequence bigint[])
 language plpgsql volatile security definer set search_path from current set random_page_cost = 0 as $$
 declare
   v_origin  bigint := _server_origin();
-  v_ord     int[];    -- of the streams that are published to, ascending; these by it:
-  v_stream  bigint[]; -- their identities
-  v_own     bigint[]; -- and own epochs
-  v_due     int[];    -- those to trim
-  v_new     int[];    -- those that this transaction may create
+  v_ord     int[];    -- indexes of the updated streams, ascending
+  v_stream  bigint[]; -- their stream IDs
+  v_epoch   bigint[]; -- their stream epochs
+  v_due     int[];    -- indexes of streams due for trimming
+  v_new     int[];    -- indexes of missing streams whose creation lock we hold
   v_now     timestamptz;
   v_micros  bigint;
   r         record;
   v_ignored text;
 begin
   v_ignored := _begin_batch(p_lock_timeout_ms);
-  -- As in _batch_frame. Later statements have new snapshots, but no more to do with
-  -- these rows.
+  -- Lock and update as in _batch_frame. Later statements use the returned values, so
+  -- their newer snapshots do not matter.
   with s as (
     update streams t
        set head = t.head + g.count, head_origin = v_origin, stored_bytes = t.stored_bytes + g.bytes, updated = clock_timestamp()
-      from (select l.ctid as place, u.ord, u.count, u.bytes
+      from (select l.ctid as row_tid, u.ord, u.count, u.bytes
               from unnest(p_stream_channel, p_stream_scope, p_count, p_bytes) with ordinality u(channel, scope, count, bytes, ord)
              cross join lateral (select t.ctid from streams t where t.channel = u.channel and t.scope = u.scope for no key update skip locked) l
             offset 0) g
-     where t.ctid = g.place and not t.closed and t.head <= 9223372036854775807 - g.count
+     where t.ctid = g.row_tid and not t.closed and t.head <= 9223372036854775807 - g.count
     returning g.ord::int, t.stream_id, t.epoch, t.head - g.count as before, t.head)
   select array_agg(n.ord), array_agg(n.stream_id), array_agg(n.epoch), array_agg(n.before), array_agg(n.ord) filter (where n.before >> 6 <> n.head >> 6)
-    into v_ord, v_stream, v_own, before, v_due
+    into v_ord, v_stream, v_epoch, before, v_due
     from (select * from s order by s.ord) n;
   v_now := clock_timestamp(); -- under the locks, as in _publish
 
@@ -1017,15 +1006,15 @@ begin
     with n as materialized (
       select u.ord, uuid_hash_extended(p_seed[u.ord], 1) & 4611686018427387903 as stream_id, uuid_hash_extended(p_seed[u.ord], 2) & 4611686018427387903 | 4611686018427387904 as epoch
         from unnest(v_new) u(ord)
-       -- Committed between the two statements: then the long way finds it.
+       -- A stream committed since the previous statement falls back to _publish.
        where (select true from streams t where t.channel = p_stream_channel[u.ord] and t.scope = p_stream_scope[u.ord]) is null),
     i as (
       insert into streams (channel, scope, stream_id, epoch, head, head_origin, floor_origin, stored_bytes, created, updated)
       select p_stream_channel[n.ord], p_stream_scope[n.ord], n.stream_id, n.epoch, p_count[n.ord], v_origin, v_origin, p_bytes[n.ord], v_now, v_now from n)
     select array_agg(h.stream_id order by u.ord), array_agg(h.epoch order by u.ord), array_agg(h.before order by u.ord)
-      into v_stream, v_own, before
+      into v_stream, v_epoch, before
       from generate_series(1, cardinality(p_stream_channel)) u(ord)
-      left join (select a.ord, a.stream_id, a.epoch, a.before from unnest(v_ord, v_stream, v_own, before) a(ord, stream_id, epoch, before)
+      left join (select a.ord, a.stream_id, a.epoch, a.before from unnest(v_ord, v_stream, v_epoch, before) a(ord, stream_id, epoch, before)
                  union all
                  select n.ord, n.stream_id, n.epoch, 0 from n) h on h.ord = u.ord;
   end if;
@@ -1040,11 +1029,11 @@ begin
       where d.channel = p_stream_channel[u.ord] and d.scope = p_stream_scope[u.ord] and d.head - p.backlog > d.floor;
   end if;
   v_micros := (extract(epoch from v_now) * 1000000)::bigint;
-  -- In the order of the arrays, which is that of each stream.
+  -- Array order preserves each stream's order.
   perform _announce(array_agg(coalesce(
-              _entry(f.channel, f.scope, v_own[f.r], before[f.r] + f.nth, v_micros, f.content_type, f.event_type, f.headers, f.payload, a.inline_bytes),
-              _pointer(f.channel, f.scope, v_own[f.r], v_stream[f.r], before[f.r] + f.nth))), v_origin)
-     from announcing a, unnest(p_stream, p_nth, p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers)
+              _entry(f.channel, f.scope, v_epoch[f.r], before[f.r] + f.nth, v_micros, f.content_type, f.event_type, f.headers, f.payload, a.inline_bytes),
+              _pointer(f.channel, f.scope, v_epoch[f.r], v_stream[f.r], before[f.r] + f.nth))), v_origin)
+     from announcement_config a, unnest(p_stream, p_nth, p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers)
                           f(r, nth, channel, scope, payload, content_type, event_type, headers)
     where v_stream[f.r] is not null;
 
@@ -1054,14 +1043,14 @@ begin
       into r
       from unnest(p_stream, p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers) f(r, channel, scope, payload, content_type, event_type, headers)
      where v_stream[f.r] is null;
-    select o.status, o.epoch, o.sequence into strict status, others_epoch, others_sequence
+    select o.status, o.epoch, o.sequence into strict status, fallback_epoch, fallback_sequence
       from _publish(r.channel, r.scope, r.payload, r.content_type, r.event_type, r.headers, null, null, null, null, 'batch', p_lock_timeout_ms) o;
   end if;
-  select array_agg(u.own # v_origin) into epoch from unnest(v_own) u(own);
+  select array_agg(u.stream_epoch # v_origin) into epoch from unnest(v_epoch) u(stream_epoch);
 end $$;
 -- +goose StatementEnd
 
--- The row that a closed stream gets when it is published to again.
+-- Returns a closed stream's row, reset to a new epoch.
 -- +goose StatementBegin
 create function _reopened(p_row streams, p_origin bigint) returns streams
 language plpgsql volatile as $$
@@ -1090,19 +1079,19 @@ declare
 begin
   case p_status
     when 2 then raise exception using errcode = 'FN001', detail = v_detail,
-      message = format('fanfare: the idempotency key was used for another content, published at %s-%s', p_epoch, p_sequence);
+      message = format('fanfare: idempotency key conflict: different content was published at %s-%s', p_epoch, p_sequence);
     when 3 then raise exception using errcode = 'FN002', detail = v_detail,
-      message = format('fanfare: the stream''s head is %s-%s, not the expected one', p_epoch, p_sequence);
+      message = format('fanfare: expected position mismatch: stream head is %s-%s', p_epoch, p_sequence);
     when 4 then raise exception using errcode = 'FN004', detail = v_detail,
-      message = 'fanfare: the stream has no sequence left; close it to start a new numbering';
+      message = 'fanfare: sequence numbers exhausted; close the stream to start a new epoch';
   end case;
 end $$;
 -- +goose StatementEnd
 
--- Raises if an item of an atomic batch was refused, or only some of the durable
--- ones are duplicates.
+-- Raises an error if a frame of an atomic batch was rejected, or if only some of its
+-- durable frames are duplicates.
 -- +goose StatementBegin
-create function _raise_refused(p_status smallint[], p_epoch bigint[], p_sequence bigint[]) returns void
+create function _raise_if_rejected(p_status smallint[], p_epoch bigint[], p_sequence bigint[]) returns void
 language plpgsql immutable as $$
 begin
   for i in 1 .. cardinality(p_status) loop
@@ -1112,14 +1101,13 @@ begin
   end loop;
   if 1 = any (p_status) and 0 = any (p_status) then
     raise exception using errcode = 'FN003',
-      message = 'fanfare: some frames of the batch were published before and others were not';
+      message = 'fanfare: batch mixes duplicate and new frames';
   end if;
 end $$;
 -- +goose StatementEnd
 
--- Closes a stream. outcome: 0 closed, 1 was closed or does not exist, 3 the
--- head's position has another epoch. epoch (combined) and sequence are the
--- head's, 0 if the stream does not exist.
+-- Closes a stream. outcome is 0 (closed), 1 (already closed or nonexistent) or 3 (epoch
+-- mismatch). epoch and sequence are the head position, or 0 for a nonexistent stream.
 -- +goose StatementBegin
 create function _close(p_channel text, p_scope text, p_expected_epoch bigint, p_lock_timeout_ms int,
   out outcome smallint, out epoch bigint, out sequence bigint)
@@ -1131,7 +1119,7 @@ begin
   perform _pin_settings(p_lock_timeout_ms);
   select * into s from streams t where t.channel = p_channel and t.scope = p_scope for no key update;
   if not found then
-    -- It may be being created by a transaction that has not committed.
+    -- Wait for any transaction that is creating the stream.
     perform pg_advisory_xact_lock(_creation_lock(p_channel, p_scope));
     select * into s from streams t where t.channel = p_channel and t.scope = p_scope for no key update;
   end if;
@@ -1157,8 +1145,7 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- Raises 22023 (invalid_parameter_value) for what is outside the limits that
--- the service enforces for calls.
+-- Raises 22023 (invalid_parameter_value) for text that the gRPC API would reject.
 -- +goose StatementBegin
 create function _check_text(p_field text, p_value text, p_min int, p_max int) returns void
 language plpgsql immutable as $$
@@ -1199,7 +1186,7 @@ begin
     raise exception using errcode = '22023', message = 'fanfare: expected_sequence must not be negative';
   end if;
   if p_expected_epoch is not null and (p_expected is null or p_expected_epoch < 0) then
-    raise exception using errcode = '22023', message = 'fanfare: expected_epoch goes with expected_sequence and must not be negative';
+    raise exception using errcode = '22023', message = 'fanfare: expected_epoch requires expected_sequence and must not be negative';
   end if;
   if p_payload is null then
     raise exception using errcode = '22023', message = 'fanfare: payload must not be null';
@@ -1227,12 +1214,11 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- Publishes a frame in the caller's transaction: numbered, stored, bounded and
--- announced as by RPC. Call it last: the stream's row stays locked to the end of
--- the transaction.
+-- Publishes a durable frame in the caller's transaction, with the same guarantees as the
+-- Publish RPC. Call it last: the stream stays locked until the transaction ends.
 --
--- Errors: 22023 a field is outside its limit, FN001 the key was used for another
--- content, FN002 the head is not the expected one, FN004 no sequence is left.
+-- Errors: 22023 invalid argument, FN001 idempotency key conflict, FN002 expected
+-- position mismatch, FN004 sequence numbers exhausted.
 -- +goose StatementBegin
 create function publish(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
   headers jsonb default null, idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
@@ -1254,9 +1240,8 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- Publishes an ephemeral frame in the caller's transaction: it is announced when
--- that commits, in the order of the stream's frames, and is neither numbered nor
--- stored. The rest is as for publish. Error: 22023 a field is outside its limit.
+-- Like publish, for an ephemeral frame. The frame is announced at commit, in stream
+-- order, but is neither numbered nor stored. Error: 22023 invalid argument.
 -- +goose StatementBegin
 create function publish_ephemeral(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
   headers jsonb default null) returns void
@@ -1268,11 +1253,10 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- Publishes many frames in the caller's transaction, all or nothing. Streams
--- are locked in one order, so that batches cannot deadlock each other. Arrays
--- have one element a frame; those with a default may be null. Errors as for
--- publish, with the frame's index (from 0) in the detail; FN003: some frames
--- were published before under their keys and others were not.
+-- Publishes up to 1,000 frames atomically in the caller's transaction. Streams are
+-- locked in sorted order, so batches cannot deadlock each other. Each array has one
+-- element per frame; optional arrays may be null. Errors are those of publish, with the
+-- 0-based frame index in DETAIL, and FN003 if only some frames are duplicates.
 -- +goose StatementBegin
 create function publish_batch(channels text[], scopes text[], payloads bytea[], content_types text[] default null, event_types text[] default null,
   headers jsonb[] default null, idempotency_keys text[] default null, expected_sequences bigint[] default null, expected_epochs bigint[] default null)
@@ -1320,9 +1304,9 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- Closes a stream in the caller's transaction. Its subscribers get what was
--- published before, then are told, and end. Returns the last position; 0, 0 if
--- the stream does not exist. FN002: the head's position has another epoch.
+-- Closes a stream in the caller's transaction. Subscribers receive the remaining frames
+-- and then the close. Returns the last position, or (0, 0) if the stream does not exist.
+-- Error: FN002 if the head's epoch differs from expected_epoch.
 -- +goose StatementBegin
 create function close_stream(channel text, scope text, expected_epoch bigint default null,
   out epoch bigint, out sequence bigint, out already_closed boolean)
@@ -1337,14 +1321,12 @@ begin
   sequence := r.sequence;
   already_closed := r.outcome = 1;
   if r.outcome = 3 then
-    raise exception using errcode = 'FN002', message = format('fanfare: the stream''s head is %s-%s, not of the expected epoch', epoch, sequence);
+    raise exception using errcode = 'FN002', message = format('fanfare: expected epoch mismatch: stream head is %s-%s', epoch, sequence);
   end if;
 end $$;
 -- +goose StatementEnd
 
--- Sets a policy, in place of what was set for the same channel or prefix; if all
--- is null there is none any more. The caller has checked the limits. Returns
--- whether that changed anything. FN005: there are as many policies as may be.
+-- Implements set_policy for validated arguments. Returns whether anything changed.
 -- +goose StatementBegin
 create function _set_policy(p_channel text, p_prefix boolean, p_backlog bigint, p_retention_age interval, p_stream_retention interval, p_lock_timeout_ms int)
 returns boolean
@@ -1353,13 +1335,13 @@ declare
   c_max constant int := 1000;
 begin
   perform _pin_settings(p_lock_timeout_ms);
-  -- One at a time: two could each see room for one more.
+  -- Serialize changes, so that concurrent inserts cannot exceed the limit.
   perform pg_advisory_xact_lock(hashtextextended(current_schema(), 4));
   if num_nonnulls(p_backlog, p_retention_age, p_stream_retention) = 0 then
     delete from policies p where p.channel = p_channel and p.prefix = p_prefix;
     if not found then return false; end if;
   else
-    -- Ages in microseconds alone: a month or a day has no fixed length.
+    -- Normalize intervals to seconds, since days and months vary in length.
     insert into policies as p (channel, prefix, backlog, retention_age, stream_retention)
     values (p_channel, p_prefix, p_backlog,
             make_interval(secs => extract(epoch from p_retention_age)::double precision),
@@ -1370,7 +1352,7 @@ begin
     if not found then return false; end if;
     if (select count(*) from policies) > c_max then
       raise exception using errcode = 'FN005',
-        message = format('fanfare: the schema has %s policies, the most it may have', c_max);
+        message = format('fanfare: too many policies: the limit is %s; remove one first', c_max);
     end if;
   end if;
   perform _announce(array['H'], _server_origin());
@@ -1378,8 +1360,7 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- Sets the backlog of the schema's default alone. Returns whether that changed
--- anything.
+-- Sets only the backlog of the default policy. Returns whether it changed.
 -- +goose StatementBegin
 create function _set_default_backlog(p_backlog bigint, p_lock_timeout_ms int) returns boolean
 language plpgsql volatile security definer set search_path from current as $$
@@ -1388,13 +1369,13 @@ declare
 begin
   if exists (select from policies q where q.channel = '' and q.prefix and q.backlog = p_backlog) then return false; end if;
   perform _pin_settings(p_lock_timeout_ms);
-  perform pg_advisory_xact_lock(hashtextextended(current_schema(), 4)); -- before the rest of the row is read
+  perform pg_advisory_xact_lock(hashtextextended(current_schema(), 4)); -- lock before reading the other fields
   select * into p from policies q where q.channel = '' and q.prefix;
   return _set_policy('', true, p_backlog, p.retention_age, p.stream_retention, null);
 end $$;
 -- +goose StatementEnd
 
--- Raises 22023 for an age that a policy may not set.
+-- Raises 22023 for an interval outside the range that policies allow.
 -- +goose StatementBegin
 create function _check_age(p_field text, p_age interval) returns void
 language plpgsql immutable as $$
@@ -1407,11 +1388,10 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- Sets what new subscriptions may replay of the streams of a channel, or of all
--- channels that begin with it, and how long those streams are kept; in place of
--- what was set for the same before. Null is inherited, and a policy that sets
--- nothing is removed. Errors: 22023 a field is outside its limit, FN005 there are
--- as many policies as may be.
+-- Sets the retention policy of a channel or channel prefix, replacing any previous one.
+-- backlog and retention_age limit replay; stream_retention is how long an empty, idle
+-- stream is kept. Null fields are inherited, and all null removes the policy. Errors:
+-- 22023 invalid argument, FN005 too many policies.
 -- +goose StatementBegin
 create function set_policy(channel text, prefix boolean default false, backlog bigint default null,
   retention_age interval default null, stream_retention interval default null) returns void
@@ -1433,8 +1413,8 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- What a new subscription needs to know. base is the sequence before the oldest
--- frame that it may replay.
+-- Streams with their effective policy. base is the sequence just before the oldest
+-- replayable frame.
 create view stream_states as
 select s.channel, s.scope, s.stream_id, s.epoch, s.head, s.head_origin, s.floor, s.floor_origin, s.closed, s.ever_closed, s.previous_epoch, s.ephemeral,
        s.stored_bytes, s.created, s.updated, p.backlog, p.retention_age, b.base,
@@ -1454,8 +1434,7 @@ select s.channel, s.scope, s.stream_id, s.epoch, s.head, s.head_origin, s.floor,
 -- +goose StatementBegin
 do $$
 begin
-  -- Functions are executable by everyone unless revoked, in the same
-  -- transaction that creates them.
+  -- New functions are executable by PUBLIC, so revoke that in the same transaction.
   execute format('revoke all on all functions in schema %I from public', current_schema());
   execute format('revoke all on all tables in schema %I from public', current_schema());
 end $$;

@@ -10,18 +10,18 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
 
-// BenchmarkPublishers compares publishes through the committer with two others on
-// the same server, through the same driver: one transaction for each frame that
-// inserts the row and notifies, and the same rows in transactions of 512 that do not
-// notify. Each iteration runs all three for a moment, in turns of alternating order,
-// so that they meet the same disk; run it with -benchtime 7x or so. Reported are the
-// medians of frames per second and of the ratios.
+// BenchmarkPublishers compares the committer with two baselines: one INSERT and NOTIFY
+// transaction per frame, and 512-row transactions without NOTIFY. Each iteration runs
+// all three for a second, alternating the order to even out disk effects. It reports
+// median rates and ratios; use -benchtime 7x or more.
 func BenchmarkPublishers(b *testing.B) {
-	const rest = time.Second
+	const runTime = time.Second
 	numbered := func(n int) func(i int) string {
 		return func(i int) string { return fmt.Sprint(i % n) }
 	}
@@ -39,21 +39,21 @@ func BenchmarkPublishers(b *testing.B) {
 	} {
 		b.Run(c.name, func(b *testing.B) {
 			url := newSchema(b)
-			s := startPublisher(b, url)
+			s := startStore(b, url)
 			payload := make([]byte, 200)
 			var next atomic.Int64
 			plain := newPlainTable(b, url, c.callers)
 			runs := []func() float64{
 				func() float64 {
-					return rate(b, c.callers, rest, func(ctx context.Context) error {
+					return rate(b, c.callers, runTime, func(ctx context.Context) error {
 						_, err := backlog.Publish(ctx, s, backlog.Publication{
 							Stream: backlog.StreamName{Channel: "bench", Scope: c.scope(int(next.Add(1)))}, Payload: payload,
 						})
 						return err
 					})
 				},
-				func() float64 { return rate(b, c.callers, rest, plain.insertAndNotify) },
-				func() float64 { return plainBatch * rate(b, 1, rest, plain.insertMany) },
+				func() float64 { return rate(b, c.callers, runTime, plain.insertAndNotify) },
+				func() float64 { return plainBatch * rate(b, 1, runTime, plain.insertMany) },
 			}
 			rates := make([][]float64, len(runs))
 			var toSingle, toRows []float64
@@ -78,17 +78,16 @@ func BenchmarkPublishers(b *testing.B) {
 	}
 }
 
-// rate runs publish from many callers for a while and returns how many
-// succeeded a second.
+// rate calls publish concurrently for d and returns the calls per second.
 func rate(b *testing.B, callers int, d time.Duration, publish func(ctx context.Context) error) float64 {
 	b.Helper()
 	var done atomic.Int64
 	var failed atomic.Pointer[error]
 	var wg sync.WaitGroup
-	began := time.Now()
+	start := time.Now()
 	for range callers {
 		wg.Go(func() {
-			for time.Since(began) < d {
+			for time.Since(start) < d {
 				if err := publish(b.Context()); err != nil {
 					failed.Store(&err)
 					return
@@ -98,14 +97,11 @@ func rate(b *testing.B, callers int, d time.Duration, publish func(ctx context.C
 		})
 	}
 	wg.Wait()
-	if err := failed.Load(); err != nil {
-		b.Fatal(*err)
-	}
-	return float64(done.Load()) / time.Since(began).Seconds()
+	require.Nil(b, failed.Load())
+	return float64(done.Load()) / time.Since(start).Seconds()
 }
 
-// plainTable is published to as one would without Fanfare: its rows are like those
-// of channel_frames.
+// plainTable is the baseline: a copy of channel_frames written without Fanfare.
 type plainTable struct {
 	pool     *pgxpool.Pool
 	next     atomic.Int64
@@ -113,37 +109,32 @@ type plainTable struct {
 	payloads [][]byte
 }
 
-// plainBatch is how many rows a transaction of insertMany has.
+// plainBatch is the number of rows per insertMany transaction.
 const plainBatch = 512
 
 func newPlainTable(b *testing.B, url string, callers int) *plainTable {
 	b.Helper()
 	config, err := pgxpool.ParseConfig(url)
-	if err != nil {
-		b.Fatal(err)
-	}
+	require.NoError(b, err)
 	config.MaxConns = int32(min(callers, 64))
 	pool, err := pgxpool.NewWithConfig(b.Context(), config)
-	if err != nil {
-		b.Fatal(err)
-	}
+	require.NoError(b, err)
 	b.Cleanup(pool.Close)
-	if _, err := pool.Exec(b.Context(), `create table plain (like fanfare.channel_frames including all)`); err != nil {
-		b.Fatal(err)
-	}
+	_, err = pool.Exec(b.Context(), `create table plain (like fanfare.channel_frames including all)`)
+	require.NoError(b, err)
 	payload := make([]byte, 200)
 	return &plainTable{pool: pool, payload: payload, payloads: slices.Repeat([][]byte{payload}, plainBatch)}
 }
 
-// place spreads streams over the index, as random identities are.
-func (p *plainTable) place() (stream, sequence int64) {
+// nextKey scatters streams across the index, as random stream IDs do.
+func (p *plainTable) nextKey() (stream, sequence int64) {
 	sequence = p.next.Add(1)
 	return sequence % 1000 * 0x1e3779b97f4a7c15 & (1<<62 - 1), sequence
 }
 
 // insertAndNotify inserts one row, notifies and commits, in one round trip.
 func (p *plainTable) insertAndNotify(ctx context.Context) error {
-	stream, sequence := p.place()
+	stream, sequence := p.nextKey()
 	_, err := p.pool.Exec(ctx, `
 		with stored as (
 		  insert into plain (stream_id, sequence, id, payload, size, content_type, event_type, origin, created)
@@ -156,7 +147,7 @@ func (p *plainTable) insertAndNotify(ctx context.Context) error {
 func (p *plainTable) insertMany(ctx context.Context) error {
 	streams, sequences := make([]int64, plainBatch), make([]int64, plainBatch)
 	for i := range streams {
-		streams[i], sequences[i] = p.place()
+		streams[i], sequences[i] = p.nextKey()
 	}
 	_, err := p.pool.Exec(ctx, `
 		insert into plain (stream_id, sequence, id, payload, size, content_type, event_type, origin, created)
@@ -170,23 +161,22 @@ func median(values []float64) float64 {
 	return values[len(values)/2]
 }
 
-// BenchmarkSubmit measures what the committer itself costs for a publication:
-// the transactions are empty.
+// BenchmarkSubmit measures the committer's overhead with no-op transactions.
 func BenchmarkSubmit(b *testing.B) {
 	c := newCommitter(nil, committerConfig{}, nil)
-	c.call = func(_ context.Context, _ string, take func() ([]*item, time.Duration)) ([]result, error) {
-		items, _ := take()
+	c.runTx = func(_ context.Context, _ string, dequeue func() ([]*item, time.Duration)) ([]result, error) {
+		items, _ := dequeue()
 		return make([]result, len(items)), nil
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan struct{})
+	stopped := make(chan struct{})
 	go func() {
-		defer close(ended)
+		defer close(stopped)
 		_ = c.run(ctx)
 	}()
 	defer func() {
 		cancel()
-		<-ended
+		<-stopped
 	}()
 	caller, cancelCaller := context.WithTimeout(ctx, time.Hour)
 	defer cancelCaller()
@@ -196,5 +186,55 @@ func BenchmarkSubmit(b *testing.B) {
 	for b.Loop() {
 		slots <- struct{}{}
 		c.submit(caller, publication("s", "payload"), done)
+	}
+}
+
+// BenchmarkPublishWithOpenTransaction measures publish and load latency while another
+// transaction stays open. Any old transaction prevents the cleanup of dead row versions,
+// so compare "locked-stream" with "old-snapshot" to see the cost of the lock itself.
+func BenchmarkPublishWithOpenTransaction(b *testing.B) {
+	for _, c := range []struct{ name, sql string }{
+		{"none", "select"},
+		{"old-snapshot", "begin isolation level repeatable read; select from fanfare.streams"},
+		{"locked-stream", "begin; select fanfare.publish('c', 'locked', '')"},
+	} {
+		b.Run(c.name, func(b *testing.B) {
+			url := newSchema(b)
+			s := startStore(b, url)
+			pgtest.Exec(b, pgtest.Dial(b, url), c.sql)
+			submit(b.Context(), s, publication("locked", "x"))
+			p := publication("s", "x")
+			var publishes, loads []time.Duration
+			for b.Loop() {
+				start := time.Now()
+				mustPublish(b, s, p)
+				published := time.Now()
+				if _, err := s.Load(b.Context(), 0, []backlog.LoadRequest{{Stream: p.Stream, MaxFrames: 100, MaxBytes: 1 << 20}}); err != nil {
+					b.Fatal(err)
+				}
+				publishes, loads = append(publishes, published.Sub(start)), append(loads, time.Since(published))
+			}
+			for name, latencies := range map[string][]time.Duration{"publish": publishes, "load": loads} {
+				slices.Sort(latencies)
+				b.ReportMetric(float64(latencies[len(latencies)*99/100].Microseconds()), name+"-p99-µs")
+			}
+		})
+	}
+}
+
+// BenchmarkLoadWithPolicies loads 1,000 streams with up to the maximum number of
+// policies.
+func BenchmarkLoadWithPolicies(b *testing.B) {
+	for _, policies := range []int{0, 1, 10, 100, backlog.MaxPolicies} {
+		b.Run(fmt.Sprint("policies=", policies), func(b *testing.B) {
+			url := newSchema(b)
+			s := startStore(b, url)
+			requests := seedStreamsAndPolicies(b, url, policies)
+			for b.Loop() {
+				if _, err := s.Load(b.Context(), 0, requests); err != nil {
+					b.Fatal(err)
+				}
+			}
+		})
 	}
 }

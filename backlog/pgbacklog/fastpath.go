@@ -12,9 +12,8 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 )
 
-// The short way: a batch of durable frames that have neither a key nor an
-// expectation is published by functions made for them, without BEGIN and COMMIT
-// around the call.
+// The fast path publishes batches of durable frames without keys or expectations. It
+// uses specialized SQL functions and an implicit transaction.
 
 // Casts as in publishCall.
 const (
@@ -23,31 +22,31 @@ const (
 		"$6::int[], $7::int[], $8::uuid[], $9::text[], $10::text[], $11::bytea[], $12::text[], $13::text[], $14::text[], $15::int)"
 )
 
-// hasShortWay reports whether items may go it.
-func hasShortWay(items []*item) bool {
+func canUseFastPath(items []*item) bool {
 	for _, it := range items {
-		if p := &it.publication; it.call != nil || p.Ephemeral || p.IdempotencyKey != "" || p.Expected != nil {
+		if p := &it.publication; it.op != nil || p.Ephemeral || p.IdempotencyKey != "" || p.Expected != nil {
 			return false
 		}
 	}
 	return true
 }
 
-// publishBatched runs the transaction of a batch that may wait for locks as long as
-// the server's settings allow.
+// publishBatched publishes a batch of the shared queue with the default lock timeout,
+// using the fast path if possible.
 func (c *committer) publishBatched(ctx context.Context, conn *pgxpool.Conn, items []*item) ([]result, error) {
-	if c.pinIsolation.Load() || !hasShortWay(items) {
-		return c.publish(ctx, conn, modeBatch, items, waits{})
+	if c.pinIsolation.Load() || !canUseFastPath(items) {
+		return c.publish(ctx, conn, modeBatch, items, lockWaits{})
 	}
 	publish := c.publishFrames
 	if len(items) == 1 {
 		publish = c.publishFrame
 	}
 	results, err := publish(ctx, conn, items)
-	if hasCode(err, codeSerializationError) {
-		// The role's default is another level than READ COMMITTED, which BEGIN pins.
+	if hasCode(err, codeSerializationFailure) {
+		// The role's default isolation level is not READ COMMITTED, so BEGIN must set
+		// it.
 		c.pinIsolation.Store(true)
-		return c.publish(ctx, conn, modeBatch, items, waits{})
+		return c.publish(ctx, conn, modeBatch, items, lockWaits{})
 	}
 	return results, err
 }
@@ -55,40 +54,40 @@ func (c *committer) publishBatched(ctx context.Context, conn *pgxpool.Conn, item
 func (c *committer) publishFrame(ctx context.Context, conn *pgxpool.Conn, items []*item) ([]result, error) {
 	it := items[0]
 	p := &it.publication
-	var row []pgtype.Int8 // null for what was not stored
+	var row []pgtype.Int8 // {status, epoch, sequence}; the last two may be null
 	err := c.autocommit(ctx, conn, []any{&row}, c.batchFrameSQL, p.Stream.Channel, p.Stream.Scope, it.payload(), p.ContentType, p.EventType, it.headers,
 		randomIDs(1)[0], c.lockTimeoutMillis(0))
 	if err != nil {
 		return nil, err
 	}
 	if len(row) != 3 {
-		return nil, fmt.Errorf("the database answered with %d values for a frame", len(row))
+		return nil, fmt.Errorf("unexpected result from _batch_frame: %d values, want 3", len(row))
 	}
 	return []result{{int16(row[0].Int64), position(row[1].Int64, row[2].Int64)}}, nil
 }
 
 func (c *committer) publishFrames(ctx context.Context, conn *pgxpool.Conn, items []*item) ([]result, error) {
-	p := newFrames(items)
-	var epoch, before, othersEpoch, othersSequence []pgtype.Int8
+	p := newFastPathParams(items)
+	var epoch, before, fallbackEpoch, fallbackSequence []pgtype.Int8
 	var status []int16
-	err := c.autocommit(ctx, conn, []any{&epoch, &before, &status, &othersEpoch, &othersSequence}, c.batchFramesSQL,
+	err := c.autocommit(ctx, conn, []any{&epoch, &before, &status, &fallbackEpoch, &fallbackSequence}, c.batchFramesSQL,
 		p.streamChannel, p.streamScope, p.count, p.bytes, p.seed,
 		p.stream, p.nth, p.id, p.channel, p.scope, p.payload, p.contentType, p.eventType, p.headers, c.lockTimeoutMillis(0))
 	if err != nil {
 		return nil, err
 	}
-	return p.results(epoch, before, status, othersEpoch, othersSequence)
+	return p.results(epoch, before, status, fallbackEpoch, fallbackSequence)
 }
 
-// frames are the arrays that _batch_frames takes.
-type frames struct {
-	// By stream.
+// fastPathParams holds the array arguments of _batch_frames.
+type fastPathParams struct {
+	// One element per stream.
 	streamChannel, streamScope []string
 	count                      []int32
 	bytes                      []int64
 	seed                       []pgtype.UUID
-	// By frame, those of a stream together and in order; place is the item's index.
-	place                                  []int
+	// One element per frame, grouped by stream and in order within each stream.
+	itemIndex                              []int
 	stream, nth                            []int32
 	id                                     []pgtype.UUID
 	channel, scope, contentType, eventType []string
@@ -96,25 +95,25 @@ type frames struct {
 	headers                                []*string // nil if no frame has any
 }
 
-func newFrames(items []*item) frames {
+func newFastPathParams(items []*item) fastPathParams {
 	n := len(items)
-	p := frames{
-		place: make([]int, n), stream: make([]int32, n), nth: make([]int32, n), id: randomIDs(n),
+	p := fastPathParams{
+		itemIndex: make([]int, n), stream: make([]int32, n), nth: make([]int32, n), id: randomIDs(n),
 		channel: make([]string, n), scope: make([]string, n), contentType: make([]string, n), eventType: make([]string, n),
 		payload: make([][]byte, n),
 	}
-	for i := range p.place {
-		p.place[i] = i
+	for i := range p.itemIndex {
+		p.itemIndex[i] = i
 	}
-	// In the order in which all batches lock streams.
-	slices.SortFunc(p.place, func(a, b int) int {
+	// All transactions lock streams in this order.
+	slices.SortFunc(p.itemIndex, func(a, b int) int {
 		return cmp.Or(compareStreams(items[a].publication.Stream, items[b].publication.Stream), cmp.Compare(a, b))
 	})
-	for i, place := range p.place {
-		it := items[place]
+	for i, itemIndex := range p.itemIndex {
+		it := items[itemIndex]
 		pub := &it.publication
 		last := len(p.count) - 1
-		if i == 0 || pub.Stream != items[p.place[i-1]].publication.Stream {
+		if i == 0 || pub.Stream != items[p.itemIndex[i-1]].publication.Stream {
 			p.streamChannel, p.streamScope = append(p.streamChannel, pub.Stream.Channel), append(p.streamScope, pub.Stream.Scope)
 			p.count, p.bytes = append(p.count, 0), append(p.bytes, 0)
 			last++
@@ -135,34 +134,33 @@ func newFrames(items []*item) frames {
 	return p
 }
 
-var errMiscounted = errors.New("the database answered for another number of frames or streams")
+var errResultLength = errors.New("unexpected result from _batch_frames: wrong number of frames or streams")
 
-// results puts what _batch_frames returns in the order of the items.
-func (p *frames) results(epoch, before []pgtype.Int8, status []int16, othersEpoch, othersSequence []pgtype.Int8) ([]result, error) {
-	if len(epoch) != len(p.count) || len(before) != len(p.count) || len(othersEpoch) != len(status) || len(othersSequence) != len(status) {
-		return nil, errMiscounted
+// results maps the output of _batch_frames back to the order of the items.
+func (p *fastPathParams) results(epoch, before []pgtype.Int8, status []int16, fallbackEpoch, fallbackSequence []pgtype.Int8) ([]result, error) {
+	if len(epoch) != len(p.count) || len(before) != len(p.count) || len(fallbackEpoch) != len(status) || len(fallbackSequence) != len(status) {
+		return nil, errResultLength
 	}
-	results := make([]result, len(p.place))
-	others := 0
-	for i, place := range p.place {
+	results := make([]result, len(p.itemIndex))
+	fallbacks := 0
+	for i, itemIndex := range p.itemIndex {
 		if s := p.stream[i] - 1; before[s].Valid {
-			results[place] = result{statusStored, position(epoch[s].Int64, before[s].Int64+int64(p.nth[i]))}
+			results[itemIndex] = result{statusStored, position(epoch[s].Int64, before[s].Int64+int64(p.nth[i]))}
 			continue
 		}
-		if others == len(status) {
-			return nil, errMiscounted
+		if fallbacks == len(status) {
+			return nil, errResultLength
 		}
-		results[place] = result{status[others], position(othersEpoch[others].Int64, othersSequence[others].Int64)}
-		others++
+		results[itemIndex] = result{status[fallbacks], position(fallbackEpoch[fallbacks].Int64, fallbackSequence[fallbacks].Int64)}
+		fallbacks++
 	}
-	if others != len(status) {
-		return nil, errMiscounted
+	if fallbacks != len(status) {
+		return nil, errResultLength
 	}
 	return results, nil
 }
 
-// randomIDs makes ids for rows. Made at once they cost a fraction of what making
-// them one by one in the database does.
+// randomIDs generates UUIDs in bulk, which is much cheaper than gen_random_uuid().
 func randomIDs(n int) []pgtype.UUID {
 	random := make([]byte, 16*n)
 	_, _ = rand.Read(random) // never fails
@@ -177,10 +175,10 @@ func randomIDs(n int) []pgtype.UUID {
 	return ids
 }
 
-// autocommit runs one statement that returns one row as a transaction of its own.
-// A nil error means that it was committed; judge says what others mean.
+// autocommit runs a single-row statement in an implicit transaction. A nil error means
+// that it committed; see classifyTxError for the others.
 func (c *committer) autocommit(ctx context.Context, conn *pgxpool.Conn, row []any, sql string, args ...any) error {
-	return c.attend(ctx, conn, func() error {
+	return c.withConnRecovery(ctx, conn, func() error {
 		rows, err := conn.Query(ctx, sql, args...)
 		if err != nil {
 			return err
@@ -194,7 +192,7 @@ func (c *committer) autocommit(ctx context.Context, conn *pgxpool.Conn, row []an
 			return err
 		}
 		rows.Close()
-		// The server commits after the statement's end. What it says then comes last.
+		// The commit follows the row, so an error at this point comes from the commit.
 		if err := rows.Err(); err != nil {
 			return &commitError{err}
 		}
@@ -202,4 +200,4 @@ func (c *committer) autocommit(ctx context.Context, conn *pgxpool.Conn, row []an
 	})
 }
 
-var errNoRow = errors.New("the database answered without a row")
+var errNoRow = errors.New("query returned no row")

@@ -1,0 +1,160 @@
+package pgbacklog
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// listenerConns is the number of connections a replica uses outside the store's pools.
+const listenerConns = 1
+
+// sharedPublishConns are reserved for the janitor, Ping and Notify, so that they do not
+// wait behind blocked lanes.
+const sharedPublishConns = 2
+
+// policyConns is 1 because the schema serializes policy changes anyway.
+const policyConns = 1
+
+// publishConns returns the size of the publish pool. The shared queue uses one
+// connection.
+func (c Config) publishConns() int {
+	return 1 + c.Lanes + c.BatchConns + policyConns + sharedPublishConns
+}
+
+// connections returns the maximum number of connections per replica.
+func (c Config) connections() int {
+	return c.publishConns() + c.LoadConns + c.PageConns + listenerConns
+}
+
+// connectionLimit is a limit and the name of the setting that imposes it.
+type connectionLimit struct {
+	allowed int
+	setting string
+}
+
+// connectionLimits holds the limits for the current role. role and database are -1 if
+// unset, and do not apply to superusers.
+type connectionLimits struct {
+	max, reserved, role, database int
+	superuser                     bool
+}
+
+// reserved_connections exists since PostgreSQL 16.
+const connectionLimitsSQL = `
+select current_setting('max_connections')::int,
+       current_setting('superuser_reserved_connections')::int + coalesce(current_setting('reserved_connections', true), '0')::int,
+       r.rolconnlimit, d.datconnlimit, r.rolsuper
+  from pg_roles r, pg_database d where r.rolname = current_user and d.datname = current_database()`
+
+// checkBudget warns at startup about a connection shortage that would otherwise appear
+// only under load.
+func checkBudget(ctx context.Context, q querier, cfg Config, logger *slog.Logger) error {
+	var l connectionLimits
+	if err := q.QueryRow(ctx, connectionLimitsSQL).Scan(&l.max, &l.reserved, &l.role, &l.database, &l.superuser); err != nil {
+		return explainConnect(err)
+	}
+	limit := l.lowest()
+	perReplica := cfg.connections()
+	if needed := cfg.Replicas * perReplica; needed > limit.allowed {
+		logger.Warn("replicas may need more connections than the server allows; raise "+limit.setting+", or run fewer replicas",
+			"replicas", cfg.Replicas, "connections_per_replica", perReplica, "needed", needed, "allowed", limit.allowed, "limit", limit.setting)
+	}
+	return nil
+}
+
+func (l connectionLimits) lowest() connectionLimit {
+	lowest := connectionLimit{l.max - l.reserved, fmt.Sprintf("max_connections (%d, of which %d are reserved)", l.max, l.reserved)}
+	if l.superuser {
+		return lowest
+	}
+	for _, other := range []connectionLimit{
+		{l.role, fmt.Sprintf("the role's CONNECTION LIMIT (%d)", l.role)},
+		{l.database, fmt.Sprintf("the database's CONNECTION LIMIT (%d)", l.database)},
+	} {
+		if other.allowed >= 0 && other.allowed < lowest.allowed {
+			lowest = other
+		}
+	}
+	return lowest
+}
+
+const (
+	// admissionConns is the number of connections a store and listener open at startup.
+	admissionConns = 4
+	// admissionTimeout limits the wait for the admission lock, so that one stalled
+	// process cannot keep the others out.
+	admissionTimeout      = 3 * time.Second
+	admissionPollInterval = 25 * time.Millisecond
+)
+
+// The seed 7 distinguishes this lock from the schema's other advisory locks. A
+// transaction-level lock also works through a transaction pooler.
+const admissionLockSQL = `select pg_try_advisory_xact_lock(hashtextextended($1::text, 7))`
+
+// freeConnectionsSQL uses pg_stat_database because pg_stat_activity hides details of
+// other roles' sessions.
+const freeConnectionsSQL = `
+select m.allowed, m.allowed - (select coalesce(sum(numbackends), 0) from pg_stat_database)::int
+  from (select current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
+               - coalesce(current_setting('reserved_connections', true), '0')::int) m(allowed)`
+
+// Admit calls open, which should open a store and a listener, only if that leaves at
+// least 10% of the server's connections free, and no fewer than five. Otherwise it
+// returns backlog.ErrUnavailable.
+//
+// Use it when many processes may connect at once, as during client failover, and could
+// exhaust the connections that applications need. Concurrent callers are admitted one at
+// a time so that each count is accurate, but wait at most 3 s for each other.
+func Admit(ctx context.Context, cfg Config, open func(context.Context) error) error {
+	cfg = cfg.withDefaults()
+	pool, err := cfg.poolConfig("admit", 1)
+	if err != nil {
+		return err
+	}
+	conn, err := pgx.ConnectConfig(ctx, pool.ConnConfig)
+	if err != nil {
+		return explainConnect(err)
+	}
+	defer conn.Close(context.WithoutCancel(ctx))
+	tx, err := conn.Begin(ctx)
+	if err != nil {
+		return explainConnect(err)
+	}
+	defer func() { _ = tx.Rollback(context.WithoutCancel(ctx)) }()
+	if err := awaitAdmission(ctx, tx, cfg.Schema); err != nil {
+		return classifyStartupError(err)
+	}
+	var allowed, free int
+	if err := tx.QueryRow(ctx, freeConnectionsSQL).Scan(&allowed, &free); err != nil {
+		return classifyStartupError(fmt.Errorf("count connections: %w", err))
+	}
+	if reserved := max(5, allowed/10); free < reserved+admissionConns {
+		return fmt.Errorf("%w: too few free PostgreSQL connections: %d of %d left, %d reserved for other clients; raise max_connections",
+			backlog.ErrUnavailable, free, allowed, reserved)
+	}
+	return open(ctx)
+}
+
+// awaitAdmission polls for the admission lock. After admissionTimeout it proceeds
+// without it.
+func awaitAdmission(ctx context.Context, tx pgx.Tx, schema string) error {
+	for deadline := time.Now().Add(admissionTimeout); ; {
+		var acquired bool
+		if err := tx.QueryRow(ctx, admissionLockSQL, schema).Scan(&acquired); err != nil {
+			return fmt.Errorf("wait for admission: %w", err)
+		}
+		if acquired || time.Now().After(deadline) {
+			return nil
+		}
+		if !sleep(ctx, admissionPollInterval) {
+			return errors.Join(backlog.ErrUnavailable, ctx.Err())
+		}
+	}
+}

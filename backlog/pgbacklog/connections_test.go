@@ -1,0 +1,73 @@
+package pgbacklog
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestConfig_ConnectionsMatchesPools(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	pools := s.publishPool.Config().MaxConns + s.loadPool.Config().MaxConns + s.pagePool.Config().MaxConns
+	n := s.cfg.connections()
+	require.Equal(t, int(pools)+listenerConns, n)
+	require.Equal(t, 23, n)
+}
+
+func TestOpen_WarnsAboutConnectionLimits(t *testing.T) {
+	t.Parallel()
+	// 57 usable connections are enough for two replicas of 23, but not for three.
+	server := pgtest.Start(t, "max_connections=60", "superuser_reserved_connections=3")
+	u := server.URL("postgres")
+	migrate(t, u, "")
+	execute(t, u, "create role replica login password 'x'; grant usage on schema fanfare to replica;"+
+		"grant all on all tables in schema fanfare to replica; grant execute on all functions in schema fanfare to replica")
+	asReplica := withUser(t, u, "replica", "x")
+	for _, step := range []struct {
+		sql      string
+		url      string
+		replicas int
+		want     []string // substrings of the warning; nil if none is expected
+	}{
+		{"", u, 0, nil},
+		{"", u, 2, nil},
+		{"", u, 3, []string{"replicas=3", "connections_per_replica=23", "needed=69", "allowed=57", "max_connections (60, of which 3 are reserved)", "fewer replicas"}},
+		{"", asReplica, 2, nil},
+		{"alter role replica connection limit 40", asReplica, 1, nil},
+		{"", asReplica, 2, []string{"needed=46", "allowed=40", "the role's CONNECTION LIMIT (40)"}},
+		{"alter database postgres connection limit 30", asReplica, 2, []string{"allowed=30", "the database's CONNECTION LIMIT (30)"}},
+		{"", u, 2, nil}, // superusers are exempt
+	} {
+		if step.sql != "" {
+			execute(t, u, step.sql)
+		}
+		var log testenv.Logs
+		s, err := Open(t.Context(), Config{URL: step.url, Replicas: step.replicas, Logger: log.Logger()})
+		require.NoError(t, err)
+		s.Close()
+		require.Equal(t, step.want != nil, strings.Contains(log.String(), "connections"))
+		for _, part := range step.want {
+			require.Contains(t, log.String(), part, part)
+		}
+	}
+}
+
+func TestAdmit_KeepsConnectionsFree(t *testing.T) {
+	t.Parallel()
+	cfg := Config{URL: pgtest.Start(t, "max_connections=12", "superuser_reserved_connections=0").URL("postgres")}
+	errOpened := errors.New("opened")
+	open := func(context.Context) error { return errOpened }
+	require.ErrorIs(t, Admit(t.Context(), cfg, open), errOpened)
+	for range 3 {
+		pgtest.Dial(t, cfg.URL)
+	}
+	require.ErrorIs(t, Admit(t.Context(), cfg, open), backlog.ErrUnavailable)
+}

@@ -1,0 +1,174 @@
+package pgbacklog
+
+import (
+	"database/sql/driver"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"strings"
+
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// txOutcome classifies how a transaction ended.
+type txOutcome uint8
+
+const (
+	// txCommitted means that each item has a definitive result.
+	txCommitted txOutcome = iota
+	// txNotSent means that no connection was available. Nothing was stored, and queued
+	// items would fail the same way.
+	txNotSent
+	// txLocked is a rollback caused by lock contention.
+	txLocked
+	// txDataError is a rollback that the content of a single item may have caused.
+	txDataError
+	// txFailed is a rollback unrelated to any particular item.
+	txFailed
+	// txUnknown means that the transaction was sent and may have committed.
+	txUnknown
+)
+
+func (o txOutcome) String() string {
+	return [...]string{"committed", "not sent", "locked", "data error", "failed", "unknown"}[o]
+}
+
+// notSentError wraps a failure that occurred before the transaction was sent.
+type notSentError struct{ err error }
+
+func (e *notSentError) Error() string { return e.err.Error() }
+func (e *notSentError) Unwrap() error { return e.err }
+
+// beginError wraps a failure of BEGIN or a setup statement.
+type beginError struct{ err error }
+
+func (e *beginError) Error() string { return "begin: " + e.err.Error() }
+func (e *beginError) Unwrap() error { return e.err }
+
+// commitError wraps a failure of COMMIT itself.
+type commitError struct{ err error }
+
+func (e *commitError) Error() string { return "commit: " + e.err.Error() }
+func (e *commitError) Unwrap() error { return e.err }
+
+// errRolledBack means that COMMIT returned the ROLLBACK command tag.
+var errRolledBack = errors.New("transaction rolled back")
+
+// errStatementTimeout means that the statement_timeout derived from the callers'
+// deadlines expired, and the transaction rolled back.
+var errStatementTimeout = errors.New("statement timed out before the caller's deadline")
+
+// SQLSTATE codes from appendix A of the PostgreSQL manual.
+const (
+	codeProtocolViolation     = "08P01"
+	codeFeatureNotSupported   = "0A000"
+	codeReadOnly              = "25006"
+	codeInvalidStatementName  = "26000"
+	codeInvalidAuthorization  = "28000"
+	codeInvalidPassword       = "28P01"
+	codeInvalidCatalogName    = "3D000"
+	codeSerializationFailure  = "40001"
+	codeCompletionUnknown     = "40003"
+	codeDeadlockDetected      = "40P01"
+	codeInsufficientPrivilege = "42501"
+	codeDiskFull              = "53100"
+	codeProgramLimit          = "54000"
+	codeLockNotAvailable      = "55P03"
+	codeQueryCanceled         = "57014"
+)
+
+// hasCode reports whether err is a server error with the given SQLSTATE.
+func hasCode(err error, code string) bool {
+	var pg *pgconn.PgError
+	return errors.As(err, &pg) && pg.Code == code
+}
+
+// classifyTxError returns the outcome of a transaction and the error for its callers.
+func classifyTxError(err error) (txOutcome, error) {
+	var notSent *notSentError
+	var rejected *rejectedError
+	var pg *pgconn.PgError
+	switch {
+	case err == nil:
+		return txCommitted, nil
+	case errors.As(err, &rejected):
+		return txCommitted, rejected.err // a definitive result, although nothing was written
+	case errors.As(err, &notSent):
+		return txNotSent, unavailable(err)
+	case errors.Is(err, errStatementTimeout):
+		return txLocked, unavailable(err)
+	case errors.Is(err, errRolledBack):
+		return txFailed, unavailable(err)
+	case !errors.As(err, &pg) || pg.SeverityUnlocalized != "ERROR" || strings.HasPrefix(pg.Code, "08"):
+		// Class 08 comes from a pooler that lost its server. A FATAL error may arrive
+		// after the commit succeeded.
+		return txUnknown, fmt.Errorf("%w: %w", backlog.ErrOutcomeUnknown, err)
+	}
+	return classifyRollback(pg, err)
+}
+
+// classifyRollback classifies an error of severity ERROR.
+func classifyRollback(pg *pgconn.PgError, err error) (txOutcome, error) {
+	var atCommit *commitError
+	switch pg.Code {
+	case codeLockNotAvailable, codeDeadlockDetected, codeSerializationFailure:
+		return txLocked, unavailable(err)
+	case codeCompletionUnknown:
+		return txUnknown, fmt.Errorf("%w: %w", backlog.ErrOutcomeUnknown, err)
+	case codeDiskFull:
+		return txFailed, fmt.Errorf("%w: %w", backlog.ErrDiskFull, err)
+	case codeProgramLimit:
+		// NOTIFY appends to the notification queue only at commit.
+		if errors.As(err, &atCommit) {
+			return txFailed, fmt.Errorf("%w: %w", backlog.ErrNotificationQueueFull, err)
+		}
+	}
+	switch pg.Code[:min(2, len(pg.Code))] {
+	case "21", "22", "23", "40", "44", "54", "P0", "XX", "FN":
+		// Class XX is included so that one stream's corrupt page does not fail the
+		// others.
+		return txDataError, fmt.Errorf("database rejected the frame: %w", err)
+	}
+	return txFailed, unavailable(err)
+}
+
+func unavailable(err error) error { return fmt.Errorf("%w: %w", backlog.ErrUnavailable, err) }
+
+// classifyStartupError wraps connection failures in backlog.ErrUnavailable. Callers
+// retry startup on that error and give up on any other.
+func classifyStartupError(err error) error {
+	var pg *pgconn.PgError
+	var network *net.OpError
+	switch {
+	case err == nil, errors.Is(err, backlog.ErrUnavailable):
+		return err
+	case errors.As(err, &pg):
+		if !isTransientCode(pg.Code) {
+			return err
+		}
+		return unavailable(err)
+	case isTLSAlert(err):
+		return err // a retry would be rejected again
+	case errors.As(err, &network), errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF),
+		errors.Is(err, driver.ErrBadConn), errors.Is(err, pgconn.ErrConnClosed):
+		return unavailable(err)
+	}
+	return err
+}
+
+// isTransientCode reports whether a SQLSTATE indicates a temporary condition: shutdown,
+// startup, crash recovery, exhausted resources or a pooler without a server.
+func isTransientCode(code string) bool {
+	return code != codeProtocolViolation && (strings.HasPrefix(code, "57P") || strings.HasPrefix(code, "08") || strings.HasPrefix(code, "53"))
+}
+
+// isTLSAlert reports whether the server rejected the TLS handshake, for example because
+// of an untrusted client certificate.
+func isTLSAlert(err error) bool {
+	// crypto/tls exposes a peer's alert only through this Op string.
+	var network *net.OpError
+	return errors.As(err, &network) && network.Op == "remote error"
+}

@@ -1,0 +1,198 @@
+package pgbacklog
+
+import (
+	"fmt"
+	"math"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+)
+
+// publishFast runs one fast-path transaction and returns the results by payload.
+func publishFast(t *testing.T, s *Store, publications ...backlog.Publication) map[string]result {
+	t.Helper()
+	var items []*item
+	for _, p := range publications {
+		items = append(items, newItem(p, nil))
+	}
+	conn, err := s.committer.acquire(t.Context())
+	require.NoError(t, err)
+	defer conn.Release()
+	results, err := s.committer.publishBatched(t.Context(), conn, items)
+	require.NoError(t, err)
+	assert.False(t, s.committer.pinIsolation.Load())
+	byPayload := make(map[string]result)
+	for i, r := range results {
+		byPayload[string(publications[i].Payload)] = r
+	}
+	return byPayload
+}
+
+// One batch mixes ordinary, new, locked, closed and exhausted streams. Each frame must
+// get the result that it would get alone, and announcements must match the results.
+func TestFastPath_MixedStreamStates(t *testing.T) {
+	t.Parallel()
+	url := newSchema(t)
+	s, external, admin := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
+	for _, scope := range []string{"plain", "locked", "closed", "full"} {
+		mustPublish(t, s, publication(scope, "0"))
+	}
+	require.NoError(t, closeStream(t.Context(), s, "closed"))
+	pgtest.Exec(t, admin, `update fanfare.streams set head = $1, floor = $1, stored_bytes = 0 where scope = 'full'`, int64(math.MaxInt64-1))
+	lockStreams(t, external, "locked", "creating")
+	conn := listen(t, s, url)
+
+	large := publication("plain", "large"+strings.Repeat("x", 5000))
+	withHeaders := publication("new", "new 1")
+	withHeaders.ContentType, withHeaders.EventType, withHeaders.Headers = "text/plain", "e", map[string]string{"k": "\t\n\"é"}
+	got := publishFast(t, s,
+		publication("plain", "plain 1"), publication("full", "full 1"), withHeaders, publication("locked", "locked 1"), large,
+		publication("closed", "closed 1"), publication("creating", "creating 1"), publication("full", "full 2"),
+		publication("plain", "plain 2"), publication("closed", "closed 2"), publication("new", "new 2"), publication("locked", "locked 2"))
+	const last = math.MaxInt64
+	want := map[string]struct {
+		status   int16
+		sequence uint64
+	}{
+		"plain 1": {statusStored, 2}, string(large.Payload): {statusStored, 3}, "plain 2": {statusStored, 4},
+		"new 1": {statusStored, 1}, "new 2": {statusStored, 2},
+		"closed 1": {statusStored, 1}, "closed 2": {statusStored, 2},
+		"locked 1": {statusBusy, 0}, "locked 2": {statusBusy, 0}, "creating 1": {statusBusy, 0},
+		"full 1": {statusStored, last}, "full 2": {statusExhausted, 0},
+	}
+	for payload, w := range want {
+		r := got[payload]
+		require.Equal(t, w.status, r.status, payload)
+		require.Equal(t, w.sequence, r.position.Sequence, payload)
+		require.Equal(t, w.sequence != 0, r.position.Epoch != 0, payload)
+	}
+
+	const stored = 8
+	for _, a := range announced(t, conn, stored) {
+		f := a.Frame
+		if a.Kind == backlog.AnnouncePointer {
+			id := pgtest.Query[string](t, admin, `select f.id::text from fanfare.channel_frames f join fanfare.streams s using (stream_id) where s.scope = $1 and f.sequence = $2`,
+				a.Stream.Scope, int64(f.Position.Sequence))
+			require.Equal(t, id, a.RowID, a.RowID)
+			require.Equal(t, got[string(large.Payload)].position, f.Position, a.RowID)
+			continue
+		}
+		r := got[string(f.Payload)]
+		require.Equal(t, r.position, f.Position)
+		require.EqualValues(t, statusStored, r.status)
+		if string(f.Payload) == "new 1" {
+			require.Equal(t, withHeaders.ContentType, f.ContentType)
+			require.Equal(t, withHeaders.EventType, f.EventType)
+			require.Equal(t, withHeaders.Headers, f.Headers)
+		}
+	}
+	requireConsistentStreams(t, admin)
+}
+
+// requireConsistentStreams checks each stream's counters against its frames.
+func requireConsistentStreams(t *testing.T, admin *pgx.Conn) {
+	t.Helper()
+	wrong := pgtest.Query[string](t, admin, `
+		select coalesce(string_agg(concat_ws(' ', s.scope, s.head, s.stored_bytes, f.head, f.bytes), '; '), '')
+		  from fanfare.streams s
+		  left join lateral (select max(f.sequence) as head, sum(f.size) as bytes, count(*) from fanfare.channel_frames f
+		                      where f.stream_id = s.stream_id and f.sequence > s.floor) f on true
+		 where (s.head, s.stored_bytes, s.head - s.floor) is distinct from (f.head, f.bytes, f.count)
+		    or s.head_origin <> (select origin from fanfare.announcement_config)`)
+	assert.Empty(t, wrong)
+}
+
+func TestFastPath_SingleFrame(t *testing.T) {
+	t.Parallel()
+	url := newSchema(t)
+	s, external, admin := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
+	for _, scope := range []string{"plain", "locked", "closed"} {
+		mustPublish(t, s, publication(scope, "0"))
+	}
+	require.NoError(t, closeStream(t.Context(), s, "closed"))
+	lockStreams(t, external, "locked", "creating")
+	conn := listen(t, s, url)
+	for _, c := range []struct {
+		scope    string
+		payload  string
+		status   int16
+		sequence uint64
+	}{
+		{"plain", "1", statusStored, 2},
+		{"plain", strings.Repeat("x", 5000), statusStored, 3},
+		{"new", "1", statusStored, 1},
+		{"closed", "1", statusStored, 1},
+		{"locked", "1", statusBusy, 0},
+		{"creating", "1", statusBusy, 0},
+	} {
+		r := publishFast(t, s, publication(c.scope, c.payload))[c.payload]
+		require.Equal(t, c.status, r.status, c.scope)
+		require.Equal(t, c.sequence, r.position.Sequence, c.scope)
+		if c.status != statusStored {
+			continue
+		}
+		a := announced(t, conn, 1)[0]
+		require.Equal(t, c.scope, a.Stream.Scope, c.scope)
+		require.Equal(t, r.position, a.Frame.Position, c.scope)
+		require.Equal(t, len(c.payload) > 4096, a.RowID != "", c.scope)
+	}
+	requireConsistentStreams(t, admin)
+}
+
+// Publishing trims a stream at every 64th frame.
+func TestFastPath_Trims(t *testing.T) {
+	t.Parallel()
+	url := newSchema(t)
+	s, admin := startStore(t, url), pgtest.Dial(t, url)
+	pgtest.Exec(t, admin, `update fanfare.settings set grace = '0'; select fanfare.set_policy('c', backlog => 10)`)
+	for _, many := range []bool{false, true} {
+		scope := fmt.Sprint("many ", many)
+		mustPublish(t, s, publication(scope, "0"))
+		pgtest.Exec(t, admin, `update fanfare.streams set head = 62 where scope = $1`, scope)
+		pgtest.Exec(t, admin, `insert into fanfare.channel_frames select f.stream_id, n, gen_random_uuid(), f.payload, f.size, f.content_type, f.event_type, f.headers, f.origin, f.created
+			from fanfare.streams s join fanfare.channel_frames f using (stream_id), generate_series(2, 62) n where s.scope = $1`, scope)
+		publications := []backlog.Publication{publication(scope, "63"), publication(scope, "64")}
+		if many {
+			publishFast(t, s, publications...)
+		} else {
+			publishFast(t, s, publications[0])
+			publishFast(t, s, publications[1])
+		}
+		require.EqualValues(t, 54, pgtest.Query[int64](t, admin, `select floor from fanfare.streams where scope = $1`, scope))
+	}
+}
+
+// Changes to settings and announcement_keys must reach the denormalized copy. Otherwise
+// announcements could be signed with a deleted key, which replicas would reject.
+func TestAnnounce_UsesCurrentSettingsAndKeys(t *testing.T) {
+	t.Parallel()
+	url := newSchema(t)
+	s, admin, listener := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
+	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
+	publish := func(prefix, kind string) {
+		t.Helper()
+		publishFast(t, s, publication("s", "one"))
+		publishFast(t, s, publication("s", "a"), publication("t", "b"))
+		pgtest.Exec(t, admin, `select fanfare.publish('c', 's', 'sql')`)
+		for _, payload := range notifications(t, listener, 4) {
+			require.Regexp(t, "^"+prefix, payload)
+			require.Contains(t, payload, "\n"+kind+"\tc\t")
+		}
+	}
+	publish("F1\t1\t", "D")
+	pgtest.Exec(t, admin, `update fanfare.settings set inline_bytes = 0`)
+	publish("F1\t1\t", "P")
+	pgtest.Exec(t, admin, `update fanfare.settings set inline_bytes = 4096`)
+	pgtest.Exec(t, admin, `insert into fanfare.announcement_keys (key, inner_pad, outer_pad) select key, inner_pad, outer_pad from fanfare.announcement_keys`)
+	publish("F1\t2\t", "D")
+	pgtest.Exec(t, admin, `delete from fanfare.announcement_keys where key_id = 2`)
+	publish("F1\t1\t", "D")
+	pgtest.Exec(t, admin, `begin; update fanfare.settings set inline_bytes = 0; rollback`)
+	publish("F1\t1\t", "D")
+}

@@ -1,0 +1,361 @@
+package pgbacklog
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// An operation is an atomic batch, close or policy change, and has its own transaction.
+// It first runs in one of a few shared slots with a short lock timeout. If a stream is
+// locked, the operation moves to that stream's lane, as do later ones for that stream.
+type operation struct {
+	// streams lists the streams to lock, sorted and without duplicates.
+	streams []backlog.StreamName
+	size    int64
+	// retryable means that the operation is safe to repeat after an unknown outcome.
+	retryable bool
+	run       directFunc
+}
+
+const (
+	// firstWait is the row lock timeout of a first attempt. It outlasts an ordinary
+	// publish commit unless the disk is slow.
+	firstWait = 50 * time.Millisecond
+	// minFirstWait is the lower bound to which nextWait shrinks firstWait.
+	minFirstWait = 5 * time.Millisecond
+	// lockedTTL is how long a stream is assumed to stay locked after a lock timeout.
+	lockedTTL = time.Second
+	// maxLockedStreams limits the size of committer.lockedUntil.
+	maxLockedStreams = 1000
+)
+
+// errStreamLocked is reported when RetryTimeout expires for a caller without a deadline.
+var errStreamLocked = errors.New("timed out waiting for a stream locked by another transaction")
+
+// streamLockedError means that another transaction has locked or is creating stream.
+type streamLockedError struct {
+	stream backlog.StreamName
+	err    error
+}
+
+func (e *streamLockedError) Error() string { return e.err.Error() }
+func (e *streamLockedError) Unwrap() error { return e.err }
+
+// otherLockedStream returns the locked stream named by err, unless it is stream itself.
+func otherLockedStream(err error, stream backlog.StreamName) *backlog.StreamName {
+	var locked *streamLockedError
+	if errors.As(err, &locked) && locked.stream != stream {
+		return &locked.stream
+	}
+	return nil
+}
+
+// isStreamLockTimeout reports whether err is a lock timeout before COMMIT. A timeout
+// during COMMIT concerns the cluster-wide NOTIFY lock instead.
+func isStreamLockTimeout(err error) bool {
+	var atCommit *commitError
+	return hasCode(err, codeLockNotAvailable) && !errors.As(err, &atCommit)
+}
+
+// runOperation retries op until it commits, fails definitively or ctx ends. Without a
+// deadline it gives up after RetryTimeout. It returns backlog.Store errors.
+func (c *committer) runOperation(ctx context.Context, op *operation) error {
+	retryCtx, cancel := withDefaultTimeout(ctx, c.cfg.RetryTimeout)
+	defer cancel()
+	it := &item{op: op, size: op.size}
+	it.deadline, _ = retryCtx.Deadline()
+	if err := c.reserve(it); err != nil {
+		return err
+	}
+	err := c.runDirect(retryCtx, c.operationSlots, it, func(ctx context.Context, conn *pgxpool.Conn, w lockWaits) error {
+		if stream, locked := c.knownLockedStream(op); locked {
+			return &streamLockedError{stream, errStatementTimeout}
+		}
+		w.rows = c.nextWait(it)
+		return c.runOnce(ctx, conn, op, w)
+	})
+	var locked *streamLockedError
+	if errors.As(err, &locked) {
+		err = c.waitInLane(retryCtx, it, locked.stream)
+	} else {
+		c.release(it)
+	}
+	return explainTimeout(ctx, err, errStreamLocked)
+}
+
+// reserve claims queue capacity for an operation. Operations may use half of the queue.
+func (c *committer) reserve(it *item) error {
+	frames, bytes := c.cfg.MaxQueuedFrames, c.cfg.MaxQueuedBytes
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	switch {
+	case c.stopped:
+		return backlog.ErrUnavailable
+	case !c.queued.fits(it, frames, bytes), !c.operations.fits(it, frames/2, bytes/2):
+		return backlog.ErrPublishQueueFull
+	}
+	c.queued.add(it)
+	c.operations.add(it)
+	return nil
+}
+
+// release returns the capacity of an operation that never joined a lane.
+func (c *committer) release(it *item) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.releaseLocked(it)
+}
+
+func (c *committer) releaseLocked(it *item) {
+	it.state = itemDone
+	c.queued.remove(it)
+	c.operations.remove(it)
+}
+
+// knownLockedStream returns one of op's streams that was recently found locked.
+func (c *committer) knownLockedStream(op *operation) (backlog.StreamName, bool) {
+	now := time.Now()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, s := range op.streams {
+		if l := c.lanes[s]; l != nil && !l.unlocked || now.Before(c.lockedUntil[s]) {
+			return s, true
+		}
+	}
+	return backlog.StreamName{}, false
+}
+
+// nextWait returns the row lock timeout for an operation's next attempt. It shrinks with
+// the number of locked streams, so that discovering them does not monopolize the slots,
+// and doubles with each attempt.
+func (c *committer) nextWait(it *item) time.Duration {
+	c.mu.Lock()
+	locked := len(c.lockedUntil)
+	c.mu.Unlock()
+	wait := max(firstWait/time.Duration(1+locked), minFirstWait) << min(it.attempts, 8)
+	it.attempts++
+	return wait
+}
+
+// runInLane runs an operation from a lane. It locks the lane's stream first, so that it
+// holds no other locks during the long wait.
+func (c *committer) runInLane(ctx context.Context, conn *pgxpool.Conn, it *item, limit time.Duration) error {
+	w := lockWaits{limit: limit, rows: c.laneTimeout()}
+	if len(it.op.streams) > 1 {
+		stream := it.lane.stream
+		w.first, w.firstRow, w.rows = &stream, w.rows, c.nextWait(it)
+	}
+	return c.runOnce(ctx, conn, it.op, w)
+}
+
+// runOnce makes one attempt, and returns a *streamLockedError if a stream was locked.
+func (c *committer) runOnce(ctx context.Context, conn *pgxpool.Conn, op *operation, w lockWaits) error {
+	err := op.run(ctx, conn, w)
+	if !isStreamLockTimeout(err) {
+		return err
+	}
+	stream := c.identifyLockedStream(ctx, conn, op, w, err)
+	if stream == nil { // the lock has been released since
+		return err
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.recordContentionLocked(*stream, time.Now())
+	return &streamLockedError{*stream, err}
+}
+
+// identifyLockedStream returns the stream that caused the lock timeout err, or nil if
+// none is locked anymore.
+func (c *committer) identifyLockedStream(ctx context.Context, conn *pgxpool.Conn, op *operation, w lockWaits, err error) *backlog.StreamName {
+	var atBegin *beginError
+	switch {
+	case errors.As(err, &atBegin):
+		return w.first
+	case len(op.streams) == 1:
+		return &op.streams[0]
+	}
+	channels, scopes := make([]string, len(op.streams)), make([]string, len(op.streams))
+	for i, s := range op.streams {
+		channels[i], scopes[i] = s.Channel, s.Scope
+	}
+	var locked []int32
+	// An error is safe to ignore: the operation is retried and this query runs again.
+	if c.transact(ctx, conn, lockWaits{limit: w.limit}, []any{&locked}, c.lockedStreamsSQL, channels, scopes) != nil || len(locked) == 0 {
+		return nil
+	}
+	return &op.streams[locked[0]-1]
+}
+
+// recordContentionLocked adds stream to lockedUntil and removes expired entries.
+func (c *committer) recordContentionLocked(stream backlog.StreamName, now time.Time) {
+	for s, until := range c.lockedUntil {
+		if now.After(until) {
+			delete(c.lockedUntil, s)
+		}
+	}
+	if len(c.lockedUntil) < maxLockedStreams {
+		c.lockedUntil[stream] = now.Add(lockedTTL)
+	}
+}
+
+// waitInLane queues an operation in a stream's lane and waits for its result.
+func (c *committer) waitInLane(ctx context.Context, it *item, stream backlog.StreamName) error {
+	done := make(chan error, 1)
+	it.done = func(_ backlog.Outcome, err error) { done <- err }
+	// withdraw may run before the item is queued; see itemNew.
+	it.ctxErr, it.stop = ctx.Err, context.AfterFunc(ctx, func() { c.withdraw(it, ctx.Err()) })
+	c.mu.Lock()
+	err := c.enqueueOperationLocked(it, stream)
+	c.mu.Unlock()
+	if err != nil {
+		it.stop()
+		return it.errOrUnknown(err)
+	}
+	return <-done
+}
+
+// enqueueOperationLocked appends an operation to a stream's lane. On error it releases
+// the operation's capacity.
+func (c *committer) enqueueOperationLocked(it *item, stream backlog.StreamName) error {
+	err := it.err // set if the item was already withdrawn
+	if it.state == itemNew {
+		err = c.addToLaneLocked(it, stream)
+	}
+	if err != nil {
+		c.releaseLocked(it)
+	}
+	return err
+}
+
+func (c *committer) addToLaneLocked(it *item, stream backlog.StreamName) error {
+	l := c.lanes[stream]
+	switch {
+	case c.stopped:
+		return backlog.ErrUnavailable
+	case l == nil:
+		l = c.openLaneLocked(stream)
+		c.fillLanesLocked()
+	}
+	if !c.hasLaneCapacityLocked(it, l) {
+		return backlog.ErrPublishQueueFull
+	}
+	it.state = itemWaiting
+	c.joinLaneLocked(it, l)
+	return nil
+}
+
+// moveOperationLocked moves an in-flight operation to another stream's lane.
+func (c *committer) moveOperationLocked(settled *completions, it *item, stream backlog.StreamName) {
+	c.leaveLaneLocked(it)
+	if err := c.addToLaneLocked(it, stream); err != nil {
+		c.completeLocked(settled, it, backlog.Outcome{}, it.errOrUnknown(err))
+	}
+}
+
+// directFunc runs one transaction on conn.
+type directFunc func(ctx context.Context, conn *pgxpool.Conn, w lockWaits) error
+
+// slots is a counting semaphore: send to acquire, receive to release.
+type slots chan struct{}
+
+// acquire waits for a slot and returns the minimum remaining time for a first attempt.
+func (s slots) acquire(ctx context.Context) (time.Duration, error) {
+	select {
+	case s <- struct{}{}:
+		return minAttemptTime, nil
+	default:
+	}
+	select {
+	case s <- struct{}{}:
+		return minRetryTime, nil
+	case <-ctx.Done():
+		return 0, ctx.Err()
+	}
+}
+
+// runDirect runs an operation outside the queues, using one slot per attempt. It retries
+// after lock contention and, if the operation is retryable, after an unknown outcome. It
+// stops at a final result, a *streamLockedError or ctx's deadline.
+func (c *committer) runDirect(ctx context.Context, slots slots, it *item, run directFunc) error {
+	var q queue // used only for its backoff state
+	for first := true; ; first = false {
+		needed, err := slots.acquire(ctx)
+		if err != nil {
+			return it.errOrUnknown(err)
+		}
+		if !first {
+			needed = minRetryTime
+		}
+		start := time.Now()
+		outcome, err := c.attempt(ctx, needed, run)
+		<-slots
+		q.recordOutcome(outcome, 1)
+		var lockedErr *streamLockedError
+		switch {
+		case outcome == txCommitted, errors.As(err, &lockedErr):
+			return err
+		case outcome == txUnknown && !it.retryable():
+			return backlog.ErrOutcomeUnknown
+		case outcome == txUnknown:
+			it.unresolved = true
+		case errors.Is(err, errDeadlineTooClose):
+			return it.errOrUnknown(context.DeadlineExceeded)
+		case outcome == txLocked, it.unresolved && outcome != txDataError: // retry
+		case ctx.Err() != nil:
+			return it.errOrUnknown(ctx.Err())
+		default:
+			return it.errOrUnknown(err)
+		}
+		if !sleep(ctx, q.backoff(time.Since(start))) {
+			return it.errOrUnknown(ctx.Err())
+		}
+	}
+}
+
+var errDeadlineTooClose = errors.New("deadline too close for another attempt")
+
+// attempt runs one transaction, unless less than needed remains before the deadline.
+func (c *committer) attempt(ctx context.Context, needed time.Duration, run directFunc) (txOutcome, error) {
+	deadline, hasDeadline := ctx.Deadline()
+	if hasDeadline && time.Until(deadline) < needed {
+		return classifyTxError(&notSentError{errDeadlineTooClose})
+	}
+	conn, err := c.acquire(ctx)
+	if err != nil {
+		return classifyTxError(err)
+	}
+	defer conn.Release()
+	if err := ctx.Err(); err != nil {
+		return classifyTxError(&notSentError{err})
+	}
+	var w lockWaits
+	if hasDeadline {
+		w.limit = waitBudget(time.Until(deadline))
+	}
+	ctx, cancel := context.WithTimeout(ctx, c.cfg.TxTimeout)
+	defer cancel()
+	return classifyTxError(run(ctx, conn, w))
+}
+
+// withDefaultTimeout gives ctx a deadline if it has none.
+func withDefaultTimeout(ctx context.Context, d time.Duration) (context.Context, context.CancelFunc) {
+	if _, ok := ctx.Deadline(); ok {
+		return ctx, func() {}
+	}
+	return context.WithTimeout(ctx, d)
+}
+
+// explainTimeout replaces an expired default timeout with ErrUnavailable and cause. A
+// caller that set no deadline should not see DeadlineExceeded.
+func explainTimeout(ctx context.Context, err, cause error) error {
+	_, hasDeadline := ctx.Deadline()
+	if !hasDeadline && errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, backlog.ErrUnavailable) {
+		return unavailable(cause)
+	}
+	return err
+}

@@ -1,0 +1,369 @@
+package pgbacklog
+
+import (
+	"context"
+	"encoding/json"
+	"time"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// itemState determines which code path may complete an item.
+type itemState uint8
+
+const (
+	itemNew      itemState = iota // not yet queued; completed by the submitter
+	itemWaiting                   // queued; completed by the code that unlinks it
+	itemInFlight                  // completed by settleLocked, or by withdraw
+	itemDone                      // the result is final
+)
+
+// itemBytes approximates an item's memory overhead, excluding content.
+const itemBytes = 512
+
+// An item is a queued publication or operation.
+type item struct {
+	publication backlog.Publication
+	// op is nil for a publication.
+	op *operation
+	// headers is the JSON encoding of the publication's headers, or nil.
+	headers *string
+	// expected and expectedEpoch are publication.Expected as nullable SQL parameters.
+	expected, expectedEpoch *int64
+	size                    int64
+	// deadline is the caller's deadline, or zero. markUnresolvedLocked sets a default.
+	deadline time.Time
+	done     func(backlog.Outcome, error)
+	// ctxErr is the Err method of the caller's context, and stop unregisters its
+	// AfterFunc. Both are nil if the context cannot be canceled.
+	ctxErr func() error
+	stop   func() bool
+
+	// committer.mu guards the remaining fields until the item is done.
+
+	state itemState
+	// unresolved is true after a transaction of unknown outcome: the item may be
+	// in the database already, and is retried under its key.
+	unresolved bool
+	// attempts counts an operation's attempts. The goroutine running it owns the field.
+	attempts int
+	// lockTimedOut is true if the last attempt failed on lock contention.
+	lockTimedOut bool
+	lane         *lane // nil in the shared queue
+	list         *itemList
+	prev, next   *item
+	outcome      backlog.Outcome
+	err          error
+}
+
+func newItem(p backlog.Publication, done func(backlog.Outcome, error)) *item {
+	it := &item{publication: p, done: done, size: int64(p.Size())}
+	if len(p.Headers) > 0 {
+		// Maps of strings always marshal.
+		b, _ := json.Marshal(p.Headers)
+		s := string(b)
+		it.headers = &s
+	}
+	if e := p.Expected; e != nil {
+		sequence := int64(e.Sequence)
+		it.expected = &sequence
+		if e.Epoch != nil {
+			epoch := int64(*e.Epoch)
+			it.expectedEpoch = &epoch
+		}
+	}
+	return it
+}
+
+// key is the idempotency key, nil if there is none.
+func (it *item) key() *string {
+	if it.publication.IdempotencyKey == "" {
+		return nil
+	}
+	return &it.publication.IdempotencyKey
+}
+
+// payload never returns nil, which pgx would send as NULL.
+func (it *item) payload() []byte {
+	if it.publication.Payload == nil {
+		return []byte{}
+	}
+	return it.publication.Payload
+}
+
+// retryable reports whether the item is safe to resend after an unknown outcome.
+func (it *item) retryable() bool {
+	if it.op != nil {
+		return it.op.retryable
+	}
+	return it.publication.IdempotencyKey != ""
+}
+
+// errOrUnknown returns err, which implies that nothing was stored, or ErrOutcomeUnknown
+// if an earlier attempt may have committed.
+func (it *item) errOrUnknown(err error) error {
+	if it.unresolved {
+		return backlog.ErrOutcomeUnknown
+	}
+	return err
+}
+
+// outOfTime reports whether its deadline is too near for an attempt.
+func (it *item) outOfTime(now time.Time) bool {
+	if it.deadline.IsZero() {
+		return false
+	}
+	needed := minAttemptTime
+	if it.lockTimedOut {
+		needed = minRetryTime
+	}
+	return it.deadline.Sub(now) < needed
+}
+
+// completions collects finished items, so that their callbacks can run outside the lock.
+type completions []*item
+
+func (a completions) deliver() {
+	for _, it := range a {
+		if it.stop != nil {
+			it.stop()
+		}
+		it.done(it.outcome, it.err)
+	}
+}
+
+// itemList is an intrusive doubly linked list, so that cancellation is O(1).
+type itemList struct {
+	front, back *item
+	len         int
+}
+
+func (l *itemList) pushBack(it *item) {
+	it.list, it.prev, it.next = l, l.back, nil
+	if l.back == nil {
+		l.front = it
+	} else {
+		l.back.next = it
+	}
+	l.back = it
+	l.len++
+}
+
+func (l *itemList) pushFront(it *item) {
+	it.list, it.prev, it.next = l, nil, l.front
+	if l.front == nil {
+		l.back = it
+	} else {
+		l.front.prev = it
+	}
+	l.front = it
+	l.len++
+}
+
+func (l *itemList) hasOperation() bool {
+	for it := l.front; it != nil; it = it.next {
+		if it.op != nil {
+			return true
+		}
+	}
+	return false
+}
+
+func (l *itemList) remove(it *item) {
+	if it.prev == nil {
+		l.front = it.next
+	} else {
+		it.prev.next = it.next
+	}
+	if it.next == nil {
+		l.back = it.prev
+	} else {
+		it.next.prev = it.prev
+	}
+	it.list, it.prev, it.next = nil, nil, nil
+	l.len--
+}
+
+// Bounds of the exponential backoff between failed attempts.
+const (
+	minBackoff = 5 * time.Millisecond
+	maxBackoff = 250 * time.Millisecond
+)
+
+// A lock wait ends shortly before the earliest caller's deadline, so that the caller
+// gets a definite failure rather than an unknown outcome. The margin is 10% of the
+// remaining time, within these bounds.
+const (
+	minMargin = 10 * time.Millisecond
+	maxMargin = 100 * time.Millisecond
+)
+
+// An attempt starts only if at least this much time remains: minAttemptTime at first,
+// and minRetryTime after waiting for a lock or a slot.
+const (
+	minAttemptTime = 2 * minMargin
+	minRetryTime   = maxMargin
+)
+
+// waitBudget returns the remaining time minus the safety margin.
+func waitBudget(remaining time.Duration) time.Duration {
+	return max(remaining-min(max(remaining/10, minMargin), maxMargin), time.Millisecond)
+}
+
+// A queue holds items in arrival order, with their retry state. The committer has one
+// shared queue and one per lane.
+type queue struct {
+	waiting itemList
+	// limit, if not 0, caps the items per transaction. It halves after a data error,
+	// until the offending item fails alone, and doubles after a success.
+	limit int
+	// failures counts consecutive failed transactions, excluding data errors.
+	failures int
+}
+
+// dequeue removes the next batch and marks it in flight. Canceled items are returned
+// separately: their withdraw callbacks run in no particular order, and a frame must not
+// be stored after an earlier frame with the same context was dropped.
+func (q *queue) dequeue(maxFrames int, maxBytes int64) (batch, canceled []*item) {
+	if q.limit >= maxFrames {
+		q.limit = 0
+	}
+	if q.limit > 0 {
+		maxFrames = q.limit
+	}
+	batch = make([]*item, 0, min(maxFrames, q.waiting.len))
+	var bytes int64
+	for it := q.waiting.front; it != nil && len(batch) < maxFrames; it = q.waiting.front {
+		if it.ctxErr != nil && it.ctxErr() != nil {
+			q.waiting.remove(it)
+			canceled = append(canceled, it)
+			continue
+		}
+		if bytes += it.size; len(batch) > 0 && (bytes > maxBytes || it.op != nil) {
+			break
+		}
+		q.waiting.remove(it)
+		it.state = itemInFlight
+		batch = append(batch, it)
+		if it.op != nil {
+			break // an operation runs alone
+		}
+	}
+	return batch, canceled
+}
+
+// lockTimeout returns the longest lock wait that the items' deadlines allow, or 0 for no
+// limit.
+func lockTimeout(items []*item, now time.Time) time.Duration {
+	var shortest time.Duration
+	for _, it := range items {
+		if it.deadline.IsZero() {
+			continue
+		}
+		if wait := waitBudget(it.deadline.Sub(now)); shortest == 0 || wait < shortest {
+			shortest = wait
+		}
+	}
+	return shortest
+}
+
+// recordOutcome updates the retry state after a transaction with n items.
+func (q *queue) recordOutcome(outcome txOutcome, n int) {
+	switch outcome {
+	case txCommitted:
+		q.failures = 0
+		q.limit *= 2
+	case txDataError:
+		q.limit = max(n/2, 1)
+	default:
+		q.failures++
+	}
+}
+
+// backoff returns the delay before the next transaction. An attempt that already spent a
+// long time waiting needs none.
+func (q *queue) backoff(elapsed time.Duration) time.Duration {
+	if q.failures == 0 || elapsed >= maxBackoff {
+		return 0
+	}
+	return min(minBackoff<<min(q.failures-1, 10), maxBackoff)
+}
+
+// settleLocked completes the items that have a final result and returns those to retry,
+// in order: items of locked streams, items that another item's error may have rolled
+// back, and retryable items with an unknown outcome.
+func (c *committer) settleLocked(settled *completions, q *queue, batch []*item, results []result, outcome txOutcome, err error) (retry []*item) {
+	q.recordOutcome(outcome, len(batch))
+	for i, it := range batch {
+		switch {
+		case it.state == itemDone:
+			c.completeLocked(settled, it, backlog.Outcome{}, nil)
+		case outcome == txCommitted && it.op != nil:
+			c.completeLocked(settled, it, backlog.Outcome{}, err)
+		case outcome == txCommitted && results[i].status != statusBusy:
+			published, err := results[i].outcome()
+			c.completeLocked(settled, it, published, err)
+		case outcome == txCommitted, outcome == txLocked, outcome == txDataError && len(batch) > 1:
+			it.lockTimedOut = outcome == txLocked
+			retry = append(retry, it)
+		case outcome == txUnknown && it.retryable():
+			c.markUnresolvedLocked(it)
+			retry = append(retry, it)
+		case outcome == txUnknown:
+			c.completeLocked(settled, it, backlog.Outcome{}, backlog.ErrOutcomeUnknown)
+		case it.unresolved && outcome != txDataError:
+			retry = append(retry, it)
+		default:
+			c.completeLocked(settled, it, backlog.Outcome{}, it.errOrUnknown(err))
+		}
+	}
+	if outcome == txNotSent {
+		c.failWaitingLocked(settled, q, err, false)
+	}
+	return retry
+}
+
+// markUnresolvedLocked marks an item that may have been stored.
+func (c *committer) markUnresolvedLocked(it *item) {
+	it.unresolved = true
+	if it.deadline.IsZero() {
+		it.deadline = time.Now().Add(c.cfg.RetryTimeout)
+	}
+}
+
+// dequeueWithDeadlines expires overdue items and returns the next batch with the lock
+// timeout that its deadlines allow.
+func (c *committer) dequeueWithDeadlines(q *queue) ([]*item, time.Duration) {
+	var settled completions
+	now := time.Now()
+	c.mu.Lock()
+	c.expireLocked(&settled, q, now)
+	batch := c.dequeueLocked(&settled, q)
+	c.mu.Unlock()
+	settled.deliver()
+	return batch, lockTimeout(batch, now)
+}
+
+// dequeueLocked returns the next batch and completes the canceled items it skips.
+func (c *committer) dequeueLocked(settled *completions, q *queue) []*item {
+	batch, canceled := q.dequeue(c.cfg.MaxBatchFrames, c.cfg.MaxBatchBytes)
+	for _, it := range canceled {
+		c.completeLocked(settled, it, backlog.Outcome{}, it.errOrUnknown(it.ctxErr()))
+	}
+	if q == &c.shared {
+		c.inFlight = batch
+	}
+	return batch
+}
+
+// expireLocked fails the items whose deadline is too close for another attempt.
+func (c *committer) expireLocked(settled *completions, q *queue, now time.Time) {
+	for it := q.waiting.front; it != nil; {
+		next := it.next
+		if it.outOfTime(now) {
+			q.waiting.remove(it)
+			c.completeLocked(settled, it, backlog.Outcome{}, it.errOrUnknown(context.DeadlineExceeded))
+		}
+		it = next
+	}
+}

@@ -1,0 +1,505 @@
+package pgbacklog
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgtype"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// stateColumns selects from stream_states, aliased s, for row.state. The integers share
+// one array because every frame row in the UNION must carry the same columns.
+const stateColumns = `s.channel, s.scope, s.created, s.updated, array[s.epoch, s.head, s.head_origin, s.floor, s.closed::int, s.ever_closed::int,
+	s.previous_epoch, s.ephemeral::int, s.backlog, (extract(epoch from s.retention_age) * 1000000)::bigint, s.base, s.base_origin]`
+
+// serverRow selects the server's origin, recovery state and clock. It is part of each
+// read statement, so it describes the server that returned the data.
+const serverRow = `select 0::bigint, null::bigint, pg_is_in_recovery()::int::bigint, fanfare._origin(), null::bytea, null::jsonb, ` +
+	`null::text, null::text, clock_timestamp(), null::timestamptz, null::bigint[]`
+
+// loadSQL reads many streams in one snapshot. Frames are selected by primary key ranges
+// no larger than the request; with a wider range the planner may read and sort the
+// entire stream. If a stream exceeds the byte limit, sizes are summed from the newest
+// frame back, so that TOASTed payloads are fetched only for returned rows.
+//
+// The CTE has one row per stream and is joined only through indexes. The planner does
+// not know the number of requests and would join two lists in quadratic time.
+//
+// $1 to $7 have one element per request: channel, scope, after, maximum frames, maximum
+// bytes, and the first and last 1-based index into $8, which holds the sequences to
+// verify.
+const loadSQL = `
+with stream as materialized (
+  select r.ord, s.*, least(s.head, case when s.stored_bytes <= r.max_bytes then greatest(r.after, s.floor, s.head - r.max_frames)
+           else (select min(c.sequence) - 1
+                   from (select n.sequence, sum(n.size) over newest as bytes, row_number() over newest as count
+                           from fanfare.channel_frames n
+                          where n.stream_id = s.stream_id and n.sequence > greatest(r.after, s.floor, s.head - r.max_frames)
+                         window newest as (order by n.sequence desc rows unbounded preceding)) c
+                  where c.bytes <= r.max_bytes or c.count = 1) end) as before,
+         array(select case v.sequence when s.head then s.head_origin when s.floor then s.floor_origin
+                 else (select f.origin from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence = v.sequence) end
+                 from (select ($8::bigint[])[i] as sequence from generate_series(r.verify_first, r.verify_last) i) v) as verified
+    from unnest($1::text[], $2::text[], $3::bigint[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[]) with ordinality
+           as r(channel, scope, after, max_frames, max_bytes, verify_first, verify_last, ord)
+    join fanfare.stream_states s on s.channel = r.channel and s.scope = r.scope)
+` + serverRow + `, null::bigint[]
+union all
+select 1, s.ord, s.before,
+       case s.before when s.head then s.head_origin when s.floor then s.floor_origin
+         else (select f.origin from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence = s.before) end,
+       null, null, ` + stateColumns + `, s.verified
+  from stream s
+union all
+select 2, s.ord, f.sequence, s.epoch # f.origin, f.payload, f.headers, f.content_type, f.event_type, f.created, null, null, null
+  from stream s cross join lateral (
+    select * from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence > s.before order by f.sequence) f`
+
+// Result columns of the read statements. Their meaning depends on the row kind.
+const (
+	// columnKind is one of the kinds below.
+	columnKind = iota
+	// columnRequest is the 1-based request index. pageSQL leaves it null.
+	columnRequest
+	// columnSequence holds the frame's sequence (rowFrame), the sequence before the
+	// first frame (rowState), or 1 during recovery (rowServer).
+	columnSequence
+	// columnEpoch holds the frame's epoch (rowFrame), the origin at the sequence before
+	// the first frame or null if unknown (rowState), or the server's origin (rowServer).
+	columnEpoch
+	columnPayload
+	columnHeaders
+	// columnState is the first of stateColumns. rowFrame reuses the first three as named
+	// below, and rowServer puts its clock in columnCreated.
+	columnState
+	columnContentType = columnState
+	columnEventType   = columnState + 1
+	columnCreated     = columnState + 2
+	// columnVerified holds the origin of each sequence to verify, or null if unknown.
+	// Only loadSQL's rowState has it.
+	columnVerified = columnState + 5
+)
+
+// Values of columnKind.
+const (
+	rowServer = 0
+	rowState  = 1
+	rowFrame  = 2
+)
+
+// Indexes into the integer array of stateColumns.
+const (
+	stateEpoch = iota
+	stateHead
+	stateHeadOrigin
+	stateFloor
+	stateClosed // a flag is 0 or 1
+	stateEverClosed
+	statePreviousEpoch
+	stateEphemeral
+	stateBacklog
+	stateRetentionMicroseconds
+	stateBase
+	stateBaseOrigin
+	stateNumbers
+)
+
+func (r *row) serverIdentity() serverIdentity {
+	return serverIdentity{origin: r.number(columnEpoch), recovery: r.number(columnSequence) == 1}
+}
+
+// state decodes stateColumns, starting at column first.
+func (r *row) state(first int) backlog.StreamState {
+	var array [stateNumbers]pgtype.Int8
+	list := r.numbers(first+4, array[:0])
+	if len(list) != stateNumbers {
+		r.fail(first+4, fmt.Errorf("unexpected array length %d", len(list)))
+		return backlog.StreamState{}
+	}
+	n := func(index int) int64 { return list[index].Int64 } // 0 for null
+	return backlog.StreamState{
+		Stream:              backlog.StreamName{Channel: r.text(first), Scope: r.text(first + 1)},
+		Exists:              true,
+		StreamEpoch:         uint64(n(stateEpoch)),
+		Head:                backlog.Position{Epoch: uint64(n(stateEpoch) ^ n(stateHeadOrigin)), Sequence: uint64(n(stateHead))},
+		Base:                backlog.Position{Epoch: uint64(n(stateEpoch) ^ n(stateBaseOrigin)), Sequence: uint64(n(stateBase))},
+		Floor:               uint64(n(stateFloor)),
+		Closed:              n(stateClosed) == 1,
+		EverClosed:          n(stateEverClosed) == 1,
+		PreviousStreamEpoch: uint64(n(statePreviousEpoch)),
+		Ephemeral:           n(stateEphemeral) == 1,
+		Backlog:             uint64(n(stateBacklog)),
+		RetentionAge:        microseconds(n(stateRetentionMicroseconds)),
+		Created:             r.time(first + 2),
+		Updated:             r.time(first + 3),
+	}
+}
+
+// microseconds converts without overflowing.
+func microseconds(n int64) time.Duration {
+	return time.Duration(min(n, math.MaxInt64/int64(time.Microsecond))) * time.Microsecond
+}
+
+// position decodes the position before the first frame from a rowState. Its epoch is 0
+// if that position is unknown.
+func (r *row) position(streamEpoch uint64) backlog.Position {
+	p := backlog.Position{Sequence: uint64(r.number(columnSequence))}
+	if !r.isNull(columnEpoch) {
+		p.Epoch = streamEpoch ^ uint64(r.number(columnEpoch))
+	}
+	return p
+}
+
+// frame decodes a row of kind rowFrame.
+func (r *row) frame() backlog.Frame {
+	return backlog.Frame{
+		Position:    backlog.Position{Epoch: uint64(r.number(columnEpoch)), Sequence: uint64(r.number(columnSequence))},
+		ContentType: r.text(columnContentType),
+		EventType:   r.text(columnEventType),
+		Headers:     r.headers(columnHeaders),
+		Payload:     r.payload(columnPayload),
+		Created:     r.time(columnCreated),
+	}
+}
+
+// Load implements backlog.Store.
+func (s *Store) Load(ctx context.Context, origin uint64, requests []backlog.LoadRequest) (backlog.LoadResult, error) {
+	if err := backlog.ValidateLoad(requests); err != nil {
+		return backlog.LoadResult{}, err
+	}
+	var result backlog.LoadResult
+	err := s.read(ctx, s.loadPool, origin, "load", s.sql.load, loadArguments(requests), func(rows pgx.Rows) (identity serverIdentity, err error) {
+		identity, result, err = collectLoad(rows, requests)
+		return identity, err
+	})
+	if err != nil {
+		return backlog.LoadResult{}, err
+	}
+	return result, nil
+}
+
+func loadArguments(requests []backlog.LoadRequest) []any {
+	n := len(requests)
+	channels, scopes := make([]string, n), make([]string, n)
+	after, maxFrames, maxBytes := make([]int64, n), make([]int64, n), make([]int64, n)
+	verifyFirst, verifyLast, verify := make([]int64, n), make([]int64, n), []int64{}
+	for i, r := range requests {
+		channels[i], scopes[i] = r.Stream.Channel, r.Stream.Scope
+		after[i] = bigint(r.After)
+		maxFrames[i], maxBytes[i] = int64(max(r.MaxFrames, 0)), int64(max(r.MaxBytes, 0))
+		verifyFirst[i] = int64(len(verify) + 1)
+		for _, sequence := range r.Verify {
+			verify = append(verify, bigint(sequence))
+		}
+		verifyLast[i] = int64(len(verify))
+	}
+	return []any{channels, scopes, after, maxFrames, maxBytes, verifyFirst, verifyLast, verify}
+}
+
+// bigint clamps n to PostgreSQL's bigint range, which no sequence exceeds.
+func bigint(n uint64) int64 { return int64(min(n, math.MaxInt64)) }
+
+// collectLoad reads the rows of loadSQL, in whatever order they come.
+func collectLoad(rows pgx.Rows, requests []backlog.LoadRequest) (serverIdentity, backlog.LoadResult, error) {
+	var identity serverIdentity
+	var now time.Time // by the server's clock
+	result := backlog.LoadResult{Streams: make([]backlog.Loaded, len(requests))}
+	for i, r := range requests {
+		loaded := &result.Streams[i]
+		loaded.State.Stream = r.Stream
+		loaded.Verified = make([]backlog.Position, len(r.Verify))
+		for j, sequence := range r.Verify {
+			loaded.Verified[j].Sequence = sequence
+		}
+	}
+	err := eachRow(rows, func(r *row) {
+		switch r.number(columnKind) {
+		case rowServer:
+			identity = r.serverIdentity()
+			result.Origin, now = uint64(identity.origin), r.time(columnCreated)
+		case rowState:
+			r.loaded(r.requested(result.Streams))
+		case rowFrame:
+			loaded := r.requested(result.Streams)
+			loaded.Frames = append(loaded.Frames, r.frame())
+		}
+	})
+	for i := range result.Streams {
+		if age := result.Streams[i].State.RetentionAge; age > 0 {
+			result.Streams[i].NotBefore = now.Add(-age)
+		}
+		sortFrames(result.Streams[i].Frames)
+		result.Streams[i].KeepContiguous()
+	}
+	return identity, result, err
+}
+
+// requested returns the result entry that the row belongs to.
+func (r *row) requested(streams []backlog.Loaded) *backlog.Loaded {
+	n := r.number(columnRequest)
+	if n < 1 || n > int64(len(streams)) {
+		r.fail(columnRequest, fmt.Errorf("request index %d out of range [1, %d]", n, len(streams)))
+		return new(backlog.Loaded)
+	}
+	return &streams[n-1]
+}
+
+// loaded decodes a row of kind rowState.
+func (r *row) loaded(l *backlog.Loaded) {
+	l.State = r.state(columnState)
+	l.Before = r.position(l.State.StreamEpoch)
+	var array [4]pgtype.Int8
+	for i, origin := range r.numbers(columnVerified, array[:0]) {
+		if origin.Valid && i < len(l.Verified) {
+			l.Verified[i].Epoch = l.State.StreamEpoch ^ uint64(origin.Int64)
+		}
+	}
+	l.Frames = growFrames(l.Frames, l.State.Head.Sequence-l.Before.Sequence)
+}
+
+// growFrames preallocates for n more frames, capped because n is an estimate.
+func growFrames(frames []backlog.Frame, n uint64) []backlog.Frame {
+	return slices.Grow(frames, int(min(n, 4096)))
+}
+
+// sortFrames sorts by sequence, with a shortcut for already sorted input.
+func sortFrames(frames []backlog.Frame) {
+	for i := 1; i < len(frames); i++ {
+		if frames[i].Position.Sequence < frames[i-1].Position.Sequence {
+			slices.SortFunc(frames, func(a, b backlog.Frame) int { return cmp.Compare(a.Position.Sequence, b.Position.Sequence) })
+			return
+		}
+	}
+}
+
+// pageSQL reads a stream epoch's state, the starting position and a page of frames in
+// one snapshot. Frames are selected by a bounded primary key range; with an open range
+// the planner may read and sort the rest of the stream. The byte limit is checked before
+// payloads are fetched, cheapest test first: the stream's total, the range's total, and
+// then a running sum.
+//
+// A retired epoch is reported with the state it had when it was closed.
+//
+// Parameters: channel, scope, stream epoch (0 for the current one), exclusive starting
+// sequence, last sequence and maximum bytes.
+const pageSQL = `
+with stream as materialized (
+  select s.channel, s.scope, s.stream_id, s.epoch, s.head, s.head_origin, s.floor, s.floor_origin, s.closed, s.ever_closed, s.previous_epoch, s.ephemeral,
+         s.stored_bytes, s.backlog, s.retention_age, s.base, s.base_origin, s.created, s.updated
+    from fanfare.stream_states s
+   where s.channel = $1::text and s.scope = $2::text and ($3::bigint = 0 or s.epoch = $3::bigint)
+  union all
+  select r.channel, r.scope, r.stream_id, r.epoch, r.head, r.head_origin, r.floor, r.floor_origin, true, true, null, false,
+         null, 0, null, r.floor, r.floor_origin, r.created, r.retired
+    from fanfare.retired_streams r
+   where r.channel = $1::text and r.scope = $2::text and r.epoch = $3::bigint)
+` + serverRow + `
+union all
+select 1, null, $4::bigint,
+       case $4::bigint when s.head then s.head_origin when s.floor then s.floor_origin
+         else (select f.origin from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence = $4::bigint) end,
+       null, null, ` + stateColumns + `
+  from stream s
+union all
+select 2, null, f.sequence, s.epoch # f.origin, f.payload, f.headers, f.content_type, f.event_type, f.created, null, null
+  from stream s cross join lateral (
+    select case
+      when s.stored_bytes <= $6::bigint
+        or (select sum(n.size) from fanfare.channel_frames n
+             where n.stream_id = s.stream_id and n.sequence > $4::bigint and n.sequence <= $5::bigint) <= $6::bigint then $5::bigint
+      else (select max(c.sequence)
+              from (select n.sequence, sum(n.size) over oldest as bytes, row_number() over oldest as count
+                      from fanfare.channel_frames n
+                     where n.stream_id = s.stream_id and n.sequence > $4::bigint and n.sequence <= $5::bigint
+                    window oldest as (order by n.sequence rows unbounded preceding)) c
+             where c.bytes <= $6::bigint or c.count = 1) end as last) fit
+  cross join lateral (
+    select * from fanfare.channel_frames f
+     where f.stream_id = s.stream_id and f.sequence > $4::bigint and f.sequence <= fit.last and $4::bigint >= s.floor order by f.sequence) f`
+
+// ReadPage implements backlog.Store. For a retired stream epoch, the page's state is
+// closed, with the epoch's last position as Head and its floor as Base.
+func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.PageRequest) (backlog.Page, error) {
+	if err := request.Stream.Validate(); err != nil {
+		return backlog.Page{}, err
+	}
+	args := []any{request.Stream.Channel, request.Stream.Scope, bigint(request.StreamEpoch), bigint(request.After.Sequence),
+		bigint(request.After.Sequence + min(uint64(max(request.MaxFrames, 0)), math.MaxUint64-request.After.Sequence)), max(request.MaxBytes, 0)}
+	page := backlog.Page{State: backlog.StreamState{Stream: request.Stream}}
+	var after backlog.Position // the stored position at request.After.Sequence
+	err := s.read(ctx, s.pagePool, origin, "read page", s.sql.page, args, func(rows pgx.Rows) (identity serverIdentity, err error) {
+		identity, page, after, err = collectPage(rows, request)
+		return identity, err
+	})
+	if err != nil {
+		return backlog.Page{}, err
+	}
+	if err := request.Resolve(&page, after); err != nil {
+		return backlog.Page{}, err
+	}
+	return page, nil
+}
+
+// collectPage reads the rows of pageSQL, in whatever order they come.
+func collectPage(rows pgx.Rows, request backlog.PageRequest) (identity serverIdentity, page backlog.Page, after backlog.Position, err error) {
+	page.State.Stream = request.Stream
+	err = eachRow(rows, func(r *row) {
+		switch r.number(columnKind) {
+		case rowServer:
+			identity = r.serverIdentity()
+		case rowState:
+			page.State = r.state(columnState)
+			after = r.position(page.State.StreamEpoch)
+			if head := page.State.Head.Sequence; head > after.Sequence {
+				page.Frames = growFrames(page.Frames, min(head-after.Sequence, uint64(max(request.MaxFrames, 0))))
+			}
+		case rowFrame:
+			page.Frames = append(page.Frames, r.frame())
+		}
+	})
+	sortFrames(page.Frames)
+	return identity, page, after, err
+}
+
+// changedSQL returns the streams whose rows differ from the caller's cached states. It
+// reads no frames. Policies are resolved once per channel into arrays, because a join
+// would compare every stream with every channel.
+//
+// $1 lists the distinct channels. The other parameters have one element per stream:
+// channel, scope, 1-based index into $1, stream epoch (0 if the stream does not exist),
+// head sequence, head epoch, flags, backlog size, retention age in microseconds (0 for
+// unlimited) and base sequence.
+const changedSQL = `
+with known as materialized (
+  select * from unnest($2::text[], $3::text[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[], $11::bigint[])
+    with ordinality as k(channel, scope, number, epoch, head, head_epoch, flags, backlog, age, base, ord)),
+bound as materialized (
+  select array_agg(p.backlog order by c.ord) as backlogs,
+         array_agg(coalesce((extract(epoch from p.retention_age) * 1000000)::bigint, 0) order by c.ord) as ages
+    from unnest($1::text[]) with ordinality c(channel, ord) cross join lateral fanfare._policy(c.channel) p)
+select 0::bigint, null::bigint, pg_is_in_recovery()::int::bigint, fanfare._origin()
+union all
+select 1, k.ord, null, null
+  from known k cross join bound b
+  left join fanfare.streams s on s.channel = k.channel and s.scope = k.scope
+ where case when s.channel is null then k.epoch <> 0
+       else k.epoch <> s.epoch or k.head <> s.head or k.head_epoch <> (s.epoch # s.head_origin)
+         or k.flags <> s.closed::int + 2 * s.ever_closed::int + 4 * s.ephemeral::int
+         or k.backlog <> b.backlogs[k.number] or k.age <> b.ages[k.number]
+         or s.floor > greatest(k.base, s.head - b.backlogs[k.number]) end`
+
+// Changed implements backlog.Store.
+func (s *Store) Changed(ctx context.Context, origin uint64, known []backlog.StreamState) ([]int, error) {
+	if err := backlog.ValidateKnown(known); err != nil {
+		return nil, err
+	}
+	var changed []int
+	err := s.read(ctx, s.loadPool, origin, "check streams for changes", s.sql.changed, changedArguments(known), func(rows pgx.Rows) (identity serverIdentity, err error) {
+		changed = changed[:0]
+		err = eachRow(rows, func(r *row) {
+			if r.number(columnKind) == rowServer {
+				identity = r.serverIdentity()
+			} else {
+				changed = append(changed, int(r.number(columnRequest)-1))
+			}
+		})
+		return identity, err
+	})
+	if err != nil {
+		return nil, err
+	}
+	slices.Sort(changed)
+	return changed, nil
+}
+
+func changedArguments(known []backlog.StreamState) []any {
+	n := len(known)
+	var distinct []string
+	channelIndex := map[string]int64{}
+	channels, scopes := make([]string, n), make([]string, n)
+	var numbers [8][]int64
+	for i := range numbers {
+		numbers[i] = make([]int64, n)
+	}
+	for i := range known {
+		k := &known[i]
+		channels[i], scopes[i] = k.Stream.Channel, k.Stream.Scope
+		number, ok := channelIndex[k.Stream.Channel]
+		if !ok {
+			distinct = append(distinct, k.Stream.Channel)
+			number = int64(len(distinct))
+			channelIndex[k.Stream.Channel] = number
+		}
+		numbers[0][i] = number
+		if !k.Exists {
+			continue
+		}
+		for j, number := range [...]int64{
+			bigint(k.StreamEpoch), bigint(k.Head.Sequence), bigint(k.Head.Epoch),
+			boolToInt(k.Closed) + 2*boolToInt(k.EverClosed) + 4*boolToInt(k.Ephemeral),
+			bigint(k.Backlog), k.RetentionAge.Microseconds(), bigint(k.Base.Sequence),
+		} {
+			numbers[j+1][i] = number
+		}
+	}
+	arguments := []any{distinct, channels, scopes}
+	for _, column := range numbers {
+		arguments = append(arguments, column)
+	}
+	return arguments
+}
+
+func boolToInt(b bool) int64 {
+	if b {
+		return 1
+	}
+	return 0
+}
+
+// Listings use primary key order: (channel, scope) in the C collation.
+const (
+	listAllSQL = `select ` + stateColumns + ` from fanfare.stream_states s
+		where (s.channel, s.scope) > ($1::text, $2::text) order by s.channel, s.scope limit $3`
+	listChannelSQL = `select ` + stateColumns + ` from fanfare.stream_states s
+		where s.channel = $1::text and s.scope >= $2::text and ($3::boolean or s.scope > $2::text) order by s.scope limit $4::bigint`
+)
+
+// ListStreams implements backlog.Store.
+func (s *Store) ListStreams(ctx context.Context, channel string, after backlog.StreamName, limit int) ([]backlog.StreamState, error) {
+	if err := backlog.ValidateList(channel, after, limit); err != nil {
+		return nil, err
+	}
+	sql, args := s.sql.listAll, []any{after.Channel, after.Scope, limit}
+	if channel != "" {
+		switch {
+		case after.Channel > channel:
+			return nil, nil
+		case after.Channel < channel:
+			sql, args = s.sql.listChannel, []any{channel, "", true, limit}
+		default:
+			sql, args = s.sql.listChannel, []any{channel, after.Scope, false, limit}
+		}
+	}
+	return s.list(ctx, sql, args)
+}
+
+func (s *Store) list(ctx context.Context, sql string, args []any) ([]backlog.StreamState, error) {
+	var states []backlog.StreamState
+	err := retryRead(func() error {
+		states = nil
+		// eachRow also returns any error from Query.
+		rows, _ := s.loadPool.Query(ctx, sql, args...)
+		return eachRow(rows, func(r *row) { states = append(states, r.state(0)) })
+	})
+	if err != nil {
+		return nil, readError(ctx, "list streams", err)
+	}
+	return states, nil
+}

@@ -1,0 +1,336 @@
+package pgbacklog
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgtype"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// Modes of the schema's _publish; migrations/00001_init.sql describes them.
+const (
+	modeBatch  = "batch"
+	modeLane   = "lane"
+	modeAtomic = "atomic"
+)
+
+// Casts let poolers without prepared statements work (default_query_exec_mode).
+const (
+	publishCall       = "._publish($1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::bigint[], $10::boolean[], $11::text, $12::int)"
+	closeCall         = "._close($1::text, $2::text, $3::bigint, $4::int)"
+	awaitCall         = "._await_stream($1::text, $2::text, $3::int)"
+	lockedStreamsCall = "._locked_streams($1::text[], $2::text[])"
+	prepareCall       = "._remember_origin()"
+)
+
+// beginSQL pins the isolation level that the functions rely on, whatever the
+// role's default is.
+const beginSQL = "begin isolation level read committed"
+
+// statementTimeoutSQL limits a statement's total time, since lock_timeout applies to
+// each wait separately. commitLockSQL limits COMMIT's wait for the cluster-wide NOTIFY
+// lock. Both take milliseconds.
+const (
+	statementTimeoutSQL = "select set_config('statement_timeout', $1::text, true)"
+	commitLockSQL       = "select set_config('lock_timeout', $1::text, true)"
+)
+
+// The lock timeout is the smaller of maxLockTimeout and this fraction of
+// deadlock_timeout. Fanfare thus backs off and retries before the deadlock detector can
+// choose an application's transaction as its victim.
+const (
+	maxLockTimeout          = 800 * time.Millisecond
+	deadlockTimeoutFraction = 0.8
+)
+
+// txFunc runs one transaction and returns one result per item. It calls dequeue only
+// once it has a connection, so that items can be added or canceled until then. dequeue
+// returns the items, possibly none, and their maximum lock wait (0 for no limit).
+type txFunc func(ctx context.Context, mode string, dequeue func() ([]*item, time.Duration)) ([]result, error)
+
+// Statuses of an item, as _publish returns them.
+const (
+	statusStored            = 0
+	statusDuplicate         = 1
+	statusConflict          = 2
+	statusExpectationFailed = 3
+	statusExhausted         = 4
+	statusBusy              = 5
+	statusEphemeral         = 6
+)
+
+// result is one item's result from a committed transaction.
+type result struct {
+	status   int16
+	position backlog.Position
+}
+
+func (r result) outcome() (backlog.Outcome, error) {
+	if err := statusError(r.status, r.position); err != nil {
+		return backlog.Outcome{}, err
+	}
+	if r.status == statusEphemeral {
+		return backlog.Outcome{}, nil // ephemeral frames have no position of their own
+	}
+	return backlog.Outcome{Position: r.position, Duplicate: r.status == statusDuplicate}, nil
+}
+
+// statusError returns the error for a status, or nil for success.
+func statusError(status int16, position backlog.Position) error {
+	switch status {
+	case statusStored, statusDuplicate, statusEphemeral:
+		return nil
+	case statusConflict:
+		return &backlog.KeyConflictError{Position: position}
+	case statusExpectationFailed:
+		return &backlog.ExpectationError{Head: position}
+	case statusExhausted:
+		return backlog.ErrSequenceExhausted
+	default:
+		return fmt.Errorf("unexpected publish status %d", status)
+	}
+}
+
+// runPublish is the production txFunc. A started transaction ignores ctx's cancellation
+// and is limited by TxTimeout.
+func (c *committer) runPublish(ctx context.Context, mode string, dequeue func() ([]*item, time.Duration)) ([]result, error) {
+	conn, err := c.acquire(ctx)
+	if err != nil {
+		return nil, err
+	}
+	defer conn.Release()
+	items, limit := dequeue()
+	if len(items) == 0 {
+		return nil, nil
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.cfg.TxTimeout)
+	defer cancel()
+	if items[0].op != nil {
+		return nil, c.runInLane(ctx, conn, items[0], limit)
+	}
+	w := lockWaits{limit: limit}
+	if mode == modeLane {
+		w.rows = c.laneTimeout()
+	} else if limit == 0 {
+		return c.publishBatched(ctx, conn, items)
+	}
+	return c.publish(ctx, conn, mode, items, w)
+}
+
+// acquire returns a prepared connection, or a *notSentError.
+func (c *committer) acquire(ctx context.Context) (*pgxpool.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, c.cfg.ConnectTimeout)
+	defer cancel()
+	conn, err := c.pool.Acquire(ctx)
+	if err != nil {
+		return nil, &notSentError{err}
+	}
+	if err := c.prepare(ctx, conn); err != nil {
+		conn.Release()
+		return nil, &notSentError{err}
+	}
+	return conn, nil
+}
+
+// preparedKey marks a prepared connection in its CustomData.
+const preparedKey = "fanfare.committer.prepared"
+
+// prepare runs once per connection, since the server may have restarted or failed over.
+// It caches the origin in the schema, so that publishes need not compute it, and derives
+// the lock timeout from deadlock_timeout.
+func (c *committer) prepare(ctx context.Context, conn *pgxpool.Conn) error {
+	data := conn.Conn().PgConn().CustomData()
+	if data[preparedKey] != nil {
+		return nil
+	}
+	var deadlockMillis int64
+	if err := c.transact(ctx, conn, lockWaits{}, []any{&deadlockMillis}, c.prepareSQL); err != nil {
+		return fmt.Errorf("prepare connection: %w", err)
+	}
+	timeout := time.Duration(deadlockTimeoutFraction * float64(time.Duration(deadlockMillis)*time.Millisecond))
+	c.lockTimeout.Store(int64(max(min(timeout, maxLockTimeout), time.Millisecond)))
+	data[preparedKey] = true
+	return nil
+}
+
+// lockWaits shortens a transaction's lock timeouts. Zero durations leave
+// committer.lockTimeout in effect.
+type lockWaits struct {
+	// limit applies to each statement and each lock.
+	limit time.Duration
+	// rows applies to each stream's row lock.
+	rows time.Duration
+	// first, if set, is locked before anything else, with firstRow as its timeout.
+	first    *backlog.StreamName
+	firstRow time.Duration
+}
+
+// lockTimeoutMillis returns the lock_timeout setting, capped by limit unless that is 0.
+func (c *committer) lockTimeoutMillis(limit time.Duration) int32 {
+	d := time.Duration(c.lockTimeout.Load())
+	if limit > 0 {
+		d = min(d, limit)
+	}
+	return int32(max(d.Milliseconds(), 1)) // 0 would disable the timeout
+}
+
+// rowTimeoutMillis is lockTimeoutMillis for rows.
+func (c *committer) rowTimeoutMillis(w lockWaits) int32 {
+	if w.rows > 0 && (w.limit == 0 || w.rows < w.limit) {
+		return c.lockTimeoutMillis(w.rows)
+	}
+	return c.lockTimeoutMillis(w.limit)
+}
+
+// publish runs one transaction with items.
+func (c *committer) publish(ctx context.Context, conn *pgxpool.Conn, mode string, items []*item, w lockWaits) ([]result, error) {
+	p := newPublishParams(items)
+	var status []int16
+	var epoch, sequence []pgtype.Int8 // null for items without a position
+	err := c.transact(ctx, conn, w, []any{&status, &epoch, &sequence}, c.publishSQL,
+		p.channel, p.scope, p.payload, p.contentType, p.eventType, p.headers, p.key, p.expected, p.expectedEpoch, p.ephemeral,
+		mode, c.rowTimeoutMillis(w))
+	if err != nil {
+		return nil, err
+	}
+	if len(status) != len(items) || len(epoch) != len(items) || len(sequence) != len(items) {
+		return nil, fmt.Errorf("unexpected result from _publish: %d frames, want %d", len(status), len(items))
+	}
+	results := make([]result, len(items))
+	for i := range results {
+		results[i] = result{status[i], position(epoch[i].Int64, sequence[i].Int64)}
+	}
+	return results, nil
+}
+
+func position(epoch, sequence int64) backlog.Position {
+	return backlog.Position{Epoch: uint64(epoch), Sequence: uint64(sequence)}
+}
+
+// publishParams holds the array arguments of _publish, with one element per item.
+type publishParams struct {
+	channel, scope, contentType, eventType []string
+	payload                                [][]byte
+	headers, key                           []*string
+	expected, expectedEpoch                []*int64
+	ephemeral                              []bool // nil if all are durable
+}
+
+func newPublishParams(items []*item) publishParams {
+	n := len(items)
+	p := publishParams{
+		channel: make([]string, n), scope: make([]string, n), contentType: make([]string, n), eventType: make([]string, n),
+		payload: make([][]byte, n),
+		headers: make([]*string, n), key: make([]*string, n),
+		expected: make([]*int64, n), expectedEpoch: make([]*int64, n),
+	}
+	for i, it := range items {
+		pub := &it.publication
+		p.channel[i], p.scope[i], p.contentType[i], p.eventType[i] = pub.Stream.Channel, pub.Stream.Scope, pub.ContentType, pub.EventType
+		p.payload[i] = it.payload()
+		p.headers[i], p.key[i], p.expected[i], p.expectedEpoch[i] = it.headers, it.key(), it.expected, it.expectedEpoch
+		if pub.Ephemeral {
+			if p.ephemeral == nil {
+				p.ephemeral = make([]bool, n)
+			}
+			p.ephemeral[i] = true
+		}
+	}
+	return p
+}
+
+// transact runs a single-row statement between BEGIN and COMMIT in one round trip. It
+// enforces w.limit, failing with errStatementTimeout, but the caller must pass the row
+// timeout to the statement. A nil error means that the transaction committed.
+func (c *committer) transact(ctx context.Context, conn *pgxpool.Conn, w lockWaits, row []any, sql string, args ...any) error {
+	err := c.withConnRecovery(ctx, conn, func() error { return c.transactOnce(ctx, conn, w, row, sql, args) })
+	if w.limit > 0 && hasCode(err, codeQueryCanceled) {
+		return fmt.Errorf("%w: %w", errStatementTimeout, err)
+	}
+	return err
+}
+
+// withConnRecovery calls run, retries once if a prepared statement is stale, and resets
+// the pool if the server appears to have changed.
+func (c *committer) withConnRecovery(ctx context.Context, conn *pgxpool.Conn, run func() error) error {
+	err := run()
+	if isStaleStatement(err) {
+		err = run()
+	}
+	if hasCode(err, codeReadOnly) || conn.Conn().IsClosed() && ctx.Err() == nil {
+		// After a demotion, reconnecting may reach the new primary. After a lost
+		// connection, the others are probably dead too, and using them would produce
+		// more unknown outcomes.
+		c.pool.Reset()
+	}
+	return err
+}
+
+func (c *committer) transactOnce(ctx context.Context, conn *pgxpool.Conn, w lockWaits, row []any, sql string, args []any) error {
+	if w.first != nil {
+		w.limit /= 2 // split between awaitSQL and the main statement
+	}
+	var batch pgx.Batch
+	batch.Queue(beginSQL)
+	if w.limit > 0 {
+		batch.Queue(statementTimeoutSQL, strconv.FormatInt(max(w.limit.Milliseconds(), 1), 10)) // 0 would be no limit
+	}
+	if w.first != nil {
+		batch.Queue(c.awaitSQL, w.first.Channel, w.first.Scope, c.rowTimeoutMillis(lockWaits{limit: w.limit, rows: w.firstRow}))
+	}
+	setup := batch.Len()
+	batch.Queue(sql, args...)
+	if w.rows > 0 {
+		batch.Queue(commitLockSQL, strconv.Itoa(int(c.lockTimeoutMillis(w.limit))))
+	}
+	batch.Queue("commit")
+	results := conn.SendBatch(ctx, &batch)
+	err := readTransaction(results, setup, batch.Len(), row)
+	// A connection error after COMMIT's response does not affect the outcome.
+	_ = results.Close()
+	if err != nil {
+		rollback(ctx, conn)
+	}
+	return err
+}
+
+// readTransaction reads a batch of total statements: setup preliminary ones, the main
+// statement, which is scanned into row, and the rest up to COMMIT.
+func readTransaction(results pgx.BatchResults, setup, total int, row []any) error {
+	for range setup {
+		if _, err := results.Exec(); err != nil {
+			return &beginError{err}
+		}
+	}
+	if err := results.QueryRow().Scan(row...); err != nil {
+		return err
+	}
+	for range total - setup - 2 {
+		if _, err := results.Exec(); err != nil {
+			return err
+		}
+	}
+	tag, err := results.Exec()
+	if err != nil {
+		return &commitError{err}
+	}
+	if tag.String() != "COMMIT" {
+		return errRolledBack
+	}
+	return nil
+}
+
+// rollback ends a failed transaction, so that the pool can keep the connection.
+func rollback(ctx context.Context, conn *pgxpool.Conn) {
+	if conn.Conn().IsClosed() || conn.Conn().PgConn().TxStatus() == 'I' {
+		return
+	}
+	// If this fails, Release sees the connection's state and closes it.
+	_, _ = conn.Exec(ctx, "rollback")
+}
