@@ -117,7 +117,7 @@ func (b *Bus) Run(ctx context.Context, sink backlog.Sink) error {
 		items := b.inbox.drain()
 		b.dispatch(ctx, sink, items)
 		if len(items) == 0 {
-			b.expireParts() // after a slow sink the rest may be in the inbox
+			b.expireParts() // only when idle: after a slow sink, the next part may be queued
 		}
 		if wait := b.flushSignals(sink); wait > 0 {
 			wake.Reset(wait)

@@ -25,7 +25,7 @@ const (
 )
 
 // maxIdentifierBytes is PostgreSQL's limit for the name of a notify channel.
-// LISTEN truncates a longer one with nothing but a notice.
+// LISTEN truncates a longer one without an error.
 const maxIdentifierBytes = 63
 
 // Config configures a Listener. URL is required.

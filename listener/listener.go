@@ -196,7 +196,7 @@ func (l *Listener) Attach(notifyChannel string, c Consumer) (detach func(), err 
 			if i < 0 {
 				return // already detached
 			}
-			// A copy: the listener's goroutine iterates without the lock.
+			// Copy on write: the listener's goroutine iterates without the lock.
 			reg.attachments = slices.Delete(slices.Clone(reg.attachments), i, i+1)
 			l.removeIfUnusedLocked(notifyChannel)
 		})

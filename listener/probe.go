@@ -39,7 +39,7 @@ type probe struct {
 	arrived   bool
 	committed chan error // buffered; the outcome of the NOTIFY
 	cancel    context.CancelFunc
-	// due is when the probe must have arrived; zero until it has been committed.
+	// deadline is when the probe must have arrived; zero until it has been committed.
 	deadline time.Time
 	err      error // the value received from committed
 }

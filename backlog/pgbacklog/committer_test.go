@@ -321,7 +321,7 @@ func (f *fakeTransactions) next() *fakeTransaction {
 	}
 }
 
-// none fails the test if a transaction is in flight that next has not returned.
+// requireIdle fails the test if a transaction is in flight that next has not returned.
 func (f *fakeTransactions) requireIdle() {
 	f.t.Helper()
 	synctest.Wait()

@@ -135,9 +135,9 @@ func (c *committer) knownLockedStream(op *operation) (backlog.StreamName, bool) 
 // and doubles with each attempt.
 func (c *committer) nextWait(it *item) time.Duration {
 	c.mu.Lock()
-	locked := len(c.lockedUntil)
+	contended := len(c.lockedUntil)
 	c.mu.Unlock()
-	wait := max(firstWait/time.Duration(1+locked), minFirstWait) << min(it.attempts, 8)
+	wait := max(firstWait/time.Duration(1+contended), minFirstWait) << min(it.attempts, 8)
 	it.attempts++
 	return wait
 }
