@@ -282,8 +282,9 @@ func nameArrays(names []backlog.StreamName) (channels, scopes []string) {
 // janitor lock.
 func (j *janitor) repeat(ctx context.Context, do func(pgx.Tx) (more bool, err error)) error {
 	// Under READ COMMITTED a concurrently updated row is rechecked instead of causing a
-	// serialization failure.
-	options := pgx.TxOptions{IsoLevel: pgx.ReadCommitted, AccessMode: pgx.ReadWrite}
+	// serialization failure. JIT is off because the planner overestimates candidatesSQL,
+	// and would spend far longer compiling it than running it.
+	options := pgx.TxOptions{BeginQuery: "begin isolation level read committed read write; set local jit = off"}
 	for more := true; more; {
 		err := pgx.BeginTxFunc(ctx, j.pool, options, func(tx pgx.Tx) error {
 			var acquired bool

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -172,4 +173,14 @@ func TestJanitor_RechecksBeforeRemoving(t *testing.T) {
 	mustPublish(t, s.Store, used)
 	require.NoError(t, s.janitor.cleanPage(t.Context(), page))
 	require.Equal(t, "used", query[string](t, s.url, `select string_agg(scope, ',') from fanfare.streams`))
+}
+
+func TestJanitor_DisablesJIT(t *testing.T) {
+	t.Parallel()
+	s := startStore(t, newSchema(t)+"&jit=on")
+	var jit string
+	require.NoError(t, s.janitor.repeat(t.Context(), func(tx pgx.Tx) (bool, error) {
+		return false, tx.QueryRow(t.Context(), "show jit").Scan(&jit)
+	}))
+	require.Equal(t, "off", jit)
 }
