@@ -57,8 +57,9 @@ func run(t testing.TB, f func(context.Context) error) (stop func()) {
 }
 
 // startListener runs a Listener until the test ends. Unset timeouts are generous, so
-// that a busy machine causes no reconnects.
-func startListener(t testing.TB, config Config) (*Listener, *testenv.Logs) {
+// that a busy machine causes no reconnects. The channels are registered before it
+// first connects.
+func startListener(t testing.TB, config Config, channels ...string) (*Listener, *testenv.Logs) {
 	t.Helper()
 	logs := &testenv.Logs{}
 	config.Logger = logs.Logger()
@@ -67,6 +68,9 @@ func startListener(t testing.TB, config Config) (*Listener, *testenv.Logs) {
 	}
 	l, err := New(config)
 	require.NoError(t, err)
+	for _, name := range channels {
+		attach(t, l, name)
+	}
 	run(t, l.Run)
 	t.Cleanup(func() {
 		if t.Failed() {

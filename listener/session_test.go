@@ -51,7 +51,7 @@ func TestSession_HalfOpenConnection(t *testing.T) {
 			t.Parallel()
 			url := pgtest.NewDatabase(t)
 			proxy := pgtest.Proxy(t, url)
-			l, _ := startListener(t, Config{URL: proxy.URL(url), PingInterval: 50 * time.Millisecond, PingTimeout: 500 * time.Millisecond})
+			l, _ := startListener(t, Config{URL: proxy.URL(url), PingInterval: 50 * time.Millisecond, PingTimeout: 500 * time.Millisecond}, "a")
 			r := attach(t, l, "a")
 			before := ensure(t, l, "a")
 			proxy.Blackhole(directions)
@@ -188,7 +188,7 @@ func TestSession_RecoversFromQueueBug(t *testing.T) {
 		}
 		return nil
 	}, nil)
-	l, logs := startListener(t, Config{URL: w.url(url), EnsureTimeout: 100 * time.Millisecond})
+	l, logs := startListener(t, Config{URL: w.url(url), EnsureTimeout: 100 * time.Millisecond}, "a")
 	startTime := time.Now()
 	require.ErrorIs(t, awaitEnsureError(t, l, "a", "58p01"), ErrNotListening)
 	testenv.Eventually(t, "another LISTEN", func() bool { return listens.Load() >= 2 })
@@ -233,7 +233,7 @@ func TestSession_InitialQueryErrors(t *testing.T) {
 		}
 		return nil
 	}, nil)
-	failing, _ := startListener(t, Config{URL: w.url(url), OriginSQL: "select 5", EnsureTimeout: 300 * time.Millisecond})
+	failing, _ := startListener(t, Config{URL: w.url(url), OriginSQL: "select 5", EnsureTimeout: 300 * time.Millisecond}, "a")
 	err = awaitEnsureError(t, failing, "a", "4711")
 	require.ErrorIs(t, err, ErrNotListening)
 	require.NotContains(t, err.Error(), "origin")

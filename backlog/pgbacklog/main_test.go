@@ -75,16 +75,16 @@ func requireCode(t *testing.T, err error, code string) {
 	require.True(t, hasCode(err, code), "got %v, want SQLSTATE %s", err, code)
 }
 
-// retryIfUnknown calls do with growing timeouts while it returns ErrOutcomeUnknown. That
-// is a legitimate result when a busy machine delays the server's response beyond the
-// margin before the deadline.
+// retryIfUnknown repeats do while it returns ErrOutcomeUnknown. That is a legitimate
+// result when a busy machine delays the server's response by more than maxMargin.
 func retryIfUnknown(timeout time.Duration, do func(timeout time.Duration) error) error {
+	start := time.Now()
 	for {
 		err := do(timeout)
-		if !errors.Is(err, backlog.ErrOutcomeUnknown) || timeout > 10*time.Second {
+		if !errors.Is(err, backlog.ErrOutcomeUnknown) || time.Since(start) > 2*testenv.Timeout {
 			return err
 		}
-		timeout += timeout / 2
+		timeout = max(timeout, time.Second) // long enough for the full margin
 	}
 }
 

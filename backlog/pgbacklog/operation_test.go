@@ -106,7 +106,9 @@ func TestOperation_RetryTimeout(t *testing.T) {
 	mustPublish(t, s, publication("locked", "0"))
 	lockStreams(t, external, "locked")
 	err := retryIfUnknown(time.Second, func(timeout time.Duration) error {
-		s := startStore(t, url, func(c *committerConfig) { c.RetryTimeout = timeout })
+		store := openStoreOn(t, Config{URL: url}, func(c *committerConfig) { c.RetryTimeout = timeout })
+		defer store.stop()
+		s := store.Store
 		done := runConcurrently(10, func(i int) error {
 			if i%2 == 0 {
 				return closeStream(context.Background(), s, "locked")

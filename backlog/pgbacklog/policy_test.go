@@ -336,7 +336,8 @@ func TestSetPolicy_RetryTimeout(t *testing.T) {
 	pgtest.Exec(t, app, "begin")
 	pgtest.Exec(t, app, "select fanfare.set_policy('app', false, 1)")
 	err := retryIfUnknown(500*time.Millisecond, func(timeout time.Duration) error {
-		s := startStore(t, s.url, func(c *committerConfig) { c.RetryTimeout = timeout })
+		s := openStoreOn(t, Config{URL: s.url}, func(c *committerConfig) { c.RetryTimeout = timeout })
+		defer s.stop()
 		done := runConcurrently(3, func(int) error {
 			return s.SetPolicy(t.Context(), backlog.Policy{Channel: "late", Backlog: new(uint64(1))})
 		})
