@@ -77,6 +77,23 @@ func (fx *fixture) subscribe(name backlog.StreamName, start Start) *subscriber {
 	return &subscriber{fixture: fx, name: name, sub: sub, subscribed: subscribed, position: subscribed.ResumeAfter}
 }
 
+// subscribeAsync subscribes in the background. The channel yields the subscriber, or
+// nil after reporting an error.
+func (fx *fixture) subscribeAsync(name backlog.StreamName, start Start) <-chan *subscriber {
+	result := make(chan *subscriber, 1)
+	go func() {
+		defer close(result)
+		ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
+		defer cancel()
+		sub, subscribed, err := subscribe(ctx, fx.hub, name, start)
+		if assert.NoError(fx.t, err) {
+			fx.t.Cleanup(sub.Close)
+			result <- &subscriber{fixture: fx, name: name, sub: sub, subscribed: subscribed, position: subscribed.ResumeAfter}
+		}
+	}()
+	return result
+}
+
 // subscribe opens a subscription and waits for Subscribed.
 func subscribe(ctx context.Context, h *Hub, name backlog.StreamName, start Start) (*Subscription, Subscribed, error) {
 	sub := h.Subscribe(name, start)

@@ -25,11 +25,7 @@ var overtakingReads = map[string]func(fx *fixture, name backlog.StreamName) (aft
 		return func() {}
 	},
 	"new subscription": func(fx *fixture, name backlog.StreamName) func() {
-		done := make(chan *subscriber, 1)
-		go func() {
-			defer close(done)
-			done <- fx.subscribe(name, After(backlog.Position{Epoch: 1, Sequence: 7777}))
-		}()
+		done := fx.subscribeAsync(name, After(backlog.Position{Epoch: 1, Sequence: 7777}))
 		return func() {
 			for s := range done {
 				s.nextNotice()
@@ -437,11 +433,7 @@ func TestDeferredPlacement_WaitsForTail(t *testing.T) {
 					fx.publishEphemerals(orders, 1, 1)
 					fx.publishMany(orders, 40, 5)
 					startedAt := time.Now()
-					result := make(chan *subscriber, 1)
-					go func() {
-						defer close(result)
-						result <- fx.subscribe(orders, c.start(fx.store.head(orders)))
-					}()
+					result := fx.subscribeAsync(orders, c.start(fx.store.head(orders)))
 					synctest.Wait()
 					running.expectIdle()
 					require.Empty(t, result, "placement must wait for the announcements")
@@ -449,10 +441,8 @@ func TestDeferredPlacement_WaitsForTail(t *testing.T) {
 						fx.bus.queued = nil
 					}
 					fx.bus.release(false)
-					s, ok := <-result
-					if !ok {
-						return // the goroutine already failed the test
-					}
+					s := <-result
+					require.NotNil(t, s)
 					d := time.Since(startedAt)
 					require.Equal(t, d > 0, lost)
 					require.LessOrEqual(t, d, announceGrace+2*graceTick)

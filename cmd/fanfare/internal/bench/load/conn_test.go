@@ -112,23 +112,14 @@ func live(channel string) *fanfarev1.SubscribeRequest {
 	return &fanfarev1.SubscribeRequest{Channel: channel, Start: &fanfarev1.SubscribeRequest_Live{Live: true}}
 }
 
-func encode(t *testing.T, m proto.Message) []byte {
-	t.Helper()
-	b, err := proto.Marshal(m)
-	require.NoError(t, err)
-	return b
-}
-
-// publish publishes a frame and returns its sequence.
-func publish(t *testing.T, c *Conn, frame *fanfarev1.FrameInput) uint64 {
+// publish publishes a frame. It may be called from any goroutine.
+func publish(t *testing.T, c *Conn, frame *fanfarev1.FrameInput) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
-	b, err := c.Call(ctx, fanfarev1.FanfareService_Publish_FullMethodName, encode(t, &fanfarev1.PublishRequest{Frame: frame}))
-	require.NoError(t, err)
-	var ack fanfarev1.PublishResponse
-	require.NoError(t, proto.Unmarshal(b, &ack))
-	return ack.GetPosition().GetSequence()
+	b, err := c.Call(ctx, fanfarev1.FanfareService_Publish_FullMethodName, marshal(&fanfarev1.PublishRequest{Frame: frame}))
+	assert.NoError(t, err)
+	assert.NoError(t, proto.Unmarshal(b, new(fanfarev1.PublishResponse)))
 }
 
 func TestSubscribe_DurableAndEphemeralFrames(t *testing.T) {
@@ -226,7 +217,7 @@ func TestSubscribeStalled_RequiresWindow(t *testing.T) {
 
 func TestConn_ReturnsServerStatus(t *testing.T) {
 	c := connect(t, startReplica(t).Addr, Options{})
-	_, err := c.Call(t.Context(), fanfarev1.FanfareService_Publish_FullMethodName, encode(t, &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{}}))
+	_, err := c.Call(t.Context(), fanfarev1.FanfareService_Publish_FullMethodName, marshal(&fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{}}))
 	s := status.Convert(err)
 	require.Equal(t, codes.InvalidArgument, s.Code())
 	require.NotZero(t, len(s.Details()))
