@@ -126,15 +126,6 @@ func (p *publisher) publishAndDrain(ctx context.Context, publish func(context.Co
 	return nil
 }
 
-func (a *subscriberPool) size() (n int) {
-	for _, pc := range a.conns {
-		if pc != nil {
-			n += len(pc.subscribers)
-		}
-	}
-	return n
-}
-
 // flood publishes as fast as the gate allows.
 func (p *publisher) flood(ctx context.Context, duration time.Duration) error {
 	end := time.Now().Add(duration)

@@ -475,3 +475,12 @@ func (m *replayMember) End(err error) {
 func unexpectedEnd(err error) error {
 	return fmt.Errorf("subscription ended unexpectedly: %w", cmp.Or(err, io.EOF))
 }
+
+func (pool *subscriberPool) size() (n int) {
+	for _, pc := range pool.conns {
+		if pc != nil {
+			n += len(pc.subscribers)
+		}
+	}
+	return n
+}
