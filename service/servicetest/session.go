@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/protoadapt"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service"
 )
 
 // sessionCredit is each subscription's flow-control credit in bytes.
@@ -216,7 +217,7 @@ func toSubscribeResponse(response *fanfarev1.SessionResponse) *fanfarev1.Subscri
 
 // statusError converts an in-band error to the equivalent gRPC status error.
 func statusError(e *fanfarev1.Error) error {
-	info := &errdetails.ErrorInfo{Domain: "fanfare.dev", Reason: strings.TrimPrefix(e.GetReason().String(), "ERROR_REASON_")}
+	info := &errdetails.ErrorInfo{Domain: service.ErrorDomain, Reason: strings.TrimPrefix(e.GetReason().String(), "ERROR_REASON_")}
 	if p := e.GetPosition(); p != nil {
 		info.Metadata = map[string]string{"position": positionOf(p).String()}
 	}
