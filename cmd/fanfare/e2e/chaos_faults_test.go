@@ -89,7 +89,10 @@ func planRound(rng *rand.Rand, length time.Duration) chaosRound {
 	kinds := faultKinds()
 	rng.Shuffle(len(kinds), func(i, j int) { kinds[i], kinds[j] = kinds[j], kinds[i] })
 	for _, kind := range kinds {
-		r.faults = append(r.faults, planFault(rng, kind, length))
+		f := planFault(rng, kind, length)
+		// Shorten long faults in campaigns under a minute, which would otherwise overrun.
+		f.duration = min(f.duration, length/5)
+		r.faults = append(r.faults, f)
 	}
 	slices.SortStableFunc(r.faults, func(a, b chaosFault) int { return int(a.at - b.at) })
 	for _, kind := range isolationKinds() {

@@ -44,6 +44,8 @@ type ServeConfig struct {
 	// It overrides Service.DrainDelay.
 	DrainDelay time.Duration
 
+	// Service must set MaxSubscriptions and MaxSessionSubscriptions, which also limit the
+	// gateway.
 	Service service.Config
 	Gateway gateway.Config
 

@@ -42,7 +42,7 @@ type authOptions struct {
 
 func (o *authOptions) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
-	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "require JWTs signed with the HMAC secret in the file `[KID=]PATH` (repeatable)")
+	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "require JWTs signed with the HMAC secret in the file `[KID=]PATH`, where KID is a key ID (repeatable)")
 	f.StringArrayVar(&o.publicKeyFiles, "jwt-public-key-file", nil, "require JWTs verified by a PEM public key in the file `[KID=]PATH` (repeatable)")
 	f.StringVar(&o.jwksURL, "jwt-jwks-url", "", "require JWTs verified by the JWKS at this `URL` (https, or http on loopback)")
 	f.StringVar(&o.issuer, "jwt-issuer", "", "required iss claim (default: any)")
@@ -176,7 +176,7 @@ type fileState struct {
 
 func (t *clientToken) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
-	f.StringVar(&t.file, tokenFileFlag, "", "`PATH` of a bearer token, reread when it changes (or set FANFARE_TOKEN)")
+	f.StringVar(&t.file, tokenFileFlag, "", "read the bearer token from `PATH`, reloading it on change (or set FANFARE_TOKEN)")
 	f.StringVar(&t.fixed, tokenFlag, "", "bearer token; accepted only from the environment")
 	_ = f.MarkHidden(tokenFlag) // fails only for an unknown flag
 }

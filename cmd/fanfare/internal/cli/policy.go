@@ -306,12 +306,12 @@ func (b *boundFlags) apply(cmd *cobra.Command, policy *backlog.Policy) error {
 		if text == anyWord {
 			text = "0"
 		}
-		if policy.RetentionAge, err = parseAge("retention-age", text, anyWord+" or "+inheritWord); err != nil {
+		if policy.RetentionAge, err = parseAge("retention-age", text, `"any" or "inherit"`); err != nil {
 			return err
 		}
 	}
 	if f.Changed("stream-retention") {
-		if policy.StreamRetention, err = parseAge("stream-retention", b.streamRetention, inheritWord); err != nil {
+		if policy.StreamRetention, err = parseAge("stream-retention", b.streamRetention, `or "inherit"`); err != nil {
 			return err
 		}
 	}
@@ -530,7 +530,7 @@ func parseBacklog(text string) (*uint64, error) {
 		return nil, usagef("--backlog must be below 2^63")
 	}
 	if err != nil {
-		return nil, usagef("--backlog must be a number of frames or %s, got %q", inheritWord, text)
+		return nil, usagef("--backlog must be a number of frames or %q, got %q", inheritWord, text)
 	}
 	return &n, nil
 }
@@ -543,7 +543,7 @@ func parseAge(flag, text, keywords string) (*time.Duration, error) {
 	}
 	d, err := parseDuration(text)
 	if err != nil {
-		return nil, usagef("--%s must be a duration (such as 90m or 7d) or %s, got %q", flag, keywords, text)
+		return nil, usagef("--%s must be a duration (such as 90m or 7d), %s, got %q", flag, keywords, text)
 	}
 	return &d, nil
 }

@@ -162,7 +162,6 @@ func parseHeaders(entries []string) (map[string]string, error) {
 	return headers, nil
 }
 
-// publishOne publishes one frame and prints its position.
 func (p *program) publishOne(ctx context.Context, o *publishOptions, cmd *cobra.Command, frame *fanfarev1.FrameInput) error {
 	var err error
 	if frame.Payload, err = p.payload(ctx, o, cmd); err != nil {
