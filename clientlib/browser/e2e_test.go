@@ -550,6 +550,7 @@ func TestSubscribe_RenewsSignedURLBeforeExpiry(t *testing.T) {
 	awaitLast(page, "one")
 	want := []string{"one"}
 	testenv.Eventually(t, "the renewed connection", func() bool {
+		time.Sleep(50 * time.Millisecond) // pace the traffic
 		renewed := browsertest.Eval[bool](page, `events.filter((line) => line === "open").length > 1`)
 		payload := fmt.Sprint(len(want))
 		want = append(want, payload)
@@ -627,7 +628,7 @@ func TestSubscribe_CrossOrigin(t *testing.T) {
 func TestEventSource_ThirtyStreamsOverHTTP2(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, func(o *options) { o.tls = true })
-	page := open(t, f.url, browsertest.IgnoreCertErrors)
+	page := open(t, f.url)
 	page.Run(openEventSources(30))
 	page.Wait("all streams", `sources.every((source) => source.readyState === EventSource.OPEN)`, "sources.map((source) => source.readyState)")
 	require.Equal(t, "h2", browsertest.Eval[string](page, `fetch("/").then(() => performance.getEntriesByType("navigation")[0].nextHopProtocol)`))
@@ -727,9 +728,9 @@ func TestREADME_ExamplesRun(t *testing.T) {
 			fmt.Fprint(w, `<!doctype html><link rel="icon" href="data:,"><script>shown = []; show = ({text}) => shown.push(text)</script><body>`, code)
 		})
 	}
-	chromium := browsertest.Start(t)
+	page := browsertest.Start(t).Blank()
 	for i, block := range examples {
-		page := chromium.Open(fmt.Sprintf("%s/example/%d", f.url, i))
+		page.Navigate(fmt.Sprintf("%s/example/%d", f.url, i))
 		if strings.Contains(block[2], "publish(") {
 			page.Wait(fmt.Sprintf("example %d to publish", i), "window.published")
 			got, next := browsertest.Eval[string](page, "published.position"), f.publish("{}")
@@ -739,7 +740,6 @@ func TestREADME_ExamplesRun(t *testing.T) {
 			f.publish(`{"text": "three"}`)
 			page.Wait(fmt.Sprintf("example %d to show the last frame", i), `shown.at(-1) === "three"`, "shown")
 		}
-		page.Close()
 	}
 }
 

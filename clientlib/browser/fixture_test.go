@@ -112,9 +112,9 @@ func newClient(t testing.TB, target string) *clientlib.Client {
 }
 
 // open loads the test page in a new browser profile.
-func open(t testing.TB, url string, options ...browsertest.Option) *browsertest.Page {
+func open(t testing.TB, url string) *browsertest.Page {
 	t.Helper()
-	page := browsertest.Start(t, options...).Open(url)
+	page := browsertest.Start(t).Open(url)
 	page.Wait("the module", "window.ready")
 	return page
 }

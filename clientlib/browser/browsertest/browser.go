@@ -10,7 +10,6 @@ package browsertest
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -18,6 +17,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/chromedp/cdproto/cdp"
+	"github.com/chromedp/cdproto/target"
 	"github.com/chromedp/chromedp"
 	"github.com/stretchr/testify/require"
 )
@@ -29,40 +30,45 @@ type Browser struct {
 	newTab func() (context.Context, context.CancelFunc)
 }
 
-// Option changes how [Start] starts Chromium.
-type Option func() []chromedp.ExecAllocatorOption
-
-// IgnoreCertErrors is an [Option] that accepts self-signed certificates, such as
-// httptest's.
-func IgnoreCertErrors() []chromedp.ExecAllocatorOption {
-	return []chromedp.ExecAllocatorOption{chromedp.IgnoreCertErrors}
+// chromium is the process that all tests of a package share.
+var chromium struct {
+	once sync.Once
+	ctx  context.Context
+	err  error
+	kill context.CancelFunc // nil until Chromium has started
 }
 
-// Start returns a browser with an empty profile, and closes it when the test ends. Under
-// [Run], calls without options share one Chromium process.
-func Start(t testing.TB, options ...Option) *Browser {
-	t.Helper()
-	if len(options) == 0 && shared.enabled() {
-		profile, closeProfile, err := shared.profile()
-		require.NoError(t, err)
-		t.Cleanup(closeProfile)
-		return newBrowser(t, profile)
+// Run runs a package's tests and then stops Chromium. Call it from TestMain in every
+// package that uses [Start]. m is a *testing.M or a wrapper around one.
+func Run(m interface{ Run() int }) int {
+	code := m.Run()
+	if chromium.kill != nil {
+		ctx, cancel := context.WithTimeout(chromium.ctx, 10*time.Second)
+		defer cancel()
+		_ = chromedp.Cancel(ctx) // try a graceful exit first
+		chromium.kill()
 	}
-	ctx, shutdown, err := launch(options)
-	require.NoError(t, err)
-	t.Cleanup(func() {
-		if err := shutdown(); err != nil {
-			t.Logf("Chromium had to be killed: %v", err)
-		}
-	})
-	return newBrowser(t, ctx)
+	return code
 }
 
-func newBrowser(t testing.TB, ctx context.Context) *Browser {
+// Start returns a browser with an empty profile, which is discarded when the test ends.
+// The first call launches Chromium.
+func Start(t testing.TB) *Browser {
 	t.Helper()
-	// chromedp ties the window's lifetime to the first context used, so set no deadline.
-	require.NoError(t, chromedp.Do(ctx), "open window")
-	return &Browser{t: t, newTab: func() (context.Context, context.CancelFunc) { return chromedp.NewContext(ctx) }}
+	chromium.once.Do(func() { chromium.ctx, chromium.kill, chromium.err = launch() })
+	require.NoError(t, chromium.err)
+
+	// chromedp.WithNewBrowserContext would also open a window, which is expensive.
+	ctx, conn := chromium.ctx, chromedp.FromContext(chromium.ctx).Browser
+	profile, err := cdp.Call(ctx, conn, target.CreateBrowserContext, target.CreateBrowserContextParams{})
+	require.NoError(t, err)
+	id := profile.BrowserContextID
+	t.Cleanup(func() {
+		_, _ = cdp.Call(ctx, conn, target.DisposeBrowserContext, target.DisposeBrowserContextParams{BrowserContextID: id})
+	})
+	return &Browser{t: t, newTab: func() (context.Context, context.CancelFunc) {
+		return chromedp.NewContext(ctx, chromedp.WithExistingBrowserContext(id))
+	}}
 }
 
 func findChromium() (string, error) {
@@ -78,8 +84,8 @@ func findChromium() (string, error) {
 	return "", fmt.Errorf(`browser not found (tried %q); run "apt-get install chromium" or "brew install --cask google-chrome", or set FANFARE_TEST_CHROMIUM`, names)
 }
 
-// launch starts Chromium and returns its context and a function that shuts it down.
-func launch(options []Option) (_ context.Context, shutdown func() error, _ error) {
+// launch starts Chromium and returns its context and a function that kills it.
+func launch() (context.Context, context.CancelFunc, error) {
 	binary, err := findChromium()
 	if err != nil {
 		return nil, nil, err
@@ -87,6 +93,12 @@ func launch(options []Option) (_ context.Context, shutdown func() error, _ error
 	settings := []chromedp.ExecAllocatorOption{
 		chromedp.ExecPath(binary),
 		chromedp.Headless, chromedp.NoSandbox, chromedp.DisableGPU, chromedp.NoFirstRun,
+		chromedp.IgnoreCertErrors, // httptest's certificates are self-signed
+		// These features start extra renderer processes for every window.
+		chromedp.Flag("disable-features", "WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup,"+
+			"PreloadTopChromeWebUI,InitialWebUI,WebUIReloadButton,SpareRendererForSitePerProcess"),
+		chromedp.Flag("disable-extensions", true),
+		chromedp.Flag("disable-component-extensions-with-background-pages", true),
 		chromedp.Flag("disable-background-networking", true),
 		chromedp.Flag("disable-component-update", true),
 		chromedp.Flag("disable-quic", true),
@@ -98,24 +110,13 @@ func launch(options []Option) (_ context.Context, shutdown func() error, _ error
 		chromedp.Flag("hide-scrollbars", true),
 		chromedp.WindowSize(1280, 800),
 	}
-	for _, option := range options {
-		settings = append(settings, option()...)
-	}
-	allocator, free := chromedp.NewExecAllocator(context.Background(), settings...)
+	allocator, kill := chromedp.NewExecAllocator(context.Background(), settings...)
 	ctx, _ := chromedp.NewContext(allocator, chromedp.WithErrorf(func(string, ...any) {}))
 	if err := chromedp.Do(ctx); err != nil {
-		free()
+		kill()
 		return nil, nil, fmt.Errorf("starting %s: %w", binary, err)
 	}
-	return ctx, func() error {
-		defer free()
-		withTimeout, stop := context.WithTimeout(ctx, 10*time.Second)
-		defer stop()
-		if err := chromedp.Cancel(withTimeout); !errors.Is(err, context.Canceled) {
-			return err
-		}
-		return nil
-	}, nil
+	return ctx, kill, nil
 }
 
 // Open opens a page in a new window and waits until it is loaded.
@@ -130,71 +131,4 @@ func (b *Browser) Open(url string) *Page {
 func (b *Browser) Blank() *Page {
 	b.t.Helper()
 	return newPage(b)
-}
-
-// sharedChromium is the lazily started process that a package's tests share.
-type sharedChromium struct {
-	mu sync.Mutex // guards the fields below
-	// running is true while Run runs the tests.
-	running bool
-	// newProfile opens an isolated profile. It is nil while Chromium is not running.
-	newProfile func() (context.Context, context.CancelFunc)
-	exited     <-chan struct{} // closed when Chromium exits
-	shutdown   func() error
-}
-
-var shared sharedChromium
-
-// Run runs a package's tests from TestMain with one shared Chromium process, which
-// starts on first use. m is a *testing.M or a wrapper around one.
-func Run(m interface{ Run() int }) int {
-	shared.setRunning(true)
-	code := m.Run()
-	if err := shared.setRunning(false); err != nil {
-		fmt.Fprintf(os.Stderr, "Chromium had to be killed: %v\n", err)
-	}
-	return code
-}
-
-func (s *sharedChromium) setRunning(running bool) error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.running = running
-	if running || s.newProfile == nil {
-		return nil
-	}
-	s.newProfile = nil
-	return s.shutdown()
-}
-
-func (s *sharedChromium) enabled() bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.running
-}
-
-// profile opens an isolated profile, restarting Chromium if it has crashed.
-func (s *sharedChromium) profile() (context.Context, context.CancelFunc, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.newProfile != nil {
-		select {
-		case <-s.exited:
-			_ = s.shutdown() // release the crashed process's resources
-			s.newProfile = nil
-		default:
-		}
-	}
-	if s.newProfile == nil {
-		ctx, shutdown, err := launch(nil)
-		if err != nil {
-			return nil, nil, err
-		}
-		s.exited, s.shutdown = ctx.Done(), shutdown
-		s.newProfile = func() (context.Context, context.CancelFunc) {
-			return chromedp.NewContext(ctx, chromedp.WithNewBrowserContext())
-		}
-	}
-	ctx, closeProfile := s.newProfile()
-	return ctx, closeProfile, nil
 }

@@ -118,7 +118,7 @@ func evaluate[T any](p *Page, expression string) (T, error) {
 func (p *Page) Wait(description, expression string, diagnostics ...string) {
 	p.t.Helper()
 	deadline := time.Now().Add(testenv.Timeout)
-	tick := time.NewTicker(20 * time.Millisecond)
+	tick := time.NewTicker(50 * time.Millisecond)
 	defer tick.Stop()
 	for {
 		// Evaluation fails during navigation, so errors are retried.

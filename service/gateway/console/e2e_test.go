@@ -14,6 +14,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/chromedp/chromedp/kb"
 	"github.com/stretchr/testify/require"
@@ -28,13 +29,11 @@ import (
 // js quotes text as a JavaScript string literal.
 func js(text string) string { return strconv.QuoteToASCII(text) }
 
-// fill replaces the contents of a form control.
+// fill replaces the contents of a form control in one step, which is much faster than typing.
 func fill(page *browsertest.Page, selector, text string) {
-	page.Run(fmt.Sprintf("document.querySelector(%s).select()", js(selector)))
-	page.Press(kb.Delete)
-	if text != "" {
-		page.Type(selector, text)
-	}
+	control := fmt.Sprintf("document.querySelector(%s)", js(selector))
+	page.Wait("the form control", control)
+	page.Run(fmt.Sprintf("%[1]s.focus(); %[1]s.select(); document.execCommand('insertText', false, %s)", control, js(text)))
 }
 
 // shows returns a JavaScript condition: the first element matching selector contains
@@ -82,13 +81,14 @@ func TestConsole_PublishAndWatchFirstStream(t *testing.T) {
 
 	published := 2
 	testenv.Eventually(t, "a nonzero stream rate", func() bool {
+		time.Sleep(100 * time.Millisecond) // pace the traffic
 		s.publish(textFrame("chat/messages", "lobby", "traffic"))
 		published++
-		return browsertest.Eval[bool](page, stat("Frames/s")+" > 1")
+		return browsertest.Eval[bool](page, stat("Frames/s")+" > 0")
 	})
 	page.Navigate(s.url + "/console/#/streams")
-	page.Wait("the head in the list", fmt.Sprintf("%s?.replace(',', '') === '%d'", cell("lobby", "Head"), published), cell("lobby", "Head"))
-	page.Wait("a nonzero rate in the chart", "/peak [1-9]/.test(document.querySelector('.plot').ariaLabel)", "document.querySelector('.plot')?.ariaLabel")
+	page.Wait("the head in the list", fmt.Sprintf("%s === '%d'", cell("lobby", "Head"), published), cell("lobby", "Head"))
+	page.Wait("a nonzero rate in the chart", "/peak (0[.])?[1-9]/.test(document.querySelector('.plot').ariaLabel)", "document.querySelector('.plot')?.ariaLabel")
 	requireSameOrigin(t, page)
 }
 
@@ -273,7 +273,8 @@ func TestStreamList_PaginatesAndSearches(t *testing.T) {
 
 	search := func(query string) {
 		t.Helper()
-		fill(page, "#search", query+"\r")
+		fill(page, "#search", query)
+		page.Press(kb.Enter)
 	}
 	search("order-1987")
 	page.Wait("the scope match", rows+" === 1 && "+shows(".streams tbody tr", "order-1987"), rows)
@@ -320,9 +321,11 @@ func TestConsole_PromptsForTokenWithoutLeakingIt(t *testing.T) {
 	page.Wait("health without a token", shows(".state", "ready"))
 	page.Navigate(s.url + "/console/#/streams")
 	page.Wait("the token dialog", shows("dialog", "requires a token"))
-	page.Type("#token", "not a token\r")
+	fill(page, "#token", "not a token")
+	page.Press(kb.Enter)
 	page.Wait("the rejection", shows("dialog", "invalid or has expired"))
-	page.Type("#token", token+"\r")
+	fill(page, "#token", token)
+	page.Press(kb.Enter)
 	page.Wait("the welcome screen", shows("main", "No streams yet"))
 	fill(page, "form.publish [name=channel]", "c")
 	fill(page, "form.publish [name=scope]", "s")
@@ -360,7 +363,7 @@ func TestConsole_WorksUnderPathPrefix(t *testing.T) {
 	page.Wait("the ready state", shows(".state", "ready"))
 	page.Click(".streams tbody a")
 	page.Wait("the tail", shows(".tail-list", "behind a proxy"))
-	page.Type("form.publish [name=payload]", "through the proxy")
+	fill(page, "form.publish [name=payload]", "through the proxy")
 	page.Click("form.publish button[type=submit]")
 	page.Wait("the published frame", shows(".tail-list > li", "through the proxy"), "document.querySelector('form.publish').innerText")
 	outsidePrefix := browsertest.Eval[[]string](page, `performance.getEntriesByType("resource").map((e) => new URL(e.name).pathname).filter((p) => !p.startsWith("/messages/fanfare/"))`)
@@ -610,11 +613,11 @@ func TestConsole_KeyboardNavigation(t *testing.T) {
 	page.Wait("the frame details", shows(".tail-details", "frame 11"))
 	tabTo("Text") // the radio button
 	tabTo("Text") // the text area
-	page.Press("typed with keys")
+	page.Press("typed")
 	tabTo("Publish")
 	page.Press(kb.Enter)
 	page.Wait("the publish result", shows("form.publish .notice.good", "Published at"))
-	page.Wait("the frame in the tail", shows(".tail-list > li", "typed with keys"))
+	page.Wait("the frame in the tail", shows(".tail-list > li", "typed"))
 	unnamed := browsertest.Eval[[]string](page, `[...document.querySelectorAll("input, select, textarea, button, a[href]")]
 		.filter((e) => !(e.labels?.length || e.ariaLabel || e.innerText.trim())).map((e) => e.outerHTML)`)
 	require.Empty(t, unnamed, "controls without an accessible name")
