@@ -177,7 +177,7 @@ func TestBus_ReportsPossibleLoss(t *testing.T) {
 				synctest.Wait()
 				// The position of Resync in the trace is not deterministic.
 				got := strings.ReplaceAll(o.sink.trace(), " resync", "")
-				require.Equal(t, test.want, got, test.want)
+				require.Equal(t, test.want, got)
 				wantResync := test.want == resync && name != "nothing"
 				s := o.bus.Stats()
 				if test.want == resync {

@@ -212,7 +212,7 @@ func checkModelStream(t *testing.T, scope string, submitted, stored []string, ou
 		_, twice := at[payload]
 		assert.False(t, twice, payload)
 		at[payload] = uint64(i + 1)
-		assert.GreaterOrEqual(t, payload, last, payload)
+		assert.GreaterOrEqual(t, payload, last)
 		last = payload
 	}
 	for _, payload := range submitted {

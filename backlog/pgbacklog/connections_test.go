@@ -55,7 +55,7 @@ func TestOpen_WarnsAboutConnectionLimits(t *testing.T) {
 		s.Close()
 		require.Equal(t, step.want != nil, strings.Contains(log.String(), "connections"))
 		for _, part := range step.want {
-			require.Contains(t, log.String(), part, part)
+			require.Contains(t, log.String(), part)
 		}
 	}
 }

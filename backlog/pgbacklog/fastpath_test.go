@@ -79,7 +79,7 @@ func TestFastPath_MixedStreamStates(t *testing.T) {
 		if a.Kind == backlog.AnnouncePointer {
 			id := pgtest.Query[string](t, admin, `select f.id::text from fanfare.channel_frames f join fanfare.streams s using (stream_id) where s.scope = $1 and f.sequence = $2`,
 				a.Stream.Scope, int64(f.Position.Sequence))
-			require.Equal(t, id, a.RowID, a.RowID)
+			require.Equal(t, id, a.RowID)
 			require.Equal(t, got[string(large.Payload)].position, f.Position, a.RowID)
 			continue
 		}
@@ -104,7 +104,7 @@ func requireConsistentStreams(t *testing.T, admin *pgx.Conn) {
 		  left join lateral (select max(f.sequence) as head, sum(f.size) as bytes, count(*) from fanfare.channel_frames f
 		                      where f.stream_id = s.stream_id and f.sequence > s.floor) f on true
 		 where (s.head, s.stored_bytes, s.head - s.floor) is distinct from (f.head, f.bytes, f.count)
-		    or s.head_origin <> (select origin from fanfare.announcing)`)
+		    or s.head_origin <> (select origin from fanfare.announcement_config)`)
 	assert.Empty(t, wrong)
 }
 
@@ -138,7 +138,7 @@ func TestFastPath_SingleFrame(t *testing.T) {
 			continue
 		}
 		a := announced(t, conn, 1)[0]
-		require.Equal(t, c.scope, a.Stream.Scope, c.scope)
+		require.Equal(t, c.scope, a.Stream.Scope)
 		require.Equal(t, r.position, a.Frame.Position, c.scope)
 		require.Equal(t, len(c.payload) > 4096, a.RowID != "", c.scope)
 	}

@@ -257,7 +257,7 @@ func TestOpen_SetsDefaultBacklog(t *testing.T) {
 		if step.logged {
 			require.Contains(t, log, fmt.Sprint("backlog=", *step.backlog))
 		}
-		require.Equal(t, step.want, stored(), step.want)
+		require.Equal(t, step.want, stored())
 	}
 
 	execute(t, u, "truncate fanfare.policies; insert into fanfare.policies select n::text, false, 1 from generate_series(1, 1000) n")

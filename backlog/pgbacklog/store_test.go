@@ -25,7 +25,7 @@ import (
 func requireErrorContains(t *testing.T, err error, parts ...string) {
 	t.Helper()
 	for _, part := range parts {
-		assert.ErrorContains(t, err, part, part)
+		assert.ErrorContains(t, err, part)
 	}
 }
 
@@ -223,7 +223,7 @@ func TestServerInfo_Validate(t *testing.T) {
 			t.Errorf("%+v: %v", s, err)
 		}
 		require.Equal(t, log.String() == "", tt.warning == "", tt.warning)
-		require.Contains(t, log.String(), tt.warning, tt.warning)
+		require.Contains(t, log.String(), tt.warning)
 	}
 }
 

@@ -22,7 +22,7 @@ func (fx *fixture) muteAnnouncements() (restore func()) {
 	conn := fx.dialSQL()
 	pgtest.Exec(fx.t, conn, `alter function fanfare._announce(text[], bigint) rename to _announce_muted;
 		create function fanfare._announce(p_entries text[], p_origin bigint) returns int language sql as 'select 0';
-		delete from fanfare.announcing -- disables the fast path, which does not call _announce`)
+		delete from fanfare.announcement_config -- disables the fast path, which does not call _announce`)
 	return func() {
 		pgtest.Exec(fx.t, conn, `drop function fanfare._announce(text[], bigint);
 			alter function fanfare._announce_muted(text[], bigint) rename to _announce;

@@ -152,7 +152,7 @@ $$;
 --
 -- origin is cached because computing it reads the control file, which costs more than a
 -- publish. It is valid while started and timeline match the server.
-create table announcing (
+create table announcement_config (
   only_row       boolean     primary key default true check (only_row),
   notify_channel text        collate "C" not null,
   inline_bytes   int         not null,
@@ -168,7 +168,7 @@ create table announcing (
 create function _refresh_announcement_config() returns trigger
 language plpgsql security definer set search_path from current as $$
 begin
-  insert into announcing as a (notify_channel, inline_bytes, prefix, inner_prefix, outer_pad)
+  insert into announcement_config as a (notify_channel, inline_bytes, prefix, inner_prefix, outer_pad)
   select g.notify_channel, g.inline_bytes, p.prefix, k.inner_pad || convert_to(p.prefix, 'UTF8'), k.outer_pad
     from settings g, announcement_keys k, concat(E'F1\t', k.key_id, E'\t') p(prefix)
    order by k.key_id desc limit 1
@@ -176,12 +176,12 @@ begin
     set notify_channel = excluded.notify_channel, inline_bytes = excluded.inline_bytes, prefix = excluded.prefix,
         inner_prefix = excluded.inner_prefix, outer_pad = excluded.outer_pad;
   -- Without a key nothing can be announced, and publishing fails.
-  delete from announcing where not exists (select from settings) or not exists (select from announcement_keys);
+  delete from announcement_config where not exists (select from settings) or not exists (select from announcement_keys);
   return null;
 end $$;
 -- +goose StatementEnd
-create trigger announcing after insert or update or delete on settings for each statement execute function _refresh_announcement_config();
-create trigger announcing after insert or update or delete on announcement_keys for each statement execute function _refresh_announcement_config();
+create trigger announcement_config after insert or update or delete on settings for each statement execute function _refresh_announcement_config();
+create trigger announcement_config after insert or update or delete on announcement_keys for each statement execute function _refresh_announcement_config();
 update settings set notify_channel = notify_channel; -- fires the trigger to create the row
 
 -- Ephemeral publishes refresh streams.updated at most once per this interval, to avoid
@@ -199,7 +199,7 @@ declare
   v_timeline text := case when pg_is_in_recovery() then 'recovery' else substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) end;
   v_origin   bigint;
 begin
-  select a.origin into v_origin from announcing a where a.started = pg_postmaster_start_time() and a.timeline = v_timeline;
+  select a.origin into v_origin from announcement_config a where a.started = pg_postmaster_start_time() and a.timeline = v_timeline;
   if not found then
     select ('x' || encode(substr(sha256(convert_to(
               c.system_identifier || ' ' || v_timeline || ' ' || extract(epoch from pg_postmaster_start_time()), 'UTF8')),
@@ -227,11 +227,11 @@ declare
   v_timeline text := substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8);
   v_origin   bigint := _server_origin();
 begin
-  if exists (select from announcing a where a.origin = v_origin and a.started = pg_postmaster_start_time() and a.timeline = v_timeline) then
+  if exists (select from announcement_config a where a.origin = v_origin and a.started = pg_postmaster_start_time() and a.timeline = v_timeline) then
     return v_origin;
   end if;
   perform _pin_settings(800); -- another replica may be doing the same
-  update announcing set started = pg_postmaster_start_time(), timeline = v_timeline, origin = v_origin;
+  update announcement_config set started = pg_postmaster_start_time(), timeline = v_timeline, origin = v_origin;
   return v_origin;
 end $$;
 -- +goose StatementEnd
@@ -268,7 +268,7 @@ declare
 begin
   if p_entries is null then return 0; end if;
   select a.notify_channel, a.prefix, a.inner_prefix, a.outer_pad, (select max(octet_length(e.entry)) + 1 from unnest(p_entries) e(entry))
-    into strict v_channel, v_prefix, v_inner, v_outer, v_longest from announcing a;
+    into strict v_channel, v_prefix, v_inner, v_outer, v_longest from announcement_config a;
   v_index := coalesce(nullif(current_setting('fanfare.envelopes', true), ''), '0')::bigint;
   v_head := concat_ws(E'\t', p_origin, pg_backend_pid(), pg_current_xact_id(), '');
   -- 65: digest and tab.
@@ -600,7 +600,7 @@ declare
 begin
   loop
     if p_mode = 'batch' then
-      select t.ctid, t.stream_id, t.epoch, t.head, t.head_origin, t.closed, t.ephemeral, t.stored_bytes, t.updated, (select a.inline_bytes from announcing a)
+      select t.ctid, t.stream_id, t.epoch, t.head, t.head_origin, t.closed, t.ephemeral, t.stored_bytes, t.updated, (select a.inline_bytes from announcement_config a)
         into v_tid, v_stream, v_epoch, v_head, v_head_origin, v_closed, v_ephemeral, v_bytes, v_updated, v_inline
         from streams t where t.channel = p_channel and t.scope = p_scope for no key update skip locked;
       exit when found;
@@ -609,7 +609,7 @@ begin
         return;
       end if;
     else
-      select t.ctid, t.stream_id, t.epoch, t.head, t.head_origin, t.closed, t.ephemeral, t.stored_bytes, t.updated, (select a.inline_bytes from announcing a)
+      select t.ctid, t.stream_id, t.epoch, t.head, t.head_origin, t.closed, t.ephemeral, t.stored_bytes, t.updated, (select a.inline_bytes from announcement_config a)
         into v_tid, v_stream, v_epoch, v_head, v_head_origin, v_closed, v_ephemeral, v_bytes, v_updated, v_inline
         from streams t where t.channel = p_channel and t.scope = p_scope for no key update;
       exit when found;
@@ -876,7 +876,7 @@ begin
                                               e.content_type, e.event_type, e.headers, e.payload) end order by e.ord), v_origin)
      from unnest(status, i_row, _publish.epoch, _publish.sequence, p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers)
           with ordinality e(status, r, epoch, sequence, channel, scope, payload, content_type, event_type, headers, ord)
-    cross join announcing a
+    cross join announcement_config a
     where e.status in (0, 6);
 end $$;
 -- +goose StatementEnd
@@ -923,7 +923,7 @@ begin
   with s as (
     update streams t
        set head = t.head + 1, head_origin = a.origin, stored_bytes = t.stored_bytes + octet_length(p_payload), updated = clock_timestamp()
-      from announcing a
+      from announcement_config a
      where t.ctid = (select l.ctid from streams l where l.channel = p_channel and l.scope = p_scope for no key update skip locked)
        and not t.closed and t.head < 9223372036854775807
        and a.started = pg_postmaster_start_time() and a.timeline = substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)
@@ -1033,7 +1033,7 @@ begin
   perform _announce(array_agg(coalesce(
               _entry(f.channel, f.scope, v_epoch[f.r], before[f.r] + f.nth, v_micros, f.content_type, f.event_type, f.headers, f.payload, a.inline_bytes),
               _pointer(f.channel, f.scope, v_epoch[f.r], v_stream[f.r], before[f.r] + f.nth))), v_origin)
-     from announcing a, unnest(p_stream, p_nth, p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers)
+     from announcement_config a, unnest(p_stream, p_nth, p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers)
                           f(r, nth, channel, scope, payload, content_type, event_type, headers)
     where v_stream[f.r] is not null;
 
