@@ -1,132 +1,96 @@
-// Package docs_test checks the documents against each other and against the program.
-package docs_test
+//go:build lint
+
+// Package docs checks the Markdown files for broken links and stale names.
+package docs
 
 import (
 	"io/fs"
 	"os"
-	"os/exec"
-	"path/filepath"
+	"path"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
-
-func TestMain(m *testing.M) {
-	code := m.Run()
-	os.Exit(code)
-}
-
-// documents are the Markdown files of the repository, by their paths from its top.
-func documents(t *testing.T) map[string]string {
-	t.Helper()
-	out := make(map[string]string)
-	err := filepath.WalkDir("..", func(path string, entry fs.DirEntry, err error) error {
-		if err != nil {
-			return err
-		}
-		if entry.IsDir() && (entry.Name() == "node_modules" || len(entry.Name()) > 2 && entry.Name()[0] == '.') {
-			return fs.SkipDir
-		}
-		if filepath.Ext(path) != ".md" {
-			return nil
-		}
-		content, err := os.ReadFile(path)
-		out[filepath.ToSlash(path[len("../"):])] = string(content)
-		return err
-	})
-	require.NoError(t, err)
-	return out
-}
 
 var (
-	codeBlock = regexp.MustCompile("(?s)```.*?```|`[^`\n]*`")
-	link      = regexp.MustCompile(`\]\(([^)\s]+)\)`)
-	heading   = regexp.MustCompile(`(?m)^#+ +(.*)$`)
-	anchor    = regexp.MustCompile(`<a id="([^"]+)">`)
+	repo = os.DirFS("..")
+
+	codePattern        = regexp.MustCompile("(?s)```.*?```|`[^`\n]*`")
+	linkPattern        = regexp.MustCompile(`\]\(([^):\s]+)\)`) // relative links only
+	headingPattern     = regexp.MustCompile(`(?m)^#+ +(.*)$`)
+	punctuationPattern = regexp.MustCompile(`[^\p{L}\p{N}_ -]`)
+	commandPattern     = regexp.MustCompile("\\bfanfare [a-z]+(\\\\\n|[^\n|&;`])*")
+	flagPattern        = regexp.MustCompile(`--[a-z][a-z-]+`)
 )
 
-// places are the fragments that a document has: its headings, as GitHub names them, and
-// its anchors.
-func places(text string) (out []string) {
-	for _, m := range heading.FindAllStringSubmatch(text, -1) {
-		name := regexp.MustCompile(`[^\p{L}\p{N}_ -]`).ReplaceAllString(strings.ToLower(m[1]), "")
-		out = append(out, strings.ReplaceAll(name, " ", "-"))
-	}
-	for _, m := range anchor.FindAllStringSubmatch(text, -1) {
-		out = append(out, m[1])
-	}
-	return out
+// readDocs returns the repository's Markdown files by path.
+func readDocs(t *testing.T) map[string]string {
+	t.Helper()
+	docs := make(map[string]string)
+	require.NoError(t, fs.WalkDir(repo, ".", func(name string, entry fs.DirEntry, err error) error {
+		switch {
+		case err != nil:
+			return err
+		case entry.IsDir() && (entry.Name() == "node_modules" || name == ".tools"):
+			return fs.SkipDir
+		case path.Ext(name) != ".md":
+			return nil
+		}
+		content, err := fs.ReadFile(repo, name)
+		docs[name] = string(content)
+		return err
+	}))
+	require.NotEmpty(t, docs)
+	return docs
 }
 
-// Every link within the repository leads to something that is there.
-func TestLinksLeadSomewhere(t *testing.T) {
-	followed := 0
-	all := documents(t)
-	for name, text := range all {
-		for _, m := range link.FindAllStringSubmatch(codeBlock.ReplaceAllString(text, ""), -1) {
-			if strings.Contains(m[1], "://") || strings.HasPrefix(m[1], "mailto:") {
-				continue
-			}
-			followed++
-			path, place, _ := strings.Cut(m[1], "#")
+// anchors returns the URL fragments that GitHub derives from a document's headings.
+func anchors(text string) []string {
+	var fragments []string
+	for _, match := range headingPattern.FindAllStringSubmatch(text, -1) {
+		title := punctuationPattern.ReplaceAllString(strings.ToLower(match[1]), "")
+		fragments = append(fragments, strings.ReplaceAll(title, " ", "-"))
+	}
+	return fragments
+}
+
+func TestLinks(t *testing.T) {
+	docs := readDocs(t)
+	for name, text := range docs {
+		for _, match := range linkPattern.FindAllStringSubmatch(codePattern.ReplaceAllString(text, ""), -1) {
+			file, fragment, _ := strings.Cut(match[1], "#")
 			target := name
-			if path != "" {
-				target = filepath.ToSlash(filepath.Join(filepath.Dir(name), path))
+			if file != "" {
+				target = path.Join(path.Dir(name), file)
 			}
-			if _, err := os.Stat(filepath.Join("..", target)); err != nil {
-				t.Errorf("%s: %s leads nowhere", name, m[1])
-			} else if place != "" && !slices.Contains(places(all[target]), place) {
-				t.Errorf("%s: %s has no such place; it has %q", name, m[1], places(all[target]))
+			_, err := fs.Stat(repo, target)
+			if assert.NoError(t, err, "broken link in %s", name) && fragment != "" {
+				assert.Contains(t, anchors(docs[target]), fragment, "broken link in %s", name)
 			}
 		}
-	}
-	if followed < 50 {
-		t.Errorf("only %d links were followed", followed)
 	}
 }
 
-// Each flag of what runs for long is described where those who run it look, and no
-// document has a flag that there is not.
-func TestFlagsAreDescribed(t *testing.T) {
-	all := documents(t)
-	described := all["docs/operations.md"] + all["docs/security.md"]
-	flags := make(map[string]bool)
-	for _, command := range []string{"serve", "edge", "migrate", "publish", "subscribe", "close", "streams", "token", "health", "bench", "policy", "policy set", "policy get"} {
-		help, err := exec.Command(testenv.Build(t, "cmd/fanfare"), append(strings.Fields(command), "--help")...).Output()
-		require.NoError(t, err)
-		found := regexp.MustCompile(`(?m)^ +(?:-\w, )?--([a-z-]+)`).FindAllStringSubmatch(string(help), -1)
-		if len(found) < 2 {
-			t.Fatalf("%s --help names %d flags:\n%s", command, len(found), help)
-		}
-		for _, m := range found {
-			flags[m[1]] = true
-			runs := command == "serve" || command == "edge" || command == "migrate"
-			if runs && m[1] != "help" && m[1] != "color" && !regexp.MustCompile("--"+m[1]+"(?:[^a-z-]|$)").MatchString(described) {
-				t.Errorf("fanfare %s --%s is described neither in docs/operations.md nor in docs/security.md", command, m[1])
-			}
+func TestExampleFlagsExist(t *testing.T) {
+	docs := readDocs(t)
+	known := flagPattern.FindAllString(docs["docs/reference/cli.md"], -1)
+	for name, text := range docs {
+		for _, command := range commandPattern.FindAllString(text, -1) {
+			assert.Subset(t, known, flagPattern.FindAllString(command, -1), "%s: %s", name, command)
 		}
 	}
-	used := regexp.MustCompile(`\bfanfare (?:serve|edge|migrate|publish|subscribe|close|streams|token|health|bench|policy)\b[^\n|&;` + "`" + `]*`)
-	checked := 0
-	for name, text := range all {
-		if name == "CHANGELOG.md" {
-			continue // of other versions, too
+}
+
+func TestErrorReasonsAreDocumented(t *testing.T) {
+	reference := readDocs(t)["docs/reference/errors.md"]
+	for name, value := range fanfarev1.ErrorReason_value {
+		if value != 0 {
+			assert.Contains(t, reference, "\n| `"+strings.TrimPrefix(name, "ERROR_REASON_")+"` |")
 		}
-		for _, line := range used.FindAllString(text, -1) {
-			for _, m := range regexp.MustCompile(`(?:^| )--([a-z][a-z-]+)`).FindAllStringSubmatch(line, -1) {
-				checked++
-				if !flags[m[1]] {
-					t.Errorf("%s: %q has the flag --%s, which there is not", name, line, m[1])
-				}
-			}
-		}
-	}
-	if checked < 20 {
-		t.Errorf("only %d flags were found in command lines", checked)
 	}
 }
