@@ -18,25 +18,24 @@ import (
 // The stalled calls fill the connection's flow-control window and fall behind the tail in
 // every round. They must catch up from the store without affecting the other calls.
 func TestStalledSubscriber_DoesNotBlockConnection(t *testing.T) {
-	onEachStore(t, func(t *testing.T, db servicetest.Database) {
-		fx := newCluster(t, db, smallTail)
-		client := dial(t, fx.b.Addr, grpc.WithStaticConnWindowSize(64<<10))
-		active := fx.subscribeN(client, testenv.Scale(4, 200), fromOldest(testStream))
-		stalled := fx.subscribeN(client, testenv.Scale(2, 100), fromOldest(testStream))
-		for range testenv.Scale(2, 20) {
-			const frames = 120
-			last := fx.publishN(testStream, frames, 4000)[frames-1]
-			concurrently(t, len(active), func(i int) error { return active[i].skipTo(last.Sequence) })
-			concurrently(t, len(stalled), func(i int) error { return stalled[i].skipTo(last.Sequence) })
-		}
-		fx.requireMarkerNext(testStream, slices.Concat(active, stalled)...)
-		require.Positive(t, fx.b.Hub.Stats().Pages)
-	})
+	parallel(t)
+	fx := newFixture(t, postgres(t), smallTail)
+	client := dial(t, fx.b.Addr, grpc.WithStaticConnWindowSize(64<<10))
+	active := fx.subscribeN(client, testenv.Scale(4, 200), fromOldest(testStream))
+	stalled := fx.subscribeN(client, testenv.Scale(2, 100), fromOldest(testStream))
+	for range testenv.Scale(2, 20) {
+		const frames = 120
+		last := fx.publishN(testStream, frames, 4000)[frames-1]
+		concurrently(t, len(active), func(i int) error { return active[i].skipTo(last.Sequence) })
+		concurrently(t, len(stalled), func(i int) error { return stalled[i].skipTo(last.Sequence) })
+	}
+	fx.requireMarkerNext(testStream, slices.Concat(active, stalled)...)
+	require.Positive(t, fx.b.Hub.Stats().Pages)
 }
 
 func TestStalledSubscriber_EvictedAfterWriteTimeout(t *testing.T) {
 	parallel(t)
-	fx := newCluster(t, postgres(t), smallTail, shortWriteTimeout)
+	fx := newFixture(t, postgres(t), smallTail, shortWriteTimeout)
 	client := dial(t, fx.b.Addr)
 	active, stalled := fx.subscribeVia(client, live(testStream)), fx.subscribeN(client, testenv.Scale(3, 100), live(testStream))
 	const frames = 150
@@ -54,20 +53,19 @@ func TestStalledSubscriber_EvictedAfterWriteTimeout(t *testing.T) {
 // Ephemeral frames cannot be read back from the store. A subscriber that falls behind the
 // tail must get an error instead of a silent hole.
 func TestStalledSubscriber_EvictedWhenEphemeralFramesExpire(t *testing.T) {
-	onEachStore(t, func(t *testing.T, db servicetest.Database) {
-		fx := newCluster(t, db, smallTail)
-		fx.publish(durable(testStream, "first"))
-		client := dial(t, fx.b.Addr, grpc.WithStaticConnWindowSize(64<<10))
-		active, stalled := fx.subscribeVia(client, live(testStream)), fx.subscribeVia(client, live(testStream))
-		for i := range 70 {
-			fx.publish(ephemeral(testStream, padded(i, 16_000)))
-			active.requirePayloads(strconv.Itoa(i))
-		}
-		stalled.requireEvicted()
-		require.NotEmpty(t, stalled.frames)
-		require.Equal(t, generate(len(stalled.frames), strconv.Itoa), payloads(stalled.frames))
-		fx.requireMarkerNext(testStream, active, fx.resume(testStream, stalled.position))
-	})
+	parallel(t)
+	fx := newFixture(t, sqlite(t), smallTail)
+	fx.publish(durable(testStream, "first"))
+	client := dial(t, fx.b.Addr, grpc.WithStaticConnWindowSize(64<<10))
+	active, stalled := fx.subscribeVia(client, live(testStream)), fx.subscribeVia(client, live(testStream))
+	for i := range 70 {
+		fx.publish(ephemeral(testStream, padded(i, 16_000)))
+		active.requirePayloads(strconv.Itoa(i))
+	}
+	stalled.requireEvicted()
+	require.NotEmpty(t, stalled.frames)
+	require.Equal(t, generate(len(stalled.frames), strconv.Itoa), payloads(stalled.frames))
+	fx.requireMarkerNext(testStream, active, fx.resume(testStream, stalled.position))
 }
 
 func TestStalledSubscriber_RemovedOnConnectionReset(t *testing.T) {

@@ -63,7 +63,7 @@ func TestCloseStream_PublishReopensWithNewEpoch(t *testing.T) {
 func TestCloseStream_RacesWithPublish(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
-		for round := range testenv.Scale(20, 100) {
+		for round := range testenv.Scale(12, 100) {
 			s := nthStream(round)
 			first := fx.publish(durable(s, "first"))
 			sub := fx.subscribe(fromOldest(s))

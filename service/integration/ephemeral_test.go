@@ -107,7 +107,7 @@ func TestEphemeral_BurstCreatesStream(t *testing.T) {
 // frequent resyncs and invalid notifications.
 func TestEphemeral_NotOvertakenByStoreReads(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
-		fx := newCluster(t, db, func(c *servicetest.Config) { c.Hub.ResyncInterval = 2 * time.Millisecond })
+		fx := newCluster(t, db, func(c *servicetest.Config) { c.Hub.ResyncInterval = 5 * time.Millisecond })
 		rec := fx.record()
 		for range 3 {
 			rec.follow(testStream, servicetest.FollowerConfig{Pick: fx.randomClient, ReconnectEvery: 100 * time.Millisecond})

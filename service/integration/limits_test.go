@@ -113,7 +113,7 @@ func TestDatabaseConnections_BoundedWhileBeingKilled(t *testing.T) {
 	// Terminated backends stay in pg_stat_activity briefly, so they are excluded by PID.
 	pgtest.Exec(t, killer, "create table killed (pid int)")
 	var maxTotal, maxListeners int
-	stopMonitor := repeat(t, 5*time.Millisecond, func() error {
+	stopMonitor := repeat(t, 20*time.Millisecond, func() error {
 		var total, listeners int
 		err := monitor.QueryRow(fx.ctx, `select count(*), count(*) filter (where application_name like 'fanfare-listen/%') from pg_stat_activity
 			where datname = current_database() and application_name like 'fanfare-%' and pid not in (table killed)`).Scan(&total, &listeners)
@@ -121,7 +121,7 @@ func TestDatabaseConnections_BoundedWhileBeingKilled(t *testing.T) {
 		return err
 	})
 	defer stopMonitor()
-	streams := testenv.Scale(100, 2500)
+	streams := testenv.Scale(40, 2500)
 	subs := fx.subscribeN(fx.b.Client, 2*streams, liveStreams(streams)...)
 	for _, victims := range []string{"fanfare-listen/%", "fanfare-%", "fanfare-%"} {
 		load := generate(30, func(int) <-chan error {

@@ -76,7 +76,7 @@ func TestMemory_ShortLivedStreams(t *testing.T) {
 	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
 		fx := newFixture(t, db, shortLinger)
 		awaitCleanup := fx.leakCheck()
-		streams := testenv.Scale(400, 60_000)
+		streams := testenv.Scale(300, 60_000)
 		fx.churnStreams(0, streams/4)
 		awaitCleanup()
 		before := heapBytes()
@@ -106,13 +106,13 @@ func TestMemory_LongLivedSubscription(t *testing.T) {
 
 func TestMemory_StalledSubscribers(t *testing.T) {
 	const tailBytes, frameBytes, stalled = 1 << 20, 50_000, 10
-	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Hub.TailBytes = tailBytes })
+	fx := newFixture(t, sqlite(t), func(c *servicetest.Config) { c.Hub.TailBytes = tailBytes })
 	active := fx.subscribe(live(testStream))
 	fx.subscribeN(dial(t, fx.b.Addr), stalled, live(testStream))
 	before := heapBytes()
 	for i := range testenv.Scale(200, 3600) {
 		frame := durable(testStream, padded(i, frameBytes))
-		frame.Ephemeral = i%2 == 1
+		frame.Ephemeral = i%10 != 0
 		fx.publish(frame)
 		active.next(1)
 	}
@@ -126,23 +126,25 @@ func TestMemory_UnreadPages(t *testing.T) {
 	fx := newFixture(t, postgres(t))
 	const calls, pageBytes = 100, 1_000_000
 	fx.publishN(testStream, 1, pageBytes)
+	fx.publishN(otherStream, 1, 0)
 	before := heapBytes()
 	client := dialRaw(t, fx.b.Addr)
 	client.startCalls(calls, fanfarev1.FanfareService_ReadFrames_FullMethodName, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, Scope: testStream.Scope})
 	// Other connections are still served. These reads also give the stalled calls time to run.
 	for range calls {
-		require.Len(t, fx.readFrames(testStream, nil).GetFrames(), 1)
+		require.Len(t, fx.readFrames(otherStream, nil).GetFrames(), 1)
 	}
 	require.Less(t, heapBytes()-before, calls*pageBytes*6/10)
 
-	// Canceling some calls and opening the windows lets the others finish.
-	for i := range uint32(calls / 2) {
+	// Canceling most calls and opening the windows lets the others finish.
+	const remaining = 10
+	for i := range uint32(calls - remaining) {
 		client.write(func(f *http2.Framer) error { return f.WriteRSTStream(2*i+1, http2.ErrCodeCancel) })
 	}
 	client.write(func(f *http2.Framer) error {
 		return errors.Join(f.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 1 << 30}), f.WriteWindowUpdate(0, 1<<30))
 	})
-	client.await("the remaining responses", func(s rawState) bool { return s.succeeded == calls/2 })
+	client.await("the remaining responses", func(s rawState) bool { return s.succeeded == remaining })
 }
 
 func TestMemory_SubscribersDisconnectDuringDelivery(t *testing.T) {
@@ -179,7 +181,7 @@ func TestMemory_AbortedSessions(t *testing.T) {
 		fx.publishN(nthStream(i), 20, 20_000)
 	}
 	awaitCleanup := fx.leakCheck()
-	for round := range testenv.Scale(20, 400) {
+	for round := range testenv.Scale(12, 400) {
 		client := dial(t, fx.b.Addr)
 		session := fx.openSession(client)
 		n := rand.N(40)

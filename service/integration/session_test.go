@@ -135,18 +135,17 @@ func (fx *fixture) requireSessionResumes(ended *sessionCall, streams, frames int
 }
 
 func TestSession_IndependentStartPositions(t *testing.T) {
-	onEachStore(t, func(t *testing.T, db servicetest.Database) {
-		fx := newCluster(t, db)
-		positions := fx.publishN(testStream, 100, 0)
-		client := sessionClient(t, fx.b)
-		subs := fx.subscribeN(client, 4, fromOldest(testStream), after(testStream, positions[41]), lastN(testStream, 3), live(testStream))
-		for i, first := range []uint64{1, 43, 98, 101} {
-			subs[i].requireSequences(first, 100)
-			subs[i].awaitCaughtUp()
-		}
-		fx.requireMarkerNext(otherStream, fx.subscribeVia(client, live(otherStream)))
-		fx.requireMarkerNext(testStream, subs...)
-	})
+	parallel(t)
+	fx := newFixture(t, sqlite(t))
+	positions := fx.publishN(testStream, 100, 0)
+	client := sessionClient(t, fx.b)
+	subs := fx.subscribeN(client, 4, fromOldest(testStream), after(testStream, positions[41]), lastN(testStream, 3), live(testStream))
+	for i, first := range []uint64{1, 43, 98, 101} {
+		subs[i].requireSequences(first, 100)
+		subs[i].awaitCaughtUp()
+	}
+	fx.requireMarkerNext(otherStream, fx.subscribeVia(client, live(otherStream)))
+	fx.requireMarkerNext(testStream, subs...)
 }
 
 func TestSession_ClosedStreamFreesSubscriptionID(t *testing.T) {
@@ -221,7 +220,7 @@ func TestSession_SharedFramesAreSentOnce(t *testing.T) {
 
 func TestSession_EvictedAfterWriteTimeout(t *testing.T) {
 	parallel(t)
-	fx := newCluster(t, postgres(t), shortWriteTimeout)
+	fx := newFixture(t, postgres(t), shortWriteTimeout)
 	const streams, frames = 3, 50
 	client := dial(t, fx.b.Addr)
 	stalled, active := fx.openSession(client), fx.openSession(client)

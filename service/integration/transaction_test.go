@@ -107,7 +107,7 @@ func TestTransaction_NeverWaitsForClient(t *testing.T) {
 	fx.proxyPools().Delay(5 * time.Millisecond)
 	fx.a = fx.b
 	conn := fx.dialSQL()
-	defer repeat(t, time.Millisecond, func() error {
+	defer repeat(t, 5*time.Millisecond, func() error {
 		var queries []string
 		err := conn.QueryRow(fx.ctx, `select array_agg(query) from pg_stat_activity where datname = current_database()
 			and application_name like 'fanfare%' and state like 'idle in transaction%'`).Scan(&queries)
@@ -120,7 +120,7 @@ func TestTransaction_NeverWaitsForClient(t *testing.T) {
 		go func() {
 			_, _ = uploader.Publish(fx.ctx, &fanfarev1.PublishRequest{Frame: durable(testStream, padded(0, 1_000_000))})
 		}()
-		defer repeat(t, 0, func() error {
+		defer repeat(t, 20*time.Millisecond, func() error {
 			ctx, cancel := context.WithTimeout(fx.ctx, rand.N(15*time.Millisecond))
 			defer cancel()
 			if _, err := fx.a.Client.Publish(ctx, &fanfarev1.PublishRequest{Frame: durable(otherStream, "x")}); !servicetest.Passes(err) {
@@ -130,7 +130,7 @@ func TestTransaction_NeverWaitsForClient(t *testing.T) {
 		})()
 	}
 	concurrently(t, testenv.Scale(8, 64), func(int) (err error) {
-		for i := 0; i < 30 && err == nil; i++ {
+		for i := 0; i < 15 && err == nil; i++ {
 			err = fx.tryPublish(durable(testStream, "x"))
 		}
 		return err

@@ -114,10 +114,10 @@ func TestCheck_DetectsViolations(t *testing.T) {
 			e := *live(r)
 			e[1], e[3] = e[3], e[1]
 		}, []string{"Ordered", "Explicit", "Kept"}}, // the ephemeral one is late, too
-		"a frame comes twice": {func(r *Run) {
+		"a frame arrives twice": {func(r *Run) {
 			*live(r) = slices.Insert(*live(r), 2, (*live(r))[1])
 		}, []string{"Ordered", "Once"}},
-		"a frame comes twice across a resume": {func(r *Run) {
+		"a frame arrives twice across a resume": {func(r *Run) {
 			*oldest(r) = slices.Insert(*oldest(r), 7, Event{Tick: 35, Kind: SawFrame, Position: at(3), Content: contentNumber(3)})
 		}, []string{"Ordered", "Once"}},
 		"a frame is stored twice": {func(r *Run) {
@@ -158,7 +158,7 @@ func TestCheck_DetectsViolations(t *testing.T) {
 		"an ephemeral frame published after a gap is lost": {func(r *Run) {
 			*live(r) = slices.Insert(slices.Delete(*live(r), 2, 3), 1, ephemeralGap(36, 3))
 		}, []string{"Kept"}},
-		"an ephemeral frame comes twice": {func(r *Run) {
+		"an ephemeral frame arrives twice": {func(r *Run) {
 			*live(r) = slices.Insert(*live(r), 3, (*live(r))[2])
 		}, []string{"Kept"}},
 		"ephemeral frames are swapped": {func(r *Run) {
@@ -235,7 +235,7 @@ func TestCheck_AllowedAnomalies(t *testing.T) {
 		"the last ephemeral frame": func(r *Run) {
 			r.Subscribers[1].Events = slices.Delete(r.Subscribers[1].Events, 4, 5)
 		},
-		"an ephemeral frame that comes once in each subscription": func(r *Run) {
+		"an ephemeral frame delivered once in each subscription": func(r *Run) {
 			e := r.Subscribers[1].Events
 			r.Subscribers[1].Events = slices.Insert(e, 3, append(reconnect(45, 4), e[2])...)
 		},
@@ -340,11 +340,11 @@ func TestCheck_Isolated(t *testing.T) {
 	}{
 		"unchanged":                    {func(*Run) {}, 0},
 		"no window":                    {func(r *Run) { live(r)[2].At = time.Hour; r.Windows = nil }, 0},
-		"a frame comes late":           {func(r *Run) { live(r)[2].At = 47 * time.Second }, 1},
-		"a frame does not come":        {func(r *Run) { r.Subscribers[1].Events = slices.Delete(live(r), 4, 5) }, 1},
-		"a frame comes just in time":   {func(r *Run) { live(r)[2].At = 46 * time.Second }, 0},
+		"a frame arrives late":         {func(r *Run) { live(r)[2].At = 47 * time.Second }, 1},
+		"a frame is missing":           {func(r *Run) { r.Subscribers[1].Events = slices.Delete(live(r), 4, 5) }, 1},
+		"a frame arrives just in time": {func(r *Run) { live(r)[2].At = 46 * time.Second }, 0},
 		"a slow subscriber":            {func(r *Run) { live(r)[2].At = time.Minute; r.Subscribers[1].Slow = true }, 0},
-		"a publish takes long":         {func(r *Run) { r.Publishes[frame5].EndedAt = 56 * time.Second }, 1},
+		"a publish is slow":            {func(r *Run) { r.Publishes[frame5].EndedAt = 56 * time.Second }, 1},
 		"a publish is rejected":        {func(r *Run) { r.Publishes[frame5].Result = Refused }, 1},
 		"a publish gets no response":   {func(r *Run) { r.Publishes[frame4].Result, r.Publishes[frame4].EndedAt = Unknown, 0 }, 1},
 		"a publish is rolled back":     {func(r *Run) { r.Publishes[frame5].Result = RolledBack }, 0},

@@ -297,7 +297,7 @@ func (db Database) HoldNotifyLock(ctx context.Context) (release func() error, er
 	if err != nil {
 		return nil, err
 	}
-	if _, err = conn.Exec(ctx, "create table if not exists public.foreign_table (n int)"); err == nil {
+	if _, err = conn.Exec(ctx, "create table if not exists public.notify_lock_holder (n int)"); err == nil {
 		err = db.setSynchronousStandbys(ctx, "'missing_standby'")
 	}
 	if err != nil {
@@ -311,7 +311,7 @@ func (db Database) HoldNotifyLock(ctx context.Context) (release func() error, er
 		defer closeSession(conn)
 		var err error // set if the session is killed, which also releases the lock
 		for err == nil && !released.Load() {
-			_, err = conn.Exec(context.WithoutCancel(ctx), "with n as (insert into public.foreign_table values (1) returning pg_notify('foreign', '')) select from n")
+			_, err = conn.Exec(context.WithoutCancel(ctx), "with n as (insert into public.notify_lock_holder values (1) returning pg_notify('foreign', '')) select from n")
 		}
 	}()
 	return func() error {
