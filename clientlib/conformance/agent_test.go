@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"os"
 	"os/exec"
 	"slices"
 	"sync"
@@ -44,7 +43,7 @@ type agent struct {
 	mu sync.Mutex // guards the fields below
 	// events holds unread events by ID. err is set when the agent's output ends.
 	events  map[string][]message
-	err    error
+	err     error
 	changed chan struct{} // closed and replaced at every change
 }
 
@@ -53,7 +52,8 @@ type agent struct {
 func startAgent(t *testing.T, command []string, targets []string, session bool, tokens []duration) *agent {
 	t.Helper()
 	a := &agent{t: t, command: exec.Command(command[0], command[1:]...), events: make(map[string][]message), changed: make(chan struct{})}
-	a.command.Stderr = os.Stderr
+	var stderr testenv.Logs
+	a.command.Stderr = &stderr
 	stdin, err := a.command.StdinPipe()
 	require.NoError(t, err)
 	a.stdin = stdin
@@ -65,7 +65,12 @@ func startAgent(t *testing.T, command []string, targets []string, session bool, 
 		defer close(outputDone)
 		a.end(a.read(stdout))
 	}()
-	t.Cleanup(func() { a.quit(outputDone) })
+	t.Cleanup(func() {
+		a.quit(outputDone)
+		if t.Failed() {
+			t.Logf("agent stderr:\n%s", &stderr)
+		}
+	})
 	a.send(message{"op": "connect", "targets": targets, "session": session, "tokens": len(tokens) > 0})
 	connected := a.nextWithin(startTimeout, "")
 	require.Equal(t, "connected", connected.text("event"), connected)
