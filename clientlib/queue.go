@@ -36,7 +36,7 @@ func signal(c chan struct{}) {
 	}
 }
 
-// put appends items, or drops them if the queue has ended.
+// push appends items, or drops them if the queue has ended.
 func (q *queue) push(items ...item) {
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -23,7 +23,7 @@ func heapBytes() int64 {
 // Not parallel: it measures the heap.
 func TestBudget_BoundsPagesOfStalledClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const clients, size, limit, replays = 32, 256 << 10, 1 << 20, 2
+		const clients, size, limit, replays = 32, 128 << 10, 512 << 10, 2
 		const bound int64 = limit + replays*(2*size+1<<10) // an entry holds the payload and its encoding
 		f, u := newFakeFixture(t, sse.Config{MaxReplayBytes: limit, MaxReplays: replays, RelayBytes: 1, WriteTimeout: time.Hour, SubscribeTimeout: time.Hour})
 		u.publishPadded(clients+4, size)

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"log"
 	"math/rand/v2"
 	"net"
 	"net/http"
@@ -38,10 +39,11 @@ func protocols(http1, http2 bool) *http.Protocols {
 
 // edge is an SSE server that keeps its address across restarts.
 type edge struct {
-	client  *clientlib.Client
-	addr    string
-	handler *sse.Handler
-	server  *http.Server
+	client   *clientlib.Client
+	addr     string
+	handler  *sse.Handler
+	server   *http.Server
+	errorLog testenv.Logs
 }
 
 func (e *edge) start(t *testing.T) {
@@ -49,7 +51,7 @@ func (e *edge) start(t *testing.T) {
 	require.NoError(t, err)
 	// Tiny rings force clients to fall back to replay pages.
 	e.handler = sse.New(e.client, sse.Config{Retry: time.Millisecond, Linger: 200 * time.Millisecond, RelayBytes: 4 << 10, MaxRelayBytes: 12 << 10})
-	server := &http.Server{Handler: e.handler, Protocols: protocols(true, true)}
+	server := &http.Server{Handler: e.handler, ErrorLog: log.New(&e.errorLog, "", 0), Protocols: protocols(true, true)}
 	e.server = server
 	go func() { _ = server.Serve(listener) }()
 }
@@ -89,7 +91,7 @@ func TestHandler_GuaranteesHoldUnderChaos(t *testing.T) {
 			return &sseAdapter{direct, "http://" + edges[rand.N(2)].addr, httpClients[rand.N(2)], &byVersion}
 		})
 		for n := range testenv.Scale(5, 150) {
-			traffic.AwaitAcknowledged(200 + rand.Int64N(200))
+			traffic.AwaitAcknowledged(20 + rand.Int64N(100))
 			switch i := rand.N(2); n % 5 {
 			case 0:
 				cluster.Crash(i)
@@ -104,6 +106,9 @@ func TestHandler_GuaranteesHoldUnderChaos(t *testing.T) {
 			}
 		}
 		traffic.Finish()
+		for _, e := range edges {
+			require.NotContains(t, e.errorLog.String(), "panic") // net/http recovers handler panics
+		}
 		require.Positive(t, byVersion[1].Load())
 		require.Positive(t, byVersion[2].Load())
 	})

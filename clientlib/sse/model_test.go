@@ -35,8 +35,8 @@ type modelBrowser struct {
 	// lastEphemeral is the number of the last ephemeral frame. The next must follow it
 	// directly unless sawGap is true.
 	lastEphemeral int
-	sawGap   bool
-	disconnect     context.CancelFunc
+	sawGap        bool
+	disconnect    context.CancelFunc
 }
 
 func (b *modelBrowser) run(ctx context.Context) {
@@ -279,7 +279,7 @@ func runModel(t *testing.T, random *rand.Rand, operations int) sse.Stats {
 			u.setListening(true)
 		default:
 			previous := browsers[random.IntN(len(browsers))].resumePosition()
-			testenv.Eventually(t, "a browser to advance", func() bool { // lets others catch up
+			testenv.Eventually(t, "a browser to advance", func() bool { // gives the browsers time to catch up
 				u.publish(1)
 				return browsers[0].resumePosition() != previous || t.Failed()
 			})

@@ -90,7 +90,8 @@ func (r *relay) readPage(c *cursor, from start) (*pageRead, bool) {
 		r.reads[from] = queue
 		queue.current.waiters[c] = struct{}{}
 		return queue.current, true
-	case !queue.current.started:
+	case !queue.current.started && len(queue.current.waiters) > 0:
+		// A read without waiters was canceled or has already failed, so it cannot be joined.
 		queue.current.waiters[c] = struct{}{}
 		return queue.current, true
 	case queue.next == nil:

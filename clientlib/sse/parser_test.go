@@ -47,7 +47,7 @@ type parser struct {
 	retry       time.Duration
 	// blocks counts blocks that dispatched no event, and comments counts comment lines.
 	blocks, comments int
-	inBlock       bool
+	inBlock          bool
 	hasID            bool
 }
 

@@ -27,12 +27,12 @@ type upstream struct {
 	// exist. epoch is the next frame's.
 	firstEpoch, epoch uint64
 	// Frames with sequence numbers up to floor count as trimmed.
-	frames             []*fanfarev1.Frame
-	floor              uint64
-	closed, everClosed bool
+	frames                     []*fanfarev1.Frame
+	floor                      uint64
+	closed, everClosed         bool
 	ephemeralCount             int
-	hasEphemeral, listenerDown      bool
-	calls              map[*upstreamCall]bool
+	hasEphemeral, listenerDown bool
+	calls                      map[*upstreamCall]bool
 	// held, if not nil, selects the Subscribe requests to delay.
 	held      func(*fanfarev1.SubscribeRequest) bool
 	changed   chan struct{}
@@ -42,7 +42,7 @@ type upstream struct {
 // upstreamCall is one Subscribe RPC.
 type upstreamCall struct {
 	pending []*fanfarev1.SubscribeResponse
-	wakeup    chan struct{}
+	wakeup  chan struct{}
 	// Once done is true, the RPC returns err after sending pending.
 	done bool
 	err  error
