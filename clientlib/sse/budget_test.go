@@ -14,7 +14,9 @@ import (
 )
 
 func heapBytes() int64 {
+	synctest.Wait()
 	runtime.GC()
+	runtime.GC() // the second cycle frees the buffers that grpc-go keeps in a sync.Pool
 	var m runtime.MemStats
 	runtime.ReadMemStats(&m)
 	return int64(m.HeapAlloc)

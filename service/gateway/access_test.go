@@ -128,7 +128,7 @@ func TestTokensOverHTTP(t *testing.T) {
 		t.Error("a signed URL was logged")
 	}
 	// Symptom: why a browser's token was refused was nowhere to be seen.
-	if log := s.logs.String(); !strings.Contains(log, "refused a browser") || !strings.Contains(log, "signature is invalid") {
+	if log := s.logs.String(); !strings.Contains(log, "SSE request rejected") || !strings.Contains(log, "signature is invalid") {
 		t.Errorf("the log does not say what is wrong with tokens: %s", log)
 	}
 }
@@ -168,7 +168,7 @@ func TestRefusalsOfSignedURLsHaveReasonsAndAreLogged(t *testing.T) {
 			t.Errorf("%s: status %d, %+v", c.name, p.status, problem)
 		}
 		if c.logged != "" {
-			s.awaitLog(t, "refused a browser.*"+regexp.QuoteMeta(c.logged))
+			s.awaitLog(t, "SSE request rejected.*"+regexp.QuoteMeta(c.logged))
 		}
 	}
 }
