@@ -103,6 +103,8 @@ func launch() (context.Context, context.CancelFunc, error) {
 		chromedp.Flag("disable-component-update", true),
 		chromedp.Flag("disable-quic", true),
 		chromedp.Flag("disable-sync", true),
+		// Animations are expensive without a GPU.
+		chromedp.Flag("force-prefers-reduced-motion", true),
 		// /dev/shm is small in containers.
 		chromedp.Flag("disable-dev-shm-usage", true),
 		// Make screenshots reproducible.
@@ -119,10 +121,16 @@ func launch() (context.Context, context.CancelFunc, error) {
 	return ctx, kill, nil
 }
 
+// openMu serializes opening windows. On a busy machine, opening several at once stalls
+// Chromium long enough for a server's header timeout to close its new connections.
+var openMu sync.Mutex
+
 // Open opens a page in a new window and waits until it is loaded.
 func (b *Browser) Open(url string) *Page {
 	b.t.Helper()
-	page := b.Blank()
+	openMu.Lock()
+	defer openMu.Unlock()
+	page := newPage(b)
 	page.Navigate(url)
 	return page
 }
@@ -130,5 +138,7 @@ func (b *Browser) Open(url string) *Page {
 // Blank opens an empty page, so that a test can configure it before navigating.
 func (b *Browser) Blank() *Page {
 	b.t.Helper()
+	openMu.Lock()
+	defer openMu.Unlock()
 	return newPage(b)
 }
