@@ -23,16 +23,15 @@ func normalize(text string) string {
 	return strings.TrimSpace(variableText.ReplaceAllString(text, "*"))
 }
 
-// TestREADME_CurlExamples runs, in order, the "$ curl" commands in the README's console
-// blocks. Each must print the lines that follow it.
-func TestREADME_CurlExamples(t *testing.T) {
+// Each "$ curl" command in the HTTP reference must print the lines that follow it.
+func TestDocs_CurlExamples(t *testing.T) {
 	t.Parallel()
-	readme, err := os.ReadFile(filepath.Join(testenv.Root(t), "README.md"))
+	doc, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/reference/http.md"))
 	require.NoError(t, err)
 	server, _ := serveInMemory(t)
 	rewriteURL := strings.NewReplacer("http://127.0.0.1:7480", httpURL(t, server), "http://localhost:7480", httpURL(t, server))
 	examples := 0
-	for _, block := range regexp.MustCompile("(?s)```console(\n.*?)```").FindAllStringSubmatch(string(readme), -1) {
+	for _, block := range regexp.MustCompile("(?s)```console(\n.*?)```").FindAllStringSubmatch(string(doc), -1) {
 		for _, example := range strings.Split(strings.ReplaceAll(block[1], "\\\n", ""), "\n$ ") {
 			line, want, _ := strings.Cut(example, "\n")
 			if !strings.HasPrefix(line, "curl ") {
