@@ -1,8 +1,8 @@
 // Package integration tests complete replicas on real stores through the gRPC and SQL APIs.
 // The shared helpers are in fixture_test.go and client_test.go.
 //
-// Tests that depend on store behavior run on each store; the others use one. All run in
-// parallel except the memory tests. Set FANFARE_LONG=1 to run them at full size.
+// Tests that depend on store behavior run on each store; the others use one. Most run in
+// parallel. Set FANFARE_LONG=1 to run them at full size.
 package integration
 
 import (
