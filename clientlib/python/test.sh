@@ -10,4 +10,4 @@ if [ -z "${FANFARE_BIN:-}" ]; then
 	go build -C ../.. -o "$FANFARE_BIN" ./cmd/fanfare
 fi
 [ $# -gt 0 ] || set -- discover -t . -s tests
-exec ./python.sh -W error -m unittest "$@"
+GRPC_VERBOSITY=ERROR exec ./python.sh -W error -m unittest "$@"
