@@ -69,9 +69,9 @@ func (s *tempSchema) notifyChannel() string { return s.schema }
 // origin is an arbitrary value for the origin column.
 const origin int64 = 1 << 61
 
-// insertAndNotify returns a statement that stores and announces one frame. Its
+// insertAndNotifySQL returns a statement that stores and announces one frame. Its
 // parameters are stream, sequence, payload and origin.
-func (s *tempSchema) insertAndNotify() string {
+func (s *tempSchema) insertAndNotifySQL() string {
 	return fmt.Sprintf(`
 with stored as (
   insert into %s.rows (stream_id, sequence, id, payload, size, content_type, event_type, origin, created)
@@ -82,17 +82,17 @@ select pg_notify('%s', stream_id || E'\t' || sequence || E'\t' || (extract(epoch
   from stored`, s.schema, s.notifyChannel())
 }
 
-// insertMany returns a statement that stores a batch. Its parameters are arrays of
+// insertBatchSQL returns a statement that stores a batch. Its parameters are arrays of
 // streams, sequences and payloads, and the origin.
-func (s *tempSchema) insertMany() string {
+func (s *tempSchema) insertBatchSQL() string {
 	return fmt.Sprintf(`
 insert into %s.rows (stream_id, sequence, id, payload, size, content_type, event_type, origin, created)
 select n.stream_id, n.sequence, gen_random_uuid(), n.payload, octet_length(n.payload), '', '', $4, clock_timestamp()
   from unnest($1::bigint[], $2::bigint[], $3::bytea[]) n(stream_id, sequence, payload)`, s.schema)
 }
 
-// awaitTimeout limits the wait for outstanding notifications.
-const awaitTimeout = 30 * time.Second
+// notificationTimeout limits the wait for outstanding notifications.
+const notificationTimeout = 30 * time.Second
 
 // listener receives notifications on a dedicated connection.
 type listener struct {
@@ -145,7 +145,7 @@ func (l *listener) await(ctx context.Context, n int) error {
 	if !errors.Is(l.err, context.Canceled) {
 		return l.err
 	}
-	ctx, cancel := context.WithTimeout(ctx, awaitTimeout)
+	ctx, cancel := context.WithTimeout(ctx, notificationTimeout)
 	defer cancel()
 	for l.count < n {
 		if err := l.next(ctx); err != nil {
@@ -289,7 +289,8 @@ select coalesce(sum(q.calls), 0)::bigint
 	return c, err
 }
 
-// benchSchemaPrefix restricts drop to benchmark schemas, to protect real data.
+// benchSchemaPrefix restricts the "drop" command to benchmark schemas, to protect real
+// data.
 const benchSchemaPrefix = "fanfare_bench"
 
 func dropCommand() *cobra.Command {

@@ -18,8 +18,8 @@
 // "publish --mode row-notify" inserts one row and sends it with NOTIFY in a single
 // statement per frame. The table matches Fanfare's, but the client assigns sequences, so
 // no stream row is locked. Callers share 64 connections. Notifying transactions commit
-// serially, so more connections do not help: on two cores with a fast disk, 16 were up
-// to a third faster.
+// serially, so more connections do not help: on two cores with a fast disk, 16 connections
+// were up to a third faster than 64.
 //
 // "publish --mode rows" inserts the same rows in sequential batches without NOTIFY,
 // which gives an upper bound for storage throughput.

@@ -37,8 +37,8 @@ func (r testRunner) Run() int { return r() }
 
 const shortRun = 200 * time.Millisecond
 
-// migrated returns the URL of a database with Fanfare's schema.
-func migrated(t *testing.T) string {
+// newMigratedDatabase returns the URL of a database with Fanfare's schema.
+func newMigratedDatabase(t *testing.T) string {
 	t.Helper()
 	url := pgtest.NewDatabase(t)
 	require.NoError(t, pgbacklog.Migrate(testContext(t), url, "fanfare", slog.New(slog.DiscardHandler)))
@@ -57,7 +57,7 @@ func runJSON[T any](t *testing.T, args ...string) (a T) {
 
 func TestTempSchema_MatchesChannelFrames(t *testing.T) {
 	t.Parallel()
-	url := migrated(t)
+	url := newMigratedDatabase(t)
 	conn := pgtest.Dial(t, url)
 	s, err := newTempSchema(testContext(t), url)
 	require.NoError(t, err)
@@ -85,7 +85,7 @@ func TestPublish_StoresEveryFrame(t *testing.T) {
 	} {
 		s, err := newTempSchema(testContext(t), url)
 		require.NoError(t, err)
-		publish := map[string]func(context.Context, *tempSchema) (publishStats, error){"row-notify": o.rowNotify, "rows": o.batchInsert}[o.mode]
+		publish := map[string]func(context.Context, *tempSchema) (publishStats, error){"row-notify": o.publishWithNotify, "rows": o.batchInsert}[o.mode]
 		stats, err := publish(testContext(t), s)
 		require.NoError(t, err)
 		var stored struct{ Rows, Streams, Bytes, Holes int }
@@ -94,13 +94,13 @@ func TestPublish_StoresEveryFrame(t *testing.T) {
 			from `+s.schema+`.rows`)
 		require.NoError(t, json.Unmarshal(text, &stored))
 		// Warm-up rows are stored but not counted.
-		prepared := map[string]int{"row-notify": min(o.callers, o.connections), "rows": 2 * min(o.callers, o.rows)}[o.mode]
+		warmupRows := map[string]int{"row-notify": min(o.callers, o.connections), "rows": 2 * min(o.callers, o.rows)}[o.mode]
 		streams := o.streams
 		if o.newStreams {
 			streams = stored.Rows
 		}
 		require.GreaterOrEqual(t, stats.Publishes, 1)
-		require.Equal(t, stats.Publishes+prepared, stored.Rows)
+		require.Equal(t, stats.Publishes+warmupRows, stored.Rows)
 		require.Equal(t, streams, stored.Streams)
 		require.Equal(t, o.bytes, stored.Bytes)
 		require.Zero(t, stored.Holes)
@@ -149,7 +149,7 @@ func TestLatency_MeasuresEveryFrame(t *testing.T) {
 
 func TestReplay_ReadsFanfareTable(t *testing.T) {
 	t.Parallel()
-	url := migrated(t)
+	url := newMigratedDatabase(t)
 	conn := pgtest.Dial(t, url)
 	pgtest.Exec(t, conn, `select from fanfare.publish_batch(
 		array_fill('c'::text, array[300]), array_fill('s'::text, array[300]), array_fill('\x0102030405'::bytea, array[300]))`)

@@ -55,7 +55,7 @@ func (o *postgresOptions) run(cmd *cobra.Command, args []string) error {
 	settings = append(settings, fmt.Sprintf("commit_delay=%d", o.flush.Microseconds()), "commit_siblings=0")
 	l := &standaloneTB{}
 	var url string
-	if err := l.do(func() { url = pgtest.Start(l, settings...).URL("postgres") }); err != nil {
+	if err := l.catchFailure(func() { url = pgtest.Start(l, settings...).URL("postgres") }); err != nil {
 		return err
 	}
 	command := exec.CommandContext(cmd.Context(), args[0], args[1:]...)
@@ -63,7 +63,7 @@ func (o *postgresOptions) run(cmd *cobra.Command, args []string) error {
 	command.Env = append(os.Environ(), "FANFARE_STORE="+url)
 	command.Stdin, command.Stdout, command.Stderr = os.Stdin, cmd.OutOrStdout(), cmd.ErrOrStderr()
 	err := command.Run()
-	return errors.Join(err, l.do(l.runCleanups))
+	return errors.Join(err, l.catchFailure(l.runCleanups))
 }
 
 // standaloneTB implements enough of testing.TB to use pgtest outside a test.
@@ -77,8 +77,8 @@ type failure struct{ text string }
 
 func (f failure) Error() string { return f.text }
 
-// do calls fn and returns any failure as an error.
-func (l *standaloneTB) do(fn func()) (err error) {
+// catchFailure calls fn and returns any failure as an error.
+func (l *standaloneTB) catchFailure(fn func()) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			f, ok := p.(failure)

@@ -36,15 +36,15 @@ type publishOptions struct {
 func publishCommand() *cobra.Command {
 	var o publishOptions
 	cmd := jsonCommand("publish", "Store frames without Fanfare, with or without NOTIFY", o.run)
-	cmd.Flags().StringVar(&o.mode, "mode", "row-notify", "row-notify (one row and NOTIFY per transaction) or rows (batches, no NOTIFY)")
+	cmd.Flags().StringVar(&o.mode, "mode", "row-notify", "\"row-notify\" (one row and NOTIFY per transaction) or \"rows\" (batches, no NOTIFY)")
 	addDatabaseFlag(cmd, &o.database)
 	cmd.Flags().IntVar(&o.callers, "callers", 64, "number of concurrent publishers")
-	cmd.Flags().IntVar(&o.connections, "connections", defaultConnections, "maximum connections in row-notify mode")
+	cmd.Flags().IntVar(&o.connections, "connections", defaultConnections, "maximum connections with --mode=row-notify")
 	cmd.Flags().IntVar(&o.streams, "streams", 1000, "number of streams, used round-robin")
 	cmd.Flags().IntVar(&o.bytes, "bytes", 200, "payload size in bytes")
 	cmd.Flags().DurationVar(&o.duration, "time", 3*time.Second, "how long to publish")
 	cmd.Flags().BoolVar(&o.newStreams, "new-streams", false, "publish every frame to a new stream")
-	cmd.Flags().IntVar(&o.rows, "rows", 512, "maximum rows per transaction in rows mode")
+	cmd.Flags().IntVar(&o.rows, "rows", 512, "maximum rows per transaction with --mode=rows")
 	return cmd
 }
 
@@ -52,13 +52,13 @@ func (o *publishOptions) run(ctx context.Context) (stats publishStats, err error
 	if o.callers < 1 || o.connections < 1 || o.streams < 1 || o.rows < 1 || o.bytes < 0 {
 		return stats, errors.New("--callers, --connections, --streams and --rows must be positive and --bytes must not be negative")
 	}
-	publish := o.rowNotify
+	publish := o.publishWithNotify
 	switch o.mode {
 	case "row-notify":
 	case "rows":
 		publish = o.batchInsert
 	default:
-		return stats, fmt.Errorf("invalid --mode %q: must be row-notify or rows", o.mode)
+		return stats, fmt.Errorf("invalid --mode %q: must be \"row-notify\" or \"rows\"", o.mode)
 	}
 	s, err := newTempSchema(ctx, o.database)
 	if err != nil {
@@ -94,9 +94,9 @@ func (n *keyGenerator) nextKey() (stream, sequence int64) {
 // Fanfare's random stream IDs do.
 func scatter(i int64) int64 { return i * 0x1e3779b97f4a7c15 & (1<<62 - 1) }
 
-// rowNotify publishes one frame per transaction. It also listens, because NOTIFY is
+// publishWithNotify publishes one frame per transaction. It also listens, because NOTIFY is
 // unrealistically cheap without a listener.
-func (o *publishOptions) rowNotify(ctx context.Context, s *tempSchema) (stats publishStats, err error) {
+func (o *publishOptions) publishWithNotify(ctx context.Context, s *tempSchema) (stats publishStats, err error) {
 	config, err := pgxpool.ParseConfig(s.url)
 	if err != nil {
 		return stats, err
@@ -113,7 +113,7 @@ func (o *publishOptions) rowNotify(ctx context.Context, s *tempSchema) (stats pu
 	}
 	defer func() { err = errors.Join(err, notifications.close(ctx)) }()
 
-	insert, keys, payload := s.insertAndNotify(), o.newKeyGenerator(), make([]byte, o.bytes)
+	insert, keys, payload := s.insertAndNotifySQL(), o.newKeyGenerator(), make([]byte, o.bytes)
 	publish := func(ctx context.Context, db executor) error {
 		stream, sequence := keys.nextKey()
 		_, err := db.Exec(ctx, insert, stream, sequence, payload, origin)
@@ -159,7 +159,7 @@ func (o *publishOptions) batchInsert(ctx context.Context, s *tempSchema) (stats 
 	}
 	defer func() { err = errors.Join(err, conn.Close(context.WithoutCancel(ctx))) }()
 
-	insert, keys := s.insertMany(), o.newKeyGenerator()
+	insert, keys := s.insertBatchSQL(), o.newKeyGenerator()
 	n := min(o.rows, o.callers)
 	streams, sequences, payloads := make([]int64, n), make([]int64, n), make([][]byte, n)
 	for i := range payloads {
@@ -250,7 +250,7 @@ func (o *latencyOptions) run(ctx context.Context) (stats publishStats, err error
 	}
 	defer func() { err = errors.Join(err, notifications.close(ctx)) }()
 
-	insert, payload := s.insertAndNotify(), make([]byte, o.bytes)
+	insert, payload := s.insertAndNotifySQL(), make([]byte, o.bytes)
 	if _, err := conn.Exec(ctx, insert, scatter(1), 0, payload, origin); err != nil { // prepares the statement
 		return stats, err
 	}
@@ -285,7 +285,7 @@ func (o *latencyOptions) run(ctx context.Context) (stats publishStats, err error
 	return newPublishStats(len(called), elapsed, latencies), nil
 }
 
-// sequenceOf parses a notification sent by insertAndNotify.
+// sequenceOf parses a notification sent by insertAndNotifySQL.
 func sequenceOf(payload string) (int, error) {
 	_, rest, _ := strings.Cut(payload, "\t")
 	sequence, _, _ := strings.Cut(rest, "\t")

@@ -49,13 +49,13 @@ func TestScatter_UniqueAndUnordered(t *testing.T) {
 }
 
 func TestKeyGenerator_ContiguousSequences(t *testing.T) {
-	few, fresh := keyGenerator{streams: 3}, keyGenerator{}
+	threeStreams, streamPerFrame := keyGenerator{streams: 3}, keyGenerator{}
 	next := map[int64]int64{}
 	for range 12 {
-		stream, sequence := few.nextKey()
+		stream, sequence := threeStreams.nextKey()
 		next[stream]++
 		require.Equal(t, next[stream], sequence)
-		_, sequence = fresh.nextKey()
+		_, sequence = streamPerFrame.nextKey()
 		require.Equal(t, int64(1), sequence)
 	}
 	require.Len(t, next, 3)

@@ -24,8 +24,9 @@ import (
 const (
 	// maxStreams lets any scenario fit on one connection.
 	maxStreams = 100_000
-	// defaultBuffer matches the load generator's maximum lead, so publishers never
-	// block. A larger buffer would inflate memory per idle subscription.
+	// defaultBuffer matches the number of frames by which the benchmark's publisher can
+	// get ahead of a subscriber, so publishers never block. A larger buffer would
+	// inflate memory per idle subscription.
 	defaultBuffer = 64
 )
 
@@ -58,7 +59,7 @@ func serveCommand() *cobra.Command {
 			return serve(cmd.Context(), l, newHub(enc, o.backlog, o.buffer))
 		},
 	}
-	cmd.Flags().StringVar(&o.mode, "mode", "bare", "bare (encode each frame once) or naive (encode per subscriber)")
+	cmd.Flags().StringVar(&o.mode, "mode", "bare", "\"bare\" (encode each frame once) or \"naive\" (encode per subscriber)")
 	cmd.Flags().StringVar(&o.listen, "listen", "127.0.0.1:0", "address to listen on")
 	cmd.Flags().IntVar(&o.backlog, "backlog", 0, "frames per stream to keep for replay")
 	cmd.Flags().IntVar(&o.buffer, "buffer", defaultBuffer, "messages buffered per subscription before publishers block")
@@ -162,7 +163,7 @@ type stream struct {
 	// full channel.
 	mu            sync.Mutex
 	head          uint64
-	kept          []*message // the newest frames, at most twice the backlog; elements never change
+	recent        []*message // the newest frames, at most twice the backlog; elements never change
 	subscriptions []*subscription
 }
 
@@ -211,7 +212,7 @@ func (h *hub) publish(f *fanfarev1.FrameInput) (*fanfarev1.PublishResponse, erro
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	position := h.position(s.head + 1)
-	m, err := h.encoder.message(&fanfarev1.Frame{
+	m, err := h.encoder.newMessage(&fanfarev1.Frame{
 		Position: position, Created: timestamppb.Now(),
 		Payload: f.GetPayload(), ContentType: f.GetContentType(), EventType: f.GetEventType(), Headers: f.GetHeaders(),
 	})
@@ -220,7 +221,7 @@ func (h *hub) publish(f *fanfarev1.FrameInput) (*fanfarev1.PublishResponse, erro
 	}
 	s.head++
 	if h.backlog > 0 {
-		s.keep(m)
+		s.appendToBacklog(m)
 	}
 	for _, sub := range s.subscriptions {
 		select {
@@ -243,13 +244,13 @@ func (h *hub) position(sequence uint64) *fanfarev1.Position {
 	return &fanfarev1.Position{Epoch: h.epoch, Sequence: sequence}
 }
 
-// keep appends to the backlog. It trims by copying, because replaying subscriptions
-// still use the old slice.
-func (s *stream) keep(m *message) {
-	if len(s.kept) >= 2*s.hub.backlog {
-		s.kept = slices.Clone(s.kept[len(s.kept)-s.hub.backlog+1:])
+// appendToBacklog stores m for replay. It trims by copying, because replaying
+// subscriptions still use the old slice.
+func (s *stream) appendToBacklog(m *message) {
+	if len(s.recent) >= 2*s.hub.backlog {
+		s.recent = slices.Clone(s.recent[len(s.recent)-s.hub.backlog+1:])
 	}
-	s.kept = append(s.kept, m)
+	s.recent = append(s.recent, m)
 }
 
 // preamble is everything that a subscription receives before live frames.
@@ -272,9 +273,9 @@ func (h *hub) subscribe(r *fanfarev1.SubscribeRequest) (*subscription, preamble)
 	defer s.mu.Unlock()
 	sub.index = len(s.subscriptions)
 	s.subscriptions = append(s.subscriptions, sub)
-	replayable := s.kept[max(0, len(s.kept)-h.backlog):]
+	replayable := s.recent[max(0, len(s.recent)-h.backlog):]
 	oldest := s.head - uint64(len(replayable)) + 1
-	after := min(max(startOf(r, s.head), oldest-1), s.head)
+	after := min(max(requestedStart(r, s.head), oldest-1), s.head)
 	return sub, preamble{
 		subscribed: &fanfarev1.Subscribed{Head: h.position(s.head), Oldest: oldest, ResumeAfter: h.position(after), Resumed: r.GetAfter() != nil},
 		replay:     replayable[after-(oldest-1):],
@@ -282,9 +283,9 @@ func (h *hub) subscribe(r *fanfarev1.SubscribeRequest) (*subscription, preamble)
 	}
 }
 
-// startOf returns the sequence after which the request asks to start, ignoring the
+// requestedStart returns the sequence after which the request asks to start, ignoring the
 // backlog limit.
-func startOf(r *fanfarev1.SubscribeRequest, head uint64) uint64 {
+func requestedStart(r *fanfarev1.SubscribeRequest, head uint64) uint64 {
 	switch from := r.GetStart().(type) {
 	case *fanfarev1.SubscribeRequest_Live:
 		return head
@@ -330,8 +331,8 @@ func (sub *subscription) unsubscribe() {
 
 // encoder determines when frames are encoded.
 type encoder interface {
-	// message prepares a frame that many subscriptions will send concurrently.
-	message(*fanfarev1.Frame) (*message, error)
+	// newMessage prepares a frame that many subscriptions will send concurrently.
+	newMessage(*fanfarev1.Frame) (*message, error)
 	// join combines frames into one argument for SendMsg.
 	join(ms []*message) any
 }
@@ -343,7 +344,7 @@ func encoderFor(mode string) (encoder, error) {
 	case "naive":
 		return encodePerSubscriber{}, nil
 	}
-	return nil, fmt.Errorf("invalid --mode %q: must be bare or naive", mode)
+	return nil, fmt.Errorf("invalid --mode %q: must be \"bare\" or \"naive\"", mode)
 }
 
 // encoded is a serialized SubscribeResponse. It is safe to share because mem.SliceBuffer
@@ -353,7 +354,7 @@ type encoded struct{ buffers mem.BufferSlice }
 // encodeOnce encodes each frame when it is published.
 type encodeOnce struct{}
 
-func (encodeOnce) message(f *fanfarev1.Frame) (*message, error) {
+func (encodeOnce) newMessage(f *fanfarev1.Frame) (*message, error) {
 	b, err := proto.Marshal(&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}})
 	if err != nil {
 		return nil, err
@@ -373,7 +374,7 @@ func (encodeOnce) join(ms []*message) any {
 // encodePerSubscriber leaves encoding to each subscription's SendMsg.
 type encodePerSubscriber struct{}
 
-func (encodePerSubscriber) message(f *fanfarev1.Frame) (*message, error) {
+func (encodePerSubscriber) newMessage(f *fanfarev1.Frame) (*message, error) {
 	m := &fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}}
 	return &message{m, proto.Size(m)}, nil
 }

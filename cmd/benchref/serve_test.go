@@ -136,14 +136,14 @@ func TestServe_StartPositions(t *testing.T) {
 			{&fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Sequence: 12}}}, 8, []string{"caught up 8"}},
 		}
 		var subscribers []*subscriber
-		for _, initial := range starts {
-			initial.request.Channel, initial.request.Scope = channel, scope
-			f := subscribe(t, c, initial.request)
+		for _, tc := range starts {
+			tc.request.Channel, tc.request.Scope = channel, scope
+			f := subscribe(t, c, tc.request)
 			got := f.subscribed
 			require.Equal(t, uint64(8), got.GetHead().GetSequence())
 			require.Equal(t, uint64(6), got.GetOldest())
-			require.Equal(t, initial.after, got.GetResumeAfter().GetSequence())
-			f.expect(initial.want...)
+			require.Equal(t, tc.after, got.GetResumeAfter().GetSequence())
+			f.expect(tc.want...)
 			subscribers = append(subscribers, f)
 		}
 		publish(t, c, "other", "x")

@@ -54,12 +54,12 @@ func TestBench_SQLite(t *testing.T) {
 	t.Parallel()
 	reference := " --reference " + testenv.Build(t, "cmd/benchref")
 	for line, baselines := range map[string]int{
-		"publish 64-callers new-streams one-caller --callers 4 --connections 2":                   0,
-		"idle shared-connections --subscribers 50 --connections 5":                                0,
-		"replay --frames 300 --rounds 2":                                                          0,
-		"storm many-streams --subscribers 40 --streams 20 --connections 4 --frames 30":            0,
-		"sse 10000-connections --subscribers 20 --connections 2":                                  1,
-		"fanout 1000-subscribers 1000-paced behind --subscribers 200 --connections 4" + reference: 2,
+		"publish 64-callers new-streams one-caller --callers 4 --connections 2":                                     0,
+		"idle shared-connections --subscribers 50 --connections 5":                                                  0,
+		"replay --frames 300 --rounds 2":                                                                            0,
+		"storm many-streams --subscribers 40 --streams 20 --connections 4 --frames 30":                              0,
+		"sse 10000-connections --subscribers 20 --connections 2":                                                    1,
+		"fanout 1000-subscribers 1000-fixed-rate lagging-subscribers --subscribers 200 --connections 4" + reference: 2,
 	} {
 		results := runBench(t, line, "--self")
 		require.Equal(t, "sqlite", results[0].Parameters["store"])
@@ -75,7 +75,7 @@ func TestBench_PostgreSQL(t *testing.T) {
 		"publish 512-callers one-caller --callers 4 --connections 2": 2,
 		"replay --frames 300": 1,
 		"storm one-stream --subscribers 40 --streams 20 --connections 4 --frames 30": 1,
-		"idle own-connections --subscribers 50 --connections 5":                      1,
+		"idle dedicated-connections --subscribers 50 --connections 5":                1,
 		"latency --rate 100": 1,
 	} {
 		results := runBench(t, line, "--database", database, "--reference", testenv.Build(t, "cmd/benchref"))

@@ -27,37 +27,39 @@ type faultKind struct {
 	// The duration range is zero for instantaneous faults.
 	minDuration, maxDuration time.Duration
 	inject                   func(c *campaign, f chaosFault) error
-	// uses lists the resources that the fault needs exclusively. replicaParts lists
-	// more, which belong to the targeted replica.
-	uses, replicaParts []string
+	// resources lists the shared resources that the fault needs exclusively.
+	resources []string
+	// replicaResources is like resources, but for parts of the targeted replica.
+	replicaResources []string
 }
 
 // Resources that faults use exclusively.
 const (
-	usesServer  = "server"
-	usesProcess = "process"
-	usesPool    = "pool"
-	usesListen  = "listen"
-	usesClients = "clients"
+	resourceDatabase = "server"
+	resourceProcess  = "process"
+	resourcePool     = "pool"
+	resourceListener = "listen"
+	resourceClients  = "clients"
 )
 
 // chaosFault is one scheduled fault.
 type chaosFault struct {
 	kind faultKind
-	// at is the offset from the start of the round.
-	at       time.Duration
+	// offset is the fault's start time, relative to the start of the round.
+	offset   time.Duration
 	replica  int
 	duration time.Duration
-	// pick is a random number that selects the fault's target or variant.
-	pick uint64
+	// random selects the fault's target or variant.
+	random uint64
 }
 
 func (f chaosFault) String() string {
-	return fmt.Sprintf("%s at %s, replica %d, for %s", f.kind.name, f.at.Round(time.Millisecond), f.replica, f.duration.Round(time.Millisecond))
+	return fmt.Sprintf("%s at %s, replica %d, for %s", f.kind.name, f.offset.Round(time.Millisecond), f.replica, f.duration.Round(time.Millisecond))
 }
 
 // chaosRound is a period of overlapping faults of every kind, followed by an isolation
-// window.
+// window: a period with only those faults that must not affect other streams or
+// subscribers.
 type chaosRound struct {
 	faults          []chaosFault
 	isolationFaults []chaosFault
@@ -94,17 +96,17 @@ func planRound(rng *rand.Rand, length time.Duration) chaosRound {
 		f.duration = min(f.duration, length/5)
 		r.faults = append(r.faults, f)
 	}
-	slices.SortStableFunc(r.faults, func(a, b chaosFault) int { return int(a.at - b.at) })
+	slices.SortStableFunc(r.faults, func(a, b chaosFault) int { return int(a.offset - b.offset) })
 	for _, kind := range isolationKinds() {
 		f := planFault(rng, kind, 1)
-		f.at, f.duration = 0, isolationWindow
+		f.offset, f.duration = 0, isolationWindow
 		r.isolationFaults = append(r.isolationFaults, f)
 	}
 	return r
 }
 
 func planFault(rng *rand.Rand, kind faultKind, within time.Duration) chaosFault {
-	f := chaosFault{kind: kind, replica: rng.IntN(2), pick: rng.Uint64(), at: time.Duration(rng.Int64N(int64(within)))}
+	f := chaosFault{kind: kind, replica: rng.IntN(2), random: rng.Uint64(), offset: time.Duration(rng.Int64N(int64(within)))}
 	f.duration = kind.minDuration
 	if kind.maxDuration > kind.minDuration {
 		f.duration += time.Duration(rng.Int64N(int64(kind.maxDuration - kind.minDuration)))
@@ -123,7 +125,7 @@ func TestPlanChaos(t *testing.T) {
 		kinds := map[string]bool{}
 		for _, f := range r.faults {
 			kinds[f.kind.name] = true
-			require.Less(t, f.at, chaosRoundLength-isolationWindow)
+			require.Less(t, f.offset, chaosRoundLength-isolationWindow)
 			require.GreaterOrEqual(t, f.duration, f.kind.minDuration)
 			require.LessOrEqual(t, f.duration, f.kind.maxDuration)
 		}
@@ -136,30 +138,30 @@ func TestPlanChaos(t *testing.T) {
 // seed.
 func faultKinds() []faultKind {
 	const instant = time.Millisecond
-	server := []string{usesServer}
+	server := []string{resourceDatabase}
 	kinds := []faultKind{
-		{name: "listener backend killed", uses: server, inject: (*campaign).killListener},
-		{name: "pool backends killed", uses: server, inject: (*campaign).killPool},
-		{name: "all backends killed", uses: server, inject: (*campaign).killAll},
-		{name: "PostgreSQL restarted, fast", minDuration: instant, maxDuration: 2 * time.Second, uses: server, inject: restartServer("fast")},
-		{name: "PostgreSQL restarted, immediate", minDuration: instant, maxDuration: 2 * time.Second, uses: server, inject: restartServer("immediate")},
-		{name: "backend crashed", uses: server, inject: (*campaign).crashBackend},
-		{name: "commit response lost", minDuration: instant, maxDuration: time.Second, replicaParts: []string{usesPool}, inject: (*campaign).loseReply},
-		{name: "replica killed", minDuration: instant, maxDuration: 2 * time.Second, replicaParts: []string{usesProcess}, inject: (*campaign).killReplica},
-		{name: "replica drained", minDuration: instant, maxDuration: 2 * time.Second, replicaParts: []string{usesProcess}, inject: (*campaign).drainReplica},
-		{name: "replica suspended", minDuration: time.Second, maxDuration: 6 * time.Second, replicaParts: []string{usesProcess}, inject: (*campaign).suspendReplica},
-		{name: "notify lock held", minDuration: time.Second, maxDuration: 4 * time.Second, uses: server, inject: (*campaign).holdNotifyLock},
-		{name: "stream closed", uses: []string{"closing"}, inject: (*campaign).closeStream},
-		{name: "policy changed", minDuration: time.Second, maxDuration: 4 * time.Second, uses: []string{"policy"}, inject: (*campaign).shrinkBacklog},
-		{name: "database clock stepped", uses: []string{usesServer, replicaResource(usesProcess, 0), replicaResource(usesProcess, 1)}, inject: (*campaign).stepClock},
+		{name: "listener backend killed", resources: server, inject: (*campaign).killListener},
+		{name: "pool backends killed", resources: server, inject: (*campaign).killPool},
+		{name: "all backends killed", resources: server, inject: (*campaign).killAll},
+		{name: "PostgreSQL restarted, fast", minDuration: instant, maxDuration: 2 * time.Second, resources: server, inject: restartServer("fast")},
+		{name: "PostgreSQL restarted, immediate", minDuration: instant, maxDuration: 2 * time.Second, resources: server, inject: restartServer("immediate")},
+		{name: "backend crashed", resources: server, inject: (*campaign).crashBackend},
+		{name: "commit response lost", minDuration: instant, maxDuration: time.Second, replicaResources: []string{resourcePool}, inject: (*campaign).dropCommitResponse},
+		{name: "replica killed", minDuration: instant, maxDuration: 2 * time.Second, replicaResources: []string{resourceProcess}, inject: (*campaign).killReplica},
+		{name: "replica drained", minDuration: instant, maxDuration: 2 * time.Second, replicaResources: []string{resourceProcess}, inject: (*campaign).drainReplica},
+		{name: "replica suspended", minDuration: time.Second, maxDuration: 6 * time.Second, replicaResources: []string{resourceProcess}, inject: (*campaign).suspendReplica},
+		{name: "notify lock held", minDuration: time.Second, maxDuration: 4 * time.Second, resources: server, inject: (*campaign).holdNotifyLock},
+		{name: "stream closed", resources: []string{"closing"}, inject: (*campaign).closeStream},
+		{name: "policy changed", minDuration: time.Second, maxDuration: 4 * time.Second, resources: []string{"policy"}, inject: (*campaign).shrinkBacklog},
+		{name: "database clock stepped", resources: []string{resourceDatabase, replicaResource(resourceProcess, 0), replicaResource(resourceProcess, 1)}, inject: (*campaign).stepClock},
 	}
 	kinds = append(kinds, isolationKinds()...)
 	for _, p := range []struct{ name, part string }{
-		{"listener connection", usesListen}, {"pool connections", usesPool}, {"client connections", usesClients},
+		{"listener connection", resourceListener}, {"pool connections", resourcePool}, {"client connections", resourceClients},
 	} {
 		parts := []string{p.part}
 		for _, fault := range networkFaults {
-			kinds = append(kinds, faultKind{name: p.name + " " + fault.name, replicaParts: parts, minDuration: fault.minDuration, maxDuration: fault.maxDuration,
+			kinds = append(kinds, faultKind{name: p.name + " " + fault.name, replicaResources: parts, minDuration: fault.minDuration, maxDuration: fault.maxDuration,
 				inject: func(c *campaign, f chaosFault) error { return c.breakNetwork(f, p.part, fault) }})
 		}
 	}
@@ -202,21 +204,21 @@ func blackhole(direction pgtest.Direction) func(p *pgtest.ProxyServer) {
 // is delivered afterward in half of the cases, and lost in the others.
 func (c *campaign) breakNetwork(f chaosFault, part string, fault networkFault) error {
 	r := c.replicas[f.replica]
-	p := map[string]*pgtest.ProxyServer{usesListen: r.listen, usesPool: r.pool, usesClients: r.clients}[part]
+	p := map[string]*pgtest.ProxyServer{resourceListener: r.listen, resourcePool: r.pool, resourceClients: r.clients}[part]
 	if err := c.await("connections to break", func() bool { return p.Connections() > 0 }); err != nil {
 		return err
 	}
 	fault.apply(p)
 	c.sleep(f.duration)
-	if f.duration > 0 && f.pick%2 == 0 {
+	if f.duration > 0 && f.random%2 == 0 {
 		p.Cut()
 	}
 	p.Restore()
 	return nil
 }
 
-// loseReply lets a publish reach PostgreSQL and drops the response.
-func (c *campaign) loseReply(f chaosFault) error {
+// dropCommitResponse lets a publish reach PostgreSQL and drops the response.
+func (c *campaign) dropCommitResponse(f chaosFault) error {
 	p := c.replicas[f.replica].pool
 	select {
 	case <-p.HoldReply(unaryPayloadPrefix):
@@ -299,7 +301,7 @@ func (c *campaign) holdStream(f chaosFault) error {
 
 // heldStream returns the existing stream that f locks.
 func (c *campaign) heldStream(f chaosFault) backlog.StreamName {
-	return chaosStream("held", int(f.pick%heldStreams))
+	return chaosStream("held", int(f.random%heldStreams))
 }
 
 // holdCreation creates a stream in an open transaction, publishes to it concurrently,
@@ -316,7 +318,7 @@ func (c *campaign) holdCreation(f chaosFault) error {
 }
 
 func createdStream(f chaosFault) backlog.StreamName {
-	return backlog.StreamName{Channel: "created", Scope: fmt.Sprint(f.pick)}
+	return backlog.StreamName{Channel: "created", Scope: fmt.Sprint(f.random)}
 }
 
 // withLock holds a database lock for the duration of f. Acquiring it is retried, because
@@ -337,7 +339,7 @@ func (c *campaign) withLock(f chaosFault, hold func() (release func(), err error
 }
 
 func (c *campaign) stallSubscriber(f chaosFault) error {
-	resume := c.stalled(f).Stall()
+	resume := c.followerToStall(f).Stall()
 	c.sleep(f.duration)
 	resume()
 	return nil
@@ -346,7 +348,7 @@ func (c *campaign) stallSubscriber(f chaosFault) error {
 // closeStream closes a stream and waits until publishers have reopened it and a follower
 // has seen the new epoch.
 func (c *campaign) closeStream(f chaosFault) error {
-	s := chaosStream("closing", int(f.pick%closingStreams))
+	s := chaosStream("closing", int(f.random%closingStreams))
 	epochChanged := c.followerOf(s, "steady").Expect("an epoch change", func(e servicetest.Event) bool {
 		return e.Kind == servicetest.SawGap && e.Reason == fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
 	})
@@ -364,7 +366,7 @@ func (c *campaign) closeWhileHealthy(i int) error {
 }
 
 func (c *campaign) closeAndAwait(s backlog.StreamName, replica int, seen func(context.Context) error) error {
-	err := c.call("close a stream", replica, func(ctx context.Context, client fanfarev1.FanfareServiceClient) error {
+	err := c.callWithRetry("close a stream", replica, func(ctx context.Context, client fanfarev1.FanfareServiceClient) error {
 		response, err := client.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: s.Channel, Scope: s.Scope})
 		if err == nil && response.GetAlreadyClosed() {
 			err = errors.New("stream is already closed")
@@ -381,18 +383,18 @@ func (c *campaign) closeAndAwait(s backlog.StreamName, replica int, seen func(co
 
 // shrinkBacklog lowers a channel's backlog until the intermittent follower sees a gap.
 func (c *campaign) shrinkBacklog(f chaosFault) error {
-	follower := c.followerOf(chaosStream("shrinking", int(f.pick>>8%shrinkingStreams)), "intermittent")
+	follower := c.followerOf(chaosStream("shrinking", int(f.random>>8%shrinkingStreams)), "intermittent")
 	trimmed := follower.Expect("a gap", func(e servicetest.Event) bool {
 		return e.Kind == servicetest.SawGap && e.Reason == fanfarev1.GapReason_GAP_REASON_TRIMMED
 	})
 	set := func(policy *fanfarev1.Policy) error {
 		policy.Channel = "shrinking"
-		return c.call("set a policy", f.replica, func(ctx context.Context, client fanfarev1.FanfareServiceClient) error {
+		return c.callWithRetry("set a policy", f.replica, func(ctx context.Context, client fanfarev1.FanfareServiceClient) error {
 			_, err := client.SetPolicy(ctx, &fanfarev1.SetPolicyRequest{Policy: policy})
 			return err
 		})
 	}
-	if err := set(&fanfarev1.Policy{Backlog: new(uint64(f.pick % 4))}); err != nil {
+	if err := set(&fanfarev1.Policy{Backlog: new(f.random % 4)}); err != nil {
 		return err
 	}
 	c.sleep(f.duration)
@@ -404,8 +406,8 @@ func (c *campaign) shrinkBacklog(f chaosFault) error {
 // stepClock moves the database clock forward or backward by up to ten minutes while both
 // replicas are down.
 func (c *campaign) stepClock(f chaosFault) error {
-	step := time.Duration(f.pick%600+1) * time.Second
-	if f.pick>>32%2 == 0 {
+	step := time.Duration(f.random%600+1) * time.Second
+	if f.random>>32%2 == 0 {
 		step = -step
 	}
 	for _, r := range c.replicas {

@@ -40,7 +40,7 @@ func TestChaosCampaign(t *testing.T) {
 	seed, length := chaosSettings(t)
 	c := newCampaign(t, seed, length)
 	for i, round := range planChaos(seed, length) {
-		c.round(i, round)
+		c.runRound(i, round)
 	}
 	c.finish()
 	run := c.recorder.Run()
@@ -100,13 +100,13 @@ const chaosTimeout = 3 * time.Minute
 // memoryBound returns the limit on a replica's resident memory. The campaign's streams
 // are far too small to fill the hub's tails.
 func memoryBound() int64 {
-	if raceDetector() {
-		return 2 << 30 // shadow memory
+	if raceEnabled() {
+		return 2 << 30 // the race detector needs extra memory
 	}
 	return 256 << 20
 }
 
-func raceDetector() bool {
+func raceEnabled() bool {
 	info, ok := debug.ReadBuildInfo()
 	return ok && slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"})
 }
@@ -142,34 +142,35 @@ func (c *campaign) stop() {
 	_ = c.following.Wait()
 }
 
-// round injects the scheduled faults, waits for recovery, and runs the isolation window.
-func (c *campaign) round(i int, r chaosRound) {
+// runRound injects the scheduled faults, waits for recovery, and runs the isolation
+// window.
+func (c *campaign) runRound(i int, r chaosRound) {
 	start := time.Now()
 	var wg sync.WaitGroup
 	for _, f := range r.faults {
-		c.sleep(f.at - time.Since(start))
+		c.sleep(f.offset - time.Since(start))
 		wg.Go(func() { c.inject(f) })
 	}
 	wg.Wait()
-	if err := c.settle(fmt.Sprint("round ", i)); err != nil {
+	if err := c.awaitRecovery(fmt.Sprint("round ", i)); err != nil {
 		c.t.Errorf("round %d: no recovery after faults: %v", i, err)
 		return
 	}
 	if err := c.closeWhileHealthy(i); err != nil {
 		c.t.Errorf("round %d: close a stream: %v", i, err)
 	}
-	c.isolate(r)
+	c.runIsolationWindow(r)
 }
 
-// isolate records a window with only the faults that must not affect other streams or
-// subscribers.
-func (c *campaign) isolate(r chaosRound) {
+// runIsolationWindow records a window with only the faults that must not affect other
+// streams or subscribers.
+func (c *campaign) runIsolationWindow(r chaosRound) {
 	w := servicetest.Window{From: c.recorder.Moment()}
 	var wg sync.WaitGroup
 	for _, f := range r.isolationFaults {
 		switch f.kind.name {
 		case "subscriber stalled":
-			w.Stalled = append(w.Stalled, c.stalled(f).Name())
+			w.Stalled = append(w.Stalled, c.followerToStall(f).Name())
 		default:
 			w.Held = append(w.Held, c.heldStream(f), createdStream(f))
 		}
@@ -183,8 +184,8 @@ func (c *campaign) isolate(r chaosRound) {
 
 // inject runs a fault once the resources that it uses are free.
 func (c *campaign) inject(f chaosFault) {
-	uses := slices.Clone(f.kind.uses)
-	for _, p := range f.kind.replicaParts {
+	uses := slices.Clone(f.kind.resources)
+	for _, p := range f.kind.replicaResources {
 		uses = append(uses, replicaResource(p, f.replica))
 	}
 	slices.Sort(uses) // a fixed lock order prevents deadlock
@@ -213,10 +214,10 @@ func (c *campaign) resource(name string) *sync.Mutex {
 	return c.resources[name]
 }
 
-// settle publishes a marker to each stream and waits until all steady subscribers have
-// it. Only then does it count LISTEN connections, because during a network fault
-// PostgreSQL may still hold a dead one.
-func (c *campaign) settle(marker string) error {
+// awaitRecovery publishes a marker to each stream and waits until all steady subscribers
+// have it. Only then does it count LISTEN connections, because during a network fault
+// PostgreSQL may still hold a dead connection.
+func (c *campaign) awaitRecovery(marker string) error {
 	ctx, cancel := context.WithTimeout(c.ctx, testenv.Timeout)
 	defer cancel()
 	for _, s := range chaosStreams() {
@@ -254,7 +255,7 @@ func (c *campaign) finish() {
 			c.t.Errorf("publish the last frame of %s: %v", s, err)
 			return
 		}
-		c.follow("late", s, servicetest.FollowerConfig{})
+		c.startFollower("late", s, servicetest.FollowerConfig{})
 		for _, f := range c.followers {
 			if f.Stream() == s {
 				assert.NoError(c.t, f.AwaitLastFrame(ctx, content))
@@ -304,8 +305,8 @@ func (c *campaign) await(description string, condition func() bool) error {
 	return nil
 }
 
-// call retries an RPC on one replica until it succeeds.
-func (c *campaign) call(description string, replica int, call func(ctx context.Context, client fanfarev1.FanfareServiceClient) error) error {
+// callWithRetry retries an RPC on one replica until it succeeds.
+func (c *campaign) callWithRetry(description string, replica int, call func(ctx context.Context, client fanfarev1.FanfareServiceClient) error) error {
 	var lastErr error
 	err := c.await(description, func() bool {
 		ctx, cancel := context.WithTimeout(c.ctx, 10*time.Second)
@@ -319,13 +320,13 @@ func (c *campaign) call(description string, replica int, call func(ctx context.C
 	return nil
 }
 
-// serveVariable makes the test binary act as fanfare, so that under go test -race the
+// runMainEnv makes the test binary act as fanfare, so that under go test -race the
 // replicas also run with the race detector. Such a process exits when its standard input
 // closes, so it cannot outlive a killed test.
-const serveVariable = "TEST_BINARY_IS_FANFARE"
+const runMainEnv = "TEST_BINARY_IS_FANFARE"
 
 func init() {
-	if os.Getenv(serveVariable) == "" {
+	if os.Getenv(runMainEnv) == "" {
 		return
 	}
 	go func() {
@@ -419,7 +420,7 @@ func (r *chaosReplica) launch(t *testing.T) (*servicetest.Process, error) {
 		"--grpc", "127.0.0.1:0", "--http", "off", "--drain-delay", "200ms", "--replicas", "2",
 		"--backlog", "1000000000", "--instance", r.nextInstance())
 	isFanfareVariable := func(variable string) bool { return strings.HasPrefix(variable, "FANFARE_") }
-	command.Env = append(slices.DeleteFunc(os.Environ(), isFanfareVariable), serveVariable+"=1")
+	command.Env = append(slices.DeleteFunc(os.Environ(), isFanfareVariable), runMainEnv+"=1")
 	stdin, err := command.StdinPipe()
 	if err != nil {
 		return nil, err

@@ -52,7 +52,7 @@ func mayHaveGaps(s backlog.StreamName) bool {
 	return s.Channel == "closing" || s.Channel == "shrinking"
 }
 
-// unaryPayloadPrefix identifies the unary publishers' frames, for loseReply.
+// unaryPayloadPrefix identifies the unary publishers' frames, for dropCommitResponse.
 const unaryPayloadPrefix = "unary "
 
 type chaosFollower struct {
@@ -64,33 +64,33 @@ type chaosFollower struct {
 // startTraffic starts subscribers and publishers of all kinds.
 func (c *campaign) startTraffic() {
 	for i, s := range chaosStreams() {
-		c.follow("steady", s, servicetest.FollowerConfig{})
-		c.follow("reconnecting", s, servicetest.FollowerConfig{ReconnectEvery: 700 * time.Millisecond})
+		c.startFollower("steady", s, servicetest.FollowerConfig{})
+		c.startFollower("reconnecting", s, servicetest.FollowerConfig{ReconnectEvery: 700 * time.Millisecond})
 		switch {
 		case s.Channel == "chat" && i%2 == 0:
-			c.follow("live", s, servicetest.FollowerConfig{Start: &fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_Live{Live: true}}})
+			c.startFollower("live", s, servicetest.FollowerConfig{Start: &fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_Live{Live: true}}})
 		case s.Channel == "chat":
-			c.follow("slow", s, servicetest.FollowerConfig{Rest: 50 * time.Millisecond})
+			c.startFollower("slow", s, servicetest.FollowerConfig{Rest: 50 * time.Millisecond})
 		case s.Channel == "presence":
-			c.follow("last", s, servicetest.FollowerConfig{Start: &fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_Last{Last: 3}}})
+			c.startFollower("last", s, servicetest.FollowerConfig{Start: &fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_Last{Last: 3}}})
 		case s.Channel == "shrinking":
-			c.follow("intermittent", s, servicetest.FollowerConfig{ReconnectEvery: time.Second, Away: time.Second})
+			c.startFollower("intermittent", s, servicetest.FollowerConfig{ReconnectEvery: time.Second, Away: time.Second})
 		}
 	}
 	for i := range 2 {
-		c.publish("unary", i, (*chaosPublisher).publishUnary)
-		c.publish("idempotent", i, (*chaosPublisher).publishIdempotent)
-		c.publish("sql", i, (*chaosPublisher).publishSQL)
-		c.publish("held", i, (*chaosPublisher).publishHeld)
+		c.startPublisher("unary", i, (*chaosPublisher).publishUnary)
+		c.startPublisher("idempotent", i, (*chaosPublisher).publishIdempotent)
+		c.startPublisher("sql", i, (*chaosPublisher).publishSQL)
+		c.startPublisher("held", i, (*chaosPublisher).publishHeld)
 	}
-	c.publish("burst", 0, (*chaosPublisher).publishStreaming)
-	c.publish("batch", 0, (*chaosPublisher).publishBatch)
-	c.publish("new-stream", 0, (*chaosPublisher).publishNewStream)
-	c.publish("bulk", 0, (*chaosPublisher).publishBulk)
-	c.publish("reader", 0, (*chaosPublisher).readBulk)
+	c.startPublisher("burst", 0, (*chaosPublisher).publishStreaming)
+	c.startPublisher("batch", 0, (*chaosPublisher).publishBatch)
+	c.startPublisher("new-stream", 0, (*chaosPublisher).publishNewStream)
+	c.startPublisher("bulk", 0, (*chaosPublisher).publishBulk)
+	c.startPublisher("reader", 0, (*chaosPublisher).readBulk)
 }
 
-func (c *campaign) follow(name string, s backlog.StreamName, cfg servicetest.FollowerConfig) *chaosFollower {
+func (c *campaign) startFollower(name string, s backlog.StreamName, cfg servicetest.FollowerConfig) *chaosFollower {
 	group := len(c.followers) % clientGroups
 	cfg.Pick = func() fanfarev1.FanfareServiceClient { return c.replicas[rand.N(2)].stubs[group] }
 	if s.Channel == "closing" {
@@ -106,15 +106,15 @@ func (c *campaign) follow(name string, s backlog.StreamName, cfg servicetest.Fol
 	return f
 }
 
-// stalled returns the steady follower that f stalls.
-func (c *campaign) stalled(f chaosFault) *chaosFollower {
+// followerToStall returns the steady follower that f stalls.
+func (c *campaign) followerToStall(f chaosFault) *chaosFollower {
 	var steady []*chaosFollower
 	for _, f := range c.followers {
 		if f.steady {
 			steady = append(steady, f)
 		}
 	}
-	return steady[f.pick%uint64(len(steady))]
+	return steady[f.random%uint64(len(steady))]
 }
 
 // followerOf returns the follower of s with the given kind.
@@ -131,7 +131,7 @@ type chaosPublisher struct {
 	conn *pgx.Conn
 }
 
-func (c *campaign) publisher(name string, i int) *chaosPublisher {
+func (c *campaign) newPublisher(name string, i int) *chaosPublisher {
 	return &chaosPublisher{
 		run: c,
 		rng: rand.New(rand.NewPCG(c.seed, rand.Uint64())),
@@ -142,9 +142,9 @@ func (c *campaign) publisher(name string, i int) *chaosPublisher {
 	}
 }
 
-// publish starts a publisher that repeats step until traffic stops.
-func (c *campaign) publish(name string, i int, step func(p *chaosPublisher, ctx context.Context) error) {
-	p := c.publisher(name, i)
+// startPublisher starts a publisher that repeats step until traffic stops.
+func (c *campaign) startPublisher(name string, i int, step func(p *chaosPublisher, ctx context.Context) error) {
+	p := c.newPublisher(name, i)
 	c.traffic.Go(func() error {
 		defer p.disconnect()
 		for c.trafficCtx.Err() == nil {
@@ -174,7 +174,7 @@ func (p *chaosPublisher) frame(s backlog.StreamName, ephemeral bool) *fanfarev1.
 	}
 }
 
-// randomFrame returns a frame for any channel except held and bulk.
+// randomFrame returns a frame for any channel except "held" and "bulk".
 func (p *chaosPublisher) randomFrame() *fanfarev1.FrameInput {
 	switch n := p.rng.IntN(10); {
 	case n < 6:
@@ -197,8 +197,8 @@ func (p *chaosPublisher) randomFrames(limit int) []*fanfarev1.FrameInput {
 	return frames
 }
 
-// ignoreTransient backs off after an error that a fault can cause, and returns any
-// other.
+// ignoreTransient backs off and returns nil if an injected fault could have caused err.
+// It returns other errors unchanged.
 func (p *chaosPublisher) ignoreTransient(ctx context.Context, err error) error {
 	if !servicetest.Passes(err) {
 		return err
@@ -289,13 +289,13 @@ func (p *chaosPublisher) readBulk(ctx context.Context) error {
 	return err
 }
 
-// withFollower runs do while a temporary follower is subscribed to s.
-func (p *chaosPublisher) withFollower(ctx context.Context, s backlog.StreamName, start *fanfarev1.SubscribeRequest, do func(f *servicetest.Follower) error) error {
+// withFollower runs fn while a temporary follower is subscribed to s.
+func (p *chaosPublisher) withFollower(ctx context.Context, s backlog.StreamName, start *fanfarev1.SubscribeRequest, fn func(f *servicetest.Follower) error) error {
 	f := p.Recorder.Follower(fmt.Sprint("follower of ", p.Name, ", ", p.sent), s, servicetest.FollowerConfig{Pick: p.Client, Start: start})
 	followCtx, cancel := context.WithCancel(ctx)
 	done := make(chan error, 1)
 	go func() { done <- f.Run(followCtx) }()
-	err := do(f)
+	err := fn(f)
 	cancel()
 	return errors.Join(err, <-done)
 }
@@ -330,6 +330,6 @@ func (c *campaign) publishFirstFrame(s backlog.StreamName) error {
 // publishMarker publishes a unique frame, retrying until it is confirmed.
 func (c *campaign) publishMarker(ctx context.Context, s backlog.StreamName, marker string) (servicetest.Content, error) {
 	f := &fanfarev1.FrameInput{Channel: s.Channel, Scope: s.Scope, Payload: fmt.Appendf(nil, "%s of %s", marker, s), IdempotencyKey: marker}
-	_, err := c.publisher("marker", 0).PublishUntilAnswered(ctx, f)
+	_, err := c.newPublisher("marker", 0).PublishUntilAnswered(ctx, f)
 	return servicetest.ContentOf(f), err
 }

@@ -197,9 +197,9 @@ func (e *edge) watchToken(ctx context.Context) error {
 	}
 }
 
-// checkToken opens an empty Session, which costs the server only the authentication. If
-// the token is unusable, problem is a description that is safe to expose in /healthz. An
-// error with an empty problem means that no server could be asked.
+// checkToken tests the token by opening an empty Session, which is cheap for the server.
+// If the token is unusable, problem is a description that is safe to expose in /healthz.
+// An error with an empty problem means that no server was reachable.
 func (e *edge) checkToken(ctx context.Context) (problem string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, tokenCheckTimeout)
 	defer cancel()

@@ -65,7 +65,7 @@ var reasonStoreUnavailable = clientlib.ReasonName(fanfarev1.ErrorReason_ERROR_RE
 // Serve runs a replica until ctx is canceled and then drains it. It returns nil after a
 // clean shutdown, including one that interrupts startup.
 func Serve(ctx context.Context, cfg ServeConfig) error {
-	cfg.Service.DrainDelay = cmp.Or(cfg.DrainDelay, -1) // negative disables the default
+	cfg.Service.DrainDelay = cmp.Or(cfg.DrainDelay, -1) // the service treats 0 as its default and -1 as no delay
 	s := &server{cfg: cfg, lifecycle: replica.NewLifecycle()}
 	err := s.start(ctx)
 	if err == nil {

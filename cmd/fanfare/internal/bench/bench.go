@@ -33,7 +33,8 @@ type Case struct {
 	Name string
 	// Short is a one-line description for the help text.
 	Short string
-	// Sizes are the defaults. Targets apply only at these sizes.
+	// Sizes are the default workload sizes. Performance targets apply only at these
+	// sizes.
 	Sizes Sizes
 	// Restarts is true if every round needs a fresh server. An external server is then
 	// measured for a single round.
@@ -55,8 +56,8 @@ type Sizes struct {
 	Rate int `json:"rate,omitempty"`
 }
 
-// Or returns s with its zero fields taken from d.
-func (s Sizes) Or(d Sizes) Sizes {
+// WithDefaults returns s with its zero fields taken from d.
+func (s Sizes) WithDefaults(d Sizes) Sizes {
 	return Sizes{
 		Callers:     cmp.Or(s.Callers, d.Callers),
 		Streams:     cmp.Or(s.Streams, d.Streams),
@@ -89,9 +90,11 @@ type Config struct {
 	Time time.Duration
 	// Sizes override the cases' defaults.
 	Sizes Sizes
-	// These optional callbacks receive results, caveats and progress messages.
-	Report   func(Line)
-	Note     func(text string)
+	// Report, if set, receives each result.
+	Report func(Line)
+	// Note, if set, receives caveats about the results.
+	Note func(text string)
+	// Progress, if set, receives a description of the current step.
 	Progress func(text string)
 }
 
@@ -118,7 +121,7 @@ func (s *Scenario) Find(name string) *Case {
 // Measure runs one case and cleans up after it, even if ctx is canceled.
 func (s *Scenario) Measure(ctx context.Context, config Config, c *Case) error {
 	r := &Run{Config: config, Scenario: s.Name, Case: c.Name, defaults: c.Sizes, Rounds: config.Rounds}
-	r.Sizes = config.Sizes.Or(c.Sizes)
+	r.Sizes = config.Sizes.WithDefaults(c.Sizes)
 	if err := c.prepare(r); err != nil {
 		return fmt.Errorf("%s %s: %w", s.Name, c.Name, err)
 	}
@@ -191,10 +194,10 @@ func (r *Run) External() bool { return r.Server != "" }
 // hasSQLReference reports whether the PostgreSQL references can run, and adds a note if
 // only the database is missing.
 func (r *Run) hasSQLReference() bool {
-	if r.Config.Reference != "" && r.Database == "" {
-		r.Notef("%s is compared on PostgreSQL only; pass --database to include the references", r.Scenario)
+	if r.Reference != "" && r.Database == "" {
+		r.Notef("%s: the reference implementations require PostgreSQL; pass --database to include them", r.Scenario)
 	}
-	return r.Config.Reference != "" && r.Database != ""
+	return r.Reference != "" && r.Database != ""
 }
 
 // Notef reports a caveat about the results.
@@ -239,9 +242,9 @@ type Results[M any] struct {
 	values [][]M
 }
 
-// Rounds measures every variant once per round. It reverses their order every round, so
-// that drift in machine load affects all variants equally.
-func Rounds[M any](ctx context.Context, r *Run, variants ...Variant[M]) (*Results[M], error) {
+// MeasureRounds measures every variant once per round. It reverses their order every
+// round, so that drift in machine load affects all variants equally.
+func MeasureRounds[M any](ctx context.Context, r *Run, variants ...Variant[M]) (*Results[M], error) {
 	m := &Results[M]{}
 	var measured []Variant[M]
 	for _, s := range variants {
@@ -270,9 +273,9 @@ func Rounds[M any](ctx context.Context, r *Run, variants ...Variant[M]) (*Result
 	return m, nil
 }
 
-// Of extracts one value per round for a variant. It returns nil if the variant was not
-// measured.
-func (m *Results[M]) Of(variant string, metric func(M) float64) []float64 {
+// Values extracts one value per round for a variant. It returns nil if the variant was
+// not measured.
+func (m *Results[M]) Values(variant string, metric func(M) float64) []float64 {
 	for i, name := range m.names {
 		if name == variant {
 			metrics := make([]float64, len(m.values[i]))

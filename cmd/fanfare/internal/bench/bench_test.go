@@ -22,7 +22,7 @@ func newRun(sizes Sizes, rounds int) (*Run, *[]Line) {
 	return r, &lines
 }
 
-func TestRounds_AlternatesOrder(t *testing.T) {
+func TestMeasureRounds_AlternatesOrder(t *testing.T) {
 	r, _ := newRun(Sizes{}, 3)
 	var order []string
 	variant := func(name string) Variant[int] {
@@ -31,26 +31,26 @@ func TestRounds_AlternatesOrder(t *testing.T) {
 			return len(order), nil
 		}}
 	}
-	m, err := Rounds(t.Context(), r, variant(Fanfare), variant("b"), Variant[int]{Name: "skipped"}, variant("c"))
+	m, err := MeasureRounds(t.Context(), r, variant(Fanfare), variant("b"), Variant[int]{Name: "skipped"}, variant("c"))
 	require.NoError(t, err)
 	require.Equal(t, "fanfare b c c b fanfare fanfare b c", strings.Join(order, " "))
 	number := func(i int) float64 { return float64(i) }
 	for variant, want := range map[string][]float64{Fanfare: {1, 6, 7}, "b": {2, 5, 8}, "c": {3, 4, 9}, "skipped": nil} {
-		require.Equal(t, want, m.Of(variant, number))
+		require.Equal(t, want, m.Values(variant, number))
 	}
 }
 
-func TestRounds_StopsOnError(t *testing.T) {
+func TestMeasureRounds_StopsOnError(t *testing.T) {
 	broken := errors.New("broken")
 	r, _ := newRun(Sizes{}, 3)
 	calls := 0
-	_, err := Rounds(t.Context(), r, Variant[int]{"a", func(context.Context) (int, error) { calls++; return 0, broken }})
+	_, err := MeasureRounds(t.Context(), r, Variant[int]{"a", func(context.Context) (int, error) { calls++; return 0, broken }})
 	require.ErrorIs(t, err, broken)
 	require.Contains(t, err.Error(), "a: ")
 	require.Equal(t, 1, calls)
 	interrupted := errors.New("interrupted")
 	ctx, cancel := context.WithCancelCause(t.Context())
-	_, err = Rounds(ctx, r, Variant[int]{"a", func(context.Context) (int, error) { cancel(interrupted); return 0, nil }})
+	_, err = MeasureRounds(ctx, r, Variant[int]{"a", func(context.Context) (int, error) { cancel(interrupted); return 0, nil }})
 	assert.ErrorIs(t, err, interrupted)
 }
 
@@ -208,8 +208,8 @@ func TestScenarios_HaveNamesAndDescriptions(t *testing.T) {
 			require.NotNil(t, c.Run)
 		}
 	}
-	require.Nil(t, Find("nothing"))
-	require.Nil(t, (&Scenario{}).Find("nothing"))
+	require.Nil(t, Find("unknown"))
+	require.Nil(t, (&Scenario{}).Find("unknown"))
 }
 
 func TestSequenceChecker(t *testing.T) {

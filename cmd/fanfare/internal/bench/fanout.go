@@ -20,27 +20,27 @@ func fanoutScenario() Scenario {
 			{
 				Name: "1000-subscribers", Short: "1,000 subscribers on 10 connections, maximum rate",
 				Sizes: Sizes{Subscribers: 1000, Connections: 10, Bytes: 200},
-				Run:   fanoutCase{bare: AtMost(0.9), naive: AtMost(0.45)}.run,
+				Run:   fanoutCase{bareTarget: AtMost(0.9), naiveTarget: AtMost(0.45)}.run,
 			},
 			{
 				Name: "10000-subscribers", Short: "10,000 subscribers on 100 connections, maximum rate",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Bytes: 200},
-				Run:   fanoutCase{naive: AtMost(0.4)}.run,
+				Run:   fanoutCase{naiveTarget: AtMost(0.4)}.run,
 			},
 			{
-				Name: "1000-paced", Short: "1,000 subscribers on 10 connections, 100 frames per second",
+				Name: "1000-fixed-rate", Short: "1,000 subscribers on 10 connections, 100 frames per second",
 				Sizes: Sizes{Subscribers: 1000, Connections: 10, Bytes: 200, Rate: 100},
-				Run:   fanoutCase{bare: AtMost(0.9), naive: AtMost(0.45)}.run,
+				Run:   fanoutCase{bareTarget: AtMost(0.9), naiveTarget: AtMost(0.45)}.run,
 			},
 			{
-				Name: "10000-paced", Short: "10,000 subscribers on 100 connections, 10 frames per second",
+				Name: "10000-fixed-rate", Short: "10,000 subscribers on 100 connections, 10 frames per second",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Bytes: 200, Rate: 10},
-				Run:   fanoutCase{naive: AtMost(0.4)}.run,
+				Run:   fanoutCase{naiveTarget: AtMost(0.4)}.run,
 			},
 			{
-				Name: "behind", Short: "1,000 subscribers lagging by up to 512 frames, so deliveries are batched",
+				Name: "lagging-subscribers", Short: "1,000 subscribers lagging by up to 512 frames, so deliveries are batched",
 				Sizes: Sizes{Subscribers: 1000, Connections: 10, Bytes: 200},
-				Run:   fanoutCase{naive: AtMost(0.15), batch: 64, ahead: 512}.run,
+				Run:   fanoutCase{naiveTarget: AtMost(0.15), batchSize: 64, maxLead: 512}.run,
 			},
 		},
 	}
@@ -50,19 +50,24 @@ func fanoutScenario() Scenario {
 const naiveReference = "grpc-go, encoding per subscriber"
 
 const (
-	// defaultAhead is how many frames the publisher may lead the slowest subscriber by.
-	defaultAhead = 64
-	// maxPacedAhead is the limit at a fixed rate, high enough that it is rarely reached.
-	maxPacedAhead = 1000
+	// defaultMaxLead is how many frames the publisher may get ahead of the slowest
+	// subscriber.
+	defaultMaxLead = 64
+	// fixedRateMaxLead replaces defaultMaxLead when publishing at a fixed rate. It is
+	// high enough that the publisher rarely has to wait.
+	fixedRateMaxLead = 1000
 )
 
 // fanoutCase holds the parameters of a fan-out case.
 type fanoutCase struct {
-	// bare and naive are the targets for CPU time relative to each reference.
-	bare, naive Target
-	// batch is the number of frames per publish call (default 1). ahead raises
-	// defaultAhead.
-	batch, ahead int
+	// bareTarget is the target for CPU time relative to bareReference.
+	bareTarget Target
+	// naiveTarget is the target for CPU time relative to naiveReference.
+	naiveTarget Target
+	// batchSize is the number of frames per publish call (default 1).
+	batchSize int
+	// maxLead replaces defaultMaxLead if it is larger.
+	maxLead int
 }
 
 // fanoutResult is the result of one round. Unknown values are NaN.
@@ -73,13 +78,13 @@ type fanoutResult struct {
 	p50, p99             float64 // publish-to-receive latency in milliseconds
 }
 
-func (f fanoutResult) perMillion() float64       { return f.serverCPU / f.deliveries * 1e6 }
-func (f fanoutResult) perMessage() float64       { return f.deliveries / f.messages }
-func (f fanoutResult) clientPerMillion() float64 { return f.clientCPU / f.deliveries * 1e6 }
-func (f fanoutResult) perSecond() float64        { return f.deliveries / f.seconds }
+func (f fanoutResult) serverCPUPerMillion() float64 { return f.serverCPU / f.deliveries * 1e6 }
+func (f fanoutResult) framesPerMessage() float64    { return f.deliveries / f.messages }
+func (f fanoutResult) clientCPUPerMillion() float64 { return f.clientCPU / f.deliveries * 1e6 }
+func (f fanoutResult) deliveriesPerSecond() float64 { return f.deliveries / f.seconds }
 
 func (f fanoutCase) run(ctx context.Context, r *Run) error {
-	server, err := r.Fanfare(ctx)
+	server, err := r.EnsureServer(ctx)
 	if err != nil {
 		return err
 	}
@@ -92,20 +97,20 @@ func (f fanoutCase) run(ctx context.Context, r *Run) error {
 		return err
 	}
 	variants := []Variant[fanoutResult]{{Fanfare, self.measure}}
-	if r.Config.Reference != "" {
+	if r.Reference != "" {
 		for _, mode := range []struct{ name, mode string }{{bareReference, "bare"}, {naiveReference, "naive"}} {
-			reference, err := r.ReferenceServer(ctx, "--mode", mode.mode, "--buffer", strconv.Itoa(f.aheadAt(r.Sizes.Rate)))
+			reference, err := r.StartReferenceServer(ctx, "--mode", mode.mode, "--buffer", strconv.Itoa(f.maxLeadForRate(r.Sizes.Rate)))
 			if err != nil {
 				return err
 			}
-			w, err := f.open(ctx, r, reference, r.Channel())
+			w, err := f.open(ctx, r, reference, r.NewChannelName())
 			if err != nil {
 				return err
 			}
 			variants = append(variants, Variant[fanoutResult]{mode.name, w.measure})
 		}
 	}
-	m, err := Rounds(ctx, r, variants...)
+	m, err := MeasureRounds(ctx, r, variants...)
 	if err != nil {
 		return err
 	}
@@ -116,19 +121,20 @@ func (f fanoutCase) run(ctx context.Context, r *Run) error {
 // trimmed.
 const defaultBacklog = 1000
 
-// aheadAt returns the publisher's maximum lead for a rate.
-func (f fanoutCase) aheadAt(rate int) int {
+// maxLeadForRate returns how many frames the publisher may get ahead of the slowest
+// subscriber. A rate of zero means the maximum rate.
+func (f fanoutCase) maxLeadForRate(rate int) int {
 	if rate > 0 {
-		return maxPacedAhead
+		return fixedRateMaxLead
 	}
-	return max(f.ahead, defaultAhead)
+	return max(f.maxLead, defaultMaxLead)
 }
 
 // open sets up the case's workload on a server.
 func (f fanoutCase) open(ctx context.Context, r *Run, server *Server, channel string) (*workload, error) {
 	return workloadConfig{
 		poolConfig: poolConfig{channel: channel, connections: r.Sizes.Connections, subscribers: r.Sizes.Subscribers},
-		batch:      max(f.batch, 1), ahead: f.aheadAt(r.Sizes.Rate), rate: r.Sizes.Rate,
+		batchSize:  max(f.batchSize, 1), maxLead: f.maxLeadForRate(r.Sizes.Rate), rate: r.Sizes.Rate,
 	}.open(ctx, r, server)
 }
 
@@ -136,32 +142,32 @@ func (f fanoutCase) report(r *Run, m *Results[fanoutResult]) error {
 	references := []struct {
 		name   string
 		target Target
-	}{{naiveReference, f.naive}, {bareReference, f.bare}}
+	}{{naiveReference, f.naiveTarget}, {bareReference, f.bareTarget}}
 	var metrics []Metric
 	add := func(metricName, unit string, value func(fanoutResult) float64, hasTarget bool) {
-		values := m.Of(Fanfare, value)
+		values := m.Values(Fanfare, value)
 		if math.IsNaN(values[0]) {
 			return
 		}
 		for i, reference := range references {
-			if r.Config.Reference == "" && i > 0 {
+			if r.Reference == "" && i > 0 {
 				return // without references, one line is enough
 			}
-			metric := Metric{Name: metricName, Unit: unit, Values: values, ComparedWith: reference.name, References: m.Of(reference.name, value)}
+			metric := Metric{Name: metricName, Unit: unit, Values: values, ComparedWith: reference.name, References: m.Values(reference.name, value)}
 			if hasTarget {
 				metric.Target = reference.target
 			}
 			metrics = append(metrics, metric)
 		}
 	}
-	add("server CPU per million deliveries", "s", fanoutResult.perMillion, true)
+	add("server CPU per million deliveries", "s", fanoutResult.serverCPUPerMillion, true)
 	if r.Sizes.Rate == 0 {
-		add("deliveries", "/s", fanoutResult.perSecond, false)
-		add("frames per message", "", fanoutResult.perMessage, false)
+		add("deliveries", "/s", fanoutResult.deliveriesPerSecond, false)
+		add("frames per message", "", fanoutResult.framesPerMessage, false)
 	}
 	add("publish to receive, p50", "ms", func(f fanoutResult) float64 { return f.p50 }, false)
 	add("publish to receive, p99", "ms", func(f fanoutResult) float64 { return f.p99 }, false)
-	if client := m.Of(Fanfare, fanoutResult.clientPerMillion); !math.IsNaN(client[0]) {
+	if client := m.Values(Fanfare, fanoutResult.clientCPUPerMillion); !math.IsNaN(client[0]) {
 		metrics = append(metrics, Metric{Name: "load generator CPU per million deliveries", Unit: "s", Values: client})
 	}
 	for _, metric := range metrics {
@@ -182,13 +188,13 @@ type workload struct {
 
 type workloadConfig struct {
 	poolConfig
-	batch, ahead, rate int
+	batchSize, maxLead, rate int
 }
 
 // open connects the subscribers and the publisher. They are closed when the case ends.
 func (o workloadConfig) open(ctx context.Context, r *Run, server *Server) (*workload, error) {
 	r.Progressf("opening %d subscriptions", o.subscribers+o.stalled)
-	pool, err := o.poolConfig.open(ctx, server, newGate(o.ahead, o.batch))
+	pool, err := o.poolConfig.open(ctx, server, newGate(o.maxLead, o.batchSize))
 	r.Cleanup(func(context.Context) error { return pool.close() })
 	if err != nil {
 		return nil, err
@@ -218,7 +224,7 @@ func (s *workload) measure(ctx context.Context) (fanoutResult, error) {
 	var recorded []*arrivals
 	if s.publisher.rate > 0 {
 		frames := int(s.duration.Seconds()*float64(s.publisher.rate)) + 1
-		recorded = s.pool.record(startedAt, frames*s.pool.size()*5/4)
+		recorded = s.pool.startRecording(startedAt, frames*s.pool.size()*5/4)
 	}
 	before, err := readCPUTimes(s.server)
 	if err != nil {
@@ -274,7 +280,7 @@ func latencyScenario() Scenario {
 		Cases: []Case{{
 			Name: "one-subscriber", Short: "50 frames per second, one subscriber",
 			Sizes: Sizes{Subscribers: 1, Connections: 1, Bytes: 200, Rate: 50},
-			Run:   latency,
+			Run:   runLatency,
 		}},
 	}
 }
@@ -282,10 +288,10 @@ func latencyScenario() Scenario {
 // listenReference names "benchref latency" in reports.
 const listenReference = "pgx commit and LISTEN"
 
-// latency measures an otherwise idle server, publishing and subscribing on separate
+// runLatency measures an otherwise idle server, publishing and subscribing on separate
 // connections.
-func latency(ctx context.Context, r *Run) error {
-	server, err := r.Fanfare(ctx)
+func runLatency(ctx context.Context, r *Run) error {
+	server, err := r.EnsureServer(ctx)
 	if err != nil {
 		return err
 	}
@@ -295,7 +301,7 @@ func latency(ctx context.Context, r *Run) error {
 	}
 	self, err := workloadConfig{
 		poolConfig: poolConfig{channel: channel, connections: r.Sizes.Connections, subscribers: r.Sizes.Subscribers},
-		batch:      1, ahead: maxPacedAhead, rate: r.Sizes.Rate,
+		batchSize:  1, maxLead: fixedRateMaxLead, rate: r.Sizes.Rate,
 	}.open(ctx, r, server)
 	if err != nil {
 		return err
@@ -304,7 +310,7 @@ func latency(ctx context.Context, r *Run) error {
 		m, err := self.measure(ctx)
 		return publishResult{P50: m.p50 * 1000, P99: m.p99 * 1000}, err
 	}}}
-	if r.Config.Reference != "" && r.Database != "" {
+	if r.Reference != "" && r.Database != "" {
 		variants = append(variants, Variant[publishResult]{listenReference, func(ctx context.Context) (publishResult, error) {
 			var p publishResult
 			err := r.RunReference(ctx, &p, "latency", "--database", r.Database, "--bytes", strconv.Itoa(r.Sizes.Bytes),
@@ -312,15 +318,15 @@ func latency(ctx context.Context, r *Run) error {
 			return p, err
 		}})
 	}
-	m, err := Rounds(ctx, r, variants...)
+	m, err := MeasureRounds(ctx, r, variants...)
 	if err != nil {
 		return err
 	}
 	p50 := func(p publishResult) float64 { return p.P50 }
 	p99 := func(p publishResult) float64 { return p.P99 }
 	for _, metric := range []Metric{
-		{Name: "publish to receive, p50", Values: m.Of(Fanfare, p50), References: m.Of(listenReference, p50), Target: AtMost(1.3)},
-		{Name: "publish to receive, p99", Values: m.Of(Fanfare, p99), References: m.Of(listenReference, p99), Target: AtMost(2)},
+		{Name: "publish to receive, p50", Values: m.Values(Fanfare, p50), References: m.Values(listenReference, p50), Target: AtMost(1.3)},
+		{Name: "publish to receive, p99", Values: m.Values(Fanfare, p99), References: m.Values(listenReference, p99), Target: AtMost(2)},
 	} {
 		metric.Unit, metric.ComparedWith = "µs", listenReference
 		if err := r.ReportMetric(metric); err != nil {
@@ -333,11 +339,11 @@ func latency(ctx context.Context, r *Run) error {
 func slowScenario() Scenario {
 	return Scenario{
 		Name:  "slow",
-		Short: "effect of stalled subscribers on the others",
+		Short: "effect of stalled subscribers (which stop reading) on other subscribers",
 		Cases: []Case{{
-			Name: "tenth-stalled", Short: "1,000 subscribers on 10 connections, 100 frames per second, 10% stalled",
+			Name: "10-percent-stalled", Short: "1,000 subscribers on 10 connections, 100 frames per second, 10% stalled",
 			Sizes: Sizes{Subscribers: 1000, Connections: 10, Bytes: 200, Rate: 100},
-			Run:   slow,
+			Run:   runStalled,
 		}},
 	}
 }
@@ -345,18 +351,18 @@ func slowScenario() Scenario {
 // noneStalled names the baseline, in which all subscribers read.
 const noneStalled = "no stalled subscribers"
 
-// slow measures delivery while 10% of the subscribers on the same connections stop
+// runStalled measures delivery while 10% of the subscribers on the same connections stop
 // reading. Each round subscribes again, because the server eventually disconnects
 // stalled subscribers.
-func slow(ctx context.Context, r *Run) error {
-	server, err := r.Fanfare(ctx)
+func runStalled(ctx context.Context, r *Run) error {
+	server, err := r.EnsureServer(ctx)
 	if err != nil {
 		return err
 	}
 	variant := func(stalled int) func(context.Context) (fanoutResult, error) {
-		return func(ctx context.Context) (fanoutResult, error) { return slowOnce(ctx, r, server, stalled) }
+		return func(ctx context.Context) (fanoutResult, error) { return measureStalledRound(ctx, r, server, stalled) }
 	}
-	m, err := Rounds(ctx, r, Variant[fanoutResult]{Fanfare, variant(r.Sizes.Subscribers / 10)}, Variant[fanoutResult]{noneStalled, variant(0)})
+	m, err := MeasureRounds(ctx, r, Variant[fanoutResult]{Fanfare, variant(r.Sizes.Subscribers / 10)}, Variant[fanoutResult]{noneStalled, variant(0)})
 	if err != nil {
 		return err
 	}
@@ -366,15 +372,15 @@ func slow(ctx context.Context, r *Run) error {
 	}{
 		{"publish to receive with 10% stalled, p50", "ms", func(f fanoutResult) float64 { return f.p50 }},
 		{"publish to receive with 10% stalled, p99", "ms", func(f fanoutResult) float64 { return f.p99 }},
-		{"server CPU per million deliveries with 10% stalled", "s", fanoutResult.perMillion},
+		{"server CPU per million deliveries with 10% stalled", "s", fanoutResult.serverCPUPerMillion},
 	} {
-		values := m.Of(Fanfare, metric.value)
+		values := m.Values(Fanfare, metric.value)
 		if math.IsNaN(values[0]) {
 			continue
 		}
 		err := r.ReportMetric(Metric{
 			Name: metric.name, Unit: metric.unit, Values: values,
-			ComparedWith: noneStalled, References: m.Of(noneStalled, metric.value),
+			ComparedWith: noneStalled, References: m.Values(noneStalled, metric.value),
 		})
 		if err != nil {
 			return err
@@ -383,15 +389,15 @@ func slow(ctx context.Context, r *Run) error {
 	return nil
 }
 
-// slowOnce measures one round with a new pool.
-func slowOnce(ctx context.Context, r *Run, server *Server, stalled int) (fanoutResult, error) {
+// measureStalledRound measures one round with a new subscriber pool.
+func measureStalledRound(ctx context.Context, r *Run, server *Server, stalled int) (fanoutResult, error) {
 	channel, err := server.NewChannel(ctx, r, defaultBacklog)
 	if err != nil {
 		return fanoutResult{}, err
 	}
 	w, err := workloadConfig{
 		poolConfig: poolConfig{channel: channel, connections: r.Sizes.Connections, subscribers: r.Sizes.Subscribers - stalled, stalled: stalled},
-		batch:      1, ahead: maxPacedAhead, rate: r.Sizes.Rate,
+		batchSize:  1, maxLead: fixedRateMaxLead, rate: r.Sizes.Rate,
 	}.open(ctx, r, server)
 	if err != nil {
 		return fanoutResult{}, err

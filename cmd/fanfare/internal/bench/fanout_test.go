@@ -46,8 +46,8 @@ func TestFanout_ReportsMetrics(t *testing.T) {
 		want           []string
 	}{
 		{"fanout", "1000-subscribers", small, []string{"server CPU per million deliveries", "deliveries", "frames per message"}},
-		{"fanout", "behind", small, []string{"server CPU per million deliveries", "frames per message"}},
-		{"fanout", "1000-paced", paced, []string{"server CPU per million deliveries", "publish to receive, p50", "publish to receive, p99"}},
+		{"fanout", "lagging-subscribers", small, []string{"server CPU per million deliveries", "frames per message"}},
+		{"fanout", "1000-fixed-rate", paced, []string{"server CPU per million deliveries", "publish to receive, p50", "publish to receive, p99"}},
 		{"latency", "one-subscriber", Sizes{}, []string{"publish to receive, p50", "publish to receive, p99"}},
 	} {
 		t.Run(c.scenario+" "+c.name, func(t *testing.T) {
@@ -56,7 +56,7 @@ func TestFanout_ReportsMetrics(t *testing.T) {
 			for _, metricName := range c.want {
 				require.Contains(t, lines, metricName)
 			}
-			if c.name == "behind" {
+			if c.name == "lagging-subscribers" {
 				require.GreaterOrEqual(t, lines["frames per message"].Value, 2.0)
 			}
 		})
@@ -65,7 +65,7 @@ func TestFanout_ReportsMetrics(t *testing.T) {
 
 func TestSlow_ComparesWithBaseline(t *testing.T) {
 	// A few of these payloads fill the flow-control window.
-	lines := measureReplica(t, "slow", "tenth-stalled", Sizes{Subscribers: 20, Connections: 2, Bytes: 5000})
+	lines := measureReplica(t, "slow", "10-percent-stalled", Sizes{Subscribers: 20, Connections: 2, Bytes: 5000})
 	l, ok := lines["publish to receive with 10% stalled, p99"]
 	require.True(t, ok)
 	require.Equal(t, noneStalled, l.ComparedWith)
@@ -77,7 +77,7 @@ func TestSlow_FailsIfNoSubscriberStalls(t *testing.T) {
 	s := Find("slow")
 	err := s.Measure(t.Context(), Config{
 		Server: replica.Addr, Rounds: 1, Time: 20 * time.Millisecond, Sizes: Sizes{Subscribers: 20, Connections: 2, Bytes: 1},
-	}, s.Find("tenth-stalled"))
+	}, s.Find("10-percent-stalled"))
 	require.ErrorContains(t, err, "stalled subscription received all")
 }
 

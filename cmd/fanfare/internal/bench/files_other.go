@@ -3,4 +3,4 @@
 package bench
 
 // checkFileLimit does nothing on systems without RLIMIT_NOFILE.
-func needFiles(int) error { return nil }
+func checkFileLimit(int) error { return nil }

@@ -4,6 +4,7 @@ package bench
 
 import (
 	"fmt"
+	"math"
 
 	"golang.org/x/sys/unix"
 )
@@ -17,7 +18,7 @@ func checkFileLimit(connections int) error {
 	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &limit); err != nil {
 		return fmt.Errorf("read open file limit: %w", err)
 	}
-	if need := uint64(connections + spareFiles); need > uint64(limit.Cur) {
+	if need := connections + spareFiles; int64(need) > int64(min(limit.Cur, math.MaxInt64)) {
 		return fmt.Errorf("open file limit too low: %d connections need %d files, limit is %d; raise the limit with ulimit -n (also for the server) or lower --connections", connections, need, limit.Cur)
 	}
 	return nil

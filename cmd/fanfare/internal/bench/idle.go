@@ -17,17 +17,17 @@ func idleScenario() Scenario {
 			{
 				Name: "shared-connections", Short: "10,000 subscriptions to one stream on 100 connections",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Streams: 1},
-				Run:   idle("memory per idle subscription", AtMost(0.9)), Restarts: true, NeedsPID: true,
+				Run:   idleRunner("memory per idle subscription", AtMost(0.9)), Restarts: true, NeedsPID: true,
 			},
 			{
 				Name: "many-streams", Short: "10,000 subscriptions to separate streams on 100 connections",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Streams: 10_000},
-				Run:   idle("memory per idle subscription and its stream", Target{}), Restarts: true, NeedsPID: true,
+				Run:   idleRunner("memory per idle subscription and its stream", Target{}), Restarts: true, NeedsPID: true,
 			},
 			{
-				Name: "own-connections", Short: "10,000 connections with one subscription each",
+				Name: "dedicated-connections", Short: "10,000 connections with one subscription each",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 10_000, Streams: 1},
-				Run:   idle("memory per connection with one idle subscription", AtMost(1.2)), Restarts: true, NeedsPID: true,
+				Run:   idleRunner("memory per connection with one idle subscription", AtMost(1.2)), Restarts: true, NeedsPID: true,
 			},
 		},
 	}
@@ -36,47 +36,47 @@ func idleScenario() Scenario {
 // bareReference names "benchref serve --mode bare" in reports.
 const bareReference = "bare grpc-go"
 
-func idle(metricName string, target Target) func(context.Context, *Run) error {
+func idleRunner(metricName string, target Target) func(context.Context, *Run) error {
 	return func(ctx context.Context, r *Run) error {
-		perStream := func(start func(context.Context) (*Server, error)) func(context.Context) (float64, error) {
+		measureOnNewServer := func(start func(context.Context) (*Server, error)) func(context.Context) (float64, error) {
 			return func(ctx context.Context) (float64, error) {
 				server, err := start(ctx)
 				if err != nil {
 					return 0, err
 				}
-				bytes, err := idleBytes(ctx, r, server)
+				bytes, err := measureIdleMemory(ctx, r, server)
 				return bytes / 1024, cmp.Or(err, server.Stop())
 			}
 		}
 		// A process retains memory after subscriptions end, so each round starts a new
-		// one.
-		variants := []Variant[float64]{{Fanfare, perStream(func(ctx context.Context) (*Server, error) { return r.Fanfare(ctx) })}}
-		if r.Config.Reference != "" {
-			variants = append(variants, Variant[float64]{bareReference, perStream(func(ctx context.Context) (*Server, error) {
-				return r.ReferenceServer(ctx, "--mode", "bare")
+		// server.
+		variants := []Variant[float64]{{Fanfare, measureOnNewServer(func(ctx context.Context) (*Server, error) { return r.EnsureServer(ctx) })}}
+		if r.Reference != "" {
+			variants = append(variants, Variant[float64]{bareReference, measureOnNewServer(func(ctx context.Context) (*Server, error) {
+				return r.StartReferenceServer(ctx, "--mode", "bare")
 			})})
 		}
-		m, err := Rounds(ctx, r, variants...)
+		m, err := MeasureRounds(ctx, r, variants...)
 		if err != nil {
 			return err
 		}
 		metric := func(kilobytes float64) float64 { return kilobytes }
-		return r.ReportMetric(Metric{Name: metricName, Unit: "KiB", Values: m.Of(Fanfare, metric), ComparedWith: bareReference, References: m.Of(bareReference, metric), Target: target})
+		return r.ReportMetric(Metric{Name: metricName, Unit: "KiB", Values: m.Values(Fanfare, metric), ComparedWith: bareReference, References: m.Values(bareReference, metric), Target: target})
 	}
 }
 
-// idleBytes returns the server's memory growth per subscription.
-func idleBytes(ctx context.Context, r *Run, server *Server) (float64, error) {
+// measureIdleMemory returns the server's memory growth per subscription.
+func measureIdleMemory(ctx context.Context, r *Run, server *Server) (float64, error) {
 	// Warm up, to exclude one-time allocations.
-	first, err := subscribeAll(ctx, server, 1, 1, 0, liveRequests(r.Channel(), 1))
-	if err := cmp.Or(err, first.close()); err != nil {
+	warmup, err := subscribeAll(ctx, server, 1, 1, 0, liveRequests(r.NewChannelName(), 1))
+	if err := cmp.Or(err, warmup.close()); err != nil {
 		return 0, err
 	}
 	before, err := settledMemory(ctx, server)
 	if err != nil {
 		return 0, err
 	}
-	group, err := subscribeAll(ctx, server, r.Sizes.Connections, r.Sizes.Subscribers, 0, liveRequests(r.Channel(), r.Sizes.Streams))
+	group, err := subscribeAll(ctx, server, r.Sizes.Connections, r.Sizes.Subscribers, 0, liveRequests(r.NewChannelName(), r.Sizes.Streams))
 	if err != nil {
 		return 0, cmp.Or(err, group.close())
 	}

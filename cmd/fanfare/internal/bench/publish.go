@@ -23,29 +23,29 @@ func publishScenario() Scenario {
 		Short: "throughput and latency of durable publishes",
 		Cases: []Case{
 			{
-				Name: "64-callers", Short: "64 callers, 1,000 streams",
+				Name: "64-callers", Short: "64 concurrent publishers, 1,000 streams",
 				Sizes: Sizes{Callers: 64, Streams: 1000, Connections: 8, Bytes: 200},
-				Run:   publishRate(AtLeast(12), Target{}),
+				Run:   publishRateRunner(AtLeast(12), Target{}),
 			},
 			{
-				Name: "512-callers", Short: "512 callers, 1,000 streams",
+				Name: "512-callers", Short: "512 concurrent publishers, 1,000 streams",
 				Sizes: Sizes{Callers: 512, Streams: 1000, Connections: 8, Bytes: 200},
-				Run:   publishRate(AtLeast(30), AtLeast(0.5)),
+				Run:   publishRateRunner(AtLeast(30), AtLeast(0.5)),
 			},
 			{
-				Name: "one-stream", Short: "512 callers, all on one stream",
+				Name: "one-stream", Short: "512 concurrent publishers, all on one stream",
 				Sizes: Sizes{Callers: 512, Streams: 1, Connections: 8, Bytes: 200},
-				Run:   publishRate(AtLeast(25), Target{}),
+				Run:   publishRateRunner(AtLeast(25), Target{}),
 			},
 			{
-				Name: "new-streams", Short: "512 callers, a new stream for every frame",
+				Name: "new-streams", Short: "512 concurrent publishers, a new stream for every frame",
 				Sizes: Sizes{Callers: 512, Connections: 8, Bytes: 200},
-				Run:   publishRate(AtLeast(10), Target{}),
+				Run:   publishRateRunner(AtLeast(10), Target{}),
 			},
 			{
-				Name: "one-caller", Short: "one caller, 1,000 streams",
+				Name: "one-caller", Short: "latency of a single publisher, 1,000 streams",
 				Sizes: Sizes{Callers: 1, Streams: 1000, Connections: 1, Bytes: 200},
-				Run:   publishLatency,
+				Run:   runPublishLatency,
 			},
 		},
 	}
@@ -66,22 +66,22 @@ type publishResult struct {
 	cpu float64
 }
 
-func publishRate(notifyTarget, batchTarget Target) func(context.Context, *Run) error {
+func publishRateRunner(notifyTarget, batchTarget Target) func(context.Context, *Run) error {
 	return func(ctx context.Context, r *Run) error {
-		m, err := publishRounds(ctx, r, batchTarget.set)
+		m, err := measurePublishRounds(ctx, r, batchTarget.set)
 		if err != nil {
 			return err
 		}
 		perSecond := func(p publishResult) float64 { return p.PerSecond }
-		metrics := []Metric{{Name: "durable publishes", Unit: "/s", ComparedWith: notifyReference, References: m.Of(notifyReference, perSecond), Target: notifyTarget}}
+		metrics := []Metric{{Name: "durable publishes", Unit: "/s", ComparedWith: notifyReference, References: m.Values(notifyReference, perSecond), Target: notifyTarget}}
 		if batchTarget.set {
-			metrics = append(metrics, Metric{Name: "durable publishes", Unit: "/s", ComparedWith: batchReference, References: m.Of(batchReference, perSecond), Target: batchTarget})
-			if m.Of(batchReference, perSecond) == nil {
+			metrics = append(metrics, Metric{Name: "durable publishes", Unit: "/s", ComparedWith: batchReference, References: m.Values(batchReference, perSecond), Target: batchTarget})
+			if m.Values(batchReference, perSecond) == nil {
 				metrics = metrics[:1] // without references, one line is enough
 			}
 		}
 		for _, f := range metrics {
-			f.Values = m.Of(Fanfare, perSecond)
+			f.Values = m.Values(Fanfare, perSecond)
 			if err := r.ReportMetric(f); err != nil {
 				return err
 			}
@@ -90,16 +90,16 @@ func publishRate(notifyTarget, batchTarget Target) func(context.Context, *Run) e
 	}
 }
 
-func publishLatency(ctx context.Context, r *Run) error {
-	m, err := publishRounds(ctx, r, false)
+func runPublishLatency(ctx context.Context, r *Run) error {
+	m, err := measurePublishRounds(ctx, r, false)
 	if err != nil {
 		return err
 	}
 	p50 := func(p publishResult) float64 { return p.P50 }
 	p99 := func(p publishResult) float64 { return p.P99 }
 	for _, f := range []Metric{
-		{Name: "publish latency, p50", Values: m.Of(Fanfare, p50), References: m.Of(notifyReference, p50), Target: AtMost(1.15)},
-		{Name: "publish latency, p99", Values: m.Of(Fanfare, p99), References: m.Of(notifyReference, p99)},
+		{Name: "publish latency, p50", Values: m.Values(Fanfare, p50), References: m.Values(notifyReference, p50), Target: AtMost(1.15)},
+		{Name: "publish latency, p99", Values: m.Values(Fanfare, p99), References: m.Values(notifyReference, p99)},
 	} {
 		f.Unit, f.ComparedWith = "µs", notifyReference
 		if err := r.ReportMetric(f); err != nil {
@@ -110,16 +110,16 @@ func publishLatency(ctx context.Context, r *Run) error {
 }
 
 func reportPublishCPU(r *Run, m *Results[publishResult]) error {
-	cpu := m.Of(Fanfare, func(p publishResult) float64 { return p.cpu })
+	cpu := m.Values(Fanfare, func(p publishResult) float64 { return p.cpu })
 	if math.IsNaN(cpu[0]) {
 		return nil // the server's PID is unknown
 	}
 	return r.ReportMetric(Metric{Name: "server CPU per publish", Unit: "µs", Values: cpu})
 }
 
-// publishRounds measures the server and its references.
-func publishRounds(ctx context.Context, r *Run, withBatch bool) (*Results[publishResult], error) {
-	server, err := r.Fanfare(ctx)
+// measurePublishRounds measures the server and its references.
+func measurePublishRounds(ctx context.Context, r *Run, withBatch bool) (*Results[publishResult], error) {
+	server, err := r.EnsureServer(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -139,7 +139,7 @@ func publishRounds(ctx context.Context, r *Run, withBatch bool) (*Results[publis
 			variants = append(variants, r.insertVariant(batchReference, "rows"))
 		}
 	}
-	return Rounds(ctx, r, variants...)
+	return MeasureRounds(ctx, r, variants...)
 }
 
 // insertVariant measures a mode of "benchref publish".
@@ -169,8 +169,8 @@ type publisherPool struct {
 	payload []byte
 	// streams is empty if every frame goes to a new stream.
 	streams []sequenceChecker
-	// next numbers those new streams.
-	next atomic.Int64
+	// nextStream generates the stream numbers when every frame goes to a new stream.
+	nextStream atomic.Int64
 }
 
 func newPublisherPool(ctx context.Context, r *Run, server *Server) (*publisherPool, error) {
@@ -196,8 +196,8 @@ func (p *publisherPool) close() {
 	}
 }
 
-// request encodes a publish to stream i.
-func (p *publisherPool) request(i int) ([]byte, error) {
+// encodeRequest encodes a publish to stream i.
+func (p *publisherPool) encodeRequest(i int) ([]byte, error) {
 	return proto.Marshal(&fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: p.channel, Scope: strconv.Itoa(i), Payload: p.payload}})
 }
 
@@ -213,7 +213,7 @@ func (p *publisherPool) run(ctx context.Context, duration time.Duration) (publis
 	calls, callCtx := errgroup.WithContext(ctx)
 	for caller := range p.callers {
 		calls.Go(func() (err error) {
-			latencies[caller], err = p.call(callCtx, caller, startedAt.Add(duration))
+			latencies[caller], err = p.runCaller(callCtx, caller, startedAt.Add(duration))
 			return err
 		})
 	}
@@ -251,9 +251,9 @@ func (p *publisherPool) usage() (Usage, error) {
 // responseGrace is how long a call may continue after cancellation.
 const responseGrace = 5 * time.Second
 
-// call runs one caller. It publishes round-robin to the streams, at least once, until
-// end.
-func (p *publisherPool) call(ctx context.Context, caller int, end time.Time) (latencies []time.Duration, err error) {
+// runCaller publishes to the streams round-robin until the deadline. It publishes at
+// least once.
+func (p *publisherPool) runCaller(ctx context.Context, caller int, deadline time.Time) (latencies []time.Duration, err error) {
 	conn := p.conns[caller%len(p.conns)]
 	callCtx, cancel := withDelayedCancel(ctx, responseGrace)
 	defer cancel()
@@ -262,9 +262,9 @@ func (p *publisherPool) call(ctx context.Context, caller int, end time.Time) (la
 		if len(p.streams) > 0 {
 			stream = i % len(p.streams)
 		} else {
-			stream = int(p.next.Add(1))
+			stream = int(p.nextStream.Add(1))
 		}
-		request, err := p.request(stream)
+		request, err := p.encodeRequest(stream)
 		if err != nil {
 			return nil, err
 		}
@@ -278,7 +278,7 @@ func (p *publisherPool) call(ctx context.Context, caller int, end time.Time) (la
 		if err := p.record(stream, response); err != nil {
 			return nil, err
 		}
-		if finishedAt.After(end) || ctx.Err() != nil {
+		if finishedAt.After(deadline) || ctx.Err() != nil {
 			return latencies, nil
 		}
 	}

@@ -25,9 +25,10 @@ type gate struct {
 	delivered atomic.Uint64
 }
 
-// newGate allows a lead of ahead frames, with the given number of frames per call.
-func newGate(ahead, frames int) *gate {
-	g := &gate{tokens: make(chan struct{}, max(1, ahead/frames)), frames: uint64(frames)}
+// newGate returns a gate that lets the publisher get maxLead frames ahead, with the
+// given number of frames per call.
+func newGate(maxLead, frames int) *gate {
+	g := &gate{tokens: make(chan struct{}, max(1, maxLead/frames)), frames: uint64(frames)}
 	for range cap(g.tokens) {
 		g.tokens <- struct{}{}
 	}
@@ -93,9 +94,9 @@ type publishCall struct {
 // returns the number of frames.
 func (p *publisher) run(ctx context.Context, duration time.Duration) (int, error) {
 	before := p.pool.gate.delivered.Load()
-	publish := p.flood
+	publish := p.publishAtMaxRate
 	if p.rate > 0 {
-		publish = p.pace
+		publish = p.publishAtFixedRate
 	}
 	err := p.publishAndDrain(ctx, func(ctx context.Context) error { return publish(ctx, duration) })
 	return int(p.pool.gate.delivered.Load() - before), err
@@ -126,8 +127,8 @@ func (p *publisher) publishAndDrain(ctx context.Context, publish func(context.Co
 	return nil
 }
 
-// flood publishes as fast as the gate allows.
-func (p *publisher) flood(ctx context.Context, duration time.Duration) error {
+// publishAtMaxRate publishes as fast as the gate allows.
+func (p *publisher) publishAtMaxRate(ctx context.Context, duration time.Duration) error {
 	end := time.Now().Add(duration)
 	if err := p.publish(ctx, time.Time{}); err != nil {
 		return err
@@ -146,8 +147,8 @@ func (p *publisher) flood(ctx context.Context, duration time.Duration) error {
 	return calls.Wait()
 }
 
-// pace publishes at a fixed rate without waiting for earlier responses.
-func (p *publisher) pace(ctx context.Context, duration time.Duration) error {
+// publishAtFixedRate publishes at p.rate without waiting for earlier responses.
+func (p *publisher) publishAtFixedRate(ctx context.Context, duration time.Duration) error {
 	interval := time.Second / time.Duration(p.rate)
 	ticker := time.NewTicker(interval)
 	defer ticker.Stop()
@@ -244,7 +245,7 @@ func (p *publisher) latencies(startedAt time.Time, recorded []*arrivals) ([]time
 			if !ok {
 				return nil, fmt.Errorf("received frame %d, which no publish acknowledged", a.sequence)
 			}
-			latencies = append(latencies, a.after-at)
+			latencies = append(latencies, a.elapsed-at)
 		}
 	}
 	slices.Sort(latencies)

@@ -17,7 +17,7 @@ func replayScenario() Scenario {
 		Cases: []Case{{
 			Name: "10000-frames", Short: "10,000 frames to one subscriber",
 			Sizes: Sizes{Frames: 10_000, Bytes: 200, Subscribers: 1, Connections: 1},
-			Run:   replay,
+			Run:   runReplay,
 		}},
 	}
 }
@@ -30,11 +30,11 @@ type replayResult struct {
 	Seconds float64 `json:"seconds"`
 }
 
-// replayTries is the number of replays per round. The fastest counts, because a brief
-// load spike can cover an entire replay.
+// replayTries is the number of replays per round. Only the fastest is reported, because
+// a brief load spike can slow down an entire replay.
 const replayTries = 3
 
-func replay(ctx context.Context, r *Run) error {
+func runReplay(ctx context.Context, r *Run) error {
 	// Each replay uses a different stream, so nothing is cached in the hub. One extra
 	// stream warms up the store's connections.
 	scopes := r.Rounds*replayTries + 1
@@ -51,12 +51,12 @@ func replay(ctx context.Context, r *Run) error {
 	next, reference := 0, 0
 	variants := []Variant[replayResult]{{Fanfare, func(ctx context.Context) (best replayResult, err error) {
 		for try := range replayTries {
-			once, err := replayOnce(ctx, r, server, channel, next)
+			result, err := replayOnce(ctx, r, server, channel, next)
 			if err != nil {
 				return best, err
 			}
-			if next++; try == 0 || once.Seconds < best.Seconds {
-				best = once
+			if next++; try == 0 || result.Seconds < best.Seconds {
+				best = result
 			}
 		}
 		return best, nil
@@ -70,14 +70,14 @@ func replay(ctx context.Context, r *Run) error {
 			return best, err
 		}})
 	}
-	m, err := Rounds(ctx, r, variants...)
+	m, err := MeasureRounds(ctx, r, variants...)
 	if err != nil {
 		return err
 	}
 	milliseconds := func(a replayResult) float64 { return a.Seconds * 1000 }
 	return r.ReportMetric(Metric{
-		Name: "replay of " + strconv.Itoa(r.Sizes.Frames) + " frames", Unit: "ms", Values: m.Of(Fanfare, milliseconds),
-		ComparedWith: selectReference, References: m.Of(selectReference, milliseconds), Target: AtMost(2),
+		Name: "replay of " + strconv.Itoa(r.Sizes.Frames) + " frames", Unit: "ms", Values: m.Values(Fanfare, milliseconds),
+		ComparedWith: selectReference, References: m.Values(selectReference, milliseconds), Target: AtMost(2),
 	})
 }
 
@@ -130,12 +130,12 @@ func stormScenario() Scenario {
 			{
 				Name: "many-streams", Short: "10,000 subscribers on separate streams, 5 frames each to replay",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Streams: 10_000, Frames: 5, Bytes: 200},
-				Run:   storm("bare grpc-go, no replay", false, 40), Restarts: true,
+				Run:   stormRunner("bare grpc-go, no replay", false, 40), Restarts: true,
 			},
 			{
 				Name: "one-stream", Short: "10,000 subscribers of one stream with 1,000 frames to replay",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Streams: 1, Frames: 1000, Bytes: 200},
-				Run:   storm("bare grpc-go, same replay", true, 3), Restarts: true,
+				Run:   stormRunner("bare grpc-go, same replay", true, 3), Restarts: true,
 			},
 		},
 	}
@@ -151,9 +151,9 @@ type stormResult struct {
 	queries *int64
 }
 
-// storm measures the time until all subscribers have caught up. If replays is true, the
-// reference server replays the same frames.
-func storm(reference string, replays bool, maxQueries float64) func(context.Context, *Run) error {
+// stormRunner returns a Case.Run that measures the time until all subscribers have
+// caught up. If referenceReplays is true, the reference server replays the same frames.
+func stormRunner(reference string, referenceReplays bool, maxQueries float64) func(context.Context, *Run) error {
 	return func(ctx context.Context, r *Run) error {
 		server, channel, err := r.prefilledServer(ctx, r.Sizes.Streams)
 		if err != nil {
@@ -163,14 +163,14 @@ func storm(reference string, replays bool, maxQueries float64) func(context.Cont
 			if err := server.Restart(ctx); err != nil {
 				return stormResult{}, err
 			}
-			return stormOnce(ctx, r, server, channel, r.Sizes.Frames, true)
+			return measureStormRound(ctx, r, server, channel, r.Sizes.Frames, true)
 		}}}
-		if r.Config.Reference != "" {
+		if r.Reference != "" {
 			variants = append(variants, Variant[stormResult]{reference, func(ctx context.Context) (stormResult, error) {
-				return referenceStorm(ctx, r, replays)
+				return measureReferenceStorm(ctx, r, referenceReplays)
 			}})
 		}
-		m, err := Rounds(ctx, r, variants...)
+		m, err := MeasureRounds(ctx, r, variants...)
 		if err != nil {
 			return err
 		}
@@ -181,17 +181,17 @@ func storm(reference string, replays bool, maxQueries float64) func(context.Cont
 func reportStorm(r *Run, m *Results[stormResult], reference string, maxQueries float64) error {
 	milliseconds := func(s stormResult) float64 { return s.seconds * 1000 }
 	metrics := []Metric{{
-		Name: "time until all subscribers have caught up", Unit: "ms", Values: m.Of(Fanfare, milliseconds),
-		ComparedWith: reference, References: m.Of(reference, milliseconds), Target: AtMost(maxStormRatio),
+		Name: "time until all subscribers have caught up", Unit: "ms", Values: m.Values(Fanfare, milliseconds),
+		ComparedWith: reference, References: m.Values(reference, milliseconds), Target: AtMost(maxStormRatio),
 	}}
 	if !r.External() || r.PID != 0 {
 		cpu := func(s stormResult) float64 { return s.cpu * 1000 }
 		metrics = append(metrics, Metric{
-			Name: "server CPU", Unit: "ms", Values: m.Of(Fanfare, cpu), ComparedWith: reference, References: m.Of(reference, cpu),
+			Name: "server CPU", Unit: "ms", Values: m.Values(Fanfare, cpu), ComparedWith: reference, References: m.Values(reference, cpu),
 		})
 	}
 	counted := true
-	queries := m.Of(Fanfare, func(s stormResult) float64 {
+	queries := m.Values(Fanfare, func(s stormResult) float64 {
 		if s.queries == nil {
 			counted = false
 			return 0
@@ -212,26 +212,27 @@ func reportStorm(r *Run, m *Results[stormResult], reference string, maxQueries f
 	return nil
 }
 
-// referenceStorm measures one round against a new reference server.
-func referenceStorm(ctx context.Context, r *Run, replays bool) (stormResult, error) {
+// measureReferenceStorm measures one round against a new reference server.
+func measureReferenceStorm(ctx context.Context, r *Run, referenceReplays bool) (stormResult, error) {
 	frames := 0
-	if replays {
+	if referenceReplays {
 		frames = r.Sizes.Frames
 	}
-	server, err := r.ReferenceServer(ctx, "--mode", "bare", "--backlog", strconv.Itoa(frames))
+	server, err := r.StartReferenceServer(ctx, "--mode", "bare", "--backlog", strconv.Itoa(frames))
 	if err != nil {
 		return stormResult{}, err
 	}
-	channel := r.Channel()
+	channel := r.NewChannelName()
 	if err := server.Fill(ctx, channel, r.Sizes.Streams, frames, r.Sizes.Bytes); err != nil {
 		return stormResult{}, err
 	}
-	s, err := stormOnce(ctx, r, server, channel, frames, false)
+	s, err := measureStormRound(ctx, r, server, channel, frames, false)
 	return s, cmp.Or(err, server.Stop())
 }
 
-// stormOnce connects all subscribers at once.
-func stormOnce(ctx context.Context, r *Run, server *Server, channel string, frames int, count bool) (s stormResult, err error) {
+// measureStormRound connects all subscribers at once and waits until they have caught
+// up.
+func measureStormRound(ctx context.Context, r *Run, server *Server, channel string, frames int, countQueries bool) (s stormResult, err error) {
 	var before, after Usage
 	if server.PID != 0 {
 		if before, err = server.Usage(); err != nil {
@@ -239,7 +240,7 @@ func stormOnce(ctx context.Context, r *Run, server *Server, channel string, fram
 		}
 	}
 	var queriesBefore, queriesAfter *int64
-	if count {
+	if countQueries {
 		if queriesBefore, err = r.countQueries(ctx); err != nil {
 			return s, err
 		}
@@ -271,7 +272,7 @@ func stormOnce(ctx context.Context, r *Run, server *Server, channel string, fram
 
 // countQueries returns the number of backlog reads so far, or nil if unavailable.
 func (r *Run) countQueries(ctx context.Context) (*int64, error) {
-	if r.Database == "" || r.Config.Reference == "" {
+	if r.Database == "" || r.Reference == "" {
 		return nil, nil
 	}
 	var result struct {

@@ -14,9 +14,10 @@ type Line struct {
 	Case     string `json:"case"`
 	What     string `json:"metric"`
 	Unit     string `json:"unit"`
-	// Value is the median of the rounds, Values its spread.
-	Value  float64 `json:"value"`
-	Values Spread  `json:"values"`
+	// Value is the median of the rounds.
+	Value float64 `json:"value"`
+	// Values summarizes the measurements of all rounds.
+	Values Spread `json:"values"`
 	// ComparedWith names the reference. If it is empty, the next three fields are nil
 	// and Target applies to Value instead of Ratio.
 	ComparedWith string   `json:"compared_with,omitempty"`
@@ -27,7 +28,7 @@ type Line struct {
 	// nil if no target applies.
 	Target  *float64 `json:"target"`
 	AtLeast bool     `json:"at_least"`
-	// Met is nil without a target.
+	// Met reports whether the target was met. It is nil if no target applies.
 	Met        *bool          `json:"met"`
 	Rounds     int            `json:"rounds"`
 	Parameters map[string]any `json:"parameters"`
@@ -114,7 +115,7 @@ func finite(values []float64) bool {
 // parameters returns the store, duration and nonzero sizes of the run.
 func (r *Run) parameters() map[string]any {
 	parameters := map[string]any{"store": r.store(), "seconds": r.Time.Seconds()}
-	for name, size := range r.Sizes.named() {
+	for name, size := range r.Sizes.byName() {
 		if size != 0 {
 			parameters[name] = size
 		}
@@ -122,7 +123,7 @@ func (r *Run) parameters() map[string]any {
 	return parameters
 }
 
-func (s Sizes) named() map[string]int {
+func (s Sizes) byName() map[string]int {
 	return map[string]int{
 		"callers": s.Callers, "streams": s.Streams, "subscribers": s.Subscribers, "connections": s.Connections,
 		"frames": s.Frames, "bytes": s.Bytes, "rate": s.Rate,

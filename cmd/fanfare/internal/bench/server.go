@@ -41,9 +41,9 @@ type Server struct {
 	start   func(context.Context) (*process, error)
 }
 
-// Fanfare returns the external server, or starts one with a temporary store. A started
-// server is stopped when the case ends.
-func (r *Run) Fanfare(ctx context.Context) (*Server, error) {
+// EnsureServer returns the external server, or starts one with a temporary store. A
+// started server is stopped when the case ends.
+func (r *Run) EnsureServer(ctx context.Context) (*Server, error) {
 	if r.External() {
 		return &Server{Address: r.Server, PID: r.PID, credentials: r.Credentials}, nil
 	}
@@ -79,14 +79,14 @@ func (r *Run) serverEnv(ctx context.Context) ([]string, error) {
 // Schema is the PostgreSQL schema used by servers that the benchmark starts.
 const Schema = "fanfare_bench"
 
-// clearSchema drops Schema before and after the case. This package runs no SQL itself,
-// so that requires benchref.
+// clearSchema drops Schema before and after the case. It needs the benchref binary,
+// because this package runs no SQL itself.
 func (r *Run) clearSchema(ctx context.Context) error {
 	if r.schemaCleared {
 		return nil
 	}
 	r.schemaCleared = true
-	if r.Config.Reference == "" {
+	if r.Reference == "" {
 		r.Notef("schema %s stays in the database; drop it manually when you are done", Schema)
 		return nil
 	}
@@ -97,11 +97,11 @@ func (r *Run) clearSchema(ctx context.Context) error {
 	return drop(ctx)
 }
 
-// ReferenceServer starts "benchref serve" with args. Config.Reference must be set.
-func (r *Run) ReferenceServer(ctx context.Context, args ...string) (*Server, error) {
+// StartReferenceServer starts "benchref serve" with args. Config.Reference must be set.
+func (r *Run) StartReferenceServer(ctx context.Context, args ...string) (*Server, error) {
 	args = append([]string{"serve", "--listen", "127.0.0.1:0"}, args...)
 	return r.startServer(ctx, func(ctx context.Context) (*process, error) {
-		return startProcess(ctx, r.Config.Reference, os.Environ(), args...)
+		return startProcess(ctx, r.Reference, os.Environ(), args...)
 	})
 }
 
@@ -117,17 +117,17 @@ func (r *Run) startServer(ctx context.Context, start func(context.Context) (*pro
 
 // RunReference runs benchref and decodes its JSON output into result.
 func (r *Run) RunReference(ctx context.Context, result any, args ...string) error {
-	command := exec.CommandContext(ctx, r.Config.Reference, args...)
+	command := exec.CommandContext(ctx, r.Reference, args...)
 	command.Cancel = func() error { return command.Process.Signal(syscall.SIGTERM) }
 	command.WaitDelay = stopTimeout
 	stderr := &tailBuffer{}
 	command.Stderr = stderr
 	out, err := command.Output()
 	if err != nil {
-		return fmt.Errorf("%s %s: %w: %s", r.Config.Reference, args[0], err, stderr)
+		return fmt.Errorf("%s %s: %w: %s", r.Reference, args[0], err, stderr)
 	}
 	if err := json.Unmarshal(out, result); err != nil {
-		return fmt.Errorf("%s %s printed invalid JSON: %w: %q", r.Config.Reference, args[0], err, out)
+		return fmt.Errorf("%s %s printed invalid JSON: %w: %q", r.Reference, args[0], err, out)
 	}
 	return nil
 }
@@ -293,15 +293,15 @@ func (e *tailBuffer) String() string {
 // server must not use it.
 const ChannelPrefix = "fanfare.bench/"
 
-// Channel returns a new random channel name.
-func (r *Run) Channel() string {
+// NewChannelName returns a random channel name.
+func (r *Run) NewChannelName() string {
 	return ChannelPrefix + r.Scenario + "-" + strings.ToLower(rand.Text()[:10])
 }
 
-// NewChannel returns a new channel whose policy keeps backlog frames per stream. On an
-// external server, cleanup closes its streams and removes the policy.
+// NewChannel returns a new channel whose policy keeps the given number of frames per
+// stream. On an external server, cleanup closes its streams and removes the policy.
 func (s *Server) NewChannel(ctx context.Context, r *Run, backlog int) (string, error) {
-	channel := r.Channel()
+	channel := r.NewChannelName()
 	client, closeClient, err := s.client()
 	if err != nil {
 		return "", err
@@ -383,7 +383,7 @@ func (s *Server) removeChannel(ctx context.Context, channel string) error {
 // prefilledServer returns a server and a channel with Sizes.Frames frames in each of the
 // scopes 0 to scopes-1.
 func (r *Run) prefilledServer(ctx context.Context, scopes int) (*Server, string, error) {
-	server, err := r.Fanfare(ctx)
+	server, err := r.EnsureServer(ctx)
 	if err != nil {
 		return nil, "", err
 	}

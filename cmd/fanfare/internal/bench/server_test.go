@@ -67,8 +67,8 @@ func awaitTerm() {
 	<-ended
 }
 
-// asRole returns the environment that selects a role.
-func asRole(role string) []string { return append(os.Environ(), roleVariable+"="+role) }
+// roleEnv returns the environment that selects a role.
+func roleEnv(role string) []string { return append(os.Environ(), roleVariable+"="+role) }
 
 func executable(t *testing.T) string {
 	t.Helper()
@@ -81,7 +81,9 @@ func alive(pid int) bool { return syscall.Kill(pid, 0) == nil }
 
 func TestServer_RestartAndStop(t *testing.T) {
 	r := &Run{}
-	start := func(ctx context.Context) (*process, error) { return startProcess(ctx, executable(t), asRole("server")) }
+	start := func(ctx context.Context) (*process, error) {
+		return startProcess(ctx, executable(t), roleEnv("server"))
+	}
 	server, err := r.startServer(t.Context(), start)
 	require.NoError(t, err)
 	require.Equal(t, "127.0.0.1:4711", server.Address)
@@ -107,7 +109,7 @@ func TestProcess_StartupFailure(t *testing.T) {
 		{"startup-error", t.Context(), []string{"exited during startup", "exit status 1: the file is in use"}},
 		{"hang", short, []string{"test deadline"}},
 	} {
-		p, err := startProcess(c.ctx, executable(t), asRole(c.role))
+		p, err := startProcess(c.ctx, executable(t), roleEnv(c.role))
 		require.Error(t, err)
 		for _, want := range c.want {
 			require.Contains(t, err.Error(), want)
@@ -121,7 +123,7 @@ func TestProcess_StartupFailure(t *testing.T) {
 }
 
 func TestProcess_ReportsCrash(t *testing.T) {
-	p, err := startProcess(t.Context(), executable(t), asRole("crash"))
+	p, err := startProcess(t.Context(), executable(t), roleEnv("crash"))
 	if err == nil { // the exit may also be noticed during startup
 		<-p.exited
 		err = p.stop()
@@ -162,7 +164,7 @@ func TestMeasure_ChecksFileLimit(t *testing.T) {
 	var limit unix.Rlimit
 	require.NoError(t, unix.Getrlimit(unix.RLIMIT_NOFILE, &limit))
 	require.NoError(t, checkFileLimit(1))
-	if uint64(limit.Cur) > 1<<40 {
+	if limit.Cur > 1<<40 {
 		t.Skip("open files are unlimited")
 	}
 	c := Case{Name: "c", Sizes: Sizes{Connections: int(limit.Cur)}}

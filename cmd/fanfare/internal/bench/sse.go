@@ -25,12 +25,12 @@ func sseScenario() Scenario {
 			{
 				Name: "10000-connections", Short: "10,000 SSE clients vs. 10,000 gRPC subscribers on 100 connections, 10 frames per second",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Bytes: 200, Rate: 10, Streams: 1}, NeedsPID: true,
-				Run: eventStreams,
+				Run: runSSE,
 			},
 			{
-				Name: "own-connections", Short: "5,000 SSE clients vs. 5,000 gRPC connections, 10 frames per second",
+				Name: "dedicated-connections", Short: "5,000 SSE clients vs. 5,000 gRPC connections, 10 frames per second",
 				Sizes: Sizes{Subscribers: 5000, Connections: 5000, Bytes: 200, Rate: 10, Streams: 1}, NeedsPID: true,
-				Run: eventStreams,
+				Run: runSSE,
 			},
 		},
 	}
@@ -39,24 +39,24 @@ func sseScenario() Scenario {
 // grpcReference names the baseline for SSE in reports.
 const grpcReference = "gRPC Subscribe"
 
-// eventStreams compares SSE delivery by "fanfare edge" with gRPC delivery by the server
+// runSSE compares SSE delivery by "fanfare edge" with gRPC delivery by the server
 // behind it.
-func eventStreams(ctx context.Context, r *Run) error {
+func runSSE(ctx context.Context, r *Run) error {
 	if r.External() {
 		r.Notef("%s %s: skipped on a running server; use --self or --database", r.Scenario, r.Case)
 		return nil
 	}
-	server, err := r.Fanfare(ctx)
+	server, err := r.EnsureServer(ctx)
 	if err != nil {
 		return err
 	}
 	unshared := *r // one connection per subscriber, as with SSE
 	unshared.Sizes.Connections = r.Sizes.Subscribers
-	grpcMemory, err := idleBytes(ctx, &unshared, server)
+	grpcMemory, err := measureIdleMemory(ctx, &unshared, server)
 	if err != nil {
 		return err
 	}
-	edge, err := r.edge(ctx, server)
+	edge, err := r.startEdge(ctx, server)
 	if err != nil {
 		return err
 	}
@@ -75,13 +75,13 @@ func eventStreams(ctx context.Context, r *Run) error {
 		return err
 	}
 	subscriptions.publisher.payload = payload
-	m, err := Rounds(ctx, r, Variant[fanoutResult]{Fanfare, streams.measure}, Variant[fanoutResult]{grpcReference, subscriptions.measure})
+	m, err := MeasureRounds(ctx, r, Variant[fanoutResult]{Fanfare, streams.measure}, Variant[fanoutResult]{grpcReference, subscriptions.measure})
 	if err != nil {
 		return err
 	}
 	for _, f := range []Metric{
 		{Name: "memory per connection", Unit: "KiB", Values: []float64{memory / 1024}, ComparedWith: grpcReference, References: []float64{grpcMemory / 1024}},
-		sseMetric(m, "CPU per million deliveries", "s", fanoutResult.perMillion),
+		sseMetric(m, "CPU per million deliveries", "s", fanoutResult.serverCPUPerMillion),
 		sseMetric(m, "publish to receive, p50", "ms", func(f fanoutResult) float64 { return f.p50 }),
 		sseMetric(m, "publish to receive, p99", "ms", func(f fanoutResult) float64 { return f.p99 }),
 	} {
@@ -96,12 +96,12 @@ func eventStreams(ctx context.Context, r *Run) error {
 }
 
 func sseMetric(m *Results[fanoutResult], metricName, unit string, value func(fanoutResult) float64) Metric {
-	return Metric{Name: metricName, Unit: unit, Values: m.Of(Fanfare, value), ComparedWith: grpcReference, References: m.Of(grpcReference, value)}
+	return Metric{Name: metricName, Unit: unit, Values: m.Values(Fanfare, value), ComparedWith: grpcReference, References: m.Values(grpcReference, value)}
 }
 
-// edge starts "fanfare edge" in front of server. The result's Address is its HTTP
+// startEdge starts "fanfare edge" in front of server. The result's Address is its HTTP
 // address.
-func (r *Run) edge(ctx context.Context, server *Server) (*Server, error) {
+func (r *Run) startEdge(ctx context.Context, server *Server) (*Server, error) {
 	env, err := r.serverEnv(ctx) // only to remove inherited settings; an edge has no store
 	if err != nil {
 		return nil, err
@@ -128,8 +128,8 @@ type eventReaders struct {
 	reading errgroup.Group
 }
 
-// openEventStreams sets up the SSE workload. memory is the edge's growth per connection
-// in bytes.
+// openEventStreams sets up the SSE workload. It also returns the edge's memory growth
+// per connection, in bytes.
 func openEventStreams(ctx context.Context, r *Run, server, edge *Server) (s *workload, memory float64, err error) {
 	channel, err := server.NewChannel(ctx, r, defaultBacklog)
 	if err != nil {
@@ -137,8 +137,8 @@ func openEventStreams(ctx context.Context, r *Run, server, edge *Server) (s *wor
 	}
 	r.Progressf("opening %d event streams", r.Sizes.Subscribers)
 	// Warm up, to exclude one-time allocations.
-	first, err := openReaders(ctx, edge.Address, channel, 1)
-	if err := cmp.Or(err, first.close()); err != nil {
+	warmup, err := openReaders(ctx, edge.Address, channel, 1)
+	if err := cmp.Or(err, warmup.close()); err != nil {
 		return nil, 0, err
 	}
 	before, err := settledMemory(ctx, edge)
@@ -168,7 +168,7 @@ func openEventStreams(ctx context.Context, r *Run, server, edge *Server) (s *wor
 // openReaders opens n event streams and returns when each has caught up.
 func openReaders(ctx context.Context, address, channel string, n int) (*eventReaders, error) {
 	readers := &eventReaders{
-		pool:    &subscriberPool{conns: make([]*poolConn, n), gate: newGate(maxPacedAhead, 1), ready: make(chan struct{}), failed: make(chan error, 1)},
+		pool:    &subscriberPool{conns: make([]*poolConn, n), gate: newGate(fixedRateMaxLead, 1), ready: make(chan struct{}), failed: make(chan error, 1)},
 		sockets: make([]net.Conn, n),
 	}
 	pool := readers.pool
@@ -239,8 +239,8 @@ func (pc *poolConn) readEvents(socket net.Conn) error {
 	}
 }
 
-// handleEvent processes one raw SSE block. It may contain HTTP chunk framing, and the
-// first also contains the response headers.
+// handleEvent processes one raw SSE block. A block may contain HTTP chunk framing, and
+// the first block also contains the response headers.
 func (pc *poolConn) handleEvent(block []byte, at time.Time, subscribed *bool) error {
 	s := &pc.subscribers[0]
 	switch {

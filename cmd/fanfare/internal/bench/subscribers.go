@@ -31,7 +31,8 @@ type subscriberPool struct {
 	failed    chan error // holds the first error
 }
 
-// ringFrames must exceed the publisher's maximum lead.
+// ringFrames is the size of the per-frame counter rings. It must exceed the number of
+// frames by which the publisher can get ahead.
 const ringFrames = 1 << 13
 
 // poolConn holds the subscribers on one connection. While frames are in flight, only the
@@ -59,13 +60,13 @@ type arrivals struct {
 // arrival is one delivery, timed relative to arrivals.startedAt.
 type arrival struct {
 	sequence uint64
-	after    time.Duration
+	elapsed  time.Duration
 }
 
 // subscriber is the load.StreamHandler of one subscription in a pool.
 type subscriber struct {
 	conn     *poolConn
-	order    load.Order
+	order    load.OrderChecker
 	caughtUp bool
 }
 
@@ -110,7 +111,7 @@ func (pool *subscriberPool) openConn(ctx context.Context, server *Server, s pool
 	if err != nil {
 		return err
 	}
-	pc := &poolConn{pool: pool, conn: conn, subscribers: make([]subscriber, share(s.subscribers, s.connections, i)), stalled: make([]stalledSubscriber, share(s.stalled, s.connections, i))}
+	pc := &poolConn{pool: pool, conn: conn, subscribers: make([]subscriber, partitionSize(s.subscribers, s.connections, i)), stalled: make([]stalledSubscriber, partitionSize(s.stalled, s.connections, i))}
 	pool.conns[i] = pc
 	request := liveRequests(s.channel, 1)(0)
 	for n := range pc.subscribers {
@@ -128,8 +129,8 @@ func (pool *subscriberPool) openConn(ctx context.Context, server *Server, s pool
 	return nil
 }
 
-// share returns the size of part i when n items are distributed round-robin.
-func share(n, parts, i int) int { return (n - i + parts - 1) / parts }
+// partitionSize returns the size of part i when n items are distributed round-robin.
+func partitionSize(n, parts, i int) int { return (n - i + parts - 1) / parts }
 
 // await waits until every subscription has caught up.
 func (pool *subscriberPool) await(ctx context.Context) error {
@@ -176,9 +177,9 @@ func (pool *subscriberPool) failure() error {
 	}
 }
 
-// record starts logging arrivals, preallocating capacity entries in total. No frames may
-// be in flight.
-func (pool *subscriberPool) record(startedAt time.Time, capacity int) []*arrivals {
+// startRecording starts logging arrivals. The logs are preallocated with the given total
+// capacity. No frames may be in flight.
+func (pool *subscriberPool) startRecording(startedAt time.Time, capacity int) []*arrivals {
 	recorded := make([]*arrivals, len(pool.conns))
 	for i, pc := range pool.conns {
 		recorded[i] = &arrivals{startedAt: startedAt, all: make([]arrival, 0, capacity/len(pool.conns))}
@@ -256,7 +257,7 @@ func (s *subscriber) End(err error) {
 // but the server may disconnect it.
 type stalledSubscriber struct {
 	conn     *poolConn
-	order    load.Order
+	order    load.OrderChecker
 	caughtUp bool
 	frames   atomic.Uint64
 }
@@ -318,7 +319,7 @@ type replayGroup struct {
 // replayMember is the load.StreamHandler of one subscription in a replayGroup.
 type replayMember struct {
 	group              *replayGroup
-	order              load.Order
+	order              load.OrderChecker
 	caughtUp, complete bool
 }
 
@@ -329,8 +330,8 @@ var errTooFewConnections = errors.New("too many subscriptions per connection (li
 
 const maxStreamsPerConnection = 10_000
 
-// subscribeAll opens n subscriptions and waits until each has received sequences 1 to
-// frames and CaughtUp. The caller must close the group, even after an error.
+// subscribeAll opens n subscriptions and waits until each has received the given number
+// of frames, followed by CaughtUp. The caller must close the group, even after an error.
 func subscribeAll(ctx context.Context, server *Server, connections, n int, frames uint64, request func(i int) *fanfarev1.SubscribeRequest) (*replayGroup, error) {
 	g := &replayGroup{
 		conns: make([]*load.Conn, min(connections, n)), members: make([]replayMember, n), frames: frames,

@@ -102,15 +102,15 @@ func TestSubscriberPool_VerifiesStalledSubscribers(t *testing.T) {
 	require.ErrorContains(t, pool.failure(), "frame 5 after frame 3")
 }
 
-func TestShare_DistributesEvenly(t *testing.T) {
+func TestPartitionSize_DistributesEvenly(t *testing.T) {
 	for n := range 20 {
 		for parts := 1; parts < 8; parts++ {
 			sum := 0
 			for i := range parts {
-				sum += share(n, parts, i)
+				sum += partitionSize(n, parts, i)
 			}
 			require.Equal(t, n, sum)
-			require.LessOrEqual(t, share(n, parts, 0)-share(n, parts, parts-1), 1)
+			require.LessOrEqual(t, partitionSize(n, parts, 0)-partitionSize(n, parts, parts-1), 1)
 		}
 	}
 }

@@ -18,7 +18,7 @@ func readUsage(proc string, pid int) (Usage, error) {
 	}
 	dir := fmt.Sprintf("%s/%d/", proc, pid)
 	if _, err := os.Stat(dir); errors.Is(err, fs.ErrNotExist) {
-		return Usage{}, fmt.Errorf("there is no process %d", pid)
+		return Usage{}, fmt.Errorf("no process with PID %d", pid)
 	}
 	resident, err := residentBytes(dir)
 	if err != nil {

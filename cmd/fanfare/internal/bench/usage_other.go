@@ -2,4 +2,4 @@
 
 package bench
 
-func readUsage(string, int) (Usage, error) { return Usage{}, ErrNoMeter }
+func readUsage(string, int) (Usage, error) { return Usage{}, ErrUsageUnsupported }

@@ -36,7 +36,7 @@ type authOptions struct {
 	audience       string
 	leeway         time.Duration
 
-	// keys is loaded by check.
+	// keys holds the parsed key files. The check method sets it.
 	keys []auth.Key
 }
 
@@ -45,8 +45,8 @@ func (o *authOptions) addFlags(cmd *cobra.Command) {
 	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "require JWTs signed with the HMAC secret in the file `[KID=]PATH`, where KID is a key ID (repeatable)")
 	f.StringArrayVar(&o.publicKeyFiles, "jwt-public-key-file", nil, "require JWTs verified by a PEM public key in the file `[KID=]PATH` (repeatable)")
 	f.StringVar(&o.jwksURL, "jwt-jwks-url", "", "require JWTs verified by the JWKS at this `URL` (https, or http on loopback)")
-	f.StringVar(&o.issuer, "jwt-issuer", "", "required iss claim (default: any)")
-	f.StringVar(&o.audience, "jwt-audience", "", "required aud claim (default: any)")
+	f.StringVar(&o.issuer, "jwt-issuer", "", "accept only JWTs with this \"iss\" claim (default: not checked)")
+	f.StringVar(&o.audience, "jwt-audience", "", "accept only JWTs with this \"aud\" claim (default: not checked)")
 	f.DurationVar(&o.leeway, "jwt-leeway", 30*time.Second, "allowed clock skew when validating JWTs")
 }
 
@@ -137,9 +137,9 @@ func readSmallFile(path string) ([]byte, error) {
 	return text, err
 }
 
-// verifier returns nil if authentication is disabled. The verifier refreshes its keys
+// newVerifier returns nil if authentication is disabled. The verifier refreshes its keys
 // until ctx is canceled.
-func (o *authOptions) verifier(ctx context.Context, logger *slog.Logger) (*auth.Verifier, error) {
+func (o *authOptions) newVerifier(ctx context.Context, logger *slog.Logger) (*auth.Verifier, error) {
 	if !o.configured() {
 		return nil, nil
 	}
@@ -147,7 +147,7 @@ func (o *authOptions) verifier(ctx context.Context, logger *slog.Logger) (*auth.
 		Keys: o.keys, JWKSURL: o.jwksURL, Issuer: o.issuer, Audience: o.audience, Leeway: o.leeway, Logger: logger,
 	}
 	if o.leeway == 0 {
-		config.Leeway = -1 // negative disables the default
+		config.Leeway = -1 // the verifier treats 0 as its default and -1 as no leeway
 	}
 	return auth.NewVerifier(ctx, config)
 }
@@ -224,7 +224,7 @@ func (*clientToken) RequireTransportSecurity() bool { return false }
 // current returns the token, rereading its file if it has changed.
 func (t *clientToken) current() (string, error) {
 	if t.file == "" {
-		return checkToken(variableName(tokenFlag), t.fixed)
+		return checkToken(envVarName(tokenFlag), t.fixed)
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -278,13 +278,13 @@ permissions given by the flags until it expires. In production, issue tokens wit
 the same claims from your own identity service.
 
 --subscribe and --publish accept CHANNEL=SCOPE, or CHANNEL for all of its scopes.
-A trailing * matches any suffix. Names that contain = are not supported here.`,
+A trailing "*" matches any suffix. Names that contain "=" are not supported here.`,
 		Example: `  head -c 32 /dev/urandom | base64 > secret
   fanfare serve --jwt-secret-file secret
   fanfare token --jwt-secret-file secret --subscribe 'chat/*' --publish chat/messages=lobby > token
   fanfare publish chat/messages lobby --data hello --token-file token`,
-		Args: noArguments,
-		RunE: action(func(*cobra.Command, []string) error {
+		Args: requireNoArgs,
+		RunE: markRunErrors(func(*cobra.Command, []string) error {
 			token, err := o.sign()
 			if err != nil {
 				return err
@@ -296,16 +296,16 @@ A trailing * matches any suffix. Names that contain = are not supported here.`,
 		}),
 	}
 	f := cmd.Flags()
-	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "sign with the HMAC secret in the file `[KID=]PATH`; if repeated, the first is used")
+	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "sign with the HMAC secret in the file `[KID=]PATH`; if repeated, only the first file is used")
 	f.StringArrayVar(&o.subscribe, "subscribe", nil, "allow subscribing to `CHANNEL[=SCOPE]` (repeatable)")
 	f.StringArrayVar(&o.publish, "publish", nil, "allow publishing to `CHANNEL[=SCOPE]` (repeatable)")
 	f.StringArrayVar(&o.work, "work", nil, "allow claiming tasks from `CHANNEL[=GROUP]` (repeatable; reserved for future use)")
 	f.BoolVar(&o.admin, "admin", false, "allow closing streams and managing policies")
-	f.StringVar(&o.subject, "subject", "", "value of the sub claim")
-	f.StringVar(&o.issuer, "jwt-issuer", "", "value of the iss claim")
-	f.StringVar(&o.audience, "jwt-audience", "", "value of the aud claim")
+	f.StringVar(&o.subject, "subject", "", "value of the \"sub\" claim")
+	f.StringVar(&o.issuer, "jwt-issuer", "", "value of the \"iss\" claim")
+	f.StringVar(&o.audience, "jwt-audience", "", "value of the \"aud\" claim")
 	f.DurationVar(&o.expiresIn, "expires-in", time.Hour, "token lifetime")
-	onlyOnCommandLine(cmd, "subscribe", "publish", "work", "admin", "subject", "expires-in")
+	markCommandLineOnly(cmd, "subscribe", "publish", "work", "admin", "subject", "expires-in")
 	return cmd
 }
 

@@ -50,23 +50,29 @@ func (p *program) benchCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "bench SCENARIO [CASE]...",
 		Short: "Benchmark a server",
-		Long: `Benchmark a server and verify that every frame arrives once and in order.
+		Long: `Measure a server's throughput, latency, CPU time and memory, and verify that every
+frame arrives once and in order. SCENARIO selects what to measure, and each CASE
+is one workload of that scenario. Both are listed below.
 
 Choose the server with one of these flags:
 
-  --server     use a running server (the default)
-  --self       start one on a temporary SQLite file
-  --database   start one on PostgreSQL, in the schema ` + bench.Schema + `
+  --server     use a server that is already running (the default)
+  --self       start a temporary server on SQLite
+  --database   start a temporary server on PostgreSQL, in schema ` + bench.Schema + `
 
-On a running server, the benchmark uses only channels that start with
-"` + bench.ChannelPrefix + `" and closes their streams afterward. If a token is required,
-it must grant admin, and publish and subscribe on those channels. CPU and memory
-are measured only on Linux, and require --pid for a running server.
+With --server, the benchmark uses only channels whose names start with
+"` + bench.ChannelPrefix + `", and closes their streams afterward. If the server requires a
+token, the token needs the "admin" permission, plus "publish" and "subscribe" on
+those channels. Pass --pid to measure that server's CPU time and memory. CPU time
+and memory can be measured only on Linux.
 
-Each result is the median of --rounds rounds. With --reference, every round also
-measures a baseline, in alternating order, and the median ratio is reported. On
-a busy machine, only ratios are meaningful. Targets are Fanfare's performance
-goals for the default sizes; missing one does not fail the command.
+Each case runs several times (see --rounds), and the median is reported. With
+--reference, each round also measures a minimal reference implementation, and the
+report adds the ratio of Fanfare's result to the reference's. On a busy machine,
+rely on these ratios instead of the absolute numbers.
+
+The TARGET column shows Fanfare's performance goal for a result. Targets apply
+only to a case's default workload, and a missed target does not fail the command.
 
 ` + scenarioHelp(),
 		Example: `  fanfare bench publish --self
@@ -75,13 +81,13 @@ goals for the default sizes; missing one does not fail the command.
   fanfare bench fanout --server 127.0.0.1:7420 --token-file token
   fanfare bench publish 64-callers --database postgres://localhost/bench --reference bin/benchref
   fanfare bench replay --self --json | jq .value`,
-		Args:              benchArguments,
+		Args:              validateBenchArgs,
 		ValidArgsFunction: completeBench,
-		RunE: action(func(cmd *cobra.Command, args []string) error {
+		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
 			if err := o.check(onCommandLine(cmd.Flags(), tokenFileFlag)); err != nil {
 				return err
 			}
-			return p.bench(cmd.Context(), cmd, &o, args)
+			return p.runBench(cmd.Context(), cmd, &o, args)
 		}),
 	}
 	o.addFlags(cmd)
@@ -89,8 +95,8 @@ goals for the default sizes; missing one does not fail the command.
 	f.BoolVar(&o.self, "self", false, "start a server on a temporary SQLite file")
 	f.IntVar(&o.pid, "pid", 0, "process ID of the local server at --server, for CPU and memory measurements")
 	f.StringVar(&o.database, "database", "", "start a server on this PostgreSQL `URL`")
-	f.StringVar(&o.reference, "reference", "", "`PATH` of the baseline binary, built from cmd/benchref")
-	f.IntVar(&o.rounds, "rounds", defaultRounds, "number of rounds")
+	f.StringVar(&o.reference, "reference", "", "`PATH` of the reference implementation's binary, built from cmd/benchref")
+	f.IntVar(&o.rounds, "rounds", defaultRounds, "number of times to measure each case")
 	f.DurationVar(&o.time, "time", defaultBenchTime, "duration of each measurement in a round")
 	for _, size := range o.benchSizes() {
 		f.IntVar(size.value, size.flag, 0, size.usage+" (default: set by the case)")
@@ -122,14 +128,14 @@ func scenarioHelp() string {
 	for _, s := range bench.Scenarios() {
 		fmt.Fprintf(&text, "\n  %-9s %s\n", s.Name, s.Short)
 		for _, c := range s.Cases {
-			fmt.Fprintf(&text, "    %-20s %s\n", c.Name, c.Short)
+			fmt.Fprintf(&text, "    %-21s %s\n", c.Name, c.Short)
 		}
 	}
 	return strings.TrimRight(text.String(), "\n")
 }
 
-// benchArguments validates SCENARIO [CASE]... arguments.
-func benchArguments(_ *cobra.Command, args []string) error {
+// validateBenchArgs validates SCENARIO [CASE]... arguments.
+func validateBenchArgs(_ *cobra.Command, args []string) error {
 	var names []string
 	for _, s := range bench.Scenarios() {
 		names = append(names, s.Name)
@@ -139,7 +145,7 @@ func benchArguments(_ *cobra.Command, args []string) error {
 	}
 	scenario := bench.Find(args[0])
 	if scenario == nil {
-		return &usageError{fmt.Sprintf("unknown scenario %q; choose from %s", args[0], strings.Join(names, ", ")), didYouMean(closest(args[0], names))}
+		return &usageError{fmt.Sprintf("unknown scenario %q; choose from %s", args[0], strings.Join(names, ", ")), didYouMean(closestMatches(args[0], names))}
 	}
 	names = nil
 	for _, c := range scenario.Cases {
@@ -147,7 +153,7 @@ func benchArguments(_ *cobra.Command, args []string) error {
 	}
 	for _, name := range args[1:] {
 		if scenario.Find(name) == nil {
-			return &usageError{fmt.Sprintf("unknown %s case %q; choose from %s", scenario.Name, name, strings.Join(names, ", ")), didYouMean(closest(name, names))}
+			return &usageError{fmt.Sprintf("unknown %s case %q; choose from %s", scenario.Name, name, strings.Join(names, ", ")), didYouMean(closestMatches(name, names))}
 		}
 	}
 	return nil
@@ -194,7 +200,7 @@ func (o *benchOptions) check(withToken bool) error {
 	}
 	if !strings.HasPrefix(o.database, "postgres://") && !strings.HasPrefix(o.database, "postgresql://") {
 		// Do not echo the URL, which may contain a password.
-		return usagef("--database must have the form %s", postgresForm)
+		return usagef("--database must have the form %s", postgresURLSyntax)
 	}
 	if err := (pgbacklog.Config{URL: o.database}).Check(); err != nil {
 		return usagef("--database: %v", err)
@@ -226,15 +232,15 @@ func (o *benchOptions) config(ctx context.Context, report func(bench.Line)) (ben
 }
 
 // withPermissionHint lists the required permissions in a PERMISSION_DENIED error. The
-// result is not a gRPC status, so explain keeps the hint.
+// result is not a gRPC status, so explainError leaves it unchanged.
 func withPermissionHint(err error) error {
 	if status.Code(err) != codes.PermissionDenied {
 		return err
 	}
-	return fmt.Errorf("%s; the token must grant admin, and publish and subscribe on %s*", err.Error(), bench.ChannelPrefix)
+	return fmt.Errorf("%s; the token must grant \"admin\", plus \"publish\" and \"subscribe\" on %s*", err.Error(), bench.ChannelPrefix)
 }
 
-func (p *program) bench(ctx context.Context, cmd *cobra.Command, o *benchOptions, args []string) error {
+func (p *program) runBench(ctx context.Context, cmd *cobra.Command, o *benchOptions, args []string) error {
 	report := p.newBenchReport(o.json)
 	config, err := o.config(ctx, report.add)
 	if err != nil {

@@ -17,7 +17,7 @@ var smallBenchmarks = []string{
 	"replay --frames 100",
 	"storm --subscribers 8 --streams 4 --connections 2 --frames 10",
 	"latency --rate 100 --time 50ms",
-	"fanout 1000-paced --subscribers 20 --connections 2 --time 50ms",
+	"fanout 1000-fixed-rate --subscribers 20 --connections 2 --time 50ms",
 }
 
 func TestBench_RunningServer(t *testing.T) {

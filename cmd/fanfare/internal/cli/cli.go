@@ -109,9 +109,9 @@ subscriber is notified. A stream is named by a channel and a scope, such as
 with a PostgreSQL URL to run several servers and to publish from your own SQL
 transactions.
 
-Most flags can be set as environment variables: --drain-delay is
-FANFARE_DRAIN_DELAY. For repeatable flags, put one value on each line. Flags
-override the environment.
+Most flags can be set as environment variables. For example, FANFARE_DRAIN_DELAY
+sets --drain-delay. For a repeatable flag, separate the variable's values with
+newlines. Command-line flags override the environment.
 
 Exit codes: 0 success, 1 failure, 2 usage error.`,
 		Example: `  # Run each of these in its own terminal:
@@ -132,7 +132,7 @@ Exit codes: 0 success, 1 failure, 2 usage error.`,
 		PersistentPreRunE:  func(cmd *cobra.Command, _ []string) error { return p.applyEnvironment(cmd) },
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if version {
-				return action(p.printVersion)(cmd, nil)
+				return markRunErrors(p.printVersion)(cmd, nil)
 			}
 			cmd.SetOut(p.stderr)
 			if err := cmd.Help(); err != nil {
@@ -144,7 +144,7 @@ Exit codes: 0 success, 1 failure, 2 usage error.`,
 	root.SetIn(p.stdin)
 	root.SetOut(p.stdout)
 	root.SetErr(p.stderr)
-	root.PersistentFlags().Var(&p.color, "color", "`WHEN` to use color: auto, always or never; auto respects NO_COLOR (default auto)")
+	root.PersistentFlags().Var(&p.color, "color", "`WHEN` to use color: \"always\", \"never\", or \"auto\" for terminals unless NO_COLOR is set (default \"auto\")")
 	root.Flags().BoolVar(&version, "version", false, "print the version")
 	p.addCommands(root)
 	return root
@@ -178,8 +178,8 @@ func (p *program) versionCommand() *cobra.Command {
 		Use:     "version",
 		Short:   "Print the version",
 		Example: "  fanfare version",
-		Args:    noArguments,
-		RunE:    action(p.printVersion),
+		Args:    requireNoArgs,
+		RunE:    markRunErrors(p.printVersion),
 	}
 }
 
@@ -190,7 +190,7 @@ func (p *program) printVersion(*cobra.Command, []string) error {
 	return nil
 }
 
-func noArguments(_ *cobra.Command, args []string) error {
+func requireNoArgs(_ *cobra.Command, args []string) error {
 	if len(args) > 0 {
 		return usagef("unexpected argument %q", args[0])
 	}
@@ -212,11 +212,11 @@ type runError struct{ err error }
 func (f *runError) Error() string { return f.err.Error() }
 func (f *runError) Unwrap() error { return f.err }
 
-// action wraps a RunE function so that its errors become runErrors, except for
+// markRunErrors wraps a RunE function so that its errors become runErrors, except for
 // usageErrors.
-func action(do func(cmd *cobra.Command, args []string) error) func(*cobra.Command, []string) error {
+func markRunErrors(fn func(cmd *cobra.Command, args []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
-		err := do(cmd, args)
+		err := fn(cmd, args)
 		var usage *usageError
 		if err == nil || errors.As(err, &usage) {
 			return err

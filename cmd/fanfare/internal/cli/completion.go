@@ -32,8 +32,8 @@ var flagValues = map[string][]cobra.Completion{
 	"migrate":          {"auto", "off"},
 	"log-level":        {"debug", "info", "warn", "error"},
 	"log-format":       {"text", "json"},
-	"retention-age":    {"24h", "7d", "30d", anyWord, inheritWord},
-	"stream-retention": {"24h", "7d", "30d", inheritWord},
+	"retention-age":    {"24h", "7d", "30d", keywordAny, keywordInherit},
+	"stream-retention": {"24h", "7d", "30d", keywordInherit},
 	"http":             {"127.0.0.1:7480", "off"},
 	"grpc":             {defaultAddress, app.UnixPrefix + "/"},
 	"server":           {defaultAddress, app.UnixPrefix + "/"},
@@ -118,7 +118,7 @@ bash-completion package.`
   fanfare completion fish | source          # in ~/.config/fish/config.fish
   fanfare completion powershell | Out-String | Invoke-Expression`
 	// Without RunE, an unknown shell name would print the help instead of an error.
-	completion.RunE = action(func(cmd *cobra.Command, _ []string) error { return cmd.Help() })
+	completion.RunE = markRunErrors(func(cmd *cobra.Command, _ []string) error { return cmd.Help() })
 	for _, shell := range completion.Commands() {
 		for line := range strings.Lines(completion.Example) {
 			if strings.Contains(line, "completion "+shell.Name()) {
@@ -160,8 +160,9 @@ func (p *program) completePolicy(cmd *cobra.Command, args []string, _ string) ([
 	return safeCompletions(names), cobra.ShellCompDirectiveNoFileComp
 }
 
-// streamNames applies name to each stream of channel, or of all channels if it is empty.
-// On an error or timeout it returns the names collected so far.
+// streamNames lists the streams of channel (or of all channels, if it is empty) and
+// extracts a name from each. On an error or timeout it returns the names collected so
+// far.
 func (p *program) streamNames(cmd *cobra.Command, channel string, name func(*fanfarev1.Stream) string) (names []string) {
 	c := p.completionConnection(cmd)
 	_ = c.call(cmd.Context(), func(ctx context.Context, conn *grpc.ClientConn) error {
@@ -184,18 +185,19 @@ func (p *program) streamNames(cmd *cobra.Command, channel string, name func(*fan
 	return names
 }
 
-// completionConnection reads the connection flags and their variables itself, because
-// applyEnvironment does not run for the command being completed.
+// completionConnection builds a connection from the flags and the environment. It reads
+// environment variables directly, because applyEnvironment does not run during
+// completion.
 func (p *program) completionConnection(cmd *cobra.Command) *connection {
 	c := &connection{server: defaultAddress, timeout: completionTimeout}
-	if server := p.env[variableName("server")]; server != "" {
+	if server := p.env[envVarName("server")]; server != "" {
 		c.server = server
 	}
 	if f := cmd.Flags().Lookup("server"); f != nil && f.Changed {
 		c.server = f.Value.String()
 	}
-	c.token.fixed = p.env[variableName(tokenFlag)]
-	c.token.file = p.env[variableName(tokenFileFlag)]
+	c.token.fixed = p.env[envVarName(tokenFlag)]
+	c.token.file = p.env[envVarName(tokenFileFlag)]
 	if f := cmd.Flags().Lookup(tokenFileFlag); f != nil && f.Changed {
 		c.token.file = f.Value.String()
 	}

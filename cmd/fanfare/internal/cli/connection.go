@@ -72,8 +72,9 @@ func (c *connection) dialWith(options ...grpc.DialOption) (*grpc.ClientConn, err
 	return conn, nil
 }
 
-// call runs do on a new connection, subject to --timeout, and explains its error.
-func (c *connection) call(ctx context.Context, do func(context.Context, *grpc.ClientConn) error) error {
+// call runs fn on a new connection, subject to --timeout, and passes any error through
+// explainError.
+func (c *connection) call(ctx context.Context, fn func(context.Context, *grpc.ClientConn) error) error {
 	conn, err := c.dial()
 	if err != nil {
 		return err
@@ -84,7 +85,7 @@ func (c *connection) call(ctx context.Context, do func(context.Context, *grpc.Cl
 		ctx, cancel = context.WithTimeout(ctx, c.timeout)
 		defer cancel()
 	}
-	return c.explain(ctx, do(ctx, conn))
+	return c.explainError(ctx, fn(ctx, conn))
 }
 
 var errInterrupted = errors.New("interrupted")
@@ -95,18 +96,19 @@ type noResponseError struct{ message string }
 
 func (e *noResponseError) Error() string { return e.message }
 
-// ifNoResponse appends consequence to err if it is a noResponseError.
-func ifNoResponse(err error, consequence string) error {
+// withRetryAdvice appends consequence to err if it is a noResponseError.
+func withRetryAdvice(err error, advice string) error {
 	var noResponse *noResponseError
 	if errors.As(err, &noResponse) {
-		return fmt.Errorf("%w; %s", err, consequence)
+		return fmt.Errorf("%w; %s", err, advice)
 	}
 	return err
 }
 
-// explain converts a gRPC status to a message with a remedy. Other errors are returned
-// unchanged. After a connection failure it probes the address to diagnose it.
-func (c *connection) explain(ctx context.Context, err error) error {
+// explainError converts a gRPC status to a message with a remedy. Other errors are
+// returned unchanged. After a connection failure it probes the address to find the
+// cause.
+func (c *connection) explainError(ctx context.Context, err error) error {
 	if err == nil {
 		return nil
 	}
@@ -133,7 +135,7 @@ func (c *connection) explain(ctx context.Context, err error) error {
 	case st.Code() == codes.Canceled:
 		return c.interruptError()
 	case st.Code() == codes.Unauthenticated && reason != "":
-		return fmt.Errorf("%s %s; provide a token with --%s or %s", st.Message(), formatCode(st.Code(), reason), tokenFileFlag, variableName(tokenFlag))
+		return fmt.Errorf("%s %s; provide a token with --%s or %s", st.Message(), formatCode(st.Code(), reason), tokenFileFlag, envVarName(tokenFlag))
 	default:
 		return fmt.Errorf("%s %s", st.Message(), formatCode(st.Code(), reason))
 	}
@@ -191,8 +193,8 @@ func transportCause(message string) string {
 	return strings.TrimPrefix(strings.Trim(message, `"`), "transport: Error while dialing: ")
 }
 
-// streamArguments validates the CHANNEL and SCOPE arguments.
-func streamArguments(_ *cobra.Command, args []string) error {
+// validateStreamArgs validates the CHANNEL and SCOPE arguments.
+func validateStreamArgs(_ *cobra.Command, args []string) error {
 	if len(args) != 2 {
 		return usagef("expected CHANNEL and SCOPE, got %s (use '' for an empty scope)", pluralize(len(args), "argument"))
 	}

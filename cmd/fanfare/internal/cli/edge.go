@@ -41,9 +41,10 @@ every stream that it relays. The edge authorizes each browser by one of:
   - a JWT in the Authorization header or in a cookie (--jwt-*, --http-cookie)
   - a signed URL (--signed-url-key-file)
 
-If both are configured, browsers can exchange a JWT for a signed URL. With only a
-signing key, your application signs the URLs with the same key. With neither, all
-streams are readable and the edge listens only on loopback or a Unix socket.
+If both are configured, browsers can exchange a JWT for a signed URL. If only
+--signed-url-key-file is set, your application must sign the URLs with that key.
+If neither is configured, any client can read every stream, so the edge listens
+only on a loopback address or a Unix socket.
 
 On SIGTERM or SIGINT, /healthz returns 503, the edge keeps serving for
 --drain-delay, and browsers are then asked to reconnect. A second signal exits
@@ -51,18 +52,18 @@ immediately.`,
 		Example: `  fanfare edge --http 127.0.0.1:7580
   fanfare edge --server 10.0.0.1:7420 --server 10.0.0.2:7420 --http 0.0.0.0:7480 --jwt-jwks-url https://id.example.com/keys
   fanfare edge --server dns:///fanfare:7420 --token-file /run/secrets/token --signed-url-key-file /run/secrets/urls`,
-		Args: noArguments,
-		RunE: action(func(cmd *cobra.Command, _ []string) error {
+		Args: requireNoArgs,
+		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
 			if err := o.check(cmd.Context(), cmd.Flags()); err != nil {
 				return err
 			}
-			return p.edge(cmd.Context(), &o)
+			return p.runEdge(cmd.Context(), &o)
 		}),
 	}
 	o.addFlags(cmd)
 	o.token.addFlags(cmd)
 	f := cmd.Flags()
-	f.StringArrayVar(&o.servers, "server", []string{defaultAddress}, "server `ADDRESS`: HOST:PORT (repeatable), unix:///PATH, or dns:///NAME:PORT for all addresses of a name")
+	f.StringArrayVar(&o.servers, "server", []string{defaultAddress}, "server `ADDRESS`: HOST:PORT (repeatable), unix:///PATH, or dns:///NAME:PORT for every address that NAME resolves to")
 	f.StringVar(&o.http, "http", defaultHTTPAddress, "HTTP listen `ADDRESS`: HOST:PORT or unix:///PATH (mode 0600)")
 	return cmd
 }
@@ -83,12 +84,12 @@ func (o *edgeOptions) check(ctx context.Context, flags *pflag.FlagSet) error {
 		return err
 	}
 	if o.http == httpOff {
-		return usagef("--http cannot be off, because an edge serves only HTTP")
+		return usagef("--http cannot be \"off\", because an edge serves only HTTP")
 	}
 	return checkAddress(ctx, "http", o.http, o.remoteAllowed())
 }
 
-func (p *program) edge(ctx context.Context, o *edgeOptions) error {
+func (p *program) runEdge(ctx context.Context, o *edgeOptions) error {
 	return p.runServer(ctx, &o.serverOptions, func(logger *slog.Logger, verifier *auth.Verifier) error {
 		return app.Edge(ctx, app.EdgeConfig{
 			Servers:     o.servers,

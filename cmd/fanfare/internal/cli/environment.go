@@ -16,8 +16,8 @@ const environmentPrefix = "FANFARE_"
 // first two for a Service named "fanfare", and the tests use the third.
 var ignoredPrefixes = []string{environmentPrefix + "SERVICE_", environmentPrefix + "PORT", environmentPrefix + "TEST_"}
 
-// exclusions lists mutually exclusive flags.
-var exclusions = [][2]string{
+// exclusiveFlags lists pairs of mutually exclusive flags.
+var exclusiveFlags = [][2]string{
 	{"data", "file"}, {"data", "lines"}, {"file", "lines"},
 	{"lines", "key"}, {"lines", "expected"},
 	{"ephemeral", "key"}, {"ephemeral", "expected"},
@@ -31,24 +31,24 @@ var exclusions = [][2]string{
 // variable cannot change a policy or a token's permissions.
 const commandLineOnly = "fanfare_command_line_only"
 
-func onlyOnCommandLine(cmd *cobra.Command, flags ...string) {
+func markCommandLineOnly(cmd *cobra.Command, flags ...string) {
 	for _, name := range flags {
 		_ = cmd.Flags().SetAnnotation(name, commandLineOnly, nil) // fails only for an unknown flag
 	}
 }
 
-// fromVariable annotates flags that were set from the environment.
-const fromVariable = "fanfare_from_variable"
+// setFromEnvAnnotation annotates flags that were set from the environment.
+const setFromEnvAnnotation = "fanfare_from_variable"
 
 // onCommandLine reports whether a flag was set by an argument, not by the environment.
 func onCommandLine(flags *pflag.FlagSet, name string) bool {
 	f := flags.Lookup(name)
-	_, variable := f.Annotations[fromVariable]
+	_, variable := f.Annotations[setFromEnvAnnotation]
 	return f.Changed && !variable
 }
 
-// hasVariable reports whether the environment can set f.
-func hasVariable(f *pflag.Flag) bool {
+// hasEnvVar reports whether the environment can set f.
+func hasEnvVar(f *pflag.Flag) bool {
 	_, excluded := f.Annotations[commandLineOnly]
 	return !excluded && f.Name != "help" && f.Name != "version"
 }
@@ -63,9 +63,9 @@ func parseEnvironment(env []string) map[string]string {
 	return variables
 }
 
-// variableName returns a flag's environment variable: drain-delay is
+// envVarName returns a flag's environment variable: drain-delay is
 // FANFARE_DRAIN_DELAY.
-func variableName(flag string) string {
+func envVarName(flag string) string {
 	return environmentPrefix + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
 }
 
@@ -73,18 +73,18 @@ func variableName(flag string) string {
 // environment variables. It warns about FANFARE_ variables that match no flag of any
 // command, since they are probably misspelled.
 func (p *program) applyEnvironment(cmd *cobra.Command) error {
-	given := givenFlags(cmd)
+	given := commandLineFlags(cmd)
 	if given[tokenFlag] {
-		return usagef("--%s is not allowed because other users can see command-line arguments; use --%s or %s", tokenFlag, tokenFileFlag, variableName(tokenFlag))
+		return usagef("--%s is not allowed because other users can see command-line arguments; use --%s or %s", tokenFlag, tokenFileFlag, envVarName(tokenFlag))
 	}
 	var errs []string
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
-		value := p.env[variableName(f.Name)]
-		if !hasVariable(f) || value == "" || given[f.Name] || excludedBy(f.Name, given) {
+		value := p.env[envVarName(f.Name)]
+		if !hasEnvVar(f) || value == "" || given[f.Name] || excludedBy(f.Name, given) {
 			return
 		}
-		if err := setFromVariable(cmd.Flags(), f, value); err != nil {
-			errs = append(errs, variableError(f, err))
+		if err := setFromEnv(cmd.Flags(), f, value); err != nil {
+			errs = append(errs, envVarErrorText(f, err))
 		}
 	})
 	if len(errs) > 0 {
@@ -94,22 +94,22 @@ func (p *program) applyEnvironment(cmd *cobra.Command) error {
 	return checkExclusions(cmd)
 }
 
-func givenFlags(cmd *cobra.Command) map[string]bool {
+func commandLineFlags(cmd *cobra.Command) map[string]bool {
 	given := map[string]bool{}
 	cmd.Flags().Visit(func(f *pflag.Flag) { given[f.Name] = true })
 	return given
 }
 
-// excludedBy reports whether one of the given flags is mutually exclusive with name. The
-// command line wins, so name's variable is then ignored.
+// excludedBy reports whether the named flag is mutually exclusive with a flag on the
+// command line. If so, the named flag's environment variable is ignored.
 func excludedBy(name string, given map[string]bool) bool {
-	return slices.ContainsFunc(exclusions, func(pair [2]string) bool {
+	return slices.ContainsFunc(exclusiveFlags, func(pair [2]string) bool {
 		return pair[0] == name && given[pair[1]] || pair[1] == name && given[pair[0]]
 	})
 }
 
-// setFromVariable sets f to value. A repeatable flag gets one value per line.
-func setFromVariable(flags *pflag.FlagSet, f *pflag.Flag, value string) error {
+// setFromEnv sets f to value. A repeatable flag gets one value per line.
+func setFromEnv(flags *pflag.FlagSet, f *pflag.Flag, value string) error {
 	values := []string{value}
 	if f.Value.Type() == "stringArray" {
 		values = strings.Split(strings.TrimSuffix(value, "\n"), "\n")
@@ -119,21 +119,21 @@ func setFromVariable(flags *pflag.FlagSet, f *pflag.Flag, value string) error {
 			return err
 		}
 	}
-	return flags.SetAnnotation(f.Name, fromVariable, nil)
+	return flags.SetAnnotation(f.Name, setFromEnvAnnotation, nil)
 }
 
-func variableError(f *pflag.Flag, err error) string {
+func envVarErrorText(f *pflag.Flag, err error) string {
 	var invalid *pflag.InvalidValueError
 	if errors.As(err, &invalid) {
-		if text := invalidValue(variableName(f.Name), invalid); text != "" {
+		if text := invalidValueText(envVarName(f.Name), invalid); text != "" {
 			return text
 		}
 	}
-	return fmt.Sprintf("%s: %v", variableName(f.Name), err)
+	return fmt.Sprintf("%s: %v", envVarName(f.Name), err)
 }
 
 func checkExclusions(cmd *cobra.Command) error {
-	for _, pair := range exclusions {
+	for _, pair := range exclusiveFlags {
 		if cmd.Flags().Changed(pair[0]) && cmd.Flags().Changed(pair[1]) {
 			return usagef("--%s and --%s are mutually exclusive", pair[0], pair[1])
 		}
@@ -145,8 +145,8 @@ func (p *program) warnUnknownVariables(cmd *cobra.Command) {
 	known := map[string]bool{}
 	eachCommand(cmd.Root(), func(c *cobra.Command) {
 		c.LocalFlags().VisitAll(func(f *pflag.Flag) {
-			if hasVariable(f) {
-				known[variableName(f.Name)] = true
+			if hasEnvVar(f) {
+				known[envVarName(f.Name)] = true
 			}
 		})
 	})

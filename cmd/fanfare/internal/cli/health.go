@@ -36,7 +36,7 @@ as the process runs.`,
 			}
 			return nil
 		},
-		RunE: action(func(cmd *cobra.Command, args []string) error {
+		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
 			service := ""
 			if len(args) == 1 {
 				service = args[0]

@@ -23,7 +23,7 @@ func hintText(cmd *cobra.Command, err error) string {
 	}
 	// cobra has no error type for unknown commands.
 	if _, scanErr := fmt.Sscanf(err.Error(), "unknown command %q", &word); scanErr == nil {
-		return didYouMean(closest(word, commandNames(cmd)))
+		return didYouMean(closestMatches(word, commandNames(cmd)))
 	}
 	return ""
 }
@@ -36,14 +36,14 @@ func flagHint(cmd *cobra.Command, unknown *pflag.NotExistError) string {
 			names = append(names, f.Name)
 		}
 	})
-	typed := unknown.GetSpecifiedName()
+	input := unknown.GetSpecifiedName()
 	if shorthands := unknown.GetSpecifiedShortnames(); shorthands != "" {
-		typed, _, _ = strings.Cut(shorthands, "=")
-		if len(typed) == 1 {
+		input, _, _ = strings.Cut(shorthands, "=")
+		if len(input) == 1 {
 			return "" // too short to compare
 		}
 	}
-	matches := closest(typed, names)
+	matches := closestMatches(input, names)
 	for i := range matches {
 		matches[i] = "--" + matches[i]
 	}
@@ -63,17 +63,17 @@ var valueTypes = map[string]string{
 func errorText(err error) string {
 	var invalid *pflag.InvalidValueError
 	if errors.As(err, &invalid) {
-		if text := invalidValue("--"+invalid.GetFlag().Name, invalid); text != "" {
+		if text := invalidValueText("--"+invalid.GetFlag().Name, invalid); text != "" {
 			return text
 		}
 	}
 	return err.Error()
 }
 
-// invalidValue replaces pflag's strconv error with a description of the accepted values.
+// invalidValueText replaces pflag's strconv error with a description of the accepted values.
 // name is the flag or variable that the user set. It returns "" for custom flag types,
 // which have their own messages.
-func invalidValue(name string, err *pflag.InvalidValueError) string {
+func invalidValueText(name string, err *pflag.InvalidValueError) string {
 	expected := valueTypes[err.GetFlag().Value.Type()]
 	if expected == "" {
 		return ""
@@ -107,18 +107,19 @@ var synonyms = map[string]string{
 	"live":      "end latest new newest now tail",
 }
 
-// closest returns the words that typed is a misspelling, prefix or synonym of.
-func closest(typed string, words []string) []string {
+// closestMatches returns the words of which the input is a misspelling, prefix or
+// synonym.
+func closestMatches(input string, words []string) []string {
 	// cobra exposes its matching only for commands.
 	parent := &cobra.Command{SuggestionsMinimumDistance: 2}
 	for _, word := range words {
 		command := &cobra.Command{Use: word, Run: func(*cobra.Command, []string) {}}
-		if slices.Contains(strings.Fields(synonyms[word]), strings.ToLower(typed)) {
-			command.SuggestFor = []string{typed}
+		if slices.Contains(strings.Fields(synonyms[word]), strings.ToLower(input)) {
+			command.SuggestFor = []string{input}
 		}
 		parent.AddCommand(command)
 	}
-	return slices.Compact(parent.SuggestionsFor(typed))
+	return slices.Compact(parent.SuggestionsFor(input))
 }
 
 func didYouMean(words []string) string {

@@ -38,14 +38,14 @@ type linePublisher struct {
 	call     fanfarev1.FanfareService_PublishStreamClient
 	template *fanfarev1.FrameInput
 	// window holds the input size, in bytes, of each line that is sent but not yet
-	// settled.
+	// settled (see lineOutcomes).
 	window chan int64
 	// failed is closed to stop sending, after a rejected line or an output error.
 	failed   chan struct{}
 	outcomes *lineOutcomes
 	out      *bufio.Writer
 	printer  positionPrinter
-	// outputErr is the first error from writing to out.
+	// outputErr is the first error from writing the output.
 	outputErr error
 	// bar counts settledBytes if byBytes is set, and settled lines otherwise.
 	bar          *term.ProgressBar
@@ -65,7 +65,7 @@ func (p *program) publishLines(ctx context.Context, o *publishOptions, template 
 	defer cancel(nil)
 	call, err := fanfarev1.NewFanfareServiceClient(conn).PublishStream(ctx)
 	if err != nil {
-		return o.explain(ctx, err)
+		return o.explainError(ctx, err)
 	}
 	bar := p.progressBar(p.stdin)
 	// The buffer holds the positions of a full window, so flushes fall on line
@@ -153,8 +153,8 @@ func cancelAfter(ctx context.Context, timeout time.Duration, cancel context.Canc
 type sentLines struct {
 	// count is the number of lines sent.
 	count uint64
-	// all is true if the entire input was sent.
-	all bool
+	// reachedEOF is true if the entire input was sent.
+	reachedEOF bool
 	// err is the error from reading the next line, if any.
 	err error
 }
@@ -163,11 +163,11 @@ type sentLines struct {
 // separate goroutine because reads cannot be interrupted.
 func (r *linePublisher) send(ctx context.Context, input io.Reader) (sent sentLines) {
 	reader := bufio.NewReaderSize(input, 64<<10)
-	lines := receive(func() ([]byte, error) { return readLine(reader) }, ctx.Done())
+	lines := receiveAsync(func() ([]byte, error) { return readLine(reader) }, ctx.Done())
 	for {
 		line, err := r.nextLine(ctx, lines)
 		if err != nil || line == nil {
-			if sent.all = errors.Is(err, io.EOF); !sent.all {
+			if sent.reachedEOF = errors.Is(err, io.EOF); !sent.reachedEOF {
 				sent.err = err
 			}
 			// Recv reports any failure.
@@ -185,7 +185,7 @@ func (r *linePublisher) send(ctx context.Context, input io.Reader) (sent sentLin
 
 // nextLine waits for a line and a free slot in the window. It returns nil if sending
 // should stop.
-func (r *linePublisher) nextLine(ctx context.Context, lines <-chan received[[]byte]) ([]byte, error) {
+func (r *linePublisher) nextLine(ctx context.Context, lines <-chan readResult[[]byte]) ([]byte, error) {
 	var line []byte
 	select {
 	case next, open := <-lines:
@@ -231,10 +231,10 @@ func readLine(r *bufio.Reader) ([]byte, error) {
 // receive prints positions until the call ends, and returns io.EOF if it ended normally.
 // It continues after an output error, to learn the outcome of the lines in flight.
 func (r *linePublisher) receive(ctx context.Context) error {
-	responses := receive(r.call.Recv, ctx.Done())
+	responses := receiveAsync(r.call.Recv, ctx.Done())
 	stop := sync.OnceFunc(func() { close(r.failed) })
 	for {
-		response, err := nextFlushed(responses, r.out)
+		response, err := receiveWithFlush(responses, r.out)
 		if output := (*outputError)(nil); errors.As(err, &output) {
 			r.discardOutput(err)
 			stop()
@@ -316,8 +316,8 @@ func (r *linePublisher) finish(ctx context.Context, callErr error, sent sentLine
 		causes = append(causes, first.text())
 	}
 	if !errors.Is(callErr, io.EOF) {
-		causes = append(causes, o.explain(ctx, callErr).Error())
-	} else if len(causes) == 0 && (!r.outcomes.missing.empty() || !sent.all && sent.err == nil) {
+		causes = append(causes, o.explainError(ctx, callErr).Error())
+	} else if len(causes) == 0 && (!r.outcomes.missing.empty() || !sent.reachedEOF && sent.err == nil) {
 		causes = append(causes, fmt.Sprintf("server at %s ended the call early", o.server))
 	}
 	if sent.err != nil {
@@ -337,10 +337,13 @@ type lineOutcomes struct {
 	next uint64
 	// pending holds the responses to later lines, at most maxLinesInFlight.
 	pending map[uint64]*fanfarev1.PublishStreamResponse
-	// stored, rejected and unknown classify the settled lines, except firstFailure.
-	// missing holds the lines that got no response.
-	stored, rejected, unknown, missing lineSet
-	firstFailure                       *failedLine
+	// firstFailure is the first line whose response was an error. It is reported
+	// separately and is in none of the sets below.
+	firstFailure *failedLine
+	stored       lineSet // lines that were acknowledged
+	rejected     lineSet // lines that were definitely not stored
+	unknown      lineSet // lines that may have been stored
+	missing      lineSet // rejected or unknown lines that got no response
 	// verb is "stored", or "published" for ephemeral frames.
 	verb string
 }
@@ -384,17 +387,17 @@ func (o *lineOutcomes) settle(line uint64) *fanfarev1.PublishStreamResponse {
 	return response
 }
 
-// settleRemaining settles all lines up to last after the call has ended, and returns
-// their responses. Lines without one count as rejected if rejected is true, and as
-// unknown otherwise.
-func (o *lineOutcomes) settleRemaining(last uint64, rejected bool) (settled []*fanfarev1.PublishStreamResponse) {
-	for ; o.next <= last; o.next++ {
+// settleRemaining settles all lines up to lastLine after the call has ended, and returns
+// their responses. A line without a response counts as rejected if assumeRejected is
+// true, and as unknown otherwise.
+func (o *lineOutcomes) settleRemaining(lastLine uint64, assumeRejected bool) (settled []*fanfarev1.PublishStreamResponse) {
+	for ; o.next <= lastLine; o.next++ {
 		if o.pending[o.next] != nil {
 			settled = append(settled, o.settle(o.next))
 			continue
 		}
 		o.missing.add(o.next)
-		if rejected {
+		if assumeRejected {
 			o.rejected.add(o.next)
 		} else {
 			o.unknown.add(o.next)
@@ -427,7 +430,7 @@ func (o *lineOutcomes) summary(sent sentLines) []string {
 	if !o.unknown.empty() {
 		summary = append(summary, o.unknown.String()+" may have been "+o.verb)
 	}
-	if !sent.all && sent.err == nil {
+	if !sent.reachedEOF && sent.err == nil {
 		summary = append(summary, fmt.Sprintf("input after line %d was not sent", sent.count))
 	}
 	return summary
@@ -438,7 +441,7 @@ func (o *lineOutcomes) summary(sent sentLines) []string {
 func (o *lineOutcomes) resumeHint(sent sentLines) []string {
 	uncertain := !o.unknown.empty() || o.firstFailure != nil && o.firstFailure.uncertain()
 	stored := o.stored.ranges
-	if uncertain || len(stored) != 1 || stored[0].first != 1 || sent.all && stored[0].last == sent.count {
+	if uncertain || len(stored) != 1 || stored[0].first != 1 || sent.reachedEOF && stored[0].last == sent.count {
 		return nil
 	}
 	return []string{fmt.Sprintf("to resume: tail -n +%d FILE | fanfare publish ...", stored[0].last+1)}

@@ -250,8 +250,8 @@ func decodeLines(t *testing.T, text string) (objects []object) {
 	return objects
 }
 
-// field returns the values of a field, skipping objects that lack it.
-func field(objects []object, name string) (values []any) {
+// fieldValues returns the values of a field, skipping objects that lack it.
+func fieldValues(objects []object, name string) (values []any) {
 	for _, o := range objects {
 		if value, ok := o[name]; ok {
 			values = append(values, value)

@@ -15,7 +15,7 @@ func (p *program) display(w io.Writer) term.Display {
 	terminal := term.IsTerminal(w)
 	d := term.Display{Terminal: terminal, Redraw: terminal && p.env["TERM"] != "dumb"}
 	// Usage errors are printed before the environment is applied, so check it here too.
-	switch cmp.Or(p.color, colorMode(p.env[variableName("color")])) {
+	switch cmp.Or(p.color, colorMode(p.env[envVarName("color")])) {
 	case colorAlways:
 		d.Colors = true
 	case colorNever:
@@ -25,10 +25,11 @@ func (p *program) display(w io.Writer) term.Display {
 	return d
 }
 
-// progressBar returns a bar on standard error. It returns nil if data, the command's
-// input or output, is a terminal, where the bar would mix with typed or printed frames.
-func (p *program) progressBar(data any) *term.ProgressBar {
-	if term.IsTerminal(data) {
+// progressBar returns a bar on standard error. dataStream is the command's input or
+// output. If that is a terminal, the result is nil, because the bar would mix with typed
+// or printed frames.
+func (p *program) progressBar(dataStream any) *term.ProgressBar {
+	if term.IsTerminal(dataStream) {
 		return nil
 	}
 	return term.NewProgressBar(p.stderr, p.display(p.stderr))
@@ -50,15 +51,15 @@ func (m *colorMode) Set(value string) error {
 		*m = mode
 		return nil
 	default:
-		return errors.New("must be auto, always or never")
+		return errors.New(`must be "auto", "always" or "never"`)
 	}
 }
 
 func (m *colorMode) String() string { return string(*m) }
 func (m *colorMode) Type() string   { return "when" }
 
-// output calls write with a buffered standard output and flushes it.
-func (p *program) output(write func(out io.Writer) error) error {
+// writeOutput calls write with a buffered standard output and flushes it.
+func (p *program) writeOutput(write func(out io.Writer) error) error {
 	out := bufio.NewWriter(p.stdout)
 	if err := write(out); err != nil {
 		return &outputError{err}
@@ -73,22 +74,22 @@ func flush(out *bufio.Writer) error {
 	return nil
 }
 
-// received is the result of one blocking read.
-type received[T any] struct {
+// readResult is the result of one blocking read.
+type readResult[T any] struct {
 	message T
 	err     error
 }
 
-// receive calls recv in a goroutine and sends the results on the returned channel. It
-// closes the channel after the first error or once stopped is closed.
-func receive[T any](recv func() (T, error), stopped <-chan struct{}) <-chan received[T] {
-	c := make(chan received[T], 16)
+// receiveAsync calls recv in a goroutine and sends the results on the returned channel.
+// It closes the channel after the first error or once stopped is closed.
+func receiveAsync[T any](recv func() (T, error), stopped <-chan struct{}) <-chan readResult[T] {
+	c := make(chan readResult[T], 16)
 	go func() {
 		defer close(c)
 		for {
 			message, err := recv()
 			select {
-			case c <- received[T]{message, err}:
+			case c <- readResult[T]{message, err}:
 			case <-stopped:
 				return
 			}
@@ -100,11 +101,11 @@ func receive[T any](recv func() (T, error), stopped <-chan struct{}) <-chan rece
 	return c
 }
 
-// nextFlushed returns the next value from c, flushing out first if it would block.
+// receiveWithFlush returns the next value from c, flushing out first if it would block.
 // Output is thus batched under load and never delayed when idle.
-func nextFlushed[T any](c <-chan received[T], out *bufio.Writer) (T, error) {
-	var r received[T]
-	open := true
+func receiveWithFlush[T any](c <-chan readResult[T], out *bufio.Writer) (T, error) {
+	var r readResult[T]
+	var open bool
 	select {
 	case r, open = <-c:
 	default:

@@ -114,7 +114,7 @@ func TestTerminal_EscapesUntrustedText(t *testing.T) {
 	notices := startFake(t, func(call *fakeCall) error {
 		var request fanfarev1.SubscribeRequest
 		if call.RecvMsg(&request) == nil && request.GetAfter() == nil {
-			return cmp.Or(call.send(subscribed(1, 1)), status.Error(codes.Unavailable, hostile))
+			return cmp.Or(call.send(subscribedResponse(1, 1)), status.Error(codes.Unavailable, hostile))
 		}
 		return status.Error(codes.NotFound, "end of script")
 	}).shell
@@ -196,7 +196,7 @@ func TestProgress_Replay(t *testing.T) {
 	t.Parallel()
 	for count, bar := range map[string]string{"0": `50% \[=+>\.+\] \(500/1000, `, "625": `80% \[=+>\.+\] \(500/625, `} {
 		sh := startFake(t, func(call *fakeCall) error {
-			return cmp.Or(call.send(subscribed(200, 1200), frames(201, 700)), call.hang())
+			return cmp.Or(call.send(subscribedResponse(200, 1200), framesResponse(201, 700)), call.hang())
 		}).withEnv("NO_COLOR=1")
 		terminal := newPTY(t)
 		sh.stderr = terminal.device

@@ -29,7 +29,7 @@ func (p *program) policyCommand() *cobra.Command {
 or as the default for all channels. There are three limits:
 
   backlog            number of frames kept for replay per stream
-  retention-age      maximum age of those frames
+  retention-age      maximum age of those frames ("any" means no age limit)
   stream-retention   how long a closed or empty stream is kept
 
 Each limit comes from the first of these that sets it: the channel's policy, the
@@ -78,13 +78,13 @@ With --json, inherited limits are null, a retention age of 0 means unlimited, an
 "effective" holds the resolved values.`,
 		Example: `  fanfare policy list
   fanfare policy list --json | jq -r 'select(.prefix) | .channel'`,
-		Args: noArguments,
-		RunE: action(func(cmd *cobra.Command, _ []string) error {
+		Args: requireNoArgs,
+		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
 			response, err := c.listPolicies(cmd.Context())
 			if err != nil {
 				return err
 			}
-			return p.output(func(out io.Writer) error { return printPolicies(out, p.display(p.stdout), asJSON, response) })
+			return p.writeOutput(func(out io.Writer) error { return printPolicies(out, p.display(p.stdout), asJSON, response) })
 		}),
 	}
 	c.addFlags(cmd)
@@ -172,7 +172,7 @@ func (o *policyOptions) addFlags(cmd *cobra.Command) {
 	f.BoolVar(&o.prefix, "prefix", false, "treat CHANNEL as a prefix")
 	f.BoolVar(&o.useDefault, "default", false, "select the default policy instead of a CHANNEL")
 	f.BoolVar(&o.json, "json", false, "print a JSON object")
-	onlyOnCommandLine(cmd, "prefix", "default")
+	markCommandLineOnly(cmd, "prefix", "default")
 }
 
 // target returns the policy selected by the arguments and flags.
@@ -209,12 +209,12 @@ more specific policy.`,
   fanfare policy get chat/ --prefix
   fanfare policy get --default
   fanfare policy get chat/messages --json | jq .effective.backlog`,
-		RunE: action(func(cmd *cobra.Command, args []string) error {
+		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
 			target, err := o.target(args)
 			if err != nil {
 				return err
 			}
-			set, err := o.policySet(cmd.Context())
+			set, err := o.fetchPolicies(cmd.Context())
 			if err != nil {
 				return err
 			}
@@ -225,8 +225,8 @@ more specific policy.`,
 	return cmd
 }
 
-// policySet fetches all policies from the server.
-func (o *policyOptions) policySet(ctx context.Context) (policySet, error) {
+// fetchPolicies fetches all policies from the server.
+func (o *policyOptions) fetchPolicies(ctx context.Context) (policySet, error) {
 	response, err := o.listPolicies(ctx)
 	return decodePolicySet(response), err
 }
@@ -238,14 +238,14 @@ func (o *policyOptions) setPolicy(ctx context.Context, policy backlog.Policy) (b
 		bounds = decodeBounds(response.GetEffective())
 		return err
 	})
-	return bounds, ifNoResponse(err, "the policy may have been changed; it is safe to retry")
+	return bounds, withRetryAdvice(err, "the policy may have been changed; it is safe to retry")
 }
 
 // printPolicy prints the limits set for t, the effective limits b, and their sources.
 func (p *program) printPolicy(o *policyOptions, set policySet, t policyTarget, b backlog.Bounds) error {
 	d := p.display(p.stdout)
 	policy, from := set.policy(t), set.sources(t)
-	return p.output(func(out io.Writer) error {
+	return p.writeOutput(func(out io.Writer) error {
 		if o.json {
 			object := newPolicyJSON(policy, b)
 			object.Source = newSourcesJSON(from)
@@ -261,30 +261,30 @@ func (p *program) printPolicy(o *policyOptions, set policySet, t policyTarget, b
 
 func boundRow(name, set, effective string, from source) []term.Cell {
 	style := term.Dim
-	if set != inheritWord {
+	if set != keywordInherit {
 		style = nil
 	}
 	return []term.Cell{{Text: name}, {Text: set, Style: style}, {Text: effective, Style: term.Success}, {Text: formatSource(from), Style: term.Dim}}
 }
 
-// formatBound formats a limit in the syntax of the policy set flags.
+// formatBound formats a limit in the syntax that "policy set" accepts.
 func formatBound[T uint64 | time.Duration](bound *T, text func(T) string) string {
 	if bound == nil {
-		return inheritWord
+		return keywordInherit
 	}
 	return text(*bound)
 }
 
-// boundFlags are the limit flags of policy set.
+// boundFlags are the limit flags of "policy set".
 type boundFlags struct{ backlog, retentionAge, streamRetention string }
 
 func (b *boundFlags) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
-	f.StringVar(&b.backlog, "backlog", "", "frames kept for replay per stream: `N`, 0 for none, or inherit")
-	f.StringVar(&b.retentionAge, "retention-age", "", "maximum frame age: a `DURATION` such as 90m or 7d, any for no limit, or inherit")
-	f.StringVar(&b.streamRetention, "stream-retention", "", "how long to keep a closed or empty stream: a `DURATION`, or inherit")
+	f.StringVar(&b.backlog, "backlog", "", "keep the newest `N` frames of each stream for replay; 0 keeps none, and \"inherit\" uses the inherited limit")
+	f.StringVar(&b.retentionAge, "retention-age", "", "delete frames older than `DURATION`, such as 90m or 7d; \"any\" means no age limit, and \"inherit\" uses the inherited limit")
+	f.StringVar(&b.streamRetention, "stream-retention", "", "keep a closed or empty stream for `DURATION`; \"inherit\" uses the inherited limit")
 	// FANFARE_BACKLOG configures fanfare serve and must not leak into policies.
-	onlyOnCommandLine(cmd, "backlog", "retention-age", "stream-retention")
+	markCommandLineOnly(cmd, "backlog", "retention-age", "stream-retention")
 }
 
 func (b *boundFlags) anySet(cmd *cobra.Command) bool {
@@ -303,7 +303,7 @@ func (b *boundFlags) apply(cmd *cobra.Command, policy *backlog.Policy) error {
 	}
 	if f.Changed("retention-age") {
 		text := b.retentionAge
-		if text == anyWord {
+		if text == keywordAny {
 			text = "0"
 		}
 		if policy.RetentionAge, err = parseAge("retention-age", text, `"any" or "inherit"`); err != nil {
@@ -337,7 +337,7 @@ same policy can overwrite each other.`,
   fanfare policy set chat/messages --backlog inherit
   fanfare policy set audit/ --prefix --backlog 1000000 --retention-age any --stream-retention 365d
   fanfare policy set --default --retention-age 24h`,
-		RunE: action(func(cmd *cobra.Command, args []string) error {
+		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
 			target, err := o.target(args)
 			if err != nil {
 				return err
@@ -349,7 +349,7 @@ same policy can overwrite each other.`,
 			if err := bounds.apply(cmd, &backlog.Policy{Channel: target.channel, Prefix: target.prefix}); err != nil {
 				return err
 			}
-			set, err := o.policySet(cmd.Context())
+			set, err := o.fetchPolicies(cmd.Context())
 			if err != nil {
 				return err
 			}
@@ -369,7 +369,7 @@ same policy can overwrite each other.`,
 	return cmd
 }
 
-// withPolicyOutcome adds to an output error that the change itself succeeded.
+// withPolicyOutcome extends an output error to say that the policy was changed.
 func withPolicyOutcome(err error) error {
 	if err == nil {
 		return nil
@@ -388,12 +388,12 @@ an error.`,
 		Example: `  fanfare policy remove chat/messages
   fanfare policy remove metrics/ --prefix
   fanfare policy remove --default`,
-		RunE: action(func(cmd *cobra.Command, args []string) error {
+		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
 			target, err := o.target(args)
 			if err != nil {
 				return err
 			}
-			set, err := o.policySet(cmd.Context())
+			set, err := o.fetchPolicies(cmd.Context())
 			if err != nil {
 				return err
 			}
@@ -412,7 +412,7 @@ an error.`,
 	return cmd
 }
 
-// policySet holds all of a server's policies.
+// fetchPolicies holds all of a server's policies.
 type policySet struct {
 	policies []backlog.Policy
 	// builtIn holds the server's fallback limits, which may differ from this binary's.
@@ -492,7 +492,7 @@ func (s policySet) sources(t policyTarget) sources {
 	return sources{target(int(b.Backlog)), target(int(b.RetentionAge)), target(int(b.StreamRetention))}
 }
 
-// formatSource returns channel, prefix "NAME", default or built-in.
+// formatSource returns `channel`, `prefix "NAME"`, `default` or `built-in`.
 func formatSource(s source) string {
 	object := newSourceJSON(s)
 	if object.AppliesTo == "prefix" {
@@ -514,15 +514,15 @@ func newSourcesJSON(s sources) *sourcesJSON {
 
 // Keywords accepted by the limit flags.
 const (
-	inheritWord = "inherit"
-	anyWord     = "any"
+	keywordInherit = "inherit"
+	keywordAny     = "any"
 )
 
 const day = 24 * time.Hour
 
 // parseBacklog parses --backlog. It returns nil for "inherit".
 func parseBacklog(text string) (*uint64, error) {
-	if text == inheritWord {
+	if text == keywordInherit {
 		return nil, nil
 	}
 	n, err := strconv.ParseUint(text, 10, 64)
@@ -530,7 +530,7 @@ func parseBacklog(text string) (*uint64, error) {
 		return nil, usagef("--backlog must be below 2^63")
 	}
 	if err != nil {
-		return nil, usagef("--backlog must be a number of frames or %q, got %q", inheritWord, text)
+		return nil, usagef("--backlog must be a number of frames or %q, got %q", keywordInherit, text)
 	}
 	return &n, nil
 }
@@ -538,7 +538,7 @@ func parseBacklog(text string) (*uint64, error) {
 // parseAge parses a duration flag. It returns nil for "inherit". keywords lists the
 // flag's other values for the error message.
 func parseAge(flag, text, keywords string) (*time.Duration, error) {
-	if text == inheritWord {
+	if text == keywordInherit {
 		return nil, nil
 	}
 	d, err := parseDuration(text)
@@ -592,7 +592,7 @@ func formatDuration(d time.Duration) string {
 
 func formatRetentionAge(d time.Duration) string {
 	if d == 0 {
-		return anyWord
+		return keywordAny
 	}
 	return formatDuration(d)
 }
@@ -634,7 +634,7 @@ type (
 		Prefix  bool   `json:"prefix"`
 		setJSON
 		Effective effectiveJSON `json:"effective"`
-		// Source is omitted by policy list.
+		// Source is omitted by "policy list".
 		Source *sourcesJSON `json:"source,omitempty"`
 	}
 	setJSON struct {
@@ -653,7 +653,7 @@ type (
 		StreamRetention sourceJSON `json:"stream_retention_seconds"`
 	}
 	sourceJSON struct {
-		// AppliesTo is channel, prefix, default or built-in.
+		// AppliesTo is "channel", "prefix", "default" or "built-in".
 		AppliesTo string `json:"applies_to"`
 		// Channel is the channel name or prefix.
 		Channel string `json:"channel,omitempty"`

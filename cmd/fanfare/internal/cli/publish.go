@@ -65,11 +65,11 @@ It has no position, so none is printed (null with --json).`,
   fanfare publish import run-12 --lines < rows.jsonl > positions
   jq -c '.[]' rows.json | fanfare publish import run-12 --lines
   fanfare publish orders 4711 --data paid --key payment-99       # safe to retry
-  fanfare publish orders 4711 --data paid --expected 3           # only as sequence 4
+  fanfare publish orders 4711 --data paid --expected 3           # fails unless the newest sequence number is 3
   fanfare publish chat/typing lobby --data ann --ephemeral       # not stored`,
-		Args: streamArguments,
-		RunE: action(func(cmd *cobra.Command, args []string) error {
-			frame, err := o.frame(cmd, args)
+		Args: validateStreamArgs,
+		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
+			frame, err := o.buildFrame(cmd, args)
 			if err != nil {
 				return err
 			}
@@ -97,8 +97,8 @@ It has no position, so none is printed (null with --json).`,
 	return cmd
 }
 
-// frame builds the frame from the flags, without its payload.
-func (o *publishOptions) frame(cmd *cobra.Command, args []string) (*fanfarev1.FrameInput, error) {
+// buildFrame builds the frame from the flags, without its payload.
+func (o *publishOptions) buildFrame(cmd *cobra.Command, args []string) (*fanfarev1.FrameInput, error) {
 	stream := streamFromArgs(args)
 	frame := &fanfarev1.FrameInput{
 		Channel:        stream.Channel,
@@ -164,7 +164,7 @@ func parseHeaders(entries []string) (map[string]string, error) {
 
 func (p *program) publishOne(ctx context.Context, o *publishOptions, cmd *cobra.Command, frame *fanfarev1.FrameInput) error {
 	var err error
-	if frame.Payload, err = p.payload(ctx, o, cmd); err != nil {
+	if frame.Payload, err = p.loadPayload(ctx, o, cmd); err != nil {
 		return err
 	}
 	err = o.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
@@ -187,11 +187,11 @@ func (p *program) publishOne(ctx context.Context, o *publishOptions, cmd *cobra.
 	})
 	switch {
 	case o.ephemeral:
-		return ifNoResponse(err, "the frame may have been published; a retry could deliver it twice")
+		return withRetryAdvice(err, "the frame may have been published; a retry could deliver it twice")
 	case o.key == "":
-		return ifNoResponse(err, "the frame may have been stored; a retry could store it twice (use --key to make retries safe)")
+		return withRetryAdvice(err, "the frame may have been stored; a retry could store it twice (use --key to make retries safe)")
 	default:
-		return ifNoResponse(err, "the frame may have been stored; it is safe to retry with the same --key")
+		return withRetryAdvice(err, "the frame may have been stored; it is safe to retry with the same --key")
 	}
 }
 
@@ -216,7 +216,7 @@ func withPublishOutcome(err error, response *fanfarev1.PublishResponse) error {
 	return fmt.Errorf("%w; the frame was stored at %s", err, position)
 }
 
-func (p *program) payload(ctx context.Context, o *publishOptions, cmd *cobra.Command) ([]byte, error) {
+func (p *program) loadPayload(ctx context.Context, o *publishOptions, cmd *cobra.Command) ([]byte, error) {
 	switch {
 	case cmd.Flags().Changed("data"):
 		return []byte(o.data), nil
@@ -249,10 +249,10 @@ func readPayload(r io.Reader) ([]byte, error) {
 // interruptible runs read but returns early if ctx is canceled. A read from standard
 // input cannot be canceled, so its goroutine then lasts until the process exits.
 func interruptible[T any](ctx context.Context, read func() (T, error)) (T, error) {
-	c := make(chan received[T], 1)
+	c := make(chan readResult[T], 1)
 	go func() {
 		value, err := read()
-		c <- received[T]{value, err}
+		c <- readResult[T]{value, err}
 	}()
 	select {
 	case r := <-c:

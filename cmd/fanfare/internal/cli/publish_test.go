@@ -64,7 +64,7 @@ func TestPublish_Ephemeral(t *testing.T) {
 	}
 	s.mustRun("publish c s --data last")
 	events := decodeLines(t, subscriber.wait().expect(exitOK).stdout)
-	require.Equal(t, []any{"first", "e", "e", "e", "e", "last"}, field(events, "data"))
+	require.Equal(t, []any{"first", "e", "e", "e", "e", "last"}, fieldValues(events, "data"))
 	require.Equal(t, true, events[3]["ephemeral"])
 	require.NotContains(t, events[3], "position")
 	require.Equal(t, "first\nlast\n", s.mustRun("subscribe c s --count 2"))

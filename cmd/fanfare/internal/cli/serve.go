@@ -90,8 +90,8 @@ A second signal exits immediately.`,
 
   # Poll if no direct connection is available:
   fanfare serve --store postgres://pooler:6432/app --migrate off --poll-interval 1s`,
-		Args: noArguments,
-		RunE: action(func(cmd *cobra.Command, _ []string) error {
+		Args: requireNoArgs,
+		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
 			if err := o.check(cmd.Context(), p.env, cmd.Flags()); err != nil {
 				return err
 			}
@@ -108,15 +108,15 @@ func (o *serveOptions) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
 	f.IntVar(&o.replicas, "replicas", 1, "number of servers sharing the database, used to check its connection limit at startup (PostgreSQL only)")
 	f.StringVar(&o.listenURL, "listen-database-url", "", "direct database `URL` for LISTEN and migrations, if --store points to a pooler (PostgreSQL only)")
-	f.StringVar(&o.migrate, "migrate", "auto", "auto updates the schema at startup; off requires running fanfare migrate first (PostgreSQL only)")
+	f.StringVar(&o.migrate, "migrate", "auto", "schema migration `MODE`: \"auto\" migrates at startup; with \"off\", run \"fanfare migrate\" yourself first (PostgreSQL only)")
 	f.StringVar(&o.grpc, "grpc", defaultAddress, "gRPC listen `ADDRESS`: HOST:PORT or unix:///PATH (mode 0600)")
-	f.StringVar(&o.http, "http", defaultHTTPAddress, "HTTP listen `ADDRESS`: HOST:PORT, unix:///PATH or "+httpOff)
+	f.StringVar(&o.http, "http", defaultHTTPAddress, "HTTP listen `ADDRESS`: HOST:PORT, unix:///PATH, or \"off\" to disable HTTP")
 	f.Int64Var(&o.backlog, "backlog", 1000, "frames kept for replay per stream; if set, it is saved as the store's default")
 	f.IntVar(&o.maxFrameBytes, "max-frame-bytes", 0, "maximum payload size in bytes (default: the store's setting, initially 1 MiB)")
 	f.DurationVar(&o.pollInterval, "poll-interval", 0, "poll for new frames at this interval instead of using LISTEN (PostgreSQL only)")
-	f.DurationVar(&o.maxStreamAge, "max-stream-age", 0, "end streaming RPCs after 90-100% of this time, so that clients reconnect and resume (default: no limit)")
-	f.IntVar(&o.maxSubscriptions, "max-subscriptions", defaultMaxSubscriptions, "maximum concurrent streaming RPCs and session subscriptions")
-	f.IntVar(&o.maxSessionSubscriptions, "max-session-subscriptions", defaultMaxSessionSubscriptions, "maximum subscriptions per session")
+	f.DurationVar(&o.maxStreamAge, "max-stream-age", 0, "maximum lifetime of a streaming RPC (unrelated to frame retention); each RPC ends after 90-100% of this time, and its client can reconnect and resume (default: no limit)")
+	f.IntVar(&o.maxSubscriptions, "max-subscriptions", defaultMaxSubscriptions, "maximum total of open streaming RPCs and subscriptions within Session RPCs")
+	f.IntVar(&o.maxSessionSubscriptions, "max-session-subscriptions", defaultMaxSessionSubscriptions, "maximum subscriptions within one Session RPC")
 	f.StringVar(&o.instance, "instance", "", "server name in logs and pg_stat_activity (default: HOSTNAME-PID)")
 }
 
@@ -135,7 +135,7 @@ func (o *serveOptions) check(ctx context.Context, env map[string]string, flags *
 	}
 	switch {
 	case o.migrate != "auto" && o.migrate != "off":
-		return usagef("--migrate must be auto or off, got %q", o.migrate)
+		return usagef("--migrate must be \"auto\" or \"off\", got %q", o.migrate)
 	case o.replicas < 1:
 		return usagef("--replicas must be at least 1")
 	case o.backlog < 0:
@@ -179,13 +179,13 @@ func (o *serveOptions) checkPostgreSQL() error {
 func (o *serveOptions) checkEmbedded() error {
 	switch {
 	case o.replicas > 1:
-		return o.postgreSQLOnly(fmt.Sprintf("--replicas %d", o.replicas))
+		return o.requiresPostgreSQLError(fmt.Sprintf("--replicas %d", o.replicas))
 	case o.listenURL != "":
-		return o.postgreSQLOnly("--listen-database-url")
+		return o.requiresPostgreSQLError("--listen-database-url")
 	case o.migrate == "off":
-		return o.postgreSQLOnly("--migrate off")
+		return o.requiresPostgreSQLError("--migrate off")
 	case o.pollInterval != 0:
-		return o.postgreSQLOnly("--poll-interval")
+		return o.requiresPostgreSQLError("--poll-interval")
 	}
 	return nil
 }

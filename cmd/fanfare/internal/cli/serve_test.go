@@ -209,7 +209,8 @@ func TestServe_PostgreSQLReplicas(t *testing.T) {
 	execSQL(t, database, `select fanfare.publish('c', 's', 'sql')`)
 	require.Equal(t, "grpc\nsql\n", subscriber.wait().expect(exitOK).stdout)
 
-	// b was started without --backlog, so the default that a stored still applies.
+	// The second server was started without --backlog, so the default that the first
+	// server saved still applies.
 	b.mustRun("publish c s --data last")
 	require.Equal(t, "sql\nlast\n", b.mustRun("subscribe c s --count 2"))
 }

@@ -49,7 +49,7 @@ type serverOptions struct {
 	logLevel       string
 	logFormat      string
 
-	// Set by check.
+	// The check method sets the fields below.
 	signer                     *sse.Signer // nil without signingKeys
 	httpSet, maxConnectionsSet bool
 }
@@ -59,10 +59,10 @@ func (o *serverOptions) addFlags(cmd *cobra.Command) {
 	o.auth.addFlags(cmd)
 	f := cmd.Flags()
 	f.IntVar(&o.maxConnections, "http-max-connections", gateway.DefaultMaxConnections, "maximum concurrent event streams and streaming RPCs over HTTP; capped at half the open file limit")
-	f.StringArrayVar(&o.allowedOrigins, "http-allowed-origin", nil, "allow CORS requests from `ORIGIN`: https://app.example.com, https://*.example.com, or * for any origin without cookies (repeatable)")
-	f.DurationVar(&o.retry, "http-retry", defaultHTTPRetry, "minimum reconnect delay for browsers; each gets a random delay of up to three times this")
+	f.StringArrayVar(&o.allowedOrigins, "http-allowed-origin", nil, "allow CORS requests from `ORIGIN`: https://app.example.com, https://*.example.com, or \"*\" to allow any origin but no cookies (repeatable)")
+	f.DurationVar(&o.retry, "http-retry", defaultHTTPRetry, "base delay before a browser reconnects to an event stream; each browser waits a random 1 to 3 times this value")
 	f.StringVar(&o.cookie, "http-cookie", "", "`NAME` of a cookie that can carry the token for event streams")
-	f.StringArrayVar(&o.signingKeys, "signed-url-key-file", nil, "enable signed event stream URLs with the key at `PATH` (32 bytes or more); if repeated, the first signs and all verify")
+	f.StringArrayVar(&o.signingKeys, "signed-url-key-file", nil, "enable signed event stream URLs with the key at `PATH` (32 bytes or more); if repeated, the first key signs new URLs, and URLs signed with any of the keys are accepted")
 	f.BoolVar(&o.allowRemote, "insecure-allow-remote", false, "allow non-loopback addresses without authentication, exposing all streams to the network")
 	f.DurationVar(&o.drainDelay, "drain-delay", 5*time.Second, "time to keep serving after a shutdown signal, so that load balancers can react")
 	f.StringVar(&o.logLevel, "log-level", "info", "minimum log level: debug, info, warn or error")
@@ -123,7 +123,7 @@ func (p *program) runServer(ctx context.Context, o *serverOptions, run func(*slo
 	if err != nil {
 		return err
 	}
-	verifier, err := o.auth.verifier(ctx, logger)
+	verifier, err := o.auth.newVerifier(ctx, logger)
 	if err != nil {
 		return err
 	}
@@ -138,7 +138,7 @@ func checkOrigin(origin string) error {
 		return nil
 	}
 	if sse.CheckOrigins([]string{origin}) != nil && strings.Contains(origin, "*") {
-		return usagef("invalid wildcard in --http-allowed-origin %q: use * alone, or for the subdomains of a domain, as in https://*.example.com", origin)
+		return usagef("invalid wildcard in --http-allowed-origin %q: use \"*\" for any origin, or https://*.example.com for subdomains", origin)
 	}
 	u, err := url.Parse(strings.Replace(origin, "*", "any", 1))
 	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.User != nil || u.Path+u.RawQuery+u.Fragment != "" || strings.Contains(u.Host, "*") {

@@ -17,7 +17,7 @@ import (
 )
 
 const (
-	postgresForm = "postgres://USER:PASSWORD@HOST:PORT/DATABASE"
+	postgresURLSyntax = "postgres://USER:PASSWORD@HOST:PORT/DATABASE"
 	// sqlitePrefix is followed by a file path. On its own, it selects the file in the
 	// data directory.
 	sqlitePrefix = "sqlite:"
@@ -38,7 +38,7 @@ type storeOptions struct {
 
 func (o *storeOptions) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
-	f.StringVar(&o.store, "store", "", "store `URL`: "+postgresForm+", sqlite:PATH or sqlite::memory: (default: "+dataFile+" in --data-dir)")
+	f.StringVar(&o.store, "store", "", "store `URL`: "+postgresURLSyntax+", sqlite:PATH or sqlite::memory: (default: "+dataFile+" in --data-dir)")
 	f.StringVar(&o.schema, "schema", pgbacklog.DefaultSchema, "schema for Fanfare's tables and functions (PostgreSQL only)")
 	f.StringVar(&o.dataDir, "data-dir", "", "directory for "+dataFile+" (default: $XDG_DATA_HOME/fanfare or ~/.local/share/fanfare)")
 }
@@ -54,12 +54,12 @@ func (o *storeOptions) check(env map[string]string, flags *pflag.FlagSet) error 
 		if err := o.resolvePath(env); err != nil || !flags.Changed("schema") {
 			return err
 		}
-		return o.postgreSQLOnly("--schema")
+		return o.requiresPostgreSQLError("--schema")
 	case o.schema == "":
 		return usagef("--schema must not be empty")
 	case !strings.HasPrefix(o.store, "postgres://") && !strings.HasPrefix(o.store, "postgresql://"):
 		// Do not echo the URL, which may contain a password.
-		return usagef("--store must have the form %s or %sPATH", postgresForm, sqlitePrefix)
+		return usagef("--store must have the form %s or %sPATH", postgresURLSyntax, sqlitePrefix)
 	}
 	if err := (pgbacklog.Config{URL: o.store, Schema: o.schema}).Check(); err != nil {
 		return usagef("%v", err)
@@ -72,8 +72,8 @@ func (o *storeOptions) embedded() bool {
 	return o.store == "" || strings.HasPrefix(o.store, sqlitePrefix)
 }
 
-func (o *storeOptions) postgreSQLOnly(flag string) error {
-	return usagef("%s requires PostgreSQL, but the store is %s; remove the flag or use --store %s", flag, o.path, postgresForm)
+func (o *storeOptions) requiresPostgreSQLError(flag string) error {
+	return usagef("%s requires PostgreSQL, but the store is %s; remove the flag or use --store %s", flag, o.path, postgresURLSyntax)
 }
 
 func (o *storeOptions) resolvePath(env map[string]string) error {
@@ -177,17 +177,17 @@ func (p *program) migrateCommand() *cobra.Command {
 and while servers are running.
 
 Use a direct database URL, not a pooler, and a role that can create the schema.
-Servers can then run with --migrate off and a less privileged role.
+Servers can then run with "--migrate off" and a less privileged role.
 
 "fanfare serve" always migrates a SQLite store itself, so for SQLite this command
 is only useful to try an upgrade in advance.`,
 		Example: `  fanfare migrate --store postgres://owner@localhost/app
   fanfare migrate --store postgres://owner@localhost/app --schema events
   fanfare migrate --store sqlite:/var/lib/fanfare/fanfare.db`,
-		Args: noArguments,
-		RunE: action(func(cmd *cobra.Command, _ []string) error {
+		Args: requireNoArgs,
+		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
 			if o.store == "" {
-				return usagef("--store or FANFARE_STORE is required, in the form %s or sqlite:PATH", postgresForm)
+				return usagef("--store or FANFARE_STORE is required, in the form %s or sqlite:PATH", postgresURLSyntax)
 			}
 			if err := o.check(p.env, cmd.Flags()); err != nil {
 				return err
@@ -204,7 +204,7 @@ is only useful to try an upgrade in advance.`,
 		}),
 	}
 	o.addFlags(cmd)
-	cmd.Flag("store").Usage = "store `URL`: " + postgresForm + " or sqlite:PATH (required)"
+	cmd.Flag("store").Usage = "store `URL`: " + postgresURLSyntax + " or sqlite:PATH (required)"
 	return cmd
 }
 

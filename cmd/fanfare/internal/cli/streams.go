@@ -32,8 +32,8 @@ truncates long names; --json prints them in full.`,
 		Example: `  fanfare streams
   fanfare streams --channel chat/messages
   fanfare streams --json | jq -r 'select(.closed) | .scope'`,
-		Args: noArguments,
-		RunE: action(func(cmd *cobra.Command, _ []string) error {
+		Args: requireNoArgs,
+		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
 			if channel != "" {
 				if err := limitToUsageError(backlog.StreamName{Channel: channel}.Validate(), map[string]string{"channel": "channel"}); err != nil {
 					return err
@@ -165,8 +165,8 @@ reopens the stream with a new epoch, starting at sequence 1.
 
 Closing a stream that is already closed or does not exist is not an error.`,
 		Example: `  fanfare close orders 4711`,
-		Args:    streamArguments,
-		RunE: action(func(cmd *cobra.Command, args []string) error {
+		Args:    validateStreamArgs,
+		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
 			stream := streamFromArgs(args)
 			err := c.call(cmd.Context(), func(ctx context.Context, conn *grpc.ClientConn) error {
 				response, err := fanfarev1.NewFanfareServiceClient(conn).CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: stream.Channel, Scope: stream.Scope})
@@ -181,7 +181,7 @@ Closing a stream that is already closed or does not exist is not an error.`,
 				}
 				return nil
 			})
-			return ifNoResponse(err, "the stream may have been closed; it is safe to retry")
+			return withRetryAdvice(err, "the stream may have been closed; it is safe to retry")
 		}),
 	}
 	c.addFlags(cmd)

@@ -22,7 +22,7 @@ func TestStreams_ListAndClose(t *testing.T) {
 
 	require.Regexp(t, `^CHANNEL.*\na .* open .*Z\nb .* open .*Z\nb .* closed .*Z\n$`, s.mustRun("streams"))
 	streams := decodeLines(t, s.mustRun("streams --json --channel b"))
-	require.Equal(t, []any{"10", "2"}, field(streams, "scope"))
+	require.Equal(t, []any{"10", "2"}, fieldValues(streams, "scope"))
 	require.Subset(t, streams[1], object{"closed": true, "head": strings.TrimSpace(last)})
 }
 
@@ -47,6 +47,6 @@ func TestStreams_PagesAndLongNames(t *testing.T) {
 	t.Parallel()
 	long := strings.Repeat("ä", 120)
 	s := startFake(t, listStreams("a", "b", long))
-	require.Equal(t, []any{"a", "b", long}, field(decodeLines(t, s.mustRun("streams --json")), "scope"))
+	require.Equal(t, []any{"a", "b", long}, fieldValues(decodeLines(t, s.mustRun("streams --json")), "scope"))
 	require.Regexp(t, `^CHANNEL.*\na .*\nb .*\nä{39}…  ä{39}…  .*\n$`, s.mustRun("streams"))
 }

@@ -50,8 +50,9 @@ to standard error. On a terminal, control characters in payloads are shown as
 escapes such as \x1b. Files and pipes receive the exact bytes.
 
 With --json, every event is one JSON object on standard output. Its "type" is
-subscribed, frame, caught_up, gap, status, interrupted or closed. Pass its
-"position" to --from to resume after it. Ephemeral frames have no position.
+"subscribed", "frame", "caught_up", "gap", "status", "interrupted" or "closed".
+To resume after an event, pass its "position" to --from. Ephemeral frames have no
+position.
 
 The command fails if the first attempt to subscribe fails. After that, it
 reconnects automatically and resumes without skipping or repeating stored frames.
@@ -59,10 +60,10 @@ When its token expires, it rereads --token-file.`,
 		Example: `  fanfare subscribe chat/messages lobby
   fanfare subscribe chat/messages lobby --from live
   fanfare subscribe orders 4711 --last 10 --count 10 --json
-  fanfare subscribe orders 4711 --from 6121518418436913241-17    # resume after it`,
-		Args: streamArguments,
-		RunE: action(func(cmd *cobra.Command, args []string) error {
-			start, err := o.start(cmd)
+  fanfare subscribe orders 4711 --from 6121518418436913241-17    # resume after this position`,
+		Args: validateStreamArgs,
+		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
+			start, err := o.parseStart(cmd)
 			if err != nil {
 				return err
 			}
@@ -71,14 +72,14 @@ When its token expires, it rereads --token-file.`,
 	}
 	o.addFlags(cmd)
 	f := cmd.Flags()
-	f.StringVar(&o.from, "from", "oldest", "`START` point: oldest, live, or a position (EPOCH-SEQUENCE) to resume after")
+	f.StringVar(&o.from, "from", "oldest", "`START` point: \"oldest\" (all stored frames), \"live\" (new frames only), or a position (EPOCH-SEQUENCE) to resume after")
 	f.Uint64Var(&o.last, "last", 0, "start with the newest `N` frames (not with --from)")
 	f.Uint64Var(&o.count, "count", 0, "exit after `N` frames (default: no limit)")
 	f.BoolVar(&o.json, "json", false, "print one JSON object per event")
 	return cmd
 }
 
-func (o *subscribeOptions) start(cmd *cobra.Command) (clientlib.Start, error) {
+func (o *subscribeOptions) parseStart(cmd *cobra.Command) (clientlib.Start, error) {
 	switch {
 	case cmd.Flags().Changed("last"):
 		return clientlib.Last(o.last), nil
@@ -91,11 +92,11 @@ func (o *subscribeOptions) start(cmd *cobra.Command) (clientlib.Start, error) {
 	if err == nil {
 		return clientlib.After(position), nil
 	}
-	hint := didYouMean(closest(o.from, []string{"oldest", "live"}))
+	hint := didYouMean(closestMatches(o.from, []string{"oldest", "live"}))
 	if o.from != "" && strings.Trim(o.from, "0123456789") == "" {
-		hint = "include the epoch, as printed by publish and streams;"
+		hint = "include the epoch, as printed by \"fanfare publish\" and \"fanfare streams\";"
 	}
-	return clientlib.Start{}, &usageError{fmt.Sprintf("--from must be oldest, live or a position (EPOCH-SEQUENCE), got %.64q", o.from), hint}
+	return clientlib.Start{}, &usageError{fmt.Sprintf("--from must be \"oldest\", \"live\" or a position (EPOCH-SEQUENCE), got %.64q", o.from), hint}
 }
 
 func (p *program) subscribe(ctx context.Context, o *subscribeOptions, stream clientlib.Stream, start clientlib.Start) error {
@@ -132,7 +133,7 @@ func (p *program) subscribe(ctx context.Context, o *subscribeOptions, stream cli
 	if _, outputFailed := errors.AsType[*outputError](err); printer.subscribed && !outputFailed {
 		fmt.Fprintf(p.stderr, "resume with --from %s\n", printer.sub.Position())
 	}
-	return o.explain(ctx, err)
+	return o.explainError(ctx, err)
 }
 
 // eventPrinter prints the events of a subscription.
@@ -315,8 +316,8 @@ type notice struct {
 	warning bool
 }
 
-// newNotice describes event, after which the subscription is at position. It returns nil
-// for an unknown event type.
+// newNotice returns the printable form of event, or nil for an unknown event type.
+// position is the subscription's position after the event.
 func newNotice(event clientlib.Event, position clientlib.Position) *notice {
 	at := position.String()
 	switch e := event.(type) {

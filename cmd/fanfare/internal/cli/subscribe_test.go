@@ -48,10 +48,10 @@ func TestSubscribe_JSON(t *testing.T) {
 	r := subscriber.wait().expect(exitOK)
 	require.Empty(t, r.stderr)
 	events := decodeLines(t, r.stdout)
-	require.Equal(t, []any{"subscribed", "frame", "frame", "frame", "caught_up", "closed"}, field(events, "type"))
-	require.Equal(t, []any{"<&>\n\u2028", ""}, field(events, "data"))
-	require.Equal(t, []any{"/wA="}, field(events, "data_base64"))
-	require.Len(t, field(events, "position"), len(events))
+	require.Equal(t, []any{"subscribed", "frame", "frame", "frame", "caught_up", "closed"}, fieldValues(events, "type"))
+	require.Equal(t, []any{"<&>\n\u2028", ""}, fieldValues(events, "data"))
+	require.Equal(t, []any{"/wA="}, fieldValues(events, "data_base64"))
+	require.Len(t, fieldValues(events, "position"), len(events))
 }
 
 func TestSubscribe_ReportsGap(t *testing.T) {
@@ -90,14 +90,15 @@ func TestSubscribe_ResumesAfterMaxStreamAge(t *testing.T) {
 	require.Equal(t, "before\nafter\n", subscriber.wait().expect(exitOK).stdout)
 }
 
-func subscribed(after, head uint64) proto.Message {
+func subscribedResponse(after, head uint64) proto.Message {
 	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{
 		Subscribed: &fanfarev1.Subscribed{Head: positionAt(head), ResumeAfter: positionAt(after), Resumed: true},
 	}}
 }
 
-// frames returns a response whose frames have their sequence number as the payload.
-func frames(first, last uint64) proto.Message {
+// framesResponse returns a response whose frames have their sequence number as the
+// payload.
+func framesResponse(first, last uint64) proto.Message {
 	response := &fanfarev1.SubscribeResponse{}
 	for n := first; n <= last; n++ {
 		response.Frames = append(response.Frames, &fanfarev1.Frame{Position: positionAt(n), Payload: fmt.Append(nil, n)})
@@ -112,7 +113,7 @@ func TestSubscribe_RereadsRejectedToken(t *testing.T) {
 	s := startFake(t, func(call *fakeCall) error {
 		tokens <- strings.Join(metadata.ValueFromIncomingContext(call.Context(), "authorization"), ",")
 		if len(tokens) == 1 {
-			assert.NoError(t, call.send(subscribed(0, 2), frames(1, 2)))
+			assert.NoError(t, call.send(subscribedResponse(0, 2), framesResponse(1, 2)))
 			assert.NoError(t, os.WriteFile(file, []byte("second"), 0o600))
 		}
 		return status.Error(codes.Unauthenticated, "expired")

@@ -33,7 +33,7 @@ type ProgressBar struct {
 	started  time.Time
 	total    int64 // 0 if unknown
 	done     int64
-	reported int64 // the part of done already added to bar
+	reported int64 // units already added to bar
 	drawn    bool
 	midLine  bool // the last write did not end with a newline
 }
@@ -114,15 +114,15 @@ func (p *ProgressBar) Stop() {
 	p.bar = nil
 }
 
-// Run redraws the bar while do runs, then removes it and returns do's error.
-func (p *ProgressBar) Run(ctx context.Context, do func() error) error {
+// Run redraws the bar while fn runs, then removes the bar and returns fn's error.
+func (p *ProgressBar) Run(ctx context.Context, fn func() error) error {
 	if p == nil {
-		return do()
+		return fn()
 	}
 	ctx, stop := context.WithCancel(ctx)
 	var wg sync.WaitGroup
 	wg.Go(func() { p.redrawLoop(ctx) })
-	err := do()
+	err := fn()
 	stop()
 	wg.Wait()
 	p.Stop()

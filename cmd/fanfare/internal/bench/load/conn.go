@@ -70,11 +70,11 @@ type Conn struct {
 	ready chan struct{}
 	// ended is closed when the connection has failed or was closed.
 	ended chan struct{}
-	// wake signals the write goroutine that out has data.
+	// wake signals the write goroutine that writeBuffer has data.
 	wake chan struct{}
 
 	// Owned by the read goroutine.
-	in      *readBuffer
+	reader  *readBuffer
 	decoder *hpack.Decoder
 	// fields accumulates the current header block.
 	fields      headerFields
@@ -88,12 +88,12 @@ type Conn struct {
 	goAwayErr error
 	streams   map[uint32]*stream
 	nextID    uint32
-	// out buffers frames for the write goroutine. HEADERS must enter it in stream ID
-	// order.
-	out     bytes.Buffer
-	framer  *http2.Framer
-	encoder *hpack.Encoder
-	block   bytes.Buffer
+	// writeBuffer holds frames for the write goroutine. HEADERS must enter it in stream
+	// ID order.
+	writeBuffer bytes.Buffer
+	framer      *http2.Framer
+	encoder     *hpack.Encoder
+	block       bytes.Buffer
 	// Limits set by the server.
 	maxStreams   uint32
 	maxFrame     int
@@ -136,22 +136,22 @@ func newConn(socket net.Conn, o Options) *Conn {
 	c := &Conn{
 		socket: socket, options: o,
 		ready: make(chan struct{}), ended: make(chan struct{}), wake: make(chan struct{}, 1),
-		in:      newReadBuffer(socket),
+		reader:  newReadBuffer(socket),
 		streams: map[uint32]*stream{}, nextID: 1,
 		maxStreams: maxStreamID, maxFrame: 16 << 10, streamWindow: initialWindow, connWindow: initialWindow,
 	}
 	c.decoder = hpack.NewDecoder(4096, c.fields.add)
 	c.decoder.SetMaxStringLength(maxHeaderBytes)
-	c.framer = http2.NewFramer(&c.out, nil)
+	c.framer = http2.NewFramer(&c.writeBuffer, nil)
 	c.encoder = hpack.NewEncoder(&c.block)
 
-	c.out.WriteString(http2.ClientPreface)
+	c.writeBuffer.WriteString(http2.ClientPreface)
 	c.must(c.framer.WriteSettings(
 		http2.Setting{ID: http2.SettingEnablePush, Val: 0},
 		http2.Setting{ID: http2.SettingInitialWindowSize, Val: o.StreamWindow},
 	))
 	c.must(c.framer.WriteWindowUpdate(0, maxWindow-initialWindow))
-	c.signal()
+	c.wakeWriter()
 	c.running.Go(c.readLoop)
 	c.running.Go(c.writeLoop)
 	return c
@@ -185,7 +185,7 @@ func (c *Conn) fail(err error) {
 	_ = c.socket.Close()
 }
 
-// writeLoop flushes out to the socket until the connection ends.
+// writeLoop flushes writeBuffer to the socket until the connection ends.
 func (c *Conn) writeLoop() {
 	var sending bytes.Buffer
 	for {
@@ -195,7 +195,7 @@ func (c *Conn) writeLoop() {
 			return
 		}
 		c.mu.Lock()
-		c.out, sending = sending, c.out
+		c.writeBuffer, sending = sending, c.writeBuffer
 		c.mu.Unlock()
 		if _, err := sending.WriteTo(c.socket); err != nil {
 			c.fail(connectionLost(err))
@@ -204,7 +204,7 @@ func (c *Conn) writeLoop() {
 	}
 }
 
-func (c *Conn) signal() {
+func (c *Conn) wakeWriter() {
 	select {
 	case c.wake <- struct{}{}:
 	default:
@@ -229,8 +229,8 @@ type readBuffer struct {
 	buffer []byte
 	from   int
 	to     int
-	// at is when the bytes in the buffer were read.
-	at time.Time
+	// readTime is when the bytes in the buffer were read.
+	readTime time.Time
 }
 
 const (
@@ -251,7 +251,7 @@ func (i *readBuffer) Read(p []byte) (int, error) {
 		if n == 0 {
 			return 0, err
 		}
-		i.from, i.to, i.at = 0, n, time.Now()
+		i.from, i.to, i.readTime = 0, n, time.Now()
 	}
 	n := copy(p, i.buffer[i.from:i.to])
 	i.from += n
@@ -261,7 +261,7 @@ func (i *readBuffer) Read(p []byte) (int, error) {
 // readLoop handles incoming frames until the connection ends, then ends the open
 // streams.
 func (c *Conn) readLoop() {
-	framer := http2.NewFramer(nil, c.in)
+	framer := http2.NewFramer(nil, c.reader)
 	framer.SetReuseFrames()
 	framer.SetMaxReadFrameSize(maxReadFrame)
 	for {
@@ -279,14 +279,14 @@ func (c *Conn) readLoop() {
 		default:
 			c.fail(connectionLost(err))
 		}
-		if c.endAll() {
+		if c.endStreamsIfClosed() {
 			return
 		}
 	}
 }
 
-// endAll ends every stream if the connection has ended.
-func (c *Conn) endAll() bool {
+// endStreamsIfClosed ends every stream if the connection has ended.
+func (c *Conn) endStreamsIfClosed() bool {
 	select {
 	case <-c.ended:
 	default:
@@ -321,7 +321,7 @@ func (c *Conn) handleFrame(frame http2.Frame) error {
 	case *http2.HeadersFrame:
 		return c.handleHeaders(f.StreamID, f.HeaderBlockFragment(), f.HeadersEnded(), f.StreamEnded())
 	case *http2.ContinuationFrame:
-		return c.handleHeaders(f.StreamID, f.HeaderBlockFragment(), f.HeadersEnded(), c.fields.last)
+		return c.handleHeaders(f.StreamID, f.HeaderBlockFragment(), f.HeadersEnded(), c.fields.endStream)
 	case *http2.RSTStreamFrame:
 		if s := c.remove(f.StreamID); s != nil {
 			s.receiver.end(resetError(f.ErrCode))
@@ -345,10 +345,10 @@ func (c *Conn) handleFrame(frame http2.Frame) error {
 func (c *Conn) queueControl(write func() error) error {
 	c.mu.Lock()
 	c.must(write())
-	waiting := c.out.Len()
+	bufferedBytes := c.writeBuffer.Len()
 	c.mu.Unlock()
-	c.signal()
-	if waiting > maxWriteBuffer {
+	c.wakeWriter()
+	if bufferedBytes > maxWriteBuffer {
 		return errors.New("write buffer full: server is not reading")
 	}
 	return nil
@@ -413,7 +413,7 @@ func (c *Conn) handleData(f *http2.DataFrame) error {
 			return err
 		}
 	}
-	if err := s.consume(f.Data(), c.in.at); err != nil {
+	if err := s.consume(f.Data(), c.reader.readTime); err != nil {
 		c.abort(f.StreamID, err)
 		return nil
 	}
@@ -428,7 +428,7 @@ func (c *Conn) handleData(f *http2.DataFrame) error {
 // handleHeaders decodes a header fragment. It does so even for canceled streams, because
 // the HPACK table is shared by the connection.
 func (c *Conn) handleHeaders(id uint32, fragment []byte, complete, last bool) error {
-	c.fields.last = last
+	c.fields.endStream = last
 	c.fields.bytes += len(fragment)
 	if c.fields.bytes > maxHeaderBytes {
 		return protocolError("header block exceeds %d bytes", maxHeaderBytes)
@@ -524,7 +524,7 @@ func (c *Conn) remove(id uint32) *stream {
 	if len(s.unsent) > 0 {
 		s.unsent = nil
 		c.must(c.framer.WriteRSTStream(id, http2.ErrCodeNo))
-		c.signal()
+		c.wakeWriter()
 	}
 	return s
 }
@@ -547,6 +547,6 @@ func (c *Conn) cancel(id uint32) *stream {
 	delete(c.streams, id)
 	s.unsent = nil
 	c.must(c.framer.WriteRSTStream(id, http2.ErrCodeCancel))
-	c.signal()
+	c.wakeWriter()
 	return s
 }

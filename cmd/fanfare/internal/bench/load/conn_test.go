@@ -32,7 +32,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // testHandler is a StreamHandler whose state a test can wait for.
 type testHandler struct {
 	mu      sync.Mutex
-	order   Order
+	order   OrderChecker
 	notices []NoticeKind
 	at      time.Time
 	bytes   int
@@ -108,7 +108,7 @@ func startReplica(t *testing.T, options ...func(*servicetest.Config)) *servicete
 	return servicetest.Start(t, "sqlite::memory:", options...)
 }
 
-func live(channel string) *fanfarev1.SubscribeRequest {
+func liveRequest(channel string) *fanfarev1.SubscribeRequest {
 	return &fanfarev1.SubscribeRequest{Channel: channel, Start: &fanfarev1.SubscribeRequest_Live{Live: true}}
 }
 
@@ -128,7 +128,7 @@ func TestSubscribe_DurableAndEphemeralFrames(t *testing.T) {
 	for range 50 {
 		f := newTestHandler()
 		handlers = append(handlers, f)
-		err := c.Subscribe(live("orders"), f)
+		err := c.Subscribe(liveRequest("orders"), f)
 		require.NoError(t, err)
 	}
 	for _, f := range handlers {
@@ -152,7 +152,7 @@ func TestSubscribe_DurableAndEphemeralFrames(t *testing.T) {
 func TestConn_LargeMessages(t *testing.T) {
 	c := connect(t, startReplica(t).Addr, Options{})
 	f := newTestHandler()
-	err := c.Subscribe(live("large"), f)
+	err := c.Subscribe(liveRequest("large"), f)
 	require.NoError(t, err)
 	f.await(t, "CaughtUp", func() bool { return len(f.notices) > 0 })
 	// These requests exceed the server's initial 64 KiB window and block concurrently.
@@ -190,9 +190,9 @@ func TestSubscribeStalled_StopsAtWindow(t *testing.T) {
 	const window, frames = 8 << 10, 200
 	c := connect(t, startReplica(t).Addr, Options{StreamWindow: window})
 	stalled, reading := newTestHandler(), newTestHandler()
-	err := c.SubscribeStalled(live("held"), stalled)
+	err := c.SubscribeStalled(liveRequest("held"), stalled)
 	require.NoError(t, err)
-	err = c.Subscribe(live("held"), reading)
+	err = c.Subscribe(liveRequest("held"), reading)
 	require.NoError(t, err)
 	for _, f := range []*testHandler{stalled, reading} {
 		f.await(t, "CaughtUp", func() bool { return len(f.notices) > 0 })
@@ -212,7 +212,7 @@ func TestSubscribeStalled_StopsAtWindow(t *testing.T) {
 
 func TestSubscribeStalled_RequiresWindow(t *testing.T) {
 	c := connect(t, startReplica(t).Addr, Options{})
-	require.Error(t, c.SubscribeStalled(live("held"), newTestHandler()))
+	require.Error(t, c.SubscribeStalled(liveRequest("held"), newTestHandler()))
 }
 
 func TestConn_ReturnsServerStatus(t *testing.T) {
@@ -249,7 +249,7 @@ func TestSubscribe_EndedByServer(t *testing.T) {
 	require.NoError(t, replica.Drain(drain))
 	require.Equal(t, codes.Unavailable, status.Code(drained.awaitEnd(t)))
 	require.Equal(t, Closing, drained.notices[len(drained.notices)-1])
-	require.Equal(t, codes.Unavailable, status.Code(c.Subscribe(live("drained"), newTestHandler())))
+	require.Equal(t, codes.Unavailable, status.Code(c.Subscribe(liveRequest("drained"), newTestHandler())))
 }
 
 func TestCall_Canceled(t *testing.T) {
@@ -266,22 +266,22 @@ func TestConn_StreamLimit(t *testing.T) {
 	replica := startReplica(t, func(c *servicetest.Config) { c.Service.MaxConcurrentStreams = 2 })
 	c := connect(t, replica.Addr, Options{})
 	first, second := newTestHandler(), newTestHandler()
-	err := c.Subscribe(live("orders"), first)
+	err := c.Subscribe(liveRequest("orders"), first)
 	require.NoError(t, err)
-	err = c.Subscribe(live("orders"), second)
+	err = c.Subscribe(liveRequest("orders"), second)
 	require.NoError(t, err)
-	require.ErrorIs(t, c.Subscribe(live("orders"), newTestHandler()), ErrStreamLimit)
+	require.ErrorIs(t, c.Subscribe(liveRequest("orders"), newTestHandler()), ErrStreamLimit)
 }
 
 func TestConn_Close(t *testing.T) {
 	c := connect(t, startReplica(t).Addr, Options{})
 	f := newTestHandler()
-	err := c.Subscribe(live("orders"), f)
+	err := c.Subscribe(liveRequest("orders"), f)
 	require.NoError(t, err)
 	require.NoError(t, c.Close())
 	require.True(t, f.ended)
 	require.ErrorIs(t, f.err, ErrClosed)
-	require.ErrorIs(t, c.Subscribe(live("orders"), newTestHandler()), ErrClosed)
+	require.ErrorIs(t, c.Subscribe(liveRequest("orders"), newTestHandler()), ErrClosed)
 	_, err = c.Call(t.Context(), fanfarev1.FanfareService_Publish_FullMethodName, nil)
 	require.ErrorIs(t, err, ErrClosed)
 }
@@ -340,8 +340,8 @@ func (s *script) await(match func(http2.Frame) bool) http2.Frame {
 	}
 }
 
-// call reads a complete request and returns its stream ID.
-func (s *script) call() uint32 {
+// readRequest reads a complete request and returns its stream ID.
+func (s *script) readRequest() uint32 {
 	frame := s.await(func(f http2.Frame) bool {
 		data, ok := f.(*http2.DataFrame)
 		return ok && data.StreamEnded()
@@ -353,8 +353,8 @@ func (s *script) call() uint32 {
 	return frame.Header().StreamID
 }
 
-// untilClosed reads until the client closes the connection.
-func (s *script) untilClosed() { s.await(func(http2.Frame) bool { return false }) }
+// readUntilClosed reads until the client closes the connection.
+func (s *script) readUntilClosed() { s.await(func(http2.Frame) bool { return false }) }
 
 func (s *script) encode(fields ...string) []byte {
 	s.block.Reset()
@@ -364,15 +364,15 @@ func (s *script) encode(fields ...string) []byte {
 	return s.block.Bytes()
 }
 
-func (s *script) headers(id uint32, last bool, fields ...string) {
+func (s *script) writeHeaderFields(id uint32, last bool, fields ...string) {
 	s.check(s.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: s.encode(fields...), EndHeaders: true, EndStream: last}))
 }
 
-func (s *script) begin(id uint32) {
-	s.headers(id, false, ":status", "200", "content-type", "application/grpc")
+func (s *script) writeResponseHeaders(id uint32) {
+	s.writeHeaderFields(id, false, ":status", "200", "content-type", "application/grpc")
 }
 
-func (s *script) message(id uint32, b []byte) { s.check(s.WriteData(id, false, prefixed(b))) }
+func (s *script) writeMessage(id uint32, b []byte) { s.check(s.WriteData(id, false, prefixed(b))) }
 
 // prefixed adds the gRPC message prefix.
 func prefixed(b []byte) []byte {
@@ -380,10 +380,12 @@ func prefixed(b []byte) []byte {
 	return append(out, b...)
 }
 
-func (s *script) ok(id uint32) { s.headers(id, true, "grpc-status", "0", "grpc-message", "") }
+func (s *script) writeOKTrailers(id uint32) {
+	s.writeHeaderFields(id, true, "grpc-status", "0", "grpc-message", "")
+}
 
-// scripted returns a connection to a scripted server.
-func scripted(t *testing.T, run func(*script)) *Conn {
+// connectScripted returns a connection to a scripted server.
+func connectScripted(t *testing.T, run func(*script)) *Conn {
 	return connect(t, serveScript(t, "tcp", "127.0.0.1:0", nil, run), Options{})
 }
 
@@ -395,43 +397,53 @@ func TestConn_StreamErrors(t *testing.T) {
 		text    string
 	}{
 		{"trailers only", func(s *script, id uint32) {
-			s.headers(id, true, ":status", "200", "content-type", "application/grpc", "grpc-status", "9", "grpc-message", "not%20yet")
+			s.writeHeaderFields(id, true, ":status", "200", "content-type", "application/grpc", "grpc-status", "9", "grpc-message", "not%20yet")
 		}, codes.FailedPrecondition, "not yet"},
-		{"a reset", func(s *script, id uint32) { s.check(s.WriteRSTStream(id, http2.ErrCodeRefusedStream)) }, codes.Unavailable, "REFUSED_STREAM"},
-		{"an HTML page", func(s *script, id uint32) {
-			s.headers(id, false, ":status", "200", "content-type", "text/html")
+		{"stream reset", func(s *script, id uint32) { s.check(s.WriteRSTStream(id, http2.ErrCodeRefusedStream)) }, codes.Unavailable, "REFUSED_STREAM"},
+		{"HTML response", func(s *script, id uint32) {
+			s.writeHeaderFields(id, false, ":status", "200", "content-type", "text/html")
 			s.check(s.WriteData(id, true, []byte("<html>")))
 		}, codes.Unknown, "text/html"},
-		{"an HTTP status", func(s *script, id uint32) { s.headers(id, true, ":status", "503") }, codes.Unknown, "503"},
-		{"no status", func(s *script, id uint32) { s.begin(id); s.check(s.WriteData(id, true, nil)) }, codes.Internal, "without a status"},
-		{"non-numeric status", func(s *script, id uint32) { s.begin(id); s.headers(id, true, "grpc-status", "fine") }, codes.Internal, "fine"},
-		{"no message", func(s *script, id uint32) { s.begin(id); s.ok(id) }, codes.Internal, "without a response"},
-		{"two messages", func(s *script, id uint32) { s.begin(id); s.message(id, nil); s.message(id, nil) }, codes.Internal, "duplicate"},
-		{"half a message", func(s *script, id uint32) {
-			s.begin(id)
+		{"HTTP error status", func(s *script, id uint32) { s.writeHeaderFields(id, true, ":status", "503") }, codes.Unknown, "503"},
+		{"no status", func(s *script, id uint32) { s.writeResponseHeaders(id); s.check(s.WriteData(id, true, nil)) }, codes.Internal, "without a status"},
+		{"non-numeric status", func(s *script, id uint32) {
+			s.writeResponseHeaders(id)
+			s.writeHeaderFields(id, true, "grpc-status", "fine")
+		}, codes.Internal, "fine"},
+		{"no message", func(s *script, id uint32) { s.writeResponseHeaders(id); s.writeOKTrailers(id) }, codes.Internal, "without a response"},
+		{"two messages", func(s *script, id uint32) {
+			s.writeResponseHeaders(id)
+			s.writeMessage(id, nil)
+			s.writeMessage(id, nil)
+		}, codes.Internal, "duplicate"},
+		{"truncated message", func(s *script, id uint32) {
+			s.writeResponseHeaders(id)
 			s.check(s.WriteData(id, false, []byte{0, 0, 0, 0, 2, 1}))
-			s.ok(id)
+			s.writeOKTrailers(id)
 		}, codes.Internal, "truncated"},
-		{"a message before headers", func(s *script, id uint32) { s.message(id, nil) }, codes.Internal, "before headers"},
-		{"a compressed message", func(s *script, id uint32) { s.begin(id); s.check(s.WriteData(id, false, []byte{1, 0, 0, 0, 0})) }, codes.Internal, "compressed"},
+		{"message before headers", func(s *script, id uint32) { s.writeMessage(id, nil) }, codes.Internal, "before headers"},
+		{"compressed message", func(s *script, id uint32) {
+			s.writeResponseHeaders(id)
+			s.check(s.WriteData(id, false, []byte{1, 0, 0, 0, 0}))
+		}, codes.Internal, "compressed"},
 		{"oversized message", func(s *script, id uint32) {
-			s.begin(id)
+			s.writeResponseHeaders(id)
 			s.check(s.WriteData(id, false, []byte{0, 255, 255, 255, 255}))
 		}, codes.Internal, "4294967295"},
-		{"headers twice", func(s *script, id uint32) { s.begin(id); s.begin(id) }, codes.Internal, "duplicate"},
+		{"duplicate headers", func(s *script, id uint32) { s.writeResponseHeaders(id); s.writeResponseHeaders(id) }, codes.Internal, "duplicate"},
 		{"zero window increment", func(s *script, id uint32) {
 			s.check(s.WriteRawFrame(http2.FrameWindowUpdate, 0, id, []byte{0, 0, 0, 0}))
 		}, codes.Internal, "protocol"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			c := scripted(t, func(s *script) {
-				test.respond(s, s.call())
+			c := connectScripted(t, func(s *script) {
+				test.respond(s, s.readRequest())
 				// The connection must remain usable.
-				next := s.call()
-				s.begin(next)
-				s.message(next, []byte("next"))
-				s.ok(next)
-				s.untilClosed()
+				next := s.readRequest()
+				s.writeResponseHeaders(next)
+				s.writeMessage(next, []byte("next"))
+				s.writeOKTrailers(next)
+				s.readUntilClosed()
 			})
 			_, err := c.Call(t.Context(), "/call", []byte("request"))
 			s := status.Convert(err)
@@ -451,10 +463,10 @@ func TestConn_ConnectionErrors(t *testing.T) {
 		code  codes.Code
 	}{
 		{"connection closed", func(*script) {}, codes.Unavailable},
-		{"headers for an unknown stream", func(s *script) { s.begin(7) }, codes.Internal},
-		{"server-initiated stream", func(s *script) { s.begin(2) }, codes.Internal},
-		{"data for an unknown stream", func(s *script) { s.message(9, nil) }, codes.Internal},
-		{"a push", func(s *script) {
+		{"headers for an unknown stream", func(s *script) { s.writeResponseHeaders(7) }, codes.Internal},
+		{"server-initiated stream", func(s *script) { s.writeResponseHeaders(2) }, codes.Internal},
+		{"data for an unknown stream", func(s *script) { s.writeMessage(9, nil) }, codes.Internal},
+		{"server push", func(s *script) {
 			s.check(s.WritePushPromise(http2.PushPromiseParam{StreamID: 1, PromiseID: 2, EndHeaders: true}))
 		}, codes.Internal},
 		{"invalid header block", func(s *script) {
@@ -476,7 +488,7 @@ func TestConn_ConnectionErrors(t *testing.T) {
 		}, codes.Internal},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			c := scripted(t, func(s *script) { s.call(); test.fault(s) })
+			c := connectScripted(t, func(s *script) { s.readRequest(); test.fault(s) })
 			_, err := c.Call(t.Context(), "/call", nil)
 			require.Equal(t, test.code, status.Code(err))
 			_, err = c.Call(t.Context(), "/call", nil)
@@ -486,17 +498,17 @@ func TestConn_ConnectionErrors(t *testing.T) {
 }
 
 func TestConn_GoAwayKeepsAcceptedStreams(t *testing.T) {
-	c := scripted(t, func(s *script) {
-		subscribed := s.call()
-		s.begin(subscribed)
-		s.call()
+	c := connectScripted(t, func(s *script) {
+		subscribed := s.readRequest()
+		s.writeResponseHeaders(subscribed)
+		s.readRequest()
 		s.check(s.WriteGoAway(subscribed, http2.ErrCodeNo, []byte("maintenance")))
-		s.message(subscribed, notice(2, position(4)))
-		s.message(subscribed, response(durable(5)))
-		s.untilClosed()
+		s.writeMessage(subscribed, notice(2, position(4)))
+		s.writeMessage(subscribed, response(durable(5)))
+		s.readUntilClosed()
 	})
 	f := newTestHandler()
-	err := c.Subscribe(live("orders"), f)
+	err := c.Subscribe(liveRequest("orders"), f)
 	require.NoError(t, err)
 	for range 2 { // the call in flight, then a new one
 		_, err := c.Call(t.Context(), "/call", nil)
@@ -510,9 +522,9 @@ func TestConn_GoAwayKeepsAcceptedStreams(t *testing.T) {
 func TestDial_InvalidHandshake(t *testing.T) {
 	for name, greeting := range map[string]string{
 		"HTTP/1.1":           "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\n\r\nno",
-		"nothing":            "",
+		"empty response":     "",
 		"no SETTINGS":        "\x00\x00\x08\x06\x00\x00\x00\x00\x0012345678",
-		"noise":              strings.Repeat("\xfe\x01\x9c", 100),
+		"garbage bytes":      strings.Repeat("\xfe\x01\x9c", 100),
 		"truncated SETTINGS": "\x00\x00\x06\x04\x00\x00",
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -576,10 +588,10 @@ func TestCall_RespectsFlowControl(t *testing.T) {
 			}
 		}
 		assert.Equal(t, size+prefixBytes, got)
-		s.begin(1)
-		s.message(1, []byte("done"))
-		s.ok(1)
-		s.untilClosed()
+		s.writeResponseHeaders(1)
+		s.writeMessage(1, []byte("done"))
+		s.writeOKTrailers(1)
+		s.readUntilClosed()
 	})
 	b, err := connect(t, address, Options{}).Call(t.Context(), "/call", make([]byte, size))
 	require.NoError(t, err)
@@ -587,8 +599,8 @@ func TestCall_RespectsFlowControl(t *testing.T) {
 }
 
 func TestConn_AcknowledgesPingAndSettings(t *testing.T) {
-	c := scripted(t, func(s *script) {
-		id := s.call()
+	c := connectScripted(t, func(s *script) {
+		id := s.readRequest()
 		s.check(s.WriteSettings(http2.Setting{ID: http2.SettingHeaderTableSize, Val: 0}))
 		s.check(s.WritePing(false, [8]byte{1, 2, 3}))
 		acknowledged := false
@@ -600,10 +612,10 @@ func TestConn_AcknowledgesPingAndSettings(t *testing.T) {
 			return ok && ping.IsAck() && ping.Data == [8]byte{1, 2, 3}
 		})
 		assert.True(t, acknowledged, "SETTINGS must be acknowledged before the later PING")
-		s.begin(id)
-		s.message(id, nil)
-		s.ok(id)
-		s.untilClosed()
+		s.writeResponseHeaders(id)
+		s.writeMessage(id, nil)
+		s.writeOKTrailers(id)
+		s.readUntilClosed()
 	})
 	_, err := c.Call(t.Context(), "/call", nil)
 	assert.NoError(t, err)
@@ -612,16 +624,16 @@ func TestConn_AcknowledgesPingAndSettings(t *testing.T) {
 func TestConn_ReassemblesFragments(t *testing.T) {
 	frames := append(prefixed(response(durable(3), durable(4), ephemeral)), prefixed(response(durable(5)))...)
 	frames = append(prefixed(notice(2, position(2))), frames...)
-	c := scripted(t, func(s *script) {
-		id := s.call()
+	c := connectScripted(t, func(s *script) {
+		id := s.readRequest()
 		block := s.encode(":status", "200", "content-type", "application/grpc+proto")
 		s.check(s.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block[:3]}))
 		s.check(s.WriteContinuation(id, true, block[3:]))
 		for _, b := range frames {
 			s.check(s.WriteDataPadded(id, false, []byte{b}, make([]byte, 3)))
 		}
-		s.ok(id)
-		s.untilClosed()
+		s.writeOKTrailers(id)
+		s.readUntilClosed()
 	})
 	f := newTestHandler()
 	err := c.Subscribe(&fanfarev1.SubscribeRequest{Channel: "pieces"}, f)
@@ -635,6 +647,6 @@ func TestConn_ReassemblesFragments(t *testing.T) {
 
 func TestDial_UnixSocket(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "socket")
-	serveScript(t, "unix", path, nil, (*script).untilClosed)
+	serveScript(t, "unix", path, nil, (*script).readUntilClosed)
 	connect(t, "unix://"+path, Options{})
 }

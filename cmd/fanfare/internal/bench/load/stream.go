@@ -28,9 +28,9 @@ const (
 
 // receiver handles a call's responses on the read goroutine.
 type receiver interface {
-	// message handles one message and must not retain b.
-	message(b []byte, at time.Time) error
-	// end is called once, last, with nil for the status OK.
+	// handleMessage handles one message and must not retain b.
+	handleMessage(b []byte, at time.Time) error
+	// end is called once, after all messages. err is nil if the status is OK.
 	end(err error)
 }
 
@@ -55,12 +55,12 @@ func (s *stream) consume(b []byte, at time.Time) error {
 		return status.Error(codes.Internal, "received a message before headers")
 	}
 	if len(s.partial) == 0 {
-		rest, err := s.messages(b, at)
+		rest, err := s.deliverMessages(b, at)
 		s.partial = append(s.partial, rest...)
 		return err
 	}
 	s.partial = append(s.partial, b...)
-	rest, err := s.messages(s.partial, at)
+	rest, err := s.deliverMessages(s.partial, at)
 	s.partial = s.partial[:copy(s.partial, rest)]
 	if len(rest) == 0 && cap(s.partial) > maxIdleBuffer {
 		s.partial = nil
@@ -68,8 +68,8 @@ func (s *stream) consume(b []byte, at time.Time) error {
 	return err
 }
 
-// messages delivers the complete messages in b and returns the remainder.
-func (s *stream) messages(b []byte, at time.Time) ([]byte, error) {
+// deliverMessages delivers the complete messages in b and returns the remainder.
+func (s *stream) deliverMessages(b []byte, at time.Time) ([]byte, error) {
 	for len(b) >= prefixBytes {
 		size := binary.BigEndian.Uint32(b[1:])
 		switch {
@@ -82,7 +82,7 @@ func (s *stream) messages(b []byte, at time.Time) ([]byte, error) {
 		if len(b) < end {
 			break
 		}
-		if err := s.receiver.message(b[prefixBytes:end], at); err != nil {
+		if err := s.receiver.handleMessage(b[prefixBytes:end], at); err != nil {
 			return nil, err
 		}
 		b = b[end:]
@@ -111,7 +111,7 @@ func (c *Conn) open(method string, request []byte, r receiver, stalled bool) (*s
 	c.nextID += 2
 	c.streams[s.id] = s
 	c.must(c.framer.WriteHeaders(http2.HeadersFrameParam{
-		StreamID: s.id, BlockFragment: c.headersLocked(method), EndHeaders: true,
+		StreamID: s.id, BlockFragment: c.encodeHeadersLocked(method), EndHeaders: true,
 	}))
 	if !stalled && c.options.StreamWindow < maxWindow {
 		c.must(c.framer.WriteWindowUpdate(s.id, maxWindow-c.options.StreamWindow))
@@ -119,13 +119,13 @@ func (c *Conn) open(method string, request []byte, r receiver, stalled bool) (*s
 	if len(c.blocked) > 0 || !c.sendLocked(s) {
 		c.blocked = append(c.blocked, s)
 	}
-	c.signal()
+	c.wakeWriter()
 	return s, nil
 }
 
-// headersLocked encodes request headers. After the first call HPACK reduces each to one
-// byte, unless it is too large for the 4 KiB table.
-func (c *Conn) headersLocked(method string) []byte {
+// encodeHeadersLocked encodes request headers. After the first call HPACK reduces each
+// header to one byte, unless it is too large for the 4 KiB table.
+func (c *Conn) encodeHeadersLocked(method string) []byte {
 	c.block.Reset()
 	for _, field := range [...]hpack.HeaderField{
 		{Name: ":method", Value: "POST"},
@@ -166,15 +166,15 @@ func (c *Conn) sendBlockedLocked() {
 	if len(c.blocked) == 0 {
 		return
 	}
-	waiting := c.blocked[:0]
+	stillBlocked := c.blocked[:0]
 	for _, s := range c.blocked {
 		if !c.sendLocked(s) {
-			waiting = append(waiting, s)
+			stillBlocked = append(stillBlocked, s)
 		}
 	}
-	clear(c.blocked[len(waiting):])
-	c.blocked = waiting
-	c.signal()
+	clear(c.blocked[len(stillBlocked):])
+	c.blocked = stillBlocked
+	c.wakeWriter()
 }
 
 // Call makes a unary call with an encoded request and returns the encoded response.
@@ -207,7 +207,7 @@ type unary struct {
 	received bool
 }
 
-func (u *unary) message(b []byte, _ time.Time) error {
+func (u *unary) handleMessage(b []byte, _ time.Time) error {
 	if u.received {
 		return status.Error(codes.Internal, "duplicate response to a unary call")
 	}
@@ -231,9 +231,8 @@ const maxHeaderBytes = 1 << 20
 
 // headerFields holds the relevant fields of a response header block.
 type headerFields struct {
-	// last is true if the block ends the stream. bytes is its encoded size so far.
-	last  bool
-	bytes int
+	endStream bool // the block has the END_STREAM flag
+	bytes     int  // encoded size so far
 
 	httpStatus  string
 	contentType string
@@ -261,7 +260,7 @@ func (f *headerFields) add(h hpack.HeaderField) {
 // stream.
 func (f *headerFields) check(trailers bool) error {
 	switch {
-	case trailers && !f.last:
+	case trailers && !f.endStream:
 		return status.Error(codes.Internal, "duplicate response headers")
 	case trailers:
 		return nil

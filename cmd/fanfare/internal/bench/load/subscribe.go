@@ -40,13 +40,14 @@ func (k NoticeKind) String() string {
 type StreamHandler interface {
 	// Subscribed is called with the sequence after which delivery begins.
 	Subscribed(after uint64, at time.Time)
-	// Frames reports n consecutive frames from one message, with their encoded size.
-	// They are either durable, with sequences first to last, or ephemeral, with both 0.
+	// Frames reports n consecutive frames from one message, with their encoded size. For
+	// durable frames, first and last are the sequence range. For ephemeral frames, both
+	// are 0.
 	Frames(n int, first, last uint64, bytes int, at time.Time)
 	// Notice is called for notices other than Subscribed.
 	Notice(kind NoticeKind, at time.Time)
-	// End is called last: with nil for the status OK, else with the status as grpc-go
-	// would return it, or ErrClosed.
+	// End is the final call. err is nil if the status is OK. Otherwise it is ErrClosed
+	// or a gRPC status error.
 	End(err error)
 }
 
@@ -81,9 +82,9 @@ func (s subscription) end(err error) { s.End(err) }
 
 var errMalformed = status.Error(codes.Internal, "malformed SubscribeResponse")
 
-// message parses a SubscribeResponse and reports each run of consecutive frames.
+// handleMessage parses a SubscribeResponse and reports each run of consecutive frames.
 // Checking the order between runs is left to the handler.
-func (s subscription) message(b []byte, at time.Time) error {
+func (s subscription) handleMessage(b []byte, at time.Time) error {
 	var run frameRun
 	for len(b) > 0 {
 		number, kind, tag := protowire.ConsumeTag(b)
@@ -111,7 +112,7 @@ func (s subscription) message(b []byte, at time.Time) error {
 				s.Frames(run.n, run.first, run.last, run.bytes, at)
 				run.begin(sequence, tag+n)
 			}
-		} else if err := s.notice(number, value, at); err != nil {
+		} else if err := s.handleNotice(number, value, at); err != nil {
 			return err
 		}
 		b = b[tag+n:]
@@ -122,8 +123,8 @@ func (s subscription) message(b []byte, at time.Time) error {
 	return nil
 }
 
-// notice reports a notice and ignores unknown ones.
-func (s subscription) notice(number protowire.Number, value []byte, at time.Time) error {
+// handleNotice reports a notice and ignores unknown ones.
+func (s subscription) handleNotice(number protowire.Number, value []byte, at time.Time) error {
 	switch kind := NoticeKind(number); {
 	case kind == CaughtUp-1: // Subscribed
 		var subscribed fanfarev1.Subscribed
@@ -211,9 +212,9 @@ func sequenceOfPosition(position []byte) (uint64, error) {
 	return sequence, nil
 }
 
-// Order verifies that a subscription receives durable frames in order, exactly once. The
-// zero value is ready to use. It is not safe for concurrent use.
-type Order struct {
+// OrderChecker verifies that a subscription receives durable frames in order, exactly
+// once. The zero value is ready to use. It is not safe for concurrent use.
+type OrderChecker struct {
 	started   bool
 	last      uint64
 	durable   uint64
@@ -223,7 +224,7 @@ type Order struct {
 
 // Begin records a Subscribed notice. A resumed subscription must continue from the last
 // frame received.
-func (o *Order) Begin(after uint64) {
+func (o *OrderChecker) Begin(after uint64) {
 	if o.started && after != o.last {
 		o.fail("last frame was %d, but the subscription resumed after %d", o.last, after)
 	}
@@ -231,7 +232,7 @@ func (o *Order) Begin(after uint64) {
 }
 
 // Frames records a call to [StreamHandler.Frames].
-func (o *Order) Frames(n int, first, last uint64) {
+func (o *OrderChecker) Frames(n int, first, last uint64) {
 	switch {
 	case !o.started:
 		o.fail("received frames before Subscribed")
@@ -247,25 +248,25 @@ func (o *Order) Frames(n int, first, last uint64) {
 }
 
 // Notice records a notice. A Gap is a violation.
-func (o *Order) Notice(kind NoticeKind) {
+func (o *OrderChecker) Notice(kind NoticeKind) {
 	if kind == Gap {
 		o.fail("received a Gap after frame %d", o.last)
 	}
 }
 
 // Last returns the last durable sequence received, or the start if there is none.
-func (o *Order) Last() uint64 { return o.last }
+func (o *OrderChecker) Last() uint64 { return o.last }
 
 // Durable returns the number of durable frames received.
-func (o *Order) Durable() uint64 { return o.durable }
+func (o *OrderChecker) Durable() uint64 { return o.durable }
 
 // Ephemeral returns the number of ephemeral frames received.
-func (o *Order) Ephemeral() uint64 { return o.ephemeral }
+func (o *OrderChecker) Ephemeral() uint64 { return o.ephemeral }
 
 // Err returns the first violation, or nil.
-func (o *Order) Err() error { return o.err }
+func (o *OrderChecker) Err() error { return o.err }
 
-func (o *Order) fail(format string, arguments ...any) {
+func (o *OrderChecker) fail(format string, arguments ...any) {
 	if o.err == nil {
 		o.err = fmt.Errorf(format, arguments...)
 	}

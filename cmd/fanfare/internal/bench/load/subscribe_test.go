@@ -71,15 +71,15 @@ func TestSubscription_GroupsConsecutiveFrames(t *testing.T) {
 		want   []frameRun
 	}{
 		{"ascending", []*fanfarev1.Frame{durable(7), durable(8), durable(9)}, []frameRun{{n: 3, first: 7, last: 9}}},
-		{"a hole", []*fanfarev1.Frame{durable(7), durable(9)}, []frameRun{{n: 1, first: 7, last: 7}, {n: 1, first: 9, last: 9}}},
-		{"twice", []*fanfarev1.Frame{durable(7), durable(7)}, []frameRun{{n: 1, first: 7, last: 7}, {n: 1, first: 7, last: 7}}},
-		{"both kinds", []*fanfarev1.Frame{ephemeral, ephemeral, durable(1), durable(2), ephemeral},
+		{"skipped sequence", []*fanfarev1.Frame{durable(7), durable(9)}, []frameRun{{n: 1, first: 7, last: 7}, {n: 1, first: 9, last: 9}}},
+		{"duplicate sequence", []*fanfarev1.Frame{durable(7), durable(7)}, []frameRun{{n: 1, first: 7, last: 7}, {n: 1, first: 7, last: 7}}},
+		{"durable and ephemeral", []*fanfarev1.Frame{ephemeral, ephemeral, durable(1), durable(2), ephemeral},
 			[]frameRun{{n: 2}, {n: 2, first: 1, last: 2}, {n: 1}}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			var got recorder
 			b := response(test.frames...)
-			require.NoError(t, (subscription{&got}).message(b, time.Time{}))
+			require.NoError(t, (subscription{&got}).handleMessage(b, time.Time{}))
 			bytes := 0
 			for i := range got.runs {
 				bytes += got.runs[i].bytes
@@ -97,7 +97,7 @@ func TestSubscription_Notices(t *testing.T) {
 		if field < 2 {
 			continue
 		}
-		require.NoError(t, (subscription{&got}).message(notice(field, position(41)), time.Time{}))
+		require.NoError(t, (subscription{&got}).handleMessage(notice(field, position(41)), time.Time{}))
 	}
 	require.Equal(t, uint64(41), got.after)
 	require.Equal(t, []NoticeKind{CaughtUp, Gap, Progress, Status, Closed, Closing}, got.notices)
@@ -116,20 +116,20 @@ func TestSubscription_MalformedMessages(t *testing.T) {
 	}
 	for name, b := range map[string][]byte{
 		"truncated tag":                  {0x80},
-		"a length beyond the end":        {0x0a, 5, 1},
-		"a frame of neither kind":        field(1, nil),
+		"length exceeds the message":     {0x0a, 5, 1},
+		"empty frame":                    field(1, nil),
 		"truncated tag in a frame":       field(1, []byte{0x80}),
-		"a frame with sequence 0":        field(1, field(1, nil)),
+		"frame with sequence 0":          field(1, field(1, nil)),
 		"truncated position":             field(1, field(1, []byte{0x09, 1, 2})),
 		"invalid Subscribed":             field(2, []byte{0xff}),
 		"invalid varint":                 {0x50, 0xff},
 		"durable frame without position": field(1, []byte{0x38, 0}),
 	} {
 		t.Run(name, func(t *testing.T) {
-			require.ErrorIs(t, (subscription{&recorder{}}).message(b, time.Time{}), errMalformed)
+			require.ErrorIs(t, (subscription{&recorder{}}).handleMessage(b, time.Time{}), errMalformed)
 		})
 	}
-	require.NoError(t, (subscription{&recorder{}}).message([]byte{0x50, 1}, time.Time{}), "unknown fields must be ignored")
+	require.NoError(t, (subscription{&recorder{}}).handleMessage([]byte{0x50, 1}, time.Time{}), "unknown fields must be ignored")
 }
 
 // FuzzMessage compares the parser's frame count with that of the generated code.
@@ -139,7 +139,7 @@ func FuzzMessage(f *testing.F) {
 	f.Add([]byte{0x0a, 2, 0x0a, 0})
 	f.Fuzz(func(t *testing.T, b []byte) {
 		var got recorder
-		if (subscription{&got}).message(b, time.Time{}) != nil {
+		if (subscription{&got}).handleMessage(b, time.Time{}) != nil {
 			return
 		}
 		var want fanfarev1.SubscribeResponse
@@ -155,24 +155,30 @@ func FuzzMessage(f *testing.F) {
 	})
 }
 
-func TestOrder(t *testing.T) {
+func TestOrderChecker(t *testing.T) {
 	for _, test := range []struct {
 		name string
-		run  func(*Order)
+		run  func(*OrderChecker)
 		good bool
 	}{
-		{"in order", func(o *Order) { o.Begin(4); o.Frames(1, 5, 5); o.Frames(3, 6, 8); o.Frames(2, 0, 0); o.Frames(1, 9, 9) }, true},
-		{"resumed", func(o *Order) { o.Begin(0); o.Frames(1, 1, 1); o.Begin(1); o.Frames(1, 2, 2) }, true},
-		{"missing", func(o *Order) { o.Begin(4); o.Frames(1, 6, 6) }, false},
-		{"twice", func(o *Order) { o.Begin(4); o.Frames(2, 5, 6); o.Frames(1, 6, 6) }, false},
-		{"out of order", func(o *Order) { o.Begin(4); o.Frames(1, 5, 5); o.Frames(1, 7, 7); o.Frames(1, 6, 6) }, false},
-		{"before Subscribed", func(o *Order) { o.Frames(1, 1, 1) }, false},
-		{"resumed elsewhere", func(o *Order) { o.Begin(0); o.Frames(1, 1, 1); o.Begin(2) }, false},
-		{"a gap", func(o *Order) { o.Begin(0); o.Notice(Gap) }, false},
-		{"a notice", func(o *Order) { o.Begin(0); o.Notice(CaughtUp) }, true},
+		{"in order", func(o *OrderChecker) {
+			o.Begin(4)
+			o.Frames(1, 5, 5)
+			o.Frames(3, 6, 8)
+			o.Frames(2, 0, 0)
+			o.Frames(1, 9, 9)
+		}, true},
+		{"resumed", func(o *OrderChecker) { o.Begin(0); o.Frames(1, 1, 1); o.Begin(1); o.Frames(1, 2, 2) }, true},
+		{"skipped frame", func(o *OrderChecker) { o.Begin(4); o.Frames(1, 6, 6) }, false},
+		{"duplicate frame", func(o *OrderChecker) { o.Begin(4); o.Frames(2, 5, 6); o.Frames(1, 6, 6) }, false},
+		{"out of order", func(o *OrderChecker) { o.Begin(4); o.Frames(1, 5, 5); o.Frames(1, 7, 7); o.Frames(1, 6, 6) }, false},
+		{"before Subscribed", func(o *OrderChecker) { o.Frames(1, 1, 1) }, false},
+		{"resumed at the wrong position", func(o *OrderChecker) { o.Begin(0); o.Frames(1, 1, 1); o.Begin(2) }, false},
+		{"Gap notice", func(o *OrderChecker) { o.Begin(0); o.Notice(Gap) }, false},
+		{"CaughtUp notice", func(o *OrderChecker) { o.Begin(0); o.Notice(CaughtUp) }, true},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			var o Order
+			var o OrderChecker
 			test.run(&o)
 			require.Equal(t, test.good, o.Err() == nil)
 		})
@@ -189,7 +195,7 @@ func BenchmarkMessage(b *testing.B) {
 	b.ReportAllocs()
 	for b.Loop() {
 		r.runs = r.runs[:0]
-		if err := s.message(message, time.Time{}); err != nil {
+		if err := s.handleMessage(message, time.Time{}); err != nil {
 			b.Fatal(err)
 		}
 	}
