@@ -38,19 +38,19 @@ type splitKey struct {
 
 func newAssembler() *assembler { return &assembler{timeout: partTimeout} }
 
-// join consumes e.Parts and inserts the entries they complete into e.Announcements,
+// reassemble consumes e.Parts and inserts the entries they complete into e.Announcements,
 // preserving order. It returns the number of incomplete or malformed entries dropped.
-func (a *assembler) join(e *Envelope, now time.Time) (broken int) {
+func (a *assembler) reassemble(e *Envelope, now time.Time) (broken int) {
 	parts, complete := e.Parts, e.Announcements
 	e.Parts = nil
 	if len(parts) == 0 {
-		return a.interrupt()
+		return a.discardPartial()
 	}
 	e.Announcements = nil
 	copied := 0
 	copyUpTo := func(offset int) {
 		if offset > copied {
-			broken += a.interrupt()
+			broken += a.discardPartial()
 			e.Announcements = append(e.Announcements, complete[copied:offset]...)
 			copied = offset
 		}
@@ -70,7 +70,7 @@ func (a *assembler) join(e *Envelope, now time.Time) (broken int) {
 // add buffers a part and returns the entry's text once it is complete.
 func (a *assembler) add(key splitKey, p Part, now time.Time) (text string, broken int) {
 	if a.next != 0 && (key != a.key || p.Number != a.next || p.Total != a.total) {
-		broken = a.interrupt()
+		broken = a.discardPartial()
 	}
 	switch {
 	case a.next != 0:
@@ -83,7 +83,7 @@ func (a *assembler) add(key splitKey, p Part, now time.Time) (text string, broke
 		return "", broken + 1
 	}
 	if a.text.Len()+len(p.Chunk) > maxSplitBytes {
-		return "", broken + a.interrupt()
+		return "", broken + a.discardPartial()
 	}
 	a.text.WriteString(p.Chunk)
 	a.last = now
@@ -99,8 +99,8 @@ func (a *assembler) add(key splitKey, p Part, now time.Time) (text string, broke
 	return text, broken
 }
 
-// interrupt discards the incomplete entry, if any, and returns the number discarded.
-func (a *assembler) interrupt() (broken int) {
+// discardPartial discards the incomplete entry, if any, and returns the number discarded.
+func (a *assembler) discardPartial() (broken int) {
 	if a.next == 0 {
 		return 0
 	}
@@ -113,8 +113,8 @@ func (a *assembler) clear() {
 	a.text.Reset()
 }
 
-// wait returns the time left until the next part is overdue, and whether a part is
-// expected at all.
-func (a *assembler) wait(now time.Time) (left time.Duration, waiting bool) {
+// timeUntilExpiry returns the time left until the next part is overdue, and whether a
+// part is expected at all.
+func (a *assembler) timeUntilExpiry(now time.Time) (left time.Duration, waiting bool) {
 	return a.last.Add(a.timeout).Sub(now), a.next != 0
 }

@@ -36,9 +36,9 @@ func decodeAll(t testing.TB, payloads []string) []Envelope {
 	return all
 }
 
-func joinAll(a *assembler, envelopes []Envelope) (announcements []backlog.Announcement, broken int) {
+func reassembleAll(a *assembler, envelopes []Envelope) (announcements []backlog.Announcement, broken int) {
 	for _, e := range envelopes {
-		broken += a.join(&e, time.Now())
+		broken += a.reassemble(&e, time.Now())
 		announcements = append(announcements, e.Announcements...)
 	}
 	return announcements, broken
@@ -56,14 +56,14 @@ func TestAssembler_JoinsSplitEntries(t *testing.T) {
 		require.Equal(t, want.Index+uint64(i), e.Index, "i=%v", i)
 		require.LessOrEqual(t, len(e.Parts), 1, "i=%v", i)
 		if len(e.Parts) == 1 {
-			require.LessOrEqual(t, len(e.Announcements), 0, "i=%v", i)
+			require.Empty(t, e.Announcements, "i=%v", i)
 		}
 	}
 	first := envelopes[1].Parts[0]
 	require.Equal(t, envelopes[1].Index, first.ID)
 	require.EqualValues(t, 1, first.Number)
 	a := newAssembler()
-	got, broken := joinAll(a, envelopes)
+	got, broken := reassembleAll(a, envelopes)
 	require.Zero(t, broken)
 	require.Zero(t, a.text.Cap())
 	require.Equal(t, want.Announcements, got)
@@ -104,29 +104,29 @@ func TestAssembler_BrokenEntries(t *testing.T) {
 		"part missing":          {[]Envelope{part(7, 1, 1, 4, "a"), part(7, 1, 3, 4, "c"), part(7, 1, 4, 4, "d")}, 1, 0},
 		"last part missing":     {[]Envelope{part(7, 1, 1, 2, text[:9])}, 1, 0},
 		"out of order":          {[]Envelope{part(7, 1, 2, 2, text[9:]), part(7, 1, 1, 2, text[:9])}, 2, 0},
-		"part twice":            {[]Envelope{part(7, 1, 1, 3, "a"), part(7, 1, 2, 3, "b"), part(7, 1, 2, 3, "b"), part(7, 1, 3, 3, "c")}, 1, 0},
+		"duplicate part":        {[]Envelope{part(7, 1, 1, 3, "a"), part(7, 1, 2, 3, "b"), part(7, 1, 2, 3, "b"), part(7, 1, 3, 3, "c")}, 1, 0},
 		"different total":       {[]Envelope{part(7, 1, 1, 2, text[:9]), part(7, 1, 2, 3, text[9:])}, 1, 0},
-		"another entry":         {[]Envelope{part(7, 1, 1, 2, "a"), part(7, 2, 1, 1, text), part(7, 1, 2, 2, "b")}, 2, 1},
+		"interleaved entries":   {[]Envelope{part(7, 1, 1, 2, "a"), part(7, 2, 1, 1, text), part(7, 1, 2, 2, "b")}, 2, 1},
 		"another entry's part":  {[]Envelope{part(7, 1, 1, 2, text[:9]), part(7, 2, 2, 2, text[9:])}, 2, 0},
 		"different transaction": {[]Envelope{part(7, 1, 1, 2, text[:9]), part(8, 1, 2, 2, text[9:])}, 2, 0},
 		"different backend":     {[]Envelope{part(7, 1, 1, 2, text[:9]), otherProcess}, 2, 0},
-		"frame between":         {[]Envelope{part(7, 1, 1, 2, text[:9]), durable, part(7, 1, 2, 2, text[9:])}, 1, 1},
+		"frame between parts":   {[]Envelope{part(7, 1, 1, 2, text[:9]), durable, part(7, 1, 2, 2, text[9:])}, 1, 1},
 		"frame before the part": {[]Envelope{part(7, 1, 1, 2, text[:9]), afterFrame}, 1, 1},
 		"empty envelope":        {[]Envelope{part(7, 1, 1, 2, text[:9]), {}, part(7, 1, 2, 2, text[9:])}, 1, 0},
 		"too large": {[]Envelope{part(7, 1, 1, 4, half), part(7, 1, 2, 4, half), part(7, 1, 3, 4, "x"),
 			part(7, 1, 4, 4, half)}, 1, 0},
-		"malformed entry":      {[]Envelope{part(7, 1, 1, 1, "E\tx")}, 1, 0},
-		"empty":                {[]Envelope{part(7, 1, 1, 1, "")}, 1, 0},
-		"nested split":         {[]Envelope{part(7, 1, 1, 1, "S\t9\t1\t1\tx")}, 1, 0},
-		"durable":              {[]Envelope{part(7, 1, 1, 1, encodeEntry(frame(1, nil, nil)))}, 0, 1},
-		"complete":             {[]Envelope{part(7, 1, 1, 2, text[:9]), part(7, 1, 2, 2, text[9:])}, 0, 1},
-		"both in one envelope": {[]Envelope{{Origin: 5, Parts: []Part{{ID: 1, Number: 1, Total: 2, Chunk: text[:9]}, {ID: 1, Number: 2, Total: 2, Chunk: text[9:]}}}}, 0, 1},
-		"resync between parts": {[]Envelope{part(7, 1, 1, 2, text[:9]), {Origin: 5, PID: 1, Transaction: 7, Resync: true, Parts: []Part{{ID: 1, Number: 2, Total: 2, Chunk: text[9:]}}}}, 0, 1},
+		"malformed entry":           {[]Envelope{part(7, 1, 1, 1, "E\tx")}, 1, 0},
+		"empty":                     {[]Envelope{part(7, 1, 1, 1, "")}, 1, 0},
+		"nested split":              {[]Envelope{part(7, 1, 1, 1, "S\t9\t1\t1\tx")}, 1, 0},
+		"durable":                   {[]Envelope{part(7, 1, 1, 1, encodeEntry(frame(1, nil, nil)))}, 0, 1},
+		"complete":                  {[]Envelope{part(7, 1, 1, 2, text[:9]), part(7, 1, 2, 2, text[9:])}, 0, 1},
+		"two parts in one envelope": {[]Envelope{{Origin: 5, Parts: []Part{{ID: 1, Number: 1, Total: 2, Chunk: text[:9]}, {ID: 1, Number: 2, Total: 2, Chunk: text[9:]}}}}, 0, 1},
+		"resync between parts":      {[]Envelope{part(7, 1, 1, 2, text[:9]), {Origin: 5, PID: 1, Transaction: 7, Resync: true, Parts: []Part{{ID: 1, Number: 2, Total: 2, Chunk: text[9:]}}}}, 0, 1},
 	} {
 		a := newAssembler()
-		got, broken := joinAll(a, test.envelopes)
+		got, broken := reassembleAll(a, test.envelopes)
 		complete := Envelope{Origin: 5, Announcements: []backlog.Announcement{frame(1, []byte("x"), nil), largeEphemeral(1)}}
-		after, more := joinAll(a, decodeAll(t, EncodeTransaction(testKey, complete)))
+		after, more := reassembleAll(a, decodeAll(t, EncodeTransaction(testKey, complete)))
 		require.Equal(t, test.broken, broken+more, name)
 		require.Len(t, got, test.announced, name)
 		require.Equal(t, complete.Announcements, after, name)
@@ -136,7 +136,7 @@ func TestAssembler_BrokenEntries(t *testing.T) {
 
 func TestAssembler_SkipsUnknownKind(t *testing.T) {
 	e := Envelope{Parts: []Part{{ID: 1, Number: 1, Total: 1, Chunk: "Z\tx"}}}
-	broken := newAssembler().join(&e, time.Now())
+	broken := newAssembler().reassemble(&e, time.Now())
 	require.Zero(t, broken)
 	require.Equal(t, 1, e.Skipped)
 }
@@ -164,7 +164,7 @@ func FuzzSplit(f *testing.F) {
 			require.LessOrEqual(t, len(p), maxEnvelopeBytes)
 			require.True(t, utf8.ValidString(p))
 		}
-		got, broken := joinAll(newAssembler(), decodeAll(t, payloads))
+		got, broken := reassembleAll(newAssembler(), decodeAll(t, payloads))
 		require.Zero(t, broken)
 		require.Equal(t, e.Announcements, got)
 	})
@@ -195,7 +195,7 @@ func FuzzAssembler(f *testing.F) {
 			i := int(b) % len(pool)
 			e := pool[i]
 			started[i/parts] = true
-			broken += a.join(&e, time.Now())
+			broken += a.reassemble(&e, time.Now())
 			for _, got := range e.Announcements {
 				n := int(got.Frame.Position.Sequence)
 				if got.Kind == backlog.AnnounceEphemeral {
@@ -204,7 +204,7 @@ func FuzzAssembler(f *testing.F) {
 				}
 			}
 		}
-		broken += a.interrupt()
+		broken += a.discardPartial()
 		lost := 0
 		for i := range entries {
 			if started[i] && !announced[i] {

@@ -28,8 +28,9 @@ var (
 var (
 	// errPIDMismatch is certainly a forgery, so reloading the keys cannot help.
 	errPIDMismatch = fmt.Errorf("%w: sent by a different backend", ErrForged)
-	// errTooOld and errUnreadableEntry may reject a genuine envelope.
-	errTooOld          = fmt.Errorf("%w, or transaction too old to check", ErrReplayed)
+	// errTooOld may reject a genuine envelope from a long-running transaction.
+	errTooOld = fmt.Errorf("%w, or transaction too old to check", ErrReplayed)
+	// errUnreadableEntry rejects a genuine envelope whose entries cannot be parsed.
 	errUnreadableEntry = fmt.Errorf("%w: valid signature but invalid entry", ErrUnreadable)
 )
 
@@ -39,8 +40,9 @@ type Key struct {
 	Secret []byte
 }
 
-// maxMarks limits the number of backends an Authenticator tracks, to about 1 MiB.
-const maxMarks = 16384
+// maxWatermarks limits the number of backends that an Authenticator tracks, which caps its
+// memory at about 1 MiB.
+const maxWatermarks = 16384
 
 // Authenticator rejects forged and replayed envelopes. It is needed because any role
 // that can connect to the database can NOTIFY. It is not safe for concurrent use.
@@ -50,10 +52,10 @@ const maxMarks = 16384
 type Authenticator struct {
 	signers map[int64]*signer
 	origin  uint64
-	// floor is the lowest transaction ID accepted from any backend.
-	floor uint64
-	marks map[uint32]watermark
-	limit int
+	// minTransaction is the lowest transaction ID accepted from any backend.
+	minTransaction uint64
+	watermarks     map[uint32]watermark
+	limit          int
 }
 
 // watermark identifies the latest envelope accepted from a backend.
@@ -61,7 +63,7 @@ type watermark struct{ transaction, index uint64 }
 
 // NewAuthenticator returns an Authenticator without keys.
 func NewAuthenticator() *Authenticator {
-	return &Authenticator{marks: map[uint32]watermark{}, limit: maxMarks}
+	return &Authenticator{watermarks: map[uint32]watermark{}, limit: maxWatermarks}
 }
 
 // SetKeys replaces all keys.
@@ -79,11 +81,11 @@ func (a *Authenticator) HasKeys() bool { return len(a.signers) > 0 }
 // unchanged, because a promoted standby may issue lower transaction IDs.
 func (a *Authenticator) Connected(c Connected) {
 	if c.Session.Origin != a.origin || c.Session.Origin == 0 {
-		clear(a.marks)
-		a.floor = 0
+		clear(a.watermarks)
+		a.minTransaction = 0
 	}
 	a.origin = c.Session.Origin
-	a.floor = max(a.floor, c.OldestTransaction)
+	a.minTransaction = max(a.minTransaction, c.OldestTransaction)
 }
 
 // Open verifies and decodes a notification. It fails with ErrUnknownVersion,
@@ -91,7 +93,8 @@ func (a *Authenticator) Connected(c Connected) {
 // ErrForged the notification may be retried with new keys.
 func (a *Authenticator) Open(n Notification) (Envelope, error) { return a.open(n, nil) }
 
-// open is like Open, but skips the entries of streams that a non-nil isResident rejects.
+// open is like Open, but skips entries for which isResident returns false. A nil
+// isResident keeps all entries.
 func (a *Authenticator) open(n Notification, isResident func(backlog.StreamName) bool) (Envelope, error) {
 	h, err := parseHeader(n.Payload)
 	if err != nil {
@@ -119,43 +122,43 @@ func (a *Authenticator) open(n Notification, isResident func(backlog.StreamName)
 
 // advance raises a backend's watermark, or fails if next is not newer.
 func (a *Authenticator) advance(pid uint32, next watermark) error {
-	last, known := a.marks[pid]
+	last, known := a.watermarks[pid]
 	switch {
-	case known && !next.above(last):
+	case known && !next.newerThan(last):
 		return ErrReplayed
-	case next.transaction < a.floor:
+	case next.transaction < a.minTransaction:
 		return errTooOld
-	case !known && len(a.marks) >= a.limit:
+	case !known && len(a.watermarks) >= a.limit:
 		a.evictOldest()
 	}
-	a.marks[pid] = next
+	a.watermarks[pid] = next
 	return nil
 }
 
-func (m watermark) above(other watermark) bool {
+func (m watermark) newerThan(other watermark) bool {
 	if m.transaction != other.transaction {
 		return m.transaction > other.transaction
 	}
 	return m.index > other.index
 }
 
-// evictOldest drops the older half of the watermarks and raises the floor so that their
-// envelopes still cannot be replayed. This also rejects an equally old transaction that
-// commits later, which requires it to stay open while thousands of other sessions
+// evictOldest drops the older half of the watermarks and raises minTransaction so that
+// their envelopes still cannot be replayed. This also rejects an equally old transaction
+// that commits later, which requires it to stay open while thousands of other sessions
 // publish.
 func (a *Authenticator) evictOldest() {
-	transactions := make([]uint64, 0, len(a.marks))
-	for _, m := range a.marks {
+	transactions := make([]uint64, 0, len(a.watermarks))
+	for _, m := range a.watermarks {
 		transactions = append(transactions, m.transaction)
 	}
 	slices.Sort(transactions)
 	middle := transactions[len(transactions)/2]
-	for pid, m := range a.marks {
+	for pid, m := range a.watermarks {
 		if m.transaction <= middle {
-			delete(a.marks, pid)
+			delete(a.watermarks, pid)
 		}
 	}
-	a.floor = max(a.floor, middle+1)
+	a.minTransaction = max(a.minTransaction, middle+1)
 }
 
 // signer computes HMAC-SHA-256 (RFC 2104). Its buffers avoid allocations, so it is not

@@ -97,7 +97,7 @@ func TestAuthenticator_RejectsReplaysAfterEviction(t *testing.T) {
 		all[i] = signedNotification(uint32(i+1), uint64(1000+i), 1)
 		_, err := a.Open(all[i])
 		require.NoError(t, err, "i=%v", i)
-		require.LessOrEqual(t, len(a.marks), a.limit)
+		require.LessOrEqual(t, len(a.watermarks), a.limit)
 	}
 	for i, n := range all {
 		_, err := a.Open(n)
@@ -140,7 +140,7 @@ func BenchmarkAuthenticator_Open(b *testing.B) {
 			frames := 0
 			b.ReportAllocs()
 			for b.Loop() {
-				clear(a.marks)
+				clear(a.watermarks)
 				opened, err := a.open(Notification{PID: e.PID, Payload: payload}, func(backlog.StreamName) bool { return resident })
 				if err != nil {
 					b.Fatal(err)

@@ -18,7 +18,7 @@ const (
 	resyncInterval = time.Second
 	// reloadInterval rate-limits key reloads, which NOTIFY can also trigger.
 	reloadInterval = time.Second
-	// reloadTimeout bounds a reload; announcements wait for it.
+	// reloadTimeout limits one key reload, during which announcements are delayed.
 	reloadTimeout = 2 * time.Second
 	// announceBatchSize is the number of pending announcements that triggers a flush.
 	announceBatchSize = 1024
@@ -26,9 +26,13 @@ const (
 
 // BusStats holds the cumulative counters of a Bus.
 type BusStats struct {
-	// Envelopes counts verified envelopes and Announcements their entries. NonResident
-	// counts the announcements skipped because the sink does not track their stream.
-	Envelopes, Announcements, NonResident uint64
+	// Envelopes counts verified envelopes.
+	Envelopes uint64
+	// Announcements counts the announcements in verified envelopes.
+	Announcements uint64
+	// NonResident counts announcements skipped because the sink does not track their
+	// stream.
+	NonResident uint64
 	// Rejected notifications, by reason.
 	Unreadable, UnknownVersion, UnknownKey, Forged, Replayed uint64
 	// SkippedEntries counts entries of an unknown kind in verified envelopes.
@@ -37,9 +41,12 @@ type BusStats struct {
 	BrokenEntries uint64
 	// Overflows counts how often the notification buffer filled up and was discarded.
 	Overflows uint64
-	// Resyncs and Missed count calls of Sink.Resync and Sink.OnMissed. Reloads counts
-	// key loads.
-	Resyncs, Missed, Reloads uint64
+	// Resyncs counts calls to Sink.Resync.
+	Resyncs uint64
+	// Missed counts calls to Sink.OnMissed.
+	Missed uint64
+	// Reloads counts attempts to load the signing keys.
+	Reloads uint64
 }
 
 // Bus verifies and decodes the notifications of one notify channel and passes them to a
@@ -54,7 +61,7 @@ type Bus struct {
 	counters      busCounters
 
 	// These fields belong to Run's goroutine. While it is idle, the inbox's fast path
-	// uses the first two under inbox.mu.
+	// uses authenticator and assembler under inbox.mu.
 	authenticator *Authenticator
 	assembler     *assembler
 	logs          logsample.Sampler
@@ -75,17 +82,17 @@ type busCounters struct {
 	skippedEntries, brokenEntries, overflows, resyncs, missed, reloads atomic.Uint64
 }
 
-// NewBus returns a bus for a notify channel. keys returns all keys that
-// publishers may sign with; it is called when an envelope cannot be verified, at
-// most once a second. logger may be nil.
-func NewBus(l *Listener, notifyChannel string, keys func(context.Context) ([]Key, error), logger *slog.Logger) *Bus {
+// NewBus returns a bus for a notify channel. loadKeys returns all keys that publishers
+// may sign with; it is called when an envelope cannot be verified, at most once a
+// second. logger may be nil.
+func NewBus(l *Listener, notifyChannel string, loadKeys func(context.Context) ([]Key, error), logger *slog.Logger) *Bus {
 	if logger == nil {
 		logger = slog.New(slog.DiscardHandler)
 	}
 	return &Bus{
 		listener:      l,
 		notifyChannel: notifyChannel,
-		loadKeys:      keys,
+		loadKeys:      loadKeys,
 		logger:        logger,
 		inbox:         newInbox(),
 		authenticator: NewAuthenticator(),
@@ -129,7 +136,7 @@ func (b *Bus) Run(ctx context.Context, sink backlog.Sink) error {
 // notified, and returns that session. It fails with ErrNotListening when ctx ends or
 // Config.EnsureTimeout expires. Run must be running.
 func (b *Bus) Ensure(ctx context.Context) (backlog.ListenSession, error) {
-	return b.listener.await(ctx, b.current)
+	return b.listener.awaitSession(ctx, b.current)
 }
 
 // Current returns the active session. Its ID is 0 if there is none or the sink has not
@@ -176,7 +183,7 @@ func (b *Bus) dispatch(ctx context.Context, sink backlog.Sink, items []item) {
 	flush := func() {
 		if len(pending) > 0 {
 			sink.Announce(pending)
-			pending = nil // the sink owns it
+			pending = nil // the sink now owns the slice
 		}
 	}
 	for _, i := range items {
@@ -186,7 +193,7 @@ func (b *Bus) dispatch(ctx context.Context, sink backlog.Sink, items []item) {
 			continue
 		}
 		announcements := b.verify(ctx, sink, i)
-		if b.missed.ready() {
+		if b.missed.isDue() {
 			flush()
 			b.reportMissed(sink)
 		}
@@ -205,19 +212,19 @@ func (b *Bus) dispatchEvent(ctx context.Context, sink backlog.Sink, i item) {
 		sink.OnListen(i.connected.Session)
 		b.setSession(i.connected.Session)
 		if !b.authenticator.HasKeys() {
-			b.reload(ctx) // so that the first frame does not wait for the keys
+			b.reloadKeys(ctx) // so that the first frame does not wait for the keys
 		}
 	case itemDisconnect:
 		b.setSession(backlog.ListenSession{})
 		// No OnMissed is needed: the next OnListen implies the loss.
-		b.counters.brokenEntries.Add(uint64(b.assembler.interrupt()))
+		b.counters.brokenEntries.Add(uint64(b.assembler.discardPartial()))
 		sink.OnDisconnect(i.err)
 	case itemOverflow:
 		b.counters.overflows.Add(1)
 		b.log("notification buffer overflow; resyncing streams from the database")
-		b.recordBroken(b.assembler.interrupt())
+		b.recordBroken(b.assembler.discardPartial())
 		b.scheduleMissed()
-		if b.missed.ready() {
+		if b.missed.isDue() {
 			b.reportMissed(sink) // must precede later announcements
 		}
 	}
@@ -229,7 +236,7 @@ func (b *Bus) dispatchEvent(ctx context.Context, sink backlog.Sink, i item) {
 func (b *Bus) fastPath(sink backlog.Sink, i *item) (done bool) {
 	envelope, err := b.authenticator.open(i.notification, sink.IsResident)
 	if err == nil && b.assembler.next == 0 && envelope.isEmpty() {
-		b.count(&envelope)
+		b.countEnvelope(&envelope)
 		return true
 	}
 	i.result = &verifyResult{envelope, err}
@@ -241,7 +248,7 @@ func (e *Envelope) isEmpty() bool {
 	return len(e.Announcements) == 0 && len(e.Parts) == 0 && !e.Resync && e.Skipped == 0
 }
 
-func (b *Bus) count(e *Envelope) {
+func (b *Bus) countEnvelope(e *Envelope) {
 	b.counters.envelopes.Add(1)
 	b.counters.announcements.Add(uint64(len(e.Announcements) + e.NonResident))
 	b.counters.nonResident.Add(uint64(e.NonResident))
@@ -258,18 +265,18 @@ func (b *Bus) verify(ctx context.Context, sink backlog.Sink, i item) []backlog.A
 	envelope, err := i.result.envelope, i.result.err
 	// A recreated schema has new secrets under the old key IDs.
 	if errors.Is(err, ErrUnknownKey) || errors.Is(err, ErrForged) && !errors.Is(err, errPIDMismatch) {
-		if b.reload(ctx) {
+		if b.reloadKeys(ctx) {
 			envelope, err = b.authenticator.open(n, sink.IsResident)
 		} else {
-			b.scheduleMissed() // it may be genuine, with a key that is not loaded yet
+			b.scheduleMissed() // the envelope may be signed with a key that is not loaded yet
 		}
 	}
 	if err != nil {
 		b.reject(n, err)
 		return nil
 	}
-	b.recordBroken(b.assembler.join(&envelope, time.Now()))
-	b.count(&envelope)
+	b.recordBroken(b.assembler.reassemble(&envelope, time.Now()))
+	b.countEnvelope(&envelope)
 	b.counters.skippedEntries.Add(uint64(envelope.Skipped))
 	if envelope.Resync {
 		b.resyncs.pending = true
@@ -282,8 +289,8 @@ func (b *Bus) verify(ctx context.Context, sink backlog.Sink, i item) []backlog.A
 
 // expireParts discards a split entry whose next part is overdue.
 func (b *Bus) expireParts() {
-	if left, waiting := b.assembler.wait(time.Now()); waiting && left <= 0 {
-		b.recordBroken(b.assembler.interrupt())
+	if left, waiting := b.assembler.timeUntilExpiry(time.Now()); waiting && left <= 0 {
+		b.recordBroken(b.assembler.discardPartial())
 	}
 }
 
@@ -298,9 +305,9 @@ func (b *Bus) recordBroken(entries int) {
 
 func (b *Bus) scheduleMissed() { b.missed.pending = true }
 
-// reload loads the keys, at most once per reloadInterval, and reports whether it did.
+// reloadKeys loads the keys, at most once per reloadInterval, and reports whether it did.
 // Notifications queue in the inbox meanwhile.
-func (b *Bus) reload(ctx context.Context) bool {
+func (b *Bus) reloadKeys(ctx context.Context) bool {
 	if !b.lastReload.IsZero() && time.Since(b.lastReload) < reloadInterval {
 		return false
 	}
@@ -346,11 +353,11 @@ func (b *Bus) log(message string, attributes ...any) {
 // flushSignals makes the OnMissed and Resync calls that are due. It returns the time
 // until the next deadline, or 0 if there is none.
 func (b *Bus) flushSignals(sink backlog.Sink) time.Duration {
-	if b.missed.ready() {
+	if b.missed.isDue() {
 		b.reportMissed(sink)
 	}
-	if b.resyncs.ready() {
-		b.resyncs.done()
+	if b.resyncs.isDue() {
+		b.resyncs.markRun()
 		b.counters.resyncs.Add(1)
 		sink.Resync()
 	}
@@ -362,10 +369,10 @@ func (b *Bus) flushSignals(sink backlog.Sink) time.Duration {
 	}
 	for _, p := range []*coalescer{&b.missed, &b.resyncs} {
 		if p.pending {
-			wakeWithin(p.wait())
+			wakeWithin(p.timeUntilDue())
 		}
 	}
-	if left, waiting := b.assembler.wait(time.Now()); waiting {
+	if left, waiting := b.assembler.timeUntilExpiry(time.Now()); waiting {
 		wakeWithin(left)
 	}
 	return wait
@@ -373,8 +380,8 @@ func (b *Bus) flushSignals(sink backlog.Sink) time.Duration {
 
 // reportMissed calls Sink.OnMissed, which also satisfies a pending resync.
 func (b *Bus) reportMissed(sink backlog.Sink) {
-	b.missed.done()
-	b.resyncs.done()
+	b.missed.markRun()
+	b.resyncs.markRun()
 	b.counters.missed.Add(1)
 	sink.OnMissed()
 }
@@ -494,14 +501,14 @@ type coalescer struct {
 	last    time.Time
 }
 
-// wait returns the time until the action may run again.
-func (p *coalescer) wait() time.Duration {
+// timeUntilDue returns the time until the action may run again.
+func (p *coalescer) timeUntilDue() time.Duration {
 	if p.last.IsZero() {
 		return 0
 	}
 	return resyncInterval - time.Since(p.last)
 }
 
-func (p *coalescer) ready() bool { return p.pending && p.wait() <= 0 }
+func (p *coalescer) isDue() bool { return p.pending && p.timeUntilDue() <= 0 }
 
-func (p *coalescer) done() { p.pending, p.last = false, time.Now() }
+func (p *coalescer) markRun() { p.pending, p.last = false, time.Now() }

@@ -24,7 +24,7 @@ type traceSink struct {
 	mu          sync.Mutex
 	entries     []string
 	missed      []time.Time
-	stuck       chan struct{} // Announce waits for it if not nil
+	gate        chan struct{} // if not nil, Announce blocks until it is closed
 	nonResident string        // the scope for which IsResident is false, if not empty
 }
 
@@ -35,7 +35,7 @@ func (d *traceSink) write(entry string) {
 }
 
 func (d *traceSink) OnListen(backlog.ListenSession) { d.write("listening") }
-func (d *traceSink) OnDisconnect(error)             { d.write("lost") }
+func (d *traceSink) OnDisconnect(error)             { d.write("disconnected") }
 func (d *traceSink) Resync()                        { d.write("resync") }
 
 func (d *traceSink) IsResident(s backlog.StreamName) bool {
@@ -57,8 +57,8 @@ func (d *traceSink) Announce(all []backlog.Announcement) {
 			d.write(fmt.Sprintf("d%d", a.Frame.Position.Sequence))
 		}
 	}
-	if d.stuck != nil {
-		<-d.stuck
+	if d.gate != nil {
+		<-d.gate
 	}
 }
 
@@ -102,20 +102,20 @@ func (o *offlineBus) notify(payload string) {
 	o.bus.inbox.OnNotify(Notification{PID: 1, Payload: payload})
 }
 
-// payloads are the envelopes of the next transaction.
-func (o *offlineBus) payloads(all ...backlog.Announcement) []string {
+// nextPayloads encodes announcements as the NOTIFY payloads of a new transaction.
+func (o *offlineBus) nextPayloads(all ...backlog.Announcement) []string {
 	o.transaction++
 	return EncodeTransaction(o.key, Envelope{Origin: 5, PID: 1, Transaction: o.transaction, Index: 1, Announcements: all})
 }
 
 func (o *offlineBus) publish(all ...backlog.Announcement) {
-	for _, p := range o.payloads(all...) {
+	for _, p := range o.nextPayloads(all...) {
 		o.notify(p)
 	}
 }
 
-// raw returns a validly signed envelope with an arbitrary entry.
-func (o *offlineBus) raw(entry string) string {
+// signEntry returns a validly signed envelope with an arbitrary entry.
+func (o *offlineBus) signEntry(entry string) string {
 	o.transaction++
 	return signEnvelope(testKey, &Envelope{Origin: 5, PID: 1, Transaction: o.transaction, Index: 1}, []string{entry})
 }
@@ -130,20 +130,20 @@ func TestBus_ReportsPossibleLoss(t *testing.T) {
 	t.Parallel()
 	const missed, resync = "d1 missed e1", "d1 e1"
 	for name, test := range map[string]struct {
-		lose func(o *offlineBus)
-		want string
+		inject func(o *offlineBus)
+		want   string
 	}{
-		"nothing":                     {func(*offlineBus) {}, "d1 e1"},
+		"no fault":                    {func(*offlineBus) {}, "d1 e1"},
 		"unknown version":             {func(o *offlineBus) { o.notify("F2\tx") }, missed},
-		"unknown kind":                {func(o *offlineBus) { o.notify(o.raw("Z\tx")) }, missed},
-		"unreadable frame":            {func(o *offlineBus) { o.notify(o.raw("E\tx")) }, missed},
-		"unreadable part":             {func(o *offlineBus) { o.notify(o.raw("S\t1\t1\tx")) }, missed},
-		"malformed split entry":       {func(o *offlineBus) { o.notify(o.raw("S\t1\t1\t1\tx")) }, missed},
-		"split entry of unknown kind": {func(o *offlineBus) { o.notify(o.raw("S\t1\t1\t1\tZ\tx")) }, missed},
-		"first parts only":            {func(o *offlineBus) { o.notify(o.payloads(largeEphemeral(1))[0]) }, missed},
-		"last part only":              {func(o *offlineBus) { o.notify(o.payloads(largeEphemeral(1))[2]) }, missed},
+		"unknown kind":                {func(o *offlineBus) { o.notify(o.signEntry("Z\tx")) }, missed},
+		"unreadable frame":            {func(o *offlineBus) { o.notify(o.signEntry("E\tx")) }, missed},
+		"unreadable part":             {func(o *offlineBus) { o.notify(o.signEntry("S\t1\t1\tx")) }, missed},
+		"malformed split entry":       {func(o *offlineBus) { o.notify(o.signEntry("S\t1\t1\t1\tx")) }, missed},
+		"split entry of unknown kind": {func(o *offlineBus) { o.notify(o.signEntry("S\t1\t1\t1\tZ\tx")) }, missed},
+		"first parts only":            {func(o *offlineBus) { o.notify(o.nextPayloads(largeEphemeral(1))[0]) }, missed},
+		"last part only":              {func(o *offlineBus) { o.notify(o.nextPayloads(largeEphemeral(1))[2]) }, missed},
 		"part missing": {func(o *offlineBus) {
-			p := o.payloads(largeEphemeral(1))
+			p := o.nextPayloads(largeEphemeral(1))
 			o.notify(p[0])
 			o.notify(p[2])
 			o.notify(p[3])
@@ -152,10 +152,10 @@ func TestBus_ReportsPossibleLoss(t *testing.T) {
 		"transaction too old": {func(o *offlineBus) {
 			o.bus.inbox.OnNotify(Notification{PID: 9, Payload: EncodeEnvelope(testKey, Envelope{Origin: 5, PID: 9, Transaction: 3, Index: 1})})
 		}, missed},
-		"older than the last": {func(o *offlineBus) {
+		"older than the backend's watermark": {func(o *offlineBus) {
 			o.notify(EncodeEnvelope(testKey, Envelope{Origin: 5, PID: 1, Transaction: 3, Index: 1}))
 		}, resync},
-		"policy changed": {func(o *offlineBus) { o.notify(o.raw("H")) }, resync},
+		"policy changed": {func(o *offlineBus) { o.notify(o.signEntry("H")) }, resync},
 		"garbage":        {func(o *offlineBus) { o.notify("x") }, resync},
 		"replay": {func(o *offlineBus) {
 			// Use an empty envelope, so that only the replay causes a resync.
@@ -165,20 +165,20 @@ func TestBus_ReportsPossibleLoss(t *testing.T) {
 			o.notify(p)
 		}, resync},
 		"different backend": {func(o *offlineBus) {
-			o.bus.inbox.OnNotify(Notification{PID: 2, Payload: o.raw("H")})
+			o.bus.inbox.OnNotify(Notification{PID: 2, Payload: o.signEntry("H")})
 		}, resync},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				o := newOfflineBus(t)
 				o.publish(frame(1, nil, nil))
-				test.lose(o)
+				test.inject(o)
 				o.publish(ephemeral(1, nil))
 				synctest.Wait()
 				// The position of Resync in the trace is not deterministic.
 				got := strings.ReplaceAll(o.sink.trace(), " resync", "")
 				require.Equal(t, test.want, got)
-				wantResync := test.want == resync && name != "nothing"
+				wantResync := test.want == resync && name != "no fault"
 				s := o.bus.Stats()
 				if test.want == resync {
 					require.Equal(t, wantResync, s.Resyncs == 1)
@@ -215,7 +215,7 @@ func TestBus_ForgeryIsNotALoss(t *testing.T) {
 func TestBus_ReassemblesAmongForgeries(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newOfflineBus(t)
-		genuine := o.payloads(largeEphemeral(1))
+		genuine := o.nextPayloads(largeEphemeral(1))
 		for _, p := range genuine {
 			forged := signEnvelope(Key{ID: testKey.ID}, &Envelope{Origin: 5, PID: 1, Transaction: 1 << 60, Index: 1}, []string{"S\t1\t1\t9\tx"})
 			for _, f := range []string{forged, p[:len(p)-1], p + "x", "S\t1\t1\t2\tx", ""} {
@@ -274,7 +274,7 @@ func TestBus_ResyncDoesNotDelayOnMissed(t *testing.T) {
 func TestBus_PartTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newOfflineBus(t)
-		p := o.payloads(largeEphemeral(1))
+		p := o.nextPayloads(largeEphemeral(1))
 		o.notify(p[0])
 		time.Sleep(partTimeout - time.Second)
 		synctest.Wait()
@@ -304,8 +304,8 @@ func TestBus_PartTimeout(t *testing.T) {
 func TestBus_BlockedSinkBetweenParts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newOfflineBus(t)
-		o.sink.stuck = make(chan struct{})
-		p := o.payloads(frame(1, nil, nil), largeEphemeral(1))
+		o.sink.gate = make(chan struct{})
+		p := o.nextPayloads(frame(1, nil, nil), largeEphemeral(1))
 		o.notify(p[0])
 		o.notify(p[1])
 		synctest.Wait()
@@ -314,7 +314,7 @@ func TestBus_BlockedSinkBetweenParts(t *testing.T) {
 		for _, rest := range p[2:] {
 			o.notify(rest)
 		}
-		close(o.sink.stuck)
+		close(o.sink.gate)
 		synctest.Wait()
 		require.Equal(t, "d1 e1", o.sink.trace())
 	})
@@ -324,7 +324,7 @@ func TestBus_BlockedSinkBetweenParts(t *testing.T) {
 func TestBus_DisconnectBetweenParts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newOfflineBus(t)
-		p := o.payloads(largeEphemeral(1))
+		p := o.nextPayloads(largeEphemeral(1))
 		o.notify(p[0])
 		o.bus.inbox.OnDisconnect(errors.New("connection lost"))
 		o.connect()
@@ -335,7 +335,7 @@ func TestBus_DisconnectBetweenParts(t *testing.T) {
 		time.Sleep(time.Minute)
 		synctest.Wait()
 		got := o.sink.trace()
-		require.Equal(t, "lost listening e2", got)
+		require.Equal(t, "disconnected listening e2", got)
 		require.EqualValues(t, 1, o.bus.Stats().BrokenEntries)
 	})
 }
@@ -348,7 +348,7 @@ func TestBus_OverflowBetweenParts(t *testing.T) {
 	}{{0, 0, "missed e1 e2", 0}, {0, 1, "missed e2", 1}, {1, 0, "missed e2", 1}, {1, 1, "missed e2", 1}, {1, 3, "missed e2", 1}} {
 		synctest.Test(t, func(t *testing.T) {
 			o := newOfflineBus(t)
-			p := o.payloads(largeEphemeral(1))
+			p := o.nextPayloads(largeEphemeral(1))
 			for _, first := range p[:test.before] {
 				o.notify(first)
 			}
@@ -471,8 +471,8 @@ func TestBus_FastPathSkipsNonResident(t *testing.T) {
 func TestBus_FastPathStillVerifies(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newFilteringBus(t)
-		time.Sleep(reloadInterval) // so that the keys may be loaded
-		payload := o.payloads(nonResidentFrame(1))[0]
+		time.Sleep(reloadInterval) // wait out the key reload rate limit
+		payload := o.nextPayloads(nonResidentFrame(1))[0]
 		o.notify(payload)
 		o.notify(payload)
 		o.notify(strings.Replace(payload, "D\t", "C\t", 1))
@@ -484,7 +484,7 @@ func TestBus_FastPathStillVerifies(t *testing.T) {
 		require.EqualValues(t, 1, s.Forged)
 		time.Sleep(resyncInterval)
 		for _, entry := range []string{"H", "Z\tunknown kind"} {
-			o.notify(o.raw(entry))
+			o.notify(o.signEntry(entry))
 			time.Sleep(resyncInterval)
 			got := o.sink.trace()
 			if !strings.Contains(got, "resync") {
@@ -498,7 +498,7 @@ func TestBus_FastPathStillVerifies(t *testing.T) {
 func TestBus_FastPathPreservesOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newFilteringBus(t)
-		o.sink.stuck = make(chan struct{})
+		o.sink.gate = make(chan struct{})
 		o.publish(frame(1, nil, nil))
 		synctest.Wait()
 		for n := range uint64(10) {
@@ -506,7 +506,7 @@ func TestBus_FastPathPreservesOrder(t *testing.T) {
 			o.publish(frame(n+2, nil, nil))
 		}
 		require.Zero(t, o.bus.Stats().NonResident)
-		close(o.sink.stuck)
+		close(o.sink.gate)
 		synctest.Wait()
 		var want []string
 		for n := range 11 {
@@ -523,12 +523,12 @@ func TestBus_NonResidentFrameBetweenParts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newFilteringBus(t)
 		large := frame(1, make([]byte, 3*maxEnvelopeBytes), nil)
-		for _, p := range o.payloads(large) {
+		for _, p := range o.nextPayloads(large) {
 			o.notify(p)
 		}
 		synctest.Wait()
 		require.Equal(t, "d1", o.sink.trace())
-		o.notify(o.payloads(large)[0])
+		o.notify(o.nextPayloads(large)[0])
 		synctest.Wait()
 		o.publish(nonResidentFrame(1))
 		synctest.Wait()
@@ -549,14 +549,14 @@ func TestAuthenticator_NonResidentDoesNotAllocate(t *testing.T) {
 	}
 	n := Notification{PID: 1, Payload: EncodeEnvelope(testKey, e)}
 	verify := func() {
-		clear(a.marks)
+		clear(a.watermarks)
 		got, err := a.open(n, func(backlog.StreamName) bool { return false })
 		require.NoError(t, err)
 		require.Equal(t, 20, got.NonResident)
 		require.Nil(t, got.Announcements)
 	}
 	verify()
-	require.LessOrEqual(t, testing.AllocsPerRun(100, verify), float64(0))
+	require.Zero(t, testing.AllocsPerRun(100, verify))
 }
 
 // Overflows are sampled separately, so rejected notifications cannot hide them.

@@ -35,7 +35,7 @@ func TestBus_AnnouncesAcrossReconnect(t *testing.T) {
 	require.NoError(t, err)
 	b.pub.publish(4)
 	b.expect(t, 1, 2, 3, 4)
-	require.Equal(t, "listening 1, lost, listening 2", b.sink.trace())
+	require.Equal(t, "listening 1, disconnected, listening 2", b.sink.trace())
 	s := b.bus.Stats()
 	require.EqualValues(t, 3, s.Envelopes)
 	require.EqualValues(t, 4, s.Announcements)
@@ -73,7 +73,7 @@ func TestBus_RejectsForgeries(t *testing.T) {
 		"", "hello", strings.Repeat("x", 7999), "F1", "F1\t\t\t\t\t\t\t", "F2\tsomething new",
 		genuine,                               // replayed by another process
 		strings.Replace(genuine, "D", "C", 1), // garbled
-		genuine + "\nC\tchat/messages\t\t1\t99\t2", // with an addition
+		genuine + "\nC\tchat/messages\t\t1\t99\t2", // extra entry appended
 		EncodeEnvelope(Key{ID: testKey.ID, Secret: []byte("guess")}, plausible),
 		EncodeEnvelope(Key{ID: 4711, Secret: []byte("mine")}, plausible),
 	}
@@ -184,7 +184,7 @@ func TestInbox_OverflowKeepsConnectionEvents(t *testing.T) {
 	for _, i := range b.drain() {
 		kinds = append(kinds, i.kind)
 	}
-	require.Equal(t, fmt.Sprint([]itemKind{itemListen, itemOverflow, itemNotification, itemDisconnect}), fmt.Sprint(kinds))
+	require.Equal(t, []itemKind{itemListen, itemOverflow, itemNotification, itemDisconnect}, kinds)
 	for range 5 {
 		b.OnNotify(Notification{Payload: strings.Repeat("x", maxInboxBytes/4+1)})
 	}
@@ -271,12 +271,12 @@ type recordingSink struct {
 	resyncs   []time.Time
 	missed    []time.Time
 	events    []string
-	gate      chan struct{} // Announce waits for it if not nil
+	gate      chan struct{} // if not nil, Announce blocks until it is closed
 }
 
 func (s *recordingSink) OnListen(l backlog.ListenSession)   { s.event(fmt.Sprintf("listening %d", l.ID)) }
 func (s *recordingSink) IsResident(backlog.StreamName) bool { return true }
-func (s *recordingSink) OnDisconnect(error)                 { s.event("lost") }
+func (s *recordingSink) OnDisconnect(error)                 { s.event("disconnected") }
 
 func (s *recordingSink) event(e string) {
 	s.mu.Lock()
@@ -337,7 +337,7 @@ type keyStore struct {
 	keys  []Key
 	err   error
 	loads int
-	gate  chan struct{} // load waits for it if not nil
+	gate  chan struct{} // if not nil, load blocks until it is closed
 }
 
 func (r *keyStore) load(ctx context.Context) ([]Key, error) {

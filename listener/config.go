@@ -55,7 +55,8 @@ type Config struct {
 	// CommandTimeout bounds each command on a new connection, until LISTEN is active.
 	// Default 5 s.
 	CommandTimeout time.Duration
-	// EnsureTimeout bounds Ensure in addition to its context. Default 10 s.
+	// EnsureTimeout limits how long Ensure waits, even if its context has no deadline.
+	// Default 10 s.
 	EnsureTimeout time.Duration
 	// HealthyAfter is how long a connection must last to reset the reconnect backoff.
 	// Default 10 s.
@@ -123,7 +124,7 @@ func truncateUTF8(s string, limit int) string {
 	return s[:limit]
 }
 
-// checkNotifyChannel rejects names that PostgreSQL would change.
+// checkNotifyChannel rejects names that PostgreSQL would truncate or not accept.
 func checkNotifyChannel(name string) error {
 	switch {
 	case name == "":

@@ -22,8 +22,8 @@ var (
 	ErrUnknownVersion = errors.New("unknown envelope version")
 )
 
-// version is the prefix of the current envelope format.
-const version = "F1\t"
+// versionPrefix is the prefix of the current envelope format.
+const versionPrefix = "F1\t"
 
 // Envelope is the payload of one NOTIFY. Its text form consists of LF-separated lines of
 // TAB-separated fields. The first line is the header:
@@ -104,14 +104,14 @@ type header struct {
 }
 
 func parseHeader(payload string) (header, error) {
-	if !strings.HasPrefix(payload, version) {
+	if !strings.HasPrefix(payload, versionPrefix) {
 		return header{}, versionError(payload)
 	}
-	id, after, found := strings.Cut(payload[len(version):], "\t")
+	id, after, found := strings.Cut(payload[len(versionPrefix):], "\t")
 	if !found {
 		return header{}, ErrUnreadable
 	}
-	h := header{prefix: payload[:len(version)+len(id)+1]}
+	h := header{prefix: payload[:len(versionPrefix)+len(id)+1]}
 	if h.digest, h.rest, found = strings.Cut(after, "\t"); !found {
 		return header{}, ErrUnreadable
 	}
@@ -149,7 +149,8 @@ func versionError(payload string) error {
 	return ErrUnreadable
 }
 
-// decode parses the entries, skipping streams that a non-nil isResident rejects.
+// decode parses the entries, skipping those for which isResident returns false. A nil
+// isResident keeps all entries.
 func (h *header) decode(isResident func(backlog.StreamName) bool) (Envelope, error) {
 	e := h.Envelope
 	for rest, entry := h.entries, ""; rest != ""; {
@@ -292,12 +293,12 @@ func parseEphemeral(entry string, origin uint64) (backlog.Announcement, error) {
 	return a, parseContent(&a.Frame, fields[6:], payload)
 }
 
-// fieldsBeforePayload is the field count of an E entry. A D entry has one fewer.
+// fieldsBeforePayload is the number of fields before the payload of an E entry. A D
+// entry has one fewer.
 const fieldsBeforePayload = 10
 
 // cutPayload splits an entry into its leading fields, which are copied, and its payload,
-// which is not. The caller supplies fields to keep it on the stack, since this runs for
-// every frame.
+// which is not. The caller supplies the fields slice to avoid an allocation per frame.
 func cutPayload(entry string, fields []string) (_ []string, payload string, err error) {
 	end := 0
 	for range fields {
@@ -436,7 +437,7 @@ func EncodeTransaction(key Key, e Envelope) []string {
 }
 
 func signEnvelope(key Key, e *Envelope, entries []string) string {
-	prefix := version + strconv.FormatInt(key.ID, 10) + "\t"
+	prefix := versionPrefix + strconv.FormatInt(key.ID, 10) + "\t"
 	var rest strings.Builder
 	fmt.Fprintf(&rest, "%d\t%d\t%d\t%d", e.Origin, e.PID, e.Transaction, e.Index)
 	for _, entry := range entries {

@@ -47,21 +47,21 @@ func ephemeral(sequence uint64, payload []byte) backlog.Announcement {
 
 // sampleEnvelope contains every kind of entry.
 func sampleEnvelope() Envelope {
-	all := make([]byte, 256)
-	for i := range all {
-		all[i] = byte(i)
+	allBytes := make([]byte, 256)
+	for i := range allBytes {
+		allBytes[i] = byte(i)
 	}
 	return Envelope{
 		KeyID: testKey.ID, Origin: 5, PID: 4242, Transaction: 1 << 40, Index: 1,
 		Announcements: []backlog.Announcement{
-			frame(1, all, map[string]string{"a": "tab\t line\n quote\" ü", "b": ""}),
+			frame(1, allBytes, map[string]string{"a": "tab\t line\n quote\" ü", "b": ""}),
 			frame(2, []byte{}, nil),
 			announcement(backlog.AnnouncePointer, 5, 3, func(a *backlog.Announcement) {
 				a.RowID = "7d444840-9dc0-11d1-b245-5ffdce74fad2"
 				a.Stream.Scope = ""
 			}),
 			announcement(backlog.AnnounceClosed, 9, 3, func(*backlog.Announcement) {}),
-			ephemeral(0, all),
+			ephemeral(0, allBytes),
 		},
 		Parts: []Part{
 			{Offset: 0, ID: 1<<64 - 1, Number: 1, Total: 1<<32 - 1, Chunk: "E\tä\t\t"},
@@ -231,15 +231,15 @@ func FuzzDecodeEnvelope(f *testing.F) {
 			}
 		}
 		e.Skipped = 0
-		again, err := DecodeEnvelope(EncodeEnvelope(Key{ID: e.KeyID}, e))
+		roundTripped, err := DecodeEnvelope(EncodeEnvelope(Key{ID: e.KeyID}, e))
 		require.NoError(t, err)
-		require.Len(t, again.Announcements, len(e.Announcements))
-		require.Equal(t, e.Resync, again.Resync)
-		require.Equal(t, e.Parts, again.Parts)
+		require.Len(t, roundTripped.Announcements, len(e.Announcements))
+		require.Equal(t, e.Resync, roundTripped.Resync)
+		require.Equal(t, e.Parts, roundTripped.Parts)
 		for i := range e.Announcements {
-			require.Equal(t, e.Announcements[i].Kind, again.Announcements[i].Kind)
-			require.Equal(t, e.Announcements[i].Frame.Position, again.Announcements[i].Frame.Position)
-			require.Equal(t, e.Announcements[i].Frame.Payload, again.Announcements[i].Frame.Payload)
+			require.Equal(t, e.Announcements[i].Kind, roundTripped.Announcements[i].Kind)
+			require.Equal(t, e.Announcements[i].Frame.Position, roundTripped.Announcements[i].Frame.Position)
+			require.Equal(t, e.Announcements[i].Frame.Payload, roundTripped.Announcements[i].Frame.Payload)
 		}
 	})
 }

@@ -60,8 +60,8 @@ type State struct {
 	Err error
 	// Reconnects counts connections after the first.
 	Reconnects uint64
-	// QueueUsage is how full the server's notification queue was at the last
-	// ping, from 0 to 1. A full one fails every publisher of the cluster.
+	// QueueUsage is how full the server's notification queue was at the last ping, from
+	// 0 to 1. When the queue is full, every NOTIFY in the cluster fails.
 	QueueUsage float64
 	// BackendPID is the connection's pg_backend_pid(), or 0 while down.
 	BackendPID uint32
@@ -153,8 +153,8 @@ func (l *Listener) Ensure(ctx context.Context, notifyChannel string) (backlog.Li
 	if err := checkNotifyChannel(notifyChannel); err != nil {
 		return backlog.ListenSession{}, err
 	}
-	l.change(func() { l.registerLocked(notifyChannel).references++ })
-	active, err := l.await(ctx, func() (backlog.ListenSession, <-chan struct{}) { return l.readySession(notifyChannel), nil })
+	l.updateChannels(func() { l.registerLocked(notifyChannel).references++ })
+	active, err := l.awaitSession(ctx, func() (backlog.ListenSession, <-chan struct{}) { return l.readySession(notifyChannel), nil })
 	if err != nil {
 		l.Release(notifyChannel)
 	}
@@ -164,7 +164,7 @@ func (l *Listener) Ensure(ctx context.Context, notifyChannel string) (backlog.Li
 // Release drops a reference added by Ensure. The listener executes UNLISTEN once a
 // channel has no references or consumers.
 func (l *Listener) Release(notifyChannel string) {
-	l.change(func() {
+	l.updateChannels(func() {
 		reg := l.channels[notifyChannel]
 		if reg == nil || reg.references == 0 {
 			return // unbalanced Release
@@ -182,12 +182,12 @@ func (l *Listener) Attach(notifyChannel string, c Consumer) (detach func(), err 
 		return nil, err
 	}
 	a := &attachment{consumer: c}
-	l.change(func() {
+	l.updateChannels(func() {
 		reg := l.registerLocked(notifyChannel)
 		reg.attachments = append(slices.Clone(reg.attachments), a)
 	})
 	return func() {
-		l.change(func() {
+		l.updateChannels(func() {
 			reg := l.channels[notifyChannel]
 			i := -1
 			if reg != nil {
@@ -232,8 +232,8 @@ func (l *Listener) removeIfUnusedLocked(notifyChannel string) {
 	}
 }
 
-// change runs f under the lock and wakes the session to apply the new channel set.
-func (l *Listener) change(f func()) {
+// updateChannels runs f under the lock and wakes the session to apply the new channel set.
+func (l *Listener) updateChannels(f func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	f()
@@ -269,16 +269,16 @@ func (l *Listener) readySession(notifyChannel string) backlog.ListenSession {
 	return active
 }
 
-// await waits until current returns a session. It checks again when the listener's state
-// changes or the channel returned by current is closed.
-func (l *Listener) await(ctx context.Context, current func() (backlog.ListenSession, <-chan struct{})) (backlog.ListenSession, error) {
+// awaitSession waits until getSession returns a session. It checks again when the
+// listener's state changes or the channel returned by getSession is closed.
+func (l *Listener) awaitSession(ctx context.Context, getSession func() (backlog.ListenSession, <-chan struct{})) (backlog.ListenSession, error) {
 	timeout := time.NewTimer(l.config.EnsureTimeout)
 	defer timeout.Stop()
 	for {
 		l.mu.Lock()
 		changed, stopped := l.changed, l.stopped
 		l.mu.Unlock()
-		active, callerChanged := current()
+		active, callerChanged := getSession()
 		switch {
 		case active.ID != 0:
 			return active, nil
@@ -289,15 +289,15 @@ func (l *Listener) await(ctx context.Context, current func() (backlog.ListenSess
 		case <-changed:
 		case <-callerChanged:
 		case <-ctx.Done():
-			return backlog.ListenSession{}, l.notListening(context.Cause(ctx))
+			return backlog.ListenSession{}, l.notListeningError(context.Cause(ctx))
 		case <-timeout.C:
-			return backlog.ListenSession{}, l.notListening(fmt.Errorf("timed out after %s", l.config.EnsureTimeout))
+			return backlog.ListenSession{}, l.notListeningError(fmt.Errorf("timed out after %s", l.config.EnsureTimeout))
 		}
 	}
 }
 
-// notListening wraps ErrNotListening with cause and the last connection error.
-func (l *Listener) notListening(cause error) error {
+// notListeningError wraps ErrNotListening with cause and the last connection error.
+func (l *Listener) notListeningError(cause error) error {
 	if err := l.State().Err; err != nil {
 		return fmt.Errorf("%w: %w (%w)", ErrNotListening, err, cause)
 	}
@@ -376,14 +376,15 @@ func (l *Listener) channelNames() string {
 	return strings.Join(names, ", ")
 }
 
-// Reconnect delays. A healthy connection is replaced immediately, because frames are
-// delayed until it is. Short-lived connections are spaced up to maxLossRetry apart,
-// including their lifetime, which limits the rate without prolonging outages. Failed
-// attempts back off up to maxDialRetry.
+// Reconnect delays. A connection that was healthy is replaced immediately, because
+// frames are delayed while there is none. After a short-lived connection, the delay
+// grows up to maxReconnectDelay, minus that connection's lifetime. This limits the
+// reconnect rate without prolonging outages. Failed attempts back off up to
+// maxDialBackoff.
 const (
-	minRetry     = 5 * time.Millisecond
-	maxLossRetry = 200 * time.Millisecond
-	maxDialRetry = 2 * time.Second
+	minReconnectDelay = 5 * time.Millisecond
+	maxReconnectDelay = 200 * time.Millisecond
+	maxDialBackoff    = 2 * time.Second
 )
 
 // reconnectBackoff computes the jittered delay before the next attempt.
@@ -394,19 +395,19 @@ type reconnectBackoff struct {
 
 func newReconnectBackoff() *reconnectBackoff {
 	series := func(longest time.Duration) *backoff.ExponentialBackOff {
-		return &backoff.ExponentialBackOff{InitialInterval: minRetry, RandomizationFactor: 0.5, Multiplier: 2, MaxInterval: longest}
+		return &backoff.ExponentialBackOff{InitialInterval: minReconnectDelay, RandomizationFactor: 0.5, Multiplier: 2, MaxInterval: longest}
 	}
-	return &reconnectBackoff{lost: series(maxLossRetry), failed: series(maxDialRetry)}
+	return &reconnectBackoff{lost: series(maxReconnectDelay), failed: series(maxDialBackoff)}
 }
 
-// after returns the delay after a session that lasted for uptime. A negative uptime
+// nextDelay returns the delay after a session that lasted for uptime. A negative uptime
 // means that the attempt failed.
-func (r *reconnectBackoff) after(uptime, healthy time.Duration) time.Duration {
+func (r *reconnectBackoff) nextDelay(uptime, healthyAfter time.Duration) time.Duration {
 	if uptime < 0 {
 		return r.failed.NextBackOff()
 	}
 	r.failed.Reset()
-	if uptime >= healthy {
+	if uptime >= healthyAfter {
 		r.lost.Reset()
 		return 0
 	}
@@ -437,7 +438,7 @@ func (l *Listener) keepConnected(ctx context.Context) error {
 			down = outage{since: time.Now()}
 		}
 		down.attempts++
-		delay := retries.after(uptime, l.config.HealthyAfter)
+		delay := retries.nextDelay(uptime, l.config.HealthyAfter)
 		l.log(slog.LevelWarn, "channel reconnect "+l.channelNames(), "error", err, "attempt", down.attempts, "retry_in", delay)
 		if !sleep(ctx, delay) {
 			return nil
@@ -478,11 +479,11 @@ func (l *Listener) runSession(ctx context.Context, sessionID *uint64, down *outa
 
 // begin executes LISTEN, assigns the session ID and notifies consumers.
 func (s *session) begin(ctx context.Context, sessionID *uint64) error {
-	if err := s.listenFirst(ctx); err != nil {
+	if err := s.initialListen(ctx); err != nil {
 		return err
 	}
 	if *sessionID == 0 {
-		if err := s.probeFirst(ctx); err != nil {
+		if err := s.runInitialProbe(ctx); err != nil {
 			return err
 		}
 	}

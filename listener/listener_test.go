@@ -3,7 +3,6 @@ package listener
 import (
 	"context"
 	"crypto/tls"
-	"errors"
 	"fmt"
 	"runtime"
 	"strings"
@@ -96,12 +95,12 @@ func TestListener_Release(t *testing.T) {
 		ensure(t, l, "flaps")
 		l.Release("flaps")
 		marker := fmt.Sprintf("flap %d", i)
-		again := &recorder{}
-		detach, err := l.Attach("flaps", again)
+		consumer := &recorder{}
+		detach, err := l.Attach("flaps", consumer)
 		require.NoError(t, err)
 		ensure(t, l, "flaps")
 		notify(t, db, "flaps", marker)
-		testenv.Eventually(t, marker, func() bool { return again.has(marker) })
+		testenv.Eventually(t, marker, func() bool { return consumer.has(marker) })
 		l.Release("flaps")
 		detach()
 	}
@@ -130,7 +129,7 @@ func TestListener_ReconnectsAfterTermination(t *testing.T) {
 	for round := range 10 {
 		testenv.Eventually(t, "one listener to terminate", func() bool { return countListeners(t, db) == 1 })
 		killListeners(t, db)
-		if round%2 == 1 { // twice in a row
+		if round%2 == 1 { // also terminate the replacement connection
 			testenv.Eventually(t, "the next connection", func() bool { return l.Current().ID > sessionID })
 			killListeners(t, db)
 			sessionID++
@@ -149,9 +148,9 @@ func TestListener_ReconnectsAfterTermination(t *testing.T) {
 	require.NotZero(t, len(logs.Lines("channel reconnect a, b, c")))
 	require.NotEmpty(t, logs.Lines("57P01"))
 	require.GreaterOrEqual(t, l.State().Reconnects, uint64(10))
-	sessions, losses := consumers["a"].counts()
+	sessions, disconnects := consumers["a"].counts()
 	require.Equal(t, sessionID, uint64(sessions))
-	require.Equal(t, sessions-1, losses)
+	require.Equal(t, sessions-1, disconnects)
 }
 
 // Under repeated termination the reconnect rate is limited, session IDs are consecutive,
@@ -193,18 +192,16 @@ func TestListener_RepeatedTermination(t *testing.T) {
 	}
 	last := <-published
 	// Notifications sent between sessions are lost, so keep sending.
-	testenv.Eventually(t, "a notification after the storm", func() bool {
+	testenv.Eventually(t, "a notification after the last termination", func() bool {
 		last++
 		notify(t, db, "a", fmt.Sprint(last))
-		return r.seen() > 0 && r.seen() >= last-5
+		return r.lastPayload() > 0 && r.lastPayload() >= last-5
 	})
 	require.NoError(t, r.result())
 	elapsed := time.Since(startTime)
 	n, limit := l.Current().ID, uint64(elapsed/(100*time.Millisecond))+6
 	require.LessOrEqual(t, n, limit)
-	if n, limit := len(logs.Lines()), int(elapsed/time.Second)*2+12; n > limit {
-		t.Fatalf("%d log lines in %s, want at most %d", n, elapsed, limit)
-	}
+	require.LessOrEqual(t, len(logs.Lines()), int(elapsed/time.Second)*2+12, "logs must be rate-limited")
 }
 
 // gapChecker is a Consumer that verifies that numbered payloads are contiguous within
@@ -247,15 +244,15 @@ func (g *gapChecker) OnNotify(n Notification) {
 	defer g.mu.Unlock()
 	var v int
 	if _, err := fmt.Sscan(n.Payload, &v); err != nil {
-		g.fail("payload %q", n.Payload)
+		g.fail("non-numeric payload %q", n.Payload)
 	}
 	if !g.up || v <= g.last || !g.fresh && v != g.last+1 {
-		g.fail("%d after %d (up: %t, first in session: %t)", v, g.last, g.up, g.fresh)
+		g.fail("unexpected payload %d after %d (up: %t, first in session: %t)", v, g.last, g.up, g.fresh)
 	}
 	g.last, g.fresh = v, false
 }
 
-func (g *gapChecker) seen() int {
+func (g *gapChecker) lastPayload() int {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.last
@@ -347,7 +344,7 @@ func TestListener_StopsInAnyState(t *testing.T) {
 			time.Sleep(100 * time.Millisecond) // let a ping start
 		}
 		stop()
-		<-ensured
+		<-ensured //nolint:errcheck // Ensure must return, with or without an error
 		_, err = l.Ensure(t.Context(), "a")
 		require.ErrorIs(t, err, ErrNotListening, name)
 		require.Error(t, l.Run(t.Context()), name)
@@ -390,8 +387,9 @@ func TestListener_CanceledEnsureReleasesReference(t *testing.T) {
 			name := fmt.Sprintf("many_%d", i)
 			if _, err := l.Ensure(ctx, name); err == nil {
 				l.Release(name)
-			} else if !errors.Is(err, ErrNotListening) || !errors.Is(err, context.DeadlineExceeded) {
-				t.Errorf("Ensure = %v, want ErrNotListening and the deadline", err)
+			} else {
+				assert.ErrorIs(t, err, ErrNotListening)
+				assert.ErrorIs(t, err, context.DeadlineExceeded)
 			}
 		})
 	}
@@ -474,7 +472,7 @@ func TestListener_EnsureUnderLoad(t *testing.T) {
 	ensure(t, l, "last")
 	close(stop)
 	wg.Wait()
-	testenv.Eventually(t, "the last notification", func() bool { return int64(r.seen()) == sent.Load() })
+	testenv.Eventually(t, "the last notification", func() bool { return int64(r.lastPayload()) == sent.Load() })
 	require.NoError(t, r.result())
 	require.EqualValues(t, 1, l.Current().ID)
 }
@@ -577,30 +575,30 @@ func TestListener_WarnsOnceAboutQueueUsage(t *testing.T) {
 func TestReconnectBackoff(t *testing.T) {
 	r := newReconnectBackoff()
 	for range 5 {
-		require.Zero(t, r.after(time.Minute, time.Second))
+		require.Zero(t, r.nextDelay(time.Minute, time.Second))
 	}
 	// A session's uptime counts toward the delay.
 	for _, uptime := range []time.Duration{0, time.Millisecond, 50 * time.Millisecond} {
 		var total time.Duration
 		for range 100 {
-			d := r.after(uptime, time.Second)
-			require.LessOrEqual(t, d+uptime, maxLossRetry*3/2+1)
+			d := r.nextDelay(uptime, time.Second)
+			require.LessOrEqual(t, d+uptime, maxReconnectDelay*3/2+1)
 			total += d + uptime
 		}
-		require.GreaterOrEqual(t, total, 100*maxLossRetry*3/4)
-		require.LessOrEqual(t, total, 100*maxLossRetry*5/4)
+		require.GreaterOrEqual(t, total, 100*maxReconnectDelay*3/4)
+		require.LessOrEqual(t, total, 100*maxReconnectDelay*5/4)
 	}
-	require.Zero(t, r.after(maxLossRetry*3/2+1, time.Second))
+	require.Zero(t, r.nextDelay(maxReconnectDelay*3/2+1, time.Second))
 	var total time.Duration
 	attempts := 0
 	for total < time.Minute {
-		d := r.after(-1, time.Second)
-		require.LessOrEqual(t, d, maxDialRetry*3/2+1)
+		d := r.nextDelay(-1, time.Second)
+		require.LessOrEqual(t, d, maxDialBackoff*3/2+1)
 		total += d
 		attempts++
 	}
 	require.LessOrEqual(t, attempts, 60)
 	// An established session resets the dial backoff.
-	require.LessOrEqual(t, r.after(time.Millisecond, time.Second), maxLossRetry*3/2+1)
-	require.LessOrEqual(t, r.after(-1, time.Second), 10*time.Millisecond)
+	require.LessOrEqual(t, r.nextDelay(time.Millisecond, time.Second), maxReconnectDelay*3/2+1)
+	require.LessOrEqual(t, r.nextDelay(-1, time.Second), 10*time.Millisecond)
 }

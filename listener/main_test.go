@@ -134,11 +134,11 @@ func countListeners(t testing.TB, conn *pgx.Conn) int {
 
 // recorder is a Consumer that records its calls.
 type recorder struct {
-	mu       sync.Mutex
-	payloads []string
-	sessions []Connected
-	losses   int
-	block    func() // if set, OnNotify calls it to simulate a stalled consumer
+	mu          sync.Mutex
+	payloads    []string
+	sessions    []Connected
+	disconnects int
+	block       func() // if set, OnNotify calls it to simulate a stalled consumer
 }
 
 func (r *recorder) OnListen(c Connected) {
@@ -150,7 +150,7 @@ func (r *recorder) OnListen(c Connected) {
 func (r *recorder) OnDisconnect(error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.losses++
+	r.disconnects++
 }
 
 func (r *recorder) OnNotify(n Notification) {
@@ -168,10 +168,10 @@ func (r *recorder) has(payload string) bool {
 	return slices.Contains(r.payloads, payload)
 }
 
-func (r *recorder) counts() (sessions, losses int) {
+func (r *recorder) counts() (sessions, disconnects int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return len(r.sessions), r.losses
+	return len(r.sessions), r.disconnects
 }
 
 func attach(t testing.TB, l *Listener, name string) *recorder {
@@ -206,10 +206,10 @@ type wireProxy struct {
 	links  []*wireLink
 }
 
-// wireLink is one connection; send guards writes to the client.
+// wireLink is one proxied connection.
 type wireLink struct {
 	client, server net.Conn
-	send           sync.Mutex
+	writeMu        sync.Mutex // guards writes to the client
 	backend        *pgproto3.Backend
 }
 
@@ -231,7 +231,7 @@ func newWireProxy(t testing.TB, databaseURL string) *wireProxy {
 	})
 	t.Cleanup(func() {
 		_ = l.Close()
-		w.each(func(k *wireLink) { _, _ = k.client.Close(), k.server.Close() })
+		w.forEachLink(func(k *wireLink) { _, _ = k.client.Close(), k.server.Close() })
 		w.tasks.Wait()
 	})
 	return w
@@ -244,7 +244,7 @@ func (w *wireProxy) url(databaseURL string) string {
 	return u.String()
 }
 
-func (w *wireProxy) set(respond func(string) []pgproto3.BackendMessage, filter func(pgproto3.BackendMessage) pgproto3.BackendMessage) {
+func (w *wireProxy) setHooks(respond func(string) []pgproto3.BackendMessage, filter func(pgproto3.BackendMessage) pgproto3.BackendMessage) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.respond, w.filter = respond, filter
@@ -256,8 +256,8 @@ func (w *wireProxy) hooks() (func(string) []pgproto3.BackendMessage, func(pgprot
 	return w.respond, w.filter
 }
 
-// each calls f for every connection that is open.
-func (w *wireProxy) each(f func(*wireLink)) {
+// forEachLink calls f for every connection that is open.
+func (w *wireProxy) forEachLink(f func(*wireLink)) {
 	w.mu.Lock()
 	links := append([]*wireLink(nil), w.links...)
 	w.mu.Unlock()
@@ -305,13 +305,13 @@ func (w *wireProxy) serve(client net.Conn) {
 		return // TLS and cancel requests are not supported
 	}
 	var wg sync.WaitGroup
-	wg.Go(func() { w.toClient(l, frontend); _ = client.Close() })
-	w.toServer(l, frontend)
+	wg.Go(func() { w.forwardToClient(l, frontend); _ = client.Close() })
+	w.forwardToServer(l, frontend)
 	_ = server.Close()
 	wg.Wait()
 }
 
-func (w *wireProxy) toServer(l *wireLink, frontend *pgproto3.Frontend) {
+func (w *wireProxy) forwardToServer(l *wireLink, frontend *pgproto3.Frontend) {
 	for {
 		m, err := l.backend.Receive()
 		if err != nil {
@@ -332,7 +332,7 @@ func (w *wireProxy) toServer(l *wireLink, frontend *pgproto3.Frontend) {
 	}
 }
 
-func (w *wireProxy) toClient(l *wireLink, frontend *pgproto3.Frontend) {
+func (w *wireProxy) forwardToClient(l *wireLink, frontend *pgproto3.Frontend) {
 	for {
 		m, err := frontend.Receive()
 		if err != nil {
@@ -350,18 +350,18 @@ func (w *wireProxy) toClient(l *wireLink, frontend *pgproto3.Frontend) {
 }
 
 func (l *wireLink) write(messages ...pgproto3.BackendMessage) bool {
-	l.send.Lock()
-	defer l.send.Unlock()
+	l.writeMu.Lock()
+	defer l.writeMu.Unlock()
 	for _, m := range messages {
 		l.backend.Send(m)
 	}
 	return l.backend.Flush() == nil
 }
 
-// raw sends arbitrary bytes to the client.
-func (l *wireLink) raw(b []byte) {
-	l.send.Lock()
-	defer l.send.Unlock()
+// writeRaw sends arbitrary bytes to the client.
+func (l *wireLink) writeRaw(b []byte) {
+	l.writeMu.Lock()
+	defer l.writeMu.Unlock()
 	_, _ = l.client.Write(b)
 }
 
@@ -372,7 +372,7 @@ func errorResponse(code, message string) []pgproto3.BackendMessage {
 	}
 }
 
-func fatal(code string) *pgproto3.ErrorResponse {
+func fatalResponse(code string) *pgproto3.ErrorResponse {
 	return &pgproto3.ErrorResponse{Severity: "FATAL", SeverityUnlocalized: "FATAL", Code: code, Message: "injected error"}
 }
 

@@ -21,9 +21,9 @@ const DefaultPollInterval = time.Second
 const (
 	// pollTimeout limits one query. A timeout ends the session.
 	pollTimeout = DefaultPingTimeout
-	// maxPollRetry caps the retry delay regardless of the interval, because the replica
+	// maxPollBackoff caps the retry delay regardless of the interval, because the replica
 	// is not ready until a query succeeds.
-	maxPollRetry = maxDialRetry
+	maxPollBackoff = maxDialBackoff
 )
 
 var errOriginChanged = errors.New("database origin changed")
@@ -75,7 +75,7 @@ func NewPoll(cfg PollConfig) *Poll {
 func (p *Poll) Run(ctx context.Context, sink backlog.Sink) error {
 	defer p.stop()
 	retry := &backoff.ExponentialBackOff{
-		InitialInterval: min(p.config.Interval, maxPollRetry), RandomizationFactor: 0.5, Multiplier: 2, MaxInterval: maxPollRetry,
+		InitialInterval: min(p.config.Interval, maxPollBackoff), RandomizationFactor: 0.5, Multiplier: 2, MaxInterval: maxPollBackoff,
 	}
 	for {
 		origin, err := p.query(ctx)
@@ -85,10 +85,10 @@ func (p *Poll) Run(ctx context.Context, sink backlog.Sink) error {
 		wait := p.config.Interval
 		if err == nil {
 			retry.Reset()
-			p.succeeded(sink, origin)
+			p.handleSuccess(sink, origin)
 		} else {
 			wait = retry.NextBackOff()
-			p.failed(sink, err, wait)
+			p.handleFailure(sink, err, wait)
 		}
 		if !sleep(ctx, wait) {
 			return nil
@@ -137,8 +137,8 @@ func (p *Poll) query(ctx context.Context) (uint64, error) {
 	return origin, err
 }
 
-// succeeded starts a session unless one is active for origin.
-func (p *Poll) succeeded(sink backlog.Sink, origin uint64) {
+// handleSuccess starts a session unless one is active for origin.
+func (p *Poll) handleSuccess(sink backlog.Sink, origin uint64) {
 	current := p.Current()
 	if current.ID != 0 && current.Origin == origin {
 		return
@@ -153,7 +153,7 @@ func (p *Poll) succeeded(sink backlog.Sink, origin uint64) {
 	p.logs.Log(context.Background(), p.logger, slog.LevelInfo, "channel poll", "session", l.ID, "origin", l.Origin, "interval", p.config.Interval)
 }
 
-func (p *Poll) failed(sink backlog.Sink, err error, wait time.Duration) {
+func (p *Poll) handleFailure(sink backlog.Sink, err error, wait time.Duration) {
 	p.endSession(sink, err)
 	p.logs.Log(context.Background(), p.logger, slog.LevelWarn, "channel poll failed", "error", err, "retry_in", wait)
 }

@@ -67,11 +67,11 @@ func TestPoll_ReportsSessions(t *testing.T) {
 			{"initially unavailable", func() {}, 0, ""},
 			{"becomes available", func() { o.set(5, nil, false) }, 2 * time.Second, "listening 1"},
 			{"stays available", func() {}, time.Minute, "listening 1"},
-			{"fails", func() { o.set(0, errUnavailable, false) }, time.Second, "listening 1, lost"},
-			{"recovers", func() { o.set(5, nil, false) }, 3 * time.Second, "listening 1, lost, listening 2"},
-			{"origin changes", func() { o.set(6, nil, false) }, time.Second, "listening 1, lost, listening 2, lost, listening 3"},
-			{"hangs", func() { o.set(0, nil, true) }, time.Second + pollTimeout, "listening 1, lost, listening 2, lost, listening 3, lost"},
-			{"responds again", func() { o.set(6, nil, false) }, 2*maxPollRetry + pollTimeout, "listening 1, lost, listening 2, lost, listening 3, lost, listening 4"},
+			{"fails", func() { o.set(0, errUnavailable, false) }, time.Second, "listening 1, disconnected"},
+			{"recovers", func() { o.set(5, nil, false) }, 3 * time.Second, "listening 1, disconnected, listening 2"},
+			{"origin changes", func() { o.set(6, nil, false) }, time.Second, "listening 1, disconnected, listening 2, disconnected, listening 3"},
+			{"hangs", func() { o.set(0, nil, true) }, time.Second + pollTimeout, "listening 1, disconnected, listening 2, disconnected, listening 3, disconnected"},
+			{"responds again", func() { o.set(6, nil, false) }, 2*maxPollBackoff + pollTimeout, "listening 1, disconnected, listening 2, disconnected, listening 3, disconnected, listening 4"},
 		}
 		for _, step := range steps {
 			step.do()
@@ -117,7 +117,7 @@ func TestPoll_RetriesSoonerThanInterval(t *testing.T) {
 		o.set(0, errors.New("connection refused"), false)
 		time.Sleep(time.Hour + time.Millisecond)
 		o.set(5, nil, false)
-		time.Sleep(2 * maxPollRetry)
+		time.Sleep(2 * maxPollBackoff)
 		require.EqualValues(t, 2, p.Current().ID)
 	})
 }

@@ -44,7 +44,7 @@ type probe struct {
 	err      error // the value received from committed
 }
 
-func (p *probe) received(payload string) { p.arrived = p.arrived || payload == p.payload }
+func (p *probe) recordPayload(payload string) { p.arrived = p.arrived || payload == p.payload }
 
 // checkCommit starts the delivery timeout once the NOTIFY has finished.
 func (p *probe) checkCommit(timeout time.Duration) {
@@ -56,8 +56,8 @@ func (p *probe) checkCommit(timeout time.Duration) {
 }
 
 // startProbe listens on a new notify channel and sends the NOTIFY in the background. It
-// calls sent when the NOTIFY has succeeded or failed.
-func (s *session) startProbe(ctx context.Context, sent func()) error {
+// calls onSent when the NOTIFY has succeeded or failed.
+func (s *session) startProbe(ctx context.Context, onSent func()) error {
 	l := s.listener
 	p := &probe{notifyChannel: probePrefix + strings.ToLower(rand.Text()), payload: rand.Text(), committed: make(chan error, 1)}
 	if _, err := s.execute(ctx, "listen "+quote(p.notifyChannel)); err != nil {
@@ -69,7 +69,7 @@ func (s *session) startProbe(ctx context.Context, sent func()) error {
 	s.probe = p
 	go func() {
 		p.committed <- l.config.Probe(commit, p.notifyChannel, p.payload)
-		sent()
+		onSent()
 	}()
 	return nil
 }
@@ -77,7 +77,7 @@ func (s *session) startProbe(ctx context.Context, sent func()) error {
 // endProbe cancels the probe and stops listening to its notify channel.
 func (s *session) endProbe(ctx context.Context) error {
 	name := s.probe.notifyChannel
-	s.dropProbe()
+	s.cancelProbe()
 	delete(s.listened, name)
 	if _, err := s.execute(ctx, "unlisten "+quote(name)); err != nil {
 		return withAdvice(err)
@@ -85,19 +85,19 @@ func (s *session) endProbe(ctx context.Context) error {
 	return nil
 }
 
-// dropProbe cancels the probe and waits for its goroutine.
-func (s *session) dropProbe() {
+// cancelProbe cancels the probe and waits for its goroutine.
+func (s *session) cancelProbe() {
 	p := s.probe
 	s.probe = nil
 	p.cancel()
 	if p.deadline.IsZero() {
-		<-p.committed
+		<-p.committed //nolint:errcheck // the result no longer matters
 	}
 }
 
-// probeFirst verifies delivery before the first session starts. Other notifications are
-// dropped meanwhile, which is safe because no consumer has received OnListen.
-func (s *session) probeFirst(ctx context.Context) error {
+// runInitialProbe verifies delivery before the first session starts. Other notifications
+// are dropped meanwhile, which is safe because no consumer has received OnListen.
+func (s *session) runInitialProbe(ctx context.Context) error {
 	if s.listener.config.Probe == nil {
 		return nil
 	}
@@ -118,8 +118,8 @@ func (s *session) probeFirst(ctx context.Context) error {
 	return s.endProbe(ctx)
 }
 
-// awaitProbe returns nil once the probe has arrived, or could not be committed;
-// a *ProbeError if it was committed and is overdue.
+// awaitProbe waits for the probe. It returns nil if the probe arrives or fails to
+// commit, and a *ProbeError if it commits but does not arrive in time.
 func (s *session) awaitProbe(ctx, sent context.Context) error {
 	p := s.probe
 	for {
@@ -156,7 +156,7 @@ func (s *session) diagnose(ctx context.Context) error {
 	if err != nil {
 		return withAdvice(err)
 	}
-	row, err := onlyRow(results, 3)
+	row, err := singleRow(results, 3)
 	if err != nil {
 		return err
 	}

@@ -20,7 +20,7 @@ func TestProbe_DetectsTransactionPooler(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	w := newWireProxy(t, url)
-	w.set(nil, func(m pgproto3.BackendMessage) pgproto3.BackendMessage {
+	w.setHooks(nil, func(m pgproto3.BackendMessage) pgproto3.BackendMessage {
 		switch m := m.(type) {
 		case *pgproto3.NotificationResponse:
 			return nil
@@ -48,7 +48,7 @@ func TestProbe_AcceptsSessionPooler(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	w := newWireProxy(t, url)
-	w.set(nil, func(m pgproto3.BackendMessage) pgproto3.BackendMessage {
+	w.setHooks(nil, func(m pgproto3.BackendMessage) pgproto3.BackendMessage {
 		if m, ok := m.(*pgproto3.BackendKeyData); ok {
 			return &pgproto3.BackendKeyData{ProcessID: 7, SecretKey: m.SecretKey}
 		}

@@ -33,8 +33,7 @@ const sessionSettings = `set_config('tcp_user_timeout', '10000', false), ` +
 	`set_config('lock_timeout', '0', false), ` +
 	`set_config('standard_conforming_strings', 'on', false)`
 
-// session is one connection, from dial to loss. Only the goroutine of
-// Listener.Run uses it.
+// session holds the state of one connection. Only the goroutine of Listener.Run uses it.
 type session struct {
 	listener *Listener
 	conn     *pgconn.PgConn
@@ -48,7 +47,7 @@ type session struct {
 	pooled     bool
 	// listened maps the notify channels with an active LISTEN to their consumers.
 	listened map[string][]*attachment
-	// received has notifications not yet delivered; pgconn's callback appends.
+	// received buffers notifications from pgconn's callback until they are delivered.
 	received []pgconn.Notification
 	nextPing time.Time
 	probe    *probe // nil unless a probe is in flight
@@ -81,7 +80,7 @@ func (s *session) prepare(ctx context.Context, conn *pgconn.PgConn) error {
 	if err != nil {
 		return err
 	}
-	row, err := onlyRow(results, 3)
+	row, err := singleRow(results, 3)
 	if err != nil {
 		return err
 	}
@@ -98,8 +97,8 @@ func (s *session) prepare(ctx context.Context, conn *pgconn.PgConn) error {
 	return err
 }
 
-// onlyRow returns the row of the first result.
-func onlyRow(results []*pgconn.Result, columns int) ([][]byte, error) {
+// singleRow returns the row of the first result.
+func singleRow(results []*pgconn.Result, columns int) ([][]byte, error) {
 	if len(results) == 0 || len(results[0].Rows) != 1 || len(results[0].Rows[0]) != columns {
 		return nil, errors.New("unexpected query result shape")
 	}
@@ -113,10 +112,10 @@ func (s *session) execute(ctx context.Context, sql string) ([]*pgconn.Result, er
 	return s.conn.Exec(ctx, sql).ReadAll()
 }
 
-// listenFirst reads the origin and executes the initial LISTENs in one round trip, to
+// initialListen reads the origin and executes the initial LISTENs in one round trip, to
 // keep reconnects short.
-func (s *session) listenFirst(ctx context.Context) error {
-	changes := s.changes()
+func (s *session) initialListen(ctx context.Context) error {
+	changes := s.diffChannels()
 	origin := s.listener.config.OriginSQL
 	if origin == "" {
 		return s.apply(ctx, changes)
@@ -124,11 +123,11 @@ func (s *session) listenFirst(ctx context.Context) error {
 	results, err := s.execute(ctx, origin+";"+changes.sql)
 	if err != nil {
 		if len(results) > 0 && results[0].Err == nil {
-			return s.listenFailed(ctx, err)
+			return s.handleListenError(ctx, err)
 		}
 		return fmt.Errorf("read the server's origin: %w", withAdvice(err))
 	}
-	row, err := onlyRow(results, 1)
+	row, err := singleRow(results, 1)
 	if err != nil {
 		return fmt.Errorf("read the server's origin: %w", err)
 	}
@@ -141,7 +140,7 @@ func (s *session) listenFirst(ctx context.Context) error {
 
 // listen applies pending LISTENs and UNLISTENs and returns the added channels.
 func (s *session) listen(ctx context.Context) ([]string, error) {
-	changes := s.changes()
+	changes := s.diffChannels()
 	return changes.added, s.apply(ctx, changes)
 }
 
@@ -152,7 +151,7 @@ type channelDiff struct {
 	sql    string // empty if there is nothing to do
 }
 
-func (s *session) changes() channelDiff {
+func (s *session) diffChannels() channelDiff {
 	c := channelDiff{wanted: s.listener.snapshotChannels()}
 	var sql strings.Builder
 	for name := range c.wanted {
@@ -179,7 +178,7 @@ func (s *session) changes() channelDiff {
 func (s *session) apply(ctx context.Context, c channelDiff) error {
 	if c.sql != "" {
 		if _, err := s.execute(ctx, c.sql); err != nil {
-			return s.listenFailed(ctx, err)
+			return s.handleListenError(ctx, err)
 		}
 	}
 	s.listened = c.wanted
@@ -188,12 +187,12 @@ func (s *session) apply(ctx context.Context, c channelDiff) error {
 
 func quote(name string) string { return pgx.Identifier{name}.Sanitize() }
 
-// listenFailed works around a bug in PostgreSQL before 15.17, 16.13, 17.9 and 18.3,
+// handleListenError works around a bug in PostgreSQL before 15.17, 16.13, 17.9 and 18.3,
 // where LISTEN reads queue entries whose commit log VACUUM has truncated. Querying the
 // queue usage advances the queue's tail, so the next attempt can succeed.
-func (s *session) listenFailed(ctx context.Context, err error) error {
+func (s *session) handleListenError(ctx context.Context, err error) error {
 	var pgErr *pgconn.PgError
-	if errors.As(err, &pgErr) && pgErr.Code == undefinedFile {
+	if errors.As(err, &pgErr) && pgErr.Code == codeUndefinedFile {
 		// Best effort: the next LISTEN shows whether it worked.
 		_, _ = s.execute(ctx, "select pg_notification_queue_usage()")
 	}
@@ -243,7 +242,7 @@ func (s *session) disconnect(err error) {
 // close stops the probe goroutine and closes the connection.
 func (s *session) close() {
 	if s.probe != nil {
-		s.dropProbe()
+		s.cancelProbe()
 	}
 	s.dialer.close(s.conn)
 }
@@ -262,7 +261,7 @@ func (s *session) serve(ctx context.Context) error {
 				return err
 			}
 		}
-		if err := s.wait(ctx); err != nil {
+		if err := s.receiveNotifications(ctx); err != nil {
 			return err
 		}
 	}
@@ -293,17 +292,18 @@ func (l *Listener) isDirty() bool {
 	return l.dirty
 }
 
-// wait dispatches notifications until the next ping is due, the set of channels
-// changes or ctx ends.
-func (s *session) wait(ctx context.Context) error {
+// receiveNotifications dispatches notifications until the next ping is due, the set of
+// channels changes or ctx ends.
+func (s *session) receiveNotifications(ctx context.Context) error {
 	ctx, cancel := context.WithDeadline(ctx, s.nextPing)
 	defer cancel()
-	if !s.listener.waitUnlessDirty(cancel) {
+	if !s.listener.trySetInterrupt(cancel) {
 		return nil
 	}
-	defer s.listener.waitEnded()
+	defer s.listener.clearInterrupt()
 	defer s.interruptReadsOn(ctx)()
-	// Steady traffic must not keep pings and changes waiting.
+	// Check ctx on every iteration, so that steady traffic cannot starve pings and
+	// channel changes.
 	for ctx.Err() == nil {
 		// Passing ctx would make pgconn set up a context watcher per notification.
 		err := s.conn.WaitForNotification(context.Background())
@@ -331,9 +331,9 @@ func (s *session) interruptReadsOn(ctx context.Context) (stop func()) {
 	}
 }
 
-// waitUnlessDirty registers interrupt unless a change is already pending. Doing both
+// trySetInterrupt registers interrupt unless a change is already pending. Doing both
 // under the lock prevents a lost wake-up.
-func (l *Listener) waitUnlessDirty(interrupt context.CancelFunc) bool {
+func (l *Listener) trySetInterrupt(interrupt context.CancelFunc) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.dirty {
@@ -343,7 +343,7 @@ func (l *Listener) waitUnlessDirty(interrupt context.CancelFunc) bool {
 	return true
 }
 
-func (l *Listener) waitEnded() {
+func (l *Listener) clearInterrupt() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.interrupt = nil
@@ -353,7 +353,7 @@ func (l *Listener) waitEnded() {
 func (s *session) deliver() {
 	for _, n := range s.received {
 		if s.probe != nil && n.Channel == s.probe.notifyChannel {
-			s.probe.received(n.Payload)
+			s.probe.recordPayload(n.Payload)
 			continue
 		}
 		for _, a := range s.listened[n.Channel] {
@@ -377,7 +377,7 @@ func (s *session) ping(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("ping: %w", withAdvice(err))
 	}
-	row, err := onlyRow(results, 3)
+	row, err := singleRow(results, 3)
 	if err != nil {
 		return fmt.Errorf("ping: %w", err)
 	}
@@ -477,15 +477,15 @@ func (d *dialer) close(conn *pgconn.PgConn) {
 
 // SQLSTATEs with a known remedy.
 const (
-	undefinedFile        = "58P01"
-	protocolViolation    = "08P01"
-	invalidAuthorization = "28000"
-	invalidPassword      = "28P01"
-	unknownDatabase      = "3D000"
-	noPrivilege          = "42501"
-	tooManyConnections   = "53300"
-	undefinedFunction    = "42883"
-	undefinedSchema      = "3F000"
+	codeUndefinedFile         = "58P01"
+	codeProtocolViolation     = "08P01"
+	codeInvalidAuthorization  = "28000"
+	codeInvalidPassword       = "28P01"
+	codeInvalidCatalogName    = "3D000"
+	codeInsufficientPrivilege = "42501"
+	codeTooManyConnections    = "53300"
+	codeUndefinedFunction     = "42883"
+	codeInvalidSchemaName     = "3F000"
 )
 
 // withAdvice appends a remedy to err, if one is known.
@@ -505,21 +505,21 @@ func adviceFor(err error) string {
 		return ""
 	}
 	switch pgErr.Code {
-	case undefinedFile:
+	case codeUndefinedFile:
 		return "known PostgreSQL bug before 15.17, 16.13, 17.9 and 18.3; retrying after notification queue cleanup"
-	case protocolViolation:
+	case codeProtocolViolation:
 		if strings.Contains(pgErr.Message, "startup parameter") {
 			return "this is a pooler; set --listen-database-url to a URL that reaches PostgreSQL directly"
 		}
-	case invalidAuthorization, invalidPassword:
+	case codeInvalidAuthorization, codeInvalidPassword:
 		return "check user and password of --listen-database-url and the server's pg_hba.conf"
-	case unknownDatabase:
+	case codeInvalidCatalogName:
 		return "check the database of --listen-database-url"
-	case noPrivilege:
+	case codeInsufficientPrivilege:
 		return "grant the role of --listen-database-url CONNECT on the database and USAGE on the schema"
-	case tooManyConnections:
+	case codeTooManyConnections:
 		return "raise max_connections or close other sessions; a replica needs one connection to listen"
-	case undefinedFunction, undefinedSchema:
+	case codeUndefinedFunction, codeInvalidSchemaName:
 		return "check that the schema has been migrated in the database of --listen-database-url"
 	}
 	return ""

@@ -122,26 +122,26 @@ func TestSession_ReconnectsOnAnyError(t *testing.T) {
 	faults := map[string]func(*wireLink){
 		"end of file":                func(k *wireLink) { _ = k.client.Close() },
 		"reset":                      func(k *wireLink) { _ = k.client.(*net.TCPConn).SetLinger(0); _ = k.client.Close() },
-		"end of file in mid-message": func(k *wireLink) { k.raw([]byte{'A', 0, 0, 1, 0, 'x', 'y'}); _ = k.client.Close() },
-		"stops in mid-message":       func(k *wireLink) { k.raw([]byte{'A', 0, 0, 1, 0, 'x', 'y'}) },
-		"garbage":                    func(k *wireLink) { k.raw([]byte("HTTP/1.1 502 Bad Gateway\r\n\r\n")) },
-		"message of impossible size": func(k *wireLink) { k.raw([]byte{'A', 0xff, 0xff, 0xff, 0xff}) },
-		"TLS alert":                  func(k *wireLink) { k.raw([]byte{21, 3, 3, 0, 2, 2, 40}); _ = k.client.Close() },
-		"admin shutdown":             func(k *wireLink) { k.write(fatal("57P01")); _ = k.client.Close() },
-		"crash shutdown":             func(k *wireLink) { k.write(fatal("57P02")); _ = k.client.Close() },
-		"cannot connect now":         func(k *wireLink) { k.write(fatal("57P03")); _ = k.client.Close() },
-		"idle session timeout":       func(k *wireLink) { k.write(fatal("57P05")); _ = k.client.Close() },
-		"too many connections":       func(k *wireLink) { k.write(fatal("53300")); _ = k.client.Close() },
+		"end of file in mid-message": func(k *wireLink) { k.writeRaw([]byte{'A', 0, 0, 1, 0, 'x', 'y'}); _ = k.client.Close() },
+		"stops in mid-message":       func(k *wireLink) { k.writeRaw([]byte{'A', 0, 0, 1, 0, 'x', 'y'}) },
+		"garbage":                    func(k *wireLink) { k.writeRaw([]byte("HTTP/1.1 502 Bad Gateway\r\n\r\n")) },
+		"message of impossible size": func(k *wireLink) { k.writeRaw([]byte{'A', 0xff, 0xff, 0xff, 0xff}) },
+		"TLS alert":                  func(k *wireLink) { k.writeRaw([]byte{21, 3, 3, 0, 2, 2, 40}); _ = k.client.Close() },
+		"admin shutdown":             func(k *wireLink) { k.write(fatalResponse("57P01")); _ = k.client.Close() },
+		"crash shutdown":             func(k *wireLink) { k.write(fatalResponse("57P02")); _ = k.client.Close() },
+		"cannot connect now":         func(k *wireLink) { k.write(fatalResponse("57P03")); _ = k.client.Close() },
+		"idle session timeout":       func(k *wireLink) { k.write(fatalResponse("57P05")); _ = k.client.Close() },
+		"too many connections":       func(k *wireLink) { k.write(fatalResponse("53300")); _ = k.client.Close() },
 		"unsolicited response": func(k *wireLink) {
 			k.write(&pgproto3.CommandComplete{CommandTag: []byte("SELECT 1")})
-			k.write(fatal("XX000"))
+			k.write(fatalResponse("XX000"))
 		},
-		"a broken notification queue": func(k *wireLink) { k.write(fatal("58P01")) },
+		"a broken notification queue": func(k *wireLink) { k.write(fatalResponse("58P01")) },
 	}
 	for name, inject := range faults {
 		before := ensure(t, l, "a")
 		l.Release("a")
-		w.each(inject)
+		w.forEachLink(inject)
 		testenv.Eventually(t, "the next session after: "+name, func() bool { return l.Current().ID > before.ID })
 		r.requireDelivery(t, l, db, "a", name)
 	}
@@ -155,36 +155,36 @@ func TestSession_RetriesAnyConnectError(t *testing.T) {
 	ensure(t, l, "a")
 	for _, code := range []string{"57P03", "53300", "28000", "28P01", "3D000", "42501", "XX000"} {
 		before := l.Current()
-		w.set(nil, func(m pgproto3.BackendMessage) pgproto3.BackendMessage {
+		w.setHooks(nil, func(m pgproto3.BackendMessage) pgproto3.BackendMessage {
 			if _, ok := m.(*pgproto3.ReadyForQuery); ok {
-				return fatal(code)
+				return fatalResponse(code)
 			}
 			return m
 		})
-		w.each(func(k *wireLink) { _ = k.client.Close() })
+		w.forEachLink(func(k *wireLink) { _ = k.client.Close() })
 		testenv.Eventually(t, "the connect error", func() bool {
 			err := l.State().Err
 			return err != nil && strings.Contains(err.Error(), code)
 		})
-		w.set(nil, nil)
+		w.setHooks(nil, nil)
 		testenv.Eventually(t, "recovery from "+code, func() bool { return l.Current().ID > before.ID })
 	}
 	require.NotEmpty(t, logs.Lines("channel reconnect a"))
 }
 
-// LISTEN fails with 58P01, the PostgreSQL bug that listenFailed works around.
+// LISTEN fails with 58P01, the PostgreSQL bug that handleListenError works around.
 func TestSession_RecoversFromQueueBug(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	w := newWireProxy(t, url)
-	var usages, listens atomic.Int64
-	w.set(func(sql string) []pgproto3.BackendMessage {
+	var usageQueries, listens atomic.Int64
+	w.setHooks(func(sql string) []pgproto3.BackendMessage {
 		switch {
 		case isListen(sql):
 			listens.Add(1)
 			return errorResponse("58P01", "could not access status of transaction 4711")
 		case strings.HasPrefix(sql, "select pg_notification_queue_usage()"):
-			usages.Add(1)
+			usageQueries.Add(1)
 		}
 		return nil
 	}, nil)
@@ -194,13 +194,13 @@ func TestSession_RecoversFromQueueBug(t *testing.T) {
 	testenv.Eventually(t, "another LISTEN", func() bool { return listens.Load() >= 2 })
 	require.Zero(t, l.Current().ID)
 	// Attempts back off, and each failure triggers the workaround.
-	u, n := usages.Load(), listens.Load()
+	u, n := usageQueries.Load(), listens.Load()
 	elapsed := time.Since(startTime)
 	require.LessOrEqual(t, n, 15+int64(elapsed/time.Second))
 	require.NotZero(t, u)
 	require.LessOrEqual(t, u, n)
 	require.NotEmpty(t, logs.Lines("could not access status of transaction 4711"))
-	w.set(nil, nil)
+	w.setHooks(nil, nil)
 	// The backoff may be longer than EnsureTimeout.
 	testenv.Eventually(t, "recovery", func() bool {
 		_, err := l.Ensure(t.Context(), "a")
@@ -219,8 +219,8 @@ func TestSession_InitialQueryErrors(t *testing.T) {
 	require.ErrorContains(t, err, "schema has been migrated")
 
 	w := newWireProxy(t, url)
-	var usages atomic.Int64
-	w.set(func(sql string) []pgproto3.BackendMessage {
+	var usageQueries atomic.Int64
+	w.setHooks(func(sql string) []pgproto3.BackendMessage {
 		switch {
 		case isListen(sql):
 			return append([]pgproto3.BackendMessage{
@@ -229,7 +229,7 @@ func TestSession_InitialQueryErrors(t *testing.T) {
 				&pgproto3.CommandComplete{CommandTag: []byte("SELECT 1")},
 			}, errorResponse("58P01", "could not access status of transaction 4711")...)
 		case strings.HasPrefix(sql, "select pg_notification_queue_usage()"):
-			usages.Add(1)
+			usageQueries.Add(1)
 		}
 		return nil
 	}, nil)
@@ -238,8 +238,8 @@ func TestSession_InitialQueryErrors(t *testing.T) {
 	require.ErrorIs(t, err, ErrNotListening)
 	require.NotContains(t, err.Error(), "origin")
 	require.Zero(t, failing.Current().ID)
-	require.NotZero(t, usages.Load())
-	w.set(nil, nil)
+	require.NotZero(t, usageQueries.Load())
+	w.setHooks(nil, nil)
 	testenv.Eventually(t, "recovery", func() bool { return failing.Current() == backlog.ListenSession{ID: 1, Origin: 5} })
 }
 
@@ -252,7 +252,7 @@ func TestSession_LaterListenFails(t *testing.T) {
 	r := attach(t, l, "a")
 	ensure(t, l, "a")
 	var failed atomic.Bool
-	w.set(func(sql string) []pgproto3.BackendMessage {
+	w.setHooks(func(sql string) []pgproto3.BackendMessage {
 		if isListen(sql) && failed.CompareAndSwap(false, true) {
 			return errorResponse("XX000", "injected error")
 		}
@@ -272,7 +272,7 @@ func TestSession_DetectsLostRegistration(t *testing.T) {
 	l, _ := startListener(t, Config{URL: w.url(url), PingInterval: 50 * time.Millisecond})
 	ensure(t, l, "a")
 	var swallowed atomic.Bool
-	w.set(func(sql string) []pgproto3.BackendMessage {
+	w.setHooks(func(sql string) []pgproto3.BackendMessage {
 		if strings.Contains(sql, `listen "b"`) && swallowed.CompareAndSwap(false, true) {
 			return []pgproto3.BackendMessage{&pgproto3.CommandComplete{CommandTag: []byte("LISTEN")}, &pgproto3.ReadyForQuery{TxStatus: 'I'}}
 		}
@@ -305,7 +305,7 @@ func TestSession_DetectsDemotion(t *testing.T) {
 	w := newWireProxy(t, url)
 	l, _ := startListener(t, Config{URL: w.url(url), PingInterval: 50 * time.Millisecond})
 	ensure(t, l, "a")
-	w.set(func(sql string) []pgproto3.BackendMessage {
+	w.setHooks(func(sql string) []pgproto3.BackendMessage {
 		if !strings.HasPrefix(sql, "select pg_is_in_recovery(), pg_notification_queue_usage()") {
 			return nil
 		}
@@ -320,7 +320,7 @@ func TestSession_DetectsDemotion(t *testing.T) {
 		s := l.State()
 		return s.Reconnects > 0 || errors.Is(s.Err, errRecovery)
 	})
-	w.set(nil, nil)
+	w.setHooks(nil, nil)
 	ensure(t, l, "a")
 }
 

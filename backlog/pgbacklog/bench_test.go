@@ -42,18 +42,18 @@ func BenchmarkPublishers(b *testing.B) {
 			s := startStore(b, url)
 			payload := make([]byte, 200)
 			var next atomic.Int64
-			plain := newPlainTable(b, url, c.callers)
+			plain := newBaselineTable(b, url, c.callers)
 			runs := []func() float64{
 				func() float64 {
-					return rate(b, c.callers, runTime, func(ctx context.Context) error {
+					return measureRate(b, c.callers, runTime, func(ctx context.Context) error {
 						_, err := backlog.Publish(ctx, s, backlog.Publication{
 							Stream: backlog.StreamName{Channel: "bench", Scope: c.scope(int(next.Add(1)))}, Payload: payload,
 						})
 						return err
 					})
 				},
-				func() float64 { return rate(b, c.callers, runTime, plain.insertAndNotify) },
-				func() float64 { return plainBatch * rate(b, 1, runTime, plain.insertMany) },
+				func() float64 { return measureRate(b, c.callers, runTime, plain.insertAndNotify) },
+				func() float64 { return baselineBatchSize * measureRate(b, 1, runTime, plain.insertMany) },
 			}
 			rates := make([][]float64, len(runs))
 			var toSingle, toRows []float64
@@ -71,15 +71,15 @@ func BenchmarkPublishers(b *testing.B) {
 			b.ReportMetric(median(rates[0]), "publishes/s")
 			b.ReportMetric(median(rates[1]), "row-and-notify/s")
 			b.ReportMetric(median(rates[2]), "rows/s")
-			b.ReportMetric(median(toSingle), "of-row-and-notify")
-			b.ReportMetric(median(toRows), "of-rows")
+			b.ReportMetric(median(toSingle), "ratio-to-row-and-notify")
+			b.ReportMetric(median(toRows), "ratio-to-rows")
 			b.ReportMetric(0, "ns/op")
 		})
 	}
 }
 
-// rate calls publish concurrently for d and returns the calls per second.
-func rate(b *testing.B, callers int, d time.Duration, publish func(ctx context.Context) error) float64 {
+// measureRate calls publish concurrently for d and returns the calls per second.
+func measureRate(b *testing.B, callers int, d time.Duration, publish func(ctx context.Context) error) float64 {
 	b.Helper()
 	var done atomic.Int64
 	var failed atomic.Pointer[error]
@@ -101,18 +101,18 @@ func rate(b *testing.B, callers int, d time.Duration, publish func(ctx context.C
 	return float64(done.Load()) / time.Since(start).Seconds()
 }
 
-// plainTable is the baseline: a copy of channel_frames written without Fanfare.
-type plainTable struct {
+// baselineTable is the baseline: a copy of channel_frames written without Fanfare.
+type baselineTable struct {
 	pool     *pgxpool.Pool
 	next     atomic.Int64
 	payload  []byte
 	payloads [][]byte
 }
 
-// plainBatch is the number of rows per insertMany transaction.
-const plainBatch = 512
+// baselineBatchSize is the number of rows per insertMany transaction.
+const baselineBatchSize = 512
 
-func newPlainTable(b *testing.B, url string, callers int) *plainTable {
+func newBaselineTable(b *testing.B, url string, callers int) *baselineTable {
 	b.Helper()
 	config, err := pgxpool.ParseConfig(url)
 	require.NoError(b, err)
@@ -123,17 +123,17 @@ func newPlainTable(b *testing.B, url string, callers int) *plainTable {
 	_, err = pool.Exec(b.Context(), `create table plain (like fanfare.channel_frames including all)`)
 	require.NoError(b, err)
 	payload := make([]byte, 200)
-	return &plainTable{pool: pool, payload: payload, payloads: slices.Repeat([][]byte{payload}, plainBatch)}
+	return &baselineTable{pool: pool, payload: payload, payloads: slices.Repeat([][]byte{payload}, baselineBatchSize)}
 }
 
 // nextKey scatters streams across the index, as random stream IDs do.
-func (p *plainTable) nextKey() (stream, sequence int64) {
+func (p *baselineTable) nextKey() (stream, sequence int64) {
 	sequence = p.next.Add(1)
 	return sequence % 1000 * 0x1e3779b97f4a7c15 & (1<<62 - 1), sequence
 }
 
 // insertAndNotify inserts one row, notifies and commits, in one round trip.
-func (p *plainTable) insertAndNotify(ctx context.Context) error {
+func (p *baselineTable) insertAndNotify(ctx context.Context) error {
 	stream, sequence := p.nextKey()
 	_, err := p.pool.Exec(ctx, `
 		with stored as (
@@ -143,9 +143,9 @@ func (p *plainTable) insertAndNotify(ctx context.Context) error {
 	return err
 }
 
-// insertMany inserts plainBatch rows in one transaction.
-func (p *plainTable) insertMany(ctx context.Context) error {
-	streams, sequences := make([]int64, plainBatch), make([]int64, plainBatch)
+// insertMany inserts baselineBatchSize rows in one transaction.
+func (p *baselineTable) insertMany(ctx context.Context) error {
+	streams, sequences := make([]int64, baselineBatchSize), make([]int64, baselineBatchSize)
 	for i := range streams {
 		streams[i], sequences[i] = p.nextKey()
 	}

@@ -13,8 +13,8 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// schemaVersion is the newest embedded migration. It is also the version of this binary
-// that is compared with settings.oldest_binary.
+// schemaVersion is the number of the newest embedded migration. This binary can use a
+// newer schema if settings.oldest_binary does not exceed schemaVersion.
 const schemaVersion = 1
 
 // minServerVersion is in the form of server_version_num.
@@ -44,7 +44,7 @@ func checkServer(ctx context.Context, q querier, logger *slog.Logger) error {
 		current_setting('server_encoding'), pg_is_in_recovery(), current_setting('transaction_read_only')::boolean`).
 		Scan(&s.version, &s.release, &s.encoding, &s.recovery, &s.readOnly)
 	if err != nil {
-		return explainConnect(err)
+		return wrapConnectError(err)
 	}
 	return s.validate(logger)
 }
@@ -67,9 +67,9 @@ func (s serverInfo) validate(logger *slog.Logger) error {
 	return nil
 }
 
-// versionError returns an error if this binary cannot use the schema. Version 0 means
+// checkSchemaVersion returns an error if this binary cannot use the schema. Version 0 means
 // that the schema is not migrated.
-func versionError(schema string, version, oldestBinary int) error {
+func checkSchemaVersion(schema string, version, oldestBinary int) error {
 	switch {
 	case version == 0:
 		return fmt.Errorf("schema %q is not migrated; run fanfare migrate%s", schema, schemaFlag(schema))
@@ -108,7 +108,7 @@ func readSettings(ctx context.Context, q querier, schema string) (schemaSettings
 		Scan(&exists, &usable, &migrated)
 	switch {
 	case err != nil:
-		return s, explainConnect(err)
+		return s, wrapConnectError(err)
 	case !exists || (usable && !migrated):
 		return s, nil
 	case !usable:
@@ -184,7 +184,7 @@ func queryNames(ctx context.Context, q querier, sql, schema string) ([]string, e
 	rows, _ := q.Query(ctx, sql, schema)
 	names, err := pgx.CollectRows(rows, pgx.RowTo[string])
 	if err != nil {
-		return nil, explainConnect(err)
+		return nil, wrapConnectError(err)
 	}
 	return names, nil
 }
@@ -199,9 +199,9 @@ func privilegeError(ctx context.Context, q querier, schema string, missing []str
 		role, strings.Join(missing, ", "), schema, s, r, s, r, s, r)
 }
 
-// explainConnect adds a remedy to a connection error. Wrapping is safe, because neither
+// wrapConnectError adds a remedy to a connection error. Wrapping is safe, because neither
 // PostgreSQL nor pgx puts the password in its errors.
-func explainConnect(err error) error {
+func wrapConnectError(err error) error {
 	user, database := "", ""
 	var connect *pgconn.ConnectError
 	if errors.As(err, &connect) {

@@ -23,8 +23,8 @@ type committerConfig struct {
 	MaxBatchBytes  int64
 	// MaxQueuedFrames and MaxQueuedBytes limit all unfinished items, including those in
 	// flight. Defaults: 10,000 frames, 64 MiB. To keep locked streams from starving the
-	// rest, one lane may use a quarter, all lanes a half, and all operations a half. An
-	// operation counts as one frame.
+	// rest, one lane may use a quarter of each limit. All lanes together may use half,
+	// as may all operations together. An operation counts as one frame.
 	MaxQueuedFrames int
 	MaxQueuedBytes  int64
 	// Lanes is the number of lane workers, each using one connection; default 8.
@@ -83,28 +83,30 @@ type committer struct {
 	runTx txFunc
 	// Schema-qualified statements.
 	publishSQL, batchFrameSQL, batchFramesSQL, closeSQL, awaitSQL, lockedStreamsSQL, setPolicySQL, prepareSQL string
-	// pinIsolation disables the fast path once the role's default isolation level has
+	// fastPathDisabled disables the fast path once the role's default isolation level has
 	// turned out not to be READ COMMITTED.
-	pinIsolation atomic.Bool
+	fastPathDisabled atomic.Bool
 	// lockTimeout is the maximum wait for one lock, as a time.Duration. prepare sets it.
 	lockTimeout atomic.Int64
-	// failing is true from a failed transaction to one that succeeds, so that an
+	// failing is set by a failed transaction and cleared by a successful one, so that an
 	// outage is logged once.
 	failing atomic.Bool
-	// operationSlots limits operations outside lanes. policySlot is separate because one
-	// open set_policy transaction blocks all policy changes.
-	operationSlots, policySlot slots
+	// operationSlots limits concurrent operations outside lanes.
+	operationSlots slots
+	// policySlot limits concurrent policy changes. It is separate from operationSlots
+	// because one open set_policy transaction blocks all policy changes.
+	policySlot slots
 
 	// mu guards the fields below and the queue state of all items. Code that holds it
 	// must neither block nor run callbacks.
-	mu sync.Mutex
-	// batchWork signals items in shared, and laneWork signals lanes in ready. Both also
-	// signal stopped.
-	batchWork, laneWork sync.Cond
-	stopped             bool
-	// Usage of all unfinished items, of those in lanes, and of operations.
-	queued, inLanes, operations usage
-	shared                      queue
+	mu         sync.Mutex
+	batchWork  sync.Cond // signaled when the shared queue has items, and on stop
+	laneWork   sync.Cond // signaled when a lane is ready, and on stop
+	stopped    bool
+	queued     usage // capacity used by all unfinished items
+	inLanes    usage // capacity used by items in lanes
+	operations usage // capacity used by operations
+	shared     queue // items of streams that have no lane
 	// inFlight holds the shared queue's current batch until its retries are requeued.
 	inFlight []*item
 	lanes    map[backlog.StreamName]*lane
@@ -174,17 +176,17 @@ func (c *committer) run(ctx context.Context) error {
 
 // stop rejects new items and fails the queued ones.
 func (c *committer) stop() {
-	var settled completions
+	var completed completions
 	c.mu.Lock()
 	c.stopped = true
-	c.failWaitingLocked(&settled, &c.shared, backlog.ErrUnavailable, true)
+	c.failWaitingLocked(&completed, &c.shared, backlog.ErrUnavailable, true)
 	for _, l := range c.lanes {
-		c.failWaitingLocked(&settled, &l.queue, backlog.ErrUnavailable, true)
+		c.failWaitingLocked(&completed, &l.queue, backlog.ErrUnavailable, true)
 	}
 	c.batchWork.Broadcast()
 	c.laneWork.Broadcast()
 	c.mu.Unlock()
-	settled.deliver()
+	completed.deliver()
 }
 
 // submit queues one publication; see backlog.Store.
@@ -196,8 +198,8 @@ func (c *committer) submit(ctx context.Context, p backlog.Publication, done func
 	it := newItem(p, done)
 	it.deadline, _ = ctx.Deadline()
 	if ctx.Done() != nil {
-		// withdraw may run before the item is queued; see itemNew.
-		it.ctxErr, it.stop = ctx.Err, context.AfterFunc(ctx, func() { c.withdraw(it, ctx.Err()) })
+		// cancelItem may run before the item is queued; see itemNew.
+		it.ctxErr, it.stopAfterFunc = ctx.Err, context.AfterFunc(ctx, func() { c.cancelItem(it, ctx.Err()) })
 	}
 	c.mu.Lock()
 	err := c.enqueueLocked(it)
@@ -213,7 +215,7 @@ func (c *committer) enqueueLocked(it *item) error {
 	l := c.lanes[it.publication.Stream]
 	switch {
 	case it.state == itemDone:
-		return it.err // withdrawn before it was queued
+		return it.err // canceled before it was queued
 	case c.stopped:
 		it.state = itemDone
 		return backlog.ErrUnavailable
@@ -224,7 +226,7 @@ func (c *committer) enqueueLocked(it *item) error {
 	it.state = itemWaiting
 	c.queued.add(it)
 	if l != nil {
-		c.joinLaneLocked(it, l)
+		c.appendToLaneLocked(it, l)
 		return nil
 	}
 	c.shared.waiting.pushBack(it)
@@ -245,26 +247,26 @@ func (c *committer) hasLaneCapacityLocked(it *item, l *lane) bool {
 	return l.usage.fits(it, frames/4, bytes/4) && c.inLanes.fits(it, frames/2, bytes/2)
 }
 
-// withdraw is called when a caller's context has ended.
-func (c *committer) withdraw(it *item, cause error) {
-	var settled completions
+// cancelItem completes an item whose caller's context has ended.
+func (c *committer) cancelItem(it *item, cause error) {
+	var completed completions
 	c.mu.Lock()
 	switch it.state {
 	case itemNew: // submit reports the error
 		it.state, it.err = itemDone, cause
 	case itemWaiting:
 		it.list.remove(it)
-		c.completeLocked(&settled, it, backlog.Outcome{}, it.errOrUnknown(cause))
+		c.completeLocked(&completed, it, backlog.Outcome{}, it.errOrUnknown(cause))
 	case itemInFlight: // its capacity is released when the transaction ends
 		it.state, it.err = itemDone, backlog.ErrOutcomeUnknown
-		settled = append(settled, it)
+		completed = append(completed, it)
 	}
 	c.mu.Unlock()
-	settled.deliver()
+	completed.deliver()
 }
 
 // completeLocked releases an unlinked item's capacity and records its result.
-func (c *committer) completeLocked(settled *completions, it *item, outcome backlog.Outcome, err error) {
+func (c *committer) completeLocked(completed *completions, it *item, outcome backlog.Outcome, err error) {
 	c.queued.remove(it)
 	if it.op != nil {
 		c.operations.remove(it)
@@ -277,17 +279,17 @@ func (c *committer) completeLocked(settled *completions, it *item, outcome backl
 		return // canceled while in flight
 	}
 	it.state, it.outcome, it.err = itemDone, outcome, err
-	*settled = append(*settled, it)
+	*completed = append(*completed, it)
 }
 
 // failWaitingLocked fails the items in q with err. Items with an unknown outcome stay
-// queued unless all is true.
-func (c *committer) failWaitingLocked(settled *completions, q *queue, err error, all bool) {
+// queued unless includeUnresolved is true.
+func (c *committer) failWaitingLocked(completed *completions, q *queue, err error, includeUnresolved bool) {
 	for it := q.waiting.front; it != nil; {
 		next := it.next
-		if all || !it.unresolved {
+		if includeUnresolved || !it.unresolved {
 			q.waiting.remove(it)
-			c.completeLocked(settled, it, backlog.Outcome{}, it.errOrUnknown(err))
+			c.completeLocked(completed, it, backlog.Outcome{}, it.errOrUnknown(err))
 		}
 		it = next
 	}
@@ -331,37 +333,37 @@ func (c *committer) commitBatch(ctx context.Context) time.Duration {
 	outcome, err := classifyTxError(err)
 	c.logOutcome(outcome, len(batch), err)
 
-	var settled completions
+	var completed completions
 	c.mu.Lock()
-	retry := c.settleLocked(&settled, &c.shared, batch, results, outcome, err)
+	retry := c.applyResultsLocked(&completed, &c.shared, batch, results, outcome, err)
 	c.requeueLocked(&c.shared, retry)
 	wait := c.shared.backoff(time.Since(start))
 	c.mu.Unlock()
 	// Deliver results before a lane can commit later items, so that each stream's
 	// callbacks run in order.
-	settled.deliver()
+	completed.deliver()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if outcome != txCommitted && outcome != txUnknown {
 		retry = nil // retried in the shared queue
 	}
-	c.openLanesLocked(retry)
+	c.finishBatchLocked(retry)
 	return wait
 }
 
-// dequeueBatch returns the next batch and its lock timeout. The schema and NOTIFY locks
-// that it needs are normally brief, and one short deadline should not abort the entire
-// batch, so deadlines limit the wait only after a failure.
+// dequeueBatch returns the next batch and its lock timeout. Callers' deadlines shorten
+// that timeout only after a failure: the schema and NOTIFY locks are normally held
+// briefly, and one short deadline should not abort the entire batch.
 func (c *committer) dequeueBatch() ([]*item, time.Duration) {
 	c.mu.Lock()
 	if c.shared.failures > 0 {
 		c.mu.Unlock()
 		return c.dequeueWithDeadlines(&c.shared)
 	}
-	var settled completions
-	batch := c.dequeueLocked(&settled, &c.shared)
+	var completed completions
+	batch := c.dequeueLocked(&completed, &c.shared)
 	c.mu.Unlock()
-	settled.deliver()
+	completed.deliver()
 	return batch, 0
 }
 

@@ -22,54 +22,55 @@ type modelDatabase struct {
 	t      *testing.T
 	random *rand.Rand
 
-	mu     sync.Mutex // guards the rest
+	mu     sync.Mutex // guards the fields below
 	stored map[string][]string
 	keys   map[string]backlog.Position
-	// inFlight counts the transactions of a stream.
+	// inFlight counts each stream's running transactions.
 	inFlight map[string]int
 }
 
 func (m *modelDatabase) runTx(_ context.Context, mode string, dequeue func() ([]*item, time.Duration)) ([]result, error) {
-	if m.chance(30) {
+	if m.oneIn(30) {
 		return nil, &notSentError{errConnLost}
 	}
 	items, _ := dequeue()
 	if len(items) == 0 {
 		return nil, nil
 	}
-	m.enter(items, 1)
-	defer m.enter(items, -1)
-	time.Sleep(time.Duration(m.number(20)) * time.Millisecond)
+	m.addInFlight(items, 1)
+	defer m.addInFlight(items, -1)
+	time.Sleep(time.Duration(m.randomInt(20)) * time.Millisecond)
 	switch {
-	case m.chance(20):
-		return nil, errLock
-	case m.chance(30):
+	case m.oneIn(20):
+		return nil, errLockTimeout
+	case m.oneIn(30):
 		return nil, errConnLost
-	case m.chance(40):
-		return nil, errDisk
+	case m.oneIn(40):
+		return nil, errDiskFull
 	}
 	for _, it := range items {
 		if string(it.publication.Payload) == "poison" {
-			return nil, errData
+			return nil, errInvalidData
 		}
 	}
 	results := m.store(mode, items)
-	if m.chance(30) {
+	if m.oneIn(30) {
 		return nil, errConnLost
 	}
 	return results, nil
 }
 
-func (m *modelDatabase) number(n int) int {
+func (m *modelDatabase) randomInt(n int) int {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.random.IntN(n)
 }
 
-func (m *modelDatabase) chance(oneOf int) bool { return m.number(oneOf) == 0 }
+func (m *modelDatabase) oneIn(n int) bool { return m.randomInt(n) == 0 }
 
-// enter checks that a stream has one transaction in flight at a time.
-func (m *modelDatabase) enter(items []*item, n int) {
+// addInFlight adds n to the transaction count of the items' streams and checks that no
+// count exceeds one.
+func (m *modelDatabase) addInFlight(items []*item, n int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	scopes := make(map[string]bool)
@@ -135,12 +136,12 @@ func submitOperation(ctx context.Context, c *committer, p backlog.Publication, d
 		done(backlog.Outcome{}, err)
 		return
 	}
-	it.stop = context.AfterFunc(ctx, func() { c.withdraw(it, ctx.Err()) })
+	it.stopAfterFunc = context.AfterFunc(ctx, func() { c.cancelItem(it, ctx.Err()) })
 	c.mu.Lock()
 	err := c.enqueueOperationLocked(it, p.Stream)
 	c.mu.Unlock()
 	if err != nil {
-		it.stop()
+		it.stopAfterFunc()
 		done(backlog.Outcome{}, err)
 	}
 }
@@ -150,7 +151,7 @@ func runModel(t *testing.T, seed uint64) {
 		t: t, random: rand.New(rand.NewPCG(seed, 1)),
 		stored: make(map[string][]string), keys: make(map[string]backlog.Position), inFlight: make(map[string]int),
 	}
-	c, _ := startFake(t, committerConfig{MaxBatchFrames: 8, Lanes: 3, MaxQueuedFrames: 200})
+	c, _ := startFakeCommitter(t, committerConfig{MaxBatchFrames: 8, Lanes: 3, MaxQueuedFrames: 200})
 	c.runTx = m.runTx
 
 	const publications = 500
@@ -159,23 +160,23 @@ func runModel(t *testing.T, seed uint64) {
 	order := make(map[string][]string)
 	for i := range publications {
 		p := backlog.Publication{
-			Stream:  backlog.StreamName{Channel: "c", Scope: fmt.Sprint("s", m.number(6))},
+			Stream:  backlog.StreamName{Channel: "c", Scope: fmt.Sprint("s", m.randomInt(6))},
 			Payload: fmt.Appendf(nil, "%04d", i),
 		}
 		payload := string(p.Payload)
 		switch {
-		case m.chance(60):
+		case m.oneIn(60):
 			p.Payload = []byte("poison")
-		case m.chance(2):
+		case m.oneIn(2):
 			p.IdempotencyKey = payload
 		}
 		ctx, cancel := context.Background(), context.CancelFunc(func() {})
-		if m.chance(4) {
-			ctx, cancel = context.WithTimeout(ctx, time.Duration(m.number(100))*time.Millisecond)
+		if m.oneIn(4) {
+			ctx, cancel = context.WithTimeout(ctx, time.Duration(m.randomInt(100))*time.Millisecond)
 		}
 		order[p.Stream.Scope] = append(order[p.Stream.Scope], payload)
 		send := c.submit
-		isOperation := m.chance(8)
+		isOperation := m.oneIn(8)
 		if isOperation {
 			send = func(ctx context.Context, p backlog.Publication, done func(backlog.Outcome, error)) {
 				submitOperation(ctx, c, p, done)
@@ -185,12 +186,12 @@ func runModel(t *testing.T, seed uint64) {
 			cancel()
 			mu.Lock()
 			defer mu.Unlock()
-			_, twice := outcomes[payload]
-			assert.False(t, twice)
+			_, duplicate := outcomes[payload]
+			assert.False(t, duplicate)
 			outcomes[payload] = modelOutcome{o, err, isOperation}
 		})
-		if m.chance(3) {
-			time.Sleep(time.Duration(m.number(10)) * time.Millisecond)
+		if m.oneIn(3) {
+			time.Sleep(time.Duration(m.randomInt(10)) * time.Millisecond)
 		}
 	}
 	time.Sleep(2 * time.Minute) // longer than any retry
@@ -206,23 +207,23 @@ func runModel(t *testing.T, seed uint64) {
 }
 
 func checkModelStream(t *testing.T, scope string, submitted, stored []string, outcomes map[string]modelOutcome) {
-	at := make(map[string]uint64)
+	sequenceOf := make(map[string]uint64)
 	last := ""
 	for i, payload := range stored {
-		_, twice := at[payload]
-		assert.False(t, twice, payload)
-		at[payload] = uint64(i + 1)
+		_, duplicate := sequenceOf[payload]
+		assert.False(t, duplicate, payload)
+		sequenceOf[payload] = uint64(i + 1)
 		assert.GreaterOrEqual(t, payload, last)
 		last = payload
 	}
 	for _, payload := range submitted {
 		o := outcomes[payload]
 		switch {
-		case o.err == nil && o.isOperation && at[payload] == 0:
+		case o.err == nil && o.isOperation && sequenceOf[payload] == 0:
 			t.Errorf("%s: %s succeeded but is not stored", scope, payload)
-		case o.err == nil && !o.isOperation && o.outcome.Position.Sequence != at[payload]:
-			t.Errorf("%s: %s was reported at %d but is stored at %d", scope, payload, o.outcome.Position.Sequence, at[payload])
-		case o.err != nil && !errors.Is(o.err, backlog.ErrOutcomeUnknown) && at[payload] != 0:
+		case o.err == nil && !o.isOperation && o.outcome.Position.Sequence != sequenceOf[payload]:
+			t.Errorf("%s: %s was reported at %d but is stored at %d", scope, payload, o.outcome.Position.Sequence, sequenceOf[payload])
+		case o.err != nil && !errors.Is(o.err, backlog.ErrOutcomeUnknown) && sequenceOf[payload] != 0:
 			t.Errorf("%s: %s is stored although it ended with %v", scope, payload, o.err)
 		}
 	}

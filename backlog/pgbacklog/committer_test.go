@@ -19,7 +19,7 @@ import (
 
 func TestCommitter_GroupsWaitingFrames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{})
+		c, f := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "a1")
 		first := f.next().expect(t, "batch: a1")
@@ -27,7 +27,7 @@ func TestCommitter_GroupsWaitingFrames(t *testing.T) {
 		f.requireIdle() // one batch at a time
 		first.commit()
 		p.expect(nil, "a1")
-		p.waiting("a2", "b1", "a3")
+		p.expectPending("a2", "b1", "a3")
 		f.next().expect(t, "batch: a2 b1 a3").commit()
 		p.expect(nil, "a2", "b1", "a3")
 		f.requireIdle()
@@ -36,19 +36,19 @@ func TestCommitter_GroupsWaitingFrames(t *testing.T) {
 
 func TestCommitter_BatchLimits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{MaxBatchFrames: 3, MaxBatchBytes: 100})
+		c, f := startFakeCommitter(t, committerConfig{MaxBatchFrames: 3, MaxBatchBytes: 100})
 		p := newCaller(t, c)
 		large := "a1" + strings.Repeat("x", 200)
 		p.publish(t.Context(), "b1")
 		f.next().commit()
 		p.publish(t.Context(), "b2")
 		blocker := f.next()
-		p.publish(t.Context(), names("a", 2, 8)...)
+		p.publish(t.Context(), numberedNames("a", 2, 8)...)
 		p.publish(t.Context(), large, "a9")
 		blocker.commit()
 		f.next().expect(t, "batch: a2 a3 a4").commit()
 		f.next().expect(t, "batch: a5 a6 a7").commit()
-		f.next().expect(t, "batch: a8").commit() // the next one would exceed the bytes
+		f.next().expect(t, "batch: a8").commit() // adding the large frame would exceed MaxBatchBytes
 		f.next().expect(t, "batch: "+large).commit()
 		f.next().expect(t, "batch: a9").commit()
 	})
@@ -56,7 +56,7 @@ func TestCommitter_BatchLimits(t *testing.T) {
 
 func TestCommitter_QueueLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{MaxQueuedFrames: 3})
+		c, f := startFakeCommitter(t, committerConfig{MaxQueuedFrames: 3})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "a1")
 		tx := f.next()
@@ -72,21 +72,21 @@ func TestCommitter_QueueLimit(t *testing.T) {
 
 func TestCommitter_QueueByteLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{MaxQueuedBytes: 100})
+		c, f := startFakeCommitter(t, committerConfig{MaxQueuedBytes: 100})
 		p := newCaller(t, c)
-		alone := "a1" + strings.Repeat("x", 200)
-		p.publish(t.Context(), alone) // an oversized item fits into an empty queue
+		oversized := "a1" + strings.Repeat("x", 200)
+		p.publish(t.Context(), oversized) // an oversized item fits into an empty queue
 		tx := f.next()
 		p.publish(t.Context(), "a2")
 		p.expect(backlog.ErrPublishQueueFull, "a2")
 		tx.commit()
-		p.expect(nil, alone)
+		p.expect(nil, oversized)
 	})
 }
 
 func TestCommitter_CancelWhileQueued(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{})
+		c, f := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "a1")
 		tx := f.next()
@@ -105,7 +105,7 @@ func TestCommitter_CancelWhileQueued(t *testing.T) {
 
 func TestCommitter_CancelInFlight(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{})
+		c, f := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
@@ -115,7 +115,7 @@ func TestCommitter_CancelInFlight(t *testing.T) {
 		time.Sleep(time.Second)
 		p.expect(backlog.ErrOutcomeUnknown, "a1")
 		require.Equal(t, 2, c.queued.frames, "the canceled item still counts while in flight")
-		tx.fail(errLock) // not retried, because its caller has canceled
+		tx.fail(errLockTimeout) // not retried, because its caller has canceled
 		f.next().expect(t, "batch: b1").commit()
 		p.expect(nil, "b1")
 	})
@@ -123,17 +123,17 @@ func TestCommitter_CancelInFlight(t *testing.T) {
 
 func TestCommitter_RetriesLockTimeoutAtCommit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{})
+		c, f := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		p.publish(ctx, "a1")
 		tx := f.next().expect(t, "batch: a1")
 		p.publish(ctx, "a2")
-		tx.fail(&commitError{errLock})
+		tx.fail(&commitError{errLockTimeout})
 		p.publish(ctx, "a3")
 		time.Sleep(maxBackoff)
-		f.next().expect(t, "batch: a1 a2 a3").fail(&commitError{errLock})
+		f.next().expect(t, "batch: a1 a2 a3").fail(&commitError{errLockTimeout})
 		time.Sleep(maxBackoff)
 		f.next().expect(t, "batch: a1 a2 a3").commit()
 		p.expect(nil, "a1", "a2", "a3")
@@ -144,13 +144,13 @@ func TestCommitter_RetriesLockTimeoutAtCommit(t *testing.T) {
 func TestCommitter_IsolatesRejectedFrame(t *testing.T) {
 	for _, position := range []int{1, 77, 300, 512} {
 		synctest.Test(t, func(t *testing.T) {
-			c, f := startFake(t, committerConfig{})
+			c, f := startFakeCommitter(t, committerConfig{})
 			p := newCaller(t, c)
 			p.publish(t.Context(), "a1")
 			blocker := f.next()
-			p.publish(t.Context(), names("b", 1, 512)...)
+			p.publish(t.Context(), numberedNames("b", 1, 512)...)
 			blocker.commit()
-			culprit := names("b", position, position)[0]
+			culprit := numberedNames("b", position, position)[0]
 			transactions := 0
 			for range 100 {
 				if p.completed() == 513 {
@@ -159,7 +159,7 @@ func TestCommitter_IsolatesRejectedFrame(t *testing.T) {
 				transactions++
 				tx := f.next()
 				if strings.Contains(tx.String()+" ", " "+culprit+" ") {
-					tx.fail(errData)
+					tx.fail(errInvalidData)
 				} else {
 					tx.commit()
 				}
@@ -177,7 +177,7 @@ func TestCommitter_IsolatesRejectedFrame(t *testing.T) {
 
 func TestCommitter_NoConnectionFailsQueue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{})
+		c, f := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "a1")
 		tx := f.next()
@@ -196,12 +196,12 @@ func TestCommitter_NoConnectionFailsQueue(t *testing.T) {
 
 func TestCommitter_RollbackFailsBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{})
+		c, f := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "a1")
 		tx := f.next()
 		p.publish(t.Context(), "a2")
-		tx.fail(errDisk)
+		tx.fail(errDiskFull)
 		p.expect(backlog.ErrDiskFull, "a1")
 		time.Sleep(maxBackoff)
 		f.next().expect(t, "batch: a2").fail(&commitError{serverError("ERROR", "54000")})
@@ -211,7 +211,7 @@ func TestCommitter_RollbackFailsBatch(t *testing.T) {
 
 func TestCommitter_Stop(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{})
+		c, f := startFakeCommitter(t, committerConfig{})
 		c2 := newCommitter(nil, committerConfig{}, c.logger)
 		c2.runTx = f.runTx
 		ctx, cancel := context.WithCancel(t.Context())
@@ -236,7 +236,7 @@ func TestCommitter_Stop(t *testing.T) {
 		p.expect(backlog.ErrUnavailable, "a3")
 		second.expect(t, "batch: b1").commit()
 		p.expect(nil, "b1")
-		lane.fail(errLock)
+		lane.fail(errLockTimeout)
 		p.expect(backlog.ErrUnavailable, "a1")
 		<-done
 	})
@@ -248,7 +248,7 @@ type fakeTransactions struct {
 	// dialError, if set, simulates a connection failure.
 	dialError error
 	calls     chan *fakeTransaction
-	// done is closed when the test ends, so that a failed one does not hang.
+	// done is closed when the test ends, so that a failed test does not hang.
 	done chan struct{}
 }
 
@@ -257,20 +257,20 @@ type fakeTransaction struct {
 	mode        string
 	items       []*item
 	lockTimeout time.Duration
-	end         chan fakeEnd
+	result      chan fakeTxResult
 }
 
-type fakeEnd struct {
+type fakeTxResult struct {
 	results []result
 	err     error
 }
 
-// startFake runs a committer on fake transactions until the test ends. It must
+// startFakeCommitter runs a committer on fake transactions until the test ends. It must
 // be called in a synctest bubble.
-func startFake(t *testing.T, cfg committerConfig) (*committer, *fakeTransactions) {
+func startFakeCommitter(t *testing.T, cfg committerConfig) (*committer, *fakeTransactions) {
 	t.Helper()
 	f := &fakeTransactions{t: t, calls: make(chan *fakeTransaction, 100), done: make(chan struct{})}
-	c := newCommitter(nil, cfg, discard)
+	c := newCommitter(nil, cfg, discardLogger)
 	c.runTx = f.runTx
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan struct{})
@@ -298,10 +298,10 @@ func (f *fakeTransactions) runTx(_ context.Context, mode string, dequeue func() 
 	if len(items) == 0 {
 		return nil, nil
 	}
-	tx := &fakeTransaction{mode, items, lockTimeout, make(chan fakeEnd)}
+	tx := &fakeTransaction{mode, items, lockTimeout, make(chan fakeTxResult)}
 	f.calls <- tx
 	select {
-	case end := <-tx.end:
+	case end := <-tx.result:
 		return end.results, end.err
 	case <-f.done:
 		return nil, &notSentError{errors.New("the test is over")}
@@ -358,21 +358,21 @@ func (tx *fakeTransaction) commit(busy ...string) {
 			}
 		}
 	}
-	tx.end <- fakeEnd{results, nil}
+	tx.result <- fakeTxResult{results, nil}
 	synctest.Wait()
 }
 
 func (tx *fakeTransaction) fail(err error) {
-	tx.end <- fakeEnd{nil, err}
+	tx.result <- fakeTxResult{nil, err}
 	synctest.Wait()
 }
 
 // Transaction errors in the form that pgx returns them.
 var (
-	errConnLost = errors.New("unexpected EOF")
-	errLock     = serverError("ERROR", "55P03")
-	errData     = serverError("ERROR", "22021")
-	errDisk     = serverError("ERROR", "53100")
+	errConnLost    = errors.New("unexpected EOF")
+	errLockTimeout = serverError("ERROR", "55P03")
+	errInvalidData = serverError("ERROR", "22021")
+	errDiskFull    = serverError("ERROR", "53100")
 )
 
 func serverError(severity, code string) error {
@@ -406,29 +406,27 @@ func (p *caller) publish(ctx context.Context, payloads ...string) {
 		p.c.submit(ctx, publication, func(_ backlog.Outcome, err error) {
 			p.mu.Lock()
 			defer p.mu.Unlock()
-			_, twice := p.outcomes[payload]
-			assert.False(p.t, twice, payload)
+			_, duplicate := p.outcomes[payload]
+			assert.False(p.t, duplicate, payload)
 			p.outcomes[payload] = err
 		})
 	}
 }
 
-// expect checks the outcomes of payloads: want is tested with errors.Is.
+// expect checks that each payload has completed with an error that matches want.
 func (p *caller) expect(want error, payloads ...string) {
 	p.t.Helper()
 	synctest.Wait()
 	for _, payload := range payloads {
 		completed, err := p.outcome(payload)
-		if !completed {
-			p.t.Errorf("%s has no outcome, want %v", payload, want)
-		} else if !errors.Is(err, want) {
-			p.t.Errorf("%s ended with %v, want %v", payload, err, want)
+		if assert.True(p.t, completed, "%s has not completed", payload) {
+			assert.ErrorIs(p.t, err, want, payload)
 		}
 	}
 }
 
-// waiting checks that payloads have no outcome yet.
-func (p *caller) waiting(payloads ...string) {
+// expectPending checks that payloads have no outcome yet.
+func (p *caller) expectPending(payloads ...string) {
 	p.t.Helper()
 	synctest.Wait()
 	for _, payload := range payloads {
@@ -451,8 +449,8 @@ func (p *caller) completed() int {
 	return len(p.outcomes)
 }
 
-// names returns prefix followed by the numbers from first to last.
-func names(prefix string, first, last int) []string {
+// numberedNames returns prefix followed by the numbers from first to last.
+func numberedNames(prefix string, first, last int) []string {
 	var s []string
 	for i := first; i <= last; i++ {
 		s = append(s, fmt.Sprint(prefix, i))

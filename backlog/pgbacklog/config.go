@@ -54,20 +54,23 @@ type Config struct {
 	// backlog.DefaultMaxFrameBytes in a new schema.
 	MaxFrameBytes int
 
-	// MaxQueuedFrames and MaxQueuedBytes limit unfinished writes; further ones fail with
-	// backlog.ErrPublishQueueFull. An atomic batch or a close counts as one frame.
-	// Defaults: 10,000 frames, 64 MiB.
+	// MaxQueuedFrames and MaxQueuedBytes limit unfinished writes. Writes beyond either
+	// limit fail with backlog.ErrPublishQueueFull. An atomic batch or a close counts as
+	// one frame. Defaults: 10,000 frames, 64 MiB.
 	MaxQueuedFrames int
 	MaxQueuedBytes  int64
 
 	// Lanes limits the connections that wait for streams locked by other transactions;
-	// default 8. BatchConns limits concurrent atomic batches and closes on unlocked
-	// streams; default 4.
-	Lanes, BatchConns int
-	// LoadConns is the pool size for Load and other metadata reads; default 2. PageConns
-	// is the pool size for ReadPage; default 4. The pools are separate so that long
-	// replays delay neither live delivery nor publishing.
-	LoadConns, PageConns int
+	// default 8.
+	Lanes int
+	// BatchConns limits concurrent atomic batches and closes on unlocked streams;
+	// default 4.
+	BatchConns int
+	// LoadConns is the pool size for Load and other metadata reads; default 2.
+	LoadConns int
+	// PageConns is the pool size for ReadPage; default 4. The pool is separate so that
+	// long replays delay neither live delivery nor publishing.
+	PageConns int
 
 	// ConnectTimeout bounds one attempt to connect when the URL has no
 	// connect_timeout; default 5 s.
@@ -174,8 +177,8 @@ func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 // UTF-8, which the server would otherwise misinterpret.
 func pinEncoding(config *pgx.ConnConfig) { config.RuntimeParams["client_encoding"] = "UTF8" }
 
-// committer is the committer's part of the configuration.
-func (c Config) committer() committerConfig {
+// committerConfig returns the committer's part of the configuration.
+func (c Config) committerConfig() committerConfig {
 	return committerConfig{
 		Schema:          c.Schema,
 		MaxQueuedFrames: c.MaxQueuedFrames,
@@ -186,7 +189,8 @@ func (c Config) committer() committerConfig {
 	}
 }
 
-// applicationName may exceed 63 bytes, in which case the server truncates it.
+// applicationName returns a connection's application_name. The server truncates it to 63
+// bytes.
 func applicationName(purpose, instance string) string {
 	if instance == "" {
 		return "fanfare-" + purpose

@@ -28,8 +28,8 @@ func (c Config) publishConns() int {
 	return 1 + c.Lanes + c.BatchConns + policyConns + sharedPublishConns
 }
 
-// connections returns the maximum number of connections per replica.
-func (c Config) connections() int {
+// maxConnections returns the maximum number of connections per replica.
+func (c Config) maxConnections() int {
 	return c.publishConns() + c.LoadConns + c.PageConns + listenerConns
 }
 
@@ -39,11 +39,13 @@ type connectionLimit struct {
 	setting string
 }
 
-// connectionLimits holds the limits for the current role. role and database are -1 if
-// unset, and do not apply to superusers.
+// connectionLimits holds the limits for the current role.
 type connectionLimits struct {
-	max, reserved, role, database int
-	superuser                     bool
+	max       int  // max_connections
+	reserved  int  // connections reserved for privileged roles
+	role      int  // the role's CONNECTION LIMIT, or -1
+	database  int  // the database's CONNECTION LIMIT, or -1
+	superuser bool // superusers are exempt from CONNECTION LIMIT
 }
 
 // reserved_connections exists since PostgreSQL 16.
@@ -53,15 +55,15 @@ select current_setting('max_connections')::int,
        r.rolconnlimit, d.datconnlimit, r.rolsuper
   from pg_roles r, pg_database d where r.rolname = current_user and d.datname = current_database()`
 
-// checkBudget warns at startup about a connection shortage that would otherwise appear
-// only under load.
-func checkBudget(ctx context.Context, q querier, cfg Config, logger *slog.Logger) error {
+// checkConnectionLimits warns at startup about a connection shortage that would
+// otherwise appear only under load.
+func checkConnectionLimits(ctx context.Context, q querier, cfg Config, logger *slog.Logger) error {
 	var l connectionLimits
 	if err := q.QueryRow(ctx, connectionLimitsSQL).Scan(&l.max, &l.reserved, &l.role, &l.database, &l.superuser); err != nil {
-		return explainConnect(err)
+		return wrapConnectError(err)
 	}
 	limit := l.lowest()
-	perReplica := cfg.connections()
+	perReplica := cfg.maxConnections()
 	if needed := cfg.Replicas * perReplica; needed > limit.allowed {
 		logger.Warn("replicas may need more connections than the server allows; raise "+limit.setting+", or run fewer replicas",
 			"replicas", cfg.Replicas, "connections_per_replica", perReplica, "needed", needed, "allowed", limit.allowed, "limit", limit.setting)
@@ -105,13 +107,14 @@ select m.allowed, m.allowed - (select coalesce(sum(numbackends), 0) from pg_stat
   from (select current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
                - coalesce(current_setting('reserved_connections', true), '0')::int) m(allowed)`
 
-// Admit calls open, which should open a store and a listener, only if that leaves at
-// least 10% of the server's connections free, and no fewer than five. Otherwise it
-// returns backlog.ErrUnavailable.
+// Admit calls the open function, which should open a store and a listener, if the server
+// has enough free connections. At least 10% of its connections, and no fewer than five,
+// must remain free afterwards. Otherwise Admit returns backlog.ErrUnavailable.
 //
 // Use it when many processes may connect at once, as during client failover, and could
 // exhaust the connections that applications need. Concurrent callers are admitted one at
-// a time so that each count is accurate, but wait at most 3 s for each other.
+// a time so that each sees an accurate count. A caller waits at most 3 s for its turn
+// and then proceeds anyway.
 func Admit(ctx context.Context, cfg Config, open func(context.Context) error) error {
 	cfg = cfg.withDefaults()
 	pool, err := cfg.poolConfig("admit", 1)
@@ -120,12 +123,12 @@ func Admit(ctx context.Context, cfg Config, open func(context.Context) error) er
 	}
 	conn, err := pgx.ConnectConfig(ctx, pool.ConnConfig)
 	if err != nil {
-		return explainConnect(err)
+		return wrapConnectError(err)
 	}
 	defer conn.Close(context.WithoutCancel(ctx))
 	tx, err := conn.Begin(ctx)
 	if err != nil {
-		return explainConnect(err)
+		return wrapConnectError(err)
 	}
 	defer func() { _ = tx.Rollback(context.WithoutCancel(ctx)) }()
 	if err := awaitAdmission(ctx, tx, cfg.Schema); err != nil {

@@ -17,14 +17,15 @@ func TestConfig_ConnectionsMatchesPools(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	pools := s.publishPool.Config().MaxConns + s.loadPool.Config().MaxConns + s.pagePool.Config().MaxConns
-	n := s.cfg.connections()
+	n := s.cfg.maxConnections()
 	require.Equal(t, int(pools)+listenerConns, n)
 	require.Equal(t, 23, n)
 }
 
 func TestOpen_WarnsAboutConnectionLimits(t *testing.T) {
 	t.Parallel()
-	// 57 usable connections are enough for two replicas of 23, but not for three.
+	// 57 usable connections are enough for two replicas with 23 connections each, but
+	// not for three.
 	server := pgtest.Start(t, "max_connections=60", "superuser_reserved_connections=3")
 	u := server.URL("postgres")
 	migrate(t, u, "")

@@ -34,8 +34,8 @@ func listen(t *testing.T, s *Store, url string) *pgx.Conn {
 	return conn
 }
 
-// announced reads n announcements and validates their envelopes.
-func announced(t *testing.T, conn *pgx.Conn, n int) []backlog.Announcement {
+// readAnnouncements reads n announcements and validates their envelopes.
+func readAnnouncements(t *testing.T, conn *pgx.Conn, n int) []backlog.Announcement {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
@@ -132,7 +132,7 @@ func TestEphemeral_Announcement(t *testing.T) {
 	_, err := s.CloseStream(t.Context(), full.Stream, nil)
 	require.NoError(t, err)
 	mustPublish(t, s, reopened)
-	all := announced(t, conn, 5)
+	all := readAnnouncements(t, conn, 5)
 	firstEpoch, secondEpoch := all[0].StreamEpoch, all[4].StreamEpoch
 	require.NotEqual(t, secondEpoch, firstEpoch)
 	require.Equal(t, query[uint64](t, url, "select epoch from fanfare.streams"), secondEpoch)
@@ -177,7 +177,7 @@ func TestEphemeral_KeepsHeadOrigin(t *testing.T) {
 	require.NoError(t, err)
 	execute(t, url, `update fanfare.streams set head_origin = 5`)
 	mustPublish(t, s, ephemeral(publication("s", "z")))
-	all, o := announced(t, conn, 5), serverOrigin(t, url)
+	all, o := readAnnouncements(t, conn, 5), serverOrigin(t, url)
 	for i, want := range []backlog.Position{{Epoch: o, Sequence: 1}, {Epoch: 5, Sequence: 1}, {Epoch: o, Sequence: 2}, {Epoch: o, Sequence: 2}, {Epoch: 5, Sequence: 2}} {
 		want.Epoch ^= all[i].StreamEpoch
 		require.Equal(t, want, all[i].Frame.Position, "i=%v", i)
@@ -218,7 +218,7 @@ func TestEphemeral_SplitsLargeFrames(t *testing.T) {
 	require.NoError(t, err)
 	add(ephemeral(publication("largest", "")), s.MaxFrameBytes())
 	mustPublish(t, s, batch[len(batch)-1])
-	for i, a := range announced(t, conn, len(batch)) {
+	for i, a := range readAnnouncements(t, conn, len(batch)) {
 		want := batch[i]
 		require.Equal(t, want.Stream, a.Stream, "i=%v", i)
 		require.Equal(t, want.Ephemeral, a.Frame.Ephemeral, "i=%v", i)
@@ -245,7 +245,7 @@ func TestEphemeral_OrderedWithDurableFrames(t *testing.T) {
 		p.Ephemeral = (caller+i)%2 == 0
 		return p
 	}
-	err := publishAll(t.Context(), publishers, rounds, func(ctx context.Context, caller, i int) error {
+	err := publishConcurrently(t.Context(), publishers, rounds, func(ctx context.Context, caller, i int) error {
 		s := stores[caller%2]
 		switch {
 		case caller < len(applications):
@@ -262,7 +262,7 @@ func TestEphemeral_OrderedWithDurableFrames(t *testing.T) {
 	require.NoError(t, err)
 	next := make(map[string]int)
 	var head uint64
-	for i, a := range announced(t, conn, publishers*rounds*2) {
+	for i, a := range readAnnouncements(t, conn, publishers*rounds*2) {
 		if !a.Frame.Ephemeral {
 			head++
 		}
@@ -307,7 +307,7 @@ func TestEphemeral_ResponseLost(t *testing.T) {
 			go func() {
 				outcomes, err := s.PublishBatch(t.Context(), batch)
 				if err == nil && (outcomes[0] != backlog.Outcome{} || outcomes[1].Position.Sequence != 1) {
-					err = fmt.Errorf("the outcomes are %+v", outcomes)
+					err = fmt.Errorf("unexpected outcomes %+v", outcomes)
 				}
 				done <- err
 			}()
@@ -321,7 +321,7 @@ func TestEphemeral_ResponseLost(t *testing.T) {
 	require.ErrorIs(t, <-loseResponse("keyless", "", transient), backlog.ErrOutcomeUnknown)
 	publishEventually(t, s, publication("", "marker"))
 	count := make(map[string]int)
-	for _, a := range announced(t, conn, 5) {
+	for _, a := range readAnnouncements(t, conn, 5) {
 		count[string(a.Frame.Payload)+" "+a.Stream.Scope]++
 	}
 	for _, label := range []string{"transient keyed", "durable in keyed keyed", "transient keyless", "durable in keyless keyless", "marker "} {
@@ -329,11 +329,11 @@ func TestEphemeral_ResponseLost(t *testing.T) {
 	}
 }
 
-// newEphemeralApplication is newApplication for a role that may publish ephemeral
+// dialAsEphemeralApp is dialAsApp for a role that may publish ephemeral
 // frames, too.
-func newEphemeralApplication(t *testing.T, s *testStore) *pgx.Conn {
+func dialAsEphemeralApp(t *testing.T, s *testStore) *pgx.Conn {
 	t.Helper()
-	app := newApplication(t, s)
+	app := dialAsApp(t, s)
 	execute(t, s.url, "grant execute on function fanfare.publish_ephemeral to "+query[string](t, s.url, "select current_database() || '_app'"))
 	return app
 }
@@ -343,7 +343,7 @@ func newEphemeralApplication(t *testing.T, s *testStore) *pgx.Conn {
 func requireAnnounced(t *testing.T, conn *pgx.Conn, want ...string) {
 	t.Helper()
 	var got []string
-	for _, a := range announced(t, conn, len(want)) {
+	for _, a := range readAnnouncements(t, conn, len(want)) {
 		mark := ""
 		if a.Frame.Ephemeral {
 			mark = "~"
@@ -356,7 +356,7 @@ func requireAnnounced(t *testing.T, conn *pgx.Conn, want ...string) {
 func TestSQLPublishEphemeral_Transactional(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	app, conn := newEphemeralApplication(t, s), listen(t, s.Store, s.url)
+	app, conn := dialAsEphemeralApp(t, s), listen(t, s.Store, s.url)
 	call := func(statements ...string) {
 		t.Helper()
 		for _, sql := range statements {
@@ -383,7 +383,7 @@ func TestSQLPublishEphemeral_Transactional(t *testing.T) {
 	requirePayloads(t, s, "orders", "b", "f")
 
 	call("select fanfare.close_stream('orders', '')", "select fanfare.publish_ephemeral('orders', '', 'g')")
-	all := announced(t, conn, 2)
+	all := readAnnouncements(t, conn, 2)
 	require.Equal(t, backlog.AnnounceClosed, all[0].Kind)
 	require.Equal(t, backlog.AnnounceEphemeral, all[1].Kind)
 	require.NotEqual(t, all[0].StreamEpoch, all[1].StreamEpoch)
@@ -394,7 +394,7 @@ func TestSQLPublishEphemeral_Transactional(t *testing.T) {
 func TestSQLPublishEphemeral_RepeatableRead(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	app, conn := newEphemeralApplication(t, s), listen(t, s.Store, s.url)
+	app, conn := dialAsEphemeralApp(t, s), listen(t, s.Store, s.url)
 	mustPublish(t, s.Store, ephemeral(publication("s", "first")))
 	pgtest.Exec(t, app, "begin isolation level repeatable read")
 	pgtest.Exec(t, app, "select count(*) from orders") // takes the snapshot
@@ -413,7 +413,7 @@ func TestSQLPublishEphemeral_RepeatableRead(t *testing.T) {
 func TestSQLPublishEphemeral_Limits(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	app := newEphemeralApplication(t, s)
+	app := dialAsEphemeralApp(t, s)
 	for arguments, field := range map[string]string{
 		"'', '', 'x'":               "channel",
 		"null, '', 'x'":             "channel",
@@ -442,7 +442,7 @@ func TestSQLPublishEphemeral_Limits(t *testing.T) {
 func TestSQLPublishEphemeral_EqualFrames(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	app, conn := newEphemeralApplication(t, s), listen(t, s.Store, s.url)
+	app, conn := dialAsEphemeralApp(t, s), listen(t, s.Store, s.url)
 	const one = "select fanfare.publish_ephemeral('orders', '', 'x')"
 	const large = "select fanfare.publish_ephemeral('orders', '', convert_to(repeat('l', 20000), 'UTF8'))"
 	l := "~" + strings.Repeat("l", 20000) + " 0"
@@ -453,7 +453,7 @@ func TestSQLPublishEphemeral_EqualFrames(t *testing.T) {
 	}{
 		{"several statements", []string{one, one, one}, []string{"~x 0", "~x 0", "~x 0"}},
 		{"one statement", []string{"select fanfare.publish_ephemeral('orders', '', 'x') from generate_series(1, 3)"}, []string{"~x 0", "~x 0", "~x 0"}},
-		{"a function's loop", []string{"do $$ begin for i in 1..3 loop perform fanfare.publish_ephemeral('orders', '', 'x'); end loop; end $$"}, []string{"~x 0", "~x 0", "~x 0"}},
+		{"PL/pgSQL loop", []string{"do $$ begin for i in 1..3 loop perform fanfare.publish_ephemeral('orders', '', 'x'); end loop; end $$"}, []string{"~x 0", "~x 0", "~x 0"}},
 		{"released savepoints", []string{one, "savepoint a", one, "savepoint b", one, "release b", one, "release a", one}, []string{"~x 0", "~x 0", "~x 0", "~x 0", "~x 0"}},
 		{"rolled back savepoints", []string{one, "savepoint a", one, one, "rollback to a", one, "savepoint b", one, "rollback to a", one}, []string{"~x 0", "~x 0"}},
 		{"rolled back first", []string{"savepoint a", one, "rollback to a", one, one}, []string{"~x 0", "~x 0"}},

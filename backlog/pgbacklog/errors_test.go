@@ -49,8 +49,8 @@ func TestClassifyTxError(t *testing.T) {
 		{"pooler lost the server", serverError("ERROR", "08006"), txUnknown, backlog.ErrOutcomeUnknown},
 		{"completion unknown", serverError("ERROR", "40003"), txUnknown, backlog.ErrOutcomeUnknown},
 		{"connection lost", errors.New("unexpected EOF"), txUnknown, backlog.ErrOutcomeUnknown},
-		{"too slow", context.DeadlineExceeded, txUnknown, backlog.ErrOutcomeUnknown},
-		{"translated severity", translated("FEHLER", "ERROR", "53100"), txFailed, backlog.ErrDiskFull},
+		{"deadline exceeded", context.DeadlineExceeded, txUnknown, backlog.ErrOutcomeUnknown},
+		{"translated severity", localizedError("FEHLER", "ERROR", "53100"), txFailed, backlog.ErrDiskFull},
 		{"empty code", serverError("ERROR", ""), txFailed, backlog.ErrUnavailable},
 	} {
 		t.Run(test.name, func(t *testing.T) {
@@ -71,7 +71,7 @@ func TestClassifyTxError(t *testing.T) {
 	require.NoError(t, err)
 }
 
-func translated(severity, unlocalized, code string) error {
+func localizedError(severity, unlocalized, code string) error {
 	return &pgconn.PgError{Severity: severity, SeverityUnlocalized: unlocalized, Code: code}
 }
 
@@ -81,9 +81,9 @@ func TestClassifyStartupError(t *testing.T) {
 		return fmt.Errorf("connect: %w", &net.OpError{Op: op, Net: "tcp", Err: err})
 	}
 	for _, test := range []struct {
-		name string
-		err  error
-		lost bool
+		name      string
+		err       error
+		transient bool
 	}{
 		{"unavailable already", unavailable(errors.New("down")), true},
 		{"shutting down", serverError("FATAL", "57P01"), true},
@@ -91,24 +91,24 @@ func TestClassifyStartupError(t *testing.T) {
 		{"starting up", fmt.Errorf("wrapped: %w", serverError("FATAL", "57P03")), true},
 		{"too many sessions", serverError("FATAL", "53300"), true},
 		{"pooler lost the server", serverError("ERROR", "08006"), true},
-		{"pooler refuses parameters", serverError("FATAL", "08P01"), false},
+		{"pooler rejects startup parameters", serverError("FATAL", "08P01"), false},
 		{"wrong password", serverError("FATAL", "28P01"), false},
 		{"no database", serverError("FATAL", "3D000"), false},
 		{"permission denied", serverError("ERROR", "42501"), false},
 		{"canceled", serverError("ERROR", "57014"), false},
-		{"end of the connection", io.EOF, true},
-		{"end within a message", fmt.Errorf("wrapped: %w", io.ErrUnexpectedEOF), true},
+		{"EOF", io.EOF, true},
+		{"unexpected EOF", fmt.Errorf("wrapped: %w", io.ErrUnexpectedEOF), true},
 		{"bad connection", driver.ErrBadConn, true},
-		{"refused", network("dial", syscall.ECONNREFUSED), true},
-		{"reset", network("read", syscall.ECONNRESET), true},
-		{"reset while writing", network("write", syscall.EPIPE), true},
+		{"connection refused", network("dial", syscall.ECONNREFUSED), true},
+		{"connection reset", network("read", syscall.ECONNRESET), true},
+		{"broken pipe", network("write", syscall.EPIPE), true},
 		{"TLS alert", network("remote error", tls.AlertError(42)), false},
-		{"anything else", errors.New("no such thing"), false},
+		{"unrecognized error", errors.New("other"), false},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			err := classifyStartupError(test.err)
 			require.ErrorIs(t, err, test.err)
-			require.Equal(t, test.lost, errors.Is(err, backlog.ErrUnavailable))
+			require.Equal(t, test.transient, errors.Is(err, backlog.ErrUnavailable))
 		})
 	}
 	require.NoError(t, classifyStartupError(nil))

@@ -115,8 +115,8 @@ func TestFailover_DetectsLostFrames(t *testing.T) {
 	_, newOrigin := after.loadAll(t)
 	require.NotEqual(t, origin, newOrigin)
 	requirePageError(t, after, lost[0], backlog.ErrEpochGone) // ahead of the head
-	again := after.publishPayloads(t, "other 4", "other 5", "6")
-	require.Equal(t, lost[0].Sequence, again[0].Sequence)
+	republished := after.publishPayloads(t, "other 4", "other 5", "6")
+	require.Equal(t, lost[0].Sequence, republished[0].Sequence)
 	loaded, _ := after.loadAll(t, 3, 4, 5)
 	require.Equal(t, kept[2], loaded.Verified[0])
 	for i, p := range lost {
@@ -141,9 +141,9 @@ func TestFailover_DetectsRestoredSnapshot(t *testing.T) {
 	execute(t, u, "update fanfare.streams set head = 2")
 	server.Restart("fast")
 	after := openStoreOn(t, Config{URL: u})
-	again := after.publishPayloads(t, "other 3")
-	require.EqualValues(t, 3, again[0].Sequence)
-	require.NotEqual(t, p[2], again[0])
+	republished := after.publishPayloads(t, "other 3")
+	require.EqualValues(t, 3, republished[0].Sequence)
+	require.NotEqual(t, p[2], republished[0])
 	requirePageError(t, after, p[2], backlog.ErrEpochGone)
 	requirePage(t, after, p[1], "other 3")
 }
@@ -170,8 +170,8 @@ func TestFailover_OriginMismatchResetsPools(t *testing.T) {
 	require.Equal(t, wantOrigin, result.Origin)
 	_, err = s.ReadPage(t.Context(), wantOrigin, backlog.PageRequest{Stream: failoverStream})
 	require.NoError(t, err)
-	direct.publishPayloads(t, "on the second")
-	o := s.publishPayloads(t, "on the second, too")
+	direct.publishPayloads(t, "published directly")
+	o := s.publishPayloads(t, "published through the proxy")
 	require.EqualValues(t, 2, o[0].Sequence)
 }
 

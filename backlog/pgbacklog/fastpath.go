@@ -31,27 +31,27 @@ func canUseFastPath(items []*item) bool {
 	return true
 }
 
-// publishBatched publishes a batch of the shared queue with the default lock timeout,
-// using the fast path if possible.
-func (c *committer) publishBatched(ctx context.Context, conn *pgxpool.Conn, items []*item) ([]result, error) {
-	if c.pinIsolation.Load() || !canUseFastPath(items) {
-		return c.publish(ctx, conn, modeBatch, items, lockWaits{})
+// publishFromSharedQueue publishes a batch of the shared queue with the default lock
+// timeout, using the fast path if possible.
+func (c *committer) publishFromSharedQueue(ctx context.Context, conn *pgxpool.Conn, items []*item) ([]result, error) {
+	if c.fastPathDisabled.Load() || !canUseFastPath(items) {
+		return c.publish(ctx, conn, modeBatch, items, lockTimeouts{})
 	}
-	publish := c.publishFrames
+	publish := c.fastPublishMany
 	if len(items) == 1 {
-		publish = c.publishFrame
+		publish = c.fastPublishOne
 	}
 	results, err := publish(ctx, conn, items)
 	if hasCode(err, codeSerializationFailure) {
 		// The role's default isolation level is not READ COMMITTED, so BEGIN must set
 		// it.
-		c.pinIsolation.Store(true)
-		return c.publish(ctx, conn, modeBatch, items, lockWaits{})
+		c.fastPathDisabled.Store(true)
+		return c.publish(ctx, conn, modeBatch, items, lockTimeouts{})
 	}
 	return results, err
 }
 
-func (c *committer) publishFrame(ctx context.Context, conn *pgxpool.Conn, items []*item) ([]result, error) {
+func (c *committer) fastPublishOne(ctx context.Context, conn *pgxpool.Conn, items []*item) ([]result, error) {
 	it := items[0]
 	p := &it.publication
 	var row []pgtype.Int8 // {status, epoch, sequence}; the last two may be null
@@ -66,7 +66,7 @@ func (c *committer) publishFrame(ctx context.Context, conn *pgxpool.Conn, items 
 	return []result{{int16(row[0].Int64), position(row[1].Int64, row[2].Int64)}}, nil
 }
 
-func (c *committer) publishFrames(ctx context.Context, conn *pgxpool.Conn, items []*item) ([]result, error) {
+func (c *committer) fastPublishMany(ctx context.Context, conn *pgxpool.Conn, items []*item) ([]result, error) {
 	p := newFastPathParams(items)
 	var epoch, before, fallbackEpoch, fallbackSequence []pgtype.Int8
 	var status []int16
@@ -176,7 +176,7 @@ func randomIDs(n int) []pgtype.UUID {
 }
 
 // autocommit runs a single-row statement in an implicit transaction. A nil error means
-// that it committed; see classifyTxError for the others.
+// that it committed. Use classifyTxError to interpret any other result.
 func (c *committer) autocommit(ctx context.Context, conn *pgxpool.Conn, row []any, sql string, args ...any) error {
 	return c.withConnRecovery(ctx, conn, func() error {
 		rows, err := conn.Query(ctx, sql, args...)

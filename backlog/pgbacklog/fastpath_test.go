@@ -24,9 +24,9 @@ func publishFast(t *testing.T, s *Store, publications ...backlog.Publication) ma
 	conn, err := s.committer.acquire(t.Context())
 	require.NoError(t, err)
 	defer conn.Release()
-	results, err := s.committer.publishBatched(t.Context(), conn, items)
+	results, err := s.committer.publishFromSharedQueue(t.Context(), conn, items)
 	require.NoError(t, err)
-	assert.False(t, s.committer.pinIsolation.Load())
+	assert.False(t, s.committer.fastPathDisabled.Load())
 	byPayload := make(map[string]result)
 	for i, r := range results {
 		byPayload[string(publications[i].Payload)] = r
@@ -40,11 +40,11 @@ func TestFastPath_MixedStreamStates(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	s, external, admin := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
-	for _, scope := range []string{"plain", "locked", "closed", "full"} {
+	for _, scope := range []string{"plain", "locked", "closed", "exhausted"} {
 		mustPublish(t, s, publication(scope, "0"))
 	}
 	require.NoError(t, closeStream(t.Context(), s, "closed"))
-	pgtest.Exec(t, admin, `update fanfare.streams set head = $1, floor = $1, stored_bytes = 0 where scope = 'full'`, int64(math.MaxInt64-1))
+	pgtest.Exec(t, admin, `update fanfare.streams set head = $1, floor = $1, stored_bytes = 0 where scope = 'exhausted'`, int64(math.MaxInt64-1))
 	lockStreams(t, external, "locked", "creating")
 	conn := listen(t, s, url)
 
@@ -52,8 +52,8 @@ func TestFastPath_MixedStreamStates(t *testing.T) {
 	withHeaders := publication("new", "new 1")
 	withHeaders.ContentType, withHeaders.EventType, withHeaders.Headers = "text/plain", "e", map[string]string{"k": "\t\n\"é"}
 	got := publishFast(t, s,
-		publication("plain", "plain 1"), publication("full", "full 1"), withHeaders, publication("locked", "locked 1"), large,
-		publication("closed", "closed 1"), publication("creating", "creating 1"), publication("full", "full 2"),
+		publication("plain", "plain 1"), publication("exhausted", "exhausted 1"), withHeaders, publication("locked", "locked 1"), large,
+		publication("closed", "closed 1"), publication("creating", "creating 1"), publication("exhausted", "exhausted 2"),
 		publication("plain", "plain 2"), publication("closed", "closed 2"), publication("new", "new 2"), publication("locked", "locked 2"))
 	const last = math.MaxInt64
 	want := map[string]struct {
@@ -64,7 +64,7 @@ func TestFastPath_MixedStreamStates(t *testing.T) {
 		"new 1": {statusStored, 1}, "new 2": {statusStored, 2},
 		"closed 1": {statusStored, 1}, "closed 2": {statusStored, 2},
 		"locked 1": {statusBusy, 0}, "locked 2": {statusBusy, 0}, "creating 1": {statusBusy, 0},
-		"full 1": {statusStored, last}, "full 2": {statusExhausted, 0},
+		"exhausted 1": {statusStored, last}, "exhausted 2": {statusExhausted, 0},
 	}
 	for payload, w := range want {
 		r := got[payload]
@@ -74,7 +74,7 @@ func TestFastPath_MixedStreamStates(t *testing.T) {
 	}
 
 	const stored = 8
-	for _, a := range announced(t, conn, stored) {
+	for _, a := range readAnnouncements(t, conn, stored) {
 		f := a.Frame
 		if a.Kind == backlog.AnnouncePointer {
 			id := pgtest.Query[string](t, admin, `select f.id::text from fanfare.channel_frames f join fanfare.streams s using (stream_id) where s.scope = $1 and f.sequence = $2`,
@@ -98,14 +98,14 @@ func TestFastPath_MixedStreamStates(t *testing.T) {
 // requireConsistentStreams checks each stream's counters against its frames.
 func requireConsistentStreams(t *testing.T, admin *pgx.Conn) {
 	t.Helper()
-	wrong := pgtest.Query[string](t, admin, `
+	inconsistent := pgtest.Query[string](t, admin, `
 		select coalesce(string_agg(concat_ws(' ', s.scope, s.head, s.stored_bytes, f.head, f.bytes), '; '), '')
 		  from fanfare.streams s
 		  left join lateral (select max(f.sequence) as head, sum(f.size) as bytes, count(*) from fanfare.channel_frames f
 		                      where f.stream_id = s.stream_id and f.sequence > s.floor) f on true
 		 where (s.head, s.stored_bytes, s.head - s.floor) is distinct from (f.head, f.bytes, f.count)
 		    or s.head_origin <> (select origin from fanfare.announcement_config)`)
-	assert.Empty(t, wrong)
+	assert.Empty(t, inconsistent)
 }
 
 func TestFastPath_SingleFrame(t *testing.T) {
@@ -137,7 +137,7 @@ func TestFastPath_SingleFrame(t *testing.T) {
 		if c.status != statusStored {
 			continue
 		}
-		a := announced(t, conn, 1)[0]
+		a := readAnnouncements(t, conn, 1)[0]
 		require.Equal(t, c.scope, a.Stream.Scope)
 		require.Equal(t, r.position, a.Frame.Position, c.scope)
 		require.Equal(t, len(c.payload) > 4096, a.RowID != "", c.scope)
@@ -180,7 +180,7 @@ func TestAnnounce_UsesCurrentSettingsAndKeys(t *testing.T) {
 		publishFast(t, s, publication("s", "one"))
 		publishFast(t, s, publication("s", "a"), publication("t", "b"))
 		pgtest.Exec(t, admin, `select fanfare.publish('c', 's', 'sql')`)
-		for _, payload := range notifications(t, listener, 4) {
+		for _, payload := range readNotifications(t, listener, 4) {
 			require.Regexp(t, "^"+prefix, payload)
 			require.Contains(t, payload, "\n"+kind+"\tc\t")
 		}

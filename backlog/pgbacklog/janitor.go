@@ -125,8 +125,7 @@ func newJanitor(pool *pgxpool.Pool, sql statements, schema string, interval time
 	return &janitor{pool: pool, sql: sql.janitor, schema: schema, interval: interval, logger: logger}
 }
 
-// run sweeps until ctx ends and returns nil then. A sweep that fails is logged
-// and tried again.
+// run sweeps until ctx ends and then returns nil. A failed sweep is logged and retried.
 func (j *janitor) run(ctx context.Context) error {
 	// Jitter keeps replicas that start together from sweeping together.
 	delay := rand.N(j.interval)
@@ -149,7 +148,7 @@ func (j *janitor) run(ctx context.Context) error {
 	}
 }
 
-// sleep waits for d and reports whether ctx is still alive.
+// sleep waits for d. It returns false if ctx ends first.
 func sleep(ctx context.Context, d time.Duration) bool {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -186,14 +185,14 @@ func (j *janitor) sweep(ctx context.Context) error {
 }
 
 func (j *janitor) sweepKeys(ctx context.Context) error {
-	return j.repeat(ctx, func(tx pgx.Tx) (bool, error) {
+	return j.repeatInTx(ctx, func(tx pgx.Tx) (bool, error) {
 		tag, err := tx.Exec(ctx, j.sql.keys, sweepKeysBatch)
 		return tag.RowsAffected() == sweepKeysBatch, err
 	})
 }
 
 func (j *janitor) sweepRetired(ctx context.Context) error {
-	return j.repeat(ctx, func(tx pgx.Tx) (bool, error) {
+	return j.repeatInTx(ctx, func(tx pgx.Tx) (bool, error) {
 		var processed int
 		err := tx.QueryRow(ctx, j.sql.retired, sweepRetiredBatch).Scan(&processed)
 		return processed > 0, err
@@ -203,8 +202,8 @@ func (j *janitor) sweepRetired(ctx context.Context) error {
 func (j *janitor) sweepStreams(ctx context.Context) error {
 	var page streamPage
 	for more := true; more; more = page.count == sweepPageSize {
-		err := j.repeat(ctx, func(tx pgx.Tx) (_ bool, err error) {
-			page, err = j.candidates(ctx, tx, page.last)
+		err := j.repeatInTx(ctx, func(tx pgx.Tx) (_ bool, err error) {
+			page, err = j.findCandidates(ctx, tx, page.last)
 			return false, err
 		})
 		if err != nil {
@@ -224,7 +223,7 @@ type streamPage struct {
 	trim, remove []backlog.StreamName
 }
 
-func (j *janitor) candidates(ctx context.Context, tx pgx.Tx, after backlog.StreamName) (streamPage, error) {
+func (j *janitor) findCandidates(ctx context.Context, tx pgx.Tx, after backlog.StreamName) (streamPage, error) {
 	var page streamPage
 	var name backlog.StreamName
 	var action string
@@ -247,7 +246,7 @@ func (j *janitor) candidates(ctx context.Context, tx pgx.Tx, after backlog.Strea
 func (j *janitor) cleanPage(ctx context.Context, page streamPage) error {
 	for names := range slices.Chunk(page.trim, sweepTrimBatch) {
 		channels, scopes := nameArrays(names)
-		err := j.repeat(ctx, func(tx pgx.Tx) (bool, error) {
+		err := j.repeatInTx(ctx, func(tx pgx.Tx) (bool, error) {
 			var deleted int64
 			err := tx.QueryRow(ctx, j.sql.trim, channels, scopes).Scan(&deleted)
 			return deleted > 0, err
@@ -258,7 +257,7 @@ func (j *janitor) cleanPage(ctx context.Context, page streamPage) error {
 	}
 	for names := range slices.Chunk(page.remove, sweepRemoveBatch) {
 		channels, scopes := nameArrays(names)
-		err := j.repeat(ctx, func(tx pgx.Tx) (bool, error) {
+		err := j.repeatInTx(ctx, func(tx pgx.Tx) (bool, error) {
 			_, err := tx.Exec(ctx, j.sql.removeStreams, channels, scopes)
 			return false, err
 		})
@@ -278,9 +277,9 @@ func nameArrays(names []backlog.StreamName) (channels, scopes []string) {
 	return channels, scopes
 }
 
-// repeat runs do until it returns false, each time in a new transaction under the
+// repeatInTx calls fn until it returns false, each time in a new transaction under the
 // janitor lock.
-func (j *janitor) repeat(ctx context.Context, do func(pgx.Tx) (more bool, err error)) error {
+func (j *janitor) repeatInTx(ctx context.Context, fn func(pgx.Tx) (more bool, err error)) error {
 	// Under READ COMMITTED a concurrently updated row is rechecked instead of causing a
 	// serialization failure. JIT is off because the planner overestimates candidatesSQL,
 	// and would spend far longer compiling it than running it.
@@ -295,7 +294,7 @@ func (j *janitor) repeat(ctx context.Context, do func(pgx.Tx) (more bool, err er
 			if !acquired {
 				return errOtherJanitor
 			}
-			more, err = do(tx)
+			more, err = fn(tx)
 			return err
 		})
 		if err != nil {

@@ -39,7 +39,7 @@ func (s *testStore) publishTo(t *testing.T, channel string, scopes, n int) {
 	flush()
 }
 
-func (s *testStore) count(t *testing.T, table string) int {
+func (s *testStore) countRows(t *testing.T, table string) int {
 	t.Helper()
 	return query[int](t, s.url, "select count(*) from fanfare."+table)
 }
@@ -64,21 +64,21 @@ func TestJanitor_SweepsInBatches(t *testing.T) {
 	execute(t, s.url, `insert into fanfare.retired_streams select n, 'r', n::text, 1, 1, 1, 0, 1, now(), now() from generate_series(1, 3 * $1) n`, sweepRetiredBatch)
 
 	// During the grace period only keys are deleted.
-	frames := s.count(t, "channel_frames")
+	frames := s.countRows(t, "channel_frames")
 	require.NoError(t, s.janitor.sweep(t.Context()))
-	require.Equal(t, 1, s.count(t, "idempotency_keys"))
-	require.Equal(t, frames, s.count(t, "channel_frames"))
+	require.Equal(t, 1, s.countRows(t, "idempotency_keys"))
+	require.Equal(t, frames, s.countRows(t, "channel_frames"))
 
 	execute(t, s.url, `select fanfare.set_policy('', true, 1)`)
 	s.sweep(t)
-	require.Zero(t, s.count(t, "retired_streams"))
-	require.Equal(t, streams+1, s.count(t, "channel_frames"))
+	require.Zero(t, s.countRows(t, "retired_streams"))
+	require.Equal(t, streams+1, s.countRows(t, "channel_frames"))
 	require.Zero(t, query[int](t, s.url, "select count(*) from fanfare.streams where floor <> head - 1"))
 
 	execute(t, s.url, `select fanfare.set_policy('', true, 0, null, '1 hour'); update fanfare.streams set updated = now() - interval '2 hours'`)
 	s.sweep(t)
 	s.sweep(t)
-	n := s.count(t, "streams") + s.count(t, "channel_frames")
+	n := s.countRows(t, "streams") + s.countRows(t, "channel_frames")
 	require.Zero(t, n)
 }
 
@@ -96,7 +96,7 @@ func TestJanitor_SkipsLockedStreams(t *testing.T) {
 	pgtest.Exec(t, holder, "commit")
 	s.sweep(t)
 	s.sweep(t)
-	require.Zero(t, s.count(t, "streams"))
+	require.Zero(t, s.countRows(t, "streams"))
 }
 
 func TestJanitor_OnePerSchema(t *testing.T) {
@@ -107,7 +107,7 @@ func TestJanitor_OnePerSchema(t *testing.T) {
 	pgtest.Exec(t, other, "begin")
 	require.True(t, pgtest.Query[bool](t, other, janitorLockSQL, DefaultSchema))
 	require.NoError(t, s.janitor.sweep(t.Context()))
-	require.Equal(t, 1, s.count(t, "idempotency_keys"))
+	require.Equal(t, 1, s.countRows(t, "idempotency_keys"))
 	// The lock is per schema.
 	migrate(t, s.url, "second")
 	execute(t, s.url, `insert into second.idempotency_keys values ('c', '', 'old', '', 1, 1, now() - interval '2 days')`)
@@ -115,19 +115,19 @@ func TestJanitor_OnePerSchema(t *testing.T) {
 	require.Zero(t, query[int](t, s.url, "select count(*) from second.idempotency_keys"))
 	pgtest.Exec(t, other, "rollback")
 	assert.NoError(t, s.janitor.sweep(t.Context()))
-	require.Zero(t, s.count(t, "idempotency_keys"))
+	require.Zero(t, s.countRows(t, "idempotency_keys"))
 }
 
 func TestJanitor_RunsPeriodically(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	execute(t, s.url, `insert into fanfare.idempotency_keys values ('c', '', 'old', '', 1, 1, now() - interval '2 days')`)
-	j := newJanitor(s.publishPool, s.sql, DefaultSchema, 10*time.Millisecond, discard)
+	j := newJanitor(s.publishPool, s.sql, DefaultSchema, 10*time.Millisecond, discardLogger)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	done := make(chan error, 1)
 	go func() { done <- j.run(ctx) }()
-	testenv.Eventually(t, "the key to be removed", func() bool { return s.count(t, "idempotency_keys") == 0 })
+	testenv.Eventually(t, "the key to be removed", func() bool { return s.countRows(t, "idempotency_keys") == 0 })
 	cancel()
 	require.NoError(t, <-done)
 }
@@ -162,11 +162,11 @@ func TestJanitor_RechecksBeforeRemoving(t *testing.T) {
 	used, idle := ephemeral(publication("used", "x")), ephemeral(publication("idle", "x"))
 	for _, p := range []backlog.Publication{used, idle} {
 		mustPublish(t, s.Store, p)
-		s.age(t, p.Stream, time.Hour+backlog.UseInterval)
+		s.backdate(t, p.Stream, time.Hour+backlog.UseInterval)
 	}
 	tx, err := s.publishPool.Begin(t.Context())
 	require.NoError(t, err)
-	page, err := s.janitor.candidates(t.Context(), tx, backlog.StreamName{})
+	page, err := s.janitor.findCandidates(t.Context(), tx, backlog.StreamName{})
 	require.NoError(t, tx.Rollback(t.Context()))
 	require.NoError(t, err)
 	require.Len(t, page.remove, 2)
@@ -179,7 +179,7 @@ func TestJanitor_DisablesJIT(t *testing.T) {
 	t.Parallel()
 	s := startStore(t, newSchema(t)+"&jit=on")
 	var jit string
-	require.NoError(t, s.janitor.repeat(t.Context(), func(tx pgx.Tx) (bool, error) {
+	require.NoError(t, s.janitor.repeatInTx(t.Context(), func(tx pgx.Tx) (bool, error) {
 		return false, tx.QueryRow(t.Context(), "show jit").Scan(&jit)
 	}))
 	require.Equal(t, "off", jit)

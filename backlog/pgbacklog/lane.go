@@ -10,7 +10,8 @@ import (
 
 // A lane queues all items of a stream that is locked or has an item with an unknown
 // outcome. It exists until it is empty or the stream returns to the shared queue. At any
-// time it is parked, ready, running or backing off.
+// time it is parked (see parkedLanesLocked), waiting for a worker, running or backing
+// off.
 type lane struct {
 	queue
 	stream backlog.StreamName
@@ -19,9 +20,9 @@ type lane struct {
 	unlocked bool
 }
 
-// openLanesLocked finishes the in-flight batch. It moves the streams of the requeued
+// finishBatchLocked finishes the in-flight batch. It moves the streams of the requeued
 // items to lanes and schedules the parked lanes.
-func (c *committer) openLanesLocked(items []*item) {
+func (c *committer) finishBatchLocked(items []*item) {
 	parked := c.parkedLanesLocked()
 	c.inFlight = nil
 	for _, it := range items {
@@ -30,10 +31,10 @@ func (c *committer) openLanesLocked(items []*item) {
 		}
 	}
 	if len(items) > 0 || len(parked) > 0 {
-		c.fillLanesLocked()
+		c.moveItemsToLanesLocked()
 	}
 	for _, l := range parked {
-		c.readyLocked(l)
+		c.scheduleLaneLocked(l)
 	}
 }
 
@@ -53,38 +54,40 @@ func (c *committer) openLaneLocked(stream backlog.StreamName) *lane {
 	l := &lane{stream: stream}
 	c.lanes[stream] = l
 	if !slices.ContainsFunc(c.inFlight, func(it *item) bool { return it.publication.Stream == stream }) {
-		c.readyLocked(l)
+		c.scheduleLaneLocked(l)
 	}
 	return l
 }
 
-// fillLanesLocked moves items from the shared queue to their streams' lanes. They go to
-// the front, because anything already in a lane was submitted later.
-func (c *committer) fillLanesLocked() {
+// moveItemsToLanesLocked moves items from the shared queue to their streams' lanes. They
+// go to the front, because anything already in a lane was submitted later.
+func (c *committer) moveItemsToLanesLocked() {
 	for it := c.shared.waiting.back; it != nil; {
 		prev := it.prev
 		if l := c.lanes[it.publication.Stream]; l != nil {
 			c.shared.waiting.remove(it)
-			c.enterLaneLocked(it, l)
+			c.chargeLaneLocked(it, l)
 			l.waiting.pushFront(it)
 		}
 		it = prev
 	}
 }
 
-// joinLaneLocked appends an unlinked item to a lane.
-func (c *committer) joinLaneLocked(it *item, l *lane) {
-	c.enterLaneLocked(it, l)
+// appendToLaneLocked appends an unlinked item to a lane.
+func (c *committer) appendToLaneLocked(it *item, l *lane) {
+	c.chargeLaneLocked(it, l)
 	l.waiting.pushBack(it)
 }
 
-func (c *committer) enterLaneLocked(it *item, l *lane) {
+// chargeLaneLocked assigns an item to a lane and counts it against the lane limits.
+func (c *committer) chargeLaneLocked(it *item, l *lane) {
 	it.lane = l
 	c.inLanes.add(it)
 	l.usage.add(it)
 }
 
-func (c *committer) leaveLaneLocked(it *item) {
+// unchargeLaneLocked undoes chargeLaneLocked.
+func (c *committer) unchargeLaneLocked(it *item) {
 	c.inLanes.remove(it)
 	it.lane.usage.remove(it)
 	it.lane = nil
@@ -96,7 +99,7 @@ func (c *committer) closeLaneLocked(l *lane) {
 	delete(c.lanes, l.stream)
 	for it := l.waiting.back; it != nil; it = l.waiting.back {
 		l.waiting.remove(it)
-		c.leaveLaneLocked(it)
+		c.unchargeLaneLocked(it)
 		c.shared.waiting.pushFront(it)
 	}
 	if c.shared.waiting.len > 0 {
@@ -104,8 +107,8 @@ func (c *committer) closeLaneLocked(l *lane) {
 	}
 }
 
-// readyLocked schedules a lane, round-robin.
-func (c *committer) readyLocked(l *lane) {
+// scheduleLaneLocked schedules a lane, round-robin.
+func (c *committer) scheduleLaneLocked(l *lane) {
 	c.ready = append(c.ready, l)
 	c.laneWork.Signal()
 }
@@ -144,11 +147,11 @@ func (c *committer) commitLane(ctx context.Context, l *lane) {
 	outcome, err := classifyTxError(err)
 	c.logOutcome(outcome, len(batch), err)
 
-	var settled completions
+	var completed completions
 	c.mu.Lock()
-	retry := c.settleLocked(&settled, &l.queue, batch, results, outcome, err)
+	retry := c.applyResultsLocked(&completed, &l.queue, batch, results, outcome, err)
 	if other := otherLockedStream(err, l.stream); other != nil && len(retry) == 1 {
-		c.moveOperationLocked(&settled, retry[0], *other)
+		c.moveOperationLocked(&completed, retry[0], *other)
 		retry, outcome = nil, txCommitted // this lane's own lock was acquired
 		l.recordOutcome(outcome, 0)
 	}
@@ -161,11 +164,11 @@ func (c *committer) commitLane(ctx context.Context, l *lane) {
 		c.recordContentionLocked(l.stream, time.Now())
 	}
 	c.requeueLocked(&l.queue, retry)
-	c.expireLocked(&settled, &l.queue, time.Now()) // dequeue is not reached while there is no connection
+	c.expireLocked(&completed, &l.queue, time.Now()) // dequeue is not reached while there is no connection
 	c.mu.Unlock()
 	// Deliver results before the shared queue can commit later items, so that the
 	// stream's callbacks run in order.
-	settled.deliver()
+	completed.deliver()
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -174,20 +177,20 @@ func (c *committer) commitLane(ctx context.Context, l *lane) {
 	case first == nil, len(retry) == 0 && outcome == txCommitted && !first.unresolved && l.limit == 0 && !l.waiting.hasOperation():
 		c.closeLaneLocked(l)
 	default:
-		c.readyAfterLocked(l, l.backoff(time.Since(start)))
+		c.scheduleLaneAfterLocked(l, l.backoff(time.Since(start)))
 	}
 }
 
-// readyAfterLocked schedules a lane after the delay d.
-func (c *committer) readyAfterLocked(l *lane, d time.Duration) {
+// scheduleLaneAfterLocked schedules a lane after the delay d.
+func (c *committer) scheduleLaneAfterLocked(l *lane, d time.Duration) {
 	if d <= 0 {
-		c.readyLocked(l)
+		c.scheduleLaneLocked(l)
 		return
 	}
 	time.AfterFunc(d, func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		c.readyLocked(l)
+		c.scheduleLaneLocked(l)
 	})
 }
 

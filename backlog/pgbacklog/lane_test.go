@@ -19,7 +19,7 @@ import (
 
 func TestLane_ReceivesBusyStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{})
+		c, f := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "a0")
 		blocker := f.next()
@@ -39,8 +39,8 @@ func TestLane_ReceivesBusyStream(t *testing.T) {
 		txs[modeBatch].expect(t, "batch: b2").commit()
 		p.publish(t.Context(), "a4", "b3")
 		f.next().expect(t, "batch: b3").commit()
-		p.waiting("a1", "a2", "a3", "a4")
-		lane.fail(errLock)
+		p.expectPending("a1", "a2", "a3", "a4")
+		lane.fail(errLockTimeout)
 		time.Sleep(maxBackoff)
 		lane = f.next().expect(t, "lane: a1 a2 a3 a4")
 		p.publish(t.Context(), "a5")
@@ -56,7 +56,7 @@ func TestLane_ReceivesBusyStream(t *testing.T) {
 // Otherwise the callbacks of later frames could overtake them.
 func TestLane_CallbacksRunBeforeStreamMoves(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{})
+		c, f := startFakeCommitter(t, committerConfig{})
 		inLane := make(map[string]bool) // guarded by c.mu
 		submit := func(payload, key string) {
 			p := publication("a", payload)
@@ -85,7 +85,7 @@ func TestLane_CallbacksRunBeforeStreamMoves(t *testing.T) {
 
 func TestLane_ReturnsItemsToFront(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{})
+		c, f := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "a1")
 		f.next().commit("a")
@@ -102,7 +102,7 @@ func TestLane_ReturnsItemsToFront(t *testing.T) {
 
 func TestLane_RoundRobin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{Lanes: 2})
+		c, f := startFakeCommitter(t, committerConfig{Lanes: 2})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "x0")
 		blocker := f.next()
@@ -120,7 +120,7 @@ func TestLane_RoundRobin(t *testing.T) {
 			tx := open[0]
 			turns = append(turns, stream(tx))
 			time.Sleep(time.Second) // simulate the lock wait
-			tx.fail(errLock)
+			tx.fail(errLockTimeout)
 			open = []*fakeTransaction{open[1], f.next()}
 		}
 		require.Equal(t, "[a b c d e a b c d e]", fmt.Sprint(turns))
@@ -137,7 +137,7 @@ func TestLane_RoundRobin(t *testing.T) {
 
 func TestLane_QueueLimits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{MaxQueuedFrames: 40})
+		c, f := startFakeCommitter(t, committerConfig{MaxQueuedFrames: 40})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "x0")
 		blocker := f.next()
@@ -145,11 +145,11 @@ func TestLane_QueueLimits(t *testing.T) {
 		blocker.commit()
 		f.next().commit("a", "b", "c")
 		lanes := []*fakeTransaction{f.next(), f.next(), f.next()}
-		p.publish(t.Context(), names("a", 2, 11)...)
-		p.expect(backlog.ErrPublishQueueFull, "a11") // one lane may use a quarter
-		p.publish(t.Context(), names("b", 2, 10)...)
+		p.publish(t.Context(), numberedNames("a", 2, 11)...)
+		p.expect(backlog.ErrPublishQueueFull, "a11") // one lane may use a quarter of MaxQueuedFrames
+		p.publish(t.Context(), numberedNames("b", 2, 10)...)
 		p.publish(t.Context(), "c2")
-		p.expect(backlog.ErrPublishQueueFull, "b10", "c2") // all lanes may use half
+		p.expect(backlog.ErrPublishQueueFull, "b10", "c2") // all lanes together may use half of MaxQueuedFrames
 		p.publish(t.Context(), "d1")
 		f.next().expect(t, "batch: d1").commit()
 		for _, tx := range lanes {
@@ -158,14 +158,14 @@ func TestLane_QueueLimits(t *testing.T) {
 		for len(c.lanes) > 0 || c.queued.frames > 0 {
 			f.next().commit()
 		}
-		p.expect(nil, append(append(names("a", 1, 10), names("b", 1, 9)...), "c1", "d1")...)
+		p.expect(nil, append(append(numberedNames("a", 1, 10), numberedNames("b", 1, 9)...), "c1", "d1")...)
 	})
 }
 
 // The lock wait must end early enough to report a definite failure.
 func TestLane_LockTimeoutPrecedesDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{})
+		c, f := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
 		defer cancel()
@@ -176,7 +176,7 @@ func TestLane_LockTimeoutPrecedesDeadline(t *testing.T) {
 		require.Equal(t, want, lane.lockTimeout)
 		p.publish(t.Context(), "a2")
 		time.Sleep(lane.lockTimeout)
-		lane.fail(errLock)
+		lane.fail(errLockTimeout)
 		p.expect(context.DeadlineExceeded, "a1")
 		lane = f.next().expect(t, "lane: a2")
 		require.Zero(t, lane.lockTimeout)
@@ -187,7 +187,7 @@ func TestLane_LockTimeoutPrecedesDeadline(t *testing.T) {
 
 func TestLane_CancelWhileQueued(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{})
+		c, f := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "a1")
 		f.next().commit("a")
@@ -206,7 +206,7 @@ func TestLane_CancelWhileQueued(t *testing.T) {
 // After a lost connection, keyed frames are retried ahead of the stream's later frames.
 func TestLane_RetriesUnknownOutcomes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{})
+		c, f := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "x0")
 		blocker := f.next()
@@ -216,7 +216,7 @@ func TestLane_RetriesUnknownOutcomes(t *testing.T) {
 		p.publish(t.Context(), "a4", "b2")
 		batch.fail(errConnLost)
 		p.expect(backlog.ErrOutcomeUnknown, "a2", "b1")
-		p.waiting("a1k", "a3k")
+		p.expectPending("a1k", "a3k")
 		time.Sleep(maxBackoff)
 		first, second := f.next(), f.next()
 		if first.mode == modeBatch {
@@ -234,7 +234,7 @@ func TestLane_RetriesUnknownOutcomes(t *testing.T) {
 // During an outage, unsent items fail immediately and retries eventually time out.
 func TestLane_UnknownOutcomeDuringOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{RetryTimeout: 10 * time.Second})
+		c, f := startFakeCommitter(t, committerConfig{RetryTimeout: 10 * time.Second})
 		p := newCaller(t, c)
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
@@ -245,7 +245,7 @@ func TestLane_UnknownOutcomeDuringOutage(t *testing.T) {
 		blocker.fail(errConnLost)
 		time.Sleep(time.Second)
 		p.expect(backlog.ErrUnavailable, "a2", "b1k")
-		p.waiting("a1k")
+		p.expectPending("a1k")
 		time.Sleep(time.Second)
 		p.expect(backlog.ErrOutcomeUnknown, "a1k")
 
@@ -255,7 +255,7 @@ func TestLane_UnknownOutcomeDuringOutage(t *testing.T) {
 		f.dialError = errConnLost
 		tx.fail(errConnLost)
 		time.Sleep(9 * time.Second)
-		p.waiting("c1k")
+		p.expectPending("c1k")
 		time.Sleep(2 * time.Second)
 		p.expect(backlog.ErrOutcomeUnknown, "c1k")
 	})
@@ -263,17 +263,17 @@ func TestLane_UnknownOutcomeDuringOutage(t *testing.T) {
 
 func TestLane_IsolatesRejectedFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{})
+		c, f := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "a0")
 		blocker := f.next()
 		p.publish(t.Context(), "a1", "a2", "a3", "a4")
 		blocker.commit()
 		f.next().commit("a")
-		f.next().expect(t, "lane: a1 a2 a3 a4").fail(errData)
+		f.next().expect(t, "lane: a1 a2 a3 a4").fail(errInvalidData)
 		f.next().expect(t, "lane: a1 a2").commit()
-		f.next().expect(t, "lane: a3 a4").fail(errData)
-		f.next().expect(t, "lane: a3").fail(errData)
+		f.next().expect(t, "lane: a3 a4").fail(errInvalidData)
+		f.next().expect(t, "lane: a3").fail(errInvalidData)
 		p.publish(t.Context(), "a5")
 		f.next().expect(t, "lane: a4").commit()
 		f.next().expect(t, "lane: a5").commit()
@@ -287,7 +287,7 @@ func TestLane_IsolatesRejectedFrame(t *testing.T) {
 // lane must wait for that batch and then run its requeued frames first.
 func TestLane_ParkedDuringBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFake(t, committerConfig{})
+		c, f := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "x0")
 		blocker := f.next()
@@ -314,7 +314,7 @@ func TestLane_ParkedDuringBatch(t *testing.T) {
 		batch = f.next().expect(t, "batch: c1 d1")
 		opResult = startOperation(t, c, "c", "close")
 		synctest.Wait()
-		batch.fail(errLock)
+		batch.fail(errLockTimeout)
 		f.next().expect(t, "lane: c1").commit()
 		f.next().expect(t, "lane: close").commit()
 		time.Sleep(maxBackoff)
@@ -358,7 +358,7 @@ func TestLane_LockedStreamDoesNotBlockOthers(t *testing.T) {
 			pgtest.Exec(t, external, test.hold)
 
 			want := test.want
-			var locked []*pending
+			var locked []*pendingPublish
 			for i := range 5 {
 				payload := fmt.Sprint("locked ", i)
 				want = append(want, payload)
@@ -366,11 +366,11 @@ func TestLane_LockedStreamDoesNotBlockOthers(t *testing.T) {
 				mustPublishRound(t, s, i)
 			}
 			for _, p := range locked {
-				require.True(t, p.waiting())
+				require.True(t, p.isPending())
 			}
 			pgtest.Exec(t, external, test.end)
 			for i, p := range locked {
-				o := p.must(t)
+				o := p.requireSuccess(t)
 				require.Equal(t, uint64(len(test.want)+i+1), o.Position.Sequence, "i=%v", i)
 			}
 			require.Equal(t, want, storedPayloads(t, external, "locked"))
@@ -386,7 +386,7 @@ func mustPublishRound(t *testing.T, s *Store, round int) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
-	err := publishAll(ctx, 50, 1, func(ctx context.Context, caller, _ int) error {
+	err := publishConcurrently(ctx, 50, 1, func(ctx context.Context, caller, _ int) error {
 		_, err := backlog.Publish(ctx, s, publication(fmt.Sprint("free ", caller), fmt.Sprint(round)))
 		return err
 	})
@@ -400,7 +400,7 @@ func TestLane_Deadline(t *testing.T) {
 	s, external := startStore(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, external, "begin")
 	pgtest.Exec(t, external, `select fanfare.publish('c', 'locked', 'external')`)
-	var late []*pending
+	var late []*pendingPublish
 	err := retryIfUnknown(time.Second, func(timeout time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
@@ -412,7 +412,7 @@ func TestLane_Deadline(t *testing.T) {
 	assert.ErrorIs(t, err, context.DeadlineExceeded)
 	pgtest.Exec(t, external, "commit")
 	for _, p := range late {
-		p.must(t)
+		p.requireSuccess(t)
 	}
 	got, want := storedPayloads(t, external, "locked"), append([]string{"external"}, slices.Repeat([]string{"late"}, len(late))...)
 	require.Equal(t, want, got)
@@ -429,7 +429,7 @@ func TestLane_MoreLanesThanWorkers(t *testing.T) {
 			pgtest.Exec(t, conn, `select fanfare.publish('c', $1, 'external')`, fmt.Sprint(scope, i))
 		}
 	}
-	var waiting, free []*pending
+	var waiting, free []*pendingPublish
 	for i := range 12 {
 		waiting = append(waiting, submit(t.Context(), s, publication(fmt.Sprint("locked", i), "x")))
 		free = append(free, submit(t.Context(), s, publication(fmt.Sprint("freed", i), "x")))
@@ -437,14 +437,14 @@ func TestLane_MoreLanesThanWorkers(t *testing.T) {
 	mustPublishRound(t, s, 0)
 	pgtest.Exec(t, freed, "rollback")
 	for _, p := range free {
-		p.must(t)
+		p.requireSuccess(t)
 	}
 	for _, p := range waiting {
-		require.True(t, p.waiting())
+		require.True(t, p.isPending())
 	}
 	pgtest.Exec(t, locked, "rollback")
 	for _, p := range waiting {
-		p.must(t)
+		p.requireSuccess(t)
 	}
 }
 
@@ -460,7 +460,7 @@ func TestLane_ApplicationWinsDeadlocks(t *testing.T) {
 		pgtest.Exec(t, external, "begin")
 		pgtest.Exec(t, external, `select fanfare.publish('c', 'b', 'external')`)
 		batch := make(chan error, 1)
-		go func() { // locks a, waits for b
+		go func() { // locks stream "a", then waits for "b"
 			_, err := s.PublishBatch(t.Context(), []backlog.Publication{publication("a", "1"), publication("b", "1")})
 			batch <- err
 		}()

@@ -36,12 +36,12 @@ func run(m *testing.M) int {
 // newSchema returns the URL of a new, migrated database.
 func newSchema(t testing.TB) string {
 	t.Helper()
-	return migrated(t, pgtest.NewDatabase(t))
+	return migrateDefaultSchema(t, pgtest.NewDatabase(t))
 }
 
-func migrated(t testing.TB, url string) string {
+func migrateDefaultSchema(t testing.TB, url string) string {
 	t.Helper()
-	require.NoError(t, Migrate(context.Background(), url, DefaultSchema, discard))
+	require.NoError(t, Migrate(context.Background(), url, DefaultSchema, discardLogger))
 	return url
 }
 
@@ -75,12 +75,12 @@ func requireCode(t *testing.T, err error, code string) {
 	require.True(t, hasCode(err, code), "got %v, want SQLSTATE %s", err, code)
 }
 
-// retryIfUnknown repeats do while it returns ErrOutcomeUnknown. That is a legitimate
-// result when a busy machine delays the server's response by more than maxMargin.
-func retryIfUnknown(timeout time.Duration, do func(timeout time.Duration) error) error {
+// retryIfUnknown repeats fn while it returns ErrOutcomeUnknown. That is a legitimate
+// result when a busy machine delays the server's response by more than maxDeadlineMargin.
+func retryIfUnknown(timeout time.Duration, fn func(timeout time.Duration) error) error {
 	start := time.Now()
 	for {
-		err := do(timeout)
+		err := fn(timeout)
 		if !errors.Is(err, backlog.ErrOutcomeUnknown) || time.Since(start) > 2*testenv.Timeout {
 			return err
 		}
@@ -106,15 +106,15 @@ func mustPublish(t testing.TB, s *Store, p backlog.Publication) backlog.Outcome 
 	return o
 }
 
-// pending is a publication that was submitted.
-type pending struct {
+// pendingPublish holds the result of an asynchronous publish.
+type pendingPublish struct {
 	done    chan struct{}
 	outcome backlog.Outcome
 	err     error
 }
 
-func submit(ctx context.Context, s *Store, p backlog.Publication) *pending {
-	r := &pending{done: make(chan struct{})}
+func submit(ctx context.Context, s *Store, p backlog.Publication) *pendingPublish {
+	r := &pendingPublish{done: make(chan struct{})}
 	s.Submit(ctx, p, func(o backlog.Outcome, err error) {
 		r.outcome, r.err = o, err
 		close(r.done)
@@ -122,7 +122,7 @@ func submit(ctx context.Context, s *Store, p backlog.Publication) *pending {
 	return r
 }
 
-func (r *pending) wait(t testing.TB) (backlog.Outcome, error) {
+func (r *pendingPublish) wait(t testing.TB) (backlog.Outcome, error) {
 	t.Helper()
 	select {
 	case <-r.done:
@@ -133,14 +133,14 @@ func (r *pending) wait(t testing.TB) (backlog.Outcome, error) {
 	}
 }
 
-func (r *pending) must(t testing.TB) backlog.Outcome {
+func (r *pendingPublish) requireSuccess(t testing.TB) backlog.Outcome {
 	t.Helper()
 	o, err := r.wait(t)
 	require.NoError(t, err)
 	return o
 }
 
-func (r *pending) waiting() bool {
+func (r *pendingPublish) isPending() bool {
 	select {
 	case <-r.done:
 		return false
@@ -171,8 +171,9 @@ func storedPayloads(t testing.TB, conn *pgx.Conn, scope string) []string {
 	return payloads
 }
 
-// publishAll calls publish n times on each of callers goroutines and joins their errors.
-func publishAll(ctx context.Context, callers, n int, publish func(ctx context.Context, caller, i int) error) error {
+// publishConcurrently starts one goroutine per caller, calls publish n times on each and
+// joins their errors.
+func publishConcurrently(ctx context.Context, callers, n int, publish func(ctx context.Context, caller, i int) error) error {
 	var wg sync.WaitGroup
 	errs := make([]error, callers)
 	for caller := range callers {
@@ -193,7 +194,7 @@ func publishAll(ctx context.Context, callers, n int, publish func(ctx context.Co
 type testStore struct {
 	*Store
 	url  string
-	stop func() // ends Run and closes; may be called twice
+	stop func() // stops Run and closes the store; safe to call twice
 }
 
 // openStore opens a running store on a new database.
@@ -205,7 +206,7 @@ func openStore(t *testing.T) *testStore {
 // openStoreOn runs a store on a migrated schema, effectively without background sweeps.
 func openStoreOn(t testing.TB, cfg Config, tune ...func(*committerConfig)) *testStore {
 	t.Helper()
-	cfg.Logger = discard
+	cfg.Logger = discardLogger
 	cfg.JanitorInterval = 1000 * time.Hour
 	cfg.ConnectTimeout = testenv.Timeout
 	store, err := Open(t.Context(), cfg)
@@ -230,11 +231,11 @@ func openStoreOn(t testing.TB, cfg Config, tune ...func(*committerConfig)) *test
 	return &testStore{Store: store, url: cfg.URL, stop: stop}
 }
 
-var discard = slog.New(slog.DiscardHandler)
+var discardLogger = slog.New(slog.DiscardHandler)
 
 func migrate(t *testing.T, url, schema string) {
 	t.Helper()
-	require.NoError(t, Migrate(t.Context(), url, schema, discard))
+	require.NoError(t, Migrate(t.Context(), url, schema, discardLogger))
 }
 
 // execute runs SQL on a new connection.
@@ -276,8 +277,8 @@ func (s *testStore) sweep(t *testing.T) {
 	s.execute(t, `update fanfare.settings set grace = default`)
 }
 
-// age backdates a stream, its frames and its keys by d.
-func (s *testStore) age(t *testing.T, stream backlog.StreamName, d time.Duration) {
+// backdate backdates a stream, its frames and its keys by d.
+func (s *testStore) backdate(t *testing.T, stream backlog.StreamName, d time.Duration) {
 	t.Helper()
 	s.execute(t, `
 		with s as (update fanfare.streams set created = created - $3::interval, updated = updated - $3, closed_at = closed_at - $3

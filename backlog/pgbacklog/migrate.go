@@ -23,8 +23,8 @@ const (
 	// migrationLockTimeout is short because a waiting migration blocks all later queries
 	// on the table.
 	migrationLockTimeout = 2 * time.Second
-	// migrationRetryTime limits the retries after lock timeouts.
-	migrationRetryTime = 2 * time.Minute
+	// migrationRetryTimeout limits the retries after lock timeouts.
+	migrationRetryTimeout = 2 * time.Minute
 )
 
 // Migrate creates the schema or upgrades it to this binary's version. It is safe while
@@ -48,7 +48,7 @@ func Migrate(ctx context.Context, url, schema string, logger *slog.Logger) error
 	}
 	db := stdlib.OpenDB(*connConfig)
 	defer db.Close()
-	// One session for everything: it holds the lock.
+	// All statements must run in the session that holds the migration lock.
 	db.SetMaxOpenConns(1)
 
 	wait := backoff.NewExponentialBackOff()
@@ -59,9 +59,9 @@ func Migrate(ctx context.Context, url, schema string, logger *slog.Logger) error
 			err = backoff.Permanent(err)
 		}
 		return struct{}{}, err
-	}, backoff.WithBackOff(wait), backoff.WithMaxElapsedTime(migrationRetryTime))
+	}, backoff.WithBackOff(wait), backoff.WithMaxElapsedTime(migrationRetryTimeout))
 	if err != nil {
-		return fmt.Errorf("migrate schema %q: %w", cfg.Schema, explainMigration(cfg.Schema, classifyStartupError(err)))
+		return fmt.Errorf("migrate schema %q: %w", cfg.Schema, wrapMigrationError(cfg.Schema, classifyStartupError(err)))
 	}
 	return nil
 }
@@ -91,7 +91,7 @@ func migrationConfig(cfg Config) (*pgx.ConnConfig, error) {
 func checkDirect(ctx context.Context, config *pgx.ConnConfig, logger *slog.Logger) error {
 	conn, err := pgx.ConnectConfig(ctx, config)
 	if err != nil {
-		return explainConnect(err)
+		return wrapConnectError(err)
 	}
 	defer conn.Close(context.WithoutCancel(ctx))
 	if err := checkServer(ctx, conn, logger); err != nil {
@@ -99,7 +99,7 @@ func checkDirect(ctx context.Context, config *pgx.ConnConfig, logger *slog.Logge
 	}
 	var pid uint32
 	if err := conn.QueryRow(ctx, `select pg_backend_pid()`).Scan(&pid); err != nil {
-		return explainConnect(err)
+		return wrapConnectError(err)
 	}
 	if pid != conn.PgConn().PID() {
 		return errors.New("cannot migrate through a connection pooler, because migrations hold a session-level lock; use a direct PostgreSQL URL")
@@ -179,17 +179,17 @@ func needsMigration(ctx context.Context, db *sql.DB, cfg Config) (bool, error) {
 	if settings.version > schemaVersion {
 		cfg.Logger.Info("the schema is newer than this binary", "schema", cfg.Schema, "version", settings.version, "binary", schemaVersion)
 	}
-	return false, versionError(cfg.Schema, settings.version, settings.oldestBinary)
+	return false, checkSchemaVersion(cfg.Schema, settings.version, settings.oldestBinary)
 }
 
-// withConn calls do with the underlying pgx connection.
-func withConn(ctx context.Context, db *sql.DB, do func(*pgx.Conn) error) error {
+// withConn calls fn with the underlying pgx connection.
+func withConn(ctx context.Context, db *sql.DB, fn func(*pgx.Conn) error) error {
 	conn, err := db.Conn(ctx)
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
-	return conn.Raw(func(driver any) error { return do(driver.(*stdlib.Conn).Conn()) })
+	return conn.Raw(func(driver any) error { return fn(driver.(*stdlib.Conn).Conn()) })
 }
 
 // createSchema creates the schema if needed and sets the session's lock_timeout. It
@@ -215,8 +215,8 @@ func createSchema(ctx context.Context, db *sql.DB, schema string) error {
 	return err
 }
 
-// explainMigration adds a remedy to a migration error.
-func explainMigration(schema string, err error) error {
+// wrapMigrationError adds a remedy to a migration error.
+func wrapMigrationError(schema string, err error) error {
 	switch {
 	case hasCode(err, codeInsufficientPrivilege):
 		return fmt.Errorf("permission denied to create or change the schema; migrate as its owner, or run as the database's owner: "+

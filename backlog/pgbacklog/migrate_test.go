@@ -36,7 +36,7 @@ func TestMigrate_Concurrent(t *testing.T) {
 	var wg sync.WaitGroup
 	for i := range 12 {
 		wg.Go(func() {
-			assert.NoError(t, Migrate(t.Context(), u, schemas[i%len(schemas)], discard))
+			assert.NoError(t, Migrate(t.Context(), u, schemas[i%len(schemas)], discardLogger))
 		})
 	}
 	wg.Wait()
@@ -55,7 +55,7 @@ func TestMigrate_SchemaNameLength(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
 	long := strings.Repeat("s", 50)
-	requireErrorContains(t, Migrate(t.Context(), u, long, discard), "notify channel of 64 bytes", "at most 49")
+	requireErrorContains(t, Migrate(t.Context(), u, long, discardLogger), "notify channel of 64 bytes", "at most 49")
 	require.Zero(t, query[int](t, u, "select count(*) from pg_namespace where nspname like 's%s'"))
 	migrate(t, u, long[1:])
 	exerciseStore(t, Config{URL: u, Schema: long[1:]})
@@ -129,13 +129,13 @@ func TestMigrate_RetriesAfterLockTimeout(t *testing.T) {
 	pgtest.Exec(t, external, "begin")
 	pgtest.Exec(t, external, "create table fanfare.settings()")
 	done := make(chan error, 1)
-	go func() { done <- Migrate(t.Context(), u, "", discard) }()
-	waits := func() bool {
+	go func() { done <- Migrate(t.Context(), u, "", discardLogger) }()
+	isBlocked := func() bool {
 		return query[bool](t, u, `select exists (select from pg_stat_activity where datname = current_database()
 			and application_name = 'fanfare-migrate' and wait_event_type = 'Lock')`)
 	}
-	testenv.Eventually(t, "the migration to block", waits)
-	testenv.Eventually(t, "the lock timeout", func() bool { return !waits() })
+	testenv.Eventually(t, "the migration to block", isBlocked)
+	testenv.Eventually(t, "the lock timeout", func() bool { return !isBlocked() })
 	pgtest.Exec(t, external, "rollback")
 	require.NoError(t, <-done)
 	openStoreOn(t, Config{URL: u})
@@ -147,7 +147,7 @@ func TestMigrate_RejectsStandby(t *testing.T) {
 	u := server.URL("postgres")
 	migrate(t, u, "")
 	standby := server.Standby().URL("postgres")
-	for _, err := range []error{openError(t, Config{URL: standby}), Migrate(t.Context(), standby, "", discard)} {
+	for _, err := range []error{openError(t, Config{URL: standby}), Migrate(t.Context(), standby, "", discardLogger)} {
 		requireErrorContains(t, err, "in recovery", "target_session_attrs=read-write")
 	}
 }
@@ -172,7 +172,7 @@ func TestStore_IgnoresDatabaseDefaults(t *testing.T) {
 	migrate(t, u, "")
 	s := exerciseStore(t, Config{URL: u})
 	for range 3 {
-		_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: backlog.StreamName{Channel: "again"}, IdempotencyKey: "k"})
+		_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: backlog.StreamName{Channel: "keyed"}, IdempotencyKey: "k"})
 		assert.NoError(t, err)
 	}
 	// Interpreted as LATIN1, this name would identify a different stream.
@@ -193,7 +193,7 @@ func TestMigrate_Canceled(t *testing.T) {
 	pgtest.Exec(t, holder, `select pg_advisory_lock(`+migrationLockKey+`)`, DefaultSchema)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	done := runConcurrently(1, func(int) error { return Migrate(ctx, u, "", discard) })
+	done := runConcurrently(1, func(int) error { return Migrate(ctx, u, "", discardLogger) })
 	testenv.Eventually(t, "the migration to poll the lock", func() bool {
 		return pgtest.Query[bool](t, holder, `select exists (select from pg_stat_activity where datname = current_database()
 			and application_name = 'fanfare-migrate' and state = 'idle' and query like '%pg_try_advisory_lock%')`)

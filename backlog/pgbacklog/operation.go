@@ -12,7 +12,8 @@ import (
 
 // An operation is an atomic batch, close or policy change, and has its own transaction.
 // It first runs in one of a few shared slots with a short lock timeout. If a stream is
-// locked, the operation moves to that stream's lane, as do later ones for that stream.
+// locked, the operation moves to that stream's lane, as do later operations on that
+// stream.
 type operation struct {
 	// streams lists the streams to lock, sorted and without duplicates.
 	streams []backlog.StreamName
@@ -23,11 +24,11 @@ type operation struct {
 }
 
 const (
-	// firstWait is the row lock timeout of a first attempt. It outlasts an ordinary
+	// initialRowTimeout is the row lock timeout of a first attempt. It outlasts an ordinary
 	// publish commit unless the disk is slow.
-	firstWait = 50 * time.Millisecond
-	// minFirstWait is the lower bound to which nextWait shrinks firstWait.
-	minFirstWait = 5 * time.Millisecond
+	initialRowTimeout = 50 * time.Millisecond
+	// minRowTimeout is the lower bound to which nextRowTimeout shrinks initialRowTimeout.
+	minRowTimeout = 5 * time.Millisecond
 	// lockedTTL is how long a stream is assumed to stay locked after a lock timeout.
 	lockedTTL = time.Second
 	// maxLockedStreams limits the size of committer.lockedUntil.
@@ -72,11 +73,11 @@ func (c *committer) runOperation(ctx context.Context, op *operation) error {
 	if err := c.reserve(it); err != nil {
 		return err
 	}
-	err := c.runDirect(retryCtx, c.operationSlots, it, func(ctx context.Context, conn *pgxpool.Conn, w lockWaits) error {
+	err := c.runDirect(retryCtx, c.operationSlots, it, func(ctx context.Context, conn *pgxpool.Conn, w lockTimeouts) error {
 		if stream, locked := c.knownLockedStream(op); locked {
 			return &streamLockedError{stream, errStatementTimeout}
 		}
-		w.rows = c.nextWait(it)
+		w.rowLock = c.nextRowTimeout(it)
 		return c.runOnce(ctx, conn, op, w)
 	})
 	var locked *streamLockedError
@@ -85,7 +86,7 @@ func (c *committer) runOperation(ctx context.Context, op *operation) error {
 	} else {
 		c.release(it)
 	}
-	return explainTimeout(ctx, err, errStreamLocked)
+	return mapDefaultTimeout(ctx, err, errStreamLocked)
 }
 
 // reserve claims queue capacity for an operation. Operations may use half of the queue.
@@ -130,14 +131,14 @@ func (c *committer) knownLockedStream(op *operation) (backlog.StreamName, bool) 
 	return backlog.StreamName{}, false
 }
 
-// nextWait returns the row lock timeout for an operation's next attempt. It shrinks with
-// the number of locked streams, so that discovering them does not monopolize the slots,
-// and doubles with each attempt.
-func (c *committer) nextWait(it *item) time.Duration {
+// nextRowTimeout returns the row lock timeout for an operation's next attempt. It
+// shrinks with the number of locked streams, so that discovering them does not
+// monopolize the slots, and doubles with each attempt.
+func (c *committer) nextRowTimeout(it *item) time.Duration {
 	c.mu.Lock()
 	contended := len(c.lockedUntil)
 	c.mu.Unlock()
-	wait := max(firstWait/time.Duration(1+contended), minFirstWait) << min(it.attempts, 8)
+	wait := max(initialRowTimeout/time.Duration(1+contended), minRowTimeout) << min(it.attempts, 8)
 	it.attempts++
 	return wait
 }
@@ -145,16 +146,16 @@ func (c *committer) nextWait(it *item) time.Duration {
 // runInLane runs an operation from a lane. It locks the lane's stream first, so that it
 // holds no other locks during the long wait.
 func (c *committer) runInLane(ctx context.Context, conn *pgxpool.Conn, it *item, limit time.Duration) error {
-	w := lockWaits{limit: limit, rows: c.laneTimeout()}
+	w := lockTimeouts{limit: limit, rowLock: c.laneTimeout()}
 	if len(it.op.streams) > 1 {
 		stream := it.lane.stream
-		w.first, w.firstRow, w.rows = &stream, w.rows, c.nextWait(it)
+		w.firstStream, w.firstRowLock, w.rowLock = &stream, w.rowLock, c.nextRowTimeout(it)
 	}
 	return c.runOnce(ctx, conn, it.op, w)
 }
 
 // runOnce makes one attempt, and returns a *streamLockedError if a stream was locked.
-func (c *committer) runOnce(ctx context.Context, conn *pgxpool.Conn, op *operation, w lockWaits) error {
+func (c *committer) runOnce(ctx context.Context, conn *pgxpool.Conn, op *operation, w lockTimeouts) error {
 	err := op.run(ctx, conn, w)
 	if !isStreamLockTimeout(err) {
 		return err
@@ -171,11 +172,11 @@ func (c *committer) runOnce(ctx context.Context, conn *pgxpool.Conn, op *operati
 
 // identifyLockedStream returns the stream that caused the lock timeout err, or nil if
 // none is locked anymore.
-func (c *committer) identifyLockedStream(ctx context.Context, conn *pgxpool.Conn, op *operation, w lockWaits, err error) *backlog.StreamName {
+func (c *committer) identifyLockedStream(ctx context.Context, conn *pgxpool.Conn, op *operation, w lockTimeouts, err error) *backlog.StreamName {
 	var atBegin *beginError
 	switch {
 	case errors.As(err, &atBegin):
-		return w.first
+		return w.firstStream
 	case len(op.streams) == 1:
 		return &op.streams[0]
 	}
@@ -185,7 +186,7 @@ func (c *committer) identifyLockedStream(ctx context.Context, conn *pgxpool.Conn
 	}
 	var locked []int32
 	// An error is safe to ignore: the operation is retried and this query runs again.
-	if c.transact(ctx, conn, lockWaits{limit: w.limit}, []any{&locked}, c.lockedStreamsSQL, channels, scopes) != nil || len(locked) == 0 {
+	if c.transact(ctx, conn, lockTimeouts{limit: w.limit}, []any{&locked}, c.lockedStreamsSQL, channels, scopes) != nil || len(locked) == 0 {
 		return nil
 	}
 	return &op.streams[locked[0]-1]
@@ -207,13 +208,13 @@ func (c *committer) recordContentionLocked(stream backlog.StreamName, now time.T
 func (c *committer) waitInLane(ctx context.Context, it *item, stream backlog.StreamName) error {
 	done := make(chan error, 1)
 	it.done = func(_ backlog.Outcome, err error) { done <- err }
-	// withdraw may run before the item is queued; see itemNew.
-	it.ctxErr, it.stop = ctx.Err, context.AfterFunc(ctx, func() { c.withdraw(it, ctx.Err()) })
+	// cancelItem may run before the item is queued; see itemNew.
+	it.ctxErr, it.stopAfterFunc = ctx.Err, context.AfterFunc(ctx, func() { c.cancelItem(it, ctx.Err()) })
 	c.mu.Lock()
 	err := c.enqueueOperationLocked(it, stream)
 	c.mu.Unlock()
 	if err != nil {
-		it.stop()
+		it.stopAfterFunc()
 		return it.errOrUnknown(err)
 	}
 	return <-done
@@ -222,9 +223,9 @@ func (c *committer) waitInLane(ctx context.Context, it *item, stream backlog.Str
 // enqueueOperationLocked appends an operation to a stream's lane. On error it releases
 // the operation's capacity.
 func (c *committer) enqueueOperationLocked(it *item, stream backlog.StreamName) error {
-	err := it.err // set if the item was already withdrawn
+	err := it.err // set if the item was already canceled
 	if it.state == itemNew {
-		err = c.addToLaneLocked(it, stream)
+		err = c.addOperationToLaneLocked(it, stream)
 	}
 	if err != nil {
 		c.releaseLocked(it)
@@ -232,38 +233,39 @@ func (c *committer) enqueueOperationLocked(it *item, stream backlog.StreamName) 
 	return err
 }
 
-func (c *committer) addToLaneLocked(it *item, stream backlog.StreamName) error {
+func (c *committer) addOperationToLaneLocked(it *item, stream backlog.StreamName) error {
 	l := c.lanes[stream]
 	switch {
 	case c.stopped:
 		return backlog.ErrUnavailable
 	case l == nil:
 		l = c.openLaneLocked(stream)
-		c.fillLanesLocked()
+		c.moveItemsToLanesLocked()
 	}
 	if !c.hasLaneCapacityLocked(it, l) {
 		return backlog.ErrPublishQueueFull
 	}
 	it.state = itemWaiting
-	c.joinLaneLocked(it, l)
+	c.appendToLaneLocked(it, l)
 	return nil
 }
 
 // moveOperationLocked moves an in-flight operation to another stream's lane.
-func (c *committer) moveOperationLocked(settled *completions, it *item, stream backlog.StreamName) {
-	c.leaveLaneLocked(it)
-	if err := c.addToLaneLocked(it, stream); err != nil {
-		c.completeLocked(settled, it, backlog.Outcome{}, it.errOrUnknown(err))
+func (c *committer) moveOperationLocked(completed *completions, it *item, stream backlog.StreamName) {
+	c.unchargeLaneLocked(it)
+	if err := c.addOperationToLaneLocked(it, stream); err != nil {
+		c.completeLocked(completed, it, backlog.Outcome{}, it.errOrUnknown(err))
 	}
 }
 
 // directFunc runs one transaction on conn.
-type directFunc func(ctx context.Context, conn *pgxpool.Conn, w lockWaits) error
+type directFunc func(ctx context.Context, conn *pgxpool.Conn, w lockTimeouts) error
 
 // slots is a counting semaphore: send to acquire, receive to release.
 type slots chan struct{}
 
-// acquire waits for a slot and returns the minimum remaining time for a first attempt.
+// acquire waits for a slot. It returns how much time must remain before the caller's
+// deadline for a first attempt to start, which is more if the slot was contended.
 func (s slots) acquire(ctx context.Context) (time.Duration, error) {
 	select {
 	case s <- struct{}{}:
@@ -284,15 +286,15 @@ func (s slots) acquire(ctx context.Context) (time.Duration, error) {
 func (c *committer) runDirect(ctx context.Context, slots slots, it *item, run directFunc) error {
 	var q queue // used only for its backoff state
 	for first := true; ; first = false {
-		needed, err := slots.acquire(ctx)
+		minRemaining, err := slots.acquire(ctx)
 		if err != nil {
 			return it.errOrUnknown(err)
 		}
 		if !first {
-			needed = minRetryTime
+			minRemaining = minRetryTime
 		}
 		start := time.Now()
-		outcome, err := c.attempt(ctx, needed, run)
+		outcome, err := c.attempt(ctx, minRemaining, run)
 		<-slots
 		q.recordOutcome(outcome, 1)
 		var lockedErr *streamLockedError
@@ -319,10 +321,10 @@ func (c *committer) runDirect(ctx context.Context, slots slots, it *item, run di
 
 var errDeadlineTooClose = errors.New("deadline too close for another attempt")
 
-// attempt runs one transaction, unless less than needed remains before the deadline.
-func (c *committer) attempt(ctx context.Context, needed time.Duration, run directFunc) (txOutcome, error) {
+// attempt runs one transaction, unless ctx's deadline is less than minRemaining away.
+func (c *committer) attempt(ctx context.Context, minRemaining time.Duration, run directFunc) (txOutcome, error) {
 	deadline, hasDeadline := ctx.Deadline()
-	if hasDeadline && time.Until(deadline) < needed {
+	if hasDeadline && time.Until(deadline) < minRemaining {
 		return classifyTxError(&notSentError{errDeadlineTooClose})
 	}
 	conn, err := c.acquire(ctx)
@@ -333,7 +335,7 @@ func (c *committer) attempt(ctx context.Context, needed time.Duration, run direc
 	if err := ctx.Err(); err != nil {
 		return classifyTxError(&notSentError{err})
 	}
-	var w lockWaits
+	var w lockTimeouts
 	if hasDeadline {
 		w.limit = waitBudget(time.Until(deadline))
 	}
@@ -350,9 +352,9 @@ func withDefaultTimeout(ctx context.Context, d time.Duration) (context.Context, 
 	return context.WithTimeout(ctx, d)
 }
 
-// explainTimeout replaces an expired default timeout with ErrUnavailable and cause. A
+// mapDefaultTimeout replaces an expired default timeout with ErrUnavailable and cause. A
 // caller that set no deadline should not see DeadlineExceeded.
-func explainTimeout(ctx context.Context, err, cause error) error {
+func mapDefaultTimeout(ctx context.Context, err, cause error) error {
 	_, hasDeadline := ctx.Deadline()
 	if !hasDeadline && errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, backlog.ErrUnavailable) {
 		return unavailable(cause)

@@ -80,15 +80,15 @@ func TestOperation_LockedStreamDoesNotBlockOthers(t *testing.T) {
 // occupy a slot again just to rediscover the lock.
 func TestOperation_CachesLockedStreams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, _ := startFake(t, committerConfig{})
+		c, _ := startFakeCommitter(t, committerConfig{})
 		op := &operation{
 			streams: []backlog.StreamName{{Channel: "c"}},
-			run:     func(context.Context, *pgxpool.Conn, lockWaits) error { return errLock },
+			run:     func(context.Context, *pgxpool.Conn, lockTimeouts) error { return errLockTimeout },
 		}
-		require.ErrorAs(t, c.runOnce(t.Context(), nil, op, lockWaits{}), new(*streamLockedError))
+		require.ErrorAs(t, c.runOnce(t.Context(), nil, op, lockTimeouts{}), new(*streamLockedError))
 		_, known := c.knownLockedStream(op)
 		require.True(t, known)
-		require.Less(t, c.nextWait(&item{}), firstWait)
+		require.Less(t, c.nextRowTimeout(&item{}), initialRowTimeout)
 
 		time.Sleep(lockedTTL + time.Millisecond)
 		_, known = c.knownLockedStream(op)
@@ -243,26 +243,26 @@ func TestOperation_OrderedWithPublishesInLane(t *testing.T) {
 	s, external := startStore(t, url), pgtest.Dial(t, url)
 	lockStreams(t, external, "locked")
 	waiting := 0
-	inLane := func() {
+	awaitQueued := func() {
 		waiting++
 		awaitLaneItems(t, s, waiting)
 	}
 	first := submit(t.Context(), s, publication("locked", "1"))
-	inLane()
+	awaitQueued()
 	batch := runConcurrently(1, func(int) error { return publishBatch(context.Background(), s, "2", "locked", "other") })
-	inLane()
+	awaitQueued()
 	var last backlog.CloseOutcome
 	closing := runConcurrently(1, func(int) (err error) {
 		last, err = s.CloseStream(context.Background(), publication("locked", "").Stream, nil)
 		return err
 	})
-	inLane()
+	awaitQueued()
 	next := submit(t.Context(), s, publication("locked", "3"))
-	inLane()
+	awaitQueued()
 	pgtest.Exec(t, external, "commit")
 	require.NoError(t, errors.Join(<-batch, <-closing))
-	position := first.must(t).Position
-	reopened := next.must(t).Position
+	position := first.requireSuccess(t).Position
+	reopened := next.requireSuccess(t).Position
 	require.EqualValues(t, 2, position.Sequence)
 	require.EqualValues(t, 3, last.Last.Sequence)
 	require.EqualValues(t, 1, reopened.Sequence)
@@ -274,7 +274,7 @@ func TestOperation_ManyLockedStreams(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	s, external, other, admin := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
-	scopes := names("locked", 1, 100)
+	scopes := numberedNames("locked", 1, 100)
 	lockStreams(t, external, scopes...)
 	lockStreams(t, other, "freed")
 	blocked := runConcurrently(len(scopes), func(i int) error { return closeStream(context.Background(), s, scopes[i]) })

@@ -17,8 +17,8 @@ import (
 // codeTooManyPolicies is raised by the schema's _set_policy.
 const codeTooManyPolicies = "FN005"
 
-// setBacklogWait limits the wait for the policy lock during Open.
-const setBacklogWait = 5 * time.Second
+// policyLockTimeout limits the wait for the policy lock during Open.
+const policyLockTimeout = 5 * time.Second
 
 const (
 	policiesSQL = `select channel, prefix, backlog, (extract(epoch from retention_age) * 1000000)::bigint, (extract(epoch from stream_retention) * 1000000)::bigint
@@ -49,7 +49,7 @@ func (c *committer) setPolicy(ctx context.Context, p backlog.Policy) error {
 	}
 	retryCtx, cancel := withDefaultTimeout(ctx, c.cfg.RetryTimeout)
 	defer cancel()
-	err := c.runDirect(retryCtx, c.policySlot, &item{op: &operation{retryable: true}}, func(ctx context.Context, conn *pgxpool.Conn, w lockWaits) error {
+	err := c.runDirect(retryCtx, c.policySlot, &item{op: &operation{retryable: true}}, func(ctx context.Context, conn *pgxpool.Conn, w lockTimeouts) error {
 		var changed bool
 		err := c.transact(ctx, conn, w, []any{&changed}, c.setPolicySQL,
 			p.Channel, p.Prefix, frames, p.RetentionAge, p.StreamRetention, c.rowTimeoutMillis(w))
@@ -58,7 +58,7 @@ func (c *committer) setPolicy(ctx context.Context, p backlog.Policy) error {
 		}
 		return err
 	})
-	return explainTimeout(ctx, err, errPoliciesLocked)
+	return mapDefaultTimeout(ctx, err, errPoliciesLocked)
 }
 
 // Policies implements backlog.Store.
@@ -88,12 +88,12 @@ func scanPolicy(row pgx.CollectableRow) (backlog.Policy, error) {
 		n := uint64(*frames)
 		p.Backlog = &n
 	}
-	p.RetentionAge, p.StreamRetention = duration(age), duration(retention)
+	p.RetentionAge, p.StreamRetention = optionalDuration(age), optionalDuration(retention)
 	return p, nil
 }
 
-// duration converts microseconds; nil stays nil.
-func duration(n *int64) *time.Duration {
+// optionalDuration converts microseconds; nil stays nil.
+func optionalDuration(n *int64) *time.Duration {
 	if n == nil {
 		return nil
 	}
@@ -101,15 +101,15 @@ func duration(n *int64) *time.Duration {
 	return &d
 }
 
-// setBacklog stores Config.Backlog, keeping the default policy's other fields.
-func (s *Store) setBacklog(ctx context.Context, conn *pgxpool.Conn) error {
+// setDefaultBacklog stores Config.Backlog, keeping the default policy's other fields.
+func (s *Store) setDefaultBacklog(ctx context.Context, conn *pgxpool.Conn) error {
 	if s.cfg.Backlog == nil {
 		return nil
 	}
 	var changed bool
 	// READ COMMITTED makes another replica's change visible after waiting for its lock.
 	err := pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{IsoLevel: pgx.ReadCommitted, AccessMode: pgx.ReadWrite}, func(tx pgx.Tx) error {
-		return tx.QueryRow(ctx, s.sql.setDefaultBacklog, *s.cfg.Backlog, setBacklogWait.Milliseconds()).Scan(&changed)
+		return tx.QueryRow(ctx, s.sql.setDefaultBacklog, *s.cfg.Backlog, policyLockTimeout.Milliseconds()).Scan(&changed)
 	})
 	var pg *pgconn.PgError
 	switch {
@@ -117,7 +117,7 @@ func (s *Store) setBacklog(ctx context.Context, conn *pgxpool.Conn) error {
 	case err == nil:
 		s.logger.Info("default backlog changed", "schema", s.cfg.Schema, "backlog", *s.cfg.Backlog)
 	case hasCode(err, codeTooManyPolicies):
-		return fmt.Errorf("set the default backlog: %w; remove one, or start without a default backlog", backlog.ErrTooManyPolicies)
+		return fmt.Errorf("set the default backlog: %w (or start without setting a default backlog)", backlog.ErrTooManyPolicies)
 	case hasCode(err, codeLockNotAvailable) || !errors.As(err, &pg):
 		return fmt.Errorf("set the default backlog: %w", unavailable(err))
 	default:

@@ -114,7 +114,7 @@ func TestPublish_TrimsByPolicy(t *testing.T) {
 func TestSQLSetPolicy_VisibleToStore(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	app := newApplication(t, s)
+	app := dialAsApp(t, s)
 	role := query[string](t, s.url, "select current_database() || '_app'")
 	execute(t, s.url, "grant execute on function fanfare.set_policy to "+role)
 	hour := time.Hour

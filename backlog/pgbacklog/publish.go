@@ -31,7 +31,7 @@ func (s *Store) PublishBatch(ctx context.Context, batch []backlog.Publication) (
 	if err := backlog.ValidateBatch(batch, s.maxFrameBytes); err != nil {
 		return nil, err
 	}
-	return s.committer.publishBatch(ctx, batch)
+	return s.committer.publishAtomic(ctx, batch)
 }
 
 // CloseStream implements backlog.Store. It waits as PublishBatch does.
@@ -50,10 +50,10 @@ const (
 	codeExhausted         = "FN004"
 )
 
-// publishBatch publishes a batch atomically. After an unknown outcome it retries only if
+// publishAtomic publishes a batch atomically. After an unknown outcome it retries only if
 // the batch has durable frames and all of them have keys. A retry that finds duplicates
 // announces nothing, not even the batch's ephemeral frames.
-func (c *committer) publishBatch(ctx context.Context, batch []backlog.Publication) ([]backlog.Outcome, error) {
+func (c *committer) publishAtomic(ctx context.Context, batch []backlog.Publication) ([]backlog.Outcome, error) {
 	items := make([]*item, len(batch))
 	var keys, keyless int
 	var size int64
@@ -66,7 +66,7 @@ func (c *committer) publishBatch(ctx context.Context, batch []backlog.Publicatio
 		case !p.Ephemeral:
 			keyless++
 		}
-		size += items[i].size + itemBytes
+		size += items[i].size + itemOverheadBytes
 		streams = append(streams, p.Stream)
 	}
 	slices.SortFunc(streams, compareStreams)
@@ -75,7 +75,7 @@ func (c *committer) publishBatch(ctx context.Context, batch []backlog.Publicatio
 		streams:   slices.Compact(streams),
 		size:      size,
 		retryable: keys > 0 && keyless == 0,
-		run: func(ctx context.Context, conn *pgxpool.Conn, w lockWaits) (err error) {
+		run: func(ctx context.Context, conn *pgxpool.Conn, w lockTimeouts) (err error) {
 			results, err = c.publish(ctx, conn, modeAtomic, items, w)
 			return batchRejection(err)
 		},
@@ -146,8 +146,8 @@ func (c *committer) closeStream(ctx context.Context, stream backlog.StreamName, 
 	var headEpoch, headSequence int64
 	err := c.runOperation(ctx, &operation{
 		streams: []backlog.StreamName{stream},
-		size:    itemBytes,
-		run: func(ctx context.Context, conn *pgxpool.Conn, w lockWaits) error {
+		size:    itemOverheadBytes,
+		run: func(ctx context.Context, conn *pgxpool.Conn, w lockTimeouts) error {
 			return c.transact(ctx, conn, w, []any{&outcome, &headEpoch, &headSequence}, c.closeSQL,
 				stream.Channel, stream.Scope, expected, c.rowTimeoutMillis(w))
 		},

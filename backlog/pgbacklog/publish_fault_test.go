@@ -54,19 +54,19 @@ func TestPublish_ConnectionLostAfterCommit(t *testing.T) {
 	for round := range 5 {
 		scope := fmt.Sprint("s", round)
 		payload := "with a key in " + scope
-		var plain, withKey, behind *pending
+		var unkeyed, withKey, behind *pendingPublish
 		holdResponse(t, proxy, admin, payload, func() {
 			withKey = submit(t.Context(), s, keyed(publication(scope, payload), "k"))
-			plain = submit(t.Context(), s, publication(scope+" plain", "plain"))
+			unkeyed = submit(t.Context(), s, publication(scope+" plain", "plain"))
 		})
 		behind = submit(t.Context(), s, publication(scope, "behind"))
 		proxy.Reset()
 		proxy.Restore()
-		withKeyOutcome := withKey.must(t)
+		withKeyOutcome := withKey.requireSuccess(t)
 		require.EqualValues(t, 1, withKeyOutcome.Position.Sequence)
-		require.EqualValues(t, 2, behind.must(t).Position.Sequence)
+		require.EqualValues(t, 2, behind.requireSuccess(t).Position.Sequence)
 		// The unkeyed frame was either in the lost transaction or in a later one.
-		_, err := plain.wait(t)
+		_, err := unkeyed.wait(t)
 		if err != nil {
 			require.ErrorIs(t, err, backlog.ErrOutcomeUnknown)
 		}
@@ -79,9 +79,9 @@ func TestPublish_TxTimeout(t *testing.T) {
 	t.Parallel()
 	s, proxy, url := startBehindProxy(t, func(c *committerConfig) { c.TxTimeout = 2 * time.Second })
 	admin := pgtest.Dial(t, url)
-	var plain *pending
-	holdResponse(t, proxy, admin, "response lost", func() { plain = submit(t.Context(), s, publication("s", "response lost")) })
-	_, err := plain.wait(t)
+	var unkeyed *pendingPublish
+	holdResponse(t, proxy, admin, "response lost", func() { unkeyed = submit(t.Context(), s, publication("s", "response lost")) })
+	_, err := unkeyed.wait(t)
 	require.ErrorIs(t, err, backlog.ErrOutcomeUnknown)
 	proxy.Restore()
 	require.EqualValues(t, 2, publishEventually(t, s, publication("s", "next")).Position.Sequence)
@@ -94,7 +94,7 @@ func TestPublish_CancelDuringCommit(t *testing.T) {
 	s, proxy, url := startBehindProxy(t, func(c *committerConfig) { c.TxTimeout = time.Hour })
 	admin := pgtest.Dial(t, url)
 	ctx, cancel := context.WithCancel(t.Context())
-	var p *pending
+	var p *pendingPublish
 	holdResponse(t, proxy, admin, "in a commit", func() { p = submit(ctx, s, keyed(publication("s", "in a commit"), "k")) })
 	cancel()
 	_, err := p.wait(t)
@@ -126,7 +126,7 @@ func TestPublish_ServerUnavailable(t *testing.T) {
 		t.Run(mode, func(t *testing.T) {
 			t.Parallel()
 			server := pgtest.Start(t)
-			url := migrated(t, server.NewDatabase(t))
+			url := migrateDefaultSchema(t, server.NewDatabase(t))
 			s := startStore(t, url)
 			mustPublish(t, s, publication("s", "0"))
 			server.Stop(mode)
@@ -153,13 +153,13 @@ func TestPublish_ServerUnavailable(t *testing.T) {
 func TestPublish_AcknowledgedFramesSurviveCrash(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t, "synchronous_commit=off", "wal_writer_delay=10s", "wal_writer_flush_after=1GB")
-	url := migrated(t, server.NewDatabase(t))
+	url := migrateDefaultSchema(t, server.NewDatabase(t))
 	s := startStore(t, url)
 	mustPublish(t, s, publication("s", "0"))
 	var acked atomic.Uint64
 	running := make(chan error)
 	go func() {
-		running <- publishAll(t.Context(), 1, 1_000_000, func(ctx context.Context, _, _ int) error {
+		running <- publishConcurrently(t.Context(), 1, 1_000_000, func(ctx context.Context, _, _ int) error {
 			o, err := backlog.Publish(ctx, s, publication("s", "x"))
 			if err == nil {
 				acked.Store(o.Position.Sequence)
@@ -169,7 +169,7 @@ func TestPublish_AcknowledgedFramesSurviveCrash(t *testing.T) {
 	}()
 	testenv.Eventually(t, "50 acknowledged frames", func() bool { return acked.Load() > 50 })
 	server.Stop("immediate")
-	<-running
+	<-running //nolint:errcheck // expected to fail
 	server.StartAgain()
 	require.GreaterOrEqual(t, uint64(len(storedPayloads(t, pgtest.Dial(t, url), "s"))), acked.Load())
 }
@@ -200,10 +200,10 @@ func TestPublish_ConcurrentCancellations(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	canceled := make(chan error, 1)
 	go func() {
-		canceled <- publishAll(ctx, 20, 1_000_000, func(ctx context.Context, caller, i int) error {
+		canceled <- publishConcurrently(ctx, 20, 1_000_000, func(ctx context.Context, caller, i int) error {
 			ctx, cancel := context.WithTimeout(ctx, time.Duration(i%4)*time.Millisecond)
 			defer cancel()
-			_, err := backlog.Publish(ctx, s, publication("left", "x"))
+			_, err := backlog.Publish(ctx, s, publication("canceled", "x"))
 			switch {
 			case err == nil, errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled), errors.Is(err, backlog.ErrOutcomeUnknown):
 				return ctx.Err() // stop after the first timeout
@@ -211,7 +211,7 @@ func TestPublish_ConcurrentCancellations(t *testing.T) {
 			return err
 		})
 	}()
-	err := publishAll(t.Context(), 64, 50, func(ctx context.Context, caller, i int) error {
+	err := publishConcurrently(t.Context(), 64, 50, func(ctx context.Context, caller, i int) error {
 		ctx, cancel := context.WithTimeout(ctx, time.Minute)
 		defer cancel()
 		_, err := backlog.Publish(ctx, s, publication(fmt.Sprint("s", caller), "x"))
@@ -219,7 +219,7 @@ func TestPublish_ConcurrentCancellations(t *testing.T) {
 	})
 	assert.NoError(t, err)
 	cancel()
-	<-canceled
+	<-canceled //nolint:errcheck // expected to fail
 	testenv.Eventually(t, "all sessions to be idle", func() bool {
 		return pgtest.Query[int](t, admin, `select count(*) from pg_stat_activity
 			where datname = current_database() and pid <> pg_backend_pid() and backend_type = 'client backend' and state <> 'idle'`) == 0
@@ -241,7 +241,7 @@ func TestPublish_StaleStatements(t *testing.T) {
 		mustPublish(t, s.Store, ephemeral(publication("s", fmt.Sprint(n))))
 		require.NoError(t, publishBatch(t.Context(), s.Store, "x", "t", "u"), when)
 		require.NoError(t, closeStream(t.Context(), s.Store, "t"), when)
-		announced(t, conn, 5)
+		readAnnouncements(t, conn, 5)
 	}
 	publish("first use")
 	publish("cached statements")
@@ -318,17 +318,17 @@ func TestPublish_NotificationQueueFull(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t)
 	admin := pgtest.Dial(t, server.URL("postgres"))
-	stop := simulateFullQueue
+	fillQueue := simulateFullQueue
 	if pgtest.Query[int](t, admin, `select current_setting('server_version_num')::int`) >= 170000 {
 		pgtest.Exec(t, admin, `alter system set max_notify_queue_pages = 64`) // the minimum
 		server.Restart("fast")
-		stop = fillNotificationQueue
+		fillQueue = fillNotificationQueue
 	}
-	url := migrated(t, server.NewDatabase(t))
+	url := migrateDefaultSchema(t, server.NewDatabase(t))
 	s, app := startStore(t, url), pgtest.Dial(t, url)
 	mustPublish(t, s, publication("s", "0"))
 
-	resume := stop(t, url)
+	resume := fillQueue(t, url)
 	for _, p := range []backlog.Publication{publication("s", "lost"), keyed(publication("s", "lost"), "k"), publication("new", "lost")} {
 		_, err := submit(t.Context(), s, p).wait(t)
 		require.ErrorIs(t, err, backlog.ErrNotificationQueueFull)

@@ -31,7 +31,7 @@ func TestPublish_ConcurrentOnOneStream(t *testing.T) {
 	stores := []*Store{startStore(t, url), startStore(t, url)}
 	admin := pgtest.Dial(t, url)
 	var positions sync.Map // payload → backlog.Position
-	err := publishAll(t.Context(), publishers, frames, func(ctx context.Context, caller, i int) error {
+	err := publishConcurrently(t.Context(), publishers, frames, func(ctx context.Context, caller, i int) error {
 		payload := fmt.Sprintf("%d %d", caller, i)
 		o, err := backlog.Publish(ctx, stores[caller%2], publication("s", payload))
 		positions.Store(payload, o.Position)
@@ -39,7 +39,7 @@ func TestPublish_ConcurrentOnOneStream(t *testing.T) {
 	})
 	require.NoError(t, err)
 	conns := []*sqlPublisher{newSQLPublisher(t, url), newSQLPublisher(t, url)}
-	err = publishAll(t.Context(), publishers, 20, func(ctx context.Context, caller, i int) error {
+	err = publishConcurrently(t.Context(), publishers, 20, func(ctx context.Context, caller, i int) error {
 		payload := fmt.Sprintf("%d %d", caller, frames+i)
 		if caller < len(conns) {
 			return conns[caller].publish(ctx, time.Duration(i%5)*time.Millisecond, publication("s", payload))
@@ -69,12 +69,12 @@ func TestPublish_PipelinedOrder(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	s := startStore(t, url)
-	var all []*pending
+	var all []*pendingPublish
 	for i := range 3000 {
 		all = append(all, submit(t.Context(), s, publication("s", strconv.Itoa(i))))
 	}
 	for i, p := range all {
-		require.Equal(t, uint64(i+1), p.must(t).Position.Sequence, "i=%v", i)
+		require.Equal(t, uint64(i+1), p.requireSuccess(t).Position.Sequence, "i=%v", i)
 	}
 }
 
@@ -86,7 +86,7 @@ func TestPublish_ConcurrentStreamCreation(t *testing.T) {
 	for range 4 {
 		conns = append(conns, newSQLPublisher(t, url))
 	}
-	err := publishAll(t.Context(), 16, 20, func(ctx context.Context, caller, i int) error {
+	err := publishConcurrently(t.Context(), 16, 20, func(ctx context.Context, caller, i int) error {
 		scope := fmt.Sprint("new ", i)
 		if caller < len(conns) {
 			return conns[caller].publish(ctx, 0, publication(scope, "x"))
@@ -110,7 +110,7 @@ func TestPublish_ConcurrentExpectations(t *testing.T) {
 		var won atomic.Int64
 		var winner atomic.Pointer[backlog.Position]
 		var rejected sync.Map
-		err := publishAll(t.Context(), 16, 1, func(ctx context.Context, caller, _ int) error {
+		err := publishConcurrently(t.Context(), 16, 1, func(ctx context.Context, caller, _ int) error {
 			p := publication("s", fmt.Sprint(caller))
 			p.Expected = &backlog.Expectation{Sequence: round}
 			if round > 0 {
@@ -145,7 +145,7 @@ func TestPublish_NoDeadlocks(t *testing.T) {
 	stores := []*Store{startStore(t, url), startStore(t, url), startStore(t, url)}
 	conns := []*sqlPublisher{newSQLPublisher(t, url), newSQLPublisher(t, url)}
 	var published atomic.Int64
-	err := publishAll(t.Context(), callers, rounds, func(ctx context.Context, caller, i int) error {
+	err := publishConcurrently(t.Context(), callers, rounds, func(ctx context.Context, caller, i int) error {
 		random := func() string { return fmt.Sprint("s", rand.IntN(streams)) }
 		store := stores[caller%3]
 		if caller < len(conns) {
@@ -161,7 +161,7 @@ func TestPublish_NoDeadlocks(t *testing.T) {
 			_, err := store.PublishBatch(ctx, batch)
 			return err
 		}
-		var all []*pending
+		var all []*pendingPublish
 		for range 10 {
 			all = append(all, submit(ctx, store, publication(random(), "single")))
 		}
@@ -187,7 +187,7 @@ func TestPublish_SerializableRoleDefault(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t) + "&options=-c%20default_transaction_isolation%3Dserializable"
 	stores := []*Store{startStore(t, url), startStore(t, url)}
-	err := publishAll(t.Context(), 8, 30, func(ctx context.Context, caller, i int) error {
+	err := publishConcurrently(t.Context(), 8, 30, func(ctx context.Context, caller, i int) error {
 		_, err := backlog.Publish(ctx, stores[caller%2], publication(fmt.Sprint("s", i%3), "x"))
 		return err
 	})
@@ -199,7 +199,7 @@ func TestPublish_ConcurrentIdempotencyKeys(t *testing.T) {
 	url := newSchema(t)
 	stores := []*Store{startStore(t, url), startStore(t, url)}
 	var fresh atomic.Int64
-	err := publishAll(t.Context(), 8, 30, func(ctx context.Context, caller, i int) error {
+	err := publishConcurrently(t.Context(), 8, 30, func(ctx context.Context, caller, i int) error {
 		o, err := backlog.Publish(ctx, stores[caller%2], keyed(publication("s", fmt.Sprint(i)), fmt.Sprint("key ", i)))
 		if !o.Duplicate {
 			fresh.Add(1)
@@ -217,7 +217,7 @@ func TestPublish_RejectedFrameFailsAlone(t *testing.T) {
 	admin := pgtest.Dial(t, url)
 	pgtest.Exec(t, admin, `alter table fanfare.channel_frames add check (payload <> 'poison')`)
 	s := startStore(t, url)
-	var all []*pending
+	var all []*pendingPublish
 	for i := range 400 {
 		payload := strconv.Itoa(i)
 		if i == 123 || i == 124 {
@@ -303,7 +303,7 @@ func TestCloseStream_RacesWithPublish(t *testing.T) {
 		p := submit(t.Context(), s, publication(scope, "2"))
 		closed, err := s.CloseStream(t.Context(), backlog.StreamName{Channel: "c", Scope: scope}, nil)
 		require.NoError(t, err)
-		position := p.must(t).Position
+		position := p.requireSuccess(t).Position
 		isClosed := pgtest.Query[bool](t, admin, `select closed from fanfare.streams where scope = $1`, scope)
 		switch {
 		case position.Epoch == first.Epoch && position.Sequence == 2 && closed.Last == position && isClosed:
@@ -332,7 +332,7 @@ func TestAnnounce_PointerAtSizeLimit(t *testing.T) {
 		for _, n := range sizesAroundLimit(frame) {
 			frame.Payload = make([]byte, n)
 			mustPublish(t, s, frame)
-			for _, payload := range notifications(t, listener, 1) {
+			for _, payload := range readNotifications(t, listener, 1) {
 				longest = max(longest, len(payload))
 				if pointer := strings.Contains(payload, "\nP\t"); pointer {
 					pointers++
@@ -374,7 +374,7 @@ func TestAnnounce_PacksEntriesIntoEnvelopes(t *testing.T) {
 	_, err := s.PublishBatch(t.Context(), batch)
 	require.NoError(t, err)
 	next := 1
-	all := notifications(t, listener, frames)
+	all := readNotifications(t, listener, frames)
 	for _, payload := range all {
 		require.LessOrEqual(t, len(payload), 7999)
 		for _, entry := range strings.Split(payload, "\n")[1:] {
@@ -385,8 +385,8 @@ func TestAnnounce_PacksEntriesIntoEnvelopes(t *testing.T) {
 	require.Less(t, len(all), frames)
 }
 
-// notifications returns NOTIFY payloads until it has seen the given number of entries.
-func notifications(t *testing.T, listener *pgx.Conn, entries int) (payloads []string) {
+// readNotifications returns NOTIFY payloads until it has seen the given number of entries.
+func readNotifications(t *testing.T, listener *pgx.Conn, entries int) (payloads []string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()

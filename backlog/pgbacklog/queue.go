@@ -14,12 +14,12 @@ type itemState uint8
 const (
 	itemNew      itemState = iota // not yet queued; completed by the submitter
 	itemWaiting                   // queued; completed by the code that unlinks it
-	itemInFlight                  // completed by settleLocked, or by withdraw
+	itemInFlight                  // completed by applyResultsLocked, or by cancelItem
 	itemDone                      // the result is final
 )
 
-// itemBytes approximates an item's memory overhead, excluding content.
-const itemBytes = 512
+// itemOverheadBytes approximates an item's memory overhead, excluding content.
+const itemOverheadBytes = 512
 
 // An item is a queued publication or operation.
 type item struct {
@@ -34,10 +34,11 @@ type item struct {
 	// deadline is the caller's deadline, or zero. markUnresolvedLocked sets a default.
 	deadline time.Time
 	done     func(backlog.Outcome, error)
-	// ctxErr is the Err method of the caller's context, and stop unregisters its
-	// AfterFunc. Both are nil if the context cannot be canceled.
+	// ctxErr is the Err method of the caller's context, or nil if the context cannot be
+	// canceled.
 	ctxErr func() error
-	stop   func() bool
+	// stopAfterFunc unregisters the context's cancellation callback. It may be nil.
+	stopAfterFunc func() bool
 
 	// committer.mu guards the remaining fields until the item is done.
 
@@ -108,8 +109,8 @@ func (it *item) errOrUnknown(err error) error {
 	return err
 }
 
-// outOfTime reports whether its deadline is too near for an attempt.
-func (it *item) outOfTime(now time.Time) bool {
+// deadlineTooClose reports whether too little time remains for another attempt.
+func (it *item) deadlineTooClose(now time.Time) bool {
 	if it.deadline.IsZero() {
 		return false
 	}
@@ -125,8 +126,8 @@ type completions []*item
 
 func (a completions) deliver() {
 	for _, it := range a {
-		if it.stop != nil {
-			it.stop()
+		if it.stopAfterFunc != nil {
+			it.stopAfterFunc()
 		}
 		it.done(it.outcome, it.err)
 	}
@@ -194,20 +195,20 @@ const (
 // gets a definite failure rather than an unknown outcome. The margin is 10% of the
 // remaining time, within these bounds.
 const (
-	minMargin = 10 * time.Millisecond
-	maxMargin = 100 * time.Millisecond
+	minDeadlineMargin = 10 * time.Millisecond
+	maxDeadlineMargin = 100 * time.Millisecond
 )
 
 // An attempt starts only if at least this much time remains: minAttemptTime at first,
 // and minRetryTime after waiting for a lock or a slot.
 const (
-	minAttemptTime = 2 * minMargin
-	minRetryTime   = maxMargin
+	minAttemptTime = 2 * minDeadlineMargin
+	minRetryTime   = maxDeadlineMargin
 )
 
 // waitBudget returns the remaining time minus the safety margin.
 func waitBudget(remaining time.Duration) time.Duration {
-	return max(remaining-min(max(remaining/10, minMargin), maxMargin), time.Millisecond)
+	return max(remaining-min(max(remaining/10, minDeadlineMargin), maxDeadlineMargin), time.Millisecond)
 }
 
 // A queue holds items in arrival order, with their retry state. The committer has one
@@ -222,7 +223,7 @@ type queue struct {
 }
 
 // dequeue removes the next batch and marks it in flight. Canceled items are returned
-// separately: their withdraw callbacks run in no particular order, and a frame must not
+// separately: their cancelItem callbacks run in no particular order, and a frame must not
 // be stored after an earlier frame with the same context was dropped.
 func (q *queue) dequeue(maxFrames int, maxBytes int64) (batch, canceled []*item) {
 	if q.limit >= maxFrames {
@@ -289,20 +290,20 @@ func (q *queue) backoff(elapsed time.Duration) time.Duration {
 	return min(minBackoff<<min(q.failures-1, 10), maxBackoff)
 }
 
-// settleLocked completes the items that have a final result and returns those to retry,
-// in order: items of locked streams, items that another item's error may have rolled
-// back, and retryable items with an unknown outcome.
-func (c *committer) settleLocked(settled *completions, q *queue, batch []*item, results []result, outcome txOutcome, err error) (retry []*item) {
+// applyResultsLocked completes the items that have a final result and returns those to
+// retry, in order: items of locked streams, items that another item's error may have
+// rolled back, and retryable items with an unknown outcome.
+func (c *committer) applyResultsLocked(completed *completions, q *queue, batch []*item, results []result, outcome txOutcome, err error) (retry []*item) {
 	q.recordOutcome(outcome, len(batch))
 	for i, it := range batch {
 		switch {
 		case it.state == itemDone:
-			c.completeLocked(settled, it, backlog.Outcome{}, nil)
+			c.completeLocked(completed, it, backlog.Outcome{}, nil)
 		case outcome == txCommitted && it.op != nil:
-			c.completeLocked(settled, it, backlog.Outcome{}, err)
+			c.completeLocked(completed, it, backlog.Outcome{}, err)
 		case outcome == txCommitted && results[i].status != statusBusy:
 			published, err := results[i].outcome()
-			c.completeLocked(settled, it, published, err)
+			c.completeLocked(completed, it, published, err)
 		case outcome == txCommitted, outcome == txLocked, outcome == txDataError && len(batch) > 1:
 			it.lockTimedOut = outcome == txLocked
 			retry = append(retry, it)
@@ -310,15 +311,15 @@ func (c *committer) settleLocked(settled *completions, q *queue, batch []*item, 
 			c.markUnresolvedLocked(it)
 			retry = append(retry, it)
 		case outcome == txUnknown:
-			c.completeLocked(settled, it, backlog.Outcome{}, backlog.ErrOutcomeUnknown)
+			c.completeLocked(completed, it, backlog.Outcome{}, backlog.ErrOutcomeUnknown)
 		case it.unresolved && outcome != txDataError:
 			retry = append(retry, it)
 		default:
-			c.completeLocked(settled, it, backlog.Outcome{}, it.errOrUnknown(err))
+			c.completeLocked(completed, it, backlog.Outcome{}, it.errOrUnknown(err))
 		}
 	}
 	if outcome == txNotSent {
-		c.failWaitingLocked(settled, q, err, false)
+		c.failWaitingLocked(completed, q, err, false)
 	}
 	return retry
 }
@@ -334,21 +335,21 @@ func (c *committer) markUnresolvedLocked(it *item) {
 // dequeueWithDeadlines expires overdue items and returns the next batch with the lock
 // timeout that its deadlines allow.
 func (c *committer) dequeueWithDeadlines(q *queue) ([]*item, time.Duration) {
-	var settled completions
+	var completed completions
 	now := time.Now()
 	c.mu.Lock()
-	c.expireLocked(&settled, q, now)
-	batch := c.dequeueLocked(&settled, q)
+	c.expireLocked(&completed, q, now)
+	batch := c.dequeueLocked(&completed, q)
 	c.mu.Unlock()
-	settled.deliver()
+	completed.deliver()
 	return batch, lockTimeout(batch, now)
 }
 
 // dequeueLocked returns the next batch and completes the canceled items it skips.
-func (c *committer) dequeueLocked(settled *completions, q *queue) []*item {
+func (c *committer) dequeueLocked(completed *completions, q *queue) []*item {
 	batch, canceled := q.dequeue(c.cfg.MaxBatchFrames, c.cfg.MaxBatchBytes)
 	for _, it := range canceled {
-		c.completeLocked(settled, it, backlog.Outcome{}, it.errOrUnknown(it.ctxErr()))
+		c.completeLocked(completed, it, backlog.Outcome{}, it.errOrUnknown(it.ctxErr()))
 	}
 	if q == &c.shared {
 		c.inFlight = batch
@@ -357,12 +358,12 @@ func (c *committer) dequeueLocked(settled *completions, q *queue) []*item {
 }
 
 // expireLocked fails the items whose deadline is too close for another attempt.
-func (c *committer) expireLocked(settled *completions, q *queue, now time.Time) {
+func (c *committer) expireLocked(completed *completions, q *queue, now time.Time) {
 	for it := q.waiting.front; it != nil; {
 		next := it.next
-		if it.outOfTime(now) {
+		if it.deadlineTooClose(now) {
 			q.waiting.remove(it)
-			c.completeLocked(settled, it, backlog.Outcome{}, it.errOrUnknown(context.DeadlineExceeded))
+			c.completeLocked(completed, it, backlog.Outcome{}, it.errOrUnknown(context.DeadlineExceeded))
 		}
 		it = next
 	}

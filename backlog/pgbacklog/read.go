@@ -108,18 +108,18 @@ const (
 	stateRetentionMicroseconds
 	stateBase
 	stateBaseOrigin
-	stateNumbers
+	stateFieldCount
 )
 
 func (r *row) serverIdentity() serverIdentity {
-	return serverIdentity{origin: r.number(columnEpoch), recovery: r.number(columnSequence) == 1}
+	return serverIdentity{origin: r.bigint(columnEpoch), recovery: r.bigint(columnSequence) == 1}
 }
 
 // state decodes stateColumns, starting at column first.
 func (r *row) state(first int) backlog.StreamState {
-	var array [stateNumbers]pgtype.Int8
-	list := r.numbers(first+4, array[:0])
-	if len(list) != stateNumbers {
+	var array [stateFieldCount]pgtype.Int8
+	list := r.bigintArray(first+4, array[:0])
+	if len(list) != stateFieldCount {
 		r.fail(first+4, fmt.Errorf("unexpected array length %d", len(list)))
 		return backlog.StreamState{}
 	}
@@ -142,7 +142,7 @@ func (r *row) state(first int) backlog.StreamState {
 	}
 }
 
-// microseconds converts without overflowing.
+// microseconds converts n microseconds to a Duration, clamping on overflow.
 func microseconds(n int64) time.Duration {
 	return time.Duration(min(n, math.MaxInt64/int64(time.Microsecond))) * time.Microsecond
 }
@@ -150,9 +150,9 @@ func microseconds(n int64) time.Duration {
 // position decodes the position before the first frame from a rowState. Its epoch is 0
 // if that position is unknown.
 func (r *row) position(streamEpoch uint64) backlog.Position {
-	p := backlog.Position{Sequence: uint64(r.number(columnSequence))}
+	p := backlog.Position{Sequence: uint64(r.bigint(columnSequence))}
 	if !r.isNull(columnEpoch) {
-		p.Epoch = streamEpoch ^ uint64(r.number(columnEpoch))
+		p.Epoch = streamEpoch ^ uint64(r.bigint(columnEpoch))
 	}
 	return p
 }
@@ -160,7 +160,7 @@ func (r *row) position(streamEpoch uint64) backlog.Position {
 // frame decodes a row of kind rowFrame.
 func (r *row) frame() backlog.Frame {
 	return backlog.Frame{
-		Position:    backlog.Position{Epoch: uint64(r.number(columnEpoch)), Sequence: uint64(r.number(columnSequence))},
+		Position:    backlog.Position{Epoch: uint64(r.bigint(columnEpoch)), Sequence: uint64(r.bigint(columnSequence))},
 		ContentType: r.text(columnContentType),
 		EventType:   r.text(columnEventType),
 		Headers:     r.headers(columnHeaders),
@@ -220,14 +220,14 @@ func collectLoad(rows pgx.Rows, requests []backlog.LoadRequest) (serverIdentity,
 		}
 	}
 	err := eachRow(rows, func(r *row) {
-		switch r.number(columnKind) {
+		switch r.bigint(columnKind) {
 		case rowServer:
 			identity = r.serverIdentity()
 			result.Origin, now = uint64(identity.origin), r.time(columnCreated)
 		case rowState:
-			r.loaded(r.requested(result.Streams))
+			r.decodeLoaded(r.resultEntry(result.Streams))
 		case rowFrame:
-			loaded := r.requested(result.Streams)
+			loaded := r.resultEntry(result.Streams)
 			loaded.Frames = append(loaded.Frames, r.frame())
 		}
 	})
@@ -241,9 +241,9 @@ func collectLoad(rows pgx.Rows, requests []backlog.LoadRequest) (serverIdentity,
 	return identity, result, err
 }
 
-// requested returns the result entry that the row belongs to.
-func (r *row) requested(streams []backlog.Loaded) *backlog.Loaded {
-	n := r.number(columnRequest)
+// resultEntry returns the result entry that the row belongs to.
+func (r *row) resultEntry(streams []backlog.Loaded) *backlog.Loaded {
+	n := r.bigint(columnRequest)
 	if n < 1 || n > int64(len(streams)) {
 		r.fail(columnRequest, fmt.Errorf("request index %d out of range [1, %d]", n, len(streams)))
 		return new(backlog.Loaded)
@@ -251,12 +251,12 @@ func (r *row) requested(streams []backlog.Loaded) *backlog.Loaded {
 	return &streams[n-1]
 }
 
-// loaded decodes a row of kind rowState.
-func (r *row) loaded(l *backlog.Loaded) {
+// decodeLoaded decodes a row of kind rowState.
+func (r *row) decodeLoaded(l *backlog.Loaded) {
 	l.State = r.state(columnState)
 	l.Before = r.position(l.State.StreamEpoch)
 	var array [4]pgtype.Int8
-	for i, origin := range r.numbers(columnVerified, array[:0]) {
+	for i, origin := range r.bigintArray(columnVerified, array[:0]) {
 		if origin.Valid && i < len(l.Verified) {
 			l.Verified[i].Epoch = l.State.StreamEpoch ^ uint64(origin.Int64)
 		}
@@ -351,7 +351,7 @@ func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.Pag
 func collectPage(rows pgx.Rows, request backlog.PageRequest) (identity serverIdentity, page backlog.Page, after backlog.Position, err error) {
 	page.State.Stream = request.Stream
 	err = eachRow(rows, func(r *row) {
-		switch r.number(columnKind) {
+		switch r.bigint(columnKind) {
 		case rowServer:
 			identity = r.serverIdentity()
 		case rowState:
@@ -404,10 +404,10 @@ func (s *Store) Changed(ctx context.Context, origin uint64, known []backlog.Stre
 	err := s.read(ctx, s.loadPool, origin, "check streams for changes", s.sql.changed, changedArguments(known), func(rows pgx.Rows) (identity serverIdentity, err error) {
 		changed = changed[:0]
 		err = eachRow(rows, func(r *row) {
-			if r.number(columnKind) == rowServer {
+			if r.bigint(columnKind) == rowServer {
 				identity = r.serverIdentity()
 			} else {
-				changed = append(changed, int(r.number(columnRequest)-1))
+				changed = append(changed, int(r.bigint(columnRequest)-1))
 			}
 		})
 		return identity, err

@@ -189,7 +189,7 @@ func TestLoad_PlanIsLinear(t *testing.T) {
 	execute(t, s.url, fmt.Sprintf(`select count(*) from generate_series(0, %d) i, generate_series(1, %d), fanfare.publish('c', i::text, 'xxxx')`, streams-1, frames))
 	conn := pgtest.Dial(t, s.url)
 	pgtest.Exec(t, conn, "begin")
-	pgtest.Exec(t, conn, planSQL)
+	pgtest.Exec(t, conn, plannerSettingsSQL)
 	// EXPLAIN shows the generic plan only for a prepared statement.
 	_, err := conn.Prepare(t.Context(), "load", s.sql.load)
 	require.NoError(t, err)

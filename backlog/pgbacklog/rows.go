@@ -29,9 +29,8 @@ type row struct {
 	payloads arena
 }
 
-// eachRow calls do with every row, which is overwritten by the next one, and closes
-// rows.
-func eachRow(rows pgx.Rows, do func(*row)) error {
+// eachRow calls fn for every row and then closes rows. The *row is reused between calls.
+func eachRow(rows pgx.Rows, fn func(*row)) error {
 	defer rows.Close()
 	var r row
 	for rows.Next() {
@@ -40,7 +39,7 @@ func eachRow(rows pgx.Rows, do func(*row)) error {
 			r.texts = make([]string, len(r.fields))
 		}
 		r.values = rows.RawValues()
-		if do(&r); r.err != nil {
+		if fn(&r); r.err != nil {
 			return r.err
 		}
 	}
@@ -49,8 +48,8 @@ func eachRow(rows pgx.Rows, do func(*row)) error {
 
 func (r *row) isNull(column int) bool { return r.values[column] == nil }
 
-// number returns a bigint, 0 for null.
-func (r *row) number(column int) int64 {
+// bigint decodes a bigint column; null becomes 0.
+func (r *row) bigint(column int) int64 {
 	raw := r.values[column]
 	switch {
 	case raw == nil:
@@ -62,7 +61,7 @@ func (r *row) number(column int) int64 {
 	}
 }
 
-// text returns a text, "" for null.
+// text decodes a text column; null becomes "".
 func (r *row) text(column int) string {
 	// The text and binary formats are identical for this type.
 	if raw := r.values[column]; r.texts[column] != string(raw) {
@@ -110,24 +109,24 @@ func (r *row) headers(column int) map[string]string {
 	return headers
 }
 
-// numbers appends the elements of a bigint[] to list.
-func (r *row) numbers(column int, list []pgtype.Int8) []pgtype.Int8 {
+// bigintArray appends the elements of a bigint[] to list.
+func (r *row) bigintArray(column int, list []pgtype.Int8) []pgtype.Int8 {
 	raw := r.values[column]
 	if !r.isBinary(column, pgtype.Int8ArrayOID) {
 		return append(list, scanWithPgx[[]pgtype.Int8](r, column)...)
 	}
-	list, ok := appendNumbers(list, raw)
+	list, ok := appendBigints(list, raw)
 	if !ok {
 		r.fail(column, errors.New("malformed bigint array"))
 	}
 	return list
 }
 
-// appendNumbers decodes a one-dimensional binary bigint[] (see array_send in
+// appendBigints decodes a one-dimensional binary bigint[] (see array_send in
 // PostgreSQL). The header has five int32 fields: dimensions, flags, element type, length
 // and lower bound. An empty array has zero dimensions and omits the last two. Each
 // element is an int32 size, -1 for null, followed by the value.
-func appendNumbers(list []pgtype.Int8, raw []byte) ([]pgtype.Int8, bool) {
+func appendBigints(list []pgtype.Int8, raw []byte) ([]pgtype.Int8, bool) {
 	const dimensions, count, elements = 0, 12, 20
 	if len(raw) < count {
 		return list, false
@@ -192,7 +191,7 @@ type arena struct {
 
 const minChunk, maxChunk = 1 << 10, 32 << 10
 
-// copyOf returns a copy, which is not nil.
+// copyOf returns a non-nil copy of b.
 func (c *arena) copyOf(b []byte) []byte {
 	n := len(b)
 	if n > maxChunk/8 {

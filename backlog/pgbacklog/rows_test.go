@@ -31,9 +31,9 @@ func TestRow_BinaryMatchesText(t *testing.T) {
 		}
 		mustPublish(t, prepared, p)
 	}
-	mustPublish(t, prepared, publication("again", "1"))
-	require.NoError(t, closeStream(t.Context(), prepared, "again"))
-	mustPublish(t, prepared, publication("again", "2"))
+	mustPublish(t, prepared, publication("reopened", "1"))
+	require.NoError(t, closeStream(t.Context(), prepared, "reopened"))
+	mustPublish(t, prepared, publication("reopened", "2"))
 	require.NoError(t, prepared.SetPolicy(t.Context(), backlog.Policy{Channel: "c", Backlog: new(uint64(10)), RetentionAge: new(36 * time.Hour)}))
 	read := func(s *Store) (all struct {
 		Load   backlog.LoadResult
@@ -46,7 +46,7 @@ func TestRow_BinaryMatchesText(t *testing.T) {
 		}
 		var err error
 		all.Load, err = s.Load(t.Context(), 0, []backlog.LoadRequest{
-			request("é", 10, 0, 3, 99), request("none", 10, 1), request("again", 10), request("é", 2, 6), request("é", 0),
+			request("é", 10, 0, 3, 99), request("none", 10, 1), request("reopened", 10), request("é", 2, 6), request("é", 0),
 		})
 		require.NoError(t, err)
 		for i := range all.Load.Streams {
@@ -87,7 +87,7 @@ func TestArena_SlicesDoNotOverlap(t *testing.T) {
 	}
 }
 
-func TestAppendNumbers_RejectsMalformedArrays(t *testing.T) {
+func TestAppendBigints_RejectsMalformedArrays(t *testing.T) {
 	valid := binary.BigEndian.AppendUint32(nil, 1)
 	for _, n := range []uint32{1, pgtype.Int8OID, 3, 1} {
 		valid = binary.BigEndian.AppendUint32(valid, n)
@@ -97,19 +97,19 @@ func TestAppendNumbers_RejectsMalformedArrays(t *testing.T) {
 	}
 	valid = binary.BigEndian.AppendUint32(valid, 1<<32-1)
 	want := []pgtype.Int8{{Int64: 7, Valid: true}, {Int64: 8, Valid: true}, {}}
-	got, ok := appendNumbers(nil, valid)
+	got, ok := appendBigints(nil, valid)
 	require.True(t, ok)
 	require.Equal(t, want, got)
-	got, ok = appendNumbers(nil, make([]byte, 12))
+	got, ok = appendBigints(nil, make([]byte, 12))
 	require.True(t, ok)
 	require.Empty(t, got)
 	for n := range valid {
-		_, ok := appendNumbers(nil, valid[:n])
+		_, ok := appendBigints(nil, valid[:n])
 		require.False(t, ok, "n=%v", n)
 	}
-	_, ok = appendNumbers(nil, append(slices.Clone(valid), 0))
+	_, ok = appendBigints(nil, append(slices.Clone(valid), 0))
 	require.False(t, ok)
 	valid[3] = 2 // two dimensions
-	_, ok = appendNumbers(nil, append(valid, 0))
+	_, ok = appendBigints(nil, append(valid, 0))
 	require.False(t, ok)
 }

@@ -12,9 +12,9 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
 
-// newApplication connects as a role that may call only publish, publish_batch and
+// dialAsApp connects as a role that may call only publish, publish_batch and
 // close_stream.
-func newApplication(t *testing.T, s *testStore) *pgx.Conn {
+func dialAsApp(t *testing.T, s *testStore) *pgx.Conn {
 	t.Helper()
 	role := query[string](t, s.url, "select current_database() || '_app'")
 	execute(t, s.url, fmt.Sprintf(`
@@ -47,7 +47,7 @@ func requirePayloads(t *testing.T, s *testStore, channel string, want ...string)
 func TestSQLPublish_Transactional(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	app := newApplication(t, s)
+	app := dialAsApp(t, s)
 	const channel = "orders"
 
 	pgtest.Exec(t, app, "begin")
@@ -118,7 +118,7 @@ func TestSQLPublish_RepeatableRead(t *testing.T) {
 		t.Run(isolation, func(t *testing.T) {
 			t.Parallel()
 			s := openStore(t)
-			app := newApplication(t, s)
+			app := dialAsApp(t, s)
 			for _, channel := range []string{"old", "new"} {
 				publish := func(payload string) {
 					t.Helper()
@@ -149,7 +149,7 @@ func TestSQLPublish_RepeatableRead(t *testing.T) {
 func TestSQL_RequiresPrivileges(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	app := newApplication(t, s)
+	app := dialAsApp(t, s)
 	for _, sql := range []string{
 		"select * from fanfare.announcement_keys", "select * from fanfare.channel_frames", "select * from fanfare.streams", "select * from fanfare.stream_states",
 		"delete from fanfare.streams", "insert into fanfare.policies values ('x', false, 1)", "select * from fanfare.policies", "select fanfare.set_policy('x', false, 1)",
@@ -169,7 +169,7 @@ func TestSQL_RequiresPrivileges(t *testing.T) {
 func TestSQL_SearchPathAttack(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	app := newApplication(t, s)
+	app := dialAsApp(t, s)
 	role := query[string](t, s.url, "select current_database() || '_app'")
 	execute(t, s.url, "create schema evil authorization "+role+"; grant execute on function fanfare.set_policy, fanfare.publish_ephemeral to "+role)
 	for _, object := range []string{

@@ -19,8 +19,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// A stall is a condition that prevents publishes from committing, from begin until end.
+// A stall is a condition that prevents publishes from committing.
 type stall struct {
+	// begin starts the stall and returns a function that ends it.
 	begin func(t *testing.T, s *Store, url string) (end func())
 	// wantErr is the immediate publish error, or nil if publishes block.
 	wantErr error
@@ -76,12 +77,12 @@ func TestPublish_Stalled(t *testing.T) {
 	}
 }
 
-const stalledBytes = 1 << 20 // MaxQueuedBytes during a stall
+const stallQueueBytes = 1 << 20 // MaxQueuedBytes during a stall
 
 func testStall(t *testing.T, stall stall) {
 	server := pgtest.Start(t) // the NOTIFY lock is cluster-wide
-	url := migrated(t, server.NewDatabase(t))
-	s := startStore(t, url, func(c *committerConfig) { c.MaxQueuedBytes = stalledBytes })
+	url := migrateDefaultSchema(t, server.NewDatabase(t))
+	s := startStore(t, url, func(c *committerConfig) { c.MaxQueuedBytes = stallQueueBytes })
 	head := mustPublish(t, s, publication("s", "0")).Position
 	end := sync.OnceFunc(stall.begin(t, s, url))
 	defer end()
@@ -92,14 +93,14 @@ func testStall(t *testing.T, stall stall) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), deadline)
 	defer cancel()
-	var all []*pending
+	var all []*pendingPublish
 	rejected := 0
 	for i := range 200 {
 		p := publication("s", fmt.Sprintf("%d ", i))
 		p.Payload = append(p.Payload, bytes.Repeat([]byte("x"), 16<<10)...)
 		p.Ephemeral = i%10 == 9 && stall.wantErr == nil // simulateFullQueue affects only durable frames
 		all = append(all, submit(ctx, s, p))
-		require.LessOrEqual(t, queuedBytes(s), int64(stalledBytes))
+		require.LessOrEqual(t, queuedBytes(s), int64(stallQueueBytes))
 	}
 	requireReadsWork(t, s, head)
 	for i, p := range all {
@@ -121,10 +122,10 @@ func testStall(t *testing.T, stall stall) {
 	}
 
 	// Canceled items occupy the queue until their transaction ends.
-	var noDeadline *pending
+	var noDeadline *pendingPublish
 	testenv.Eventually(t, "free queue capacity", func() bool {
 		noDeadline = submit(t.Context(), s, publication("s", "waiting"))
-		return noDeadline.waiting() || !errors.Is(noDeadline.err, backlog.ErrPublishQueueFull)
+		return noDeadline.isPending() || !errors.Is(noDeadline.err, backlog.ErrPublishQueueFull)
 	})
 	if stall.wantErr != nil {
 		_, err := noDeadline.wait(t)
@@ -132,7 +133,7 @@ func testStall(t *testing.T, stall stall) {
 	}
 	end()
 	if stall.wantErr == nil {
-		noDeadline.must(t)
+		noDeadline.requireSuccess(t)
 	}
 	publishEventually(t, s, publication("s", "after"))
 	requireStoredMatchesResults(t, url, all)
@@ -146,8 +147,8 @@ func queuedBytes(s *Store) int64 {
 }
 
 // requireStoredMatchesResults compares stream "s" with the publish results. Each payload
-// starts with its index in all.
-func requireStoredMatchesResults(t *testing.T, url string, all []*pending) {
+// starts with the index of its result.
+func requireStoredMatchesResults(t *testing.T, url string, all []*pendingPublish) {
 	t.Helper()
 	count := map[int]int{}
 	for _, payload := range storedPayloads(t, pgtest.Dial(t, url), "s") {
@@ -165,7 +166,8 @@ func requireStoredMatchesResults(t *testing.T, url string, all []*pending) {
 	}
 }
 
-// blockCommits makes commits wait for a nonexistent synchronous standby until release.
+// blockCommits makes commits wait for a nonexistent synchronous standby until release is
+// called.
 func blockCommits(t *testing.T, admin *pgx.Conn) (release func()) {
 	t.Helper()
 	reload := func(sql string) func() {
@@ -180,8 +182,8 @@ func blockCommits(t *testing.T, admin *pgx.Conn) (release func()) {
 	return release
 }
 
-// holdNotifyLock stalls a notifying commit, which holds the cluster-wide NOTIFY lock
-// until release.
+// holdNotifyLock stalls a notifying commit, which then holds the cluster-wide NOTIFY
+// lock until release is called.
 func holdNotifyLock(t *testing.T, url string) (release func()) {
 	t.Helper()
 	admin, notifier := pgtest.Dial(t, url), pgtest.Dial(t, url)
@@ -189,7 +191,7 @@ func holdNotifyLock(t *testing.T, url string) (release func()) {
 	free := blockCommits(t, admin)
 	var stop atomic.Bool
 	stuck := make(chan error, 1)
-	go func() { // repeat until one blocks, since the setting applies asynchronously
+	go func() { // repeat until a commit blocks, since the setting applies asynchronously
 		var err error
 		for err == nil && !stop.Load() {
 			_, err = notifier.Exec(t.Context(), `with n as (insert into external_table values (1) returning pg_notify('external', 'x')) select from n`)
@@ -216,7 +218,7 @@ func awaitStandbyWait(t *testing.T, admin *pgx.Conn) {
 func TestPublish_NotifyLockHeld(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t)
-	url := migrated(t, server.NewDatabase(t))
+	url := migrateDefaultSchema(t, server.NewDatabase(t))
 	admin, listener := pgtest.Dial(t, url), pgtest.Dial(t, url)
 	s := startStore(t, url, func(c *committerConfig) { c.MaxQueuedFrames = 100 })
 	head := mustPublish(t, s, publication("s", "0")).Position
@@ -246,34 +248,34 @@ func TestPublish_NotifyLockHeld(t *testing.T) {
 		}))
 	}))
 	var want []string
-	var more []*pending
+	var accepted []*pendingPublish
 	for i := range 150 {
 		p := submit(t.Context(), s, publication("w", fmt.Sprint(i)))
-		if p.waiting() {
-			more = append(more, p)
+		if p.isPending() {
+			accepted = append(accepted, p)
 			want = append(want, fmt.Sprint(i))
 		} else {
 			require.ErrorIs(t, p.err, backlog.ErrPublishQueueFull)
 		}
 	}
-	n := len(more)
+	n := len(accepted)
 	require.GreaterOrEqual(t, n, 90)
 	require.LessOrEqual(t, n, 100)
 	require.ErrorIs(t, closeStream(t.Context(), s, "s"), backlog.ErrPublishQueueFull)
-	require.True(t, noDeadline.waiting())
-	require.LessOrEqual(t, len(noDeadlineBatch), 0)
+	require.True(t, noDeadline.isPending())
+	require.Empty(t, noDeadlineBatch)
 	requireReadsWork(t, s, head)
 
 	release()
-	noDeadline.must(t)
-	for _, p := range more {
-		p.must(t)
+	noDeadline.requireSuccess(t)
+	for _, p := range accepted {
+		p.requireSuccess(t)
 	}
 	require.NoError(t, <-noDeadlineBatch)
 	require.Equal(t, []string{"0", "waiting"}, storedPayloads(t, admin, "s"))
 	require.Equal(t, want, storedPayloads(t, admin, "w"))
 	require.Empty(t, storedPayloads(t, admin, "v"))
-	notifications(t, listener, 1)
+	readNotifications(t, listener, 1)
 }
 
 func awaitOperations(t *testing.T, s *Store, n int) {
@@ -309,7 +311,7 @@ func requireReadsWork(t *testing.T, s *Store, head backlog.Position) {
 func TestPublish_CommitHangs(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t)
-	url := migrated(t, server.NewDatabase(t))
+	url := migrateDefaultSchema(t, server.NewDatabase(t))
 	admin := pgtest.Dial(t, url)
 	s := startStore(t, url, func(c *committerConfig) { c.MaxQueuedFrames = 20 })
 	head := mustPublish(t, s, publication("s", "0")).Position
@@ -317,12 +319,12 @@ func TestPublish_CommitHangs(t *testing.T) {
 
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	var inCommit *pending
-	first := 0 // earlier frames may commit, since the setting applies asynchronously
+	var inCommit *pendingPublish
+	lastKey := 0 // earlier frames may commit, since the setting applies asynchronously
 	testenv.Eventually(t, "the store's commit to wait for the standby", func() bool {
-		if inCommit == nil || !inCommit.waiting() {
-			first++
-			inCommit = submit(ctx, s, keyed(publication("s", fmt.Sprint(first)), fmt.Sprint(first)))
+		if inCommit == nil || !inCommit.isPending() {
+			lastKey++
+			inCommit = submit(ctx, s, keyed(publication("s", fmt.Sprint(lastKey)), fmt.Sprint(lastKey)))
 		}
 		return pgtest.Query[bool](t, admin, `select exists (select from pg_stat_activity where wait_event = 'SyncRep')`)
 	})
@@ -335,7 +337,7 @@ func TestPublish_CommitHangs(t *testing.T) {
 	var rejected int
 	for range 30 {
 		p := submit(ctx, s, publication("s", "behind"))
-		if !p.waiting() {
+		if !p.isPending() {
 			_, err := p.wait(t)
 			require.ErrorIs(t, err, backlog.ErrPublishQueueFull)
 			rejected++
@@ -353,7 +355,7 @@ func TestPublish_CommitHangs(t *testing.T) {
 	require.NoError(t, err)
 
 	release()
-	require.True(t, mustPublish(t, s, keyed(publication("s", fmt.Sprint(first)), fmt.Sprint(first))).Duplicate)
+	require.True(t, mustPublish(t, s, keyed(publication("s", fmt.Sprint(lastKey)), fmt.Sprint(lastKey))).Duplicate)
 	require.False(t, mustPublish(t, s, keyed(publication("s", "behind"), "behind")).Duplicate)
-	require.Equal(t, 1+first+1, len(storedPayloads(t, admin, "s")))
+	require.Equal(t, 1+lastKey+1, len(storedPayloads(t, admin, "s")))
 }

@@ -27,9 +27,9 @@ type Store struct {
 	maxFrameBytes int
 	sql           statements
 
-	// publishPool serves the committer, the janitor, Ping and Notify. loadPool serves
-	// Load and metadata reads. pagePool serves ReadPage.
-	publishPool, loadPool, pagePool *pgxpool.Pool
+	publishPool *pgxpool.Pool // for the committer, the janitor, Ping and Notify
+	loadPool    *pgxpool.Pool // for Load and metadata reads
+	pagePool    *pgxpool.Pool // for ReadPage
 
 	committer *committer
 	janitor   *janitor
@@ -59,7 +59,7 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 		s.Close()
 		return nil, classifyStartupError(err)
 	}
-	s.committer = newCommitter(s.publishPool, cfg.committer(), s.logger)
+	s.committer = newCommitter(s.publishPool, cfg.committerConfig(), s.logger)
 	s.janitor = newJanitor(s.publishPool, s.sql, cfg.Schema, cfg.JanitorInterval, s.logger)
 	return s, nil
 }
@@ -92,20 +92,20 @@ func (s *Store) openPools(ctx context.Context) error {
 func (s *Store) prepare(ctx context.Context) error {
 	conn, err := s.publishPool.Acquire(ctx)
 	if err != nil {
-		return explainConnect(err)
+		return wrapConnectError(err)
 	}
 	defer conn.Release()
 	if err := checkServer(ctx, conn, s.logger); err != nil {
 		return err
 	}
-	if err := checkBudget(ctx, conn, s.cfg, s.logger); err != nil {
+	if err := checkConnectionLimits(ctx, conn, s.cfg, s.logger); err != nil {
 		return err
 	}
 	settings, err := readSettings(ctx, conn, s.cfg.Schema)
 	if err != nil {
 		return err
 	}
-	if err := versionError(s.cfg.Schema, settings.version, settings.oldestBinary); err != nil {
+	if err := checkSchemaVersion(s.cfg.Schema, settings.version, settings.oldestBinary); err != nil {
 		return err
 	}
 	if settings.notifyChannel != s.notifyChannel {
@@ -120,7 +120,7 @@ func (s *Store) prepare(ctx context.Context) error {
 	}
 	s.maxFrameBytes = s.cfg.MaxFrameBytes
 	setDefault(&s.maxFrameBytes, settings.maxFrameBytes)
-	return s.setBacklog(ctx, conn)
+	return s.setDefaultBacklog(ctx, conn)
 }
 
 // NotifyChannel is the notify channel on which all frames of the schema are
@@ -170,7 +170,7 @@ type Key struct {
 	Secret []byte
 }
 
-// AnnouncementKeys reads the keys of the schema's announcements, oldest first.
+// AnnouncementKeys returns the keys that sign the schema's announcements, oldest first.
 func (s *Store) AnnouncementKeys(ctx context.Context) ([]Key, error) {
 	var keys []Key
 	err := retryRead(func() error {
@@ -242,11 +242,11 @@ func (a serverIdentity) mismatches(wantOrigin uint64) bool {
 	return a.recovery || (wantOrigin != 0 && uint64(a.origin) != wantOrigin)
 }
 
-// planSQL tunes the planner for reads, which are many small primary key lookups. Its row
-// estimates are far too high, so it would choose sequential scans and JIT compilation. A
-// generic plan is forced because planning costs more than reading a stream. The settings
-// are transaction-local and therefore safe behind a pooler.
-const planSQL = "select set_config('jit', 'off', true), set_config('random_page_cost', '0', true), set_config('plan_cache_mode', 'force_generic_plan', true), " +
+// plannerSettingsSQL tunes the planner for reads, which are many small primary key
+// lookups. Its row estimates are far too high, so it would choose sequential scans and
+// JIT compilation. A generic plan is forced because planning costs more than reading a
+// stream. The settings are transaction-local and therefore safe behind a pooler.
+const plannerSettingsSQL = "select set_config('jit', 'off', true), set_config('random_page_cost', '0', true), set_config('plan_cache_mode', 'force_generic_plan', true), " +
 	"set_config('enable_bitmapscan', 'off', true), set_config('enable_seqscan', 'off', true), " +
 	"set_config('enable_hashjoin', 'off', true), set_config('enable_mergejoin', 'off', true)"
 
@@ -257,10 +257,10 @@ func queryOnce(ctx context.Context, pool *pgxpool.Pool, wantOrigin uint64, sql s
 	}
 	defer conn.Release()
 	var batch pgx.Batch
-	batch.Queue(planSQL)
+	batch.Queue(plannerSettingsSQL)
 	batch.Queue(sql, args...)
 	results := conn.SendBatch(ctx, &batch)
-	identity, err := secondResult(results, scan)
+	identity, err := scanSecondResult(results, scan)
 	if closeErr := results.Close(); err == nil {
 		err = closeErr
 	}
@@ -271,8 +271,8 @@ func queryOnce(ctx context.Context, pool *pgxpool.Pool, wantOrigin uint64, sql s
 	return identity, err
 }
 
-// secondResult scans the result of a batch's second statement.
-func secondResult(results pgx.BatchResults, scan func(pgx.Rows) (serverIdentity, error)) (serverIdentity, error) {
+// scanSecondResult scans the result of a batch's second statement.
+func scanSecondResult(results pgx.BatchResults, scan func(pgx.Rows) (serverIdentity, error)) (serverIdentity, error) {
 	if _, err := results.Exec(); err != nil {
 		return serverIdentity{}, err
 	}
@@ -300,9 +300,9 @@ func retryRead(read func() error) error {
 	return err
 }
 
-// isStaleStatement reports whether a prepared statement no longer fits the
-// schema ("cached plan must not change result type") or is gone. The server's
-// routine is compared because messages are translated.
+// isStaleStatement reports whether a prepared statement no longer exists or no longer
+// matches the schema ("cached plan must not change result type"). It checks the error's
+// Routine field because the message may be localized.
 func isStaleStatement(err error) bool {
 	var pg *pgconn.PgError
 	if !errors.As(err, &pg) {

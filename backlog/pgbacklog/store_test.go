@@ -41,13 +41,13 @@ func withUser(t *testing.T, databaseURL, user, password string) string {
 // openError returns the error of an Open that must fail.
 func openError(t *testing.T, cfg Config) error {
 	t.Helper()
-	setDefault(&cfg.Logger, discard)
+	setDefault(&cfg.Logger, discardLogger)
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
 	store, err := Open(ctx, cfg)
 	if err == nil {
 		store.Close()
-		t.Fatal("the store was opened")
+		t.Fatal("Open succeeded, want an error")
 	}
 	return err
 }
@@ -83,7 +83,7 @@ func TestOpen_URLErrorsOmitPassword(t *testing.T) {
 	} {
 		for label, err := range map[string]error{
 			"open":    openError(t, Config{URL: u}),
-			"migrate": Migrate(t.Context(), u, "", discard),
+			"migrate": Migrate(t.Context(), u, "", discardLogger),
 		} {
 			requireErrorContains(t, err, "cannot be parsed")
 			for _, secret := range []string{"sec", "ret@", "ret "} {
@@ -102,7 +102,7 @@ func TestOpen_MissingSchemaOrDatabase(t *testing.T) {
 	requireErrorContains(t, openError(t, Config{URL: u}), `"fanfare" is not migrated`)
 
 	missing := strings.Replace(u, "fanfare_test_", "not_there_", 1)
-	for _, err := range []error{openError(t, Config{URL: missing}), Migrate(t.Context(), missing, "", discard)} {
+	for _, err := range []error{openError(t, Config{URL: missing}), Migrate(t.Context(), missing, "", discardLogger)} {
 		requireErrorContains(t, err, "not_there_", "does not exist", "CREATE DATABASE")
 	}
 }
@@ -120,7 +120,7 @@ func TestOpen_ConnectionLost(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
 	proxy := pgtest.Proxy(t, u)
-	migrate := func() error { return Migrate(t.Context(), proxy.URL(u), "", discard) }
+	migrate := func() error { return Migrate(t.Context(), proxy.URL(u), "", discardLogger) }
 	open := func() error { return openError(t, Config{URL: proxy.URL(u)}) }
 	for _, tt := range []struct {
 		start   func() error
@@ -166,7 +166,7 @@ func TestOpen_AuthenticationFailure(t *testing.T) {
 	execute(t, u, "create role alice login password 'right'; create role locked_out login")
 	for _, user := range []string{"alice", "locked_out"} {
 		wrong := withUser(t, u, user, "s3cret")
-		for _, err := range []error{openError(t, Config{URL: wrong}), Migrate(t.Context(), wrong, "", discard)} {
+		for _, err := range []error{openError(t, Config{URL: wrong}), Migrate(t.Context(), wrong, "", discardLogger)} {
 			requireErrorContains(t, err, "authentication failed", user, "pg_hba.conf")
 			require.NotContains(t, err.Error(), "s3cret")
 		}
@@ -178,7 +178,7 @@ func TestOpen_RequiresUTF8(t *testing.T) {
 	server := pgtest.Start(t)
 	execute(t, server.URL("postgres"), "create database ascii template template0 encoding 'SQL_ASCII'")
 	ascii := server.URL("ascii")
-	for _, err := range []error{openError(t, Config{URL: ascii}), Migrate(t.Context(), ascii, "", discard)} {
+	for _, err := range []error{openError(t, Config{URL: ascii}), Migrate(t.Context(), ascii, "", discardLogger)} {
 		requireErrorContains(t, err, "SQL_ASCII", "ENCODING 'UTF8'")
 	}
 }
@@ -189,7 +189,7 @@ func TestOpen_RejectsReadOnly(t *testing.T) {
 	require.NoError(t, s.Ping(t.Context()))
 	execute(t, s.url, `do $$ begin execute format('alter database %I set default_transaction_read_only = on', current_database()); end $$`)
 	requireErrorContains(t, openError(t, Config{URL: s.url}), "read-only")
-	// New connections of an open store notice, too.
+	// A running store also detects the change when it reconnects.
 	s.publishPool.Reset()
 	require.ErrorIs(t, s.Ping(t.Context()), backlog.ErrUnavailable)
 }
@@ -219,8 +219,8 @@ func TestServerInfo_Validate(t *testing.T) {
 		err := s.validate(log.Logger())
 		if tt.err != "" {
 			requireErrorContains(t, err, tt.err)
-		} else if err != nil {
-			t.Errorf("%+v: %v", s, err)
+		} else {
+			assert.NoError(t, err, "%+v", s)
 		}
 		require.Equal(t, log.String() == "", tt.warning == "", tt.warning)
 		require.Contains(t, log.String(), tt.warning)
@@ -245,7 +245,7 @@ func TestOpen_MissingPrivileges(t *testing.T) {
 	execute(t, u, "grant select, insert, update, delete on all tables in schema fanfare to "+role+"; grant execute on all functions in schema fanfare to "+role)
 
 	s := openStoreOn(t, limited)
-	stream := backlog.StreamName{Channel: "rights"}
+	stream := backlog.StreamName{Channel: "privileges"}
 	_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream})
 	require.NoError(t, err)
 	_, err = s.CloseStream(t.Context(), stream, nil)
@@ -253,15 +253,15 @@ func TestOpen_MissingPrivileges(t *testing.T) {
 	_, err = backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream, IdempotencyKey: "k"})
 	require.NoError(t, err)
 	execute(t, u, `update fanfare.settings set grace = '0', idempotency_window = '0'; select fanfare.set_policy('', true, 0, null, '1 microsecond')`)
-	for range 2 { // the first empties the stream, the second removes it
+	for range 2 { // the first sweep empties the stream, and the second removes it
 		require.NoError(t, s.janitor.sweep(t.Context()))
 	}
 	n := query[int](t, u, `select (select count(*) from fanfare.streams) + (select count(*) from fanfare.retired_streams)
 		+ (select count(*) from fanfare.channel_frames) + (select count(*) from fanfare.idempotency_keys)`)
 	require.Zero(t, n)
 	// An up-to-date schema needs no DDL privileges.
-	require.NoError(t, Migrate(t.Context(), limited.URL, "", discard))
-	err = Migrate(t.Context(), limited.URL, "another", discard)
+	require.NoError(t, Migrate(t.Context(), limited.URL, "", discardLogger))
+	err = Migrate(t.Context(), limited.URL, "another", discardLogger)
 	requireErrorContains(t, err, "CREATE SCHEMA", "AUTHORIZATION")
 }
 
@@ -273,14 +273,14 @@ func TestOpen_SchemaVersions(t *testing.T) {
 		execute(t, u, `update fanfare.settings set schema_version = $1, oldest_binary = $2`, version, oldest)
 	}
 	set(schemaVersion+7, schemaVersion+1)
-	for _, err := range []error{openError(t, Config{URL: u}), Migrate(t.Context(), u, "", discard)} {
+	for _, err := range []error{openError(t, Config{URL: u}), Migrate(t.Context(), u, "", discardLogger)} {
 		requireErrorContains(t, err, "has version 8", "this binary has version 1")
 	}
 	set(schemaVersion+7, schemaVersion) // an additive change: replicas can be upgraded one by one
 	openStoreOn(t, Config{URL: u})
 	migrate(t, u, "")
 	set(schemaVersion-1, 0)
-	requireErrorContains(t, versionError("fanfare", schemaVersion-1, 0), "not migrated")
+	requireErrorContains(t, checkSchemaVersion("fanfare", schemaVersion-1, 0), "not migrated")
 	set(schemaVersion, schemaVersion)
 	openStoreOn(t, Config{URL: u})
 
@@ -392,7 +392,7 @@ func testWithoutPreparedStatements(t *testing.T, mode string) {
 	awaitLaneItems(t, s, 3)
 	requireReadsWork(t, s, head)
 	pgtest.Exec(t, external, "commit")
-	frame.must(t)
+	frame.requireSuccess(t)
 	for range cap(calls) {
 		assert.NoError(t, <-calls)
 	}
@@ -419,7 +419,7 @@ func publishWithoutPreparedStatements(t *testing.T, s *Store, url string) {
 	content := ephemeral(publication("mixed", "\\x00\x00é'\\\n\"{,}"))
 	content.ContentType, content.EventType, content.Headers = "a'b", `c"\`, map[string]string{`k{"`: `,}'`}
 	mustPublish(t, s, content)
-	a := announced(t, conn, 1)[0].Frame
+	a := readAnnouncements(t, conn, 1)[0].Frame
 	assert.True(t, a.Ephemeral)
 	assert.Equal(t, string(content.Payload), string(a.Payload))
 	assert.Equal(t, content.ContentType, a.ContentType)
@@ -430,7 +430,7 @@ func publishWithoutPreparedStatements(t *testing.T, s *Store, url string) {
 		assert.NoError(t, err, "i=%v", i)
 	}
 	batch := []backlog.Publication{ephemeral(publication("mixed", "y")), keyed(publication("mixed", "3"), "k"), ephemeral(publication("mixed", "y"))}
-	for range 2 { // the second is a duplicate
+	for range 2 { // the second call is a duplicate
 		_, err := s.PublishBatch(t.Context(), batch)
 		assert.NoError(t, err)
 	}
@@ -442,7 +442,7 @@ func publishWithoutPreparedStatements(t *testing.T, s *Store, url string) {
 func TestStore_TooManyConnections(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t, "max_connections=12", "superuser_reserved_connections=0")
-	url := migrated(t, server.NewDatabase(t))
+	url := migrateDefaultSchema(t, server.NewDatabase(t))
 	s, admin := startStore(t, url), pgtest.Dial(t, url)
 	mustPublish(t, s, publication("s", "0"))
 	var others []*pgx.Conn
@@ -453,7 +453,7 @@ func TestStore_TooManyConnections(t *testing.T) {
 		others = nil
 	}
 	defer closeAll()
-	occupy := func() {
+	exhaustConnections := func() {
 		for {
 			conn, err := pgx.Connect(t.Context(), url)
 			if err != nil {
@@ -465,7 +465,7 @@ func TestStore_TooManyConnections(t *testing.T) {
 	var err error
 	testenv.Eventually(t, "a too_many_connections error", func() bool {
 		pgtest.Exec(t, admin, `select pg_terminate_backend(pid, 60000) from pg_stat_activity where application_name like 'fanfare%'`)
-		occupy()
+		exhaustConnections()
 		_, err = submit(t.Context(), s, publication("s", "lost")).wait(t)
 		return err != nil && hasCode(err, "53300")
 	})
@@ -494,7 +494,7 @@ func TestStore_Conformance(t *testing.T) {
 	hooks := backlogtest.Hooks{
 		Sweep: func(t *testing.T, s backlog.Store) { s.(*testStore).sweep(t) },
 		Age: func(t *testing.T, s backlog.Store, stream backlog.StreamName, d time.Duration) {
-			s.(*testStore).age(t, stream, d)
+			s.(*testStore).backdate(t, stream, d)
 		},
 		SetHead: func(t *testing.T, s backlog.Store, stream backlog.StreamName, sequence uint64) {
 			s.(*testStore).execute(t, `

@@ -20,7 +20,8 @@ const (
 	modeAtomic = "atomic"
 )
 
-// Casts let poolers without prepared statements work (default_query_exec_mode).
+// Parameters have explicit casts so that the calls also work without prepared statements
+// (default_query_exec_mode=exec), as some poolers require.
 const (
 	publishCall       = "._publish($1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::bigint[], $10::boolean[], $11::text, $12::int)"
 	closeCall         = "._close($1::text, $2::text, $3::bigint, $4::int)"
@@ -33,12 +34,13 @@ const (
 // role's default is.
 const beginSQL = "begin isolation level read committed"
 
-// statementTimeoutSQL limits a statement's total time, since lock_timeout applies to
-// each wait separately. commitLockSQL limits COMMIT's wait for the cluster-wide NOTIFY
-// lock. Both take milliseconds.
 const (
+	// statementTimeoutSQL limits a statement's total time to $1 milliseconds, since
+	// lock_timeout applies to each wait separately.
 	statementTimeoutSQL = "select set_config('statement_timeout', $1::text, true)"
-	commitLockSQL       = "select set_config('lock_timeout', $1::text, true)"
+	// commitLockSQL limits COMMIT's wait for the cluster-wide NOTIFY lock to $1
+	// milliseconds.
+	commitLockSQL = "select set_config('lock_timeout', $1::text, true)"
 )
 
 // The lock timeout is the smaller of maxLockTimeout and this fraction of
@@ -114,11 +116,11 @@ func (c *committer) runPublish(ctx context.Context, mode string, dequeue func() 
 	if items[0].op != nil {
 		return nil, c.runInLane(ctx, conn, items[0], limit)
 	}
-	w := lockWaits{limit: limit}
+	w := lockTimeouts{limit: limit}
 	if mode == modeLane {
-		w.rows = c.laneTimeout()
+		w.rowLock = c.laneTimeout()
 	} else if limit == 0 {
-		return c.publishBatched(ctx, conn, items)
+		return c.publishFromSharedQueue(ctx, conn, items)
 	}
 	return c.publish(ctx, conn, mode, items, w)
 }
@@ -150,7 +152,7 @@ func (c *committer) prepare(ctx context.Context, conn *pgxpool.Conn) error {
 		return nil
 	}
 	var deadlockMillis int64
-	if err := c.transact(ctx, conn, lockWaits{}, []any{&deadlockMillis}, c.prepareSQL); err != nil {
+	if err := c.transact(ctx, conn, lockTimeouts{}, []any{&deadlockMillis}, c.prepareSQL); err != nil {
 		return fmt.Errorf("prepare connection: %w", err)
 	}
 	timeout := time.Duration(deadlockTimeoutFraction * float64(time.Duration(deadlockMillis)*time.Millisecond))
@@ -159,16 +161,17 @@ func (c *committer) prepare(ctx context.Context, conn *pgxpool.Conn) error {
 	return nil
 }
 
-// lockWaits shortens a transaction's lock timeouts. Zero durations leave
+// lockTimeouts shortens a transaction's lock timeouts. Zero durations leave
 // committer.lockTimeout in effect.
-type lockWaits struct {
+type lockTimeouts struct {
 	// limit applies to each statement and each lock.
 	limit time.Duration
-	// rows applies to each stream's row lock.
-	rows time.Duration
-	// first, if set, is locked before anything else, with firstRow as its timeout.
-	first    *backlog.StreamName
-	firstRow time.Duration
+	// rowLock applies to each stream's row lock.
+	rowLock time.Duration
+	// firstStream, if set, is locked before any other stream.
+	firstStream *backlog.StreamName
+	// firstRowLock replaces rowLock for firstStream.
+	firstRowLock time.Duration
 }
 
 // lockTimeoutMillis returns the lock_timeout setting, capped by limit unless that is 0.
@@ -180,16 +183,16 @@ func (c *committer) lockTimeoutMillis(limit time.Duration) int32 {
 	return int32(max(d.Milliseconds(), 1)) // 0 would disable the timeout
 }
 
-// rowTimeoutMillis is lockTimeoutMillis for rows.
-func (c *committer) rowTimeoutMillis(w lockWaits) int32 {
-	if w.rows > 0 && (w.limit == 0 || w.rows < w.limit) {
-		return c.lockTimeoutMillis(w.rows)
+// rowTimeoutMillis returns the lock_timeout setting for stream row locks.
+func (c *committer) rowTimeoutMillis(w lockTimeouts) int32 {
+	if w.rowLock > 0 && (w.limit == 0 || w.rowLock < w.limit) {
+		return c.lockTimeoutMillis(w.rowLock)
 	}
 	return c.lockTimeoutMillis(w.limit)
 }
 
 // publish runs one transaction with items.
-func (c *committer) publish(ctx context.Context, conn *pgxpool.Conn, mode string, items []*item, w lockWaits) ([]result, error) {
+func (c *committer) publish(ctx context.Context, conn *pgxpool.Conn, mode string, items []*item, w lockTimeouts) ([]result, error) {
 	p := newPublishParams(items)
 	var status []int16
 	var epoch, sequence []pgtype.Int8 // null for items without a position
@@ -248,7 +251,7 @@ func newPublishParams(items []*item) publishParams {
 // transact runs a single-row statement between BEGIN and COMMIT in one round trip. It
 // enforces w.limit, failing with errStatementTimeout, but the caller must pass the row
 // timeout to the statement. A nil error means that the transaction committed.
-func (c *committer) transact(ctx context.Context, conn *pgxpool.Conn, w lockWaits, row []any, sql string, args ...any) error {
+func (c *committer) transact(ctx context.Context, conn *pgxpool.Conn, w lockTimeouts, row []any, sql string, args ...any) error {
 	err := c.withConnRecovery(ctx, conn, func() error { return c.transactOnce(ctx, conn, w, row, sql, args) })
 	if w.limit > 0 && hasCode(err, codeQueryCanceled) {
 		return fmt.Errorf("%w: %w", errStatementTimeout, err)
@@ -272,8 +275,8 @@ func (c *committer) withConnRecovery(ctx context.Context, conn *pgxpool.Conn, ru
 	return err
 }
 
-func (c *committer) transactOnce(ctx context.Context, conn *pgxpool.Conn, w lockWaits, row []any, sql string, args []any) error {
-	if w.first != nil {
+func (c *committer) transactOnce(ctx context.Context, conn *pgxpool.Conn, w lockTimeouts, row []any, sql string, args []any) error {
+	if w.firstStream != nil {
 		w.limit /= 2 // split between awaitSQL and the main statement
 	}
 	var batch pgx.Batch
@@ -281,17 +284,17 @@ func (c *committer) transactOnce(ctx context.Context, conn *pgxpool.Conn, w lock
 	if w.limit > 0 {
 		batch.Queue(statementTimeoutSQL, strconv.FormatInt(max(w.limit.Milliseconds(), 1), 10)) // 0 would be no limit
 	}
-	if w.first != nil {
-		batch.Queue(c.awaitSQL, w.first.Channel, w.first.Scope, c.rowTimeoutMillis(lockWaits{limit: w.limit, rows: w.firstRow}))
+	if w.firstStream != nil {
+		batch.Queue(c.awaitSQL, w.firstStream.Channel, w.firstStream.Scope, c.rowTimeoutMillis(lockTimeouts{limit: w.limit, rowLock: w.firstRowLock}))
 	}
-	setup := batch.Len()
+	setupCount := batch.Len()
 	batch.Queue(sql, args...)
-	if w.rows > 0 {
+	if w.rowLock > 0 {
 		batch.Queue(commitLockSQL, strconv.Itoa(int(c.lockTimeoutMillis(w.limit))))
 	}
 	batch.Queue("commit")
 	results := conn.SendBatch(ctx, &batch)
-	err := readTransaction(results, setup, batch.Len(), row)
+	err := readTransaction(results, setupCount, batch.Len(), row)
 	// A connection error after COMMIT's response does not affect the outcome.
 	_ = results.Close()
 	if err != nil {
@@ -300,10 +303,11 @@ func (c *committer) transactOnce(ctx context.Context, conn *pgxpool.Conn, w lock
 	return err
 }
 
-// readTransaction reads a batch of total statements: setup preliminary ones, the main
-// statement, which is scanned into row, and the rest up to COMMIT.
-func readTransaction(results pgx.BatchResults, setup, total int, row []any) error {
-	for range setup {
+// readTransaction reads the results of a pipelined transaction. It skips setupCount
+// statements, scans the main statement into row, and checks the remaining statements up
+// to COMMIT. totalCount is the number of statements in the pipeline.
+func readTransaction(results pgx.BatchResults, setupCount, totalCount int, row []any) error {
+	for range setupCount {
 		if _, err := results.Exec(); err != nil {
 			return &beginError{err}
 		}
@@ -311,7 +315,7 @@ func readTransaction(results pgx.BatchResults, setup, total int, row []any) erro
 	if err := results.QueryRow().Scan(row...); err != nil {
 		return err
 	}
-	for range total - setup - 2 {
+	for range totalCount - setupCount - 2 {
 		if _, err := results.Exec(); err != nil {
 			return err
 		}

@@ -13,7 +13,8 @@
 -- shadow ours.
 select set_config('search_path', quote_ident(current_schema()) || ', pg_temp', true);
 
--- Schema-wide settings (one row). They are stored here because applications can publish through SQL without a Fanfare server.
+-- Schema-wide settings (one row). They are stored here because applications can publish
+-- through SQL without a Fanfare server.
 create table settings (
   only_row           boolean  primary key default true check (only_row),
   schema_version     int      not null,
@@ -22,9 +23,9 @@ create table settings (
   notify_channel     text     collate "C" not null,
   inline_bytes       int      not null default 4096,     -- larger payloads are announced by pointer
   max_frame_bytes    int      not null default 1048576,
-  grace              interval not null default '30 seconds',
-  grace_rows         int      not null default 16384,    -- per stream, beyond the backlog
-  grace_bytes        bigint   not null default 67108864, -- per stream, beyond the backlog
+  grace              interval not null default '30 seconds', -- minimum age of a frame before it is trimmed
+  grace_rows         int      not null default 16384,    -- overrides grace: maximum rows per stream beyond the backlog
+  grace_bytes        bigint   not null default 67108864, -- overrides grace: maximum bytes per stream beyond the backlog
   idempotency_window interval not null default '24 hours'
 );
 insert into settings (schema_version, oldest_binary, notify_channel)
@@ -64,7 +65,7 @@ create table streams (
   previous_epoch bigint,                   -- stream epoch before the last reopening
   head         bigint not null default 0,  -- newest sequence
   head_origin  bigint not null,            -- origin of the frame at head
-  floor        bigint not null default 0,  -- frames at or below it may be gone
+  floor        bigint not null default 0,  -- frames up to this sequence may have been deleted
   floor_origin bigint not null,            -- origin of the frame at floor
   closed       boolean not null default false,
   ever_closed  boolean not null default false,
@@ -76,7 +77,7 @@ create table streams (
   primary key (channel, scope)
 ) with (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 500);
 
--- Rows are never updated. Deletes go from the floor up, a range at a time.
+-- Rows are never updated. They are deleted in ranges, oldest first.
 create table channel_frames (
   stream_id    bigint not null,
   sequence     bigint not null,
@@ -150,8 +151,8 @@ $$;
 -- Denormalized data that a publish needs for its announcement, in one row. Triggers on
 -- settings and announcement_keys maintain it.
 --
--- origin is cached because computing it reads the control file, which costs more than a
--- publish. It is valid while started and timeline match the server.
+-- The origin is cached because computing it reads the control file, which costs more than
+-- a publish. It is valid while the "started" and "timeline" columns match the server.
 create table announcement_config (
   only_row       boolean     primary key default true check (only_row),
   notify_channel text        collate "C" not null,
@@ -271,7 +272,7 @@ begin
     into strict v_channel, v_prefix, v_inner, v_outer, v_longest from announcement_config a;
   v_index := coalesce(nullif(current_setting('fanfare.envelopes', true), ''), '0')::bigint;
   v_head := concat_ws(E'\t', p_origin, pg_backend_pid(), pg_current_xact_id(), '');
-  -- 65: digest and tab.
+  -- The digest and its tab take 65 bytes.
   v_space := 7999 - 65 - octet_length(v_prefix) - octet_length(v_head) - length((v_index + cardinality(p_entries))::text);
   if v_longest > v_space then
     for i in 1 .. cardinality(p_entries) loop
@@ -402,8 +403,8 @@ declare
   p        record;
   g        settings;
   v_now    timestamptz := clock_timestamp();
-  v_limit  bigint; -- at or below it, frames are beyond the backlog
-  v_cut    bigint; -- at or below it, frames are deleted
+  v_limit  bigint; -- newest sequence that is outside the backlog
+  v_cut    bigint; -- newest sequence to delete
   v_first  bigint;
   v_origin bigint;
   v_bytes  bigint;
@@ -669,7 +670,7 @@ end $$;
 --   6 ephemeral: announced now, or earlier if the batch is a duplicate (the head)
 --
 -- random_page_cost = 0 forces index lookups. Otherwise a sequential scan planned while
--- streams was small would stay cached until the next ANALYZE.
+-- the streams table was small would stay cached until the next ANALYZE.
 -- +goose StatementBegin
 create function _publish(
   p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[],
@@ -684,8 +685,8 @@ declare
   rows      streams[];  -- working copies of the locked rows
   tids      tid[];      -- their ctids; see _lock_stream
   v_retired streams[];  -- previous state of reopened streams
-  v_special boolean;    -- a stream is closed or near the maximum sequence
-  v_repeat  boolean := false; -- the atomic batch is a duplicate
+  v_slow_path boolean;  -- a stream is closed or near the maximum sequence
+  v_duplicate boolean := false; -- the atomic batch is a duplicate
   v_channel text;
   v_scope   text;
   i_row     int[];      -- per frame: index into rows, or null if the stream is busy
@@ -694,7 +695,7 @@ declare
   r         int;
   v_head    bigint;
   v_epoch   bigint;
-  v_due     streams[];  -- streams due for trimming
+  v_to_trim streams[];  -- streams due for trimming
   v_updated boolean;    -- all heads were updated
   v_micros  bigint;
   v_result  record;
@@ -702,9 +703,9 @@ declare
 begin
   v_ignored := _pin_settings(p_lock_timeout_ms); -- assignment is cheaper than PERFORM, which starts an executor
 
-  -- A stream's row lock is held to the commit: that is what makes sequence order
-  -- equal commit order. Statements after it see what its last holder committed,
-  -- because each takes a new snapshot (READ COMMITTED, VOLATILE).
+  -- A stream's row lock is held until commit, which makes sequence order equal commit
+  -- order. Later statements see the previous lock holder's changes, because each takes a
+  -- new snapshot (READ COMMITTED, VOLATILE).
   if p_mode = 'batch' then
     -- Serialize batches per schema, or replicas would skip each other's streams as busy.
     v_ignored := pg_advisory_xact_lock(hashtextextended(current_schema(), 0));
@@ -737,7 +738,7 @@ begin
   end if;
   for v_attempt in 1 .. 2 loop
     select array_agg(t.ordinality::int order by u.ord), bool_or(t.closed or t.head > c_max - v_n)
-      into i_row, v_special
+      into i_row, v_slow_path
       from unnest(p_channel, p_scope) with ordinality u(channel, scope, ord)
       left join unnest(rows) with ordinality t on t.channel = u.channel and t.scope = u.scope;
     exit when p_mode <> 'batch' or v_attempt = 2 or array_position(i_row, null) is null;
@@ -747,7 +748,7 @@ begin
   end loop;
   v_now := clock_timestamp(); -- read under the locks, so it increases with the sequence
 
-  if v_special or array_remove(p_key, null) <> '{}' or array_remove(p_expected, null) <> '{}' then
+  if v_slow_path or array_remove(p_key, null) <> '{}' or array_remove(p_expected, null) <> '{}' then
     -- General case: process the frames one at a time, in order.
     status := array_fill(5::smallint, array[v_n]);
     epoch := array_fill(null::bigint, array[v_n]);
@@ -811,13 +812,13 @@ begin
     end loop;
     if p_mode = 'atomic' then
       perform _raise_if_rejected(status, epoch, sequence);
-      v_repeat := 1 = any (status);
+      v_duplicate := 1 = any (status);
     end if;
     -- Undo the creation of streams whose frames were all rejected.
     delete from streams t
      using unnest(rows) n
-     where n.head = 0 and (not n.ephemeral or v_repeat) and not t.ephemeral and not t.closed and t.channel = n.channel and t.scope = n.scope;
-    if v_repeat or not status && '{0,6}' then return; end if;
+     where n.head = 0 and (not n.ephemeral or v_duplicate) and not t.ephemeral and not t.closed and t.channel = n.channel and t.scope = n.scope;
+    if v_duplicate or not status && '{0,6}' then return; end if;
     if v_retired is not null then
       insert into retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired)
       select t.stream_id, t.channel, t.scope, t.epoch, t.head, t.head_origin, t.floor, t.floor_origin, t.created, v_now
@@ -858,11 +859,11 @@ begin
   -- deleted index entries.
   select array_agg(c.r) filter (where c.before >> 6 <> (c.r).head >> 6),
          count(c.before) = (select count(distinct u.r) from unnest(status, i_row) u(status, r) where u.status = 0)
-    into v_due, v_updated
+    into v_to_trim, v_updated
     from changed c;
   if not v_updated then perform _raise_row_not_updated(); end if;
-  if v_due is not null then
-    perform _trim(d.channel, d.scope) from unnest(v_due) d cross join lateral _policy(d.channel) p
+  if v_to_trim is not null then
+    perform _trim(d.channel, d.scope) from unnest(v_to_trim) d cross join lateral _policy(d.channel) p
       where d.head - p.backlog > d.floor;
   end if;
 
@@ -960,7 +961,7 @@ end $$;
 -- frame: p_stream indexes the stream arrays and p_nth numbers the frame within its
 -- stream, both from 1.
 --
--- Per stream, epoch is the new frames' position epoch and before is the previous head.
+-- Per stream, "epoch" is the new frames' position epoch and "before" is the previous head.
 -- Both are null if the stream fell back to _publish. status, fallback_epoch and
 -- fallback_sequence are _publish's results for those streams' frames, if any.
 -- +goose StatementBegin
@@ -973,7 +974,7 @@ declare
   v_ord     int[];    -- indexes of the updated streams, ascending
   v_stream  bigint[]; -- their stream IDs
   v_epoch   bigint[]; -- their stream epochs
-  v_due     int[];    -- indexes of streams due for trimming
+  v_to_trim int[];    -- indexes of streams due for trimming
   v_new     int[];    -- indexes of missing streams whose creation lock we hold
   v_now     timestamptz;
   v_micros  bigint;
@@ -993,7 +994,7 @@ begin
      where t.ctid = g.row_tid and not t.closed and t.head <= 9223372036854775807 - g.count
     returning g.ord::int, t.stream_id, t.epoch, t.head - g.count as before, t.head)
   select array_agg(n.ord), array_agg(n.stream_id), array_agg(n.epoch), array_agg(n.before), array_agg(n.ord) filter (where n.before >> 6 <> n.head >> 6)
-    into v_ord, v_stream, v_epoch, before, v_due
+    into v_ord, v_stream, v_epoch, before, v_to_trim
     from (select * from s order by s.ord) n;
   v_now := clock_timestamp(); -- under the locks, as in _publish
 
@@ -1023,9 +1024,9 @@ begin
   select v_stream[f.r], before[f.r] + f.nth, f.id, f.payload, octet_length(f.payload), f.content_type, f.event_type, f.headers::jsonb, v_origin, v_now
     from unnest(p_stream, p_nth, p_id, p_payload, p_content_type, p_event_type, p_headers) f(r, nth, id, payload, content_type, event_type, headers)
    where v_stream[f.r] is not null;
-  if v_due is not null then
+  if v_to_trim is not null then
     perform _trim(d.channel, d.scope)
-       from unnest(v_due) u(ord), streams d cross join lateral _policy(d.channel) p
+       from unnest(v_to_trim) u(ord), streams d cross join lateral _policy(d.channel) p
       where d.channel = p_stream_channel[u.ord] and d.scope = p_stream_scope[u.ord] and d.head - p.backlog > d.floor;
   end if;
   v_micros := (extract(epoch from v_now) * 1000000)::bigint;
@@ -1069,8 +1070,8 @@ begin
 end $$;
 -- +goose StatementEnd
 
--- Raises the error of a status, FN001, FN002 or FN004, with the frame's index
--- (from 0) and the position in a JSON detail.
+-- Raises FN001, FN002 or FN004 for a rejected frame's status. DETAIL is a JSON object
+-- with the frame's 0-based index, the status and the position.
 -- +goose StatementBegin
 create function _raise_status(p_index int, p_status smallint, p_epoch bigint, p_sequence bigint) returns void
 language plpgsql immutable as $$
@@ -1265,7 +1266,7 @@ language plpgsql volatile security definer set search_path from current as $$
 declare
   v_n int := coalesce(cardinality(channels), 0);
   v_bytes bigint := 0;
-  v_text text[];
+  v_headers text[];
   r record;
 begin
   if v_n = 0 or v_n > 1000 then
@@ -1294,9 +1295,9 @@ begin
   if v_bytes > 4194304 then
     raise exception using errcode = '22023', message = format('fanfare: payloads has %s bytes, the limit of a batch is 4194304', v_bytes);
   end if;
-  select array_agg(nullif(h.h, '{}')::text order by h.n) into v_text from unnest(headers) with ordinality h(h, n);
+  select array_agg(nullif(h.h, '{}')::text order by h.n) into v_headers from unnest(headers) with ordinality h(h, n);
   select * into strict r
-    from _publish(channels, scopes, payloads, content_types, event_types, v_text,
+    from _publish(channels, scopes, payloads, content_types, event_types, v_headers,
       idempotency_keys, expected_sequences, expected_epochs, null, 'atomic', null);
   return query
     select u.epoch, u.sequence, u.status = 1
@@ -1390,8 +1391,8 @@ end $$;
 
 -- Sets the retention policy of a channel or channel prefix, replacing any previous one.
 -- backlog and retention_age limit replay; stream_retention is how long an empty, idle
--- stream is kept. Null fields are inherited, and all null removes the policy. Errors:
--- 22023 invalid argument, FN005 too many policies.
+-- stream is kept. Null fields are inherited. If all three are null, the policy is
+-- removed. Errors: 22023 invalid argument, FN005 too many policies.
 -- +goose StatementBegin
 create function set_policy(channel text, prefix boolean default false, backlog bigint default null,
   retention_age interval default null, stream_retention interval default null) returns void

@@ -43,9 +43,9 @@ type ProxyServer struct {
 	refuse  bool
 	delay   time.Duration
 	closed  bool
-	// trigger is the pending HoldReply pattern, or nil. triggered is closed on a match.
+	// trigger is the pending HoldReply pattern, or nil.
 	trigger   []byte
-	triggered chan struct{}
+	triggered chan struct{} // closed when trigger matches
 }
 
 // link is one proxied connection.

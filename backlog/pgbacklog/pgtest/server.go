@@ -207,7 +207,7 @@ func (s *Server) stop(mode string) error {
 	signals := map[string]syscall.Signal{"smart": syscall.SIGTERM, "fast": syscall.SIGINT, "immediate": syscall.SIGQUIT}
 	signal, ok := signals[mode]
 	if !ok {
-		return fmt.Errorf("invalid stop mode %q: want smart, fast or immediate", mode)
+		return fmt.Errorf(`invalid stop mode %q: want "smart", "fast" or "immediate"`, mode)
 	}
 	if err := s.process.Process.Signal(signal); err != nil && !errors.Is(err, os.ErrProcessDone) {
 		return fmt.Errorf("stop postgres: %w", err)
