@@ -22,11 +22,11 @@ import (
 
 const (
 	authorizationKey = "authorization"
-	bearer           = "bearer" // case-insensitive (RFC 9110, section 11.1)
+	bearerScheme     = "bearer" // case-insensitive (RFC 9110, section 11.1)
 )
 
-// trusted is the identity of callers that need no token. It has all permissions.
-var trusted = auth.Trusted()
+// trustedIdentity is the identity of callers that need no token. It has all permissions.
+var trustedIdentity = auth.Trusted()
 
 func (s *Server) authenticateUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	ctx, err := s.authenticate(ctx, info.FullMethod)
@@ -78,14 +78,14 @@ func (s *Server) verifyCaller(ctx context.Context) (*auth.Identity, error) {
 	values := metadata.ValueFromIncomingContext(ctx, authorizationKey)
 	switch {
 	case len(values) == 0 && isUnixSocket(ctx):
-		return trusted, nil
+		return trustedIdentity, nil
 	case len(values) == 0:
 		return nil, errNoToken
 	case len(values) > 1:
 		return nil, fmt.Errorf("%w: %s metadata appears %d times", auth.ErrInvalid, authorizationKey, len(values))
 	}
 	scheme, token, _ := strings.Cut(values[0], " ")
-	if !strings.EqualFold(scheme, bearer) {
+	if !strings.EqualFold(scheme, bearerScheme) {
 		return nil, fmt.Errorf("%w: %s metadata does not use the Bearer scheme", auth.ErrInvalid, authorizationKey)
 	}
 	return s.cfg.Verifier.Verify(ctx, strings.TrimSpace(token))
@@ -109,7 +109,7 @@ func isUnixSocket(ctx context.Context) bool {
 // the call was not authenticated.
 func (s *Server) caller(ctx context.Context) *auth.Identity {
 	if s.cfg.Verifier == nil {
-		return trusted
+		return trustedIdentity
 	}
 	return auth.FromContext(ctx)
 }
@@ -152,7 +152,7 @@ func toAuthError(err error) *rpcError {
 			code:    codes.Unavailable,
 			reason:  fanfarev1.ErrorReason_ERROR_REASON_UNAUTHENTICATED,
 			message: "token verification is temporarily unavailable; the request was not processed; retry later",
-			retryIn: retryStore,
+			retryIn: storeRetryDelay,
 			cause:   err,
 		}
 	default:

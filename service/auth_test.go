@@ -43,7 +43,7 @@ import (
 type authFixture struct {
 	*Server
 	verifier *auth.Verifier
-	store    *sizedStore
+	store    *payloadStore
 	conn     *grpc.ClientConn
 	log      *testenv.Logs
 }
@@ -131,9 +131,9 @@ func (fx *authFixture) call(ctx context.Context, method string, request proto.Me
 	return response.ProtoReflect().GetUnknown(), nil
 }
 
-// outcome calls method with its valid request. It returns "ok", or the reason why the
-// call, frame or subscription was rejected.
-func (fx *authFixture) outcome(t *testing.T, ctx context.Context, method string) string {
+// callOutcome calls method with its valid request. It returns "ok", or the reason why
+// the call, frame or subscription was rejected.
+func (fx *authFixture) callOutcome(t *testing.T, ctx context.Context, method string) string {
 	t.Helper()
 	response, err := fx.call(ctx, method, validRequests[method])
 	if err != nil {
@@ -171,7 +171,7 @@ func TestAuth_RejectsBadCredentials(t *testing.T) {
 	valid := signToken(t, subscribeGrant("alice", "chat"))
 	tampered := []byte(valid)
 	tampered[len(tampered)-5] ^= 1
-	elsewhere := []auth.Permission{{Channel: "chat", Scope: "kitchen"}, {Channel: "orders", Scope: "*"}}
+	otherStreams := []auth.Permission{{Channel: "chat", Scope: "kitchen"}, {Channel: "orders", Scope: "*"}}
 	for name, c := range map[string]struct {
 		headers []string
 		want    string
@@ -188,7 +188,7 @@ func TestAuth_RejectsBadCredentials(t *testing.T) {
 		"expired token":   {[]string{"Bearer " + expiredToken(t)}, "TOKEN_EXPIRED"},
 		"no permissions":  {[]string{"Bearer " + signToken(t, subscribeGrant("alice"))}, "PERMISSION_DENIED"},
 		"other streams only": {[]string{"Bearer " + signToken(t, auth.Grant{Lifetime: testLifetime, Permissions: auth.Permissions{
-			Subscribe: elsewhere, Publish: elsewhere, Work: elsewhere,
+			Subscribe: otherStreams, Publish: otherStreams, Work: otherStreams,
 		}})}, "PERMISSION_DENIED"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -200,7 +200,7 @@ func TestAuth_RejectsBadCredentials(t *testing.T) {
 				case m == fanfarev1.FanfareService_ListStreams_FullMethodName && name == "other streams only":
 					want = "ok" // lists the permitted streams
 				}
-				assert.Equal(t, want, fx.outcome(t, withAuthorization(t.Context(), c.headers...), m), m)
+				assert.Equal(t, want, fx.callOutcome(t, withAuthorization(t.Context(), c.headers...), m), m)
 			}
 		})
 	}
@@ -223,7 +223,7 @@ func TestAuth_PermissionMatrix(t *testing.T) {
 		"Subscribe": "read", "Session": "read", "ReadFrames": "read", "GetStream": "read",
 		"ListStreams": "list",
 	}
-	one := func(channel, scope string) []auth.Permission {
+	permit := func(channel, scope string) []auth.Permission {
 		return []auth.Permission{{Channel: channel, Scope: scope}}
 	}
 	for name, c := range map[string]struct {
@@ -231,25 +231,25 @@ func TestAuth_PermissionMatrix(t *testing.T) {
 		// allowed lists the kinds of methods that succeed.
 		allowed string
 	}{
-		"nothing":                   {auth.Permissions{}, ""},
+		"no permissions":            {auth.Permissions{}, ""},
 		"empty lists":               {auth.Permissions{Subscribe: []auth.Permission{}, Publish: []auth.Permission{}}, ""},
-		"publish":                   {auth.Permissions{Publish: one("chat", "lobby")}, "publish"},
-		"subscribe":                 {auth.Permissions{Subscribe: one("chat", "lobby")}, "read list"},
-		"work":                      {auth.Permissions{Work: one("chat", "lobby")}, ""},
+		"publish":                   {auth.Permissions{Publish: permit("chat", "lobby")}, "publish"},
+		"subscribe":                 {auth.Permissions{Subscribe: permit("chat", "lobby")}, "read list"},
+		"work":                      {auth.Permissions{Work: permit("chat", "lobby")}, ""},
 		"admin":                     {auth.Permissions{Admin: true}, "admin"},
-		"everything":                {auth.Permissions{Subscribe: one("*", "*"), Publish: one("*", "*"), Admin: true}, "publish read list admin"},
-		"another scope":             {auth.Permissions{Publish: one("chat", "kitchen"), Subscribe: one("chat", "kitchen")}, "list"},
-		"another channel":           {auth.Permissions{Publish: one("orders", "lobby"), Subscribe: one("orders", "lobby")}, "list"},
-		"no scope":                  {auth.Permissions{Publish: one("chat", ""), Subscribe: one("chat", "")}, "list"},
-		"no channel":                {auth.Permissions{Publish: one("", "lobby"), Subscribe: one("", "lobby")}, "list"},
-		"every scope":               {auth.Permissions{Publish: one("chat", "*"), Subscribe: one("chat", "*")}, "publish read list"},
-		"every channel":             {auth.Permissions{Publish: one("*", "lobby"), Subscribe: one("*", "lobby")}, "publish read list"},
-		"matching prefixes":         {auth.Permissions{Publish: one("ch*", "lob*"), Subscribe: one("ch*", "lob*")}, "publish read list"},
-		"other prefixes":            {auth.Permissions{Publish: one("chat/*", "*"), Subscribe: one("*", "lobby/*")}, "list"},
-		"wildcard in the middle":    {auth.Permissions{Publish: one("c*t", "*"), Subscribe: one("c*t", "lobby")}, "list"},
-		"channel and scope swapped": {auth.Permissions{Publish: one("lobby", "chat"), Subscribe: one("lobby", "chat")}, "list"},
-		"publish and subscribe":     {auth.Permissions{Publish: one("chat", "lobby"), Subscribe: one("orders", "*")}, "publish list"},
-		"second entry matches":      {auth.Permissions{Subscribe: append(one("chat", "kitchen"), one("chat", "lobby")...)}, "read list"},
+		"all permissions":           {auth.Permissions{Subscribe: permit("*", "*"), Publish: permit("*", "*"), Admin: true}, "publish read list admin"},
+		"another scope":             {auth.Permissions{Publish: permit("chat", "kitchen"), Subscribe: permit("chat", "kitchen")}, "list"},
+		"another channel":           {auth.Permissions{Publish: permit("orders", "lobby"), Subscribe: permit("orders", "lobby")}, "list"},
+		"no scope":                  {auth.Permissions{Publish: permit("chat", ""), Subscribe: permit("chat", "")}, "list"},
+		"no channel":                {auth.Permissions{Publish: permit("", "lobby"), Subscribe: permit("", "lobby")}, "list"},
+		"every scope":               {auth.Permissions{Publish: permit("chat", "*"), Subscribe: permit("chat", "*")}, "publish read list"},
+		"every channel":             {auth.Permissions{Publish: permit("*", "lobby"), Subscribe: permit("*", "lobby")}, "publish read list"},
+		"matching prefixes":         {auth.Permissions{Publish: permit("ch*", "lob*"), Subscribe: permit("ch*", "lob*")}, "publish read list"},
+		"other prefixes":            {auth.Permissions{Publish: permit("chat/*", "*"), Subscribe: permit("*", "lobby/*")}, "list"},
+		"wildcard in the middle":    {auth.Permissions{Publish: permit("c*t", "*"), Subscribe: permit("c*t", "lobby")}, "list"},
+		"channel and scope swapped": {auth.Permissions{Publish: permit("lobby", "chat"), Subscribe: permit("lobby", "chat")}, "list"},
+		"publish and subscribe":     {auth.Permissions{Publish: permit("chat", "lobby"), Subscribe: permit("orders", "*")}, "publish list"},
+		"second entry matches":      {auth.Permissions{Subscribe: append(permit("chat", "kitchen"), permit("chat", "lobby")...)}, "read list"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			ctx := withAuthorization(t.Context(), "Bearer "+signToken(t, auth.Grant{Lifetime: testLifetime, Permissions: c.permissions}))
@@ -258,7 +258,7 @@ func TestAuth_PermissionMatrix(t *testing.T) {
 				if kind := cmp.Or(kinds[path.Base(m)], "admin"); kind == "public" || strings.Contains(c.allowed, kind) {
 					want = "ok"
 				}
-				assert.Equal(t, want, fx.outcome(t, ctx, m), m)
+				assert.Equal(t, want, fx.callOutcome(t, ctx, m), m)
 			}
 		})
 	}
@@ -290,7 +290,7 @@ func TestAuth_UnixSocketNeedsNoToken(t *testing.T) {
 	serveOn(t, fx.Server, listener)
 	fx.conn = dial(t, "unix://"+listener.Addr().String())
 	for m := range methods {
-		assert.Equal(t, "ok", fx.outcome(t, t.Context(), m), m)
+		assert.Equal(t, "ok", fx.callOutcome(t, t.Context(), m), m)
 		// A token still applies if the client sends one.
 		for header, want := range map[string]string{
 			"": "UNAUTHENTICATED", "Bearer garbage": "UNAUTHENTICATED", "Bearer " + signToken(t, subscribeGrant("alice")): "PERMISSION_DENIED",
@@ -298,7 +298,7 @@ func TestAuth_UnixSocketNeedsNoToken(t *testing.T) {
 			if methods[m].Public {
 				want = "ok"
 			}
-			assert.Equal(t, want, fx.outcome(t, withAuthorization(t.Context(), header), m), "%s with %.14q", m, header)
+			assert.Equal(t, want, fx.callOutcome(t, withAuthorization(t.Context(), header), m), "%s with %.14q", m, header)
 		}
 	}
 }
@@ -307,7 +307,7 @@ func TestAuth_InternalToken(t *testing.T) {
 	t.Parallel()
 	fx := newAuthFixture(t)
 	for m := range methods {
-		assert.Equal(t, "ok", fx.outcome(t, withAuthorization(t.Context(), "bearer "+fx.verifier.Internal()), m), m)
+		assert.Equal(t, "ok", fx.callOutcome(t, withAuthorization(t.Context(), "bearer "+fx.verifier.Internal()), m), m)
 	}
 }
 
@@ -507,7 +507,7 @@ func TestTokenExpiry_EndsSubscribe(t *testing.T) {
 		fx.publish(chatLobby, 1)
 		call.readAll()
 		call.requireRunning()
-		requireReason(t, call.endsAfter(time.Nanosecond), "TOKEN_EXPIRED")
+		requireReason(t, call.requireEndsAfter(time.Nanosecond), "TOKEN_EXPIRED")
 		fx.publish(chatLobby, 1)
 		call.readAll()
 		call.requireFrames(4)
@@ -528,10 +528,10 @@ func TestTokenExpiry_DiscardsPendingFrames(t *testing.T) {
 			time.Sleep(testLifetime) // the write timeout has not expired yet
 			fx.publishEach(chatLobby, 20)
 			requireBetween(t, call.inFlight(), 1, grpcsend.MaxInFlight)
-			sent := call.stream.count.Load()
-			requireReason(t, call.endsAfter(testLeeway), "TOKEN_EXPIRED")
+			sent := call.stream.sendCount.Load()
+			requireReason(t, call.requireEndsAfter(testLeeway), "TOKEN_EXPIRED")
 			call.readAll()
-			require.Equal(t, sent, call.stream.count.Load())
+			require.Equal(t, sent, call.stream.sendCount.Load())
 		})
 	}
 }
@@ -554,7 +554,7 @@ func TestTokenExpiry_EndsSession(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newTokenFixture(t, "chat")
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		s.subscribe(1, chatLobby)
 		fx.publishEach(chatLobby, 3)
 		s.readAll()
@@ -576,7 +576,7 @@ func TestReauthenticate_ExtendsSession(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newTokenFixture(t, "chat")
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		s.subscribe(1, chatLobby)
 		s.readAll()
 		for range 10 {
@@ -590,7 +590,7 @@ func TestReauthenticate_ExtendsSession(t *testing.T) {
 		fx.publishEach(chatLobby, 2)
 		s.readAll()
 		s.requireFrames(1, 2)
-		requireReason(t, s.endsAfter(testLifetime+testLeeway), "TOKEN_EXPIRED")
+		requireReason(t, s.requireEndsAfter(testLifetime+testLeeway), "TOKEN_EXPIRED")
 	})
 }
 
@@ -599,7 +599,7 @@ func TestReauthenticate_EndsForbiddenSubscriptions(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newTokenFixture(t, "a", "b", "c")
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		var streams []backlog.StreamName
 		for _, channel := range []string{"a", "b", "c"} {
 			streams = append(streams, backlog.StreamName{Channel: channel})
@@ -648,7 +648,7 @@ func TestReauthenticate_EndsPausedAndLoadingSubscriptions(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newTokenFixture(t, "a", "b")
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		paused, kept := backlog.StreamName{Channel: "a", Scope: "paused"}, backlog.StreamName{Channel: "b"}
 		s.subscribeWithCredit(1, paused, new(uint64))
 		s.readAll()
@@ -684,7 +684,7 @@ func TestReauthenticate_InvalidTokenEndsSession(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			fx := newTokenFixture(t, "chat")
-			s := fx.session(newConn())
+			s := fx.startSession(newConn())
 			s.subscribe(1, chatLobby)
 			s.readAll()
 			s.authenticate(token(t))
@@ -692,7 +692,7 @@ func TestReauthenticate_InvalidTokenEndsSession(t *testing.T) {
 			requireReason(t, s.wait(), "UNAUTHENTICATED")
 			fx.publish(chatLobby, 1)
 			s.readAll()
-			require.Zero(t, s.subs[1].count)
+			require.Zero(t, s.subs[1].frameCount)
 		})
 	}
 }
@@ -701,7 +701,7 @@ func TestReauthenticate_ExpiredTokenEndsSession(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newTokenFixture(t, "chat")
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		short := subscribeGrant("alice", "chat")
 		short.Lifetime = time.Second
 		token := signToken(t, short)
@@ -716,7 +716,7 @@ func TestReauthenticate_AuthenticationDisabled(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, nil)
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		s.authenticate("token")
 		responses := s.readAll()
 		require.Len(t, responses, 1)
@@ -728,7 +728,7 @@ func TestReauthenticate_Backpressure(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newTokenFixture(t, "chat")
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		token := signToken(t, subscribeGrant("alice", "chat"))
 		const tokens = 3 * maxControlWeight
 		for range tokens {
@@ -743,7 +743,7 @@ func TestReauthenticate_Backpressure(t *testing.T) {
 func TestTokenExpiry_TrustedCallerNeverExpires(t *testing.T) {
 	t.Parallel()
 	for _, authentication := range []bool{false, true} {
-		t.Run(fmt.Sprint(authentication), func(t *testing.T) {
+		t.Run(fmt.Sprint("authentication=", authentication), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				fx := newFixture(t, func(c *Config) {
 					if authentication {
@@ -793,7 +793,7 @@ func TestTokenExpiry_EndsReflectionButNotHealth(t *testing.T) {
 // store.
 func BenchmarkPublishWithAuthentication(b *testing.B) {
 	for _, authentication := range []bool{false, true} {
-		b.Run(fmt.Sprint(authentication), func(b *testing.B) {
+		b.Run(fmt.Sprint("authentication=", authentication), func(b *testing.B) {
 			config := Config{Logger: slog.New(slog.DiscardHandler)}
 			ctx := b.Context()
 			if authentication {

@@ -119,9 +119,9 @@ const (
 	// httpNetwork is the network name of a peer that an HTTP handler added to the
 	// context.
 	httpNetwork = "http"
-	// forwardedFor is the metadata key in which the HTTP gateway passes the client's
+	// forwardedForKey is the metadata key in which the HTTP gateway passes the client's
 	// address. It is trusted only from in-process peers.
-	forwardedFor = "x-forwarded-for"
+	forwardedForKey = "x-forwarded-for"
 )
 
 // peerFields returns the log attributes that identify the caller. For an HTTP client,
@@ -134,7 +134,7 @@ func peerFields(ctx context.Context) []any {
 	address, network := p.Addr.String(), p.Addr.Network()
 	if network == inProcessNetwork {
 		address = "in-process"
-		if client := metadata.ValueFromIncomingContext(ctx, forwardedFor); len(client) == 1 {
+		if client := metadata.ValueFromIncomingContext(ctx, forwardedForKey); len(client) == 1 {
 			address, network = client[0], httpNetwork
 		}
 	}

@@ -25,26 +25,26 @@ func encodeCases() map[string]backlog.Frame {
 		headers[strings.Repeat("h", i+1)] = strings.Repeat("v", i*5)
 	}
 	return map[string]backlog.Frame{
-		"zero":          {},
+		"zero value":    {},
 		"position only": {Position: position},
-		"extremes": {
+		"maximum values": {
 			Position: backlog.Position{Epoch: backlog.MaxPositionValue, Sequence: backlog.MaxPositionValue},
 			Created:  time.Date(9999, 12, 31, 23, 59, 59, 999_999_000, time.UTC),
 		},
-		"before 1970":       {Position: position, Created: time.Date(1969, 1, 1, 0, 0, 0, 1000, time.UTC)},
-		"whole second":      {Position: position, Created: time.Unix(1_700_000_000, 0).UTC()},
-		"every byte":        {Position: position, Payload: allBytes},
-		"large payload":     {Position: position, Payload: bytes.Repeat([]byte{0xff}, 1<<20)},
-		"types":             {Position: position, ContentType: "text/plain", EventType: "düsseldorf"},
-		"empty header":      {Position: position, Headers: map[string]string{"empty": ""}},
-		"many headers":      {Position: position, Headers: headers},
-		"varint boundaries": {Position: position, Payload: make([]byte, 127), ContentType: strings.Repeat("c", 128)},
-		"ephemeral":         {Position: position, Ephemeral: true},
-		"ephemeral, everything": {
+		"before 1970":             {Position: position, Created: time.Date(1969, 1, 1, 0, 0, 0, 1000, time.UTC)},
+		"whole second":            {Position: position, Created: time.Unix(1_700_000_000, 0).UTC()},
+		"every byte":              {Position: position, Payload: allBytes},
+		"large payload":           {Position: position, Payload: bytes.Repeat([]byte{0xff}, 1<<20)},
+		"content and event types": {Position: position, ContentType: "text/plain", EventType: "düsseldorf"},
+		"empty header":            {Position: position, Headers: map[string]string{"empty": ""}},
+		"many headers":            {Position: position, Headers: headers},
+		"varint boundaries":       {Position: position, Payload: make([]byte, 127), ContentType: strings.Repeat("c", 128)},
+		"ephemeral":               {Position: position, Ephemeral: true},
+		"ephemeral with all fields": {
 			Position: position, Ephemeral: true, Payload: bytes.Repeat([]byte("p"), 200), ContentType: "c", EventType: "e",
 			Headers: map[string]string{"b": "2", "a": "1"}, Created: time.Unix(1, 5000).UTC(),
 		},
-		"everything": {
+		"all fields": {
 			Position: position, Payload: []byte("p"), ContentType: "c", EventType: "e",
 			Headers: map[string]string{"b": "2", "a": "1"}, Created: time.Unix(1, 5000).UTC(),
 		},

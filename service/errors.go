@@ -27,12 +27,12 @@ const ErrorDomain = "fanfare.dev"
 
 // Retry delays suggested to clients.
 const (
-	retryStore    = time.Second            // a database restart takes seconds
-	retryListen   = 500 * time.Millisecond // the listener reconnects quickly
-	retryQueue    = 200 * time.Millisecond // the next commits empty the publish queue
-	retryOperator = 10 * time.Second       // an operator must intervene
-	retrySlow     = time.Second
-	retryLimit    = time.Second // jittered up to five times this value
+	storeRetryDelay          = time.Second            // a database restart takes seconds
+	listenRetryDelay         = 500 * time.Millisecond // the listener reconnects quickly
+	queueFullRetryDelay      = 200 * time.Millisecond // the next commits empty the publish queue
+	operatorRetryDelay       = 10 * time.Second       // an operator must intervene
+	slowSubscriberRetryDelay = time.Second
+	limitRetryDelay          = time.Second // jittered up to five times this value
 )
 
 var errEphemeralUnavailable = errors.New("ephemeral frames are unavailable because this server polls its database; publish a durable frame")
@@ -211,57 +211,57 @@ var storeErrors = []struct {
 	retryIn  time.Duration
 	// message defaults to the sentinel's text.
 	message string
-	// expected is true if the wrapping error adds nothing worth logging.
-	expected bool
+	// omitCause is true if the wrapping error adds nothing worth logging.
+	omitCause bool
 }{
 	{
 		// Not UNAVAILABLE: service meshes and client libraries retry that automatically,
 		// which could store the frame twice.
 		sentinel: backlog.ErrOutcomeUnknown, code: codes.Unknown,
-		reason: fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN, retryIn: retryStore,
+		reason: fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN, retryIn: storeRetryDelay,
 	},
 	{
 		sentinel: backlog.ErrPartlyDuplicate, code: codes.FailedPrecondition,
-		reason: fanfarev1.ErrorReason_ERROR_REASON_PARTLY_DUPLICATE, expected: true,
+		reason: fanfarev1.ErrorReason_ERROR_REASON_PARTLY_DUPLICATE, omitCause: true,
 	},
 	{
 		sentinel: backlog.ErrSequenceExhausted, code: codes.FailedPrecondition,
-		reason: fanfarev1.ErrorReason_ERROR_REASON_SEQUENCE_EXHAUSTED, expected: true,
+		reason: fanfarev1.ErrorReason_ERROR_REASON_SEQUENCE_EXHAUSTED, omitCause: true,
 	},
 	{
 		sentinel: backlog.ErrTooManyPolicies, code: codes.ResourceExhausted,
-		reason: fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED, expected: true,
+		reason: fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED, omitCause: true,
 	},
 	{
 		sentinel: backlog.ErrPublishQueueFull, code: codes.ResourceExhausted,
-		reason: fanfarev1.ErrorReason_ERROR_REASON_PUBLISH_QUEUE_FULL, retryIn: retryQueue, expected: true,
+		reason: fanfarev1.ErrorReason_ERROR_REASON_PUBLISH_QUEUE_FULL, retryIn: queueFullRetryDelay, omitCause: true,
 	},
 	{
 		sentinel: backlog.ErrNotificationQueueFull, code: codes.ResourceExhausted,
-		reason: fanfarev1.ErrorReason_ERROR_REASON_NOTIFICATION_QUEUE_FULL, retryIn: retryOperator,
+		reason: fanfarev1.ErrorReason_ERROR_REASON_NOTIFICATION_QUEUE_FULL, retryIn: operatorRetryDelay,
 	},
 	{
 		sentinel: backlog.ErrDiskFull, code: codes.ResourceExhausted,
-		reason: fanfarev1.ErrorReason_ERROR_REASON_DISK_FULL, retryIn: retryOperator,
+		reason: fanfarev1.ErrorReason_ERROR_REASON_DISK_FULL, retryIn: operatorRetryDelay,
 	},
 	{
 		sentinel: backlog.ErrUnavailable, code: codes.Unavailable,
-		reason: fanfarev1.ErrorReason_ERROR_REASON_STORE_UNAVAILABLE, retryIn: retryStore,
-		message: storeUnavailable,
+		reason: fanfarev1.ErrorReason_ERROR_REASON_STORE_UNAVAILABLE, retryIn: storeRetryDelay,
+		message: storeUnavailableMessage,
 	},
 	{
 		sentinel: backlog.ErrOriginMismatch, code: codes.Unavailable,
-		reason: fanfarev1.ErrorReason_ERROR_REASON_STORE_UNAVAILABLE, retryIn: retryStore,
-		message: storeUnavailable,
+		reason: fanfarev1.ErrorReason_ERROR_REASON_STORE_UNAVAILABLE, retryIn: storeRetryDelay,
+		message: storeUnavailableMessage,
 	},
 	{
 		sentinel: hub.ErrNotListening, code: codes.Unavailable,
-		reason: fanfarev1.ErrorReason_ERROR_REASON_NOT_LISTENING, retryIn: retryListen,
+		reason: fanfarev1.ErrorReason_ERROR_REASON_NOT_LISTENING, retryIn: listenRetryDelay,
 		message: "cannot subscribe: the server is not receiving announcements; retry later",
 	},
 }
 
-var storeUnavailable = backlog.ErrUnavailable.Error() + "; nothing was stored"
+var storeUnavailableMessage = backlog.ErrUnavailable.Error() + "; nothing was stored"
 
 // storeError converts the errors in storeErrors. It returns nil for other errors.
 func storeError(err error) *rpcError {
@@ -275,7 +275,7 @@ func storeError(err error) *rpcError {
 			message: cmp.Or(known.message, known.sentinel.Error()),
 			retryIn: known.retryIn,
 		}
-		if !known.expected {
+		if !known.omitCause {
 			e.cause = trimCause(err, known.sentinel, e.message)
 		}
 		return e
@@ -336,31 +336,31 @@ func serverLimitError(limit int) *rpcError {
 		code:    codes.ResourceExhausted,
 		reason:  fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED,
 		message: fmt.Sprintf("server limit of %d streaming calls and session subscriptions reached; retry later or on another replica", limit),
-		retryIn: retryLimit + rand.N(4*retryLimit).Truncate(time.Millisecond),
+		retryIn: limitRetryDelay + rand.N(4*limitRetryDelay).Truncate(time.Millisecond),
 	}
 }
 
-// writeTimeoutError returns the status for a subscriber that has stopped reading. sent
-// is the last position passed to grpc-go.
-func writeTimeoutError(timeout time.Duration, sent backlog.Position) *rpcError {
-	return slowSubscriberError(fmt.Sprintf("write timeout: client has not read for %s; resume from the last position", timeout), sent)
+// writeTimeoutError returns the status for a subscriber that has stopped reading.
+// lastSent is the last position passed to grpc-go.
+func writeTimeoutError(timeout time.Duration, lastSent backlog.Position) *rpcError {
+	return slowSubscriberError(fmt.Sprintf("write timeout: client has not read for %s; resume from the last position", timeout), lastSent)
 }
 
 // droppedFramesError returns the status for a subscriber that missed ephemeral frames.
-// sent is the subscription's position.
-func droppedFramesError(sent backlog.Position) *rpcError {
+// lastSent is the subscription's position.
+func droppedFramesError(lastSent backlog.Position) *rpcError {
 	return slowSubscriberError("ephemeral frames dropped: a slow subscriber or a burst of frames overflowed the stream's buffer "+
-		"(4,096 frames or 4 MiB by default); resume from the last position", sent)
+		"(4,096 frames or 4 MiB by default); resume from the last position", lastSent)
 }
 
-func slowSubscriberError(message string, sent backlog.Position) *rpcError {
+func slowSubscriberError(message string, lastSent backlog.Position) *rpcError {
 	return &rpcError{
 		code:        codes.ResourceExhausted,
 		reason:      fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER,
 		message:     message,
-		position:    sent,
+		position:    lastSent,
 		positionKey: "position",
-		retryIn:     retrySlow,
+		retryIn:     slowSubscriberRetryDelay,
 	}
 }
 
@@ -384,7 +384,7 @@ func sessionWriteTimeoutError(timeout time.Duration) *rpcError {
 		code:    codes.ResourceExhausted,
 		reason:  fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER,
 		message: fmt.Sprintf("write timeout: client has not read for %s; resume each subscription from its last position", timeout),
-		retryIn: retrySlow,
+		retryIn: slowSubscriberRetryDelay,
 	}
 }
 

@@ -39,10 +39,10 @@ func TestRPCError_Mapping(t *testing.T) {
 		retry  bool
 		head   string
 	}{
-		"limit":        {err: &backlog.LimitError{Field: "channel", Message: "must not be empty"}, code: codes.InvalidArgument, reason: "INVALID_FIELD", field: "channel"},
-		"key conflict": {err: &backlog.KeyConflictError{Position: head}, code: codes.AlreadyExists, reason: "KEY_CONFLICT", head: "3-4"},
-		"expectation":  {err: &backlog.ExpectationError{Head: head}, code: codes.Aborted, reason: "EXPECTATION_FAILED", head: "3-4"},
-		"in a batch": {err: &backlog.BatchError{Index: 2, Err: &backlog.LimitError{Field: "payload", Message: "is too large"}}, code: codes.InvalidArgument,
+		"invalid field":      {err: &backlog.LimitError{Field: "channel", Message: "must not be empty"}, code: codes.InvalidArgument, reason: "INVALID_FIELD", field: "channel"},
+		"key conflict":       {err: &backlog.KeyConflictError{Position: head}, code: codes.AlreadyExists, reason: "KEY_CONFLICT", head: "3-4"},
+		"expectation failed": {err: &backlog.ExpectationError{Head: head}, code: codes.Aborted, reason: "EXPECTATION_FAILED", head: "3-4"},
+		"invalid field in a batch": {err: &backlog.BatchError{Index: 2, Err: &backlog.LimitError{Field: "payload", Message: "is too large"}}, code: codes.InvalidArgument,
 			reason: "INVALID_FIELD", field: "frames[2].payload"},
 		"partly duplicate":   {err: backlog.ErrPartlyDuplicate, code: codes.FailedPrecondition, reason: "PARTLY_DUPLICATE"},
 		"sequence exhausted": {err: backlog.ErrSequenceExhausted, code: codes.FailedPrecondition, reason: "SEQUENCE_EXHAUSTED"},
@@ -50,22 +50,22 @@ func TestRPCError_Mapping(t *testing.T) {
 		"unavailable":        {err: withDriverError(backlog.ErrUnavailable), code: codes.Unavailable, reason: "STORE_UNAVAILABLE", retry: true},
 		"store timeout": {err: fmt.Errorf("%w: %w", backlog.ErrUnavailable, context.DeadlineExceeded),
 			code: codes.Unavailable, reason: "STORE_UNAVAILABLE", retry: true},
-		"origin mismatch":      {err: withDriverError(backlog.ErrOriginMismatch), code: codes.Unavailable, reason: "STORE_UNAVAILABLE", retry: true},
-		"queue full":           {err: withDriverError(backlog.ErrPublishQueueFull), code: codes.ResourceExhausted, reason: "PUBLISH_QUEUE_FULL", retry: true},
-		"notification queue":   {err: withDriverError(backlog.ErrNotificationQueueFull), code: codes.ResourceExhausted, reason: "NOTIFICATION_QUEUE_FULL", retry: true},
-		"disk full":            {err: withDriverError(backlog.ErrDiskFull), code: codes.ResourceExhausted, reason: "DISK_FULL", retry: true},
-		"too many policies":    {err: backlog.ErrTooManyPolicies, code: codes.ResourceExhausted, reason: "LIMIT_REACHED"},
-		"not listening":        {err: withDriverError(hub.ErrNotListening), code: codes.Unavailable, reason: "NOT_LISTENING", retry: true},
-		"canceled":             {err: context.Canceled, code: codes.Canceled},
-		"deadline":             {err: context.DeadlineExceeded, code: codes.DeadlineExceeded},
-		"gRPC status":          {err: status.Error(codes.ResourceExhausted, "message too large"), code: codes.ResourceExhausted},
-		"unknown error":        {err: errors.New(driverText), code: codes.Internal, reason: "INTERNAL"},
-		"wrapped EOF":          {err: fmt.Errorf("read: %w", io.EOF), code: codes.Internal, reason: "INTERNAL"},
-		"a panic":              {err: catchPanic(func() error { panic(driverText) }), code: codes.Internal, reason: "INTERNAL"},
-		"draining":             {err: drainingError(time.Second), code: codes.Unavailable, reason: "DRAINING", retry: true},
-		"slow":                 {err: writeTimeoutError(time.Second, head), code: codes.ResourceExhausted, reason: "SLOW_SUBSCRIBER", retry: true, head: "3-4"},
-		"server limit":         {err: serverLimitError(1), code: codes.ResourceExhausted, reason: "LIMIT_REACHED", retry: true},
-		"no verification keys": {err: toAuthError(withDriverError(auth.ErrNoKeys)), code: codes.Unavailable, reason: "UNAUTHENTICATED", retry: true},
+		"origin mismatch":         {err: withDriverError(backlog.ErrOriginMismatch), code: codes.Unavailable, reason: "STORE_UNAVAILABLE", retry: true},
+		"queue full":              {err: withDriverError(backlog.ErrPublishQueueFull), code: codes.ResourceExhausted, reason: "PUBLISH_QUEUE_FULL", retry: true},
+		"notification queue full": {err: withDriverError(backlog.ErrNotificationQueueFull), code: codes.ResourceExhausted, reason: "NOTIFICATION_QUEUE_FULL", retry: true},
+		"disk full":               {err: withDriverError(backlog.ErrDiskFull), code: codes.ResourceExhausted, reason: "DISK_FULL", retry: true},
+		"too many policies":       {err: backlog.ErrTooManyPolicies, code: codes.ResourceExhausted, reason: "LIMIT_REACHED"},
+		"not listening":           {err: withDriverError(hub.ErrNotListening), code: codes.Unavailable, reason: "NOT_LISTENING", retry: true},
+		"canceled":                {err: context.Canceled, code: codes.Canceled},
+		"deadline":                {err: context.DeadlineExceeded, code: codes.DeadlineExceeded},
+		"gRPC status":             {err: status.Error(codes.ResourceExhausted, "message too large"), code: codes.ResourceExhausted},
+		"unknown error":           {err: errors.New(driverText), code: codes.Internal, reason: "INTERNAL"},
+		"wrapped EOF":             {err: fmt.Errorf("read: %w", io.EOF), code: codes.Internal, reason: "INTERNAL"},
+		"a panic":                 {err: catchPanic(func() error { panic(driverText) }), code: codes.Internal, reason: "INTERNAL"},
+		"draining":                {err: drainingError(time.Second), code: codes.Unavailable, reason: "DRAINING", retry: true},
+		"write timeout":           {err: writeTimeoutError(time.Second, head), code: codes.ResourceExhausted, reason: "SLOW_SUBSCRIBER", retry: true, head: "3-4"},
+		"server limit":            {err: serverLimitError(1), code: codes.ResourceExhausted, reason: "LIMIT_REACHED", retry: true},
+		"no verification keys":    {err: toAuthError(withDriverError(auth.ErrNoKeys)), code: codes.Unavailable, reason: "UNAUTHENTICATED", retry: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			rpcErr := toRPCError(test.err)
@@ -112,9 +112,9 @@ func TestRPCError_DoesNotRepeatSentinelText(t *testing.T) {
 		err          *rpcError
 		message, log string
 	}{
-		{toRPCError(err), storeUnavailable, storeUnavailable + ": load: " + driverText},
+		{toRPCError(err), storeUnavailableMessage, storeUnavailableMessage + ": load: " + driverText},
 		{toReadError(err), unavailable, unavailable + ": load: " + driverText},
-		{toRPCError(backlog.ErrUnavailable), storeUnavailable, storeUnavailable},
+		{toRPCError(backlog.ErrUnavailable), storeUnavailableMessage, storeUnavailableMessage},
 		{toReadError(backlog.ErrOriginMismatch), unavailable, unavailable + ": " + backlog.ErrOriginMismatch.Error()},
 		{toRPCError(withDriverError(backlog.ErrOutcomeUnknown)), backlog.ErrOutcomeUnknown.Error(), backlog.ErrOutcomeUnknown.Error() + ": publish: " + driverText},
 	} {

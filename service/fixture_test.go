@@ -39,8 +39,8 @@ func payloadOf(sequence uint64, size int) []byte {
 	return testPayloads[from : from+size]
 }
 
-// sizedStore is a fakeStore whose frames have payloads.
-type sizedStore struct {
+// payloadStore is a fakeStore whose frames have payloads.
+type payloadStore struct {
 	fakeStore
 	// size is the default payload size. sizes overrides it by sequence number.
 	size  int
@@ -49,20 +49,20 @@ type sizedStore struct {
 	loadGate chan struct{}
 }
 
-func (s *sizedStore) payload(sequence uint64) []byte {
+func (s *payloadStore) payload(sequence uint64) []byte {
 	if size, ok := s.sizes[sequence]; ok {
 		return payloadOf(sequence, size)
 	}
 	return payloadOf(sequence, s.size)
 }
 
-func (s *sizedStore) fill(frames []backlog.Frame) {
+func (s *payloadStore) fill(frames []backlog.Frame) {
 	for i := range frames {
 		frames[i].Payload = s.payload(frames[i].Position.Sequence)
 	}
 }
 
-func (s *sizedStore) Load(ctx context.Context, origin uint64, requests []backlog.LoadRequest) (backlog.LoadResult, error) {
+func (s *payloadStore) Load(ctx context.Context, origin uint64, requests []backlog.LoadRequest) (backlog.LoadResult, error) {
 	if s.loadGate != nil {
 		select {
 		case <-s.loadGate:
@@ -77,7 +77,7 @@ func (s *sizedStore) Load(ctx context.Context, origin uint64, requests []backlog
 	return result, err
 }
 
-func (s *sizedStore) ReadPage(ctx context.Context, origin uint64, r backlog.PageRequest) (backlog.Page, error) {
+func (s *payloadStore) ReadPage(ctx context.Context, origin uint64, r backlog.PageRequest) (backlog.Page, error) {
 	page, err := s.fakeStore.ReadPage(ctx, origin, r)
 	s.fill(page.Frames)
 	return page, err
@@ -90,13 +90,13 @@ type fixture struct {
 	server *Server
 	hub    *hub.Hub
 	bus    *fakeBus
-	store  *sizedStore
+	store  *payloadStore
 	// caller is the identity used for new calls.
 	caller *auth.Identity
 	// sendGate, if set, delays new send workers until it is closed.
 	sendGate atomic.Pointer[chan struct{}]
-	// announcing keeps announcements in sequence order.
-	announcing sync.Mutex
+	// announceMu keeps announcements in sequence order.
+	announceMu sync.Mutex
 	tasks      sync.WaitGroup
 }
 
@@ -114,7 +114,7 @@ func newFixtureWithHub(t *testing.T, hubConfig hub.Config, configure func(*Confi
 	if configure != nil {
 		configure(&cfg)
 	}
-	fx := &fixture{t: t, bus: &fakeBus{}, store: &sizedStore{size: 10, sizes: map[uint64]int{}}}
+	fx := &fixture{t: t, bus: &fakeBus{}, store: &payloadStore{size: 10, sizes: map[uint64]int{}}}
 	hubConfig.ListenTimeout, hubConfig.ReadTimeout, hubConfig.PageFrames = time.Hour, time.Hour, 8
 	fx.hub = hub.New(fx.bus, fx.store, EncodeFrame, hubConfig)
 	fx.server = New(fx.store, fx.hub, fx.bus, cfg)
@@ -139,7 +139,7 @@ func newFixtureWithHub(t *testing.T, hubConfig hub.Config, configure func(*Confi
 }
 
 func (fx *fixture) listen(id uint64) {
-	fx.bus.set(id)
+	fx.bus.setSessionID(id)
 	fx.hub.OnListen(backlog.ListenSession{ID: id})
 }
 
@@ -158,7 +158,7 @@ func (fx *fixture) requireUsedSlots(want int64) {
 }
 
 func (fx *fixture) disconnect() {
-	fx.bus.set(0)
+	fx.bus.setSessionID(0)
 	fx.hub.OnDisconnect(nil)
 }
 
@@ -170,8 +170,8 @@ func (fx *fixture) head(s backlog.StreamName) uint64 {
 
 // publish announces n new frames in one batch.
 func (fx *fixture) publish(s backlog.StreamName, n int) {
-	fx.announcing.Lock()
-	defer fx.announcing.Unlock()
+	fx.announceMu.Lock()
+	defer fx.announceMu.Unlock()
 	announcements := make([]backlog.Announcement, n)
 	for i := range announcements {
 		p := fx.store.assignPosition(backlog.Publication{Stream: s}).Position
@@ -186,8 +186,8 @@ func (fx *fixture) publish(s backlog.StreamName, n int) {
 }
 
 func (fx *fixture) publishEphemeral(s backlog.StreamName, n int) {
-	fx.announcing.Lock()
-	defer fx.announcing.Unlock()
+	fx.announceMu.Lock()
+	defer fx.announceMu.Unlock()
 	at := backlog.Position{Epoch: fakeEpoch, Sequence: fx.head(s)}
 	announcements := make([]backlog.Announcement, n)
 	for i := range announcements {
@@ -248,8 +248,8 @@ type quotaStream struct {
 	onSend            atomic.Pointer[func()]
 	// returned is set when the handler returns. It is deliberately unsynchronized, so
 	// that the race detector reports a concurrent send.
-	returned bool
-	count    atomic.Int64 // SendMsg calls
+	returned  bool
+	sendCount atomic.Int64 // SendMsg calls
 
 	mu        sync.Mutex // guards the fields below
 	quota     int
@@ -265,7 +265,7 @@ func (s *quotaStream) SendMsg(message any) error {
 	if hook := s.onSend.Load(); hook != nil {
 		(*hook)()
 	}
-	s.count.Add(1)
+	s.sendCount.Add(1)
 	data, err := grpcsend.NewCodec().Marshal(message)
 	if err != nil {
 		s.t.Error(err)
@@ -326,7 +326,8 @@ func (s *quotaStream) dropWithoutFree() {
 	s.unwritten = nil
 }
 
-// fakeCall is the client side of a Subscribe call. It reads only when the test says so.
+// fakeCall is the client side of a Subscribe call. Messages stay unread until the test
+// calls read or readAll.
 type fakeCall struct {
 	fixture *fixture
 	name    backlog.StreamName
@@ -335,10 +336,8 @@ type fakeCall struct {
 	// ended receives the handler's result.
 	ended chan error
 
-	// responses holds the messages read so far, and count is the number of frames in
-	// them.
-	responses []*fanfarev1.SubscribeResponse
-	count     int
+	responses  []*fanfarev1.SubscribeResponse // messages read so far
+	frameCount int                            // frames in those messages
 }
 
 // wait returns the handler's result. It requires synctest.
@@ -353,8 +352,8 @@ func (c *fakeCall) wait() error {
 	}
 }
 
-// endsAfter is like wait, and checks how much fake time passes.
-func (c *fakeCall) endsAfter(want time.Duration) error {
+// requireEndsAfter is like wait, and checks how much fake time passes.
+func (c *fakeCall) requireEndsAfter(want time.Duration) error {
 	c.fixture.t.Helper()
 	start := time.Now()
 	err := c.wait()
@@ -378,10 +377,10 @@ func (c *fakeCall) read(n int) {
 		response := &fanfarev1.SubscribeResponse{}
 		require.NoError(c.fixture.t, proto.Unmarshal(message, response))
 		for _, f := range response.GetFrames() {
-			c.count++
+			c.frameCount++
 			sequence := f.GetPosition().GetSequence()
-			if sequence != uint64(c.count) || !bytes.Equal(f.GetPayload(), c.fixture.store.payload(sequence)) {
-				c.fixture.t.Fatalf("frame %d has the wrong position (%v) or payload (%d bytes)", c.count, f.GetPosition(), len(f.GetPayload()))
+			if sequence != uint64(c.frameCount) || !bytes.Equal(f.GetPayload(), c.fixture.store.payload(sequence)) {
+				c.fixture.t.Fatalf("frame %d has the wrong position (%v) or payload (%d bytes)", c.frameCount, f.GetPosition(), len(f.GetPayload()))
 			}
 		}
 		c.responses = append(c.responses, response)
@@ -416,7 +415,7 @@ func (c *fakeCall) requireFrames(n int) {
 		}
 	}
 	t := c.fixture.t
-	require.Equal(t, n, c.count, "frames")
+	require.Equal(t, n, c.frameCount, "frames")
 	require.Equal(t, 1, subscribed, "Subscribed notices")
 	require.Equal(t, 1, caughtUp, "CaughtUp notices")
 	require.NotNil(t, c.responses[0].GetSubscribed())
@@ -455,8 +454,8 @@ type fakeSession struct {
 
 // fakeMember is the client's view of one subscription.
 type fakeMember struct {
-	// count is the number of frames received.
-	count int
+	// frameCount is the number of frames received.
+	frameCount int
 	// notices holds the field names of the notices received.
 	notices []string
 	// credit is the remaining credit, or nil if unlimited.
@@ -482,7 +481,7 @@ func (s *sessionStream) RecvMsg(message any) error {
 	}
 }
 
-func (fx *fixture) session(c *grpcsend.Conn) *fakeSession {
+func (fx *fixture) startSession(c *grpcsend.Conn) *fakeSession {
 	ctx, cancel := fx.callContext(c)
 	s := &fakeSession{
 		fakeCall: &fakeCall{fixture: fx, stream: &quotaStream{t: fx.t, ctx: ctx, quota: grpcsend.WriteQuota}, cancel: cancel, ended: make(chan error, 1)},
@@ -598,10 +597,10 @@ func (s *fakeSession) checkMember(m *fakeMember, r *fanfarev1.SessionResponse) e
 		*m.credit -= int64(proto.Size(&fanfarev1.SubscribeResponse{Frames: r.GetFrames()}))
 	}
 	for _, f := range r.GetFrames() {
-		m.count++
+		m.frameCount++
 		sequence := f.GetPosition().GetSequence()
-		if sequence != uint64(m.count) || !bytes.Equal(f.GetPayload(), s.fixture.store.payload(sequence)) {
-			return fmt.Errorf("frame %d has the wrong position (%v) or payload (%d bytes)", m.count, f.GetPosition(), len(f.GetPayload()))
+		if sequence != uint64(m.frameCount) || !bytes.Equal(f.GetPayload(), s.fixture.store.payload(sequence)) {
+			return fmt.Errorf("frame %d has the wrong position (%v) or payload (%d bytes)", m.frameCount, f.GetPosition(), len(f.GetPayload()))
 		}
 	}
 	if r.GetNotice() == nil {
@@ -626,7 +625,7 @@ func (s *fakeSession) requireFrames(id uint32, n int) {
 	s.fixture.t.Helper()
 	m := s.subs[id]
 	require.NotNil(s.fixture.t, m, "subscription %d has ended", id)
-	require.Equal(s.fixture.t, n, m.count, "subscription %d", id)
+	require.Equal(s.fixture.t, n, m.frameCount, "subscription %d", id)
 	require.Equal(s.fixture.t, []string{"subscribed", "caught_up"}, m.notices, "subscription %d", id)
 }
 

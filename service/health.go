@@ -37,9 +37,9 @@ const (
 	// outageTolerance is how long the store or bus may be unavailable before the server
 	// reports not ready. A brief reconnect must not move all clients to other replicas.
 	outageTolerance = time.Second
-	// busInterval is how often the bus's in-memory state is polled. The bus offers a way
+	// busPollInterval is how often the bus's in-memory state is polled. The bus offers a way
 	// to wait for a connection, but not for a disconnect.
-	busInterval = 100 * time.Millisecond
+	busPollInterval = 100 * time.Millisecond
 	// The store is pinged every pingInterval, or every pingRetryInterval after a failure
 	// so that a recovery is noticed within outageTolerance.
 	pingInterval      = time.Second
@@ -92,8 +92,8 @@ func (d *dependencyState) markUnhealthy(since time.Time, err *rpcError) {
 
 func (d *dependencyState) healthy() bool { return d.err == nil }
 
-// tolerable reports whether a ready server may remain ready.
-func (d *dependencyState) tolerable(now time.Time) bool {
+// withinTolerance reports whether a ready server may remain ready.
+func (d *dependencyState) withinTolerance(now time.Time) bool {
 	return d.healthy() || now.Sub(d.since) < outageTolerance
 }
 
@@ -121,7 +121,7 @@ func newHealthService(ping func(context.Context) error, bus hub.Bus, busKind str
 		bus:   dependencyState{since: now, err: h.notListeningError()},
 	}
 	h.SetServingStatus(LivenessService, grpc_health_v1.HealthCheckResponse_SERVING)
-	h.publishLocked()
+	h.publishReadinessLocked()
 	return h
 }
 
@@ -158,7 +158,7 @@ func (h *healthService) watchStore(ctx context.Context) {
 			return
 		}
 		wait := pingInterval
-		h.observe(func(s *healthState) {
+		h.updateState(func(s *healthState) {
 			if err == nil {
 				s.store.markHealthy(time.Now())
 				return
@@ -186,28 +186,28 @@ func (h *healthService) watchBus(ctx context.Context) {
 		sessionID := h.bus.Current().ID
 		changed := sessionID != previousID
 		previousID = sessionID
-		h.observe(func(s *healthState) {
+		h.updateState(func(s *healthState) {
 			switch {
 			case sessionID == 0:
 				s.bus.markUnhealthy(time.Now(), h.notListeningError())
 			case changed:
-				// Reset since even if the disconnect between two listen sessions went
-				// unobserved.
+				// Reset the timestamp even if the disconnect between two listen sessions
+				// went unobserved.
 				s.bus = dependencyState{since: time.Now()}
 			}
 		})
 		if sessionID == 0 {
 			h.awaitListening(ctx)
 		} else {
-			sleep(ctx, busInterval)
+			sleep(ctx, busPollInterval)
 		}
 	}
 }
 
-// awaitListening waits for a listen session. It gives up after busInterval so that the
+// awaitListening waits for a listen session. It gives up after busPollInterval so that the
 // caller can check whether the outage has exceeded outageTolerance.
 func (h *healthService) awaitListening(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, busInterval)
+	ctx, cancel := context.WithTimeout(ctx, busPollInterval)
 	defer cancel()
 	if _, err := h.bus.Ensure(ctx); err != nil {
 		<-ctx.Done() // avoid a busy loop if Ensure failed immediately
@@ -223,12 +223,12 @@ func sleep(ctx context.Context, d time.Duration) {
 	}
 }
 
-// observe updates the state with record and publishes any change in readiness.
-func (h *healthService) observe(record func(s *healthState)) {
+// updateState applies a change to the state and publishes any change in readiness.
+func (h *healthService) updateState(change func(s *healthState)) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	s := &h.state
-	record(s)
+	change(s)
 	if s.draining {
 		return
 	}
@@ -236,7 +236,7 @@ func (h *healthService) observe(record func(s *healthState)) {
 	ready := s.store.healthy() && s.bus.healthy()
 	if s.ready {
 		// Brief outages are tolerated only once the server is ready.
-		ready = s.store.tolerable(now) && s.bus.tolerable(now)
+		ready = s.store.withinTolerance(now) && s.bus.withinTolerance(now)
 	}
 	if ready == s.ready {
 		return
@@ -247,7 +247,7 @@ func (h *healthService) observe(record func(s *healthState)) {
 	} else {
 		h.logger.Warn("not ready", "store", s.store.String(), "channel", s.bus.String())
 	}
-	h.publishLocked()
+	h.publishReadinessLocked()
 }
 
 // drain permanently marks the server as not ready. Liveness is unaffected.
@@ -255,10 +255,10 @@ func (h *healthService) drain() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.state.ready, h.state.draining, h.state.since = false, true, time.Now()
-	h.publishLocked()
+	h.publishReadinessLocked()
 }
 
-func (h *healthService) publishLocked() {
+func (h *healthService) publishReadinessLocked() {
 	status := grpc_health_v1.HealthCheckResponse_NOT_SERVING
 	if h.state.ready {
 		status = grpc_health_v1.HealthCheckResponse_SERVING
@@ -392,11 +392,11 @@ func (s *Server) healthzHub() healthzHub {
 
 func (s *Server) serveHealthz(w http.ResponseWriter, _ *http.Request) {
 	state := s.health.current()
-	document := s.healthz(&state)
+	document := s.buildHealthz(&state)
 	writeJSON(w, document.HTTPStatus(), document)
 }
 
-func (s *Server) healthz(state *healthState) healthz {
+func (s *Server) buildHealthz(state *healthState) healthz {
 	var reasons []string
 	if !state.ready {
 		reasons = state.reasons()

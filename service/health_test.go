@@ -70,7 +70,7 @@ func TestHealth_NotReadyUntilListening(t *testing.T) {
 		fx.requireReady(false)
 		time.Sleep(5 * time.Second)
 		fx.requireReady(false) // the listener has not connected yet
-		fx.bus.set(1)
+		fx.bus.setSessionID(1)
 		time.Sleep(200 * time.Millisecond)
 		fx.requireReady(true)
 	})
@@ -81,10 +81,10 @@ func TestHealth_ReadyAsSoonAsListening(t *testing.T) {
 	t.Parallel()
 	withHealthFixture(t, func(fx *healthFixture) {
 		for i := range 20 {
-			fx.bus.set(0)
+			fx.bus.setSessionID(0)
 			time.Sleep(5*time.Second + time.Duration(7*i)*time.Millisecond)
 			fx.requireReady(false)
-			fx.bus.set(uint64(i + 1))
+			fx.bus.setSessionID(uint64(i + 1))
 			synctest.Wait()
 			fx.requireReady(true)
 		}
@@ -94,16 +94,16 @@ func TestHealth_ReadyAsSoonAsListening(t *testing.T) {
 func TestHealth_ToleratesBriefOutages(t *testing.T) {
 	t.Parallel()
 	withHealthFixture(t, func(fx *healthFixture) {
-		fx.bus.set(1)
+		fx.bus.setSessionID(1)
 		time.Sleep(time.Second)
 		for i := range 50 {
-			fx.bus.set(0)
+			fx.bus.setSessionID(0)
 			fx.store.setErr(errors.New("connection refused"))
 			for range 5 {
 				time.Sleep(100 * time.Millisecond)
 				fx.requireReady(true)
 			}
-			fx.bus.set(uint64(i + 2))
+			fx.bus.setSessionID(uint64(i + 2))
 			fx.store.setErr(nil)
 			for range 7 {
 				time.Sleep(100*time.Millisecond + time.Duration(i)*time.Millisecond)
@@ -116,12 +116,12 @@ func TestHealth_ToleratesBriefOutages(t *testing.T) {
 func TestHealth_RecoveryNeedsStoreAndListener(t *testing.T) {
 	t.Parallel()
 	withHealthFixture(t, func(fx *healthFixture) {
-		fx.bus.set(1)
+		fx.bus.setSessionID(1)
 		time.Sleep(time.Second)
-		fx.bus.set(0)
+		fx.bus.setSessionID(0)
 		fx.store.setErr(errors.New("connection refused"))
 		time.Sleep(5 * time.Second)
-		fx.bus.set(2)
+		fx.bus.setSessionID(2)
 		time.Sleep(time.Second)
 		fx.requireReady(false)
 		fx.store.setErr(nil)
@@ -133,7 +133,7 @@ func TestHealth_RecoveryNeedsStoreAndListener(t *testing.T) {
 func TestHealth_DrainIsPermanent(t *testing.T) {
 	t.Parallel()
 	withHealthFixture(t, func(fx *healthFixture) {
-		fx.bus.set(1)
+		fx.bus.setSessionID(1)
 		time.Sleep(time.Second)
 		fx.drain()
 		fx.requireReady(false)
@@ -143,7 +143,7 @@ func TestHealth_DrainIsPermanent(t *testing.T) {
 }
 
 func makeReady(s *Server, at time.Time) {
-	s.health.observe(func(h *healthState) { h.store.markHealthy(at); h.bus.markHealthy(at) })
+	s.health.updateState(func(h *healthState) { h.store.markHealthy(at); h.bus.markHealthy(at) })
 }
 
 func serveHTTP(t *testing.T, s *Server, method, path string) *httptest.ResponseRecorder {
@@ -230,15 +230,15 @@ func TestHealthz_FollowsOutages(t *testing.T) {
 		check(0, false, 0, "store has not responded yet", noListener)
 		fx.whileRunning(func() {
 			check(time.Minute, false, 0, noListener)
-			bus.set(1)
+			bus.setSessionID(1)
 			check(time.Minute, true, time.Minute)
 
 			// A brief disconnect is visible but does not affect readiness.
-			bus.set(0)
+			bus.setSessionID(0)
 			document := check(500*time.Millisecond, true, time.Minute)
 			require.False(t, document.Channel.Listening)
 			require.WithinDuration(t, document.Now, document.Channel.Since, time.Second)
-			bus.set(2)
+			bus.setSessionID(2)
 			document = check(time.Minute, true, time.Minute)
 			// Operators detect a flapping listener by its recent timestamp.
 			require.True(t, document.Channel.Listening)
@@ -248,10 +248,10 @@ func TestHealthz_FollowsOutages(t *testing.T) {
 			document = check(time.Minute, false, 3*time.Minute, noStore)
 			require.False(t, document.Store.Reachable)
 			require.LessOrEqual(t, document.Store.Since, document.Since)
-			bus.set(0)
+			bus.setSessionID(0)
 			check(time.Minute, false, 3*time.Minute, noStore, noListener)
 			store.setErr(nil)
-			bus.set(3)
+			bus.setSessionID(3)
 			check(time.Minute, true, 5*time.Minute)
 			s.health.drain()
 			document = check(time.Minute, false, 6*time.Minute, "server is draining")
@@ -266,7 +266,7 @@ func TestHealthz_PingTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := &hangingStore{}
 		bus := &fakeBus{}
-		bus.set(1)
+		bus.setSessionID(1)
 		s := New(store, hub.New(bus, store, EncodeFrame, hub.Config{}), bus, Config{Logger: slog.New(slog.DiscardHandler)})
 		fx := &healthFixture{t: t, healthService: s.health, bus: bus}
 		fx.whileRunning(func() {
@@ -287,7 +287,7 @@ func TestHealthz_BusKind(t *testing.T) {
 		BusInProcess:  "in-process",
 	} {
 		s := configuredServer(nil, Config{BusKind: kind})
-		s.health.observe(func(h *healthState) { h.store.markHealthy(time.Now()) })
+		s.health.updateState(func(h *healthState) { h.store.markHealthy(time.Now()) })
 		_, document := readHealthz(t, s)
 		require.Len(t, document.Reasons, 1)
 		require.Contains(t, document.Reasons[0], want)
@@ -299,7 +299,7 @@ func TestHealthz_HidesDriverErrors(t *testing.T) {
 	t.Parallel()
 	s, logs := loggedServer(nil)
 	makeReady(s, time.Now())
-	s.health.observe(func(h *healthState) {
+	s.health.updateState(func(h *healthState) {
 		h.store.markUnhealthy(time.Now().Add(-time.Minute), toReadError(withDriverError(backlog.ErrUnavailable)))
 	})
 	require.NotContains(t, serveHTTP(t, s, http.MethodGet, "/healthz").Body.String(), "10.0.0.7")

@@ -250,7 +250,7 @@ func (*hangingStore) Ping(ctx context.Context) error {
 type fakeBus struct {
 	mu      sync.Mutex // guards the fields below
 	session backlog.ListenSession
-	changed chan struct{} // created by Ensure, closed by set
+	changed chan struct{} // created by Ensure, closed by setSessionID
 }
 
 func (b *fakeBus) Ensure(ctx context.Context) (backlog.ListenSession, error) {
@@ -278,7 +278,7 @@ func (b *fakeBus) Current() backlog.ListenSession {
 	return b.session
 }
 
-func (b *fakeBus) set(id uint64) {
+func (b *fakeBus) setSessionID(id uint64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.session = backlog.ListenSession{ID: id}
@@ -333,8 +333,11 @@ func dialInMemory(t *testing.T, listener *bufconn.Listener, creds credentials.Tr
 func serveOn(t testing.TB, s *Server, listener net.Listener, extra ...grpc.ServerOption) *grpc.Server {
 	g := grpc.NewServer(append(s.ServerOptions(), extra...)...)
 	s.Register(g)
-	served := make(chan error, 1)
-	go func() { served <- g.Serve(listener) }()
+	served := make(chan struct{})
+	go func() {
+		defer close(served)
+		_ = g.Serve(listener) // fails if Stop runs first
+	}()
 	t.Cleanup(func() {
 		g.Stop()
 		<-served

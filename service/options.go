@@ -25,8 +25,8 @@ const (
 	framingBytes = 1 << 20
 	// Fixed HTTP/2 receive windows. grpc-go's dynamic windows grow to 16 MiB per stream
 	// and cost a ping round trip for nearly every request. A single request may still
-	// exceed the window. At 100 ms round-trip time, they limit a PublishStream to 2.5
-	// MB/s.
+	// exceed the window. At 100 ms round-trip time, the fixed windows limit a
+	// PublishStream to 2.5 MB/s.
 	streamWindow     = 256 << 10
 	connectionWindow = 1 << 20
 )
@@ -79,26 +79,26 @@ func (s *Server) unaryInterceptors() []grpc.UnaryServerInterceptor {
 	interceptors := append(slices.Clone(s.cfg.UnaryInterceptors),
 		limitUnreadResponses,
 		s.callLog.interceptUnary,
-		recovery.UnaryServerInterceptor(recovery.WithRecoveryHandler(recovered)),
+		recovery.UnaryServerInterceptor(recovery.WithRecoveryHandler(handlePanic)),
 	)
 	if s.cfg.Verifier != nil {
 		interceptors = append(interceptors, s.authenticateUnary)
 	}
-	return append(interceptors, uncompressedUnary)
+	return append(interceptors, disableCompressionUnary)
 }
 
 func (s *Server) streamInterceptors() []grpc.StreamServerInterceptor {
 	interceptors := append(slices.Clone(s.cfg.StreamInterceptors),
 		s.callLog.interceptStream,
-		recovery.StreamServerInterceptor(recovery.WithRecoveryHandler(recovered)),
+		recovery.StreamServerInterceptor(recovery.WithRecoveryHandler(handlePanic)),
 	)
 	if s.cfg.Verifier != nil {
 		interceptors = append(interceptors, s.authenticateStream)
 	}
-	return append(interceptors, s.closeOnDrainOrExpiry, uncompressedStream)
+	return append(interceptors, s.closeOnDrainOrExpiry, disableCompressionStream)
 }
 
-func recovered(p any) error { return panicError(p) }
+func handlePanic(p any) error { return panicError(p) }
 
 // limitUnreadResponses bounds the memory that a client can pin by requesting large
 // responses without reading them. Calls beyond the connection's limit wait.
@@ -113,24 +113,24 @@ func limitUnreadResponses(ctx context.Context, req any, info *grpc.UnaryServerIn
 	return conn.LimitUnread(ctx, req, handler)
 }
 
-func uncompressedUnary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	if err := sendUncompressed(ctx); err != nil {
+func disableCompressionUnary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	if err := disableCompression(ctx); err != nil {
 		return nil, err
 	}
 	return handler(ctx, req)
 }
 
-func uncompressedStream(srv any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-	if err := sendUncompressed(stream.Context()); err != nil {
+func disableCompressionStream(srv any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+	if err := disableCompression(stream.Context()); err != nil {
 		return err
 	}
 	return handler(srv, stream)
 }
 
-// sendUncompressed disables response compression. grpc-go would otherwise use the
+// disableCompression disables response compression. grpc-go would otherwise use the
 // client's compressor, which costs about twenty times as much per subscriber as the send
 // itself and defeats grpcsend's write tracking.
-func sendUncompressed(ctx context.Context) error {
+func disableCompression(ctx context.Context) error {
 	err := grpc.SetSendCompressor(ctx, encoding.Identity)
 	switch {
 	case err == nil:

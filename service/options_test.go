@@ -90,7 +90,7 @@ func TestServerOptions_MaxRequestSize(t *testing.T) {
 
 // SetSendCompressor fails on a call that is already canceled. That must not be logged as
 // INTERNAL.
-func TestSendUncompressed_CanceledCall(t *testing.T) {
+func TestDisableCompression_CanceledCall(t *testing.T) {
 	t.Parallel()
 	canceled, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -98,9 +98,9 @@ func TestSendUncompressed_CanceledCall(t *testing.T) {
 	defer cancelLate()
 	for want, ctx := range map[codes.Code]context.Context{codes.Canceled: canceled, codes.DeadlineExceeded: late, codes.Internal: t.Context()} {
 		// These contexts have no gRPC stream, so SetSendCompressor always fails.
-		_, err := uncompressedUnary(ctx, nil, nil, nil)
+		_, err := disableCompressionUnary(ctx, nil, nil, nil)
 		require.Equal(t, want, status.Code(err))
-		require.Equal(t, want, status.Code(uncompressedStream(nil, &stalledStream{ctx: ctx}, nil, nil)))
+		require.Equal(t, want, status.Code(disableCompressionStream(nil, &stalledStream{ctx: ctx}, nil, nil)))
 	}
 }
 
@@ -169,7 +169,7 @@ func TestServerOptions_ConfigInterceptorsRunBeforeAuthentication(t *testing.T) {
 	})
 	fx := &authFixture{conn: serveInMemory(t, s, insecure.NewCredentials())}
 	for _, method := range []string{publishMethod, fanfarev1.FanfareService_Subscribe_FullMethodName} {
-		require.Equal(t, "UNAUTHENTICATED", fx.outcome(t, t.Context(), method))
+		require.Equal(t, "UNAUTHENTICATED", fx.callOutcome(t, t.Context(), method))
 		require.Len(t, results, 1)
 		requireReason(t, <-results, "UNAUTHENTICATED")
 	}

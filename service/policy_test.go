@@ -26,7 +26,7 @@ func setPolicy(t *testing.T, s *Server, p *fanfarev1.Policy) *fanfarev1.Bounds {
 	return response.GetEffective()
 }
 
-var builtIn = &fanfarev1.Bounds{
+var defaultBoundsProto = &fanfarev1.Bounds{
 	Backlog:         1000,
 	RetentionAge:    durationpb.New(0),
 	StreamRetention: durationpb.New(7 * 24 * time.Hour),
@@ -47,8 +47,8 @@ func TestPolicy_SetGetList(t *testing.T) {
 		require.NoError(t, err)
 		return response
 	}
-	requireProtoEqual(t, &fanfarev1.GetPolicyResponse{Policy: &fanfarev1.Policy{Channel: "chat/x"}, Effective: builtIn}, get("chat/x", false))
-	requireProtoEqual(t, &fanfarev1.ListPoliciesResponse{BuiltIn: builtIn}, list())
+	requireProtoEqual(t, &fanfarev1.GetPolicyResponse{Policy: &fanfarev1.Policy{Channel: "chat/x"}, Effective: defaultBoundsProto}, get("chat/x", false))
+	requireProtoEqual(t, &fanfarev1.ListPoliciesResponse{BuiltIn: defaultBoundsProto}, list())
 
 	chat := &fanfarev1.Policy{Channel: "chat/", Prefix: true, RetentionAge: durationpb.New(time.Hour)}
 	setPolicy(t, s, chat)
@@ -60,11 +60,11 @@ func TestPolicy_SetGetList(t *testing.T) {
 	// A prefix policy is distinct from an exact policy of the same name, and 0 is
 	// distinct from unset.
 	zeros := &fanfarev1.Policy{Channel: "chat/x", Prefix: true, Backlog: proto.Uint64(0), RetentionAge: durationpb.New(0)}
-	requireProtoEqual(t, &fanfarev1.Bounds{RetentionAge: durationpb.New(0), StreamRetention: builtIn.StreamRetention}, setPolicy(t, s, zeros))
-	requireProtoEqual(t, &fanfarev1.ListPoliciesResponse{Policies: []*fanfarev1.Policy{chat, exact, zeros}, BuiltIn: builtIn}, list())
+	requireProtoEqual(t, &fanfarev1.Bounds{RetentionAge: durationpb.New(0), StreamRetention: defaultBoundsProto.StreamRetention}, setPolicy(t, s, zeros))
+	requireProtoEqual(t, &fanfarev1.ListPoliciesResponse{Policies: []*fanfarev1.Policy{chat, exact, zeros}, BuiltIn: defaultBoundsProto}, list())
 
 	// Setting no limits deletes the policy.
-	requireProtoEqual(t, &fanfarev1.Bounds{Backlog: 1000, RetentionAge: chat.RetentionAge, StreamRetention: builtIn.StreamRetention},
+	requireProtoEqual(t, &fanfarev1.Bounds{Backlog: 1000, RetentionAge: chat.RetentionAge, StreamRetention: defaultBoundsProto.StreamRetention},
 		setPolicy(t, s, &fanfarev1.Policy{Channel: "chat/x", Prefix: true}))
 	require.Len(t, list().GetPolicies(), 2)
 
@@ -80,7 +80,7 @@ func TestPolicy_Validation(t *testing.T) {
 		policy *fanfarev1.Policy
 		field  string
 	}{
-		"none":                {nil, "policy"},
+		"no policy":           {nil, "policy"},
 		"no channel":          {&fanfarev1.Policy{}, "policy.channel"},
 		"long channel":        {&fanfarev1.Policy{Channel: long}, "policy.channel"},
 		"long prefix":         {&fanfarev1.Policy{Channel: long, Prefix: true}, "policy.channel"},
@@ -91,7 +91,7 @@ func TestPolicy_Validation(t *testing.T) {
 		"age above 100 years": {&fanfarev1.Policy{Channel: "c", RetentionAge: durationpb.New(backlog.MaxPolicyAge + time.Microsecond)}, "policy.retention_age"},
 		"age overflows":       {&fanfarev1.Policy{Channel: "c", RetentionAge: &durationpb.Duration{Seconds: math.MaxInt64}}, "policy.retention_age"},
 		"age underflows":      {&fanfarev1.Policy{Channel: "c", RetentionAge: &durationpb.Duration{Seconds: math.MinInt64, Nanos: -1}}, "policy.retention_age"},
-		"nanoseconds":         {&fanfarev1.Policy{Channel: "c", RetentionAge: durationpb.New(time.Second + 1)}, "policy.retention_age"},
+		"sub-microsecond age": {&fanfarev1.Policy{Channel: "c", RetentionAge: durationpb.New(time.Second + 1)}, "policy.retention_age"},
 		"nanos out of range":  {&fanfarev1.Policy{Channel: "c", RetentionAge: &durationpb.Duration{Nanos: 1e9}}, "policy.retention_age"},
 		"mixed signs":         {&fanfarev1.Policy{Channel: "c", RetentionAge: &durationpb.Duration{Seconds: 2, Nanos: -1e6}}, "policy.retention_age"},
 		"retention 0":         {&fanfarev1.Policy{Channel: "c", StreamRetention: durationpb.New(0)}, "policy.stream_retention"},
@@ -136,7 +136,7 @@ func TestPolicy_StoreErrors(t *testing.T) {
 		code    codes.Code
 		message string
 	}{
-		{withDriverError(backlog.ErrUnavailable), codes.Unavailable, storeUnavailable},
+		{withDriverError(backlog.ErrUnavailable), codes.Unavailable, storeUnavailableMessage},
 		{withDriverError(backlog.ErrDiskFull), codes.ResourceExhausted, backlog.ErrDiskFull.Error()},
 		{backlog.ErrTooManyPolicies, codes.ResourceExhausted, backlog.ErrTooManyPolicies.Error()},
 		// The default message mentions idempotency keys, which policies do not have.

@@ -27,14 +27,14 @@ const (
 
 // PublishStream implements FanfareService.
 func (s *Server) PublishStream(stream fanfarev1.FanfareService_PublishStreamServer) error {
-	p := &pipeline{
-		server: s,
-		stream: stream,
-		slots:  make(chan struct{}, maxPipelinedFrames),
-		bytes:  semaphore.NewWeighted(maxPipelinedBytes),
-		acks:   make(chan ack, maxPipelinedFrames),
+	p := &publishPipeline{
+		server:     s,
+		stream:     stream,
+		slots:      make(chan struct{}, maxPipelinedFrames),
+		byteBudget: semaphore.NewWeighted(maxPipelinedBytes),
+		acks:       make(chan ack, maxPipelinedFrames),
 	}
-	return s.runSendLoop(stream, p.loop)
+	return s.runSendLoop(stream, p.sendAcks)
 }
 
 // unreadAcksError returns the status for a publisher that has stopped reading responses.
@@ -47,16 +47,16 @@ func unreadAcksError() *rpcError {
 	}
 }
 
-// pipeline is the state of one PublishStream. One goroutine reads requests and submits
-// them in order, and the send loop sends acks as they complete. A request holds a slot
-// from before submission until its ack is sent, so the acks channel never fills up and
-// the store's callback never blocks.
-type pipeline struct {
-	server *Server
-	stream fanfarev1.FanfareService_PublishStreamServer
-	slots  chan struct{}
-	bytes  *semaphore.Weighted
-	acks   chan ack
+// publishPipeline is the state of one PublishStream. One goroutine reads requests and
+// submits them in order, and the send loop sends acks as they complete. A request holds
+// a slot from before submission until its ack is sent, so the acks channel never fills
+// up and the store's callback never blocks.
+type publishPipeline struct {
+	server     *Server
+	stream     fanfarev1.FanfareService_PublishStreamServer
+	slots      chan struct{}
+	byteBudget *semaphore.Weighted
+	acks       chan ack
 
 	mu sync.Mutex // guards the fields below
 	// admitted counts the requests that are guaranteed an ack.
@@ -67,24 +67,24 @@ type pipeline struct {
 
 type ack struct {
 	response *fanfarev1.PublishStreamResponse
-	// weight is the request's share of pipeline.bytes.
+	// weight is the request's share of publishPipeline.byteBudget.
 	weight int64
 }
 
-// loop is the call's sendLoop. It returns once admission has stopped and every admitted
-// request has been acknowledged.
-func (p *pipeline) loop(ctx context.Context, w *ackWriter, closing context.Context) error {
+// sendAcks is the call's sendLoop. It returns once admission has stopped and every
+// admitted request has been acknowledged.
+func (p *publishPipeline) sendAcks(ctx context.Context, w *ackWriter, closeCtx context.Context) error {
 	// Requests that arrive while the call is closing are neither published nor
 	// acknowledged.
 	received := make(chan error, 1)
 	p.server.goroutines.Go(func() {
-		received <- catchPanic(func() error { return p.receive(closing) })
+		received <- catchPanic(func() error { return p.receive(closeCtx) })
 	})
 	var (
 		sent           int
 		total          = -1 // unknown until admission stops
 		result         error
-		closeRequested = closing.Done()
+		closeRequested = closeCtx.Done()
 	)
 	for total < 0 || sent < total {
 		select {
@@ -92,7 +92,7 @@ func (p *pipeline) loop(ctx context.Context, w *ackWriter, closing context.Conte
 			if err := w.send(a.response); err != nil {
 				return toRPCError(err)
 			}
-			p.bytes.Release(a.weight)
+			p.byteBudget.Release(a.weight)
 			<-p.slots
 			sent++
 		case err := <-received:
@@ -101,12 +101,12 @@ func (p *pipeline) loop(ctx context.Context, w *ackWriter, closing context.Conte
 				break
 			}
 			total, result = p.stop(), err
-			if closeErr := closeCause(closing); err != nil && closeErr != nil && ctx.Err() == nil {
+			if closeErr := closeCause(closeCtx); err != nil && closeErr != nil && ctx.Err() == nil {
 				result = closeErr // closing interrupted a request that was waiting for a slot
 			}
 		case <-closeRequested:
 			closeRequested = nil
-			if closeErr := closeCause(closing); total < 0 && closeErr != nil && ctx.Err() == nil {
+			if closeErr := closeCause(closeCtx); total < 0 && closeErr != nil && ctx.Err() == nil {
 				total, result = p.stop(), closeErr
 			}
 		case <-ctx.Done():
@@ -118,7 +118,7 @@ func (p *pipeline) loop(ctx context.Context, w *ackWriter, closing context.Conte
 
 // receive reads and submits requests until ctx is canceled. It returns nil when the
 // client half-closes.
-func (p *pipeline) receive(ctx context.Context) error {
+func (p *publishPipeline) receive(ctx context.Context) error {
 	// Publishes are canceled with the call, not with ctx, so that admitted requests
 	// complete while the call is closing. They do not inherit the call's deadline
 	// either, because the store could then drop an earlier frame and commit a later one.
@@ -140,7 +140,7 @@ func (p *pipeline) receive(ctx context.Context) error {
 
 // submit waits for capacity, or for ctx to be canceled, and passes one request to the
 // store. The store may withdraw the frame if publishCtx is canceled.
-func (p *pipeline) submit(ctx, publishCtx context.Context, request *fanfarev1.PublishStreamRequest) error {
+func (p *publishPipeline) submit(ctx, publishCtx context.Context, request *fanfarev1.PublishStreamRequest) error {
 	id := request.GetRequestId()
 	publication, rejectErr := p.server.parseFrame("frame", request.GetFrame())
 	caller := p.server.caller(p.stream.Context())
@@ -151,7 +151,7 @@ func (p *pipeline) submit(ctx, publishCtx context.Context, request *fanfarev1.Pu
 		rejectErr = authorize(caller, auth.Publish, publication.Stream)
 	}
 	weight := min(int64(publication.Size()), maxPipelinedBytes)
-	if err := p.bytes.Acquire(ctx, weight); err != nil {
+	if err := p.byteBudget.Acquire(ctx, weight); err != nil {
 		return err
 	}
 	select {
@@ -179,7 +179,7 @@ func (p *pipeline) submit(ctx, publishCtx context.Context, request *fanfarev1.Pu
 	return nil
 }
 
-func (p *pipeline) reject(id uint64, weight int64, err error) ack {
+func (p *publishPipeline) reject(id uint64, weight int64, err error) ack {
 	rpcErr := toRPCError(err)
 	p.server.callLog.logItem(p.stream.Context(), "PublishStream frame rejected", rpcErr)
 	return ack{weight: weight, response: &fanfarev1.PublishStreamResponse{
@@ -190,7 +190,7 @@ func (p *pipeline) reject(id uint64, weight int64, err error) ack {
 
 // admit counts a request that will be acknowledged. It returns false if the call is
 // closing.
-func (p *pipeline) admit() bool {
+func (p *publishPipeline) admit() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.stopped {
@@ -201,7 +201,7 @@ func (p *pipeline) admit() bool {
 }
 
 // stop ends admission and returns how many requests have been admitted.
-func (p *pipeline) stop() int {
+func (p *publishPipeline) stop() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.stopped = true
@@ -262,15 +262,15 @@ func (w *ackWriter) end() {
 	w.ended = true
 }
 
-// sendLoop sends all responses of a call and returns its final status. When closing is
-// canceled, it should finish its outstanding work and return closeCause(closing). When
-// ctx, the parent of closing, is canceled, it must return immediately.
-type sendLoop func(ctx context.Context, w *ackWriter, closing context.Context) error
+// sendLoop sends all responses of a call and returns its final status. When closeCtx is
+// canceled, the loop should finish its outstanding work and return closeCause(closeCtx).
+// When ctx, the parent of closeCtx, is canceled, the loop must return immediately.
+type sendLoop func(ctx context.Context, w *ackWriter, closeCtx context.Context) error
 
 // closeCause returns the status with which the server is closing the call, or nil if the
 // server has not asked it to close.
-func closeCause(closing context.Context) *rpcError {
-	cause, _ := errors.AsType[*rpcError](context.Cause(closing))
+func closeCause(closeCtx context.Context) *rpcError {
+	cause, _ := errors.AsType[*rpcError](context.Cause(closeCtx))
 	return cause
 }
 
@@ -285,13 +285,13 @@ func (s *Server) runSendLoop(stream grpc.ServerStream, loop sendLoop) error {
 	defer s.releaseCall(stream.Context(), w.tracker)
 	ctx, cancel := context.WithCancel(stream.Context())
 	defer cancel()
-	closing, requestClose := context.WithCancelCause(ctx)
+	closeCtx, requestClose := context.WithCancelCause(ctx)
 	defer requestClose(nil)
 	defer w.end()
 
 	done := make(chan error, 1)
 	s.goroutines.Go(func() {
-		done <- catchPanic(func() error { return loop(ctx, w, closing) })
+		done <- catchPanic(func() error { return loop(ctx, w, closeCtx) })
 	})
 	return s.superviseSendLoop(w, done, requestClose)
 }
@@ -299,8 +299,8 @@ func (s *Server) runSendLoop(stream grpc.ServerStream, loop sendLoop) error {
 // superviseSendLoop waits for the loop's result and enforces the write timeout. It calls
 // requestClose at the maximum age, on token expiry and on drain.
 func (s *Server) superviseSendLoop(w *ackWriter, done <-chan error, requestClose context.CancelCauseFunc) error {
-	limit := s.cfg.WriteTimeout
-	stallTimer := time.NewTimer(limit)
+	timeout := s.cfg.WriteTimeout
+	stallTimer := time.NewTimer(timeout)
 	defer stallTimer.Stop()
 	maxAge := afterUnlessZero(s.jitteredMaxAge())
 	expired := s.tokenExpiry(w.stream.Context())
@@ -312,10 +312,10 @@ func (s *Server) superviseSendLoop(w *ackWriter, done <-chan error, requestClose
 			return err
 		case <-stallTimer.C:
 			blocked := w.blockedFor()
-			if blocked >= limit {
+			if blocked >= timeout {
 				return unreadAcksError()
 			}
-			stallTimer.Reset(limit - blocked)
+			stallTimer.Reset(timeout - blocked)
 		case <-maxAge:
 			// Unlike a drain, this is not urgent, so the full write timeout still
 			// applies.
@@ -329,8 +329,8 @@ func (s *Server) superviseSendLoop(w *ackWriter, done <-chan error, requestClose
 			drainClose = time.After(s.drainJitter())
 		case <-drainClose:
 			requestClose(drainingError(reconnectDelay()))
-			limit = min(limit, finalWriteTimeout)
-			stallTimer.Reset(limit)
+			timeout = min(timeout, drainWriteTimeout)
+			stallTimer.Reset(timeout)
 		}
 	}
 }

@@ -22,7 +22,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// manualStore completes a publish only when the test calls release.
+// manualStore completes a publish only when the test calls complete.
 type manualStore struct {
 	fakeStore
 
@@ -40,14 +40,14 @@ func newManualStore() *manualStore {
 	return s
 }
 
-func (s *manualStore) waiting() int {
+func (s *manualStore) submitCount() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return len(s.callbacks)
 }
 
-// release completes the i-th publish with the given sequence number.
-func (s *manualStore) release(i int, sequence uint64) {
+// complete finishes the i-th publish with the given sequence number.
+func (s *manualStore) complete(i int, sequence uint64) {
 	s.mu.Lock()
 	done := s.callbacks[i]
 	s.mu.Unlock()
@@ -117,10 +117,10 @@ func TestPublishStream_AcksOutOfOrder(t *testing.T) {
 	}
 	expect(3, "frame")
 	expect(4, "frame.channel")
-	store.release(1, 7)
+	store.complete(1, 7)
 	expect(2, "")
 	require.NoError(t, stream.CloseSend())
-	store.release(0, 1)
+	store.complete(0, 1)
 	expect(1, "")
 	_, err := stream.Recv()
 	require.ErrorIs(t, err, io.EOF)
@@ -135,10 +135,10 @@ func TestPublishStream_Backpressure(t *testing.T) {
 			call.requests <- publishRequest(i, "a")
 		}
 		synctest.Wait()
-		require.Equal(t, maxPipelinedFrames, store.waiting())
-		store.release(0, 1)
+		require.Equal(t, maxPipelinedFrames, store.submitCount())
+		store.complete(0, 1)
 		synctest.Wait()
-		require.Equal(t, maxPipelinedFrames+1, store.waiting())
+		require.Equal(t, maxPipelinedFrames+1, store.submitCount())
 	})
 }
 
@@ -253,10 +253,10 @@ func TestPublishStream_AcksBeforeClosing(t *testing.T) {
 			call := startFakePublishCall(t, s)
 			call.send(1)
 			startClosing(s)
-			time.Sleep(s.cfg.DrainGrace + 10*finalWriteTimeout)
+			time.Sleep(s.cfg.DrainGrace + 10*drainWriteTimeout)
 			call.send(2)
 			call.requireWaiting()
-			store.release(0, 5)
+			store.complete(0, 5)
 			response := <-call.responses
 			require.EqualValues(t, 1, response.GetRequestId())
 			require.EqualValues(t, 5, response.GetPublished().GetPosition().GetSequence())
@@ -280,9 +280,9 @@ func TestPublishStream_DrainWhileFull(t *testing.T) {
 		close(s.closing)
 		time.Sleep(s.cfg.DrainGrace) // the call is now closing
 		call.requireWaiting()
-		require.Equal(t, maxPipelinedFrames, store.waiting())
+		require.Equal(t, maxPipelinedFrames, store.submitCount())
 		for i := range maxPipelinedFrames {
-			store.release(i, uint64(i+1))
+			store.complete(i, uint64(i+1))
 		}
 		requireReason(t, <-call.ended, "DRAINING")
 		require.Len(t, call.responses, maxPipelinedFrames)
@@ -353,7 +353,7 @@ func TestSendLoop_BlockedSendDoesNotDelayDrain(t *testing.T) {
 		start := time.Now()
 		close(s.closing)
 		requireReason(t, <-ended, "OUTCOME_UNKNOWN")
-		require.Equal(t, minDrainJitter+finalWriteTimeout, time.Since(start))
+		require.Equal(t, minDrainJitter+drainWriteTimeout, time.Since(start))
 	})
 }
 
@@ -370,9 +370,9 @@ func TestSendLoop_RecoversPanic(t *testing.T) {
 	requireReason(t, err, "INTERNAL")
 }
 
-func waitForClosing(_ context.Context, _ *ackWriter, closing context.Context) error {
-	<-closing.Done()
-	return context.Cause(closing)
+func waitForClosing(_ context.Context, _ *ackWriter, closeCtx context.Context) error {
+	<-closeCtx.Done()
+	return context.Cause(closeCtx)
 }
 
 // Without jitter, clients that connected together would reconnect together forever.

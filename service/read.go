@@ -18,10 +18,10 @@ import (
 )
 
 const (
-	maxPageFrames      = 1000
-	maxPageBytes       = 1 << 20 // encoded size; a page with a single frame may be larger
-	defaultListPage    = 100
-	maxReadFramesTries = 3
+	maxPageFrames       = 1000
+	maxPageBytes        = 1 << 20 // encoded size; a page with a single frame may be larger
+	defaultListPageSize = 100
+	maxReadFramesTries  = 3
 )
 
 // ReadFrames implements FanfareService.
@@ -36,7 +36,7 @@ func (s *Server) ReadFrames(ctx context.Context, req *fanfarev1.ReadFramesReques
 	if req.GetLimit() > maxPageFrames {
 		return nil, toRPCError(&backlog.LimitError{Field: "limit", Message: fmt.Sprintf("must be 0 to %d", maxPageFrames)})
 	}
-	r := frameRead{load: backlog.LoadRequest{Stream: stream}, limit: cmp.Or(int(req.GetLimit()), maxPageFrames)}
+	r := readFramesParams{load: backlog.LoadRequest{Stream: stream}, limit: cmp.Or(int(req.GetLimit()), maxPageFrames)}
 	if req.GetAfter() != nil {
 		after, err := parsePosition("after", req.GetAfter())
 		if err != nil {
@@ -52,8 +52,8 @@ func (s *Server) ReadFrames(ctx context.Context, req *fanfarev1.ReadFramesReques
 	return response, nil
 }
 
-// frameRead is a validated ReadFramesRequest.
-type frameRead struct {
+// readFramesParams is a validated ReadFramesRequest.
+type readFramesParams struct {
 	load  backlog.LoadRequest
 	start hub.Start
 	limit int
@@ -64,7 +64,7 @@ type frameRead struct {
 
 // readFrames resolves the starting position and reads one page. It retries if the stream
 // is trimmed or reopened between those two steps.
-func (s *Server) readFrames(ctx context.Context, r frameRead) (*fanfarev1.ReadFramesResponse, error) {
+func (s *Server) readFrames(ctx context.Context, r readFramesParams) (*fanfarev1.ReadFramesResponse, error) {
 	r.origin = s.bus.Current().Origin
 	var err error
 	for range maxReadFramesTries {
@@ -77,7 +77,7 @@ func (s *Server) readFrames(ctx context.Context, r frameRead) (*fanfarev1.ReadFr
 	return nil, fmt.Errorf("%w: stream changed during %d consecutive reads: %w", backlog.ErrUnavailable, maxReadFramesTries, err)
 }
 
-func (s *Server) readFramesOnce(ctx context.Context, r frameRead) (*fanfarev1.ReadFramesResponse, error) {
+func (s *Server) readFramesOnce(ctx context.Context, r readFramesParams) (*fanfarev1.ReadFramesResponse, error) {
 	result, err := s.store.Load(ctx, r.origin, []backlog.LoadRequest{r.load})
 	if err != nil {
 		return nil, err
@@ -168,7 +168,7 @@ func (s *Server) ListStreams(ctx context.Context, req *fanfarev1.ListStreamsRequ
 	if err != nil {
 		return nil, toRPCError(err)
 	}
-	states, more, err := s.listVisibleStreams(ctx, req.GetChannel(), after, size)
+	states, hasMore, err := s.listVisibleStreams(ctx, req.GetChannel(), after, size)
 	if err != nil {
 		return nil, toReadError(err)
 	}
@@ -177,20 +177,20 @@ func (s *Server) ListStreams(ctx context.Context, req *fanfarev1.ListStreamsRequ
 		response.Streams[i] = s.streamProto(state)
 	}
 	if len(states) == size {
-		if more, err = s.hasMore(ctx, req.GetChannel(), states[size-1].Stream); err != nil {
+		if hasMore, err = s.hasMore(ctx, req.GetChannel(), states[size-1].Stream); err != nil {
 			return nil, toReadError(err)
 		}
 	}
-	if more {
-		response.NextPageToken = pageToken(req.GetChannel(), states[len(states)-1].Stream)
+	if hasMore {
+		response.NextPageToken = encodePageToken(req.GetChannel(), states[len(states)-1].Stream)
 	}
 	return response, nil
 }
 
-// hasMore reports whether a stream visible to the caller may follow last.
+// hasMore reports whether the list may contain more streams that the caller can see.
 func (s *Server) hasMore(ctx context.Context, channel string, last backlog.StreamName) (bool, error) {
 	states, _, err := s.listVisibleStreams(ctx, channel, last, 1)
-	if errors.Is(err, errTooManyHidden) {
+	if errors.Is(err, errScanLimit) {
 		return true, nil // the request for the next page reports the error
 	}
 	return len(states) > 0, err
@@ -205,7 +205,7 @@ func parseListRequest(req *fanfarev1.ListStreamsRequest) (after backlog.StreamNa
 	if req.GetPageSize() > backlog.MaxListedStreams {
 		return after, 0, &backlog.LimitError{Field: "page_size", Message: fmt.Sprintf("must be 0 to %d", backlog.MaxListedStreams)}
 	}
-	size = cmp.Or(int(req.GetPageSize()), defaultListPage)
+	size = cmp.Or(int(req.GetPageSize()), defaultListPageSize)
 	if req.GetPageToken() == "" {
 		return after, size, nil
 	}
@@ -216,9 +216,9 @@ func parseListRequest(req *fanfarev1.ListStreamsRequest) (after backlog.StreamNa
 // pageTokenVersion prefixes page tokens so that the format can change.
 const pageTokenVersion = "1"
 
-// pageToken encodes the channel filter and the last stream of a page. NUL is a safe
+// encodePageToken encodes the channel filter and the last stream of a page. NUL is a safe
 // separator because names cannot contain control characters.
-func pageToken(channel string, last backlog.StreamName) string {
+func encodePageToken(channel string, last backlog.StreamName) string {
 	parts := []string{pageTokenVersion, channel, last.Channel, last.Scope}
 	return base64.RawURLEncoding.EncodeToString([]byte(strings.Join(parts, "\x00")))
 }
@@ -251,10 +251,10 @@ const (
 // listVisibleStreams returns up to size streams that sort after the given name and that
 // the caller may subscribe to. A non-empty channel restricts the list.
 //
-// A short result is the end of the list, unless more is true because the scan reached
+// A short result is the end of the list, unless hasMore is true because the scan reached
 // maxListReads. If the scan reaches that limit without a match, the error is
-// errTooManyHidden.
-func (s *Server) listVisibleStreams(ctx context.Context, channel string, after backlog.StreamName, size int) (visible []backlog.StreamState, more bool, err error) {
+// errScanLimit.
+func (s *Server) listVisibleStreams(ctx context.Context, channel string, after backlog.StreamName, size int) (visible []backlog.StreamState, hasMore bool, err error) {
 	caller := s.caller(ctx)
 	if caller.AllowsAll(auth.Subscribe) {
 		visible, err = s.store.ListStreams(ctx, channel, after, size)
@@ -286,12 +286,12 @@ func (s *Server) listVisibleStreams(ctx context.Context, channel string, after b
 	if len(visible) == 0 {
 		// An empty page would need a page token, which would leak the name of a hidden
 		// stream.
-		return nil, false, errTooManyHidden
+		return nil, false, errScanLimit
 	}
 	return visible, true, nil
 }
 
-var errTooManyHidden error = &rpcError{
+var errScanLimit error = &rpcError{
 	code:    codes.ResourceExhausted,
 	reason:  fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED,
 	message: fmt.Sprintf("scan limit reached: the token permits none of the next %d streams; filter by channel", maxListReads*backlog.MaxListedStreams),

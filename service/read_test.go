@@ -15,8 +15,8 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
-	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // makeStreams returns n sorted streams of one channel.
@@ -174,7 +174,7 @@ func TestListStreams_Pagination(t *testing.T) {
 
 func TestListStreams_InvalidPageToken(t *testing.T) {
 	t.Parallel()
-	token := pageToken("c", backlog.StreamName{Channel: "c", Scope: "s"})
+	token := encodePageToken("c", backlog.StreamName{Channel: "c", Scope: "s"})
 	_, err := parsePageToken("c", token)
 	assert.NoError(t, err)
 	for name, test := range map[string]struct{ channel, token string }{

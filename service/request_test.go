@@ -44,13 +44,13 @@ func TestPublish_Validation(t *testing.T) {
 		"too many headers":        {&fanfarev1.FrameInput{Channel: "c", Headers: manyHeaders}, "frame.headers"},
 		"large headers":           {&fanfarev1.FrameInput{Channel: "c", Headers: map[string]string{"h": strings.Repeat("v", 8<<10)}}, "frame.headers"},
 		"large payload":           {&fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, 1<<20+1)}, "frame.payload"},
-		"expected sequence":       {&fanfarev1.FrameInput{Channel: "c", ExpectedSequence: &tooLarge}, "frame.expected_sequence"},
-		"expected epoch":          {&fanfarev1.FrameInput{Channel: "c", ExpectedSequence: &one, ExpectedEpoch: &tooLarge}, "frame.expected_epoch"},
+		"expected sequence 2^63":  {&fanfarev1.FrameInput{Channel: "c", ExpectedSequence: &tooLarge}, "frame.expected_sequence"},
+		"expected epoch 2^63":     {&fanfarev1.FrameInput{Channel: "c", ExpectedSequence: &one, ExpectedEpoch: &tooLarge}, "frame.expected_epoch"},
 		"ephemeral with key":      {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, IdempotencyKey: "k"}, "frame.idempotency_key"},
 		"ephemeral with sequence": {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, ExpectedSequence: &one}, "frame.expected_sequence"},
 		"ephemeral with epoch":    {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, ExpectedEpoch: &one}, "frame.expected_epoch"},
 		"large and ephemeral":     {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, Payload: make([]byte, 1<<20+1)}, "frame.payload"},
-		"epoch alone":             {&fanfarev1.FrameInput{Channel: "c", ExpectedEpoch: &one}, "frame.expected_epoch"},
+		"epoch without sequence":  {&fanfarev1.FrameInput{Channel: "c", ExpectedEpoch: &one}, "frame.expected_epoch"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			store := &fakeStore{}
@@ -75,9 +75,9 @@ func TestPublishBatch_Validation(t *testing.T) {
 		frames []*fanfarev1.FrameInput
 		field  string
 	}{
-		"none":               {nil, "frames"},
-		"too many":           {frames(1001, 0), "frames"},
-		"too large":          {frames(5, 1<<20-1), "frames"},
+		"empty batch":        {nil, "frames"},
+		"too many frames":    {frames(1001, 0), "frames"},
+		"too many bytes":     {frames(5, 1<<20-1), "frames"},
 		"nil frame":          {[]*fanfarev1.FrameInput{{Channel: "c"}, nil}, "frames[1]"},
 		"ephemeral with key": {[]*fanfarev1.FrameInput{{Channel: "c"}, {Channel: "c", Ephemeral: true, IdempotencyKey: "k"}}, "frames[1].idempotency_key"},
 		"invalid channel":    {[]*fanfarev1.FrameInput{{Channel: "c"}, {Channel: ""}}, "frames[1].channel"},
@@ -124,11 +124,11 @@ func TestServer_ReadAndCloseValidation(t *testing.T) {
 			_, err := s.ReadFrames(ctx, &fanfarev1.ReadFramesRequest{})
 			return err
 		}, "channel"},
-		"read limit": {func(ctx context.Context) error {
+		"read limit too large": {func(ctx context.Context) error {
 			_, err := s.ReadFrames(ctx, &fanfarev1.ReadFramesRequest{Channel: "c", Limit: 1001})
 			return err
 		}, "limit"},
-		"read position": {func(ctx context.Context) error {
+		"read position too large": {func(ctx context.Context) error {
 			_, err := s.ReadFrames(ctx, &fanfarev1.ReadFramesRequest{Channel: "c", After: &fanfarev1.Position{Sequence: tooLarge}})
 			return err
 		}, "after.sequence"},
@@ -136,15 +136,15 @@ func TestServer_ReadAndCloseValidation(t *testing.T) {
 			_, err := s.GetStream(ctx, &fanfarev1.GetStreamRequest{})
 			return err
 		}, "channel"},
-		"list page size": {func(ctx context.Context) error {
+		"list page size too large": {func(ctx context.Context) error {
 			_, err := s.ListStreams(ctx, &fanfarev1.ListStreamsRequest{PageSize: 1001})
 			return err
 		}, "page_size"},
-		"list channel": {func(ctx context.Context) error {
+		"list with invalid channel": {func(ctx context.Context) error {
 			_, err := s.ListStreams(ctx, &fanfarev1.ListStreamsRequest{Channel: "\n"})
 			return err
 		}, "channel"},
-		"close epoch": {func(ctx context.Context) error {
+		"close epoch too large": {func(ctx context.Context) error {
 			_, err := s.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: "c", ExpectedEpoch: &tooLarge})
 			return err
 		}, "expected_epoch"},

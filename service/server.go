@@ -307,9 +307,9 @@ func (s *Server) stop(g *grpc.Server, graceful <-chan struct{}) error {
 	}
 }
 
-// finalWriteTimeout replaces the write timeout once a drain is closing the call, so that
+// drainWriteTimeout replaces the write timeout once a drain is closing the call, so that
 // a stalled client cannot delay shutdown.
-const finalWriteTimeout = 2 * time.Second
+const drainWriteTimeout = 2 * time.Second
 
 // minDrainJitter lets GOAWAY go out before any call is closed. Otherwise, the client
 // would retry on the same connection.

@@ -118,7 +118,7 @@ func TestDrain_SendsClosing(t *testing.T) {
 	})
 }
 
-// A stalled client gets finalWriteTimeout from the start of closing, regardless of when
+// A stalled client gets drainWriteTimeout from the start of closing, regardless of when
 // it stalled.
 func TestDrain_StalledSubscriber(t *testing.T) {
 	t.Parallel()
@@ -135,7 +135,7 @@ func TestDrain_StalledSubscriber(t *testing.T) {
 					time.Sleep(fx.server.cfg.WriteTimeout / 3)
 				}
 				close(fx.server.closing)
-				requireReason(t, call.endsAfter(minDrainJitter+finalWriteTimeout), "DRAINING")
+				requireReason(t, call.requireEndsAfter(minDrainJitter+drainWriteTimeout), "DRAINING")
 				call.readAll()
 				call.requireFrames(grpcsend.MaxInFlight)
 			})
@@ -152,7 +152,7 @@ func TestDrain_LateReaderReceivesClosing(t *testing.T) {
 		call.readAll()
 		fx.publishEach(s, grpcsend.MaxInFlight)
 		close(fx.server.closing)
-		time.Sleep(finalWriteTimeout)
+		time.Sleep(drainWriteTimeout)
 		call.readAll()
 		rpcErr := requireRPCError(t, call.wait(), "DRAINING")
 		call.readAll()
@@ -186,7 +186,7 @@ func TestDrain_OverridesMaxAge(t *testing.T) {
 		fx.publishEach(s, grpcsend.MaxInFlight+1)
 		time.Sleep(15 * time.Second) // past the maximum age, but Closing is blocked
 		close(fx.server.closing)
-		requireReason(t, call.endsAfter(minDrainJitter+finalWriteTimeout), "DRAINING")
+		requireReason(t, call.requireEndsAfter(minDrainJitter+drainWriteTimeout), "DRAINING")
 	})
 }
 
@@ -246,7 +246,7 @@ func TestSlots_ReleasedExactlyOnce(t *testing.T) {
 		call := func(loop sendLoop) error {
 			ctx, cancel := context.WithTimeout(t.Context(), 45*time.Second)
 			defer cancel()
-			return runStalled(ctx, s, func(ctx context.Context, w *ackWriter, closing context.Context) error {
+			return runStalled(ctx, s, func(ctx context.Context, w *ackWriter, closeCtx context.Context) error {
 				mu.Lock()
 				running++
 				peak = max(peak, running)
@@ -256,7 +256,7 @@ func TestSlots_ReleasedExactlyOnce(t *testing.T) {
 					defer mu.Unlock()
 					running--
 				}()
-				return loop(ctx, w, closing)
+				return loop(ctx, w, closeCtx)
 			})
 		}
 		var g sync.WaitGroup
@@ -326,7 +326,7 @@ func TestSlots_ReleasedByUnreadTimeout(t *testing.T) {
 }
 
 // grpc-go may drop a message without freeing it, so nothing else may keep a finished
-// call's tracker alive. This test cannot use synctest, because cleanups run outside the
+// call's tracker alive. This test cannot use synctest, because cleanups run outside its
 // bubble.
 func TestSlots_ReleasedByGarbageCollector(t *testing.T) {
 	t.Parallel()

@@ -47,14 +47,14 @@ type session struct {
 	// their total responseWeight.
 	control       []*fanfarev1.SessionResponse
 	controlWeight int
-	// current has been fetched from the hub but not yet sent. Its group is nil if there
-	// is no such delivery.
+	// current is the delivery that has been fetched from the hub but not yet sent. Its
+	// group is nil if there is none.
 	current groupDelivery
 	// pendingKind is the kind of the writer's pending message.
 	pendingKind messageKind
-	// listenerDown is the state in the latest Status broadcast, and statusVersion counts
-	// those broadcasts.
-	listenerDown             bool
+	// listenerDown is the state in the latest Status broadcast.
+	listenerDown bool
+	// statusVersion counts Status broadcasts.
 	statusVersion            uint32
 	heartbeatDue, halfClosed bool
 }
@@ -165,9 +165,9 @@ func (s *session) controlQueueFull() bool {
 	return s.controlWeight >= maxControlWeight
 }
 
-// nextLocked chooses the pending message afresh on every call, so that a control
+// prepareNextLocked chooses the pending message afresh on every call, so that a control
 // response can overtake a blocked delivery.
-func (s *session) nextLocked() bool {
+func (s *session) prepareNextLocked() bool {
 	for {
 		s.clearPendingLocked()
 		switch {
@@ -180,7 +180,7 @@ func (s *session) nextLocked() bool {
 			return true
 		case s.closeErr != nil:
 			s.setNoticeLocked(sessionClosingProto(s.closeErr.retryIn))
-			s.final = true
+			s.pendingIsFinal = true
 			return true
 		case s.halfClosed:
 			s.endLocked(nil)
@@ -344,7 +344,7 @@ func (s *session) handleRequest(request *fanfarev1.SessionRequest) error {
 	case *fanfarev1.SessionRequest_Unsubscribe:
 		return s.unsubscribeLocked(r.Unsubscribe.GetSubscriptionId())
 	case *fanfarev1.SessionRequest_Credit:
-		return s.creditLocked(r.Credit)
+		return s.addCreditLocked(r.Credit)
 	default:
 		return &backlog.LimitError{Field: "request", Message: "must be one of subscribe, unsubscribe, credit or authenticate"}
 	}
@@ -412,9 +412,9 @@ func (s *session) unsubscribeLocked(id uint32) error {
 	return nil
 }
 
-// creditLocked adds credit. It ignores unknown IDs and subscriptions without a credit
+// addCreditLocked adds credit. It ignores unknown IDs and subscriptions without a credit
 // limit.
-func (s *session) creditLocked(r *fanfarev1.SessionCredit) error {
+func (s *session) addCreditLocked(r *fanfarev1.SessionCredit) error {
 	if err := validateSubscriptionID("credit", r.GetSubscriptionId()); err != nil {
 		return err
 	}

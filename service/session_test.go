@@ -45,11 +45,11 @@ func TestSession_ProtocolErrorEndsCall(t *testing.T) {
 		t.Run(desc, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				fx := newFixture(t, nil)
-				s := fx.session(newConn())
+				s := fx.startSession(newConn())
 				s.subscribe(1, name)
 				s.readAll()
 				s.requests <- test.request
-				requireInvalidField(t, s.endsAfter(0), test.field)
+				requireInvalidField(t, s.requireEndsAfter(0), test.field)
 				s.readAll()
 				fx.requireUsedSlots(0)
 				require.Zero(t, fx.hub.Subscribers(name))
@@ -63,7 +63,7 @@ func TestSession_SurvivesRejectedSubscription(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, nil)
 		name := backlog.StreamName{Channel: "c"}
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		s.subscribe(1, name)
 		good := &fanfarev1.SubscribeRequest{Channel: "c"}
 		for _, tt := range []struct {
@@ -108,7 +108,7 @@ func TestSession_ReusesIDs(t *testing.T) {
 		fx := newFixture(t, nil)
 		name, other := backlog.StreamName{Channel: "c"}, backlog.StreamName{Channel: "other"}
 		fx.publish(name, 5)
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		for range 100 {
 			s.subscribe(1, name)
 			s.unsubscribe(1)
@@ -138,7 +138,7 @@ func TestSession_SubscriptionLimits(t *testing.T) {
 			const limit = 9 // the session itself uses one server slot
 			fx := newFixture(t, func(c *Config) { c.MaxSubscriptions, c.MaxSessionSubscriptions = tt.server, tt.session })
 			name := backlog.StreamName{Channel: "c"}
-			s := fx.session(newConn())
+			s := fx.startSession(newConn())
 			for id := range uint32(limit) {
 				s.subscribe(id+1, name)
 			}
@@ -171,7 +171,7 @@ func TestSession_HalfClose(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, nil)
 		name := backlog.StreamName{Channel: "c"}
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		for id := range uint32(10) {
 			s.subscribe(id+1, name)
 		}
@@ -182,7 +182,7 @@ func TestSession_HalfClose(t *testing.T) {
 		}
 		close(s.requests)
 		s.readAll()
-		require.NoError(t, s.endsAfter(0))
+		require.NoError(t, s.requireEndsAfter(0))
 		require.Len(t, s.subs, 5)
 		fx.requireUsedSlots(0)
 	})
@@ -194,7 +194,7 @@ func TestSession_RequestBackpressure(t *testing.T) {
 		const rounds = 4 * maxControlWeight
 		fx := newFixture(t, func(c *Config) { c.WriteTimeout = time.Hour })
 		name := backlog.StreamName{Channel: "c"}
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		s.subscribe(1, name)
 		s.readAll()
 		fx.publishEach(name, 2*grpcsend.MaxInFlight) // blocks the writer
@@ -232,7 +232,7 @@ func TestSession_Credit(t *testing.T) {
 		fx.store.size = 1000
 		name := backlog.StreamName{Channel: "credit"}
 		fx.publish(name, 50)
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		s.subscribe(1, name)
 		for id, credit := range []uint64{0, 1, 20_000, 1 << 40, math.MaxInt64} {
 			s.subscribeWithCredit(uint32(id+2), name, &credit)
@@ -240,7 +240,7 @@ func TestSession_Credit(t *testing.T) {
 		counts := func() (counts []int) {
 			s.readAll()
 			for id := range uint32(6) {
-				counts = append(counts, s.subs[id+1].count)
+				counts = append(counts, s.subs[id+1].frameCount)
 			}
 			return counts
 		}
@@ -273,20 +273,20 @@ func TestSession_Credit(t *testing.T) {
 func TestSession_EndsSlowPausedSubscription(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		const kept = 10
-		fx := newFixtureWithHub(t, hub.Config{TailFrames: kept}, nil)
+		const tailFrames = 10
+		fx := newFixtureWithHub(t, hub.Config{TailFrames: tailFrames}, nil)
 		name := backlog.StreamName{Channel: "c"}
 		fx.publish(name, 1)
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		s.subscribe(1, name)
-		none := uint64(0)
+		zeroCredit := uint64(0)
 		for id := range uint32(3) {
-			s.subscribeWithCredit(id+2, name, &none)
+			s.subscribeWithCredit(id+2, name, &zeroCredit)
 			s.addCredit(id+2, 1) // used up by the first frame
 		}
 		s.readAll()
 		var got []*fanfarev1.SessionResponse
-		for range kept + 2 {
+		for range tailFrames + 2 {
 			fx.publishEphemeral(name, 1)
 			synctest.Wait()
 			for _, message := range s.stream.write(s.inFlight()) {
@@ -310,7 +310,7 @@ func TestSession_EndsSlowPausedSubscription(t *testing.T) {
 			}
 		}
 		require.Len(t, ended, 3)
-		require.Equal(t, kept+2, countFrameMessages(got))
+		require.Equal(t, tailFrames+2, countFrameMessages(got))
 	})
 }
 
@@ -319,13 +319,13 @@ func TestSession_StatusIsBroadcastOnce(t *testing.T) {
 	for _, pauseEvery := range []uint32{2, 1} { // half or all of the subscriptions have no credit
 		synctest.Test(t, func(t *testing.T) {
 			fx := newFixtureWithHub(t, hub.Config{StatusNotices: true}, nil)
-			s := fx.session(newConn())
-			none := uint64(0)
+			s := fx.startSession(newConn())
+			zeroCredit := uint64(0)
 			for id := range uint32(100) {
 				name := backlog.StreamName{Channel: "c", Scope: fmt.Sprint(id % 60)}
 				fx.publish(name, 1)
 				if id%pauseEvery == pauseEvery-1 {
-					s.subscribeWithCredit(id+1, name, &none)
+					s.subscribeWithCredit(id+1, name, &zeroCredit)
 				} else {
 					s.subscribe(id+1, name)
 				}
@@ -355,14 +355,14 @@ func TestSession_PanicIsIsolated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, nil)
 		name := backlog.StreamName{Channel: "c"}
-		s, other := fx.session(newConn()), fx.session(newConn())
+		s, other := fx.startSession(newConn()), fx.startSession(newConn())
 		s.subscribe(1, name)
 		other.subscribe(1, name)
 		s.readAll()
 		other.readAll()
 		s.stream.setSendHook(func() { panic("a bug") })
 		fx.publish(name, 1)
-		requireReason(t, s.endsAfter(0), "INTERNAL")
+		requireReason(t, s.requireEndsAfter(0), "INTERNAL")
 		other.readAll()
 		other.requireFrames(1, 1)
 		fx.requireUsedSlots(2)
@@ -376,7 +376,7 @@ func TestSession_StatusSurvivesUnsubscribe(t *testing.T) {
 	for survivor := range uint32(3) { // any group may be the one that fetched it
 		synctest.Test(t, func(t *testing.T) {
 			fx := newFixtureWithHub(t, hub.Config{StatusNotices: true}, nil)
-			s := fx.session(newConn())
+			s := fx.startSession(newConn())
 			for id := range uint32(3) {
 				s.subscribe(id+1, backlog.StreamName{Channel: "c", Scope: fmt.Sprint(id)})
 			}
@@ -409,7 +409,7 @@ func TestSession_StatusModel(t *testing.T) {
 	for seed := range testenv.Scale[uint64](40, 100) {
 		synctest.Test(t, func(t *testing.T) {
 			m := &statusModel{fixture: newFixtureWithHub(t, hub.Config{StatusNotices: true}, nil), listening: make(map[uint32]bool)}
-			m.session = m.fixture.session(newConn())
+			m.session = m.fixture.startSession(newConn())
 			random := rand.New(rand.NewPCG(seed, 0))
 			for range 20 {
 				for range 1 + random.IntN(30) {
@@ -513,7 +513,7 @@ func TestSession_SendsNeverBlock(t *testing.T) {
 				names = append(names, backlog.StreamName{Channel: fmt.Sprint("sizes ", i)})
 				fx.publish(names[i], random.IntN(frames/2)) // to be replayed
 			}
-			s := fx.session(newConn())
+			s := fx.startSession(newConn())
 			var lastID uint32
 			for range 3000 {
 				name := names[random.IntN(streams)]
@@ -570,7 +570,7 @@ func TestSession_SharesLiveFrames(t *testing.T) {
 		const members = 100
 		fx := newFixture(t, nil)
 		name := backlog.StreamName{Channel: "shared"}
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		for id := range uint32(members) {
 			s.subscribe(id+1, name)
 			if id%10 == 0 {
@@ -607,7 +607,7 @@ func TestSession_SharesReplay(t *testing.T) {
 		fx.store.size = 5000
 		name := backlog.StreamName{Channel: "replay"}
 		fx.publish(name, frames)
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		resume := fx.pauseSends() // so that no subscription gets ahead of the others
 		for id := range uint32(10) {
 			s.subscribe(id+1, name)
@@ -634,7 +634,7 @@ func TestSession_LimitsIDsPerMessage(t *testing.T) {
 		const members = 2*maxIDsPerMessage + 10
 		fx := newFixture(t, nil)
 		name := backlog.StreamName{Channel: "many"}
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		for id := range uint32(members) {
 			s.subscribe(id+1, name)
 		}
@@ -661,7 +661,7 @@ func TestSession_ControlResponsesOvertakeFrames(t *testing.T) {
 			fx.store.size = size
 			name, other := backlog.StreamName{Channel: "replay"}, backlog.StreamName{Channel: "other"}
 			fx.publish(name, 300)
-			s := fx.session(newConn())
+			s := fx.startSession(newConn())
 			s.subscribe(1, name)
 			s.subscribe(2, other)
 			for range 20 {
@@ -670,17 +670,17 @@ func TestSession_ControlResponsesOvertakeFrames(t *testing.T) {
 			}
 			s.unsubscribe(2)
 			s.subscribeWithCredit(3, backlog.StreamName{}, nil) // invalid, so the response is Ended
-			before, messages := 0, 0
+			bytesBeforeControl, messages := 0, 0
 			for len(s.subs) > 1 {
 				synctest.Wait()
 				for _, r := range s.read(1) {
 					messages++
 					for _, f := range r.GetFrames() {
-						before += len(f.GetPayload())
+						bytesBeforeControl += len(f.GetPayload())
 					}
 				}
 			}
-			require.LessOrEqual(t, before, max(grpcsend.WriteQuota, size))
+			require.LessOrEqual(t, bytesBeforeControl, max(grpcsend.WriteQuota, size))
 			require.LessOrEqual(t, messages, grpcsend.MaxInFlight+2)
 			s.unsubscribe(1) // while it has a delivery pending
 			for len(s.subs) > 0 {
@@ -699,7 +699,7 @@ func TestSession_ReplayDoesNotStarveOthers(t *testing.T) {
 		fx.store.size = 10_000
 		name, other := backlog.StreamName{Channel: "replay"}, backlog.StreamName{Channel: "other"}
 		fx.publish(name, 1000)
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		s.subscribe(1, other)
 		s.readAll()
 		for id := range uint32(3) {
@@ -709,14 +709,14 @@ func TestSession_ReplayDoesNotStarveOthers(t *testing.T) {
 			synctest.Wait()
 			s.read(1)
 			fx.publish(other, 1)
-			for reads := 0; s.subs[1].count < sent; reads++ {
+			for reads := 0; s.subs[1].frameCount < sent; reads++ {
 				synctest.Wait()
 				s.read(1)
 				// Each of the three replays may send one message first.
 				require.LessOrEqual(t, reads, grpcsend.MaxInFlight+3)
 			}
 		}
-		require.Less(t, s.subs[2].count, 1000, "the replay finished too early to compete")
+		require.Less(t, s.subs[2].frameCount, 1000, "the replay finished too early to compete")
 		s.readAll()
 		for id := range uint32(3) {
 			s.requireFrames(id+2, 1000)
@@ -729,7 +729,7 @@ func TestSession_WriteTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, nil)
 		name := backlog.StreamName{Channel: "slow"}
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		s.subscribe(1, name)
 		for range 3 {
 			time.Sleep(fx.server.cfg.Heartbeat * 7 / 2)
@@ -739,7 +739,7 @@ func TestSession_WriteTimeout(t *testing.T) {
 			s.readAll()
 		}
 		fx.publishEach(name, grpcsend.MaxInFlight+1)
-		requireReason(t, s.endsAfter(fx.server.cfg.WriteTimeout), "SLOW_SUBSCRIBER")
+		requireReason(t, s.requireEndsAfter(fx.server.cfg.WriteTimeout), "SLOW_SUBSCRIBER")
 		s.readAll()
 		s.requireFrames(1, int(fx.head(name))-1)
 	})
@@ -750,7 +750,7 @@ func TestSession_Heartbeat(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, nil)
 		name := backlog.StreamName{Channel: "idle"}
-		s := fx.session(newConn())
+		s := fx.startSession(newConn())
 		for _, subscribes := range []bool{true, false} {
 			for range 3 {
 				time.Sleep(fx.server.cfg.Heartbeat - time.Nanosecond)
@@ -776,14 +776,14 @@ func TestSession_MaxAgeAndDrain(t *testing.T) {
 		const age = 5 * time.Minute
 		fx := newFixture(t, func(c *Config) { c.MaxStreamAge = age })
 		name := backlog.StreamName{Channel: "closing"}
-		old := fx.session(newConn())
+		old := fx.startSession(newConn())
 		start := time.Now()
 		old.subscribe(1, name)
 		for time.Since(start) < age*8/10 {
 			time.Sleep(time.Second)
 			old.readAll()
 		}
-		young := fx.session(newConn())
+		young := fx.startSession(newConn())
 		young.subscribe(1, name)
 		young.readAll()
 		for len(old.ended) == 0 {

@@ -245,7 +245,7 @@ func (q *groupQueue) push(g *subscriptionGroup) {
 
 // pop returns the next group, or nil if the queue is empty.
 func (q *groupQueue) pop() *subscriptionGroup {
-	if q.next == len(q.round) && !q.swap() {
+	if q.next == len(q.round) && !q.startRound() {
 		return nil
 	}
 	g := q.round[q.next]
@@ -255,8 +255,8 @@ func (q *groupQueue) pop() *subscriptionGroup {
 	return g
 }
 
-// swap starts the next round and reports whether it has any groups.
-func (q *groupQueue) swap() bool {
+// startRound starts the next round and reports whether it has any groups.
+func (q *groupQueue) startRound() bool {
 	const shrinkThreshold = 64
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -16,10 +16,10 @@ import (
 // messageSource supplies the messages of a streamWriter. All methods are called with
 // streamWriter.mu held.
 type messageSource interface {
-	// nextLocked sets the writer's pending message and reports whether there is one. It
-	// is called even when the writer cannot send, because the write timeout runs only
-	// while a message is pending, and because the source may need to end the call.
-	nextLocked() bool
+	// prepareNextLocked sets the writer's pending message and reports whether there is
+	// one. It is called even when the writer cannot send, because the write timeout runs
+	// only while a message is pending, and because the source may need to end the call.
+	prepareNextLocked() bool
 	// onSentLocked is called after the pending message was passed to grpc-go. It reports
 	// whether more messages may be ready.
 	onSentLocked() bool
@@ -47,23 +47,21 @@ type streamWriter struct {
 	sender grpcsend.Stream
 	// done receives the call's final status. Its capacity is 1.
 	done chan error
-	// ticked tells the next Flush to check the deadlines.
-	ticked atomic.Bool
+	// deadlineCheckDue tells the next Flush to check the deadlines.
+	deadlineCheckDue atomic.Bool
 
 	mu sync.Mutex // guards the fields below
 	// ended is set before the handler returns. grpc-go forbids SendMsg after that.
-	ended bool
-	// pending is the next message, if hasPending is true. pendingBytes is the size of its
-	// frames. If final is true, the call ends after it is sent.
-	pending      grpcsend.Message
-	hasPending   bool
-	final        bool
-	pendingBytes int
+	ended          bool
+	pending        grpcsend.Message // the next message to send
+	hasPending     bool             // false if there is no next message
+	pendingIsFinal bool             // the call ends after the pending message is sent
+	pendingBytes   int              // size of the pending message's frames
 	// sentAt is when the last message was passed to grpc-go.
 	sentAt time.Time
 	// blockedAt is when the write timeout started, or zero if no message is blocked.
-	// blockedInFlight is the number of messages that were in flight then.
-	blockedAt       time.Time
+	blockedAt time.Time
+	// blockedInFlight is the number of messages that were in flight at blockedAt.
 	blockedInFlight int64
 	// closeAt is when to start closing the call, or zero for never. The cause is a drain
 	// if draining is true, and the maximum age otherwise.
@@ -73,10 +71,10 @@ type streamWriter struct {
 	closingForDrain bool
 	// closeErr is the call's final status, set when closing starts.
 	closeErr *rpcError
-	// timer fires at tickAt. It is created only when a deadline is less than a heartbeat
-	// away, so most calls have none. Heartbeats use the connection's timer.
-	timer  *time.Timer
-	tickAt time.Time
+	// timer fires at timerDeadline. It is created only when a deadline is less than a
+	// heartbeat away, so most calls have none. Heartbeats use the connection's timer.
+	timer         *time.Timer
+	timerDeadline time.Time
 	// caller holds the token whose expiry ends the call. A session can replace it. It is
 	// nil if authentication is disabled.
 	caller *auth.Identity
@@ -127,8 +125,8 @@ func (w *streamWriter) close() {
 
 func (w *streamWriter) wake() { w.sender.Wake() }
 
-func (w *streamWriter) tick() {
-	w.ticked.Store(true)
+func (w *streamWriter) onTimer() {
+	w.deadlineCheckDue.Store(true)
 	w.wake()
 }
 
@@ -154,17 +152,17 @@ func (w *streamWriter) Flush(now time.Time) {
 			w.endLocked(panicError(p))
 		}
 	}()
-	if w.ticked.Load() && w.ticked.Swap(false) {
-		// The timer may have fired after now was read, while other streams were being
-		// flushed. With the stale time, the deadline would be missed and the timer never
-		// reset.
+	if w.deadlineCheckDue.Load() && w.deadlineCheckDue.Swap(false) {
+		// The timer may have fired after the pool read the clock, while other streams
+		// were being flushed. With the stale time, the deadline would be missed and the
+		// timer never reset.
 		now = time.Now()
-		w.tickLocked(now)
+		w.checkDeadlinesLocked(now)
 	}
 	if w.caller.Expired(now) {
 		w.expireLocked(now)
 	}
-	for !w.ended && w.source.nextLocked() && w.canSendLocked(now) {
+	for !w.ended && w.source.prepareNextLocked() && w.canSendLocked(now) {
 		if !w.sendLocked(now) {
 			return
 		}
@@ -176,7 +174,7 @@ func (w *streamWriter) setMessageLocked(message proto.Message) {
 	w.hasPending = true
 }
 
-// setFramesLocked makes frames, each produced by EncodeFrame, the pending message.
+// setFramesLocked sets the pending message to a batch of frames encoded by EncodeFrame.
 func (w *streamWriter) setFramesLocked(frames [][]byte) {
 	w.setMessageLocked(nil)
 	w.pending.Encoded = frames
@@ -208,7 +206,7 @@ func (w *streamWriter) sendLocked(now time.Time) bool {
 	case err != nil:
 		w.endLocked(w.source.exitError(err))
 		return false
-	case w.final:
+	case w.pendingIsFinal:
 		w.endLocked(w.closeErr)
 	}
 	w.sentAt = now
@@ -216,8 +214,9 @@ func (w *streamWriter) sendLocked(now time.Time) bool {
 	return w.source.onSentLocked()
 }
 
-// tickLocked handles expired deadlines. now must have been read after the timer fired.
-func (w *streamWriter) tickLocked(now time.Time) {
+// checkDeadlinesLocked handles expired deadlines. The caller must have read the clock
+// after the timer fired.
+func (w *streamWriter) checkDeadlinesLocked(now time.Time) {
 	if inFlight := w.sender.Tracker().InFlight(); inFlight < w.blockedInFlight {
 		w.blockedAt, w.blockedInFlight = now, inFlight // the client has read something
 	}
@@ -229,14 +228,14 @@ func (w *streamWriter) tickLocked(now time.Time) {
 		return
 	case !w.closeAt.IsZero() && !now.Before(w.closeAt):
 		w.startClosingLocked(now)
-	case !w.hasPending && w.idleLocked(now) && w.source.startedLocked():
+	case !w.hasPending && w.heartbeatDueLocked(now) && w.source.startedLocked():
 		w.source.queueHeartbeatLocked()
 	}
 	w.setTimerLocked(now)
 }
 
-// startClosingLocked sets closeErr, which makes the source send Closing. Closing for age
-// is postponed while the client would be unable to resubscribe.
+// startClosingLocked sets closeErr, which makes the source send Closing. If the cause is
+// MaxStreamAge, the close is postponed while the client would be unable to resubscribe.
 func (w *streamWriter) startClosingLocked(now time.Time) {
 	if !w.draining && (!w.source.startedLocked() || w.server.bus.Current().ID == 0) {
 		w.closeAt = now.Add(time.Second + rand.N(w.server.cfg.MaxStreamAge/10+1))
@@ -256,7 +255,7 @@ func (w *streamWriter) startClosingLocked(now time.Time) {
 // expireLocked ends a call whose token has expired, without sending more frames. The
 // client receives Closing only if it can be sent immediately.
 func (w *streamWriter) expireLocked(now time.Time) {
-	if w.ended || w.final {
+	if w.ended || w.pendingIsFinal {
 		return
 	}
 	w.clearPendingLocked()
@@ -270,7 +269,7 @@ func (w *streamWriter) expireLocked(now time.Time) {
 
 func (w *streamWriter) writeTimeout() time.Duration {
 	if w.closingForDrain {
-		return min(w.server.cfg.WriteTimeout, finalWriteTimeout)
+		return min(w.server.cfg.WriteTimeout, drainWriteTimeout)
 	}
 	return w.server.cfg.WriteTimeout
 }
@@ -283,8 +282,8 @@ func (w *streamWriter) stallError() error {
 	return w.source.writeTimeoutErrorLocked()
 }
 
-// idleLocked reports whether a heartbeat is due.
-func (w *streamWriter) idleLocked(now time.Time) bool {
+// heartbeatDueLocked reports whether a heartbeat is due.
+func (w *streamWriter) heartbeatDueLocked(now time.Time) bool {
 	return now.Sub(w.sentAt) >= w.server.cfg.Heartbeat-w.server.heartbeatSlack()
 }
 
@@ -302,10 +301,10 @@ func (w *streamWriter) CheckIdle(now time.Time) (due bool, next time.Time) {
 		return false, next
 	}
 	w.setTimerLocked(now)
-	if !w.idleLocked(now) {
+	if !w.heartbeatDueLocked(now) {
 		return false, w.sentAt.Add(w.server.cfg.Heartbeat)
 	}
-	w.ticked.Store(true)
+	w.deadlineCheckDue.Store(true)
 	return true, next
 }
 
@@ -329,11 +328,11 @@ func (w *streamWriter) setTimerLocked(now time.Time) {
 		consider(deadline)
 	}
 	switch {
-	case !needed, w.tickAt.After(now) && !w.tickAt.After(at): // no deadline, or the timer already fires in time
+	case !needed, w.timerDeadline.After(now) && !w.timerDeadline.After(at): // no deadline, or the timer already fires in time
 	case w.timer == nil:
-		w.tickAt, w.timer = at, time.AfterFunc(at.Sub(now), w.tick)
+		w.timerDeadline, w.timer = at, time.AfterFunc(at.Sub(now), w.onTimer)
 	default:
-		w.tickAt = at
+		w.timerDeadline = at
 		w.timer.Reset(at.Sub(now))
 	}
 }

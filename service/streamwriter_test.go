@@ -33,9 +33,9 @@ func recordSends(call *fakeCall) *sendTimes {
 	return s
 }
 
-// gaps calls check for each interval between sends, and for the one from the last send
-// until now.
-func (s *sendTimes) gaps(check func(gap time.Duration, at time.Time)) {
+// forEachInterval calls check for each interval between sends, including the interval
+// since the last send.
+func (s *sendTimes) forEachInterval(check func(gap time.Duration, at time.Time)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	last := s.at[0]
@@ -64,7 +64,7 @@ func TestHeartbeat_BatchedPerConnection(t *testing.T) {
 		total := 0
 		for _, s := range sent {
 			end := time.Now()
-			s.gaps(func(gap time.Duration, at time.Time) {
+			s.forEachInterval(func(gap time.Duration, at time.Time) {
 				require.LessOrEqual(t, gap, interval)
 				if !at.Equal(end) {
 					require.GreaterOrEqual(t, gap, interval-slack)
@@ -100,7 +100,7 @@ func TestHeartbeat_NeverLate(t *testing.T) {
 		var all []running
 		end := func(i int) {
 			r := all[i]
-			r.sent.gaps(func(gap time.Duration, _ time.Time) {
+			r.sent.forEachInterval(func(gap time.Duration, _ time.Time) {
 				require.LessOrEqual(t, gap, interval)
 			})
 			r.call.cancel()
@@ -178,7 +178,7 @@ func TestWriteTimeout_EndsStalledCall(t *testing.T) {
 		time.Sleep(fx.server.cfg.Heartbeat / 3)
 		fx.publishEach(s, 3) // the first of these blocks
 		lastSent := fx.head(s) - 3
-		rpcErr := requireRPCError(t, call.endsAfter(timeout), "SLOW_SUBSCRIBER")
+		rpcErr := requireRPCError(t, call.requireEndsAfter(timeout), "SLOW_SUBSCRIBER")
 		require.Equal(t, lastSent, rpcErr.position.Sequence)
 		call.readAll()
 		call.requireFrames(int(lastSent))
@@ -210,7 +210,7 @@ func TestWriteTimeout_StartedByBlockedHeartbeat(t *testing.T) {
 		call := fx.subscribe(s, newConn())
 		call.readAll()
 		fx.publishEach(s, grpcsend.MaxInFlight)
-		rpcErr := requireRPCError(t, call.endsAfter(fx.server.cfg.Heartbeat+fx.server.cfg.WriteTimeout), "SLOW_SUBSCRIBER")
+		rpcErr := requireRPCError(t, call.requireEndsAfter(fx.server.cfg.Heartbeat+fx.server.cfg.WriteTimeout), "SLOW_SUBSCRIBER")
 		require.EqualValues(t, grpcsend.MaxInFlight, rpcErr.position.Sequence)
 	})
 }
@@ -221,7 +221,7 @@ func TestWriteTimeout_NotStartedWithoutPendingMessage(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, func(c *Config) { c.Heartbeat, c.WriteTimeout = time.Minute, 20*time.Second })
-		s := backlog.StreamName{Channel: "quick"}
+		s := backlog.StreamName{Channel: "c"}
 		call := fx.subscribe(s, newConn())
 		call.readAll()
 		time.Sleep(fx.server.cfg.Heartbeat - time.Millisecond)
@@ -238,7 +238,7 @@ func TestWriteTimeout_NotStartedBySentHeartbeat(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, func(c *Config) { c.Heartbeat, c.WriteTimeout = time.Minute, 20*time.Second })
-		s := backlog.StreamName{Channel: "quick"}
+		s := backlog.StreamName{Channel: "c"}
 		call := fx.subscribe(s, newConn())
 		call.readAll()
 		fx.publishEach(s, grpcsend.MaxInFlight-1)
@@ -253,11 +253,11 @@ func TestWriteTimeout_ResetByPartialRead(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, func(c *Config) { c.Heartbeat = time.Hour })
-		s := backlog.StreamName{Channel: "little"}
+		s := backlog.StreamName{Channel: "c"}
 		call := fx.subscribe(s, newConn())
 		call.readAll()
 		fx.publishEach(s, 20)
-		for call.count < 20 {
+		for call.frameCount < 20 {
 			time.Sleep(fx.server.cfg.WriteTimeout / 3)
 			call.requireRunning()
 			call.read(1)
@@ -273,7 +273,7 @@ func TestWriteTimeout_NotExtendedByMaxAge(t *testing.T) {
 		call := fx.subscribe(s, newConn())
 		call.readAll()
 		fx.publishEach(s, grpcsend.MaxInFlight+1)
-		requireReason(t, call.endsAfter(fx.server.cfg.WriteTimeout), "SLOW_SUBSCRIBER")
+		requireReason(t, call.requireEndsAfter(fx.server.cfg.WriteTimeout), "SLOW_SUBSCRIBER")
 	})
 }
 
@@ -388,7 +388,7 @@ func TestStreamWriter_TimerFiresDuringBatch(t *testing.T) {
 			rpcErr := requireRPCError(t, call.wait(), "DRAINING")
 			require.LessOrEqual(t, time.Since(start), time.Second)
 			call.readAll()
-			call.requireClosing(uint64(call.count), rpcErr.retryIn)
+			call.requireClosing(uint64(call.frameCount), rpcErr.retryIn)
 		}
 	})
 }

@@ -50,12 +50,13 @@ type subscribeCall struct {
 	// atEnd is true if the pending message was fetched during the current flush and the
 	// hub had nothing after it.
 	atEnd bool
-	// pendingPosition is the client's position after the pending message. sentPosition
-	// is its position after all messages passed to grpc-go.
-	pendingPosition, sentPosition backlog.Position
+	// pendingPosition is the client's position after the pending message.
+	pendingPosition backlog.Position
+	// sentPosition is the client's position after all messages passed to grpc-go.
+	sentPosition backlog.Position
 }
 
-func (c *subscribeCall) nextLocked() bool {
+func (c *subscribeCall) prepareNextLocked() bool {
 	switch {
 	case c.hasPending:
 		c.atEnd = false // more may have arrived since the last flush
@@ -93,7 +94,7 @@ func (c *subscribeCall) queueClosingLocked() bool {
 		return false
 	}
 	c.setNoticeLocked(closingProto(c.sentPosition, c.closeErr.retryIn), c.sentPosition)
-	c.final = true
+	c.pendingIsFinal = true
 	return true
 }
 

@@ -35,8 +35,8 @@ func TestSubscribe_SendsNeverBlock(t *testing.T) {
 			s := backlog.StreamName{Channel: "sizes"}
 			fx.publish(s, random.IntN(frames/2)) // to be replayed
 			call := fx.subscribe(s, newConn())
-			for tries := 0; call.count < frames; tries++ {
-				require.Less(t, tries, 100_000, "seed %d: stuck at frame %d", seed, call.count)
+			for tries := 0; call.frameCount < frames; tries++ {
+				require.Less(t, tries, 100_000, "seed %d: stuck at frame %d", seed, call.frameCount)
 				fx.publish(s, min(random.IntN(4), frames-int(fx.head(s))))
 				call.read(random.IntN(5))
 				if random.IntN(3) > 0 {
@@ -92,7 +92,7 @@ func TestSubscribe_StalledCallIsIsolated(t *testing.T) {
 			fx.publish(s, 1)
 			for i, other := range others {
 				other.readAll()
-				require.Equal(t, sent, other.count, "call %d", i)
+				require.Equal(t, sent, other.frameCount, "call %d", i)
 			}
 		}
 		require.Zero(t, time.Since(start))
@@ -120,7 +120,7 @@ func TestSubscribe_ClosedEndsCall(t *testing.T) {
 		}})
 		synctest.Wait()
 		require.Equal(t, grpcsend.MaxInFlight, call.inFlight())
-		require.NoError(t, call.endsAfter(0))
+		require.NoError(t, call.requireEndsAfter(0))
 	})
 }
 
@@ -173,7 +173,7 @@ func TestSubscribe_NoSendAfterHandlerReturns(t *testing.T) {
 		}
 		testenv.Eventually(t, "all calls get frames", func() bool {
 			for _, call := range running {
-				if call.stream.count.Load() < int64(3+round%5) {
+				if call.stream.sendCount.Load() < int64(3+round%5) {
 					return false
 				}
 			}
@@ -183,7 +183,7 @@ func TestSubscribe_NoSendAfterHandlerReturns(t *testing.T) {
 			call.cancel()
 		}
 		for _, call := range running {
-			<-call.ended
+			require.Error(t, <-call.ended)
 		}
 	}
 }
@@ -235,10 +235,10 @@ func TestSubscribe_PublishDuringSend(t *testing.T) {
 				fx.publish(s, 1)
 			}
 		})
-		before := call.stream.count.Load()
+		before := call.stream.sendCount.Load()
 		fx.publish(s, 1)
 		synctest.Wait()
-		require.EqualValues(t, frames-1, call.stream.count.Load()-before)
+		require.EqualValues(t, frames-1, call.stream.sendCount.Load()-before)
 	})
 }
 
@@ -269,7 +269,7 @@ func TestSubscribe_NoLostWakeups(t *testing.T) {
 	}
 	defer g.Wait()
 	deadline := time.Now().Add(testenv.Timeout)
-	for slices.ContainsFunc(calls, func(c *fakeCall) bool { return c.count < frames }) {
+	for slices.ContainsFunc(calls, func(c *fakeCall) bool { return c.frameCount < frames }) {
 		require.True(t, time.Now().Before(deadline), "timed out waiting for frames")
 		for _, call := range calls {
 			call.read(1 + rand.IntN(grpcsend.MaxInFlight))

@@ -14,7 +14,7 @@ const maxClockExtrapolation = 10 * time.Minute
 // checkSchedule spreads the checks of all resident streams evenly over an interval.
 type checkSchedule struct {
 	interval  time.Duration
-	chunk     int
+	chunkSize int
 	remaining []*stream
 	delay     time.Duration
 }
@@ -23,10 +23,10 @@ type checkSchedule struct {
 func (r *checkSchedule) next(residents func() []*stream) ([]*stream, time.Duration) {
 	if len(r.remaining) == 0 {
 		r.remaining = residents()
-		chunks := max(1, (len(r.remaining)+r.chunk-1)/r.chunk)
+		chunks := max(1, (len(r.remaining)+r.chunkSize-1)/r.chunkSize)
 		r.delay = r.interval / time.Duration(chunks)
 	}
-	n := min(r.chunk, len(r.remaining))
+	n := min(r.chunkSize, len(r.remaining))
 	due := r.remaining[:n]
 	r.remaining = r.remaining[n:]
 	if len(r.remaining) == 0 {
@@ -35,8 +35,8 @@ func (r *checkSchedule) next(residents func() []*stream) ([]*stream, time.Durati
 	return due, r.delay
 }
 
-// check passes streams to the checker, or refreshes them if the checker is backed up.
-func (h *Hub) check(streams []*stream) {
+// queueCheck passes streams to the checker, or refreshes them if the checker is busy.
+func (h *Hub) queueCheck(streams []*stream) {
 	select {
 	case h.checks <- streams:
 	default:
@@ -105,7 +105,7 @@ func (s *stream) cachedState(sessionID uint64) (known backlog.StreamState, ok bo
 		s.state.RetentionAge > 0 && time.Since(s.stateReadAt) > maxClockExtrapolation {
 		return known, false
 	}
-	for _, f := range s.former {
+	for _, f := range s.formerTails {
 		if f.isFinishing() {
 			return known, false
 		}

@@ -23,28 +23,28 @@ func (fx *fixture) mutateStore(change func(s *fakeStream, n *fakeEpoch)) {
 
 func TestCheck_FindsUnannouncedChanges(t *testing.T) {
 	for name, change := range map[string]func(fx *fixture){
-		"a frame":                 func(fx *fixture) { fx.publishMany(orders, 5, 1) },
-		"a first ephemeral frame": func(fx *fixture) { fx.bus.publishEphemeral(orders, "e") },
-		"a close":                 func(fx *fixture) { fx.bus.close(orders) },
-		"a close and a reopening": func(fx *fixture) {
+		"durable frame":         func(fx *fixture) { fx.publishMany(orders, 5, 1) },
+		"first ephemeral frame": func(fx *fixture) { fx.bus.publishEphemeral(orders, "e") },
+		"stream closed":         func(fx *fixture) { fx.bus.close(orders) },
+		"stream reopened": func(fx *fixture) {
 			fx.bus.close(orders)
 			fx.publishMany(orders, 5, 5)
 		},
-		"a removal":                      func(fx *fixture) { fx.store.remove(orders) },
-		"a different origin at the head": func(fx *fixture) { fx.mutateStore(func(_ *fakeStream, n *fakeEpoch) { n.headOrigin ^= 1 }) },
-		"lost frames": func(fx *fixture) {
+		"stream removed":      func(fx *fixture) { fx.store.remove(orders) },
+		"head origin changed": func(fx *fixture) { fx.mutateStore(func(_ *fakeStream, n *fakeEpoch) { n.headOrigin ^= 1 }) },
+		"commits lost": func(fx *fixture) {
 			fx.mutateStore(func(_ *fakeStream, n *fakeEpoch) { n.head, n.rows = n.head-1, n.rows[:len(n.rows)-1] })
 		},
-		"an external delete": func(fx *fixture) { fx.store.trim(orders, 2) },
-		"a smaller backlog": func(fx *fixture) {
+		"rows deleted externally": func(fx *fixture) { fx.store.trim(orders, 2) },
+		"backlog limit lowered": func(fx *fixture) {
 			fx.store.mu.Lock()
 			defer fx.store.mu.Unlock()
-			fx.store.backlog = 3
+			fx.store.backlogLimit = 3
 		},
-		"an age limit": func(fx *fixture) {
+		"age limit set": func(fx *fixture) {
 			fx.store.mu.Lock()
 			defer fx.store.mu.Unlock()
-			fx.store.age = time.Hour
+			fx.store.retentionAge = time.Hour
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -55,13 +55,13 @@ func TestCheck_FindsUnannouncedChanges(t *testing.T) {
 				before := fx.store.loadCount()
 				time.Sleep(31 * time.Second)
 				require.NotEqual(t, before, fx.store.loadCount(), "the change must trigger a refresh")
-				known := fx.store.loadCount()
+				loadsAfterRefresh := fx.store.loadCount()
 				time.Sleep(2 * time.Minute)
-				require.LessOrEqual(t, fx.store.loadCount()-known, 1) // a stream with ephemeral frames may need a second read
+				require.LessOrEqual(t, fx.store.loadCount()-loadsAfterRefresh, 1) // a stream with ephemeral frames may need a second read
 				late, _, err := subscribe(t.Context(), fx.hub, orders, Live())
 				require.NoError(t, err)
 				defer late.Close()
-				if name != "a close" && name != "a removal" {
+				if name != "stream closed" && name != "stream removed" {
 					require.Equal(t, fx.store.head(orders), late.Position())
 				}
 			})
@@ -71,27 +71,27 @@ func TestCheck_FindsUnannouncedChanges(t *testing.T) {
 
 func TestCheck_SkipsUpToDateStreams(t *testing.T) {
 	for name, change := range map[string]func(fx *fixture){
-		"nothing": func(*fixture) {},
-		"a first frame": func(fx *fixture) {
+		"no change": func(*fixture) {},
+		"first durable frame": func(fx *fixture) {
 			fx.store.remove(orders)
 			time.Sleep(time.Minute)
 			fx.publishMany(orders, 0, 1)
 		},
-		"frames":                      func(fx *fixture) { fx.publishMany(orders, 2, 20) },
-		"a trim to the backlog limit": func(fx *fixture) { fx.publishMany(orders, 2, 20); fx.store.trim(orders, 10) },
-		"an ephemeral frame":          func(fx *fixture) { fx.bus.publishEphemeral(orders, "e") },
-		"a close": func(fx *fixture) {
+		"durable frames":               func(fx *fixture) { fx.publishMany(orders, 2, 20) },
+		"trimmed to the backlog limit": func(fx *fixture) { fx.publishMany(orders, 2, 20); fx.store.trim(orders, 10) },
+		"ephemeral frame":              func(fx *fixture) { fx.bus.publishEphemeral(orders, "e") },
+		"stream closed": func(fx *fixture) {
 			fx.publishMany(orders, 2, 3)
 			fx.bus.close(orders)
 		},
-		"a reopening": func(fx *fixture) {
+		"stream reopened": func(fx *fixture) {
 			fx.bus.close(orders)
 			fx.publishMany(orders, 2, 3)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-				fx.store.backlog = 10
+				fx.store.backlogLimit = 10
 				fx.publishMany(orders, 0, 2)
 				fx.subscribe(orders, Live()).expectCaughtUp()
 				change(fx)
@@ -108,7 +108,7 @@ func TestCheck_SkipsUpToDateStreams(t *testing.T) {
 // Age limits use the store's clock, which drifts from the hub's and must be reread.
 func TestCheck_RereadsStoreClock(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.store.age = time.Hour
+		fx.store.retentionAge = time.Hour
 		fx.publishMany(orders, 0, 1)
 		fx.subscribe(orders, Oldest()).expectCaughtUp()
 		before := fx.store.loadCount()
@@ -125,26 +125,26 @@ func TestCheck_RereadsStoreClock(t *testing.T) {
 }
 
 func TestCheck_FallsBackToRefresh(t *testing.T) {
-	t.Run("fails", func(t *testing.T) {
+	t.Run("check fails", func(t *testing.T) {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			s := fx.subscribe(orders, Oldest())
 			s.expectCaughtUp()
 			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, 3) })
-			fx.store.setFail(backlog.ErrUnavailable)
+			fx.store.setReadError(backlog.ErrUnavailable)
 			time.Sleep(40 * time.Second)
-			fx.store.setFail(nil)
+			fx.store.setReadError(nil)
 			startedAt := time.Now()
-			expectPayloads(t, s.readFrames(3), numbers(0, 3))
+			expectPayloads(t, s.readFrames(3), durablePayloads(0, 3))
 			require.LessOrEqual(t, time.Since(startedAt), 10*time.Second)
 		})
 	})
-	t.Run("hangs", func(t *testing.T) {
+	t.Run("check hangs", func(t *testing.T) {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			s := fx.subscribe(orders, Oldest())
 			s.expectCaughtUp()
 			unblock := make(chan struct{})
 			defer close(unblock)
-			fx.store.setBefore(func(op string) {
+			fx.store.setBeforeRead(func(op string) {
 				if op == "check" {
 					<-unblock
 				}
@@ -152,7 +152,7 @@ func TestCheck_FallsBackToRefresh(t *testing.T) {
 			time.Sleep(31 * time.Second)
 			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, 3) })
 			startedAt := time.Now()
-			expectPayloads(t, s.readFrames(3), numbers(0, 3))
+			expectPayloads(t, s.readFrames(3), durablePayloads(0, 3))
 			require.LessOrEqual(t, time.Since(startedAt), 2*30*time.Second)
 		})
 	})
@@ -165,7 +165,7 @@ func TestCheck_LogsTimeout(t *testing.T) {
 	withHub(t, cfg, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 1)
 		fx.subscribe(orders, Live()).expectCaughtUp()
-		fx.store.setBefore(func(op string) {
+		fx.store.setBeforeRead(func(op string) {
 			if op == "check" {
 				time.Sleep(2 * time.Second)
 			}
@@ -225,7 +225,7 @@ func TestPollOnly_DeliversWithinInterval(t *testing.T) {
 				s.expectGap(GapEphemeralMaybeMissed)
 			}
 			s.expectCaughtUp()
-			expectPayloads(t, s.durable, numbers(0, 3))
+			expectPayloads(t, s.durable, durablePayloads(0, 3))
 			for i := range 20 {
 				startedAt := time.Now()
 				fx.publishMany(orders, 3+i, 1)
@@ -292,7 +292,7 @@ func TestPollOnly_FirstEphemeralFrameYieldsGap(t *testing.T) {
 			fx.publishEphemerals(orders, 0, 1)
 			fx.publishMany(orders, 1, 1)
 			s.expectGap(GapEphemeralMaybeMissed)
-			expectPayloads(t, s.readFrames(1), numbers(1, 1))
+			expectPayloads(t, s.readFrames(1), durablePayloads(1, 1))
 			fx.publishEphemerals(orders, 1, 1)
 			time.Sleep(5 * time.Second)
 			s.expectIdle()

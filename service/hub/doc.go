@@ -23,7 +23,8 @@
 //	at the head        return CaughtUp once, then wait or report the tail's end
 //
 // Replay and live delivery run the same code, so there is no handover in which a frame
-// could be lost or repeated.
+// could be lost or repeated. Placing a subscription means resolving its [Start] and
+// putting its cursor there.
 //
 // # Invariants
 //

@@ -20,21 +20,21 @@ type ephemeralQueue struct {
 	frames int
 	// lastID is the ID of the newest item ever added.
 	lastID uint64
-	// These fields decide whether a subscription missed an evicted item: the ID of the
-	// last evicted frame, the highest sequence that an evicted frame followed, and the
-	// ID of the last evicted outage.
-	evictedID, evictedFollows, evictedOutageID uint64
-	// maxFollows is the highest sequence that a queued frame is waiting for. While it
+	// The next three fields decide whether a subscription missed an evicted item.
+	evictedID             uint64 // ID of the last evicted frame
+	evictedPredecessorSeq uint64 // highest predecessorSeq of an evicted frame
+	evictedOutageID       uint64 // ID of the last evicted outage
+	// maxPredecessorSeq is the highest sequence that a queued frame is waiting for. While it
 	// exceeds the tail's head, the stream needs a refresh.
-	maxFollows uint64
+	maxPredecessorSeq uint64
 }
 
 // ephemeralItem is an ephemeral frame or an outage.
 type ephemeralItem struct {
 	// id increases within a tail, possibly by more than one.
 	id uint64
-	// follows is the sequence of the durable frame that precedes the item.
-	follows uint64
+	// predecessorSeq is the sequence of the durable frame that precedes the item.
+	predecessorSeq uint64
 	// entry is nil for an outage.
 	entry *entry
 }
@@ -46,16 +46,16 @@ func (e *ephemeralQueue) add(frame *entry) {
 
 // addOutage queues an outage. It replaces a directly preceding outage, so a lagging
 // subscription gets one Gap for both and the queue stays bounded.
-func (e *ephemeralQueue) addOutage(follows uint64) {
+func (e *ephemeralQueue) addOutage(predecessorSeq uint64) {
 	if n := len(e.list); n > 0 && e.list[n-1].entry == nil {
 		e.list = e.list[:n-1]
 	}
-	e.append(follows, nil)
+	e.append(predecessorSeq, nil)
 }
 
-func (e *ephemeralQueue) append(follows uint64, frame *entry) {
+func (e *ephemeralQueue) append(predecessorSeq uint64, frame *entry) {
 	e.lastID++
-	e.list = append(e.list, ephemeralItem{id: e.lastID, follows: follows, entry: frame})
+	e.list = append(e.list, ephemeralItem{id: e.lastID, predecessorSeq: predecessorSeq, entry: frame})
 }
 
 // after returns the items with an ID greater than id.
@@ -63,20 +63,20 @@ func (e *ephemeralQueue) after(id uint64) []ephemeralItem {
 	return e.list[sort.Search(len(e.list), func(i int) bool { return e.list[i].id > id }):]
 }
 
-// clampFollows lowers follows to sequence for items with IDs up to upTo, and reports
-// whether any changed. It releases frames whose predecessor a read did not find in the
-// store.
-func (e *ephemeralQueue) clampFollows(upTo, sequence uint64) (lowered bool) {
-	if e.maxFollows <= sequence {
+// clampPredecessors caps predecessorSeq at the given sequence for items with IDs up to
+// maxID, and reports whether any item changed. This unblocks ephemeral frames whose
+// predecessor turned out not to be in the store.
+func (e *ephemeralQueue) clampPredecessors(maxID, sequence uint64) (lowered bool) {
+	if e.maxPredecessorSeq <= sequence {
 		return false
 	}
-	e.maxFollows = 0
+	e.maxPredecessorSeq = 0
 	for i := range e.list {
 		f := &e.list[i]
-		if f.id <= upTo && f.follows > sequence {
-			f.follows, lowered = sequence, true
+		if f.id <= maxID && f.predecessorSeq > sequence {
+			f.predecessorSeq, lowered = sequence, true
 		}
-		e.maxFollows = max(e.maxFollows, f.follows)
+		e.maxPredecessorSeq = max(e.maxPredecessorSeq, f.predecessorSeq)
 	}
 	return lowered
 }
@@ -92,7 +92,7 @@ func (e *ephemeralQueue) drop(n int) (bytes int) {
 			continue
 		}
 		bytes += f.entry.bytes() + entryOverhead
-		e.evictedID, e.evictedFollows = f.id, max(e.evictedFollows, f.follows)
+		e.evictedID, e.evictedPredecessorSeq = f.id, max(e.evictedPredecessorSeq, f.predecessorSeq)
 		e.frames--
 	}
 	clear(e.list[:n]) // the backing array would keep the frames alive
@@ -111,16 +111,16 @@ func (e *ephemeralQueue) drop(n int) (bytes int) {
 // has received the deliverable items, and they are freed first.
 func (t *tail) addEphemeral(frame *entry, allDelivered bool) {
 	if allDelivered {
-		t.dropEphemerals(t.dueEphemerals())
+		t.dropEphemerals(t.countDueEphemerals())
 	}
 	t.ephemerals.add(frame)
 	t.bytes += frame.bytes() + entryOverhead
 }
 
-// dueEphemerals returns the number of items deliverable to a subscription at the head.
-func (t *tail) dueEphemerals() int {
+// countDueEphemerals returns the number of items deliverable to a subscription at the head.
+func (t *tail) countDueEphemerals() int {
 	list := t.ephemerals.list
-	n := slices.IndexFunc(list, func(f ephemeralItem) bool { return f.follows > t.head.Sequence })
+	n := slices.IndexFunc(list, func(f ephemeralItem) bool { return f.predecessorSeq > t.head.Sequence })
 	if n < 0 {
 		return len(list)
 	}
@@ -154,7 +154,7 @@ func (s *stream) announceEphemeralLocked(t *tail, a *backlog.Announcement, frame
 	if frame == nil {
 		frame = s.hub.newEntry(a.Frame)
 	}
-	t.addEphemeral(frame, len(t.parked.list) == t.readers && len(s.former) == 0)
+	t.addEphemeral(frame, len(t.parked.list) == t.readers && len(s.formerTails) == 0)
 	s.enforceLimitsLocked(t, hooks)
 	s.hub.counters.ephemeral.Add(1)
 	t.parked.wake(hooks)
@@ -164,14 +164,14 @@ func (s *stream) announceEphemeralLocked(t *tail, a *backlog.Announcement, frame
 // does not have yet.
 func (s *stream) requireSequenceLocked(t *tail, sequence uint64) {
 	if sequence > t.head.Sequence {
-		t.ephemerals.maxFollows = max(t.ephemerals.maxFollows, sequence)
+		t.ephemerals.maxPredecessorSeq = max(t.ephemerals.maxPredecessorSeq, sequence)
 		s.queueRefreshLocked()
 	}
 }
 
 // hasReadersLocked reports whether an existing subscription may read t, either now or
 // after finishing a former tail.
-func (s *stream) hasReadersLocked(t *tail) bool { return t.readers > 0 || len(s.former) > 0 }
+func (s *stream) hasReadersLocked(t *tail) bool { return t.readers > 0 || len(s.formerTails) > 0 }
 
 // markEphemeralLocked records that the stream carries ephemeral frames. In poll mode its
 // subscriptions then get a single Gap.
@@ -208,7 +208,7 @@ func (s *stream) syncOutagesLocked(count uint64, hooks *wakeHooks) bool {
 // ephemeral frames.
 func (s *stream) reportOutageToAllLocked(hooks *wakeHooks) {
 	s.reportOutageLocked(s.current, hooks)
-	for _, t := range s.former {
+	for _, t := range s.formerTails {
 		if t.isFinishing() {
 			s.reportOutageLocked(t, hooks)
 		}

@@ -41,7 +41,7 @@ func TestEphemeral_OnlyForCurrentSubscribers(t *testing.T) {
 		s.expectCaughtUp()
 		s.expectIdle()
 		fx.publishEphemerals(orders, 1, 2)
-		expectPayloads(t, s.readEphemerals(2), ephemeralNumbers(1, 2))
+		expectPayloads(t, s.readEphemerals(2), ephemeralPayloads(1, 2))
 		require.Equal(t, fx.store.head(orders), s.sub.Position())
 		live := fx.subscribe(orders, Live())
 		live.expectCaughtUp()
@@ -94,11 +94,11 @@ func TestEphemeral_WaitsForReplay(t *testing.T) {
 		for _, maxBytes := range []int{1, 300, messageBytes} {
 			t.Run(fmt.Sprintf("%s/maxBytes=%d", name, maxBytes), func(t *testing.T) {
 				withHub(t, cfg, func(t *testing.T, fx *fixture) {
-					fx.store.backlog = 10000
+					fx.store.backlogLimit = 10000
 					fx.publishMany(orders, 0, 1000)
 					fx.store.trim(orders, 900)
 					s := fx.subscribe(orders, Oldest())
-					want := append(numbers(100, 900), fx.publishMixed(orders, 1000, 300)...)
+					want := append(durablePayloads(100, 900), fx.publishMixed(orders, 1000, 300)...)
 					for len(s.all) < len(want) {
 						d, err := s.sub.Next(t.Context(), maxBytes)
 						require.NoError(t, err)
@@ -120,8 +120,8 @@ func TestEphemeral_FollowsCaughtUp(t *testing.T) {
 		s := fx.subscribe(orders, Oldest())
 		fx.publishEphemerals(orders, 0, 1)
 		s.expectCaughtUp()
-		expectPayloads(t, s.all, numbers(0, 10))
-		expectPayloads(t, s.readEphemerals(1), ephemeralNumbers(0, 1))
+		expectPayloads(t, s.all, durablePayloads(0, 10))
+		expectPayloads(t, s.readEphemerals(1), ephemeralPayloads(0, 1))
 	})
 }
 
@@ -171,14 +171,14 @@ func TestEphemeral_DuringFirstLoad(t *testing.T) {
 	for _, stored := range []int{0, 5} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			fx.publishMany(orders, 0, stored)
-			fx.store.setBefore(func(string) {
-				fx.store.setBefore(nil)
+			fx.store.setBeforeRead(func(string) {
+				fx.store.setBeforeRead(nil)
 				fx.publishEphemerals(orders, 0, 1) // followed by a frame that the load finds
 				fx.publishMany(orders, stored, 1)
 				fx.publishEphemerals(orders, 1, 1)
 			})
-			fx.store.after = func(string) {
-				fx.store.after = nil
+			fx.store.afterRead = func(string) {
+				fx.store.afterRead = nil
 				fx.publishEphemerals(orders, 2, 1)
 				fx.publishMany(orders, stored+1, 1)
 				fx.publishEphemerals(orders, 3, 1)
@@ -204,11 +204,11 @@ func TestEphemeral_LateArrival(t *testing.T) {
 		fx.publishMany(orders, 3, 2)
 		fx.publishEphemerals(orders, 1, 1)
 		fx.bus.resync()
-		expectPayloads(t, s.readFrames(5), numbers(0, 5))
+		expectPayloads(t, s.readFrames(5), durablePayloads(0, 5))
 		later := fx.subscribe(orders, Live())
 		fx.bus.release(false)
-		expectPayloads(t, s.readEphemerals(2), ephemeralNumbers(0, 2))
-		expectPayloads(t, later.readEphemerals(1), ephemeralNumbers(1, 1))
+		expectPayloads(t, s.readEphemerals(2), ephemeralPayloads(0, 2))
+		expectPayloads(t, later.readEphemerals(1), ephemeralPayloads(1, 1))
 		s.expectIdle()
 		later.expectCaughtUpAndIdle()
 	})
@@ -225,7 +225,7 @@ func TestEphemeral_TriggersReadOfPredecessors(t *testing.T) {
 		startedAt := time.Now()
 		fx.publishEphemerals(orders, 0, 1)
 		s.readEphemerals(1)
-		expectPayloads(t, s.all, append(numbers(0, 5), "e0"))
+		expectPayloads(t, s.all, append(durablePayloads(0, 5), "e0"))
 		require.Zero(t, time.Since(startedAt))
 	})
 }
@@ -243,7 +243,7 @@ func TestEphemeral_MissingPredecessor(t *testing.T) {
 		a.Frame.Position.Sequence = 77
 		fx.bus.forge(a)
 		fx.publishEphemerals(orders, 1, 1)
-		expectPayloads(t, s.readEphemerals(2), ephemeralNumbers(0, 2))
+		expectPayloads(t, s.readEphemerals(2), ephemeralPayloads(0, 2))
 		fx.publishMixed(orders, 3, 20)
 		s.readUntil("all frames", func() bool { return len(s.all) == 3+2+20 })
 		require.LessOrEqual(t, fx.store.loadCount()-before, 8)
@@ -261,7 +261,7 @@ func TestEphemeral_EvictionEndsSlowSubscriber(t *testing.T) {
 				fast, slow, durable := fx.subscribe(orders, Oldest()), fx.subscribe(orders, Oldest()), fx.subscribe(streamName(7), Live())
 				slow.readFrames(5)
 				fx.publishMany(streamName(7), 0, 500)
-				want := numbers(0, 5)
+				want := durablePayloads(0, 5)
 				for i := range 50 {
 					want = append(want, fx.publishMixed(orders, 5+10*i, 10)...)
 					fast.readUntil("all frames", func() bool { return len(fast.all) == len(want) })
@@ -273,12 +273,12 @@ func TestEphemeral_EvictionEndsSlowSubscriber(t *testing.T) {
 					_, _, err := slow.sub.TryNext(messageBytes)
 					require.ErrorIs(t, err, ErrSlowSubscriber)
 				}
-				again := fx.subscribe(orders, After(slow.sub.Position()))
-				require.True(t, again.subscribed.Resumed)
-				again.expectCaughtUp()
-				expectPayloads(t, again.durable, durableOnly(want)[5:])
+				newSub := fx.subscribe(orders, After(slow.sub.Position()))
+				require.True(t, newSub.subscribed.Resumed)
+				newSub.expectCaughtUp()
+				expectPayloads(t, newSub.durable, durableOnly(want)[5:])
 				// Without ephemeral frames, a slow subscription falls back to pages.
-				expectPayloads(t, durable.readFrames(500), numbers(0, 500))
+				expectPayloads(t, durable.readFrames(500), durablePayloads(0, 500))
 				require.Equal(t, uint64(1), fx.hub.Stats().Slow)
 			})
 		})
@@ -303,17 +303,17 @@ func TestEphemeral_EvictionSparesLaterSubscribers(t *testing.T) {
 		}
 		fx.publishMany(orders, 5, 1)
 		fx.bus.resync()
-		reading.readUntil("an outage", func() bool { return reading.gaps() == 1 })
+		reading.readUntil("an outage", func() bool { return reading.gapCount() == 1 })
 		d, ok, err := paused.sub.TryNotice()
 		require.NoError(t, err)
 		require.True(t, ok)
 		require.NoError(t, paused.record(d))
-		require.Equal(t, 1, paused.gaps())
+		require.Equal(t, 1, paused.gapCount())
 		expectNoNotice(t, paused.sub)
 		fx.bus.release(false)
 		expectNoNotice(t, paused.sub)
 		for _, s := range []*subscriber{paused, reading} {
-			expectPayloads(t, s.readFrames(1), numbers(5, 1))
+			expectPayloads(t, s.readFrames(1), durablePayloads(5, 1))
 			s.expectIdle()
 		}
 		_, _, err = earlier.sub.TryNext(messageBytes)
@@ -350,12 +350,12 @@ func TestEphemeral_FreedOnceDelivered(t *testing.T) {
 		}
 		require.LessOrEqual(t, fx.hub.Stats().TailBytes-before, int64(2*(entryOverhead+40)))
 		pages := fx.store.pageCount()
-		again := fx.subscribe(orders, Oldest())
-		again.expectCaughtUp()
-		expectPayloads(t, again.durable, numbers(0, 20))
+		newSub := fx.subscribe(orders, Oldest())
+		newSub.expectCaughtUp()
+		expectPayloads(t, newSub.durable, durablePayloads(0, 20))
 		require.Equal(t, pages, fx.store.pageCount(), "durable frames must stay in the tail")
 		// A stream without subscriptions keeps no ephemeral frames.
-		for _, s := range append(all, again) {
+		for _, s := range append(all, newSub) {
 			s.sub.Close()
 		}
 		before = fx.hub.Stats().TailBytes
@@ -385,13 +385,13 @@ func TestEphemeral_CountsTowardMaxTailBytes(t *testing.T) {
 			synctest.Wait()
 			require.LessOrEqual(t, fx.hub.Stats().TailBytes, int64(limit))
 		}
-		ends := 0
+		slowCount := 0
 		for _, s := range stalled {
 			for s.sub.err == nil {
 				d, ok, err := s.sub.TryNext(messageBytes)
 				switch {
 				case errors.Is(err, ErrSlowSubscriber):
-					ends++
+					slowCount++
 				case !ok || err != nil:
 					t.Fatalf("TryNext = %v, %v; want frames or ErrSlowSubscriber", ok, err)
 				default:
@@ -402,12 +402,12 @@ func TestEphemeral_CountsTowardMaxTailBytes(t *testing.T) {
 				}
 			}
 		}
-		require.GreaterOrEqual(t, ends, 15)
+		require.GreaterOrEqual(t, slowCount, 15)
 	})
 }
 
 func TestEphemeral_PrecedesClosed(t *testing.T) {
-	for _, name := range []string{"announced", "unread frames", "read before it is announced", "read by a new subscription"} {
+	for _, name := range []string{"announced", "announced late", "close found by a resync", "close found by a new subscription"} {
 		for _, parked := range []bool{true, false} {
 			t.Run(fmt.Sprintf("%s/parked=%t", name, parked), func(t *testing.T) {
 				withHub(t, Config{}, func(t *testing.T, fx *fixture) {
@@ -421,16 +421,16 @@ func TestEphemeral_PrecedesClosed(t *testing.T) {
 					if name != "announced" {
 						fx.bus.hold()
 					}
-					want := append(numbers(0, 3), "e0")
+					want := append(durablePayloads(0, 3), "e0")
 					want = append(want, fx.publishMixed(orders, 3, 20)...)
 					last := fx.bus.close(orders)
 					switch name {
-					case "read before it is announced":
+					case "close found by a resync":
 						fx.bus.resync()
 						synctest.Wait()
-					case "read by a new subscription":
+					case "close found by a new subscription":
 						// The subscription waits until the loaded frames are announced.
-						time.AfterFunc(announceGrace/2, func() { fx.bus.release(false) })
+						time.AfterFunc(announceGracePeriod/2, func() { fx.bus.release(false) })
 						fx.subscribe(orders, After(backlog.Position{Epoch: last.Epoch, Sequence: 77})).expectGap(GapAhead)
 					}
 					fx.bus.release(false)
@@ -455,7 +455,7 @@ func TestEphemeral_OpensStream(t *testing.T) {
 			follows := fx.bus.publishEphemeral(orders, "e0")
 			require.Zero(t, follows.Sequence)
 			require.NotZero(t, follows.Epoch)
-			expectPayloads(t, s.readEphemerals(1), ephemeralNumbers(0, 1))
+			expectPayloads(t, s.readEphemerals(1), ephemeralPayloads(0, 1))
 			require.True(t, s.sub.Position().IsZero())
 			fx.publishEphemerals(orders, 1, 1)
 			fx.publishMany(orders, 10, 2)
@@ -485,17 +485,17 @@ func TestEphemeral_EpochAnnouncedLate(t *testing.T) {
 						fx.publishMany(orders, 100, 2)
 					}
 					fx.bus.release(false)
-					expectPayloads(t, s.readEphemerals(4), ephemeralNumbers(0, 4))
-					expectPayloads(t, s.durable, numbers(0, durable))
+					expectPayloads(t, s.readEphemerals(4), ephemeralPayloads(0, 4))
+					expectPayloads(t, s.durable, durablePayloads(0, durable))
 					require.Equal(t, last, s.expectClosed())
 					require.Equal(t, last, s.sub.Position())
-					again := fx.subscribe(orders, After(last))
+					newSub := fx.subscribe(orders, After(last))
 					if reopened {
-						again.expectGap(GapEpochChanged)
-						expectPayloads(t, again.readFrames(2), numbers(100, 2))
-						expectPayloads(t, again.ephemeral, nil)
+						newSub.expectGap(GapEpochChanged)
+						expectPayloads(t, newSub.readFrames(2), durablePayloads(100, 2))
+						expectPayloads(t, newSub.ephemeral, nil)
 					} else {
-						again.expectCaughtUpThenClosed(last)
+						newSub.expectCaughtUpThenClosed(last)
 					}
 				})
 			})
@@ -516,8 +516,8 @@ func TestEphemeral_RepeatedReopening(t *testing.T) {
 				fx.publishEphemerals(orders, 3*i, 3)
 			}
 			fx.bus.close(orders)
-			expectPayloads(t, s.readEphemerals(3), ephemeralNumbers(3*i, 3))
-			expectPayloads(t, s.readFrames(1), numbers(i, 1))
+			expectPayloads(t, s.readEphemerals(3), ephemeralPayloads(3*i, 3))
+			expectPayloads(t, s.readFrames(1), durablePayloads(i, 1))
 			s.expectClosed()
 			s.sub.Close()
 			s = fx.subscribe(orders, Oldest())
@@ -542,8 +542,8 @@ func TestEphemeral_PrecedesDivergenceGap(t *testing.T) {
 		s.expectGap(GapAhead)
 		s.expectCaughtUp()
 		fx.publishEphemerals(orders, 3, 1)
-		expectPayloads(t, s.readEphemerals(4), ephemeralNumbers(0, 4))
-		expectPayloads(t, s.durable[5:], numbers(0, 1))
+		expectPayloads(t, s.readEphemerals(4), ephemeralPayloads(0, 4))
+		expectPayloads(t, s.durable[5:], durablePayloads(0, 1))
 		s.expectIdle()
 	})
 }
@@ -563,8 +563,8 @@ func TestEphemeral_PrecedesUnreadablePageGap(t *testing.T) {
 		fx.publishMany(orders, 100, 2)
 		fx.publishEphemerals(orders, 3, 1)
 		fx.subscribe(orders, Live()).expectCaughtUp()
-		expectPayloads(t, s.readEphemerals(3), ephemeralNumbers(0, 3))
-		g, _ := s.untilGap()
+		expectPayloads(t, s.readEphemerals(3), ephemeralPayloads(0, 3))
+		g, _ := s.readUntilGap()
 		require.NotEqual(t, GapEphemeralMaybeMissed, g.Reason)
 		s.readUntil("all frames", func() bool { return len(s.ephemeral) == 4 && len(s.durable) == 3+2 })
 		expectPayloads(t, s.all[6:], []string{"100", "101", "e3"})
@@ -574,7 +574,7 @@ func TestEphemeral_PrecedesUnreadablePageGap(t *testing.T) {
 
 // evictDurable empties the window and keeps the ephemeral frames.
 func (h *Hub) evictDurable(name backlog.StreamName) {
-	s := h.resident(name)
+	s := h.lookupStream(name)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.current.clearWindow()

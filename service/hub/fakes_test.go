@@ -14,10 +14,10 @@ import (
 
 // fakeStore is a simple in-memory Reader that also serves as the tests' reference model.
 type fakeStore struct {
-	mu      sync.Mutex
-	origin  uint64
-	backlog uint64
-	age     time.Duration
+	mu           sync.Mutex
+	origin       uint64
+	backlogLimit uint64
+	retentionAge time.Duration
 	// clockAhead is the offset of the store's clock from the hub's.
 	clockAhead time.Duration
 	streams    map[backlog.StreamName]*fakeStream
@@ -26,10 +26,10 @@ type fakeStore struct {
 
 	loads, pages, loadedFrames int
 	largestLoad                int
-	fail                       error
-	// before and after run around each read, without the lock. op is "load", "check" or
-	// "page".
-	before, after func(op string)
+	readErr                    error
+	// beforeRead and afterRead are hooks that run without the lock. op is "load",
+	// "check" or "page".
+	beforeRead, afterRead func(op string)
 }
 
 type fakeStream struct {
@@ -53,10 +53,10 @@ type fakeEpoch struct {
 
 func newFakeStore() *fakeStore {
 	return &fakeStore{
-		origin:    newID(),
-		backlog:   1000,
-		streams:   make(map[backlog.StreamName]*fakeStream),
-		committed: make(map[backlog.StreamName]map[backlog.Position]string),
+		origin:       newID(),
+		backlogLimit: 1000,
+		streams:      make(map[backlog.StreamName]*fakeStream),
+		committed:    make(map[backlog.StreamName]map[backlog.Position]string),
 	}
 }
 
@@ -130,17 +130,17 @@ func (f *fakeStore) close(name backlog.StreamName) (a backlog.Announcement, ok b
 	}, true
 }
 
-// trim keeps only the newest keep rows of the current epoch.
-func (f *fakeStore) trim(name backlog.StreamName, keep int) {
+// trim deletes the current epoch's oldest rows until at most keepRows remain.
+func (f *fakeStore) trim(name backlog.StreamName, keepRows int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if s := f.streams[name]; s != nil && s.current != nil {
-		s.current.trim(keep)
+		s.current.trim(keepRows)
 	}
 }
 
-func (n *fakeEpoch) trim(keep int) {
-	if drop := len(n.rows) - keep; drop > 0 {
+func (n *fakeEpoch) trim(keepRows int) {
+	if drop := len(n.rows) - keepRows; drop > 0 {
 		last := n.rows[drop-1].Position
 		n.floor, n.floorOrigin = last.Sequence, last.Epoch^n.streamEpoch
 		n.rows = slices.Clone(n.rows[drop:])
@@ -217,15 +217,15 @@ func (f *fakeStore) stateLocked(name backlog.StreamName) backlog.StreamState {
 		return backlog.StreamState{Stream: name}
 	}
 	n := s.current
-	base := max(n.floor, saturatingSub(n.head, f.backlog))
-	if f.age > 0 {
-		for base < n.head && time.Until(n.rows[base-n.floor].Created)+f.age < f.clockAhead {
+	base := max(n.floor, saturatingSub(n.head, f.backlogLimit))
+	if f.retentionAge > 0 {
+		for base < n.head && time.Until(n.rows[base-n.floor].Created)+f.retentionAge < f.clockAhead {
 			base++
 		}
 	}
 	return backlog.StreamState{
 		Stream: name, Exists: true, StreamEpoch: n.streamEpoch, Head: n.headPosition(), Base: n.position(base), Floor: n.floor,
-		Closed: n.closed, EverClosed: s.everClosed, PreviousStreamEpoch: s.previousEpoch(), Backlog: f.backlog, RetentionAge: f.age,
+		Closed: n.closed, EverClosed: s.everClosed, PreviousStreamEpoch: s.previousEpoch(), Backlog: f.backlogLimit, RetentionAge: f.retentionAge,
 		Ephemeral: s.ephemeral,
 	}
 }
@@ -237,15 +237,15 @@ func (s *fakeStream) previousEpoch() uint64 {
 	return 0
 }
 
-func (f *fakeStore) setBefore(do func(op string)) {
+func (f *fakeStore) setBeforeRead(do func(op string)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.before = do
+	f.beforeRead = do
 }
 
-func (f *fakeStore) begin(op string, origin uint64) (end func(), err error) {
+func (f *fakeStore) beginRead(op string, origin uint64) (end func(), err error) {
 	f.mu.Lock()
-	before := f.before
+	before := f.beforeRead
 	f.mu.Unlock()
 	if before != nil {
 		before(op)
@@ -253,12 +253,12 @@ func (f *fakeStore) begin(op string, origin uint64) (end func(), err error) {
 	f.mu.Lock()
 	end = func() {
 		f.mu.Unlock()
-		if f.after != nil {
-			f.after(op)
+		if f.afterRead != nil {
+			f.afterRead(op)
 		}
 	}
-	if f.fail != nil {
-		return end, f.fail
+	if f.readErr != nil {
+		return end, f.readErr
 	}
 	if origin != 0 && origin != f.origin {
 		return end, backlog.ErrOriginMismatch
@@ -267,7 +267,7 @@ func (f *fakeStore) begin(op string, origin uint64) (end func(), err error) {
 }
 
 func (f *fakeStore) Load(ctx context.Context, origin uint64, requests []backlog.LoadRequest) (backlog.LoadResult, error) {
-	end, err := f.begin("load", origin)
+	end, err := f.beginRead("load", origin)
 	defer end()
 	f.loads++
 	f.largestLoad = max(f.largestLoad, len(requests))
@@ -282,7 +282,7 @@ func (f *fakeStore) Load(ctx context.Context, origin uint64, requests []backlog.
 }
 
 func (f *fakeStore) Changed(ctx context.Context, origin uint64, known []backlog.StreamState) ([]int, error) {
-	end, err := f.begin("check", origin)
+	end, err := f.beginRead("check", origin)
 	defer end()
 	f.largestLoad = max(f.largestLoad, len(known))
 	if err != nil {
@@ -313,8 +313,8 @@ func (f *fakeStore) loadLocked(r backlog.LoadRequest) backlog.Loaded {
 	if n == nil {
 		return l
 	}
-	if f.age > 0 {
-		l.NotBefore = time.Now().Add(f.clockAhead - f.age)
+	if f.retentionAge > 0 {
+		l.NotBefore = time.Now().Add(f.clockAhead - f.retentionAge)
 	}
 	from, bytes := len(n.rows), 0
 	for from > 0 && len(n.rows)-from < r.MaxFrames {
@@ -332,7 +332,7 @@ func (f *fakeStore) loadLocked(r backlog.LoadRequest) backlog.Loaded {
 }
 
 func (f *fakeStore) ReadPage(ctx context.Context, origin uint64, r backlog.PageRequest) (backlog.Page, error) {
-	end, err := f.begin("page", origin)
+	end, err := f.beginRead("page", origin)
 	defer end()
 	f.pages++
 	if err != nil {
@@ -372,10 +372,10 @@ func (f *fakeStore) epochLocked(name backlog.StreamName, streamEpoch uint64) *fa
 	return nil
 }
 
-func (f *fakeStore) setFail(err error) {
+func (f *fakeStore) setReadError(err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.fail = err
+	f.readErr = err
 }
 
 func (f *fakeStore) loadCount() int {
@@ -399,11 +399,11 @@ func (f *fakeStore) largestBatch() int {
 func (f *fakeStore) setRetention(backlogFrames uint64, age time.Duration) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.backlog, f.age = backlogFrames, age
+	f.backlogLimit, f.retentionAge = backlogFrames, age
 }
 
-// maxLoss returns how many frames a simulated failover may drop.
-func (f *fakeStore) maxLoss(name backlog.StreamName) int {
+// maxLosableFrames returns how many frames a simulated failover may drop.
+func (f *fakeStore) maxLosableFrames(name backlog.StreamName) int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if s := f.streams[name]; s != nil && !s.current.closed {

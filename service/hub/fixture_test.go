@@ -260,8 +260,8 @@ func (fx *fixture) publishMany(name backlog.StreamName, from, n int) {
 	}
 }
 
-// numbers returns the payloads that publishMany uses.
-func numbers(from, n int) []string {
+// durablePayloads returns the payloads that publishMany uses.
+func durablePayloads(from, n int) []string {
 	list := make([]string, n)
 	for i := range list {
 		list[i] = fmt.Sprint(from + i)
@@ -288,8 +288,8 @@ func (fx *fixture) publishEphemerals(name backlog.StreamName, from, n int) {
 	}
 }
 
-// ephemeralNumbers returns the payloads that publishEphemerals uses.
-func ephemeralNumbers(from, n int) []string {
+// ephemeralPayloads returns the payloads that publishEphemerals uses.
+func ephemeralPayloads(from, n int) []string {
 	list := make([]string, n)
 	for i := range list {
 		list[i] = fmt.Sprint("e", from+i)
@@ -329,8 +329,8 @@ func (fx *fixture) withoutAnnouncements(change func()) {
 	fx.bus.setFilter(nil)
 }
 
-// readSingly reads n frames one at a time and lets the hub go idle after each.
-func (s *subscriber) readSingly(n int) {
+// readOneByOne reads n frames one at a time and lets the hub go idle after each.
+func (s *subscriber) readOneByOne(n int) {
 	s.t.Helper()
 	for range n {
 		before := len(s.durable)
@@ -354,8 +354,8 @@ func (s *subscriber) readEphemerals(n int) []string {
 	return s.ephemeral
 }
 
-// untilGap reads until the latest notice is a Gap.
-func (s *subscriber) untilGap() (g Gap, ok bool) {
+// readUntilGap reads until the latest notice is a Gap.
+func (s *subscriber) readUntilGap() (g Gap, ok bool) {
 	s.t.Helper()
 	s.readUntil("a gap", func() bool {
 		if n := len(s.notices); n > 0 {
@@ -366,14 +366,14 @@ func (s *subscriber) untilGap() (g Gap, ok bool) {
 	return g, ok
 }
 
-// nthGap reads up to the nth Gap.
-func (s *subscriber) nthGap(n int) (g Gap) {
+// readNthGap reads up to the nth Gap.
+func (s *subscriber) readNthGap(n int) (g Gap) {
 	s.t.Helper()
-	s.readUntil(fmt.Sprintf("gap %d", n), func() bool { return s.gaps() == n })
+	s.readUntil(fmt.Sprintf("gap %d", n), func() bool { return s.gapCount() == n })
 	return s.notices[len(s.notices)-1].(Gap)
 }
 
-func (s *subscriber) gaps() (n int) {
+func (s *subscriber) gapCount() (n int) {
 	for _, notice := range s.notices {
 		if _, ok := notice.(Gap); ok {
 			n++

@@ -11,7 +11,7 @@ import (
 // trigger another. Held ephemeral frames cannot be reread, so they use the larger tail
 // limits.
 const (
-	maxHeld      = 128
+	maxHeldCount = 128
 	maxHeldBytes = 256 << 10
 )
 
@@ -19,14 +19,15 @@ const (
 // arrival order, until the next read. It is guarded by stream.mu.
 type heldQueue struct {
 	list []heldAnnouncement
-	// The two kinds have separate limits.
+	// Durable announcements and ephemeral frames have separate limits.
 	durable, ephemeral heldSize
-	// accounted is the part of ephemeral.bytes included in Hub.tailBytes.
-	accounted int
+	// accountedBytes is the part of ephemeral.bytes included in Hub.tailBytes.
+	accountedBytes int
 	// lastID is the ID of the newest announcement ever held.
 	lastID uint64
-	// missed is true if ephemeral frames were evicted and that is not yet reported.
-	missed bool
+	// lossUnreported is true if ephemeral frames were evicted and subscribers have not
+	// yet been sent a Gap.
+	lossUnreported bool
 }
 
 type heldAnnouncement struct {
@@ -45,8 +46,8 @@ func (h heldSize) wouldOverflow(bytes, maxCount, maxBytes int) bool {
 	return h.count >= maxCount || (h.count > 0 && h.bytes+bytes > maxBytes)
 }
 
-// add holds a durable announcement. On overflow it evicts the older ones, which is safe
-// because the read that covers a covers them too.
+// add holds a durable announcement. On overflow it evicts the older ones. That is safe
+// because reading the newest frame from the store also finds the earlier frames.
 func (h *heldQueue) add(a *backlog.Announcement, at arrival) {
 	kept := *a
 	if len(kept.Frame.Payload) > maxHeldBytes/4 {
@@ -55,7 +56,7 @@ func (h *heldQueue) add(a *backlog.Announcement, at arrival) {
 		kept.Kind = backlog.AnnouncePointer
 	}
 	bytes := len(kept.Frame.Payload)
-	if h.durable.wouldOverflow(bytes, maxHeld, maxHeldBytes) {
+	if h.durable.wouldOverflow(bytes, maxHeldCount, maxHeldBytes) {
 		h.evict(&h.durable, func(a *heldAnnouncement) bool { return a.frame == nil })
 	}
 	h.append(&h.durable, bytes, heldAnnouncement{outages: at.outages, Announcement: kept})
@@ -77,7 +78,7 @@ func (h *heldQueue) addEphemeral(a *backlog.Announcement, frame *entry, at arriv
 // evictEphemerals evicts all ephemeral frames and returns their number.
 func (h *heldQueue) evictEphemerals() (missed int) {
 	if missed = h.ephemeral.count; missed > 0 {
-		h.missed = true
+		h.lossUnreported = true
 		h.evict(&h.ephemeral, func(a *heldAnnouncement) bool { return a.frame != nil })
 	}
 	return missed
@@ -104,7 +105,7 @@ func (h *heldQueue) takeAll() []heldAnnouncement {
 }
 
 // isEmpty reports whether there is nothing to reconcile and no loss to report.
-func (h *heldQueue) isEmpty() bool { return len(h.list) == 0 && !h.missed }
+func (h *heldQueue) isEmpty() bool { return len(h.list) == 0 && !h.lossUnreported }
 
 // findEpochStart returns the earliest announcement that starts a wanted stream epoch, or
 // nil. An epoch starts with frame 1 or with an ephemeral frame before it.
@@ -170,8 +171,8 @@ func (h *heldQueue) outagesBeforeEphemerals(count uint64) uint64 {
 // announcements are handled as if they had just arrived. Ephemeral frames go to the tail
 // of their stream epoch, in order with outages.
 func (s *stream) reconcileHeldLocked(snap readSnapshot, l backlog.Loaded, origin uint64, hooks *wakeHooks) {
-	if s.held.missed {
-		s.held.missed, s.hasEphemerals = false, true
+	if s.held.lossUnreported {
+		s.held.lossUnreported, s.hasEphemerals = false, true
 		s.reportOutageToAllLocked(hooks)
 	}
 	list := s.held.takeAll()
@@ -192,8 +193,9 @@ func (s *stream) reconcileHeldLocked(snap readSnapshot, l backlog.Loaded, origin
 	}
 }
 
-// applyHeldLocked applies what a read cannot return: an ephemeral frame, or the close
-// that a former tail is waiting for. It reports whether it applied an ephemeral frame.
+// applyHeldLocked applies the announcements that a store read cannot replace: ephemeral
+// frames, and the close that a former tail is waiting for. It reports whether it applied
+// an ephemeral frame.
 func (s *stream) applyHeldLocked(a *heldAnnouncement, at arrival, hooks *wakeHooks) bool {
 	if t := s.finishingTailLocked(a.StreamEpoch); t != nil {
 		s.announceFormerLocked(t, &a.Announcement, a.frame, at, hooks)

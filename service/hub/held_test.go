@@ -17,8 +17,8 @@ func TestHeld_LargeFrameIsReadFromStore(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		large := strings.Repeat("x", 200<<10)
 		fx.bus.publish(orders, "first")
-		fx.store.after = func(string) {
-			fx.store.after = nil
+		fx.store.afterRead = func(string) {
+			fx.store.afterRead = nil
 			fx.bus.publish(orders, "small")
 			fx.bus.publish(orders, large)
 			fx.bus.publish(orders, "small too")
@@ -31,12 +31,12 @@ func TestHeld_LargeFrameIsReadFromStore(t *testing.T) {
 func TestHeld_DurableOverflowIsReadFromStore(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 3)
-		fx.store.after = func(string) {
-			fx.store.after = nil
-			fx.publishMany(orders, 3, 10*maxHeld+1)
+		fx.store.afterRead = func(string) {
+			fx.store.afterRead = nil
+			fx.publishMany(orders, 3, 10*maxHeldCount+1)
 		}
 		s := fx.subscribe(orders, Oldest())
-		expectPayloads(t, s.readFrames(10*maxHeld+4), numbers(0, 10*maxHeld+4))
+		expectPayloads(t, s.readFrames(10*maxHeldCount+4), durablePayloads(0, 10*maxHeldCount+4))
 		s.expectIdle()
 	})
 }
@@ -46,14 +46,14 @@ func TestHeld_DurableOverflowIsReadFromStore(t *testing.T) {
 func TestHeld_EphemeralBurst(t *testing.T) {
 	for _, n := range []int{900, 4000} {
 		for name, trigger := range map[string]func(fx *fixture, burst func()){
-			"into a waiting stream": func(fx *fixture, burst func()) {
+			"before the stream exists": func(fx *fixture, burst func()) {
 				fx.bus.hold()
 				burst()
 				fx.bus.release(false)
 			},
-			"during its read": func(fx *fixture, burst func()) {
-				fx.store.setBefore(func(string) {
-					fx.store.setBefore(nil)
+			"during the first refresh": func(fx *fixture, burst func()) {
+				fx.store.setBeforeRead(func(string) {
+					fx.store.setBeforeRead(nil)
 					burst()
 				})
 				fx.bus.publishEphemeral(orders, "first")
@@ -68,7 +68,7 @@ func TestHeld_EphemeralBurst(t *testing.T) {
 					synctest.Wait()
 					fx.publishMany(orders, 0, 1)
 					s.readFrames(1)
-					want := append(ephemeralNumbers(0, n), "0")
+					want := append(ephemeralPayloads(0, n), "0")
 					expectPayloads(t, s.all[max(0, len(s.all)-len(want)):], want)
 					require.Len(t, s.notices, 1)
 					s.expectIdle()
@@ -91,8 +91,8 @@ func TestHeld_EphemeralOverflowYieldsGap(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withHub(t, Config{TailFrames: 200, TailBytes: 256 << 10}, func(t *testing.T, fx *fixture) {
 				fx.publishMany(orders, 0, 3)
-				fx.store.after = func(string) {
-					fx.store.after = nil
+				fx.store.afterRead = func(string) {
+					fx.store.afterRead = nil
 					flood(fx)
 					assert.LessOrEqual(t, fx.hub.Stats().TailBytes, int64(256<<10))
 				}
@@ -110,14 +110,14 @@ func TestHeld_EphemeralOverflowYieldsGap(t *testing.T) {
 	}
 	// Durable announcements have a separate limit, and their overflow causes no Gap.
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.store.after = func(string) {
-			fx.store.after = nil
+		fx.store.afterRead = func(string) {
+			fx.store.afterRead = nil
 			fx.publishEphemerals(orders, 0, 1)
-			fx.publishMany(orders, 0, 3*maxHeld)
+			fx.publishMany(orders, 0, 3*maxHeldCount)
 			fx.publishEphemerals(orders, 1, 1)
 		}
 		s := fx.subscribe(orders, Live())
-		expectPayloads(t, s.readEphemerals(2), ephemeralNumbers(0, 2))
+		expectPayloads(t, s.readEphemerals(2), ephemeralPayloads(0, 2))
 		s.expectCaughtUpAndIdle()
 	})
 }
@@ -131,7 +131,7 @@ func TestHeld_CountsTowardMaxTailBytes(t *testing.T) {
 			s.expectCaughtUp()
 			all = append(all, s)
 		}
-		fx.store.setBefore(func(string) { time.Sleep(time.Second) })
+		fx.store.setBeforeRead(func(string) { time.Sleep(time.Second) })
 		payload := strings.Repeat("x", 1000)
 		for i := range streams {
 			for n := range 20 {
@@ -143,13 +143,13 @@ func TestHeld_CountsTowardMaxTailBytes(t *testing.T) {
 		}
 		gaps := 0
 		for i, s := range all {
-			s.readUntil("the frames, or a gap", func() bool { return len(s.ephemeral) == 20 || s.gaps() == 1 })
-			gaps += s.gaps()
+			s.readUntil("the frames, or a gap", func() bool { return len(s.ephemeral) == 20 || s.gapCount() == 1 })
+			gaps += s.gapCount()
 			fx.bus.publishEphemeral(streamName(i), "marker")
 			s.readUntil("the marker", func() bool { return slices.Contains(s.ephemeral, "marker") })
 			if len(s.ephemeral) != 21 {
 				require.Equal(t, []string{"marker"}, s.ephemeral)
-				require.Equal(t, 1, s.gaps())
+				require.Equal(t, 1, s.gapCount())
 			}
 		}
 		require.NotZero(t, gaps)
@@ -159,7 +159,7 @@ func TestHeld_CountsTowardMaxTailBytes(t *testing.T) {
 
 func TestHeld_FreedWithStream(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.store.setBefore(func(string) { time.Sleep(time.Second) })
+		fx.store.setBeforeRead(func(string) { time.Sleep(time.Second) })
 		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 		defer cancel()
 		_, _, err := subscribe(ctx, fx.hub, orders, Live())

@@ -244,7 +244,8 @@ func (h *Hub) awaitSession(ctx context.Context, p *pendingStart) {
 	p.sub.fail(fmt.Errorf("%w: %w", ErrNotListening, err))
 }
 
-// placeOrQueue places p from the tail if possible, and otherwise queues a load.
+// placeOrQueue starts the subscription immediately if the tail contains its start
+// position. Otherwise it queues a load.
 func (s *stream) placeOrQueue(p *pendingStart, session backlog.ListenSession) {
 	var hooks wakeHooks
 	defer hooks.call()
@@ -323,14 +324,14 @@ type idleStream struct {
 	since  time.Time
 }
 
-// resident returns the named stream, or nil if it is not resident.
-func (h *Hub) resident(name backlog.StreamName) *stream {
+// lookupStream returns the named stream, or nil if it is not resident.
+func (h *Hub) lookupStream(name backlog.StreamName) *stream {
 	h.mu.RLock()
 	defer h.mu.RUnlock()
 	return h.streams[name]
 }
 
-func (h *Hub) residents() []*stream {
+func (h *Hub) residentStreams() []*stream {
 	h.mu.RLock()
 	defer h.mu.RUnlock()
 	streams := make([]*stream, 0, len(h.streams))
@@ -354,7 +355,7 @@ func (h *Hub) runSweeper(ctx context.Context) error {
 		case <-h.idleSignal:
 		case <-timer.C:
 		}
-		expired, next := h.expire(time.Now())
+		expired, next := h.removeExpired(time.Now())
 		for _, s := range expired {
 			s.remove()
 		}
@@ -362,9 +363,9 @@ func (h *Hub) runSweeper(ctx context.Context) error {
 	}
 }
 
-// expire removes the streams that have been idle for Config.Linger. It returns them and
-// the delay until the next expiry.
-func (h *Hub) expire(now time.Time) (expired []*stream, next time.Duration) {
+// removeExpired removes the streams that have been idle for Config.Linger. It returns
+// them and the delay until the next expiry.
+func (h *Hub) removeExpired(now time.Time) (expired []*stream, next time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	// The list is in expiry order, because all streams linger equally long.
@@ -397,7 +398,7 @@ func (h *Hub) addTailBytes(delta int) {
 // so that it does not run again for every frame.
 func (h *Hub) shrinkColdest() {
 	goal := h.cfg.MaxTailBytes - h.cfg.MaxTailBytes/8
-	streams := h.residents()
+	streams := h.residentStreams()
 	used := make(map[*stream]time.Time, len(streams))
 	for _, s := range streams {
 		s.mu.Lock()
@@ -422,28 +423,32 @@ type counters struct {
 
 // Stats holds the hub's gauges and its counters since [New].
 type Stats struct {
-	// Streams is the number of resident streams, including idle ones. Subscribers is the
-	// number of open subscriptions.
-	Streams, Subscribers int
+	// Streams is the number of resident streams, including idle ones.
+	Streams int
+	// Subscribers is the number of open subscriptions.
+	Subscribers int
 	// TailBytes and PageBytes are the current total sizes of tails and cached pages.
 	TailBytes, PageBytes int64
 	// Loads, Checks and Pages count calls to the Reader's Load, Changed and ReadPage.
-	// Refreshes counts the loads that were not made for pending subscriptions.
-	Loads, Refreshes, Checks, Pages uint64
+	Loads, Checks, Pages uint64
+	// Refreshes counts the loads that only updated existing tails.
+	Refreshes uint64
 	// Appended and Read count the durable frames appended to existing tails from
 	// announcements and from the store, respectively.
 	Appended, Read uint64
-	// Ephemeral counts ephemeral frames added to tails. Slow counts subscriptions ended
-	// with ErrSlowSubscriber.
-	Ephemeral, Slow uint64
+	// Ephemeral counts ephemeral frames added to tails.
+	Ephemeral uint64
+	// Slow counts subscriptions ended with ErrSlowSubscriber.
+	Slow uint64
 	// Missed counts ephemeral frames evicted while waiting for their stream to be read.
 	// Subscribers get a Gap for them.
 	Missed uint64
 	// Dropped counts announced frames that were not in the store.
 	Dropped uint64
-	// Resyncs counts calls to Resync and OnMissed. Shrunk counts streams whose tails
-	// were emptied to enforce MaxTailBytes.
-	Hints, Shrunk uint64
+	// Resyncs counts calls to Resync and OnMissed.
+	Hints uint64
+	// Shrunk counts streams whose tails were emptied to enforce MaxTailBytes.
+	Shrunk uint64
 }
 
 // Stats returns current statistics. The fields are not read as one atomic snapshot.
@@ -455,7 +460,7 @@ func (h *Hub) Stats() Stats {
 		Streams:     streams,
 		Subscribers: subscribers,
 		TailBytes:   h.tailBytes.Load(),
-		PageBytes:   int64(h.pages.total()),
+		PageBytes:   int64(h.pages.totalBytes()),
 		Loads:       h.counters.loads.Load(),
 		Refreshes:   h.counters.refreshes.Load(),
 		Checks:      h.counters.checks.Load(),

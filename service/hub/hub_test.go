@@ -21,15 +21,15 @@ import (
 func TestHub_SubscribeErrors(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		broken := errors.New("broken")
-		fx.store.setFail(broken)
+		fx.store.setReadError(broken)
 		_, _, err := subscribe(t.Context(), fx.hub, orders, Oldest())
 		require.ErrorIs(t, err, broken)
-		fx.store.setFail(backlog.ErrOriginMismatch)
+		fx.store.setReadError(backlog.ErrOriginMismatch)
 		startedAt := time.Now()
 		_, _, err = subscribe(t.Context(), fx.hub, orders, Oldest())
 		require.ErrorIs(t, err, backlog.ErrOriginMismatch)
 		require.GreaterOrEqual(t, time.Since(startedAt), 5*time.Second)
-		fx.store.setFail(nil)
+		fx.store.setReadError(nil)
 		fx.bus.disconnect()
 		startedAt = time.Now()
 		_, _, err = subscribe(t.Context(), fx.hub, orders, Oldest())
@@ -97,7 +97,7 @@ func TestHub_LoadsAndEncodesOnce(t *testing.T) {
 		}
 		fx.publishMany(orders, 10, frames)
 		for _, s := range all {
-			expectPayloads(t, s.readFrames(10+frames), numbers(0, 10+frames))
+			expectPayloads(t, s.readFrames(10+frames), durablePayloads(0, 10+frames))
 		}
 		require.Equal(t, 1, fx.store.loadCount())
 		for _, n := range encoded {
@@ -116,12 +116,12 @@ func TestHub_Linger(t *testing.T) {
 		s.sub.Close()
 		time.Sleep(9 * time.Second)
 		fx.bus.publish(orders, "5")
-		again := fx.subscribe(orders, Oldest())
-		again.expectCaughtUp()
-		expectPayloads(t, again.durable, numbers(0, 6))
+		newSub := fx.subscribe(orders, Oldest())
+		newSub.expectCaughtUp()
+		expectPayloads(t, newSub.durable, durablePayloads(0, 6))
 		require.Equal(t, loads, fx.store.loadCount(), "the idle tail must be reused")
 		time.Sleep(9 * time.Second)
-		again.sub.Close()
+		newSub.sub.Close()
 		time.Sleep(9 * time.Second)
 		n := fx.hub.Stats()
 		require.Equal(t, 1, n.Streams)
@@ -151,8 +151,8 @@ func TestHub_EnforcesTailBytes(t *testing.T) {
 		n := fx.hub.Stats().TailBytes
 		require.GreaterOrEqual(t, n, int64(300<<10))
 		require.LessOrEqual(t, n, int64(310<<10))
-		again := fx.subscribe(orders, Last(1))
-		again.readFrames(1)
+		newSub := fx.subscribe(orders, Last(1))
+		newSub.readFrames(1)
 		require.Equal(t, pages, fx.store.pageCount(), "an oversized newest frame must stay in the tail")
 	})
 }
@@ -196,7 +196,7 @@ func TestHub_SamplesRepeatedWarnings(t *testing.T) {
 			fx.publishMany(streamName(i), 0, n)
 			all = append(all, fx.subscribe(streamName(i), Oldest()))
 		}
-		failing := func(d time.Duration) int {
+		countWarningsDuring := func(d time.Duration) int {
 			before := strings.Count(log.String(), "\n")
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
 				for _, s := range all[:broken] {
@@ -205,7 +205,7 @@ func TestHub_SamplesRepeatedWarnings(t *testing.T) {
 			}
 			return strings.Count(log.String(), "\n") - before
 		}
-		fx.store.setFail(backlog.ErrUnavailable)
+		fx.store.setReadError(backlog.ErrUnavailable)
 		// Reconnecting clients add failing loads.
 		for i := range 600 {
 			go func() {
@@ -214,20 +214,20 @@ func TestHub_SamplesRepeatedWarnings(t *testing.T) {
 				assert.Error(t, err)
 			}()
 		}
-		n := failing(time.Minute)
+		n := countWarningsDuring(time.Minute)
 		require.GreaterOrEqual(t, n, 3)
 		require.LessOrEqual(t, n, 21)
 		require.Contains(t, log.String(), "suppressed=")
-		fx.store.setFail(nil)
+		fx.store.setReadError(nil)
 		for _, s := range all[:broken] {
-			expectPayloads(t, s.readFrames(50), numbers(0, 50))
+			expectPayloads(t, s.readFrames(50), durablePayloads(0, 50))
 			s.expectCaughtUpAndIdle()
 		}
 		synctest.Wait()
 		// After a quiet interval, the next failure is logged immediately.
 		time.Sleep(logInterval)
 		before := len(log.String())
-		fx.store.setFail(errors.New("another"))
+		fx.store.setReadError(errors.New("second failure"))
 		fx.bus.resync()
 		synctest.Wait()
 		got := log.String()[before:]

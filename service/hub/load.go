@@ -12,11 +12,11 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// loadSlack is the number of extra older frames that a load fetches, so that subscribers
-// resuming slightly earlier can be served from the tail.
-const loadSlack = 64
+// extraLoadFrames is the number of extra older frames that a load fetches, so that
+// subscribers resuming slightly earlier can be served from the tail.
+const extraLoadFrames = 64
 
-// streamLoad is one stream's part of a round.
+// streamLoad is one stream's part of a round, which is a single query for many streams.
 type streamLoad struct {
 	stream   *stream
 	snapshot readSnapshot
@@ -57,7 +57,7 @@ func (h *Hub) loadRound(ctx context.Context, streams []*stream, size *roundSize)
 		return false
 	}
 	if err == nil {
-		err = h.read(ctx, l, loads, size)
+		err = h.loadAndApply(ctx, l, loads, size)
 	}
 	if err == nil {
 		return false
@@ -71,7 +71,7 @@ func (h *Hub) loadRound(ctx context.Context, streams []*stream, size *roundSize)
 	defer hooks.call()
 	for _, p := range loads {
 		p.stream.mu.Lock()
-		failed = p.stream.failLocked(p.batch, err, &hooks) || failed
+		failed = p.stream.failLoadLocked(p.batch, err, &hooks) || failed
 		p.stream.mu.Unlock()
 	}
 	return failed
@@ -113,7 +113,7 @@ func (h *Hub) refreshRound(ctx context.Context, streams []*stream, size *roundSi
 	}
 	if err == nil {
 		h.counters.refreshes.Add(1)
-		err = h.read(ctx, l, loads, size)
+		err = h.loadAndApply(ctx, l, loads, size)
 	}
 	if err != nil {
 		failed := make([]*stream, len(loads))
@@ -125,8 +125,8 @@ func (h *Hub) refreshRound(ctx context.Context, streams []*stream, size *roundSi
 	return err
 }
 
-// read runs a round's query and applies the results.
-func (h *Hub) read(ctx context.Context, l backlog.ListenSession, loads []streamLoad, size *roundSize) error {
+// loadAndApply runs a round's query and applies the results.
+func (h *Hub) loadAndApply(ctx context.Context, l backlog.ListenSession, loads []streamLoad, size *roundSize) error {
 	timeoutCtx, cancel := context.WithTimeout(ctx, h.cfg.ReadTimeout)
 	defer cancel()
 	requests := make([]backlog.LoadRequest, len(loads))
@@ -194,8 +194,9 @@ func (s *stream) beginRefresh(l backlog.ListenSession, maxBytes int) (streamLoad
 	return streamLoad{stream: s, snapshot: s.snapshotLocked(), request: s.loadRequestLocked(nil, maxBytes)}, true
 }
 
-// loadRequestLocked builds a request for the frames after the tail, the older frames
-// that batch needs and that fit, and the positions to verify.
+// loadRequestLocked builds a request for the frames after the tail's head and the
+// positions to verify. It also requests older frames if the subscriptions in batch need
+// them and the tail has capacity.
 func (s *stream) loadRequestLocked(batch []*pendingStart, maxBytes int) backlog.LoadRequest {
 	r := backlog.LoadRequest{Stream: s.name, MaxBytes: min(maxBytes, s.hub.cfg.TailBytes)}
 	if t := s.current; t == nil {
@@ -203,7 +204,7 @@ func (s *stream) loadRequestLocked(batch []*pendingStart, maxBytes int) backlog.
 	} else {
 		r.After, r.MaxFrames = s.loadAfterLocked(batch), s.hub.cfg.TailFrames
 		r.Verify = append(r.Verify, t.head.Sequence)
-		if announced := t.announcedTo(); s.hasEphemerals && announced > t.head.Sequence {
+		if announced := t.maxAnnouncedSequence(); s.hasEphemerals && announced > t.head.Sequence {
 			r.Verify = append(r.Verify, announced)
 		}
 	}
@@ -224,12 +225,12 @@ func initialRange(batch []*pendingStart, tailFrames int) (after uint64, frames i
 		n, from := tailFrames, uint64(0)
 		switch p.start.kind {
 		case startLive:
-			n = loadSlack
+			n = extraLoadFrames
 		case startLast:
-			n = int(min(p.start.number+loadSlack, uint64(tailFrames)))
+			n = int(min(p.start.countOrSequence+extraLoadFrames, uint64(tailFrames)))
 		case startAfter, startAfterSequence:
 			sequence, _ := p.start.sequenceToVerify()
-			from = saturatingSub(sequence, loadSlack)
+			from = saturatingSub(sequence, extraLoadFrames)
 		}
 		after, frames = min(after, from), max(frames, min(n, tailFrames))
 	}
@@ -251,9 +252,9 @@ func (s *stream) loadAfterLocked(batch []*pendingStart) uint64 {
 			continue
 		case startAfter, startAfterSequence:
 			sequence, _ := p.start.sequenceToVerify()
-			want = saturatingSub(sequence, loadSlack)
+			want = saturatingSub(sequence, extraLoadFrames)
 		case startLast:
-			want = max(replayBase, saturatingSub(t.head.Sequence, p.start.number+loadSlack))
+			want = max(replayBase, saturatingSub(t.head.Sequence, p.start.countOrSequence+extraLoadFrames))
 		}
 		if want < t.base.Sequence && t.base.Sequence-want <= capacity {
 			after = min(after, want)
@@ -265,13 +266,13 @@ func (s *stream) loadAfterLocked(batch []*pendingStart) uint64 {
 // finishLoad applies a load and places its subscriptions. It retries the load instead if
 // the listen session ended or the stream epoch changed during the read.
 func (s *stream) finishLoad(p *streamLoad, l backlog.ListenSession, loaded backlog.Loaded, hooks *wakeHooks) {
-	fresh := s.hub.newEntries(p.snapshot.newFrames(loaded))
+	newEntries := s.hub.newEntries(p.snapshot.newFrames(loaded))
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.removed {
 		return
 	}
-	if l.ID == 0 || s.hub.sessionID.Load() > l.ID || !s.applyLoadLocked(p.snapshot, loaded, fresh, l.ID, hooks) {
+	if l.ID == 0 || s.hub.sessionID.Load() > l.ID || !s.applyLoadLocked(p.snapshot, loaded, newEntries, l.ID, hooks) {
 		s.retryLoadLocked(p)
 		return
 	}

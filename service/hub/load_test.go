@@ -38,7 +38,7 @@ func TestLoad_BatchesSimultaneousSubscribers(t *testing.T) {
 					fx.publishMany(streamName(i), 0, 50)
 				}
 				// Simulate query latency.
-				fx.store.setBefore(func(string) { time.Sleep(2 * time.Millisecond) })
+				fx.store.setBeforeRead(func(string) { time.Sleep(2 * time.Millisecond) })
 				var group errgroup.Group
 				for i := range clients {
 					group.Go(func() error {
@@ -73,17 +73,17 @@ func TestLoad_ConcurrentPublish(t *testing.T) {
 				fx.publishMany(orders, 0, stored)
 				head := fx.store.head(orders)
 				publish := func(op string) {
-					fx.store.setBefore(nil)
-					fx.store.after = nil
+					fx.store.setBeforeRead(nil)
+					fx.store.afterRead = nil
 					fx.publishMany(orders, stored, 3)
 				}
 				if phase == "before" {
-					fx.store.setBefore(publish)
+					fx.store.setBeforeRead(publish)
 				} else {
-					fx.store.after = publish
+					fx.store.afterRead = publish
 				}
 				s := fx.subscribe(orders, After(head))
-				expectPayloads(t, s.readFrames(3), numbers(stored, 3))
+				expectPayloads(t, s.readFrames(3), durablePayloads(stored, 3))
 				s.expectCaughtUpAndIdle()
 				require.LessOrEqual(t, fx.store.loadCount(), 2)
 			})
@@ -95,8 +95,8 @@ func TestLoad_ConcurrentPublish(t *testing.T) {
 func TestLoad_DisconnectDuringRead(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 2)
-		fx.store.after = func(string) {
-			fx.store.after = nil
+		fx.store.afterRead = func(string) {
+			fx.store.afterRead = nil
 			fx.bus.disconnect()
 			fx.bus.publish(orders, "2") // not announced
 			time.AfterFunc(time.Second, fx.bus.listen)
@@ -106,7 +106,7 @@ func TestLoad_DisconnectDuringRead(t *testing.T) {
 		require.GreaterOrEqual(t, time.Since(startedAt), time.Second, "Subscribed must wait for a listen session")
 		require.Equal(t, uint64(3), s.subscribed.Head.Sequence)
 		s.expectCaughtUp()
-		expectPayloads(t, s.durable, numbers(0, 3))
+		expectPayloads(t, s.durable, durablePayloads(0, 3))
 	})
 }
 
@@ -127,7 +127,7 @@ func TestLoad_ReconnectBeforeApply(t *testing.T) {
 		}
 		startedAt := time.Now()
 		s := fx.subscribe(orders, Oldest())
-		expectPayloads(t, s.readFrames(2), numbers(0, 2))
+		expectPayloads(t, s.readFrames(2), durablePayloads(0, 2))
 		require.LessOrEqual(t, time.Since(startedAt), time.Second)
 	})
 }
@@ -141,9 +141,9 @@ func TestLoad_ReadsOnlyRequestedStream(t *testing.T) {
 		}
 		fx.bus.publish(orders, "1")
 		s := fx.subscribe(orders, After(first))
-		expectPayloads(t, s.readFrames(1), numbers(1, 1))
+		expectPayloads(t, s.readFrames(1), durablePayloads(1, 1))
 		fx.bus.publish(orders, "2")
-		expectPayloads(t, s.readFrames(2), numbers(1, 2))
+		expectPayloads(t, s.readFrames(2), durablePayloads(1, 2))
 		require.LessOrEqual(t, fx.store.loadedFrames, 2)
 	})
 }
@@ -151,15 +151,15 @@ func TestLoad_ReadsOnlyRequestedStream(t *testing.T) {
 func TestLoad_RetriesOriginMismatch(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 3)
-		fx.store.setFail(backlog.ErrOriginMismatch)
-		time.AfterFunc(time.Second, func() { fx.store.setFail(nil) })
-		expectPayloads(t, fx.subscribe(orders, Oldest()).readFrames(3), numbers(0, 3))
+		fx.store.setReadError(backlog.ErrOriginMismatch)
+		time.AfterFunc(time.Second, func() { fx.store.setReadError(nil) })
+		expectPayloads(t, fx.subscribe(orders, Oldest()).readFrames(3), durablePayloads(0, 3))
 	})
 }
 
 func TestLoad_TimeoutIsUnavailable(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.store.setBefore(func(string) { time.Sleep(20 * time.Second) })
+		fx.store.setBeforeRead(func(string) { time.Sleep(20 * time.Second) })
 		_, _, err := subscribe(t.Context(), fx.hub, orders, Oldest())
 		require.ErrorIs(t, err, backlog.ErrUnavailable)
 		require.NotErrorIs(t, err, context.DeadlineExceeded)
@@ -169,14 +169,14 @@ func TestLoad_TimeoutIsUnavailable(t *testing.T) {
 func TestLoad_SubscriberCancels(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		gate := make(chan struct{})
-		fx.store.setBefore(func(string) { <-gate })
+		fx.store.setBeforeRead(func(string) { <-gate })
 		ctx, cancel := context.WithCancel(t.Context())
 		time.AfterFunc(time.Second, cancel)
 		_, _, err := subscribe(ctx, fx.hub, orders, Oldest())
 		require.ErrorIs(t, err, context.Canceled)
 		close(gate)
 		fx.bus.publish(orders, "0")
-		expectPayloads(t, fx.subscribe(orders, Oldest()).readFrames(1), numbers(0, 1))
+		expectPayloads(t, fx.subscribe(orders, Oldest()).readFrames(1), durablePayloads(0, 1))
 		require.Equal(t, 1, fx.hub.Subscribers(orders))
 	})
 }
@@ -210,11 +210,11 @@ func TestRefresh_RetriesUntilStoreRecovers(t *testing.T) {
 		s.expectCaughtUp()
 		fx.bus.disconnect()
 		fx.publishMany(orders, 0, 2)
-		fx.store.setFail(backlog.ErrUnavailable)
+		fx.store.setReadError(backlog.ErrUnavailable)
 		fx.bus.listen()
-		time.AfterFunc(time.Second, func() { fx.store.setFail(backlog.ErrOriginMismatch) })
-		time.AfterFunc(2*time.Second, func() { fx.store.setFail(nil) })
-		expectPayloads(t, s.readFrames(2), numbers(0, 2))
+		time.AfterFunc(time.Second, func() { fx.store.setReadError(backlog.ErrOriginMismatch) })
+		time.AfterFunc(2*time.Second, func() { fx.store.setReadError(nil) })
+		expectPayloads(t, s.readFrames(2), durablePayloads(0, 2))
 	})
 }
 

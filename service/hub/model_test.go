@@ -28,8 +28,8 @@ type modelRun struct {
 	random  *rand.Rand
 	streams []*modelStream
 	ops     []func()
-	// next numbers the payloads.
-	next atomic.Int64
+	// payloadCounter numbers the payloads in publish order.
+	payloadCounter atomic.Int64
 	// shuffled is true if announcements may be reordered, which a real bus never does.
 	// It disables the ordering checks for ephemeral frames.
 	shuffled bool
@@ -76,7 +76,7 @@ func newModelRun(t *testing.T, seed uint64, faults string) *modelRun {
 		random:   rand.New(rand.NewPCG(seed, 1)),
 		shuffled: strings.Contains(faults, "shuffle"),
 	}
-	m.store.backlog = 1 << 40
+	m.store.backlogLimit = 1 << 40
 	for i := range 4 {
 		m.streams = append(m.streams, &modelStream{name: streamName(i)})
 	}
@@ -107,7 +107,7 @@ func (m *modelRun) addFaults(names string) {
 		"trim":       m.trim,
 		"failover":   m.failover,
 		"resync":     m.bus.resync,
-		"fail":       func() { m.store.setFail(backlog.ErrUnavailable); m.randomDelay(); m.store.setFail(nil) },
+		"fail":       func() { m.store.setReadError(backlog.ErrUnavailable); m.randomDelay(); m.store.setReadError(nil) },
 	}
 	for name := range strings.FieldsSeq(names) {
 		m.ops = append(m.ops, faults[name])
@@ -126,7 +126,7 @@ func (m *modelRun) randomStream(destructive bool) *modelStream {
 
 func (m *modelRun) publishSome() {
 	for range 1 + m.random.IntN(20) {
-		s, payload := m.randomStream(false), fmt.Sprint(m.next.Add(1))
+		s, payload := m.randomStream(false), fmt.Sprint(m.payloadCounter.Add(1))
 		switch m.random.IntN(6) {
 		case 0:
 			m.bus.publishPointer(s.name, payload)
@@ -141,7 +141,7 @@ func (m *modelRun) publishSome() {
 func (m *modelRun) close() {
 	s := m.randomStream(true)
 	s.closes.Add(1)
-	m.closeLogged(s)
+	m.closeAndRecord(s)
 	if m.random.IntN(2) == 0 {
 		m.publishSome()
 	}
@@ -156,7 +156,7 @@ func (m *modelRun) trim() {
 func (m *modelRun) failover() {
 	s := m.randomStream(true)
 	m.bus.disconnect()
-	if n := m.store.maxLoss(s.name); n > 0 {
+	if n := m.store.maxLosableFrames(s.name); n > 0 {
 		for _, other := range m.streams[1:] {
 			other.losses.Add(1)
 		}
@@ -258,7 +258,7 @@ func (c *modelClient) follow(ctx context.Context) error {
 // read attempts a random number of reads and stops at the final frame.
 func (c *modelClient) read(ctx context.Context, sub *Subscription, subscribed Subscribed) (final bool, err error) {
 	s := &subscriber{fixture: c.fixture, name: c.stream.name, sub: sub, subscribed: subscribed, position: subscribed.ResumeAfter, allowOrphans: c.shuffled || c.stream != c.streams[0]}
-	seen, order := c.stream.log.newTracker(), &modelOrder{gapAt: -1}
+	tracker, order := c.stream.log.newTracker(), &modelOrder{gapAt: -1}
 	if subscribed.Resumed && s.position.Sequence != c.position.Sequence {
 		return false, fmt.Errorf("resumed after %s, asked for %s", s.position, c.position)
 	}
@@ -283,7 +283,7 @@ func (c *modelClient) read(ctx context.Context, sub *Subscription, subscribed Su
 		if err := c.checkNotice(d.Notice); err != nil {
 			return false, err
 		}
-		if err := c.checkEphemeral(seen, s, d.Notice); err != nil {
+		if err := c.checkEphemeral(tracker, s, d.Notice); err != nil {
 			return false, err
 		}
 		if err := c.checkOrder(order, d); err != nil {
@@ -295,7 +295,7 @@ func (c *modelClient) read(ctx context.Context, sub *Subscription, subscribed Su
 			if err := c.checkComplete(); err != nil {
 				return false, err
 			}
-			return true, c.drainEphemerals(ctx, seen, s)
+			return true, c.drainEphemerals(ctx, tracker, s)
 		}
 		if c.random.IntN(8) == 0 {
 			c.stall()
@@ -355,7 +355,7 @@ func (m *modelRun) publishEphemeral(s *modelStream, payload string) {
 	})
 }
 
-func (m *modelRun) closeLogged(s *modelStream) {
+func (m *modelRun) closeAndRecord(s *modelStream) {
 	m.bus.commit(func() []backlog.Announcement {
 		s.log.mu.Lock()
 		defer s.log.mu.Unlock()
@@ -374,9 +374,11 @@ func (m *modelRun) closeLogged(s *modelStream) {
 // ephemeralTracker tracks one subscription's progress through an ephemeralLog.
 type ephemeralTracker struct {
 	log *ephemeralLog
-	// next is the index of the next expected frame. Frames before the index start raced
-	// with Subscribe and are optional.
-	next, start int
+	// next is the index of the next expected frame.
+	next int
+	// start is the log's length when the subscription started. Earlier frames may have
+	// raced with Subscribe and are optional.
+	start int
 	// missed is true after a Gap, which permits skipping frames once.
 	missed   bool
 	received map[int]bool
@@ -392,22 +394,22 @@ func (l *ephemeralLog) newTracker() *ephemeralTracker {
 
 // checkEphemeral verifies that ephemeral frames arrive once, in commit order and before
 // Closed, and that none is skipped without a Gap.
-func (c *modelClient) checkEphemeral(seen *ephemeralTracker, s *subscriber, notice Notice) error {
-	seen.log.mu.Lock()
-	defer seen.log.mu.Unlock()
-	for _, payload := range s.ephemeral[seen.checked:] {
+func (c *modelClient) checkEphemeral(tracker *ephemeralTracker, s *subscriber, notice Notice) error {
+	tracker.log.mu.Lock()
+	defer tracker.log.mu.Unlock()
+	for _, payload := range s.ephemeral[tracker.checked:] {
 		c.ephemeral.Add(1)
-		if err := seen.record(payload, c.shuffled); err != nil {
+		if err := tracker.record(payload, c.shuffled); err != nil {
 			return err
 		}
 	}
-	seen.checked = len(s.ephemeral)
+	tracker.checked = len(s.ephemeral)
 	switch n := notice.(type) {
 	case Gap:
-		seen.missed = true
+		tracker.missed = true
 	case Closed:
-		if end := seen.log.ends[n.Last]; end > seen.next && !seen.missed && !c.shuffled {
-			return fmt.Errorf("closed after %d of %d ephemeral frames", seen.next, end)
+		if end := tracker.log.ends[n.Last]; end > tracker.next && !tracker.missed && !c.shuffled {
+			return fmt.Errorf("closed after %d of %d ephemeral frames", tracker.next, end)
 		}
 	}
 	return nil
@@ -415,45 +417,45 @@ func (c *modelClient) checkEphemeral(seen *ephemeralTracker, s *subscriber, noti
 
 // drainEphemerals reads past the final frame until all ephemeral frames or a Gap have
 // arrived.
-func (c *modelClient) drainEphemerals(ctx context.Context, seen *ephemeralTracker, s *subscriber) error {
-	for !c.shuffled && !seen.missed && !seen.complete() {
+func (c *modelClient) drainEphemerals(ctx context.Context, tracker *ephemeralTracker, s *subscriber) error {
+	for !c.shuffled && !tracker.missed && !tracker.complete() {
 		d, err := s.next(ctx)
 		if err != nil {
-			return fmt.Errorf("received %d of %d ephemeral frames after the final frame: %w", seen.next, len(seen.log.payloads), err)
+			return fmt.Errorf("received %d of %d ephemeral frames after the final frame: %w", tracker.next, len(tracker.log.payloads), err)
 		}
-		if err := c.checkEphemeral(seen, s, d.Notice); err != nil {
+		if err := c.checkEphemeral(tracker, s, d.Notice); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (seen *ephemeralTracker) complete() bool {
-	seen.log.mu.Lock()
-	defer seen.log.mu.Unlock()
-	return seen.next == len(seen.log.payloads)
+func (tracker *ephemeralTracker) complete() bool {
+	tracker.log.mu.Lock()
+	defer tracker.log.mu.Unlock()
+	return tracker.next == len(tracker.log.payloads)
 }
 
-func (seen *ephemeralTracker) record(payload string, shuffled bool) error {
-	i, found := slices.BinarySearchFunc(seen.log.payloads, payload, func(a, b string) int { return payloadNumber(a) - payloadNumber(b) })
+func (tracker *ephemeralTracker) record(payload string, shuffled bool) error {
+	i, found := slices.BinarySearchFunc(tracker.log.payloads, payload, func(a, b string) int { return payloadNumber(a) - payloadNumber(b) })
 	switch {
 	case !found:
 		return fmt.Errorf("ephemeral frame %q was never published", payload)
-	case seen.received[i]:
+	case tracker.received[i]:
 		return fmt.Errorf("duplicate ephemeral frame %q", payload)
 	}
-	seen.received[i] = true
+	tracker.received[i] = true
 	switch {
 	case shuffled:
 		return nil
-	case i < seen.next && i >= seen.start:
-		return fmt.Errorf("ephemeral frame %q (index %d) arrived after index %d", payload, i, seen.next-1)
-	case i < seen.next:
+	case i < tracker.next && i >= tracker.start:
+		return fmt.Errorf("ephemeral frame %q (index %d) arrived after index %d", payload, i, tracker.next-1)
+	case i < tracker.next:
 		return nil
-	case i > seen.next && !seen.missed:
-		return fmt.Errorf("ephemeral frame %q (index %d) skipped index %d without a Gap", payload, i, seen.next)
+	case i > tracker.next && !tracker.missed:
+		return fmt.Errorf("ephemeral frame %q (index %d) skipped index %d without a Gap", payload, i, tracker.next)
 	}
-	seen.next, seen.missed = i+1, false
+	tracker.next, tracker.missed = i+1, false
 	return nil
 }
 
@@ -479,7 +481,7 @@ type modelOrder struct {
 // ephemeral frame's predecessor may have been replaced.
 func (c *modelClient) checkOrder(order *modelOrder, d Delivery) error {
 	if _, ok := d.Notice.(Gap); ok {
-		order.gapAt, order.latest = int(c.next.Load()), 0
+		order.gapAt, order.latest = int(c.payloadCounter.Load()), 0
 	}
 	for _, frame := range d.Frames {
 		words := strings.Fields(string(frame))

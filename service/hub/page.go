@@ -27,15 +27,14 @@ type page struct {
 	// readers counts the subscriptions that are using or waiting for the page.
 	readers int
 	waiters waitList
-	// next is the prefetched successor. prefetchRefs counts the pages whose next is this
-	// page.
-	next         *page
+	// next is the prefetched successor.
+	next *page
+	// prefetchRefs counts the pages that have this page as their successor.
 	prefetchRefs int
-	// started is set, and validity recorded, when the read starts. done is set when the
-	// read completes or is abandoned.
-	started, done bool
-	validity      pageValidity
-	// err is nil, backlog.ErrTrimmed, backlog.ErrEpochGone or errBrokenPage.
+	started      bool         // the read has started
+	done         bool         // the read has completed or was abandoned
+	validity     pageValidity // recorded when the read starts
+	// err is nil, backlog.ErrTrimmed, backlog.ErrEpochGone or errPageNotContiguous.
 	err error
 
 	// content is nil before the page has been read and after it was evicted.
@@ -46,8 +45,8 @@ type page struct {
 	bytes   int
 }
 
-// errBrokenPage makes the page's readers resolve their positions again.
-var errBrokenPage = errors.New("page is not contiguous with the requested position")
+// errPageNotContiguous makes the page's readers resolve their positions again.
+var errPageNotContiguous = errors.New("page is not contiguous with the requested position")
 
 // acquirePageLocked returns the page after a position and queues a read if necessary.
 // Release it with releasePageLocked.
@@ -196,11 +195,11 @@ func (h *Hub) newPageRequest(p *page, frames int) backlog.PageRequest {
 // may be empty; for any other, the tail proves that later frames exist.
 func checkPage(p *page, frames []backlog.Frame) error {
 	if len(frames) == 0 && !p.drain {
-		return errBrokenPage
+		return errPageNotContiguous
 	}
 	for i, f := range frames {
 		if f.Position.Sequence != p.after.Sequence+1+uint64(i) {
-			return errBrokenPage
+			return errPageNotContiguous
 		}
 	}
 	return nil
@@ -328,8 +327,8 @@ func (c *pageCache) add(p *page, entries []*entry, prefetched bool) {
 	}
 }
 
-// use marks p as recently used and returns its entries, or nil if it was evicted.
-func (c *pageCache) use(p *page) []*entry {
+// get marks p as recently used and returns its entries, or nil if it was evicted.
+func (c *pageCache) get(p *page) []*entry {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if p.element == nil {
@@ -355,7 +354,7 @@ func (c *pageCache) removeLocked(p *page) {
 	p.content.Store(nil)
 }
 
-func (c *pageCache) total() int {
+func (c *pageCache) totalBytes() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.bytes
@@ -385,24 +384,25 @@ func (s *stream) pageValidityLocked(p *page) pageValidity {
 	}
 }
 
-// prefetchLocked queues the page after p, whose last position is last, so that the store
-// works while p is being sent. It stays at most one page ahead, and does nothing if the
-// cache is full or a subscription is waiting for another page.
-func (h *Hub) prefetchLocked(p *page, last backlog.Position) {
+// prefetchLocked queues a read of the page after p, so that the query overlaps with
+// sending p. lastPos is the position of p's final frame. Prefetching stays at
+// most one page ahead, and is skipped if the cache is full or a subscription is waiting
+// for another page.
+func (h *Hub) prefetchLocked(p *page, lastPos backlog.Position) {
 	t := p.tail
-	if p.next != nil || last.Sequence >= t.base.Sequence {
+	if p.next != nil || lastPos.Sequence >= t.base.Sequence {
 		return
 	}
-	next := t.pages[last.Sequence]
+	next := t.pages[lastPos.Sequence]
 	if next == nil {
 		if !h.pages.hasCapacity(h.cfg.PageBytes) {
 			return
 		}
-		next = &page{stream: p.stream, tail: t, after: last}
+		next = &page{stream: p.stream, tail: t, after: lastPos}
 		if !h.pageQueue.pushPrefetch(next) {
 			return
 		}
-		t.pages[last.Sequence] = next
+		t.pages[lastPos.Sequence] = next
 	}
 	p.next = next
 	next.prefetchRefs++

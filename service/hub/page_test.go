@@ -39,7 +39,7 @@ func TestPage_SharedBetweenSubscriptions(t *testing.T) {
 			concurrent += n
 			maxConcurrent = max(maxConcurrent, concurrent)
 		}
-		fx.store.setBefore(func(op string) {
+		fx.store.setBeforeRead(func(op string) {
 			if op == "page" {
 				count(1)
 				time.Sleep(time.Millisecond)
@@ -73,7 +73,7 @@ func TestPage_FreedOnClose(t *testing.T) {
 		fx.publishMany(orders, 0, 1000)
 		a, b := fx.subscribe(orders, Oldest()), fx.subscribe(orders, Last(500))
 		gate := make(chan struct{})
-		fx.store.setBefore(func(string) { <-gate })
+		fx.store.setBeforeRead(func(string) { <-gate })
 		a.expectIdle()
 		b.expectIdle()
 		synctest.Wait()
@@ -90,9 +90,9 @@ func TestPage_RetriesFailedRead(t *testing.T) {
 	withHub(t, Config{TailFrames: 10}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(orders, Oldest())
 		fx.publishMany(orders, 0, 50)
-		fx.store.setFail(backlog.ErrUnavailable)
-		time.AfterFunc(3*time.Second, func() { fx.store.setFail(nil) })
-		expectPayloads(t, s.readFrames(50), numbers(0, 50))
+		fx.store.setReadError(backlog.ErrUnavailable)
+		time.AfterFunc(3*time.Second, func() { fx.store.setReadError(nil) })
+		expectPayloads(t, s.readFrames(50), durablePayloads(0, 50))
 	})
 }
 
@@ -106,7 +106,7 @@ func TestPage_TrimmedRowsYieldGap(t *testing.T) {
 		require.Equal(t, uint64(81), g.Oldest)
 		require.Equal(t, uint64(80), g.ResumeAfter.Sequence)
 		s.expectCaughtUp()
-		expectPayloads(t, s.durable[len(s.durable)-20:], numbers(80, 20))
+		expectPayloads(t, s.durable[len(s.durable)-20:], durablePayloads(80, 20))
 		fx.publishMany(orders, 100, 1)
 		s.readUntil("the live frame", func() bool { return s.durable[len(s.durable)-1] == "100" })
 	})
@@ -116,14 +116,14 @@ func TestPage_TrimmedRowsYieldGap(t *testing.T) {
 // deleted.
 func TestPage_ReadsBeyondBacklogLimit(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, PageFrames: 8}, func(t *testing.T, fx *fixture) {
-		fx.store.backlog = 5
+		fx.store.backlogLimit = 5
 		s := fx.subscribe(orders, Oldest())
 		s.expectCaughtUp()
 		fx.publishMany(orders, 0, 100)
-		expectPayloads(t, s.readFrames(100), numbers(0, 100))
+		expectPayloads(t, s.readFrames(100), durablePayloads(0, 100))
 		fresh := fx.subscribe(orders, Oldest())
 		fresh.expectCaughtUp()
-		expectPayloads(t, fresh.durable, numbers(95, 5))
+		expectPayloads(t, fresh.durable, durablePayloads(95, 5))
 	})
 }
 
@@ -131,7 +131,7 @@ func TestPage_ConcurrentTrim(t *testing.T) {
 	for _, hasEphemerals := range []bool{false, true} {
 		withHub(t, Config{TailFrames: 20, PageFrames: 7}, func(t *testing.T, fx *fixture) {
 			const n = 2000
-			fx.store.backlog = n
+			fx.store.backlogLimit = n
 			fx.publishMany(orders, 0, n)
 			if hasEphemerals {
 				fx.publishEphemerals(orders, 0, 1)
@@ -142,7 +142,7 @@ func TestPage_ConcurrentTrim(t *testing.T) {
 			}
 			var keep atomic.Int64
 			keep.Store(n)
-			fx.store.setBefore(func(op string) {
+			fx.store.setBeforeRead(func(op string) {
 				if op == "page" {
 					fx.store.trim(orders, int(max(100, keep.Add(-5))))
 				}
@@ -150,20 +150,20 @@ func TestPage_ConcurrentTrim(t *testing.T) {
 			for step := 0; step < 100*n && slices.ContainsFunc(all, func(s *subscriber) bool { return s.position.Sequence < n }); step++ {
 				for i, s := range all {
 					if step%(i+1) != 0 {
-						continue // some are slower
+						continue // subscribers read at different speeds
 					}
 					d, ok, err := s.sub.TryNext(200)
 					require.NoError(t, err)
 					if !ok {
-						time.Sleep(time.Millisecond) // for the pagers
+						time.Sleep(time.Millisecond) // let pending page reads finish
 						continue
 					}
-					// record fails on a hole that no Gap explains.
+					// s.record fails if frames were skipped without a Gap.
 					require.NoError(t, s.record(d))
 				}
 			}
 			gaps := 0
-			fx.store.setBefore(nil)
+			fx.store.setBeforeRead(nil)
 			fx.publishMany(orders, n, 1)
 			for i, s := range all {
 				s.readUntil("the next frame", func() bool { return s.durable[len(s.durable)-1] == fmt.Sprint(n) })
@@ -172,9 +172,9 @@ func TestPage_ConcurrentTrim(t *testing.T) {
 						require.Equal(t, GapTrimmed, g.Reason)
 					}
 				}
-				gaps += s.gaps()
+				gaps += s.gapCount()
 				complete := len(s.durable) == n-50*i+1
-				require.Equal(t, complete, s.gaps() == 0, "subscription %d", i)
+				require.Equal(t, complete, s.gapCount() == 0, "subscription %d", i)
 			}
 			require.NotZero(t, gaps, "the test must trim unread rows")
 		})
@@ -186,7 +186,7 @@ func TestPage_ConcurrentTrim(t *testing.T) {
 func TestPage_DoesNotDelayLiveDelivery(t *testing.T) {
 	withHub(t, Config{TailFrames: 50, PageFrames: 20, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		const fast, alternating, rounds, perRound = 10, 10, 10, 120
-		fx.store.backlog = rounds * perRound
+		fx.store.backlogLimit = rounds * perRound
 		var live, others []*subscriber
 		for range fast {
 			s := fx.subscribe(orders, Live())
@@ -200,7 +200,7 @@ func TestPage_DoesNotDelayLiveDelivery(t *testing.T) {
 		for _, s := range live {
 			s.readFrames(1)
 		}
-		fx.store.setBefore(func(op string) {
+		fx.store.setBeforeRead(func(op string) {
 			if op == "page" {
 				time.Sleep(time.Second)
 			}
@@ -235,7 +235,7 @@ func TestPage_DoesNotDelayLiveDelivery(t *testing.T) {
 			require.NoError(t, reading.Wait())
 		}
 		for _, s := range append(live, others...) {
-			expectPayloads(t, s.readFrames(published), numbers(0, published))
+			expectPayloads(t, s.readFrames(published), durablePayloads(0, published))
 		}
 		require.GreaterOrEqual(t, fx.store.pageCount(), rounds)
 	})
@@ -250,7 +250,7 @@ func TestPageCache_EvictsStalledReaders(t *testing.T) {
 		var all []*subscriber
 		for i := range 20 {
 			s := fx.subscribe(orders, Last(uint64(100+40*i)))
-			s.readSingly(1)
+			s.readOneByOne(1)
 			all = append(all, s)
 		}
 		require.LessOrEqual(t, fx.hub.Stats().PageBytes, int64(64<<10))
@@ -301,23 +301,23 @@ func TestPrefetch_OnePageAhead(t *testing.T) {
 	withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 1000)
 		s := fx.subscribe(orders, Oldest())
-		s.readSingly(50)
+		s.readOneByOne(50)
 		fx.expectPageReads(1)
-		s.readSingly(2)
+		s.readOneByOne(2)
 		fx.expectPageReads(2)
-		s.readSingly(48)
+		s.readOneByOne(48)
 		fx.expectPageReads(2)
 		// After one complete page, prefetching starts at once.
-		s.readSingly(1)
+		s.readOneByOne(1)
 		fx.expectPageReads(3)
 		gate := make(chan struct{})
 		open := sync.OnceFunc(func() { close(gate) })
 		defer open()
-		fx.store.setBefore(func(string) { <-gate })
-		s.readSingly(199) // the rest of this page and the prefetched one
+		fx.store.setBeforeRead(func(string) { <-gate })
+		s.readOneByOne(199) // the rest of this page and the prefetched one
 		s.expectIdle()
 		open()
-		expectPayloads(t, s.readFrames(1000), numbers(0, 1000))
+		expectPayloads(t, s.readFrames(1000), durablePayloads(0, 1000))
 		fx.expectPageReads(10)
 		s.sub.Close()
 		require.Zero(t, fx.hub.Stats().PageBytes)
@@ -333,11 +333,11 @@ func TestPrefetch_SharedBetweenSubscriptions(t *testing.T) {
 		}
 		for n := 75; n < 1000; n += 75 {
 			for i, s := range all {
-				s.readSingly(max(0, n-i-len(s.durable)))
+				s.readOneByOne(max(0, n-i-len(s.durable)))
 			}
 		}
 		for _, s := range all {
-			expectPayloads(t, s.readFrames(1000), numbers(0, 1000))
+			expectPayloads(t, s.readFrames(1000), durablePayloads(0, 1000))
 		}
 		fx.expectPageReads(10)
 		require.Zero(t, fx.hub.Stats().PageBytes)
@@ -357,18 +357,18 @@ func TestPrefetch_EvictedFirst(t *testing.T) {
 			assert.LessOrEqual(t, fx.hub.Stats().PageBytes, int64(limit))
 		}
 		a := fx.subscribe(orders, Oldest())
-		a.readSingly(18) // the last read triggers a prefetch
+		a.readOneByOne(18) // the last read triggers a prefetch
 		check(2)
 		b := fx.subscribe(orders, Last(700))
-		b.readSingly(1)
+		b.readOneByOne(1)
 		check(3)
-		b.readSingly(25) // no capacity to prefetch
+		b.readOneByOne(25) // no capacity to prefetch
 		check(3)
-		a.readSingly(14) // a's current page is still cached
+		a.readOneByOne(14) // a's current page is still cached
 		check(3)
-		a.readSingly(1) // but its prefetched page was evicted
+		a.readOneByOne(1) // but its prefetched page was evicted
 		check(4)
-		b.readSingly(6)
+		b.readOneByOne(6)
 		check(4)
 		a.readFrames(900)
 		b.readFrames(700)
@@ -382,9 +382,9 @@ func TestPrefetch_OversizedPageIsDiscarded(t *testing.T) {
 			fx.bus.publish(orders, payload)
 		}
 		s := fx.subscribe(orders, Oldest())
-		s.readSingly(32)
+		s.readOneByOne(32)
 		fx.expectPageReads(2)
-		s.readSingly(1)
+		s.readOneByOne(1)
 		fx.expectPageReads(4) // a reread and another prefetch
 		s.readFrames(900)
 	})
@@ -425,12 +425,12 @@ func TestPrefetch_InvalidatedByStreamChange(t *testing.T) {
 			withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
 				fx.publishMany(orders, 0, 1000)
 				s := fx.subscribe(orders, Oldest())
-				s.readSingly(60)
+				s.readOneByOne(60)
 				fx.expectPageReads(2)
 				tt.change(fx)
 				synctest.Wait()
-				s.readSingly(40)
-				expectPayloads(t, s.durable, numbers(0, 100))
+				s.readOneByOne(40)
+				expectPayloads(t, s.durable, durablePayloads(0, 100))
 				if tt.name == "trimmed while disconnected" {
 					s.expectIdle()
 					synctest.Wait()
@@ -438,7 +438,7 @@ func TestPrefetch_InvalidatedByStreamChange(t *testing.T) {
 					fx.bus.listen()
 				}
 				s.expectGap(tt.reason)
-				expectPayloads(t, s.durable, numbers(0, 100))
+				expectPayloads(t, s.durable, durablePayloads(0, 100))
 			})
 		})
 	}
@@ -448,12 +448,12 @@ func TestPrefetch_NotRetried(t *testing.T) {
 	withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 1000)
 		s := fx.subscribe(orders, Oldest())
-		s.readSingly(40)
-		fx.store.setFail(errors.New("down"))
-		s.readSingly(60)
+		s.readOneByOne(40)
+		fx.store.setReadError(errors.New("store unavailable"))
+		s.readOneByOne(60)
 		fx.expectPageReads(2)
-		fx.store.setFail(nil)
-		expectPayloads(t, s.readFrames(1000), numbers(0, 1000))
+		fx.store.setReadError(nil)
+		expectPayloads(t, s.readFrames(1000), durablePayloads(0, 1000))
 		fx.expectPageReads(11)
 	})
 }
@@ -462,11 +462,11 @@ func TestPrefetch_FreedOnClose(t *testing.T) {
 	withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 1000)
 		a, b := fx.subscribe(orders, Oldest()), fx.subscribe(orders, Last(500))
-		a.readSingly(60)
+		a.readOneByOne(60)
 		gate := make(chan struct{})
-		b.readSingly(40)
-		fx.store.setBefore(func(string) { <-gate })
-		b.readSingly(20)
+		b.readOneByOne(40)
+		fx.store.setBeforeRead(func(string) { <-gate })
+		b.readOneByOne(20)
 		a.sub.Close()
 		b.sub.Close()
 		close(gate)

@@ -40,14 +40,14 @@ func (h *Hub) OnDisconnect(error) {
 
 // IsResident implements [backlog.Sink]. A stream becomes resident before its first load,
 // so that load sees any commit whose announcement the bus skipped.
-func (h *Hub) IsResident(stream backlog.StreamName) bool { return h.resident(stream) != nil }
+func (h *Hub) IsResident(stream backlog.StreamName) bool { return h.lookupStream(stream) != nil }
 
 // Announce implements [backlog.Sink].
 func (h *Hub) Announce(announcements []backlog.Announcement) {
 	at := arrival{origin: h.origin.Load(), outages: h.outages.Load()}
 	for i := range announcements {
 		a := &announcements[i]
-		if s := h.resident(a.Stream); s != nil {
+		if s := h.lookupStream(a.Stream); s != nil {
 			s.announce(a, at, &h.sinkHooks)
 		}
 	}
@@ -72,7 +72,7 @@ func (h *Hub) OnMissed() {
 // runScheduler handles work that spans streams: refreshes after a reconnect or resync,
 // status wake-ups, expired grace periods and periodic checks.
 func (h *Hub) runScheduler(ctx context.Context) error {
-	schedule := checkSchedule{interval: h.cfg.ResyncInterval, chunk: h.cfg.RoundStreams}
+	schedule := checkSchedule{interval: h.cfg.ResyncInterval, chunkSize: h.cfg.RoundStreams}
 	timer := time.NewTimer(schedule.interval)
 	defer timer.Stop()
 	resync := h.resyncSignal
@@ -92,30 +92,30 @@ func (h *Hub) runScheduler(ctx context.Context) error {
 		case <-h.statusSignal:
 			h.wakeAll()
 		case <-h.disconnectSignal:
-			for _, s := range h.residents() {
+			for _, s := range h.residentStreams() {
 				s.requeueDeferred()
 			}
 		case <-h.watched.ready:
 			watched = append(watched, h.watched.poll(math.MaxInt)...)
 			if graceCheck == nil {
-				graceCheck = time.After(graceTick)
+				graceCheck = time.After(graceCheckInterval)
 			}
 		case <-graceCheck:
 			var overdue []*stream
 			graceCheck = nil
 			if overdue, watched = partitionWatched(watched); len(watched) > 0 {
-				graceCheck = time.After(graceTick)
+				graceCheck = time.After(graceCheckInterval)
 			}
 			h.queueRefreshes(overdue)
 		case <-timer.C:
-			streams, next := schedule.next(h.residents)
-			h.check(streams)
+			streams, next := schedule.next(h.residentStreams)
+			h.queueCheck(streams)
 			timer.Reset(next)
 		}
 	}
 }
 
-func (h *Hub) refreshAll() { h.queueRefreshes(h.residents()) }
+func (h *Hub) refreshAll() { h.queueRefreshes(h.residentStreams()) }
 
 // queueRefreshes queues streams in one step, so that they share rounds.
 func (h *Hub) queueRefreshes(streams []*stream) {
@@ -143,7 +143,7 @@ func (h *Hub) initialStatusVersion() uint32 { return h.statusVersion.Load() &^ 1
 // wakeAll wakes every waiting subscription to deliver a status change.
 func (h *Hub) wakeAll() {
 	var hooks wakeHooks
-	for _, s := range h.residents() {
+	for _, s := range h.residentStreams() {
 		s.wakeAll(&hooks)
 		hooks.call()
 	}
@@ -152,7 +152,7 @@ func (h *Hub) wakeAll() {
 func (s *stream) wakeAll(hooks *wakeHooks) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, t := range append(slices.Clone(s.former), s.current) {
+	for _, t := range append(slices.Clone(s.formerTails), s.current) {
 		if t == nil {
 			continue
 		}
@@ -163,16 +163,16 @@ func (s *stream) wakeAll(hooks *wakeHooks) {
 		}
 	}
 	for _, p := range s.pending {
-		p.wakeRunning(hooks)
+		p.wakeIfRepositioning(hooks)
 	}
 	for _, p := range s.deferred {
-		p.wakeRunning(hooks)
+		p.wakeIfRepositioning(hooks)
 	}
 }
 
-// wakeRunning wakes the subscription if it is being repositioned. A new one must receive
-// Subscribed first.
-func (p *pendingStart) wakeRunning(hooks *wakeHooks) {
+// wakeIfRepositioning wakes the subscription if it is being repositioned. A new one must
+// receive Subscribed first.
+func (p *pendingStart) wakeIfRepositioning(hooks *wakeHooks) {
 	if !p.isNew {
 		hooks.add(p.sub)
 	}

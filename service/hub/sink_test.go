@@ -29,9 +29,9 @@ func TestOnListen_RefreshesAllStreamsInOneLoad(t *testing.T) {
 		fx.store.restart()
 		fx.bus.listen()
 		for i, s := range all {
-			expectPayloads(t, s.readFrames(8), numbers(0, 8))
+			expectPayloads(t, s.readFrames(8), durablePayloads(0, 8))
 			fx.publishMany(streamName(i), 8, 1)
-			expectPayloads(t, s.readFrames(9), numbers(0, 9))
+			expectPayloads(t, s.readFrames(9), durablePayloads(0, 9))
 			s.expectIdle()
 		}
 		require.Equal(t, loads+1, fx.store.loadCount())
@@ -58,7 +58,7 @@ func TestOnListen_NewOriginWaitsForRefresh(t *testing.T) {
 		s.expectGap(GapEpochChanged)
 		s.expectCaughtUp()
 		s.readEphemerals(2)
-		expectPayloads(t, s.all[7:], append(numbers(0, 5), "100", "101", "e0", "102", "e1"))
+		expectPayloads(t, s.all[7:], append(durablePayloads(0, 5), "100", "101", "e0", "102", "e1"))
 		s.expectIdle()
 	})
 }
@@ -70,7 +70,7 @@ func TestOnListen_SameOriginKeepsAppending(t *testing.T) {
 		fx.publishMany(orders, 0, 3)
 		s := fx.subscribe(orders, Oldest())
 		s.expectCaughtUp()
-		fx.store.setBefore(func(string) { time.Sleep(time.Second) })
+		fx.store.setBeforeRead(func(string) { time.Sleep(time.Second) })
 		fx.bus.disconnect()
 		fx.bus.listen()
 		startedAt := time.Now()
@@ -107,7 +107,7 @@ func TestStatus_ReachesEverySubscription(t *testing.T) {
 			all = append(all, s)
 		}
 		paging := fx.subscribe(orders, Oldest())
-		fx.store.setBefore(func(op string) {
+		fx.store.setBeforeRead(func(op string) {
 			if op == "page" {
 				time.Sleep(10 * time.Second)
 			}
@@ -133,8 +133,8 @@ func TestStatus_ReachesEverySubscription(t *testing.T) {
 		fresh := fx.subscribe(orders, Live())
 		fresh.expectCaughtUp()
 		fresh.expectIdle()
-		fx.store.setBefore(nil)
-		expectPayloads(t, paging.readFrames(100), numbers(0, 100))
+		fx.store.setBeforeRead(nil)
+		expectPayloads(t, paging.readFrames(100), durablePayloads(0, 100))
 	})
 }
 
@@ -199,7 +199,7 @@ func TestOutage_ReportedOnce(t *testing.T) {
 								synctest.Wait()
 							}
 							fx.publishEphemerals(orders, 1+i, 1)
-							g := s.nthGap(1 + i)
+							g := s.readNthGap(1 + i)
 							require.Equal(t, GapEphemeralMaybeMissed, g.Reason)
 							require.Equal(t, g.ResumeAfter, g.Requested)
 							require.Equal(t, uint64(1), g.Oldest)
@@ -222,7 +222,7 @@ func TestOutage_ReportedOnce(t *testing.T) {
 						}
 						unread.readUntil("all frames", func() bool { return len(unread.all) == len(s.all) })
 						expectPayloads(t, unread.all, s.all)
-						require.Equal(t, 3, unread.gaps())
+						require.Equal(t, 3, unread.gapCount())
 					})
 				})
 			}
@@ -234,8 +234,8 @@ func TestOutage_DuringFirstLoad(t *testing.T) {
 	for _, stored := range []int{0, 3} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			fx.publishMany(orders, 0, stored)
-			fx.store.after = func(string) {
-				fx.store.after = nil
+			fx.store.afterRead = func(string) {
+				fx.store.afterRead = nil
 				fx.bus.setDropAll(true)
 				fx.publishEphemerals(orders, 0, 1)
 				fx.bus.setDropAll(false)
@@ -261,10 +261,10 @@ func TestOutage_ConsecutiveOutagesMerge(t *testing.T) {
 			fx.bus.disconnect()
 			fx.bus.listen()
 			synctest.Wait()
-			s.nthGap(i + 1)
+			s.readNthGap(i + 1)
 			s.expectIdle()
 		}
-		require.Equal(t, 1, len(fx.hub.resident(orders).current.ephemerals.list))
+		require.Equal(t, 1, len(fx.hub.lookupStream(orders).current.ephemerals.list))
 		unread.expectCaughtUp()
 		unread.expectGap(GapEphemeralMaybeMissed)
 		unread.expectIdle()
@@ -301,8 +301,8 @@ func TestOutage_BetweenHeldFrames(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(orders, Live())
 		s.expectCaughtUp()
-		fx.store.setBefore(func(string) {
-			fx.store.setBefore(nil)
+		fx.store.setBeforeRead(func(string) {
+			fx.store.setBeforeRead(nil)
 			fx.publishEphemerals(orders, 1, 1)
 			fx.bus.setDropAll(true)
 			fx.publishEphemerals(orders, 2, 1)
@@ -312,9 +312,9 @@ func TestOutage_BetweenHeldFrames(t *testing.T) {
 		})
 		fx.publishEphemerals(orders, 0, 1)
 		s.expectGap(GapEphemeralMaybeMissed)
-		expectPayloads(t, s.ephemeral, ephemeralNumbers(0, 2))
+		expectPayloads(t, s.ephemeral, ephemeralPayloads(0, 2))
 		s.readEphemerals(3)
-		expectPayloads(t, s.ephemeral[2:], ephemeralNumbers(3, 1))
+		expectPayloads(t, s.ephemeral[2:], ephemeralPayloads(3, 1))
 		time.Sleep(2 * minResyncDelay)
 		s.expectIdle()
 	})
@@ -325,7 +325,7 @@ func TestOutage_BetweenHeldFrames(t *testing.T) {
 		fx.bus.announceThenMiss(fx.store.publishEphemeral(orders, "e0"))
 		fx.publishEphemerals(orders, 1, 1)
 		s.expectGap(GapEphemeralMaybeMissed)
-		expectPayloads(t, s.ephemeral, ephemeralNumbers(0, 1))
+		expectPayloads(t, s.ephemeral, ephemeralPayloads(0, 1))
 		s.readEphemerals(2)
 		time.Sleep(2 * minResyncDelay)
 		s.expectIdle()
@@ -341,9 +341,9 @@ func TestOutage_SurvivesEviction(t *testing.T) {
 		fx.bus.listen()
 		synctest.Wait()
 		fx.publishMany(orders, 0, 500)
-		fx.hub.resident(orders).shrink()
+		fx.hub.lookupStream(orders).shrink()
 		s.expectGap(GapEphemeralMaybeMissed)
-		expectPayloads(t, s.readFrames(500), numbers(0, 500))
+		expectPayloads(t, s.readFrames(500), durablePayloads(0, 500))
 		s.expectIdle()
 	})
 }
@@ -435,7 +435,7 @@ func TestOutage_CloseWhileDisconnected(t *testing.T) {
 				s.expectGap(GapEphemeralMaybeMissed)
 			}
 			require.Equal(t, last, s.expectClosed())
-			expectPayloads(t, s.durable, numbers(0, 5))
+			expectPayloads(t, s.durable, durablePayloads(0, 5))
 			require.Zero(t, time.Since(startedAt))
 		})
 	}
@@ -468,9 +468,9 @@ func TestOutage_PrecedesClosed(t *testing.T) {
 // before Closed, even if the refresh already sees the close.
 func TestOutage_AnnouncementsBeforeRefresh(t *testing.T) {
 	for _, restarted := range []bool{false, true} {
-		for _, waiting := range []bool{false, true} {
+		for _, streamMissing := range []bool{false, true} {
 			withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-				if !waiting {
+				if !streamMissing {
 					fx.publishMany(orders, 0, 3)
 				}
 				s := fx.subscribe(orders, Oldest())
@@ -488,7 +488,7 @@ func TestOutage_AnnouncementsBeforeRefresh(t *testing.T) {
 				s.expectGap(GapEphemeralMaybeMissed)
 				expectPayloads(t, s.ephemeral, nil)
 				s.expectClosed()
-				expectPayloads(t, s.ephemeral, ephemeralNumbers(0, 1))
+				expectPayloads(t, s.ephemeral, ephemeralPayloads(0, 1))
 				require.Zero(t, time.Since(startedAt))
 			})
 		}

@@ -14,8 +14,9 @@ type Start struct {
 	kind startKind
 	// position is set for startAfter.
 	position backlog.Position
-	// number is a frame count for startLast and a sequence for startAfterSequence.
-	number uint64
+	// countOrSequence is a frame count for startLast and a sequence for
+	// startAfterSequence.
+	countOrSequence uint64
 }
 
 type startKind uint8
@@ -45,12 +46,14 @@ func Last(n uint64) Start {
 	if n == 0 {
 		return Live()
 	}
-	return Start{kind: startLast, number: n}
+	return Start{kind: startLast, countOrSequence: n}
 }
 
 // afterSequence starts after a sequence in the current stream epoch, or with the oldest
 // frame if that row was trimmed.
-func afterSequence(sequence uint64) Start { return Start{kind: startAfterSequence, number: sequence} }
+func afterSequence(sequence uint64) Start {
+	return Start{kind: startAfterSequence, countOrSequence: sequence}
+}
 
 // sequenceToVerify returns the sequence whose position a load must look up, if any.
 func (s Start) sequenceToVerify() (uint64, bool) {
@@ -58,7 +61,7 @@ func (s Start) sequenceToVerify() (uint64, bool) {
 	case startAfter:
 		return s.position.Sequence, true
 	case startAfterSequence:
-		return s.number, true
+		return s.countOrSequence, true
 	default:
 		return 0, false
 	}
@@ -102,9 +105,9 @@ func ResolveStart(start Start, loaded backlog.Loaded) StartResult {
 	case startLive:
 		return StartResult{After: state.Head}
 	case startLast:
-		return resolveLast(start.number, loaded)
+		return resolveLast(start.countOrSequence, loaded)
 	case startAfterSequence:
-		if p := positionIn(loaded, start.number); p.Epoch != 0 && p.Sequence > state.Base.Sequence {
+		if p := positionIn(loaded, start.countOrSequence); p.Epoch != 0 && p.Sequence > state.Base.Sequence {
 			return StartResult{After: p}
 		}
 		return StartResult{After: state.Base}
@@ -174,17 +177,17 @@ func gapReasonFor(p backlog.Position, loaded backlog.Loaded) (GapReason, bool) {
 	}
 }
 
-// gapResult continues at the start of the backlog or, if waits is true, with the next
-// stream epoch.
-func gapResult(reason GapReason, requested backlog.Position, state backlog.StreamState, waits bool) StartResult {
-	v := StartResult{Waits: waits}
-	if !waits {
+// gapResult returns a StartResult with a Gap. Delivery continues at the start of the
+// backlog or, if waitsForEpoch is true, with the next stream epoch.
+func gapResult(reason GapReason, requested backlog.Position, state backlog.StreamState, waitsForEpoch bool) StartResult {
+	v := StartResult{Waits: waitsForEpoch}
+	if !waitsForEpoch {
 		v.After = state.Base
 	}
 	v.Gap = &Gap{
 		Reason:      reason,
 		Requested:   requested,
-		Oldest:      oldestReplayable(state, waits),
+		Oldest:      oldestReplayable(state, waitsForEpoch),
 		Head:        state.Head,
 		ResumeAfter: v.After,
 	}
@@ -193,8 +196,8 @@ func gapResult(reason GapReason, requested backlog.Position, state backlog.Strea
 
 // oldestReplayable returns the oldest sequence that a subscription may replay. One that
 // waits for the next stream epoch replays nothing.
-func oldestReplayable(state backlog.StreamState, waits bool) uint64 {
-	if waits {
+func oldestReplayable(state backlog.StreamState, waitsForEpoch bool) uint64 {
+	if waitsForEpoch {
 		return state.Head.Sequence + 1
 	}
 	return state.Base.Sequence + 1
@@ -281,15 +284,15 @@ func (s *stream) resolveWhileWaitingLocked(start Start) (placement, bool) {
 		return newPlacement(t, backlog.Position{}, start, s.state.Head, s.state.Head.Sequence+1), true
 	case start.position.IsZero() && !s.state.Exists:
 		return newPlacement(t, backlog.Position{}, start, s.state.Head, 1), true
-	case s.closed == nil:
+	case s.closedTail == nil:
 		return placement{}, false
 	}
-	replayBase := s.closed.replayBase(s.state.Backlog, s.notBeforeLocked())
-	after, ok := s.closed.resolve(start, replayBase)
+	replayBase := s.closedTail.replayBase(s.state.Backlog, s.notBeforeLocked())
+	after, ok := s.closedTail.resolve(start, replayBase)
 	if !ok {
 		return placement{}, false
 	}
-	return newPlacement(s.closed, after, start, s.closed.head, replayBase+1), true
+	return newPlacement(s.closedTail, after, start, s.closedTail.head, replayBase+1), true
 }
 
 // resolve returns the position after which delivery begins, if it is in the window. Only
@@ -299,14 +302,14 @@ func (t *tail) resolve(start Start, replayBase uint64) (backlog.Position, bool) 
 	case startLive:
 		return t.head, true
 	case startLast:
-		return t.at(max(replayBase, saturatingSub(t.head.Sequence, start.number)))
+		return t.positionAt(max(replayBase, saturatingSub(t.head.Sequence, start.countOrSequence)))
 	case startAfter:
-		p, ok := t.at(start.position.Sequence)
+		p, ok := t.positionAt(start.position.Sequence)
 		return p, ok && p == start.position && p.Sequence >= replayBase
 	case startAfterSequence:
-		return t.at(max(replayBase, start.number))
+		return t.positionAt(max(replayBase, start.countOrSequence))
 	default:
-		return t.at(replayBase)
+		return t.positionAt(replayBase)
 	}
 }
 
@@ -322,8 +325,8 @@ func newPlacement(t *tail, after backlog.Position, start Start, head backlog.Pos
 // placementForLocked converts the result for an applied load into a placement.
 func (s *stream) placementForLocked(res StartResult, state backlog.StreamState) placement {
 	target := placement{tail: s.current, after: res.After, gap: res.Gap}
-	if state.Closed && !res.Waits && s.closed != nil {
-		target.tail = s.closed
+	if state.Closed && !res.Waits && s.closedTail != nil {
+		target.tail = s.closedTail
 	}
 	target.subscribed = Subscribed{
 		Head:        state.Head,
@@ -403,11 +406,11 @@ func (p *pendingStart) placeLocked(target placement, hooks *wakeHooks) {
 	hooks.add(p.sub)
 }
 
-// failLocked ends the new subscriptions of a failed load, and reports whether any
+// failLoadLocked ends the new subscriptions of a failed load, and reports whether any
 // subscription is left to retry. Running subscriptions always retry. New ones retry
 // ErrOriginMismatch until their deadline, since it clears once the store has
 // reconnected.
-func (s *stream) failLocked(batch []*pendingStart, err error, hooks *wakeHooks) (waiting bool) {
+func (s *stream) failLoadLocked(batch []*pendingStart, err error, hooks *wakeHooks) (waiting bool) {
 	now := time.Now()
 	for _, p := range batch {
 		switch {

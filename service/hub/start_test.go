@@ -50,8 +50,8 @@ func TestResolveStart(t *testing.T) {
 	reopened := func(s *backlog.StreamState) { s.EverClosed = true }
 	missing := func(s *backlog.StreamState) { *s = backlog.StreamState{} }
 	untrimmed := func(s *backlog.StreamState) { s.Base, s.Floor = pos(firstOrigin, 0), 0 }
-	none := func(s *backlog.StreamState) { s.Base = s.Head }
-	other := func(sequence uint64) backlog.Position { return backlog.Position{Epoch: 99, Sequence: sequence} }
+	emptyBacklog := func(s *backlog.StreamState) { s.Base = s.Head }
+	otherEpoch := func(sequence uint64) backlog.Position { return backlog.Position{Epoch: 99, Sequence: sequence} }
 	zero := backlog.Position{}
 
 	tests := []struct {
@@ -66,7 +66,7 @@ func TestResolveStart(t *testing.T) {
 	}{
 		{name: "oldest", start: Oldest(), after: pos(firstOrigin, 5)},
 		{name: "zero start is oldest", start: Start{}, after: pos(firstOrigin, 5)},
-		{name: "oldest, nothing to replay", state: none, start: Oldest(), after: pos(laterOrigin, 20)},
+		{name: "oldest, nothing to replay", state: emptyBacklog, start: Oldest(), after: pos(laterOrigin, 20)},
 		{name: "oldest, missing", state: missing, start: Oldest(), waits: true},
 		{name: "oldest, closed", state: closed, start: Oldest(), waits: true},
 		{name: "live", start: Live(), after: pos(laterOrigin, 20)},
@@ -87,24 +87,24 @@ func TestResolveStart(t *testing.T) {
 		{name: "row gone", start: After(pos(firstOrigin, 1)), gap: GapTrimmed},
 		{name: "zero sequence of an epoch, trimmed", start: After(pos(firstOrigin, 0)), gap: GapTrimmed},
 		{name: "zero sequence of an epoch", state: untrimmed, start: After(pos(firstOrigin, 0)), after: pos(firstOrigin, 0), resume: true},
-		{name: "zero sequence of another epoch", state: untrimmed, start: After(other(0)), gap: GapEpochChanged},
+		{name: "zero sequence of another epoch", state: untrimmed, start: After(otherEpoch(0)), gap: GapEpochChanged},
 		{name: "ahead", start: After(pos(laterOrigin, 21)), gap: GapAhead},
-		{name: "ahead, unknown epoch", start: After(other(21)), gap: GapAhead},
+		{name: "ahead, unknown epoch", start: After(otherEpoch(21)), gap: GapAhead},
 		{name: "largest position", start: After(backlog.Position{Epoch: backlog.MaxPositionValue, Sequence: backlog.MaxPositionValue}), gap: GapAhead},
 		{name: "0-0, trimmed", start: After(zero), gap: GapTrimmed},
 		{name: "0-0, untrimmed", state: untrimmed, start: After(zero), after: pos(firstOrigin, 0), resume: true},
 		{name: "0-0, missing", state: missing, start: After(zero), waits: true, resume: true},
 		{name: "0-0, reopened", state: reopened, start: After(zero), gap: GapEpochChanged},
 		{name: "0-0, closed", state: closed, start: After(zero), gap: GapEpochChanged, waits: true},
-		{name: "missing", state: missing, start: After(other(4)), gap: GapAhead, waits: true},
-		{name: "missing, zero sequence", state: missing, start: After(other(0)), gap: GapEpochChanged, waits: true},
+		{name: "missing", state: missing, start: After(otherEpoch(4)), gap: GapAhead, waits: true},
+		{name: "missing, zero sequence", state: missing, start: After(otherEpoch(0)), gap: GapEpochChanged, waits: true},
 		{name: "closed, inside", state: closed, start: After(pos(laterOrigin, 18)), after: pos(laterOrigin, 18), resume: true},
 		{name: "closed, head", state: closed, start: After(pos(laterOrigin, 20)), after: pos(laterOrigin, 20), resume: true},
 		{name: "closed, below base", state: closed, start: After(pos(firstOrigin, 4)), gap: GapTrimmed},
-		{name: "closed, other stream epoch", state: closed, start: After(other(8)), gap: GapEpochChanged},
-		{name: "reopened, other stream epoch", state: reopened, start: After(other(8)), gap: GapEpochChanged},
-		{name: "reopened, other stream epoch above the head", state: reopened, start: After(other(30)), gap: GapEpochChanged},
-		{name: "reopened, other stream epoch below the floor", state: reopened, start: After(other(1)), gap: GapEpochChanged},
+		{name: "closed, other stream epoch", state: closed, start: After(otherEpoch(8)), gap: GapEpochChanged},
+		{name: "reopened, other stream epoch", state: reopened, start: After(otherEpoch(8)), gap: GapEpochChanged},
+		{name: "reopened, other stream epoch above the head", state: reopened, start: After(otherEpoch(30)), gap: GapEpochChanged},
+		{name: "reopened, other stream epoch below the floor", state: reopened, start: After(otherEpoch(1)), gap: GapEpochChanged},
 		{name: "reopened, same stream epoch above the head", state: reopened, start: After(pos(laterOrigin, 30)), gap: GapAhead},
 		{name: "reopened, same stream epoch below the floor", state: reopened, start: After(pos(firstOrigin, 1)), gap: GapTrimmed},
 	}
@@ -177,7 +177,7 @@ func TestStart_AllKinds(t *testing.T) {
 		} {
 			t.Run(fmt.Sprintf("%s/resident=%t", tt.name, resident), func(t *testing.T) {
 				withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-					fx.store.backlog = 80
+					fx.store.backlogLimit = 80
 					fx.publishMany(orders, 0, 100)
 					if resident {
 						fx.subscribe(orders, Oldest()).expectCaughtUp()
@@ -192,9 +192,9 @@ func TestStart_AllKinds(t *testing.T) {
 					require.Equal(t, uint64(21), got.Oldest)
 					require.Equal(t, uint64(tt.first), got.ResumeAfter.Sequence)
 					s.expectCaughtUp()
-					expectPayloads(t, s.durable, numbers(tt.first, 100-tt.first))
+					expectPayloads(t, s.durable, durablePayloads(tt.first, 100-tt.first))
 					fx.publishMany(orders, 100, 3)
-					expectPayloads(t, s.readFrames(103-tt.first), numbers(tt.first, 103-tt.first))
+					expectPayloads(t, s.readFrames(103-tt.first), durablePayloads(tt.first, 103-tt.first))
 					s.expectIdle()
 				})
 			})
@@ -229,7 +229,7 @@ func TestStart_InvalidPositionYieldsGap(t *testing.T) {
 				want := Gap{Reason: tt.reason, Requested: tt.p, Oldest: 11, Head: head, ResumeAfter: backlog.Position{Epoch: head.Epoch, Sequence: 10}}
 				require.Equal(t, want, g)
 				s.expectCaughtUp()
-				expectPayloads(t, s.durable, numbers(10, 20))
+				expectPayloads(t, s.durable, durablePayloads(10, 20))
 			}
 		})
 	}
@@ -250,7 +250,7 @@ func TestStart_WaitsForMissingStream(t *testing.T) {
 		}
 		fx.publishMany(orders, 0, 5)
 		for _, s := range all {
-			expectPayloads(t, s.readFrames(5), numbers(0, 5))
+			expectPayloads(t, s.readFrames(5), durablePayloads(0, 5))
 		}
 	})
 }
@@ -276,10 +276,10 @@ func TestStart_LastExceedsTail(t *testing.T) {
 		fx.publishMany(orders, 0, 100)
 		s := fx.subscribe(orders, Last(50))
 		s.expectCaughtUp()
-		expectPayloads(t, s.durable, numbers(50, 50))
-		again := fx.subscribe(orders, Last(60))
-		again.expectCaughtUp()
-		expectPayloads(t, again.durable, numbers(40, 60))
+		expectPayloads(t, s.durable, durablePayloads(50, 50))
+		newSub := fx.subscribe(orders, Last(60))
+		newSub.expectCaughtUp()
+		expectPayloads(t, newSub.durable, durablePayloads(40, 60))
 	})
 }
 
@@ -289,7 +289,7 @@ func TestStart_IgnoresTailFromEarlierSession(t *testing.T) {
 		fx.subscribe(orders, Oldest()).expectCaughtUp()
 		fx.bus.disconnect()
 		fx.publishMany(orders, 5, 3)
-		fx.store.setBefore(func(string) { time.Sleep(time.Second) })
+		fx.store.setBeforeRead(func(string) { time.Sleep(time.Second) })
 		fx.bus.listen()
 		s := fx.subscribe(orders, Live())
 		require.Equal(t, uint64(8), s.subscribed.Head.Sequence)
@@ -298,7 +298,7 @@ func TestStart_IgnoresTailFromEarlierSession(t *testing.T) {
 
 func TestRetention_AgeLimitsOnlyNewSubscriptions(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		fx.store.age = time.Minute
+		fx.store.retentionAge = time.Minute
 		fx.publishMany(orders, 0, 10)
 		slow := fx.subscribe(orders, Oldest())
 		time.Sleep(45 * time.Second)
@@ -307,10 +307,10 @@ func TestRetention_AgeLimitsOnlyNewSubscriptions(t *testing.T) {
 		// From the tail, without a query.
 		s := fx.subscribe(orders, Oldest())
 		s.expectCaughtUp()
-		expectPayloads(t, s.durable, numbers(10, 5))
+		expectPayloads(t, s.durable, durablePayloads(10, 5))
 		late := fx.subscribe(orders, After(slow.position))
 		late.expectGap(GapTrimmed)
-		expectPayloads(t, slow.readFrames(15), numbers(0, 15))
+		expectPayloads(t, slow.readFrames(15), durablePayloads(0, 15))
 		time.Sleep(time.Minute)
 		fx.subscribe(orders, Oldest()).expectCaughtUp()
 	})
@@ -320,7 +320,7 @@ func TestRetention_AgeLimitsOnlyNewSubscriptions(t *testing.T) {
 // nothing.
 func TestRetention_IgnoresClockJump(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		fx.store.age, fx.store.clockAhead = time.Minute, -3*time.Hour
+		fx.store.retentionAge, fx.store.clockAhead = time.Minute, -3*time.Hour
 		fx.publishMany(orders, 0, 10)
 		fx.subscribe(orders, Oldest()).expectCaughtUp()
 		time.Sleep(30 * time.Second)
@@ -328,11 +328,11 @@ func TestRetention_IgnoresClockJump(t *testing.T) {
 		fx.publishMany(orders, 10, 5)
 		s := fx.subscribe(orders, Oldest())
 		s.expectCaughtUp()
-		expectPayloads(t, s.durable, numbers(0, 15))
+		expectPayloads(t, s.durable, durablePayloads(0, 15))
 		time.Sleep(31 * time.Second)
 		s = fx.subscribe(orders, Oldest())
 		s.expectCaughtUp()
-		expectPayloads(t, s.durable, numbers(10, 5))
+		expectPayloads(t, s.durable, durablePayloads(10, 5))
 	})
 }
 
@@ -356,7 +356,7 @@ func TestRetention_BacklogLimitChanges(t *testing.T) {
 					published += 2
 					fx.expectReplay(orders, published-min(n, published), published)
 				}
-				expectPayloads(t, running.readFrames(published), numbers(0, published))
+				expectPayloads(t, running.readFrames(published), durablePayloads(0, published))
 				running.expectIdle()
 			})
 		})
@@ -393,29 +393,29 @@ func TestRetention_ChangesOnClosedStream(t *testing.T) {
 		s.readFrames(20)
 		last := fx.bus.close(orders)
 		s.readUntil("Closed", func() bool { return len(s.notices) == 2 })
-		waiting := fx.subscribe(orders, Live())
+		waitingSub := fx.subscribe(orders, Live())
 		for _, n := range []int{5, 20, 0, 12, 3} {
 			fx.setRetention(uint64(n), 0)
 			loads := fx.store.loadCount()
 			for sequence := range last.Sequence {
 				from := int(sequence) + 1
 				p := backlog.Position{Epoch: last.Epoch, Sequence: uint64(from)}
-				again := fx.subscribe(orders, After(p))
+				newSub := fx.subscribe(orders, After(p))
 				base := 20 - n
 				if from < base {
-					again.expectGap(GapTrimmed)
+					newSub.expectGap(GapTrimmed)
 					continue
 				}
-				require.True(t, again.subscribed.Resumed)
-				require.Equal(t, uint64(base)+1, again.subscribed.Oldest)
-				again.readFrames(20 - from)
-				expectPayloads(t, again.durable, numbers(from, 20-from))
-				again.readUntil("Closed", func() bool { return len(again.notices) == 2 })
+				require.True(t, newSub.subscribed.Resumed)
+				require.Equal(t, uint64(base)+1, newSub.subscribed.Oldest)
+				newSub.readFrames(20 - from)
+				expectPayloads(t, newSub.durable, durablePayloads(from, 20-from))
+				newSub.readUntil("Closed", func() bool { return len(newSub.notices) == 2 })
 			}
 			require.Equal(t, max(0, 20-n-1), fx.store.loadCount()-loads, "only a Gap needs a load")
 		}
-		waiting.expectCaughtUp()
-		waiting.expectIdle()
+		waitingSub.expectCaughtUp()
+		waitingSub.expectIdle()
 	})
 }
 
@@ -427,7 +427,7 @@ func TestRetention_ReadsFinishOutOfOrder(t *testing.T) {
 		fx.subscribe(orders, Oldest()).expectCaughtUp()
 		fx.store.trim(orders, 15) // forces a load for the next subscription
 		var fired atomic.Bool
-		fx.store.after = func(string) {
+		fx.store.afterRead = func(string) {
 			if !fired.Swap(true) { // only while the loader's result is in flight
 				fx.setRetention(3, 0)
 			}
@@ -442,7 +442,7 @@ func TestRetention_ChangesDuringFirstLoad(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 20)
 		var fired atomic.Bool
-		fx.store.after = func(string) {
+		fx.store.afterRead = func(string) {
 			if !fired.Swap(true) {
 				fx.setRetention(3, 0)
 			}
@@ -483,7 +483,7 @@ func (fx *fixture) expectReplay(name backlog.StreamName, base, head int) {
 		require.Equal(fx.t, uint64(start.after), got.ResumeAfter.Sequence)
 		require.Equal(fx.t, newest, got.Head)
 		s.expectCaughtUp()
-		expectPayloads(fx.t, s.durable, numbers(start.after, head-start.after))
+		expectPayloads(fx.t, s.durable, durablePayloads(start.after, head-start.after))
 		s.sub.Close()
 	}
 	for sequence := 1; sequence <= head; sequence++ {
@@ -502,5 +502,5 @@ func (fx *fixture) expectResume(name backlog.StreamName, p backlog.Position, bas
 		from = base
 	}
 	s.expectCaughtUp()
-	expectPayloads(fx.t, s.durable, numbers(from, head-from))
+	expectPayloads(fx.t, s.durable, durablePayloads(from, head-from))
 }

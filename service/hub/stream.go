@@ -23,29 +23,30 @@ type stream struct {
 	mu sync.Mutex
 	// current is the waiting or active tail. It is nil until the first load.
 	current *tail
-	// closed is the tail of the last stream epoch while the stream is closed.
-	closed *tail
-	// former holds earlier tails that still have entries or readers, including closed.
-	former []*tail
-	// state and notBefore come from the last read, applied at stateReadAt. A close also
-	// updates state.
-	state       backlog.StreamState
-	notBefore   time.Time
-	stateReadAt time.Time
+	// closedTail is the tail of the last stream epoch while the stream is closed.
+	closedTail *tail
+	// formerTails holds earlier tails that still have entries or readers, including
+	// closedTail.
+	formerTails []*tail
+	state       backlog.StreamState // from the last read; a close also updates it
+	notBefore   time.Time           // age cutoff for replay at the last read
+	stateReadAt time.Time           // when the last read was applied
 	// verifiedSession and origin identify the listen session of the last read.
 	verifiedSession, origin uint64
 	// hasEphemerals is true if the stream has ever carried an ephemeral frame.
 	hasEphemerals bool
 	// outages is the value of Hub.outages up to which outages have been handled.
 	outages uint64
-	// lastReadID identifies the latest read started, and appliedReadID the latest of
-	// those applied.
-	lastReadID, appliedReadID uint64
-	held                      heldQueue
-	endedEpochs               recentEpochs
-	// pending subscriptions wait for a load, and deferred ones wait for the tail to
-	// catch up with their load.
-	pending  []*pendingStart
+	// lastReadID identifies the most recently started read.
+	lastReadID uint64
+	// appliedReadID is the highest ID among the reads applied so far.
+	appliedReadID uint64
+	held          heldQueue
+	endedEpochs   recentEpochs
+	// pending holds the subscriptions that are waiting for a load.
+	pending []*pendingStart
+	// deferred holds the subscriptions that are waiting for the tail to catch up with
+	// their load.
 	deferred []deferredPlacement
 	// abandoned is an upper bound on the closed subscriptions in pending.
 	abandoned int
@@ -114,7 +115,7 @@ func (s *stream) announceLocked(a *backlog.Announcement, frame *entry, at arriva
 
 // finishingTailLocked returns the closing or draining tail of a stream epoch, or nil.
 func (s *stream) finishingTailLocked(streamEpoch uint64) *tail {
-	for _, t := range s.former {
+	for _, t := range s.formerTails {
 		if t.streamEpoch == streamEpoch && t.isFinishing() {
 			return t
 		}
@@ -131,13 +132,13 @@ func (s *stream) announceFormerLocked(t *tail, a *backlog.Announcement, frame *e
 		s.announceEphemeralLocked(t, a, frame, at, hooks)
 	case a.Kind != backlog.AnnounceClosed:
 	case t.draining:
-		t.closedAt = a.Frame.Position
+		t.closePosition = a.Frame.Position
 		if !t.closingSince.IsZero() {
 			t.closingSince = time.Time{}
 			s.startDrainLocked(t)
 		}
 	default:
-		s.endLocked(t, endedClosed, hooks)
+		s.endTailLocked(t, endedClosed, hooks)
 	}
 }
 
@@ -161,7 +162,7 @@ func (s *stream) announceClosedLocked(a *backlog.Announcement, at arrival, hooks
 		return
 	}
 	if last.Sequence > t.head.Sequence {
-		t.closedAt = last
+		t.closePosition = last
 	}
 	s.holdAndRefreshLocked(a, nil, at)
 }
@@ -197,16 +198,16 @@ func (s *stream) holdLocked(a *backlog.Announcement, frame *entry, at arrival) {
 func (s *stream) closeLocked(t *tail, endNow bool, hooks *wakeHooks) {
 	s.state.Closed, s.state.EverClosed, s.state.Head = true, true, t.head
 	s.releaseClosedLocked()
-	s.closed = t
+	s.closedTail = t
 	s.current = newWaitingTail(t.streamEpoch)
-	waits := !endNow && s.expectsEphemeralsLocked(t)
-	s.former = append(s.former, t)
+	awaitAnnouncement := !endNow && s.expectsEphemeralsLocked(t)
+	s.formerTails = append(s.formerTails, t)
 	s.placeDeferredLocked(hooks)
-	if waits {
+	if awaitAnnouncement {
 		s.awaitCloseLocked(t)
 		return
 	}
-	s.endLocked(t, endedClosed, hooks)
+	s.endTailLocked(t, endedClosed, hooks)
 }
 
 // expectsEphemeralsLocked reports whether ephemeral frames for t's readers may be in
@@ -227,7 +228,7 @@ func (s *stream) awaitCloseLocked(t *tail) {
 // endOverdueLocked stops waiting for close announcements whose grace period or listen
 // session has ended. It reports an outage, then drains or ends the tail.
 func (s *stream) endOverdueLocked(sessionID uint64, hooks *wakeHooks) {
-	for _, t := range slices.Clone(s.former) {
+	for _, t := range slices.Clone(s.formerTails) {
 		if t.closingSince.IsZero() || (t.closingSession == sessionID && !isOverdue(t.closingSince, time.Now())) {
 			continue
 		}
@@ -237,20 +238,20 @@ func (s *stream) endOverdueLocked(sessionID uint64, hooks *wakeHooks) {
 			s.startDrainLocked(t)
 			continue
 		}
-		s.endLocked(t, endedClosed, hooks)
+		s.endTailLocked(t, endedClosed, hooks)
 	}
 }
 
 // releaseClosedLocked releases the closed tail after the stream is reopened or deleted.
 func (s *stream) releaseClosedLocked() {
-	if t := s.closed; t != nil {
-		s.closed = nil
+	if t := s.closedTail; t != nil {
+		s.closedTail = nil
 		s.freeIfUnusedLocked(t)
 	}
 }
 
-// endLocked ends a former tail.
-func (s *stream) endLocked(t *tail, end tailEnd, hooks *wakeHooks) {
+// endTailLocked ends a former tail.
+func (s *stream) endTailLocked(t *tail, end tailEnd, hooks *wakeHooks) {
 	t.draining, t.closingSince, t.end = false, time.Time{}, end
 	if t.streamEpoch != 0 {
 		s.endedEpochs.add(t.streamEpoch)
@@ -261,27 +262,27 @@ func (s *stream) endLocked(t *tail, end tailEnd, hooks *wakeHooks) {
 
 // freeIfUnusedLocked frees t if it has no readers and no subscription can start in it.
 func (s *stream) freeIfUnusedLocked(t *tail) {
-	if t == s.current || t == s.closed || t.readers > 0 {
+	if t == s.current || t == s.closedTail || t.readers > 0 {
 		return
 	}
 	t.clearWindow()
 	t.clearEphemerals()
 	s.accountTailLocked(t)
-	if i := slices.Index(s.former, t); i >= 0 {
-		s.former = slices.Delete(s.former, i, i+1)
+	if i := slices.Index(s.formerTails, t); i >= 0 {
+		s.formerTails = slices.Delete(s.formerTails, i, i+1)
 	}
 }
 
 // accountTailLocked updates Hub.tailBytes with t's current size.
 func (s *stream) accountTailLocked(t *tail) {
-	s.hub.addTailBytes(t.bytes - t.accounted)
-	t.accounted = t.bytes
+	s.hub.addTailBytes(t.bytes - t.accountedBytes)
+	t.accountedBytes = t.bytes
 }
 
 // accountHeldLocked updates Hub.tailBytes with the size of the held ephemeral frames.
 func (s *stream) accountHeldLocked() {
-	s.hub.addTailBytes(s.held.ephemeral.bytes - s.held.accounted)
-	s.held.accounted = s.held.ephemeral.bytes
+	s.hub.addTailBytes(s.held.ephemeral.bytes - s.held.accountedBytes)
+	s.held.accountedBytes = s.held.ephemeral.bytes
 }
 
 // shrink empties the stream's tails, evicts its held ephemeral frames, and returns the
@@ -298,7 +299,7 @@ func (s *stream) shrinkLocked(hooks *wakeHooks) int {
 	freed := s.held.ephemeral.bytes
 	s.hub.counters.missed.Add(uint64(s.held.evictEphemerals()))
 	s.accountHeldLocked()
-	for _, t := range append(slices.Clone(s.former), s.current) {
+	for _, t := range append(slices.Clone(s.formerTails), s.current) {
 		if t == nil {
 			continue
 		}
@@ -316,7 +317,7 @@ func (s *stream) remove() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.removed = true
-	s.held = heldQueue{accounted: s.held.accounted}
+	s.held = heldQueue{accountedBytes: s.held.accountedBytes}
 	s.shrinkLocked(&wakeHooks{}) // there are no subscriptions to wake
 }
 
@@ -357,7 +358,7 @@ func (s *stream) forceRefresh() bool {
 // refreshDueLocked reports whether a queued refresh is still needed. A concurrent read
 // may already have covered the held announcements.
 func (s *stream) refreshDueLocked() bool {
-	return s.refreshWanted || !s.held.isEmpty() || (s.current != nil && s.current.ephemerals.maxFollows > s.current.head.Sequence)
+	return s.refreshWanted || !s.held.isEmpty() || (s.current != nil && s.current.ephemerals.maxPredecessorSeq > s.current.head.Sequence)
 }
 
 // readSnapshot is a stream's state at the start of a read. The result must be compared
@@ -380,18 +381,18 @@ func (s *stream) snapshotLocked() readSnapshot {
 	snap := readSnapshot{tail: s.current, heldID: s.held.lastID, readID: s.lastReadID, outages: s.hub.outages.Load(), startedAt: time.Now()}
 	if t := s.current; t != nil {
 		snap.streamEpoch, snap.base, snap.head, snap.ephemeralID = t.streamEpoch, t.base, t.head, t.ephemerals.lastID
-		snap.announced = t.announcedTo()
+		snap.announced = t.maxAnnouncedSequence()
 	}
 	return snap
 }
 
-// applyLoadLocked updates the stream from a load. fresh holds the loaded frames that
-// were not in snap's window. It returns false and changes nothing if the current tail or
-// its stream epoch changed during the read.
+// applyLoadLocked updates the stream from a load. newEntries holds the loaded frames
+// that were not in snap's window. It returns false and changes nothing if the current
+// tail or its stream epoch changed during the read.
 //
-// Here and in the functions it calls, reported means that subscriptions have just been
-// sent an outage, so there is no need to wait for ephemeral frames in transit.
-func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, fresh []*entry, sessionID uint64, hooks *wakeHooks) bool {
+// Here and in the functions it calls, outageReported means that subscriptions have just
+// been sent an outage, so there is no need to wait for ephemeral frames in transit.
+func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEntries []*entry, sessionID uint64, hooks *wakeHooks) bool {
 	t := s.current
 	if t != snap.tail || (t != nil && t.streamEpoch != snap.streamEpoch) {
 		return false
@@ -401,19 +402,19 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, fresh
 		// Use the count from the start of the read, so that an outage during the read is
 		// still reported.
 		s.outages = snap.outages
-		s.openLocked(loaded, fresh, hooks)
+		s.openLocked(loaded, newEntries, hooks)
 		s.setStateLocked(loaded)
 		return true
 	}
 	// Report outages before the loaded frames, because the missed ephemeral frames could
 	// belong anywhere among them.
-	reported := s.syncOutagesLocked(s.held.outagesBeforeEphemerals(snap.outages), hooks)
-	l, fresh, reported := s.withholdLocked(snap, loaded, fresh, sessionID, reported, hooks)
-	reported = reported && s.held.ephemeral.count == 0
+	outageReported := s.syncOutagesLocked(s.held.outagesBeforeEphemerals(snap.outages), hooks)
+	l, newEntries, outageReported := s.withholdLocked(snap, loaded, newEntries, sessionID, outageReported, hooks)
+	outageReported = outageReported && s.held.ephemeral.count == 0
 	if t.streamEpoch == 0 {
-		s.activateLocked(t, l, fresh, reported, hooks)
+		s.activateTailLocked(t, l, newEntries, outageReported, hooks)
 	} else {
-		s.advanceLocked(t, snap, l, fresh, reported, hooks)
+		s.advanceTailLocked(t, snap, l, newEntries, outageReported, hooks)
 	}
 	s.setStateLocked(l)
 	s.awaitWithheldLocked(loaded)
@@ -425,9 +426,9 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, fresh
 func (s *stream) setStateLocked(l backlog.Loaded) {
 	state := l.State
 	s.state, s.notBefore, s.stateReadAt = state, l.NotBefore, time.Now()
-	if s.closed != nil {
-		s.state.Closed, s.state.Head = true, s.closed.head
-		s.closed.backlogBase = state.Base.Sequence
+	if s.closedTail != nil {
+		s.state.Closed, s.state.Head = true, s.closedTail.head
+		s.closedTail.backlogBase = state.Base.Sequence
 	}
 }
 
@@ -442,13 +443,13 @@ func (s *stream) notBeforeLocked() time.Time {
 }
 
 // openLocked creates the stream's tails from a load.
-func (s *stream) openLocked(l backlog.Loaded, fresh []*entry, hooks *wakeHooks) {
+func (s *stream) openLocked(l backlog.Loaded, newEntries []*entry, hooks *wakeHooks) {
 	if !l.State.Exists {
 		s.current = newWaitingTail(0)
 		return
 	}
-	s.current = newTail(l, fresh)
-	s.current.maxHeldSequence = s.held.announcedTo(s.current.streamEpoch)
+	s.current = newTail(l, newEntries)
+	s.current.maxHeldSequence = s.held.maxAnnouncedSequence(s.current.streamEpoch)
 	s.current.busSequence = s.current.maxHeldSequence
 	s.enforceLimitsLocked(s.current, hooks)
 	if l.State.Closed {
@@ -456,9 +457,9 @@ func (s *stream) openLocked(l backlog.Loaded, fresh []*entry, hooks *wakeHooks) 
 	}
 }
 
-// activateLocked binds the waiting tail t to a new stream epoch, provided that it is the
+// activateTailLocked binds the waiting tail t to a new stream epoch, provided that it is the
 // first epoch since t began waiting.
-func (s *stream) activateLocked(t *tail, l backlog.Loaded, fresh []*entry, reported bool, hooks *wakeHooks) {
+func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*entry, outageReported bool, hooks *wakeHooks) {
 	switch {
 	case !l.State.Exists:
 		// The stream never existed, or retention removed it.
@@ -467,34 +468,34 @@ func (s *stream) activateLocked(t *tail, l backlog.Loaded, fresh []*entry, repor
 		return
 	case l.State.Closed && l.State.StreamEpoch == t.previousEpoch:
 		return
-	case s.recoverMissedEpochLocked(t, l, reported, hooks):
+	case s.recoverMissedEpochLocked(t, l, outageReported, hooks):
 		return
 	case l.State.PreviousStreamEpoch != t.previousEpoch:
 		// An entire stream epoch was missed, so subscriptions need a Gap.
-		s.replaceLocked(t, GapEpochChanged, l, hooks)
-		s.endLocked(t, endedDiverged, hooks)
+		s.replaceTailLocked(t, GapEpochChanged, l, hooks)
+		s.endTailLocked(t, endedDiverged, hooks)
 		return
 	}
 	s.releaseClosedLocked()
 	t.streamEpoch = l.State.StreamEpoch
 	t.zeroEpoch = positionIn(l, 0).Epoch
 	t.base, t.head = l.Before, l.Before
-	t.maxHeldSequence = s.held.announcedTo(t.streamEpoch)
+	t.maxHeldSequence = s.held.maxAnnouncedSequence(t.streamEpoch)
 	t.busSequence = t.maxHeldSequence
 	t.backlogBase = l.State.Base.Sequence
-	t.add(fresh)
+	t.add(newEntries)
 	s.hub.counters.read.Add(t.head.Sequence - l.Before.Sequence)
 	s.enforceLimitsLocked(t, hooks)
 	t.parked.wake(hooks)
 	if l.State.Closed {
-		s.closeLocked(t, reported, hooks)
+		s.closeLocked(t, outageReported, hooks)
 	}
 }
 
 // recoverMissedEpochLocked handles a stream epoch that started, closed and was replaced
 // between two reads. If a held announcement identifies it, t is bound to that epoch and
 // drains its rows.
-func (s *stream) recoverMissedEpochLocked(t *tail, l backlog.Loaded, reported bool, hooks *wakeHooks) bool {
+func (s *stream) recoverMissedEpochLocked(t *tail, l backlog.Loaded, outageReported bool, hooks *wakeHooks) bool {
 	first := s.held.findEpochStart(func(streamEpoch uint64) bool {
 		return streamEpoch != l.State.StreamEpoch && !s.endedEpochs.has(streamEpoch)
 	})
@@ -504,41 +505,42 @@ func (s *stream) recoverMissedEpochLocked(t *tail, l backlog.Loaded, reported bo
 	t.streamEpoch = first.StreamEpoch
 	t.zeroEpoch = first.Frame.Position.Epoch
 	t.head = backlog.Position{Epoch: t.zeroEpoch}
-	t.closedAt = s.held.closePosition(t.streamEpoch)
-	s.replaceLocked(t, GapEpochChanged, l, hooks)
-	s.retireLocked(t, reported, hooks)
+	t.closePosition = s.held.closePosition(t.streamEpoch)
+	s.replaceTailLocked(t, GapEpochChanged, l, hooks)
+	s.retireTailLocked(t, outageReported, hooks)
 	return true
 }
 
-// advanceLocked extends the active tail t, or ends it if the load shows that its stream
+// advanceTailLocked extends the active tail t, or ends it if the load shows that its stream
 // epoch was replaced or lost commits.
-func (s *stream) advanceLocked(t *tail, snap readSnapshot, l backlog.Loaded, fresh []*entry, reported bool, hooks *wakeHooks) {
+func (s *stream) advanceTailLocked(t *tail, snap readSnapshot, l backlog.Loaded, newEntries []*entry, outageReported bool, hooks *wakeHooks) {
 	state := l.State
 	if !state.Exists || state.StreamEpoch != t.streamEpoch {
-		s.replaceLocked(t, GapEpochChanged, l, hooks)
-		s.retireLocked(t, reported, hooks)
+		s.replaceTailLocked(t, GapEpochChanged, l, hooks)
+		s.retireTailLocked(t, outageReported, hooks)
 		return
 	}
-	if reason, ok := divergence(snap.head, l); ok {
-		s.replaceLocked(t, reason, l, hooks)
-		s.endLocked(t, endedDiverged, hooks)
+	if reason, ok := checkDivergence(snap.head, l); ok {
+		s.replaceTailLocked(t, reason, l, hooks)
+		s.endTailLocked(t, endedDiverged, hooks)
 		return
 	}
 	t.backlogBase = state.Base.Sequence
 	before := t.head
-	t.merge(l.Before, fresh)
+	t.merge(l.Before, newEntries)
 	s.hub.counters.read.Add(t.head.Sequence - before.Sequence)
 	s.enforceLimitsLocked(t, hooks)
-	if t.ephemerals.clampFollows(snap.ephemeralID, t.head.Sequence) || t.head != before {
+	if t.ephemerals.clampPredecessors(snap.ephemeralID, t.head.Sequence) || t.head != before {
 		t.parked.wake(hooks)
 	}
 	if state.Closed && t.head == state.Head {
-		s.closeLocked(t, reported, hooks)
+		s.closeLocked(t, outageReported, hooks)
 	}
 }
 
-// divergence reports whether a load contradicts a tail with the given head, and why.
-func divergence(head backlog.Position, l backlog.Loaded) (GapReason, bool) {
+// checkDivergence reports whether a load contradicts a tail with the given head, and
+// why.
+func checkDivergence(head backlog.Position, l backlog.Loaded) (GapReason, bool) {
 	if l.State.Head.Sequence < head.Sequence {
 		return GapAhead, true
 	}
@@ -551,29 +553,29 @@ func divergence(head backlog.Position, l backlog.Loaded) (GapReason, bool) {
 	return GapEpochChanged, at.Epoch != head.Epoch
 }
 
-// replaceLocked creates the successor of t from a load.
-func (s *stream) replaceLocked(t *tail, reason GapReason, l backlog.Loaded, hooks *wakeHooks) {
+// replaceTailLocked creates the successor of t from a load.
+func (s *stream) replaceTailLocked(t *tail, reason GapReason, l backlog.Loaded, hooks *wakeHooks) {
 	s.releaseClosedLocked()
-	s.former = append(s.former, t)
+	s.formerTails = append(s.formerTails, t)
 	// Encode all loaded frames, since none of t's entries can be reused.
 	s.openLocked(l, s.hub.newEntries(l.Frames), hooks)
 	t.reason, t.next = reason, s.current
-	if s.closed != nil {
-		t.next = s.closed
+	if s.closedTail != nil {
+		t.next = s.closedTail
 	}
 }
 
-// retireLocked ends a tail whose stream epoch was replaced. If the tail has readers,
-// they are owed its remaining rows, so it drains first. Ephemeral frames may belong
-// among those rows, so draining waits for the close announcement unless an outage was
-// reported.
-func (s *stream) retireLocked(t *tail, reported bool, hooks *wakeHooks) {
+// retireTailLocked ends a tail whose stream epoch was replaced. If the tail has readers, it
+// first drains: its remaining rows are read from the store and delivered. Ephemeral
+// frames may belong among those rows, so draining waits for the close announcement
+// unless an outage was reported.
+func (s *stream) retireTailLocked(t *tail, outageReported bool, hooks *wakeHooks) {
 	if t.readers == 0 {
-		s.endLocked(t, endedDiverged, hooks)
+		s.endTailLocked(t, endedDiverged, hooks)
 		return
 	}
 	t.draining = true
-	if !reported && s.expectsEphemeralsLocked(t) && s.held.closePosition(t.streamEpoch).IsZero() {
+	if !outageReported && s.expectsEphemeralsLocked(t) && s.held.closePosition(t.streamEpoch).IsZero() {
 		s.awaitCloseLocked(t)
 		return
 	}
@@ -596,10 +598,10 @@ func (s *stream) applyDrainPageLocked(t *tail, entries []*entry, hooks *wakeHook
 		return true
 	}
 	end := endedDiverged
-	if t.head == t.closedAt && t.streamEpoch != 0 {
+	if t.head == t.closePosition && t.streamEpoch != 0 {
 		end = endedClosed
 	}
-	s.endLocked(t, end, hooks)
+	s.endTailLocked(t, end, hooks)
 	return false
 }
 

@@ -23,7 +23,7 @@ func TestAnnounce_PointersKeepOrder(t *testing.T) {
 				fx.bus.publish(orders, fmt.Sprint(i))
 			}
 		}
-		expectPayloads(t, s.readFrames(200), numbers(0, 200))
+		expectPayloads(t, s.readFrames(200), durablePayloads(0, 200))
 		s.expectCaughtUpAndIdle()
 	})
 }
@@ -35,7 +35,7 @@ func TestAnnounce_OutOfOrder(t *testing.T) {
 			fx.bus.hold()
 			fx.publishMany(orders, 0, 20)
 			fx.bus.release(true)
-			expectPayloads(t, s.readFrames(20), numbers(0, 20))
+			expectPayloads(t, s.readFrames(20), durablePayloads(0, 20))
 			s.expectCaughtUpAndIdle()
 		})
 	}
@@ -56,8 +56,8 @@ func TestAnnounce_IgnoresDuplicates(t *testing.T) {
 			fx.bus.forge(pointerTo(first))
 		}
 		fx.bus.publish(orders, "5")
-		expectPayloads(t, s.readFrames(6), numbers(0, 6))
-		expectPayloads(t, later.readFrames(1), numbers(5, 1))
+		expectPayloads(t, s.readFrames(6), durablePayloads(0, 6))
+		expectPayloads(t, later.readFrames(1), durablePayloads(5, 1))
 		s.expectIdle()
 	})
 }
@@ -68,7 +68,7 @@ func TestAnnounce_LossIsRepaired(t *testing.T) {
 			s := fx.subscribe(orders, Oldest())
 			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, 3) })
 			fx.publishMany(orders, 3, 1)
-			expectPayloads(t, s.readFrames(4), numbers(0, 4))
+			expectPayloads(t, s.readFrames(4), durablePayloads(0, 4))
 		})
 	})
 	t.Run("by the periodic check", func(t *testing.T) {
@@ -77,7 +77,7 @@ func TestAnnounce_LossIsRepaired(t *testing.T) {
 			s.expectCaughtUp()
 			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, 3) })
 			startedAt := time.Now()
-			expectPayloads(t, s.readFrames(3), numbers(0, 3))
+			expectPayloads(t, s.readFrames(3), durablePayloads(0, 3))
 			require.LessOrEqual(t, time.Since(startedAt), 30*time.Second)
 		})
 	})
@@ -88,7 +88,7 @@ func TestAnnounce_LossIsRepaired(t *testing.T) {
 			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, 3) })
 			fx.bus.resync()
 			startedAt := time.Now()
-			expectPayloads(t, s.readFrames(3), numbers(0, 3))
+			expectPayloads(t, s.readFrames(3), durablePayloads(0, 3))
 			require.Zero(t, time.Since(startedAt))
 		})
 	})
@@ -103,7 +103,7 @@ func TestAnnounce_InvalidAnnouncementsDeliverNothing(t *testing.T) {
 		s.expectCaughtUp()
 		head := fx.store.head(orders)
 		streamEpoch := head.Epoch ^ fx.store.origin
-		at := func(kind backlog.AnnouncementKind, streamEpoch, origin, sequence uint64) backlog.Announcement {
+		announcement := func(kind backlog.AnnouncementKind, streamEpoch, origin, sequence uint64) backlog.Announcement {
 			return backlog.Announcement{
 				Kind: kind, Stream: orders, StreamEpoch: streamEpoch, Origin: origin, RowID: fmt.Sprint("row", sequence),
 				Frame: backlog.Frame{Position: backlog.Position{Epoch: streamEpoch ^ origin, Sequence: sequence}, Payload: []byte("forged")},
@@ -111,28 +111,28 @@ func TestAnnounce_InvalidAnnouncementsDeliverNothing(t *testing.T) {
 		}
 		origin := fx.store.origin
 		for _, a := range []backlog.Announcement{
-			at(backlog.AnnouncePointer, streamEpoch, origin, 6),
-			at(backlog.AnnouncePointer, streamEpoch, origin, backlog.MaxPositionValue),
-			at(backlog.AnnounceFrame, streamEpoch, origin, 7),
-			at(backlog.AnnounceFrame, streamEpoch, origin+1, 6),
-			at(backlog.AnnounceFrame, streamEpoch+1, origin, 6),
-			at(backlog.AnnounceFrame, streamEpoch+1, origin, 1),
-			at(backlog.AnnounceFrame, streamEpoch, origin, 0),
-			at(backlog.AnnounceFrame, streamEpoch, origin, 3),
-			at(backlog.AnnounceClosed, streamEpoch, origin, 4),
-			at(backlog.AnnounceClosed, streamEpoch, origin, 6),
-			at(backlog.AnnounceClosed, streamEpoch, origin+1, 5),
-			at(backlog.AnnounceClosed, streamEpoch+1, origin, 5),
-			at(backlog.AnnounceClosed, 0, 0, 0),
-			at(0, streamEpoch, origin, 6),
-			at(77, streamEpoch+1, origin, 6),
+			announcement(backlog.AnnouncePointer, streamEpoch, origin, 6),
+			announcement(backlog.AnnouncePointer, streamEpoch, origin, backlog.MaxPositionValue),
+			announcement(backlog.AnnounceFrame, streamEpoch, origin, 7),
+			announcement(backlog.AnnounceFrame, streamEpoch, origin+1, 6),
+			announcement(backlog.AnnounceFrame, streamEpoch+1, origin, 6),
+			announcement(backlog.AnnounceFrame, streamEpoch+1, origin, 1),
+			announcement(backlog.AnnounceFrame, streamEpoch, origin, 0),
+			announcement(backlog.AnnounceFrame, streamEpoch, origin, 3),
+			announcement(backlog.AnnounceClosed, streamEpoch, origin, 4),
+			announcement(backlog.AnnounceClosed, streamEpoch, origin, 6),
+			announcement(backlog.AnnounceClosed, streamEpoch, origin+1, 5),
+			announcement(backlog.AnnounceClosed, streamEpoch+1, origin, 5),
+			announcement(backlog.AnnounceClosed, 0, 0, 0),
+			announcement(0, streamEpoch, origin, 6),
+			announcement(77, streamEpoch+1, origin, 6),
 		} {
 			fx.bus.forge(a)
 			synctest.Wait()
 			s.expectIdle()
 		}
 		fx.publishMany(orders, 5, 2)
-		expectPayloads(t, s.readFrames(7), numbers(0, 7))
+		expectPayloads(t, s.readFrames(7), durablePayloads(0, 7))
 		s.expectIdle()
 		for _, want := range []string{"channel dropped row6", "channel dropped row7", fmt.Sprint("channel dropped row", uint64(backlog.MaxPositionValue))} {
 			require.Contains(t, log.String(), want)
@@ -154,8 +154,8 @@ func TestAnnounce_BusyStreamReturnsToFastPath(t *testing.T) {
 			fx.publishMany(orders, next, 10)
 			next += 10
 		}
-		fx.store.setBefore(publish)
-		fx.store.after = publish
+		fx.store.setBeforeRead(publish)
+		fx.store.afterRead = publish
 		before := fx.store.loadCount()
 		fx.bus.setFilter(func() int { return 0 })
 		publish("")
@@ -164,7 +164,7 @@ func TestAnnounce_BusyStreamReturnsToFastPath(t *testing.T) {
 			publish("")
 			synctest.Wait()
 		}
-		expectPayloads(t, s.readFrames(next), numbers(0, next))
+		expectPayloads(t, s.readFrames(next), durablePayloads(0, next))
 		require.LessOrEqual(t, fx.store.loadCount()-before, 2)
 	})
 }
@@ -192,7 +192,7 @@ func TestAnnounce_PointerToTrimmedRow(t *testing.T) {
 					require.Equal(t, uint64(10-remaining), g.Oldest)
 					s.expectCaughtUp()
 					fx.publishMany(orders, 9, 1)
-					want := append(numbers(0, 5), numbers(9-remaining, remaining+1)...)
+					want := append(durablePayloads(0, 5), durablePayloads(9-remaining, remaining+1)...)
 					expectPayloads(t, s.readFrames(len(want)), want)
 					s.expectIdle()
 					require.LessOrEqual(t, fx.store.loadCount()-loads+fx.store.pageCount()-pages, 6)
@@ -203,7 +203,7 @@ func TestAnnounce_PointerToTrimmedRow(t *testing.T) {
 }
 
 func TestStream_LostCommits(t *testing.T) {
-	t.Run("ahead", func(t *testing.T) {
+	t.Run("subscriber is ahead of the store", func(t *testing.T) {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			fx.publishMany(orders, 0, 7)
 			s := fx.subscribe(orders, Oldest())
@@ -218,7 +218,7 @@ func TestStream_LostCommits(t *testing.T) {
 			require.Equal(t, uint64(1), g.Oldest)
 			s.expectCaughtUp()
 			fx.publishMany(orders, 5, 1)
-			expectPayloads(t, s.readFrames(13)[7:], numbers(0, 6))
+			expectPayloads(t, s.readFrames(13)[7:], durablePayloads(0, 6))
 		})
 	})
 	t.Run("sequences reused", func(t *testing.T) {
@@ -233,12 +233,12 @@ func TestStream_LostCommits(t *testing.T) {
 			fx.bus.listen()
 			s.expectGap(GapEpochChanged)
 			s.expectCaughtUp()
-			want := append(numbers(0, 5), numbers(100, 5)...)
+			want := append(durablePayloads(0, 5), durablePayloads(100, 5)...)
 			expectPayloads(t, s.durable[7:], want)
 			// A lagging subscription gets the old tail's frames before the Gap.
 			slow.readUntil("the gap", func() bool { return len(slow.notices) > 1 })
 			slow.expectCaughtUp()
-			expectPayloads(t, slow.durable, append(numbers(0, 7), want...))
+			expectPayloads(t, slow.durable, append(durablePayloads(0, 7), want...))
 		})
 	})
 	t.Run("a restart loses nothing", func(t *testing.T) {
@@ -249,9 +249,9 @@ func TestStream_LostCommits(t *testing.T) {
 			fx.store.restart()
 			fx.bus.listen()
 			fx.publishMany(orders, 3, 3)
-			expectPayloads(t, s.readFrames(6), numbers(0, 6))
+			expectPayloads(t, s.readFrames(6), durablePayloads(0, 6))
 			resumed := fx.subscribe(orders, After(backlog.Position{}))
-			expectPayloads(t, resumed.readFrames(6), numbers(0, 6))
+			expectPayloads(t, resumed.readFrames(6), durablePayloads(0, 6))
 		})
 	})
 	t.Run("entire stream lost", func(t *testing.T) {
@@ -267,7 +267,7 @@ func TestStream_LostCommits(t *testing.T) {
 			require.Equal(t, uint64(1), g.Oldest)
 			s.expectCaughtUp()
 			fx.publishMany(orders, 10, 2)
-			expectPayloads(t, s.readFrames(5)[3:], numbers(10, 2))
+			expectPayloads(t, s.readFrames(5)[3:], durablePayloads(10, 2))
 		})
 	})
 }
@@ -277,7 +277,7 @@ func TestStream_CloseAndReopen(t *testing.T) {
 		s := fx.subscribe(orders, Oldest())
 		fx.publishMany(orders, 0, 5)
 		last := fx.bus.close(orders)
-		expectPayloads(t, s.readFrames(5), numbers(0, 5))
+		expectPayloads(t, s.readFrames(5), durablePayloads(0, 5))
 		s.expectCaughtUpThenClosed(last)
 
 		// While the stream is closed, resuming from a position yields the remaining
@@ -289,30 +289,30 @@ func TestStream_CloseAndReopen(t *testing.T) {
 				time.Sleep(11 * time.Second)
 				require.Zero(t, fx.hub.Stats().Streams)
 			}
-			again := fx.subscribe(orders, After(middle))
-			got := again.subscribed
+			newSub := fx.subscribe(orders, After(middle))
+			got := newSub.subscribed
 			require.True(t, got.Resumed)
 			require.Equal(t, last, got.Head)
 			require.Equal(t, uint64(1), got.Oldest)
-			again.expectCaughtUpThenClosed(last)
-			expectPayloads(t, again.durable, numbers(3, 2))
-			again.sub.Close()
+			newSub.expectCaughtUpThenClosed(last)
+			expectPayloads(t, newSub.durable, durablePayloads(3, 2))
+			newSub.sub.Close()
 		}
-		waiting := fx.subscribe(orders, Oldest())
-		got := waiting.subscribed
+		waitingSub := fx.subscribe(orders, Oldest())
+		got := waitingSub.subscribed
 		require.Equal(t, last, got.Head)
 		require.Zero(t, got.ResumeAfter)
 		require.Equal(t, uint64(6), got.Oldest)
-		beginning := fx.subscribe(orders, After(backlog.Position{}))
-		require.Zero(t, beginning.expectGap(GapEpochChanged).ResumeAfter)
-		beginning.expectCaughtUp()
+		fromZero := fx.subscribe(orders, After(backlog.Position{}))
+		require.Zero(t, fromZero.expectGap(GapEpochChanged).ResumeAfter)
+		fromZero.expectCaughtUp()
 
 		fx.publishMany(orders, 100, 3)
-		expectPayloads(t, waiting.readFrames(3), numbers(100, 3))
-		expectPayloads(t, beginning.readFrames(3), numbers(100, 3))
+		expectPayloads(t, waitingSub.readFrames(3), durablePayloads(100, 3))
+		expectPayloads(t, fromZero.readFrames(3), durablePayloads(100, 3))
 		late := fx.subscribe(orders, After(middle))
 		late.expectGap(GapEpochChanged)
-		expectPayloads(t, late.readFrames(3), numbers(100, 3))
+		expectPayloads(t, late.readFrames(3), durablePayloads(100, 3))
 	})
 }
 
@@ -334,7 +334,7 @@ func TestStream_CloseFollowsUnreadFrames(t *testing.T) {
 				}
 				fx.bus.release(order == "shuffled")
 				s.readUntil("the first epoch's frames", func() bool { return len(s.durable) == 3 })
-				expectPayloads(t, s.durable, numbers(0, 3))
+				expectPayloads(t, s.durable, durablePayloads(0, 3))
 				switch n := s.nextNotice().(type) {
 				case Closed:
 					require.Equal(t, last, n.Last)
@@ -342,7 +342,7 @@ func TestStream_CloseFollowsUnreadFrames(t *testing.T) {
 					require.True(t, reopened)
 					require.Equal(t, GapEpochChanged, n.Reason)
 					require.Equal(t, last, n.Requested)
-					expectPayloads(t, s.readFrames(5)[3:], numbers(100, 2))
+					expectPayloads(t, s.readFrames(5)[3:], durablePayloads(100, 2))
 				default:
 					t.Errorf("unexpected notice %+v", n)
 				}
@@ -365,13 +365,13 @@ func TestStream_ReopenedWhileDisconnected(t *testing.T) {
 			last := fx.bus.close(orders)
 			fx.publishMany(orders, 100, 20)
 			fx.bus.listen()
-			expectPayloads(t, s.readFrames(50), numbers(0, 50))
-			g, ok := s.untilGap()
+			expectPayloads(t, s.readFrames(50), durablePayloads(0, 50))
+			g, ok := s.readUntilGap()
 			require.True(t, ok)
 			require.Equal(t, GapEpochChanged, g.Reason)
 			require.Equal(t, last, g.Requested)
 			require.Zero(t, g.ResumeAfter.Sequence)
-			expectPayloads(t, s.readFrames(70)[50:], numbers(100, 20))
+			expectPayloads(t, s.readFrames(70)[50:], durablePayloads(100, 20))
 		})
 	}
 }
@@ -388,7 +388,7 @@ func TestStream_RecreatedWhileDisconnected(t *testing.T) {
 		fx.bus.listen()
 		s.expectGap(GapEpochChanged)
 		s.expectCaughtUp()
-		expectPayloads(t, s.durable[5:], numbers(100, 2))
+		expectPayloads(t, s.durable[5:], durablePayloads(100, 2))
 	})
 }
 
@@ -404,17 +404,17 @@ func TestStream_ClosedWhileDisconnected(t *testing.T) {
 		fx.bus.listen()
 		s.expectGap(GapEpochChanged)
 		s.expectCaughtUp()
-		expectPayloads(t, s.durable[3:], numbers(10, 3))
+		expectPayloads(t, s.durable[3:], durablePayloads(10, 3))
 		require.Equal(t, last, s.expectClosed())
-		waiting := fx.subscribe(orders, Oldest())
-		waiting.expectCaughtUp()
+		waitingSub := fx.subscribe(orders, Oldest())
+		waitingSub.expectCaughtUp()
 		fx.bus.disconnect()
 		fx.publishMany(orders, 20, 2)
 		fx.bus.close(orders)
 		fx.bus.listen()
 		// Only one epoch passed, so there is no Gap.
-		expectPayloads(t, waiting.readFrames(2), numbers(20, 2))
-		waiting.expectClosed()
+		expectPayloads(t, waitingSub.readFrames(2), durablePayloads(20, 2))
+		waitingSub.expectClosed()
 	})
 }
 
@@ -432,7 +432,7 @@ func TestStream_MissedEpochYieldsGap(t *testing.T) {
 		require.Zero(t, g.ResumeAfter.Sequence)
 		require.Equal(t, fx.store.head(orders), g.Head)
 		s.expectCaughtUp()
-		expectPayloads(t, s.readFrames(2), numbers(100, 2))
+		expectPayloads(t, s.readFrames(2), durablePayloads(100, 2))
 	})
 }
 
@@ -448,7 +448,7 @@ func TestStream_MissedEpochBeforeClosedEpoch(t *testing.T) {
 		fx.bus.listen()
 		s.expectGap(GapEpochChanged)
 		s.expectCaughtUp()
-		expectPayloads(t, s.readFrames(2), numbers(100, 2))
+		expectPayloads(t, s.readFrames(2), durablePayloads(100, 2))
 		s.expectClosed()
 	})
 }
@@ -462,7 +462,7 @@ func TestStream_RecoversEpochAnnouncedLate(t *testing.T) {
 		last := fx.bus.close(orders)
 		fx.publishMany(orders, 100, 2)
 		fx.bus.release(false)
-		expectPayloads(t, s.readFrames(30), numbers(0, 30))
+		expectPayloads(t, s.readFrames(30), durablePayloads(0, 30))
 		require.Equal(t, last, s.expectClosed())
 	})
 }
@@ -473,18 +473,18 @@ func TestStream_CloseDuringRead(t *testing.T) {
 		fx.publishMany(orders, 0, 5)
 		s := fx.subscribe(orders, Oldest())
 		s.expectCaughtUp()
-		fx.store.after = func(string) {
-			fx.store.after = nil
+		fx.store.afterRead = func(string) {
+			fx.store.afterRead = nil
 			fx.bus.close(orders)
 		}
 		fx.bus.resync()
 		s.expectClosed()
 		synctest.Wait()
-		waiting := fx.subscribe(orders, Oldest())
-		waiting.expectCaughtUp()
-		waiting.expectIdle()
+		waitingSub := fx.subscribe(orders, Oldest())
+		waitingSub.expectCaughtUp()
+		waitingSub.expectIdle()
 		fx.publishMany(orders, 100, 2)
-		expectPayloads(t, waiting.readFrames(2), numbers(100, 2))
+		expectPayloads(t, waitingSub.readFrames(2), durablePayloads(100, 2))
 	})
 }
 
@@ -498,9 +498,9 @@ func TestStream_DeletedWhileSubscriptionWaits(t *testing.T) {
 		time.Sleep(31 * time.Second)
 		synctest.Wait()
 		fx.publishMany(orders, 10, 2)
-		expectPayloads(t, s.readFrames(2), numbers(10, 2))
-		again := fx.subscribe(orders, After(backlog.Position{}))
-		require.True(t, again.subscribed.Resumed, "0-0 is valid in a recreated stream")
+		expectPayloads(t, s.readFrames(2), durablePayloads(10, 2))
+		newSub := fx.subscribe(orders, After(backlog.Position{}))
+		require.True(t, newSub.subscribed.Resumed, "0-0 is valid in a recreated stream")
 	})
 }
 
@@ -511,7 +511,7 @@ func TestStream_FirstBurstExceedsTail(t *testing.T) {
 		fx.bus.hold()
 		fx.publishMany(orders, 0, 200)
 		fx.bus.release(false)
-		expectPayloads(t, s.readFrames(200), numbers(0, 200))
+		expectPayloads(t, s.readFrames(200), durablePayloads(0, 200))
 	})
 }
 
@@ -524,7 +524,7 @@ func TestStream_RepeatedReopening(t *testing.T) {
 				fx.bus.publish(orders, fmt.Sprint(i*3+j))
 			}
 			fx.bus.close(orders)
-			expectPayloads(t, s.readFrames(3), numbers(i*3, 3))
+			expectPayloads(t, s.readFrames(3), durablePayloads(i*3, 3))
 			s.expectClosed()
 			s.sub.Close()
 			s = fx.subscribe(orders, Oldest())

@@ -76,7 +76,7 @@ func (s *Subscription) pauseLocked() (Delivery, stepResult) {
 	if len(t.paused.list) == 0 || s.ephemeralID < t.paused.minEphemeralID {
 		t.paused.minEphemeralID = s.ephemeralID
 	}
-	s.waitLocked(&t.paused.waitList)
+	s.joinWaitListLocked(&t.paused.waitList)
 	return Delivery{}, stepBlocked
 }
 
@@ -141,7 +141,7 @@ func (set *subscriberSet) remove(s *Subscription) {
 // MaxLag takes constant time if all subscriptions are caught up. Otherwise it scans them
 // in chunks, so that deliveries continue meanwhile.
 func (h *Hub) MaxLag(state *backlog.StreamState) uint64 {
-	s := h.resident(state.Stream)
+	s := h.lookupStream(state.Stream)
 	if s == nil {
 		return 0
 	}
@@ -154,9 +154,9 @@ func (h *Hub) MaxLag(state *backlog.StreamState) uint64 {
 	return maxLag
 }
 
-// scanLag scans one chunk of subscribers below the index end, where -1 means the end of
-// the set. It returns the updated maximum and the next end, which is 0 when the scan is
-// complete.
+// scanLag scans one chunk of subscribers.list[:end]. An end index of -1 starts a new
+// scan. It returns the updated maximum and the end index for the next call, which is 0
+// when the scan is complete.
 func (s *stream) scanLag(state *backlog.StreamState, maxLag uint64, end int) (uint64, int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -158,7 +158,7 @@ func TestMaxLag_RandomOperations(t *testing.T) {
 				}
 				fx.expectLag(name, want, fmt.Sprintf("seed %d, step %d, %d subscriptions", seed, step, len(subs)))
 			}
-			resident := fx.hub.resident(name)
+			resident := fx.hub.lookupStream(name)
 			resident.mu.Lock()
 			setSize := len(resident.subscribers.list)
 			resident.mu.Unlock()

@@ -65,8 +65,8 @@ type Subscription struct {
 	// startSequence is the head when the subscription started, or 0 if it started in an
 	// earlier tail. Ephemeral frames that follow a lower sequence predate it.
 	startSequence uint64
-	// joined is the number of additional members; see Join.
-	joined int
+	// extraMembers is the number of additional members; see Join.
+	extraMembers int
 }
 
 // Stream returns the name of the subscription's stream.
@@ -99,16 +99,16 @@ func (s *Subscription) SetWake(hook func()) {
 // Errors are final: io.EOF after [Closed], [ErrSubscriptionClosed], [ErrSlowSubscriber],
 // or a startup error described at [Hub.Subscribe].
 func (s *Subscription) TryNext(maxBytes int) (Delivery, bool, error) {
-	return s.try(max(1, maxBytes))
+	return s.tryRead(max(1, maxBytes))
 }
 
 // TryNotice is like TryNext but stops before the next frame, for clients that are out of
 // flow-control credit. Once it has stopped there, the wake hook fires only for a
 // [Status] or [ErrSlowSubscriber]. Call TryNext to resume.
-func (s *Subscription) TryNotice() (Delivery, bool, error) { return s.try(0) }
+func (s *Subscription) TryNotice() (Delivery, bool, error) { return s.tryRead(0) }
 
-// try implements TryNext and, if maxBytes is 0, TryNotice.
-func (s *Subscription) try(maxBytes int) (Delivery, bool, error) {
+// tryRead implements TryNext and, if maxBytes is 0, TryNotice.
+func (s *Subscription) tryRead(maxBytes int) (Delivery, bool, error) {
 	s.stream.mu.Lock()
 	defer s.stream.mu.Unlock()
 	if s.err != nil {
@@ -123,7 +123,7 @@ func (s *Subscription) try(maxBytes int) (Delivery, bool, error) {
 			return Delivery{}, false, nil
 		case stepEnded:
 			return Delivery{}, false, s.err
-		case stepAgain:
+		case stepContinue:
 		}
 	}
 }
@@ -191,7 +191,7 @@ func (s *Subscription) closeLocked() (references int) {
 	if s.wakeup != nil {
 		signal(s.wakeup)
 	}
-	return 1 + s.joined
+	return 1 + s.extraMembers
 }
 
 // fail ends a subscription that could not start.
@@ -213,7 +213,7 @@ type stepResult uint8
 const (
 	stepDelivered stepResult = iota
 	stepBlocked
-	stepAgain
+	stepContinue
 	stepEnded
 )
 
@@ -229,7 +229,7 @@ func (s *Subscription) stepLocked(maxBytes int) (Delivery, stepResult) {
 		s.subscribed = nil
 		return d, stepDelivered
 	case s.statusVersion != s.hub.statusVersion.Load():
-		return s.statusLocked(), stepDelivered
+		return s.deliverStatusLocked(), stepDelivered
 	case s.pendingGap != nil:
 		return s.deliverGapLocked(maxBytes)
 	case s.repositioning:
@@ -238,7 +238,7 @@ func (s *Subscription) stepLocked(maxBytes int) (Delivery, stepResult) {
 		s.caughtUp = true
 		return Delivery{Last: s.cursor, Notice: CaughtUp{Position: s.cursor}}, stepDelivered
 	case s.ephemeralID < t.ephemerals.lastID:
-		if d, result := s.interleaveLocked(maxBytes); result != stepAgain {
+		if d, result := s.interleaveLocked(maxBytes); result != stepContinue {
 			return d, result
 		}
 	}
@@ -247,15 +247,15 @@ func (s *Subscription) stepLocked(maxBytes int) (Delivery, stepResult) {
 	case maxBytes == 0 && (s.page != nil || s.cursor.Sequence < t.head.Sequence):
 		return s.pauseLocked()
 	case s.page != nil:
-		return s.fromPageLocked(maxBytes)
+		return s.deliverFromPageLocked(maxBytes)
 	case s.cursor.Sequence < t.base.Sequence:
 		s.page = s.hub.acquirePageLocked(s.stream, t, t.pageStart(s.cursor))
-		return Delivery{}, stepAgain
+		return Delivery{}, stepContinue
 	case s.cursor.Sequence < t.head.Sequence:
 		frames, last := t.framesAfter(s.cursor.Sequence, s.batchLimit(), maxBytes)
-		return s.framesLocked(frames, last), stepDelivered
+		return s.deliverFramesLocked(frames, last), stepDelivered
 	default:
-		return s.atEndLocked()
+		return s.handleEndOfTailLocked()
 	}
 }
 
@@ -268,42 +268,42 @@ func (s *Subscription) batchLimit() uint64 {
 	}
 	if e := &s.tail.ephemerals; s.ephemeralID < e.lastID {
 		if next := e.after(s.ephemeralID); len(next) > 0 {
-			limit = min(limit, next[0].follows)
+			limit = min(limit, next[0].predecessorSeq)
 		}
 	}
 	return limit
 }
 
-func (s *Subscription) framesLocked(frames [][]byte, last backlog.Position) Delivery {
+func (s *Subscription) deliverFramesLocked(frames [][]byte, last backlog.Position) Delivery {
 	s.cursor = last
 	return Delivery{Frames: frames, Last: last}
 }
 
-func (s *Subscription) fromPageLocked(maxBytes int) (Delivery, stepResult) {
+func (s *Subscription) deliverFromPageLocked(maxBytes int) (Delivery, stepResult) {
 	p := s.page
 	switch {
 	case !p.done:
-		s.waitLocked(&p.waiters)
+		s.joinWaitListLocked(&p.waiters)
 		return Delivery{}, stepBlocked
 	case p.err != nil:
 		s.leavePageLocked()
 		s.repositionLocked()
-		return Delivery{}, stepAgain
+		return Delivery{}, stepContinue
 	}
-	entries := s.hub.pages.use(p)
+	entries := s.hub.pages.get(p)
 	from := s.cursor.Sequence - p.after.Sequence
 	if from >= uint64(len(entries)) {
 		// The page is exhausted or was evicted.
 		s.finishedPage = s.finishedPage || len(entries) > 0
 		s.nextPageLocked()
-		return Delivery{}, stepAgain
+		return Delivery{}, stepContinue
 	}
 	// Prefetch only for subscriptions that are making progress.
 	if s.finishedPage || from > uint64(len(entries)/2) {
 		s.hub.prefetchLocked(p, entries[len(entries)-1].position)
 	}
-	frames, last := collect(entries[from:], s.batchLimit(), maxBytes)
-	return s.framesLocked(frames, last), stepDelivered
+	frames, last := collectFrames(entries[from:], s.batchLimit(), maxBytes)
+	return s.deliverFramesLocked(frames, last), stepDelivered
 }
 
 // nextPageLocked moves to the next page, or to the window. It acquires before it
@@ -317,8 +317,8 @@ func (s *Subscription) nextPageLocked() {
 	s.hub.releasePageLocked(p)
 }
 
-// atEndLocked handles a cursor at the tail's head.
-func (s *Subscription) atEndLocked() (Delivery, stepResult) {
+// handleEndOfTailLocked handles a cursor at the tail's head.
+func (s *Subscription) handleEndOfTailLocked() (Delivery, stepResult) {
 	switch t := s.tail; t.end {
 	case endedClosed:
 		s.err = io.EOF
@@ -327,9 +327,9 @@ func (s *Subscription) atEndLocked() (Delivery, stepResult) {
 		return Delivery{Last: t.head, Notice: Closed{Last: t.head}}, stepDelivered
 	case endedDiverged:
 		s.queueDivergenceGapLocked()
-		return Delivery{}, stepAgain
+		return Delivery{}, stepContinue
 	default:
-		s.waitLocked(&t.parked)
+		s.joinWaitListLocked(&t.parked)
 		return Delivery{}, stepBlocked
 	}
 }
@@ -341,19 +341,19 @@ func (s *Subscription) waitAtEndLocked() bool {
 		s.subscribed != nil || !s.caughtUp || s.pendingGap != nil || s.repositioning || s.page != nil {
 		return false
 	}
-	s.waitLocked(&t.parked)
+	s.joinWaitListLocked(&t.parked)
 	return true
 }
 
-// repositionLocked handles frames after the cursor becoming unreadable. A load resolves
-// the cursor again, as for a new subscription.
+// repositionLocked is called when the frames after the cursor can no longer be read. It
+// queues a load that resolves the cursor again, as for a new subscription.
 func (s *Subscription) repositionLocked() {
 	s.repositioning = true
 	s.stream.pending = append(s.stream.pending, &pendingStart{start: After(s.cursor), sub: s})
 	s.stream.queueLoadLocked()
 }
 
-func (s *Subscription) statusLocked() Delivery {
+func (s *Subscription) deliverStatusLocked() Delivery {
 	s.statusVersion = s.hub.statusVersion.Load()
 	return Delivery{Last: s.cursor, Notice: Status{Listening: s.statusVersion%2 == 0}}
 }
@@ -364,7 +364,8 @@ type pendingGap struct {
 	gap   Gap
 	tail  *tail
 	after backlog.Position
-	// pollOutage first delivers the Gap warning that poll mode loses ephemeral frames.
+	// pollOutage is true if a GapEphemeralMaybeMissed must be delivered first, because
+	// poll mode cannot deliver the stream's ephemeral frames.
 	pollOutage bool
 }
 
@@ -389,14 +390,14 @@ func (s *Subscription) deliverGapLocked(maxBytes int) (Delivery, stepResult) {
 		return s.outageGapLocked(), stepDelivered
 	}
 	if t.tail != s.tail && s.ephemeralID < s.tail.ephemerals.lastID {
-		if d, result := s.interleaveLocked(maxBytes); result != stepAgain {
+		if d, result := s.interleaveLocked(maxBytes); result != stepContinue {
 			return d, result
 		}
 	}
 	s.pendingGap = nil
-	s.enterLocked(t.tail, t.after)
+	s.enterTailLocked(t.tail, t.after)
 	if t.gap.Reason == 0 {
-		return Delivery{}, stepAgain
+		return Delivery{}, stepContinue
 	}
 	s.replayEnd, s.caughtUp = t.tail.head.Sequence, false
 	return Delivery{Last: t.after, Notice: t.gap}, stepDelivered
@@ -409,7 +410,7 @@ func (s *Subscription) placeLocked(target placement, isNew bool) {
 		s.subscribed = &target.subscribed
 		s.subscribed.Ephemeral = s.stream.hasEphemerals
 		s.stream.subscribers.add(s)
-		s.enterLocked(target.tail, target.subscribed.ResumeAfter)
+		s.enterTailLocked(target.tail, target.subscribed.ResumeAfter)
 		// Skip ephemeral items that arrived before the subscription.
 		s.ephemeralID, s.startSequence = target.tail.ephemerals.lastID, target.tail.head.Sequence
 		s.replayEnd, s.statusVersion = s.startSequence, s.hub.initialStatusVersion()
@@ -422,16 +423,16 @@ func (s *Subscription) placeLocked(target placement, isNew bool) {
 	case isNew && s.stream.losesEphemeralsLocked():
 		s.pendingGap = &pendingGap{tail: target.tail, after: target.after}
 	default:
-		s.enterLocked(target.tail, target.after)
+		s.enterTailLocked(target.tail, target.after)
 	}
 	if s.pendingGap != nil {
 		s.pendingGap.pollOutage = isNew && s.stream.losesEphemeralsLocked()
 	}
 }
 
-// enterLocked moves the cursor into t. A subscription that comes from another tail
+// enterTailLocked moves the cursor into t. A subscription that comes from another tail
 // receives all of t's ephemeral frames.
-func (s *Subscription) enterLocked(t *tail, cursor backlog.Position) {
+func (s *Subscription) enterTailLocked(t *tail, cursor backlog.Position) {
 	s.leavePageLocked()
 	s.cursor = cursor
 	if t == s.tail {
@@ -463,7 +464,7 @@ func (s *Subscription) leavePageLocked() {
 	}
 }
 
-func (s *Subscription) waitLocked(w *waitList) {
+func (s *Subscription) joinWaitListLocked(w *waitList) {
 	if s.waitList == w {
 		return
 	}
@@ -474,41 +475,41 @@ func (s *Subscription) waitLocked(w *waitList) {
 }
 
 // interleaveLocked delivers due ephemeral frames merged with the window's durable
-// frames, or the Gap for an outage. It returns stepAgain if it has nothing to deliver.
+// frames, or the Gap for an outage. It returns stepContinue if it has nothing to deliver.
 func (s *Subscription) interleaveLocked(maxBytes int) (Delivery, stepResult) {
 	if s.missedEphemeralLocked() {
 		return s.endSlowLocked()
 	}
-	at, next := s.cursor, s.pendingEphemeralsLocked()
-	if len(next) > 0 && next[0].entry == nil && s.isDueLocked(&next[0], at) {
+	position, next := s.cursor, s.pendingEphemeralsLocked()
+	if len(next) > 0 && next[0].entry == nil && s.isDueLocked(&next[0], position) {
 		s.ephemeralID = next[0].id
 		return s.outageGapLocked(), stepDelivered
 	}
 	if maxBytes == 0 {
-		if len(next) > 0 && s.isDueLocked(&next[0], at) {
+		if len(next) > 0 && s.isDueLocked(&next[0], position) {
 			return s.pauseLocked()
 		}
-		return Delivery{}, stepAgain
+		return Delivery{}, stepContinue
 	}
 	c := collector{maxBytes: maxBytes}
 	for {
-		if len(next) > 0 && s.isDueLocked(&next[0], at) {
+		if len(next) > 0 && s.isDueLocked(&next[0], position) {
 			if next[0].entry == nil || !c.add(next[0].entry) {
 				break
 			}
 			s.ephemeralID, next = next[0].id, next[1:]
 			continue
 		}
-		e := s.nextInWindowLocked(at)
+		e := s.nextInWindowLocked(position)
 		if e == nil || !c.add(e) {
 			break
 		}
-		at = e.position
+		position = e.position
 	}
 	if c.first == nil {
-		return Delivery{}, stepAgain
+		return Delivery{}, stepContinue
 	}
-	return s.framesLocked(c.collected(), at), stepDelivered
+	return s.deliverFramesLocked(c.collected(), position), stepDelivered
 }
 
 // missedEphemeralLocked reports whether an item that s still needed was evicted. It
@@ -518,7 +519,7 @@ func (s *Subscription) missedEphemeralLocked() bool {
 	switch {
 	case s.ephemeralID >= e.evictedID:
 		return false
-	case s.startSequence <= e.evictedFollows, s.ephemeralID < e.evictedOutageID:
+	case s.startSequence <= e.evictedPredecessorSeq, s.ephemeralID < e.evictedOutageID:
 		return true
 	default:
 		s.ephemeralID = e.evictedID
@@ -530,37 +531,37 @@ func (s *Subscription) missedEphemeralLocked() bool {
 // leading frames that predate s.
 func (s *Subscription) pendingEphemeralsLocked() []ephemeralItem {
 	next := s.tail.ephemerals.after(s.ephemeralID)
-	for len(next) > 0 && next[0].entry != nil && next[0].follows < s.startSequence {
+	for len(next) > 0 && next[0].entry != nil && next[0].predecessorSeq < s.startSequence {
 		s.ephemeralID, next = next[0].id, next[1:]
 	}
 	return next
 }
 
-// isDueLocked reports whether f can be delivered after position at. If the tail has
+// isDueLocked reports whether f can be delivered at the given position. If the tail has
 // ended or s is leaving it, f's predecessor may never arrive, so f does not wait for it.
-func (s *Subscription) isDueLocked(f *ephemeralItem, at backlog.Position) bool {
+func (s *Subscription) isDueLocked(f *ephemeralItem, position backlog.Position) bool {
 	t := s.tail
 	switch {
 	case s.pendingGap != nil:
 		return true
-	case !s.caughtUp && at.Sequence >= s.replayEnd:
+	case !s.caughtUp && position.Sequence >= s.replayEnd:
 		return false // CaughtUp is next
 	default:
-		return f.follows <= at.Sequence || (t.end != 0 && at.Sequence >= t.head.Sequence)
+		return f.predecessorSeq <= position.Sequence || (t.end != 0 && position.Sequence >= t.head.Sequence)
 	}
 }
 
-// nextInWindowLocked returns the durable frame after at, or nil if it is outside the
-// window or something else must be delivered first.
-func (s *Subscription) nextInWindowLocked(at backlog.Position) *entry {
+// nextInWindowLocked returns the durable frame after the given position, or nil if that
+// frame is outside the window or a notice or page must be delivered first.
+func (s *Subscription) nextInWindowLocked(position backlog.Position) *entry {
 	t := s.tail
 	switch {
-	case s.pendingGap != nil, s.page != nil, !s.caughtUp && at.Sequence >= s.replayEnd:
+	case s.pendingGap != nil, s.page != nil, !s.caughtUp && position.Sequence >= s.replayEnd:
 		return nil
-	case at.Sequence < t.base.Sequence, at.Sequence >= t.head.Sequence:
+	case position.Sequence < t.base.Sequence, position.Sequence >= t.head.Sequence:
 		return nil
 	default:
-		return t.entries[at.Sequence-t.base.Sequence]
+		return t.entries[position.Sequence-t.base.Sequence]
 	}
 }
 
@@ -635,7 +636,7 @@ func (s *Subscription) Join(other *Subscription) bool {
 	if !s.canJoinLocked(other) {
 		return false
 	}
-	s.joined += other.closeLocked()
+	s.extraMembers += other.closeLocked()
 	return true
 }
 
@@ -654,9 +655,10 @@ func (s *Subscription) canJoinLocked(other *Subscription) bool {
 	case s.startSequence == other.startSequence || s.hub.cfg.PollOnly:
 		return true
 	default:
-		// A late ephemeral frame committed between the two starts is for the earlier
-		// subscription only. None may be queued, and no more can arrive once the bus has
-		// announced the later start. Reading that far from the store is not enough.
+		// An ephemeral frame committed between the two starts belongs only to the
+		// earlier subscription, so no such frame may be queued or in transit. None is in
+		// transit once the bus has announced the later start sequence. Having read that
+		// sequence from the store is not enough.
 		return s.ephemeralID == t.ephemerals.lastID && t.busSequence >= max(s.startSequence, other.startSequence)
 	}
 }
@@ -665,7 +667,7 @@ func (s *Subscription) canJoinLocked(other *Subscription) bool {
 // Close for the last.
 func (s *Subscription) Leave() {
 	s.stream.mu.Lock()
-	s.joined--
+	s.extraMembers--
 	s.stream.mu.Unlock()
 	s.hub.release(s.stream, 1)
 }
@@ -676,7 +678,7 @@ func (s *Subscription) Leave() {
 func (s *Subscription) Split(n int) *Subscription {
 	s.stream.mu.Lock()
 	defer s.stream.mu.Unlock()
-	s.joined -= n
+	s.extraMembers -= n
 	other := &Subscription{
 		hub:           s.hub,
 		stream:        s.stream,
@@ -691,7 +693,7 @@ func (s *Subscription) Split(n int) *Subscription {
 		page:          s.page,
 		err:           s.err,
 		startSequence: s.startSequence,
-		joined:        n - 1,
+		extraMembers:  n - 1,
 	}
 	if s.setIndex > 0 {
 		s.stream.subscribers.add(other)

@@ -62,15 +62,15 @@ func TestSubscription_CaughtUpAtInitialHead(t *testing.T) {
 		s := fx.subscribe(orders, Oldest())
 		fx.publishMany(orders, 100, 50)
 		s.expectCaughtUp()
-		expectPayloads(t, s.durable, numbers(0, 100))
-		expectPayloads(t, s.readFrames(150), numbers(0, 150))
+		expectPayloads(t, s.durable, durablePayloads(0, 100))
+		expectPayloads(t, s.readFrames(150), durablePayloads(0, 150))
 		s.expectIdle()
 	})
 }
 
 func TestSubscription_PublishDuringReplay(t *testing.T) {
 	withHub(t, Config{TailFrames: 100, PageFrames: 64}, func(t *testing.T, fx *fixture) {
-		fx.store.backlog = 10000
+		fx.store.backlogLimit = 10000
 		fx.publishMany(orders, 0, 2000)
 		s := fx.subscribe(orders, Oldest())
 		s.readFrames(100)
@@ -80,8 +80,8 @@ func TestSubscription_PublishDuringReplay(t *testing.T) {
 			s.readFrames(min(len(s.durable)+1, 2000))
 		}
 		s.expectCaughtUp()
-		expectPayloads(t, s.durable, numbers(0, 2000))
-		expectPayloads(t, s.readFrames(2550), numbers(0, 2550))
+		expectPayloads(t, s.durable, durablePayloads(0, 2000))
+		expectPayloads(t, s.readFrames(2550), durablePayloads(0, 2550))
 		s.expectIdle()
 	})
 }
@@ -89,33 +89,33 @@ func TestSubscription_PublishDuringReplay(t *testing.T) {
 func TestSubscription_CatchesUpAfterStall(t *testing.T) {
 	withHub(t, Config{TailFrames: 256, PageFrames: 100}, func(t *testing.T, fx *fixture) {
 		n := testenv.Scale(3000, 20000)
-		fx.store.backlog = uint64(n)
+		fx.store.backlogLimit = uint64(n)
 		s := fx.subscribe(orders, Oldest())
 		s.expectCaughtUp()
 		fx.publishMany(orders, 0, n)
 		s.readFrames(n / 3)
 		rest := fx.subscribe(orders, After(s.position))
 		first := len(s.durable)
-		expectPayloads(t, rest.readFrames(n-first), numbers(first, n-first))
-		expectPayloads(t, s.readFrames(n), numbers(0, n))
+		expectPayloads(t, rest.readFrames(n-first), durablePayloads(first, n-first))
+		expectPayloads(t, s.readFrames(n), durablePayloads(0, n))
 		s.expectIdle()
 	})
 }
 
 func TestSubscription_LiveMatchesReplay(t *testing.T) {
 	fx := newFixture(t, Config{})
-	fx.store.backlog = 3000
+	fx.store.backlogLimit = 3000
 	var live []*subscriber
 	for range 7 {
 		live = append(live, fx.subscribe(orders, Live()))
 	}
 	go fx.publishMany(orders, 0, 3000)
 	for _, s := range live {
-		expectPayloads(t, s.readFrames(3000), numbers(0, 3000))
+		expectPayloads(t, s.readFrames(3000), durablePayloads(0, 3000))
 	}
 	for range 2 {
 		s := fx.subscribe(orders, Oldest())
-		expectPayloads(t, s.readFrames(3000), numbers(0, 3000))
+		expectPayloads(t, s.readFrames(3000), durablePayloads(0, 3000))
 	}
 }
 
@@ -123,7 +123,7 @@ func TestSubscription_ConcurrentClose(t *testing.T) {
 	t.Parallel()
 	const rounds, closing = 100, 10
 	fx := newFixture(t, Config{TailFrames: 64, Linger: time.Millisecond})
-	fx.store.backlog = 1 << 20
+	fx.store.backlogLimit = 1 << 20
 	open := fx.subscribe(orders, Live())
 	published, seen := 0, 0
 	for range rounds {
@@ -166,11 +166,11 @@ func TestSubscription_ConcurrentClose(t *testing.T) {
 			published++
 		}
 		require.NoError(t, group.Wait())
-		expectPayloads(t, open.readFrames(published)[seen:], numbers(seen, published-seen))
+		expectPayloads(t, open.readFrames(published)[seen:], durablePayloads(seen, published-seen))
 		seen = published
 	}
 	require.Equal(t, 1, fx.hub.Subscribers(orders))
-	s := fx.hub.resident(orders)
+	s := fx.hub.lookupStream(orders)
 	// A page read may still be in flight.
 	testenv.Eventually(t, "only the open subscription remains", func() bool {
 		s.mu.Lock()
@@ -209,9 +209,9 @@ func TestSubscription_TryNotice(t *testing.T) {
 			expectNoNotice(t, sub)
 		}
 		require.Equal(t, before, woken(), "durable frames must not wake a paused subscription")
-		// Resuming delivers all of them.
+		// Resuming delivers all 11 frames.
 		member := &subscriber{fixture: fx, name: name, sub: sub, position: sub.Position()}
-		member.readSingly(11)
+		member.readOneByOne(11)
 		expectNoNotice(t, sub)
 		fx.bus.publishEphemeral(name, "e")
 		expectNoNotice(t, sub)
@@ -309,7 +309,7 @@ func TestJoin_WaitsForLateEphemeralFrames(t *testing.T) {
 			earlier.readFrames(1)
 			later := fx.subscribe(orders, Live())
 			later.expectCaughtUp()
-			joins := func() bool {
+			tryJoin := func() bool {
 				earlier.expectIdle()
 				later.expectIdle()
 				if into == "later" {
@@ -317,15 +317,15 @@ func TestJoin_WaitsForLateEphemeralFrames(t *testing.T) {
 				}
 				return earlier.sub.Join(later.sub)
 			}
-			require.False(t, joins(), "join into %s before any announcement", into)
+			require.False(t, tryJoin(), "join into %s before any announcement", into)
 			fx.publishMany(orders, 2, 1)
 			fx.bus.resync()
 			earlier.readFrames(2)
 			later.readFrames(1)
-			require.False(t, joins(), "join into %s after another unannounced frame", into)
+			require.False(t, tryJoin(), "join into %s after another unannounced frame", into)
 			fx.bus.release(false)
-			expectPayloads(t, earlier.readEphemerals(1), ephemeralNumbers(0, 1))
-			require.True(t, joins(), "join into %s after all announcements", into)
+			expectPayloads(t, earlier.readEphemerals(1), ephemeralPayloads(0, 1))
+			require.True(t, tryJoin(), "join into %s after all announcements", into)
 		})
 	}
 }

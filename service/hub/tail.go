@@ -49,9 +49,10 @@ type tail struct {
 	entries    []*entry
 	head       backlog.Position
 	ephemerals ephemeralQueue
-	// bytes is the size of entries and ephemerals. accounted is the part included in
-	// Hub.tailBytes.
-	bytes, accounted int
+	// bytes is the size of entries and ephemerals.
+	bytes int
+	// accountedBytes is the part of that size included in Hub.tailBytes.
+	accountedBytes int
 
 	// start is where subscriptions from a diverged tail continue.
 	start backlog.Position
@@ -61,20 +62,20 @@ type tail struct {
 
 	// maxHeldSequence is the highest sequence of an announcement that was held.
 	maxHeldSequence uint64
-	// unannounced tracks withheld frames. closeReadAt is when a close was first
-	// withheld along with them.
+	// unannounced tracks withheld frames.
 	unannounced unannouncedRanges
+	// closeReadAt is when a read first found a close after the withheld frames.
 	closeReadAt time.Time
 	// busSequence is the highest sequence announced in this listen session; reads do not
 	// advance it. Ephemeral frames committed before it have arrived or are lost.
 	busSequence uint64
-	// closedAt is the position of a reported close. It takes effect only once the head
+	// closePosition is the position of a reported close. It takes effect only once the head
 	// reaches it.
-	closedAt backlog.Position
+	closePosition backlog.Position
 	// draining is true until the remaining rows of a replaced epoch have been read.
 	draining bool
 	// closingSince and closingSession record when, and in which listen session, the tail
-	// started waiting for its close announcement; see closeLocked and retireLocked.
+	// started waiting for its close announcement; see closeLocked and retireTailLocked.
 	closingSince   time.Time
 	closingSession uint64
 	end            tailEnd
@@ -84,16 +85,16 @@ type tail struct {
 
 	// readers counts the subscriptions whose cursor is in this tail.
 	readers int
-	// parked holds the subscriptions waiting at the head. paused is allocated on first
-	// use.
+	// parked holds the subscriptions waiting at the head.
 	parked waitList
+	// paused holds the subscriptions that are out of credit. It is allocated on first use.
 	paused *pausedSet
 	// pages indexes the pages in use by the sequence that they follow.
 	pages map[uint64]*page
 }
 
 // newTail creates an active tail from a load and its encoded frames.
-func newTail(l backlog.Loaded, fresh []*entry) *tail {
+func newTail(l backlog.Loaded, newEntries []*entry) *tail {
 	t := &tail{
 		streamEpoch: l.State.StreamEpoch,
 		base:        l.Before,
@@ -101,7 +102,7 @@ func newTail(l backlog.Loaded, fresh []*entry) *tail {
 		start:       l.State.Base,
 		backlogBase: l.State.Base.Sequence,
 	}
-	t.add(fresh)
+	t.add(newEntries)
 	return t
 }
 
@@ -122,36 +123,36 @@ func (t *tail) add(entries []*entry) {
 	}
 }
 
-// merge adds loaded entries, which follow the position before. They replace the window
+// merge adds loaded entries, which start right after loadBase. They replace the window
 // if they start beyond its head, and otherwise extend it in either direction.
-func (t *tail) merge(before backlog.Position, fresh []*entry) {
+func (t *tail) merge(loadBase backlog.Position, newEntries []*entry) {
 	switch {
-	case before.Sequence > t.head.Sequence:
+	case loadBase.Sequence > t.head.Sequence:
 		t.clearWindow()
-		t.base, t.head = before, before
-	case before.Sequence < t.base.Sequence:
-		t.prepend(before, fresh)
-	case before.Sequence == t.base.Sequence && t.base.Epoch == 0:
-		t.base = before
+		t.base, t.head = loadBase, loadBase
+	case loadBase.Sequence < t.base.Sequence:
+		t.prepend(loadBase, newEntries)
+	case loadBase.Sequence == t.base.Sequence && t.base.Epoch == 0:
+		t.base = loadBase
 	}
-	t.add(fresh)
+	t.add(newEntries)
 }
 
-// prepend extends the window backward if fresh connects to its base.
-func (t *tail) prepend(before backlog.Position, fresh []*entry) {
-	n := int(min(t.base.Sequence-before.Sequence, uint64(len(fresh))))
+// prepend extends the window backward if newEntries connects to its base.
+func (t *tail) prepend(loadBase backlog.Position, newEntries []*entry) {
+	n := int(min(t.base.Sequence-loadBase.Sequence, uint64(len(newEntries))))
 	if n == 0 {
 		return
 	}
-	last := fresh[n-1].position
+	last := newEntries[n-1].position
 	if last.Sequence != t.base.Sequence || (t.base.Epoch != 0 && last != t.base) {
 		return
 	}
-	t.entries = append(fresh[:n:n], t.entries...)
-	for _, e := range fresh[:n] {
+	t.entries = append(newEntries[:n:n], t.entries...)
+	for _, e := range newEntries[:n] {
 		t.bytes += e.bytes() + entryOverhead
 	}
-	t.base = before
+	t.base = loadBase
 }
 
 // trim evicts the oldest frames, durable or ephemeral, until the tail is within the
@@ -160,11 +161,12 @@ func (t *tail) prepend(before backlog.Position, fresh []*entry) {
 func (t *tail) trim(maxFrames, maxBytes int) {
 	frames, bytes := len(t.entries)+t.ephemerals.frames, t.bytes
 	list := t.ephemerals.list
-	// n and m index entries and list. dropped is m without trailing outages.
+	// n counts the durable entries to evict and m the ephemeral items visited. dropped
+	// is m without any trailing outages.
 	n, m, dropped := 0, 0, 0
 	for frames > 1 && (frames > maxFrames || bytes > maxBytes) {
 		var oldest *entry
-		if m == len(list) || n < len(t.entries) && t.entries[n].position.Sequence <= list[m].follows {
+		if m == len(list) || n < len(t.entries) && t.entries[n].position.Sequence <= list[m].predecessorSeq {
 			oldest = t.entries[n]
 			n++
 		} else {
@@ -201,9 +203,9 @@ func (t *tail) drop(n int) {
 // clearWindow evicts all entries. Lagging subscriptions fall back to pages.
 func (t *tail) clearWindow() { t.drop(len(t.entries)) }
 
-// at returns the position at a sequence; ok is false if it is outside the
+// positionAt returns the position at a sequence; ok is false if it is outside the
 // window or not known.
-func (t *tail) at(sequence uint64) (p backlog.Position, ok bool) {
+func (t *tail) positionAt(sequence uint64) (p backlog.Position, ok bool) {
 	switch {
 	case sequence < t.base.Sequence || sequence > t.head.Sequence:
 		return backlog.Position{}, false
@@ -230,26 +232,27 @@ func (t *tail) replayBase(backlogFrames uint64, notBefore time.Time) uint64 {
 	return max(replayBase, t.base.Sequence+uint64(expired))
 }
 
-// framesAfter calls collect on the entries after a sequence inside the window.
-func (t *tail) framesAfter(after, limit uint64, maxBytes int) ([][]byte, backlog.Position) {
-	from := t.entries[after-t.base.Sequence:]
-	return collect(from, limit, maxBytes)
+// framesAfter returns one batch of the frames that follow a sequence inside the window.
+func (t *tail) framesAfter(after, maxSequence uint64, maxBytes int) ([][]byte, backlog.Position) {
+	entries := t.entries[after-t.base.Sequence:]
+	return collectFrames(entries, maxSequence, maxBytes)
 }
 
-// collect returns the leading frames up to the sequence limit and maxBytes, but at least
-// one, and the last one's position.
-func collect(from []*entry, limit uint64, maxBytes int) ([][]byte, backlog.Position) {
-	n, bytes := 1, from[0].bytes()
-	for n < len(from) && from[n].position.Sequence <= limit && bytes+from[n].bytes() <= maxBytes {
-		bytes += from[n].bytes()
+// collectFrames returns one batch of frames and the position of its last frame. The
+// batch stays within maxSequence and maxBytes, except that it always has at least one
+// frame.
+func collectFrames(entries []*entry, maxSequence uint64, maxBytes int) ([][]byte, backlog.Position) {
+	n, bytes := 1, entries[0].bytes()
+	for n < len(entries) && entries[n].position.Sequence <= maxSequence && bytes+entries[n].bytes() <= maxBytes {
+		bytes += entries[n].bytes()
 		n++
 	}
-	last := from[n-1].position
+	last := entries[n-1].position
 	if n == 1 {
-		return from[0].frame[:], last
+		return entries[0].frame[:], last
 	}
 	frames := make([][]byte, n)
-	for i, e := range from[:n] {
+	for i, e := range entries[:n] {
 		frames[i] = e.frame[0]
 	}
 	return frames, last

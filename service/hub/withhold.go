@@ -6,29 +6,29 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// announceGrace is how long a stream with ephemeral frames waits for the announcement of
-// a frame or close that it has already read.
-const announceGrace = time.Second
+// announceGracePeriod is how long a stream with ephemeral frames waits for the
+// announcement of a frame or close that it has already read.
+const announceGracePeriod = time.Second
 
 // unannouncedRange records frames read from the store before their announcements
 // arrived.
 type unannouncedRange struct {
-	upTo  uint64 // head sequence of the read
-	since time.Time
+	upTo   uint64 // head sequence of the read
+	readAt time.Time
 }
 
-// unannouncedRanges is sorted by both upTo and since.
+// unannouncedRanges is in increasing order of both sequence and read time.
 type unannouncedRanges []unannouncedRange
 
-// graceTick is the interval between checks for overdue announcements. Ranges closer
+// graceCheckInterval is the interval between checks for overdue announcements. Ranges closer
 // together than this are merged, which bounds their number.
-const graceTick = announceGrace / 8
+const graceCheckInterval = announceGracePeriod / 8
 
 func (l *unannouncedRanges) add(upTo uint64, now time.Time) {
 	last := len(*l) - 1
 	switch {
 	case last >= 0 && (*l)[last].upTo >= upTo:
-	case last >= 0 && now.Sub((*l)[last].since) < graceTick:
+	case last >= 0 && now.Sub((*l)[last].readAt) < graceCheckInterval:
 		(*l)[last].upTo = upTo
 	default:
 		*l = append(*l, unannouncedRange{upTo, now})
@@ -46,18 +46,20 @@ func (l *unannouncedRanges) prune(announced uint64) {
 }
 
 // overdue reports whether the oldest range's grace period has expired.
-func (l unannouncedRanges) overdue(at time.Time) bool { return len(l) > 0 && isOverdue(l[0].since, at) }
-
-// isOverdue reports whether the grace period starting at since has expired. A zero since
-// never expires.
-func isOverdue(since, at time.Time) bool {
-	return !since.IsZero() && at.Sub(since) >= announceGrace+graceTick
+func (l unannouncedRanges) overdue(at time.Time) bool {
+	return len(l) > 0 && isOverdue(l[0].readAt, at)
 }
 
-// announcedTo returns the highest sequence that is in the tail or was named by an
+// isOverdue reports whether the grace period that began at readAt has expired. It
+// returns false if readAt is zero.
+func isOverdue(readAt, at time.Time) bool {
+	return !readAt.IsZero() && at.Sub(readAt) >= announceGracePeriod+graceCheckInterval
+}
+
+// maxAnnouncedSequence returns the highest sequence that is in the tail or was named by an
 // announcement of any kind.
-func (t *tail) announcedTo() uint64 {
-	return max(t.head.Sequence, t.maxHeldSequence, t.ephemerals.maxFollows)
+func (t *tail) maxAnnouncedSequence() uint64 {
+	return max(t.head.Sequence, t.maxHeldSequence, t.ephemerals.maxPredecessorSeq)
 }
 
 // recordAnnouncement advances busSequence. Ephemeral frames do not count, because they
@@ -68,8 +70,9 @@ func (t *tail) recordAnnouncement(a *backlog.Announcement) {
 	}
 }
 
-// announcedTo returns the highest held sequence of a stream epoch that has no tail yet.
-func (h *heldQueue) announcedTo(streamEpoch uint64) (upTo uint64) {
+// maxAnnouncedSequence returns the highest held sequence of a stream epoch that has no
+// tail yet.
+func (h *heldQueue) maxAnnouncedSequence(streamEpoch uint64) (upTo uint64) {
 	for i := range h.list {
 		if a := &h.list[i]; a.StreamEpoch == streamEpoch {
 			upTo = max(upTo, a.Frame.Position.Sequence)
@@ -80,47 +83,47 @@ func (h *heldQueue) announcedTo(streamEpoch uint64) (upTo uint64) {
 
 // withholdLocked truncates a load that overtook announcements, so that its durable
 // frames are not delivered before earlier ephemeral frames still in transit. It returns
-// the updated load, fresh and reported.
+// the load and entries to apply, and whether an outage has been reported.
 //
 // After the grace period, or on the first load of a listen session, the announcements
 // may never arrive. It then reports an outage and returns the complete load.
-func (s *stream) withholdLocked(snap readSnapshot, l backlog.Loaded, fresh []*entry, sessionID uint64, reported bool, hooks *wakeHooks) (backlog.Loaded, []*entry, bool) {
+func (s *stream) withholdLocked(snap readSnapshot, l backlog.Loaded, newEntries []*entry, sessionID uint64, outageReported bool, hooks *wakeHooks) (backlog.Loaded, []*entry, bool) {
 	t := s.current
-	upTo, overtook := s.overtookLocked(snap, l)
+	upTo, overtook := s.truncationPointLocked(snap, l)
 	switch {
 	case !overtook:
 		t.unannounced = nil
-		return l, fresh, reported
-	case reported, t.streamEpoch != 0 && t.unannounced.overdue(snap.startedAt), s.verifiedSession != sessionID:
-		if !reported {
+		return l, newEntries, outageReported
+	case outageReported, t.streamEpoch != 0 && t.unannounced.overdue(snap.startedAt), s.verifiedSession != sessionID:
+		if !outageReported {
 			s.reportOutageLocked(t, hooks)
 		}
 		t.unannounced = nil
-		return l, fresh, true
+		return l, newEntries, true
 	}
-	for len(fresh) > 0 && fresh[len(fresh)-1].position.Sequence > upTo.Sequence {
-		fresh = fresh[:len(fresh)-1]
+	for len(newEntries) > 0 && newEntries[len(newEntries)-1].position.Sequence > upTo.Sequence {
+		newEntries = newEntries[:len(newEntries)-1]
 	}
-	return truncateLoad(l, upTo), fresh, reported
+	return truncateLoad(l, upTo), newEntries, outageReported
 }
 
-// overtookLocked reports whether a load must be truncated, and at which position.
-func (s *stream) overtookLocked(snap readSnapshot, l backlog.Loaded) (upTo backlog.Position, overtook bool) {
+// truncationPointLocked reports whether a load must be truncated, and at which position.
+func (s *stream) truncationPointLocked(snap readSnapshot, l backlog.Loaded) (upTo backlog.Position, overtook bool) {
 	t := s.current
 	if !l.State.Exists || !s.expectsEphemeralsLocked(t) || (t.streamEpoch == 0 && t.previousEpoch == l.State.StreamEpoch) {
 		return upTo, false
 	}
-	// The load may not include the position at the first sequence. The second is a
-	// fallback that the request asked to verify.
-	sequences := [2]uint64{s.held.announcedTo(l.State.StreamEpoch), 0}
+	// sequences[0] is the preferred truncation point, but the load may not include its
+	// position. sequences[1] is a fallback that the load was asked to verify.
+	sequences := [2]uint64{s.held.maxAnnouncedSequence(l.State.StreamEpoch), 0}
 	if t.streamEpoch == l.State.StreamEpoch {
-		sequences = [2]uint64{t.announcedTo(), max(snap.announced, t.head.Sequence)}
+		sequences = [2]uint64{t.maxAnnouncedSequence(), max(snap.announced, t.head.Sequence)}
 		t.unannounced.prune(sequences[0])
 	}
 	if sequences[0] >= l.State.Head.Sequence {
 		return upTo, false
 	}
-	if _, diverged := divergence(snap.head, l); diverged && t.streamEpoch == l.State.StreamEpoch {
+	if _, diverged := checkDivergence(snap.head, l); diverged && t.streamEpoch == l.State.StreamEpoch {
 		return upTo, false
 	}
 	for _, sequence := range sequences {
@@ -157,7 +160,7 @@ func (s *stream) awaitWithheldLocked(l backlog.Loaded) {
 	t, now := s.current, time.Now()
 	t.unannounced.add(l.State.Head.Sequence, now)
 	if l.State.Closed && t.closeReadAt.IsZero() {
-		t.closedAt, t.closeReadAt = l.State.Head, now
+		t.closePosition, t.closeReadAt = l.State.Head, now
 	}
 	s.watchLocked()
 }
@@ -168,7 +171,8 @@ func (s *stream) isBehindLocked(l backlog.Loaded) bool {
 	return t.streamEpoch != 0 && t.streamEpoch == l.State.StreamEpoch && t.head.Sequence < l.State.Head.Sequence
 }
 
-// isWithheldLocked reports whether a refers to the withheld part of a load.
+// isWithheldLocked reports whether an announcement refers to the withheld part of a
+// load.
 func (s *stream) isWithheldLocked(a *heldAnnouncement, l backlog.Loaded) bool {
 	sequence := a.Frame.Position.Sequence
 	return a.frame == nil && a.StreamEpoch == l.State.StreamEpoch && s.isBehindLocked(l) &&
@@ -183,16 +187,16 @@ func (s *stream) watchLocked() {
 	}
 }
 
-// overdue reports whether the stream is waiting for announcements, and whether a grace
-// period has expired.
-func (s *stream) overdue(now time.Time) (waiting, overdue bool) {
+// checkGracePeriods reports whether the stream is waiting for announcements, and whether
+// a grace period has expired.
+func (s *stream) checkGracePeriods(now time.Time) (waiting, overdue bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if t := s.current; t != nil && !s.removed {
-		t.unannounced.prune(t.announcedTo())
+		t.unannounced.prune(t.maxAnnouncedSequence())
 		waiting = len(t.unannounced) > 0 || !t.closeReadAt.IsZero()
 		overdue = t.unannounced.overdue(now) || isOverdue(t.closeReadAt, now)
-		for _, f := range s.former {
+		for _, f := range s.formerTails {
 			waiting = waiting || !f.closingSince.IsZero()
 			overdue = overdue || isOverdue(f.closingSince, now)
 		}
@@ -206,7 +210,7 @@ func (s *stream) overdue(now time.Time) (waiting, overdue bool) {
 func partitionWatched(watched []*stream) (overdue, remaining []*stream) {
 	now := time.Now()
 	for _, s := range watched {
-		switch waiting, late := s.overdue(now); {
+		switch waiting, late := s.checkGracePeriods(now); {
 		case late:
 			overdue = append(overdue, s)
 		case waiting:

@@ -15,7 +15,7 @@ import (
 
 // overtakingReads lists ways to trigger a read. Each returns a function to call before
 // the test ends.
-var overtakingReads = map[string]func(fx *fixture, name backlog.StreamName) (after func()){
+var overtakingReads = map[string]func(fx *fixture, name backlog.StreamName) (cleanup func()){
 	"resync": func(fx *fixture, _ backlog.StreamName) func() {
 		fx.bus.resync()
 		return func() {}
@@ -56,7 +56,7 @@ func TestWithhold_PreservesCommitOrder(t *testing.T) {
 							if closed {
 								fx.bus.close(orders)
 							}
-							after := read(fx, orders)
+							cleanup := read(fx, orders)
 							synctest.Wait()
 							s.expectIdle()
 							startedAt := time.Now()
@@ -73,7 +73,7 @@ func TestWithhold_PreservesCommitOrder(t *testing.T) {
 								s.expectIdle()
 							}
 							require.Zero(t, time.Since(startedAt))
-							after()
+							cleanup()
 						})
 					})
 				}
@@ -114,10 +114,10 @@ func TestWithhold_EndsAfterGracePeriod(t *testing.T) {
 						s.expectGap(GapEphemeralMaybeMissed)
 						reads = 2
 					}
-					expectPayloads(t, s.readFrames(5), numbers(from, 5))
+					expectPayloads(t, s.readFrames(5), durablePayloads(from, 5))
 					d := time.Since(startedAt)
-					require.Equal(t, d >= announceGrace, hasEphemerals)
-					require.LessOrEqual(t, d, announceGrace+2*graceTick)
+					require.Equal(t, d >= announceGracePeriod, hasEphemerals)
+					require.LessOrEqual(t, d, announceGracePeriod+2*graceCheckInterval)
 					fx.publishMixed(orders, 10, 10)
 					s.readUntil("the announced frames", func() bool { return len(s.all) == 15 })
 					time.Sleep(time.Minute)
@@ -150,11 +150,11 @@ func TestWithhold_UnannouncedClose(t *testing.T) {
 			}
 			startedAt := time.Now()
 			s.expectGap(GapEphemeralMaybeMissed)
-			expectPayloads(t, s.readFrames(4), numbers(0, 4))
+			expectPayloads(t, s.readFrames(4), durablePayloads(0, 4))
 			require.Equal(t, last, s.expectClosed())
-			require.LessOrEqual(t, time.Since(startedAt), announceGrace+500*time.Millisecond)
+			require.LessOrEqual(t, time.Since(startedAt), announceGracePeriod+500*time.Millisecond)
 			if !reopened {
-				require.GreaterOrEqual(t, time.Since(startedAt), announceGrace)
+				require.GreaterOrEqual(t, time.Since(startedAt), announceGracePeriod)
 			}
 		})
 	}
@@ -173,13 +173,13 @@ func TestWithhold_CloseSharesGracePeriodWithFrames(t *testing.T) {
 		startedAt := time.Now()
 		fx.bus.releaseFirst(5)
 		fx.bus.queued = nil
-		expectPayloads(t, s.readFrames(5), numbers(0, 5))
+		expectPayloads(t, s.readFrames(5), durablePayloads(0, 5))
 		s.expectIdle()
 		s.expectGap(GapEphemeralMaybeMissed)
 		s.expectClosed()
 		d := time.Since(startedAt)
-		require.GreaterOrEqual(t, d, announceGrace)
-		require.LessOrEqual(t, d, announceGrace+2*graceTick)
+		require.GreaterOrEqual(t, d, announceGracePeriod)
+		require.LessOrEqual(t, d, announceGracePeriod+2*graceCheckInterval)
 	})
 }
 
@@ -210,7 +210,7 @@ func TestWithhold_DeadlinePerRead(t *testing.T) {
 				}
 				require.NoError(t, s.record(d))
 				if n := len(s.durable); n > 0 && d.Notice == nil {
-					require.LessOrEqual(t, time.Since(startedAt)-published[s.durable[n-1]], announceGrace+400*time.Millisecond)
+					require.LessOrEqual(t, time.Since(startedAt)-published[s.durable[n-1]], announceGracePeriod+400*time.Millisecond)
 				}
 			}
 		}
@@ -228,7 +228,7 @@ func TestWithhold_SkippedAfterReconnect(t *testing.T) {
 		fx.bus.listen()
 		startedAt := time.Now()
 		s.expectGap(GapEphemeralMaybeMissed)
-		expectPayloads(t, s.readFrames(5), numbers(0, 5))
+		expectPayloads(t, s.readFrames(5), durablePayloads(0, 5))
 		require.Zero(t, time.Since(startedAt))
 	})
 }
@@ -240,21 +240,21 @@ func TestWithhold_SecondGapAfterReconnect(t *testing.T) {
 		fx.publishEphemerals(orders, 0, 1)
 		s := fx.subscribe(orders, Live())
 		s.expectCaughtUp()
-		fx.store.setBefore(func(string) { time.Sleep(100 * time.Millisecond) })
+		fx.store.setBeforeRead(func(string) { time.Sleep(100 * time.Millisecond) })
 		fx.bus.disconnect()
 		fx.bus.listen()
 		fx.publishEphemerals(orders, 1, 1)
 		s.expectGap(GapEphemeralMaybeMissed)
-		expectPayloads(t, s.readEphemerals(1), ephemeralNumbers(1, 1))
+		expectPayloads(t, s.readEphemerals(1), ephemeralPayloads(1, 1))
 		fx.bus.hold()
 		fx.publishEphemerals(orders, 2, 1)
 		fx.publishMany(orders, 0, 1)
 		startedAt := time.Now()
 		s.expectGap(GapEphemeralMaybeMissed)
-		expectPayloads(t, s.readFrames(1), numbers(0, 1))
+		expectPayloads(t, s.readFrames(1), durablePayloads(0, 1))
 		require.LessOrEqual(t, time.Since(startedAt), 100*time.Millisecond)
 		fx.bus.release(false)
-		expectPayloads(t, s.readEphemerals(2), ephemeralNumbers(1, 2))
+		expectPayloads(t, s.readEphemerals(2), ephemeralPayloads(1, 2))
 	})
 }
 
@@ -287,7 +287,7 @@ func TestWithhold_EntireLoad(t *testing.T) {
 				s.expectIdle()
 			}
 			require.LessOrEqual(t, fx.store.loadCount()-before, 2*40)
-			require.Zero(t, s.gaps())
+			require.Zero(t, s.gapCount())
 		})
 	}
 }
@@ -310,7 +310,7 @@ func TestWithhold_EntireLoadOfNewStream(t *testing.T) {
 		s.readFrames(40)
 		require.Len(t, s.all, 41)
 		require.Equal(t, "e0", s.all[0])
-		require.Zero(t, s.gaps())
+		require.Zero(t, s.gapCount())
 	})
 }
 
@@ -361,12 +361,12 @@ func TestWithhold_BusyStream(t *testing.T) {
 				loads, pages := fx.store.loadCount(), fx.store.pageCount()
 				require.LessOrEqual(t, loads-before, 3*rounds)
 				require.Zero(t, pages-pagesBefore)
-				require.Zero(t, s.gaps())
+				require.Zero(t, s.gapCount())
 				time.Sleep(time.Second)
 				synctest.Wait()
-				quiet := fx.store.loadCount()
+				loadsWhenIdle := fx.store.loadCount()
 				time.Sleep(5 * time.Second)
-				require.Equal(t, quiet, fx.store.loadCount())
+				require.Equal(t, loadsWhenIdle, fx.store.loadCount())
 			})
 		})
 	}
@@ -392,17 +392,17 @@ func TestWithhold_ReopenedStream(t *testing.T) {
 			if lost {
 				fx.bus.queued = nil
 				s.expectGap(GapEphemeralMaybeMissed)
-				expectPayloads(t, s.readFrames(4), numbers(0, 4))
+				expectPayloads(t, s.readFrames(4), durablePayloads(0, 4))
 				s.expectGap(GapEpochChanged)
-				expectPayloads(t, s.readFrames(6)[4:], numbers(100, 2))
+				expectPayloads(t, s.readFrames(6)[4:], durablePayloads(100, 2))
 				d := time.Since(startedAt)
-				require.GreaterOrEqual(t, d, announceGrace)
-				require.LessOrEqual(t, d, announceGrace+2*graceTick)
+				require.GreaterOrEqual(t, d, announceGracePeriod)
+				require.LessOrEqual(t, d, announceGracePeriod+2*graceCheckInterval)
 				return
 			}
 			fx.bus.release(false)
 			require.Equal(t, last, s.expectClosed())
-			expectPayloads(t, s.all, append(numbers(0, 2), "e1", "2", "3"))
+			expectPayloads(t, s.all, append(durablePayloads(0, 2), "e1", "2", "3"))
 			require.Zero(t, time.Since(startedAt))
 		})
 	}
@@ -445,7 +445,7 @@ func TestDeferredPlacement_WaitsForTail(t *testing.T) {
 					require.NotNil(t, s)
 					d := time.Since(startedAt)
 					require.Equal(t, d > 0, lost)
-					require.LessOrEqual(t, d, announceGrace+2*graceTick)
+					require.LessOrEqual(t, d, announceGracePeriod+2*graceCheckInterval)
 					if c.reason != 0 {
 						s.expectGap(c.reason)
 					} else {
@@ -453,10 +453,10 @@ func TestDeferredPlacement_WaitsForTail(t *testing.T) {
 						require.Equal(t, uint64(45), s.subscribed.Head.Sequence)
 					}
 					fx.bus.publish(orders, "45")
-					expectPayloads(t, s.readFrames(46-c.from), numbers(c.from, 46-c.from))
+					expectPayloads(t, s.readFrames(46-c.from), durablePayloads(c.from, 46-c.from))
 					running.readUntil("all frames", func() bool { return len(running.durable) == 6 })
 					if !lost {
-						expectPayloads(t, running.all, append([]string{"e1"}, numbers(40, 6)...))
+						expectPayloads(t, running.all, append([]string{"e1"}, durablePayloads(40, 6)...))
 					}
 				})
 			})
@@ -465,8 +465,8 @@ func TestDeferredPlacement_WaitsForTail(t *testing.T) {
 }
 
 // deferredSubscribe starts a subscription whose placement is deferred. It resumes after
-// frame 43 of 45 while only 40 have been announced. Call sub after subscribed has
-// yielded nil.
+// frame 43 of 45 while only 40 have been announced. Call the returned function only
+// after receiving a nil error from the channel.
 func (fx *fixture) deferredSubscribe(t *testing.T) (running *subscriber, subscribed chan error, sub func() *subscriber) {
 	t.Helper()
 	fx.publishMany(orders, 0, 40)
@@ -524,7 +524,7 @@ func TestDeferredPlacement_TimesOutWhileDisconnected(t *testing.T) {
 		fx.bus.release(false)
 		fx.bus.listen()
 		running.expectGap(GapEphemeralMaybeMissed)
-		expectPayloads(t, running.readFrames(5), numbers(40, 5))
+		expectPayloads(t, running.readFrames(5), durablePayloads(40, 5))
 	})
 }
 
@@ -540,6 +540,6 @@ func TestDeferredPlacement_SurvivesReconnect(t *testing.T) {
 		got := s.subscribed
 		require.True(t, got.Resumed)
 		require.Equal(t, uint64(43), got.ResumeAfter.Sequence)
-		expectPayloads(t, s.readFrames(2), numbers(43, 2))
+		expectPayloads(t, s.readFrames(2), durablePayloads(43, 2))
 	})
 }

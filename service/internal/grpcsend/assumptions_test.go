@@ -96,8 +96,8 @@ func startStalledCall(t *testing.T) *testCall {
 	return c
 }
 
-// startSend starts sending a message of size encoded bytes. The channel has the result on
-// return unless SendMsg is blocked.
+// startSend starts sending a message with the given encoded size. When it returns, the
+// channel holds SendMsg's result, or is empty if SendMsg is blocked.
 func (c *testCall) startSend(tracker *Tracker, size int) chan error {
 	value := wrapperspb.Bytes(make([]byte, size))
 	for proto.Size(value) > size {

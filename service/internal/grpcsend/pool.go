@@ -49,9 +49,9 @@ type Stream struct {
 	woken atomic.Bool
 	// blocked is true while a message is waiting for earlier ones to be written.
 	blocked atomic.Bool
-	// large is true while a message above MaxMessageBytes may be in flight.
-	large bool
-	// index is the stream's position in writeQueue.all, guarded by writeQueue.mu.
+	// largeInFlight is true while a message above MaxMessageBytes may be in flight.
+	largeInFlight bool
+	// index is the stream's position in writeQueue.streams, guarded by writeQueue.mu.
 	index int
 }
 
@@ -63,10 +63,10 @@ func (s *Stream) Open(pool *Pool, conn *Conn, flusher Flusher) {
 	q := &conn.queue
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	s.index = len(q.all)
-	q.all = append(q.all, s)
+	s.index = len(q.streams)
+	q.streams = append(q.streams, s)
 	switch {
-	case len(q.all) > 1: // the timer is running and fires before this stream is due
+	case len(q.streams) > 1: // the timer is running and fires before this stream is due
 	case q.idleTimer == nil:
 		q.idleTimer = time.AfterFunc(pool.IdleInterval, func() { pool.requestIdleCheck(q) })
 	default:
@@ -80,12 +80,12 @@ func (s *Stream) Close() {
 	q := &s.tracker.conn.queue
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	last := len(q.all) - 1
-	q.all[s.index] = q.all[last]
-	q.all[s.index].index = s.index
-	q.all[last] = nil
-	if q.all = q.all[:last]; last == 0 {
-		q.all = nil
+	last := len(q.streams) - 1
+	q.streams[s.index] = q.streams[last]
+	q.streams[s.index].index = s.index
+	q.streams[last] = nil
+	if q.streams = q.streams[:last]; last == 0 {
+		q.streams = nil
 		q.idleTimer.Stop()
 	}
 }
@@ -108,14 +108,15 @@ func (s *Stream) Wake() {
 func (s *Stream) CanSend(size int) (ok bool, inFlight int64) {
 	inFlight = s.tracker.InFlight()
 	if inFlight == 0 {
-		s.large = false
+		s.largeInFlight = false
 		return true, 0
 	}
-	if inFlight < MaxInFlight && !s.large && size <= MaxMessageBytes {
+	if inFlight < MaxInFlight && !s.largeInFlight && size <= MaxMessageBytes {
 		return true, inFlight
 	}
 	s.blocked.Store(true)
-	// The last write may have finished before blocked was set, and then woke nothing.
+	// The last write may have finished before s.blocked was set, in which case it did
+	// not wake the stream.
 	if s.tracker.InFlight() == 0 {
 		s.blocked.Store(false)
 		return true, 0
@@ -125,7 +126,7 @@ func (s *Stream) CanSend(size int) (ok bool, inFlight int64) {
 
 // Send sets m.Tracker and sends m on stream. CanSend must have accepted size first.
 func (s *Stream) Send(stream grpc.ServerStream, m *Message, size int) error {
-	s.large = s.large || size > MaxMessageBytes
+	s.largeInFlight = s.largeInFlight || size > MaxMessageBytes
 	m.Tracker = s.tracker
 	return stream.SendMsg(m)
 }
@@ -203,15 +204,15 @@ func (p *Pool) work() {
 		}
 		for i, s := range batch {
 			batch[i] = nil
-			s.woken.Store(false) // first, so that a Wake during Flush schedules another
+			s.woken.Store(false) // clear before Flush, so that a concurrent Wake schedules another Flush
 			s.flusher.Flush(now)
 		}
 		q = p.pop(q)
 	}
 }
 
-// pop appends requeue, unless it is nil, and returns the first ready queue. If there is
-// none it returns nil, and the worker must exit.
+// pop returns the first ready queue, after moving its argument (if not nil) to the back
+// of the list. If no queue is ready, it returns nil and the worker must exit.
 func (p *Pool) pop(requeue *writeQueue) *writeQueue {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -243,8 +244,8 @@ type writeQueue struct {
 	woken []*Stream
 	// scheduled is true while the queue is in Pool.ready or held by a worker.
 	scheduled bool
-	// all holds the connection's open streams.
-	all []*Stream
+	// streams holds the connection's open streams.
+	streams []*Stream
 	// idleTimer sets idleCheckDue while there are open streams. Sharing one timer batches
 	// heartbeats; sent separately, each would cost as much as a frame.
 	idleTimer    *time.Timer
@@ -309,7 +310,7 @@ func (q *writeQueue) checkIdle(now time.Time) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.woken = append(q.woken, idle...)
-	if len(q.all) > 0 {
+	if len(q.streams) > 0 {
 		q.idleTimer.Reset(earliest.Sub(now))
 	}
 }
@@ -321,5 +322,5 @@ func (q *writeQueue) streamsToCheck() []*Stream {
 		return nil
 	}
 	q.idleCheckDue = false
-	return slices.Clone(q.all)
+	return slices.Clone(q.streams)
 }

@@ -97,7 +97,7 @@ func TestStream_CloseUnregisters(t *testing.T) {
 	}
 	for i, s := range streams {
 		s.Close()
-		require.ElementsMatch(t, streams[i+1:], conn.queue.all)
+		require.ElementsMatch(t, streams[i+1:], conn.queue.streams)
 	}
 	require.False(t, conn.queue.idleTimer.Stop(), "the idle timer is still running")
 }

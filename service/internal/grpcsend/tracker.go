@@ -66,9 +66,9 @@ func (s *trackerState) notify() {
 // nil if grpc-go holds none of the call's messages. Otherwise it returns a function that
 // blocks until they have been written or dropped.
 //
-// That function closes the connection if none of its calls is flushed for timeout, or if
-// more than 100 finished calls are waiting at that point. grpc-go offers no other way to
-// discard the messages of a finished call.
+// At each timeout interval, that function closes the connection if no call on it was
+// flushed during the interval, or if more than 100 finished calls have unread messages.
+// grpc-go offers no other way to discard the messages of a finished call.
 func (t *Tracker) Finish(ctx context.Context, timeout time.Duration) (wait func()) {
 	state := t.trackerState // the closures below must not keep t alive
 	if state.refs.Load() == 0 || errors.Is(ctx.Err(), context.Canceled) {
