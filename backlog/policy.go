@@ -41,9 +41,9 @@ type Bounds struct {
 	StreamRetention time.Duration
 }
 
-// UseInterval is how often at most ephemeral publishes write a stream's last-used time.
-// To compensate, a stream that has carried ephemeral frames is kept this much longer
-// than its StreamRetention.
+// UseInterval is the minimum interval at which ephemeral publishes update a stream's
+// last-used time. Because that time can lag, a stream that has carried ephemeral frames
+// is kept this much longer than its StreamRetention.
 const UseInterval = time.Minute
 
 // DefaultBounds apply unless a policy overrides them.

@@ -78,8 +78,8 @@ type Reader interface {
 	ReadPage(ctx context.Context, origin uint64, request PageRequest) (Page, error)
 
 	// ListStreams returns up to limit (1 to MaxListedStreams) streams, ordered bytewise
-	// by channel and scope. after is an exclusive cursor; its zero value starts at the
-	// beginning. A non-empty channel restricts the result to that channel.
+	// by channel and scope. The "after" argument is an exclusive cursor; its zero value
+	// starts at the beginning. A non-empty channel restricts the result to that channel.
 	ListStreams(ctx context.Context, channel string, after StreamName, limit int) ([]StreamState, error)
 
 	// Policies returns all policies in the order of [ComparePolicies].
@@ -119,18 +119,20 @@ type StreamState struct {
 	PreviousStreamEpoch uint64
 	// Ephemeral is true if the stream has ever carried an ephemeral frame.
 	Ephemeral bool
-	// Backlog is how many of the newest frames a new subscription may replay;
-	// RetentionAge is how old they may be, 0 meaning any age.
-	Backlog      uint64
+	// Backlog is how many of the newest frames a new subscription may replay.
+	Backlog uint64
+	// RetentionAge is the maximum age of replayed frames. Zero means no limit.
 	RetentionAge time.Duration
-	// Created is when the stream was first created. Updated is when it last changed or
-	// carried an ephemeral frame; the latter may lag by up to UseInterval.
-	Created, Updated time.Time
+	// Created is when the stream was first created.
+	Created time.Time
+	// Updated is when the stream last changed or carried an ephemeral frame. For
+	// ephemeral frames it may lag by up to UseInterval.
+	Updated time.Time
 }
 
-// ChangedFrom reports whether the cached state known is stale: its stream epoch, head,
-// flags or bounds differ from s, or frames that it considers replayable may have been
-// deleted. Other fields are ignored.
+// ChangedFrom reports whether a cached state is stale compared with s: the stream epoch,
+// head, flags or bounds differ, or frames that the cached state considers replayable may
+// have been deleted. Other fields are ignored.
 func (s *StreamState) ChangedFrom(known *StreamState) bool {
 	if s.Exists != known.Exists || !s.Exists {
 		return s.Exists != known.Exists
@@ -207,7 +209,7 @@ type CloseOutcome struct {
 	// Last is the position after which the stream is closed; 0-0 if the stream
 	// does not exist.
 	Last Position
-	// AlreadyClosed is true if it was closed before or does not exist.
+	// AlreadyClosed is true if the stream was already closed or does not exist.
 	AlreadyClosed bool
 }
 
@@ -249,9 +251,9 @@ func (l *Loaded) KeepContiguous() {
 }
 
 // Resolve is a helper for Store implementations. It verifies that page continues from
-// r.After and truncates it at the first missing frame. after is the stored position at
-// r.After.Sequence, with epoch 0 if there is none. The error is ErrEpochGone or
-// ErrTrimmed.
+// r.After and truncates it at the first missing frame. The "after" argument is the
+// stored position at r.After.Sequence, with epoch 0 if there is none. The error is
+// ErrEpochGone or ErrTrimmed.
 func (r *PageRequest) Resolve(page *Page, after Position) error {
 	err := r.checkState(&page.State, after)
 	if err == nil {

@@ -12,10 +12,10 @@ func TestLoaded_KeepContiguous(t *testing.T) {
 		before Position
 	}{
 		{"nothing missing", []uint64{5, 6, 7, 8, 9}, 5, before},
-		{"the oldest missing", []uint64{7, 8, 9}, 7, Position{Sequence: 6}},
-		{"one in between missing", []uint64{5, 6, 8, 9}, 8, Position{Sequence: 7}},
-		{"the oldest and one in between missing", []uint64{6, 8, 9}, 8, Position{Sequence: 7}},
-		{"the newest missing", []uint64{5, 6, 7, 8}, 10, head},
+		{"oldest frames missing", []uint64{7, 8, 9}, 7, Position{Sequence: 6}},
+		{"middle frame missing", []uint64{5, 6, 8, 9}, 8, Position{Sequence: 7}},
+		{"oldest and middle frames missing", []uint64{6, 8, 9}, 8, Position{Sequence: 7}},
+		{"newest frame missing", []uint64{5, 6, 7, 8}, 10, head},
 		{"all missing", nil, 10, head},
 	} {
 		l := Loaded{State: StreamState{Head: head}, Before: before}
@@ -24,7 +24,7 @@ func TestLoaded_KeepContiguous(t *testing.T) {
 		}
 		l.KeepContiguous()
 		if n := uint64(len(l.Frames)); n != head.Sequence+1-tt.first || (n > 0 && l.Frames[0].Position.Sequence != tt.first) || l.Before != tt.before {
-			t.Errorf("%s: %d frames after %v: %v", tt.name, n, l.Before, l.Frames)
+			t.Errorf("%s: got frames %v after %v, want frames from sequence %d after %v", tt.name, l.Frames, l.Before, tt.first, tt.before)
 		}
 	}
 }

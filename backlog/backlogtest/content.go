@@ -35,7 +35,7 @@ func binaryPayload(n int) []byte {
 	return bytes.Repeat(allBytes(), n/256+1)[:n]
 }
 
-// roundTrip publishes p and fails the test unless a load and a page return it.
+// roundTrip publishes p and asserts that both Load and ReadPage return it unchanged.
 func (h *harness) roundTrip(p backlog.Publication) {
 	h.Helper()
 	position := h.publish(p)
@@ -52,7 +52,7 @@ func (h *harness) roundTrip(p backlog.Publication) {
 }
 
 func testPayloads(h *harness) {
-	stream := name("payloads")
+	stream := streamName("payloads")
 	for _, payload := range [][]byte{
 		{}, nil, {0}, {0, 0, 0}, []byte("\n"), []byte("\\x00"), []byte("\\000"), []byte("\ufeffBOM"), []byte("invalid \xff\xfe\xc0\x80"),
 		[]byte(`{"nul":"\u0000"}`), []byte(strings.Repeat("😀", 1999)), []byte(strings.Repeat("e\u0301", 3000)), allBytes(),
@@ -67,7 +67,7 @@ func testPayloads(h *harness) {
 }
 
 func testHeaders(h *harness) {
-	stream := name("headers")
+	stream := streamName("headers")
 	full := map[string]string{}
 	for i := range backlog.MaxHeaders {
 		key := fmt.Sprintf("header %02d", i)
@@ -83,7 +83,7 @@ func testHeaders(h *harness) {
 }
 
 func testTypes(h *harness) {
-	stream := name("types")
+	stream := streamName("types")
 	for _, s := range []string{"text/plain; charset=utf-8", "a|b", `"';--`, "%s$1", "Ünïcödé", strings.Repeat("é", 127) + "x", "fanfare"} {
 		h.roundTrip(backlog.Publication{Stream: stream, ContentType: s, EventType: s, IdempotencyKey: s, Payload: []byte(s)})
 	}
@@ -102,17 +102,17 @@ func testSpecialNames(h *harness) {
 	names := append([]string{longest}, specialNames...)
 	var streams []backlog.StreamName
 	for _, n := range names {
-		streams = append(streams, name(n), name("fixed", n), name(n, n))
+		streams = append(streams, streamName(n), streamName("fixed", n), streamName(n, n))
 	}
 	batch := make([]backlog.Publication, len(streams))
 	for i, s := range streams {
-		batch[i] = text(s, s.Channel+"\x00"+s.Scope)
+		batch[i] = durable(s, s.Channel+"\x00"+s.Scope)
 	}
 	for i, o := range h.publishBatch(batch) {
 		equal(h, fmt.Sprintf("sequence in %q", streams[i]), o.Position.Sequence, 1)
 	}
 	for i, s := range streams {
-		h.publish(text(s, "second"))
+		h.publish(durable(s, "second"))
 		l := h.load(allFrames(s))
 		equalAll(h, fmt.Sprintf("payloads of %q", s), payloads(l.Frames), []string{string(batch[i].Payload), "second"})
 		equal(h, "name in the state", l.State.Stream, s)
@@ -121,9 +121,9 @@ func testSpecialNames(h *harness) {
 
 // Names must stay distinct even if channel+scope is the same string.
 func testNames(h *harness) {
-	streams := []backlog.StreamName{name("ab", "c"), name("a", "bc"), name("abc"), name("abc", " "), name("ab ", "c"), name("ab", " c")}
+	streams := []backlog.StreamName{streamName("ab", "c"), streamName("a", "bc"), streamName("abc"), streamName("abc", " "), streamName("ab ", "c"), streamName("ab", " c")}
 	for i, s := range streams {
-		equal(h, fmt.Sprintf("sequence in %q", s), h.publish(text(s, fmt.Sprint(i))).Sequence, 1)
+		equal(h, fmt.Sprintf("sequence in %q", s), h.publish(durable(s, fmt.Sprint(i))).Sequence, 1)
 	}
 	for i, s := range streams {
 		equalAll(h, fmt.Sprintf("payloads of %q", s), payloads(h.load(allFrames(s)).Frames), []string{fmt.Sprint(i)})
@@ -137,7 +137,7 @@ func testManyScopes(h *harness) {
 		batch := make([]backlog.Publication, backlog.MaxBatchFrames)
 		for i := range batch {
 			scope := fmt.Sprintf("%x", uint64(start+i)*0x9e3779b97f4a7c15)
-			batch[i] = text(name("scopes", scope), scope)
+			batch[i] = durable(streamName("scopes", scope), scope)
 		}
 		h.publishBatch(batch)
 		requests := make([]backlog.LoadRequest, len(batch))
@@ -187,7 +187,7 @@ func invalidCases() []invalidCase {
 		{"headers", "invalid UTF-8 in a value", func(p *backlog.Publication) { p.Headers = map[string]string{"a": "\xff"} }},
 		{"headers", "NUL in a value", func(p *backlog.Publication) { p.Headers = map[string]string{"a": "x\x00"} }},
 		{"expected_sequence", "2^63", func(p *backlog.Publication) { p.Expected = &backlog.Expectation{Sequence: 1 << 63} }},
-		{"expected_epoch", "2^63", func(p *backlog.Publication) { *p = expecting(*p, 1, 1<<63) }},
+		{"expected_epoch", "2^63", func(p *backlog.Publication) { *p = withExpectedHead(*p, 1, 1<<63) }},
 	}
 	for field, set := range map[string]func(*backlog.Publication, string){
 		"channel":         func(p *backlog.Publication, s string) { p.Stream.Channel = s },
@@ -209,24 +209,23 @@ func invalidCases() []invalidCase {
 func testInvalidFields(h *harness) {
 	for _, r := range invalidCases() {
 		label := r.field + " " + r.reason
-		p := text(name("rejected"), "x")
+		p := durable(streamName("rejected"), "x")
 		r.change(&p)
 		_, err := h.tryPublish(p)
 		equal(h, label+": field", asError[*backlog.LimitError](h, label, err).Field, r.field)
-		_, err = h.PublishBatch(h.context(), []backlog.Publication{text(name("good"), "x"), p})
+		_, err = h.PublishBatch(h.context(), []backlog.Publication{durable(streamName("good"), "x"), p})
 		equal(h, label+" in a batch: field", asError[*backlog.LimitError](h, label+" in a batch", err).Field, r.field)
 		equal(h, label+": index", asError[*backlog.BatchError](h, label, err).Index, 1)
 	}
 	streams, err := h.ListStreams(h.context(), "", backlog.StreamName{}, 1000)
-	if err != nil || len(streams) != 0 {
-		h.Errorf("streams after rejected publishes: %v, %v", streams, err)
-	}
+	require.NoError(h, err)
+	require.Empty(h, streams, "rejected publishes must not create streams")
 }
 
 func testExactLimits(h *harness) {
 	longest := strings.Repeat("é", 127) + "x" // 255 bytes
 	p := backlog.Publication{
-		Stream: name(longest, longest), ContentType: longest, EventType: longest, IdempotencyKey: longest, Payload: binaryPayload(backlog.DefaultMaxFrameBytes),
+		Stream: streamName(longest, longest), ContentType: longest, EventType: longest, IdempotencyKey: longest, Payload: binaryPayload(backlog.DefaultMaxFrameBytes),
 		Headers: map[string]string{"h": strings.Repeat("v", backlog.MaxHeaderBytes-1)},
 	}
 	h.roundTrip(p)
@@ -234,16 +233,16 @@ func testExactLimits(h *harness) {
 }
 
 func testBatchLimits(h *harness) {
-	stream := name("batch")
+	stream := streamName("batch")
 	_, err := h.PublishBatch(h.context(), nil)
-	asError[*backlog.LimitError](h, "empty batch", err)
+	require.ErrorAs(h, err, new(*backlog.LimitError), "empty batch")
 
 	batch := make([]backlog.Publication, backlog.MaxBatchFrames+1)
 	for i := range batch {
-		batch[i] = text(stream, "")
+		batch[i] = durable(stream, "")
 	}
 	_, err = h.PublishBatch(h.context(), batch)
-	asError[*backlog.LimitError](h, "too many frames", err)
+	require.ErrorAs(h, err, new(*backlog.LimitError), "too many frames")
 	equal(h, "last sequence of a full batch", h.publishBatch(batch[1:])[backlog.MaxBatchFrames-1].Position.Sequence, backlog.MaxBatchFrames)
 
 	// The stream name counts toward the batch size.
@@ -252,39 +251,39 @@ func testBatchLimits(h *harness) {
 	h.publishBatch(batch)
 	batch[3].EventType = "x"
 	_, err = h.PublishBatch(h.context(), batch)
-	asError[*backlog.LimitError](h, "too many bytes", err)
+	require.ErrorAs(h, err, new(*backlog.LimitError), "too many bytes")
 	equal(h, "head", h.state(stream).Head.Sequence, backlog.MaxBatchFrames+4)
 }
 
 func testNameValidation(h *harness) {
 	ctx := h.context()
-	for _, n := range []backlog.StreamName{{}, name("a\x00"), name("a", "\xff"), name(strings.Repeat("x", 256))} {
+	for _, n := range []backlog.StreamName{{}, streamName("a\x00"), streamName("a", "\xff"), streamName(strings.Repeat("x", 256))} {
 		_, err := h.CloseStream(ctx, n, nil)
-		asError[*backlog.LimitError](h, fmt.Sprintf("close %q", n), err)
+		require.ErrorAs(h, err, new(*backlog.LimitError), "close %q", n)
 		_, err = h.Load(ctx, 0, []backlog.LoadRequest{{Stream: n}})
-		asError[*backlog.LimitError](h, fmt.Sprintf("load %q", n), err)
+		require.ErrorAs(h, err, new(*backlog.LimitError), "load %q", n)
 		_, err = h.ReadPage(ctx, 0, pageAfter(n, backlog.Position{}))
-		asError[*backlog.LimitError](h, fmt.Sprintf("read %q", n), err)
+		require.ErrorAs(h, err, new(*backlog.LimitError), "read %q", n)
 		if n != (backlog.StreamName{}) {
 			_, err = h.ListStreams(ctx, "", n, 1)
-			asError[*backlog.LimitError](h, fmt.Sprintf("list after %q", n), err)
+			require.ErrorAs(h, err, new(*backlog.LimitError), "list after %q", n)
 		}
 	}
 	_, err := h.ListStreams(ctx, "a\xff", backlog.StreamName{}, 1)
-	asError[*backlog.LimitError](h, "list an invalid channel", err)
+	require.ErrorAs(h, err, new(*backlog.LimitError), "list an invalid channel")
 	for _, limit := range []int{-1, 0, 1001} {
 		_, err = h.ListStreams(ctx, "", backlog.StreamName{}, limit)
-		asError[*backlog.LimitError](h, fmt.Sprintf("list %d streams", limit), err)
+		require.ErrorAs(h, err, new(*backlog.LimitError), "list %d streams", limit)
 	}
 }
 
 func testLoadRequestLimit(h *harness) {
 	requests := make([]backlog.LoadRequest, backlog.MaxLoadRequests+1)
 	for i := range requests {
-		requests[i] = allFrames(name("load", fmt.Sprint(i)))
+		requests[i] = allFrames(streamName("load", fmt.Sprint(i)))
 	}
 	_, err := h.Load(h.context(), 0, requests)
-	asError[*backlog.LimitError](h, "too many requests", err)
+	require.ErrorAs(h, err, new(*backlog.LimitError), "too many requests")
 	result, err := h.Load(h.context(), 0, requests[1:])
 	require.NoError(h, err)
 	equal(h, "streams", len(result.Streams), backlog.MaxLoadRequests)
@@ -292,7 +291,7 @@ func testLoadRequestLimit(h *harness) {
 
 // A rejected publish does not affect others in the same transaction.
 func testRejectionIsolated(h *harness) {
-	stream := name("shared")
+	stream := streamName("shared")
 	first := h.publish(keyed(stream, "key", "first"))
 	errs := concurrently(h, 60, func(ctx context.Context, i int) error {
 		var p backlog.Publication
@@ -300,9 +299,9 @@ func testRejectionIsolated(h *harness) {
 		case 0:
 			p = keyed(stream, "key", "different content")
 		case 1:
-			p = expecting(text(stream, "x"), 1<<40)
+			p = withExpectedHead(durable(stream, "x"), 1<<40)
 		default:
-			p = text(stream, "good")
+			p = durable(stream, "good")
 		}
 		_, err := backlog.Publish(ctx, h.Store, p)
 		return err
@@ -312,7 +311,7 @@ func testRejectionIsolated(h *harness) {
 		case 0:
 			equal(h, "position", asError[*backlog.KeyConflictError](h, "conflict", err).Position, first)
 		case 1:
-			asError[*backlog.ExpectationError](h, "expectation", err)
+			require.ErrorAs(h, err, new(*backlog.ExpectationError), "expectation")
 		default:
 			require.NoError(h, err, "valid")
 		}

@@ -32,7 +32,7 @@ var ephemeralTests = []test{
 }
 
 func ephemeral(stream backlog.StreamName, payload string) backlog.Publication {
-	p := text(stream, payload)
+	p := durable(stream, payload)
 	p.Ephemeral = true
 	return p
 }
@@ -72,16 +72,16 @@ func (h *harness) expectEmpty(stream backlog.StreamName) backlog.StreamState {
 }
 
 func testEphemeralNotStored(h *harness) {
-	stream := name("stored")
-	h.publish(text(stream, "1"))
-	equal(h, "ephemeral before", h.state(stream).Ephemeral, false)
+	stream := streamName("stored")
+	h.publish(durable(stream, "1"))
+	equal(h, "Ephemeral flag before the first ephemeral frame", h.state(stream).Ephemeral, false)
 	full := ephemeral(stream, "not stored")
 	full.ContentType, full.EventType, full.Headers = "text/plain", "typing", map[string]string{"a": "b"}
 	h.publishEphemeral(full)
 	large := ephemeral(stream, "")
 	large.Payload = binaryPayload(backlog.DefaultMaxFrameBytes)
 	h.publishEphemeral(large)
-	two := h.publish(text(stream, "2"))
+	two := h.publish(durable(stream, "2"))
 	equal(h, "sequence", two.Sequence, 2)
 	h.publishEphemeral(ephemeral(stream, ""))
 	l := h.load(allFrames(stream))
@@ -89,41 +89,41 @@ func testEphemeralNotStored(h *harness) {
 	equal(h, "ephemeral", l.State.Ephemeral, true)
 	equalAll(h, "payloads", payloads(l.Frames), []string{"1", "2"})
 	for _, f := range append(l.Frames, h.page(pageAfter(stream, l.Before)).Frames...) {
-		equal(h, "a stored frame is ephemeral", f.Ephemeral, false)
+		equal(h, "Ephemeral flag of a stored frame", f.Ephemeral, false)
 	}
 }
 
 func testEphemeralCreates(h *harness) {
-	stream := name("created")
+	stream := streamName("created")
 	h.publishEphemeral(ephemeral(stream, "x"))
 	s := h.expectEmpty(stream)
 	equal(h, "ever closed", s.EverClosed, false)
 	equal(h, "previous stream epoch", s.PreviousStreamEpoch, 0)
 	if s.Created.IsZero() || s.Updated.Before(s.Created) {
-		h.Errorf("created at %v, updated at %v", s.Created, s.Updated)
+		h.Errorf("got Created %v and Updated %v, want nonzero Created <= Updated", s.Created, s.Updated)
 	}
 	streams, err := h.ListStreams(h.context(), "", backlog.StreamName{}, 10)
 	require.NoError(h, err)
 	equalAll(h, "listed", streams, []backlog.StreamState{s})
 
-	equal(h, "first position", h.publish(text(stream, "1")), backlog.Position{Epoch: s.Head.Epoch, Sequence: 1})
+	equal(h, "first position", h.publish(durable(stream, "1")), backlog.Position{Epoch: s.Head.Epoch, Sequence: 1})
 	equalAll(h, "page from the start", payloads(h.page(pageAfter(stream, s.Head)).Frames), []string{"1"})
 	equal(h, "ephemeral", h.state(stream).Ephemeral, true)
 }
 
 // Only the first ephemeral frame in each UseInterval writes to the stream's row.
 func testEphemeralChangesOnce(h *harness) {
-	fresh, used := name("once", "fresh"), name("once", "used")
+	fresh, used := streamName("once", "fresh"), streamName("once", "used")
 	h.publishMany(used, 3)
 	before := h.state(used)
 	h.publishEphemeral(ephemeral(fresh, "x"))
 	h.publishEphemeral(ephemeral(used, "x"))
 	after := h.states(fresh, used)
 	if after[1].Updated.Before(before.Updated) {
-		h.Errorf("updated went from %v to %v", before.Updated, after[1].Updated)
+		h.Errorf("Updated moved backward from %v to %v", before.Updated, after[1].Updated)
 	}
 	before.Ephemeral, before.Updated = true, after[1].Updated
-	equal(h, "state after the first", after[1], before)
+	equal(h, "state after the first ephemeral frame", after[1], before)
 	for range 5 {
 		h.publishEphemeral(ephemeral(fresh, "x"))
 		h.publishBatch([]backlog.Publication{ephemeral(used, "x"), ephemeral(used, "y"), ephemeral(fresh, "z")})
@@ -132,7 +132,7 @@ func testEphemeralChangesOnce(h *harness) {
 }
 
 func testEphemeralReopens(h *harness) {
-	stream := name("reopened")
+	stream := streamName("reopened")
 	old := h.publishMany(stream, 3)
 	oldEpoch := h.state(stream).StreamEpoch
 	h.close(stream)
@@ -143,51 +143,50 @@ func testEphemeralReopens(h *harness) {
 	if s.StreamEpoch == oldEpoch {
 		h.Error("the reopened stream reused its epoch")
 	}
-	page := h.page(running(pageAfter(stream, old[0]), oldEpoch))
+	page := h.page(asEstablished(pageAfter(stream, old[0]), oldEpoch))
 	equalAll(h, "rest of the old stream epoch", framePositions(page.Frames), old[1:])
 	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, old[0]))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "an old position")
-	equal(h, "first position", h.publish(text(stream, "1")), backlog.Position{Epoch: s.Head.Epoch, Sequence: 1})
+	equal(h, "first position", h.publish(durable(stream, "1")), backlog.Position{Epoch: s.Head.Epoch, Sequence: 1})
 	equalAll(h, "payloads", payloads(h.load(allFrames(stream)).Frames), []string{"1"})
 
 	// The Ephemeral flag survives a reopen by a durable frame.
 	h.close(stream)
-	h.publish(text(stream, "1"))
+	h.publish(durable(stream, "1"))
 	equal(h, "ephemeral", h.state(stream).Ephemeral, true)
 	h.hooks.Sweep(h.T, h.Store)
 	equalAll(h, "payloads after the grace period", payloads(h.load(allFrames(stream)).Frames), []string{"1"})
 }
 
 func testCloseEphemeralOnly(h *harness) {
-	stream := name("closed")
+	stream := streamName("closed")
 	h.publishEphemeral(ephemeral(stream, "x"))
 	s := h.expectEmpty(stream)
 	wrong := s.Head.Epoch ^ 1
 	_, err := h.CloseStream(h.context(), stream, &wrong)
 	expectHeadMismatch(h, "wrong epoch", err, s.Head)
-	if _, err := h.CloseStream(h.context(), stream, &s.Head.Epoch); err != nil {
-		h.Fatal(err)
-	}
+	_, err = h.CloseStream(h.context(), stream, &s.Head.Epoch)
+	require.NoError(h, err)
 	equal(h, "second close", h.close(stream), backlog.CloseOutcome{Last: s.Head, AlreadyClosed: true})
 	closed := h.state(stream)
 	equal(h, "closed", closed.Closed && closed.EverClosed && closed.Ephemeral, true)
 	equal(h, "head", closed.Head, s.Head)
 	h.publishEphemeral(ephemeral(stream, "x"))
-	again := h.expectEmpty(stream)
-	equal(h, "previous stream epoch", again.PreviousStreamEpoch, s.StreamEpoch)
-	page := h.page(running(pageAfter(stream, s.Head), s.StreamEpoch))
+	reopened := h.expectEmpty(stream)
+	equal(h, "previous stream epoch", reopened.PreviousStreamEpoch, s.StreamEpoch)
+	page := h.page(asEstablished(pageAfter(stream, s.Head), s.StreamEpoch))
 	equal(h, "head of the old stream epoch", page.State.Head, s.Head)
 	equal(h, "frames of the old stream epoch", len(page.Frames), 0)
 	h.hooks.Sweep(h.T, h.Store)
-	_, err = h.ReadPage(h.context(), 0, running(pageAfter(stream, s.Head), s.StreamEpoch))
+	_, err = h.ReadPage(h.context(), 0, asEstablished(pageAfter(stream, s.Head), s.StreamEpoch))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "the old stream epoch after the grace period")
-	equal(h, "state after the grace period", h.expectEmpty(stream), again)
+	equal(h, "state after the grace period", h.expectEmpty(stream), reopened)
 }
 
 func testEphemeralAfterRestart(h *harness) {
-	fresh, used, closed := name("restart", "fresh"), name("restart", "used"), name("restart", "closed")
+	fresh, used, closed := streamName("restart", "fresh"), streamName("restart", "used"), streamName("restart", "closed")
 	h.publishEphemeral(ephemeral(fresh, "x"))
-	h.publish(text(used, "1"))
+	h.publish(durable(used, "1"))
 	h.publishEphemeral(ephemeral(used, "x"))
 	h.publishEphemeral(ephemeral(closed, "x"))
 	h.close(closed)
@@ -198,15 +197,15 @@ func testEphemeralAfterRestart(h *harness) {
 	h.publishEphemeral(ephemeral(used, "y"))
 	equalAll(h, "states after more ephemeral frames", h.states(fresh, used, closed), before)
 	head := before[0].Head
-	_, err := h.tryPublish(expecting(text(fresh, "x"), 0, head.Epoch^1))
-	expectHeadMismatch(h, "another epoch", err, head)
-	equal(h, "sequence", h.publish(expecting(text(fresh, "1"), 0, head.Epoch)).Sequence, 1)
+	_, err := h.tryPublish(withExpectedHead(durable(fresh, "x"), 0, head.Epoch^1))
+	expectHeadMismatch(h, "wrong epoch", err, head)
+	equal(h, "sequence", h.publish(withExpectedHead(durable(fresh, "1"), 0, head.Epoch)).Sequence, 1)
 }
 
 func testEphemeralRetention(h *harness) {
-	stream, full := name("retention", "empty"), name("retention", "full")
+	stream, full := streamName("retention", "empty"), streamName("retention", "full")
 	h.setBounds(backlog.Bounds{Backlog: 10, StreamRetention: time.Hour})
-	h.publish(text(full, "x"))
+	h.publish(durable(full, "x"))
 	h.publishEphemeral(ephemeral(full, "x"))
 	h.publishEphemeral(ephemeral(stream, "x"))
 	h.hooks.Sweep(h.T, h.Store)
@@ -225,74 +224,73 @@ func testEphemeralRetention(h *harness) {
 
 // Ephemeral frames need no sequence number.
 func testEphemeralOnExhausted(h *harness) {
-	stream := name("exhausted")
-	h.publish(text(stream, "x"))
+	stream := streamName("exhausted")
+	h.publish(durable(stream, "x"))
 	h.hooks.SetHead(h.T, h.Store, stream, backlog.MaxPositionValue)
 	h.publishEphemeral(ephemeral(stream, "x"))
-	_, err := h.tryPublish(text(stream, "x"))
+	_, err := h.tryPublish(durable(stream, "x"))
 	require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "a durable frame")
-	h.publishBatch([]backlog.Publication{ephemeral(stream, "x"), text(name("another"), "x")})
+	h.publishBatch([]backlog.Publication{ephemeral(stream, "x"), durable(streamName("another"), "x")})
 	equal(h, "head", h.state(stream).Head.Sequence, backlog.MaxPositionValue)
 }
 
 func testEphemeralExpectations(h *harness) {
-	fresh, used := name("expected", "fresh"), name("expected", "used")
-	one := h.publish(text(used, "1"))
+	fresh, used := streamName("expected", "fresh"), streamName("expected", "used")
+	one := h.publish(durable(used, "1"))
 	h.publishEphemeral(ephemeral(used, "x"))
 	h.publishEphemeral(ephemeral(fresh, "x"))
 	start := h.state(fresh).Head
 	for label, p := range map[string]backlog.Publication{
-		"sequence counting the ephemeral frame":     expecting(text(fresh, "x"), 1),
-		"the epoch of a stream that does not exist": expecting(text(fresh, "x"), 0, 0),
-		"another epoch": expecting(text(fresh, "x"), 0, start.Epoch^1),
+		"sequence counting the ephemeral frame":     withExpectedHead(durable(fresh, "x"), 1),
+		"the epoch of a stream that does not exist": withExpectedHead(durable(fresh, "x"), 0, 0),
+		"wrong epoch": withExpectedHead(durable(fresh, "x"), 0, start.Epoch^1),
 	} {
 		_, err := h.tryPublish(p)
 		expectHeadMismatch(h, label, err, start)
 	}
-	_, err := h.tryPublish(expecting(text(used, "x"), 2))
+	_, err := h.tryPublish(withExpectedHead(durable(used, "x"), 2))
 	expectHeadMismatch(h, "the next sequence", err, one)
-	h.publish(expecting(text(used, "2"), one.Sequence, one.Epoch))
-	h.publish(expecting(text(fresh, "1"), 0, start.Epoch))
+	h.publish(withExpectedHead(durable(used, "2"), one.Sequence, one.Epoch))
+	h.publish(withExpectedHead(durable(fresh, "1"), 0, start.Epoch))
 
-	only := name("expected", "only")
-	h.publishEphemeral(ephemeral(only, "x"))
-	h.close(only)
-	_, err = h.tryPublish(expecting(text(only, "x"), 0, 1))
+	ephemeralOnly := streamName("expected", "ephemeral-only")
+	h.publishEphemeral(ephemeral(ephemeralOnly, "x"))
+	h.close(ephemeralOnly)
+	_, err = h.tryPublish(withExpectedHead(durable(ephemeralOnly, "x"), 0, 1))
 	expectHeadMismatch(h, "head of a closed stream", err, backlog.Position{})
-	h.publish(expecting(text(only, "1"), 0, 0))
+	h.publish(withExpectedHead(durable(ephemeralOnly, "1"), 0, 0))
 }
 
 func testEphemeralLimits(h *harness) {
 	extra := []invalidCase{
 		{"idempotency_key", "with an ephemeral frame", func(p *backlog.Publication) { p.IdempotencyKey = "key" }},
-		{"expected_sequence", "with an ephemeral frame", func(p *backlog.Publication) { *p = expecting(*p, 0) }},
-		{"expected_sequence", "and epoch with an ephemeral frame", func(p *backlog.Publication) { *p = expecting(*p, 1, 2) }},
+		{"expected_sequence", "with an ephemeral frame", func(p *backlog.Publication) { *p = withExpectedHead(*p, 0) }},
+		{"expected_sequence", "and epoch with an ephemeral frame", func(p *backlog.Publication) { *p = withExpectedHead(*p, 1, 2) }},
 	}
 	for _, r := range append(invalidCases(), extra...) {
 		if r.field == "expected_epoch" { // expected_sequence is rejected first
 			continue
 		}
 		label := r.field + " " + r.reason
-		p := ephemeral(name("rejected"), "x")
+		p := ephemeral(streamName("rejected"), "x")
 		r.change(&p)
 		_, err := h.tryPublish(p)
 		equal(h, label+": field", asError[*backlog.LimitError](h, label, err).Field, r.field)
-		_, err = h.PublishBatch(h.context(), []backlog.Publication{ephemeral(name("good"), "x"), p})
+		_, err = h.PublishBatch(h.context(), []backlog.Publication{ephemeral(streamName("good"), "x"), p})
 		equal(h, label+" in a batch: field", asError[*backlog.LimitError](h, label+" in a batch", err).Field, r.field)
 		equal(h, label+": index", asError[*backlog.BatchError](h, label, err).Index, 1)
 	}
 	batch := make([]backlog.Publication, backlog.MaxBatchFrames+1)
 	for i := range batch {
-		batch[i] = ephemeral(name("many"), "")
+		batch[i] = ephemeral(streamName("many"), "")
 	}
 	_, err := h.PublishBatch(h.context(), batch)
-	asError[*backlog.LimitError](h, "too many frames", err)
+	require.ErrorAs(h, err, new(*backlog.LimitError), "too many frames")
 	streams, err := h.ListStreams(h.context(), "", backlog.StreamName{}, 1000)
-	if err != nil || len(streams) != 0 {
-		h.Errorf("streams after rejected publishes: %v, %v", streams, err)
-	}
+	require.NoError(h, err)
+	require.Empty(h, streams, "rejected publishes must not create streams")
 	h.publishBatch(batch[1:])
-	h.expectEmpty(name("many"))
+	h.expectEmpty(streamName("many"))
 }
 
 // Ephemeral frames, durable frames and mixed batches race to create the same streams.
@@ -300,15 +298,15 @@ func testEphemeralPublishers(h *harness) {
 	const publishers, rounds, streams = 9, 6, 3
 	errs := concurrently(h, publishers, func(ctx context.Context, i int) error {
 		for n := range rounds {
-			stream := name("race", fmt.Sprint(n%streams))
+			stream := streamName("race", fmt.Sprint(n%streams))
 			var err error
 			switch i % 3 {
 			case 0:
 				_, err = backlog.Publish(ctx, h.Store, ephemeral(stream, "x"))
 			case 1:
-				_, err = backlog.Publish(ctx, h.Store, text(stream, "x"))
+				_, err = backlog.Publish(ctx, h.Store, durable(stream, "x"))
 			default:
-				_, err = h.PublishBatch(ctx, []backlog.Publication{ephemeral(stream, "x"), text(stream, "x"), ephemeral(stream, "x")})
+				_, err = h.PublishBatch(ctx, []backlog.Publication{ephemeral(stream, "x"), durable(stream, "x"), ephemeral(stream, "x")})
 			}
 			if err != nil {
 				return err
@@ -319,7 +317,7 @@ func testEphemeralPublishers(h *harness) {
 	require.NoError(h, errors.Join(errs...))
 	total := 0
 	for n := range streams {
-		l := h.load(allFrames(name("race", fmt.Sprint(n))))
+		l := h.load(allFrames(streamName("race", fmt.Sprint(n))))
 		expectContiguous(h, l.Frames, 1)
 		equal(h, "ephemeral", l.State.Ephemeral, true)
 		equal(h, "epoch", l.State.Head.Epoch, l.State.StreamEpoch^h.origin())
@@ -329,12 +327,12 @@ func testEphemeralPublishers(h *harness) {
 }
 
 func testEphemeralBatch(h *harness) {
-	a, b, only, closed := name("mixed", "a"), name("mixed", "b"), name("mixed", "only"), name("mixed", "closed")
+	a, b, ephemeralOnly, closed := streamName("mixed", "a"), streamName("mixed", "b"), streamName("mixed", "ephemeral-only"), streamName("mixed", "closed")
 	h.publishMany(a, 2)
 	h.publishMany(closed, 2)
 	h.close(closed)
 	outcomes := h.publishBatch([]backlog.Publication{
-		ephemeral(a, "x"), text(a, "3"), ephemeral(a, "x"), text(b, "1"), ephemeral(only, "x"), ephemeral(b, "x"), text(a, "4"),
+		ephemeral(a, "x"), durable(a, "3"), ephemeral(a, "x"), durable(b, "1"), ephemeral(ephemeralOnly, "x"), ephemeral(b, "x"), durable(a, "4"),
 		ephemeral(closed, "x"), keyed(closed, "key", "1"), ephemeral(closed, "y"),
 	})
 	var got []uint64
@@ -353,45 +351,45 @@ func testEphemeralBatch(h *harness) {
 		equalAll(h, "payloads", payloads(l.Frames), want.payloads)
 		equal(h, "ephemeral", l.State.Ephemeral, true)
 	}
-	h.expectEmpty(only)
+	h.expectEmpty(ephemeralOnly)
 
-	for _, o := range h.publishBatch([]backlog.Publication{ephemeral(name("new"), "1"), ephemeral(name("new"), "2"), ephemeral(b, "3")}) {
+	for _, o := range h.publishBatch([]backlog.Publication{ephemeral(streamName("new"), "1"), ephemeral(streamName("new"), "2"), ephemeral(b, "3")}) {
 		equal(h, "outcome in a batch of ephemeral frames", o, backlog.Outcome{})
 	}
-	h.expectEmpty(name("new"))
+	h.expectEmpty(streamName("new"))
 }
 
 // An ephemeral frame earlier in the batch creates the stream but does not advance the
 // head that expectations see.
 func testEphemeralBatchExpectations(h *harness) {
-	stream := name("expectations")
+	stream := streamName("expectations")
 	p := positions(h.publishBatch([]backlog.Publication{
-		ephemeral(stream, "x"), expecting(text(stream, "1"), 0), ephemeral(stream, "x"), ephemeral(stream, "x"), expecting(text(stream, "2"), 1),
+		ephemeral(stream, "x"), withExpectedHead(durable(stream, "1"), 0), ephemeral(stream, "x"), ephemeral(stream, "x"), withExpectedHead(durable(stream, "2"), 1),
 	}))
 	equal(h, "last position", p[4], backlog.Position{Epoch: p[1].Epoch, Sequence: 2})
-	_, err := h.PublishBatch(h.context(), []backlog.Publication{ephemeral(stream, "x"), expecting(text(stream, "3"), 3)})
+	_, err := h.PublishBatch(h.context(), []backlog.Publication{ephemeral(stream, "x"), withExpectedHead(durable(stream, "3"), 3)})
 	equal(h, "index", asError[*backlog.BatchError](h, "rejected", err).Index, 1)
 	expectHeadMismatch(h, "rejected", err, p[4])
 
-	fresh := name("expectations", "fresh")
-	_, err = h.PublishBatch(h.context(), []backlog.Publication{ephemeral(fresh, "x"), expecting(text(fresh, "1"), 0, 0)})
+	fresh := streamName("expectations", "fresh")
+	_, err = h.PublishBatch(h.context(), []backlog.Publication{ephemeral(fresh, "x"), withExpectedHead(durable(fresh, "1"), 0, 0)})
 	rejected := asError[*backlog.ExpectationError](h, "the epoch of a stream that does not exist", err)
 	if rejected.Head.Sequence != 0 || rejected.Head.Epoch == 0 {
-		h.Errorf("the head in the error is %s", rejected.Head)
+		h.Errorf("ExpectationError.Head = %s, want a nonzero epoch and sequence 0", rejected.Head)
 	}
 	equal(h, "exists", h.state(fresh).Exists, false)
-	h.publish(expecting(text(fresh, "1"), 0, 0))
+	h.publish(withExpectedHead(durable(fresh, "1"), 0, 0))
 }
 
 // A duplicate batch must not republish its ephemeral frames, although they have no keys.
 func testEphemeralBatchDuplicates(h *harness) {
-	a, b, plain, closed, fresh := name("again", "a"), name("again", "b"), name("again", "plain"), name("again", "closed"), name("again", "fresh")
+	a, b, durableOnly, closed, fresh := streamName("retry", "a"), streamName("retry", "b"), streamName("retry", "plain"), streamName("retry", "closed"), streamName("retry", "fresh")
 	batch := []backlog.Publication{ephemeral(b, "x"), keyed(a, "1", "x"), ephemeral(a, "y"), keyed(a, "2", "y"), ephemeral(b, "z")}
 	first := h.publishBatch(batch)
-	h.publish(text(plain, "x"))
-	h.publish(text(closed, "x"))
+	h.publish(durable(durableOnly, "x"))
+	h.publish(durable(closed, "x"))
 	h.close(closed)
-	before := h.states(a, b, plain, closed, fresh)
+	before := h.states(a, b, durableOnly, closed, fresh)
 	for i, o := range h.publishBatch(batch) {
 		want := first[i]
 		want.Duplicate = !batch[i].Ephemeral
@@ -399,49 +397,49 @@ func testEphemeralBatchDuplicates(h *harness) {
 	}
 	// These ephemeral frames would create, flag or reopen their streams if published.
 	outcomes := h.publishBatch([]backlog.Publication{
-		ephemeral(fresh, "x"), ephemeral(plain, "x"), ephemeral(closed, "x"), batch[1], ephemeral(fresh, "x"), batch[3], ephemeral(closed, "x"),
+		ephemeral(fresh, "x"), ephemeral(durableOnly, "x"), ephemeral(closed, "x"), batch[1], ephemeral(fresh, "x"), batch[3], ephemeral(closed, "x"),
 	})
 	for i, o := range outcomes {
 		equal(h, fmt.Sprintf("outcome %d", i), o.Duplicate, i == 3 || i == 5)
 	}
-	equalAll(h, "states", h.states(a, b, plain, closed, fresh), before)
+	equalAll(h, "states", h.states(a, b, durableOnly, closed, fresh), before)
 	h.publishEphemeral(ephemeral(fresh, "x"))
 	h.expectEmpty(fresh)
 }
 
 func testEphemeralPartlyDuplicate(h *harness) {
-	a, plain, fresh := name("partly", "a"), name("partly", "plain"), name("partly", "fresh")
+	a, durableOnly, fresh := streamName("partly", "a"), streamName("partly", "plain"), streamName("partly", "fresh")
 	known := keyed(a, "known", "x")
 	h.publish(known)
-	h.publish(text(plain, "x"))
-	before := h.states(a, plain, fresh)
+	h.publish(durable(durableOnly, "x"))
+	before := h.states(a, durableOnly, fresh)
 	for label, batch := range map[string][]backlog.Publication{
 		"a new key": {known, ephemeral(fresh, "x"), keyed(a, "new", "x")},
-		"no key":    {ephemeral(plain, "x"), text(fresh, "x"), known, ephemeral(a, "x")},
+		"no key":    {ephemeral(durableOnly, "x"), durable(fresh, "x"), known, ephemeral(a, "x")},
 	} {
 		_, err := h.PublishBatch(h.context(), batch)
 		require.ErrorIs(h, err, backlog.ErrPartlyDuplicate, label+" among duplicates")
 	}
-	equalAll(h, "states", h.states(a, plain, fresh), before)
-	h.publish(keyed(a, "new", "not known"))
+	equalAll(h, "states", h.states(a, durableOnly, fresh), before)
+	h.publish(keyed(a, "new", "key is still unused"))
 }
 
 func testEphemeralBatchRejected(h *harness) {
-	plain, closed, fresh := name("rejected", "plain"), name("rejected", "closed"), name("rejected", "fresh")
-	h.publish(keyed(plain, "key", "x"))
+	durableOnly, closed, fresh := streamName("rejected", "plain"), streamName("rejected", "closed"), streamName("rejected", "fresh")
+	h.publish(keyed(durableOnly, "key", "x"))
 	h.publishMany(closed, 2)
 	h.close(closed)
-	before := h.states(plain, closed, fresh)
+	before := h.states(durableOnly, closed, fresh)
 	for label, bad := range map[string]backlog.Publication{
-		"expectation": expecting(text(plain, "x"), 7),
-		"conflict":    keyed(plain, "key", "y"),
+		"expectation": withExpectedHead(durable(durableOnly, "x"), 7),
+		"conflict":    keyed(durableOnly, "key", "y"),
 	} {
 		_, err := h.PublishBatch(h.context(), []backlog.Publication{
-			ephemeral(fresh, "x"), ephemeral(closed, "x"), ephemeral(plain, "x"), text(closed, "x"), bad, ephemeral(fresh, "x"),
+			ephemeral(fresh, "x"), ephemeral(closed, "x"), ephemeral(durableOnly, "x"), durable(closed, "x"), bad, ephemeral(fresh, "x"),
 		})
 		equal(h, label+": index", asError[*backlog.BatchError](h, label, err).Index, 4)
 	}
-	equalAll(h, "states", h.states(plain, closed, fresh), before)
+	equalAll(h, "states", h.states(durableOnly, closed, fresh), before)
 	h.publishEphemeral(ephemeral(closed, "x"))
 	h.expectEmpty(closed)
 }
@@ -452,13 +450,13 @@ func testEphemeralBatchRejected(h *harness) {
 func testEphemeralUse(h *harness) {
 	const retention = time.Hour
 	h.setBounds(backlog.Bounds{StreamRetention: retention}) // no backlog: durable frames are gone after the grace period
-	alone, batch, mixed, empty, closed := name("use", "alone"), name("use", "batch"), name("use", "mixed"), name("use", "empty"), name("use", "closed")
-	streams := []backlog.StreamName{alone, batch, mixed, empty}
+	single, batch, mixed, empty, closed := streamName("use", "single"), streamName("use", "batch"), streamName("use", "mixed"), streamName("use", "empty"), streamName("use", "closed")
+	streams := []backlog.StreamName{single, batch, mixed, empty}
 	use := func() {
 		h.Helper()
-		h.publishEphemeral(ephemeral(alone, "x"))
+		h.publishEphemeral(ephemeral(single, "x"))
 		h.publishEphemeral(ephemeral(empty, "x"))
-		h.publishBatch([]backlog.Publication{ephemeral(batch, "x"), ephemeral(batch, "y"), text(mixed, "1"), ephemeral(mixed, "x"), keyed(mixed, "key", "1")})
+		h.publishBatch([]backlog.Publication{ephemeral(batch, "x"), ephemeral(batch, "y"), durable(mixed, "1"), ephemeral(mixed, "x"), keyed(mixed, "key", "1")})
 	}
 	age := func(d time.Duration) {
 		h.Helper()
@@ -475,7 +473,7 @@ func testEphemeralUse(h *harness) {
 	before := h.states(streams...)
 	for range 3 {
 		age(50 * time.Minute)
-		h.publishEphemeral(ephemeral(alone, "x"))
+		h.publishEphemeral(ephemeral(single, "x"))
 		h.publishEphemeral(ephemeral(empty, "x"))
 		h.publishBatch([]backlog.Publication{ephemeral(batch, "x"), ephemeral(mixed, "x")})
 		h.publishBatch([]backlog.Publication{ephemeral(batch, "x")})
@@ -491,7 +489,7 @@ func testEphemeralUse(h *harness) {
 	// its full retention.
 	age(40 * time.Second)
 	recorded := h.states(streams...)
-	h.publishEphemeral(ephemeral(alone, "x"))
+	h.publishEphemeral(ephemeral(single, "x"))
 	h.publishEphemeral(ephemeral(empty, "x"))
 	h.publishBatch([]backlog.Publication{ephemeral(batch, "x"), ephemeral(mixed, "x")})
 	equalAll(h, "states within the interval", h.states(streams...), recorded)

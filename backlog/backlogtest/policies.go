@@ -74,8 +74,8 @@ func equalBounds(h *harness, stream backlog.StreamName, want backlog.Bounds) {
 
 func testNoPolicies(h *harness) {
 	equalPolicies(h, "policies", nil)
-	stream := name("none")
-	h.publish(text(stream, "x"))
+	stream := streamName("none")
+	h.publish(durable(stream, "x"))
 	equalBounds(h, stream, backlog.DefaultBounds)
 }
 
@@ -118,8 +118,8 @@ func testPolicyResolution(h *harness) {
 		"abcdX": {Backlog: 20, RetentionAge: time.Hour},
 		"aBc":   {Backlog: 40, RetentionAge: 3 * time.Hour},
 	} {
-		h.publish(text(name(channel, "s"), "x"))
-		equalBounds(h, name(channel, "s"), want)
+		h.publish(durable(streamName(channel, "s"), "x"))
+		equalBounds(h, streamName(channel, "s"), want)
 		resolved := backlog.BoundsOf(h.policies(), channel, false)
 		resolved.StreamRetention = 0
 		equal(h, "BoundsOf "+channel, resolved, want)
@@ -134,17 +134,17 @@ func testPolicyZero(h *harness) {
 	for channel, want := range map[string]backlog.Bounds{
 		"none": {Backlog: 0, RetentionAge: time.Hour}, "any age": {Backlog: 50}, "others": {Backlog: 50, RetentionAge: time.Hour},
 	} {
-		h.publish(text(name(channel), "x"))
-		equalBounds(h, name(channel), want)
+		h.publish(durable(streamName(channel), "x"))
+		equalBounds(h, streamName(channel), want)
 	}
 	h.setPolicy(backlogPolicy("", true, 0))
-	equalBounds(h, name("others"), backlog.Bounds{})
+	equalBounds(h, streamName("others"), backlog.Bounds{})
 }
 
 // SetPolicy replaces all fields. Exact and prefix policies of one name are independent.
 func testPolicyReplaced(h *harness) {
-	stream := name("a")
-	h.publish(text(stream, "x"))
+	stream := streamName("a")
+	h.publish(durable(stream, "x"))
 	h.setPolicy(backlog.Policy{Channel: "a", Backlog: new(uint64(1)), RetentionAge: new(time.Hour), StreamRetention: new(time.Hour)})
 	h.setPolicy(backlogPolicy("a", true, 2))
 	h.setPolicy(agePolicy("a", false, time.Minute))
@@ -153,8 +153,8 @@ func testPolicyReplaced(h *harness) {
 }
 
 func testPolicyRemoved(h *harness) {
-	stream := name("a")
-	h.publish(text(stream, "x"))
+	stream := streamName("a")
+	h.publish(durable(stream, "x"))
 	h.setPolicy(backlog.Policy{Channel: "a"}) // removing a missing policy succeeds
 	h.setPolicy(backlog.Policy{Prefix: true})
 	equalPolicies(h, "policies", nil)
@@ -190,9 +190,9 @@ func testPolicyUnusualNames(h *harness) {
 	var batch []backlog.Publication
 	for _, n := range names {
 		for _, end := range []string{"", "x", "%", "_", `\`, "b", "é", "😀", "zx"} {
-			batch = append(batch, text(name(n+end), "x"))
+			batch = append(batch, durable(streamName(n+end), "x"))
 		}
-		batch = append(batch, text(name("x"+n), "x"))
+		batch = append(batch, durable(streamName("x"+n), "x"))
 	}
 	h.publishBatch(batch)
 	var requests []backlog.LoadRequest
@@ -231,10 +231,10 @@ func testPolicyInvalid(h *harness) {
 		{"channel", "too long", backlogPolicy(strings.Repeat("x", 256), false, 1)},
 		{"channel", "prefix too long", backlogPolicy(strings.Repeat("x", 256), true, 1)},
 		{"channel", "invalid UTF-8", backlogPolicy("a\xff", false, 1)},
-		{"channel", "half a character", backlogPolicy("a\xc3", true, 1)},
+		{"channel", "truncated UTF-8", backlogPolicy("a\xc3", true, 1)},
 		{"channel", "NUL", backlogPolicy("a\x00", true, 1)},
 		{"channel", "line feed", backlogPolicy("a\n", false, 1)},
-		{"channel", "removal", backlog.Policy{Channel: "a\n"}},
+		{"channel", "invalid name when removing a policy", backlog.Policy{Channel: "a\n"}},
 		{"backlog", "2^63", backlogPolicy("kept", false, 1<<63)},
 		{"backlog", "2^64-1", backlogPolicy("kept", false, math.MaxUint64)},
 		{"retention_age", "negative", agePolicy("kept", false, -time.Second)},
@@ -265,11 +265,11 @@ func testPolicyExactLimits(h *harness) {
 		h.setPolicy(p)
 	}
 	equalPolicies(h, "policies", want)
-	p := h.publishMany(name("b"), 3)
-	equalBounds(h, name("b"), backlog.Bounds{Backlog: backlog.MaxPositionValue, RetentionAge: backlog.MaxPolicyAge})
-	equal(h, "frames", len(h.page(pageAfter(name("b"), h.startPosition(name("b")))).Frames), len(p))
-	h.publish(text(name(longest), "x"))
-	equalBounds(h, name(longest), backlog.Bounds{Backlog: 1})
+	p := h.publishMany(streamName("b"), 3)
+	equalBounds(h, streamName("b"), backlog.Bounds{Backlog: backlog.MaxPositionValue, RetentionAge: backlog.MaxPolicyAge})
+	equal(h, "frames", len(h.page(pageAfter(streamName("b"), h.startPosition(streamName("b")))).Frames), len(p))
+	h.publish(durable(streamName(longest), "x"))
+	equalBounds(h, streamName(longest), backlog.Bounds{Backlog: 1})
 }
 
 // MaxPolicies is enforced exactly, even with concurrent callers.
@@ -298,24 +298,24 @@ func testMaxPolicies(h *harness) {
 	policies := h.policies()
 	equal(h, "policies", len(policies), backlog.MaxPolicies)
 
-	require.ErrorIs(h, h.SetPolicy(h.context(), backlogPolicy("one more", false, 1)), backlog.ErrTooManyPolicies, "one more")
-	h.setPolicy(backlog.Policy{Channel: "one more"}) // sets nothing
+	require.ErrorIs(h, h.SetPolicy(h.context(), backlogPolicy("over-limit", false, 1)), backlog.ErrTooManyPolicies, "over-limit")
+	h.setPolicy(backlog.Policy{Channel: "over-limit"}) // a removal succeeds at the limit
 	last := policies[len(policies)-1]
 	last.Backlog = new(uint64(77))
-	h.setPolicy(last) // replaces
+	h.setPolicy(last) // so does replacing an existing policy
 	channel := last.Channel
-	h.publish(text(name(channel), "x"))
-	equalBounds(h, name(channel), backlog.Bounds{Backlog: 77})
-	h.publish(text(name("other"), "x"))
-	equalBounds(h, name("other"), backlog.DefaultBounds)
+	h.publish(durable(streamName(channel), "x"))
+	equalBounds(h, streamName(channel), backlog.Bounds{Backlog: 77})
+	h.publish(durable(streamName("other"), "x"))
+	equalBounds(h, streamName("other"), backlog.DefaultBounds)
 
 	h.setPolicy(backlog.Policy{Channel: last.Channel, Prefix: last.Prefix})
-	h.setPolicy(backlogPolicy("one more", false, 1))
+	h.setPolicy(backlogPolicy("over-limit", false, 1))
 	equal(h, "policies", len(h.policies()), backlog.MaxPolicies)
 }
 
 func testPolicyImmediate(h *harness) {
-	stream, other := name("a", "s"), name("b", "s")
+	stream, other := streamName("a", "s"), streamName("b", "s")
 	p := h.publishMany(stream, 10)
 	q := h.publishMany(other, 10)
 	epoch := h.state(stream).StreamEpoch
@@ -326,7 +326,7 @@ func testPolicyImmediate(h *harness) {
 		equal(h, "frames", len(h.page(pageAfter(stream, state.Base)).Frames), int(n))
 		equal(h, "base of another channel", h.state(other).Base.Sequence, 0)
 		// Established subscriptions are unaffected.
-		equalAll(h, "page of a running subscription", framePositions(h.page(running(pageAfter(stream, p[0]), epoch)).Frames), p[1:])
+		equalAll(h, "page of a running subscription", framePositions(h.page(asEstablished(pageAfter(stream, p[0]), epoch)).Frames), p[1:])
 	}
 	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, p[6]))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a position below the base")
@@ -334,7 +334,7 @@ func testPolicyImmediate(h *harness) {
 }
 
 func testPolicyAgeImmediate(h *harness) {
-	stream := name("age")
+	stream := streamName("age")
 	old := h.publishMany(stream, 4)
 	h.hooks.Age(h.T, h.Store, stream, 2*time.Hour)
 	h.publishMany(stream, 2)
@@ -354,7 +354,7 @@ func testPolicyAgeImmediate(h *harness) {
 
 // Widening the bounds makes frames replayable again unless they were already deleted.
 func testPolicyDeleted(h *harness) {
-	stream := name("deleted")
+	stream := streamName("deleted")
 	p := h.publishMany(stream, 10)
 	h.setPolicy(backlogPolicy("deleted", false, 6))
 	h.hooks.Sweep(h.T, h.Store)
@@ -373,16 +373,16 @@ func testPolicyDeleted(h *harness) {
 }
 
 func testPolicyReplayReenabled(h *harness) {
-	stream := name("back")
+	stream := streamName("reenabled")
 	h.publishMany(stream, 5)
-	h.setPolicy(backlogPolicy("back", false, 0))
+	h.setPolicy(backlogPolicy("reenabled", false, 0))
 	p := h.publishMany(stream, 5)
 	state := h.state(stream)
 	equal(h, "base", state.Base, p[4])
 	equal(h, "frames", len(h.page(pageAfter(stream, state.Base)).Frames), 0)
 	h.hooks.Sweep(h.T, h.Store)
 	equal(h, "floor", h.state(stream).Floor, 10)
-	h.setPolicy(backlogPolicy("back", false, 5))
+	h.setPolicy(backlogPolicy("reenabled", false, 5))
 	equal(h, "base", h.state(stream).Base, p[4])
 	fresh := h.publishMany(stream, 7)
 	equalAll(h, "frames", framePositions(h.page(pageAfter(stream, h.state(stream).Base)).Frames), fresh[2:])
@@ -393,16 +393,16 @@ func testPolicySweep(h *harness) {
 	h.setBounds(backlog.Bounds{Backlog: 20})
 	h.setPolicy(backlogPolicy("a", true, 10))
 	h.setPolicy(backlogPolicy("ab", false, 5))
-	h.setPolicy(backlog.Policy{Channel: "young", RetentionAge: new(time.Hour)})
-	for _, channel := range []string{"a", "ab", "b", "young"} {
-		h.publishMany(name(channel, "1"), 30)
-		h.publishMany(name(channel, "2"), 30)
-		h.hooks.Age(h.T, h.Store, name(channel, "2"), 2*time.Hour)
+	h.setPolicy(backlog.Policy{Channel: "max-age", RetentionAge: new(time.Hour)})
+	for _, channel := range []string{"a", "ab", "b", "max-age"} {
+		h.publishMany(streamName(channel, "1"), 30)
+		h.publishMany(streamName(channel, "2"), 30)
+		h.hooks.Age(h.T, h.Store, streamName(channel, "2"), 2*time.Hour)
 	}
 	h.hooks.Sweep(h.T, h.Store)
 	for stream, floor := range map[backlog.StreamName]uint64{
-		name("a", "1"): 20, name("a", "2"): 20, name("ab", "1"): 25, name("ab", "2"): 25, name("b", "1"): 10, name("b", "2"): 10,
-		name("young", "1"): 10, name("young", "2"): 30,
+		streamName("a", "1"): 20, streamName("a", "2"): 20, streamName("ab", "1"): 25, streamName("ab", "2"): 25, streamName("b", "1"): 10, streamName("b", "2"): 10,
+		streamName("max-age", "1"): 10, streamName("max-age", "2"): 30,
 	} {
 		state := h.state(stream)
 		equal(h, fmt.Sprintf("floor of %q", stream), state.Floor, floor)
@@ -414,11 +414,11 @@ func testPolicyStreamRetention(h *harness) {
 	h.setBounds(backlog.Bounds{StreamRetention: 24 * time.Hour})
 	h.setPolicy(backlog.Policy{Channel: "short", Prefix: true, StreamRetention: new(time.Hour)})
 	h.setPolicy(backlog.Policy{Channel: "short/long", StreamRetention: new(48 * time.Hour)})
-	streams := []backlog.StreamName{name("short"), name("short/x"), name("short/long"), name("other")}
+	streams := []backlog.StreamName{streamName("short"), streamName("short/x"), streamName("short/long"), streamName("other")}
 	for _, s := range streams {
-		h.publish(text(s, "x"))
+		h.publish(durable(s, "x"))
 	}
-	h.close(name("short"))
+	h.close(streamName("short"))
 	h.hooks.Sweep(h.T, h.Store)
 	expectRemaining := func(label string, want ...backlog.StreamName) {
 		h.Helper()
@@ -428,16 +428,16 @@ func testPolicyStreamRetention(h *harness) {
 		h.hooks.Sweep(h.T, h.Store)
 		equalAll(h, label, h.list("", 10), want)
 	}
-	expectRemaining("after 15 hours", name("other"), name("short/long"))
-	expectRemaining("after 30 hours", name("short/long"))
+	expectRemaining("after 15 hours", streamName("other"), streamName("short/long"))
+	expectRemaining("after 30 hours", streamName("short/long"))
 	h.setPolicy(backlog.Policy{Channel: "short/long"})
-	expectRemaining("without a policy of its own")
+	expectRemaining("after removing the exact-channel policy")
 }
 
 // Concurrent updates are atomic: the result never mixes fields from two calls.
 func testPolicyConcurrent(h *harness) {
-	stream := name("concurrent")
-	h.publish(text(stream, "x"))
+	stream := streamName("concurrent")
+	h.publish(durable(stream, "x"))
 	const callers, rounds = 8, 3
 	errs := concurrently(h, callers, func(ctx context.Context, i int) error {
 		for round := range rounds {
@@ -452,7 +452,7 @@ func testPolicyConcurrent(h *harness) {
 			if err := h.SetPolicy(ctx, backlog.Policy{Channel: fmt.Sprint(i), Prefix: round%2 == 0}); err != nil {
 				return err
 			}
-			if _, err := backlog.Publish(ctx, h.Store, text(stream, "x")); err != nil {
+			if _, err := backlog.Publish(ctx, h.Store, durable(stream, "x")); err != nil {
 				return err
 			}
 		}
@@ -470,7 +470,7 @@ func testPolicyConcurrent(h *harness) {
 }
 
 func testPolicyReopened(h *harness) {
-	stream := name("reopened")
+	stream := streamName("reopened")
 	h.publishMany(stream, 10)
 	want := []backlog.Policy{backlogPolicy("", true, 8), backlogPolicy("reopened", false, 3)}
 	for _, p := range want {
@@ -483,8 +483,8 @@ func testPolicyReopened(h *harness) {
 
 // The store must not share a policy's pointers with callers.
 func testPolicyNotShared(h *harness) {
-	stream := name("shared")
-	h.publish(text(stream, "x"))
+	stream := streamName("shared")
+	h.publish(durable(stream, "x"))
 	p := backlog.Policy{Channel: "shared", Backlog: new(uint64(1)), RetentionAge: new(time.Hour), StreamRetention: new(time.Hour)}
 	want := backlog.Policy{Channel: "shared", Backlog: new(uint64(1)), RetentionAge: new(time.Hour), StreamRetention: new(time.Hour)}
 	h.setPolicy(p)

@@ -27,11 +27,11 @@ var sequenceTests = []test{
 }
 
 func testStartAtOne(h *harness) {
-	stream := name("sequence", "one")
+	stream := streamName("sequence", "one")
 	equal(h, "state of a stream that never existed", h.state(stream), backlog.StreamState{Stream: stream})
 	start := time.Now()
 	for want := uint64(1); want <= 3; want++ {
-		p := h.publish(text(stream, "x"))
+		p := h.publish(durable(stream, "x"))
 		equal(h, "sequence", p.Sequence, want)
 		if p.Epoch == 0 || p.Epoch > backlog.MaxPositionValue {
 			h.Errorf("epoch %d of %s is not between 1 and 2^63-1", p.Epoch, p)
@@ -57,8 +57,8 @@ func testStartAtOne(h *harness) {
 }
 
 func testIndependentStreams(h *harness) {
-	a, b := name("sequence", "a"), name("sequence", "b")
-	p := positions(h.publishBatch([]backlog.Publication{text(a, "1"), text(b, "1"), text(a, "2")}))
+	a, b := streamName("sequence", "a"), streamName("sequence", "b")
+	p := positions(h.publishBatch([]backlog.Publication{durable(a, "1"), durable(b, "1"), durable(a, "2")}))
 	equal(h, "sequences", [3]uint64{p[0].Sequence, p[1].Sequence, p[2].Sequence}, [3]uint64{1, 1, 2})
 	if h.state(a).StreamEpoch == h.state(b).StreamEpoch {
 		h.Error("two streams have the same epoch")
@@ -76,7 +76,7 @@ func testSubmitOrder(h *harness) {
 	var pending sync.WaitGroup
 	pending.Add(frames)
 	for i := range frames {
-		p := text(name("order", fmt.Sprint(i%streams)), fmt.Sprint(i))
+		p := durable(streamName("order", fmt.Sprint(i%streams)), fmt.Sprint(i))
 		if i%5 == 0 { // stores handle keyed frames on a separate path
 			p.IdempotencyKey = fmt.Sprint("key ", i)
 		}
@@ -99,13 +99,13 @@ func testSubmitOrder(h *harness) {
 		h.Fatal(failed)
 	}
 	for i := range frames {
-		equal(h, "calls of done", calls[i], 1)
+		equal(h, "callback count", calls[i], 1)
 		if want := uint64(i/streams) + 1; got[i].Position.Sequence != want {
 			h.Fatalf("publication %d has sequence %d, want %d", i, got[i].Position.Sequence, want)
 		}
 	}
 	for n := range streams {
-		l := h.load(allFrames(name("order", fmt.Sprint(n))))
+		l := h.load(allFrames(streamName("order", fmt.Sprint(n))))
 		expectContiguous(h, l.Frames, l.Frames[0].Position.Sequence)
 		for i, f := range l.Frames {
 			if want := fmt.Sprint((int(l.Frames[0].Position.Sequence)-1+i)*streams + n); string(f.Payload) != want {
@@ -115,13 +115,13 @@ func testSubmitOrder(h *harness) {
 	}
 }
 
-// concurrently runs do in n goroutines and returns their errors.
-func concurrently(h *harness, n int, do func(ctx context.Context, i int) error) []error {
+// concurrently runs fn in n goroutines and returns their errors.
+func concurrently(h *harness, n int, fn func(ctx context.Context, i int) error) []error {
 	ctx := h.context()
 	errs := make([]error, n)
 	var wg sync.WaitGroup
 	for i := range n {
-		wg.Go(func() { errs[i] = do(ctx, i) })
+		wg.Go(func() { errs[i] = fn(ctx, i) })
 	}
 	wg.Wait()
 	return errs
@@ -132,7 +132,7 @@ func testNewStreams(h *harness) {
 	const publishers, streams = 16, 8
 	errs := concurrently(h, publishers, func(ctx context.Context, i int) error {
 		for n := range streams {
-			if _, err := backlog.Publish(ctx, h.Store, text(name("new", fmt.Sprint(n)), fmt.Sprint(i))); err != nil {
+			if _, err := backlog.Publish(ctx, h.Store, durable(streamName("new", fmt.Sprint(n)), fmt.Sprint(i))); err != nil {
 				return err
 			}
 		}
@@ -140,7 +140,7 @@ func testNewStreams(h *harness) {
 	})
 	require.NoError(h, errors.Join(errs...))
 	for n := range streams {
-		l := h.load(allFrames(name("new", fmt.Sprint(n))))
+		l := h.load(allFrames(streamName("new", fmt.Sprint(n))))
 		expectContiguous(h, l.Frames, 1)
 		equal(h, "head", l.State.Head.Sequence, publishers)
 		equal(h, "frames", len(l.Frames), publishers)
@@ -149,20 +149,20 @@ func testNewStreams(h *harness) {
 
 // Identical frames must not be deduplicated.
 func testEqualFrames(h *harness) {
-	stream := name("equal")
-	p := positions(h.publishBatch([]backlog.Publication{text(stream, "same"), text(stream, "same")}))
+	stream := streamName("equal")
+	p := positions(h.publishBatch([]backlog.Publication{durable(stream, "same"), durable(stream, "same")}))
 	equal(h, "second sequence", p[1].Sequence, 2)
 	equalAll(h, "payloads", payloads(h.load(allFrames(stream)).Frames), []string{"same", "same"})
 }
 
 // Sequences above 2^53 would lose precision in floating point.
 func testLargeSequences(h *harness) {
-	stream := name("large")
-	h.publish(text(stream, "x"))
+	stream := streamName("large")
+	h.publish(durable(stream, "x"))
 	const head = 9007199254740990
 	h.hooks.SetHead(h.T, h.Store, stream, head)
 	for i := range uint64(10) {
-		equal(h, "sequence", h.publish(text(stream, "x")).Sequence, head+1+i)
+		equal(h, "sequence", h.publish(durable(stream, "x")).Sequence, head+1+i)
 	}
 	page := h.page(pageAfter(stream, h.state(stream).Base))
 	expectContiguous(h, page.Frames, head+1)
@@ -172,42 +172,42 @@ func testLargeSequences(h *harness) {
 }
 
 func testLastSequence(h *harness) {
-	stream := name("last")
-	h.publish(text(stream, "x"))
+	stream := streamName("last")
+	h.publish(durable(stream, "x"))
 	h.hooks.SetHead(h.T, h.Store, stream, backlog.MaxPositionValue-1)
-	last := h.publish(text(stream, "last"))
+	last := h.publish(durable(stream, "last"))
 	equal(h, "sequence", last.Sequence, backlog.MaxPositionValue)
 	for range 2 {
-		_, err := h.tryPublish(text(stream, "none left"))
+		_, err := h.tryPublish(durable(stream, "overflow"))
 		require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "publish after the last sequence")
 	}
-	_, err := h.tryPublish(expecting(text(stream, "none left"), last.Sequence))
+	_, err := h.tryPublish(withExpectedHead(durable(stream, "overflow"), last.Sequence))
 	require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "publish after the last sequence with an expectation")
 	page := h.page(pageAfter(stream, h.state(stream).Base))
 	equalAll(h, "payloads", payloads(page.Frames), []string{"last"})
 	equal(h, "frames after the last", len(h.page(pageAfter(stream, last)).Frames), 0)
-	equal(h, "other streams' sequence", h.publish(text(name("last", "other"), "x")).Sequence, 1)
+	equal(h, "other streams' sequence", h.publish(durable(streamName("last", "other"), "x")).Sequence, 1)
 	h.close(stream)
-	equal(h, "sequence after closing", h.publish(text(stream, "again")).Sequence, 1)
+	equal(h, "sequence after closing", h.publish(durable(stream, "again")).Sequence, 1)
 }
 
 func testLastSequenceInBatches(h *harness) {
-	stream := name("last")
-	h.publish(text(stream, "x"))
+	stream := streamName("last")
+	h.publish(durable(stream, "x"))
 	h.hooks.SetHead(h.T, h.Store, stream, backlog.MaxPositionValue-1)
-	_, err := h.PublishBatch(h.context(), []backlog.Publication{text(stream, "fits"), text(stream, "does not")})
+	_, err := h.PublishBatch(h.context(), []backlog.Publication{durable(stream, "fits"), durable(stream, "overflows")})
 	require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "batch over the last sequence")
 	equal(h, "index", asError[*backlog.BatchError](h, "batch", err).Index, 1)
 	equal(h, "head", h.state(stream).Head.Sequence, backlog.MaxPositionValue-1)
 }
 
 func testReopen(h *harness) {
-	stream := name("reopen")
+	stream := streamName("reopen")
 	before := h.publishMany(stream, 3)
 	h.Store = h.hooks.Reopen(h.T, h.Store)
 	l := h.load(allFrames(stream))
 	equalAll(h, "positions after reopening", framePositions(l.Frames), before)
-	equal(h, "next sequence", h.publish(text(stream, "4")).Sequence, 4)
+	equal(h, "next sequence", h.publish(durable(stream, "4")).Sequence, 4)
 	page := h.page(pageAfter(stream, before[1]))
 	equalAll(h, "frames after an old position", payloads(page.Frames), []string{"3", "4"})
 }
@@ -222,8 +222,8 @@ var batchTests = []test{
 }
 
 func testBatchOrder(h *harness) {
-	a, b := name("order", "a"), name("order", "b")
-	p := positions(h.publishBatch([]backlog.Publication{text(b, "b1"), text(a, "a1"), text(b, "b2"), text(a, "a2"), text(b, "b3")}))
+	a, b := streamName("order", "a"), streamName("order", "b")
+	p := positions(h.publishBatch([]backlog.Publication{durable(b, "b1"), durable(a, "a1"), durable(b, "b2"), durable(a, "a2"), durable(b, "b3")}))
 	var got []uint64
 	for _, position := range p {
 		got = append(got, position.Sequence)
@@ -234,58 +234,58 @@ func testBatchOrder(h *harness) {
 }
 
 func testBatchAtomic(h *harness) {
-	a, b, fresh := name("atomic", "a"), name("atomic", "b"), name("atomic", "new")
+	a, b, fresh := streamName("atomic", "a"), streamName("atomic", "b"), streamName("atomic", "new")
 	first := h.publish(keyed(a, "key", "x"))
 	for label, bad := range map[string]backlog.Publication{
-		"expectation": expecting(text(b, "x"), 7),
+		"expectation": withExpectedHead(durable(b, "x"), 7),
 		"conflict":    keyed(a, "key", "y"),
 	} {
-		_, err := h.PublishBatch(h.context(), []backlog.Publication{text(a, "x"), text(fresh, "x"), bad, text(b, "x")})
+		_, err := h.PublishBatch(h.context(), []backlog.Publication{durable(a, "x"), durable(fresh, "x"), bad, durable(b, "x")})
 		equal(h, label+": index", asError[*backlog.BatchError](h, label, err).Index, 2)
 	}
 	equal(h, "head of a", h.state(a).Head, first)
 	equal(h, "b or the new stream exists", h.state(b).Exists || h.state(fresh).Exists, false)
 	// The rejected batch must not record its keys.
-	_, err := h.PublishBatch(h.context(), []backlog.Publication{keyed(b, "mine", "x"), expecting(text(b, "x"), 7)})
+	_, err := h.PublishBatch(h.context(), []backlog.Publication{keyed(b, "batch-key", "x"), withExpectedHead(durable(b, "x"), 7)})
 	expectHeadMismatch(h, "rejected", err, backlog.Position{Epoch: asError[*backlog.ExpectationError](h, "rejected", err).Head.Epoch, Sequence: 1})
-	h.publish(keyed(b, "mine", "different content"))
+	h.publish(keyed(b, "batch-key", "different content"))
 }
 
 func testBatchExpectations(h *harness) {
-	stream := name("expectations")
+	stream := streamName("expectations")
 	outcomes := h.publishBatch([]backlog.Publication{
-		expecting(text(stream, "1"), 0), expecting(text(stream, "2"), 1), text(stream, "3"), expecting(text(stream, "4"), 3),
+		withExpectedHead(durable(stream, "1"), 0), withExpectedHead(durable(stream, "2"), 1), durable(stream, "3"), withExpectedHead(durable(stream, "4"), 3),
 	})
 	equal(h, "last sequence", outcomes[3].Position.Sequence, 4)
-	_, err := h.PublishBatch(h.context(), []backlog.Publication{text(stream, "5"), expecting(text(stream, "6"), 4)})
-	equal(h, "index", asError[*backlog.BatchError](h, "an earlier frame's head", err).Index, 1)
+	_, err := h.PublishBatch(h.context(), []backlog.Publication{durable(stream, "5"), withExpectedHead(durable(stream, "6"), 4)})
+	equal(h, "index", asError[*backlog.BatchError](h, "expectation that ignores an earlier frame in the batch", err).Index, 1)
 	equal(h, "head", h.state(stream).Head.Sequence, 4)
 	epoch := h.state(stream).Head.Epoch
-	h.publishBatch([]backlog.Publication{expecting(text(stream, "5"), 4, epoch), text(stream, "6")})
+	h.publishBatch([]backlog.Publication{withExpectedHead(durable(stream, "5"), 4, epoch), durable(stream, "6")})
 }
 
 func testBatchDuplicates(h *harness) {
-	a, b := name("duplicates", "a"), name("duplicates", "b")
+	a, b := streamName("duplicates", "a"), streamName("duplicates", "b")
 	batch := []backlog.Publication{keyed(a, "1", "x"), keyed(b, "1", "y"), keyed(a, "2", "z")}
 	first := h.publishBatch(batch)
-	again := h.publishBatch(batch)
-	for i := range again {
-		equal(h, "outcome", again[i], backlog.Outcome{Position: first[i].Position, Duplicate: true})
+	retried := h.publishBatch(batch)
+	for i := range retried {
+		equal(h, "outcome", retried[i], backlog.Outcome{Position: first[i].Position, Duplicate: true})
 	}
-	for label, extra := range map[string]backlog.Publication{"a new key": keyed(b, "new", "x"), "no key": text(b, "x")} {
+	for label, extra := range map[string]backlog.Publication{"a new key": keyed(b, "new", "x"), "no key": durable(b, "x")} {
 		_, err := h.PublishBatch(h.context(), append([]backlog.Publication{extra}, batch...))
 		require.ErrorIs(h, err, backlog.ErrPartlyDuplicate, label+" among duplicates")
 	}
 	equal(h, "heads", [2]uint64{h.state(a).Head.Sequence, h.state(b).Head.Sequence}, [2]uint64{2, 1})
-	h.publish(keyed(b, "new", "not known"))
+	h.publish(keyed(b, "new", "key is still unused"))
 }
 
 func testBatchReopens(h *harness) {
-	a, b := name("reopening", "a"), name("reopening", "b")
+	a, b := streamName("reopening", "a"), streamName("reopening", "b")
 	h.publishMany(a, 3)
 	h.publishMany(b, 3)
 	h.close(a)
-	p := positions(h.publishBatch([]backlog.Publication{text(b, "4"), text(a, "1"), text(a, "2")}))
+	p := positions(h.publishBatch([]backlog.Publication{durable(b, "4"), durable(a, "1"), durable(a, "2")}))
 	equal(h, "sequences", [3]uint64{p[0].Sequence, p[1].Sequence, p[2].Sequence}, [3]uint64{4, 1, 2})
 	equalAll(h, "payloads", payloads(h.load(allFrames(a)).Frames), []string{"1", "2"})
 }
@@ -302,7 +302,7 @@ func testOverlappingBatches(h *harness) {
 				if i%2 == 1 {
 					scope = streams - 1 - n
 				}
-				batch[n] = text(name("overlap", fmt.Sprint(scope)), "x")
+				batch[n] = durable(streamName("overlap", fmt.Sprint(scope)), "x")
 			}
 			if _, err := h.PublishBatch(ctx, batch); err != nil {
 				return err
@@ -316,7 +316,7 @@ func testOverlappingBatches(h *harness) {
 	require.NoError(h, errors.Join(errs...))
 	total := uint64(0)
 	for n := range streams {
-		l := h.load(allFrames(name("overlap", fmt.Sprint(n))))
+		l := h.load(allFrames(streamName("overlap", fmt.Sprint(n))))
 		expectContiguous(h, l.Frames, 1)
 		total += l.State.Head.Sequence
 	}
@@ -350,30 +350,30 @@ func (h *harness) expectConflict(p backlog.Publication, first backlog.Position) 
 }
 
 func testDuplicate(h *harness) {
-	stream := name("duplicate")
-	h.publish(text(stream, "x"))
+	stream := streamName("duplicate")
+	h.publish(durable(stream, "x"))
 	p := keyed(stream, `key "'; 😀`, "once")
 	p.Headers = map[string]string{"a": "1", "b": "2"}
 	first := h.publish(p)
-	h.publish(text(stream, "y"))
+	h.publish(durable(stream, "y"))
 	equal(h, "first position", h.expectDuplicate(p), first)
 	equal(h, "first position in a batch", h.publishBatch([]backlog.Publication{p})[0], backlog.Outcome{Position: first, Duplicate: true})
 	equal(h, "head", h.state(stream).Head.Sequence, 3)
 }
 
 func testConflict(h *harness) {
-	stream := name("conflict")
+	stream := streamName("conflict")
 	p := keyed(stream, "key", "content")
 	p.ContentType, p.EventType, p.Headers = "text/plain", "created", map[string]string{"a": "1"}
 	first := h.publish(p)
 	for label, change := range map[string]func(*backlog.Publication){
-		"payload":       func(p *backlog.Publication) { p.Payload = []byte("other") },
-		"empty payload": func(p *backlog.Publication) { p.Payload = nil },
-		"content type":  func(p *backlog.Publication) { p.ContentType = "" },
-		"event type":    func(p *backlog.Publication) { p.EventType = "deleted" },
-		"moved types":   func(p *backlog.Publication) { p.ContentType, p.EventType = "text/plaincreated", "" },
-		"headers":       func(p *backlog.Publication) { p.Headers = map[string]string{"a": "2"} },
-		"no headers":    func(p *backlog.Publication) { p.Headers = nil },
+		"payload":                     func(p *backlog.Publication) { p.Payload = []byte("other") },
+		"empty payload":               func(p *backlog.Publication) { p.Payload = nil },
+		"content type":                func(p *backlog.Publication) { p.ContentType = "" },
+		"event type":                  func(p *backlog.Publication) { p.EventType = "deleted" },
+		"same concatenation of types": func(p *backlog.Publication) { p.ContentType, p.EventType = "text/plaincreated", "" },
+		"headers":                     func(p *backlog.Publication) { p.Headers = map[string]string{"a": "2"} },
+		"no headers":                  func(p *backlog.Publication) { p.Headers = nil },
 	} {
 		other := p
 		change(&other)
@@ -385,7 +385,7 @@ func testConflict(h *harness) {
 }
 
 func testKeysPerStream(h *harness) {
-	a, b := name("keys", "a"), name("keys", "b")
+	a, b := streamName("keys", "a"), streamName("keys", "b")
 	h.publish(keyed(a, "key", "x"))
 	equal(h, "sequence on another stream", h.publish(keyed(b, "key", "x")).Sequence, 1)
 	equal(h, "sequence under another key", h.publish(keyed(a, "KEY", "x")).Sequence, 2)
@@ -394,19 +394,19 @@ func testKeysPerStream(h *harness) {
 // A retry returns the original position without reopening a closed stream. The key also
 // survives a reopen.
 func testDuplicateOnClosed(h *harness) {
-	stream := name("closed")
+	stream := streamName("closed")
 	first := h.publish(keyed(stream, "key", "x"))
 	h.close(stream)
 	equal(h, "position", h.expectDuplicate(keyed(stream, "key", "x")), first)
 	h.expectConflict(keyed(stream, "key", "y"), first)
 	equal(h, "still closed", h.state(stream).Closed, true)
-	h.publish(text(stream, "reopened"))
+	h.publish(durable(stream, "reopened"))
 	equal(h, "position after reopening", h.expectDuplicate(keyed(stream, "key", "x")), first)
 	equal(h, "head", h.state(stream).Head.Sequence, 1)
 }
 
 func testDuplicateOfTrimmed(h *harness) {
-	stream := name("trimmed")
+	stream := streamName("trimmed")
 	h.setBounds(backlog.Bounds{Backlog: 1})
 	first := h.publish(keyed(stream, "key", "x"))
 	h.publishMany(stream, 5)
@@ -419,8 +419,8 @@ func testDuplicateOfTrimmed(h *harness) {
 }
 
 func testDuplicateBeforeExpectation(h *harness) {
-	stream := name("expectation")
-	p := expecting(keyed(stream, "key", "x"), 0)
+	stream := streamName("expectation")
+	p := withExpectedHead(keyed(stream, "key", "x"), 0)
 	first := h.publish(p)
 	equal(h, "position", h.expectDuplicate(p), first)
 }
@@ -428,7 +428,7 @@ func testDuplicateBeforeExpectation(h *harness) {
 // Concurrent publishes with the same key store one frame and all return its position.
 func testKeyRace(h *harness) {
 	const publishers, keys = 8, 10
-	stream := name("race")
+	stream := streamName("race")
 	outcomes := make([][keys]backlog.Outcome, publishers)
 	errs := concurrently(h, publishers, func(ctx context.Context, i int) (err error) {
 		for k := range keys {
@@ -454,7 +454,7 @@ func testKeyRace(h *harness) {
 }
 
 func testKeyWindow(h *harness) {
-	stream := name("window")
+	stream := streamName("window")
 	first := h.publish(keyed(stream, "key", "x"))
 	h.hooks.Age(h.T, h.Store, stream, IdempotencyWindow/2)
 	h.hooks.Sweep(h.T, h.Store)
@@ -473,57 +473,57 @@ var expectationTests = []test{
 }
 
 func testExpectedSequence(h *harness) {
-	stream := name("expected")
-	one := h.publish(expecting(text(stream, "1"), 0))
+	stream := streamName("expected")
+	one := h.publish(withExpectedHead(durable(stream, "1"), 0))
 	for _, wrong := range []uint64{0, 2, 1 << 40, backlog.MaxPositionValue} {
-		_, err := h.tryPublish(expecting(text(stream, "x"), wrong))
+		_, err := h.tryPublish(withExpectedHead(durable(stream, "x"), wrong))
 		expectHeadMismatch(h, "wrong sequence", err, one)
 	}
-	two := h.publish(expecting(text(stream, "2"), 1))
+	two := h.publish(withExpectedHead(durable(stream, "2"), 1))
 	equal(h, "head", h.state(stream).Head, two)
 	equal(h, "sequence", two.Sequence, 2)
 }
 
 func testExpectedEpoch(h *harness) {
-	stream := name("epoch")
-	one := h.publish(text(stream, "1"))
+	stream := streamName("epoch")
+	one := h.publish(durable(stream, "1"))
 	for _, wrong := range []uint64{0, one.Epoch + 1, backlog.MaxPositionValue} {
-		_, err := h.tryPublish(expecting(text(stream, "x"), 1, wrong))
+		_, err := h.tryPublish(withExpectedHead(durable(stream, "x"), 1, wrong))
 		expectHeadMismatch(h, "wrong epoch", err, one)
 	}
-	h.publish(expecting(text(stream, "2"), one.Sequence, one.Epoch))
+	h.publish(withExpectedHead(durable(stream, "2"), one.Sequence, one.Epoch))
 }
 
 func testExpectationOnClosed(h *harness) {
-	stream := name("closed")
-	old := h.publish(text(stream, "1"))
+	stream := streamName("closed")
+	old := h.publish(durable(stream, "1"))
 	h.close(stream)
-	_, err := h.tryPublish(expecting(text(stream, "x"), old.Sequence, old.Epoch))
+	_, err := h.tryPublish(withExpectedHead(durable(stream, "x"), old.Sequence, old.Epoch))
 	expectHeadMismatch(h, "head of a closed stream", err, backlog.Position{})
 	equal(h, "still closed", h.state(stream).Closed, true)
-	p := h.publish(expecting(text(stream, "2"), 0))
+	p := h.publish(withExpectedHead(durable(stream, "2"), 0))
 	equal(h, "sequence", p.Sequence, 1)
 }
 
 func testRejectionCreatesNoStream(h *harness) {
-	stream := name("nothing")
-	_, err := h.tryPublish(expecting(text(stream, "x"), 1))
+	stream := streamName("missing")
+	_, err := h.tryPublish(withExpectedHead(durable(stream, "x"), 1))
 	expectHeadMismatch(h, "stream that does not exist", err, backlog.Position{})
 	equal(h, "exists", h.state(stream).Exists, false)
-	_, err = h.PublishBatch(h.context(), []backlog.Publication{text(name("other"), "x"), expecting(text(stream, "x"), 1)})
+	_, err = h.PublishBatch(h.context(), []backlog.Publication{durable(streamName("other"), "x"), withExpectedHead(durable(stream, "x"), 1)})
 	expectHeadMismatch(h, "stream that does not exist, in a batch", err, backlog.Position{})
-	equal(h, "exists", h.state(stream).Exists || h.state(name("other")).Exists, false)
-	h.publish(expecting(text(stream, "x"), 0))
+	equal(h, "exists", h.state(stream).Exists || h.state(streamName("other")).Exists, false)
+	h.publish(withExpectedHead(durable(stream, "x"), 0))
 }
 
 // Exactly one of the publishers that expect the same head succeeds.
 func testExpectationRace(h *harness) {
 	const rounds, publishers = 10, 8
-	stream := name("race")
+	stream := streamName("race")
 	for round := range uint64(rounds) {
 		won := 0
 		for _, err := range concurrently(h, publishers, func(ctx context.Context, _ int) error {
-			_, err := backlog.Publish(ctx, h.Store, expecting(text(stream, "x"), round))
+			_, err := backlog.Publish(ctx, h.Store, withExpectedHead(durable(stream, "x"), round))
 			return err
 		}) {
 			var rejected *backlog.ExpectationError
@@ -550,22 +550,23 @@ var deadlineTests = []test{
 func testCanceled(h *harness) {
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
-	h.allFail(ctx, context.Canceled)
+	h.expectAllMethodsFail(ctx, context.Canceled)
 }
 
 func testExpired(h *harness) {
 	ctx, cancel := context.WithDeadline(context.Background(), time.Now().Add(-time.Second))
 	defer cancel()
-	h.allFail(ctx, context.DeadlineExceeded)
+	h.expectAllMethodsFail(ctx, context.DeadlineExceeded)
 }
 
-// allFail calls every method with a context that has ended.
-func (h *harness) allFail(ctx context.Context, want error) {
+// expectAllMethodsFail asserts that store methods return want when ctx has already
+// ended.
+func (h *harness) expectAllMethodsFail(ctx context.Context, want error) {
 	h.Helper()
-	stream := name("canceled")
-	_, err := backlog.Publish(ctx, h.Store, text(stream, "x"))
+	stream := streamName("canceled")
+	_, err := backlog.Publish(ctx, h.Store, durable(stream, "x"))
 	require.ErrorIs(h, err, want, "publish")
-	_, err = h.PublishBatch(ctx, []backlog.Publication{text(stream, "x")})
+	_, err = h.PublishBatch(ctx, []backlog.Publication{durable(stream, "x")})
 	require.ErrorIs(h, err, want, "batch")
 	_, err = h.CloseStream(ctx, stream, nil)
 	require.ErrorIs(h, err, want, "close")
@@ -586,15 +587,15 @@ func (h *harness) allFail(ctx context.Context, want error) {
 // Canceled publishes are stored at most once and do not affect others in the same
 // transaction.
 func testCancellationIsolated(h *harness) {
-	stream := name("shared")
+	stream := streamName("shared")
 	errs := concurrently(h, 200, func(ctx context.Context, i int) error {
 		if i%2 == 0 {
-			_, err := backlog.Publish(ctx, h.Store, text(stream, "kept"))
+			_, err := backlog.Publish(ctx, h.Store, durable(stream, "kept"))
 			return err
 		}
 		ctx, cancel := context.WithTimeout(ctx, time.Duration(i)*20*time.Microsecond)
 		defer cancel()
-		_, err := backlog.Publish(ctx, h.Store, text(stream, "canceled"))
+		_, err := backlog.Publish(ctx, h.Store, durable(stream, "canceled"))
 		return err
 	})
 	stored, unknown := uint64(0), uint64(0)
@@ -624,12 +625,12 @@ func testCancellationKeepsPrefix(h *harness) {
 	const frames = 100
 	rounds := testenv.Scale(10, 40)
 	for round := range rounds {
-		stream := name(fmt.Sprintf("round %d", round))
+		stream := streamName(fmt.Sprintf("round %d", round))
 		ctx, cancel := context.WithCancel(context.Background())
 		var pending sync.WaitGroup
 		for i := range frames {
 			pending.Add(1)
-			h.Submit(ctx, text(stream, strconv.Itoa(i)), func(backlog.Outcome, error) { pending.Done() })
+			h.Submit(ctx, durable(stream, strconv.Itoa(i)), func(backlog.Outcome, error) { pending.Done() })
 			if i == frames*round/rounds {
 				go cancel()
 			}

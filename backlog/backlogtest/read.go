@@ -27,7 +27,7 @@ func testLoadMany(h *harness) {
 	const streams = 15
 	var requests []backlog.LoadRequest
 	for i := range streams {
-		stream := name("many", fmt.Sprint(i))
+		stream := streamName("many", fmt.Sprint(i))
 		if i%5 != 0 {
 			h.publishMany(stream, i)
 		}
@@ -57,7 +57,7 @@ func testLoadMany(h *harness) {
 
 // Load keeps the newest frames, and Before precedes the oldest of them.
 func testLoadSizeLimits(h *harness) {
-	stream := name("cuts")
+	stream := streamName("size-limits")
 	p := make([]backlog.Position, 11) // by sequence
 	for i := 1; i <= 10; i++ {
 		p[i] = h.publish(backlog.Publication{Stream: stream, Payload: binaryPayload(100 * i)})
@@ -98,14 +98,14 @@ func testLoadSizeLimits(h *harness) {
 }
 
 func testLoadLarge(h *harness) {
-	stream := name("large")
-	h.publish(text(stream, "small"))
+	stream := streamName("large")
+	h.publish(durable(stream, "small"))
 	h.roundTrip(backlog.Publication{Stream: stream, Payload: binaryPayload(backlog.DefaultMaxFrameBytes)})
 	equal(h, "frames", len(h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 5, MaxBytes: 1000}).Frames), 1)
 }
 
 func testVerify(h *harness) {
-	stream := name("verify")
+	stream := streamName("verify")
 	p := h.publishMany(stream, 3)
 	l := h.load(backlog.LoadRequest{Stream: stream, Verify: []uint64{3, 0, 1, 4, 2, 2, 1<<64 - 1}})
 	equalAll(h, "verified", l.Verified, []backlog.Position{
@@ -117,12 +117,12 @@ func testVerify(h *harness) {
 
 // During concurrent publishes, the returned frames must end at the returned head.
 func testLoadSnapshot(h *harness) {
-	stream := name("snapshot")
+	stream := streamName("snapshot")
 	ctx, stop := context.WithCancel(h.context())
 	var publisher sync.WaitGroup
 	publisher.Go(func() {
 		for ctx.Err() == nil {
-			if _, err := backlog.Publish(ctx, h.Store, text(stream, "x")); err != nil && ctx.Err() == nil {
+			if _, err := backlog.Publish(ctx, h.Store, durable(stream, "x")); err != nil && ctx.Err() == nil {
 				h.Errorf("publish: %v", err)
 				return
 			}
@@ -146,11 +146,11 @@ func testLoadSnapshot(h *harness) {
 }
 
 func testOriginMismatch(h *harness) {
-	stream := name("other")
-	p := h.publish(text(stream, "x"))
+	stream := streamName("other")
+	p := h.publish(durable(stream, "x"))
 	origin := h.origin()
 	if origin == 0 || origin > backlog.MaxPositionValue {
-		h.Fatalf("origin is %d", origin)
+		h.Fatalf("origin = %d, want 1 to 2^63-1", origin)
 	}
 	wrong := origin ^ 1
 	_, err := h.Load(h.context(), wrong, []backlog.LoadRequest{allFrames(stream)})
@@ -182,7 +182,7 @@ var pageTests = []test{
 }
 
 func testPages(h *harness) {
-	stream := name("pages")
+	stream := streamName("pages")
 	p := h.publishMany(stream, 25)
 	var got []backlog.Position
 	after := backlog.Position{}
@@ -199,7 +199,7 @@ func testPages(h *harness) {
 }
 
 func testExclusive(h *harness) {
-	stream := name("exclusive")
+	stream := streamName("exclusive")
 	p := h.publishMany(stream, 5)
 	for i, want := range map[int]int{1: 4, 4: 1, 5: 0} {
 		page := h.page(pageAfter(stream, p[i-1]))
@@ -212,7 +212,7 @@ func testExclusive(h *harness) {
 }
 
 func testPageSizeLimits(h *harness) {
-	stream := name("cuts")
+	stream := streamName("size-limits")
 	for i := 1; i <= 10; i++ {
 		h.publish(backlog.Publication{Stream: stream, Payload: binaryPayload(100 * i)})
 	}
@@ -227,42 +227,42 @@ func testPageSizeLimits(h *harness) {
 }
 
 func testWrongPositions(h *harness) {
-	stream, other := name("wrong"), name("wrong", "other")
+	stream, other := streamName("wrong"), streamName("wrong", "other")
 	p := h.publishMany(stream, 3)
 	q := h.publishMany(other, 3)
 	for label, after := range map[string]backlog.Position{
 		"ahead":                      {Epoch: p[2].Epoch, Sequence: 4},
 		"far ahead":                  {Epoch: p[2].Epoch, Sequence: 1 << 63},
-		"another epoch":              {Epoch: p[1].Epoch ^ 1, Sequence: 2},
-		"another epoch, head":        {Epoch: p[2].Epoch ^ 1, Sequence: 3},
-		"another epoch, start":       {Epoch: p[2].Epoch ^ 1, Sequence: 0},
+		"wrong epoch":                {Epoch: p[1].Epoch ^ 1, Sequence: 2},
+		"wrong epoch, head":          {Epoch: p[2].Epoch ^ 1, Sequence: 3},
+		"wrong epoch, start":         {Epoch: p[2].Epoch ^ 1, Sequence: 0},
 		"no epoch":                   {Sequence: 2},
 		"position in another stream": q[1],
 		"start of another stream":    h.startPosition(other),
 	} {
 		_, err := h.ReadPage(h.context(), 0, pageAfter(stream, after))
 		require.ErrorIs(h, err, backlog.ErrEpochGone, label)
-		_, err = h.ReadPage(h.context(), 0, running(pageAfter(stream, after), h.state(stream).StreamEpoch))
+		_, err = h.ReadPage(h.context(), 0, asEstablished(pageAfter(stream, after), h.state(stream).StreamEpoch))
 		require.ErrorIs(h, err, backlog.ErrEpochGone, label+", running")
 	}
 }
 
 func testPageOfMissingStream(h *harness) {
-	stream := name("nothing")
+	stream := streamName("missing")
 	page := h.page(pageAfter(stream, backlog.Position{}))
 	equal(h, "state", page.State, backlog.StreamState{Stream: stream})
 	equal(h, "frames", len(page.Frames), 0)
 	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, backlog.Position{Epoch: 5, Sequence: 3}))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "a position of a stream that does not exist")
-	_, err = h.ReadPage(h.context(), 0, running(pageAfter(stream, backlog.Position{}), 7))
+	_, err = h.ReadPage(h.context(), 0, asEstablished(pageAfter(stream, backlog.Position{}), 7))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "a stream epoch of a stream that does not exist")
 }
 
 // A subscriber that waited at 0-0 for the stream to be created can read from there.
 func testPageOfNewStream(h *harness) {
-	stream := name("new")
+	stream := streamName("new")
 	h.publishMany(stream, 3)
-	page := h.page(running(pageAfter(stream, backlog.Position{}), h.state(stream).StreamEpoch))
+	page := h.page(asEstablished(pageAfter(stream, backlog.Position{}), h.state(stream).StreamEpoch))
 	equal(h, "frames", len(page.Frames), 3)
 }
 
@@ -290,14 +290,14 @@ func (h *harness) changed(known ...backlog.StreamState) []int {
 
 // Each operation marks its own stream as changed, and no other stream.
 func testChanges(h *harness) {
-	stream, other := name("changing", "s"), name("others", "s")
+	stream, other := streamName("changing", "s"), streamName("others", "s")
 	h.publishMany(other, 3)
 	steps := []struct {
 		label string
 		do    func()
 	}{
 		{"the first frames", func() { h.publishMany(stream, 10) }},
-		{"another frame", func() { h.publish(text(stream, "x")) }},
+		{"another frame", func() { h.publish(durable(stream, "x")) }},
 		{"an ephemeral frame", func() { h.publishEphemeral(ephemeral(stream, "e")) }},
 		{"a backlog policy", func() { h.setPolicy(backlogPolicy("changing", false, 5)) }},
 		{"an age policy", func() {
@@ -318,13 +318,11 @@ func testChanges(h *harness) {
 }
 
 func testChangedFields(h *harness) {
-	stream, missing := name("known", "s"), name("known", "missing")
+	stream, missing := streamName("known", "s"), streamName("known", "missing")
 	h.setBounds(backlog.Bounds{Backlog: 4})
 	h.publishMany(stream, 10)
 	h.hooks.Sweep(h.T, h.Store)
-	if floor := h.state(stream).Floor; floor != 6 {
-		h.Fatalf("the floor is %d", floor)
-	}
+	require.EqualValues(h, 6, h.state(stream).Floor)
 	for i, wrong := range []struct {
 		change func(*backlog.StreamState)
 		want   bool
@@ -361,13 +359,13 @@ func testChangedMany(h *harness) {
 	var known []backlog.StreamState
 	var want []int
 	for i := range testenv.Scale(30, 300) {
-		stream := name(fmt.Sprint("channel", i%7), fmt.Sprint(i))
+		stream := streamName(fmt.Sprint("channel", i%7), fmt.Sprint(i))
 		if i%5 != 0 {
-			h.publish(text(stream, "x"))
+			h.publish(durable(stream, "x"))
 		}
 		known = append(known, h.state(stream))
 		if i%3 == 0 {
-			h.publish(text(stream, "y"))
+			h.publish(durable(stream, "y"))
 			want = append(want, i)
 		}
 	}
@@ -378,8 +376,8 @@ func testChangedMany(h *harness) {
 }
 
 func testChangedOriginMismatch(h *harness) {
-	stream := name("other")
-	h.publish(text(stream, "x"))
+	stream := streamName("other")
+	h.publish(durable(stream, "x"))
 	known := []backlog.StreamState{h.state(stream)}
 	_, err := h.Changed(h.context(), h.origin()^1, known)
 	require.ErrorIs(h, err, backlog.ErrOriginMismatch, "wrong origin")
@@ -396,12 +394,12 @@ var listTests = []test{
 func testListOrder(h *harness) {
 	// In byte order.
 	all := []backlog.StreamName{
-		name("A"), name("B", "2"), name("Z"), name("a"), name("a", "\u00e9"), name("ab"), name("b"), name("b", "A"), name("b", "B"), name("b", "a"),
-		name("b/c"), name("é"), name("😀", "x"),
+		streamName("A"), streamName("B", "2"), streamName("Z"), streamName("a"), streamName("a", "\u00e9"), streamName("ab"), streamName("b"), streamName("b", "A"), streamName("b", "B"), streamName("b", "a"),
+		streamName("b/c"), streamName("é"), streamName("😀", "x"),
 	}
 	var batch []backlog.Publication
 	for _, s := range all {
-		batch = append(batch, text(s, "x"))
+		batch = append(batch, durable(s, "x"))
 	}
 	slices.Reverse(batch)
 	h.publishBatch(batch)
@@ -410,14 +408,14 @@ func testListOrder(h *harness) {
 		equalAll(h, "streams of b", h.list("b", limit), all[6:10])
 		equalAll(h, "streams of a channel that does not exist", h.list("c", limit), nil)
 	}
-	for after, want := range map[backlog.StreamName]int{name("A"): 4, name("b"): 3, name("b", "AA"): 2, name("b", "z"): 0, name("c"): 0} {
+	for after, want := range map[backlog.StreamName]int{streamName("A"): 4, streamName("b"): 3, streamName("b", "AA"): 2, streamName("b", "z"): 0, streamName("c"): 0} {
 		states, err := h.ListStreams(h.context(), "b", after, 1000)
 		require.NoError(h, err)
 		equal(h, "streams of b after "+after.Channel+" "+after.Scope, len(states), want)
 	}
 }
 
-// list lists all streams, limit at a time.
+// list returns all stream names, reading them in pages of the given size.
 func (h *harness) list(channel string, limit int) []backlog.StreamName {
 	h.Helper()
 	var names []backlog.StreamName
@@ -436,7 +434,7 @@ func (h *harness) list(channel string, limit int) []backlog.StreamName {
 }
 
 func testListState(h *harness) {
-	open, closed := name("state", "open"), name("state", "closed")
+	open, closed := streamName("state", "open"), streamName("state", "closed")
 	h.publishMany(open, 3)
 	h.publishMany(closed, 2)
 	h.close(closed)

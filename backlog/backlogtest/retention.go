@@ -23,11 +23,11 @@ var boundTests = []test{
 
 // The base advances with every publish, regardless of when rows are deleted.
 func testBacklog(h *harness) {
-	stream := name("backlog")
+	stream := streamName("backlog")
 	h.setBounds(backlog.Bounds{Backlog: 5})
 	var all []backlog.Position
 	for range 12 {
-		all = append(all, h.publish(text(stream, "x")))
+		all = append(all, h.publish(durable(stream, "x")))
 		state := h.state(stream)
 		equal(h, "base", state.Base.Sequence, uint64(max(0, len(all)-5)))
 		if len(all) > 5 {
@@ -40,7 +40,7 @@ func testBacklog(h *harness) {
 	equalAll(h, "page after the base", framePositions(page.Frames), all[7:])
 	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, all[5]))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a position below the base")
-	page = h.page(running(pageAfter(stream, all[5]), 0))
+	page = h.page(asEstablished(pageAfter(stream, all[5]), 0))
 	equalAll(h, "page of a running subscription", framePositions(page.Frames), all[6:])
 	// An epoch mismatch takes precedence over ErrTrimmed.
 	_, err = h.ReadPage(h.context(), 0, pageAfter(stream, backlog.Position{Epoch: all[5].Epoch ^ 1, Sequence: 6}))
@@ -50,22 +50,22 @@ func testBacklog(h *harness) {
 // Backlog 0 disables replay, but frames are still stored for the grace period so that
 // established subscriptions can catch up.
 func testNoBacklog(h *harness) {
-	stream := name("none")
+	stream := streamName("none")
 	h.setBounds(backlog.Bounds{Backlog: 0})
 	p := h.publishMany(stream, 3)
 	state := h.state(stream)
 	equal(h, "base", state.Base, p[2])
 	equal(h, "head", state.Head, p[2])
-	equalAll(h, "rows", framePositions(h.page(running(pageAfter(stream, p[0]), state.StreamEpoch)).Frames), p[1:])
+	equalAll(h, "rows", framePositions(h.page(asEstablished(pageAfter(stream, p[0]), state.StreamEpoch)).Frames), p[1:])
 	h.hooks.Sweep(h.T, h.Store)
 	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{3}})
 	equal(h, "frames after the grace period", len(l.Frames), 0)
 	equalAll(h, "verified head", l.Verified, p[2:])
-	equal(h, "next sequence", h.publish(text(stream, "x")).Sequence, 4)
+	equal(h, "next sequence", h.publish(durable(stream, "x")).Sequence, 4)
 }
 
 func testRetentionAge(h *harness) {
-	stream := name("age")
+	stream := streamName("age")
 	h.setBounds(backlog.Bounds{Backlog: 100, RetentionAge: time.Hour})
 	old := h.publishMany(stream, 4)
 	h.hooks.Age(h.T, h.Store, stream, 2*time.Hour)
@@ -75,7 +75,7 @@ func testRetentionAge(h *harness) {
 	equal(h, "base", state.Base, old[3])
 	equal(h, "retention age", state.RetentionAge, time.Hour)
 	l := h.load(allFrames(stream))
-	equalAll(h, "frames that are not too old", framePositions(notBefore(l.Frames, l.NotBefore)), fresh)
+	equalAll(h, "frames that are not too old", framePositions(createdSince(l.Frames, l.NotBefore)), fresh)
 	if since := l.Frames[5].Created.Add(-time.Hour); l.NotBefore.Before(since) || l.NotBefore.After(since.Add(testenv.Timeout)) {
 		h.Errorf("NotBefore is %s, want %s or slightly later", l.NotBefore, since)
 	}
@@ -90,17 +90,17 @@ func testRetentionAge(h *harness) {
 	equalAll(h, "frames after the sweep", framePositions(h.load(allFrames(stream)).Frames), fresh)
 }
 
-// notBefore returns the frames that were not created before a time.
-func notBefore(frames []backlog.Frame, t time.Time) []backlog.Frame {
+// createdSince returns the frames created at or after t.
+func createdSince(frames []backlog.Frame, t time.Time) []backlog.Frame {
 	return slices.DeleteFunc(slices.Clone(frames), func(f backlog.Frame) bool { return f.Created.Before(t) })
 }
 
 func testTrim(h *harness) {
-	stream := name("trim")
+	stream := streamName("trim")
 	h.setBounds(backlog.Bounds{Backlog: 10})
 	p := h.publishMany(stream, 200)
 	epoch := h.state(stream).StreamEpoch
-	equalAll(h, "frames within the grace period", framePositions(h.page(running(pageAfter(stream, p[0]), epoch)).Frames), p[1:])
+	equalAll(h, "frames within the grace period", framePositions(h.page(asEstablished(pageAfter(stream, p[0]), epoch)).Frames), p[1:])
 	h.hooks.Sweep(h.T, h.Store)
 	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 1000, MaxBytes: 1 << 20, Verify: []uint64{100, 189, 190, 191, 200, 201}})
 	equal(h, "floor", l.State.Floor, 190)
@@ -121,14 +121,14 @@ func testTrim(h *harness) {
 
 // A reader that races with trimming gets contiguous frames or ErrTrimmed.
 func testTrimWhilePaging(h *harness) {
-	stream := name("paging")
+	stream := streamName("paging")
 	h.setBounds(backlog.Bounds{Backlog: 20})
 	h.publishMany(stream, 100)
 	ctx, stop := context.WithCancel(h.context())
 	var publisher sync.WaitGroup
 	publisher.Go(func() {
 		for n := 101; n <= testenv.Scale(300, 1500) && ctx.Err() == nil; n++ {
-			if _, err := backlog.Publish(ctx, h.Store, text(stream, fmt.Sprint(n))); err != nil && ctx.Err() == nil {
+			if _, err := backlog.Publish(ctx, h.Store, durable(stream, fmt.Sprint(n))); err != nil && ctx.Err() == nil {
 				h.Errorf("publish: %v", err)
 				return
 			}
@@ -172,7 +172,7 @@ var closingTests = []test{
 }
 
 func testClose(h *harness) {
-	stream := name("close")
+	stream := streamName("close")
 	p := h.publishMany(stream, 3)
 	o := h.close(stream)
 	equal(h, "outcome", o, backlog.CloseOutcome{Last: p[2]})
@@ -191,17 +191,17 @@ func testClose(h *harness) {
 }
 
 func testCloseMissing(h *harness) {
-	stream := name("nothing")
+	stream := streamName("missing")
 	equal(h, "outcome", h.close(stream), backlog.CloseOutcome{AlreadyClosed: true})
 	equal(h, "exists", h.state(stream).Exists, false)
-	equal(h, "sequence afterwards", h.publish(text(stream, "x")).Sequence, 1)
+	equal(h, "sequence afterwards", h.publish(durable(stream, "x")).Sequence, 1)
 	equal(h, "ever closed", h.state(stream).EverClosed, false)
 }
 
 // A late retry of a close must not close the next epoch.
 func testCloseEpoch(h *harness) {
-	stream := name("epoch")
-	first := h.publish(text(stream, "x"))
+	stream := streamName("epoch")
+	first := h.publish(durable(stream, "x"))
 	wrong := first.Epoch ^ 1
 	_, err := h.CloseStream(h.context(), stream, &wrong)
 	expectHeadMismatch(h, "wrong epoch", err, first)
@@ -209,18 +209,18 @@ func testCloseEpoch(h *harness) {
 	if _, err := h.CloseStream(h.context(), stream, &first.Epoch); err != nil {
 		h.Fatal(err)
 	}
-	second := h.publish(text(stream, "y"))
+	second := h.publish(durable(stream, "y"))
 	_, err = h.CloseStream(h.context(), stream, &first.Epoch)
 	expectHeadMismatch(h, "previous epoch", err, second)
 	equal(h, "closed", h.state(stream).Closed, false)
 }
 
 func testReopening(h *harness) {
-	stream := name("reopening")
+	stream := streamName("reopening")
 	old := h.publishMany(stream, 5)
 	oldEpoch := h.state(stream).StreamEpoch
 	h.close(stream)
-	p := h.publish(text(stream, "new"))
+	p := h.publish(durable(stream, "new"))
 	equal(h, "sequence", p.Sequence, 1)
 	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{1, 5}})
 	if l.State.StreamEpoch == oldEpoch || p.Epoch == old[0].Epoch {
@@ -240,54 +240,54 @@ func testReopening(h *harness) {
 
 // An established subscription can finish reading its epoch after the stream reopens.
 func testOldEpoch(h *harness) {
-	stream := name("old")
+	stream := streamName("old")
 	old := h.publishMany(stream, 5)
 	oldEpoch := h.state(stream).StreamEpoch
 	h.close(stream)
-	h.publish(text(stream, "new"))
-	page := h.page(running(pageAfter(stream, old[1]), oldEpoch))
+	h.publish(durable(stream, "new"))
+	page := h.page(asEstablished(pageAfter(stream, old[1]), oldEpoch))
 	equalAll(h, "rest of the old stream epoch", framePositions(page.Frames), old[2:])
-	equal(h, "its head", page.State.Head, old[4])
-	equal(h, "its epoch", page.State.StreamEpoch, oldEpoch)
+	equal(h, "head of the old epoch", page.State.Head, old[4])
+	equal(h, "stream epoch", page.State.StreamEpoch, oldEpoch)
 	equal(h, "closed", page.State.Closed, true)
-	equal(h, "page at its head", len(h.page(running(pageAfter(stream, old[4]), oldEpoch)).Frames), 0)
-	equal(h, "its frames from the start", len(h.page(running(pageAfter(stream, backlog.Position{}), oldEpoch)).Frames), 5)
-	_, err := h.ReadPage(h.context(), 0, running(pageAfter(stream, old[1]), oldEpoch^1))
+	equal(h, "frames after the old epoch's head", len(h.page(asEstablished(pageAfter(stream, old[4]), oldEpoch)).Frames), 0)
+	equal(h, "frames from the old epoch's start", len(h.page(asEstablished(pageAfter(stream, backlog.Position{}), oldEpoch)).Frames), 5)
+	_, err := h.ReadPage(h.context(), 0, asEstablished(pageAfter(stream, old[1]), oldEpoch^1))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "unknown stream epoch")
-	_, err = h.ReadPage(h.context(), 0, running(pageAfter(name("another"), old[1]), oldEpoch))
+	_, err = h.ReadPage(h.context(), 0, asEstablished(pageAfter(streamName("another"), old[1]), oldEpoch))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "the stream epoch of another stream")
 
 	h.hooks.Sweep(h.T, h.Store)
-	_, err = h.ReadPage(h.context(), 0, running(pageAfter(stream, old[1]), oldEpoch))
+	_, err = h.ReadPage(h.context(), 0, asEstablished(pageAfter(stream, old[1]), oldEpoch))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "old stream epoch after the grace period")
 	equalAll(h, "new stream epoch after the grace period", payloads(h.load(allFrames(stream)).Frames), []string{"new"})
 }
 
 func testClosedFrames(h *harness) {
-	stream := name("closed")
+	stream := streamName("closed")
 	p := h.publishMany(stream, 5)
 	epoch := h.state(stream).StreamEpoch
 	h.close(stream)
-	page := h.page(running(pageAfter(stream, p[1]), epoch))
+	page := h.page(asEstablished(pageAfter(stream, p[1]), epoch))
 	equalAll(h, "frames within the grace period", framePositions(page.Frames), p[2:])
 	equal(h, "closed", page.State.Closed, true)
 	h.hooks.Sweep(h.T, h.Store)
-	_, err := h.ReadPage(h.context(), 0, running(pageAfter(stream, p[1]), epoch))
+	_, err := h.ReadPage(h.context(), 0, asEstablished(pageAfter(stream, p[1]), epoch))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "after the grace period")
 }
 
 func testStreamRetention(h *harness) {
-	closed, idle, full := name("retention", "closed"), name("retention", "idle"), name("retention", "full")
+	closed, idle, full := streamName("retention", "closed"), streamName("retention", "idle"), streamName("retention", "full")
 	h.setBounds(backlog.Bounds{Backlog: 0, StreamRetention: time.Hour})
-	old := h.publish(text(closed, "x"))
+	old := h.publish(durable(closed, "x"))
 	oldEpoch := h.state(closed).StreamEpoch
-	h.publish(text(idle, "x"))
+	h.publish(durable(idle, "x"))
 	h.close(closed)
 	h.hooks.Sweep(h.T, h.Store)
 	equal(h, "kept within the retention", h.state(closed).Exists && h.state(idle).Exists, true)
 
 	h.setBounds(backlog.Bounds{Backlog: 10, StreamRetention: time.Hour})
-	h.publish(text(full, "x"))
+	h.publish(durable(full, "x"))
 	for _, s := range []backlog.StreamName{closed, idle, full} {
 		h.hooks.Age(h.T, h.Store, s, 2*time.Hour)
 	}
@@ -297,19 +297,19 @@ func testStreamRetention(h *harness) {
 	equal(h, "idle stream with frames exists", h.state(full).Exists, true)
 	expectGone := func(when string) {
 		h.Helper()
-		for _, request := range []backlog.PageRequest{pageAfter(closed, old), running(pageAfter(closed, old), oldEpoch)} {
+		for _, request := range []backlog.PageRequest{pageAfter(closed, old), asEstablished(pageAfter(closed, old), oldEpoch)} {
 			_, err := h.ReadPage(h.context(), 0, request)
 			require.ErrorIs(h, err, backlog.ErrEpochGone, when+": a position of the removed stream")
 		}
 	}
 	expectGone("removed")
 	// The recreated stream reuses sequence numbers, but not positions.
-	p := h.publish(text(closed, "y"))
+	p := h.publish(durable(closed, "y"))
 	equal(h, "sequence", p.Sequence, old.Sequence)
 	if p.Epoch == old.Epoch {
 		h.Error("the recreated stream reused its epoch")
 	}
 	expectGone("created again")
-	h.publish(text(closed, "z"))
+	h.publish(durable(closed, "z"))
 	expectGone("with more frames")
 }

@@ -80,8 +80,8 @@ type harness struct {
 	hooks Hooks
 }
 
-// name builds a StreamName. The scope is optional.
-func name(channel string, scope ...string) backlog.StreamName {
+// streamName builds a StreamName. The scope is optional.
+func streamName(channel string, scope ...string) backlog.StreamName {
 	n := backlog.StreamName{Channel: channel}
 	if len(scope) > 0 {
 		n.Scope = scope[0]
@@ -89,17 +89,17 @@ func name(channel string, scope ...string) backlog.StreamName {
 	return n
 }
 
-func text(stream backlog.StreamName, payload string) backlog.Publication {
+func durable(stream backlog.StreamName, payload string) backlog.Publication {
 	return backlog.Publication{Stream: stream, Payload: []byte(payload)}
 }
 
 func keyed(stream backlog.StreamName, key, payload string) backlog.Publication {
-	p := text(stream, payload)
+	p := durable(stream, payload)
 	p.IdempotencyKey = key
 	return p
 }
 
-func expecting(p backlog.Publication, sequence uint64, epoch ...uint64) backlog.Publication {
+func withExpectedHead(p backlog.Publication, sequence uint64, epoch ...uint64) backlog.Publication {
 	p.Expected = &backlog.Expectation{Sequence: sequence}
 	if len(epoch) > 0 {
 		p.Expected.Epoch = &epoch[0]
@@ -133,7 +133,7 @@ func (h *harness) publishMany(stream backlog.StreamName, n int) []backlog.Positi
 	h.Helper()
 	batch := make([]backlog.Publication, n)
 	for i := range batch {
-		batch[i] = text(stream, fmt.Sprint(i+1))
+		batch[i] = durable(stream, fmt.Sprint(i+1))
 	}
 	return positions(h.publishBatch(batch))
 }
@@ -142,9 +142,7 @@ func (h *harness) publishBatch(batch []backlog.Publication) []backlog.Outcome {
 	h.Helper()
 	outcomes, err := h.PublishBatch(h.context(), batch)
 	require.NoError(h, err, "publish a batch")
-	if len(outcomes) != len(batch) {
-		h.Fatalf("%d outcomes for %d frames", len(outcomes), len(batch))
-	}
+	require.Len(h, outcomes, len(batch))
 	return outcomes
 }
 
@@ -187,9 +185,7 @@ func (h *harness) load(request backlog.LoadRequest) backlog.Loaded {
 	h.Helper()
 	result, err := h.Load(h.context(), 0, []backlog.LoadRequest{request})
 	require.NoError(h, err, "load %q", request.Stream)
-	if len(result.Streams) != 1 {
-		h.Fatalf("load of 1 stream returned %d", len(result.Streams))
-	}
+	require.Len(h, result.Streams, 1)
 	return result.Streams[0]
 }
 
@@ -210,8 +206,8 @@ func pageAfter(stream backlog.StreamName, after backlog.Position) backlog.PageRe
 	return backlog.PageRequest{Stream: stream, After: after, MaxFrames: 1 << 20, MaxBytes: 1 << 30}
 }
 
-// running marks r as coming from an established subscription.
-func running(r backlog.PageRequest, streamEpoch uint64) backlog.PageRequest {
+// asEstablished marks r as coming from an established subscription.
+func asEstablished(r backlog.PageRequest, streamEpoch uint64) backlog.PageRequest {
 	r.Running, r.StreamEpoch = true, streamEpoch
 	return r
 }
@@ -219,7 +215,7 @@ func running(r backlog.PageRequest, streamEpoch uint64) backlog.PageRequest {
 func (h *harness) origin() uint64 {
 	h.Helper()
 	result, err := h.Load(h.context(), 0, nil)
-	require.NoError(h, err, "load nothing")
+	require.NoError(h, err, "load with no requests")
 	return result.Origin
 }
 
@@ -244,7 +240,7 @@ func (h *harness) startPosition(stream backlog.StreamName) backlog.Position {
 	h.Helper()
 	l := h.load(allFrames(stream))
 	if l.Before.Sequence != 0 || l.Before.Epoch == 0 {
-		h.Fatalf("the position before the first frame of %q is %s", stream, l.Before)
+		h.Fatalf("start position of %q = %s, want a nonzero epoch and sequence 0", stream, l.Before)
 	}
 	return l.Before
 }

@@ -31,13 +31,13 @@ func BenchmarkPublishers(b *testing.B) {
 				payload := make([]byte, 200)
 				var publishes, inserts, ratios []float64
 				for b.Loop() {
-					p := rate(b, callers, func(ctx context.Context, i int) error {
+					p := measureRate(b, callers, func(ctx context.Context, i int) error {
 						_, err := backlog.Publish(ctx, s, backlog.Publication{
 							Stream: backlog.StreamName{Channel: "bench", Scope: strconv.Itoa(i % streams)}, Payload: payload,
 						})
 						return err
 					})
-					n := rate(b, callers, func(ctx context.Context, i int) error { return insert(payload) })
+					n := measureRate(b, callers, func(ctx context.Context, i int) error { return insert(payload) })
 					publishes, inserts, ratios = append(publishes, p), append(inserts, n), append(ratios, p/n)
 				}
 				b.ReportMetric(median(publishes), "publishes/s")
@@ -49,8 +49,8 @@ func BenchmarkPublishers(b *testing.B) {
 	}
 }
 
-// rate calls publish concurrently for half a second and returns calls per second.
-func rate(b *testing.B, callers int, publish func(ctx context.Context, i int) error) float64 {
+// measureRate calls publish concurrently for half a second and returns calls per second.
+func measureRate(b *testing.B, callers int, publish func(ctx context.Context, i int) error) float64 {
 	b.Helper()
 	var done atomic.Int64
 	var failed atomic.Pointer[error]
@@ -149,12 +149,12 @@ func BenchmarkCheckpoints(b *testing.B) {
 			if err != nil {
 				b.Fatal(err)
 			}
-			s.checkpoints.every = every
+			s.checkpoints.threshold = every
 			stop := runStore(b, s)
 			payload := make([]byte, 200)
 			start, publishes := time.Now(), 0.0
 			for b.Loop() {
-				publishes += rate(b, 64, func(ctx context.Context, i int) error {
+				publishes += measureRate(b, 64, func(ctx context.Context, i int) error {
 					_, err := backlog.Publish(ctx, s, backlog.Publication{
 						Stream: backlog.StreamName{Channel: "bench", Scope: strconv.Itoa(i % 1000)}, Payload: payload,
 					})

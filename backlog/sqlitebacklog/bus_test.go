@@ -20,7 +20,7 @@ import (
 type recordingSink struct {
 	mu   sync.Mutex
 	seen []string
-	// hold, if not nil, is received from before each Announce returns.
+	// If hold is not nil, Announce blocks until it can receive from the channel.
 	hold chan struct{}
 }
 
@@ -159,12 +159,12 @@ func TestBus_ShutdownUnblocksAnnounce(t *testing.T) {
 		synctest.Wait()
 		b.announce(t.Context(), frameAnnouncements("a", 1, 1, 0))
 		ctx, cancel := context.WithCancel(t.Context())
-		var waiting sync.WaitGroup
-		waiting.Go(func() { b.announce(ctx, frameAnnouncements("a", 2, 2, 0)) })
+		var announcers sync.WaitGroup
+		announcers.Go(func() { b.announce(ctx, frameAnnouncements("a", 2, 2, 0)) })
 		synctest.Wait()
 		cancel()
-		waiting.Wait()
-		waiting.Go(func() { b.announce(context.Background(), frameAnnouncements("a", 3, 3, 0)) })
+		announcers.Wait()
+		announcers.Go(func() { b.announce(context.Background(), frameAnnouncements("a", 3, 3, 0)) })
 		synctest.Wait()
 		sink.hold <- struct{}{}
 		expectSeen(t, "the queue", sink, "listen-1-7 a1 a2")
@@ -173,7 +173,7 @@ func TestBus_ShutdownUnblocksAnnounce(t *testing.T) {
 		synctest.Wait()
 		sink.hold <- struct{}{} // lets the last Announce return
 		<-ended
-		waiting.Wait()
+		announcers.Wait()
 		expectSeen(t, "end", sink, "disconnect")
 		require.Zero(t, b.bytes)
 		require.Nil(t, b.queue)
@@ -234,9 +234,8 @@ func TestBus_Ensure(t *testing.T) {
 		expectSeen(t, "after Ensure", sink, "listen-1-7 a1")
 		stop()
 		require.Equal(t, backlog.ListenSession{}, b.Current())
-		if _, err := b.Ensure(ctx); err == nil {
-			t.Error("Ensure succeeds after Run has ended")
-		}
+		_, err := b.Ensure(ctx)
+		require.Error(t, err, "Ensure must fail after Run has returned")
 	})
 }
 

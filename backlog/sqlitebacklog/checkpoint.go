@@ -20,37 +20,37 @@ const (
 	restartFactor = 4
 	// maxWALBytes is the size to which the WAL file is truncated when it is reused.
 	maxWALBytes = restartFactor * checkpointPages * 4096
-	// maxReaderWait limits the wait for readers, since another process may read for
+	// readerWaitTimeout limits the wait for readers, since another process may read for
 	// hours.
-	maxReaderWait = 500 * time.Millisecond
+	readerWaitTimeout = 500 * time.Millisecond
 )
 
-// checkpoints schedules WAL checkpoints. It is guarded by the write connection.
-type checkpoints struct {
-	// every is checkpointPages, except in tests.
-	every int64
-	// next is the WAL length in pages at which to retry an incomplete checkpoint, or 0.
-	next int64
-	// restart is the WAL length at which to wait for readers again. It doubles after
+// checkpointSchedule schedules WAL checkpoints. It is guarded by the write connection.
+type checkpointSchedule struct {
+	// threshold is the WAL length in pages that triggers a checkpoint. Tests lower it.
+	threshold int64
+	// retryAtPages is the WAL length in pages at which to retry an incomplete checkpoint, or 0.
+	retryAtPages int64
+	// restartAtPages is the WAL length at which to wait for readers again. It doubles after
 	// each wait that times out.
-	restart int64
+	restartAtPages int64
 }
 
 // checkpoint runs a WAL checkpoint if one is due. It is called after a transaction has
 // been acknowledged, so it delays only later publishes.
 func (s *Store) checkpoint(ctx context.Context, conn *sql.Conn) {
-	if s.cfg.inMemory() || s.files.gone.Load() != nil {
+	if s.cfg.inMemory() || s.files.replacedErr.Load() != nil {
 		return
 	}
 	c := &s.checkpoints
 	pages, moved, err := s.runCheckpoint(ctx, conn, "noop")
-	if err != nil || pages < max(c.every, c.next) || moved == pages {
+	if err != nil || pages < max(c.threshold, c.retryAtPages) || moved == pages {
 		return
 	}
 	mode := "passive"
-	if pages >= max(restartFactor*c.every, c.restart) {
+	if pages >= max(restartFactor*c.threshold, c.restartAtPages) {
 		mode = "restart"
-		s.setBusyTimeout(ctx, conn, maxReaderWait)
+		s.setBusyTimeout(ctx, conn, readerWaitTimeout)
 		defer s.setBusyTimeout(ctx, conn, busyTimeout)
 	}
 	start := time.Now()
@@ -59,13 +59,13 @@ func (s *Store) checkpoint(ctx context.Context, conn *sql.Conn) {
 	s.logger.Debug("checkpoint", "mode", mode, "pages", pages, "moved", moved, "duration", time.Since(start), "error", err)
 	switch {
 	case finished:
-		c.next, c.restart = 0, 0
+		c.retryAtPages, c.restartAtPages = 0, 0
 	case mode == "restart":
 		s.logger.Warn("WAL checkpoint incomplete, so the WAL keeps growing; check for a long-running external reader or a full disk",
 			"file", s.path+"-wal", "pages", pages, "error", err)
-		c.next, c.restart = pages+c.every/4, 2*pages
+		c.retryAtPages, c.restartAtPages = pages+c.threshold/4, 2*pages
 	default:
-		c.next = pages + c.every/4
+		c.retryAtPages = pages + c.threshold/4
 	}
 }
 

@@ -24,7 +24,7 @@ func openSmallWAL(t *testing.T, log *testenv.Logs) *runningStore {
 		Path: tempPath(t), Logger: log.Logger(), JanitorInterval: time.Hour,
 	}, &clock{})
 	require.NoError(t, err)
-	s.checkpoints.every = testCheckpointPages
+	s.checkpoints.threshold = testCheckpointPages
 	return &runningStore{Store: s, stop: runStore(t, s)}
 }
 

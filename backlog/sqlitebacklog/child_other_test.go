@@ -4,4 +4,4 @@ package sqlitebacklog
 
 import "errors"
 
-func dropRights() error { return errors.New("dropping privileges is not supported") }
+func dropPrivileges() error { return errors.New("dropping privileges is not supported") }

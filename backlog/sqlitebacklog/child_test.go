@@ -26,7 +26,7 @@ const (
 	childRole = "FANFARE_TEST_CHILD"
 	childPath = "FANFARE_TEST_PATH"
 	// childUnprivileged, if set, makes the child drop root privileges.
-	childUnprivileged = "FANFARE_TEST_RIGHTS"
+	childUnprivileged = "FANFARE_TEST_UNPRIVILEGED"
 )
 
 var childRoles = map[string]func(path string) error{
@@ -66,11 +66,11 @@ func addRole(role string, run func(path string) error) struct{} {
 	return struct{}{}
 }
 
-// child returns a command that runs role. The process is killed when the test ends.
+// childCommand returns a command that runs role. The process is killed when the test ends.
 //
 // Callers must not use t.Parallel: between fork and exec a child shares this process's
 // file locks, which could make another test's Open fail.
-func child(t *testing.T, role, path string) *exec.Cmd {
+func childCommand(t *testing.T, role, path string) *exec.Cmd {
 	t.Helper()
 	testenv.Integration(t)
 	binary, err := os.Executable()
@@ -94,8 +94,8 @@ func runChild(t *testing.T, c *exec.Cmd) (output string, failed bool) {
 	return stderr.String(), err != nil
 }
 
-// unprivileged makes a child drop root privileges so that file modes apply.
-func unprivileged(c *exec.Cmd) { c.Env = append(c.Env, childUnprivileged+"=none") }
+// setUnprivileged makes a child drop root privileges so that file modes apply.
+func setUnprivileged(c *exec.Cmd) { c.Env = append(c.Env, childUnprivileged+"=1") }
 
 // startChild starts a child and returns its output lines. The caller must call Wait.
 func startChild(t *testing.T, c *exec.Cmd) *bufio.Scanner {
@@ -129,7 +129,7 @@ func childHolds(path string) error {
 	return err
 }
 
-// openInChild opens a store that runs until stop.
+// openInChild opens a store that runs until stop is called.
 func openInChild(cfg Config) (s *Store, stop func(), err error) {
 	if s, err = Open(context.Background(), cfg); err != nil {
 		return nil, nil, err
@@ -137,7 +137,7 @@ func openInChild(cfg Config) (s *Store, stop func(), err error) {
 	return s, runInChild(s), nil
 }
 
-// runInChild runs a store until stop, which closes it.
+// runInChild runs a store until stop is called, which closes it.
 func runInChild(s *Store) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})
@@ -159,7 +159,7 @@ func publishText(s *Store, stream backlog.StreamName, payload string) (backlog.O
 // countFramesInChild counts frames from another process, like the sqlite3 shell.
 func countFramesInChild(t *testing.T, path string) int {
 	t.Helper()
-	out, err := child(t, "count", path).Output()
+	out, err := childCommand(t, "count", path).Output()
 	require.NoError(t, err)
 	n, err := strconv.Atoi(string(out))
 	require.NoError(t, err)

@@ -30,17 +30,18 @@ type clock struct {
 	// read, if not nil, replaces the system's wall and monotonic clocks in tests.
 	read func() (wall time.Time, elapsed time.Duration)
 
-	// mu guards the last readings and steps, which is ordered oldest first.
+	// mu guards the fields below.
 	mu          sync.Mutex
-	compared    bool
+	sampled     bool
 	lastWall    time.Time
 	lastElapsed time.Duration
-	steps       []step
+	steps       []step // oldest first
 }
 
 // step is a jump of the wall clock.
 type step struct {
-	at, by time.Duration // monotonic time and size of the jump
+	at   time.Duration // monotonic time of the jump
+	size time.Duration // negative for a jump backward
 }
 
 // processStart carries the monotonic reading that time.Since measures from.
@@ -50,7 +51,7 @@ var processStart = time.Now()
 func (c *clock) now() time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.compareLocked()
+	c.sampleLocked()
 	return c.lastWall.UTC().Truncate(time.Microsecond)
 }
 
@@ -59,28 +60,28 @@ func (c *clock) now() time.Time {
 func (c *clock) cutoff(age time.Duration) int64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.compareLocked()
-	return c.lastWall.Add(-age - c.leadLocked(age)).UnixMicro()
+	c.sampleLocked()
+	return c.lastWall.Add(-age - c.maxForwardDriftLocked(age)).UnixMicro()
 }
 
-// leadLocked returns the most that the wall clock has gained on monotonic time since any
-// moment within the last age.
-func (c *clock) leadLocked(age time.Duration) time.Duration {
+// maxForwardDriftLocked returns the largest net forward jump of the wall clock between
+// now and any earlier moment at most the given age ago.
+func (c *clock) maxForwardDriftLocked(age time.Duration) time.Duration {
 	lead, sum := time.Duration(0), time.Duration(0)
 	for i := len(c.steps) - 1; i >= 0 && c.lastElapsed-c.steps[i].at <= age; i-- {
-		sum += c.steps[i].by
+		sum += c.steps[i].size
 		lead = max(lead, sum)
 	}
 	return lead
 }
 
-// compareLocked records any step since the previous call.
-func (c *clock) compareLocked() {
+// sampleLocked reads both clocks and records any step since the previous call.
+func (c *clock) sampleLocked() {
 	wall, elapsed := c.readLocked()
-	if by := wall.Sub(c.lastWall) - (elapsed - c.lastElapsed); c.compared && by.Abs() > stepTolerance {
-		c.stepLocked(step{at: elapsed, by: by})
+	if by := wall.Sub(c.lastWall) - (elapsed - c.lastElapsed); c.sampled && by.Abs() > stepTolerance {
+		c.recordStepLocked(step{at: elapsed, size: by})
 	}
-	c.compared, c.lastWall, c.lastElapsed = true, wall, elapsed
+	c.sampled, c.lastWall, c.lastElapsed = true, wall, elapsed
 }
 
 func (c *clock) readLocked() (wall time.Time, elapsed time.Duration) {
@@ -92,13 +93,13 @@ func (c *clock) readLocked() (wall time.Time, elapsed time.Duration) {
 	return now.Round(0), now.Sub(processStart)
 }
 
-// stepLocked records a step. Beyond maxSteps it merges the oldest two, erring toward
+// recordStepLocked records a step. Beyond maxSteps it merges the oldest two, erring toward
 // longer retention.
-func (c *clock) stepLocked(s step) {
+func (c *clock) recordStepLocked(s step) {
 	c.steps = append(c.steps, s)
 	if len(c.steps) > maxSteps {
 		first, second := c.steps[0], c.steps[1]
 		c.steps = c.steps[1:]
-		c.steps[0] = step{at: second.at, by: max(second.by, first.by+second.by)}
+		c.steps[0] = step{at: second.at, size: max(second.size, first.size+second.size)}
 	}
 }

@@ -68,7 +68,7 @@ func TestClock_Steps(t *testing.T) {
 		"forward and corrected": {[]time.Duration{2 * time.Hour, -2 * time.Hour}, 2 * time.Hour},
 		"back":                  {[]time.Duration{-2 * time.Hour}, 2 * time.Hour},
 		"back and corrected":    {[]time.Duration{-2 * time.Hour, 2 * time.Hour}, 2 * time.Hour},
-		"years":                 {[]time.Duration{50 * 365 * 24 * time.Hour}, 0},
+		"forward 50 years":      {[]time.Duration{50 * 365 * 24 * time.Hour}, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newFakeClock()
@@ -109,9 +109,7 @@ func TestClock_ManySteps(t *testing.T) {
 			}
 		}
 	}
-	if len(c.steps) > maxSteps {
-		t.Errorf("%d steps are remembered", len(c.steps))
-	}
+	require.LessOrEqual(t, len(c.steps), maxSteps)
 }
 
 func TestClock_System(t *testing.T) {
@@ -120,10 +118,10 @@ func TestClock_System(t *testing.T) {
 	for range 100 {
 		now, cutoff := c.now(), c.cutoff(time.Hour)
 		if d := time.Since(now); d < 0 || d > time.Minute || now.Nanosecond()%1000 != 0 || now.Location() != time.UTC {
-			t.Fatalf("now is %v", now)
+			t.Fatalf("now() = %v, want the current UTC time in whole microseconds", now)
 		}
 		if d := time.Since(time.UnixMicro(cutoff)) - time.Hour; d < 0 || d > time.Minute {
-			t.Fatalf("an hour ago was %v", time.UnixMicro(cutoff))
+			t.Fatalf("cutoff(1h) = %v, want one hour ago", time.UnixMicro(cutoff))
 		}
 	}
 	require.Empty(t, c.steps)

@@ -31,12 +31,12 @@ type committer struct {
 	// mu guards the fields below and each item's queue state. It is never held while
 	// blocking or running a callback.
 	mu sync.Mutex
-	// work is signaled when the queue has items or stopped is set.
-	work    sync.Cond
-	stopped bool
-	// queued counts all unfinished items, in flight or not.
-	queued  usage
-	waiting list.List // of *item
+	// workReady is signaled when the queue has items or stopped is set.
+	workReady sync.Cond
+	stopped   bool
+	// unfinished counts all unfinished items, in flight or not.
+	unfinished usage
+	queue      list.List // of *item
 }
 
 // usage is the total size of a set of items.
@@ -56,7 +56,7 @@ func (u *usage) fits(it *item, frames int, bytes int64) bool {
 
 func newCommitter(s *Store) *committer {
 	c := &committer{store: s}
-	c.work.L = &c.mu
+	c.workReady.L = &c.mu
 	return c
 }
 
@@ -88,14 +88,14 @@ func (c *committer) enqueueLocked(it *item) error {
 	case c.stopped:
 		it.state = itemFinished
 		return backlog.ErrUnavailable
-	case !c.queued.fits(it, c.store.cfg.MaxQueuedFrames, c.store.cfg.MaxQueuedBytes):
+	case !c.unfinished.fits(it, c.store.cfg.MaxQueuedFrames, c.store.cfg.MaxQueuedBytes):
 		it.state = itemFinished
 		return backlog.ErrPublishQueueFull
 	}
 	it.state = itemWaiting
-	c.queued.add(it)
-	it.element = c.waiting.PushBack(it)
-	c.work.Signal()
+	c.unfinished.add(it)
+	it.element = c.queue.PushBack(it)
+	c.workReady.Signal()
 	return nil
 }
 
@@ -107,8 +107,8 @@ func (c *committer) withdraw(it *item, cause error) {
 	case itemNew: // submit runs the callback
 		it.state, it.err = itemFinished, cause
 	case itemWaiting:
-		c.waiting.Remove(it.element)
-		c.queued.remove(it)
+		c.queue.Remove(it.element)
+		c.unfinished.remove(it)
 		it.state, it.err, finished = itemFinished, cause, true
 	case itemInFlight: // it counts as queued until the transaction ends
 		it.state, it.err, finished = itemFinished, backlog.ErrOutcomeUnknown, true
@@ -124,7 +124,7 @@ func (c *committer) withdraw(it *item, cause error) {
 func (s *Store) runCommitter(ctx context.Context) error {
 	c := s.committer
 	defer context.AfterFunc(ctx, c.stop)()
-	for c.await() {
+	for c.waitForItems() {
 		c.commitNext(ctx)
 	}
 	c.stop() // the AfterFunc call may still be running
@@ -136,44 +136,44 @@ func (c *committer) stop() {
 	var failed []*item
 	c.mu.Lock()
 	c.stopped = true
-	for c.waiting.Len() > 0 {
-		it := c.waiting.Front().Value.(*item)
-		c.waiting.Remove(it.element)
-		c.queued.remove(it)
+	for c.queue.Len() > 0 {
+		it := c.queue.Front().Value.(*item)
+		c.queue.Remove(it.element)
+		c.unfinished.remove(it)
 		it.state, it.err = itemFinished, backlog.ErrUnavailable
 		failed = append(failed, it)
 	}
-	c.work.Signal()
+	c.workReady.Signal()
 	c.mu.Unlock()
 	for _, it := range failed {
 		it.finish()
 	}
 }
 
-// await blocks until the queue has items. It returns false once stopped.
-func (c *committer) await() bool {
+// waitForItems blocks until the queue has items. It returns false once stopped.
+func (c *committer) waitForItems() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for c.waiting.Len() == 0 && !c.stopped {
-		c.work.Wait()
+	for c.queue.Len() == 0 && !c.stopped {
+		c.workReady.Wait()
 	}
 	return !c.stopped
 }
 
-// take dequeues the items for one transaction. The result is valid until the next call.
+// dequeueBatch dequeues the items for one transaction. The result is valid until the next call.
 //
 // It fails canceled items itself because withdraw callbacks run in arbitrary order: an
 // item must not be stored after an earlier one with the same context was withdrawn.
-func (c *committer) take() []*item {
+func (c *committer) dequeueBatch() []*item {
 	c.batch = c.batch[:0]
 	var canceled []*item
 	var size usage
 	c.mu.Lock()
-	for c.waiting.Len() > 0 {
-		it := c.waiting.Front().Value.(*item)
+	for c.queue.Len() > 0 {
+		it := c.queue.Front().Value.(*item)
 		if it.ctxErr != nil && it.ctxErr() != nil {
-			c.waiting.Remove(it.element)
-			c.queued.remove(it)
+			c.queue.Remove(it.element)
+			c.unfinished.remove(it)
 			it.state, it.err = itemFinished, it.ctxErr()
 			canceled = append(canceled, it)
 			continue
@@ -181,7 +181,7 @@ func (c *committer) take() []*item {
 		if !size.fits(it, c.store.cfg.MaxBatchFrames, c.store.cfg.MaxBatchBytes) {
 			break
 		}
-		c.waiting.Remove(it.element)
+		c.queue.Remove(it.element)
 		it.state = itemInFlight
 		size.add(it)
 		c.batch = append(c.batch, it)
@@ -193,11 +193,11 @@ func (c *committer) take() []*item {
 	return c.batch
 }
 
-// settle reports a finished transaction's results in submission order.
-func (c *committer) settle(batch []*item) {
+// finishBatch reports a finished transaction's results in submission order.
+func (c *committer) finishBatch(batch []*item) {
 	c.mu.Lock()
 	for i, it := range batch {
-		c.queued.remove(it)
+		c.unfinished.remove(it)
 		if it.state == itemFinished { // canceled in flight
 			batch[i] = nil
 			continue
@@ -219,7 +219,7 @@ func (c *committer) commitNext(ctx context.Context) {
 	if ctx.Err() != nil {
 		c.stop()
 	}
-	items := c.take() // empty if stopped
+	items := c.dequeueBatch() // empty if stopped
 	if err != nil {
 		c.fail(items, acquireError(ctx, err))
 		return
@@ -256,7 +256,7 @@ func (c *committer) commit(ctx context.Context, conn *sql.Conn, items []*item) {
 	// Announce before acknowledging, so that a client that subscribes after its ack
 	// finds its frame already announced.
 	c.store.bus.announce(ctx, c.tx.announcements)
-	c.settle(items)
+	c.finishBatch(items)
 }
 
 func (c *committer) fail(items []*item, err error) {
@@ -268,7 +268,7 @@ func (c *committer) fail(items []*item, err error) {
 	for _, it := range items {
 		it.rejection = err
 	}
-	c.settle(items)
+	c.finishBatch(items)
 }
 
 // write runs one transaction and, on success, leaves each item's result in the item.

@@ -47,7 +47,7 @@ func (s *pausedStore) release() { _ = s.conn.Close() }
 func (s *Store) queuedFrames() int {
 	s.committer.mu.Lock()
 	defer s.committer.mu.Unlock()
-	return s.committer.queued.frames
+	return s.committer.unfinished.frames
 }
 
 type result struct {
@@ -77,7 +77,7 @@ func TestCommitter_CancelWhileQueued(t *testing.T) {
 	s := openPaused(t, Config{})
 	ctx, cancel := context.WithCancel(t.Context())
 	single := submit(ctx, s, frame("a", "withdrawn"))
-	kept := submit(t.Context(), s, frame("a", "stays"))
+	kept := submit(t.Context(), s, frame("a", "kept"))
 	others := make(chan error, 2)
 	go func() {
 		_, err := s.PublishBatch(ctx, []backlog.Publication{frame("a", "1"), frame("a", "2")})
@@ -97,7 +97,7 @@ func TestCommitter_CancelWhileQueued(t *testing.T) {
 	r := awaitResult(t, kept)
 	require.NoError(t, r.err)
 	require.EqualValues(t, 1, r.outcome.Position.Sequence)
-	require.Equal(t, []string{"stays"}, payloads(t, s, "a"))
+	require.Equal(t, []string{"kept"}, payloads(t, s, "a"))
 }
 
 // openWithFullBus opens a store whose transactions commit but are not acknowledged until
@@ -123,11 +123,11 @@ func TestCommitter_CancelInFlight(t *testing.T) {
 	t.Parallel()
 	s, unblock := openWithFullBus(t, Config{MaxQueuedFrames: 3})
 	ctx, cancel := context.WithCancel(t.Context())
-	late := submit(ctx, s, frame("a", "late"))
+	inFlight := submit(ctx, s, frame("a", "late"))
 	testenv.Eventually(t, "the item is committed", func() bool { return len(payloads(t, s, "a")) == 1 })
 	queued := []<-chan result{submit(t.Context(), s, frame("a", "1")), submit(t.Context(), s, frame("a", "2"))}
 	cancel()
-	require.ErrorIs(t, awaitResult(t, late).err, backlog.ErrOutcomeUnknown)
+	require.ErrorIs(t, awaitResult(t, inFlight).err, backlog.ErrOutcomeUnknown)
 	require.ErrorIs(t, awaitResult(t, submit(t.Context(), s, frame("a", "3"))).err, backlog.ErrPublishQueueFull)
 	unblock()
 	for i, w := range queued {
@@ -137,7 +137,7 @@ func TestCommitter_CancelInFlight(t *testing.T) {
 	}
 	require.Equal(t, []string{"late", "1", "2"}, payloads(t, s, "a"))
 	select {
-	case r := <-late:
+	case r := <-inFlight:
 		t.Errorf("duplicate callback: %+v", r)
 	default:
 	}
@@ -174,9 +174,8 @@ func TestCommitter_QueueLimits(t *testing.T) {
 			}
 			// An empty queue accepts a batch larger than its limit.
 			testenv.Eventually(t, "nothing is queued", func() bool { return s.queuedFrames() == 0 })
-			if _, err := s.PublishBatch(t.Context(), slices.Repeat([]backlog.Publication{p}, 8)); err != nil {
-				t.Errorf("a batch of eight alone: %v", err)
-			}
+			_, err = s.PublishBatch(t.Context(), slices.Repeat([]backlog.Publication{p}, 8))
+			require.NoError(t, err)
 		})
 	}
 }
@@ -206,7 +205,7 @@ func TestCommitter_CallbackMaySubmit(t *testing.T) {
 func TestCommitter_Shutdown(t *testing.T) {
 	t.Parallel()
 	s := openPaused(t, Config{})
-	queued := submit(t.Context(), s, frame("a", "waits"))
+	queued := submit(t.Context(), s, frame("a", "queued"))
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
@@ -220,7 +219,7 @@ func TestCommitter_Shutdown(t *testing.T) {
 	stuck, _ := openWithFullBus(t, Config{})
 	inFlight := submit(t.Context(), stuck, frame("a", "in flight"))
 	testenv.Eventually(t, "the item is committed", func() bool { return len(payloads(t, stuck, "a")) == 1 })
-	queued = submit(t.Context(), stuck, frame("a", "waits"))
+	queued = submit(t.Context(), stuck, frame("a", "queued"))
 	go stuck.stop()
 	require.ErrorIs(t, awaitResult(t, queued).err, backlog.ErrUnavailable)
 	r := awaitResult(t, inFlight)
@@ -244,9 +243,9 @@ func TestSubmit_CopiesPublication(t *testing.T) {
 	require.NoError(t, awaitResult(t, pending).err)
 	result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: p.Stream, MaxFrames: 1, MaxBytes: 1}})
 	require.NoError(t, err)
-	if f := result.Streams[0].Frames[0]; string(f.Payload) != "payload" || f.Headers["name"] != "value" {
-		t.Errorf("stored is %q with %v", f.Payload, f.Headers)
-	}
+	stored := result.Streams[0].Frames[0]
+	require.Equal(t, "payload", string(stored.Payload))
+	require.Equal(t, "value", stored.Headers["name"])
 }
 
 // A stream with inconsistent rows must not fail other streams in the same transaction.

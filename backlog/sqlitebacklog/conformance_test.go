@@ -29,7 +29,7 @@ func runSuite(t *testing.T, config func(t *testing.T) Config) {
 var suiteHooks = backlogtest.Hooks{
 	Sweep: func(t *testing.T, s backlog.Store) { s.(*runningStore).sweepAfterGrace(t) },
 	Age: func(t *testing.T, s backlog.Store, stream backlog.StreamName, d time.Duration) {
-		s.(*runningStore).age(t, stream, d)
+		s.(*runningStore).backdate(t, stream, d)
 	},
 	SetHead: func(t *testing.T, s backlog.Store, stream backlog.StreamName, sequence uint64) {
 		s.(*runningStore).setHead(t, stream, sequence)

@@ -27,9 +27,9 @@ var errFileReplaced = errors.New("file was removed, moved or replaced while in u
 // it. It is empty for an in-memory database.
 type files struct {
 	opened []openedFile
-	// gone is the error for the first file found missing. It is never cleared: the file
+	// replacedErr is the error for the first file found missing. It is never cleared: the file
 	// may be restored, but something else may have been opened at its path meanwhile.
-	gone atomic.Pointer[error]
+	replacedErr atomic.Pointer[error]
 }
 
 type openedFile struct {
@@ -56,7 +56,7 @@ const (
 // open the database: closing any descriptor for a file releases all of the process's
 // fcntl(2) locks on it, including SQLite's.
 func (s *Store) checkFiles() error {
-	if gone := s.files.gone.Load(); gone != nil {
+	if gone := s.files.replacedErr.Load(); gone != nil {
 		return *gone
 	}
 	for i := range s.files.opened {
@@ -75,28 +75,28 @@ func (s *Store) checkFiles() error {
 // recordMissing records and logs the first missing file.
 func (s *Store) recordMissing(f *openedFile) error {
 	gone := fmt.Errorf("%q: %w; %s", f.path, errFileReplaced, f.advice)
-	if s.files.gone.CompareAndSwap(nil, &gone) {
+	if s.files.replacedErr.CompareAndSwap(nil, &gone) {
 		s.logger.Error("database file was removed or replaced; writes and readiness checks will fail",
 			"file", f.path, "error", gone)
 	}
-	return *s.files.gone.Load()
+	return *s.files.replacedErr.Load()
 }
 
-// claimed tracks the database files open in this process. A second store must not even
+// openDatabases tracks the database files open in this process. A second store must not even
 // open the same file under another name, because closing it would release the first
 // store's fcntl locks.
-var claimed struct {
+var openDatabases struct {
 	mu    sync.Mutex // guards files; held while opening a file
 	files map[*Store]os.FileInfo
 }
 
-// holdFile opens or creates the database file and, where supported, locks it against
+// lockDatabaseFile opens or creates the database file and, where supported, locks it against
 // other processes.
-func (s *Store) holdFile() error {
-	claimed.mu.Lock()
-	defer claimed.mu.Unlock()
+func (s *Store) lockDatabaseFile() error {
+	openDatabases.mu.Lock()
+	defer openDatabases.mu.Unlock()
 	if info, err := os.Stat(s.path); err == nil {
-		for _, other := range claimed.files {
+		for _, other := range openDatabases.files {
 			if os.SameFile(info, other) {
 				return fmt.Errorf("%q is already open in this process under another name", s.path)
 			}
@@ -108,7 +108,7 @@ func (s *Store) holdFile() error {
 	}
 	held, err := flockDatabase(file)
 	if err == nil && held {
-		s.held = file // closed by releaseFile
+		s.lockedFile = file // closed by releaseFile
 	} else {
 		defer file.Close()
 	}
@@ -120,10 +120,10 @@ func (s *Store) holdFile() error {
 	if err != nil {
 		return fmt.Errorf("%q: %w", s.path, err)
 	}
-	if claimed.files == nil {
-		claimed.files = map[*Store]os.FileInfo{}
+	if openDatabases.files == nil {
+		openDatabases.files = map[*Store]os.FileInfo{}
 	}
-	claimed.files[s] = info
+	openDatabases.files[s] = info
 	s.files.add(s.path, info, databaseAdvice)
 	s.header, err = readHeader(s.path, file)
 	return err
@@ -132,12 +132,12 @@ func (s *Store) holdFile() error {
 // releaseFile must be called after SQLite has closed the file, or it would release
 // SQLite's locks.
 func (s *Store) releaseFile() {
-	claimed.mu.Lock()
-	defer claimed.mu.Unlock()
-	if s.held != nil {
-		_ = s.held.Close() // nothing was written through it
+	openDatabases.mu.Lock()
+	defer openDatabases.mu.Unlock()
+	if s.lockedFile != nil {
+		_ = s.lockedFile.Close() // nothing was written through it
 	}
-	delete(claimed.files, s)
+	delete(openDatabases.files, s)
 }
 
 // checkOrphanedWAL rejects a WAL whose database is missing or empty. SQLite would create

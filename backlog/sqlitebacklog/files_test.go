@@ -16,7 +16,7 @@ func openError(t *testing.T, path string) string {
 	s, err := Open(t.Context(), Config{Path: path})
 	if err == nil {
 		s.Close()
-		t.Fatalf("%s was opened", path)
+		t.Fatalf("Open(%q) succeeded, want an error", path)
 	}
 	requireOneLineError(t, path, err.Error())
 	return err.Error()
@@ -25,14 +25,13 @@ func openError(t *testing.T, path string) string {
 func requireOneLineError(t *testing.T, path, message string) {
 	t.Helper()
 	message = strings.TrimSuffix(message, "\n")
-	if strings.Contains(message, "\n") || !strings.Contains(message, strconv.Quote(path)) {
-		t.Errorf("the error is not one line that names %q: %s", path, message)
-	}
+	require.NotContains(t, message, "\n")
+	require.Contains(t, message, strconv.Quote(path))
 }
 
 func TestLock_SecondProcess(t *testing.T) {
 	path := tempPath(t)
-	c := child(t, "hold", path)
+	c := childCommand(t, "hold", path)
 	input, err := c.StdinPipe()
 	require.NoError(t, err)
 	lines := startChild(t, c)
@@ -45,7 +44,7 @@ func TestLock_SecondProcess(t *testing.T) {
 	_ = c.Wait()
 	_ = input.Close()
 	startStore(t, Config{Path: path})
-	output, failed := runChild(t, child(t, "open", path))
+	output, failed := runChild(t, childCommand(t, "open", path))
 	require.True(t, failed, "a second process opened the file")
 	requireContains(t, output, "in use by another process", strconv.Itoa(os.Getpid()))
 }
@@ -55,7 +54,7 @@ func TestLock_SameProcess(t *testing.T) {
 	s := openRunning(t, Config{Path: path})
 	requireContains(t, openError(t, path), "already open in this process")
 	// The failed Open must not have released the first store's locks.
-	output, failed := runChild(t, child(t, "open", path))
+	output, failed := runChild(t, childCommand(t, "open", path))
 	require.True(t, failed, "a second process opened the file")
 	requireContains(t, output, "in use by another process")
 	publish(t, s, "a", "x")
@@ -71,7 +70,7 @@ func TestLock_Symlinks(t *testing.T) {
 	require.NoError(t, os.Mkdir(filepath.Dir(path), 0o700))
 	for link, target := range map[string]string{
 		"file.db": path, "relative.db": filepath.Join("real", "fanfare.db"), "chain.db": filepath.Join(dir, "file.db"), "directory": filepath.Dir(path),
-		"circle.db": filepath.Join(dir, "circle.db"),
+		"loop.db": filepath.Join(dir, "loop.db"),
 	} {
 		require.NoError(t, os.Symlink(target, filepath.Join(dir, link)))
 	}
@@ -87,9 +86,9 @@ func TestLock_Symlinks(t *testing.T) {
 		}
 		s.stop()
 	}
-	_, err := Open(t.Context(), Config{Path: filepath.Join(dir, "circle.db")})
-	require.Error(t, err, "a link to itself was opened")
-	requireContains(t, err.Error(), "circle.db")
+	_, err := Open(t.Context(), Config{Path: filepath.Join(dir, "loop.db")})
+	require.Error(t, err, "Open must reject a symlink loop")
+	requireContains(t, err.Error(), "loop.db")
 }
 
 func TestLock_FileRemovedOnClose(t *testing.T) {
@@ -99,13 +98,13 @@ func TestLock_FileRemovedOnClose(t *testing.T) {
 	s := openRunning(t, Config{Path: path})
 	publish(t, s, "a", "x")
 	s.stop()
-	foreign := filepath.Join(dir, "letter.txt")
-	require.NoError(t, os.WriteFile(foreign, []byte("Dear SQLite,"), 0o600))
+	foreign := filepath.Join(dir, "text.txt")
+	require.NoError(t, os.WriteFile(foreign, []byte("not a database"), 0o600))
 	openError(t, foreign)
 	entries, err := os.ReadDir(dir)
 	require.NoError(t, err)
 	for _, e := range entries {
-		if e.Name() != "fanfare.db" && e.Name() != "letter.txt" {
+		if e.Name() != "fanfare.db" && e.Name() != "text.txt" {
 			t.Errorf("leftover file %s", e.Name())
 		}
 	}

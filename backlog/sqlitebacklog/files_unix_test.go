@@ -3,7 +3,6 @@
 package sqlitebacklog
 
 import (
-	"bytes"
 	"errors"
 	"os"
 	"path/filepath"
@@ -123,9 +122,9 @@ func TestFiles_MissingFileStopsWrites(t *testing.T) {
 				if fault.repair != nil {
 					require.NoError(t, fault.repair(s.path))
 				}
-				again := openRunning(t, Config{Path: s.path})
-				require.Equal(t, want, payloads(t, again, "a"))
-				publish(t, again, "a", "more")
+				reopened := openRunning(t, Config{Path: s.path})
+				require.Equal(t, want, payloads(t, reopened, "a"))
+				publish(t, reopened, "a", "more")
 			})
 		}
 	}
@@ -161,7 +160,7 @@ func TestFiles_NotRecreated(t *testing.T) {
 
 func TestFiles_ReplacementsUntouched(t *testing.T) {
 	t.Parallel()
-	for name, suffixes := range map[string][]string{"all": {"", "-wal", "-shm", ".lock"}, "log": {"-wal"}} {
+	for name, suffixes := range map[string][]string{"all": {"", "-wal", "-shm", ".lock"}, "WAL only": {"-wal"}} {
 		t.Run(name, func(t *testing.T) {
 			var log testenv.Logs
 			s, _ := openWithFault(t, nil, &log)
@@ -176,9 +175,9 @@ func TestFiles_ReplacementsUntouched(t *testing.T) {
 			expectWritesRejected(t, s, s.path+suffixes[0], &log)
 			s.stop()
 			for suffix, want := range content {
-				if got, err := os.ReadFile(s.path + suffix); err != nil || !bytes.Equal(got, want) {
-					t.Errorf("%s holds %q, %v", s.path+suffix, got, err)
-				}
+				got, err := os.ReadFile(s.path + suffix)
+				require.NoError(t, err)
+				require.Equal(t, want, got)
 			}
 		})
 	}

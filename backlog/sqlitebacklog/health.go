@@ -18,7 +18,7 @@ const readableSQL = `select schema_version from settings`
 // unreadable, read-only or known to be locked by another process, and permanently once
 // corruption or a missing file has been detected.
 func (s *Store) Ping(ctx context.Context) error {
-	if err := s.pingCorruption(); err != nil {
+	if err := s.checkCorruption(); err != nil {
 		return err
 	}
 	if err := s.checkFiles(); err != nil {
@@ -114,8 +114,8 @@ func (s *Store) recordCorruption(err error) {
 	}
 }
 
-// pingCorruption fails if corruption has been detected since Open.
-func (s *Store) pingCorruption() error {
+// checkCorruption fails if corruption has been detected since Open.
+func (s *Store) checkCorruption() error {
 	if corruption := s.corruption.Load(); corruption != nil {
 		return fmt.Errorf("%w: ping: %w", backlog.ErrUnavailable, *corruption)
 	}

@@ -138,15 +138,14 @@ func TestLoad_Corruption(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, s.origin, result.Origin)
 		require.Len(t, result.Streams, 3)
-		if l := result.Streams[0]; len(l.Frames) != 0 || l.Before != l.State.Head || l.State.Head.Sequence != 3 || l.State.Base.Sequence != 0 {
-			t.Errorf("the corrupt stream has %d frames after %v; its state is %+v", len(l.Frames), l.Before, l.State)
-		}
-		if l := result.Streams[1]; len(l.Frames) != 3 || l.State.Stream != good {
-			t.Errorf("the good stream has %d frames; its state is %+v", len(l.Frames), l.State)
-		}
-		if l := result.Streams[2]; l.State.Exists || l.State.Stream != testStream {
-			t.Errorf("a stream that does not exist has the state %+v", l.State)
-		}
+		corrupt, intact, missing := result.Streams[0], result.Streams[1], result.Streams[2]
+		require.Empty(t, corrupt.Frames)
+		require.Equal(t, corrupt.State.Head, corrupt.Before)
+		require.EqualValues(t, 3, corrupt.State.Head.Sequence)
+		require.Zero(t, corrupt.State.Base.Sequence)
+		require.Len(t, intact.Frames, 3)
+		require.Equal(t, good, intact.State.Stream)
+		require.Equal(t, backlog.StreamState{Stream: testStream}, missing.State)
 	}
 	expectCorruptionReported(t, s, &log)
 	publish(t, s, "good", "more")
@@ -161,9 +160,9 @@ func TestReadPage_Corruption(t *testing.T) {
 		_, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: backlog.StreamName{Channel: "bad"}, MaxFrames: 9, MaxBytes: 1 << 30})
 		require.ErrorIs(t, err, backlog.ErrUnavailable)
 	}
-	if page, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: backlog.StreamName{Channel: "good"}, MaxFrames: 9, MaxBytes: 1 << 30}); err != nil || len(page.Frames) != 3 {
-		t.Errorf("a page of the good stream: %d frames, %v", len(page.Frames), err)
-	}
+	page, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: backlog.StreamName{Channel: "good"}, MaxFrames: 9, MaxBytes: 1 << 30})
+	require.NoError(t, err)
+	require.Len(t, page.Frames, 3)
 	expectCorruptionReported(t, s, &log)
 }
 
@@ -184,8 +183,11 @@ func TestTransact_Corruption(t *testing.T) {
 }
 
 // A corrupt header fails new connections, while existing ones keep working.
+//
+// The test is serial because the write connection must keep the intact header cached. The
+// driver shares one page cache pool across the process (SQLITE_ENABLE_MEMORY_MANAGEMENT),
+// so parallel tests could evict it.
 func TestStore_CorruptHeader(t *testing.T) {
-	t.Parallel()
 	var log testenv.Logs
 	s := openCorrupt(t, &log)
 	file, err := os.OpenFile(s.path, os.O_RDWR, 0)

@@ -23,7 +23,7 @@ func startStore(tb testing.TB, cfg Config) *Store {
 	return s
 }
 
-// runStore runs a store until the test ends, or until stop, and closes it.
+// runStore runs a store until the test ends or stop is called, then closes it.
 func runStore(tb testing.TB, s *Store) (stop func()) {
 	tb.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
@@ -99,27 +99,27 @@ func (s *runningStore) reopen(t *testing.T) *runningStore {
 		Deserialize([]byte) error
 	}
 	var content []byte
-	s.raw(t, func(conn any) (err error) {
+	s.withDriverConn(t, func(conn any) (err error) {
 		content, err = conn.(serializer).Serialize()
 		return err
 	})
 	s.stop()
 	opened, err := open(t.Context(), s.cfg, s.clock)
 	require.NoError(t, err)
-	again := &runningStore{Store: opened}
-	again.raw(t, func(conn any) error { return conn.(serializer).Deserialize(content) })
+	reopened := &runningStore{Store: opened}
+	reopened.withDriverConn(t, func(conn any) error { return conn.(serializer).Deserialize(content) })
 	require.NoError(t, opened.initReads(t.Context()))
-	again.stop = runStore(t, opened)
-	return again
+	reopened.stop = runStore(t, opened)
+	return reopened
 }
 
-// raw calls do with the driver's write connection.
-func (s *runningStore) raw(t *testing.T, do func(conn any) error) {
+// withDriverConn calls fn with the driver's write connection.
+func (s *runningStore) withDriverConn(t *testing.T, fn func(conn any) error) {
 	t.Helper()
 	conn, err := s.writer.Conn(t.Context())
 	require.NoError(t, err)
 	defer conn.Close()
-	require.NoError(t, conn.Raw(do))
+	require.NoError(t, conn.Raw(fn))
 }
 
 // execute runs statements in one write transaction.
@@ -156,8 +156,8 @@ func (s *runningStore) sweepAfterGrace(t *testing.T) {
 	s.execute(t, "update settings set grace = ?", grace)
 }
 
-// age backdates a stream, its frames and its keys by d.
-func (s *runningStore) age(t *testing.T, stream backlog.StreamName, d time.Duration) {
+// backdate backdates a stream, its frames and its keys by d.
+func (s *runningStore) backdate(t *testing.T, stream backlog.StreamName, d time.Duration) {
 	t.Helper()
 	by := d.Microseconds()
 	s.execute(t, `update channel_frames set created = created - ? where stream_id = (select stream_id from streams where channel = ? and scope = ?)`,

@@ -13,26 +13,27 @@ import (
 // Batch sizes keep each janitor transaction, which blocks publishers, to a few
 // milliseconds.
 const (
-	sweepKeys    = 500
-	sweepTrims   = 16 // streams or retired epochs
-	sweepRemoved = 128
-	sweepPage    = 1000 // streams scanned per read, which does not block publishers
+	keyBatchSize    = 500
+	trimBatchSize   = 16 // streams or retired epochs
+	removeBatchSize = 128
+	scanPageSize    = 1000 // streams scanned per read, which does not block publishers
 )
 
-// sweepLimit caps the frames deleted per janitor transaction.
-var sweepLimit = trimLimit{frames: 256, bytes: 8 << 20}
+// sweepBudget caps the frames deleted per janitor transaction.
+var sweepBudget = trimBudget{frames: 256, bytes: 8 << 20}
 
 // The janitor works for at most 1/throttleFactor of the time.
 const throttleFactor = 20
 
 const (
-	// sweepKeysSQL finds the oldest keys by idempotency_keys_created.
+	// sweepKeysSQL deletes the oldest expired keys, using the idempotency_keys_created
+	// index.
 	sweepKeysSQL = `delete from idempotency_keys where (channel, scope, key) in (
 		select k.channel, k.scope, k.key from idempotency_keys k where k.created < ?1 order by k.created limit ?2)`
 	sweepWindowsSQL = `select grace, idempotency_window from settings`
 
-	sweepRetiredSQL = `select stream_id, head, floor from retired_streams where retired < ?1 limit ?2`
-	moveRetiredSQL  = `update retired_streams
+	sweepRetiredSQL        = `select stream_id, head, floor from retired_streams where retired < ?1 limit ?2`
+	advanceRetiredFloorSQL = `update retired_streams
 		   set floor = ?2, floor_origin = coalesce((select f.origin from channel_frames f where f.stream_id = ?1 and f.sequence = ?2), floor_origin)
 		 where stream_id = ?1`
 	removeRetiredSQL = `delete from retired_streams where stream_id = ?1`
@@ -103,15 +104,15 @@ func (j *janitor) sweep(ctx context.Context) error {
 	return nil
 }
 
-// repeat runs do in separate, throttled transactions until it returns false. If a COMMIT
-// fails and is retried, do continues with its remaining work; the rolled-back part is
+// runBatches runs fn in separate, throttled transactions until it returns false. If a COMMIT
+// fails and is retried, fn continues with its remaining work; the rolled-back part is
 // left for the next sweep.
-func (j *janitor) repeat(ctx context.Context, do func(context.Context, *sql.Conn) (more bool, err error)) error {
+func (j *janitor) runBatches(ctx context.Context, fn func(context.Context, *sql.Conn) (more bool, err error)) error {
 	for more := true; more; {
 		var start time.Time // excludes the wait for the write connection
 		err := j.store.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) (err error) {
 			start = time.Now()
-			more, err = do(ctx, conn)
+			more, err = fn(ctx, conn)
 			return err
 		})
 		if err != nil {
@@ -132,34 +133,34 @@ func (j *janitor) cutoffs(ctx context.Context, conn *sql.Conn) (keys, grace int6
 }
 
 func (j *janitor) sweepKeys(ctx context.Context) error {
-	return j.repeat(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
+	return j.runBatches(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
 		cutoff, _, err := j.cutoffs(ctx, conn)
 		if err != nil {
 			return false, err
 		}
-		result, err := conn.ExecContext(ctx, sweepKeysSQL, cutoff, sweepKeys)
+		result, err := conn.ExecContext(ctx, sweepKeysSQL, cutoff, keyBatchSize)
 		if err != nil {
 			return false, err
 		}
 		deleted, err := result.RowsAffected()
-		return deleted == sweepKeys, err
+		return deleted == keyBatchSize, err
 	})
 }
 
 // sweepRetired deletes retired epochs whose grace period has ended, oldest frames first.
 func (j *janitor) sweepRetired(ctx context.Context) error {
-	return j.repeat(ctx, func(ctx context.Context, conn *sql.Conn) (more bool, err error) {
+	return j.runBatches(ctx, func(ctx context.Context, conn *sql.Conn) (more bool, err error) {
 		_, cutoff, err := j.cutoffs(ctx, conn)
 		if err != nil {
 			return false, err
 		}
-		retired, err := j.retired(ctx, conn, cutoff)
+		retired, err := j.findRetired(ctx, conn, cutoff)
 		if err != nil {
 			return false, err
 		}
-		budget := sweepLimit
+		budget := sweepBudget
 		err = j.store.withStatements(ctx, conn, func(prepared *statements) (err error) {
-			for i := 0; i < len(retired) && !budget.reached() && err == nil; i++ {
+			for i := 0; i < len(retired) && !budget.exhausted() && err == nil; i++ {
 				t := &retired[i]
 				t.statements, t.budget = prepared, &budget
 				err = t.deleteRetired(ctx)
@@ -170,9 +171,9 @@ func (j *janitor) sweepRetired(ctx context.Context) error {
 	})
 }
 
-// retired returns up to sweepTrims epochs that were retired before the given time.
-func (j *janitor) retired(ctx context.Context, conn *sql.Conn, before int64) ([]trimmer, error) {
-	rows, err := conn.QueryContext(ctx, sweepRetiredSQL, before, sweepTrims)
+// findRetired returns up to trimBatchSize epochs that were retired before the given time.
+func (j *janitor) findRetired(ctx context.Context, conn *sql.Conn, before int64) ([]trimmer, error) {
+	rows, err := conn.QueryContext(ctx, sweepRetiredSQL, before, trimBatchSize)
 	if err != nil {
 		return nil, err
 	}
@@ -191,30 +192,30 @@ func (j *janitor) retired(ctx context.Context, conn *sql.Conn, before int64) ([]
 // deleteRetired deletes a batch of a retired epoch's frames, and its row once none
 // remain.
 func (t *trimmer) deleteRetired(ctx context.Context) error {
-	cut, err := t.withinBudget(ctx, t.head)
+	newFloor, err := t.withinBudget(ctx, t.head)
 	if err != nil {
 		return err
 	}
-	if _, err := t.charge(ctx, cut); err != nil {
+	if _, err := t.charge(ctx, newFloor); err != nil {
 		return err
 	}
-	if cut < t.head {
-		err = t.exec(ctx, moveRetiredSQL, t.id, cut)
+	if newFloor < t.head {
+		err = t.exec(ctx, advanceRetiredFloorSQL, t.id, newFloor)
 	} else {
 		err = t.exec(ctx, removeRetiredSQL, t.id)
 	}
 	if err != nil {
 		return err
 	}
-	return t.exec(ctx, deleteFramesSQL, t.id, t.floor, cut)
+	return t.exec(ctx, deleteFramesSQL, t.id, t.floor, newFloor)
 }
 
 func (j *janitor) sweepStreams(ctx context.Context) error {
 	var page streamPage
-	for more := true; more; more = page.count == sweepPage {
+	for more := true; more; more = page.count == scanPageSize {
 		start := time.Now()
 		var err error
-		if page, err = j.candidates(ctx, page.last); err != nil {
+		if page, err = j.scanCandidates(ctx, page.last); err != nil {
 			return err
 		}
 		if !j.sleep(ctx, (throttleFactor-1)*time.Since(start)) {
@@ -246,8 +247,8 @@ type candidate struct {
 	ephemeral        bool
 }
 
-// candidates scans the next page of streams for ones to trim or remove.
-func (j *janitor) candidates(ctx context.Context, after backlog.StreamName) (streamPage, error) {
+// scanCandidates scans the next page of streams for ones to trim or remove.
+func (j *janitor) scanCandidates(ctx context.Context, after backlog.StreamName) (streamPage, error) {
 	var page streamPage
 	err := j.store.read(ctx, j.store.reads.limits.pages, "find expired streams", func(snap *snapshot) error {
 		var grace, window int64
@@ -258,7 +259,7 @@ func (j *janitor) candidates(ctx context.Context, after backlog.StreamName) (str
 		graceCutoff := j.store.clock.cutoff(microseconds(grace))
 		var c candidate
 		dest := []any{&c.name.Channel, &c.name.Scope, &c.head, &c.floor, &c.closedAt, &c.updated, &c.ephemeral, &c.oldest}
-		return snap.each(ctx, snap.statements.candidates, []any{after.Channel, after.Scope, sweepPage}, dest, func() error {
+		return snap.each(ctx, snap.statements.candidates, []any{after.Channel, after.Scope, scanPageSize}, dest, func() error {
 			page.add(&c, j.store, graceCutoff)
 			return nil
 		})
@@ -281,8 +282,8 @@ func (p *streamPage) add(c *candidate, s *Store, graceCutoff int64) {
 	if !c.oldest.Valid || c.oldest.Int64 >= graceCutoff {
 		return
 	}
-	beyond := c.head-bigint(bounds.Backlog) > c.floor || c.closedAt.Valid && c.closedAt.Int64 < graceCutoff
-	if age := bounds.RetentionAge; beyond || age > 0 && c.oldest.Int64 < s.clock.cutoff(age) {
+	notReplayable := c.head-bigint(bounds.Backlog) > c.floor || c.closedAt.Valid && c.closedAt.Int64 < graceCutoff
+	if age := bounds.RetentionAge; notReplayable || age > 0 && c.oldest.Int64 < s.clock.cutoff(age) {
 		p.trim = append(p.trim, c.name)
 	}
 }
@@ -304,9 +305,9 @@ func (j *janitor) trim(ctx context.Context, names []backlog.StreamName) error {
 	if len(names) == 0 {
 		return nil
 	}
-	return j.repeat(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
-		budget := sweepLimit
-		for trims := 0; trims < sweepTrims && len(names) > 0 && !budget.reached(); trims++ {
+	return j.runBatches(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
+		budget := sweepBudget
+		for trims := 0; trims < trimBatchSize && len(names) > 0 && !budget.exhausted(); trims++ {
 			deleted, err := j.store.trimUpTo(ctx, conn, names[0].Channel, names[0].Scope, &budget)
 			if err != nil {
 				return false, err
@@ -324,8 +325,8 @@ func (j *janitor) remove(ctx context.Context, names []backlog.StreamName) error 
 	if len(names) == 0 {
 		return nil
 	}
-	return j.repeat(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
-		n := min(len(names), sweepRemoved)
+	return j.runBatches(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
+		n := min(len(names), removeBatchSize)
 		for _, name := range names[:n] {
 			since := j.store.clock.cutoff(j.store.bounds(name.Channel).StreamRetention)
 			if _, err := conn.ExecContext(ctx, removeStreamSQL, name.Channel, name.Scope, since, backlog.UseInterval.Microseconds()); err != nil {

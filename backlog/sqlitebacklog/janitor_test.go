@@ -44,13 +44,13 @@ func TestJanitor_MultipleBatches(t *testing.T) {
 	t.Parallel()
 	testenv.Integration(t)
 	s := openRunning(t, Config{Path: MemoryPath})
-	const streams = sweepPage + 20
+	const streams = scanPageSize + 20
 	s.publishTo(t, "many", streams, 1)
-	s.publishTo(t, "many", 3*sweepTrims, 1)
-	s.publishTo(t, "long", 1, 2*int(sweepLimit.frames)+5)
+	s.publishTo(t, "many", 3*trimBatchSize, 1)
+	s.publishTo(t, "long", 1, 2*int(sweepBudget.frames)+5)
 	now := time.Now().UnixMicro()
 	s.execute(t, `insert into idempotency_keys with recursive n(i) as (select 1 union all select i + 1 from n where i < ?1)
-		select 'c', '', i, x'', 1, i, ?2 from n`, 2*sweepKeys+5, now-(48*time.Hour).Microseconds())
+		select 'c', '', i, x'', 1, i, ?2 from n`, 2*keyBatchSize+5, now-(48*time.Hour).Microseconds())
 	s.execute(t, `insert into idempotency_keys values ('c', '', 'fresh', x'', 1, 1, ?)`, now)
 
 	// Reopening retires an epoch; one of these needs several transactions to delete.
@@ -61,7 +61,7 @@ func TestJanitor_MultipleBatches(t *testing.T) {
 		require.NoError(t, err)
 	}
 	s.execute(t, `insert into retired_streams with recursive n(i) as (select 1 union all select i + 1 from n where i < ?1)
-		select i, 'r', i, 1, 1, 1, 0, 1, ?2, ?2 from n`, 3*sweepTrims, now)
+		select i, 'r', i, 1, 1, 1, 0, 1, ?2, ?2 from n`, 3*trimBatchSize, now)
 
 	// Within the grace period only keys are deleted.
 	frames := s.count(t, "channel_frames")
@@ -126,17 +126,17 @@ func TestTrim_Budget(t *testing.T) {
 	_, err := s.PublishBatch(t.Context(), batch)
 	require.NoError(t, err)
 	for _, tt := range []struct {
-		most trimLimit
-		want int64
+		budget trimBudget
+		want   int64
 	}{
-		{trimLimit{frames: 5, bytes: 1 << 20}, 5}, {trimLimit{frames: 100, bytes: 1000}, 10}, {trimLimit{frames: 100, bytes: 1}, 1},
-		{trimLimit{frames: 100, bytes: 1 << 20}, 33}, {trimLimit{frames: 100, bytes: 1 << 20}, 0},
+		{trimBudget{frames: 5, bytes: 1 << 20}, 5}, {trimBudget{frames: 100, bytes: 1000}, 10}, {trimBudget{frames: 100, bytes: 1}, 1},
+		{trimBudget{frames: 100, bytes: 1 << 20}, 33}, {trimBudget{frames: 100, bytes: 1 << 20}, 0},
 	} {
 		err := s.withWriteTx(t.Context(), func(ctx context.Context, conn *sql.Conn) error {
-			budget := tt.most
+			budget := tt.budget
 			got, err := s.trimUpTo(ctx, conn, testStream.Channel, testStream.Scope, &budget)
 			require.Equal(t, tt.want, got)
-			require.Equal(t, trimLimit{tt.most.frames - got, tt.most.bytes - 100*got}, budget)
+			require.Equal(t, trimBudget{tt.budget.frames - got, tt.budget.bytes - 100*got}, budget)
 			return err
 		})
 		require.NoError(t, err)
@@ -151,9 +151,7 @@ func TestTrim_OnPublish(t *testing.T) {
 	for range 4 {
 		s.publishTo(t, "busy", 1, 100)
 	}
-	if n := s.count(t, "channel_frames"); n > 100+trimEvery {
-		t.Errorf("%d frames are stored", n)
-	}
+	require.LessOrEqual(t, s.count(t, "channel_frames"), 100+trimEvery)
 }
 
 func TestJanitor_RetriesAndLogsOnce(t *testing.T) {
@@ -184,20 +182,18 @@ func TestJanitor_Throttles(t *testing.T) {
 		}
 		return ctx.Err() == nil
 	}}
-	var took []time.Duration
-	err := j.repeat(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
+	var workTimes []time.Duration
+	err := j.runBatches(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
 		start := time.Now()
-		defer func() { took = append(took, time.Since(start)) }()
+		defer func() { workTimes = append(workTimes, time.Since(start)) }()
 		_, err := conn.ExecContext(ctx, "with recursive n(i) as (select 1 union all select i + 1 from n where i < 1000) select sum(i) from n")
 		return true, err
 	})
 	require.ErrorIs(t, err, context.Canceled)
 	require.Len(t, delays, 5)
-	require.Len(t, took, 5)
-	for i := range took {
-		if delays[i] < (throttleFactor-1)*took[i] {
-			t.Errorf("slept %v after working for %v", delays[i], took[i])
-		}
+	require.Len(t, workTimes, 5)
+	for i := range workTimes {
+		require.GreaterOrEqual(t, delays[i], (throttleFactor-1)*workTimes[i])
 	}
 }
 
@@ -207,12 +203,10 @@ func TestSleep(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
 		start := time.Now()
-		if !sleep(ctx, time.Minute) || time.Since(start) != time.Minute {
-			t.Errorf("a sleep of a minute took %v", time.Since(start))
-		}
-		if sleep(ctx, 2*time.Hour) || time.Since(start) != time.Hour {
-			t.Errorf("a sleep did not end with its context but after %v", time.Since(start))
-		}
+		require.True(t, sleep(ctx, time.Minute))
+		require.Equal(t, time.Minute, time.Since(start))
+		require.False(t, sleep(ctx, 2*time.Hour))
+		require.Equal(t, time.Hour, time.Since(start), "sleep must end at the context's deadline")
 	})
 }
 
@@ -283,10 +277,10 @@ func TestJanitor_KeepsStreamUsedDuringSweep(t *testing.T) {
 	}
 	for _, p := range []backlog.Publication{used, idle} {
 		publish(p)
-		s.age(t, p.Stream, time.Hour+backlog.UseInterval)
+		s.backdate(t, p.Stream, time.Hour+backlog.UseInterval)
 	}
 	j := &janitor{store: s.Store, sleep: func(context.Context, time.Duration) bool { return true }}
-	page, err := j.candidates(t.Context(), backlog.StreamName{})
+	page, err := j.scanCandidates(t.Context(), backlog.StreamName{})
 	require.NoError(t, err)
 	require.Len(t, page.remove, 2)
 	publish(used)

@@ -8,6 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -38,9 +40,8 @@ type modelEpoch struct {
 	closed      bool
 	closedAt    time.Duration
 	retired     time.Duration
-	// deletable is the highest sequence that the store was ever allowed to delete, and
-	// floor the highest that it has deleted.
-	deletable, floor uint64
+	deletable   uint64 // highest sequence that the store was ever allowed to delete
+	floor       uint64 // highest sequence that the store has deleted
 }
 
 type modelFrame struct {
@@ -90,8 +91,8 @@ func (m *model) base(n *modelEpoch, now time.Duration) uint64 {
 	return base
 }
 
-// mayDelete is the sequence up to which the store may delete now.
-func (m *model) mayDelete(n *modelEpoch, now time.Duration) uint64 {
+// maxDeletable is the sequence up to which the store may delete now.
+func (m *model) maxDeletable(n *modelEpoch, now time.Duration) uint64 {
 	limit := m.base(n, now)
 	if n.closed && now-n.closedAt > modelGrace {
 		limit = n.head()
@@ -174,11 +175,11 @@ func (r *modelRun) step() {
 
 func (r *modelRun) updateDeletable() {
 	for _, s := range r.streams {
-		s.deletable = max(s.deletable, r.mayDelete(s.modelEpoch, r.clock.elapsed))
+		s.deletable = max(s.deletable, r.maxDeletable(s.modelEpoch, r.clock.elapsed))
 	}
 }
 
-func (r *modelRun) name() backlog.StreamName {
+func (r *modelRun) randomStream() backlog.StreamName {
 	return backlog.StreamName{Channel: []string{"a", "b"}[r.random.IntN(2)], Scope: fmt.Sprint(r.random.IntN(2))}
 }
 
@@ -188,7 +189,7 @@ func (r *modelRun) publication(name backlog.StreamName) backlog.Publication {
 }
 
 func (r *modelRun) publish() {
-	p := r.publication(r.name())
+	p := r.publication(r.randomStream())
 	s := r.streams[p.Stream]
 	expected := backlog.Expectation{}
 	if s != nil && !s.closed {
@@ -202,19 +203,17 @@ func (r *modelRun) publish() {
 	if err != nil || o.Duplicate {
 		r.Fatalf("publish: %v, %v", o, err)
 	}
-	r.published(p, o.Position)
+	r.recordPublish(p, o.Position)
 	expected.Sequence++
-	if o.Position.Sequence != expected.Sequence {
-		r.Fatalf("published as %v, want sequence %d", o.Position, expected.Sequence)
-	}
+	require.Equal(r, expected.Sequence, o.Position.Sequence)
 	p.Expected = &backlog.Expectation{Sequence: expected.Sequence + 1}
 	if _, err := backlog.Publish(r.Context(), r.store, p); !errors.As(err, new(*backlog.ExpectationError)) {
 		r.Fatalf("publish with a wrong expectation: %v", err)
 	}
 }
 
-// published adds a frame to the model.
-func (r *modelRun) published(p backlog.Publication, position backlog.Position) {
+// recordPublish adds a frame to the model.
+func (r *modelRun) recordPublish(p backlog.Publication, position backlog.Position) {
 	s := r.openStream(p.Stream, position.Epoch^r.store.origin)
 	s.touched = r.clock.elapsed
 	s.frames = append(s.frames, modelFrame{position, string(p.Payload), r.clock.elapsed})
@@ -244,7 +243,7 @@ func (r *modelRun) openStream(name backlog.StreamName, epoch uint64) *modelStrea
 }
 
 func (r *modelRun) publishEphemeral() {
-	p := r.publication(r.name())
+	p := r.publication(r.randomStream())
 	p.Ephemeral = true
 	if o, err := backlog.Publish(r.Context(), r.store, p); err != nil || o != (backlog.Outcome{}) {
 		r.Fatalf("publish an ephemeral frame: %v, %v", o, err)
@@ -267,7 +266,7 @@ func (r *modelRun) markEphemeral(name backlog.StreamName) {
 func (r *modelRun) publishMany() {
 	var batch []backlog.Publication
 	for range 1 + r.random.IntN(30) {
-		p := r.publication(r.name())
+		p := r.publication(r.randomStream())
 		p.Ephemeral = r.random.IntN(4) == 0
 		batch = append(batch, p)
 	}
@@ -279,13 +278,13 @@ func (r *modelRun) publishMany() {
 		if batch[i].Ephemeral {
 			r.markEphemeral(batch[i].Stream)
 		} else {
-			r.published(batch[i], o.Position)
+			r.recordPublish(batch[i], o.Position)
 		}
 	}
 }
 
 func (r *modelRun) publishKeyed() {
-	p := r.publication(r.name())
+	p := r.publication(r.randomStream())
 	p.IdempotencyKey = fmt.Sprint(r.random.IntN(10))
 	id := fmt.Sprint(p.Stream, p.IdempotencyKey)
 	known := r.keys[id]
@@ -303,13 +302,13 @@ func (r *modelRun) publishKeyed() {
 	case known != nil && !o.Duplicate && r.clock.elapsed-known.at <= modelWindow:
 		r.Fatalf("key expired after only %v", r.clock.elapsed-known.at)
 	case !o.Duplicate:
-		r.published(p, o.Position)
+		r.recordPublish(p, o.Position)
 		r.keys[id] = &modelKey{o.Position, string(p.Payload), r.clock.elapsed}
 	}
 }
 
 func (r *modelRun) close() {
-	name := r.name()
+	name := r.randomStream()
 	s := r.streams[name]
 	o, err := r.store.CloseStream(r.Context(), name, nil)
 	if err != nil {
@@ -319,9 +318,7 @@ func (r *modelRun) close() {
 	if s != nil {
 		want.Last = s.position(s.head())
 	}
-	if o != want {
-		r.Fatalf("closed as %v, want %v", o, want)
-	}
+	require.Equal(r, want, o)
 	if !want.AlreadyClosed {
 		s.closed, s.everClosed, s.closedAt, s.touched = true, true, r.clock.elapsed, r.clock.elapsed
 	}
@@ -350,10 +347,10 @@ func (r *modelRun) sweep() {
 	r.store.sweep(r.T)
 	for name, s := range r.streams {
 		state := r.state(name)
-		if want := max(s.floor, r.mayDelete(s.modelEpoch, now)); state.Exists && state.Floor != want {
+		if want := max(s.floor, r.maxDeletable(s.modelEpoch, now)); state.Exists && state.Floor != want {
 			r.Fatalf("the floor of %v is %d after a sweep, want %d", name, state.Floor, want)
 		}
-		empty := r.mayDelete(s.modelEpoch, now) == s.head() || s.floor == s.head()
+		empty := r.maxDeletable(s.modelEpoch, now) == s.head() || s.floor == s.head()
 		old := now-s.touched > r.bounds(name.Channel).StreamRetention
 		if state.Exists == (empty && old) {
 			r.Fatalf("%v exists: %v; empty: %v, past its retention: %v", name, state.Exists, empty, old)
@@ -390,13 +387,12 @@ func (r *modelRun) page(n *modelEpoch, after backlog.Position) (backlog.Page, er
 func (r *modelRun) compare() {
 	r.Helper()
 	states, err := r.store.ListStreams(r.Context(), "", backlog.StreamName{}, 100)
-	if err != nil || len(states) != len(r.streams) {
-		r.Fatalf("%d streams are listed, %v; want %d", len(states), err, len(r.streams))
-	}
+	require.NoError(r, err)
+	require.Len(r, states, len(r.streams))
 	for _, state := range states {
 		s := r.streams[state.Stream]
 		if s == nil {
-			r.Fatalf("%v exists", state.Stream)
+			r.Fatalf("stream %v is in the store but not in the model", state.Stream)
 		}
 		r.compareStream(s, state)
 	}
@@ -410,11 +406,9 @@ func (r *modelRun) compareStream(s *modelStream, listed backlog.StreamState) {
 	verify := uint64(r.random.IntN(len(s.frames) + 1))
 	l := r.store.loadOne(r.T, backlog.LoadRequest{Stream: s.name, MaxFrames: 1 << 20, MaxBytes: 1 << 30, Verify: []uint64{verify}})
 	state := l.State
-	if state != listed {
-		r.Fatalf("the state is %v, listed is %v", state, listed)
-	}
+	require.Equal(r, listed, state, "Load and ListStreams must agree")
 	if state.Floor < s.floor || state.Floor > s.deletable {
-		r.Fatalf("the floor of %v is %d; it was %d, and up to %d may be deleted", s.name, state.Floor, s.floor, s.deletable)
+		r.Fatalf("floor of %v = %d, want %d to %d", s.name, state.Floor, s.floor, s.deletable)
 	}
 	s.floor = state.Floor
 	want := backlog.StreamState{
@@ -429,7 +423,7 @@ func (r *modelRun) compareStream(s *modelStream, listed backlog.StreamState) {
 	if base >= s.floor && state.Base != s.position(base) {
 		r.Fatalf("the base is %v, want %v", state.Base, s.position(base))
 	}
-	r.compareFrames("loaded", l.Frames, s.frames[s.floor:])
+	r.compareFrames("Load returned", l.Frames, s.frames[s.floor:])
 	known := backlog.Position{Sequence: verify}
 	if verify >= s.floor {
 		known = s.position(verify)
@@ -447,7 +441,7 @@ func (r *modelRun) compareFrames(label string, got []backlog.Frame, want []model
 	}
 	for i, f := range got {
 		if f.Position != want[i].position || string(f.Payload) != want[i].payload || i > 0 && f.Created.Before(got[i-1].Created) {
-			r.Fatalf("%s %v %q of %v, want %v", label, f.Position, f.Payload, f.Created, want[i])
+			r.Fatalf("%s frame %v with payload %q created at %v, want %v", label, f.Position, f.Payload, f.Created, want[i])
 		}
 	}
 }
@@ -462,15 +456,15 @@ func (r *modelRun) comparePage(n *modelEpoch) {
 	page, err := r.page(n, after)
 	if after.Sequence < n.floor {
 		if !errors.Is(err, backlog.ErrTrimmed) {
-			r.Fatalf("page after %v, below the floor %d: %v", after, n.floor, err)
+			r.Fatalf("ReadPage after %v with floor %d: got %v, want ErrTrimmed", after, n.floor, err)
 		}
 		return
 	}
 	if err != nil {
-		r.Fatalf("page after %v of %d: %v", after, n.head(), err)
+		r.Fatalf("ReadPage after %v with head %d: %v", after, n.head(), err)
 	}
 	if len(page.Frames) == 0 && after.Sequence < n.head() {
-		r.Fatalf("an empty page after %v", after)
+		r.Fatalf("ReadPage after %v returned no frames before reaching the head", after)
 	}
-	r.compareFrames("page has", page.Frames, n.frames[after.Sequence:][:len(page.Frames)])
+	r.compareFrames("ReadPage returned", page.Frames, n.frames[after.Sequence:][:len(page.Frames)])
 }

@@ -34,9 +34,9 @@ const epochBit = 1 << 62
 // Open opens or creates the database and migrates its schema. The caller must then call
 // Run, and finally Close.
 //
-// Open rejects a file that is in use, read-only, corrupt, too new or another
-// application's, and a WAL without its database. The error names the file and a remedy,
-// and the database and WAL are left unchanged.
+// Open rejects a file that is in use, read-only or corrupt, has an incompatible newer
+// schema, or belongs to another application. It also rejects a WAL without its database.
+// The error names the file and a remedy, and the database and WAL are left unchanged.
 //
 // Only databases up to 64 MiB get an integrity check, which reads the whole file. In
 // larger ones, corruption is detected when the affected page is used.
@@ -49,7 +49,7 @@ func open(ctx context.Context, cfg Config, clock *clock) (_ *Store, err error) {
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
-	s := &Store{cfg: cfg, logger: cfg.Logger, clock: clock, origin: newOrigin(), checkpoints: checkpoints{every: checkpointPages}}
+	s := &Store{cfg: cfg, logger: cfg.Logger, clock: clock, origin: newOrigin(), checkpoints: checkpointSchedule{threshold: checkpointPages}}
 	s.reads.limits = newReadLimits(&cfg)
 	s.committer = newCommitter(s)
 	s.bus = newBus(s.origin, cfg.MaxAnnouncedBytes)
@@ -64,10 +64,10 @@ func open(ctx context.Context, cfg Config, clock *clock) (_ *Store, err error) {
 		}
 	}
 	if err := s.openDatabase(ctx); err != nil {
-		return nil, s.explain(ctx, err)
+		return nil, s.wrapOpenError(ctx, err)
 	}
 	if err := s.initReads(ctx); err != nil {
-		return nil, s.explain(ctx, err)
+		return nil, s.wrapOpenError(ctx, err)
 	}
 	s.clock.cutoff(0) // baseline reading for step detection
 	return s, nil
@@ -83,7 +83,7 @@ func newOrigin() uint64 {
 }
 
 // claimFile resolves, validates and locks the database path. The database must not be
-// opened before the lock file is held; see claimed.
+// opened before the lock file is held; see openDatabases.
 func (s *Store) claimFile() (err error) {
 	if s.path, err = resolvePath(s.cfg.Path); err != nil {
 		return err
@@ -106,7 +106,7 @@ func (s *Store) claimFile() (err error) {
 	if err := checkOrphanedWAL(s.path); err != nil {
 		return err
 	}
-	if err := s.holdFile(); err != nil {
+	if err := s.lockDatabaseFile(); err != nil {
 		return err
 	}
 	s.files.add(s.lock.Path(), info, lockAdvice)
@@ -129,9 +129,9 @@ func openFile(path string) (*os.File, error) {
 
 // dsn returns a read-write DSN with additional pragmas.
 //
-// See the package comment for synchronous. wal_autocheckpoint is off because
-// Store.checkpoint runs between transactions instead. fullfsync is for macOS, where
-// fsync does not flush the drive's cache.
+// The package comment explains "synchronous(FULL)". "wal_autocheckpoint" is disabled
+// because Store.checkpoint runs between transactions instead. "fullfsync" is for macOS,
+// where fsync does not flush the drive's cache.
 func (s *Store) dsn(pragmas ...string) string {
 	// mode=rw stops SQLite from recreating a file that has been removed.
 	return s.buildDSN(map[string]string{"mode": "rw"}, append([]string{
@@ -181,7 +181,8 @@ func (s *Store) openDatabase(ctx context.Context) (err error) {
 	return nil
 }
 
-// connect creates a connection pool. See keepWAL for keepsWAL.
+// connect creates a connection pool. If keepsWAL is true, its connections never delete
+// the WAL on close; see keepWAL.
 func (s *Store) connect(keepsWAL bool, pragmas ...string) (*sql.DB, error) {
 	connector, err := sqlite.NewConnector(s.dsn(pragmas...))
 	if err != nil {
@@ -192,7 +193,7 @@ func (s *Store) connect(keepsWAL bool, pragmas ...string) (*sql.DB, error) {
 
 // prepareDatabase sets the application ID, enables the WAL and runs migrations.
 func (s *Store) prepareDatabase(ctx context.Context) error {
-	isNew, err := s.identify(ctx, s.writer)
+	isNew, err := s.checkApplicationID(ctx, s.writer)
 	if err != nil {
 		return err
 	}
@@ -222,8 +223,8 @@ func (s *Store) enableWAL(ctx context.Context) error {
 	return nil
 }
 
-// explain adds the path and a remedy to an error from Open.
-func (s *Store) explain(ctx context.Context, err error) error {
+// wrapOpenError adds the path and a remedy to an error from Open.
+func (s *Store) wrapOpenError(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return fmt.Errorf("open %q: %w", s.Path(), ctx.Err())
 	}
@@ -298,7 +299,7 @@ func (s *Store) inspect(ctx context.Context) error {
 		return err
 	}
 	if sizeOf(s.path+"-journal") > 0 {
-		return s.inspectInterrupted(info.Size())
+		return s.inspectHotJournal(info.Size())
 	}
 	db, err := sql.Open("sqlite", s.inspectDSN())
 	if err != nil {
@@ -328,10 +329,10 @@ func sizeOf(path string) int64 {
 	return info.Size()
 }
 
-// inspectInterrupted checks a database with a hot rollback journal, which a read-only
+// inspectHotJournal checks a database with a hot rollback journal, which a read-only
 // connection cannot recover. Fanfare uses that journal only during creation, while it
 // sets the application ID and enables the WAL.
-func (s *Store) inspectInterrupted(size int64) error {
+func (s *Store) inspectHotJournal(size int64) error {
 	if size <= defaultPageBytes || len(s.header) < headerBytes || binary.BigEndian.Uint32(s.header[applicationIDOffset:]) == applicationID {
 		return nil
 	}
@@ -341,7 +342,7 @@ func (s *Store) inspectInterrupted(size int64) error {
 // checkDatabase rejects a database that belongs to another application, is corrupt or
 // has an incompatible schema.
 func (s *Store) checkDatabase(ctx context.Context, db *sql.DB) error {
-	if _, err := s.identify(ctx, db); err != nil {
+	if _, err := s.checkApplicationID(ctx, db); err != nil {
 		return err
 	}
 	if err := s.checkPages(ctx, db); err != nil {
@@ -350,9 +351,9 @@ func (s *Store) checkDatabase(ctx context.Context, db *sql.DB) error {
 	return s.checkTables(ctx, db)
 }
 
-// identify rejects another application's database. isNew means the application ID is not
+// checkApplicationID rejects another application's database. isNew means the application ID is not
 // set yet.
-func (s *Store) identify(ctx context.Context, db *sql.DB) (isNew bool, err error) {
+func (s *Store) checkApplicationID(ctx context.Context, db *sql.DB) (isNew bool, err error) {
 	var id, tables int64
 	if err := db.QueryRowContext(ctx, "pragma application_id").Scan(&id); err != nil {
 		return false, err

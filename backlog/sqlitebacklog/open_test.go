@@ -38,7 +38,7 @@ func TestOpen_InvalidConfig(t *testing.T) {
 		s, err := Open(t.Context(), cfg)
 		if err == nil {
 			s.Close()
-			t.Errorf("%s: opened", label)
+			t.Errorf("%s: Open succeeded, want an error", label)
 			continue
 		}
 		requireContains(t, err.Error(), label)
@@ -54,9 +54,7 @@ func TestOpen_SpecialPaths(t *testing.T) {
 		s := openRunning(t, Config{Path: path})
 		publish(t, s, "a", name)
 		s.stop()
-		if _, err := os.Stat(path); err != nil {
-			t.Errorf("%q: %v", name, err)
-		}
+		require.FileExists(t, path)
 		s = openRunning(t, Config{Path: path})
 		require.Equal(t, []string{name}, payloads(t, s, "a"))
 		s.stop()
@@ -73,11 +71,8 @@ func TestOpen_CreatesPrivateFiles(t *testing.T) {
 	publish(t, s, "a", "x")
 	for _, suffix := range []string{"", "-wal", "-shm", ".lock"} {
 		info, err := os.Stat(path + suffix)
-		if err != nil {
-			t.Error(err)
-		} else if info.Mode().Perm() != 0o600 {
-			t.Errorf("the mode of %s is %v", path+suffix, info.Mode())
-		}
+		require.NoError(t, err)
+		require.EqualValues(t, 0o600, info.Mode().Perm(), path+suffix)
 	}
 }
 
@@ -89,12 +84,12 @@ func TestOpen_NotAFile(t *testing.T) {
 	file := filepath.Join(dir, "file")
 	require.NoError(t, os.WriteFile(file, nil, 0o600))
 	_, err := Open(t.Context(), Config{Path: filepath.Join(file, "fanfare.db")})
-	require.Error(t, err, "a file served as a directory")
+	require.Error(t, err, "Open must fail if the parent is not a directory")
 	requireContains(t, err.Error(), "fanfare.db")
 }
 
-// usedFile makes a database with a frame in it.
-func usedFile(t *testing.T, dir string) (path string) {
+// createSmallDatabase makes a database with a frame in it.
+func createSmallDatabase(t *testing.T, dir string) (path string) {
 	t.Helper()
 	path = filepath.Join(dir, "fanfare.db")
 	s := openRunning(t, Config{Path: path})
@@ -113,8 +108,8 @@ func overwrite(t *testing.T, path string, at int64, content []byte) {
 	require.NoError(t, err)
 }
 
-// largeFile makes a database of many pages.
-func largeFile(t *testing.T) (path string) {
+// createLargeDatabase makes a database of many pages.
+func createLargeDatabase(t *testing.T) (path string) {
 	t.Helper()
 	path = tempPath(t)
 	s := openRunning(t, Config{Path: path})
@@ -150,7 +145,7 @@ func TestOpen_Corrupt(t *testing.T) {
 		}, "corrupt"},
 	} {
 		t.Run(label, func(t *testing.T) {
-			path := largeFile(t)
+			path := createLargeDatabase(t)
 			info, err := os.Stat(path)
 			require.NoError(t, err)
 			tt.corrupt(t, path, info.Size())
@@ -173,7 +168,7 @@ func TestOpen_ForeignFiles(t *testing.T) {
 	database("marked.db", "pragma application_id = 7")
 	database("log.db", "pragma journal_mode = wal; create table t (x)")
 	files := map[string]string{
-		"letter.txt": "not a database", "empty line.txt": "\n", "long.txt": strings.Repeat("text ", 10_000), "zeros.db": strings.Repeat("\x00", 8192),
+		"text.txt": "not a database", "empty line.txt": "\n", "long.txt": strings.Repeat("text ", 10_000), "zeros.db": strings.Repeat("\x00", 8192),
 	}
 	for name, content := range files {
 		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600))
@@ -224,7 +219,7 @@ func TestOpen_PartiallyCreated(t *testing.T) {
 
 func TestOpen_NewerSchema(t *testing.T) {
 	t.Parallel()
-	path := usedFile(t, realTempDir(t))
+	path := createSmallDatabase(t, realTempDir(t))
 	set := func(version, oldest int) {
 		t.Helper()
 		db, err := sql.Open("sqlite", path)
@@ -254,7 +249,7 @@ func TestStore_Restart(t *testing.T) {
 	for i := range 3 {
 		s := openRunning(t, Config{Path: path})
 		if origins[s.origin] || s.origin == 0 || s.origin >= epochBit {
-			t.Errorf("origin %d", s.origin)
+			t.Errorf("origin = %d, want a new nonzero value below epochBit", s.origin)
 		}
 		origins[s.origin] = true
 		require.Equal(t, uint64(i+1), publish(t, s, "a", fmt.Sprint(i)).Sequence)
@@ -288,9 +283,8 @@ func TestOpen_Settings(t *testing.T) {
 		_ = conn.Close()
 	}
 	require.Equal(t, "wal", query[string](t, s, "pragma journal_mode"))
-	if _, err := s.reader.Exec("delete from streams"); err == nil {
-		t.Error("the reader can write")
-	}
+	_, err := s.reader.Exec("delete from streams")
+	require.Error(t, err, "read connections must be read-only")
 	s.stop()
 }
 
@@ -366,7 +360,7 @@ func childLeavesForeignWAL(path string) error {
 // leaveWAL runs a child that crashes and leaves a WAL behind.
 func leaveWAL(t *testing.T, role, path string) {
 	t.Helper()
-	c := child(t, role, path)
+	c := childCommand(t, role, path)
 	if output, failed := runChild(t, c); output != "" || !failed {
 		t.Fatalf("the child was not killed: %s", output)
 	}
@@ -383,19 +377,19 @@ func TestOpen_LeavesRejectedFilesUnchanged(t *testing.T) {
 		wantText string
 	}{
 		"corrupt": {func(t *testing.T) string {
-			path := largeFile(t)
+			path := createLargeDatabase(t)
 			leaveWAL(t, "leave a WAL", path)
 			overwrite(t, path, sizeOf(path)/2/4096*4096, bytes.Repeat([]byte{0xa5}, 4096))
 			return path
 		}, "is corrupt"},
 		"corrupt header": {func(t *testing.T) string {
-			path := largeFile(t)
+			path := createLargeDatabase(t)
 			leaveWAL(t, "leave a WAL", path)
 			overwrite(t, path, 0, bytes.Repeat([]byte{0xa5}, 16))
 			return path
 		}, "header is corrupt"},
 		"newer": {func(t *testing.T) string {
-			path := largeFile(t)
+			path := createLargeDatabase(t)
 			leaveWAL(t, "leave a newer WAL", path)
 			return path
 		}, "newer fanfare"},
@@ -410,7 +404,7 @@ func TestOpen_LeavesRejectedFilesUnchanged(t *testing.T) {
 			return path
 		}, "another application"},
 		"empty": {func(t *testing.T) string {
-			path := largeFile(t)
+			path := createLargeDatabase(t)
 			leaveWAL(t, "leave a WAL", path)
 			require.NoError(t, os.Truncate(path, 0))
 			return path
@@ -427,7 +421,7 @@ func TestOpen_LeavesRejectedFilesUnchanged(t *testing.T) {
 				for range 2 {
 					requireContains(t, openError(t, path), tt.wantText)
 					if after := readFiles(t, path); !slices.EqualFunc(before, after, bytes.Equal) {
-						t.Errorf("the database has %d bytes after %d, the WAL %d after %d, or they have changed",
+						t.Errorf("Open modified the files: database is %d bytes (was %d), WAL is %d bytes (was %d)",
 							len(after[0]), len(before[0]), len(after[1]), len(before[1]))
 					}
 				}
@@ -456,9 +450,7 @@ func TestOpen_OrphanedWAL(t *testing.T) {
 	require.NoError(t, os.Rename(path, moved))
 	for range 2 {
 		requireContains(t, openError(t, path), "is missing", path+"-wal", "restore the matching database")
-		if _, err := os.Stat(path); err == nil {
-			t.Fatal("a database was created")
-		}
+		require.NoFileExists(t, path)
 		if after, err := os.ReadFile(path + "-wal"); err != nil || !bytes.Equal(after, log) {
 			t.Fatalf("the WAL was changed: %v", err)
 		}
@@ -471,7 +463,7 @@ func TestOpen_AfterCrashDuringCreation(t *testing.T) {
 	longest := 20 * time.Millisecond // grows until the child survives long enough to publish
 	for round := range testenv.Scale(8, 25) {
 		path := tempPath(t)
-		c := child(t, "publish", path)
+		c := childCommand(t, "publish", path)
 		lines := startChild(t, c)
 		killer := time.AfterFunc(time.Duration(rand.Int64N(int64(longest))), func() { _ = c.Process.Kill() })
 		acknowledged := ackedFrames{}
@@ -496,7 +488,7 @@ func TestOpen_AlteredSchema(t *testing.T) {
 		"delete from settings", "drop table settings", "drop table streams", "drop table policies", "alter table channel_frames drop column headers",
 	} {
 		t.Run(statement, func(t *testing.T) {
-			path := usedFile(t, realTempDir(t))
+			path := createSmallDatabase(t, realTempDir(t))
 			db, err := sql.Open("sqlite", path)
 			require.NoError(t, err)
 			_, err = db.Exec(statement)

@@ -16,7 +16,7 @@ import (
 type policyCache struct {
 	// set is nil until the policies have been read.
 	set atomic.Pointer[policySet]
-	// updateLock is a cancelable mutex, held while updating both the table and set.
+	// updateLock is a cancelable mutex, held while updating the table and this cache.
 	updateLock chan struct{}
 }
 

@@ -3,7 +3,6 @@ package sqlitebacklog
 import (
 	"context"
 	"database/sql"
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"strconv"
@@ -106,7 +105,7 @@ func TestOpen_DefaultBacklog(t *testing.T) {
 			require.NoError(t, s.SetPolicy(t.Context(), p))
 		}
 		if tt.want == 0 && s.bounds("any").RetentionAge != time.Hour {
-			t.Error("the default's retention age is gone")
+			t.Error("Config.Backlog overwrote the default policy's RetentionAge")
 		}
 		s.stop()
 	}
@@ -154,9 +153,8 @@ func TestSetPolicy_FailureLeavesCacheUnchanged(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	require.ErrorIs(t, s.SetPolicy(ctx, p), context.Canceled)
-	if _, err := s.Policies(ctx); !errors.Is(err, context.Canceled) {
-		t.Errorf("policies with a context that has ended: %v", err)
-	}
+	_, err := s.Policies(ctx)
+	require.ErrorIs(t, err, context.Canceled)
 	s.setPolicy(t, p)
 	require.EqualValues(t, 1, s.bounds("c").Backlog)
 }

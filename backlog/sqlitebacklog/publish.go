@@ -78,7 +78,7 @@ type itemState uint8
 const (
 	itemNew      itemState = iota // not queued yet; finished by submit
 	itemWaiting                   // queued; finished by the function that dequeues it
-	itemInFlight                  // in a transaction; finished by settle or withdraw
+	itemInFlight                  // in a transaction; finished by finishBatch or withdraw
 	itemFinished                  // result decided
 )
 
@@ -89,8 +89,8 @@ type item struct {
 	atomic       bool
 	close        *closeRequest
 	size         int64
-	// rejection is the item's error from the transaction. The commit goroutine owns it
-	// and the outcomes until the item is settled.
+	// rejection is the item's error from the transaction. The commit goroutine owns this
+	// field and the outcomes until it calls finishBatch.
 	rejection error
 	// done is called once, without locks. It must not block.
 	done func(*item)
@@ -102,7 +102,7 @@ type item struct {
 	// committer.mu guards the remaining fields until the item is finished.
 
 	state itemState
-	// element is the item's entry in committer.waiting.
+	// element is the item's entry in committer.queue.
 	element *list.Element
 	// err is the error reported to the caller. If it is nil, the outcomes are valid.
 	err error

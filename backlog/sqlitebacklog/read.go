@@ -75,7 +75,7 @@ func (s *Store) load(ctx context.Context, snap *snapshot, requests []backlog.Loa
 	for i := range requests {
 		names[i] = requests[i].Stream
 	}
-	rows, err := snap.streams(ctx, names)
+	rows, err := snap.readStreams(ctx, names)
 	if err != nil {
 		return result, err
 	}
@@ -100,7 +100,7 @@ func (s *Store) load(ctx context.Context, snap *snapshot, requests []backlog.Loa
 	if err := snap.resolve(ctx, lookups); err != nil {
 		return result, err
 	}
-	if err := snap.frames(ctx, ranges); err != nil {
+	if err := snap.readFrames(ctx, ranges); err != nil {
 		return result, err
 	}
 	for i := range rows {
@@ -161,8 +161,8 @@ type frameRange struct {
 	frames      *[]backlog.Frame
 }
 
-// frames reads all ranges in one query.
-func (snap *snapshot) frames(ctx context.Context, ranges []frameRange) error {
+// readFrames reads all ranges in one query.
+func (snap *snapshot) readFrames(ctx context.Context, ranges []frameRange) error {
 	var a queryBatch[*frameRange]
 	for i := range ranges {
 		if r := &ranges[i]; r.after < r.last {
@@ -243,7 +243,7 @@ func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.Pag
 
 // findEpoch returns the current or retired epoch that request refers to.
 func (s *Store) findEpoch(ctx context.Context, snap *snapshot, request *backlog.PageRequest) (*epochRow, []positionLookup, error) {
-	rows, err := snap.streams(ctx, []backlog.StreamName{request.Stream})
+	rows, err := snap.readStreams(ctx, []backlog.StreamName{request.Stream})
 	if err != nil {
 		return nil, nil, err
 	}
@@ -276,7 +276,7 @@ func (snap *snapshot) framesAfter(ctx context.Context, row *epochRow, request *b
 		}
 	}
 	var frames []backlog.Frame
-	err := snap.frames(ctx, []frameRange{{row: row, after: after, last: last, frames: &frames}})
+	err := snap.readFrames(ctx, []frameRange{{row: row, after: after, last: last, frames: &frames}})
 	return frames, err
 }
 
@@ -294,7 +294,7 @@ func (s *Store) Changed(ctx context.Context, origin uint64, known []backlog.Stre
 	}
 	var changed []int
 	err := s.read(ctx, s.reads.limits.loads, "check for changes", func(snap *snapshot) error {
-		rows, err := snap.streams(ctx, names)
+		rows, err := snap.readStreams(ctx, names)
 		changed = nil
 		for i := range rows {
 			rows[i].bounds = s.bounds(rows[i].name.Channel)

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"database/sql"
-	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -34,9 +33,9 @@ func TestRead_ManuallyDeletedRows(t *testing.T) {
 	_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, After: p[1], MaxFrames: 9, MaxBytes: 99})
 	assert.ErrorIs(t, err, backlog.ErrTrimmed)
 	s.execute(t, "delete from channel_frames where sequence = 5")
-	if loaded := s.loadOne(t, allFrames(testStream)); len(loaded.Frames) != 0 || loaded.Before != loaded.State.Head {
-		t.Errorf("loaded %v without the newest row", loaded)
-	}
+	loaded = s.loadOne(t, allFrames(testStream))
+	require.Empty(t, loaded.Frames)
+	require.Equal(t, loaded.State.Head, loaded.Before)
 }
 
 // A load sees either all of a multi-stream transaction or none of it.
@@ -69,7 +68,7 @@ func TestLoad_UsesOneSnapshot(t *testing.T) {
 			for _, l := range result.Streams {
 				require.Equal(t, head, l.State.Head.Sequence)
 				if head > 0 && l.Frames[len(l.Frames)-1].Position != l.State.Head {
-					t.Fatalf("the newest frame is %v, the head %v", l.Frames, l.State.Head)
+					t.Fatalf("frames %v do not end at the head %v", l.Frames, l.State.Head)
 				}
 			}
 		}
@@ -93,7 +92,7 @@ func TestQueries_AvoidScansAndSorts(t *testing.T) {
 			var step string
 			require.NoError(t, rows.Scan(&id, &parent, &unused, &step))
 			if strings.HasPrefix(step, "SCAN") && !strings.HasPrefix(step, "SCAN j VIRTUAL TABLE") || strings.Contains(step, "TEMP B-TREE") {
-				t.Errorf("%s: %s", name, step)
+				t.Errorf("query %q scans or sorts: %s", name, step)
 			}
 		}
 		require.NoError(t, rows.Err())
@@ -128,7 +127,7 @@ func TestRead_SkipsUnneededPayloads(t *testing.T) {
 
 // corruptPages zeroes the next-page pointer of each overflow page filled with the given
 // byte, and returns the number of pages changed.
-func corruptPages(t *testing.T, path string, full byte) (count int) {
+func corruptPages(t *testing.T, path string, fill byte) (count int) {
 	t.Helper()
 	const pageBytes, pointerBytes = 4096, 4
 	file, err := os.OpenFile(path, os.O_RDWR, 0)
@@ -138,7 +137,7 @@ func corruptPages(t *testing.T, path string, full byte) (count int) {
 	content, err := io.ReadAll(file)
 	require.NoError(t, err)
 	for at := 0; at+pageBytes <= len(content); at += pageBytes {
-		if bytes.Count(content[at+pointerBytes:at+pageBytes], []byte{full}) == pageBytes-pointerBytes {
+		if bytes.Count(content[at+pointerBytes:at+pageBytes], []byte{fill}) == pageBytes-pointerBytes {
 			_, err := file.WriteAt(make([]byte, pointerBytes), int64(at))
 			require.NoError(t, err)
 			count++
@@ -215,9 +214,8 @@ func TestRead_CancelInterruptsQuery(t *testing.T) {
 				return snap.each(ctx, endless, nil, nil, func() error { return nil })
 			})
 			cancel()
-			if !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, backlog.ErrUnavailable) {
-				t.Errorf("%v, want the context's error", err)
-			}
+			require.ErrorIs(t, err, context.DeadlineExceeded)
+			require.NotErrorIs(t, err, backlog.ErrUnavailable)
 			s.publishPayloads(t, "x")
 		}
 		require.Len(t, s.loadOne(t, allFrames(testStream)).Frames, 11)
@@ -233,9 +231,9 @@ func TestRead_DoesNotWaitForWriter(t *testing.T) {
 		if _, err := conn.ExecContext(ctx, "delete from channel_frames"); err != nil {
 			return err
 		}
-		if loaded := s.loadOne(t, allFrames(testStream)); len(loaded.Frames) != 2 || loaded.State.Head != p[1] {
-			t.Errorf("loaded %v", loaded)
-		}
+		loaded := s.loadOne(t, allFrames(testStream))
+		assert.Len(t, loaded.Frames, 2)
+		assert.Equal(t, p[1], loaded.State.Head)
 		return errStopScan
 	})
 	require.ErrorIs(t, err, errStopScan)

@@ -52,11 +52,11 @@ type snapshot struct {
 	statements *readStatements
 }
 
-// read acquires a slot from sem and runs do in a snapshot. It never waits for the
-// writer, except in memory, where they share a connection. op names the operation in
-// errors.
-func (s *Store) read(ctx context.Context, sem semaphore, op string, do func(*snapshot) error) error {
-	err := s.runSnapshot(ctx, sem, do)
+// read acquires a slot from sem and runs fn in a snapshot. It waits for the writer only
+// with an in-memory database, where reads and writes share a connection. op names the
+// operation in errors.
+func (s *Store) read(ctx context.Context, sem semaphore, op string, fn func(*snapshot) error) error {
+	err := s.runSnapshot(ctx, sem, fn)
 	if err != nil {
 		s.recordCorruption(err)
 		return readError(ctx, op, err)
@@ -64,7 +64,7 @@ func (s *Store) read(ctx context.Context, sem semaphore, op string, do func(*sna
 	return nil
 }
 
-func (s *Store) runSnapshot(ctx context.Context, sem semaphore, do func(*snapshot) error) error {
+func (s *Store) runSnapshot(ctx context.Context, sem semaphore, fn func(*snapshot) error) error {
 	if err := sem.acquire(ctx); err != nil {
 		return err
 	}
@@ -74,7 +74,7 @@ func (s *Store) runSnapshot(ctx context.Context, sem semaphore, do func(*snapsho
 		return err
 	}
 	defer func() { _ = tx.Rollback() }() // read-only, so there is nothing to undo
-	return do(&snapshot{tx: tx, statements: &s.reads.statements})
+	return fn(&snapshot{tx: tx, statements: &s.reads.statements})
 }
 
 // readError wraps the context's error if it has ended, and backlog.ErrUnavailable
@@ -86,8 +86,8 @@ func readError(ctx context.Context, op string, err error) error {
 	return fmt.Errorf("%w: %s: %w", backlog.ErrUnavailable, op, err)
 }
 
-// each runs a query and calls do after scanning each row into dest.
-func (snap *snapshot) each(ctx context.Context, statement *sql.Stmt, args, dest []any, do func() error) error {
+// each runs a query and calls fn after scanning each row into dest.
+func (snap *snapshot) each(ctx context.Context, statement *sql.Stmt, args, dest []any, fn func() error) error {
 	rows, err := snap.tx.StmtContext(ctx, statement).QueryContext(ctx, args...)
 	if err != nil {
 		return err
@@ -97,7 +97,7 @@ func (snap *snapshot) each(ctx context.Context, statement *sql.Stmt, args, dest 
 		if err := rows.Scan(dest...); err != nil {
 			return err
 		}
-		if err := do(); err != nil {
+		if err := fn(); err != nil {
 			return err
 		}
 	}
@@ -118,10 +118,10 @@ func (batch *queryBatch[T]) add(target T, tuple ...any) {
 
 // eachInBatch runs a query with the batch's tuples as its only parameter. The first
 // column must be a tuple's index. For each row it scans the other columns into dest and
-// calls do with that tuple's target.
+// calls fn with that tuple's target.
 //
 // The tuples are passed as JSON, which preserves 64-bit integers and valid UTF-8.
-func eachInBatch[T any](ctx context.Context, snap *snapshot, statement *sql.Stmt, batch *queryBatch[T], dest []any, do func(target T) error) error {
+func eachInBatch[T any](ctx context.Context, snap *snapshot, statement *sql.Stmt, batch *queryBatch[T], dest []any, fn func(target T) error) error {
 	if len(batch.tuples) == 0 {
 		return nil
 	}
@@ -130,7 +130,7 @@ func eachInBatch[T any](ctx context.Context, snap *snapshot, statement *sql.Stmt
 		return err
 	}
 	var i int
-	return snap.each(ctx, statement, []any{string(parameter)}, append([]any{&i}, dest...), func() error { return do(batch.targets[i]) })
+	return snap.each(ctx, statement, []any{string(parameter)}, append([]any{&i}, dest...), func() error { return fn(batch.targets[i]) })
 }
 
 // checkOrigin needs no query because a store's origin is fixed at Open.
@@ -257,9 +257,9 @@ func timeOf(microseconds int64) time.Time { return time.UnixMicro(microseconds).
 // bigint clamps n to SQLite's integer range, which covers every valid sequence.
 func bigint(n uint64) int64 { return int64(min(n, math.MaxInt64)) }
 
-// streams returns a row for each name, in order. For a missing stream only the name is
+// readStreams returns a row for each name, in order. For a missing stream only the name is
 // set.
-func (snap *snapshot) streams(ctx context.Context, names []backlog.StreamName) ([]epochRow, error) {
+func (snap *snapshot) readStreams(ctx context.Context, names []backlog.StreamName) ([]epochRow, error) {
 	var batch queryBatch[*epochRow]
 	found := make([]epochRow, len(names))
 	for i, name := range names {

@@ -21,17 +21,17 @@ import (
 type Store struct {
 	cfg    Config
 	logger *slog.Logger
-	// path is the resolved database path, or empty in memory.
+	// path is the resolved database path. It is empty for an in-memory database.
 	path string
-	lock *flock.Flock // nil in memory
-	// held is the descriptor locked by flockDatabase, or nil.
-	held *os.File
+	lock *flock.Flock // nil for an in-memory database
+	// lockedFile is the descriptor locked by flockDatabase, or nil.
+	lockedFile *os.File
 	// header is the file header at Open, or empty for a new file.
 	header []byte
 	files  files
-	// writer has a single connection, so holding it acts as the write lock. In memory,
-	// reader is the same pool, because a second connection would see a separate
-	// database.
+	// writer has a single connection, so holding it acts as the write lock. For an
+	// in-memory database, reader is the same pool, because a second connection would see
+	// a separate database.
 	writer, reader *sql.DB
 	bus            *Bus
 	// origin is chosen at random by Open.
@@ -40,7 +40,7 @@ type Store struct {
 	maxFrameBytes int
 
 	committer   *committer
-	checkpoints checkpoints
+	checkpoints checkpointSchedule
 	reads       readState
 	// corruption is the first corruption error detected.
 	corruption atomic.Pointer[error]

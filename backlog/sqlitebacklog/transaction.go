@@ -96,10 +96,10 @@ func (t *transaction) apply(ctx context.Context, it *item) (err error) {
 	return err
 }
 
-// applyPublication applies one frame. rejection fails only that frame, whereas err fails
-// the transaction. Ephemeral frames are never rejected.
+// applyPublication applies one frame. A non-nil rejection fails only that frame, whereas
+// err fails the transaction. Ephemeral frames are never rejected.
 func (t *transaction) applyPublication(ctx context.Context, p *publication) (rejection, err error) {
-	row, err := t.row(ctx, p.Stream)
+	row, err := t.loadRow(ctx, p.Stream)
 	if err != nil {
 		return nil, err
 	}
@@ -110,7 +110,7 @@ func (t *transaction) applyPublication(ctx context.Context, p *publication) (rej
 	// Check the key first: a retry gets its original result even if the stream has
 	// advanced or closed.
 	if p.digest != nil {
-		known, err := t.key(ctx, keyName{p.Stream, p.IdempotencyKey})
+		known, err := t.lookupKey(ctx, keyName{p.Stream, p.IdempotencyKey})
 		switch {
 		case err != nil:
 			return nil, err
@@ -250,7 +250,7 @@ func (t *transaction) saveUndo(row *streamRow) {
 }
 
 func (t *transaction) applyClose(ctx context.Context, c *closeRequest) (rejection, err error) {
-	row, err := t.row(ctx, c.stream)
+	row, err := t.loadRow(ctx, c.stream)
 	if err != nil {
 		return nil, err
 	}
@@ -271,8 +271,8 @@ func (t *transaction) applyClose(ctx context.Context, c *closeRequest) (rejectio
 	return nil, nil
 }
 
-// row returns the stream's working copy, reading it on first use.
-func (t *transaction) row(ctx context.Context, name backlog.StreamName) (*streamRow, error) {
+// loadRow returns the stream's working copy, reading it on first use.
+func (t *transaction) loadRow(ctx context.Context, name backlog.StreamName) (*streamRow, error) {
 	if row := t.rows[name]; row != nil {
 		return row, nil
 	}
@@ -285,8 +285,8 @@ func (t *transaction) row(ctx context.Context, name backlog.StreamName) (*stream
 	return row, nil
 }
 
-// key looks up an idempotency key. The digest is nil if the key is unused.
-func (t *transaction) key(ctx context.Context, name keyName) (keyRow, error) {
+// lookupKey looks up an idempotency key. The digest is nil if the key is unused.
+func (t *transaction) lookupKey(ctx context.Context, name keyName) (keyRow, error) {
 	if known, ok := t.keys[name]; ok {
 		return known, nil
 	}
@@ -378,9 +378,9 @@ type streamRow struct {
 	storedBytes                    int64
 	created, updated, closedAt     int64 // closedAt is null unless closed
 
-	// stored means the row is in the table, changed that it must be written back, and
-	// fullUpdate that advanceStreamSQL does not cover the changes.
-	stored, changed, fullUpdate bool
+	stored     bool // the row is already in the table
+	changed    bool // the row must be written back
+	fullUpdate bool // advanceStreamSQL does not cover the changes
 	// initialHead is the head before this transaction, or 0 if it started the epoch.
 	initialHead int64
 }
@@ -388,7 +388,7 @@ type streamRow struct {
 // selectStreamColumns is how many columns selectStreamSQL has.
 const selectStreamColumns = 14
 
-// readRow reads a stream's row. If there is none, the result has exists unset.
+// readRow reads a stream's row. If there is none, the result's "exists" field is false.
 func readRow(ctx context.Context, s *statements, name backlog.StreamName) (*streamRow, error) {
 	r := &streamRow{name: name}
 	values, err := s.query(ctx, s.selectStream, selectStreamColumns, name.Channel, name.Scope)

@@ -310,25 +310,23 @@ func closeStep(channel string) func(ctx context.Context, s *Store) error {
 func (s *Store) queuedItems() int {
 	s.committer.mu.Lock()
 	defer s.committer.mu.Unlock()
-	return s.committer.waiting.Len()
+	return s.committer.queue.Len()
 }
 
 func TestTransaction_UndoneBatchAnnouncesNothing(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, fileConfig(t))
 	drain := collect(t, s.Store)
-	known, late := frame("a", "known"), frame("a", "late")
+	known, wrongHead := frame("a", "known"), frame("a", "late")
 	known.IdempotencyKey = "key"
-	late.Expected = &backlog.Expectation{Sequence: 7}
+	wrongHead.Expected = &backlog.Expectation{Sequence: 7}
 	batch := func(last ...backlog.Publication) error {
 		_, err := s.PublishBatch(t.Context(), append([]backlog.Publication{ephemeralFrame("a", "x"), ephemeralFrame("b", "x")}, last...))
 		return err
 	}
 	require.NoError(t, batch(known))
 	require.Equal(t, []string{"ephemeral a0 x", "ephemeral b0 x", "durable a1 known"}, summarize(drain()))
-	if err := batch(frame("b", "1"), late); !errors.As(err, new(*backlog.ExpectationError)) {
-		t.Errorf("a wrong expectation: %v", err)
-	}
+	require.ErrorAs(t, batch(frame("b", "1"), wrongHead), new(*backlog.ExpectationError))
 	require.ErrorIs(t, batch(known, frame("b", "1")), backlog.ErrPartlyDuplicate)
 	require.NoError(t, batch(known))
 	require.Empty(t, summarize(drain()))
@@ -370,9 +368,8 @@ func TestEphemeral_Content(t *testing.T) {
 		got := drain()
 		require.Len(t, got, 1)
 		created := got[0].Frame.Created
-		if created.Before(before) || created.After(time.Now()) || created.Location() != time.UTC {
-			t.Errorf("created at %v", created)
-		}
+		require.WithinRange(t, created, before, time.Now())
+		require.Same(t, time.UTC, created.Location())
 		got[0].Frame.Created = time.Time{}
 		if a := (backlog.Announcement{
 			Kind: backlog.AnnounceEphemeral, Stream: stream, StreamEpoch: state.StreamEpoch, Origin: s.origin, Frame: want,

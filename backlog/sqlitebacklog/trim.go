@@ -6,14 +6,14 @@ import (
 	"database/sql/driver"
 )
 
-// trimLimit is a transaction's remaining deletion budget.
-type trimLimit struct{ frames, bytes int64 }
+// trimBudget is a transaction's remaining deletion budget.
+type trimBudget struct{ frames, bytes int64 }
 
-func (l *trimLimit) reached() bool { return l.frames <= 0 || l.bytes <= 0 }
+func (l *trimBudget) exhausted() bool { return l.frames <= 0 || l.bytes <= 0 }
 
-// publishLimit is the budget for trims on publish. It covers trimEvery frames of the
+// publishTrimBudget is the budget for trims on publish. It covers trimEvery frames of the
 // maximum size, so trimming keeps up with publishing.
-var publishLimit = trimLimit{frames: 2048, bytes: 256 << 20}
+var publishTrimBudget = trimBudget{frames: 2048, bytes: 256 << 20}
 
 const (
 	trimStreamSQL = `select s.stream_id, s.head, s.floor, s.closed_at, s.stored_bytes, g.grace, g.grace_rows, g.grace_bytes
@@ -22,12 +22,13 @@ const (
 	// Timestamps never decrease within a stream.
 	firstUnexpiredSQL = `select sequence from channel_frames
 		where stream_id = ?1 and sequence > ?2 and sequence <= ?3 and created >= ?4 order by sequence limit 1`
-	// overBytesSQL sums sizes from the newest frame in a range and returns the frame
-	// that exceeds a byte limit. underBytesSQL sums from the oldest and returns the
-	// frame that reaches it.
+	// overBytesSQL sums sizes backward from the newest frame in a range and returns the
+	// frame at which the total exceeds a byte limit.
 	overBytesSQL = `select max(sequence) from (
 		select sequence, sum(size) over (order by sequence desc) as bytes from channel_frames
 		 where stream_id = ?1 and sequence > ?2 and sequence <= ?3) where bytes > ?4`
+	// underBytesSQL sums sizes forward from the oldest frame in a range and returns the
+	// frame at which the total reaches a byte limit.
 	underBytesSQL = `select min(sequence) from (
 		select sequence, sum(size) over (order by sequence) as bytes from channel_frames
 		 where stream_id = ?1 and sequence > ?2 and sequence <= ?3) where bytes >= ?4`
@@ -45,7 +46,7 @@ const (
 type trimmer struct {
 	store                        *Store
 	statements                   *statements
-	budget                       *trimLimit
+	budget                       *trimBudget
 	id, head, floor, storedBytes int64
 	closedAt                     sql.NullInt64
 	grace, graceRows, graceBytes int64
@@ -54,7 +55,7 @@ type trimmer struct {
 // trim deletes a stream's expired frames, oldest first, in the caller's transaction. It
 // returns how far the floor advanced; if that is not 0, more may remain.
 func (s *Store) trim(ctx context.Context, conn *sql.Conn, channel, scope string) (deleted int64, err error) {
-	budget := publishLimit
+	budget := publishTrimBudget
 	return s.trimUpTo(ctx, conn, channel, scope, &budget)
 }
 
@@ -62,7 +63,7 @@ func (s *Store) trim(ctx context.Context, conn *sql.Conn, channel, scope string)
 //
 // Frames that are no longer replayable are kept for the grace period, up to the
 // grace_rows and grace_bytes settings.
-func (s *Store) trimUpTo(ctx context.Context, conn *sql.Conn, channel, scope string, budget *trimLimit) (deleted int64, err error) {
+func (s *Store) trimUpTo(ctx context.Context, conn *sql.Conn, channel, scope string, budget *trimBudget) (deleted int64, err error) {
 	err = s.withStatements(ctx, conn, func(prepared *statements) error {
 		t := trimmer{store: s, statements: prepared, budget: budget}
 		deleted, err = t.trim(ctx, channel, scope)
@@ -71,15 +72,15 @@ func (s *Store) trimUpTo(ctx context.Context, conn *sql.Conn, channel, scope str
 	return deleted, err
 }
 
-// withStatements calls do with the write connection's prepared statements. Trims are too
+// withStatements calls fn with the write connection's prepared statements. Trims are too
 // frequent to prepare their own.
-func (s *Store) withStatements(ctx context.Context, conn *sql.Conn, do func(*statements) error) error {
+func (s *Store) withStatements(ctx context.Context, conn *sql.Conn, fn func(*statements) error) error {
 	return conn.Raw(func(driverConn any) error {
 		prepared := &s.committer.statements
 		if err := prepared.prepare(ctx, driverConn); err != nil {
 			return err
 		}
-		return do(prepared)
+		return fn(prepared)
 	})
 }
 
@@ -92,11 +93,11 @@ func (t *trimmer) trim(ctx context.Context, channel, scope string) (deleted int6
 	if err != nil || limit <= t.floor {
 		return 0, err
 	}
-	cut, err := t.newFloor(ctx, limit)
-	if err != nil || cut <= t.floor {
+	newFloor, err := t.newFloor(ctx, limit)
+	if err != nil || newFloor <= t.floor {
 		return 0, err
 	}
-	return cut - t.floor, t.delete(ctx, channel, scope, cut)
+	return newFloor - t.floor, t.delete(ctx, channel, scope, newFloor)
 }
 
 // read loads the stream's row and the grace settings.
@@ -129,77 +130,77 @@ func (t *trimmer) replayBase(ctx context.Context, channel string) (int64, error)
 
 // newFloor returns the highest sequence, up to limit, that can be deleted now.
 func (t *trimmer) newFloor(ctx context.Context, limit int64) (int64, error) {
-	cut, err := t.lastExpired(ctx, t.floor, limit, t.store.clock.cutoff(microseconds(t.grace)))
+	newFloor, err := t.lastExpired(ctx, t.floor, limit, t.store.clock.cutoff(microseconds(t.grace)))
 	if err != nil {
 		return 0, err
 	}
-	cut = max(cut, limit-t.graceRows)
-	if t.storedBytes > t.graceBytes && cut < limit {
-		over, err := t.find(ctx, overBytesSQL, cut, limit, t.graceBytes)
+	newFloor = max(newFloor, limit-t.graceRows)
+	if t.storedBytes > t.graceBytes && newFloor < limit {
+		over, err := t.find(ctx, overBytesSQL, newFloor, limit, t.graceBytes)
 		if err != nil {
 			return 0, err
 		}
 		if over.Valid {
-			cut = max(cut, over.Int64)
+			newFloor = max(newFloor, over.Int64)
 		}
 	}
-	return t.withinBudget(ctx, cut)
+	return t.withinBudget(ctx, newFloor)
 }
 
-// withinBudget lowers cut to fit the deletion budget.
-func (t *trimmer) withinBudget(ctx context.Context, cut int64) (int64, error) {
-	cut = min(cut, t.floor+t.budget.frames)
+// withinBudget lowers newFloor until the deletion fits the budget.
+func (t *trimmer) withinBudget(ctx context.Context, newFloor int64) (int64, error) {
+	newFloor = min(newFloor, t.floor+t.budget.frames)
 	if t.storedBytes > t.budget.bytes {
-		enough, err := t.find(ctx, underBytesSQL, t.floor, cut, t.budget.bytes)
+		budgetEnd, err := t.find(ctx, underBytesSQL, t.floor, newFloor, t.budget.bytes)
 		if err != nil {
 			return 0, err
 		}
-		if enough.Valid {
-			cut = min(cut, enough.Int64)
+		if budgetEnd.Valid {
+			newFloor = min(newFloor, budgetEnd.Int64)
 		}
 	}
-	return cut, nil
+	return newFloor, nil
 }
 
-// lastExpired returns the highest sequence in (after, last] created before since, or
-// after if there is none.
-func (t *trimmer) lastExpired(ctx context.Context, after, last, since int64) (int64, error) {
-	first, err := t.find(ctx, firstUnexpiredSQL, after, last, since)
+// lastExpired returns the highest sequence in (afterSeq, lastSeq] created before cutoff.
+// It returns afterSeq if there is none.
+func (t *trimmer) lastExpired(ctx context.Context, afterSeq, lastSeq, cutoff int64) (int64, error) {
+	first, err := t.find(ctx, firstUnexpiredSQL, afterSeq, lastSeq, cutoff)
 	if err != nil || !first.Valid {
-		return last, err
+		return lastSeq, err
 	}
 	return first.Int64 - 1, nil
 }
 
-// find runs a query that selects one sequence in (after, last].
-func (t *trimmer) find(ctx context.Context, query string, after, last, value int64) (found sql.NullInt64, err error) {
-	row, err := t.query(ctx, query, 1, t.id, after, last, value)
+// find runs a query that selects one sequence in (afterSeq, lastSeq].
+func (t *trimmer) find(ctx context.Context, query string, afterSeq, lastSeq, value int64) (found sql.NullInt64, err error) {
+	row, err := t.query(ctx, query, 1, t.id, afterSeq, lastSeq, value)
 	if err != nil || row == nil {
 		return found, err
 	}
 	return integer(row[0]), nil
 }
 
-// delete removes the frames up to cut and makes cut the floor.
-func (t *trimmer) delete(ctx context.Context, channel, scope string, cut int64) error {
-	bytes, err := t.charge(ctx, cut)
+// delete removes the frames up to newFloor and advances the stream's floor.
+func (t *trimmer) delete(ctx context.Context, channel, scope string, newFloor int64) error {
+	bytes, err := t.charge(ctx, newFloor)
 	if err != nil {
 		return err
 	}
-	if err := t.exec(ctx, moveFloorSQL, channel, scope, cut, bytes); err != nil {
+	if err := t.exec(ctx, moveFloorSQL, channel, scope, newFloor, bytes); err != nil {
 		return err
 	}
-	return t.exec(ctx, deleteFramesSQL, t.id, t.floor, cut)
+	return t.exec(ctx, deleteFramesSQL, t.id, t.floor, newFloor)
 }
 
-// charge deducts the frames up to cut from the budget and returns their size.
-func (t *trimmer) charge(ctx context.Context, cut int64) (bytes int64, err error) {
-	row, err := t.query(ctx, trimmedBytesSQL, 1, t.id, t.floor, cut)
+// charge deducts the frames up to newFloor from the budget and returns their size.
+func (t *trimmer) charge(ctx context.Context, newFloor int64) (bytes int64, err error) {
+	row, err := t.query(ctx, trimmedBytesSQL, 1, t.id, t.floor, newFloor)
 	if err != nil || row == nil {
 		return 0, err
 	}
 	bytes = integer(row[0]).Int64
-	t.budget.frames -= cut - t.floor
+	t.budget.frames -= newFloor - t.floor
 	t.budget.bytes -= bytes
 	return bytes, nil
 }

@@ -13,18 +13,18 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// withWriteTx runs work in its own write transaction and commits unless work fails. work
-// blocks all publishes, so it must be short, and it may run twice (see transact). ctx
+// withWriteTx runs fn in its own write transaction and commits unless fn fails. Because
+// fn blocks all publishes it must be short, and it may run twice (see transact). ctx
 // limits only the wait for the connection; a started transaction is not canceled. Errors
 // are mapped by writeError.
-func (s *Store) withWriteTx(ctx context.Context, work func(ctx context.Context, conn *sql.Conn) error) error {
+func (s *Store) withWriteTx(ctx context.Context, fn func(ctx context.Context, conn *sql.Conn) error) error {
 	conn, err := s.writer.Conn(ctx)
 	if err != nil {
 		return acquireError(ctx, err)
 	}
 	defer conn.Close()
 	ctx = context.WithoutCancel(ctx)
-	err = s.transact(ctx, conn, func() error { return work(ctx, conn) })
+	err = s.transact(ctx, conn, func() error { return fn(ctx, conn) })
 	if err == nil {
 		s.checkpoint(ctx, conn)
 	}
@@ -39,11 +39,11 @@ func acquireError(ctx context.Context, err error) error {
 	return fmt.Errorf("%w: connect: %w", backlog.ErrUnavailable, err)
 }
 
-// transact runs work in a transaction and retries once if COMMIT hits an I/O error.
-// After an error, this process sees neither attempt; after a *commitError with unknown
-// set, a restart may recover one.
+// transact runs fn in a transaction and retries once if COMMIT hits an I/O error. After
+// an error, this process sees neither attempt. If the error is a *commitError with
+// outcomeUnknown set, a restart may recover one of the attempts.
 //
-// The retry cannot apply work twice. A failed flush may leave a complete transaction in
+// The retry cannot apply fn twice. A failed flush may leave a complete transaction in
 // the WAL, but the WAL's end marker in shared memory (PATH-shm) advances only after a
 // successful flush. No connection sees those pages, and the retry overwrites and flushes
 // them. After a crash, recovery finds the first attempt, the second or neither, never
@@ -51,13 +51,13 @@ func acquireError(ctx context.Context, err error) error {
 //
 // There is no retry if the connection was discarded: a new connection might rebuild the
 // end marker from the file and recover the first attempt.
-func (s *Store) transact(ctx context.Context, conn *sql.Conn, work func() error) error {
-	usable, err := s.transactOnce(ctx, conn, work)
+func (s *Store) transact(ctx context.Context, conn *sql.Conn, fn func() error) error {
+	usable, err := s.transactOnce(ctx, conn, fn)
 	var first *commitError
 	if !errors.As(err, &first) || !usable {
 		return err
 	}
-	if _, err = s.transactOnce(ctx, conn, work); err != nil && first.unknown {
+	if _, err = s.transactOnce(ctx, conn, fn); err != nil && first.outcomeUnknown {
 		// The first attempt may not have been overwritten, so the outcome stays unknown.
 		return &commitError{fmt.Errorf("%w; retry: %w", first.err, err), true}
 	} else if err != nil {
@@ -67,10 +67,10 @@ func (s *Store) transact(ctx context.Context, conn *sql.Conn, work func() error)
 	return nil
 }
 
-// transactOnce runs work between BEGIN and COMMIT. After an error the transaction is
-// rolled back, unless a file went missing during it. usable reports whether conn can run
-// another transaction.
-func (s *Store) transactOnce(ctx context.Context, conn *sql.Conn, work func() error) (usable bool, err error) {
+// transactOnce runs fn between BEGIN and COMMIT. After an error the transaction is
+// rolled back, unless a file went missing during it. The boolean result reports whether
+// conn can run another transaction.
+func (s *Store) transactOnce(ctx context.Context, conn *sql.Conn, fn func() error) (usable bool, err error) {
 	defer func() { s.recordCorruption(err) }()
 	if err := s.checkFiles(); err != nil {
 		return false, fmt.Errorf("%w: %w", backlog.ErrUnavailable, err)
@@ -78,7 +78,7 @@ func (s *Store) transactOnce(ctx context.Context, conn *sql.Conn, work func() er
 	if err := s.begin(ctx, conn); err != nil {
 		return true, err
 	}
-	if err = work(); err == nil {
+	if err = fn(); err == nil {
 		if _, err = conn.ExecContext(ctx, "commit"); err == nil {
 			return s.verifyCommit()
 		}
@@ -128,8 +128,8 @@ func primaryCode(err error) int { return extendedCode(err) & 0xff }
 // commitError is an I/O error or a missing file detected at COMMIT.
 type commitError struct {
 	err error
-	// unknown means the transaction may be on disk and reappear after a restart.
-	unknown bool
+	// outcomeUnknown means the transaction may be on disk and reappear after a restart.
+	outcomeUnknown bool
 }
 
 func (e *commitError) Error() string { return "commit: " + e.err.Error() }
@@ -143,7 +143,7 @@ func (e *commitError) Unwrap() error { return e.err }
 // leaving the outcome unknown until another transaction overwrites the record or a
 // restart recovers it.
 func newDiskError(err error) *commitError {
-	return &commitError{err: err, unknown: extendedCode(err) != sqlite3.SQLITE_IOERR_WRITE}
+	return &commitError{err: err, outcomeUnknown: extendedCode(err) != sqlite3.SQLITE_IOERR_WRITE}
 }
 
 // writeError maps a transaction's SQLite error to a backlog error. Other errors are
@@ -153,7 +153,7 @@ func newDiskError(err error) *commitError {
 // surface as generic I/O errors and become ErrUnavailable.
 func writeError(op string, err error) error {
 	var commitErr *commitError
-	if errors.As(err, &commitErr) && commitErr.unknown {
+	if errors.As(err, &commitErr) && commitErr.outcomeUnknown {
 		return fmt.Errorf("%w: %s: %w", backlog.ErrOutcomeUnknown, op, err)
 	}
 	switch primaryCode(err) {

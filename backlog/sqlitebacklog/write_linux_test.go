@@ -25,8 +25,8 @@ var (
 // This test needs permission to mount a tmpfs. Without it, TestStore_FileSizeLimit and
 // TestStore_DiskFull cover the same error paths.
 func TestStore_FullFileSystem(t *testing.T) {
-	mounting := func(role string) *exec.Cmd {
-		c := child(t, role, realTempDir(t))
+	childInMountNamespace := func(role string) *exec.Cmd {
+		c := childCommand(t, role, realTempDir(t))
 		c.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNS}
 		if os.Geteuid() != 0 {
 			c.SysProcAttr.Cloneflags |= syscall.CLONE_NEWUSER
@@ -35,10 +35,10 @@ func TestStore_FullFileSystem(t *testing.T) {
 		}
 		return c
 	}
-	if mounting("mount").Run() != nil {
+	if childInMountNamespace("mount").Run() != nil {
 		t.Skip("cannot mount a tmpfs")
 	}
-	output, failed := runChild(t, mounting("full disk"))
+	output, failed := runChild(t, childInMountNamespace("full disk"))
 	require.False(t, failed, output)
 }
 

@@ -21,9 +21,9 @@ import (
 
 // publishUntilError returns the number of frames stored before the first error.
 func publishUntilError(s *Store, channel string) (stored int, err error) {
-	const enough = 10_000
+	const maxFrames = 10_000
 	content := strings.Repeat("x", 3000)
-	for ; stored < enough; stored++ {
+	for ; stored < maxFrames; stored++ {
 		if _, err := publishText(s, backlog.StreamName{Channel: channel}, content); err != nil {
 			return stored, err
 		}
@@ -86,20 +86,18 @@ func TestStore_DiskFull(t *testing.T) {
 		})
 	}
 	wg.Wait()
-	if _, err := s.PublishBatch(t.Context(), []backlog.Publication{frame("c", strings.Repeat("x", 100_000))}); !errors.Is(err, backlog.ErrDiskFull) {
-		t.Errorf("publish a batch: %v", err)
-	}
+	_, err = s.PublishBatch(t.Context(), []backlog.Publication{frame("c", strings.Repeat("x", 100_000))})
+	require.ErrorIs(t, err, backlog.ErrDiskFull)
 	assert.NoError(t, checkFrameCount(s.Store, "a", stored))
 	require.Len(t, log.Lines("publish transaction failed"), 1)
 	require.Empty(t, log.Lines("publishing recovered"))
-	again, err := backlog.Publish(t.Context(), s, known)
+	retried, err := backlog.Publish(t.Context(), s, known)
 	require.NoError(t, err)
-	require.Equal(t, backlog.Outcome{Position: first.Position, Duplicate: true}, again)
+	require.Equal(t, backlog.Outcome{Position: first.Position, Duplicate: true}, retried)
 	// An ephemeral frame writes nothing, so its success must not be logged as recovery.
 	publishEphemeral(t, s, "known", "x")
-	if _, err := publishText(s.Store, backlog.StreamName{Channel: "b"}, strings.Repeat("x", 10_000)); !errors.Is(err, backlog.ErrDiskFull) {
-		t.Errorf("publish while still full: %v", err)
-	}
+	_, err = publishText(s.Store, backlog.StreamName{Channel: "b"}, strings.Repeat("x", 10_000))
+	require.ErrorIs(t, err, backlog.ErrDiskFull)
 	require.Len(t, log.Lines("publish transaction failed"), 1)
 	require.Empty(t, log.Lines("publishing recovered"))
 	limit(1 << 30)
@@ -162,7 +160,7 @@ type ackedFrames map[string]map[backlog.Position]string
 // publishAndKill runs a publishing child and kills it at a random time after its first ack.
 func publishAndKill(t *testing.T, role, path string, acknowledged ackedFrames) {
 	t.Helper()
-	c := child(t, role, path)
+	c := childCommand(t, role, path)
 	lines := startChild(t, c)
 	require.True(t, lines.Scan(), "the child acknowledged nothing")
 	killer := time.AfterFunc(rand.N(300*time.Millisecond), func() { _ = c.Process.Kill() })
@@ -232,7 +230,7 @@ func childPublishesEphemeral(path string) error {
 			for i := publisher; ; i++ {
 				channel := fmt.Sprint("killed ", i%crashStreams)
 				payload := fmt.Sprintf("%d of publisher %d of process %d", i, publisher, os.Getpid())
-				for _, p := range []backlog.Publication{ephemeralFrame("only", payload), ephemeralFrame(channel, "lost")} {
+				for _, p := range []backlog.Publication{ephemeralFrame("ephemeral-only", payload), ephemeralFrame(channel, "lost")} {
 					if _, err := backlog.Publish(context.Background(), s, p); err != nil {
 						failed <- err
 					}
@@ -256,7 +254,7 @@ func TestCrash_WithEphemeralFrames(t *testing.T) {
 	path := tempPath(t)
 	unbounded := int64(backlog.MaxPositionValue)
 	acknowledged := ackedFrames{}
-	var only backlog.StreamState
+	var previous backlog.StreamState
 	for round := range testenv.Scale(2, 4) {
 		publishAndKill(t, "publish ephemeral", path, acknowledged)
 		s := openRunning(t, Config{Path: path, Backlog: &unbounded})
@@ -267,11 +265,11 @@ func TestCrash_WithEphemeralFrames(t *testing.T) {
 				t.Errorf("round %d: %s lost its Ephemeral flag or stored an ephemeral frame", round, channel)
 			}
 		}
-		state := s.loadOne(t, allFrames(backlog.StreamName{Channel: "only"})).State
-		if !state.Exists || !state.Ephemeral || state.Head.Sequence != 0 || round > 0 && state != only {
-			t.Errorf("round %d: the stream without durable frames is %+v, was %+v", round, state, only)
+		state := s.loadOne(t, allFrames(backlog.StreamName{Channel: "ephemeral-only"})).State
+		if !state.Exists || !state.Ephemeral || state.Head.Sequence != 0 || round > 0 && state != previous {
+			t.Errorf("round %d: the stream without durable frames is %+v, was %+v", round, state, previous)
 		}
-		only = state
+		previous = state
 		s.stop()
 	}
 }

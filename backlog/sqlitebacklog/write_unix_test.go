@@ -21,10 +21,10 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-var _ = addRole("limited file", childHitsFileLimit)
+var _ = addRole("file size limit", childHitsFileLimit)
 
 func TestStore_FileSizeLimit(t *testing.T) {
-	output, failed := runChild(t, child(t, "limited file", tempPath(t)))
+	output, failed := runChild(t, childCommand(t, "file size limit", tempPath(t)))
 	require.False(t, failed, output)
 }
 
@@ -72,7 +72,7 @@ func (d *disk) check() error {
 		}
 	}
 	stop()
-	return d.startFull(stored + 1)
+	return d.checkOpenWhenFull(stored + 1)
 }
 
 // fill publishes until the disk is full.
@@ -91,8 +91,8 @@ func (d *disk) fill(s *Store, channel string) (stored int, err error) {
 	return stored, nil
 }
 
-// startFull verifies that the store can be opened and read with no free space.
-func (d *disk) startFull(stored int) error {
+// checkOpenWhenFull verifies that the store can be opened and read with no free space.
+func (d *disk) checkOpenWhenFull(stored int) error {
 	if err := d.setFree(0); err != nil {
 		return err
 	}
@@ -151,7 +151,7 @@ var (
 // announced exactly once.
 func TestTransact_RetriesFailedCommit(t *testing.T) {
 	path := tempPath(t)
-	c := child(t, "failing commits", path)
+	c := childCommand(t, "failing commits", path)
 	lines := startChild(t, c)
 	var want []string
 	for lines.Scan() {
@@ -218,7 +218,7 @@ func childRetriesCommits(path string) error {
 		if err != nil {
 			return err
 		}
-		if err := announcedOnce(announced, roundAcked, round); err != nil {
+		if err := checkAnnouncedOnce(announced, roundAcked, round); err != nil {
 			return fmt.Errorf("round %d: %w", round, err)
 		}
 	}
@@ -230,9 +230,9 @@ func childRetriesCommits(path string) error {
 	return nil
 }
 
-// announcedOnce checks that a round announced each acknowledged durable frame and each
+// checkAnnouncedOnce checks that a round announced each acknowledged durable frame and each
 // ephemeral frame exactly once.
-func announcedOnce(announced []backlog.Announcement, acked []string, round int) error {
+func checkAnnouncedOnce(announced []backlog.Announcement, acked []string, round int) error {
 	var durable, ephemeral, want []string
 	for _, a := range announced {
 		if a.Frame.Ephemeral {
@@ -340,7 +340,7 @@ func TestTransact_UnflushedCommit(t *testing.T) {
 	} {
 		t.Run(role, func(t *testing.T) {
 			path := tempPath(t)
-			c := child(t, role, path)
+			c := childCommand(t, role, path)
 			if output, _ := runChild(t, c); output != "" || c.ProcessState.Success() {
 				t.Fatalf("the child was not killed: %s", output)
 			}
@@ -414,13 +414,13 @@ func openWithUnflushedCommit(path string) (*Store, error) {
 	return s, checkFrameCount(s, "a", 1)
 }
 
-var _ = addRole("outcomes at a limit", childReportsOutcomes)
+var _ = addRole("report outcomes", childReportsOutcomes)
 
 // Write errors have a definite outcome: after a crash, exactly the acknowledged frames
 // are stored.
 func TestTransact_WriteErrorsAreDefinite(t *testing.T) {
 	path := tempPath(t)
-	c := child(t, "outcomes at a limit", path)
+	c := childCommand(t, "report outcomes", path)
 	lines := startChild(t, c)
 	var stored []string
 	rejected := 0
@@ -438,9 +438,8 @@ func TestTransact_WriteErrorsAreDefinite(t *testing.T) {
 	if err := c.Wait(); err == nil || c.ProcessState.Exited() {
 		t.Fatalf("the child was not killed: %v", err)
 	}
-	if len(stored) < 20 || rejected < 20 {
-		t.Fatalf("%d frames were stored and %d rejected", len(stored), rejected)
-	}
+	require.GreaterOrEqual(t, len(stored), 20)
+	require.GreaterOrEqual(t, rejected, 20)
 	got := payloads(t, openRunning(t, Config{Path: path}), "a")
 	for i := range got {
 		got[i], _, _ = strings.Cut(got[i], " ")

@@ -7,11 +7,11 @@ import (
 )
 
 const (
-	// cacheEntries is the capacity of one cache generation.
-	cacheEntries = 8192
-	// cacheAge is how long a verification is reused, and therefore how long a token can
+	// cacheGenerationSize is the capacity of one cache generation.
+	cacheGenerationSize = 8192
+	// cacheTTL is how long a verification is reused, and therefore how long a token can
 	// outlive the removal of its key.
-	cacheAge = time.Minute
+	cacheTTL = time.Minute
 )
 
 // cache holds recently verified tokens, because checking a signature costs more than
@@ -19,17 +19,17 @@ const (
 // up, the older one is dropped.
 type cache struct {
 	mu           sync.Mutex
-	newer, older map[tokenHash]cached
+	newer, older map[tokenHash]cacheEntry
 }
 
 type tokenHash [sha256.Size]byte
 
-type cached struct {
-	identity *Identity
-	verified time.Time
+type cacheEntry struct {
+	identity   *Identity
+	verifiedAt time.Time
 }
 
-// get returns nil if the token was not verified within cacheAge.
+// get returns nil if the token was not verified within cacheTTL.
 func (c *cache) get(token tokenHash, now time.Time) *Identity {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -39,7 +39,7 @@ func (c *cache) get(token tokenHash, now time.Time) *Identity {
 			c.putLocked(token, found)
 		}
 	}
-	if !ok || now.Sub(found.verified) >= cacheAge {
+	if !ok || now.Sub(found.verifiedAt) >= cacheTTL {
 		return nil
 	}
 	return found.identity
@@ -48,12 +48,12 @@ func (c *cache) get(token tokenHash, now time.Time) *Identity {
 func (c *cache) put(token tokenHash, identity *Identity, now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.putLocked(token, cached{identity, now})
+	c.putLocked(token, cacheEntry{identity, now})
 }
 
-func (c *cache) putLocked(token tokenHash, entry cached) {
-	if c.newer == nil || len(c.newer) >= cacheEntries {
-		c.older, c.newer = c.newer, make(map[tokenHash]cached)
+func (c *cache) putLocked(token tokenHash, entry cacheEntry) {
+	if c.newer == nil || len(c.newer) >= cacheGenerationSize {
+		c.older, c.newer = c.newer, make(map[tokenHash]cacheEntry)
 	}
 	c.newer[token] = entry
 }

@@ -16,9 +16,9 @@ func TestCache_HonorsTokenExpiry(t *testing.T) {
 		first, err := v.Verify(t.Context(), token)
 		require.NoError(t, err)
 		time.Sleep(30*time.Second - time.Nanosecond)
-		if again, err := v.Verify(t.Context(), token); again != first || err != nil {
-			t.Errorf("before the deadline: got %v, %v; want the cached identity", again, err)
-		}
+		second, err := v.Verify(t.Context(), token)
+		require.NoError(t, err)
+		require.Same(t, first, second, "the identity must come from the cache")
 		time.Sleep(time.Nanosecond)
 		assert.ErrorIs(t, verifyError(t, v, token), ErrExpired)
 	})
@@ -32,7 +32,7 @@ func TestCache_EntriesExpire(t *testing.T) {
 		_, err := v.Verify(t.Context(), token)
 		require.NoError(t, err)
 		v.keys = ed25519Signer().keys(t, "")
-		time.Sleep(cacheAge - time.Nanosecond)
+		time.Sleep(cacheTTL - time.Nanosecond)
 		assert.NoError(t, verifyError(t, v, token))
 		time.Sleep(time.Nanosecond)
 		assert.ErrorIs(t, verifyError(t, v, token), ErrInvalid)
@@ -49,12 +49,10 @@ func TestCache_IsBounded(t *testing.T) {
 	}
 	used := &Identity{}
 	c.put(hash(0), used, now)
-	for i := 1; i < 3*cacheEntries; i++ {
+	for i := 1; i < 3*cacheGenerationSize; i++ {
 		c.put(hash(i), &Identity{}, now)
 		require.Equal(t, used, c.get(hash(0), now))
-		if n := len(c.newer) + len(c.older); n > 2*cacheEntries {
-			t.Fatalf("it has %d entries", n)
-		}
+		require.LessOrEqual(t, len(c.newer)+len(c.older), 2*cacheGenerationSize)
 	}
 	require.Nil(t, c.get(hash(1), now))
 }
@@ -63,7 +61,7 @@ func BenchmarkVerify(b *testing.B) {
 	for _, s := range []signer{secretSigner(), rsaSigner(), p256Signer(), ed25519Signer()} {
 		v := newVerifier(b, Config{Keys: s.keys(b, "")})
 		token := s.sign(b)
-		b.Run(s.method.Alg()+"/first", func(b *testing.B) {
+		b.Run(s.method.Alg()+"/uncached", func(b *testing.B) {
 			b.ReportAllocs()
 			for b.Loop() {
 				if _, err := v.verify(b.Context(), token); err != nil {
@@ -71,7 +69,7 @@ func BenchmarkVerify(b *testing.B) {
 				}
 			}
 		})
-		b.Run(s.method.Alg()+"/again", func(b *testing.B) {
+		b.Run(s.method.Alg()+"/cached", func(b *testing.B) {
 			b.ReportAllocs()
 			for b.Loop() {
 				if _, err := v.Verify(b.Context(), token); err != nil {

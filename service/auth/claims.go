@@ -22,7 +22,7 @@ func (c *claims) UnmarshalJSON(text []byte) error {
 	*c = claims{}
 	_, err := decodeObject(text, map[string]any{
 		"iss": &c.Issuer, "sub": &c.Subject, "aud": &c.Audience, "fanfare": &c.Fanfare,
-		"exp": &date{&c.ExpiresAt}, "nbf": &date{&c.NotBefore}, "iat": &date{&c.IssuedAt},
+		"exp": &dateDecoder{&c.ExpiresAt}, "nbf": &dateDecoder{&c.NotBefore}, "iat": &dateDecoder{&c.IssuedAt},
 	})
 	return err
 }
@@ -87,25 +87,25 @@ func decodeObject(text []byte, fields map[string]any) (unknown []string, err err
 	return unknown, nil
 }
 
-// latestDate is the start of the year 10000 in Unix seconds, the limit of a protobuf
+// maxTimestamp is the start of the year 10000 in Unix seconds, the limit of a protobuf
 // Timestamp.
-const latestDate = 253402300800
+const maxTimestamp = 253402300800
 
-// date decodes a nullable NumericDate (RFC 7519, section 2). It checks the range because
+// dateDecoder decodes a nullable NumericDate (RFC 7519, section 2). It checks the range because
 // golang-jwt turns values that overflow int64 into arbitrary times.
-type date struct{ to **jwt.NumericDate }
+type dateDecoder struct{ dest **jwt.NumericDate }
 
 // UnmarshalJSON implements json.Unmarshaler.
-func (d *date) UnmarshalJSON(text []byte) error {
+func (d *dateDecoder) UnmarshalJSON(text []byte) error {
 	var seconds *float64
 	if err := json.Unmarshal(text, &seconds); err != nil || seconds == nil {
 		return err
 	}
-	if *seconds <= -latestDate || *seconds >= latestDate {
-		return fmt.Errorf("timestamp %g is out of range (-%d to %d)", *seconds, int64(latestDate), int64(latestDate))
+	if *seconds <= -maxTimestamp || *seconds >= maxTimestamp {
+		return fmt.Errorf("timestamp %g is out of range (-%d to %d)", *seconds, int64(maxTimestamp), int64(maxTimestamp))
 	}
-	*d.to = new(jwt.NumericDate)
-	return (*d.to).UnmarshalJSON(text)
+	*d.dest = new(jwt.NumericDate)
+	return (*d.dest).UnmarshalJSON(text)
 }
 
 // Grant describes a token for [Sign].

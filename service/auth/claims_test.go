@@ -3,9 +3,7 @@ package auth
 import (
 	"encoding/base64"
 	"encoding/json"
-	"errors"
 	"fmt"
-	"math"
 	"reflect"
 	"strings"
 	"testing"
@@ -26,20 +24,22 @@ func (s signer) signText(t testing.TB, header map[string]any, claims string) str
 	return text + "." + base64.RawURLEncoding.EncodeToString(must(s.method.Sign(text, s.key)))
 }
 
-// golang-jwt ignores crit, which an issuer may use to bind a token to a client.
+// golang-jwt ignores the "crit" header, which an issuer may use to bind a token to a
+// client.
 func TestVerifier_RejectsCritHeader(t *testing.T) {
 	t.Parallel()
 	v := newVerifier(t, Config{Keys: secretSigner().keys(t, "")})
 	for _, crit := range []any{[]string{"https://example.com/bound-to"}, []string{"b64"}, []string{"exp"}, []string{}, "exp", nil} {
 		token := secretSigner().signText(t, map[string]any{"crit": crit, "https://example.com/bound-to": "x"}, expiringIn(600))
-		if _, err := v.Verify(t.Context(), token); !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "crit") {
-			t.Errorf("crit is %v: %v", crit, err)
-		}
+		err := verifyError(t, v, token)
+		assert.ErrorIs(t, err, ErrInvalid, "crit=%v", crit)
+		assert.ErrorContains(t, err, "crit")
 	}
 	assert.NoError(t, verifyError(t, v, secretSigner().signText(t, map[string]any{"CRIT": []string{"x"}}, expiringIn(600))))
 }
 
-// expiringIn returns JSON claims with a relative exp and additional members.
+// expiringIn returns JSON claims that expire in the given number of seconds, with any
+// extra members appended.
 func expiringIn(seconds int, more ...string) string {
 	return fmt.Sprintf(`{"exp": %d%s}`, time.Now().Unix()+int64(seconds), strings.Join(append([]string{""}, more...), ", "))
 }
@@ -48,40 +48,39 @@ func expiringIn(seconds int, more ...string) string {
 // can add custom claims could exploit that to override exp or grant permissions.
 func TestClaims_NamesAreExactAndUnique(t *testing.T) {
 	t.Parallel()
-	v := newVerifier(t, Config{Keys: secretSigner().keys(t, ""), Issuer: "me"})
+	v := newVerifier(t, Config{Keys: secretSigner().keys(t, ""), Issuer: "test-issuer"})
 	for _, c := range []struct {
 		name, claims string
 		want         error
 	}{
-		{"exp has passed, EXP has not", expiringIn(-1000, `"iss": "me"`, fmt.Sprintf(`"EXP": %d`, time.Now().Unix()+600)), ErrExpired},
-		{"EXP alone", fmt.Sprintf(`{"EXP": %d, "iss": "me"}`, time.Now().Unix()+600), ErrInvalid},
-		{"NBF is ignored", expiringIn(600, `"iss": "me"`, `"NBF": 99999999999`), nil},
-		{"Iss does not override iss", expiringIn(600, `"iss": "you"`, `"Iss": "me"`), ErrInvalid},
-		{"exp twice", expiringIn(-1000, `"iss": "me"`, fmt.Sprintf(`"exp": %d`, time.Now().Unix()+600)), ErrInvalid},
-		{"exp twice, once escaped", expiringIn(-1000, `"iss": "me"`, fmt.Sprintf(`"\u0065xp": %d`, time.Now().Unix()+600)), ErrInvalid},
-		{"fanfare twice", expiringIn(600, `"iss": "me"`, `"fanfare": {}`, `"fanfare": {"admin": true}`), ErrInvalid},
-		{"unknown claim twice", expiringIn(600, `"iss": "me"`, `"x": 1`, `"x": 1`), ErrInvalid},
-		{"Fanfare after fanfare", expiringIn(600, `"iss": "me"`, `"fanfare": {}`, `"Fanfare": {"admin": true}`), nil},
-		{"Fanfare before fanfare", expiringIn(600, `"iss": "me"`, `"Fanfare": {"admin": true}`, `"fanfare": {}`), nil},
-		{"Fanfare alone", expiringIn(600, `"iss": "me"`, `"Fanfare": {"admin": true}`), nil},
-		{"Admin", expiringIn(600, `"iss": "me"`, `"fanfare": {"Admin": true}`), ErrInvalid},
-		{"Subscribe", expiringIn(600, `"iss": "me"`, `"fanfare": {"Subscribe": [{"channel": "a"}]}`), ErrInvalid},
-		{"Unicode case folding", expiringIn(600, `"iss": "me"`, `"fanfare": {"ſubscribe": [{"channel": "a"}]}`), ErrInvalid},
-		{"a list twice", expiringIn(600, `"iss": "me"`, `"fanfare": {"publish": [], "publish": [{"channel": "a"}]}`), ErrInvalid},
-		{"Scope", expiringIn(600, `"iss": "me"`, `"fanfare": {"subscribe": [{"channel": "a", "Scope": "*"}]}`), ErrInvalid},
-		{"channel twice", expiringIn(600, `"iss": "me"`, `"fanfare": {"subscribe": [{"channel": "a", "channel": "*"}]}`), ErrInvalid},
-		{"a permission null", expiringIn(600, `"iss": "me"`, `"fanfare": {"subscribe": [null]}`), ErrInvalid},
-		{"very long name", expiringIn(600, `"iss": "me"`, `"fanfare": {"`+strings.Repeat("x", 4000)+`": 1}`), ErrInvalid},
-		{"no object", `[]`, ErrInvalid},
+		{"uppercase EXP does not override exp", expiringIn(-1000, `"iss": "test-issuer"`, fmt.Sprintf(`"EXP": %d`, time.Now().Unix()+600)), ErrExpired},
+		{"uppercase EXP without exp", fmt.Sprintf(`{"EXP": %d, "iss": "test-issuer"}`, time.Now().Unix()+600), ErrInvalid},
+		{"NBF is ignored", expiringIn(600, `"iss": "test-issuer"`, `"NBF": 99999999999`), nil},
+		{"Iss does not override iss", expiringIn(600, `"iss": "other-issuer"`, `"Iss": "test-issuer"`), ErrInvalid},
+		{"duplicate exp", expiringIn(-1000, `"iss": "test-issuer"`, fmt.Sprintf(`"exp": %d`, time.Now().Unix()+600)), ErrInvalid},
+		{"duplicate exp with a Unicode escape", expiringIn(-1000, `"iss": "test-issuer"`, fmt.Sprintf(`"\u0065xp": %d`, time.Now().Unix()+600)), ErrInvalid},
+		{"duplicate fanfare claim", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {}`, `"fanfare": {"admin": true}`), ErrInvalid},
+		{"duplicate unknown claim", expiringIn(600, `"iss": "test-issuer"`, `"x": 1`, `"x": 1`), ErrInvalid},
+		{"capitalized Fanfare after the real claim is ignored", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {}`, `"Fanfare": {"admin": true}`), nil},
+		{"capitalized Fanfare before the real claim is ignored", expiringIn(600, `"iss": "test-issuer"`, `"Fanfare": {"admin": true}`, `"fanfare": {}`), nil},
+		{"capitalized Fanfare grants nothing", expiringIn(600, `"iss": "test-issuer"`, `"Fanfare": {"admin": true}`), nil},
+		{"capitalized Admin key", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"Admin": true}`), ErrInvalid},
+		{"capitalized Subscribe key", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"Subscribe": [{"channel": "a"}]}`), ErrInvalid},
+		{"Unicode case folding", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"ſubscribe": [{"channel": "a"}]}`), ErrInvalid},
+		{"duplicate publish key", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"publish": [], "publish": [{"channel": "a"}]}`), ErrInvalid},
+		{"capitalized Scope key", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"subscribe": [{"channel": "a", "Scope": "*"}]}`), ErrInvalid},
+		{"duplicate channel key", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"subscribe": [{"channel": "a", "channel": "*"}]}`), ErrInvalid},
+		{"null permission", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"subscribe": [null]}`), ErrInvalid},
+		{"very long name", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"`+strings.Repeat("x", 4000)+`": 1}`), ErrInvalid},
+		{"array instead of an object", `[]`, ErrInvalid},
 		{"null", `null`, ErrInvalid},
-		{"trailing data", expiringIn(600, `"iss": "me"`) + "{}", ErrInvalid},
+		{"trailing data", expiringIn(600, `"iss": "test-issuer"`) + "{}", ErrInvalid},
 	} {
 		identity, err := v.Verify(t.Context(), secretSigner().signText(t, nil, c.claims))
-		if !errors.Is(err, c.want) || err == nil && (identity.Allows(Admin, "", "") || identity.AllowsAny(Subscribe)) {
-			t.Errorf("%s: %+v, %v", c.name, identity, err)
-		}
-		if err != nil && len(err.Error()) > 500 {
-			t.Errorf("%s: an error of %d bytes", c.name, len(err.Error()))
+		assert.ErrorIs(t, err, c.want, c.name)
+		assert.False(t, identity.AllowsAny(Admin) || identity.AllowsAny(Subscribe), "%s: must grant no permissions", c.name)
+		if err != nil {
+			assert.LessOrEqual(t, len(err.Error()), 500, "%s: long names must be truncated in errors", c.name)
 		}
 	}
 }
@@ -133,22 +132,21 @@ func FuzzClaims(f *testing.F) {
 			if raw := exact[name]; raw != nil {
 				require.NoError(t, json.Unmarshal(raw, &want))
 			}
-			if none := reflect.ValueOf(date).IsNil(); none != (want == nil) {
-				t.Fatalf("%q: %s is %v", text, name, date)
-			} else if !none && math.Abs(float64(date.Unix())-*want) > 1 {
-				t.Fatalf("%q: %s is %d", text, name, date.Unix())
+			require.Equal(t, want == nil, reflect.ValueOf(date).IsNil(), "absence of claim %q", name)
+			if want != nil {
+				require.InDelta(t, *want, date.Unix(), 1, "claim %q", name)
 			}
 		}
 		var subject, issuer string
 		_, _ = json.Unmarshal(exact["sub"], &subject), json.Unmarshal(exact["iss"], &issuer)
 		require.Equal(t, subject, c.Subject)
 		require.Equal(t, issuer, c.Issuer)
-		if exact["fanfare"] == nil && !reflect.DeepEqual(c.Fanfare, Permissions{}) {
-			t.Fatalf("%q allows %+v", text, c.Fanfare)
+		if exact["fanfare"] == nil {
+			require.Zero(t, c.Fanfare, "permissions without a fanfare claim")
 		}
-		var again claims
-		if err := json.Unmarshal(must(json.Marshal(c)), &again); err != nil || again.Subject != c.Subject || again.Fanfare.Admin != c.Fanfare.Admin {
-			t.Fatalf("%q: %+v, again %+v, %v", text, c, again, err)
-		}
+		var roundTripped claims
+		require.NoError(t, json.Unmarshal(must(json.Marshal(c)), &roundTripped))
+		require.Equal(t, c.Subject, roundTripped.Subject)
+		require.Equal(t, c.Fanfare.Admin, roundTripped.Fanfare.Admin)
 	})
 }

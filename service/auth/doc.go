@@ -7,7 +7,7 @@
 //	{"subscribe": [{"channel": "chat/*", "scope": "room-1"}], "publish": […], "work": […], "admin": true}
 //
 // A pattern is an exact name or a prefix followed by "*"; "*" alone matches every name.
-// An empty or missing list grants nothing, and admin does not imply the other
+// An empty or missing list grants nothing, and "admin" does not imply the other
 // permissions.
 //
 // The configured keys alone determine the accepted algorithms: HS256, HS384 and HS512

@@ -58,8 +58,8 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-// public is the public key, in PEM.
-func (s signer) public() []byte { return publicPEM(s.key.(crypto.Signer).Public()) }
+// publicKeyPEM is the public key, in PEM.
+func (s signer) publicKeyPEM() []byte { return publicPEM(s.key.(crypto.Signer).Public()) }
 
 func publicPEM(public any) []byte {
 	der := must(x509.MarshalPKIXPublicKey(public))
@@ -74,7 +74,7 @@ func (s signer) keys(t testing.TB, id string) []Key {
 		require.NoError(t, err)
 		return []Key{key}
 	}
-	keys, err := ParsePublicKeys(id, s.public())
+	keys, err := ParsePublicKeys(id, s.publicKeyPEM())
 	require.NoError(t, err)
 	return keys
 }

@@ -77,7 +77,7 @@ func (i *Identity) Allows(a Action, channel, scope string) bool {
 	if a == Admin {
 		return i != nil && i.permissions.Admin
 	}
-	for _, p := range i.list(a) {
+	for _, p := range i.patternsFor(a) {
 		if matches(p.Channel, channel) && matches(p.Scope, scope) {
 			return true
 		}
@@ -90,7 +90,7 @@ func (i *Identity) AllowsAny(a Action) bool {
 	if a == Admin {
 		return i.Allows(a, "", "")
 	}
-	return len(i.list(a)) > 0
+	return len(i.patternsFor(a)) > 0
 }
 
 // AllowsAll reports whether the action is permitted on every possible stream.
@@ -98,7 +98,7 @@ func (i *Identity) AllowsAll(a Action) bool {
 	if a == Admin {
 		return i.Allows(a, "", "")
 	}
-	for _, p := range i.list(a) {
+	for _, p := range i.patternsFor(a) {
 		if p.Channel == "*" && p.Scope == "*" {
 			return true
 		}
@@ -106,8 +106,8 @@ func (i *Identity) AllowsAll(a Action) bool {
 	return false
 }
 
-// list returns the patterns granted for an action.
-func (i *Identity) list(a Action) []Permission {
+// patternsFor returns the patterns granted for an action.
+func (i *Identity) patternsFor(a Action) []Permission {
 	if i == nil {
 		return nil
 	}

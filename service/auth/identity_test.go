@@ -33,23 +33,18 @@ func TestIdentity_Patterns(t *testing.T) {
 		for action, p := range map[Action]Permissions{Subscribe: {Subscribe: list}, Publish: {Publish: list}, Work: {Work: list}} {
 			i := &Identity{permissions: p}
 			for _, s := range c.allowed {
-				if !i.Allows(action, s[0], s[1]) {
-					t.Errorf("%v: %q does not allow %q", action, list[1], s)
-				}
+				require.True(t, i.Allows(action, s[0], s[1]), "action %v: pattern %q must allow stream %q", action, list[1], s)
 			}
 			for _, s := range c.denied {
-				if i.Allows(action, s[0], s[1]) {
-					t.Errorf("%v: %q allows %q", action, list[1], s)
-				}
+				require.False(t, i.Allows(action, s[0], s[1]), "action %v: pattern %q must deny stream %q", action, list[1], s)
 			}
 			for _, other := range []Action{0, Subscribe, Publish, Work, Admin, Admin + 1} {
 				if other != action && (i.Allows(other, "other", "none") || i.AllowsAny(other) || i.AllowsAll(other)) {
-					t.Errorf("permission for %v allows %v", action, other)
+					t.Errorf("permission for action %v must not allow action %v", action, other)
 				}
 			}
-			if !i.AllowsAny(action) || i.AllowsAll(action) != (c.channel == "*" && c.scope == "*") {
-				t.Errorf("%q: any %t, all %t", list[1], i.AllowsAny(action), i.AllowsAll(action))
-			}
+			require.True(t, i.AllowsAny(action), "pattern %q", list[1])
+			require.Equal(t, c.channel == "*" && c.scope == "*", i.AllowsAll(action), "pattern %q", list[1])
 		}
 	}
 }
@@ -65,9 +60,8 @@ func TestIdentity_DeniesByDefault(t *testing.T) {
 		}
 	}
 	require.Nil(t, FromContext(context.Background()))
-	if i := Trusted(); FromContext(NewContext(context.Background(), i)) != i {
-		t.Error("a context has another identity")
-	}
+	trusted := Trusted()
+	require.Same(t, trusted, FromContext(NewContext(context.Background(), trusted)))
 }
 
 func TestPermissions_UnmarshalJSON(t *testing.T) {
@@ -81,9 +75,8 @@ func TestPermissions_UnmarshalJSON(t *testing.T) {
 		`{"work":[{"channel":"a","scope":"*"}]}`: "{[] [] [{a *}] false}",
 	} {
 		var p Permissions
-		if err := json.Unmarshal([]byte(text), &p); err != nil || fmt.Sprint(p) != want {
-			t.Errorf("%s is %v, %v", text, p, err)
-		}
+		require.NoError(t, json.Unmarshal([]byte(text), &p), text)
+		require.Equal(t, want, fmt.Sprint(p), text)
 	}
 }
 
@@ -94,9 +87,7 @@ func TestIdentity_Deadline(t *testing.T) {
 	for after, want := range map[time.Duration]bool{0: false, time.Minute - 1: false, time.Minute: true, time.Hour: true} {
 		require.Equal(t, want, i.Expired(expires.Add(after)))
 	}
-	if !i.Deadline().Equal(expires.Add(time.Minute)) {
-		t.Errorf("the deadline is %s", i.Deadline())
-	}
+	require.Equal(t, expires.Add(time.Minute), i.Deadline())
 	var anonymous *Identity
 	if anonymous.Expired(expires) || !anonymous.Deadline().IsZero() {
 		t.Error("a nil identity must not expire")

@@ -18,9 +18,10 @@ import (
 )
 
 const (
-	// Delays until the next scheduled fetch after a success and after a failure.
-	jwksRefresh = 5 * time.Minute
-	jwksRetry   = 30 * time.Second
+	// jwksRefreshInterval is the delay until the next fetch after a success.
+	jwksRefreshInterval = 5 * time.Minute
+	// jwksRetryInterval is the delay until the next fetch after a failure.
+	jwksRetryInterval = 30 * time.Second
 	// jwksTimeout bounds one fetch.
 	jwksTimeout = 5 * time.Second
 	// jwksMinInterval rate-limits fetches triggered by unknown key IDs, which any client
@@ -34,29 +35,26 @@ const (
 // fails the last keys stay valid indefinitely, so that an issuer outage or an attack on
 // it does not lock out every client.
 type jwks struct {
-	url    string
-	client *http.Client
-	logger *slog.Logger
-	// trigger (capacity 1) requests an on-demand fetch. stopped is closed when run
-	// returns.
-	trigger, stopped chan struct{}
+	url     string
+	client  *http.Client
+	logger  *slog.Logger
+	trigger chan struct{} // requests an on-demand fetch; capacity 1
+	stopped chan struct{} // closed when run returns
 	// failing is true unless the last fetch succeeded. Only the fetching goroutine uses
 	// it.
 	failing bool
 
-	mu    sync.Mutex // guards the fields below
-	limit *rate.Limiter
+	mu      sync.Mutex // guards the fields below
+	limiter *rate.Limiter
 	// inFlight is closed when the current fetch ends. It is nil between fetches.
 	inFlight chan struct{}
 	// started and finished count fetches. Fetches are numbered from 1.
 	started, finished uint64
 	// bypassedLimit is true if the latest fetch was exempt from the rate limit.
 	bypassedLimit bool
-	// keys is replaced, never modified. It came from fetch number keysVersion (0 if none
-	// has succeeded) at fetchedAt.
-	keys        []Key
-	keysVersion uint64
-	fetchedAt   time.Time
+	keys          []Key     // replaced on refresh, never modified in place
+	keysVersion   uint64    // number of the last successful fetch, or 0
+	fetchedAt     time.Time // time of the last successful fetch
 }
 
 // newJWKS attempts one fetch and then refreshes in the background until ctx ends.
@@ -67,7 +65,7 @@ func newJWKS(ctx context.Context, address string, logger *slog.Logger) (*jwks, e
 	j := &jwks{
 		url: address, client: &http.Client{CheckRedirect: noRedirect, Timeout: jwksTimeout}, logger: logger,
 		trigger: make(chan struct{}, 1), stopped: make(chan struct{}),
-		limit: rate.NewLimiter(rate.Every(jwksMinInterval), 1), failing: true,
+		limiter: rate.NewLimiter(rate.Every(jwksMinInterval), 1), failing: true,
 	}
 	j.startLocked()
 	j.fetch(ctx)
@@ -96,11 +94,12 @@ func (j *jwks) counters() (started, finished, keysVersion uint64) {
 	return j.started, j.finished, j.keysVersion
 }
 
-// awaitFetch waits for a fetch numbered higher than finished, starting one if allowed,
-// and reports whether one completed. Fetches are shared, so canceling ctx ends only the
-// wait. followUp means the caller arrived during fetch number finished.
-func (j *jwks) awaitFetch(ctx context.Context, finished uint64, followUp bool) bool {
-	inFlight, completed := j.startOrJoin(finished, followUp)
+// awaitFetch waits for a fetch numbered higher than lastFinished, starting one if the
+// rate limit allows, and reports whether one completed. Fetches are shared, so canceling
+// ctx ends only the wait. followUp means the caller arrived while fetch number
+// lastFinished was in flight.
+func (j *jwks) awaitFetch(ctx context.Context, lastFinished uint64, followUp bool) bool {
+	inFlight, completed := j.startOrJoin(lastFinished, followUp)
 	if inFlight == nil {
 		return completed
 	}
@@ -119,14 +118,14 @@ func (j *jwks) awaitFetch(ctx context.Context, finished uint64, followUp bool) b
 // A follow-up bypasses the limit: the previous response may predate the caller's key,
 // and an attacker could have triggered that fetch. Two bypasses in a row are not
 // allowed, or fetching would be unlimited.
-func (j *jwks) startOrJoin(finished uint64, followUp bool) (inFlight chan struct{}, completed bool) {
+func (j *jwks) startOrJoin(lastFinished uint64, followUp bool) (inFlight chan struct{}, completed bool) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	if j.inFlight != nil || j.finished > finished {
-		return j.inFlight, j.finished > finished
+	if j.inFlight != nil || j.finished > lastFinished {
+		return j.inFlight, j.finished > lastFinished
 	}
 	bypass := followUp && !j.bypassedLimit
-	if !bypass && !j.limit.Allow() {
+	if !bypass && !j.limiter.Allow() {
 		return nil, false
 	}
 	j.startLocked()
@@ -164,16 +163,16 @@ func (j *jwks) run(ctx context.Context) {
 
 func (j *jwks) refreshDelay() time.Duration {
 	if j.failing {
-		return jwksRetry
+		return jwksRetryInterval
 	}
-	return jwksRefresh
+	return jwksRefreshInterval
 }
 
 // fetch refreshes the keys and wakes waiters.
 func (j *jwks) fetch(ctx context.Context) {
 	keys, skipped, err := j.get(ctx)
 	if ctx.Err() != nil {
-		return // closing stopped wakes them
+		return // run closes j.stopped, which wakes the waiters
 	}
 	j.log(ctx, len(keys), skipped, err)
 	j.failing = err != nil

@@ -12,7 +12,6 @@ import (
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -89,7 +88,7 @@ func jwkSet(keys ...map[string]any) []byte {
 func permitRefetch(v *Verifier) {
 	v.jwks.mu.Lock()
 	defer v.jwks.mu.Unlock()
-	v.jwks.limit = rate.NewLimiter(rate.Every(jwksMinInterval), 1)
+	v.jwks.limiter = rate.NewLimiter(rate.Every(jwksMinInterval), 1)
 }
 
 func TestJWKS_KeySelection(t *testing.T) {
@@ -115,10 +114,10 @@ func TestJWKS_KeySelection(t *testing.T) {
 		{"key without kid", other.sign(t, header("kid", "another")), nil},
 		{"wrong algorithm", psSigner.sign(t, header("kid", "rsa")), ErrInvalid},
 		{"encryption key", p384Signer().sign(t, header("kid", "encryption")), ErrInvalid},
-		{"a secret in the set", secretSigner().sign(t, header("kid", "secret")), ErrInvalid},
+		{"HMAC secret in the key set", secretSigner().sign(t, header("kid", "secret")), ErrInvalid},
 		{"the kid of another key", p256Signer().sign(t, header("kid", "ed")), ErrInvalid},
 		{"an unknown kid", p256Signer().sign(t, header("kid", "x")), ErrInvalid},
-		{"an unknown key", ecSigner(jwt.SigningMethodES256, elliptic.P256()).sign(t, header("kid", "ec")), ErrInvalid},
+		{"known kid signed by a different key", ecSigner(jwt.SigningMethodES256, elliptic.P256()).sign(t, header("kid", "ec")), ErrInvalid},
 	} {
 		assert.ErrorIs(t, verifyError(t, v, c.token), c.want, c.name)
 	}
@@ -170,9 +169,8 @@ func TestJWKS_FetchOutlivesCaller(t *testing.T) {
 		cancel()
 		_, _ = w.Write(jwkSet(jwk(next, "next")))
 	})
-	if _, err := v.Verify(ctx, next.sign(t, header("kid", "next"))); !errors.Is(err, context.Canceled) {
-		t.Errorf("canceled call: %v", err)
-	}
+	_, err := v.Verify(ctx, next.sign(t, header("kid", "next")))
+	assert.ErrorIs(t, err, context.Canceled)
 	assert.NoError(t, verifyError(t, v, next.sign(t, header("kid", "next"))))
 }
 
@@ -195,21 +193,21 @@ func TestJWKS_FollowUpFetch(t *testing.T) {
 		forged := i.verify(t, p256Signer().sign(t, header("kid", "forged")))
 		i.set = jwkSet(jwk(ed25519Signer(), "next"))
 		good := i.verify(t, ed25519Signer().sign(t, header("kid", "next")))
-		late := i.verify(t, p256Signer().sign(t, header("kid", "late")))
+		unknownKey := i.verify(t, p256Signer().sign(t, header("kid", "late")))
 		i.release()
 		if err := <-forged; !errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnknownKey) {
-			t.Errorf("forged token: %v", err)
+			t.Errorf("forged token: got %v, want a non-retryable ErrInvalid", err)
 		}
 		synctest.Wait()
 		// There is only one follow-up. A token that arrives during it gets a retryable
 		// error.
-		young := i.verify(t, ed25519Signer().sign(t, header("kid", "younger")))
+		duringFollowUp := i.verify(t, ed25519Signer().sign(t, header("kid", "newest")))
 		i.release()
 		require.NoError(t, <-good)
-		if err := <-late; !errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnknownKey) {
-			t.Errorf("unknown key: %v", err)
+		if err := <-unknownKey; !errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnknownKey) {
+			t.Errorf("unknown key: got %v, want a non-retryable ErrInvalid", err)
 		}
-		require.ErrorIs(t, <-young, ErrUnknownKey)
+		require.ErrorIs(t, <-duringFollowUp, ErrUnknownKey)
 		require.EqualValues(t, 2, i.fetches()-start)
 	})
 }
@@ -221,11 +219,11 @@ func TestJWKS_UnknownKeyIsRetryableUntilRefresh(t *testing.T) {
 	i.serve(jwkSet(jwk(p256Signer(), "ec")))
 	v := newVerifier(t, Config{JWKSURL: i.url})
 	token := ed25519Signer().sign(t, header("kid", "unknown"))
-	check := func(label string, unknown bool) {
+	check := func(label string, wantRetryable bool) {
 		t.Helper()
-		if _, err := v.Verify(t.Context(), token); !errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnknownKey) != unknown {
-			t.Errorf("%s: %v", label, err)
-		}
+		err := verifyError(t, v, token)
+		assert.ErrorIs(t, err, ErrInvalid, label)
+		assert.Equal(t, wantRetryable, errors.Is(err, ErrUnknownKey), label)
 	}
 	check("after a successful fetch", false)
 	check("while rate-limited", true)
@@ -289,9 +287,7 @@ func TestJWKS_RateLimitsFetches(t *testing.T) {
 		assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", fmt.Sprint(n)))), ErrInvalid)
 	}
 	allowed := 2 + int64(time.Since(start)/jwksMinInterval)
-	if fetched := i.fetched.Load(); fetched > allowed {
-		t.Errorf("the keys were fetched %d times, %d are allowed", fetched, allowed)
-	}
+	assert.LessOrEqual(t, i.fetched.Load(), allowed)
 }
 
 // The verifier starts during an issuer outage, recovers afterwards, and keeps its keys
@@ -300,17 +296,17 @@ func TestJWKS_IssuerOutage(t *testing.T) {
 	i := startIssuer(t)
 	good := p256Signer().sign(t, header("kid", "ec"))
 	for name, unavailable := range map[string]http.HandlerFunc{
-		"an error":     func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) },
-		"an HTML page": func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("<html>")) },
-		"an empty set": func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write(jwkSet()) },
-		"a redirection": func(w http.ResponseWriter, r *http.Request) {
+		"HTTP 502":      func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) },
+		"HTML body":     func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("<html>")) },
+		"empty key set": func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write(jwkSet()) },
+		"redirect": func(w http.ResponseWriter, r *http.Request) {
 			if r.URL.Path == "/other" {
 				_, _ = w.Write(jwkSet(jwk(p256Signer(), "ec")))
 				return
 			}
 			http.Redirect(w, r, "/other", http.StatusFound)
 		},
-		"a large set": func(w http.ResponseWriter, _ *http.Request) {
+		"oversized key set": func(w http.ResponseWriter, _ *http.Request) {
 			_, _ = w.Write(jwkSet(jwk(p256Signer(), "ec"), map[string]any{"kty": "FUTURE", "x": strings.Repeat("x", maxJWKSBytes)}))
 		},
 	} {
@@ -319,17 +315,17 @@ func TestJWKS_IssuerOutage(t *testing.T) {
 		v, err := NewVerifier(t.Context(), Config{JWKSURL: i.url, Logger: slog.New(slog.NewTextHandler(&log, nil))})
 		require.NoError(t, err, name)
 		want := ErrNoKeys
-		if name == "an empty set" {
+		if name == "empty key set" {
 			want = ErrInvalid // a successful fetch
 		}
 		assert.ErrorIs(t, verifyError(t, v, good), want, name)
-		if logged := strings.Contains(log.String(), "JWKS fetch failed"); logged == (name == "an empty set") {
-			t.Errorf("%s: the log is %q", name, log.String())
+		if logged := strings.Contains(log.String(), "JWKS fetch failed"); logged == (name == "empty key set") {
+			t.Errorf("%s: unexpected log output %q", name, log.String())
 		}
 		i.serve(jwkSet(jwk(p256Signer(), "ec")))
 		permitRefetch(v)
 		assert.NoError(t, verifyError(t, v, good), "%s, after recovery", name)
-		if name == "an empty set" {
+		if name == "empty key set" {
 			continue // a second empty set would revoke the keys
 		}
 		i.setHandler(unavailable)
@@ -352,9 +348,10 @@ func TestJWKS_RedactsURLInLogs(t *testing.T) {
 		Logger:  slog.New(slog.NewTextHandler(&log, nil)),
 	})
 	require.NoError(t, err)
-	if text := log.String(); !strings.Contains(text, i.url) || !strings.Contains(text, "EOF") || strings.Contains(text, "unter") || strings.Contains(text, "api_key") {
-		t.Errorf("the log is %q", text)
-	}
+	assert.Contains(t, log.String(), i.url)
+	assert.Contains(t, log.String(), "EOF")
+	assert.NotContains(t, log.String(), "unter") // also matches the percent-encoded secret
+	assert.NotContains(t, log.String(), "api_key")
 }
 
 func TestJWKS_CombinedWithStaticKeys(t *testing.T) {
@@ -388,16 +385,14 @@ func TestJWKS_WaitHonorsContext(t *testing.T) {
 			<-requested
 			cancel()
 		}()
-		if _, err := v.Verify(ctx, p256Signer().sign(t, header("kid", "1"))); !errors.Is(err, context.Canceled) {
-			t.Errorf("the call that fetches: %v", err)
-		}
+		_, err := v.Verify(ctx, p256Signer().sign(t, header("kid", "1")))
+		assert.ErrorIs(t, err, context.Canceled, "call that triggered the fetch")
 	})
 	<-requested
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := v.Verify(ctx, p256Signer().sign(t, header("kid", "2"))); !errors.Is(err, context.Canceled) {
-		t.Errorf("a call that waits: %v", err)
-	}
+	_, err := v.Verify(ctx, p256Signer().sign(t, header("kid", "2")))
+	assert.ErrorIs(t, err, context.Canceled, "call that joined the fetch")
 	close(release)
 	first.Wait()
 }
@@ -418,24 +413,24 @@ func TestJWKS_RefreshSchedule(t *testing.T) {
 			synctest.Wait()
 			v.jwks.mu.Lock()
 			defer v.jwks.mu.Unlock()
-			if fetched.Load() != want || !v.jwks.fetchedAt.Equal(last) || len(v.jwks.keys) != 1 {
-				t.Errorf("%s: %d fetches, the last that succeeded at %s, want %d and %s; %d keys", label, fetched.Load(), v.jwks.fetchedAt, want, last, len(v.jwks.keys))
-			}
+			assert.Equal(t, want, fetched.Load(), label)
+			assert.WithinDuration(t, last, v.jwks.fetchedAt, 0, label)
+			assert.Len(t, v.jwks.keys, 1, label)
 		}
-		time.Sleep(10*jwksRefresh + time.Second)
-		kept := time.Now().Add(-time.Second)
-		check("in 50 min", 11, kept)
+		time.Sleep(10*jwksRefreshInterval + time.Second)
+		lastSuccess := time.Now().Add(-time.Second)
+		check("after 10 refresh intervals", 11, lastSuccess)
 		// During an outage, fetches are more frequent and cached keys never expire.
 		status.Store(http.StatusBadGateway)
-		time.Sleep(jwksRefresh + 24*time.Hour)
-		failed := 24*int64(time.Hour/jwksRetry) + 1
-		check("in a day without the issuer", 11+failed, kept)
+		time.Sleep(jwksRefreshInterval + 24*time.Hour)
+		failed := 24*int64(time.Hour/jwksRetryInterval) + 1
+		check("after a 24-hour outage", 11+failed, lastSuccess)
 		assert.NoError(t, verifyError(t, v, p256Signer().sign(t, header("kid", "ec"))))
 		status.Store(http.StatusOK)
-		time.Sleep(jwksRetry)
+		time.Sleep(jwksRetryInterval)
 		check("after recovery", 12+failed, time.Now().Add(-time.Second))
-		time.Sleep(jwksRefresh)
-		check("afterwards", 13+failed, time.Now().Add(-time.Second))
+		time.Sleep(jwksRefreshInterval)
+		check("one refresh interval after recovery", 13+failed, time.Now().Add(-time.Second))
 	})
 }
 
@@ -445,9 +440,9 @@ func (f roundTripper) RoundTrip(r *http.Request) (*http.Response, error) { retur
 
 func TestJWKS_InvalidURL(t *testing.T) {
 	t.Parallel()
-	if _, err := NewVerifier(t.Context(), Config{JWKSURL: "://user:password@x"}); err == nil || strings.Contains(err.Error(), "password") {
-		t.Errorf("got %v", err)
-	}
+	_, err := NewVerifier(t.Context(), Config{JWKSURL: "://user:password@x"})
+	require.Error(t, err)
+	assert.NotContains(t, err.Error(), "password")
 }
 
 // A 200 response that is not a key set, such as a proxy's JSON error, must not clear the
@@ -463,10 +458,9 @@ func TestJWKS_InvalidResponseKeepsKeys(t *testing.T) {
 		i.serve([]byte(set))
 		v := newVerifier(t, Config{JWKSURL: i.url})
 		i.serve([]byte(response))
-		if _, err := v.Verify(t.Context(), p256Signer().sign(t, header("kid", "unknown"))); !errors.Is(err, ErrInvalid) || i.fetched.Load() != 2 {
-			t.Fatalf("%q: %v after %d fetches", response, err, i.fetched.Load())
-		}
-		assert.NoError(t, verifyError(t, v, p256Signer().sign(t, header("kid", "ec"))), "after %q the key is gone", response)
+		require.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", "unknown"))), ErrInvalid, "response %q", response)
+		require.EqualValues(t, 2, i.fetched.Load(), "response %q", response)
+		assert.NoError(t, verifyError(t, v, p256Signer().sign(t, header("kid", "ec"))), "response %q must not clear the cached key", response)
 	}
 }
 
@@ -481,29 +475,29 @@ func TestJWKS_SkipsUnsupportedKeys(t *testing.T) {
 		return key
 	}
 	for name, invalid := range map[string]any{
-		"another type":             map[string]any{"kty": "FUTURE", "kid": "invalid"},
-		"no type":                  map[string]any{"kid": "invalid"},
-		"another use":              with("use", "tls"),
-		"a numeric use":            with("use", 1),
-		"another operation":        with("key_ops", []string{"future"}),
-		"operations as text":       with("key_ops", "verify"),
-		"a kid that is a number":   with("kid", 7),
-		"a kid that is too long":   with("kid", strings.Repeat("k", maxKeyIDBytes+1)),
-		"a point not on the curve": with("x", good()["y"]),
-		"a coordinate missing":     with("y", ""),
-		"invalid base64":           with("x", "!"),
-		"another curve":            with("crv", "secp256k1"),
-		"a weak RSA key":           map[string]any{"kty": "RSA", "kid": "invalid", "n": "AQAB", "e": "AQAB"},
-		"a short Ed25519 key":      map[string]any{"kty": "OKP", "crv": "Ed25519", "kid": "invalid", "x": "AQAB"},
-		"a number":                 1,
-		"null":                     nil,
-		"a list":                   []any{},
+		"unknown key type":       map[string]any{"kty": "FUTURE", "kid": "invalid"},
+		"missing key type":       map[string]any{"kid": "invalid"},
+		"unknown key use":        with("use", "tls"),
+		"numeric key use":        with("use", 1),
+		"unknown key_ops value":  with("key_ops", []string{"future"}),
+		"key_ops is a string":    with("key_ops", "verify"),
+		"numeric kid":            with("kid", 7),
+		"oversized kid":          with("kid", strings.Repeat("k", maxKeyIDBytes+1)),
+		"point not on the curve": with("x", good()["y"]),
+		"missing coordinate":     with("y", ""),
+		"invalid base64":         with("x", "!"),
+		"unsupported curve":      with("crv", "secp256k1"),
+		"weak RSA key":           map[string]any{"kty": "RSA", "kid": "invalid", "n": "AQAB", "e": "AQAB"},
+		"short Ed25519 key":      map[string]any{"kty": "OKP", "crv": "Ed25519", "kid": "invalid", "x": "AQAB"},
+		"entry is a number":      1,
+		"entry is null":          nil,
+		"entry is an array":      []any{},
 	} {
 		i := startIssuer(t)
 		i.serve(must(json.Marshal(map[string]any{"keys": []any{invalid, jwk(ed25519Signer(), "good")}})))
 		v := newVerifier(t, Config{JWKSURL: i.url})
-		assert.NoError(t, verifyError(t, v, ed25519Signer().sign(t, header("kid", "good"))), "next to a key with %s", name)
-		assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", "invalid"))), ErrInvalid, "with %s", name)
+		assert.NoError(t, verifyError(t, v, ed25519Signer().sign(t, header("kid", "good"))), "%s: the valid key must still work", name)
+		assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", "invalid"))), ErrInvalid, "%s: the invalid key must be skipped", name)
 	}
 }
 
@@ -560,8 +554,8 @@ func TestJWKS_StaticKeysNeedNoFetch(t *testing.T) {
 	require.EqualValues(t, 1, i.fetched.Load())
 }
 
-// Until the first fetch succeeds, a token that may be the issuer's gets a retryable
-// error, even if a static key has the same algorithm.
+// Until the first fetch succeeds, a token that the JWKS issuer might have signed gets a
+// retryable error, even if a static key has the same algorithm.
 func TestJWKS_RetryableBeforeFirstFetch(t *testing.T) {
 	t.Parallel()
 	i := startIssuer(t)
@@ -572,7 +566,7 @@ func TestJWKS_RetryableBeforeFirstFetch(t *testing.T) {
 		assert.ErrorIs(t, verifyError(t, v, token), ErrNoKeys)
 	}
 	for name, token := range map[string]string{"garbage": "token", "HMAC": secretSigner().sign(t), "crit": issuer.sign(t, header("crit", []string{"x"}))} {
-		assert.ErrorIs(t, verifyError(t, v, token), ErrInvalid, "%s, which cannot be the issuer's", name)
+		assert.ErrorIs(t, verifyError(t, v, token), ErrInvalid, "%s: no JWKS key could make this token valid", name)
 	}
 }
 
@@ -591,9 +585,8 @@ func TestJWKS_LogsFetchResults(t *testing.T) {
 			t.Errorf("the log is %q, want %q", text, want)
 		}
 	}
-	if text := log.String(); !strings.Contains(text, "JWKS fetch failed") || !strings.Contains(text, "502") {
-		t.Errorf("the log is %q", text)
-	}
+	assert.Contains(t, log.String(), "JWKS fetch failed")
+	assert.Contains(t, log.String(), "502")
 	i.serve(jwkSet(jwk(p256Signer(), "ec"), map[string]any{"kty": "FUTURE"}))
 	check("1", "fetched")
 	check("2", "") // repeated successes are not logged
@@ -619,17 +612,16 @@ func FuzzKeySet(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text []byte) {
 		keys, skipped, err := parseKeySet(text)
 		if err != nil && (len(keys) > 0 || skipped > 0) {
-			t.Fatalf("%d keys, %d skipped, despite %v", len(keys), skipped, err)
+			t.Fatalf("got %d keys and %d skipped along with error %v, want none", len(keys), skipped, err)
 		}
 		for _, k := range keys {
 			allowed, err := algorithmsOf(k.material)
-			if err != nil || len(k.algorithms) == 0 || len(k.id) > maxKeyIDBytes {
-				t.Fatalf("%+v: %v", k, err)
-			}
+			require.NoError(t, err)
+			require.NotEmpty(t, k.algorithms)
+			require.LessOrEqual(t, len(k.id), maxKeyIDBytes)
 			for _, algorithm := range k.algorithms {
-				if !slices.Contains(allowed, algorithm) || jwt.GetSigningMethod(algorithm).Verify("x", make([]byte, 256), k.material) == nil {
-					t.Fatalf("%T verifies %s", k.material, algorithm)
-				}
+				require.Contains(t, allowed, algorithm)
+				require.Error(t, jwt.GetSigningMethod(algorithm).Verify("x", make([]byte, 256), k.material), "%s must reject a zero signature", algorithm)
 			}
 		}
 	})

@@ -27,16 +27,18 @@ func TestParseSecret_Validation(t *testing.T) {
 		{"short plus CRLF", "", append(bytes.Clone(secret[:31]), '\r', '\n'), "has 31 bytes"},
 		{"long enough", "", secret, ""},
 		{"with a line break", "", append(bytes.Clone(secret), '\n'), ""},
-		{"long", "", bytes.Repeat([]byte{'x'}, 4097), "the limit is 4096"},
-		{"public key", "", p256Signer().public(), "PEM file with a PUBLIC KEY"},
-		{"id", strings.Repeat("k", 257), secret, "key ID too long"},
+		{"too long", "", bytes.Repeat([]byte{'x'}, 4097), "the limit is 4096"},
+		{"public key", "", p256Signer().publicKeyPEM(), "PEM file with a PUBLIC KEY"},
+		{"oversized key ID", strings.Repeat("k", 257), secret, "key ID too long"},
 	} {
 		_, err := ParseSecret(c.id, c.text)
-		if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
-			t.Errorf("%s: %v", c.name, err)
+		if c.want == "" {
+			require.NoError(t, err, c.name)
+			continue
 		}
-		if err != nil && len(c.text) > 0 && strings.Contains(err.Error(), string(c.text[:8])) {
-			t.Errorf("%s: the error repeats the secret: %v", c.name, err)
+		require.ErrorContains(t, err, c.want, c.name)
+		if len(c.text) > 0 {
+			require.NotContains(t, err.Error(), string(c.text[:8]), "%s: the error must not leak the secret", c.name)
 		}
 	}
 }
@@ -47,9 +49,8 @@ func TestParseSecret_TrimsNewline(t *testing.T) {
 	for _, ending := range []string{"\n", "\r\n"} {
 		key, err := ParseSecret("", append(bytes.Clone(secret), ending...))
 		require.NoError(t, err)
-		if _, err := newVerifier(t, Config{Keys: []Key{key}}).Verify(t.Context(), secretSigner().sign(t)); err != nil {
-			t.Errorf("with %q: %v", ending, err)
-		}
+		v := newVerifier(t, Config{Keys: []Key{key}})
+		require.NoError(t, verifyError(t, v, secretSigner().sign(t)), "line ending %q", ending)
 	}
 }
 
@@ -73,18 +74,21 @@ func TestParsePublicKeys_Validation(t *testing.T) {
 		{"certificate", block("CERTIFICATE", []byte{1}), 0, "block CERTIFICATE"},
 		{"corrupt", block("PUBLIC KEY", []byte{1, 2, 3}), 0, "asn1"},
 		{"short RSA key", publicPEM(&weak.PublicKey), 0, "1024 bits"},
-		{"another curve", publicPEM(&p224.PublicKey), 0, "curve P-224"},
-		{"good and corrupt", append(p256Signer().public(), block("PUBLIC KEY", []byte{1})...), 0, "asn1"},
-		{"good", p256Signer().public(), 1, ""},
+		{"unsupported curve", publicPEM(&p224.PublicKey), 0, "curve P-224"},
+		{"valid key followed by a corrupt key", append(p256Signer().publicKeyPEM(), block("PUBLIC KEY", []byte{1})...), 0, "asn1"},
+		{"one key", p256Signer().publicKeyPEM(), 1, ""},
 		{"PKCS #1", block("RSA PUBLIC KEY", x509.MarshalPKCS1PublicKey(&rsaSigner().key.(*rsa.PrivateKey).PublicKey)), 1, ""},
-		{"several", append(p256Signer().public(), ed25519Signer().public()...), 2, ""},
-		{"with text around", []byte("a comment\n" + string(p256Signer().public()) + "another"), 1, ""},
+		{"two keys", append(p256Signer().publicKeyPEM(), ed25519Signer().publicKeyPEM()...), 2, ""},
+		{"text around the PEM block", []byte("a comment\n" + string(p256Signer().publicKeyPEM()) + "another"), 1, ""},
 	} {
 		keys, err := ParsePublicKeys("", c.text)
-		if len(keys) != c.keys || (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
-			t.Errorf("%s: %d keys, %v", c.name, len(keys), err)
+		require.Len(t, keys, c.keys, c.name)
+		if c.want == "" {
+			require.NoError(t, err, c.name)
+		} else {
+			require.ErrorContains(t, err, c.want, c.name)
 		}
 	}
-	_, err := ParsePublicKeys(strings.Repeat("k", 257), p256Signer().public())
+	_, err := ParsePublicKeys(strings.Repeat("k", 257), p256Signer().publicKeyPEM())
 	require.ErrorContains(t, err, "key ID too long")
 }

@@ -35,7 +35,7 @@ var (
 	// ErrNoKeys means no JWKS fetch has succeeded yet. A retry may succeed.
 	ErrNoKeys = errors.New("JWKS not fetched yet")
 	// ErrUnknownKey is a retryable ErrInvalid: no cached key matches the token, and the
-	// JWKS could not be refreshed after it arrived. Retry after 10 seconds.
+	// JWKS could not be refreshed after the token arrived. Retry after 10 seconds.
 	ErrUnknownKey = fmt.Errorf("%w: unknown signing key", ErrInvalid)
 )
 
@@ -63,13 +63,13 @@ func (c Config) withDefaults() Config {
 
 // Verifier verifies tokens.
 type Verifier struct {
-	leeway   time.Duration
-	keys     []Key
-	jwks     *jwks // nil without a URL
-	parser   *jwt.Parser
-	internal string
-	trusted  *Identity
-	cache    cache
+	leeway        time.Duration
+	keys          []Key
+	jwks          *jwks // nil without a URL
+	parser        *jwt.Parser
+	internalToken string
+	trusted       *Identity
+	cache         cache
 }
 
 // NewVerifier returns a Verifier.
@@ -95,7 +95,7 @@ func NewVerifier(ctx context.Context, config Config) (*Verifier, error) {
 	v.parser = newParser(methods, config)
 	secret := make([]byte, 32)
 	_, _ = rand.Read(secret) // it never fails
-	v.internal = "internal-" + base64.RawURLEncoding.EncodeToString(secret)
+	v.internalToken = "internal-" + base64.RawURLEncoding.EncodeToString(secret)
 	return v, nil
 }
 
@@ -115,13 +115,13 @@ func newParser(methods []string, config Config) *jwt.Parser {
 
 // Internal returns a random token with all permissions, for the server's connections to
 // itself. It must not leave the process.
-func (v *Verifier) Internal() string { return v.internal }
+func (v *Verifier) Internal() string { return v.internalToken }
 
 // Verify authenticates a token, given without the "Bearer " prefix. If its key is
 // unknown, Verify may wait up to 10 seconds for the JWKS. Successes are cached for a
 // minute. The error is ErrExpired, ErrInvalid, ErrUnknownKey, ErrNoKeys or ctx's error.
 func (v *Verifier) Verify(ctx context.Context, token string) (*Identity, error) {
-	if subtle.ConstantTimeCompare([]byte(token), []byte(v.internal)) == 1 {
+	if subtle.ConstantTimeCompare([]byte(token), []byte(v.internalToken)) == 1 {
 		return v.trusted, nil
 	}
 	if len(token) > MaxTokenBytes {
@@ -149,40 +149,40 @@ func (v *Verifier) Verify(ctx context.Context, token string) (*Identity, error) 
 // change the result.
 func (v *Verifier) verify(ctx context.Context, token string) (*Identity, error) {
 	if v.jwks == nil {
-		identity, _, err := v.verifyKnown(token)
+		identity, _, err := v.verifyWithoutFetch(token)
 		return identity, classifyError(err)
 	}
 	startedAtArrival, finished, keysVersion := v.jwks.counters()
-	identity, missing, err := v.verifyKnown(token)
+	identity, keyMissing, err := v.verifyWithoutFetch(token)
 	// Only a fetch that started after the token arrived is sure to include its key.
-	for followUp := false; missing && finished <= startedAtArrival && v.jwks.awaitFetch(ctx, finished, followUp); followUp = true {
+	for followUp := false; keyMissing && finished <= startedAtArrival && v.jwks.awaitFetch(ctx, finished, followUp); followUp = true {
 		_, finished, keysVersion = v.jwks.counters()
-		identity, missing, err = v.verifyKnown(token)
+		identity, keyMissing, err = v.verifyWithoutFetch(token)
 	}
 	switch {
 	case ctx.Err() != nil:
 		return nil, ctx.Err()
-	case missing && keysVersion == 0:
+	case keyMissing && keysVersion == 0:
 		return nil, ErrNoKeys
-	case missing && keysVersion <= startedAtArrival:
+	case keyMissing && keysVersion <= startedAtArrival:
 		return nil, fmt.Errorf("%w: %w", ErrUnknownKey, err)
 	}
 	return identity, classifyError(err)
 }
 
-// verifyKnown verifies a token without fetching. missing means verification failed and
-// the JWKS has no matching key, so a refresh might help.
-func (v *Verifier) verifyKnown(token string) (identity *Identity, missing bool, err error) {
+// verifyWithoutFetch verifies a token against the static and cached keys. keyMissing
+// means verification failed and the JWKS has no matching key, so a refresh might help.
+func (v *Verifier) verifyWithoutFetch(token string) (identity *Identity, keyMissing bool, err error) {
 	var c claims
 	_, err = v.parser.ParseWithClaims(token, &c, func(t *jwt.Token) (keys any, err error) {
-		keys, missing, err = v.candidateKeys(t)
+		keys, keyMissing, err = v.candidateKeys(t)
 		return keys, err
 	})
 	switch {
 	case err == nil:
 		return &Identity{Subject: c.Subject, Expires: c.ExpiresAt.Time, leeway: v.leeway, permissions: c.Fanfare}, false, nil
 	case errors.Is(err, errNoMatchingKey), errors.Is(err, jwt.ErrTokenSignatureInvalid):
-		return nil, missing, err
+		return nil, keyMissing, err
 	default:
 		return nil, false, err
 	}
@@ -190,9 +190,9 @@ func (v *Verifier) verifyKnown(token string) (identity *Identity, missing bool, 
 
 var errNoMatchingKey = errors.New("no key matches the token's alg and kid")
 
-// candidateKeys returns the keys to try. missing means the token could come from the
+// candidateKeys returns the keys to try. keyMissing means the token could come from the
 // JWKS issuer but matches none of its cached keys.
-func (v *Verifier) candidateKeys(t *jwt.Token) (set any, missing bool, err error) {
+func (v *Verifier) candidateKeys(t *jwt.Token) (set any, keyMissing bool, err error) {
 	// Unsupported critical extensions invalidate a token (RFC 7515, section 4.1.11), and
 	// this package supports none.
 	if _, has := t.Header["crit"]; has {
@@ -206,13 +206,13 @@ func (v *Verifier) candidateKeys(t *jwt.Token) (set any, missing bool, err error
 	keys := matchingKeys(v.keys, algorithm, kid)
 	if v.jwks != nil && slices.Contains(publicAlgorithms, algorithm) {
 		issuerKeys := v.jwks.matchingKeys(algorithm, kid)
-		missing = len(issuerKeys) == 0
+		keyMissing = len(issuerKeys) == 0
 		keys = append(keys, issuerKeys...)
 	}
 	if len(keys) == 0 {
-		return nil, missing, errNoMatchingKey
+		return nil, keyMissing, errNoMatchingKey
 	}
-	return selectKeys(keys, kid), missing, nil
+	return selectKeys(keys, kid), keyMissing, nil
 }
 
 // selectKeys returns up to maxTriedKeys keys, exact ID matches first.

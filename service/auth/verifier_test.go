@@ -9,7 +9,6 @@ import (
 	"encoding/base64"
 	"encoding/json"
 	"encoding/pem"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -29,24 +28,21 @@ func TestVerifier_AllKeyTypes(t *testing.T) {
 	for _, s := range signers {
 		all = append(all, s.keys(t, "")...)
 	}
-	together := newVerifier(t, Config{Keys: all})
+	allKeys := newVerifier(t, Config{Keys: all})
 	for _, s := range signers {
-		alone := newVerifier(t, Config{Keys: s.keys(t, "")})
-		for _, v := range []*Verifier{alone, together} {
+		singleKey := newVerifier(t, Config{Keys: s.keys(t, "")})
+		for _, v := range []*Verifier{singleKey, allKeys} {
 			identity, err := v.Verify(t.Context(), s.sign(t))
-			if err != nil {
-				t.Errorf("%s: %v", s.method.Alg(), err)
-				continue
-			}
-			if identity.Subject != "alice" || !identity.Allows(Subscribe, "chat/messages", "lobby") || identity.Allows(Publish, "chat/messages", "lobby") {
-				t.Errorf("%s: %+v", s.method.Alg(), identity)
-			}
+			require.NoError(t, err, s.method.Alg())
+			assert.Equal(t, "alice", identity.Subject)
+			assert.True(t, identity.Allows(Subscribe, "chat/messages", "lobby"))
+			assert.False(t, identity.Allows(Publish, "chat/messages", "lobby"))
 		}
 		for _, other := range signers {
 			if s.method.Alg() == other.method.Alg() {
 				continue
 			}
-			assert.ErrorIs(t, verifyError(t, alone, other.sign(t)), ErrInvalid, "with a key for %s a token of %s", s.method.Alg(), other.method.Alg())
+			assert.ErrorIs(t, verifyError(t, singleKey, other.sign(t)), ErrInvalid, "%s key must reject %s token", s.method.Alg(), other.method.Alg())
 		}
 	}
 }
@@ -119,17 +115,17 @@ func TestVerifier_ValidatesClaims(t *testing.T) {
 		want    error
 	}{
 		{"no exp", lenient, []tokenOption{claim("exp", nil)}, ErrInvalid},
-		{"exp as text", lenient, []tokenOption{claim("exp", "tomorrow")}, ErrInvalid},
+		{"exp as a string", lenient, []tokenOption{claim("exp", "tomorrow")}, ErrInvalid},
 		{"exp null", lenient, []tokenOption{claim("exp", (*int)(nil))}, ErrInvalid},
 		{"fractional exp", lenient, []tokenOption{claim("exp", float64(now.Unix())+100.5)}, nil},
 		{"exp after the year 9999", lenient, []tokenOption{claim("exp", 253402300800)}, ErrInvalid},
 		{"exp overflows", lenient, []tokenOption{claim("exp", 1e300)}, ErrInvalid},
 		{"negative exp", lenient, []tokenOption{claim("exp", -1)}, ErrExpired},
-		{"issuer and audience do not matter", lenient, []tokenOption{claim("iss", "x"), claim("aud", "y")}, nil},
+		{"issuer and audience are ignored unless configured", lenient, []tokenOption{claim("iss", "x"), claim("aud", "y")}, nil},
 		{"no issuer", strict, []tokenOption{claim("aud", "fanfare")}, ErrInvalid},
-		{"another issuer", strict, []tokenOption{claim("iss", "https://issuer.example.evil"), claim("aud", "fanfare")}, ErrInvalid},
+		{"wrong issuer", strict, []tokenOption{claim("iss", "https://issuer.example.evil"), claim("aud", "fanfare")}, ErrInvalid},
 		{"no audience", strict, []tokenOption{claim("iss", strict.Issuer)}, ErrInvalid},
-		{"another audience", strict, []tokenOption{claim("iss", strict.Issuer), claim("aud", "fanfare2")}, ErrInvalid},
+		{"wrong audience", strict, []tokenOption{claim("iss", strict.Issuer), claim("aud", "fanfare2")}, ErrInvalid},
 		{"one audience", strict, []tokenOption{claim("iss", strict.Issuer), claim("aud", "fanfare")}, nil},
 		{"several audiences", strict, []tokenOption{claim("iss", strict.Issuer), claim("aud", []string{"other", "fanfare"})}, nil},
 		{"expired", strict, []tokenOption{claim("iss", strict.Issuer), claim("aud", "fanfare"), past}, ErrExpired},
@@ -138,7 +134,7 @@ func TestVerifier_ValidatesClaims(t *testing.T) {
 		{"permissions as a string", lenient, []tokenOption{claim("fanfare", "admin")}, ErrInvalid},
 		{"unknown permission", lenient, []tokenOption{claim("fanfare", map[string]any{"deny": []Permission{}})}, ErrInvalid},
 		{"misspelled field", lenient, []tokenOption{claim("fanfare", map[string]any{"subscribe": []map[string]string{{"chanel": "x"}}})}, ErrInvalid},
-		{"admin as text", lenient, []tokenOption{claim("fanfare", map[string]any{"admin": "false"})}, ErrInvalid},
+		{"admin as a string", lenient, []tokenOption{claim("fanfare", map[string]any{"admin": "false"})}, ErrInvalid},
 		{"no permissions", lenient, []tokenOption{claim("fanfare", nil)}, nil},
 		{"permissions null", lenient, []tokenOption{claim("fanfare", (*Permissions)(nil))}, nil},
 	} {
@@ -157,9 +153,9 @@ func TestVerifier_TokenSizeLimit(t *testing.T) {
 	base := len(secretSigner().sign(t, claim("x", "")))
 	fill := func(n int) string { return secretSigner().sign(t, claim("x", strings.Repeat("x", n))) }
 	assert.NoError(t, verifyError(t, v, fill((MaxTokenBytes-base)*3/4-3)))
-	if _, err := v.Verify(t.Context(), fill((MaxTokenBytes-base)*3/4+6)); !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "8192") {
-		t.Errorf("a token above the limit: %v", err)
-	}
+	err := verifyError(t, v, fill((MaxTokenBytes-base)*3/4+6))
+	assert.ErrorIs(t, err, ErrInvalid)
+	assert.ErrorContains(t, err, "8192")
 }
 
 func TestVerifier_InternalToken(t *testing.T) {
@@ -167,16 +163,17 @@ func TestVerifier_InternalToken(t *testing.T) {
 	config := Config{Keys: secretSigner().keys(t, "")}
 	v, other := newVerifier(t, config), newVerifier(t, config)
 	identity, err := v.Verify(t.Context(), v.Internal())
-	if err != nil || !identity.AllowsAll(Subscribe) || !identity.AllowsAll(Publish) || !identity.AllowsAll(Work) || !identity.AllowsAll(Admin) ||
-		!identity.Deadline().IsZero() || identity.Expired(time.Now().AddDate(1000, 0, 0)) {
-		t.Errorf("got %+v, %v", identity, err)
+	require.NoError(t, err)
+	for _, action := range []Action{Subscribe, Publish, Work, Admin} {
+		assert.True(t, identity.AllowsAll(action), "action %v", action)
 	}
+	assert.Zero(t, identity.Deadline())
+	assert.False(t, identity.Expired(time.Now().AddDate(1000, 0, 0)))
 	for _, token := range []string{other.Internal(), v.Internal() + "x", v.Internal()[:len(v.Internal())-1], "internal-", ""} {
 		assert.ErrorIs(t, verifyError(t, v, token), ErrInvalid, "%q", token)
 	}
-	if v.Internal() == other.Internal() || len(v.Internal()) < 40 {
-		t.Errorf("the tokens are %q and %q", v.Internal(), other.Internal())
-	}
+	assert.NotEqual(t, v.Internal(), other.Internal())
+	assert.GreaterOrEqual(t, len(v.Internal()), 40)
 }
 
 func TestNewVerifier_RequiresKeys(t *testing.T) {
@@ -188,14 +185,15 @@ func TestNewVerifier_RequiresKeys(t *testing.T) {
 func TestSign(t *testing.T) {
 	t.Parallel()
 	key := secretSigner().keys(t, "development")[0]
-	v := newVerifier(t, Config{Keys: []Key{key}, Issuer: "me", Audience: "it"})
-	grant := Grant{Subject: "s", Issuer: "me", Audience: "it", Lifetime: time.Minute, Permissions: Permissions{Admin: true}}
+	v := newVerifier(t, Config{Keys: []Key{key}, Issuer: "test-issuer", Audience: "test-audience"})
+	grant := Grant{Subject: "s", Issuer: "test-issuer", Audience: "test-audience", Lifetime: time.Minute, Permissions: Permissions{Admin: true}}
 	token, err := Sign(key, grant)
 	require.NoError(t, err)
 	identity, err := v.Verify(t.Context(), token)
-	if err != nil || identity.Subject != "s" || !identity.Allows(Admin, "", "") || identity.AllowsAny(Subscribe) {
-		t.Errorf("got %+v, %v", identity, err)
-	}
+	require.NoError(t, err)
+	assert.Equal(t, "s", identity.Subject)
+	assert.True(t, identity.Allows(Admin, "", ""))
+	assert.False(t, identity.AllowsAny(Subscribe))
 	grant.Lifetime = time.Second - 1
 	_, err = Sign(key, grant)
 	require.ErrorContains(t, err, "lifetime")
@@ -205,7 +203,8 @@ func TestSign(t *testing.T) {
 
 var p256Curve = elliptic.P256()
 
-// forge builds a token with all permissions. A nil sign leaves the signature empty.
+// forge builds a token with all permissions. If the sign function is nil, the signature
+// is empty.
 func forge(header map[string]any, sign func(text string) []byte) string {
 	claims := map[string]any{"exp": time.Now().Add(time.Hour).Unix(), "sub": "root", "fanfare": allPermissions()}
 	part := func(v any) string { return base64.RawURLEncoding.EncodeToString(must(json.Marshal(v))) }
@@ -224,7 +223,7 @@ func TestVerifier_RejectsAlgorithmConfusion(t *testing.T) {
 		alg := s.method.Alg()
 		withoutID := newVerifier(t, Config{Keys: s.keys(t, "")})
 		withID := newVerifier(t, Config{Keys: s.keys(t, "current")})
-		block, _ := pem.Decode(s.public())
+		block, _ := pem.Decode(s.publicKeyPEM())
 		forged := map[string]string{
 			"an empty signature":   forge(map[string]any{"alg": alg}, nil),
 			"a signature of zeros": forge(map[string]any{"alg": alg}, func(string) []byte { return make([]byte, 64) }),
@@ -232,19 +231,19 @@ func TestVerifier_RejectsAlgorithmConfusion(t *testing.T) {
 			"alg as a number":      forge(map[string]any{"alg": 256}, nil),
 			"alg as a list":        forge(map[string]any{"alg": []string{alg}}, nil),
 			"crit":                 forge(map[string]any{"alg": alg, "crit": []string{"exp"}}, nil),
-			"no parts":             "token",
-			"four parts":           s.sign(t) + ".x",
-			"two parts":            s.sign(t)[:strings.LastIndexByte(s.sign(t), '.')],
+			"one segment":          "token",
+			"four segments":        s.sign(t) + ".x",
+			"two segments":         s.sign(t)[:strings.LastIndexByte(s.sign(t), '.')],
 			"a JWE algorithm":      forge(map[string]any{"alg": "RSA-OAEP", "enc": "A256GCM"}, nil),
 		}
 		for _, none := range []string{"none", "None", "NONE", "nOnE", ""} {
 			forged["alg "+none] = forge(map[string]any{"alg": none}, nil)
 		}
 		for name, secret := range map[string][]byte{
-			"PEM":                       s.public(),
-			"PEM without final newline": bytes.TrimSpace(s.public()),
+			"PEM":                       s.publicKeyPEM(),
+			"PEM without final newline": bytes.TrimSpace(s.publicKeyPEM()),
 			"DER":                       block.Bytes,
-			"nothing":                   {},
+			"empty secret":              {},
 		} {
 			for _, method := range []*jwt.SigningMethodHMAC{jwt.SigningMethodHS256, jwt.SigningMethodHS384, jwt.SigningMethodHS512} {
 				forged[method.Alg()+" with "+name] = forge(map[string]any{"alg": method.Alg()}, func(text string) []byte { return must(method.Sign(text, secret)) })
@@ -252,7 +251,7 @@ func TestVerifier_RejectsAlgorithmConfusion(t *testing.T) {
 		}
 		attacker := newEd25519Signer()
 		for _, h := range []map[string]any{
-			{"jwk": map[string]string{"kty": "OKP", "crv": "Ed25519", "x": base64.RawURLEncoding.EncodeToString(attacker.public())}},
+			{"jwk": map[string]string{"kty": "OKP", "crv": "Ed25519", "x": base64.RawURLEncoding.EncodeToString(attacker.publicKeyPEM())}},
 			{"jku": "https://attacker.example/keys"}, {"x5u": "https://attacker.example/cert"}, {"x5c": []string{"MII"}},
 			{"kid": "../../../../dev/null"}, {"kid": "' UNION SELECT 'key' --"}, {"kid": "withdrawn"}, {"kid": "current\x00"},
 			{"kid": []string{"current"}}, {"kid": map[string]string{}},
@@ -265,9 +264,7 @@ func TestVerifier_RejectsAlgorithmConfusion(t *testing.T) {
 				identity, err := v.Verify(t.Context(), token)
 				require.ErrorIs(t, err, ErrInvalid)
 				require.Nil(t, identity)
-				if err != nil && leaks(err.Error(), token) {
-					t.Errorf("%s, %s: the error has the token in it: %v", alg, name, err)
-				}
+				assert.False(t, leaks(err.Error(), token), "%s, %s: error leaks the token: %v", alg, name, err)
 			}
 		}
 		assert.NoError(t, verifyError(t, withID, s.sign(t, header("kid", "current"))), "%s: a good token", alg)
@@ -298,7 +295,7 @@ func TestVerifier_AlgorithmMustMatchKey(t *testing.T) {
 			})
 			_, err = v.Verify(t.Context(), token)
 			if want := slices.Contains(c.algs, alg); (err == nil) != want || want && !canSign {
-				t.Errorf("a key for %v with %s: %v", c.algs, alg, err)
+				t.Errorf("key for %v, token with %s: got error %v, want accepted=%t", c.algs, alg, err, want)
 			}
 		}
 	}
@@ -345,7 +342,7 @@ func FuzzVerify(f *testing.F) {
 	f.Fuzz(func(t *testing.T, token string) {
 		identity, err := v.Verify(t.Context(), token)
 		if (identity == nil) == (err == nil) {
-			t.Fatalf("%+v and %v", identity, err)
+			t.Fatalf("got identity %+v and error %v, want exactly one to be nil", identity, err)
 		}
 		if err == nil && token != good {
 			t.Fatalf("accepted forged token %q", token)
