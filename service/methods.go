@@ -20,7 +20,7 @@ type Method struct {
 	// Publishes is true if the RPC stores frames. A proxy that loses the connection during
 	// such a call must report OUTCOME_UNKNOWN, because a retry could store them twice.
 	Publishes bool
-	// GRPCOnly is true if the HTTP gateway must not expose the RPC.
+	// GRPCOnly is true for client-streaming RPCs, which the HTTP gateway rejects.
 	GRPCOnly bool
 
 	// action is the permission that the token must grant on at least one stream. The
@@ -39,9 +39,9 @@ type Method struct {
 var methods = map[string]Method{
 	fanfarev1.FanfareService_Publish_FullMethodName:       {action: auth.Publish, Publishes: true},
 	fanfarev1.FanfareService_PublishBatch_FullMethodName:  {action: auth.Publish, Publishes: true},
-	fanfarev1.FanfareService_PublishStream_FullMethodName: {action: auth.Publish, Publishes: true, Streaming: true, selfClosing: true},
+	fanfarev1.FanfareService_PublishStream_FullMethodName: {action: auth.Publish, Publishes: true, Streaming: true, GRPCOnly: true, selfClosing: true},
 	fanfarev1.FanfareService_Subscribe_FullMethodName:     {action: auth.Subscribe, Streaming: true, selfClosing: true},
-	fanfarev1.FanfareService_Session_FullMethodName:       {action: auth.Subscribe, Streaming: true, selfClosing: true},
+	fanfarev1.FanfareService_Session_FullMethodName:       {action: auth.Subscribe, Streaming: true, GRPCOnly: true, selfClosing: true},
 	fanfarev1.FanfareService_ReadFrames_FullMethodName:    {action: auth.Subscribe, largeResponse: true},
 	fanfarev1.FanfareService_GetStream_FullMethodName:     {action: auth.Subscribe},
 	fanfarev1.FanfareService_ListStreams_FullMethodName:   {action: auth.Subscribe, largeResponse: true},

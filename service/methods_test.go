@@ -30,7 +30,7 @@ func TestMethods_MatchServiceDescriptors(t *testing.T) {
 			assert.Equal(t, service == grpc_health_v1.Health_ServiceDesc.ServiceName, m.Public, "%s: Public", name)
 			assert.Equal(t, m.Public, m.action == 0, "%s: action", name)
 			assert.Equal(t, m.action == auth.Publish, m.Publishes, "%s: Publishes", name)
-			assert.Equal(t, strings.HasPrefix(service, "grpc.reflection."), m.GRPCOnly, "%s: GRPCOnly", name)
+			assert.Equal(t, desc.IsClientStream, m.GRPCOnly, "%s: GRPCOnly", name)
 			own := strings.HasPrefix(service, "fanfare.")
 			assert.Equal(t, own && m.Streaming, m.selfClosing, "%s: selfClosing", name)
 			paged := strings.HasPrefix(desc.Name, "List") || strings.HasPrefix(desc.Name, "Read")

@@ -14,6 +14,7 @@ info:
 
     The same port serves the Connect protocol and gRPC-Web at
     /fanfare.v1.FanfareService/METHOD, and gRPC over cleartext HTTP/2.
+    The client-streaming RPCs, PublishStream and Session, need the gRPC port.
   license:
     name: Apache 2.0
     url: https://www.apache.org/licenses/LICENSE-2.0

@@ -13,38 +13,44 @@ import (
 	"time"
 
 	"golang.org/x/net/netutil"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
+	"github.com/fanfare-io/fanfare/gen/openapi"
+	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/gateway/transcode"
 )
 
-// webTimeouts bound what a client may take its time for. Event streams and streaming
-// calls replace all but the first by bounds of their own, for each write.
-type webTimeouts struct {
-	// header bounds the reading of a request's header: clients send it with the
-	// connection.
+// serverTimeouts protects the server from slow clients. Event streams and streaming RPCs
+// replace the read and write timeouts with a deadline for each write.
+type serverTimeouts struct {
+	// header limits reading the request header.
 	header time.Duration
-	// read bounds the reading of a request, and write, from its header on, that and its
-	// answer: a batch of 4 MiB has to pass a slow line.
+	// read limits reading the request. write runs from the end of the request header to
+	// the end of the response. Both must allow a 4 MiB batch on a slow link.
 	read, write time.Duration
-	// idle lets go of clients that ask nothing more. It is longer than proxies keep
-	// connections of theirs, so that none loses a request in the moment of an end.
+	// idle limits the time between requests. It exceeds the keep-alive time of common
+	// proxies, so that they never send a request on a connection that is being closed.
 	idle time.Duration
-	// shutdown bounds the wait for answers under way at the end.
+	// shutdown limits how long Run waits for in-flight responses.
 	shutdown time.Duration
 }
 
 const (
-	maxWebHeaderBytes = 16 << 10
-	// maxWebStreams bounds the requests of one connection over HTTP/2.
-	maxWebStreams = 250
-	// webDeadTime is after how long of silence a connection over HTTP/2 is asked whether
-	// it is still there, and how long what was sent may stay unacknowledged.
-	webDeadTime = 30 * time.Second
+	maxHeaderBytes = 16 << 10
+	// maxHTTP2Streams caps concurrent requests on one HTTP/2 connection.
+	maxHTTP2Streams = 250
+	// deadPeerTimeout is how long an HTTP/2 connection may be silent before it is
+	// pinged, and how long sent TCP data may remain unacknowledged.
+	deadPeerTimeout = 30 * time.Second
 )
 
 // Config configures a [Gateway]. The zero value serves without authentication.
@@ -72,13 +78,13 @@ type Config struct {
 	Logger *slog.Logger
 
 	// timeouts overrides defaultTimeouts in tests.
-	timeouts webTimeouts
+	timeouts serverTimeouts
 }
 
 // DefaultMaxConnections is the default of [Config.MaxConnections].
 const DefaultMaxConnections = 20_000
 
-var defaultTimeouts = webTimeouts{
+var defaultTimeouts = serverTimeouts{
 	header: 5 * time.Second, read: 30 * time.Second, write: 30 * time.Second, idle: 90 * time.Second, shutdown: time.Second,
 }
 
@@ -91,17 +97,17 @@ type Gateway struct {
 	config  Config
 	server  *http.Server
 	lis     net.Listener
-	places  *webPlaces
+	limiter *connLimiter
 	handler atomic.Pointer[http.Handler]
 
 	// Set by AttachServer and AttachEdge.
 	health http.Handler
 	events *sse.Handler
 	// Set by AttachServer only.
-	inside *bufconn.Listener
-	conn   *grpc.ClientConn
-	client *clientlib.Client
-	calls  *transcode.Handler
+	inProcess  *bufconn.Listener
+	conn       *grpc.ClientConn
+	client     *clientlib.Client
+	transcoder *transcode.Handler
 }
 
 // New returns a gateway that serves on lis once Run is called.
@@ -110,69 +116,227 @@ func New(lis net.Listener, config Config) *Gateway {
 	config.Logger = cmp.Or(config.Logger, slog.Default())
 	config.timeouts = cmp.Or(config.timeouts, defaultTimeouts)
 	connections, timeouts, logger := config.MaxConnections, config.timeouts, config.Logger
-	w := &Gateway{
-		// One more than there are places: that which takes one.
-		lis:    netutil.LimitListener(lis, connections+webReserve+1),
-		places: newWebPlaces(connections, webReserve),
-		config: config,
+	g := &Gateway{
+		// Accept one connection beyond the limiter's capacity, so that it can trigger an
+		// eviction.
+		lis:     netutil.LimitListener(lis, connections+reservedConns+1),
+		limiter: newConnLimiter(connections, reservedConns),
+		config:  config,
 	}
 	var protocols http.Protocols
 	protocols.SetHTTP1(true)
 	protocols.SetUnencryptedHTTP2(true)
-	w.server = &http.Server{
-		Handler: guardedWeb(http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
-			(*w.handler.Load()).ServeHTTP(response, request)
+	g.server = &http.Server{
+		Handler: harden(http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
+			(*g.handler.Load()).ServeHTTP(response, request)
 		}), logger),
 		Protocols:         &protocols,
-		HTTP2:             &http.HTTP2Config{MaxConcurrentStreams: maxWebStreams, SendPingTimeout: webDeadTime, WriteByteTimeout: timeouts.write},
+		HTTP2:             &http.HTTP2Config{MaxConcurrentStreams: maxHTTP2Streams, SendPingTimeout: deadPeerTimeout, WriteByteTimeout: timeouts.write},
 		ReadHeaderTimeout: timeouts.header,
 		ReadTimeout:       timeouts.read,
 		WriteTimeout:      timeouts.write,
 		IdleTimeout:       timeouts.idle,
-		MaxHeaderBytes:    maxWebHeaderBytes,
-		ConnState:         w.places.changed,
+		MaxHeaderBytes:    maxHeaderBytes,
+		ConnState:         g.limiter.onConnState,
 		ConnContext: func(ctx context.Context, conn net.Conn) context.Context {
-			return breakUnacknowledged(context.WithValue(ctx, webConn{}, conn), conn)
+			return setTCPUserTimeout(context.WithValue(ctx, connKey{}, conn), conn)
 		},
 		ErrorLog: slog.NewLogLogger(logger.Handler(), slog.LevelDebug),
 	}
 	if tcp, ok := lis.Addr().(*net.TCPAddr); config.LoopbackOnly && ok && tcp.IP.IsLoopback() {
-		w.server.Handler = loopbackOnly(w.server.Handler, originMatcher(config.AllowedOrigins))
+		g.server.Handler = loopbackOnly(g.server.Handler, originMatcher(config.AllowedOrigins))
 	}
-	w.answer(http.NotFoundHandler())
-	return w
+	g.setHandler(http.NotFoundHandler())
+	return g
 }
 
-// breakUnacknowledged finds browsers that lost their network without a word.
-var breakUnacknowledged = sse.ConnContext(webDeadTime)
+// setTCPUserTimeout detects clients that vanish without closing their connection.
+var setTCPUserTimeout = sse.ConnContext(deadPeerTimeout)
 
-// webConn is the key of a request's connection in its context.
-type webConn struct{}
+// connKey is the context key for a request's net.Conn.
+type connKey struct{}
 
-// hold has the connection of a request keep its place for a stream.
-func (w *Gateway) hold(r *http.Request) (release func(), ok bool) {
-	conn, _ := r.Context().Value(webConn{}).(net.Conn)
-	return w.places.hold(conn)
+// acquireStream takes a stream slot and protects the request's connection from eviction.
+func (g *Gateway) acquireStream(r *http.Request) (release func(), ok bool) {
+	conn, _ := r.Context().Value(connKey{}).(net.Conn)
+	return g.limiter.acquireStream(conn)
 }
 
-func (w *Gateway) answer(h http.Handler) { w.handler.Store(&h) }
+func (g *Gateway) setHandler(h http.Handler) { g.handler.Store(&h) }
 
-// Run serves until ctx ends, then lets the answers under way out, and returns
-// nil. It closes the socket. Streams have been told to go before, or are cut.
-func (w *Gateway) Run(ctx context.Context) error {
-	served := make(chan error, 1)
-	go func() { served <- w.server.Serve(w.lis) }()
+// Run serves until ctx is canceled. It then closes the listener, waits up to one second
+// for in-flight responses and aborts the rest. It returns nil after a normal shutdown.
+func (g *Gateway) Run(ctx context.Context) error {
+	serveErr := make(chan error, 1)
+	go func() { serveErr <- g.server.Serve(g.lis) }()
 	select {
-	case err := <-served:
+	case err := <-serveErr:
 		return err
 	case <-ctx.Done():
 	}
-	ending, cancel := context.WithTimeout(context.WithoutCancel(ctx), w.config.timeouts.shutdown)
+	shutdownCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), g.config.timeouts.shutdown)
 	defer cancel()
-	err := w.server.Shutdown(ending)
+	err := g.server.Shutdown(shutdownCtx)
 	if errors.Is(err, context.DeadlineExceeded) {
-		err = w.server.Close()
+		err = g.server.Close()
 	}
-	<-served
+	<-serveErr
 	return err
+}
+
+const (
+	maxMessageBytes = 16 << 20
+	// inProcessBufferBytes is the buffer size of an in-process connection.
+	inProcessBufferBytes = 256 << 10
+	// drainTimeout limits how long Drain waits for event streams. Streams whose clients
+	// have stopped reading are then aborted.
+	drainTimeout    = 5 * time.Second
+	drainingMessage = "server is shutting down"
+)
+
+// errDraining is returned for RPCs that arrive after the server has stopped accepting
+// connections.
+var errDraining = newDrainingError()
+
+func newDrainingError() error {
+	st := status.New(codes.Unavailable, drainingMessage+"; the request was not processed")
+	detailed, err := st.WithDetails(
+		&errdetails.ErrorInfo{Domain: service.ErrorDomain, Reason: clientlib.ReasonDraining},
+		&errdetails.RetryInfo{RetryDelay: durationpb.New(time.Second)})
+	if err != nil {
+		return st.Err()
+	}
+	return detailed.Err()
+}
+
+// Backend is a replica in the same process.
+type Backend struct {
+	Service *service.Server
+	// Serve starts serving Service's gRPC server on a listener, in the background.
+	Serve func(net.Listener)
+	// MaxFrameBytes is the store's payload limit.
+	MaxFrameBytes int
+	// MaxRelays caps the subscriptions that event streams hold on Service. Zero means the
+	// default of [sse.Config].
+	MaxRelays int
+}
+
+// AttachServer starts serving event streams, RPCs and the console from backend.
+func (g *Gateway) AttachServer(backend Backend) error {
+	g.inProcess = bufconn.Listen(inProcessBufferBytes)
+	dial := func(ctx context.Context) (net.Conn, error) {
+		conn, err := g.inProcess.DialContext(ctx)
+		if err != nil && ctx.Err() == nil {
+			err = errDraining // only a drain closes the listener
+		}
+		return conn, err
+	}
+	attached := false
+	defer func() {
+		if !attached {
+			g.closeConnections()
+		}
+	}()
+	var err error
+	g.transcoder, err = transcode.New(transcode.Config{
+		Dial: dial, Rules: openapi.Rules, Methods: transcodeMethods(), MaxFrameBytes: backend.MaxFrameBytes, AcquireStream: g.acquireStream, Logger: g.config.Logger,
+		// Expire before the HTTP server's write timeout, which would truncate the
+		// response.
+		UnaryTimeout: g.config.timeouts.write * 2 / 3, WriteTimeout: g.config.timeouts.write * 2 / 3,
+		Authorize: func(r *http.Request) error {
+			return backend.Service.Authenticate(r.Context(), r.Header.Values("Authorization")...)
+		},
+	})
+	if err != nil {
+		return err
+	}
+	g.conn, err = grpc.NewClient("passthrough:///in-process", append(clientlib.DialOptions(),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return dial(ctx) }),
+		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessageBytes)))...)
+	if err != nil {
+		return err
+	}
+	options := []clientlib.Option{clientlib.WithSession()}
+	if verifier := g.config.Verifier; verifier != nil {
+		// The gateway authorizes browsers itself and subscribes with an internal token.
+		options = append(options, clientlib.WithTokenSource(func(context.Context, bool) (string, error) { return verifier.Internal(), nil }))
+	}
+	g.client = clientlib.New(g.conn, options...)
+	backend.Serve(g.inProcess)
+	g.attach(g.client, backend.MaxRelays, backend.Service.HTTPHandler())
+	attached = true
+	return nil
+}
+
+func transcodeMethods() map[string]transcode.Method {
+	methods := map[string]transcode.Method{}
+	for name, m := range service.Methods() {
+		methods[name] = transcode.Method{Public: m.Public, Streaming: m.Streaming, Publishes: m.Publishes, GRPCOnly: m.GRPCOnly}
+	}
+	return methods
+}
+
+// AttachEdge starts serving only event streams, from remote replicas. health serves
+// /healthz and /livez and may call Stats. The caller closes client after Detach.
+func (g *Gateway) AttachEdge(client *clientlib.Client, health http.Handler) {
+	g.attach(client, 0, health)
+}
+
+func (g *Gateway) attach(client *clientlib.Client, maxRelays int, health http.Handler) {
+	access := &authorizer{verifier: g.config.Verifier, cookie: g.config.Cookie, signer: g.config.Signer}
+	config := g.sseConfig()
+	config.Authorize, config.Begin, config.MaxConnections, config.MaxRelays = access.authorize, g.acquireStream, g.limiter.limit, maxRelays
+	g.events, g.health = sse.New(client, config), health
+	routes := &router{health: health, events: g.events, transcoder: g.transcoder, access: access, origins: g.config.AllowedOrigins}
+	g.setHandler(routes.handler())
+}
+
+func (g *Gateway) sseConfig() sse.Config {
+	return sse.Config{AllowedOrigins: g.config.AllowedOrigins, Retry: g.config.Retry, Logger: g.config.Logger}
+}
+
+// Stats returns the event stream counters of an attached gateway.
+func (g *Gateway) Stats() sse.Stats { return g.events.Stats() }
+
+// SetUnavailable serves /healthz and /livez from health and rejects every other request
+// as retryable, with the given error reason (such as "STORE_UNAVAILABLE") and message.
+func (g *Gateway) SetUnavailable(health http.Handler, reason, message string) {
+	g.setHandler(unavailableHandler(health, g.sseConfig(), transcode.Problem{Reason: reason, Message: message}))
+}
+
+// Drain asks all event streams to reconnect elsewhere and waits up to five seconds for
+// them to end.
+func (g *Gateway) Drain(ctx context.Context) {
+	if g.transcoder != nil {
+		// Unlike grpc-go, this client keeps idle connections open after a GOAWAY, which
+		// would delay the server's shutdown by a second.
+		g.transcoder.Close()
+	}
+	ctx, cancel := context.WithTimeout(ctx, drainTimeout)
+	defer cancel()
+	g.events.Drain(ctx)
+}
+
+// Detach ends the remaining event streams and disconnects from the backend. Health
+// endpoints are served until Run returns.
+func (g *Gateway) Detach() {
+	g.SetUnavailable(g.health, clientlib.ReasonDraining, drainingMessage)
+	g.events.Close()
+	if g.client != nil {
+		_ = g.client.Close()
+		g.closeConnections()
+	}
+}
+
+// closeConnections closes the in-process connections, including after a failed
+// AttachServer.
+func (g *Gateway) closeConnections() {
+	if g.conn != nil {
+		_ = g.conn.Close()
+	}
+	if g.transcoder != nil {
+		g.transcoder.Close()
+	}
+	_ = g.inProcess.Close()
 }

@@ -1,13 +1,12 @@
 package gateway
 
 import (
-	"context"
+	"bufio"
+	"encoding/base64"
 	"fmt"
-	"io"
-	"net"
 	"net/http"
-	"net/http/httptest"
-	"regexp"
+	"os"
+	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
@@ -15,138 +14,149 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	"go.uber.org/goleak"
-	"google.golang.org/grpc"
 
-	"github.com/fanfare-io/fanfare/backlog/sqlitebacklog"
-	"github.com/fanfare-io/fanfare/clientlib"
-	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
-	"github.com/fanfare-io/fanfare/service"
-	"github.com/fanfare-io/fanfare/service/replica"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+// noReadTimeouts never disconnects a client for sending slowly.
+var noReadTimeouts = serverTimeouts{header: time.Hour, read: time.Hour, write: time.Hour, idle: time.Hour, shutdown: 100 * time.Millisecond}
 
-// fixture is a gateway in front of an in-process replica on SQLite.
-type fixture struct {
-	url  string
-	logs testenv.Logs
-	conn *grpc.ClientConn
-	// drain drains the replica and the gateway, as SIGTERM does; stop then releases them.
-	drain func() error
-	stop  func()
-}
-
-func newFixture(t *testing.T, config Config) *fixture {
+// publishOverflow publishes more data to the stream large/s than socket buffers can hold.
+func (f *fixture) publishOverflow(t *testing.T) {
 	t.Helper()
-	return startFixture(t, sqlitebacklog.MemoryPath, config)
-}
-
-func startFixture(t *testing.T, path string, config Config) *fixture {
-	t.Helper()
-	lifecycle := replica.NewLifecycle()
-	t.Cleanup(lifecycle.Stop)
-	f := &fixture{stop: lifecycle.Stop}
-	logger := f.logs.Logger()
-	config.Logger = logger
-	lis := listen(t)
-	f.url = "http://" + lis.Addr().String()
-	gateway := New(lis, config)
-	lifecycle.Start("http", gateway.Run)
-
-	store, err := sqlitebacklog.Open(t.Context(), sqlitebacklog.Config{Path: path, Logger: logger})
-	require.NoError(t, err)
-	server := replica.Start(replica.NewEmbeddedStore(store, store.Bus()), replica.Config{
-		Logger: logger, Service: service.Config{DrainDelay: -1, Verifier: config.Verifier},
-	})
-	lifecycle.OnStop(server.Stop)
-	require.NoError(t, gateway.AttachServer(Backend{Service: server.Server, Serve: server.Serve, MaxFrameBytes: store.MaxFrameBytes()}))
-	lifecycle.OnStop(gateway.Detach)
-	f.conn = gateway.conn
-	f.drain = sync.OnceValue(func() error {
-		var wg sync.WaitGroup
-		defer wg.Wait()
-		wg.Go(func() { gateway.Drain(context.Background()) })
-		return server.Drain(context.Background())
-	})
-	t.Cleanup(func() { assert.NoError(t, f.drain()) })
-	testenv.Eventually(t, "replica is ready", func() bool { return get(t, f.url+"/healthz").status == http.StatusOK })
-	return f
-}
-
-// startEdge starts an edge gateway in front of the fixture's replica and returns its URL.
-func (f *fixture) startEdge(t *testing.T, config Config) string {
-	lifecycle := replica.NewLifecycle()
-	t.Cleanup(lifecycle.Stop)
-	config.Logger = f.logs.Logger()
-	lis := listen(t)
-	edge := New(lis, config)
-	lifecycle.Start("http", edge.Run)
-	client := clientlib.New(f.conn, clientlib.WithSession())
-	lifecycle.OnStop(func() { _ = client.Close() })
-	edge.AttachEdge(client, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
-	lifecycle.OnStop(edge.Detach)
-	return "http://" + lis.Addr().String()
-}
-
-func listen(t *testing.T) net.Listener {
-	t.Helper()
-	lis, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	return lis
-}
-
-func (f *fixture) publish(t *testing.T, channel, scope, payload string) {
-	t.Helper()
-	frame := &fanfarev1.FrameInput{Channel: channel, Scope: scope, Payload: []byte(payload)}
-	_, err := fanfarev1.NewFanfareServiceClient(f.conn).Publish(t.Context(), &fanfarev1.PublishRequest{Frame: frame})
-	assert.NoError(t, err)
-}
-
-// publishNumbers publishes each number in [from, to) to the stream c/s.
-func (f *fixture) publishNumbers(t *testing.T, from, to int) {
-	t.Helper()
-	for i := from; i < to; i++ {
-		f.publish(t, "c", "s", fmt.Sprint(i))
+	for range 8 {
+		f.publish(t, "large", "s", strings.Repeat("x", 1<<20))
 	}
-}
-
-func (f *fixture) closeStream(t *testing.T, channel, scope string) {
-	t.Helper()
-	_, err := fanfarev1.NewFanfareServiceClient(f.conn).CloseStream(t.Context(), &fanfarev1.CloseStreamRequest{Channel: channel, Scope: scope})
-	require.NoError(t, err)
-}
-
-func (f *fixture) awaitLog(t *testing.T, pattern string) {
-	t.Helper()
-	re := regexp.MustCompile(pattern)
-	testenv.Eventually(t, "log matches "+pattern, func() bool { return re.MatchString(f.logs.String()) })
 }
 
 func TestGateway_StopsDespiteIncompleteRequest(t *testing.T) {
-	timeouts := defaultTimeouts
-	timeouts.header, timeouts.read = time.Hour, time.Hour
-	f := newFixture(t, Config{timeouts: timeouts})
-	conn := dialSite(t, f.url)
-	_, err := io.WriteString(conn, "GET /healthz HTTP/1.1\r\n")
-	require.NoError(t, err)
+	t.Parallel()
+	f := newFixture(t, Config{timeouts: noReadTimeouts})
+	conn := dialRaw(t, f.url, http1PartialHeader)
 	require.NoError(t, f.drain())
 	f.stop()
-	cut(t, conn)
+	require.True(t, closedByServer(conn))
 }
 
-// Symptom: below another path, as a proxy may serve a server, its first page led to the
-// proxy's own /console/.
-func TestConsoleIsNamedByARelativePath(t *testing.T) {
-	t.Parallel()
-	w := httptest.NewRecorder()
-	redirectToConsole(w, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", http.NoBody))
-	if location := w.Header().Get("Location"); w.Code != http.StatusFound || location != "console/" {
-		t.Errorf("status %d, Location %q", w.Code, location)
+// Not parallel: the load of other tests could trigger the short timeouts.
+func TestGateway_TimeoutsCloseSlowClientsButNotStreams(t *testing.T) {
+	testenv.Integration(t)
+	const timeout = 1500 * time.Millisecond
+	f := newFixture(t, Config{timeouts: serverTimeouts{header: timeout, read: timeout, write: timeout, idle: timeout, shutdown: timeout}})
+	f.publish(t, "large", "", strings.Repeat("x", 256<<10))
+	events := openEventStream(t, http1Client, f.url+"/v1/streams/c/s")
+	http1Call := subscribeRaw(t, f.url, "c")
+	http2Call := f.subscribe(t, rpcProtocols["gRPC"], "c", "s", "")
+	require.True(t, http2Call.Receive())
+
+	var wg sync.WaitGroup
+	for name, data := range map[string]string{
+		"no request":              "",
+		"idle after a request":    rawGet("/livez"),
+		"partial streaming body":  rawPostHeader(subscribeMethod, "application/connect+json", 1000) + "\x00",
+		"HTTP/2 without settings": http2Preface,
+		"HTTP/2 without requests": http2Preface + http2Settings,
+		"HTTP/2 partial header":   http2Preface + http2Settings + http2PartialHeader,
+	} {
+		conn := dialRaw(t, f.url, data)
+		wg.Go(func() { assert.True(t, closedByServer(conn), name) })
 	}
-	s := newFixture(t, Config{})
-	if p := get(t, s.url+"/"); p.status != http.StatusOK || !strings.Contains(p.body, "<html") {
-		t.Errorf("status %d, %.200s", p.status, p.body)
+	largeRead := rawGet("/v1/frames?channel=large")
+	for name, client := range map[string]struct{ initial, repeated string }{
+		"slow header":      {http1PartialHeader, "x"},
+		"slow body":        {rawPostHeader("/v1/publish", "application/json", 10_000), " "},
+		"unread responses": {strings.Repeat(largeRead, 30), largeRead},
+	} {
+		conn := dialRaw(t, f.url, client.initial)
+		wg.Go(func() { assert.NotErrorIs(t, trickle(conn, client.repeated), os.ErrDeadlineExceeded, name) })
+	}
+	wg.Wait()
+
+	// The streams are older than all the connections that have timed out.
+	f.publish(t, "c", "s", "marker")
+	require.Equal(t, "marker", events.nextFrame())
+	require.NoError(t, readUntil(http1Call, base64.StdEncoding.EncodeToString([]byte("marker"))))
+	for len(http2Call.Msg().GetFrames()) == 0 {
+		require.True(t, http2Call.Receive(), "the HTTP/2 call ended")
+	}
+}
+
+func TestGateway_DrainedStreamsResumeWithoutLoss(t *testing.T) {
+	t.Parallel()
+	testenv.Integration(t)
+	clients, total := testenv.Scale(5, 20), testenv.Scale(60, 300)
+	path := filepath.Join(t.TempDir(), "fanfare.db")
+	first := startFixture(t, path, Config{})
+	first.publishOverflow(t)
+	var streams []*eventStream
+	for range clients {
+		stream := openEventStream(t, http1Client, first.url+"/v1/streams/c/s")
+		stream.skipTo("fanfare.caught_up")
+		streams = append(streams, stream)
+	}
+	// A client that has stopped reading must not block the drain.
+	require.NoError(t, readUntil(dialRaw(t, first.url, rawGet("/v1/streams/large/s")), "xxxx"))
+	call := subscribeRaw(t, first.url, "c")
+	first.publishNumbers(t, 0, total/2)
+	require.NoError(t, first.drain())
+	first.stop()
+	require.NoError(t, readUntil(call, "DRAINING"))
+
+	second := startFixture(t, path, Config{})
+	second.publishNumbers(t, total/2, total)
+	for _, stream := range streams {
+		frames := stream.readToEnd()
+		resumed := openEventStream(t, http1Client, second.url+"/v1/streams/c/s", withHeader("Last-Event-ID", stream.last.LastEventID))
+		for len(frames) < total {
+			frames = append(frames, resumed.nextFrame())
+		}
+		for i, frame := range frames {
+			require.Equal(t, fmt.Sprint(i), frame)
+		}
+	}
+}
+
+// The HTTP port stays open for health probes after the gRPC server stops accepting calls.
+func TestGateway_RejectsRPCsWhileDraining(t *testing.T) {
+	t.Parallel()
+	testenv.Integration(t)
+	f := newFixture(t, Config{})
+	f.publishOverflow(t)
+	stalled := subscribeRaw(t, f.url, "large") // keeps the drain in progress
+	drained := make(chan error, 1)
+	go func() { drained <- f.drain() }()
+
+	var r response
+	testenv.Eventually(t, "publishes are rejected", func() bool {
+		r = send(t, f.url+"/v1/publish", publishBody("c", "s", "x"))
+		return r.status != http.StatusOK
+	})
+	require.Positive(t, r.requireProblem(t, 503, "unavailable", "DRAINING").RetryIn)
+	r = send(t, f.url+publishMethod, publishBody("c", "s", "x"))
+	require.Equal(t, 503, r.status)
+	require.Contains(t, r.body, "DRAINING")
+
+	require.NoError(t, stalled.Close())
+	require.NoError(t, <-drained)
+	send(t, f.url+"/v1/publish", publishBody("c", "s", "x")).requireProblem(t, 503, "unavailable", "DRAINING")
+}
+
+func TestGateway_SendsJitteredRetryDelay(t *testing.T) {
+	t.Parallel()
+	config := Config{Retry: time.Minute}
+	f := newFixture(t, config)
+	for name, url := range map[string]string{"server": f.url, "edge": f.startEdge(t, config)} {
+		delays := map[int]bool{}
+		for range 5 {
+			lines := bufio.NewScanner(dialRaw(t, url, rawGet("/v1/streams/c/s")))
+			var millis int
+			for millis == 0 && lines.Scan() {
+				_, _ = fmt.Sscanf(lines.Text(), "retry: %d", &millis)
+			}
+			require.GreaterOrEqual(t, millis, 60_000, name)
+			require.Less(t, millis, 180_000, name)
+			delays[millis] = true
+		}
+		require.Greater(t, len(delays), 1, name)
 	}
 }

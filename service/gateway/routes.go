@@ -1,8 +1,11 @@
 package gateway
 
 import (
+	"encoding/json"
 	"net/http"
 	"strings"
+
+	"connectrpc.com/connect"
 
 	"github.com/fanfare-io/fanfare/clientlib/browser"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
@@ -16,71 +19,92 @@ const (
 	signPath    = "/v1/signed-url"
 )
 
-// webRoutes are what is served at which path. What is nil is not served.
-type webRoutes struct {
-	// health answers /healthz and /livez.
+// router maps URL paths to the handlers of an attached gateway.
+type router struct {
+	// health serves /healthz and /livez.
 	health http.Handler
 	events *sse.Handler
-	// calls answers JSON over HTTP, Connect, gRPC-Web and gRPC.
-	calls   *transcode.Handler
-	access  *webAccess
-	origins []string
-	// console is true if there is the page.
-	console bool
+	// transcoder serves REST, Connect, gRPC-Web and gRPC. It is nil on an edge.
+	transcoder *transcode.Handler
+	access     *authorizer
+	origins    []string
 }
 
-func (routes *webRoutes) handler() http.Handler {
+func (routes *router) handler() http.Handler {
 	mux := http.NewServeMux()
 	mux.Handle("/healthz", routes.health)
 	mux.Handle("/livez", routes.health)
 	mux.Handle("/fanfare.js", browser.Handler())
 	mux.Handle(streamsPath, routes.events)
 	mux.Handle(streamsPath+"/", routes.events)
-	mux.Handle(signPath, corsFor(routes.origins, true)(only(http.MethodPost, routes.sign)))
-	if routes.calls != nil {
-		mux.HandleFunc("GET /openapi.json", serveDescription)
-		calls := corsFor(routes.origins, false)(routes.calls)
-		mux.Handle("/v1/", calls)
-		for _, service := range routes.calls.Services() {
-			mux.Handle(service, calls)
+	mux.Handle(signPath, corsFor(routes.origins, true)(requireMethod(http.MethodPost, routes.serveSignedURL)))
+	notFound := "path not found; an edge serves only event streams, so use the HTTP port of fanfare serve for other requests"
+	if routes.transcoder != nil {
+		notFound = "path not found; see /openapi.json"
+		mux.HandleFunc("GET /openapi.json", serveOpenAPI)
+		api := corsFor(routes.origins, false)(routes.transcoder)
+		mux.Handle("/v1/", api)
+		for _, prefix := range routes.transcoder.ServicePaths() {
+			mux.Handle(prefix, api)
 		}
-	}
-	if routes.console {
 		mux.Handle(webconsole.Path, webconsole.Handler())
 		mux.HandleFunc("GET /{$}", redirectToConsole)
 	}
-	nothing := "there is nothing at this path; /openapi.json describes what there is"
-	if routes.calls == nil {
-		nothing = "there is nothing at this path; an edge serves event streams, and fanfare serve --http everything else"
-	}
-	mux.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) { transcode.Refuse(w, http.StatusNotFound, nothing) })
+	mux.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) { transcode.Reject(w, http.StatusNotFound, notFound) })
 	return mux
 }
 
-// only answers requests of one method.
-func only(method string, next http.HandlerFunc) http.Handler {
+// requireMethod rejects all other HTTP methods with 405.
+func requireMethod(method string, next http.HandlerFunc) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method != method {
 			w.Header().Set("Allow", method)
-			transcode.Refuse(w, http.StatusMethodNotAllowed, "the method must be "+method)
+			transcode.Reject(w, http.StatusMethodNotAllowed, "method not allowed; use "+method)
 			return
 		}
 		next(w, r)
 	})
 }
 
-// redirectToConsole names the console by a path that is relative, as a proxy may serve all
-// of this below another one. http.Redirect would name it from the root.
+// redirectToConsole uses a relative Location, because a proxy may serve the gateway
+// under a path prefix. http.Redirect would make the path absolute.
 func redirectToConsole(w http.ResponseWriter, _ *http.Request) {
 	w.Header().Set("Location", strings.TrimPrefix(webconsole.Path, "/"))
 	w.WriteHeader(http.StatusFound)
 }
 
-func serveDescription(w http.ResponseWriter, _ *http.Request) {
+func serveOpenAPI(w http.ResponseWriter, _ *http.Request) {
 	header := w.Header()
 	header.Set("Content-Type", "application/json")
 	header.Set("Cache-Control", "no-cache")
-	// It says what everybody may know who has the program.
+	// The document is public.
 	header.Set("Access-Control-Allow-Origin", "*")
 	_, _ = w.Write(openapi.Document)
+}
+
+// unavailableHandler serves the health endpoints and rejects all other requests as
+// retryable. The rejections carry CORS headers, because an EventSource never reconnects
+// after a CORS failure.
+func unavailableHandler(health http.Handler, events sse.Config, problem transcode.Problem) http.Handler {
+	problem.Code, problem.RetryIn = connect.CodeUnavailable.String(), 1
+	body, err := json.Marshal(problem)
+	if err != nil {
+		panic(err) // unreachable: a Problem holds only strings and a finite number
+	}
+	body = append(body, '\n')
+	mux := http.NewServeMux()
+	mux.Handle("/healthz", health)
+	mux.Handle("/livez", health)
+	streams := sse.New(nil, events)
+	mux.Handle(streamsPath, streams)
+	mux.Handle(streamsPath+"/", streams)
+	mux.Handle("/", corsFor(events.AllowedOrigins, true)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		header := w.Header()
+		header.Set("Retry-After", "1")
+		header.Set("Content-Type", "application/json")
+		header.Set("Cache-Control", "no-store")
+		w.WriteHeader(http.StatusServiceUnavailable)
+		_, _ = w.Write(body)
+	})))
+	return mux
 }

@@ -52,7 +52,7 @@ var importBans = []struct {
 	{
 		reason:    "the transcoder reaches the server only through gRPC",
 		packages:  "./service/gateway/transcode",
-		forbidden: drivers + stores + "./service/... ./clientlib/... ./listener",
+		forbidden: drivers + stores + "./service/... ./listener",
 	},
 	{
 		reason:    "token verification is independent of the transport and the store",

@@ -3,6 +3,7 @@ package transcode
 import (
 	"bytes"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"math"
 	"net/http"
@@ -11,41 +12,83 @@ import (
 
 	"connectrpc.com/connect"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
-	"google.golang.org/genproto/googleapis/rpc/status"
+	statuspb "google.golang.org/genproto/googleapis/rpc/status"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/protoadapt"
+
+	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-// Problem is an error as JSON over HTTP tells it. It has the fields of an error of the
-// Connect protocol that clients need, and what gRPC has in details.
+// Problem is the JSON body of an HTTP error. It has the code and message of a Connect
+// error, with the gRPC status details flattened into fields.
 type Problem struct {
-	// Code is that of gRPC, in lower case: invalid_argument.
+	// Code is the gRPC code in snake case, such as "invalid_argument".
 	Code string `json:"code"`
-	// Message is for people.
+	// Message is a human-readable description. Its wording may change.
 	Message string `json:"message"`
-	// Reason is a name of ErrorReason without its prefix; empty if the error is not
-	// the server's own.
+	// Reason is a fanfare.v1.ErrorReason without its prefix, such as "DRAINING". It is
+	// empty for transport and protocol errors.
 	Reason string `json:"reason,omitempty"`
-	// Field is the one that is outside its limit.
+	// Field is the path of the invalid request field, if any.
 	Field string `json:"field,omitempty"`
-	// Metadata is as the reasons tell: the position of the head, for one.
+	// Metadata holds reason-specific values, such as the stream's head position.
 	Metadata map[string]string `json:"metadata,omitempty"`
-	// RetryIn is how long to wait before another try, in seconds; 0 means that it does
-	// not help. Retry-After has it, too, in whole ones.
+	// RetryIn is the suggested retry delay in seconds, or 0 if there is none. The
+	// Retry-After header has the same value, rounded up.
 	RetryIn float64 `json:"retryIn,omitempty"`
 }
 
 const (
+	// maxErrorBytes limits the error response that errorWriter buffers.
 	maxErrorBytes = 64 << 10
-	reasonLimit   = "LIMIT_REACHED"
-	reasonField   = "INVALID_FIELD"
-	reasonUnknown = "OUTCOME_UNKNOWN"
-	// errorDomain is that of the server's own reasons.
-	errorDomain = "fanfare.dev"
+	// maxDecodeErrorBytes limits the text of a decoding error, which may quote client input.
+	maxDecodeErrorBytes = 300
 )
 
-// codesOf are the codes of what HTTP, or the transcoder, refuses without asking the
+// statusWithReason returns a status with a google.rpc.ErrorInfo detail.
+func statusWithReason(code codes.Code, reason, message string) *status.Status {
+	st := status.New(code, message)
+	detailed, err := st.WithDetails(&errdetails.ErrorInfo{Reason: reason, Domain: clientlib.ErrorDomain})
+	if err != nil {
+		return st
+	}
+	return detailed
+}
+
+// malformedRequest converts an error from decoding a request to an INVALID_ARGUMENT status.
+func malformedRequest(err error) *status.Status {
+	if converted, ok := errors.AsType[*connect.Error](err); ok {
+		return statusWithReason(codes.InvalidArgument, clientlib.ReasonInvalidField, converted.Message())
+	}
+	// The protobuf module deliberately uses non-breaking spaces in some builds.
+	text := strings.ReplaceAll(err.Error(), "\u00a0", " ")
+	text = strings.TrimSpace(strings.TrimPrefix(text, "proto:"))
+	if len(text) > maxDecodeErrorBytes {
+		text = strings.ToValidUTF8(text[:maxDecodeErrorBytes], "") + "…"
+	}
+	if strings.Contains(text, "bytes field") {
+		text += " (bytes must be Base64-encoded)"
+	}
+	return statusWithReason(codes.InvalidArgument, clientlib.ReasonInvalidField, "malformed request: "+text)
+}
+
+func connectError(st *status.Status) error {
+	e := connect.NewError(connect.Code(st.Code()), errors.New(st.Message()))
+	for _, detail := range st.Details() {
+		if message, ok := detail.(protoadapt.MessageV1); ok {
+			if d, err := connect.NewErrorDetail(protoadapt.MessageV2Of(message)); err == nil {
+				e.AddDetail(d)
+			}
+		}
+	}
+	return e
+}
+
+// codeByHTTPStatus gives the code for errors that occur before a request reaches the
 // server.
-var codesOf = map[int]connect.Code{
+var codeByHTTPStatus = map[int]connect.Code{
 	http.StatusBadRequest:                  connect.CodeInvalidArgument,
 	http.StatusUnauthorized:                connect.CodeUnauthenticated,
 	http.StatusForbidden:                   connect.CodePermissionDenied,
@@ -61,41 +104,44 @@ var codesOf = map[int]connect.Code{
 	http.StatusGatewayTimeout:              connect.CodeDeadlineExceeded,
 }
 
-// Refuse answers with a Problem whose code follows from the HTTP status.
-func Refuse(w http.ResponseWriter, httpStatus int, message string) {
-	refuse(w, httpStatus, message)
-}
-
-func refuse(w http.ResponseWriter, httpStatus int, message string) {
-	code, ok := codesOf[httpStatus]
+// Reject writes a [Problem] whose code is derived from httpStatus.
+func Reject(w http.ResponseWriter, httpStatus int, message string) {
+	code, ok := codeByHTTPStatus[httpStatus]
 	if !ok {
 		code = connect.CodeInternal
 	}
 	writeProblem(w, httpStatus, Problem{Code: code.String(), Message: message})
 }
 
-func refuseSize(w http.ResponseWriter, limit int64) {
-	writeProblem(w, http.StatusRequestEntityTooLarge, Problem{
-		Code: connect.CodeInvalidArgument.String(), Reason: reasonField,
-		Message: sizeMessage(limit),
+// RejectField writes a 400 [Problem] with reason INVALID_FIELD. field is empty if unknown.
+func RejectField(w http.ResponseWriter, field, message string) {
+	writeProblem(w, http.StatusBadRequest, Problem{
+		Code: connect.CodeInvalidArgument.String(), Reason: clientlib.ReasonInvalidField, Field: field, Message: message,
 	})
 }
 
-func sizeMessage(limit int64) string {
-	return fmt.Sprintf("the request must be at most %d bytes, also when it is decompressed; nothing was sent to the server, and the same again would not be", limit)
+func rejectTooLarge(w http.ResponseWriter, limit int64) {
+	writeProblem(w, http.StatusRequestEntityTooLarge, Problem{
+		Code: connect.CodeInvalidArgument.String(), Reason: clientlib.ReasonInvalidField,
+		Message: tooLargeMessage(limit),
+	})
 }
 
-// refuseForNow refuses what there is no room for at the moment.
-func refuseForNow(w http.ResponseWriter, message string) {
+func tooLargeMessage(limit int64) string {
+	return fmt.Sprintf("request too large: the limit is %d bytes after decompression", limit)
+}
+
+// rejectOverloaded writes a retryable 503 with reason LIMIT_REACHED.
+func rejectOverloaded(w http.ResponseWriter, message string) {
 	writeProblem(w, http.StatusServiceUnavailable, Problem{
-		Code: connect.CodeUnavailable.String(), Message: message, Reason: reasonLimit, RetryIn: 1,
+		Code: connect.CodeUnavailable.String(), Message: message, Reason: clientlib.ReasonLimitReached, RetryIn: 1,
 	})
 }
 
 func writeProblem(w http.ResponseWriter, httpStatus int, p Problem) {
 	body, err := json.Marshal(p)
 	if err != nil {
-		body = []byte(`{"code":"internal","message":"the error cannot be written"}`)
+		body = []byte(`{"code":"internal","message":"cannot encode the error"}`)
 	}
 	header := w.Header()
 	if p.RetryIn > 0 {
@@ -106,12 +152,12 @@ func writeProblem(w http.ResponseWriter, httpStatus int, p Problem) {
 	header.Del("Content-Encoding")
 	header.Set("Content-Length", strconv.Itoa(len(body)+1))
 	w.WriteHeader(httpStatus)
-	_, _ = w.Write(append(body, '\n')) // the client has gone
+	_, _ = w.Write(append(body, '\n'))
 }
 
-// withJSONErrors has the errors of a transcoder be Problems. Some are a
-// google.rpc.Status in JSON, others plain text.
-func withJSONErrors(next http.Handler) http.Handler {
+// withRESTErrors rewrites vanguard's REST errors, which are either a JSON
+// google.rpc.Status or plain text, as Problems.
+func withRESTErrors(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		e := &errorWriter{ResponseWriter: w}
 		next.ServeHTTP(e, r)
@@ -122,44 +168,47 @@ func withJSONErrors(next http.Handler) http.Handler {
 			w.Header().Del(name)
 		}
 		p := e.problem()
-		if f := faultOf(r.Context()); f != nil && !f.begun && e.status >= http.StatusInternalServerError {
+		// vanguard reports some malformed requests as server errors.
+		if !callStateFrom(r.Context()).forwarded && e.status >= http.StatusInternalServerError {
 			e.status, p.Code = http.StatusBadRequest, connect.CodeInvalidArgument.String()
 		}
 		if p.Reason == "" && p.Code == connect.CodeInvalidArgument.String() {
-			p.Reason = reasonField
+			p.Reason = clientlib.ReasonInvalidField
 		}
 		writeProblem(w, e.status, p)
 	})
 }
 
-// withJSONRefusals has what a transcoder refuses in plain text, since it cannot tell what
-// protocol the request is in, be Problems. Other errors are in the request's own protocol.
-func withJSONRefusals(next http.Handler) http.Handler {
+// withProtocolErrors rewrites the plain-text errors that vanguard sends when it cannot
+// determine a request's protocol as Problems. Other errors stay in the request's
+// protocol.
+func withProtocolErrors(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		e := &errorWriter{ResponseWriter: w, plainOnly: true}
 		if next.ServeHTTP(e, r); e.status != 0 {
-			writeProblem(w, e.status, e.plain())
+			writeProblem(w, e.status, e.plainTextProblem())
 		}
 	})
 }
 
-// errorWriter keeps an answer that is an error.
+// errorWriter buffers an error response for rewriting and passes other responses
+// through.
 type errorWriter struct {
 	http.ResponseWriter
-	// plainOnly has it keep those in plain text only.
+	// plainOnly restricts buffering to text/plain errors.
 	plainOnly bool
-	// status is that of an error, or 0.
-	status int
-	body   bytes.Buffer
-	begun  bool
+	// status is the HTTP status of the buffered error, or 0.
+	status  int
+	body    bytes.Buffer
+	started bool
 }
 
 // WriteHeader implements http.ResponseWriter.
 func (e *errorWriter) WriteHeader(httpStatus int) {
-	if e.begun {
+	if e.started {
 		return
 	}
-	e.begun = true
+	e.started = true
 	if httpStatus >= http.StatusBadRequest && (!e.plainOnly || strings.HasPrefix(e.Header().Get("Content-Type"), "text/plain")) {
 		e.status = httpStatus
 		return
@@ -169,38 +218,37 @@ func (e *errorWriter) WriteHeader(httpStatus int) {
 
 // Write implements http.ResponseWriter.
 func (e *errorWriter) Write(p []byte) (int, error) {
-	if e.begun = true; e.status == 0 {
+	if e.started = true; e.status == 0 {
 		return e.ResponseWriter.Write(p)
 	}
 	e.body.Write(p[:min(len(p), maxErrorBytes-e.body.Len())])
 	return len(p), nil
 }
 
-// Flush implements http.Flusher. Errors go when they are complete.
+// Flush implements http.Flusher. It does nothing while an error is buffered.
 func (e *errorWriter) Flush() {
 	if e.status == 0 {
 		_ = http.NewResponseController(e.ResponseWriter).Flush()
 	}
 }
 
-// Unwrap is for http.ResponseController.
+// Unwrap supports [http.ResponseController].
 func (e *errorWriter) Unwrap() http.ResponseWriter { return e.ResponseWriter }
 
 func (e *errorWriter) problem() Problem {
-	var st status.Status
+	var st statuspb.Status
 	if err := (protojson.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(e.body.Bytes(), &st); err != nil || st.Code == 0 {
-		return e.plain()
+		return e.plainTextProblem()
 	}
-	return problemOf(&st)
+	return problemFromStatus(&st)
 }
 
-// problemOf is an error of the server.
-func problemOf(st *status.Status) Problem {
+func problemFromStatus(st *statuspb.Status) Problem {
 	p := Problem{Code: connect.Code(st.Code).String(), Message: st.Message}
 	for _, detail := range st.Details {
 		message, err := detail.UnmarshalNew()
 		if err != nil {
-			continue // of a newer server
+			continue // unknown detail type
 		}
 		switch d := message.(type) {
 		case *errdetails.ErrorInfo:
@@ -216,18 +264,18 @@ func problemOf(st *status.Status) Problem {
 	return p
 }
 
-// plain is an error that the transcoder answers before it knows the call.
-func (e *errorWriter) plain() Problem {
-	code, ok := codesOf[e.status]
+// plainTextProblem converts a buffered text/plain error.
+func (e *errorWriter) plainTextProblem() Problem {
+	code, ok := codeByHTTPStatus[e.status]
 	if !ok {
 		code = connect.CodeInternal
 	}
 	message := strings.TrimSpace(e.body.String())
 	switch e.status {
 	case http.StatusNotFound:
-		message = "there is nothing at this path; /openapi.json describes what there is"
+		message = "path not found; see /openapi.json"
 	case http.StatusMethodNotAllowed:
-		message = "the method must be " + e.Header().Get("Allow")
+		message = "method not allowed; use " + e.Header().Get("Allow")
 	}
 	return Problem{Code: code.String(), Message: message}
 }

@@ -13,46 +13,46 @@ import (
 	"golang.org/x/sync/semaphore"
 )
 
-var errNoMemory = errors.New("as much is held for calls over HTTP as may be")
+var errMemoryLimit = errors.New("HTTP buffer memory limit reached")
 
-// memory bounds what is held for all calls together, and for those of one client: of that
-// at most half, so that no client alone can have the others refused. A client is an IPv4
-// address, or the /64 of an IPv6 address, all of which one network has; all who come through
-// one proxy are one, and all whose address is none of the two.
-type memory struct {
-	bytes  int64
-	all    *semaphore.Weighted
-	mu     sync.Mutex // guards what follows
-	shares map[netip.Prefix]*share
+// memoryLimiter caps the buffer memory of all requests. One client may use at most half,
+// so that it cannot starve the others. A client is an IPv4 address or an IPv6 /64
+// network. All users behind one proxy count as one client, as do all peers without an IP
+// address.
+type memoryLimiter struct {
+	limit  int64
+	total  *semaphore.Weighted
+	mu     sync.Mutex // guards shares
+	shares map[netip.Prefix]*clientShare
 }
 
-// share is what one client may hold.
-type share struct {
+// clientShare is one client's quota. It is deleted when its last reservation closes.
+type clientShare struct {
 	*semaphore.Weighted
-	budgets int
+	reservations int
 }
 
-func newMemory(bytes int64) *memory {
-	return &memory{bytes: bytes, all: semaphore.NewWeighted(bytes), shares: map[netip.Prefix]*share{}}
+func newMemoryLimiter(bytes int64) *memoryLimiter {
+	return &memoryLimiter{limit: bytes, total: semaphore.NewWeighted(bytes), shares: map[netip.Prefix]*clientShare{}}
 }
 
-// budget is for one request. It must be given back. Whoever needs more than there is waits
-// for as long as patience.
-func (m *memory) budget(r *http.Request, patience time.Duration) *budget {
-	client := clientOf(r.RemoteAddr)
+// newReservation returns an empty reservation for r, which the caller must close.
+// timeout limits each wait for memory.
+func (m *memoryLimiter) newReservation(r *http.Request, timeout time.Duration) *reservation {
+	client := clientPrefix(r.RemoteAddr)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	own := m.shares[client]
-	if own == nil {
-		own = &share{Weighted: semaphore.NewWeighted(m.bytes / 2)}
-		m.shares[client] = own
+	share := m.shares[client]
+	if share == nil {
+		share = &clientShare{Weighted: semaphore.NewWeighted(m.limit / 2)}
+		m.shares[client] = share
 	}
-	own.budgets++
-	return &budget{memory: m, client: client, own: own, patience: patience}
+	share.reservations++
+	return &reservation{limiter: m, client: client, share: share, timeout: timeout}
 }
 
-// clientOf is the client at an address with a port.
-func clientOf(address string) netip.Prefix {
+// clientPrefix returns the client that a host:port address belongs to.
+func clientPrefix(address string) netip.Prefix {
 	addrPort, err := netip.ParseAddrPort(address)
 	if err != nil {
 		return netip.Prefix{}
@@ -65,30 +65,28 @@ func clientOf(address string) netip.Prefix {
 	return netip.PrefixFrom(addr.WithZone(""), bits).Masked()
 }
 
-// budget is what one request has taken of the memory for all.
-type budget struct {
-	memory   *memory
-	client   netip.Prefix
-	own      *share
-	patience time.Duration
-
-	mu    sync.Mutex // guards what follows: the body of a stream is read beside its call
-	taken int64
-	over  bool
+// reservation is the memory that one request holds from a memoryLimiter. It is not safe
+// for concurrent use.
+type reservation struct {
+	limiter *memoryLimiter
+	client  netip.Prefix
+	share   *clientShare
+	timeout time.Duration
+	size    int64
 }
 
-// body reads to the end, as far as there is memory for it.
-func (b *budget) body(ctx context.Context, in io.Reader) ([]byte, error) {
+// readAll is like io.ReadAll, but grows the reservation as data arrives.
+func (r *reservation) readAll(ctx context.Context, in io.Reader) ([]byte, error) {
 	var body bytes.Buffer
 	for {
-		// The buffer doubles, and holds both while it does.
-		if err := b.take(ctx, 3*int64(max(body.Len(), bytes.MinRead))); err != nil {
+		// While the buffer doubles, both the old and the new array are live.
+		if err := r.grow(ctx, 3*int64(max(body.Len(), bytes.MinRead))); err != nil {
 			return nil, err
 		}
 		body.Grow(bytes.MinRead)
-		room := body.AvailableBuffer()
-		n, err := in.Read(room[:cap(room)])
-		body.Write(room[:n])
+		spare := body.AvailableBuffer()
+		n, err := in.Read(spare[:cap(spare)])
+		body.Write(spare[:n])
 		switch {
 		case errors.Is(err, io.EOF):
 			return body.Bytes(), nil
@@ -98,64 +96,41 @@ func (b *budget) body(ctx context.Context, in io.Reader) ([]byte, error) {
 	}
 }
 
-// take has the request hold so many bytes, or more. It waits for others to give some back.
-// Only one may take at a time. The error is errNoMemory.
-func (b *budget) take(ctx context.Context, bytes int64) error {
-	b.mu.Lock()
-	more := bytes - b.taken
-	b.mu.Unlock()
-	if more <= 0 {
+// grow raises the reservation to at least size bytes, waiting for memory if necessary. It
+// returns errMemoryLimit on timeout.
+func (r *reservation) grow(ctx context.Context, size int64) error {
+	delta := size - r.size
+	if delta <= 0 {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, b.patience)
+	ctx, cancel := context.WithTimeout(ctx, r.timeout)
 	defer cancel()
-	if b.own.Acquire(ctx, more) != nil {
-		return errNoMemory
+	if r.share.Acquire(ctx, delta) != nil {
+		return errMemoryLimit
 	}
-	if b.memory.all.Acquire(ctx, more) != nil {
-		b.own.Release(more)
-		return errNoMemory
+	if r.limiter.total.Acquire(ctx, delta) != nil {
+		r.share.Release(delta)
+		return errMemoryLimit
 	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.over {
-		b.releaseLocked(more)
-		return errNoMemory
-	}
-	b.taken += more
+	r.size = size
 	return nil
 }
 
-// shrink gives back what is taken above so many bytes.
-func (b *budget) shrink(bytes int64) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if more := b.taken - bytes; more > 0 {
-		b.releaseLocked(more)
-		b.taken = bytes
+// shrink lowers the reservation to at most size bytes.
+func (r *reservation) shrink(size int64) {
+	if delta := r.size - size; delta > 0 {
+		r.share.Release(delta)
+		r.limiter.total.Release(delta)
+		r.size = size
 	}
 }
 
-func (b *budget) releaseLocked(bytes int64) {
-	b.own.Release(bytes)
-	b.memory.all.Release(bytes)
-}
-
-// giveBack gives back what is taken. Nothing more can be taken.
-func (b *budget) giveBack() {
-	b.mu.Lock()
-	was := b.over
-	// Together: what is taken between the two would never be given back.
-	b.over = true
-	b.releaseLocked(b.taken)
-	b.taken = 0
-	b.mu.Unlock()
-	if was {
-		return
-	}
-	b.memory.mu.Lock()
-	defer b.memory.mu.Unlock()
-	if b.own.budgets--; b.own.budgets == 0 {
-		delete(b.memory.shares, b.client)
+// close releases the reservation. It must be called exactly once.
+func (r *reservation) close() {
+	r.shrink(0)
+	r.limiter.mu.Lock()
+	defer r.limiter.mu.Unlock()
+	if r.share.reservations--; r.share.reservations == 0 {
+		delete(r.limiter.shares, r.client)
 	}
 }

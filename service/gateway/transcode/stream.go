@@ -3,77 +3,114 @@ package transcode
 import (
 	"bytes"
 	"context"
+	"encoding/binary"
+	"fmt"
 	"io"
 	"net/http"
 	"strings"
 	"time"
 
 	"connectrpc.com/vanguard"
-	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
-	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-// serveStream serves a call whose answer goes on until one of both ends it. It has its
-// place before its request is read. No time bounds the whole; each write has its own, and
-// each message that is read.
+// serveStream serves a server-streaming RPC. Reading the request and each write have a
+// deadline; the call as a whole does not.
 func (h *Handler) serveStream(w http.ResponseWriter, r *http.Request) {
-	if h.config.Begin != nil {
-		end, ok := h.config.Begin(r)
-		if !ok {
-			refuseForNow(w, "the server has as many streams over HTTP as it may; try another replica, or this one later")
-			return
-		}
-		defer end()
-	}
-	held := h.requests.budget(r, h.placeTimeout)
-	defer held.giveBack()
-	stream := &streamWriter{ResponseWriter: w, control: http.NewResponseController(w), timeout: h.config.WriteTimeout}
-	defer stream.close()
 	if !isEnveloped(r) {
-		h.rpc.ServeHTTP(stream, r) // which refuses it
+		Reject(w, http.StatusUnsupportedMediaType, "unsupported Content-Type for a streaming RPC; use application/connect+json, application/connect+proto, gRPC-Web or gRPC")
 		return
 	}
-	ctx, cancel := context.WithCancel(r.Context())
-	defer cancel()
-	ctx, fault := withStreamFault(ctx)
-	deadline := &readDeadline{control: stream.control}
-	defer deadline.end()
-	in := &messages{
-		ReadCloser: r.Body, held: held, body: func(in io.Reader) ([]byte, error) { return held.body(ctx, in) },
-		limit: h.maxBodyBytes, unpack: unpacks(r), fault: fault, publishes: publishes[r.URL.Path],
-		deadline: deadline, timeout: h.config.UnaryTimeout,
+	if h.config.AcquireStream != nil {
+		release, ok := h.config.AcquireStream(r)
+		if !ok {
+			rejectOverloaded(w, "HTTP stream limit reached; retry later or use another replica")
+			return
+		}
+		defer release()
 	}
-	var out http.ResponseWriter = stream
+	stream := &deadlineWriter{ResponseWriter: w, control: http.NewResponseController(w), timeout: h.config.WriteTimeout}
+	// Also limit the final write that net/http makes after the handler returns.
+	defer stream.setDeadline()
+	w = stream
+	message, ok := h.readStreamRequest(w, r)
+	if !ok {
+		return
+	}
+
+	call := &callState{needsValidation: !isJSON(r)}
+	ctx, cancel := context.WithCancel(withCallState(r.Context(), call))
+	defer cancel()
 	if isJSON(r) {
-		answers := h.answers.budget(r, h.config.WriteTimeout)
-		defer answers.giveBack()
-		request, response := methodTypes(r.URL.Path)
-		in.convert = h.fromJSON(request)
+		reserved := h.responseMemory.newReservation(r, h.config.WriteTimeout)
+		defer reserved.close()
+		_, responseType := methodTypes(r.URL.Path)
 		media := r.Header.Get("Content-Type")
-		out = &jsonAnswer{
-			ResponseWriter: stream, media: media, kind: response, json: h.json, held: answers,
-			take: func(bytes int64) error { return answers.take(ctx, bytes) }, cancel: cancel, fault: fault,
+		w = &jsonStreamWriter{
+			ResponseWriter: stream, media: media, messageType: responseType, json: h.json, reserved: reserved,
+			reserve: func(bytes int64) error { return reserved.grow(ctx, bytes) }, cancel: cancel, call: call,
 		}
 		r.Header.Set("Content-Type", strings.TrimSuffix(media, "+json")+"+proto")
 	}
 	r = r.WithContext(ctx)
-	switch r.URL.Path {
-	case fanfarev1.FanfareService_Subscribe_FullMethodName, grpc_health_v1.Health_Watch_FullMethodName:
-		h.serveOneRequest(out, r, in)
-	default:
-		if r.URL.Path == fanfarev1.FanfareService_Session_FullMethodName {
-			in.limit = maxSessionBytes
-		}
-		in.deadline.set(time.Time{}) // the server's own bounds the whole
-		r.Body = in
-		h.rpc.ServeHTTP(out, r.WithContext(withMessages(ctx, in)))
-	}
+	r.Body, r.ContentLength = io.NopCloser(bytes.NewReader(withEnvelope(0, message))), -1
+	h.rpc.ServeHTTP(w, r)
 }
 
-// unpacks reports whether the messages of a request may be compressed, with gzip. That the
-// transcoder need not know.
-func unpacks(r *http.Request) bool {
+// readStreamRequest returns the call's single request message as uncompressed binary
+// protobuf. On failure it writes the error response and returns false.
+func (h *Handler) readStreamRequest(w http.ResponseWriter, r *http.Request) (message []byte, ok bool) {
+	ctx, cancel := context.WithTimeout(r.Context(), h.config.UnaryTimeout)
+	defer cancel()
+	reserved := h.requestMemory.newReservation(r, h.acquireTimeout)
+	defer reserved.close()
+	body, err := h.readBody(ctx, reserved, w, r)
+	if err != nil {
+		rejectBody(w, err)
+		return nil, false
+	}
+	if message, err = h.decodeStreamRequest(r, body); err != nil {
+		_ = h.rpcErrors.Write(w, r, connectError(malformedRequest(err)))
+		return nil, false
+	}
+	return message, true
+}
+
+func (h *Handler) decodeStreamRequest(r *http.Request, body []byte) ([]byte, error) {
+	flags, message, err := parseEnvelope(body)
+	if err != nil {
+		return nil, err
+	}
+	gzipped := removeGzipHeader(r)
+	switch {
+	case flags == 0:
+	case flags != flagCompressed || !gzipped:
+		return nil, fmt.Errorf("unsupported envelope flags %#x; compressed messages must declare gzip encoding", flags)
+	case len(message) > 0:
+		// readBody has reserved the memory for this.
+		message, err = io.ReadAll(&gzipBody{ReadCloser: io.NopCloser(bytes.NewReader(message)), limit: maxSmallBodyBytes})
+		if err != nil {
+			return nil, err
+		}
+	}
+	if !isJSON(r) {
+		return message, nil
+	}
+	requestType, _ := methodTypes(r.URL.Path)
+	request := requestType.New().Interface()
+	if err := h.json.Unmarshal(message, request); err != nil {
+		return nil, err
+	}
+	return proto.Marshal(request)
+}
+
+// removeGzipHeader reports whether the request declares gzip message encoding. It removes
+// that header, because vanguard receives the message already decompressed.
+func removeGzipHeader(r *http.Request) bool {
 	name := "Grpc-Encoding"
 	if strings.HasPrefix(r.Header.Get("Content-Type"), "application/connect+") {
 		name = "Connect-Content-Encoding"
@@ -85,62 +122,177 @@ func unpacks(r *http.Request) bool {
 	return true
 }
 
-// serveOneRequest serves a call whose request is one message, which is read to its end, as
-// that of a unary call is.
-func (h *Handler) serveOneRequest(w http.ResponseWriter, r *http.Request, in *messages) {
-	reading, cancel := context.WithTimeout(r.Context(), h.config.UnaryTimeout)
-	body, err := h.readBody(reading, in.held, w, r)
-	cancel()
-	if err != nil {
-		h.refuseBody(w, err)
-		return
-	}
-	in.ReadCloser, in.limit, in.deadline = io.NopCloser(bytes.NewReader(body)), maxOpenBytes, nil
-	ctx, f := withFault(r.Context())
-	f.unread, f.read = true, in.held.giveBack
-	r = r.WithContext(ctx)
-	r.Body, r.ContentLength = in, -1
-	h.rpc.ServeHTTP(w, r)
-}
-
-// streamWriter gives each write its time.
-type streamWriter struct {
+// deadlineWriter applies a timeout to each write.
+type deadlineWriter struct {
 	http.ResponseWriter
 	control *http.ResponseController
 	timeout time.Duration
 }
 
 // WriteHeader implements http.ResponseWriter.
-func (s *streamWriter) WriteHeader(status int) {
-	s.extend()
-	defer s.lift()
-	s.ResponseWriter.WriteHeader(status)
+func (w *deadlineWriter) WriteHeader(status int) {
+	w.setDeadline()
+	defer w.clearDeadline()
+	w.ResponseWriter.WriteHeader(status)
 }
 
 // Write implements http.ResponseWriter.
-func (s *streamWriter) Write(p []byte) (int, error) {
-	s.extend()
-	defer s.lift()
-	return s.ResponseWriter.Write(p)
+func (w *deadlineWriter) Write(p []byte) (int, error) {
+	w.setDeadline()
+	defer w.clearDeadline()
+	return w.ResponseWriter.Write(p)
 }
 
 // Flush implements http.Flusher.
-func (s *streamWriter) Flush() { _ = s.FlushError() }
+func (w *deadlineWriter) Flush() { _ = w.FlushError() }
 
-// FlushError is what http.ResponseController flushes with.
-func (s *streamWriter) FlushError() error {
-	s.extend()
-	defer s.lift()
-	return s.control.Flush()
+// FlushError supports [http.ResponseController].
+func (w *deadlineWriter) FlushError() error {
+	w.setDeadline()
+	defer w.clearDeadline()
+	return w.control.Flush()
 }
 
-// Unwrap is for http.ResponseController.
-func (s *streamWriter) Unwrap() http.ResponseWriter { return s.ResponseWriter }
+// Unwrap supports [http.ResponseController].
+func (w *deadlineWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
-func (s *streamWriter) extend() { _ = s.control.SetWriteDeadline(time.Now().Add(s.timeout)) }
+func (w *deadlineWriter) setDeadline() { _ = w.control.SetWriteDeadline(time.Now().Add(w.timeout)) }
 
-// lift lets a stream be silent: over HTTP/2 a deadline that passes between writes ends it.
-func (s *streamWriter) lift() { _ = s.control.SetWriteDeadline(time.Time{}) }
+// clearDeadline lets the stream stay idle. In HTTP/2, an expired deadline resets the
+// stream even if no write is in progress.
+func (w *deadlineWriter) clearDeadline() { _ = w.control.SetWriteDeadline(time.Time{}) }
 
-// close has what follows on the connection, an end without a body included, have its time.
-func (s *streamWriter) close() { s.extend() }
+// smallResponseBytes is the largest message that is converted to JSON without reserving
+// memory. The server batches frames up to this size, so only a single large frame
+// exceeds it.
+const smallResponseBytes = 64<<10 + 1<<10
+
+// jsonStreamWriter converts a stream of binary protobuf responses to JSON and frees each
+// message once it is written. vanguard's own conversion would keep both encodings of the
+// last message in memory while the stream is idle.
+type jsonStreamWriter struct {
+	http.ResponseWriter
+	media       string // the client's Content-Type
+	messageType protoreflect.MessageType
+	json        vanguard.Codec
+	// reserve grows the reservation, blocking until memory is available.
+	reserve  func(bytes int64) error
+	reserved *reservation
+	// cancel aborts the upstream call.
+	cancel context.CancelFunc
+	call   *callState
+
+	started bool
+	// passthrough is true if the response is an HTTP error and not a message stream.
+	passthrough bool
+	envelope    []byte
+	message     bytes.Buffer
+	// remaining is the number of bytes of the current message still to be received.
+	remaining int64
+	// dropping is set when a message exceeds the memory limit. All later messages are
+	// dropped too, so that the client never sees a gap.
+	dropping bool
+}
+
+// WriteHeader implements http.ResponseWriter.
+func (w *jsonStreamWriter) WriteHeader(status int) {
+	if !w.started {
+		w.started = true
+		header := w.Header()
+		if w.passthrough = !isEnvelopedType(header.Get("Content-Type")); !w.passthrough {
+			header.Set("Content-Type", w.media)
+		}
+	}
+	w.ResponseWriter.WriteHeader(status)
+}
+
+// Write implements http.ResponseWriter.
+func (w *jsonStreamWriter) Write(p []byte) (int, error) {
+	if !w.started {
+		w.WriteHeader(http.StatusOK)
+	}
+	if w.passthrough {
+		return w.ResponseWriter.Write(p)
+	}
+	for rest := p; len(rest) > 0; {
+		if len(w.envelope) < envelopeBytes {
+			n := min(envelopeBytes-len(w.envelope), len(rest))
+			w.envelope, rest = append(w.envelope, rest[:n]...), rest[n:]
+			if len(w.envelope) < envelopeBytes {
+				break
+			}
+			w.startMessage()
+		}
+		n := int(min(w.remaining, int64(len(rest))))
+		if !w.dropping || w.isTrailer() {
+			w.message.Write(rest[:n])
+		}
+		rest = rest[n:]
+		if w.remaining -= int64(n); w.remaining == 0 {
+			if err := w.finishMessage(); err != nil {
+				return 0, err
+			}
+		}
+	}
+	return len(p), nil
+}
+
+// isTrailer reports whether the current message is a Connect end-of-stream message or a
+// gRPC-Web trailer.
+func (w *jsonStreamWriter) isTrailer() bool { return w.envelope[0]&^flagCompressed != 0 }
+
+// startMessage reserves memory once a message's envelope is complete.
+func (w *jsonStreamWriter) startMessage() {
+	w.remaining = int64(binary.BigEndian.Uint32(w.envelope[1:]))
+	if w.isTrailer() || w.dropping || w.remaining <= smallResponseBytes {
+		return
+	}
+	// Allow for the binary, decoded and JSON forms of the message.
+	if w.reserve(4*w.remaining) != nil {
+		w.dropping = true
+		w.call.abortStatus.Store(statusWithReason(codes.Unavailable, clientlib.ReasonLimitReached, "HTTP buffer memory limit reached; resume from the last position"))
+	}
+}
+
+// finishMessage converts and writes a complete message.
+func (w *jsonStreamWriter) finishMessage() error {
+	envelope, out, drop := w.envelope, w.message.Bytes(), w.dropping && !w.isTrailer()
+	if !w.isTrailer() && !drop {
+		message := w.messageType.New().Interface()
+		err := proto.Unmarshal(out, message)
+		if err == nil {
+			out, err = w.json.MarshalAppend(nil, message)
+		}
+		if err != nil {
+			return err
+		}
+		binary.BigEndian.PutUint32(envelope[1:], uint32(len(out)))
+	}
+	w.envelope, w.message = nil, bytes.Buffer{}
+	defer w.reserved.shrink(0)
+	if drop {
+		// Cancel only at a message boundary, where vanguard can still write the final
+		// status.
+		w.cancel()
+		return nil
+	}
+	w.reserved.shrink(int64(cap(out)))
+	if _, err := w.ResponseWriter.Write(envelope); err != nil {
+		return err
+	}
+	_, err := w.ResponseWriter.Write(out)
+	return err
+}
+
+// Flush implements http.Flusher. It does nothing in the middle of a message.
+func (w *jsonStreamWriter) Flush() {
+	if !w.started {
+		w.WriteHeader(http.StatusOK) // replace Content-Type before the header is sent
+	}
+	if len(w.envelope) == 0 {
+		_ = http.NewResponseController(w.ResponseWriter).Flush()
+	}
+}
+
+// Unwrap supports [http.ResponseController].
+func (w *jsonStreamWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }

@@ -1,115 +1,142 @@
+// Package transcode serves a gRPC server's unary and server-streaming RPCs as REST (see
+// proto/fanfare/v1/http.yaml), Connect and gRPC-Web, over HTTP/1.1 and HTTP/2. It also
+// accepts native gRPC over HTTP/2. Client-streaming RPCs are not supported.
+//
+// Requests are proxied over connections from [Config.Dial]. grpc-go's http.Handler is
+// not used, because the server's backpressure depends on grpc-go's own HTTP/2 transport.
+// Each call carries only its caller's credentials.
+//
+// connectrpc.com/vanguard translates between the protocols. This package adds a uniform
+// error format, and limits on request size (before and after decompression), buffer
+// memory, concurrent unary calls, and read and write times.
+//
+// The server receives the TCP peer's address in X-Forwarded-For. Any value sent by the
+// client is dropped, so behind a reverse proxy the address is the proxy's.
 package transcode
 
 import (
+	"bytes"
 	"context"
+	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"mime"
 	"net"
 	"net/http"
+	"os"
 	"path"
+	"slices"
 	"strings"
 	"time"
 
 	"connectrpc.com/connect"
 	"connectrpc.com/vanguard"
 	"golang.org/x/sync/semaphore"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/reflect/protoregistry"
 
 	"github.com/fanfare-io/fanfare/backlog"
-	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
 const (
-	// maxUnaryCalls bounds the unary calls that are under way, and with them what is
-	// held of answers that clients are slow to take: pages of some MiB.
+	// maxUnaryCalls caps concurrent unary calls, and thereby the memory held by
+	// responses (up to several MiB each) that clients read slowly.
 	maxUnaryCalls = 256
-	// defaultPlaceTimeout is how long a call waits for one of these places, and for
-	// memory each time that it needs more.
-	defaultPlaceTimeout = 5 * time.Second
-	// maxRequestsBytes bounds what is held of requests that are being read, and
-	// maxAnswersBytes what of large frames in streams in JSON that their clients are slow to
-	// take.
-	maxRequestsBytes = 128 << 20
-	maxAnswersBytes  = 128 << 20
-	// maxOpenBytes bounds requests to the health service, which anybody may send: the
-	// name of a service; and those of a subscription: names and a position.
-	maxOpenBytes = 64 << 10
-	// maxSessionBytes bounds a request of a Session: names, or a token.
-	maxSessionBytes = 256 << 10
-	// framingBytes is more than names, types and headers of a batch at its limits add.
-	framingBytes = 2 << 20
-	// maxResponseBytes is above what a server answers at most: a page of 1 MiB, or one
-	// frame.
+	// defaultAcquireTimeout limits each wait for a call slot or for request memory.
+	defaultAcquireTimeout = 5 * time.Second
+	// requestMemoryBytes caps the total size of buffered request bodies.
+	requestMemoryBytes = 128 << 20
+	// responseMemoryBytes caps the total size of large messages buffered for JSON streams.
+	responseMemoryBytes = 128 << 20
+	// maxSmallBodyBytes limits requests to public and streaming RPCs, which contain only
+	// names and a position.
+	maxSmallBodyBytes = 64 << 10
+	// batchOverheadBytes covers the names, types and headers in the largest batch.
+	batchOverheadBytes = 2 << 20
+	// maxResponseBytes exceeds the server's largest response: a 1 MiB page or one frame.
 	maxResponseBytes = 16 << 20
 
 	defaultUnaryTimeout = 25 * time.Second
 	defaultWriteTimeout = 20 * time.Second
 )
 
-// Config tells a Handler what is in front of what. Dial and Rules are required.
+// Method holds the properties of an RPC that affect how it is served over HTTP.
+type Method struct {
+	// Public exempts the RPC from [Config.Authorize] and limits its requests to 64 KiB.
+	Public bool
+	// Streaming is true unless the RPC is unary.
+	Streaming bool
+	// Publishes reports a lost server connection as OUTCOME_UNKNOWN instead of UNAVAILABLE.
+	Publishes bool
+	// GRPCOnly rejects the RPC with UNIMPLEMENTED. It must be set for client-streaming RPCs.
+	GRPCOnly bool
+}
+
+// Config configures a [Handler]. Dial, Methods and Rules are required.
 type Config struct {
-	// Dial opens a connection to a server, which speaks gRPC on it, without TLS. If its error
-	// has a gRPC status, clients are told that, and otherwise UNAVAILABLE without a reason.
+	// Dial opens a cleartext connection to the gRPC server. If its error has a gRPC
+	// status, clients receive that status. Otherwise they receive UNAVAILABLE.
 	Dial func(ctx context.Context) (net.Conn, error)
-	// Rules are which call is at which path: the JSON of a google.api.Http.
+	// Methods lists the server's RPCs by full name ("/fanfare.v1.FanfareService/Publish").
+	// Their descriptors must be in the global protobuf registry.
+	Methods map[string]Method
+	// Rules maps REST paths to RPCs. It is a JSON-encoded google.api.Http.
 	Rules []byte
-	// MaxFrameBytes is the largest payload that the server takes. 0: 1 MiB.
+	// MaxFrameBytes is the server's payload limit. The request size limit fits a frame
+	// of this size or a full batch, whichever is larger.
 	MaxFrameBytes int
-	// UnaryTimeout bounds each message of a streaming call's request, from its first byte,
-	// and a unary call, whatever time its client gives it: from the
-	// request's header on the reading of the request, the wait for a place and the
-	// server's answer. It must be below the http.Server's WriteTimeout, which runs from
-	// the header, too, by what it takes to write an answer. 0: 25 s.
+	// UnaryTimeout limits a unary call, including reading the request and waiting for a
+	// slot, even if the client asks for longer. It also limits reading a streaming
+	// call's request. It must leave time to write the response before
+	// http.Server.WriteTimeout. Zero means 25 seconds.
 	UnaryTimeout time.Duration
-	// WriteTimeout bounds each write of a streaming answer. It should be below the
-	// server's own, which otherwise holds what the client does not take. 0: 20 s.
+	// WriteTimeout limits each write of a streaming response. Keep it below the gRPC
+	// server's write timeout. Zero means 20 seconds.
 	WriteTimeout time.Duration
-	// Authorize is called before a request is read, but for calls of the health service,
-	// which is open. Its error, with its gRPC status, is what the client is told; nothing is
-	// held for such a request. In the request's context a gRPC peer says who has connected.
-	// It must read no body, and may be called concurrently. Nil: the server alone decides,
-	// and whoever reaches the Handler can fill the memory for requests.
+	// Authorize is called before the body of a non-public RPC is read. If it returns an
+	// error, the client receives that error's gRPC status. The request context carries
+	// the client's address as a gRPC peer. Authorize must not read the body and must be
+	// safe for concurrent use. If it is nil, only the server checks credentials, so
+	// unauthenticated clients can exhaust the request memory.
 	Authorize func(*http.Request) error
-	// Begin is called before the request of a streaming call is read, and what it returns
-	// when the call has ended. False refuses it. Nil: any number.
-	Begin func(*http.Request) (end func(), ok bool)
-	// Logger gets what must not reach clients. Nil: slog.Default.
+	// AcquireStream is called before a streaming call's request is read, and release
+	// when the call ends. If ok is false, the call fails with LIMIT_REACHED. Nil means
+	// no limit.
+	AcquireStream func(*http.Request) (release func(), ok bool)
+	// Logger receives error details that are hidden from clients. Nil means
+	// slog.Default().
 	Logger *slog.Logger
 }
 
-// Handler serves calls. It is an http.Handler for everything below /v1/ that the rules
-// name, and for what [Handler.Services] names; its server must speak HTTP/1.1 and
-// should speak HTTP/2, have a ReadTimeout and a WriteTimeout, which it replaces where
-// an answer is a stream, and wrap no ResponseWriter that http.ResponseController does
-// not reach through.
+// Handler serves RPCs over HTTP. Mount it at /v1/ and at each of [Handler.ServicePaths].
+// It is safe for concurrent use.
+//
+// The http.Server should set ReadTimeout and WriteTimeout, which streaming calls
+// override. Middleware that wraps the ResponseWriter must support
+// [http.ResponseController].
 type Handler struct {
 	config   Config
 	upstream *upstream
 	rest     http.Handler
 	rpc      http.Handler
-	// refusals writes errors in the protocols that name calls by service and method.
-	refusals *connect.ErrorWriter
-	// methods are the paths of all calls, of those named by service and method.
-	methods map[string]bool
-	// positions are the parameters that are positions, by path.
-	positions map[string][]string
-	// calls are the places of unary calls. Requests wait for one, and for memory, for
-	// placeTimeout.
-	calls        *semaphore.Weighted
-	placeTimeout time.Duration
-	requests     *memory
-	answers      *memory
-	// json is what streams are read and written in.
-	json vanguard.Codec
-	// maxBodyBytes bounds a request, and a message of a stream that publishes.
+	// rpcErrors writes errors in the Connect, gRPC-Web and gRPC formats.
+	rpcErrors *connect.ErrorWriter
+	// positions lists the Position query parameters of each REST path.
+	positions      map[string][]string
+	unarySlots     *semaphore.Weighted
+	acquireTimeout time.Duration
+	requestMemory  *memoryLimiter
+	responseMemory *memoryLimiter
+	// json is the codec for streaming calls.
+	json         vanguard.Codec
 	maxBodyBytes int64
 }
 
-// New returns a Handler, which dials when it is first called. The error is one of the
-// rules.
+// New returns a Handler that connects to the server on first use. It fails if Rules is
+// invalid or Methods names an unknown service.
 func New(config Config) (*Handler, error) {
 	if config.Logger == nil {
 		config.Logger = slog.Default()
@@ -117,41 +144,40 @@ func New(config Config) (*Handler, error) {
 	config.UnaryTimeout = orDefault(config.UnaryTimeout, defaultUnaryTimeout)
 	config.WriteTimeout = orDefault(config.WriteTimeout, defaultWriteTimeout)
 	h := &Handler{
-		config:       config,
-		refusals:     connect.NewErrorWriter(),
-		upstream:     newUpstream(config.Dial, config.Logger),
-		calls:        semaphore.NewWeighted(maxUnaryCalls),
-		placeTimeout: defaultPlaceTimeout,
-		requests:     newMemory(maxRequestsBytes),
-		answers:      newMemory(maxAnswersBytes),
-		json:         newJSON(protoregistry.GlobalTypes, true),
-		maxBodyBytes: maxBodyBytes(config.MaxFrameBytes),
+		config:         config,
+		rpcErrors:      connect.NewErrorWriter(),
+		upstream:       newUpstream(config),
+		unarySlots:     semaphore.NewWeighted(maxUnaryCalls),
+		acquireTimeout: defaultAcquireTimeout,
+		requestMemory:  newMemoryLimiter(requestMemoryBytes),
+		responseMemory: newMemoryLimiter(responseMemoryBytes),
+		json:           newJSONCodec(protoregistry.GlobalTypes, true),
+		maxBodyBytes:   maxBodyBytes(config.MaxFrameBytes),
 	}
-	described, err := annotated(config.Rules)
+	desc, err := annotateService(config.Rules)
 	if err != nil {
 		return nil, err
 	}
-	// A misspelt name in JSON that somebody wrote is an error; one that a generated
-	// client sends is of a newer protocol.
-	rest, err := h.newTranscoder(false, vanguard.NewServiceWithSchema(described, h.upstream))
+	// REST requests are often written by hand, so an unknown field is probably a typo
+	// and is rejected. From a generated RPC client it indicates a newer schema and is
+	// ignored.
+	rest, err := h.newTranscoder(false, vanguard.NewServiceWithSchema(desc, h.upstream))
 	if err != nil {
 		return nil, err
 	}
 	var services []*vanguard.Service
-	for _, name := range serviceNames {
+	for _, name := range h.serviceNames() {
 		services = append(services, vanguard.NewService(name, h.upstream))
 	}
 	rpc, err := h.newTranscoder(true, services...)
 	if err != nil {
 		return nil, err
 	}
-	h.rest, h.rpc = withJSONErrors(rest), withJSONRefusals(rpc)
-	h.positions = positionParameters(described)
-	h.methods = methodPaths(fanfarev1.FanfareService_ServiceDesc, grpc_health_v1.Health_ServiceDesc)
+	h.rest, h.rpc = withRESTErrors(rest), withProtocolErrors(rpc)
+	h.positions = positionParameters(desc)
 	return h, nil
 }
 
-// orDefault is a duration that was given, or the default.
 func orDefault(d, def time.Duration) time.Duration {
 	if d > 0 {
 		return d
@@ -159,91 +185,76 @@ func orDefault(d, def time.Duration) time.Duration {
 	return def
 }
 
-// maxBodyBytes admits the largest batch and the largest frame, in Base64.
+// maxBodyBytes returns a limit that fits the largest batch or frame in Base64.
 func maxBodyBytes(maxFrameBytes int) int64 {
-	return int64(max(backlog.MaxBatchBytes, maxFrameBytes)+framingBytes) * 4 / 3
+	return int64(max(backlog.MaxBatchBytes, maxFrameBytes)+batchOverheadBytes) * 4 / 3
 }
 
 func (h *Handler) newTranscoder(discardUnknown bool, services ...*vanguard.Service) (http.Handler, error) {
 	transcoder, err := vanguard.NewTranscoder(services,
 		vanguard.WithCodec(func(types vanguard.TypeResolver) vanguard.Codec {
-			return newJSON(types, discardUnknown)
+			return newJSONCodec(types, discardUnknown)
 		}),
 		vanguard.WithCompression(vanguard.CompressionGzip, newCompressor, newDecompressor(h.maxBodyBytes)),
 		vanguard.WithDefaultServiceOptions(
 			vanguard.WithTargetProtocols(vanguard.ProtocolGRPC),
 			vanguard.WithTargetCodecs(vanguard.CodecProto),
-			// The server may be sent what was compressed, but is not: it is on the same
-			// machine or near, and its answers are not compressed.
+			// The server is local, so compression would only cost CPU.
 			vanguard.WithNoTargetCompression(),
 			vanguard.WithTypeResolver(protoregistry.GlobalTypes),
 			vanguard.WithMaxMessageBufferBytes(uint32(max(h.maxBodyBytes, maxResponseBytes))),
 		))
 	if err != nil {
-		return nil, fmt.Errorf("make the transcoder: %w", err)
+		return nil, fmt.Errorf("create transcoder: %w", err)
 	}
 	return transcoder, nil
 }
 
-func newJSON(types vanguard.TypeResolver, discardUnknown bool) vanguard.Codec {
-	codec := vanguard.NewJSONCodec(types)
-	codec.MarshalOptions.EmitUnpopulated, codec.MarshalOptions.EmitDefaultValues = false, true
-	codec.UnmarshalOptions.DiscardUnknown = discardUnknown
-	return strictJSON{*codec}
+func (h *Handler) serviceNames() []string {
+	var names []string
+	for fullMethod := range h.config.Methods {
+		names = append(names, strings.TrimPrefix(path.Dir(fullMethod), "/"))
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
 }
 
-// serviceNames are the services that may be called.
-var serviceNames = []string{
-	fanfarev1.FanfareService_ServiceDesc.ServiceName,
-	grpc_health_v1.Health_ServiceDesc.ServiceName,
-}
-
-func methodPaths(services ...grpc.ServiceDesc) map[string]bool {
-	paths := map[string]bool{}
-	for _, service := range services {
-		for _, method := range service.Methods {
-			paths["/"+service.ServiceName+"/"+method.MethodName] = true
-		}
-		for _, stream := range service.Streams {
-			paths["/"+service.ServiceName+"/"+stream.StreamName] = true
-		}
+// ServicePaths returns the URL prefix of each service, such as "/fanfare.v1.FanfareService/".
+func (h *Handler) ServicePaths() []string {
+	var paths []string
+	for _, name := range h.serviceNames() {
+		paths = append(paths, "/"+name+"/")
 	}
 	return paths
 }
 
-// Services are the paths, each with a slash at its end, below which calls are named by
-// service and method.
-func (h *Handler) Services() []string {
-	paths := make([]string, len(serviceNames))
-	for i, name := range serviceNames {
-		paths[i] = "/" + name + "/"
-	}
-	return paths
-}
-
-// Close closes connections to the server that carry no call; further calls make new ones.
+// Close closes idle connections to the server. The Handler remains usable.
 func (h *Handler) Close() { h.upstream.close() }
 
 // ServeHTTP implements http.Handler.
 func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	// Answers are of their moment, and of their caller.
 	w.Header().Set("Cache-Control", "no-store")
 	if strings.HasPrefix(r.URL.Path, "/v1/") {
 		h.serveREST(w, r)
 		return
 	}
-	media, ok := mediaType(r)
+	media, ok := normalizeContentType(r)
 	if media == "application/json" || media == "application/proto" {
-		// Those who write requests by hand leave it out, and there is one version.
+		// Handwritten requests tend to omit this header, and only one version exists.
 		r.Header.Set("Connect-Protocol-Version", "1")
 	}
+	method, known := h.config.Methods[r.URL.Path]
 	switch {
-	case !h.methods[r.URL.Path]:
-		refuse(w, http.StatusNotFound, "there is no such method")
+	case !known:
+		Reject(w, http.StatusNotFound, "unknown RPC method")
+	case method.GRPCOnly:
+		err := fmt.Errorf("%s is not available on the HTTP port; use the gRPC port", path.Base(r.URL.Path))
+		_ = h.rpcErrors.Write(w, r, connect.NewError(connect.CodeUnimplemented, err))
 	case !ok || !isRPCType(media):
-		refuse(w, http.StatusUnsupportedMediaType, "Content-Type must be application/json, application/proto, or that of the Connect protocol, gRPC or gRPC-Web (binary, not as text); if it has a charset, that is utf-8")
-	case !isOpen(r.URL.Path) && !h.authorized(w, r):
-	case isStreaming(r.URL.Path):
+		Reject(w, http.StatusUnsupportedMediaType, "unsupported Content-Type; use application/json (UTF-8), application/proto, Connect, gRPC or binary gRPC-Web")
+	case !method.Public && !h.authorize(w, r):
+	// authorize has written the error.
+	case method.Streaming:
 		h.serveStream(w, r)
 	default:
 		h.serveUnary(w, r, h.rpc)
@@ -252,41 +263,42 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 func (h *Handler) serveREST(w http.ResponseWriter, r *http.Request) {
 	if r.Method != http.MethodGet && r.Method != http.MethodHead && r.Method != http.MethodOptions {
-		// A web page can have a browser send anything else without asking first, and
-		// what has no type at all, too.
-		if media, ok := mediaType(r); !ok || media != "application/json" {
-			refuse(w, http.StatusUnsupportedMediaType, "Content-Type must be application/json, in UTF-8")
+		// Requiring JSON forces a CORS preflight, which prevents cross-site request
+		// forgery.
+		if media, ok := normalizeContentType(r); !ok || media != "application/json" {
+			Reject(w, http.StatusUnsupportedMediaType, "unsupported Content-Type; use application/json (UTF-8)")
 			return
 		}
 	} else {
 		r.Header.Del("Content-Type")
-		if !h.readable(w, r) {
+		if !h.normalizeQuery(w, r) {
 			return
 		}
 	}
-	if h.authorized(w, r) {
+	if h.authorize(w, r) {
 		h.serveUnary(w, r, h.rest)
 	}
 }
 
-// mediaType is the type of a request's body. It leaves nothing else in the header: the
-// transcoder knows no parameters. ok is false if there is none, or in another charset.
-func mediaType(r *http.Request) (media string, ok bool) {
+// normalizeContentType returns the request's media type and strips its parameters from
+// the header, because vanguard does not accept them. ok is false if the header is
+// missing or malformed, or names a charset other than UTF-8.
+func normalizeContentType(r *http.Request) (media string, ok bool) {
 	media, parameters, err := mime.ParseMediaType(r.Header.Get("Content-Type"))
-	if charset, given := parameters["charset"]; err != nil || given && !strings.EqualFold(charset, "utf-8") {
+	if charset, hasCharset := parameters["charset"]; err != nil || hasCharset && !strings.EqualFold(charset, "utf-8") {
 		return "", false
 	}
 	r.Header.Set("Content-Type", media)
 	return media, true
 }
 
-// isRPCType reports whether no web page can have a browser send a request of the type
-// to another origin without being asked first.
+// isRPCType reports whether media is a supported RPC content type. All of them require a
+// CORS preflight.
 func isRPCType(media string) bool {
 	return media == "application/json" || media == "application/proto" || isEnvelopedType(media)
 }
 
-// isEnveloped reports whether each message of the request has its length before it.
+// isEnveloped reports whether the request's messages are length-prefixed.
 func isEnveloped(r *http.Request) bool { return isEnvelopedType(r.Header.Get("Content-Type")) }
 
 func isEnvelopedType(media string) bool {
@@ -294,18 +306,131 @@ func isEnvelopedType(media string) bool {
 	return protocol == "application/connect" || protocol == "application/grpc" || protocol == "application/grpc-web"
 }
 
-// isJSON reports whether the transcoder reads the messages of the request.
+// isJSON reports whether the request uses JSON. REST GET requests have no Content-Type.
 func isJSON(r *http.Request) bool {
 	media := r.Header.Get("Content-Type")
 	return media == "" || media == "application/json" || strings.HasSuffix(media, "+json")
 }
 
-// isStreaming reports whether the path is that of a call with many messages.
-func isStreaming(urlPath string) bool {
-	for _, desc := range fanfarev1.FanfareService_ServiceDesc.Streams {
-		if path.Base(urlPath) == desc.StreamName {
-			return true
+// clientAddr is the net.Addr of an HTTP client, for logging by Config.Authorize.
+type clientAddr string
+
+func (clientAddr) Network() string  { return "http" }
+func (a clientAddr) String() string { return string(a) }
+
+// authorize runs Config.Authorize. On failure it writes the error response and returns
+// false.
+func (h *Handler) authorize(w http.ResponseWriter, r *http.Request) bool {
+	if h.config.Authorize == nil {
+		return true
+	}
+	caller := &peer.Peer{Addr: clientAddr(r.RemoteAddr)}
+	err := h.config.Authorize(r.WithContext(peer.NewContext(r.Context(), caller)))
+	if err == nil {
+		return true
+	}
+	st := status.Convert(err)
+	if !strings.HasPrefix(r.URL.Path, "/v1/") {
+		_ = h.rpcErrors.Write(w, r, connectError(st))
+		return false
+	}
+	httpStatus, ok := authErrorStatuses[st.Code()]
+	if !ok {
+		httpStatus = http.StatusInternalServerError
+	}
+	writeProblem(w, httpStatus, problemFromStatus(st.Proto()))
+	return false
+}
+
+// authErrorStatuses maps the codes that Config.Authorize returns to HTTP statuses.
+var authErrorStatuses = map[codes.Code]int{
+	codes.Unauthenticated:  http.StatusUnauthorized,
+	codes.PermissionDenied: http.StatusForbidden,
+	codes.Unavailable:      http.StatusServiceUnavailable,
+	codes.DeadlineExceeded: http.StatusGatewayTimeout,
+	codes.Canceled:         499, // nginx's "client closed request"
+}
+
+// serveUnary buffers the request before taking a call slot, so that a slow sender cannot
+// occupy one. A single deadline covers reading, waiting and the call itself. The
+// http.Server's write timeout is already running, and a publish must not commit when its
+// response can no longer be written.
+func (h *Handler) serveUnary(w http.ResponseWriter, r *http.Request, next http.Handler) {
+	ctx, cancel := context.WithTimeout(r.Context(), h.config.UnaryTimeout)
+	defer cancel()
+	reserved := h.requestMemory.newReservation(r, h.acquireTimeout)
+	defer reserved.close()
+	body, err := h.readBody(ctx, reserved, w, r)
+	if err != nil {
+		rejectBody(w, err)
+		return
+	}
+	acquireCtx, cancelAcquire := context.WithTimeout(ctx, h.acquireTimeout)
+	err = h.unarySlots.Acquire(acquireCtx, 1)
+	cancelAcquire()
+	switch {
+	case ctx.Err() != nil:
+		if err == nil {
+			h.unarySlots.Release(1)
+		}
+		Reject(w, http.StatusGatewayTimeout, "timed out waiting for a call slot; the request was not processed")
+		return
+	case err != nil:
+		rejectOverloaded(w, "concurrent HTTP call limit reached; retry later")
+		return
+	}
+	defer h.unarySlots.Release(1)
+	r = r.WithContext(withCallState(ctx, &callState{needsValidation: !isJSON(r)}))
+	r.Body, r.ContentLength = io.NopCloser(bytes.NewReader(body)), int64(len(body))
+	next.ServeHTTP(w, r)
+}
+
+// readBody reads the request body before ctx's deadline and applies Content-Encoding.
+// For a compressed enveloped message, it reserves the memory that decompression will
+// need.
+func (h *Handler) readBody(ctx context.Context, reserved *reservation, w http.ResponseWriter, r *http.Request) ([]byte, error) {
+	control := http.NewResponseController(w)
+	if deadline, ok := ctx.Deadline(); ok {
+		_ = control.SetReadDeadline(deadline)
+	}
+	limit := h.maxBodyBytes
+	if method := h.config.Methods[r.URL.Path]; method.Public || method.Streaming {
+		limit = maxSmallBodyBytes
+	}
+	in := http.MaxBytesReader(w, r.Body, limit)
+	if r.Header.Get("Content-Encoding") == "gzip" && !isEnveloped(r) {
+		in = &gzipBody{ReadCloser: in, limit: limit}
+		r.Header.Del("Content-Encoding")
+	}
+	body, err := reserved.readAll(ctx, in)
+	if err != nil {
+		return nil, err
+	}
+	if isEnveloped(r) && len(body) > envelopeBytes && body[0]&flagCompressed != 0 {
+		if err := reserved.grow(ctx, 3*min(int64(len(body))*maxGzipRatio, limit)); err != nil {
+			return nil, err
 		}
 	}
-	return urlPath == grpc_health_v1.Health_Watch_FullMethodName
+	// net/http keeps reading to detect a disconnect, and a timeout there would cancel
+	// the call.
+	_ = control.SetReadDeadline(time.Time{})
+	return body, nil
+}
+
+// rejectBody writes the response for an error from readBody.
+func rejectBody(w http.ResponseWriter, err error) {
+	var tooLarge *http.MaxBytesError
+	switch {
+	case errors.As(err, &tooLarge):
+		rejectTooLarge(w, tooLarge.Limit)
+	case errors.Is(err, errMemoryLimit):
+		rejectOverloaded(w, "HTTP buffer memory limit reached; retry later")
+	case errors.Is(err, os.ErrDeadlineExceeded):
+		Reject(w, http.StatusRequestTimeout, "timed out reading the request body; the request was not processed")
+	case errors.Is(err, errNotGzip):
+		RejectField(w, "", err.Error())
+	default:
+		// The client has probably disconnected.
+		Reject(w, http.StatusBadRequest, "incomplete request body")
+	}
 }

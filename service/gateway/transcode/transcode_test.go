@@ -1,240 +1,364 @@
 package transcode
 
 import (
+	"bytes"
+	"compress/gzip"
 	"context"
 	"encoding/json"
-	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"connectrpc.com/connect"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/gen/openapi"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-const patience = 20 * time.Second
+const (
+	publishMethod   = fanfarev1.FanfareService_Publish_FullMethodName
+	getStreamMethod = fanfarev1.FanfareService_GetStream_FullMethodName
+	subscribeMethod = fanfarev1.FanfareService_Subscribe_FullMethodName
+	healthMethod    = grpc_health_v1.Health_Check_FullMethodName
+)
 
-// upstreamServer answers calls as a test wants.
-type upstreamServer struct {
+var browserProtocols = map[string]connect.ClientOption{"Connect": connect.WithProtoJSON(), "gRPC-Web": connect.WithGRPCWeb()}
+
+// fakeServer implements Publish, GetStream and Subscribe. By default, each succeeds at once.
+type fakeServer struct {
 	fanfarev1.UnimplementedFanfareServiceServer
-	getStream func(context.Context) (*fanfarev1.GetStreamResponse, error)
-	subscribe func(grpc.ServerStreamingServer[fanfarev1.SubscribeResponse]) error
-	publish   func(context.Context)
+	// responses are sent to each subscriber.
+	responses []*fanfarev1.SubscribeResponse
+	// beforeReturn, if set, runs at the end of each call.
+	beforeReturn func(context.Context)
 }
 
-func (s *upstreamServer) Publish(ctx context.Context, _ *fanfarev1.PublishRequest) (*fanfarev1.PublishResponse, error) {
-	s.publish(ctx)
-	return &fanfarev1.PublishResponse{}, status.FromContextError(ctx.Err()).Err()
+func blockUntilDone(ctx context.Context) { <-ctx.Done() }
+
+func (s fakeServer) finish(ctx context.Context) error {
+	if s.beforeReturn != nil {
+		s.beforeReturn(ctx)
+	}
+	return status.FromContextError(ctx.Err()).Err()
 }
 
-func (s *upstreamServer) PublishStream(stream grpc.BidiStreamingServer[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse]) error {
-	s.publish(stream.Context())
-	return status.FromContextError(stream.Context().Err()).Err()
+func (s fakeServer) Publish(ctx context.Context, _ *fanfarev1.PublishRequest) (*fanfarev1.PublishResponse, error) {
+	return &fanfarev1.PublishResponse{}, s.finish(ctx)
 }
 
-func (s *upstreamServer) GetStream(ctx context.Context, _ *fanfarev1.GetStreamRequest) (*fanfarev1.GetStreamResponse, error) {
-	return s.getStream(ctx)
+func (s fakeServer) GetStream(ctx context.Context, _ *fanfarev1.GetStreamRequest) (*fanfarev1.GetStreamResponse, error) {
+	return &fanfarev1.GetStreamResponse{}, s.finish(ctx)
 }
 
-func (s *upstreamServer) Subscribe(_ *fanfarev1.SubscribeRequest, stream grpc.ServerStreamingServer[fanfarev1.SubscribeResponse]) error {
-	return s.subscribe(stream)
-}
-
-// world is a Handler in front of a server that a test has made.
-type world struct {
-	handler *Handler
-	url     string
-	conns   chan net.Conn // those that were dialed
-}
-
-func newWorld(t *testing.T, server *upstreamServer, config Config) *world {
-	t.Helper()
-	w := &world{conns: make(chan net.Conn, 10)}
-	lis := bufconn.Listen(64 << 10)
-	g := grpc.NewServer()
-	fanfarev1.RegisterFanfareServiceServer(g, server)
-	go func() { _ = g.Serve(lis) }()
-	t.Cleanup(g.Stop)
-	config.Dial = func(ctx context.Context) (net.Conn, error) {
-		conn, err := lis.DialContext(ctx)
-		if err == nil {
-			w.conns <- conn
+func (s fakeServer) Subscribe(_ *fanfarev1.SubscribeRequest, stream fanfarev1.FanfareService_SubscribeServer) error {
+	for _, response := range s.responses {
+		if err := stream.Send(response); err != nil {
+			return err
 		}
-		return conn, err
+	}
+	return s.finish(stream.Context())
+}
+
+// fixture is a Handler in front of a fakeServer.
+type fixture struct {
+	handler       *Handler
+	url           string
+	client        *http.Client
+	upstreamConns chan net.Conn
+}
+
+func newFixture(t *testing.T, server fakeServer, config Config) *fixture {
+	t.Helper()
+	f := &fixture{upstreamConns: make(chan net.Conn, 100)}
+	lis := bufconn.Listen(64 << 10)
+	grpcServer := grpc.NewServer()
+	fanfarev1.RegisterFanfareServiceServer(grpcServer, server)
+	go func() { _ = grpcServer.Serve(lis) }()
+	t.Cleanup(grpcServer.Stop)
+	if config.Dial == nil {
+		config.Dial = func(ctx context.Context) (net.Conn, error) {
+			conn, err := lis.DialContext(ctx)
+			if err == nil {
+				f.upstreamConns <- conn
+			}
+			return conn, err
+		}
 	}
 	config.Rules, config.Logger = openapi.Rules, slog.New(slog.DiscardHandler)
-	w.serve(t, config)
-	return w
-}
-
-func (w *world) serve(t *testing.T, config Config) {
-	t.Helper()
-	var err error
-	w.handler, err = New(config)
-	require.NoError(t, err)
-	t.Cleanup(w.handler.Close)
-	site := httptest.NewServer(w.handler)
-	t.Cleanup(site.Close)
-	w.url = site.URL
-}
-
-// ask sends a request and returns the status and the problem of the answer.
-func (w *world) ask(t *testing.T, path string, body io.Reader) (int, Problem) {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
-	defer cancel()
-	method := http.MethodGet
-	if body != nil {
-		method = http.MethodPost
+	config.Methods = map[string]Method{
+		publishMethod: {Publishes: true}, getStreamMethod: {}, subscribeMethod: {Streaming: true}, healthMethod: {Public: true},
 	}
-	request, err := http.NewRequestWithContext(ctx, method, w.url+path, body)
+	var err error
+	f.handler, err = New(config)
 	require.NoError(t, err)
-	request.Header.Set("Content-Type", "application/json")
-	response, err := http.DefaultClient.Do(request)
+	t.Cleanup(f.handler.Close)
+	httpServer := httptest.NewServer(f.handler)
+	t.Cleanup(httpServer.Close)
+	f.url, f.client = httpServer.URL, httpServer.Client()
+	f.client.Timeout = testenv.Timeout
+	return f
+}
+
+// newRequest returns a POST request. headers alternates names and values.
+func (f *fixture) newRequest(t *testing.T, path, contentType string, body io.Reader, headers ...string) *http.Request {
+	t.Helper()
+	r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, f.url+path, body)
+	require.NoError(t, err)
+	r.Header.Set("Content-Type", contentType)
+	for pair := range slices.Chunk(headers, 2) {
+		r.Header.Set(pair[0], pair[1])
+	}
+	return r
+}
+
+// result is a complete HTTP response. Problem is set if the body is a JSON error.
+type result struct {
+	Problem
+	status int
+	header http.Header
+	body   string
+}
+
+func (f *fixture) post(t *testing.T, path, contentType string, body io.Reader, headers ...string) result {
+	t.Helper()
+	response, err := f.client.Do(f.newRequest(t, path, contentType, body, headers...))
 	require.NoError(t, err)
 	defer response.Body.Close()
-	text, err := io.ReadAll(response.Body)
+	data, err := io.ReadAll(response.Body)
 	require.NoError(t, err)
-	var p Problem
-	if err := json.Unmarshal(text, &p); err != nil {
-		t.Errorf("%v in %q", err, text)
+	r := result{status: response.StatusCode, header: response.Header, body: string(data)}
+	if response.Header.Get("Content-Type") == "application/json" {
+		require.NoError(t, json.Unmarshal(data, &r.Problem))
 	}
-	return response.StatusCode, p
+	return r
 }
 
-// A server that cannot be reached is UNAVAILABLE, to everybody in its own protocol.
-func TestServerThatIsAway(t *testing.T) {
-	w := &world{}
-	w.serve(t, Config{
-		Dial:   func(context.Context) (net.Conn, error) { return nil, errors.New("it is away") },
-		Rules:  openapi.Rules,
-		Logger: slog.New(slog.DiscardHandler),
-	})
-	if status, p := w.ask(t, "/v1/stream?channel=c", nil); status != http.StatusServiceUnavailable || p.Code != "unavailable" || strings.Contains(p.Message, "away") {
-		t.Errorf("status %d, %+v", status, p)
-	}
-	client := connect.NewClient[fanfarev1.SubscribeRequest, fanfarev1.SubscribeResponse](http.DefaultClient, w.url+fanfarev1.FanfareService_Subscribe_FullMethodName, connect.WithGRPCWeb())
+func (f *fixture) postJSON(t *testing.T, path, body string, headers ...string) result {
+	t.Helper()
+	return f.post(t, path, "application/json", strings.NewReader(body), headers...)
+}
+
+func (r result) requireProblem(t *testing.T, httpStatus int, code, reason string) {
+	t.Helper()
+	require.Equal(t, []any{httpStatus, code, reason}, []any{r.status, r.Code, r.Reason}, r.body)
+}
+
+// requireCode checks the error code of a response in any protocol.
+func (r result) requireCode(t *testing.T, code connect.Code) {
+	t.Helper()
+	pattern := fmt.Sprintf(`(?i)"code":"%s"|grpc-status: %d\b`, code, code)
+	require.Regexp(t, pattern, r.body+"grpc-status: "+r.header.Get("Grpc-Status"))
+}
+
+func (f *fixture) subscribe(t *testing.T, options ...connect.ClientOption) *connect.ServerStreamForClient[fanfarev1.SubscribeResponse] {
+	t.Helper()
+	client := connect.NewClient[fanfarev1.SubscribeRequest, fanfarev1.SubscribeResponse](f.client, f.url+subscribeMethod, options...)
 	stream, err := client.CallServerStream(t.Context(), connect.NewRequest(&fanfarev1.SubscribeRequest{Channel: "c"}))
 	require.NoError(t, err)
-	defer stream.Close()
-	if stream.Receive() || connect.CodeOf(stream.Err()) != connect.CodeUnavailable {
-		t.Errorf("the stream: %v", stream.Err())
+	t.Cleanup(func() { _ = stream.Close() })
+	return stream
+}
+
+func requireRPCError(t *testing.T, err error, code connect.Code, reason string) {
+	t.Helper()
+	var rpcErr *connect.Error
+	require.ErrorAs(t, err, &rpcErr)
+	require.Equal(t, code, rpcErr.Code(), rpcErr.Message())
+	require.Len(t, rpcErr.Details(), 1)
+	detail, err := rpcErr.Details()[0].Value()
+	require.NoError(t, err)
+	require.Equal(t, reason, detail.(*errdetails.ErrorInfo).GetReason())
+}
+
+// exhaustMemory waits until all of m's memory has been released, and then acquires it.
+func exhaustMemory(t *testing.T, m *memoryLimiter) {
+	t.Helper()
+	testenv.Eventually(t, "all memory is released", func() bool { return m.total.TryAcquire(m.limit) })
+}
+
+type readerFunc func([]byte) (int, error)
+
+func (f readerFunc) Read(p []byte) (int, error) { return f(p) }
+
+// requireRejectedUnread checks that a request fails without its body being read.
+func (f *fixture) requireRejectedUnread(t *testing.T, path, contentType string, httpStatus int) {
+	t.Helper()
+	w := httptest.NewRecorder()
+	f.handler.ServeHTTP(w, f.newRequest(t, path, contentType, readerFunc(func([]byte) (int, error) {
+		t.Error("the request body was read")
+		return 0, io.EOF
+	})))
+	require.Equal(t, httpStatus, w.Code)
+}
+
+func compress(t *testing.T, text string) []byte {
+	t.Helper()
+	var buf bytes.Buffer
+	w := gzip.NewWriter(&buf)
+	_, err := io.WriteString(w, text)
+	require.NoError(t, err)
+	require.NoError(t, w.Close())
+	return buf.Bytes()
+}
+
+// paddedJSON returns an empty JSON object of the given size.
+func paddedJSON(size int) string { return "{" + strings.Repeat(" ", size-2) + "}" }
+
+// Otherwise slow unauthenticated clients could exhaust the request memory.
+func TestHandler_AuthorizesBeforeReadingBody(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, fakeServer{}, Config{Authorize: func(r *http.Request) error {
+		if r.Header.Get("Authorization") == "" {
+			return statusWithReason(codes.Unauthenticated, "UNAUTHENTICATED", "missing token").Err()
+		}
+		return nil
+	}})
+	f.requireRejectedUnread(t, "/v1/publish", "application/json", 401)
+	f.postJSON(t, "/v1/publish", "{}").requireProblem(t, 401, "unauthenticated", "UNAUTHENTICATED")
+	require.Equal(t, 200, f.postJSON(t, "/v1/publish", "{}", "Authorization", "Bearer token").status)
+	for _, protocol := range browserProtocols {
+		client := connect.NewClient[fanfarev1.PublishRequest, fanfarev1.PublishResponse](f.client, f.url+publishMethod, protocol)
+		_, err := client.CallUnary(t.Context(), connect.NewRequest(&fanfarev1.PublishRequest{}))
+		requireRPCError(t, err, connect.CodeUnauthenticated, "UNAUTHENTICATED")
+		stream := f.subscribe(t, protocol)
+		require.False(t, stream.Receive())
+		requireRPCError(t, stream.Err(), connect.CodeUnauthenticated, "UNAUTHENTICATED")
+	}
+
+	// A public method reaches the server, which does not implement it, but must be small.
+	f.postJSON(t, healthMethod, "{}").requireProblem(t, 501, "unimplemented", "")
+	require.Equal(t, 413, f.postJSON(t, healthMethod, paddedJSON(maxSmallBodyBytes+1)).status)
+}
+
+func TestHandler_LimitsRequestMemory(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, fakeServer{}, Config{})
+	memory := newMemoryLimiter(64 << 10)
+	f.handler.requestMemory, f.handler.acquireTimeout = memory, 500*time.Millisecond
+	r := f.postJSON(t, "/v1/publish", paddedJSON(64<<10))
+	r.requireProblem(t, 503, "unavailable", "LIMIT_REACHED")
+	require.Positive(t, r.RetryIn)
+	exhaustMemory(t, memory)
+}
+
+func TestHandler_LimitsConcurrentUnaryCalls(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, fakeServer{}, Config{})
+	f.handler.acquireTimeout = 500 * time.Millisecond
+	require.True(t, f.handler.unarySlots.TryAcquire(maxUnaryCalls))
+	f.postJSON(t, "/v1/publish", "{}").requireProblem(t, 503, "unavailable", "LIMIT_REACHED")
+	f.handler.unarySlots.Release(1)
+	for range 2 {
+		require.Equal(t, 200, f.postJSON(t, "/v1/publish", "{}").status)
 	}
 }
 
-// Symptom: when the connection to the server broke in the middle of a stream, the
-// client's broke, too, and it was told nothing. The stream ends UNAVAILABLE.
-func TestServerThatBreaksOff(t *testing.T) {
-	for name, option := range map[string]connect.ClientOption{"Connect": connect.WithProtoJSON(), "gRPC-Web": connect.WithGRPCWeb()} {
+func TestHandler_LimitsDecompressedSize(t *testing.T) {
+	t.Parallel()
+	testenv.Integration(t)
+	f := newFixture(t, fakeServer{}, Config{})
+	large := paddedJSON(int(f.handler.maxBodyBytes) + 1)
+	// Concatenated gzip members form a valid stream, and are cheaper to produce.
+	compressed := slices.Concat(compress(t, "{}"), bytes.Repeat(compress(t, strings.Repeat(" ", 64<<10)), len(large)>>16+1))
+	for _, path := range []string{"/v1/publish", publishMethod} {
+		f.postJSON(t, path, large).requireProblem(t, 413, "invalid_argument", "INVALID_FIELD")
+		f.postJSON(t, path, string(compressed), "Content-Encoding", "gzip").requireProblem(t, 413, "invalid_argument", "INVALID_FIELD")
+	}
+	body := bytes.NewReader(withEnvelope(flagCompressed, compressed))
+	f.post(t, publishMethod, "application/grpc-web+json", body, "Grpc-Encoding", "gzip").requireCode(t, connect.CodeInvalidArgument)
+	exhaustMemory(t, f.handler.requestMemory)
+}
+
+func TestHandler_RejectsInvalidGzip(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, fakeServer{}, Config{})
+	valid := string(compress(t, paddedJSON(1000)))
+	for _, path := range []string{"/v1/publish", publishMethod} {
+		require.Equal(t, 200, f.postJSON(t, path, valid, "Content-Encoding", "gzip").status)
+		for _, body := range []string{"{}", paddedJSON(100), valid[:len(valid)/2]} {
+			f.postJSON(t, path, body, "Content-Encoding", "gzip").requireProblem(t, 400, "invalid_argument", "INVALID_FIELD")
+		}
+	}
+}
+
+func TestHandler_RejectsMalformedMessages(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, fakeServer{}, Config{})
+	require.Equal(t, 200, f.post(t, publishMethod, "application/proto", http.NoBody).status, "an empty message is valid")
+	for contentType, body := range map[string]string{"application/proto": "\xff\xff\xff", "application/json": "{} x"} {
+		r := f.post(t, publishMethod, contentType, strings.NewReader(body))
+		require.Equal(t, 400, r.status, contentType)
+		require.Contains(t, r.body, "INVALID_FIELD", contentType)
+	}
+
+	r := f.postJSON(t, "/v1/publish", `{"frame": {"expectedSequence": "`+strings.Repeat("9", 100_000)+`"}}`)
+	r.requireProblem(t, 400, "invalid_argument", "INVALID_FIELD")
+	require.Less(t, len(r.Message), 1024, "the quoted value must be truncated")
+	for name := range r.header {
+		require.NotContains(t, name, "Grpc-", "REST errors must not carry gRPC headers")
+	}
+}
+
+func TestHandler_UnaryTimeout(t *testing.T) {
+	t.Parallel()
+	config := Config{UnaryTimeout: time.Second}
+	for name, call := range map[string]struct{ path, contentType string }{
+		"reading a unary request":     {"/v1/publish", "application/json"},
+		"reading a streaming request": {subscribeMethod, "application/connect+json"},
+	} {
 		t.Run(name, func(t *testing.T) {
-			w := newWorld(t, &upstreamServer{subscribe: func(stream grpc.ServerStreamingServer[fanfarev1.SubscribeResponse]) error {
-				if err := stream.Send(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{Subscribed: &fanfarev1.Subscribed{}}}); err != nil {
-					return err
-				}
-				<-stream.Context().Done()
-				return stream.Context().Err()
-			}}, Config{})
-			client := connect.NewClient[fanfarev1.SubscribeRequest, fanfarev1.SubscribeResponse](http.DefaultClient, w.url+fanfarev1.FanfareService_Subscribe_FullMethodName, option)
-			stream, err := client.CallServerStream(t.Context(), connect.NewRequest(&fanfarev1.SubscribeRequest{Channel: "c"}))
-			require.NoError(t, err)
-			defer stream.Close()
-			if !stream.Receive() {
-				t.Fatalf("nothing came: %v", stream.Err())
-			}
-			(<-w.conns).Close()
-			if stream.Receive() || connect.CodeOf(stream.Err()) != connect.CodeUnavailable {
-				t.Errorf("the stream ended with %v", stream.Err())
-			}
+			t.Parallel()
+			f := newFixture(t, fakeServer{}, config)
+			stalled, w := io.Pipe()
+			defer w.Close()
+			f.post(t, call.path, call.contentType, stalled).requireProblem(t, 408, "deadline_exceeded", "")
 		})
 	}
+	t.Run("waiting for a slot", func(t *testing.T) {
+		t.Parallel()
+		f := newFixture(t, fakeServer{}, config)
+		require.True(t, f.handler.unarySlots.TryAcquire(maxUnaryCalls))
+		f.postJSON(t, "/v1/publish", "{}").requireProblem(t, 504, "deadline_exceeded", "")
+	})
+	t.Run("waiting for the server", func(t *testing.T) {
+		t.Parallel()
+		f := newFixture(t, fakeServer{beforeReturn: blockUntilDone}, config)
+		f.postJSON(t, "/v1/publish", "{}").requireProblem(t, 504, "deadline_exceeded", "")
+	})
 }
 
-// A unary call ends while its answer can still be written, and its server knows when.
-func TestUnaryCallsHaveADeadline(t *testing.T) {
-	deadlines := make(chan time.Duration, 1)
-	w := newWorld(t, &upstreamServer{getStream: func(ctx context.Context) (*fanfarev1.GetStreamResponse, error) {
-		deadline, _ := ctx.Deadline()
-		deadlines <- time.Until(deadline)
-		<-ctx.Done()
-		return nil, status.FromContextError(ctx.Err()).Err()
-	}}, Config{UnaryTimeout: 200 * time.Millisecond})
-	if status, p := w.ask(t, "/v1/stream?channel=c", nil); status != http.StatusGatewayTimeout || p.Code != "deadline_exceeded" {
-		t.Errorf("status %d, %+v", status, p)
-	}
-	if left := <-deadlines; left > 200*time.Millisecond || left < -patience {
-		t.Errorf("the server was given %s", left)
-	}
-}
-
-// The calls that are under way are bounded; one too many waits for a place.
-func TestCallsAreBounded(t *testing.T) {
-	w := newWorld(t, &upstreamServer{getStream: func(context.Context) (*fanfarev1.GetStreamResponse, error) {
-		return nil, status.Error(codes.NotFound, "none")
+// Otherwise a publish could commit after the HTTP write timeout, and lose its response.
+func TestHandler_ServerDeadlineAccountsForReadTime(t *testing.T) {
+	t.Parallel()
+	const readTime = 200 * time.Millisecond
+	remaining := make(chan time.Duration, 1)
+	f := newFixture(t, fakeServer{beforeReturn: func(ctx context.Context) {
+		deadline, ok := ctx.Deadline()
+		assert.True(t, ok, "the server must receive a deadline")
+		remaining <- time.Until(deadline)
 	}}, Config{})
-	w.handler.placeTimeout = 50 * time.Millisecond
-	require.NoError(t, w.handler.calls.Acquire(t.Context(), maxUnaryCalls))
-	if status, p := w.ask(t, "/v1/stream?channel=c", nil); status != http.StatusServiceUnavailable || p.Reason != "LIMIT_REACHED" {
-		t.Errorf("without a place: status %d, %+v", status, p)
-	}
-	w.handler.calls.Release(maxUnaryCalls)
-	if status, p := w.ask(t, "/v1/stream?channel=c", nil); status != http.StatusNotFound || p.Message != "none" {
-		t.Errorf("with a place: status %d, %+v", status, p)
-	}
-}
-
-// A stream for which there is no place is refused before it begins, and one that ends
-// gives its place back.
-func TestStreamsAskForAPlace(t *testing.T) {
-	ended := make(chan struct{}, 1)
-	allowed := true
-	w := newWorld(t, &upstreamServer{subscribe: func(stream grpc.ServerStreamingServer[fanfarev1.SubscribeResponse]) error {
-		return stream.Send(&fanfarev1.SubscribeResponse{})
-	}}, Config{Begin: func(*http.Request) (func(), bool) { return func() { ended <- struct{}{} }, allowed }})
-	client := connect.NewClient[fanfarev1.SubscribeRequest, fanfarev1.SubscribeResponse](http.DefaultClient, w.url+fanfarev1.FanfareService_Subscribe_FullMethodName)
-	subscribe := func() (got bool, err error) {
-		stream, err := client.CallServerStream(t.Context(), connect.NewRequest(&fanfarev1.SubscribeRequest{Channel: "c"}))
-		require.NoError(t, err)
-		defer stream.Close()
-		for stream.Receive() {
-			got = true
-		}
-		return got, stream.Err()
-	}
-	if got, err := subscribe(); !got || err != nil {
-		t.Errorf("got something: %t, %v", got, err)
-	}
-	select {
-	case <-ended:
-	case <-time.After(patience):
-		t.Error("the place was not given back")
-	}
-	allowed = false
-	if got, err := subscribe(); got || connect.CodeOf(err) != connect.CodeUnavailable {
-		t.Errorf("without a place: got something: %t, %v", got, err)
-	}
-}
-
-// A request brings its caller's token to the server, and of the rest only what concerns
-// the call: nothing that somebody could take for metadata of the server's own.
-func TestHeadersThatArePassed(t *testing.T) {
-	for name, want := range map[string]bool{
-		"Authorization": true, "Grpc-Timeout": true, "Traceparent": true,
-		"Cookie": false, "X-Forwarded-Client-Cert": false, "X-User": false, "Last-Event-Id": false,
-	} {
-		if got := passes(name); got != want {
-			t.Errorf("%s is passed on: %t", name, got)
-		}
-	}
+	w := httptest.NewRecorder()
+	f.handler.ServeHTTP(w, f.newRequest(t, publishMethod, "application/json", readerFunc(func(p []byte) (int, error) {
+		time.Sleep(readTime)
+		return copy(p, "{}"), io.EOF
+	})))
+	require.Equal(t, 200, w.Code)
+	// Grpc-Timeout is rounded up to the next millisecond.
+	require.LessOrEqual(t, <-remaining, defaultUnaryTimeout-readTime+time.Millisecond)
 }

@@ -15,41 +15,63 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/clientlib"
 )
 
 const (
-	// upstreamWindow is what the transport takes of a stream ahead of whoever reads it.
+	// upstreamWindow is the HTTP/2 flow-control window per stream, in bytes.
 	upstreamWindow = 64 << 10
-	// upstreamPing finds a server that is dead; servers refuse clients that ping more
-	// often than every 10 s.
+	// upstreamPing detects a dead server. The server disconnects clients that ping more
+	// often than every 10 seconds.
 	upstreamPing        = 20 * time.Second
 	upstreamPingTimeout = 10 * time.Second
 	upstreamHost        = "fanfare.internal"
-	// copyBytes is held for as long as a stream is.
-	copyBytes = 8 << 10
+	// copyBufferBytes is small because each stream holds a buffer for its lifetime.
+	copyBufferBytes = 8 << 10
 )
 
-// upstream has requests that are gRPC answered by a server.
+// callState is shared, through the request context, by the layers in front of and behind
+// vanguard.
+type callState struct {
+	// needsValidation is true for binary requests, which vanguard forwards without decoding.
+	needsValidation bool
+	// forwarded is set once the request has been decoded and passed to the proxy.
+	forwarded bool
+	// abortStatus is set if the gateway drops part of a response stream. The server does not
+	// know about the loss, so this replaces its OK or the resulting cancellation error.
+	abortStatus atomic.Pointer[status.Status]
+}
+
+type callStateKey struct{}
+
+func withCallState(ctx context.Context, call *callState) context.Context {
+	return context.WithValue(ctx, callStateKey{}, call)
+}
+
+func callStateFrom(ctx context.Context) *callState { return ctx.Value(callStateKey{}).(*callState) }
+
+// upstream proxies the gRPC requests that vanguard produces to the server.
 type upstream struct {
 	transport *http.Transport
 	proxy     *httputil.ReverseProxy
+	methods   map[string]Method
 	logger    *slog.Logger
 }
 
-func newUpstream(dial func(context.Context) (net.Conn, error), logger *slog.Logger) *upstream {
+func newUpstream(config Config) *upstream {
 	var protocols http.Protocols
 	protocols.SetUnencryptedHTTP2(true)
 	u := &upstream{
 		transport: &http.Transport{
 			DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
-				conn, err := dial(ctx)
+				conn, err := config.Dial(ctx)
 				if err != nil {
 					err = &dialError{err}
 				}
@@ -63,69 +85,60 @@ func newUpstream(dial func(context.Context) (net.Conn, error), logger *slog.Logg
 				PingTimeout:               upstreamPingTimeout,
 			},
 		},
-		logger: logger,
+		methods: config.Methods,
+		logger:  config.Logger,
 	}
 	u.proxy = &httputil.ReverseProxy{
 		Transport:      u.transport,
 		Rewrite:        rewrite,
 		FlushInterval:  -1,
-		ModifyResponse: u.endInOrder,
-		ErrorHandler:   u.unreachable,
-		ErrorLog:       slog.NewLogLogger(logger.Handler(), slog.LevelDebug),
-		BufferPool:     &copyBuffers{sync.Pool{New: func() any { return new([copyBytes]byte) }}},
+		ModifyResponse: u.wrapResponse,
+		ErrorHandler:   u.handleProxyError,
+		ErrorLog:       slog.NewLogLogger(config.Logger.Handler(), slog.LevelDebug),
+		BufferPool:     &copyBuffers{sync.Pool{New: func() any { return new([copyBufferBytes]byte) }}},
 	}
 	return u
 }
 
 // ServeHTTP implements http.Handler.
 func (u *upstream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	if f := faultOf(r.Context()); f != nil {
-		// The transcoder works while it is read. What it cannot read is not begun.
-		body, err := io.ReadAll(r.Body)
-		if err == nil && len(body) == 0 {
-			// A request has a length at least. Its error was told already.
-			err = errors.New("there is no request")
-		}
-		if err == nil && f.unread {
-			err = checkMessage(r.URL.Path, body)
-		}
-		if err != nil {
-			st := streamFaultOf(r.Context())
-			if st == nil {
-				st = withReason(codes.InvalidArgument, reasonField, requestMessage(err))
-			}
-			endWith(w, st)
-			return
-		}
-		if f.begun = true; f.read != nil {
-			f.read()
-		}
-		// The transport sends it again if the server goes before it has looked at it.
-		r.GetBody = func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(body)), nil }
-		r.Body, _ = r.GetBody()
-		r.ContentLength = int64(len(body))
+	call := callStateFrom(r.Context())
+	// vanguard decodes the body as it is read. Read it first, so that a malformed request
+	// never reaches the server.
+	body, err := io.ReadAll(r.Body)
+	if err == nil && len(body) == 0 {
+		// Even an empty message has an envelope.
+		err = errors.New("missing request message")
 	}
-	if m := messagesOf(r.Context()); m != nil {
-		// They are as gRPC has them. The transcoder would take an empty one for the end.
-		r.Body, r.ContentLength = m, -1
+	if err == nil && call.needsValidation {
+		err = validateRequest(r.URL.Path, body)
 	}
+	if err != nil {
+		writeTrailersOnly(w, malformedRequest(err))
+		return
+	}
+	call.forwarded = true
+	// GetBody lets the transport retry a request that the server did not process before GOAWAY.
+	r.GetBody = func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(body)), nil }
+	r.Body, _ = r.GetBody()
+	r.ContentLength = int64(len(body))
 	r, cancel := withDeadline(r)
 	defer cancel()
 	u.proxy.ServeHTTP(w, r)
 }
 
-// withDeadline has the call end at the deadline that its client gives it, or at its
-// context's if that is sooner, and has the server know. The server does not end it before:
-// it would reset the call, which here would be taken for a lost connection.
+// withDeadline applies the earlier of the client's timeout and the context's deadline to
+// both the context and the Grpc-Timeout header. The server's deadline must not come
+// first: it would reset the stream, which looks like a lost connection.
 func withDeadline(r *http.Request) (*http.Request, context.CancelFunc) {
-	timeout, given := grpcTimeout(r.Header.Get("Grpc-Timeout"))
+	timeout, hasTimeout := parseGRPCTimeout(r.Header.Get("Grpc-Timeout"))
 	deadline, ok := r.Context().Deadline()
-	switch left := time.Until(deadline); {
-	case given && (!ok || timeout < left):
+	switch remaining := time.Until(deadline); {
+	case hasTimeout && (!ok || timeout < remaining):
 		ctx, cancel := context.WithTimeout(r.Context(), timeout)
 		return r.WithContext(ctx), cancel
 	case ok:
-		r.Header.Set("Grpc-Timeout", strconv.FormatInt(max(left.Milliseconds(), 0)+1, 10)+"m")
+		r.Header.Set("Grpc-Timeout", strconv.FormatInt(max(remaining.Milliseconds(), 0)+1, 10)+"m")
 	}
 	return r, func() {}
 }
@@ -134,9 +147,9 @@ var timeoutUnits = map[byte]time.Duration{
 	'H': time.Hour, 'M': time.Minute, 'S': time.Second, 'm': time.Millisecond, 'u': time.Microsecond, 'n': time.Nanosecond,
 }
 
-// grpcTimeout reads a timeout as gRPC writes it: at most 8 digits, and a unit. It is false if
-// there is none, or the server is to say that it is none.
-func grpcTimeout(text string) (time.Duration, bool) {
+// parseGRPCTimeout parses a Grpc-Timeout value: up to 8 digits and a unit. It returns
+// false for a missing or malformed value, and leaves rejecting the latter to the server.
+func parseGRPCTimeout(text string) (time.Duration, bool) {
 	if len(text) < 2 || len(text) > 9 {
 		return 0, false
 	}
@@ -151,42 +164,44 @@ func grpcTimeout(text string) (time.Duration, bool) {
 	return time.Duration(n) * unit, true
 }
 
-// dialError is that no server was reached.
+// dialError marks a failure to connect, which means the request was not sent.
 type dialError struct{ error }
 
 func (u *upstream) close() { u.transport.CloseIdleConnections() }
 
-// passed are the headers that a call brings to the server, besides what begins with
-// Grpc-: anything else could be taken for metadata by whoever reads that, and a cookie
-// is sent by a browser without its page's doing.
-var passed = map[string]bool{
+// forwardedHeaders are sent to the server, along with Grpc-* headers. Other headers
+// could be mistaken for trusted metadata. Cookies are excluded because browsers attach
+// them automatically.
+var forwardedHeaders = map[string]bool{
 	"Authorization": true, "Content-Type": true, "User-Agent": true,
 	"Traceparent": true, "Tracestate": true, "Baggage": true,
 }
 
-func passes(name string) bool { return passed[name] || strings.HasPrefix(name, "Grpc-") }
+func shouldForward(name string) bool {
+	return forwardedHeaders[name] || strings.HasPrefix(name, "Grpc-")
+}
 
 func rewrite(r *httputil.ProxyRequest) {
 	r.SetURL(&url.URL{Scheme: "http", Host: upstreamHost})
 	r.Out.Host = upstreamHost
 	r.Out.URL.RawQuery = ""
 	for name := range r.Out.Header {
-		if !passes(name) {
+		if !shouldForward(name) {
 			delete(r.Out.Header, name)
 		}
 	}
 	r.Out.Header.Set("Te", "trailers")
-	// Who has connected, for the server's log; not what the client says of that itself.
+	// For the server's log. Any value from the client was removed above.
 	r.Out.Header.Set("X-Forwarded-For", r.In.RemoteAddr)
 }
 
-// unreachable answers a call that no server has answered, as gRPC does.
-func (u *upstream) unreachable(w http.ResponseWriter, r *http.Request, err error) {
-	endWith(w, u.statusOf(r, err))
+// handleProxyError reports a call that failed before the server responded.
+func (u *upstream) handleProxyError(w http.ResponseWriter, r *http.Request, err error) {
+	writeTrailersOnly(w, u.statusOf(r, err))
 }
 
-// endWith is an answer of gRPC that is nothing but an error.
-func endWith(w http.ResponseWriter, st *status.Status) {
+// writeTrailersOnly writes a gRPC response that consists only of a status.
+func writeTrailersOnly(w http.ResponseWriter, st *status.Status) {
 	w.Header().Set("Content-Type", "application/grpc")
 	setStatus(w.Header(), st)
 	w.WriteHeader(http.StatusOK)
@@ -202,66 +217,61 @@ func setStatus(header http.Header, st *status.Status) {
 	}
 }
 
+// statusOf converts a transport error to the status that the client receives.
 func (u *upstream) statusOf(r *http.Request, err error) *status.Status {
 	ctx := r.Context()
-	if st := lostWith(ctx); st != nil {
+	if st := callStateFrom(ctx).abortStatus.Load(); st != nil {
 		return st
 	}
-	// By the clock: timers may be late, and the server's earlier.
-	deadline, limited := ctx.Deadline()
+	// Check the clock and not ctx.Err, because the server's timer may fire before ours.
+	deadline, hasDeadline := ctx.Deadline()
 	switch {
-	case limited && !time.Now().Before(deadline):
-		return status.New(codes.DeadlineExceeded, "the call's deadline has passed")
+	case hasDeadline && !time.Now().Before(deadline):
+		return status.New(codes.DeadlineExceeded, "deadline exceeded")
 	case ctx.Err() != nil:
-		return status.New(codes.Canceled, "the call was cancelled")
+		return status.New(codes.Canceled, "call canceled")
 	}
-	u.logger.Debug("a call over HTTP was not answered", "error", err)
-	var notReached *dialError
-	if errors.As(err, &notReached) {
-		if st, told := status.FromError(notReached.error); told {
+	u.logger.Debug("upstream gRPC call failed", "error", err)
+	var dialErr *dialError
+	if errors.As(err, &dialErr) {
+		if st, ok := status.FromError(dialErr.error); ok {
 			return st
 		}
-	} else if publishes[r.URL.Path] {
-		return outcomeUnknown("the connection to the server was lost")
+	} else if u.methods[r.URL.Path].Publishes {
+		// UNAVAILABLE would promise that nothing was stored.
+		return statusWithReason(codes.Unknown, clientlib.ReasonOutcomeUnknown, "connection to the server lost; the frames may or may not have been stored")
 	}
-	return status.New(codes.Unavailable, "the server cannot be reached, or the connection to it was lost")
+	return status.New(codes.Unavailable, "server unreachable or connection lost")
 }
 
-// publishes are the calls that store frames.
-var publishes = map[string]bool{
-	fanfarev1.FanfareService_Publish_FullMethodName:       true,
-	fanfarev1.FanfareService_PublishBatch_FullMethodName:  true,
-	fanfarev1.FanfareService_PublishStream_FullMethodName: true,
-}
-
-// endInOrder has an answer that breaks off end with a status. The proxy would break
-// the client's connection instead, of which the client learns nothing.
-func (u *upstream) endInOrder(response *http.Response) error {
-	response.Body = &answer{ReadCloser: response.Body, response: response, upstream: u}
+// wrapResponse makes an interrupted response end with a gRPC status. By default,
+// ReverseProxy would abort the client's connection without one.
+func (u *upstream) wrapResponse(response *http.Response) error {
+	response.Body = &responseBody{ReadCloser: response.Body, response: response, upstream: u}
 	return nil
 }
 
-type answer struct {
+type responseBody struct {
 	io.ReadCloser
 	response *http.Response
 	upstream *upstream
 }
 
-func (a *answer) Read(p []byte) (int, error) {
-	n, err := a.ReadCloser.Read(p)
+func (b *responseBody) Read(p []byte) (int, error) {
+	n, err := b.ReadCloser.Read(p)
 	if err == nil {
 		return n, nil
 	}
 	var st *status.Status
 	if !errors.Is(err, io.EOF) {
-		st = a.upstream.statusOf(a.response.Request, err)
-	} else if a.response.Trailer.Get("Grpc-Status") == "0" {
-		// All is not well, either, if not all was passed on, to the server or by it.
-		st = streamFaultOf(a.response.Request.Context())
+		st = b.upstream.statusOf(b.response.Request, err)
+	} else if b.response.Trailer.Get("Grpc-Status") == "0" {
+		// The server may finish successfully after the gateway has dropped a message.
+		st = callStateFrom(b.response.Request.Context()).abortStatus.Load()
 	}
 	if st != nil {
-		a.response.Trailer = http.Header{}
-		setStatus(a.response.Trailer, st)
+		b.response.Trailer = http.Header{}
+		setStatus(b.response.Trailer, st)
 	}
 	return n, io.EOF
 }
@@ -269,5 +279,5 @@ func (a *answer) Read(p []byte) (int, error) {
 // copyBuffers implements httputil.BufferPool.
 type copyBuffers struct{ pool sync.Pool }
 
-func (b *copyBuffers) Get() []byte       { return b.pool.Get().(*[copyBytes]byte)[:] }
-func (b *copyBuffers) Put(buffer []byte) { b.pool.Put((*[copyBytes]byte)(buffer)) }
+func (b *copyBuffers) Get() []byte       { return b.pool.Get().(*[copyBufferBytes]byte)[:] }
+func (b *copyBuffers) Put(buffer []byte) { b.pool.Put((*[copyBufferBytes]byte)(buffer)) }

@@ -1,0 +1,239 @@
+package gateway
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"mime"
+	"net/http"
+	"net/url"
+	"strings"
+	"time"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/clientlib/sse"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/gateway/transcode"
+)
+
+const (
+	// defaultSignedURLLifetime is short because a browser requests a new URL for each
+	// connection.
+	defaultSignedURLLifetime = time.Minute
+	maxSignedURLStreams      = 50
+	// maxSignRequestBytes fits 50 streams with fully escaped 255-byte names.
+	maxSignRequestBytes = 256 << 10
+)
+
+var reasonTokenExpired = clientlib.ReasonName(fanfarev1.ErrorReason_ERROR_REASON_TOKEN_EXPIRED)
+
+// authorizer controls access to event streams and signed URLs.
+type authorizer struct {
+	// verifier is nil if tokens are not required.
+	verifier *auth.Verifier
+	// cookie names the cookie that may carry a token. Empty disables cookies.
+	cookie string
+	// signer is nil if URLs are not signed.
+	signer *sse.Signer
+}
+
+// authorize implements [sse.Config.Authorize].
+func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
+	switch {
+	case a.verifier == nil && a.signer == nil:
+		return sse.Grant{}, nil
+	case a.signer != nil && (a.verifier == nil || r.URL.Query().Has("signature")):
+		return a.signer.Verify(r, streams)
+	}
+	identity, err := a.authenticate(r)
+	if errors.Is(err, auth.ErrUnknownKey) {
+		return sse.Grant{}, auth.ErrUnknownKey // retryable, because an EventSource never reconnects after a 401
+	}
+	if err != nil {
+		return sse.Grant{}, err
+	}
+	if err := checkSubscribe(identity, streams); err != nil {
+		return sse.Grant{}, err
+	}
+	return sse.Grant{Expires: identity.Deadline()}, nil
+}
+
+// authenticate verifies the request's token. It requires a verifier. Permanent failures
+// are returned as a *sse.Rejection.
+func (a *authorizer) authenticate(r *http.Request) (*auth.Identity, error) {
+	tokens, err := a.tokens(r)
+	if err != nil {
+		return nil, err
+	}
+	var bestErr error
+	for _, token := range tokens {
+		identity, err := a.verify(r.Context(), token)
+		if err == nil {
+			return identity, nil
+		}
+		// Prefer a transient or expiry error to "invalid token": the client can recover
+		// from those.
+		if rejection := (*sse.Refusal)(nil); bestErr == nil || !errors.As(err, &rejection) || rejection.Reason != "" {
+			bestErr = err
+		}
+	}
+	return nil, bestErr
+}
+
+func (a *authorizer) verify(ctx context.Context, token string) (*auth.Identity, error) {
+	identity, err := a.verifier.Verify(ctx, token)
+	switch {
+	case err == nil:
+		return identity, nil
+	case errors.Is(err, auth.ErrExpired):
+		return nil, &sse.Refusal{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "token expired", Cause: err}
+	case errors.Is(err, auth.ErrInvalid):
+		return nil, &sse.Refusal{Status: http.StatusUnauthorized, Message: "invalid token; see the server log for details", Cause: err}
+	default:
+		return nil, err
+	}
+}
+
+// tokens returns the token in the Authorization header or, without that header, the
+// values of all matching cookies. There can be several, because a sibling domain can set
+// a cookie with the same name. It fails if the request has no token.
+func (a *authorizer) tokens(r *http.Request) (tokens []string, err error) {
+	headers := r.Header.Values("Authorization")
+	if len(headers) > 1 {
+		return nil, &sse.Refusal{Status: http.StatusUnauthorized, Message: fmt.Sprintf("multiple Authorization headers (%d); send only one", len(headers))}
+	}
+	if header := strings.Join(headers, ""); header != "" {
+		scheme, token, _ := strings.Cut(header, " ")
+		if !strings.EqualFold(scheme, "Bearer") || token == "" {
+			return nil, &sse.Refusal{Status: http.StatusUnauthorized, Message: "malformed Authorization header; expected \"Bearer <token>\""}
+		}
+		return []string{strings.TrimSpace(token)}, nil
+	}
+	if a.cookie != "" {
+		for _, cookie := range r.CookiesNamed(a.cookie) {
+			if cookie.Value != "" {
+				tokens = append(tokens, cookie.Value)
+			}
+		}
+	}
+	if len(tokens) > 0 {
+		return tokens, nil
+	}
+	return nil, &sse.Refusal{Status: http.StatusUnauthorized, Message: "missing token"}
+}
+
+func checkSubscribe(identity *auth.Identity, streams []clientlib.Stream) error {
+	for _, s := range streams {
+		if !identity.Allows(auth.Subscribe, s.Channel, s.Scope) {
+			return &sse.Refusal{Status: http.StatusForbidden, Message: fmt.Sprintf("permission denied: token lacks \"subscribe\" on %s", s)}
+		}
+	}
+	return nil
+}
+
+// signRequest is the body of POST /v1/signed-url.
+type signRequest struct {
+	Streams []signedStream `json:"streams"`
+	// Seconds is the URL's lifetime. Zero means one minute.
+	Seconds int `json:"seconds"`
+}
+
+type signedStream struct {
+	Channel string `json:"channel"`
+	Scope   string `json:"scope"`
+}
+
+// serveSignedURL handles POST /v1/signed-url. A signed URL grants no more than the
+// caller's token, so the endpoint requires token authentication.
+func (routes *router) serveSignedURL(w http.ResponseWriter, r *http.Request) {
+	w.Header().Set("Cache-Control", "no-store")
+	access := routes.access
+	if access.signer == nil {
+		transcode.Reject(w, http.StatusNotFound, "signed URLs are disabled; start the server with --signed-url-key-file")
+		return
+	}
+	if access.verifier == nil {
+		routes.events.Refuse(w, r, &sse.Refusal{Status: http.StatusForbidden, Message: "cannot sign URLs without token authentication; sign them in your application with the same key"})
+		return
+	}
+	identity, err := access.authenticate(r)
+	if err != nil {
+		routes.events.Refuse(w, r, err)
+		return
+	}
+	request, field, message := readSignRequest(w, r)
+	if request == nil {
+		transcode.RejectField(w, field, message)
+		return
+	}
+	if err := checkSubscribe(identity, request.streams()); err != nil {
+		routes.events.Refuse(w, r, err)
+		return
+	}
+	expires := time.Now().Add(request.lifetime())
+	if deadline := identity.Deadline(); !deadline.IsZero() && deadline.Before(expires) {
+		expires = deadline
+	}
+	signed, err := access.signer.Sign(request.url(), expires)
+	if err != nil {
+		transcode.RejectField(w, "streams", strings.TrimPrefix(err.Error(), "sse: "))
+		return
+	}
+	w.Header().Set("Content-Type", "application/json")
+	_ = json.NewEncoder(w).Encode(struct {
+		URL     string    `json:"url"`
+		Expires time.Time `json:"expires"`
+	}{signed.String(), expires.UTC().Truncate(time.Second)})
+}
+
+// readSignRequest decodes and validates the body. On failure it returns a nil request,
+// the invalid field and a message.
+func readSignRequest(w http.ResponseWriter, r *http.Request) (request *signRequest, field, message string) {
+	if media, _, err := mime.ParseMediaType(r.Header.Get("Content-Type")); err != nil || media != "application/json" {
+		return nil, "Content-Type", "Content-Type must be application/json"
+	}
+	decoder := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxSignRequestBytes))
+	decoder.DisallowUnknownFields()
+	request = new(signRequest)
+	if err := decoder.Decode(request); err != nil {
+		return nil, "body", fmt.Sprintf("invalid JSON body: %v", err)
+	}
+	if n := len(request.Streams); n < 1 || n > maxSignedURLStreams {
+		return nil, "streams", fmt.Sprintf("streams must have 1 to %d entries, got %d", maxSignedURLStreams, n)
+	}
+	if maxSeconds := int(sse.MaxSignedFor / time.Second); request.Seconds < 0 || request.Seconds > maxSeconds {
+		return nil, "seconds", fmt.Sprintf("seconds must be from 1 to %d, or 0 for %d", maxSeconds, defaultSignedURLLifetime/time.Second)
+	}
+	return request, "", ""
+}
+
+func (r *signRequest) streams() []clientlib.Stream {
+	names := make([]clientlib.Stream, len(r.Streams))
+	for i, s := range r.Streams {
+		names[i] = clientlib.Stream{Channel: s.Channel, Scope: s.Scope}
+	}
+	return names
+}
+
+func (r *signRequest) lifetime() time.Duration {
+	if r.Seconds == 0 {
+		return defaultSignedURLLifetime
+	}
+	return time.Duration(r.Seconds) * time.Second
+}
+
+// url returns the unsigned event stream URL.
+func (r *signRequest) url() *url.URL {
+	query := url.Values{}
+	if len(r.Streams) == 1 {
+		query.Set("channel", r.Streams[0].Channel)
+		query.Set("scope", r.Streams[0].Scope)
+	} else {
+		for _, s := range r.Streams {
+			query.Add("stream", url.PathEscape(s.Channel)+"/"+url.PathEscape(s.Scope))
+		}
+	}
+	return &url.URL{Path: "/v1/streams", RawQuery: query.Encode()}
+}

@@ -1,0 +1,247 @@
+package gateway
+
+import (
+	"crypto/ed25519"
+	"io"
+	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"connectrpc.com/connect"
+	"github.com/golang-jwt/jwt/v5"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/health/grpc_health_v1"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/clientlib/sse"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+const signBody = `{"streams": [{"channel": "c", "scope": "room-1"}]}`
+
+var (
+	canSubscribe = auth.Permissions{Subscribe: []auth.Permission{{Channel: "c", Scope: "room-1"}}}
+	canPublish   = auth.Permissions{Publish: canSubscribe.Subscribe}
+)
+
+// authFixture accepts bearer tokens, the cookie "session" and signed URLs.
+type authFixture struct {
+	*fixture
+	key auth.Key
+	// reader and writer are long-lived tokens for the stream c/room-1.
+	reader, writer string
+}
+
+func newAuthFixture(t *testing.T) *authFixture {
+	t.Helper()
+	key, err := auth.ParseSecret("", []byte(strings.Repeat("0123456789abcdef", 4)))
+	require.NoError(t, err)
+	verifier, err := auth.NewVerifier(t.Context(), auth.Config{Keys: []auth.Key{key}, Leeway: -1})
+	require.NoError(t, err)
+	signer, err := sse.NewSigner([]byte(strings.Repeat("k", 40)))
+	require.NoError(t, err)
+	f := &authFixture{fixture: newFixture(t, Config{Verifier: verifier, Signer: signer, Cookie: "session"}), key: key}
+	f.reader, f.writer = f.newToken(t, time.Hour, canSubscribe), f.newToken(t, time.Hour, canPublish)
+	return f
+}
+
+func (f *authFixture) newToken(t *testing.T, lifetime time.Duration, permissions auth.Permissions) string {
+	t.Helper()
+	token, err := auth.Sign(f.key, auth.Grant{Subject: "ann", Lifetime: lifetime, Permissions: permissions})
+	require.NoError(t, err)
+	return token
+}
+
+func (f *authFixture) publishAsWriter(t *testing.T, payload string) {
+	t.Helper()
+	require.Equal(t, 200, send(t, f.url+"/v1/publish", publishBody("c", "room-1", payload), withToken(f.writer)).status)
+}
+
+func withCookies(tokens ...string) requestOption {
+	return withHeader("Cookie", "other=1; session="+strings.Join(tokens, "; session="))
+}
+
+func corruptSignature(token string) string { return token[:len(token)-4] + "AAAA" }
+
+func TestAuth_EnforcesPermissions(t *testing.T) {
+	t.Parallel()
+	f := newAuthFixture(t)
+	f.publishAsWriter(t, "hello")
+	const room1, room2 = "/v1/streams/c/room-1", "/v1/streams/c/room-2"
+	reader, writer, cookie := withToken(f.reader), withToken(f.writer), withCookies(f.reader)
+	signed := send(t, f.url+signPath, signBody, cookie).field(t, "url").(string)
+	require.NotContains(t, signed, f.reader)
+
+	require.Equal(t, "hello", openEventStream(t, http1Client, f.url+room1, reader).nextFrame())
+	require.Equal(t, "hello", openEventStream(t, http1Client, f.url+room1, cookie).nextFrame())
+	require.Equal(t, "hello", openEventStream(t, http1Client, f.url+signed+"&from=oldest").nextFrame())
+
+	frame := publishBody("c", "room-1", "x")
+	for _, tc := range []struct {
+		name, path, body string
+		option           requestOption
+		status           int
+	}{
+		{"no token", room1, "", nil, 401},
+		{"bad signature", room1, "", withToken(corruptSignature(f.reader)), 401},
+		{"wrong scheme", room1, "", withHeader("Authorization", "Basic "+f.reader), 401},
+		{"token in the query", room1 + "?token=" + f.reader + "&access_token=" + f.reader, "", nil, 400},
+		{"wrong scope", room2, "", reader, 403},
+		{"wrong scope with cookie", room2, "", cookie, 403},
+		{"wrong permission", room1, "", writer, 403},
+		{"one of two streams forbidden", "/v1/streams?stream=c/room-1&stream=c/room-2", "", reader, 403},
+		{"signed URL with changed stream", strings.Replace(signed, "room-1", "room-2", 1), "", nil, 401},
+		{"signed URL with changed expiry", strings.Replace(signed, "expires=", "expires=1", 1), "", nil, 401},
+		{"first cookie valid", signPath, signBody, withCookies(f.reader, "bad"), 200},
+		{"last cookie valid", signPath, signBody, withCookies("bad", f.reader), 200},
+		{"no cookie valid", signPath, signBody, withCookies("bad", "worse"), 401},
+		{"publish without token", "/v1/publish", frame, nil, 401},
+		{"publish as reader", "/v1/publish", frame, reader, 403},
+		{"RPCs ignore cookies", "/v1/publish", frame, withCookies(f.writer), 401},
+		{"Connect without token", publishMethod, frame, nil, 401},
+		{"close as writer", "/v1/close", `{"channel": "c", "scope": "room-1"}`, writer, 403},
+		{"read wrong scope", "/v1/frames?channel=c&scope=room-2", "", reader, 403},
+		{"health endpoint is public", "/healthz", "", nil, 200},
+		{"health RPC is public", grpc_health_v1.Health_Check_FullMethodName, "{}", nil, 200},
+		{"console is public", "/console/", "", nil, 200},
+	} {
+		assert.Equal(t, tc.status, send(t, f.url+tc.path, tc.body, tc.option).status, tc.name)
+	}
+	// Without LoopbackOnly, any Host is accepted.
+	require.Len(t, get(t, f.url+"/v1/list-streams", reader, withHost("fanfare.example")).field(t, "streams"), 1)
+
+	require.NoError(t, f.drain())
+	logs := f.logs.String()
+	require.Contains(t, logs, jwt.ErrSignatureInvalid.Error(), "the log must explain rejected tokens")
+	require.NotContains(t, logs, "signature=")
+	for _, token := range []string{f.reader, f.writer} {
+		require.NotContains(t, logs, strings.Split(token, ".")[2], "the log must not contain token signatures")
+	}
+}
+
+// A proxy and the gateway could otherwise each check a different token.
+func TestAuth_RejectsMultipleAuthorizationHeaders(t *testing.T) {
+	t.Parallel()
+	f := newAuthFixture(t)
+	f.publishAsWriter(t, "x")
+	token := withToken(f.reader)
+	for path, body := range map[string]string{
+		"/v1/frames?channel=c&scope=room-1": "",
+		"/v1/streams/c/room-1":              "",
+		signPath:                            signBody,
+		getStreamMethod:                     `{"channel": "c", "scope": "room-1"}`,
+	} {
+		assert.Equal(t, 200, roundTrip(t, http1Client, f.url+path, body, token).StatusCode, path)
+		assert.Equal(t, 401, send(t, f.url+path, body, token, token, withCookies(f.reader)).status, path)
+	}
+}
+
+func TestSignedURL_Errors(t *testing.T) {
+	t.Parallel()
+	f := newAuthFixture(t)
+	url, reader := f.url+signPath, withToken(f.reader)
+	send(t, url, signBody).requireProblem(t, 401, "unauthenticated", "UNAUTHENTICATED")
+	f.awaitLog(t, "reason=UNAUTHENTICATED")
+	send(t, url, signBody, withToken(corruptSignature(f.reader))).requireProblem(t, 401, "unauthenticated", "UNAUTHENTICATED")
+	f.awaitLog(t, jwt.ErrSignatureInvalid.Error())
+	send(t, url, strings.Replace(signBody, "room-1", "room-2", 1), reader).requireProblem(t, 403, "permission_denied", "PERMISSION_DENIED")
+	f.awaitLog(t, "reason=PERMISSION_DENIED", "room-2")
+
+	const stream = `{"channel": "c", "scope": "room-1"}`
+	for _, tc := range []struct{ body, field string }{
+		{`{`, "body"},
+		{`{"streams": []}`, "streams"},
+		{`{"streams": [` + stream + `,` + stream + `]}`, "streams"},
+		{`{"streams": [` + stream + `], "seconds": 3601}`, "seconds"},
+	} {
+		problem := send(t, url, tc.body, reader).requireProblem(t, 400, "invalid_argument", "INVALID_FIELD")
+		assert.Equal(t, tc.field, problem.Field, tc.body)
+	}
+}
+
+func TestAuth_StreamsEndWhenTokenExpires(t *testing.T) {
+	t.Parallel()
+	testenv.Integration(t)
+	f := newAuthFixture(t)
+	f.publishAsWriter(t, "before")
+	url := f.url + "/v1/streams/c/room-1"
+	// Long enough to open every stream on a busy machine.
+	const lifetime = 5 * time.Second
+	token := f.newToken(t, lifetime, canSubscribe)
+	signed := send(t, f.url+signPath, signBody, withToken(token))
+	expires, err := time.Parse(time.RFC3339, signed.field(t, "expires").(string))
+	require.NoError(t, err)
+	require.LessOrEqual(t, time.Until(expires), lifetime, "a signed URL must not outlive its token")
+
+	streams := map[string]*eventStream{
+		"header":     openEventStream(t, http1Client, url, withToken(token)),
+		"HTTP/2":     openEventStream(t, newHTTP2Client(t), url, withToken(token)),
+		"cookie":     openEventStream(t, http1Client, url, withCookies(token)),
+		"signed URL": openEventStream(t, http1Client, f.url+signed.field(t, "url").(string)),
+	}
+	var calls []*subscription
+	var wg sync.WaitGroup
+	for name, protocol := range rpcProtocols {
+		call := f.subscribe(t, protocol, "c", "room-1", token)
+		calls = append(calls, call)
+		wg.Go(func() {
+			var last *fanfarev1.SubscribeResponse
+			for call.Receive() {
+				last = call.Msg()
+			}
+			assert.NotNil(t, last.GetClosing(), name)
+			assert.False(t, time.Now().Before(expires), "%s ended early", name)
+		})
+	}
+	wg.Wait()
+	for _, call := range calls {
+		requireRPCError(t, call.Err(), connect.CodeUnauthenticated, "TOKEN_EXPIRED")
+	}
+	for name, stream := range streams {
+		require.Equal(t, []string{"before"}, stream.readToEnd(), name)
+		require.Equal(t, "fanfare.reconnect", stream.last.Type, name)
+		require.Contains(t, stream.last.Data, "TOKEN_EXPIRED", name)
+		require.False(t, stream.endedAt.Before(expires), "%s ended early", name)
+	}
+
+	// The reason tells the client whether refreshing the token will help.
+	get(t, url, withToken(token)).requireProblem(t, 401, "unauthenticated", "TOKEN_EXPIRED")
+	send(t, f.url+signPath, signBody, withToken(token)).requireProblem(t, 401, "unauthenticated", "TOKEN_EXPIRED")
+	get(t, url, withToken(corruptSignature(f.reader))).requireProblem(t, 401, "unauthenticated", "UNAUTHENTICATED")
+
+	f.publishAsWriter(t, "after")
+	resumed := openEventStream(t, http1Client, url, withToken(f.reader), withHeader("Last-Event-ID", streams["header"].last.LastEventID))
+	require.Equal(t, "after", resumed.nextFrame())
+}
+
+// While JWKS refreshes are rate limited, an unknown key may simply be new.
+func TestAuthorizer_UnknownKeyIsRetryableUntilJWKSRefresh(t *testing.T) {
+	t.Parallel()
+	issuer := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = io.WriteString(w, `{"keys": []}`)
+	}))
+	defer issuer.Close()
+	verifier, err := auth.NewVerifier(t.Context(), auth.Config{JWKSURL: issuer.URL, Logger: slog.New(slog.DiscardHandler)})
+	require.NoError(t, err)
+	_, key, err := ed25519.GenerateKey(nil)
+	require.NoError(t, err)
+	token, err := jwt.NewWithClaims(jwt.SigningMethodEdDSA, jwt.MapClaims{"exp": time.Now().Add(time.Hour).Unix()}).SignedString(key)
+	require.NoError(t, err)
+	r := httptest.NewRequest(http.MethodGet, "/v1/streams?channel=c", nil)
+	withToken(token)(r)
+	a, streams := &authorizer{verifier: verifier}, []clientlib.Stream{{Channel: "c"}}
+
+	var rejection *sse.Refusal
+	_, err = a.authorize(r, streams)
+	require.ErrorAs(t, err, &rejection, "the first request refreshes the JWKS, so its failure is final")
+	_, err = a.authorize(r, streams)
+	require.ErrorIs(t, err, auth.ErrUnknownKey)
+	require.NotErrorAs(t, err, &rejection)
+}

@@ -1,0 +1,160 @@
+package gateway
+
+import (
+	"errors"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"regexp"
+	"runtime/debug"
+	"slices"
+	"strings"
+
+	"github.com/rs/cors"
+
+	"github.com/fanfare-io/fanfare/service/gateway/transcode"
+)
+
+// harden adds security headers to every response and recovers from panics. It logs
+// nothing about the request, because the URL and headers may contain credentials.
+func harden(next http.Handler, logger *slog.Logger) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		header := w.Header()
+		header.Set("X-Content-Type-Options", "nosniff")
+		// Keep signed URLs out of Referer headers.
+		header.Set("Referrer-Policy", "no-referrer")
+		// The console overrides this policy.
+		header.Set("Content-Security-Policy", "default-src 'none'; frame-ancestors 'none'")
+		header.Set("Cross-Origin-Resource-Policy", "same-origin")
+		tracked := &trackingWriter{ResponseWriter: w}
+		defer func() {
+			p := recover()
+			if p == nil {
+				return
+			}
+			if err, ok := p.(error); ok && errors.Is(err, http.ErrAbortHandler) {
+				panic(p)
+			}
+			logger.Error("panic in HTTP handler", "panic", p, "stack", string(debug.Stack()))
+			// Always abort, so that a partial response cannot look complete. If nothing
+			// has been written, send a 500 first and flush it, because aborting discards
+			// buffered data. Event streams get no 500: an EventSource reconnects after a
+			// broken connection but never after an error status.
+			if !tracked.started && !isEventStream(r) {
+				transcode.Reject(w, http.StatusInternalServerError, "internal error; see the server log for details")
+				_ = http.NewResponseController(w).Flush()
+			}
+			panic(http.ErrAbortHandler)
+		}()
+		next.ServeHTTP(tracked, r)
+	})
+}
+
+func isEventStream(r *http.Request) bool {
+	return r.URL.Path == streamsPath || strings.HasPrefix(r.URL.Path, streamsPath+"/")
+}
+
+// trackingWriter records whether the response has started.
+type trackingWriter struct {
+	http.ResponseWriter
+	started bool
+}
+
+func (w *trackingWriter) WriteHeader(status int) {
+	w.started = w.started || status >= http.StatusOK
+	w.ResponseWriter.WriteHeader(status)
+}
+
+func (w *trackingWriter) Write(p []byte) (int, error) {
+	w.started = true
+	return w.ResponseWriter.Write(p)
+}
+
+// Flush implements http.Flusher.
+func (w *trackingWriter) Flush() { _ = w.FlushError() }
+
+// FlushError supports [http.ResponseController].
+func (w *trackingWriter) FlushError() error {
+	w.started = true
+	return http.NewResponseController(w.ResponseWriter).Flush()
+}
+
+// Unwrap supports [http.ResponseController].
+func (w *trackingWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
+
+// originMatcher returns a function that matches an origin against the allowed patterns,
+// or nil if there are none.
+func originMatcher(allowed []string) func(origin string) bool {
+	if len(allowed) == 0 {
+		return nil
+	}
+	patterns := make([]*regexp.Regexp, len(allowed))
+	for i, origin := range allowed {
+		patterns[i] = regexp.MustCompile("^(?i:" + strings.Replace(regexp.QuoteMeta(origin), `\*`, ".*", 1) + ")$")
+	}
+	return func(origin string) bool {
+		return slices.ContainsFunc(patterns, func(p *regexp.Regexp) bool { return p.MatchString(origin) })
+	}
+}
+
+// corsFor returns CORS middleware for the allowed origins. If cookies is true,
+// cross-origin requests may include cookies, unless all origins are allowed.
+func corsFor(allowed []string, cookies bool) func(http.Handler) http.Handler {
+	if len(allowed) == 0 {
+		return func(next http.Handler) http.Handler { return next } // rs/cors would allow every origin
+	}
+	return cors.New(cors.Options{
+		AllowedOrigins: allowed,
+		AllowedMethods: []string{http.MethodGet, http.MethodPost, http.MethodPut},
+		AllowedHeaders: []string{
+			"Authorization", "Content-Type", "Content-Encoding", "X-Server-Timeout", "Traceparent", "Tracestate",
+			"Connect-Protocol-Version", "Connect-Timeout-Ms", "Connect-Content-Encoding", "Connect-Accept-Encoding",
+			"Grpc-Timeout", "X-Grpc-Web", "X-User-Agent",
+		},
+		ExposedHeaders:   []string{"Grpc-Status", "Grpc-Message", "Grpc-Status-Details-Bin", "Retry-After"},
+		AllowCredentials: cookies && !slices.Contains(allowed, "*"),
+		MaxAge:           600,
+	}).Handler
+}
+
+// loopbackOnly protects an unauthenticated loopback server from remote web pages by
+// rejecting their requests with 403. With DNS rebinding, a page's host name resolves to
+// 127.0.0.1 and its requests are same-origin, so only the Host header reveals them.
+//
+// Host must be localhost or a loopback address, with an optional port. It may also be
+// absent, as in HTTP/1.0, which browsers do not use. Origin, if present, must name such
+// a host or satisfy allowed, which may be nil.
+func loopbackOnly(next http.Handler, allowed func(origin string) bool) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Host != "" && !isLoopback(r.Host) {
+			http.Error(w, "forbidden Host header: this server accepts only localhost or a loopback address", http.StatusForbidden)
+			return
+		}
+		for _, origin := range r.Header.Values("Origin") {
+			if allowed != nil && allowed(origin) {
+				continue
+			}
+			if u, err := url.Parse(origin); err != nil || !isLoopback(u.Host) {
+				http.Error(w, "forbidden Origin header: this server accepts only loopback and explicitly allowed origins", http.StatusForbidden)
+				return
+			}
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+// isLoopback reports whether a host, with an optional port, is localhost or a loopback
+// address. It does not resolve names.
+func isLoopback(hostport string) bool {
+	host, _, err := net.SplitHostPort(hostport)
+	if err != nil {
+		host = strings.TrimSuffix(strings.TrimPrefix(hostport, "["), "]")
+	}
+	if strings.EqualFold(host, "localhost") {
+		return true
+	}
+	address, err := netip.ParseAddr(host)
+	return err == nil && address.Unmap().IsLoopback()
+}

@@ -1,0 +1,172 @@
+package transcode
+
+import (
+	"compress/flate"
+	"compress/gzip"
+	"encoding/binary"
+	"errors"
+	"io"
+	"net/http"
+	"strings"
+
+	"connectrpc.com/connect"
+	"connectrpc.com/vanguard"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+)
+
+const (
+	// envelopeBytes is the size of the message prefix in gRPC, gRPC-Web and Connect streams:
+	// one byte of flags and a big-endian uint32 length.
+	envelopeBytes  = 5
+	flagCompressed = 1
+	// maxGzipRatio is the highest compression ratio that DEFLATE can reach.
+	maxGzipRatio = 1032
+)
+
+// withEnvelope returns message with its envelope prepended.
+func withEnvelope(flags byte, message []byte) []byte {
+	return append(binary.BigEndian.AppendUint32([]byte{flags}, uint32(len(message))), message...)
+}
+
+// parseEnvelope splits a body that must consist of exactly one enveloped message.
+func parseEnvelope(body []byte) (flags byte, message []byte, err error) {
+	if len(body) < envelopeBytes || int64(len(body)-envelopeBytes) != int64(binary.BigEndian.Uint32(body[1:])) {
+		return 0, nil, errors.New("expected exactly one length-prefixed message")
+	}
+	return body[0], body[envelopeBytes:], nil
+}
+
+// validateRequest checks that body holds one valid binary request for the method. The
+// server would report a malformed request as INTERNAL.
+func validateRequest(fullMethod string, body []byte) error {
+	requestType, _ := methodTypes(fullMethod)
+	if requestType == nil {
+		return nil // the server rejects unknown methods
+	}
+	_, message, err := parseEnvelope(body)
+	if err != nil {
+		return err
+	}
+	return proto.Unmarshal(message, requestType.New().Interface())
+}
+
+// methodTypes returns a method's request and response types, or nil if it is unknown.
+func methodTypes(fullMethod string) (request, response protoreflect.MessageType) {
+	name := protoreflect.FullName(strings.ReplaceAll(strings.Trim(fullMethod, "/"), "/", "."))
+	desc, err := protoregistry.GlobalFiles.FindDescriptorByName(name)
+	method, ok := desc.(protoreflect.MethodDescriptor)
+	if err != nil || !ok {
+		return nil, nil
+	}
+	request, requestErr := protoregistry.GlobalTypes.FindMessageByName(method.Input().FullName())
+	response, responseErr := protoregistry.GlobalTypes.FindMessageByName(method.Output().FullName())
+	if requestErr != nil || responseErr != nil {
+		return nil, nil
+	}
+	return request, response
+}
+
+// jsonCodec wraps vanguard's codec to report decoding errors as INVALID_ARGUMENT and to
+// produce deterministic output.
+type jsonCodec struct{ vanguard.JSONCodec }
+
+func newJSONCodec(types vanguard.TypeResolver, discardUnknown bool) vanguard.Codec {
+	codec := vanguard.NewJSONCodec(types)
+	codec.MarshalOptions.EmitUnpopulated, codec.MarshalOptions.EmitDefaultValues = false, true
+	codec.UnmarshalOptions.DiscardUnknown = discardUnknown
+	return jsonCodec{*codec}
+}
+
+// Unmarshal implements vanguard.Codec. It is called only for requests.
+func (c jsonCodec) Unmarshal(text []byte, message proto.Message) error {
+	if err := c.JSONCodec.Unmarshal(text, message); err != nil {
+		return connectError(malformedRequest(err))
+	}
+	return nil
+}
+
+// MarshalAppend implements vanguard.Codec. It removes protojson's whitespace, which
+// varies between builds.
+func (c jsonCodec) MarshalAppend(base []byte, message proto.Message) ([]byte, error) {
+	if len(base) > 0 {
+		return c.JSONCodec.MarshalAppend(base, message)
+	}
+	return c.MarshalAppendStable(base, message)
+}
+
+func newCompressor() connect.Compressor { return gzip.NewWriter(io.Discard) }
+
+// newDecompressor returns a factory for gzip readers that fail after limit bytes of
+// output, which protects against decompression bombs.
+func newDecompressor(limit int64) func() connect.Decompressor {
+	return func() connect.Decompressor { return &limitedGzipReader{limit: limit} }
+}
+
+type limitedGzipReader struct {
+	gzip.Reader
+	limit, remaining int64
+}
+
+// Reset implements connect.Decompressor.
+func (b *limitedGzipReader) Reset(in io.Reader) error {
+	b.remaining = b.limit
+	return b.Reader.Reset(in)
+}
+
+// Read implements io.Reader.
+func (b *limitedGzipReader) Read(p []byte) (int, error) {
+	// Read one extra byte to detect oversized input.
+	n, err := b.Reader.Read(p[:min(int64(len(p)), b.remaining+1)])
+	if b.remaining -= int64(n); b.remaining < 0 {
+		return 0, connectError(statusWithReason(codes.InvalidArgument, clientlib.ReasonInvalidField, tooLargeMessage(b.limit)))
+	}
+	return n, err
+}
+
+var errNotGzip = errors.New("request body is not valid gzip")
+
+// gzipBody decompresses a request body as it is read. It returns an *http.MaxBytesError
+// after limit bytes of output.
+type gzipBody struct {
+	io.ReadCloser
+	limit  int64
+	reader *limitedGzipReader
+}
+
+// Read implements io.Reader.
+func (g *gzipBody) Read(p []byte) (int, error) {
+	if g.reader == nil {
+		g.reader = &limitedGzipReader{limit: g.limit}
+		if err := g.reader.Reset(g.ReadCloser); err != nil {
+			return 0, g.classifyError(err)
+		}
+	}
+	n, err := g.reader.Read(p)
+	switch {
+	case g.reader.remaining < 0:
+		return 0, &http.MaxBytesError{Limit: g.limit}
+	case err == nil || errors.Is(err, io.EOF):
+		return n, err
+	}
+	return n, g.classifyError(err)
+}
+
+// classifyError distinguishes invalid gzip data from transport errors.
+func (g *gzipBody) classifyError(err error) error {
+	if errors.Is(err, io.ErrUnexpectedEOF) {
+		// If the body itself ended cleanly, the client sent truncated gzip data.
+		if _, bodyErr := g.ReadCloser.Read(make([]byte, 1)); errors.Is(bodyErr, io.EOF) {
+			return errNotGzip
+		}
+	}
+	var corrupt flate.CorruptInputError
+	if errors.Is(err, gzip.ErrHeader) || errors.Is(err, gzip.ErrChecksum) || errors.As(err, &corrupt) {
+		return errNotGzip
+	}
+	return err
+}

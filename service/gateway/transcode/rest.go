@@ -1,0 +1,123 @@
+package transcode
+
+import (
+	"fmt"
+	"maps"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+
+	"google.golang.org/genproto/googleapis/api/annotations"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protodesc"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+	"google.golang.org/protobuf/types/descriptorpb"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+// annotateService returns the FanfareService descriptor with the HTTP rules attached as
+// method options. vanguard.WithRules is not usable, because it matches selectors by
+// prefix and would apply the rule for Publish to PublishBatch.
+func annotateService(rulesJSON []byte) (protoreflect.ServiceDescriptor, error) {
+	var rules annotations.Http
+	if err := protojson.Unmarshal(rulesJSON, &rules); err != nil {
+		return nil, fmt.Errorf("parse HTTP rules: %w", err)
+	}
+	file := protodesc.ToFileDescriptorProto(fanfarev1.File_fanfare_v1_fanfare_proto)
+	methods := map[string]*descriptorpb.MethodDescriptorProto{}
+	for _, service := range file.GetService() {
+		for _, method := range service.GetMethod() {
+			methods[fmt.Sprintf("%s.%s.%s", file.GetPackage(), service.GetName(), method.GetName())] = method
+		}
+	}
+	for _, rule := range rules.GetRules() {
+		method := methods[rule.GetSelector()]
+		if method == nil {
+			return nil, fmt.Errorf("HTTP rule for unknown method %s", rule.GetSelector())
+		}
+		if method.Options == nil {
+			method.Options = &descriptorpb.MethodOptions{}
+		}
+		proto.SetExtension(method.Options, annotations.E_Http, rule)
+	}
+	desc, err := protodesc.NewFile(file, protoregistry.GlobalFiles)
+	if err != nil {
+		return nil, fmt.Errorf("build service descriptor: %w", err)
+	}
+	return desc.Services().ByName("FanfareService"), nil
+}
+
+// positionParameters returns the names of the Position query parameters of each GET
+// path.
+func positionParameters(desc protoreflect.ServiceDescriptor) map[string][]string {
+	position := (&fanfarev1.Position{}).ProtoReflect().Descriptor().FullName()
+	names := map[string][]string{}
+	for i := range desc.Methods().Len() {
+		method := desc.Methods().Get(i)
+		rule, _ := proto.GetExtension(method.Options(), annotations.E_Http).(*annotations.HttpRule)
+		fields := method.Input().Fields()
+		for j := range fields.Len() {
+			if field := fields.Get(j); field.Message() != nil && field.Message().FullName() == position && rule.GetGet() != "" {
+				names[rule.GetGet()] = append(names[rule.GetGet()], field.TextName())
+			}
+		}
+	}
+	return names
+}
+
+// normalizeQuery validates the query and expands each EPOCH-SEQUENCE position into the
+// two fields that vanguard expects. On failure it writes the error response and returns
+// false.
+//
+// vanguard alone would silently ignore malformed parameters and duplicates.
+func (h *Handler) normalizeQuery(w http.ResponseWriter, r *http.Request) bool {
+	query, err := url.ParseQuery(r.URL.RawQuery)
+	if err != nil {
+		RejectField(w, "", fmt.Sprintf("malformed query: %.100s", err))
+		return false
+	}
+	if field, message := findDuplicate(query); field != "" {
+		RejectField(w, field, message)
+		return false
+	}
+	for _, name := range h.positions[r.URL.Path] {
+		epoch, sequence := name+".epoch", name+".sequence"
+		text, combined := query[name]
+		if query.Has(epoch) != query.Has(sequence) || combined && query.Has(epoch) {
+			RejectField(w, name, fmt.Sprintf("invalid position; use either %s=EPOCH-SEQUENCE, or both %s and %s", name, epoch, sequence))
+			return false
+		}
+		if !combined {
+			continue
+		}
+		position, err := backlog.ParsePosition(text[0])
+		if err != nil {
+			RejectField(w, name, fmt.Sprintf("%s: %s", name, err))
+			return false
+		}
+		query.Del(name)
+		query.Set(epoch, strconv.FormatUint(position.Epoch, 10))
+		query.Set(sequence, strconv.FormatUint(position.Sequence, 10))
+		r.URL.RawQuery = query.Encode()
+	}
+	return true
+}
+
+// findDuplicate returns a parameter that appears more than once, if any. The snake_case
+// and lowerCamelCase spellings count as the same parameter.
+func findDuplicate(query url.Values) (field, message string) {
+	counts := map[string]int{}
+	for _, name := range slices.Sorted(maps.Keys(query)) {
+		key := strings.ToLower(strings.ReplaceAll(name, "_", ""))
+		if counts[key] += len(query[name]); counts[key] > 1 {
+			return name, fmt.Sprintf("duplicate query parameter %.100s (%d values)", name, counts[key])
+		}
+	}
+	return "", ""
+}

@@ -1,0 +1,180 @@
+package transcode
+
+import (
+	"bytes"
+	"encoding/binary"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"runtime"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"connectrpc.com/connect"
+	"github.com/stretchr/testify/require"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoregistry"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+const (
+	largeFrameBytes = 256 << 10
+	// flagEndStream marks the final message of a Connect stream.
+	flagEndStream = 2
+)
+
+func frameResponse(payloadBytes int) *fanfarev1.SubscribeResponse {
+	return &fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{{Payload: make([]byte, payloadBytes)}}}
+}
+
+func TestServeStream_AcquiresAndReleasesSlot(t *testing.T) {
+	t.Parallel()
+	var full, released atomic.Bool
+	f := newFixture(t, fakeServer{}, Config{AcquireStream: func(*http.Request) (func(), bool) {
+		return func() { released.Store(true) }, !full.Load()
+	}})
+	stream := f.subscribe(t)
+	require.False(t, stream.Receive())
+	require.NoError(t, stream.Err())
+	testenv.Eventually(t, "the slot is released", released.Load)
+
+	full.Store(true)
+	stream = f.subscribe(t)
+	require.False(t, stream.Receive())
+	require.Equal(t, connect.CodeUnavailable, connect.CodeOf(stream.Err()))
+	f.requireRejectedUnread(t, subscribeMethod, "application/connect+json", 503)
+}
+
+func TestServeStream_RejectsMalformedRequest(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, fakeServer{}, Config{})
+	valid := withEnvelope(0, []byte("{}"))
+	for name, tc := range map[string]struct {
+		codec, encoding string
+		body            []byte
+	}{
+		"empty body":         {"json", "", nil},
+		"no envelope":        {"json", "", []byte("{}")},
+		"truncated":          {"json", "", valid[:len(valid)-1]},
+		"two messages":       {"json", "", bytes.Repeat(valid, 2)},
+		"invalid JSON":       {"json", "", withEnvelope(0, []byte("{"))},
+		"invalid protobuf":   {"proto", "", withEnvelope(0, []byte("\xff\xff\xff"))},
+		"end-of-stream flag": {"json", "", withEnvelope(flagEndStream, []byte("{}"))},
+		"undeclared gzip":    {"json", "", withEnvelope(flagCompressed, compress(t, "{}"))},
+		"invalid gzip":       {"json", "gzip", withEnvelope(flagCompressed, []byte("{}"))},
+		"oversized gzip":     {"json", "gzip", withEnvelope(flagCompressed, compress(t, paddedJSON(maxSmallBodyBytes+1)))},
+	} {
+		t.Run(name, func(t *testing.T) {
+			for protocol, encodingHeader := range map[string]string{"connect": "Connect-Content-Encoding", "grpc-web": "Grpc-Encoding"} {
+				r := f.post(t, subscribeMethod, "application/"+protocol+"+"+tc.codec, bytes.NewReader(tc.body), encodingHeader, tc.encoding)
+				r.requireCode(t, connect.CodeInvalidArgument)
+			}
+		})
+	}
+	f.requireRejectedUnread(t, subscribeMethod, "application/json", 415)
+	exhaustMemory(t, f.handler.requestMemory)
+}
+
+// Not parallel: it measures the heap of the whole process.
+func TestServeStream_IdleStreamsRetainNoMessages(t *testing.T) {
+	const streams = 10
+	f := newFixture(t, fakeServer{responses: []*fanfarev1.SubscribeResponse{frameResponse(largeFrameBytes)}, beforeReturn: blockUntilDone}, Config{})
+	subscribe := func() {
+		body := bytes.NewReader(withEnvelope(0, []byte("{}")))
+		response, err := f.client.Do(f.newRequest(t, subscribeMethod, "application/connect+json; charset=UTF-8", body))
+		require.NoError(t, err)
+		t.Cleanup(func() { _ = response.Body.Close() })
+		var envelope struct {
+			Flags byte
+			Size  uint32
+		}
+		require.NoError(t, binary.Read(response.Body, binary.BigEndian, &envelope))
+		require.Greater(t, int(envelope.Size), largeFrameBytes)
+		_, err = io.CopyN(io.Discard, response.Body, int64(envelope.Size))
+		require.NoError(t, err)
+	}
+	subscribe() // excludes one-time allocations from the measurement
+	before := liveHeapBytes()
+	for range streams {
+		subscribe()
+	}
+	exhaustMemory(t, f.handler.requestMemory)
+	exhaustMemory(t, f.handler.responseMemory)
+	require.Less(t, liveHeapBytes()-before, streams*largeFrameBytes*3/4)
+}
+
+func liveHeapBytes() int {
+	for range 3 { // sync.Pool contents survive one collection
+		runtime.GC()
+	}
+	var stats runtime.MemStats
+	runtime.ReadMemStats(&stats)
+	return int(stats.HeapAlloc)
+}
+
+func TestServeStream_LimitsResponseMemory(t *testing.T) {
+	t.Parallel()
+	server := fakeServer{responses: []*fanfarev1.SubscribeResponse{{}, frameResponse(largeFrameBytes), {}}}
+	receiveAll := func(f *fixture) (count int, err error) {
+		stream := f.subscribe(t, connect.WithProtoJSON())
+		for stream.Receive() {
+			count++
+		}
+		return count, stream.Err()
+	}
+	count, err := receiveAll(newFixture(t, server, Config{}))
+	require.NoError(t, err)
+	require.Equal(t, 3, count)
+
+	f := newFixture(t, server, Config{WriteTimeout: time.Second})
+	exhaustMemory(t, f.handler.responseMemory)
+	count, err = receiveAll(f)
+	requireRPCError(t, err, connect.CodeUnavailable, "LIMIT_REACHED")
+	require.Equal(t, 1, count, "only the message before the large one is delivered")
+}
+
+func newRecordedJSONWriter() (*jsonStreamWriter, *httptest.ResponseRecorder) {
+	recorder := httptest.NewRecorder()
+	recorder.Header().Set("Content-Type", "application/connect+proto")
+	_, responseType := methodTypes(subscribeMethod)
+	return &jsonStreamWriter{
+		ResponseWriter: recorder, media: "application/connect+json", messageType: responseType,
+		json: newJSONCodec(protoregistry.GlobalTypes, true), reserved: &reservation{},
+	}, recorder
+}
+
+func TestJSONStreamWriter_AcceptsAnyChunkSize(t *testing.T) {
+	t.Parallel()
+	var input, want []byte
+	for _, response := range []*fanfarev1.SubscribeResponse{{}, frameResponse(7), {}} {
+		asProto, err := proto.Marshal(response)
+		require.NoError(t, err)
+		asJSON, err := newJSONCodec(protoregistry.GlobalTypes, true).MarshalAppend(nil, response)
+		require.NoError(t, err)
+		input, want = append(input, withEnvelope(0, asProto)...), append(want, withEnvelope(0, asJSON)...)
+	}
+	end := withEnvelope(flagEndStream, []byte("{}"))
+	input, want = append(input, end...), append(want, end...)
+
+	for size := 1; size <= len(input); size++ {
+		w, recorder := newRecordedJSONWriter()
+		for chunk := range slices.Chunk(input, size) {
+			_, err := w.Write(chunk)
+			require.NoError(t, err)
+		}
+		require.Equal(t, string(want), recorder.Body.String(), "chunk size %d", size)
+		require.Equal(t, "application/connect+json", recorder.Result().Header.Get("Content-Type"))
+	}
+}
+
+func TestJSONStreamWriter_EarlyFlushSetsContentType(t *testing.T) {
+	t.Parallel()
+	w, recorder := newRecordedJSONWriter()
+	w.Flush()
+	require.True(t, recorder.Flushed)
+	require.Equal(t, "application/connect+json", recorder.Result().Header.Get("Content-Type"))
+}
