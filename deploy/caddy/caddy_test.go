@@ -1,9 +1,7 @@
 //go:build caddy
 
-// Package caddy_test runs this directory's configuration in Caddy, between two replicas
-// on PostgreSQL and their clients. FANFARE_TEST_CADDY names the program:
-//
-//	make test-caddy
+// Package caddy_test tests the Caddyfile with real Caddy and Fanfare processes. Run it
+// with make test-caddy, or set FANFARE_TEST_CADDY to a Caddy binary.
 package caddy_test
 
 import (
@@ -35,15 +33,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// patience bounds each wait.
-const patience = 30 * time.Second
+func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
 
-func TestMain(m *testing.M) {
-	code := pgtest.Run(m)
-	os.Exit(code)
-}
-
-// replica is a fanfare serve.
+// replica is a running fanfare serve process.
 type replica struct {
 	process    *servicetest.Process
 	http, grpc string
@@ -55,29 +47,26 @@ func startReplica(t *testing.T, database string) *replica {
 		"--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--drain-delay", "0"))
 	require.NoError(t, err)
 	t.Cleanup(process.Kill)
-	address, err := process.AwaitReady(bounded(t))
+	address, err := process.AwaitReady(testContext(t))
 	require.NoError(t, err)
 	banner := regexp.MustCompile(`console on http://(\S+)/`).FindStringSubmatch(process.Log())
-	if banner == nil {
-		t.Fatalf("the replica serves nothing over HTTP:\n%s", process.Log())
-	}
+	require.NotNil(t, banner, "no HTTP address in log:\n%s", process.Log())
 	return &replica{process: process, http: banner[1], grpc: address}
 }
 
-// proxy is a running Caddy, with a certificate of its own.
+// proxy is a running Caddy process with a locally issued certificate.
 type proxy struct {
 	t       *testing.T
 	address string
 	client  *http.Client
 }
 
-// start runs Caddy with the Caddyfile for replicas; a third is one that is never there.
-func start(t *testing.T, replicas ...*replica) *proxy {
+// startCaddy runs the Caddyfile with up to three replicas. The remaining upstreams are
+// unreachable.
+func startCaddy(t *testing.T, replicas ...*replica) *proxy {
 	t.Helper()
-	program := os.Getenv("FANFARE_TEST_CADDY")
-	if program == "" {
-		t.Fatal("FANFARE_TEST_CADDY names no Caddy")
-	}
+	binary := os.Getenv("FANFARE_TEST_CADDY")
+	require.NotEmpty(t, binary, "FANFARE_TEST_CADDY is not set; run make test-caddy")
 	text, err := os.ReadFile("Caddyfile")
 	require.NoError(t, err)
 	address := pgtest.FreeAddress(t)
@@ -85,23 +74,21 @@ func start(t *testing.T, replicas ...*replica) *proxy {
 	edits := []string{"fanfare.example.com {", fmt.Sprintf(
 		"{\n\tadmin off\n\tskip_install_trust\n\tauto_https disable_redirects\n\thttps_port %s\n}\nlocalhost {\n\ttls internal\n\tbind 127.0.0.1", port)}
 	for i := range 3 {
-		at := &replica{http: pgtest.FreeAddress(t), grpc: pgtest.FreeAddress(t)}
+		upstream := &replica{http: pgtest.FreeAddress(t), grpc: pgtest.FreeAddress(t)}
 		if i < len(replicas) {
-			at = replicas[i]
+			upstream = replicas[i]
 		}
-		edits = append(edits, fmt.Sprintf("127.0.0.1:748%d", i), at.http, fmt.Sprintf("127.0.0.1:742%d", i), at.grpc)
+		edits = append(edits, fmt.Sprintf("127.0.0.1:748%d", i), upstream.http, fmt.Sprintf("127.0.0.1:742%d", i), upstream.grpc)
 	}
 	for i := 0; i < len(edits); i += 2 {
-		if !bytes.Contains(text, []byte(edits[i])) {
-			t.Fatalf("the configuration has no %q", edits[i])
-		}
+		require.Contains(t, string(text), edits[i])
 		text = bytes.ReplaceAll(text, []byte(edits[i]), []byte(edits[i+1]))
 	}
-	place := t.TempDir()
-	config := filepath.Join(place, "Caddyfile")
+	dir := t.TempDir()
+	config := filepath.Join(dir, "Caddyfile")
 	require.NoError(t, os.WriteFile(config, text, 0o644))
-	command := exec.Command(program, "run", "--config", config)
-	command.Env = append(os.Environ(), "XDG_DATA_HOME="+place, "XDG_CONFIG_HOME="+place)
+	command := exec.Command(binary, "run", "--config", config)
+	command.Env = append(os.Environ(), "XDG_DATA_HOME="+dir, "XDG_CONFIG_HOME="+dir)
 	process, err := servicetest.StartProcess(command)
 	require.NoError(t, err)
 	t.Cleanup(func() {
@@ -114,21 +101,21 @@ func start(t *testing.T, replicas ...*replica) *proxy {
 		TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, ForceAttemptHTTP2: true,
 	}}}
 	t.Cleanup(p.client.CloseIdleConnections)
-	await(t, "Caddy has its certificate", func() bool {
-		answer, err := p.client.Get("https://" + p.address + "/")
+	testenv.Eventually(t, "Caddy serves HTTPS", func() bool {
+		response, err := p.client.Get("https://" + p.address + "/")
 		if err != nil {
 			return false
 		}
-		answer.Body.Close()
+		response.Body.Close()
 		return true
 	})
 	return p
 }
 
-// answer is the status and the body of an answer.
-func (p *proxy) answer(method, path, body string) (int, string) {
+// request returns the response's status code and body.
+func (p *proxy) request(method, path, body string) (int, string) {
 	p.t.Helper()
-	request, err := http.NewRequestWithContext(bounded(p.t), method, "https://"+p.address+path, strings.NewReader(body))
+	request, err := http.NewRequestWithContext(testContext(p.t), method, "https://"+p.address+path, strings.NewReader(body))
 	require.NoError(p.t, err)
 	request.Header.Set("Content-Type", "application/json")
 	response, err := p.client.Do(request)
@@ -139,22 +126,20 @@ func (p *proxy) answer(method, path, body string) (int, string) {
 	return response.StatusCode, string(text)
 }
 
-// publish publishes a frame by JSON.
 func (p *proxy) publish(payload string) {
 	p.t.Helper()
 	frame := fmt.Sprintf(`{"frame": {"channel": "orders", "scope": "1", "payload": "%s"}}`, base64.StdEncoding.EncodeToString([]byte(payload)))
-	if status, text := p.answer(http.MethodPost, "/v1/publish", frame); status != http.StatusOK {
-		p.t.Fatalf("a publish is answered %d: %s", status, text)
-	}
+	status, text := p.request(http.MethodPost, "/v1/publish", frame)
+	require.Equal(p.t, http.StatusOK, status, text)
 }
 
-// stream is an event stream. lines ends when it does.
-type stream struct {
+// eventStream is an SSE response. lines is closed when the response ends.
+type eventStream struct {
 	t     *testing.T
 	lines <-chan string
 }
 
-func (p *proxy) open(after string) *stream {
+func (p *proxy) openStream(after string) *eventStream {
 	p.t.Helper()
 	ctx, cancel := context.WithCancel(p.t.Context())
 	p.t.Cleanup(cancel)
@@ -165,9 +150,7 @@ func (p *proxy) open(after string) *stream {
 	}
 	response, err := p.client.Do(request)
 	require.NoError(p.t, err)
-	if response.StatusCode != http.StatusOK {
-		p.t.Fatalf("an event stream is answered %s", response.Status)
-	}
+	require.Equal(p.t, http.StatusOK, response.StatusCode)
 	lines := make(chan string)
 	go func() {
 		defer close(lines)
@@ -180,38 +163,35 @@ func (p *proxy) open(after string) *stream {
 			}
 		}
 	}()
-	return &stream{t: p.t, lines: lines}
+	return &eventStream{t: p.t, lines: lines}
 }
 
-// until reads up to a line that begins with prefix, and returns the rest of that line. At
-// the end of the stream it returns false.
-func (s *stream) until(prefix string) (string, bool) {
+// readUntil returns the rest of the next line that starts with prefix, or false if the
+// stream ends first.
+func (s *eventStream) readUntil(prefix string) (string, bool) {
 	s.t.Helper()
-	// Longer than a stream is silent in the long form.
-	timeout := time.After(2 * time.Minute)
+	timeout := time.After(testenv.Timeout)
 	for {
 		select {
-		case line, more := <-s.lines:
-			if rest, found := strings.CutPrefix(line, prefix); found && more {
+		case line, ok := <-s.lines:
+			if rest, found := strings.CutPrefix(line, prefix); found && ok {
 				return rest, true
 			}
-			if !more {
+			if !ok {
 				return "", false
 			}
 		case <-timeout:
-			s.t.Fatalf("no line %q came", prefix)
+			s.t.Fatalf("timed out waiting for line %q", prefix)
 		}
 	}
 }
 
-// expect reads up to a frame and returns its position.
-func (s *stream) expect(payload string) string {
+// expect reads up to the frame with the given payload and returns its position.
+func (s *eventStream) expect(payload string) string {
 	s.t.Helper()
 	for position := ""; ; {
-		line, more := s.until("")
-		if !more {
-			s.t.Fatalf("the stream ended before %q", payload)
-		}
+		line, ok := s.readUntil("")
+		require.True(s.t, ok, "stream ended before %q", payload)
 		if id, found := strings.CutPrefix(line, "id: "); found {
 			position = id
 		}
@@ -221,35 +201,32 @@ func (s *stream) expect(payload string) string {
 	}
 }
 
-// Frames are passed on as they come: the next is published when the one before has come.
-// In the long form the streams are silent for 70 seconds, longer than Caddy waits for the
-// replicas. When a replica is killed its pages go on at the other after their last
-// positions, and calls in JSON do not notice.
-func TestReplicasBehindCaddy(t *testing.T) {
+func TestCaddy_StreamsAndFailsOver(t *testing.T) {
+	t.Parallel()
 	database := pgtest.NewDatabase(t)
 	a, b := startReplica(t, database), startReplica(t, database)
-	p := start(t, a, b)
-	// The one with the fewest connections gets the next: each has one of these.
-	streams := []*stream{p.open(""), p.open("")}
+	p := startCaddy(t, a, b)
+	// least_conn sends one stream to each replica.
+	streams := []*eventStream{p.openStream(""), p.openStream("")}
 	for _, s := range streams {
-		if _, more := s.until("event: fanfare.caught_up"); !more {
-			t.Fatal("a stream ended before it had caught up")
-		}
+		_, ok := s.readUntil("event: fanfare.caught_up")
+		require.True(t, ok, "stream ended before catching up")
 	}
 	position := ""
-	everybodyGets := func(payload string) {
+	// Waiting for each frame before publishing the next detects proxy buffering.
+	publishAndReceive := func(payload string) {
 		t.Helper()
 		p.publish(payload)
 		for _, s := range streams {
 			position = s.expect(payload)
 		}
 	}
-	everybodyGets("one")
-	everybodyGets("two")
+	publishAndReceive("one")
+	publishAndReceive("two")
 	if testenv.Long() {
-		time.Sleep(70 * time.Second)
+		time.Sleep(70 * time.Second) // longer than read_timeout
 	}
-	everybodyGets("three")
+	publishAndReceive("three")
 
 	a.process.Kill()
 	ended := make(chan int, len(streams))
@@ -262,52 +239,49 @@ func TestReplicasBehindCaddy(t *testing.T) {
 	}
 	select {
 	case <-ended:
-	case <-time.After(patience):
-		t.Fatal("no stream was at the replica that was killed")
+	case <-time.After(testenv.Timeout):
+		t.Fatal("no stream ended after the replica was killed")
 	}
 	for n := range 10 {
-		p.publish(fmt.Sprint("without it ", n))
+		p.publish(fmt.Sprint("after kill ", n))
 	}
-	again := p.open(position)
+	resumed := p.openStream(position)
 	for n := 0; n < 10; {
-		got, more := again.until("data: ")
+		got, ok := resumed.readUntil("data: ")
 		if strings.HasPrefix(got, "{") {
-			continue // of an event of the stream itself
+			continue // control event
 		}
-		if !more || got != fmt.Sprint("without it ", n) {
-			t.Fatalf("a page that comes back gets %q, want frame %d", got, n)
-		}
+		require.True(t, ok)
+		require.Equal(t, fmt.Sprint("after kill ", n), got)
 		n++
 	}
-	if status, text := p.answer(http.MethodGet, "/v1/frames?channel=orders&scope=1", ""); status != http.StatusOK || strings.Count(text, `"payload"`) != 13 {
-		t.Errorf("the frames are answered %d: %s", status, text)
-	}
+	status, text := p.request(http.MethodGet, "/v1/frames?channel=orders&scope=1", "")
+	require.Equal(t, http.StatusOK, status, text)
+	require.Equal(t, 13, strings.Count(text, `"payload"`), text)
 	b.process.Kill()
 }
 
-// gRPC goes through the same port, told apart by its content type.
-func TestGRPCBehindCaddy(t *testing.T) {
+func TestCaddy_ProxiesGRPC(t *testing.T) {
+	t.Parallel()
 	a := startReplica(t, "sqlite::memory:")
-	p := start(t, a)
+	p := startCaddy(t, a)
 	unverified := grpc.WithTransportCredentials(credentials.NewTLS(&tls.Config{InsecureSkipVerify: true}))
 	conn, err := grpc.NewClient(p.address, append(clientlib.DialOptions(), unverified)...)
 	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
-	health, err := healthpb.NewHealthClient(conn).Check(bounded(t), &healthpb.HealthCheckRequest{})
-	if err != nil || health.GetStatus() != healthpb.HealthCheckResponse_SERVING {
-		t.Fatalf("health is %v, %v", health.GetStatus(), err)
-	}
+	health, err := healthpb.NewHealthClient(conn).Check(testContext(t), &healthpb.HealthCheckRequest{})
+	require.NoError(t, err)
+	require.Equal(t, healthpb.HealthCheckResponse_SERVING, health.GetStatus())
 	client := clientlib.New(conn)
 	t.Cleanup(func() { client.Close() })
 	orders := clientlib.Stream{Channel: "orders", Scope: "1"}
 	next := 0
-	for event, err := range client.Subscribe(bounded(t), orders, clientlib.Oldest()).All(bounded(t)) {
+	for event, err := range client.Subscribe(testContext(t), orders, clientlib.Oldest()).All(testContext(t)) {
 		require.NoError(t, err)
 		switch event := event.(type) {
 		case *clientlib.Frame:
-			if want := fmt.Sprint(next); string(event.Payload[:len(want)]) != want || len(event.Payload) != 1<<20 {
-				t.Fatalf("frame %d has %d bytes, %.10q", next, len(event.Payload), event.Payload)
-			}
+			require.Len(t, event.Payload, 1<<20)
+			require.Equal(t, fmt.Sprint(next), string(event.Payload[:1]))
 			next++
 		case *clientlib.CaughtUp:
 		default:
@@ -316,58 +290,40 @@ func TestGRPCBehindCaddy(t *testing.T) {
 		if next == 3 {
 			return
 		}
-		// The next one when this one has come.
+		// Publish one frame at a time to detect proxy buffering.
 		payload := make([]byte, 1<<20)
 		copy(payload, fmt.Sprint(next))
-		_, err := client.Publish(bounded(t), clientlib.FrameInput{Stream: orders, Payload: payload})
+		_, err := client.Publish(testContext(t), clientlib.FrameInput{Stream: orders, Payload: payload})
 		require.NoError(t, err)
 	}
-	t.Fatal("the subscription ended")
+	t.Fatal("subscription ended early")
 }
 
-// While no replica is there a page is told to come again, not all of them at the same
-// moment, and others hear that something is wrong. What is not passed on is not there.
-func TestNoReplicaBehindCaddy(t *testing.T) {
-	p := start(t)
+func TestCaddy_AllReplicasDown(t *testing.T) {
+	t.Parallel()
+	p := startCaddy(t)
 	retries := map[string]bool{}
-	for range 8 {
-		for line := range p.open("").lines {
-			if !regexp.MustCompile(`^retry: [1-9][0-9]{3}$`).MatchString(line) {
-				t.Fatalf("a page is told %q", line)
-			}
+	for attempt := 0; attempt < 16 && len(retries) < 2; attempt++ {
+		for line := range p.openStream("").lines {
+			require.Regexp(t, `^retry: [1-9][0-9]{3}$`, line)
 			retries[line] = true
 		}
 	}
-	if len(retries) < 2 {
-		t.Errorf("all pages come at the same moment: %v", retries)
-	}
+	require.Greater(t, len(retries), 1, "retry delay is not randomized")
 	for path, want := range map[string]int{
 		"/v1/stream?channel=orders": http.StatusBadGateway,
 		"/healthz":                  http.StatusNotFound,
 		"/console/":                 http.StatusNotFound,
 		"/":                         http.StatusNotFound,
 	} {
-		if got, text := p.answer(http.MethodGet, path, ""); got != want {
-			t.Errorf("%s is answered %d, want %d: %s", path, got, want, text)
-		}
+		status, text := p.request(http.MethodGet, path, "")
+		require.Equal(t, want, status, "%s: %s", path, text)
 	}
 }
 
-func bounded(t *testing.T) context.Context {
+func testContext(t *testing.T) context.Context {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	t.Cleanup(cancel)
 	return ctx
-}
-
-// await waits until a condition holds.
-func await(t *testing.T, what string, holds func() bool) {
-	t.Helper()
-	tick := time.NewTicker(20 * time.Millisecond)
-	defer tick.Stop()
-	for deadline := time.Now().Add(patience); !holds(); <-tick.C {
-		if time.Now().After(deadline) {
-			t.Fatalf("not within %v: %s", patience, what)
-		}
-	}
 }

@@ -1,11 +1,18 @@
-// Package nginx_test runs this directory's configuration in nginx, between real
-// servers and their clients.
+//go:build e2e
+
+// Package nginx_test tests the configuration files with real nginx and Fanfare servers.
+// It uses the binary named by FANFARE_TEST_NGINX, or nginx from PATH.
 package nginx_test
 
 import (
+	"bufio"
+	"cmp"
 	"context"
 	"fmt"
+	"io"
 	"net"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -14,15 +21,24 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/clientlib/sse"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// patience bounds each wait.
-const patience = 30 * time.Second
+// httpClient avoids http.DefaultTransport, whose connections are closed whenever a parallel
+// test closes an httptest.Server.
+var httpClient = &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
 
 func TestMain(m *testing.M) {
 	code := pgtest.Run(m)
@@ -33,33 +49,30 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-// upstreams are the replicas' addresses, at most three of each kind. The places that
-// remain are taken by addresses where nobody listens.
+// upstreams holds up to three replica addresses per protocol. The remaining upstream
+// servers are unreachable.
 type upstreams struct{ http, grpc []string }
 
-// proxy is a running nginx.
+// proxy holds the listen addresses of a running nginx.
 type proxy struct {
-	// http and grpc are where it listens.
 	http, grpc string
-	process    *servicetest.Process
 }
 
-// start runs nginx with fanfare.conf and the locations, as Debian's nginx.conf includes
-// them. edits are pairs of a text in them, which must be there, and what to put in its
-// place.
-func start(t *testing.T, to upstreams, edits ...string) *proxy {
+// startNginx runs nginx with this directory's configuration. edits are pairs of old and
+// new text; each old text must occur in the configuration.
+func startNginx(t *testing.T, replicas upstreams, edits ...string) *proxy {
 	t.Helper()
 	p := &proxy{http: pgtest.FreeAddress(t), grpc: pgtest.FreeAddress(t)}
 	replace := []string{"listen 80;", "listen " + p.http + ";", "listen 127.0.0.1:8420 http2;", "listen " + p.grpc + " http2;"}
 	for i := range 3 {
 		replace = append(replace,
-			fmt.Sprintf("server 127.0.0.1:748%d ", i), "server "+nth(t, to.http, i)+" ",
-			fmt.Sprintf("server 127.0.0.1:742%d ", i), "server "+nth(t, to.grpc, i)+" ")
+			fmt.Sprintf("server 127.0.0.1:748%d ", i), "server "+addressOrUnused(t, replicas.http, i)+" ",
+			fmt.Sprintf("server 127.0.0.1:742%d ", i), "server "+addressOrUnused(t, replicas.grpc, i)+" ")
 	}
 	replace = append(replace, edits...)
 	text := map[string]string{}
 	for _, name := range []string{"fanfare.conf", "fanfare-locations.conf", "fanfare-streams.conf"} {
-		text[name] = read(t, name)
+		text[name] = readFile(t, name)
 	}
 	for i := 0; i < len(replace); i += 2 {
 		found := false
@@ -67,9 +80,7 @@ func start(t *testing.T, to upstreams, edits ...string) *proxy {
 			text[name] = strings.ReplaceAll(before, replace[i], replace[i+1])
 			found = found || text[name] != before
 		}
-		if !found {
-			t.Fatalf("the configuration has no %q", replace[i])
-		}
+		require.True(t, found, "%q not found in configuration", replace[i])
 	}
 	p.run(t, map[string]string{
 		"conf.d/fanfare.conf":             text["fanfare.conf"],
@@ -79,19 +90,19 @@ func start(t *testing.T, to upstreams, edits ...string) *proxy {
 	return p
 }
 
-// startWith runs nginx with another server in place of the configuration.
-func startWith(t *testing.T, server string) *proxy {
+// startCustomNginx runs nginx with the given site configuration instead.
+func startCustomNginx(t *testing.T, server string) *proxy {
 	t.Helper()
 	p := &proxy{http: pgtest.FreeAddress(t)}
 	p.run(t, map[string]string{"conf.d/site.conf": strings.ReplaceAll(server, "LISTEN", p.http)})
 	return p
 }
 
-// mainConfig is like Debian's nginx.conf in all that matters here. One worker and
-// no files outside of the test's directory.
+// mainConfig mirrors the relevant settings of Debian's nginx.conf, with one worker and
+// all files in a temporary directory.
 const mainConfig = `daemon off;
 worker_processes 1;
-pid PLACE/nginx.pid;
+pid TEMP_DIR/nginx.pid;
 error_log stderr warn;
 events { worker_connections 768; }
 http {
@@ -99,50 +110,47 @@ http {
 	tcp_nopush on;
 	gzip on;
 	access_log off;
-	client_body_temp_path PLACE/body;
-	proxy_temp_path PLACE/proxy;
-	fastcgi_temp_path PLACE/fastcgi;
-	uwsgi_temp_path PLACE/uwsgi;
-	scgi_temp_path PLACE/scgi;
-	include PLACE/conf.d/*.conf;
+	client_body_temp_path TEMP_DIR/body;
+	proxy_temp_path TEMP_DIR/proxy;
+	fastcgi_temp_path TEMP_DIR/fastcgi;
+	uwsgi_temp_path TEMP_DIR/uwsgi;
+	scgi_temp_path TEMP_DIR/scgi;
+	include TEMP_DIR/conf.d/*.conf;
 }
 `
 
-// run writes the files, has nginx check them and runs it to the end of the test.
+// run writes and validates the configuration, then runs nginx until the test ends.
 func (p *proxy) run(t *testing.T, files map[string]string) {
 	t.Helper()
-	program := os.Getenv("FANFARE_TEST_NGINX")
-	if program == "" {
-		t.Fatal("FANFARE_TEST_NGINX names no nginx: run make test, which fetches one")
-	}
-	place := t.TempDir()
-	files["nginx.conf"] = strings.ReplaceAll(mainConfig, "PLACE", place)
+	binary := cmp.Or(os.Getenv("FANFARE_TEST_NGINX"), "nginx")
+	dir := t.TempDir()
+	files["nginx.conf"] = strings.ReplaceAll(mainConfig, "TEMP_DIR", dir)
 	for name, content := range files {
-		path := filepath.Join(place, name)
+		path := filepath.Join(dir, name)
 		require.NoError(t, os.MkdirAll(filepath.Dir(path), 0o755))
 		require.NoError(t, os.WriteFile(path, []byte(content), 0o644))
 	}
-	args := []string{"-e", "stderr", "-p", place, "-c", filepath.Join(place, "nginx.conf")}
-	if out, err := exec.Command(program, append([]string{"-t"}, args...)...).CombinedOutput(); err != nil || strings.Contains(string(out), "[warn]") {
-		t.Fatalf("nginx -t: %v: %s", err, out)
+	args := []string{"-e", "stderr", "-p", dir, "-c", filepath.Join(dir, "nginx.conf")}
+	out, err := exec.Command(binary, append([]string{"-t"}, args...)...).CombinedOutput()
+	require.NoError(t, err, "nginx -t: %s", out)
+	for line := range strings.Lines(string(out)) {
+		// nginx 1.25.1 deprecates this syntax, but older versions require it.
+		if !strings.Contains(line, `"listen ... http2"`) {
+			require.NotContains(t, line, "[warn]")
+		}
 	}
-	process, err := servicetest.StartProcess(exec.Command(program, args...))
+	process, err := servicetest.StartProcess(exec.Command(binary, args...))
 	require.NoError(t, err)
-	p.process = process
 	t.Cleanup(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), patience)
+		ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
 		defer cancel()
-		if err := process.Signal(syscall.SIGTERM); err != nil {
-			t.Errorf("nginx: %v", err)
-		}
-		if err := process.AwaitEnd(ctx); err != nil {
-			t.Errorf("nginx: %v", err)
-		}
+		assert.NoError(t, process.Signal(syscall.SIGTERM))
+		assert.NoError(t, process.AwaitEnd(ctx))
 		if t.Failed() {
 			t.Logf("nginx:\n%s", process.Log())
 		}
 	})
-	await(t, "nginx listens", func() bool {
+	testenv.Eventually(t, "nginx listens", func() bool {
 		conn, err := net.Dial("tcp", p.http)
 		if err != nil {
 			return false
@@ -152,29 +160,389 @@ func (p *proxy) run(t *testing.T, files map[string]string) {
 	})
 }
 
-// nth is an address, or one where nobody listens.
-func nth(t *testing.T, addresses []string, i int) string {
+func addressOrUnused(t *testing.T, addresses []string, i int) string {
 	if i < len(addresses) {
 		return addresses[i]
 	}
 	return pgtest.FreeAddress(t)
 }
 
-func read(t *testing.T, name string) string {
+func readFile(t *testing.T, name string) string {
 	t.Helper()
 	text, err := os.ReadFile(name)
 	require.NoError(t, err)
 	return string(text)
 }
 
-// await waits until a condition holds.
-func await(t *testing.T, what string, holds func() bool) {
+// sseServer serves one replica's streams over SSE.
+type sseServer struct {
+	t       *testing.T
+	handler *sse.Handler
+	address string
+	client  *clientlib.Client
+}
+
+func newSSEServer(t *testing.T, replica *servicetest.Replica, config sse.Config) *sseServer {
 	t.Helper()
-	tick := time.NewTicker(10 * time.Millisecond)
-	defer tick.Stop()
-	for deadline := time.Now().Add(patience); !holds(); <-tick.C {
-		if time.Now().After(deadline) {
-			t.Fatalf("not within %v: %s", patience, what)
+	client := clientlib.New(replica.Conn)
+	handler := sse.New(client, config)
+	server := httptest.NewServer(handler)
+	t.Cleanup(func() {
+		handler.Close()
+		server.Close()
+		client.Close()
+	})
+	return &sseServer{t: t, handler: handler, address: strings.TrimPrefix(server.URL, "http://"), client: client}
+}
+
+func (s *sseServer) publish(scope, payload string) {
+	s.t.Helper()
+	frame := clientlib.FrameInput{Stream: clientlib.Stream{Channel: "orders", Scope: scope}, Payload: []byte(payload)}
+	_, err := s.client.Publish(testContext(s.t), frame)
+	require.NoError(s.t, err)
+}
+
+// eventStream is an open SSE response.
+type eventStream struct {
+	t        *testing.T
+	response *http.Response
+	lines    *bufio.Reader
+	cancel   context.CancelFunc
+}
+
+// openStream subscribes and waits for the response headers.
+func openStream(t *testing.T, address, scope string) *eventStream {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	t.Cleanup(cancel)
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+"/v1/streams?channel=orders&scope="+scope, nil)
+	require.NoError(t, err)
+	response, err := new(http.Transport).RoundTrip(request)
+	require.NoError(t, err)
+	t.Cleanup(func() { response.Body.Close() })
+	return &eventStream{t: t, response: response, lines: bufio.NewReader(response.Body), cancel: cancel}
+}
+
+// readUntil returns the next line that starts with prefix.
+func (s *eventStream) readUntil(prefix string) (string, error) {
+	for {
+		line, err := s.lines.ReadString('\n')
+		if err != nil || strings.HasPrefix(line, prefix) {
+			return strings.TrimSuffix(line, "\n"), err
 		}
 	}
+}
+
+func (s *eventStream) expect(line string) {
+	s.t.Helper()
+	got, err := s.readUntil(line)
+	require.NoError(s.t, err)
+	require.Equal(s.t, line, got)
+}
+
+// defaultSiteConfig is a plain reverse proxy with no settings for SSE.
+const defaultSiteConfig = `
+upstream fanfare { server UPSTREAM; }
+server {
+	listen LISTEN;
+	location / { proxy_pass http://fanfare; proxy_set_header Host $host; }
+}`
+
+// Each frame must arrive before the next is published, so buffering would stall the test.
+// With default settings, only the X-Accel-Buffering header prevents it.
+func TestSSE_IsNotBuffered(t *testing.T) {
+	t.Parallel()
+	server := newSSEServer(t, newReplica(t), sse.Config{})
+	direct := openStream(t, server.address, "headers").response.Header
+	require.Equal(t, "no", direct.Get("X-Accel-Buffering"))
+	for scope, nginx := range map[string]*proxy{
+		"shipped": startNginx(t, upstreams{http: []string{server.address}}),
+		"default": startCustomNginx(t, strings.ReplaceAll(defaultSiteConfig, "UPSTREAM", server.address)),
+	} {
+		subscription := openStream(t, nginx.http, scope)
+		require.Contains(t, subscription.response.Header.Get("Cache-Control"), "no-transform", scope)
+		subscription.expectSubscribed()
+		for n := range 10 {
+			payload := fmt.Sprintf("%s frame %d", scope, n)
+			server.publish(scope, payload)
+			subscription.expect("data: " + payload)
+		}
+	}
+}
+
+func TestSSE_HeartbeatsPreventReadTimeout(t *testing.T) {
+	t.Parallel()
+	const interval, readTimeout = 250 * time.Millisecond, 3 * time.Second
+	replica := newReplica(t)
+	subscribe := func(server *sseServer) *eventStream {
+		nginx := startNginx(t, upstreams{http: []string{server.address}},
+			"proxy_read_timeout 60s;", fmt.Sprintf("proxy_read_timeout %v;", readTimeout))
+		return openStream(t, nginx.http, "idle")
+	}
+	server := newSSEServer(t, replica, sse.Config{Heartbeat: interval})
+	withHeartbeats := subscribe(server)
+	withoutHeartbeats := subscribe(newSSEServer(t, replica, sse.Config{Heartbeat: time.Hour}))
+
+	_, err := withoutHeartbeats.readUntil(":")
+	require.ErrorIs(t, err, io.ErrUnexpectedEOF)
+	for range 2 * readTimeout / interval {
+		_, err := withHeartbeats.readUntil(":")
+		require.NoError(t, err)
+	}
+	server.publish("idle", "marker")
+	withHeartbeats.expect("data: marker")
+}
+
+// EventSource would stop reconnecting after a 502 or a CORS failure.
+func TestSSE_SendsRetryWhenAllReplicasAreDown(t *testing.T) {
+	t.Parallel()
+	nginx := startNginx(t, upstreams{})
+	retries := map[string]bool{}
+	for range 40 {
+		s := openStream(t, nginx.http, "")
+		require.Equal(t, http.StatusOK, s.response.StatusCode)
+		require.Equal(t, "text/event-stream", s.response.Header.Get("Content-Type"))
+		require.Empty(t, s.response.Header.Get("Access-Control-Allow-Origin"))
+		body, err := io.ReadAll(s.response.Body)
+		require.NoError(t, err)
+		require.Regexp(t, `^retry: [0-9]+\n$`, string(body), "a blank line would reset the browser's position")
+		retries[string(body)] = true
+	}
+	require.Greater(t, len(retries), 1, "retry delay is not randomized")
+	crossOrigin, err := http.NewRequestWithContext(testContext(t), http.MethodGet, "http://"+nginx.http+"/v1/streams/orders", nil)
+	require.NoError(t, err)
+	crossOrigin.Header.Set("Origin", "https://app.example.com")
+	response, err := httpClient.Do(crossOrigin)
+	require.NoError(t, err)
+	response.Body.Close()
+	require.Equal(t, http.StatusOK, response.StatusCode)
+	require.Equal(t, "https://app.example.com", response.Header.Get("Access-Control-Allow-Origin"))
+	require.Equal(t, "true", response.Header.Get("Access-Control-Allow-Credentials"))
+
+	// The JSON API still reports the failure.
+	response, err = httpClient.Get("http://" + nginx.http + "/v1/stream?channel=orders")
+	require.NoError(t, err)
+	response.Body.Close()
+	require.Equal(t, http.StatusBadGateway, response.StatusCode)
+}
+
+func TestSSE_ForwardsRejection(t *testing.T) {
+	t.Parallel()
+	server := newSSEServer(t, newReplica(t), sse.Config{Authorize: func(*http.Request, []clientlib.Stream) (sse.Grant, error) {
+		return sse.Grant{}, &sse.Refusal{Status: http.StatusForbidden, Message: "access denied"}
+	}})
+	nginx := startNginx(t, upstreams{http: []string{server.address}})
+	require.Equal(t, http.StatusForbidden, openStream(t, nginx.http, "").response.StatusCode)
+}
+
+func TestProxy_OverwritesForwardedHeaders(t *testing.T) {
+	t.Parallel()
+	headers := make(chan http.Header, 1)
+	replica := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		r.Header.Set("Host", r.Host)
+		headers <- r.Header
+	}))
+	defer replica.Close()
+	nginx := startNginx(t, upstreams{http: []string{strings.TrimPrefix(replica.URL, "http://")}})
+	request, err := http.NewRequestWithContext(testContext(t), http.MethodGet, "http://"+nginx.http+"/v1/streams", nil)
+	require.NoError(t, err)
+	request.Header.Set("X-Forwarded-For", "203.0.113.7")
+	response, err := httpClient.Do(request)
+	require.NoError(t, err)
+	response.Body.Close()
+	got := <-headers
+	require.Equal(t, "127.0.0.1", got.Get("X-Forwarded-For"))
+	require.Equal(t, "http", got.Get("X-Forwarded-Proto"))
+	require.Equal(t, nginx.http, got.Get("Host"))
+}
+
+func TestProxy_RoutesByContentType(t *testing.T) {
+	t.Parallel()
+	upstream := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Received-Content-Type", r.Header.Get("Content-Type"))
+	}))
+	defer upstream.Close()
+	nginx := startNginx(t, upstreams{http: []string{strings.TrimPrefix(upstream.URL, "http://")}})
+	for contentType, status := range map[string]int{
+		"application/json":           http.StatusOK,
+		"application/proto":          http.StatusOK,
+		"application/connect+proto":  http.StatusOK,
+		"application/grpc-web":       http.StatusOK,
+		"application/grpc-web+proto": http.StatusOK,
+		// These go to the gRPC upstream, which is down.
+		"application/grpc":       http.StatusBadGateway,
+		"application/grpc+proto": http.StatusBadGateway,
+		"application/grpc;x=y":   http.StatusBadGateway,
+	} {
+		response, err := httpClient.Post("http://"+nginx.http+"/fanfare.v1.FanfareService/Publish", contentType, strings.NewReader("{}"))
+		require.NoError(t, err)
+		response.Body.Close()
+		require.Equal(t, status, response.StatusCode, contentType)
+		if status == http.StatusOK {
+			require.Equal(t, contentType, response.Header.Get("Received-Content-Type"))
+		}
+	}
+}
+
+// Clients disconnect at different stages while the LISTEN connection keeps failing. Each
+// must release its slot exactly once; a double release would raise the connection limit.
+func TestSSE_ReleasesConnectionSlots(t *testing.T) {
+	t.Parallel()
+	const maxConnections, clients = 10, 200
+	killEvery := testenv.Scale(50, 4) // frequent kills increase the listener's backoff
+	database := pgtest.NewDatabase(t)
+	db := servicetest.Database{URL: database}
+	server := newSSEServer(t, servicetest.Start(t, database), sse.Config{MaxConnections: maxConnections})
+	nginx := startNginx(t, upstreams{http: []string{server.address}})
+	ctx := testContext(t)
+
+	for n := range clients {
+		if n%killEvery == 0 {
+			_, err := db.KillBackends(ctx, "^fanfare-listen/")
+			require.NoError(t, err)
+		}
+		if n%3 == 0 {
+			abortRequest(t, nginx.http)
+			continue
+		}
+		s := openStream(t, nginx.http, "slots")
+		if n%3 == 1 {
+			_, err := s.readUntil("retry: ")
+			require.NoError(t, err)
+		}
+		s.cancel()
+		s.response.Body.Close()
+	}
+	testenv.Eventually(t, "all clients disconnect", func() bool {
+		n := server.handler.Stats().Connections
+		require.GreaterOrEqual(t, n, 0)
+		return n == 0
+	})
+
+	// The limit is unchanged, and a disconnect frees a slot.
+	var connected []*eventStream
+	for range maxConnections {
+		s := openStream(t, nginx.http, "slots")
+		s.expectSubscribed()
+		connected = append(connected, s)
+	}
+	line, err := openStream(t, nginx.http, "slots").readUntil("event: ")
+	require.NoError(t, err)
+	require.Equal(t, "event: fanfare.reconnect", line)
+	connected[0].cancel()
+	testenv.Eventually(t, "a slot is free", func() bool { return server.handler.Stats().Connections < maxConnections })
+	s := openStream(t, nginx.http, "slots")
+	s.expectSubscribed()
+	server.publish("slots", "broadcast")
+	for _, s := range append(connected[1:], s) {
+		s.expect("data: broadcast")
+	}
+}
+
+func (s *eventStream) expectSubscribed() {
+	s.t.Helper()
+	_, err := s.readUntil("id: ")
+	require.NoError(s.t, err)
+}
+
+// abortRequest sends an SSE request and disconnects without reading the response.
+func abortRequest(t *testing.T, address string) {
+	t.Helper()
+	conn, err := net.Dial("tcp", address)
+	require.NoError(t, err)
+	defer conn.Close()
+	_, err = fmt.Fprintf(conn, "GET /v1/streams?channel=orders&scope=slots HTTP/1.1\r\nHost: %s\r\n\r\n", address)
+	require.NoError(t, err)
+}
+
+func dial(t *testing.T, address string) *grpc.ClientConn {
+	t.Helper()
+	conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	require.NoError(t, err)
+	t.Cleanup(func() { conn.Close() })
+	return conn
+}
+
+func newReplica(t *testing.T) *servicetest.Replica {
+	t.Helper()
+	return servicetest.Start(t, "sqlite:"+t.TempDir()+"/fanfare.db")
+}
+
+func testContext(t *testing.T) context.Context {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+func TestGRPC_UnaryAndStreamingCalls(t *testing.T) {
+	t.Parallel()
+	replica := newReplica(t)
+	nginx := startNginx(t, upstreams{grpc: []string{replica.Addr}})
+	conn := dial(t, nginx.grpc)
+	client := fanfarev1.NewFanfareServiceClient(conn)
+	ctx := testContext(t)
+
+	health, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{})
+	require.NoError(t, err)
+	require.Equal(t, healthpb.HealthCheckResponse_SERVING, health.GetStatus())
+	subscription, err := client.Subscribe(ctx, &fanfarev1.SubscribeRequest{Channel: "orders"})
+	require.NoError(t, err)
+	_, err = subscription.Recv()
+	require.NoError(t, err)
+	publishStream, err := client.PublishStream(ctx)
+	require.NoError(t, err)
+	// The total exceeds nginx's default 1 MiB body limit. Waiting for each frame before
+	// publishing the next detects proxy buffering.
+	for n, payload := range []string{"a", "b", strings.Repeat("c", 1<<20), strings.Repeat("d", 1<<20), strings.Repeat("e", 1<<20)} {
+		publish(t, publishStream, uint64(n+1), payload)
+		require.Equal(t, payload, string(nextFrame(t, subscription).GetPayload()))
+	}
+}
+
+func nextFrame(t *testing.T, subscription grpc.ServerStreamingClient[fanfarev1.SubscribeResponse]) *fanfarev1.Frame {
+	t.Helper()
+	for {
+		response, err := subscription.Recv()
+		require.NoError(t, err)
+		if frames := response.GetFrames(); len(frames) > 0 {
+			return frames[0]
+		}
+	}
+}
+
+// A second nginx with short timeouts shows that these settings control idle calls. With
+// FANFARE_LONG, the call also outlasts nginx's default timeout of 60 s.
+func TestGRPC_IdlePublishStreamStaysOpen(t *testing.T) {
+	t.Parallel()
+	replica := newReplica(t)
+	shipped := startNginx(t, upstreams{grpc: []string{replica.Addr}})
+	shortTimeouts := startNginx(t, upstreams{grpc: []string{replica.Addr}},
+		"grpc_read_timeout 1d;", "grpc_read_timeout 3s;",
+		"client_body_timeout 1d;", "client_body_timeout 3s;")
+	open := func(p *proxy) grpc.BidiStreamingClient[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse] {
+		t.Helper()
+		stream, err := fanfarev1.NewFanfareServiceClient(dial(t, p.grpc)).PublishStream(t.Context())
+		require.NoError(t, err)
+		publish(t, stream, 1, "first")
+		return stream
+	}
+	idle, expiring := open(shipped), open(shortTimeouts)
+	_, err := expiring.Recv()
+	require.Error(t, err)
+	if testenv.Long() {
+		time.Sleep(70 * time.Second)
+	}
+	publish(t, idle, 2, "second")
+}
+
+// publish sends a frame and waits for its ack.
+func publish(t *testing.T, stream grpc.BidiStreamingClient[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse], requestID uint64, payload string) {
+	t.Helper()
+	frame := &fanfarev1.FrameInput{Channel: "orders", Payload: []byte(payload)}
+	require.NoError(t, stream.Send(&fanfarev1.PublishStreamRequest{RequestId: requestID, Frame: frame}))
+	ack, err := stream.Recv()
+	require.NoError(t, err)
+	require.NotNil(t, ack.GetPublished())
+	require.Equal(t, requestID, ack.GetRequestId())
 }

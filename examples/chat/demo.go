@@ -1,77 +1,85 @@
 package main
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	_ "embed"
 	"errors"
 	"fmt"
 	"io"
 	"math/rand/v2"
 	"net"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
+	"slices"
 	"strings"
 	"sync"
+	"syscall"
+	"text/template"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/errgroup"
 )
 
-// demo runs everything that the chat consists of, but for PostgreSQL. Its parts listen
-// on loopback, on ports that are free.
+// demo runs three Fanfare replicas, two application servers and nginx on loopback. It is
+// scaffolding for the example: an application needs nothing from this file.
 type demo struct {
-	database, fanfare, nginx, nginxConfig string
-	// site is the address of the chat, control that of what kills replicas.
-	site, control string
-	// restart is how long a replica stays away that has ended.
-	restart time.Duration
-	out     io.Writer
+	database, fanfareBinary, nginxBinary, nginxConfigDir string
 
-	replicas, servers []*part
-	proxy             *part
+	siteAddr     string // nginx's listen address
+	controlAddr  string // listen address of the API that kills replicas
+	restartDelay time.Duration
+	out          io.Writer
+
+	replicas, servers []*childProcess
+	proxy             *childProcess
 }
 
 func demoCommand() *cobra.Command {
 	d := &demo{}
 	command := &cobra.Command{
-		Use: "demo", Short: "Run three replicas, two servers of the application, and nginx", Args: cobra.NoArgs,
+		Use: "demo", Short: "Run three replicas, two application servers and nginx", Args: cobra.NoArgs,
 		RunE: func(command *cobra.Command, _ []string) error {
-			place, err := os.MkdirTemp("", "fanfare-chat-")
+			dir, err := os.MkdirTemp("", "fanfare-chat-")
 			if err != nil {
 				return err
 			}
-			defer os.RemoveAll(place)
-			d.out = &shared{to: command.OutOrStdout()}
-			if err := d.plan(place, &shared{to: command.ErrOrStderr()}); err != nil {
+			defer os.RemoveAll(dir)
+			d.out = &syncWriter{dst: command.OutOrStdout()}
+			if err := d.configure(dir, &syncWriter{dst: command.ErrOrStderr()}); err != nil {
 				return err
 			}
 			return d.run(command.Context())
 		},
 	}
-	addDatabase(command, &d.database)
+	addDatabaseFlag(command, &d.database)
 	flags := command.Flags()
-	flags.StringVar(&d.site, "site", "127.0.0.1:8080", "where nginx serves the chat; port 0 is any that is free")
-	flags.StringVar(&d.fanfare, "fanfare", "bin/fanfare", "the program")
-	flags.StringVar(&d.nginx, "nginx", cmp.Or(os.Getenv("FANFARE_TEST_NGINX"), "nginx"), "the program (FANFARE_TEST_NGINX)")
-	flags.StringVar(&d.nginxConfig, "nginx-config", "deploy/nginx", "the directory with fanfare-streams.conf")
-	flags.DurationVar(&d.restart, "restart", 5*time.Second, "start a replica again so long after it has ended")
+	flags.StringVar(&d.siteAddr, "site", "127.0.0.1:8080", "address for nginx to listen on; port 0 picks a free port")
+	flags.StringVar(&d.fanfareBinary, "fanfare", "path to the fanfare binary", "the program")
+	flags.StringVar(&d.nginxBinary, "nginx", cmp.Or(os.Getenv("FANFARE_TEST_NGINX"), "nginx"), "path to the nginx binary (env FANFARE_TEST_NGINX)")
+	flags.StringVar(&d.nginxConfigDir, "nginx-config", "deploy/nginx", "directory that contains fanfare-streams.conf")
+	flags.DurationVar(&d.restartDelay, "restart", 5*time.Second, "delay before restarting a replica that exited")
 	return command
 }
 
-// plan says what is to run. place is a directory for it.
-func (d *demo) plan(place string, log io.Writer) error {
-	program, err := os.Executable()
+// configure assigns ports, prepares the processes and writes nginx.conf to dir.
+func (d *demo) configure(dir string, log io.Writer) error {
+	chatBinary, err := os.Executable()
 	if err != nil {
 		return err
 	}
-	for _, name := range []string{d.fanfare, d.nginx} {
+	for _, name := range []string{d.fanfareBinary, d.nginxBinary} {
 		if _, err := exec.LookPath(name); err != nil {
 			return err
 		}
 	}
-	locations, err := filepath.Abs(filepath.Join(d.nginxConfig, "fanfare-streams.conf"))
+	locations, err := filepath.Abs(filepath.Join(d.nginxConfigDir, "fanfare-streams.conf"))
 	if err != nil {
 		return err
 	}
@@ -82,36 +90,36 @@ func (d *demo) plan(place string, log io.Writer) error {
 	if err != nil {
 		return err
 	}
-	next := func() (address string) {
+	nextAddress := func() (address string) {
 		address, free = free[0], free[1:]
 		return address
 	}
-	if strings.HasSuffix(d.site, ":0") {
-		d.site = next()
+	if strings.HasSuffix(d.siteAddr, ":0") {
+		d.siteAddr = nextAddress()
 	}
 
-	host, _, err := net.SplitHostPort(d.site)
+	host, _, err := net.SplitHostPort(d.siteAddr)
 	if err != nil {
 		return fmt.Errorf("--site: %w", err)
 	}
-	config := proxyConfig{Place: place, Site: d.site, Host: host, Locations: locations, Control: next()}
-	env := append(withoutFanfare(os.Environ()), "FANFARE_STORE="+d.database)
+	config := proxyConfig{Dir: dir, Site: d.siteAddr, Host: host, Locations: locations, Control: nextAddress()}
+	env := append(withoutFanfareVars(os.Environ()), "FANFARE_STORE="+d.database)
 	for _, name := range []string{"A", "B", "C"} {
-		replica := proxyReplica{Name: name, HTTP: next()}
+		replica := proxyReplica{Name: name, HTTP: nextAddress()}
 		config.Replicas = append(config.Replicas, replica)
-		d.replicas = append(d.replicas, &part{
-			name: name, program: d.fanfare, env: env, log: log, url: "http://" + replica.HTTP + "/healthz",
+		d.replicas = append(d.replicas, &childProcess{
+			name: name, binary: d.fanfareBinary, env: env, log: log, readyURL: "http://" + replica.HTTP + "/healthz",
 			args: []string{
-				"serve", "--instance", "replica-" + name, "--http", replica.HTTP, "--grpc", next(),
+				"serve", "--instance", "replica-" + name, "--http", replica.HTTP, "--grpc", nextAddress(),
 				"--replicas", "3", "--drain-delay", "0", "--log-level", "warn",
 			},
 		})
 	}
 	for _, name := range []string{"chat-1", "chat-2"} {
-		address := next()
+		address := nextAddress()
 		config.Servers = append(config.Servers, address)
-		d.servers = append(d.servers, &part{
-			name: name, program: program, env: env, log: log, url: "http://" + address + "/rooms/lobby",
+		d.servers = append(d.servers, &childProcess{
+			name: name, binary: chatBinary, env: env, log: log, readyURL: "http://" + address + "/rooms/lobby",
 			args: []string{"serve", "--listen", address, "--name", name, "--demo"},
 		})
 	}
@@ -119,23 +127,23 @@ func (d *demo) plan(place string, log io.Writer) error {
 	if err != nil {
 		return err
 	}
-	d.control = config.Control
-	d.proxy = &part{
-		name: "nginx", program: d.nginx, log: log, url: "http://" + d.site + "/rooms/lobby",
-		// Before it has read its configuration it would log elsewhere.
-		args: []string{"-e", "stderr", "-p", place, "-c", path},
+	d.controlAddr = config.Control
+	d.proxy = &childProcess{
+		name: "nginx", binary: d.nginxBinary, log: log, readyURL: "http://" + d.siteAddr + "/rooms/lobby",
+		// -e redirects the errors that nginx logs before it reads its configuration.
+		args: []string{"-e", "stderr", "-p", dir, "-c", path},
 	}
 	return nil
 }
 
-// run runs the parts until ctx ends, or one ends that is not to be started again.
+// run runs all processes until ctx is canceled or one other than a replica exits.
 func (d *demo) run(ctx context.Context) error {
 	group, ctx := errgroup.WithContext(ctx)
-	begin := func(parts ...*part) error {
-		for _, p := range parts {
-			group.Go(func() error { return d.keep(ctx, p) })
+	start := func(processes ...*childProcess) error {
+		for _, p := range processes {
+			group.Go(func() error { return d.supervise(ctx, p) })
 		}
-		for _, p := range parts {
+		for _, p := range processes {
 			if err := p.awaitReady(ctx); err != nil {
 				return err
 			}
@@ -144,16 +152,16 @@ func (d *demo) run(ctx context.Context) error {
 	}
 	group.Go(func() error { return d.serveControl(ctx) })
 	group.Go(func() error {
-		// Each needs what stands before it.
-		for _, parts := range [][]*part{d.replicas, d.servers, {d.proxy}} {
-			if err := begin(parts...); err != nil {
+		// Start in dependency order.
+		for _, processes := range [][]*childProcess{d.replicas, d.servers, {d.proxy}} {
+			if err := start(processes...); err != nil {
 				return err
 			}
 		}
 		for _, p := range d.replicas {
-			d.tellProcess(p)
+			d.printPID(p)
 		}
-		fmt.Fprintf(d.out, "chat on http://%s/ (Ctrl-C ends everything)\n", d.site)
+		fmt.Fprintf(d.out, "chat on http://%s/ (press Ctrl-C to stop)\n", d.siteAddr)
 		return nil
 	})
 	err := group.Wait()
@@ -163,47 +171,47 @@ func (d *demo) run(ctx context.Context) error {
 	return err
 }
 
-// keep runs a part, a replica again and again.
-func (d *demo) keep(ctx context.Context, p *part) error {
-	for run := p.run; ; run = d.runAgain(p) {
+// supervise runs p and, if it is a replica, restarts it whenever it exits.
+func (d *demo) supervise(ctx context.Context, p *childProcess) error {
+	for run := p.run; ; run = d.runAndPrintPID(p) {
 		err := run(ctx)
 		if err == nil || !d.isReplica(p) {
 			return err
 		}
-		fmt.Fprintf(d.out, "replica %v; it is started again in %v\n", err, d.restart)
+		fmt.Fprintf(d.out, "replica %v; restarting in %v\n", err, d.restartDelay)
 		select {
-		case <-time.After(d.restart):
+		case <-time.After(d.restartDelay):
 		case <-ctx.Done():
 			return nil
 		}
 	}
 }
 
-// runAgain runs a replica as run does, and tells its process id once it is ready.
-func (d *demo) runAgain(p *part) func(context.Context) error {
+// runAndPrintPID returns a function that runs p and prints its PID once it is ready.
+func (d *demo) runAndPrintPID(p *childProcess) func(context.Context) error {
 	return func(ctx context.Context) error {
-		life, end := context.WithCancel(ctx)
-		var telling sync.WaitGroup
-		telling.Go(func() {
-			if p.awaitReady(life) == nil {
-				d.tellProcess(p)
+		readyCtx, cancel := context.WithCancel(ctx)
+		var wg sync.WaitGroup
+		wg.Go(func() {
+			if p.awaitReady(readyCtx) == nil {
+				d.printPID(p)
 			}
 		})
 		err := p.run(ctx)
-		end()
-		telling.Wait()
+		cancel()
+		wg.Wait()
 		return err
 	}
 }
 
-func (d *demo) tellProcess(p *part) {
+func (d *demo) printPID(p *childProcess) {
 	if pid := p.pid(); pid != 0 {
-		fmt.Fprintf(d.out, "replica %s has process id %d\n", p.name, pid)
+		fmt.Fprintf(d.out, "replica %s ready (pid %d)\n", p.name, pid)
 	}
 }
 
-// freeAddresses are addresses of loopback that nobody listens on. The kernel gives none of
-// them, as it would a port from 32768 on, to a connection while its replica restarts.
+// freeAddresses returns n unused loopback addresses. The ports are below the ephemeral
+// range, so the kernel cannot reassign one while its replica restarts.
 func freeAddresses(n int) (addresses []string, err error) {
 	for tries := 0; len(addresses) < n; tries++ {
 		lis, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", 10_000+rand.IntN(22_000)))
@@ -213,14 +221,14 @@ func freeAddresses(n int) (addresses []string, err error) {
 		if err != nil {
 			return nil, err
 		}
-		defer lis.Close() // together, so that none is given twice
+		defer lis.Close() // held until return so that the ports are distinct
 		addresses = append(addresses, lis.Addr().String())
 	}
 	return addresses, nil
 }
 
-// withoutFanfare leaves out variables that would configure the replicas.
-func withoutFanfare(environ []string) (kept []string) {
+// withoutFanfareVars removes environment variables that would reconfigure the replicas.
+func withoutFanfareVars(environ []string) (kept []string) {
 	for _, variable := range environ {
 		if !strings.HasPrefix(variable, "FANFARE_") {
 			kept = append(kept, variable)
@@ -229,14 +237,209 @@ func withoutFanfare(environ []string) (kept []string) {
 	return kept
 }
 
-// shared is a writer for several goroutines.
-type shared struct {
-	mu sync.Mutex // guards to
-	to io.Writer
+// syncWriter makes a writer safe for concurrent use.
+type syncWriter struct {
+	mu  sync.Mutex
+	dst io.Writer
 }
 
-func (s *shared) Write(p []byte) (int, error) {
+func (s *syncWriter) Write(p []byte) (int, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.to.Write(p)
+	return s.dst.Write(p)
+}
+
+// replicaState is an element of the GET /demo/replicas w.
+type replicaState struct {
+	Name string `json:"name"`
+	// PID is 0 while the replica is down.
+	PID int `json:"pid"`
+}
+
+// serveControl serves the API that lists and kills replicas.
+func (d *demo) serveControl(ctx context.Context) error {
+	lis, err := net.Listen("tcp", d.controlAddr)
+	if err != nil {
+		return err
+	}
+	mux := http.NewServeMux()
+	mux.HandleFunc("GET /demo/replicas", func(w http.ResponseWriter, _ *http.Request) {
+		states := []replicaState{}
+		for _, p := range d.replicas {
+			states = append(states, replicaState{Name: p.name, PID: p.pid()})
+		}
+		w.Header().Set("Cache-Control", "no-store")
+		writeJSON(w, http.StatusOK, states)
+	})
+	mux.HandleFunc("POST /demo/replicas/{name}/kill", func(w http.ResponseWriter, r *http.Request) {
+		name := r.PathValue("name")
+		i := slices.IndexFunc(d.replicas, func(p *childProcess) bool { return p.name == name })
+		if i < 0 {
+			writeError(w, http.StatusNotFound, fmt.Errorf("replica %q not found", name))
+			return
+		}
+		if !d.replicas[i].kill() {
+			writeError(w, http.StatusConflict, fmt.Errorf("replica %s is not running", name))
+			return
+		}
+		w.WriteHeader(http.StatusNoContent)
+	})
+	return serveHTTP(ctx, lis, http.NewCrossOriginProtection().Handler(mux))
+}
+
+func (d *demo) isReplica(p *childProcess) bool { return slices.Contains(d.replicas, p) }
+
+//go:embed nginx.conf
+var nginxConf string
+
+// proxyConfig is the input to the nginx.conf template.
+type proxyConfig struct {
+	Dir       string // nginx's working directory
+	Locations string // path to fanfare-streams.conf
+	Site      string // listen address
+	Host      string // Site without the port
+	Control   string // address of the API that kills replicas
+	Replicas  []proxyReplica
+	Servers   []string
+}
+
+type proxyReplica struct{ Name, HTTP string }
+
+// write writes the configuration and returns its path.
+func (c proxyConfig) write() (string, error) {
+	t, err := template.New("nginx.conf").Funcs(template.FuncMap{"regexp": regexp.QuoteMeta}).Parse(nginxConf)
+	if err != nil {
+		return "", err
+	}
+	// nginx workers may run as another user.
+	if err := os.Chmod(c.Dir, 0o755); err != nil {
+		return "", err
+	}
+	path := filepath.Join(c.Dir, "nginx.conf")
+	file, err := os.Create(path)
+	if err != nil {
+		return "", err
+	}
+	if err := t.Execute(file, c); err != nil {
+		file.Close()
+		return "", err
+	}
+	return path, file.Close()
+}
+
+const (
+	readyTimeout = time.Minute
+	// stopTimeout is the grace period between SIGTERM and SIGKILL.
+	stopTimeout = 10 * time.Second
+)
+
+// childProcess is a restartable process managed by the demo.
+type childProcess struct {
+	name   string
+	binary string
+	args   []string
+	env    []string
+	// readyURL returns 200 once the process is ready.
+	readyURL string
+	log      io.Writer
+
+	mu      sync.Mutex  // guards process
+	process *os.Process // nil when not running
+}
+
+// run starts the process and waits for it. Canceling ctx stops the process and returns
+// nil; any other exit is an error.
+func (p *childProcess) run(ctx context.Context) error {
+	command := exec.CommandContext(ctx, p.binary, p.args...)
+	command.Env = p.env
+	command.Cancel = func() error { return command.Process.Signal(syscall.SIGTERM) }
+	command.WaitDelay = stopTimeout
+	log := &prefixWriter{dst: p.log, prefix: fmt.Sprintf("[%s] ", p.name)}
+	command.Stdout, command.Stderr = log, log // os/exec serializes writes to a shared writer
+	if err := command.Start(); err != nil {
+		return err
+	}
+	p.setProcess(command.Process)
+	defer p.setProcess(nil)
+	err := command.Wait()
+	if ctx.Err() != nil {
+		return nil
+	}
+	if err == nil {
+		return fmt.Errorf("%s exited", p.name)
+	}
+	return fmt.Errorf("%s exited: %w", p.name, err)
+}
+
+func (p *childProcess) setProcess(process *os.Process) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.process = process
+}
+
+// pid returns 0 if the process is not running.
+func (p *childProcess) pid() int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.process == nil {
+		return 0
+	}
+	return p.process.Pid
+}
+
+// kill simulates a crash with SIGKILL. It reports whether the process was running.
+func (p *childProcess) kill() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.process != nil && p.process.Kill() == nil
+}
+
+func (p *childProcess) awaitReady(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
+	defer cancel()
+	_, err := backoff.Retry(ctx, func() (struct{}, error) {
+		return struct{}{}, checkReady(ctx, p.readyURL)
+	}, backoff.WithBackOff(backoff.NewConstantBackOff(50*time.Millisecond)), backoff.WithMaxElapsedTime(0))
+	if err != nil {
+		return fmt.Errorf("%s is not ready: %w", p.name, err)
+	}
+	return nil
+}
+
+func checkReady(ctx context.Context, url string) error {
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err != nil {
+		return err
+	}
+	response, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return err
+	}
+	defer response.Body.Close()
+	if response.StatusCode != http.StatusOK {
+		return fmt.Errorf("GET %s: %s", url, response.Status)
+	}
+	return nil
+}
+
+// prefixWriter adds a prefix to each line and forwards it in a single Write. It is not
+// safe for concurrent use.
+type prefixWriter struct {
+	dst     io.Writer
+	prefix  string
+	pending []byte // incomplete last line
+}
+
+func (w *prefixWriter) Write(p []byte) (int, error) {
+	w.pending = append(w.pending, p...)
+	for {
+		end := bytes.IndexByte(w.pending, '\n')
+		if end < 0 {
+			return len(p), nil
+		}
+		if _, err := w.dst.Write(append([]byte(w.prefix), w.pending[:end+1]...)); err != nil {
+			return 0, err
+		}
+		w.pending = w.pending[end+1:]
+	}
 }

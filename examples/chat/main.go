@@ -1,10 +1,10 @@
-// Command chat is a chat with rooms. Its servers write messages by SQL transactions
-// that publish them, and its pages subscribe to Fanfare.
+// Command chat is a multi-room web chat. Its servers store and publish each message in
+// one SQL transaction, and browsers subscribe to Fanfare directly.
 //
-//	chat serve --database URL  # one server of the application
-//	chat demo  --database URL  # everything: three replicas, two servers, nginx
+//	chat serve --database URL  # one application server
+//	chat demo  --database URL  # three replicas, two application servers and nginx
 //
-// README.md in this directory shows a run.
+// See README.md for a walkthrough.
 package main
 
 import (
@@ -33,7 +33,7 @@ func main() {
 }
 
 func newCommand() *cobra.Command {
-	root := &cobra.Command{Use: "chat", Short: "A chat over Fanfare", SilenceUsage: true}
+	root := &cobra.Command{Use: "chat", Short: "An example web chat built on Fanfare", SilenceUsage: true}
 	root.AddCommand(serveCommand(), demoCommand())
 	return root
 }
@@ -42,34 +42,33 @@ func serveCommand() *cobra.Command {
 	var database, listen, name string
 	var demo bool
 	command := &cobra.Command{
-		Use: "serve", Short: "Run one server of the application", Args: cobra.NoArgs,
+		Use: "serve", Short: "Run one application server", Args: cobra.NoArgs,
 		RunE: func(command *cobra.Command, _ []string) error {
-			return serve(command, database, listen, &web{name: name, demo: demo})
+			return serve(command, database, listen, &appServer{name: name, demo: demo})
 		},
 	}
-	addDatabase(command, &database)
+	addDatabaseFlag(command, &database)
 	flags := command.Flags()
-	flags.StringVar(&listen, "listen", "127.0.0.1:8081", "where to serve")
-	flags.StringVar(&name, "name", "chat", "tells this server from others in what it writes")
-	flags.BoolVar(&demo, "demo", false, "show the replicas of chat demo in the page")
+	flags.StringVar(&listen, "listen", "address to listen on", "where to serve")
+	flags.StringVar(&name, "name", "chat", "server name shown beside the messages it stores")
+	flags.BoolVar(&demo, "demo", false, "show the replica controls (set by chat demo)")
 	return command
 }
 
-// addDatabase adds the flag that both commands need.
-func addDatabase(command *cobra.Command, to *string) {
-	command.Flags().StringVar(to, "database", os.Getenv("FANFARE_STORE"), "postgres://… of the user that fanfare serve has (FANFARE_STORE)")
+func addDatabaseFlag(command *cobra.Command, dst *string) {
+	command.Flags().StringVar(dst, "database", os.Getenv("FANFARE_STORE"), "PostgreSQL URL, with the same user as fanfare serve (env FANFARE_STORE)")
 	command.PreRunE = func(*cobra.Command, []string) error {
-		if *to == "" {
-			return errors.New("--database names no database")
+		if *dst == "" {
+			return errors.New("--database or FANFARE_STORE is required")
 		}
 		return nil
 	}
 }
 
-// serve completes w and serves until the command's context ends.
-func serve(command *cobra.Command, database, listen string, w *web) error {
+// serve connects app to the database and serves it until the command is canceled.
+func serve(command *cobra.Command, database, listen string, app *appServer) error {
 	ctx := command.Context()
-	if err := setUp(ctx, database); err != nil {
+	if err := createSchema(ctx, database); err != nil {
 		return err
 	}
 	pool, err := connect(ctx, database)
@@ -82,30 +81,30 @@ func serve(command *cobra.Command, database, listen string, w *web) error {
 		return err
 	}
 	fmt.Fprintf(command.OutOrStdout(), "listening on %s\n", lis.Addr())
-	w.pool, w.logger = pool, slog.New(slog.NewTextHandler(command.ErrOrStderr(), nil))
-	return serveHTTP(ctx, lis, w.handler())
+	app.pool, app.logger = pool, slog.New(slog.NewTextHandler(command.ErrOrStderr(), nil))
+	return serveHTTP(ctx, lis, app.handler())
 }
 
-// serveHTTP serves until ctx ends, then lets the answers under way out.
+// serveHTTP serves until ctx is canceled, then shuts down gracefully.
 func serveHTTP(ctx context.Context, lis net.Listener, handler http.Handler) error {
 	server := &http.Server{
 		Handler:           handler,
 		ReadHeaderTimeout: 5 * time.Second,
 		ReadTimeout:       30 * time.Second,
 		WriteTimeout:      30 * time.Second,
-		// Longer than nginx keeps a connection that it does not use.
+		// Must exceed nginx's upstream keepalive_timeout.
 		IdleTimeout: 2 * time.Minute,
 	}
-	served := make(chan error, 1)
-	go func() { served <- server.Serve(lis) }()
+	serveErr := make(chan error, 1)
+	go func() { serveErr <- server.Serve(lis) }()
 	select {
-	case err := <-served:
+	case err := <-serveErr:
 		return err
 	case <-ctx.Done():
 	}
-	ending, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
+	shutdownCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
 	defer cancel()
-	err := server.Shutdown(ending)
-	<-served
+	err := server.Shutdown(shutdownCtx)
+	<-serveErr
 	return err
 }

@@ -16,13 +16,13 @@ import (
 )
 
 const (
-	// channel is that of all rooms; a room is a scope.
+	// channel is shared by all rooms. The room name is the scope.
 	channel = "chat/messages"
-	// historyLength is how many messages a page begins with.
+	// historyLength is the number of recent messages rendered into a page.
 	historyLength = 100
 )
 
-// message is what somebody wrote: a row of chat.messages, and the payload of a frame.
+// message is both a row of chat.messages and the JSON payload of a frame.
 type message struct {
 	Key    string    `json:"key"`
 	Author string    `json:"author"`
@@ -31,59 +31,57 @@ type message struct {
 	Server string    `json:"server"`
 }
 
-// storedMessage is a message with its place in the room's stream.
+// storedMessage is a message and its position in the room's stream.
 type storedMessage struct {
 	message
 	Epoch    int64  `json:"-"`
 	Sequence uint64 `json:"sequence"`
 }
 
-// position is the place as fanfare.js takes it.
+// position returns EPOCH-SEQUENCE, the format that fanfare.js accepts.
 func (m storedMessage) position() string {
 	return strconv.FormatInt(m.Epoch, 10) + "-" + strconv.FormatUint(m.Sequence, 10)
 }
 
-// room is a room and how far its stream is.
 type room struct {
 	Name, Title string
-	// Position is that of the newest message, and Newest its sequence; "" and 0 if there
-	// is none.
-	Position string
-	Newest   uint64
+	// Position and LastSequence identify the newest message. They are "" and 0 in an
+	// empty room.
+	Position     string
+	LastSequence uint64
 }
 
-// activity is what is of interest right now and never again: somebody is typing.
+// activity is a presence or typing update.
 type activity struct {
 	Kind string `json:"kind"`
 	Name string `json:"name"`
 }
 
 var (
-	errNoRoom = errors.New("there is no such room")
-	// errKeyUsed is the error of a key under which another message was written.
-	errKeyUsed = errors.New("key was used for another message")
+	errRoomNotFound = errors.New("room not found")
+	errKeyReused    = errors.New("key already used for a different message")
 )
 
 //go:embed schema.sql
 var schemaSQL string
 
-// setUp creates the chat's tables and role, all or nothing. The user of databaseURL
-// must own Fanfare's schema and may create roles.
-func setUp(ctx context.Context, databaseURL string) error {
+// createSchema creates the chat's tables and role in one transaction. The database user
+// must own the fanfare schema and be allowed to create roles.
+func createSchema(ctx context.Context, databaseURL string) error {
 	conn, err := pgx.Connect(ctx, databaseURL)
 	if err != nil {
 		return err
 	}
-	defer conn.Close(context.WithoutCancel(ctx)) //nolint:errcheck // nothing is under way
+	defer conn.Close(context.WithoutCancel(ctx))
 	return pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
 		if _, err := tx.Exec(ctx, schemaSQL); err != nil {
-			return fmt.Errorf("set up the chat (fanfare serve creates the schema fanfare, has it run on this database?): %w", err)
+			return fmt.Errorf("create chat schema (has fanfare serve run on this database?): %w", err)
 		}
 		return nil
 	})
 }
 
-// connect returns connections of the application's role. The caller closes them.
+// connect returns a pool whose connections use the restricted chat_app role.
 func connect(ctx context.Context, databaseURL string) (*pgxpool.Pool, error) {
 	config, err := pgxpool.ParseConfig(databaseURL)
 	if err != nil {
@@ -96,17 +94,17 @@ func connect(ctx context.Context, databaseURL string) (*pgxpool.Pool, error) {
 	return pgxpool.NewWithConfig(ctx, config)
 }
 
-// post stores a message and publishes it, both or neither. One whose key is known was
-// stored before and is not stored again.
-func post(ctx context.Context, pool *pgxpool.Pool, room string, m message) (storedMessage, error) {
+// postMessage stores and publishes a message atomically. It is idempotent: a retry with
+// the same key returns the original message.
+func postMessage(ctx context.Context, pool *pgxpool.Pool, room string, m message) (storedMessage, error) {
 	payload, err := json.Marshal(m)
 	if err != nil {
 		return storedMessage{}, err
 	}
 	stored := storedMessage{message: m}
 	err = pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error {
-		// From here to the end of the transaction the room's stream is held: so messages
-		// are stored in the order of their sequences, and become visible in it.
+		// Publish before inserting. Publishing locks the room's stream until commit, so
+		// message IDs, sequence numbers and commits all have the same order.
 		err := tx.QueryRow(ctx, `select epoch, sequence from fanfare.publish($1, $2, $3,
 			content_type => 'application/json', event_type => 'message')`, channel, room, payload).
 			Scan(&stored.Epoch, &stored.Sequence)
@@ -118,29 +116,30 @@ func post(ctx context.Context, pool *pgxpool.Pool, room string, m message) (stor
 			room, m.Key, m.Author, m.Body, m.Sent, m.Server, stored.Epoch, stored.Sequence)
 		return err
 	})
-	switch codeOf(err) {
+	switch sqlState(err) {
 	case "23503": // foreign_key_violation
-		return storedMessage{}, errNoRoom
-	case "23505": // unique_violation: what was published in this transaction is rolled back
-		return known(ctx, pool, room, m)
+		return storedMessage{}, errRoomNotFound
+	case "23505": // unique_violation; the rollback also discards the duplicate frame
+		return findDuplicate(ctx, pool, room, m)
 	}
 	return stored, err
 }
 
-// known returns what was stored under a message's key.
-func known(ctx context.Context, pool *pgxpool.Pool, room string, m message) (storedMessage, error) {
+// findDuplicate returns the message stored under m's key, or errKeyReused if its content
+// differs.
+func findDuplicate(ctx context.Context, pool *pgxpool.Pool, room string, m message) (storedMessage, error) {
 	rows, err := pool.Query(ctx, selectMessages+"where room = $1 and key = $2", room, m.Key)
 	if err != nil {
 		return storedMessage{}, err
 	}
 	stored, err := pgx.CollectExactlyOneRow(rows, pgx.RowToStructByPos[storedMessage])
 	if err == nil && (stored.Author != m.Author || stored.Body != m.Body) {
-		err = errKeyUsed
+		err = errKeyReused
 	}
 	return stored, err
 }
 
-func codeOf(err error) string {
+func sqlState(err error) string {
 	if e := (*pgconn.PgError)(nil); errors.As(err, &e) {
 		return e.Code
 	}
@@ -149,12 +148,12 @@ func codeOf(err error) string {
 
 const selectMessages = `select key::text, author, body, sent, server, epoch, sequence from chat.messages `
 
-// history returns a room's newest messages, the oldest of them first. One statement
-// reads one snapshot, and in a snapshot there are no holes: with a message it has all
-// that stand before it in the stream, since they committed earlier. Whoever shows the
-// history and subscribes after the position of its last message so misses nothing, and
-// sees nothing twice, whatever commits in between.
-func history(ctx context.Context, pool *pgxpool.Pool, room string) ([]storedMessage, error) {
+// loadHistory returns a room's most recent messages, oldest first.
+//
+// A single statement reads a single snapshot. Messages commit in stream order, so a
+// snapshot that contains one message contains all earlier ones. A client that subscribes
+// after the last returned position therefore sees no gaps or duplicates.
+func loadHistory(ctx context.Context, pool *pgxpool.Pool, room string) ([]storedMessage, error) {
 	rows, err := pool.Query(ctx, selectMessages+"where room = $1 order by message_id desc limit $2", room, historyLength)
 	if err != nil {
 		return nil, err
@@ -164,8 +163,8 @@ func history(ctx context.Context, pool *pgxpool.Pool, room string) ([]storedMess
 	return messages, err
 }
 
-// rooms returns all rooms and how far their streams are.
-func rooms(ctx context.Context, pool *pgxpool.Pool) ([]room, error) {
+// listRooms returns all rooms with their latest positions.
+func listRooms(ctx context.Context, pool *pgxpool.Pool) ([]room, error) {
 	rows, err := pool.Query(ctx, `select r.name, r.title, coalesce(m.epoch || '-' || m.sequence, ''), coalesce(m.sequence, 0)
 		from chat.rooms r
 		left join lateral (select epoch, sequence from chat.messages where room = r.name order by message_id desc limit 1) m on true
@@ -176,17 +175,18 @@ func rooms(ctx context.Context, pool *pgxpool.Pool) ([]room, error) {
 	return pgx.CollectRows(rows, pgx.RowToStructByPos[room])
 }
 
-// show publishes an activity: it reaches the pages that are open, and is not stored.
-func show(ctx context.Context, pool *pgxpool.Pool, room string, a activity) error {
+// publishActivity sends an ephemeral frame to the room's current subscribers.
+func publishActivity(ctx context.Context, pool *pgxpool.Pool, room string, a activity) error {
 	payload, err := json.Marshal(a)
 	if err != nil {
 		return err
 	}
-	// The room must be there: a stream that exists for nobody would be kept for days.
+	// Select from chat.rooms so that an unknown room name cannot create a stream, which
+	// would be retained for days.
 	tag, err := pool.Exec(ctx, `select fanfare.publish_ephemeral($1, name, $3, content_type => 'application/json', event_type => 'activity')
 		from chat.rooms where name = $2`, channel, room, payload)
 	if err == nil && tag.RowsAffected() == 0 {
-		err = errNoRoom
+		err = errRoomNotFound
 	}
 	return err
 }

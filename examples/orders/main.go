@@ -1,10 +1,10 @@
-// Command orders shows a shop whose own SQL transactions publish what they
-// change, and a subscriber that sees exactly what was committed, in order.
+// Command orders shows how to publish from an application's own SQL transactions.
+// Subscribers receive exactly the committed changes, in commit order.
 //
-//	orders sell  --database URL    # concurrent transactions, some of them rolled back
-//	orders watch --server ADDRESS  # prints every committed change
+//	orders sell  --database URL    # run concurrent transactions, rolling some back
+//	orders watch --server ADDRESS  # print every committed change
 //
-// README.md in this directory shows a run.
+// See README.md for a walkthrough.
 package main
 
 import (
@@ -29,7 +29,7 @@ import (
 )
 
 const usage = `usage:
-  orders sell  --database URL [--tills 4] [--transactions 14]
+  orders sell  --database URL [--cashiers 4] [--transactions 14]
   orders watch [--server 127.0.0.1:7420] [--after POSITION] [--count N]
 `
 
@@ -40,8 +40,7 @@ func main() {
 	os.Exit(code)
 }
 
-// run returns the exit code: 0 all went well, 1 something failed, 2 the command
-// line was wrong.
+// run returns the exit code: 0 on success, 1 on failure and 2 on a usage error.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	commands := map[string]func(context.Context, []string, io.Writer, io.Writer) error{"sell": runSell, "watch": runWatch}
 	if len(args) == 0 || commands[args[0]] == nil {
@@ -61,10 +60,10 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	}
 }
 
-var errUsage = errors.New("wrong usage")
+var errUsage = errors.New("invalid usage")
 
-// parse refuses unknown flags, which flags then complains about, and arguments.
-func parse(flags *flag.FlagSet, args []string, stderr io.Writer) error {
+// parseFlags returns errUsage for invalid flags and for positional arguments.
+func parseFlags(flags *flag.FlagSet, args []string, stderr io.Writer) error {
 	flags.SetOutput(stderr)
 	err := flags.Parse(args)
 	if errors.Is(err, flag.ErrHelp) {
@@ -78,16 +77,16 @@ func parse(flags *flag.FlagSet, args []string, stderr io.Writer) error {
 
 func runSell(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 	flags := flag.NewFlagSet("orders sell", flag.ContinueOnError)
-	database := flags.String("database", "", "postgres://… of the user that fanfare serve has")
-	tills := flags.Int("tills", 4, "how many write at once")
-	transactions := flags.Int("transactions", 14, "how many each tries")
-	if err := parse(flags, args, stderr); err != nil {
+	database := flags.String("database", "", "PostgreSQL URL, with the same user as fanfare serve")
+	cashiers := flags.Int("cashiers", 4, "number of concurrent writers")
+	transactions := flags.Int("transactions", 14, "transactions per cashier")
+	if err := parseFlags(flags, args, stderr); err != nil {
 		return err
 	}
-	if *database == "" || *tills < 1 || *transactions < 1 {
+	if *database == "" || *cashiers < 1 || *transactions < 1 {
 		return errUsage
 	}
-	if err := setUp(ctx, *database); err != nil {
+	if err := createSchema(ctx, *database); err != nil {
 		return err
 	}
 	pool, err := connect(ctx, *database)
@@ -95,7 +94,7 @@ func runSell(ctx context.Context, args []string, stdout, stderr io.Writer) error
 		return err
 	}
 	defer pool.Close()
-	done, err := sell(ctx, pool, *tills, *transactions)
+	result, err := sell(ctx, pool, *cashiers, *transactions)
 	if err != nil {
 		return err
 	}
@@ -104,16 +103,16 @@ func runSell(ctx context.Context, args []string, stdout, stderr io.Writer) error
 		return err
 	}
 	_, err = fmt.Fprintf(stdout, "%d receipts committed; shop.order_log has %d changes\n%d receipts rolled back: %s\n",
-		len(done.committed), logged, len(done.rolledBack), strings.Join(done.rolledBack, " "))
+		len(result.committed), logged, len(result.rolledBack), strings.Join(result.rolledBack, " "))
 	return err
 }
 
 func runWatch(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 	flags := flag.NewFlagSet("orders watch", flag.ContinueOnError)
-	server := flags.String("server", "127.0.0.1:7420", "address of fanfare serve")
-	after := flags.String("after", "", "position of the last change seen before (default: begin with the oldest)")
-	count := flags.Int("count", 0, "end after so many changes; 0: never")
-	if err := parse(flags, args, stderr); err != nil {
+	server := flags.String("server", "127.0.0.1:7420", "gRPC address of the Fanfare server")
+	after := flags.String("after", "", "resume after this position (default: start at the oldest change)")
+	count := flags.Int("count", 0, "exit after this many changes (0 means no limit)")
+	if err := parseFlags(flags, args, stderr); err != nil {
 		return err
 	}
 	if *count < 0 {
@@ -133,44 +132,45 @@ func runWatch(ctx context.Context, args []string, stdout, stderr io.Writer) erro
 	}
 	defer conn.Close()
 	w.client = fanfarev1.NewFanfareServiceClient(conn)
-	w.seen = printChanges(stdout, *count)
-	w.gap = func(g *fanfarev1.Gap) error {
-		_, err := fmt.Fprintf(stdout, "changes are missing here (%s), going on after %s\n", g.GetReason(), positionText(g.GetResumeAfter()))
+	w.onChange = printChanges(stdout, *count)
+	w.onGap = func(g *fanfarev1.Gap) error {
+		_, err := fmt.Fprintf(stdout, "gap in stream (%s); resuming after %s\n", g.GetReason(), formatPosition(g.GetResumeAfter()))
 		return err
 	}
-	if err := w.run(ctx); !errors.Is(err, errEnough) {
+	if err := w.run(ctx); !errors.Is(err, errCountReached) {
 		return err
 	}
 	return nil
 }
 
-// dial connects when it is first used. Pings find a server that went away
-// without closing the connection, which a subscriber would else never notice.
+// dial returns a lazily connected client. Keepalive pings detect a server that dies
+// without closing the connection, which an idle subscriber would otherwise miss.
 func dial(server string, options ...grpc.DialOption) (*grpc.ClientConn, error) {
 	return grpc.NewClient(server, append(options,
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 20 * time.Second, Timeout: 10 * time.Second}))...)
 }
 
-var errEnough = errors.New("enough changes seen")
+var errCountReached = errors.New("change count reached")
 
-// printChanges prints changes until there were count; 0: for ever.
+// printChanges returns a callback that prints each change and returns errCountReached
+// after count changes. Zero means no limit.
 func printChanges(out io.Writer, count int) func(*fanfarev1.Position, change) error {
 	printed := 0
 	return func(p *fanfarev1.Position, c change) error {
 		_, err := fmt.Fprintf(out, "%-24s order %-3d version %d  %-9s  %3d.%02d  receipt %s\n",
-			positionText(p), c.OrderID, c.Version, c.Status, c.Cents/100, c.Cents%100, c.Receipt)
+			formatPosition(p), c.OrderID, c.Version, c.Status, c.Cents/100, c.Cents%100, c.Receipt)
 		if err != nil {
 			return err
 		}
 		if printed++; printed == count {
-			return errEnough
+			return errCountReached
 		}
 		return nil
 	}
 }
 
-// positionText is EPOCH-SEQUENCE, as --after takes it.
-func positionText(p *fanfarev1.Position) string {
+// formatPosition returns EPOCH-SEQUENCE, the format that --after accepts.
+func formatPosition(p *fanfarev1.Position) string {
 	return backlog.Position{Epoch: p.GetEpoch(), Sequence: p.GetSequence()}.String()
 }

@@ -6,13 +6,16 @@ import (
 	"errors"
 	"log"
 	"slices"
+	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 	"golang.org/x/sync/errgroup"
@@ -23,39 +26,32 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// patience bounds every wait for something that must happen.
-const patience = 60 * time.Second
-
-// newDatabase returns a database on a server of the test's own, because roles
-// belong to the server and the example creates one. It records when transactions
-// committed, which is an order that Fanfare has no part in.
+// newDatabase starts a dedicated server, because the example creates a server-wide role.
+// Commit timestamps give the tests an ordering that is independent of Fanfare.
 func newDatabase(t *testing.T) string {
 	t.Helper()
 	return pgtest.Start(t, "track_commit_timestamp=on").NewDatabase(t)
 }
 
-// newShop sets up the shop, where a replica has created Fanfare's schema, and
-// returns the application's connections.
+// newShop creates the shop's schema and connects as its role. Start a replica first.
 func newShop(t *testing.T, database string) *pgxpool.Pool {
 	t.Helper()
-	require.NoError(t, setUp(t.Context(), database))
+	require.NoError(t, createSchema(t.Context(), database))
 	pool, err := connect(t.Context(), database)
 	require.NoError(t, err)
 	t.Cleanup(pool.Close)
 	return pool
 }
 
-// committed returns the shop's own log in commit order.
-func committed(t *testing.T, database string) []change {
+// committedChanges returns the audit log in commit order.
+func committedChanges(t *testing.T, database string) []change {
 	t.Helper()
-	conn, err := pgx.Connect(t.Context(), database)
-	require.NoError(t, err)
-	defer conn.Close(context.Background())
-	rows, err := conn.Query(t.Context(), `select order_id, version, status, cents, receipt from shop.order_log
+	rows, err := pgtest.Dial(t, database).Query(t.Context(), `select order_id, version, status, cents, receipt from shop.order_log
 		order by pg_xact_commit_timestamp(xmin), log_id`)
 	require.NoError(t, err)
 	changes, err := pgx.CollectRows(rows, pgx.RowToStructByPos[change])
@@ -63,16 +59,15 @@ func committed(t *testing.T, database string) []change {
 	return changes
 }
 
-// following is a running watcher.
-type following struct {
+type testWatcher struct {
 	t       *testing.T
 	changes chan change
-	// stop ends the watcher and returns what it logged.
+	// stop stops the watcher and returns its log.
 	stop func() string
 }
 
-// follow runs a watcher on the first address that answers.
-func follow(t *testing.T, addresses ...string) *following {
+// startWatcher runs a watcher that connects to the first reachable address.
+func startWatcher(t *testing.T, addresses ...string) *testWatcher {
 	t.Helper()
 	servers := manual.NewBuilderWithScheme("replicas")
 	var state resolver.State
@@ -82,50 +77,48 @@ func follow(t *testing.T, addresses ...string) *following {
 	servers.InitialState(state)
 	conn, err := dial("replicas:///", grpc.WithResolvers(servers))
 	require.NoError(t, err)
-	f := &following{t: t, changes: make(chan change, 1000)} // more than any test makes
+	tw := &testWatcher{t: t, changes: make(chan change, 1000)} // large enough never to block
 	var logged bytes.Buffer
 	w := &watcher{
 		client: fanfarev1.NewFanfareServiceClient(conn),
 		log:    log.New(&logged, "", 0),
-		gap:    func(g *fanfarev1.Gap) error { return errors.New("gap: " + g.String()) },
-		seen: func(_ *fanfarev1.Position, c change) error {
-			f.changes <- c
+		onGap:  func(g *fanfarev1.Gap) error { return errors.New("gap: " + g.String()) },
+		onChange: func(_ *fanfarev1.Position, c change) error {
+			tw.changes <- c
 			return nil
 		},
 	}
 	ctx, cancel := context.WithCancel(t.Context())
-	ended := make(chan error, 1)
+	runErr := make(chan error, 1)
 	go func() {
-		defer close(f.changes)
-		ended <- w.run(ctx)
+		defer close(tw.changes)
+		runErr <- w.run(ctx)
 	}()
-	f.stop = func() string {
+	tw.stop = func() string {
 		cancel()
-		if err := <-ended; err != nil {
-			t.Errorf("the watcher ended: %v", err)
-		}
+		assert.NoError(t, <-runErr)
 		_ = conn.Close()
 		return logged.String()
 	}
-	return f
+	return tw
 }
 
-// until receives changes up to the first one that is the last wanted.
-func (f *following) until(last func(change) bool) []change {
-	f.t.Helper()
-	deadline := time.After(patience)
+// readUntil returns the changes up to and including the first match.
+func (tw *testWatcher) readUntil(match func(change) bool) []change {
+	tw.t.Helper()
+	deadline := time.After(testenv.Timeout)
 	var changes []change
 	for {
 		select {
-		case c, ok := <-f.changes:
+		case c, ok := <-tw.changes:
 			if !ok {
-				f.t.Fatalf("the watcher ended after %d changes: %s", len(changes), f.stop())
+				tw.t.Fatalf("watcher stopped after %d changes: %s", len(changes), tw.stop())
 			}
-			if changes = append(changes, c); last(c) {
+			if changes = append(changes, c); match(c) {
 				return changes
 			}
 		case <-deadline:
-			f.t.Fatalf("the change waited for did not come in %v, %d others did", patience, len(changes))
+			tw.t.Fatalf("timed out after %d changes", len(changes))
 		}
 	}
 }
@@ -134,106 +127,78 @@ func hasReceipt(receipt string) func(change) bool {
 	return func(c change) bool { return c.Receipt == receipt }
 }
 
-// mark commits a last change. As a stream is in order, whatever has not come
-// before it never will.
-func mark(t *testing.T, pool *pgxpool.Pool, receipt string) {
+// commitOrder commits a new order. Tests use it as an end marker: once it arrives, no
+// earlier change can follow.
+func commitOrder(t *testing.T, pool *pgxpool.Pool, receipt string) {
 	t.Helper()
-	require.NoError(t, (&till{pool: pool}).order(t.Context(), receipt))
+	require.NoError(t, (&cashier{pool: pool}).placeOrder(t.Context(), receipt))
 }
 
-// Tills commit and roll back concurrently. Two subscribers, one from before the
-// first order and one that comes late, see what the shop's own log says that
-// committed, in commit order, and nothing else, although the first one's replica
-// goes away in the middle.
-func TestSubscribersSeeExactlyWhatCommitted(t *testing.T) {
+// Live and replaying subscribers must both match the audit log, even though the live
+// subscriber's replica stops partway through.
+func TestWatcher_ReceivesOnlyCommittedChanges(t *testing.T) {
+	t.Parallel()
 	database := newDatabase(t)
 	a, b := servicetest.Start(t, database), servicetest.Start(t, database)
 	pool := newShop(t, database)
 
-	early := follow(t, a.Addr, b.Addr)
-	var before, after tally
+	live := startWatcher(t, a.Addr, b.Addr)
+	var firstRun, secondRun receipts
 	selling, ctx := errgroup.WithContext(t.Context())
 	selling.Go(func() (err error) {
-		if before, err = sell(ctx, pool, 4, 21); err == nil {
-			after, err = sell(ctx, pool, 4, 21)
+		if firstRun, err = sell(ctx, pool, 4, 21); err == nil {
+			secondRun, err = sell(ctx, pool, 4, 21)
 		}
 		return err
 	})
-	seen := early.until(func(c change) bool { return c.OrderID >= 10 })
+	seen := live.readUntil(func(c change) bool { return c.OrderID >= 10 })
 	require.NoError(t, a.Stop())
 	require.NoError(t, selling.Wait())
-	mark(t, pool, "marker")
-	late := follow(t, b.Addr)
-	seen = append(seen, early.until(hasReceipt("marker"))...)
-	seenLate := late.until(hasReceipt("marker"))
-	late.stop()
-	if logged := early.stop(); !strings.Contains(logged, "subscribing after") {
-		t.Errorf("the watcher never resumed; it logged %q", logged)
-	}
+	commitOrder(t, pool, "marker")
+	replaying := startWatcher(t, b.Addr)
+	seen = append(seen, live.readUntil(hasReceipt("marker"))...)
+	replayed := replaying.readUntil(hasReceipt("marker"))
+	replaying.stop()
+	require.Contains(t, live.stop(), "subscribing after")
 
-	want := committed(t, database)
-	if len(want) < 100 {
-		t.Fatalf("only %d changes committed", len(want))
-	}
-	wantSame(t, "the early subscriber", seen, want)
-	wantSame(t, "the late subscriber", seenLate, want)
-	wantNoneRolledBack(t, seen, append(before.rolledBack, after.rolledBack...))
-	wantAll(t, seen, append(before.committed, after.committed...))
-}
+	want := committedChanges(t, database)
+	require.GreaterOrEqual(t, len(want), 100)
+	require.Equal(t, want, seen)
+	require.Equal(t, want, replayed)
 
-func wantSame(t *testing.T, who string, got, want []change) {
-	t.Helper()
-	for i := range min(len(got), len(want)) {
-		if got[i] != want[i] {
-			t.Fatalf("%s saw %+v as change %d, the log has %+v", who, got[i], i+1, want[i])
-		}
+	var received []string
+	for _, c := range seen {
+		received = append(received, c.Receipt)
 	}
-	if len(got) != len(want) {
-		t.Errorf("%s saw %d changes, the log has %d", who, len(got), len(want))
-	}
-}
-
-func wantNoneRolledBack(t *testing.T, seen []change, rolledBack []string) {
-	t.Helper()
+	require.Subset(t, received, slices.Concat(firstRun.committed, secondRun.committed))
+	rolledBack := slices.Concat(firstRun.rolledBack, secondRun.rolledBack)
 	savepoints := 0
 	for _, receipt := range rolledBack {
+		require.NotContains(t, received, receipt)
 		if strings.HasSuffix(receipt, "/payment") {
 			savepoints++
 		}
-		if slices.ContainsFunc(seen, hasReceipt(receipt)) {
-			t.Errorf("receipt %s was rolled back and seen", receipt)
-		}
 	}
-	if savepoints == 0 || savepoints == len(rolledBack) {
-		t.Errorf("of %d rollbacks %d were to savepoints; the test needs both kinds", len(rolledBack), savepoints)
-	}
+	require.Positive(t, savepoints, "no savepoint was rolled back")
+	require.Less(t, savepoints, len(rolledBack), "no transaction was rolled back")
 }
 
-func wantAll(t *testing.T, seen []change, committed []string) {
-	t.Helper()
-	for _, receipt := range committed {
-		if !slices.ContainsFunc(seen, hasReceipt(receipt)) {
-			t.Errorf("receipt %s was committed and not seen", receipt)
-		}
-	}
-}
-
-// Two transactions lock an order each, publish, and want the other's order: one
-// has the stream, the other one waits for it, and PostgreSQL ends either. It is
-// tried again, and the subscriber sees what the log has.
-func TestDeadlockIsRetried(t *testing.T) {
+// Each transaction locks one order, publishes, and then needs the other order. One
+// holds the stream lock while the other waits for it, so PostgreSQL aborts one of them.
+func TestTransact_RetriesDeadlock(t *testing.T) {
+	t.Parallel()
 	database := newDatabase(t)
 	replica := servicetest.Start(t, database)
 	pool := newShop(t, database)
-	mark(t, pool, "order 1")
-	mark(t, pool, "order 2")
+	commitOrder(t, pool, "order 1")
+	commitOrder(t, pool, "order 2")
 
 	locked := [2]chan struct{}{make(chan struct{}), make(chan struct{})}
 	var attempts [2]int
 	settleBoth := func(tx pgx.Tx, i int) error {
 		attempts[i]++
 		for _, order := range [2]int{i, 1 - i} {
-			c, err := settle(t.Context(), tx, int64(order+1), cancelled, "both")
+			c, err := settleOrder(t.Context(), tx, int64(order+1), canceled, "both")
 			if err != nil {
 				return err
 			}
@@ -247,61 +212,59 @@ func TestDeadlockIsRetried(t *testing.T) {
 		}
 		return nil
 	}
-	var both errgroup.Group
+	var wg sync.WaitGroup
 	var outcomes [2]error
 	for i := range outcomes {
-		both.Go(func() error {
+		wg.Go(func() {
 			outcomes[i] = transact(t.Context(), pool, func(tx pgx.Tx) error { return settleBoth(tx, i) })
-			return nil
 		})
 	}
-	_ = both.Wait()
-	late := slices.IndexFunc(outcomes[:], func(err error) bool { return errors.Is(err, errNotOpen) })
-	if late < 0 || outcomes[1-late] != nil || attempts[late] < 2 {
-		t.Fatalf("outcomes %v after %v attempts, want one success, and one that tries again and comes too late", outcomes, attempts)
-	}
-	mark(t, pool, "marker")
-	f := follow(t, replica.Addr)
-	defer f.stop()
-	wantSame(t, "the subscriber", f.until(hasReceipt("marker")), committed(t, database))
+	wg.Wait()
+	// The aborted transaction retries and finds the orders already settled.
+	aborted := slices.IndexFunc(outcomes[:], func(err error) bool { return errors.Is(err, errNotOpen) })
+	require.NotEqual(t, -1, aborted, "outcomes: %v", outcomes)
+	require.NoError(t, outcomes[1-aborted])
+	require.Greater(t, attempts[aborted], 1)
+	commitOrder(t, pool, "marker")
+	tw := startWatcher(t, replica.Addr)
+	defer tw.stop()
+	require.Equal(t, committedChanges(t, database), tw.readUntil(hasReceipt("marker")))
 }
 
-// Of a transaction that took three attempts, each up to its publish, only the
-// third is seen.
-func TestFailedAttemptsAreNotSeen(t *testing.T) {
+func TestTransact_FailedAttemptsPublishNothing(t *testing.T) {
+	t.Parallel()
 	database := newDatabase(t)
 	replica := servicetest.Start(t, database)
 	pool := newShop(t, database)
 	attempts := 0
 	err := transact(t.Context(), pool, func(tx pgx.Tx) error {
 		attempts++
-		opened, err := open(t.Context(), tx, int64(attempts), "retried")
+		opened, err := openOrder(t.Context(), tx, int64(attempts), "retried")
 		if err != nil {
 			return err
 		}
 		if err := publish(t.Context(), tx, opened); err != nil || attempts == 3 {
 			return err
 		}
-		_, err = tx.Exec(t.Context(), `do $$ begin raise 'ended for the sake of others' using errcode = '40001'; end $$`)
+		_, err = tx.Exec(t.Context(), `do $$ begin raise 'injected serialization failure' using errcode = '40001'; end $$`)
 		return err
 	})
 	require.NoError(t, err)
-	mark(t, pool, "marker")
-	f := follow(t, replica.Addr)
-	defer f.stop()
-	seen := f.until(hasReceipt("marker"))
-	wantSame(t, "the subscriber", seen, committed(t, database))
-	if len(seen) != 2 || seen[0].Cents != 3 {
-		t.Errorf("saw %+v, want the third attempt and the marker", seen)
-	}
+	commitOrder(t, pool, "marker")
+	tw := startWatcher(t, replica.Addr)
+	defer tw.stop()
+	seen := tw.readUntil(hasReceipt("marker"))
+	require.Equal(t, committedChanges(t, database), seen)
+	require.Len(t, seen, 2)
+	require.EqualValues(t, 3, seen[0].Cents, "only the third attempt commits")
 }
 
-// The application's role can publish and can reach nothing else of Fanfare's.
-func TestRoleMayOnlyPublish(t *testing.T) {
+func TestAppRole_CanOnlyPublish(t *testing.T) {
+	t.Parallel()
 	database := newDatabase(t)
 	servicetest.Start(t, database)
 	pool := newShop(t, database)
-	mark(t, pool, "allowed")
+	commitOrder(t, pool, "allowed")
 	for _, sql := range []string{
 		"select * from fanfare.channel_frames",
 		"insert into fanfare.streams default values",
@@ -310,9 +273,68 @@ func TestRoleMayOnlyPublish(t *testing.T) {
 		"select fanfare.publish_batch(null, null, null)",
 	} {
 		_, err := pool.Exec(t.Context(), sql)
-		var refused *pgconn.PgError
-		if !errors.As(err, &refused) || refused.Code != "42501" { // insufficient_privilege
-			t.Errorf("%s: %v, want a refusal", sql, err)
-		}
+		var pgErr *pgconn.PgError
+		require.ErrorAs(t, err, &pgErr, sql)
+		require.Equal(t, "42501", pgErr.Code, sql) // insufficient_privilege
 	}
+}
+
+// runCommand runs the command successfully and returns its output lines.
+func runCommand(t *testing.T, args ...string) []string {
+	t.Helper()
+	var stdout, stderr bytes.Buffer
+	code := run(t.Context(), args, &stdout, &stderr)
+	require.Zero(t, code, stderr.String())
+	return strings.Split(strings.TrimSuffix(stdout.String(), "\n"), "\n")
+}
+
+func TestWatch_ResumesAfterPosition(t *testing.T) {
+	t.Parallel()
+	database := newDatabase(t)
+	replica := servicetest.Start(t, database)
+	watch := func(args ...string) []string {
+		t.Helper()
+		return runCommand(t, append([]string{"watch", "--server", replica.Addr}, args...)...)
+	}
+	sellSome := func() {
+		t.Helper()
+		runCommand(t, "sell", "--database", database, "--cashiers", "3", "--transactions", "7")
+	}
+
+	sellSome()
+	seen := watch("--count", "5")
+	position, _, _ := strings.Cut(seen[4], " ")
+	sellSome() // also checks that schema creation is idempotent
+	total := len(committedChanges(t, database))
+	seen = append(seen, watch("--after", position, "--count", strconv.Itoa(total-5))...)
+
+	require.Equal(t, watch("--count", strconv.Itoa(total)), seen)
+}
+
+func TestRun_InvalidArguments(t *testing.T) {
+	for _, test := range []struct {
+		args []string
+		code int
+		want string
+	}{
+		{nil, 2, "usage:"},
+		{[]string{"buy"}, 2, "usage:"},
+		{[]string{"sell"}, 2, "usage:"},
+		{[]string{"sell", "--database", "postgres://127.0.0.1", "--cashiers", "0"}, 2, "usage:"},
+		{[]string{"watch", "extra"}, 2, "usage:"},
+		{[]string{"watch", "--count", "-1"}, 2, "usage:"},
+		{[]string{"watch", "--after", "7"}, 1, "--after"},
+	} {
+		var stdout, stderr bytes.Buffer
+		require.Equal(t, test.code, run(t.Context(), test.args, &stdout, &stderr), test.args)
+		require.Contains(t, stderr.String(), test.want, test.args)
+	}
+}
+
+func TestSell_RequiresFanfareSchema(t *testing.T) {
+	t.Parallel()
+	var stdout, stderr bytes.Buffer
+	code := run(t.Context(), []string{"sell", "--database", newDatabase(t)}, &stdout, &stderr)
+	require.Equal(t, 1, code)
+	require.Contains(t, stderr.String(), "fanfare serve")
 }

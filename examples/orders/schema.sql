@@ -1,18 +1,18 @@
--- The shop's tables, and what its role may do. Run by the role that Fanfare's
--- schema belongs to; running it again changes nothing.
+-- The shop's tables and role. Run this as the owner of the fanfare schema. It is
+-- idempotent.
 
 create schema if not exists shop;
 
 create table if not exists shop.orders (
   order_id bigint generated always as identity primary key,
   version  int    not null default 1,
-  status   text   not null default 'open' check (status in ('open', 'paid', 'cancelled')),
+  status   text   not null default 'open' check (status in ('open', 'paid', 'canceled')),
   cents    bigint not null check (cents > 0),
-  receipt  text   not null -- of the transaction that changed the order last
+  receipt  text   not null -- identifies the last transaction that changed the order
 );
 
--- Every change of an order, written by a trigger: what committed, whatever the
--- application says. Subscribers must see the same.
+-- An audit log written by a trigger. It records committed changes independently of
+-- Fanfare, for comparison with what subscribers receive.
 create table if not exists shop.order_log (
   log_id   bigint generated always as identity primary key,
   order_id bigint not null,
@@ -32,8 +32,8 @@ end $$;
 create or replace trigger log_order after insert or update on shop.orders
   for each row execute function shop.log_order();
 
--- The application's role. A real one logs in with it; the example, which knows
--- no password, does SET ROLE, for which its user must be a member.
+-- A real application would log in with this role. The example uses SET ROLE to avoid a
+-- password, which requires membership.
 do $$
 begin
   if not exists (select from pg_roles where rolname = 'orders_app') then
@@ -46,6 +46,6 @@ grant usage on schema shop to orders_app;
 grant select, insert, update on shop.orders to orders_app;
 grant select, insert on shop.order_log to orders_app;
 
--- All that publishing needs. Fanfare's tables stay out of the role's reach.
+-- Publishing needs only these two grants, and no access to Fanfare's tables.
 grant usage on schema fanfare to orders_app;
 grant execute on function fanfare.publish to orders_app;

@@ -14,20 +14,20 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 )
 
-// The stream of the shop's changes. A stream is the unit of order: one for the
-// whole shop puts the changes of all orders in one order.
+// Frames are ordered within a stream, so using one stream for the shop gives subscribers
+// all changes in commit order.
 const (
 	channel = "shop/orders"
 	scope   = "berlin"
 )
 
-// What an order can become.
+// Final order statuses.
 const (
-	paid      = "paid"
-	cancelled = "cancelled"
+	paid     = "paid"
+	canceled = "canceled"
 )
 
-// change is an order as a transaction left it: a row of shop.order_log, and the
+// change is the new state of an order. It is both a row of shop.order_log and the JSON
 // payload of a frame.
 type change struct {
 	OrderID int64  `json:"order_id"`
@@ -37,15 +37,15 @@ type change struct {
 	Receipt string `json:"receipt"`
 }
 
-// errNotOpen is the error of settling an order that another till has settled.
-var errNotOpen = errors.New("the order is not open")
+// errNotOpen means that another cashier already paid or canceled the order.
+var errNotOpen = errors.New("order is not open")
 
 //go:embed schema.sql
 var schemaSQL string
 
-// setUp creates the shop's tables and role, all or nothing. The user of
-// databaseURL must own Fanfare's schema and may create roles.
-func setUp(ctx context.Context, databaseURL string) error {
+// createSchema creates the shop's tables and role in one transaction. The database user
+// must own the fanfare schema and be allowed to create roles.
+func createSchema(ctx context.Context, databaseURL string) error {
 	conn, err := pgx.Connect(ctx, databaseURL)
 	if err != nil {
 		return err
@@ -53,13 +53,13 @@ func setUp(ctx context.Context, databaseURL string) error {
 	defer conn.Close(ctx)
 	return pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
 		if _, err := tx.Exec(ctx, schemaSQL); err != nil {
-			return fmt.Errorf("set up the shop (fanfare serve creates the schema fanfare, has it run on this database?): %w", err)
+			return fmt.Errorf("create shop schema (has fanfare serve run on this database?): %w", err)
 		}
 		return nil
 	})
 }
 
-// connect returns connections of the application's role. The caller closes them.
+// connect returns a pool whose connections use the restricted orders_app role.
 func connect(ctx context.Context, databaseURL string) (*pgxpool.Pool, error) {
 	config, err := pgxpool.ParseConfig(databaseURL)
 	if err != nil {
@@ -72,47 +72,42 @@ func connect(ctx context.Context, databaseURL string) (*pgxpool.Pool, error) {
 	return pgxpool.NewWithConfig(ctx, config)
 }
 
-// maxAttempts bounds how often a transaction is tried.
 const maxAttempts = 10
 
-// transact runs do in a transaction and commits if it returns nil. If PostgreSQL
-// ended the transaction for the sake of others, nothing of it was stored or
-// published, and transact begins again: do may run several times.
+// transact runs fn in a transaction and commits if it returns nil. It retries deadlocks
+// and serialization failures, so fn may run several times. A failed attempt stores and
+// publishes nothing.
 //
-// An error of a connection lost during COMMIT does not tell whether the
-// transaction was stored. Frame and rows were, or neither: the receipt in
-// shop.order_log tells.
-func transact(ctx context.Context, pool *pgxpool.Pool, do func(pgx.Tx) error) error {
-	// One that comes back at once takes its locks again before the others, who
-	// wait for them, are done: the same deadlock. Hence a random wait.
-	wait := backoff.NewExponentialBackOff()
-	wait.InitialInterval = 50 * time.Millisecond
+// If the connection is lost during COMMIT, the outcome is unknown, but rows and frames
+// are still atomic. Look up the receipt in shop.order_log to find out.
+func transact(ctx context.Context, pool *pgxpool.Pool, fn func(pgx.Tx) error) error {
+	// Back off with jitter. An immediate retry could reacquire its locks before the
+	// other transactions finish and cause the same deadlock.
+	policy := backoff.NewExponentialBackOff()
+	policy.InitialInterval = 50 * time.Millisecond
 	_, err := backoff.Retry(ctx, func() (struct{}, error) {
-		err := pgx.BeginFunc(ctx, pool, do)
+		err := pgx.BeginFunc(ctx, pool, fn)
 		if err != nil && !retryable(err) {
 			err = backoff.Permanent(err)
 		}
 		return struct{}{}, err
-	}, backoff.WithBackOff(wait), backoff.WithMaxTries(maxAttempts))
+	}, backoff.WithBackOff(policy), backoff.WithMaxTries(maxAttempts))
 	return err
 }
 
-// retryable reports whether a transaction failed because of others, which may
-// hold the same orders or the same stream.
+// retryable reports whether err is a conflict with a concurrent transaction.
 func retryable(err error) bool {
 	var e *pgconn.PgError
 	return errors.As(err, &e) && (e.Code == "40P01" || e.Code == "40001") // deadlock_detected, serialization_failure
 }
 
-// open adds an order.
-func open(ctx context.Context, tx pgx.Tx, cents int64, receipt string) (change, error) {
+func openOrder(ctx context.Context, tx pgx.Tx, cents int64, receipt string) (change, error) {
 	return changeOrder(ctx, tx, `insert into shop.orders (cents, receipt) values ($1, $2)
 		returning order_id, version, status, cents, receipt`, cents, receipt)
 }
 
-// settle makes an open order a paid or cancelled one; errNotOpen if it is not
-// open.
-func settle(ctx context.Context, tx pgx.Tx, orderID int64, status, receipt string) (change, error) {
+// settleOrder marks an order as paid or canceled, or returns errNotOpen.
+func settleOrder(ctx context.Context, tx pgx.Tx, orderID int64, status, receipt string) (change, error) {
 	c, err := changeOrder(ctx, tx, `update shop.orders set status = $2, receipt = $3, version = version + 1
 		where order_id = $1 and status = 'open'
 		returning order_id, version, status, cents, receipt`, orderID, status, receipt)
@@ -130,9 +125,8 @@ func changeOrder(ctx context.Context, tx pgx.Tx, sql string, args ...any) (chang
 	return pgx.CollectExactlyOneRow(rows, pgx.RowToStructByPos[change])
 }
 
-// publish publishes changes as part of tx. Call it last: from the first frame to
-// the end of the transaction the stream is locked, and other transactions that
-// publish to it wait.
+// publish publishes changes as part of tx. Call it last: it locks the stream until the
+// transaction ends, blocking other publishers to that stream.
 func publish(ctx context.Context, tx pgx.Tx, changes ...change) error {
 	for _, c := range changes {
 		payload, err := json.Marshal(c)

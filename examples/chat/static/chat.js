@@ -1,22 +1,21 @@
-// The chat's page. The server has rendered the room's newest messages and the position
-// where they end; from there on the page follows the stream, and misses nothing. This file
-// is all that has to do with Fanfare; what it tells goes to the parts of the page:
-// messages.js, rooms.js, people.js and connection.js. composer.js sends to the server.
+// Entry point, and the only module that uses Fanfare. The server renders the room's
+// recent messages and the position of the last one. This module subscribes after that
+// position and passes events to the UI modules.
 import { Position, subscribe } from '/fanfare.js';
 import './composer.js';
-import { forgetAway, server, showCaughtUp, showStatus } from './connection.js';
-import { add, refill, toEnd } from './messages.js';
+import { clearOutage, server, showCaughtUp, showStatus } from './connection.js';
+import { addMessage, reloadHistory, scrollToBottom } from './messages.js';
 import { room } from './page.js';
-import { stopTyping, takeActivity, tell } from './people.js';
-import { count, rooms } from './rooms.js';
+import { stopTyping, handleActivity, sendActivity } from './people.js';
+import { updateUnread, rooms } from './rooms.js';
 
 const channel = 'chat/messages';
 
-// This room's stream, and those of the others for what is unread, over one connection.
+// Subscribe to all rooms over one connection. The other rooms only update unread counts.
 const scopes = [...rooms.keys()];
 
-// This room's position is that of the last message that the page was made with. From those
-// of the others it is only counted. 0-0 is before the first message of a room.
+// Start the current room after its last rendered message, and the other rooms after the
+// positions in their links. '0-0' is the start of a stream.
 const after = scopes.map((scope) => (scope === room ? document.body : rooms.get(scope)).dataset.position || '0-0');
 
 subscribe({ streams: scopes.map((scope) => ({ channel, scope })) }, {
@@ -27,39 +26,41 @@ subscribe({ streams: scopes.map((scope) => ({ channel, scope })) }, {
     const { scope } = frame.stream;
     if (frame.ephemeral) {
       if (scope === room) {
-        takeActivity(frame.json());
+        handleActivity(frame.json());
       }
       return;
     }
     const sequence = Number(Position.parse(frame.position).sequence);
     if (scope === room) {
       const message = frame.json();
-      add({ ...message, sequence });
+      addMessage({ ...message, sequence });
       stopTyping(message.author);
     }
-    count(scope, sequence);
+    updateUnread(scope, sequence);
   },
 
-  // Who is typing is told again; of messages nothing is missing then.
+  // Reload the history if messages were lost. Missed ephemeral frames need no recovery,
+  // because presence and typing updates are repeated.
   ongap({ stream, reason }) {
     if (reason !== 'EPHEMERAL_MAYBE_MISSED' && stream.scope === room) {
-      forgetAway();
-      refill();
+      clearOutage();
+      reloadHistory();
     }
   },
 
   oncaughtup({ stream }) {
     if (stream.scope === room) {
       showCaughtUp();
-      // Whoever lost the connection may have missed who came and went.
-      tell('arrived');
+      // Announce this user after every reconnect, since presence updates are not
+      // replayed.
+      sendActivity('joined');
     }
   },
 
   onstatus: showStatus,
 
-  // A page that nobody looks at for so long catches up when it is shown.
+  // Disconnect after five minutes in the background, and catch up when visible again.
   pauseWhenHidden: 5 * 60_000,
 });
 
-toEnd();
+scrollToBottom();

@@ -1,25 +1,25 @@
-// Writing a message.
-import { toEnd } from './messages.js';
-import { keepName, myName } from './names.js';
-import { ask, byId, posting, room } from './page.js';
+// The form for sending messages.
+import { scrollToBottom } from './messages.js';
+import { saveName, myName } from './names.js';
+import { fetchJSON, byId, postOptions, room } from './page.js';
 
 const form = byId('composer');
 const textField = byId('text');
 
-const pause = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));
+const sleep = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));
 
-// post is tried again where it may pass. The key stays the same, so that what was stored
-// although nobody could say so is not stored twice.
+// Retries transient failures with the same key, so a lost response cannot cause a
+// duplicate.
 async function post(body) {
-  const request = posting({ key: crypto.randomUUID(), author: myName(), body });
+  const request = postOptions({ key: crypto.randomUUID(), author: myName(), body });
   for (let attempt = 1; ; attempt++) {
     try {
-      return await ask(`/rooms/${room}/messages`, request);
+      return await fetchJSON(`/rooms/${room}/messages`, request);
     } catch (error) {
-      if (error.final || attempt === 5) {
+      if (error.permanent || attempt === 5) {
         throw error;
       }
-      await pause(200 * 2 ** attempt * (0.5 + Math.random()));
+      await sleep(200 * 2 ** attempt * (0.5 + Math.random()));
     }
   }
 }
@@ -30,16 +30,16 @@ form.addEventListener('submit', async (event) => {
   if (!body || byId('send').disabled) {
     return;
   }
-  keepName();
+  saveName();
   byId('send').disabled = true;
-  byId('problem').textContent = '';
+  byId('send-error').textContent = '';
   try {
     await post(body);
     textField.value = '';
     form.dispatchEvent(new Event('sent'));
-    toEnd();
+    scrollToBottom();
   } catch (error) {
-    byId('problem').textContent = `This was not sent: ${error.message}`;
+    byId('send-error').textContent = `Message not sent: ${error.message}`;
   }
   byId('send').disabled = false;
   textField.focus();

@@ -1,21 +1,20 @@
-// What the page says of its connection: whether it is live, at which replica, and how
-// long it was away.
-import { note } from './messages.js';
+// The connection status indicator and reconnect notices.
+import { addNotice } from './messages.js';
 import { byId, demo } from './page.js';
-import { showHere } from './replicas.js';
+import { markConnected } from './replicas.js';
 
-// The demonstration's nginx says by a cookie which replica a window was given, and tells
-// windows apart by the path that they subscribe at.
+// In the demo, nginx reports the chosen replica in a cookie. Each window subscribes
+// under its own path so that it gets its own cookie.
 const windowId = crypto.randomUUID().slice(0, 8);
 
-/** Where to subscribe. Elsewhere than in the demonstration it is the page's own origin. */
+/** The base URL for subscriptions. Undefined means the page's origin. */
 export const server = demo ? `/window/${windowId}` : undefined;
 
 let replica;
-// When the page lost its connection, and to which replica, until it has caught up again.
-let away;
+// The start time and replica of the current outage. Cleared after catching up.
+let outage;
 
-function replicaNow() {
+function readReplicaCookie() {
   const cookie = `chat_replica_${windowId}`;
   const value = document.cookie.split('; ').find((pair) => pair.startsWith(`${cookie}=`))?.slice(cookie.length + 1);
   if (value) {
@@ -24,47 +23,47 @@ function replicaNow() {
   return value ?? replica;
 }
 
-function show(state, text) {
+function setStatus(state, text) {
   byId('status').dataset.state = state;
   byId('status-text').textContent = text;
 }
 
-// That a connection is open says little: while no replica runs, nginx opens each, says
-// when to come again, and ends it. Once everything stored before has come, it is true.
+// Report "live" only after catching up. An open connection is not enough: when all
+// replicas are down, nginx still accepts it, sends a retry delay and closes it.
 export function showCaughtUp() {
-  replica = replicaNow();
-  show('live', replica ? `live from replica ${replica}` : 'live');
-  if (away) {
-    const seconds = ((performance.now() - away.since) / 1000).toFixed(1);
-    const what = replica && away.from !== replica
-      ? `Replica ${away.from} is gone. This page goes on at replica ${replica}`
-      : 'The connection was lost. This page goes on';
-    note(`${what} after ${seconds} s, and no message is missing.`);
-    away = undefined;
+  replica = readReplicaCookie();
+  setStatus('live', replica ? `live from replica ${replica}` : 'live');
+  if (outage) {
+    const seconds = ((performance.now() - outage.since) / 1000).toFixed(1);
+    const summary = replica && outage.from !== replica
+      ? `Failed over from replica ${outage.from} to ${replica}`
+      : 'Reconnected';
+    addNotice(`${summary} in ${seconds} s. No messages were lost.`);
+    outage = undefined;
   }
-  showHere(replica);
+  markConnected(replica);
 }
 
-/** Messages were missed, so what would be said of the time away is not so. */
-export function forgetAway() {
-  away = undefined;
+/** Suppresses the "No messages were lost" notice after a gap. */
+export function clearOutage() {
+  outage = undefined;
 }
 
 export function showStatus({ state, error }) {
   switch (state) {
     case 'open':
-      break; // showCaughtUp
+      break; // wait for showCaughtUp
     case 'paused':
-      away = undefined;
-      show('waiting', 'paused');
+      outage = undefined;
+      setStatus('waiting', 'paused');
       break;
     case 'ended':
-      show('ended', `ended: ${error?.message ?? 'reload the page'}`);
+      setStatus('ended', `disconnected: ${error?.message ?? 'reload the page'}`);
       break;
     default:
       if (state === 'waiting' && byId('status').dataset.state === 'live') {
-        away ??= { since: performance.now(), from: replica };
+        outage ??= { since: performance.now(), from: replica };
       }
-      show('waiting', away && replica ? `replica ${replica} is gone, trying another` : 'connecting');
+      setStatus('waiting', outage && replica ? `replica ${replica} unavailable, reconnecting` : 'connecting');
   }
 }

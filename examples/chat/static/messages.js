@@ -1,6 +1,6 @@
-// The list of messages: those that the page was made with, and those that come.
-import { makeFace, myName, nameField, paint } from './names.js';
-import { ask, byId, element, room } from './page.js';
+// The message list, including the messages rendered by the server.
+import { createAvatar, myName, nameField, fillAvatar } from './names.js';
+import { fetchJSON, byId, element, room } from './page.js';
 
 const list = byId('messages');
 const scroll = byId('scroll');
@@ -15,103 +15,103 @@ function showTime(time) {
   time.title = sent.toLocaleString();
 }
 
-function makeMessage({ key, author, body, sent, server, sequence }) {
+function createMessage({ key, author, body, sent, server, sequence }) {
   const item = element('li', { className: 'message' },
-    makeFace(author),
+    createAvatar(author),
     element('p', { className: 'meta' },
       element('bdi', { className: 'author', textContent: author }),
       element('time', { dateTime: sent }),
-      element('span', { className: 'origin' }, `#${sequence}`, element('span', { className: 'by', textContent: ` by ${server}` }))),
+      element('span', { className: 'delivery' }, `#${sequence}`, element('span', { className: 'server', textContent: ` via ${server}` }))),
     element('p', { className: 'body', dir: 'auto', textContent: body }));
   item.dataset.key = key;
   item.dataset.author = author;
   item.dataset.sequence = sequence;
-  finish(item);
+  personalize(item);
   return item;
 }
 
-// finish does what only the browser knows: its time zone and who is "you".
-function finish(item) {
+// Applies the local time zone and marks the user's own messages.
+function personalize(item) {
   showTime(item.querySelector('time'));
   markMine(item);
 }
 
 const markMine = (item) => item.classList.toggle('mine', item.dataset.author === myName());
 
-const known = new Set();
+const shownKeys = new Set();
 for (const item of list.querySelectorAll('.message')) {
-  known.add(item.dataset.key);
-  paint(item.querySelector('.face'), item.dataset.author);
-  finish(item);
+  shownKeys.add(item.dataset.key);
+  fillAvatar(item.querySelector('.avatar'), item.dataset.author);
+  personalize(item);
 }
 
 nameField.addEventListener('change', () => list.querySelectorAll('.message').forEach(markMine));
 
-// Who reads the newest messages sees those that come, also when the window or the
-// field becomes larger; who reads old ones stays there.
-let atEnd = true;
-export function toEnd() {
+// Keep the list scrolled to the bottom, even on resize, unless the user has scrolled up.
+let atBottom = true;
+export function scrollToBottom() {
   scroll.scrollTop = scroll.scrollHeight;
-  atEnd = true;
+  atBottom = true;
 }
 scroll.addEventListener('scroll', () => {
-  atEnd = scroll.scrollHeight - scroll.scrollTop - scroll.clientHeight < 80;
+  atBottom = scroll.scrollHeight - scroll.scrollTop - scroll.clientHeight < 80;
 });
-new ResizeObserver(() => atEnd && toEnd()).observe(scroll);
+new ResizeObserver(() => atBottom && scrollToBottom()).observe(scroll);
 
 function append(item) {
   byId('empty').hidden = true;
   list.append(item);
-  if (atEnd) {
-    toEnd();
+  if (atBottom) {
+    scrollToBottom();
   }
 }
 
-/** Says something between the messages. */
-export const note = (text) => append(element('li', { className: 'note', textContent: text }));
+/** Appends a status notice to the list. */
+export const addNotice = (text) => append(element('li', { className: 'notice', textContent: text }));
 
-// Messages that come while the history is read, or null; and whether more were missed since
-// it was asked for.
-let waiting = null;
-let again = false;
+// Messages received during a history reload, or null if no reload is in progress.
+let pending = null;
+// Set by every gap. A gap during a reload requires another fetch.
+let historyStale = false;
 
-export function add(message) {
-  if (waiting) {
-    waiting.push(message);
+export function addMessage(message) {
+  if (pending) {
+    pending.push(message);
     return;
   }
-  if (known.has(message.key)) {
-    return; // the history that was read after a gap may have it
+  if (shownKeys.has(message.key)) {
+    return; // already included in the reloaded history
   }
-  known.add(message.key);
-  const item = makeMessage(message);
+  shownKeys.add(message.key);
+  const item = createMessage(message);
   item.classList.add('new');
   append(item);
 }
 
-/** Shows the history anew, after messages were missed. */
-export async function refill() {
-  again = true;
-  if (waiting) {
+/** Replaces the list with the server's history after a gap. */
+export async function reloadHistory() {
+  historyStale = true;
+  if (pending) {
     return;
   }
-  waiting = [];
+  pending = [];
   try {
     let history;
-    while (again) {
-      again = false;
-      history = await ask(`/rooms/${room}/history`, { signal: AbortSignal.timeout(15_000) });
+    while (historyStale) {
+      historyStale = false;
+      history = await fetchJSON(`/rooms/${room}/history`, { signal: AbortSignal.timeout(15_000) });
     }
-    known.clear();
+    shownKeys.clear();
     list.replaceChildren(...history.messages.map((message) => {
-      known.add(message.key);
-      return makeMessage(message);
+      shownKeys.add(message.key);
+      return createMessage(message);
     }));
-    note('Some messages were missed here, and the history was read again.');
-    toEnd();
+    addNotice('Reloaded the history to recover missed messages.');
+    scrollToBottom();
   } catch {
-    note('Some messages are missing here. Reload the page to see them.');
+    addNotice('Some messages are missing. Reload the page to see them.');
   }
-  const [late] = [waiting, waiting = null];
-  late.forEach(add);
+  const received = pending;
+  pending = null;
+  received.forEach(addMessage);
 }

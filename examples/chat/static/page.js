@@ -1,33 +1,33 @@
-// What all parts of the page use.
+// Page settings and helpers shared by all modules.
 
 /** The room that this page shows. */
 export const { room } = document.body.dataset;
 
-/** Whether chat demo runs it all, and its replicas can be killed from the page. */
+/** True under `chat demo`, where the user can kill replicas. */
 export const demo = 'demo' in document.body.dataset;
 
 export const byId = (id) => document.getElementById(id);
 
-/** Makes an element. What people write becomes text, never markup: only properties are set. */
+/** Creates an element. String children become text nodes and are never parsed as HTML. */
 export function element(tag, properties = {}, ...children) {
-  const made = document.createElement(tag);
-  Object.assign(made, properties);
-  made.append(...children);
-  return made;
+  const node = document.createElement(tag);
+  Object.assign(node, properties);
+  node.append(...children);
+  return node;
 }
 
-/** Asks the chat's server; what it throws is `final` if asking again cannot help. */
-export async function ask(url, options) {
+/** Fetches JSON. A thrown error has `permanent` set if retrying cannot help. */
+export async function fetchJSON(url, options) {
   const response = await fetch(url, options);
-  const answer = await response.json().catch(() => ({}));
+  const body = await response.json().catch(() => ({}));
   if (!response.ok) {
-    throw Object.assign(new Error(answer.error || `the server answers ${response.status}`), { final: response.status < 500 });
+    throw Object.assign(new Error(body.error || `HTTP ${response.status}`), { permanent: response.status < 500 });
   }
-  return answer;
+  return body;
 }
 
-/** The options of a request that takes JSON. */
-export const posting = (value) => ({
+/** Returns the fetch options for posting a value as JSON. */
+export const postOptions = (value) => ({
   method: 'POST',
   headers: { 'Content-Type': 'application/json' },
   body: JSON.stringify(value),

@@ -1,16 +1,16 @@
-// Who is here and who is typing: ephemeral frames, which nobody stores.
-import { makeFace, myName, nameField } from './names.js';
-import { byId, element, posting, room } from './page.js';
+// Presence and typing indicators, built on ephemeral frames.
+import { createAvatar, myName, nameField } from './names.js';
+import { byId, element, postOptions, room } from './page.js';
 
-const hereInterval = 20_000;
-const hereTimeout = 50_000;
+const presenceInterval = 20_000;
+const presenceTimeout = 50_000;
 const typingTimeout = 4_000;
 
-// When a name was heard of last.
+// Both map a user's name to the time of their last update.
 const people = new Map();
 const typing = new Map();
 
-export function takeActivity({ kind, name }) {
+export function handleActivity({ kind, name }) {
   if (name === myName()) {
     return;
   }
@@ -24,15 +24,15 @@ export function takeActivity({ kind, name }) {
   if (kind === 'typing') {
     typing.set(name, Date.now());
   }
-  // Who arrives learns of the others, who do not all answer in the same moment.
-  if (kind === 'arrived' && isNew) {
-    setTimeout(() => tell('here'), Math.random() * 800);
+  // Announce this user to the newcomer. Jitter keeps all browsers from replying at once.
+  if (kind === 'joined' && isNew) {
+    setTimeout(() => sendActivity('present'), Math.random() * 800);
   }
   showPeople();
   showTyping();
 }
 
-/** Somebody has written what they were typing. */
+/** Clears a user's typing indicator. */
 export function stopTyping(name) {
   typing.delete(name);
   showTyping();
@@ -41,7 +41,7 @@ export function stopTyping(name) {
 function showPeople() {
   const names = [...people.keys()].sort((a, b) => a.localeCompare(b));
   byId('people').replaceChildren(...[myName(), ...names].map((name, i) =>
-    element('li', {}, makeFace(name), element('bdi', { textContent: name }), i === 0 ? '(you)' : '')));
+    element('li', {}, createAvatar(name), element('bdi', { textContent: name }), i === 0 ? '(you)' : '')));
 }
 showPeople();
 
@@ -56,42 +56,42 @@ function showTyping() {
 }
 
 setInterval(() => {
-  const forget = (map, timeout) => {
+  const expire = (map, timeout) => {
     for (const [name, time] of map) {
       if (Date.now() - time > timeout) {
         map.delete(name);
       }
     }
   };
-  const [before, typed] = [people.size, typing.size];
-  forget(people, hereTimeout);
-  forget(typing, typingTimeout);
-  if (before !== people.size) {
+  const [peopleBefore, typingBefore] = [people.size, typing.size];
+  expire(people, presenceTimeout);
+  expire(typing, typingTimeout);
+  if (peopleBefore !== people.size) {
     showPeople();
   }
-  if (typed !== typing.size) {
+  if (typingBefore !== typing.size) {
     showTyping();
   }
 }, 1_000);
 
-/** Tells the others. What does not get through is not worth a word. */
-export function tell(kind) {
-  return fetch(`/rooms/${room}/activity`, { ...posting({ kind, name: myName() }), keepalive: true }).catch(() => {});
+/** Sends a presence or typing update. Updates are best effort, so errors are ignored. */
+export function sendActivity(kind) {
+  return fetch(`/rooms/${room}/activity`, { ...postOptions({ kind, name: myName() }), keepalive: true }).catch(() => {});
 }
 
-setInterval(() => document.hidden || tell('here'), hereInterval);
-addEventListener('pagehide', () => tell('left'));
-addEventListener('pageshow', (event) => event.persisted && tell('arrived'));
+setInterval(() => document.hidden || sendActivity('present'), presenceInterval);
+addEventListener('pagehide', () => sendActivity('left'));
+addEventListener('pageshow', (event) => event.persisted && sendActivity('joined'));
 nameField.addEventListener('change', () => {
   showPeople();
-  tell('arrived');
+  sendActivity('joined');
 });
 
 let typedAt = 0;
 byId('text').addEventListener('input', ({ target }) => {
   if (target.value.trim() && Date.now() - typedAt > typingTimeout / 2) {
     typedAt = Date.now();
-    tell('typing');
+    sendActivity('typing');
   }
 });
 byId('composer').addEventListener('sent', () => (typedAt = 0));

@@ -1,17 +1,17 @@
-// The replicas, which can be killed where chat demo runs them.
-import { ask, byId, demo, element } from './page.js';
+// The demo's replica list and its Kill buttons.
+import { fetchJSON, byId, demo, element } from './page.js';
 
 let replicas = [];
-let here;
+let connected;
 
 /** Marks the replica that serves this page. */
-export function showHere(replica) {
-  here = replica;
+export function markConnected(replica) {
+  connected = replica;
   showReplicas();
 }
 
-async function readReplicas() {
-  replicas = await ask('/demo/replicas').catch(() => replicas);
+async function refreshReplicas() {
+  replicas = await fetchJSON('/demo/replicas').catch(() => replicas);
   showReplicas();
 }
 
@@ -21,30 +21,30 @@ function showReplicas() {
     return;
   }
   for (const { name, pid } of replicas) {
-    const item = list.querySelector(`[data-name="${name}"]`) ?? list.appendChild(makeReplica(name));
+    const item = list.querySelector(`[data-name="${name}"]`) ?? list.appendChild(createReplica(name));
     item.toggleAttribute('data-up', pid !== 0);
-    item.toggleAttribute('data-here', name === here);
-    const more = !pid ? ' was killed' : name === here ? ' serves this page' : '';
-    item.querySelector('.what').replaceChildren(name, element('span', { className: 'more', textContent: more }));
+    item.toggleAttribute('data-connected', name === connected);
+    const detail = !pid ? ' (down)' : name === connected ? ' (connected)' : '';
+    item.querySelector('.label').replaceChildren(name, element('span', { className: 'detail', textContent: detail }));
     item.querySelector('button').disabled = !pid;
   }
 }
 
-function makeReplica(name) {
-  const lamp = element('span', { className: 'lamp' });
-  lamp.setAttribute('aria-hidden', 'true');
+function createReplica(name) {
+  const indicator = element('span', { className: 'indicator' });
+  indicator.setAttribute('aria-hidden', 'true');
   const kill = element('button', { type: 'button', textContent: 'Kill' });
   kill.setAttribute('aria-label', `Kill replica ${name}`);
   kill.addEventListener('click', async () => {
-    await ask(`/demo/replicas/${name}/kill`, { method: 'POST' }).catch(() => {});
-    await readReplicas();
+    await fetchJSON(`/demo/replicas/${name}/kill`, { method: 'POST' }).catch(() => {});
+    await refreshReplicas();
   });
-  const item = element('li', { className: 'replica' }, lamp, element('span', { className: 'what' }), kill);
+  const item = element('li', { className: 'replica' }, indicator, element('span', { className: 'label' }), kill);
   item.dataset.name = name;
   return item;
 }
 
 if (demo) {
-  readReplicas();
-  setInterval(() => document.hidden || readReplicas(), 2_000);
+  refreshReplicas();
+  setInterval(() => document.hidden || refreshReplicas(), 2_000);
 }

@@ -1,5 +1,5 @@
-// The rooms, and what is unread in them. A stream's sequences have no holes, so that is a
-// subtraction: the newest one less the last one that was seen.
+// The room list and unread counts. Sequence numbers are contiguous, so the unread count
+// is the newest sequence minus the last one read.
 import { room } from './page.js';
 
 /** The links to all rooms, by name. */
@@ -8,21 +8,21 @@ export const rooms = new Map([...document.querySelectorAll('#rooms a')].map((lin
 const newest = new Map([...rooms].map(([name, link]) => [name, Number(link.dataset.newest)]));
 const title = document.title;
 
-const seenIn = (name) => Number(localStorage.getItem(`chat seen ${name}`) ?? newest.get(name));
-const see = (name, sequence) => localStorage.setItem(`chat seen ${name}`, sequence);
+const lastRead = (name) => Number(localStorage.getItem(`chat seen ${name}`) ?? newest.get(name));
+const markRead = (name, sequence) => localStorage.setItem(`chat seen ${name}`, sequence);
 
-/** A message has come in a room. */
-export function count(name, sequence) {
+/** Records the sequence of a room's newest message. */
+export function updateUnread(name, sequence) {
   newest.set(name, sequence);
   showUnread();
 }
 
 function showUnread() {
   if (!document.hidden) {
-    see(room, newest.get(room));
+    markRead(room, newest.get(room));
   }
   for (const [name, link] of rooms) {
-    const unread = Math.max(0, newest.get(name) - seenIn(name));
+    const unread = Math.max(0, newest.get(name) - lastRead(name));
     const badge = link.querySelector('.unread');
     badge.hidden = unread === 0 || name === room;
     badge.textContent = unread > 99 ? '99+' : unread;
@@ -33,10 +33,10 @@ function showUnread() {
   }
 }
 
-// What has never been seen counts from the first visit on.
+// Start with nothing unread on the first visit, or if the stream was reset.
 for (const [name, sequence] of newest) {
-  if (localStorage.getItem(`chat seen ${name}`) === null || seenIn(name) > sequence) {
-    see(name, sequence);
+  if (localStorage.getItem(`chat seen ${name}`) === null || lastRead(name) > sequence) {
+    markRead(name, sequence);
   }
 }
 addEventListener('storage', showUnread);

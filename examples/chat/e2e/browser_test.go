@@ -1,0 +1,312 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"fmt"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/fanfare-io/fanfare/clientlib/browser/browsertest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// historyLength is the number of messages that the server renders into a page.
+const historyLength = 100
+
+// JavaScript expressions that read the state of the page.
+const (
+	live      = `document.querySelector("#status").dataset.state === "live"`
+	sequences = `[...document.querySelectorAll("#messages .message")].map((m) => Number(m.dataset.sequence))`
+	badges    = `[...document.querySelectorAll("#rooms .unread")].map((b) => b.textContent)`
+	notices   = `[...document.querySelectorAll("#messages .notice")].map((n) => n.textContent)`
+)
+
+func showsMessage(body string) string {
+	return fmt.Sprintf(`[...document.querySelectorAll("#messages .body")].some((b) => b.textContent === %q)`, body)
+}
+
+// connectionErrors matches the console errors that a killed replica causes.
+const connectionErrors = `ERR_INCOMPLETE_CHUNKED_ENCODING|ERR_EMPTY_RESPONSE|ERR_CONNECTION|502|504`
+
+// open opens a room as the named user and waits for the subscription to catch up.
+func (d *demo) open(t *testing.T, room, name string) *browsertest.Page {
+	t.Helper()
+	page := browsertest.Start(t).Blank()
+	page.Allow(connectionErrors)
+	page.Navigate(d.url + "/rooms/lobby/history") // same origin, but runs no scripts
+	page.Run(fmt.Sprintf("localStorage.setItem('chat name', %q)", name))
+	page.Navigate(d.url + "/rooms/" + room)
+	page.Wait(name+"'s page is connected", live)
+	return page
+}
+
+// requireMessages waits for sequence last and checks that the page shows the messages in
+// order, without gaps or duplicates.
+func requireMessages(t *testing.T, page *browsertest.Page, last int) {
+	t.Helper()
+	page.Wait(fmt.Sprint("message ", last), fmt.Sprintf("%s.at(-1) >= %d", sequences, last), sequences, notices)
+	got := browsertest.Eval[[]int](page, sequences)
+	for i, sequence := range got {
+		require.Equal(t, got[0]+i, sequence, "sequences: %v", got)
+	}
+	require.GreaterOrEqual(t, len(got), min(last, historyLength))
+}
+
+func connectedReplica(page *browsertest.Page) string {
+	_, name, _ := strings.Cut(page.Text("#status"), "replica ")
+	return name
+}
+
+// The subtests share a demo. Tests that kill replicas start their own.
+func TestChat_HealthyReplicas(t *testing.T) {
+	d := startDemo(t)
+	t.Parallel()
+	t.Run("conversation across replicas", d.testConversation)
+	t.Run("stale page catches up", d.testStalePage)
+	t.Run("reload during traffic", d.testReloadDuringTraffic)
+	t.Run("unread counts", d.testUnreadCounts)
+	t.Run("idle connection stays open", d.testIdleConnection)
+}
+
+func (d *demo) testConversation(t *testing.T) {
+	ann := d.open(t, "lobby", "Ann")
+	ben := d.open(t, "lobby", "Ben")
+	require.NotEmpty(t, connectedReplica(ann))
+	require.NotEmpty(t, connectedReplica(ben))
+	require.NotEqual(t, connectedReplica(ann), connectedReplica(ben))
+	ann.Wait("Ann sees Ben", `document.querySelector("#people").textContent.includes("Ben")`)
+	ben.Wait("Ben sees Ann", `document.querySelector("#people").textContent.includes("Ann")`)
+	ann.Type("#text", "Hello, Ben")
+	ben.Wait("Ben sees Ann type", `document.querySelector("#typing").textContent === "Ann is typing…"`)
+	ann.Press("\r")
+	for _, page := range []*browsertest.Page{ann, ben} {
+		page.Wait("the message", showsMessage("Hello, Ben"))
+		page.Wait("the typing indicator clears", `document.querySelector("#typing").textContent === ""`)
+	}
+	// Markup in messages and names must be displayed as text.
+	markup := `<img src=x onerror="document.title='owned'"><b>bold</b>`
+	ben.Run(`const name = document.querySelector("#name"); name.value = "<i>Ben</i>"; name.dispatchEvent(new Event("change"))`)
+	ben.Type("#text", markup+"\r")
+	for _, page := range []*browsertest.Page{ann, ben} {
+		page.Wait("the message as text", showsMessage(markup))
+	}
+	ann.Wait("the new name as text", `document.querySelector("#people").textContent.includes("<i>Ben</i>")`)
+	require.Zero(t, browsertest.Eval[int](ann, `document.querySelectorAll("#messages b, #messages i, #messages img, #people i").length`))
+	requireMessages(t, ann, 2)
+
+	// Simulate a gap.
+	ann.Run(`import("/static/messages.js").then(({ reloadHistory }) => reloadHistory())`)
+	ann.Wait("the reload notice", notices+`.some((n) => n.includes("Reloaded the history"))`, notices)
+	ben.Type("#text", "And then?\r")
+	ann.Wait("the next live message", showsMessage("And then?"))
+	requireMessages(t, ann, 3)
+
+	// A second gap during the reload must trigger another fetch, because the first
+	// response may not include the newly missed messages.
+	ann.Run(`
+		document.querySelectorAll("#messages .notice").forEach((notice) => notice.remove());
+		window.requests = [];
+		const realFetch = window.fetch;
+		window.fetch = (url, options) => !url.endsWith("/history") ? realFetch(url, options) : new Promise((resolve) => {
+			requests.push({ hasTimeout: options?.signal instanceof AbortSignal, release: () => resolve(realFetch(url, options)) });
+		});
+		import("/static/messages.js").then(({ reloadHistory }) => { reloadHistory(); reloadHistory(); })`)
+	ann.Wait("the first history request", "requests.length === 1")
+	ann.Run("requests[0].release()")
+	ann.Wait("the second history request", "requests.length === 2 && requests.every(({ hasTimeout }) => hasTimeout)", "requests")
+	ann.Run("requests[1].release()")
+	ann.Wait("the reload notice", notices+`.some((n) => n.includes("Reloaded the history"))`, notices)
+	requireMessages(t, ann, 3)
+}
+
+// Messages posted between rendering and subscribing must be replayed.
+func (d *demo) testStalePage(t *testing.T) {
+	for i, test := range []struct{ before, after int }{{0, 3}, {2, 3}} {
+		room := []string{"engine-room", "kitchen"}[i]
+		d.post(t, room, numberedMessages("before", test.before)...)
+		_, stale := d.request(t, http.MethodGet, "/rooms/"+room, "")
+		d.post(t, room, numberedMessages("after", test.after)...)
+
+		page := browsertest.Start(t).Open(d.url + "/rooms/lobby/history")
+		page.Run(fmt.Sprintf("document.open(); document.write(%q); document.close()", stale))
+		page.Wait("the old page is connected", live)
+		requireMessages(t, page, test.before+test.after)
+	}
+}
+
+func numberedMessages(prefix string, n int) (all []string) {
+	for i := range n {
+		all = append(all, fmt.Sprintf("%s %d", prefix, i))
+	}
+	return all
+}
+
+func (d *demo) testReloadDuringTraffic(t *testing.T) {
+	page := d.open(t, "garden", "Ann")
+	done := make(chan struct{})
+	var traffic errgroup.Group
+	written := 0
+	traffic.Go(func() error {
+		ticker := time.NewTicker(20 * time.Millisecond)
+		defer ticker.Stop()
+		for {
+			select {
+			case <-done:
+				return nil
+			case <-ticker.C:
+			}
+			if err := d.postAs("Ben", "garden", fmt.Sprint("message ", written)); err != nil {
+				return err
+			}
+			written++
+		}
+	})
+	for range 3 {
+		page.Reload()
+		page.Wait("the page is connected", live)
+		seen := browsertest.Eval[int](page, sequences+".at(-1) ?? 0")
+		requireMessages(t, page, seen+3)
+	}
+	close(done)
+	require.NoError(t, traffic.Wait())
+	requireMessages(t, page, written)
+}
+
+func (d *demo) testUnreadCounts(t *testing.T) {
+	page := d.open(t, "lobby", "Ann")
+	badge := func(room, text string) string {
+		return fmt.Sprintf(`document.querySelector("#rooms a[data-room='%s'] .unread").textContent === %q`, room, text)
+	}
+	d.post(t, "kitchen", "one", "two")
+	page.Wait("two unread messages", badge("kitchen", "2"), badges, "localStorage")
+	page.Click(`#rooms a[data-room="kitchen"]`)
+	page.Wait("the other room's page", live+" && "+showsMessage("two"))
+	d.post(t, "lobby", "three")
+	page.Wait("one unread message", badge("lobby", "1")+" && "+badge("kitchen", "0"))
+}
+
+// A plain EventSource must resume on another replica without help from fanfare.js.
+func TestChat_NativeEventSourceFailsOver(t *testing.T) {
+	d := startDemo(t)
+	t.Parallel()
+	page := d.open(t, "kitchen", "Ann")
+	page.Run(`
+		window.seen = [];
+		window.source = new EventSource("/window/native/v1/streams?channel=chat%2Fmessages&scope=kitchen&from=live");
+		const record = ({ type, data, lastEventId }) => seen.push({ type, id: lastEventId, body: JSON.parse(data).body });
+		source.addEventListener("message", record);
+		source.addEventListener("activity", record);
+		window.replicas = [];
+		source.addEventListener("open", () => replicas.push(/chat_replica_native=(\w+)/.exec(document.cookie)[1]));
+		new Promise((resolve) => source.addEventListener("fanfare.caught_up", resolve, { once: true }))`)
+	d.post(t, "kitchen", "first")
+	page.Wait("the first message", `seen.some(({ body }) => body === "first")`)
+	page.Run(`window.before = seen.length`)
+	d.postActivity(t, "kitchen", "typing", "Ben")
+	page.Wait("the typing event", `seen.slice(before).some(({ type }) => type === "activity")`)
+	page.Wait("the ephemeral frame keeps the last event ID", `seen.at(-1).id === seen.findLast(({ body }) => body === "first").id`, "seen")
+
+	killed := browsertest.Eval[string](page, "replicas[0]")
+	d.kill(t, killed)
+	want := []string{"first", "after kill 0", "after kill 1", "after kill 2"}
+	d.post(t, "kitchen", want[1:]...)
+	page.Wait("the messages after the kill", `seen.some(({ body }) => body === "after kill 2")`, "seen", "replicas")
+	got := browsertest.Eval[[]string](page, `seen.filter(({ type }) => type === "message").map(({ body }) => body)`)
+	require.Equal(t, want, got)
+	replicas := browsertest.Eval[[]string](page, "replicas")
+	require.Len(t, replicas, 2)
+	require.NotEqual(t, killed, replicas[1])
+	page.Wait("the chat UI catches up", showsMessage(want[3])+" && "+live)
+}
+
+func TestChat_HiddenPageFailsOver(t *testing.T) {
+	d := startDemo(t)
+	t.Parallel()
+	page := d.open(t, "lobby", "Ann")
+	d.post(t, "lobby", "while visible")
+	requireMessages(t, page, 1)
+	page.Hide()
+	killed := connectedReplica(page)
+	d.kill(t, killed)
+	d.post(t, "lobby", numberedMessages("while hidden", 5)...)
+	page.Show()
+	requireMessages(t, page, 6)
+	page.Wait("the failover notice", notices+`.some((n) => n.includes("Failed over"))`, notices)
+	require.NotContains(t, []string{"", killed}, connectedReplica(page))
+}
+
+// nginx accepts connections just to send a retry delay. The UI must not report those as
+// successful reconnects.
+func TestChat_NotLiveWhileAllReplicasAreDown(t *testing.T) {
+	d := startDemo(t)
+	t.Parallel()
+	page := d.open(t, "lobby", "Ann")
+	// A second EventSource counts reconnects, to show that enough time has passed.
+	page.Run(`
+		window.opened = 0;
+		new EventSource("/window/native/v1/streams?channel=chat%2Fmessages&scope=lobby&from=live").addEventListener("open", () => opened++)`)
+	page.Wait("another EventSource is connected", "opened === 1")
+	for name := range d.replicas(t) {
+		d.kill(t, name)
+	}
+	page.Wait("the page notices the outage", "!("+live+")")
+	page.Wait("three reconnect attempts", "opened >= 4", "opened")
+	require.Empty(t, browsertest.Eval[[]string](page, notices))
+	require.False(t, browsertest.Eval[bool](page, live))
+}
+
+func (d *demo) testIdleConnection(t *testing.T) {
+	if !testenv.Long() {
+		t.Skip("set FANFARE_LONG to run")
+	}
+	page := d.open(t, "engine-room", "Ann")
+	time.Sleep(70 * time.Second) // longer than nginx's read timeout
+	last := browsertest.Eval[int](page, sequences+".at(-1)")
+	d.post(t, "engine-room", "marker")
+	requireMessages(t, page, last+1)
+	require.Empty(t, browsertest.Eval[[]string](page, notices))
+}
+
+// TestChat_Screenshots checks the Kill button and the phone layout. It saves the README's
+// screenshot in the directory named by FANFARE_SCREENSHOTS, if set.
+func TestChat_Screenshots(t *testing.T) {
+	d := startDemo(t)
+	t.Parallel()
+	post := func(author, body string) { require.NoError(t, d.postAs(author, "lobby", body)) }
+	post("Cleo", "Good morning! Is the new orders dashboard live?")
+	post("Ben", "Yes, since last night. Orders appear as soon as they commit.")
+	post("Dmitri", "I'm about to restart a replica. Let me know if you notice anything.")
+	page := d.open(t, "lobby", "Ann")
+	page.Size(1100, 720, false)
+	page.Prefer("prefers-color-scheme", "light")
+	killButton := fmt.Sprintf(`document.querySelector(".replica[data-name=%s] button")`, connectedReplica(page))
+	page.Wait("the Kill button", killButton+" !== null")
+	page.Run(killButton + ".click()") // a real click would leave a hover effect
+	page.Wait("the failover notice", live+" && "+notices+".length === 1", notices)
+
+	post("Ann", "My tab reconnected by itself.")
+	post("Cleo", "Same here, and nothing is missing.")
+	post("Ben", "Each browser resumes from its last position, on any replica.")
+	d.post(t, "kitchen", "Lunch is here.")
+	d.post(t, "engine-room", "Upgrade started.", "One replica done.")
+	requireMessages(t, page, 6)
+	d.postActivity(t, "lobby", "present", "Ben")
+	d.postActivity(t, "lobby", "present", "Cleo")
+	d.postActivity(t, "lobby", "typing", "Dmitri")
+	page.Wait("all users are online", `document.querySelectorAll("#people li").length === 4`)
+	if dir := os.Getenv("FANFARE_SCREENSHOTS"); dir != "" {
+		page.Run(`document.getAnimations().forEach((animation) => animation.finish())`)
+		page.Screenshot(filepath.Join(dir, "chat-light.png"))
+	}
+
+	page.Size(390, 780, true)
+	require.LessOrEqual(t, browsertest.Eval[int](page, "document.documentElement.scrollWidth"), 390)
+}

@@ -1,0 +1,206 @@
+//go:build e2e
+
+// Package e2e tests the chat example with real replicas, nginx and Chromium.
+package e2e
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"go.uber.org/goleak"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/clientlib/browser/browsertest"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestMain(m *testing.M) {
+	goleak.VerifyTestMain(runFunc(func() int {
+		return browsertest.Run(runFunc(func() int { return pgtest.Run(m) }))
+	}))
+}
+
+// runFunc adapts a function to the Run method of testing.M.
+type runFunc func() int
+
+func (f runFunc) Run() int { return f() }
+
+// demo is a running chat demo process.
+type demo struct {
+	url     string
+	process *servicetest.Process
+}
+
+var readyLine = regexp.MustCompile(`chat on (http://\S+)/`)
+
+// startDemo runs chat demo until the test ends. By default, killed replicas stay down.
+// Call it before t.Parallel: concurrent starts would race for ports and the database role.
+func startDemo(t *testing.T, args ...string) *demo {
+	t.Helper()
+	process, err := servicetest.StartProcess(exec.Command(testenv.Build(t, "examples/chat"), append([]string{
+		"demo", "--database", pgtest.NewDatabase(t), "--site", "127.0.0.1:0", "--restart", "1h",
+		"--fanfare", testenv.Build(t, "cmd/fanfare"), "--nginx-config", filepath.Join(testenv.Root(t), "deploy/nginx"),
+	}, args...)...))
+	require.NoError(t, err)
+	d := &demo{process: process}
+	t.Cleanup(func() {
+		assert.NoError(t, d.stop())
+		if t.Failed() {
+			t.Logf("chat demo:\n%s", process.Log())
+		}
+	})
+	testenv.Eventually(t, "the demo is ready", func() bool { return readyLine.MatchString(process.Log()) })
+	d.url = readyLine.FindStringSubmatch(process.Log())[1]
+	return d
+}
+
+// stop sends SIGINT and waits for the demo to exit.
+func (d *demo) stop() error {
+	if err := d.process.Signal(syscall.SIGINT); err != nil && !errors.Is(err, os.ErrProcessDone) {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
+	defer cancel()
+	return d.process.AwaitEnd(ctx)
+}
+
+var httpClient = &http.Client{Timeout: testenv.Timeout}
+
+// request returns the response's status code and body. headers are name/value pairs.
+func (d *demo) request(t *testing.T, method, path, body string, headers ...string) (int, string) {
+	t.Helper()
+	r, err := http.NewRequestWithContext(t.Context(), method, d.url+path, strings.NewReader(body))
+	require.NoError(t, err)
+	for pair := range slices.Chunk(headers, 2) {
+		r.Header.Set(pair[0], pair[1])
+	}
+	r.Host = r.Header.Get("Host")
+	response, err := httpClient.Do(r)
+	require.NoError(t, err)
+	defer response.Body.Close()
+	text, err := io.ReadAll(response.Body)
+	require.NoError(t, err)
+	return response.StatusCode, string(text)
+}
+
+// postAs posts one message. It is safe to call from any goroutine.
+func (d *demo) postAs(author, room, body string) error {
+	var b [16]byte
+	rand.Read(b[:])
+	key := fmt.Sprintf("%x-%x-%x-%x-%x", b[:4], b[4:6], b[6:8], b[8:10], b[10:])
+	message := fmt.Sprintf(`{"key":%q,"author":%q,"body":%q}`, key, author, body)
+	response, err := httpClient.Post(d.url+"/rooms/"+room+"/messages", "application/json", strings.NewReader(message))
+	if err != nil {
+		return err
+	}
+	defer response.Body.Close()
+	if response.StatusCode != http.StatusCreated {
+		return fmt.Errorf("post message: %s", response.Status)
+	}
+	return nil
+}
+
+func (d *demo) post(t *testing.T, room string, bodies ...string) {
+	t.Helper()
+	for _, body := range bodies {
+		require.NoError(t, d.postAs("Ann", room, body))
+	}
+}
+
+func (d *demo) postActivity(t *testing.T, room, kind, name string) {
+	t.Helper()
+	status, body := d.request(t, http.MethodPost, "/rooms/"+room+"/activity", fmt.Sprintf(`{"kind":%q,"name":%q}`, kind, name))
+	require.Equal(t, http.StatusNoContent, status, body)
+}
+
+func (d *demo) kill(t *testing.T, replica string) {
+	t.Helper()
+	status, body := d.request(t, http.MethodPost, "/demo/replicas/"+replica+"/kill", "")
+	require.Equal(t, http.StatusNoContent, status, body)
+}
+
+// replicas returns the PIDs of the running replicas by name.
+func (d *demo) replicas(t *testing.T) map[string]int {
+	t.Helper()
+	_, body := d.request(t, http.MethodGet, "/demo/replicas", "")
+	var states []struct {
+		Name string
+		PID  int
+	}
+	require.NoError(t, json.Unmarshal([]byte(body), &states), body)
+	running := map[string]int{}
+	for _, state := range states {
+		if state.PID != 0 {
+			running[state.Name] = state.PID
+		}
+	}
+	return running
+}
+
+func TestDemo_RestartsReplicasAndStopsCleanly(t *testing.T) {
+	d := startDemo(t, "--restart", "10ms")
+	t.Parallel()
+	before := d.replicas(t)
+	require.Len(t, before, 3)
+	d.kill(t, "B")
+	var after map[string]int
+	testenv.Eventually(t, "replica B restarts", func() bool {
+		after = d.replicas(t)
+		return len(after) == 3 && after["B"] != before["B"]
+	})
+	require.Equal(t, before["A"], after["A"])
+	require.Equal(t, before["C"], after["C"])
+	testenv.Eventually(t, "the new PID is printed", func() bool {
+		return strings.Contains(d.process.Log(), fmt.Sprintf("(pid %d)", after["B"]))
+	})
+
+	require.NoError(t, d.stop())
+	for _, pid := range []int{before["B"], after["A"], after["B"], after["C"]} {
+		require.Error(t, syscall.Kill(pid, 0), "process %d is still running", pid)
+	}
+	_, err := httpClient.Get(d.url)
+	require.Error(t, err, "nginx is still running")
+}
+
+func TestDemo_RestrictsAccess(t *testing.T) {
+	d := startDemo(t)
+	t.Parallel()
+	status, _ := d.request(t, http.MethodPost, "/demo/replicas/D/kill", "")
+	require.Equal(t, http.StatusNotFound, status)
+	status, _ = d.request(t, http.MethodPost, "/demo/replicas/A/kill", "", "Sec-Fetch-Site", "cross-site")
+	require.Equal(t, http.StatusForbidden, status)
+	status, _ = d.request(t, http.MethodGet, "/rooms/lobby", "", "Host", "evil.example")
+	require.Equal(t, http.StatusForbidden, status)
+
+	// The replicas run without authentication, so nginx must not expose publishing.
+	forged := `{"frame": {"channel": "chat/messages", "scope": "lobby", "payload": "e30="}}`
+	for _, path := range []string{
+		"/v1/publish", "/v1/streams/../publish", "/v1/streams%2f..%2fpublish", "/v1/close", "/fanfare.v1.FanfareService/Publish", "/grpc.health.v1.Health/Check",
+	} {
+		for _, method := range []string{http.MethodPost, http.MethodGet} {
+			status, body := d.request(t, method, path, forged, "Content-Type", "application/json")
+			require.Contains(t, []int{http.StatusNotFound, http.StatusMethodNotAllowed}, status, "%s %s", method, path)
+			require.NotContains(t, body, `"code"`, "%s %s reached a replica", method, path)
+		}
+	}
+	for path, want := range map[string]string{"/fanfare.js": "EventSource", "/v1/streams?channel=": "INVALID_FIELD"} {
+		_, body := d.request(t, http.MethodGet, path, "")
+		require.Contains(t, body, want, path)
+	}
+}

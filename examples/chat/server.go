@@ -1,0 +1,264 @@
+package main
+
+import (
+	"context"
+	"embed"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"html/template"
+	"log/slog"
+	"net/http"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/jackc/pgx/v5/pgxpool"
+)
+
+const (
+	maxNameCharacters = 40
+	maxBodyCharacters = 4000
+	// maxRequestBytes fits the longest message with every character JSON-escaped.
+	maxRequestBytes = 64 << 10
+	// databaseTimeout limits the total query time of a request.
+	databaseTimeout = 10 * time.Second
+)
+
+// contentSecurityPolicy blocks inline and third-party scripts, as a second defense
+// against markup in messages.
+const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; " +
+	"base-uri 'none'; form-action 'self'; frame-ancestors 'none'"
+
+var (
+	roomPattern = regexp.MustCompile(`^[a-z0-9-]{1,40}$`)
+	uuidPattern = regexp.MustCompile(`^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$`)
+
+	//go:embed static
+	staticFiles embed.FS
+
+	//go:embed page.html
+	pageHTML     string
+	pageTemplate = template.Must(template.New("page").Parse(pageHTML))
+)
+
+// appServer serves the chat's pages and JSON API. All state is in the database, so any
+// number of servers can run at once.
+type appServer struct {
+	pool *pgxpool.Pool
+	// name is recorded with each message that this server stores.
+	name string
+	// demo shows the controls that kill replicas.
+	demo   bool
+	logger *slog.Logger
+}
+
+// handler returns the routes, wrapped with security headers and CSRF protection.
+func (s *appServer) handler() http.Handler {
+	mux := http.NewServeMux()
+	mux.Handle("GET /favicon.ico", http.RedirectHandler("/static/icon.svg", http.StatusSeeOther))
+	mux.Handle("GET /{$}", http.RedirectHandler("/rooms/lobby", http.StatusSeeOther))
+	for pattern, serve := range map[string]http.HandlerFunc{
+		"GET /rooms/{room}":           s.handleRoom,
+		"GET /rooms/{room}/history":   s.handleHistory,
+		"POST /rooms/{room}/messages": s.handleMessage,
+		"POST /rooms/{room}/activity": s.handleActivity,
+	} {
+		mux.HandleFunc(pattern, func(w http.ResponseWriter, r *http.Request) {
+			if !roomPattern.MatchString(r.PathValue("room")) {
+				s.handleError(w, r, errRoomNotFound)
+				return
+			}
+			serve(w, r)
+		})
+	}
+	mux.Handle("GET /static/", http.FileServerFS(staticFiles))
+	return http.NewCrossOriginProtection().Handler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		header := w.Header()
+		header.Set("Content-Security-Policy", contentSecurityPolicy)
+		header.Set("X-Content-Type-Options", "nosniff")
+		header.Set("Referrer-Policy", "same-origin")
+		header.Set("Cache-Control", "no-store")
+		ctx, cancel := context.WithTimeout(r.Context(), databaseTimeout)
+		defer cancel()
+		mux.ServeHTTP(w, r.WithContext(ctx))
+	}))
+}
+
+// pageData is the input to the page.html template.
+type pageData struct {
+	Room     room
+	Rooms    []room
+	Messages []storedMessage
+	// Position is the position of the last message, or "" in an empty room.
+	Position         string
+	Demo             bool
+	MaxName, MaxBody int
+}
+
+func (s *appServer) handleRoom(w http.ResponseWriter, r *http.Request) {
+	rooms, err := listRooms(r.Context(), s.pool)
+	if err != nil {
+		s.handleError(w, r, err)
+		return
+	}
+	name := r.PathValue("room")
+	i := slices.IndexFunc(rooms, func(r room) bool { return r.Name == name })
+	if i < 0 {
+		s.handleError(w, r, errRoomNotFound)
+		return
+	}
+	messages, err := loadHistory(r.Context(), s.pool, name)
+	if err != nil {
+		s.handleError(w, r, err)
+		return
+	}
+	var text strings.Builder
+	err = pageTemplate.Execute(&text, pageData{
+		Room: rooms[i], Rooms: rooms, Messages: messages, Position: lastPosition(messages),
+		Demo: s.demo, MaxName: maxNameCharacters, MaxBody: maxBodyCharacters,
+	})
+	if err != nil {
+		s.handleError(w, r, err)
+		return
+	}
+	w.Header().Set("Content-Type", "text/html; charset=utf-8")
+	fmt.Fprint(w, text.String())
+}
+
+// lastPosition returns the position of the last message. If there are no messages it
+// returns "", and the browser subscribes from the start of the stream.
+func lastPosition(messages []storedMessage) string {
+	if len(messages) == 0 {
+		return ""
+	}
+	return messages[len(messages)-1].position()
+}
+
+func (s *appServer) handleHistory(w http.ResponseWriter, r *http.Request) {
+	messages, err := loadHistory(r.Context(), s.pool, r.PathValue("room"))
+	if err != nil {
+		s.handleError(w, r, err)
+		return
+	}
+	writeJSON(w, http.StatusOK, struct {
+		Messages []storedMessage `json:"messages"`
+		Position string          `json:"position"`
+	}{append([]storedMessage{}, messages...), lastPosition(messages)})
+}
+
+func (s *appServer) handleMessage(w http.ResponseWriter, r *http.Request) {
+	var m message
+	if !decodeJSON(w, r, &m) {
+		return
+	}
+	if err := m.validate(); err != nil {
+		writeError(w, http.StatusBadRequest, err)
+		return
+	}
+	m.Sent, m.Server = time.Now().UTC().Truncate(time.Millisecond), s.name
+	stored, err := postMessage(r.Context(), s.pool, r.PathValue("room"), m)
+	if err != nil {
+		s.handleError(w, r, err)
+		return
+	}
+	writeJSON(w, http.StatusCreated, map[string]string{"position": stored.position()})
+}
+
+func (s *appServer) handleActivity(w http.ResponseWriter, r *http.Request) {
+	var a activity
+	if !decodeJSON(w, r, &a) {
+		return
+	}
+	if err := a.validate(); err != nil {
+		writeError(w, http.StatusBadRequest, err)
+		return
+	}
+	if err := publishActivity(r.Context(), s.pool, r.PathValue("room"), a); err != nil {
+		s.handleError(w, r, err)
+		return
+	}
+	w.WriteHeader(http.StatusNoContent)
+}
+
+// decodeJSON decodes the request body into dst. On failure it writes an error response
+// and returns false.
+func decodeJSON(w http.ResponseWriter, r *http.Request, dst any) bool {
+	decoder := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxRequestBytes))
+	err := decoder.Decode(dst)
+	if tooLarge := (*http.MaxBytesError)(nil); errors.As(err, &tooLarge) {
+		writeError(w, http.StatusRequestEntityTooLarge, fmt.Errorf("request body too large: limit is %d bytes", tooLarge.Limit))
+		return false
+	}
+	if err != nil {
+		writeError(w, http.StatusBadRequest, errors.New("invalid JSON in request body"))
+		return false
+	}
+	return true
+}
+
+// validate checks the client-supplied fields and trims their whitespace.
+func (m *message) validate() (err error) {
+	if !uuidPattern.MatchString(m.Key) {
+		return errors.New("invalid key: must be a lowercase UUID")
+	}
+	if m.Author, err = validateText("author", m.Author, maxNameCharacters, ""); err != nil {
+		return err
+	}
+	m.Body, err = validateText("body", m.Body, maxBodyCharacters, "\n\t")
+	return err
+}
+
+func (a *activity) validate() (err error) {
+	if !slices.Contains([]string{"joined", "present", "typing", "left"}, a.Kind) {
+		return errors.New("invalid kind: must be joined, present, typing or left")
+	}
+	a.Name, err = validateText("name", a.Name, maxNameCharacters, "")
+	return err
+}
+
+// validateText trims text and checks its length. It rejects control characters other
+// than allowedControls: they are unprintable, and PostgreSQL cannot store NUL.
+func validateText(field, text string, maxCharacters int, allowedControls string) (string, error) {
+	text = strings.TrimSpace(text)
+	n := utf8.RuneCountInString(text)
+	if n < 1 || n > maxCharacters {
+		return "", fmt.Errorf("invalid %s: %d characters, must be 1 to %d", field, n, maxCharacters)
+	}
+	for _, c := range text {
+		if unicode.IsControl(c) && !strings.ContainsRune(allowedControls, c) {
+			return "", fmt.Errorf("invalid %s: contains control character %U", field, c)
+		}
+	}
+	return text, nil
+}
+
+// handleError maps err to an HTTP response. Database errors are logged but not shown to
+// the client.
+func (s *appServer) handleError(w http.ResponseWriter, r *http.Request, err error) {
+	switch {
+	case errors.Is(err, errRoomNotFound):
+		writeError(w, http.StatusNotFound, err)
+	case errors.Is(err, errKeyReused):
+		writeError(w, http.StatusConflict, err)
+	case r.Context().Err() != nil && !errors.Is(r.Context().Err(), context.DeadlineExceeded):
+		// The client disconnected.
+	default:
+		s.logger.Error("request failed", "method", r.Method, "path", r.URL.Path, "error", err)
+		w.Header().Set("Retry-After", "1")
+		writeError(w, http.StatusServiceUnavailable, errors.New("database unavailable; try again"))
+	}
+}
+
+func writeError(w http.ResponseWriter, status int, err error) {
+	writeJSON(w, status, map[string]string{"error": err.Error()})
+}
+
+func writeJSON(w http.ResponseWriter, status int, value any) {
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(status)
+	_ = json.NewEncoder(w).Encode(value) // fails only if the client disconnected
+}
