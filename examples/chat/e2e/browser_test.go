@@ -41,7 +41,8 @@ func (d *demo) open(t *testing.T, room, name string) *browsertest.Page {
 	t.Helper()
 	page := browsertest.Start(t).Blank()
 	page.Allow(connectionErrors)
-	page.Navigate(d.url + "/rooms/lobby/history") // same origin, but runs no scripts
+	page.Prefer("prefers-reduced-motion", "reduce") // animations are slow without a GPU
+	page.Navigate(d.url + "/rooms/lobby/history")   // same origin, but runs no scripts
 	page.Run(fmt.Sprintf("localStorage.setItem('chat name', %q)", name))
 	page.Navigate(d.url + "/rooms/" + room)
 	page.Wait(name+"'s page is connected", live)
@@ -105,6 +106,7 @@ func (d *demo) testConversation(t *testing.T) {
 	// Simulate a gap.
 	ann.Run(`import("/static/messages.js").then(({ reloadHistory }) => reloadHistory())`)
 	ann.Wait("the reload notice", notices+`.some((n) => n.includes("Reloaded the history"))`, notices)
+	ben.Wait("the previous send completes", `!document.querySelector("#send").disabled`)
 	ben.Type("#text", "And then?\r")
 	ann.Wait("the next live message", showsMessage("And then?"))
 	requireMessages(t, ann, 3)
@@ -151,33 +153,22 @@ func numberedMessages(prefix string, n int) (all []string) {
 
 func (d *demo) testReloadDuringTraffic(t *testing.T) {
 	page := d.open(t, "garden", "Ann")
-	done := make(chan struct{})
-	var traffic errgroup.Group
-	written := 0
-	traffic.Go(func() error {
-		ticker := time.NewTicker(20 * time.Millisecond)
-		defer ticker.Stop()
-		for {
-			select {
-			case <-done:
-				return nil
-			case <-ticker.C:
+	const perReload = 40
+	for round := 1; round <= 3; round++ {
+		var traffic errgroup.Group
+		traffic.Go(func() error {
+			for _, body := range numberedMessages("message", perReload) {
+				if err := d.postAs("Ben", "garden", body); err != nil {
+					return err
+				}
+				time.Sleep(20 * time.Millisecond) // spread the messages over the reload
 			}
-			if err := d.postAs("Ben", "garden", fmt.Sprint("message ", written)); err != nil {
-				return err
-			}
-			written++
-		}
-	})
-	for range 3 {
+			return nil
+		})
 		page.Reload()
-		page.Wait("the page is connected", live)
-		seen := browsertest.Eval[int](page, sequences+".at(-1) ?? 0")
-		requireMessages(t, page, seen+3)
+		require.NoError(t, traffic.Wait())
+		requireMessages(t, page, round*perReload)
 	}
-	close(done)
-	require.NoError(t, traffic.Wait())
-	requireMessages(t, page, written)
 }
 
 func (d *demo) testUnreadCounts(t *testing.T) {
