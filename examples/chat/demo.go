@@ -249,7 +249,7 @@ func (s *syncWriter) Write(p []byte) (int, error) {
 	return s.dst.Write(p)
 }
 
-// replicaState is an element of the GET /demo/replicas w.
+// replicaState is an element of the GET /demo/replicas response.
 type replicaState struct {
 	Name string `json:"name"`
 	// PID is 0 while the replica is down.
