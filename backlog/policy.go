@@ -50,7 +50,7 @@ const UseInterval = time.Minute
 var DefaultBounds = Bounds{Backlog: 1000, StreamRetention: 7 * 24 * time.Hour}
 
 // HasBounds reports whether p sets at least one bound.
-func (p *Policy) Sets() bool {
+func (p *Policy) HasBounds() bool {
 	return p.Backlog != nil || p.RetentionAge != nil || p.StreamRetention != nil
 }
 

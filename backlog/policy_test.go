@@ -51,9 +51,9 @@ func TestPolicy_Validate(t *testing.T) {
 
 func TestPolicy_HasBounds(t *testing.T) {
 	for _, p := range []Policy{{Backlog: new(uint64)}, {RetentionAge: new(time.Duration)}, {StreamRetention: new(time.Duration)}} {
-		require.True(t, p.Sets(), "%+v", p)
+		require.True(t, p.HasBounds(), "%+v", p)
 	}
-	require.False(t, (&Policy{Channel: "c", Prefix: true}).Sets())
+	require.False(t, (&Policy{Channel: "c", Prefix: true}).HasBounds())
 }
 
 func TestBoundsOf(t *testing.T) {

@@ -271,7 +271,8 @@ func parseFrame(entry string, origin uint64) (backlog.Announcement, error) {
 	if err != nil {
 		return a, err
 	}
-	return a, parseContent(&a.Frame, fields[5:], payload)
+	err = parseContent(&a.Frame, fields[5:], payload)
+	return a, err
 }
 
 func parseEphemeral(entry string, origin uint64) (backlog.Announcement, error) {
@@ -290,7 +291,8 @@ func parseEphemeral(entry string, origin uint64) (backlog.Announcement, error) {
 		return backlog.Announcement{}, ErrUnreadable
 	}
 	a.Frame.Ephemeral = true
-	return a, parseContent(&a.Frame, fields[6:], payload)
+	err = parseContent(&a.Frame, fields[6:], payload)
+	return a, err
 }
 
 // fieldsBeforePayload is the number of fields before the payload of an E entry. A D

@@ -188,7 +188,7 @@ func (s *fakeStore) SetPolicy(_ context.Context, p backlog.Policy) error {
 	s.policies = slices.DeleteFunc(s.policies, func(old backlog.Policy) bool {
 		return backlog.ComparePolicies(old, p) == 0
 	})
-	if p.Sets() {
+	if p.HasBounds() {
 		s.policies = append(s.policies, p)
 	}
 	if s.onSetPolicy != nil {

@@ -87,7 +87,7 @@ func (s *Server) parseFrame(path string, f *fanfarev1.FrameInput) (backlog.Publi
 	if err := checkPublication(f, &p, s.cfg.MaxFrameBytes); err != nil {
 		return p, prefixField(path, err)
 	}
-	if p.Ephemeral && s.cfg.RefuseEphemeral {
+	if p.Ephemeral && s.cfg.RejectEphemeral {
 		return p, errEphemeralUnavailable
 	}
 	return p, nil

@@ -179,7 +179,7 @@ func TestPublish_RejectEphemeral(t *testing.T) {
 	t.Parallel()
 	store := &fakeStore{}
 	s := testServer(store)
-	s.cfg.RefuseEphemeral = true
+	s.cfg.RejectEphemeral = true
 	client, _, _ := serve(t, s)
 	ephemeral := &fanfarev1.FrameInput{Channel: "c", Ephemeral: true}
 	durable := &fanfarev1.FrameInput{Channel: "c"}

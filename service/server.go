@@ -61,7 +61,7 @@ type Config struct {
 	MaxStreamAge time.Duration
 	// RejectEphemeral makes ephemeral publishes fail with EPHEMERAL_UNAVAILABLE. Set it
 	// if the bus polls instead of receiving announcements.
-	RefuseEphemeral bool
+	RejectEphemeral bool
 	// Keepalive is how long a connection may be idle before the server pings it (at
 	// least 1s). The connection is closed if no reply arrives within KeepaliveTimeout.
 	// Defaults: 30s, which is below common load balancer idle timeouts, and 10s.

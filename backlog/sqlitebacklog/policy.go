@@ -131,7 +131,7 @@ func withPolicy(all []backlog.Policy, p backlog.Policy) []backlog.Policy {
 	if found {
 		rest = rest[1:]
 	}
-	if !p.Sets() {
+	if !p.HasBounds() {
 		return slices.Concat(all[:at], rest)
 	}
 	return slices.Concat(all[:at], clonePolicies([]backlog.Policy{p}), rest)
@@ -178,7 +178,7 @@ const (
 
 // writePolicy stores or removes a policy in the caller's transaction.
 func writePolicy(ctx context.Context, conn *sql.Conn, p backlog.Policy) error {
-	if !p.Sets() {
+	if !p.HasBounds() {
 		_, err := conn.ExecContext(ctx, deletePolicySQL, p.Channel, p.Prefix)
 		return err
 	}

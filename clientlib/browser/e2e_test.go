@@ -500,7 +500,7 @@ func TestSubscribe_RefreshesExpiredToken(t *testing.T) {
 		o.events.Authorize = func(r *http.Request, _ []clientlib.Stream) (sse.Grant, error) {
 			switch token := strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer "); {
 			case token != validToken.Load():
-				return sse.Grant{}, &sse.Refusal{Status: http.StatusUnauthorized, Message: "rejected " + token}
+				return sse.Grant{}, &sse.Rejection{Status: http.StatusUnauthorized, Message: "rejected " + token}
 			case token == "first":
 				validToken.Store("second")
 				return sse.Grant{Expires: time.Now().Add(1500 * time.Millisecond)}, nil
@@ -585,7 +585,7 @@ func TestSubscribe_CrossOrigin(t *testing.T) {
 		o.events.Authorize = func(r *http.Request, _ []clientlib.Stream) (sse.Grant, error) {
 			cookie, _ := r.Cookie("session")
 			if r.Header.Get("Authorization") != "Bearer secret" && (cookie == nil || cookie.Value != "secret") {
-				return sse.Grant{}, &sse.Refusal{Status: http.StatusUnauthorized, Message: "login required"}
+				return sse.Grant{}, &sse.Rejection{Status: http.StatusUnauthorized, Message: "login required"}
 			}
 			return sse.Grant{}, nil
 		}

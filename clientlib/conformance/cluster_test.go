@@ -130,7 +130,7 @@ func (c *cluster) drain(t *testing.T, replicas []*replica) {
 		require.NoError(t, r.process.Signal(syscall.SIGTERM))
 	}
 	for _, r := range replicas {
-		require.NoError(t, r.process.AwaitEnd(t.Context()))
+		require.NoError(t, r.process.AwaitExit(t.Context()))
 		r.process = nil
 	}
 }

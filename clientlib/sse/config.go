@@ -103,7 +103,7 @@ type Grant struct {
 }
 
 // Rejection is a [Config.Authorize] error that denies a request permanently.
-type Refusal struct {
+type Rejection struct {
 	// Status is 401 (missing or invalid credential) or 403 (insufficient permission).
 	// Other values are sent as 403.
 	Status int
@@ -120,10 +120,10 @@ type Refusal struct {
 }
 
 // Error returns Message.
-func (r *Refusal) Error() string { return r.Message }
+func (r *Rejection) Error() string { return r.Message }
 
 // Unwrap returns the cause.
-func (r *Refusal) Unwrap() error { return r.Cause }
+func (r *Rejection) Unwrap() error { return r.Cause }
 
 func (c Config) withDefaults() Config {
 	setDefault(&c.Heartbeat, defaultHeartbeat)

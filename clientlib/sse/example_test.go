@@ -101,9 +101,9 @@ func ExampleConfig() {
 		cookie, err := r.Cookie("session")
 		switch {
 		case err != nil:
-			return sse.Grant{}, &sse.Refusal{Status: http.StatusUnauthorized, Message: "log in first"}
+			return sse.Grant{}, &sse.Rejection{Status: http.StatusUnauthorized, Message: "log in first"}
 		case cookie.Value != "member" || len(streams) != 1 || streams[0].Channel != "chat":
-			return sse.Grant{}, &sse.Refusal{Status: http.StatusForbidden, Message: "this room is for members"}
+			return sse.Grant{}, &sse.Rejection{Status: http.StatusForbidden, Message: "this room is for members"}
 		}
 		return sse.Grant{Expires: time.Now().Add(time.Hour)}, nil
 	}})

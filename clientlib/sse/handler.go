@@ -243,7 +243,7 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	grant, err := h.authorize(r, req.streams)
-	if rejection := (*Refusal)(nil); errors.As(err, &rejection) {
+	if rejection := (*Rejection)(nil); errors.As(err, &rejection) {
 		h.writeRejection(w, r, rejection)
 		return
 	}
@@ -274,7 +274,7 @@ func (h *Handler) authorize(r *http.Request, streams []clientlib.Stream) (Grant,
 	}
 	g, err := h.config.Authorize(r, slices.Clone(streams))
 	if err == nil && !g.Expires.IsZero() && !time.Now().Before(g.Expires) {
-		return g, &Refusal{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "credential has expired"}
+		return g, &Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "credential has expired"}
 	}
 	return g, err
 }
@@ -282,8 +282,8 @@ func (h *Handler) authorize(r *http.Request, streams []clientlib.Stream) (Grant,
 // Reject writes and logs a [Config.Authorize] error for a related endpoint that is not
 // an event stream, such as one that signs URLs. A *[Rejection] produces 401 or 403; any
 // other error produces 503.
-func (h *Handler) Refuse(w http.ResponseWriter, r *http.Request, err error) {
-	if rejection := (*Refusal)(nil); errors.As(err, &rejection) {
+func (h *Handler) Reject(w http.ResponseWriter, r *http.Request, err error) {
+	if rejection := (*Rejection)(nil); errors.As(err, &rejection) {
 		h.writeRejection(w, r, rejection)
 		return
 	}
@@ -303,7 +303,7 @@ func (h *Handler) logError(ctx context.Context, level slog.Level, msg string, er
 	}
 }
 
-func (h *Handler) writeRejection(w http.ResponseWriter, r *http.Request, rejection *Refusal) {
+func (h *Handler) writeRejection(w http.ResponseWriter, r *http.Request, rejection *Rejection) {
 	status, body := http.StatusForbidden, errorBody{Message: rejection.Message, Reason: rejection.Reason}
 	if rejection.Status == http.StatusUnauthorized {
 		status = http.StatusUnauthorized
@@ -411,7 +411,7 @@ type Stats struct {
 	Requests uint64
 	// Rejected counts error responses, and Postponed counts requests that were told to
 	// reconnect later.
-	Refused, Postponed uint64
+	Rejected, Postponed uint64
 	// Frames and Bytes count the output to all connections.
 	Frames, Bytes uint64
 	// Pages counts replay page reads.
@@ -434,7 +434,7 @@ func (h *Handler) Stats() Stats {
 		Connections: connections, Streams: streams,
 		RelayBytes: h.relayBytes.Load(), ReplayBytes: h.budget.used(),
 		Replays: len(h.replaySlots), ReplaysWaiting: int(h.replaysWaiting.Load()),
-		Requests: h.requests.Load(), Refused: h.rejected.Load(), Postponed: h.postponed.Load(),
+		Requests: h.requests.Load(), Rejected: h.rejected.Load(), Postponed: h.postponed.Load(),
 		Frames: h.frames.Load(), Bytes: h.bytes.Load(),
 		Pages: h.pages.Load(), Overtaken: h.overtaken.Load(), Gaps: h.gaps.Load(), Slow: h.slow.Load(),
 	}

@@ -56,18 +56,18 @@ func failWith(err *error) func(*http.Request, []clientlib.Stream) (sse.Grant, er
 func TestHandler_AuthorizeErrors(t *testing.T) {
 	var authErr error
 	f, _ := newFakeFixture(t, sse.Config{Authorize: failWith(&authErr)})
-	reject := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { f.Refuse(w, r, authErr) })
+	reject := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { f.Reject(w, r, authErr) })
 	denied := errorBody{Code: "permission_denied", Reason: "PERMISSION_DENIED"}
 	for _, c := range []struct {
 		err    error
 		status int
 		body   errorBody
 	}{
-		{&sse.Refusal{Status: 401, Message: "log in", Cause: assert.AnError}, 401, errorBody{Code: "unauthenticated", Reason: "UNAUTHENTICATED", Message: "log in"}},
-		{&sse.Refusal{Status: 401, Reason: "TOKEN_EXPIRED"}, 401, errorBody{Code: "unauthenticated", Reason: "TOKEN_EXPIRED"}},
-		{fmt.Errorf("wrapped: %w", &sse.Refusal{Status: 403}), 403, denied},
-		{&sse.Refusal{}, 403, denied},
-		{&sse.Refusal{Status: 500}, 403, denied},
+		{&sse.Rejection{Status: 401, Message: "log in", Cause: assert.AnError}, 401, errorBody{Code: "unauthenticated", Reason: "UNAUTHENTICATED", Message: "log in"}},
+		{&sse.Rejection{Status: 401, Reason: "TOKEN_EXPIRED"}, 401, errorBody{Code: "unauthenticated", Reason: "TOKEN_EXPIRED"}},
+		{fmt.Errorf("wrapped: %w", &sse.Rejection{Status: 403}), 403, denied},
+		{&sse.Rejection{}, 403, denied},
+		{&sse.Rejection{Status: 500}, 403, denied},
 	} {
 		authErr = c.err
 		for _, h := range []http.Handler{f, reject} {
@@ -88,7 +88,7 @@ func TestHandler_AuthorizeErrors(t *testing.T) {
 }
 
 func TestHandler_NilClientPostponesWithJitter(t *testing.T) {
-	var authErr error = &sse.Refusal{} // Authorize must not be called
+	var authErr error = &sse.Rejection{} // Authorize must not be called
 	f := serveOn(t, newPipeListener(), nil, sse.Config{Retry: time.Minute, Authorize: failWith(&authErr)})
 	delays := map[time.Duration]bool{}
 	for range 20 {
@@ -193,10 +193,10 @@ func TestHandler_LogSampling(t *testing.T) {
 			want []string
 		}{
 			{errors.New("issuer down"), []string{"level=ERROR", "issuer down"}},
-			{&sse.Refusal{Status: 401, Message: "log in"}, []string{"level=WARN", "reason=UNAUTHENTICATED", "log in"}},
-			{&sse.Refusal{Status: 401, Cause: errors.New("unknown key")}, []string{"level=WARN", "reason=UNAUTHENTICATED", "unknown key"}},
-			{&sse.Refusal{Status: 401, Reason: "TOKEN_EXPIRED"}, []string{"level=DEBUG", "reason=TOKEN_EXPIRED"}},
-			{&sse.Refusal{Status: 403}, []string{"level=WARN", "reason=PERMISSION_DENIED", "peer.address=192.0.2.1:1234"}},
+			{&sse.Rejection{Status: 401, Message: "log in"}, []string{"level=WARN", "reason=UNAUTHENTICATED", "log in"}},
+			{&sse.Rejection{Status: 401, Cause: errors.New("unknown key")}, []string{"level=WARN", "reason=UNAUTHENTICATED", "unknown key"}},
+			{&sse.Rejection{Status: 401, Reason: "TOKEN_EXPIRED"}, []string{"level=DEBUG", "reason=TOKEN_EXPIRED"}},
+			{&sse.Rejection{Status: 403}, []string{"level=WARN", "reason=PERMISSION_DENIED", "peer.address=192.0.2.1:1234"}},
 		}
 		for window := 1; window <= 2; window++ {
 			for _, c := range cases {

@@ -56,8 +56,8 @@ func TestRequest_Invalid(t *testing.T) {
 		require.Equal(t, errorBody{"invalid_argument", "INVALID_FIELD", c.field, body.Message}, body, c.target)
 		require.Contains(t, body.Message, c.message)
 	}
-	require.Positive(t, h.Stats().Refused)
-	require.Equal(t, h.Stats().Requests, h.Stats().Refused)
+	require.Positive(t, h.Stats().Rejected)
+	require.Equal(t, h.Stats().Requests, h.Stats().Rejected)
 }
 
 func TestRequest_ExtraParameters(t *testing.T) {

@@ -115,7 +115,7 @@ func (s *Signer) Verify(r *http.Request, streams []clientlib.Stream) (Grant, err
 	query := r.URL.Query()
 	for _, field := range []string{expiresField, signatureField} {
 		if _, err := singleValue(query, field); err != nil {
-			return Grant{}, &Refusal{Status: http.StatusUnauthorized, Message: err.Error()}
+			return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: err.Error()}
 		}
 	}
 	expiry, given := query.Get(expiresField), []byte(query.Get(signatureField))
@@ -125,14 +125,14 @@ func (s *Signer) Verify(r *http.Request, streams []clientlib.Stream) (Grant, err
 	}
 	unix, err := strconv.ParseInt(expiry, 10, 64)
 	if !valid || err != nil {
-		return Grant{}, &Refusal{Status: http.StatusUnauthorized, Message: "missing or invalid URL signature"}
+		return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: "missing or invalid URL signature"}
 	}
 	expires := time.Unix(unix, 0)
 	switch lifetime := time.Until(expires); {
 	case lifetime <= 0:
-		return Grant{}, &Refusal{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "signed URL has expired"}
+		return Grant{}, &Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "signed URL has expired"}
 	case lifetime > MaxSignedFor+maxSkew:
-		return Grant{}, &Refusal{Status: http.StatusUnauthorized, Message: fmt.Sprintf("signed URL lifetime exceeds %s", MaxSignedFor)}
+		return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: fmt.Sprintf("signed URL lifetime exceeds %s", MaxSignedFor)}
 	}
 	return Grant{Expires: expires}, nil
 }

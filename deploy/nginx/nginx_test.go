@@ -145,7 +145,7 @@ func (p *proxy) run(t *testing.T, files map[string]string) {
 		ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
 		defer cancel()
 		assert.NoError(t, process.Signal(syscall.SIGTERM))
-		assert.NoError(t, process.AwaitEnd(ctx))
+		assert.NoError(t, process.AwaitExit(ctx))
 		if t.Failed() {
 			t.Logf("nginx:\n%s", process.Log())
 		}
@@ -329,7 +329,7 @@ func TestSSE_SendsRetryWhenAllReplicasAreDown(t *testing.T) {
 func TestSSE_ForwardsRejection(t *testing.T) {
 	t.Parallel()
 	server := newSSEServer(t, newReplica(t), sse.Config{Authorize: func(*http.Request, []clientlib.Stream) (sse.Grant, error) {
-		return sse.Grant{}, &sse.Refusal{Status: http.StatusForbidden, Message: "access denied"}
+		return sse.Grant{}, &sse.Rejection{Status: http.StatusForbidden, Message: "access denied"}
 	}})
 	nginx := startNginx(t, upstreams{http: []string{server.address}})
 	require.Equal(t, http.StatusForbidden, openStream(t, nginx.http, "").response.StatusCode)

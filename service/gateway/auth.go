@@ -75,7 +75,7 @@ func (a *authorizer) authenticate(r *http.Request) (*auth.Identity, error) {
 		}
 		// Prefer a transient or expiry error to "invalid token": the client can recover
 		// from those.
-		if rejection := (*sse.Refusal)(nil); bestErr == nil || !errors.As(err, &rejection) || rejection.Reason != "" {
+		if rejection := (*sse.Rejection)(nil); bestErr == nil || !errors.As(err, &rejection) || rejection.Reason != "" {
 			bestErr = err
 		}
 	}
@@ -88,9 +88,9 @@ func (a *authorizer) verify(ctx context.Context, token string) (*auth.Identity, 
 	case err == nil:
 		return identity, nil
 	case errors.Is(err, auth.ErrExpired):
-		return nil, &sse.Refusal{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "token expired", Cause: err}
+		return nil, &sse.Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "token expired", Cause: err}
 	case errors.Is(err, auth.ErrInvalid):
-		return nil, &sse.Refusal{Status: http.StatusUnauthorized, Message: "invalid token; see the server log for details", Cause: err}
+		return nil, &sse.Rejection{Status: http.StatusUnauthorized, Message: "invalid token; see the server log for details", Cause: err}
 	default:
 		return nil, err
 	}
@@ -102,12 +102,12 @@ func (a *authorizer) verify(ctx context.Context, token string) (*auth.Identity, 
 func (a *authorizer) tokens(r *http.Request) (tokens []string, err error) {
 	headers := r.Header.Values("Authorization")
 	if len(headers) > 1 {
-		return nil, &sse.Refusal{Status: http.StatusUnauthorized, Message: fmt.Sprintf("multiple Authorization headers (%d); send only one", len(headers))}
+		return nil, &sse.Rejection{Status: http.StatusUnauthorized, Message: fmt.Sprintf("multiple Authorization headers (%d); send only one", len(headers))}
 	}
 	if header := strings.Join(headers, ""); header != "" {
 		scheme, token, _ := strings.Cut(header, " ")
 		if !strings.EqualFold(scheme, "Bearer") || token == "" {
-			return nil, &sse.Refusal{Status: http.StatusUnauthorized, Message: "malformed Authorization header; expected \"Bearer <token>\""}
+			return nil, &sse.Rejection{Status: http.StatusUnauthorized, Message: "malformed Authorization header; expected \"Bearer <token>\""}
 		}
 		return []string{strings.TrimSpace(token)}, nil
 	}
@@ -121,13 +121,13 @@ func (a *authorizer) tokens(r *http.Request) (tokens []string, err error) {
 	if len(tokens) > 0 {
 		return tokens, nil
 	}
-	return nil, &sse.Refusal{Status: http.StatusUnauthorized, Message: "missing token"}
+	return nil, &sse.Rejection{Status: http.StatusUnauthorized, Message: "missing token"}
 }
 
 func checkSubscribe(identity *auth.Identity, streams []clientlib.Stream) error {
 	for _, s := range streams {
 		if !identity.Allows(auth.Subscribe, s.Channel, s.Scope) {
-			return &sse.Refusal{Status: http.StatusForbidden, Message: fmt.Sprintf("permission denied: token lacks \"subscribe\" on %s", s)}
+			return &sse.Rejection{Status: http.StatusForbidden, Message: fmt.Sprintf("permission denied: token lacks \"subscribe\" on %s", s)}
 		}
 	}
 	return nil
@@ -155,12 +155,12 @@ func (routes *router) serveSignedURL(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if access.verifier == nil {
-		routes.events.Refuse(w, r, &sse.Refusal{Status: http.StatusForbidden, Message: "cannot sign URLs without token authentication; sign them in your application with the same key"})
+		routes.events.Reject(w, r, &sse.Rejection{Status: http.StatusForbidden, Message: "cannot sign URLs without token authentication; sign them in your application with the same key"})
 		return
 	}
 	identity, err := access.authenticate(r)
 	if err != nil {
-		routes.events.Refuse(w, r, err)
+		routes.events.Reject(w, r, err)
 		return
 	}
 	request, field, message := readSignRequest(w, r)
@@ -169,7 +169,7 @@ func (routes *router) serveSignedURL(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if err := checkSubscribe(identity, request.streams()); err != nil {
-		routes.events.Refuse(w, r, err)
+		routes.events.Reject(w, r, err)
 		return
 	}
 	expires := time.Now().Add(request.lifetime())

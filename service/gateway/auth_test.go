@@ -238,7 +238,7 @@ func TestAuthorizer_UnknownKeyIsRetryableUntilJWKSRefresh(t *testing.T) {
 	withToken(token)(r)
 	a, streams := &authorizer{verifier: verifier}, []clientlib.Stream{{Channel: "c"}}
 
-	var rejection *sse.Refusal
+	var rejection *sse.Rejection
 	_, err = a.authorize(r, streams)
 	require.ErrorAs(t, err, &rejection, "the first request refreshes the JWKS, so its failure is final")
 	_, err = a.authorize(r, streams)

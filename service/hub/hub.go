@@ -446,7 +446,7 @@ type Stats struct {
 	// Dropped counts announced frames that were not in the store.
 	Dropped uint64
 	// Resyncs counts calls to Resync and OnMissed.
-	Hints uint64
+	Resyncs uint64
 	// Shrunk counts streams whose tails were emptied to enforce MaxTailBytes.
 	Shrunk uint64
 }
@@ -471,7 +471,7 @@ func (h *Hub) Stats() Stats {
 		Slow:        h.counters.slow.Load(),
 		Missed:      h.counters.missed.Load(),
 		Dropped:     h.counters.dropped.Load(),
-		Hints:       h.counters.resyncs.Load(),
+		Resyncs:     h.counters.resyncs.Load(),
 		Shrunk:      h.counters.shrunk.Load(),
 	}
 }

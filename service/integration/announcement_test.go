@@ -112,14 +112,14 @@ func TestPollMode_SurvivesDatabaseRestarts(t *testing.T) {
 	rec := fx.record()
 	const streams = 3
 	for i := range 4 * streams {
-		rec.follow(nthStream(i%streams), servicetest.FollowerConfig{Pick: fx.randomClient})
+		rec.follow(nthStream(i%streams), servicetest.FollowerConfig{Client: fx.randomClient})
 	}
 	var sent atomic.Int64
 	stop := repeat(t, 5*time.Millisecond, func() error {
 		i := int(sent.Add(1))
 		frame := durable(nthStream(i%streams), strconv.Itoa(i))
 		frame.IdempotencyKey = strconv.Itoa(i)
-		_, err := rec.publisher(i%2).PublishUntilAnswered(fx.ctx, frame)
+		_, err := rec.publisher(i%2).PublishWithRetry(fx.ctx, frame)
 		return err
 	})
 	defer stop()

@@ -30,7 +30,7 @@ const (
 // On SQLite it repeatedly replaces the replica. Some subscribers are slow or stalled.
 func TestChaos(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
-		fx := newCluster(t, db.OnOwnServer(t), func(c *servicetest.Config) { c.Service.WriteTimeout = 30 * time.Second })
+		fx := newCluster(t, db.OnDedicatedServer(t), func(c *servicetest.Config) { c.Service.WriteTimeout = 30 * time.Second })
 		c := &chaos{recording: fx.record()}
 		c.switchReplicas()
 		for i := range testenv.Scale(60, 200) {
@@ -75,7 +75,7 @@ type chaos struct {
 	*recording
 	// The current replicas and a session client for each.
 	replicas [2]atomic.Pointer[servicetest.Replica]
-	sessions [2]atomic.Pointer[servicetest.Sessions]
+	sessions [2]atomic.Pointer[servicetest.SessionClient]
 
 	lastID, confirmed, kills atomic.Int64
 }
@@ -84,14 +84,14 @@ type chaos struct {
 func (c *chaos) switchReplicas() {
 	for i, replica := range []*servicetest.Replica{c.fx.a, c.fx.b} {
 		c.replicas[i].Store(replica)
-		c.sessions[i].Store(servicetest.NewSessions(replica.Client))
+		c.sessions[i].Store(servicetest.NewSessionClient(replica.Client))
 	}
 }
 
 // startFollower starts a follower whose transport, start position and speed depend on i.
 func (c *chaos) startFollower(i int) {
 	s := nthStream(i % chaosStreams)
-	cfg := servicetest.FollowerConfig{Pick: func() fanfarev1.FanfareServiceClient {
+	cfg := servicetest.FollowerConfig{Client: func() fanfarev1.FanfareServiceClient {
 		if i/10%2 == 1 {
 			return c.sessions[rand.N(2)].Load()
 		}
@@ -106,7 +106,7 @@ func (c *chaos) startFollower(i int) {
 	case 5:
 		cfg.Start = lastN(s, 10)
 	case 6:
-		cfg.Rest = 20 * time.Millisecond
+		cfg.ReadDelay = 20 * time.Millisecond
 	}
 	c.follow(s, cfg)
 }
@@ -128,7 +128,7 @@ func (c *chaos) sampleMemory() error {
 
 // killListeners terminates all LISTEN connections and records their number per replica.
 func (c *chaos) killListeners() error {
-	return c.fx.db.Try(c.ctx, "kill listeners", func(ctx context.Context, conn *pgx.Conn) error {
+	return c.fx.db.Retry(c.ctx, "kill listeners", func(ctx context.Context, conn *pgx.Conn) error {
 		rows, err := conn.Query(ctx, `select application_name, count(pg_terminate_backend(pid)) from pg_stat_activity
 			where application_name like 'fanfare-listen/%' group by 1`)
 		if err != nil {
@@ -163,7 +163,7 @@ func (c *chaos) randomFrames(limit int) []*fanfarev1.FrameInput {
 func (c *chaos) startPublisher(i int) (stop func()) {
 	publisher := c.publisher(i)
 	publisher.Client = func() fanfarev1.FanfareServiceClient { return c.replicas[i%2].Load().Client }
-	publisher.Confirmed = func() { c.confirmed.Add(1) }
+	publisher.OnConfirmed = func() { c.confirmed.Add(1) }
 	var conn *pgx.Conn
 	c.fx.t.Cleanup(func() {
 		if conn != nil {
@@ -186,7 +186,7 @@ func (c *chaos) startPublisher(i int) (stop func()) {
 		}
 		frame, publish := c.randomFrames(1)[0], publisher.Publish
 		if i%4 < 2 && !frame.GetEphemeral() {
-			frame.IdempotencyKey, publish = fmt.Sprint(c.lastID.Add(1)), publisher.PublishUntilAnswered
+			frame.IdempotencyKey, publish = fmt.Sprint(c.lastID.Add(1)), publisher.PublishWithRetry
 		}
 		_, err = publish(c.ctx, frame)
 		return err

@@ -141,9 +141,9 @@ func TestMaxStreamAge_FollowersLoseNothing(t *testing.T) {
 		return fx.b.Client
 	}
 	for range 3 {
-		rec.follow(testStream, servicetest.FollowerConfig{Pick: client})
-		rec.follow(testStream, servicetest.FollowerConfig{Pick: client, Start: live(testStream)})
-		rec.follow(testStream, servicetest.FollowerConfig{Pick: client, Rest: 20 * time.Millisecond})
+		rec.follow(testStream, servicetest.FollowerConfig{Client: client})
+		rec.follow(testStream, servicetest.FollowerConfig{Client: client, Start: live(testStream)})
+		rec.follow(testStream, servicetest.FollowerConfig{Client: client, ReadDelay: 20 * time.Millisecond})
 	}
 	for int(calls.Load()) < testenv.Scale(50, 200) {
 		publish(3)

@@ -110,8 +110,8 @@ func TestEphemeral_NotOvertakenByStoreReads(t *testing.T) {
 		fx := newCluster(t, db, func(c *servicetest.Config) { c.Hub.ResyncInterval = 5 * time.Millisecond })
 		rec := fx.record()
 		for range 3 {
-			rec.follow(testStream, servicetest.FollowerConfig{Pick: fx.randomClient, ReconnectEvery: 100 * time.Millisecond})
-			steady := rec.follow(testStream, servicetest.FollowerConfig{Pick: fx.randomClient})
+			rec.follow(testStream, servicetest.FollowerConfig{Client: fx.randomClient, ReconnectEvery: 100 * time.Millisecond})
+			steady := rec.follow(testStream, servicetest.FollowerConfig{Client: fx.randomClient})
 			require.NoError(t, steady.AwaitSubscribed(fx.ctx))
 		}
 		if db.Has(servicetest.Notifications) {

@@ -240,7 +240,7 @@ func (fx *fixture) publishWithRetry(frame *fanfarev1.FrameInput) {
 	frame.IdempotencyKey = string(frame.GetPayload())
 	testenv.Eventually(fx.t, "a successful publish", func() bool {
 		err := fx.tryPublish(frame)
-		require.True(fx.t, servicetest.Passes(err), "publish: %v", err)
+		require.True(fx.t, servicetest.IsTransient(err), "publish: %v", err)
 		return err == nil
 	})
 }
@@ -417,7 +417,7 @@ func (r *recording) finish() {
 		if final[s].IsZero() {
 			frame := durable(s, "final")
 			frame.IdempotencyKey = "final"
-			response, err := r.publisher(0).PublishUntilAnswered(r.ctx, frame)
+			response, err := r.publisher(0).PublishWithRetry(r.ctx, frame)
 			require.NoError(t, err)
 			final[s] = toPosition(response.GetPosition())
 		}
@@ -425,5 +425,5 @@ func (r *recording) finish() {
 	}
 	r.cancel()
 	assert.NoError(t, r.running.Wait())
-	servicetest.Check(t, r.Run(), servicetest.Unbroken)
+	servicetest.Check(t, r.Run(), servicetest.Gapless)
 }

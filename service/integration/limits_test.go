@@ -128,7 +128,7 @@ func TestDatabaseConnections_BoundedWhileBeingKilled(t *testing.T) {
 			return async(func() error {
 				_, batchErr := fx.a.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{durable(testStream, "x")}})
 				_, readErr := fx.a.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, Scope: testStream.Scope})
-				return errors.Join(slices.DeleteFunc([]error{batchErr, readErr, fx.tryPublish(durable(testStream, "x"))}, servicetest.Passes)...)
+				return errors.Join(slices.DeleteFunc([]error{batchErr, readErr, fx.tryPublish(durable(testStream, "x"))}, servicetest.IsTransient)...)
 			})
 		})
 		fx.awaitReconnect(func() {

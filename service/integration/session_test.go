@@ -17,7 +17,7 @@ import (
 
 // sessionClient returns a client whose Subscribe calls share one Session.
 func sessionClient(t *testing.T, replica *servicetest.Replica) fanfarev1.FanfareServiceClient {
-	client := servicetest.NewSessions(replica.Client)
+	client := servicetest.NewSessionClient(replica.Client)
 	t.Cleanup(client.Close)
 	return client
 }

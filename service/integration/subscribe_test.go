@@ -164,7 +164,7 @@ func TestSubscribe_ConcurrentPublishersShareOneOrder(t *testing.T) {
 		fx := newCluster(t, db)
 		rec := fx.record()
 		for i := range 4 {
-			rec.follow(testStream, servicetest.FollowerConfig{Pick: fx.randomClient, ReconnectEvery: time.Duration(i) * 100 * time.Millisecond})
+			rec.follow(testStream, servicetest.FollowerConfig{Client: fx.randomClient, ReconnectEvery: time.Duration(i) * 100 * time.Millisecond})
 		}
 		concurrently(t, 16, func(p int) error {
 			for i := range testenv.Scale(15, 250) {
@@ -175,7 +175,7 @@ func TestSubscribe_ConcurrentPublishersShareOneOrder(t *testing.T) {
 			}
 			return nil
 		})
-		rec.follow(testStream, servicetest.FollowerConfig{Pick: fx.randomClient})
+		rec.follow(testStream, servicetest.FollowerConfig{Client: fx.randomClient})
 		rec.finish()
 	})
 }

@@ -49,7 +49,7 @@ func TestTransaction_AnnouncesOnlyCommittedFrames(t *testing.T) {
 
 	hubStats, busStats := fx.b.Hub.Stats(), fx.b.ListenerBus.Stats()
 	require.Equal(t, before.Appended+4, hubStats.Appended, "durable frames taken from announcements")
-	require.Equal(t, before.Hints, hubStats.Hints)
+	require.Equal(t, before.Resyncs, hubStats.Resyncs)
 	require.Zero(t, busStats.Replayed+busStats.Forged+busStats.Unreadable)
 }
 
@@ -123,7 +123,7 @@ func TestTransaction_NeverWaitsForClient(t *testing.T) {
 		defer repeat(t, 20*time.Millisecond, func() error {
 			ctx, cancel := context.WithTimeout(fx.ctx, rand.N(15*time.Millisecond))
 			defer cancel()
-			if _, err := fx.a.Client.Publish(ctx, &fanfarev1.PublishRequest{Frame: durable(otherStream, "x")}); !servicetest.Passes(err) {
+			if _, err := fx.a.Client.Publish(ctx, &fanfarev1.PublishRequest{Frame: durable(otherStream, "x")}); !servicetest.IsTransient(err) {
 				return err
 			}
 			return nil

@@ -62,7 +62,7 @@ func Start(store *Store, cfg Config) *Replica {
 	cfg.Service.MaxFrameBytes, cfg.Service.BusKind = store.MaxFrameBytes(), store.busKind
 	if store.pollInterval > 0 {
 		cfg.Hub.PollOnly, cfg.Hub.ResyncInterval = true, store.pollInterval
-		cfg.Service.RefuseEphemeral = true
+		cfg.Service.RejectEphemeral = true
 	}
 	if store.MaxFrameBytes() > defaultReceiveLimit-frameOverhead {
 		logger.Warn("maximum frame size exceeds the default gRPC receive limit; clients must raise their limit",

@@ -34,27 +34,27 @@ var Checks = []Guarantee{
 }
 
 // Gapless is an additional check for runs whose backlog retains every frame.
-var Unbroken = UnbrokenExcept(nil)
+var Gapless = GaplessExcept(nil)
 
 // GaplessExcept is like Gapless but skips the streams for which mayHaveGaps returns
 // true.
-func UnbrokenExcept(mayHaveGaps func(backlog.StreamName) bool) Guarantee {
+func GaplessExcept(mayHaveGaps func(backlog.StreamName) bool) Guarantee {
 	return Guarantee{"Gapless", "No subscriber receives a Gap for durable frames that are still in the backlog.", func(run Run) []string {
 		return checkGapless(run, mayHaveGaps)
 	}}
 }
 
 // CheckResult lists a run's violations of one guarantee.
-type Verdict struct {
+type CheckResult struct {
 	Guarantee
 	Violations []string
 }
 
 // Validate evaluates Checks and the extra guarantees against run.
-func Judge(run Run, extra ...Guarantee) []Verdict {
-	var results []Verdict
+func Validate(run Run, extra ...Guarantee) []CheckResult {
+	var results []CheckResult
 	for _, g := range slices.Concat(Checks, extra) {
-		results = append(results, Verdict{g, g.Validate(run)})
+		results = append(results, CheckResult{g, g.Validate(run)})
 	}
 	return results
 }
@@ -62,12 +62,12 @@ func Judge(run Run, extra ...Guarantee) []Verdict {
 // Check fails the test if run violates Checks or the extra guarantees.
 func Check(t testing.TB, run Run, extra ...Guarantee) {
 	t.Helper()
-	Report(t, Judge(run, extra...))
+	Report(t, Validate(run, extra...))
 }
 
 // Report fails the test if results contain violations, and prints up to ten per
 // guarantee.
-func Report(t testing.TB, results []Verdict) {
+func Report(t testing.TB, results []CheckResult) {
 	t.Helper()
 	const shown = 10
 	for _, v := range results {
@@ -95,7 +95,7 @@ type rowKey struct {
 
 // eachFrame visits the durable frames.
 func eachFrame(run Run, visit func(s Subscriber, e Event)) {
-	eachEvent(run, SawFrame, visit)
+	eachEvent(run, EventFrame, visit)
 }
 
 func eachEvent(run Run, kind EventKind, visit func(s Subscriber, e Event)) {
@@ -127,7 +127,7 @@ func checkAtomic(run Run) []string {
 		}
 	}
 	eachFrame(run, check("durable", possible[false]))
-	eachEvent(run, SawEphemeral, check("ephemeral", possible[true]))
+	eachEvent(run, EventEphemeral, check("ephemeral", possible[true]))
 	return v
 }
 
@@ -142,7 +142,7 @@ func checkAcked(run Run) []string {
 		got := receivedContents(s)
 		for _, p := range byStream[s.Stream] {
 			// A duplicate may have been stored before the subscription started.
-			if p.Began > since && !p.Duplicate && !got[p.Content] {
+			if p.Started > since && !p.Duplicate && !got[p.Content] {
 				v.add("%s on %s missed %s, which was published after Subscribed", s.Name, s.Stream, p.Position)
 			}
 		}
@@ -155,7 +155,7 @@ func checkAcked(run Run) []string {
 func deliveryStart(s Subscriber) Tick {
 	var since Tick
 	for _, e := range s.Events {
-		if e.isLoss() || e.Kind == SawSubscribed && since == 0 {
+		if e.isLoss() || e.Kind == EventSubscribed && since == 0 {
 			since = e.Tick
 		}
 	}
@@ -179,7 +179,7 @@ func (p *Publish) stored() bool { return p.Result == Confirmed && !p.Ephemeral }
 func receivedContents(s Subscriber) map[Content]bool {
 	out := make(map[Content]bool, len(s.Events))
 	for _, e := range s.Events {
-		if e.Kind == SawFrame {
+		if e.Kind == EventFrame {
 			out[e.Content] = true
 		}
 	}
@@ -205,7 +205,7 @@ func checkOnce(run Run) []string {
 		positions := map[backlog.Position]bool{}
 		got := map[Content]bool{}
 		for _, e := range s.Events {
-			if e.Kind != SawFrame {
+			if e.Kind != EventFrame {
 				continue
 			}
 			if positions[e.Position] || got[e.Content] {
@@ -265,9 +265,9 @@ func checkAscending(run Run) []string {
 		var last uint64
 		for _, e := range s.Events {
 			switch e.Kind {
-			case SawSubscribed, SawGap:
+			case EventSubscribed, EventGap:
 				last = e.Position.Sequence
-			case SawFrame:
+			case EventFrame:
 				if e.Position.Sequence <= last {
 					v.add("%s on %s received %s after sequence %d", s.Name, s.Stream, e.Position, last)
 				}
@@ -329,8 +329,8 @@ func closedStreams(run Run) map[backlog.StreamName]bool {
 	closed := map[backlog.StreamName]bool{}
 	for _, s := range run.Subscribers {
 		for _, e := range s.Events {
-			changed := e.Kind == SawGap && e.Reason == fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
-			closed[s.Stream] = closed[s.Stream] || e.Kind == SawClosed || changed
+			changed := e.Kind == EventGap && e.Reason == fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
+			closed[s.Stream] = closed[s.Stream] || e.Kind == EventClosed || changed
 		}
 	}
 	return closed
@@ -353,18 +353,18 @@ func checkResumable(run Run) []string {
 func checkResumePositions(s Subscriber) []string {
 	var v violations
 	for i, e := range s.Events {
-		if e.Kind != SawSubscribed || e.Start != StartAfter {
+		if e.Kind != EventSubscribed || e.Start != StartAfter {
 			continue
 		}
 		gapFollows := i+1 < len(s.Events) && s.Events[i+1].isLoss()
 		// A connection may break before the Gap.
-		disconnected := i+1 == len(s.Events) || s.Events[i+1].Kind == SawEnd
+		disconnected := i+1 == len(s.Events) || s.Events[i+1].Kind == EventEnd
 		switch {
 		// A request for 0-0 resumes at sequence 0 of the current epoch.
-		case e.Resumed && e.Position != e.Asked && !(e.Asked.IsZero() && e.Position.Sequence == 0):
-			v.add("%s on %s requested position %s but resumed after %s", s.Name, s.Stream, e.Asked, e.Position)
+		case e.Resumed && e.Position != e.Requested && !(e.Requested.IsZero() && e.Position.Sequence == 0):
+			v.add("%s on %s requested position %s but resumed after %s", s.Name, s.Stream, e.Requested, e.Position)
 		case !e.Resumed && !gapFollows && !disconnected:
-			v.add("%s on %s was not resumed after %s and received no Gap", s.Name, s.Stream, e.Asked)
+			v.add("%s on %s was not resumed after %s and received no Gap", s.Name, s.Stream, e.Requested)
 		}
 	}
 	return v
@@ -374,7 +374,7 @@ func checkResumePositions(s Subscriber) []string {
 // confirmed frame after its first position. The stream must not have been closed.
 func checkNoneMissing(s Subscriber, published []Publish) []string {
 	// Earlier calls may have failed.
-	first := slices.IndexFunc(s.Events, func(e Event) bool { return e.Kind == SawSubscribed })
+	first := slices.IndexFunc(s.Events, func(e Event) bool { return e.Kind == EventSubscribed })
 	if !s.Complete || first < 0 {
 		return nil
 	}
@@ -400,14 +400,14 @@ func checkExplicit(run Run) []string {
 		var last backlog.Position
 		for _, e := range s.Events {
 			switch e.Kind {
-			case SawSubscribed, SawGap:
+			case EventSubscribed, EventGap:
 				last = e.Position
-			case SawFrame:
+			case EventFrame:
 				if e.Position.Sequence > last.Sequence+1 {
 					v.add("%s on %s received %s after %s without a Gap", s.Name, s.Stream, e.Position, last)
 				}
 				last = e.Position
-			case SawEnd:
+			case EventEnd:
 				if !e.Explained {
 					v.add("%s on %s: call ended at %s without a reason", s.Name, s.Stream, last)
 				}
@@ -457,7 +457,7 @@ type sentFrame struct {
 func sentFrames(run Run) map[backlog.StreamName]map[Content]sentFrame {
 	out := map[backlog.StreamName]map[Content]sentFrame{}
 	for i, p := range run.Publishes {
-		if p.Result == Refused || p.Result == RolledBack {
+		if p.Result == Rejected || p.Result == RolledBack {
 			continue
 		}
 		if out[p.Stream] == nil {
@@ -477,7 +477,7 @@ func sentFrames(run Run) map[backlog.StreamName]map[Content]sentFrame {
 func subscriptions(s Subscriber) (out [][]Event) {
 	for _, e := range s.Events {
 		switch {
-		case e.Kind == SawSubscribed:
+		case e.Kind == EventSubscribed:
 			out = append(out, []Event{e})
 		case len(out) > 0:
 			out[len(out)-1] = append(out[len(out)-1], e)
@@ -506,9 +506,9 @@ type keptChecker struct {
 func (k *keptChecker) check(events []Event) {
 	for _, e := range events[1:] {
 		switch {
-		case e.Kind == SawFrame, e.Kind == SawEphemeral:
+		case e.Kind == EventFrame, e.Kind == EventEphemeral:
 			k.checkFrame(e)
-		case e.Kind == SawGap:
+		case e.Kind == EventGap:
 			k.lastGap = e.Tick
 			clear(k.lastDurable)
 			if !e.isLoss() {
@@ -518,8 +518,8 @@ func (k *keptChecker) check(events []Event) {
 	}
 	since := events[0].Tick
 	for content, f := range k.sent {
-		if f.order > 0 && f.Ephemeral && f.Began > max(since, k.lastMissed) && f.Ended < k.newestStart && k.received[content] == 0 {
-			k.add("%s on %s, subscribed at tick %d, missed the ephemeral frame that %s published at tick %d", k.Name, k.Stream, since, f.Publisher, f.Began)
+		if f.order > 0 && f.Ephemeral && f.Started > max(since, k.lastMissed) && f.Ended < k.newestStart && k.received[content] == 0 {
+			k.add("%s on %s, subscribed at tick %d, missed the ephemeral frame that %s published at tick %d", k.Name, k.Stream, since, f.Publisher, f.Started)
 		}
 	}
 }
@@ -527,7 +527,7 @@ func (k *keptChecker) check(events []Event) {
 // checkFrame detects repeated and reordered ephemeral frames. The Once and Ordered
 // checks cover the order among durable frames.
 func (k *keptChecker) checkFrame(e Event) {
-	f, ephemeral := k.sent[e.Content], e.Kind == SawEphemeral
+	f, ephemeral := k.sent[e.Content], e.Kind == EventEphemeral
 	k.received[e.Content]++
 	if ephemeral && k.received[e.Content] > max(1, f.attempts) {
 		k.add("%s on %s received an ephemeral frame from %s %d times in one subscription", k.Name, k.Stream, f.Publisher, k.received[e.Content])
@@ -536,17 +536,17 @@ func (k *keptChecker) checkFrame(e Event) {
 		return
 	}
 	if f.order < k.lastEphemeral[f.Publisher] {
-		k.add("%s on %s: a later ephemeral frame overtook the frame that %s published at tick %d", k.Name, k.Stream, f.Publisher, f.Began)
+		k.add("%s on %s: a later ephemeral frame overtook the frame that %s published at tick %d", k.Name, k.Stream, f.Publisher, f.Started)
 	}
 	if ephemeral && f.order < k.lastDurable[f.Publisher] {
-		k.add("%s on %s: a later durable frame overtook the ephemeral frame that %s published at tick %d", k.Name, k.Stream, f.Publisher, f.Began)
+		k.add("%s on %s: a later durable frame overtook the ephemeral frame that %s published at tick %d", k.Name, k.Stream, f.Publisher, f.Started)
 	}
-	if !ephemeral && f.Began > k.lastGap {
+	if !ephemeral && f.Started > k.lastGap {
 		k.lastDurable[f.Publisher] = max(k.lastDurable[f.Publisher], f.order)
 	}
 	if ephemeral {
 		k.lastEphemeral[f.Publisher] = max(k.lastEphemeral[f.Publisher], f.order)
-		k.newestStart = max(k.newestStart, f.Began)
+		k.newestStart = max(k.newestStart, f.Started)
 	}
 }
 
@@ -561,14 +561,14 @@ func checkIsolated(run Run) []string {
 	for _, w := range run.Windows {
 		stored := map[backlog.StreamName][]Publish{}
 		for _, p := range run.Publishes {
-			if p.BeganAt < w.From || p.BeganAt > w.To-isolationBound || slices.Contains(w.Held, p.Stream) {
+			if p.StartedAt < w.From || p.StartedAt > w.To-isolationBound || slices.Contains(w.Held, p.Stream) {
 				continue
 			}
-			switch elapsed := p.EndedAt - p.BeganAt; {
-			case p.Result == Unknown || p.Result == Refused:
-				v.add("%s failed to publish to unlocked stream %s at %s", p.Publisher, p.Stream, p.BeganAt)
+			switch elapsed := p.EndedAt - p.StartedAt; {
+			case p.Result == Unknown || p.Result == Rejected:
+				v.add("%s failed to publish to unlocked stream %s at %s", p.Publisher, p.Stream, p.StartedAt)
 			case elapsed > isolationBound:
-				v.add("%s took %s to publish to unlocked stream %s at %s", p.Publisher, elapsed, p.Stream, p.BeganAt)
+				v.add("%s took %s to publish to unlocked stream %s at %s", p.Publisher, elapsed, p.Stream, p.StartedAt)
 			case p.stored() && !p.Duplicate && p.EndedAt <= w.To-isolationBound:
 				stored[p.Stream] = append(stored[p.Stream], p)
 			}
@@ -591,14 +591,14 @@ func checkLatency(s Subscriber, stored []Publish) []string {
 	var v violations
 	receivedAt := map[Content]time.Duration{}
 	for _, e := range s.Events {
-		if e.Kind == SawFrame {
+		if e.Kind == EventFrame {
 			receivedAt[e.Content] = e.At
 		}
 	}
 	for _, live := range livePeriods(s) {
 		for _, p := range stored {
 			due := p.EndedAt + isolationBound
-			if p.BeganAt <= live.From || due >= live.To {
+			if p.StartedAt <= live.From || due >= live.To {
 				continue
 			}
 			if at, ok := receivedAt[p.Content]; !ok || at > due {
@@ -614,12 +614,12 @@ func livePeriods(s Subscriber) (times []Window) {
 	live := false
 	for _, e := range s.Events {
 		switch {
-		case e.Kind == SawCaughtUp:
+		case e.Kind == EventCaughtUp:
 			if !live {
 				times = append(times, Window{From: e.At, To: math.MaxInt64})
 			}
 			live = true
-		case e.Kind == SawEnd || e.Kind == SawSubscribed || e.isLoss():
+		case e.Kind == EventEnd || e.Kind == EventSubscribed || e.isLoss():
 			if live {
 				times[len(times)-1].To = e.At
 			}

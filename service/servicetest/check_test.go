@@ -31,39 +31,39 @@ func validRun() Run {
 	for n := uint64(1); n <= 5; n++ {
 		run.Publishes = append(run.Publishes, Publish{
 			Publisher: "p", Stream: testStream, Content: contentNumber(n),
-			Began: Tick(10 * n), Ended: Tick(10*n + 1), Result: Confirmed, Position: at(n),
+			Started: Tick(10 * n), Ended: Tick(10*n + 1), Result: Confirmed, Position: at(n),
 		})
 		if n >= 3 {
 			run.Publishes = append(run.Publishes, Publish{
 				Publisher: "p", Stream: testStream, Content: contentNumber(20 + n), Ephemeral: true,
-				Began: Tick(10*n + 3), Ended: Tick(10*n + 4), Result: Confirmed,
+				Started: Tick(10*n + 3), Ended: Tick(10*n + 4), Result: Confirmed,
 			})
 		}
 	}
 	run.Publishes = append(run.Publishes,
-		Publish{Publisher: "q", Stream: testStream, Content: contentNumber(6), Began: 60},
-		Publish{Publisher: "q", Stream: testStream, Content: contentNumber(7), Began: 62, Ended: 63, Result: Refused},
-		Publish{Publisher: "q", Stream: testStream, Content: contentNumber(8), Began: 64, Ended: 65, Result: RolledBack},
-		Publish{Publisher: "q", Stream: testStream, Content: contentNumber(27), Ephemeral: true, Began: 66, Ended: 67, Result: Refused},
+		Publish{Publisher: "q", Stream: testStream, Content: contentNumber(6), Started: 60},
+		Publish{Publisher: "q", Stream: testStream, Content: contentNumber(7), Started: 62, Ended: 63, Result: Rejected},
+		Publish{Publisher: "q", Stream: testStream, Content: contentNumber(8), Started: 64, Ended: 65, Result: RolledBack},
+		Publish{Publisher: "q", Stream: testStream, Content: contentNumber(27), Ephemeral: true, Started: 66, Ended: 67, Result: Rejected},
 	)
 	frame := func(tick Tick, n uint64) Event {
-		return Event{Tick: tick, Kind: SawFrame, Position: at(n), Content: contentNumber(n)}
+		return Event{Tick: tick, Kind: EventFrame, Position: at(n), Content: contentNumber(n)}
 	}
 	ephemeral := func(tick Tick, n uint64) Event {
-		return Event{Tick: tick, Kind: SawEphemeral, Content: contentNumber(n)}
+		return Event{Tick: tick, Kind: EventEphemeral, Content: contentNumber(n)}
 	}
 	run.Subscribers = []Subscriber{
 		{Name: "oldest", Stream: testStream, Complete: true, Events: []Event{
-			{Tick: 5, Kind: SawSubscribed, Start: StartOldest},
+			{Tick: 5, Kind: EventSubscribed, Start: StartOldest},
 			frame(12, 1), frame(22, 2),
-			{Tick: 23, Kind: SawCaughtUp, Position: at(2)},
+			{Tick: 23, Kind: EventCaughtUp, Position: at(2)},
 			frame(32, 3),
-			{Tick: 33, Kind: SawEnd, Explained: true},
-			{Tick: 34, Kind: SawSubscribed, Start: StartAfter, Asked: at(3), Position: at(3), Resumed: true},
+			{Tick: 33, Kind: EventEnd, Explained: true},
+			{Tick: 34, Kind: EventSubscribed, Start: StartAfter, Requested: at(3), Position: at(3), Resumed: true},
 			frame(42, 4), ephemeral(44, 24), frame(52, 5), ephemeral(54, 25), frame(61, 6),
 		}},
 		{Name: "live", Stream: testStream, Complete: true, Events: []Event{
-			{Tick: 35, Kind: SawSubscribed, Start: StartLive, Position: at(3)},
+			{Tick: 35, Kind: EventSubscribed, Start: StartLive, Position: at(3)},
 			frame(43, 4), ephemeral(44, 24), frame(53, 5), ephemeral(54, 25), frame(62, 6),
 		}},
 	}
@@ -72,7 +72,7 @@ func validRun() Run {
 	return run
 }
 
-func TestCheck_ValidRun(t *testing.T) { Check(t, validRun(), Unbroken) }
+func TestCheck_ValidRun(t *testing.T) { Check(t, validRun(), Gapless) }
 
 func TestCheck_DetectsViolations(t *testing.T) {
 	// Indexes in live: 0 is Subscribed; 1, 3 and 5 are frames 4 to 6; 2 and 4 are
@@ -84,13 +84,13 @@ func TestCheck_DetectsViolations(t *testing.T) {
 		violated []string
 	}{
 		"a rolled back frame arrives": {func(r *Run) {
-			*live(r) = append(*live(r), Event{Tick: 70, Kind: SawFrame, Position: at(7), Content: contentNumber(8)})
+			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventFrame, Position: at(7), Content: contentNumber(8)})
 		}, []string{"Atomic"}},
 		"a rejected frame arrives": {func(r *Run) {
-			*live(r) = append(*live(r), Event{Tick: 70, Kind: SawFrame, Position: at(7), Content: contentNumber(7)})
+			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventFrame, Position: at(7), Content: contentNumber(7)})
 		}, []string{"Atomic"}},
 		"an unpublished frame arrives": {func(r *Run) {
-			*live(r) = append(*live(r), Event{Tick: 70, Kind: SawFrame, Position: at(7), Content: contentNumber(99)})
+			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventFrame, Position: at(7), Content: contentNumber(99)})
 		}, []string{"Atomic"}},
 		"a payload was changed": {func(r *Run) {
 			(*live(r))[1].Content = contentNumber(99)
@@ -108,7 +108,7 @@ func TestCheck_DetectsViolations(t *testing.T) {
 		"a frame is lost after a first call that failed": {func(r *Run) {
 			*oldest(r) = slices.Delete(*oldest(r), 1, 3) // 1 and 2
 			(*oldest(r))[0].Tick = 25                    // after both were sent
-			*oldest(r) = slices.Insert(*oldest(r), 0, Event{Tick: 4, Kind: SawEnd, Explained: true})
+			*oldest(r) = slices.Insert(*oldest(r), 0, Event{Tick: 4, Kind: EventEnd, Explained: true})
 		}, []string{"Resumable", "Explicit"}},
 		"two frames are swapped": {func(r *Run) {
 			e := *live(r)
@@ -118,10 +118,10 @@ func TestCheck_DetectsViolations(t *testing.T) {
 			*live(r) = slices.Insert(*live(r), 2, (*live(r))[1])
 		}, []string{"Ordered", "Once"}},
 		"a frame arrives twice across a resume": {func(r *Run) {
-			*oldest(r) = slices.Insert(*oldest(r), 7, Event{Tick: 35, Kind: SawFrame, Position: at(3), Content: contentNumber(3)})
+			*oldest(r) = slices.Insert(*oldest(r), 7, Event{Tick: 35, Kind: EventFrame, Position: at(3), Content: contentNumber(3)})
 		}, []string{"Ordered", "Once"}},
 		"a frame is stored twice": {func(r *Run) {
-			*live(r) = append(*live(r), Event{Tick: 70, Kind: SawFrame, Position: at(7), Content: contentNumber(5)})
+			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventFrame, Position: at(7), Content: contentNumber(5)})
 			r.Subscribers[0].Complete = false
 		}, []string{"Once"}},
 		"two frames share a position": {func(r *Run) {
@@ -153,7 +153,7 @@ func TestCheck_DetectsViolations(t *testing.T) {
 			*live(r) = slices.Delete(*live(r), 2, 3)
 		}, []string{"Kept"}},
 		"an ephemeral frame is lost before a subscription ends": {func(r *Run) {
-			*live(r) = append(slices.Delete(*live(r), 2, 3), Event{Tick: 70, Kind: SawEnd, Explained: true})
+			*live(r) = append(slices.Delete(*live(r), 2, 3), Event{Tick: 70, Kind: EventEnd, Explained: true})
 		}, []string{"Kept"}},
 		"an ephemeral frame published after a gap is lost": {func(r *Run) {
 			*live(r) = slices.Insert(slices.Delete(*live(r), 2, 3), 1, ephemeralGap(36, 3))
@@ -170,20 +170,20 @@ func TestCheck_DetectsViolations(t *testing.T) {
 			e[3], e[4] = e[4], e[3]
 		}, []string{"Kept"}},
 		"a rejected ephemeral frame arrives": {func(r *Run) {
-			*live(r) = append(*live(r), Event{Tick: 70, Kind: SawEphemeral, Content: contentNumber(27)})
+			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventEphemeral, Content: contentNumber(27)})
 		}, []string{"Atomic"}},
 		"a durable frame arrives again as ephemeral": {func(r *Run) {
-			*live(r) = append(*live(r), Event{Tick: 70, Kind: SawEphemeral, Content: contentNumber(5)})
+			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventEphemeral, Content: contentNumber(5)})
 		}, []string{"Atomic", "Kept"}},
 		"a gap": {func(r *Run) {
-			*live(r) = slices.Insert(*live(r), 1, Event{Tick: 36, Kind: SawGap, Position: at(3), Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED})
+			*live(r) = slices.Insert(*live(r), 1, Event{Tick: 36, Kind: EventGap, Position: at(3), Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED})
 		}, []string{"Gapless"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			run := validRun()
 			test.mutate(&run)
 			var violated []string
-			for _, g := range append(slices.Clone(Checks), Unbroken) {
+			for _, g := range append(slices.Clone(Checks), Gapless) {
 				if len(g.Validate(run)) > 0 {
 					violated = append(violated, g.Name)
 				}
@@ -195,14 +195,14 @@ func TestCheck_DetectsViolations(t *testing.T) {
 
 // ephemeralGap returns an EPHEMERAL_MAYBE_MISSED gap after frame n.
 func ephemeralGap(tick Tick, n uint64) Event {
-	return Event{Tick: tick, Kind: SawGap, Position: at(n), Reason: fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED}
+	return Event{Tick: tick, Kind: EventGap, Position: at(n), Reason: fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED}
 }
 
 // reconnect ends a subscription and resumes it after frame n.
 func reconnect(tick Tick, n uint64) []Event {
 	return []Event{
-		{Tick: tick, Kind: SawEnd, Explained: true},
-		{Tick: tick + 2, Kind: SawSubscribed, Start: StartAfter, Asked: at(n), Position: at(n), Resumed: true},
+		{Tick: tick, Kind: EventEnd, Explained: true},
+		{Tick: tick + 2, Kind: EventSubscribed, Start: StartAfter, Requested: at(n), Position: at(n), Resumed: true},
 	}
 }
 
@@ -220,10 +220,10 @@ func TestCheck_AllowedAnomalies(t *testing.T) {
 		},
 		"frames that a gap announced": func(r *Run) {
 			r.Subscribers[1].Events = []Event{
-				{Tick: 35, Kind: SawSubscribed, Start: StartLive, Position: at(3)},
-				{Tick: 44, Kind: SawEphemeral, Content: contentNumber(24)},
-				{Tick: 54, Kind: SawEphemeral, Content: contentNumber(25)},
-				{Tick: 66, Kind: SawGap, Position: at(6)},
+				{Tick: 35, Kind: EventSubscribed, Start: StartLive, Position: at(3)},
+				{Tick: 44, Kind: EventEphemeral, Content: contentNumber(24)},
+				{Tick: 54, Kind: EventEphemeral, Content: contentNumber(25)},
+				{Tick: 66, Kind: EventGap, Position: at(6)},
 			}
 		},
 		"ephemeral frames that may have been missed": func(r *Run) {
@@ -240,11 +240,11 @@ func TestCheck_AllowedAnomalies(t *testing.T) {
 			r.Subscribers[1].Events = slices.Insert(e, 3, append(reconnect(45, 4), e[2])...)
 		},
 		"an ephemeral frame that was sent again": func(r *Run) {
-			r.Publishes = append(r.Publishes, Publish{Publisher: "p", Stream: testStream, Content: contentNumber(25), Ephemeral: true, Began: 66})
-			r.Subscribers[1].Events = append(r.Subscribers[1].Events, Event{Tick: 67, Kind: SawEphemeral, Content: contentNumber(25)})
+			r.Publishes = append(r.Publishes, Publish{Publisher: "p", Stream: testStream, Content: contentNumber(25), Ephemeral: true, Started: 66})
+			r.Subscribers[1].Events = append(r.Subscribers[1].Events, Event{Tick: 67, Kind: EventEphemeral, Content: contentNumber(25)})
 		},
 		"a frame stored before a live subscription began": func(r *Run) {
-			r.Publishes[4].Began = 34
+			r.Publishes[4].Started = 34
 			r.Subscribers[1].Events[0].Position = at(4)
 			r.Subscribers[1].Events = slices.Delete(r.Subscribers[1].Events, 1, 2)
 		},
@@ -261,7 +261,7 @@ func TestCheck_KeptOrder(t *testing.T) {
 	publish := func(publisher string, began Tick, n uint64) Publish {
 		return Publish{
 			Publisher: publisher, Stream: testStream, Content: contentNumber(n), Ephemeral: n > 20,
-			Began: began, Ended: began + 1, Result: Confirmed,
+			Started: began, Ended: began + 1, Result: Confirmed,
 		}
 	}
 	publishes := []Publish{
@@ -269,14 +269,14 @@ func TestCheck_KeptOrder(t *testing.T) {
 		publish("p", 30, 23), publish("p", 40, 4), publish("p", 50, 25),
 	}
 	gap := func(tick Tick, reason fanfarev1.GapReason) Event {
-		return Event{Tick: tick, Kind: SawGap, Reason: reason}
+		return Event{Tick: tick, Kind: EventGap, Reason: reason}
 	}
 	missed, changed := fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED, fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
 	frame := func(tick Tick, n uint64) Event {
 		if n > 20 {
-			return Event{Tick: tick, Kind: SawEphemeral, Content: contentNumber(n)}
+			return Event{Tick: tick, Kind: EventEphemeral, Content: contentNumber(n)}
 		}
-		return Event{Tick: tick, Kind: SawFrame, Position: at(n), Content: contentNumber(n)}
+		return Event{Tick: tick, Kind: EventFrame, Position: at(n), Content: contentNumber(n)}
 	}
 	for name, test := range map[string]struct {
 		events     []Event
@@ -296,7 +296,7 @@ func TestCheck_KeptOrder(t *testing.T) {
 		"both published before the gap":  {[]Event{frame(12, 1), gap(22, missed), frame(23, 2), frame(24, 21), frame(42, 4)}, 0},
 		"late across a reconnect":        {append([]Event{frame(60, 1), frame(61, 2)}, append(reconnect(62, 2), frame(65, 21))...), 0},
 	} {
-		events := append([]Event{{Tick: 59, Kind: SawSubscribed, Start: StartOldest}}, test.events...)
+		events := append([]Event{{Tick: 59, Kind: EventSubscribed, Start: StartOldest}}, test.events...)
 		events[0].Tick = min(59, events[1].Tick-1)
 		run := Run{Publishes: publishes, Subscribers: []Subscriber{{Name: "s", Stream: testStream, Events: events}}}
 		assert.Len(t, checkKept(run), test.violations, name)
@@ -310,17 +310,17 @@ func windowRun() Run {
 	run := validRun()
 	held := backlog.StreamName{Channel: "c", Scope: "held"}
 	run.Publishes = append(run.Publishes, Publish{
-		Publisher: "h", Stream: held, Content: contentNumber(40), Began: 41, Ended: 61, Result: Confirmed, Position: at(1),
+		Publisher: "h", Stream: held, Content: contentNumber(40), Started: 41, Ended: 61, Result: Confirmed, Position: at(1),
 	})
 	live := &run.Subscribers[1]
-	live.Events = slices.Insert(live.Events, 1, Event{Tick: 36, Kind: SawCaughtUp, Position: at(3)})
+	live.Events = slices.Insert(live.Events, 1, Event{Tick: 36, Kind: EventCaughtUp, Position: at(3)})
 	run.Subscribers = append(run.Subscribers, Subscriber{Name: "stalled", Stream: testStream, Events: []Event{
-		{Tick: 36, Kind: SawSubscribed, Start: StartLive, Position: at(3)},
-		{Tick: 37, Kind: SawCaughtUp, Position: at(3)},
+		{Tick: 36, Kind: EventSubscribed, Start: StartLive, Position: at(3)},
+		{Tick: 37, Kind: EventCaughtUp, Position: at(3)},
 	}})
 	for i := range run.Publishes {
 		p := &run.Publishes[i]
-		p.BeganAt, p.EndedAt = time.Duration(p.Began)*time.Second, time.Duration(p.Ended)*time.Second
+		p.StartedAt, p.EndedAt = time.Duration(p.Started)*time.Second, time.Duration(p.Ended)*time.Second
 	}
 	for _, s := range run.Subscribers {
 		for i := range s.Events {
@@ -345,18 +345,18 @@ func TestCheck_Isolated(t *testing.T) {
 		"a frame arrives just in time": {func(r *Run) { live(r)[2].At = 46 * time.Second }, 0},
 		"a slow subscriber":            {func(r *Run) { live(r)[2].At = time.Minute; r.Subscribers[1].Slow = true }, 0},
 		"a publish is slow":            {func(r *Run) { r.Publishes[frame5].EndedAt = 56 * time.Second }, 1},
-		"a publish is rejected":        {func(r *Run) { r.Publishes[frame5].Result = Refused }, 1},
+		"a publish is rejected":        {func(r *Run) { r.Publishes[frame5].Result = Rejected }, 1},
 		"a publish gets no response":   {func(r *Run) { r.Publishes[frame4].Result, r.Publishes[frame4].EndedAt = Unknown, 0 }, 1},
 		"a publish is rolled back":     {func(r *Run) { r.Publishes[frame5].Result = RolledBack }, 0},
 		"an ephemeral publish is slow": {func(r *Run) { r.Publishes[frame4+1].EndedAt = 58 * time.Second }, 1},
 		"the stream is not held":       {func(r *Run) { r.Windows[0].Held = nil }, 1},
 		"a subscriber is not stalled":  {func(r *Run) { r.Windows[0].Stalled = nil }, 2},
-		"deadline after the window":    {func(r *Run) { r.Publishes[frame5].BeganAt, r.Publishes[frame5].EndedAt = 55*time.Second, time.Hour }, 0},
+		"deadline after the window":    {func(r *Run) { r.Publishes[frame5].StartedAt, r.Publishes[frame5].EndedAt = 55*time.Second, time.Hour }, 0},
 		"a subscription ends": {func(r *Run) {
-			r.Subscribers[1].Events = append(live(r)[:2:2], Event{At: 45 * time.Second, Kind: SawEnd, Explained: true})
+			r.Subscribers[1].Events = append(live(r)[:2:2], Event{At: 45 * time.Second, Kind: EventEnd, Explained: true})
 		}, 0},
 		"a subscription has not caught up after a gap": {func(r *Run) {
-			r.Subscribers[1].Events = append(live(r)[:2:2], Event{At: 38 * time.Second, Kind: SawGap, Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED})
+			r.Subscribers[1].Events = append(live(r)[:2:2], Event{At: 38 * time.Second, Kind: EventGap, Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED})
 		}, 0},
 	} {
 		run := windowRun()

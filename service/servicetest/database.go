@@ -119,7 +119,7 @@ func NewPostgreSQL(t testing.TB, settings ...string) Database {
 
 // OnDedicatedServer is like NewPostgreSQL if db is on PostgreSQL, and returns db
 // otherwise.
-func (db Database) OnOwnServer(t *testing.T, settings ...string) Database {
+func (db Database) OnDedicatedServer(t *testing.T, settings ...string) Database {
 	t.Helper()
 	if db.store.Kind == PostgreSQL {
 		return NewPostgreSQL(t, settings...)
@@ -178,7 +178,7 @@ func (db Database) TryStepClock(ctx context.Context, d time.Duration) error {
 		}
 		return nil
 	}
-	return db.Try(ctx, "step the clock", func(ctx context.Context, conn *pgx.Conn) error {
+	return db.Retry(ctx, "step the clock", func(ctx context.Context, conn *pgx.Conn) error {
 		return pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
 			if _, err := tx.Exec(ctx, "set local search_path = fanfare"); err != nil {
 				return err
@@ -325,7 +325,7 @@ func (db Database) HoldNotifyLock(ctx context.Context) (release func() error, er
 }
 
 func (db Database) setSynchronousStandbys(ctx context.Context, names string) error {
-	return db.Try(ctx, "set synchronous_standby_names", func(ctx context.Context, conn *pgx.Conn) error {
+	return db.Retry(ctx, "set synchronous_standby_names", func(ctx context.Context, conn *pgx.Conn) error {
 		if _, err := conn.Exec(ctx, "alter system set synchronous_standby_names = "+names); err != nil {
 			return err
 		}
@@ -336,7 +336,7 @@ func (db Database) setSynchronousStandbys(ctx context.Context, names string) err
 
 // Retry calls fn with a new connection until it succeeds or [testenv.Timeout] passes.
 // Use it while other goroutines kill sessions or restart the server.
-func (db Database) Try(ctx context.Context, description string, fn func(context.Context, *pgx.Conn) error) error {
+func (db Database) Retry(ctx context.Context, description string, fn func(context.Context, *pgx.Conn) error) error {
 	ctx, cancel := context.WithTimeout(ctx, testenv.Timeout)
 	defer cancel()
 	for {
@@ -362,7 +362,7 @@ func (db Database) withConn(ctx context.Context, fn func(context.Context, *pgx.C
 // KillBackends terminates the sessions whose application_name matches a regular
 // expression and returns their number. It waits until at least one matches.
 func (db Database) KillBackends(ctx context.Context, pattern string) (n int, err error) {
-	err = db.Try(ctx, "terminate "+pattern, func(ctx context.Context, conn *pgx.Conn) error {
+	err = db.Retry(ctx, "terminate "+pattern, func(ctx context.Context, conn *pgx.Conn) error {
 		err := conn.QueryRow(ctx, `select count(pg_terminate_backend(pid)) from pg_stat_activity
 			where pid <> pg_backend_pid() and backend_type = 'client backend' and application_name ~ $1`, pattern).Scan(&n)
 		if err == nil && n == 0 {
@@ -376,7 +376,7 @@ func (db Database) KillBackends(ctx context.Context, pattern string) (n int, err
 // CrashBackend sends SIGKILL to a backend, which makes PostgreSQL end all sessions and
 // run crash recovery, and waits for the recovery. The server must be local.
 func (db Database) CrashBackend(ctx context.Context) error {
-	err := db.Try(ctx, "crash a backend", func(ctx context.Context, observer *pgx.Conn) error {
+	err := db.Retry(ctx, "crash a backend", func(ctx context.Context, observer *pgx.Conn) error {
 		conn, err := pgx.Connect(ctx, db.URL)
 		if err != nil {
 			return err
@@ -393,12 +393,12 @@ func (db Database) CrashBackend(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return db.Try(ctx, "reach the server after a crash", func(ctx context.Context, conn *pgx.Conn) error { return conn.Ping(ctx) })
+	return db.Retry(ctx, "reach the server after a crash", func(ctx context.Context, conn *pgx.Conn) error { return conn.Ping(ctx) })
 }
 
 // ListenerConnections returns the number of LISTEN connections by application_name.
 func (db Database) ListenerConnections(ctx context.Context) (connections map[string]int, err error) {
-	err = db.Try(ctx, "count the listeners", func(ctx context.Context, conn *pgx.Conn) error {
+	err = db.Retry(ctx, "count the listeners", func(ctx context.Context, conn *pgx.Conn) error {
 		rows, err := conn.Query(ctx, "select application_name, count(*)::int from pg_stat_activity where application_name like 'fanfare-listen/%' group by 1")
 		if err != nil {
 			return err

@@ -44,17 +44,17 @@ type FollowerConfig struct {
 	// frame.
 	Start *fanfarev1.SubscribeRequest
 	// Client returns the client for the next call.
-	Pick func() fanfarev1.FanfareServiceClient
+	Client func() fanfarev1.FanfareServiceClient
 	// ReconnectEvery, if positive, is the mean time after which the follower cancels its
 	// call and resumes.
 	ReconnectEvery time.Duration
 	// ReadDelay is a delay after each response, to simulate a slow reader.
-	Rest time.Duration
+	ReadDelay time.Duration
 	// ReconnectDelay is an extra delay between calls.
-	Away time.Duration
+	ReconnectDelay time.Duration
 	// ResubscribeAfterClose, if positive, makes the follower subscribe again from its
 	// old position this long after the stream is closed.
-	Returns time.Duration
+	ResubscribeAfterClose time.Duration
 }
 
 // Follower adds a subscriber to the run.
@@ -73,17 +73,17 @@ func (f *Follower) Run(ctx context.Context) error {
 		err := f.subscribeOnce(ctx)
 		switch status.Code(err) {
 		case codes.OK:
-			if f.cfg.Returns == 0 {
+			if f.cfg.ResubscribeAfterClose == 0 {
 				return nil
 			}
-			sleep(ctx, f.cfg.Returns)
+			sleep(ctx, f.cfg.ResubscribeAfterClose)
 		case codes.Unavailable, codes.ResourceExhausted, codes.Canceled, codes.DeadlineExceeded:
 		default:
 			if ctx.Err() == nil {
 				return fmt.Errorf("follower %s: %w", f.name, err)
 			}
 		}
-		sleep(ctx, f.cfg.Away+5*time.Millisecond+rand.N(20*time.Millisecond))
+		sleep(ctx, f.cfg.ReconnectDelay+5*time.Millisecond+rand.N(20*time.Millisecond))
 	}
 	return nil
 }
@@ -107,24 +107,24 @@ func (f *Follower) subscribeOnce(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	request := f.request()
-	stream, err := f.cfg.Pick().Subscribe(ctx, request)
+	stream, err := f.cfg.Client().Subscribe(ctx, request)
 	if err != nil {
 		return err
 	}
 	for {
 		response, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
-			f.record(Event{Kind: SawEnd, Explained: true, Ended: codes.OK.String()}, nil)
+			f.record(Event{Kind: EventEnd, Explained: true, EndReason: codes.OK.String()}, nil)
 			return nil
 		}
 		if err != nil {
-			f.record(Event{Kind: SawEnd, Explained: explained(ctx, err), Ended: endReason(ctx, err), Error: err.Error()}, nil)
+			f.record(Event{Kind: EventEnd, Explained: explained(ctx, err), EndReason: endReason(ctx, err), Error: err.Error()}, nil)
 			return err
 		}
 		f.countResponse()
 		f.recordResponse(request, response)
-		if f.cfg.Rest > 0 {
-			sleep(ctx, f.cfg.Rest)
+		if f.cfg.ReadDelay > 0 {
+			sleep(ctx, f.cfg.ReadDelay)
 		}
 		_ = f.await(ctx, "end of stall", func() bool { return f.stalls == 0 }) // Recv reports cancellation
 	}
@@ -163,29 +163,29 @@ func (f *Follower) request() *fanfarev1.SubscribeRequest {
 func (f *Follower) recordResponse(request *fanfarev1.SubscribeRequest, response *fanfarev1.SubscribeResponse) {
 	for _, frame := range response.GetFrames() {
 		if frame.GetEphemeral() {
-			f.record(Event{Kind: SawEphemeral, Content: ContentOfReceived(frame)}, frame.GetPosition())
+			f.record(Event{Kind: EventEphemeral, Content: ContentOfReceived(frame)}, frame.GetPosition())
 			continue
 		}
-		f.record(Event{Kind: SawFrame, Content: ContentOfReceived(frame)}, frame.GetPosition())
+		f.record(Event{Kind: EventFrame, Content: ContentOfReceived(frame)}, frame.GetPosition())
 	}
 	switch n := response.GetNotice().(type) {
 	case *fanfarev1.SubscribeResponse_Subscribed:
 		e := startOf(request)
-		e.Kind, e.Resumed = SawSubscribed, n.Subscribed.GetResumed()
+		e.Kind, e.Resumed = EventSubscribed, n.Subscribed.GetResumed()
 		f.record(e, n.Subscribed.GetResumeAfter())
 	case *fanfarev1.SubscribeResponse_Gap:
-		f.record(Event{Kind: SawGap, Reason: n.Gap.GetReason()}, n.Gap.GetResumeAfter())
+		f.record(Event{Kind: EventGap, Reason: n.Gap.GetReason()}, n.Gap.GetResumeAfter())
 	case *fanfarev1.SubscribeResponse_CaughtUp:
-		f.record(Event{Kind: SawCaughtUp}, n.CaughtUp.GetPosition())
+		f.record(Event{Kind: EventCaughtUp}, n.CaughtUp.GetPosition())
 	case *fanfarev1.SubscribeResponse_Closed:
-		f.record(Event{Kind: SawClosed}, n.Closed.GetLast())
+		f.record(Event{Kind: EventClosed}, n.Closed.GetLast())
 	}
 }
 
 func startOf(request *fanfarev1.SubscribeRequest) Event {
 	switch start := request.GetStart().(type) {
 	case *fanfarev1.SubscribeRequest_After:
-		return Event{Start: StartAfter, Asked: positionOf(start.After)}
+		return Event{Start: StartAfter, Requested: positionOf(start.After)}
 	case *fanfarev1.SubscribeRequest_Live:
 		return Event{Start: StartLive}
 	case *fanfarev1.SubscribeRequest_Last:
@@ -207,7 +207,7 @@ func (f *Follower) record(e Event, position *fanfarev1.Position) {
 		e.Position = positionOf(position)
 		f.position = &e.Position
 	}
-	e.Tick, e.At = f.recorder.now(), f.recorder.Moment()
+	e.Tick, e.At = f.recorder.now(), f.recorder.Elapsed()
 	f.events = append(f.events, e)
 	f.notifyLocked()
 }
@@ -280,12 +280,12 @@ func (f *Follower) AwaitLastFrame(ctx context.Context, c Content) error {
 
 // AwaitFrame waits for a durable frame.
 func (f *Follower) AwaitFrame(ctx context.Context, c Content) error {
-	return f.awaitEvent(ctx, "a durable frame", SawFrame, c)
+	return f.awaitEvent(ctx, "a durable frame", EventFrame, c)
 }
 
 // AwaitEphemeral waits for an ephemeral frame.
 func (f *Follower) AwaitEphemeral(ctx context.Context, c Content) error {
-	return f.awaitEvent(ctx, "an ephemeral frame", SawEphemeral, c)
+	return f.awaitEvent(ctx, "an ephemeral frame", EventEphemeral, c)
 }
 
 func (f *Follower) awaitEvent(ctx context.Context, description string, kind EventKind, c Content) error {
@@ -334,5 +334,5 @@ func (f *Follower) await(ctx context.Context, description string, condition func
 func (f *Follower) subscriber() Subscriber {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return Subscriber{Name: f.name, Stream: f.stream, Events: f.events, Complete: f.complete, Slow: f.cfg.Rest > 0}
+	return Subscriber{Name: f.name, Stream: f.stream, Events: f.events, Complete: f.complete, Slow: f.cfg.ReadDelay > 0}
 }

@@ -38,7 +38,7 @@ func (fx *followerFixture) publish(payload string) Content {
 }
 
 func (fx *followerFixture) follow(name string, cfg FollowerConfig) *Follower {
-	cfg.Pick = fx.publisher.Client
+	cfg.Client = fx.publisher.Client
 	f := fx.recorder.Follower(name, testStream, cfg)
 	ctx, stop := context.WithCancel(context.Background())
 	done := make(chan error, 1)
@@ -74,20 +74,20 @@ func TestFollower_Stall(t *testing.T) {
 	require.LessOrEqual(t, responses()-before, 1, "responses read while stalled")
 	resumeSecond()
 	require.NoError(t, stalled.AwaitLastFrame(ctx, last))
-	Check(t, fx.recorder.Run(), Unbroken)
+	Check(t, fx.recorder.Run(), Gapless)
 }
 
 func TestFollower_ResubscribeAfterClose(t *testing.T) {
 	fx := newFollowerFixture(t)
-	f := fx.follow("follower", FollowerConfig{Returns: 10 * time.Millisecond})
+	f := fx.follow("follower", FollowerConfig{ResubscribeAfterClose: 10 * time.Millisecond})
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
 	require.NoError(t, f.AwaitFrame(ctx, fx.publish("first epoch")))
-	closed := f.Expect("the close", func(e Event) bool { return e.Kind == SawClosed })
+	closed := f.Expect("the close", func(e Event) bool { return e.Kind == EventClosed })
 	_, err := fx.replica.Client.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: testStream.Channel, Scope: testStream.Scope})
 	require.NoError(t, err)
 	require.NoError(t, closed(ctx))
 	require.NoError(t, f.AwaitLastFrame(ctx, fx.publish("second epoch")))
-	require.NotEmpty(t, Unbroken.Validate(fx.recorder.Run()), "the epoch change must cause a gap")
-	Check(t, fx.recorder.Run(), UnbrokenExcept(func(s backlog.StreamName) bool { return s == testStream }))
+	require.NotEmpty(t, Gapless.Validate(fx.recorder.Run()), "the epoch change must cause a gap")
+	Check(t, fx.recorder.Run(), GaplessExcept(func(s backlog.StreamName) bool { return s == testStream }))
 }

@@ -114,7 +114,7 @@ func (p *Process) AwaitReady(ctx context.Context) (string, error) {
 
 // AwaitExit waits for the process to exit and returns the result of [exec.Cmd.Wait]. It
 // fails if ctx is done or [testenv.Timeout] passes first.
-func (p *Process) AwaitEnd(ctx context.Context) error {
+func (p *Process) AwaitExit(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, testenv.Timeout)
 	defer cancel()
 	select {

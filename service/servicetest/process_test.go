@@ -22,7 +22,7 @@ func TestProcess_GracefulExit(t *testing.T) {
 		require.Greater(t, rss, int64(100<<10))
 	}
 	require.NoError(t, p.Signal(syscall.SIGTERM))
-	require.NoError(t, p.AwaitEnd(t.Context()))
+	require.NoError(t, p.AwaitExit(t.Context()))
 	require.Equal(t, "drained\n", p.Stderr.String())
 }
 
@@ -37,7 +37,7 @@ func TestProcess_Kill(t *testing.T) {
 	cancel()
 	_, err := p.AwaitReady(canceled)
 	require.ErrorIs(t, err, context.Canceled)
-	require.ErrorIs(t, p.AwaitEnd(canceled), context.Canceled)
+	require.ErrorIs(t, p.AwaitExit(canceled), context.Canceled)
 	p.Kill()
-	require.ErrorAs(t, p.AwaitEnd(t.Context()), new(*exec.ExitError))
+	require.ErrorAs(t, p.AwaitExit(t.Context()), new(*exec.ExitError))
 }

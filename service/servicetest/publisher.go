@@ -25,30 +25,30 @@ type Publisher struct {
 	// Timeout bounds each call and transaction.
 	Timeout time.Duration
 	// OnConfirmed, if not nil, is called for each confirmed frame.
-	Confirmed func()
+	OnConfirmed func()
 }
 
 // Publish publishes a frame once.
 func (p *Publisher) Publish(ctx context.Context, f *fanfarev1.FrameInput) (*fanfarev1.PublishResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
 	defer cancel()
-	attempt := p.Recorder.Publishing(p.Name, f)
+	attempt := p.Recorder.BeginPublish(p.Name, f)
 	response, err := p.Client().Publish(ctx, &fanfarev1.PublishRequest{Frame: f})
 	switch {
 	case err == nil:
 		p.confirm(attempt, response)
 	case nothingStored(err):
-		attempt.Refused()
+		attempt.Rejected()
 	}
 	return response, err
 }
 
 // PublishWithRetry retries transient errors with backoff until ctx is done. The frame
 // should have an idempotency key.
-func (p *Publisher) PublishUntilAnswered(ctx context.Context, f *fanfarev1.FrameInput) (*fanfarev1.PublishResponse, error) {
+func (p *Publisher) PublishWithRetry(ctx context.Context, f *fanfarev1.FrameInput) (*fanfarev1.PublishResponse, error) {
 	for backoff := 10 * time.Millisecond; ; backoff = min(2*backoff, 200*time.Millisecond) {
 		response, err := p.Publish(ctx, f)
-		if err == nil || ctx.Err() != nil || !Passes(err) {
+		if err == nil || ctx.Err() != nil || !IsTransient(err) {
 			return response, err
 		}
 		sleep(ctx, rand.N(backoff))
@@ -66,7 +66,7 @@ func (p *Publisher) PublishBatch(ctx context.Context, frames []*fanfarev1.FrameI
 		case err == nil:
 			p.confirm(a, response.GetResults()[i])
 		case nothingStored(err):
-			a.Refused()
+			a.Rejected()
 		}
 	}
 	return err
@@ -75,7 +75,7 @@ func (p *Publisher) PublishBatch(ctx context.Context, frames []*fanfarev1.FrameI
 func (p *Publisher) beginAll(frames []*fanfarev1.FrameInput) []*Attempt {
 	attempts := make([]*Attempt, len(frames))
 	for i, f := range frames {
-		attempts[i] = p.Recorder.Publishing(p.Name, f)
+		attempts[i] = p.Recorder.BeginPublish(p.Name, f)
 	}
 	return attempts
 }
@@ -91,7 +91,7 @@ func (p *Publisher) PublishBurst(ctx context.Context, frames []*fanfarev1.FrameI
 	}
 	attempts := make([]*Attempt, len(frames))
 	for i, f := range frames {
-		attempts[i] = p.Recorder.Publishing(p.Name, f)
+		attempts[i] = p.Recorder.BeginPublish(p.Name, f)
 		// Recv reports the cause if Send fails.
 		_ = call.Send(&fanfarev1.PublishStreamRequest{RequestId: uint64(i), Frame: f})
 	}
@@ -101,7 +101,7 @@ func (p *Publisher) PublishBurst(ctx context.Context, frames []*fanfarev1.FrameI
 		if err != nil {
 			return err
 		}
-		if err := p.recordAck(attempts[response.GetRequestId()], response); !Passes(err) {
+		if err := p.recordAck(attempts[response.GetRequestId()], response); !IsTransient(err) {
 			return err
 		}
 	}
@@ -115,7 +115,7 @@ func (p *Publisher) recordAck(a *Attempt, response *fanfarev1.PublishStreamRespo
 	}
 	err := statusError(response.GetError())
 	if nothingStored(err) {
-		a.Refused()
+		a.Rejected()
 	}
 	return err
 }
@@ -152,7 +152,7 @@ func (p *Publisher) PublishInTransaction(ctx context.Context, conn *pgx.Conn, fr
 // publishBySQL stops at the first error, such as a deadlock or a lost connection.
 func (p *Publisher) publishBySQL(ctx context.Context, tx pgx.Tx, frames []*fanfarev1.FrameInput) (attempts []*Attempt, positions []backlog.Position, err error) {
 	for _, f := range frames {
-		attempts = append(attempts, p.Recorder.Publishing(p.Name, f))
+		attempts = append(attempts, p.Recorder.BeginPublish(p.Name, f))
 		var at backlog.Position
 		if f.GetEphemeral() {
 			_, err = tx.Exec(ctx, "select fanfare.publish_ephemeral($1, $2, $3)", f.GetChannel(), f.GetScope(), f.GetPayload())
@@ -174,14 +174,14 @@ func (p *Publisher) confirm(a *Attempt, response *fanfarev1.PublishResponse) {
 
 func (p *Publisher) confirmAt(a *Attempt, at backlog.Position, duplicate bool) {
 	a.Confirmed(at, duplicate)
-	if p.Confirmed != nil {
-		p.Confirmed()
+	if p.OnConfirmed != nil {
+		p.OnConfirmed()
 	}
 }
 
 // IsTransient reports whether err is nil or an error that clients must expect while a
 // server or database restarts.
-func Passes(err error) bool {
+func IsTransient(err error) bool {
 	switch status.Code(err) {
 	case codes.OK, codes.Unavailable, codes.ResourceExhausted, codes.Canceled, codes.DeadlineExceeded:
 		return true

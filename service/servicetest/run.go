@@ -46,7 +46,7 @@ const (
 	// Confirmed means that the frame was stored or, if ephemeral, announced.
 	Confirmed
 	// Rejected means that the server reported that nothing was stored.
-	Refused
+	Rejected
 	// RolledBack means that the publishing transaction was rolled back.
 	RolledBack
 )
@@ -60,9 +60,9 @@ type Publish struct {
 	// Content is unique within a run, except among retries of the same frame.
 	Content Content
 	// Started precedes the request, and Ended follows the response.
-	Began, Ended     Tick
-	BeganAt, EndedAt time.Duration
-	Result           Result
+	Started, Ended     Tick
+	StartedAt, EndedAt time.Duration
+	Result             Result
 	// Position and Duplicate are set for confirmed durable frames.
 	Position  backlog.Position
 	Duplicate bool
@@ -84,19 +84,19 @@ type EventKind uint8
 
 const (
 	// EventSubscribed starts a subscription. Position is resume_after.
-	SawSubscribed EventKind = iota + 1
+	EventSubscribed EventKind = iota + 1
 	// EventFrame is a durable frame, with Position and Content.
-	SawFrame
+	EventFrame
 	// EventEphemeral is an ephemeral frame, with Content.
-	SawEphemeral
+	EventEphemeral
 	// EventGap is a Gap notice. Position is resume_after.
-	SawGap
+	EventGap
 	// EventCaughtUp is a CaughtUp notice, with Position.
-	SawCaughtUp
+	EventCaughtUp
 	// EventClosed is a Closed notice. Position is the stream's last position.
-	SawClosed
+	EventClosed
 	// EventEnd is the end of a call.
-	SawEnd
+	EventEnd
 )
 
 // Event is a frame, a notice or the end of a call, as observed by a subscriber.
@@ -108,21 +108,21 @@ type Event struct {
 	Content  Content
 	// Start, Requested and Resumed are set for EventSubscribed. Requested is the
 	// position given with StartAfter.
-	Start   StartKind
-	Asked   backlog.Position
-	Resumed bool
+	Start     StartKind
+	Requested backlog.Position
+	Resumed   bool
 	// Reason is set for EventGap.
 	Reason fanfarev1.GapReason
 	// The remaining fields are set for EventEnd. Explained is false if the server ended
 	// the call without an error reason. EndReason is the reason or status code, and
 	// Error is the full error text.
-	Explained    bool
-	Ended, Error string
+	Explained        bool
+	EndReason, Error string
 }
 
 // isLoss reports whether e is a gap in the durable frames.
 func (e *Event) isLoss() bool {
-	return e.Kind == SawGap && e.Reason != fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED
+	return e.Kind == EventGap && e.Reason != fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED
 }
 
 // StartKind identifies the start option of a SubscribeRequest.
@@ -194,7 +194,7 @@ type Recorder struct {
 func NewRecorder() *Recorder { return &Recorder{start: time.Now()} }
 
 // Elapsed returns the time since the recorder was created.
-func (r *Recorder) Moment() time.Duration { return time.Since(r.start) }
+func (r *Recorder) Elapsed() time.Duration { return time.Since(r.start) }
 
 func (r *Recorder) now() Tick { return Tick(r.tick.Add(1)) }
 
@@ -206,7 +206,7 @@ type Attempt struct {
 }
 
 // BeginPublish records that a publisher is about to send a frame.
-func (r *Recorder) Publishing(publisher string, f *fanfarev1.FrameInput) *Attempt {
+func (r *Recorder) BeginPublish(publisher string, f *fanfarev1.FrameInput) *Attempt {
 	p := &Publish{
 		Publisher: publisher,
 		Stream:    backlog.StreamName{Channel: f.GetChannel(), Scope: f.GetScope()},
@@ -215,7 +215,7 @@ func (r *Recorder) Publishing(publisher string, f *fanfarev1.FrameInput) *Attemp
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	p.Began, p.BeganAt = r.now(), r.Moment()
+	p.Started, p.StartedAt = r.now(), r.Elapsed()
 	r.publishes = append(r.publishes, p)
 	return &Attempt{recorder: r, publish: p}
 }
@@ -226,7 +226,7 @@ func (a *Attempt) Confirmed(p backlog.Position, duplicate bool) {
 }
 
 // Rejected records that nothing was stored.
-func (a *Attempt) Refused() { a.end(Refused, backlog.Position{}, false) }
+func (a *Attempt) Rejected() { a.end(Rejected, backlog.Position{}, false) }
 
 // RolledBack records that the publishing transaction was rolled back.
 func (a *Attempt) RolledBack() { a.end(RolledBack, backlog.Position{}, false) }
@@ -234,7 +234,7 @@ func (a *Attempt) RolledBack() { a.end(RolledBack, backlog.Position{}, false) }
 func (a *Attempt) end(result Result, p backlog.Position, duplicate bool) {
 	a.recorder.mu.Lock()
 	defer a.recorder.mu.Unlock()
-	a.publish.Ended, a.publish.EndedAt = a.recorder.now(), a.recorder.Moment()
+	a.publish.Ended, a.publish.EndedAt = a.recorder.now(), a.recorder.Elapsed()
 	a.publish.Result, a.publish.Position, a.publish.Duplicate = result, p, duplicate
 }
 

@@ -26,7 +26,7 @@ const sessionCredit = 64 << 10
 // SessionClient is a client whose Subscribe method multiplexes subscriptions over one
 // Session call, so the same test can cover both RPCs. Each subscription has its own
 // credit and can stall without blocking the others.
-type Sessions struct {
+type SessionClient struct {
 	fanfarev1.FanfareServiceClient
 
 	mu      sync.Mutex // guards current
@@ -34,12 +34,12 @@ type Sessions struct {
 }
 
 // NewSessionClient wraps client. The caller must call Close.
-func NewSessions(client fanfarev1.FanfareServiceClient) *Sessions {
-	return &Sessions{FanfareServiceClient: client}
+func NewSessionClient(client fanfarev1.FanfareServiceClient) *SessionClient {
+	return &SessionClient{FanfareServiceClient: client}
 }
 
 // Close ends the current session.
-func (s *Sessions) Close() {
+func (s *SessionClient) Close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.current != nil {
@@ -51,7 +51,7 @@ func (s *Sessions) Close() {
 
 // Subscribe adds a subscription to the current session, opening a new session if
 // necessary.
-func (s *Sessions) Subscribe(ctx context.Context, request *fanfarev1.SubscribeRequest, _ ...grpc.CallOption) (grpc.ServerStreamingClient[fanfarev1.SubscribeResponse], error) {
+func (s *SessionClient) Subscribe(ctx context.Context, request *fanfarev1.SubscribeRequest, _ ...grpc.CallOption) (grpc.ServerStreamingClient[fanfarev1.SubscribeResponse], error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.current == nil || s.current.hasEnded() {

@@ -75,7 +75,7 @@ func trafficStream(i int) backlog.StreamName {
 
 // follow starts a follower of stream i from the oldest frame.
 func (tr *Traffic) follow(ctx context.Context, i int, name string, reconnectEvery time.Duration) {
-	f := tr.recorder.Follower(fmt.Sprint(name, " ", i), trafficStream(i), FollowerConfig{Pick: tr.client, ReconnectEvery: reconnectEvery})
+	f := tr.recorder.Follower(fmt.Sprint(name, " ", i), trafficStream(i), FollowerConfig{Client: tr.client, ReconnectEvery: reconnectEvery})
 	tr.followers[i] = append(tr.followers[i], f)
 	tr.following.Go(func() error { return f.Run(ctx) })
 }
@@ -106,7 +106,7 @@ func (tr *Traffic) Finish() {
 	cancel()
 	assert.NoError(tr.t, tr.following.Wait())
 	assert.Positive(tr.t, tr.Acknowledged())
-	Check(tr.t, tr.recorder.Run(), Unbroken)
+	Check(tr.t, tr.recorder.Run(), Gapless)
 }
 
 // awaitLast publishes the last frame of stream i and waits until its followers
@@ -114,7 +114,7 @@ func (tr *Traffic) Finish() {
 func (tr *Traffic) awaitLast(ctx context.Context, i int) {
 	tr.t.Helper()
 	s := trafficStream(i)
-	response, err := tr.publisher("last").PublishUntilAnswered(ctx, &fanfarev1.FrameInput{
+	response, err := tr.publisher("last").PublishWithRetry(ctx, &fanfarev1.FrameInput{
 		Channel: s.Channel, Scope: s.Scope, Payload: []byte("final frame " + s.Scope), IdempotencyKey: "last",
 	})
 	require.NoError(tr.t, err)
@@ -130,7 +130,7 @@ type trafficPublisher struct {
 
 func (tr *Traffic) publisher(name string) *trafficPublisher {
 	return &trafficPublisher{Publisher: Publisher{
-		Name: name, Recorder: tr.recorder, Client: tr.client, Timeout: testenv.Timeout, Confirmed: tr.acknowledge,
+		Name: name, Recorder: tr.recorder, Client: tr.client, Timeout: testenv.Timeout, OnConfirmed: tr.acknowledge,
 	}}
 }
 
@@ -156,7 +156,7 @@ func (p *trafficPublisher) publishEach(ctx context.Context) error {
 	for ctx.Err() == nil {
 		f := p.next()
 		f.IdempotencyKey = fmt.Sprint(p.Name, "/", p.sent)
-		if _, err := p.PublishUntilAnswered(ctx, f); err != nil && ctx.Err() == nil {
+		if _, err := p.PublishWithRetry(ctx, f); err != nil && ctx.Err() == nil {
 			return fmt.Errorf("%s: %w", p.Name, err)
 		}
 	}
@@ -172,7 +172,7 @@ func (p *trafficPublisher) publishBursts(ctx context.Context) error {
 			frames[i].Ephemeral = rand.N(8) == 0
 		}
 		err := p.PublishBurst(ctx, frames)
-		if !Passes(err) && ctx.Err() == nil {
+		if !IsTransient(err) && ctx.Err() == nil {
 			return fmt.Errorf("%s: %w", p.Name, err)
 		}
 		if err != nil {

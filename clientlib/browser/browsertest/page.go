@@ -174,7 +174,7 @@ func (p *Page) Press(keys string) {
 
 // SetViewport sets the viewport size in CSS pixels. If mobile is true, it emulates a
 // phone.
-func (p *Page) Size(width, height int, mobile bool) {
+func (p *Page) SetViewport(width, height int, mobile bool) {
 	p.t.Helper()
 	var options []chromedp.EmulateViewportOption
 	if mobile {
@@ -184,7 +184,7 @@ func (p *Page) Size(width, height int, mobile bool) {
 }
 
 // EmulateMedia sets a CSS media feature, such as "prefers-color-scheme" to "dark".
-func (p *Page) Prefer(feature, value string) {
+func (p *Page) EmulateMedia(feature, value string) {
 	p.t.Helper()
 	p.do("emulating "+feature, chromedp.Func(func(ctx context.Context, tab *chromedp.Target) error {
 		_, err := cdp.Call(ctx, tab, emulation.SetEmulatedMedia, emulation.SetEmulatedMediaParams{

@@ -132,7 +132,7 @@ func (h *host) finish() {
 	}
 	h.broadcast(commandFinish)
 	for _, w := range h.workers {
-		require.NoError(h.t, w.AwaitEnd(h.t.Context()))
+		require.NoError(h.t, w.AwaitExit(h.t.Context()))
 		data, err := os.ReadFile(w.record)
 		require.NoError(h.t, err)
 		var recorded servicetest.Run
@@ -140,7 +140,7 @@ func (h *host) finish() {
 		run.Publishes = append(run.Publishes, recorded.Publishes...)
 		run.Subscribers = append(run.Subscribers, recorded.Subscribers...)
 	}
-	servicetest.Check(h.t, run, servicetest.Unbroken)
+	servicetest.Check(h.t, run, servicetest.Gapless)
 }
 
 func TestHub_KilledUnderLoad(t *testing.T) {
@@ -224,7 +224,7 @@ func TestWorker_ChurnLeaksNoHubResources(t *testing.T) {
 				w.Kill()
 			} else {
 				require.NoError(t, w.stdin.Close())
-				require.ErrorAs(t, w.AwaitEnd(t.Context()), new(*exec.ExitError))
+				require.ErrorAs(t, w.AwaitExit(t.Context()), new(*exec.ExitError))
 			}
 		}
 	}
@@ -255,7 +255,7 @@ func TestWorker_SocketPermissionDenied(t *testing.T) {
 			cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 65534, Gid: 65534}}
 		}
 		w := h.launchWorker(cmd, workerConfig{Mode: mode})
-		require.ErrorAs(t, w.AwaitEnd(t.Context()), new(*exec.ExitError))
+		require.ErrorAs(t, w.AwaitExit(t.Context()), new(*exec.ExitError))
 		require.NotEmpty(t, w.Stderr.Lines("permission denied: uid", h.socket))
 		require.Empty(t, w.Stdout.Lines(eventFailover))
 	}

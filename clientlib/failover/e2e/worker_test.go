@@ -155,7 +155,7 @@ func publish(client *clientlib.Client, name string, stop *atomic.Bool) (history 
 func confirmedPublish(publisher string, s backlog.StreamName, payload []byte, start servicetest.Tick, position backlog.Position) servicetest.Publish {
 	return servicetest.Publish{
 		Publisher: publisher, Stream: s, Content: servicetest.ContentOf(&fanfarev1.FrameInput{Payload: payload}),
-		Began: start, Ended: now(), Result: servicetest.Confirmed, Position: position,
+		Started: start, Ended: now(), Result: servicetest.Confirmed, Position: position,
 	}
 }
 
@@ -192,20 +192,20 @@ func follow(client *clientlib.Client, name string, s backlog.StreamName, subscri
 func eventOf(event clientlib.Event, position *clientlib.Position) servicetest.Event {
 	switch e := event.(type) {
 	case *clientlib.Subscribed:
-		s := servicetest.Event{Kind: servicetest.SawSubscribed, Position: backlog.Position(e.ResumeAfter), Resumed: e.Resumed, Start: servicetest.StartOldest}
+		s := servicetest.Event{Kind: servicetest.EventSubscribed, Position: backlog.Position(e.ResumeAfter), Resumed: e.Resumed, Start: servicetest.StartOldest}
 		if position != nil {
-			s.Start, s.Asked = servicetest.StartAfter, backlog.Position(*position)
+			s.Start, s.Requested = servicetest.StartAfter, backlog.Position(*position)
 		}
 		return s
 	case *clientlib.Frame:
-		return servicetest.Event{Kind: servicetest.SawFrame, Position: backlog.Position(e.Position),
+		return servicetest.Event{Kind: servicetest.EventFrame, Position: backlog.Position(e.Position),
 			Content: servicetest.ContentOf(&fanfarev1.FrameInput{Payload: e.Payload})}
 	case *clientlib.Gap:
-		return servicetest.Event{Kind: servicetest.SawGap, Position: backlog.Position(e.ResumeAfter), Reason: fanfarev1.GapReason(e.Reason)}
+		return servicetest.Event{Kind: servicetest.EventGap, Position: backlog.Position(e.ResumeAfter), Reason: fanfarev1.GapReason(e.Reason)}
 	case *clientlib.CaughtUp:
-		return servicetest.Event{Kind: servicetest.SawCaughtUp, Position: backlog.Position(e.Position)}
+		return servicetest.Event{Kind: servicetest.EventCaughtUp, Position: backlog.Position(e.Position)}
 	case *clientlib.Interrupted:
-		return servicetest.Event{Kind: servicetest.SawEnd, Explained: e.Err != nil, Ended: fmt.Sprint(e.Err)}
+		return servicetest.Event{Kind: servicetest.EventEnd, Explained: e.Err != nil, EndReason: fmt.Sprint(e.Err)}
 	default:
 		return servicetest.Event{}
 	}

@@ -83,7 +83,7 @@ func TestBench_PostgreSQL(t *testing.T) {
 		require.GreaterOrEqual(t, countBaselines(results), minBaselines, "%+v", results)
 		all = append(all, results...)
 	}
-	queries := slices.IndexFunc(all, func(result bench.Line) bool { return strings.Contains(result.What, "queries") })
+	queries := slices.IndexFunc(all, func(result bench.Line) bool { return strings.Contains(result.Metric, "queries") })
 	require.NotEqual(t, -1, queries, "the storm benchmark should count queries")
 	require.Positive(t, all[queries].Value)
 	require.LessOrEqual(t, all[queries].Value, 40.0)

@@ -350,7 +350,7 @@ func (c *campaign) stallSubscriber(f chaosFault) error {
 func (c *campaign) closeStream(f chaosFault) error {
 	s := chaosStream("closing", int(f.random%closingStreams))
 	epochChanged := c.followerOf(s, "steady").Expect("an epoch change", func(e servicetest.Event) bool {
-		return e.Kind == servicetest.SawGap && e.Reason == fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
+		return e.Kind == servicetest.EventGap && e.Reason == fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
 	})
 	return c.closeAndAwait(s, f.replica, epochChanged)
 }
@@ -360,7 +360,7 @@ func (c *campaign) closeStream(f chaosFault) error {
 func (c *campaign) closeWhileHealthy(i int) error {
 	s := chaosStream("closing", i%closingStreams)
 	closed := c.followerOf(s, "steady").Expect("a Closed event", func(e servicetest.Event) bool {
-		return e.Kind == servicetest.SawClosed
+		return e.Kind == servicetest.EventClosed
 	})
 	return c.closeAndAwait(s, i%len(c.replicas), closed)
 }
@@ -385,7 +385,7 @@ func (c *campaign) closeAndAwait(s backlog.StreamName, replica int, seen func(co
 func (c *campaign) shrinkBacklog(f chaosFault) error {
 	follower := c.followerOf(chaosStream("shrinking", int(f.random>>8%shrinkingStreams)), "intermittent")
 	trimmed := follower.Expect("a gap", func(e servicetest.Event) bool {
-		return e.Kind == servicetest.SawGap && e.Reason == fanfarev1.GapReason_GAP_REASON_TRIMMED
+		return e.Kind == servicetest.EventGap && e.Reason == fanfarev1.GapReason_GAP_REASON_TRIMMED
 	})
 	set := func(policy *fanfarev1.Policy) error {
 		policy.Channel = "shrinking"

@@ -44,7 +44,7 @@ func TestChaosCampaign(t *testing.T) {
 	}
 	c.finish()
 	run := c.recorder.Run()
-	results := servicetest.Judge(run, servicetest.UnbrokenExcept(mayHaveGaps))
+	results := servicetest.Validate(run, servicetest.GaplessExcept(mayHaveGaps))
 	c.printReport(run, results)
 	servicetest.Report(t, results)
 	c.checkCoverage(run)
@@ -165,7 +165,7 @@ func (c *campaign) runRound(i int, r chaosRound) {
 // runIsolationWindow records a window with only the faults that must not affect other
 // streams or subscribers.
 func (c *campaign) runIsolationWindow(r chaosRound) {
-	w := servicetest.Window{From: c.recorder.Moment()}
+	w := servicetest.Window{From: c.recorder.Elapsed()}
 	var wg sync.WaitGroup
 	for _, f := range r.isolationFaults {
 		switch f.kind.name {
@@ -177,7 +177,7 @@ func (c *campaign) runIsolationWindow(r chaosRound) {
 		wg.Go(func() { c.inject(f) })
 	}
 	c.sleep(r.window)
-	w.To = c.recorder.Moment()
+	w.To = c.recorder.Elapsed()
 	c.recorder.Window(w)
 	wg.Wait()
 }
@@ -194,7 +194,7 @@ func (c *campaign) inject(f chaosFault) {
 		m.Lock()
 		defer m.Unlock()
 	}
-	start := c.recorder.Moment()
+	start := c.recorder.Elapsed()
 	if err := f.kind.inject(c, f); err != nil {
 		c.t.Errorf("fault %s: %v", f, err)
 		return
@@ -202,7 +202,7 @@ func (c *campaign) inject(f chaosFault) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.faults[f.kind.name]++
-	c.t.Logf("%8.3f to %8.3f s: %s", start.Seconds(), c.recorder.Moment().Seconds(), f)
+	c.t.Logf("%8.3f to %8.3f s: %s", start.Seconds(), c.recorder.Elapsed().Seconds(), f)
 }
 
 func (c *campaign) resource(name string) *sync.Mutex {
@@ -368,7 +368,7 @@ func newChaosReplica(t *testing.T, name string, db servicetest.Database) *chaosR
 	for i := range r.stubs {
 		r.stubs[i] = dialWithFastReconnect(t, r.clients.Addr())
 		if i%2 == 1 {
-			r.stubs[i] = servicetest.NewSessions(r.stubs[i])
+			r.stubs[i] = servicetest.NewSessionClient(r.stubs[i])
 		}
 	}
 	t.Cleanup(func() {
@@ -461,9 +461,9 @@ func (r *chaosReplica) drain(ctx context.Context, t *testing.T) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, chaosTimeout)
 	defer cancel()
-	err := p.AwaitEnd(ctx)
+	err := p.AwaitExit(ctx)
 	for errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
-		err = p.AwaitEnd(ctx)
+		err = p.AwaitExit(ctx)
 	}
 	r.clients.SetTarget(t, deadAddress)
 	return err
@@ -496,7 +496,7 @@ func (t *tally) add(name string, n int) {
 }
 
 // printReport logs the campaign's statistics and the command that reproduces it.
-func (c *campaign) printReport(run servicetest.Run, results []servicetest.Verdict) {
+func (c *campaign) printReport(run servicetest.Run, results []servicetest.CheckResult) {
 	var text strings.Builder
 	w := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
 	table := func(title string, rows tally) {
@@ -523,9 +523,9 @@ func (c *campaign) printReport(run servicetest.Run, results []servicetest.Verdic
 
 func sentTally(run servicetest.Run) (rows tally) {
 	kinds := map[bool]string{false: "durable", true: "ephemeral"}
-	results := []string{servicetest.Unknown: "outcome unknown", servicetest.Confirmed: "confirmed", servicetest.Refused: "rejected", servicetest.RolledBack: "rolled back"}
+	results := []string{servicetest.Unknown: "outcome unknown", servicetest.Confirmed: "confirmed", servicetest.Rejected: "rejected", servicetest.RolledBack: "rolled back"}
 	for _, ephemeral := range []bool{false, true} {
-		for _, result := range []servicetest.Result{servicetest.Confirmed, servicetest.Unknown, servicetest.Refused, servicetest.RolledBack} {
+		for _, result := range []servicetest.Result{servicetest.Confirmed, servicetest.Unknown, servicetest.Rejected, servicetest.RolledBack} {
 			rows.add(kinds[ephemeral]+", "+results[result], 0)
 		}
 	}
@@ -543,17 +543,17 @@ func seenTally(run servicetest.Run) (rows tally) {
 	for _, s := range run.Subscribers {
 		for _, e := range s.Events {
 			switch e.Kind {
-			case servicetest.SawFrame:
+			case servicetest.EventFrame:
 				rows.add("durable frames", 1)
-			case servicetest.SawEphemeral:
+			case servicetest.EventEphemeral:
 				rows.add("ephemeral frames", 1)
-			case servicetest.SawSubscribed:
+			case servicetest.EventSubscribed:
 				rows.add("subscriptions", 1)
-			case servicetest.SawClosed:
+			case servicetest.EventClosed:
 				rows.add("streams closed", 1)
-			case servicetest.SawEnd:
-				rows.add("ended "+e.Ended, 1)
-			case servicetest.SawGap:
+			case servicetest.EventEnd:
+				rows.add("ended "+e.EndReason, 1)
+			case servicetest.EventGap:
 				rows.add("gap "+strings.TrimPrefix(e.Reason.String(), "GAP_REASON_"), 1)
 			}
 		}

@@ -70,11 +70,11 @@ func (c *campaign) startTraffic() {
 		case s.Channel == "chat" && i%2 == 0:
 			c.startFollower("live", s, servicetest.FollowerConfig{Start: &fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_Live{Live: true}}})
 		case s.Channel == "chat":
-			c.startFollower("slow", s, servicetest.FollowerConfig{Rest: 50 * time.Millisecond})
+			c.startFollower("slow", s, servicetest.FollowerConfig{ReadDelay: 50 * time.Millisecond})
 		case s.Channel == "presence":
 			c.startFollower("last", s, servicetest.FollowerConfig{Start: &fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_Last{Last: 3}}})
 		case s.Channel == "shrinking":
-			c.startFollower("intermittent", s, servicetest.FollowerConfig{ReconnectEvery: time.Second, Away: time.Second})
+			c.startFollower("intermittent", s, servicetest.FollowerConfig{ReconnectEvery: time.Second, ReconnectDelay: time.Second})
 		}
 	}
 	for i := range 2 {
@@ -92,9 +92,9 @@ func (c *campaign) startTraffic() {
 
 func (c *campaign) startFollower(name string, s backlog.StreamName, cfg servicetest.FollowerConfig) *chaosFollower {
 	group := len(c.followers) % clientGroups
-	cfg.Pick = func() fanfarev1.FanfareServiceClient { return c.replicas[rand.N(2)].stubs[group] }
+	cfg.Client = func() fanfarev1.FanfareServiceClient { return c.replicas[rand.N(2)].stubs[group] }
 	if s.Channel == "closing" {
-		cfg.Returns = 200 * time.Millisecond
+		cfg.ResubscribeAfterClose = 200 * time.Millisecond
 	}
 	f := &chaosFollower{
 		Follower: c.recorder.Follower(fmt.Sprint(name, " ", len(c.followers)), s, cfg),
@@ -200,7 +200,7 @@ func (p *chaosPublisher) randomFrames(limit int) []*fanfarev1.FrameInput {
 // ignoreTransient backs off and returns nil if an injected fault could have caused err.
 // It returns other errors unchanged.
 func (p *chaosPublisher) ignoreTransient(ctx context.Context, err error) error {
-	if !servicetest.Passes(err) {
+	if !servicetest.IsTransient(err) {
 		return err
 	}
 	if err != nil {
@@ -218,7 +218,7 @@ func (p *chaosPublisher) publishIdempotent(ctx context.Context) error {
 	f := p.randomFrame()
 	if !f.Ephemeral {
 		f.IdempotencyKey = fmt.Sprint(p.Name, "/", p.sent)
-		_, err := p.PublishUntilAnswered(ctx, f)
+		_, err := p.PublishWithRetry(ctx, f)
 		return err
 	}
 	_, err := p.Publish(ctx, f)
@@ -273,7 +273,7 @@ func (p *chaosPublisher) publishBulk(ctx context.Context) error {
 	}
 	f.Payload = append(f.Payload, make([]byte, 40_000+p.rng.IntN(160_000))...)
 	f.IdempotencyKey = fmt.Sprint(p.sent)
-	_, err := p.PublishUntilAnswered(ctx, f)
+	_, err := p.PublishWithRetry(ctx, f)
 	sleepContext(ctx, p.randomDelay(300*time.Millisecond))
 	return err
 }
@@ -283,7 +283,7 @@ func (p *chaosPublisher) readBulk(ctx context.Context) error {
 	p.sent++
 	start := &fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_Last{Last: 50 + p.rng.Uint64N(50)}}
 	err := p.withFollower(ctx, chaosStream("bulk", 0), start, func(f *servicetest.Follower) error {
-		return f.Await(ctx, "the end of the replay", func(e servicetest.Event) bool { return e.Kind == servicetest.SawCaughtUp })
+		return f.Await(ctx, "the end of the replay", func(e servicetest.Event) bool { return e.Kind == servicetest.EventCaughtUp })
 	})
 	sleepContext(ctx, 2*time.Second+p.randomDelay(2*time.Second))
 	return err
@@ -291,7 +291,7 @@ func (p *chaosPublisher) readBulk(ctx context.Context) error {
 
 // withFollower runs fn while a temporary follower is subscribed to s.
 func (p *chaosPublisher) withFollower(ctx context.Context, s backlog.StreamName, start *fanfarev1.SubscribeRequest, fn func(f *servicetest.Follower) error) error {
-	f := p.Recorder.Follower(fmt.Sprint("follower of ", p.Name, ", ", p.sent), s, servicetest.FollowerConfig{Pick: p.Client, Start: start})
+	f := p.Recorder.Follower(fmt.Sprint("follower of ", p.Name, ", ", p.sent), s, servicetest.FollowerConfig{Client: p.Client, Start: start})
 	followCtx, cancel := context.WithCancel(ctx)
 	done := make(chan error, 1)
 	go func() { done <- f.Run(followCtx) }()
@@ -312,7 +312,7 @@ func (p *chaosPublisher) publishNewStream(ctx context.Context) error {
 			}
 			frame := p.frame(s, false)
 			frame.IdempotencyKey = fmt.Sprint(p.sent)
-			if _, err = p.PublishUntilAnswered(ctx, frame); err == nil {
+			if _, err = p.PublishWithRetry(ctx, frame); err == nil {
 				err = f.AwaitLastFrame(ctx, servicetest.ContentOf(frame))
 			}
 		}
@@ -330,6 +330,6 @@ func (c *campaign) publishFirstFrame(s backlog.StreamName) error {
 // publishMarker publishes a unique frame, retrying until it is confirmed.
 func (c *campaign) publishMarker(ctx context.Context, s backlog.StreamName, marker string) (servicetest.Content, error) {
 	f := &fanfarev1.FrameInput{Channel: s.Channel, Scope: s.Scope, Payload: fmt.Appendf(nil, "%s of %s", marker, s), IdempotencyKey: marker}
-	_, err := c.newPublisher("marker", 0).PublishUntilAnswered(ctx, f)
+	_, err := c.newPublisher("marker", 0).PublishWithRetry(ctx, f)
 	return servicetest.ContentOf(f), err
 }

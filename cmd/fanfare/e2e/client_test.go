@@ -42,7 +42,7 @@ func TestPublishLines_ServerKilled(t *testing.T) {
 	publisher := servicetest.Launch(t, endlessPublisher(t, address))
 	await(t, publisher, `-3\n`)
 	server.Kill()
-	require.EqualError(t, publisher.AwaitEnd(t.Context()), "exit status 1")
+	require.EqualError(t, publisher.AwaitExit(t.Context()), "exit status 1")
 	require.Regexp(t, `connection to \S+ lost; lines 1-\d+ were stored; .*input after line \d+ was not sent`, publisher.Stderr.String())
 }
 

@@ -39,7 +39,7 @@ func command(t *testing.T, line string, args ...string) *exec.Cmd {
 func output(t *testing.T, cmd *exec.Cmd) string {
 	t.Helper()
 	p := servicetest.Launch(t, cmd)
-	require.NoError(t, p.AwaitEnd(t.Context()))
+	require.NoError(t, p.AwaitExit(t.Context()))
 	return p.Stdout.String()
 }
 

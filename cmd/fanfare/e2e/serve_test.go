@@ -40,9 +40,9 @@ func TestServe_SIGTERMUnderLoad(t *testing.T) {
 			await(t, publisher, `-1000\n`)
 
 			require.NoError(t, server.Signal(syscall.SIGTERM))
-			require.NoError(t, server.AwaitEnd(t.Context()))
+			require.NoError(t, server.AwaitExit(t.Context()))
 			require.NotRegexp(t, "level=ERROR|closed pool|database is closed", server.Log())
-			require.EqualError(t, publisher.AwaitEnd(t.Context()), "exit status 1")
+			require.EqualError(t, publisher.AwaitExit(t.Context()), "exit status 1")
 			await(t, subscriber, "DRAINING")
 
 			servicetest.Serve(t, flags...)
@@ -70,7 +70,7 @@ func TestServe_SIGKILLUnderLoad(t *testing.T) {
 	killWithin := func(p *servicetest.Process, limit time.Duration) {
 		time.Sleep(rand.N(limit))
 		p.Kill()
-		require.EqualError(t, p.AwaitEnd(t.Context()), "signal: killed")
+		require.EqualError(t, p.AwaitExit(t.Context()), "signal: killed")
 	}
 	server := launch()
 	client := dialWithFastReconnect(t, address)
@@ -113,7 +113,7 @@ func TestDrainDelay_ServesUntilSecondSignal(t *testing.T) {
 
 	for _, p := range []*servicetest.Process{edge, server} {
 		require.NoError(t, p.Signal(os.Interrupt))
-		require.EqualError(t, p.AwaitEnd(t.Context()), "exit status 1")
+		require.EqualError(t, p.AwaitExit(t.Context()), "exit status 1")
 		require.Contains(t, p.Log(), "second signal received")
 	}
 }
@@ -183,7 +183,7 @@ func TestServe_DataDirPermissionDenied(t *testing.T) {
 				cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 65534, Gid: 65534}}
 			}
 			p := servicetest.Launch(t, cmd)
-			require.EqualError(t, p.AwaitEnd(t.Context()), "exit status 1")
+			require.EqualError(t, p.AwaitExit(t.Context()), "exit status 1")
 			require.Len(t, p.Stderr.Lines(dataDir, "--data-dir"), 1)
 		}
 	}
@@ -221,7 +221,7 @@ func TestRelease_MakeRun(t *testing.T) {
 	t.Cleanup(func() { _ = syscall.Kill(-p.PID(), syscall.SIGKILL) })
 	output(t, exec.Command(binary, "publish", "c", "s", "--server", awaitReady(t, p)))
 	require.NoError(t, syscall.Kill(-p.PID(), syscall.SIGINT)) // Ctrl-C signals the process group
-	require.NotErrorIs(t, p.AwaitEnd(t.Context()), context.DeadlineExceeded)
+	require.NotErrorIs(t, p.AwaitExit(t.Context()), context.DeadlineExceeded)
 	require.Contains(t, p.Log(), "shutting down")
 	require.NotContains(t, p.Log(), "level=ERROR")
 }

@@ -41,8 +41,8 @@ func (d *demo) open(t *testing.T, room, name string) *browsertest.Page {
 	t.Helper()
 	page := browsertest.Start(t).Blank()
 	page.Allow(connectionErrors)
-	page.Prefer("prefers-reduced-motion", "reduce") // animations are slow without a GPU
-	page.Navigate(d.url + "/rooms/lobby/history")   // same origin, but runs no scripts
+	page.EmulateMedia("prefers-reduced-motion", "reduce") // animations are slow without a GPU
+	page.Navigate(d.url + "/rooms/lobby/history")         // same origin, but runs no scripts
 	page.Run(fmt.Sprintf("localStorage.setItem('chat name', %q)", name))
 	page.Navigate(d.url + "/rooms/" + room)
 	page.Wait(name+"'s page is connected", live)
@@ -276,8 +276,8 @@ func TestChat_Screenshots(t *testing.T) {
 	post("Ben", "Yes, since last night. Orders appear as soon as they commit.")
 	post("Dmitri", "I'm about to restart a replica. Let me know if you notice anything.")
 	page := d.open(t, "lobby", "Ann")
-	page.Size(1100, 720, false)
-	page.Prefer("prefers-color-scheme", "light")
+	page.SetViewport(1100, 720, false)
+	page.EmulateMedia("prefers-color-scheme", "light")
 	killButton := fmt.Sprintf(`document.querySelector(".replica[data-name=%s] button")`, connectedReplica(page))
 	page.Wait("the Kill button", killButton+" !== null")
 	page.Run(killButton + ".click()") // a real click would leave a hover effect
@@ -298,6 +298,6 @@ func TestChat_Screenshots(t *testing.T) {
 		page.Screenshot(filepath.Join(dir, "chat-light.png"))
 	}
 
-	page.Size(390, 780, true)
+	page.SetViewport(390, 780, true)
 	require.LessOrEqual(t, browsertest.Eval[int](page, "document.documentElement.scrollWidth"), 390)
 }

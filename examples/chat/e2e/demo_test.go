@@ -77,7 +77,7 @@ func (d *demo) stop() error {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
 	defer cancel()
-	return d.process.AwaitEnd(ctx)
+	return d.process.AwaitExit(ctx)
 }
 
 var httpClient = &http.Client{Timeout: testenv.Timeout}

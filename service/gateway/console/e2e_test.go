@@ -409,9 +409,9 @@ func TestConsole_ReportsOutagesAndRecovers(t *testing.T) {
 // requireCompactHeader checks the header's height on a phone screen.
 func requireCompactHeader(t *testing.T, page *browsertest.Page) {
 	t.Helper()
-	page.Size(360, 740, true)
+	page.SetViewport(360, 740, true)
 	require.LessOrEqual(t, browsertest.Eval[int](page, "document.querySelector('header').offsetHeight"), 105)
-	page.Size(1280, 800, false)
+	page.SetViewport(1280, 800, false)
 }
 
 // views lists each route with a selector that appears once it has loaded.
@@ -459,7 +459,7 @@ func TestConsole_FitsPhoneScreen(t *testing.T) {
 	browser := browsertest.Start(t)
 	page := s.openConsole(browser, "")
 	for _, width := range []int{320, 390} {
-		page.Size(width, 800, true)
+		page.SetViewport(width, 800, true)
 		for _, view := range views {
 			page.Navigate(s.url + "/console/" + view.route)
 			page.Wait(view.route, fmt.Sprintf("document.querySelector(%s)", js(view.selector)))
@@ -520,13 +520,13 @@ func TestConsole_ThemesHaveSufficientContrast(t *testing.T) {
 	s := serveSamples(t)
 	s.subscribe(clientlib.Stream{Channel: "chat/messages", Scope: "lobby"}, 1)
 	page := s.openConsole(browsertest.Start(t), "")
-	page.Prefer("prefers-color-scheme", "light")
+	page.EmulateMedia("prefers-color-scheme", "light")
 	background := func() string {
 		t.Helper()
 		return browsertest.Eval[string](page, "getComputedStyle(document.body).backgroundColor")
 	}
 	light := background()
-	page.Prefer("prefers-color-scheme", "dark")
+	page.EmulateMedia("prefers-color-scheme", "dark")
 	page.Wait("the dark system theme", fmt.Sprintf("getComputedStyle(document.body).backgroundColor !== %s", js(light)))
 	dark := background()
 	choose := func(theme string) {
@@ -550,7 +550,7 @@ func TestConsole_ThemesHaveSufficientContrast(t *testing.T) {
 		}
 	}
 	choose("system")
-	page.Prefer("prefers-color-scheme", "light")
+	page.EmulateMedia("prefers-color-scheme", "light")
 	page.Wait("the light system theme", fmt.Sprintf("getComputedStyle(document.body).backgroundColor === %s", js(light)))
 }
 
@@ -639,7 +639,7 @@ func TestConsole_RendersWhitespaceAndLongNames(t *testing.T) {
 	}
 	require.Greater(t, widths["a  b"], widths["a b"], "spaces must not collapse")
 	for width, maxHeight := range map[int]int{1280: 90, 360: 190} {
-		page.Size(width, 800, width < 500)
+		page.SetViewport(width, 800, width < 500)
 		height := browsertest.Eval[int](page, `Math.max(...[...document.querySelectorAll(".streams tbody tr")].map((r) => r.offsetHeight))`)
 		require.LessOrEqual(t, height, maxHeight, "row height at width %d", width)
 	}

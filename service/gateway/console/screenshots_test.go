@@ -110,14 +110,14 @@ func TestScreenshots(t *testing.T) {
 	browser := browsertest.Start(t)
 
 	light := s.openConsole(browser, "")
-	light.Size(1280, 860, false)
-	light.Prefer("prefers-color-scheme", "light")
+	light.SetViewport(1280, 860, false)
+	light.EmulateMedia("prefers-color-scheme", "light")
 	dark := s.openConsole(browser, "#/stream?channel=chat/messages&scope=lobby")
-	dark.Size(1280, 860, false)
-	dark.Prefer("prefers-color-scheme", "dark")
+	dark.SetViewport(1280, 860, false)
+	dark.EmulateMedia("prefers-color-scheme", "dark")
 	phone := s.openConsole(browser, "")
-	phone.Size(390, 844, true)
-	phone.Prefer("prefers-color-scheme", "light")
+	phone.SetViewport(390, 844, true)
+	phone.EmulateMedia("prefers-color-scheme", "light")
 	time.Sleep(5 * time.Minute) // fill the charts
 	for name, page := range map[string]*browsertest.Page{"light": light, "dark": dark, "phone": phone} {
 		page.Screenshot(filepath.Join(directory, "console-"+name+".png"))

@@ -26,7 +26,7 @@ func measureReplica(t *testing.T, scenario, name string, sizes Sizes) map[string
 	lines := map[string]Line{}
 	config := Config{
 		Server: replica.Addr, PID: os.Getpid(), Rounds: 2, Time: 100 * time.Millisecond, Sizes: sizes,
-		Report: func(l Line) { lines[l.What] = l },
+		Report: func(l Line) { lines[l.Metric] = l },
 	}
 	s := Find(scenario)
 	require.NoError(t, s.Measure(t.Context(), config, s.Find(name)))

@@ -12,7 +12,7 @@ import (
 type Line struct {
 	Scenario string `json:"scenario"`
 	Case     string `json:"case"`
-	What     string `json:"metric"`
+	Metric   string `json:"metric"`
 	Unit     string `json:"unit"`
 	// Value is the median of the rounds.
 	Value float64 `json:"value"`
@@ -69,7 +69,7 @@ func (r *Run) ReportMetric(m Metric) error {
 	}
 	values := spreadOf(m.Values)
 	line := Line{
-		Scenario: r.Scenario, Case: r.Case, What: m.Name, Unit: m.Unit,
+		Scenario: r.Scenario, Case: r.Case, Metric: m.Name, Unit: m.Unit,
 		Value: values.Median, Values: values,
 		Rounds: len(m.Values), Parameters: r.parameters(),
 	}

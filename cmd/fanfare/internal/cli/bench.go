@@ -353,7 +353,7 @@ func benchCells(line bench.Line) []term.Cell {
 	}
 	return []term.Cell{
 		{Text: line.Scenario + " " + line.Case},
-		{Text: line.What},
+		{Text: line.Metric},
 		{Text: withUnit(line.Value, line.Unit)},
 		{Text: compared, Style: term.Dim},
 		{Text: reference},

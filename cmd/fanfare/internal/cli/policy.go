@@ -402,7 +402,7 @@ an error.`,
 			if err != nil {
 				return err
 			}
-			if before := set.policy(target); !before.Sets() {
+			if before := set.policy(target); !before.HasBounds() {
 				fmt.Fprintln(p.stderr, "policy does not exist")
 			}
 			return withPolicyOutcome(p.printPolicy(&o, set.with(removed), target, effective))
