@@ -111,7 +111,7 @@ func TestUnreadCalls_KeepTheirSlots(t *testing.T) {
 	parallel(t)
 	const limit = 5
 	fx := newFixture(t, postgres(t), shortWriteTimeout, maxSubscriptions(limit))
-	fx.publishN(testStream, 20, 50_000)
+	fx.publishN(testStream, 2, 100_000) // larger than the stream window, so never fully sent
 	client := dial(t, fx.b.Addr)
 	fx.subscribeN(client, limit, fromOldest(testStream))
 	fx.awaitSubscribers(0)
@@ -124,7 +124,7 @@ func TestUnreadCalls_KeepTheirSlots(t *testing.T) {
 func TestUnreadCalls_LimitedPerConnection(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), shortWriteTimeout, shortUnreadTimeout)
-	fx.publishN(testStream, 20, 50_000)
+	fx.publishN(testStream, 2, 100_000) // larger than the stream window, so never fully sent
 	defer repeat(t, 50*time.Millisecond, func() error { return fx.tryPublish(durable(otherStream, "x")) })()
 	connect := func(unreadCalls int) (activeCallEnded <-chan error) {
 		client := dial(t, fx.b.Addr)

@@ -311,6 +311,7 @@ func dial(t *testing.T, addr string, options ...grpc.DialOption) *clientConn {
 	c.ClientConn, err = grpc.NewClient("passthrough:///"+addr, append([]grpc.DialOption{
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithStaticStreamWindowSize(64 << 10),
+		grpc.WithStaticConnWindowSize(1 << 20),
 		wrapSocket(func(conn net.Conn) net.Conn {
 			c.socket.Store(conn.(*net.TCPConn))
 			return conn
