@@ -26,30 +26,30 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// js quotes text as a JavaScript string literal.
-func js(text string) string { return strconv.QuoteToASCII(text) }
+// quoteJS quotes text as a JavaScript string literal.
+func quoteJS(text string) string { return strconv.QuoteToASCII(text) }
 
 // fill replaces the contents of a form control in one step, which is much faster than typing.
 func fill(page *browsertest.Page, selector, text string) {
-	control := fmt.Sprintf("document.querySelector(%s)", js(selector))
+	control := fmt.Sprintf("document.querySelector(%s)", quoteJS(selector))
 	page.Wait("the form control", control)
-	page.Run(fmt.Sprintf("%[1]s.focus(); %[1]s.select(); document.execCommand('insertText', false, %s)", control, js(text)))
+	page.Run(fmt.Sprintf("%[1]s.focus(); %[1]s.select(); document.execCommand('insertText', false, %s)", control, quoteJS(text)))
 }
 
-// shows returns a JavaScript condition: the first element matching selector contains
-// text.
-func shows(selector, text string) string {
-	return fmt.Sprintf("document.querySelector(%s)?.innerText.includes(%s)", js(selector), js(text))
+// hasText returns a JavaScript condition that is true if the first element matching the
+// selector contains the given text.
+func hasText(selector, text string) string {
+	return fmt.Sprintf("document.querySelector(%s)?.innerText.includes(%s)", quoteJS(selector), quoteJS(text))
 }
 
-// stat returns a JavaScript expression for the value of a labeled statistic.
-func stat(name string) string {
-	return fmt.Sprintf("[...document.querySelectorAll('.stat')].find((f) => f.querySelector('dt').innerText === %s)?.querySelector('dd').innerText", js(name))
+// statValue returns a JavaScript expression for the value of a labeled statistic.
+func statValue(name string) string {
+	return fmt.Sprintf("[...document.querySelectorAll('.stat')].find((f) => f.querySelector('dt').innerText === %s)?.querySelector('dd').innerText", quoteJS(name))
 }
 
-// cell returns a JavaScript expression for a cell of the streams table.
-func cell(scope, column string) string {
-	return fmt.Sprintf("[...document.querySelectorAll('.streams tbody tr')].find((r) => r.querySelector('.scope').innerText === %s)?.querySelector('[data-label=%s]').innerText.trim()", js(scope), js(column))
+// cellText returns a JavaScript expression for a cell of the streams table.
+func cellText(scope, column string) string {
+	return fmt.Sprintf("[...document.querySelectorAll('.streams tbody tr')].find((r) => r.querySelector('.scope').innerText === %s)?.querySelector('[data-label=%s]').innerText.trim()", quoteJS(scope), quoteJS(column))
 }
 
 func TestConsole_PublishAndWatchFirstStream(t *testing.T) {
@@ -57,37 +57,37 @@ func TestConsole_PublishAndWatchFirstStream(t *testing.T) {
 	s := serve(t, pgtest.NewDatabase(t))
 	browser := browsertest.Start(t)
 	page := s.openConsole(browser, "")
-	page.Wait("the ready state", shows(".state", "ready"))
-	page.Wait("the welcome screen", shows(".welcome", "No streams yet"))
+	page.Wait("the ready state", hasText(".state", "ready"))
+	page.Wait("the welcome screen", hasText(".welcome", "No streams yet"))
 	for _, command := range []string{"fanfare publish chat/messages lobby", "fanfare subscribe chat/messages lobby", "curl '" + s.url + "/v1/publish'", "curl -N '" + s.url + "/v1/streams?"} {
-		page.Wait("the example command", shows(".welcome", command), "document.querySelector('.welcome').innerText")
+		page.Wait("the example command", hasText(".welcome", command), "document.querySelector('.welcome').innerText")
 	}
 	fill(page, "[name=payload]", "hello from the form")
 	page.Click("button[type=submit]")
 	page.Wait("the stream view", `location.hash.startsWith("#/stream?")`)
-	page.Wait("the frame", shows(".tail-list", "hello from the form"))
+	page.Wait("the frame", hasText(".tail-list", "hello from the form"))
 
 	lobby := clientlib.Stream{Channel: "chat/messages", Scope: "lobby"}
 	stop := s.subscribe(lobby, 3)
 	s.publish(textFrame("chat/messages", "lobby", "hello from a client"))
-	page.Wait("the client's frame", shows(".tail-list > li", "hello from a client"))
-	page.Wait("three subscribers plus the tail", stat("Subscribers")+" === '4'", stat("Subscribers"))
-	page.Wait("the new head", stat("Head")+".endsWith('-2')")
+	page.Wait("the client's frame", hasText(".tail-list > li", "hello from a client"))
+	page.Wait("three subscribers plus the tail", statValue("Subscribers")+" === '4'", statValue("Subscribers"))
+	page.Wait("the new head", statValue("Head")+".endsWith('-2')")
 	stop()
-	page.Wait("the subscriber count to drop", stat("Subscribers")+" === '1'", stat("Subscribers"))
+	page.Wait("the subscriber count to drop", statValue("Subscribers")+" === '1'", statValue("Subscribers"))
 
 	s.publish(clientlib.FrameInput{Stream: lobby, Payload: []byte("typing"), Ephemeral: true})
-	page.Wait("the ephemeral badge", shows(".tail-list > li", "ephemeral"))
+	page.Wait("the ephemeral badge", hasText(".tail-list > li", "ephemeral"))
 
 	published := 2
 	testenv.Eventually(t, "a nonzero stream rate", func() bool {
 		time.Sleep(100 * time.Millisecond) // pace the traffic
 		s.publish(textFrame("chat/messages", "lobby", "traffic"))
 		published++
-		return browsertest.Eval[bool](page, stat("Frames/s")+" > 0")
+		return browsertest.Eval[bool](page, statValue("Frames/s")+" > 0")
 	})
 	page.Navigate(s.url + "/console/#/streams")
-	page.Wait("the head in the list", fmt.Sprintf("%s === '%d'", cell("lobby", "Head"), published), cell("lobby", "Head"))
+	page.Wait("the head in the list", fmt.Sprintf("%s === '%d'", cellText("lobby", "Head"), published), cellText("lobby", "Head"))
 	page.Wait("a nonzero rate in the chart", "/peak (0[.])?[1-9]/.test(document.querySelector('.plot').ariaLabel)", "document.querySelector('.plot')?.ariaLabel")
 	requireSameOrigin(t, page)
 }
@@ -110,7 +110,7 @@ func TestPublishForm_ValidatesAndSubmits(t *testing.T) {
 	}
 	requireError := func(control, message string) {
 		t.Helper()
-		page.Wait("the error message", shows("form.publish [role=alert]", message), "document.querySelector('form.publish').innerText")
+		page.Wait("the error message", hasText("form.publish [role=alert]", message), "document.querySelector('form.publish').innerText")
 		require.Equal(t, control, browsertest.Eval[string](page, `document.querySelector('form.publish [aria-invalid=true]')?.name ?? ''`))
 	}
 	fill(page, "[name=payload]", "kept")
@@ -129,16 +129,16 @@ func TestPublishForm_ValidatesAndSubmits(t *testing.T) {
 	fill(page, "[name=key]", "k1")
 	page.Run(`document.querySelector("[name=payload]").dispatchEvent(
 		new KeyboardEvent("keydown", { key: "Enter", ctrlKey: true, bubbles: true, cancelable: true }))`)
-	page.Wait("Ctrl+Enter to publish", shows("form.publish .notice.good", "Published at"))
+	page.Wait("Ctrl+Enter to publish", hasText("form.publish .notice.good", "Published at"))
 	page.Run(`document.querySelector("[name=headers]").dispatchEvent(
 		new KeyboardEvent("keydown", { key: "Enter", metaKey: true, bubbles: true, cancelable: true }))`)
-	page.Wait("Cmd+Enter to report a duplicate", shows("form.publish .notice.good", "Already published"))
+	page.Wait("Cmd+Enter to report a duplicate", hasText("form.publish .notice.good", "Already published"))
 	fill(page, "[name=payload]", "another")
 	submit()
 	requireError("", "key")
 	page.Click("[name=ephemeral]")
 	submit()
-	page.Wait("the ephemeral result", shows("form.publish .notice.good", "not stored"))
+	page.Wait("the ephemeral result", hasText("form.publish .notice.good", "not stored"))
 
 	// Upload a binary file.
 	page.Click("[name=ephemeral]")
@@ -153,7 +153,7 @@ func TestPublishForm_ValidatesAndSubmits(t *testing.T) {
 	})()`)
 	fill(page, "[name=key]", "")
 	submit()
-	page.Wait("the upload result", shows("form.publish .notice.good", "Published at"))
+	page.Wait("the upload result", hasText("form.publish .notice.good", "Published at"))
 	var frames struct {
 		Frames []struct {
 			Payload     []byte
@@ -179,9 +179,9 @@ func TestConsole_CloseStreamNeedsConfirmation(t *testing.T) {
 	s := serve(t, memoryStore)
 	s.publish(textFrame("c", "s", "before"))
 	page := s.openConsole(browsertest.Start(t), "#/stream?channel=c&scope=s")
-	page.Wait("the frame", shows(".tail-list", "before"))
+	page.Wait("the frame", hasText(".tail-list", "before"))
 	page.Click(".stream-head .danger")
-	page.Wait("the dialog", shows("dialog", "Close this stream?"))
+	page.Wait("the dialog", hasText("dialog", "Close this stream?"))
 	require.Equal(t, "Cancel", browsertest.Eval[string](page, "document.activeElement.innerText"))
 	page.Press(kb.Escape)
 	page.Wait("Escape to dismiss the dialog", `!document.querySelector("dialog")`)
@@ -191,19 +191,19 @@ func TestConsole_CloseStreamNeedsConfirmation(t *testing.T) {
 	}
 	requireFocusRestored()
 	page.Press(kb.Enter)
-	page.Wait("the dialog", shows("dialog", "Close this stream?"))
+	page.Wait("the dialog", hasText("dialog", "Close this stream?"))
 	page.Press(kb.Enter)
 	page.Wait("Cancel to dismiss the dialog", `!document.querySelector("dialog")`)
 	requireFocusRestored()
 	page.Click(".stream-head .danger")
 	page.Click("dialog .danger")
-	page.Wait("the closed notice", shows(".stream-head", "The stream is closed."))
-	page.Wait("the closed entry in the tail", shows(".tail-list", "The stream was closed after"))
+	page.Wait("the closed notice", hasText(".stream-head", "The stream is closed."))
+	page.Wait("the closed entry in the tail", hasText(".tail-list", "The stream was closed after"))
 	requireFocusRestored()
 	page.Press(kb.Enter)
 	s.publish(textFrame("c", "s", "opened again"))
-	page.Wait("a frame of the new epoch", shows(".tail-list > li", "opened again"))
-	page.Wait("the closed notice to disappear", "!"+shows(".stream-head", "The stream is closed."))
+	page.Wait("a frame of the new epoch", hasText(".tail-list > li", "opened again"))
+	page.Wait("the closed notice to disappear", "!"+hasText(".stream-head", "The stream is closed."))
 	require.True(t, browsertest.Eval[bool](page, `!document.querySelector("dialog")`), "the close button must do nothing on a closed stream")
 	require.Contains(t, page.Text(".tail-list"), "before")
 }
@@ -213,21 +213,21 @@ func TestTail_BuffersWhilePaused(t *testing.T) {
 	s := serve(t, memoryStore)
 	s.publish(textFrame("c", "s", "first"))
 	page := s.openConsole(browsertest.Start(t), "#/stream?channel=c&scope=s")
-	page.Wait("the frame", shows(".tail-list", "first"))
-	page.Wait("the screen reader announcement", shows(".tail [role=log]", "first"))
+	page.Wait("the frame", hasText(".tail-list", "first"))
+	page.Wait("the screen reader announcement", hasText(".tail [role=log]", "first"))
 	page.Run("[...document.querySelectorAll('.tail button')].find((b) => b.innerText.startsWith('Pause')).click()")
 	s.publish(textFrame("c", "s", "second"))
-	page.Wait("the pending count", shows(".tail [aria-pressed=true]", "1 new"))
+	page.Wait("the pending count", hasText(".tail [aria-pressed=true]", "1 new"))
 	require.NotContains(t, page.Text(".tail"), "second")
 	page.Click(".tail [aria-pressed=true]")
-	page.Wait("the buffered frame", shows(".tail-list > li", "second"))
-	page.Wait("the screen reader announcement", shows(".tail [role=log]", "second"))
+	page.Wait("the buffered frame", hasText(".tail-list > li", "second"))
+	page.Wait("the screen reader announcement", hasText(".tail [role=log]", "second"))
 }
 
 func TestConsole_InvalidRouteShowsStreamList(t *testing.T) {
 	t.Parallel()
 	s := serve(t, memoryStore)
-	s.publish(textFrame("c", "s", "there"))
+	s.publish(textFrame("c", "s", "hello"))
 	page := s.openConsole(browsertest.Start(t), "#/stream")
 	for route, warning := range map[string]string{
 		"#/stream":                  "missing a channel",
@@ -235,16 +235,16 @@ func TestConsole_InvalidRouteShowsStreamList(t *testing.T) {
 		"#/nowhere":                 "Page not found",
 	} {
 		page.Navigate(s.url + "/console/" + route)
-		page.Wait("the warning for "+route, shows("main .notice", warning), "document.querySelector('main').innerText")
-		page.Wait("the list", cell("s", "Head")+" === '1'")
+		page.Wait("the warning for "+route, hasText("main .notice", warning), "document.querySelector('main').innerText")
+		page.Wait("the list", cellText("s", "Head")+" === '1'")
 	}
 	page.Navigate(s.url + "/console/#/streams")
 	page.Wait("the warning to disappear", "!document.querySelector('main .notice')")
 }
 
-// requests returns a JavaScript expression that counts the page's requests to path.
-func requests(path string) string {
-	return fmt.Sprintf(`performance.getEntriesByType("resource").filter((e) => new URL(e.name).pathname.endsWith(%s)).length`, js(path))
+// requestCount returns a JavaScript expression that counts the page's requests to path.
+func requestCount(path string) string {
+	return fmt.Sprintf(`performance.getEntriesByType("resource").filter((e) => new URL(e.name).pathname.endsWith(%s)).length`, quoteJS(path))
 }
 
 func TestStreamList_PaginatesAndSearches(t *testing.T) {
@@ -264,12 +264,12 @@ func TestStreamList_PaginatesAndSearches(t *testing.T) {
 	page := s.openConsole(browser, "#/streams")
 	rows := "document.querySelectorAll('.streams tbody tr').length"
 	page.Wait("a full page", rows+" === 50", rows)
-	page.Wait("the first page", shows(".streams tbody tr", "order-0000"))
+	page.Wait("the first page", hasText(".streams tbody tr", "order-0000"))
 	page.Run("[...document.querySelectorAll('.pages button')].at(-1).click()")
-	page.Wait("the second page", shows(".streams tbody tr", "order-0050"))
-	page.Wait("the page number", shows(".pages", "Page 2"))
+	page.Wait("the second page", hasText(".streams tbody tr", "order-0050"))
+	page.Wait("the page number", hasText(".pages", "Page 2"))
 	page.Run("document.querySelector('.pages button').click()")
-	page.Wait("the first page", shows(".streams tbody tr", "order-0000"))
+	page.Wait("the first page", hasText(".streams tbody tr", "order-0000"))
 
 	search := func(query string) {
 		t.Helper()
@@ -277,17 +277,17 @@ func TestStreamList_PaginatesAndSearches(t *testing.T) {
 		page.Press(kb.Enter)
 	}
 	search("order-1987")
-	page.Wait("the scope match", rows+" === 1 && "+shows(".streams tbody tr", "order-1987"), rows)
+	page.Wait("the scope match", rows+" === 1 && "+hasText(".streams tbody tr", "order-1987"), rows)
 	s.publish(textFrame("tenant/19", "order-1987", "y"))
-	page.Wait("the match to update", cell("order-1987", "Head")+" === '2'")
-	page.Wait("the match's rate", "Number("+cell("order-1987", "Frames/s")+") > 0")
+	page.Wait("the match to update", cellText("order-1987", "Head")+" === '2'")
+	page.Wait("the match's rate", "Number("+cellText("order-1987", "Frames/s")+") > 0")
 	search("TENANT/07")
 	page.Wait("the first 25 channel matches", rows+" === 25", rows)
-	page.Wait("the truncation notice", shows(".filter-summary", "Results are incomplete"))
-	search("not there")
-	page.Wait("the empty result", shows(".filter-summary", "in 2,000 streams"))
+	page.Wait("the truncation notice", hasText(".filter-summary", "Results are incomplete"))
+	search("no match")
+	page.Wait("the empty result", hasText(".filter-summary", "in 2,000 streams"))
 	page.Navigate(s.url + "/console/#/streams?channel=tenant/07")
-	page.Wait("the channel's first page", rows+" === 50 && "+shows(".streams tbody tr", "order-0700"), rows)
+	page.Wait("the channel's first page", rows+" === 50 && "+hasText(".streams tbody tr", "order-0700"), rows)
 }
 
 func TestConsole_StopsPollingWhileHidden(t *testing.T) {
@@ -296,16 +296,16 @@ func TestConsole_StopsPollingWhileHidden(t *testing.T) {
 	s.publish(textFrame("c", "s", "first"))
 	browser := browsertest.Start(t)
 	page := s.openConsole(browser, "#/streams")
-	page.Wait("the list", cell("s", "Head")+" === '1'")
+	page.Wait("the list", cellText("s", "Head")+" === '1'")
 	page.Hide()
 	page.Run("fetches = 0; realFetch = fetch; fetch = (...args) => (fetches++, realFetch(...args)); 0")
 	s.publish(textFrame("c", "s", "second"))
 	visible := s.openConsole(browser, "#/streams")
-	visible.Wait("a full poll interval in a visible page", requests("/v1/list-streams")+" >= 3")
+	visible.Wait("a full poll interval in a visible page", requestCount("/v1/list-streams")+" >= 3")
 	visible.Close()
 	require.Zero(t, browsertest.Eval[int](page, "fetches"))
 	page.Show()
-	page.Wait("polling to resume", cell("s", "Head")+" === '2'")
+	page.Wait("polling to resume", cellText("s", "Head")+" === '2'")
 }
 
 func TestConsole_PromptsForTokenWithoutLeakingIt(t *testing.T) {
@@ -318,34 +318,34 @@ func TestConsole_PromptsForTokenWithoutLeakingIt(t *testing.T) {
 	token := strings.TrimSpace(string(out))
 	page := s.openConsole(browsertest.Start(t), "#/publish?channel=c&scope=s")
 	page.Allow("401|403")
-	page.Wait("health without a token", shows(".state", "ready"))
+	page.Wait("health without a token", hasText(".state", "ready"))
 	page.Navigate(s.url + "/console/#/streams")
-	page.Wait("the token dialog", shows("dialog", "requires a token"))
+	page.Wait("the token dialog", hasText("dialog", "requires a token"))
 	fill(page, "#token", "not a token")
 	page.Press(kb.Enter)
-	page.Wait("the rejection", shows("dialog", "invalid or has expired"))
+	page.Wait("the rejection", hasText("dialog", "invalid or has expired"))
 	fill(page, "#token", token)
 	page.Press(kb.Enter)
-	page.Wait("the welcome screen", shows("main", "No streams yet"))
+	page.Wait("the welcome screen", hasText("main", "No streams yet"))
 	fill(page, "form.publish [name=channel]", "c")
 	fill(page, "form.publish [name=scope]", "s")
 	fill(page, "form.publish [name=payload]", "with a token")
 	page.Click("form.publish button[type=submit]")
-	page.Wait("the authenticated tail", shows(".tail-list", "with a token"), "document.querySelector('.tail')?.innerText")
+	page.Wait("the authenticated tail", hasText(".tail-list", "with a token"), "document.querySelector('.tail')?.innerText")
 	page.Reload()
-	page.Wait("the token to survive a reload", shows(".tail-list", "with a token"))
+	page.Wait("the token to survive a reload", hasText(".tail-list", "with a token"))
 	requireCompactHeader(t, page)
 	require.NotContains(t, browsertest.Eval[string](page, "JSON.stringify([localStorage, document.cookie, location.href, history.state])"), token)
 	require.NotContains(t, browsertest.Eval[string](page, `performance.getEntriesByType("resource").map((e) => e.name).join("\n")`), token)
 	page.Navigate(s.url + "/console/#/publish?channel=other&scope=s")
 	page.Click("form.publish button[type=submit]")
-	page.Wait("the permission error", shows("form.publish [role=alert]", "different token"), "document.querySelector('form.publish').innerText")
+	page.Wait("the permission error", hasText("form.publish [role=alert]", "different token"), "document.querySelector('form.publish').innerText")
 	page.Run(`[...document.querySelectorAll("header button")].find((b) => b.innerText === "Sign out").click()`)
 	page.Navigate(s.url + "/console/#/streams")
-	page.Wait("the token dialog", shows("dialog", "requires a token"))
+	page.Wait("the token dialog", hasText("dialog", "requires a token"))
 	page.Run(`[...document.querySelectorAll("dialog button")].find((b) => b.innerText === "Not now").click()`)
-	page.Wait("the sign-in notice", shows("main .notice", "Only the health view"))
-	page.Wait("the empty list", shows("main .empty", "Sign in to see the streams"))
+	page.Wait("the sign-in notice", hasText("main .notice", "Only the health view"))
+	page.Wait("the empty list", hasText("main .empty", "Sign in to see the streams"))
 	require.NotContains(t, s.process.Log(), token)
 }
 
@@ -359,13 +359,13 @@ func TestConsole_WorksUnderPathPrefix(t *testing.T) {
 	proxyServer := httptest.NewServer(http.StripPrefix("/messages/fanfare", proxy))
 	t.Cleanup(proxyServer.Close)
 	page := browsertest.Start(t).Open(proxyServer.URL + "/messages/fanfare/console/")
-	page.Wait("the list", shows(".streams", "c"))
-	page.Wait("the ready state", shows(".state", "ready"))
+	page.Wait("the list", hasText(".streams", "c"))
+	page.Wait("the ready state", hasText(".state", "ready"))
 	page.Click(".streams tbody a")
-	page.Wait("the tail", shows(".tail-list", "behind a proxy"))
+	page.Wait("the tail", hasText(".tail-list", "behind a proxy"))
 	fill(page, "form.publish [name=payload]", "through the proxy")
 	page.Click("form.publish button[type=submit]")
-	page.Wait("the published frame", shows(".tail-list > li", "through the proxy"), "document.querySelector('form.publish').innerText")
+	page.Wait("the published frame", hasText(".tail-list > li", "through the proxy"), "document.querySelector('form.publish').innerText")
 	outsidePrefix := browsertest.Eval[[]string](page, `performance.getEntriesByType("resource").map((e) => new URL(e.name).pathname).filter((p) => !p.startsWith("/messages/fanfare/"))`)
 	require.Empty(t, outsidePrefix)
 }
@@ -379,31 +379,31 @@ func TestConsole_ReportsOutagesAndRecovers(t *testing.T) {
 	s.publish(textFrame("c", "s", "before"))
 	browser := browsertest.Start(t)
 	tail := s.openConsole(browser, "#/stream?channel=c&scope=s")
-	tail.Wait("the frame", shows(".tail-list", "before"))
+	tail.Wait("the frame", hasText(".tail-list", "before"))
 	page := s.openConsole(browser, "#/health")
 	for _, page := range []*browsertest.Page{page, tail} {
 		page.Allow("503|Failed to load|ERR_")
 	}
-	page.Wait("a healthy replica", shows(".checks", "Database: connected")+" && "+shows("#health-title", "is ready"))
+	page.Wait("a healthy replica", hasText(".checks", "Database: connected")+" && "+hasText("#health-title", "is ready"))
 	proxy.Refuse()
 	proxy.Cut()
-	page.Wait("the database outage", shows(".checks", "Database: unavailable"), "document.querySelector('main').innerText")
-	page.Wait("the listener outage", shows(".checks", "Listener: disconnected"))
-	page.Wait("the not-ready state", shows(".state", "not ready"))
+	page.Wait("the database outage", hasText(".checks", "Database: unavailable"), "document.querySelector('main').innerText")
+	page.Wait("the listener outage", hasText(".checks", "Listener: disconnected"))
+	page.Wait("the not-ready state", hasText(".state", "not ready"))
 	proxy.Restore()
-	page.Wait("recovery", shows(".checks", "Database: connected")+" && "+shows(".state", "ready")+" && !"+shows(".state", "not"))
+	page.Wait("recovery", hasText(".checks", "Database: connected")+" && "+hasText(".state", "ready")+" && !"+hasText(".state", "not"))
 	s.process.Kill()
-	page.Wait("the connection error", shows("main .notice", "Connection lost"))
-	page.Wait("the offline state", shows(".state", "offline"))
-	page.Wait("the stale health to disappear", shows("#health-title", "unreachable")+" && !"+shows(".checks", "Database: connected"), "document.querySelector('main').innerText")
+	page.Wait("the connection error", hasText("main .notice", "Connection lost"))
+	page.Wait("the offline state", hasText(".state", "offline"))
+	page.Wait("the stale health to disappear", hasText("#health-title", "unreachable")+" && !"+hasText(".checks", "Database: connected"), "document.querySelector('main').innerText")
 	requireCompactHeader(t, page)
-	tail.Wait("the tail to disconnect", shows(".tail-state", "Reconnecting"))
+	tail.Wait("the tail to disconnect", hasText(".tail-state", "Reconnecting"))
 	tail.Wait("a single error notice", "document.querySelectorAll('main .notice').length === 1", "document.querySelector('main').innerText")
 
 	s = serve(t, database, "--http", address)
-	page.Wait("recovery", shows("#health-title", "is ready")+" && !document.querySelector('main .notice')")
+	page.Wait("recovery", hasText("#health-title", "is ready")+" && !document.querySelector('main .notice')")
 	s.publish(textFrame("c", "s", "after"))
-	tail.Wait("the tail to resume", shows(".tail-list > li", "after")+" && "+shows(".tail-list", "before"))
+	tail.Wait("the tail to resume", hasText(".tail-list > li", "after")+" && "+hasText(".tail-list", "before"))
 }
 
 // requireCompactHeader checks the header's height on a phone screen.
@@ -417,7 +417,7 @@ func requireCompactHeader(t *testing.T, page *browsertest.Page) {
 // views lists each route with a selector that appears once it has loaded.
 var views = []struct{ route, selector string }{
 	{"#/streams", ".streams"},
-	{"#/streams?q=nothing+has+this", ".filter-summary"},
+	{"#/streams?q=no+match", ".filter-summary"},
 	{"#/stream?channel=chat/messages&scope=lobby", ".tail-list"},
 	{"#/publish", "form.publish"},
 	{"#/health", ".checks"},
@@ -451,8 +451,8 @@ func serveSamples(t *testing.T) *server {
 	return s
 }
 
-// No view may scroll horizontally, and touch targets must be 24 by 24 pixels (WCAG
-// 2.5.8).
+// No view may scroll horizontally, and touch targets must be at least 24 by 24 pixels
+// (WCAG 2.5.8).
 func TestConsole_FitsPhoneScreen(t *testing.T) {
 	t.Parallel()
 	s := serveSamples(t)
@@ -462,7 +462,7 @@ func TestConsole_FitsPhoneScreen(t *testing.T) {
 		page.SetViewport(width, 800, true)
 		for _, view := range views {
 			page.Navigate(s.url + "/console/" + view.route)
-			page.Wait(view.route, fmt.Sprintf("document.querySelector(%s)", js(view.selector)))
+			page.Wait(view.route, fmt.Sprintf("document.querySelector(%s)", quoteJS(view.selector)))
 			require.LessOrEqual(t, browsertest.Eval[int](page, "document.documentElement.scrollWidth"), width, view.route)
 			small := browsertest.Eval[[]string](page, `[...document.querySelectorAll("button, select, input, summary, nav a")]
 				.map((e) => [e, e.getBoundingClientRect()]).filter(([e, r]) => r.width > 0 && (r.height < 24 || r.width < 24) && !e.closest("label")).map(([e]) => e.outerHTML.slice(0, 100))`)
@@ -487,11 +487,11 @@ const lowContrastJS = `(() => {
 		const [r, g, b, a] = canvas.getImageData(0, 0, 1, 1).data;
 		return [r, g, b, a / 255];
 	};
-	const over = (top, below) => top.slice(0, 3).map((c, i) => c * top[3] + below[i] * (1 - top[3]));
+	const blend = (top, below) => top.slice(0, 3).map((c, i) => c * top[3] + below[i] * (1 - top[3]));
 	const backgroundOf = (e) => {
 		const layers = [];
 		for (let at = e; at; at = at.parentElement) layers.push(rgba(getComputedStyle(at).backgroundColor));
-		return layers.reverse().reduce((below, layer) => over(layer, below), [255, 255, 255]);
+		return layers.reverse().reduce((below, layer) => blend(layer, below), [255, 255, 255]);
 	};
 	const luminance = (c) => {
 		const [r, g, b] = c.map((v) => ((v /= 255) <= 0.04045 ? v / 12.92 : ((v + 0.055) / 1.055) ** 2.4));
@@ -505,7 +505,7 @@ const lowContrastJS = `(() => {
 		if (!node.data.trim() || e.closest(":disabled, [aria-disabled=true], noscript") || !e.checkVisibility()) continue;
 		const style = getComputedStyle(e);
 		const below = backgroundOf(e);
-		const [a, b] = [luminance(over(rgba(style.color), below)), luminance(below)].sort((x, y) => y - x);
+		const [a, b] = [luminance(blend(rgba(style.color), below)), luminance(below)].sort((x, y) => y - x);
 		const size = parseFloat(style.fontSize);
 		const large = size >= 24 || (size >= 18.66 && style.fontWeight >= 700);
 		const contrast = (a + 0.05) / (b + 0.05);
@@ -527,31 +527,31 @@ func TestConsole_ThemesHaveSufficientContrast(t *testing.T) {
 	}
 	light := background()
 	page.EmulateMedia("prefers-color-scheme", "dark")
-	page.Wait("the dark system theme", fmt.Sprintf("getComputedStyle(document.body).backgroundColor !== %s", js(light)))
+	page.Wait("the dark system theme", fmt.Sprintf("getComputedStyle(document.body).backgroundColor !== %s", quoteJS(light)))
 	dark := background()
-	choose := func(theme string) {
+	selectTheme := func(theme string) {
 		t.Helper()
 		page.Run(fmt.Sprintf(`(() => {
 			const select = document.querySelector(".theme select");
 			select.value = %s;
 			select.dispatchEvent(new Event("change", { bubbles: true }));
-		})()`, js(theme)))
+		})()`, quoteJS(theme)))
 	}
 	for _, theme := range []string{"light", "dark"} {
-		choose(theme)
+		selectTheme(theme)
 		page.Reload()
 		want := map[string]string{"light": light, "dark": dark}[theme]
 		require.Equal(t, want, background(), "the %s theme must survive a reload", theme)
 		for _, view := range views {
 			page.Navigate(s.url + "/console/" + view.route)
-			page.Wait(view.route, fmt.Sprintf("document.querySelector(%s)", js(view.selector)))
+			page.Wait(view.route, fmt.Sprintf("document.querySelector(%s)", quoteJS(view.selector)))
 			page.Run("Promise.all(document.getAnimations().map((a) => a.finished))")
 			require.Empty(t, browsertest.Eval[[]string](page, lowContrastJS), "%s in the %s theme", view.route, theme)
 		}
 	}
-	choose("system")
+	selectTheme("system")
 	page.EmulateMedia("prefers-color-scheme", "light")
-	page.Wait("the light system theme", fmt.Sprintf("getComputedStyle(document.body).backgroundColor === %s", js(light)))
+	page.Wait("the light system theme", fmt.Sprintf("getComputedStyle(document.body).backgroundColor === %s", quoteJS(light)))
 }
 
 func TestConsole_KeyboardNavigation(t *testing.T) {
@@ -606,18 +606,18 @@ func TestConsole_KeyboardNavigation(t *testing.T) {
 	require.Equal(t, first, focused())
 	page.Run(`[...document.querySelectorAll(".streams tbody a")].find((a) => a.innerText.includes("chat/messages")).focus()`)
 	page.Press(kb.Enter)
-	page.Wait("the stream view", shows(".tail-list", "frame 11"))
+	page.Wait("the stream view", hasText(".tail-list", "frame 11"))
 	page.Wait("focus on the content", `document.activeElement.id === "main"`)
 	tabTo("Frames, newest first")
 	page.Press(kb.Tab + kb.Enter)
-	page.Wait("the frame details", shows(".tail-details", "frame 11"))
+	page.Wait("the frame details", hasText(".tail-details", "frame 11"))
 	tabTo("Text") // the radio button
 	tabTo("Text") // the text area
 	page.Press("typed")
 	tabTo("Publish")
 	page.Press(kb.Enter)
-	page.Wait("the publish result", shows("form.publish .notice.good", "Published at"))
-	page.Wait("the frame in the tail", shows(".tail-list > li", "typed"))
+	page.Wait("the publish result", hasText("form.publish .notice.good", "Published at"))
+	page.Wait("the frame in the tail", hasText(".tail-list > li", "typed"))
 	unnamed := browsertest.Eval[[]string](page, `[...document.querySelectorAll("input, select, textarea, button, a[href]")]
 		.filter((e) => !(e.labels?.length || e.ariaLabel || e.innerText.trim())).map((e) => e.outerHTML)`)
 	require.Empty(t, unnamed, "controls without an accessible name")
@@ -651,17 +651,17 @@ func TestConsole_EscapesUntrustedContent(t *testing.T) {
 	s := serveSamples(t)
 	page := s.openConsole(browsertest.Start(t), "#/streams")
 	page.Wait("the list", `document.querySelectorAll(".streams tbody a").length === 4`)
-	page.Wait("the escaped channel", shows(".streams", hostile.channel))
-	page.Wait("the escaped scope", shows(".streams", `\u202egnp.exe\u2066 <script>`))
+	page.Wait("the escaped channel", hasText(".streams", hostile.channel))
+	page.Wait("the escaped scope", hasText(".streams", `\u202egnp.exe\u2066 <script>`))
 	page.Run(`[...document.querySelectorAll(".streams tbody a")].find((a) => a.innerText.includes("onerror")).click()`)
-	page.Wait("the stream view", shows("#stream-title", hostile.channel))
+	page.Wait("the stream view", hasText("#stream-title", hostile.channel))
 	page.Wait("the frame", `document.querySelector(".tail-list summary")`)
 	page.Click(".tail-list summary")
-	page.Wait("the escaped payload", shows(".tail-details pre", `<script>window.injected=4</script>\u0000\u001b[31m\r`), `document.querySelector(".tail-details pre")?.innerText`)
-	page.Wait("the escaped event type", shows(".tail-details", hostile.eventType))
-	page.Wait("the escaped headers", shows(".tail-details", `<i>value\u202e</i>`))
+	page.Wait("the escaped payload", hasText(".tail-details pre", `<script>window.injected=4</script>\u0000\u001b[31m\r`), `document.querySelector(".tail-details pre")?.innerText`)
+	page.Wait("the escaped event type", hasText(".tail-details", hostile.eventType))
+	page.Wait("the escaped headers", hasText(".tail-details", `<i>value\u202e</i>`))
 	page.Click(".stream-head .danger")
-	page.Wait("the escaped name in the dialog", shows("dialog", `\u202egnp.exe`))
+	page.Wait("the escaped name in the dialog", hasText("dialog", `\u202egnp.exe`))
 	page.Press(kb.Escape)
 	require.NotContains(t, browsertest.Eval[string](page, "document.title"), "\u202e")
 	raw := browsertest.Eval[[]string](page, `(() => {
@@ -677,7 +677,7 @@ func TestConsole_EscapesUntrustedContent(t *testing.T) {
 	page.Navigate(s.url + "/console/#/stream?channel=binary&scope=b")
 	page.Wait("the frame", `document.querySelector(".tail-list summary")`)
 	page.Click(".tail-list summary")
-	page.Wait("the hex dump", shows(".tail-details pre", "ff fe 00 01"))
+	page.Wait("the hex dump", hasText(".tail-details pre", "ff fe 00 01"))
 	requireSameOrigin(t, page)
 
 	// The CSP must block inline scripts.

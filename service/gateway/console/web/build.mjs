@@ -23,10 +23,10 @@ const files = new Map(built.outputFiles.map((f) => [f.path.split(/[\\/]/).pop(),
 for (const name of ['index.html', 'icon.svg']) {
   files.set(name, await readFile(new URL(`src/${name}`, web)));
 }
-files.set('licenses.txt', await licenses(['preact', '@preact/signals', '@preact/signals-core', 'uplot']));
+files.set('licenses.txt', await collectLicenses(['preact', '@preact/signals', '@preact/signals-core', 'uplot']));
 
 if (process.argv.includes('--check')) {
-  await check();
+  await checkUpToDate();
 } else {
   await rm(dist, { recursive: true, force: true });
   await mkdir(dist);
@@ -35,7 +35,7 @@ if (process.argv.includes('--check')) {
   }
 }
 
-async function check() {
+async function checkUpToDate() {
   const existing = new Set(await readdir(dist));
   const differing = [];
   for (const [name, content] of files) {
@@ -51,7 +51,7 @@ async function check() {
 }
 
 // The bundled packages' licenses must be distributed with the bundle.
-async function licenses(names) {
+async function collectLicenses(names) {
   const texts = await Promise.all(
     names.map(async (name) => {
       const { version } = JSON.parse(await readFile(new URL(`node_modules/${name}/package.json`, web)));

@@ -57,7 +57,7 @@ export class ApiError extends Error {
     message: string,
     /** The HTTP status, or 0 if there was no response. */
     readonly status: number,
-    /** A name of ErrorReason without its prefix; empty if there is none. */
+    /** An ErrorReason name without the ERROR_REASON_ prefix, or empty. */
     readonly reason = '',
     /** The proto path of the invalid field, or empty. */
     readonly field = '',
@@ -67,27 +67,27 @@ export class ApiError extends Error {
 }
 
 /** The JSON body of an error response. */
-interface Problem {
+interface ErrorBody {
   message?: string;
   reason?: string;
   field?: string;
 }
 
 async function parseError(response: Response): Promise<ApiError> {
-  let problem: Problem = {};
+  let body: ErrorBody = {};
   try {
-    problem = (await response.json()) as Problem;
+    body = (await response.json()) as ErrorBody;
   } catch {
     // Not JSON; probably a proxy's error page.
   }
-  return new ApiError(problem.message || `HTTP ${response.status}`, response.status, problem.reason, problem.field);
+  return new ApiError(body.message || `HTTP ${response.status}`, response.status, body.reason, body.field);
 }
 
 async function request(path: string, init: RequestInit): Promise<Response> {
   const headers = new Headers(init.headers);
-  const used = token.value;
-  if (used !== '') {
-    headers.set('authorization', `Bearer ${used}`);
+  const sentToken = token.value;
+  if (sentToken !== '') {
+    headers.set('authorization', `Bearer ${sentToken}`);
   }
   let response: Response;
   try {
@@ -98,7 +98,7 @@ async function request(path: string, init: RequestInit): Promise<Response> {
     }
     throw new ApiError('the server cannot be reached', 0);
   }
-  if (response.status === 401 && used === token.value) {
+  if (response.status === 401 && sentToken === token.value) {
     promptForToken();
   }
   return response;

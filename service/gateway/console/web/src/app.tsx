@@ -5,7 +5,7 @@ import { TokenDialog } from './dialogs';
 import { HealthView } from './health';
 import { Notice } from './components';
 import { PublishForm } from './publish';
-import { health, unreachable, watchReplica } from './replica';
+import { health, connectionError, watchReplica } from './replica';
 import { link, route, type Route } from './route';
 import { StreamView } from './stream';
 import { StreamsView } from './streams';
@@ -54,8 +54,10 @@ export function App() {
             </button>
           </Notice>
         )}
-        {unreachable.value !== '' && (
-          <Notice kind="bad">Connection lost: {unreachable.value}. Retrying; the data shown may be out of date.</Notice>
+        {connectionError.value !== '' && (
+          <Notice kind="bad">
+            Connection lost: {connectionError.value}. Retrying; the data shown may be out of date.
+          </Notice>
         )}
         {warning !== '' && <Notice kind="warn">{warning}</Notice>}
         {view === 'streams' && <StreamsView />}
@@ -114,7 +116,7 @@ function Header({ view }: { view: Route['view'] }) {
 function ReplicaState() {
   const h = health.value;
   const [kind, text] =
-    unreachable.value !== ''
+    connectionError.value !== ''
       ? ['bad', 'offline']
       : !h
         ? ['warn', 'loading']

@@ -18,12 +18,12 @@ export interface ChartProps {
   series: Series[];
 }
 
-function colorOf(name: string): string {
+function readCssColor(name: string): string {
   return getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 }
 
 /** All series of a chart must have the same timestamps. */
-function dataOf(series: Series[]): uPlot.AlignedData {
+function toPlotData(series: Series[]): uPlot.AlignedData {
   const times = series[0]!.points.map((p) => p.at / 1000);
   return [times, ...series.map((s) => s.points.map((p) => p.value))] as uPlot.AlignedData;
 }
@@ -31,11 +31,11 @@ function dataOf(series: Series[]): uPlot.AlignedData {
 const height = 120;
 const integerSteps = [1, 2, 5].flatMap((n) => Array.from({ length: 12 }, (_, i) => n * 10 ** i)).sort((a, b) => a - b);
 
-function options(width: number, series: Series[]): uPlot.Options {
+function plotOptions(width: number, series: Series[]): uPlot.Options {
   const axis: uPlot.Axis = {
-    stroke: colorOf('--muted'),
+    stroke: readCssColor('--muted'),
     font: '11px system-ui, sans-serif',
-    grid: { stroke: colorOf('--line'), width: 1 },
+    grid: { stroke: readCssColor('--line'), width: 1 },
     ticks: { show: false },
   };
   return {
@@ -71,11 +71,11 @@ function options(width: number, series: Series[]): uPlot.Options {
       {},
       ...series.map((s, i): uPlot.Series => ({
         label: s.label,
-        stroke: colorOf(s.color),
+        stroke: readCssColor(s.color),
         width: 2,
         points: { show: false },
         // Dash later series so that overlapping lines stay distinguishable.
-        ...(i === 0 ? { fill: colorOf(`${s.color}-fill`) } : { dash: [6, 4] }),
+        ...(i === 0 ? { fill: readCssColor(`${s.color}-fill`) } : { dash: [6, 4] }),
       })),
     ],
   };
@@ -86,7 +86,7 @@ function minutesAgo(seconds: number): string {
 }
 
 /** Describes the chart for screen readers. */
-function description({ title, unit, series }: ChartProps): string {
+function describeChart({ title, unit, series }: ChartProps): string {
   const lines = series.map((s) => {
     const values = s.points.map((p) => p.value);
     return values.length === 0
@@ -104,7 +104,7 @@ export function Chart(props: ChartProps) {
 
   useEffect(() => {
     const element = container.current!;
-    const chart = new uPlot(options(element.clientWidth, series), dataOf(series), element);
+    const chart = new uPlot(plotOptions(element.clientWidth, series), toPlotData(series), element);
     plot.current = chart;
     const observer = new ResizeObserver(() => chart.setSize({ width: element.clientWidth, height }));
     observer.observe(element);
@@ -113,7 +113,7 @@ export function Chart(props: ChartProps) {
       chart.destroy();
     };
   }, [theme, series.map((s) => s.label).join()]);
-  useEffect(() => plot.current?.setData(dataOf(series)));
+  useEffect(() => plot.current?.setData(toPlotData(series)));
 
   return (
     <figure class="chart">
@@ -127,7 +127,7 @@ export function Chart(props: ChartProps) {
           ))}
         </span>
       </figcaption>
-      <div class="plot" ref={container} role="img" aria-label={description(props)} />
+      <div class="plot" ref={container} role="img" aria-label={describeChart(props)} />
     </figure>
   );
 }

@@ -1,7 +1,7 @@
 import { useState } from 'preact/hooks';
 import { tokenDialogOpen, errorMessage, setToken, tokenPrompt } from './api';
 import { Dialog, Notice } from './components';
-import { closeStream, positionText, type Stream } from './protocol';
+import { closeStream, formatPosition, type Stream } from './protocol';
 import { StreamText, Text } from './text';
 
 function dismiss() {
@@ -64,7 +64,7 @@ export function CloseDialog({ stream, onDone }: { stream: Stream; onDone: (close
       <p>
         All subscriptions will end after receiving the remaining frames, and the backlog can no longer be replayed. The
         next publish reopens the stream with a new epoch. The current head is{' '}
-        <code class="position">{positionText(stream.head)}</code>.
+        <code class="position">{formatPosition(stream.head)}</code>.
       </p>
       {error !== '' && (
         <Notice kind="bad">

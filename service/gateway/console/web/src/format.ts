@@ -3,7 +3,7 @@ const integer = new Intl.NumberFormat('en');
 const oneDecimal = new Intl.NumberFormat('en', { maximumFractionDigits: 1 });
 const compact = new Intl.NumberFormat('en', { notation: 'compact', maximumFractionDigits: 1 });
 
-export function count(n: number | bigint): string {
+export function formatCount(n: number | bigint): string {
   return integer.format(n);
 }
 
@@ -12,14 +12,14 @@ export function abbreviate(n: number): string {
   return n < 10_000 ? (n < 100 ? oneDecimal.format(n) : integer.format(Math.round(n))) : compact.format(n);
 }
 
-export function rate(perSecond: number | undefined): string {
+export function formatRate(perSecond: number | undefined): string {
   if (perSecond === undefined) {
     return '–';
   }
   return perSecond < 100 ? perSecond.toFixed(1) : abbreviate(perSecond);
 }
 
-export function bytes(n: number): string {
+export function formatBytes(n: number): string {
   for (const [unit, size] of [
     ['GiB', 2 ** 30],
     ['MiB', 2 ** 20],
@@ -33,7 +33,7 @@ export function bytes(n: number): string {
 }
 
 /** Formats a duration in its largest unit, such as "3 min". */
-export function duration(milliseconds: number): string {
+export function formatDuration(milliseconds: number): string {
   const seconds = Math.max(0, Math.round(milliseconds / 1000));
   for (const [unit, size] of [
     ['d', 86_400],
@@ -48,12 +48,12 @@ export function duration(milliseconds: number): string {
 }
 
 /** Formats a time relative to `now`, which should come from the server's clock. */
-export function ago(time: string | undefined, now: number): string {
+export function formatAgo(time: string | undefined, now: number): string {
   const at = Date.parse(time ?? '');
   if (Number.isNaN(at)) {
     return '–';
   }
-  return now - at < 1500 ? 'now' : `${duration(now - at)} ago`;
+  return now - at < 1500 ? 'now' : `${formatDuration(now - at)} ago`;
 }
 
 const clockFormat = new Intl.DateTimeFormat('en-GB', {
@@ -64,15 +64,15 @@ const clockFormat = new Intl.DateTimeFormat('en-GB', {
 });
 const dateFormat = new Intl.DateTimeFormat('en-GB', { dateStyle: 'medium', timeStyle: 'short' });
 
-export function clock(time: Date): string {
+export function formatTime(time: Date): string {
   return Number.isNaN(time.getTime()) ? '–' : clockFormat.format(time);
 }
 
-export function date(time: string | undefined): string {
+export function formatDate(time: string | undefined): string {
   const at = new Date(time ?? '');
   return Number.isNaN(at.getTime()) ? '–' : dateFormat.format(at);
 }
 
-export function plural(n: number | bigint, one: string, many = `${one}s`): string {
-  return `${count(n)} ${n === 1 || n === 1n ? one : many}`;
+export function pluralize(n: number | bigint, one: string, many = `${one}s`): string {
+  return `${formatCount(n)} ${n === 1 || n === 1n ? one : many}`;
 }

@@ -1,5 +1,5 @@
-import { health, serverNow, unreachable } from './replica';
-import { bytes, count, date, duration } from './format';
+import { health, serverNow, connectionError } from './replica';
+import { formatBytes, formatCount, formatDate, formatDuration } from './format';
 import { Stat, Notice } from './components';
 import type { Health } from './protocol';
 import { Overview } from './overview';
@@ -23,7 +23,7 @@ const listenerKinds: Record<string, string> = {
 export function healthChecks(h: Health): Check[] {
   const out: Check[] = [];
   const now = Date.parse(h.now);
-  const since = (time: string) => duration(now - Date.parse(time));
+  const since = (time: string) => formatDuration(now - Date.parse(time));
   const justStarted = now - Date.parse(h.started) < 5000;
   if (h.draining) {
     out.push({
@@ -79,7 +79,7 @@ export function healthChecks(h: Health): Check[] {
   if (h.hub.slow_subscribers > 0) {
     out.push({
       kind: 'warn',
-      title: `Slow subscribers: ${count(h.hub.slow_subscribers)} disconnected since startup`,
+      title: `Slow subscribers: ${formatCount(h.hub.slow_subscribers)} disconnected since startup`,
       advice:
         'They could not keep up with ephemeral frames. Clients reconnect automatically; investigate if this number keeps growing.',
     });
@@ -102,7 +102,7 @@ const unreachableChecks: Check[] = [
 
 export function HealthView() {
   const h = health.value;
-  const offline = unreachable.value !== '';
+  const offline = connectionError.value !== '';
   if (!h) {
     return offline ? null : <p class="empty">Loading…</p>;
   }
@@ -115,7 +115,7 @@ export function HealthView() {
             : h.status === 'ready'
               ? 'This replica is ready'
               : 'This replica is not ready'}
-          {!offline && <small> for {duration(serverNow() - Date.parse(h.since))}</small>}
+          {!offline && <small> for {formatDuration(serverNow() - Date.parse(h.since))}</small>}
         </h2>
         {!offline && h.reasons.length > 0 && (
           <Notice kind={h.draining ? 'warn' : 'bad'}>
@@ -139,14 +139,14 @@ export function HealthView() {
       <section class="panel" aria-labelledby="stats-title">
         <h2 id="stats-title">Statistics</h2>
         <dl class="stats replica-stats">
-          <Stat name="Subscriptions">{count(h.hub.subscribers)}</Stat>
-          <Stat name="Resident streams">{count(h.hub.streams)}</Stat>
-          <Stat name="Tail cache">{bytes(h.hub.tail_bytes)}</Stat>
-          <Stat name="Replay buffers">{bytes(h.hub.page_bytes)}</Stat>
-          <Stat name="Published frames">{count(h.published)}</Stat>
-          <Stat name="Live frames">{count(h.hub.frames)}</Stat>
-          <Stat name="Ephemeral frames">{count(h.hub.ephemeral)}</Stat>
-          <Stat name="Started">{date(h.started)}</Stat>
+          <Stat name="Subscriptions">{formatCount(h.hub.subscribers)}</Stat>
+          <Stat name="Resident streams">{formatCount(h.hub.streams)}</Stat>
+          <Stat name="Tail cache">{formatBytes(h.hub.tail_bytes)}</Stat>
+          <Stat name="Replay buffers">{formatBytes(h.hub.page_bytes)}</Stat>
+          <Stat name="Published frames">{formatCount(h.published)}</Stat>
+          <Stat name="Live frames">{formatCount(h.hub.frames)}</Stat>
+          <Stat name="Ephemeral frames">{formatCount(h.hub.ephemeral)}</Stat>
+          <Stat name="Started">{formatDate(h.started)}</Stat>
           <Stat name="Version">{h.version ? <Text value={h.version} /> : 'unknown'}</Stat>
           <Stat name="Instance">{h.instance ? <Text value={h.instance} /> : 'unnamed'}</Stat>
         </dl>

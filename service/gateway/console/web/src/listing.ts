@@ -1,7 +1,7 @@
 // Loads the stream list: pagination, search and per-stream rates.
 import { batch, signal } from '@preact/signals';
 import { ApiError, errorMessage } from './api';
-import { getStream, keyOf, maxPageSize, listStreams, nameOf, sequenceOf, type Stream } from './protocol';
+import { getStream, streamKey, maxPageSize, listStreams, streamName, sequenceOf, type Stream } from './protocol';
 import { Counter } from './rates';
 
 export const pageSize = 50;
@@ -33,7 +33,7 @@ let counters = new Map<string, Counter>();
 function setListing(streams: Stream[], rest: Omit<Listing, 'rows'>) {
   const kept = new Map<string, Counter>();
   const rows = streams.map((stream) => {
-    const key = keyOf(stream);
+    const key = streamKey(stream);
     const counter = counters.get(key) ?? new Counter();
     counter.record(sequenceOf(stream.head));
     kept.set(key, counter);
@@ -49,7 +49,7 @@ function setListing(streams: Stream[], rest: Omit<Listing, 'rows'>) {
 /** Refreshes the listing once. */
 export type Loader = (signal: AbortSignal) => Promise<void>;
 
-function reportingErrors(load: Loader): Loader {
+function withErrorReporting(load: Loader): Loader {
   return async (abortSignal) => {
     try {
       await load(abortSignal);
@@ -63,7 +63,7 @@ function reportingErrors(load: Loader): Loader {
 
 /** Loads one page of streams, optionally limited to a channel. */
 export function pageLoader(channel: string, pageToken: string): Loader {
-  return reportingErrors(async (abortSignal) => {
+  return withErrorReporting(async (abortSignal) => {
     const page = await listStreams({ channel, size: pageSize, token: pageToken }, abortSignal);
     if (!abortSignal.aborted) {
       setListing(page.streams, { next: page.next, truncated: false, searched: 0 });
@@ -72,7 +72,7 @@ export function pageLoader(channel: string, pageToken: string): Loader {
 }
 
 /**
- * Loads streams whose channel or scope contains text. The first call scans the list;
+ * Loads streams whose channel or scope contains `text`. The first call scans the list;
  * later calls refresh only the matches.
  */
 export function searchLoader(text: string): Loader {
@@ -97,7 +97,7 @@ export function searchLoader(text: string): Loader {
     found = matches.slice(0, maxMatches);
   };
 
-  return reportingErrors(async (abortSignal) => {
+  return withErrorReporting(async (abortSignal) => {
     if (!found) {
       searched = 0;
       await search(abortSignal);
@@ -120,7 +120,7 @@ async function refetch(streams: Stream[], abortSignal: AbortSignal): Promise<Str
   let next = 0;
   const work = async () => {
     for (let i = next++; i < streams.length; i = next++) {
-      out[i] = await getStream(nameOf(streams[i]!), abortSignal).catch((err: unknown) => {
+      out[i] = await getStream(streamName(streams[i]!), abortSignal).catch((err: unknown) => {
         if (err instanceof ApiError && err.status === 404) {
           return undefined;
         }

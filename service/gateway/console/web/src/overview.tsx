@@ -1,6 +1,6 @@
 // Replica-wide statistics and charts.
 import { Chart } from './chart';
-import { abbreviate, bytes, rate } from './format';
+import { abbreviate, formatBytes, formatRate } from './format';
 import { health, liveFrames, published, subscribers } from './replica';
 
 function Tile({ label, value, unit, hint }: { label: string; value: string; unit?: string; hint: string }) {
@@ -21,11 +21,11 @@ export function Overview({ compact }: { compact?: boolean }) {
   return (
     <section class={`overview ${compact ? 'compact' : ''}`} aria-label="This replica">
       <dl class="tiles">
-        <Tile label="Published" value={rate(published.rate())} unit="/s" hint="through this replica" />
-        <Tile label="Live" value={rate(liveFrames.rate())} unit="/s" hint="frames received for fan-out" />
+        <Tile label="Published" value={formatRate(published.rate())} unit="/s" hint="through this replica" />
+        <Tile label="Live" value={formatRate(liveFrames.rate())} unit="/s" hint="frames received for fan-out" />
         <Tile label="Subscribers" value={h ? abbreviate(h.hub.subscribers) : '–'} hint="on this replica" />
         <Tile label="Resident streams" value={h ? abbreviate(h.hub.streams) : '–'} hint="in memory" />
-        <Tile label="Tail cache" value={h ? bytes(h.hub.tail_bytes) : '–'} hint="newest frames, in memory" />
+        <Tile label="Tail cache" value={h ? formatBytes(h.hub.tail_bytes) : '–'} hint="newest frames, in memory" />
       </dl>
       <div class="charts">
         <Chart

@@ -3,23 +3,23 @@
 const decoder = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 
 /** Display limits, in bytes. */
-const fullLimit = 64 << 10;
-const previewLimit = 240;
+const maxFullBytes = 64 << 10;
+const maxPreviewBytes = 240;
 
 export interface FormattedPayload {
   text: string;
-  /** The payload is not UTF-8: text has its bytes in hexadecimal. */
+  /** True if the payload is not UTF-8. `text` is then a hex dump. */
   binary: boolean;
-  /** True if text covers only the start of the payload. */
+  /** True if `text` covers only the start of the payload. */
   truncated: boolean;
 }
 
 export function formatPreview(payload: Uint8Array): FormattedPayload {
-  return format(payload, previewLimit);
+  return format(payload, maxPreviewBytes);
 }
 
 export function formatFull(payload: Uint8Array, contentType: string): FormattedPayload {
-  const formatted = format(payload, fullLimit);
+  const formatted = format(payload, maxFullBytes);
   if (!formatted.binary && !formatted.truncated && (contentType.includes('json') || /^\s*[[{]/.test(formatted.text))) {
     return { ...formatted, text: indentJSON(formatted.text) };
   }
@@ -37,14 +37,14 @@ function format(payload: Uint8Array, limit: number): FormattedPayload {
     return { text: decoder.decode(payload.subarray(0, end)), binary: false, truncated };
   } catch {
     return {
-      text: hex(payload.subarray(0, Math.ceil(limit / 3))),
+      text: toHex(payload.subarray(0, Math.ceil(limit / 3))),
       binary: true,
       truncated: payload.length > limit / 3,
     };
   }
 }
 
-function hex(bytes: Uint8Array): string {
+function toHex(bytes: Uint8Array): string {
   return Array.from(bytes, (b) => b.toString(16).padStart(2, '0')).join(' ');
 }
 
@@ -57,27 +57,27 @@ export function indentJSON(text: string): string {
   }
   let out = '';
   let depth = 0;
-  const line = () => '\n' + '  '.repeat(depth);
-  for (const [piece] of text.matchAll(/"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s{}[\],:"]+/g)) {
-    switch (piece) {
+  const newline = () => '\n' + '  '.repeat(depth);
+  for (const [token] of text.matchAll(/"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s{}[\],:"]+/g)) {
+    switch (token) {
       case '{':
       case '[':
         depth++;
-        out += piece + line();
+        out += token + newline();
         break;
       case '}':
       case ']':
         depth--;
-        out = /[{[]\s*$/.test(out) ? out.trimEnd() + piece : out + line() + piece;
+        out = /[{[]\s*$/.test(out) ? out.trimEnd() + token : out + newline() + token;
         break;
       case ',':
-        out += piece + line();
+        out += token + newline();
         break;
       case ':':
         out += ': ';
         break;
       default:
-        out += piece;
+        out += token;
     }
   }
   return out;

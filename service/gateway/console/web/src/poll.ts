@@ -6,7 +6,7 @@ import { token, tokenPrompt } from './api';
 export const pollInterval = 2000;
 
 /**
- * Calls load repeatedly and returns a function that stops it. Polling pauses while the
+ * Calls `load` repeatedly and returns a function that stops it. Polling pauses while the
  * page is hidden and, unless the endpoint is public, while a token is needed.
  */
 export function poll(

@@ -101,7 +101,7 @@ export function eventsUrl(name: StreamName): string {
   return apiUrl('v1/streams', { channel: name.channel, scope: name.scope }) + (name.scope === '' ? '&scope=' : '');
 }
 
-export function positionText(p: Position | undefined): string {
+export function formatPosition(p: Position | undefined): string {
   return `${p?.epoch ?? '0'}-${p?.sequence ?? '0'}`;
 }
 
@@ -110,16 +110,16 @@ export function sequenceOf(p: Position | undefined): bigint {
 }
 
 /** How many frames a new subscription may replay. */
-export function backlogOf(s: Stream): bigint {
+export function backlogSize(s: Stream): bigint {
   const retained = sequenceOf(s.head) + 1n - BigInt(s.oldest ?? 0);
   return s.closed || retained < 0n ? 0n : retained;
 }
 
 /** Returns a unique map key. Names cannot contain NUL. */
-export function keyOf(s: { channel: string; scope?: string }): string {
+export function streamKey(s: { channel: string; scope?: string }): string {
   return `${s.channel}\0${s.scope ?? ''}`;
 }
 
-export function nameOf(s: { channel: string; scope?: string }): StreamName {
+export function streamName(s: { channel: string; scope?: string }): StreamName {
   return { channel: s.channel, scope: s.scope ?? '' };
 }

@@ -1,10 +1,10 @@
 // The form that publishes a frame.
 import { useId, useRef, useState } from 'preact/hooks';
 import { ApiError, errorMessage } from './api';
-import { bytes } from './format';
+import { formatBytes } from './format';
 import { Notice } from './components';
 import { toBase64 } from './payload';
-import { positionText, publish, type FrameInput, type Published, type StreamName } from './protocol';
+import { formatPosition, publish, type FrameInput, type Published, type StreamName } from './protocol';
 import { streamLink } from './route';
 import { Text } from './text';
 
@@ -18,7 +18,7 @@ interface Props {
   stream: StreamName;
   text?: string;
   /** Hides the channel and scope inputs. */
-  fixed?: boolean;
+  fixedStream?: boolean;
   /** Collapses the advanced options. */
   collapsed?: boolean;
   onPublished?: (name: StreamName) => void;
@@ -36,7 +36,7 @@ const controls: Record<string, string> = {
   ephemeral: 'ephemeral',
 };
 
-export function PublishForm({ stream, text = '', fixed = false, collapsed = false, onPublished }: Props) {
+export function PublishForm({ stream, text = '', fixedStream = false, collapsed = false, onPublished }: Props) {
   const form = useRef<HTMLFormElement>(null);
   const advanced = useRef<HTMLDetailsElement>(null);
   // Preserves the text when switching to File and back.
@@ -66,8 +66,8 @@ export function PublishForm({ stream, text = '', fixed = false, collapsed = fals
       const headers = parseHeaders(value('headers'));
       const payload = fromFile ? new Uint8Array(await file!.arrayBuffer()) : new TextEncoder().encode(value('payload'));
       const frame: FrameInput = {
-        channel: fixed ? stream.channel : value('channel'),
-        scope: fixed ? stream.scope : value('scope'),
+        channel: fixedStream ? stream.channel : value('channel'),
+        scope: fixedStream ? stream.scope : value('scope'),
         payload: toBase64(payload),
         contentType: value('content-type'),
         eventType: value('event-type'),
@@ -91,7 +91,7 @@ export function PublishForm({ stream, text = '', fixed = false, collapsed = fals
     }
   };
 
-  const keyDown = (event: KeyboardEvent) => {
+  const handleKeyDown = (event: KeyboardEvent) => {
     if (event.key === 'Enter' && (event.ctrlKey || event.metaKey) && !event.isComposing) {
       event.preventDefault();
       form.current!.requestSubmit();
@@ -99,8 +99,8 @@ export function PublishForm({ stream, text = '', fixed = false, collapsed = fals
   };
 
   return (
-    <form ref={form} class="publish" onSubmit={submit} onKeyDown={keyDown} noValidate>
-      {!fixed && (
+    <form ref={form} class="publish" onSubmit={submit} onKeyDown={handleKeyDown} noValidate>
+      {!fixedStream && (
         <div class="pair">
           <Field name="channel" label="Channel" hint="For example, chat/messages" failure={failure}>
             {(attrs) => <input {...attrs} defaultValue={stream.channel} autocomplete="off" spellcheck={false} />}
@@ -121,7 +121,12 @@ export function PublishForm({ stream, text = '', fixed = false, collapsed = fals
           </label>
         </div>
         {fromFile ? (
-          <Field name="payload" label="File" hint={file ? bytes(file.size) : 'Uploaded unchanged'} failure={failure}>
+          <Field
+            name="payload"
+            label="File"
+            hint={file ? formatBytes(file.size) : 'Uploaded unchanged'}
+            failure={failure}
+          >
             {(attrs) => <input {...attrs} type="file" onChange={(e) => setFile(e.currentTarget.files?.[0])} />}
           </Field>
         ) : (
@@ -190,7 +195,7 @@ export function PublishForm({ stream, text = '', fixed = false, collapsed = fals
         <button type="submit" class="primary" aria-disabled={busy}>
           {busy ? 'Publishing…' : 'Publish'}
         </button>
-        <Outcome failure={failure} result={result} fixed={fixed} />
+        <Outcome failure={failure} result={result} fixedStream={fixedStream} />
       </div>
     </form>
   );
@@ -219,7 +224,7 @@ function parseHeaders(lines: string): Record<string, string> {
 function Outcome(props: {
   failure: Failure | undefined;
   result: { frame: FrameInput; response: Published } | undefined;
-  fixed: boolean;
+  fixedStream: boolean;
 }) {
   if (props.failure) {
     return (
@@ -239,10 +244,10 @@ function Outcome(props: {
       ) : (
         <>
           {response.duplicate ? 'Already published at ' : 'Published at '}
-          <code class="position">{positionText(response.position)}</code>
+          <code class="position">{formatPosition(response.position)}</code>
         </>
       )}
-      {!props.fixed && (
+      {!props.fixedStream && (
         <>
           {' '}
           <a href={streamLink(frame)}>Watch the stream</a>

@@ -7,7 +7,7 @@ import { chartWindow, Counter } from './rates';
 
 export const health = signal<Health | undefined>(undefined);
 /** The error of the last health request, or empty. */
-export const unreachable = signal('');
+export const connectionError = signal('');
 /** How far the server's clock is ahead of this machine's, in milliseconds. */
 export const clockOffset = signal(0);
 
@@ -27,7 +27,7 @@ export function watchReplica(): () => void {
         latest = await getHealth<Health>(abortSignal);
       } catch (err) {
         if (!abortSignal.aborted) {
-          unreachable.value = errorMessage(err);
+          connectionError.value = errorMessage(err);
         }
         throw err;
       }
@@ -41,7 +41,7 @@ export function watchReplica(): () => void {
       while (subscribers[0] && subscribers[0].at < at - chartWindow) {
         subscribers.shift();
       }
-      unreachable.value = '';
+      connectionError.value = '';
       clockOffset.value = Date.parse(latest.now) - Date.now();
       health.value = latest;
     },

@@ -3,13 +3,13 @@ import { useMemo, useState } from 'preact/hooks';
 import { ApiError, errorMessage } from './api';
 import { Chart } from './chart';
 import { CloseDialog } from './dialogs';
-import { ago, count, date, rate } from './format';
+import { formatAgo, formatCount, formatDate, formatRate } from './format';
 import { Stat, Notice } from './components';
 import { usePoll } from './poll';
-import { backlogOf, getStream, positionText, sequenceOf, type Stream, type StreamName } from './protocol';
+import { backlogSize, getStream, formatPosition, sequenceOf, type Stream, type StreamName } from './protocol';
 import { PublishForm } from './publish';
 import { chartWindow, Counter } from './rates';
-import { serverNow, unreachable } from './replica';
+import { serverNow, connectionError } from './replica';
 import { link } from './route';
 import { TailView } from './tail-view';
 import { StreamText, Text } from './text';
@@ -21,9 +21,9 @@ interface StreamState {
 
 export function StreamView({ name }: { name: StreamName }) {
   const [state, setState] = useState<StreamState>();
-  const [closing, setClosing] = useState(false);
+  const [closeDialogOpen, setCloseDialogOpen] = useState(false);
   const counter = useMemo(() => new Counter(), [name.channel, name.scope]);
-  const behind = useMemo<{ at: number; value: number }[]>(() => [], [name.channel, name.scope]);
+  const lagHistory = useMemo<{ at: number; value: number }[]>(() => [], [name.channel, name.scope]);
 
   usePoll(
     async (abortSignal) => {
@@ -32,9 +32,9 @@ export function StreamView({ name }: { name: StreamName }) {
         const stream = await getStream(name, abortSignal);
         const at = performance.now();
         counter.record(sequenceOf(stream.head), at);
-        behind.push({ at, value: Number(stream.behind ?? 0) });
-        while (behind[0] && behind[0].at < at - chartWindow) {
-          behind.shift();
+        lagHistory.push({ at, value: Number(stream.behind ?? 0) });
+        while (lagHistory[0] && lagHistory[0].at < at - chartWindow) {
+          lagHistory.shift();
         }
         next = { stream, error: '' };
       } catch (err) {
@@ -66,13 +66,13 @@ export function StreamView({ name }: { name: StreamName }) {
               type="button"
               class="danger"
               aria-disabled={!stream || stream.closed === true}
-              onClick={() => setClosing(stream !== undefined && !stream.closed)}
+              onClick={() => setCloseDialogOpen(stream !== undefined && !stream.closed)}
             >
               Close stream…
             </button>
           </div>
         </div>
-        {state && state.error !== '' && unreachable.value === '' && (
+        {state && state.error !== '' && connectionError.value === '' && (
           <Notice kind="bad">
             Could not load the stream: <Text value={state.error} />
           </Notice>
@@ -95,16 +95,16 @@ export function StreamView({ name }: { name: StreamName }) {
             <Chart
               title="Lag"
               unit="frames"
-              series={[{ label: 'slowest subscriber', color: '--series-3', points: behind }]}
+              series={[{ label: 'slowest subscriber', color: '--series-3', points: lagHistory }]}
             />
           </section>
           <section class="panel" aria-labelledby="publish-title">
             <h3 id="publish-title">Publish to this stream</h3>
-            <PublishForm stream={name} fixed collapsed />
+            <PublishForm stream={name} fixedStream collapsed />
           </section>
         </div>
       </div>
-      {closing && stream && <CloseDialog stream={stream} onDone={() => setClosing(false)} />}
+      {closeDialogOpen && stream && <CloseDialog stream={stream} onDone={() => setCloseDialogOpen(false)} />}
     </>
   );
 }
@@ -113,15 +113,17 @@ function StreamStats({ stream, counter }: { stream: Stream | undefined; counter:
   const now = serverNow();
   return (
     <dl class="stats">
-      <Stat name="Frames/s">{rate(counter.rate())}</Stat>
-      <Stat name="Subscribers">{stream ? count(stream.subscribers ?? 0) : '–'}</Stat>
-      <Stat name="Lag">{stream ? count(BigInt(stream.behind ?? 0)) : '–'}</Stat>
-      <Stat name="Backlog">{stream ? count(backlogOf(stream)) : '–'}</Stat>
+      <Stat name="Frames/s">{formatRate(counter.rate())}</Stat>
+      <Stat name="Subscribers">{stream ? formatCount(stream.subscribers ?? 0) : '–'}</Stat>
+      <Stat name="Lag">{stream ? formatCount(BigInt(stream.behind ?? 0)) : '–'}</Stat>
+      <Stat name="Backlog">{stream ? formatCount(backlogSize(stream)) : '–'}</Stat>
       <Stat name="Head" wide>
-        {stream ? <code class="position">{positionText(stream.head)}</code> : '–'}
+        {stream ? <code class="position">{formatPosition(stream.head)}</code> : '–'}
       </Stat>
-      <Stat name="Updated">{stream ? <span title={date(stream.updated)}>{ago(stream.updated, now)}</span> : '–'}</Stat>
-      <Stat name="Created">{stream ? date(stream.created) : '–'}</Stat>
+      <Stat name="Updated">
+        {stream ? <span title={formatDate(stream.updated)}>{formatAgo(stream.updated, now)}</span> : '–'}
+      </Stat>
+      <Stat name="Created">{stream ? formatDate(stream.created) : '–'}</Stat>
     </dl>
   );
 }

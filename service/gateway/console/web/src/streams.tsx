@@ -1,12 +1,12 @@
 // The view of all streams.
 import { useState, useEffect, useMemo } from 'preact/hooks';
 import { tokenPrompt } from './api';
-import { ago, abbreviate, count, plural, rate } from './format';
+import { abbreviate, formatAgo, formatCount, formatRate, pluralize } from './format';
 import { listing, listingError, searchLoader, pageLoader, type Row } from './listing';
 import { Notice } from './components';
 import { usePoll } from './poll';
-import { backlogOf, nameOf, sequenceOf } from './protocol';
-import { serverNow, unreachable } from './replica';
+import { backlogSize, sequenceOf, streamKey, streamName } from './protocol';
+import { serverNow, connectionError } from './replica';
 import { link, replace, route, streamLink } from './route';
 import { Overview } from './overview';
 import { Sparkline } from './chart';
@@ -44,13 +44,13 @@ export function StreamsView() {
           <h2 id="streams-title">Streams</h2>
           <Search query={query} channel={channel} />
         </div>
-        {listingError.value !== '' && unreachable.value === '' && (
+        {listingError.value !== '' && connectionError.value === '' && (
           <Notice kind="bad">
             Could not list streams: <Text value={listingError.value} />
           </Notice>
         )}
         <FilterSummary query={query} channel={channel} />
-        {list && list.rows.length > 0 && <Table rows={sorted(list.rows, order)} order={order} onOrder={setOrder} />}
+        {list && list.rows.length > 0 && <Table rows={sortRows(list.rows, order)} order={order} onSort={setOrder} />}
         {!list && listingError.value === '' && (
           <p class="empty">{tokenPrompt.value === '' ? 'Loading streams…' : 'Sign in to see the streams.'}</p>
         )}
@@ -118,13 +118,13 @@ function FilterSummary({ query, channel }: { query: string; channel: string }) {
   } else if (list.rows.length === 0) {
     summary = (
       <>
-        No match for “<Text value={query} />” in {plural(list.searched, 'stream')}.
+        No match for “<Text value={query} />” in {pluralize(list.searched, 'stream')}.
       </>
     );
   } else {
     summary = (
       <>
-        {plural(list.rows.length, 'stream')} with “<Text value={query} />” in the channel or scope.
+        {pluralize(list.rows.length, 'stream')} with “<Text value={query} />” in the channel or scope.
       </>
     );
   }
@@ -132,13 +132,13 @@ function FilterSummary({ query, channel }: { query: string; channel: string }) {
     <p class="filter-summary" role="status">
       {summary}
       {list.truncated &&
-        ` Results are incomplete (${count(list.searched)} streams scanned). Try a more specific search.`}
+        ` Results are incomplete (${formatCount(list.searched)} streams scanned). Try a more specific search.`}
     </p>
   );
 }
 
-function sorted(rows: Row[], order: Order): Row[] {
-  const by: Record<Exclude<Order, 'name'>, (r: Row) => number> = {
+function sortRows(rows: Row[], order: Order): Row[] {
+  const sortKeys: Record<Exclude<Order, 'name'>, (r: Row) => number> = {
     rate: (r) => r.counter.rate() ?? 0,
     subscribers: (r) => r.stream.subscribers ?? 0,
     behind: (r) => Number(r.stream.behind ?? 0),
@@ -146,26 +146,26 @@ function sorted(rows: Row[], order: Order): Row[] {
   if (order === 'name') {
     return rows;
   }
-  return [...rows].sort((a, b) => by[order](b) - by[order](a));
+  return [...rows].sort((a, b) => sortKeys[order](b) - sortKeys[order](a));
 }
 
 function SortHeader(props: {
   order: Order;
   column: Order;
-  onOrder: (o: Order) => void;
+  onSort: (o: Order) => void;
   children: string;
   number?: boolean;
 }) {
-  const chosen = props.order === props.column;
+  const active = props.order === props.column;
   return (
     <th
       scope="col"
       class={props.number ? 'number' : ''}
-      aria-sort={chosen ? (props.column === 'name' ? 'ascending' : 'descending') : 'none'}
+      aria-sort={active ? (props.column === 'name' ? 'ascending' : 'descending') : 'none'}
     >
-      <button type="button" class="sort" onClick={() => props.onOrder(props.column)}>
+      <button type="button" class="sort" onClick={() => props.onSort(props.column)}>
         {props.children}
-        {chosen && <span aria-hidden="true">{props.column === 'name' ? '▲' : '▼'}</span>}
+        {active && <span aria-hidden="true">{props.column === 'name' ? '▲' : '▼'}</span>}
       </button>
     </th>
   );
@@ -182,17 +182,17 @@ function moveFocus(event: KeyboardEvent) {
   event.preventDefault();
 }
 
-function Table({ rows, order, onOrder }: { rows: Row[]; order: Order; onOrder: (o: Order) => void }) {
+function Table({ rows, order, onSort }: { rows: Row[]; order: Order; onSort: (o: Order) => void }) {
   const now = serverNow();
   return (
     <table class="streams" onKeyDown={moveFocus}>
       <caption class="sr-only">Streams; the arrow keys move between their links</caption>
       <thead>
         <tr>
-          <SortHeader order={order} column="name" onOrder={onOrder}>
+          <SortHeader order={order} column="name" onSort={onSort}>
             Stream
           </SortHeader>
-          <SortHeader order={order} column="rate" onOrder={onOrder} number>
+          <SortHeader order={order} column="rate" onSort={onSort} number>
             Frames/s
           </SortHeader>
           <th scope="col" class="number">
@@ -201,10 +201,10 @@ function Table({ rows, order, onOrder }: { rows: Row[]; order: Order; onOrder: (
           <th scope="col" class="number">
             Backlog
           </th>
-          <SortHeader order={order} column="subscribers" onOrder={onOrder} number>
+          <SortHeader order={order} column="subscribers" onSort={onSort} number>
             Subscribers
           </SortHeader>
-          <SortHeader order={order} column="behind" onOrder={onOrder} number>
+          <SortHeader order={order} column="behind" onSort={onSort} number>
             Lag
           </SortHeader>
           <th scope="col" class="number">
@@ -214,7 +214,7 @@ function Table({ rows, order, onOrder }: { rows: Row[]; order: Order; onOrder: (
       </thead>
       <tbody>
         {rows.map((row) => (
-          <StreamRow key={`${row.stream.channel} ${row.stream.scope}`} row={row} now={now} />
+          <StreamRow key={streamKey(row.stream)} row={row} now={now} />
         ))}
       </tbody>
     </table>
@@ -227,29 +227,29 @@ function StreamRow({ row, now }: { row: Row; now: number }) {
   return (
     <tr>
       <th scope="row">
-        <a href={streamLink(nameOf(stream))}>
+        <a href={streamLink(streamName(stream))}>
           <StreamText channel={stream.channel} scope={stream.scope ?? ''} />
         </a>
         {stream.closed && <span class="badge">closed</span>}
       </th>
       <td class="number rate" data-label="Frames/s">
         <Sparkline points={counter.rates()} />
-        <span>{rate(counter.rate())}</span>
+        <span>{formatRate(counter.rate())}</span>
       </td>
       <td class="number" data-label="Head">
-        {count(sequenceOf(stream.head))}
+        {formatCount(sequenceOf(stream.head))}
       </td>
       <td class="number" data-label="Backlog">
-        {count(backlogOf(stream))}
+        {formatCount(backlogSize(stream))}
       </td>
       <td class="number" data-label="Subscribers">
-        {count(stream.subscribers ?? 0)}
+        {formatCount(stream.subscribers ?? 0)}
       </td>
       <td class={`number ${behind > 0 ? 'lagging' : ''}`} data-label="Lag">
         {abbreviate(behind)}
       </td>
       <td class="number" data-label="Updated">
-        {ago(stream.updated, now)}
+        {formatAgo(stream.updated, now)}
       </td>
     </tr>
   );

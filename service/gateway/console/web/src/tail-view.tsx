@@ -1,6 +1,6 @@
 // Renders the live tail as expandable rows, newest first.
 import { useEffect, useMemo, useRef, useState } from 'preact/hooks';
-import { bytes, clock, plural } from './format';
+import { formatBytes, formatTime, pluralize } from './format';
 import { formatFull, formatPreview } from './payload';
 import type { StreamName } from './protocol';
 import { Tail, type Item, type Note, type FrameItem } from './tail';
@@ -80,7 +80,7 @@ function Announcer({ tail }: { tail: Tail }) {
         announced.current = tail.renderedCount.value;
         const { text, binary } = formatPreview(newest.payload);
         setMessage(
-          `${plural(n, 'new frame')}, the newest: ${binary ? bytes(newest.payload.length) : escapeText(text.slice(0, 120))}`,
+          `${pluralize(n, 'new frame')}, the newest: ${binary ? formatBytes(newest.payload.length) : escapeText(text.slice(0, 120))}`,
         );
       }
     }, announceInterval);
@@ -100,7 +100,7 @@ function Row({ item }: { item: Item }) {
 function NoteRow({ note }: { note: Note }) {
   return (
     <p class={`tail-note ${note.kind}`}>
-      {clock(note.at)} <Text value={note.text} />
+      {formatTime(note.at)} <Text value={note.text} />
     </p>
   );
 }
@@ -114,9 +114,9 @@ function FrameRow({ item }: { item: FrameItem }) {
       <summary>
         <span class="tail-meta">
           <b>{frame.position ? `#${frame.position.split('-')[1]}` : <span class="badge">ephemeral</span>}</b>
-          <time dateTime={frame.created.toJSON() ?? ''}>{clock(frame.created)}</time>
+          <time dateTime={frame.created.toJSON() ?? ''}>{formatTime(frame.created)}</time>
           {frame.eventType !== '' && <Text value={frame.eventType} />}
-          <span>{bytes(payload.length)}</span>
+          <span>{formatBytes(payload.length)}</span>
         </span>
         <span class="tail-preview">
           {payload.length === 0 ? <i>empty</i> : <Text value={formatted.text} />}
@@ -162,8 +162,8 @@ function FrameDetails({ item: { frame, payload } }: { item: FrameItem }) {
       </pre>
       <p class="tail-state">
         {formatted.binary && 'The payload is not UTF-8: its bytes are shown in hexadecimal. '}
-        {formatted.truncated && `Truncated; the full payload is ${bytes(payload.length)}. `}
-        <button type="button" class="small" onClick={() => save(frame, payload)}>
+        {formatted.truncated && `Truncated; the full payload is ${formatBytes(payload.length)}. `}
+        <button type="button" class="small" onClick={() => downloadPayload(frame, payload)}>
           Download payload
         </button>
       </p>
@@ -171,7 +171,7 @@ function FrameDetails({ item: { frame, payload } }: { item: FrameItem }) {
   );
 }
 
-function save(frame: Frame, payload: Uint8Array) {
+function downloadPayload(frame: Frame, payload: Uint8Array) {
   const url = URL.createObjectURL(new Blob([payload as BlobPart]));
   const link = document.createElement('a');
   link.href = url;

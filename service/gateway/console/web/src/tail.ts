@@ -52,23 +52,20 @@ export class Tail {
   private items: Item[] = [];
   private bytes = 0;
   private nextKey = 0;
-  private frames = 0;
+  private receivedCount = 0;
   private timer = 0;
   private subscription: Subscription | undefined;
   private attempt = 0;
 
   constructor(private readonly name: StreamName) {}
 
-  /**
-   * Subscribes, and resubscribes when the token changes. Returns a function that stops
-   * it.
-   */
+  /** Subscribes, and resubscribes when the token changes. Returns an unsubscribe function. */
   watch(): () => void {
     const dispose = effect(() => {
       void token.value;
       untracked(() => {
         this.unsubscribe();
-        void this.open(this.frames === 0 ? { last: initialFrames } : { from: 'live' });
+        void this.open(this.receivedCount === 0 ? { last: initialFrames } : { from: 'live' });
       });
     });
     return () => {
@@ -107,7 +104,7 @@ export class Tail {
         this.subscription = fanfare.subscribe(eventsUrl(this.name), { ...start, ...this.options() });
       }
     } catch {
-      this.note('error', 'Could not load fanfare.js. Reload the page.');
+      this.addNote('error', 'Could not load fanfare.js. Reload the page.');
     }
   }
 
@@ -118,23 +115,23 @@ export class Tail {
       ...(token.value !== '' && { token: async () => token.value }),
       onframe: (frame) => {
         const payload = frame.payload;
-        this.frames++;
+        this.receivedCount++;
         // Add an estimate of the per-row overhead.
         this.add({ kind: 'frame', frame, payload, bytes: payload.length + 1000, key: this.nextKey++ });
       },
       ongap: (gap) =>
         gap.reason === 'EPHEMERAL_MAYBE_MISSED'
-          ? this.note('gap', 'Ephemeral frames may have been missed here.')
-          : this.note('gap', `Frames are missing between ${gap.requested} and ${gap.resumeAfter}: ${gap.reason}.`),
+          ? this.addNote('gap', 'Ephemeral frames may have been missed here.')
+          : this.addNote('gap', `Frames are missing between ${gap.requested} and ${gap.resumeAfter}: ${gap.reason}.`),
       onclosed: ({ last }) => {
-        this.note('note', `The stream was closed after ${last ?? 'its last frame'}. Waiting for it to reopen.`);
+        this.addNote('note', `The stream was closed after ${last ?? 'its last frame'}. Waiting for it to reopen.`);
         // Closing ends the subscription, so start a new one for the next epoch.
         this.unsubscribe();
         void this.open({ from: 'live' });
       },
       onstatus: (status) => {
         if (status.listening !== this.status.value.listening) {
-          this.note(
+          this.addNote(
             'note',
             status.listening
               ? 'The database listener reconnected.'
@@ -144,7 +141,7 @@ export class Tail {
         this.status.value = status;
       },
       onerror: (error) => {
-        this.note('error', error.message);
+        this.addNote('error', error.message);
         if (error.status === 401) {
           promptForToken();
         }
@@ -152,7 +149,7 @@ export class Tail {
     };
   }
 
-  private note(kind: Note['kind'], text: string) {
+  private addNote(kind: Note['kind'], text: string) {
     this.add({ kind, text, at: new Date(), bytes: 1000, key: this.nextKey++ });
   }
 
@@ -171,11 +168,11 @@ export class Tail {
     clearTimeout(this.timer);
     this.timer = 0;
     if (this.paused.value) {
-      this.pending.value = this.frames - this.renderedCount.value;
+      this.pending.value = this.receivedCount - this.renderedCount.value;
       return;
     }
     batch(() => {
-      this.renderedCount.value = this.frames;
+      this.renderedCount.value = this.receivedCount;
       this.pending.value = 0;
       this.shown.value = [...this.items];
     });

@@ -59,15 +59,15 @@ function escape(character: string): string {
 
 /** Renders untrusted text with escapes and bidirectional isolation. */
 export function Text({ value, keep }: { value: string; keep?: string }) {
-  return <Isolated parts={escapeParts(value, keep)} />;
+  return <BidiIsolated parts={escapeParts(value, keep)} />;
 }
 
-function Isolated({ parts }: { parts: Part[] }) {
+function BidiIsolated({ parts }: { parts: Part[] }) {
   return <bdi>{parts.map((p) => (p.escaped ? <span class="escape">{p.text}</span> : p.text))}</bdi>;
 }
 
 /** Longer names may be clipped, so they get a tooltip. */
-const longName = 100;
+const tooltipThreshold = 100;
 
 /** A stream's name. The scope may be empty. */
 export function StreamText({ channel, scope }: { channel: string; scope: string }) {
@@ -75,15 +75,15 @@ export function StreamText({ channel, scope }: { channel: string; scope: string 
     <span
       class="stream-name"
       title={
-        channel.length > longName || scope.length > longName
+        channel.length > tooltipThreshold || scope.length > tooltipThreshold
           ? `${escapeText(channel)} › ${escapeText(scope)}`
           : undefined
       }
     >
       <span class="channel">
-        <Isolated parts={nameParts(channel)} />
+        <BidiIsolated parts={nameParts(channel)} />
       </span>
-      <span class="scope">{scope === '' ? <i>no scope</i> : <Isolated parts={nameParts(scope)} />}</span>
+      <span class="scope">{scope === '' ? <i>no scope</i> : <BidiIsolated parts={nameParts(scope)} />}</span>
     </span>
   );
 }

@@ -3,18 +3,18 @@ import { effect, signal } from '@preact/signals';
 
 export type Theme = 'system' | 'light' | 'dark';
 
-const key = 'fanfare.theme';
+const storageKey = 'fanfare.theme';
 
-function stored(): Theme {
+function loadTheme(): Theme {
   try {
-    const value = localStorage.getItem(key);
+    const value = localStorage.getItem(storageKey);
     return value === 'light' || value === 'dark' ? value : 'system';
   } catch {
     return 'system';
   }
 }
 
-export const theme = signal<Theme>(stored());
+export const theme = signal<Theme>(loadTheme());
 
 const system = matchMedia('(prefers-color-scheme: dark)');
 const systemIsDark = signal(system.matches);
@@ -32,7 +32,7 @@ effect(() => {
 export function setTheme(value: Theme) {
   theme.value = value;
   try {
-    localStorage.setItem(key, value);
+    localStorage.setItem(storageKey, value);
   } catch {
     // Storage is unavailable; keep the choice in memory.
   }
