@@ -41,22 +41,22 @@ func TestSubscribe_AfterServerRenderedPosition(t *testing.T) {
 		position := f.publish("rendered 1", "rendered 2")
 		servePage(w, r)
 		fmt.Fprintf(w, "<script>rendered = %q</script>", position)
-		f.publish("meanwhile 1", "meanwhile 2")
+		f.publish("after render 1", "after render 2")
 	})
-	want := []string{"meanwhile 1", "meanwhile 2", "then 1", "then 2"}
+	want := []string{"after render 1", "after render 2", "after load", "after subscribe"}
 	chromium := browsertest.Start(t)
 	for name, script := range map[string]string{
-		"the module":  "follow(" + lobbyJS + ", {after: rendered})",
-		"over fetch":  "follow(" + lobbyJS + `, {after: rendered, transport: "fetch"})`,
-		"EventSource": `listen("` + lobbyURL + `&after=" + rendered)`,
+		"fanfare.js":            "subscribeWithClient(" + lobbyJS + ", {after: rendered})",
+		"fanfare.js over fetch": "subscribeWithClient(" + lobbyJS + `, {after: rendered, transport: "fetch"})`,
+		"EventSource":           `subscribeWithEventSource("` + lobbyURL + `&after=" + rendered)`,
 	} {
 		page := chromium.Open(f.url + "/rendered")
-		page.Wait("the module", "window.ready")
-		f.publish("then 1")
+		page.Wait("fanfare.js to load", "window.ready")
+		f.publish("after load")
 		page.Run(script)
 		page.Wait("catch-up", `events.some((line) => line.startsWith("caughtup"))`)
-		f.publish("then 2")
-		require.Equal(t, want, awaitLast(page, "then 2"), name)
+		f.publish("after subscribe")
+		require.Equal(t, want, awaitPayloadsThrough(page, "after subscribe"), name)
 		page.Close()
 	}
 }
@@ -69,7 +69,7 @@ func TestSubscribe_ReloadDuringTrafficMissesNothing(t *testing.T) {
 		servePage(w, r)
 		fmt.Fprintf(w, `<script type=module>
 			window.saved = JSON.parse(sessionStorage.getItem("saved") ?? '{"shown": []}');
-			follow(%s, {after: saved.position, onframe(frame) {
+			subscribeWithClient(%s, {after: saved.position, onframe(frame) {
 				saved.shown.push(frame.text);
 				saved.position = frame.position;
 				sessionStorage.setItem("saved", JSON.stringify(saved));
@@ -110,20 +110,20 @@ func TestSubscribe_EphemeralFramesDoNotMovePosition(t *testing.T) {
 	t.Parallel()
 	chromium := browsertest.Start(t)
 	for name, script := range map[string]string{
-		"the module":  "follow(" + lobbyJS + ")",
-		"EventSource": `listen("` + lobbyURL + `")`,
+		"fanfare.js":  "subscribeWithClient(" + lobbyJS + ")",
+		"EventSource": `subscribeWithEventSource("` + lobbyURL + `")`,
 	} {
 		f := newFixture(t, nil)
 		page := chromium.Open(f.url)
-		page.Wait("the module", "window.ready")
+		page.Wait("fanfare.js to load", "window.ready")
 		page.Allow(disconnectErrors)
 		page.Run(script)
 		first := f.publish("one").String()
-		awaitLast(page, "one")
+		awaitPayloadsThrough(page, "one")
 		publishFrame(t, f.client, clientlib.FrameInput{Stream: lobby, Payload: []byte("typing"), Ephemeral: true})
-		awaitLast(page, "typing")
+		awaitPayloadsThrough(page, "typing")
 		want := []string{first, first}
-		if name == "the module" {
+		if name == "fanfare.js" {
 			want[1] = "ephemeral"
 			require.Equal(t, first, browsertest.Eval[string](page, "subscription.position"))
 		}
@@ -133,7 +133,7 @@ func TestSubscribe_EphemeralFramesDoNotMovePosition(t *testing.T) {
 		f.server.CloseClientConnections()
 		page.Wait("the disconnect", `events.includes("waiting")`)
 		f.publish("two")
-		require.Equal(t, []string{"one", "typing", "two"}, awaitLast(page, "two"), name)
+		require.Equal(t, []string{"one", "typing", "two"}, awaitPayloadsThrough(page, "two"), name)
 		page.Close()
 	}
 }
@@ -141,7 +141,7 @@ func TestSubscribe_EphemeralFramesDoNotMovePosition(t *testing.T) {
 func TestSubscribe_PreservesPayloadBytes(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)
-	page := open(t, f.url)
+	page := openPage(t, f.url)
 	allBytes := make([]byte, 256)
 	for i := range allBytes {
 		allBytes[i] = byte(i)
@@ -151,7 +151,7 @@ func TestSubscribe_PreservesPayloadBytes(t *testing.T) {
 		[]byte("x\ndata: forged\n\nid: 1-1"), []byte("cut \xe2\x82"),
 	}
 	for _, transport := range []string{"undefined", `"fetch"`} {
-		page.Run("bytes = []; follow(" + lobbyJS + ", {from: 'live', transport: " + transport + ", onframe: (frame) => bytes.push([frame.eventType, frame.headers, ...frame.payload])})")
+		page.Run("bytes = []; subscribeWithClient(" + lobbyJS + ", {from: 'live', transport: " + transport + ", onframe: (frame) => bytes.push([frame.eventType, frame.headers, ...frame.payload])})")
 		page.Wait("catch-up", `events.some((line) => line.startsWith("caughtup"))`)
 		var want []any
 		for i, payload := range payloads {
@@ -175,18 +175,18 @@ func TestSubscribe_MaximumPayloadSize(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)
 	text := bytes.Repeat([]byte("a line, and “quotes”\n"), backlog.DefaultMaxFrameBytes/25)
-	noise := make([]byte, backlog.DefaultMaxFrameBytes)
-	_, _ = rand.NewChaCha8([32]byte{}).Read(noise)
+	randomBytes := make([]byte, backlog.DefaultMaxFrameBytes)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(randomBytes)
 	var want []string
 	for range 2 {
-		for _, payload := range [][]byte{text, noise} {
+		for _, payload := range [][]byte{text, randomBytes} {
 			want = append(want, fmt.Sprintf("%x", sha256.Sum256(payload)))
 			publishFrame(t, f.client, clientlib.FrameInput{Stream: lobby, Payload: payload})
 		}
 	}
-	page := open(t, f.url)
+	page := openPage(t, f.url)
 	for _, transport := range []string{"undefined", `"fetch"`} {
-		page.Run("payloads = []; follow(" + lobbyJS + ", {transport: " + transport + ", onframe: ({payload}) => payloads.push(payload)})")
+		page.Run("payloads = []; subscribeWithClient(" + lobbyJS + ", {transport: " + transport + ", onframe: ({payload}) => payloads.push(payload)})")
 		page.Wait("all frames", fmt.Sprintf("payloads.length === %d", len(want)), "payloads.length", "events")
 		got := browsertest.Eval[[]string](page, `Promise.all(payloads.map(async (payload) =>
 			Array.from(new Uint8Array(await crypto.subtle.digest("SHA-256", payload)), (byte) => byte.toString(16).padStart(2, "0")).join("")))`)
@@ -204,16 +204,16 @@ func TestSubscribe_FollowsRedirects(t *testing.T) {
 	chromium := browsertest.Start(t)
 	for _, transport := range []string{"undefined", `"fetch"`} {
 		page := chromium.Open(f.url)
-		page.Wait("the module", "window.ready")
+		page.Wait("fanfare.js to load", "window.ready")
 		page.Allow(disconnectErrors)
-		page.Run("follow(" + lobbyJS + ", {from: 'live', server: '/old/', transport: " + transport + "})")
+		page.Run("subscribeWithClient(" + lobbyJS + ", {from: 'live', server: '/old/', transport: " + transport + "})")
 		page.Wait("catch-up", `events.at(-1)?.startsWith("caughtup")`, "events")
 		f.publish("one")
-		awaitLast(page, "one")
+		awaitPayloadsThrough(page, "one")
 		f.server.CloseClientConnections()
 		page.Wait("the disconnect", `events.includes("waiting")`, "events")
 		f.publish("two")
-		require.Equal(t, []string{"one", "two"}, awaitLast(page, "two"), "over transport "+transport)
+		require.Equal(t, []string{"one", "two"}, awaitPayloadsThrough(page, "two"), "over transport "+transport)
 		page.Close()
 	}
 }
@@ -224,20 +224,20 @@ func TestSubscribe_ReportsGapAndClose(t *testing.T) {
 	first := f.publish("one")
 	f.publish("two")
 	closeStream(t, f)
-	reopened := f.publish("again")
+	reopened := f.publish("reopened")
 	epochStart := clientlib.Position{Epoch: reopened.Epoch}
-	page := open(t, f.url)
-	page.Run(fmt.Sprintf("follow(%s, {after: %q})", lobbyJS, first))
-	require.Equal(t, []string{"again"}, awaitLast(page, "again"))
+	page := openPage(t, f.url)
+	page.Run(fmt.Sprintf("subscribeWithClient(%s, {after: %q})", lobbyJS, first))
+	require.Equal(t, []string{"reopened"}, awaitPayloadsThrough(page, "reopened"))
 	page.Wait("catch-up", `events.at(-1).startsWith("caughtup")`, "events")
-	require.Equal(t, []string{"connecting", "open", "gap EPOCH_CHANGED " + epochStart.String(), "frame again", "caughtup " + reopened.String()}, browsertest.Eval[[]string](page, "events"))
+	require.Equal(t, []string{"connecting", "open", "gap EPOCH_CHANGED " + epochStart.String(), "frame reopened", "caughtup " + reopened.String()}, browsertest.Eval[[]string](page, "events"))
 
 	closeStream(t, f)
 	page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
 	require.Equal(t, []string{"closed " + reopened.String(), "ended"}, browsertest.Eval[[]string](page, "events.slice(-2)"))
 
 	for _, transport := range []string{"undefined", `"fetch"`} {
-		page.Run(fmt.Sprintf("follow(%s, {after: %q, transport: %s})", lobbyJS, reopened, transport))
+		page.Run(fmt.Sprintf("subscribeWithClient(%s, {after: %q, transport: %s})", lobbyJS, reopened, transport))
 		page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
 		require.Equal(t, []string{"closed " + reopened.String(), "ended"}, browsertest.Eval[[]string](page, "events.slice(-2)"))
 	}
@@ -258,14 +258,14 @@ func TestSubscribe_BeforeStreamExists(t *testing.T) {
 	f := newFixture(t, nil)
 	chromium := browsertest.Start(t)
 	for n, script := range []string{
-		"follow(%s)", "follow(%s, {after: '0-0'})", "follow(%s, {transport: 'fetch'})",
+		"subscribeWithClient(%s)", "subscribeWithClient(%s, {after: '0-0'})", "subscribeWithClient(%s, {transport: 'fetch'})",
 	} {
 		stream := clientlib.Stream{Channel: "new", Scope: strconv.Itoa(n)}
 		publishNew := func(payload string, ephemeral bool) {
 			publishFrame(t, f.client, clientlib.FrameInput{Stream: stream, Payload: []byte(payload), Ephemeral: ephemeral})
 		}
 		page := chromium.Open(f.url)
-		page.Wait("the module", "window.ready")
+		page.Wait("fanfare.js to load", "window.ready")
 		page.Allow(disconnectErrors)
 		page.Run(fmt.Sprintf(script, fmt.Sprintf("{channel: 'new', scope: '%d'}", n)))
 		page.Wait("catch-up", `events.at(-1)?.startsWith("caughtup")`, "events")
@@ -275,9 +275,9 @@ func TestSubscribe_BeforeStreamExists(t *testing.T) {
 		publishNew("typing", true)
 		publishNew("one", false)
 		page.Run("dispatchEvent(new Event('pageshow'))")
-		awaitLast(page, "one")
+		awaitPayloadsThrough(page, "one")
 		publishNew("two", false)
-		require.Equal(t, []string{"one", "two"}, awaitLast(page, "two"), script)
+		require.Equal(t, []string{"one", "two"}, awaitPayloadsThrough(page, "two"), script)
 		page.Close()
 	}
 }
@@ -311,36 +311,36 @@ func TestSubscribe_FailsOverWhenReplicaIsKilled(t *testing.T) {
 	chromium := browsertest.Start(t)
 	pages := map[string]*browsertest.Page{}
 	for name, script := range map[string]string{
-		"the module":  fmt.Sprintf("follow(%s, {server: %q})", lobbyJS, server),
-		"over fetch":  fmt.Sprintf("follow(%s, {server: %q, transport: 'fetch'})", lobbyJS, server),
-		"EventSource": fmt.Sprintf("listen(%q)", server+lobbyURL),
+		"fanfare.js":            fmt.Sprintf("subscribeWithClient(%s, {server: %q})", lobbyJS, server),
+		"fanfare.js over fetch": fmt.Sprintf("subscribeWithClient(%s, {server: %q, transport: 'fetch'})", lobbyJS, server),
+		"EventSource":           fmt.Sprintf("subscribeWithEventSource(%q)", server+lobbyURL),
 	} {
 		page := chromium.Open(f.url)
 		page.Allow(disconnectErrors)
-		page.Wait("the module", "window.ready")
+		page.Wait("fanfare.js to load", "window.ready")
 		page.Run(script)
 		pages[name] = page
 	}
 	publish(t, first.client, numbers(1, 50)...)
 	for _, page := range pages {
-		awaitLast(page, "50")
+		awaitPayloadsThrough(page, "50")
 	}
 	proxy.SetTarget(t, second.httpAddr)
 	publish(t, second.client, numbers(51, 60)...)
 	first.Kill()
 	publish(t, second.client, numbers(61, 100)...)
 	for name, page := range pages {
-		require.Equal(t, numbers(1, 100), awaitLast(page, "100"), name)
+		require.Equal(t, numbers(1, 100), awaitPayloadsThrough(page, "100"), name)
 	}
 }
 
 // openHidden opens a page, subscribes, and hides the page after the first frame.
 func openHidden(f *fixture, options string) *browsertest.Page {
 	f.t.Helper()
-	page := open(f.t, f.url)
-	page.Run("follow(" + lobbyJS + ", " + options + ")")
-	f.publish("seen")
-	awaitLast(page, "seen")
+	page := openPage(f.t, f.url)
+	page.Run("subscribeWithClient(" + lobbyJS + ", " + options + ")")
+	f.publish("visible")
+	awaitPayloadsThrough(page, "visible")
 	page.Hide()
 	return page
 }
@@ -351,19 +351,19 @@ func TestSubscribe_PausesWhenHidden(t *testing.T) {
 	page := openHidden(f, "{pauseWhenHidden: 100}")
 	page.Wait("the pause", `subscription.status.state === "paused"`, "events")
 	f.awaitConnections(0)
-	f.publish("unseen 1", "unseen 2")
+	f.publish("hidden 1", "hidden 2")
 	page.Show()
-	awaitLast(page, "unseen 2")
-	f.publish("seen again")
-	require.Equal(t, []string{"seen", "unseen 1", "unseen 2", "seen again"}, awaitLast(page, "seen again"))
+	awaitPayloadsThrough(page, "hidden 2")
+	f.publish("visible again")
+	require.Equal(t, []string{"visible", "hidden 1", "hidden 2", "visible again"}, awaitPayloadsThrough(page, "visible again"))
 }
 
 func TestSubscribe_StaysConnectedWhenHiddenByDefault(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)
 	page := openHidden(f, "{}")
-	f.publish("unseen")
-	awaitLast(page, "unseen")
+	f.publish("hidden")
+	awaitPayloadsThrough(page, "hidden")
 	require.Equal(t, []string{"connecting", "open"}, states(page))
 }
 
@@ -374,48 +374,48 @@ func TestSubscribe_ResumesFromBackForwardCache(t *testing.T) {
 		w.Header().Set("Content-Type", "text/html")
 		fmt.Fprint(w, `<!doctype html><link rel="icon" href="data:,">`)
 	})
-	page := open(t, f.url)
-	page.Run("saved = true; follow(" + lobbyJS + ")")
+	page := openPage(t, f.url)
+	page.Run("saved = true; subscribeWithClient(" + lobbyJS + ")")
 	f.publish("before")
-	awaitLast(page, "before")
+	awaitPayloadsThrough(page, "before")
 	page.Navigate(f.url + "/elsewhere")
 	f.awaitConnections(0)
-	f.publish("meanwhile")
+	f.publish("while disconnected")
 	page.Back()
 	page.Wait("the cached page", "window.saved")
-	require.Equal(t, []string{"before", "meanwhile"}, awaitLast(page, "meanwhile"))
+	require.Equal(t, []string{"before", "while disconnected"}, awaitPayloadsThrough(page, "while disconnected"))
 	require.Equal(t, []string{"connecting", "open", "paused", "connecting", "open"}, states(page))
 }
 
 func TestSubscribe_ResumesAfterFreeze(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)
-	page := open(t, f.url)
-	page.Run("follow(" + lobbyJS + ")")
+	page := openPage(t, f.url)
+	page.Run("subscribeWithClient(" + lobbyJS + ")")
 	f.publish("before")
-	awaitLast(page, "before")
+	awaitPayloadsThrough(page, "before")
 	page.Freeze()
 	f.awaitConnections(0)
-	f.publish("meanwhile")
+	f.publish("while disconnected")
 	page.Thaw()
-	require.Equal(t, []string{"before", "meanwhile"}, awaitLast(page, "meanwhile"))
+	require.Equal(t, []string{"before", "while disconnected"}, awaitPayloadsThrough(page, "while disconnected"))
 	require.Equal(t, []string{"connecting", "open", "paused", "connecting", "open"}, states(page))
 }
 
 func TestSubscribe_SkipsBackoffWhenNetworkReturns(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, func(o *options) { o.events.Retry = time.Hour })
-	page := open(t, f.url)
+	page := openPage(t, f.url)
 	page.Allow("ERR_INTERNET_DISCONNECTED|" + disconnectErrors)
 	for _, transport := range []string{"undefined", `"fetch"`} {
-		page.Run("follow(" + lobbyJS + ", {from: 'live', transport: " + transport + "})")
+		page.Run("subscribeWithClient(" + lobbyJS + ", {from: 'live', transport: " + transport + "})")
 		page.Wait("catch-up", `events.at(-1).startsWith("caughtup")`)
-		page.Offline(true)
+		page.SetOffline(true)
 		f.server.CloseClientConnections()
 		page.Wait("the disconnect", `events.at(-1) === "waiting"`, "events")
-		f.publish("meanwhile")
-		page.Offline(false)
-		require.Equal(t, []string{"meanwhile"}, awaitLast(page, "meanwhile"))
+		f.publish("while disconnected")
+		page.SetOffline(false)
+		require.Equal(t, []string{"while disconnected"}, awaitPayloadsThrough(page, "while disconnected"))
 		page.Run("subscription.close()")
 	}
 }
@@ -427,13 +427,13 @@ func TestSubscribe_DetectsSilentlyDroppedConnection(t *testing.T) {
 			t.Parallel()
 			f := newFixture(t, func(o *options) { o.events.Heartbeat = 200 * time.Millisecond })
 			proxy := pgtest.Proxy(t, f.server.Listener.Addr().String())
-			page := open(t, "http://"+proxy.Addr())
+			page := openPage(t, "http://"+proxy.Addr())
 			page.Allow(disconnectErrors)
-			page.Run("follow(" + lobbyJS + `, {from: "live", transport: ` + transport + `, maxSilence: 4000})`)
+			page.Run("subscribeWithClient(" + lobbyJS + `, {from: "live", transport: ` + transport + `, maxSilence: 4000})`)
 			page.Wait("catch-up", `events.at(-1).startsWith("caughtup")`, "events")
 			// Heartbeats alone must keep the connection alive for longer than maxSilence.
-			page.Run(`beats = 0; other = new EventSource("` + lobbyURL + `&heartbeat=event"); other.addEventListener("fanfare.heartbeat", () => beats++); 0`)
-			page.Wait("beats > 25", "beats > 30", "beats")
+			page.Run(`heartbeats = 0; other = new EventSource("` + lobbyURL + `&heartbeat=event"); other.addEventListener("fanfare.heartbeat", () => heartbeats++); 0`)
+			page.Wait("more than 30 heartbeats", "heartbeats > 30", "heartbeats")
 			page.Run("other.close()")
 			require.Empty(t, browsertest.Eval[[]string](page, "messages"))
 
@@ -445,7 +445,7 @@ func TestSubscribe_DetectsSilentlyDroppedConnection(t *testing.T) {
 			// Cut the stalled connections so that only a new one can deliver the frame.
 			proxy.Cut()
 			proxy.Restore()
-			require.Equal(t, []string{"missed"}, awaitLast(page, "missed"))
+			require.Equal(t, []string{"missed"}, awaitPayloadsThrough(page, "missed"))
 		})
 	}
 }
@@ -455,16 +455,16 @@ func TestSubscribe_ResumesAfterDrain(t *testing.T) {
 	f := newFixture(t, nil)
 	second := sse.New(f.client, sse.Config{})
 	t.Cleanup(second.Close)
-	f.publish("from the first")
-	page := open(t, f.url)
-	page.Run("follow(" + lobbyJS + `, {transport: "fetch"})`)
-	awaitLast(page, "from the first")
-	f.serving.Store(second)
+	f.publish("before drain")
+	page := openPage(t, f.url)
+	page.Run("subscribeWithClient(" + lobbyJS + `, {transport: "fetch"})`)
+	awaitPayloadsThrough(page, "before drain")
+	f.activeHandler.Store(second)
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
 	f.events.Drain(ctx)
-	f.publish("from the second")
-	require.Equal(t, []string{"from the first", "from the second"}, awaitLast(page, "from the second"))
+	f.publish("after drain")
+	require.Equal(t, []string{"before drain", "after drain"}, awaitPayloadsThrough(page, "after drain"))
 	require.Equal(t, []string{"DRAINING"}, browsertest.Eval[[]string](page, "reasons"))
 }
 
@@ -472,19 +472,19 @@ func TestPublish_CrossOrigin(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil) // serves only the page
 	replica := startReplica(t, "sqlite::memory:", f.url)
-	page := open(t, f.url)
-	page.Run(fmt.Sprintf("server = 'http://%s'; follow(%s, {server})", replica.httpAddr, lobbyJS))
+	page := openPage(t, f.url)
+	page.Run(fmt.Sprintf("server = 'http://%s'; subscribeWithClient(%s, {server})", replica.httpAddr, lobbyJS))
 	page.Wait("catch-up", `events.at(-1)?.startsWith("caughtup")`, "events")
 	page.Run(`published = []; (async () => {
-		const frame = (more) => fanfare.publish({...` + lobbyJS + `, ...more}, {server, token: () => 'any'});
-		published.push(await frame({payload: 'text', eventType: 'said', headers: {by: 'ann'}, idempotencyKey: 'k'}));
-		published.push(await frame({payload: 'text', eventType: 'said', headers: {by: 'ann'}, idempotencyKey: 'k'}));
-		published.push(await frame({payload: Uint8Array.of(0xff, 0), ephemeral: true}));
-		published.push(await frame({json: {n: 1}, expected: fanfare.Position.parse(published[0].position)}));
-		published.push(await frame({json: {n: 2}, expected: {sequence: 1}}).catch((error) => error.code + ' ' + error.reason + ' ' + error.final));
-		published.push(await frame({channel: ''}).catch((error) => error.field));
+		const publish = (fields) => fanfare.publish({...` + lobbyJS + `, ...fields}, {server, token: () => 'any'});
+		published.push(await publish({payload: 'text', eventType: 'said', headers: {by: 'ann'}, idempotencyKey: 'k'}));
+		published.push(await publish({payload: 'text', eventType: 'said', headers: {by: 'ann'}, idempotencyKey: 'k'}));
+		published.push(await publish({payload: Uint8Array.of(0xff, 0), ephemeral: true}));
+		published.push(await publish({json: {n: 1}, expected: fanfare.Position.parse(published[0].position)}));
+		published.push(await publish({json: {n: 2}, expected: {sequence: 1}}).catch((error) => error.code + ' ' + error.reason + ' ' + error.final));
+		published.push(await publish({channel: ''}).catch((error) => error.field));
 	})()`)
-	require.Equal(t, []string{"text", "\uFFFD\x00", `{"n":1}`}, awaitLast(page, `{"n":1}`))
+	require.Equal(t, []string{"text", "\uFFFD\x00", `{"n":1}`}, awaitPayloadsThrough(page, `{"n":1}`))
 	page.Wait("all responses", "published.length === 6", "published")
 	page.Allow("the server responded with a status of 4")
 	got := browsertest.Eval[string](page, `JSON.stringify([published[1].duplicate, published[1].position === published[0].position, published[2].position ?? null,
@@ -510,14 +510,14 @@ func TestSubscribe_RefreshesExpiredToken(t *testing.T) {
 		}
 	})
 	f.publish("one")
-	page := open(t, f.url)
+	page := openPage(t, f.url)
 	page.Allow("the server responded with a status of 401")
 	page.Run(`tokens = ["first", "second", "third"]; refreshes = [];
-		follow(` + lobbyJS + `, {token: async ({refresh}) => { refreshes.push(refresh); if (refresh) tokens.shift(); return tokens[0] }})`)
-	awaitLast(page, "one")
+		subscribeWithClient(` + lobbyJS + `, {token: async ({refresh}) => { refreshes.push(refresh); if (refresh) tokens.shift(); return tokens[0] }})`)
+	awaitPayloadsThrough(page, "one")
 	page.Wait("token expiry", `reasons.length > 0`, "events")
 	f.publish("two")
-	require.Equal(t, []string{"one", "two"}, awaitLast(page, "two"))
+	require.Equal(t, []string{"one", "two"}, awaitPayloadsThrough(page, "two"))
 	require.Equal(t, []string{"TOKEN_EXPIRED"}, browsertest.Eval[[]string](page, "reasons"))
 
 	validToken.Store("revoked")
@@ -545,9 +545,9 @@ func TestSubscribe_RenewsSignedURLBeforeExpiry(t *testing.T) {
 		fmt.Fprint(w, u)
 	})
 	f.publish("one")
-	page := open(t, f.url)
-	page.Run("follow({url: async () => (await fetch('/sign')).text()})")
-	awaitLast(page, "one")
+	page := openPage(t, f.url)
+	page.Run("subscribeWithClient({url: async () => (await fetch('/sign')).text()})")
+	awaitPayloadsThrough(page, "one")
 	want := []string{"one"}
 	testenv.Eventually(t, "the renewed connection", func() bool {
 		time.Sleep(50 * time.Millisecond) // pace the traffic
@@ -555,14 +555,14 @@ func TestSubscribe_RenewsSignedURLBeforeExpiry(t *testing.T) {
 		payload := fmt.Sprint(len(want))
 		want = append(want, payload)
 		f.publish(payload)
-		require.Equal(t, want, awaitLast(page, payload))
+		require.Equal(t, want, awaitPayloadsThrough(page, payload))
 		return renewed
 	})
 	require.Empty(t, browsertest.Eval[[]string](page, "reasons"))
 	page.Run("subscription.close()")
 
 	page.Allow("the server responded with a status of 401")
-	page.Run("follow(" + lobbyJS + ")")
+	page.Run("subscribeWithClient(" + lobbyJS + ")")
 	page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
 	require.Equal(t, http.StatusUnauthorized, browsertest.Eval[int](page, "subscription.status.error.status"))
 }
@@ -595,7 +595,7 @@ func TestSubscribe_CrossOrigin(t *testing.T) {
 		servePage(w, nil)
 	})
 	f.publish("one")
-	page := open(t, f.url+"/login")
+	page := openPage(t, f.url+"/login")
 	page.Allow(disconnectErrors)
 	for name, options := range map[string]string{
 		"with a token over fetch":        `token: () => "secret"`,
@@ -603,24 +603,24 @@ func TestSubscribe_CrossOrigin(t *testing.T) {
 		"with a cookie over fetch":       `credentials: "include", transport: "fetch"`,
 	} {
 		page.Navigate(allowed + "/?server=" + url.QueryEscape(f.url))
-		page.Wait("the module", "window.ready")
-		page.Run(fmt.Sprintf("follow(%s, {last: 1, server: %q, %s})", lobbyJS, f.url, options))
-		first := awaitLast(page, browsertest.Eval[string](page, "new Promise((f) => setInterval(() => got.length && f(got[0]), 10))"))
+		page.Wait("fanfare.js to load", "window.ready")
+		page.Run(fmt.Sprintf("subscribeWithClient(%s, {last: 1, server: %q, %s})", lobbyJS, f.url, options))
+		first := awaitPayloadsThrough(page, browsertest.Eval[string](page, "new Promise((f) => setInterval(() => got.length && f(got[0]), 10))"))
 		f.server.CloseClientConnections()
 		page.Wait("the disconnect", `events.includes("waiting")`, "events")
 		f.publish(name)
-		require.Equal(t, append(first, name), awaitLast(page, name), name)
+		require.Equal(t, append(first, name), awaitPayloadsThrough(page, name), name)
 		page.Run("subscription.close()")
 	}
-	page.Run(fmt.Sprintf("follow(%s, {server: %q, token: () => 'wrong'})", lobbyJS, f.url))
+	page.Run(fmt.Sprintf("subscribeWithClient(%s, {server: %q, token: () => 'wrong'})", lobbyJS, f.url))
 	page.Allow("the server responded with a status of 401")
 	page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
 	require.Equal(t, "error 401 login required", browsertest.Eval[string](page, "events.at(-1)"))
 
 	page.Navigate(foreign + "/?server=" + url.QueryEscape(f.url))
 	page.Allow("has been blocked by CORS policy|net::ERR_FAILED")
-	page.Wait("the module", "window.ready")
-	page.Run(fmt.Sprintf("follow(%s, {server: %q, credentials: 'include'})", lobbyJS, f.url))
+	page.Wait("fanfare.js to load", "window.ready")
+	page.Run(fmt.Sprintf("subscribeWithClient(%s, {server: %q, credentials: 'include'})", lobbyJS, f.url))
 	page.Wait("repeated CORS failures", `events.filter((line) => line === "waiting").length > 2`, "events")
 	require.Empty(t, browsertest.Eval[[]string](page, "got"))
 }
@@ -628,14 +628,14 @@ func TestSubscribe_CrossOrigin(t *testing.T) {
 func TestEventSource_ThirtyStreamsOverHTTP2(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, func(o *options) { o.tls = true })
-	page := open(t, f.url)
+	page := openPage(t, f.url)
 	page.Run(openEventSources(30))
 	page.Wait("all streams", `sources.every((source) => source.readyState === EventSource.OPEN)`, "sources.map((source) => source.readyState)")
 	require.Equal(t, "h2", browsertest.Eval[string](page, `fetch("/").then(() => performance.getEntriesByType("navigation")[0].nextHopProtocol)`))
 	for n := range 30 {
 		publishFrame(t, f.client, clientlib.FrameInput{Stream: tabStream(n), Payload: fmt.Append(nil, n)})
 	}
-	page.Wait("one frame per stream", `received.every((n, i) => n === String(i))`, "received")
+	page.Wait("one frame per stream", `received.filter(Boolean).length === 30 && received.every((n, i) => n === String(i))`, "received")
 }
 
 // Verifies the limit that README.md warns about, and its workaround: one subscription to
@@ -643,7 +643,7 @@ func TestEventSource_ThirtyStreamsOverHTTP2(t *testing.T) {
 func TestEventSource_SixConnectionLimitOverHTTP1(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)
-	page := open(t, f.url)
+	page := openPage(t, f.url)
 	page.Run(openEventSources(7))
 	page.Wait("six streams", `sources.filter((source) => source.readyState === EventSource.OPEN).length === 6`)
 	f.awaitConnections(6)
@@ -662,7 +662,7 @@ func TestEventSource_SixConnectionLimitOverHTTP1(t *testing.T) {
 	for n := range 30 {
 		streams = append(streams, fmt.Sprintf("{channel: 'tabs', scope: '%d'}", n))
 	}
-	page.Run("follow({streams: [" + strings.Join(streams, ",") + "]}, {from: 'live'})")
+	page.Run("subscribeWithClient({streams: [" + strings.Join(streams, ",") + "]}, {from: 'live'})")
 	page.Wait("all streams", `events.filter((line) => line.startsWith("caughtup")).length === 30`, "events")
 	for n := range 30 {
 		publishFrame(t, f.client, clientlib.FrameInput{Stream: tabStream(n), Payload: fmt.Append(nil, n)})
@@ -696,7 +696,7 @@ func TestREADME_ExamplesRun(t *testing.T) {
 	f.mux.HandleFunc("POST /v1/signed-url", func(w http.ResponseWriter, r *http.Request) {
 		var request struct{ Streams []clientlib.Stream }
 		if err := json.NewDecoder(r.Body).Decode(&request); err != nil || len(request.Streams) != 1 || request.Streams[0] != lobby {
-			http.Error(w, "not the lobby", http.StatusBadRequest)
+			http.Error(w, "unexpected stream", http.StatusBadRequest)
 			return
 		}
 		_ = json.NewEncoder(w).Encode(map[string]string{"url": lobbyURL})

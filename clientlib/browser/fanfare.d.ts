@@ -19,10 +19,10 @@ export interface StreamName {
 }
 
 /**
- * A stream, up to 50 distinct streams, a stream URL, or a function that returns a signed
- * URL. The function runs before each connection and again before the URL's `expires`
- * parameter (Unix seconds), and must always return the same streams. `refresh` is true
- * from a 401 until it returns a new URL.
+ * A stream, up to 50 distinct streams, a stream URL, or a callback that returns a signed
+ * URL. The callback runs before each connection, and again before the time in the URL's
+ * `expires` parameter (Unix seconds). Its URLs must always name the same streams. After a
+ * 401, it is called with `refresh: true` until it returns a new URL.
  */
 export type Source =
   | StreamName
@@ -39,9 +39,10 @@ export interface ConnectionOptions {
    */
   server?: string;
   /**
-   * Returns a bearer token. It runs before each connection, so it should cache its
-   * result. `refresh` is true from a 401 until it returns a new token. It is retried if
-   * it throws, or in a subscription if it times out (see `maxSilence`).
+   * Returns a bearer token. The callback runs before each connection, so it should cache
+   * its result. After a 401, it is called with `refresh: true` until it returns a new
+   * token. It is retried if it throws. A subscription also retries it if it times out
+   * (see `maxSilence`).
    */
   token?: (request: { refresh: boolean }) => string | Promise<string>;
   /** The cookie policy, as for `fetch`. Default: `same-origin`. */
@@ -83,10 +84,10 @@ export interface SubscribeOptions extends ConnectionOptions {
   /**
    * The idle timeout: reconnects after this many milliseconds without a frame or
    * heartbeat. Must be positive; `Infinity` disables it. Default: three heartbeat
-   * intervals, normally 45,000. Values below two intervals are raised to that.
+   * intervals, normally 45,000. The effective minimum is two intervals.
    *
    * It also limits the wait for response headers, `token` and `url`, with a minimum of
-   * 30,000 plus any reconnect delay that the server requested.
+   * 30,000 ms plus any reconnect delay that the server requested.
    */
   maxSilence?: number;
   /** Forces `fetch` instead of EventSource. */
@@ -167,6 +168,7 @@ export interface Gap {
    * Treat any other reason as data loss.
    */
   readonly reason: 'TRIMMED' | 'EPOCH_CHANGED' | 'AHEAD' | 'EPHEMERAL_MAYBE_MISSED' | (string & {});
+  /** The position from which delivery could not continue. */
   readonly requested: string;
   /** The oldest sequence that can be replayed. */
   readonly oldest: bigint;
@@ -200,8 +202,9 @@ export class FanfareError extends Error {
   /** The gRPC status name, such as `ABORTED`, or empty if unknown. */
   readonly code: string;
   /**
-   * The server's error reason, such as `EXPECTATION_FAILED`, or empty. For a 401,
-   * `TOKEN_EXPIRED` calls for a new token and `UNAUTHENTICATED` for a login.
+   * The server's error reason, such as `EXPECTATION_FAILED`, or empty. With status 401,
+   * `TOKEN_EXPIRED` means that the token must be refreshed, and `UNAUTHENTICATED` that
+   * the user must log in.
    */
   readonly reason: string;
   /** The path of the invalid field, or empty. */
@@ -246,8 +249,8 @@ export interface PublishOptions extends ConnectionOptions {
  * Publishes a frame and resolves once it is committed. Transient errors are retried if
  * the frame has an idempotency key or was definitely not published.
  *
- * @throws FanfareError The frame may have been published only if the reason is
- * `OUTCOME_UNKNOWN`.
+ * @throws FanfareError If the reason is `OUTCOME_UNKNOWN`, the frame may have been
+ * published. After any other failure, it was not.
  */
 export function publish(
   frame: FrameInput,

@@ -43,7 +43,7 @@ const browser = {
 const maxTimerMs = 2 ** 31 - 1;
 
 // The heartbeat interval to assume until the server reports its own.
-const defaultHeartbeat = 15_000;
+const defaultHeartbeatMs = 15_000;
 
 // The default and minimum idle timeouts, in heartbeats. The minimum keeps a small
 // maxSilence from causing a reconnect loop.
@@ -54,7 +54,7 @@ const [defaultIdleHeartbeats, minIdleHeartbeats] = [3, 2];
 const idleGraceMs = 500;
 
 // Initial and maximum upper bound of the retry delay, in milliseconds.
-const [minBackoff, maxBackoff] = [100, 5_000];
+const [minBackoffMs, maxBackoffMs] = [100, 5_000];
 
 // The subscription fails after this many consecutive skipped frames or malformed events.
 const maxProtocolErrors = 5;
@@ -69,23 +69,24 @@ export class Subscription {
   // Last-Event-ID is sent only after an ID was received, because the server treats it as
   // a reconnect and may report missed ephemeral frames.
   #receivedId = false;
-  // The current connection. Events from any other are ignored.
+  // The current connection. Events from earlier connections are ignored.
   #conn;
   // The latest connection attempt. It becomes #conn once it has a URL and a token;
   // superseded attempts are abandoned.
   #attempt;
   // The server's heartbeat interval in milliseconds, once known.
-  #heartbeat;
+  #heartbeatMs;
   #status = { state: 'connecting', listening: true };
-  // Consecutive failed connections, and consecutive protocol errors.
+  // Consecutive failed connection attempts.
   #failures = 0;
+  // Consecutive skipped frames or malformed events.
   #protocolErrors = 0;
-  // #refresh requests new credentials after a 401. #refreshed is true until they are
-  // accepted, which makes a second 401 final.
-  #refresh = false;
+  // True after a 401, until the `url` and `token` callbacks return new credentials.
+  #needsRefresh = false;
+  // True until the server accepts the new credentials. Another 401 is then permanent.
   #refreshed = false;
-  // Only an EventSource's own reconnects can send Last-Event-ID, so any reconnect that
-  // this class makes must use fetch.
+  // A new EventSource cannot send Last-Event-ID; only its built-in reconnects can. Any
+  // reconnect that this class starts must therefore use fetch.
   #useFetch;
   #timers = new Map();
   #controller = new AbortController();
@@ -122,7 +123,7 @@ export class Subscription {
     const { document, window } = this.#env;
     const on = (target, type, f) => target?.addEventListener?.(type, f, { signal: this.#controller.signal });
     on(this.#options.signal, 'abort', () => this.close());
-    on(window, 'online', () => this.#wake());
+    on(window, 'online', () => this.#checkConnection());
     if (!document) {
       return; // running in a worker
     }
@@ -146,7 +147,7 @@ export class Subscription {
     if (visible) {
       this.#clearTimer('hidden');
       this.#resume();
-      this.#wake();
+      this.#checkConnection();
     } else if (this.#options.pauseWhenHidden !== undefined) {
       this.#setTimer('hidden', this.#options.pauseWhenHidden, () => this.#pause());
     }
@@ -168,7 +169,7 @@ export class Subscription {
 
   // Called when the page becomes visible or the network returns. Skips any backoff, or
   // checks that the connection is still alive.
-  #wake() {
+  #checkConnection() {
     if (this.#status.state === 'waiting') {
       this.#useFetch = true;
       this.#disconnect();
@@ -184,8 +185,8 @@ export class Subscription {
     return [this.#env.now(), this.#env.date()];
   }
 
-  // Starts the timeout for a response, or for the url and token callbacks.
-  #expectResponse(conn) {
+  // Starts the timeout for a response, or for the `url` and `token` callbacks.
+  #startResponseTimeout(conn) {
     Object.assign(conn, { lastActivity: this.#clocks, responded: false });
     this.#checkIdle(conn);
   }
@@ -204,11 +205,12 @@ export class Subscription {
     return Math.max(...this.#clocks.map((clock, i) => clock - lastActivity[i]));
   }
 
-  // Returns the idle timeout in milliseconds. No heartbeats arrive before the response,
-  // so that wait has a higher minimum and includes EventSource's reconnect delay.
+  // Returns the idle timeout in milliseconds. No heartbeats arrive before the response
+  // headers, so until then the timeout has a higher minimum and includes the reconnect
+  // delay of EventSource.
   #idleTimeout({ responded, retryIn = 0 }) {
-    const heartbeat = this.#heartbeat ?? defaultHeartbeat;
-    const minimum = minIdleHeartbeats * (responded ? heartbeat : Math.max(heartbeat, defaultHeartbeat));
+    const heartbeat = this.#heartbeatMs ?? defaultHeartbeatMs;
+    const minimum = minIdleHeartbeats * (responded ? heartbeat : Math.max(heartbeat, defaultHeartbeatMs));
     const { maxSilence = defaultIdleHeartbeats * heartbeat } = this.#options;
     return Math.max(maxSilence, minimum) + (responded ? 0 : retryIn);
   }
@@ -224,7 +226,7 @@ export class Subscription {
     } else if (remaining < Infinity) {
       // Timers stop during system sleep, so cap the interval between checks.
       const name = this.#isRenewal(conn) ? 'renewal' : 'idle';
-      this.#setTimer(name, remaining > 0 ? Math.min(remaining, defaultHeartbeat) : idleGraceMs, () => this.#checkIdle(conn, remaining <= 0));
+      this.#setTimer(name, remaining > 0 ? Math.min(remaining, defaultHeartbeatMs) : idleGraceMs, () => this.#checkIdle(conn, remaining <= 0));
     }
   }
 
@@ -234,24 +236,24 @@ export class Subscription {
   }
 
   // Fetches a URL and a token, then connects. An existing connection stays open until
-  // then.
+  // both are available.
   async #connect() {
     const attempt = (this.#attempt = {});
-    this.#expectResponse(attempt);
+    this.#startResponseTimeout(attempt);
     if (!this.#conn) {
       this.#setStatus('connecting');
     }
     try {
-      const request = { refresh: this.#refresh };
+      const request = { refresh: this.#needsRefresh };
       const [url, token] = await Promise.all([this.#source.url(request), this.#options.token?.(request)]);
       if (attempt === this.#attempt) {
-        this.#refreshed ||= this.#refresh;
-        this.#refresh = false;
+        this.#refreshed ||= this.#needsRefresh;
+        this.#needsRefresh = false;
         this.#open(attempt, url, token);
       }
     } catch (error) {
       if (attempt === this.#attempt) {
-        this.#fail(attempt, FanfareError.of(error));
+        this.#fail(attempt, FanfareError.from(error));
       }
     }
   }
@@ -259,7 +261,7 @@ export class Subscription {
   #fail(conn, error) {
     if (this.#isRenewal(conn)) {
       this.#attempt = undefined;
-      this.#setTimer('renewal', this.#backoff(), () => this.#connect());
+      this.#setTimer('renewal', this.#nextBackoff(), () => this.#connect());
     } else {
       this.#retry(error);
     }
@@ -296,16 +298,16 @@ export class Subscription {
         retry: ifCurrent((milliseconds) => (conn.retryIn = milliseconds)),
         interrupted: ifCurrent(() => {
           conn.opened = false;
-          this.#expectResponse(conn);
+          this.#startResponseTimeout(conn);
           this.#setStatus('waiting', { error: conn.error });
         }),
-        gaveUp: ifCurrent(() => this.#retry(new FanfareError('EventSource stopped reconnecting'))),
+        stoppedRetrying: ifCurrent(() => this.#retry(new FanfareError('EventSource stopped reconnecting'))),
         rejected: ifCurrent((error) => this.#handleRejection(error)),
         end: ifCurrent((error) => this.#retry(conn.error ?? error)),
       },
     );
     conn.close = close;
-    this.#expectResponse(conn);
+    this.#startResponseTimeout(conn);
     this.#scheduleRenewal(url);
   }
 
@@ -325,9 +327,9 @@ export class Subscription {
     } catch (error) {
       this.#protocolErrors++;
       if (this.#protocolErrors < maxProtocolErrors) {
-        this.#retry(FanfareError.of(error));
+        this.#retry(FanfareError.from(error));
       } else {
-        this.#finish(FanfareError.of(error));
+        this.#finish(FanfareError.from(error));
       }
     }
   }
@@ -367,7 +369,7 @@ export class Subscription {
       return; // a callback closed the subscription
     }
     if (type === 'fanfare.heartbeat') {
-      this.#heartbeat = body.interval_ms > 0 ? body.interval_ms : undefined;
+      this.#heartbeatMs = body.interval_ms > 0 ? body.interval_ms : undefined;
       this.#checkIdle(this.#conn);
     } else {
       this.#handleStreamEvent(this.#tracker.find(body.stream), type, body);
@@ -395,14 +397,14 @@ export class Subscription {
         }
         break;
       case 'fanfare.caught_up':
-        tracker.checkReached(stream, body.position, type);
+        tracker.checkNotAhead(stream, body.position, type);
         this.#emit('oncaughtup', { stream: body.stream, position: body.position });
         break;
       case 'fanfare.status':
         this.#setStatus(this.#status.state, { listening: body.listening });
         break;
       case 'fanfare.closed':
-        tracker.checkReached(stream, body.last, type);
+        tracker.checkNotAhead(stream, body.last, type);
         this.#handleClosed(stream, body.last);
         break;
     }
@@ -429,7 +431,7 @@ export class Subscription {
         this.#handleClosed(stream, stream.position?.text);
       }
     } else if (error.status === 401 && renewable && !this.#refreshed) {
-      this.#refresh = true;
+      this.#needsRefresh = true;
       this.#disconnect();
       this.#connect();
     } else if (error.final) {
@@ -445,15 +447,15 @@ export class Subscription {
     const serverDelay = error.retryIn ?? Math.max(0, (this.#conn?.retryIn ?? 0) - waited);
     this.#useFetch = true;
     this.#disconnect();
-    const retryIn = Math.round(serverDelay + this.#backoff());
+    const retryIn = Math.round(serverDelay + this.#nextBackoff());
     this.#setTimer('retry', retryIn, () => this.#connect());
     this.#setStatus('waiting', { error, retryIn });
   }
 
   // Returns the next delay in milliseconds: exponential backoff with full jitter, so
   // that clients do not reconnect in lockstep.
-  #backoff() {
-    const bound = Math.min(maxBackoff, minBackoff * 2 ** Math.max(this.#failures, this.#protocolErrors));
+  #nextBackoff() {
+    const bound = Math.min(maxBackoffMs, minBackoffMs * 2 ** Math.max(this.#failures, this.#protocolErrors));
     this.#failures++;
     return this.#env.random() * bound;
   }
@@ -518,7 +520,7 @@ function openEventSource(env, url, { credentials }, on) {
       on.event(event);
     });
   }
-  source.onerror = () => (source.readyState === 2 ? on.gaveUp() : on.interrupted());
+  source.onerror = () => (source.readyState === 2 ? on.stoppedRetrying() : on.interrupted());
   return { close: () => source.close() };
 }
 
@@ -544,7 +546,7 @@ function openFetch(env, url, { headers, credentials = 'same-origin' }, on) {
     }
     on.end(new FanfareError('the server closed the connection'));
   };
-  read().catch((error) => on.end(FanfareError.of(error)));
+  read().catch((error) => on.end(FanfareError.from(error)));
   return { close: () => controller.abort() };
 }
 
@@ -557,19 +559,19 @@ function openFetch(env, url, { headers, credentials = 'same-origin' }, on) {
  */
 export async function publish(frame, options = {}, env = browser) {
   const { token, signal, timeout = 30_000 } = options;
-  const body = publishRequest(frame);
+  const body = buildPublishRequest(frame);
   const controller = new AbortController();
-  const end = () => controller.abort();
-  const timer = env.setTimeout(end, Math.min(timeout, maxTimerMs));
-  signal?.addEventListener('abort', end, { once: true });
+  const abort = () => controller.abort();
+  const timer = env.setTimeout(abort, Math.min(timeout, maxTimerMs));
+  signal?.addEventListener('abort', abort, { once: true });
   if (signal?.aborted) {
-    end();
+    abort();
   }
   // Once an attempt may have succeeded, retrying requires an idempotency key.
   let maybePublished = false;
   let refresh = false;
   try {
-    for (let bound = minBackoff; ; bound = Math.min(maxBackoff, 2 * bound)) {
+    for (let bound = minBackoffMs; ; bound = Math.min(maxBackoffMs, 2 * bound)) {
       let failure;
       let sent = false;
       try {
@@ -578,10 +580,10 @@ export async function publish(frame, options = {}, env = browser) {
         sent = true;
         return await post(env, body, credential, options, controller.signal);
       } catch (error) {
-        failure = FanfareError.of(error);
+        failure = FanfareError.from(error);
       }
       const renew = failure.status === 401 && token && !refresh;
-      // Every other reason guarantees that nothing was stored.
+      // Any reason not listed here guarantees that nothing was stored.
       maybePublished ||= sent && !failure.final && ['', 'OUTCOME_UNKNOWN', 'INTERNAL'].includes(failure.reason);
       const permanent = failure.final || (maybePublished && !body.frame.idempotencyKey);
       if (!renew && !permanent && !controller.signal.aborted) {
@@ -595,12 +597,12 @@ export async function publish(frame, options = {}, env = browser) {
     }
   } finally {
     env.clearTimeout(timer);
-    signal?.removeEventListener('abort', end);
+    signal?.removeEventListener('abort', abort);
   }
 }
 
 // Returns the error to throw after the last attempt. A key conflict or a failed
-// expectation also rules out that an earlier attempt succeeded.
+// expectation proves that no earlier attempt stored the frame either.
 function finalError(failure, maybePublished, timedOut) {
   if (maybePublished && !['KEY_CONFLICT', 'EXPECTATION_FAILED', 'OUTCOME_UNKNOWN'].includes(failure.reason)) {
     const message = `${failure.message}; the frame may or may not have been published`;
@@ -630,9 +632,9 @@ async function post(env, body, token, { server, credentials = 'same-origin' }, s
   return { position: position ? `${position.epoch}-${position.sequence}` : undefined, duplicate: Boolean(duplicate) };
 }
 
-function publishRequest({ channel, scope = '', payload, json, contentType, eventType, headers, ephemeral = false, idempotencyKey, expected }) {
+function buildPublishRequest({ channel, scope = '', payload, json, contentType, eventType, headers, ephemeral = false, idempotencyKey, expected }) {
   if (payload !== undefined && json !== undefined) {
-    throw new TypeError('payload and json are mutually exclusive');
+    throw new TypeError('"payload" and "json" are mutually exclusive');
   }
   let bytes = payload ?? '';
   if (json !== undefined) {
@@ -644,7 +646,7 @@ function publishRequest({ channel, scope = '', payload, json, contentType, event
   } else if (bytes instanceof ArrayBuffer) {
     bytes = new Uint8Array(bytes);
   } else if (!(bytes instanceof Uint8Array)) {
-    throw new TypeError('payload must be a string, Uint8Array or ArrayBuffer; use json for other values');
+    throw new TypeError('payload must be a string, Uint8Array or ArrayBuffer; use the "json" field for other values');
   }
   const frame = { channel, scope, payload: encodeBase64(bytes), contentType, eventType, headers, ephemeral };
   frame.idempotencyKey = idempotencyKey ?? (ephemeral ? undefined : randomKey());
@@ -749,12 +751,12 @@ class PositionTracker {
     // A subscription that waits for a closed stream to reopen is at 0-0, so the server
     // sends a gap on every reconnect. If the head is unchanged, no frame was missed.
     const stillClosed = position.text === '0-0' && previous?.text === '0-0' && stream.closedHead === head;
-    Object.assign(stream, { position: position, closedHead: position.text === '0-0' ? head : undefined, closed: false });
+    Object.assign(stream, { position, closedHead: position.text === '0-0' ? head : undefined, closed: false });
     return !stillClosed;
   }
 
   /** Throws if a notice's position is past the last frame received. */
-  checkReached(stream, text, notice) {
+  checkNotAhead(stream, text, notice) {
     const position = Position.parse(text);
     stream.position ??= position;
     if (position.sequence > stream.position.sequence) {
@@ -846,7 +848,7 @@ function encodeBase64(bytes) {
 }
 
 // gRPC codes for HTTP errors without a Fanfare body, such as those from a proxy.
-const codes = { 400: 'INVALID_ARGUMENT', 401: 'UNAUTHENTICATED', 403: 'PERMISSION_DENIED', 404: 'UNIMPLEMENTED', 429: 'UNAVAILABLE', 502: 'UNAVAILABLE', 503: 'UNAVAILABLE', 504: 'UNAVAILABLE' };
+const grpcCodeByStatus = { 400: 'INVALID_ARGUMENT', 401: 'UNAUTHENTICATED', 403: 'PERMISSION_DENIED', 404: 'UNIMPLEMENTED', 429: 'UNAVAILABLE', 502: 'UNAVAILABLE', 503: 'UNAVAILABLE', 504: 'UNAVAILABLE' };
 
 /** The error of a failed subscription or publish. */
 export class FanfareError extends Error {
@@ -855,7 +857,7 @@ export class FanfareError extends Error {
     Object.assign(this, { status, code, reason, field, retryIn });
   }
 
-  static of(error) {
+  static from(error) {
     return error instanceof FanfareError ? error : new FanfareError(error?.message ?? String(error), { cause: error });
   }
 
@@ -882,7 +884,7 @@ async function errorFromResponse(response) {
   const seconds = details.retryIn ?? Number(response.headers.get('Retry-After') || NaN);
   return new FanfareError(details.message ?? `HTTP ${response.status} ${response.statusText}`.trim(), {
     status: response.status,
-    code: details.code?.toUpperCase() ?? codes[response.status] ?? 'UNKNOWN',
+    code: details.code?.toUpperCase() ?? grpcCodeByStatus[response.status] ?? 'UNKNOWN',
     reason: details.reason,
     field: details.field,
     retryIn: seconds >= 0 ? Math.round(seconds * 1000) : undefined,
@@ -892,16 +894,16 @@ async function errorFromResponse(response) {
 function checkOptions(options) {
   const given = Object.keys(startParams(options));
   if (given.length > 1) {
-    throw new TypeError(`${given.join(' and ')} are mutually exclusive`);
+    throw new TypeError(`options "${given.join('" and "')}" are mutually exclusive`);
   }
   if (given[0] === 'after') {
     options.after.split(',').forEach(Position.parse);
   }
   if (options.from !== undefined && !['oldest', 'live'].includes(options.from)) {
-    throw new TypeError(`from must be 'oldest' or 'live', got ${JSON.stringify(options.from)}`);
+    throw new TypeError(`option "from" must be 'oldest' or 'live', got ${JSON.stringify(options.from)}`);
   }
   if (options.last !== undefined && !(Number.isSafeInteger(options.last) && options.last >= 0)) {
-    throw new TypeError(`last must be a non-negative integer, got ${options.last}`);
+    throw new TypeError(`option "last" must be a non-negative integer, got ${options.last}`);
   }
   for (const [name, values] of [
     ['transport', ['fetch']],
@@ -961,21 +963,21 @@ function queryParams(url) {
 
 function parseStreams(url) {
   const query = queryParams(url);
-  const pair = (text) => {
+  const parseName = (text) => {
     const [channel, scope = ''] = text.split('/').map(decodeURIComponent);
     return { channel, scope };
   };
   const path = /\/v1\/streams\/([^/]+\/[^/]*)$/.exec(new URL(url).pathname);
   if (path) {
-    return [pair(path[1])];
+    return [parseName(path[1])];
   }
-  return query.has('stream') ? query.getAll('stream').map(pair) : [{ channel: query.get('channel') ?? '', scope: query.get('scope') ?? '' }];
+  return query.has('stream') ? query.getAll('stream').map(parseName) : [{ channel: query.get('channel') ?? '', scope: query.get('scope') ?? '' }];
 }
 
 // Sets query parameters without re-encoding the others, which may be signed.
 function withQuery(url, fields) {
   const [, before, query = '', hash = ''] = /^([^?#]*)(?:\?([^#]*))?(#.*)?$/.exec(url);
-  // A new start parameter replaces any other.
+  // The start parameters are mutually exclusive, so setting one removes the others.
   const starts = ['after', 'last', 'from'];
   const replaced = new Set([...Object.keys(fields), ...(starts.some((name) => name in fields) ? starts : [])]);
   const kept = query.split('&').filter((pair) => pair !== '' && !replaced.has(pair.split('=')[0]));

@@ -55,9 +55,9 @@ type fixture struct {
 	replica *servicetest.Replica
 	client  *clientlib.Client
 	events  *sse.Handler
-	// serving is the active stream handler. It is events unless a test replaces it.
-	serving atomic.Pointer[sse.Handler]
-	server  *httptest.Server
+	// activeHandler serves event streams. It starts as f.events; tests may replace it.
+	activeHandler atomic.Pointer[sse.Handler]
+	server        *httptest.Server
 	// mux accepts additional routes from tests.
 	mux *http.ServeMux
 }
@@ -77,8 +77,8 @@ func newFixture(t testing.TB, configure func(*options)) *fixture {
 	f := &fixture{t: t, mux: http.NewServeMux(), replica: servicetest.Start(t, "sqlite::memory:", func(*servicetest.Config) {})}
 	f.client = newClient(t, f.replica.Addr)
 	f.events = sse.New(f.client, o.events)
-	f.serving.Store(f.events)
-	streams := func(w http.ResponseWriter, r *http.Request) { f.serving.Load().ServeHTTP(w, r) }
+	f.activeHandler.Store(f.events)
+	streams := func(w http.ResponseWriter, r *http.Request) { f.activeHandler.Load().ServeHTTP(w, r) }
 	f.mux.HandleFunc("/v1/streams", streams)
 	f.mux.HandleFunc("/v1/streams/", streams)
 	f.mux.Handle("/fanfare.js", browser.Handler())
@@ -111,11 +111,11 @@ func newClient(t testing.TB, target string) *clientlib.Client {
 	return client
 }
 
-// open loads the test page in a new browser profile.
-func open(t testing.TB, url string) *browsertest.Page {
+// openPage loads the test page in a new browser profile.
+func openPage(t testing.TB, url string) *browsertest.Page {
 	t.Helper()
 	page := browsertest.Start(t).Open(url)
-	page.Wait("the module", "window.ready")
+	page.Wait("fanfare.js to load", "window.ready")
 	return page
 }
 
@@ -142,8 +142,9 @@ func (f *fixture) publish(payloads ...string) clientlib.Position {
 	return publish(f.t, f.client, payloads...)
 }
 
-// awaitLast waits until last is the page's latest payload, and returns all its payloads.
-func awaitLast(page *browsertest.Page, last string) []string {
+// awaitPayloadsThrough waits until the page has received the given final payload, and
+// returns every payload received so far.
+func awaitPayloadsThrough(page *browsertest.Page, last string) []string {
 	page.Wait("the frame "+last, fmt.Sprintf("got.at(-1) === %q", last), "events")
 	return browsertest.Eval[[]string](page, "got")
 }
@@ -165,5 +166,5 @@ func states(page *browsertest.Page) []string {
 // awaitConnections waits until exactly n event streams are open.
 func (f *fixture) awaitConnections(n int) {
 	f.t.Helper()
-	testenv.Eventually(f.t, fmt.Sprintf("%d connections", n), func() bool { return int(f.events.Stats().Connections) == n })
+	testenv.Eventually(f.t, fmt.Sprintf("%d connections", n), func() bool { return f.events.Stats().Connections == n })
 }

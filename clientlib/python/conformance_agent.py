@@ -54,7 +54,7 @@ class Tokens:
     def __init__(self) -> None:
         self.remaining: list[str] = []
 
-    def source(self, refresh: bool) -> str:
+    def get(self, refresh: bool) -> str:
         """Returns the current token, advancing to the next on refresh."""
         if refresh and len(self.remaining) > 1:
             self.remaining.pop(0)
@@ -83,15 +83,15 @@ class Agent:
     def handle(self, command: Message) -> None:
         op, id = command["op"], command.get("id", "")
         if op == "connect":
-            self.client = Client(command["targets"], token=self.tokens.source if command.get("tokens") else None)
+            self.client = Client(command["targets"], token=self.tokens.get if command.get("tokens") else None)
             emit("connected", language="python", features=[])
         elif op == "tokens":
             self.tokens.remaining = command["tokens"]
         elif op in ("publish", "publish_batch"):
             self.publisher.submit(run_command, command, lambda: self.publish(command))
         elif op == "subscribe":
-            subscription = self.client.subscribe(command["channel"], command["scope"], start(command["start"]))
-            reader = threading.Thread(target=follow, args=(id, subscription))
+            subscription = self.client.subscribe(command["channel"], command["scope"], parse_start(command["start"]))
+            reader = threading.Thread(target=emit_events, args=(id, subscription))
             self.subscriptions[id], self.readers[id] = subscription, reader
             reader.start()
         elif op == "unsubscribe":
@@ -124,7 +124,7 @@ def run_command(command: Message, work: Callable[[], None]) -> None:
         emit("error", id=command["id"], code="INTERNAL", reason="")
 
 
-def follow(id: str, subscription: Subscription) -> None:
+def emit_events(id: str, subscription: Subscription) -> None:
     try:
         for event in subscription:
             emit_event(id, event)
@@ -143,7 +143,7 @@ class AioAgent:
         self.tasks: list[asyncio.Task[None]] = []
         self.tokens = Tokens()
         # asyncio.Lock is FIFO, so frames keep the order of their commands.
-        self.publishing = asyncio.Lock()
+        self.publish_lock = asyncio.Lock()
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
@@ -166,20 +166,20 @@ class AioAgent:
         elif op in ("publish", "publish_batch"):
             self.tasks.append(asyncio.create_task(self.publish(command)))
         elif op == "subscribe":
-            subscription = self.client.subscribe(command["channel"], command["scope"], start(command["start"]))
+            subscription = self.client.subscribe(command["channel"], command["scope"], parse_start(command["start"]))
             self.subscriptions[id] = subscription
-            self.tasks.append(asyncio.create_task(self.follow(id, subscription)))
+            self.tasks.append(asyncio.create_task(self.emit_events(id, subscription)))
         elif op == "unsubscribe":
             self.subscriptions[id].close()
         else:
             emit("error", id=id, code="UNIMPLEMENTED", reason="")
 
     async def token(self, refresh: bool) -> str:
-        return self.tokens.source(refresh)
+        return self.tokens.get(refresh)
 
     async def publish(self, command: Message) -> None:
         try:
-            async with self.publishing:
+            async with self.publish_lock:
                 if command["op"] == "publish":
                     emit_published(command, await self.client.publish(**vars(parse_frame(command))))
                 else:
@@ -187,7 +187,7 @@ class AioAgent:
         except FanfareError as error:
             emit_error(error, id=command["id"])
 
-    async def follow(self, id: str, subscription: aio.Subscription) -> None:
+    async def emit_events(self, id: str, subscription: aio.Subscription) -> None:
         try:
             async for event in subscription:
                 emit_event(id, event)
@@ -244,14 +244,14 @@ def format_position(position: Optional[Position]) -> Optional[str]:
 
 
 def emit_published(command: Message, result: Published) -> None:
-    emit("published", id=command["id"], **published(result))
+    emit("published", id=command["id"], **encode_result(result))
 
 
 def emit_published_batch(command: Message, results: list[Published]) -> None:
-    emit("published_batch", id=command["id"], results=[published(result) for result in results])
+    emit("published_batch", id=command["id"], results=[encode_result(result) for result in results])
 
 
-def published(result: Published) -> Message:
+def encode_result(result: Published) -> Message:
     return {"position": format_position(result.position), "duplicate": result.duplicate}
 
 
@@ -270,7 +270,7 @@ def parse_frame(command: Message) -> FrameInput:
     )
 
 
-def start(command: Message) -> Start:
+def parse_start(command: Message) -> Start:
     if "after" in command:
         return Start.after(command["after"])
     if "last" in command:
@@ -281,12 +281,12 @@ def start(command: Message) -> Start:
 def main() -> None:
     logging.basicConfig(stream=sys.stderr, level=logging.WARNING, format="python agent: %(message)s")
     if sys.argv[1:] == ["asyncio"]:
-        asyncio.run(with_asyncio())
+        asyncio.run(run_asyncio_agent())
     else:
         Agent().run()
 
 
-async def with_asyncio() -> None:
+async def run_asyncio_agent() -> None:
     await AioAgent().run()
 
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs the Python client's tests against the server binary in FANFARE_BIN, or builds
-# one. Arguments are passed to unittest.
+# Runs the Python client's tests against the server binary in FANFARE_BIN. If that is
+# unset, it builds the server first. Arguments are passed to unittest.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 cd "$here"

@@ -54,7 +54,7 @@ func TestPage_ScreenshotMatchesViewport(t *testing.T) {
 	page := browsertest.Start(t).Open(serve(t, `<!doctype html><link rel=icon href="data:,"><meta name=viewport content="width=device-width">`))
 	page.SetViewport(390, 700, true)
 	page.EmulateMedia("prefers-color-scheme", "dark")
-	page.Wait("the preference", `matchMedia("(prefers-color-scheme: dark)").matches`)
+	page.Wait("the dark color scheme", `matchMedia("(prefers-color-scheme: dark)").matches`)
 	path := filepath.Join(t.TempDir(), "images", "page.png")
 	page.Screenshot(path)
 	file, err := os.Open(path)

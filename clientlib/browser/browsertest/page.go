@@ -55,7 +55,7 @@ func newPage(b *Browser) *Page {
 	return p
 }
 
-// do runs actions in the page.
+// do runs chromedp actions in the page and fails the test on error.
 func (p *Page) do(description string, actions ...chromedp.Action[chromedp.Void]) {
 	p.t.Helper()
 	ctx, cancel := p.withTimeout()
@@ -114,7 +114,7 @@ func evaluate[T any](p *Page, expression string) (T, error) {
 }
 
 // Wait polls until a JavaScript expression is truthy. It works across reloads and in
-// hidden pages. On timeout it reports the values of the diagnostics expressions.
+// hidden pages. On timeout it reports the value of each expression in diagnostics.
 func (p *Page) Wait(description, expression string, diagnostics ...string) {
 	p.t.Helper()
 	deadline := time.Now().Add(testenv.Timeout)
@@ -180,7 +180,7 @@ func (p *Page) SetViewport(width, height int, mobile bool) {
 	if mobile {
 		options = append(options, chromedp.EmulateMobile, chromedp.EmulateTouch)
 	}
-	p.do("setting the size", chromedp.EmulateViewport(int64(width), int64(height), options...))
+	p.do("setting the viewport", chromedp.EmulateViewport(int64(width), int64(height), options...))
 }
 
 // EmulateMedia sets a CSS media feature, such as "prefers-color-scheme" to "dark".
@@ -208,20 +208,20 @@ func (p *Page) Screenshot(path string) {
 // Hide minimizes the window and waits for the page's visibility state to change.
 func (p *Page) Hide() {
 	p.t.Helper()
-	p.window(browser.WindowStateMinimized)
+	p.setWindowState(browser.WindowStateMinimized)
 	p.Wait("hiding the page", `document.visibilityState === "hidden"`)
 }
 
 // Show restores the window and waits for the page's visibility state to change.
 func (p *Page) Show() {
 	p.t.Helper()
-	p.window(browser.WindowStateNormal)
+	p.setWindowState(browser.WindowStateNormal)
 	p.Wait("showing the page", `document.visibilityState === "visible"`)
 }
 
-func (p *Page) window(state browser.WindowState) {
+func (p *Page) setWindowState(state browser.WindowState) {
 	p.t.Helper()
-	p.do("making the window "+string(state), chromedp.Func(func(ctx context.Context, tab *chromedp.Target) error {
+	p.do("setting the window state to "+string(state), chromedp.Func(func(ctx context.Context, tab *chromedp.Target) error {
 		window, err := cdp.Call(ctx, tab, browser.GetWindowForTarget, browser.GetWindowForTargetParams{})
 		if err != nil {
 			return err
@@ -250,15 +250,15 @@ func (p *Page) Thaw() {
 
 func (p *Page) setLifecycleState(state string) {
 	p.t.Helper()
-	p.do("making the page "+state, chromedp.Func(func(ctx context.Context, tab *chromedp.Target) error {
+	p.do("setting the lifecycle state to "+state, chromedp.Func(func(ctx context.Context, tab *chromedp.Target) error {
 		_, err := cdp.Call(ctx, tab, page.SetWebLifecycleState, page.SetWebLifecycleStateParams{State: page.SetWebLifecycleStateState(state)})
 		return err
 	}))
 }
 
-// Offline emulates losing or regaining the network. It affects only new requests; close
+// SetOffline emulates losing or regaining the network. It affects only new requests; close
 // existing connections from the server side.
-func (p *Page) Offline(offline bool) {
+func (p *Page) SetOffline(offline bool) {
 	p.t.Helper()
 	p.do("going offline or online", chromedp.Func(func(ctx context.Context, tab *chromedp.Target) error {
 		if _, err := cdp.Call(ctx, tab, network.Enable, network.EnableParams{}); err != nil {
@@ -286,10 +286,9 @@ type console struct {
 	t    testing.TB
 	done chan struct{}
 
-	mu sync.Mutex
-	// problems are matched against allowed when the page closes.
-	allowed  []*regexp.Regexp
-	problems []string
+	mu       sync.Mutex
+	allowed  []*regexp.Regexp // patterns passed to Page.Allow
+	problems []string         // warnings and errors, checked when the page closes
 	// flushed is closed when flushMarker has been read.
 	flushed chan struct{}
 }
@@ -345,7 +344,7 @@ func (c *console) flush(p *Page) {
 	ctx, cancel := p.withTimeout()
 	defer cancel()
 	if err := chromedp.Do(ctx, chromedp.Evaluate[chromedp.Void]("console.debug('"+flushMarker+"')")); err != nil {
-		// A page that is frozen or crashed cannot write.
+		// A page that is frozen or crashed cannot log the marker.
 		c.t.Logf("console output may be incomplete: %v", err)
 		return
 	}

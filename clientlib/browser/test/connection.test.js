@@ -54,7 +54,7 @@ test('retries transient HTTP errors and ends on permanent ones', async () => {
   }
   for (const [status, body, message] of [
     [400, { code: 'invalid_argument', message: 'scope has 256 bytes', reason: 'INVALID_FIELD', field: 'scope' }, 'scope has 256 bytes'],
-    [403, 'no', 'HTTP 403'],
+    [403, 'access denied', 'HTTP 403'],
     [404, '', 'HTTP 404'],
     [401, { message: 'login required' }, 'login required'],
   ]) {
@@ -67,7 +67,7 @@ test('retries transient HTTP errors and ends on permanent ones', async () => {
       assert.deepEqual([code, reason, field], ['INVALID_ARGUMENT', 'INVALID_FIELD', 'scope']);
     }
     await env.advance(60_000);
-    env.lastRequest(1);
+    assert.equal(env.requests.length, 1);
   }
 });
 
@@ -82,14 +82,14 @@ test('rejects a response that is not an event stream', async () => {
 test('retries immediately when the network returns', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, viaFetch);
   await env.lastRequest(1).open('retry: 60000\n\n' + wire.id('7-1'));
-  await env.lastRequest().cut();
+  await env.lastRequest().disconnect();
   drainEvents();
   await env.fire('online');
   assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '7-1');
   assert.deepEqual(drainEvents(), ['connecting']);
   await env.lastRequest().open();
   await env.fire('online');
-  env.lastRequest(2);
+  assert.equal(env.requests.length, 2);
   subscription.close();
 });
 
@@ -117,9 +117,9 @@ test('pauseWhenHidden disconnects a hidden page and resumes when it is visible',
   await env.advance(30_000);
   assert.deepEqual(drainEvents(), ['paused']);
   assert.ok(env.lastRequest(1).aborted);
-  assert.equal(env.timers, 0);
+  assert.equal(env.pendingTimers, 0);
   await env.fire('online');
-  env.lastRequest(1);
+  assert.equal(env.requests.length, 1);
   await env.show();
   assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '7-1');
   await env.lastRequest().open(wire.frame('7-2'));
@@ -130,7 +130,7 @@ test('pauseWhenHidden disconnects a hidden page and resumes when it is visible',
 test('a paused EventSource resumes over fetch', async () => {
   const { env, subscription } = await subscribe(stream, { from: 'live' });
   await env.lastRequest(1).open();
-  await env.lastRequest().event('fanfare.caught_up', { stream, position: '7-1' }, '7-1');
+  await env.lastRequest().emit('fanfare.caught_up', { stream, position: '7-1' }, '7-1');
   await env.fire('pagehide');
   assert.ok(env.lastRequest(1).aborted);
   await env.fire('pageshow');
@@ -171,16 +171,16 @@ test('uses EventSource by default and lets it reconnect', async () => {
   assert.deepEqual([source.kind, source.credentials], ['EventSource', 'include']);
   assert.equal(source.url.searchParams.get('from'), 'live');
   await source.open();
-  await source.event('fanfare.caught_up', { stream, position: '7-1' }, '7-1');
-  await source.event('message', { stream, position: '7-2', payload: 'two' }, '7-2');
-  await source.event('message', { stream, payload: 'typing', ephemeral: true }, '7-2');
-  await source.cut();
+  await source.emit('fanfare.caught_up', { stream, position: '7-1' }, '7-1');
+  await source.emit('message', { stream, position: '7-2', payload: 'two' }, '7-2');
+  await source.emit('message', { stream, payload: 'typing', ephemeral: true }, '7-2');
+  await source.disconnect();
   await env.advance(6_000);
   await source.open();
-  await source.event('message', { stream, position: '7-2', payload: 'two' }, '7-2');
-  await source.event('message', { stream, position: '7-3', payload: 'three' }, '7-3');
+  await source.emit('message', { stream, position: '7-2', payload: 'two' }, '7-2');
+  await source.emit('message', { stream, position: '7-3', payload: 'three' }, '7-3');
   assert.deepEqual(drainEvents(), ['connecting', 'open', 'caught up 7-1', 'frame 7-2 two', 'frame ephemeral typing', 'waiting', 'open', 'frame 7-3 three']);
-  env.lastRequest(1);
+  assert.equal(env.requests.length, 1);
   subscription.close();
   assert.ok(source.aborted);
 });
@@ -189,11 +189,11 @@ test('clears the reconnect reason after EventSource reconnects', async () => {
   const { env, subscription } = await subscribe(stream);
   const source = env.lastRequest(1);
   await source.open();
-  await source.event('fanfare.reconnect', { reason: 'DRAINING', retry_in_ms: 1 }, '');
-  await source.cut();
+  await source.emit('fanfare.reconnect', { reason: 'DRAINING', retry_in_ms: 1 }, '');
+  await source.disconnect();
   assert.equal(subscription.status.error.reason, 'DRAINING');
   await source.open();
-  await source.cut();
+  await source.disconnect();
   assert.deepEqual(subscription.status, { state: 'waiting', listening: true });
   subscription.close();
 });
@@ -208,8 +208,8 @@ test('falls back to fetch when EventSource stops reconnecting', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream);
   const source = env.lastRequest(1);
   await source.open();
-  await source.event('message', { stream, position: '7-2', payload: 'two' }, '7-2');
-  await source.cut(true);
+  await source.emit('message', { stream, position: '7-2', payload: 'two' }, '7-2');
+  await source.disconnect(true);
   drainEvents();
   await env.advance(100);
   assert.equal(env.lastRequest(2).kind, 'fetch');
@@ -224,7 +224,7 @@ test('falls back to fetch when EventSource stops reconnecting', async () => {
 test('detects a closed stream after EventSource fails on a 204', async () => {
   const { env, drainEvents } = await subscribe(stream, { after: '7-2' });
   assert.equal(env.lastRequest(1).url.searchParams.get('after'), '7-2');
-  await env.lastRequest().cut(true);
+  await env.lastRequest().disconnect(true);
   await env.advance(100);
   await env.lastRequest(2).respond(204);
   assert.deepEqual(drainEvents(), ['connecting', 'waiting', 'connecting', 'closed 7-2', 'ended']);
@@ -233,8 +233,8 @@ test('detects a closed stream after EventSource fails on a 204', async () => {
 test('recovers from a skipped frame over fetch', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream);
   await env.lastRequest(1).open();
-  await env.lastRequest().event('message', { stream, position: '7-2', payload: 'two' }, '7-2');
-  await env.lastRequest().event('message', { stream, position: '7-4', payload: 'four' }, '7-4');
+  await env.lastRequest().emit('message', { stream, position: '7-2', payload: 'two' }, '7-2');
+  await env.lastRequest().emit('message', { stream, position: '7-4', payload: 'four' }, '7-4');
   assert.deepEqual(drainEvents(), ['connecting', 'open', 'frame 7-2 two', 'waiting']);
   assert.ok(env.lastRequest().aborted);
   await env.advance(200);
@@ -245,8 +245,8 @@ test('recovers from a skipped frame over fetch', async () => {
 test('skips the EventSource delay when the network returns', async () => {
   const { env, subscription } = await subscribe(stream);
   await env.lastRequest(1).open();
-  await env.lastRequest().event('fanfare.caught_up', { stream, position: '7-1' }, '7-1');
-  await env.lastRequest().cut();
+  await env.lastRequest().emit('fanfare.caught_up', { stream, position: '7-1' }, '7-1');
+  await env.lastRequest().disconnect();
   await env.fire('online');
   assert.ok(env.lastRequest(2).kind === 'fetch' && env.requests[0].aborted);
   assert.equal(env.lastRequest().headers['Last-Event-ID'], '7-1');
@@ -261,7 +261,7 @@ test('a page that is unfrozen while hidden pauses again', async () => {
   await env.fire('resume', env.document);
   drainEvents();
   await env.advance(1000);
-  assert.deepEqual([drainEvents(), env.lastRequest().aborted, env.timers], [['paused'], true, 0]);
+  assert.deepEqual([drainEvents(), env.lastRequest().aborted, env.pendingTimers], [['paused'], true, 0]);
   subscription.close();
 });
 
@@ -277,15 +277,15 @@ test('overlapping lifecycle events pause only once', async () => {
 
 // During an outage a proxy responds 200 with only a retry field, to keep EventSource
 // retrying.
-test('a 200 without stream data does not report open', async () => {
+test('a 200 without stream data does not report the "open" state', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream);
   const source = env.lastRequest(1);
   await source.open();
-  await source.cut();
+  await source.disconnect();
   assert.deepEqual(drainEvents(), ['connecting', 'waiting']);
   await source.open();
   assert.deepEqual(drainEvents(), []);
-  await source.event('fanfare.caught_up', { stream, position: '7-1' }, '7-1');
+  await source.emit('fanfare.caught_up', { stream, position: '7-1' }, '7-1');
   assert.deepEqual(drainEvents(), ['open', 'caught up 7-1']);
   subscription.close();
 
@@ -299,7 +299,7 @@ test('a 200 without stream data does not report open', async () => {
   await other.env.lastRequest().end();
   await other.env.advance(5_000);
   await other.env.lastRequest(3).open(wire.id('7-1') + 'retry: 2000\n' + wire.event('fanfare.reconnect', { reason: 'UNAVAILABLE', retry_in_ms: 2000 }));
-  assert.deepEqual(other.drainEvents(), ['waiting', 'connecting'], 'an immediate reconnect event must not report open');
+  assert.deepEqual(other.drainEvents(), ['waiting', 'connecting'], 'an immediate reconnect event must not report the "open" state');
   other.subscription.close();
 });
 

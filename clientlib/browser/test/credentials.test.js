@@ -5,7 +5,7 @@ import { subscribe, stream, wire, FakeBrowser } from './fake-browser.js';
 
 const viaFetch = { transport: 'fetch' };
 
-/** The minimum timeout for the url and token callbacks, including the grace period. */
+/** The minimum timeout for the `url` and `token` callbacks, including the grace period. */
 const callbackTimeout = 30_500;
 
 test('sends the token on each connection and refreshes it once after a 401', async () => {
@@ -32,7 +32,7 @@ test('sends the token on each connection and refreshes it once after a 401', asy
   assert.deepEqual(refreshes, [false, false, true, false, true]);
   assert.deepEqual(events.slice(-2), ['ended', 'error access revoked']);
   await env.advance(60_000);
-  env.lastRequest(5);
+  assert.equal(env.requests.length, 5);
   assert.equal(subscription.status.error.status, 401);
 });
 
@@ -103,19 +103,19 @@ test('ignores a token that arrives after close', async () => {
   assert.equal(env.requests.length, 0);
 });
 
-test('renews a signed URL before expiry while the old connection delivers', async () => {
+test('renews a signed URL before expiry while the old connection stays open', async () => {
   const env = new FakeBrowser();
   env.randomValue = 0;
   const refreshes = [];
-  let settlers = [];
+  let pendingUrl;
   const url = ({ refresh }) => {
     refreshes.push(refresh);
-    return new Promise((resolve, reject) => (settlers = [resolve, reject]));
+    return new Promise((resolve, reject) => (pendingUrl = { resolve, reject }));
   };
   const sign = (seconds) => `/v1/streams?stream=${encodeURIComponent('chat%2Fmessages/lobby')}&expires=${env.time / 1000 + seconds}&signature=s${refreshes.length}`;
   const { subscription, drainEvents } = await subscribe({ url }, { maxSilence: Infinity }, env);
   assert.equal(env.requests.length, 0);
-  settlers[0](sign(100));
+  pendingUrl.resolve(sign(100));
   await env.settle();
   assert.equal(env.lastRequest(1).url.searchParams.get('signature'), 's1');
   await env.lastRequest().open(wire.id('7-1'));
@@ -127,12 +127,12 @@ test('renews a signed URL before expiry while the old connection delivers', asyn
   assert.equal(refreshes.length, 2);
   await env.lastRequest(1).send(wire.frame('7-2'));
   assert.deepEqual(drainEvents(), ['frame 7-2 payload 7-2']);
-  settlers[1](new Error('signer unavailable'));
+  pendingUrl.reject(new Error('signer unavailable'));
   await env.settle();
   await env.advance(0);
   assert.equal(refreshes.length, 3, 'the renewal must be retried');
   assert.deepEqual(drainEvents(), [], 'the connection must stay open');
-  settlers[0](sign(100));
+  pendingUrl.resolve(sign(100));
   await env.settle();
   assert.ok(env.requests[0].aborted);
   assert.equal(env.lastRequest(2).url.searchParams.get('signature'), 's3');
@@ -142,17 +142,17 @@ test('renews a signed URL before expiry while the old connection delivers', asyn
 
   await env.lastRequest().end();
   await env.advance(0);
-  settlers[0](sign(-1));
+  pendingUrl.resolve(sign(-1));
   await env.settle();
   await env.lastRequest(3).respond(401);
   assert.deepEqual(refreshes, [false, false, false, false, true], 'a 401 must request a refresh');
-  settlers[0](sign(-1));
+  pendingUrl.resolve(sign(-1));
   await env.settle();
   await env.lastRequest(4).respond(401);
   assert.equal(subscription.status.state, 'ended');
 });
 
-test('retries a hanging renewal while the old connection delivers', async () => {
+test('retries a hanging renewal while the old connection stays open', async () => {
   const env = new FakeBrowser();
   env.randomValue = 0;
   const resolvers = [];
@@ -177,7 +177,7 @@ test('retries a hanging renewal while the old connection delivers', async () => 
   assert.deepEqual(drainEvents(), ['frame 7-2 payload 7-2'], 'the status must not change');
   sign(1);
   await env.settle();
-  env.lastRequest(1);
+  assert.equal(env.requests.length, 1);
   sign(2);
   await env.settle();
   assert.equal(env.lastRequest(2).url.searchParams.get('signature'), 's2');
@@ -185,13 +185,13 @@ test('retries a hanging renewal while the old connection delivers', async () => 
   await env.advance(49_000);
   assert.deepEqual([drainEvents(), resolvers.length], [['open', 'frame 7-3 payload 7-3'], 3]);
   subscription.close();
-  assert.equal(env.timers, 0);
+  assert.equal(env.pendingTimers, 0);
 });
 
 test('exposes the reason for a 401', async () => {
   for (const reason of ['UNAUTHENTICATED', 'TOKEN_EXPIRED']) {
     const { env, subscription } = await subscribe(stream, viaFetch);
-    await env.lastRequest(1).respond(401, { code: 'unauthenticated', message: 'no', reason });
+    await env.lastRequest(1).respond(401, { code: 'unauthenticated', message: 'access denied', reason });
     assert.equal(subscription.status.error.reason, reason);
   }
 });

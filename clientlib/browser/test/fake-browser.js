@@ -11,26 +11,26 @@ export class FakeBrowser {
   base = 'https://page.example/app/';
   window = new EventTarget();
   document = Object.assign(new EventTarget(), { visibilityState: 'visible' });
-  /** The value of random(). 1 gives the maximum backoff. */
+  /** The result of random(). A value of 1 gives the maximum backoff. */
   randomValue = 1;
   time = 1_000_000;
   /** Milliseconds spent in system sleep. */
-  slept = 0;
+  sleptMs = 0;
   /** The requests, oldest first. */
   requests = [];
   /** Exceptions thrown by callbacks. */
-  reported = [];
+  reportedErrors = [];
   #timers = new Map();
-  #ids = 0;
+  #lastTimerId = 0;
 
   now = () => this.time;
-  date = () => this.time + this.slept;
+  date = () => this.time + this.sleptMs;
   random = () => this.randomValue;
-  reportError = (error) => this.reported.push(error);
+  reportError = (error) => this.reportedErrors.push(error);
 
   setTimeout = (f, milliseconds) => {
-    this.#timers.set(++this.#ids, { f, at: this.time + milliseconds });
-    return this.#ids;
+    this.#timers.set(++this.#lastTimerId, { f, at: this.time + milliseconds });
+    return this.#lastTimerId;
   };
 
   clearTimeout = (id) => this.#timers.delete(id);
@@ -90,23 +90,23 @@ export class FakeBrowser {
 
   /** Simulates system sleep: only the wall clock advances. */
   sleep(milliseconds) {
-    this.slept += milliseconds;
+    this.sleptMs += milliseconds;
   }
 
   /** The number of pending timers. */
-  get timers() {
+  get pendingTimers() {
     return this.#timers.size;
   }
 
   async hide() {
-    await this.#show('hidden');
+    await this.#setVisibility('hidden');
   }
 
   async show() {
-    await this.#show('visible');
+    await this.#setVisibility('visible');
   }
 
-  async #show(state) {
+  async #setVisibility(state) {
     this.document.visibilityState = state;
     await this.fire('visibilitychange', this.document);
   }
@@ -138,7 +138,7 @@ class FakeRequest {
     }
   }
 
-  /** Responds with an event stream that starts with text. */
+  /** Responds with an event stream that starts with `text`. */
   async open(text = '', headers = {}) {
     const body = new ReadableStream({ start: (controller) => (this.#body = controller) });
     this.resolve(new Response(body, { headers: { 'Content-Type': 'text/event-stream; charset=utf-8', ...headers } }));
@@ -157,7 +157,7 @@ class FakeRequest {
     await settle();
   }
 
-  async cut() {
+  async disconnect() {
     this.#body.error(new TypeError('network error'));
     await settle();
   }
@@ -197,13 +197,13 @@ class FakeEventSource extends EventTarget {
     await settle();
   }
 
-  async event(type, data, lastEventId) {
+  async emit(type, data, lastEventId) {
     this.dispatchEvent(Object.assign(new Event(type), { data: JSON.stringify(data), lastEventId }));
     await settle();
   }
 
   /** Drops the connection. EventSource keeps retrying unless `permanent` is true. */
-  async cut(permanent = false) {
+  async disconnect(permanent = false) {
     this.readyState = permanent ? 2 : 0;
     this.onerror?.(new Event('error'));
     await settle();

@@ -16,10 +16,10 @@ async function connectEventSource(options, interval = 1000, retryIn = undefined)
   const fixture = await subscribe(stream, options);
   const source = fixture.env.lastRequest(1);
   await source.open();
-  const beat = () => source.event('fanfare.heartbeat', { interval_ms: interval, retry_in_ms: retryIn }, '7-1');
-  await beat();
+  const sendHeartbeat = () => source.emit('fanfare.heartbeat', { interval_ms: interval, retry_in_ms: retryIn }, '7-1');
+  await sendHeartbeat();
   assert.deepEqual(fixture.drainEvents(), ['connecting', 'open']);
-  return { ...fixture, source, beat };
+  return { ...fixture, source, sendHeartbeat };
 }
 
 test('reconnects after the idle timeout over fetch', async () => {
@@ -44,15 +44,15 @@ test('reconnects after the idle timeout over fetch', async () => {
 
 // EventSource hides comments, so the client must request heartbeats as events.
 test('replaces an idle EventSource with fetch', async () => {
-  const { env, subscription, drainEvents, source, beat } = await connectEventSource();
+  const { env, subscription, drainEvents, source, sendHeartbeat } = await connectEventSource();
   assert.equal(source.url.searchParams.get('heartbeat'), 'event');
   assert.equal(subscription.position, '7-1', 'a heartbeat carries the position');
   for (let i = 0; i < 5; i++) {
     await env.advance(2900);
-    await beat();
+    await sendHeartbeat();
   }
   await env.advance(2900);
-  await source.event('message', { stream, position: '7-2', payload: 'two' }, '7-2');
+  await source.emit('message', { stream, position: '7-2', payload: 'two' }, '7-2');
   await env.advance(2999 + gracePeriod);
   assert.deepEqual(drainEvents(), ['frame 7-2 two']);
   await env.advance(1);
@@ -86,7 +86,7 @@ test('times out an EventSource that gets no response, also on reconnect', async 
 
   const { env, subscription, drainEvents, source } = await connectEventSource();
   await env.advance(2900);
-  await source.cut();
+  await source.disconnect();
   await env.advance(responseTimeout - 1 + gracePeriod);
   assert.deepEqual(drainEvents(), ['waiting'], 'EventSource must get time to reconnect');
   await env.advance(1);
@@ -100,9 +100,9 @@ test('keeps an EventSource that is still retrying', async () => {
   const { env, subscription, source } = await connectEventSource();
   for (let i = 0; i < 10; i++) {
     await env.advance(2900);
-    await source.cut();
+    await source.disconnect();
   }
-  env.lastRequest(1);
+  assert.equal(env.requests.length, 1);
   assert.ok(!source.aborted);
   subscription.close();
 });
@@ -134,21 +134,21 @@ test('a late response restarts the idle timeout', async () => {
   await env.advance(44_900);
   await env.lastRequest(1).open();
   await env.advance(15_000);
-  await env.lastRequest(1).event('fanfare.heartbeat', { interval_ms: 15_000 }, '7-1');
+  await env.lastRequest(1).emit('fanfare.heartbeat', { interval_ms: 15_000 }, '7-1');
   assert.equal(subscription.status.state, 'open');
-  env.lastRequest(1);
+  assert.equal(env.requests.length, 1);
   subscription.close();
 });
 
 test('the requested reconnect delay does not count as idle time', async () => {
   const disconnects = {
     cut: async () => {},
-    drained: (source) => source.event('fanfare.reconnect', { reason: 'DRAINING', retry_in_ms: 120_000 }, '7-1'),
+    drained: (source) => source.emit('fanfare.reconnect', { reason: 'DRAINING', retry_in_ms: 120_000 }, '7-1'),
   };
   for (const [name, end] of Object.entries(disconnects)) {
     const { env, subscription, drainEvents, source } = await connectEventSource({}, 1000, name === 'cut' ? 120_000 : 4000);
     await end(source);
-    await source.cut();
+    await source.disconnect();
     await env.advance(120_000 + responseTimeout - 1 + gracePeriod);
     assert.deepEqual(drainEvents(), ['waiting'], name);
     await env.advance(1);
@@ -158,9 +158,9 @@ test('the requested reconnect delay does not count as idle time', async () => {
 
     const other = await connectEventSource({}, 1000, name === 'cut' ? 120_000 : 4000);
     await end(other.source);
-    await other.source.cut();
+    await other.source.disconnect();
     await other.env.advance(50_000);
-    await other.source.cut(true);
+    await other.source.disconnect(true);
     assert.equal(other.subscription.status.retryIn, 70_100, `${name}: only the rest of the delay applies`);
     other.subscription.close();
   }
@@ -214,7 +214,7 @@ test('Infinity disables the idle timeout', async () => {
   const { env, subscription, source } = await connectEventSource({ maxSilence: Infinity });
   await env.advance(600_000);
   assert.ok(!source.aborted);
-  assert.equal(env.timers, 0, 'no timer should be pending');
+  assert.equal(env.pendingTimers, 0, 'no timer should be pending');
   subscription.close();
 
   const other = await subscribe(stream, { token: () => new Promise(() => {}), maxSilence: Infinity });
@@ -237,14 +237,14 @@ test('ignores invalid intervals and delays', async () => {
 
 // After a freeze or a breakpoint, timers fire before pending data is delivered.
 test('a suspended page processes pending data before timing out', async () => {
-  const { env, subscription, drainEvents, source, beat } = await connectEventSource();
+  const { env, subscription, drainEvents, source, sendHeartbeat } = await connectEventSource();
   env.suspend(600_000);
   await env.advance(1);
-  await source.event('message', { stream, position: '7-2', payload: 'pending' }, '7-2');
-  await beat();
+  await source.emit('message', { stream, position: '7-2', payload: 'pending' }, '7-2');
+  await sendHeartbeat();
   await env.advance(2900);
   assert.deepEqual(drainEvents(), ['frame 7-2 pending']);
-  env.lastRequest(1);
+  assert.equal(env.requests.length, 1);
   env.suspend(600_000);
   await env.advance(1 + gracePeriod);
   assert.deepEqual(drainEvents(), ['waiting'], 'no data was pending');
@@ -268,7 +268,7 @@ test('detects a dead connection after system sleep', async () => {
 
 test('checks the connection as soon as the page is visible or online', async () => {
   for (const wake of [(env) => env.show(), (env) => env.fire('online')]) {
-    const { env, subscription, drainEvents, beat } = await connectEventSource({}, 15_000);
+    const { env, subscription, drainEvents, sendHeartbeat } = await connectEventSource({}, 15_000);
     await wake(env);
     await env.advance(gracePeriod);
     assert.deepEqual(drainEvents(), [], 'the connection was not idle');
@@ -276,7 +276,7 @@ test('checks the connection as soon as the page is visible or online', async () 
     await wake(env);
     await env.advance(gracePeriod - 1);
     assert.deepEqual(drainEvents(), []);
-    await beat();
+    await sendHeartbeat();
     await env.advance(1_000);
     assert.deepEqual(drainEvents(), [], 'the heartbeat must cancel the timeout');
     env.sleep(60_000);

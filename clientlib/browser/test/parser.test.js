@@ -72,7 +72,7 @@ for (const [name, ending] of Object.entries({ LF: '\n', CR: '\r', CRLF: '\r\n' }
 }
 
 test('drops only a leading byte-order mark', () => {
-  const bytes = utf8('\uFEFFdata: \uFEFFfirst\n\n\uFEFFdata: a field of another name\n\ndata: last\n\n');
+  const bytes = utf8('\uFEFFdata: \uFEFFfirst\n\n\uFEFFdata: ignored: the BOM is part of the field name\n\ndata: last\n\n');
   for (const parts of splits(bytes)) {
     assert.deepEqual(
       parse(parts).filter(({ type }) => type),
@@ -100,7 +100,7 @@ test('dispatches empty data but not absent data', () => {
   ]);
 });
 
-test('an event type does not outlive its block', () => {
+test('resets the event type after each block', () => {
   const types = parse([utf8('event: placed\n\ndata: 1\n\nevent: placed\ndata: 2\n\ndata: 3\n\n')]).flatMap(({ type }) => type ?? []);
   assert.deepEqual(types, ['message', 'placed', 'message']);
 });
@@ -116,7 +116,7 @@ test('starts with the given last event ID', () => {
 });
 
 /** A non-incremental reference implementation of the standard. */
-function reference(text) {
+function referenceParse(text) {
   const events = [];
   let [data, type, id] = [[], '', ''];
   const completeLines = text.replace(/^\uFEFF/, '').split(/\r\n|\r|\n/);
@@ -160,7 +160,7 @@ test('matches the reference on random input and splits', () => {
       parts.push(bytes.subarray(from, to));
       from = to;
     }
-    assert.deepEqual(parse(parts), reference(text), JSON.stringify(text));
+    assert.deepEqual(parse(parts), referenceParse(text), JSON.stringify(text));
   }
 });
 

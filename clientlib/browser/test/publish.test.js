@@ -20,13 +20,13 @@ async function startPublish(frame, options, env = new FakeBrowser()) {
   return { env, outcome: () => result ?? assert.fail('publish is still pending'), pending: () => result === undefined };
 }
 
-const sent = (request) => JSON.parse(request.sent).frame;
+const sentFrame = (request) => JSON.parse(request.sent).frame;
 
 test('posts the frame and returns its exact position', async () => {
   const { env, outcome } = await startPublish({ ...frame, eventType: 'said', headers: { by: 'ann' }, expected: { sequence: 9007199254740993n, epoch: 7n } });
   const request = env.lastRequest(1);
   assert.deepEqual([request.method, request.url.href, request.headers], ['POST', 'https://page.example/v1/publish', { 'Content-Type': 'application/json' }]);
-  const { idempotencyKey, ...rest } = sent(request);
+  const { idempotencyKey, ...rest } = sentFrame(request);
   assert.match(idempotencyKey, /^[0-9a-f]{32}$/);
   assert.deepEqual(rest, {
     channel: 'chat/messages',
@@ -41,7 +41,7 @@ test('posts the frame and returns its exact position', async () => {
   });
   await request.respond(200, stored);
   assert.deepEqual(outcome().value, { position: '9007199254740993-9007199254740994', duplicate: false });
-  assert.equal(env.timers, 0);
+  assert.equal(env.pendingTimers, 0);
 });
 
 test('encodes every payload type', async () => {
@@ -53,7 +53,7 @@ test('encodes every payload type', async () => {
     [undefined, new Uint8Array()],
   ]) {
     const { env } = await startPublish({ channel: 'c', payload });
-    assert.deepEqual(Buffer.from(sent(env.lastRequest(1)).payload, 'base64'), Buffer.from(want));
+    assert.deepEqual(Buffer.from(sentFrame(env.lastRequest(1)).payload, 'base64'), Buffer.from(want));
     await env.lastRequest().respond(200, stored);
   }
   for (const invalid of [{ payload: { text: 'hello' } }, { payload: 'a', json: 'a' }]) {
@@ -64,14 +64,14 @@ test('encodes every payload type', async () => {
 
 test('retries with the same idempotency key', async () => {
   const { env, outcome, pending } = await startPublish(frame);
-  const key = sent(env.lastRequest(1)).idempotencyKey;
+  const key = sentFrame(env.lastRequest(1)).idempotencyKey;
   await env.lastRequest().fail();
   await env.advance(100);
-  await env.lastRequest(2).respond(503, { code: 'unavailable', message: 'no store', reason: 'STORE_UNAVAILABLE', retryIn: 1 });
+  await env.lastRequest(2).respond(503, { code: 'unavailable', message: 'database unavailable', reason: 'STORE_UNAVAILABLE', retryIn: 1 });
   await env.advance(1199);
   assert.ok(pending());
   await env.advance(1);
-  assert.equal(sent(env.lastRequest(3)).idempotencyKey, key);
+  assert.equal(sentFrame(env.lastRequest(3)).idempotencyKey, key);
   await env.lastRequest().respond(200, { ...stored, duplicate: true });
   assert.equal(outcome().value.duplicate, true);
 });
@@ -79,14 +79,14 @@ test('retries with the same idempotency key', async () => {
 test('without a key, retries only if the frame was not published', async () => {
   for (const unkeyed of [{ ...frame, ephemeral: true }, { ...frame, idempotencyKey: '' }]) {
     const { env, outcome } = await startPublish(unkeyed);
-    assert.ok(!sent(env.lastRequest(1)).idempotencyKey);
-    await env.lastRequest().respond(503, { code: 'unavailable', message: 'no store', reason: 'STORE_UNAVAILABLE' });
+    assert.ok(!sentFrame(env.lastRequest(1)).idempotencyKey);
+    await env.lastRequest().respond(503, { code: 'unavailable', message: 'database unavailable', reason: 'STORE_UNAVAILABLE' });
     await env.advance(100);
     await env.lastRequest(2).fail();
     assert.ok(outcome().error instanceof FanfareError);
     assert.equal(outcome().error.reason, 'OUTCOME_UNKNOWN');
     assert.match(outcome().error.message, /Failed to fetch; the frame may or may not have been published/);
-    env.lastRequest(2);
+    assert.equal(env.requests.length, 2);
   }
 });
 
@@ -132,7 +132,7 @@ test('refreshes a rejected token once', async () => {
   assert.deepEqual([outcome().error.reason, refreshes], ['TOKEN_EXPIRED', [false, true]]);
 });
 
-test('requests a refresh from each 401 until a new token arrives', async () => {
+test('after each 401, requests a refresh until the callback returns a token', async () => {
   const refreshes = [];
   const { env, outcome } = await startPublish(frame, {
     token: async ({ refresh }) => {
@@ -146,7 +146,7 @@ test('requests a refresh from each 401 until a new token arrives', async () => {
   const expired = { code: 'unauthenticated', message: 'expired', reason: 'TOKEN_EXPIRED' };
   await env.lastRequest(1).respond(401, expired);
   await env.advance(1000);
-  await env.lastRequest(2).respond(503, { code: 'unavailable', message: 'no store', reason: 'STORE_UNAVAILABLE' });
+  await env.lastRequest(2).respond(503, { code: 'unavailable', message: 'database unavailable', reason: 'STORE_UNAVAILABLE' });
   await env.advance(1000);
   await env.lastRequest(3).respond(401, expired);
   await env.advance(1000);
@@ -161,13 +161,13 @@ test('timeout and abort interrupt a hanging token callback', async () => {
   await timedOut.env.advance(1999);
   assert.ok(timedOut.pending());
   await timedOut.env.advance(1);
-  assert.deepEqual([timedOut.outcome().error.code, timedOut.env.requests.length, timedOut.env.timers], ['DEADLINE_EXCEEDED', 0, 0]);
+  assert.deepEqual([timedOut.outcome().error.code, timedOut.env.requests.length, timedOut.env.pendingTimers], ['DEADLINE_EXCEEDED', 0, 0]);
 
   const controller = new AbortController();
   const aborted = await startPublish(frame, { token, signal: controller.signal });
   controller.abort();
   await aborted.env.settle();
-  assert.deepEqual([aborted.outcome().error.code, aborted.env.requests.length, aborted.env.timers], ['CANCELLED', 0, 0]);
+  assert.deepEqual([aborted.outcome().error.code, aborted.env.requests.length, aborted.env.pendingTimers], ['CANCELLED', 0, 0]);
   assert.equal(getEventListeners(controller.signal, 'abort').length, 0);
 });
 
@@ -181,7 +181,7 @@ test('retries leak no abort listeners', async () => {
   };
   const { outcome } = await startPublish(frame, { token: async () => 't' }, env);
   for (let attempt = 1; attempt <= 5; attempt++) {
-    await env.lastRequest(attempt).respond(503, { code: 'unavailable', message: 'no store', reason: 'STORE_UNAVAILABLE' });
+    await env.lastRequest(attempt).respond(503, { code: 'unavailable', message: 'database unavailable', reason: 'STORE_UNAVAILABLE' });
     await env.advance(5000);
   }
   assert.equal(getEventListeners(signal, 'abort').length, 0);
@@ -189,12 +189,12 @@ test('retries leak no abort listeners', async () => {
   assert.ok(outcome().value);
 });
 
-test('a server reason rules out OUTCOME_UNKNOWN', async () => {
+test('a 503 with an error reason is not reported as OUTCOME_UNKNOWN', async () => {
   for (const reason of ['STORE_UNAVAILABLE', 'DRAINING', 'LIMIT_REACHED', 'NOT_READY']) {
     const { env, outcome } = await startPublish({ ...frame, ephemeral: true }, { timeout: 2000 });
-    await env.lastRequest(1).respond(503, { code: 'unavailable', message: 'not now', reason, retryIn: 1 });
+    await env.lastRequest(1).respond(503, { code: 'unavailable', message: 'try again later', reason, retryIn: 1 });
     await env.advance(1100);
-    await env.lastRequest(2).respond(503, { code: 'unavailable', message: 'not now', reason, retryIn: 60 });
+    await env.lastRequest(2).respond(503, { code: 'unavailable', message: 'try again later', reason, retryIn: 60 });
     await env.advance(900);
     assert.deepEqual([outcome().error.reason, outcome().error.status], [reason, 503]);
   }
@@ -207,7 +207,7 @@ test('reports the outcome on timeout and abort', async () => {
   await env.advance(1);
   assert.equal(outcome().error.reason, 'OUTCOME_UNKNOWN');
   assert.ok(env.lastRequest(1).aborted);
-  assert.equal(env.timers, 0);
+  assert.equal(env.pendingTimers, 0);
 
   const controller = new AbortController();
   controller.abort();
@@ -215,7 +215,7 @@ test('reports the outcome on timeout and abort', async () => {
   assert.deepEqual([aborted.outcome().error.code, aborted.env.requests.length], ['CANCELLED', 0]);
 
   const unavailable = await startPublish(frame, { timeout: 2000 });
-  await unavailable.env.lastRequest(1).respond(503, { code: 'unavailable', message: 'no store', reason: 'STORE_UNAVAILABLE', retryIn: 5 });
+  await unavailable.env.lastRequest(1).respond(503, { code: 'unavailable', message: 'database unavailable', reason: 'STORE_UNAVAILABLE', retryIn: 5 });
   await unavailable.env.advance(2000);
   assert.equal(unavailable.outcome().error.reason, 'STORE_UNAVAILABLE', 'the frame was definitely not stored');
 });

@@ -21,7 +21,7 @@ test('delivers each durable frame once, in order', async () => {
   subscription.close();
   assert.deepEqual(drainEvents(), ['ended']);
   assert.ok(request.aborted);
-  assert.equal(env.timers, 0);
+  assert.equal(env.pendingTimers, 0);
 });
 
 test('resumes after the last position', async () => {
@@ -33,7 +33,7 @@ test('resumes after the last position', async () => {
   assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '7-41');
   assert.equal(env.lastRequest().url.searchParams.get('from'), null, 'from=live would skip frames published in between');
   await env.lastRequest().open(wire.id('7-41') + wire.frame('7-42'));
-  await env.lastRequest().cut();
+  await env.lastRequest().disconnect();
   await env.advance(100);
   assert.equal(env.lastRequest(3).headers['Last-Event-ID'], '7-42');
   assert.deepEqual(drainEvents(), ['connecting', 'open', 'frame 7-42 payload 7-42', 'waiting', 'connecting']);
@@ -130,10 +130,10 @@ test('a gap advances the position despite the stale EventSource ID', async () =>
   const { env, subscription } = await subscribe(stream);
   const source = env.lastRequest(1);
   await source.open();
-  await source.event('message', { stream, position: '5-3', payload: '' }, '5-3');
-  await source.event('fanfare.gap', { stream, reason: 'EPOCH_CHANGED', requested: '5-3', oldest: '4', head: '7-9', resume_after: '7-3' }, '5-3');
+  await source.emit('message', { stream, position: '5-3', payload: '' }, '5-3');
+  await source.emit('fanfare.gap', { stream, reason: 'EPOCH_CHANGED', requested: '5-3', oldest: '4', head: '7-9', resume_after: '7-3' }, '5-3');
   assert.equal(subscription.position, '7-3');
-  await source.event('message', { stream, position: '7-4', payload: '' }, '7-4');
+  await source.emit('message', { stream, position: '7-4', payload: '' }, '7-4');
   assert.equal(subscription.position, '7-4');
   subscription.close();
 });
@@ -171,7 +171,7 @@ test('ends when the stream is closed', async () => {
   assert.deepEqual(drainEvents(), ['connecting', 'open', 'frame 7-2 payload 7-2', 'closed 7-2', 'ended']);
   assert.equal(subscription.position, '7-2');
   await env.advance(60_000);
-  env.lastRequest(1);
+  assert.equal(env.requests.length, 1);
 });
 
 test('treats 204 as a closed stream', async () => {
@@ -179,7 +179,7 @@ test('treats 204 as a closed stream', async () => {
   await env.lastRequest(1).respond(204);
   assert.deepEqual(drainEvents(), ['connecting', 'closed 7-2', 'ended']);
   await env.advance(60_000);
-  env.lastRequest(1);
+  assert.equal(env.requests.length, 1);
 });
 
 test('closing from onclosed suppresses further callbacks', async () => {
@@ -213,11 +213,11 @@ test('reports callback exceptions and continues', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, {
     ...viaFetch,
     onframe: ({ position }) => {
-      throw new Error(`not ${position}`);
+      throw new Error(`failed at ${position}`);
     },
   });
   await env.lastRequest(1).open(wire.id('7-0') + wire.frame('7-1') + wire.frame('7-2'));
-  assert.deepEqual(env.reported.map(({ message }) => message), ['not 7-1', 'not 7-2']);
+  assert.deepEqual(env.reportedErrors.map(({ message }) => message), ['failed at 7-1', 'failed at 7-2']);
   assert.deepEqual(drainEvents(), ['connecting', 'open', 'frame 7-1 payload 7-1', 'frame 7-2 payload 7-2']);
   subscription.close();
 });
@@ -231,14 +231,14 @@ test('closing from onframe suppresses further callbacks', async () => {
   await env.fire('online');
   await env.fire('pageshow');
   assert.deepEqual(drainEvents(), []);
-  env.lastRequest(1);
+  assert.equal(env.requests.length, 1);
 });
 
 test('does not connect if closed immediately', async () => {
   const env = new FakeBrowser();
   new Subscription(stream, {}, env).close();
   await env.settle();
-  env.lastRequest(0);
+  assert.equal(env.requests.length, 0);
 });
 
 test('close removes all listeners and timers', async () => {
@@ -255,7 +255,7 @@ test('close removes all listeners and timers', async () => {
   await env.hide();
   subscription.close();
   assert.deepEqual(listeners(), [0, 0, 0, 0, 0, 0, 0]);
-  assert.equal(env.timers, 0);
+  assert.equal(env.pendingTimers, 0);
 });
 
 test('ends on abort', async () => {
@@ -294,7 +294,7 @@ test('multiplexes and resumes several streams', async () => {
   const [a, b] = [{ channel: 'a/b', scope: '' }, { channel: 'c', scope: 'd&e' }];
   const { env, subscription, drainEvents } = await subscribe({ streams: [{ channel: 'a/b' }, b] }, viaFetch);
   assert.deepEqual(env.lastRequest(1).url.searchParams.getAll('stream'), ['a%2Fb/', 'c/d%26e']);
-  const frame = (of, position, ids) => `id: ${ids}\ndata: ${JSON.stringify({ stream: of, position, payload: of.channel })}\n\n`;
+  const frame = (source, position, ids) => `id: ${ids}\ndata: ${JSON.stringify({ stream: source, position, payload: source.channel })}\n\n`;
   await env.lastRequest().open(wire.id('1-4,2-0') + frame(b, '2-1', '1-4,2-1') + frame(a, '1-5', '1-5,2-1'));
   assert.equal(subscription.position, '1-5,2-1');
   await env.lastRequest().send(wire.event('fanfare.closed', { stream: b, last: '2-1' }));
@@ -342,11 +342,11 @@ test('rejects invalid arguments', async () => {
     [{}, {}, /source must be/],
     [undefined, {}, /source must be/],
     [{ streams: [{ scope: 'x' }] }, {}, /source must be/],
-    [stream, { after: '7-1', last: 1 }, /after and last are mutually exclusive/],
+    [stream, { after: '7-1', last: 1 }, /"after" and "last" are mutually exclusive/],
     [stream, { after: '7' }, /invalid position "7"/],
     [stream, { after: '7-01' }, /invalid position "7-01"/],
-    [stream, { from: 'now' }, /from must be/],
-    [stream, { last: 1.5 }, /last must be/],
+    [stream, { from: 'now' }, /"from" must be/],
+    [stream, { last: 1.5 }, /"last" must be/],
     [stream, { pauseWhenHidden: 'soon' }, /pauseWhenHidden must be/],
     [stream, { maxSilence: 0 }, /maxSilence must be/],
     [stream, { transport: 'websocket' }, /transport must be/],

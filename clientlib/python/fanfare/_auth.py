@@ -26,7 +26,7 @@ class TokenCache:
     def __init__(self) -> None:
         self._last = ""
 
-    def replacement(self, rejected: str) -> Optional[str]:
+    def newer_than(self, rejected: str) -> Optional[str]:
         """Returns a newer token than ``rejected``, if another call already fetched one."""
         return self._last if rejected and self._last != rejected else None
 
@@ -41,18 +41,18 @@ class AuthState:
 
     def __init__(self, has_token: bool) -> None:
         self._has_token = has_token
-        self._used = ""
+        self._sent_token = ""
         # The token that the server rejected, until a replacement is sent.
         self.rejected = ""
-        # True from a rejection until the server accepts a call. Limits refreshes to
-        # one.
+        # Set when the server rejects a token and cleared when it accepts one. A second
+        # consecutive rejection is permanent.
         self._refreshed = False
 
     def metadata(self, token: Optional[str]) -> Metadata:
         """Returns the metadata for the next attempt."""
         if token is None:
             return ()
-        self._used, self.rejected = token, ""
+        self._sent_token, self.rejected = token, ""
         return (("authorization", "Bearer " + token),)
 
     def try_refresh(self, error: Optional[FanfareError]) -> bool:
@@ -61,10 +61,10 @@ class AuthState:
             return False
         if not self._has_token or self._refreshed:
             return False
-        self.rejected, self._refreshed = self._used, True
+        self.rejected, self._refreshed = self._sent_token, True
         return True
 
-    def accepted(self) -> None:
+    def mark_accepted(self) -> None:
         """Records that the server accepted the token."""
         self._refreshed = False
 
@@ -75,9 +75,7 @@ def token_error(cause: Exception) -> FanfareError:
 
 
 def expires_soon(token: str) -> bool:
-    """Reports whether token is a JWT (RFC 7519) that is about to expire, without verifying
-    it.
-    """
+    """Reports whether ``token`` is a JWT (RFC 7519) near expiry. Ignores the signature."""
     parts = token.split(".") if isinstance(token, str) else ()
     if len(parts) != 3:
         return False

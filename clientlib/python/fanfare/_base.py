@@ -1,4 +1,4 @@
-"""Non-blocking logic shared by the threaded and asyncio clients."""
+"""I/O-free logic shared by the threaded and asyncio clients."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import grpc
 from ._auth import AuthState, TokenCache
 from ._requests import check_stream
 from ._resumption import Received, Resumption, SequenceError
-from ._retry import Attempts, Backoff
+from ._retry import Backoff, RetryState
 from .errors import FanfareError, should_fail_over
 from .events import Event
 from .frames import Position, Start
@@ -52,7 +52,8 @@ class ClientClosed(ValueError):
 class Targets(Generic[Connection]):
     """A thread-safe set of lazily created connections, one per target.
 
-    All calls use the current target until it fails. The first is random, to spread load.
+    All calls use the current target until it fails. The initial target is chosen at
+    random to spread load.
     """
 
     def __init__(self, targets: Union[str, Sequence[str]], connect: Callable[[str], Connection]) -> None:
@@ -75,7 +76,7 @@ class Targets(Generic[Connection]):
                 self._connections[index] = self._connect(self._targets[index])
             return index, self._connections[index]
 
-    def failed(self, index: int) -> None:
+    def fail_over(self, index: int) -> None:
         """Moves to the next target, unless another call already did."""
         with self._lock:
             if index == self._current:
@@ -118,16 +119,16 @@ class ClientBase(Generic[Connection]):
         self._has_token = has_token
         self._token_cache = TokenCache()
 
-    def _auth(self) -> AuthState:
+    def _new_auth_state(self) -> AuthState:
         return AuthState(self._has_token)
 
-    def _attempts(self, idempotent: bool, timeout: Optional[float]) -> Attempts:
+    def _new_retry_state(self, idempotent: bool, timeout: Optional[float]) -> RetryState:
         if timeout is None:
             timeout = self._timeout
         check_seconds("timeout", timeout)
-        return Attempts(idempotent, timeout, self._attempt_timeout, Backoff(*self._backoff))
+        return RetryState(idempotent, timeout, self._attempt_timeout, Backoff(*self._backoff))
 
-    def _resumption(self, channel: str, scope: str, start: Start) -> Resumption:
+    def _new_resumption(self, channel: str, scope: str, start: Start) -> Resumption:
         if not isinstance(start, Start):
             raise TypeError(f"start must be a Start, such as Start.after(position), not {type(start).__name__}")
         check_stream(channel, scope)
@@ -142,7 +143,7 @@ class SubscriptionBase(Generic[Connection]):
         self._resumption = resumption
         self._auth = auth
         self._position = resumption.position
-        self._ready: deque[Received] = deque()
+        self._buffer: deque[Received] = deque()
         self._failure: Optional[FanfareError] = None
         self._finished = False
         self._call: Any = None
@@ -154,12 +155,13 @@ class SubscriptionBase(Generic[Connection]):
         """The position after the last yielded event. Save it to resume with `Start.after`."""
         return self._position
 
-    def _next_ready(self) -> Optional[Event]:
-        """Returns the next buffered event or None. Once drained, raises any final error
-        once.
+    def _pop_event(self) -> Optional[Event]:
+        """Returns the next buffered event, or None.
+
+        If the buffer is empty and the subscription has failed, raises the error once.
         """
-        while self._ready:
-            event, self._position = self._ready.popleft()
+        while self._buffer:
+            event, self._position = self._buffer.popleft()
             if event is not None:
                 return event
         if self._failure is not None:
@@ -168,11 +170,11 @@ class SubscriptionBase(Generic[Connection]):
         return None
 
     def _handle_response(self, response: pb.SubscribeResponse) -> None:
-        self._auth.accepted()
+        self._auth.mark_accepted()
         try:
-            self._ready.extend(self._resumption.handle(response))
+            self._buffer.extend(self._resumption.handle(response))
         except SequenceError as error:
-            self._ready.extend(error.received)
+            self._buffer.extend(error.received)
             self._call.cancel()
             self._handle_end(error)
 
@@ -180,13 +182,13 @@ class SubscriptionBase(Generic[Connection]):
         """Handles the end of the current call."""
         self._call = None
         if error is not None and should_fail_over(error):
-            self._targets.failed(self._target_index)
+            self._targets.fail_over(self._target_index)
         self._schedule_retry(error)
 
     def _schedule_retry(self, error: Optional[FanfareError]) -> None:
-        """Schedules the next call, or finishes the subscription if the end is final."""
+        """Schedules the next call, or finishes the subscription if it cannot be retried."""
         try:
-            interrupted = self._resumption.ended(error, refreshing=self._auth.try_refresh(error))
+            interrupted = self._resumption.handle_end(error, refreshing=self._auth.try_refresh(error))
         except FanfareError as final:
             self._failure = final
             interrupted = None
@@ -194,7 +196,7 @@ class SubscriptionBase(Generic[Connection]):
             self._finished = True
             return
         self._resume_at = time.monotonic() + interrupted.retry_in
-        self._ready.append(Received(interrupted, self._resumption.position))
+        self._buffer.append(Received(interrupted, self._resumption.position))
 
 
 def check_seconds(name: str, seconds: float) -> None:
@@ -202,8 +204,8 @@ def check_seconds(name: str, seconds: float) -> None:
         raise ValueError(f"{name} must be positive, got {seconds}")
 
 
-def idle_timeout_error(limit: float) -> FanfareError:
+def idle_timeout_error(timeout: float) -> FanfareError:
     return FanfareError(
         grpc.StatusCode.UNAVAILABLE,
-        f"idle timeout: no frame or heartbeat for {limit:g} s",
+        f"idle timeout: no frame or heartbeat for {timeout:g} s",
     )

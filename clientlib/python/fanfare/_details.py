@@ -72,13 +72,13 @@ def parse_details(metadata: Iterable[tuple[str, Union[str, bytes]]]) -> Details:
             continue
         try:
             for detail in _parse("Status", value).details:
-                _add(details, detail.type_url.rpartition("/")[2], detail.value)
+                _merge_detail(details, detail.type_url.rpartition("/")[2], detail.value)
         except DecodeError:
             continue
     return details
 
 
-def _add(details: Details, name: str, value: bytes) -> None:
+def _merge_detail(details: Details, name: str, value: bytes) -> None:
     if name == "google.rpc.ErrorInfo":
         info = _parse("ErrorInfo", value)
         if info.domain == _DOMAIN:

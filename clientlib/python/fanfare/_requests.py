@@ -80,17 +80,17 @@ def _check_text(path: str, value: object) -> None:
     try:
         value.encode()
     except UnicodeEncodeError:
-        raise _invalid(path, "is not valid UTF-8") from None
+        raise _invalid_field(path, "is not valid UTF-8") from None
 
 
 def _check_number(path: str, value: object) -> None:
     if not isinstance(value, int):
         raise TypeError(f"{path} must be an int, not {type(value).__name__}")
     if not 0 <= value < 1 << 63:
-        raise _invalid(path, f"must be from 0 to 2^63-1, got {value}")
+        raise _invalid_field(path, f"must be from 0 to 2^63-1, got {value}")
 
 
-def _invalid(path: str, message: str) -> InvalidField:
+def _invalid_field(path: str, message: str) -> InvalidField:
     return InvalidField(grpc.StatusCode.INVALID_ARGUMENT, f"{path} {message}", reason="INVALID_FIELD", field=path)
 
 
@@ -113,10 +113,10 @@ def subscribe_request(channel: str, scope: str, start: Start) -> pb.SubscribeReq
     return pb.SubscribeRequest(channel=channel, scope=scope, **{start._kind: value})
 
 
-def published(response: pb.PublishResponse) -> Published:
+def published_from_proto(response: pb.PublishResponse) -> Published:
     position = position_from_proto(response.position) if response.HasField("position") else None
     return Published(position, response.duplicate)
 
 
-def published_batch(response: pb.PublishBatchResponse) -> list[Published]:
-    return [published(result) for result in response.results]
+def batch_from_proto(response: pb.PublishBatchResponse) -> list[Published]:
+    return [published_from_proto(result) for result in response.results]

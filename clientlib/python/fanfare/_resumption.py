@@ -26,7 +26,7 @@ logger = logging.getLogger("fanfare")
 MAX_SEQUENCE_ERRORS = 5
 
 # A call that stays up this long resets the backoff.
-HEALTHY_SECONDS = 5.0
+BACKOFF_RESET_SECONDS = 5.0
 
 
 class Received(NamedTuple):
@@ -83,7 +83,7 @@ class Resumption:
     def position(self) -> Position:
         return self._position or Position()
 
-    def request(self) -> pb.SubscribeRequest:
+    def next_request(self) -> pb.SubscribeRequest:
         """Resets the per-call state and returns the next request."""
         self._begin_call()
         start = self._start if self._position is None else Start.after(self._position)
@@ -123,22 +123,22 @@ class Resumption:
         if kind == "gap":
             event = self._handle_gap(response.gap)
         elif kind == "caught_up":
-            self._check_reached(response.caught_up.position, received)
+            self._check_not_ahead(response.caught_up.position, received)
             event = CaughtUp(self.position)
         elif kind == "progress":
-            self._check_reached(response.progress.position, received)
+            self._check_not_ahead(response.progress.position, received)
         elif kind == "status":
             event = Status(response.status.listening)
         elif kind == "closed":
-            self._check_reached(response.closed.last, received)
+            self._check_not_ahead(response.closed.last, received)
             self._closed = True
             event = Closed(position_from_proto(response.closed.last))
         elif kind == "closing":
-            # Closing repeats the current position, so only the delay is needed.
-            self._retry_in = _seconds(response.closing.retry_in)
+            # The Closing notice repeats the current position, so only the delay is needed.
+            self._retry_in = _to_seconds(response.closing.retry_in)
         received.append(Received(event, self.position))
 
-    def _check_reached(self, at: pb.Position, received: list[Received]) -> None:
+    def _check_not_ahead(self, at: pb.Position, received: list[Received]) -> None:
         """Raises `SequenceError` if the server's position is past the last frame received."""
         if at.sequence > self.position.sequence:
             raise SequenceError(received, f"server position {position_from_proto(at)} is ahead of {self.position}")
@@ -200,7 +200,7 @@ class Resumption:
         self._move_to(gap.resume_after, gap.head)
         return None if still_closed else gap
 
-    def ended(self, error: Optional[FanfareError], refreshing: bool = False) -> Optional[Interrupted]:
+    def handle_end(self, error: Optional[FanfareError], refreshing: bool = False) -> Optional[Interrupted]:
         """Handles the end of a call; ``error`` is None for status OK.
 
         Returns the event to yield, or None if the stream was closed. Raises permanent
@@ -216,17 +216,18 @@ class Resumption:
                 raise error
         elif is_permanent(error) and not refreshing:
             raise error
-        if self._subscribed and self._clock() - self._started_at >= HEALTHY_SECONDS:
+        if self._subscribed and self._clock() - self._started_at >= BACKOFF_RESET_SECONDS:
             self._backoff.reset()
         seconds = self._backoff.next(error.retry_in if self._retry_in is None else self._retry_in)
         self._interrupted = self._interrupted or self._subscribed
         if not self._subscribed:
-            self._log(error, seconds)
+            self._log_failure(error, seconds)
         return Interrupted(error, seconds)
 
-    def _log(self, error: FanfareError, seconds: float) -> None:
-        """Logs consecutive failures 1, 2, 4, 8, ..., for applications that ignore
-        Interrupted.
+    def _log_failure(self, error: FanfareError, seconds: float) -> None:
+        """Logs the 1st, 2nd, 4th, 8th, ... consecutive failure.
+
+        This makes an outage visible in applications that ignore `Interrupted` events.
         """
         self._failures += 1
         if self._failures & (self._failures - 1) == 0:
@@ -240,5 +241,5 @@ class Resumption:
             )
 
 
-def _seconds(duration: Any) -> float:
+def _to_seconds(duration: Any) -> float:
     return max(0.0, float(duration.seconds + duration.nanos / 1e9))

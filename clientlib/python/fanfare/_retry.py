@@ -43,7 +43,7 @@ class Backoff:
 
 # With these codes the call may have taken effect, because a server can fail after the
 # commit. The exception is UNAVAILABLE with a reason; see _retryable_without_effect.
-_AMBIGUOUS = frozenset(
+_AMBIGUOUS_CODES = frozenset(
     (
         grpc.StatusCode.UNAVAILABLE,
         grpc.StatusCode.DEADLINE_EXCEEDED,
@@ -53,9 +53,9 @@ _AMBIGUOUS = frozenset(
     )
 )
 
-# These codes also rule out that an earlier attempt succeeded: the request is invalid,
-# or the server looked up the idempotency key before rejecting it.
-_DEFINITIVE = frozenset(
+# These codes prove that no earlier attempt succeeded either: the request is invalid, or
+# the server looked up the idempotency key before rejecting it.
+_DEFINITIVE_CODES = frozenset(
     (
         grpc.StatusCode.INVALID_ARGUMENT,
         grpc.StatusCode.ALREADY_EXISTS,
@@ -65,7 +65,7 @@ _DEFINITIVE = frozenset(
 )
 
 
-class Attempts:
+class RetryState:
     """Tracks the attempts of one unary call, for at most ``timeout`` seconds in total.
 
     An idempotent call is retried on any transient error, and each attempt is limited to
@@ -92,11 +92,11 @@ class Attempts:
         """Returns how many seconds the next attempt may take."""
         return min(self._attempt_timeout, max(0.0, self._deadline - self._clock()))
 
-    def failed(self, error: FanfareError) -> float:
+    def record_failure(self, error: FanfareError) -> float:
         """Returns the seconds to wait before retrying, or raises the call's final error."""
         if _retryable_without_effect(error):
             retry = True
-        elif error.code in _AMBIGUOUS:
+        elif error.code in _AMBIGUOUS_CODES:
             self._maybe_executed = True
             retry = self._idempotent
         else:
@@ -109,7 +109,7 @@ class Attempts:
 
     def final_error(self, error: FanfareError) -> FanfareError:
         """Returns the error to raise when no further attempt will be made."""
-        if not self._maybe_executed or error.code in _DEFINITIVE or isinstance(error, OutcomeUnknown):
+        if not self._maybe_executed or error.code in _DEFINITIVE_CODES or isinstance(error, OutcomeUnknown):
             return error
         unknown = outcome_unknown(error)
         unknown.__cause__ = error

@@ -28,7 +28,7 @@ import grpc.aio
 
 from ._auth import AuthState, Metadata, expires_soon, token_error
 from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, SubscriptionBase, idle_timeout_error
-from ._requests import batch_request, close_request, publish_request, published, published_batch
+from ._requests import batch_from_proto, batch_request, close_request, publish_request, published_from_proto
 from ._resumption import Resumption
 from .errors import FanfareError, from_rpc_error, should_fail_over
 from .events import Event
@@ -106,12 +106,12 @@ class Client(ClientBase[_Connection]):
             ephemeral,
         )
         request, idempotent = publish_request(frame)
-        return published(await self._call("Publish", request, idempotent, timeout))
+        return published_from_proto(await self._call("Publish", request, idempotent, timeout))
 
     async def publish_batch(self, frames: Iterable[FrameInput], *, timeout: Optional[float] = None) -> list[Published]:
         """Publishes frames atomically. See `fanfare.Client.publish_batch`."""
         request, idempotent = batch_request(frames)
-        return published_batch(await self._call("PublishBatch", request, idempotent, timeout))
+        return batch_from_proto(await self._call("PublishBatch", request, idempotent, timeout))
 
     async def close_stream(
         self,
@@ -129,7 +129,7 @@ class Client(ClientBase[_Connection]):
         """Subscribes to a stream. See `fanfare.Client.subscribe`."""
         if self._closed:
             raise ClientClosed
-        subscription = Subscription(self, self._resumption(channel, scope, start), self._auth())
+        subscription = Subscription(self, self._new_resumption(channel, scope, start), self._new_auth_state())
         self._subscriptions.add(subscription)
         return subscription
 
@@ -148,50 +148,50 @@ class Client(ClientBase[_Connection]):
         await self.close()
 
     async def _call(self, method: str, request: Any, idempotent: bool, timeout: Optional[float]) -> Any:
-        attempts, auth = self._attempts(idempotent, timeout), self._auth()
+        retries, auth = self._new_retry_state(idempotent, timeout), self._new_auth_state()
         error: Optional[FanfareError] = None
         while True:
             try:
-                metadata = await self._metadata(auth)
+                metadata = await self._auth_metadata(auth)
                 index, connection = self._targets.current()
-                call = getattr(connection.stub, method)(request, timeout=attempts.timeout(), metadata=metadata)
+                call = getattr(connection.stub, method)(request, timeout=retries.timeout(), metadata=metadata)
                 return await _await_response(call)
             except FanfareError as token_failure:
-                raise attempts.final_error(token_failure)
-            except grpc.RpcError as failed:
-                error = from_rpc_error(failed)
+                raise retries.final_error(token_failure)
+            except grpc.RpcError as rpc_error:
+                error = from_rpc_error(rpc_error)
             except (_CallCanceled, ClientClosed) as ended:
                 if isinstance(ended, _CallCanceled):
                     error = FanfareError(grpc.StatusCode.CANCELLED, "the client was closed")
                 elif error is None:
                     raise
-                attempts.failed(error)
-                raise attempts.final_error(error)
+                retries.record_failure(error)
+                raise retries.final_error(error)
             if auth.try_refresh(error):
                 continue
             if should_fail_over(error):
-                self._targets.failed(index)
-            await asyncio.sleep(attempts.failed(error))
+                self._targets.fail_over(index)
+            await asyncio.sleep(retries.record_failure(error))
 
-    async def _metadata(self, auth: AuthState) -> Metadata:
+    async def _auth_metadata(self, auth: AuthState) -> Metadata:
         """Returns the authorization metadata. Raises `FanfareError` if the callback fails."""
         if self._token is None:
             return auth.metadata(None)
         if self._token_lock is None:
             self._token_lock = asyncio.Lock()
         async with self._token_lock:
-            token = self._token_cache.replacement(auth.rejected)
+            token = self._token_cache.newer_than(auth.rejected)
             if token is None:
                 try:
-                    token = await self._fetch(bool(auth.rejected))
+                    token = await self._fetch_token(bool(auth.rejected))
                     if not auth.rejected and expires_soon(token):
-                        token = await self._fetch(True)
+                        token = await self._fetch_token(True)
                     self._token_cache.store(token)
                 except Exception as cause:
                     raise token_error(cause) from cause
         return auth.metadata(token)
 
-    async def _fetch(self, refresh: bool) -> str:
+    async def _fetch_token(self, refresh: bool) -> str:
         assert self._token is not None
         token: Any = self._token(refresh)
         if inspect.isawaitable(token):
@@ -233,8 +233,8 @@ class Subscription(SubscriptionBase[_Connection]):
         self._closing = asyncio.Event()
         self._read: Optional[asyncio.Future[Any]] = None
         self._timed_out = False
-        if client._token is None:  # otherwise the first iteration fetches a token and calls
-            self._call_with(auth.metadata(None))
+        if client._token is None:  # otherwise the first iteration starts the call
+            self._open_call(auth.metadata(None))
 
     def close(self) -> None:
         """Ends the subscription and wakes a waiting iterator."""
@@ -247,14 +247,14 @@ class Subscription(SubscriptionBase[_Connection]):
 
     async def __anext__(self) -> Event:
         while not self._closing.is_set():
-            event = self._next_ready()
+            event = self._pop_event()
             if event is not None:
                 return event
             if self._finished:
                 break
             if self._call is not None:
                 await self._receive()
-            elif not await self._closes_before(self._resume_at):
+            elif not await self._wait_for_close(self._resume_at):
                 await self._start_call()
         raise StopAsyncIteration
 
@@ -264,7 +264,7 @@ class Subscription(SubscriptionBase[_Connection]):
     async def __aexit__(self, *_: object) -> None:
         self.close()
 
-    async def _closes_before(self, deadline: float) -> bool:
+    async def _wait_for_close(self, deadline: float) -> bool:
         try:
             await asyncio.wait_for(self._closing.wait(), deadline - time.monotonic())
         except asyncio.TimeoutError:
@@ -273,18 +273,18 @@ class Subscription(SubscriptionBase[_Connection]):
 
     async def _start_call(self) -> None:
         try:
-            metadata = await self._client._metadata(self._auth)
+            metadata = await self._client._auth_metadata(self._auth)
         except FanfareError as error:
-            self._resumption.request()  # resets the per-call state
+            self._resumption.next_request()  # resets the per-call state
             self._schedule_retry(error)
             return
         if not self._closing.is_set():
-            self._call_with(metadata)
+            self._open_call(metadata)
 
-    def _call_with(self, metadata: Metadata) -> None:
+    def _open_call(self, metadata: Metadata) -> None:
         self._read, self._timed_out = None, False
         self._target_index, connection = self._targets.current()
-        self._call = connection.stub.Subscribe(self._resumption.request(), metadata=metadata)
+        self._call = connection.stub.Subscribe(self._resumption.next_request(), metadata=metadata)
 
     async def _receive(self) -> None:
         if self._read is None:
@@ -302,8 +302,8 @@ class Subscription(SubscriptionBase[_Connection]):
             return
         try:
             response = read.result()
-        except grpc.RpcError as failed:
-            self._handle_end(from_rpc_error(failed))
+        except grpc.RpcError as rpc_error:
+            self._handle_end(from_rpc_error(rpc_error))
             return
         if response is grpc.aio.EOF:
             self._handle_end(None)
@@ -312,13 +312,13 @@ class Subscription(SubscriptionBase[_Connection]):
 
     def _start_idle_timer(self, read: asyncio.Future[Any]) -> None:
         """Applies the idle timeout to a read, even while no task is awaiting it."""
-        loop, limit = asyncio.get_running_loop(), self._client._idle_timeout
+        loop, timeout = asyncio.get_running_loop(), self._client._idle_timeout
 
         def on_timeout() -> None:
             # Allow a grace period: a busy event loop may have a message still to
             # process.
             if not read.done():
-                loop.call_later(min(1.0, limit / 10), cancel_read)
+                loop.call_later(min(1.0, timeout / 10), cancel_read)
 
         def cancel_read() -> None:
             self._timed_out = read.cancel()
@@ -328,5 +328,5 @@ class Subscription(SubscriptionBase[_Connection]):
             if not read.cancelled():
                 read.exception()  # avoids asyncio's "exception was never retrieved"
 
-        timer = loop.call_later(limit, on_timeout)
+        timer = loop.call_later(timeout, on_timeout)
         read.add_done_callback(done)

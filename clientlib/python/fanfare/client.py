@@ -13,7 +13,7 @@ import grpc
 
 from ._auth import AuthState, Metadata, expires_soon, token_error
 from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, SubscriptionBase, idle_timeout_error
-from ._requests import batch_request, close_request, publish_request, published, published_batch
+from ._requests import batch_from_proto, batch_request, close_request, publish_request, published_from_proto
 from ._resumption import Resumption
 from .errors import FanfareError, from_rpc_error, should_fail_over
 from .events import Event
@@ -27,12 +27,12 @@ class _Connection(NamedTuple):
 
 
 @contextlib.contextmanager
-def _connecting(connection: _Connection) -> Iterator[None]:
+def _keep_reconnecting(connection: _Connection) -> Iterator[None]:
     """Keeps grpc reconnecting for the duration of the block.
 
-    Without a pending call, grpc polls a connection attempt only every 5 seconds, and calls
-    fail immediately until then. The health check serves as that call; its result is
-    ignored.
+    Unless an RPC is pending, grpc polls a connection attempt only every 5 seconds, and new
+    RPCs fail immediately in the meantime. A health check provides that pending RPC; its
+    result is ignored.
     """
     check = connection.channel.unary_unary("/grpc.health.v1.Health/Check")
     try:
@@ -62,8 +62,8 @@ class Client(ClientBase[_Connection]):
         token: Returns a bearer token. It runs before every call, never concurrently, and
             should cache its result. Its argument is true if a new token is needed: the
             server rejected the last one, or it is a JWT that expires within 10 seconds.
-            A second rejection is final. An exception fails a publish; a subscription
-            retries.
+            If the new token is also rejected, the call fails. If the callback raises an
+            exception, a publish fails, whereas a subscription retries.
     """
 
     def __init__(
@@ -90,7 +90,7 @@ class Client(ClientBase[_Connection]):
         super().__init__(targets, connect, timeout, attempt_timeout, idle_timeout, backoff, token is not None)
         self._token = token
         self._token_lock = threading.Lock()  # serializes token callbacks
-        self._idle = _IdleWatchdog(idle_timeout)
+        self._watchdog = _IdleWatchdog(idle_timeout)
         self._closing = threading.Event()
         self._lock = threading.Lock()  # guards _subscriptions against a concurrent close
         self._subscriptions: weakref.WeakSet[Subscription] = weakref.WeakSet()
@@ -132,7 +132,7 @@ class Client(ClientBase[_Connection]):
             ephemeral,
         )
         request, idempotent = publish_request(frame)
-        return published(self._call("Publish", request, idempotent, timeout))
+        return published_from_proto(self._call("Publish", request, idempotent, timeout))
 
     def publish_batch(self, frames: Iterable[FrameInput], *, timeout: Optional[float] = None) -> list[Published]:
         """Atomically publishes up to 1,000 frames, 4 MiB in total, to any streams.
@@ -140,7 +140,7 @@ class Client(ClientBase[_Connection]):
         Frames of the same stream keep their order. Retries and errors are as for `publish`.
         """
         request, idempotent = batch_request(frames)
-        return published_batch(self._call("PublishBatch", request, idempotent, timeout))
+        return batch_from_proto(self._call("PublishBatch", request, idempotent, timeout))
 
     def close_stream(
         self,
@@ -164,7 +164,7 @@ class Client(ClientBase[_Connection]):
 
         Blocks only on the token callback. Server errors are raised during iteration.
         """
-        subscription = Subscription(self, self._resumption(channel, scope, start), self._auth())
+        subscription = Subscription(self, self._new_resumption(channel, scope, start), self._new_auth_state())
         with self._lock:
             if self._closing.is_set():
                 raise ClientClosed
@@ -182,7 +182,7 @@ class Client(ClientBase[_Connection]):
             subscriptions = list(self._subscriptions)
         for subscription in subscriptions:
             subscription.close()
-        self._idle.close()
+        self._watchdog.close()
         for connection in self._targets.close():
             connection.channel.close()
 
@@ -193,41 +193,41 @@ class Client(ClientBase[_Connection]):
         self.close()
 
     def _call(self, method: str, request: Any, idempotent: bool, timeout: Optional[float]) -> Any:
-        attempts, auth = self._attempts(idempotent, timeout), self._auth()
+        retries, auth = self._new_retry_state(idempotent, timeout), self._new_auth_state()
         error: Optional[FanfareError] = None
         while True:
             try:
-                metadata = self._metadata(auth)
+                metadata = self._auth_metadata(auth)
                 index, connection = self._targets.current()
-                return getattr(connection.stub, method)(request, timeout=attempts.timeout(), metadata=metadata)
+                return getattr(connection.stub, method)(request, timeout=retries.timeout(), metadata=metadata)
             except FanfareError as token_failure:
-                raise attempts.final_error(token_failure)
-            except grpc.RpcError as failed:
-                error = from_rpc_error(failed)
+                raise retries.final_error(token_failure)
+            except grpc.RpcError as rpc_error:
+                error = from_rpc_error(rpc_error)
             except ValueError:
                 # Either ClientClosed or grpc's error for a closed channel.
                 if not self._closing.is_set():
                     raise
-                raise ClientClosed() if error is None else attempts.final_error(error)
+                raise ClientClosed() if error is None else retries.final_error(error)
             if auth.try_refresh(error):
                 continue
             if should_fail_over(error):
-                self._targets.failed(index)
-            self._wait_for_retry(attempts.failed(error))
+                self._targets.fail_over(index)
+            self._wait_for_retry(retries.record_failure(error))
             if self._closing.is_set():
-                raise attempts.final_error(error)
+                raise retries.final_error(error)
 
     def _wait_for_retry(self, seconds: float) -> None:
         """Waits before the next attempt, unless the client is closed."""
-        with contextlib.suppress(ClientClosed), _connecting(self._targets.current()[1]):
+        with contextlib.suppress(ClientClosed), _keep_reconnecting(self._targets.current()[1]):
             self._closing.wait(seconds)
 
-    def _metadata(self, auth: AuthState) -> Metadata:
+    def _auth_metadata(self, auth: AuthState) -> Metadata:
         """Returns the authorization metadata. Raises `FanfareError` if the callback fails."""
         if self._token is None:
             return auth.metadata(None)
         with self._token_lock:
-            token = self._token_cache.replacement(auth.rejected)
+            token = self._token_cache.newer_than(auth.rejected)
             if token is None:
                 try:
                     token = self._token(bool(auth.rejected))
@@ -268,7 +268,7 @@ class Subscription(SubscriptionBase[_Connection]):
 
     def __next__(self) -> Event:
         while not self._closing.is_set():
-            event = self._next_ready()
+            event = self._pop_event()
             if event is not None:
                 return event
             if self._finished:
@@ -288,13 +288,13 @@ class Subscription(SubscriptionBase[_Connection]):
     def _start_call(self) -> None:
         """Waits out the backoff and starts a call, unless the subscription is closed."""
         if self._resume_at:
-            with contextlib.suppress(ClientClosed), _connecting(self._targets.current()[1]):
+            with contextlib.suppress(ClientClosed), _keep_reconnecting(self._targets.current()[1]):
                 self._closing.wait(self._resume_at - time.monotonic())
         if self._closing.is_set():
             return
-        request = self._resumption.request()
+        request = self._resumption.next_request()
         try:
-            metadata = self._client._metadata(self._auth)
+            metadata = self._client._auth_metadata(self._auth)
         except FanfareError as error:
             self._schedule_retry(error)
             return
@@ -304,30 +304,30 @@ class Subscription(SubscriptionBase[_Connection]):
                 self._call = connection.stub.Subscribe(request, metadata=metadata)
 
     def _receive(self) -> None:
-        idle, timed_out = self._client._idle, False
+        watchdog, timed_out = self._client._watchdog, False
         try:
-            idle.begin(self._call)
+            watchdog.begin(self._call)
             try:
                 response = next(self._call)
             finally:
-                timed_out = idle.end(self._call)
+                timed_out = watchdog.end(self._call)
         except StopIteration:
             self._handle_end(None)
-        except grpc.RpcError as failed:
+        except grpc.RpcError as rpc_error:
             if not self._closing.is_set():
-                self._handle_end(idle_timeout_error(idle.limit) if timed_out else from_rpc_error(failed))
+                self._handle_end(idle_timeout_error(watchdog.timeout) if timed_out else from_rpc_error(rpc_error))
         else:
             self._handle_response(response)
 
 
 class _IdleWatchdog:
-    """Cancels calls that wait more than ``limit`` seconds for a message.
+    """Cancels calls that wait more than ``timeout`` seconds for a message.
 
     One thread serves all of a client's subscriptions. It exits when none is waiting.
     """
 
-    def __init__(self, limit: float) -> None:
-        self.limit = limit
+    def __init__(self, timeout: float) -> None:
+        self.timeout = timeout
         self._closed = threading.Event()
         self._lock = threading.Lock()  # guards the fields below
         # Maps each waiting call to the time its wait started.
@@ -356,7 +356,7 @@ class _IdleWatchdog:
             thread.join()
 
     def _run(self) -> None:
-        delay: Optional[float] = self.limit
+        delay: Optional[float] = self.timeout
         while delay is not None and not self._closed.wait(delay):
             delay = self._cancel_expired()
 
@@ -364,11 +364,11 @@ class _IdleWatchdog:
         """Cancels expired calls. Returns the seconds until the next check, or None to exit."""
         with self._lock:
             now = time.monotonic()
-            expired = [call for call, since in self._waiting.items() if now - since >= self.limit]
+            expired = [call for call, since in self._waiting.items() if now - since >= self.timeout]
             for call in expired:
                 del self._waiting[call]
             if self._waiting:
-                delay: Optional[float] = min(self._waiting.values()) + self.limit - now
+                delay: Optional[float] = min(self._waiting.values()) + self.timeout - now
             else:
                 self._thread = delay = None
         for call in expired:

@@ -65,7 +65,7 @@ class OutcomeUnknown(FanfareError):
     """
 
 
-_CLASSES: dict[str, type[FanfareError]] = {
+_CLASS_BY_REASON: dict[str, type[FanfareError]] = {
     "INVALID_FIELD": InvalidField,
     "KEY_CONFLICT": KeyConflict,
     "EXPECTATION_FAILED": ExpectationFailed,
@@ -86,12 +86,12 @@ def from_rpc_error(error: grpc.RpcError) -> FanfareError:
     if code is grpc.StatusCode.UNAVAILABLE and not details.reason and not message.startswith(_NEVER_SENT):
         # Only the debug string includes the cause of a disconnect, such as a GOAWAY.
         message = f"{message} [{error.debug_error_string()}]"
-    return _CLASSES.get(details.reason, FanfareError)(
+    return _CLASS_BY_REASON.get(details.reason, FanfareError)(
         code,
         message,
         reason=details.reason,
         field=details.field,
-        position=_position(details),
+        position=_parse_position(details),
         retry_in=details.retry_in,
     )
 
@@ -108,7 +108,8 @@ def outcome_unknown(cause: FanfareError) -> OutcomeUnknown:
 def never_sent(error: FanfareError) -> bool:
     """Reports whether the call definitely reached no server.
 
-    grpc exposes this only in the message text. Unrecognized messages count as sent.
+    grpc exposes this only in the message text. If the text is not recognized, the request
+    is assumed to have been sent.
     """
     return error.code is grpc.StatusCode.UNAVAILABLE and not error.reason and error.message.startswith(_NEVER_SENT)
 
@@ -126,7 +127,7 @@ def should_fail_over(error: FanfareError) -> bool:
     )
 
 
-_PERMANENT = frozenset(
+_PERMANENT_CODES = frozenset(
     (
         grpc.StatusCode.INVALID_ARGUMENT,
         grpc.StatusCode.NOT_FOUND,
@@ -141,10 +142,10 @@ _PERMANENT = frozenset(
 
 def is_permanent(error: FanfareError) -> bool:
     """Reports whether subscribing again would fail with the same error."""
-    return error.code in _PERMANENT or (error.reason == "LIMIT_REACHED" and error.retry_in is None)
+    return error.code in _PERMANENT_CODES or (error.reason == "LIMIT_REACHED" and error.retry_in is None)
 
 
-def _position(details: Details) -> Optional[Position]:
+def _parse_position(details: Details) -> Optional[Position]:
     try:
         return Position.parse(details.position)
     except ValueError:

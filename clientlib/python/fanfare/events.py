@@ -74,7 +74,7 @@ class Gap:
 class Status:
     """Reports whether the server's database listener is connected.
 
-    While it is not, durable frames are delayed and ephemeral frames may be missed.
+    While it is disconnected, durable frames are delayed and ephemeral frames may be missed.
     """
 
     listening: bool

@@ -105,7 +105,8 @@ class FrameInput:
         idempotency_key: None generates a random key; "" publishes without one.
         expected_sequence: Publish only if the head has this sequence (0 for no frames).
         expected_epoch: Publish only if the head also has this epoch.
-        ephemeral: Deliver without storing. Excludes the key and the expectations.
+        ephemeral: Deliver without storing. Cannot be combined with ``idempotency_key``,
+            ``expected_sequence`` or ``expected_epoch``.
     """
 
     channel: str

@@ -23,7 +23,7 @@ from fanfare import (
 from fanfare.aio import Client, Subscription
 
 from .helpers import TIMEOUT, Proxy, Server, free_port
-from .test_client import numbered
+from .test_client import numbered_payloads
 
 E = TypeVar("E")
 
@@ -91,7 +91,7 @@ class AioTest(unittest.IsolatedAsyncioTestCase):
         await self.client.close_stream("c", "s")
         self.assertEqual(await remaining_events(subscription), [Closed(published.position)])
 
-    async def test_resumes_exactly_after_every_cut(self) -> None:
+    async def test_resumes_exactly_after_each_disconnect(self) -> None:
         proxy = Proxy(self.server.port)
         self.addCleanup(proxy.close)
         subscription = self.new_client(proxy.target).subscribe("c", "s")
@@ -99,7 +99,7 @@ class AioTest(unittest.IsolatedAsyncioTestCase):
         interruptions = 0
         for round in range(10):
             first = 10 * round + 1
-            await self.publish(*numbered(first, first + 9))
+            await self.publish(*numbered_payloads(first, first + 9))
             while len(got) < first + round % 10:
                 event = await subscription.__anext__()
                 interruptions += isinstance(event, Interrupted)
@@ -107,7 +107,7 @@ class AioTest(unittest.IsolatedAsyncioTestCase):
                     got.append(event.payload)
             proxy.cut()
         got += await next_payloads(subscription, 100 - len(got))
-        self.assertEqual(got, numbered(1, 100))
+        self.assertEqual(got, numbered_payloads(1, 100))
         self.assertGreater(interruptions, 4)
 
     async def test_abandoned_read_logs_no_exception(self) -> None:
@@ -141,7 +141,7 @@ class AioTest(unittest.IsolatedAsyncioTestCase):
         subscription = self.client.subscribe("c", "s")
         await next_event(subscription, CaughtUp)
         got: list[bytes] = []
-        for payload in numbered(1, 50):
+        for payload in numbered_payloads(1, 50):
             publishing = asyncio.ensure_future(self.publish(payload))
             # The short timeout cancels waits at varying points of the delivery.
             while True:
@@ -153,16 +153,16 @@ class AioTest(unittest.IsolatedAsyncioTestCase):
                 got.append(event.payload)
                 break
             await publishing
-        self.assertEqual(got, numbered(1, 50))
+        self.assertEqual(got, numbered_payloads(1, 50))
 
     async def test_close_wakes_waiting_iterator(self) -> None:
         subscription = self.client.subscribe("c", "s")
         await next_event(subscription, CaughtUp)
-        waiting = asyncio.ensure_future(subscription.__anext__())
+        pending_read = asyncio.ensure_future(subscription.__anext__())
         await asyncio.sleep(0)
         subscription.close()
         with self.assertRaises(StopAsyncIteration):
-            await asyncio.wait_for(waiting, TIMEOUT)
+            await asyncio.wait_for(pending_read, TIMEOUT)
 
     async def test_close_interrupts_backoff(self) -> None:
         client = Client(self.server.target, backoff=(3600.0, 3600.0))
@@ -170,11 +170,11 @@ class AioTest(unittest.IsolatedAsyncioTestCase):
         await next_event(subscription, CaughtUp)
         self.server.kill()
         await next_event(subscription, Interrupted)
-        waiting = asyncio.ensure_future(subscription.__anext__())
+        pending_read = asyncio.ensure_future(subscription.__anext__())
         await asyncio.sleep(0)
         await client.close()
         with self.assertRaises(StopAsyncIteration):
-            await asyncio.wait_for(waiting, TIMEOUT)
+            await asyncio.wait_for(pending_read, TIMEOUT)
         with self.assertRaises(ValueError):
             client.subscribe("c", "s")
 

@@ -83,7 +83,7 @@ class TokenSource:
         return self.tokens[0]
 
 
-def jwt(expires: float) -> str:
+def make_jwt(expires: float) -> str:
     claims = base64.urlsafe_b64encode(json.dumps({"exp": expires}).encode()).rstrip(b"=").decode()
     return f"e30.{claims}.c2ln"
 
@@ -95,13 +95,13 @@ class TokenTest(unittest.TestCase):
         self.addCleanup(self.server.stop.set)
         self.addCleanup(self.server.expired.set)
 
-    def client(self, source: TokenSource) -> Client:
+    def new_client(self, source: TokenSource) -> Client:
         client = Client(self.target, backoff=(0.01, 0.01), token=source)
         self.addCleanup(client.close)
         return client
 
     def test_sent_with_each_call(self) -> None:
-        client = self.client(TokenSource("token 1"))
+        client = self.new_client(TokenSource("token 1"))
         client.publish("c")
         next_event(client.subscribe("c"), Subscribed)
         self.assertEqual(self.server.seen, ["Bearer token 1"] * 2)
@@ -113,7 +113,7 @@ class TokenTest(unittest.TestCase):
 
     def test_refreshed_once_after_rejection(self) -> None:
         source = TokenSource("old", "token 1")
-        client = self.client(source)
+        client = self.new_client(source)
         client.publish("c")
         self.assertEqual(source.calls, [False, True])
         self.assertEqual(self.server.seen, ["Bearer old", "Bearer token 1"])
@@ -124,7 +124,7 @@ class TokenTest(unittest.TestCase):
         for call in (lambda client: client.publish("c"), lambda client: next_event(client.subscribe("c"), Frame)):
             source = TokenSource("old", "older", "token 1")
             with self.assertRaises(FanfareError) as raised:
-                call(self.client(source))
+                call(self.new_client(source))
             self.assertEqual((raised.exception.code, raised.exception.reason), (UNAUTHENTICATED, "UNAUTHENTICATED"))
             self.assertEqual(source.calls, [False, True])
 
@@ -135,7 +135,7 @@ class TokenTest(unittest.TestCase):
 
     def test_subscriptions_share_one_refresh(self) -> None:
         source = TokenSource("token 1", "token 2", "token 3")
-        client = self.client(source)
+        client = self.new_client(source)
         subscriptions = [client.subscribe("c", str(n)) for n in range(5)]
         for subscription in subscriptions:
             self.assertEqual(next_event(subscription, Frame).payload, b"1")
@@ -163,7 +163,7 @@ class TokenTest(unittest.TestCase):
 
     def test_callback_error_fails_publish(self) -> None:
         with self.assertRaisesRegex(FanfareError, "get token: there are no more tokens") as raised:
-            self.client(TokenSource()).publish("c")
+            self.new_client(TokenSource()).publish("c")
         self.assertIsInstance(raised.exception.__cause__, RuntimeError)
         # After an ambiguous attempt, the error must be OutcomeUnknown instead.
         self.server.lose_next_response = True
@@ -178,16 +178,16 @@ class TokenTest(unittest.TestCase):
             Client(self.target, token=lambda refresh: b"token 1").publish("c")  # type: ignore[arg-type, return-value]
 
     def test_refreshed_before_expiry(self) -> None:
-        self.server.valid_token = jwt(time.time() + 3600)
-        source = TokenSource(jwt(time.time() + 5), self.server.valid_token)
-        self.client(source).publish("c")
+        self.server.valid_token = make_jwt(time.time() + 3600)
+        source = TokenSource(make_jwt(time.time() + 5), self.server.valid_token)
+        self.new_client(source).publish("c")
         self.assertEqual(source.calls, [False, True])
         self.assertEqual(len(self.server.seen), 1)
 
     def test_expires_soon_ignores_opaque_tokens(self) -> None:
-        for token in ("", "a", "a.b.c", "a.!.c", "e30.bnVsbA.c", "e30.e30.c", jwt(time.time() + 60)):
+        for token in ("", "a", "a.b.c", "a.!.c", "e30.bnVsbA.c", "e30.e30.c", make_jwt(time.time() + 60)):
             self.assertFalse(expires_soon(token), token)
-        self.assertTrue(expires_soon(jwt(0)))
+        self.assertTrue(expires_soon(make_jwt(0)))
 
 
 class AioTokenTest(unittest.IsolatedAsyncioTestCase):

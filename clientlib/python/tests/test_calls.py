@@ -11,7 +11,7 @@ import grpc
 from fanfare import Client, FanfareError, FrameInput, InvalidField, OutcomeUnknown, Position, Start
 from fanfare._details import Details, _parse, parse_details
 from fanfare._requests import batch_request, close_request, publish_request
-from fanfare._retry import Attempts, Backoff
+from fanfare._retry import Backoff, RetryState
 from fanfare.errors import from_rpc_error
 
 CODES = grpc.StatusCode
@@ -27,71 +27,71 @@ FORBIDDEN = FanfareError(CODES.PERMISSION_DENIED, "", reason="PERMISSION_DENIED"
 SERVER_ERROR = FanfareError(CODES.INTERNAL, "", reason="INTERNAL")
 
 
-class AttemptsTest(unittest.TestCase):
+class RetryStateTest(unittest.TestCase):
     def setUp(self) -> None:
         self.now = 100.0
 
-    def attempts(self, idempotent: bool) -> Attempts:
+    def new_retry_state(self, idempotent: bool) -> RetryState:
         backoff = Backoff(0.1, 5.0, uniform=lambda low, high: high)
-        return Attempts(idempotent, 30.0, 10.0, backoff, clock=lambda: self.now)
+        return RetryState(idempotent, 30.0, 10.0, backoff, clock=lambda: self.now)
 
     def test_retries_idempotent_call_on_transient_errors(self) -> None:
         for error in (DISCONNECTED, NEVER_SENT, STORE_DOWN, QUEUE_FULL, UNKNOWN, TIMED_OUT, SERVER_ERROR):
-            self.assertAlmostEqual(self.attempts(idempotent=True).failed(error), 0.1 + (error.retry_in or 0.0))
+            self.assertAlmostEqual(self.new_retry_state(idempotent=True).record_failure(error), 0.1 + (error.retry_in or 0.0))
 
     def test_retries_non_idempotent_call_only_if_not_executed(self) -> None:
         for error in (NEVER_SENT, DNS_FAILURE, STORE_DOWN, QUEUE_FULL):
-            self.attempts(idempotent=False).failed(error)
+            self.new_retry_state(idempotent=False).record_failure(error)
         # The server can fail after the commit.
         for error in (DISCONNECTED, UNKNOWN, TIMED_OUT, SERVER_ERROR):
             with self.assertRaises(OutcomeUnknown):
-                self.attempts(idempotent=False).failed(error)
+                self.new_retry_state(idempotent=False).record_failure(error)
 
     def test_does_not_retry_rejections(self) -> None:
         for error in (CONFLICT, FORBIDDEN):
             for idempotent in (True, False):
                 with self.assertRaises(FanfareError) as raised:
-                    self.attempts(idempotent).failed(error)
+                    self.new_retry_state(idempotent).record_failure(error)
                 self.assertIs(raised.exception, error)
 
     def test_raises_last_error_at_deadline(self) -> None:
-        attempts = self.attempts(idempotent=True)
-        attempts.failed(STORE_DOWN)
+        retries = self.new_retry_state(idempotent=True)
+        retries.record_failure(STORE_DOWN)
         self.now += 29.5
         with self.assertRaises(FanfareError) as raised:
-            attempts.failed(STORE_DOWN)
+            retries.record_failure(STORE_DOWN)
         self.assertIs(raised.exception, STORE_DOWN)
 
     def test_outcome_stays_unknown_after_ambiguous_attempt(self) -> None:
-        attempts = self.attempts(idempotent=True)
-        attempts.failed(DISCONNECTED)
+        retries = self.new_retry_state(idempotent=True)
+        retries.record_failure(DISCONNECTED)
         self.now += 30.0
         with self.assertRaises(OutcomeUnknown):
-            attempts.failed(NEVER_SENT)
+            retries.record_failure(NEVER_SENT)
 
     def test_only_definitive_rejection_resolves_unknown_outcome(self) -> None:
         # Authorization runs before the key lookup, so it cannot rule out an earlier
         # success.
         for error, expected in ((CONFLICT, CONFLICT), (FORBIDDEN, None)):
-            attempts = self.attempts(idempotent=True)
-            attempts.failed(DISCONNECTED)
+            retries = self.new_retry_state(idempotent=True)
+            retries.record_failure(DISCONNECTED)
             with self.assertRaises(FanfareError) as raised:
-                attempts.failed(error)
+                retries.record_failure(error)
             if expected is None:
                 self.assertIsInstance(raised.exception, OutcomeUnknown)
             else:
                 self.assertIs(raised.exception, expected)
 
     def test_attempt_timeout_is_capped_by_deadline(self) -> None:
-        attempts = self.attempts(idempotent=True)
-        self.assertEqual(attempts.timeout(), 10.0)
+        retries = self.new_retry_state(idempotent=True)
+        self.assertEqual(retries.timeout(), 10.0)
         self.now += 24.0
-        self.assertEqual(attempts.timeout(), 6.0)
+        self.assertEqual(retries.timeout(), 6.0)
         self.now += 24.0
-        self.assertEqual(attempts.timeout(), 0.0)
+        self.assertEqual(retries.timeout(), 0.0)
 
     def test_non_idempotent_call_gets_full_timeout(self) -> None:
-        self.assertEqual(self.attempts(idempotent=False).timeout(), 30.0)
+        self.assertEqual(self.new_retry_state(idempotent=False).timeout(), 30.0)
 
 
 class RequestsTest(unittest.TestCase):

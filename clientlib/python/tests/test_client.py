@@ -37,7 +37,7 @@ E = TypeVar("E")
 
 
 @contextlib.contextmanager
-def deadline(subscription: Subscription) -> Iterator[None]:
+def fail_on_timeout(subscription: Subscription) -> Iterator[None]:
     """Closes the subscription and fails the test if the block exceeds TIMEOUT."""
     timer = threading.Timer(TIMEOUT, subscription.close)
     timer.start()
@@ -51,7 +51,7 @@ def deadline(subscription: Subscription) -> Iterator[None]:
 
 def next_event(subscription: Subscription, kind: type[E]) -> E:
     """Skips to the next event of the given type."""
-    with deadline(subscription):
+    with fail_on_timeout(subscription):
         for event in subscription:
             if isinstance(event, kind):
                 return event
@@ -60,7 +60,7 @@ def next_event(subscription: Subscription, kind: type[E]) -> E:
 
 def remaining_events(subscription: Subscription) -> list[Event]:
     """Returns all events until the subscription ends."""
-    with deadline(subscription):
+    with fail_on_timeout(subscription):
         events = list(subscription)
     return events
 
@@ -69,7 +69,7 @@ def next_payloads(subscription: Subscription, count: int) -> list[bytes]:
     return [next_event(subscription, Frame).payload for _ in range(count)]
 
 
-def numbered(first: int, last: int) -> list[bytes]:
+def numbered_payloads(first: int, last: int) -> list[bytes]:
     return [b"%d" % n for n in range(first, last + 1)]
 
 
@@ -84,26 +84,26 @@ class ClientTest(unittest.TestCase):
     def setUp(self) -> None:
         self.scope = self.id()
 
-    def client(self, *targets: str) -> Client:
+    def new_client(self, *targets: str) -> Client:
         client = Client(targets or self.server.target, backoff=(0.01, 0.1))
         self.addCleanup(client.close)
         return client
 
-    def proxy(self) -> Proxy:
+    def new_proxy(self) -> Proxy:
         proxy = Proxy(self.server.port)
         self.addCleanup(proxy.close)
         return proxy
 
     def publish(self, *payloads: bytes) -> None:
-        self.client().publish_batch(FrameInput("c", self.scope, payload) for payload in payloads)
+        self.new_client().publish_batch(FrameInput("c", self.scope, payload) for payload in payloads)
 
     def head(self) -> int:
         return int(get_stream(self.server, "c", self.scope).head.sequence)
 
     def test_publish_and_subscribe(self) -> None:
-        client = self.client()
+        client = self.new_client()
         published = client.publish(
-            "c", self.scope, b"\x00\xff", content_type="a/b", event_type="made", headers={"k": "v"}
+            "c", self.scope, b"\x00\xff", content_type="a/b", event_type="created", headers={"k": "v"}
         )
         self.assertFalse(published.duplicate)
         subscription = client.subscribe("c", self.scope)
@@ -111,29 +111,29 @@ class ClientTest(unittest.TestCase):
         frame = next_event(subscription, Frame)
         self.assertEqual(
             (frame.position, frame.payload, frame.content_type, frame.event_type, frame.headers, frame.ephemeral),
-            (published.position, b"\x00\xff", "a/b", "made", {"k": "v"}, False),
+            (published.position, b"\x00\xff", "a/b", "created", {"k": "v"}, False),
         )
         self.assertIsNotNone(frame.created.tzinfo)
         self.assertEqual(next_event(subscription, CaughtUp).position, published.position)
         self.assertEqual(subscription.position, published.position)
 
     def test_delivers_one_megabyte_frame(self) -> None:
-        client = self.client()
+        client = self.new_client()
         large = bytes(range(256)) * 4096
         client.publish("c", self.scope, large)
         self.assertEqual(next_event(client.subscribe("c", self.scope), Frame).payload, large)
 
     def test_start_points(self) -> None:
-        client = self.client()
-        self.publish(*numbered(1, 5))
+        client = self.new_client()
+        self.publish(*numbered_payloads(1, 5))
         replay = client.subscribe("c", self.scope)
         next_payloads(replay, 3)
         third = replay.position
         expected: dict[Start, list[bytes]] = {
-            Start.oldest(): numbered(1, 5),
-            Start.after(third): numbered(4, 5),
-            Start.after(str(third)): numbered(4, 5),
-            Start.last(1): numbered(5, 5),
+            Start.oldest(): numbered_payloads(1, 5),
+            Start.after(third): numbered_payloads(4, 5),
+            Start.after(str(third)): numbered_payloads(4, 5),
+            Start.last(1): numbered_payloads(5, 5),
             Start.live(): [],
         }
         subscriptions = [client.subscribe("c", self.scope, start) for start in expected]
@@ -144,7 +144,7 @@ class ClientTest(unittest.TestCase):
             self.assertEqual(next_payloads(subscription, len(payloads) + 1), [*payloads, b"6"])
 
     def test_duplicate_key_returns_original_position(self) -> None:
-        client = self.client()
+        client = self.new_client()
         first = client.publish("c", self.scope, b"1", idempotency_key="k")
         second = client.publish("c", self.scope, b"1", idempotency_key="k")
         self.assertEqual((second.position, second.duplicate), (first.position, True))
@@ -153,7 +153,7 @@ class ClientTest(unittest.TestCase):
         self.assertEqual(raised.exception.position, first.position)
 
     def test_raises_typed_errors(self) -> None:
-        client = self.client()
+        client = self.new_client()
         published = client.publish("c", self.scope, expected_sequence=0)
         with self.assertRaises(ExpectationFailed) as failed:
             client.publish("c", self.scope, expected_sequence=0)
@@ -163,14 +163,14 @@ class ClientTest(unittest.TestCase):
         self.assertEqual(invalid.exception.field, "frames[1].event_type")
 
     def test_permanent_error_ends_subscription(self) -> None:
-        subscription = self.client().subscribe("", self.scope)
+        subscription = self.new_client().subscribe("", self.scope)
         with self.assertRaises(InvalidField) as raised:
             next_event(subscription, Subscribed)
         self.assertEqual((raised.exception.code, raised.exception.field), (grpc.StatusCode.INVALID_ARGUMENT, "channel"))
         self.assertEqual(remaining_events(subscription), [])
 
     def test_ends_when_the_stream_is_closed(self) -> None:
-        client = self.client()
+        client = self.new_client()
         last = client.publish("c", self.scope, b"1").position
         assert last is not None
         subscription = client.subscribe("c", self.scope)
@@ -181,24 +181,24 @@ class ClientTest(unittest.TestCase):
         self.assertEqual(remaining_events(subscription), [Closed(last)])
 
     def test_reports_trimmed_gap(self) -> None:
-        client = self.client()
+        client = self.new_client()
         first = client.publish("c", self.scope, b"first").position
         assert first is not None
-        self.publish(*numbered(2, 601))
+        self.publish(*numbered_payloads(2, 601))
         subscription = client.subscribe("c", self.scope, Start.after(first))
         gap = next_event(subscription, Gap)
         self.assertEqual((gap.reason, gap.requested, gap.oldest), (GapReason.TRIMMED, first, 102))
         self.assertEqual(next_event(subscription, Frame).payload, b"102")
 
-    def test_resumes_exactly_after_every_cut(self) -> None:
-        proxy = self.proxy()
-        publisher = self.client()
-        subscription = self.client(proxy.target).subscribe("c", self.scope)
+    def test_resumes_exactly_after_each_disconnect(self) -> None:
+        proxy = self.new_proxy()
+        publisher = self.new_client()
+        subscription = self.new_client(proxy.target).subscribe("c", self.scope)
         got: list[bytes] = []
         interruptions = 0
         for round in range(30):
             first = 10 * round + 1
-            publisher.publish_batch(FrameInput("c", self.scope, payload) for payload in numbered(first, first + 9))
+            publisher.publish_batch(FrameInput("c", self.scope, payload) for payload in numbered_payloads(first, first + 9))
             # Cut at a different offset within each batch.
             while len(got) < first + round % 10:
                 event = next(subscription)
@@ -207,7 +207,7 @@ class ClientTest(unittest.TestCase):
                     got.append(event.payload)
             proxy.cut()
         got += next_payloads(subscription, 300 - len(got))
-        self.assertEqual(got, numbered(1, 300))
+        self.assertEqual(got, numbered_payloads(1, 300))
         self.assertGreater(interruptions, 15)
         self.publish(b"marker")
         self.assertEqual(next_payloads(subscription, 1), [b"marker"])
@@ -217,10 +217,10 @@ class ClientTest(unittest.TestCase):
         )
 
     def test_reports_ephemeral_gap_after_reconnect(self) -> None:
-        proxy = self.proxy()
-        subscription = self.client(proxy.target).subscribe("c", self.scope)
+        proxy = self.new_proxy()
+        subscription = self.new_client(proxy.target).subscribe("c", self.scope)
         next_event(subscription, CaughtUp)
-        self.client().publish("c", self.scope, b"typing", ephemeral=True)
+        self.new_client().publish("c", self.scope, b"typing", ephemeral=True)
         frame = next_event(subscription, Frame)
         self.assertEqual((frame.payload, frame.position, frame.ephemeral), (b"typing", None, True))
         proxy.cut()
@@ -230,14 +230,14 @@ class ClientTest(unittest.TestCase):
     def test_uses_another_target_when_one_is_dead(self) -> None:
         dead = [f"127.0.0.1:{free_port()}" for _ in range(3)]
         for _ in range(5):  # the first target is random
-            client = self.client(*dead, self.server.target)
+            client = self.new_client(*dead, self.server.target)
             client.publish("c", self.scope, ephemeral=True)
-            next_event(self.client(*dead, self.server.target).subscribe("c", self.scope), Subscribed)
+            next_event(self.new_client(*dead, self.server.target).subscribe("c", self.scope), Subscribed)
 
     def test_closing_subscription_does_not_fail_over(self) -> None:
         # Closing cancels the call, which must not be mistaken for a server failure.
-        proxies = [self.proxy(), self.proxy()]
-        client = self.client(*(proxy.target for proxy in proxies))
+        proxies = [self.new_proxy(), self.new_proxy()]
+        client = self.new_client(*(proxy.target for proxy in proxies))
         for _ in range(5):
             subscription = client.subscribe("c", self.scope)
             seen: list[Event] = []
@@ -249,8 +249,8 @@ class ClientTest(unittest.TestCase):
         self.assertEqual(sorted(proxy.accepted for proxy in proxies), [0, 1])
 
     def test_lost_response_does_not_duplicate_frame(self) -> None:
-        proxy = self.proxy()
-        client = self.client(proxy.target)
+        proxy = self.new_proxy()
+        client = self.new_client(proxy.target)
         self.publish(b"first")
         client.publish("c", self.scope, b"second")
         proxy.drop_responses = True
@@ -264,8 +264,8 @@ class ClientTest(unittest.TestCase):
         self.assertEqual((result.position.sequence, self.head()), (3, 3))
 
     def test_does_not_retry_frame_without_key(self) -> None:
-        proxy = self.proxy()
-        client = self.client(proxy.target)
+        proxy = self.new_proxy()
+        client = self.new_client(proxy.target)
         self.publish(b"first")
         client.publish("c", self.scope, b"second")
         proxy.drop_responses = True
@@ -277,29 +277,29 @@ class ClientTest(unittest.TestCase):
             with self.assertRaises(OutcomeUnknown):
                 published.result(TIMEOUT)
         self.publish(b"marker")
-        self.assertEqual(next_payloads(self.client().subscribe("c", self.scope), 4)[2:], [b"third", b"marker"])
+        self.assertEqual(next_payloads(self.new_client().subscribe("c", self.scope), 4)[2:], [b"third", b"marker"])
 
     def test_publish_timeout_raises_outcome_unknown(self) -> None:
-        proxy = self.proxy()
-        client = self.client(proxy.target)
+        proxy = self.new_proxy()
+        client = self.new_client(proxy.target)
         client.publish("c", self.scope, b"1")
         proxy.drop_responses = True
         with self.assertRaises(OutcomeUnknown):
             client.publish("c", self.scope, b"2", timeout=0.3)
 
     def test_concurrent_use(self) -> None:
-        client = self.client()
+        client = self.new_client()
 
         def follow(number: int) -> list[bytes]:
             return next_payloads(client.subscribe("c", f"{self.scope}/{number}"), 20)
 
         with ThreadPoolExecutor(8) as pool:
             followers = [pool.submit(follow, number) for number in range(4)]
-            for payload in numbered(1, 20):
+            for payload in numbered_payloads(1, 20):
                 for number in range(4):
                     pool.submit(client.publish, "c", f"{self.scope}/{number}", payload).result(TIMEOUT)
             for follower in followers:
-                self.assertEqual(follower.result(TIMEOUT), numbered(1, 20))
+                self.assertEqual(follower.result(TIMEOUT), numbered_payloads(1, 20))
 
 
 class ClosingTest(unittest.TestCase):
@@ -309,7 +309,7 @@ class ClosingTest(unittest.TestCase):
         self.client = Client(self.server.target)
         self.addCleanup(self.client.close)
 
-    def follow(self, subscription: Subscription) -> tuple[threading.Thread, list[Event]]:
+    def start_reader(self, subscription: Subscription) -> tuple[threading.Thread, list[Event]]:
         events: list[Event] = []
         reader = threading.Thread(target=lambda: events.extend(subscription), daemon=True)
         reader.start()
@@ -318,7 +318,7 @@ class ClosingTest(unittest.TestCase):
     def test_close_wakes_blocked_iterator(self) -> None:
         subscription = self.client.subscribe("c", "s")
         next_event(subscription, CaughtUp)
-        reader, events = self.follow(subscription)
+        reader, events = self.start_reader(subscription)
         subscription.close()
         reader.join(TIMEOUT)
         self.assertEqual((reader.is_alive(), events), (False, []))
@@ -330,7 +330,7 @@ class ClosingTest(unittest.TestCase):
         next_event(subscription, CaughtUp)
         self.server.kill()
         next_event(subscription, Interrupted)
-        reader, _ = self.follow(subscription)
+        reader, _ = self.start_reader(subscription)
         client.close()
         reader.join(TIMEOUT)
         self.assertFalse(reader.is_alive())
@@ -339,7 +339,7 @@ class ClosingTest(unittest.TestCase):
         subscriptions = [self.client.subscribe("c", str(n)) for n in range(3)]
         for subscription in subscriptions:
             next_event(subscription, CaughtUp)
-        readers = [self.follow(subscription)[0] for subscription in subscriptions]
+        readers = [self.start_reader(subscription)[0] for subscription in subscriptions]
         self.client.close()
         for reader in readers:
             reader.join(TIMEOUT)

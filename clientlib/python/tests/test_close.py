@@ -94,7 +94,7 @@ class AioCloseTest(unittest.IsolatedAsyncioTestCase):
         self.target = serve(self, self.server)
         self.addCleanup(self.server.release.set)
 
-    async def publishing(self, client: aio.Client) -> asyncio.Task[Any]:
+    async def start_publish(self, client: aio.Client) -> asyncio.Task[Any]:
         self.server.publishing.clear()
         task = asyncio.ensure_future(client.publish("c", payload=b"1"))
         started = await asyncio.get_running_loop().run_in_executor(None, self.server.publishing.wait, TIMEOUT)
@@ -105,7 +105,7 @@ class AioCloseTest(unittest.IsolatedAsyncioTestCase):
         for targets in ([self.target], [self.target] * 3):
             with self.subTest(targets=len(targets)):
                 client = aio.Client(targets)
-                task = await self.publishing(client)
+                task = await self.start_publish(client)
                 await client.close()
                 with self.assertRaises(OutcomeUnknown):
                     await asyncio.wait_for(task, TIMEOUT)
@@ -113,7 +113,7 @@ class AioCloseTest(unittest.IsolatedAsyncioTestCase):
 
     async def test_task_cancellation_propagates(self) -> None:
         async with aio.Client(self.target) as client:
-            task = await self.publishing(client)
+            task = await self.start_publish(client)
             task.cancel()
             with self.assertRaises(asyncio.CancelledError):
                 await task

@@ -19,15 +19,19 @@ from fanfare import Client, Position
 
 from .helpers import TIMEOUT, Server, eventually, get_stream
 
-HERE = pathlib.Path(__file__).parent.parent
+PACKAGE_DIR = pathlib.Path(__file__).parent.parent
+
+
+def read_snippets(path: pathlib.Path) -> list[str]:
+    """Returns the Python code blocks of a Markdown file."""
+    return re.findall(r"^```python\n(.*?)^```$", path.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE)
 
 
 class ReadmeTest(unittest.TestCase):
     def setUp(self) -> None:
         self.server = Server()
         self.addCleanup(self.server.close)
-        text = (HERE / "README.md").read_text(encoding="utf-8")
-        self.snippets = re.findall(r"^```python\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
+        self.snippets = read_snippets(PACKAGE_DIR / "README.md")
 
     def run_snippet(self, containing: str) -> str:
         output = io.StringIO()
@@ -46,12 +50,24 @@ class ReadmeTest(unittest.TestCase):
     def test_every_snippet_has_a_test(self) -> None:
         self.assertEqual(len(self.snippets), 5)
 
+    def test_top_level_readme(self) -> None:
+        self.snippets = read_snippets(PACKAGE_DIR.parent.parent / "README.md")
+        with Client(self.server.target) as client, ThreadPoolExecutor(1) as pool:
+            first = client.publish("chat/messages", "lobby", b"first").position
+            output = pool.submit(self.run_snippet, "Start.oldest")
+            eventually(
+                "the snippet has subscribed",
+                lambda: output.done() or get_stream(self.server, "chat/messages", "lobby").subscribers == 1,
+            )
+            last = client.close_stream("chat/messages", "lobby")
+            self.assertEqual(output.result(TIMEOUT), f"{first} b'first'\n{last} b'hello'\n")
+
     def test_publish(self) -> None:
         position, newest = self.run_snippet("publish_batch").splitlines()
         epoch = Position.parse(position).epoch
         self.assertEqual((position, newest), (f"{epoch}-1", f"the head is {epoch}-2"))
 
-    def test_follow(self) -> None:
+    def test_subscribe(self) -> None:
         with Client(self.server.target) as client, ThreadPoolExecutor(1) as pool:
             client.publish("orders/events", "42", b"paid")
             output = pool.submit(self.run_snippet, "Start.after")
@@ -63,7 +79,7 @@ class ReadmeTest(unittest.TestCase):
             self.assertEqual(output.result(TIMEOUT), f"{last} b'paid'\nthe order is done\n")
 
     def test_asyncio(self) -> None:
-        self.assertEqual(self.run_snippet("asyncio.run"), "b'made'\n")
+        self.assertEqual(self.run_snippet("asyncio.run"), "b'created'\n")
 
     def test_tokens(self) -> None:
         names = self.execute("refresh")
@@ -85,7 +101,7 @@ class ExampleTest(unittest.TestCase):
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
         process = subprocess.Popen(
-            [sys.executable, str(HERE / "example.py"), *arguments],
+            [sys.executable, str(PACKAGE_DIR / "example.py"), *arguments],
             env={**os.environ, "FANFARE_SERVER": self.server.target},
             stdout=subprocess.PIPE,
             text=True,

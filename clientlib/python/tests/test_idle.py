@@ -25,12 +25,12 @@ IDLE_TIMEOUT = 0.6
 class StallingService(rpc.FanfareServiceServicer):
     """Stalls the first call, optionally after Subscribed.
 
-    Later calls send a frame, only heartbeats for longer than the timeout, then a second
-    frame.
+    Later calls send one frame, then only heartbeats until the idle timeout has passed, and
+    then a second frame.
     """
 
-    def __init__(self, acknowledges: bool) -> None:
-        self.acknowledges = acknowledges
+    def __init__(self, sends_subscribed: bool) -> None:
+        self.sends_subscribed = sends_subscribed
         self.calls = 0
         self.stop = threading.Event()
         self.ended = threading.Event()
@@ -39,7 +39,7 @@ class StallingService(rpc.FanfareServiceServicer):
         self.calls += 1
         if self.calls == 1:
             context.add_callback(self.ended.set)
-            if self.acknowledges:
+            if self.sends_subscribed:
                 yield subscribed(0)
             self.stop.wait(TIMEOUT)
             return
@@ -54,19 +54,19 @@ class StallingService(rpc.FanfareServiceServicer):
 
 
 class IdleTest(unittest.IsolatedAsyncioTestCase):
-    def serve(self, acknowledges: bool) -> StallingService:
-        self.servicer = StallingService(acknowledges)
+    def serve(self, sends_subscribed: bool) -> StallingService:
+        self.servicer = StallingService(sends_subscribed)
         self.target = serve(self, self.servicer)
         self.addCleanup(self.servicer.stop.set)
         return self.servicer
 
     def test_reconnects_after_idle_timeout(self) -> None:
-        for acknowledges in (True, False):
-            with self.subTest(acknowledges=acknowledges):
-                servicer = self.serve(acknowledges)
+        for sends_subscribed in (True, False):
+            with self.subTest(sends_subscribed=sends_subscribed):
+                servicer = self.serve(sends_subscribed)
                 with Client(self.target, backoff=(0.01, 0.01), idle_timeout=IDLE_TIMEOUT) as client:
                     subscription = client.subscribe("c", "s")
-                    if acknowledges:
+                    if sends_subscribed:
                         error = next_event(subscription, Interrupted).error
                         self.assertEqual(error.code, grpc.StatusCode.UNAVAILABLE)
                         self.assertIn("idle timeout", error.message)
@@ -77,12 +77,12 @@ class IdleTest(unittest.IsolatedAsyncioTestCase):
                     self.assertEqual(servicer.calls, 2)
 
     async def test_reconnects_after_idle_timeout_with_asyncio(self) -> None:
-        for acknowledges in (True, False):
-            with self.subTest(acknowledges=acknowledges):
-                servicer = self.serve(acknowledges)
+        for sends_subscribed in (True, False):
+            with self.subTest(sends_subscribed=sends_subscribed):
+                servicer = self.serve(sends_subscribed)
                 async with aio.Client(self.target, backoff=(0.01, 0.01), idle_timeout=IDLE_TIMEOUT) as client:
                     subscription = client.subscribe("c", "s")
-                    if acknowledges:
+                    if sends_subscribed:
                         self.assertIn(
                             "idle timeout", (await test_aio.next_event(subscription, Interrupted)).error.message
                         )
@@ -91,7 +91,7 @@ class IdleTest(unittest.IsolatedAsyncioTestCase):
                     self.assertEqual(servicer.calls, 2)
 
     async def test_canceled_waits_do_not_reset_timeout(self) -> None:
-        servicer = self.serve(acknowledges=True)
+        servicer = self.serve(sends_subscribed=True)
         async with aio.Client(self.target, backoff=(0.01, 0.01), idle_timeout=IDLE_TIMEOUT) as client:
             subscription = client.subscribe("c", "s")
             await test_aio.next_event(subscription, Subscribed)
@@ -108,7 +108,7 @@ class IdleTest(unittest.IsolatedAsyncioTestCase):
             self.assertEqual(servicer.calls, 1)
 
     def test_applies_only_while_reading(self) -> None:
-        servicer = self.serve(acknowledges=True)
+        servicer = self.serve(sends_subscribed=True)
         with Client(self.target, backoff=(0.01, 0.01), idle_timeout=IDLE_TIMEOUT) as client:
             unread = client.subscribe("c", "unread")
             next_event(unread, Subscribed)
@@ -121,7 +121,7 @@ class IdleTest(unittest.IsolatedAsyncioTestCase):
         def watchdogs() -> int:
             return sum(thread.name == "fanfare-idle" for thread in threading.enumerate())
 
-        self.serve(acknowledges=True)
+        self.serve(sends_subscribed=True)
         before = watchdogs()
         with Client(self.target, idle_timeout=10 * TIMEOUT) as client:
             next_event(client.subscribe("c", "s"), Subscribed)

@@ -21,7 +21,7 @@ from fanfare import (
     Start,
     Subscribed,
 )
-from fanfare._resumption import HEALTHY_SECONDS, MAX_SEQUENCE_ERRORS, Received, Resumption, SequenceError
+from fanfare._resumption import BACKOFF_RESET_SECONDS, MAX_SEQUENCE_ERRORS, Received, Resumption, SequenceError
 from fanfare._retry import Backoff
 from fanfare.v1 import fanfare_pb2 as pb
 from fanfare.v1 import fanfare_pb2_grpc as rpc
@@ -58,14 +58,14 @@ class ResumptionTest(unittest.TestCase):
     def setUp(self) -> None:
         self.now = 0.0
 
-    def resumption(self, start: Start = Start.oldest()) -> Resumption:
+    def new_resumption(self, start: Start = Start.oldest()) -> Resumption:
         # Always use the maximum jitter.
         backoff = Backoff(0.1, 5.0, uniform=lambda low, high: high)
         return Resumption("c", "s", start, backoff, clock=lambda: self.now)
 
-    def running(self, start: Start = Start.oldest(), after: int = 0) -> Resumption:
-        resumption = self.resumption(start)
-        resumption.request()
+    def subscribed_resumption(self, start: Start = Start.oldest(), after: int = 0) -> Resumption:
+        resumption = self.new_resumption(start)
+        resumption.next_request()
         resumption.handle(subscribed(after))
         return resumption
 
@@ -76,22 +76,22 @@ class ResumptionTest(unittest.TestCase):
             (Start.last(3), "last"),
             (Start.after("7-5"), "after"),
         ):
-            request = self.resumption(start).request()
+            request = self.new_resumption(start).next_request()
             self.assertEqual((request.channel, request.scope, request.WhichOneof("start")), ("c", "s", kind))
         self.assertEqual(request.after, position(5))
 
     def test_resumes_after_the_last_frame(self) -> None:
-        resumption = self.running()
+        resumption = self.subscribed_resumption()
         resumption.handle(frames(1, 2))
         resumption.handle(frames(3))
-        self.assertIsInstance(resumption.ended(disconnect_error()), Interrupted)
-        self.assertEqual(resumption.request().after, position(3))
+        self.assertIsInstance(resumption.handle_end(disconnect_error()), Interrupted)
+        self.assertEqual(resumption.next_request().after, position(3))
 
     def test_resumes_from_start_position_without_frames(self) -> None:
         # Reconnecting with Start.live() would miss the frames published in between.
-        resumption = self.running(Start.live(), after=9)
-        resumption.ended(disconnect_error())
-        self.assertEqual(resumption.request().after, position(9))
+        resumption = self.subscribed_resumption(Start.live(), after=9)
+        resumption.handle_end(disconnect_error())
+        self.assertEqual(resumption.next_request().after, position(9))
 
     def test_rejects_notice_ahead_of_last_frame(self) -> None:
         for notice in (
@@ -99,28 +99,28 @@ class ResumptionTest(unittest.TestCase):
             pb.SubscribeResponse(caught_up=pb.CaughtUp(position=position(4))),
             pb.SubscribeResponse(closed=pb.Closed(last=position(4))),
         ):
-            resumption = self.running()
+            resumption = self.subscribed_resumption()
             resumption.handle(frames(1, 2))
             with self.assertRaises(SequenceError):
                 resumption.handle(notice)
-            self.assertEqual(resumption.request().after, position(2))
+            self.assertEqual(resumption.next_request().after, position(2))
 
     def test_rejects_sequence_restart_without_gap(self) -> None:
-        resumption = self.running()
+        resumption = self.subscribed_resumption()
         resumption.handle(frames(1, 2))
         with self.assertRaises(SequenceError):
             resumption.handle(pb.SubscribeResponse(frames=[pb.Frame(position=position(1, epoch=9))]))
         self.assertEqual(resumption.position, Position(7, 2))
 
     def test_rejects_frame_before_subscribed(self) -> None:
-        resumption = self.resumption()
-        resumption.request()
+        resumption = self.new_resumption()
+        resumption.next_request()
         with self.assertRaises(SequenceError):
             resumption.handle(frames(1))
 
     def test_rejects_frame_before_expected_gap(self) -> None:
-        resumption = self.resumption(Start.after("7-2"))
-        resumption.request()
+        resumption = self.new_resumption(Start.after("7-2"))
+        resumption.next_request()
         resumption.handle(subscribed(2))
         with self.assertRaises(SequenceError):
             resumption.handle(frames(3))
@@ -128,11 +128,11 @@ class ResumptionTest(unittest.TestCase):
     def test_suppresses_gap_while_stream_stays_closed(self) -> None:
         # The server sends a Gap on every reconnect from 0-0. Only a new head implies
         # loss.
-        resumption = self.running(Start.live(), after=0)
+        resumption = self.subscribed_resumption(Start.live(), after=0)
         resumption._move_to(Position(), Position(7, 9))  # the head of the closed stream
         for head, reported in ((position(9), False), (position(9), False), (position(1, epoch=8), True)):
-            resumption.ended(disconnect_error())
-            resumption.request()
+            resumption.handle_end(disconnect_error())
+            resumption.next_request()
             zero = pb.Position()
             resumption.handle(pb.SubscribeResponse(subscribed=pb.Subscribed(head=head, oldest=1, resume_after=zero)))
             gap = pb.Gap(reason=pb.GAP_REASON_EPOCH_CHANGED, requested=zero, head=head, resume_after=zero)
@@ -140,39 +140,39 @@ class ResumptionTest(unittest.TestCase):
             self.assertEqual(received.event is not None, reported)
 
     def test_accepts_epoch_change_with_contiguous_sequence(self) -> None:
-        resumption = self.running()
+        resumption = self.subscribed_resumption()
         resumption.handle(frames(1))
         other = pb.SubscribeResponse(frames=[pb.Frame(position=position(2, epoch=8), payload=b"2")])
         self.assertEqual(payloads(resumption.handle(other)), [b"2"])
         self.assertEqual(resumption.position, Position(8, 2))
 
     def test_drops_duplicates(self) -> None:
-        resumption = self.running()
+        resumption = self.subscribed_resumption()
         resumption.handle(frames(1, 2, 3))
         self.assertEqual(payloads(resumption.handle(frames(2, 3, 4))), [b"4"])
 
     def test_resumes_before_skipped_frame(self) -> None:
-        resumption = self.running()
+        resumption = self.subscribed_resumption()
         with self.assertRaises(SequenceError) as raised:
             resumption.handle(frames(1, 2, 4))
         self.assertEqual(payloads(raised.exception.received), [b"1", b"2"])
-        resumption.ended(raised.exception)
-        self.assertEqual(resumption.request().after, position(2))
+        resumption.handle_end(raised.exception)
+        self.assertEqual(resumption.next_request().after, position(2))
 
     def test_fails_after_consecutive_sequence_errors(self) -> None:
-        resumption = self.running()
+        resumption = self.subscribed_resumption()
         for attempt in range(1, MAX_SEQUENCE_ERRORS + 1):
             with self.assertRaises(SequenceError) as raised:
                 resumption.handle(frames(2))
             if attempt < MAX_SEQUENCE_ERRORS:
-                self.assertIsNotNone(resumption.ended(raised.exception))
-                resumption.request()
+                self.assertIsNotNone(resumption.handle_end(raised.exception))
+                resumption.next_request()
                 resumption.handle(subscribed(0, resumed=True))
         with self.assertRaises(SequenceError):
-            resumption.ended(raised.exception)
+            resumption.handle_end(raised.exception)
 
     def test_continues_after_gap(self) -> None:
-        resumption = self.running(Start.after("7-1"))
+        resumption = self.subscribed_resumption(Start.after("7-1"))
         gap = pb.Gap(
             reason=pb.GAP_REASON_TRIMMED, requested=position(1), oldest=5, head=position(9), resume_after=position(4)
         )
@@ -182,30 +182,30 @@ class ResumptionTest(unittest.TestCase):
 
     def test_keeps_position_until_gap_arrives(self) -> None:
         # Otherwise a disconnect between Subscribed and Gap would lose the Gap.
-        resumption = self.resumption(Start.after("7-1"))
-        resumption.request()
+        resumption = self.new_resumption(Start.after("7-1"))
+        resumption.next_request()
         resumption.handle(subscribed(4, resumed=False))
-        resumption.ended(disconnect_error())
-        self.assertEqual(resumption.request().after, position(1))
+        resumption.handle_end(disconnect_error())
+        self.assertEqual(resumption.next_request().after, position(1))
 
     def test_reports_unknown_gap_reason(self) -> None:
-        (received,) = self.running().handle(pb.SubscribeResponse(gap=pb.Gap(reason=99)))  # type: ignore[arg-type]
+        (received,) = self.subscribed_resumption().handle(pb.SubscribeResponse(gap=pb.Gap(reason=99)))  # type: ignore[arg-type]
         assert isinstance(received.event, Gap)
         self.assertEqual(received.event.reason, GapReason.UNSPECIFIED)
 
     def test_ignores_unknown_response(self) -> None:
-        self.assertEqual(self.running().handle(pb.SubscribeResponse()), [])
+        self.assertEqual(self.subscribed_resumption().handle(pb.SubscribeResponse()), [])
 
     def test_reports_ephemeral_gap_after_reconnect(self) -> None:
-        resumption = self.running()
+        resumption = self.subscribed_resumption()
         resumption.handle(frames(1))
         ephemeral = pb.SubscribeResponse(frames=[pb.Frame(payload=b"e", ephemeral=True)])
         (received,) = resumption.handle(ephemeral)
         self.assertEqual(received.position, Position(7, 1))
-        resumption.ended(disconnect_error())
-        resumption.request()
-        resumption.ended(disconnect_error())  # fails before Subscribed
-        resumption.request()
+        resumption.handle_end(disconnect_error())
+        resumption.next_request()
+        resumption.handle_end(disconnect_error())  # fails before Subscribed
+        resumption.next_request()
         first, missed = resumption.handle(subscribed(1, resumed=True))
         self.assertIsInstance(first.event, Subscribed)
         self.assertEqual(
@@ -215,115 +215,115 @@ class ResumptionTest(unittest.TestCase):
         self.assertEqual(len(resumption.handle(pb.SubscribeResponse(caught_up=pb.CaughtUp(position=position(1))))), 1)
 
     def test_no_ephemeral_gap_on_durable_only_stream(self) -> None:
-        resumption = self.running()
-        resumption.ended(disconnect_error())
-        resumption.request()
+        resumption = self.subscribed_resumption()
+        resumption.handle_end(disconnect_error())
+        resumption.next_request()
         (first,) = resumption.handle(subscribed(0, resumed=True))
         self.assertIsInstance(first.event, Subscribed)
 
     def test_ends_with_a_closed_stream(self) -> None:
-        resumption = self.running()
+        resumption = self.subscribed_resumption()
         (received,) = resumption.handle(pb.SubscribeResponse(closed=pb.Closed(last=position(0))))
         self.assertEqual(received.event, Closed(Position(7, 0)))
-        self.assertIsNone(resumption.ended(None))
+        self.assertIsNone(resumption.handle_end(None))
 
     def test_retries_after_unexpected_ok_status(self) -> None:
-        self.assertIsNotNone(self.running().ended(None))
+        self.assertIsNotNone(self.subscribed_resumption().handle_end(None))
 
     def test_raises_only_permanent_errors(self) -> None:
         for code in ("INVALID_ARGUMENT", "NOT_FOUND", "PERMISSION_DENIED", "UNAUTHENTICATED", "UNIMPLEMENTED"):
             with self.assertRaises(FanfareError, msg=code):
-                self.running().ended(FanfareError(grpc.StatusCode[code], ""))
-        full = grpc.StatusCode.RESOURCE_EXHAUSTED
+                self.subscribed_resumption().handle_end(FanfareError(grpc.StatusCode[code], ""))
+        exhausted = grpc.StatusCode.RESOURCE_EXHAUSTED
         with self.assertRaises(FanfareError):
-            self.running().ended(FanfareError(full, "", reason="LIMIT_REACHED"))
+            self.subscribed_resumption().handle_end(FanfareError(exhausted, "", reason="LIMIT_REACHED"))
         for error in (
-            FanfareError(full, "", reason="LIMIT_REACHED", retry_in=1.0),
-            FanfareError(full, "", reason="SLOW_SUBSCRIBER", retry_in=1.0),
+            FanfareError(exhausted, "", reason="LIMIT_REACHED", retry_in=1.0),
+            FanfareError(exhausted, "", reason="SLOW_SUBSCRIBER", retry_in=1.0),
             FanfareError(grpc.StatusCode.INTERNAL, "", reason="INTERNAL"),
         ):
-            self.assertIsNotNone(self.running().ended(error))
+            self.assertIsNotNone(self.subscribed_resumption().handle_end(error))
 
     def retry_delay(self, resumption: Resumption, error: FanfareError, duration: float = 0.0) -> Optional[float]:
-        resumption.request()
+        resumption.next_request()
         self.now += duration
-        interrupted = resumption.ended(error)
+        interrupted = resumption.handle_end(error)
         return None if interrupted is None else interrupted.retry_in
 
     def test_backoff_doubles_up_to_maximum(self) -> None:
-        resumption = self.running()
+        resumption = self.subscribed_resumption()
         with self.assertLogs("fanfare", "WARNING"):
             delays = [self.retry_delay(resumption, disconnect_error()) for _ in range(8)]
         self.assertEqual(delays, [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5.0, 5.0])
 
     def test_adds_jitter_to_server_delay(self) -> None:
-        resumption = self.running()
+        resumption = self.subscribed_resumption()
         resumption.handle(pb.SubscribeResponse(closing=pb.Closing(resume_after=position(0), retry_in={"seconds": 2})))
-        interrupted = resumption.ended(FanfareError(UNAVAILABLE, "", reason="DRAINING", retry_in=9.0))
+        interrupted = resumption.handle_end(FanfareError(UNAVAILABLE, "", reason="DRAINING", retry_in=9.0))
         assert interrupted is not None
         self.assertAlmostEqual(interrupted.retry_in, 2.1)
         with self.assertLogs("fanfare", "WARNING"):
             self.assertEqual(self.retry_delay(resumption, FanfareError(UNAVAILABLE, "", retry_in=3.0)), 3.2)
 
     def test_healthy_call_resets_backoff(self) -> None:
-        resumption = self.running()
+        resumption = self.subscribed_resumption()
         with self.assertLogs("fanfare", "WARNING"):
             for _ in range(5):
                 self.retry_delay(resumption, disconnect_error())
-        resumption.request()
+        resumption.next_request()
         resumption.handle(subscribed(0, resumed=True))
         resumption.handle(frames(1))
-        interrupted = resumption.ended(disconnect_error())
+        interrupted = resumption.handle_end(disconnect_error())
         assert interrupted is not None
         self.assertEqual(interrupted.retry_in, 0.1)
-        resumption.request()
+        resumption.next_request()
         resumption.handle(subscribed(1, resumed=True))
-        self.now += HEALTHY_SECONDS
-        interrupted = resumption.ended(disconnect_error())
+        self.now += BACKOFF_RESET_SECONDS
+        interrupted = resumption.handle_end(disconnect_error())
         assert interrupted is not None
         self.assertEqual(interrupted.retry_in, 0.1)
 
     def test_reports_failure_before_subscribed(self) -> None:
-        resumption = self.resumption()
-        resumption.request()
+        resumption = self.new_resumption()
+        resumption.next_request()
         failure = disconnect_error("connection refused")
         with self.assertLogs("fanfare", "WARNING") as logs:
-            interrupted = resumption.ended(failure)
+            interrupted = resumption.handle_end(failure)
         self.assertEqual(interrupted, Interrupted(failure, 0.1))
         self.assertIn("connection refused", logs.output[0])
 
     def test_samples_repeated_failure_logs(self) -> None:
-        resumption = self.resumption()
+        resumption = self.new_resumption()
         with self.assertLogs("fanfare", "WARNING") as logs:
             for _ in range(100):
                 self.retry_delay(resumption, disconnect_error())
         self.assertEqual(len(logs.output), 7)
-        resumption.request()
+        resumption.next_request()
         resumption.handle(subscribed(0))
-        resumption.ended(disconnect_error())
+        resumption.handle_end(disconnect_error())
         with self.assertLogs("fanfare", "WARNING") as logs:
             self.retry_delay(resumption, disconnect_error())
         self.assertIn("(attempt 1)", logs.output[0])
 
     def test_yields_caught_up(self) -> None:
-        resumption = self.running()
+        resumption = self.subscribed_resumption()
         resumption.handle(frames(1, 2, 3))
         (received,) = resumption.handle(pb.SubscribeResponse(caught_up=pb.CaughtUp(position=position(3))))
         self.assertEqual(received, Received(CaughtUp(Position(7, 3)), Position(7, 3)))
 
 
 class SkippingService(rpc.FanfareServiceServicer):
-    """Omits frame 3 from the first ``times`` calls."""
+    """Omits frame 3 from the first ``faulty_calls`` calls."""
 
-    def __init__(self, times: int) -> None:
-        self.times = times
+    def __init__(self, faulty_calls: int) -> None:
+        self.faulty_calls = faulty_calls
         self.requests: list[pb.SubscribeRequest] = []
 
     def Subscribe(self, request: pb.SubscribeRequest, context: Any) -> Iterator[pb.SubscribeResponse]:
         self.requests.append(request)
         after = request.after.sequence
         yield subscribed(after, resumed=request.HasField("after"))
-        sequences = [n for n in range(after + 1, 6) if n != 3 or len(self.requests) > self.times]
+        sequences = [n for n in range(after + 1, 6) if n != 3 or len(self.requests) > self.faulty_calls]
         yield frames(*sequences)
         yield pb.SubscribeResponse(closed=pb.Closed(last=position(5)))
 
@@ -335,7 +335,7 @@ class SkippedFrameTest(unittest.TestCase):
         return client
 
     def test_recovers_by_resubscribing(self) -> None:
-        servicer = SkippingService(times=1)
+        servicer = SkippingService(faulty_calls=1)
         subscription = self.connect(servicer).subscribe("c", "s")
         self.assertEqual(next_payloads(subscription, 2), [b"1", b"2"])
         self.assertEqual(next_event(subscription, Interrupted).error.code, grpc.StatusCode.DATA_LOSS)
@@ -343,7 +343,7 @@ class SkippedFrameTest(unittest.TestCase):
         self.assertEqual(servicer.requests[1].after, position(2))
 
     def test_persistent_skip_ends_subscription(self) -> None:
-        servicer = SkippingService(times=100)
+        servicer = SkippingService(faulty_calls=100)
         subscription = self.connect(servicer).subscribe("c", "s")
         self.assertEqual(next_payloads(subscription, 2), [b"1", b"2"])
         with self.assertRaises(FanfareError) as raised:

@@ -39,7 +39,7 @@ for await (const line of createInterface({ input: process.stdin })) {
     break;
   }
   // Commands run concurrently, so a blocked one does not delay the others.
-  run(command).catch((error: unknown) => report('error', command.id, encodeError(error)));
+  run(command).catch((error: unknown) => emit('error', command.id, encodeError(error)));
 }
 client?.close();
 process.exit(0);
@@ -52,27 +52,27 @@ async function run(command: Command): Promise<void> {
         channelOptions: { 'grpc.enable_http_proxy': 0 },
         ...(command.tokens && { token }),
       });
-      report('connected', undefined, { language: 'typescript', features: [] });
+      emit('connected', undefined, { language: 'typescript', features: [] });
       break;
     case 'tokens':
       tokens = command.tokens as string[];
       break;
     case 'publish':
-      report('published', command.id, encodeResult(await requireClient().publish(parseFrame(command))));
+      emit('published', command.id, encodeResult(await requireClient().publish(parseFrame(command))));
       break;
     case 'publish_batch': {
       const results = await requireClient().publishBatch(command.frames.map(parseFrame));
-      report('published_batch', command.id, { results: results.map(encodeResult) });
+      emit('published_batch', command.id, { results: results.map(encodeResult) });
       break;
     }
     case 'subscribe':
-      await follow(command);
+      await runSubscription(command);
       break;
     case 'unsubscribe':
       await subscriptions.get(command.id)?.close();
       break;
     default:
-      report('error', command.id, { code: 'UNIMPLEMENTED', reason: '' });
+      emit('error', command.id, { code: 'UNIMPLEMENTED', reason: '' });
   }
 }
 
@@ -91,14 +91,14 @@ function requireClient(): Client {
   return client;
 }
 
-async function follow({ id, channel, scope, start }: Command): Promise<void> {
+async function runSubscription({ id, channel, scope, start }: Command): Promise<void> {
   const subscription = requireClient().subscribe({ channel, scope, start: parseStart(start) });
   subscriptions.set(id, subscription);
   for await (const event of subscription) {
     const { name, ...fields } = encodeEvent(event);
-    report(name, id, fields);
+    emit(name, id, fields);
   }
-  report('ended', id, {});
+  emit('ended', id, {});
 }
 
 function encodeEvent(event: Event): Record<string, unknown> & { name: string } {
@@ -162,6 +162,6 @@ function encodeError(error: unknown): Record<string, unknown> {
   return error instanceof FanfareError ? { code: error.code, reason: error.reason } : { code: 'INTERNAL', reason: '' };
 }
 
-function report(event: string, id: string | undefined, fields: Record<string, unknown>): void {
+function emit(event: string, id: string | undefined, fields: Record<string, unknown>): void {
   process.stdout.write(`${JSON.stringify({ event, id, ...fields })}\n`);
 }

@@ -26,12 +26,12 @@ export class TokenCache {
 
   /** Returns a token, refreshing it if it equals `rejected`. Rejects with a FanfareError. */
   get(rejected: string | undefined): Promise<string> {
-    const token = this.#queue.then(() => this.#next(rejected));
+    const token = this.#queue.then(() => this.#fetchToken(rejected));
     this.#queue = token.catch(() => {});
     return token;
   }
 
-  async #next(rejected: string | undefined): Promise<string> {
+  async #fetchToken(rejected: string | undefined): Promise<string> {
     if (rejected !== undefined && this.#last !== undefined && this.#last !== rejected) {
       return this.#last;
     }
@@ -51,10 +51,7 @@ export class TokenCache {
   }
 }
 
-/**
- * Reports whether token is a JWT (RFC 7519) that is about to expire, without verifying
- * it.
- */
+/** Reports whether `token` is a JWT (RFC 7519) near expiry. Ignores the signature. */
 export function expiresSoon(token: unknown): boolean {
   const parts = typeof token === 'string' ? token.split('.') : [];
   if (parts.length !== 3) {
@@ -72,10 +69,13 @@ export function expiresSoon(token: unknown): boolean {
 /** Tracks the token of one publish or subscription across its attempts. */
 export class AuthState {
   readonly #tokens: TokenCache | undefined;
-  #used: string | undefined;
+  #sentToken: string | undefined;
   /** The token that the server rejected, until a replacement is sent. */
   #rejected: string | undefined;
-  /** True from a rejection until the server accepts a call. Limits refreshes to one. */
+  /**
+   * Set when the server rejects a token and cleared when it accepts one. A second
+   * consecutive rejection is permanent.
+   */
   #refreshed = false;
 
   constructor(tokens: TokenCache | undefined) {
@@ -86,9 +86,9 @@ export class AuthState {
   async metadata(signal: AbortSignal): Promise<Metadata> {
     const metadata = new Metadata();
     if (this.#tokens !== undefined) {
-      this.#used = await unlessAborted(this.#tokens.get(this.#rejected), signal);
+      this.#sentToken = await abortable(this.#tokens.get(this.#rejected), signal);
       this.#rejected = undefined;
-      metadata.set('authorization', `Bearer ${this.#used}`);
+      metadata.set('authorization', `Bearer ${this.#sentToken}`);
     }
     return metadata;
   }
@@ -98,18 +98,18 @@ export class AuthState {
     if (error.code !== 'UNAUTHENTICATED' || this.#tokens === undefined || this.#refreshed) {
       return false;
     }
-    this.#rejected = this.#used;
+    this.#rejected = this.#sentToken;
     this.#refreshed = true;
     return true;
   }
 
   /** Records that the server accepted the token. */
-  accepted(): void {
+  markAccepted(): void {
     this.#refreshed = false;
   }
 }
 
-function unlessAborted<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
+function abortable<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
   return new Promise((resolve, reject) => {
     const unregister = onAbort(signal, () => reject(new FanfareError('CANCELLED', 'the call was canceled')));
     promise.finally(() => unregister()).then(resolve, reject);

@@ -35,9 +35,9 @@ export interface ClientOptions {
    */
   idleTimeout?: number | undefined;
   /**
-   * Supplies the bearer token for every call. A rejected token is refreshed once; a
-   * second rejection is final. An exception fails a publish; a subscription retries.
-   * Default: no token.
+   * Supplies the bearer token for every call. A rejected token is refreshed once; if the
+   * new token is also rejected, the call fails. If the callback throws, a publish fails,
+   * whereas a subscription retries. Default: no token.
    */
   token?: TokenSource | undefined;
   /** `@grpc/grpc-js` channel options. They override this library's defaults. */
@@ -186,7 +186,7 @@ export class Client {
     const timeout = idempotent ? this.#attemptTimeout : Infinity;
     const attempt: Attempt<T> = async (signal, markSent) => {
       const metadata = await auth.metadata(signal);
-      const replica = await this.#replicas.connected(signal);
+      const replica = await this.#replicas.pickReady(signal);
       markSent();
       return call(replica, { metadata, signal }, timeout).catch((thrown: unknown) => {
         throw this.#recordFailure(replica, thrown);
@@ -207,11 +207,11 @@ export class Client {
     }
     const encoded = encode(SubscribeRequestSchema, request);
     const metadata = await auth.metadata(signal);
-    const replica = await this.#replicas.connected(signal);
+    const replica = await this.#replicas.pickReady(signal);
     try {
       const responses = callServerStreaming(replica.client, FanfareService.method.subscribe, encoded, { metadata, signal }, this.#idleTimeout);
       for await (const response of responses) {
-        auth.accepted();
+        auth.markAccepted();
         yield response;
       }
     } catch (thrown) {
@@ -223,7 +223,7 @@ export class Client {
   #recordFailure(replica: Replica, thrown: unknown): FanfareError {
     const error = toFanfareError(thrown);
     if (!isPermanent(error) && error.code !== 'CANCELLED' && error.code !== 'ABORTED' && error.reason !== 'SLOW_SUBSCRIBER') {
-      this.#replicas.failed(replica);
+      this.#replicas.failOver(replica);
     }
     return error;
   }

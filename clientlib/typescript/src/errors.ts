@@ -115,17 +115,17 @@ const typePrefix = 'type.googleapis.com/google.rpc.';
 
 function decodeStatus(encoded: Uint8Array): ErrorDetails {
   const details: ErrorDetails = {};
-  for (const any of messages(encoded, 3)) {
-    const value = messages(any, 2)[0] ?? new Uint8Array();
-    switch (strings(any, 1)[0]) {
+  for (const detail of readBytesField(encoded, 3)) {
+    const value = readBytesField(detail, 2)[0] ?? new Uint8Array();
+    switch (readStringField(detail, 1)[0]) {
       case `${typePrefix}ErrorInfo`:
         decodeErrorInfo(value, details);
         break;
       case `${typePrefix}RetryInfo`:
-        details.retryIn = milliseconds(messages(value, 1)[0] ?? new Uint8Array());
+        details.retryIn = decodeDurationMs(readBytesField(value, 1)[0] ?? new Uint8Array());
         break;
       case `${typePrefix}BadRequest`:
-        details.field = messages(value, 1).flatMap((violation) => strings(violation, 1))[0];
+        details.field = readBytesField(value, 1).flatMap((violation) => readStringField(violation, 1))[0];
         break;
     }
   }
@@ -133,19 +133,19 @@ function decodeStatus(encoded: Uint8Array): ErrorDetails {
 }
 
 function decodeErrorInfo(encoded: Uint8Array, details: ErrorDetails): void {
-  if (strings(encoded, 2)[0] !== 'fanfare.dev') {
+  if (readStringField(encoded, 2)[0] !== 'fanfare.dev') {
     return; // reasons from other domains have different meanings
   }
-  details.reason = strings(encoded, 1)[0] ?? '';
+  details.reason = readStringField(encoded, 1)[0] ?? '';
   details.metadata = Object.fromEntries(
-    messages(encoded, 3).map((entry) => [strings(entry, 1)[0] ?? '', strings(entry, 2)[0] ?? '']),
+    readBytesField(encoded, 3).map((entry) => [readStringField(entry, 1)[0] ?? '', readStringField(entry, 2)[0] ?? '']),
   );
 }
 
-/** The milliseconds of a google.protobuf.Duration, rounded up. */
-function milliseconds(encoded: Uint8Array): number {
+/** Decodes a google.protobuf.Duration to milliseconds, rounded up. */
+function decodeDurationMs(encoded: Uint8Array): number {
   let total = 0;
-  eachField(encoded, (field, reader) => {
+  forEachField(encoded, (field, reader) => {
     switch (field) {
       case 1:
         total += Number(reader.int64()) * 1000;
@@ -160,11 +160,11 @@ function milliseconds(encoded: Uint8Array): number {
   return Math.ceil(total);
 }
 
-/** The values of a length-delimited field. */
-function messages(encoded: Uint8Array, wanted: number): Uint8Array[] {
+/** Returns every value of a length-delimited field. */
+function readBytesField(encoded: Uint8Array, fieldNumber: number): Uint8Array[] {
   const values: Uint8Array[] = [];
-  eachField(encoded, (field, reader) => {
-    if (field !== wanted) {
+  forEachField(encoded, (field, reader) => {
+    if (field !== fieldNumber) {
       return false;
     }
     values.push(reader.bytes());
@@ -173,13 +173,13 @@ function messages(encoded: Uint8Array, wanted: number): Uint8Array[] {
   return values;
 }
 
-function strings(encoded: Uint8Array, wanted: number): string[] {
+function readStringField(encoded: Uint8Array, fieldNumber: number): string[] {
   const decoder = new TextDecoder();
-  return messages(encoded, wanted).map((value) => decoder.decode(value));
+  return readBytesField(encoded, fieldNumber).map((value) => decoder.decode(value));
 }
 
-/** Calls read for each field, and skips the field if it returns false. */
-function eachField(encoded: Uint8Array, read: (field: number, reader: BinaryReader) => boolean): void {
+/** Calls `read` for each field, and skips the field if `read` returns false. */
+function forEachField(encoded: Uint8Array, read: (field: number, reader: BinaryReader) => boolean): void {
   const reader = new BinaryReader(encoded);
   while (reader.pos < reader.len) {
     const [field, wireType] = reader.tag();

@@ -26,7 +26,7 @@ export class Replicas {
    * Returns the first reachable replica, starting from the current one. Rejects with
    * UNAVAILABLE if there is none, or CANCELLED if the signal is aborted.
    */
-  async connected(signal: AbortSignal): Promise<Replica> {
+  async pickReady(signal: AbortSignal): Promise<Replica> {
     const first = this.#current;
     for (let i = 0; i < this.#replicas.length; i++) {
       const index = (first + i) % this.#replicas.length;
@@ -44,7 +44,7 @@ export class Replicas {
   }
 
   /** Fails over to the next target. */
-  failed(replica: Replica): void {
+  failOver(replica: Replica): void {
     // Advance only once when many calls fail together.
     if (this.#replicas[this.#current] === replica) {
       this.#current = (this.#current + 1) % this.#replicas.length;
@@ -60,8 +60,8 @@ export class Replicas {
 }
 
 /**
- * Reports whether the channel becomes ready within the timeout. Without one, an
- * unresponsive host would block calls for minutes.
+ * Reports whether the channel becomes ready in time. Without the timeout, an unresponsive
+ * host would block calls for minutes.
  */
 async function connect(channel: ReturnType<Client['getChannel']>, timeout: number, signal: AbortSignal): Promise<boolean> {
   const deadline = Date.now() + timeout;

@@ -23,7 +23,7 @@ const ambiguousCodes: ReadonlySet<Code> = new Set(['UNKNOWN', 'DEADLINE_EXCEEDED
 /** Reports whether a request that was sent may have taken effect despite the error. */
 function isAmbiguous(error: FanfareError): boolean {
   // UNAVAILABLE with a reason comes from the server and guarantees that nothing was
-  // stored. Without one, either the request or the response may have been lost.
+  // stored. Without a reason, either the request or the response may have been lost.
   return ambiguousCodes.has(error.code) || (error.code === 'UNAVAILABLE' && error.reason === '');
 }
 
@@ -67,7 +67,7 @@ export class Backoff {
   }
 }
 
-/** Node fires timers with longer delays immediately. */
+/** The maximum timer delay. Node fires a timer immediately if its delay is longer. */
 export const maxTimerMs = 2 ** 31 - 1;
 
 /** Resolves after the delay or when the signal is aborted. Never rejects. */
@@ -101,9 +101,9 @@ export interface RetryOptions {
 }
 
 /**
- * Retries a call until it succeeds, fails permanently or times out. If it fails but may
- * have taken effect, the error is UNKNOWN with reason OUTCOME_UNKNOWN, never
- * UNAVAILABLE, which tells callers that nothing happened.
+ * Retries a call until it succeeds, fails permanently or times out. If the call fails but
+ * may have taken effect, the error is UNKNOWN with reason OUTCOME_UNKNOWN. It is never
+ * UNAVAILABLE in that case, because that code tells callers that nothing happened.
  */
 export async function withRetries<T>(attempt: Attempt<T>, { idempotent, tryRefresh, backoff, timeout, signals }: RetryOptions): Promise<T> {
   const controller = new AbortController();
@@ -139,8 +139,8 @@ export async function withRetries<T>(attempt: Attempt<T>, { idempotent, tryRefre
   }
 }
 
-// These codes also rule out that an earlier attempt succeeded: the request is invalid,
-// or the server looked up the idempotency key before rejecting it.
+// These codes prove that no earlier attempt succeeded either: the request is invalid, or
+// the server looked up the idempotency key before rejecting it.
 const definitiveCodes: ReadonlySet<Code> = new Set(['INVALID_ARGUMENT', 'ALREADY_EXISTS', 'ABORTED', 'FAILED_PRECONDITION']);
 
 function outcomeUnknown(failure: FanfareError): FanfareError {

@@ -16,27 +16,27 @@ export function onAbort(signal: AbortSignal | undefined, callback: () => void): 
     return () => {};
   }
   const key = Symbol();
-  callbacksOf(signal).set(key, callback);
+  ensureListener(signal).set(key, callback);
   return () => unregister(signal, key);
 }
 
-function callbacksOf(signal: AbortSignal): Map<symbol, () => void> {
-  let waiting = callbacks.get(signal);
-  if (waiting === undefined) {
-    waiting = new Map();
-    const all = waiting;
+function ensureListener(signal: AbortSignal): Map<symbol, () => void> {
+  let registered = callbacks.get(signal);
+  if (registered === undefined) {
+    registered = new Map();
+    const all = registered;
     const listener = () => [...all.values()].forEach((callback) => callback());
-    callbacks.set(signal, waiting);
+    callbacks.set(signal, registered);
     listeners.set(signal, listener);
     signal.addEventListener('abort', listener, { once: true });
   }
-  return waiting;
+  return registered;
 }
 
 function unregister(signal: AbortSignal, key: symbol): void {
-  const waiting = callbacks.get(signal);
-  waiting?.delete(key);
-  if (waiting?.size === 0) {
+  const registered = callbacks.get(signal);
+  registered?.delete(key);
+  if (registered?.size === 0) {
     signal.removeEventListener('abort', listeners.get(signal)!);
     callbacks.delete(signal);
     listeners.delete(signal);

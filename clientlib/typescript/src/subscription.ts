@@ -43,7 +43,7 @@ export interface SubscriptionDeps {
 const maxSequenceErrors = 5;
 
 // A call that stays up this long resets the backoff.
-const healthyCallMs = 5000;
+const backoffResetMs = 5000;
 
 /**
  * An async iterator of a stream's events. It reconnects automatically and yields each
@@ -157,7 +157,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
         this.#subscribedAt = undefined;
         this.#expectsGap = false;
         try {
-          for await (const response of this.#deps.open(this.#request(), signal)) {
+          for await (const response of this.#deps.open(this.#buildRequest(), signal)) {
             for (const event of this.#handleResponse(response)) {
               yield event;
               if (event.type === 'closed' || signal.aborted) {
@@ -185,7 +185,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
   }
 
   #nextDelay(failure: FanfareError): number {
-    if (this.#subscribedAt !== undefined && performance.now() - this.#subscribedAt > healthyCallMs) {
+    if (this.#subscribedAt !== undefined && performance.now() - this.#subscribedAt > backoffResetMs) {
       this.#backoff.reset();
     }
     return this.#backoff.next(failure.retryIn ?? this.#closingDelay);
@@ -205,7 +205,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
     yield* this.#handleNotice(response.notice);
   }
 
-  #request(): SubscribeRequest {
+  #buildRequest(): SubscribeRequest {
     checkText('channel', this.channel);
     checkText('scope', this.scope);
     const after = this.#position;
@@ -250,7 +250,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
         break;
       case 'caughtUp': {
         const position = positionFromProto(notice.value.position);
-        this.#checkReached(position);
+        this.#checkNotAhead(position);
         yield { type: 'caughtUp', position };
         break;
       }
@@ -270,14 +270,14 @@ export class Subscription implements AsyncIterableIterator<Event> {
         break;
       }
       case 'progress':
-        this.#checkReached(positionFromProto(notice.value.position));
+        this.#checkNotAhead(positionFromProto(notice.value.position));
         break;
       case 'status':
         yield { type: 'status', listening: notice.value.listening };
         break;
       case 'closed': {
         const last = positionFromProto(notice.value.last);
-        this.#checkReached(last);
+        this.#checkNotAhead(last);
         yield { type: 'closed', last };
         break;
       }
@@ -302,7 +302,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
     }
     yield subscribed;
     if (reconnected && this.#sawEphemeral) {
-      yield missedEphemeral(subscribed, this.#position ?? Position.zero);
+      yield newEphemeralGap(subscribed, this.#position ?? Position.zero);
     }
   }
 
@@ -327,7 +327,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
   }
 
   /** Throws if the server's position is past the last frame received. */
-  #checkReached(position: Position): void {
+  #checkNotAhead(position: Position): void {
     const last = this.#position ?? Position.zero;
     if (position.sequence > last.sequence) {
       throw this.#sequenceError(`server position ${position} is ahead of ${last}`);
@@ -342,10 +342,10 @@ export class Subscription implements AsyncIterableIterator<Event> {
 }
 
 /**
- * The server reports losses only within a call, so the client reports those between
- * calls.
+ * Returns the gap for ephemeral frames missed while reconnecting. The server reports only
+ * frames missed during a call, so the client must create this gap itself.
  */
-function missedEphemeral(subscribed: Subscribed, position: Position): Gap {
+function newEphemeralGap(subscribed: Subscribed, position: Position): Gap {
   return {
     type: 'gap',
     reason: 'EPHEMERAL_MAYBE_MISSED',

@@ -10,7 +10,7 @@ import { ackPublish, serve, type PublishCall, type SubscribeCall } from './grpc-
 import { newClient } from './server.js';
 
 /** A google.rpc.Status with an ErrorInfo. */
-function details(reason: string): Buffer {
+function encodeStatus(reason: string): Buffer {
   const field = (number: number, value: string | Buffer) => Buffer.concat([Buffer.from([(number << 3) | 2, value.length]), Buffer.from(value)]);
   const info = Buffer.concat([field(1, reason), field(2, 'fanfare.dev')]);
   return field(3, Buffer.concat([field(1, 'type.googleapis.com/google.rpc.ErrorInfo'), field(2, info)]));
@@ -18,8 +18,8 @@ function details(reason: string): Buffer {
 
 function unauthenticated(reason: string) {
   const metadata = new Metadata();
-  metadata.set('grpc-status-details-bin', details(reason));
-  return { code: status.UNAUTHENTICATED, details: 'no', metadata };
+  metadata.set('grpc-status-details-bin', encodeStatus(reason));
+  return { code: status.UNAUTHENTICATED, details: 'injected error', metadata };
 }
 
 /** Accepts "token 1" until expire() ends its subscriptions, then accepts "token 2". */
@@ -60,7 +60,7 @@ class AuthServer {
 }
 
 /** Returns a token source that advances to the next token on each refresh. */
-function source(...tokens: string[]) {
+function newTokenSource(...tokens: string[]) {
   const calls: boolean[] = [];
   const token = async (refresh: boolean): Promise<string> => {
     calls.push(refresh);
@@ -75,7 +75,7 @@ function source(...tokens: string[]) {
   return { calls, token };
 }
 
-async function next(subscription: Subscription, type: Event['type']): Promise<string> {
+async function nextEvent(subscription: Subscription, type: Event['type']): Promise<string> {
   for (;;) {
     const { value, done } = await subscription.next();
     assert.ok(!done);
@@ -92,7 +92,7 @@ test('sends the token with each call', async (t) => {
   const address = await server.start(t);
   const client = newClient(t, address, { token: () => 'token 1' });
   await client.publish(frame);
-  await next(client.subscribe(frame), 'frame');
+  await nextEvent(client.subscribe(frame), 'frame');
   assert.deepEqual(server.seen, ['Bearer token 1', 'Bearer token 1']);
   await assert.rejects(newClient(t, address).publish(frame), { code: 'UNAUTHENTICATED', reason: 'UNAUTHENTICATED' });
   assert.equal(server.seen.at(-1), undefined);
@@ -100,7 +100,7 @@ test('sends the token with each call', async (t) => {
 
 test('refreshes a rejected token once', async (t) => {
   const server = new AuthServer();
-  const { calls, token } = source('old', 'token 1');
+  const { calls, token } = newTokenSource('old', 'token 1');
   const client = newClient(t, await server.start(t), { token });
   await client.publish(frame);
   assert.deepEqual(calls, [false, true]);
@@ -113,9 +113,9 @@ test('fails when the refreshed token is also rejected', async (t) => {
   const address = await new AuthServer().start(t);
   for (const call of [
     (client: ReturnType<typeof newClient>) => client.publish(frame),
-    (client: ReturnType<typeof newClient>) => next(client.subscribe(frame), 'frame'),
+    (client: ReturnType<typeof newClient>) => nextEvent(client.subscribe(frame), 'frame'),
   ]) {
-    const { calls, token } = source('old', 'older', 'token 1');
+    const { calls, token } = newTokenSource('old', 'older', 'token 1');
     await assert.rejects(call(newClient(t, address, { token })), { code: 'UNAUTHENTICATED' });
     assert.deepEqual(calls, [false, true]);
   }
@@ -123,10 +123,10 @@ test('fails when the refreshed token is also rejected', async (t) => {
 
 test('shares one refresh between subscriptions', async (t) => {
   const server = new AuthServer();
-  const { calls, token } = source('token 1', 'token 2', 'token 3');
+  const { calls, token } = newTokenSource('token 1', 'token 2', 'token 3');
   const client = newClient(t, await server.start(t), { token });
   const subscriptions = Array.from({ length: 5 }, (_, i) => client.subscribe({ channel: 'c', scope: String(i) }));
-  const collect = (type: Event['type']) => Promise.all(subscriptions.map((subscription) => next(subscription, type)));
+  const collect = (type: Event['type']) => Promise.all(subscriptions.map((subscription) => nextEvent(subscription, type)));
   assert.deepEqual(await collect('frame'), Array(5).fill('7-1'));
   server.expire();
   assert.deepEqual(await collect('interrupted'), Array(5).fill('interrupted UNAUTHENTICATED TOKEN_EXPIRED'));
@@ -137,7 +137,7 @@ test('shares one refresh between subscriptions', async (t) => {
 
 test('a token source error fails a publish but is retried by a subscription', async (t) => {
   const address = await new AuthServer().start(t);
-  await assert.rejects(newClient(t, address, { token: source().token }).publish(frame), (error: unknown) => {
+  await assert.rejects(newClient(t, address, { token: newTokenSource().token }).publish(frame), (error: unknown) => {
     assert.ok(error instanceof FanfareError);
     assert.deepEqual([error.code, error.reason, error.message], ['UNKNOWN', '', 'get token: there are no more tokens']);
     return true;
@@ -154,17 +154,17 @@ test('a token source error fails a publish but is retried by a subscription', as
     },
   });
   const subscription = client.subscribe(frame);
-  assert.equal(await next(subscription, 'interrupted'), 'interrupted UNKNOWN');
-  assert.equal(await next(subscription, 'frame'), '7-1');
+  assert.equal(await nextEvent(subscription, 'interrupted'), 'interrupted UNKNOWN');
+  assert.equal(await nextEvent(subscription, 'frame'), '7-1');
 });
 
 test('timeout and close interrupt a hanging token source', async (t) => {
   const client = newClient(t, await new AuthServer().start(t), { token: () => new Promise<string>(() => {}) });
   await assert.rejects(client.publish(frame, { timeout: 20 }), { code: 'CANCELLED' });
   const subscription = client.subscribe(frame);
-  const waiting = subscription.next();
+  const pending = subscription.next();
   client.close();
-  assert.deepEqual(await waiting, { done: true, value: undefined });
+  assert.deepEqual(await pending, { done: true, value: undefined });
 });
 
 test('refreshes a JWT that is about to expire', async (t) => {
@@ -172,7 +172,7 @@ test('refreshes a JWT that is about to expire', async (t) => {
   const now = Date.now() / 1000;
   const server = new AuthServer();
   server.validToken = jwt(now + 3600);
-  const { calls, token } = source(jwt(now + 5), server.validToken);
+  const { calls, token } = newTokenSource(jwt(now + 5), server.validToken);
   await newClient(t, await server.start(t), { token }).publish(frame);
   assert.deepEqual(calls, [false, true]);
   assert.equal(server.seen.length, 1);

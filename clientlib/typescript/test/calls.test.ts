@@ -5,7 +5,7 @@ import { Metadata, status } from '@grpc/grpc-js';
 
 import { collect, closed, frames, subscribed } from './scripted-server.js';
 import { ackPublish, serve, type SubscribeCall } from './grpc-server.js';
-import { newClient, until } from './server.js';
+import { newClient, waitUntil } from './server.js';
 
 function subscribe(client: ReturnType<typeof newClient>) {
   return client.subscribe({ channel: 'c', scope: 's' });
@@ -25,23 +25,23 @@ test('cancels the call after a skipped frame', async (t) => {
     }
   } });
   assert.deepEqual(await collect(subscribe(newClient(t, address))), ['subscribed after 7-0', 'interrupted DATA_LOSS', 'subscribed after 7-0, resumed', '7-1', 'closed at 7-1']);
-  await until('the first call is canceled', () => canceled.includes(calls[0]!));
+  await waitUntil('the first call is canceled', () => canceled.includes(calls[0]!));
 });
 
 test('ignores malformed and foreign error details', async (t) => {
   const details: Buffer[] = [
-    Buffer.from('no google.rpc.Status'),
+    Buffer.from('not a google.rpc.Status'),
     // ErrorInfo{reason: "OTHER", domain: "x"}
     Buffer.concat([Buffer.from([0x1a, 54, 0x0a, 40]), Buffer.from('type.googleapis.com/google.rpc.ErrorInfo'), Buffer.from([0x12, 10, 0x0a, 5]), Buffer.from('OTHER'), Buffer.from([0x12, 1]), Buffer.from('x')]),
   ];
   const address = await serve(t, { subscribe(call) {
     const metadata = new Metadata();
     metadata.set('grpc-status-details-bin', details.shift()!);
-    call.emit('error', { code: status.PERMISSION_DENIED, details: 'no', metadata });
+    call.emit('error', { code: status.PERMISSION_DENIED, details: 'injected error', metadata });
   } });
   const client = newClient(t, address);
   for (let i = 0; i < 2; i++) {
-    await assert.rejects(subscribe(client).next(), { code: 'PERMISSION_DENIED', reason: '', message: 'no' });
+    await assert.rejects(subscribe(client).next(), { code: 'PERMISSION_DENIED', reason: '', message: 'injected error' });
   }
 });
 
@@ -55,7 +55,7 @@ test('fails over after the attempt timeout', async (t) => {
   assert.ok(attempts > 0);
 });
 
-test('does not retry an unanswered publish without a key', async (t) => {
+test('does not retry a publish that has no key and gets no response', async (t) => {
   const controller = new AbortController();
   let attempts = 0;
   const unresponsive = await serve(t, { publish: () => {

@@ -46,7 +46,7 @@ export class Proxy {
   }
 
   /** The number of open connections. */
-  get open(): number {
+  get openConnections(): number {
     return this.#pairs.size;
   }
 

@@ -6,7 +6,7 @@ import { Client, FanfareError, Position } from '@fanfare/client';
 import { GetStreamRequestSchema, type GetStreamResponse } from '@fanfare/client/protocol';
 
 import { Proxy } from './proxy.js';
-import { call, newClient, Server, until } from './server.js';
+import { call, newClient, Server, waitUntil } from './server.js';
 
 /** The sequence of the stream's newest frame. */
 async function head(t: TestContext, server: Server): Promise<bigint> {
@@ -80,7 +80,7 @@ for (const [name, key, outcome] of [
     proxy.dropResponses();
     const publishing = client.publish({ channel: 'c', scope: 's', idempotencyKey: key });
     publishing.catch(() => {});
-    await until('the frame is stored', async () => (await head(t, server)) === 1n);
+    await waitUntil('the frame is stored', async () => (await head(t, server)) === 1n);
     proxy.cut();
     if (outcome === 'published') {
       const { position, duplicate } = await publishing;
@@ -90,7 +90,7 @@ for (const [name, key, outcome] of [
       await assert.rejects(publishing, { code: 'UNKNOWN', reason: 'OUTCOME_UNKNOWN' });
     }
     const marker = await client.publish({ channel: 'c', scope: 's' });
-    assert.equal(marker.position!.sequence, 2n, 'nothing was stored a second time');
+    assert.equal(marker.position!.sequence, 2n, 'the frame must be stored only once');
   });
 }
 
@@ -143,9 +143,9 @@ test('each client owns one connection', async (t) => {
   for (const client of [...clients, ...clients]) {
     await client.publish({ channel: 'c', scope: 's' });
   }
-  assert.equal(proxy.open, 2);
+  assert.equal(proxy.openConnections, 2);
   clients[0]!.close();
-  await until('one connection is closed', () => proxy.open === 1);
+  await waitUntil('one connection is closed', () => proxy.openConnections === 1);
   await clients[1]!.publish({ channel: 'c', scope: 's' });
 });
 

@@ -22,7 +22,7 @@ test('backoff jitter covers the full range', () => {
   const delays = Array.from({ length: 1000 }, () => new Backoff({ min: 100 }).next());
   assert.ok(delays.every((wait) => wait >= 0 && wait < 100));
   for (let tenth = 0; tenth < 10; tenth++) {
-    assert.ok(delays.some((wait) => Math.floor(wait / 10) === tenth), `none within ${tenth * 10} to ${tenth * 10 + 10} ms`);
+    assert.ok(delays.some((wait) => Math.floor(wait / 10) === tenth), `no delay between ${tenth * 10} and ${tenth * 10 + 10} ms`);
   }
 });
 
@@ -83,7 +83,7 @@ async function runWithFailures(failures: FanfareError[], options: Partial<RetryO
 }
 
 function newError(code: Code, reason = '', retryIn?: number): FanfareError {
-  return new FanfareError(code, 'no', { reason, retryIn });
+  return new FanfareError(code, 'injected error', { reason, retryIn });
 }
 
 const disconnected = newError('UNAVAILABLE');

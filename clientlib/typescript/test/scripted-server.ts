@@ -61,14 +61,14 @@ export class ScriptedServer {
   }
 }
 
-export function at(text: string): { epoch: bigint; sequence: bigint } {
+export function wirePosition(text: string): { epoch: bigint; sequence: bigint } {
   const { epoch, sequence } = Position.parse(text);
   return { epoch, sequence };
 }
 
 export function frames(...positions: string[]): SubscribeResponse {
   return create(SubscribeResponseSchema, {
-    frames: positions.map((position) => (position === 'ephemeral' ? { ephemeral: true } : { position: at(position) })),
+    frames: positions.map((position) => (position === 'ephemeral' ? { ephemeral: true } : { position: wirePosition(position) })),
   });
 }
 
@@ -77,23 +77,23 @@ export function notice(value: MessageInitShape<typeof SubscribeResponseSchema>['
 }
 
 export function subscribed(resumeAfter: string, head = resumeAfter, resumed = false): SubscribeResponse {
-  return notice({ case: 'subscribed', value: { head: at(head), oldest: 1n, resumeAfter: at(resumeAfter), resumed } });
+  return notice({ case: 'subscribed', value: { head: wirePosition(head), oldest: 1n, resumeAfter: wirePosition(resumeAfter), resumed } });
 }
 
 export function caughtUp(position: string): SubscribeResponse {
-  return notice({ case: 'caughtUp', value: { position: at(position) } });
+  return notice({ case: 'caughtUp', value: { position: wirePosition(position) } });
 }
 
 export function progress(position: string): SubscribeResponse {
-  return notice({ case: 'progress', value: { position: at(position) } });
+  return notice({ case: 'progress', value: { position: wirePosition(position) } });
 }
 
 export function closed(last: string): SubscribeResponse {
-  return notice({ case: 'closed', value: { last: at(last) } });
+  return notice({ case: 'closed', value: { last: wirePosition(last) } });
 }
 
 export function gap(requested: string, resumeAfter: string, reason: number): SubscribeResponse {
-  return notice({ case: 'gap', value: { reason, requested: at(requested), oldest: 1n, head: at(resumeAfter), resumeAfter: at(resumeAfter) } });
+  return notice({ case: 'gap', value: { reason, requested: wirePosition(requested), oldest: 1n, head: wirePosition(resumeAfter), resumeAfter: wirePosition(resumeAfter) } });
 }
 
 /** Formats an event for comparison. */

@@ -51,7 +51,7 @@ export class Server {
     }
     const child = spawn(binary, [
       'serve', '--data-dir', this.#directory, '--grpc', this.address, '--http', 'off', '--drain-delay', '0', '--color', 'never', ...flags,
-    ], { stdio: ['ignore', 'pipe', 'pipe'], env: { ...process.env, FANFARE_BIN: undefined } }); // not a server setting
+    ], { stdio: ['ignore', 'pipe', 'pipe'], env: { ...process.env, FANFARE_BIN: undefined } }); // the server reads FANFARE_* as settings
     this.#child = child;
     let output = '';
     this.address = await new Promise<string>((resolve, reject) => {
@@ -122,7 +122,7 @@ export function call<T>(t: TestContext, server: Server, method: string, request:
 }
 
 /** Polls until the condition is true. */
-export async function until(description: string, condition: () => boolean | Promise<boolean>): Promise<void> {
+export async function waitUntil(description: string, condition: () => boolean | Promise<boolean>): Promise<void> {
   const deadline = Date.now() + timeoutMs;
   while (!(await condition())) {
     if (Date.now() > deadline) {

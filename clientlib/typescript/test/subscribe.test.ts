@@ -8,7 +8,7 @@ import type { Client, Event, Start, Subscription } from '@fanfare/client';
 import { CloseStreamRequestSchema, GetStreamRequestSchema, type GetStreamResponse } from '@fanfare/client/protocol';
 
 import { Proxy } from './proxy.js';
-import { call, newClient, Server, until } from './server.js';
+import { call, newClient, Server, waitUntil } from './server.js';
 
 const stream = { channel: 'c', scope: 's' };
 
@@ -20,7 +20,7 @@ async function publish(client: Client, first: number, last: number): Promise<voi
 }
 
 /** Skips to the next event of the given type. */
-async function next<T extends Event['type']>(subscription: Subscription, type: T): Promise<Extract<Event, { type: T }>> {
+async function nextEvent<T extends Event['type']>(subscription: Subscription, type: T): Promise<Extract<Event, { type: T }>> {
   for (;;) {
     const { value, done } = await subscription.next();
     assert.ok(!done, `the subscription ended before ${type}`);
@@ -31,10 +31,10 @@ async function next<T extends Event['type']>(subscription: Subscription, type: T
 }
 
 /** The payloads of the next frames. */
-async function payloads(subscription: Subscription, count: number): Promise<string[]> {
+async function nextPayloads(subscription: Subscription, count: number): Promise<string[]> {
   const got: string[] = [];
   while (got.length < count) {
-    got.push(Buffer.from((await next(subscription, 'frame')).payload).toString());
+    got.push(Buffer.from((await nextEvent(subscription, 'frame')).payload).toString());
   }
   return got;
 }
@@ -55,18 +55,18 @@ test('delivers all frame fields', async (t) => {
   const { position } = await client.publish(frame);
   await client.publish({ ...stream, payload: 'ephemeral', ephemeral: true });
   const subscription = client.subscribe(stream);
-  const got = await next(subscription, 'frame');
+  const got = await nextEvent(subscription, 'frame');
   assert.ok(position!.equals(got.position!));
   assert.ok(frame.payload.equals(got.payload));
-  assert.ok(!Buffer.isBuffer(got.payload), 'a plain Uint8Array, whose slice copies');
+  assert.ok(!Buffer.isBuffer(got.payload), 'the payload must be a plain Uint8Array, because Buffer.slice does not copy');
   assert.equal(got.contentType, frame.contentType);
   assert.equal(got.eventType, frame.eventType);
   assert.deepEqual(Object.entries(got.headers).sort(), Object.entries(frame.headers).sort());
   assert.ok(Math.abs(got.created.getTime() - Date.now()) < 60_000);
 
-  await next(subscription, 'caughtUp');
+  await nextEvent(subscription, 'caughtUp');
   await client.publish({ ...stream, payload: 'typing', ephemeral: true });
-  const ephemeral = await next(subscription, 'frame');
+  const ephemeral = await nextEvent(subscription, 'frame');
   assert.deepEqual([ephemeral.ephemeral, ephemeral.position, Buffer.from(ephemeral.payload).toString()], [true, undefined, 'typing']);
   assert.ok(subscription.position!.equals(position!));
 });
@@ -78,7 +78,7 @@ test('supports every start point', async (t) => {
   await publish(client, 6, 7);
   const subscribeFrom = async (start: Start | undefined) => {
     const subscription = client.subscribe({ ...stream, ...(start && { start }) });
-    const subscribed = await next(subscription, 'subscribed');
+    const subscribed = await nextEvent(subscription, 'subscribed');
     assert.equal(subscribed.head.sequence, 7n);
     assert.equal(subscribed.oldest, 1n);
     return { subscription, subscribed };
@@ -93,14 +93,14 @@ test('supports every start point', async (t) => {
   ] as const) {
     const { subscription, subscribed } = await subscribeFrom(start);
     assert.equal(subscribed.resumed, typeof start === 'object' && 'after' in start);
-    assert.deepEqual(await payloads(subscription, expected.length), expected);
-    assert.equal((await next(subscription, 'caughtUp')).position.sequence, 7n);
+    assert.deepEqual(await nextPayloads(subscription, expected.length), expected);
+    assert.equal((await nextEvent(subscription, 'caughtUp')).position.sequence, 7n);
     await subscription.close();
   }
   const live = await Promise.all([subscribeFrom('live'), subscribeFrom({ last: 0 })]);
   await publish(client, 8, 8);
   for (const { subscription } of live) {
-    assert.deepEqual(await payloads(subscription, 1), ['8']);
+    assert.deepEqual(await nextPayloads(subscription, 1), ['8']);
   }
 });
 
@@ -110,9 +110,9 @@ test('delivers a frame published right after Subscribed', async (t) => {
   for (let i = 0; i < 50; i++) {
     const scope = String(i);
     const subscription = client.subscribe({ channel: 'c', scope, start: 'live' });
-    await next(subscription, 'subscribed');
+    await nextEvent(subscription, 'subscribed');
     await publisher.publish({ channel: 'c', scope, payload: scope });
-    assert.deepEqual(await payloads(subscription, 1), [scope]);
+    assert.deepEqual(await nextPayloads(subscription, 1), [scope]);
     await subscription.close();
   }
 });
@@ -122,7 +122,7 @@ test('ends when the stream is closed', async (t) => {
   const client = newClient(t, server.address);
   await publish(client, 1, 2);
   const subscription = client.subscribe(stream);
-  await next(subscription, 'caughtUp');
+  await nextEvent(subscription, 'caughtUp');
   await call(t, server, 'closeStream', create(CloseStreamRequestSchema, stream));
   const { value } = await subscription.next();
   assert.ok(value?.type === 'closed' && value.last.equals(subscription.position!));
@@ -134,12 +134,12 @@ test('reports trimmed frames as a gap and continues', async (t) => {
   const { position } = await client.publish({ ...stream, payload: '1' });
   await publish(client, 2, 5);
   const subscription = client.subscribe({ ...stream, start: { after: position! } });
-  const gap = await next(subscription, 'gap');
+  const gap = await nextEvent(subscription, 'gap');
   assert.equal(gap.reason, 'TRIMMED');
   assert.ok(gap.requested.equals(position!));
   assert.deepEqual([gap.oldest, gap.head.sequence, gap.resumeAfter.sequence], [4n, 5n, 3n]);
   assert.ok(subscription.position!.equals(gap.resumeAfter));
-  assert.deepEqual(await payloads(subscription, 2), ['4', '5']);
+  assert.deepEqual(await nextPayloads(subscription, 2), ['4', '5']);
 });
 
 test('throws a permanent error once', async (t) => {
@@ -149,20 +149,20 @@ test('throws a permanent error once', async (t) => {
   assert.deepEqual(await subscription.next(), { done: true, value: undefined });
 });
 
-for (const [how, end] of [['killed', 'kill'], ['drained', 'drain']] as const) {
-  test(`resumes without loss or duplicates after the server is ${how}`, async (t) => {
+for (const [description, stopMethod] of [['killed', 'kill'], ['drained', 'drain']] as const) {
+  test(`resumes without loss or duplicates after the server is ${description}`, async (t) => {
     const server = await Server.start(t);
     const client = newClient(t, server.address);
     const subscription = client.subscribe(stream);
     await publish(client, 1, 20);
-    const got = await payloads(subscription, 10);
+    const got = await nextPayloads(subscription, 10);
     for (let round = 1; round <= 3; round++) {
-      await server[end]();
+      await server[stopMethod]();
       await server.start();
       await publish(client, round * 20 + 1, round * 20 + 20);
-      got.push(...(await payloads(subscription, 20)));
+      got.push(...(await nextPayloads(subscription, 20)));
     }
-    got.push(...(await payloads(subscription, 10)));
+    got.push(...(await nextPayloads(subscription, 10)));
     assert.deepEqual(got, numbers(1, 80));
   });
 }
@@ -171,16 +171,16 @@ test('reports draining, then an ephemeral gap', async (t) => {
   const server = await Server.start(t);
   const client = newClient(t, server.address);
   const subscription = client.subscribe(stream);
-  await next(subscription, 'caughtUp');
+  await nextEvent(subscription, 'caughtUp');
   await client.publish({ ...stream, ephemeral: true });
-  await next(subscription, 'frame');
+  await nextEvent(subscription, 'frame');
   const drained = server.drain();
-  const { error, retryIn } = await next(subscription, 'interrupted');
+  const { error, retryIn } = await nextEvent(subscription, 'interrupted');
   assert.deepEqual([error.code, error.reason], ['UNAVAILABLE', 'DRAINING']);
   assert.ok(retryIn >= error.retryIn!, 'the delay must include the server delay');
   await drained;
   await server.start();
-  await next(subscription, 'subscribed');
+  await nextEvent(subscription, 'subscribed');
   const { value } = await subscription.next();
   assert.ok(value?.type === 'gap' && value.reason === 'EPHEMERAL_MAYBE_MISSED');
 });
@@ -192,16 +192,16 @@ test('repeated disconnects cause no loss or duplicates', async (t) => {
   const [publisher, subscriber] = [newClient(t, [a, b]), newClient(t, [c, d])];
   const subscription = subscriber.subscribe(stream);
   let cuts = 0;
-  const cutter = setInterval(() => {
+  const cutTimer = setInterval(() => {
     proxies[cuts++ % proxies.length]!.cut();
     if (cuts === 40) {
-      clearInterval(cutter); // lets a slow machine make progress
+      clearInterval(cutTimer); // lets a slow machine make progress
     }
   }, 17); // a few frames apart, so that cuts hit every phase of a call
-  t.after(() => clearInterval(cutter));
+  t.after(() => clearInterval(cutTimer));
   let last = 0;
   while (cuts < 40) {
-    const [got] = await Promise.all([payloads(subscription, 20), publish(publisher, last + 1, last + 20)]);
+    const [got] = await Promise.all([nextPayloads(subscription, 20), publish(publisher, last + 1, last + 20)]);
     assert.deepEqual(got, numbers(last + 1, last + 20));
     last += 20;
   }
@@ -214,11 +214,11 @@ test('fails over when the target goes down', async (t) => {
   const client = newClient(t, proxies.map(({ address }) => address));
   const subscription = client.subscribe(stream);
   await publish(client, 1, 1);
-  assert.deepEqual(await payloads(subscription, 1), ['1']);
+  assert.deepEqual(await nextPayloads(subscription, 1), ['1']);
   const used = proxies.find(({ received }) => received > 0)!;
   used.close();
   await publish(client, 2, 2);
-  assert.deepEqual(await payloads(subscription, 1), ['2']);
+  assert.deepEqual(await nextPayloads(subscription, 1), ['2']);
   assert.ok(proxies.every(({ received }) => received > 0));
 });
 
@@ -227,14 +227,14 @@ test('fails over after the idle timeout', async (t) => {
   const proxies = [await Proxy.start(t, server.address), await Proxy.start(t, server.address)];
   const client = newClient(t, proxies.map(({ address }) => address), { idleTimeout: 300 });
   const subscription = client.subscribe(stream);
-  await next(subscription, 'caughtUp');
+  await nextEvent(subscription, 'caughtUp');
   const publisher = newClient(t, server.address);
   proxies.find(({ received }) => received > 0)!.dropResponses();
   await publish(publisher, 1, 1);
-  const { error } = await next(subscription, 'interrupted');
+  const { error } = await nextEvent(subscription, 'interrupted');
   assert.match(error.message, /^idle timeout/);
   assert.equal((await subscription.next()).value?.type, 'subscribed', 'the first retry must use the other target');
-  assert.deepEqual(await payloads(subscription, 1), ['1']);
+  assert.deepEqual(await nextPayloads(subscription, 1), ['1']);
 });
 
 test('resumes without loss after the maximum stream age', async (t) => {
@@ -267,17 +267,17 @@ test('a slow reader buffers little and does not block other subscriptions', asyn
     await publisher.publishBatch(Array.from({ length: 200 }, () => ({ ...stream, payload })));
   }
   const slow = client.subscribe(stream);
-  await next(slow, 'frame');
+  await nextEvent(slow, 'frame');
   // These round trips give the server time to overfill the slow subscription, if it
   // could.
   const other = client.subscribe({ channel: 'c', scope: 'other' });
   for (let i = 0; i < 100; i++) {
     await publisher.publish({ channel: 'c', scope: 'other', payload: String(i) });
-    assert.deepEqual(await payloads(other, 1), [String(i)]);
+    assert.deepEqual(await nextPayloads(other, 1), [String(i)]);
   }
-  assert.ok(proxy.received < 2_000_000, `of 20 MB, ${proxy.received} bytes were sent`);
+  assert.ok(proxy.received < 2_000_000, `the server sent ${proxy.received} bytes of a 20 MB backlog to a stalled reader`);
   for (let sequence = 2n; sequence <= 2000n; sequence++) {
-    assert.equal((await next(slow, 'frame')).position!.sequence, sequence);
+    assert.equal((await nextEvent(slow, 'frame')).position!.sequence, sequence);
   }
   assert.ok(proxy.received > 20_000_000);
 });
@@ -291,30 +291,30 @@ test('close, abort and break all cancel the call on the server', async (t) => {
   const controller = new AbortController();
   const [byClose, bySignal, byBreak] = [client.subscribe(stream), client.subscribe({ ...stream, signal: controller.signal }), client.subscribe(stream)];
   for (const subscription of [byClose, bySignal, byBreak]) {
-    await next(subscription, 'caughtUp');
+    await nextEvent(subscription, 'caughtUp');
   }
-  await until('there are three subscribers', async () => (await subscribers()) === 3);
-  const waiting = [byClose.next(), bySignal.next()];
+  await waitUntil('there are three subscribers', async () => (await subscribers()) === 3);
+  const pending = [byClose.next(), bySignal.next()];
   await byClose.close();
   controller.abort();
   await publish(client, 4, 4);
   for await (const _ of byBreak) {
     break;
   }
-  assert.deepEqual(await Promise.all(waiting), [{ done: true, value: undefined }, { done: true, value: undefined }]);
-  await until('there are no subscribers', async () => (await subscribers()) === 0);
+  assert.deepEqual(await Promise.all(pending), [{ done: true, value: undefined }, { done: true, value: undefined }]);
+  await waitUntil('there are no subscribers', async () => (await subscribers()) === 0);
 
   const byClient = client.subscribe(stream);
-  await next(byClient, 'caughtUp');
+  await nextEvent(byClient, 'caughtUp');
   const last = byClient.next();
   client.close();
   assert.equal((await last).done, true);
-  await until('there are no subscribers', async () => (await subscribers()) === 0);
+  await waitUntil('there are no subscribers', async () => (await subscribers()) === 0);
   await assert.rejects(client.subscribe(stream).next(), { code: 'FAILED_PRECONDITION', message: 'the client is closed' });
 });
 
-// Many subscriptions share a shutdown signal; Node warns of more than ten
-// listeners of one target.
+// Many subscriptions may share a shutdown signal, and Node warns when a signal has more
+// than ten listeners.
 test('a shared signal causes no warning and leaks no listener', async (t) => {
   const client = newClient(t, (await Server.start(t)).address);
   const warnings: Error[] = [];
@@ -323,7 +323,7 @@ test('a shared signal causes no warning and leaks no listener', async (t) => {
   t.after(() => process.off('warning', warn));
   const controller = new AbortController();
   const subscriptions = Array.from({ length: 30 }, () => client.subscribe({ ...stream, signal: controller.signal }));
-  await Promise.all(subscriptions.map((subscription) => next(subscription, 'caughtUp')));
+  await Promise.all(subscriptions.map((subscription) => nextEvent(subscription, 'caughtUp')));
   await Promise.all(subscriptions.slice(0, 20).map((subscription) => subscription.close()));
   assert.equal(getEventListeners(controller.signal, 'abort').length, 1);
   await Promise.all(subscriptions.slice(20).map((subscription) => subscription.close()));

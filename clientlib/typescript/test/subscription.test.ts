@@ -202,7 +202,7 @@ test('honors the retry delay from the status or the Closing notice', async () =>
 
 for (const code of ['INVALID_ARGUMENT', 'NOT_FOUND', 'ALREADY_EXISTS', 'PERMISSION_DENIED', 'UNAUTHENTICATED', 'FAILED_PRECONDITION', 'UNIMPLEMENTED'] satisfies Code[]) {
   test(`${code} is permanent`, async () => {
-    const server = new ScriptedServer([new FanfareError(code, 'no')]);
+    const server = new ScriptedServer([new FanfareError(code, 'injected error')]);
     const subscription = server.subscribe();
     await assert.rejects(subscription.next(), { name: 'FanfareError', code });
     assert.deepEqual(await subscription.next(), { done: true, value: undefined });
@@ -248,14 +248,14 @@ for (const [method, end] of [
   ['close', (subscription: ReturnType<ScriptedServer['subscribe']>, _: AbortController) => subscription.close()],
   ['abort', (_: ReturnType<ScriptedServer['subscribe']>, controller: AbortController) => controller.abort()],
 ] as const) {
-  test(`${method} resolves a pending next and cancels the call`, async () => {
+  test(`${method} resolves a pending next() and cancels the call`, async () => {
     const server = new ScriptedServer([subscribed('7-0'), 'wait']);
     const controller = new AbortController();
     const subscription = server.subscribe({ signal: controller.signal });
     await subscription.next();
-    const waiting = subscription.next();
+    const pending = subscription.next();
     await end(subscription, controller);
-    assert.deepEqual(await waiting, { done: true, value: undefined });
+    assert.deepEqual(await pending, { done: true, value: undefined });
     assert.ok(server.signals[0]!.aborted);
   });
 
@@ -264,9 +264,9 @@ for (const [method, end] of [
     const controller = new AbortController();
     const subscription = server.subscribe({ signal: controller.signal });
     await subscription.next();
-    const waiting = subscription.next();
+    const pending = subscription.next();
     await end(subscription, controller);
-    assert.deepEqual(await waiting, { done: true, value: undefined });
+    assert.deepEqual(await pending, { done: true, value: undefined });
     assert.equal(server.requests.length, 1);
   });
 
@@ -291,7 +291,7 @@ test('makes no call if aborted or closed before the first iteration', async () =
   assert.equal(server.requests.length, 0);
 });
 
-test('break ends the call', async () => {
+test('breaking out of the loop cancels the call', async () => {
   const server = new ScriptedServer([subscribed('7-0'), frames('7-1', '7-2'), 'wait']);
   for await (const event of server.subscribe()) {
     if (event.type === 'frame') {
