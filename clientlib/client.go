@@ -39,10 +39,10 @@ type Client struct {
 // created with [DialOptions]. The caller owns conn and closes it after the client.
 func New(conn grpc.ClientConnInterface, options ...Option) *Client {
 	c := &Client{
-		config: configure(options), conn: conn, stub: fanfarev1.NewFanfareServiceClient(conn),
+		config: newConfig(options), conn: conn, stub: fanfarev1.NewFanfareServiceClient(conn),
 		closing: make(chan struct{}), cancels: map[uint64]context.CancelCauseFunc{},
 	}
-	c.tokenCache, c.telemetry = newTokenCache(c.tokens), c.newTelemetry()
+	c.tokenCache, c.telemetry = newTokenCache(c.tokenSource), c.newTelemetry()
 	if c.multiplexed {
 		c.session = newSession(c)
 	}
@@ -147,8 +147,8 @@ func Connect(addresses []string, options ...grpc.DialOption) (*grpc.ClientConn, 
 	for _, a := range addresses {
 		replicas.Endpoints = append(replicas.Endpoints, resolver.Endpoint{Addresses: []resolver.Address{{Addr: a, ServerName: a}}})
 	}
-	list := manual.NewBuilderWithScheme("fanfare")
-	list.InitialState(replicas)
-	all := append(DialOptions(), grpc.WithResolvers(list))
-	return grpc.NewClient("fanfare:///replicas", append(all, options...)...)
+	staticResolver := manual.NewBuilderWithScheme("fanfare")
+	staticResolver.InitialState(replicas)
+	defaults := append(DialOptions(), grpc.WithResolvers(staticResolver))
+	return grpc.NewClient("fanfare:///replicas", append(defaults, options...)...)
 }

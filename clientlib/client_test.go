@@ -153,7 +153,8 @@ func TestClient_TokenExpiry(t *testing.T) {
 	t.Parallel()
 	key, err := auth.ParseSecret("", []byte(strings.Repeat("secret", 10)))
 	require.NoError(t, err)
-	// The client does not know the leeway, so it gives a loaded machine time to renew.
+	// The client is unaware of the server's leeway and renews before the nominal expiry.
+	// The leeway gives that renewal time to finish on a loaded machine.
 	verifier, err := auth.NewVerifier(t.Context(), auth.Config{Keys: []auth.Key{key}, Leeway: 5 * time.Second})
 	require.NoError(t, err)
 	addr := servicetest.Start(t, clienttest.MemoryStore, func(c *servicetest.Config) { c.Service.Verifier = verifier }).Addr
@@ -181,6 +182,7 @@ func TestClient_TokenExpiry(t *testing.T) {
 	p := clienttest.New(t, addr, withRenewal(), clientlib.WithoutIdempotencyKeys()).NewPublisher(t.Context())
 	expired := make(chan error, 1)
 	go func() { expired <- noRenewal.drain() }()
+	// Stop three frames after the subscription without renewal has failed.
 	for n, afterExpiry := 1, 0; afterExpiry < 3; n, afterExpiry = n+1, afterExpiry+len(expired) {
 		require.Less(t, n, 1000, "the token did not expire")
 		payload := strconv.Itoa(n)

@@ -30,7 +30,7 @@
 // Each subscription uses one goroutine and one RPC. With [WithSession], all
 // subscriptions share two goroutines and one RPC. A subscription buffers at most its
 // [WithReadAhead] limit plus one message. A [Publisher] uses two goroutines and buffers
-// at most its window.
+// at most its [WithWindow] limits.
 //
 // # Telemetry
 //

@@ -354,7 +354,10 @@ func ExampleClient_FrameContext() {
 		log.Panic(err)
 	}
 	span.End()
-	for event := range client.Subscribe(ctx, news, clientlib.Oldest()).All(ctx) {
+	for event, err := range client.Subscribe(ctx, news, clientlib.Oldest()).All(ctx) {
+		if err != nil {
+			log.Panic(err)
+		}
 		if frame, ok := event.(*clientlib.Frame); ok {
 			received := client.FrameContext(context.Background(), frame)
 			fmt.Println(trace.SpanContextFromContext(received).TraceID() == span.SpanContext().TraceID())

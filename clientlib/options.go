@@ -29,11 +29,12 @@ const (
 //
 //   - was rejected with UNAUTHENTICATED,
 //   - is a JWT that expires within 10 s, or
-//   - is used by a session and has reached the last fifth, at most one minute, of its
-//     remaining lifetime.
+//   - is used by a session and is due for renewal. A session renews its token when a
+//     fifth of the lifetime remains, but no earlier than one minute before expiry.
 //
-// After a subscription in a session is denied, the source is also called with refresh
-// false. If it returns a different token, the session switches to it.
+// After a subscription in a session fails with PERMISSION_DENIED, the source is also
+// called with refresh set to false. If it returns a different token, the session
+// switches to that token.
 //
 // An error, or a token that is not printable ASCII, fails [Client.Publish] immediately.
 // Subscriptions and publishers retry with backoff.
@@ -43,20 +44,20 @@ type TokenSource func(ctx context.Context, refresh bool) (string, error)
 type Option func(*config)
 
 type config struct {
-	multiplexed    bool
-	minBackoff     time.Duration
-	maxBackoff     time.Duration
-	attemptTimeout time.Duration
-	idleTimeout    time.Duration
-	noKeys         bool
-	tokens         TokenSource
-	tracers        trace.TracerProvider
-	meters         metric.MeterProvider
-	propagator     propagation.TextMapPropagator
-	logger         *slog.Logger
+	multiplexed       bool
+	minBackoff        time.Duration
+	maxBackoff        time.Duration
+	attemptTimeout    time.Duration
+	idleTimeout       time.Duration
+	noIdempotencyKeys bool
+	tokenSource       TokenSource
+	tracers           trace.TracerProvider
+	meters            metric.MeterProvider
+	propagator        propagation.TextMapPropagator
+	logger            *slog.Logger
 }
 
-func configure(options []Option) config {
+func newConfig(options []Option) config {
 	c := config{
 		minBackoff:     defaultMinBackoff,
 		maxBackoff:     defaultMaxBackoff,
@@ -72,10 +73,10 @@ func configure(options []Option) config {
 	return c
 }
 
-// WithSession multiplexes the client's subscriptions over one Session RPC, which pays
-// off from a few hundred subscriptions. A slow consumer pauses only its own
-// subscription. If the server does not implement Session, the client falls back to one
-// Subscribe RPC per subscription.
+// WithSession multiplexes the client's subscriptions over one Session RPC, which is more
+// efficient for clients with hundreds of subscriptions. A slow consumer pauses only its
+// own subscription. If the server does not implement Session, the client falls back to
+// one Subscribe RPC per subscription.
 func WithSession() Option { return func(c *config) { c.multiplexed = true } }
 
 // WithBackoff sets the range of retry delays. The first delay is random between minDelay
@@ -109,11 +110,11 @@ func WithIdleTimeout(d time.Duration) Option {
 
 // WithoutIdempotencyKeys disables generated idempotency keys, which saves storage on the
 // server. A frame without a key is retried only if it was definitely not stored.
-func WithoutIdempotencyKeys() Option { return func(c *config) { c.noKeys = true } }
+func WithoutIdempotencyKeys() Option { return func(c *config) { c.noIdempotencyKeys = true } }
 
 // WithTokenSource sends a bearer token with each RPC. The client does not check that the
 // connection is encrypted.
-func WithTokenSource(source TokenSource) Option { return func(c *config) { c.tokens = source } }
+func WithTokenSource(source TokenSource) Option { return func(c *config) { c.tokenSource = source } }
 
 // WithTracerProvider records a span for each publish. A nil provider is ignored.
 func WithTracerProvider(p trace.TracerProvider) Option {

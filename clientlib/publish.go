@@ -16,9 +16,11 @@ import (
 // Publish publishes one frame and blocks until it is stored or, if ephemeral, announced.
 //
 // A durable frame without an idempotency key gets a random 128-bit key. A frame with a
-// key is retried after any transient error; a frame without one only if it was
-// definitely not stored. Retries follow [WithBackoff] and continue until ctx is done, so
-// give ctx a deadline. The error then wraps both the context's cause and the last
+// key is retried after any transient error. A frame without a key is retried only if it
+// was definitely not stored.
+//
+// Retries follow [WithBackoff] and continue until ctx is done, so give ctx a deadline.
+// When ctx ends the retries, the error wraps both the context's cause and the last
 // *[Error]. [Client.Close] stops retries with [ErrClosed] once the current attempt ends.
 //
 // Permanent server errors (*[Error]) and token source errors are returned immediately.
@@ -30,7 +32,7 @@ func (c *Client) Publish(ctx context.Context, frame FrameInput) (Published, erro
 	if err == nil {
 		err = c.retry(ctx, p.idempotent(), func(ctx context.Context, options ...grpc.CallOption) error {
 			response, err := c.stub.Publish(ctx, &fanfarev1.PublishRequest{Frame: p.frame}, options...)
-			result = p.published(response)
+			result = p.toPublished(response)
 			return err
 		})
 	}
@@ -47,13 +49,13 @@ func (c *Client) Publish(ctx context.Context, frame FrameInput) (Published, erro
 // batch fails with FAILED_PRECONDITION and the reason PARTLY_DUPLICATE.
 func (c *Client) PublishBatch(ctx context.Context, frames []FrameInput) ([]Published, error) {
 	ctx, span := c.telemetry.startPublish(ctx, frames)
-	results, err := c.publishBatch(ctx, frames)
+	results, err := c.sendBatch(ctx, frames)
 	span.end(ctx, err)
 	return results, err
 }
 
-func (c *Client) publishBatch(ctx context.Context, frames []FrameInput) ([]Published, error) {
-	batch := make([]prepared, len(frames))
+func (c *Client) sendBatch(ctx context.Context, frames []FrameInput) ([]Published, error) {
+	batch := make([]preparedFrame, len(frames))
 	request := &fanfarev1.PublishBatchRequest{Frames: make([]*fanfarev1.FrameInput, len(frames))}
 	for i, f := range frames {
 		p, err := c.prepare(ctx, "frames["+strconv.Itoa(i)+"]", f)
@@ -67,7 +69,7 @@ func (c *Client) publishBatch(ctx context.Context, frames []FrameInput) ([]Publi
 		response, err := c.stub.PublishBatch(ctx, request, options...)
 		for i, result := range response.GetResults() {
 			if i < len(results) {
-				results[i] = batch[i].published(result)
+				results[i] = batch[i].toPublished(result)
 			}
 		}
 		return err
@@ -78,8 +80,8 @@ func (c *Client) publishBatch(ctx context.Context, frames []FrameInput) ([]Publi
 	return results, nil
 }
 
-// prepared is a frame in wire form, reused for every attempt.
-type prepared struct {
+// preparedFrame is a frame in wire form, reused for every attempt.
+type preparedFrame struct {
 	frame *fanfarev1.FrameInput
 	// generatedKey is true if the client generated the idempotency key.
 	generatedKey bool
@@ -87,26 +89,26 @@ type prepared struct {
 
 // prepare validates f and adds its idempotency key and trace context. path locates the
 // frame in its request, for error messages.
-func (c *Client) prepare(ctx context.Context, path string, f FrameInput) (prepared, error) {
+func (c *Client) prepare(ctx context.Context, path string, f FrameInput) (preparedFrame, error) {
 	if e := f.validateUTF8(path); e != nil {
-		return prepared{frame: f.proto()}, e
+		return preparedFrame{frame: f.proto()}, e
 	}
 	c.telemetry.inject(ctx, &f)
-	generate := f.IdempotencyKey == "" && !f.Ephemeral && !c.noKeys
+	generate := f.IdempotencyKey == "" && !f.Ephemeral && !c.noIdempotencyKeys
 	if generate {
 		f.IdempotencyKey = rand.Text()
 	}
-	return prepared{frame: f.proto(), generatedKey: generate}, nil
+	return preparedFrame{frame: f.proto(), generatedKey: generate}, nil
 }
 
 // idempotent reports whether the frame can be resent even if it may have been stored.
 // This includes conditional publishes: the server checks the key before the expected
 // head.
-func (p prepared) idempotent() bool { return p.frame.GetIdempotencyKey() != "" }
+func (p preparedFrame) idempotent() bool { return p.frame.GetIdempotencyKey() != "" }
 
 // batchIdempotent reports whether the batch has durable frames and all of them have
 // keys. The server does not announce the ephemeral frames of a duplicate batch again.
-func batchIdempotent(batch []prepared) bool {
+func batchIdempotent(batch []preparedFrame) bool {
 	durable := false
 	for _, p := range batch {
 		if p.frame.GetEphemeral() {
@@ -119,9 +121,10 @@ func batchIdempotent(batch []prepared) bool {
 	return durable
 }
 
-// published converts the server's response. A duplicate of a generated key was stored by
-// an earlier attempt, so it is not reported as a duplicate.
-func (p prepared) published(response *fanfarev1.PublishResponse) Published {
+// toPublished converts the server's response. If the server has already seen a generated
+// key, an earlier attempt of this publish stored the frame, so it is not reported as a
+// duplicate.
+func (p preparedFrame) toPublished(response *fanfarev1.PublishResponse) Published {
 	return Published{
 		Position:  positionFromProto(response.GetPosition()),
 		Duplicate: response.GetDuplicate() && !p.generatedKey,
@@ -151,7 +154,7 @@ func (c *Client) retry(ctx context.Context, idempotent bool, try func(context.Co
 		}
 		delay := time.Duration(0)
 		switch {
-		case ctx.Err() != nil, auth.renew(e):
+		case ctx.Err() != nil, auth.requestRefresh(e):
 		case e.alwaysRetryable(), idempotent && (e.mayHaveStored() || e.unsent):
 			delay = backoff.next(e.RetryIn)
 		default:
@@ -171,8 +174,8 @@ func (c *Client) retry(ctx context.Context, idempotent bool, try func(context.Co
 	}
 }
 
-// attempt makes one RPC. It returns an RPC failure in e, and a token source failure,
-// which is never retried, in err.
+// attempt makes one RPC. The first result is the RPC's error. The second is the token
+// source's error, which is never retried.
 func (c *Client) attempt(ctx context.Context, idempotent bool, auth *authState, try func(context.Context, ...grpc.CallOption) error) (e *Error, err error) {
 	if idempotent {
 		var cancel context.CancelFunc

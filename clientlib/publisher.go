@@ -37,11 +37,11 @@ const (
 // they abort the RPC, leaving in-flight frames without an idempotency key with an
 // unknown outcome.
 type Publisher struct {
-	client *Client
-	frames *semaphore.Weighted
-	bytes  *semaphore.Weighted
-	cfg    publisherConfig
-	cancel context.CancelCauseFunc
+	client      *Client
+	frameWindow *semaphore.Weighted
+	byteWindow  *semaphore.Weighted
+	cfg         publisherConfig
+	cancel      context.CancelCauseFunc
 	// done is closed when the publisher's goroutines have exited.
 	done chan struct{}
 
@@ -57,12 +57,12 @@ func (c *Client) NewPublisher(ctx context.Context, options ...PublisherOption) *
 		o(&cfg)
 	}
 	p := &Publisher{
-		client:   c,
-		frames:   semaphore.NewWeighted(int64(cfg.frames)),
-		bytes:    semaphore.NewWeighted(int64(cfg.bytes)),
-		cfg:      cfg,
-		done:     make(chan struct{}),
-		pipeline: newPipeline(c),
+		client:      c,
+		frameWindow: semaphore.NewWeighted(int64(cfg.frames)),
+		byteWindow:  semaphore.NewWeighted(int64(cfg.bytes)),
+		cfg:         cfg,
+		done:        make(chan struct{}),
+		pipeline:    newPipeline(c),
 	}
 	ctx, p.cancel = context.WithCancelCause(ctx)
 	if !c.startTask(ctx, p.run) {
@@ -84,11 +84,11 @@ func (p *Publisher) Publish(ctx context.Context, frame FrameInput) (*Pending, er
 	}
 	pending.input = frame
 	ctx, pending.span = p.client.telemetry.startPublish(ctx, []FrameInput{frame})
-	prepared, invalid := p.client.prepare(ctx, "frame", frame)
-	pending.prepared = prepared
+	prepared, validationErr := p.client.prepare(ctx, "frame", frame)
+	pending.preparedFrame = prepared
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if err := p.addLocked(pending, invalid); err != nil {
+	if err := p.addLocked(pending, validationErr); err != nil {
 		pending.span.end(ctx, err)
 		p.release(pending.size)
 		return nil, err
@@ -101,19 +101,19 @@ func (p *Publisher) acquire(ctx context.Context, size int64) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(p.failed, func() { cancel(context.Cause(p.failed)) })()
-	if p.frames.Acquire(ctx, 1) != nil {
+	if p.frameWindow.Acquire(ctx, 1) != nil {
 		return context.Cause(ctx)
 	}
-	if p.bytes.Acquire(ctx, size) != nil {
-		p.frames.Release(1)
+	if p.byteWindow.Acquire(ctx, size) != nil {
+		p.frameWindow.Release(1)
 		return context.Cause(ctx)
 	}
 	return nil
 }
 
 func (p *Publisher) release(size int64) {
-	p.frames.Release(1)
-	p.bytes.Release(size)
+	p.frameWindow.Release(1)
+	p.byteWindow.Release(size)
 }
 
 // Close stops accepting frames and blocks until every queued frame has a result. To stop
@@ -132,7 +132,7 @@ func (p *Publisher) Close() error {
 // Pending is a frame that is being published.
 type Pending struct {
 	input FrameInput
-	prepared
+	preparedFrame
 	id   uint64
 	size int64
 	span publishSpan
@@ -179,18 +179,18 @@ func (p *Publisher) run(ctx context.Context) {
 	defer p.cancel(nil)
 	r := p.client.newRetryPolicy()
 	for p.awaitWork(ctx) {
-		e := p.call(ctx, &r)
+		e := p.runCall(ctx, &r)
 		if e == nil || ctx.Err() != nil {
 			continue
 		}
-		delay, final := r.onFailure(e)
-		if final {
+		delay, permanent := r.onFailure(e)
+		if permanent {
 			p.failAll(e)
 			return
 		}
 		p.handleCallError(e)
-		p.client.telemetry.interrupted(e)
-		r.log("publisher interrupted", e, delay)
+		p.client.telemetry.recordInterruption(e)
+		r.logFailure("publisher interrupted", e, delay)
 		sleep(ctx, delay)
 	}
 	if !p.finished() {
@@ -213,9 +213,9 @@ func (p *Publisher) awaitWork(ctx context.Context) bool {
 	return false
 }
 
-// call runs one PublishStream RPC. It returns nil if the publisher is closed and
+// runCall runs one PublishStream RPC. It returns nil if the publisher is closed and
 // drained.
-func (p *Publisher) call(ctx context.Context, r *retryPolicy) *Error {
+func (p *Publisher) runCall(ctx context.Context, r *retryPolicy) *Error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	ctx, err := r.auth.authorize(ctx)
@@ -325,10 +325,11 @@ type pipeline struct {
 	// unresolved counts queued, in-flight and held frames.
 	unresolved int
 	lastID     uint64
-	// When an unidentified frame aborts the RPC, the frames up to lastSuspectID are
-	// resent one at a time to find it. isolating is true while one of them is in flight.
+	// lastSuspectID is the newest frame that may have aborted an RPC. The frames up to
+	// this ID are resent one at a time to identify the poison frame.
 	lastSuspectID uint64
-	isolating     bool
+	// isolating is true while a suspect frame is in flight on its own.
+	isolating bool
 	// poisonAttempts counts consecutive RPCs aborted by the isolated frame.
 	poisonAttempts int
 	// idleTimer cancels the current RPC if acknowledgments stop.
@@ -346,9 +347,10 @@ type pipeline struct {
 // streamState tracks a stream that has in-flight or held frames.
 type streamState struct {
 	inFlight int
-	// rejected holds frames awaiting a retry, and blocked the later frames that must not
-	// overtake them.
-	rejected, blocked []*Pending
+	// rejected holds the frames awaiting a retry.
+	rejected []*Pending
+	// blocked holds later frames, which must not overtake the rejected ones.
+	blocked []*Pending
 	// retryScheduled is true while a timer is set to requeue the held frames.
 	retryScheduled bool
 }
@@ -366,8 +368,8 @@ func newPipeline(c *Client) pipeline {
 	}
 }
 
-// addLocked queues f, or fails it immediately if invalid is not nil.
-func (p *Publisher) addLocked(f *Pending, invalid error) error {
+// addLocked queues f, or fails it immediately if validationErr is not nil.
+func (p *Publisher) addLocked(f *Pending, validationErr error) error {
 	switch {
 	case p.failed.Err() != nil:
 		return context.Cause(p.failed)
@@ -375,8 +377,8 @@ func (p *Publisher) addLocked(f *Pending, invalid error) error {
 		return ErrClosed
 	}
 	p.unresolved++
-	if invalid != nil {
-		p.resolveLocked(f, Published{}, invalid)
+	if validationErr != nil {
+		p.resolveLocked(f, Published{}, validationErr)
 		return nil
 	}
 	p.lastID++
@@ -455,7 +457,7 @@ func (p *Publisher) handleResponse(r *fanfarev1.PublishStreamResponse) {
 	if r.GetError() == nil {
 		p.backoff.reset()
 		p.failOvertakenLocked(state, f.id)
-		p.resolveLocked(f, f.published(r.GetPublished()), nil)
+		p.resolveLocked(f, f.toPublished(r.GetPublished()), nil)
 	} else if e := errorFromProto(r.GetError()); e.alwaysRetryable() || f.idempotent() && e.mayHaveStored() {
 		f.rejection, f.maybeStored = e, f.maybeStored || e.mayHaveStored()
 		state.rejected = append(state.rejected, f)
@@ -521,9 +523,10 @@ func (p *Publisher) requeueLocked(frames []*Pending) {
 
 func byRequestID(a, b *Pending) int { return cmp.Compare(a.id, b.id) }
 
-// handleCallError requeues the frames that a failed RPC left unacknowledged. If they may
-// have been stored, frames without an idempotency key fail instead. So do rejected
-// frames that an in-flight frame may have overtaken.
+// handleCallError requeues the frames that a failed RPC left unacknowledged. If the
+// server may have stored the in-flight frames, two kinds of frame fail instead: those
+// without an idempotency key, and rejected frames that an in-flight frame may have
+// overtaken.
 func (p *Publisher) handleCallError(e *Error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -617,16 +620,16 @@ func (p *Publisher) failAll(err error) {
 }
 
 // rejectionError returns the caller's error for a frame that the server rejected with e.
-func (f *Pending) rejectionError(e *Error) *Error {
-	if f.maybeStored && !e.provesNotStored() {
+func (p *Pending) rejectionError(e *Error) *Error {
+	if p.maybeStored && !e.provesNotStored() {
 		return e.outcomeUnknown()
 	}
 	return e
 }
 
 // abortError returns the caller's error for a frame that the client stopped sending.
-func (f *Pending) abortError(err error) error {
-	if f.maybeStored {
+func (p *Pending) abortError(err error) error {
+	if p.maybeStored {
 		return toError(err).outcomeUnknown()
 	}
 	return err

@@ -144,11 +144,11 @@ func TestPublisher_StoresOnceInOrderAcrossResets(t *testing.T) {
 
 func TestPublisher_RetriesRejectedFramesUnlessOvertaken(t *testing.T) {
 	for name, test := range map[string]struct{ rejected, retried []string }{
-		"last":           {[]string{"3"}, []string{"3"}},
-		"last two":       {[]string{"2", "3"}, []string{"2", "3"}},
-		"all":            {[]string{"1", "2", "3"}, []string{"1", "2", "3"}},
-		"first":          {[]string{"1"}, nil},
-		"first and last": {[]string{"1", "3"}, []string{"3"}},
+		"last rejected":           {[]string{"3"}, []string{"3"}},
+		"last two rejected":       {[]string{"2", "3"}, []string{"2", "3"}},
+		"all rejected":            {[]string{"1", "2", "3"}, []string{"1", "2", "3"}},
+		"first rejected":          {[]string{"1"}, nil},
+		"first and last rejected": {[]string{"1", "3"}, []string{"3"}},
 	} {
 		runSynctest(t, name, func(t *testing.T) {
 			server, p := newFakePublisher(t)

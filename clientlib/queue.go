@@ -57,9 +57,10 @@ func (q *queue) push(items ...item) {
 	signal(q.readable)
 }
 
-// coalesceLocked removes a trailing Interrupted event and its successors, unless they
-// include a frame or a loss. The next Interrupted replaces them, which bounds the queue
-// when the connection flaps and the consumer is not reading.
+// coalesceLocked removes the most recent Interrupted event and the events after it,
+// unless those include a frame or a gap in durable frames. The new Interrupted event
+// replaces them, which bounds the queue when the connection flaps and the consumer is
+// not reading.
 func (q *queue) coalesceLocked() {
 	for n := len(q.items) - 1; n >= 0; n-- {
 		switch e := q.items[n].event.(type) {

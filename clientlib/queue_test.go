@@ -23,26 +23,26 @@ func drain(q *queue) (events []string) {
 		if e == nil || err != nil {
 			return events
 		}
-		events = append(events, describe([]item{{event: e}})...)
+		events = append(events, summarizeItems([]item{{event: e}})...)
 	}
 }
 
 func TestQueue_CoalescesInterruptions(t *testing.T) {
 	interrupted, subscribed, caughtUp := &Interrupted{}, &Subscribed{}, &CaughtUp{}
-	missed, lost := &Gap{Reason: EphemeralMaybeMissed}, &Gap{Reason: Trimmed}
+	ephemeralGap, durableGap := &Gap{Reason: EphemeralMaybeMissed}, &Gap{Reason: Trimmed}
 	for name, test := range map[string]struct {
-		put  []Event
-		want []string
+		events []Event
+		want   []string
 	}{
-		"failures":              {[]Event{interrupted, interrupted, interrupted}, []string{"Interrupted"}},
-		"recoveries":            {[]Event{interrupted, subscribed, missed, caughtUp, interrupted, subscribed}, []string{"Interrupted", "Subscribed"}},
-		"a frame in between":    {[]Event{interrupted, subscribed, &Frame{}, interrupted}, []string{"Interrupted", "Subscribed", "0-0", "Interrupted"}},
-		"a loss in between":     {[]Event{interrupted, subscribed, lost, interrupted}, []string{"Interrupted", "Subscribed", "gap TRIMMED", "Interrupted"}},
-		"first interruption":    {[]Event{subscribed, caughtUp, interrupted}, []string{"Subscribed", "CaughtUp", "Interrupted"}},
-		"earlier frame is kept": {[]Event{&Frame{}, interrupted, subscribed, interrupted}, []string{"0-0", "Interrupted"}},
+		"repeated failures":      {[]Event{interrupted, interrupted, interrupted}, []string{"Interrupted"}},
+		"reconnect in between":   {[]Event{interrupted, subscribed, ephemeralGap, caughtUp, interrupted, subscribed}, []string{"Interrupted", "Subscribed"}},
+		"frame in between":       {[]Event{interrupted, subscribed, &Frame{}, interrupted}, []string{"Interrupted", "Subscribed", "0-0", "Interrupted"}},
+		"durable gap in between": {[]Event{interrupted, subscribed, durableGap, interrupted}, []string{"Interrupted", "Subscribed", "gap TRIMMED", "Interrupted"}},
+		"first interruption":     {[]Event{subscribed, caughtUp, interrupted}, []string{"Subscribed", "CaughtUp", "Interrupted"}},
+		"earlier frame is kept":  {[]Event{&Frame{}, interrupted, subscribed, interrupted}, []string{"0-0", "Interrupted"}},
 	} {
 		q := newQueue(100, Position{})
-		for _, e := range test.put {
+		for _, e := range test.events {
 			q.push(item{event: e})
 		}
 		require.Equal(t, test.want, drain(&q), name)

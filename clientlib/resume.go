@@ -15,8 +15,8 @@ import (
 // subscription.
 const maxViolations = 5
 
-// delivery is implemented by SubscribeResponse and SessionResponse.
-type delivery interface {
+// subscriptionResponse is implemented by SubscribeResponse and SessionResponse.
+type subscriptionResponse interface {
 	GetFrames() []*fanfarev1.Frame
 	GetSubscribed() *fanfarev1.Subscribed
 	GetCaughtUp() *fanfarev1.CaughtUp
@@ -73,10 +73,10 @@ func newResumeState(stream Stream, start Start) resumeState {
 	return resumeState{stream: stream, start: start, position: start.position}
 }
 
-// begin resets the per-RPC state and returns the next request. Once the server has
-// resolved the start to a position, requests resume from the last position: repeating
-// Live would miss the frames published while disconnected.
-func (s *resumeState) begin() *fanfarev1.SubscribeRequest {
+// beginCall resets the per-RPC state and returns the next request. Once the server has
+// resolved the start to a position, requests resume from the last position: repeating a
+// [Live] start would miss the frames published while disconnected.
+func (s *resumeState) beginCall() *fanfarev1.SubscribeRequest {
 	start := s.start
 	if s.started {
 		start = After(s.position)
@@ -88,7 +88,7 @@ func (s *resumeState) begin() *fanfarev1.SubscribeRequest {
 
 // handle converts a response to events, which are valid until the next call. After an
 // error the returned events are still correct, but the caller must resubscribe.
-func (s *resumeState) handle(r delivery) ([]item, error) {
+func (s *resumeState) handle(r subscriptionResponse) ([]item, error) {
 	clear(s.items)
 	s.items = s.items[:0]
 	for _, f := range r.GetFrames() {
@@ -126,7 +126,7 @@ func encodedSize(f *fanfarev1.Frame) int {
 	return protowire.SizeTag(1) + protowire.SizeBytes(proto.Size(f))
 }
 
-func (s *resumeState) handleNotice(r delivery) error {
+func (s *resumeState) handleNotice(r subscriptionResponse) error {
 	switch {
 	case r.GetSubscribed() != nil:
 		return s.handleSubscribed(r.GetSubscribed())
@@ -164,7 +164,7 @@ func (s *resumeState) handleSubscribed(n *fanfarev1.Subscribed) error {
 	reconnected := s.started
 	s.started, s.subscribed = true, true
 	if s.expectGap = s.resuming && !n.GetResumed(); !s.expectGap { // otherwise the Gap sets the position
-		s.moveTo(after, head)
+		s.setPosition(after, head)
 	}
 	s.ephemeral = s.ephemeral || n.GetEphemeral()
 	s.add(&Subscribed{Head: head, Oldest: n.GetOldest(), ResumeAfter: after, Resumed: n.GetResumed(), Ephemeral: n.GetEphemeral()})
@@ -191,15 +191,15 @@ func (s *resumeState) handleGap(n *fanfarev1.Gap) {
 	// A subscription waiting for a closed stream to reopen is at 0-0, so each reconnect
 	// gets a Gap. Suppress it if the head is unchanged, because nothing was missed.
 	stillClosed := s.position.IsZero() && g.ResumeAfter.IsZero() && g.Head == s.closedHead && !g.Head.IsZero()
-	s.moveTo(g.ResumeAfter, g.Head)
+	s.setPosition(g.ResumeAfter, g.Head)
 	if !stillClosed {
 		s.add(g)
 	}
 }
 
-// moveTo sets the position. 0-0 means that delivery continues with the next stream
-// epoch, and head is then the end of the previous one.
-func (s *resumeState) moveTo(p, head Position) {
+// setPosition moves the subscription to p. If p is 0-0, delivery continues with the next
+// stream epoch, and head is the last position of the previous epoch.
+func (s *resumeState) setPosition(p, head Position) {
 	s.position, s.closedHead = p, Position{}
 	if p.IsZero() {
 		s.closedHead = head

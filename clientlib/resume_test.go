@@ -45,8 +45,8 @@ func progressMsg(p *fanfarev1.Position) *fanfarev1.SubscribeResponse {
 	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Progress{Progress: &fanfarev1.Progress{Position: p}}}
 }
 
-// describe summarizes items for comparison.
-func describe(items []item) (events []string) {
+// summarizeItems formats each item as a short string for comparison.
+func summarizeItems(items []item) (events []string) {
 	for _, i := range items {
 		switch e := i.event.(type) {
 		case nil:
@@ -64,11 +64,11 @@ func describe(items []item) (events []string) {
 
 // runCall simulates one RPC that receives responses, stopping at the first error.
 func runCall(state *resumeState, responses ...*fanfarev1.SubscribeResponse) (events []string, err error) {
-	state.begin()
+	state.beginCall()
 	for _, r := range responses {
 		var items []item
 		items, err = state.handle(r)
-		events = append(events, describe(items)...)
+		events = append(events, summarizeItems(items)...)
 		if err != nil {
 			return events, err
 		}
@@ -182,14 +182,14 @@ func TestResumeState_VerifiesOrder(t *testing.T) {
 
 func TestResumeState_NextRequest(t *testing.T) {
 	state := newResumeState(Stream{"c", "s"}, Live())
-	first := state.begin()
+	first := state.beginCall()
 	require.Equal(t, Stream{"c", "s"}, Stream{first.GetChannel(), first.GetScope()})
 	require.True(t, first.GetLive())
-	require.True(t, state.begin().GetLive(), "the start is repeated until Subscribed arrives")
+	require.True(t, state.beginCall().GetLive(), "the start is repeated until Subscribed arrives")
 	expectResume := func(want Position, responses ...*fanfarev1.SubscribeResponse) {
 		t.Helper()
 		_, _ = runCall(&state, responses...)
-		require.Equal(t, want, positionFromProto(state.begin().GetAfter()))
+		require.Equal(t, want, positionFromProto(state.beginCall().GetAfter()))
 	}
 	expectResume(Position{7, 4}, subscribedMsg(at(7, 4), at(7, 4), false))
 	expectResume(Position{7, 6}, subscribedMsg(at(7, 4), at(7, 6), true), framesMsg(at(7, 5), at(7, 6)))

@@ -72,7 +72,7 @@ func (r *retryPolicy) onAccepted() {
 	if r.acceptedAt.IsZero() {
 		r.acceptedAt = time.Now()
 	}
-	r.auth.accepted()
+	r.auth.onAccepted()
 }
 
 // onProgress resets the backoff after an RPC delivers data. Acceptance alone does not
@@ -82,21 +82,23 @@ func (r *retryPolicy) onProgress() {
 	r.backoff.reset()
 }
 
-// onFailure returns the delay before the next attempt, or final if e is permanent.
-func (r *retryPolicy) onFailure(e *Error) (delay time.Duration, final bool) {
+// onFailure returns the delay before the next attempt. If permanent is true, the RPC
+// must not be retried.
+func (r *retryPolicy) onFailure(e *Error) (delay time.Duration, permanent bool) {
 	if !r.acceptedAt.IsZero() && time.Since(r.acceptedAt) >= r.client.maxBackoff {
 		r.onProgress()
 	}
 	r.acceptedAt = time.Time{}
 	r.failures++
-	if !r.auth.renew(e) && e.isPermanent() {
+	if !r.auth.requestRefresh(e) && e.isPermanent() {
 		return 0, true
 	}
 	return r.backoff.next(e.RetryIn), false
 }
 
-// log logs the 1st, 2nd, 4th, 8th and so on of consecutive failures.
-func (r *retryPolicy) log(msg string, e *Error, delay time.Duration, args ...any) {
+// logFailure logs a failed RPC when the number of consecutive failures is a power of
+// two.
+func (r *retryPolicy) logFailure(msg string, e *Error, delay time.Duration, args ...any) {
 	if !r.shouldLog() {
 		return
 	}

@@ -10,7 +10,7 @@ import (
 )
 
 func TestRetryBackoff_BoundsAndJitter(t *testing.T) {
-	c := configure(nil)
+	c := newConfig(nil)
 	const clients, attempts = 200, 12
 	distinct := map[time.Duration]bool{}
 	var first, last time.Duration
@@ -37,7 +37,7 @@ func TestRetryBackoff_BoundsAndJitter(t *testing.T) {
 }
 
 func TestRetryBackoff_AddsJitterToServerDelay(t *testing.T) {
-	c := configure([]Option{WithBackoff(10*time.Millisecond, time.Second)})
+	c := newConfig([]Option{WithBackoff(10*time.Millisecond, time.Second)})
 	distinct := map[time.Duration]bool{}
 	for range 200 {
 		p := c.newBackoff()
@@ -53,7 +53,7 @@ func TestRetryBackoff_AddsJitterToServerDelay(t *testing.T) {
 
 func TestWithBackoff_CorrectsInvalidValues(t *testing.T) {
 	for _, d := range [][2]time.Duration{{0, 0}, {-1, -1}, {time.Minute, time.Second}} {
-		c := configure([]Option{WithBackoff(d[0], d[1])})
+		c := newConfig([]Option{WithBackoff(d[0], d[1])})
 		require.Positive(t, c.minBackoff)
 		require.GreaterOrEqual(t, c.maxBackoff, c.minBackoff)
 		p := c.newBackoff()
@@ -70,8 +70,8 @@ func TestRetryPolicy_BacksOffWithoutProgress(t *testing.T) {
 		logged, calls := 0, 0
 		for start := time.Now(); time.Since(start) < 10*time.Minute; calls++ {
 			r.onAccepted()
-			delay, final := r.onFailure(&Error{Code: codes.Internal})
-			require.False(t, final)
+			delay, permanent := r.onFailure(&Error{Code: codes.Internal})
+			require.False(t, permanent)
 			if r.shouldLog() {
 				logged++
 			}
@@ -102,12 +102,12 @@ func TestRetryPolicy_ResetsAfterSuccess(t *testing.T) {
 }
 
 func TestError_IsPermanent(t *testing.T) {
-	final := map[codes.Code]bool{
+	permanent := map[codes.Code]bool{
 		codes.InvalidArgument: true, codes.NotFound: true, codes.PermissionDenied: true, codes.Unauthenticated: true,
 		codes.FailedPrecondition: true, codes.Unimplemented: true, codes.AlreadyExists: true,
 	}
 	for code := codes.Canceled; code <= codes.Unauthenticated; code++ {
-		require.Equal(t, final[code], (&Error{Code: code}).isPermanent(), code)
+		require.Equal(t, permanent[code], (&Error{Code: code}).isPermanent(), code)
 	}
 	for _, test := range []struct {
 		e    Error

@@ -27,7 +27,7 @@ const (
 // session multiplexes subscriptions over one Session RPC and reconnects when it fails.
 type session struct {
 	client *Client
-	// joined wakes run when a member is added.
+	// joined wakes session.run when a member is added.
 	joined chan struct{}
 	// work wakes the sender.
 	work chan struct{}
@@ -46,17 +46,17 @@ type session struct {
 	// member until the server confirms that its subscription has ended.
 	byID   map[uint32]*member
 	lastID uint32
-	// pending counts members waiting for Subscribed.
-	pending int
+	// pendingSubscribes counts members waiting for Subscribed.
+	pendingSubscribes int
 	// Queued requests, in priority order.
 	unsubscribes []uint32
 	credits      []*member
 	subscribes   []*member
 	// retryIn is the delay requested by a Closing notice.
 	retryIn time.Duration
-	// token is a new token to send, if not empty. authenticated receives its expiry time
-	// from the server.
-	token         string
+	// pendingToken, if not empty, is a new token to send to the server.
+	pendingToken string
+	// authenticated receives the new token's expiry time from the server.
 	authenticated chan time.Time
 	// denied wakes renewTokens after PERMISSION_DENIED, because the token source may
 	// have a token with wider permissions.
@@ -79,12 +79,12 @@ type member struct {
 	// runStandalone starts a dedicated Subscribe RPC. It returns false if the client is
 	// closed.
 	runStandalone func() bool
-	// stop unregisters the context callback that calls leave. It returns false if the
-	// callback has already started.
-	stop  func() bool
-	retry retryPolicy
-	phase phase
-	id    uint32
+	// stopAfterFunc unregisters the context callback that calls session.leave. It
+	// returns false if the callback has already started.
+	stopAfterFunc func() bool
+	retry         retryPolicy
+	phase         phase
+	id            uint32
 	// retryTimer is set while this member is backing off.
 	retryTimer *time.Timer
 	// creditQueued is true while the member is in session.credits.
@@ -110,9 +110,9 @@ func (s *session) join(ctx context.Context, sub *Subscription) bool {
 	}
 	m := &member{Subscription: sub, retry: s.client.newRetryPolicy()}
 	m.runStandalone = func() bool { return s.client.startTask(ctx, m.run) }
-	sub.consumed = func() { s.credit(m) }
+	sub.sendCredit = func() { s.queueCredit(m) }
 	s.members[m] = struct{}{}
-	m.stop = context.AfterFunc(ctx, func() { s.leave(m, context.Cause(ctx)) })
+	m.stopAfterFunc = context.AfterFunc(ctx, func() { s.leave(m, context.Cause(ctx)) })
 	s.enqueueLocked(m)
 	signal(s.joined)
 	return true
@@ -160,7 +160,7 @@ func (s *session) releaseIDLocked(m *member) {
 
 func (s *session) setIdleLocked(m *member) {
 	if m.phase == phasePending {
-		s.pending--
+		s.pendingSubscribes--
 		signal(s.work)
 	}
 	m.phase, m.id = phaseIdle, 0
@@ -176,7 +176,7 @@ func (s *session) removeLocked(m *member) {
 // finishLocked removes m. Its consumer gets err after the buffered events.
 func (s *session) finishLocked(m *member, err error) {
 	s.removeLocked(m)
-	m.stop()
+	m.stopAfterFunc()
 	m.cancel(nil)
 	m.queue.finish(err)
 	close(m.done)
@@ -194,8 +194,8 @@ func (s *session) retryLaterLocked(m *member, d time.Duration) {
 	})
 }
 
-// credit queues flow control credit for the bytes that m's consumer has read.
-func (s *session) credit(m *member) {
+// queueCredit queues flow control credit for the bytes that m's consumer has read.
+func (s *session) queueCredit(m *member) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if (m.phase == phasePending || m.phase == phaseActive) && !m.creditQueued {
@@ -205,11 +205,11 @@ func (s *session) credit(m *member) {
 	}
 }
 
-// next returns the next request to send, or nil.
-func (s *session) next() *fanfarev1.SessionRequest {
+// nextRequest returns the next request to send, or nil.
+func (s *session) nextRequest() *fanfarev1.SessionRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if request := s.authenticateLocked(); request != nil {
+	if request := s.nextAuthRequestLocked(); request != nil {
 		return request
 	}
 	if len(s.unsubscribes) > 0 {
@@ -232,7 +232,7 @@ func (s *session) next() *fanfarev1.SessionRequest {
 			}}
 		}
 	}
-	for len(s.subscribes) > 0 && s.pending < maxPendingSubscribes {
+	for len(s.subscribes) > 0 && s.pendingSubscribes < maxPendingSubscribes {
 		m := s.subscribes[0]
 		s.subscribes = s.subscribes[1:]
 		if m.phase == phaseQueued {
@@ -249,11 +249,11 @@ func (s *session) subscribeLocked(m *member) *fanfarev1.SessionRequest {
 		}
 	}
 	s.byID[s.lastID] = m
-	s.pending++
+	s.pendingSubscribes++
 	m.phase, m.id = phasePending, s.lastID
 	credit := uint64(m.queue.resetCredit())
 	return &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
-		Subscribe: &fanfarev1.SessionSubscribe{SubscriptionId: m.id, Request: m.resume.begin(), Credit: &credit},
+		Subscribe: &fanfarev1.SessionSubscribe{SubscriptionId: m.id, Request: m.resume.beginCall(), Credit: &credit},
 	}}
 }
 
@@ -263,7 +263,7 @@ func (s *session) beginCall() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.connected, s.byID, s.retryIn = true, map[uint32]*member{}, 0
-	s.token, s.authenticated = "", make(chan time.Time, 1)
+	s.pendingToken, s.authenticated = "", make(chan time.Time, 1)
 	for m := range s.members {
 		s.enqueueLocked(m)
 	}
@@ -279,7 +279,7 @@ func (s *session) endCall() (interrupted []*member) {
 		}
 		m.phase, m.id, m.creditQueued = phaseIdle, 0, false
 	}
-	s.connected, s.byID, s.pending = false, nil, 0
+	s.connected, s.byID, s.pendingSubscribes = false, nil, 0
 	s.unsubscribes, s.credits, s.subscribes = nil, nil, nil
 	return interrupted
 }
@@ -303,12 +303,12 @@ func (s *session) fallBack() {
 	defer s.mu.Unlock()
 	s.unsupported = true
 	for m := range s.members {
-		if !m.stop() {
-			continue // leave will remove it
+		if !m.stopAfterFunc() {
+			continue // session.leave will remove the member
 		}
 		s.removeLocked(m)
 		if !m.runStandalone() {
-			m.end(ErrClosed)
+			m.abort(ErrClosed)
 		}
 	}
 }
@@ -339,7 +339,7 @@ func (s *session) recipientsLocked(ids []uint32) []*member {
 func (s *session) run(ctx context.Context) {
 	r := s.client.newRetryPolicy()
 	for s.awaitMember(ctx) {
-		e := s.call(ctx, &r)
+		e := s.runCall(ctx, &r)
 		interrupted := s.endCall()
 		if ctx.Err() != nil {
 			break
@@ -352,13 +352,13 @@ func (s *session) run(ctx context.Context) {
 		if e.RetryIn == 0 {
 			e.RetryIn = s.retryIn
 		}
-		delay, final := r.onFailure(e)
-		if final {
+		delay, permanent := r.onFailure(e)
+		if permanent {
 			s.endAll(e, false)
 			continue
 		}
-		s.client.telemetry.interrupted(e)
-		r.log("session interrupted", e, delay, "subscriptions", len(interrupted))
+		s.client.telemetry.recordInterruption(e)
+		r.logFailure("session interrupted", e, delay, "subscriptions", len(interrupted))
 		s.notifyInterrupted(interrupted, e, delay)
 		sleep(ctx, delay)
 	}
@@ -387,8 +387,8 @@ func (s *session) notifyInterrupted(members []*member, e *Error, delay time.Dura
 	}
 }
 
-// call runs one Session RPC and returns the error that ended it.
-func (s *session) call(ctx context.Context, r *retryPolicy) *Error {
+// runCall runs one Session RPC and returns the error that ended it.
+func (s *session) runCall(ctx context.Context, r *retryPolicy) *Error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	ctx, err := r.auth.authorize(ctx)
@@ -427,7 +427,7 @@ func (s *session) call(ctx context.Context, r *retryPolicy) *Error {
 // send sends queued requests until ctx is done or Send fails. Recv reports the failure.
 func (s *session) send(ctx context.Context, call grpc.BidiStreamingClient[fanfarev1.SessionRequest, fanfarev1.SessionResponse]) {
 	for {
-		if request := s.next(); request != nil {
+		if request := s.nextRequest(); request != nil {
 			if call.Send(request) != nil {
 				return
 			}
@@ -477,7 +477,7 @@ func (s *session) dispatch(response *fanfarev1.SessionResponse, r *retryPolicy) 
 
 func (s *session) deliverLocked(m *member, response *fanfarev1.SessionResponse) {
 	if m.phase == phasePending && response.GetSubscribed() != nil {
-		s.pending--
+		s.pendingSubscribes--
 		m.phase = phaseActive
 		signal(s.work)
 	}
@@ -521,8 +521,9 @@ func (s *session) handleUnsubscribedLocked(ids []uint32) {
 	}
 }
 
-// handleEndedLocked retries or fails the subscriptions in an Ended notice. It returns an
-// authentication error instead, so that the session reconnects with a new token.
+// handleEndedLocked retries or fails the subscriptions in an Ended notice. If they ended
+// with UNAUTHENTICATED and there is a token source, it returns that error instead, so
+// that the session reconnects with a new token.
 func (s *session) handleEndedLocked(response *fanfarev1.SessionResponse, r *retryPolicy) *Error {
 	for _, id := range response.GetSubscriptionIds() {
 		m := s.byID[id]
@@ -549,8 +550,8 @@ func (s *session) interruptLocked(m *member, e *Error) {
 		s.finishLocked(m, e)
 		return
 	}
-	delay, final := m.retry.onFailure(e)
-	if final {
+	delay, permanent := m.retry.onFailure(e)
+	if permanent {
 		s.finishLocked(m, e)
 		return
 	}
@@ -563,8 +564,8 @@ const (
 	// left, but no earlier than maxRenewalMargin before expiry.
 	renewalDivisor   = 5
 	maxRenewalMargin = time.Minute
-	// renewalRetry is how long to wait after a token source has failed.
-	renewalRetry = time.Second
+	// renewalRetryDelay is how long to wait after a token source has failed.
+	renewalRetryDelay = time.Second
 )
 
 // renewTokens replaces the session's token without reconnecting: shortly before it
@@ -575,9 +576,9 @@ const (
 // of later ones. If renewal fails, the server ends the RPC and the next one starts with
 // a new token.
 func (s *session) renewTokens(ctx context.Context, a *authState) {
-	expires, known := jwtExpiry(a.current)
+	expires, expiryKnown := jwtExpiry(a.current)
 	for {
-		denied, ok := s.awaitRenewal(ctx, expires, known)
+		denied, ok := s.awaitRenewal(ctx, expires, expiryKnown)
 		if !ok {
 			return
 		}
@@ -591,10 +592,10 @@ func (s *session) renewTokens(ctx context.Context, a *authState) {
 		}
 		if err != nil {
 			s.client.logger.Warn("failed to renew session token", "error", err)
-			if !sleep(ctx, renewalRetry) {
+			if !sleep(ctx, renewalRetryDelay) {
 				return
 			}
-			known = known && time.Now().Before(expires)
+			expiryKnown = expiryKnown && time.Now().Before(expires)
 			continue
 		}
 		if denied && token == a.current {
@@ -602,11 +603,11 @@ func (s *session) renewTokens(ctx context.Context, a *authState) {
 		}
 		previous := expires
 		a.current = token
-		s.authenticate(token)
+		s.queueToken(token)
 		select {
 		case expires = <-s.authenticated:
 			// Stop scheduling renewals if the source has no longer-lived token.
-			known = expires.After(previous) || denied && !expires.IsZero()
+			expiryKnown = expires.After(previous) || denied && !expires.IsZero()
 		case <-ctx.Done():
 			return
 		}
@@ -615,9 +616,9 @@ func (s *session) renewTokens(ctx context.Context, a *authState) {
 
 // awaitRenewal blocks until the token nears its known expiry or a subscription is
 // denied. ok is false if ctx is done.
-func (s *session) awaitRenewal(ctx context.Context, expires time.Time, known bool) (denied, ok bool) {
+func (s *session) awaitRenewal(ctx context.Context, expires time.Time, expiryKnown bool) (denied, ok bool) {
 	var due <-chan time.Time
-	if known {
+	if expiryKnown {
 		remaining := time.Until(expires)
 		due = time.After(remaining - min(remaining/renewalDivisor, maxRenewalMargin))
 	}
@@ -631,21 +632,21 @@ func (s *session) awaitRenewal(ctx context.Context, expires time.Time, known boo
 	}
 }
 
-// authenticate queues a new token for the server.
-func (s *session) authenticate(token string) {
+// queueToken queues a new token for the server.
+func (s *session) queueToken(token string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.token = token
+	s.pendingToken = token
 	signal(s.work)
 }
 
-// authenticateLocked dequeues the pending Authenticate request, if any.
-func (s *session) authenticateLocked() *fanfarev1.SessionRequest {
-	if s.token == "" {
+// nextAuthRequestLocked dequeues the pending Authenticate request, if any.
+func (s *session) nextAuthRequestLocked() *fanfarev1.SessionRequest {
+	if s.pendingToken == "" {
 		return nil
 	}
-	token := s.token
-	s.token = ""
+	token := s.pendingToken
+	s.pendingToken = ""
 	return &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Authenticate{
 		Authenticate: &fanfarev1.SessionAuthenticate{Token: token},
 	}}

@@ -16,12 +16,12 @@ func TestSession_SkipsReservedIDsOnWraparound(t *testing.T) {
 		m := &member{Subscription: &Subscription{queue: newQueue(1, Position{}), resume: newResumeState(Stream{}, Oldest())}}
 		s.members[m] = struct{}{}
 		s.enqueueLocked(m)
-		return m, s.next().GetSubscribe().GetSubscriptionId()
+		return m, s.nextRequest().GetSubscribe().GetSubscriptionId()
 	}
 	departed, first := subscribe()
 	_, second := subscribe()
 	s.unsubscribeLocked(departed)
-	require.Equal(t, first, s.next().GetUnsubscribe().GetSubscriptionId())
+	require.Equal(t, first, s.nextRequest().GetUnsubscribe().GetSubscriptionId())
 
 	s.lastID = math.MaxUint32
 	_, id := subscribe()

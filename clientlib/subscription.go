@@ -19,9 +19,9 @@ type Subscription struct {
 	queue  queue
 	resume resumeState
 
-	// consumed asks the session, if there is one, to send flow control credit.
-	consumed func()
-	cancel   context.CancelCauseFunc
+	// sendCredit asks the session, if there is one, to send flow control credit.
+	sendCredit func()
+	cancel     context.CancelCauseFunc
 	// done is closed when the subscription has stopped.
 	done chan struct{}
 }
@@ -55,20 +55,20 @@ func (c *Client) Subscribe(ctx context.Context, stream Stream, start Start, opti
 	}
 	ctx, s.cancel = context.WithCancelCause(ctx)
 	if e := validateUTF8("", stringField{"channel", stream.Channel}, stringField{"scope", stream.Scope}); e != nil {
-		s.end(e)
+		s.abort(e)
 		return s
 	}
 	if c.session != nil && c.session.join(ctx, s) {
 		return s
 	}
 	if !c.startTask(ctx, s.run) {
-		s.end(ErrClosed)
+		s.abort(ErrClosed)
 	}
 	return s
 }
 
-// end fails a subscription that was never started.
-func (s *Subscription) end(err error) {
+// abort fails a subscription that was never started.
+func (s *Subscription) abort(err error) {
 	s.queue.abort(err)
 	s.cancel(nil)
 	close(s.done)
@@ -92,8 +92,8 @@ func (s *Subscription) run(ctx context.Context) {
 // receive different events.
 func (s *Subscription) Next(ctx context.Context) (Event, error) {
 	e, err := s.queue.pop(ctx)
-	if s.consumed != nil && s.queue.creditDue() {
-		s.consumed()
+	if s.sendCredit != nil && s.queue.creditDue() {
+		s.sendCredit()
 	}
 	return e, err
 }
@@ -140,7 +140,7 @@ var errIdle = errors.New("idle timeout: no response or heartbeat from the server
 func (s *Subscription) reconnectLoop(ctx context.Context) error {
 	r := s.client.newRetryPolicy()
 	for {
-		err := s.call(ctx, &r)
+		err := s.runCall(ctx, &r)
 		if s.resume.closed || ctx.Err() != nil {
 			return io.EOF
 		}
@@ -151,8 +151,8 @@ func (s *Subscription) reconnectLoop(ctx context.Context) error {
 		if e.RetryIn == 0 {
 			e.RetryIn = s.resume.retryIn
 		}
-		delay, final := r.onFailure(e)
-		if final {
+		delay, permanent := r.onFailure(e)
+		if permanent {
 			return e
 		}
 		s.reportInterruption(&r, e, delay)
@@ -163,14 +163,14 @@ func (s *Subscription) reconnectLoop(ctx context.Context) error {
 }
 
 func (s *Subscription) reportInterruption(r *retryPolicy, e *Error, delay time.Duration) {
-	s.client.telemetry.interrupted(e)
-	r.log("subscription interrupted", e, delay, "stream", s.resume.stream.String())
+	s.client.telemetry.recordInterruption(e)
+	r.logFailure("subscription interrupted", e, delay, "stream", s.resume.stream.String())
 	s.queue.push(item{event: &Interrupted{Err: e, RetryIn: delay}, position: s.resume.position})
 }
 
-// call runs one Subscribe RPC and returns the error that ended it. The error is
+// runCall runs one Subscribe RPC and returns the error that ended it. The error is
 // meaningless if s.resume.closed is set.
-func (s *Subscription) call(ctx context.Context, r *retryPolicy) error {
+func (s *Subscription) runCall(ctx context.Context, r *retryPolicy) error {
 	parent := ctx
 	// Propagate cancellation but not the deadline. The server could enforce the deadline
 	// slightly before the client does, which would look like an interruption.
@@ -183,7 +183,7 @@ func (s *Subscription) call(ctx context.Context, r *retryPolicy) error {
 	}
 	idle := newWatchdog(s.client.idleTimeout, func() { cancel(errIdle) })
 	defer idle.stop()
-	call, err := s.client.stub.Subscribe(ctx, s.resume.begin(), grpc.MaxCallRecvMsgSize(maxMessageBytes))
+	call, err := s.client.stub.Subscribe(ctx, s.resume.beginCall(), grpc.MaxCallRecvMsgSize(maxMessageBytes))
 	if err != nil {
 		return err
 	}
@@ -216,7 +216,7 @@ func (s *Subscription) deliver(r *retryPolicy, items []item) {
 			r.onProgress()
 		}
 	}
-	s.client.telemetry.received(items)
+	s.client.telemetry.recordReceived(items)
 	s.queue.push(items...)
 }
 

@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// instrumentation is the OpenTelemetry instrumentation scope.
-	instrumentation = "github.com/fanfare-io/fanfare/clientlib"
+	// instrumentationScope identifies this library to OpenTelemetry.
+	instrumentationScope = "github.com/fanfare-io/fanfare/clientlib"
 
 	publishOperation = "publish"
 
@@ -39,7 +39,7 @@ type telemetry struct {
 }
 
 func (c *config) newTelemetry() telemetry {
-	meter := c.meters.Meter(instrumentation, metric.WithSchemaURL(semconv.SchemaURL))
+	meter := c.meters.Meter(instrumentationScope, metric.WithSchemaURL(semconv.SchemaURL))
 	counter := func(name, unit, description string) metric.Int64Counter {
 		i, err := meter.Int64Counter(name, metric.WithUnit(unit), metric.WithDescription(description))
 		c.logInstrumentError(err)
@@ -50,7 +50,7 @@ func (c *config) newTelemetry() telemetry {
 		metric.WithExplicitBucketBoundaries(0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 7.5, 10))
 	c.logInstrumentError(err)
 	return telemetry{
-		tracer:        c.tracers.Tracer(instrumentation, trace.WithSchemaURL(semconv.SchemaURL)),
+		tracer:        c.tracers.Tracer(instrumentationScope, trace.WithSchemaURL(semconv.SchemaURL)),
 		propagator:    c.propagator,
 		duration:      duration,
 		consumed:      counter("messaging.client.consumed.messages", "{message}", "Frames received by subscriptions."),
@@ -151,11 +151,11 @@ func (c *Client) FrameContext(ctx context.Context, frame *Frame) context.Context
 	return c.telemetry.propagator.Extract(ctx, propagation.MapCarrier(frame.Headers))
 }
 
-func (t *telemetry) interrupted(e *Error) {
+func (t *telemetry) recordInterruption(e *Error) {
 	t.interruptions.Add(context.Background(), 1, metric.WithAttributes(messagingSystem, semconv.ErrorTypeKey.String(errorType(e))))
 }
 
-func (t *telemetry) received(items []item) {
+func (t *telemetry) recordReceived(items []item) {
 	frames := int64(0)
 	for _, i := range items {
 		switch e := i.event.(type) {

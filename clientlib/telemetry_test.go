@@ -80,21 +80,21 @@ func TestTelemetry_HeaderInjection(t *testing.T) {
 	c := server.client(t, clientlib.WithPropagator(propagation.TraceContext{}))
 	ctx, span := traces.Tracer("test").Start(t.Context(), "parent")
 	defer span.End()
-	many := map[string]string{}
+	fullHeaders := map[string]string{}
 	for i := range 32 {
-		many[fmt.Sprint(i)] = ""
+		fullHeaders[fmt.Sprint(i)] = ""
 	}
 	for name, test := range map[string]struct {
 		headers map[string]string
 		key     string
 		added   bool
 	}{
-		"other headers":  {headers: map[string]string{"a": "b"}, added: true},
-		"no headers":     {added: true},
-		"existing trace": {headers: map[string]string{"traceparent": "own"}},
-		"too many":       {headers: many},
-		"too large":      {headers: map[string]string{"a": strings.Repeat("x", 8180)}},
-		"caller's key":   {key: "own"},
+		"other headers":          {headers: map[string]string{"a": "b"}, added: true},
+		"no headers":             {added: true},
+		"existing trace":         {headers: map[string]string{"traceparent": "caller-trace"}},
+		"header count at limit":  {headers: fullHeaders},
+		"header size near limit": {headers: map[string]string{"a": strings.Repeat("x", 8180)}},
+		"caller's key":           {key: "caller-key"},
 	} {
 		f := frame("s", "")
 		f.Headers, f.IdempotencyKey = maps.Clone(test.headers), test.key

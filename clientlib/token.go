@@ -36,20 +36,20 @@ func (e *tokenError) Error() string { return fmt.Sprintf("get token: %v", e.err)
 
 func (e *tokenError) Unwrap() error { return e.err }
 
-// get returns a token. If rejected is not empty, it returns a replacement for that
+// get returns a token. If rejectedToken is not empty, it returns a replacement for that
 // token.
-func (c *tokenCache) get(ctx context.Context, rejected string) (string, error) {
+func (c *tokenCache) get(ctx context.Context, rejectedToken string) (string, error) {
 	select {
 	case c.lock <- struct{}{}:
 		defer func() { <-c.lock }()
 	case <-ctx.Done():
 		return "", &tokenError{context.Cause(ctx)}
 	}
-	if rejected != "" && c.last != rejected {
+	if rejectedToken != "" && c.last != rejectedToken {
 		return c.last, nil
 	}
-	token, err := c.source(ctx, rejected != "")
-	if err == nil && rejected == "" && expiresSoon(token) {
+	token, err := c.source(ctx, rejectedToken != "")
+	if err == nil && rejectedToken == "" && expiresSoon(token) {
 		token, err = c.source(ctx, true)
 	}
 	if err == nil {
@@ -99,9 +99,10 @@ func jwtExpiry(token string) (expires time.Time, known bool) {
 // authState holds an operation's bearer token across retries.
 type authState struct {
 	tokens *tokenCache
-	// current is the token in use. rejected, if set, must be replaced before the next
-	// RPC.
-	current, rejected string
+	// current is the token in use.
+	current string
+	// rejected, if not empty, is a token that must be replaced before the next RPC.
+	rejected string
 	// renewed limits refreshes to one until the server accepts an RPC.
 	renewed bool
 }
@@ -119,9 +120,9 @@ func (a *authState) authorize(ctx context.Context) (context.Context, error) {
 	return metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token), nil
 }
 
-// renew reports whether to retry with a new token after e, and if so marks the current
-// token rejected.
-func (a *authState) renew(e *Error) bool {
+// requestRefresh reports whether to retry with a new token after e. If so, it marks the
+// current token as rejected.
+func (a *authState) requestRefresh(e *Error) bool {
 	if e.Code != codes.Unauthenticated || a.tokens.source == nil || a.renewed {
 		return false
 	}
@@ -129,4 +130,4 @@ func (a *authState) renew(e *Error) bool {
 	return true
 }
 
-func (a *authState) accepted() { a.renewed = false }
+func (a *authState) onAccepted() { a.renewed = false }

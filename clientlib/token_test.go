@@ -31,22 +31,22 @@ func TestAuthState_ConcurrentRejectionsShareOneRefresh(t *testing.T) {
 			_, err := subscriptions[i].authorize(t.Context())
 			require.NoError(t, err)
 		}
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		for i := range subscriptions {
 			a := &subscriptions[i]
-			all.Go(func() {
+			wg.Go(func() {
 				rejection := &Error{Code: codes.Unauthenticated}
-				assert.True(t, a.renew(rejection))
+				assert.True(t, a.requestRefresh(rejection))
 				ctx, err := a.authorize(t.Context())
 				assert.NoError(t, err)
 				md, _ := metadata.FromOutgoingContext(ctx)
 				assert.Equal(t, []string{"Bearer token-1"}, md.Get("authorization"))
-				assert.False(t, a.renew(rejection), "a second consecutive rejection is final")
-				a.accepted()
-				assert.True(t, a.renew(rejection))
+				assert.False(t, a.requestRefresh(rejection), "a second consecutive rejection is final")
+				a.onAccepted()
+				assert.True(t, a.requestRefresh(rejection))
 			})
 		}
-		all.Wait()
+		wg.Wait()
 		require.Equal(t, 1, refreshes)
 	})
 }
@@ -86,9 +86,9 @@ func TestTokenCache_WaitHonorsContext(t *testing.T) {
 			<-ctx.Done()
 			return "", ctx.Err()
 		})
-		long, cancel := context.WithCancel(t.Context())
+		blockingCtx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		go func() { _, _ = cache.get(long, "") }()
+		go func() { _, _ = cache.get(blockingCtx, "") }()
 		synctest.Wait()
 		ctx, cancelShort := context.WithTimeout(t.Context(), time.Second)
 		defer cancelShort()

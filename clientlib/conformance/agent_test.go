@@ -21,8 +21,8 @@ import (
 // startTimeout allows for an agent that first installs its dependencies.
 const startTimeout = 5 * time.Minute
 
-// maxLine fits an event with a 1 MiB payload in base64.
-const maxLine = 4 << 20
+// maxLineBytes fits an event with a 1 MiB payload in base64.
+const maxLineBytes = 4 << 20
 
 // message is a command or an event.
 type message map[string]any
@@ -40,11 +40,10 @@ type agent struct {
 	stdin    io.WriteCloser
 	features []string
 
-	mu sync.Mutex // guards the fields below
-	// events holds unread events by ID. err is set when the agent's output ends.
-	events  map[string][]message
-	err     error
-	changed chan struct{} // closed and replaced at every change
+	mu      sync.Mutex           // guards the fields below
+	events  map[string][]message // unread events by ID
+	err     error                // set when the agent's output ends
+	changed chan struct{}        // closed and replaced at every change
 }
 
 // startAgent starts an agent and connects it to targets. It gets one token for each
@@ -92,7 +91,7 @@ func (a *agent) supports(feature string) bool { return slices.Contains(a.feature
 
 func (a *agent) read(stdout io.Reader) error {
 	lines := bufio.NewScanner(stdout)
-	lines.Buffer(nil, maxLine)
+	lines.Buffer(nil, maxLineBytes)
 	for lines.Scan() {
 		var m message
 		if err := json.Unmarshal(lines.Bytes(), &m); err != nil {
@@ -157,9 +156,9 @@ func (a *agent) nextWithin(limit time.Duration, id string) message {
 func (a *agent) pop(id string) (m message, changed <-chan struct{}, err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if waiting := a.events[id]; len(waiting) > 0 {
-		a.events[id] = waiting[1:]
-		return waiting[0], nil, nil
+	if unread := a.events[id]; len(unread) > 0 {
+		a.events[id] = unread[1:]
+		return unread[0], nil, nil
 	}
 	return nil, a.changed, a.err
 }

@@ -94,7 +94,8 @@ func (c *cluster) selectReplicas(t *testing.T, step replicaStep, channel string)
 	if step.All {
 		return c.running()
 	}
-	// A replica may briefly still count the subscription of awaitReplicas.
+	// A replica may briefly still count the temporary subscription that awaitReplicas
+	// opened.
 	var serving []*replica
 	testenv.Eventually(t, "exactly one replica to serve scope "+step.Serving, func() bool {
 		serving = slices.DeleteFunc(c.running(), func(r *replica) bool {
@@ -135,7 +136,7 @@ func (c *cluster) drain(t *testing.T, replicas []*replica) {
 	}
 }
 
-const jwtSecret = "the secret of the conformance cases"
+const jwtSecret = "conformance-suite-jwt-signing-secret"
 
 // authFlags makes a server require tokens, with no leeway after expiry.
 func authFlags(t *testing.T) []string {

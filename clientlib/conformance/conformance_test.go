@@ -25,8 +25,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// agentVariable holds a space-separated command to test instead of the built-in agents.
-const agentVariable = "FANFARE_CONFORMANCE_AGENT"
+// agentEnvVar holds a space-separated command to test instead of the built-in agents.
+const agentEnvVar = "FANFARE_CONFORMANCE_AGENT"
 
 func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
 
@@ -34,7 +34,7 @@ func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
 var lastChannelID atomic.Int64
 
 func TestConformance(t *testing.T) {
-	all, err := loadScripts()
+	all, err := loadCases()
 	require.NoError(t, err)
 	// Token cases do not stop replicas, so all agents share one cluster for them.
 	authenticated := newCluster(t, authFlags(t)...)
@@ -57,7 +57,7 @@ func TestConformance(t *testing.T) {
 
 // runCases runs cases serially on a new cluster. Token cases mostly wait for expiry, so
 // they run in the background on the authenticated cluster.
-func runCases(t *testing.T, authenticated *cluster, command []string, all map[string]script, session bool) {
+func runCases(t *testing.T, authenticated *cluster, command []string, all map[string]testCase, session bool) {
 	dedicated := newCluster(t)
 	var background sync.WaitGroup
 	defer background.Wait()
@@ -75,26 +75,26 @@ func runCases(t *testing.T, authenticated *cluster, command []string, all map[st
 	}
 }
 
-func runCase(t *testing.T, c *cluster, command []string, s script, session bool) {
+func runCase(t *testing.T, c *cluster, command []string, s testCase, session bool) {
 	c.start(t)
 	a := startAgent(t, command, c.addresses(), session, s.Tokens)
 	r := &runner{
 		t: t, cluster: c, agent: a, renewsInPlace: session && len(s.Tokens) > 0,
 		channel:      fmt.Sprintf("conformance/%d", lastChannelID.Add(1)),
-		published:    make(map[string][]published),
+		published:    make(map[string][]frameRecord),
 		scopes:       make(map[string]string),
 		closed:       make(map[string]bool),
 		disconnected: make(map[string]bool),
 	}
 	defer r.publishers.Wait()
 	for _, step := range s.Steps {
-		r.do(step)
+		r.runStep(step)
 	}
 }
 
 // agents returns the commands of the agents to test, by language.
 func agents(t *testing.T) map[string][]string {
-	if command := os.Getenv(agentVariable); command != "" {
+	if command := os.Getenv(agentEnvVar); command != "" {
 		return map[string][]string{"custom": strings.Fields(command)}
 	}
 	return map[string][]string{
@@ -108,8 +108,8 @@ func agents(t *testing.T) map[string][]string {
 //go:embed cases/*.json
 var cases embed.FS
 
-// script is a conformance case, in the format described in README.md.
-type script struct {
+// testCase is a conformance case, in the format described in README.md.
+type testCase struct {
 	About string `json:"about"`
 	// Tokens lists the lifetimes of the agent's tokens. If set, servers require
 	// authentication.
@@ -143,10 +143,10 @@ type publishStep struct {
 	Key         string            `json:"idempotency_key"`
 	Expected    *string           `json:"expected_sequence"`
 	Ephemeral   bool              `json:"ephemeral"`
-	// Error is the expected CODE/REASON, if any. DuplicateOf is the number of the
-	// earlier frame with the same key, if any.
-	Error       string `json:"error"`
-	DuplicateOf int    `json:"duplicate_of"`
+	// Error is the expected CODE/REASON, if any.
+	Error string `json:"error"`
+	// DuplicateOf is the number of the earlier frame with the same key, if any.
+	DuplicateOf int `json:"duplicate_of"`
 }
 
 type batchStep struct {
@@ -221,12 +221,12 @@ func (p *payload) UnmarshalJSON(raw []byte) error {
 	if err := decodeStrict(raw, &generated); err != nil {
 		return err
 	}
-	*p = pattern(generated.Bytes, 0)
+	*p = generatePayload(generated.Bytes, 0)
 	return nil
 }
 
-// pattern returns n bytes that cycle through all values, offset by seed.
-func pattern(n, seed int) []byte {
+// generatePayload returns n bytes that cycle through all values, offset by seed.
+func generatePayload(n, seed int) []byte {
 	b := make([]byte, n)
 	for i := range b {
 		b[i] = byte(i*167 + i/256 + seed)
@@ -254,24 +254,24 @@ func decodeStrict(raw []byte, v any) error {
 	return decoder.Decode(v)
 }
 
-// loadScripts returns the cases by name.
-func loadScripts() (map[string]script, error) {
+// loadCases returns the cases by name.
+func loadCases() (map[string]testCase, error) {
 	entries, err := cases.ReadDir("cases")
 	if err != nil {
 		return nil, err
 	}
-	all := make(map[string]script)
+	all := make(map[string]testCase)
 	for _, e := range entries {
 		raw, err := cases.ReadFile(path.Join("cases", e.Name()))
 		if err != nil {
 			return nil, err
 		}
-		var s script
+		var s testCase
 		if err := decodeStrict(raw, &s); err != nil {
 			return nil, fmt.Errorf("%s: %w", e.Name(), err)
 		}
 		if len(s.Steps) == 0 || s.About == "" {
-			return nil, fmt.Errorf("%s: steps and about are required", e.Name())
+			return nil, fmt.Errorf(`%s: the fields "steps" and "about" are required`, e.Name())
 		}
 		all[strings.TrimSuffix(e.Name(), ".json")] = s
 	}

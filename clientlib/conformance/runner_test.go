@@ -23,8 +23,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// published records a frame for later comparison. Ephemeral frames have no position.
-type published struct {
+// frameRecord records a frame for later comparison. Ephemeral frames have no position.
+type frameRecord struct {
 	position               string
 	payload                []byte
 	contentType, eventType string
@@ -38,18 +38,18 @@ type runner struct {
 	cluster    *cluster
 	agent      *agent
 	channel    string
-	mu         sync.Mutex             // guards published and closed
-	published  map[string][]published // by scope; frame N is at index N-1
-	publishers sync.WaitGroup         // background loads
+	mu         sync.Mutex               // guards published and closed
+	published  map[string][]frameRecord // by scope; frame N is at index N-1
+	publishers sync.WaitGroup           // background loads
 	// renewsInPlace is true if the client renews its token without an interruption.
 	renewsInPlace bool
 	scopes        map[string]string // by subscription ID
 	closed        map[string]bool   // scopes that were closed after their newest frame
 	disconnected  map[string]bool   // subscriptions that may report further interruptions
-	commands      int
+	lastCommandID int
 }
 
-func (r *runner) do(s step) {
+func (r *runner) runStep(s step) {
 	r.t.Helper()
 	switch {
 	case s.Publish != nil:
@@ -57,7 +57,7 @@ func (r *runner) do(s step) {
 	case s.PublishBatch != nil:
 		r.publishBatch(*s.PublishBatch)
 	case s.Load != nil:
-		r.load(*s.Load)
+		r.generateLoad(*s.Load)
 	case s.AwaitLoad:
 		r.publishers.Wait()
 	case s.Close != nil:
@@ -135,8 +135,8 @@ func (r *runner) encodeFrame(p publishStep) message {
 }
 
 func (r *runner) nextCommandID() string {
-	r.commands++
-	return "command-" + strconv.Itoa(r.commands)
+	r.lastCommandID++
+	return "command-" + strconv.Itoa(r.lastCommandID)
 }
 
 func (r *runner) publish(p publishStep) {
@@ -173,7 +173,8 @@ func (r *runner) publishBatch(b batchStep) {
 	}
 }
 
-// checkError asserts the expected error, and reports whether there is one.
+// checkError asserts that the response is the expected error. It returns false if no
+// error is expected.
 func (r *runner) checkError(response message, want string) bool {
 	r.t.Helper()
 	if want == "" {
@@ -199,10 +200,10 @@ func (r *runner) record(p publishStep, response message) {
 		return
 	}
 	require.Equal(r.t, p.Ephemeral, position == "", response)
-	r.add(p.Scope, published{position, p.Payload, p.ContentType, p.EventType, p.Headers, p.Ephemeral})
+	r.add(p.Scope, frameRecord{position, p.Payload, p.ContentType, p.EventType, p.Headers, p.Ephemeral})
 }
 
-func (r *runner) add(scope string, f published) {
+func (r *runner) add(scope string, f frameRecord) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.published[scope] = append(r.published[scope], f)
@@ -210,7 +211,7 @@ func (r *runner) add(scope string, f published) {
 }
 
 // publishedFrame returns a scope's nth frame, counting from 1.
-func (r *runner) publishedFrame(scope string, number int) published {
+func (r *runner) publishedFrame(scope string, number int) frameRecord {
 	r.t.Helper()
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -220,15 +221,15 @@ func (r *runner) publishedFrame(scope string, number int) published {
 	return r.published[scope][number-1]
 }
 
-// load publishes frames in order, retrying across replica failures.
-func (r *runner) load(l loadStep) {
+// generateLoad publishes frames in order, retrying across replica failures.
+func (r *runner) generateLoad(l loadStep) {
 	r.t.Helper()
 	publish := func() {
 		ticker := time.NewTicker(max(time.Duration(l.Every), 1))
 		defer ticker.Stop()
 		for i := range l.Frames {
 			<-ticker.C
-			if err := r.loadOne(l, i); err != nil {
+			if err := r.publishLoadFrame(l, i); err != nil {
 				r.t.Errorf("load of scope %q: %v", l.Scope, err)
 				return
 			}
@@ -241,10 +242,10 @@ func (r *runner) load(l loadStep) {
 	r.publishers.Go(publish)
 }
 
-func (r *runner) loadOne(l loadStep, i int) error {
+func (r *runner) publishLoadFrame(l loadStep, i int) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.t.Context()), testenv.Timeout)
 	defer cancel()
-	body := pattern(max(l.Bytes, 1), i)
+	body := generatePayload(max(l.Bytes, 1), i)
 	request := &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{
 		Channel: r.channel, Scope: l.Scope, Payload: body,
 		IdempotencyKey: fmt.Sprintf("load-%d-%p", i, &body[0]),
@@ -260,7 +261,7 @@ func (r *runner) loadOne(l loadStep, i int) error {
 			return err
 		}
 		p := response.GetPosition()
-		r.add(l.Scope, published{position: fmt.Sprintf("%d-%d", p.GetEpoch(), p.GetSequence()), payload: body})
+		r.add(l.Scope, frameRecord{position: fmt.Sprintf("%d-%d", p.GetEpoch(), p.GetSequence()), payload: body})
 		return nil
 	})
 }
@@ -278,7 +279,7 @@ func (r *runner) resolveStart(s subscribeStep) map[string]any {
 	start := make(map[string]any)
 	require.NoError(r.t, decodeStrict(s.Start, &start))
 	if after, ok := start["after"].(string); ok {
-		start["after"] = r.position(s.Scope, after)
+		start["after"] = r.resolvePosition(s.Scope, after)
 	}
 	return start
 }
@@ -287,7 +288,7 @@ func (r *runner) resolveStart(s subscribeStep) map[string]any {
 // lagging replica, caught_up would arrive earlier than the case expects.
 func (r *runner) awaitReplicas(scope string) {
 	r.t.Helper()
-	newest := r.newest(scope)
+	newest := r.newestPosition(scope)
 	if newest == "" {
 		return
 	}
@@ -310,9 +311,9 @@ func (r *runner) awaitReplicas(scope string) {
 	}
 }
 
-// newest returns the position of the newest durable frame of a scope, unless the
+// newestPosition returns the position of the newest durable frame of a scope, unless the
 // stream has been closed since.
-func (r *runner) newest(scope string) string {
+func (r *runner) newestPosition(scope string) string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, f := range slices.Backward(r.published[scope]) {
@@ -323,8 +324,8 @@ func (r *runner) newest(scope string) string {
 	return ""
 }
 
-// position resolves @N, the position of frame N of a scope.
-func (r *runner) position(scope, text string) string {
+// resolvePosition resolves @N, the position of frame N of a scope.
+func (r *runner) resolvePosition(scope, text string) string {
 	r.t.Helper()
 	number, ok := strings.CutPrefix(text, "@")
 	if !ok {
@@ -338,11 +339,11 @@ func (r *runner) position(scope, text string) string {
 // expect checks a subscription's next events.
 func (r *runner) expect(e expectStep) {
 	r.t.Helper()
-	m := &matcher{runner: r, id: e.ID, scope: r.scopes[e.ID], resumed: e.Resumed && !r.renewsInPlace}
+	m := &matcher{runner: r, id: e.ID, scope: r.scopes[e.ID], expectResume: e.Resumed && !r.renewsInPlace}
 	for _, want := range e.Events {
 		m.expect(want)
 	}
-	if m.resumed && m.interruptions == 0 {
+	if m.expectResume && m.interruptions == 0 {
 		r.t.Fatalf("%s was not interrupted", e.ID)
 	}
 }
@@ -351,7 +352,7 @@ func (r *runner) expect(e expectStep) {
 type matcher struct {
 	runner        *runner
 	id, scope     string
-	resumed       bool
+	expectResume  bool
 	interruptions int
 	// resuming is true from an interrupted event until the next subscribed event.
 	resuming bool
@@ -409,7 +410,7 @@ func (m *matcher) skip(msg message, kind string) bool {
 		return true // may arrive at any time
 	case event == "interrupted" && kind == "error":
 		return true // the client retries once with a new token
-	case !m.resumed:
+	case !m.expectResume:
 		return false
 	case event == "interrupted":
 		m.interruptions++
@@ -431,7 +432,7 @@ func (m *matcher) checkFields(msg message, want map[string]any) {
 	m.runner.t.Helper()
 	for name, value := range want {
 		if text, ok := value.(string); ok {
-			value = m.runner.position(m.scope, text)
+			value = m.runner.resolvePosition(m.scope, text)
 		}
 		require.Equal(m.runner.t, value, msg[name], "%s: field %s of %v", m.id, name, msg)
 	}

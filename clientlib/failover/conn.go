@@ -37,8 +37,8 @@ type Conn struct {
 	since  time.Time
 	reason Reason
 	cause  error
-	// starting is the local server startup in progress, or nil.
-	starting *startup
+	// startup is the local server startup in progress, or nil.
+	startup *startup
 	// restartDeadline is when calls stop waiting for a draining hub to restart.
 	restartDeadline time.Time
 	backoff         startBackoff
@@ -112,7 +112,7 @@ func (c *Conn) usesHubLocked() bool { return c.cfg.Mode != LocalOnly && c.route.
 func (c *Conn) Close() error {
 	c.mu.Lock()
 	c.closed = true
-	routes, s := slices.Collect(maps.Keys(c.routes)), c.starting
+	routes, s := slices.Collect(maps.Keys(c.routes)), c.startup
 	c.mu.Unlock()
 	if s != nil {
 		s.cancel()
@@ -212,10 +212,10 @@ func (c *Conn) pick() (*route, *startup, error) {
 	switch {
 	case c.closed:
 		return nil, nil, status.Error(codes.Canceled, errClosed.Error())
-	case c.starting == nil && c.route == nil:
-		return nil, c.startLocked(nil, "", nil), nil
+	case c.startup == nil && c.route == nil:
+		return nil, c.beginStartupLocked(nil, "", nil), nil
 	default:
-		return c.route, c.starting, nil
+		return c.route, c.startup, nil
 	}
 }
 
@@ -365,7 +365,7 @@ func (c *Conn) switchToHub(h *hubConn) (previous *route, err error) {
 	if c.closed {
 		return nil, errors.Join(errClosed, h.conn.Close())
 	}
-	if c.starting != nil {
+	if c.startup != nil {
 		return nil, errors.Join(errors.New("local server is starting; try again"), h.conn.Close())
 	}
 	previous = c.route

@@ -141,7 +141,8 @@ func TestConn_HubCrash(t *testing.T) {
 }
 
 // A worker sees its eviction only if it reads the stalled call again. Otherwise the hub
-// closes the connection. Either way all its subscriptions move and other workers stay.
+// closes the connection. Either way, all its subscriptions move to its local server,
+// while other workers stay on the hub.
 func TestConn_SlowSubscriber(t *testing.T) {
 	t.Parallel()
 	for reason, unreadTimeout := range map[failover.Reason]time.Duration{failover.Evicted: time.Hour, failover.Lost: time.Second} {

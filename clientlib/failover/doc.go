@@ -32,8 +32,8 @@
 //
 // When a hub crashes, all its workers connect to PostgreSQL at once. They are admitted one
 // at a time, and only while 10% of the connections, and at least five, remain free. If the
-// local server cannot start, calls fail with UNAVAILABLE and both causes, and later calls
-// try the hub again.
+// local server cannot start, calls fail with an UNAVAILABLE error that describes both the
+// hub's and the local server's failure. Later calls try the hub again.
 //
 // In pg_stat_activity, a local server's LISTEN connection has the application_name
 // fanfare-listen/local:HOST-PID; see [Config.Instance].

@@ -18,9 +18,9 @@ import (
 )
 
 const (
-	// Keepalive detects a frozen hub within the sum of these. Ten seconds is the
-	// shortest interval that both grpc-go and the server allow.
-	pingAfter, pingTimeout = 10 * time.Second, 5 * time.Second
+	// Keepalive detects a frozen hub within keepaliveTime plus keepaliveTimeout. Ten
+	// seconds is the shortest interval that both grpc-go and the server allow.
+	keepaliveTime, keepaliveTimeout = 10 * time.Second, 5 * time.Second
 	// HTTP/2 flow-control windows.
 	streamWindowBytes, connWindowBytes = 64 << 10, 1 << 20
 	// reconnectDelay is the time between attempts to connect to a restarting hub.
@@ -74,7 +74,7 @@ func dialHub(cfg *Config) (*hubConn, error) {
 			MinConnectTimeout: cfg.ConnectTimeout,
 			Backoff:           backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 2 * time.Second},
 		}),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingAfter, Timeout: pingTimeout}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: keepaliveTimeout}),
 		// Stay connected while idle, so that the state of the hub is known at the next
 		// call.
 		grpc.WithIdleTimeout(0))
@@ -89,8 +89,8 @@ func commonOptions(cfg *Config) []grpc.DialOption {
 	return []grpc.DialOption{
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(cfg.MaxMessageBytes)),
-		// Dynamic window sizing sends a ping for each message. Within one host that adds
-		// a third of all writes and has no benefit.
+		// Dynamic window sizing sends a ping for each message. Within one host, those
+		// pings account for a third of all writes and have no benefit.
 		grpc.WithStaticStreamWindowSize(streamWindowBytes),
 		grpc.WithStaticConnWindowSize(connWindowBytes),
 	}

@@ -143,30 +143,30 @@ func (c *Conn) failOver(r *route, reason Reason, cause error) *startup {
 	if !c.canFailOver(r) {
 		return nil
 	}
-	return c.replace(r, reason, cause)
+	return c.replaceRoute(r, reason, cause)
 }
 
-// replace starts a local server to replace r, if r is still the current route.
-func (c *Conn) replace(r *route, reason Reason, cause error) *startup {
+// replaceRoute starts a local server to replace r, if r is still the current route.
+func (c *Conn) replaceRoute(r *route, reason Reason, cause error) *startup {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.route == r && c.starting == nil && !c.closed {
-		c.startLocked(r, reason, cause)
+	if c.route == r && c.startup == nil && !c.closed {
+		c.beginStartupLocked(r, reason, cause)
 	}
-	return c.starting
+	return c.startup
 }
 
-// startLocked starts a local server in the background to replace from, which may be nil.
-// During the backoff after a failure, the startup fails with the previous error.
-func (c *Conn) startLocked(from *route, reason Reason, cause error) *startup {
+// beginStartupLocked starts a local server in the background to replace oldRoute, which may be
+// nil. During the backoff after a failure, the startup fails with the previous error.
+func (c *Conn) beginStartupLocked(oldRoute *route, reason Reason, cause error) *startup {
 	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	s := &startup{cancel: cancel, done: make(chan struct{})}
-	c.starting = s
+	c.startup = s
 	wait := time.Until(c.backoff.retryAt)
 	c.running.Go(func() {
 		defer cancel()
 		local, err := c.tryStart(ctx, wait)
-		c.finishStartup(s, local, err, from, reason, cause)
+		c.finishStartup(s, local, err, oldRoute, reason, cause)
 	})
 	return s
 }
@@ -185,15 +185,15 @@ func (c *Conn) tryStart(ctx context.Context, wait time.Duration) (*localServer, 
 var errBackingOff = errors.New("backing off after a failed start")
 
 // finishStartup switches to the new local server or records the failure.
-func (c *Conn) finishStartup(s *startup, local *localServer, err error, from *route, reason Reason, cause error) {
+func (c *Conn) finishStartup(s *startup, local *localServer, err error, oldRoute *route, reason Reason, cause error) {
 	defer close(s.done)
 	if err != nil {
-		s.err = c.startupFailed(err, cause)
+		s.err = c.recordStartupFailure(err, cause)
 		return
 	}
 	r := c.localRoute(local)
 	c.mu.Lock()
-	c.starting, c.backoff = nil, newStartBackoff()
+	c.startup, c.backoff = nil, newStartBackoff()
 	c.setRouteLocked(r)
 	c.since, c.reason, c.cause = time.Now(), reason, cause
 	closed := c.closed
@@ -202,13 +202,13 @@ func (c *Conn) finishStartup(s *startup, local *localServer, err error, from *ro
 		r.retire(errClosed, true)
 		return
 	}
-	if from == nil {
+	if oldRoute == nil {
 		return
 	}
-	if from.hub != nil {
+	if oldRoute.hub != nil {
 		c.reportFailover(reason, cause)
 	}
-	from.retire(errSwitched, reason == NotAcknowledged)
+	oldRoute.retire(errSwitched, reason == NotAcknowledged)
 }
 
 func (c *Conn) reportFailover(reason Reason, cause error) {
@@ -218,11 +218,11 @@ func (c *Conn) reportFailover(reason Reason, cause error) {
 	}
 }
 
-// startupFailed advances the backoff and returns the status for waiting calls.
-func (c *Conn) startupFailed(err, cause error) error {
+// recordStartupFailure advances the backoff and returns the status for waiting calls.
+func (c *Conn) recordStartupFailure(err, cause error) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.starting = nil
+	c.startup = nil
 	if errors.Is(err, errBackingOff) {
 		return c.backoff.err
 	}
@@ -271,7 +271,7 @@ func (c *Conn) localRoute(local *localServer) *route {
 func (c *Conn) restartLocal(r *route, stopping <-chan struct{}, err error) {
 	c.cfg.Logger.Error("local server failed; restarting", "error", err)
 	for {
-		s := c.replace(r, c.State().Reason, c.State().Err)
+		s := c.replaceRoute(r, c.State().Reason, c.State().Err)
 		if s == nil {
 			return // r was already replaced, or the Conn is closed
 		}

@@ -14,9 +14,9 @@ type route struct {
 	conn *grpc.ClientConn
 	// hub is nil for a local server.
 	hub *hubConn
-	// close releases the connection and any local server.
-	close func()
-	// closed is closed when close has returned.
+	// release closes the connection and any local server.
+	release func()
+	// closed is closed when release has returned.
 	closed chan struct{}
 
 	mu sync.Mutex // guards the fields below; never held while blocking
@@ -33,7 +33,7 @@ type call struct {
 }
 
 func newRoute(conn *grpc.ClientConn, hub *hubConn, release func()) *route {
-	return &route{conn: conn, hub: hub, close: release, closed: make(chan struct{}), calls: map[*call]struct{}{}}
+	return &route{conn: conn, hub: hub, release: release, closed: make(chan struct{}), calls: map[*call]struct{}{}}
 }
 
 // startCall registers a call. It returns nil if the route is retired.
@@ -84,10 +84,10 @@ func (r *route) retire(cause error, force bool) {
 }
 
 // finish closes the route and is called exactly once. It uses a new goroutine because
-// the caller may be a call that close waits for.
+// r.release may wait for the RPC that is calling finish.
 func (r *route) finish() {
 	go func() {
 		defer close(r.closed)
-		r.close()
+		r.release()
 	}()
 }

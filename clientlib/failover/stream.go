@@ -48,7 +48,7 @@ type stream struct {
 	handleError func(err error) error
 	conn        *Conn
 	call        *call
-	// acks may be nil.
+	// acks is nil if the call has no ack timeout.
 	acks *ackTimer
 	// stopAfterFunc unregisters the context.AfterFunc set in newStream.
 	stopAfterFunc func() bool
@@ -91,13 +91,13 @@ func (s *stream) end() {
 	s.call.cancel(nil)
 }
 
-// ackTimer detects subscriptions of one call that the hub does not acknowledge. It
+// ackTimer times out when the hub fails to acknowledge one of a call's subscriptions. It
 // counts only the time the client spends blocked on the hub, so a client that is slow to
 // call Recv does not trigger a failover. A nil *ackTimer does nothing.
 type ackTimer struct {
-	limit   time.Duration
-	expired func()
-	session bool
+	timeout   time.Duration
+	onTimeout func()
+	session   bool
 
 	mu sync.Mutex // guards the fields below
 	// pending holds the IDs of unacknowledged subscriptions. A Subscribe call uses ID 0.
@@ -112,8 +112,8 @@ type ackTimer struct {
 }
 
 // newAckTimer returns nil for methods other than Subscribe and Session.
-func newAckTimer(method string, limit time.Duration, expired func()) *ackTimer {
-	a := &ackTimer{limit: limit, expired: expired, pending: map[uint32]struct{}{}}
+func newAckTimer(method string, timeout time.Duration, onTimeout func()) *ackTimer {
+	a := &ackTimer{timeout: timeout, onTimeout: onTimeout, pending: map[uint32]struct{}{}}
 	switch method {
 	case fanfarev1.FanfareService_Subscribe_FullMethodName:
 		a.pending[0] = struct{}{}
@@ -190,7 +190,7 @@ func (a *ackTimer) updateLocked() {
 		a.stopLocked()
 	case !running:
 		a.timerStart = time.Now()
-		a.timer = time.AfterFunc(a.limit-a.waited, a.expired)
+		a.timer = time.AfterFunc(a.timeout-a.waited, a.onTimeout)
 	}
 }
 

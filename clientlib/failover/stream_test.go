@@ -12,12 +12,12 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-const ackLimit = 30 * time.Second
+const ackTimeout = 30 * time.Second
 
 // newTestTimer returns an ackTimer and a flag that is set when it expires.
 func newTestTimer(method string) (*ackTimer, *atomic.Bool) {
 	expired := new(atomic.Bool)
-	return newAckTimer(method, ackLimit, func() { expired.Store(true) }), expired
+	return newAckTimer(method, ackTimeout, func() { expired.Store(true) }), expired
 }
 
 func subscribeRequest(id uint32) *fanfarev1.SessionRequest {
@@ -37,11 +37,11 @@ func advance(d time.Duration) {
 func TestAckTimer_CountsOnlyTimeSpentWaiting(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, expired := newTestTimer(fanfarev1.FanfareService_Subscribe_FullMethodName)
-		advance(10 * ackLimit)
+		advance(10 * ackTimeout)
 		a.setWaiting(true)
-		advance(ackLimit - time.Second)
+		advance(ackTimeout - time.Second)
 		a.setWaiting(false)
-		advance(10 * ackLimit)
+		advance(10 * ackTimeout)
 		require.False(t, expired.Load())
 		a.setWaiting(true)
 		advance(2 * time.Second)
@@ -57,7 +57,7 @@ func TestAckTimer_AnyResponseAcksSubscribe(t *testing.T) {
 		a.setWaiting(false)
 		a.onReceive(&fanfarev1.SubscribeResponse{})
 		a.setWaiting(true)
-		advance(10 * ackLimit)
+		advance(10 * ackTimeout)
 		require.False(t, expired.Load())
 	})
 }
@@ -66,13 +66,13 @@ func TestAckTimer_TracksEachSessionSubscription(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, expired := newTestTimer(fanfarev1.FanfareService_Session_FullMethodName)
 		a.setWaiting(true)
-		advance(10 * ackLimit) // nothing is pending yet
+		advance(10 * ackTimeout) // nothing is pending yet
 		a.onSend(subscribeRequest(1))
 		a.onSend(subscribeRequest(2))
-		advance(ackLimit - time.Second)
+		advance(ackTimeout - time.Second)
 		a.onReceive(subscribedResponse(1))
 		a.onReceive(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{2}, Notice: &fanfarev1.SessionResponse_Progress{}})
-		advance(ackLimit - time.Second)
+		advance(ackTimeout - time.Second)
 		require.False(t, expired.Load(), "an ack restarts the timeout")
 		advance(2 * time.Second)
 		require.True(t, expired.Load(), "Progress is not an ack")
@@ -91,7 +91,7 @@ func TestAckTimer_FinalNoticesAreAcks(t *testing.T) {
 				a.onSend(subscribeRequest(1))
 				a.setWaiting(true)
 				require.False(t, a.onReceive(response))
-				advance(10 * ackLimit)
+				advance(10 * ackTimeout)
 				require.False(t, expired.Load())
 			})
 		})
@@ -129,7 +129,7 @@ func TestAckTimer_AckBeforeSendReturns(t *testing.T) {
 		a.setWaiting(true)
 		s := &stream{ClientStream: instantAckStream{acks: a}, acks: a}
 		require.NoError(t, s.SendMsg(subscribeRequest(1)))
-		advance(10 * ackLimit)
+		advance(10 * ackTimeout)
 		require.False(t, expired.Load())
 	})
 }

@@ -7,7 +7,7 @@ import (
 )
 
 // stallTimeout is how long a write may block before its connection can be evicted to
-// free memory. A client that is reading over a working network is faster.
+// free memory. Writes to a healthy client finish well within this time.
 const stallTimeout = time.Second
 
 // evictionInterval gives an evicted connection time to release its memory. Another

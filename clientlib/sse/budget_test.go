@@ -74,12 +74,12 @@ func TestBudget_ReleasedOnDisconnect(t *testing.T) {
 		live := f.openCaughtUp(streamPath)
 		require.Zero(t, f.idleStats().ReplayBytes)
 
-		replaying := f.open(streamPath) // stalls in a page
+		replaying := f.open(streamPath) // stalls while receiving a replay page
 		require.Positive(t, f.idleStats().ReplayBytes)
 		replaying.disconnect()
 		require.Zero(t, f.idleStats().ReplayBytes)
 
-		u.publishPadded(1, 100<<10) // live stalls in a ring entry
+		u.publishPadded(1, 100<<10) // the live client stalls while receiving a ring entry
 		synctest.Wait()
 		u.publish(1) // evicts that entry
 		require.Positive(t, f.idleStats().ReplayBytes)

@@ -176,7 +176,7 @@ func (s *eventStream) Recv() (*fanfarev1.SubscribeResponse, error) {
 
 func (s *eventStream) recv() (*fanfarev1.SubscribeResponse, error) {
 	for {
-		e, dispatched, err := s.parser.block()
+		e, dispatched, err := s.parser.readBlock()
 		switch {
 		case errors.Is(err, errMalformed):
 			return nil, status.Error(codes.Internal, err.Error())

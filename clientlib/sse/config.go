@@ -26,26 +26,26 @@ const (
 
 // Config configures a [Handler]. Zero or negative values select the defaults.
 type Config struct {
-	// Authorize decides whether a request may read all of streams. Return a *[Rejection]
+	// Authorize decides whether a request may read all the given streams. Return a *[Rejection]
 	// to deny it permanently. Any other error is logged, and the client is told to
 	// reconnect later.
 	//
 	// Authorize is called concurrently, should honor the request's context, and must not
-	// retain streams. If it is nil, all requests are allowed.
+	// retain the slice. If Authorize is nil, all requests are allowed.
 	Authorize func(r *http.Request, streams []clientlib.Stream) (Grant, error)
 	// Begin is an optional admission hook, called after Authorize, for limits shared
 	// with other handlers. If ok is false, the client is told to reconnect later
 	// (LIMIT_REACHED). Otherwise end is called when the event stream ends. Begin is
 	// called concurrently and must not block.
 	Begin func(r *http.Request) (end func(), ok bool)
-	// Parameters lists extra query parameters that Authorize reads. A [Signer]'s are
-	// always allowed. Unknown parameters are rejected with 400.
+	// Parameters lists extra query parameters that Authorize reads. The parameters that
+	// a [Signer] adds are always allowed. Unknown parameters are rejected with 400.
 	Parameters []string
 	// AllowedOrigins lists the origins that may make CORS requests with credentials,
-	// such as "https://app.example.com". "https://*.example.com" matches all subdomains
-	// of a domain with at least two labels. "*" allows every origin but disables
-	// credentials for all. No other wildcards are valid. If it is empty, only
-	// same-origin requests are allowed.
+	// such as "https://app.example.com". The pattern "https://*.example.com" matches all
+	// subdomains; its domain must have at least two labels. The entry "*" allows every
+	// origin but disables credentials, even for origins listed explicitly. No other
+	// wildcards are valid. If the list is empty, only same-origin requests are allowed.
 	AllowedOrigins []string
 	// Heartbeat is the idle time after which a keepalive comment is sent, and the
 	// interval of the events requested with heartbeat=event. Default: 15 s.
@@ -69,14 +69,14 @@ type Config struct {
 	MaxConnections int
 	// MaxStreams limits the streams in one request. Default: 50.
 	MaxStreams int
-	// MaxRelays limits the distinct streams subscribed to upstream. A client that needs
-	// another is told to reconnect later. Keep it below the server's subscription limit.
-	// Default: 50,000.
+	// MaxRelays limits the number of distinct streams that have an upstream
+	// subscription. At the limit, a client that requests a new stream is told to
+	// reconnect later. Keep it below the server's subscription limit. Default: 50,000.
 	MaxRelays int
 	// RelayBytes limits each stream's cache of recent events. The newest event is cached
 	// regardless of size. Default: 1 MiB.
 	RelayBytes int
-	// MaxRelayBytes limits the total size of those caches. Default: 256 MiB.
+	// MaxRelayBytes limits the total size of all streams' caches. Default: 256 MiB.
 	MaxRelayBytes int
 	// MaxReplays limits concurrent upstream reads of replay pages, which serve clients
 	// that are behind the cache. Further reads wait. Default: 32.

@@ -16,9 +16,9 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// writeBytes is the chunk size to which the write timeout applies. Smaller chunks would
+// writeChunkBytes is the chunk size to which the write timeout applies. Smaller chunks would
 // cost more system calls.
-const writeBytes = 16 << 10
+const writeChunkBytes = 16 << 10
 
 // closeTimeout is how long Close waits for stalled writes.
 const closeTimeout = time.Second
@@ -51,7 +51,8 @@ type conn struct {
 	heartbeat     []byte
 	lastHeartbeat time.Time
 	timer         *time.Timer
-	rotation      int
+	// rotation selects the cursor that fills the next batch first.
+	rotation int
 	// holdsBudget is true while writing a batch that is charged to the budget.
 	holdsBudget bool
 	// writingSince is the start of the current write in Unix nanoseconds, if the
@@ -102,7 +103,7 @@ func (c *conn) begin(ctx context.Context) bool {
 	timeout := time.AfterFunc(time.Until(deadline), c.wake)
 	defer timeout.Stop()
 	for {
-		ready, err := c.beginAll()
+		ready, err := c.resolveStarts()
 		switch {
 		case ctx.Err() != nil:
 			return false
@@ -162,10 +163,10 @@ func (c *conn) closeCursors() {
 	}
 }
 
-func (c *conn) beginAll() (ready bool, err error) {
+func (c *conn) resolveStarts() (ready bool, err error) {
 	ready = true
 	for _, cursor := range c.cursors {
-		started, err := cursor.begin()
+		started, err := cursor.resolveStart()
 		if err != nil {
 			return false, err
 		}
@@ -296,9 +297,10 @@ func (c *conn) heartbeatIfDue() bool {
 	return c.write(b) && c.flush()
 }
 
-// nextHeartbeat returns when a heartbeat is due. Comments keep proxies from timing out,
-// so they are needed only when idle. Events are sent regardless of traffic, because a
-// script sees only the event types it listens for.
+// nextHeartbeat returns when a heartbeat is due. Heartbeat comments keep proxies from
+// timing out, so they are needed only on an idle connection. Heartbeat events are sent
+// regardless of traffic, because a browser script sees only the event types it listens
+// for.
 func (c *conn) nextHeartbeat() time.Time {
 	last := c.lastWrite
 	if c.heartbeat != nil {
@@ -377,7 +379,7 @@ func (c *conn) writeBatch(b *batch) bool {
 func (c *conn) write(b []byte) bool {
 	evictable := c.holdsBudget || slices.ContainsFunc(c.cursors, (*cursor).replaying)
 	for len(b) > 0 {
-		chunk := b[:min(len(b), writeBytes)]
+		chunk := b[:min(len(b), writeChunkBytes)]
 		b = b[len(chunk):]
 		c.lastWrite = time.Now()
 		_ = c.control.SetWriteDeadline(c.lastWrite.Add(c.handler.config.WriteTimeout))

@@ -118,13 +118,14 @@ func TestConn_MultipleStreams(t *testing.T) {
 	require.Equal(t, second.id, b.await(`"ephemeral":true`).id)
 }
 
-// The first byte promises that every later frame will arrive.
+// Clients may assume that every frame committed after the response's first byte is
+// delivered.
 func TestConn_SendsNothingUntilSubscribed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{})
-		u.hold(true)
+		u.holdSubscribes(true)
 		start := time.Now()
-		time.AfterFunc(time.Second, func() { u.hold(false) })
+		time.AfterFunc(time.Second, func() { u.holdSubscribes(false) })
 		b := f.open(streamPath)
 		require.Equal(t, time.Second, time.Since(start))
 		u.publishEphemeral()
@@ -167,7 +168,7 @@ func TestConn_HeartbeatsOutliveServerTimeouts(t *testing.T) {
 			id := fmt.Sprint("1-", n)
 			b.expect(id)
 			b.parser.idBuffer = "" // the heartbeat must repeat the id
-			_, dispatched, err := b.parser.block()
+			_, dispatched, err := b.parser.readBlock()
 			require.NoError(t, err)
 			require.False(t, dispatched)
 			require.Equal(t, n, b.parser.comments)

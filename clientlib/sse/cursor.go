@@ -32,65 +32,70 @@ type cursor struct {
 	// resuming is true if the client was connected before this cursor attached.
 	resuming bool
 
-	// attached is true once the relay is ready, so that all new frames reach this
-	// cursor. Ephemeral entries are delivered from ring index ephemeralFrom.
-	attached      bool
+	// attached is true once the relay is ready, so that all new frames reach this cursor.
+	attached bool
+	// ephemeralFrom is the first ring index from which ephemeral entries are delivered.
 	ephemeralFrom uint64
-	// position follows the last emitted event and is valid once started is true.
-	// verified is true if a server has confirmed it.
-	started, verified bool
-	position          clientlib.Position
+	// started is true once the start has been resolved to a position.
+	started bool
+	// verified is true if a server has confirmed the position.
+	verified bool
+	// position is the stream's position after the last emitted event.
+	position clientlib.Position
 	// nextFrame, if not zero, is the ring frame at which the last page stopped.
 	nextFrame clientlib.Position
 
-	// While onRing is true, next is the ring index to read. Sequenced entries below
-	// sequencedFrom were already delivered and are skipped.
-	onRing        bool
-	next          uint64
+	// onRing is true while the cursor reads from the ring rather than from replay pages.
+	onRing bool
+	// nextIndex is the next ring index to read.
+	nextIndex uint64
+	// sequencedFrom is the first ring index from which sequenced entries are delivered.
+	// The client already has the earlier ones.
 	sequencedFrom uint64
-	// caught_up is sent once, when next reaches caughtUpAt.
+	// caughtUpAt is the ring index at which to send fanfare.caught_up.
 	caughtUpAt uint64
-	caughtUp   bool
+	// caughtUp is true once fanfare.caught_up has been sent.
+	caughtUp bool
 
-	// page is the replay page being delivered, from entry pageIndex. read is a pending
-	// page read.
-	page      *page
-	pageIndex int
-	read      *pageRead
+	page        *page     // replay page being delivered, or nil
+	pageIndex   int       // next entry of the page to deliver
+	pendingRead *pageRead // page read in progress, or nil
 	// awaitingRelay is true when replay has passed the end of the ring. The cursor reads
-	// no further page until ring.end moves from awaitEnd or awaitDeadline passes.
+	// no further page until the ring grows or the wait times out.
 	awaitingRelay bool
-	awaitEnd      uint64
-	awaitDeadline time.Time
+	awaitEnd      uint64    // ring.end when the wait began
+	awaitDeadline time.Time // when the wait times out
 
 	// ephemeralGapDue is true if an EPHEMERAL_MAYBE_MISSED gap must be sent next.
 	ephemeralGapDue bool
-	// ephemeralChecked is true once checkEphemeralGapLocked has decided. resubscribes is
-	// the relay's count when the cursor attached.
+	// ephemeralChecked is true once checkEphemeralGapLocked has decided whether a gap is due.
 	ephemeralChecked bool
-	resubscribes     int
-	// done is true after the last event. err is nil if the stream was closed.
+	// resubscribes is the value of relay.resubscribes when the cursor attached.
+	resubscribes int
+	// done is true after the last event.
 	done bool
-	err  error
+	// err is the error that ended the cursor, or nil if the stream was closed.
+	err error
 }
 
-// begin resolves the start position. It reports whether that is complete and all frames
-// committed from now on will be delivered.
-func (c *cursor) begin() (bool, error) {
+// resolveStart resolves the cursor's start to a position without blocking. It returns
+// true once the position is known and all frames committed from now on will be
+// delivered.
+func (c *cursor) resolveStart() (bool, error) {
 	switch {
 	case c.started:
 		return true, nil
-	case c.read != nil:
+	case c.pendingRead != nil:
 		return c.finishRead(), c.err
 	}
-	if found, ready := c.beginInRing(); found || !ready {
+	if found, ready := c.resolveStartInRing(); found || !ready {
 		return found, c.err
 	}
 	c.readPage(c.start)
 	return false, c.err
 }
 
-func (c *cursor) beginInRing() (found, ready bool) {
+func (c *cursor) resolveStartInRing() (found, ready bool) {
 	r := c.relay
 	if c.reattach() {
 		return false, false
@@ -174,9 +179,9 @@ func (c *cursor) reattach() bool {
 
 // close releases the cursor's page, pending read and relay.
 func (c *cursor) close() {
-	if c.read != nil {
-		c.relay.abandonRead(c, c.read)
-		c.read = nil
+	if c.pendingRead != nil {
+		c.relay.abandonRead(c, c.pendingRead)
+		c.pendingRead = nil
 	}
 	if c.page != nil {
 		c.page.release()
@@ -197,7 +202,7 @@ func (c *cursor) advance(b *batch) {
 			b.add(c, outEphemeralGap, c.ephemeralGapBlock())
 		case c.page != nil:
 			c.emitPage(b)
-		case c.read != nil:
+		case c.pendingRead != nil:
 			if !c.finishRead() {
 				return
 			}
@@ -236,8 +241,8 @@ func (c *cursor) emitPage(b *batch) {
 			return
 		}
 	}
-	c.nextFrame = c.page.next
-	c.awaitingRelay, c.awaitDeadline = c.page.caughtUp || c.page.ahead, time.Time{}
+	c.nextFrame = c.page.nextFrame
+	c.awaitingRelay, c.awaitDeadline = c.page.caughtUp || c.page.aheadOfRelay, time.Time{}
 	if c.page.caughtUp && !c.caughtUp {
 		c.caughtUp = true
 		b.add(c, outNotice, caughtUpBlock(c.relay.stream, c.position))
@@ -269,10 +274,10 @@ func (c *cursor) emit(b *batch, e *entry) {
 func (c *cursor) emitRing(b *batch) bool {
 	r := c.relay
 	r.mu.RLock()
-	if c.onRing && c.next < r.ring.base {
-		c.overtakenLocked()
+	if c.onRing && c.nextIndex < r.ring.base {
+		c.fallBackToReplayLocked()
 	}
-	if !c.onRing && !c.findLocked() {
+	if !c.onRing && !c.joinRingLocked() {
 		ended, end := r.ended, r.ring.end
 		r.mu.RUnlock()
 		return c.catchUp(ended, end)
@@ -281,41 +286,41 @@ func (c *cursor) emitRing(b *batch) bool {
 	if c.checkEphemeralGapLocked(); c.ephemeralGapDue {
 		return true
 	}
-	for c.next < r.ring.end && b.hasSpace() {
-		e, index := r.ring.at(c.next), c.next
+	for c.nextIndex < r.ring.end && b.hasSpace() {
+		e, index := r.ring.at(c.nextIndex), c.nextIndex
 		from := c.ephemeralFrom
 		if e.kind.sequenced() {
 			from = c.sequencedFrom
 		}
 		if index < from {
-			c.next++
+			c.nextIndex++
 			continue
 		}
 		if len(e.blocks[c.format]) > batchBytes && !b.pin(&r.handler.budget, e) {
 			r.handler.wakeOnCapacity(r)
 			return false
 		}
-		c.next++
+		c.nextIndex++
 		c.emit(b, e)
 		if e.kind == kindGap {
 			c.caughtUpAt = r.ring.end
 		}
 	}
-	if !c.caughtUp && r.caughtUp && c.next >= c.caughtUpAt && b.hasSpace() {
+	if !c.caughtUp && r.caughtUp && c.nextIndex >= c.caughtUpAt && b.hasSpace() {
 		c.caughtUp = true
 		b.add(c, outNotice, caughtUpBlock(r.stream, c.position))
 	}
-	if c.next < r.ring.end || !r.ended || !b.hasSpace() {
+	if c.nextIndex < r.ring.end || !r.ended || !b.hasSpace() {
 		return false
 	}
 	if c.fail(r.err); r.err == nil {
-		b.add(c, outNotice, r.closed)
+		b.add(c, outNotice, r.closedEvent)
 	}
 	return false
 }
 
-// findLocked moves the cursor onto the ring if the ring contains its position.
-func (c *cursor) findLocked() bool {
+// joinRingLocked moves the cursor onto the ring if the ring contains its position.
+func (c *cursor) joinRingLocked() bool {
 	if !c.attachLocked() {
 		return false
 	}
@@ -336,22 +341,23 @@ func (c *cursor) seekLocked(index uint64) {
 	c.skipLostEphemeralLocked(c.ephemeralFrom)
 	c.onRing, c.sequencedFrom, c.caughtUpAt = true, index, ring.end
 	c.awaitingRelay = false
-	c.next = min(index, c.ephemeralFrom)
+	c.nextIndex = min(index, c.ephemeralFrom)
 }
 
-// overtakenLocked returns to replay after the ring evicted the cursor's next entry.
-func (c *cursor) overtakenLocked() {
+// fallBackToReplayLocked returns to replay after the ring evicted the cursor's next entry.
+func (c *cursor) fallBackToReplayLocked() {
 	c.relay.handler.overtaken.Add(1)
 	c.onRing, c.verified = false, true // the position came from a delivered event
-	c.skipLostEphemeralLocked(max(c.next, c.ephemeralFrom))
+	c.skipLostEphemeralLocked(max(c.nextIndex, c.ephemeralFrom))
 }
 
 // skipLostEphemeralLocked skips ephemeral entries that were evicted or precede the
-// ring's current segment. It schedules a gap if any were at or after index from.
-func (c *cursor) skipLostEphemeralLocked(from uint64) {
+// ring's current segment. It schedules a gap if a skipped entry was at or after
+// fromIndex.
+func (c *cursor) skipLostEphemeralLocked(fromIndex uint64) {
 	ring := &c.relay.ring
 	first := max(ring.base, ring.segmentStart)
-	if from < first && ring.lostEnd > from {
+	if fromIndex < first && ring.lostEphemeralEnd > fromIndex {
 		c.ephemeralGapDue = true
 	}
 	c.ephemeralFrom = max(c.ephemeralFrom, first)
@@ -376,7 +382,7 @@ func (c *cursor) catchUp(ended bool, end uint64) bool {
 		return false
 	}
 	c.awaitingRelay = false
-	c.readPage(after(c.position))
+	c.readPage(startAfter(c.position))
 	return false
 }
 
@@ -386,19 +392,19 @@ func (c *cursor) readPage(from start) {
 		c.fail(errHandlerClosed)
 		return
 	}
-	c.read = read
+	c.pendingRead = read
 }
 
 // finishRead adopts the result of the pending read, and reports whether a page is ready.
 func (c *cursor) finishRead() bool {
 	r := c.relay
 	r.mu.RLock()
-	done, read, err := c.read.done, c.read.page, c.read.err
+	done, read, err := c.pendingRead.done, c.pendingRead.page, c.pendingRead.err
 	r.mu.RUnlock()
 	if !done {
 		return false
 	}
-	c.read = nil
+	c.pendingRead = nil
 	if err != nil {
 		c.fail(err)
 		return false
@@ -414,7 +420,7 @@ func (c *cursor) finishRead() bool {
 }
 
 // replaying reports whether the cursor holds or awaits a page.
-func (c *cursor) replaying() bool { return c.page != nil || c.read != nil }
+func (c *cursor) replaying() bool { return c.page != nil || c.pendingRead != nil }
 
 // startsClosed reports whether the first page contains only the stream's close.
 func (c *cursor) startsClosed() bool {

@@ -80,7 +80,7 @@ func TestCursor_WaitsForLaggingRelay(t *testing.T) {
 		u.publishEphemeral()
 		u.publish(1)
 		b := f.open(streamPath + "?last=1")
-		_, _, err := b.parser.block()
+		_, _, err := b.parser.readBlock()
 		require.NoError(t, err)
 		require.Equal(t, "1-4", b.id())
 		u.publishEphemeral()
@@ -104,7 +104,7 @@ func TestCursor_RequiresSubscribedRelay(t *testing.T) {
 		fromRelay := func(r *fanfarev1.SubscribeRequest) bool { return !r.GetOldest() }
 		u.holdMatching(fromRelay)
 		f.open(streamPath).expectReconnect("UNAVAILABLE", "")
-		u.hold(false)
+		u.holdSubscribes(false)
 		b := f.openCaughtUp(streamPath)
 
 		u.holdMatching(fromRelay)
@@ -113,7 +113,7 @@ func TestCursor_RequiresSubscribedRelay(t *testing.T) {
 		for _, query := range []string{"", "?from=live", "?after=1-3"} {
 			f.open(streamPath+query).expectReconnect("UNAVAILABLE", "")
 		}
-		u.hold(false)
+		u.holdSubscribes(false)
 		b = f.open(streamPath + "?after=1-3")
 		u.publishEphemeral()
 		b.await("1 after 1-3")
@@ -125,7 +125,7 @@ func TestCursor_LastWaiterCancelsPageRead(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{MaxReplays: 1, RelayBytes: 1})
 		u.publish(3)
 		f.openCaughtUp(streamPath + "?from=live")
-		u.hold(true)
+		u.holdSubscribes(true)
 		requireReads := func(running, waiting int) {
 			t.Helper()
 			stats := f.idleStats()
@@ -143,12 +143,13 @@ func TestCursor_LastWaiterCancelsPageRead(t *testing.T) {
 		requireReads(1, 0)
 		require.NoError(t, conns[0].Close())
 		requireReads(0, 0)
-		u.hold(false)
+		u.holdSubscribes(false)
 		f.openCaughtUp(streamPath + "?last=1")
 	})
 }
 
-// Such a stream has an epoch, but no durable frame by which to find the ring.
+// An ephemeral-only stream has an epoch, but no durable frame that a cursor could look
+// up in the ring.
 func TestCursor_JoinsEphemeralOnlyStream(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, sse.Config{})
@@ -186,11 +187,11 @@ func TestCursor_EphemeralGapAfterRelayReconnects(t *testing.T) {
 	f, u := newFakeFixture(t, sse.Config{})
 	u.publish(1)
 	b := f.openCaughtUp(streamPath)
-	u.hold(true)
+	u.holdSubscribes(true)
 	u.interrupt()
 	b.await(`"listening":false`)
 	u.publishEphemeral() // the stream's first ephemeral frame is missed
-	u.hold(false)
+	u.holdSubscribes(false)
 	b.await(`"listening":true`)
 	for _, frame := range []string{"2 after", "3 after"} {
 		u.publishEphemeral()

@@ -65,7 +65,7 @@
 //	                   While listening is false, durable frames are delayed and
 //	                   ephemeral frames may be missed.
 //	fanfare.closed     {"stream", "last"}
-//	                   The stream was closed. The response ends when all streams are.
+//	                   The stream was closed. The response ends once all are closed.
 //	fanfare.heartbeat  {"interval_ms", "retry_in_ms"}
 //	                   Sent only with heartbeat=event.
 //	fanfare.reconnect  {"reason", "retry_in_ms"}

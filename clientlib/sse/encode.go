@@ -37,11 +37,11 @@ const (
 func frameBlock(stream clientlib.Stream, f *clientlib.Frame, encoding format) []byte {
 	switch {
 	case encoding == formatJSON:
-		return block("", frameJSON(stream, f))
+		return encodeEvent("", frameJSON(stream, f))
 	case isPlain(f):
-		return block(f.EventType, f.Payload)
+		return encodeEvent(f.EventType, f.Payload)
 	default:
-		return block(eventFrame, frameJSON(stream, f))
+		return encodeEvent(eventFrame, frameJSON(stream, f))
 	}
 }
 
@@ -60,9 +60,9 @@ func isPlain(f *clientlib.Frame) bool {
 	return !strings.HasPrefix(t, controlPrefix) && !strings.ContainsAny(t, "\r\n\x00") && utf8.ValidString(t)
 }
 
-// block encodes an event, with one data field per line of data. Parsers strip one space
-// after the colon, so writing it preserves leading spaces.
-func block(event string, data []byte) []byte {
+// encodeEvent encodes an SSE event, with one "data:" field per line. Parsers strip one
+// space after the colon, so always writing that space preserves a line's leading spaces.
+func encodeEvent(event string, data []byte) []byte {
 	const field = "data: "
 	lines := bytes.Count(data, []byte{'\n'}) + 1
 	b := make([]byte, 0, len(data)+lines*len(field)+len(event)+len("event: \n")+2)
@@ -125,7 +125,7 @@ func jsonLine(v any) []byte {
 }
 
 func gapBlock(stream clientlib.Stream, g *clientlib.Gap) []byte {
-	return block(eventGap, jsonLine(struct {
+	return encodeEvent(eventGap, jsonLine(struct {
 		Stream      streamJSON         `json:"stream"`
 		Reason      string             `json:"reason"`
 		Requested   clientlib.Position `json:"requested"`
@@ -136,28 +136,28 @@ func gapBlock(stream clientlib.Stream, g *clientlib.Gap) []byte {
 }
 
 func caughtUpBlock(stream clientlib.Stream, p clientlib.Position) []byte {
-	return block(eventCaughtUp, jsonLine(struct {
+	return encodeEvent(eventCaughtUp, jsonLine(struct {
 		Stream   streamJSON         `json:"stream"`
 		Position clientlib.Position `json:"position"`
 	}{streamJSON(stream), p}))
 }
 
 func statusBlock(stream clientlib.Stream, listening bool) []byte {
-	return block(eventStatus, jsonLine(struct {
+	return encodeEvent(eventStatus, jsonLine(struct {
 		Stream    streamJSON `json:"stream"`
 		Listening bool       `json:"listening"`
 	}{streamJSON(stream), listening}))
 }
 
 func closedBlock(stream clientlib.Stream, last clientlib.Position) []byte {
-	return block(eventClosed, jsonLine(struct {
+	return encodeEvent(eventClosed, jsonLine(struct {
 		Stream streamJSON         `json:"stream"`
 		Last   clientlib.Position `json:"last"`
 	}{streamJSON(stream), last}))
 }
 
 func heartbeatBlock(interval, retry time.Duration) []byte {
-	return block(eventHeartbeat, jsonLine(struct {
+	return encodeEvent(eventHeartbeat, jsonLine(struct {
 		Interval int64 `json:"interval_ms"`
 		Retry    int64 `json:"retry_in_ms"`
 	}{interval.Milliseconds(), retry.Milliseconds()}))
@@ -165,7 +165,7 @@ func heartbeatBlock(interval, retry time.Duration) []byte {
 
 func appendReconnect(b []byte, reason string, retry time.Duration) []byte {
 	b = appendRetry(b, retry)
-	return append(b, block(eventReconnect, jsonLine(struct {
+	return append(b, encodeEvent(eventReconnect, jsonLine(struct {
 		Reason string `json:"reason"`
 		Millis int64  `json:"retry_in_ms"`
 	}{reason, retry.Milliseconds()}))...)

@@ -108,7 +108,7 @@ func checkEncoding(t testing.TB, f clientlib.Frame) {
 }
 
 // Event types that could inject fields or impersonate reserved events.
-var hostileNames = []string{
+var hostileEventTypes = []string{
 	"", " ", " x", "x:y", "data", "id: 1", "message", "open", "error", "fanfare.gap", "fanfare.frame", "fanfare.", "fanfare",
 	"x\ndata: forged\n\nid: 1", "a\rb", "a\r\nb", "a\x00b", "a\u0085b", "a\u2028b\u2029", "\ufeff", "ünï😀", "\xff",
 }
@@ -126,7 +126,7 @@ func TestEncode_RoundTrip(t *testing.T) {
 		checkEncoding(t, clientlib.Frame{Payload: []byte{'a', byte(b), 'z'}, EventType: "kind"})
 		checkEncoding(t, clientlib.Frame{Payload: []byte("x"), EventType: "a" + string(rune(b)) + "z"})
 	}
-	for _, name := range hostileNames {
+	for _, name := range hostileEventTypes {
 		for _, payload := range hostilePayloads {
 			checkEncoding(t, clientlib.Frame{Payload: []byte(payload), EventType: name})
 		}
@@ -138,11 +138,11 @@ func TestEncode_RoundTrip(t *testing.T) {
 }
 
 func FuzzEncode(f *testing.F) {
-	for i, name := range hostileNames {
+	for i, name := range hostileEventTypes {
 		f.Add([]byte(hostilePayloads[i%len(hostilePayloads)]), name)
 	}
 	for i, payload := range hostilePayloads {
-		f.Add([]byte(payload), hostileNames[i%len(hostileNames)])
+		f.Add([]byte(payload), hostileEventTypes[i%len(hostileEventTypes)])
 	}
 	f.Fuzz(func(t *testing.T, payload []byte, eventType string) {
 		// The protocol's strings are UTF-8.

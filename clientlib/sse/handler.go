@@ -34,10 +34,11 @@ type Handler struct {
 
 	mu     sync.Mutex // guards the fields below
 	relays map[clientlib.Stream]*relay
-	// lingering holds the unused members of relays. retired holds relays that have ended
-	// but whose rings are still in use.
-	lingering, retired map[*relay]struct{}
-	conns              map[*conn]struct{}
+	// lingering holds the relays that are still subscribed but have no clients.
+	lingering map[*relay]struct{}
+	// retired holds the relays that have ended but whose rings are still in use.
+	retired map[*relay]struct{}
+	conns   map[*conn]struct{}
 	// cancels holds the cancel function of each running task, by task ID.
 	cancels    map[uint64]context.CancelFunc
 	lastTaskID uint64
@@ -213,8 +214,8 @@ func (h *Handler) serveRequest(w http.ResponseWriter, r *http.Request) {
 	header.Set("X-Content-Type-Options", "nosniff")
 	// A signed URL is a credential and must not leak through the Referer header.
 	header.Set("Referrer-Policy", "no-referrer")
-	if path := r.URL.EscapedPath(); path != route && !strings.HasPrefix(path, route+"/") {
-		h.writeError(w, http.StatusNotFound, errorBody{Message: "not found: event streams are served at " + route})
+	if path := r.URL.EscapedPath(); path != basePath && !strings.HasPrefix(path, basePath+"/") {
+		h.writeError(w, http.StatusNotFound, errorBody{Message: "not found: event streams are served at " + basePath})
 		return
 	}
 	switch r.Method {
@@ -397,21 +398,24 @@ func CheckOrigins(origins []string) error {
 // Stats holds a [Handler]'s metrics. Signed fields are gauges; unsigned fields are
 // counters since the handler was created.
 type Stats struct {
-	// Connections is the number of open event streams, and Streams the number of streams
-	// subscribed to upstream.
-	Connections, Streams int
+	// Connections is the number of open event streams.
+	Connections int
+	// Streams is the number of streams that have an upstream subscription.
+	Streams int
 	// RelayBytes is the size of all cached events.
 	RelayBytes int64
 	// ReplayBytes is the memory counted against [Config.MaxReplayBytes].
 	ReplayBytes int64
-	// Replays is the number of page reads in progress, and ReplaysWaiting the number
-	// waiting for a slot.
-	Replays, ReplaysWaiting int
+	// Replays is the number of page reads in progress.
+	Replays int
+	// ReplaysWaiting is the number of page reads queued because of [Config.MaxReplays].
+	ReplaysWaiting int
 	// Requests counts event stream requests.
 	Requests uint64
-	// Rejected counts error responses, and Postponed counts requests that were told to
-	// reconnect later.
-	Rejected, Postponed uint64
+	// Rejected counts error responses.
+	Rejected uint64
+	// Postponed counts requests that were told to reconnect later.
+	Postponed uint64
 	// Frames and Bytes count the output to all connections.
 	Frames, Bytes uint64
 	// Pages counts replay page reads.

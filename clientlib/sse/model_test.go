@@ -92,7 +92,7 @@ func (b *modelBrowser) connect(ctx context.Context) {
 }
 
 func (b *modelBrowser) read(p *parser, id string) {
-	e, dispatched, err := p.block()
+	e, dispatched, err := p.readBlock()
 	switch {
 	case err != nil:
 		return
@@ -113,12 +113,12 @@ func (b *modelBrowser) read(p *parser, id string) {
 	}
 	b.mu.Lock()
 	b.position, b.lastEventID = at, p.lastEventID
-	// Ephemeral frames published from now on must arrive. Earlier ones may.
+	// Ephemeral frames published from now on must arrive. Earlier ones are optional.
 	b.lastEphemeral, b.sawGap = b.upstream.ephemeralPublished(), false
 	b.mu.Unlock()
 	atConnect, first := b.lastEphemeral, true
 	for {
-		e, dispatched, err := p.block()
+		e, dispatched, err := p.readBlock()
 		if err != nil {
 			if errors.Is(err, errMalformed) {
 				b.errorf("%v", err)
@@ -141,7 +141,8 @@ func (b *modelBrowser) read(p *parser, id string) {
 }
 
 // check validates an event. atConnect is the number of ephemeral frames published before
-// the response started, and first is true until one arrives.
+// the response started. *first is true until the connection's first ephemeral frame
+// arrives.
 func (b *modelBrowser) check(e event, atConnect int, first *bool) {
 	switch {
 	case e.kind == "fanfare.gap":
@@ -265,7 +266,7 @@ func runModel(t *testing.T, random *rand.Rand, operations int) sse.Stats {
 		case n < 84 && len(browsers) < 8:
 			add()
 		case n < 87:
-			u.moveOrigin()
+			u.changeOrigin()
 		case n < 90:
 			u.trim(uint64(random.IntN(40)))
 		case n < 92:

@@ -25,12 +25,13 @@ type page struct {
 	resumeAfter clientlib.Position
 	// entries holds durable frames, gaps that move the position, and the stream's close.
 	entries []*entry
-	// next, if not zero, is the following frame, which is in the ring together with the
-	// ephemeral frames before it.
-	next clientlib.Position
-	// caughtUp is true if the page reached the stream's head, and ahead if it stopped at
-	// a frame that the relay has not received yet.
-	caughtUp, ahead bool
+	// nextFrame, if not zero, is the position of the first frame after the page. That
+	// frame and the ephemeral frames before it are delivered from the ring.
+	nextFrame clientlib.Position
+	// caughtUp is true if the page reached the stream's head.
+	caughtUp bool
+	// aheadOfRelay is true if the page stopped at a frame that the relay has not received yet.
+	aheadOfRelay bool
 
 	// bytes is the size of entries. It is charged to budget until refs drops to zero.
 	bytes  int
@@ -67,13 +68,14 @@ type pageRead struct {
 
 func newPageRead() *pageRead { return &pageRead{waiters: map[*cursor]struct{}{}} }
 
-// readQueue serializes the reads for one start. A cursor that arrives after current has
-// started waits for next: the client may have seen newer frames on another server, so
-// its position must be checked by a read that began after its request.
+// readQueue serializes the page reads that have the same start. A cursor that arrives
+// after the current read has started waits for the next read: the client may have seen
+// newer frames on another server, so its position must be checked by a read that began
+// after its request.
 type readQueue struct{ current, next *pageRead }
 
-// readPage requests the page at from and wakes c when it is ready. It returns false if
-// the handler is closed.
+// readPage requests the page at the given start and wakes c when the page is ready. It
+// returns false if the handler is closed.
 func (r *relay) readPage(c *cursor, from start) (*pageRead, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -247,10 +249,10 @@ func (p *pageBuilder) handleFrame(f *clientlib.Frame) (complete bool) {
 	r := p.relay
 	switch loc := r.locate(f.Position); {
 	case loc == inRing:
-		p.page.next = f.Position
+		p.page.nextFrame = f.Position
 		return true
 	case loc == aheadOfRing && !p.awaitsClosed:
-		p.page.ahead = true
+		p.page.aheadOfRelay = true
 		return true
 	default:
 		p.add(newEntry(r.stream, f, f.Position, r.enabledFormats()))
@@ -264,7 +266,7 @@ func (p *pageBuilder) handleSubscribed(e *clientlib.Subscribed) (complete bool) 
 	}
 	p.page.resumeAfter = e.ResumeAfter
 	continues := p.from.kind != fromAfter || e.Resumed
-	p.awaitsClosed = p.from.kind == fromAfter && e.Resumed && p.relay.awaitsReopening()
+	p.awaitsClosed = p.from.kind == fromAfter && e.Resumed && p.relay.awaitsReopen()
 	return continues && !p.awaitsClosed && p.relay.contains(e.ResumeAfter)
 }
 
@@ -277,13 +279,13 @@ func (p *pageBuilder) add(e *entry) {
 type location uint8
 
 const (
-	// outsideRing is older than the ring or in another epoch.
+	// outsideRing means that the frame is older than the ring or in another epoch.
 	outsideRing location = iota
-	// beforeRing immediately precedes the oldest entry.
+	// beforeRing means that the frame immediately precedes the ring's oldest entry.
 	beforeRing
 	inRing
-	// aheadOfRing has not reached the relay. The frame must be delivered from the ring,
-	// so that it does not overtake earlier ephemeral frames.
+	// aheadOfRing means that the relay has not received the frame yet. The frame must be
+	// delivered from the ring, so that it does not overtake earlier ephemeral frames.
 	aheadOfRing
 )
 
@@ -294,7 +296,7 @@ func (r *relay) locate(p clientlib.Position) location {
 		return inRing
 	}
 	switch {
-	case r.ring.isBefore(p, true):
+	case r.ring.isBasePosition(p, true):
 		return beforeRing
 	case p.Sequence > r.position.Sequence:
 		return aheadOfRing
@@ -309,7 +311,7 @@ func (r *relay) enabledFormats() [numFormats]bool {
 	return r.formats
 }
 
-func (r *relay) awaitsReopening() bool {
+func (r *relay) awaitsReopen() bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	return !r.closedHead.IsZero()

@@ -33,9 +33,9 @@ func (e event) String() string {
 // control events with an id.
 type parser struct {
 	source io.Reader
-	// rest is the unparsed input. started is true after the first line, which may have a
-	// byte order mark.
-	rest    []byte
+	// rest is the unparsed input.
+	rest []byte
+	// started is true after the first line, which may have a byte order mark.
 	started bool
 	err     error
 	// searched is the length of the prefix of rest known to have no line ending.
@@ -45,10 +45,10 @@ type parser struct {
 	idBuffer    string
 	lastEventID string
 	retry       time.Duration
-	// blocks counts blocks that dispatched no event, and comments counts comment lines.
-	blocks, comments int
-	inBlock          bool
-	hasID            bool
+	blocks      int // number of blocks that dispatched no event
+	comments    int // number of comment lines
+	inBlock     bool
+	hasID       bool
 }
 
 func newParser(source io.Reader) *parser { return &parser{source: source} }
@@ -56,16 +56,16 @@ func newParser(source io.Reader) *parser { return &parser{source: source} }
 // next returns the next event that a browser would dispatch.
 func (p *parser) next() (event, error) {
 	for {
-		if e, dispatched, err := p.block(); dispatched || err != nil {
+		if e, dispatched, err := p.readBlock(); dispatched || err != nil {
 			return e, err
 		}
 	}
 }
 
-// block reads the next block, which dispatches an event or only moves the id.
-func (p *parser) block() (e event, dispatched bool, err error) {
+// readBlock reads the next block, which dispatches an event or only moves the id.
+func (p *parser) readBlock() (e event, dispatched bool, err error) {
 	for {
-		line, err := p.line()
+		line, err := p.readLine()
 		if err != nil {
 			return event{}, false, err
 		}
@@ -82,14 +82,14 @@ func (p *parser) block() (e event, dispatched bool, err error) {
 			return e, dispatched, nil
 		}
 		p.inBlock = true
-		if err := p.field(line); err != nil {
+		if err := p.parseField(line); err != nil {
 			return event{}, false, err
 		}
 	}
 }
 
-// line returns the next line, which ends with LF, CRLF or CR.
-func (p *parser) line() (string, error) {
+// readLine returns the next line, which ends with LF, CRLF or CR.
+func (p *parser) readLine() (string, error) {
 	for {
 		i := bytes.IndexAny(p.rest[p.searched:], "\r\n")
 		if i >= 0 {
@@ -129,7 +129,7 @@ func (p *parser) line() (string, error) {
 	}
 }
 
-func (p *parser) field(line string) error {
+func (p *parser) parseField(line string) error {
 	if line[0] == ':' {
 		p.comments++
 		return nil

@@ -13,10 +13,10 @@ import (
 )
 
 const (
-	// relayHistory is the number of frames a new relay preloads, so that reconnecting
+	// relayPreloadFrames is the number of frames a new relay preloads, so that reconnecting
 	// clients usually find their position in the ring. Loading the entire backlog would
 	// delay the first client.
-	relayHistory = 256
+	relayPreloadFrames = 256
 	// relayReadAhead can be small because a relay never blocks on its clients.
 	relayReadAhead = 64 << 10
 )
@@ -41,9 +41,12 @@ type relay struct {
 	formats [numFormats]bool
 	// started is true once position is known.
 	started bool
-	// subscribed is true from Subscribed until Interrupted, caughtUp once the backlog is
-	// replayed, and listening while the server's listener is connected.
-	subscribed, caughtUp, listening bool
+	// subscribed is true from a Subscribed event until the next Interrupted event.
+	subscribed bool
+	// caughtUp is true once the backlog has been replayed.
+	caughtUp bool
+	// listening is true while the server's database listener is connected.
+	listening bool
 	// position is the position after the newest entry.
 	position clientlib.Position
 	// oldest is the oldest replayable sequence, as last reported by the server.
@@ -51,15 +54,16 @@ type relay struct {
 	// closedHead is the head of a closed stream while the relay waits for it to reopen,
 	// and zero otherwise.
 	closedHead clientlib.Position
-	// ephemeral is true once the stream is known to carry ephemeral frames. resubscribes
-	// counts the reconnects before that, which may have missed such frames without
-	// clientlib reporting a Gap.
-	ephemeral    bool
+	// ephemeral is true once the stream is known to carry ephemeral frames.
+	ephemeral bool
+	// resubscribes counts the reconnects before the stream was known to carry ephemeral
+	// frames. They may have missed such frames without clientlib reporting a Gap.
 	resubscribes int
-	// ended is true after the subscription ends. Either closed holds the encoded
-	// fanfare.closed event, or err is set.
-	ended     bool
-	closed    []byte
+	// ended is true after the subscription ends.
+	ended bool
+	// closedEvent is the encoded fanfare.closed event, if the stream was closed.
+	closedEvent []byte
+	// err is the error that ended the subscription, if it failed.
 	err       error
 	reads     map[start]*readQueue
 	updatedAt time.Time
@@ -72,7 +76,7 @@ type relay struct {
 
 // run feeds the ring until the subscription ends or ctx is done.
 func (r *relay) run(ctx context.Context) {
-	s := r.handler.client.Subscribe(ctx, r.stream, clientlib.Last(relayHistory), clientlib.WithReadAhead(relayReadAhead))
+	s := r.handler.client.Subscribe(ctx, r.stream, clientlib.Last(relayPreloadFrames), clientlib.WithReadAhead(relayReadAhead))
 	defer func() { _ = s.Close() }()
 	for {
 		e, err := s.Next(ctx)
@@ -120,7 +124,7 @@ func (r *relay) handle(event clientlib.Event) {
 		r.subscribed, r.caughtUp = false, false
 		r.setListeningLocked(false)
 	case *clientlib.Closed:
-		r.closed = closedBlock(r.stream, e.Last)
+		r.closedEvent = closedBlock(r.stream, e.Last)
 	}
 }
 
@@ -138,7 +142,7 @@ func (r *relay) handleSubscribedLocked(e *clientlib.Subscribed) {
 	switch {
 	case !r.started:
 		r.started = true
-		r.moveLocked(e.ResumeAfter, e.Head)
+		r.startSegmentLocked(e.ResumeAfter, e.Head)
 	case !r.ephemeral:
 		r.resubscribes++
 	}
@@ -155,17 +159,18 @@ func (r *relay) handleGapLocked(g *clientlib.Gap) {
 	}
 	r.caughtUp = false
 	r.addLocked(newNotice(kindGap, g.ResumeAfter, gapBlock(r.stream, g)))
-	r.moveLocked(g.ResumeAfter, g.Head)
+	r.startSegmentLocked(g.ResumeAfter, g.Head)
 }
 
-// moveLocked starts a new ring segment. Position 0-0 means that delivery continues with
-// the next stream epoch, and head is then the end of the previous one.
-func (r *relay) moveLocked(to, head clientlib.Position) {
-	r.position, r.closedHead = to, clientlib.Position{}
-	if to.IsZero() {
+// startSegmentLocked starts a new ring segment at the given position. If the position is
+// 0-0, delivery continues with the next stream epoch, and head is the last position of
+// the previous epoch.
+func (r *relay) startSegmentLocked(position, head clientlib.Position) {
+	r.position, r.closedHead = position, clientlib.Position{}
+	if position.IsZero() {
 		r.closedHead = head
 	}
-	r.ring.restart(to, !r.closedHead.IsZero())
+	r.ring.startSegment(position, !r.closedHead.IsZero())
 }
 
 // setListeningLocked adds a status event for each change except the initial connect.
@@ -180,17 +185,17 @@ func (r *relay) setListeningLocked(listening bool) {
 }
 
 func (r *relay) addLocked(e *entry) {
-	before := r.ring.bytes
+	previousBytes := r.ring.bytes
 	r.ring.add(e)
 	r.updatedAt = time.Now()
-	r.trimLocked(before)
+	r.trimLocked(previousBytes)
 }
 
-// trimLocked enforces RelayBytes and updates the handler's total. before is the ring's
-// size before it grew.
-func (r *relay) trimLocked(before int) {
+// trimLocked enforces RelayBytes and updates the handler's total. previousBytes is the
+// ring's size before it grew.
+func (r *relay) trimLocked(previousBytes int) {
 	r.ring.trim(r.handler.config.RelayBytes)
-	r.handler.relayBytes.Add(int64(r.ring.bytes - before))
+	r.handler.relayBytes.Add(int64(r.ring.bytes - previousBytes))
 }
 
 // clear evicts all cached entries and returns their size.
@@ -219,11 +224,11 @@ func (r *relay) encode(encoding format) bool {
 		return false
 	}
 	r.formats[encoding] = true
-	before := r.ring.bytes
+	previousBytes := r.ring.bytes
 	for _, e := range r.ring.entries {
 		r.ring.bytes += e.encode(r.stream, encoding)
 	}
-	r.trimLocked(before)
+	r.trimLocked(previousBytes)
 	return true
 }
 
@@ -295,7 +300,7 @@ func (h *Handler) evictLingeringLocked() bool {
 	return false
 }
 
-// stopLinger requires Handler.mu.
+// stopLinger cancels the relay's idle expiry. The caller must hold Handler.mu.
 func (r *relay) stopLinger() {
 	delete(r.handler.lingering, r)
 	if r.linger != nil {

@@ -14,8 +14,8 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-// route is the handler's base path. The caller must strip any prefix.
-const route = "/v1/streams"
+// basePath is the handler's base path. The caller must strip any prefix.
+const basePath = "/v1/streams"
 
 // maxNameBytes is the maximum length of a channel or scope.
 const maxNameBytes = 255
@@ -59,7 +59,7 @@ const (
 	fromLast
 )
 
-func after(p clientlib.Position) start { return start{kind: fromAfter, position: p} }
+func startAfter(p clientlib.Position) start { return start{kind: fromAfter, position: p} }
 
 func (s start) upstream() clientlib.Start {
 	switch s.kind {
@@ -116,7 +116,7 @@ func checkParameters(query url.Values, extra []string) error {
 // parseStreams returns the one or more streams named by a URL.
 func parseStreams(escapedPath string, query url.Values, maxStreams int) ([]clientlib.Stream, error) {
 	var streams []clientlib.Stream
-	switch rest, inPath := strings.CutPrefix(escapedPath, route+"/"); {
+	switch rest, inPath := strings.CutPrefix(escapedPath, basePath+"/"); {
 	case inPath && (query.Has("channel") || query.Has("scope") || query.Has("stream")):
 		return nil, &fieldError{"stream", "specify the stream in either the path or the query, not both"}
 	case inPath:
@@ -206,7 +206,7 @@ func wantsJSON(query url.Values, streams int) (bool, error) {
 	case text == "" || text == "plain" && streams == 1:
 		return streams > 1, nil
 	default:
-		return false, badField("format", "%.32q is invalid; use json or, for a single stream, plain", text)
+		return false, badField("format", `%.32q is invalid; use "json" or, for a single stream, "plain"`, text)
 	}
 }
 
@@ -220,7 +220,7 @@ func wantsHeartbeatEvents(query url.Values) (bool, error) {
 	case text == "" || text == "comment":
 		return false, nil
 	default:
-		return false, badField("heartbeat", "%.32q is invalid; use comment or event", text)
+		return false, badField("heartbeat", `%.32q is invalid; use "comment" or "event"`, text)
 	}
 }
 
@@ -245,7 +245,7 @@ func parseStarts(lastEventID []string, query url.Values, streams int) (starts []
 		}
 	}
 	if given > 1 {
-		return nil, false, &fieldError{"after", "after, last and from are mutually exclusive"}
+		return nil, false, &fieldError{"after", `the parameters "after", "last" and "from" are mutually exclusive`}
 	}
 	if text := query.Get("after"); text != "" {
 		starts, err = parsePositions("after", text, streams)
@@ -272,7 +272,7 @@ func parseStart(query url.Values) (start, error) {
 	case "live":
 		return start{kind: fromLive}, nil
 	default:
-		return start{}, badField("from", "%.32q is invalid; use oldest or live", text)
+		return start{}, badField("from", `%.32q is invalid; use "oldest" or "live"`, text)
 	}
 }
 
@@ -288,7 +288,7 @@ func parsePositions(field, text string, streams int) ([]start, error) {
 		if err != nil {
 			return nil, &fieldError{field, field + ": " + err.Error()}
 		}
-		starts[i] = after(p)
+		starts[i] = startAfter(p)
 	}
 	return starts, nil
 }

@@ -16,7 +16,7 @@ const (
 	// kindEphemeralGap is an EPHEMERAL_MAYBE_MISSED gap.
 	kindEphemeralGap
 	kindStatus
-	// kindClosed occurs only in pages. Cursors on the ring use relay.closed.
+	// kindClosed occurs only in pages. Cursors on the ring use relay.closedEvent.
 	kindClosed
 )
 
@@ -35,9 +35,10 @@ type entry struct {
 	// blocks holds the encoded event in each requested format.
 	blocks [numFormats][]byte
 	size   int
-	// refs counts the connections writing a large ring entry, and charged is the size
-	// charged for it. budget.mu guards both.
-	refs, charged int
+	// refs counts the connections writing a large ring entry. budget.mu guards it.
+	refs int
+	// charged is the number of bytes charged to the budget. budget.mu guards it.
+	charged int
 }
 
 // entryOverhead approximates an entry's fixed memory cost.
@@ -80,22 +81,25 @@ type ring struct {
 	entries   []*entry
 	base, end uint64
 	bytes     int
-	// A segment is a run of entries without a gap. segmentStart is the index at which
-	// the current segment began, and before is the position preceding its oldest cached
-	// entry. Lookups search only this segment; a server must resolve other positions.
+	// segmentStart is the index at which the current segment began. A segment is a run of
+	// entries without a gap. Lookups search only the current segment; a server must
+	// resolve other positions.
 	segmentStart uint64
-	before       clientlib.Position
-	// awaitsReopen is true if before is 0-0 because the stream was closed. A client's
-	// 0-0 could then predate the closed epoch, so a server must resolve it.
+	// basePosition is the position preceding the current segment's oldest cached entry.
+	basePosition clientlib.Position
+	// awaitsReopen is true if basePosition is 0-0 because the stream was closed. A client
+	// at 0-0 may have missed the closed epoch, so a server must resolve its position.
 	awaitsReopen bool
 	// ephemeralEnd is the index after the newest ephemeral frame or ephemeral gap.
-	// lostEnd is the same for those that were evicted or are in an earlier segment.
-	ephemeralEnd, lostEnd uint64
+	ephemeralEnd uint64
+	// lostEphemeralEnd is the index after the newest ephemeral entry that was evicted or
+	// belongs to an earlier segment.
+	lostEphemeralEnd uint64
 }
 
-// restart begins a new segment.
-func (r *ring) restart(at clientlib.Position, awaitsReopen bool) {
-	r.segmentStart, r.before, r.awaitsReopen, r.lostEnd = r.end, at, awaitsReopen, r.ephemeralEnd
+// startSegment begins a new segment after the given position.
+func (r *ring) startSegment(at clientlib.Position, awaitsReopen bool) {
+	r.segmentStart, r.basePosition, r.awaitsReopen, r.lostEphemeralEnd = r.end, at, awaitsReopen, r.ephemeralEnd
 }
 
 func (r *ring) add(e *entry) {
@@ -128,9 +132,9 @@ func (r *ring) evictOldest() {
 	}
 	switch {
 	case e.isEphemeral():
-		r.lostEnd = max(r.lostEnd, r.base+1)
+		r.lostEphemeralEnd = max(r.lostEphemeralEnd, r.base+1)
 	case e.kind == kindDurable && r.base >= r.segmentStart:
-		r.before, r.awaitsReopen = e.after, false
+		r.basePosition, r.awaitsReopen = e.after, false
 	}
 	r.base++
 	r.bytes -= e.size
@@ -141,21 +145,21 @@ func (r *ring) at(index uint64) *entry { return r.entries[index-r.base] }
 // find returns the index of the entry after p, if the ring contains p. verified is true
 // if a server has just confirmed p.
 func (r *ring) find(p clientlib.Position, verified bool) (index uint64, ok bool) {
-	if r.isBefore(p, verified) {
+	if r.isBasePosition(p, verified) {
 		return max(r.segmentStart, r.base), true
 	}
 	index, ok = r.findFrame(p)
 	return index + 1, ok
 }
 
-// isBefore reports whether p immediately precedes the current segment's oldest entry. A
+// isBasePosition reports whether p immediately precedes the current segment's oldest entry. A
 // verified 0-0 matches EPOCH-0, because an empty stream gains an epoch with its first
 // ephemeral frame.
-func (r *ring) isBefore(p clientlib.Position, verified bool) bool {
-	if p == r.before {
+func (r *ring) isBasePosition(p clientlib.Position, verified bool) bool {
+	if p == r.basePosition {
 		return verified || !r.awaitsReopen
 	}
-	return verified && p.Sequence == 0 && r.before.Sequence == 0 && (p.Epoch == 0 || r.before.Epoch == 0)
+	return verified && p.Sequence == 0 && r.basePosition.Sequence == 0 && (p.Epoch == 0 || r.basePosition.Epoch == 0)
 }
 
 // findFrame returns the index of the durable frame at p.
@@ -165,8 +169,8 @@ func (r *ring) findFrame(p clientlib.Position) (index uint64, ok bool) {
 	i := uint64(sort.Search(int(n), func(i int) bool {
 		return r.at(first+uint64(i)).after.Sequence >= p.Sequence
 	}))
-	// Other entries repeat the preceding frame's position. If one of them matches first,
-	// that frame has been evicted.
+	// Entries that are not durable frames repeat the preceding frame's position. If the
+	// search finds such an entry first, the frame itself has been evicted.
 	if i == n {
 		return 0, false
 	}

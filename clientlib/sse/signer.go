@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	// MaxSignedFor is the maximum lifetime of a signed URL.
-	MaxSignedFor = time.Hour
+	// MaxSignedURLLifetime is the maximum lifetime of a signed URL.
+	MaxSignedURLLifetime = time.Hour
 	// MinKeyBytes is the minimum length of a [Signer] key.
 	MinKeyBytes = 32
 
@@ -34,7 +34,7 @@ const (
 // and a long-lived token in a URL would leak into logs and browser history. A Signer is
 // safe for concurrent use.
 //
-// The signature covers the method (GET, also valid for HEAD), route, streams and expiry
+// The signature covers the method (GET, also valid for HEAD), base path, streams and expiry
 // time. Clients may change the start, format and heartbeat parameters.
 type Signer struct {
 	// MaxStreams limits the streams in a URL and should match [Config.MaxStreams]. Zero
@@ -63,13 +63,13 @@ func NewSigner(keys ...[]byte) (*Signer, error) {
 	return s, nil
 }
 
-// Sign returns a copy of u with expires and signature query parameters. u must address a
-// [Handler] and may have a prefix before /v1/streams. expires is truncated to seconds
-// and must be in the future, by at most [MaxSignedFor].
+// Sign returns a copy of u with the query parameters "expires" and "signature". The URL
+// must address a [Handler] and may have a prefix before /v1/streams. The expiry time is
+// truncated to seconds and must be in the future, by at most [MaxSignedURLLifetime].
 func (s *Signer) Sign(u *url.URL, expires time.Time) (*url.URL, error) {
 	lifetime := time.Until(expires)
-	if lifetime <= 0 || lifetime > MaxSignedFor {
-		return nil, fmt.Errorf("sse: signed URL lifetime must be positive and at most %s, got %s", MaxSignedFor, lifetime.Round(time.Second))
+	if lifetime <= 0 || lifetime > MaxSignedURLLifetime {
+		return nil, fmt.Errorf("sse: signed URL lifetime must be positive and at most %s, got %s", MaxSignedURLLifetime, lifetime.Round(time.Second))
 	}
 	query, err := url.ParseQuery(u.RawQuery)
 	if err != nil {
@@ -87,19 +87,19 @@ func (s *Signer) Sign(u *url.URL, expires time.Time) (*url.URL, error) {
 	return &signed, nil
 }
 
-// findStreams parses the streams of a URL that may have a path prefix. The route can
-// also occur in the prefix or in stream names, so it tries each occurrence; at most one
-// parses.
+// findStreams parses the streams of a URL that may have a path prefix. The base path can
+// also occur in the prefix or in stream names, so findStreams tries each occurrence. At
+// most one of them is valid.
 func (s *Signer) findStreams(path string, query url.Values) (streams []clientlib.Stream, err error) {
 	limit := s.MaxStreams
 	setDefault(&limit, defaultMaxStreams)
-	err = fmt.Errorf("URL path does not contain %s", route)
+	err = fmt.Errorf("URL path does not contain %s", basePath)
 	for end := len(path); ; {
-		at := strings.LastIndex(path[:end], route)
+		at := strings.LastIndex(path[:end], basePath)
 		if at < 0 {
 			return nil, err
 		}
-		if rest := path[at+len(route):]; rest == "" || rest[0] == '/' {
+		if rest := path[at+len(basePath):]; rest == "" || rest[0] == '/' {
 			if streams, err = parseStreams(path[at:], query, limit); err == nil {
 				return streams, nil
 			}
@@ -131,8 +131,8 @@ func (s *Signer) Verify(r *http.Request, streams []clientlib.Stream) (Grant, err
 	switch lifetime := time.Until(expires); {
 	case lifetime <= 0:
 		return Grant{}, &Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "signed URL has expired"}
-	case lifetime > MaxSignedFor+maxSkew:
-		return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: fmt.Sprintf("signed URL lifetime exceeds %s", MaxSignedFor)}
+	case lifetime > MaxSignedURLLifetime+maxSkew:
+		return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: fmt.Sprintf("signed URL lifetime exceeds %s", MaxSignedURLLifetime)}
 	}
 	return Grant{Expires: expires}, nil
 }
@@ -151,7 +151,7 @@ func signature(key []byte, streams []clientlib.Stream, expires string) string {
 	}
 	field("fanfare signed URL 1")
 	field(http.MethodGet)
-	field(route)
+	field(basePath)
 	field(expires)
 	for _, stream := range sorted {
 		field(stream.Channel)

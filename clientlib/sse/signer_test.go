@@ -43,21 +43,21 @@ func sign(t testing.TB, s *sse.Signer, target string) string {
 func TestSigner_Verify(t *testing.T) {
 	s := newSigner(t, key1)
 	h, _ := newFakeFixture(t, sse.Config{Authorize: s.Verify})
-	two := sign(t, s, "/v1/streams?stream=orders/1&stream=orders/2")
+	twoStreams := sign(t, s, "/v1/streams?stream=orders/1&stream=orders/2")
 	for _, c := range []struct {
 		name, target string
 		want         int
 	}{
 		{"unchanged", sign(t, s, streamPath), 200},
 		{"with another start, format and heartbeat", sign(t, s, streamPath) + "&from=live&format=json&heartbeat=event", 200},
-		{"named by the query", strings.Replace(sign(t, s, streamPath), streamPath+"?", "/v1/streams?channel=orders&scope=1&", 1), 200},
-		{"reordered streams", strings.Replace(two, "stream=orders%2F1&stream=orders%2F2", "stream=orders%2F2&stream=orders%2F1", 1), 200},
+		{"stream moved from path to query", strings.Replace(sign(t, s, streamPath), streamPath+"?", "/v1/streams?channel=orders&scope=1&", 1), 200},
+		{"reordered streams", strings.Replace(twoStreams, "stream=orders%2F1&stream=orders%2F2", "stream=orders%2F2&stream=orders%2F1", 1), 200},
 		{"behind a prefix that is stripped", strings.TrimPrefix(sign(t, s, "/api"+streamPath), "/api"), 200},
-		{"for another stream", strings.Replace(sign(t, s, streamPath), "orders/1", "orders/2", 1), 401},
-		{"for one more stream", two + "&stream=orders/3", 401},
-		{"for one stream of two", strings.Replace(two, "&stream=orders%2F2", "", 1), 401},
+		{"stream replaced", strings.Replace(sign(t, s, streamPath), "orders/1", "orders/2", 1), 401},
+		{"stream added", twoStreams + "&stream=orders/3", 401},
+		{"stream removed", strings.Replace(twoStreams, "&stream=orders%2F2", "", 1), 401},
 		{"extended expiry", strings.Replace(sign(t, s, streamPath), "expires=1", "expires=2", 1), 401},
-		{"with another key", sign(t, newSigner(t, key2), streamPath), 401},
+		{"signed with an unknown key", sign(t, newSigner(t, key2), streamPath), 401},
 		{"without a signature", streamPath, 401},
 		{"malformed signature", streamPath + "?expires=1&signature=%21", 401},
 		{"malformed expiry", streamPath + "?expires=x&signature=AAAA", 401},
@@ -81,11 +81,11 @@ func flipPaddingBit(signed string) string {
 }
 
 func TestSigner_KeyRotation(t *testing.T) {
-	before, between, after := newSigner(t, key1), newSigner(t, key2, key1), newSigner(t, key2)
+	oldKeyOnly, bothKeys, newKeyOnly := newSigner(t, key1), newSigner(t, key2, key1), newSigner(t, key2)
 	for i, c := range []struct {
 		signer, verifier *sse.Signer
 		valid            bool
-	}{{before, between, true}, {between, between, true}, {between, after, true}, {before, after, false}, {between, before, false}} {
+	}{{oldKeyOnly, bothKeys, true}, {bothKeys, bothKeys, true}, {bothKeys, newKeyOnly, true}, {oldKeyOnly, newKeyOnly, false}, {bothKeys, oldKeyOnly, false}} {
 		r := httptest.NewRequest(http.MethodGet, sign(t, c.signer, streamPath), nil)
 		_, err := c.verifier.Verify(r, []clientlib.Stream{clienttest.Stream("1")})
 		require.Equal(t, c.valid, err == nil, "case %d: %v", i, err)
@@ -98,7 +98,7 @@ func TestSigner_RejectsInvalidInput(t *testing.T) {
 		require.Error(t, err)
 	}
 	s := newSigner(t, key1)
-	for _, lifetime := range []time.Duration{-time.Second, sse.MaxSignedFor + time.Minute} {
+	for _, lifetime := range []time.Duration{-time.Second, sse.MaxSignedURLLifetime + time.Minute} {
 		_, err := signFor(t, s, streamPath, lifetime)
 		require.Error(t, err, lifetime)
 	}

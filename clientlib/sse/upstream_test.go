@@ -23,11 +23,12 @@ type upstream struct {
 	fanfarev1.UnimplementedFanfareServiceServer
 
 	mu sync.Mutex // guards the fields below
-	// firstEpoch is the epoch in which the stream was opened, or zero if it does not
-	// exist. epoch is the next frame's.
-	firstEpoch, epoch uint64
-	// Frames with sequence numbers up to floor count as trimmed.
-	frames                     []*fanfarev1.Frame
+	// firstEpoch is the epoch in which the stream was opened, or zero if it does not exist.
+	firstEpoch uint64
+	// epoch is the epoch of the next frame.
+	epoch  uint64
+	frames []*fanfarev1.Frame
+	// floor is the highest sequence number that counts as trimmed.
 	floor                      uint64
 	closed, everClosed         bool
 	ephemeralCount             int
@@ -43,10 +44,10 @@ type upstream struct {
 type upstreamCall struct {
 	pending []*fanfarev1.SubscribeResponse
 	wakeup  chan struct{}
-	// Once done is true, the RPC returns err after sending pending.
+	// Once done is true, the RPC sends its pending responses and returns err.
 	done bool
 	err  error
-	// paused holds back pending.
+	// paused suspends the sending of pending responses.
 	paused bool
 }
 
@@ -79,8 +80,8 @@ func startUpstream(t testing.TB) (*upstream, *clientlib.Client) {
 	return u, clienttest.FromConn(t, conn, clientlib.WithBackoff(time.Millisecond, 5*time.Millisecond))
 }
 
-// hold delays all new Subscribe requests, or releases them.
-func (u *upstream) hold(held bool) {
+// holdSubscribes delays all new Subscribe requests, or releases them.
+func (u *upstream) holdSubscribes(held bool) {
 	u.holdMatching(func(*fanfarev1.SubscribeRequest) bool { return held })
 }
 
@@ -152,7 +153,7 @@ func (u *upstream) pauseCalls(paused bool) {
 	}
 }
 
-func (u *upstream) at(sequence uint64) *fanfarev1.Position {
+func (u *upstream) positionAt(sequence uint64) *fanfarev1.Position {
 	switch {
 	case u.firstEpoch == 0:
 		return &fanfarev1.Position{}
@@ -167,7 +168,7 @@ func (u *upstream) head() uint64 { return uint64(len(u.frames)) }
 
 // beginLocked queues a new RPC's Subscribed notice and replay.
 func (u *upstream) beginLocked(c *upstreamCall, r *fanfarev1.SubscribeRequest) {
-	head := u.at(u.head())
+	head := u.positionAt(u.head())
 	subscribed := &fanfarev1.Subscribed{Head: head, Oldest: u.floor + 1, Ephemeral: u.hasEphemeral}
 	var gap *fanfarev1.Gap
 	from, awaitsReopen := u.floor, u.closed
@@ -184,7 +185,7 @@ func (u *upstream) beginLocked(c *upstreamCall, r *fanfarev1.SubscribeRequest) {
 			from, awaitsReopen = 0, false
 		case u.firstEpoch != 0 && p.GetSequence() > u.head():
 			reason = fanfarev1.GapReason_GAP_REASON_AHEAD
-		case u.firstEpoch == 0 || u.at(p.GetSequence()).GetEpoch() != p.GetEpoch():
+		case u.firstEpoch == 0 || u.positionAt(p.GetSequence()).GetEpoch() != p.GetEpoch():
 			reason = fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
 		case p.GetSequence() < u.floor:
 			reason = fanfarev1.GapReason_GAP_REASON_TRIMMED
@@ -196,7 +197,7 @@ func (u *upstream) beginLocked(c *upstreamCall, r *fanfarev1.SubscribeRequest) {
 			gap = &fanfarev1.Gap{Reason: reason, Requested: p, Oldest: u.floor + 1, Head: head}
 		}
 	}
-	after := u.at(from)
+	after := u.positionAt(from)
 	if awaitsReopen {
 		after = &fanfarev1.Position{}
 	}
@@ -264,7 +265,7 @@ func (u *upstream) publishEphemeral() {
 	u.reopenLocked()
 	u.ephemeralCount++
 	u.hasEphemeral = true
-	f := &fanfarev1.Frame{Ephemeral: true, Payload: fmt.Appendf(nil, "%d after %s", u.ephemeralCount, positionText(u.at(u.head())))}
+	f := &fanfarev1.Frame{Ephemeral: true, Payload: fmt.Appendf(nil, "%d after %s", u.ephemeralCount, positionText(u.positionAt(u.head())))}
 	u.sendAllLocked(&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}})
 }
 
@@ -282,7 +283,7 @@ func (u *upstream) closeStream() {
 	}
 	u.closed, u.everClosed = true, true
 	for c := range u.calls {
-		c.send(closedResponse(u.at(u.head())))
+		c.send(closedResponse(u.positionAt(u.head())))
 		c.finish(nil)
 	}
 }
@@ -294,8 +295,8 @@ func (u *upstream) trim(n uint64) {
 	u.floor = max(u.floor, u.head()-min(u.head(), n))
 }
 
-// moveOrigin changes the epoch of later frames, as a database restart does.
-func (u *upstream) moveOrigin() {
+// changeOrigin changes the epoch of later frames, as a database restart does.
+func (u *upstream) changeOrigin() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.lastEpoch++
@@ -309,14 +310,14 @@ func (u *upstream) loseCommits(n int) {
 	if u.firstEpoch == 0 || u.closed || len(u.frames) < n || u.head()-uint64(n) < u.floor {
 		return
 	}
-	requested := u.at(u.head())
+	requested := u.positionAt(u.head())
 	u.frames = u.frames[:len(u.frames)-n]
 	u.lastEpoch++
 	u.epoch = u.lastEpoch
 	if len(u.frames) == 0 {
 		u.firstEpoch = u.epoch
 	}
-	after := u.at(u.head())
+	after := u.positionAt(u.head())
 	u.sendAllLocked(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: &fanfarev1.Gap{
 		Reason: fanfarev1.GapReason_GAP_REASON_AHEAD, Requested: requested, Oldest: u.floor + 1, Head: after, ResumeAfter: after,
 	}}})
@@ -342,7 +343,7 @@ func (u *upstream) setListening(listening bool) {
 	u.listenerDown = !listening
 	if listening && u.hasEphemeral {
 		for c := range u.calls {
-			if p := u.at(u.head()); !c.done {
+			if p := u.positionAt(u.head()); !c.done {
 				c.send(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: &fanfarev1.Gap{
 					Reason: fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED, Requested: p, Head: p, ResumeAfter: p,
 				}}})

@@ -203,7 +203,7 @@ func readSignRequest(w http.ResponseWriter, r *http.Request) (request *signReque
 	if n := len(request.Streams); n < 1 || n > maxSignedURLStreams {
 		return nil, "streams", fmt.Sprintf("streams must have 1 to %d entries, got %d", maxSignedURLStreams, n)
 	}
-	if maxSeconds := int(sse.MaxSignedFor / time.Second); request.Seconds < 0 || request.Seconds > maxSeconds {
+	if maxSeconds := int(sse.MaxSignedURLLifetime / time.Second); request.Seconds < 0 || request.Seconds > maxSeconds {
 		return nil, "seconds", fmt.Sprintf("seconds must be from 1 to %d, or 0 for %d", maxSeconds, defaultSignedURLLifetime/time.Second)
 	}
 	return request, "", ""

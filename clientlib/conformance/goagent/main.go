@@ -23,8 +23,8 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-// maxLine fits a command with a payload of several MiB in base64.
-const maxLine = 16 << 20
+// maxLineBytes fits a command with a payload of several MiB in base64.
+const maxLineBytes = 16 << 20
 
 func main() { os.Exit(run(context.Background(), os.Stdin, os.Stdout, os.Stderr)) }
 
@@ -54,10 +54,10 @@ type agent struct {
 	tokens []string
 }
 
-// serve executes commands until quit or the end of input.
+// serve executes commands until "quit" or the end of input.
 func (a *agent) serve(ctx context.Context, stdin io.Reader) error {
 	lines := bufio.NewScanner(stdin)
-	lines.Buffer(nil, maxLine)
+	lines.Buffer(nil, maxLineBytes)
 	for lines.Scan() {
 		var c command
 		if err := json.Unmarshal(lines.Bytes(), &c); err != nil {
@@ -66,14 +66,14 @@ func (a *agent) serve(ctx context.Context, stdin io.Reader) error {
 		if c.Op == "quit" {
 			return nil
 		}
-		if err := a.do(ctx, c); err != nil {
+		if err := a.execute(ctx, c); err != nil {
 			return err
 		}
 	}
 	return lines.Err()
 }
 
-func (a *agent) do(ctx context.Context, c command) error {
+func (a *agent) execute(ctx context.Context, c command) error {
 	switch c.Op {
 	case "connect":
 		return a.connect(c)
@@ -86,7 +86,7 @@ func (a *agent) do(ctx context.Context, c command) error {
 	case "publish_batch":
 		a.tasks.Go(func() { a.publishBatch(ctx, c) })
 	case "subscribe":
-		start, err := c.Start.start()
+		start, err := c.Start.toClientStart()
 		if err != nil {
 			return err
 		}
@@ -147,7 +147,7 @@ func (a *agent) close() {
 }
 
 func (a *agent) publish(ctx context.Context, c command) {
-	result, err := a.client.Publish(ctx, c.newFrame())
+	result, err := a.client.Publish(ctx, c.frameInput())
 	if err != nil {
 		a.emit(encodeFailure(c.ID, err))
 		return
@@ -158,7 +158,7 @@ func (a *agent) publish(ctx context.Context, c command) {
 func (a *agent) publishBatch(ctx context.Context, c command) {
 	frames := make([]clientlib.FrameInput, len(c.Frames))
 	for i, f := range c.Frames {
-		frames[i] = f.newFrame()
+		frames[i] = f.frameInput()
 	}
 	results, err := a.client.PublishBatch(ctx, frames)
 	if err != nil {
@@ -218,7 +218,8 @@ type command struct {
 	Ephemeral        bool              `json:"ephemeral"`
 }
 
-// tokens is a boolean in the connect command and a list in the tokens command.
+// tokens holds the "tokens" field, which is a boolean in the "connect" command and a
+// list in the "tokens" command.
 type tokens struct {
 	enabled bool
 	values  []string
@@ -235,7 +236,7 @@ func (c *command) stream() clientlib.Stream {
 	return clientlib.Stream{Channel: c.Channel, Scope: c.Scope}
 }
 
-func (c *command) newFrame() clientlib.FrameInput {
+func (c *command) frameInput() clientlib.FrameInput {
 	f := clientlib.FrameInput{
 		Stream:         c.stream(),
 		Payload:        c.Payload,
@@ -259,7 +260,7 @@ type start struct {
 	Last   *uint64             `json:"last,string"`
 }
 
-func (s start) start() (clientlib.Start, error) {
+func (s start) toClientStart() (clientlib.Start, error) {
 	switch {
 	case s.Oldest:
 		return clientlib.Oldest(), nil

@@ -50,36 +50,36 @@ func (h *host) startHub() *servicetest.Process {
 	return hub
 }
 
-// connections counts the database sessions whose application_name has the given prefix.
-func (h *host) connections(prefix string) int {
+// countConnections counts the database sessions whose application_name has the given prefix.
+func (h *host) countConnections(prefix string) int {
 	return pgtest.Query[int](h.t, h.conn, "select count(*) from pg_stat_activity where datname = current_database() and starts_with(application_name, $1)", prefix)
 }
 
 func (h *host) requireListeners(hubs, local int) {
 	h.t.Helper()
-	require.Equal(h.t, hubs, h.connections("fanfare-listen/hub"))
-	require.Equal(h.t, local, h.connections("fanfare-listen/local:"))
+	require.Equal(h.t, hubs, h.countConnections("fanfare-listen/hub"))
+	require.Equal(h.t, local, h.countConnections("fanfare-listen/local:"))
 }
 
 // worker controls a process that executes runWorker.
 type worker struct {
 	*servicetest.Process
-	t      testing.TB
-	stdin  io.WriteCloser
-	record string
+	t           testing.TB
+	stdin       io.WriteCloser
+	historyFile string
 }
 
 // launchWorker starts cmd, which must be the test binary, as a worker.
 func (h *host) launchWorker(cmd *exec.Cmd, cfg workerConfig) *worker {
 	h.t.Helper()
-	cfg.Name, cfg.Record = fmt.Sprint("worker ", len(h.workers)), filepath.Join(h.t.TempDir(), "run")
+	cfg.Name, cfg.HistoryFile = fmt.Sprint("worker ", len(h.workers)), filepath.Join(h.t.TempDir(), "run")
 	cfg.Hub, cfg.Database = "unix://"+h.socket, h.db.URL
 	config, err := json.Marshal(cfg)
 	require.NoError(h.t, err)
 	cmd.Env = append(os.Environ(), workerEnv+"="+string(config))
 	stdin, err := cmd.StdinPipe()
 	require.NoError(h.t, err)
-	w := &worker{Process: servicetest.Launch(h.t, cmd), t: h.t, stdin: stdin, record: cfg.Record}
+	w := &worker{Process: servicetest.Launch(h.t, cmd), t: h.t, stdin: stdin, historyFile: cfg.HistoryFile}
 	h.workers = append(h.workers, w)
 	return w
 }
@@ -133,7 +133,7 @@ func (h *host) finish() {
 	h.broadcast(commandFinish)
 	for _, w := range h.workers {
 		require.NoError(h.t, w.AwaitExit(h.t.Context()))
-		data, err := os.ReadFile(w.record)
+		data, err := os.ReadFile(w.historyFile)
 		require.NoError(h.t, err)
 		var recorded servicetest.Run
 		require.NoError(h.t, gob.NewDecoder(bytes.NewReader(data)).Decode(&recorded))
@@ -229,13 +229,13 @@ func TestWorker_ChurnLeaksNoHubResources(t *testing.T) {
 		}
 	}
 	churn() // warm up
-	files, connections := openFiles(), h.connections("fanfare-")
+	files, connections := openFiles(), h.countConnections("fanfare-")
 	for range testenv.Scale(9, 100) {
 		churn()
 	}
 	const poolGrowth = 3
 	testenv.Eventually(t, "the hub to close its sockets", func() bool { return openFiles() <= files+poolGrowth })
-	require.LessOrEqual(t, h.connections("fanfare-"), connections+poolGrowth)
+	require.LessOrEqual(t, h.countConnections("fanfare-"), connections+poolGrowth)
 }
 
 func TestWorker_SocketPermissionDenied(t *testing.T) {
@@ -244,7 +244,8 @@ func TestWorker_SocketPermissionDenied(t *testing.T) {
 	h.startHub()
 	dir := filepath.Dir(h.socket)
 	require.NoError(t, errors.Join(os.Chmod(dir, 0o755), os.Chmod(h.socket, 0)))
-	// Root ignores file permissions, so it runs a world-readable copy as the user "nobody".
+	// Root ignores file permissions. When the test runs as root, it starts a
+	// world-readable copy of the binary as the user "nobody".
 	executable, err := os.ReadFile(os.Args[0])
 	require.NoError(t, err)
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "worker"), executable, 0o755))

@@ -54,8 +54,8 @@ type workerConfig struct {
 	Mode          failover.Mode
 	Session       bool
 	Publishes     bool
-	// Record is the file to which the worker writes its servicetest.Run.
-	Record string
+	// HistoryFile is the file to which the worker writes its servicetest.Run.
+	HistoryFile string
 }
 
 const workerStreams = 3
@@ -63,7 +63,7 @@ const workerStreams = 3
 // A worker reads commands from stdin and prints events to stdout, one per line.
 const (
 	commandQuiesce = "quiesce" // stop publishing
-	commandFinish  = "finish"  // wait for each stream's final frame, write the record and exit
+	commandFinish  = "finish"  // wait for each stream's final frame, write the history and exit
 
 	eventReady     = "event: ready"
 	eventPublished = "event: published" // after every tenth frame
@@ -105,26 +105,26 @@ func runWorker(cfg workerConfig) error {
 	defer client.Close()
 
 	run := servicetest.Run{Subscribers: make([]servicetest.Subscriber, workerStreams)}
-	var following, publishing sync.WaitGroup
+	var subscribers, publishers sync.WaitGroup
 	for i := range workerStreams {
 		subscribed := make(chan struct{})
-		following.Go(func() { run.Subscribers[i] = follow(client, cfg.Name, workerStream(i), subscribed) })
+		subscribers.Go(func() { run.Subscribers[i] = follow(client, cfg.Name, workerStream(i), subscribed) })
 		<-subscribed
 	}
 	fmt.Println(eventReady)
 	var quiesce atomic.Bool
 	if cfg.Publishes {
-		publishing.Go(func() { run.Publishes = publish(client, cfg.Name, &quiesce) })
+		publishers.Go(func() { run.Publishes = publish(client, cfg.Name, &quiesce) })
 	}
 	for commands := bufio.NewScanner(os.Stdin); commands.Scan(); {
 		switch commands.Text() {
 		case commandQuiesce:
 			quiesce.Store(true)
-			publishing.Wait()
+			publishers.Wait()
 			fmt.Println(eventQuiesced)
 		case commandFinish:
-			following.Wait()
-			file, err := os.Create(cfg.Record)
+			subscribers.Wait()
+			file, err := os.Create(cfg.HistoryFile)
 			if err != nil {
 				return err
 			}
@@ -172,7 +172,7 @@ func follow(client *clientlib.Client, name string, s backlog.StreamName, subscri
 		if err != nil {
 			log.Fatal(err)
 		}
-		recorded := eventOf(event, position)
+		recorded := toCheckerEvent(event, position)
 		if recorded.Kind == 0 {
 			continue
 		}
@@ -187,9 +187,9 @@ func follow(client *clientlib.Client, name string, s backlog.StreamName, subscri
 	return history
 }
 
-// eventOf converts a client event for the guarantee checker. position is the
+// toCheckerEvent converts a client event for the guarantee checker. position is the
 // subscription's position before the event, or nil at the start.
-func eventOf(event clientlib.Event, position *clientlib.Position) servicetest.Event {
+func toCheckerEvent(event clientlib.Event, position *clientlib.Position) servicetest.Event {
 	switch e := event.(type) {
 	case *clientlib.Subscribed:
 		s := servicetest.Event{Kind: servicetest.EventSubscribed, Position: backlog.Position(e.ResumeAfter), Resumed: e.Resumed, Start: servicetest.StartOldest}
