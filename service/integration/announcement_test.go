@@ -26,7 +26,7 @@ func (fx *fixture) muteAnnouncements() (restore func()) {
 	return func() {
 		pgtest.Exec(fx.t, conn, `drop function fanfare._announce(text[], bigint);
 			alter function fanfare._announce_muted(text[], bigint) rename to _announce;
-			update fanfare.settings set inline_bytes = inline_bytes; -- a trigger refills announcing
+			update fanfare.settings set inline_bytes = inline_bytes; -- a trigger refills announcement_config
 			select fanfare._remember_origin()`)
 	}
 }
@@ -58,7 +58,7 @@ func TestAnnouncement_LossRepairedByResync(t *testing.T) {
 	sub.requireClosed(last)
 }
 
-// Any role that can connect to the database can LISTEN and NOTIFY on Fanfare's channel.
+// Any role that can connect to the database can LISTEN and NOTIFY on the notify channel.
 func TestAnnouncement_ForgeriesAreIgnored(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
@@ -94,13 +94,13 @@ func TestAnnouncement_ForgeriesAreIgnored(t *testing.T) {
 		"newer version":    "F2" + strings.TrimPrefix(genuine.Payload, "F1"),
 		"garbage":          "\x01\x02 not an envelope",
 		"empty":            "",
-		"long":             strings.Repeat("F1\t", 2600),
+		"long garbage":     strings.Repeat("F1\t", 2600),
 	} {
 		_, err := attacker.Exec(fx.ctx, "select pg_notify('fanfare_fanfare', $1)", payload)
 		require.NoError(t, err, name)
 	}
 	fx.requireMarkerNext(testStream, sub)
-	require.Len(t, sub.notices, 1, "only CaughtUp")
+	require.Len(t, sub.notices, 1, "CaughtUp must be the only notice")
 	require.Positive(t, fx.b.ListenerBus.Stats().Forged)
 }
 
@@ -109,7 +109,7 @@ func pollMode(c *servicetest.Config) { c.PollInterval = 50 * time.Millisecond }
 func TestPollMode_SurvivesDatabaseRestarts(t *testing.T) {
 	parallel(t)
 	fx := newCluster(t, servicetest.NewPostgreSQL(t), pollMode)
-	rec := fx.record()
+	rec := fx.startRecording()
 	const streams = 3
 	for i := range 4 * streams {
 		rec.follow(nthStream(i%streams), servicetest.FollowerConfig{Client: fx.randomClient})
@@ -138,7 +138,8 @@ func TestPollMode_EphemeralFramesAndClose(t *testing.T) {
 	fx := newFixture(t, postgres(t), pollMode)
 	requireStatus(t, fx.tryPublish(ephemeral(testStream, "x")), codes.FailedPrecondition, "EPHEMERAL_UNAVAILABLE")
 
-	// SQL publishers cannot be rejected, so subscribers get one Gap instead.
+	// The replica cannot reject ephemeral frames published through SQL, so each
+	// subscriber gets one Gap instead.
 	subs := []*subscription{fx.subscribe(live(testStream))}
 	pgtest.Exec(t, fx.dialSQL(), "select fanfare.publish_ephemeral('test', 'main', 'x')")
 	subs = append(subs, fx.subscribe(live(testStream)))

@@ -201,15 +201,16 @@ func TestGetStream_ReportsSlowestSubscriberLag(t *testing.T) {
 	testenv.Eventually(t, "zero lag", func() bool { return fx.getStream(testStream).GetBehind() == 0 })
 }
 
-// setPolicy sets a policy and waits until new subscriptions to testStream start at oldest.
-func (fx *fixture) setPolicy(policy *fanfarev1.Policy, oldest uint64) {
+// setPolicy sets a policy and waits until new subscriptions to testStream report
+// wantOldest as the oldest sequence number.
+func (fx *fixture) setPolicy(policy *fanfarev1.Policy, wantOldest uint64) {
 	fx.t.Helper()
 	_, err := fx.a.Client.SetPolicy(fx.ctx, &fanfarev1.SetPolicyRequest{Policy: policy})
 	require.NoError(fx.t, err)
 	testenv.Eventually(fx.t, "the policy to take effect", func() bool {
 		sub := fx.subscribe(fromOldest(testStream))
 		defer sub.cancel()
-		return sub.subscribed.GetOldest() == oldest
+		return sub.subscribed.GetOldest() == wantOldest
 	})
 }
 

@@ -50,8 +50,8 @@ func TestStalledSubscriber_EvictedAfterWriteTimeout(t *testing.T) {
 	}
 }
 
-// Ephemeral frames cannot be read back from the store. A subscriber that falls behind the
-// tail must get an error instead of a silent hole.
+// Ephemeral frames cannot be read back from the store. A subscriber that falls behind
+// the tail must get an error instead of silently missing frames.
 func TestStalledSubscriber_EvictedWhenEphemeralFramesExpire(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, sqlite(t), smallTail)
@@ -89,8 +89,8 @@ func TestStalledSubscriber_RemovedOnConnectionReset(t *testing.T) {
 
 func shortUnreadTimeout(c *servicetest.Config) { c.Service.UnreadTimeout = 2 * time.Second }
 
-// The final status of a call queues behind its unread frames, and the client still
-// answers pings, so only closing the connection releases it.
+// The final status of a call is queued behind its unread frames, and the client still
+// acknowledges pings. The server can release the call only by closing the connection.
 func TestStalledConnection_IsClosed(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), shortWriteTimeout, shortUnreadTimeout)
@@ -106,7 +106,7 @@ func TestStalledConnection_IsClosed(t *testing.T) {
 }
 
 // The transport keeps an ended call's unread frames in memory, so the call must count
-// toward the limit until they are released.
+// toward MaxSubscriptions until the frames are released.
 func TestUnreadCalls_KeepTheirSlots(t *testing.T) {
 	parallel(t)
 	const limit = 5
@@ -135,6 +135,6 @@ func TestUnreadCalls_LimitedPerConnection(t *testing.T) {
 	belowLimit, aboveLimit := connect(3), connect(110)
 	requireCode(t, <-aboveLimit, codes.Unavailable)
 	fx.awaitSubscribers(1)
-	time.Sleep(2 * time.Second) // another unread timeout
+	time.Sleep(2 * time.Second) // wait for one more UnreadTimeout
 	require.Empty(t, belowLimit)
 }

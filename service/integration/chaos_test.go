@@ -31,7 +31,7 @@ const (
 func TestChaos(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db.OnDedicatedServer(t), func(c *servicetest.Config) { c.Service.WriteTimeout = 30 * time.Second })
-		c := &chaos{recording: fx.record()}
+		c := &chaos{recording: fx.startRecording()}
 		c.switchReplicas()
 		for i := range testenv.Scale(60, 200) {
 			c.startFollower(i)
@@ -77,7 +77,9 @@ type chaos struct {
 	replicas [2]atomic.Pointer[servicetest.Replica]
 	sessions [2]atomic.Pointer[servicetest.SessionClient]
 
-	lastID, confirmed, kills atomic.Int64
+	lastID    atomic.Int64 // source of unique payloads and idempotency keys
+	confirmed atomic.Int64 // frames published successfully
+	kills     atomic.Int64 // LISTEN connections terminated
 }
 
 // switchReplicas directs new calls to the fixture's current replicas.
@@ -145,10 +147,10 @@ func (c *chaos) killListeners() error {
 	})
 }
 
-// randomFrames returns 1 to limit frames. Some are too large to inline in a NOTIFY, and
-// half of the streams also carry ephemeral frames.
-func (c *chaos) randomFrames(limit int) []*fanfarev1.FrameInput {
-	return generate(1+rand.N(limit), func(int) *fanfarev1.FrameInput {
+// randomFrames returns between 1 and maxFrames frames. Some are too large to inline in a
+// NOTIFY, and half of the streams also carry ephemeral frames.
+func (c *chaos) randomFrames(maxFrames int) []*fanfarev1.FrameInput {
+	return generate(1+rand.N(maxFrames), func(int) *fanfarev1.FrameInput {
 		stream, padding := rand.N(chaosStreams), rand.N(300)
 		if rand.N(10) == 0 {
 			padding = rand.N(20_000)

@@ -94,7 +94,7 @@ func (fx *fixture) subscribe(request *fanfarev1.SubscribeRequest) *subscription 
 	return fx.subscribeVia(fx.b.Client, request)
 }
 
-// subscribeError returns the error, if any, with which replica b rejects request.
+// subscribeError returns the error, if any, with which replica B rejects request.
 func (fx *fixture) subscribeError(request *fanfarev1.SubscribeRequest) error {
 	sub, err := fx.trySubscribe(fx.ctx, fx.b.Client, request)
 	sub.cancel()
@@ -121,8 +121,8 @@ func (fx *fixture) subscribeN(client fanfarev1.FanfareServiceClient, n int, requ
 	return subs
 }
 
-// liveStreams returns a live request for each of the first n streams.
-func liveStreams(n int) []*fanfarev1.SubscribeRequest {
+// liveRequests returns a live-only SubscribeRequest for each of the first n streams.
+func liveRequests(n int) []*fanfarev1.SubscribeRequest {
 	return generate(n, func(i int) *fanfarev1.SubscribeRequest { return live(nthStream(i)) })
 }
 
@@ -210,7 +210,7 @@ func (s *subscription) next(n int) []*fanfarev1.Frame {
 	return frames
 }
 
-// payloads returns the payloads of frames without the filler added by padded.
+// payloads returns the frames' payloads with their padding removed.
 func payloads(frames []*fanfarev1.Frame) []string {
 	return generate(len(frames), func(i int) string { return strings.TrimRight(string(frames[i].GetPayload()), " ") })
 }
@@ -220,7 +220,8 @@ func (s *subscription) requirePayloads(want ...string) {
 	require.Equal(s.t, want, payloads(s.next(len(want))))
 }
 
-// requireSequences requires that the next frames are durable and numbered first to last.
+// requireSequences requires that the next frames are durable and have the sequence
+// numbers in [first, last].
 func (s *subscription) requireSequences(first, last uint64) {
 	s.t.Helper()
 	for i, frame := range s.next(int(last + 1 - first)) {
@@ -265,7 +266,8 @@ func (s *subscription) requireFinalNotice(match func(*fanfarev1.SubscribeRespons
 	return s.notices[len(s.notices)-1]
 }
 
-// requireClosed requires all frames up to last, then Closed, then status OK.
+// requireClosed requires all frames up to the given position, then a Closed notice, then
+// status OK.
 func (s *subscription) requireClosed(last backlog.Position) {
 	s.t.Helper()
 	require.ErrorIs(s.t, s.readToEnd(), io.EOF)
@@ -296,8 +298,8 @@ func (s *subscription) requireEvicted() {
 	require.Equal(s.t, s.position.String(), info.GetMetadata()["position"])
 }
 
-// clientConn is a client with its own connection. Its stream window is fixed at 64 KiB,
-// so a call that is not read soon applies backpressure.
+// clientConn is a client with its own connection. Its HTTP/2 stream window is fixed at
+// 64 KiB, so an unread call quickly causes backpressure.
 type clientConn struct {
 	fanfarev1.FanfareServiceClient
 	*grpc.ClientConn
@@ -370,15 +372,17 @@ func dialRaw(t *testing.T, addr string) *rawClient {
 	_, err = io.WriteString(conn, http2.ClientPreface)
 	require.NoError(t, err)
 	require.NoError(t, c.framer.WriteSettings())
-	done := async(func() error {
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
 		for {
 			frame, err := c.framer.ReadFrame()
 			c.handle(frame, err)
 			if err != nil {
-				return err
+				return
 			}
 		}
-	})
+	}()
 	t.Cleanup(func() {
 		_ = conn.Close()
 		<-done

@@ -44,11 +44,11 @@ func TestCloseStream_PublishReopensWithNewEpoch(t *testing.T) {
 		sub.requireClosed(old[2])
 		fx.resume(testStream, old[1]).requireClosed(old[2])
 
-		waiting := fx.subscribe(fromOldest(testStream))
+		subscribedWhileClosed := fx.subscribe(fromOldest(testStream))
 		reopened := fx.publish(durable(testStream, "reopened"))
 		require.EqualValues(t, 1, reopened.Sequence)
 		require.NotEqual(t, old[0].Epoch, reopened.Epoch)
-		waiting.requirePayloads("reopened")
+		subscribedWhileClosed.requirePayloads("reopened")
 		for _, start := range []backlog.Position{old[1], {}} {
 			stale := fx.subscribe(after(testStream, start))
 			stale.requireGap(gapEpochChanged)

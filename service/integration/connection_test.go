@@ -50,7 +50,7 @@ func TestKeepalive_ReleasesUnreachableClients(t *testing.T) {
 	reachable := fx.subscribe(live(testStream))
 	proxy := pgtest.Proxy(t, fx.b.Addr)
 	defer proxy.Cut()
-	fx.subscribeN(dial(t, proxy.Addr()), n, liveStreams(n)...)
+	fx.subscribeN(dial(t, proxy.Addr()), n, liveRequests(n)...)
 	proxy.Blackhole(pgtest.BothWays)
 	fx.requireMarkerNext(testStream, reachable)
 	testenv.Eventually(t, "eviction of the unreachable client's streams", func() bool { return fx.b.Hub.Stats().Streams == 1 })

@@ -46,7 +46,7 @@ func TestDrain_SubscribersResumeOnOtherReplica(t *testing.T) {
 	fx := newCluster(t, postgres(t), drainGrace(testenv.Timeout))
 	const streams = 20
 	fx.publishToStreams(streams, "first")
-	subs := fx.subscribeN(fx.b.Client, testenv.Scale(200, 5000), liveStreams(streams)...)
+	subs := fx.subscribeN(fx.b.Client, testenv.Scale(200, 5000), liveRequests(streams)...)
 	stop := repeat(t, 10*time.Millisecond, func() error { return fx.tryPublish(durable(nthStream(rand.N(streams)), "x")) })
 	defer stop()
 	require.NoError(t, fx.b.Drain(fx.ctx))
@@ -61,8 +61,8 @@ func TestDrain_SubscribersResumeOnOtherReplica(t *testing.T) {
 }
 
 // A client that received Closing before GOAWAY would retry on the same connection.
-// grpc-go does not report when GOAWAY is sent, so the server only gives it a head start.
-// The test is therefore not parallel and tolerates some early notices.
+// grpc-go does not report when GOAWAY is sent, so the server can only delay the Closing
+// notices briefly. The test is therefore not parallel and tolerates some early notices.
 func TestDrain_SendsGoAwayBeforeClosing(t *testing.T) {
 	fx := newFixture(t, sqlite(t), drainGrace(testenv.Timeout))
 	const calls = 400
@@ -113,7 +113,8 @@ func TestMaxStreamAge_EndsIdleAndStalledSubscriptions(t *testing.T) {
 	fx := newFixture(t, postgres(t), maxStreamAge(age))
 	fx.publishN(testStream, frames, 4000)
 	stalled := fx.subscribeVia(dial(t, fx.b.Addr), fromOldest(testStream))
-	// Ages are jittered, so it takes two consecutive calls to outlast the stalled one.
+	// MaxStreamAge is jittered, so it takes two consecutive calls to be sure that the
+	// stalled call has expired.
 	for range 2 {
 		start := time.Now()
 		fx.subscribe(live(testStream)).requireClosing("MAX_STREAM_AGE")
@@ -128,7 +129,7 @@ func TestMaxStreamAge_EndsIdleAndStalledSubscriptions(t *testing.T) {
 func TestMaxStreamAge_FollowersLoseNothing(t *testing.T) {
 	parallel(t)
 	fx := newCluster(t, postgres(t), smallTail, maxStreamAge(100*time.Millisecond))
-	rec := fx.record()
+	rec := fx.startRecording()
 	sent := 0
 	publish := func(n int) {
 		require.NoError(t, rec.publisher(0).PublishBatch(fx.ctx, generate(n, func(i int) *fanfarev1.FrameInput { return durable(testStream, strconv.Itoa(sent+i)) })))

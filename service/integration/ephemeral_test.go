@@ -108,7 +108,7 @@ func TestEphemeral_BurstCreatesStream(t *testing.T) {
 func TestEphemeral_NotOvertakenByStoreReads(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db, func(c *servicetest.Config) { c.Hub.ResyncInterval = 5 * time.Millisecond })
-		rec := fx.record()
+		rec := fx.startRecording()
 		for range 3 {
 			rec.follow(testStream, servicetest.FollowerConfig{Client: fx.randomClient, ReconnectEvery: 100 * time.Millisecond})
 			steady := rec.follow(testStream, servicetest.FollowerConfig{Client: fx.randomClient})

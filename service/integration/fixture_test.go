@@ -75,9 +75,9 @@ func nthStream(i int) backlog.StreamName {
 
 type option = func(*servicetest.Config)
 
-// defaults retains every frame and raises the timeouts that a busy machine could exceed.
+// applyTestDefaults retains every frame and raises the timeouts that a busy machine could exceed.
 // Tests of a timeout lower it again.
-func defaults(c *servicetest.Config) {
+func applyTestDefaults(c *servicetest.Config) {
 	c.Backlog = new(int64(1 << 40))
 	c.Service.WriteTimeout, c.Service.UnreadTimeout = time.Hour, time.Hour
 	c.Hub.ListenTimeout = testenv.Timeout
@@ -102,8 +102,9 @@ func maxSubscriptions(n int) option {
 	return func(c *servicetest.Config) { c.Service.MaxSubscriptions = n }
 }
 
-// fixture is a database with replicas. Its helpers publish through replica a and
-// subscribe through replica b. Helpers that return an error are safe on any goroutine.
+// fixture is a database with replicas. Its helpers publish through replica A (fx.a) and
+// subscribe through replica B (fx.b). Helpers that return an error are safe on any
+// goroutine.
 type fixture struct {
 	t       *testing.T
 	ctx     context.Context
@@ -112,19 +113,19 @@ type fixture struct {
 	a, b    *servicetest.Replica
 }
 
-// newFixture starts a single replica, which serves as both a and b.
+// newFixture starts a single replica, which serves as both A and B.
 func newFixture(t *testing.T, db servicetest.Database, options ...option) *fixture {
 	t.Helper()
 	testenv.Integration(t)
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Scale(2*testenv.Timeout, 30*time.Minute))
 	t.Cleanup(cancel)
-	fx := &fixture{t: t, ctx: ctx, db: db, options: append([]option{defaults}, options...)}
+	fx := &fixture{t: t, ctx: ctx, db: db, options: append([]option{applyTestDefaults}, options...)}
 	fx.a = fx.startReplica(db.URL)
 	fx.b = fx.a
 	return fx
 }
 
-// newCluster is like newFixture but starts a separate replica b if the store allows it.
+// newCluster is like newFixture but starts a separate replica B if the store allows it.
 func newCluster(t *testing.T, db servicetest.Database, options ...option) *fixture {
 	t.Helper()
 	fx := newFixture(t, db, options...)
@@ -139,15 +140,15 @@ func (fx *fixture) startReplica(url string, extra ...option) *servicetest.Replic
 	return servicetest.Start(fx.t, url, slices.Concat(fx.options, extra)...)
 }
 
-// proxyListener starts a new replica b whose LISTEN connection uses the returned proxy.
-func (fx *fixture) proxyListener(extra ...option) *pgtest.ProxyServer {
+// startWithListenerProxy starts a new replica B whose LISTEN connection uses the returned proxy.
+func (fx *fixture) startWithListenerProxy(extra ...option) *pgtest.ProxyServer {
 	proxy := pgtest.Proxy(fx.t, fx.db.URL)
 	fx.b = fx.startReplica(fx.db.URL, append(extra, func(c *servicetest.Config) { c.ListenURL = proxy.URL(fx.db.URL) })...)
 	return proxy
 }
 
-// proxyPools starts a new replica b whose connection pools use the returned proxy.
-func (fx *fixture) proxyPools() *pgtest.ProxyServer {
+// startWithPoolProxy starts a new replica B whose connection pools use the returned proxy.
+func (fx *fixture) startWithPoolProxy() *pgtest.ProxyServer {
 	proxy := pgtest.Proxy(fx.t, fx.db.URL)
 	fx.b = fx.startReplica(proxy.URL(fx.db.URL), func(c *servicetest.Config) { c.ListenURL, c.MigrateURL = fx.db.URL, fx.db.URL })
 	return proxy
@@ -161,7 +162,7 @@ func (fx *fixture) restart() {
 	fx.b = fx.a
 }
 
-// client returns the client of replica a for even i, and of replica b for odd i.
+// client returns the client of replica A for even i, and of replica B for odd i.
 func (fx *fixture) client(i int) fanfarev1.FanfareServiceClient {
 	if i%2 == 0 {
 		return fx.a.Client
@@ -174,20 +175,20 @@ func (fx *fixture) randomClient() fanfarev1.FanfareServiceClient { return fx.cli
 // dialSQL opens an application's connection to PostgreSQL.
 func (fx *fixture) dialSQL() *pgx.Conn { return pgtest.Dial(fx.t, fx.db.URL) }
 
-// killListener terminates replica b's LISTEN connection, if it has one.
+// killListener terminates replica B's LISTEN connection, if it has one.
 func (fx *fixture) killListener(conn *pgx.Conn) {
 	fx.t.Helper()
 	pgtest.Exec(fx.t, conn, `select pg_terminate_backend(pid) from pg_stat_activity
 		where datname = current_database() and application_name = $1`, "fanfare-listen/"+fx.b.Instance)
 }
 
-// awaitListening waits until replica b's LISTEN connection is up or down.
+// awaitListening waits until replica B's LISTEN connection is up or down.
 func (fx *fixture) awaitListening(want bool) {
 	fx.t.Helper()
 	testenv.Eventually(fx.t, fmt.Sprint("listening = ", want), func() bool { return (fx.b.Bus.Current().ID != 0) == want })
 }
 
-// awaitReconnect injects a fault and waits until replica b has a new listen session.
+// awaitReconnect injects a fault and waits until replica B has a new listen session.
 func (fx *fixture) awaitReconnect(fault func()) {
 	fx.t.Helper()
 	fx.awaitListening(true)
@@ -196,7 +197,7 @@ func (fx *fixture) awaitReconnect(fault func()) {
 	testenv.Eventually(fx.t, "a new listen session", func() bool { return fx.b.Bus.Current().ID > previous })
 }
 
-// awaitSubscribers waits until replica b has exactly n subscriptions.
+// awaitSubscribers waits until replica B has exactly n subscriptions.
 func (fx *fixture) awaitSubscribers(n int) {
 	fx.t.Helper()
 	testenv.Eventually(fx.t, fmt.Sprint(n, " subscribers"), func() bool { return fx.b.Hub.Stats().Subscribers == n })
@@ -210,7 +211,7 @@ func ephemeral(s backlog.StreamName, payload string) *fanfarev1.FrameInput {
 	return &fanfarev1.FrameInput{Channel: s.Channel, Scope: s.Scope, Payload: []byte(payload), Ephemeral: true}
 }
 
-// padded returns i in decimal, followed by padding bytes of filler.
+// padded returns i in decimal, followed by the given number of spaces.
 func padded(i, padding int) string { return strconv.Itoa(i) + strings.Repeat(" ", padding) }
 
 func toPosition(p *fanfarev1.Position) backlog.Position {
@@ -258,7 +259,7 @@ func (fx *fixture) publishAll(frames ...*fanfarev1.FrameInput) (positions []back
 	return positions
 }
 
-// publishN publishes n durable frames with the payloads padded(0, padding) and so on.
+// publishN publishes n durable frames. Frame i has the payload padded(i, padding).
 func (fx *fixture) publishN(s backlog.StreamName, n, padding int) []backlog.Position {
 	fx.t.Helper()
 	return fx.publishAll(generate(n, func(i int) *fanfarev1.FrameInput { return durable(s, padded(i, padding)) })...)
@@ -386,7 +387,7 @@ type recording struct {
 	cancel    context.CancelFunc
 }
 
-func (fx *fixture) record() *recording {
+func (fx *fixture) startRecording() *recording {
 	r := &recording{Recorder: servicetest.NewRecorder(), fx: fx}
 	r.ctx, r.cancel = context.WithCancel(fx.ctx)
 	return r

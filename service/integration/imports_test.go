@@ -24,8 +24,10 @@ const (
 
 var importBans = []struct {
 	reason string
-	// Space-separated package patterns. The ban does not apply to packages in except.
-	packages, except, forbidden string
+	// The next three fields are space-separated package patterns.
+	packages  string // packages that the ban applies to
+	except    string // packages that are exempt
+	forbidden string // dependencies that are banned
 	// directOnly permits transitive dependencies.
 	directOnly bool
 }{

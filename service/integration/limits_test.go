@@ -24,7 +24,7 @@ func requireLimitReached(t *testing.T, err error) {
 	require.Positive(t, retryIn)
 }
 
-// requireFreeSlots checks that replica b admits exactly n more streaming calls, which
+// requireFreeSlots checks that replica B admits exactly n more streaming calls, which
 // shows that no slot was leaked or released twice. It leaves the calls open.
 func (fx *fixture) requireFreeSlots(n int) {
 	fx.t.Helper()
@@ -49,14 +49,14 @@ func TestMaxSubscriptions_RejectsOnlyNewStreamingCalls(t *testing.T) {
 	parallel(t)
 	limit := testenv.Scale(50, 9000)
 	fx := newFixture(t, sqlite(t), maxSubscriptions(limit), shortLinger)
-	existing, greedy := fx.subscribe(live(testStream)), dial(t, fx.b.Addr)
-	fx.subscribeN(greedy, limit-1, liveStreams(limit)...)
+	existing, heavyClient := fx.subscribe(live(testStream)), dial(t, fx.b.Addr)
+	fx.subscribeN(heavyClient, limit-1, liveRequests(limit)...)
 	for i := range 20 {
 		requireLimitReached(t, fx.subscribeError(live(nthStream(limit+i))))
 	}
 	require.Equal(t, limit, fx.b.Hub.Stats().Streams)
 	fx.requireMarkerNext(testStream, existing)
-	require.NoError(t, greedy.Close())
+	require.NoError(t, heavyClient.Close())
 	fx.requireFreeSlots(limit - 1)
 }
 
@@ -92,7 +92,7 @@ func TestMaxSubscriptions_ExactWhenCancelRacesWithClose(t *testing.T) {
 	limit := 4 * streams
 	fx := newFixture(t, postgres(t), maxSubscriptions(limit))
 	last := fx.publishToStreams(streams, "x")
-	subs := fx.subscribeN(fx.b.Client, limit, liveStreams(streams)...)
+	subs := fx.subscribeN(fx.b.Client, limit, liveRequests(streams)...)
 	canceled, remaining := subs[:2*streams], subs[2*streams:]
 	concurrently(t, streams, func(i int) error {
 		go canceled[i].cancel()
@@ -122,8 +122,8 @@ func TestDatabaseConnections_BoundedWhileBeingKilled(t *testing.T) {
 	})
 	defer stopMonitor()
 	streams := testenv.Scale(40, 2500)
-	subs := fx.subscribeN(fx.b.Client, 2*streams, liveStreams(streams)...)
-	for _, victims := range []string{"fanfare-listen/%", "fanfare-%", "fanfare-%"} {
+	subs := fx.subscribeN(fx.b.Client, 2*streams, liveRequests(streams)...)
+	for _, appNamePattern := range []string{"fanfare-listen/%", "fanfare-%", "fanfare-%"} {
 		load := generate(30, func(int) <-chan error {
 			return async(func() error {
 				_, batchErr := fx.a.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{durable(testStream, "x")}})
@@ -132,7 +132,7 @@ func TestDatabaseConnections_BoundedWhileBeingKilled(t *testing.T) {
 			})
 		})
 		fx.awaitReconnect(func() {
-			pgtest.Exec(t, killer, "insert into killed select pid from pg_stat_activity where datname = current_database() and application_name like $1", victims)
+			pgtest.Exec(t, killer, "insert into killed select pid from pg_stat_activity where datname = current_database() and application_name like $1", appNamePattern)
 			pgtest.Exec(t, killer, "select pg_terminate_backend(pid) from killed")
 		})
 		for _, result := range load {
@@ -155,7 +155,7 @@ func TestDatabaseConnections_BoundedWhileBeingKilled(t *testing.T) {
 func TestDatabaseConnections_PoolsDoNotListen(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
-	proxy, conn := fx.proxyPools(), fx.dialSQL()
+	proxy, conn := fx.startWithPoolProxy(), fx.dialSQL()
 	fx.a = fx.b
 	fx.churnStreams(0, 20)
 	fx.awaitReconnect(func() { fx.killListener(conn) })
@@ -175,7 +175,7 @@ func TestDatabaseQueries_SharedDuringReconnectStorm(t *testing.T) {
 	// Not parallel: CPU contention would spread the subscriptions over more batches.
 	db := servicetest.NewPostgreSQL(t, "shared_preload_libraries=pg_stat_statements")
 	fx := newFixture(t, db, noJanitor, noResync)
-	proxy, conn := fx.proxyListener(), fx.dialSQL()
+	proxy, conn := fx.startWithListenerProxy(), fx.dialSQL()
 	pgtest.Exec(t, conn, "create extension pg_stat_statements")
 	requireQueries := func(limit int, action func()) {
 		pgtest.Exec(t, conn, "select pg_stat_statements_reset()")

@@ -28,9 +28,9 @@ func heapBytes() int {
 	return int(stats.HeapAlloc)
 }
 
-// leakCheck records the goroutine count. The returned function waits until the hub is
+// startLeakCheck records the goroutine count. The returned function waits until the hub is
 // empty and the count is back at that level.
-func (fx *fixture) leakCheck() (awaitCleanup func()) {
+func (fx *fixture) startLeakCheck() (awaitCleanup func()) {
 	fx.publish(durable(otherStream, "warm-up"))
 	limit := runtime.NumGoroutine() + 5 // connection pools may grow
 	return func() {
@@ -75,7 +75,7 @@ func (fx *fixture) churnStreams(from, to int) {
 func TestMemory_ShortLivedStreams(t *testing.T) {
 	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
 		fx := newFixture(t, db, shortLinger)
-		awaitCleanup := fx.leakCheck()
+		awaitCleanup := fx.startLeakCheck()
 		streams := testenv.Scale(300, 60_000)
 		fx.churnStreams(0, streams/4)
 		awaitCleanup()
@@ -121,7 +121,8 @@ func TestMemory_StalledSubscribers(t *testing.T) {
 	require.Less(t, heapBytes()-before, tailBytes+stalled*perCall+slack)
 }
 
-// The server must not load a page for every ReadFrames call of a client that reads none.
+// If a client does not read its responses, the server must not load a page for each of
+// its ReadFrames calls.
 func TestMemory_UnreadPages(t *testing.T) {
 	fx := newFixture(t, postgres(t))
 	const calls, pageBytes = 100, 1_000_000
@@ -136,7 +137,8 @@ func TestMemory_UnreadPages(t *testing.T) {
 	}
 	require.Less(t, heapBytes()-before, calls*pageBytes*6/10)
 
-	// Canceling most calls and opening the windows lets the others finish.
+	// Cancel most calls and enlarge the flow-control windows so that the rest can
+	// finish.
 	const remaining = 10
 	for i := range uint32(calls - remaining) {
 		client.write(func(f *http2.Framer) error { return f.WriteRSTStream(2*i+1, http2.ErrCodeCancel) })
@@ -149,7 +151,7 @@ func TestMemory_UnreadPages(t *testing.T) {
 
 func TestMemory_SubscribersDisconnectDuringDelivery(t *testing.T) {
 	fx := newFixture(t, postgres(t), shortLinger)
-	awaitCleanup := fx.leakCheck()
+	awaitCleanup := fx.startLeakCheck()
 	stop := repeat(t, time.Millisecond, func() error { return fx.tryPublish(ephemeral(testStream, "x")) })
 	defer stop()
 	for range testenv.Scale(4, 100) {
@@ -180,7 +182,7 @@ func TestMemory_AbortedSessions(t *testing.T) {
 	for i := range 4 {
 		fx.publishN(nthStream(i), 20, 20_000)
 	}
-	awaitCleanup := fx.leakCheck()
+	awaitCleanup := fx.startLeakCheck()
 	for round := range testenv.Scale(12, 400) {
 		client := dial(t, fx.b.Addr)
 		session := fx.openSession(client)
@@ -216,7 +218,7 @@ func TestMemory_AbortedSessions(t *testing.T) {
 func TestMemory_SessionSubscriptions(t *testing.T) {
 	fx := newFixture(t, postgres(t), shortLinger)
 	n, maxBytesEach := testenv.Scale(2000, 20_000), testenv.Scale(2048, 1024)
-	awaitCleanup := fx.leakCheck()
+	awaitCleanup := fx.startLeakCheck()
 	// exchange sends one request per subscription and discards responses until n match.
 	exchange := func(call fanfarev1.FanfareService_SessionClient, request func(id int) *fanfarev1.SessionRequest, match func(*fanfarev1.SessionResponse) bool) {
 		sent := async(func() (err error) {

@@ -47,7 +47,8 @@ func (fx *fixture) isServing(healthService string) bool {
 	return response.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVING
 }
 
-// awaitReadiness waits for replica b's readiness to become want. Liveness must not change.
+// awaitReadiness waits until replica B has the given readiness, and checks that its
+// liveness probe still passes.
 func (fx *fixture) awaitReadiness(want bool) {
 	fx.t.Helper()
 	testenv.Eventually(fx.t, fmt.Sprint("readiness = ", want), func() bool {
@@ -62,7 +63,7 @@ func shortListenTimeout(c *servicetest.Config) { c.Hub.ListenTimeout = 500 * tim
 func TestListener_RecoversFromEachKindOfDisconnect(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noResync)
-	proxy := fx.proxyListener()
+	proxy := fx.startWithListenerProxy()
 	sub, durableOnly := fx.subscribeEphemeral(), fx.subscribe(live(otherStream))
 	fx.requireMarkerNext(otherStream, durableOnly)
 	for _, disconnect := range []func(){proxy.Cut, proxy.Reset, func() { fx.killListener(fx.dialSQL()) }} {
@@ -96,7 +97,7 @@ func TestListener_ReconnectReportsOneGapAtCurrentPosition(t *testing.T) {
 func TestListener_DetectsHalfOpenConnection(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noResync)
-	proxy := fx.proxyListener(shortListenTimeout, func(c *servicetest.Config) {
+	proxy := fx.startWithListenerProxy(shortListenTimeout, func(c *servicetest.Config) {
 		c.Listener.PingInterval, c.Listener.PingTimeout = 500*time.Millisecond, 2*time.Second
 	})
 	fx.awaitReadiness(true)
@@ -139,13 +140,13 @@ func TestListener_IgnoresIdleSessionTimeout(t *testing.T) {
 	time.Sleep(testenv.Scale(3*time.Second, time.Minute)) // stay idle beyond the timeout
 	fx.requireMarkerNext(testStream, sub)
 	require.Equal(t, session, fx.b.Bus.Current())
-	require.Len(t, sub.notices, 1, "only CaughtUp")
+	require.Len(t, sub.notices, 1, "CaughtUp must be the only notice")
 }
 
 func TestOutage_PoolsUnreachable(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
-	proxy := fx.proxyPools()
+	proxy := fx.startWithPoolProxy()
 	fx.a = fx.b
 	fx.publish(durable(testStream, "before"))
 	fx.awaitReadiness(true)
@@ -173,7 +174,7 @@ func TestOutage_PoolsUnreachable(t *testing.T) {
 func TestOutage_HungPoolsFailReadiness(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
-	proxy := fx.proxyPools()
+	proxy := fx.startWithPoolProxy()
 	fx.awaitReadiness(true)
 	proxy.Blackhole(pgtest.BothWays)
 	fx.awaitReadiness(false)
@@ -186,7 +187,7 @@ func TestOutage_DatabaseRestart(t *testing.T) {
 	var logs testenv.Logs
 	fx := newFixture(t, servicetest.NewPostgreSQL(t), shortListenTimeout, func(c *servicetest.Config) { c.Logger = logs.Logger() })
 	const streams = 10
-	subs := fx.subscribeN(fx.b.Client, 5*streams, liveStreams(streams)...)
+	subs := fx.subscribeN(fx.b.Client, 5*streams, liveRequests(streams)...)
 	linesBefore, start := len(logs.Lines()), time.Now()
 
 	fx.db.Server.Stop("fast")

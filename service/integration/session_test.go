@@ -118,7 +118,7 @@ func (s *sessionCall) subscribe(requests ...*fanfarev1.SubscribeRequest) {
 }
 
 // requireSessionResumes resumes an ended session that had subscribed to
-// liveStreams(streams), and checks that both sessions together received all frames.
+// liveRequests(streams), and checks that both sessions together received all frames.
 func (fx *fixture) requireSessionResumes(ended *sessionCall, streams, frames int) {
 	fx.t.Helper()
 	resumed := fx.openSession(fx.a.Client)
@@ -161,14 +161,14 @@ func TestSession_ClosedStreamFreesSubscriptionID(t *testing.T) {
 		require.Equal(t, []string{"last"}, payloads(session.frames[id]))
 	}
 
-	fx.requireMarkerNext(testStream, fx.subscribe(fromOldest(testStream))) // replica b has seen the new epoch
+	fx.requireMarkerNext(testStream, fx.subscribe(fromOldest(testStream))) // replica B has seen the new epoch
 	session.subscribe(after(testStream, old))
 	require.Equal(t, gapEpochChanged, session.notices[1][1].GetGap().GetReason())
 	require.Equal(t, []string{"marker"}, session.awaitFrames(1, 1))
 
 	fx.publish(durable(otherStream, "unaffected"))
 	require.Equal(t, []string{"unaffected"}, session.awaitFrames(3, 1))
-	require.Len(t, session.notices[3], 2, "only Subscribed and CaughtUp")
+	require.Len(t, session.notices[3], 2, "Subscribed and CaughtUp must be the only notices")
 }
 
 func TestSession_OutageSendsGapPerSubscriptionAndStatusOnce(t *testing.T) {
@@ -176,7 +176,7 @@ func TestSession_OutageSendsGapPerSubscriptionAndStatusOnce(t *testing.T) {
 	fx := newCluster(t, postgres(t))
 	const streams = 10
 	session := fx.openSession(fx.b.Client)
-	session.subscribe(slices.Repeat(liveStreams(streams), 2)...)
+	session.subscribe(slices.Repeat(liveRequests(streams), 2)...)
 	for i := range streams {
 		fx.publish(ephemeral(nthStream(i), "before"))
 		session.awaitFrames(i+1, 1)
@@ -224,8 +224,8 @@ func TestSession_EvictedAfterWriteTimeout(t *testing.T) {
 	const streams, frames = 3, 50
 	client := dial(t, fx.b.Addr)
 	stalled, active := fx.openSession(client), fx.openSession(client)
-	stalled.subscribe(liveStreams(streams)...)
-	active.subscribe(liveStreams(streams)...)
+	stalled.subscribe(liveRequests(streams)...)
+	active.subscribe(liveRequests(streams)...)
 	for i := range streams {
 		fx.publishN(nthStream(i), frames, 8000)
 		active.awaitFrames(i+1, frames)
@@ -240,7 +240,7 @@ func TestSession_ResumesAfterDrain(t *testing.T) {
 	fx := newCluster(t, postgres(t), drainGrace(testenv.Timeout))
 	const streams, frames = 10, 20
 	session := fx.openSession(fx.b.Client)
-	session.subscribe(liveStreams(streams)...)
+	session.subscribe(liveRequests(streams)...)
 	for i := range streams {
 		fx.publishN(nthStream(i), frames, 0)
 	}

@@ -64,7 +64,7 @@ func TestSubscribe_RacesWithPublish(t *testing.T) {
 func TestSubscribe_FramesCommittedDuringLoad(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noResync)
-	proxy, conn := fx.proxyPools(), fx.dialSQL()
+	proxy, conn := fx.startWithPoolProxy(), fx.dialSQL()
 	head := fx.publish(durable(nthStream(1), "head"))
 	for i, request := range []*fanfarev1.SubscribeRequest{fromOldest(nthStream(0)), after(nthStream(1), head)} {
 		s := nthStream(i)
@@ -94,7 +94,7 @@ func TestSubscribe_FramesCommittedDuringLoad(t *testing.T) {
 func TestSubscribe_WaitsForListener(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
-	proxy := fx.proxyListener()
+	proxy := fx.startWithListenerProxy()
 	proxy.Refuse()
 	proxy.Cut()
 	fx.awaitListening(false)
@@ -162,7 +162,7 @@ func TestSubscribe_ReplayPrecedesLiveFrames(t *testing.T) {
 func TestSubscribe_ConcurrentPublishersShareOneOrder(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
-		rec := fx.record()
+		rec := fx.startRecording()
 		for i := range 4 {
 			rec.follow(testStream, servicetest.FollowerConfig{Client: fx.randomClient, ReconnectEvery: time.Duration(i) * 100 * time.Millisecond})
 		}
@@ -205,7 +205,7 @@ func TestSubscribe_BatchesFramesUpTo64KiB(t *testing.T) {
 func TestSubscribe_HeartbeatsInterleaveWithFrames(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Service.Heartbeat = time.Millisecond })
-	subs := fx.subscribeN(fx.b.Client, 4, liveStreams(4)...)
+	subs := fx.subscribeN(fx.b.Client, 4, liveRequests(4)...)
 	concurrently(t, len(subs), func(i int) error {
 		defer repeat(t, 3*time.Millisecond, func() error { return fx.tryPublish(durable(nthStream(i), padded(0, rand.N(20_000)))) })()
 		defer subs[i].cancel()

@@ -80,12 +80,13 @@ func TestTransaction_LateCommitIsNotSkipped(t *testing.T) {
 	}
 }
 
-// Large frames are announced by reference, so their rows must be visible by then.
+// Large frames are announced by reference, so their rows must be visible when the
+// announcement arrives.
 func TestTransaction_ConcurrentLargeFrames(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noResync)
 	publishers, frames := testenv.Scale(8, 16), testenv.Scale(15, 50)
-	subs := fx.subscribeN(fx.b.Client, publishers, liveStreams(publishers)...)
+	subs := fx.subscribeN(fx.b.Client, publishers, liveRequests(publishers)...)
 	conns := generate(publishers, func(int) *pgx.Conn { return fx.dialSQL() })
 	concurrently(t, publishers, func(p int) (err error) {
 		for i := 0; i < frames && err == nil; i++ {
@@ -104,7 +105,7 @@ func TestTransaction_ConcurrentLargeFrames(t *testing.T) {
 func TestTransaction_NeverWaitsForClient(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noJanitor)
-	fx.proxyPools().Delay(5 * time.Millisecond)
+	fx.startWithPoolProxy().Delay(5 * time.Millisecond)
 	fx.a = fx.b
 	conn := fx.dialSQL()
 	defer repeat(t, 5*time.Millisecond, func() error {

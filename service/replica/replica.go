@@ -27,7 +27,8 @@ import (
 const (
 	// defaultReceiveLimit is the default maximum message size of gRPC clients.
 	defaultReceiveLimit = 4 << 20
-	// frameOverhead is the most bytes that a response adds to a frame's payload.
+	// frameOverhead is the maximum number of bytes that a response adds to a frame's
+	// payload.
 	frameOverhead = backlog.MaxHeaderBytes + backlog.MaxHeaders*16 + 2*backlog.MaxTypeBytes + 256
 )
 

@@ -69,12 +69,12 @@ func Check(t testing.TB, run Run, extra ...Guarantee) {
 // guarantee.
 func Report(t testing.TB, results []CheckResult) {
 	t.Helper()
-	const shown = 10
+	const maxPrinted = 10
 	for _, v := range results {
 		if len(v.Violations) == 0 {
 			continue
 		}
-		list := strings.Join(v.Violations[:min(len(v.Violations), shown)], "\n  ")
+		list := strings.Join(v.Violations[:min(len(v.Violations), maxPrinted)], "\n  ")
 		t.Errorf("%s violated %d times. %s\n  %s", v.Name, len(v.Violations), v.Definition, list)
 	}
 }
@@ -110,14 +110,14 @@ func eachEvent(run Run, kind EventKind, visit func(s Subscriber, e Event)) {
 
 func checkAtomic(run Run) []string {
 	var v violations
-	possible := map[bool]map[frameKey]bool{false: {}, true: {}} // keyed by Publish.Ephemeral
+	maybePublished := map[bool]map[frameKey]bool{false: {}, true: {}} // keyed by Publish.Ephemeral
 	for _, p := range run.Publishes {
-		frames, key := possible[p.Ephemeral], frameKey{p.Stream, p.Content}
+		frames, key := maybePublished[p.Ephemeral], frameKey{p.Stream, p.Content}
 		frames[key] = frames[key] || p.Result == Confirmed || p.Result == Unknown
 	}
-	check := func(kind string, possible map[frameKey]bool) func(Subscriber, Event) {
+	check := func(kind string, maybePublished map[frameKey]bool) func(Subscriber, Event) {
 		return func(s Subscriber, e Event) {
-			stored, known := possible[frameKey{s.Stream, e.Content}]
+			stored, known := maybePublished[frameKey{s.Stream, e.Content}]
 			switch {
 			case !known:
 				v.add("%s received %s frame %s on %s, which was never published", s.Name, kind, e.Position, s.Stream)
@@ -126,8 +126,8 @@ func checkAtomic(run Run) []string {
 			}
 		}
 	}
-	eachFrame(run, check("durable", possible[false]))
-	eachEvent(run, EventEphemeral, check("ephemeral", possible[true]))
+	eachFrame(run, check("durable", maybePublished[false]))
+	eachEvent(run, EventEphemeral, check("ephemeral", maybePublished[true]))
 	return v
 }
 
@@ -155,7 +155,7 @@ func checkAcked(run Run) []string {
 func deliveryStart(s Subscriber) Tick {
 	var since Tick
 	for _, e := range s.Events {
-		if e.isLoss() || e.Kind == EventSubscribed && since == 0 {
+		if e.isDurableGap() || e.Kind == EventSubscribed && since == 0 {
 			since = e.Tick
 		}
 	}
@@ -166,15 +166,15 @@ func deliveryStart(s Subscriber) Tick {
 func confirmedByStream(run Run) map[backlog.StreamName][]Publish {
 	out := map[backlog.StreamName][]Publish{}
 	for _, p := range run.Publishes {
-		if p.stored() {
+		if p.isStored() {
 			out[p.Stream] = append(out[p.Stream], p)
 		}
 	}
 	return out
 }
 
-// stored reports whether p is a confirmed durable publish.
-func (p *Publish) stored() bool { return p.Result == Confirmed && !p.Ephemeral }
+// isStored reports whether p is a confirmed durable publish.
+func (p *Publish) isStored() bool { return p.Result == Confirmed && !p.Ephemeral }
 
 func receivedContents(s Subscriber) map[Content]bool {
 	out := make(map[Content]bool, len(s.Events))
@@ -197,7 +197,7 @@ func checkOnce(run Run) []string {
 		at[key] = p
 	}
 	for _, p := range run.Publishes {
-		if p.stored() {
+		if p.isStored() {
 			recordPosition(p.Publisher, p.Stream, p.Content, p.Position)
 		}
 	}
@@ -245,7 +245,7 @@ func checkGapless(run Run, mayHaveGaps func(backlog.StreamName) bool) []string {
 			continue
 		}
 		for _, e := range s.Events {
-			if e.isLoss() {
+			if e.isDurableGap() {
 				v.add("%s on %s received Gap %s with resume_after %s", s.Name, s.Stream, e.Reason, e.Position)
 			}
 		}
@@ -282,7 +282,7 @@ func checkAscending(run Run) []string {
 func checkAgreement(run Run) []string {
 	var v violations
 	contentAt := map[rowKey]Content{}
-	agree := func(client string, stream backlog.StreamName, p backlog.Position, c Content) {
+	checkContent := func(client string, stream backlog.StreamName, p backlog.Position, c Content) {
 		key := rowKey{stream, p}
 		if other, known := contentAt[key]; known && other != c {
 			v.add("%s saw a different frame at %s on %s than other clients", client, p, stream)
@@ -291,11 +291,11 @@ func checkAgreement(run Run) []string {
 		contentAt[key] = c
 	}
 	for _, p := range run.Publishes {
-		if p.stored() {
-			agree(p.Publisher, p.Stream, p.Position, p.Content)
+		if p.isStored() {
+			checkContent(p.Publisher, p.Stream, p.Position, p.Content)
 		}
 	}
-	eachFrame(run, func(s Subscriber, e Event) { agree(s.Name, s.Stream, e.Position, e.Content) })
+	eachFrame(run, func(s Subscriber, e Event) { checkContent(s.Name, s.Stream, e.Position, e.Content) })
 	return v
 }
 
@@ -310,7 +310,7 @@ func checkSendOrder(run Run) []string {
 	var v violations
 	last := map[source]backlog.Position{}
 	for _, p := range run.Publishes {
-		if !p.stored() || p.Duplicate {
+		if !p.isStored() || p.Duplicate {
 			continue
 		}
 		from := source{p.Publisher, p.Stream}
@@ -356,12 +356,12 @@ func checkResumePositions(s Subscriber) []string {
 		if e.Kind != EventSubscribed || e.Start != StartAfter {
 			continue
 		}
-		gapFollows := i+1 < len(s.Events) && s.Events[i+1].isLoss()
+		gapFollows := i+1 < len(s.Events) && s.Events[i+1].isDurableGap()
 		// A connection may break before the Gap.
 		disconnected := i+1 == len(s.Events) || s.Events[i+1].Kind == EventEnd
 		switch {
 		// A request for 0-0 resumes at sequence 0 of the current epoch.
-		case e.Resumed && e.Position != e.Requested && !(e.Requested.IsZero() && e.Position.Sequence == 0):
+		case e.Resumed && e.Position != e.Requested && (!e.Requested.IsZero() || e.Position.Sequence != 0):
 			v.add("%s on %s requested position %s but resumed after %s", s.Name, s.Stream, e.Requested, e.Position)
 		case !e.Resumed && !gapFollows && !disconnected:
 			v.add("%s on %s was not resumed after %s and received no Gap", s.Name, s.Stream, e.Requested)
@@ -370,16 +370,17 @@ func checkResumePositions(s Subscriber) []string {
 	return v
 }
 
-// checkNoneMissing verifies that a complete subscriber without gaps received every
-// confirmed frame after its first position. The stream must not have been closed.
+// checkNoneMissing verifies that s received every confirmed frame after its first
+// position. It skips subscribers that stopped early or had a gap in durable frames. The
+// stream must not have been closed.
 func checkNoneMissing(s Subscriber, published []Publish) []string {
-	// Earlier calls may have failed.
+	// Skip any calls that failed before the first Subscribed.
 	first := slices.IndexFunc(s.Events, func(e Event) bool { return e.Kind == EventSubscribed })
 	if !s.Complete || first < 0 {
 		return nil
 	}
 	for _, e := range s.Events {
-		if e.isLoss() {
+		if e.isDurableGap() {
 			return nil
 		}
 	}
@@ -429,9 +430,9 @@ func checkExplicit(run Run) []string {
 // An ephemeral frame counts as lost only once a later ephemeral frame has arrived.
 func checkKept(run Run) []string {
 	var v violations
-	sent := sentFrames(run)
+	sent := indexSentFrames(run)
 	for _, s := range run.Subscribers {
-		for _, events := range subscriptions(s) {
+		for _, events := range splitBySubscription(s) {
 			k := keptChecker{
 				Subscriber: s, sent: sent[s.Stream], violations: &v,
 				received: map[Content]int{}, lastEphemeral: map[string]int{}, lastDurable: map[string]int{},
@@ -453,8 +454,8 @@ type sentFrame struct {
 	order int
 }
 
-// sentFrames indexes a run's publishes by stream and content.
-func sentFrames(run Run) map[backlog.StreamName]map[Content]sentFrame {
+// indexSentFrames indexes a run's publishes by stream and content.
+func indexSentFrames(run Run) map[backlog.StreamName]map[Content]sentFrame {
 	out := map[backlog.StreamName]map[Content]sentFrame{}
 	for i, p := range run.Publishes {
 		if p.Result == Rejected || p.Result == RolledBack {
@@ -473,8 +474,8 @@ func sentFrames(run Run) map[backlog.StreamName]map[Content]sentFrame {
 	return out
 }
 
-// subscriptions splits a subscriber's events at each Subscribed.
-func subscriptions(s Subscriber) (out [][]Event) {
+// splitBySubscription splits a subscriber's events at each Subscribed.
+func splitBySubscription(s Subscriber) (out [][]Event) {
 	for _, e := range s.Events {
 		switch {
 		case e.Kind == EventSubscribed:
@@ -493,32 +494,34 @@ type keptChecker struct {
 	*violations
 	received map[Content]int
 	// lastEphemeral is the highest sentFrame.order of the received ephemeral frames, by
-	// publisher. newestStart is the latest Publish.Started among those frames.
+	// publisher.
 	lastEphemeral map[string]int
-	newestStart   Tick
-	// lastDurable is the same for durable frames published after lastGap.
+	// latestEphemeralStart is the latest Publish.Started of the received ephemeral frames.
+	latestEphemeralStart Tick
+	// lastDurable is like lastEphemeral, for durable frames published after lastGap.
 	lastDurable map[string]int
-	lastGap     Tick
-	// lastMissed is the time of the last EPHEMERAL_MAYBE_MISSED gap.
-	lastMissed Tick
+	// lastGap is the time of the last Gap of any kind.
+	lastGap Tick
+	// lastEphemeralGap is the time of the last EPHEMERAL_MAYBE_MISSED gap.
+	lastEphemeralGap Tick
 }
 
 func (k *keptChecker) check(events []Event) {
 	for _, e := range events[1:] {
-		switch {
-		case e.Kind == EventFrame, e.Kind == EventEphemeral:
+		switch e.Kind {
+		case EventFrame, EventEphemeral:
 			k.checkFrame(e)
-		case e.Kind == EventGap:
+		case EventGap:
 			k.lastGap = e.Tick
 			clear(k.lastDurable)
-			if !e.isLoss() {
-				k.lastMissed = e.Tick
+			if !e.isDurableGap() {
+				k.lastEphemeralGap = e.Tick
 			}
 		}
 	}
 	since := events[0].Tick
 	for content, f := range k.sent {
-		if f.order > 0 && f.Ephemeral && f.Started > max(since, k.lastMissed) && f.Ended < k.newestStart && k.received[content] == 0 {
+		if f.order > 0 && f.Ephemeral && f.Started > max(since, k.lastEphemeralGap) && f.Ended < k.latestEphemeralStart && k.received[content] == 0 {
 			k.add("%s on %s, subscribed at tick %d, missed the ephemeral frame that %s published at tick %d", k.Name, k.Stream, since, f.Publisher, f.Started)
 		}
 	}
@@ -546,13 +549,13 @@ func (k *keptChecker) checkFrame(e Event) {
 	}
 	if ephemeral {
 		k.lastEphemeral[f.Publisher] = max(k.lastEphemeral[f.Publisher], f.order)
-		k.newestStart = max(k.newestStart, f.Started)
+		k.latestEphemeralStart = max(k.latestEphemeralStart, f.Started)
 	}
 }
 
-// isolationBound separates blocked operations, which wait until the fault ends, from
-// normal ones, which take milliseconds. It leaves a wide margin for a busy machine.
-const isolationBound = 5 * time.Second
+// isolationMaxLatency is the latency above which an operation counts as blocked. Normal
+// operations take milliseconds, so it leaves a wide margin for a busy machine.
+const isolationMaxLatency = 5 * time.Second
 
 // checkIsolated verifies publish and delivery latency in each window. It skips
 // operations whose deadline falls after the window.
@@ -561,15 +564,15 @@ func checkIsolated(run Run) []string {
 	for _, w := range run.Windows {
 		stored := map[backlog.StreamName][]Publish{}
 		for _, p := range run.Publishes {
-			if p.StartedAt < w.From || p.StartedAt > w.To-isolationBound || slices.Contains(w.Held, p.Stream) {
+			if p.StartedAt < w.From || p.StartedAt > w.To-isolationMaxLatency || slices.Contains(w.Held, p.Stream) {
 				continue
 			}
 			switch elapsed := p.EndedAt - p.StartedAt; {
 			case p.Result == Unknown || p.Result == Rejected:
 				v.add("%s failed to publish to unlocked stream %s at %s", p.Publisher, p.Stream, p.StartedAt)
-			case elapsed > isolationBound:
+			case elapsed > isolationMaxLatency:
 				v.add("%s took %s to publish to unlocked stream %s at %s", p.Publisher, elapsed, p.Stream, p.StartedAt)
-			case p.stored() && !p.Duplicate && p.EndedAt <= w.To-isolationBound:
+			case p.isStored() && !p.Duplicate && p.EndedAt <= w.To-isolationMaxLatency:
 				stored[p.Stream] = append(stored[p.Stream], p)
 			}
 		}
@@ -597,12 +600,12 @@ func checkLatency(s Subscriber, stored []Publish) []string {
 	}
 	for _, live := range livePeriods(s) {
 		for _, p := range stored {
-			due := p.EndedAt + isolationBound
-			if p.StartedAt <= live.From || due >= live.To {
+			deadline := p.EndedAt + isolationMaxLatency
+			if p.StartedAt <= live.From || deadline >= live.To {
 				continue
 			}
-			if at, ok := receivedAt[p.Content]; !ok || at > due {
-				v.add("%s on unlocked stream %s did not receive %s within %s", s.Name, s.Stream, p.Position, isolationBound)
+			if at, ok := receivedAt[p.Content]; !ok || at > deadline {
+				v.add("%s on unlocked stream %s did not receive %s within %s", s.Name, s.Stream, p.Position, isolationMaxLatency)
 			}
 		}
 	}
@@ -610,21 +613,21 @@ func checkLatency(s Subscriber, stored []Publish) []string {
 }
 
 // livePeriods returns the periods in which s was connected and caught up.
-func livePeriods(s Subscriber) (times []Window) {
+func livePeriods(s Subscriber) (periods []Window) {
 	live := false
 	for _, e := range s.Events {
 		switch {
 		case e.Kind == EventCaughtUp:
 			if !live {
-				times = append(times, Window{From: e.At, To: math.MaxInt64})
+				periods = append(periods, Window{From: e.At, To: math.MaxInt64})
 			}
 			live = true
-		case e.Kind == EventEnd || e.Kind == EventSubscribed || e.isLoss():
+		case e.Kind == EventEnd || e.Kind == EventSubscribed || e.isDurableGap():
 			if live {
-				times[len(times)-1].To = e.At
+				periods[len(periods)-1].To = e.At
 			}
 			live = false
 		}
 	}
-	return times
+	return periods
 }

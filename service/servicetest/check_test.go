@@ -75,8 +75,8 @@ func validRun() Run {
 func TestCheck_ValidRun(t *testing.T) { Check(t, validRun(), Gapless) }
 
 func TestCheck_DetectsViolations(t *testing.T) {
-	// Indexes in live: 0 is Subscribed; 1, 3 and 5 are frames 4 to 6; 2 and 4 are
-	// ephemeral.
+	// Event indexes of the "live" subscriber: 0 is Subscribed; 1, 3 and 5 are durable
+	// frames 4 to 6; 2 and 4 are ephemeral frames.
 	oldest := func(r *Run) *[]Event { return &r.Subscribers[0].Events }
 	live := func(r *Run) *[]Event { return &r.Subscribers[1].Events }
 	for name, test := range map[string]struct {
@@ -102,11 +102,11 @@ func TestCheck_DetectsViolations(t *testing.T) {
 			*live(r) = slices.Delete(*live(r), 3, 4)
 		}, []string{"Acked", "Resumable", "Explicit"}},
 		"a frame before the subscription is lost": {func(r *Run) {
-			*oldest(r) = slices.Delete(*oldest(r), 1, 3) // 1 and 2
+			*oldest(r) = slices.Delete(*oldest(r), 1, 3) // frames 1 and 2
 			(*oldest(r))[0].Tick = 25                    // after both were sent
 		}, []string{"Resumable", "Explicit"}},
 		"a frame is lost after a first call that failed": {func(r *Run) {
-			*oldest(r) = slices.Delete(*oldest(r), 1, 3) // 1 and 2
+			*oldest(r) = slices.Delete(*oldest(r), 1, 3) // frames 1 and 2
 			(*oldest(r))[0].Tick = 25                    // after both were sent
 			*oldest(r) = slices.Insert(*oldest(r), 0, Event{Tick: 4, Kind: EventEnd, Explained: true})
 		}, []string{"Resumable", "Explicit"}},
@@ -127,7 +127,7 @@ func TestCheck_DetectsViolations(t *testing.T) {
 		"two frames share a position": {func(r *Run) {
 			(*live(r))[5].Content = contentNumber(5)
 			*live(r) = slices.Delete(*live(r), 3, 5)
-			r.Publishes = slices.Delete(r.Publishes, 7, 8) // and no ephemeral frame after 5
+			r.Publishes = slices.Delete(r.Publishes, 7, 8) // remove the ephemeral frame that follows frame 5
 			*oldest(r) = slices.Delete(*oldest(r), 10, 11)
 		}, []string{"Ordered", "Once", "Explicit"}},
 		"a publisher's frames are numbered backwards": {func(r *Run) {
@@ -175,7 +175,7 @@ func TestCheck_DetectsViolations(t *testing.T) {
 		"a durable frame arrives again as ephemeral": {func(r *Run) {
 			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventEphemeral, Content: contentNumber(5)})
 		}, []string{"Atomic", "Kept"}},
-		"a gap": {func(r *Run) {
+		"a gap in durable frames": {func(r *Run) {
 			*live(r) = slices.Insert(*live(r), 1, Event{Tick: 36, Kind: EventGap, Position: at(3), Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED})
 		}, []string{"Gapless"}},
 	} {
@@ -208,17 +208,17 @@ func reconnect(tick Tick, n uint64) []Event {
 
 func TestCheck_AllowedAnomalies(t *testing.T) {
 	for name, mutate := range map[string]func(r *Run){
-		"an unknown outcome that was not stored": func(r *Run) {
+		"a publish with an unknown outcome was not stored": func(r *Run) {
 			for i := range r.Subscribers {
 				e := r.Subscribers[i].Events
 				r.Subscribers[i].Events = e[:len(e)-1]
 			}
 		},
-		"a subscriber that left early": func(r *Run) {
+		"a subscriber disconnects before the final frame": func(r *Run) {
 			r.Subscribers[1].Complete = false
 			r.Subscribers[1].Events = r.Subscribers[1].Events[:2]
 		},
-		"frames that a gap announced": func(r *Run) {
+		"missed durable frames are reported by a gap": func(r *Run) {
 			r.Subscribers[1].Events = []Event{
 				{Tick: 35, Kind: EventSubscribed, Start: StartLive, Position: at(3)},
 				{Tick: 44, Kind: EventEphemeral, Content: contentNumber(24)},
@@ -226,20 +226,20 @@ func TestCheck_AllowedAnomalies(t *testing.T) {
 				{Tick: 66, Kind: EventGap, Position: at(6)},
 			}
 		},
-		"ephemeral frames that may have been missed": func(r *Run) {
+		"a missed ephemeral frame is reported by a gap": func(r *Run) {
 			r.Subscribers[1].Events[2] = ephemeralGap(44, 4)
 		},
 		"an ephemeral frame in flight when a subscription ended": func(r *Run) {
 			r.Subscribers[1].Events = slices.Replace(r.Subscribers[1].Events, 2, 3, reconnect(44, 4)...)
 		},
-		"the last ephemeral frame": func(r *Run) {
+		"the last ephemeral frame has not arrived yet": func(r *Run) {
 			r.Subscribers[1].Events = slices.Delete(r.Subscribers[1].Events, 4, 5)
 		},
 		"an ephemeral frame delivered once in each subscription": func(r *Run) {
 			e := r.Subscribers[1].Events
 			r.Subscribers[1].Events = slices.Insert(e, 3, append(reconnect(45, 4), e[2])...)
 		},
-		"an ephemeral frame that was sent again": func(r *Run) {
+		"a retried ephemeral frame arrives twice": func(r *Run) {
 			r.Publishes = append(r.Publishes, Publish{Publisher: "p", Stream: testStream, Content: contentNumber(25), Ephemeral: true, Started: 66})
 			r.Subscribers[1].Events = append(r.Subscribers[1].Events, Event{Tick: 67, Kind: EventEphemeral, Content: contentNumber(25)})
 		},
@@ -255,13 +255,14 @@ func TestCheck_AllowedAnomalies(t *testing.T) {
 	}
 }
 
-// A Gap permits reordering of durable and ephemeral frames published before it, but only
-// until a frame published after it arrives. Content numbers above 20 are ephemeral.
+// After a Gap, durable and ephemeral frames that predate the Gap may arrive out of
+// order. Ordering applies again once a newer frame arrives. Content numbers above 20 are
+// ephemeral.
 func TestCheck_KeptOrder(t *testing.T) {
-	publish := func(publisher string, began Tick, n uint64) Publish {
+	publish := func(publisher string, start Tick, n uint64) Publish {
 		return Publish{
 			Publisher: publisher, Stream: testStream, Content: contentNumber(n), Ephemeral: n > 20,
-			Started: began, Ended: began + 1, Result: Confirmed,
+			Started: start, Ended: start + 1, Result: Confirmed,
 		}
 	}
 	publishes := []Publish{
@@ -283,10 +284,10 @@ func TestCheck_KeptOrder(t *testing.T) {
 		violations int
 	}{
 		"in order":                       {[]Event{frame(60, 1), frame(61, 21), frame(62, 2), frame(63, 6), frame(64, 23), frame(65, 4), frame(66, 25)}, 0},
-		"late":                           {[]Event{frame(60, 1), frame(61, 2), frame(62, 21)}, 1},
+		"ephemeral frame late":           {[]Event{frame(60, 1), frame(61, 2), frame(62, 21)}, 1},
 		"second ephemeral frame late":    {[]Event{frame(60, 21), frame(61, 2), frame(62, 4), frame(63, 23)}, 1},
 		"overtaken by another publisher": {[]Event{frame(60, 1), frame(61, 6), frame(62, 21), frame(63, 2)}, 0},
-		"early":                          {[]Event{frame(60, 21), frame(61, 23), frame(62, 2)}, 1},
+		"ephemeral frame early":          {[]Event{frame(60, 21), frame(61, 23), frame(62, 2)}, 1},
 		"late after a gap":               {[]Event{gap(60, missed), frame(61, 1), frame(62, 2), frame(63, 21)}, 0},
 		"late after an epoch change":     {[]Event{gap(60, changed), frame(61, 1), frame(62, 2), frame(63, 21)}, 0},
 		"late before a gap":              {[]Event{frame(60, 1), frame(61, 2), frame(62, 21), gap(63, missed)}, 1},
@@ -349,8 +350,8 @@ func TestCheck_Isolated(t *testing.T) {
 		"a publish gets no response":   {func(r *Run) { r.Publishes[frame4].Result, r.Publishes[frame4].EndedAt = Unknown, 0 }, 1},
 		"a publish is rolled back":     {func(r *Run) { r.Publishes[frame5].Result = RolledBack }, 0},
 		"an ephemeral publish is slow": {func(r *Run) { r.Publishes[frame4+1].EndedAt = 58 * time.Second }, 1},
-		"the stream is not held":       {func(r *Run) { r.Windows[0].Held = nil }, 1},
-		"a subscriber is not stalled":  {func(r *Run) { r.Windows[0].Stalled = nil }, 2},
+		"blocked without a lock":       {func(r *Run) { r.Windows[0].Held = nil }, 1},
+		"missed without a stall":       {func(r *Run) { r.Windows[0].Stalled = nil }, 2},
 		"deadline after the window":    {func(r *Run) { r.Publishes[frame5].StartedAt, r.Publishes[frame5].EndedAt = 55*time.Second, time.Hour }, 0},
 		"a subscription ends": {func(r *Run) {
 			r.Subscribers[1].Events = append(live(r)[:2:2], Event{At: 45 * time.Second, Kind: EventEnd, Explained: true})

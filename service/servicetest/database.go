@@ -5,11 +5,11 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
 
@@ -143,7 +143,7 @@ func (db Database) PublishSQL(t testing.TB, s backlog.StreamName, payload string
 	defer cancel()
 	conn, err := pgx.Connect(ctx, db.URL)
 	require.NoError(t, err)
-	defer closeSession(conn)
+	defer closeConn(conn)
 	err = conn.QueryRow(ctx, "select epoch, sequence from fanfare.publish($1, $2, $3)", s.Channel, s.Scope, []byte(payload)).
 		Scan(&p.Epoch, &p.Sequence)
 	require.NoError(t, err)
@@ -171,7 +171,7 @@ func (db Database) StepClock(t testing.TB, d time.Duration) {
 // tolerates concurrent SQL publishers.
 func (db Database) TryStepClock(ctx context.Context, d time.Duration) error {
 	if db.store.Kind == SQLite {
-		for _, shift := range clockShifts("%s - $1") {
+		for _, shift := range clockShiftStatements("%s - $1") {
 			if err := db.tryExec(ctx, shift, d.Microseconds()); err != nil {
 				return err
 			}
@@ -183,7 +183,7 @@ func (db Database) TryStepClock(ctx context.Context, d time.Duration) error {
 			if _, err := tx.Exec(ctx, "set local search_path = fanfare"); err != nil {
 				return err
 			}
-			for _, shift := range clockShifts("%s - $1::bigint * interval '1 microsecond'") {
+			for _, shift := range clockShiftStatements("%s - $1::bigint * interval '1 microsecond'") {
 				if _, err := tx.Exec(ctx, shift, d.Microseconds()); err != nil {
 					return err
 				}
@@ -193,9 +193,9 @@ func (db Database) TryStepClock(ctx context.Context, d time.Duration) error {
 	})
 }
 
-// clockShifts returns statements that set every timestamp column to the expression
-// shift, in which %s stands for the column.
-func clockShifts(shift string) (statements []string) {
+// clockShiftStatements returns statements that set every timestamp column to expr, in
+// which %s stands for the column.
+func clockShiftStatements(expr string) (statements []string) {
 	for table, columns := range map[string][]string{
 		"channel_frames":   {"created"},
 		"streams":          {"created", "updated", "closed_at"},
@@ -204,7 +204,7 @@ func clockShifts(shift string) (statements []string) {
 	} {
 		set := make([]string, len(columns))
 		for i, c := range columns {
-			set[i] = c + " = " + strings.ReplaceAll(shift, "%s", c)
+			set[i] = c + " = " + strings.ReplaceAll(expr, "%s", c)
 		}
 		statements = append(statements, "update "+table+" set "+strings.Join(set, ", "))
 	}
@@ -235,7 +235,7 @@ func (db Database) execPostgreSQL(ctx context.Context, statement string, args []
 	if err != nil {
 		return err
 	}
-	defer closeSession(conn)
+	defer closeConn(conn)
 	if _, err := conn.Exec(ctx, "set search_path = fanfare"); err != nil {
 		return err
 	}
@@ -257,22 +257,22 @@ func (db Database) execSQLite(ctx context.Context, statement string, args []any)
 // has published but not yet committed. It is safe to call release after the session has
 // been killed.
 func (db Database) HoldStream(ctx context.Context, s backlog.StreamName) (release func(), err error) {
-	return db.hold(ctx, "select from fanfare.streams where channel = $1 and scope = $2 for update", s.Channel, s.Scope)
+	return db.holdTransaction(ctx, "select from fanfare.streams where channel = $1 and scope = $2 for update", s.Channel, s.Scope)
 }
 
 // HoldCreation creates a stream in a transaction that stays open until release rolls it
 // back.
 func (db Database) HoldCreation(ctx context.Context, s backlog.StreamName) (release func(), err error) {
-	return db.hold(ctx, "select from fanfare.publish($1, $2, 'rolled back')", s.Channel, s.Scope)
+	return db.holdTransaction(ctx, "select from fanfare.publish($1, $2, 'rolled back')", s.Channel, s.Scope)
 }
 
-// hold runs a single-row query and leaves its transaction open.
-func (db Database) hold(ctx context.Context, statement string, args ...any) (release func(), err error) {
+// holdTransaction runs a single-row query and leaves its transaction open.
+func (db Database) holdTransaction(ctx context.Context, statement string, args ...any) (release func(), err error) {
 	conn, err := pgx.Connect(ctx, db.URL)
 	if err != nil {
 		return nil, err
 	}
-	end := func() { closeSession(conn) }
+	end := func() { closeConn(conn) }
 	if _, err = conn.Exec(ctx, "begin"); err == nil {
 		err = conn.QueryRow(ctx, statement, args...).Scan()
 	}
@@ -283,7 +283,7 @@ func (db Database) hold(ctx context.Context, statement string, args ...any) (rel
 	return end, nil
 }
 
-func closeSession(conn *pgx.Conn) {
+func closeConn(conn *pgx.Conn) {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
 	_ = conn.Close(ctx)
@@ -301,14 +301,14 @@ func (db Database) HoldNotifyLock(ctx context.Context) (release func() error, er
 		err = db.setSynchronousStandbys(ctx, "'missing_standby'")
 	}
 	if err != nil {
-		closeSession(conn)
+		closeConn(conn)
 		return nil, err
 	}
 	var released atomic.Bool
 	committed := make(chan struct{})
 	go func() { // The setting takes effect asynchronously, so repeat until a commit blocks.
 		defer close(committed)
-		defer closeSession(conn)
+		defer closeConn(conn)
 		var err error // set if the session is killed, which also releases the lock
 		for err == nil && !released.Load() {
 			_, err = conn.Exec(context.WithoutCancel(ctx), "with n as (insert into public.notify_lock_holder values (1) returning pg_notify('foreign', '')) select from n")
@@ -355,7 +355,7 @@ func (db Database) withConn(ctx context.Context, fn func(context.Context, *pgx.C
 	if err != nil {
 		return err
 	}
-	defer closeSession(conn)
+	defer closeConn(conn)
 	return fn(ctx, conn)
 }
 
@@ -381,8 +381,12 @@ func (db Database) CrashBackend(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		defer closeSession(conn)
-		if err := syscall.Kill(int(conn.PgConn().PID()), syscall.SIGKILL); err != nil {
+		defer closeConn(conn)
+		backend, err := os.FindProcess(int(conn.PgConn().PID()))
+		if err != nil {
+			return err
+		}
+		if err := backend.Kill(); err != nil {
 			return err
 		}
 		for observer.Ping(ctx) == nil {

@@ -106,7 +106,7 @@ func (f *Follower) subscribeOnce(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	request := f.request()
+	request := f.nextRequest()
 	stream, err := f.cfg.Client().Subscribe(ctx, request)
 	if err != nil {
 		return err
@@ -118,7 +118,7 @@ func (f *Follower) subscribeOnce(ctx context.Context) error {
 			return nil
 		}
 		if err != nil {
-			f.record(Event{Kind: EventEnd, Explained: explained(ctx, err), EndReason: endReason(ctx, err), Error: err.Error()}, nil)
+			f.record(Event{Kind: EventEnd, Explained: hasKnownCause(ctx, err), EndReason: endReason(ctx, err), Error: err.Error()}, nil)
 			return err
 		}
 		f.countResponse()
@@ -137,9 +137,9 @@ func endReason(ctx context.Context, err error) string {
 	return cmp.Or(reasonOf(err), status.Code(err).String())
 }
 
-// explained reports whether a call ended with a cancellation, a broken connection or an
-// error reason.
-func explained(ctx context.Context, err error) bool {
+// hasKnownCause reports whether a call ended with a cancellation, a broken connection or
+// an error reason.
+func hasKnownCause(ctx context.Context, err error) bool {
 	if ctx.Err() != nil {
 		return true
 	}
@@ -150,7 +150,7 @@ func explained(ctx context.Context, err error) bool {
 	return reasonOf(err) != ""
 }
 
-func (f *Follower) request() *fanfarev1.SubscribeRequest {
+func (f *Follower) nextRequest() *fanfarev1.SubscribeRequest {
 	request := &fanfarev1.SubscribeRequest{Channel: f.stream.Channel, Scope: f.stream.Scope}
 	if p, ok := f.Position(); ok {
 		request.Start = &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Epoch: p.Epoch, Sequence: p.Sequence}}
@@ -170,7 +170,7 @@ func (f *Follower) recordResponse(request *fanfarev1.SubscribeRequest, response 
 	}
 	switch n := response.GetNotice().(type) {
 	case *fanfarev1.SubscribeResponse_Subscribed:
-		e := startOf(request)
+		e := startEvent(request)
 		e.Kind, e.Resumed = EventSubscribed, n.Subscribed.GetResumed()
 		f.record(e, n.Subscribed.GetResumeAfter())
 	case *fanfarev1.SubscribeResponse_Gap:
@@ -182,7 +182,7 @@ func (f *Follower) recordResponse(request *fanfarev1.SubscribeRequest, response 
 	}
 }
 
-func startOf(request *fanfarev1.SubscribeRequest) Event {
+func startEvent(request *fanfarev1.SubscribeRequest) Event {
 	switch start := request.GetStart().(type) {
 	case *fanfarev1.SubscribeRequest_After:
 		return Event{Start: StartAfter, Requested: positionOf(start.After)}
@@ -207,7 +207,7 @@ func (f *Follower) record(e Event, position *fanfarev1.Position) {
 		e.Position = positionOf(position)
 		f.position = &e.Position
 	}
-	e.Tick, e.At = f.recorder.now(), f.recorder.Elapsed()
+	e.Tick, e.At = f.recorder.nextTick(), f.recorder.Elapsed()
 	f.events = append(f.events, e)
 	f.notifyLocked()
 }
@@ -260,11 +260,11 @@ func (f *Follower) AwaitSubscribed(ctx context.Context) error {
 // AwaitLast waits for the stream's final frame and marks the follower as complete.
 func (f *Follower) AwaitLast(ctx context.Context, last backlog.Position) error {
 	err := f.await(ctx, last.String(), func() bool { return f.position != nil && f.position.Sequence >= last.Sequence })
-	f.completeIf(err == nil)
+	f.markCompleteIf(err == nil)
 	return err
 }
 
-func (f *Follower) completeIf(done bool) {
+func (f *Follower) markCompleteIf(done bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.complete = f.complete || done
@@ -274,7 +274,7 @@ func (f *Follower) completeIf(done bool) {
 // closed, because their sequence numbers restart.
 func (f *Follower) AwaitLastFrame(ctx context.Context, c Content) error {
 	err := f.AwaitFrame(ctx, c)
-	f.completeIf(err == nil)
+	f.markCompleteIf(err == nil)
 	return err
 }
 
@@ -292,7 +292,7 @@ func (f *Follower) awaitEvent(ctx context.Context, description string, kind Even
 	return f.Await(ctx, description, func(e Event) bool { return e.Kind == kind && e.Content == c })
 }
 
-// awaitFrom waits for a matching event at index next or later.
+// awaitFrom waits for a matching event at or after the given index.
 func (f *Follower) awaitFrom(ctx context.Context, next int, description string, match func(Event) bool) error {
 	return f.await(ctx, description, func() bool {
 		found := slices.ContainsFunc(f.events[next:], match)
@@ -331,7 +331,7 @@ func (f *Follower) await(ctx context.Context, description string, condition func
 	}
 }
 
-func (f *Follower) subscriber() Subscriber {
+func (f *Follower) history() Subscriber {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return Subscriber{Name: f.name, Stream: f.stream, Events: f.events, Complete: f.complete, Slow: f.cfg.ReadDelay > 0}

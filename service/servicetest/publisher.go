@@ -120,9 +120,9 @@ func (p *Publisher) recordAck(a *Attempt, response *fanfarev1.PublishStreamRespo
 	return err
 }
 
-// PublishInTransaction publishes frames in one SQL transaction, keeps it open for the
-// hold time, and then commits or rolls back. After an error, conn may be unusable.
-func (p *Publisher) PublishInTransaction(ctx context.Context, conn *pgx.Conn, frames []*fanfarev1.FrameInput, hold time.Duration, commit bool) error {
+// PublishInTransaction publishes frames in one SQL transaction, keeps it open for
+// holdTime, and then commits or rolls back. After an error, conn may be unusable.
+func (p *Publisher) PublishInTransaction(ctx context.Context, conn *pgx.Conn, frames []*fanfarev1.FrameInput, holdTime time.Duration, commit bool) error {
 	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
 	defer cancel()
 	tx, err := conn.Begin(ctx)
@@ -131,7 +131,7 @@ func (p *Publisher) PublishInTransaction(ctx context.Context, conn *pgx.Conn, fr
 	}
 	attempts, positions, err := p.publishBySQL(ctx, tx, frames)
 	if err == nil {
-		sleep(ctx, hold)
+		sleep(ctx, holdTime)
 	}
 	if err != nil || !commit {
 		_ = tx.Rollback(ctx) // a broken connection also rolls back
@@ -153,17 +153,17 @@ func (p *Publisher) PublishInTransaction(ctx context.Context, conn *pgx.Conn, fr
 func (p *Publisher) publishBySQL(ctx context.Context, tx pgx.Tx, frames []*fanfarev1.FrameInput) (attempts []*Attempt, positions []backlog.Position, err error) {
 	for _, f := range frames {
 		attempts = append(attempts, p.Recorder.BeginPublish(p.Name, f))
-		var at backlog.Position
+		var position backlog.Position
 		if f.GetEphemeral() {
 			_, err = tx.Exec(ctx, "select fanfare.publish_ephemeral($1, $2, $3)", f.GetChannel(), f.GetScope(), f.GetPayload())
 		} else {
 			err = tx.QueryRow(ctx, "select epoch, sequence from fanfare.publish($1, $2, $3)", f.GetChannel(), f.GetScope(), f.GetPayload()).
-				Scan(&at.Epoch, &at.Sequence)
+				Scan(&position.Epoch, &position.Sequence)
 		}
 		if err != nil {
 			return attempts, nil, fmt.Errorf("publish by SQL: %w", err)
 		}
-		positions = append(positions, at)
+		positions = append(positions, position)
 	}
 	return attempts, positions, nil
 }
@@ -172,8 +172,8 @@ func (p *Publisher) confirm(a *Attempt, response *fanfarev1.PublishResponse) {
 	p.confirmAt(a, positionOf(response.GetPosition()), response.GetDuplicate())
 }
 
-func (p *Publisher) confirmAt(a *Attempt, at backlog.Position, duplicate bool) {
-	a.Confirmed(at, duplicate)
+func (p *Publisher) confirmAt(a *Attempt, position backlog.Position, duplicate bool) {
+	a.Confirmed(position, duplicate)
 	if p.OnConfirmed != nil {
 		p.OnConfirmed()
 	}

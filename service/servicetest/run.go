@@ -59,8 +59,9 @@ type Publish struct {
 	Ephemeral bool
 	// Content is unique within a run, except among retries of the same frame.
 	Content Content
-	// Started precedes the request, and Ended follows the response.
-	Started, Ended     Tick
+	Started Tick // recorded before the request is sent
+	Ended   Tick // recorded after the response arrives
+	// StartedAt and EndedAt are the corresponding real times.
 	StartedAt, EndedAt time.Duration
 	Result             Result
 	// Position and Duplicate are set for confirmed durable frames.
@@ -113,15 +114,14 @@ type Event struct {
 	Resumed   bool
 	// Reason is set for EventGap.
 	Reason fanfarev1.GapReason
-	// The remaining fields are set for EventEnd. Explained is false if the server ended
-	// the call without an error reason. EndReason is the reason or status code, and
-	// Error is the full error text.
-	Explained        bool
-	EndReason, Error string
+	// The remaining fields are set for EventEnd.
+	Explained bool   // false if the server ended the call without an error reason
+	EndReason string // the error reason or status code
+	Error     string // the full error text
 }
 
-// isLoss reports whether e is a gap in the durable frames.
-func (e *Event) isLoss() bool {
+// isDurableGap reports whether e is a gap in the durable frames.
+func (e *Event) isDurableGap() bool {
 	return e.Kind == EventGap && e.Reason != fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED
 }
 
@@ -151,17 +151,17 @@ type MemorySample struct {
 // Content is a hash of a frame's payload, content type, event type and headers.
 type Content [sha256.Size]byte
 
-// ContentOf returns the content of a frame to publish.
+// ContentOf returns the content hash of a frame to publish.
 func ContentOf(f *fanfarev1.FrameInput) Content {
-	return content(f.GetPayload(), f.GetContentType(), f.GetEventType(), f.GetHeaders())
+	return hashContent(f.GetPayload(), f.GetContentType(), f.GetEventType(), f.GetHeaders())
 }
 
-// ContentOfReceived returns the content of a delivered frame.
+// ContentOfReceived returns the content hash of a delivered frame.
 func ContentOfReceived(f *fanfarev1.Frame) Content {
-	return content(f.GetPayload(), f.GetContentType(), f.GetEventType(), f.GetHeaders())
+	return hashContent(f.GetPayload(), f.GetContentType(), f.GetEventType(), f.GetHeaders())
 }
 
-func content(payload []byte, contentType, eventType string, headers map[string]string) Content {
+func hashContent(payload []byte, contentType, eventType string, headers map[string]string) Content {
 	h := sha256.New()
 	add := func(b []byte) {
 		_, _ = h.Write(binary.BigEndian.AppendUint64(nil, uint64(len(b))))
@@ -196,7 +196,7 @@ func NewRecorder() *Recorder { return &Recorder{start: time.Now()} }
 // Elapsed returns the time since the recorder was created.
 func (r *Recorder) Elapsed() time.Duration { return time.Since(r.start) }
 
-func (r *Recorder) now() Tick { return Tick(r.tick.Add(1)) }
+func (r *Recorder) nextTick() Tick { return Tick(r.tick.Add(1)) }
 
 // Attempt is a publish in progress. Its result is Unknown until one of its methods is
 // called.
@@ -215,7 +215,7 @@ func (r *Recorder) BeginPublish(publisher string, f *fanfarev1.FrameInput) *Atte
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	p.Started, p.StartedAt = r.now(), r.Elapsed()
+	p.Started, p.StartedAt = r.nextTick(), r.Elapsed()
 	r.publishes = append(r.publishes, p)
 	return &Attempt{recorder: r, publish: p}
 }
@@ -234,7 +234,7 @@ func (a *Attempt) RolledBack() { a.end(RolledBack, backlog.Position{}, false) }
 func (a *Attempt) end(result Result, p backlog.Position, duplicate bool) {
 	a.recorder.mu.Lock()
 	defer a.recorder.mu.Unlock()
-	a.publish.Ended, a.publish.EndedAt = a.recorder.now(), a.recorder.Elapsed()
+	a.publish.Ended, a.publish.EndedAt = a.recorder.nextTick(), a.recorder.Elapsed()
 	a.publish.Result, a.publish.Position, a.publish.Duplicate = result, p, duplicate
 }
 
@@ -268,7 +268,7 @@ func (r *Recorder) Run() Run {
 		run.Publishes = append(run.Publishes, *p)
 	}
 	for _, f := range r.followers {
-		run.Subscribers = append(run.Subscribers, f.subscriber())
+		run.Subscribers = append(run.Subscribers, f.history())
 	}
 	return run
 }

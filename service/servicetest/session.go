@@ -127,7 +127,7 @@ func (s *session) unsubscribe(stream *sessionStream) {
 	}
 }
 
-func (s *session) credit(stream *sessionStream, bytes int) {
+func (s *session) grantCredit(stream *sessionStream, bytes int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.streams[stream.id] == stream {
@@ -163,8 +163,8 @@ func (s *session) end(err error) {
 	clear(s.streams)
 }
 
-// dispatch delivers a response to its subscriptions. A Status without IDs applies to
-// all.
+// dispatch delivers a response to its subscriptions. A Status notice without IDs applies
+// to every subscription.
 func (s *session) dispatch(response *fanfarev1.SessionResponse) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -274,7 +274,7 @@ func (stream *sessionStream) Recv() (*fanfarev1.SubscribeResponse, error) {
 	for {
 		response, err := stream.poll()
 		if len(response.GetFrames()) > 0 {
-			stream.session.credit(stream, proto.Size(&fanfarev1.SubscribeResponse{Frames: response.GetFrames()}))
+			stream.session.grantCredit(stream, proto.Size(&fanfarev1.SubscribeResponse{Frames: response.GetFrames()}))
 		}
 		if response != nil || err != nil {
 			return response, err

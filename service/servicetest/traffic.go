@@ -20,7 +20,7 @@ import (
 
 const (
 	trafficStreams    = 4
-	trafficPublishers = 4  // of each kind
+	trafficPublishers = 4  // unary publishers, plus as many pipelining ones
 	trafficBurst      = 64 // frames per PublishStream call
 )
 
@@ -36,20 +36,21 @@ type Traffic struct {
 
 	acknowledged atomic.Int64
 
-	// followers[i] follow stream i.
+	// followers[i] holds the followers of stream i.
 	followers                     [trafficStreams][]*Follower
 	publishing, following         errgroup.Group
 	stopPublishing, stopFollowing context.CancelFunc
 }
 
-// StartTraffic starts traffic that runs until Finish or the end of the test. client is
-// called concurrently, once per call. The server's backlog must retain every frame.
+// StartTraffic starts traffic that runs until Finish or the end of the test. The client
+// function picks the client for each RPC and must be safe for concurrent use. The
+// server's backlog must retain every frame.
 func StartTraffic(t testing.TB, client func() fanfarev1.FanfareServiceClient) *Traffic {
 	t.Helper()
 	tr := &Traffic{t: t, recorder: NewRecorder(), client: client}
-	var publishing, following context.Context
-	publishing, tr.stopPublishing = context.WithCancel(context.Background())
-	following, tr.stopFollowing = context.WithCancel(context.Background())
+	var publishCtx, followCtx context.Context
+	publishCtx, tr.stopPublishing = context.WithCancel(context.Background())
+	followCtx, tr.stopFollowing = context.WithCancel(context.Background())
 	t.Cleanup(func() {
 		tr.stopPublishing()
 		tr.stopFollowing()
@@ -57,14 +58,14 @@ func StartTraffic(t testing.TB, client func() fanfarev1.FanfareServiceClient) *T
 		_ = tr.following.Wait()
 	})
 	for i := range trafficStreams {
-		tr.follow(following, i, "steady", 0)
-		tr.follow(following, i, "reconnecting", 200*time.Millisecond)
+		tr.follow(followCtx, i, "steady", 0)
+		tr.follow(followCtx, i, "reconnecting", 200*time.Millisecond)
 	}
 	for i := range trafficPublishers {
-		unary := tr.publisher(fmt.Sprint("unary ", i))
-		tr.publishing.Go(func() error { return unary.publishEach(publishing) })
-		pipeline := tr.publisher(fmt.Sprint("pipeline ", i))
-		tr.publishing.Go(func() error { return pipeline.publishBursts(publishing) })
+		unary := tr.newPublisher(fmt.Sprint("unary ", i))
+		tr.publishing.Go(func() error { return unary.publishEach(publishCtx) })
+		pipeline := tr.newPublisher(fmt.Sprint("pipeline ", i))
+		tr.publishing.Go(func() error { return pipeline.publishBursts(publishCtx) })
 	}
 	return tr
 }
@@ -100,7 +101,7 @@ func (tr *Traffic) Finish() {
 	defer cancel()
 	for i := range trafficStreams {
 		tr.follow(ctx, i, "late", 0)
-		tr.awaitLast(ctx, i)
+		tr.deliverFinalFrame(ctx, i)
 	}
 	tr.stopFollowing()
 	cancel()
@@ -109,12 +110,12 @@ func (tr *Traffic) Finish() {
 	Check(tr.t, tr.recorder.Run(), Gapless)
 }
 
-// awaitLast publishes the last frame of stream i and waits until its followers
-// have it.
-func (tr *Traffic) awaitLast(ctx context.Context, i int) {
+// deliverFinalFrame publishes the final frame of stream i and waits until the stream's
+// followers have received it.
+func (tr *Traffic) deliverFinalFrame(ctx context.Context, i int) {
 	tr.t.Helper()
 	s := trafficStream(i)
-	response, err := tr.publisher("last").PublishWithRetry(ctx, &fanfarev1.FrameInput{
+	response, err := tr.newPublisher("last").PublishWithRetry(ctx, &fanfarev1.FrameInput{
 		Channel: s.Channel, Scope: s.Scope, Payload: []byte("final frame " + s.Scope), IdempotencyKey: "last",
 	})
 	require.NoError(tr.t, err)
@@ -128,7 +129,7 @@ type trafficPublisher struct {
 	sent int
 }
 
-func (tr *Traffic) publisher(name string) *trafficPublisher {
+func (tr *Traffic) newPublisher(name string) *trafficPublisher {
 	return &trafficPublisher{Publisher: Publisher{
 		Name: name, Recorder: tr.recorder, Client: tr.client, Timeout: testenv.Timeout, OnConfirmed: tr.acknowledge,
 	}}
@@ -136,8 +137,8 @@ func (tr *Traffic) publisher(name string) *trafficPublisher {
 
 func (tr *Traffic) acknowledge() { tr.acknowledged.Add(1) }
 
-// next returns a frame of random size. Some are too large to fit in a NOTIFY payload.
-func (p *trafficPublisher) next() *fanfarev1.FrameInput {
+// nextFrame returns a frame of random size. Some are too large to fit in a NOTIFY payload.
+func (p *trafficPublisher) nextFrame() *fanfarev1.FrameInput {
 	p.sent++
 	pad := rand.N(300)
 	if rand.N(50) == 0 {
@@ -154,7 +155,7 @@ func (p *trafficPublisher) next() *fanfarev1.FrameInput {
 // publishEach publishes frames one at a time, with retries, until ctx is done.
 func (p *trafficPublisher) publishEach(ctx context.Context) error {
 	for ctx.Err() == nil {
-		f := p.next()
+		f := p.nextFrame()
 		f.IdempotencyKey = fmt.Sprint(p.Name, "/", p.sent)
 		if _, err := p.PublishWithRetry(ctx, f); err != nil && ctx.Err() == nil {
 			return fmt.Errorf("%s: %w", p.Name, err)
@@ -168,7 +169,7 @@ func (p *trafficPublisher) publishBursts(ctx context.Context) error {
 	for ctx.Err() == nil {
 		frames := make([]*fanfarev1.FrameInput, trafficBurst)
 		for i := range frames {
-			frames[i] = p.next()
+			frames[i] = p.nextFrame()
 			frames[i].Ephemeral = rand.N(8) == 0
 		}
 		err := p.PublishBurst(ctx, frames)

@@ -36,7 +36,7 @@ func Integration(t testing.TB) {
 // Long reports whether FANFARE_LONG is set, which runs load and chaos tests at full size.
 func Long() bool { return os.Getenv("FANFARE_LONG") != "" }
 
-// Scale returns long if [Long] is true, and normal otherwise.
+// Scale returns its first argument by default, and its second if FANFARE_LONG is set.
 func Scale[T any](normal, long T) T {
 	if Long() {
 		return long
@@ -109,8 +109,8 @@ func Root(t testing.TB) string {
 var builds sync.Map
 
 // Build compiles a main package, such as "cmd/fanfare", and returns the binary's path.
-// Binaries are kept in bin/test, so test packages share them and go relinks them only
-// after a change.
+// Binaries are kept in bin/test, so test packages share them and "go build" relinks them
+// only after a change.
 func Build(t testing.TB, dir string) string {
 	t.Helper()
 	Integration(t)
