@@ -46,7 +46,7 @@ var prefixFlags = []string{"grpc", "server", "store", "database"}
 
 // Flags that complete to paths.
 var (
-	fileFlags      = []string{"file", "reference", tokenFileFlag, "jwt-secret-file", "jwt-public-key-file"}
+	fileFlags      = []string{"file", "reference", tokenFileFlag, "jwt-secret-file", "jwt-public-key-file", "signed-url-key-file"}
 	directoryFlags = []string{"data-dir"}
 )
 

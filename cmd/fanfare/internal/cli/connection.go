@@ -163,7 +163,7 @@ func (c *connection) timeoutError() error {
 	if c.progress.sent.Load() {
 		return &noResponseError{fmt.Sprintf("timed out waiting for a response from %s (--timeout %s)", c.server, c.timeout)}
 	}
-	return fmt.Errorf("timed out connecting to %s (--timeout %s)", c.server, c.timeout)
+	return fmt.Errorf("timed out connecting to %s after %s", c.server, c.timeout)
 }
 
 // formatCode returns "(Code)" or "(Code, REASON)".
