@@ -2,7 +2,7 @@
 # Provides PostgreSQL for trying and testing Fanfare.
 #
 #   deploy/postgres.sh bin           print the directory that contains initdb and postgres
-#   deploy/postgres.sh env COMMAND   run COMMAND with FANFARE_TEST_POSTGRES_BIN set to it
+#   deploy/postgres.sh env COMMAND   run COMMAND with FANFARE_TEST_POSTGRES_BIN set to that directory
 #   deploy/postgres.sh run COMMAND   run COMMAND with FANFARE_STORE set to the URL of a
 #                                    temporary server on POSTGRES_PORT (default 7432)
 #
@@ -49,15 +49,15 @@ install_from_conda() {
 	echo "$prefix/bin"
 }
 
-binaries() {
+find_or_install() {
 	find_installed || install_from_conda || fail "PostgreSQL not found; install version 15 or newer:
   sudo apt-get install postgresql      # Debian, Ubuntu
   sudo dnf install postgresql-server   # Fedora
   brew install postgresql@17           # macOS"
 }
 
-# choose_owner sets the user that runs PostgreSQL, which refuses to run as root, and the
-# command prefix as_owner.
+# choose_owner sets $owner to the user that runs PostgreSQL, which cannot be root. It
+# sets $as_owner to a prefix that runs a command as that user.
 choose_owner() {
 	owner=$(id -un)
 	as_owner=(env)
@@ -70,7 +70,7 @@ choose_owner() {
 
 run_with_server() {
 	local bin port=${POSTGRES_PORT:-7432} rc=0
-	bin=$(binaries)
+	bin=$(find_or_install)
 	choose_owner
 	tmp=$(mktemp -d)
 	trap clean_up EXIT
@@ -126,14 +126,14 @@ clean_up() {
 }
 
 case "${1:-}" in
-bin) binaries ;;
+bin) find_or_install ;;
 env)
-	bin=$(binaries)
+	bin=$(find_or_install)
 	FANFARE_TEST_POSTGRES_BIN=$bin exec "${@:2}"
 	;;
 run)
 	shift
-	[ $# -gt 0 ] || fail "run needs a command"
+	[ $# -gt 0 ] || fail "usage: postgres.sh run COMMAND"
 	run_with_server "$@"
 	;;
 *) fail "usage: postgres.sh bin | env COMMAND | run COMMAND" ;;

@@ -35,7 +35,7 @@ import (
 
 func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
 
-// replica is a running fanfare serve process.
+// replica is a running "fanfare serve" process.
 type replica struct {
 	process    *servicetest.Process
 	http, grpc string

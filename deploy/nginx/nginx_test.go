@@ -90,7 +90,8 @@ func startNginx(t *testing.T, replicas upstreams, edits ...string) *proxy {
 	return p
 }
 
-// startCustomNginx runs nginx with the given site configuration instead.
+// startCustomNginx runs nginx with the given site configuration. It replaces "LISTEN" in
+// the configuration with a free address.
 func startCustomNginx(t *testing.T, server string) *proxy {
 	t.Helper()
 	p := &proxy{http: pgtest.FreeAddress(t)}
@@ -511,8 +512,8 @@ func nextFrame(t *testing.T, subscription grpc.ServerStreamingClient[fanfarev1.S
 	}
 }
 
-// A second nginx with short timeouts shows that these settings control idle calls. With
-// FANFARE_LONG, the call also outlasts nginx's default timeout of 60 s.
+// The call must survive while a control call, through an nginx with shortened timeouts,
+// is closed. With FANFARE_LONG, the call also outlasts nginx's default timeout of 60 s.
 func TestGRPC_IdlePublishStreamStaysOpen(t *testing.T) {
 	t.Parallel()
 	replica := newReplica(t)

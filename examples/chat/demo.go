@@ -61,7 +61,7 @@ func demoCommand() *cobra.Command {
 	addDatabaseFlag(command, &d.database)
 	flags := command.Flags()
 	flags.StringVar(&d.siteAddr, "site", "127.0.0.1:8080", "address for nginx to listen on; port 0 picks a free port")
-	flags.StringVar(&d.fanfareBinary, "fanfare", "path to the fanfare binary", "the program")
+	flags.StringVar(&d.fanfareBinary, "fanfare", "bin/fanfare", "path to the fanfare binary")
 	flags.StringVar(&d.nginxBinary, "nginx", cmp.Or(os.Getenv("FANFARE_TEST_NGINX"), "nginx"), "path to the nginx binary (env FANFARE_TEST_NGINX)")
 	flags.StringVar(&d.nginxConfigDir, "nginx-config", "deploy/nginx", "directory that contains fanfare-streams.conf")
 	flags.DurationVar(&d.restartDelay, "restart", 5*time.Second, "delay before restarting a replica that exited")
@@ -136,7 +136,8 @@ func (d *demo) configure(dir string, log io.Writer) error {
 	return nil
 }
 
-// run runs all processes until ctx is canceled or one other than a replica exits.
+// run runs all processes until ctx is canceled, or until nginx or an application server
+// exits.
 func (d *demo) run(ctx context.Context) error {
 	group, ctx := errgroup.WithContext(ctx)
 	start := func(processes ...*childProcess) error {

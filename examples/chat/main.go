@@ -49,14 +49,14 @@ func serveCommand() *cobra.Command {
 	}
 	addDatabaseFlag(command, &database)
 	flags := command.Flags()
-	flags.StringVar(&listen, "listen", "address to listen on", "where to serve")
+	flags.StringVar(&listen, "listen", "127.0.0.1:8081", "address to listen on")
 	flags.StringVar(&name, "name", "chat", "server name shown beside the messages it stores")
-	flags.BoolVar(&demo, "demo", false, "show the replica controls (set by chat demo)")
+	flags.BoolVar(&demo, "demo", false, "show the replica controls (set by \"chat demo\")")
 	return command
 }
 
 func addDatabaseFlag(command *cobra.Command, dst *string) {
-	command.Flags().StringVar(dst, "database", os.Getenv("FANFARE_STORE"), "PostgreSQL URL, with the same user as fanfare serve (env FANFARE_STORE)")
+	command.Flags().StringVar(dst, "database", os.Getenv("FANFARE_STORE"), "PostgreSQL URL, with the same user as \"fanfare serve\" (env FANFARE_STORE)")
 	command.PreRunE = func(*cobra.Command, []string) error {
 		if *dst == "" {
 			return errors.New("--database or FANFARE_STORE is required")

@@ -1,4 +1,4 @@
--- The chat's tables and role. Run this after fanfare serve has created its schema, as a
+-- The chat's tables and role. Run this after "fanfare serve" has created its schema, as a
 -- user that owns that schema and can create roles. It is idempotent, and the lock lets
 -- several servers run it at once.
 select pg_advisory_xact_lock(hashtext('chat'));

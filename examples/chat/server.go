@@ -214,7 +214,7 @@ func (m *message) validate() (err error) {
 
 func (a *activity) validate() (err error) {
 	if !slices.Contains([]string{"joined", "present", "typing", "left"}, a.Kind) {
-		return errors.New("invalid kind: must be joined, present, typing or left")
+		return errors.New(`invalid kind: must be "joined", "present", "typing" or "left"`)
 	}
 	a.Name, err = validateText("name", a.Name, maxNameCharacters, "")
 	return err

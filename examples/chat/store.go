@@ -75,7 +75,7 @@ func createSchema(ctx context.Context, databaseURL string) error {
 	defer conn.Close(context.WithoutCancel(ctx))
 	return pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
 		if _, err := tx.Exec(ctx, schemaSQL); err != nil {
-			return fmt.Errorf("create chat schema (has fanfare serve run on this database?): %w", err)
+			return fmt.Errorf("create chat schema (run \"fanfare serve\" on this database first): %w", err)
 		}
 		return nil
 	})

@@ -34,8 +34,8 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-// newChat starts a replica, creates the chat's schema and connects as its role. Tests
-// must not call it in parallel, because the role is shared by all databases.
+// newChat starts a replica, creates the chat's schema and connects as the chat_app role.
+// Tests must not call it in parallel, because the role is shared by all databases.
 func newChat(t *testing.T) (*pgxpool.Pool, *servicetest.Replica) {
 	t.Helper()
 	database := pgtest.NewDatabase(t)
@@ -109,9 +109,9 @@ func TestLoadHistory_ContinuesIntoStream(t *testing.T) {
 	require.NoError(t, errors.Join(writerGroup.Wait(), readerGroup.Wait()))
 }
 
-// checkContiguous subscribes after history, as a browser does, and checks that the combined
-// sequence numbers are contiguous up to last.
-func checkContiguous(ctx context.Context, client *clientlib.Client, history []storedMessage, last uint64) error {
+// checkContiguous subscribes after the last message in history, as a browser does, and
+// checks that the combined sequence numbers are contiguous up to lastSequence.
+func checkContiguous(ctx context.Context, client *clientlib.Client, history []storedMessage, lastSequence uint64) error {
 	var seen []uint64
 	for _, m := range history {
 		seen = append(seen, m.Sequence)
@@ -136,7 +136,7 @@ func checkContiguous(ctx context.Context, client *clientlib.Client, history []st
 		case *clientlib.Frame:
 			seen = append(seen, e.Position.Sequence)
 		}
-		if n := len(seen); n > 0 && seen[n-1] >= last {
+		if n := len(seen); n > 0 && seen[n-1] >= lastSequence {
 			break
 		}
 	}

@@ -19,8 +19,8 @@ type cashier struct {
 	receipts
 }
 
-// receipts lists work by outcome. A receipt is the unique ID of a transaction or
-// savepoint.
+// receipts records which receipts were committed and which were rolled back. A receipt
+// is the unique ID of a transaction or savepoint.
 type receipts struct {
 	committed, rolledBack []string
 }
@@ -75,8 +75,8 @@ func (c *cashier) cancelOrder(ctx context.Context, receipt string) error {
 	return c.settleRandomOrders(ctx, 1, canceled, receipt)
 }
 
-// payTwoOrders pays two orders in one transaction. Cashiers that lock the same orders in
-// opposite order deadlock, and transact retries one of them.
+// payTwoOrders pays two orders in one transaction. If two cashiers lock the same rows in
+// opposite order, they deadlock, and transact retries the aborted transaction.
 func (c *cashier) payTwoOrders(ctx context.Context, receipt string) error {
 	return c.settleRandomOrders(ctx, 2, paid, receipt)
 }

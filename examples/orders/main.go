@@ -77,7 +77,7 @@ func parseFlags(flags *flag.FlagSet, args []string, stderr io.Writer) error {
 
 func runSell(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 	flags := flag.NewFlagSet("orders sell", flag.ContinueOnError)
-	database := flags.String("database", "", "PostgreSQL URL, with the same user as fanfare serve")
+	database := flags.String("database", "", "PostgreSQL URL, with the same user as \"fanfare serve\"")
 	cashiers := flags.Int("cashiers", 4, "number of concurrent writers")
 	transactions := flags.Int("transactions", 14, "transactions per cashier")
 	if err := parseFlags(flags, args, stderr); err != nil {

@@ -38,7 +38,7 @@ func newDatabase(t *testing.T) string {
 	return pgtest.Start(t, "track_commit_timestamp=on").NewDatabase(t)
 }
 
-// newShop creates the shop's schema and connects as its role. Start a replica first.
+// newShop creates the shop's schema and connects as orders_app. Start a replica first.
 func newShop(t *testing.T, database string) *pgxpool.Pool {
 	t.Helper()
 	require.NoError(t, createSchema(t.Context(), database))

@@ -32,8 +32,8 @@ end $$;
 create or replace trigger log_order after insert or update on shop.orders
   for each row execute function shop.log_order();
 
--- A real application would log in with this role. The example uses SET ROLE to avoid a
--- password, which requires membership.
+-- A real application would log in with this role. To avoid a password, the example uses
+-- SET ROLE instead, so the current user must be a member of the role.
 do $$
 begin
   if not exists (select from pg_roles where rolname = 'orders_app') then

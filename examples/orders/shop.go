@@ -53,7 +53,7 @@ func createSchema(ctx context.Context, databaseURL string) error {
 	defer conn.Close(ctx)
 	return pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
 		if _, err := tx.Exec(ctx, schemaSQL); err != nil {
-			return fmt.Errorf("create shop schema (has fanfare serve run on this database?): %w", err)
+			return fmt.Errorf("create shop schema (run \"fanfare serve\" on this database first): %w", err)
 		}
 		return nil
 	})
@@ -78,8 +78,8 @@ const maxAttempts = 10
 // and serialization failures, so fn may run several times. A failed attempt stores and
 // publishes nothing.
 //
-// If the connection is lost during COMMIT, the outcome is unknown, but rows and frames
-// are still atomic. Look up the receipt in shop.order_log to find out.
+// If the connection is lost during COMMIT, the outcome is unknown, but the rows and frames
+// still commit or roll back together. To learn which, look up the receipt in shop.order_log.
 func transact(ctx context.Context, pool *pgxpool.Pool, fn func(pgx.Tx) error) error {
 	// Back off with jitter. An immediate retry could reacquire its locks before the
 	// other transactions finish and cause the same deadlock.

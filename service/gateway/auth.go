@@ -33,8 +33,8 @@ var reasonTokenExpired = clientlib.ReasonName(fanfarev1.ErrorReason_ERROR_REASON
 type authorizer struct {
 	// verifier is nil if tokens are not required.
 	verifier *auth.Verifier
-	// cookie names the cookie that may carry a token. Empty disables cookies.
-	cookie string
+	// cookieName names the cookie that may carry a token. Empty disables cookies.
+	cookieName string
 	// signer is nil if URLs are not signed.
 	signer *sse.Signer
 }
@@ -63,7 +63,7 @@ func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (sse
 // authenticate verifies the request's token. It requires a verifier. Permanent failures
 // are returned as a *sse.Rejection.
 func (a *authorizer) authenticate(r *http.Request) (*auth.Identity, error) {
-	tokens, err := a.tokens(r)
+	tokens, err := a.extractTokens(r)
 	if err != nil {
 		return nil, err
 	}
@@ -96,10 +96,10 @@ func (a *authorizer) verify(ctx context.Context, token string) (*auth.Identity, 
 	}
 }
 
-// tokens returns the token in the Authorization header or, without that header, the
+// extractTokens returns the token in the Authorization header or, without that header, the
 // values of all matching cookies. There can be several, because a sibling domain can set
 // a cookie with the same name. It fails if the request has no token.
-func (a *authorizer) tokens(r *http.Request) (tokens []string, err error) {
+func (a *authorizer) extractTokens(r *http.Request) (tokens []string, err error) {
 	headers := r.Header.Values("Authorization")
 	if len(headers) > 1 {
 		return nil, &sse.Rejection{Status: http.StatusUnauthorized, Message: fmt.Sprintf("multiple Authorization headers (%d); send only one", len(headers))}
@@ -111,8 +111,8 @@ func (a *authorizer) tokens(r *http.Request) (tokens []string, err error) {
 		}
 		return []string{strings.TrimSpace(token)}, nil
 	}
-	if a.cookie != "" {
-		for _, cookie := range r.CookiesNamed(a.cookie) {
+	if a.cookieName != "" {
+		for _, cookie := range r.CookiesNamed(a.cookieName) {
 			if cookie.Value != "" {
 				tokens = append(tokens, cookie.Value)
 			}
@@ -204,7 +204,7 @@ func readSignRequest(w http.ResponseWriter, r *http.Request) (request *signReque
 		return nil, "streams", fmt.Sprintf("streams must have 1 to %d entries, got %d", maxSignedURLStreams, n)
 	}
 	if maxSeconds := int(sse.MaxSignedURLLifetime / time.Second); request.Seconds < 0 || request.Seconds > maxSeconds {
-		return nil, "seconds", fmt.Sprintf("seconds must be from 1 to %d, or 0 for %d", maxSeconds, defaultSignedURLLifetime/time.Second)
+		return nil, "seconds", fmt.Sprintf("seconds must be from 1 to %d, or 0 for the default of %d", maxSeconds, defaultSignedURLLifetime/time.Second)
 	}
 	return request, "", ""
 }

@@ -35,8 +35,9 @@ var (
 type authFixture struct {
 	*fixture
 	key auth.Key
-	// reader and writer are long-lived tokens for the stream c/room-1.
-	reader, writer string
+	// readerToken may subscribe to the stream c/room-1, and writerToken may publish to
+	// it.
+	readerToken, writerToken string
 }
 
 func newAuthFixture(t *testing.T) *authFixture {
@@ -48,7 +49,7 @@ func newAuthFixture(t *testing.T) *authFixture {
 	signer, err := sse.NewSigner([]byte(strings.Repeat("k", 40)))
 	require.NoError(t, err)
 	f := &authFixture{fixture: newFixture(t, Config{Verifier: verifier, Signer: signer, Cookie: "session"}), key: key}
-	f.reader, f.writer = f.newToken(t, time.Hour, canSubscribe), f.newToken(t, time.Hour, canPublish)
+	f.readerToken, f.writerToken = f.newToken(t, time.Hour, canSubscribe), f.newToken(t, time.Hour, canPublish)
 	return f
 }
 
@@ -61,7 +62,7 @@ func (f *authFixture) newToken(t *testing.T, lifetime time.Duration, permissions
 
 func (f *authFixture) publishAsWriter(t *testing.T, payload string) {
 	t.Helper()
-	require.Equal(t, 200, send(t, f.url+"/v1/publish", publishBody("c", "room-1", payload), withToken(f.writer)).status)
+	require.Equal(t, 200, send(t, f.url+"/v1/publish", publishBody("c", "room-1", payload), withToken(f.writerToken)).status)
 }
 
 func withCookies(tokens ...string) requestOption {
@@ -75,9 +76,9 @@ func TestAuth_EnforcesPermissions(t *testing.T) {
 	f := newAuthFixture(t)
 	f.publishAsWriter(t, "hello")
 	const room1, room2 = "/v1/streams/c/room-1", "/v1/streams/c/room-2"
-	reader, writer, cookie := withToken(f.reader), withToken(f.writer), withCookies(f.reader)
+	reader, writer, cookie := withToken(f.readerToken), withToken(f.writerToken), withCookies(f.readerToken)
 	signed := send(t, f.url+signPath, signBody, cookie).field(t, "url").(string)
-	require.NotContains(t, signed, f.reader)
+	require.NotContains(t, signed, f.readerToken)
 
 	require.Equal(t, "hello", openEventStream(t, http1Client, f.url+room1, reader).nextFrame())
 	require.Equal(t, "hello", openEventStream(t, http1Client, f.url+room1, cookie).nextFrame())
@@ -90,21 +91,21 @@ func TestAuth_EnforcesPermissions(t *testing.T) {
 		status           int
 	}{
 		{"no token", room1, "", nil, 401},
-		{"bad signature", room1, "", withToken(corruptSignature(f.reader)), 401},
-		{"wrong scheme", room1, "", withHeader("Authorization", "Basic "+f.reader), 401},
-		{"token in the query", room1 + "?token=" + f.reader + "&access_token=" + f.reader, "", nil, 400},
+		{"bad signature", room1, "", withToken(corruptSignature(f.readerToken)), 401},
+		{"wrong scheme", room1, "", withHeader("Authorization", "Basic "+f.readerToken), 401},
+		{"token in the query", room1 + "?token=" + f.readerToken + "&access_token=" + f.readerToken, "", nil, 400},
 		{"wrong scope", room2, "", reader, 403},
 		{"wrong scope with cookie", room2, "", cookie, 403},
 		{"wrong permission", room1, "", writer, 403},
 		{"one of two streams forbidden", "/v1/streams?stream=c/room-1&stream=c/room-2", "", reader, 403},
 		{"signed URL with changed stream", strings.Replace(signed, "room-1", "room-2", 1), "", nil, 401},
 		{"signed URL with changed expiry", strings.Replace(signed, "expires=", "expires=1", 1), "", nil, 401},
-		{"first cookie valid", signPath, signBody, withCookies(f.reader, "bad"), 200},
-		{"last cookie valid", signPath, signBody, withCookies("bad", f.reader), 200},
+		{"first cookie valid", signPath, signBody, withCookies(f.readerToken, "bad"), 200},
+		{"last cookie valid", signPath, signBody, withCookies("bad", f.readerToken), 200},
 		{"no cookie valid", signPath, signBody, withCookies("bad", "worse"), 401},
 		{"publish without token", "/v1/publish", frame, nil, 401},
 		{"publish as reader", "/v1/publish", frame, reader, 403},
-		{"RPCs ignore cookies", "/v1/publish", frame, withCookies(f.writer), 401},
+		{"RPCs ignore cookies", "/v1/publish", frame, withCookies(f.writerToken), 401},
 		{"Connect without token", publishMethod, frame, nil, 401},
 		{"close as writer", "/v1/close", `{"channel": "c", "scope": "room-1"}`, writer, 403},
 		{"read wrong scope", "/v1/frames?channel=c&scope=room-2", "", reader, 403},
@@ -121,17 +122,17 @@ func TestAuth_EnforcesPermissions(t *testing.T) {
 	logs := f.logs.String()
 	require.Contains(t, logs, jwt.ErrSignatureInvalid.Error(), "the log must explain rejected tokens")
 	require.NotContains(t, logs, "signature=")
-	for _, token := range []string{f.reader, f.writer} {
+	for _, token := range []string{f.readerToken, f.writerToken} {
 		require.NotContains(t, logs, strings.Split(token, ".")[2], "the log must not contain token signatures")
 	}
 }
 
-// A proxy and the gateway could otherwise each check a different token.
+// With several headers, a proxy and the gateway could each check a different token.
 func TestAuth_RejectsMultipleAuthorizationHeaders(t *testing.T) {
 	t.Parallel()
 	f := newAuthFixture(t)
 	f.publishAsWriter(t, "x")
-	token := withToken(f.reader)
+	token := withToken(f.readerToken)
 	for path, body := range map[string]string{
 		"/v1/frames?channel=c&scope=room-1": "",
 		"/v1/streams/c/room-1":              "",
@@ -139,17 +140,17 @@ func TestAuth_RejectsMultipleAuthorizationHeaders(t *testing.T) {
 		getStreamMethod:                     `{"channel": "c", "scope": "room-1"}`,
 	} {
 		assert.Equal(t, 200, roundTrip(t, http1Client, f.url+path, body, token).StatusCode, path)
-		assert.Equal(t, 401, send(t, f.url+path, body, token, token, withCookies(f.reader)).status, path)
+		assert.Equal(t, 401, send(t, f.url+path, body, token, token, withCookies(f.readerToken)).status, path)
 	}
 }
 
 func TestSignedURL_Errors(t *testing.T) {
 	t.Parallel()
 	f := newAuthFixture(t)
-	url, reader := f.url+signPath, withToken(f.reader)
+	url, reader := f.url+signPath, withToken(f.readerToken)
 	send(t, url, signBody).requireProblem(t, 401, "unauthenticated", "UNAUTHENTICATED")
 	f.awaitLog(t, "reason=UNAUTHENTICATED")
-	send(t, url, signBody, withToken(corruptSignature(f.reader))).requireProblem(t, 401, "unauthenticated", "UNAUTHENTICATED")
+	send(t, url, signBody, withToken(corruptSignature(f.readerToken))).requireProblem(t, 401, "unauthenticated", "UNAUTHENTICATED")
 	f.awaitLog(t, jwt.ErrSignatureInvalid.Error())
 	send(t, url, strings.Replace(signBody, "room-1", "room-2", 1), reader).requireProblem(t, 403, "permission_denied", "PERMISSION_DENIED")
 	f.awaitLog(t, "reason=PERMISSION_DENIED", "room-2")
@@ -214,10 +215,10 @@ func TestAuth_StreamsEndWhenTokenExpires(t *testing.T) {
 	// The reason tells the client whether refreshing the token will help.
 	get(t, url, withToken(token)).requireProblem(t, 401, "unauthenticated", "TOKEN_EXPIRED")
 	send(t, f.url+signPath, signBody, withToken(token)).requireProblem(t, 401, "unauthenticated", "TOKEN_EXPIRED")
-	get(t, url, withToken(corruptSignature(f.reader))).requireProblem(t, 401, "unauthenticated", "UNAUTHENTICATED")
+	get(t, url, withToken(corruptSignature(f.readerToken))).requireProblem(t, 401, "unauthenticated", "UNAUTHENTICATED")
 
 	f.publishAsWriter(t, "after")
-	resumed := openEventStream(t, http1Client, url, withToken(f.reader), withHeader("Last-Event-ID", streams["header"].last.LastEventID))
+	resumed := openEventStream(t, http1Client, url, withToken(f.readerToken), withHeader("Last-Event-ID", streams["header"].last.LastEventID))
 	require.Equal(t, "after", resumed.nextFrame())
 }
 

@@ -18,12 +18,12 @@ const (
 	reservedConns = 64
 )
 
-// connLimiter caps concurrent streams at limit and concurrent HTTP connections at
-// limit+reserve. At the cap, a new connection evicts the longest-idle one that has no
-// stream. Waiting instead would let idle clients block health probes and get a healthy
-// server restarted.
+// connLimiter caps concurrent streams at maxStreams and concurrent HTTP connections at
+// maxStreams+extraConns. At the cap, a new connection evicts the longest-idle connection
+// that has no stream. Waiting instead would let idle clients block health probes and get
+// a healthy server restarted.
 type connLimiter struct {
-	limit, reserve int
+	maxStreams, extraConns int
 
 	mu    sync.Mutex // guards the fields below
 	conns map[net.Conn]*trackedConn
@@ -41,8 +41,8 @@ type trackedConn struct {
 	element *list.Element
 }
 
-func newConnLimiter(limit, reserve int) *connLimiter {
-	return &connLimiter{limit: limit, reserve: reserve, conns: make(map[net.Conn]*trackedConn), evictable: list.New()}
+func newConnLimiter(maxStreams, extraConns int) *connLimiter {
+	return &connLimiter{maxStreams: maxStreams, extraConns: extraConns, conns: make(map[net.Conn]*trackedConn), evictable: list.New()}
 }
 
 // onConnState implements [http.Server.ConnState].
@@ -79,10 +79,10 @@ func (l *connLimiter) add(conn net.Conn) {
 func (l *connLimiter) evictIfFull() time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if len(l.conns) < l.limit+l.reserve {
+	if len(l.conns) < l.maxStreams+l.extraConns {
 		return 0
 	}
-	// The list is not empty, because at most limit connections have streams.
+	// The list is not empty, because at most maxStreams connections have streams.
 	oldest := l.evictable.Front().Value.(*trackedConn)
 	if wait := evictionGrace - time.Since(oldest.lastActive); wait > 0 {
 		return wait
@@ -124,7 +124,7 @@ func (l *connLimiter) acquireStream(conn net.Conn) (release func(), ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	c := l.conns[conn]
-	if c == nil || l.streams >= l.limit {
+	if c == nil || l.streams >= l.maxStreams {
 		return nil, false
 	}
 	l.streams++

@@ -82,7 +82,7 @@ func TestConnLimiter_NeverEvictsStreams(t *testing.T) {
 		first, second, idle := add(), add(), add()
 		releaseFirst, releaseExtra := acquire(first), acquire(first)
 		_, ok := limiter.acquireStream(second)
-		require.False(t, ok, "stream limit")
+		require.False(t, ok, "acquired a stream beyond the limit")
 		releaseExtra()
 		releaseSecond := acquire(second)
 
@@ -97,11 +97,11 @@ func TestConnLimiter_NeverEvictsStreams(t *testing.T) {
 
 		releaseFirst()
 		_, ok = limiter.acquireStream(idle)
-		require.False(t, ok, "evicted connection")
+		require.False(t, ok, "acquired a stream on an evicted connection")
 		for range 20 {
 			add()
 		}
-		require.True(t, first.closed, "evictable after its last stream ends")
+		require.True(t, first.closed, "a connection must be evictable after its last stream ends")
 		limiter.onConnState(second, http.StateClosed)
 		releaseSecond()
 		require.Zero(t, limiter.streams)

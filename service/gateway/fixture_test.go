@@ -41,17 +41,18 @@ type fixture struct {
 	url  string
 	logs testenv.Logs
 	conn *grpc.ClientConn
-	// drain drains the replica and the gateway, as SIGTERM does; stop then releases them.
+	// drain drains the replica and the gateway, as SIGTERM does.
 	drain func() error
-	stop  func()
+	// stop shuts both down. Call it after drain.
+	stop func()
 }
 
 func newFixture(t *testing.T, config Config) *fixture {
 	t.Helper()
-	return startFixture(t, sqlitebacklog.MemoryPath, config)
+	return newFixtureWithDB(t, sqlitebacklog.MemoryPath, config)
 }
 
-func startFixture(t *testing.T, path string, config Config) *fixture {
+func newFixtureWithDB(t *testing.T, path string, config Config) *fixture {
 	t.Helper()
 	lifecycle := replica.NewLifecycle()
 	t.Cleanup(lifecycle.Stop)

@@ -34,9 +34,11 @@ import (
 type serverTimeouts struct {
 	// header limits reading the request header.
 	header time.Duration
-	// read limits reading the request. write runs from the end of the request header to
-	// the end of the response. Both must allow a 4 MiB batch on a slow link.
-	read, write time.Duration
+	// read limits reading the whole request. It must allow a 4 MiB batch on a slow link.
+	read time.Duration
+	// write limits the time from the end of the request header to the end of the response,
+	// which includes reading the request body.
+	write time.Duration
 	// idle limits the time between requests. It exceeds the keep-alive time of common
 	// proxies, so that they never send a request on a connection that is being closed.
 	idle time.Duration
@@ -284,9 +286,9 @@ func (g *Gateway) AttachEdge(client *clientlib.Client, health http.Handler) {
 }
 
 func (g *Gateway) attach(client *clientlib.Client, maxRelays int, health http.Handler) {
-	access := &authorizer{verifier: g.config.Verifier, cookie: g.config.Cookie, signer: g.config.Signer}
+	access := &authorizer{verifier: g.config.Verifier, cookieName: g.config.Cookie, signer: g.config.Signer}
 	config := g.sseConfig()
-	config.Authorize, config.Begin, config.MaxConnections, config.MaxRelays = access.authorize, g.acquireStream, g.limiter.limit, maxRelays
+	config.Authorize, config.Begin, config.MaxConnections, config.MaxRelays = access.authorize, g.acquireStream, g.limiter.maxStreams, maxRelays
 	g.events, g.health = sse.New(client, config), health
 	routes := &router{health: health, events: g.events, transcoder: g.transcoder, access: access, origins: g.config.AllowedOrigins}
 	g.setHandler(routes.handler())
@@ -309,8 +311,8 @@ func (g *Gateway) SetUnavailable(health http.Handler, reason, message string) {
 // them to end.
 func (g *Gateway) Drain(ctx context.Context) {
 	if g.transcoder != nil {
-		// Unlike grpc-go, this client keeps idle connections open after a GOAWAY, which
-		// would delay the server's shutdown by a second.
+		// Unlike grpc-go, the transcoder's HTTP/2 client keeps idle connections open
+		// after a GOAWAY, which would delay the server's shutdown by a second.
 		g.transcoder.Close()
 	}
 	ctx, cancel := context.WithTimeout(ctx, drainTimeout)

@@ -86,7 +86,7 @@ func TestGateway_DrainedStreamsResumeWithoutLoss(t *testing.T) {
 	testenv.Integration(t)
 	clients, total := testenv.Scale(5, 20), testenv.Scale(60, 300)
 	path := filepath.Join(t.TempDir(), "fanfare.db")
-	first := startFixture(t, path, Config{})
+	first := newFixtureWithDB(t, path, Config{})
 	first.publishOverflow(t)
 	var streams []*eventStream
 	for range clients {
@@ -102,7 +102,7 @@ func TestGateway_DrainedStreamsResumeWithoutLoss(t *testing.T) {
 	first.stop()
 	require.NoError(t, readUntil(call, "DRAINING"))
 
-	second := startFixture(t, path, Config{})
+	second := newFixtureWithDB(t, path, Config{})
 	second.publishNumbers(t, total/2, total)
 	for _, stream := range streams {
 		frames := stream.readToEnd()

@@ -99,9 +99,9 @@ func originMatcher(allowed []string) func(origin string) bool {
 	}
 }
 
-// corsFor returns CORS middleware for the allowed origins. If cookies is true,
-// cross-origin requests may include cookies, unless all origins are allowed.
-func corsFor(allowed []string, cookies bool) func(http.Handler) http.Handler {
+// corsMiddleware returns CORS middleware for the allowed origins. If allowCookies is
+// true, cross-origin requests may include cookies, unless all origins are allowed.
+func corsMiddleware(allowed []string, allowCookies bool) func(http.Handler) http.Handler {
 	if len(allowed) == 0 {
 		return func(next http.Handler) http.Handler { return next } // rs/cors would allow every origin
 	}
@@ -114,7 +114,7 @@ func corsFor(allowed []string, cookies bool) func(http.Handler) http.Handler {
 			"Grpc-Timeout", "X-Grpc-Web", "X-User-Agent",
 		},
 		ExposedHeaders:   []string{"Grpc-Status", "Grpc-Message", "Grpc-Status-Details-Bin", "Retry-After"},
-		AllowCredentials: cookies && !slices.Contains(allowed, "*"),
+		AllowCredentials: allowCookies && !slices.Contains(allowed, "*"),
 		MaxAge:           600,
 	}).Handler
 }
@@ -125,15 +125,15 @@ func corsFor(allowed []string, cookies bool) func(http.Handler) http.Handler {
 //
 // Host must be localhost or a loopback address, with an optional port. It may also be
 // absent, as in HTTP/1.0, which browsers do not use. Origin, if present, must name such
-// a host or satisfy allowed, which may be nil.
-func loopbackOnly(next http.Handler, allowed func(origin string) bool) http.Handler {
+// a host or satisfy isAllowedOrigin, which may be nil.
+func loopbackOnly(next http.Handler, isAllowedOrigin func(origin string) bool) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Host != "" && !isLoopback(r.Host) {
 			http.Error(w, "forbidden Host header: this server accepts only localhost or a loopback address", http.StatusForbidden)
 			return
 		}
 		for _, origin := range r.Header.Values("Origin") {
-			if allowed != nil && allowed(origin) {
+			if isAllowedOrigin != nil && isAllowedOrigin(origin) {
 				continue
 			}
 			if u, err := url.Parse(origin); err != nil || !isLoopback(u.Host) {

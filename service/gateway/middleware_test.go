@@ -59,7 +59,7 @@ func TestCORS_WildcardOrigins(t *testing.T) {
 		r := httptest.NewRequest(http.MethodPost, signPath, nil)
 		r.Header.Set("Origin", tc.origin)
 		w := httptest.NewRecorder()
-		corsFor([]string{tc.pattern}, true)(http.NotFoundHandler()).ServeHTTP(w, r)
+		corsMiddleware([]string{tc.pattern}, true)(http.NotFoundHandler()).ServeHTTP(w, r)
 		assert.Equal(t, tc.allowed, w.Header().Get("Access-Control-Allow-Origin") != "", "%+v", tc)
 		assert.Equal(t, tc.credentials, w.Header().Get("Access-Control-Allow-Credentials") != "", "%+v", tc)
 	}

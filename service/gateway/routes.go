@@ -37,12 +37,12 @@ func (routes *router) handler() http.Handler {
 	mux.Handle("/fanfare.js", browser.Handler())
 	mux.Handle(streamsPath, routes.events)
 	mux.Handle(streamsPath+"/", routes.events)
-	mux.Handle(signPath, corsFor(routes.origins, true)(requireMethod(http.MethodPost, routes.serveSignedURL)))
-	notFound := "path not found; an edge serves only event streams, so use the HTTP port of fanfare serve for other requests"
+	mux.Handle(signPath, corsMiddleware(routes.origins, true)(requireMethod(http.MethodPost, routes.serveSignedURL)))
+	notFound := "path not found; an edge serves only event streams, so use the HTTP port of \"fanfare serve\" for other requests"
 	if routes.transcoder != nil {
 		notFound = "path not found; see /openapi.json"
 		mux.HandleFunc("GET /openapi.json", serveOpenAPI)
-		api := corsFor(routes.origins, false)(routes.transcoder)
+		api := corsMiddleware(routes.origins, false)(routes.transcoder)
 		mux.Handle("/v1/", api)
 		for _, prefix := range routes.transcoder.ServicePaths() {
 			mux.Handle(prefix, api)
@@ -98,7 +98,7 @@ func unavailableHandler(health http.Handler, events sse.Config, problem transcod
 	streams := sse.New(nil, events)
 	mux.Handle(streamsPath, streams)
 	mux.Handle(streamsPath+"/", streams)
-	mux.Handle("/", corsFor(events.AllowedOrigins, true)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	mux.Handle("/", corsMiddleware(events.AllowedOrigins, true)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		header := w.Header()
 		header.Set("Retry-After", "1")
 		header.Set("Content-Type", "application/json")

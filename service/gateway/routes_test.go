@@ -279,7 +279,7 @@ func (d openAPIDocument) queryParameters(path string) (names []string) {
 func TestOpenAPI_MatchesRoutes(t *testing.T) {
 	t.Parallel()
 	f := newAuthFixture(t)
-	token := withToken(f.reader)
+	token := withToken(f.readerToken)
 	served := get(t, f.url+"/openapi.json").body
 	require.Equal(t, string(openapi.Document), served)
 	var doc openAPIDocument

@@ -23,10 +23,10 @@ const historyLength = 100
 
 // JavaScript expressions that read the state of the page.
 const (
-	live      = `document.querySelector("#status").dataset.state === "live"`
-	sequences = `[...document.querySelectorAll("#messages .message")].map((m) => Number(m.dataset.sequence))`
-	badges    = `[...document.querySelectorAll("#rooms .unread")].map((b) => b.textContent)`
-	notices   = `[...document.querySelectorAll("#messages .notice")].map((n) => n.textContent)`
+	isLiveJS    = `document.querySelector("#status").dataset.state === "live"`
+	sequencesJS = `[...document.querySelectorAll("#messages .message")].map((m) => Number(m.dataset.sequence))`
+	badgesJS    = `[...document.querySelectorAll("#rooms .unread")].map((b) => b.textContent)`
+	noticesJS   = `[...document.querySelectorAll("#messages .notice")].map((n) => n.textContent)`
 )
 
 func showsMessage(body string) string {
@@ -45,20 +45,20 @@ func (d *demo) open(t *testing.T, room, name string) *browsertest.Page {
 	page.Navigate(d.url + "/rooms/lobby/history")         // same origin, but runs no scripts
 	page.Run(fmt.Sprintf("localStorage.setItem('chat name', %q)", name))
 	page.Navigate(d.url + "/rooms/" + room)
-	page.Wait(name+"'s page is connected", live)
+	page.Wait(name+"'s page is connected", isLiveJS)
 	return page
 }
 
-// requireMessages waits for sequence last and checks that the page shows the messages in
-// order, without gaps or duplicates.
-func requireMessages(t *testing.T, page *browsertest.Page, last int) {
+// requireMessages waits for the message with lastSequence and checks that the page shows
+// the messages in order, without gaps or duplicates.
+func requireMessages(t *testing.T, page *browsertest.Page, lastSequence int) {
 	t.Helper()
-	page.Wait(fmt.Sprint("message ", last), fmt.Sprintf("%s.at(-1) >= %d", sequences, last), sequences, notices)
-	got := browsertest.Eval[[]int](page, sequences)
+	page.Wait(fmt.Sprint("message ", lastSequence), fmt.Sprintf("%s.at(-1) >= %d", sequencesJS, lastSequence), sequencesJS, noticesJS)
+	got := browsertest.Eval[[]int](page, sequencesJS)
 	for i, sequence := range got {
 		require.Equal(t, got[0]+i, sequence, "sequences: %v", got)
 	}
-	require.GreaterOrEqual(t, len(got), min(last, historyLength))
+	require.GreaterOrEqual(t, len(got), min(lastSequence, historyLength))
 }
 
 func connectedReplica(page *browsertest.Page) string {
@@ -105,7 +105,7 @@ func (d *demo) testConversation(t *testing.T) {
 
 	// Simulate a gap.
 	ann.Run(`import("/static/messages.js").then(({ reloadHistory }) => reloadHistory())`)
-	ann.Wait("the reload notice", notices+`.some((n) => n.includes("Reloaded the history"))`, notices)
+	ann.Wait("the reload notice", noticesJS+`.some((n) => n.includes("Reloaded the history"))`, noticesJS)
 	ben.Wait("the previous send completes", `!document.querySelector("#send").disabled`)
 	ben.Type("#text", "And then?\r")
 	ann.Wait("the next live message", showsMessage("And then?"))
@@ -125,7 +125,7 @@ func (d *demo) testConversation(t *testing.T) {
 	ann.Run("requests[0].release()")
 	ann.Wait("the second history request", "requests.length === 2 && requests.every(({ hasTimeout }) => hasTimeout)", "requests")
 	ann.Run("requests[1].release()")
-	ann.Wait("the reload notice", notices+`.some((n) => n.includes("Reloaded the history"))`, notices)
+	ann.Wait("the reload notice", noticesJS+`.some((n) => n.includes("Reloaded the history"))`, noticesJS)
 	requireMessages(t, ann, 3)
 }
 
@@ -139,7 +139,7 @@ func (d *demo) testStalePage(t *testing.T) {
 
 		page := browsertest.Start(t).Open(d.url + "/rooms/lobby/history")
 		page.Run(fmt.Sprintf("document.open(); document.write(%q); document.close()", stale))
-		page.Wait("the old page is connected", live)
+		page.Wait("the old page is connected", isLiveJS)
 		requireMessages(t, page, test.before+test.after)
 	}
 }
@@ -177,9 +177,9 @@ func (d *demo) testUnreadCounts(t *testing.T) {
 		return fmt.Sprintf(`document.querySelector("#rooms a[data-room='%s'] .unread").textContent === %q`, room, text)
 	}
 	d.post(t, "kitchen", "one", "two")
-	page.Wait("two unread messages", badge("kitchen", "2"), badges, "localStorage")
+	page.Wait("two unread messages", badge("kitchen", "2"), badgesJS, "localStorage")
 	page.Click(`#rooms a[data-room="kitchen"]`)
-	page.Wait("the other room's page", live+" && "+showsMessage("two"))
+	page.Wait("the other room's page", isLiveJS+" && "+showsMessage("two"))
 	d.post(t, "lobby", "three")
 	page.Wait("one unread message", badge("lobby", "1")+" && "+badge("kitchen", "0"))
 }
@@ -215,7 +215,7 @@ func TestChat_NativeEventSourceFailsOver(t *testing.T) {
 	replicas := browsertest.Eval[[]string](page, "replicas")
 	require.Len(t, replicas, 2)
 	require.NotEqual(t, killed, replicas[1])
-	page.Wait("the chat UI catches up", showsMessage(want[3])+" && "+live)
+	page.Wait("the chat UI catches up", showsMessage(want[3])+" && "+isLiveJS)
 }
 
 func TestChat_HiddenPageFailsOver(t *testing.T) {
@@ -230,7 +230,7 @@ func TestChat_HiddenPageFailsOver(t *testing.T) {
 	d.post(t, "lobby", numberedMessages("while hidden", 5)...)
 	page.Show()
 	requireMessages(t, page, 6)
-	page.Wait("the failover notice", notices+`.some((n) => n.includes("Failed over"))`, notices)
+	page.Wait("the failover notice", noticesJS+`.some((n) => n.includes("Failed over"))`, noticesJS)
 	require.NotContains(t, []string{"", killed}, connectedReplica(page))
 }
 
@@ -248,10 +248,10 @@ func TestChat_NotLiveWhileAllReplicasAreDown(t *testing.T) {
 	for name := range d.replicas(t) {
 		d.kill(t, name)
 	}
-	page.Wait("the page notices the outage", "!("+live+")")
+	page.Wait("the page notices the outage", "!("+isLiveJS+")")
 	page.Wait("three reconnect attempts", "opened >= 4", "opened")
-	require.Empty(t, browsertest.Eval[[]string](page, notices))
-	require.False(t, browsertest.Eval[bool](page, live))
+	require.Empty(t, browsertest.Eval[[]string](page, noticesJS))
+	require.False(t, browsertest.Eval[bool](page, isLiveJS))
 }
 
 func (d *demo) testIdleConnection(t *testing.T) {
@@ -260,10 +260,10 @@ func (d *demo) testIdleConnection(t *testing.T) {
 	}
 	page := d.open(t, "engine-room", "Ann")
 	time.Sleep(70 * time.Second) // longer than nginx's read timeout
-	last := browsertest.Eval[int](page, sequences+".at(-1)")
+	lastSequence := browsertest.Eval[int](page, sequencesJS+".at(-1)")
 	d.post(t, "engine-room", "marker")
-	requireMessages(t, page, last+1)
-	require.Empty(t, browsertest.Eval[[]string](page, notices))
+	requireMessages(t, page, lastSequence+1)
+	require.Empty(t, browsertest.Eval[[]string](page, noticesJS))
 }
 
 // TestChat_Screenshots checks the Kill button and the phone layout. It saves the README's
@@ -281,7 +281,7 @@ func TestChat_Screenshots(t *testing.T) {
 	killButton := fmt.Sprintf(`document.querySelector(".replica[data-name=%s] button")`, connectedReplica(page))
 	page.Wait("the Kill button", killButton+" !== null")
 	page.Run(killButton + ".click()") // a real click would leave a hover effect
-	page.Wait("the failover notice", live+" && "+notices+".length === 1", notices)
+	page.Wait("the failover notice", isLiveJS+" && "+noticesJS+".length === 1", noticesJS)
 
 	post("Ann", "My tab reconnected by itself.")
 	post("Cleo", "Same here, and nothing is missing.")

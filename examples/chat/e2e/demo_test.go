@@ -41,7 +41,7 @@ type runFunc func() int
 
 func (f runFunc) Run() int { return f() }
 
-// demo is a running chat demo process.
+// demo is a running "chat demo" process.
 type demo struct {
 	url     string
 	process *servicetest.Process
@@ -49,7 +49,7 @@ type demo struct {
 
 var readyLine = regexp.MustCompile(`chat on (http://\S+)/`)
 
-// startDemo runs chat demo until the test ends. By default, killed replicas stay down.
+// startDemo runs "chat demo" until the test ends. By default, killed replicas stay down.
 // Call it before t.Parallel: concurrent starts would race for ports and the database role.
 func startDemo(t *testing.T, args ...string) *demo {
 	t.Helper()

@@ -179,9 +179,9 @@ func withRESTErrors(next http.Handler) http.Handler {
 	})
 }
 
-// withProtocolErrors rewrites the plain-text errors that vanguard sends when it cannot
-// determine a request's protocol as Problems. Other errors stay in the request's
-// protocol.
+// withProtocolErrors converts plain-text errors to Problems. vanguard sends plain text
+// when it cannot determine a request's protocol. All other errors keep the format of the
+// request's protocol.
 func withProtocolErrors(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		e := &errorWriter{ResponseWriter: w, plainOnly: true}

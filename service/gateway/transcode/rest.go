@@ -86,7 +86,7 @@ func (h *Handler) normalizeQuery(w http.ResponseWriter, r *http.Request) bool {
 		RejectField(w, field, message)
 		return false
 	}
-	for _, name := range h.positions[r.URL.Path] {
+	for _, name := range h.positionParams[r.URL.Path] {
 		epoch, sequence := name+".epoch", name+".sequence"
 		text, combined := query[name]
 		if query.Has(epoch) != query.Has(sequence) || combined && query.Has(epoch) {

@@ -49,12 +49,12 @@ func (h *Handler) serveStream(w http.ResponseWriter, r *http.Request) {
 		reserved := h.responseMemory.newReservation(r, h.config.WriteTimeout)
 		defer reserved.close()
 		_, responseType := methodTypes(r.URL.Path)
-		media := r.Header.Get("Content-Type")
+		mediaType := r.Header.Get("Content-Type")
 		w = &jsonStreamWriter{
-			ResponseWriter: stream, media: media, messageType: responseType, json: h.json, reserved: reserved,
-			reserve: func(bytes int64) error { return reserved.grow(ctx, bytes) }, cancel: cancel, call: call,
+			ResponseWriter: stream, mediaType: mediaType, messageType: responseType, json: h.json, reservation: reserved,
+			growReservation: func(bytes int64) error { return reserved.grow(ctx, bytes) }, cancel: cancel, call: call,
 		}
-		r.Header.Set("Content-Type", strings.TrimSuffix(media, "+json")+"+proto")
+		r.Header.Set("Content-Type", strings.TrimSuffix(mediaType, "+json")+"+proto")
 	}
 	r = r.WithContext(ctx)
 	r.Body, r.ContentLength = io.NopCloser(bytes.NewReader(withEnvelope(0, message))), -1
@@ -91,7 +91,7 @@ func (h *Handler) decodeStreamRequest(r *http.Request, body []byte) ([]byte, err
 	case flags != flagCompressed || !gzipped:
 		return nil, fmt.Errorf("unsupported envelope flags %#x; compressed messages must declare gzip encoding", flags)
 	case len(message) > 0:
-		// readBody has reserved the memory for this.
+		// readBody has already reserved the memory for decompression.
 		message, err = io.ReadAll(&gzipBody{ReadCloser: io.NopCloser(bytes.NewReader(message)), limit: maxSmallBodyBytes})
 		if err != nil {
 			return nil, err
@@ -172,12 +172,12 @@ const smallResponseBytes = 64<<10 + 1<<10
 // last message in memory while the stream is idle.
 type jsonStreamWriter struct {
 	http.ResponseWriter
-	media       string // the client's Content-Type
+	mediaType   string // the client's Content-Type
 	messageType protoreflect.MessageType
 	json        vanguard.Codec
-	// reserve grows the reservation, blocking until memory is available.
-	reserve  func(bytes int64) error
-	reserved *reservation
+	// growReservation grows the reservation, blocking until memory is available.
+	growReservation func(bytes int64) error
+	reservation     *reservation
 	// cancel aborts the upstream call.
 	cancel context.CancelFunc
 	call   *callState
@@ -200,7 +200,7 @@ func (w *jsonStreamWriter) WriteHeader(status int) {
 		w.started = true
 		header := w.Header()
 		if w.passthrough = !isEnvelopedType(header.Get("Content-Type")); !w.passthrough {
-			header.Set("Content-Type", w.media)
+			header.Set("Content-Type", w.mediaType)
 		}
 	}
 	w.ResponseWriter.WriteHeader(status)
@@ -248,7 +248,7 @@ func (w *jsonStreamWriter) startMessage() {
 		return
 	}
 	// Allow for the binary, decoded and JSON forms of the message.
-	if w.reserve(4*w.remaining) != nil {
+	if w.growReservation(4*w.remaining) != nil {
 		w.dropping = true
 		w.call.abortStatus.Store(statusWithReason(codes.Unavailable, clientlib.ReasonLimitReached, "HTTP buffer memory limit reached; resume from the last position"))
 	}
@@ -269,14 +269,14 @@ func (w *jsonStreamWriter) finishMessage() error {
 		binary.BigEndian.PutUint32(envelope[1:], uint32(len(out)))
 	}
 	w.envelope, w.message = nil, bytes.Buffer{}
-	defer w.reserved.shrink(0)
+	defer w.reservation.shrink(0)
 	if drop {
 		// Cancel only at a message boundary, where vanguard can still write the final
 		// status.
 		w.cancel()
 		return nil
 	}
-	w.reserved.shrink(int64(cap(out)))
+	w.reservation.shrink(int64(cap(out)))
 	if _, err := w.ResponseWriter.Write(envelope); err != nil {
 		return err
 	}

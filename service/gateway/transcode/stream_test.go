@@ -76,7 +76,7 @@ func TestServeStream_RejectsMalformedRequest(t *testing.T) {
 		})
 	}
 	f.requireRejectedUnread(t, subscribeMethod, "application/json", 415)
-	exhaustMemory(t, f.handler.requestMemory)
+	requireMemoryReleased(t, f.handler.requestMemory)
 }
 
 // Not parallel: it measures the heap of the whole process.
@@ -102,8 +102,8 @@ func TestServeStream_IdleStreamsRetainNoMessages(t *testing.T) {
 	for range streams {
 		subscribe()
 	}
-	exhaustMemory(t, f.handler.requestMemory)
-	exhaustMemory(t, f.handler.responseMemory)
+	requireMemoryReleased(t, f.handler.requestMemory)
+	requireMemoryReleased(t, f.handler.responseMemory)
 	require.Less(t, liveHeapBytes()-before, streams*largeFrameBytes*3/4)
 }
 
@@ -142,8 +142,8 @@ func newRecordedJSONWriter() (*jsonStreamWriter, *httptest.ResponseRecorder) {
 	recorder.Header().Set("Content-Type", "application/connect+proto")
 	_, responseType := methodTypes(subscribeMethod)
 	return &jsonStreamWriter{
-		ResponseWriter: recorder, media: "application/connect+json", messageType: responseType,
-		json: newJSONCodec(protoregistry.GlobalTypes, true), reserved: &reservation{},
+		ResponseWriter: recorder, mediaType: "application/connect+json", messageType: responseType,
+		json: newJSONCodec(protoregistry.GlobalTypes, true), reservation: &reservation{},
 	}, recorder
 }
 

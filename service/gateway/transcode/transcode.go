@@ -69,7 +69,8 @@ type Method struct {
 	Public bool
 	// Streaming is true unless the RPC is unary.
 	Streaming bool
-	// Publishes reports a lost server connection as OUTCOME_UNKNOWN instead of UNAVAILABLE.
+	// Publishes is true if the RPC stores frames. A lost server connection is then
+	// reported as OUTCOME_UNKNOWN instead of UNAVAILABLE.
 	Publishes bool
 	// GRPCOnly rejects the RPC with UNIMPLEMENTED. It must be set for client-streaming RPCs.
 	GRPCOnly bool
@@ -102,9 +103,9 @@ type Config struct {
 	// safe for concurrent use. If it is nil, only the server checks credentials, so
 	// unauthenticated clients can exhaust the request memory.
 	Authorize func(*http.Request) error
-	// AcquireStream is called before a streaming call's request is read, and release
-	// when the call ends. If ok is false, the call fails with LIMIT_REACHED. Nil means
-	// no limit.
+	// AcquireStream is called before a streaming call's request is read. The returned
+	// release function is called when the call ends. If ok is false, the call fails with
+	// LIMIT_REACHED. Nil means no limit.
 	AcquireStream func(*http.Request) (release func(), ok bool)
 	// Logger receives error details that are hidden from clients. Nil means
 	// slog.Default().
@@ -124,8 +125,8 @@ type Handler struct {
 	rpc      http.Handler
 	// rpcErrors writes errors in the Connect, gRPC-Web and gRPC formats.
 	rpcErrors *connect.ErrorWriter
-	// positions lists the Position query parameters of each REST path.
-	positions      map[string][]string
+	// positionParams lists the Position query parameters of each REST path.
+	positionParams map[string][]string
 	unarySlots     *semaphore.Weighted
 	acquireTimeout time.Duration
 	requestMemory  *memoryLimiter
@@ -174,7 +175,7 @@ func New(config Config) (*Handler, error) {
 		return nil, err
 	}
 	h.rest, h.rpc = withRESTErrors(rest), withProtocolErrors(rpc)
-	h.positions = positionParameters(desc)
+	h.positionParams = positionParameters(desc)
 	return h, nil
 }
 
@@ -238,8 +239,8 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		h.serveREST(w, r)
 		return
 	}
-	media, ok := normalizeContentType(r)
-	if media == "application/json" || media == "application/proto" {
+	mediaType, ok := normalizeContentType(r)
+	if mediaType == "application/json" || mediaType == "application/proto" {
 		// Handwritten requests tend to omit this header, and only one version exists.
 		r.Header.Set("Connect-Protocol-Version", "1")
 	}
@@ -250,7 +251,7 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case method.GRPCOnly:
 		err := fmt.Errorf("%s is not available on the HTTP port; use the gRPC port", path.Base(r.URL.Path))
 		_ = h.rpcErrors.Write(w, r, connect.NewError(connect.CodeUnimplemented, err))
-	case !ok || !isRPCType(media):
+	case !ok || !isRPCType(mediaType):
 		Reject(w, http.StatusUnsupportedMediaType, "unsupported Content-Type; use application/json (UTF-8), application/proto, Connect, gRPC or binary gRPC-Web")
 	case !method.Public && !h.authorize(w, r):
 	// authorize has written the error.
@@ -265,7 +266,7 @@ func (h *Handler) serveREST(w http.ResponseWriter, r *http.Request) {
 	if r.Method != http.MethodGet && r.Method != http.MethodHead && r.Method != http.MethodOptions {
 		// Requiring JSON forces a CORS preflight, which prevents cross-site request
 		// forgery.
-		if media, ok := normalizeContentType(r); !ok || media != "application/json" {
+		if mediaType, ok := normalizeContentType(r); !ok || mediaType != "application/json" {
 			Reject(w, http.StatusUnsupportedMediaType, "unsupported Content-Type; use application/json (UTF-8)")
 			return
 		}
@@ -283,33 +284,33 @@ func (h *Handler) serveREST(w http.ResponseWriter, r *http.Request) {
 // normalizeContentType returns the request's media type and strips its parameters from
 // the header, because vanguard does not accept them. ok is false if the header is
 // missing or malformed, or names a charset other than UTF-8.
-func normalizeContentType(r *http.Request) (media string, ok bool) {
-	media, parameters, err := mime.ParseMediaType(r.Header.Get("Content-Type"))
+func normalizeContentType(r *http.Request) (mediaType string, ok bool) {
+	mediaType, parameters, err := mime.ParseMediaType(r.Header.Get("Content-Type"))
 	if charset, hasCharset := parameters["charset"]; err != nil || hasCharset && !strings.EqualFold(charset, "utf-8") {
 		return "", false
 	}
-	r.Header.Set("Content-Type", media)
-	return media, true
+	r.Header.Set("Content-Type", mediaType)
+	return mediaType, true
 }
 
 // isRPCType reports whether media is a supported RPC content type. All of them require a
 // CORS preflight.
-func isRPCType(media string) bool {
-	return media == "application/json" || media == "application/proto" || isEnvelopedType(media)
+func isRPCType(mediaType string) bool {
+	return mediaType == "application/json" || mediaType == "application/proto" || isEnvelopedType(mediaType)
 }
 
 // isEnveloped reports whether the request's messages are length-prefixed.
 func isEnveloped(r *http.Request) bool { return isEnvelopedType(r.Header.Get("Content-Type")) }
 
-func isEnvelopedType(media string) bool {
-	protocol, _, _ := strings.Cut(media, "+")
+func isEnvelopedType(mediaType string) bool {
+	protocol, _, _ := strings.Cut(mediaType, "+")
 	return protocol == "application/connect" || protocol == "application/grpc" || protocol == "application/grpc-web"
 }
 
 // isJSON reports whether the request uses JSON. REST GET requests have no Content-Type.
 func isJSON(r *http.Request) bool {
-	media := r.Header.Get("Content-Type")
-	return media == "" || media == "application/json" || strings.HasSuffix(media, "+json")
+	mediaType := r.Header.Get("Content-Type")
+	return mediaType == "" || mediaType == "application/json" || strings.HasSuffix(mediaType, "+json")
 }
 
 // clientAddr is the net.Addr of an HTTP client, for logging by Config.Authorize.
@@ -352,9 +353,9 @@ var authErrorStatuses = map[codes.Code]int{
 }
 
 // serveUnary buffers the request before taking a call slot, so that a slow sender cannot
-// occupy one. A single deadline covers reading, waiting and the call itself. The
-// http.Server's write timeout is already running, and a publish must not commit when its
-// response can no longer be written.
+// occupy one. A single deadline covers reading the request, waiting for a slot and the
+// call itself, because all three count against http.Server.WriteTimeout. A publish must
+// not commit when its response can no longer be written.
 func (h *Handler) serveUnary(w http.ResponseWriter, r *http.Request, next http.Handler) {
 	ctx, cancel := context.WithTimeout(r.Context(), h.config.UnaryTimeout)
 	defer cancel()

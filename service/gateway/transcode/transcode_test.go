@@ -186,10 +186,17 @@ func requireRPCError(t *testing.T, err error, code connect.Code, reason string) 
 	require.Equal(t, reason, detail.(*errdetails.ErrorInfo).GetReason())
 }
 
-// exhaustMemory waits until all of m's memory has been released, and then acquires it.
+// exhaustMemory waits until all of the limiter's memory is free, and then acquires it.
 func exhaustMemory(t *testing.T, m *memoryLimiter) {
 	t.Helper()
 	testenv.Eventually(t, "all memory is released", func() bool { return m.total.TryAcquire(m.limit) })
+}
+
+// requireMemoryReleased fails the test if a request has leaked its reservation.
+func requireMemoryReleased(t *testing.T, m *memoryLimiter) {
+	t.Helper()
+	exhaustMemory(t, m)
+	m.total.Release(m.limit)
 }
 
 type readerFunc func([]byte) (int, error)
@@ -220,7 +227,8 @@ func compress(t *testing.T, text string) []byte {
 // paddedJSON returns an empty JSON object of the given size.
 func paddedJSON(size int) string { return "{" + strings.Repeat(" ", size-2) + "}" }
 
-// Otherwise slow unauthenticated clients could exhaust the request memory.
+// If the body were read first, slow unauthenticated clients could exhaust the request
+// memory.
 func TestHandler_AuthorizesBeforeReadingBody(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, fakeServer{}, Config{Authorize: func(r *http.Request) error {
@@ -241,7 +249,8 @@ func TestHandler_AuthorizesBeforeReadingBody(t *testing.T) {
 		requireRPCError(t, stream.Err(), connect.CodeUnauthenticated, "UNAUTHENTICATED")
 	}
 
-	// A public method reaches the server, which does not implement it, but must be small.
+	// A public method needs no token, so the request reaches the fake server, which does
+	// not implement it. Its request size limit is lower.
 	f.postJSON(t, healthMethod, "{}").requireProblem(t, 501, "unimplemented", "")
 	require.Equal(t, 413, f.postJSON(t, healthMethod, paddedJSON(maxSmallBodyBytes+1)).status)
 }
@@ -254,7 +263,7 @@ func TestHandler_LimitsRequestMemory(t *testing.T) {
 	r := f.postJSON(t, "/v1/publish", paddedJSON(64<<10))
 	r.requireProblem(t, 503, "unavailable", "LIMIT_REACHED")
 	require.Positive(t, r.RetryIn)
-	exhaustMemory(t, memory)
+	requireMemoryReleased(t, memory)
 }
 
 func TestHandler_LimitsConcurrentUnaryCalls(t *testing.T) {
@@ -282,7 +291,7 @@ func TestHandler_LimitsDecompressedSize(t *testing.T) {
 	}
 	body := bytes.NewReader(withEnvelope(flagCompressed, compressed))
 	f.post(t, publishMethod, "application/grpc-web+json", body, "Grpc-Encoding", "gzip").requireCode(t, connect.CodeInvalidArgument)
-	exhaustMemory(t, f.handler.requestMemory)
+	requireMemoryReleased(t, f.handler.requestMemory)
 }
 
 func TestHandler_RejectsInvalidGzip(t *testing.T) {
@@ -343,7 +352,8 @@ func TestHandler_UnaryTimeout(t *testing.T) {
 	})
 }
 
-// Otherwise a publish could commit after the HTTP write timeout, and lose its response.
+// If the deadline ignored the time spent reading the request, a publish could commit
+// after the HTTP write timeout and lose its response.
 func TestHandler_ServerDeadlineAccountsForReadTime(t *testing.T) {
 	t.Parallel()
 	const readTime = 200 * time.Millisecond

@@ -26,13 +26,13 @@ import (
 )
 
 const (
-	// upstreamWindow is the HTTP/2 flow-control window per stream, in bytes.
-	upstreamWindow = 64 << 10
-	// upstreamPing detects a dead server. The server disconnects clients that ping more
-	// often than every 10 seconds.
-	upstreamPing        = 20 * time.Second
-	upstreamPingTimeout = 10 * time.Second
-	upstreamHost        = "fanfare.internal"
+	// upstreamWindowBytes is the HTTP/2 flow-control window per stream.
+	upstreamWindowBytes = 64 << 10
+	// upstreamPingInterval is the idle time before a ping checks that the server is
+	// alive. The server disconnects clients that ping more often than every 10 seconds.
+	upstreamPingInterval = 20 * time.Second
+	upstreamPingTimeout  = 10 * time.Second
+	upstreamHost         = "fanfare.internal"
 	// copyBufferBytes is small because each stream holds a buffer for its lifetime.
 	copyBufferBytes = 8 << 10
 )
@@ -44,8 +44,9 @@ type callState struct {
 	needsValidation bool
 	// forwarded is set once the request has been decoded and passed to the proxy.
 	forwarded bool
-	// abortStatus is set if the gateway drops part of a response stream. The server does not
-	// know about the loss, so this replaces its OK or the resulting cancellation error.
+	// abortStatus is set if the gateway drops part of a response stream. The server does
+	// not know about the loss, so the client receives this status instead of OK or
+	// CANCELED.
 	abortStatus atomic.Pointer[status.Status]
 }
 
@@ -80,8 +81,8 @@ func newUpstream(config Config) *upstream {
 			Protocols:          &protocols,
 			DisableCompression: true,
 			HTTP2: &http.HTTP2Config{
-				MaxReceiveBufferPerStream: upstreamWindow,
-				SendPingTimeout:           upstreamPing,
+				MaxReceiveBufferPerStream: upstreamWindowBytes,
+				SendPingTimeout:           upstreamPingInterval,
 				PingTimeout:               upstreamPingTimeout,
 			},
 		},
@@ -90,7 +91,7 @@ func newUpstream(config Config) *upstream {
 	}
 	u.proxy = &httputil.ReverseProxy{
 		Transport:      u.transport,
-		Rewrite:        rewrite,
+		Rewrite:        rewriteProxyRequest,
 		FlushInterval:  -1,
 		ModifyResponse: u.wrapResponse,
 		ErrorHandler:   u.handleProxyError,
@@ -181,7 +182,7 @@ func shouldForward(name string) bool {
 	return forwardedHeaders[name] || strings.HasPrefix(name, "Grpc-")
 }
 
-func rewrite(r *httputil.ProxyRequest) {
+func rewriteProxyRequest(r *httputil.ProxyRequest) {
 	r.SetURL(&url.URL{Scheme: "http", Host: upstreamHost})
 	r.Out.Host = upstreamHost
 	r.Out.URL.RawQuery = ""
@@ -197,7 +198,7 @@ func rewrite(r *httputil.ProxyRequest) {
 
 // handleProxyError reports a call that failed before the server responded.
 func (u *upstream) handleProxyError(w http.ResponseWriter, r *http.Request, err error) {
-	writeTrailersOnly(w, u.statusOf(r, err))
+	writeTrailersOnly(w, u.transportErrorStatus(r, err))
 }
 
 // writeTrailersOnly writes a gRPC response that consists only of a status.
@@ -217,8 +218,8 @@ func setStatus(header http.Header, st *status.Status) {
 	}
 }
 
-// statusOf converts a transport error to the status that the client receives.
-func (u *upstream) statusOf(r *http.Request, err error) *status.Status {
+// transportErrorStatus converts a transport error to the status that the client receives.
+func (u *upstream) transportErrorStatus(r *http.Request, err error) *status.Status {
 	ctx := r.Context()
 	if st := callStateFrom(ctx).abortStatus.Load(); st != nil {
 		return st
@@ -264,7 +265,7 @@ func (b *responseBody) Read(p []byte) (int, error) {
 	}
 	var st *status.Status
 	if !errors.Is(err, io.EOF) {
-		st = b.upstream.statusOf(b.response.Request, err)
+		st = b.upstream.transportErrorStatus(b.response.Request, err)
 	} else if b.response.Trailer.Get("Grpc-Status") == "0" {
 		// The server may finish successfully after the gateway has dropped a message.
 		st = callStateFrom(b.response.Request.Context()).abortStatus.Load()
