@@ -41,10 +41,10 @@ type Bounds struct {
 	StreamRetention time.Duration
 }
 
-// UseInterval is the minimum interval at which ephemeral publishes update a stream's
+// LastUsedUpdateInterval is the minimum interval at which ephemeral publishes update a stream's
 // last-used time. Because that time can lag, a stream that has carried ephemeral frames
 // is kept this much longer than its StreamRetention.
-const UseInterval = time.Minute
+const LastUsedUpdateInterval = time.Minute
 
 // DefaultBounds apply unless a policy overrides them.
 var DefaultBounds = Bounds{Backlog: 1000, StreamRetention: 7 * 24 * time.Hour}

@@ -126,7 +126,7 @@ type StreamState struct {
 	// Created is when the stream was first created.
 	Created time.Time
 	// Updated is when the stream last changed or carried an ephemeral frame. For
-	// ephemeral frames it may lag by up to UseInterval.
+	// ephemeral frames it may lag by up to LastUsedUpdateInterval.
 	Updated time.Time
 }
 

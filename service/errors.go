@@ -326,7 +326,7 @@ func maxAgeError(retryIn time.Duration) *rpcError {
 	return &rpcError{
 		code:    codes.Unavailable,
 		reason:  fanfarev1.ErrorReason_ERROR_REASON_MAX_STREAM_AGE,
-		message: "maximum stream age reached; reconnect to resume",
+		message: "maximum RPC lifetime reached (--max-stream-age); reconnect to resume",
 		retryIn: retryIn,
 	}
 }

@@ -85,7 +85,7 @@ func (s *Server) readFramesOnce(ctx context.Context, r readFramesParams) (*fanfa
 	loaded := result.Streams[0]
 	resolved := hub.ResolveStart(r.start, loaded)
 	response := newPageResponse(loaded.State, resolved)
-	if resolved.Waits || resolved.After == loaded.State.Head {
+	if resolved.WaitsForEpoch || resolved.After == loaded.State.Head {
 		return response, nil
 	}
 	page, err := s.store.ReadPage(ctx, r.origin, backlog.PageRequest{
@@ -114,7 +114,7 @@ func newPageResponse(state backlog.StreamState, resolved hub.StartResult) *fanfa
 	}
 	if resolved.Gap != nil {
 		response.Gap = gapProto(*resolved.Gap)
-	} else if resolved.Waits {
+	} else if resolved.WaitsForEpoch {
 		// Return a closed stream's last position, so that the first read after it
 		// reopens reports a Gap.
 		response.Next = response.GetHead()

@@ -111,7 +111,7 @@ func testEphemeralCreates(h *harness) {
 	equal(h, "ephemeral", h.state(stream).Ephemeral, true)
 }
 
-// Only the first ephemeral frame in each UseInterval writes to the stream's row.
+// Only the first ephemeral frame in each LastUsedUpdateInterval writes to the stream's row.
 func testEphemeralChangesOnce(h *harness) {
 	fresh, used := streamName("once", "fresh"), streamName("once", "used")
 	h.publishMany(used, 3)
@@ -485,7 +485,7 @@ func testEphemeralUse(h *harness) {
 	}
 	equal(h, "closed stream exists", h.state(closed).Exists, false)
 
-	// Activity within UseInterval is not recorded, but must still keep the stream for
+	// Activity within LastUsedUpdateInterval is not recorded, but must still keep the stream for
 	// its full retention.
 	age(40 * time.Second)
 	recorded := h.states(streams...)
@@ -497,7 +497,7 @@ func testEphemeralUse(h *harness) {
 	for i, s := range h.states(streams...) {
 		equal(h, streams[i].Scope+" exists", s.Exists, true)
 	}
-	age(backlog.UseInterval)
+	age(backlog.LastUsedUpdateInterval)
 	for i, s := range h.states(streams...) {
 		equal(h, streams[i].Scope+" exists after the retention", s.Exists, false)
 	}

@@ -76,7 +76,7 @@ func checkSchemaVersion(schema string, version, oldestBinary int) error {
 	case version < schemaVersion:
 		return fmt.Errorf("schema %q has version %d, this binary needs version %d; run fanfare migrate%s with this binary", schema, version, schemaVersion, schemaFlag(schema))
 	case version > schemaVersion && oldestBinary > schemaVersion:
-		return fmt.Errorf("schema %q has version %d and requires a binary of version %d or newer; this binary has version %d, so upgrade Fanfare",
+		return fmt.Errorf("schema %q has version %d and requires a binary built for schema version %d or newer; this binary was built for version %d, so upgrade Fanfare",
 			schema, version, oldestBinary, schemaVersion)
 	}
 	return nil
@@ -175,7 +175,7 @@ const objectsSQL = `
 	    from unnest(array['_origin()', '_remember_origin()', '_publish(text[],text[],bytea[],text[],text[],text[],text[],bigint[],bigint[],boolean[],text,int)',
 	                      '_batch_frame(text,text,bytea,text,text,text,uuid,int)',
 	                      '_batch_frames(text[],text[],int[],bigint[],uuid[],int[],int[],uuid[],text[],text[],bytea[],text[],text[],text[],int)',
-	                      '_close(text,text,bigint,int)', '_await_stream(text,text,int)', '_locked_streams(text[],text[])', '_trim(text,text)', '_policy(text)', '_use_interval()',
+	                      '_close(text,text,bigint,int)', '_await_stream(text,text,int)', '_locked_streams(text[],text[])', '_trim(text,text)', '_policy(text)', '_last_used_update_interval()',
 	                      '_set_policy(text,boolean,bigint,interval,interval,int)', '_set_default_backlog(bigint,int)']) signature)`
 
 // queryNames runs a single-column query with schema as its parameter.

@@ -157,12 +157,12 @@ func TestTrim_GraceLimits(t *testing.T) {
 func TestJanitor_RechecksBeforeRemoving(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	require.Equal(t, backlog.UseInterval, query[time.Duration](t, s.url, `select fanfare._use_interval()`))
+	require.Equal(t, backlog.LastUsedUpdateInterval, query[time.Duration](t, s.url, `select fanfare._last_used_update_interval()`))
 	execute(t, s.url, `select fanfare.set_policy('', true, null, null, '1 hour')`)
 	used, idle := ephemeral(publication("used", "x")), ephemeral(publication("idle", "x"))
 	for _, p := range []backlog.Publication{used, idle} {
 		mustPublish(t, s.Store, p)
-		s.backdate(t, p.Stream, time.Hour+backlog.UseInterval)
+		s.backdate(t, p.Stream, time.Hour+backlog.LastUsedUpdateInterval)
 	}
 	tx, err := s.publishPool.Begin(t.Context())
 	require.NoError(t, err)

@@ -274,7 +274,7 @@ func TestOpen_SchemaVersions(t *testing.T) {
 	}
 	set(schemaVersion+7, schemaVersion+1)
 	for _, err := range []error{openError(t, Config{URL: u}), Migrate(t.Context(), u, "", discardLogger)} {
-		requireErrorContains(t, err, "has version 8", "this binary has version 1")
+		requireErrorContains(t, err, "has version 8", "this binary was built for version 1")
 	}
 	set(schemaVersion+7, schemaVersion) // an additive change: replicas can be upgraded one by one
 	openStoreOn(t, Config{URL: u})

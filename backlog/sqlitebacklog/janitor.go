@@ -295,7 +295,7 @@ func (c *candidate) idleSince() int64 {
 		since = c.closedAt.Int64
 	}
 	if c.ephemeral {
-		since += backlog.UseInterval.Microseconds()
+		since += backlog.LastUsedUpdateInterval.Microseconds()
 	}
 	return since
 }
@@ -329,7 +329,7 @@ func (j *janitor) remove(ctx context.Context, names []backlog.StreamName) error 
 		n := min(len(names), removeBatchSize)
 		for _, name := range names[:n] {
 			since := j.store.clock.cutoff(j.store.bounds(name.Channel).StreamRetention)
-			if _, err := conn.ExecContext(ctx, removeStreamSQL, name.Channel, name.Scope, since, backlog.UseInterval.Microseconds()); err != nil {
+			if _, err := conn.ExecContext(ctx, removeStreamSQL, name.Channel, name.Scope, since, backlog.LastUsedUpdateInterval.Microseconds()); err != nil {
 				return false, err
 			}
 		}

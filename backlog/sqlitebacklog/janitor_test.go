@@ -277,7 +277,7 @@ func TestJanitor_KeepsStreamUsedDuringSweep(t *testing.T) {
 	}
 	for _, p := range []backlog.Publication{used, idle} {
 		publish(p)
-		s.backdate(t, p.Stream, time.Hour+backlog.UseInterval)
+		s.backdate(t, p.Stream, time.Hour+backlog.LastUsedUpdateInterval)
 	}
 	j := &janitor{store: s.Store, sleep: func(context.Context, time.Duration) bool { return true }}
 	page, err := j.scanCandidates(t.Context(), backlog.StreamName{})

@@ -146,8 +146,9 @@ func newPublication(p backlog.Publication) publication {
 	return clone
 }
 
-// newDigest hashes the frame's content. The separators are unambiguous because types
-// cannot contain line breaks. Digests are stored, so the format must not change.
+// newDigest hashes the frame's content. The separators are unambiguous because content
+// types and event types cannot contain line breaks. Digests are stored, so the format
+// must not change.
 func (p *publication) newDigest() []byte {
 	payload := sha256.Sum256(p.Payload)
 	content := payload[:]

@@ -152,7 +152,7 @@ func (t *transaction) appendFrame(row *streamRow, p *publication) {
 
 // applyEphemeral announces an ephemeral frame at the stream's current head. It changes
 // the row only to create, reopen or flag the stream, and to record activity once per
-// backlog.UseInterval.
+// backlog.LastUsedUpdateInterval.
 func (t *transaction) applyEphemeral(row *streamRow, p *publication) {
 	if !row.exists || row.closed || !row.ephemeral {
 		t.saveUndo(row)
@@ -160,7 +160,7 @@ func (t *transaction) applyEphemeral(row *streamRow, p *publication) {
 		row.ephemeral, row.fullUpdate = true, true
 		row.touch(t.now)
 	}
-	if row.updated < t.now-backlog.UseInterval.Microseconds() {
+	if row.updated < t.now-backlog.LastUsedUpdateInterval.Microseconds() {
 		t.saveUndo(row)
 		row.touch(t.now)
 	}

@@ -25,7 +25,7 @@
 //
 // Other errors do not cause a failover. A draining hub is usually being restarted, so
 // calls wait for up to [Config.RestartWait]. Rejected requests and calls that reach the
-// maximum stream age are normal. If the hub reports that the database is unavailable, a
+// maximum RPC lifetime are normal. If the hub reports that the database is unavailable, a
 // local server would not help, and the extra connections would slow the recovery.
 //
 // # Database connections

@@ -133,7 +133,7 @@ func TestConn_SendsNothingUntilSubscribed(t *testing.T) {
 	})
 }
 
-func TestConn_PostponedWhileUpstreamIsUnavailable(t *testing.T) {
+func TestConn_SendsReconnectWhileUpstreamIsUnavailable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{SubscribeTimeout: 50 * time.Millisecond})
 		u.publish(2)

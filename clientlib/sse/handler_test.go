@@ -87,7 +87,7 @@ func TestHandler_AuthorizeErrors(t *testing.T) {
 	require.NotEmpty(t, w.Header().Get("Retry-After"))
 }
 
-func TestHandler_NilClientPostponesWithJitter(t *testing.T) {
+func TestHandler_NilClientSendsReconnectWithJitter(t *testing.T) {
 	var authErr error = &sse.Rejection{} // Authorize must not be called
 	f := serveOn(t, newPipeListener(), nil, sse.Config{Retry: time.Minute, Authorize: failWith(&authErr)})
 	delays := map[time.Duration]bool{}

@@ -56,8 +56,8 @@ type Identity struct {
 // that need no token.
 func Trusted() *Identity { return &Identity{permissions: allPermissions()} }
 
-// Deadline returns the time at which the caller's streams must end: Expires plus the
-// verifier's leeway. It is zero if i is nil or never expires.
+// Deadline returns the time at which the caller's streaming calls must end: Expires plus
+// the verifier's leeway. It is zero if i is nil or never expires.
 func (i *Identity) Deadline() time.Time {
 	if i == nil || i.Expires.IsZero() {
 		return time.Time{}

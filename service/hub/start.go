@@ -75,10 +75,10 @@ type StartResult struct {
 	Gap *Gap
 	// Resumed is true if the start was a position and delivery continues from it.
 	Resumed bool
-	// Waits is true if delivery begins with the next stream epoch, because the stream
+	// WaitsForEpoch is true if delivery begins with the next stream epoch, because the stream
 	// does not exist, or is closed and the start is not in the closed epoch. After is
 	// then zero.
-	Waits bool
+	WaitsForEpoch bool
 	// Unverified, if nonzero, is a sequence whose position the load did not include.
 	// Load again with it in LoadRequest.Verify. This happens only for [Last].
 	Unverified uint64
@@ -99,7 +99,7 @@ func ResolveStart(start Start, loaded backlog.Loaded) StartResult {
 	}
 	state := loaded.State
 	if !state.Exists || state.Closed {
-		return StartResult{Waits: true}
+		return StartResult{WaitsForEpoch: true}
 	}
 	switch start.kind {
 	case startLive:
@@ -144,7 +144,7 @@ func resolvePosition(p backlog.Position, loaded backlog.Loaded) StartResult {
 func resolveZeroPosition(state backlog.StreamState) StartResult {
 	switch {
 	case !state.Exists:
-		return StartResult{Waits: true, Resumed: true}
+		return StartResult{WaitsForEpoch: true, Resumed: true}
 	case state.EverClosed || state.Closed:
 		return gapResult(GapEpochChanged, backlog.Position{}, state, state.Closed)
 	case state.Base.Sequence > 0:
@@ -180,7 +180,7 @@ func gapReasonFor(p backlog.Position, loaded backlog.Loaded) (GapReason, bool) {
 // gapResult returns a StartResult with a Gap. Delivery continues at the start of the
 // backlog or, if waitsForEpoch is true, with the next stream epoch.
 func gapResult(reason GapReason, requested backlog.Position, state backlog.StreamState, waitsForEpoch bool) StartResult {
-	v := StartResult{Waits: waitsForEpoch}
+	v := StartResult{WaitsForEpoch: waitsForEpoch}
 	if !waitsForEpoch {
 		v.After = state.Base
 	}
@@ -325,12 +325,12 @@ func newPlacement(t *tail, after backlog.Position, start Start, head backlog.Pos
 // placementForLocked converts the result for an applied load into a placement.
 func (s *stream) placementForLocked(res StartResult, state backlog.StreamState) placement {
 	target := placement{tail: s.current, after: res.After, gap: res.Gap}
-	if state.Closed && !res.Waits && s.closedTail != nil {
+	if state.Closed && !res.WaitsForEpoch && s.closedTail != nil {
 		target.tail = s.closedTail
 	}
 	target.subscribed = Subscribed{
 		Head:        state.Head,
-		Oldest:      oldestReplayable(state, res.Waits),
+		Oldest:      oldestReplayable(state, res.WaitsForEpoch),
 		ResumeAfter: res.After,
 		Resumed:     res.Resumed,
 	}

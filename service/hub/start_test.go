@@ -125,7 +125,7 @@ func TestResolveStart(t *testing.T) {
 			}
 			require.Equal(t, after, v.After)
 			require.Equal(t, tt.resume, v.Resumed)
-			require.Equal(t, tt.waits, v.Waits)
+			require.Equal(t, tt.waits, v.WaitsForEpoch)
 			require.Equal(t, tt.unverified, v.Unverified)
 			checkGap(t, v, tt.gap, tt.start, l.State)
 		})
@@ -140,7 +140,7 @@ func checkGap(t *testing.T, v StartResult, reason GapReason, start Start, state 
 	}
 	require.NotNil(t, v.Gap)
 	want := Gap{Reason: reason, Requested: start.position, Oldest: state.Base.Sequence + 1, Head: state.Head, ResumeAfter: v.After}
-	if v.Waits {
+	if v.WaitsForEpoch {
 		want.Oldest = state.Head.Sequence + 1
 	}
 	require.Equal(t, want, *v.Gap)

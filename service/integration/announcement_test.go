@@ -36,13 +36,13 @@ func TestAnnouncement_LossRepairedByNextAnnouncement(t *testing.T) {
 	fx := newFixture(t, postgres(t), noResync)
 	sub := fx.subscribe(live(testStream))
 	fx.requireMarkerNext(testStream, sub)
-	envelopes := fx.b.ListenerBus.Stats().Envelopes
+	envelopes := fx.replicaB.ListenerBus.Stats().Envelopes
 	restore := fx.muteAnnouncements()
 	fx.publish(durable(testStream, "unannounced"))
 	restore()
 	fx.publish(durable(testStream, "announced"))
 	sub.requirePayloads("unannounced", "announced")
-	require.Equal(t, envelopes+1, fx.b.ListenerBus.Stats().Envelopes)
+	require.Equal(t, envelopes+1, fx.replicaB.ListenerBus.Stats().Envelopes)
 	fx.requireMarkerNext(testStream, sub)
 }
 
@@ -101,7 +101,7 @@ func TestAnnouncement_ForgeriesAreIgnored(t *testing.T) {
 	}
 	fx.requireMarkerNext(testStream, sub)
 	require.Len(t, sub.notices, 1, "CaughtUp must be the only notice")
-	require.Positive(t, fx.b.ListenerBus.Stats().Forged)
+	require.Positive(t, fx.replicaB.ListenerBus.Stats().Forged)
 }
 
 func pollMode(c *servicetest.Config) { c.PollInterval = 50 * time.Millisecond }

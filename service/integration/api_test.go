@@ -68,7 +68,7 @@ func TestPublish_StatusCodes(t *testing.T) {
 		conditional.ExpectedSequence = new(uint64(7))
 		requireCode(t, fx.tryPublish(conditional), codes.Aborted)
 		for code, second := range map[codes.Code]*fanfarev1.FrameInput{codes.Aborted: conditional, codes.FailedPrecondition: keyed("x")} {
-			_, err := fx.a.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{durable(testStream, "rejected"), second}})
+			_, err := fx.replicaA.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{durable(testStream, "rejected"), second}})
 			requireCode(t, err, code)
 		}
 		fx.requireMarkerNext(testStream, sub)
@@ -144,20 +144,20 @@ func TestStreamNames_AreOpaque(t *testing.T) {
 func TestStream_BeforeFirstPublish(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
-		subs := fx.subscribeN(fx.b.Client, 4, fromOldest(testStream), live(testStream), after(testStream, backlog.Position{}), lastN(testStream, 3))
+		subs := fx.subscribeN(fx.replicaB.Client, 4, fromOldest(testStream), live(testStream), after(testStream, backlog.Position{}), lastN(testStream, 3))
 		for _, sub := range subs {
 			require.Zero(t, sub.subscribed.GetHead().GetSequence())
 			require.Zero(t, sub.position.Sequence)
 			sub.awaitCaughtUp()
 		}
-		closed, err := fx.a.Client.CloseStream(fx.ctx, &fanfarev1.CloseStreamRequest{Channel: testStream.Channel, Scope: testStream.Scope})
+		closed, err := fx.replicaA.Client.CloseStream(fx.ctx, &fanfarev1.CloseStreamRequest{Channel: testStream.Channel, Scope: testStream.Scope})
 		require.NoError(t, err)
 		require.True(t, closed.GetAlreadyClosed())
 		page := fx.readFrames(testStream, nil)
 		require.Empty(t, page.GetFrames())
 		require.Nil(t, page.GetGap())
 		require.False(t, page.GetClosed())
-		_, err = fx.a.Client.GetStream(fx.ctx, &fanfarev1.GetStreamRequest{Channel: testStream.Channel, Scope: testStream.Scope})
+		_, err = fx.replicaA.Client.GetStream(fx.ctx, &fanfarev1.GetStreamRequest{Channel: testStream.Channel, Scope: testStream.Scope})
 		requireCode(t, err, codes.NotFound)
 		require.Empty(t, fx.listStreams(""))
 		fx.requireMarkerNext(testStream, subs...)
@@ -177,7 +177,7 @@ func TestReadFrames_Pagination(t *testing.T) {
 		}
 		require.Equal(t, generate(frames, strconv.Itoa), got)
 
-		page, err := fx.b.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, Scope: testStream.Scope, Limit: 2})
+		page, err := fx.replicaB.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, Scope: testStream.Scope, Limit: 2})
 		require.NoError(t, err)
 		require.Len(t, page.GetFrames(), 2)
 		require.EqualValues(t, 2, page.GetNext().GetSequence())
@@ -189,7 +189,7 @@ func TestGetStream_ReportsSlowestSubscriberLag(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
 	fx.publish(durable(testStream, "first"))
-	slow, fast := fx.subscribeVia(dial(t, fx.b.Addr), live(testStream)), fx.subscribe(live(testStream))
+	slow, fast := fx.subscribeVia(dial(t, fx.replicaB.Addr), live(testStream)), fx.subscribe(live(testStream))
 	require.Zero(t, fx.getStream(testStream).GetBehind())
 
 	const frames, maxInFlight = 20, 10
@@ -205,7 +205,7 @@ func TestGetStream_ReportsSlowestSubscriberLag(t *testing.T) {
 // wantOldest as the oldest sequence number.
 func (fx *fixture) setPolicy(policy *fanfarev1.Policy, wantOldest uint64) {
 	fx.t.Helper()
-	_, err := fx.a.Client.SetPolicy(fx.ctx, &fanfarev1.SetPolicyRequest{Policy: policy})
+	_, err := fx.replicaA.Client.SetPolicy(fx.ctx, &fanfarev1.SetPolicyRequest{Policy: policy})
 	require.NoError(fx.t, err)
 	testenv.Eventually(fx.t, "the policy to take effect", func() bool {
 		sub := fx.subscribe(fromOldest(testStream))
@@ -249,7 +249,7 @@ func TestHealthz_ReportsBusAndHub(t *testing.T) {
 	busKinds := map[string]string{servicetest.PostgreSQL: service.BusPostgreSQL, servicetest.SQLite: service.BusInProcess}
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newFixture(t, db)
-		subs := fx.subscribeN(fx.b.Client, 2, live(testStream))
+		subs := fx.subscribeN(fx.replicaB.Client, 2, live(testStream))
 		fx.publishN(testStream, 3, 0)
 		fx.publish(ephemeral(testStream, "x"))
 		subs[0].next(4)
@@ -257,7 +257,7 @@ func TestHealthz_ReportsBusAndHub(t *testing.T) {
 		var response *httptest.ResponseRecorder
 		testenv.Eventually(t, "status 200", func() bool {
 			response = httptest.NewRecorder()
-			fx.a.Server.HTTPHandler().ServeHTTP(response, httptest.NewRequest(http.MethodGet, "/healthz", nil))
+			fx.replicaA.Server.HTTPHandler().ServeHTTP(response, httptest.NewRequest(http.MethodGet, "/healthz", nil))
 			return response.Code == http.StatusOK
 		})
 		var got document

@@ -20,7 +20,7 @@ import (
 func TestStalledSubscriber_DoesNotBlockConnection(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), smallTail)
-	client := dial(t, fx.b.Addr, grpc.WithStaticConnWindowSize(64<<10))
+	client := dial(t, fx.replicaB.Addr, grpc.WithStaticConnWindowSize(64<<10))
 	active := fx.subscribeN(client, testenv.Scale(4, 200), fromOldest(testStream))
 	stalled := fx.subscribeN(client, testenv.Scale(2, 100), fromOldest(testStream))
 	for range testenv.Scale(2, 20) {
@@ -30,13 +30,13 @@ func TestStalledSubscriber_DoesNotBlockConnection(t *testing.T) {
 		concurrently(t, len(stalled), func(i int) error { return stalled[i].skipTo(last.Sequence) })
 	}
 	fx.requireMarkerNext(testStream, slices.Concat(active, stalled)...)
-	require.Positive(t, fx.b.Hub.Stats().Pages)
+	require.Positive(t, fx.replicaB.Hub.Stats().Pages)
 }
 
 func TestStalledSubscriber_EvictedAfterWriteTimeout(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), smallTail, shortWriteTimeout)
-	client := dial(t, fx.b.Addr)
+	client := dial(t, fx.replicaB.Addr)
 	active, stalled := fx.subscribeVia(client, live(testStream)), fx.subscribeN(client, testenv.Scale(3, 100), live(testStream))
 	const frames = 150
 	received := async(func() error { return active.skipTo(frames) })
@@ -56,7 +56,7 @@ func TestStalledSubscriber_EvictedWhenEphemeralFramesExpire(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, sqlite(t), smallTail)
 	fx.publish(durable(testStream, "first"))
-	client := dial(t, fx.b.Addr, grpc.WithStaticConnWindowSize(64<<10))
+	client := dial(t, fx.replicaB.Addr, grpc.WithStaticConnWindowSize(64<<10))
 	active, stalled := fx.subscribeVia(client, live(testStream)), fx.subscribeVia(client, live(testStream))
 	for i := range 70 {
 		fx.publish(ephemeral(testStream, padded(i, 16_000)))
@@ -73,7 +73,7 @@ func TestStalledSubscriber_RemovedOnConnectionReset(t *testing.T) {
 	fx := newFixture(t, postgres(t))
 	active := fx.subscribe(live(testStream))
 	for round := range testenv.Scale(4, 100) {
-		client := dial(t, fx.b.Addr)
+		client := dial(t, fx.replicaB.Addr)
 		fx.subscribeN(client, 3, live(testStream))
 		const frames = 60
 		fx.publishAll(generate(frames, func(i int) *fanfarev1.FrameInput {
@@ -95,7 +95,7 @@ func TestStalledConnection_IsClosed(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), shortWriteTimeout, shortUnreadTimeout)
 	const calls, frames = 5, 100
-	stalled, active := dialRaw(t, fx.b.Addr), fx.subscribe(live(testStream))
+	stalled, active := dialRaw(t, fx.replicaB.Addr), fx.subscribe(live(testStream))
 	stalled.startCalls(calls, fanfarev1.FanfareService_Subscribe_FullMethodName, live(testStream))
 	fx.awaitSubscribers(calls + 1)
 	fx.publishN(testStream, frames, 4000)
@@ -112,7 +112,7 @@ func TestUnreadCalls_KeepTheirSlots(t *testing.T) {
 	const limit = 5
 	fx := newFixture(t, postgres(t), shortWriteTimeout, maxSubscriptions(limit))
 	fx.publishN(testStream, 2, 100_000) // larger than the stream window, so never fully sent
-	client := dial(t, fx.b.Addr)
+	client := dial(t, fx.replicaB.Addr)
 	fx.subscribeN(client, limit, fromOldest(testStream))
 	fx.awaitSubscribers(0)
 	requireLimitReached(t, fx.subscribeError(live(testStream)))
@@ -127,7 +127,7 @@ func TestUnreadCalls_LimitedPerConnection(t *testing.T) {
 	fx.publishN(testStream, 2, 100_000) // larger than the stream window, so never fully sent
 	defer repeat(t, 50*time.Millisecond, func() error { return fx.tryPublish(durable(otherStream, "x")) })()
 	connect := func(unreadCalls int) (activeCallEnded <-chan error) {
-		client := dial(t, fx.b.Addr)
+		client := dial(t, fx.replicaB.Addr)
 		activeCallEnded = async(fx.subscribeVia(client, live(otherStream)).readToEnd)
 		fx.subscribeN(client, unreadCalls, fromOldest(testStream))
 		return activeCallEnded

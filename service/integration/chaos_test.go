@@ -84,7 +84,7 @@ type chaos struct {
 
 // switchReplicas directs new calls to the fixture's current replicas.
 func (c *chaos) switchReplicas() {
-	for i, replica := range []*servicetest.Replica{c.fx.a, c.fx.b} {
+	for i, replica := range []*servicetest.Replica{c.fx.replicaA, c.fx.replicaB} {
 		c.replicas[i].Store(replica)
 		c.sessions[i].Store(servicetest.NewSessionClient(replica.Client))
 	}

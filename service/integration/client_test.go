@@ -91,12 +91,12 @@ func (fx *fixture) subscribeVia(client fanfarev1.FanfareServiceClient, request *
 
 func (fx *fixture) subscribe(request *fanfarev1.SubscribeRequest) *subscription {
 	fx.t.Helper()
-	return fx.subscribeVia(fx.b.Client, request)
+	return fx.subscribeVia(fx.replicaB.Client, request)
 }
 
 // subscribeError returns the error, if any, with which replica B rejects request.
 func (fx *fixture) subscribeError(request *fanfarev1.SubscribeRequest) error {
-	sub, err := fx.trySubscribe(fx.ctx, fx.b.Client, request)
+	sub, err := fx.trySubscribe(fx.ctx, fx.replicaB.Client, request)
 	sub.cancel()
 	return err
 }

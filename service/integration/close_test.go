@@ -20,7 +20,7 @@ func TestCloseStream_ReachesLiveAndReplayingSubscribers(t *testing.T) {
 		const frames = 150
 		last := fx.publishN(testStream, frames, 4000)[frames-1]
 		var subs []*subscription
-		for _, addr := range []string{fx.a.Addr, fx.b.Addr} {
+		for _, addr := range []string{fx.replicaA.Addr, fx.replicaB.Addr} {
 			subs = append(subs, fx.subscribeN(dial(t, addr), 2, live(testStream), fromOldest(testStream))...)
 		}
 		require.NoError(t, fx.closeStream(testStream))
@@ -37,7 +37,7 @@ func TestCloseStream_PublishReopensWithNewEpoch(t *testing.T) {
 		old := fx.publishN(testStream, 3, 0)
 		sub := fx.subscribe(fromOldest(testStream))
 		request := &fanfarev1.CloseStreamRequest{Channel: testStream.Channel, Scope: testStream.Scope, ExpectedEpoch: &old[2].Epoch}
-		response, err := fx.a.Client.CloseStream(fx.ctx, request)
+		response, err := fx.replicaA.Client.CloseStream(fx.ctx, request)
 		require.NoError(t, err)
 		require.Equal(t, old[2], toPosition(response.GetLast()))
 		require.False(t, response.GetAlreadyClosed())
@@ -54,7 +54,7 @@ func TestCloseStream_PublishReopensWithNewEpoch(t *testing.T) {
 			stale.requireGap(gapEpochChanged)
 			stale.requirePayloads("reopened")
 		}
-		_, err = fx.a.Client.CloseStream(fx.ctx, request)
+		_, err = fx.replicaA.Client.CloseStream(fx.ctx, request)
 		require.Error(t, err, "a late retry must not close the new epoch")
 	})
 }

@@ -27,7 +27,7 @@ func TestKeepalive_KeepsIdleConnections(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, sqlite(t), shortKeepalive)
 	sub := fx.subscribe(live(testStream))
-	state := dialRaw(t, fx.b.Addr).await("three pings", func(s rawState) bool { return s.pings >= 3 })
+	state := dialRaw(t, fx.replicaB.Addr).await("three pings", func(s rawState) bool { return s.pings >= 3 })
 	require.Empty(t, state.goAways)
 	fx.requireMarkerNext(testStream, sub)
 }
@@ -35,7 +35,7 @@ func TestKeepalive_KeepsIdleConnections(t *testing.T) {
 func TestKeepalive_RejectsPingFlood(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, sqlite(t))
-	sub, flooder := fx.subscribe(live(testStream)), dialRaw(t, fx.b.Addr)
+	sub, flooder := fx.subscribe(live(testStream)), dialRaw(t, fx.replicaB.Addr)
 	for range 4 { // grpc-go tolerates two early pings after the first
 		flooder.write(func(f *http2.Framer) error { return f.WritePing(false, [8]byte{}) })
 	}
@@ -48,12 +48,12 @@ func TestKeepalive_ReleasesUnreachableClients(t *testing.T) {
 	n := testenv.Scale(50, 1000)
 	fx := newFixture(t, sqlite(t), shortKeepalive, shortLinger, maxSubscriptions(n+1))
 	reachable := fx.subscribe(live(testStream))
-	proxy := pgtest.Proxy(t, fx.b.Addr)
+	proxy := pgtest.Proxy(t, fx.replicaB.Addr)
 	defer proxy.Cut()
 	fx.subscribeN(dial(t, proxy.Addr()), n, liveRequests(n)...)
 	proxy.Blackhole(pgtest.BothWays)
 	fx.requireMarkerNext(testStream, reachable)
-	testenv.Eventually(t, "eviction of the unreachable client's streams", func() bool { return fx.b.Hub.Stats().Streams == 1 })
+	testenv.Eventually(t, "eviction of the unreachable client's streams", func() bool { return fx.replicaB.Hub.Stats().Streams == 1 })
 	fx.requireFreeSlots(n)
 }
 
@@ -61,7 +61,7 @@ func TestHeartbeat_KeepsStreamOpenThroughProxy(t *testing.T) {
 	parallel(t)
 	const heartbeat, idleTimeout = 200 * time.Millisecond, 3 * time.Second
 	subscribeViaProxy := func(fx *fixture) *subscription {
-		proxy := pgtest.Proxy(t, fx.b.Addr)
+		proxy := pgtest.Proxy(t, fx.replicaB.Addr)
 		proxy.SetIdleTimeout(idleTimeout)
 		return fx.subscribeVia(dial(t, proxy.Addr()), live(testStream))
 	}
@@ -91,7 +91,7 @@ func TestConnection_IncompleteHandshakeTimesOut(t *testing.T) {
 		"no settings":     len(http2.ClientPreface),
 		"partial headers": request.Len() - 50, // ended by keepalive
 	} {
-		conn, err := net.Dial("tcp", fx.b.Addr)
+		conn, err := net.Dial("tcp", fx.replicaB.Addr)
 		require.NoError(t, err)
 		defer conn.Close()
 		require.NoError(t, conn.SetDeadline(time.Now().Add(testenv.Timeout)))
@@ -110,7 +110,7 @@ func TestConnection_MaxConcurrentStreams(t *testing.T) {
 	parallel(t)
 	const limit = 10
 	fx := newFixture(t, sqlite(t), func(c *servicetest.Config) { c.Service.MaxConcurrentStreams = limit })
-	full := dial(t, fx.b.Addr)
+	full := dial(t, fx.replicaB.Addr)
 	subs := fx.subscribeN(full, limit, live(testStream))
 
 	ctx, cancel := context.WithTimeout(fx.ctx, 200*time.Millisecond)

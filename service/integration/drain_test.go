@@ -29,10 +29,10 @@ func TestDrain_KeepsServingDuringDelay(t *testing.T) {
 		existing := fx.subscribe(live(testStream))
 		ctx, skipDelay := context.WithCancel(fx.ctx)
 		defer skipDelay()
-		drained := async(func() error { return fx.b.Drain(ctx) })
+		drained := async(func() error { return fx.replicaB.Drain(ctx) })
 		fx.awaitReadiness(false)
 
-		late := fx.subscribeVia(dial(t, fx.b.Addr), live(testStream))
+		late := fx.subscribeVia(dial(t, fx.replicaB.Addr), live(testStream))
 		fx.publishAll(durable(testStream, "durable"), ephemeral(testStream, "ephemeral"))
 		existing.requirePayloads("durable", "ephemeral")
 		late.requirePayloads("durable", "ephemeral")
@@ -46,13 +46,13 @@ func TestDrain_SubscribersResumeOnOtherReplica(t *testing.T) {
 	fx := newCluster(t, postgres(t), drainGrace(testenv.Timeout))
 	const streams = 20
 	fx.publishToStreams(streams, "first")
-	subs := fx.subscribeN(fx.b.Client, testenv.Scale(200, 5000), liveRequests(streams)...)
+	subs := fx.subscribeN(fx.replicaB.Client, testenv.Scale(200, 5000), liveRequests(streams)...)
 	stop := repeat(t, 10*time.Millisecond, func() error { return fx.tryPublish(durable(nthStream(rand.N(streams)), "x")) })
 	defer stop()
-	require.NoError(t, fx.b.Drain(fx.ctx))
+	require.NoError(t, fx.replicaB.Drain(fx.ctx))
 	stop()
 
-	fx.b = fx.a
+	fx.replicaB = fx.replicaA
 	last := fx.publishToStreams(streams, "last")
 	for i, sub := range subs {
 		sub.requireClosing("DRAINING")
@@ -66,11 +66,11 @@ func TestDrain_SubscribersResumeOnOtherReplica(t *testing.T) {
 func TestDrain_SendsGoAwayBeforeClosing(t *testing.T) {
 	fx := newFixture(t, sqlite(t), drainGrace(testenv.Timeout))
 	const calls = 400
-	client := dialRaw(t, fx.b.Addr)
+	client := dialRaw(t, fx.replicaB.Addr)
 	client.startCalls(calls, fanfarev1.FanfareService_Subscribe_FullMethodName, live(testStream))
 	fx.awaitSubscribers(calls)
 	fx.subscribe(live(testStream)).awaitCaughtUp()
-	require.NoError(t, fx.b.Drain(fx.ctx))
+	require.NoError(t, fx.replicaB.Drain(fx.ctx))
 	state := client.awaitClosed()
 	require.Greater(t, state.closingsAfterGoAway, state.closingsBeforeGoAway)
 }
@@ -82,13 +82,13 @@ func TestDrain_EndsStalledAndReplayingCalls(t *testing.T) {
 		fx := newFixture(t, db, smallTail, drainGrace(500*time.Millisecond), func(c *servicetest.Config) { c.Logger = logs.Logger() })
 		const frames = 200
 		fx.publishN(testStream, frames, 4000)
-		subs := fx.subscribeN(dial(t, fx.b.Addr), testenv.Scale(6, 50), fromOldest(testStream))
+		subs := fx.subscribeN(dial(t, fx.replicaB.Addr), testenv.Scale(6, 50), fromOldest(testStream))
 		slowReaders := generate(len(subs)/2, func(i int) <-chan error {
 			return async(func() error {
 				return subs[i].readUntil(func() bool { time.Sleep(10 * time.Millisecond); return false })
 			})
 		})
-		require.NoError(t, fx.b.Drain(fx.ctx))
+		require.NoError(t, fx.replicaB.Drain(fx.ctx))
 		fx.restart()
 		require.Empty(t, logs.Lines("level=ERROR"))
 
@@ -112,7 +112,7 @@ func TestMaxStreamAge_EndsIdleAndStalledSubscriptions(t *testing.T) {
 	const age, frames = 2 * time.Second, 200
 	fx := newFixture(t, postgres(t), maxStreamAge(age))
 	fx.publishN(testStream, frames, 4000)
-	stalled := fx.subscribeVia(dial(t, fx.b.Addr), fromOldest(testStream))
+	stalled := fx.subscribeVia(dial(t, fx.replicaB.Addr), fromOldest(testStream))
 	// MaxStreamAge is jittered, so it takes two consecutive calls to be sure that the
 	// stalled call has expired.
 	for range 2 {
@@ -122,7 +122,7 @@ func TestMaxStreamAge_EndsIdleAndStalledSubscriptions(t *testing.T) {
 	}
 	stalled.requireClosing("MAX_STREAM_AGE")
 	require.Less(t, len(stalled.frames), frames)
-	fx.b = fx.startReplica(fx.db.URL, maxStreamAge(0))
+	fx.replicaB = fx.startReplica(fx.db.URL, maxStreamAge(0))
 	require.NoError(t, fx.resume(testStream, stalled.position).skipTo(frames))
 }
 
@@ -139,7 +139,7 @@ func TestMaxStreamAge_FollowersLoseNothing(t *testing.T) {
 	var calls atomic.Int64
 	client := func() fanfarev1.FanfareServiceClient {
 		calls.Add(1)
-		return fx.b.Client
+		return fx.replicaB.Client
 	}
 	for range 3 {
 		rec.follow(testStream, servicetest.FollowerConfig{Client: client})
@@ -159,7 +159,7 @@ func TestMaxStreamAge_PublishStreamAcknowledgesAllStoredFrames(t *testing.T) {
 		fx := newFixture(t, db, maxStreamAge(50*time.Millisecond))
 		var acked uint64
 		for calls := 0; calls < 6 || acked < 100; calls++ {
-			call, err := fx.a.Client.PublishStream(fx.ctx)
+			call, err := fx.replicaA.Client.PublishStream(fx.ctx)
 			require.NoError(t, err)
 			for sent := acked; ; acked++ {
 				for ; sent < acked+20; sent++ {

@@ -17,7 +17,7 @@ import (
 func TestEphemeral_DeliveredLiveButNeverReplayed(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
-		subs := []*subscription{fx.subscribeVia(fx.a.Client, live(testStream)), fx.subscribe(fromOldest(testStream))}
+		subs := []*subscription{fx.subscribeVia(fx.replicaA.Client, live(testStream)), fx.subscribe(fromOldest(testStream))}
 		fx.publish(ephemeral(testStream, "e1"))
 		require.Zero(t, fx.getStream(testStream).GetHead().GetSequence())
 		first := fx.publish(durable(testStream, "d1"))
@@ -39,7 +39,7 @@ func TestEphemeral_PublishStreamPreservesOrder(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
 		sub := fx.subscribe(live(testStream))
-		call, err := fx.a.Client.PublishStream(fx.ctx)
+		call, err := fx.replicaA.Client.PublishStream(fx.ctx)
 		require.NoError(t, err)
 		const frames = 150
 		for i := range frames {
@@ -94,7 +94,7 @@ func TestEphemeral_BurstCreatesStream(t *testing.T) {
 		fx := newCluster(t, db)
 		sub := fx.subscribe(live(testStream))
 		frames := generate(backlog.MaxBatchFrames, func(i int) *fanfarev1.FrameInput { return ephemeral(testStream, strconv.Itoa(i)) })
-		_, err := fx.a.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: frames})
+		_, err := fx.replicaA.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: frames})
 		require.NoError(t, err)
 		fx.publish(durable(testStream, "marker"))
 		sub.requirePayloads(append(generate(len(frames), strconv.Itoa), "marker")...)

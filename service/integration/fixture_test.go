@@ -102,15 +102,15 @@ func maxSubscriptions(n int) option {
 	return func(c *servicetest.Config) { c.Service.MaxSubscriptions = n }
 }
 
-// fixture is a database with replicas. Its helpers publish through replica A (fx.a) and
-// subscribe through replica B (fx.b). Helpers that return an error are safe on any
+// fixture is a database with replicas. Its helpers publish through replicaA and
+// subscribe through replicaB. Helpers that return an error are safe on any
 // goroutine.
 type fixture struct {
-	t       *testing.T
-	ctx     context.Context
-	db      servicetest.Database
-	options []option
-	a, b    *servicetest.Replica
+	t                  *testing.T
+	ctx                context.Context
+	db                 servicetest.Database
+	options            []option
+	replicaA, replicaB *servicetest.Replica
 }
 
 // newFixture starts a single replica, which serves as both A and B.
@@ -120,8 +120,8 @@ func newFixture(t *testing.T, db servicetest.Database, options ...option) *fixtu
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Scale(2*testenv.Timeout, 30*time.Minute))
 	t.Cleanup(cancel)
 	fx := &fixture{t: t, ctx: ctx, db: db, options: append([]option{applyTestDefaults}, options...)}
-	fx.a = fx.startReplica(db.URL)
-	fx.b = fx.a
+	fx.replicaA = fx.startReplica(db.URL)
+	fx.replicaB = fx.replicaA
 	return fx
 }
 
@@ -130,7 +130,7 @@ func newCluster(t *testing.T, db servicetest.Database, options ...option) *fixtu
 	t.Helper()
 	fx := newFixture(t, db, options...)
 	if db.Has(servicetest.Replicas) {
-		fx.b = fx.startReplica(db.URL)
+		fx.replicaB = fx.startReplica(db.URL)
 	}
 	return fx
 }
@@ -143,31 +143,31 @@ func (fx *fixture) startReplica(url string, extra ...option) *servicetest.Replic
 // startWithListenerProxy starts a new replica B whose LISTEN connection uses the returned proxy.
 func (fx *fixture) startWithListenerProxy(extra ...option) *pgtest.ProxyServer {
 	proxy := pgtest.Proxy(fx.t, fx.db.URL)
-	fx.b = fx.startReplica(fx.db.URL, append(extra, func(c *servicetest.Config) { c.ListenURL = proxy.URL(fx.db.URL) })...)
+	fx.replicaB = fx.startReplica(fx.db.URL, append(extra, func(c *servicetest.Config) { c.ListenURL = proxy.URL(fx.db.URL) })...)
 	return proxy
 }
 
 // startWithPoolProxy starts a new replica B whose connection pools use the returned proxy.
 func (fx *fixture) startWithPoolProxy() *pgtest.ProxyServer {
 	proxy := pgtest.Proxy(fx.t, fx.db.URL)
-	fx.b = fx.startReplica(proxy.URL(fx.db.URL), func(c *servicetest.Config) { c.ListenURL, c.MigrateURL = fx.db.URL, fx.db.URL })
+	fx.replicaB = fx.startReplica(proxy.URL(fx.db.URL), func(c *servicetest.Config) { c.ListenURL, c.MigrateURL = fx.db.URL, fx.db.URL })
 	return proxy
 }
 
 // restart stops the replicas without draining and starts a single new one.
 func (fx *fixture) restart() {
 	fx.t.Helper()
-	require.NoError(fx.t, errors.Join(fx.a.Stop(), fx.b.Stop()))
-	fx.a = fx.startReplica(fx.db.URL)
-	fx.b = fx.a
+	require.NoError(fx.t, errors.Join(fx.replicaA.Stop(), fx.replicaB.Stop()))
+	fx.replicaA = fx.startReplica(fx.db.URL)
+	fx.replicaB = fx.replicaA
 }
 
 // client returns the client of replica A for even i, and of replica B for odd i.
 func (fx *fixture) client(i int) fanfarev1.FanfareServiceClient {
 	if i%2 == 0 {
-		return fx.a.Client
+		return fx.replicaA.Client
 	}
-	return fx.b.Client
+	return fx.replicaB.Client
 }
 
 func (fx *fixture) randomClient() fanfarev1.FanfareServiceClient { return fx.client(rand.N(2)) }
@@ -179,28 +179,28 @@ func (fx *fixture) dialSQL() *pgx.Conn { return pgtest.Dial(fx.t, fx.db.URL) }
 func (fx *fixture) killListener(conn *pgx.Conn) {
 	fx.t.Helper()
 	pgtest.Exec(fx.t, conn, `select pg_terminate_backend(pid) from pg_stat_activity
-		where datname = current_database() and application_name = $1`, "fanfare-listen/"+fx.b.Instance)
+		where datname = current_database() and application_name = $1`, "fanfare-listen/"+fx.replicaB.Instance)
 }
 
 // awaitListening waits until replica B's LISTEN connection is up or down.
 func (fx *fixture) awaitListening(want bool) {
 	fx.t.Helper()
-	testenv.Eventually(fx.t, fmt.Sprint("listening = ", want), func() bool { return (fx.b.Bus.Current().ID != 0) == want })
+	testenv.Eventually(fx.t, fmt.Sprint("listening = ", want), func() bool { return (fx.replicaB.Bus.Current().ID != 0) == want })
 }
 
 // awaitReconnect injects a fault and waits until replica B has a new listen session.
 func (fx *fixture) awaitReconnect(fault func()) {
 	fx.t.Helper()
 	fx.awaitListening(true)
-	previous := fx.b.Bus.Current().ID
+	previous := fx.replicaB.Bus.Current().ID
 	fault()
-	testenv.Eventually(fx.t, "a new listen session", func() bool { return fx.b.Bus.Current().ID > previous })
+	testenv.Eventually(fx.t, "a new listen session", func() bool { return fx.replicaB.Bus.Current().ID > previous })
 }
 
 // awaitSubscribers waits until replica B has exactly n subscriptions.
 func (fx *fixture) awaitSubscribers(n int) {
 	fx.t.Helper()
-	testenv.Eventually(fx.t, fmt.Sprint(n, " subscribers"), func() bool { return fx.b.Hub.Stats().Subscribers == n })
+	testenv.Eventually(fx.t, fmt.Sprint(n, " subscribers"), func() bool { return fx.replicaB.Hub.Stats().Subscribers == n })
 }
 
 func durable(s backlog.StreamName, payload string) *fanfarev1.FrameInput {
@@ -223,13 +223,13 @@ func toProto(p backlog.Position) *fanfarev1.Position {
 }
 
 func (fx *fixture) tryPublish(frame *fanfarev1.FrameInput) error {
-	_, err := fx.a.Client.Publish(fx.ctx, &fanfarev1.PublishRequest{Frame: frame})
+	_, err := fx.replicaA.Client.Publish(fx.ctx, &fanfarev1.PublishRequest{Frame: frame})
 	return err
 }
 
 func (fx *fixture) publish(frame *fanfarev1.FrameInput) backlog.Position {
 	fx.t.Helper()
-	response, err := fx.a.Client.Publish(fx.ctx, &fanfarev1.PublishRequest{Frame: frame})
+	response, err := fx.replicaA.Client.Publish(fx.ctx, &fanfarev1.PublishRequest{Frame: frame})
 	require.NoError(fx.t, err)
 	require.Equal(fx.t, frame.GetEphemeral(), response.GetPosition() == nil, "only durable frames have a position")
 	return toPosition(response.GetPosition())
@@ -250,7 +250,7 @@ func (fx *fixture) publishWithRetry(frame *fanfarev1.FrameInput) {
 func (fx *fixture) publishAll(frames ...*fanfarev1.FrameInput) (positions []backlog.Position) {
 	fx.t.Helper()
 	for batch := range slices.Chunk(frames, 200) {
-		response, err := fx.a.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: batch})
+		response, err := fx.replicaA.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: batch})
 		require.NoError(fx.t, err)
 		for _, result := range response.GetResults() {
 			positions = append(positions, toPosition(result.GetPosition()))
@@ -272,27 +272,27 @@ func (fx *fixture) publishToStreams(n int, payload string) []backlog.Position {
 }
 
 func (fx *fixture) closeStream(s backlog.StreamName) error {
-	_, err := fx.a.Client.CloseStream(fx.ctx, &fanfarev1.CloseStreamRequest{Channel: s.Channel, Scope: s.Scope})
+	_, err := fx.replicaA.Client.CloseStream(fx.ctx, &fanfarev1.CloseStreamRequest{Channel: s.Channel, Scope: s.Scope})
 	return err
 }
 
 func (fx *fixture) getStream(s backlog.StreamName) *fanfarev1.Stream {
 	fx.t.Helper()
-	response, err := fx.b.Client.GetStream(fx.ctx, &fanfarev1.GetStreamRequest{Channel: s.Channel, Scope: s.Scope})
+	response, err := fx.replicaB.Client.GetStream(fx.ctx, &fanfarev1.GetStreamRequest{Channel: s.Channel, Scope: s.Scope})
 	require.NoError(fx.t, err)
 	return response.GetStream()
 }
 
 func (fx *fixture) listStreams(channel string) []*fanfarev1.Stream {
 	fx.t.Helper()
-	response, err := fx.b.Client.ListStreams(fx.ctx, &fanfarev1.ListStreamsRequest{Channel: channel})
+	response, err := fx.replicaB.Client.ListStreams(fx.ctx, &fanfarev1.ListStreamsRequest{Channel: channel})
 	require.NoError(fx.t, err)
 	return response.GetStreams()
 }
 
 func (fx *fixture) readFrames(s backlog.StreamName, after *fanfarev1.Position) *fanfarev1.ReadFramesResponse {
 	fx.t.Helper()
-	page, err := fx.b.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: s.Channel, Scope: s.Scope, After: after})
+	page, err := fx.replicaB.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: s.Channel, Scope: s.Scope, After: after})
 	require.NoError(fx.t, err)
 	return page
 }

@@ -31,7 +31,7 @@ func (fx *fixture) requireFreeSlots(n int) {
 	for range n {
 		// Handlers of ended calls may not have returned yet.
 		testenv.Eventually(fx.t, "a free slot", func() bool {
-			_, err := fx.trySubscribe(fx.ctx, fx.b.Client, live(testStream))
+			_, err := fx.trySubscribe(fx.ctx, fx.replicaB.Client, live(testStream))
 			if err != nil {
 				requireLimitReached(fx.t, err)
 			}
@@ -39,7 +39,7 @@ func (fx *fixture) requireFreeSlots(n int) {
 		})
 	}
 	requireLimitReached(fx.t, fx.subscribeError(live(testStream)))
-	call, err := fx.b.Client.PublishStream(fx.ctx)
+	call, err := fx.replicaB.Client.PublishStream(fx.ctx)
 	require.NoError(fx.t, err)
 	_, err = call.Recv()
 	requireLimitReached(fx.t, err)
@@ -49,12 +49,12 @@ func TestMaxSubscriptions_RejectsOnlyNewStreamingCalls(t *testing.T) {
 	parallel(t)
 	limit := testenv.Scale(50, 9000)
 	fx := newFixture(t, sqlite(t), maxSubscriptions(limit), shortLinger)
-	existing, heavyClient := fx.subscribe(live(testStream)), dial(t, fx.b.Addr)
+	existing, heavyClient := fx.subscribe(live(testStream)), dial(t, fx.replicaB.Addr)
 	fx.subscribeN(heavyClient, limit-1, liveRequests(limit)...)
 	for i := range 20 {
 		requireLimitReached(t, fx.subscribeError(live(nthStream(limit+i))))
 	}
-	require.Equal(t, limit, fx.b.Hub.Stats().Streams)
+	require.Equal(t, limit, fx.replicaB.Hub.Stats().Streams)
 	fx.requireMarkerNext(testStream, existing)
 	require.NoError(t, heavyClient.Close())
 	fx.requireFreeSlots(limit - 1)
@@ -73,7 +73,7 @@ func TestMaxSubscriptions_ExactAfterListenerOutages(t *testing.T) {
 				}
 				ctx, cancel := context.WithCancel(fx.ctx)
 				defer cancel() // without waiting for Subscribed
-				_, err := fx.b.Client.Subscribe(ctx, live(nthStream(round)))
+				_, err := fx.replicaB.Client.Subscribe(ctx, live(nthStream(round)))
 				return err
 			})
 		})
@@ -92,7 +92,7 @@ func TestMaxSubscriptions_ExactWhenCancelRacesWithClose(t *testing.T) {
 	limit := 4 * streams
 	fx := newFixture(t, postgres(t), maxSubscriptions(limit))
 	last := fx.publishToStreams(streams, "x")
-	subs := fx.subscribeN(fx.b.Client, limit, liveRequests(streams)...)
+	subs := fx.subscribeN(fx.replicaB.Client, limit, liveRequests(streams)...)
 	canceled, remaining := subs[:2*streams], subs[2*streams:]
 	concurrently(t, streams, func(i int) error {
 		go canceled[i].cancel()
@@ -122,12 +122,12 @@ func TestDatabaseConnections_BoundedWhileBeingKilled(t *testing.T) {
 	})
 	defer stopMonitor()
 	streams := testenv.Scale(40, 2500)
-	subs := fx.subscribeN(fx.b.Client, 2*streams, liveRequests(streams)...)
+	subs := fx.subscribeN(fx.replicaB.Client, 2*streams, liveRequests(streams)...)
 	for _, appNamePattern := range []string{"fanfare-listen/%", "fanfare-%", "fanfare-%"} {
 		load := generate(30, func(int) <-chan error {
 			return async(func() error {
-				_, batchErr := fx.a.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{durable(testStream, "x")}})
-				_, readErr := fx.a.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, Scope: testStream.Scope})
+				_, batchErr := fx.replicaA.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{durable(testStream, "x")}})
+				_, readErr := fx.replicaA.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, Scope: testStream.Scope})
 				return errors.Join(slices.DeleteFunc([]error{batchErr, readErr, fx.tryPublish(durable(testStream, "x"))}, servicetest.IsTransient)...)
 			})
 		})
@@ -156,7 +156,7 @@ func TestDatabaseConnections_PoolsDoNotListen(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
 	proxy, conn := fx.startWithPoolProxy(), fx.dialSQL()
-	fx.a = fx.b
+	fx.replicaA = fx.replicaB
 	fx.churnStreams(0, 20)
 	fx.awaitReconnect(func() { fx.killListener(conn) })
 
@@ -191,7 +191,7 @@ func TestDatabaseQueries_SharedDuringReconnectStorm(t *testing.T) {
 	var subs []*subscription
 	requireQueries(40, func() {
 		requests := generate(streams, func(i int) *fanfarev1.SubscribeRequest { return after(nthStream(i), first[i]) })
-		subs = fx.subscribeN(fx.b.Client, testenv.Scale(600, 5000), requests...)
+		subs = fx.subscribeN(fx.replicaB.Client, testenv.Scale(600, 5000), requests...)
 		for _, sub := range subs {
 			sub.requirePayloads("second")
 		}

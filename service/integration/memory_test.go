@@ -36,7 +36,7 @@ func (fx *fixture) startLeakCheck() (awaitCleanup func()) {
 	return func() {
 		fx.t.Helper()
 		testenv.Eventually(fx.t, "an empty hub", func() bool {
-			stats := fx.b.Hub.Stats()
+			stats := fx.replicaB.Hub.Stats()
 			return stats.Streams == 0 && stats.Subscribers == 0 && stats.TailBytes == 0 && stats.PageBytes == 0
 		})
 		testenv.Eventually(fx.t, "goroutines to exit", func() bool { return runtime.NumGoroutine() <= limit })
@@ -52,7 +52,7 @@ func (fx *fixture) churnStreams(from, to int) {
 	for i := from; i < to; i++ {
 		g.Go(func() error {
 			s := nthStream(i)
-			sub, err := fx.trySubscribe(fx.ctx, fx.b.Client, fromOldest(s))
+			sub, err := fx.trySubscribe(fx.ctx, fx.replicaB.Client, fromOldest(s))
 			defer sub.cancel()
 			if err != nil || i%3 == 0 {
 				return err
@@ -108,7 +108,7 @@ func TestMemory_StalledSubscribers(t *testing.T) {
 	const tailBytes, frameBytes, stalled = 1 << 20, 50_000, 10
 	fx := newFixture(t, sqlite(t), func(c *servicetest.Config) { c.Hub.TailBytes = tailBytes })
 	active := fx.subscribe(live(testStream))
-	fx.subscribeN(dial(t, fx.b.Addr), stalled, live(testStream))
+	fx.subscribeN(dial(t, fx.replicaB.Addr), stalled, live(testStream))
 	before := heapBytes()
 	for i := range testenv.Scale(200, 3600) {
 		frame := durable(testStream, padded(i, frameBytes))
@@ -129,7 +129,7 @@ func TestMemory_UnreadPages(t *testing.T) {
 	fx.publishN(testStream, 1, pageBytes)
 	fx.publishN(otherStream, 1, 0)
 	before := heapBytes()
-	client := dialRaw(t, fx.b.Addr)
+	client := dialRaw(t, fx.replicaB.Addr)
 	client.startCalls(calls, fanfarev1.FanfareService_ReadFrames_FullMethodName, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, Scope: testStream.Scope})
 	// Other connections are still served. These reads also give the stalled calls time to run.
 	for range calls {
@@ -155,7 +155,7 @@ func TestMemory_SubscribersDisconnectDuringDelivery(t *testing.T) {
 	stop := repeat(t, time.Millisecond, func() error { return fx.tryPublish(ephemeral(testStream, "x")) })
 	defer stop()
 	for range testenv.Scale(4, 100) {
-		clients := generate(testenv.Scale(30, 200), func(int) *clientConn { return dial(t, fx.b.Addr) })
+		clients := generate(testenv.Scale(30, 200), func(int) *clientConn { return dial(t, fx.replicaB.Addr) })
 		concurrently(t, len(clients), func(i int) error {
 			defer clients[i].reset()
 			sub, err := fx.trySubscribe(fx.ctx, clients[i], live(testStream))
@@ -184,7 +184,7 @@ func TestMemory_AbortedSessions(t *testing.T) {
 	}
 	awaitCleanup := fx.startLeakCheck()
 	for round := range testenv.Scale(12, 400) {
-		client := dial(t, fx.b.Addr)
+		client := dial(t, fx.replicaB.Addr)
 		session := fx.openSession(client)
 		n := rand.N(40)
 		for id := 1; id <= n; id++ {
@@ -237,12 +237,12 @@ func TestMemory_SessionSubscriptions(t *testing.T) {
 		require.NoError(t, <-sent)
 	}
 	measure := func(streams int) (used, retained int) {
-		session := fx.openSession(fx.b.Client)
+		session := fx.openSession(fx.replicaB.Client)
 		defer session.cancel()
 		before := heapBytes()
 		exchange(session.call, func(id int) *fanfarev1.SessionRequest { return subscribeRequest(id, live(nthStream(id%streams))) },
 			func(r *fanfarev1.SessionResponse) bool { return r.GetCaughtUp() != nil })
-		require.Equal(t, n, fx.b.Hub.Stats().Subscribers)
+		require.Equal(t, n, fx.replicaB.Hub.Stats().Subscribers)
 		used = heapBytes() - before
 		exchange(session.call, unsubscribeRequest, func(r *fanfarev1.SessionResponse) bool { return r.GetUnsubscribed() != nil })
 		awaitCleanup()

@@ -42,7 +42,7 @@ func (fx *fixture) requireRecovered(sub *subscription) {
 
 func (fx *fixture) isServing(healthService string) bool {
 	fx.t.Helper()
-	response, err := grpc_health_v1.NewHealthClient(fx.b.Conn).Check(fx.ctx, &grpc_health_v1.HealthCheckRequest{Service: healthService})
+	response, err := grpc_health_v1.NewHealthClient(fx.replicaB.Conn).Check(fx.ctx, &grpc_health_v1.HealthCheckRequest{Service: healthService})
 	require.NoError(fx.t, err)
 	return response.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVING
 }
@@ -119,7 +119,7 @@ func TestListener_KilledRepeatedlyUnderLoad(t *testing.T) {
 	parallel(t)
 	fx := newCluster(t, postgres(t), noResync)
 	sub, conn := fx.subscribeEphemeral(), fx.dialSQL()
-	clients := []fanfarev1.FanfareServiceClient{fx.a.Client, fx.b.Client, sessionClient(t, fx.b)}
+	clients := []fanfarev1.FanfareServiceClient{fx.replicaA.Client, fx.replicaB.Client, sessionClient(t, fx.replicaB)}
 	traffic := servicetest.StartTraffic(t, func() fanfarev1.FanfareServiceClient { return clients[rand.N(len(clients))] })
 	for range testenv.Scale(3, 50) {
 		traffic.AwaitAcknowledged(100)
@@ -136,10 +136,10 @@ func TestListener_IgnoresIdleSessionTimeout(t *testing.T) {
 	pgtest.Exec(t, conn, "alter database "+pgx.Identifier{conn.Config().Database}.Sanitize()+" set idle_session_timeout = '2s'")
 	fx := newFixture(t, db, noJanitor)
 	sub := fx.subscribeEphemeral()
-	session := fx.b.Bus.Current()
+	session := fx.replicaB.Bus.Current()
 	time.Sleep(testenv.Scale(3*time.Second, time.Minute)) // stay idle beyond the timeout
 	fx.requireMarkerNext(testStream, sub)
-	require.Equal(t, session, fx.b.Bus.Current())
+	require.Equal(t, session, fx.replicaB.Bus.Current())
 	require.Len(t, sub.notices, 1, "CaughtUp must be the only notice")
 }
 
@@ -147,7 +147,7 @@ func TestOutage_PoolsUnreachable(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
 	proxy := fx.startWithPoolProxy()
-	fx.a = fx.b
+	fx.replicaA = fx.replicaB
 	fx.publish(durable(testStream, "before"))
 	fx.awaitReadiness(true)
 
@@ -156,9 +156,9 @@ func TestOutage_PoolsUnreachable(t *testing.T) {
 	fx.awaitReadiness(false)
 	// The first publish may hit a dead connection and have an unknown outcome.
 	_ = fx.tryPublish(durable(otherStream, "x"))
-	_, batchErr := fx.a.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{durable(testStream, "x")}})
-	_, readErr := fx.a.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: "c"})
-	_, listErr := fx.a.Client.ListStreams(fx.ctx, &fanfarev1.ListStreamsRequest{})
+	_, batchErr := fx.replicaA.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{durable(testStream, "x")}})
+	_, readErr := fx.replicaA.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: "c"})
+	_, listErr := fx.replicaA.Client.ListStreams(fx.ctx, &fanfarev1.ListStreamsRequest{})
 	for _, err := range []error{fx.tryPublish(durable(testStream, "x")), fx.closeStream(testStream), batchErr, readErr, listErr} {
 		requireStatus(t, err, codes.Unavailable, "STORE_UNAVAILABLE")
 		requireRetryable(t, err)
@@ -187,7 +187,7 @@ func TestOutage_DatabaseRestart(t *testing.T) {
 	var logs testenv.Logs
 	fx := newFixture(t, servicetest.NewPostgreSQL(t), shortListenTimeout, func(c *servicetest.Config) { c.Logger = logs.Logger() })
 	const streams = 10
-	subs := fx.subscribeN(fx.b.Client, 5*streams, liveRequests(streams)...)
+	subs := fx.subscribeN(fx.replicaB.Client, 5*streams, liveRequests(streams)...)
 	linesBefore, start := len(logs.Lines()), time.Now()
 
 	fx.db.Server.Stop("fast")
@@ -242,7 +242,7 @@ func TestOutage_StandbyPromotion(t *testing.T) {
 	primary.Stop("fast") // sends all remaining WAL to the standby
 	fx.awaitReadiness(false)
 	requireRetryable(t, fx.subscribeError(live(testStream)))
-	require.Zero(t, fx.b.Bus.Current().ID)
+	require.Zero(t, fx.replicaB.Bus.Current().ID)
 
 	pgtest.Exec(t, pgtest.Dial(t, standby.URL("postgres")), "select pg_promote()")
 	fx.awaitReadiness(true)

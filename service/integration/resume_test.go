@@ -61,7 +61,7 @@ func TestResume_UnknownPositionReportsGap(t *testing.T) {
 
 		outOfRange := backlog.Position{Epoch: epoch, Sequence: 1 << 63}
 		requireCode(t, fx.subscribeError(after(testStream, outOfRange)), codes.InvalidArgument)
-		_, err := fx.b.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, After: toProto(outOfRange)})
+		_, err := fx.replicaB.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, After: toProto(outOfRange)})
 		requireCode(t, err, codes.InvalidArgument)
 	})
 }
@@ -123,7 +123,7 @@ func TestResume_AfterClockStep(t *testing.T) {
 				keyed := durable(testStream, "keyed")
 				keyed.IdempotencyKey = "key"
 				positions := append(fx.publishN(testStream, 4, 0), fx.publish(keyed))
-				require.NoError(t, fx.a.Stop())
+				require.NoError(t, fx.replicaA.Stop())
 				db.StepClock(t, step)
 				fx.restart()
 

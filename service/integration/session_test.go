@@ -121,7 +121,7 @@ func (s *sessionCall) subscribe(requests ...*fanfarev1.SubscribeRequest) {
 // liveRequests(streams), and checks that both sessions together received all frames.
 func (fx *fixture) requireSessionResumes(ended *sessionCall, streams, frames int) {
 	fx.t.Helper()
-	resumed := fx.openSession(fx.a.Client)
+	resumed := fx.openSession(fx.replicaA.Client)
 	resumed.subscribe(generate(streams, func(i int) *fanfarev1.SubscribeRequest {
 		var position backlog.Position
 		if received := ended.frames[i+1]; len(received) > 0 {
@@ -138,7 +138,7 @@ func TestSession_IndependentStartPositions(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, sqlite(t))
 	positions := fx.publishN(testStream, 100, 0)
-	client := sessionClient(t, fx.b)
+	client := sessionClient(t, fx.replicaB)
 	subs := fx.subscribeN(client, 4, fromOldest(testStream), after(testStream, positions[41]), lastN(testStream, 3), live(testStream))
 	for i, first := range []uint64{1, 43, 98, 101} {
 		subs[i].requireSequences(first, 100)
@@ -151,7 +151,7 @@ func TestSession_IndependentStartPositions(t *testing.T) {
 func TestSession_ClosedStreamFreesSubscriptionID(t *testing.T) {
 	parallel(t)
 	fx := newCluster(t, postgres(t))
-	session := fx.openSession(fx.b.Client)
+	session := fx.openSession(fx.replicaB.Client)
 	session.subscribe(live(testStream), live(testStream), live(otherStream))
 	old := fx.publish(durable(testStream, "last"))
 	session.awaitFrames(1, 1)
@@ -175,7 +175,7 @@ func TestSession_OutageSendsGapPerSubscriptionAndStatusOnce(t *testing.T) {
 	parallel(t)
 	fx := newCluster(t, postgres(t))
 	const streams = 10
-	session := fx.openSession(fx.b.Client)
+	session := fx.openSession(fx.replicaB.Client)
 	session.subscribe(slices.Repeat(liveRequests(streams), 2)...)
 	for i := range streams {
 		fx.publish(ephemeral(nthStream(i), "before"))
@@ -197,7 +197,7 @@ func TestSession_SharedFramesAreSentOnce(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
 	const subscriptions, frames = 200, 6
-	session := fx.openSession(fx.b.Client)
+	session := fx.openSession(fx.replicaB.Client)
 	session.subscribe(slices.Repeat([]*fanfarev1.SubscribeRequest{live(testStream)}, subscriptions)...)
 	deliver := func(frame *fanfarev1.FrameInput) {
 		want := len(session.frames[1]) + 1
@@ -222,7 +222,7 @@ func TestSession_EvictedAfterWriteTimeout(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), shortWriteTimeout)
 	const streams, frames = 3, 50
-	client := dial(t, fx.b.Addr)
+	client := dial(t, fx.replicaB.Addr)
 	stalled, active := fx.openSession(client), fx.openSession(client)
 	stalled.subscribe(liveRequests(streams)...)
 	active.subscribe(liveRequests(streams)...)
@@ -239,12 +239,12 @@ func TestSession_ResumesAfterDrain(t *testing.T) {
 	parallel(t)
 	fx := newCluster(t, postgres(t), drainGrace(testenv.Timeout))
 	const streams, frames = 10, 20
-	session := fx.openSession(fx.b.Client)
+	session := fx.openSession(fx.replicaB.Client)
 	session.subscribe(liveRequests(streams)...)
 	for i := range streams {
 		fx.publishN(nthStream(i), frames, 0)
 	}
-	drained := async(func() error { return fx.b.Drain(fx.ctx) })
+	drained := async(func() error { return fx.replicaB.Drain(fx.ctx) })
 	requireStatus(t, session.readToEnd(), codes.Unavailable, "DRAINING")
 	require.NoError(t, <-drained)
 	require.Len(t, session.notices[0], 1)

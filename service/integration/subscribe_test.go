@@ -36,7 +36,7 @@ func TestSubscribe_ReceivesFramePublishedRightAfterAck(t *testing.T) {
 func TestSubscribe_RacesWithPublish(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db, noResync)
-		clients := []fanfarev1.FanfareServiceClient{fx.b.Client, sessionClient(t, fx.b)}
+		clients := []fanfarev1.FanfareServiceClient{fx.replicaB.Client, sessionClient(t, fx.replicaB)}
 		concurrently(t, 10, func(worker int) error {
 			for round := range testenv.Scale(12, 100) {
 				// Each stream is used twice: first new, then resident in the hub.
@@ -71,7 +71,7 @@ func TestSubscribe_FramesCommittedDuringLoad(t *testing.T) {
 		queried := proxy.HoldReply(s.Channel)
 		var sub *subscription
 		subscribed := async(func() (err error) {
-			sub, err = fx.trySubscribe(fx.ctx, fx.b.Client, request)
+			sub, err = fx.trySubscribe(fx.ctx, fx.replicaB.Client, request)
 			return err
 		})
 		select {
@@ -101,12 +101,12 @@ func TestSubscribe_WaitsForListener(t *testing.T) {
 
 	var sub *subscription
 	subscribed := async(func() (err error) {
-		sub, err = fx.trySubscribe(fx.ctx, fx.b.Client, live(testStream))
+		sub, err = fx.trySubscribe(fx.ctx, fx.replicaB.Client, live(testStream))
 		return err
 	})
 	ctx, cancel := context.WithTimeout(fx.ctx, 200*time.Millisecond)
 	defer cancel()
-	_, err := fx.trySubscribe(ctx, fx.b.Client, live(testStream))
+	_, err := fx.trySubscribe(ctx, fx.replicaB.Client, live(testStream))
 	require.Contains(t, []codes.Code{codes.DeadlineExceeded, codes.Unavailable}, status.Code(err))
 
 	proxy.Restore()
@@ -122,12 +122,12 @@ func TestSubscribe_BurstAtStartup(t *testing.T) {
 		subs := make([]*subscription, testenv.Scale(50, 200))
 		concurrently(t, 2*len(subs), func(i int) (err error) {
 			if i%2 == 0 {
-				subs[i/2], err = fx.trySubscribe(fx.ctx, fx.b.Client, live(nthStream(i/2)))
+				subs[i/2], err = fx.trySubscribe(fx.ctx, fx.replicaB.Client, live(nthStream(i/2)))
 				return err
 			}
 			ctx, cancel := context.WithTimeout(fx.ctx, rand.N(10*time.Millisecond))
 			defer cancel()
-			_, _ = fx.trySubscribe(ctx, fx.b.Client, live(nthStream(i)))
+			_, _ = fx.trySubscribe(ctx, fx.replicaB.Client, live(nthStream(i)))
 			return nil
 		})
 		fx.publishToStreams(len(subs), "x")
@@ -142,7 +142,7 @@ func TestSubscribe_ReplayPrecedesLiveFrames(t *testing.T) {
 		fx := newCluster(t, db, func(c *servicetest.Config) { c.Hub.TailFrames, c.Hub.PageFrames = 50, 50 })
 		const stored = 200
 		fx.publishN(testStream, stored, 4000)
-		sub := fx.subscribeVia(dial(t, fx.b.Addr), fromOldest(testStream))
+		sub := fx.subscribeVia(dial(t, fx.replicaB.Addr), fromOldest(testStream))
 		sub.requireSequences(1, 10)
 
 		// The subscriber is stalled in the middle of its replay.
@@ -205,7 +205,7 @@ func TestSubscribe_BatchesFramesUpTo64KiB(t *testing.T) {
 func TestSubscribe_HeartbeatsInterleaveWithFrames(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Service.Heartbeat = time.Millisecond })
-	subs := fx.subscribeN(fx.b.Client, 4, liveRequests(4)...)
+	subs := fx.subscribeN(fx.replicaB.Client, 4, liveRequests(4)...)
 	concurrently(t, len(subs), func(i int) error {
 		defer repeat(t, 3*time.Millisecond, func() error { return fx.tryPublish(durable(nthStream(i), padded(0, rand.N(20_000)))) })()
 		defer subs[i].cancel()
@@ -217,7 +217,7 @@ func TestSubscribe_HeartbeatsInterleaveWithFrames(t *testing.T) {
 func TestSubscribe_GzipClient(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, sqlite(t))
-	client := dial(t, fx.b.Addr, grpc.WithDefaultCallOptions(grpc.UseCompressor(gzip.Name)))
+	client := dial(t, fx.replicaB.Addr, grpc.WithDefaultCallOptions(grpc.UseCompressor(gzip.Name)))
 	sub := fx.subscribeVia(client, live(testStream))
 	for i := range 3 {
 		_, err := client.Publish(fx.ctx, &fanfarev1.PublishRequest{Frame: durable(testStream, padded(i, 1000))})

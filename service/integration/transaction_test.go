@@ -28,7 +28,7 @@ func TestTransaction_AnnouncesOnlyCommittedFrames(t *testing.T) {
 	fx.publish(ephemeral(testStream, "first"))
 	sub.requirePayloads("first")
 	fx.requireMarkerNext(testStream, sub)
-	before := fx.b.Hub.Stats()
+	before := fx.replicaB.Hub.Stats()
 
 	pgtest.Exec(t, fx.dialSQL(), `
 		begin;
@@ -47,7 +47,7 @@ func TestTransaction_AnnouncesOnlyCommittedFrames(t *testing.T) {
 	sub.requirePayloads("durable", "durable", "durable", "ephemeral", "ephemeral")
 	fx.requireMarkerNext(testStream, sub)
 
-	hubStats, busStats := fx.b.Hub.Stats(), fx.b.ListenerBus.Stats()
+	hubStats, busStats := fx.replicaB.Hub.Stats(), fx.replicaB.ListenerBus.Stats()
 	require.Equal(t, before.Appended+4, hubStats.Appended, "durable frames taken from announcements")
 	require.Equal(t, before.Resyncs, hubStats.Resyncs)
 	require.Zero(t, busStats.Replayed+busStats.Forged+busStats.Unreadable)
@@ -67,7 +67,7 @@ func TestTransaction_LateCommitIsNotSkipped(t *testing.T) {
 		pgtest.Exec(t, conn, "select fanfare.publish($1, $2, 'late')", s.Channel, s.Scope)
 		published := async(func() error { return fx.tryPublish(durable(s, "blocked")) })
 		fx.awaitLockWait()
-		caughtUp, replaying := fx.subscribe(live(s)), fx.subscribeVia(dial(t, fx.b.Addr), fromOldest(s))
+		caughtUp, replaying := fx.subscribe(live(s)), fx.subscribeVia(dial(t, fx.replicaB.Addr), fromOldest(s))
 		if killListener {
 			fx.killListener(fx.dialSQL())
 		}
@@ -86,7 +86,7 @@ func TestTransaction_ConcurrentLargeFrames(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noResync)
 	publishers, frames := testenv.Scale(8, 16), testenv.Scale(15, 50)
-	subs := fx.subscribeN(fx.b.Client, publishers, liveRequests(publishers)...)
+	subs := fx.subscribeN(fx.replicaB.Client, publishers, liveRequests(publishers)...)
 	conns := generate(publishers, func(int) *pgx.Conn { return fx.dialSQL() })
 	concurrently(t, publishers, func(p int) (err error) {
 		for i := 0; i < frames && err == nil; i++ {
@@ -97,7 +97,7 @@ func TestTransaction_ConcurrentLargeFrames(t *testing.T) {
 	for _, sub := range subs {
 		sub.requirePayloads(generate(frames, strconv.Itoa)...)
 	}
-	require.Zero(t, fx.b.Hub.Stats().Dropped)
+	require.Zero(t, fx.replicaB.Hub.Stats().Dropped)
 }
 
 // A transaction that waited for a client or the network would hold its locks meanwhile.
@@ -106,7 +106,7 @@ func TestTransaction_NeverWaitsForClient(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noJanitor)
 	fx.startWithPoolProxy().Delay(5 * time.Millisecond)
-	fx.a = fx.b
+	fx.replicaA = fx.replicaB
 	conn := fx.dialSQL()
 	defer repeat(t, 5*time.Millisecond, func() error {
 		var queries []string
@@ -117,14 +117,14 @@ func TestTransaction_NeverWaitsForClient(t *testing.T) {
 	})()
 
 	for range 5 {
-		uploader := dial(t, fx.a.Addr, wrapSocket(func(conn net.Conn) net.Conn { return throttledConn{conn, fx.ctx.Done()} }))
+		uploader := dial(t, fx.replicaA.Addr, wrapSocket(func(conn net.Conn) net.Conn { return throttledConn{conn, fx.ctx.Done()} }))
 		go func() {
 			_, _ = uploader.Publish(fx.ctx, &fanfarev1.PublishRequest{Frame: durable(testStream, padded(0, 1_000_000))})
 		}()
 		defer repeat(t, 20*time.Millisecond, func() error {
 			ctx, cancel := context.WithTimeout(fx.ctx, rand.N(15*time.Millisecond))
 			defer cancel()
-			if _, err := fx.a.Client.Publish(ctx, &fanfarev1.PublishRequest{Frame: durable(otherStream, "x")}); !servicetest.IsTransient(err) {
+			if _, err := fx.replicaA.Client.Publish(ctx, &fanfarev1.PublishRequest{Frame: durable(otherStream, "x")}); !servicetest.IsTransient(err) {
 				return err
 			}
 			return nil

@@ -188,7 +188,7 @@ update settings set notify_channel = notify_channel; -- fires the trigger to cre
 -- Ephemeral publishes refresh streams.updated at most once per this interval, to avoid
 -- writes. Such streams are retained this much longer to compensate.
 -- +goose StatementBegin
-create function _use_interval() returns interval language sql immutable as $$ select interval '1 minute' $$;
+create function _last_used_update_interval() returns interval language sql immutable as $$ select interval '1 minute' $$;
 -- +goose StatementEnd
 
 -- Returns the server's 62-bit origin. It changes after a restart, restore or promotion,
@@ -623,7 +623,7 @@ begin
     status := 6;
     epoch := v_epoch # v_head_origin;
     sequence := v_head;
-    if not v_ephemeral or v_updated < v_now - _use_interval() then
+    if not v_ephemeral or v_updated < v_now - _last_used_update_interval() then
       update streams t set ephemeral = true, updated = v_now where t.ctid = v_tid;
       if not found then perform _raise_row_not_updated(); end if;
     end if;
@@ -853,7 +853,7 @@ begin
              where u.status in (0, 6)
              group by u.r) g
       join unnest(rows) with ordinality n on n.ordinality = g.r
-     where t.ctid = tids[g.r] and (g.head is not null or t.closed or not t.ephemeral or t.updated < v_now - _use_interval())
+     where t.ctid = tids[g.r] and (g.head is not null or t.closed or not t.ephemeral or t.updated < v_now - _last_used_update_interval())
     returning t as r, g.before)
   -- Trim once per 64 frames. Trimming on every publish would keep rescanning recently
   -- deleted index entries.

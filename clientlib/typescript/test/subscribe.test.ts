@@ -237,7 +237,7 @@ test('fails over after the idle timeout', async (t) => {
   assert.deepEqual(await nextPayloads(subscription, 1), ['1']);
 });
 
-test('resumes without loss after the maximum stream age', async (t) => {
+test('resumes without loss after the maximum RPC lifetime', async (t) => {
   const server = await Server.start(t, '--max-stream-age', '1s');
   const client = newClient(t, server.address);
   const subscription = client.subscribe(stream);

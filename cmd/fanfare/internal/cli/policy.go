@@ -412,7 +412,7 @@ an error.`,
 	return cmd
 }
 
-// fetchPolicies holds all of a server's policies.
+// policySet holds all of a server's policies.
 type policySet struct {
 	policies []backlog.Policy
 	// builtIn holds the server's fallback limits, which may differ from this binary's.
@@ -632,12 +632,12 @@ type (
 	policyJSON struct {
 		Channel string `json:"channel"`
 		Prefix  bool   `json:"prefix"`
-		setJSON
+		configuredJSON
 		Effective effectiveJSON `json:"effective"`
 		// Source is omitted by "policy list".
 		Source *sourcesJSON `json:"source,omitempty"`
 	}
-	setJSON struct {
+	configuredJSON struct {
 		Backlog         *uint64  `json:"backlog"`
 		RetentionAge    *float64 `json:"retention_age_seconds"`
 		StreamRetention *float64 `json:"stream_retention_seconds"`
@@ -662,10 +662,10 @@ type (
 
 func newPolicyJSON(p backlog.Policy, b backlog.Bounds) policyJSON {
 	return policyJSON{
-		Channel:   p.Channel,
-		Prefix:    p.Prefix,
-		setJSON:   setJSON{p.Backlog, seconds(p.RetentionAge), seconds(p.StreamRetention)},
-		Effective: effectiveJSON{b.Backlog, b.RetentionAge.Seconds(), b.StreamRetention.Seconds()},
+		Channel:        p.Channel,
+		Prefix:         p.Prefix,
+		configuredJSON: configuredJSON{p.Backlog, seconds(p.RetentionAge), seconds(p.StreamRetention)},
+		Effective:      effectiveJSON{b.Backlog, b.RetentionAge.Seconds(), b.StreamRetention.Seconds()},
 	}
 }
 

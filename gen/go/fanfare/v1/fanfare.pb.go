@@ -83,7 +83,7 @@ const (
 	// RESOURCE_EXHAUSTED: the store's disk is full. Nothing was stored. Reads still work,
 	// and publishing recovers once an operator frees disk space.
 	ErrorReason_ERROR_REASON_DISK_FULL ErrorReason = 16
-	// UNAVAILABLE: the call reached the server's maximum stream age. This is routine.
+	// UNAVAILABLE: the call reached the server's maximum RPC lifetime. This is routine.
 	// After the RetryInfo delay, resume from the last position on any replica.
 	ErrorReason_ERROR_REASON_MAX_STREAM_AGE ErrorReason = 17
 	// FAILED_PRECONDITION: the server polls its database and therefore cannot deliver

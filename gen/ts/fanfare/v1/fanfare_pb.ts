@@ -1884,7 +1884,7 @@ export enum ErrorReason {
   DISK_FULL = 16,
 
   /**
-   * UNAVAILABLE: the call reached the server's maximum stream age. This is routine.
+   * UNAVAILABLE: the call reached the server's maximum RPC lifetime. This is routine.
    * After the RetryInfo delay, resume from the last position on any replica.
    *
    * @generated from enum value: ERROR_REASON_MAX_STREAM_AGE = 17;

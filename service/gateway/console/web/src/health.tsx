@@ -144,7 +144,7 @@ export function HealthView() {
           <Stat name="Tail cache">{formatBytes(h.hub.tail_bytes)}</Stat>
           <Stat name="Replay buffers">{formatBytes(h.hub.page_bytes)}</Stat>
           <Stat name="Published frames">{formatCount(h.published)}</Stat>
-          <Stat name="Live frames">{formatCount(h.hub.frames)}</Stat>
+          <Stat name="Received for fan-out">{formatCount(h.hub.frames)}</Stat>
           <Stat name="Ephemeral frames">{formatCount(h.hub.ephemeral)}</Stat>
           <Stat name="Started">{formatDate(h.started)}</Stat>
           <Stat name="Version">{h.version ? <Text value={h.version} /> : 'unknown'}</Stat>
