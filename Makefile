@@ -87,8 +87,8 @@ lint-docs: ## Check links, flags and error reasons in the documentation
 lint-proto: $(GENERATORS) ## Lint the protobuf files and check that gen/ is up to date
 	$(BUF) lint
 	$(BUF) format --diff --exit-code
-	@$(MAKE) --silent generate OUT='$(abspath $(BIN))/generated'
-	@diff -r -x __pycache__ '$(BIN)/generated/gen' gen || { echo 'gen/ is out of date: run make generate'; exit 1; }
+	@$(MAKE) --silent generate OUT='$(abspath $(BIN))/_generated'
+	@diff -r -x __pycache__ '$(BIN)/_generated/gen' gen || { echo 'gen/ is out of date: run make generate'; exit 1; }
 
 lint-console: ## Type-check the web console and check that its bundle is up to date
 	@$(CONSOLE)/setup.sh
