@@ -13,10 +13,9 @@ import (
 	"github.com/cenkalti/backoff/v5"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/stdlib"
-	"github.com/pressly/goose/v3"
 )
 
-//go:embed migrations/*.sql
+//go:embed migrations
 var migrationFiles embed.FS
 
 const (
@@ -120,23 +119,24 @@ func migrateOnce(ctx context.Context, db *sql.DB, cfg Config) (err error) {
 	if err := createSchema(ctx, db, cfg.Schema); err != nil {
 		return err
 	}
-	files, err := fs.Sub(migrationFiles, "migrations")
+	files, err := fs.Glob(migrationFiles, "migrations/0001/*.sql")
 	if err != nil {
 		return err
 	}
-	// goose's own locker is not used: it locks only after creating the version table,
-	// which would end up in pg_temp if the schema did not exist yet.
-	provider, err := goose.NewProvider(goose.DialectPostgres, db, files, goose.WithDisableGlobalRegistry(true))
-	if err != nil {
-		return err
-	}
-	results, err := provider.Up(ctx)
-	for _, r := range results {
-		if r.Error == nil {
-			cfg.Logger.Info("migrated", "schema", cfg.Schema, "version", r.Source.Version, "duration", r.Duration)
+	var script []byte
+	for _, name := range files {
+		text, err := migrationFiles.ReadFile(name)
+		if err != nil {
+			return err
 		}
+		script = append(script, text...)
 	}
-	return err
+	// PostgreSQL runs a multi-statement query in one transaction.
+	if _, err := db.ExecContext(ctx, string(script)); err != nil {
+		return err
+	}
+	cfg.Logger.Info("migrated", "schema", cfg.Schema, "version", schemaVersion)
+	return nil
 }
 
 // migrationLockKey is the advisory lock key for schema $1. The seed 2 distinguishes it

@@ -19,14 +19,13 @@ import (
 
 func TestMigrate_RecordsSchemaVersion(t *testing.T) {
 	t.Parallel()
-	files, err := fs.Glob(migrationFiles, "migrations/*.sql")
+	files, err := fs.Glob(migrationFiles, "migrations/0*")
 	require.NoError(t, err)
 	require.NotEmpty(t, files)
-	require.True(t, strings.HasPrefix(files[len(files)-1], fmt.Sprintf("migrations/%05d_", schemaVersion)))
+	require.True(t, strings.HasPrefix(files[len(files)-1], fmt.Sprintf("migrations/%04d", schemaVersion)))
 	u := pgtest.NewDatabase(t)
 	migrate(t, u, "")
 	require.Equal(t, schemaVersion, query[int](t, u, "select schema_version from fanfare.settings"))
-	require.Equal(t, schemaVersion, query[int](t, u, "select max(version_id) from fanfare.goose_db_version"))
 }
 
 func TestMigrate_Concurrent(t *testing.T) {

@@ -127,7 +127,7 @@ func TestOpen_ConnectionLost(t *testing.T) {
 		trigger string // identifies the statement whose response is lost
 	}{
 		{migrate, "server_version_num"}, {migrate, "pg_backend_pid"}, {migrate, "pg_try_advisory_lock"}, {migrate, "pg_namespace"},
-		{migrate, "goose_db_version"}, {migrate, "create table streams"},
+		{migrate, "create table streams"},
 		{open, "server_version_num"}, {open, "max_connections"}, {open, `"fanfare"."settings"`}, {open, "has_table_privilege"},
 	} {
 		if tt.trigger == "max_connections" {

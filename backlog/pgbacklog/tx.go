@@ -13,7 +13,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Modes of the schema's _publish; migrations/00001_init.sql describes them.
+// Modes of the schema's _publish; migrations/0001/6_publish.sql describes them.
 const (
 	modeBatch  = "batch"
 	modeLane   = "lane"

@@ -1,0 +1,173 @@
+-- Fanfare schema, version 1.
+--
+-- The migration runs with search_path set to the target schema, so names are
+-- unqualified. Entry points capture that path with SET search_path FROM CURRENT. Helper
+-- functions inherit it from them, because a SET clause costs more than most helpers and
+-- prevents inlining. Functions with a leading underscore are internal.
+--
+-- A position's epoch is the stream epoch XOR (#) the origin of its frame.
+
+-- Unless pg_temp is listed it is searched first, and a caller's temporary tables could
+-- shadow ours.
+select set_config('search_path', quote_ident(current_schema()) || ', pg_temp', true);
+
+-- Schema-wide settings (one row). They are stored here because applications can publish
+-- through SQL without a Fanfare server.
+create table settings (
+  only_row           boolean  primary key default true check (only_row),
+  schema_version     int      not null,
+  oldest_binary      int      not null, -- minimum schema version of a compatible binary
+  envelope_version   int      not null default 1,
+  notify_channel     text     collate "C" not null,
+  inline_bytes       int      not null default 4096,     -- larger payloads are announced by pointer
+  max_frame_bytes    int      not null default 1048576,
+  grace              interval not null default '30 seconds', -- minimum age of a frame before it is trimmed
+  grace_rows         int      not null default 16384,    -- overrides grace: maximum rows per stream beyond the backlog
+  grace_bytes        bigint   not null default 67108864, -- overrides grace: maximum bytes per stream beyond the backlog
+  idempotency_window interval not null default '24 hours'
+);
+insert into settings (schema_version, oldest_binary, notify_channel)
+values (1, 1, 'fanfare_' || current_schema());
+
+-- Retention policies by channel or channel prefix, written by set_policy. Null fields
+-- are inherited; see _policy. The empty prefix is the schema's default.
+create table policies (
+  channel          text     collate "C" not null check (octet_length(channel) <= 255),
+  prefix           boolean  not null,
+  backlog          bigint   check (backlog >= 0),
+  retention_age    interval check (retention_age >= '0'), -- 0 means unlimited
+  stream_retention interval check (stream_retention > '0'),
+  primary key (channel, prefix),
+  check (prefix or channel <> ''),
+  check (num_nonnulls(backlog, retention_age, stream_retention) > 0)
+) with (fillfactor = 10); -- sparse pages make the planner prefer the index
+
+-- HMAC keys that sign announcements, since any role can NOTIFY. The pads are precomputed
+-- as in RFC 2104 for SHA-256.
+create table announcement_keys (
+  key_id    bigint generated always as identity primary key,
+  key       bytea not null,
+  inner_pad bytea not null,
+  outer_pad bytea not null,
+  created   timestamptz not null default now()
+);
+
+-- A stream's row is its lock and its sequence counter. Updated columns are unindexed and
+-- pages are half full, so that updates stay HOT. Names are validated by callers, because
+-- a CHECK constraint would be planned and evaluated on every update.
+create table streams (
+  channel      text   collate "C" not null,
+  scope        text   collate "C" not null,
+  stream_id    bigint not null,            -- random; changes when the stream is reopened
+  epoch        bigint not null,            -- stream epoch: random, with bit 62 set
+  previous_epoch bigint,                   -- stream epoch before the last reopening
+  head         bigint not null default 0,  -- newest sequence
+  head_origin  bigint not null,            -- origin of the frame at head
+  floor        bigint not null default 0,  -- frames up to this sequence may have been deleted
+  floor_origin bigint not null,            -- origin of the frame at floor
+  closed       boolean not null default false,
+  ever_closed  boolean not null default false,
+  ephemeral    boolean not null default false, -- has ever carried an ephemeral frame
+  stored_bytes bigint not null default 0,  -- payload bytes of the rows above floor
+  created      timestamptz not null,
+  updated      timestamptz not null,
+  closed_at    timestamptz,
+  primary key (channel, scope)
+) with (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 500);
+
+-- Rows are never updated. They are deleted in ranges, oldest first.
+create table channel_frames (
+  stream_id    bigint not null,
+  sequence     bigint not null,
+  id           uuid   not null,
+  payload      bytea  not null,
+  size         int    not null,
+  content_type text   collate "C" not null,
+  event_type   text   collate "C" not null,
+  headers      jsonb,
+  origin       bigint not null,
+  created      timestamptz not null,
+  primary key (stream_id, sequence)
+) with (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 2000,
+        autovacuum_vacuum_insert_scale_factor = 0, autovacuum_vacuum_insert_threshold = 20000,
+        toast.autovacuum_vacuum_scale_factor = 0, toast.autovacuum_vacuum_threshold = 2000);
+-- Payloads are opaque and often compressed already.
+alter table channel_frames alter column payload set storage external;
+
+-- Earlier epochs of reopened streams. Their frames are kept for the grace period so that
+-- running subscriptions can finish.
+create table retired_streams (
+  stream_id    bigint primary key,
+  channel      text   collate "C" not null,
+  scope        text   collate "C" not null,
+  epoch        bigint not null,
+  head         bigint not null,
+  head_origin  bigint not null,
+  floor        bigint not null,
+  floor_origin bigint not null,
+  created      timestamptz not null,
+  retired      timestamptz not null
+);
+create index retired_streams_name on retired_streams (channel, scope);
+
+-- Keyed by stream name rather than stream_id, so that keys survive closing, reopening
+-- and trimming.
+create table idempotency_keys (
+  channel  text   collate "C" not null,
+  scope    text   collate "C" not null,
+  key      text   collate "C" not null check (octet_length(key) between 1 and 255),
+  digest   bytea  not null,
+  epoch    bigint not null,
+  sequence bigint not null,
+  created  timestamptz not null,
+  primary key (channel, scope, key)
+);
+create index idempotency_keys_created on idempotency_keys using brin (created) with (pages_per_range = 16, autosummarize = on);
+
+do $$
+declare
+  v_key bytea := sha256(convert_to(gen_random_uuid()::text || gen_random_uuid()::text, 'UTF8'));
+  v_inner bytea := v_key || decode(repeat('00', 32), 'hex');
+  v_outer bytea := v_inner;
+begin
+  for i in 0 .. 63 loop
+    v_outer := set_byte(v_outer, i, get_byte(v_inner, i) # 92);
+    v_inner := set_byte(v_inner, i, get_byte(v_inner, i) # 54);
+  end loop;
+  insert into announcement_keys (key, inner_pad, outer_pad) values (v_key, v_inner, v_outer);
+end $$;
+
+-- Denormalized data that a publish needs for its announcement, in one row. Triggers on
+-- settings and announcement_keys maintain it.
+--
+-- The origin is cached because computing it reads the control file, which costs more than
+-- a publish. It is valid while the "started" and "timeline" columns match the server.
+create table announcement_config (
+  only_row       boolean     primary key default true check (only_row),
+  notify_channel text        collate "C" not null,
+  inline_bytes   int         not null,
+  prefix         text        collate "C" not null, -- envelope version and key ID
+  inner_prefix   bytea       not null,             -- the key's inner pad and the prefix
+  outer_pad      bytea       not null,
+  started        timestamptz not null default '-infinity',
+  timeline       text        collate "C" not null default '',
+  origin         bigint      not null default 0
+);
+
+create function _refresh_announcement_config() returns trigger
+language plpgsql security definer set search_path from current as $$
+begin
+  insert into announcement_config as a (notify_channel, inline_bytes, prefix, inner_prefix, outer_pad)
+  select g.notify_channel, g.inline_bytes, p.prefix, k.inner_pad || convert_to(p.prefix, 'UTF8'), k.outer_pad
+    from settings g, announcement_keys k, concat(E'F1\t', k.key_id, E'\t') p(prefix)
+   order by k.key_id desc limit 1
+  on conflict (only_row) do update
+    set notify_channel = excluded.notify_channel, inline_bytes = excluded.inline_bytes, prefix = excluded.prefix,
+        inner_prefix = excluded.inner_prefix, outer_pad = excluded.outer_pad;
+  -- Without a key nothing can be announced, and publishing fails.
+  delete from announcement_config where not exists (select from settings) or not exists (select from announcement_keys);
+  return null;
+end $$;
+create trigger announcement_config after insert or update or delete on settings for each statement execute function _refresh_announcement_config();
+create trigger announcement_config after insert or update or delete on announcement_keys for each statement execute function _refresh_announcement_config();
+update settings set notify_channel = notify_channel; -- fires the trigger to create the row

@@ -1,0 +1,154 @@
+-- Retention policies and trimming.
+
+-- Ephemeral publishes refresh streams.updated at most once per this interval, to avoid
+-- writes. Such streams are retained this much longer to compensate.
+create function _last_used_update_interval() returns interval language sql immutable as $$ select interval '1 minute' $$;
+
+-- Returns a channel's effective policy. Each field comes from the most specific policy
+-- that sets it: the exact channel, the longest prefix, then the built-in default. A null
+-- retention_age means unlimited.
+--
+-- It does one primary key lookup per distinct prefix length, because scanning all
+-- policies for every stream would dominate large reads.
+--
+-- BEGIN ATOMIC resolves table names at creation, so the function works under any
+-- search_path without a SET clause and can be inlined.
+create function _policy(p_channel text) returns table (backlog bigint, retention_age interval, stream_retention interval)
+language sql stable begin atomic
+  select coalesce((array_agg(p.backlog order by p.prefix, octet_length(p.channel) desc) filter (where p.backlog is not null))[1], 1000),
+         nullif((array_agg(p.retention_age order by p.prefix, octet_length(p.channel) desc) filter (where p.retention_age is not null))[1], '0'),
+         coalesce((array_agg(p.stream_retention order by p.prefix, octet_length(p.channel) desc) filter (where p.stream_retention is not null))[1], '7 days')
+    from (select p_channel as channel, false as prefix
+          union all
+          select left(p_channel, l.n), true
+            from unnest((select array_agg(distinct length(q.channel)) from policies q where q.prefix)) l(n)
+           where l.n <= length(p_channel)) c
+   join policies p on p.channel = c.channel and p.prefix = c.prefix;
+end;
+
+-- Deletes a stream's frames that are outside both the backlog and the grace period, up
+-- to 4,096 rows or about 128 MiB, and returns their number. The caller holds the row
+-- lock. Scans start at the floor to skip dead index entries of earlier trims.
+create function _trim(p_channel text, p_scope text) returns bigint
+language plpgsql volatile set search_path from current as $$
+declare
+  s        streams;
+  p        record;
+  g        settings;
+  v_now    timestamptz := clock_timestamp();
+  v_limit  bigint; -- newest sequence that is outside the backlog
+  v_cut    bigint; -- newest sequence to delete
+  v_first  bigint;
+  v_origin bigint;
+  v_bytes  bigint;
+begin
+  select * into s from streams where channel = p_channel and scope = p_scope for no key update;
+  if not found or s.floor >= s.head then return 0; end if;
+  select * into strict p from _policy(p_channel);
+  select * into strict g from settings;
+  v_limit := s.head - p.backlog;
+  if s.closed and s.closed_at < v_now - g.grace then
+    v_limit := s.head;
+  elsif p.retention_age is not null then
+    select f.sequence into v_first from channel_frames f
+     where f.stream_id = s.stream_id and f.sequence > greatest(s.floor, v_limit) and f.created >= v_now - p.retention_age
+     order by f.sequence limit 1;
+    v_limit := greatest(v_limit, coalesce(v_first - 1, s.head));
+  end if;
+  if v_limit <= s.floor then return 0; end if;
+  select f.sequence into v_first from channel_frames f
+   where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_limit and f.created >= v_now - g.grace
+   order by f.sequence limit 1;
+  v_cut := greatest(coalesce(v_first - 1, v_limit), v_limit - g.grace_rows);
+  if s.stored_bytes > g.grace_bytes and v_cut < v_limit then
+    select max(w.sequence) into v_first
+      from (select f.sequence, sum(f.size) over (order by f.sequence desc) as bytes
+              from channel_frames f
+             where f.stream_id = s.stream_id and f.sequence > v_cut and f.sequence <= v_limit) w
+     where w.bytes > g.grace_bytes;
+    v_cut := greatest(v_cut, v_first);
+  end if;
+  v_cut := least(v_cut, s.floor + 4096);
+  if s.stored_bytes > g.grace_bytes then
+    -- Limit the TOAST chunks deleted while the row is locked.
+    select min(w.sequence) into v_first
+      from (select f.sequence, sum(f.size) over (order by f.sequence) as bytes
+              from channel_frames f
+             where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_cut) w
+     where w.bytes >= 134217728;
+    v_cut := least(v_cut, v_first);
+  end if;
+  if v_cut <= s.floor then return 0; end if;
+  select f.origin into v_origin from channel_frames f where f.stream_id = s.stream_id and f.sequence = v_cut;
+  with deleted as (
+    delete from channel_frames f
+     where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_cut
+    returning f.size)
+  select coalesce(sum(size), 0) into v_bytes from deleted;
+  update streams set floor = v_cut, floor_origin = coalesce(v_origin, s.floor_origin), stored_bytes = stored_bytes - v_bytes
+   where channel = p_channel and scope = p_scope;
+  return v_cut - s.floor;
+end $$;
+
+-- Implements set_policy for validated arguments. Returns whether anything changed.
+create function _set_policy(p_channel text, p_prefix boolean, p_backlog bigint, p_retention_age interval, p_stream_retention interval, p_lock_timeout_ms int)
+returns boolean
+language plpgsql volatile security definer set search_path from current as $$
+declare
+  c_max constant int := 1000;
+begin
+  perform _pin_settings(p_lock_timeout_ms);
+  -- Serialize changes, so that concurrent inserts cannot exceed the limit.
+  perform pg_advisory_xact_lock(hashtextextended(current_schema(), 4));
+  if num_nonnulls(p_backlog, p_retention_age, p_stream_retention) = 0 then
+    delete from policies p where p.channel = p_channel and p.prefix = p_prefix;
+    if not found then return false; end if;
+  else
+    -- Normalize intervals to seconds, since days and months vary in length.
+    insert into policies as p (channel, prefix, backlog, retention_age, stream_retention)
+    values (p_channel, p_prefix, p_backlog,
+            make_interval(secs => extract(epoch from p_retention_age)::double precision),
+            make_interval(secs => extract(epoch from p_stream_retention)::double precision))
+    on conflict (channel, prefix) do update
+      set backlog = excluded.backlog, retention_age = excluded.retention_age, stream_retention = excluded.stream_retention
+      where (p.backlog, p.retention_age, p.stream_retention) is distinct from (excluded.backlog, excluded.retention_age, excluded.stream_retention);
+    if not found then return false; end if;
+    if (select count(*) from policies) > c_max then
+      raise exception using errcode = 'FN005',
+        message = format('fanfare: too many policies: the limit is %s; remove one first', c_max);
+    end if;
+  end if;
+  perform _announce(array['H'], _server_origin());
+  return true;
+end $$;
+
+-- Sets only the backlog of the default policy. Returns whether it changed.
+create function _set_default_backlog(p_backlog bigint, p_lock_timeout_ms int) returns boolean
+language plpgsql volatile security definer set search_path from current as $$
+declare
+  p policies;
+begin
+  if exists (select from policies q where q.channel = '' and q.prefix and q.backlog = p_backlog) then return false; end if;
+  perform _pin_settings(p_lock_timeout_ms);
+  perform pg_advisory_xact_lock(hashtextextended(current_schema(), 4)); -- lock before reading the other fields
+  select * into p from policies q where q.channel = '' and q.prefix;
+  return _set_policy('', true, p_backlog, p.retention_age, p.stream_retention, null);
+end $$;
+
+-- Streams with their effective policy. base is the sequence just before the oldest
+-- replayable frame.
+create view stream_states as
+select s.channel, s.scope, s.stream_id, s.epoch, s.head, s.head_origin, s.floor, s.floor_origin, s.closed, s.ever_closed, s.previous_epoch, s.ephemeral,
+       s.stored_bytes, s.created, s.updated, p.backlog, p.retention_age, b.base,
+       case when b.base = s.head then s.head_origin
+            when b.base = s.floor then s.floor_origin
+            else (select f.origin from channel_frames f where f.stream_id = s.stream_id and f.sequence = b.base) end as base_origin
+  from streams s
+  cross join lateral _policy(s.channel) p
+  cross join lateral (
+    select case
+      when p.retention_age is null then greatest(s.floor, s.head - p.backlog)
+      else coalesce((select f.sequence - 1 from channel_frames f
+                      where f.stream_id = s.stream_id and f.sequence > greatest(s.floor, s.head - p.backlog)
+                        and f.created >= clock_timestamp() - p.retention_age
+                      order by f.sequence limit 1), s.head) end as base) b;

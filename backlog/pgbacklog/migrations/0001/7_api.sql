@@ -1,0 +1,204 @@
+-- The functions that applications call, and the validation of their arguments.
+
+-- Raises 22023 (invalid_parameter_value) for text that the gRPC API would reject.
+create function _check_text(p_field text, p_value text, p_min int, p_max int) returns void
+language plpgsql immutable as $$
+begin
+  if p_value is null then
+    raise exception using errcode = '22023', message = format('fanfare: %s must not be null', p_field);
+  elsif octet_length(p_value) < p_min then
+    raise exception using errcode = '22023', message = format('fanfare: %s must not be empty', p_field);
+  elsif octet_length(p_value) > p_max then
+    raise exception using errcode = '22023',
+      message = format('fanfare: %s has %s bytes, the limit is %s', p_field, octet_length(p_value), p_max);
+  elsif p_value collate "C" ~ E'[\\x01-\\x1f\\x7f-\\u009f]' then
+    raise exception using errcode = '22023', message = format('fanfare: %s contains a control character', p_field);
+  end if;
+end $$;
+
+create function _check_frame(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers jsonb,
+  p_key text, p_expected bigint, p_expected_epoch bigint) returns void
+language plpgsql stable as $$
+declare
+  v_max   int;
+  v_count int;
+  v_bytes int;
+begin
+  perform _check_text('channel', p_channel, 1, 255);
+  perform _check_text('scope', p_scope, 0, 255);
+  perform _check_text('content_type', p_content_type, 0, 255);
+  perform _check_text('event_type', p_event_type, 0, 255);
+  if starts_with(p_event_type, 'fanfare.') then
+    raise exception using errcode = '22023', message = 'fanfare: event_type must not begin with "fanfare.", which is reserved';
+  end if;
+  if p_key is not null then
+    perform _check_text('idempotency_key', p_key, 1, 255);
+  end if;
+  if p_expected < 0 then
+    raise exception using errcode = '22023', message = 'fanfare: expected_sequence must not be negative';
+  end if;
+  if p_expected_epoch is not null and (p_expected is null or p_expected_epoch < 0) then
+    raise exception using errcode = '22023', message = 'fanfare: expected_epoch requires expected_sequence and must not be negative';
+  end if;
+  if p_payload is null then
+    raise exception using errcode = '22023', message = 'fanfare: payload must not be null';
+  end if;
+  select g.max_frame_bytes into strict v_max from settings g;
+  if octet_length(p_payload) > v_max then
+    raise exception using errcode = '22023',
+      message = format('fanfare: payload has %s bytes, the limit is %s', octet_length(p_payload), v_max);
+  end if;
+  if p_headers is null or p_headers = '{}' then return; end if;
+  if jsonb_typeof(p_headers) <> 'object' then
+    raise exception using errcode = '22023', message = 'fanfare: headers must be a JSON object of strings';
+  end if;
+  if exists (select from jsonb_each(p_headers) h where jsonb_typeof(h.value) <> 'string') then
+    raise exception using errcode = '22023', message = 'fanfare: headers must be a JSON object of strings';
+  end if;
+  perform _check_text('headers', h.key, 1, 8192) from jsonb_each(p_headers) h;
+  select count(*), sum(octet_length(h.key) + octet_length(h.value)) into v_count, v_bytes from jsonb_each_text(p_headers) h;
+  if v_count > 32 then
+    raise exception using errcode = '22023', message = format('fanfare: headers has %s entries, the limit is 32', v_count);
+  end if;
+  if v_bytes > 8192 then
+    raise exception using errcode = '22023', message = format('fanfare: headers has %s bytes, the limit is 8192', v_bytes);
+  end if;
+end $$;
+
+-- Publishes a durable frame in the caller's transaction, with the same guarantees as the
+-- Publish RPC. Call it last: the stream stays locked until the transaction ends.
+--
+-- Errors: 22023 invalid argument, FN001 idempotency key conflict, FN002 expected
+-- position mismatch, FN004 sequence numbers exhausted.
+create function publish(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
+  headers jsonb default null, idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
+  out epoch bigint, out sequence bigint, out duplicate boolean)
+language plpgsql volatile security definer set search_path from current as $$
+declare
+  r record;
+begin
+  perform _check_frame(channel, scope, payload, content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch);
+  select * into strict r
+    from _publish(array[channel], array[scope], array[payload], array[content_type], array[event_type],
+      array[nullif(headers, '{}')::text], array[idempotency_key], array[expected_sequence], array[expected_epoch], null, 'lane', null);
+  epoch := r.epoch[1];
+  sequence := r.sequence[1];
+  duplicate := r.status[1] = 1;
+  if r.status[1] > 1 then
+    perform _raise_status(0, r.status[1], epoch, sequence);
+  end if;
+end $$;
+
+-- Like publish, for an ephemeral frame. The frame is announced at commit, in stream
+-- order, but is neither numbered nor stored. Error: 22023 invalid argument.
+create function publish_ephemeral(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
+  headers jsonb default null) returns void
+language plpgsql volatile security definer set search_path from current as $$
+begin
+  perform _check_frame(channel, scope, payload, content_type, event_type, headers, null, null, null);
+  perform _publish(array[channel], array[scope], array[payload], array[content_type], array[event_type],
+    array[nullif(headers, '{}')::text], null, null, null, array[true], 'lane', null);
+end $$;
+
+-- Publishes up to 1,000 frames atomically in the caller's transaction. Streams are
+-- locked in sorted order, so batches cannot deadlock each other. Each array has one
+-- element per frame; optional arrays may be null. Errors are those of publish, with the
+-- 0-based frame index in DETAIL, and FN003 if only some frames are duplicates.
+create function publish_batch(channels text[], scopes text[], payloads bytea[], content_types text[] default null, event_types text[] default null,
+  headers jsonb[] default null, idempotency_keys text[] default null, expected_sequences bigint[] default null, expected_epochs bigint[] default null)
+returns table (epoch bigint, sequence bigint, duplicate boolean)
+language plpgsql volatile security definer set search_path from current as $$
+declare
+  v_n int := coalesce(cardinality(channels), 0);
+  v_bytes bigint := 0;
+  v_headers text[];
+  r record;
+begin
+  if v_n = 0 or v_n > 1000 then
+    raise exception using errcode = '22023', message = format('fanfare: channels has %s entries, the limit is 1 to 1000', v_n);
+  end if;
+  if cardinality(scopes) is distinct from v_n or cardinality(payloads) is distinct from v_n
+     or cardinality(content_types) <> v_n or cardinality(event_types) <> v_n or cardinality(headers) <> v_n
+     or cardinality(idempotency_keys) <> v_n or cardinality(expected_sequences) <> v_n or cardinality(expected_epochs) <> v_n then
+    raise exception using errcode = '22023', message = 'fanfare: the arrays of a batch must have the same length';
+  end if;
+  content_types := coalesce(content_types, array_fill(''::text, array[v_n]));
+  event_types := coalesce(event_types, array_fill(''::text, array[v_n]));
+  headers := coalesce(headers, array_fill(null::jsonb, array[v_n]));
+  idempotency_keys := coalesce(idempotency_keys, array_fill(null::text, array[v_n]));
+  expected_sequences := coalesce(expected_sequences, array_fill(null::bigint, array[v_n]));
+  expected_epochs := coalesce(expected_epochs, array_fill(null::bigint, array[v_n]));
+  for i in 1 .. v_n loop
+    begin
+      perform _check_frame(channels[i], scopes[i], payloads[i], content_types[i], event_types[i], headers[i],
+        idempotency_keys[i], expected_sequences[i], expected_epochs[i]);
+    exception when invalid_parameter_value then
+      raise exception using errcode = '22023', message = sqlerrm, detail = format('frame %s of the batch, counted from 0', i - 1);
+    end;
+    v_bytes := v_bytes + octet_length(payloads[i]);
+  end loop;
+  if v_bytes > 4194304 then
+    raise exception using errcode = '22023', message = format('fanfare: payloads has %s bytes, the limit of a batch is 4194304', v_bytes);
+  end if;
+  select array_agg(nullif(h.h, '{}')::text order by h.n) into v_headers from unnest(headers) with ordinality h(h, n);
+  select * into strict r
+    from _publish(channels, scopes, payloads, content_types, event_types, v_headers,
+      idempotency_keys, expected_sequences, expected_epochs, null, 'atomic', null);
+  return query
+    select u.epoch, u.sequence, u.status = 1
+      from unnest(r.epoch, r.sequence, r.status) u(epoch, sequence, status);
+end $$;
+
+-- Closes a stream in the caller's transaction. Subscribers receive the remaining frames
+-- and then the close. Returns the last position, or (0, 0) if the stream does not exist.
+-- Error: FN002 if the head's epoch differs from expected_epoch.
+create function close_stream(channel text, scope text, expected_epoch bigint default null,
+  out epoch bigint, out sequence bigint, out already_closed boolean)
+language plpgsql volatile security definer set search_path from current as $$
+declare
+  r record;
+begin
+  perform _check_text('channel', channel, 1, 255);
+  perform _check_text('scope', scope, 0, 255);
+  select * into strict r from _close(channel, scope, expected_epoch, null);
+  epoch := r.epoch;
+  sequence := r.sequence;
+  already_closed := r.outcome = 1;
+  if r.outcome = 3 then
+    raise exception using errcode = 'FN002', message = format('fanfare: expected epoch mismatch: stream head is %s-%s', epoch, sequence);
+  end if;
+end $$;
+
+-- Raises 22023 for an interval outside the range that policies allow.
+create function _check_age(p_field text, p_age interval) returns void
+language plpgsql immutable as $$
+begin
+  if extract(epoch from p_age) < 0 then
+    raise exception using errcode = '22023', message = format('fanfare: %s must not be negative', p_field);
+  elsif extract(epoch from p_age) > 876000 * 3600::numeric then
+    raise exception using errcode = '22023', message = format('fanfare: %s must be at most 876000 hours, 100 years', p_field);
+  end if;
+end $$;
+
+-- Sets the retention policy of a channel or channel prefix, replacing any previous one.
+-- backlog and retention_age limit replay; stream_retention is how long an empty, idle
+-- stream is kept. Null fields are inherited. If all three are null, the policy is
+-- removed. Errors: 22023 invalid argument, FN005 too many policies.
+create function set_policy(channel text, prefix boolean default false, backlog bigint default null,
+  retention_age interval default null, stream_retention interval default null) returns void
+language plpgsql volatile security definer set search_path from current as $$
+begin
+  if prefix is null then
+    raise exception using errcode = '22023', message = 'fanfare: prefix must not be null';
+  end if;
+  perform _check_text('channel', channel, case when prefix then 0 else 1 end, 255);
+  if backlog < 0 then
+    raise exception using errcode = '22023', message = 'fanfare: backlog must not be negative';
+  end if;
+  perform _check_age('retention_age', retention_age);
+  perform _check_age('stream_retention', stream_retention);
+  if extract(epoch from stream_retention) = 0 then
+    raise exception using errcode = '22023', message = 'fanfare: stream_retention must not be 0';
+  end if;
+  perform _set_policy(channel, prefix, backlog, retention_age, stream_retention, null);
+end $$;
