@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/cenkalti/backoff/v5"
-	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/service/logsample"
@@ -75,10 +74,9 @@ type State struct {
 // Listener keeps one connection that listens to a set of notify channels. Its
 // methods may be called from any goroutine.
 type Listener struct {
-	config     Config
-	connConfig *pgconn.Config
-	logger     *slog.Logger
-	logs       logsample.Sampler
+	config Config
+	logger *slog.Logger
+	logs   logsample.Sampler
 
 	// mu guards the fields below. Nothing blocks while it is held.
 	mu       sync.Mutex
@@ -114,17 +112,15 @@ type attachment struct {
 // New validates config and returns a Listener. It does not connect until Run.
 func New(config Config) (*Listener, error) {
 	config = config.withDefaults()
-	connection, err := config.connConfig()
-	if err != nil {
+	if _, err := config.connConfig(); err != nil {
 		return nil, err
 	}
 	return &Listener{
-		config:     config,
-		connConfig: connection,
-		logger:     config.Logger,
-		logs:       logsample.Sampler{Burst: logBurst},
-		channels:   map[string]*registration{},
-		changed:    make(chan struct{}),
+		config:   config,
+		logger:   config.Logger,
+		logs:     logsample.Sampler{Burst: logBurst},
+		channels: map[string]*registration{},
+		changed:  make(chan struct{}),
 	}, nil
 }
 

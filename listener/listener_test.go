@@ -409,8 +409,10 @@ func TestListener_HonorsSSLMode(t *testing.T) {
 	url := strings.Replace(pgtest.NewDatabase(t), "sslmode=disable", "sslmode=require", 1)
 	l, _ := startListener(t, Config{URL: url, EnsureTimeout: 200 * time.Millisecond})
 	require.ErrorIs(t, awaitEnsureError(t, l, "a", "tls"), ErrNotListening)
-	require.NotNil(t, l.connConfig.TLSConfig)
-	require.LessOrEqual(t, l.connConfig.TLSConfig.MinVersion, uint16(tls.VersionTLS13))
+	parsed, err := l.config.connConfig()
+	require.NoError(t, err)
+	require.NotNil(t, parsed.TLSConfig)
+	require.LessOrEqual(t, parsed.TLSConfig.MinVersion, uint16(tls.VersionTLS13))
 }
 
 func TestNew_ParsesURL(t *testing.T) {

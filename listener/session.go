@@ -57,7 +57,11 @@ type session struct {
 // connect dials, applies sessionSettings and rejects servers in recovery.
 func (l *Listener) connect(ctx context.Context) (*session, error) {
 	s := &session{listener: l, dialer: newDialer(), timeout: l.config.CommandTimeout, listened: map[string][]*attachment{}}
-	config := l.connConfig.Copy()
+	// Parsing reads the password, service and certificate files, which may have been rotated.
+	config, err := l.config.connConfig()
+	if err != nil {
+		return nil, err
+	}
 	config.DialFunc = s.dialer.dial
 	config.OnNotification = func(_ *pgconn.PgConn, n *pgconn.Notification) { s.received = append(s.received, *n) }
 	// Validating here makes pgconn try the next host after a rejection.

@@ -1,6 +1,7 @@
 package pgbacklog
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -162,6 +163,7 @@ func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 	if err != nil {
 		return nil, urlError(c.URL, err)
 	}
+	p.BeforeConnect = c.reloadCredentials
 	p.MaxConns = int32(conns)
 	p.MinConns, p.MinIdleConns = 0, 0
 	p.PingTimeout = c.ConnectTimeout
@@ -171,6 +173,18 @@ func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 	p.ConnConfig.RuntimeParams["application_name"] = applicationName(purpose, c.Instance)
 	pinEncoding(p.ConnConfig)
 	return p, nil
+}
+
+// reloadCredentials parses the URL again for a new connection. pgx reads the password,
+// service and certificate files only while parsing, and they may have been rotated.
+func (c Config) reloadCredentials(_ context.Context, config *pgx.ConnConfig) error {
+	current, err := pgx.ParseConfig(c.URL)
+	if err != nil {
+		return unavailable(urlError(c.URL, err))
+	}
+	config.User, config.Password, config.TLSConfig = current.User, current.Password, current.TLSConfig
+	config.Host, config.Port, config.Database, config.Fallbacks = current.Host, current.Port, current.Database, current.Fallbacks
+	return nil
 }
 
 // pinEncoding overrides any client_encoding from the role or URL. pgx always sends

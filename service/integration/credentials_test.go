@@ -1,0 +1,54 @@
+package integration
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestCredentials_ReadForEachConnection(t *testing.T) {
+	parallel(t)
+	for _, tt := range []struct{ name, parameter, format string }{
+		{"password file", "passfile=", "*:*:*:app:%s\n"},
+		{"service file", "service=main&servicefile=", "[main]\npassword=%s\n"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			parallel(t)
+			db := servicetest.NewPostgreSQL(t)
+			admin := pgtest.Dial(t, db.URL)
+			pgtest.Exec(t, admin, "create role app superuser login")
+			require.NoError(t, os.WriteFile(pgtest.Query[string](t, admin, "show hba_file"), []byte("host all all all password\n"), 0o600))
+			pgtest.Exec(t, admin, "select pg_reload_conf()")
+			testenv.Eventually(t, "the server to require a password", func() bool {
+				conn, err := pgx.Connect(t.Context(), db.URL)
+				if err == nil {
+					require.NoError(t, conn.Close(t.Context()))
+				}
+				return err != nil
+			})
+			file := filepath.Join(t.TempDir(), "credentials")
+			rotate := func(password string) {
+				pgtest.Exec(t, admin, "alter role app password '"+password+"'")
+				require.NoError(t, os.WriteFile(file, fmt.Appendf(nil, tt.format, password), 0o600))
+				pgtest.Exec(t, admin, "select pg_terminate_backend(pid, 60000) from pg_stat_activity where usename = 'app'")
+			}
+			rotate("old")
+			db.URL = strings.Replace(db.URL, "postgres@", "app@", 1) + "&" + tt.parameter + file
+			fx := newFixture(t, db, noResync)
+			sub := fx.subscribe(live(testStream))
+
+			fx.awaitReconnect(func() { rotate("new") })
+			fx.publishWithRetry(durable(testStream, "rotated"))
+			sub.requirePayloads("rotated")
+		})
+	}
+}
