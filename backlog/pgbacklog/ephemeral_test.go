@@ -284,7 +284,7 @@ func (p *sqlPublisher) publish(ctx context.Context, delay time.Duration, frames 
 		if f.Ephemeral {
 			function = "publish_ephemeral"
 		}
-		err = errors.Join(err, p.exec(ctx, `select fanfare.`+function+`('c', $1, $2)`, f.Stream.Scope, f.Payload))
+		err = errors.Join(err, p.exec(ctx, `select fanfare.`+function+`_bytes('c', $1, $2)`, f.Stream.Scope, f.Payload))
 	}
 	return errors.Join(err, p.exec(ctx, `select pg_sleep($1)`, delay.Seconds()), p.exec(ctx, "commit"))
 }
@@ -373,8 +373,8 @@ func TestSQLPublishEphemeral_Transactional(t *testing.T) {
 
 	call("begin", "select fanfare.publish_ephemeral('orders', '', 'rolled back')", "select fanfare.publish_ephemeral('undone', '', 'x')", "rollback")
 	call("begin", "select fanfare.publish_ephemeral('orders', '', 'd')",
-		"savepoint s", "select fanfare.publish_ephemeral('orders', '', convert_to(repeat('x', 100000), 'UTF8'))", "select fanfare.publish('orders', '', 'undone')", "rollback to s",
-		"select fanfare.publish_ephemeral('orders', '', convert_to(repeat('e', 20000), 'UTF8'))", "commit")
+		"savepoint s", "select fanfare.publish_ephemeral('orders', '', repeat('x', 100000))", "select fanfare.publish('orders', '', 'undone')", "rollback to s",
+		"select fanfare.publish_ephemeral('orders', '', repeat('e', 20000))", "commit")
 	requireAnnounced(t, conn, "~d 1", "~"+strings.Repeat("e", 20000)+" 1")
 	require.Zero(t, query[int](t, s.url, "select count(*) from fanfare.streams where channel = 'undone'"))
 
@@ -421,7 +421,7 @@ func TestSQLPublishEphemeral_Limits(t *testing.T) {
 		"repeat('é', 128), '', 'x'": "channel",
 		"'c', E'\\n', 'x'":          "scope",
 		"'c', '', null":             "payload",
-		"'c', '', convert_to(repeat('x', 1048577), 'UTF8')": "payload",
+		"'c', '', repeat('x', 1048577)": "payload",
 		"'c', '', 'x', repeat('x', 256)":                    "content_type",
 		"'c', '', 'x', '', 'fanfare.status'":                "event_type",
 		"'c', '', 'x', headers => '[]'":                     "headers",
@@ -433,7 +433,7 @@ func TestSQLPublishEphemeral_Limits(t *testing.T) {
 		require.Equal(t, "22023", pg.Code, arguments)
 		require.True(t, strings.HasPrefix(pg.Message, "fanfare: "+field+" "), arguments)
 	}
-	pgtest.Exec(t, app, "select fanfare.publish_ephemeral('c', '', convert_to(repeat('x', 1048576), 'UTF8'))")
+	pgtest.Exec(t, app, "select fanfare.publish_ephemeral('c', '', repeat('x', 1048576))")
 	require.Equal(t, 1, query[int](t, s.url, "select count(*) from fanfare.streams"))
 }
 
@@ -444,7 +444,7 @@ func TestSQLPublishEphemeral_EqualFrames(t *testing.T) {
 	s := openStore(t)
 	app, conn := dialAsEphemeralApp(t, s), listen(t, s.Store, s.url)
 	const one = "select fanfare.publish_ephemeral('orders', '', 'x')"
-	const large = "select fanfare.publish_ephemeral('orders', '', convert_to(repeat('l', 20000), 'UTF8'))"
+	const large = "select fanfare.publish_ephemeral('orders', '', repeat('l', 20000))"
 	l := "~" + strings.Repeat("l", 20000) + " 0"
 	for _, tt := range []struct {
 		label      string

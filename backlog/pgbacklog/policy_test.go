@@ -361,7 +361,7 @@ func seedStreamsAndPolicies(t testing.TB, url string, policies int) []backlog.Lo
 		select 'shop/' || case n % 3 when 0 then 'orders/' when 1 then 'carts/' else '' end || left(md5(n::text), 3 + n % 4), n % 2 = 0, n
 		  from generate_series(1, $1) n on conflict do nothing`, policies)
 	pgtest.Exec(t, conn, `
-		select fanfare.publish_batch(array_agg('shop/orders/' || md5(n::text)), array_agg('4711'::text), array_agg('x'::bytea)) from generate_series(1, 1000) n`)
+		select fanfare.publish_batch(array_agg('shop/orders/' || md5(n::text)), array_agg('4711'::text), array_agg('x'::text)) from generate_series(1, 1000) n`)
 	pgtest.Exec(t, conn, "analyze fanfare.policies, fanfare.streams, fanfare.channel_frames")
 	rows, _ := conn.Query(t.Context(), "select channel, scope from fanfare.streams")
 	requests, err := pgx.CollectRows(rows, func(row pgx.CollectableRow) (backlog.LoadRequest, error) {

@@ -198,7 +198,7 @@ func TestSQL_SearchPathAttack(t *testing.T) {
 		pgtest.Exec(t, app, "select fanfare.publish('attack', '', 'x', idempotency_key => nullif($1::pg_catalog.text, '')::pg_catalog.text)", key)
 	}
 	pgtest.Exec(t, app, "select fanfare.publish_ephemeral('attack', '', 'x')")
-	pgtest.Exec(t, app, "select fanfare.publish_batch(array['attack'], array[''], array['x'::bytea])")
+	pgtest.Exec(t, app, "select fanfare.publish_batch(array['attack'], array[''], array['x'])")
 	requirePayloads(t, s, "attack", "x", "x", "x")
 	pgtest.Exec(t, app, "select fanfare.set_policy('attack', backlog => 2)")
 	require.Equal(t, 1, query[int](t, s.url, "select base from fanfare.stream_states where channel = 'attack'"))
@@ -214,4 +214,55 @@ func TestSQLPublish_ForcesSynchronousCommit(t *testing.T) {
 	require.Equal(t, "on", pgtest.Query[string](t, app, "show synchronous_commit"))
 	pgtest.Exec(t, app, "commit")
 	require.Equal(t, "off", pgtest.Query[string](t, app, "show synchronous_commit"))
+}
+
+func TestSQLPublish_PayloadsArriveUnchanged(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	app := dialAsApp(t, s)
+	for i, payload := range []string{`{"t":"C:\\new"}`, `\074b\076`, `{"q":"\""}`, `\x4142`, `\`, "", "NULL", " é😀\r\n"} {
+		channel := fmt.Sprint("text", i)
+		for _, sql := range []string{"select fanfare.publish($1, '', $2)", "select fanfare.publish_batch(array[$1], array[''], array[$2])"} {
+			pgtest.Exec(t, app, sql, pgx.QueryExecModeSimpleProtocol, channel, payload)
+			pgtest.Exec(t, app, sql, channel, payload)
+			require.Equal(t, payload, s.payloads(t, channel)[0])
+		}
+		require.Equal(t, []string{payload, payload, payload, payload}, s.payloads(t, channel))
+	}
+
+	owner := pgtest.Dial(t, s.url)
+	const binary = "\x00\xff\\074"
+	pgtest.Exec(t, owner, "select fanfare.publish_bytes('binary', '', $1)", []byte(binary))
+	pgtest.Exec(t, owner, "select fanfare.publish_batch_bytes('{binary,binary}', array['', ''], $1)", [][]byte{{}, []byte(binary)})
+	require.Equal(t, []string{binary, "", binary}, s.payloads(t, "binary"))
+
+	pgtest.Exec(t, owner, `select fanfare.publish_json('json', '', '{"t":"C:\\new\""}')`)
+	require.Equal(t, []string{`{"t": "C:\\new\""}`}, s.payloads(t, "json"))
+	require.Equal(t, 1, pgtest.Query[int](t, owner, "select count(*) from fanfare.channel_frames where content_type = 'application/json'"))
+}
+
+func TestSQLPublish_RejectsInputThatWouldChange(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newSchema(t))
+	for _, tt := range []struct {
+		name, call string
+		value      any
+		code       string
+	}{
+		{"NUL in text", "publish('c', '', $1)", "a\x00b", "22021"},
+		{"invalid UTF-8", "publish('c', '', $1)", []byte{0xff}, "22021"},
+		{"bytea as text", "publish('c', '', $1::bytea)", []byte("x"), "42883"},
+		{"text as bytea", "publish_bytes('c', '', $1::text)", "x", "42883"},
+		{"NUL in JSON", "publish_json('c', '', $1)", `"\u0000"`, "22P05"},
+		{"null text", "publish('c', '', $1)", nil, "22023"},
+		{"null JSON", "publish_json('c', '', $1)", nil, "22023"},
+		{"null payload in a batch", "publish_batch('{c}', '{s}', $1)", "{NULL}", "22023"},
+		{"array starting at 0", "publish_batch('{c,c}', '{s,s}', '{a,b}', idempotency_keys => $1)", "[0:1]={k,l}", "22023"},
+		{"nested array", "publish_batch('{c,c}', '{s,s}', '{a,b}', expected_sequences => $1)", "{{7},{8}}", "22023"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			_, err := conn.Exec(t.Context(), "select fanfare."+tt.call, tt.value)
+			requireCode(t, err, tt.code)
+		})
+	}
 }

@@ -151,7 +151,7 @@ func TestReplay_ReadsFanfareTable(t *testing.T) {
 	t.Parallel()
 	url := newMigratedDatabase(t)
 	conn := pgtest.Dial(t, url)
-	pgtest.Exec(t, conn, `select from fanfare.publish_batch(
+	pgtest.Exec(t, conn, `select from fanfare.publish_batch_bytes(
 		array_fill('c'::text, array[300]), array_fill('s'::text, array[300]), array_fill('\x0102030405'::bytea, array[300]))`)
 	args := []string{"replay", "--database", url, "--channel", "c", "--scope", "s", "--frames"}
 	r := runJSON[replayStats](t, append(args, "250")...)

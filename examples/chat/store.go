@@ -106,7 +106,7 @@ func postMessage(ctx context.Context, pool *pgxpool.Pool, room string, m message
 		// Publish before inserting. Publishing locks the room's stream until commit, so
 		// message IDs, sequence numbers and commits all have the same order.
 		err := tx.QueryRow(ctx, `select epoch, sequence from fanfare.publish($1, $2, $3,
-			content_type => 'application/json', event_type => 'message')`, channel, room, payload).
+			content_type => 'application/json', event_type => 'message')`, channel, room, string(payload)).
 			Scan(&stored.Epoch, &stored.Sequence)
 		if err != nil {
 			return err
@@ -184,7 +184,7 @@ func publishActivity(ctx context.Context, pool *pgxpool.Pool, room string, a act
 	// Select from chat.rooms so that an unknown room name cannot create a stream, which
 	// would be retained for days.
 	tag, err := pool.Exec(ctx, `select fanfare.publish_ephemeral($1, name, $3, content_type => 'application/json', event_type => 'activity')
-		from chat.rooms where name = $2`, channel, room, payload)
+		from chat.rooms where name = $2`, channel, room, string(payload))
 	if err == nil && tag.RowsAffected() == 0 {
 		err = errRoomNotFound
 	}

@@ -134,7 +134,7 @@ func publish(ctx context.Context, tx pgx.Tx, changes ...change) error {
 			return err
 		}
 		_, err = tx.Exec(ctx, `select fanfare.publish($1, $2, $3, content_type => 'application/json', event_type => $4)`,
-			channel, scope, payload, "order."+c.Status)
+			channel, scope, string(payload), "order."+c.Status)
 		if err != nil {
 			return fmt.Errorf("publish %s: %w", c.Receipt, err)
 		}

@@ -90,7 +90,7 @@ func TestTransaction_ConcurrentLargeFrames(t *testing.T) {
 	conns := generate(publishers, func(int) *pgx.Conn { return fx.dialSQL() })
 	concurrently(t, publishers, func(p int) (err error) {
 		for i := 0; i < frames && err == nil; i++ {
-			_, err = conns[p].Exec(fx.ctx, "select fanfare.publish($1, '', $2)", nthStream(p).Channel, []byte(padded(i, 9000)))
+			_, err = conns[p].Exec(fx.ctx, "select fanfare.publish($1, '', $2)", nthStream(p).Channel, padded(i, 9000))
 		}
 		return err
 	})

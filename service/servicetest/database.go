@@ -144,7 +144,7 @@ func (db Database) PublishSQL(t testing.TB, s backlog.StreamName, payload string
 	conn, err := pgx.Connect(ctx, db.URL)
 	require.NoError(t, err)
 	defer closeConn(conn)
-	err = conn.QueryRow(ctx, "select epoch, sequence from fanfare.publish($1, $2, $3)", s.Channel, s.Scope, []byte(payload)).
+	err = conn.QueryRow(ctx, "select epoch, sequence from fanfare.publish($1, $2, $3)", s.Channel, s.Scope, payload).
 		Scan(&p.Epoch, &p.Sequence)
 	require.NoError(t, err)
 	return p

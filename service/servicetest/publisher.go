@@ -155,9 +155,9 @@ func (p *Publisher) publishBySQL(ctx context.Context, tx pgx.Tx, frames []*fanfa
 		attempts = append(attempts, p.Recorder.BeginPublish(p.Name, f))
 		var position backlog.Position
 		if f.GetEphemeral() {
-			_, err = tx.Exec(ctx, "select fanfare.publish_ephemeral($1, $2, $3)", f.GetChannel(), f.GetScope(), f.GetPayload())
+			_, err = tx.Exec(ctx, "select fanfare.publish_ephemeral_bytes($1, $2, $3)", f.GetChannel(), f.GetScope(), f.GetPayload())
 		} else {
-			err = tx.QueryRow(ctx, "select epoch, sequence from fanfare.publish($1, $2, $3)", f.GetChannel(), f.GetScope(), f.GetPayload()).
+			err = tx.QueryRow(ctx, "select epoch, sequence from fanfare.publish_bytes($1, $2, $3)", f.GetChannel(), f.GetScope(), f.GetPayload()).
 				Scan(&position.Epoch, &position.Sequence)
 		}
 		if err != nil {

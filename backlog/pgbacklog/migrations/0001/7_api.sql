@@ -70,7 +70,7 @@ end $$;
 --
 -- Errors: 22023 invalid argument, FN001 idempotency key conflict, FN002 expected
 -- position mismatch, FN004 sequence numbers exhausted.
-create function publish(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
+create function publish_bytes(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
   headers jsonb default null, idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
   out epoch bigint, out sequence bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
@@ -89,9 +89,9 @@ begin
   end if;
 end $$;
 
--- Like publish, for an ephemeral frame. The frame is announced at commit, in stream
+-- Like publish_bytes, for an ephemeral frame. The frame is announced at commit, in stream
 -- order, but is neither numbered nor stored. Error: 22023 invalid argument.
-create function publish_ephemeral(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
+create function publish_ephemeral_bytes(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
   headers jsonb default null) returns void
 language plpgsql volatile security definer set search_path from current as $$
 begin
@@ -104,7 +104,7 @@ end $$;
 -- locked in sorted order, so batches cannot deadlock each other. Each array has one
 -- element per frame; optional arrays may be null. Errors are those of publish, with the
 -- 0-based frame index in DETAIL, and FN003 if only some frames are duplicates.
-create function publish_batch(channels text[], scopes text[], payloads bytea[], content_types text[] default null, event_types text[] default null,
+create function publish_batch_bytes(channels text[], scopes text[], payloads bytea[], content_types text[] default null, event_types text[] default null,
   headers jsonb[] default null, idempotency_keys text[] default null, expected_sequences bigint[] default null, expected_epochs bigint[] default null)
 returns table (epoch bigint, sequence bigint, duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
@@ -121,6 +121,11 @@ begin
      or cardinality(content_types) <> v_n or cardinality(event_types) <> v_n or cardinality(headers) <> v_n
      or cardinality(idempotency_keys) <> v_n or cardinality(expected_sequences) <> v_n or cardinality(expected_epochs) <> v_n then
     raise exception using errcode = '22023', message = 'fanfare: the arrays of a batch must have the same length';
+  end if;
+  -- Other subscripts would pair a key or an expectation with the wrong frame, or drop it.
+  if format('[1:%s]', v_n) <> any (array[array_dims(channels), array_dims(scopes), array_dims(payloads), array_dims(content_types), array_dims(event_types),
+       array_dims(headers), array_dims(idempotency_keys), array_dims(expected_sequences), array_dims(expected_epochs)]) then
+    raise exception using errcode = '22023', message = 'fanfare: the arrays of a batch must be one-dimensional and start at subscript 1';
   end if;
   content_types := coalesce(content_types, array_fill(''::text, array[v_n]));
   event_types := coalesce(event_types, array_fill(''::text, array[v_n]));
@@ -147,6 +152,44 @@ begin
   return query
     select u.epoch, u.sequence, u.status = 1
       from unnest(r.epoch, r.sequence, r.status) u(epoch, sequence, status);
+end $$;
+
+-- The plain names take text, because a bytea parameter also accepts strings and silently
+-- interprets their backslashes. Overloads would make literals and GRANT ambiguous. The
+-- wrappers are SECURITY DEFINER so that each can be granted on its own.
+create function publish(channel text, scope text, payload text, content_type text default '', event_type text default '',
+  headers jsonb default null, idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
+  out epoch bigint, out sequence bigint, out duplicate boolean)
+language plpgsql volatile security definer set search_path from current as $$
+begin
+  select * into epoch, sequence, duplicate
+    from publish_bytes(channel, scope, convert_to(payload, 'UTF8'), content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch);
+end $$;
+
+create function publish_json(channel text, scope text, payload jsonb, content_type text default 'application/json', event_type text default '',
+  headers jsonb default null, idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
+  out epoch bigint, out sequence bigint, out duplicate boolean)
+language plpgsql volatile security definer set search_path from current as $$
+begin
+  select * into epoch, sequence, duplicate
+    from publish_bytes(channel, scope, convert_to(payload::text, 'UTF8'), content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch);
+end $$;
+
+create function publish_ephemeral(channel text, scope text, payload text, content_type text default '', event_type text default '',
+  headers jsonb default null) returns void
+language plpgsql volatile security definer set search_path from current as $$
+begin
+  perform publish_ephemeral_bytes(channel, scope, convert_to(payload, 'UTF8'), content_type, event_type, headers);
+end $$;
+
+create function publish_batch(channels text[], scopes text[], payloads text[], content_types text[] default null, event_types text[] default null,
+  headers jsonb[] default null, idempotency_keys text[] default null, expected_sequences bigint[] default null, expected_epochs bigint[] default null)
+returns table (epoch bigint, sequence bigint, duplicate boolean)
+language plpgsql volatile security definer set search_path from current as $$
+begin
+  return query select * from publish_batch_bytes(channels, scopes,
+    array(select convert_to(p.payload, 'UTF8') from unnest(payloads) with ordinality p(payload, n) order by p.n),
+    content_types, event_types, headers, idempotency_keys, expected_sequences, expected_epochs);
 end $$;
 
 -- Closes a stream in the caller's transaction. Subscribers receive the remaining frames
