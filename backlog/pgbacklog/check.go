@@ -14,7 +14,7 @@ import (
 )
 
 // schemaVersion is the number of the newest embedded migration. This binary can use a
-// newer schema if settings.oldest_binary does not exceed schemaVersion.
+// newer schema if fanfare_version.oldest_binary does not exceed schemaVersion.
 const schemaVersion = 1
 
 // minServerVersion is in the form of server_version_num.
@@ -67,19 +67,43 @@ func (s serverInfo) validate(logger *slog.Logger) error {
 	return nil
 }
 
-// checkSchemaVersion returns an error if this binary cannot use the schema. Version 0 means
-// that the schema is not migrated.
-func checkSchemaVersion(schema string, version, oldestBinary int) error {
+// migrationNeededError reports a problem that Migrate can fix.
+type migrationNeededError struct{ schema, reason string }
+
+func (e *migrationNeededError) Error() string {
+	return fmt.Sprintf("schema %q %s; run fanfare migrate%s", e.schema, e.reason, schemaFlag(e.schema))
+}
+
+// checkSchema returns an error unless this binary and role can use the schema as it is.
+func checkSchema(ctx context.Context, q querier, schema string) error {
+	version, oldestBinary, err := readVersion(ctx, q, schema)
 	switch {
+	case err != nil:
+		return err
 	case version == 0:
-		return fmt.Errorf("schema %q is not migrated; run fanfare migrate%s", schema, schemaFlag(schema))
+		return &migrationNeededError{schema, "is not migrated"}
 	case version < schemaVersion:
-		return fmt.Errorf("schema %q has version %d, this binary needs version %d; run fanfare migrate%s with this binary", schema, version, schemaVersion, schemaFlag(schema))
-	case version > schemaVersion && oldestBinary > schemaVersion:
+		return &migrationNeededError{schema, fmt.Sprintf("has version %d, this binary needs version %d", version, schemaVersion)}
+	case oldestBinary > schemaVersion:
 		return fmt.Errorf("schema %q has version %d and requires a binary built for schema version %d or newer; this binary was built for version %d, so upgrade Fanfare",
 			schema, version, oldestBinary, schemaVersion)
 	}
-	return nil
+	if err := checkObjects(ctx, q, schema); err != nil {
+		return err
+	}
+	if err := checkPrivileges(ctx, q, schema); err != nil {
+		return err
+	}
+	problems, err := queryNames(ctx, q, `select distinct problem from (`+qualify(schema, repairsSQL)+`) r order by 1`, schema)
+	if err != nil || len(problems) == 0 {
+		return err
+	}
+	needed := &migrationNeededError{schema, "needs repair: " + strings.Join(problems, ", ")}
+	if version > schemaVersion {
+		// The error is not wrapped, because this binary must not change a newer schema.
+		return fmt.Errorf("%s with a binary built for schema version %d", needed.Error(), version)
+	}
+	return needed
 }
 
 // schemaFlag returns the --schema flag for a suggested command, if one is needed.
@@ -90,40 +114,34 @@ func schemaFlag(schema string) string {
 	return fmt.Sprintf(" --schema %q", schema)
 }
 
-// schemaSettings holds the columns of the settings table that the store uses.
-type schemaSettings struct {
-	version, oldestBinary int // version 0: not migrated
-	notifyChannel         string
-	maxFrameBytes         int
-}
-
-// readSettings reads the schema's settings; version is 0 if there are none yet.
-func readSettings(ctx context.Context, q querier, schema string) (schemaSettings, error) {
-	var s schemaSettings
-	var exists, usable, migrated bool
-	err := q.QueryRow(ctx, `
-		select n.oid is not null, coalesce(has_schema_privilege(n.oid, 'usage'), false),
-		       exists (select from pg_class c where c.relnamespace = n.oid and c.relname = 'settings' and c.relkind = 'r')
-		  from (values ($1::text)) v(name) left join pg_namespace n on n.nspname = v.name`, schema).
-		Scan(&exists, &usable, &migrated)
+// readVersion reads the fanfare_version view. version is 0 if Fanfare is not installed in
+// the schema.
+func readVersion(ctx context.Context, q querier, schema string) (version, oldestBinary int, err error) {
+	var usable, versioned, readable, hasTables bool
+	err = q.QueryRow(ctx, `
+		select has_schema_privilege(n.oid, 'usage'), v.oid is not null, coalesce(has_table_privilege(v.oid, 'select'), false),
+		       (select count(*) = 2 from pg_class c where c.relnamespace = n.oid and c.relname in ('channel_frames', 'announcement_keys'))
+		  from pg_namespace n left join pg_class v on v.relnamespace = n.oid and v.relname = 'fanfare_version'
+		 where n.nspname = $1`, schema).Scan(&usable, &versioned, &readable, &hasTables)
 	switch {
+	case errors.Is(err, pgx.ErrNoRows):
+		return 0, 0, nil
 	case err != nil:
-		return s, wrapConnectError(err)
-	case !exists || (usable && !migrated):
-		return s, nil
+		return 0, 0, wrapConnectError(err)
 	case !usable:
-		return s, privilegeError(ctx, q, schema, []string{"usage of the schema"})
+		return 0, 0, privilegeError(ctx, q, schema, []string{"usage of the schema"})
+	case !versioned && hasTables:
+		return 0, 0, incompatibleSchemaError(schema, []string{"view fanfare_version"})
+	case !versioned:
+		return 0, 0, nil
+	case !readable:
+		return 0, 0, privilegeError(ctx, q, schema, []string{"select on fanfare_version"})
 	}
-	table := pgx.Identifier{schema, "settings"}.Sanitize()
-	err = q.QueryRow(ctx, `select schema_version, oldest_binary, notify_channel, max_frame_bytes from `+table).
-		Scan(&s.version, &s.oldestBinary, &s.notifyChannel, &s.maxFrameBytes)
-	if hasCode(err, codeInsufficientPrivilege) {
-		return s, privilegeError(ctx, q, schema, []string{"select on settings"})
-	}
+	err = q.QueryRow(ctx, qualify(schema, `select version, oldest_binary from fanfare.fanfare_version`)).Scan(&version, &oldestBinary)
 	if err != nil {
-		return s, fmt.Errorf("read the settings of schema %q: %w", schema, err)
+		return 0, 0, fmt.Errorf("read the version of schema %q: %w", schema, err)
 	}
-	return s, nil
+	return version, oldestBinary, nil
 }
 
 // checkPrivileges reports all missing privileges at startup, rather than one at a time
@@ -154,11 +172,15 @@ func checkObjects(ctx context.Context, q querier, schema string) error {
 		return err
 	}
 	if len(missing) > 0 {
-		return fmt.Errorf("incompatible schema %q: missing %s; it was created by a pre-release build or modified by hand; "+
-			"use the build that created it, or recreate it, which deletes all frames: as the schema's owner run DROP SCHEMA %s CASCADE, then fanfare migrate%s",
-			schema, strings.Join(missing, ", "), pgx.Identifier{schema}.Sanitize(), schemaFlag(schema))
+		return incompatibleSchemaError(schema, missing)
 	}
 	return nil
+}
+
+func incompatibleSchemaError(schema string, missing []string) error {
+	return fmt.Errorf("incompatible schema %q: missing %s; it was created by a pre-release build or modified by hand; "+
+		"choose another --schema, or recreate this one, which deletes all frames and anything else in it: as the schema's owner run DROP SCHEMA %s CASCADE, then fanfare migrate%s",
+		schema, strings.Join(missing, ", "), pgx.Identifier{schema}.Sanitize(), schemaFlag(schema))
 }
 
 // objectsSQL lists the relations, privileges and functions that the store needs in
@@ -168,7 +190,7 @@ const objectsSQL = `
 	  select c.oid, v.name, string_to_array(v.privileges, ' ') as privileges
 	    from (values ('streams', 'select update delete'), ('channel_frames', 'select delete'), ('retired_streams', 'select update delete'),
 	                 ('idempotency_keys', 'select delete'), ('policies', 'select'), ('settings', 'select'),
-	                 ('announcement_keys', 'select'), ('stream_states', 'select')) v(name, privileges)
+	                 ('announcement_keys', 'select'), ('announcement_config', 'select'), ('stream_states', 'select')) v(name, privileges)
 	    left join pg_class c on c.relname = v.name and c.relnamespace = (select oid from pg_namespace where nspname = $1)),
 	func as (
 	  select to_regprocedure(quote_ident($1) || '.' || signature)::oid as oid, signature

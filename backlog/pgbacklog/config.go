@@ -143,6 +143,8 @@ func validateSchema(schema string) error {
 		return errors.New("schema name must not be empty")
 	case !utf8.ValidString(schema) || strings.IndexByte(schema, 0) >= 0:
 		return fmt.Errorf("schema name %q must be valid UTF-8 without NUL", schema)
+	case schema == "public":
+		return fmt.Errorf("schema %q is shared with applications; Fanfare needs a schema of its own, such as %q", schema, DefaultSchema)
 	case strings.HasPrefix(schema, "pg_") || schema == "information_schema" || schema == "$user":
 		// search_path replaces $user with the role name.
 		return fmt.Errorf("schema name %q is reserved by PostgreSQL; choose another one", schema)

@@ -1,7 +1,6 @@
 package pgbacklog
 
 import (
-	"database/sql/driver"
 	"errors"
 	"fmt"
 	"io"
@@ -153,7 +152,7 @@ func classifyStartupError(err error) error {
 	case isTLSAlert(err):
 		return err // a retry would be rejected again
 	case errors.As(err, &network), errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF),
-		errors.Is(err, driver.ErrBadConn), errors.Is(err, pgconn.ErrConnClosed):
+		errors.Is(err, pgconn.ErrConnClosed):
 		return unavailable(err)
 	}
 	return err

@@ -3,7 +3,6 @@ package pgbacklog
 import (
 	"context"
 	"crypto/tls"
-	"database/sql/driver"
 	"errors"
 	"fmt"
 	"io"
@@ -98,7 +97,6 @@ func TestClassifyStartupError(t *testing.T) {
 		{"canceled", serverError("ERROR", "57014"), false},
 		{"EOF", io.EOF, true},
 		{"unexpected EOF", fmt.Errorf("wrapped: %w", io.ErrUnexpectedEOF), true},
-		{"bad connection", driver.ErrBadConn, true},
 		{"connection refused", network("dial", syscall.ECONNREFUSED), true},
 		{"connection reset", network("read", syscall.ECONNRESET), true},
 		{"broken pipe", network("write", syscall.EPIPE), true},

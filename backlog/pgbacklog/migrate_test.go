@@ -25,7 +25,7 @@ func TestMigrate_RecordsSchemaVersion(t *testing.T) {
 	require.True(t, strings.HasPrefix(files[len(files)-1], fmt.Sprintf("migrations/%04d", schemaVersion)))
 	u := pgtest.NewDatabase(t)
 	migrate(t, u, "")
-	require.Equal(t, schemaVersion, query[int](t, u, "select schema_version from fanfare.settings"))
+	require.Equal(t, schemaVersion, query[int](t, u, "select version from fanfare.fanfare_version"))
 }
 
 func TestMigrate_Concurrent(t *testing.T) {
@@ -95,7 +95,7 @@ func exerciseStore(t *testing.T, cfg Config) *testStore {
 func TestMigrate_QuotesSchemaNames(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
-	for _, schema := range []string{`a"b`, `Fanfare`, `public`, `select`, `"; drop schema fanfare; --`, "a.b", "😀", " ", "fanfare.x", "user"} {
+	for _, schema := range []string{`a"b`, `Fanfare`, `$fanfare$`, `select`, `"; drop schema fanfare; --`, "a.b", "😀", " ", "fanfare.x", "user"} {
 		migrate(t, u, schema)
 		exerciseStore(t, Config{URL: u, Schema: schema}).stop()
 	}
@@ -189,13 +189,13 @@ func TestMigrate_Canceled(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
 	holder := pgtest.Dial(t, u)
-	pgtest.Exec(t, holder, `select pg_advisory_lock(`+migrationLockKey+`)`, DefaultSchema)
+	pgtest.Exec(t, holder, `select pg_advisory_lock(hashtextextended($1, 2))`, DefaultSchema)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	done := runConcurrently(1, func(int) error { return Migrate(ctx, u, "", discardLogger) })
-	testenv.Eventually(t, "the migration to poll the lock", func() bool {
+	testenv.Eventually(t, "the migration to wait for the lock", func() bool {
 		return pgtest.Query[bool](t, holder, `select exists (select from pg_stat_activity where datname = current_database()
-			and application_name = 'fanfare-migrate' and state = 'idle' and query like '%pg_try_advisory_lock%')`)
+			and application_name = 'fanfare-migrate' and wait_event = 'advisory')`)
 	})
 	cancel()
 	require.ErrorIs(t, <-done, context.Canceled)

@@ -101,25 +101,14 @@ func (s *Store) prepare(ctx context.Context) error {
 	if err := checkConnectionLimits(ctx, conn, s.cfg, s.logger); err != nil {
 		return err
 	}
-	settings, err := readSettings(ctx, conn, s.cfg.Schema)
-	if err != nil {
+	if err := checkSchema(ctx, conn, s.cfg.Schema); err != nil {
 		return err
 	}
-	if err := checkSchemaVersion(s.cfg.Schema, settings.version, settings.oldestBinary); err != nil {
-		return err
+	if s.maxFrameBytes = s.cfg.MaxFrameBytes; s.maxFrameBytes == 0 {
+		if err := conn.QueryRow(ctx, qualify(s.cfg.Schema, `select max_frame_bytes from fanfare.settings`)).Scan(&s.maxFrameBytes); err != nil {
+			return fmt.Errorf("read the settings of schema %q: %w", s.cfg.Schema, err)
+		}
 	}
-	if settings.notifyChannel != s.notifyChannel {
-		return fmt.Errorf("schema %q announces on notify channel %q instead of %q: it was renamed or restored under another name; as its owner run: UPDATE %s.settings SET notify_channel = '%s'",
-			s.cfg.Schema, settings.notifyChannel, s.notifyChannel, pgx.Identifier{s.cfg.Schema}.Sanitize(), s.notifyChannel)
-	}
-	if err := checkObjects(ctx, conn, s.cfg.Schema); err != nil {
-		return err
-	}
-	if err := checkPrivileges(ctx, conn, s.cfg.Schema); err != nil {
-		return err
-	}
-	s.maxFrameBytes = s.cfg.MaxFrameBytes
-	setDefault(&s.maxFrameBytes, settings.maxFrameBytes)
 	return s.setDefaultBacklog(ctx, conn)
 }
 

@@ -126,9 +126,9 @@ func TestOpen_ConnectionLost(t *testing.T) {
 		start   func() error
 		trigger string // identifies the statement whose response is lost
 	}{
-		{migrate, "server_version_num"}, {migrate, "pg_backend_pid"}, {migrate, "pg_try_advisory_lock"}, {migrate, "pg_namespace"},
+		{migrate, "server_version_num"}, {migrate, "begin isolation"}, {migrate, "pg_namespace"},
 		{migrate, "create table streams"},
-		{open, "server_version_num"}, {open, "max_connections"}, {open, `"fanfare"."settings"`}, {open, "has_table_privilege"},
+		{open, "server_version_num"}, {open, "max_connections"}, {open, "oldest_binary"}, {open, "aclexplode"}, {open, "max_frame_bytes"}, {open, "has_table_privilege"},
 	} {
 		if tt.trigger == "max_connections" {
 			// The remaining cases need the schema.
@@ -239,7 +239,7 @@ func TestOpen_MissingPrivileges(t *testing.T) {
 
 	requireErrorContains(t, openError(t, limited), role, "usage of the schema", "GRANT USAGE ON SCHEMA")
 	execute(t, u, "grant usage on schema fanfare to "+role)
-	requireErrorContains(t, openError(t, limited), "select on settings")
+	requireErrorContains(t, openError(t, limited), "select on fanfare_version")
 	execute(t, u, "grant select on all tables in schema fanfare to "+role)
 	requireErrorContains(t, openError(t, limited), "delete on channel_frames", "update on streams", "execute on _publish", "execute on _remember_origin", "GRANT EXECUTE ON ALL FUNCTIONS")
 	execute(t, u, "grant select, insert, update, delete on all tables in schema fanfare to "+role+"; grant execute on all functions in schema fanfare to "+role)
@@ -270,7 +270,8 @@ func TestOpen_SchemaVersions(t *testing.T) {
 	u := pgtest.NewDatabase(t)
 	migrate(t, u, "")
 	set := func(version, oldest int) {
-		execute(t, u, `update fanfare.settings set schema_version = $1, oldest_binary = $2`, version, oldest)
+		execute(t, u, fmt.Sprintf(`create or replace view fanfare.fanfare_version as
+			select %d as version, %d as oldest_binary, '{}'::text[] as relations, '{}'::text[] as functions`, version, oldest))
 	}
 	set(schemaVersion+7, schemaVersion+1)
 	for _, err := range []error{openError(t, Config{URL: u}), Migrate(t.Context(), u, "", discardLogger)} {
@@ -279,13 +280,6 @@ func TestOpen_SchemaVersions(t *testing.T) {
 	set(schemaVersion+7, schemaVersion) // an additive change: replicas can be upgraded one by one
 	openStoreOn(t, Config{URL: u})
 	migrate(t, u, "")
-	set(schemaVersion-1, 0)
-	requireErrorContains(t, checkSchemaVersion("fanfare", schemaVersion-1, 0), "not migrated")
-	set(schemaVersion, schemaVersion)
-	openStoreOn(t, Config{URL: u})
-
-	execute(t, u, `alter schema fanfare rename to other`)
-	requireErrorContains(t, openError(t, Config{URL: u, Schema: "other"}), "fanfare_other", "UPDATE")
 }
 
 // Pre-release builds created different schemas that all claim version 1.
@@ -299,13 +293,16 @@ func TestOpen_MissingSchemaObjects(t *testing.T) {
 			"missing function _set_policy(text,boolean,bigint,interval,interval,int), function _set_default_backlog(bigint,int);"},
 		{"drop function fanfare._close; create function fanfare._close(text, text) returns int language sql return 1",
 			"missing function _close(text,text,bigint,int);"},
+		{"drop view fanfare.fanfare_version; create table fanfare.goose_db_version ()", "pre-release build"},
 		{"drop view fanfare.stream_states", "missing table or view stream_states;"},
 		{"alter function fanfare._locked_streams rename to _old_name", "missing function _locked_streams("},
 	} {
 		u := pgtest.NewDatabase(t)
 		migrate(t, u, "Odd name")
 		execute(t, u, strings.ReplaceAll(test.change, "fanfare.", `"Odd name".`))
-		requireErrorContains(t, openError(t, Config{URL: u, Schema: "Odd name"}), test.want, `schema "Odd name"`, `DROP SCHEMA "Odd name" CASCADE`, `fanfare migrate --schema "Odd name"`)
+		for _, err := range []error{openError(t, Config{URL: u, Schema: "Odd name"}), Migrate(t.Context(), u, "Odd name", discardLogger)} {
+			requireErrorContains(t, err, test.want, `schema "Odd name"`, `DROP SCHEMA "Odd name" CASCADE`, `fanfare migrate --schema "Odd name"`)
+		}
 	}
 }
 

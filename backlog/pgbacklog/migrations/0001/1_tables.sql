@@ -7,16 +7,10 @@
 --
 -- A position's epoch is the stream epoch XOR (#) the origin of its frame.
 
--- Unless pg_temp is listed it is searched first, and a caller's temporary tables could
--- shadow ours.
-select set_config('search_path', quote_ident(current_schema()) || ', pg_temp', true);
-
 -- Schema-wide settings (one row). They are stored here because applications can publish
 -- through SQL without a Fanfare server.
 create table settings (
   only_row           boolean  primary key default true check (only_row),
-  schema_version     int      not null,
-  oldest_binary      int      not null, -- minimum schema version of a compatible binary
   envelope_version   int      not null default 1,
   notify_channel     text     collate "C" not null,
   inline_bytes       int      not null default 4096,     -- larger payloads are announced by pointer
@@ -26,8 +20,6 @@ create table settings (
   grace_bytes        bigint   not null default 67108864, -- overrides grace: maximum bytes per stream beyond the backlog
   idempotency_window interval not null default '24 hours'
 );
-insert into settings (schema_version, oldest_binary, notify_channel)
-values (1, 1, 'fanfare_' || current_schema());
 
 -- Retention policies by channel or channel prefix, written by set_policy. Null fields
 -- are inherited; see _policy. The empty prefix is the schema's default.
@@ -124,7 +116,8 @@ create table idempotency_keys (
 );
 create index idempotency_keys_created on idempotency_keys using brin (created) with (pages_per_range = 16, autosummarize = on);
 
-do $$
+-- Adds a random key, which signs all later announcements.
+create function _add_announcement_key() returns void language plpgsql volatile as $$
 declare
   v_key bytea := sha256(convert_to(gen_random_uuid()::text || gen_random_uuid()::text, 'UTF8'));
   v_inner bytea := v_key || decode(repeat('00', 32), 'hex');
@@ -170,4 +163,3 @@ begin
 end $$;
 create trigger announcement_config after insert or update or delete on settings for each statement execute function _refresh_announcement_config();
 create trigger announcement_config after insert or update or delete on announcement_keys for each statement execute function _refresh_announcement_config();
-update settings set notify_channel = notify_channel; -- fires the trigger to create the row

@@ -3,6 +3,7 @@ package cli
 import (
 	"context"
 	"fmt"
+	"io"
 	"log/slog"
 	"net/url"
 	"os"
@@ -170,22 +171,28 @@ func (o *storeOptions) withDataDirHint(err error) error {
 
 func (p *program) migrateCommand() *cobra.Command {
 	var o storeOptions
+	var printSQL bool
 	cmd := &cobra.Command{
 		Use:   "migrate",
 		Short: "Create or update the database schema",
 		Long: `Create or update Fanfare's tables and functions. It is safe to run concurrently
-and while servers are running.
+and while servers are running. It also repairs a PostgreSQL schema that was
+renamed, truncated, or restored from a dump without data or privileges.
 
-Use a direct database URL, not a pooler, and a role that can create the schema.
+Fanfare needs a schema of its own. Use a role that owns it or can create it.
 Servers can then run with "--migrate off" and a less privileged role.
 
 "fanfare serve" always migrates a SQLite store itself, so for SQLite this command
 is only useful to try an upgrade in advance.`,
 		Example: `  fanfare migrate --store postgres://owner@localhost/app
   fanfare migrate --store postgres://owner@localhost/app --schema events
+  fanfare migrate --print > fanfare.sql
   fanfare migrate --store sqlite:/var/lib/fanfare/fanfare.db`,
 		Args: requireNoArgs,
 		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
+			if printSQL {
+				return o.printMigration(p.stdout)
+			}
 			if o.store == "" {
 				return usagef("--store or FANFARE_STORE is required, in the form %s or sqlite:PATH", postgresURLSyntax)
 			}
@@ -204,8 +211,21 @@ is only useful to try an upgrade in advance.`,
 		}),
 	}
 	o.addFlags(cmd)
-	cmd.Flag("store").Usage = "store `URL`: " + postgresURLSyntax + " or sqlite:PATH (required)"
+	cmd.Flag("store").Usage = "store `URL`: " + postgresURLSyntax + " or sqlite:PATH (required without --print)"
+	cmd.Flags().BoolVar(&printSQL, "print", false, "print the SQL for your own migration tool instead of connecting (PostgreSQL only)")
 	return cmd
+}
+
+func (o *storeOptions) printMigration(w io.Writer) error {
+	if strings.HasPrefix(o.store, sqlitePrefix) {
+		return usagef("--print requires PostgreSQL, but the store is %s; remove --store or FANFARE_STORE", o.store)
+	}
+	script, err := pgbacklog.MigrationSQL(o.schema)
+	if err != nil {
+		return usagef("%v", err)
+	}
+	_, err = io.WriteString(w, script)
+	return err
 }
 
 // migrateStore updates the schema and returns the store's name for display.

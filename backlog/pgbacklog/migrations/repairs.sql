@@ -1,0 +1,34 @@
+-- Lists what schema $1 lacks besides its DDL, with the statements that repair it, in
+-- order. A new schema gets its rows and privileges the same way.
+with relations as (
+  select c.oid, exists (select from aclexplode(c.relacl) a where a.grantee = 0) as public
+    from pg_class c, fanfare.fanfare_version v
+   where c.relnamespace = quote_ident($1)::regnamespace and c.relname = any (v.relations)),
+functions as (
+  select p.oid, p.proname, p.proconfig, has_function_privilege('public', p.oid, 'execute') as public
+    from pg_proc p, fanfare.fanfare_version v
+   where p.pronamespace = quote_ident($1)::regnamespace
+     and p.proname || '(' || replace(replace(oidvectortypes(p.proargtypes), quote_ident($1) || '.', ''), '"', '') || ')' = any (v.functions))
+select r.problem, r.statement from (
+  select 1, 'functions refer to another schema name', format('alter function %s set search_path from current', f.oid::regprocedure)
+    from functions f, unnest(f.proconfig) c(setting)
+   where starts_with(c.setting, 'search_path=') and replace(c.setting, '"', '') <> replace('search_path=' || $1 || ', pg_temp', '"', '')
+  union all
+  select 2, 'the settings are missing or name another notify channel',
+         format('insert into settings (notify_channel) values (%L) on conflict (only_row) do update set notify_channel = excluded.notify_channel', 'fanfare_' || $1)
+   where not exists (select from fanfare.settings g where g.notify_channel = 'fanfare_' || $1)
+  union all
+  select 3, 'the announcement key is missing', 'select _add_announcement_key()'
+   where not exists (select from fanfare.announcement_keys)
+  union all
+  select 4, 'announcement_config is out of date', 'update settings set notify_channel = notify_channel' -- fires the trigger
+   where not exists (select from fanfare.announcement_config a join fanfare.settings g using (notify_channel, inline_bytes)
+                      where a.outer_pad = (select k.outer_pad from fanfare.announcement_keys k order by k.key_id desc limit 1))
+  union all
+  select 5, 'PUBLIC can access tables', format('revoke all on %s from public', t.oid::regclass) from relations t where t.public
+  union all
+  -- PostgreSQL's default lets PUBLIC execute every function. If that applies only to API
+  -- functions, the owner granted it deliberately.
+  select 6, 'PUBLIC can execute internal functions', format('revoke all on function %s from public', f.oid::regprocedure)
+    from functions f where f.public and exists (select from functions i where i.public and starts_with(i.proname, '_'))
+) r(step, problem, statement) order by r.step
