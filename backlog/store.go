@@ -189,9 +189,10 @@ type PageRequest struct {
 	// replaced epoch stays readable for the grace period.
 	StreamEpoch uint64
 	After       Position
-	// Running is set for an established subscription, which may read any frame that is
-	// still stored. Otherwise frames up to the stream's Base count as trimmed.
-	Running bool
+	// SubscriptionEstablished is true if the subscription has already started, and so may
+	// read any frame that is still stored. Otherwise frames up to the stream's Base count as
+	// trimmed.
+	SubscriptionEstablished bool
 	// MaxFrames and MaxBytes (of payloads) bound the page; at least one frame is
 	// returned if there is one.
 	MaxFrames, MaxBytes int
@@ -282,7 +283,7 @@ func (r *PageRequest) checkState(state *StreamState, after Position) error {
 	case after.Epoch != r.After.Epoch:
 		return ErrEpochGone
 	}
-	if !r.Running && r.After.Sequence < state.Base.Sequence {
+	if !r.SubscriptionEstablished && r.After.Sequence < state.Base.Sequence {
 		return ErrTrimmed
 	}
 	return nil

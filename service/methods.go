@@ -29,9 +29,9 @@ type Method struct {
 	// largeResponse marks a unary RPC whose small request can produce a large response.
 	// Each connection may have only a limited number of these responses unread.
 	largeResponse bool
-	// selfClosing marks a streaming RPC whose handler ends the call on drain and on token
-	// expiry. For other streaming RPCs, the closeOnDrainOrExpiry interceptor does so.
-	selfClosing bool
+	// handlesDrainAndExpiry marks a streaming RPC whose handler ends the call on drain and
+	// on token expiry. For other streaming RPCs, the closeOnDrainOrExpiry interceptor does so.
+	handlesDrainAndExpiry bool
 }
 
 // methods describes every RPC that the server registers. Add new RPCs here: when
@@ -39,9 +39,9 @@ type Method struct {
 var methods = map[string]Method{
 	fanfarev1.FanfareService_Publish_FullMethodName:       {action: auth.Publish, Publishes: true},
 	fanfarev1.FanfareService_PublishBatch_FullMethodName:  {action: auth.Publish, Publishes: true},
-	fanfarev1.FanfareService_PublishStream_FullMethodName: {action: auth.Publish, Publishes: true, Streaming: true, GRPCOnly: true, selfClosing: true},
-	fanfarev1.FanfareService_Subscribe_FullMethodName:     {action: auth.Subscribe, Streaming: true, selfClosing: true},
-	fanfarev1.FanfareService_Session_FullMethodName:       {action: auth.Subscribe, Streaming: true, GRPCOnly: true, selfClosing: true},
+	fanfarev1.FanfareService_PublishStream_FullMethodName: {action: auth.Publish, Publishes: true, Streaming: true, GRPCOnly: true, handlesDrainAndExpiry: true},
+	fanfarev1.FanfareService_Subscribe_FullMethodName:     {action: auth.Subscribe, Streaming: true, handlesDrainAndExpiry: true},
+	fanfarev1.FanfareService_Session_FullMethodName:       {action: auth.Subscribe, Streaming: true, GRPCOnly: true, handlesDrainAndExpiry: true},
 	fanfarev1.FanfareService_ReadFrames_FullMethodName:    {action: auth.Subscribe, largeResponse: true},
 	fanfarev1.FanfareService_GetStream_FullMethodName:     {action: auth.Subscribe},
 	fanfarev1.FanfareService_ListStreams_FullMethodName:   {action: auth.Subscribe, largeResponse: true},

@@ -32,7 +32,7 @@ func TestMethods_MatchServiceDescriptors(t *testing.T) {
 			assert.Equal(t, m.action == auth.Publish, m.Publishes, "%s: Publishes", name)
 			assert.Equal(t, desc.IsClientStream, m.GRPCOnly, "%s: GRPCOnly", name)
 			own := strings.HasPrefix(service, "fanfare.")
-			assert.Equal(t, own && m.Streaming, m.selfClosing, "%s: selfClosing", name)
+			assert.Equal(t, own && m.Streaming, m.handlesDrainAndExpiry, "%s: handlesDrainAndExpiry", name)
 			paged := strings.HasPrefix(desc.Name, "List") || strings.HasPrefix(desc.Name, "Read")
 			assert.Equal(t, own && paged, m.largeResponse, "%s: largeResponse", name)
 		}

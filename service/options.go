@@ -147,7 +147,7 @@ func disableCompression(ctx context.Context) error {
 // as health watches and reflection. They would otherwise delay GracefulStop and outlive
 // their tokens.
 func (s *Server) closeOnDrainOrExpiry(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-	if methods[info.FullMethod].selfClosing {
+	if methods[info.FullMethod].handlesDrainAndExpiry {
 		return handler(srv, stream)
 	}
 	return s.superviseHandler(srv, stream, handler)

@@ -39,9 +39,10 @@ type Config struct {
 	// WriteTimeout ends a streaming call whose client reads nothing for this long while
 	// messages are pending. Default: 30s.
 	WriteTimeout time.Duration
-	// UnreadTimeout limits how long finished calls may hold unread messages. The
-	// connection is closed if its client reads nothing for this long, or has more than
-	// 100 such calls by then. Default: twice WriteTimeout.
+	// UnreadTimeout limits how long the server buffers messages for a call that has ended.
+	// When it expires, the server closes the connection if the client has read nothing in
+	// that time, or if more than 100 ended calls on the connection have unread messages.
+	// Otherwise the timeout restarts. Default: twice WriteTimeout.
 	UnreadTimeout time.Duration
 	// MaxConcurrentStreams limits the concurrent calls per connection. gRPC clients
 	// silently queue additional calls. Default: 10,000.

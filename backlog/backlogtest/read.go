@@ -243,7 +243,7 @@ func testWrongPositions(h *harness) {
 		_, err := h.ReadPage(h.context(), 0, pageAfter(stream, after))
 		require.ErrorIs(h, err, backlog.ErrEpochGone, label)
 		_, err = h.ReadPage(h.context(), 0, asEstablished(pageAfter(stream, after), h.state(stream).StreamEpoch))
-		require.ErrorIs(h, err, backlog.ErrEpochGone, label+", running")
+		require.ErrorIs(h, err, backlog.ErrEpochGone, label+", established")
 	}
 }
 

@@ -41,7 +41,7 @@ func testBacklog(h *harness) {
 	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, all[5]))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a position below the base")
 	page = h.page(asEstablished(pageAfter(stream, all[5]), 0))
-	equalAll(h, "page of a running subscription", framePositions(page.Frames), all[6:])
+	equalAll(h, "page of an established subscription", framePositions(page.Frames), all[6:])
 	// An epoch mismatch takes precedence over ErrTrimmed.
 	_, err = h.ReadPage(h.context(), 0, pageAfter(stream, backlog.Position{Epoch: all[5].Epoch ^ 1, Sequence: 6}))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "page after a position of another epoch")
@@ -108,13 +108,13 @@ func testTrim(h *harness) {
 	equal(h, "before", l.Before, p[189])
 	equalAll(h, "frames", framePositions(l.Frames), p[190:])
 	equalAll(h, "verified", l.Verified, []backlog.Position{{Sequence: 100}, {Sequence: 189}, p[189], p[190], p[199], {Sequence: 201}})
-	for _, run := range []bool{false, true} {
+	for _, established := range []bool{false, true} {
 		request := pageAfter(stream, p[188])
-		request.Running = run
+		request.SubscriptionEstablished = established
 		_, err := h.ReadPage(h.context(), 0, request)
 		require.ErrorIs(h, err, backlog.ErrTrimmed, "page below the floor")
 		request = pageAfter(stream, p[189])
-		request.Running = run
+		request.SubscriptionEstablished = established
 		equal(h, "page from the floor", len(h.page(request).Frames), 10)
 	}
 }
@@ -141,7 +141,7 @@ func testTrimWhilePaging(h *harness) {
 		if round%4 == 0 {
 			h.hooks.Sweep(h.T, h.Store)
 		}
-		page, err := h.ReadPage(ctx, 0, backlog.PageRequest{Stream: stream, After: after, Running: true, MaxFrames: 7, MaxBytes: 1 << 20})
+		page, err := h.ReadPage(ctx, 0, backlog.PageRequest{Stream: stream, After: after, SubscriptionEstablished: true, MaxFrames: 7, MaxBytes: 1 << 20})
 		if err != nil {
 			require.ErrorIs(h, err, backlog.ErrTrimmed, "page")
 			state := h.state(stream)

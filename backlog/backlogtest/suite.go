@@ -208,7 +208,7 @@ func pageAfter(stream backlog.StreamName, after backlog.Position) backlog.PageRe
 
 // asEstablished marks r as coming from an established subscription.
 func asEstablished(r backlog.PageRequest, streamEpoch uint64) backlog.PageRequest {
-	r.Running, r.StreamEpoch = true, streamEpoch
+	r.SubscriptionEstablished, r.StreamEpoch = true, streamEpoch
 	return r
 }
 

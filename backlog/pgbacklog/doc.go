@@ -21,7 +21,7 @@
 // # Retention
 //
 // The replayable range is computed from the policies at read time. Rows outside it are
-// kept for a grace period so that running subscriptions can finish. Publishing trims
+// kept for a grace period so that established subscriptions can finish. Publishing trims
 // busy streams, and a background janitor, on one replica at a time, trims the rest.
 //
 // # Lifecycle

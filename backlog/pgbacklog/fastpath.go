@@ -68,15 +68,15 @@ func (c *committer) fastPublishOne(ctx context.Context, conn *pgxpool.Conn, item
 
 func (c *committer) fastPublishMany(ctx context.Context, conn *pgxpool.Conn, items []*item) ([]result, error) {
 	p := newFastPathParams(items)
-	var epoch, before, fallbackEpoch, fallbackSequence []pgtype.Int8
+	var epoch, previousHead, fallbackEpoch, fallbackSequence []pgtype.Int8
 	var status []int16
-	err := c.autocommit(ctx, conn, []any{&epoch, &before, &status, &fallbackEpoch, &fallbackSequence}, c.batchFramesSQL,
-		p.streamChannel, p.streamScope, p.count, p.bytes, p.seed,
-		p.stream, p.nth, p.id, p.channel, p.scope, p.payload, p.contentType, p.eventType, p.headers, c.lockTimeoutMillis(0))
+	err := c.autocommit(ctx, conn, []any{&epoch, &previousHead, &status, &fallbackEpoch, &fallbackSequence}, c.batchFramesSQL,
+		p.streamChannel, p.streamScope, p.count, p.bytes, p.newStreamSeed,
+		p.stream, p.ordinalInStream, p.id, p.channel, p.scope, p.payload, p.contentType, p.eventType, p.headers, c.lockTimeoutMillis(0))
 	if err != nil {
 		return nil, err
 	}
-	return p.results(epoch, before, status, fallbackEpoch, fallbackSequence)
+	return p.results(epoch, previousHead, status, fallbackEpoch, fallbackSequence)
 }
 
 // fastPathParams holds the array arguments of _batch_frames.
@@ -85,10 +85,10 @@ type fastPathParams struct {
 	streamChannel, streamScope []string
 	count                      []int32
 	bytes                      []int64
-	seed                       []pgtype.UUID
+	newStreamSeed              []pgtype.UUID
 	// One element per frame, grouped by stream and in order within each stream.
 	itemIndex                              []int
-	stream, nth                            []int32
+	stream, ordinalInStream                []int32
 	id                                     []pgtype.UUID
 	channel, scope, contentType, eventType []string
 	payload                                [][]byte
@@ -98,7 +98,7 @@ type fastPathParams struct {
 func newFastPathParams(items []*item) fastPathParams {
 	n := len(items)
 	p := fastPathParams{
-		itemIndex: make([]int, n), stream: make([]int32, n), nth: make([]int32, n), id: randomIDs(n),
+		itemIndex: make([]int, n), stream: make([]int32, n), ordinalInStream: make([]int32, n), id: randomIDs(n),
 		channel: make([]string, n), scope: make([]string, n), contentType: make([]string, n), eventType: make([]string, n),
 		payload: make([][]byte, n),
 	}
@@ -120,7 +120,7 @@ func newFastPathParams(items []*item) fastPathParams {
 		}
 		p.count[last]++
 		p.bytes[last] += int64(len(pub.Payload))
-		p.stream[i], p.nth[i] = int32(last+1), p.count[last]
+		p.stream[i], p.ordinalInStream[i] = int32(last+1), p.count[last]
 		p.channel[i], p.scope[i], p.contentType[i], p.eventType[i] = pub.Stream.Channel, pub.Stream.Scope, pub.ContentType, pub.EventType
 		p.payload[i] = it.payload()
 		if it.headers != nil {
@@ -130,22 +130,22 @@ func newFastPathParams(items []*item) fastPathParams {
 			p.headers[i] = it.headers
 		}
 	}
-	p.seed = randomIDs(len(p.count))
+	p.newStreamSeed = randomIDs(len(p.count))
 	return p
 }
 
 var errResultLength = errors.New("unexpected result from _batch_frames: wrong number of frames or streams")
 
 // results maps the output of _batch_frames back to the order of the items.
-func (p *fastPathParams) results(epoch, before []pgtype.Int8, status []int16, fallbackEpoch, fallbackSequence []pgtype.Int8) ([]result, error) {
-	if len(epoch) != len(p.count) || len(before) != len(p.count) || len(fallbackEpoch) != len(status) || len(fallbackSequence) != len(status) {
+func (p *fastPathParams) results(epoch, previousHead []pgtype.Int8, status []int16, fallbackEpoch, fallbackSequence []pgtype.Int8) ([]result, error) {
+	if len(epoch) != len(p.count) || len(previousHead) != len(p.count) || len(fallbackEpoch) != len(status) || len(fallbackSequence) != len(status) {
 		return nil, errResultLength
 	}
 	results := make([]result, len(p.itemIndex))
 	fallbacks := 0
 	for i, itemIndex := range p.itemIndex {
-		if s := p.stream[i] - 1; before[s].Valid {
-			results[itemIndex] = result{statusStored, position(epoch[s].Int64, before[s].Int64+int64(p.nth[i]))}
+		if s := p.stream[i] - 1; previousHead[s].Valid {
+			results[itemIndex] = result{statusStored, position(epoch[s].Int64, previousHead[s].Int64+int64(p.ordinalInStream[i]))}
 			continue
 		}
 		if fallbacks == len(status) {

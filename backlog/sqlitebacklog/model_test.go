@@ -379,7 +379,7 @@ func (r *modelRun) state(name backlog.StreamName) backlog.StreamState {
 
 func (r *modelRun) page(n *modelEpoch, after backlog.Position) (backlog.Page, error) {
 	return r.store.ReadPage(r.Context(), 0, backlog.PageRequest{
-		Stream: n.name, StreamEpoch: n.streamEpoch, After: after, Running: true, MaxFrames: 1 + r.random.IntN(100), MaxBytes: 1 + r.random.IntN(200),
+		Stream: n.name, StreamEpoch: n.streamEpoch, After: after, SubscriptionEstablished: true, MaxFrames: 1 + r.random.IntN(100), MaxBytes: 1 + r.random.IntN(200),
 	})
 }
 

@@ -22,8 +22,8 @@
 //
 // POSITION is EPOCH-SEQUENCE. For several streams it is a comma-separated list with one
 // position per stream, in URL order. A position from another epoch produces a gap. If
-// the stream is closed, a request without a position in its last epoch waits for it to
-// reopen.
+// the stream is closed, the request waits for the stream to reopen, unless it resumes
+// from a position in the stream's most recent epoch.
 //
 // # The event stream
 //

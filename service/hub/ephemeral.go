@@ -12,8 +12,9 @@ import (
 // reuse.
 const maxReusedEphemerals = 64
 
-// ephemeralQueue holds a tail's ephemeral frames and outages in arrival order. It is
-// guarded by stream.mu.
+// ephemeralQueue holds a tail's ephemeral frames and outage markers in arrival order. An
+// outage marker records a point at which announcements may have been lost, and is
+// delivered as a Gap. The queue is guarded by stream.mu.
 type ephemeralQueue struct {
 	list []ephemeralItem
 	// frames counts the items that are not outages.
@@ -29,7 +30,7 @@ type ephemeralQueue struct {
 	maxPredecessorSeq uint64
 }
 
-// ephemeralItem is an ephemeral frame or an outage.
+// ephemeralItem is an ephemeral frame or an outage marker.
 type ephemeralItem struct {
 	// id increases within a tail, possibly by more than one.
 	id uint64

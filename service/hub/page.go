@@ -182,12 +182,12 @@ func (h *Hub) beginPage(p *page) (backlog.PageRequest, bool) {
 
 func (h *Hub) newPageRequest(p *page, frames int) backlog.PageRequest {
 	return backlog.PageRequest{
-		Stream:      p.stream.name,
-		StreamEpoch: p.tail.streamEpoch,
-		After:       p.after,
-		Running:     true,
-		MaxFrames:   frames,
-		MaxBytes:    h.cfg.PageBytes,
+		Stream:                  p.stream.name,
+		StreamEpoch:             p.tail.streamEpoch,
+		After:                   p.after,
+		SubscriptionEstablished: true,
+		MaxFrames:               frames,
+		MaxBytes:                h.cfg.PageBytes,
 	}
 }
 

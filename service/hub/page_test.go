@@ -112,7 +112,7 @@ func TestPage_TrimmedRowsYieldGap(t *testing.T) {
 	})
 }
 
-// Rows beyond the backlog limit stay readable to running subscriptions until they are
+// Rows beyond the backlog limit stay readable to established subscriptions until they are
 // deleted.
 func TestPage_ReadsBeyondBacklogLimit(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, PageFrames: 8}, func(t *testing.T, fx *fixture) {

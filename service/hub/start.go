@@ -241,7 +241,7 @@ func saturatingSub(a, b uint64) uint64 {
 type pendingStart struct {
 	start Start
 	sub   *Subscription
-	// isNew is false for a running subscription that is being repositioned after a page
+	// isNew is false for an established subscription that is being repositioned after a page
 	// read failed.
 	isNew bool
 	// deadline is when a new subscription stops retrying ErrOriginMismatch.
@@ -407,7 +407,7 @@ func (p *pendingStart) placeLocked(target placement, hooks *wakeHooks) {
 }
 
 // failLoadLocked ends the new subscriptions of a failed load, and reports whether any
-// subscription is left to retry. Running subscriptions always retry. New ones retry
+// subscription is left to retry. Established subscriptions always retry. New ones retry
 // ErrOriginMismatch until their deadline, since it clears once the store has
 // reconnected.
 func (s *stream) failLoadLocked(batch []*pendingStart, err error, hooks *wakeHooks) (waiting bool) {

@@ -564,7 +564,7 @@ func checkIsolated(run Run) []string {
 	for _, w := range run.Windows {
 		stored := map[backlog.StreamName][]Publish{}
 		for _, p := range run.Publishes {
-			if p.StartedAt < w.From || p.StartedAt > w.To-isolationMaxLatency || slices.Contains(w.Held, p.Stream) {
+			if p.StartedAt < w.From || p.StartedAt > w.To-isolationMaxLatency || slices.Contains(w.Locked, p.Stream) {
 				continue
 			}
 			switch elapsed := p.EndedAt - p.StartedAt; {

@@ -309,9 +309,9 @@ func TestCheck_KeptOrder(t *testing.T) {
 // stream and a stalled subscriber receives nothing.
 func windowRun() Run {
 	run := validRun()
-	held := backlog.StreamName{Channel: "c", Scope: "held"}
+	locked := backlog.StreamName{Channel: "c", Scope: "locked"}
 	run.Publishes = append(run.Publishes, Publish{
-		Publisher: "h", Stream: held, Content: contentNumber(40), Started: 41, Ended: 61, Result: Confirmed, Position: at(1),
+		Publisher: "h", Stream: locked, Content: contentNumber(40), Started: 41, Ended: 61, Result: Confirmed, Position: at(1),
 	})
 	live := &run.Subscribers[1]
 	live.Events = slices.Insert(live.Events, 1, Event{Tick: 36, Kind: EventCaughtUp, Position: at(3)})
@@ -328,7 +328,7 @@ func windowRun() Run {
 			s.Events[i].At = time.Duration(s.Events[i].Tick) * time.Second
 		}
 	}
-	run.Windows = []Window{{From: 39 * time.Second, To: 59 * time.Second, Held: []backlog.StreamName{held}, Stalled: []string{"stalled"}}}
+	run.Windows = []Window{{From: 39 * time.Second, To: 59 * time.Second, Locked: []backlog.StreamName{locked}, Stalled: []string{"stalled"}}}
 	return run
 }
 
@@ -350,7 +350,7 @@ func TestCheck_Isolated(t *testing.T) {
 		"a publish gets no response":   {func(r *Run) { r.Publishes[frame4].Result, r.Publishes[frame4].EndedAt = Unknown, 0 }, 1},
 		"a publish is rolled back":     {func(r *Run) { r.Publishes[frame5].Result = RolledBack }, 0},
 		"an ephemeral publish is slow": {func(r *Run) { r.Publishes[frame4+1].EndedAt = 58 * time.Second }, 1},
-		"blocked without a lock":       {func(r *Run) { r.Windows[0].Held = nil }, 1},
+		"blocked without a lock":       {func(r *Run) { r.Windows[0].Locked = nil }, 1},
 		"missed without a stall":       {func(r *Run) { r.Windows[0].Stalled = nil }, 2},
 		"deadline after the window":    {func(r *Run) { r.Publishes[frame5].StartedAt, r.Publishes[frame5].EndedAt = 55*time.Second, time.Hour }, 0},
 		"a subscription ends": {func(r *Run) {

@@ -31,8 +31,8 @@ type Tick uint64
 // subscribers.
 type Window struct {
 	From, To time.Duration
-	// Held lists the streams locked by application transactions.
-	Held []backlog.StreamName
+	// Locked lists the streams locked by application transactions.
+	Locked []backlog.StreamName
 	// Stalled names the subscribers that had stopped reading.
 	Stalled []string
 }

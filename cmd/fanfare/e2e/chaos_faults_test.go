@@ -296,12 +296,12 @@ func (c *campaign) holdNotifyLock(f chaosFault) error {
 }
 
 func (c *campaign) holdStream(f chaosFault) error {
-	return c.withLock(f, func() (func(), error) { return c.db.HoldStream(c.ctx, c.heldStream(f)) })
+	return c.withLock(f, func() (func(), error) { return c.db.HoldStream(c.ctx, c.lockedStream(f)) })
 }
 
-// heldStream returns the existing stream that f locks.
-func (c *campaign) heldStream(f chaosFault) backlog.StreamName {
-	return chaosStream("held", int(f.random%heldStreams))
+// lockedStream returns the existing stream that f locks.
+func (c *campaign) lockedStream(f chaosFault) backlog.StreamName {
+	return chaosStream("locked", int(f.random%lockedStreams))
 }
 
 // holdCreation creates a stream in an open transaction, publishes to it concurrently,

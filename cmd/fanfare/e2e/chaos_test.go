@@ -172,7 +172,7 @@ func (c *campaign) runIsolationWindow(r chaosRound) {
 		case "subscriber stalled":
 			w.Stalled = append(w.Stalled, c.followerToStall(f).Name())
 		default:
-			w.Held = append(w.Held, c.heldStream(f), createdStream(f))
+			w.Locked = append(w.Locked, c.lockedStream(f), createdStream(f))
 		}
 		wg.Go(func() { c.inject(f) })
 	}

@@ -24,7 +24,7 @@ const (
 	presenceStreams  = 2 // ephemeral frames
 	closingStreams   = 2 // closed and reopened by faults
 	shrinkingStreams = 2 // backlog reduced by faults
-	heldStreams      = 2 // locked by faults; has dedicated publishers, so that no others block
+	lockedStreams    = 2 // locked by faults; has dedicated publishers, so that no others block
 	bulkStreams      = 1 // large frames that overflow the tail and force paged reads
 )
 
@@ -42,7 +42,7 @@ func chaosStreams() (streams []backlog.StreamName) {
 	add("presence", presenceStreams)
 	add("closing", closingStreams)
 	add("shrinking", shrinkingStreams)
-	add("held", heldStreams)
+	add("locked", lockedStreams)
 	add("bulk", bulkStreams)
 	return streams
 }
@@ -81,7 +81,7 @@ func (c *campaign) startTraffic() {
 		c.startPublisher("unary", i, (*chaosPublisher).publishUnary)
 		c.startPublisher("idempotent", i, (*chaosPublisher).publishIdempotent)
 		c.startPublisher("sql", i, (*chaosPublisher).publishSQL)
-		c.startPublisher("held", i, (*chaosPublisher).publishHeld)
+		c.startPublisher("locked", i, (*chaosPublisher).publishToLockedStream)
 	}
 	c.startPublisher("burst", 0, (*chaosPublisher).publishStreaming)
 	c.startPublisher("batch", 0, (*chaosPublisher).publishBatch)
@@ -174,7 +174,7 @@ func (p *chaosPublisher) frame(s backlog.StreamName, ephemeral bool) *fanfarev1.
 	}
 }
 
-// randomFrame returns a frame for any channel except "held" and "bulk".
+// randomFrame returns a frame for any channel except "locked" and "bulk".
 func (p *chaosPublisher) randomFrame() *fanfarev1.FrameInput {
 	switch n := p.rng.IntN(10); {
 	case n < 6:
@@ -233,8 +233,8 @@ func (p *chaosPublisher) publishBatch(ctx context.Context) error {
 	return p.ignoreTransient(ctx, p.PublishBatch(ctx, p.randomFrames(6)))
 }
 
-func (p *chaosPublisher) publishHeld(ctx context.Context) error {
-	_, err := p.Publish(ctx, p.frame(chaosStream("held", p.rng.IntN(heldStreams)), false))
+func (p *chaosPublisher) publishToLockedStream(ctx context.Context) error {
+	_, err := p.Publish(ctx, p.frame(chaosStream("locked", p.rng.IntN(lockedStreams)), false))
 	return p.ignoreTransient(ctx, err)
 }
 

@@ -234,8 +234,8 @@ func TestChat_HiddenPageFailsOver(t *testing.T) {
 	require.NotContains(t, []string{"", killed}, connectedReplica(page))
 }
 
-// nginx accepts connections just to send a retry delay. The UI must not report those as
-// successful reconnects.
+// When all replicas are down, nginx responds with 200 and an SSE retry: field, so that
+// EventSource keeps retrying. The UI must not report that as a successful reconnect.
 func TestChat_NotLiveWhileAllReplicasAreDown(t *testing.T) {
 	d := startDemo(t)
 	t.Parallel()
