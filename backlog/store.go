@@ -22,8 +22,8 @@ type Store interface {
 	// If ctx ends before the publication is sent to the database, it is withdrawn and
 	// done gets the context's error. If ctx ends later, done gets ErrOutcomeUnknown.
 	// Once a publication is withdrawn, later ones with the same context are never
-	// stored. The exception is a context with a deadline, because the store abandons
-	// retries slightly before it.
+	// stored. This is not guaranteed if ctx has a deadline, because the store stops
+	// retrying slightly before the deadline.
 	//
 	// Any other error means nothing was stored: *LimitError, *KeyConflictError,
 	// *ExpectationError, ErrSequenceExhausted, ErrPublishQueueFull,
@@ -137,11 +137,11 @@ func (s *StreamState) ChangedFrom(known *StreamState) bool {
 	if s.Exists != known.Exists || !s.Exists {
 		return s.Exists != known.Exists
 	}
-	kept := known.Base.Sequence
+	replayBase := known.Base.Sequence
 	if s.Head.Sequence > s.Backlog {
-		kept = max(kept, s.Head.Sequence-s.Backlog)
+		replayBase = max(replayBase, s.Head.Sequence-s.Backlog)
 	}
-	return s.StreamEpoch != known.StreamEpoch || s.Head != known.Head || s.Floor > kept ||
+	return s.StreamEpoch != known.StreamEpoch || s.Head != known.Head || s.Floor > replayBase ||
 		s.Closed != known.Closed || s.EverClosed != known.EverClosed || s.Ephemeral != known.Ephemeral ||
 		s.Backlog != known.Backlog || s.RetentionAge != known.RetentionAge
 }

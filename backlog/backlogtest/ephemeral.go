@@ -19,7 +19,7 @@ var ephemeralTests = []test{
 	{"ClosingWithoutDurableFrames", testCloseEphemeralOnly},
 	{"StoreRestart", testEphemeralAfterRestart},
 	{"RemovedAfterStreamRetention", testEphemeralRetention},
-	{"KeptWhileInUse", testEphemeralUse},
+	{"KeptWhileInUse", testEphemeralKeepsStreamAlive},
 	{"ExhaustedSequence", testEphemeralOnExhausted},
 	{"Expectations", testEphemeralExpectations},
 	{"Limits", testEphemeralLimits},
@@ -447,7 +447,7 @@ func testEphemeralBatchRejected(h *harness) {
 // Ephemeral frames must count as activity. Otherwise the janitor removes a stream that
 // carries only those, the next frame starts a new epoch, and subscribers see a false
 // gap.
-func testEphemeralUse(h *harness) {
+func testEphemeralKeepsStreamAlive(h *harness) {
 	const retention = time.Hour
 	h.setBounds(backlog.Bounds{StreamRetention: retention}) // no backlog: durable frames are gone after the grace period
 	single, batch, mixed, empty, closed := streamName("use", "single"), streamName("use", "batch"), streamName("use", "mixed"), streamName("use", "empty"), streamName("use", "closed")

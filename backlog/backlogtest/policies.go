@@ -27,12 +27,12 @@ var policyTests = []test{
 	{"MaxPolicies", testMaxPolicies},
 	{"BacklogAppliesImmediately", testPolicyImmediate},
 	{"AgeAppliesImmediately", testPolicyAgeImmediate},
-	{"DeletedStaysDeleted", testPolicyDeleted},
+	{"CannotRestoreDeletedFrames", testPolicyCannotRestoreDeletedFrames},
 	{"ReplayReenabled", testPolicyReplayReenabled},
 	{"SweptByChannel", testPolicySweep},
 	{"StreamRetentionByChannel", testPolicyStreamRetention},
 	{"Concurrent", testPolicyConcurrent},
-	{"Reopened", testPolicyReopened},
+	{"SurvivesRestart", testPolicySurvivesRestart},
 	{"NotShared", testPolicyNotShared},
 }
 
@@ -353,7 +353,7 @@ func testPolicyAgeImmediate(h *harness) {
 }
 
 // Widening the bounds makes frames replayable again unless they were already deleted.
-func testPolicyDeleted(h *harness) {
+func testPolicyCannotRestoreDeletedFrames(h *harness) {
 	stream := streamName("deleted")
 	p := h.publishMany(stream, 10)
 	h.setPolicy(backlogPolicy("deleted", false, 6))
@@ -469,7 +469,7 @@ func testPolicyConcurrent(h *harness) {
 	equal(h, "head", state.Head.Sequence, 1+callers*rounds)
 }
 
-func testPolicyReopened(h *harness) {
+func testPolicySurvivesRestart(h *harness) {
 	stream := streamName("reopened")
 	h.publishMany(stream, 10)
 	want := []backlog.Policy{backlogPolicy("", true, 8), backlogPolicy("reopened", false, 3)}

@@ -23,7 +23,7 @@ var sequenceTests = []test{
 	{"LargeSequences", testLargeSequences},
 	{"LastSequence", testLastSequence},
 	{"LastSequenceInBatches", testLastSequenceInBatches},
-	{"ContinueAfterRestart", testReopen},
+	{"ContinueAfterRestart", testSequencesContinueAfterRestart},
 }
 
 func testStartAtOne(h *harness) {
@@ -201,7 +201,7 @@ func testLastSequenceInBatches(h *harness) {
 	equal(h, "head", h.state(stream).Head.Sequence, backlog.MaxPositionValue-1)
 }
 
-func testReopen(h *harness) {
+func testSequencesContinueAfterRestart(h *harness) {
 	stream := streamName("reopen")
 	before := h.publishMany(stream, 3)
 	h.Store = h.hooks.Reopen(h.T, h.Store)

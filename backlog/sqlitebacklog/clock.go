@@ -65,14 +65,14 @@ func (c *clock) cutoff(age time.Duration) int64 {
 }
 
 // maxForwardDriftLocked returns the largest net forward jump of the wall clock between
-// now and any earlier moment at most the given age ago.
+// now and any moment in the interval [now-age, now].
 func (c *clock) maxForwardDriftLocked(age time.Duration) time.Duration {
-	lead, sum := time.Duration(0), time.Duration(0)
+	maxDrift, sum := time.Duration(0), time.Duration(0)
 	for i := len(c.steps) - 1; i >= 0 && c.lastElapsed-c.steps[i].at <= age; i-- {
 		sum += c.steps[i].size
-		lead = max(lead, sum)
+		maxDrift = max(maxDrift, sum)
 	}
-	return lead
+	return maxDrift
 }
 
 // sampleLocked reads both clocks and records any step since the previous call.

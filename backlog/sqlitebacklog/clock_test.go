@@ -134,7 +134,7 @@ func TestClock_StepDoesNotAffectHubReplay(t *testing.T) {
 	for name, jump := range map[string]time.Duration{"forward": 2 * time.Hour, "back": -2 * time.Hour} {
 		t.Run(name, func(t *testing.T) {
 			fake := newFakeClock()
-			s := openRunningAt(t, fileConfig(t), &fake.clock)
+			s := openRunningWithClock(t, fileConfig(t), &fake.clock)
 			age := time.Hour
 			require.NoError(t, s.SetPolicy(t.Context(), backlog.Policy{Prefix: true, RetentionAge: &age}))
 			h := runHub(t, s.Store)

@@ -70,7 +70,7 @@ func openWithFault(t *testing.T, inject func(path string) error, log *testenv.Lo
 		}
 		return time.Now(), time.Since(processStart)
 	}}
-	s = openRunningAt(t, Config{Path: path, Logger: log.Logger()}, clock)
+	s = openRunningWithClock(t, Config{Path: path, Logger: log.Logger()}, clock)
 	for _, payload := range []string{"1", "2", "3"} {
 		publish(t, s, "a", payload)
 	}

@@ -12,7 +12,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-const readableSQL = `select schema_version from settings`
+const pingSQL = `select schema_version from settings`
 
 // Ping implements backlog.Store without writing. It fails while the database is
 // unreadable, read-only or known to be locked by another process, and permanently once
@@ -26,7 +26,7 @@ func (s *Store) Ping(ctx context.Context) error {
 	}
 	err := s.read(ctx, s.reads.limits.pings, "ping", func(snap *snapshot) error {
 		var version int
-		return snap.each(ctx, snap.statements.readable, nil, []any{&version}, func() error { return nil })
+		return snap.each(ctx, snap.statements.ping, nil, []any{&version}, func() error { return nil })
 	})
 	if err != nil || s.cfg.inMemory() {
 		return err

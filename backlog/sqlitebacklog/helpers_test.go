@@ -73,11 +73,11 @@ type runningStore struct {
 // openRunning opens a store and runs it until the test ends.
 func openRunning(t *testing.T, cfg Config) *runningStore {
 	t.Helper()
-	return openRunningAt(t, cfg, &clock{})
+	return openRunningWithClock(t, cfg, &clock{})
 }
 
-// openRunningAt is openRunning with a custom clock.
-func openRunningAt(t *testing.T, cfg Config, clock *clock) *runningStore {
+// openRunningWithClock is openRunning with a custom clock.
+func openRunningWithClock(t *testing.T, cfg Config, clock *clock) *runningStore {
 	t.Helper()
 	if cfg.JanitorInterval == 0 {
 		cfg.JanitorInterval = time.Hour
@@ -92,7 +92,7 @@ func (s *runningStore) reopen(t *testing.T) *runningStore {
 	t.Helper()
 	if !s.cfg.inMemory() {
 		s.stop()
-		return openRunningAt(t, s.cfg, s.clock)
+		return openRunningWithClock(t, s.cfg, s.clock)
 	}
 	type serializer interface {
 		Serialize() ([]byte, error)

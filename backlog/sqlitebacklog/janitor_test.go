@@ -216,7 +216,7 @@ func TestJanitor_ClockSteps(t *testing.T) {
 	for _, jump := range []time.Duration{5 * time.Hour, -5 * time.Hour} {
 		t.Run(jump.String(), func(t *testing.T) {
 			fake := newFakeClock()
-			s := openRunningAt(t, fileConfig(t), &fake.clock)
+			s := openRunningWithClock(t, fileConfig(t), &fake.clock)
 			s.setPolicy(t, backlog.Policy{Channel: "aged", RetentionAge: new(time.Hour)})
 			s.setPolicy(t, backlog.Policy{Channel: "none", Backlog: new(uint64(0))})
 			grace := 30 * time.Second

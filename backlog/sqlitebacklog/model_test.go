@@ -130,7 +130,7 @@ func TestStore_MatchesModel(t *testing.T) {
 				r := &modelRun{
 					T:     t,
 					model: model{streams: map[backlog.StreamName]*modelStream{}, keys: map[string]*modelKey{}, policy: map[string]backlog.Policy{}},
-					store: openRunningAt(t, tt.cfg, &fake.clock), clock: fake, random: rand.New(rand.NewPCG(seed, seed)),
+					store: openRunningWithClock(t, tt.cfg, &fake.clock), clock: fake, random: rand.New(rand.NewPCG(seed, seed)),
 				}
 				for range tt.steps {
 					r.step()

@@ -20,9 +20,9 @@ type readState struct {
 
 // readStatements are prepared once per read connection.
 type readStatements struct {
-	streams, retired, unexpired, origins                *sql.Stmt
-	newestSizes, oldestSizes, frames                    *sql.Stmt
-	listAll, listChannel, candidates, windows, readable *sql.Stmt
+	streams, retired, unexpired, origins            *sql.Stmt
+	newestSizes, oldestSizes, frames                *sql.Stmt
+	listAll, listChannel, candidates, windows, ping *sql.Stmt
 }
 
 // initReads prepares the read statements and loads policies. The schema must be migrated
@@ -36,7 +36,7 @@ func (s *Store) initReads(ctx context.Context) error {
 		{&r.streams, streamsSQL}, {&r.retired, retiredSQL}, {&r.unexpired, unexpiredSQL}, {&r.origins, originsSQL},
 		{&r.newestSizes, newestSizesSQL}, {&r.oldestSizes, oldestSizesSQL}, {&r.frames, framesSQL},
 		{&r.listAll, listAllSQL}, {&r.listChannel, listChannelSQL}, {&r.candidates, candidatesSQL},
-		{&r.windows, sweepWindowsSQL}, {&r.readable, readableSQL},
+		{&r.windows, sweepWindowsSQL}, {&r.ping, pingSQL},
 	} {
 		var err error
 		if *p.statement, err = s.reader.PrepareContext(ctx, p.sql); err != nil {

@@ -385,7 +385,7 @@ func TestEphemeral_Content(t *testing.T) {
 func TestEphemeral_TimestampsAfterClockStep(t *testing.T) {
 	t.Parallel()
 	fake := newFakeClock()
-	s := openRunningAt(t, fileConfig(t), &fake.clock)
+	s := openRunningWithClock(t, fileConfig(t), &fake.clock)
 	drain := collect(t, s.Store)
 	publishEphemeral(t, s, "a", "x")
 	fake.advance(time.Minute)

@@ -22,14 +22,14 @@ const (
 	// Timestamps never decrease within a stream.
 	firstUnexpiredSQL = `select sequence from channel_frames
 		where stream_id = ?1 and sequence > ?2 and sequence <= ?3 and created >= ?4 order by sequence limit 1`
-	// overBytesSQL sums sizes backward from the newest frame in a range and returns the
+	// newestOverLimitSQL sums sizes backward from the newest frame in a range and returns the
 	// frame at which the total exceeds a byte limit.
-	overBytesSQL = `select max(sequence) from (
+	newestOverLimitSQL = `select max(sequence) from (
 		select sequence, sum(size) over (order by sequence desc) as bytes from channel_frames
 		 where stream_id = ?1 and sequence > ?2 and sequence <= ?3) where bytes > ?4`
-	// underBytesSQL sums sizes forward from the oldest frame in a range and returns the
+	// oldestAtLimitSQL sums sizes forward from the oldest frame in a range and returns the
 	// frame at which the total reaches a byte limit.
-	underBytesSQL = `select min(sequence) from (
+	oldestAtLimitSQL = `select min(sequence) from (
 		select sequence, sum(size) over (order by sequence) as bytes from channel_frames
 		 where stream_id = ?1 and sequence > ?2 and sequence <= ?3) where bytes >= ?4`
 	trimmedBytesSQL = `select coalesce(sum(size), 0) from channel_frames where stream_id = ?1 and sequence > ?2 and sequence <= ?3`
@@ -136,7 +136,7 @@ func (t *trimmer) newFloor(ctx context.Context, limit int64) (int64, error) {
 	}
 	newFloor = max(newFloor, limit-t.graceRows)
 	if t.storedBytes > t.graceBytes && newFloor < limit {
-		over, err := t.find(ctx, overBytesSQL, newFloor, limit, t.graceBytes)
+		over, err := t.find(ctx, newestOverLimitSQL, newFloor, limit, t.graceBytes)
 		if err != nil {
 			return 0, err
 		}
@@ -151,7 +151,7 @@ func (t *trimmer) newFloor(ctx context.Context, limit int64) (int64, error) {
 func (t *trimmer) withinBudget(ctx context.Context, newFloor int64) (int64, error) {
 	newFloor = min(newFloor, t.floor+t.budget.frames)
 	if t.storedBytes > t.budget.bytes {
-		budgetEnd, err := t.find(ctx, underBytesSQL, t.floor, newFloor, t.budget.bytes)
+		budgetEnd, err := t.find(ctx, oldestAtLimitSQL, t.floor, newFloor, t.budget.bytes)
 		if err != nil {
 			return 0, err
 		}

@@ -598,8 +598,8 @@ func TestJWKS_LogsFetchResults(t *testing.T) {
 	check("5", "level=WARN")
 }
 
-// Any input yields only supported public keys, and none of them panics or accepts a zero
-// signature.
+// parseKeySet must return only supported public keys. Verifying an all-zero signature
+// with any of them must fail without panicking.
 func FuzzKeySet(f *testing.F) {
 	for _, seed := range []string{
 		`{}`, `{"keys": []}`, `{"keys": [1, null, {}]}`, `{"keys": [{"kty": "RSA", "n": "AQAB", "e": "AA"}]}`,

@@ -167,7 +167,8 @@ func TestServe_TunesGCUnlessGOGCIsSet(t *testing.T) {
 
 func TestServe_DataDirPermissionDenied(t *testing.T) {
 	t.Parallel()
-	// Root bypasses permissions, so it runs a copy of the binary as another user.
+	// Root bypasses permissions, so under root the test runs a copy of the binary as
+	// another user.
 	public, err := os.MkdirTemp("", "fanfare-")
 	require.NoError(t, err)
 	defer os.RemoveAll(public)

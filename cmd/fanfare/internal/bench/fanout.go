@@ -92,11 +92,11 @@ func (f fanoutCase) run(ctx context.Context, r *Run) error {
 	if err != nil {
 		return err
 	}
-	self, err := f.open(ctx, r, server, channel)
+	fanfareLoad, err := f.open(ctx, r, server, channel)
 	if err != nil {
 		return err
 	}
-	variants := []Variant[fanoutResult]{{Fanfare, self.measure}}
+	variants := []Variant[fanoutResult]{{Fanfare, fanfareLoad.measure}}
 	if r.Reference != "" {
 		for _, mode := range []struct{ name, mode string }{{bareReference, "bare"}, {naiveReference, "naive"}} {
 			reference, err := r.StartReferenceServer(ctx, "--mode", mode.mode, "--buffer", strconv.Itoa(f.maxLeadForRate(r.Sizes.Rate)))
@@ -299,7 +299,7 @@ func runLatency(ctx context.Context, r *Run) error {
 	if err != nil {
 		return err
 	}
-	self, err := workloadConfig{
+	fanfareLoad, err := workloadConfig{
 		poolConfig: poolConfig{channel: channel, connections: r.Sizes.Connections, subscribers: r.Sizes.Subscribers},
 		batchSize:  1, maxLead: fixedRateMaxLead, rate: r.Sizes.Rate,
 	}.open(ctx, r, server)
@@ -307,7 +307,7 @@ func runLatency(ctx context.Context, r *Run) error {
 		return err
 	}
 	variants := []Variant[publishResult]{{Fanfare, func(ctx context.Context) (publishResult, error) {
-		m, err := self.measure(ctx)
+		m, err := fanfareLoad.measure(ctx)
 		return publishResult{P50: m.p50 * 1000, P99: m.p99 * 1000}, err
 	}}}
 	if r.Reference != "" && r.Database != "" {

@@ -50,9 +50,9 @@ func runSSE(ctx context.Context, r *Run) error {
 	if err != nil {
 		return err
 	}
-	unshared := *r // one connection per subscriber, as with SSE
-	unshared.Sizes.Connections = r.Sizes.Subscribers
-	grpcMemory, err := measureIdleMemory(ctx, &unshared, server)
+	dedicatedConnRun := *r // one connection per subscriber, as with SSE
+	dedicatedConnRun.Sizes.Connections = r.Sizes.Subscribers
+	grpcMemory, err := measureIdleMemory(ctx, &dedicatedConnRun, server)
 	if err != nil {
 		return err
 	}
