@@ -200,11 +200,11 @@ func checkHeaders(headers map[string]string) error {
 			return err
 		}
 		if !utf8.ValidString(value) {
-			return &LimitError{"headers", fmt.Sprintf("has a value of %q that is not valid UTF-8", name)}
+			return &LimitError{"headers", fmt.Sprintf("has an entry %q whose value is not valid UTF-8", name)}
 		}
 		// PostgreSQL text cannot contain NUL.
 		if strings.IndexByte(value, 0) >= 0 {
-			return &LimitError{"headers", fmt.Sprintf("has a value of %q that contains the control character U+0000", name)}
+			return &LimitError{"headers", fmt.Sprintf("has an entry %q whose value contains the control character U+0000", name)}
 		}
 		bytes += len(name) + len(value)
 	}
