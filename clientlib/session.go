@@ -262,7 +262,7 @@ func (s *session) subscribeLocked(m *member) *fanfarev1.SessionRequest {
 func (s *session) beginCall() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.connected, s.byID, s.retryIn = true, map[uint32]*member{}, 0
+	s.connected, s.byID = true, map[uint32]*member{}
 	s.pendingToken, s.authenticated = "", make(chan time.Time, 1)
 	for m := range s.members {
 		s.enqueueLocked(m)
@@ -352,6 +352,7 @@ func (s *session) run(ctx context.Context) {
 		if e.RetryIn == 0 {
 			e.RetryIn = s.retryIn
 		}
+		s.retryIn = 0 // applies only to the first reconnect
 		delay, permanent := r.onFailure(e)
 		if permanent {
 			s.endAll(e, false)

@@ -200,9 +200,15 @@ func TestSession_ResubscribesAfterSkippedFrame(t *testing.T) {
 	})
 }
 
-func TestSession_HonorsClosingDelay(t *testing.T) {
+func TestSession_HonorsClosingDelayOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		server, c := newFakeSession(t)
+		attempts := 0
+		server, c := newFakeSession(t, clientlib.WithTokenSource(func(context.Context, bool) (string, error) {
+			if attempts++; attempts == 2 { // the first reconnect fails before its RPC starts
+				return "", plainError(codes.Unavailable)
+			}
+			return "token", nil
+		}))
 		r := subscribe(t, c, "s", clientlib.Oldest())
 		call := server.acceptSession()
 		call.acceptSubscribe(1)
@@ -211,6 +217,7 @@ func TestSession_HonorsClosingDelay(t *testing.T) {
 		call.end(serverError(codes.Unavailable, "DRAINING", 0))
 		server.acceptSession().acceptSubscribe(2)
 		require.GreaterOrEqual(t, time.Since(start), 10*time.Second)
+		require.Less(t, time.Since(start), 20*time.Second)
 		r.expectFrames("1", "2")
 	})
 }

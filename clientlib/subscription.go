@@ -151,6 +151,7 @@ func (s *Subscription) reconnectLoop(ctx context.Context) error {
 		if e.RetryIn == 0 {
 			e.RetryIn = s.resume.retryIn
 		}
+		s.resume.retryIn = 0 // applies only to the first reconnect
 		delay, permanent := r.onFailure(e)
 		if permanent {
 			return e

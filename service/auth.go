@@ -144,7 +144,7 @@ func toAuthError(err error) *rpcError {
 			cause:   err,
 		}
 		if errors.Is(err, errNoToken) {
-			rpcErr.message, rpcErr.cause = `missing token; send the metadata "authorization: Bearer TOKEN"`, nil
+			rpcErr.message, rpcErr.cause = `missing token; expected the header "authorization: Bearer TOKEN"`, nil
 		}
 		return rpcErr
 	case errors.Is(err, auth.ErrNoKeys):

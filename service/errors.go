@@ -317,7 +317,7 @@ func drainingError(retryIn time.Duration) *rpcError {
 	return &rpcError{
 		code:    codes.Unavailable,
 		reason:  fanfarev1.ErrorReason_ERROR_REASON_DRAINING,
-		message: "server is shutting down; reconnect to resume on any replica",
+		message: "server is shutting down",
 		retryIn: retryIn,
 	}
 }
@@ -326,7 +326,7 @@ func maxAgeError(retryIn time.Duration) *rpcError {
 	return &rpcError{
 		code:    codes.Unavailable,
 		reason:  fanfarev1.ErrorReason_ERROR_REASON_MAX_STREAM_AGE,
-		message: "maximum RPC lifetime reached (--max-stream-age); reconnect to resume",
+		message: "maximum RPC lifetime reached (--max-stream-age)",
 		retryIn: retryIn,
 	}
 }

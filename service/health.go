@@ -352,7 +352,7 @@ type healthzChannel struct {
 }
 
 type healthzStore struct {
-	Reachable bool      `json:"answering"`
+	Reachable bool      `json:"available"`
 	Since     time.Time `json:"since"`
 }
 

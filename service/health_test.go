@@ -179,7 +179,7 @@ func TestHealthz_Format(t *testing.T) {
     "since": "2000-01-01T00:00:01Z"
   },
   "store": {
-    "answering": true,
+    "available": true,
     "since": "2000-01-01T00:00:01Z"
   },
   "hub": {

@@ -415,7 +415,8 @@ func (c *cursor) finishRead() bool {
 			c.position = c.start.position
 		}
 	}
-	c.verified, c.page, c.pageIndex = true, read, 0
+	// A verified EPOCH-0 would match the start of the ring and skip the closed epoch.
+	c.verified, c.page, c.pageIndex = !read.gapIntoClosed, read, 0
 	return true
 }
 

@@ -15,6 +15,7 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
 func TestCursor_Starts(t *testing.T) {
@@ -49,6 +50,23 @@ func TestCursor_UnknownPositionProducesGap(t *testing.T) {
 		b.await("caught_up")
 		f.publish("1", "next")
 		b.expect("next")
+	}
+}
+
+func TestCursor_GapReplaysClosedStream(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, sse.Config{})
+	head := f.publish("1", "a")
+	clienttest.CloseStream(t, f.replica, "1")
+	for reason, p := range map[string]clientlib.Position{
+		"AHEAD":         {Epoch: head.Epoch, Sequence: 9},
+		"EPOCH_CHANGED": {Epoch: head.Epoch ^ 1, Sequence: 1},
+	} {
+		b := f.open(streamPath + "?after=" + p.String())
+		require.Contains(t, b.next().String(), reason)
+		b.expect("a")
+		b.await("fanfare.closed")
+		b.expectEnd()
 	}
 }
 

@@ -256,7 +256,11 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 	case r.Method == http.MethodHead:
 		c.writeHeader()
 	case !h.addConn(c):
-		c.postpone(reasonLimitReached)
+		reason := reasonLimitReached
+		if h.draining() {
+			reason = reasonDraining
+		}
+		c.postpone(reason)
 	default:
 		defer h.removeConn(c)
 		end, ok := h.config.Begin(r)

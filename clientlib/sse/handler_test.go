@@ -152,7 +152,7 @@ func TestHandler_Close(t *testing.T) {
 		require.Zero(t, stats.Streams)
 		require.Zero(t, stats.RelayBytes)
 		require.Zero(t, stats.Slow)
-		require.Contains(t, record(f, http.MethodGet, streamPath).Body.String(), "fanfare.reconnect")
+		require.Contains(t, record(f, http.MethodGet, streamPath).Body.String(), `"reason":"DRAINING"`)
 	})
 }
 

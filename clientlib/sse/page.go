@@ -32,6 +32,9 @@ type page struct {
 	caughtUp bool
 	// aheadOfRelay is true if the page stopped at a frame that the relay has not received yet.
 	aheadOfRelay bool
+	// gapIntoClosed is true if a gap moved the position into a closed stream's backlog,
+	// which the ring does not hold.
+	gapIntoClosed bool
 
 	// bytes is the size of entries. It is charged to budget until refs drops to zero.
 	bytes  int
@@ -232,7 +235,8 @@ func (p *pageBuilder) handle(event clientlib.Event) (complete bool) {
 		return p.handleFrame(e)
 	case *clientlib.Gap:
 		if e.Reason != clientlib.EphemeralMaybeMissed {
-			p.awaitsClosed = false
+			p.page.gapIntoClosed = !e.ResumeAfter.IsZero() && r.closedAt(e.Head)
+			p.awaitsClosed = p.page.gapIntoClosed
 			p.add(newNotice(kindGap, e.ResumeAfter, gapBlock(r.stream, e)))
 		}
 	case *clientlib.Closed:
@@ -315,4 +319,11 @@ func (r *relay) awaitsReopen() bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	return !r.closedHead.IsZero()
+}
+
+// closedAt reports whether the relay is waiting for a stream that closed at head to reopen.
+func (r *relay) closedAt(head clientlib.Position) bool {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return !head.IsZero() && r.closedHead == head
 }

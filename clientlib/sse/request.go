@@ -150,7 +150,11 @@ func parseStreams(escapedPath string, query url.Values, maxStreams int) ([]clien
 func parseStream(field, text string) (clientlib.Stream, error) {
 	channel, scope, found := strings.Cut(text, "/")
 	if !found || strings.Contains(scope, "/") {
-		return clientlib.Stream{}, badField(field, "must be CHANNEL/SCOPE; encode a slash within a name as %%2F")
+		slash := "%2F"
+		if field == "stream" { // a query value has already been decoded once
+			slash = "%252F"
+		}
+		return clientlib.Stream{}, badField(field, "must be CHANNEL/SCOPE; encode a slash within a name as %s", slash)
 	}
 	s := clientlib.Stream{}
 	var channelErr, scopeErr error

@@ -25,6 +25,7 @@ func TestRequest_Invalid(t *testing.T) {
 		{"/v1/streams?channel=a&channel=b", "", "channel", "cannot be repeated"},
 		{"/v1/streams/orders", "", "path", "CHANNEL/SCOPE"},
 		{"/v1/streams/a/b/c", "", "path", "%2F"},
+		{"/v1/streams?stream=a%2Fb/c", "", "stream", "%252F"},
 		{"/v1/streams/a/b?channel=x", "", "stream", "path"},
 		{"/v1/streams?stream=a/1&stream=a/2&stream=a/3", "", "stream", "3 times; the limit is 2"},
 		{"/v1/streams?stream=a/1&stream=a/1", "", "stream", "twice"},

@@ -182,7 +182,9 @@ func (routes *router) serveSignedURL(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	w.Header().Set("Content-Type", "application/json")
-	_ = json.NewEncoder(w).Encode(struct {
+	encoder := json.NewEncoder(w)
+	encoder.SetEscapeHTML(false) // keep & literal, so that the URL can be copied
+	_ = encoder.Encode(struct {
 		URL     string    `json:"url"`
 		Expires time.Time `json:"expires"`
 	}{signed.String(), expires.UTC().Truncate(time.Second)})

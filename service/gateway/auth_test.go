@@ -77,7 +77,9 @@ func TestAuth_EnforcesPermissions(t *testing.T) {
 	f.publishAsWriter(t, "hello")
 	const room1, room2 = "/v1/streams/c/room-1", "/v1/streams/c/room-2"
 	reader, writer, cookie := withToken(f.readerToken), withToken(f.writerToken), withCookies(f.readerToken)
-	signed := send(t, f.url+signPath, signBody, cookie).field(t, "url").(string)
+	signResponse := send(t, f.url+signPath, signBody, cookie)
+	signed := signResponse.field(t, "url").(string)
+	require.Contains(t, signResponse.body, signed, "the URL must not be escaped")
 	require.NotContains(t, signed, f.readerToken)
 
 	require.Equal(t, "hello", openEventStream(t, http1Client, f.url+room1, reader).nextFrame())

@@ -129,7 +129,7 @@ func corsMiddleware(allowed []string, allowCookies bool) func(http.Handler) http
 func loopbackOnly(next http.Handler, isAllowedOrigin func(origin string) bool) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Host != "" && !isLoopback(r.Host) {
-			http.Error(w, "forbidden Host header: this server accepts only localhost or a loopback address", http.StatusForbidden)
+			transcode.Reject(w, http.StatusForbidden, "forbidden Host header: this server accepts only localhost or a loopback address")
 			return
 		}
 		for _, origin := range r.Header.Values("Origin") {
@@ -137,7 +137,7 @@ func loopbackOnly(next http.Handler, isAllowedOrigin func(origin string) bool) h
 				continue
 			}
 			if u, err := url.Parse(origin); err != nil || !isLoopback(u.Host) {
-				http.Error(w, "forbidden Origin header: this server accepts only loopback and explicitly allowed origins", http.StatusForbidden)
+				transcode.Reject(w, http.StatusForbidden, "forbidden Origin header: this server accepts only loopback and explicitly allowed origins")
 				return
 			}
 		}

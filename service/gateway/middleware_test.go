@@ -123,8 +123,8 @@ func TestLoopbackOnly_CoversAllRoutes(t *testing.T) {
 		"/console/":        "",
 		"/v1/streams/c/s":  "",
 	} {
-		assert.Equal(t, 403, send(t, f.url+path, body, withHost("attacker.example:7480")).status, path)
-		assert.Equal(t, 403, send(t, f.url+path, body, withHeader("Origin", attacker)).status, path)
+		send(t, f.url+path, body, withHost("attacker.example:7480")).requireProblem(t, 403, "permission_denied", "")
+		send(t, f.url+path, body, withHeader("Origin", attacker)).requireProblem(t, 403, "permission_denied", "")
 		assert.Equal(t, 200, roundTrip(t, http1Client, f.url+path, body, withHeader("Origin", allowed)).StatusCode, path)
 	}
 

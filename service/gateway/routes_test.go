@@ -68,17 +68,17 @@ func TestREST_InvalidFields(t *testing.T) {
 		{"truncated JSON", "/v1/publish", `{"frame":`, "", ""},
 		{"trailing data", "/v1/publish", publishBody("c", "s", "x") + " extra", "", "extra"},
 		{"invalid Base64", "/v1/publish", `{"frame": {"channel": "c", "payload": "?"}}`, "", "Base64"},
-		{"unknown parameter", "/v1/stream?bogus=c", "", "", "bogus"},
+		{"unknown parameter", "/v1/stream?bogus=c", "", "bogus", "bogus"},
 		{"malformed position", "/v1/frames?channel=c&after=7", "", "after", ""},
 		{"empty position", "/v1/frames?channel=c&after=", "", "after", ""},
 		{"duplicate position", "/v1/frames?channel=c&after=1-1&after=1-2", "", "after", ""},
 		{"position in both forms", "/v1/frames?channel=c&after=1-1&after.epoch=1&after.sequence=1", "", "after", ""},
 		{"position without epoch", "/v1/frames?channel=c&after.sequence=1", "", "after", ""},
-		{"unexpected position", "/v1/stream?channel=c&after=1-1", "", "", "after"},
+		{"unexpected position", "/v1/stream?channel=c&after=1-1", "", "after", "after"},
 		{"duplicate parameter", "/v1/frames?channel=c&limit=1&limit=2", "", "limit", ""},
 		{"parameter in both spellings", "/v1/list-streams?page_size=1&pageSize=2", "", "page_size", ""},
 		{"invalid escape", "/v1/stream?channel=c%zz", "", "", "%zz"},
-		{"invalid number", "/v1/frames?channel=c&limit=many", "", "", "limit"},
+		{"invalid number", "/v1/frames?channel=c&limit=many", "", "limit", "limit"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			problem := send(t, f.url+tc.path, tc.body).requireProblem(t, 400, "invalid_argument", "INVALID_FIELD")

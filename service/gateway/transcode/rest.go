@@ -1,6 +1,8 @@
 package transcode
 
 import (
+	"cmp"
+	"encoding/binary"
 	"fmt"
 	"maps"
 	"net/http"
@@ -53,22 +55,53 @@ func annotateService(rulesJSON []byte) (protoreflect.ServiceDescriptor, error) {
 	return desc.Services().ByName("FanfareService"), nil
 }
 
-// positionParameters returns the names of the Position query parameters of each GET
-// path.
-func positionParameters(desc protoreflect.ServiceDescriptor) map[string][]string {
-	position := (&fanfarev1.Position{}).ProtoReflect().Descriptor().FullName()
-	names := map[string][]string{}
+// queryMessages returns the request message of each GET path.
+func queryMessages(desc protoreflect.ServiceDescriptor) map[string]protoreflect.MessageDescriptor {
+	messages := map[string]protoreflect.MessageDescriptor{}
 	for i := range desc.Methods().Len() {
 		method := desc.Methods().Get(i)
-		rule, _ := proto.GetExtension(method.Options(), annotations.E_Http).(*annotations.HttpRule)
-		fields := method.Input().Fields()
-		for j := range fields.Len() {
-			if field := fields.Get(j); field.Message() != nil && field.Message().FullName() == position && rule.GetGet() != "" {
-				names[rule.GetGet()] = append(names[rule.GetGet()], field.TextName())
-			}
+		if rule, _ := proto.GetExtension(method.Options(), annotations.E_Http).(*annotations.HttpRule); rule.GetGet() != "" {
+			messages[rule.GetGet()] = method.Input()
+		}
+	}
+	return messages
+}
+
+// positionFields returns the names of the request's Position fields.
+func positionFields(request protoreflect.MessageDescriptor) (names []string) {
+	for i := range request.Fields().Len() {
+		if field := request.Fields().Get(i); field.Message() != nil && field.Message().FullName() == proto.MessageName(&fanfarev1.Position{}) {
+			names = append(names, field.TextName())
 		}
 	}
 	return names
+}
+
+// checkParameter rejects an unknown query parameter or a malformed number or boolean.
+// vanguard does too, but its errors do not identify the field.
+func checkParameter(message protoreflect.MessageDescriptor, name, value string) error {
+	var field protoreflect.FieldDescriptor
+	for part := range strings.SplitSeq(name, ".") {
+		if message != nil {
+			field = cmp.Or(message.Fields().ByTextName(part), message.Fields().ByJSONName(part))
+		}
+		if message == nil || field == nil {
+			return fmt.Errorf("unknown query parameter %.64q; see /openapi.json", name)
+		}
+		message = field.Message()
+	}
+	switch zero := field.Default().Interface(); zero.(type) {
+	case uint32, uint64:
+		bits := 8 * binary.Size(zero)
+		if _, err := strconv.ParseUint(value, 10, bits); err != nil {
+			return fmt.Errorf("%s must be an integer from 0 to 2^%d-1, got %.64q", name, bits, value)
+		}
+	case bool:
+		if value != "true" && value != "false" {
+			return fmt.Errorf("%s must be true or false, got %.64q", name, value)
+		}
+	}
+	return nil
 }
 
 // normalizeQuery validates the query and expands each EPOCH-SEQUENCE position into the
@@ -86,7 +119,17 @@ func (h *Handler) normalizeQuery(w http.ResponseWriter, r *http.Request) bool {
 		RejectField(w, field, message)
 		return false
 	}
-	for _, name := range h.positionParams[r.URL.Path] {
+	request := h.queryMessages[r.URL.Path]
+	if request == nil {
+		return true // vanguard reports the wrong path or method
+	}
+	for _, name := range slices.Sorted(maps.Keys(query)) {
+		if err := checkParameter(request, name, query.Get(name)); err != nil {
+			RejectField(w, name, err.Error())
+			return false
+		}
+	}
+	for _, name := range positionFields(request) {
 		epoch, sequence := name+".epoch", name+".sequence"
 		text, combined := query[name]
 		if query.Has(epoch) != query.Has(sequence) || combined && query.Has(epoch) {

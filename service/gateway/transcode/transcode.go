@@ -36,6 +36,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -125,8 +126,8 @@ type Handler struct {
 	rpc      http.Handler
 	// rpcErrors writes errors in the Connect, gRPC-Web and gRPC formats.
 	rpcErrors *connect.ErrorWriter
-	// positionParams lists the Position query parameters of each REST path.
-	positionParams map[string][]string
+	// queryMessages holds the request message of each REST GET path.
+	queryMessages  map[string]protoreflect.MessageDescriptor
 	unarySlots     *semaphore.Weighted
 	acquireTimeout time.Duration
 	requestMemory  *memoryLimiter
@@ -175,7 +176,7 @@ func New(config Config) (*Handler, error) {
 		return nil, err
 	}
 	h.rest, h.rpc = withRESTErrors(rest), withProtocolErrors(rpc)
-	h.positionParams = positionParameters(desc)
+	h.queryMessages = queryMessages(desc)
 	return h, nil
 }
 

@@ -252,8 +252,11 @@ func (t *clientToken) current() (string, error) {
 // token's source and never includes the token.
 func checkToken(source, token string) (string, error) {
 	invalid := func(r rune) bool { return r <= ' ' || r > '~' }
-	if token == "" || strings.ContainsFunc(token, invalid) {
-		return "", fmt.Errorf("invalid token in %s: must be non-empty printable ASCII without spaces", source)
+	if token == "" {
+		return "", fmt.Errorf("%s is empty", source)
+	}
+	if strings.ContainsFunc(token, invalid) {
+		return "", fmt.Errorf("invalid token in %s: must be printable ASCII without spaces", source)
 	}
 	return token, nil
 }

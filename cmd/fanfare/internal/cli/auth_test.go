@@ -30,6 +30,7 @@ func TestKeyFiles_Invalid(t *testing.T) {
 	}
 	sh.run("serve --jwt-secret-file", "id="+short).expectError(exitUsage, "--jwt-secret-file "+short)
 	sh.withEnv("FANFARE_JWT_SECRET_FILE="+valid+"\n"+short).run("serve").expectError(exitUsage, "--jwt-secret-file "+short)
+	sh.run("streams --token-file", tempFile(t, "\n")).expectError(exitUsage, "is empty")
 	sh.run("serve --signed-url-key-file", valid).expectError(exitUsage, "requires --jwt-secret-file")
 }
 
@@ -51,7 +52,7 @@ func TestToken_GrantsPermissions(t *testing.T) {
 	for _, line := range []string{"streams", "subscribe c s"} {
 		s.run(line).expectError(exitFailed, "UNAUTHENTICATED", "--token-file or FANFARE_TOKEN")
 	}
-	s.withToken(signToken(t, "--admin --jwt-audience other")).run("policy").expectError(exitFailed, "UNAUTHENTICATED")
+	s.withToken(signToken(t, "--admin --jwt-audience other")).run("policy").expectError(exitFailed, "(UNAUTHENTICATED)", "replace the token in FANFARE_TOKEN")
 
 	token := sh.mustRun("token --subscribe chat/* --publish chat/x=lobby")
 	user := s.withEnv("FANFARE_TOKEN_FILE=" + tempFile(t, token))
@@ -60,13 +61,13 @@ func TestToken_GrantsPermissions(t *testing.T) {
 	require.Equal(t, "a\nb\n", user.mustRun("subscribe chat/x lobby --count 2"))
 	require.Contains(t, user.mustRun("streams"), "lobby")
 	for _, line := range []string{"publish chat/x other", "publish chat/x other --lines", "subscribe orders 1", "close chat/x lobby", "policy"} {
-		user.withInput("x\n").run(line).expectError(exitFailed, "PERMISSION_DENIED")
+		user.withInput("x\n").run(line).expectError(exitFailed, "(PERMISSION_DENIED)")
 	}
 
 	admin := s.withToken(strings.TrimSpace(sh.mustRun("token --admin")))
 	admin.mustRun("policy")
 	admin.mustRun("close chat/x lobby")
-	admin.run("streams").expectError(exitFailed, "PERMISSION_DENIED")
+	admin.run("streams").expectError(exitFailed, "(PERMISSION_DENIED)")
 
 	r := s.stop()
 	for _, secret := range append(strings.Split(token, "."), testSecret) {

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -31,16 +32,31 @@ const (
 
 // connection holds the flags and RPC state that all client commands share.
 type connection struct {
-	server   string
-	token    clientToken
-	timeout  time.Duration
-	progress callProgress
+	server string
+	// serverCount is the number of times that --server was given.
+	serverCount int
+	token       clientToken
+	timeout     time.Duration
+	progress    callProgress
 }
 
 func (c *connection) addFlags(cmd *cobra.Command) {
-	cmd.Flags().StringVar(&c.server, "server", defaultAddress, "server `ADDRESS`: HOST:PORT or unix:///PATH")
+	c.server = defaultAddress
+	cmd.Flags().Var(serverFlag{c}, "server", "server `ADDRESS`: HOST:PORT or unix:///PATH")
 	c.token.addFlags(cmd)
 }
+
+// serverFlag is the pflag.Value of --server. It counts repeats, which pflag would ignore.
+type serverFlag struct{ c *connection }
+
+func (f serverFlag) Set(value string) error {
+	f.c.server = value
+	f.c.serverCount++
+	return nil
+}
+
+func (f serverFlag) String() string { return f.c.server }
+func (f serverFlag) Type() string   { return "string" }
 
 func (c *connection) addTimeoutFlag(cmd *cobra.Command, timeout time.Duration, usage string) {
 	cmd.Flags().DurationVar(&c.timeout, "timeout", timeout, usage+"; 0 disables it")
@@ -58,6 +74,9 @@ func (c *connection) dial() (*grpc.ClientConn, error) {
 func (c *connection) dialWith(options ...grpc.DialOption) (*grpc.ClientConn, error) {
 	if c.timeout < 0 {
 		return nil, usagef("--timeout must not be negative")
+	}
+	if c.serverCount > 1 {
+		return nil, usagef("--server can be given only once")
 	}
 	if err := checkServer(c.server); err != nil {
 		return nil, err
@@ -129,11 +148,13 @@ func (c *connection) explainError(ctx context.Context, err error) error {
 	case st.Code() == codes.Unavailable && reason == "" && !c.progress.sent.Load():
 		return c.connectError(ctx, transportCause(st.Message()))
 	case st.Code() == codes.Unimplemented:
-		return fmt.Errorf("server at %s is not a Fanfare server or is too old: %s", c.server, st.Message())
+		return fmt.Errorf("server at %s does not support this request: %s", c.server, st.Message())
 	case st.Code() == codes.DeadlineExceeded:
 		return c.timeoutError()
 	case st.Code() == codes.Canceled:
 		return c.interruptError()
+	case st.Code() == codes.Unauthenticated && reason != "" && c.token.credentials() != nil:
+		return fmt.Errorf("%s %s; replace the token in %s", st.Message(), formatCode(st.Code(), reason), cmp.Or(c.token.file, envVarName(tokenFlag)))
 	case st.Code() == codes.Unauthenticated && reason != "":
 		return fmt.Errorf("%s %s; provide a token with --%s or %s", st.Message(), formatCode(st.Code(), reason), tokenFileFlag, envVarName(tokenFlag))
 	default:
@@ -166,10 +187,14 @@ func (c *connection) timeoutError() error {
 	return fmt.Errorf("timed out connecting to %s after %s", c.server, c.timeout)
 }
 
-// formatCode returns "(Code)" or "(Code, REASON)".
+// formatCode returns "(Code, REASON)", "(Code)" if there is no reason, or "(REASON)" if
+// the reason repeats the code.
 func formatCode(code codes.Code, reason string) string {
 	if reason == "" {
 		return fmt.Sprintf("(%s)", code)
+	}
+	if strings.EqualFold(code.String(), strings.ReplaceAll(reason, "_", "")) {
+		return fmt.Sprintf("(%s)", reason)
 	}
 	return fmt.Sprintf("(%s, %s)", code, reason)
 }

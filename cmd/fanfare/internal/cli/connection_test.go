@@ -124,4 +124,11 @@ func TestConnection_WorksOnHTTPPort(t *testing.T) {
 	sh := newShell(t).withServer(strings.TrimPrefix(startServer(t).url(), "http://"))
 	sh.mustRun("publish c s --data x")
 	require.Equal(t, "x\n", sh.mustRun("subscribe c s --count 1"))
+	r := sh.withInput("x\n").run("publish c s --lines").expectError(exitFailed, "use the gRPC port")
+	require.NotContains(t, r.stderr, "may have been")
+}
+
+func TestConnection_RejectsRepeatedServer(t *testing.T) {
+	t.Parallel()
+	newShell(t).run("subscribe c s --server a:1 --server b:1").expectError(exitUsage, "--server", "only once")
 }

@@ -302,8 +302,9 @@ func (r *linePublisher) print(settled []*fanfarev1.PublishStreamResponse) error 
 // line was published, it returns an error that accounts for all lines.
 func (r *linePublisher) finish(ctx context.Context, callErr error, sent sentLines, o *publishOptions) error {
 	// A draining server responds to every request that it accepted, so the rest were not
-	// stored. After any other failure, their outcome is unknown.
-	rejected := errorReason(status.Convert(callErr)) == clientlib.ReasonDraining
+	// stored. An unimplemented RPC stores nothing. After any other failure, the outcome is
+	// unknown.
+	rejected := errorReason(status.Convert(callErr)) == clientlib.ReasonDraining || status.Code(callErr) == codes.Unimplemented
 	rest := r.outcomes.settleRemaining(sent.count, rejected)
 	if err := cmp.Or(r.print(rest), flush(r.out)); err != nil {
 		r.discardOutput(err)

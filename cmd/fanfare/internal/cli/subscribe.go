@@ -25,6 +25,9 @@ import (
 // per frame during a replay.
 const flushDelay = time.Millisecond
 
+// exitFlushTimeout is how long an interrupted subscribe waits for a blocked write.
+const exitFlushTimeout = time.Second
+
 var errFlushDue = errors.New("output flush is due")
 
 // subscribeOptions are the flags of fanfare subscribe.
@@ -43,7 +46,8 @@ func (p *program) subscribeCommand() *cobra.Command {
 		Short: "Print a stream's frames as they are published",
 		Long: `Print a stream's stored frames, then each new frame as it is published. The command
 exits on Ctrl-C, after --count frames, or when the stream or the output pipe is
-closed.
+closed. If the stream is already closed, the command waits for a publish to reopen
+it. To read a closed stream's frames, pass one of its positions to --from.
 
 Payloads go to standard output, each followed by a newline, and status messages go
 to standard error. On a terminal, control characters in payloads are shown as
@@ -52,7 +56,14 @@ escapes such as \x1b. Files and pipes receive the exact bytes.
 With --json, every event is one JSON object on standard output. Its "type" is
 "subscribed", "frame", "caught_up", "gap", "status", "interrupted" or "closed".
 To resume after an event, pass its "position" to --from. Ephemeral frames have no
-position.
+position. The other fields depend on the type:
+
+  subscribed   head, oldest, resumed
+  frame        data (data_base64 if not UTF-8), created, and, if set,
+               content_type, event_type, headers, ephemeral
+  gap          reason, requested, oldest, head
+  status       listening
+  interrupted  error, retry_in_ms
 
 The command fails if the first attempt to subscribe fails. After that, it
 reconnects automatically and resumes without skipping or repeating stored frames.
@@ -124,7 +135,17 @@ func (p *program) subscribe(ctx context.Context, o *subscribeOptions, stream cli
 	if o.json {
 		printer.json = printer.outDisplay.JSONEncoder(printer.out)
 	}
-	err = bar.Run(ctx, func() error { return printer.run(ctx) })
+	printed := make(chan error, 1)
+	go func() { printed <- bar.Run(ctx, func() error { return printer.run(ctx) }) }()
+	select {
+	case err = <-printed:
+	case <-ctx.Done():
+		select {
+		case err = <-printed:
+		case <-time.After(exitFlushTimeout):
+			return nil // a write to a full pipe cannot be canceled; process exit ends it
+		}
+	}
 	_ = printer.sub.Close()
 	if errors.Is(err, io.EOF) || errors.Is(err, syscall.EPIPE) || ctx.Err() != nil {
 		return nil
@@ -348,13 +369,29 @@ func newNotice(event clientlib.Event, position clientlib.Position) *notice {
 	case *clientlib.Interrupted:
 		return &notice{
 			object:  interruptedJSON{eventJSON{"interrupted", at}, e.Err.Error(), e.RetryIn.Milliseconds()},
-			text:    fmt.Sprintf("interrupted at %s: %s; reconnecting in %s", at, oneLine(e.Err.Error()), e.RetryIn.Round(time.Millisecond)),
+			text:    fmt.Sprintf("interrupted at %s: %s; reconnecting in %s", at, oneLine(interruptionCause(e.Err)), e.RetryIn.Round(time.Millisecond)),
 			warning: true,
 		}
 	case *clientlib.Closed:
 		return &notice{object: eventJSON{"closed", e.Last.String()}, text: "stream closed at " + e.Last.String()}
 	default:
 		return nil
+	}
+}
+
+// interruptionCause describes err without gRPC's transport details.
+func interruptionCause(err error) string {
+	e, ok := errors.AsType[*clientlib.Error](err)
+	switch {
+	case !ok:
+		return err.Error()
+	case e.Reason != "":
+		return e.Message + " " + formatCode(e.Code, e.Reason)
+	case strings.Contains(e.Message, "Error while dialing"):
+		parts := strings.Split(transportCause(e.Message), ": ")
+		return "cannot connect: " + parts[len(parts)-1]
+	default:
+		return transportCause(e.Message)
 	}
 }
 

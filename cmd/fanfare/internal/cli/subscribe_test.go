@@ -124,6 +124,21 @@ func TestSubscribe_RereadsRejectedToken(t *testing.T) {
 	require.Equal(t, []string{"Bearer first", "Bearer second"}, []string{<-tokens, <-tokens})
 }
 
+func TestSubscribe_InterruptedWhileOutputIsBlocked(t *testing.T) {
+	t.Parallel()
+	s := startFake(t, func(call *fakeCall) error {
+		assert.NoError(t, call.send(subscribedResponse(0, 2), framesResponse(1, 2)))
+		return call.hang()
+	})
+	reader, writer := io.Pipe()
+	defer reader.Close()
+	s.stdout = writer
+	j := s.start("subscribe c s")
+	_, err := reader.Read(make([]byte, 1)) // the rest of the write stays blocked
+	require.NoError(t, err)
+	j.stop().expect(exitOK)
+}
+
 func TestNewNotice(t *testing.T) {
 	t.Parallel()
 	at := func(sequence uint64) clientlib.Position { return clientlib.Position{Epoch: 7, Sequence: sequence} }
@@ -136,6 +151,11 @@ func TestNewNotice(t *testing.T) {
 		&clientlib.Status{},
 		&clientlib.Status{Listening: true},
 		&clientlib.Interrupted{Err: io.ErrUnexpectedEOF, RetryIn: 1500 * time.Millisecond},
+		&clientlib.Interrupted{Err: &clientlib.Error{Code: codes.Unavailable, Reason: "DRAINING", Message: "server is shutting down"}, RetryIn: time.Second},
+		&clientlib.Interrupted{Err: &clientlib.Error{
+			Code:    codes.Unavailable,
+			Message: `connection error: desc = "transport: Error while dialing: dial tcp 127.0.0.1:1: connect: connection refused"`,
+		}, RetryIn: time.Second},
 		&clientlib.Closed{Last: at(4)},
 	} {
 		n := newNotice(event, at(4))

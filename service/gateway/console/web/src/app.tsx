@@ -121,7 +121,7 @@ function ReplicaState() {
       : !h
         ? ['warn', 'loading']
         : h.status === 'ready'
-          ? h.channel.listening && h.store.answering
+          ? h.channel.listening && h.store.available
             ? ['good', 'ready']
             : ['warn', 'degraded']
           : h.draining

@@ -32,7 +32,7 @@ export function healthChecks(h: Health): Check[] {
       advice: 'This replica is shutting down. Subscribers resume on other replicas; no action is needed.',
     });
   }
-  if (h.store.answering) {
+  if (h.store.available) {
     out.push({
       kind: 'good',
       title: `Database: connected for ${since(h.store.since)}`,

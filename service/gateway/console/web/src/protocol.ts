@@ -30,7 +30,7 @@ export interface Health {
   reasons: string[];
   draining: boolean;
   channel: { kind: string; listening: boolean; since: string };
-  store: { answering: boolean; since: string };
+  store: { available: boolean; since: string };
   hub: {
     streams: number;
     subscribers: number;

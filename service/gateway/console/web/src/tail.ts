@@ -39,6 +39,8 @@ export interface Note extends ItemBase {
 
 export type Item = FrameItem | Note;
 
+type Start = Pick<SubscribeOptions, 'after' | 'last' | 'from'>;
+
 export class Tail {
   /** The rendered items, newest first. */
   readonly shown = signal<readonly Item[]>([]);
@@ -56,16 +58,19 @@ export class Tail {
   private timer = 0;
   private subscription: Subscription | undefined;
   private attempt = 0;
+  /** The latest subscription's start, reused if it has no position yet. */
+  private start: Start = { last: initialFrames };
 
   constructor(private readonly name: StreamName) {}
 
-  /** Subscribes, and resubscribes when the token changes. Returns an unsubscribe function. */
+  /** Subscribes, and resumes when the token changes. Returns an unsubscribe function. */
   watch(): () => void {
     const dispose = effect(() => {
       void token.value;
       untracked(() => {
+        const after = this.subscription?.position;
         this.unsubscribe();
-        void this.open(this.receivedCount === 0 ? { last: initialFrames } : { from: 'live' });
+        void this.open(after ? { after } : this.start);
       });
     });
     return () => {
@@ -96,7 +101,8 @@ export class Tail {
     this.subscription = undefined;
   }
 
-  private async open(start: Pick<SubscribeOptions, 'last' | 'from'>) {
+  private async open(start: Start) {
+    this.start = start;
     const attempt = ++this.attempt;
     try {
       const fanfare = await loadFanfare();
