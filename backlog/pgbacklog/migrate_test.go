@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"io/fs"
+	"os"
+	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
@@ -199,4 +201,138 @@ func TestMigrate_Canceled(t *testing.T) {
 	})
 	cancel()
 	require.ErrorIs(t, <-done, context.Canceled)
+}
+
+func TestMigrate_RefusesSharedSchema(t *testing.T) {
+	t.Parallel()
+	u := pgtest.NewDatabase(t)
+	conn := pgtest.Dial(t, u)
+	for schema, object := range map[string]string{
+		"public":    "function public.f() returns int return 1",
+		"functions": "function functions.f() returns int return 1",
+		"goose":     "table goose.goose_db_version as select 1 as id, 7 as version_id, true as is_applied",
+		"collision": "table collision.settings (name text)",
+	} {
+		pgtest.Exec(t, conn, "create schema if not exists "+schema+"; create "+object)
+		requireErrorContains(t, Migrate(t.Context(), u, schema, discardLogger), schema, "schema of its own")
+	}
+	require.Zero(t, pgtest.Query[int](t, conn, "select count(*) from pg_class where relname = 'streams'"))
+	require.Zero(t, pgtest.Query[int](t, conn, "select count(*) from pg_proc where proname = 'f' and proacl is not null"))
+}
+
+// publicObjects returns the objects of the default schema that PUBLIC can use.
+func publicObjects(t *testing.T, url string) []string {
+	t.Helper()
+	return query[[]string](t, url, `select array(
+		select proname::text from pg_proc where pronamespace = 'fanfare'::regnamespace and has_function_privilege('public', oid, 'execute')
+		union all
+		select relname from pg_class where relnamespace = 'fanfare'::regnamespace and has_table_privilege('public', oid, 'select') order by 1)`)
+}
+
+func TestMigrate_RepairsRestoredDump(t *testing.T) {
+	t.Parallel()
+	const defaults = `alter default privileges grant all on tables to public; alter default privileges grant all on sequences to public`
+	server := pgtest.Start(t)
+	source := server.NewDatabase(t)
+	execute(t, source, defaults)
+	migrate(t, source, "")
+	require.Empty(t, publicObjects(t, source))
+	for _, flags := range []string{"--schema-only", "--schema-only --no-acl --no-owner --no-comments --quote-all-identifiers", "--no-acl"} {
+		t.Run(flags, func(t *testing.T) {
+			u, dump := server.NewDatabase(t), filepath.Join(t.TempDir(), "dump.sql")
+			execute(t, u, defaults)
+			server.RunClient(t, "pg_dump", append(strings.Fields(flags), "-f", dump, source)...)
+			server.RunClient(t, "psql", "-X", "-v", "ON_ERROR_STOP=1", "-f", dump, u)
+			requireErrorContains(t, openError(t, Config{URL: u}), "run fanfare migrate")
+			migrate(t, u, "")
+			require.Empty(t, publicObjects(t, u))
+			exerciseStore(t, Config{URL: u})
+		})
+	}
+}
+
+// Until the repair, every write must fail rather than commit without an announcement.
+func TestMigrate_RepairsTruncatedTables(t *testing.T) {
+	t.Parallel()
+	for _, tables := range []string{"settings", "announcement_keys", "announcement_config", "settings, announcement_keys, announcement_config, policies"} {
+		t.Run(tables, func(t *testing.T) {
+			t.Parallel()
+			s := openStore(t)
+			mustPublish(t, s.Store, publication("s", "before"))
+			execute(t, s.url, "set search_path = fanfare; truncate "+tables+" restart identity")
+			conn := pgtest.Dial(t, s.url)
+			for _, call := range []string{
+				"publish('c', 's', 'x')", "publish('c', 's', 'x', idempotency_key => 'k')", "publish_ephemeral('c', 's', 'x')",
+				"close_stream('c', 's')", "set_policy('c', backlog => 1)",
+				`_batch_frames('{c}', '{s}', '{1}', '{1}', array[gen_random_uuid()], '{1}', '{1}', array[gen_random_uuid()],
+					'{c}', '{s}', '{x}', '{""}', '{""}', '{null}', 0)`,
+			} {
+				_, err := conn.Exec(t.Context(), "select fanfare."+call)
+				assert.ErrorContains(t, err, "run fanfare migrate", call)
+			}
+			_, err := backlog.Publish(t.Context(), s, publication("s", "x"))
+			requireErrorContains(t, err, "run fanfare migrate")
+			requireErrorContains(t, openError(t, Config{URL: s.url}), "run fanfare migrate")
+
+			migrate(t, s.url, "")
+			mustPublish(t, s.Store, publication("s", "after"))
+			require.Equal(t, []string{"before", "after"}, storedPayloads(t, conn, "s"))
+		})
+	}
+}
+
+func TestMigrate_RepairsRenamedSchema(t *testing.T) {
+	t.Parallel()
+	cfg := Config{URL: newSchema(t), Schema: "New name"}
+	execute(t, cfg.URL, `update fanfare.settings set max_frame_bytes = 10; alter schema fanfare rename to "New name"`)
+	requireErrorContains(t, openError(t, cfg), `run fanfare migrate --schema "New name"`)
+	migrate(t, cfg.URL, cfg.Schema)
+	require.Equal(t, 10, exerciseStore(t, cfg).MaxFrameBytes())
+}
+
+func TestMigrate_RepairsOnlyOwnPrivileges(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	app := dialAsApp(t, s).Config()
+	s.execute(t, `create table fanfare.extra (); create function fanfare.publish(int) returns int return 1;
+		grant all on all tables in schema fanfare to public; grant all on all functions in schema fanfare to public`)
+	requireErrorContains(t, Migrate(t.Context(), app.ConnString(), "", discardLogger), "as its owner", "PUBLIC")
+	migrate(t, s.url, "")
+	require.Equal(t, []string{"extra", "publish"}, publicObjects(t, s.url))
+	execute(t, app.ConnString(), "select fanfare.publish(1), fanfare.publish('c', 's', 'x')")
+
+	// A deliberate grant on an API function survives other repairs.
+	s.execute(t, "grant execute on function fanfare.close_stream to public; truncate fanfare.settings")
+	migrate(t, s.url, "")
+	require.Contains(t, publicObjects(t, s.url), "close_stream")
+}
+
+func TestMigrationSQL(t *testing.T) {
+	t.Parallel()
+	const schema = `é $fanfare$ \'":x`
+	script, err := MigrationSQL(schema)
+	require.NoError(t, err)
+	server := pgtest.Start(t)
+
+	t.Run("psql", func(t *testing.T) {
+		u, file := server.NewDatabase(t), filepath.Join(t.TempDir(), "fanfare.sql")
+		require.NoError(t, os.WriteFile(file, []byte(script), 0o600))
+		server.RunClient(t, "psql", "-X", "-v", "ON_ERROR_STOP=1", "-f", file, "-f", file, u)
+		exerciseStore(t, Config{URL: u, Schema: schema})
+	})
+	t.Run("in a transaction", func(t *testing.T) {
+		const settingsSQL = "select string_agg(name || '=' || setting, ' ') from pg_settings where name not like 'plpgsql.%'"
+		u := server.NewDatabase(t)
+		conn := pgtest.Dial(t, u)
+		pgtest.Exec(t, conn, "set search_path = app, public; set standard_conforming_strings = off")
+		settings := pgtest.Query[string](t, conn, settingsSQL)
+		for _, end := range []string{"rollback", "commit"} {
+			requireErrorContains(t, openError(t, Config{URL: u, Schema: schema}), "not migrated")
+			for _, sql := range []string{"begin", script + "select 1", end} {
+				require.NoError(t, conn.PgConn().Exec(t.Context(), sql).Close())
+				require.Equal(t, settings, pgtest.Query[string](t, conn, settingsSQL))
+			}
+		}
+		exerciseStore(t, Config{URL: u, Schema: schema})
+	})
 }

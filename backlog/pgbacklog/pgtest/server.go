@@ -280,3 +280,11 @@ func freePort() (int, error) {
 	}
 	return 0, errors.New("no free loopback port")
 }
+
+// RunClient runs a program from the server's installation, such as pg_dump or psql, and
+// fails the test if the program fails.
+func (s *Server) RunClient(t testing.TB, program string, args ...string) {
+	t.Helper()
+	output, err := exec.CommandContext(t.Context(), filepath.Join(s.dir.bin, program), args...).CombinedOutput()
+	require.NoError(t, err, "%s: %s", program, output)
+}

@@ -46,6 +46,10 @@ func findBinDir() (string, error) {
 	}
 	var candidates []string
 	if path, err := exec.LookPath("initdb"); err == nil {
+		// Prefer a link's target directory, which also has pg_dump and the other clients.
+		if target, err := filepath.EvalSymlinks(path); err == nil {
+			candidates = append(candidates, filepath.Dir(target))
+		}
 		candidates = append(candidates, filepath.Dir(path))
 	}
 	if out, err := exec.Command("pg_config", "--bindir").Output(); err == nil {

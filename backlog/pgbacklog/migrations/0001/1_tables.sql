@@ -161,5 +161,12 @@ begin
   delete from announcement_config where not exists (select from settings) or not exists (select from announcement_keys);
   return null;
 end $$;
-create trigger announcement_config after insert or update or delete on settings for each statement execute function _refresh_announcement_config();
-create trigger announcement_config after insert or update or delete on announcement_keys for each statement execute function _refresh_announcement_config();
+create trigger announcement_config after insert or update or delete or truncate on settings for each statement execute function _refresh_announcement_config();
+create trigger announcement_config after insert or update or delete or truncate on announcement_keys for each statement execute function _refresh_announcement_config();
+
+-- Raises 55000 when settings or announcement_config has no row.
+create function _raise_needs_repair() returns void language plpgsql stable as $$
+begin
+  raise exception using errcode = '55000', message = format(
+    'fanfare: settings or announcement key missing, as after a schema-only dump or TRUNCATE; run fanfare migrate --schema %I', current_schema());
+end $$;

@@ -45,7 +45,8 @@ begin
   select * into s from streams where channel = p_channel and scope = p_scope for no key update;
   if not found or s.floor >= s.head then return 0; end if;
   select * into strict p from _policy(p_channel);
-  select * into strict g from settings;
+  select * into g from settings;
+  if not found then perform _raise_needs_repair(); end if;
   v_limit := s.head - p.backlog;
   if s.closed and s.closed_at < v_now - g.grace then
     v_limit := s.head;

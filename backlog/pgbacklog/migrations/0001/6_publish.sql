@@ -293,13 +293,12 @@ begin
   perform _announce(array_agg(
                       case e.status
                         when 0 then coalesce(_entry(e.channel, e.scope, e.epoch # v_origin, e.sequence, v_micros,
-                                                    e.content_type, e.event_type, e.headers, e.payload, a.inline_bytes),
+                                                    e.content_type, e.event_type, e.headers, e.payload, (select a.inline_bytes from announcement_config a)),
                                              _pointer(e.channel, e.scope, e.epoch # v_origin, (rows[e.r]).stream_id, e.sequence))
                         else _ephemeral_entry(e.channel, e.scope, (rows[e.r]).epoch, e.sequence, (rows[e.r]).epoch # e.epoch, v_micros,
                                               e.content_type, e.event_type, e.headers, e.payload) end order by e.ord), v_origin)
      from unnest(status, i_row, _publish.epoch, _publish.sequence, p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers)
           with ordinality e(status, r, epoch, sequence, channel, scope, payload, content_type, event_type, headers, ord)
-    cross join announcement_config a
     where e.status in (0, 6);
 end $$;
 
@@ -446,10 +445,10 @@ begin
   v_micros := (extract(epoch from v_now) * 1000000)::bigint;
   -- Array order preserves each stream's order.
   perform _announce(array_agg(coalesce(
-              _entry(f.channel, f.scope, v_epoch[f.r], before[f.r] + f.nth, v_micros, f.content_type, f.event_type, f.headers, f.payload, a.inline_bytes),
+              _entry(f.channel, f.scope, v_epoch[f.r], before[f.r] + f.nth, v_micros, f.content_type, f.event_type, f.headers, f.payload, (select a.inline_bytes from announcement_config a)),
               _pointer(f.channel, f.scope, v_epoch[f.r], v_stream[f.r], before[f.r] + f.nth))), v_origin)
-     from announcement_config a, unnest(p_stream, p_nth, p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers)
-                          f(r, nth, channel, scope, payload, content_type, event_type, headers)
+     from unnest(p_stream, p_nth, p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers)
+          f(r, nth, channel, scope, payload, content_type, event_type, headers)
     where v_stream[f.r] is not null;
 
   if array_position(v_stream, null) is not null then

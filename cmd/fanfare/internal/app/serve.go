@@ -32,7 +32,7 @@ type ServeConfig struct {
 	// SQLite selects the embedded store. If it is nil, PostgreSQL is used.
 	SQLite     *sqlitebacklog.Config
 	PostgreSQL replica.PostgreSQLConfig
-	// Migrate updates the PostgreSQL schema at startup, through the listener's URL.
+	// Migrate updates the PostgreSQL schema at startup.
 	Migrate bool
 
 	// GRPCAddress and HTTPAddress are HOST:PORT or unix:///PATH. An empty HTTPAddress
@@ -215,7 +215,7 @@ func (s *server) awaitPostgreSQL(ctx context.Context, lis socket) (*replica.Stor
 func (s *server) openPostgreSQL(ctx context.Context) (*replica.Store, error) {
 	cfg := s.cfg.PostgreSQL
 	if s.cfg.Migrate {
-		if err := pgbacklog.Migrate(ctx, cmp.Or(cfg.Listener.URL, cfg.Store.URL), cfg.Store.Schema, s.cfg.Logger); err != nil {
+		if err := pgbacklog.Migrate(ctx, cfg.Store.URL, cfg.Store.Schema, s.cfg.Logger); err != nil {
 			return nil, err
 		}
 	}

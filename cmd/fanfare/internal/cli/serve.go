@@ -107,7 +107,7 @@ func (o *serveOptions) addFlags(cmd *cobra.Command) {
 	o.serverOptions.addFlags(cmd)
 	f := cmd.Flags()
 	f.IntVar(&o.replicas, "replicas", 1, "number of servers sharing the database, used to check its connection limit at startup (PostgreSQL only)")
-	f.StringVar(&o.listenURL, "listen-database-url", "", "direct database `URL` for LISTEN and migrations, if --store points to a pooler (PostgreSQL only)")
+	f.StringVar(&o.listenURL, "listen-database-url", "", "direct database `URL` for LISTEN, if --store points to a pooler (PostgreSQL only)")
 	f.StringVar(&o.migrate, "migrate", "auto", "schema migration `MODE`: \"auto\" migrates at startup; with \"off\", run \"fanfare migrate\" yourself first (PostgreSQL only)")
 	f.StringVar(&o.grpc, "grpc", defaultAddress, "gRPC listen `ADDRESS`: HOST:PORT or unix:///PATH (mode 0600)")
 	f.StringVar(&o.http, "http", defaultHTTPAddress, "HTTP listen `ADDRESS`: HOST:PORT, unix:///PATH, or \"off\" to disable HTTP")

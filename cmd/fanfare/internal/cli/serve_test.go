@@ -17,6 +17,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/stretchr/testify/require"
 
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
@@ -213,6 +214,16 @@ func TestServe_PostgreSQLReplicas(t *testing.T) {
 	// server saved still applies.
 	b.mustRun("publish c s --data last")
 	require.Equal(t, "sql\nlast\n", b.mustRun("subscribe c s --count 2"))
+}
+
+func TestMigrate_Print(t *testing.T) {
+	t.Parallel()
+	sh := newShell(t)
+	want, err := pgbacklog.MigrationSQL("events")
+	require.NoError(t, err)
+	require.Equal(t, want, sh.mustRun("migrate --print --schema events"))
+	sh.run("migrate --print --schema public").expectError(exitUsage, "schema of its own")
+	sh.run("migrate --print --store sqlite:x").expectError(exitUsage, "requires PostgreSQL")
 }
 
 func TestMigrate_CustomSchema(t *testing.T) {

@@ -213,6 +213,7 @@ is only useful to try an upgrade in advance.`,
 	o.addFlags(cmd)
 	cmd.Flag("store").Usage = "store `URL`: " + postgresURLSyntax + " or sqlite:PATH (required without --print)"
 	cmd.Flags().BoolVar(&printSQL, "print", false, "print the SQL for your own migration tool instead of connecting (PostgreSQL only)")
+	markCommandLineOnly(cmd, "print")
 	return cmd
 }
 
