@@ -35,7 +35,7 @@ WITH_POSTGRES := deploy/postgres.sh env
 E2E_PACKAGES = $(sort $(dir $(shell grep -rlE --include='*_test.go' --exclude-dir=.tools --exclude-dir=node_modules '^//go:build.*e2e' .)))
 TIME ?= 10m
 
-.PHONY: test-unit test test-e2e test-clients test-stubs test-long test-caddy chaos bench bench-go
+.PHONY: test-unit test test-e2e test-clients test-stubs test-compat test-long test-caddy chaos bench bench-go
 
 test-unit: ## Run the unit tests (needs only Go)
 	$(GO_TEST) -short ./...
@@ -55,6 +55,14 @@ test-stubs: $(BUF) $(WITH_JAVA_CPP) ## Check that generated Java and C++ stubs c
 	$(WITH_JAVA_CPP) $(BUF) generate --template proto/buf.gen.java-cpp.yaml --output '$(BIN)/stubs'
 	cd '$(BIN)/stubs/java' && $(WITH_JAVA_CPP) javac -nowarn -proc:none -d ../classes io/fanfare/v1/*.java
 	cd '$(BIN)/stubs/cpp' && $(WITH_JAVA_CPP) g++ -fsyntax-only -I. fanfare/v1/*.cc
+
+test-compat: $(COMPAT_TOOLS) ## Test SQL drivers, PgBouncer, failover, and PostgreSQL 15 and 18
+	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat ./service/compat
+	unset FANFARE_TEST_DATABASE_URL; for version in 15 18; do \
+		echo "PostgreSQL $$version"; export POSTGRES_VERSION=$$version; \
+		$(WITH_POSTGRES) $(GO_TEST) -count 1 ./backlog/pgbacklog/... ./listener; \
+		$(WITH_POSTGRES) $(GO_TEST) -count 1 -run '^TestFailover_' ./service/integration; \
+	done
 
 test-long: $(E2E_TOOLS) ## Run all Go tests with full-size load and chaos (up to an hour)
 	FANFARE_LONG=1 $(WITH_POSTGRES) go test $(TESTFLAGS) -tags e2e -timeout 120m ./...

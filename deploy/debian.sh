@@ -5,6 +5,10 @@
 #
 # DIRECTORY receives the packages and dependencies that are not already installed.
 # "DIRECTORY/run COMMAND" then runs a command with them on its search paths.
+#
+# If DEBIAN_SUITE is set, the packages and all their dependencies, including the C library,
+# come from that Debian release. This needs the package debian-archive-keyring, and
+# DEBIAN_MIRROR unless the system's apt sources include a Debian mirror.
 set -euo pipefail
 
 fail() {
@@ -35,6 +39,12 @@ mkdir -p "$tmp/lists/partial" "$tmp/cache/archives/partial" "$tmp/debs" "$tmp/ro
 export LC_ALL=C
 apt=(apt-get -q -o "Dir::State::Lists=$tmp/lists" -o "Dir::Cache=$tmp/cache"
 	-o "APT::Sandbox::User=$(id -un)" -o Debug::NoLocking=1 -o Acquire::Retries=3)
+if [ -n "${DEBIAN_SUITE:-}" ]; then
+	mirror=${DEBIAN_MIRROR:-$(apt-get indextargets --no-release-info --format '$(REPO_URI)' 'Component: main' | awk '/\/debian(\.list)?\/?$/ && !found++')}
+	[ -n "$mirror" ] || fail "no Debian mirror in the apt sources; set DEBIAN_MIRROR to its URL"
+	echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg target=Packages] $mirror $DEBIAN_SUITE main" >"$tmp/sources.list"
+	apt+=(-o "Dir::Etc::SourceList=$tmp/sources.list" -o Dir::Etc::SourceParts=- -o Dir::State::Status=/dev/null)
+fi
 
 "${apt[@]}" update >"$tmp/log" 2>&1 || fail "apt-get update failed: $(tail -n 3 "$tmp/log")"
 "${apt[@]}" install --simulate --no-install-recommends "${@%%=*}" >"$tmp/plan" 2>"$tmp/log" ||

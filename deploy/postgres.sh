@@ -6,6 +6,7 @@
 #   deploy/postgres.sh run COMMAND   run COMMAND with FANFARE_STORE set to the URL of a
 #                                    temporary server on POSTGRES_PORT (default 7432)
 #
+# POSTGRES_VERSION selects a major version. It is installed from conda-forge if necessary.
 # The temporary server trusts all local connections and is deleted when COMMAND exits.
 set -euo pipefail
 
@@ -16,12 +17,16 @@ fail() {
 	exit 1
 }
 
-has_binaries() { [ -x "$1/initdb" ] && [ -x "$1/postgres" ]; }
+version=${POSTGRES_VERSION:-}
+
+has_binaries() {
+	[ -x "$1/initdb" ] && [ -x "$1/postgres" ] && [[ $("$1/postgres" --version) == *") $version"* ]]
+}
 
 # find_installed prints the directory of an existing installation.
 find_installed() {
 	local dir
-	if [ -n "${FANFARE_TEST_POSTGRES_BIN:-}" ]; then
+	if [ -n "${FANFARE_TEST_POSTGRES_BIN:-}" ] && [ -z "$version" ]; then
 		has_binaries "$FANFARE_TEST_POSTGRES_BIN" || fail "initdb or postgres not found in FANFARE_TEST_POSTGRES_BIN=$FANFARE_TEST_POSTGRES_BIN"
 		echo "$FANFARE_TEST_POSTGRES_BIN"
 		return
@@ -38,19 +43,20 @@ find_installed() {
 
 # install_from_conda installs PostgreSQL from conda-forge and prints its directory.
 install_from_conda() {
-	local conda prefix=$top/.tools/postgresql
+	local conda prefix=$top/.tools/postgresql$version package='postgresql>=15'
+	[ -z "$version" ] || package=postgresql=$version
 	# Under root the server runs as another user, who may be unable to read the checkout.
-	[ "$(id -u)" != 0 ] || prefix=/var/cache/fanfare/postgresql
+	[ "$(id -u)" != 0 ] || prefix=/var/cache/fanfare/postgresql$version
 	if ! has_binaries "$prefix/bin"; then
 		conda=$(command -v micromamba || command -v mamba || command -v conda) &&
-			"$conda" create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge 'postgresql>=15' >&2 ||
+			"$conda" create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "$package" >&2 ||
 			return 1
 	fi
 	echo "$prefix/bin"
 }
 
 find_or_install() {
-	find_installed || install_from_conda || fail "PostgreSQL not found; install version 15 or newer:
+	find_installed || install_from_conda || fail "PostgreSQL not found; install micromamba, or PostgreSQL ${version:-15 or newer}:
   sudo apt-get install postgresql      # Debian, Ubuntu
   sudo dnf install postgresql-server   # Fedora
   brew install postgresql@17           # macOS"

@@ -73,3 +73,31 @@ $(TOOLS)/nginx/nginx:
 	deploy/debian.sh '$(@D)' nginx
 	printf '#!/bin/sh\nexec "$(@D)/run" "$(@D)/usr/sbin/nginx" "$$@"\n' >'$@'
 	chmod +x '$@'
+
+# Drivers and poolers for test-compat. Debian 12 has PgBouncer 1.18, which lacks support
+# for prepared statements, and Debian 13 has 1.24.
+NODE_POSTGRES := $(TOOLS)/node-postgres-8.23.1/node_modules
+PSYCOPG := $(TOOLS)/psycopg-3.3.10/installed
+WITH_JDBC := $(TOOLS)/jdbc/run
+PGBOUNCER_OLD := $(TOOLS)/pgbouncer-bookworm/pgbouncer
+PGBOUNCER_NEW := $(TOOLS)/pgbouncer-trixie/pgbouncer
+COMPAT_TOOLS := $(NODE_POSTGRES) $(PSYCOPG) $(WITH_JDBC) $(PGBOUNCER_OLD) $(PGBOUNCER_NEW)
+WITH_COMPAT_TOOLS := NODE_PATH='$(NODE_POSTGRES)' PATH='$(dir $(PSYCOPG))bin':"$$PATH" \
+	FANFARE_TEST_PGBOUNCER_OLD='$(PGBOUNCER_OLD)' FANFARE_TEST_PGBOUNCER_NEW='$(PGBOUNCER_NEW)' $(WITH_JDBC)
+
+$(TOOLS)/node-postgres-%/node_modules:
+	npm install --silent --no-audit --no-fund --prefix '$(@D)' pg@$*
+
+$(TOOLS)/psycopg-%/installed:
+	python3 -m venv '$(@D)'
+	'$(@D)/bin/pip' install --quiet --disable-pip-version-check 'psycopg[binary]==$*'
+	touch '$@'
+
+$(WITH_JDBC):
+	deploy/debian.sh '$(@D)' libpostgresql-jdbc-java
+
+# A program from another Debian release needs that release's dynamic loader.
+$(TOOLS)/pgbouncer-%/pgbouncer:
+	DEBIAN_SUITE=$* deploy/debian.sh '$(@D)' pgbouncer
+	printf '#!/bin/sh\nexec "$(@D)/run" "%s" "$(@D)/usr/sbin/pgbouncer" "$$@"\n' "$$(find '$(@D)' -type f -name 'ld-linux*')" >'$@'
+	chmod +x '$@'

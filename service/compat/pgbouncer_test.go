@@ -1,0 +1,147 @@
+//go:build compat
+
+package compat
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/clientlib"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+)
+
+var unusualDefaults = []string{
+	"default_transaction_isolation = serializable", "search_path = ''", "synchronous_commit = off",
+	"statement_timeout = '20s'", "lock_timeout = '1ms'", "idle_in_transaction_session_timeout = '10s'",
+	"bytea_output = escape", "DateStyle = 'German, DMY'", "IntervalStyle = iso_8601", "TimeZone = 'Asia/Kathmandu'",
+	"client_encoding = LATIN1", "standard_conforming_strings = off", "array_nulls = off", "extra_float_digits = -15",
+}
+
+func TestPgBouncer_DocumentedSetups(t *testing.T) {
+	t.Parallel()
+	for _, tt := range []struct {
+		name, mode, flags string
+		newOnly           bool
+	}{
+		{"session", "session", "--store POOLER", false},
+		{"transaction", "transaction", "--store POOLER --listen-database-url DIRECT", false},
+		{"poll", "transaction", "--store POOLER --poll-interval 100ms", false},
+		{"prepared statements", "transaction", "--store POOLER&default_query_exec_mode=cache_statement --listen-database-url DIRECT", true},
+	} {
+		for _, version := range []string{"OLD", "NEW"} {
+			if tt.newOnly && version == "OLD" {
+				continue
+			}
+			for name, defaults := range map[string][]string{"standard": nil, "unusual": unusualDefaults} {
+				t.Run(fmt.Sprintf("%s/%s/%s defaults", tt.name, version, name), func(t *testing.T) {
+					t.Parallel()
+					direct := pgtest.NewDatabase(t)
+					admin := pgtest.Dial(t, direct)
+					for _, setting := range defaults {
+						pgtest.Exec(t, admin, "alter role current_user in database "+admin.Config().Database+" set "+setting)
+					}
+					urls := strings.NewReplacer("DIRECT", direct, "POOLER", startPgBouncer(t, version, tt.mode, direct))
+					requireServes(t, strings.Fields(urls.Replace(tt.flags+" --backlog 1000000")), tt.name != "poll")
+				})
+			}
+		}
+	}
+}
+
+// requireServes runs one replica that migrates and delivers live frames, and then another
+// that replays them from the table.
+func requireServes(t *testing.T, flags []string, withTraffic bool) {
+	start := time.Now()
+	frame := clienttest.Frame("é", "\x00\xff\\074")
+	frame.Headers = map[string]string{"ü": `"\`}
+	for i := range 2 {
+		server, addr := servicetest.Serve(t, flags...)
+		client := clienttest.New(t, addr)
+		sub := subscribe(t, client, frame.Stream)
+		if i == 0 {
+			clienttest.PublishFrame(t, client, frame)
+		}
+		got := next[*clientlib.Frame](t, sub)
+		require.Equal(t, frame.Payload, got.Payload)
+		require.Equal(t, frame.Headers, got.Headers)
+		require.WithinRange(t, got.Created, start, time.Now())
+		if i == 1 && withTraffic {
+			stub := fanfarev1.NewFanfareServiceClient(clienttest.Connect(t, []string{addr}))
+			traffic := servicetest.StartTraffic(t, func() fanfarev1.FanfareServiceClient { return stub })
+			traffic.AwaitAcknowledged(500)
+			traffic.Finish()
+		}
+		require.NotContains(t, server.Log(), "SQLSTATE")
+	}
+}
+
+func TestPgBouncer_RejectsListenInTransactionMode(t *testing.T) {
+	t.Parallel()
+	for _, version := range []string{"OLD", "NEW"} {
+		t.Run(version, func(t *testing.T) {
+			t.Parallel()
+			url := startPgBouncer(t, version, "transaction", pgtest.NewDatabase(t))
+			server := servicetest.Launch(t, servicetest.Command(t, "serve", "--store", url, "--grpc", "127.0.0.1:0", "--http", "off"))
+			_, err := server.AwaitOutput(t.Context(), "pooler in transaction mode")
+			require.NoError(t, err)
+		})
+	}
+}
+
+func TestPgBouncer_AdmitLeavesNoPreparedStatements(t *testing.T) {
+	t.Parallel()
+	cfg := pgbacklog.Config{URL: startPgBouncer(t, "OLD", "transaction", pgtest.NewDatabase(t))}
+	for range 3 {
+		require.NoError(t, pgbacklog.Admit(t.Context(), cfg, func(context.Context) error { return nil }))
+	}
+}
+
+// startPgBouncer starts a pooler in front of a database and returns the pooler's URL.
+// Round-robin assignment exposes any reliance on session state.
+func startPgBouncer(t *testing.T, version, mode, databaseURL string) string {
+	t.Helper()
+	binary := os.Getenv("FANFARE_TEST_PGBOUNCER_" + version)
+	require.NotEmpty(t, binary, "FANFARE_TEST_PGBOUNCER_%s is not set; run make test-compat", version)
+	db, err := pgx.ParseConfig(databaseURL)
+	require.NoError(t, err)
+	target := fmt.Sprintf("host=%s port=%d dbname=%s user=%s", db.Host, db.Port, db.Database, db.User)
+	if db.Password != "" {
+		target += " password=" + db.Password
+	}
+	addr := pgtest.FreeAddress(t)
+	host, port, err := net.SplitHostPort(addr)
+	require.NoError(t, err)
+	config := fmt.Sprintf(`[databases]
+app = %s
+[pgbouncer]
+listen_addr = %s
+listen_port = %s
+unix_socket_dir =
+auth_type = any
+pool_mode = %s
+default_pool_size = 50
+server_round_robin = 1
+`, target, host, port, mode)
+	if os.Geteuid() == 0 {
+		config += "user = nobody\n" // PgBouncer refuses to run as root
+	}
+	file := filepath.Join(t.TempDir(), "pgbouncer.ini")
+	require.NoError(t, os.WriteFile(file, []byte(config), 0o600))
+	_, err = servicetest.Launch(t, exec.Command(binary, file)).AwaitOutput(t.Context(), "process up")
+	require.NoError(t, err)
+	return fmt.Sprintf("postgres://%s@%s/app?sslmode=disable", db.User, addr)
+}
