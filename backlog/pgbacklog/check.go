@@ -238,6 +238,8 @@ func wrapConnectError(err error) error {
 		return fmt.Errorf("role %q may not connect to database %q; GRANT CONNECT ON DATABASE: %w", user, database, err)
 	case hasCode(err, codeProtocolViolation):
 		return fmt.Errorf("server rejected the startup parameters, which suggests a connection pooler; use a direct PostgreSQL URL: %w", err)
+	case hasCode(err, codeDuplicateStatement):
+		return fmt.Errorf("connection pooler does not support prepared statements; set default_query_exec_mode=cache_describe in the URL: %w", err)
 	case isTLSAlert(err):
 		return fmt.Errorf("PostgreSQL rejected the TLS handshake; check the URL's sslcert and sslkey: %w", err)
 	}

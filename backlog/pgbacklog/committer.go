@@ -145,7 +145,7 @@ func newCommitter(pool *pgxpool.Pool, cfg committerConfig, logger *slog.Logger) 
 		setPolicySQL:     "select " + schema + setPolicyCall,
 		awaitSQL:         "select " + schema + awaitCall,
 		lockedStreamsSQL: "select " + schema + lockedStreamsCall,
-		prepareSQL:       "select setting::bigint from pg_settings, " + schema + prepareCall + " where name = 'deadlock_timeout'",
+		prepareSQL:       "select (" + lockWaitLimitSQL + ") from " + schema + prepareCall,
 		operationSlots:   make(slots, cfg.BatchConns),
 		policySlot:       make(slots, policyConns),
 		lanes:            make(map[backlog.StreamName]*lane),

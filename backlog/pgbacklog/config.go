@@ -32,8 +32,9 @@ const maxIdentifierBytes = 63
 // Config configures a Store. URL is required; other zero values select the defaults.
 type Config struct {
 	// URL is a PostgreSQL connection URL or keyword/value string. It may point to a
-	// transaction pooler, because the store keeps no session state. Add
-	// default_query_exec_mode=exec if the pooler does not support prepared statements.
+	// transaction pooler, because the store keeps no session state. Behind a pooler it
+	// uses no named prepared statements. default_query_exec_mode=cache_statement turns
+	// them on regardless, and any other mode turns them off.
 	URL string
 	// Schema holds the tables and functions; default "fanfare". The name is quoted, so
 	// it is case-sensitive. It may have at most 49 bytes.
@@ -159,13 +160,16 @@ func validateSchema(schema string) error {
 
 func notifyChannelOf(schema string) string { return notifyChannelPrefix + schema }
 
+// poolerExecMode keeps no statements on the server. Unlike pgx's exec and simple_protocol
+// modes it requests binary results, which DateStyle and bytea_output do not affect.
+const poolerExecMode = pgx.QueryExecModeCacheDescribe
+
 // poolConfig configures one pool. purpose becomes part of application_name.
 func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 	p, err := pgxpool.ParseConfig(c.URL)
 	if err != nil {
 		return nil, urlError(c.URL, err)
 	}
-	p.BeforeConnect = c.reloadCredentials
 	p.MaxConns = int32(conns)
 	p.MinConns, p.MinIdleConns = 0, 0
 	p.PingTimeout = c.ConnectTimeout
@@ -173,6 +177,9 @@ func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 		p.ConnConfig.ConnectTimeout = c.ConnectTimeout
 	}
 	p.ConnConfig.RuntimeParams["application_name"] = applicationName(purpose, c.Instance)
+	if p.ConnConfig.DefaultQueryExecMode != pgx.QueryExecModeCacheStatement {
+		p.ConnConfig.DefaultQueryExecMode = poolerExecMode
+	}
 	pinEncoding(p.ConnConfig)
 	return p, nil
 }

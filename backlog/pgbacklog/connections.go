@@ -121,6 +121,7 @@ func Admit(ctx context.Context, cfg Config, open func(context.Context) error) er
 	if err != nil {
 		return err
 	}
+	pool.ConnConfig.DefaultQueryExecMode = poolerExecMode
 	conn, err := pgx.ConnectConfig(ctx, pool.ConnConfig)
 	if err != nil {
 		return wrapConnectError(err)

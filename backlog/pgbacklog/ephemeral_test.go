@@ -415,17 +415,17 @@ func TestSQLPublishEphemeral_Limits(t *testing.T) {
 	s := openStore(t)
 	app := dialAsEphemeralApp(t, s)
 	for arguments, field := range map[string]string{
-		"'', '', 'x'":               "channel",
-		"null, '', 'x'":             "channel",
-		"'c', null, 'x'":            "scope",
-		"repeat('é', 128), '', 'x'": "channel",
-		"'c', E'\\n', 'x'":          "scope",
-		"'c', '', null":             "payload",
-		"'c', '', repeat('x', 1048577)": "payload",
-		"'c', '', 'x', repeat('x', 256)":                    "content_type",
-		"'c', '', 'x', '', 'fanfare.status'":                "event_type",
-		"'c', '', 'x', headers => '[]'":                     "headers",
-		"'c', '', 'x', headers => '{\"a\": 1}'":             "headers",
+		"'', '', 'x'":                           "channel",
+		"null, '', 'x'":                         "channel",
+		"'c', null, 'x'":                        "scope",
+		"repeat('é', 128), '', 'x'":             "channel",
+		"'c', E'\\n', 'x'":                      "scope",
+		"'c', '', null":                         "payload",
+		"'c', '', repeat('x', 1048577)":         "payload",
+		"'c', '', 'x', repeat('x', 256)":        "content_type",
+		"'c', '', 'x', '', 'fanfare.status'":    "event_type",
+		"'c', '', 'x', headers => '[]'":         "headers",
+		"'c', '', 'x', headers => '{\"a\": 1}'": "headers",
 	} {
 		_, err := app.Exec(t.Context(), "select fanfare.publish_ephemeral("+arguments+")")
 		var pg *pgconn.PgError

@@ -73,6 +73,7 @@ const (
 	codeCompletionUnknown     = "40003"
 	codeDeadlockDetected      = "40P01"
 	codeInsufficientPrivilege = "42501"
+	codeDuplicateStatement    = "42P05"
 	codeDiskFull              = "53100"
 	codeProgramLimit          = "54000"
 	codeLockNotAvailable      = "55P03"

@@ -475,3 +475,12 @@ func TestLane_ApplicationWinsDeadlocks(t *testing.T) {
 	require.Len(t, storedPayloads(t, external, "a"), 11)
 	require.Len(t, storedPayloads(t, external, "b"), 11)
 }
+
+// A lock wait must end with lock_timeout, which is retried, before the role's
+// statement_timeout fails the publish.
+func TestLockTimeout_StaysBelowStatementTimeout(t *testing.T) {
+	t.Parallel()
+	s := startStore(t, newSchema(t)+"&statement_timeout=1900")
+	mustPublish(t, s, publication("s", "1"))
+	require.EqualValues(t, 760, s.committer.lockTimeoutMillis(0))
+}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5/pgtype"
+	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -63,7 +64,10 @@ func TestRow_BinaryMatchesText(t *testing.T) {
 		require.NoError(t, err)
 		return all
 	}
-	want := read(startStore(t, url+"&default_query_exec_mode=exec"))
+	textPool, err := pgxpool.New(t.Context(), url+"&default_query_exec_mode=exec")
+	require.NoError(t, err)
+	defer textPool.Close()
+	want := read(&Store{cfg: prepared.cfg, sql: prepared.sql, loadPool: textPool, pagePool: textPool})
 	n := len(want.Load.Streams[0].Frames)
 	require.Equal(t, 6, n)
 	require.Len(t, want.Page.Frames, 6)

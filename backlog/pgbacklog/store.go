@@ -31,9 +31,10 @@ type Store struct {
 	loadPool    *pgxpool.Pool // for Load and metadata reads
 	pagePool    *pgxpool.Pool // for ReadPage
 
-	committer *committer
-	janitor   *janitor
-	started   atomic.Bool
+	committer    *committer
+	janitor      *janitor
+	started      atomic.Bool
+	behindPooler atomic.Bool // new connections use poolerExecMode
 
 	// resetMu guards lastReset.
 	resetMu   sync.Mutex
@@ -80,6 +81,12 @@ func (s *Store) openPools(ctx context.Context) error {
 			s.Close()
 			return err
 		}
+		config.BeforeConnect = func(ctx context.Context, conn *pgx.ConnConfig) error {
+			if s.behindPooler.Load() {
+				conn.DefaultQueryExecMode = poolerExecMode
+			}
+			return s.cfg.reloadCredentials(ctx, conn)
+		}
 		if *p.pool, err = pgxpool.NewWithConfig(ctx, config); err != nil {
 			s.Close()
 			return fmt.Errorf("open connection pool: %w", err)
@@ -88,8 +95,34 @@ func (s *Store) openPools(ctx context.Context) error {
 	return nil
 }
 
+// adaptToPooler turns off named prepared statements if the URL points to a
+// pooler and does not choose a mode. Whether a pooler supports them cannot be queried.
+func (s *Store) adaptToPooler(ctx context.Context) error {
+	if strings.Contains(s.cfg.URL, "default_query_exec_mode") {
+		return nil
+	}
+	var behindPooler bool
+	err := s.publishPool.AcquireFunc(ctx, func(conn *pgxpool.Conn) error {
+		// A pooler makes up the process ID that it reports in the handshake.
+		return conn.QueryRow(ctx, "select pg_backend_pid() <> $1::bigint", poolerExecMode, conn.Conn().PgConn().PID()).Scan(&behindPooler)
+	})
+	if err != nil {
+		return wrapConnectError(err)
+	}
+	if !behindPooler {
+		return nil
+	}
+	s.logger.Info("connection pooler detected; not using prepared statements")
+	s.behindPooler.Store(true)
+	s.publishPool.Reset()
+	return nil
+}
+
 // prepare validates the server and schema and applies Config.Backlog.
 func (s *Store) prepare(ctx context.Context) error {
+	if err := s.adaptToPooler(ctx); err != nil {
+		return err
+	}
 	conn, err := s.publishPool.Acquire(ctx)
 	if err != nil {
 		return wrapConnectError(err)

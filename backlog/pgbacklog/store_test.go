@@ -371,7 +371,7 @@ func TestStore_WithoutPreparedStatements(t *testing.T) {
 func testWithoutPreparedStatements(t *testing.T, mode string) {
 	url := newSchema(t)
 	external := pgtest.Dial(t, url)
-	s := startStore(t, url+"&default_query_exec_mode="+mode)
+	s := startStore(t, url+"&bytea_output=escape&datestyle=German&default_query_exec_mode="+mode)
 	head := mustPublish(t, s, keyed(publication("s", "1"), "k")).Position
 	publishWithoutPreparedStatements(t, s, url)
 	lockStreams(t, external, "s", "new")

@@ -20,8 +20,6 @@ const (
 	modeAtomic = "atomic"
 )
 
-// Parameters have explicit casts so that the calls also work without prepared statements
-// (default_query_exec_mode=exec), as some poolers require.
 const (
 	publishCall       = "._publish($1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::bigint[], $10::boolean[], $11::text, $12::int)"
 	closeCall         = "._close($1::text, $2::text, $3::bigint, $4::int)"
@@ -50,6 +48,11 @@ const (
 	maxLockTimeout          = 800 * time.Millisecond
 	deadlockTimeoutFraction = 0.8
 )
+
+// lockWaitLimitSQL returns deadlock_timeout in milliseconds, capped at half of the role's
+// timeouts. Those would fail a waiting publish, whereas a lock timeout is retried.
+const lockWaitLimitSQL = `select min(setting::bigint / case name when 'deadlock_timeout' then 1 else 2 end) from pg_settings
+ where name in ('deadlock_timeout', 'statement_timeout', 'transaction_timeout') and setting <> '0'`
 
 // txFunc runs one transaction and returns one result per item. It calls dequeue only
 // once it has a connection, so that items can be added or canceled until then. dequeue
@@ -145,17 +148,17 @@ const preparedKey = "fanfare.committer.prepared"
 
 // prepare runs once per connection, since the server may have restarted or failed over.
 // It caches the origin in the schema, so that publishes need not compute it, and derives
-// the lock timeout from deadlock_timeout.
+// the lock timeout from lockWaitLimitSQL.
 func (c *committer) prepare(ctx context.Context, conn *pgxpool.Conn) error {
 	data := conn.Conn().PgConn().CustomData()
 	if data[preparedKey] != nil {
 		return nil
 	}
-	var deadlockMillis int64
-	if err := c.transact(ctx, conn, lockTimeouts{}, []any{&deadlockMillis}, c.prepareSQL); err != nil {
+	var limitMillis int64
+	if err := c.transact(ctx, conn, lockTimeouts{}, []any{&limitMillis}, c.prepareSQL); err != nil {
 		return fmt.Errorf("prepare connection: %w", err)
 	}
-	timeout := time.Duration(deadlockTimeoutFraction * float64(time.Duration(deadlockMillis)*time.Millisecond))
+	timeout := time.Duration(deadlockTimeoutFraction * float64(time.Duration(limitMillis)*time.Millisecond))
 	c.lockTimeout.Store(int64(max(min(timeout, maxLockTimeout), time.Millisecond)))
 	data[preparedKey] = true
 	return nil

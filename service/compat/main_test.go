@@ -23,11 +23,14 @@ func subscribe(t *testing.T, client *clientlib.Client, stream clientlib.Stream) 
 	return sub
 }
 
-// next returns the next event, which must have type E.
+// next returns the next event other than CaughtUp. It must have type E.
 func next[E clientlib.Event](t *testing.T, sub *clientlib.Subscription) E {
 	t.Helper()
 	event, err := sub.Next(clienttest.Context(t))
 	require.NoError(t, err)
+	if _, ok := event.(*clientlib.CaughtUp); ok {
+		return next[E](t, sub)
+	}
 	typed, ok := event.(E)
 	require.True(t, ok, "unexpected event %#v", event)
 	return typed
