@@ -54,8 +54,8 @@ func (s *Server) authenticateStream(srv any, stream grpc.ServerStream, info *grp
 }
 
 // authenticate verifies the caller's token, checks that it permits the method, and
-// returns ctx with the caller's identity. An unlisted method has no action, so it is
-// denied.
+// returns ctx with the caller's identity. A method that is missing from the methods
+// table is denied.
 func (s *Server) authenticate(ctx context.Context, method string) (context.Context, error) {
 	m := methods[method]
 	if m.Public {

@@ -37,8 +37,8 @@ const (
 	// outageTolerance is how long the store or bus may be unavailable before the server
 	// reports not ready. A brief reconnect must not move all clients to other replicas.
 	outageTolerance = time.Second
-	// busPollInterval is how often the bus's in-memory state is polled. The bus offers a way
-	// to wait for a connection, but not for a disconnect.
+	// busPollInterval is how often the bus's in-memory state is polled. Polling is needed
+	// because the bus does not signal disconnects.
 	busPollInterval = 100 * time.Millisecond
 	// The store is pinged every pingInterval, or every pingRetryInterval after a failure
 	// so that a recovery is noticed within outageTolerance.

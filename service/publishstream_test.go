@@ -403,8 +403,8 @@ func TestSendLoop_MaxAgeIsJittered(t *testing.T) {
 	})
 }
 
-// Closing for age before GOAWAY would bring the client straight back to the draining
-// server.
+// If MaxStreamAge closed the call before GOAWAY was sent, the client would reconnect to
+// the draining server.
 func TestSendLoop_DrainOverridesMaxAge(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

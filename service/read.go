@@ -241,18 +241,18 @@ func parsePageToken(channel, token string) (backlog.StreamName, error) {
 }
 
 const (
-	// maxListReads limits the store pages that one request may scan for streams that the
+	// maxListScanPages limits the store pages that one request may scan for streams that the
 	// caller is allowed to see.
-	maxListReads = 100
-	// maxFilteredLists limits concurrent scans, since each reads up to 100,000 streams.
-	maxFilteredLists = 4
+	maxListScanPages = 100
+	// maxConcurrentListScans limits concurrent scans, since each reads up to 100,000 streams.
+	maxConcurrentListScans = 4
 )
 
 // listVisibleStreams returns up to size streams that sort after the given name and that
 // the caller may subscribe to. A non-empty channel restricts the list.
 //
 // A short result is the end of the list, unless hasMore is true because the scan reached
-// maxListReads. If the scan reaches that limit without a match, the error is
+// maxListScanPages. If the scan reaches that limit without a match, the error is
 // errScanLimit.
 func (s *Server) listVisibleStreams(ctx context.Context, channel string, after backlog.StreamName, size int) (visible []backlog.StreamState, hasMore bool, err error) {
 	caller := s.caller(ctx)
@@ -264,7 +264,7 @@ func (s *Server) listVisibleStreams(ctx context.Context, channel string, after b
 		return nil, false, err
 	}
 	defer s.listSem.Release(1)
-	for range maxListReads {
+	for range maxListScanPages {
 		// Read full pages, since most streams may be filtered out.
 		states, err := s.store.ListStreams(ctx, channel, after, backlog.MaxListedStreams)
 		if err != nil {
@@ -294,5 +294,5 @@ func (s *Server) listVisibleStreams(ctx context.Context, channel string, after b
 var errScanLimit error = &rpcError{
 	code:    codes.ResourceExhausted,
 	reason:  fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED,
-	message: fmt.Sprintf("scan limit reached: the token permits none of the next %d streams; filter by channel", maxListReads*backlog.MaxListedStreams),
+	message: fmt.Sprintf("scan limit reached: the token permits none of the next %d streams; filter by channel", maxListScanPages*backlog.MaxListedStreams),
 }

@@ -85,7 +85,7 @@ func TestListStreams_FiltersByPermission(t *testing.T) {
 func TestListStreams_ScanLimit(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
-	const hidden = maxListReads * backlog.MaxListedStreams
+	const hidden = maxListScanPages * backlog.MaxListedStreams
 	states := slices.Concat(makeStreams("a", 3), makeStreams("b", hidden+backlog.MaxListedStreams), makeStreams("c", 3))
 	list := newLister(t, states, auth.Permission{Channel: "a", Scope: "*"}, auth.Permission{Channel: "c", Scope: "*"})
 	for _, size := range []uint32{3, 4} { // a full page and a partial page
@@ -106,7 +106,7 @@ func TestListStreams_ScanLimit(t *testing.T) {
 func TestListStreams_ContinuesPastHiddenStreams(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
-	const hidden = maxListReads * backlog.MaxListedStreams * 2 / 3
+	const hidden = maxListScanPages * backlog.MaxListedStreams * 2 / 3
 	states := slices.Concat(makeStreams("a", 1), makeStreams("b", hidden), makeStreams("b+", 1), makeStreams("bb", hidden), makeStreams("c", 1))
 	list := newLister(t, states,
 		auth.Permission{Channel: "a", Scope: "*"}, auth.Permission{Channel: "b+", Scope: "*"}, auth.Permission{Channel: "c", Scope: "*"})
@@ -129,7 +129,7 @@ func TestListStreams_LimitsConcurrentScans(t *testing.T) {
 	t.Parallel()
 	s := testServer(&fakeStore{streams: makeStreams("a", 3)})
 	s.cfg.Verifier = testVerifier(t)
-	require.NoError(t, s.listSem.Acquire(t.Context(), maxFilteredLists))
+	require.NoError(t, s.listSem.Acquire(t.Context(), maxConcurrentListScans))
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 	defer cancel()
 	list := func(ctx context.Context, grant auth.Grant) error {
@@ -140,7 +140,7 @@ func TestListStreams_LimitsConcurrentScans(t *testing.T) {
 	}
 	require.Equal(t, codes.DeadlineExceeded, status.Code(list(ctx, subscribeGrant("alice", "a"))))
 	require.NoError(t, list(t.Context(), subscribeGrant("alice", "*")), "an unfiltered list needs no slot")
-	s.listSem.Release(maxFilteredLists)
+	s.listSem.Release(maxConcurrentListScans)
 	require.NoError(t, list(t.Context(), subscribeGrant("alice", "a")))
 }
 

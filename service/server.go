@@ -139,7 +139,7 @@ type Server struct {
 	usedSlots atomic.Int64
 	// publishes counts the frames published through this server.
 	publishes atomic.Uint64
-	// listSem enforces maxFilteredLists.
+	// listSem enforces maxConcurrentListScans.
 	listSem *semaphore.Weighted
 	// goroutines tracks the goroutines started by streaming calls, which can outlive
 	// their handlers.
@@ -160,7 +160,7 @@ func New(store backlog.Store, h *hub.Hub, bus hub.Bus, cfg Config) *Server {
 		logger:   cfg.Logger,
 		callLog:  newCallLog(cfg.Logger),
 		closing:  make(chan struct{}),
-		listSem:  semaphore.NewWeighted(maxFilteredLists),
+		listSem:  semaphore.NewWeighted(maxConcurrentListScans),
 		sendPool: grpcsend.Pool{IdleInterval: cfg.Heartbeat},
 	}
 	s.health = newHealthService(store.Ping, bus, cfg.BusKind, cfg.Logger)

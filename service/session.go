@@ -165,8 +165,8 @@ func (s *session) controlQueueFull() bool {
 	return s.controlWeight >= maxControlWeight
 }
 
-// prepareNextLocked chooses the pending message afresh on every call, so that a control
-// response can overtake a blocked delivery.
+// prepareNextLocked reselects the pending message on every call, so that a control
+// response can be sent ahead of a blocked delivery.
 func (s *session) prepareNextLocked() bool {
 	for {
 		s.clearPendingLocked()

@@ -63,16 +63,17 @@ type streamWriter struct {
 	blockedAt time.Time
 	// blockedInFlight is the number of messages that were in flight at blockedAt.
 	blockedInFlight int64
-	// closeAt is when to start closing the call, or zero for never. The cause is a drain
-	// if draining is true, and the maximum age otherwise.
+	// closeAt is when to start closing the call, or zero for never. It is set by a drain if
+	// draining is true, and from MaxStreamAge otherwise.
 	closeAt  time.Time
 	draining bool
 	// closingForDrain is true once a drain has set closeErr. It shortens the write timeout.
 	closingForDrain bool
 	// closeErr is the call's final status, set when closing starts.
 	closeErr *rpcError
-	// timer fires at timerDeadline. It is created only when a deadline is less than a
-	// heartbeat away, so most calls have none. Heartbeats use the connection's timer.
+	// timer fires at timerDeadline. It is created only when a deadline is less than one
+	// heartbeat interval away, so most calls have none. Heartbeats use the connection's
+	// timer.
 	timer         *time.Timer
 	timerDeadline time.Time
 	// caller holds the token whose expiry ends the call. A session can replace it. It is

@@ -21,8 +21,8 @@ import (
 // noReadTimeouts never disconnects a client for sending slowly.
 var noReadTimeouts = serverTimeouts{header: time.Hour, read: time.Hour, write: time.Hour, idle: time.Hour, shutdown: 100 * time.Millisecond}
 
-// publishOverflow publishes more data to the stream large/s than socket buffers can hold.
-func (f *fixture) publishOverflow(t *testing.T) {
+// publishLargeBacklog publishes more data to the stream large/s than socket buffers can hold.
+func (f *fixture) publishLargeBacklog(t *testing.T) {
 	t.Helper()
 	for range 8 {
 		f.publish(t, "large", "s", strings.Repeat("x", 1<<20))
@@ -87,7 +87,7 @@ func TestGateway_DrainedStreamsResumeWithoutLoss(t *testing.T) {
 	clients, total := testenv.Scale(5, 20), testenv.Scale(60, 300)
 	path := filepath.Join(t.TempDir(), "fanfare.db")
 	first := newFixtureWithDB(t, path, Config{})
-	first.publishOverflow(t)
+	first.publishLargeBacklog(t)
 	var streams []*eventStream
 	for range clients {
 		stream := openEventStream(t, http1Client, first.url+"/v1/streams/c/s")
@@ -121,7 +121,7 @@ func TestGateway_RejectsRPCsWhileDraining(t *testing.T) {
 	t.Parallel()
 	testenv.Integration(t)
 	f := newFixture(t, Config{})
-	f.publishOverflow(t)
+	f.publishLargeBacklog(t)
 	stalled := subscribeRaw(t, f.url, "large") // keeps the drain in progress
 	drained := make(chan error, 1)
 	go func() { drained <- f.drain() }()

@@ -304,10 +304,10 @@ func TestCheck_KeptOrder(t *testing.T) {
 	}
 }
 
-// windowRun extends validRun with real times (one second per tick) and a window around
+// isolationRun extends validRun with real times (one second per tick) and a window around
 // the publishes at 40 s and 50 s. During the window, one publish blocks on a locked
 // stream and a stalled subscriber receives nothing.
-func windowRun() Run {
+func isolationRun() Run {
 	run := validRun()
 	locked := backlog.StreamName{Channel: "c", Scope: "locked"}
 	run.Publishes = append(run.Publishes, Publish{
@@ -339,20 +339,20 @@ func TestCheck_Isolated(t *testing.T) {
 		change     func(r *Run)
 		violations int
 	}{
-		"unchanged":                    {func(*Run) {}, 0},
-		"no window":                    {func(r *Run) { live(r)[2].At = time.Hour; r.Windows = nil }, 0},
-		"a frame arrives late":         {func(r *Run) { live(r)[2].At = 47 * time.Second }, 1},
-		"a frame is missing":           {func(r *Run) { r.Subscribers[1].Events = slices.Delete(live(r), 4, 5) }, 1},
-		"a frame arrives just in time": {func(r *Run) { live(r)[2].At = 46 * time.Second }, 0},
-		"a slow subscriber":            {func(r *Run) { live(r)[2].At = time.Minute; r.Subscribers[1].Slow = true }, 0},
-		"a publish is slow":            {func(r *Run) { r.Publishes[frame5].EndedAt = 56 * time.Second }, 1},
-		"a publish is rejected":        {func(r *Run) { r.Publishes[frame5].Result = Rejected }, 1},
-		"a publish gets no response":   {func(r *Run) { r.Publishes[frame4].Result, r.Publishes[frame4].EndedAt = Unknown, 0 }, 1},
-		"a publish is rolled back":     {func(r *Run) { r.Publishes[frame5].Result = RolledBack }, 0},
-		"an ephemeral publish is slow": {func(r *Run) { r.Publishes[frame4+1].EndedAt = 58 * time.Second }, 1},
-		"blocked without a lock":       {func(r *Run) { r.Windows[0].Locked = nil }, 1},
-		"missed without a stall":       {func(r *Run) { r.Windows[0].Stalled = nil }, 2},
-		"deadline after the window":    {func(r *Run) { r.Publishes[frame5].StartedAt, r.Publishes[frame5].EndedAt = 55*time.Second, time.Hour }, 0},
+		"unchanged":                              {func(*Run) {}, 0},
+		"no window":                              {func(r *Run) { live(r)[2].At = time.Hour; r.Windows = nil }, 0},
+		"a frame arrives late":                   {func(r *Run) { live(r)[2].At = 47 * time.Second }, 1},
+		"a frame is missing":                     {func(r *Run) { r.Subscribers[1].Events = slices.Delete(live(r), 4, 5) }, 1},
+		"a frame arrives just in time":           {func(r *Run) { live(r)[2].At = 46 * time.Second }, 0},
+		"a slow subscriber":                      {func(r *Run) { live(r)[2].At = time.Minute; r.Subscribers[1].Slow = true }, 0},
+		"a publish is slow":                      {func(r *Run) { r.Publishes[frame5].EndedAt = 56 * time.Second }, 1},
+		"a publish is rejected":                  {func(r *Run) { r.Publishes[frame5].Result = Rejected }, 1},
+		"a publish gets no response":             {func(r *Run) { r.Publishes[frame4].Result, r.Publishes[frame4].EndedAt = Unknown, 0 }, 1},
+		"a publish is rolled back":               {func(r *Run) { r.Publishes[frame5].Result = RolledBack }, 0},
+		"an ephemeral publish is slow":           {func(r *Run) { r.Publishes[frame4+1].EndedAt = 58 * time.Second }, 1},
+		"a publish blocks on an unlocked stream": {func(r *Run) { r.Windows[0].Locked = nil }, 1},
+		"a non-stalled subscriber misses frames": {func(r *Run) { r.Windows[0].Stalled = nil }, 2},
+		"deadline after the window":              {func(r *Run) { r.Publishes[frame5].StartedAt, r.Publishes[frame5].EndedAt = 55*time.Second, time.Hour }, 0},
 		"a subscription ends": {func(r *Run) {
 			r.Subscribers[1].Events = append(live(r)[:2:2], Event{At: 45 * time.Second, Kind: EventEnd, Explained: true})
 		}, 0},
@@ -360,7 +360,7 @@ func TestCheck_Isolated(t *testing.T) {
 			r.Subscribers[1].Events = append(live(r)[:2:2], Event{At: 38 * time.Second, Kind: EventGap, Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED})
 		}, 0},
 	} {
-		run := windowRun()
+		run := isolationRun()
 		test.change(&run)
 		assert.Len(t, checkIsolated(run), test.violations, name)
 	}

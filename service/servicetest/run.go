@@ -252,7 +252,7 @@ func (r *Recorder) SampleMemory(replica string, bytes, bound int64) {
 	r.memory = append(r.memory, MemorySample{Replica: replica, Bytes: bytes, Bound: bound})
 }
 
-// Window records a window that has ended.
+// Window records a completed period in which to check the Isolated guarantee.
 func (r *Recorder) Window(w Window) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

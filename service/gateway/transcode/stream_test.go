@@ -46,7 +46,7 @@ func TestServeStream_AcquiresAndReleasesSlot(t *testing.T) {
 	stream = f.subscribe(t)
 	require.False(t, stream.Receive())
 	require.Equal(t, connect.CodeUnavailable, connect.CodeOf(stream.Err()))
-	f.requireRejectedUnread(t, subscribeMethod, "application/connect+json", 503)
+	f.requireRejectedBeforeBodyRead(t, subscribeMethod, "application/connect+json", 503)
 }
 
 func TestServeStream_RejectsMalformedRequest(t *testing.T) {
@@ -75,7 +75,7 @@ func TestServeStream_RejectsMalformedRequest(t *testing.T) {
 			}
 		})
 	}
-	f.requireRejectedUnread(t, subscribeMethod, "application/json", 415)
+	f.requireRejectedBeforeBodyRead(t, subscribeMethod, "application/json", 415)
 	requireMemoryReleased(t, f.handler.requestMemory)
 }
 

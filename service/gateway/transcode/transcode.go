@@ -294,8 +294,8 @@ func normalizeContentType(r *http.Request) (mediaType string, ok bool) {
 	return mediaType, true
 }
 
-// isRPCType reports whether media is a supported RPC content type. All of them require a
-// CORS preflight.
+// isRPCType reports whether mediaType is a supported RPC content type. All of them
+// require a CORS preflight.
 func isRPCType(mediaType string) bool {
 	return mediaType == "application/json" || mediaType == "application/proto" || isEnvelopedType(mediaType)
 }
@@ -387,9 +387,9 @@ func (h *Handler) serveUnary(w http.ResponseWriter, r *http.Request, next http.H
 	next.ServeHTTP(w, r)
 }
 
-// readBody reads the request body before ctx's deadline and applies Content-Encoding.
-// For a compressed enveloped message, it reserves the memory that decompression will
-// need.
+// readBody reads the request body before ctx's deadline and decompresses it if
+// Content-Encoding is gzip. For a compressed enveloped message, it reserves the memory
+// that decompression will need.
 func (h *Handler) readBody(ctx context.Context, reserved *reservation, w http.ResponseWriter, r *http.Request) ([]byte, error) {
 	control := http.NewResponseController(w)
 	if deadline, ok := ctx.Deadline(); ok {

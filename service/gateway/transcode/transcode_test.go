@@ -203,8 +203,8 @@ type readerFunc func([]byte) (int, error)
 
 func (f readerFunc) Read(p []byte) (int, error) { return f(p) }
 
-// requireRejectedUnread checks that a request fails without its body being read.
-func (f *fixture) requireRejectedUnread(t *testing.T, path, contentType string, httpStatus int) {
+// requireRejectedBeforeBodyRead checks that a request fails without its body being read.
+func (f *fixture) requireRejectedBeforeBodyRead(t *testing.T, path, contentType string, httpStatus int) {
 	t.Helper()
 	w := httptest.NewRecorder()
 	f.handler.ServeHTTP(w, f.newRequest(t, path, contentType, readerFunc(func([]byte) (int, error) {
@@ -237,7 +237,7 @@ func TestHandler_AuthorizesBeforeReadingBody(t *testing.T) {
 		}
 		return nil
 	}})
-	f.requireRejectedUnread(t, "/v1/publish", "application/json", 401)
+	f.requireRejectedBeforeBodyRead(t, "/v1/publish", "application/json", 401)
 	f.postJSON(t, "/v1/publish", "{}").requireProblem(t, 401, "unauthenticated", "UNAUTHENTICATED")
 	require.Equal(t, 200, f.postJSON(t, "/v1/publish", "{}", "Authorization", "Bearer token").status)
 	for _, protocol := range browserProtocols {

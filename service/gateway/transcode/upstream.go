@@ -37,8 +37,8 @@ const (
 	copyBufferBytes = 8 << 10
 )
 
-// callState is shared, through the request context, by the layers in front of and behind
-// vanguard.
+// callState is per-call state shared by Handler and the upstream proxy. It is passed
+// through vanguard in the request context.
 type callState struct {
 	// needsValidation is true for binary requests, which vanguard forwards without decoding.
 	needsValidation bool

@@ -18,8 +18,9 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// MaxUnreadResponses is the number of concurrent [Conn.LimitUnread] responses per
-// connection. grpc-go buffers each one in full for as long as the client does not read.
+// MaxUnreadResponses is the number of unread unary responses that [Conn.LimitUnread]
+// allows per connection. grpc-go buffers each one in full for as long as the client does
+// not read.
 const MaxUnreadResponses = 32
 
 // ErrNoConn is the INTERNAL status for a call that has no [Conn]. Serving such a call
