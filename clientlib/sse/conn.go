@@ -132,12 +132,16 @@ func (c *conn) attach() error {
 	if c.request.json {
 		encoding = formatJSON
 	}
+	requestNumber := c.handler.requests.Load()
 	for i, s := range c.request.streams {
 		r, err := c.handler.acquire(s)
 		if err != nil {
 			return err
 		}
-		cursor := &cursor{relay: r, wake: c.wake, index: i, format: encoding, start: c.request.starts[i], resuming: c.request.resuming}
+		cursor := &cursor{
+			relay: r, wake: c.wake, index: i, format: encoding,
+			start: c.request.starts[i], requestNumber: requestNumber, resuming: c.request.resuming,
+		}
 		c.cursors = append(c.cursors, cursor)
 		r.enableFormat(encoding)
 		r.watch(cursor)

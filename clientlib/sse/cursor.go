@@ -29,6 +29,8 @@ type cursor struct {
 	index  int
 	format format
 	start  start
+	// requestNumber is the value of Handler.requests after the request arrived.
+	requestNumber uint64
 	// resuming is true if the client was connected before this cursor attached.
 	resuming bool
 
@@ -97,7 +99,7 @@ func (c *cursor) resolveStart() (bool, error) {
 
 func (c *cursor) resolveStartInRing() (found, ready bool) {
 	r := c.relay
-	if c.reattach() {
+	if c.reattach() || !r.confirm(c) {
 		return false, false
 	}
 	r.mu.RLock()
@@ -186,6 +188,9 @@ func (c *cursor) close() {
 	if c.page != nil {
 		c.page.release()
 		c.page = nil
+	}
+	if !c.started {
+		c.relay.abandonConfirmation(c)
 	}
 	c.relay.unwatch(c)
 	c.relay.handler.release(c.relay)

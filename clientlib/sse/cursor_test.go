@@ -87,6 +87,8 @@ func TestCursor_FindsPositionInRingAfterGap(t *testing.T) {
 		`fanfare.gap {"stream":{"channel":"orders","scope":"1"},"reason":"EPOCH_CHANGED","requested":"1-3","oldest":"1","head":"2-3","resume_after":"2-0"}`)
 }
 
+func isLastRequest(r *fanfarev1.SubscribeRequest) bool { return r.GetLast() > 0 }
+
 // Ephemeral frames come only from the relay, so a page must not run ahead of it.
 func TestCursor_WaitsForLaggingRelay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -94,9 +96,14 @@ func TestCursor_WaitsForLaggingRelay(t *testing.T) {
 		u.publish(3)
 		earlier := f.openCaughtUp(streamPath)
 		u.pauseCalls(true)
-		u.publish(1)
-		u.publishEphemeral()
-		u.publish(1)
+		// Publish after the relay is confirmed and before the page is read.
+		u.holdMatching(isLastRequest)
+		time.AfterFunc(time.Millisecond, func() {
+			u.publish(1)
+			u.publishEphemeral()
+			u.publish(1)
+			u.holdSubscribes(false)
+		})
 		b := f.open(streamPath + "?last=1")
 		_, _, err := b.parser.readBlock()
 		require.NoError(t, err)
@@ -119,7 +126,7 @@ func TestCursor_RequiresSubscribedRelay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{SubscribeTimeout: time.Second, RelayBytes: 1})
 		u.publish(3)
-		fromRelay := func(r *fanfarev1.SubscribeRequest) bool { return !r.GetOldest() }
+		fromRelay := func(r *fanfarev1.SubscribeRequest) bool { return !r.GetOldest() && !r.GetLive() }
 		u.holdMatching(fromRelay)
 		f.open(streamPath).expectReconnect("UNAVAILABLE", "")
 		u.holdSubscribes(false)
@@ -143,7 +150,7 @@ func TestCursor_LastWaiterCancelsPageRead(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{MaxReplays: 1, RelayBytes: 1})
 		u.publish(3)
 		f.openCaughtUp(streamPath + "?from=live")
-		u.holdSubscribes(true)
+		u.holdMatching(isLastRequest)
 		requireReads := func(running, waiting int) {
 			t.Helper()
 			stats := f.idleStats()
@@ -154,6 +161,7 @@ func TestCursor_LastWaiterCancelsPageRead(t *testing.T) {
 		for i := range 40 { // two distinct starts
 			conns = append(conns, f.rawGet(fmt.Sprint(streamPath, "?last=", 1+i%2), "HTTP/1.1"))
 		}
+		time.Sleep(time.Second) // confirmations of a burst are delayed
 		requireReads(1, 1)
 		for _, conn := range conns[1:] {
 			require.NoError(t, conn.Close())

@@ -116,4 +116,8 @@
 // client whose position is not in the ring first reads replay pages, which come from
 // short-lived subscriptions shared by clients at the same position. [Config] bounds the
 // rings, the pages and the time that a stalled client may hold them.
+//
+// A relay can lag behind the stream. Before a request uses an existing relay, the handler
+// asks a server for the stream's head and waits until the relay has reached it.
+// Concurrent requests share that check.
 package sse

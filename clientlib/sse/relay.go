@@ -67,6 +67,12 @@ type relay struct {
 	err       error
 	reads     map[start]*readQueue
 	updatedAt time.Time
+	// confirmedThrough is a value of Handler.requests. The relay reflects every commit
+	// that preceded the requests up to that number.
+	confirmedThrough uint64
+	// unconfirmed holds the cursors of later requests. It is nil unless runConfirmations
+	// is running.
+	unconfirmed map[*cursor]struct{}
 
 	// watchersMu guards watchers. It is separate from mu so that woken cursors can read
 	// the ring while the rest are being woken.
@@ -129,10 +135,11 @@ func (r *relay) handle(event clientlib.Event) {
 }
 
 func (r *relay) handleFrameLocked(f *clientlib.Frame) {
+	r.closedHead = clientlib.Position{} // a frame of either kind reopens the stream
 	if f.Ephemeral {
 		r.ephemeral = true
 	} else {
-		r.position, r.closedHead = f.Position, clientlib.Position{}
+		r.position = f.Position
 	}
 	r.addLocked(newEntry(r.stream, f, r.position, r.formats))
 }
@@ -282,7 +289,7 @@ func (h *Handler) acquire(s clientlib.Stream) (*relay, error) {
 	if len(h.relays) >= h.config.MaxRelays && !h.evictLingeringLocked() {
 		return nil, errTooManyRelays
 	}
-	r := &relay{handler: h, stream: s, refs: 1}
+	r := &relay{handler: h, stream: s, refs: 1, confirmedThrough: h.requests.Load()}
 	var ok bool
 	if r.cancel, ok = h.startTaskLocked(r.run); !ok {
 		return nil, errHandlerClosed

@@ -112,3 +112,50 @@ func TestRelay_EvictsRingOfClosedStream(t *testing.T) {
 		require.Equal(t, 3, f.Stats().Connections)
 	})
 }
+
+// A lagging relay must answer exactly like a new one.
+func TestRelay_LagDoesNotAffectNewRequests(t *testing.T) {
+	publish, closeStream := func(u *upstream) { u.publish(3) }, (*upstream).closeStream
+	type steps []func(*upstream)
+	for name, tt := range map[string]struct{ received, delayed steps }{
+		"created":             {nil, steps{publish}},
+		"appended":            {steps{publish}, steps{publish}},
+		"closed":              {steps{publish}, steps{closeStream}},
+		"reopened":            {steps{publish, closeStream}, steps{publish}},
+		"ephemeral reopened":  {steps{publish, closeStream}, steps{(*upstream).publishEphemeral}},
+		"closed and reopened": {steps{publish}, steps{closeStream, publish}},
+		"reopened and closed": {steps{publish, closeStream}, steps{publish, closeStream}},
+	} {
+		for _, query := range []string{"from=oldest", "from=live", "last=2", "after=1-3", "after=2-0", "after=2-3"} {
+			if name == "ephemeral reopened" && query == "from=live" {
+				continue // a relay that was waiting reports position 2-0 as 0-0
+			}
+			t.Run(name+"/"+query, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					f, u := newFakeFixture(t, sse.Config{})
+					for _, step := range tt.received {
+						step(u)
+					}
+					f.openCaughtUp(streamPath).disconnect()
+					u.pauseCalls(true)
+					for _, step := range tt.delayed {
+						step(u)
+					}
+					time.AfterFunc(500*time.Millisecond, func() { u.pauseCalls(false) })
+					transcript := func() []string {
+						b := f.get(streamPath + "?" + query)
+						defer time.AfterFunc(5*time.Second, b.disconnect).Stop()
+						events := []string{b.response.Status}
+						for e, err := b.parser.next(); err == nil; e, err = b.parser.next() {
+							events = append(events, e.String())
+						}
+						return events
+					}
+					got := transcript()
+					time.Sleep(time.Hour) // the relay expires
+					require.Equal(t, transcript(), got)
+				})
+			})
+		}
+	}
+}

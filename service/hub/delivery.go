@@ -22,7 +22,7 @@ type Notice interface{ notice() }
 
 // Subscribed is the first delivery of every subscription.
 type Subscribed struct {
-	// Head is the newest position known to this replica. It is zero if the stream does
+	// Head is the stream's newest position at the start. It is zero if the stream does
 	// not exist, and the final position if the stream is closed.
 	Head backlog.Position
 	// Oldest is the oldest sequence that a new subscription could replay;

@@ -39,9 +39,9 @@
 //     that the database lost commits or the stream was replaced, and subscribers get a
 //     [Gap]. After a change of origin nothing is appended until the head is verified,
 //     because a frame with the next sequence would hide the loss.
-//  4. A start position is rejected only by a read that started after the call to
-//     Subscribe. The tail may lag the store by a few milliseconds, so it can accept a
-//     position but never reject one.
+//  4. Every start is resolved by a load that started after the call to Subscribe. The
+//     tail may lag the store, so it supplies frames but never decides where the head is,
+//     whether a position is valid, or whether the stream is closed.
 //  5. Ephemeral frames are never lost silently. The subscriber gets a [Gap] or
 //     [ErrSlowSubscriber].
 //  6. Memory for frames is bounded whatever clients do. There are limits on each tail,
@@ -53,10 +53,13 @@
 // The hub reads the store in four ways. All but page reads batch many streams into one
 // query, called a round.
 //
-//	load     resolves start positions that the tail cannot serve
+//	load     updates a tail and resolves the starts of new subscriptions
 //	refresh  updates a tail after a held announcement, a resync or a reconnect
 //	check    finds changes whose announcement was lost, once per ResyncInterval
 //	page     fetches frames older than the window
+//
+// While subscriptions arrive in a burst, the next load waits up to [Config.MaxLoadDelay]
+// so that they share it.
 //
 // # Ephemeral frames
 //

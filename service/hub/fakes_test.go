@@ -18,9 +18,7 @@ type fakeStore struct {
 	origin       uint64
 	backlogLimit uint64
 	retentionAge time.Duration
-	// clockAhead is the offset of the store's clock from the hub's.
-	clockAhead time.Duration
-	streams    map[backlog.StreamName]*fakeStream
+	streams      map[backlog.StreamName]*fakeStream
 	// committed holds the payload of every durable frame ever published.
 	committed map[backlog.StreamName]map[backlog.Position]string
 
@@ -88,7 +86,7 @@ func (f *fakeStore) publish(name backlog.StreamName, payload string) backlog.Ann
 	frame := backlog.Frame{
 		Position: backlog.Position{Epoch: n.streamEpoch ^ f.origin, Sequence: n.head},
 		Payload:  []byte(payload),
-		Created:  time.Now().Add(f.clockAhead),
+		Created:  time.Now(),
 	}
 	n.rows = append(n.rows, frame)
 	f.committed[name][frame.Position] = payload
@@ -103,7 +101,7 @@ func (f *fakeStore) publishEphemeral(name backlog.StreamName, payload string) ba
 	s.ephemeral = true
 	return backlog.Announcement{
 		Kind: backlog.AnnounceEphemeral, Stream: name, StreamEpoch: n.streamEpoch, Origin: f.origin,
-		Frame: backlog.Frame{Position: n.headPosition(), Ephemeral: true, Payload: []byte(payload), Created: time.Now().Add(f.clockAhead)},
+		Frame: backlog.Frame{Position: n.headPosition(), Ephemeral: true, Payload: []byte(payload), Created: time.Now()},
 	}
 }
 
@@ -219,7 +217,7 @@ func (f *fakeStore) stateLocked(name backlog.StreamName) backlog.StreamState {
 	n := s.current
 	base := max(n.floor, saturatingSub(n.head, f.backlogLimit))
 	if f.retentionAge > 0 {
-		for base < n.head && time.Until(n.rows[base-n.floor].Created)+f.retentionAge < f.clockAhead {
+		for base < n.head && time.Since(n.rows[base-n.floor].Created) > f.retentionAge {
 			base++
 		}
 	}
@@ -314,7 +312,7 @@ func (f *fakeStore) loadLocked(r backlog.LoadRequest) backlog.Loaded {
 		return l
 	}
 	if f.retentionAge > 0 {
-		l.NotBefore = time.Now().Add(f.clockAhead - f.retentionAge)
+		l.NotBefore = time.Now().Add(-f.retentionAge)
 	}
 	from, bytes := len(n.rows), 0
 	for from > 0 && len(n.rows)-from < r.MaxFrames {

@@ -43,7 +43,12 @@ func encodeForTest(f backlog.Frame) []byte {
 // newFixture starts a connected hub and stops it at cleanup.
 func newFixture(t testing.TB, cfg Config) *fixture {
 	t.Helper()
-	fx := &fixture{t: t, store: newFakeStore()}
+	return newFixtureOn(t, newFakeStore(), cfg)
+}
+
+func newFixtureOn(t testing.TB, store *fakeStore, cfg Config) *fixture {
+	t.Helper()
+	fx := &fixture{t: t, store: store}
 	fx.bus = newFakeBus(fx.store)
 	fx.hub = New(fx.bus, fx.store, encodeForTest, cfg)
 	fx.bus.sink = fx.hub

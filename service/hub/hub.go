@@ -62,6 +62,9 @@ type Config struct {
 	// RoundStreams and RoundBytes limit one batched load. Defaults:
 	// [backlog.MaxLoadRequests], which is also the maximum, and 64 MiB.
 	RoundStreams, RoundBytes int
+	// MaxLoadDelay limits how long a load is delayed so that a burst of new subscriptions
+	// can share it. A negative value disables the delay. Default: 250ms.
+	MaxLoadDelay time.Duration
 	// Linger is how long a stream stays resident after its last subscription closes.
 	// Default: 10s.
 	Linger time.Duration
@@ -93,6 +96,7 @@ func (c *Config) setDefaults() {
 	setDefault(&c.Pagers, 4)
 	setDefault(&c.RoundStreams, backlog.MaxLoadRequests)
 	setDefault(&c.RoundBytes, 64<<20)
+	setDefault(&c.MaxLoadDelay, 250*time.Millisecond)
 	setDefault(&c.Linger, 10*time.Second)
 	setDefault(&c.ResyncInterval, 30*time.Second)
 	setDefault(&c.ListenTimeout, 5*time.Second)
@@ -138,6 +142,8 @@ type Hub struct {
 	sinkHooks wakeHooks
 
 	loads, refreshes *streamQueue
+	// arrivals counts the new subscriptions since the loader last began a round.
+	arrivals atomic.Int64
 	// checks passes one batch at a time from the scheduler to the checker.
 	checks chan []*stream
 	// watched passes streams with withheld reads to the scheduler.
@@ -215,14 +221,14 @@ func (h *Hub) Run(ctx context.Context) error {
 // Subscribe subscribes to a stream, which need not exist yet. It does not block. The
 // caller must close the subscription.
 //
-// The first delivery is [Subscribed], and every frame committed after it reaches the
-// subscription. If the subscription cannot start, reading it returns [ErrNotListening]
-// or the store's error instead.
+// The first delivery is [Subscribed]. It reflects every commit that preceded the call,
+// and every frame committed after it reaches the subscription. If the subscription cannot
+// start, reading it returns [ErrNotListening] or the store's error instead.
 func (h *Hub) Subscribe(name backlog.StreamName, start Start) *Subscription {
 	sub := &Subscription{hub: h, stream: h.acquire(name)}
 	p := &pendingStart{start: start, sub: sub, isNew: true, deadline: time.Now().Add(h.cfg.ListenTimeout)}
-	if session := h.bus.Current(); session.ID != 0 {
-		sub.stream.placeOrQueue(p, session)
+	if h.bus.Current().ID != 0 {
+		sub.stream.queueStart(p)
 		return sub
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), h.cfg.ListenTimeout)
@@ -236,29 +242,24 @@ func (h *Hub) Subscribe(name backlog.StreamName, start Start) *Subscription {
 
 // awaitSession starts p once a listen session is active.
 func (h *Hub) awaitSession(ctx context.Context, p *pendingStart) {
-	session, err := h.bus.Ensure(ctx)
+	_, err := h.bus.Ensure(ctx)
 	if err == nil {
-		p.sub.stream.placeOrQueue(p, session)
+		p.sub.stream.queueStart(p)
 		return
 	}
 	p.sub.fail(fmt.Errorf("%w: %w", ErrNotListening, err))
 }
 
-// placeOrQueue starts the subscription immediately if the tail contains its start
-// position. Otherwise it queues a load.
-func (s *stream) placeOrQueue(p *pendingStart, session backlog.ListenSession) {
-	var hooks wakeHooks
-	defer hooks.call()
+// queueStart queues the load that resolves a new subscription's start. The tail cannot
+// resolve it, because announcements of earlier commits may still be in transit.
+func (s *stream) queueStart(p *pendingStart) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if p.sub.closed {
 		return // closed while waiting for a listen session
 	}
 	s.lastUsed = time.Now()
-	if target, ok := s.resolveFromTailLocked(p.start, session.ID); ok {
-		p.placeLocked(target, &hooks)
-		return
-	}
+	s.hub.arrivals.Add(1)
 	s.pending = append(s.pending, p)
 	s.queueLoadLocked()
 }

@@ -99,7 +99,7 @@ func TestHub_LoadsAndEncodesOnce(t *testing.T) {
 		for _, s := range all {
 			expectPayloads(t, s.readFrames(10+frames), durablePayloads(0, 10+frames))
 		}
-		require.Equal(t, 1, fx.store.loadCount())
+		require.Equal(t, 10, fx.store.loadedFrames)
 		for _, n := range encoded {
 			require.Equal(t, 1, n)
 		}
@@ -112,14 +112,13 @@ func TestHub_Linger(t *testing.T) {
 		fx.publishMany(orders, 0, 5)
 		s := fx.subscribe(orders, Oldest())
 		s.expectCaughtUp()
-		loads := fx.store.loadCount()
 		s.sub.Close()
 		time.Sleep(9 * time.Second)
 		fx.bus.publish(orders, "5")
 		newSub := fx.subscribe(orders, Oldest())
 		newSub.expectCaughtUp()
 		expectPayloads(t, newSub.durable, durablePayloads(0, 6))
-		require.Equal(t, loads, fx.store.loadCount(), "the idle tail must be reused")
+		require.Equal(t, 5, fx.store.loadedFrames, "the idle tail must be reused")
 		time.Sleep(9 * time.Second)
 		newSub.sub.Close()
 		time.Sleep(9 * time.Second)

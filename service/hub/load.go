@@ -34,12 +34,41 @@ func (h *Hub) runLoader(ctx context.Context) error {
 		if len(streams) == 0 {
 			return nil
 		}
+		arrivals := h.arrivals.Swap(0)
 		if !h.loadRound(ctx, streams, size) {
 			retry.Reset()
+			h.awaitBurst(ctx, arrivals, size.streams)
 			continue
 		}
 		if !sleep(ctx, retry.NextBackOff()) {
 			return nil
+		}
+	}
+}
+
+// A burst of n subscriptions has ended once no other arrives for
+// burstQuietTime + n*burstQuietTimeStep.
+const (
+	burstQuietTime     = 4 * time.Millisecond
+	burstQuietTimeStep = 200 * time.Microsecond
+)
+
+// awaitBurst delays the next round until subscriptions stop arriving, the round is full,
+// or Config.MaxLoadDelay has passed. Without the delay, a reconnect storm would keep the
+// store busy with small queries. served is the number of new subscriptions in the previous
+// round. Subscriptions that arrive one at a time are not delayed.
+func (h *Hub) awaitBurst(ctx context.Context, served int64, roundStreams int) {
+	if served <= 1 {
+		return
+	}
+	start := time.Now()
+	waiting, lastArrival := h.arrivals.Load(), start
+	for time.Since(start) < h.cfg.MaxLoadDelay && h.loads.len() < roundStreams && sleep(ctx, burstQuietTime/2) {
+		if n := h.arrivals.Load(); n != waiting {
+			waiting, lastArrival = n, time.Now()
+		}
+		if time.Since(lastArrival) >= burstQuietTime+time.Duration(max(served, waiting))*burstQuietTimeStep {
+			return
 		}
 	}
 }
@@ -49,7 +78,7 @@ func (h *Hub) loadRound(ctx context.Context, streams []*stream, size *roundSize)
 	l, err := h.ensureSession(ctx)
 	var loads []streamLoad
 	for _, s := range streams {
-		if p, ok := s.beginLoad(l, size.bytesFor(len(streams))); ok {
+		if p, ok := s.beginLoad(size.bytesFor(len(streams))); ok {
 			loads = append(loads, p)
 		}
 	}
@@ -160,15 +189,12 @@ func (h *Hub) loadAndApply(ctx context.Context, l backlog.ListenSession, loads [
 	return nil
 }
 
-// beginLoad prepares a load for the pending subscriptions. It returns false if the tail
-// can now serve them all.
-func (s *stream) beginLoad(l backlog.ListenSession, maxBytes int) (streamLoad, bool) {
-	var hooks wakeHooks
-	defer hooks.call()
+// beginLoad prepares a load for the pending subscriptions. It returns false if they have
+// all been closed.
+func (s *stream) beginLoad(maxBytes int) (streamLoad, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.loadQueued = true // keeps resolvePendingLocked from queueing the stream again
-	s.resolvePendingLocked(l.ID, &hooks)
+	s.pending = slices.DeleteFunc(s.pending, func(p *pendingStart) bool { return p.sub.closed })
 	s.loadQueued = false
 	if len(s.pending) == 0 {
 		return streamLoad{}, false
@@ -246,17 +272,18 @@ func (s *stream) loadAfterLocked(batch []*pendingStart) uint64 {
 	capacity := uint64(max(0, s.hub.cfg.TailFrames-len(t.entries)))
 	replayBase := t.replayBase(s.state.Backlog, time.Time{})
 	for _, p := range batch {
-		want := replayBase
+		need, floor := replayBase, replayBase
 		switch p.start.kind {
 		case startLive:
 			continue
 		case startAfter, startAfterSequence:
-			sequence, _ := p.start.sequenceToVerify()
-			want = saturatingSub(sequence, extraLoadFrames)
+			need, _ = p.start.sequenceToVerify()
+			floor = 0
 		case startLast:
-			want = max(replayBase, saturatingSub(t.head.Sequence, p.start.countOrSequence+extraLoadFrames))
+			need = max(replayBase, saturatingSub(t.head.Sequence, p.start.countOrSequence))
 		}
-		if want < t.base.Sequence && t.base.Sequence-want <= capacity {
+		want := max(floor, saturatingSub(need, extraLoadFrames))
+		if need < t.base.Sequence && t.base.Sequence-want <= capacity {
 			after = min(after, want)
 		}
 	}
@@ -286,7 +313,9 @@ func (s *stream) finishLoad(p *streamLoad, l backlog.ListenSession, loaded backl
 	s.endOverdueLocked(l.ID, hooks)
 	s.reconcileHeldLocked(p.snapshot, loaded, s.hub.origin.Load(), hooks)
 	s.placeDeferredLocked(hooks)
-	s.resolvePendingLocked(l.ID, hooks)
+	if len(s.pending) > 0 {
+		s.queueLoadLocked()
+	}
 	s.refreshIfStaleLocked(p.snapshot.readID)
 }
 
@@ -392,6 +421,12 @@ func (q *streamQueue) take(ctx context.Context, n int) []*stream {
 		case <-q.ready:
 		}
 	}
+}
+
+func (q *streamQueue) len() int {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return len(q.streams)
 }
 
 func (q *streamQueue) poll(n int) []*stream {

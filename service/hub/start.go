@@ -85,8 +85,7 @@ type StartResult struct {
 }
 
 // ResolveStart decides where delivery begins. The load must have verified the start's
-// position, and a result with a Gap is valid only if the load started after the
-// subscriber's request.
+// position, and must have started after the subscriber's request.
 //
 // A position is valid if the row at its sequence has the same epoch. A position's epoch
 // does not reveal its stream epoch, so without such a row the Gap's reason is a best
@@ -256,72 +255,6 @@ type placement struct {
 	subscribed Subscribed
 }
 
-// resolveFromTailLocked resolves start without reading the store, and so never yields a
-// Gap. It returns false if the tail was not verified in this listen session, is known to
-// be stale, or does not contain the start.
-func (s *stream) resolveFromTailLocked(start Start, sessionID uint64) (target placement, ok bool) {
-	t := s.current
-	if t == nil || s.verifiedSession != sessionID || !s.held.isEmpty() {
-		return placement{}, false
-	}
-	if t.streamEpoch == 0 {
-		return s.resolveWhileWaitingLocked(start)
-	}
-	replayBase := t.replayBase(s.state.Backlog, s.notBeforeLocked())
-	after, ok := t.resolve(start, replayBase)
-	if !ok {
-		return placement{}, false
-	}
-	return newPlacement(t, after, start, t.head, replayBase+1), true
-}
-
-func (s *stream) resolveWhileWaitingLocked(start Start) (placement, bool) {
-	t := s.current
-	switch {
-	case start.kind == startAfterSequence:
-		return placement{}, false
-	case start.kind != startAfter:
-		return newPlacement(t, backlog.Position{}, start, s.state.Head, s.state.Head.Sequence+1), true
-	case start.position.IsZero() && !s.state.Exists:
-		return newPlacement(t, backlog.Position{}, start, s.state.Head, 1), true
-	case s.closedTail == nil:
-		return placement{}, false
-	}
-	replayBase := s.closedTail.replayBase(s.state.Backlog, s.notBeforeLocked())
-	after, ok := s.closedTail.resolve(start, replayBase)
-	if !ok {
-		return placement{}, false
-	}
-	return newPlacement(s.closedTail, after, start, s.closedTail.head, replayBase+1), true
-}
-
-// resolve returns the position after which delivery begins, if it is in the window. Only
-// frames after the sequence replayBase may be replayed.
-func (t *tail) resolve(start Start, replayBase uint64) (backlog.Position, bool) {
-	switch start.kind {
-	case startLive:
-		return t.head, true
-	case startLast:
-		return t.positionAt(max(replayBase, saturatingSub(t.head.Sequence, start.countOrSequence)))
-	case startAfter:
-		p, ok := t.positionAt(start.position.Sequence)
-		return p, ok && p == start.position && p.Sequence >= replayBase
-	case startAfterSequence:
-		return t.positionAt(max(replayBase, start.countOrSequence))
-	default:
-		return t.positionAt(replayBase)
-	}
-}
-
-func newPlacement(t *tail, after backlog.Position, start Start, head backlog.Position, oldest uint64) placement {
-	return placement{tail: t, after: after, subscribed: Subscribed{
-		Head:        head,
-		Oldest:      oldest,
-		ResumeAfter: after,
-		Resumed:     start.kind == startAfter,
-	}}
-}
-
 // placementForLocked converts the result for an applied load into a placement.
 func (s *stream) placementForLocked(res StartResult, state backlog.StreamState) placement {
 	target := placement{tail: s.current, after: res.After, gap: res.Gap}
@@ -349,9 +282,14 @@ func (s *stream) resolveBatchLocked(batch []*pendingStart, l backlog.Loaded, ses
 	for _, p := range batch {
 		res := ResolveStart(p.start, l)
 		if res.Unverified != 0 {
-			p.start = afterSequence(res.Unverified)
-			s.pending = append(s.pending, p)
-			continue
+			// The load omits the frames that are already in the tail.
+			after, ok := s.current.positionAt(res.Unverified)
+			if !ok {
+				p.start = afterSequence(res.Unverified)
+				s.pending = append(s.pending, p)
+				continue
+			}
+			res = StartResult{After: after}
 		}
 		switch {
 		case canDefer:
@@ -361,27 +299,6 @@ func (s *stream) resolveBatchLocked(batch []*pendingStart, l backlog.Loaded, ses
 		default:
 			p.placeLocked(s.placementForLocked(res, l.State), hooks)
 		}
-	}
-}
-
-// resolvePendingLocked places the pending subscriptions that the tail can serve and
-// queues a load for the rest.
-func (s *stream) resolvePendingLocked(sessionID uint64, hooks *wakeHooks) {
-	waiting := s.pending[:0]
-	for _, p := range s.pending {
-		if p.sub.closed {
-			continue
-		}
-		if target, ok := s.resolveFromTailLocked(p.start, sessionID); ok {
-			p.placeLocked(target, hooks)
-			continue
-		}
-		waiting = append(waiting, p)
-	}
-	clear(s.pending[len(waiting):])
-	s.pending = waiting
-	if len(waiting) > 0 {
-		s.queueLoadLocked()
 	}
 }
 

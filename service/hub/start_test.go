@@ -1,6 +1,7 @@
 package hub
 
 import (
+	"context"
 	"fmt"
 	"sync/atomic"
 	"testing"
@@ -182,10 +183,11 @@ func TestStart_AllKinds(t *testing.T) {
 					if resident {
 						fx.subscribe(orders, Oldest()).expectCaughtUp()
 					}
-					loads := fx.store.loadCount()
+					loads, frames := fx.store.loadCount(), fx.store.loadedFrames
 					s := fx.subscribe(orders, tt.start(fx.store.head(orders)))
 					if resident {
-						require.Equal(t, loads, fx.store.loadCount(), "the tail must serve the start")
+						require.Equal(t, loads+1, fx.store.loadCount())
+						require.Equal(t, frames, fx.store.loadedFrames, "the tail must supply the frames")
 					}
 					got := s.subscribed
 					require.Equal(t, fx.store.head(orders), got.Head)
@@ -304,7 +306,6 @@ func TestRetention_AgeLimitsOnlyNewSubscriptions(t *testing.T) {
 		time.Sleep(45 * time.Second)
 		fx.publishMany(orders, 10, 5)
 		time.Sleep(30 * time.Second)
-		// From the tail, without a query.
 		s := fx.subscribe(orders, Oldest())
 		s.expectCaughtUp()
 		expectPayloads(t, s.durable, durablePayloads(10, 5))
@@ -313,26 +314,6 @@ func TestRetention_AgeLimitsOnlyNewSubscriptions(t *testing.T) {
 		expectPayloads(t, slow.readFrames(15), durablePayloads(0, 15))
 		time.Sleep(time.Minute)
 		fx.subscribe(orders, Oldest()).expectCaughtUp()
-	})
-}
-
-// The age cutoff advances with elapsed time, so a jump in the store's clock expires
-// nothing.
-func TestRetention_IgnoresClockJump(t *testing.T) {
-	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		fx.store.retentionAge, fx.store.clockAhead = time.Minute, -3*time.Hour
-		fx.publishMany(orders, 0, 10)
-		fx.subscribe(orders, Oldest()).expectCaughtUp()
-		time.Sleep(30 * time.Second)
-		fx.store.clockAhead += 2 * time.Hour
-		fx.publishMany(orders, 10, 5)
-		s := fx.subscribe(orders, Oldest())
-		s.expectCaughtUp()
-		expectPayloads(t, s.durable, durablePayloads(0, 15))
-		time.Sleep(31 * time.Second)
-		s = fx.subscribe(orders, Oldest())
-		s.expectCaughtUp()
-		expectPayloads(t, s.durable, durablePayloads(10, 5))
 	})
 }
 
@@ -396,7 +377,6 @@ func TestRetention_ChangesOnClosedStream(t *testing.T) {
 		waitingSub := fx.subscribe(orders, Live())
 		for _, n := range []int{5, 20, 0, 12, 3} {
 			fx.setRetention(uint64(n), 0)
-			loads := fx.store.loadCount()
 			for sequence := range last.Sequence {
 				from := int(sequence) + 1
 				p := backlog.Position{Epoch: last.Epoch, Sequence: uint64(from)}
@@ -412,7 +392,6 @@ func TestRetention_ChangesOnClosedStream(t *testing.T) {
 				expectPayloads(t, newSub.durable, durablePayloads(from, 20-from))
 				newSub.readUntil("Closed", func() bool { return len(newSub.notices) == 2 })
 			}
-			require.Equal(t, max(0, 20-n-1), fx.store.loadCount()-loads, "only a Gap needs a load")
 		}
 		waitingSub.expectCaughtUp()
 		waitingSub.expectIdle()
@@ -425,7 +404,7 @@ func TestRetention_ReadsFinishOutOfOrder(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 20)
 		fx.subscribe(orders, Oldest()).expectCaughtUp()
-		fx.store.trim(orders, 15) // forces a load for the next subscription
+		fx.store.trim(orders, 15)
 		var fired atomic.Bool
 		fx.store.afterRead = func(string) {
 			if !fired.Swap(true) { // only while the loader's result is in flight
@@ -503,4 +482,84 @@ func (fx *fixture) expectResume(name backlog.StreamName, p backlog.Position, bas
 	}
 	s.expectCaughtUp()
 	expectPayloads(fx.t, s.durable, durablePayloads(from, head-from))
+}
+
+// A lagging hub must answer exactly like a hub that has nothing cached.
+func TestStart_UnaffectedByLaggingTail(t *testing.T) {
+	publish := func(fx *fixture) { fx.publishMany(orders, 0, 3) }
+	closeStream := func(fx *fixture) { fx.bus.close(orders) }
+	type steps []func(*fixture)
+	for name, tt := range map[string]struct{ announced, delayed steps }{
+		"created":             {nil, steps{publish}},
+		"created and closed":  {nil, steps{publish, closeStream}},
+		"appended":            {steps{publish}, steps{publish}},
+		"closed":              {steps{publish}, steps{publish, closeStream}},
+		"reopened":            {steps{publish, closeStream}, steps{publish}},
+		"closed and reopened": {steps{publish}, steps{closeStream, publish}},
+		"reopened and closed": {steps{publish, closeStream}, steps{publish, closeStream}},
+		"trimmed":             {steps{publish}, steps{publish, func(fx *fixture) { fx.store.trim(orders, 1) }}},
+		"removed":             {steps{publish}, steps{func(fx *fixture) { fx.store.remove(orders) }}},
+		"first ephemeral":     {steps{publish}, steps{func(fx *fixture) { fx.publishEphemerals(orders, 0, 1) }, publish}},
+	} {
+		for i, mode := range []string{"oldest", "live", "last", "after zero", "after old head", "after new head"} {
+			for _, poll := range []bool{false, true} {
+				t.Run(fmt.Sprintf("%s/%s/poll=%t", name, mode, poll), func(t *testing.T) {
+					withHub(t, Config{PollOnly: poll}, func(t *testing.T, fx *fixture) {
+						fx.bus.setDropAll(poll)
+						for _, step := range tt.announced {
+							step(fx)
+						}
+						oldHead := fx.subscribe(orders, Oldest()).subscribed.Head
+						fx.bus.hold()
+						for _, step := range tt.delayed {
+							step(fx)
+						}
+						start := []Start{Oldest(), Live(), Last(2), After(backlog.Position{}), After(oldHead), After(fx.store.head(orders))}[i]
+						got := fx.subscribe(orders, start)
+						fx.bus.release(false)
+						want := newFixtureOn(t, fx.store, Config{PollOnly: poll}).subscribe(orders, start)
+						for _, s := range []*subscriber{got, want} {
+							ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+							defer cancel()
+							for err := error(nil); err == nil; {
+								_, err = s.next(ctx)
+							}
+						}
+						require.Equal(t, want.subscribed, got.subscribed)
+						require.Equal(t, want.notices, got.notices)
+						require.Equal(t, want.all, got.all)
+					})
+				})
+			}
+		}
+	}
+}
+
+func TestStart_IgnoresLoadAlreadyInProgress(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.bus.hold()
+		fx.store.afterRead = func(string) { time.Sleep(time.Second) }
+		first := fx.subscribeAsync(orders, Live())
+		synctest.Wait()
+		head := fx.bus.publish(orders, "after the first load")
+		require.Equal(t, head, fx.subscribe(orders, Live()).subscribed.Head)
+		<-first
+	})
+}
+
+func TestStart_ReconnectStormSharesLoads(t *testing.T) {
+	for _, streams := range []int{1, 10_000} {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			fx.store.setBeforeRead(func(string) { time.Sleep(time.Millisecond) })
+			for _, state := range []string{"not resident", "resident"} {
+				loads := fx.store.loadCount()
+				for i := range 10_000 { // spread over five seconds
+					t.Cleanup(fx.hub.Subscribe(streamName(i%streams), Oldest()).Close)
+					time.Sleep(500 * time.Microsecond)
+				}
+				time.Sleep(time.Second)
+				require.LessOrEqual(t, fx.store.loadCount()-loads, 40, "%d streams, %s", streams, state)
+			}
+		})
+	}
 }

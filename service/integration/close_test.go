@@ -2,6 +2,7 @@ package integration
 
 import (
 	"math/rand/v2"
+	"strconv"
 	"testing"
 	"time"
 
@@ -131,4 +132,31 @@ func TestCloseStream_InTransactionBlocksPublish(t *testing.T) {
 	publishDuringClose("commit")
 	sub.requireClosed(sub.position)
 	fx.subscribe(fromOldest(testStream)).requirePayloads("after commit")
+}
+
+func TestSubscribe_ReopenedStreamOnLaggingReplica(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), noResync)
+	fx.startWithListenerProxy().Delay(500 * time.Millisecond)
+	polling := fx.startReplica(fx.db.URL, func(c *servicetest.Config) { c.PollInterval = time.Hour })
+	session := servicetest.NewSessionClient(fx.replicaB.Client)
+	defer session.Close()
+	for name, client := range map[string]fanfarev1.FanfareServiceClient{"Subscribe": fx.replicaB.Client, "Session": session, "polling": polling.Client} {
+		for i, want := range [][]string{{"0", "1", "2"}, {"0", "1", "2"}, {"2"}, {}} {
+			s := backlog.StreamName{Channel: name, Scope: strconv.Itoa(i)}
+			old := fx.publish(durable(s, "old"))
+			fx.subscribeVia(client, live(s)) // makes the stream resident
+			require.NoError(t, fx.closeStream(s))
+			head := fx.publishAll(durable(s, "0"), durable(s, "1"), durable(s, "2"))[2]
+
+			request := []*fanfarev1.SubscribeRequest{after(s, old), fromOldest(s), lastN(s, 1), live(s)}[i]
+			sub := fx.subscribeVia(client, request)
+			require.Equal(t, head, toPosition(sub.subscribed.GetHead()), request)
+			if request.GetAfter() != nil {
+				sub.requireGap(fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED)
+			}
+			sub.awaitCaughtUp()
+			require.Equal(t, want, payloads(sub.frames), request)
+		}
+	}
 }

@@ -3,6 +3,7 @@ package integration
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"testing"
 	"time"
@@ -177,31 +178,41 @@ func TestDatabaseQueries_SharedDuringReconnectStorm(t *testing.T) {
 	fx := newFixture(t, db, noJanitor, noResync)
 	proxy, conn := fx.startWithListenerProxy(), fx.dialSQL()
 	pgtest.Exec(t, conn, "create extension pg_stat_statements")
-	requireQueries := func(limit int, action func()) {
+	requireQueries := func(name string, limit int, action func()) {
 		pgtest.Exec(t, conn, "select pg_stat_statements_reset()")
+		start := time.Now()
 		action()
 		queries := pgtest.Query[int](t, conn, `select coalesce(sum(calls), 0) from pg_stat_statements
 			where query like '%channel_frames%' or query like '%stream_states%'`)
-		require.Positive(t, queries)
-		require.LessOrEqual(t, queries, limit)
+		t.Logf("%s: %d queries in %s", name, queries, time.Since(start))
+		require.Positive(t, queries, name)
+		require.LessOrEqual(t, queries, limit, name)
 	}
-	const streams = 200
+	streams := testenv.Scale(300, 10_000)
 	first := fx.publishToStreams(streams, "first")
 	fx.publishToStreams(streams, "second")
 	var subs []*subscription
-	requireQueries(40, func() {
-		requests := generate(streams, func(i int) *fanfarev1.SubscribeRequest { return after(nthStream(i), first[i]) })
-		subs = fx.subscribeN(fx.replicaB.Client, testenv.Scale(600, 5000), requests...)
-		for _, sub := range subs {
-			sub.requirePayloads("second")
+	for _, n := range []int{1, streams} {
+		requests := generate(n, func(i int) *fanfarev1.SubscribeRequest { return after(nthStream(i), first[i]) })
+		for _, state := range []string{"not resident", "resident"} {
+			for _, sub := range subs {
+				sub.cancel()
+			}
+			fx.awaitSubscribers(0)
+			requireQueries(fmt.Sprintf("%d streams, %s", n, state), 40, func() {
+				subs = fx.subscribeN(fx.replicaB.Client, streams, requests...)
+				for _, sub := range subs {
+					sub.requirePayloads("second")
+				}
+			})
 		}
-	})
+	}
 
 	proxy.Refuse()
 	proxy.Cut()
 	fx.awaitListening(false)
 	fx.publishToStreams(streams, "third")
-	requireQueries(10, func() {
+	requireQueries("listener reconnect", 10, func() {
 		proxy.Restore()
 		for _, sub := range subs {
 			sub.requirePayloads("third")

@@ -130,12 +130,12 @@ func stormScenario() Scenario {
 			{
 				Name: "many-streams", Short: "10,000 subscribers on separate streams, 5 frames each to replay",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Streams: 10_000, Frames: 5, Bytes: 200},
-				Run:   stormRunner("bare grpc-go, no replay", false, 40), Restarts: true,
+				Run:   stormRunner("bare grpc-go, no replay", false), Restarts: true,
 			},
 			{
 				Name: "one-stream", Short: "10,000 subscribers of one stream with 1,000 frames to replay",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Streams: 1, Frames: 1000, Bytes: 200},
-				Run:   stormRunner("bare grpc-go, same replay", true, 3), Restarts: true,
+				Run:   stormRunner("bare grpc-go, same replay", true), Restarts: true,
 			},
 		},
 	}
@@ -143,6 +143,9 @@ func stormScenario() Scenario {
 
 // maxStormRatio is the target for recovery time relative to the reference.
 const maxStormRatio = 1.5
+
+// maxStormQueries is the target for the number of backlog reads in one round.
+const maxStormQueries = 40
 
 // stormResult is the result of one round.
 type stormResult struct {
@@ -153,7 +156,7 @@ type stormResult struct {
 
 // stormRunner returns a Case.Run that measures the time until all subscribers have
 // caught up. If referenceReplays is true, the reference server replays the same frames.
-func stormRunner(reference string, referenceReplays bool, maxQueries float64) func(context.Context, *Run) error {
+func stormRunner(reference string, referenceReplays bool) func(context.Context, *Run) error {
 	return func(ctx context.Context, r *Run) error {
 		server, channel, err := r.prefilledServer(ctx, r.Sizes.Streams)
 		if err != nil {
@@ -174,11 +177,11 @@ func stormRunner(reference string, referenceReplays bool, maxQueries float64) fu
 		if err != nil {
 			return err
 		}
-		return reportStorm(r, m, reference, maxQueries)
+		return reportStorm(r, m, reference)
 	}
 }
 
-func reportStorm(r *Run, m *Results[stormResult], reference string, maxQueries float64) error {
+func reportStorm(r *Run, m *Results[stormResult], reference string) error {
 	milliseconds := func(s stormResult) float64 { return s.seconds * 1000 }
 	metrics := []Metric{{
 		Name: "time until all subscribers have caught up", Unit: "ms", Values: m.Values(Fanfare, milliseconds),
@@ -200,7 +203,7 @@ func reportStorm(r *Run, m *Results[stormResult], reference string, maxQueries f
 	})
 	switch {
 	case counted:
-		metrics = append(metrics, Metric{Name: "backlog queries", Values: queries, Target: AtMost(maxQueries)})
+		metrics = append(metrics, Metric{Name: "backlog queries", Values: queries, Target: AtMost(maxStormQueries)})
 	case r.Database != "":
 		r.Notef("%s %s: counting backlog queries requires --reference and the pg_stat_statements extension", r.Scenario, r.Case)
 	}

@@ -1,0 +1,149 @@
+package sse
+
+import (
+	"context"
+	"log/slog"
+	"time"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+)
+
+// Each confirmation costs the server a read. After one that several requests shared, the
+// next is delayed in proportion to their number, so that a reconnect storm needs few.
+const (
+	confirmDelayPerRequest = time.Millisecond
+	maxConfirmDelay        = 250 * time.Millisecond
+)
+
+// confirm reports whether c may use the relay: the relay reflects every commit that
+// preceded c's request, or has an error for c to report. Otherwise c is woken later.
+func (r *relay) confirm(c *cursor) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if c.requestNumber <= r.confirmedThrough || r.err != nil {
+		return true
+	}
+	if r.unconfirmed == nil {
+		if _, ok := r.handler.startTask(r.runConfirmations); !ok {
+			c.fail(errHandlerClosed)
+			return false
+		}
+		r.unconfirmed = map[*cursor]struct{}{}
+	}
+	r.unconfirmed[c] = struct{}{}
+	return false
+}
+
+func (r *relay) abandonConfirmation(c *cursor) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	delete(r.unconfirmed, c)
+}
+
+// runConfirmations compares the relay with the stream's head until no cursor is waiting.
+func (r *relay) runConfirmations(ctx context.Context) {
+	for r.continueConfirming() {
+		through, epoch, start := r.handler.requests.Load(), r.epoch(), time.Now()
+		var delay time.Duration
+		switch state, err := r.fetchState(ctx); {
+		case err != nil:
+			r.handler.logError(ctx, slog.LevelWarn, "SSE stream state check failed", err, "stream", r.stream.String())
+			delay = min(relayLagTimeout, r.handler.config.SubscribeTimeout) - time.Since(start)
+		case r.epoch() != epoch && !r.hasReached(state):
+			// The relay may be ahead of the state, so ask again instead of waiting.
+		case r.awaitState(ctx, state):
+			delay = min(time.Duration(r.markConfirmed(through)-1)*confirmDelayPerRequest, maxConfirmDelay)
+		}
+		select {
+		case <-time.After(delay):
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// continueConfirming reports whether a cursor is waiting. If none is, the caller must stop.
+func (r *relay) continueConfirming() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if len(r.unconfirmed) == 0 {
+		r.unconfirmed = nil
+	}
+	return r.unconfirmed != nil
+}
+
+// markConfirmed wakes the cursors of the requests up to the given number and returns
+// their count.
+func (r *relay) markConfirmed(through uint64) (woken int) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.confirmedThrough = through
+	for c := range r.unconfirmed {
+		if c.requestNumber <= through {
+			delete(r.unconfirmed, c)
+			c.wake()
+			woken++
+		}
+	}
+	return woken
+}
+
+// fetchState returns the acknowledgment of a temporary live subscription. Unlike
+// GetStream calls, subscriptions share the server's database queries.
+func (r *relay) fetchState(ctx context.Context) (*clientlib.Subscribed, error) {
+	ctx, cancel := context.WithTimeout(ctx, r.handler.config.SubscribeTimeout)
+	defer cancel()
+	s := r.handler.client.Subscribe(ctx, r.stream, clientlib.Live(), clientlib.WithReadAhead(relayReadAhead))
+	defer func() { _ = s.Close() }()
+	for {
+		e, err := s.Next(ctx)
+		if subscribed, ok := e.(*clientlib.Subscribed); ok || err != nil {
+			return subscribed, err
+		}
+	}
+}
+
+// awaitState reports whether the relay reaches the given state within relayLagTimeout.
+// Epochs are unordered, so a relay that is already in a later epoch may not match.
+func (r *relay) awaitState(ctx context.Context, state *clientlib.Subscribed) bool {
+	ctx, cancel := context.WithTimeout(ctx, relayLagTimeout)
+	defer cancel()
+	changed := make(chan struct{}, 1)
+	watcher := &cursor{wake: func() {
+		select {
+		case changed <- struct{}{}:
+		default:
+		}
+	}}
+	r.watch(watcher)
+	defer r.unwatch(watcher)
+	for !r.hasReached(state) {
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return false
+		}
+	}
+	return true
+}
+
+func (r *relay) epoch() uint64 {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return r.position.Epoch
+}
+
+func (r *relay) hasReached(state *clientlib.Subscribed) bool {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	switch head := state.Head; {
+	case head.IsZero(): // the stream does not exist
+		return r.position.IsZero()
+	case state.ResumeAfter.IsZero(): // the stream is closed
+		return r.closedHead == head
+	case r.position.IsZero(): // ephemeral frames do not reveal their epoch to the relay
+		return head.Sequence == 0 && r.ephemeral
+	default:
+		return r.position.Epoch == head.Epoch && r.position.Sequence >= head.Sequence
+	}
+}
