@@ -12,11 +12,10 @@
 // restore, or promotion of a lagging standby) assigns their numbers again.
 //
 // A position's epoch is the XOR of two values. The stream epoch is chosen at random when
-// the stream is created or reopened. The origin identifies the database server process
-// that wrote the frame (on PostgreSQL, a hash of its system identifier, timeline and
-// start time) and is stored with the frame. Stored positions therefore stay valid across
-// a restart or lossless switchover, while a reused sequence number gets a different
-// epoch.
+// the stream is created or reopened. The origin identifies the database history in which
+// the frame was written. It changes after a restart, failover or restore, and is stored
+// with the frame. Stored positions therefore stay valid across a restart or lossless
+// switchover, while a reused sequence number gets a different epoch.
 //
 // For example, a client has received 41-7. The database is restored to frame 5 and two
 // more frames are published, so frame 7 now has position 99-7. When the client resumes

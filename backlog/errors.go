@@ -31,7 +31,7 @@ var (
 	ErrSequenceExhausted = errors.New("stream sequence numbers exhausted; close the stream to start a new epoch")
 	// ErrOriginMismatch means a read reached a server that has an unexpected origin or
 	// is in recovery. The result was discarded.
-	ErrOriginMismatch = errors.New("origin mismatch: the read and the listener reached different database servers")
+	ErrOriginMismatch = errors.New("origin mismatch: the connection pool and the listener see different database histories")
 	// ErrEpochGone means the requested stream epoch was replaced or removed, or the
 	// frame at the requested position has a different epoch.
 	ErrEpochGone = errors.New("the position's stream epoch no longer exists")

@@ -32,7 +32,8 @@ const maxIdentifierBytes = 63
 type Config struct {
 	// URL is the database's connection string. It must point to PostgreSQL or a
 	// session-mode pooler; LISTEN does not work through a transaction-mode pooler. With
-	// several hosts, the first one not in recovery is used.
+	// several hosts, the first primary that matches target_session_attrs (default
+	// read-write) is used.
 	URL string
 	// Instance names the replica in pg_stat_activity: application_name is
 	// fanfare-listen/INSTANCE, truncated to 63 bytes.

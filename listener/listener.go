@@ -83,12 +83,14 @@ type Listener struct {
 	started  bool
 	stopped  bool
 	channels map[string]*registration
-	// dirty means that the session has not applied the latest change to channels.
-	// Setting it must be followed by interrupt.
+	// dirty means that the session has not applied the latest change to channels or
+	// staleSession. Setting it must be followed by interrupt.
 	dirty         bool
 	interrupt     context.CancelFunc // ends the wait in progress; nil if there is none
 	state         State
 	sessionPooler bool // a probe arrived through the pooler, so it is in session mode
+	// staleSession is the latest session that RefreshOrigin asked to end.
+	staleSession backlog.ListenSession
 	// changed is closed and replaced to wake callers of Ensure.
 	changed chan struct{}
 }
@@ -206,6 +208,27 @@ func (l *Listener) Current() backlog.ListenSession {
 	return l.state.Session
 }
 
+// minRefreshInterval limits the reconnect rate while reconnecting yields the same origin.
+const minRefreshInterval = time.Second
+
+// RefreshOrigin reconnects in the background if the active session has the given origin.
+// Call it when another connection reports a different origin: the database may have been
+// restored, or the session may be on a former primary. Repeated calls with one origin
+// cause at most one reconnect per second.
+func (l *Listener) RefreshOrigin(origin uint64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	active := l.state.Session
+	if active.ID == 0 || active.Origin != origin {
+		return
+	}
+	if l.staleSession.Origin == origin && time.Since(l.state.Since) < minRefreshInterval {
+		return
+	}
+	l.staleSession = active
+	l.wakeSessionLocked()
+}
+
 // State returns the listener's state.
 func (l *Listener) State() State {
 	l.mu.Lock()
@@ -233,6 +256,10 @@ func (l *Listener) updateChannels(f func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	f()
+	l.wakeSessionLocked()
+}
+
+func (l *Listener) wakeSessionLocked() {
 	l.dirty = true
 	if l.interrupt != nil {
 		l.interrupt()

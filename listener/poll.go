@@ -46,6 +46,7 @@ type PollConfig struct {
 type Poll struct {
 	config PollConfig
 	logger *slog.Logger
+	wake   chan struct{} // ends the wait between two queries
 
 	// Owned by Run's goroutine.
 	logs          logsample.Sampler
@@ -67,7 +68,7 @@ func NewPoll(cfg PollConfig) *Poll {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
-	return &Poll{config: cfg, logger: cfg.Logger, logs: logsample.Sampler{Burst: logBurst}, changed: make(chan struct{})}
+	return &Poll{config: cfg, logger: cfg.Logger, wake: make(chan struct{}, 1), logs: logsample.Sampler{Burst: logBurst}, changed: make(chan struct{})}
 }
 
 // Run polls until ctx ends and then returns nil. It reports a new session to sink after
@@ -90,7 +91,10 @@ func (p *Poll) Run(ctx context.Context, sink backlog.Sink) error {
 			wait = retry.NextBackOff()
 			p.handleFailure(sink, err, wait)
 		}
-		if !sleep(ctx, wait) {
+		select {
+		case <-time.After(wait):
+		case <-p.wake:
+		case <-ctx.Done():
 			return nil
 		}
 	}
@@ -125,6 +129,18 @@ func (p *Poll) Current() backlog.ListenSession {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.reported
+}
+
+// RefreshOrigin starts the next query early if the active session has the given origin.
+// It does not block.
+func (p *Poll) RefreshOrigin(origin uint64) {
+	if active := p.Current(); active.ID == 0 || active.Origin != origin {
+		return
+	}
+	select {
+	case p.wake <- struct{}{}:
+	default:
+	}
 }
 
 func (p *Poll) query(ctx context.Context) (uint64, error) {

@@ -13,6 +13,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/fanfare-io/fanfare/backlog"
 )
 
 var (
@@ -54,7 +56,8 @@ type session struct {
 	probed   bool   // a probe has been committed on this connection
 }
 
-// connect dials, applies sessionSettings and rejects servers in recovery.
+// connect dials, applies sessionSettings and rejects servers that are in recovery or do
+// not match target_session_attrs.
 func (l *Listener) connect(ctx context.Context) (*session, error) {
 	s := &session{listener: l, dialer: newDialer(), timeout: l.config.CommandTimeout, listened: map[string][]*attachment{}}
 	// Parsing reads the password, service and certificate files, which may have been rotated.
@@ -64,8 +67,17 @@ func (l *Listener) connect(ctx context.Context) (*session, error) {
 	}
 	config.DialFunc = s.dialer.dial
 	config.OnNotification = func(_ *pgconn.PgConn, n *pgconn.Notification) { s.received = append(s.received, *n) }
+	checkSessionAttrs := config.ValidateConnect
+	if checkSessionAttrs == nil {
+		checkSessionAttrs = pgconn.ValidateConnectTargetSessionAttrsReadWrite
+	}
 	// Validating here makes pgconn try the next host after a rejection.
-	config.ValidateConnect = s.prepare
+	config.ValidateConnect = func(ctx context.Context, conn *pgconn.PgConn) error {
+		if err := s.prepare(ctx, conn); err != nil {
+			return err
+		}
+		return checkSessionAttrs(ctx, conn)
+	}
 	conn, err := pgconn.ConnectConfig(ctx, config)
 	if err != nil {
 		s.dialer.abandon()
@@ -260,6 +272,10 @@ func (s *session) serve(ctx context.Context) error {
 		if err := s.syncChannels(ctx); err != nil {
 			return err
 		}
+		// This check must follow syncChannels, which consumes RefreshOrigin's wake-up.
+		if s.listener.isStale(s.connected.Session) {
+			return backlog.ErrOriginMismatch
+		}
 		if !time.Now().Before(s.nextPing) {
 			if err := s.ping(ctx); err != nil {
 				return err
@@ -288,6 +304,12 @@ func (s *session) syncChannels(ctx context.Context) error {
 		s.listener.logger.Info("channel listen "+name, "session", s.connected.Session.ID)
 	}
 	return nil
+}
+
+func (l *Listener) isStale(session backlog.ListenSession) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.staleSession == session
 }
 
 func (l *Listener) isDirty() bool {
@@ -503,6 +525,9 @@ func withAdvice(err error) error {
 func adviceFor(err error) string {
 	if errors.Is(err, errRecovery) {
 		return "point --listen-database-url at the primary"
+	}
+	if errors.Is(err, pgconn.ErrReadOnlyConnection) {
+		return "point --listen-database-url at the writable primary, or add target_session_attrs=primary if only its role is read-only"
 	}
 	var pgErr *pgconn.PgError
 	if !errors.As(err, &pgErr) {

@@ -252,7 +252,7 @@ var storeErrors = []struct {
 	{
 		sentinel: backlog.ErrOriginMismatch, code: codes.Unavailable,
 		reason: fanfarev1.ErrorReason_ERROR_REASON_STORE_UNAVAILABLE, retryIn: storeRetryDelay,
-		message: storeUnavailableMessage,
+		message: "origin mismatch: the server is reconnecting after a database failover or restore; retry later",
 	},
 	{
 		sentinel: hub.ErrNotListening, code: codes.Unavailable,

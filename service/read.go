@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
@@ -57,15 +58,11 @@ type readFramesParams struct {
 	load  backlog.LoadRequest
 	start hub.Start
 	limit int
-	// origin identifies the database that the listener is connected to, or is 0 if
-	// unknown. It prevents reads from the old primary after a switchover.
-	origin uint64
 }
 
 // readFrames resolves the starting position and reads one page. It retries if the stream
 // is trimmed or reopened between those two steps.
 func (s *Server) readFrames(ctx context.Context, r readFramesParams) (*fanfarev1.ReadFramesResponse, error) {
-	r.origin = s.bus.Current().Origin
 	var err error
 	for range maxReadFramesTries {
 		var response *fanfarev1.ReadFramesResponse
@@ -77,8 +74,32 @@ func (s *Server) readFrames(ctx context.Context, r readFramesParams) (*fanfarev1
 	return nil, fmt.Errorf("%w: stream changed during %d consecutive reads: %w", backlog.ErrUnavailable, maxReadFramesTries, err)
 }
 
+// originRefreshTimeout limits a read's wait for a new listen session.
+const originRefreshTimeout = 5 * time.Second
+
+// loadStream reads one stream from the database that the listener is connected to, which
+// prevents reads from the old primary after a switchover. An origin mismatch makes the
+// listener reconnect and may be harmless (VACUUM FULL), so the read is retried once in the
+// next listen session.
+func (s *Server) loadStream(ctx context.Context, request backlog.LoadRequest) (backlog.LoadResult, error) {
+	session, requests := s.bus.Current(), []backlog.LoadRequest{request}
+	result, err := s.store.Load(ctx, session.Origin, requests)
+	if !errors.Is(err, backlog.ErrOriginMismatch) {
+		return result, err
+	}
+	waitCtx, cancel := context.WithTimeout(ctx, originRefreshTimeout)
+	defer cancel()
+	for waitCtx.Err() == nil {
+		if next := s.bus.Current(); next.ID > session.ID {
+			return s.store.Load(ctx, next.Origin, requests)
+		}
+		sleep(waitCtx, busPollInterval)
+	}
+	return result, err
+}
+
 func (s *Server) readFramesOnce(ctx context.Context, r readFramesParams) (*fanfarev1.ReadFramesResponse, error) {
-	result, err := s.store.Load(ctx, r.origin, []backlog.LoadRequest{r.load})
+	result, err := s.loadStream(ctx, r.load)
 	if err != nil {
 		return nil, err
 	}
@@ -88,7 +109,7 @@ func (s *Server) readFramesOnce(ctx context.Context, r readFramesParams) (*fanfa
 	if resolved.WaitsForEpoch || resolved.After == loaded.State.Head {
 		return response, nil
 	}
-	page, err := s.store.ReadPage(ctx, r.origin, backlog.PageRequest{
+	page, err := s.store.ReadPage(ctx, result.Origin, backlog.PageRequest{
 		Stream:      r.load.Stream,
 		StreamEpoch: loaded.State.StreamEpoch,
 		After:       resolved.After,
@@ -147,7 +168,7 @@ func (s *Server) GetStream(ctx context.Context, req *fanfarev1.GetStreamRequest)
 	if err := s.authorize(ctx, auth.Subscribe, stream); err != nil {
 		return nil, err
 	}
-	result, err := s.store.Load(ctx, s.bus.Current().Origin, []backlog.LoadRequest{{Stream: stream}})
+	result, err := s.loadStream(ctx, backlog.LoadRequest{Stream: stream})
 	if err != nil {
 		return nil, toReadError(err)
 	}

@@ -56,9 +56,9 @@ func (s serverInfo) validate(logger *slog.Logger) error {
 	case s.encoding != "UTF8":
 		return fmt.Errorf("unsupported database encoding %s; create the database with ENCODING 'UTF8'", s.encoding)
 	case s.recovery:
-		return errors.New("server is in recovery (a standby) and supports neither writes nor LISTEN; use the primary's URL, or list all hosts and add target_session_attrs=read-write")
+		return errStandby
 	case s.readOnly:
-		return errors.New("connection is read-only; unset default_transaction_read_only for the role and the database")
+		return errReadOnly
 	}
 	if fixed := fixedServerVersions[s.version/10000]; s.version < fixed {
 		logger.Warn("this PostgreSQL release has a bug that can make LISTEN fail; update the server",
@@ -194,7 +194,7 @@ const objectsSQL = `
 	    left join pg_class c on c.relname = v.name and c.relnamespace = (select oid from pg_namespace where nspname = $1)),
 	func as (
 	  select to_regprocedure(quote_ident($1) || '.' || signature)::oid as oid, signature
-	    from unnest(array['_origin()', '_remember_origin()', '_publish(text[],text[],bytea[],text[],text[],text[],text[],bigint[],bigint[],boolean[],text,int)',
+	    from unnest(array['_origin()', '_publish(text[],text[],bytea[],text[],text[],text[],text[],bigint[],bigint[],boolean[],text,int)',
 	                      '_batch_frame(text,text,bytea,text,text,text,uuid,int)',
 	                      '_batch_frames(text[],text[],int[],bigint[],uuid[],int[],int[],uuid[],text[],text[],bytea[],text[],text[],text[],int)',
 	                      '_close(text,text,bigint,int)', '_await_stream(text,text,int)', '_locked_streams(text[],text[])', '_trim(text,text)', '_policy(text)', '_last_used_update_interval()',
@@ -240,6 +240,8 @@ func wrapConnectError(err error) error {
 		return fmt.Errorf("server rejected the startup parameters, which suggests a connection pooler; use a direct PostgreSQL URL: %w", err)
 	case hasCode(err, codeDuplicateStatement):
 		return fmt.Errorf("connection pooler does not support prepared statements; set default_query_exec_mode=cache_describe in the URL: %w", err)
+	case errors.Is(err, errStandby), errors.Is(err, errReadOnly):
+		return err
 	case isTLSAlert(err):
 		return fmt.Errorf("PostgreSQL rejected the TLS handshake; check the URL's sslcert and sslkey: %w", err)
 	}

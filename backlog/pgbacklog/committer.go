@@ -82,7 +82,7 @@ type committer struct {
 	// runTx is runPublish, except in tests.
 	runTx txFunc
 	// Schema-qualified statements.
-	publishSQL, batchFrameSQL, batchFramesSQL, closeSQL, awaitSQL, lockedStreamsSQL, setPolicySQL, prepareSQL string
+	publishSQL, batchFrameSQL, batchFramesSQL, closeSQL, awaitSQL, lockedStreamsSQL, setPolicySQL string
 	// fastPathDisabled disables the fast path once the role's default isolation level has
 	// turned out not to be READ COMMITTED.
 	fastPathDisabled atomic.Bool
@@ -145,7 +145,6 @@ func newCommitter(pool *pgxpool.Pool, cfg committerConfig, logger *slog.Logger) 
 		setPolicySQL:     "select " + schema + setPolicyCall,
 		awaitSQL:         "select " + schema + awaitCall,
 		lockedStreamsSQL: "select " + schema + lockedStreamsCall,
-		prepareSQL:       "select (" + lockWaitLimitSQL + ") from " + schema + prepareCall,
 		operationSlots:   make(slots, cfg.BatchConns),
 		policySlot:       make(slots, policyConns),
 		lanes:            make(map[backlog.StreamName]*lane),

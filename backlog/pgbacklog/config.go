@@ -176,6 +176,9 @@ func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 	if p.ConnConfig.ConnectTimeout == 0 {
 		p.ConnConfig.ConnectTimeout = c.ConnectTimeout
 	}
+	if p.ConnConfig.ValidateConnect == nil { // target_session_attrs is unset or "any"
+		p.ConnConfig.ValidateConnect = requireWritable
+	}
 	p.ConnConfig.RuntimeParams["application_name"] = applicationName(purpose, c.Instance)
 	if p.ConnConfig.DefaultQueryExecMode != pgx.QueryExecModeCacheStatement {
 		p.ConnConfig.DefaultQueryExecMode = poolerExecMode

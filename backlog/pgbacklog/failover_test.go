@@ -127,7 +127,7 @@ func TestFailover_DetectsLostFrames(t *testing.T) {
 	requirePage(t, after, kept[2], "other 4", "other 5", "6")
 }
 
-// A restored disk snapshot keeps the system identifier and timeline, so only the start
+// A restored disk snapshot keeps the database OID and filenodes, so only the start
 // time changes the origin.
 func TestFailover_DetectsRestoredSnapshot(t *testing.T) {
 	t.Parallel()
@@ -182,7 +182,8 @@ func TestFailover_RejectsStandbyReads(t *testing.T) {
 	migrate(t, primary.URL("postgres"), "")
 	standby := primary.Standby()
 	proxy := pgtest.Proxy(t, primary.URL("postgres"))
-	s := openStoreOn(t, Config{URL: proxy.URL(primary.URL("postgres"))})
+	// Allow connections to the standby, as a pooler could switch to one at any time.
+	s := openStoreOn(t, Config{URL: proxy.URL(primary.URL("postgres")) + "&target_session_attrs=prefer-standby"})
 	proxy.SetTarget(t, standby.URL("postgres"))
 	s.loadPool.Reset()
 	s.pagePool.Reset()

@@ -104,7 +104,7 @@ func requireConsistentStreams(t *testing.T, admin *pgx.Conn) {
 		  left join lateral (select max(f.sequence) as head, sum(f.size) as bytes, count(*) from fanfare.channel_frames f
 		                      where f.stream_id = s.stream_id and f.sequence > s.floor) f on true
 		 where (s.head, s.stored_bytes, s.head - s.floor) is distinct from (f.head, f.bytes, f.count)
-		    or s.head_origin <> (select origin from fanfare.announcement_config)`)
+		    or s.head_origin <> fanfare._origin()`)
 	assert.Empty(t, inconsistent)
 }
 

@@ -149,7 +149,7 @@ func TestMigrate_RejectsStandby(t *testing.T) {
 	migrate(t, u, "")
 	standby := server.Standby().URL("postgres")
 	for _, err := range []error{openError(t, Config{URL: standby}), Migrate(t.Context(), standby, "", discardLogger)} {
-		requireErrorContains(t, err, "in recovery", "target_session_attrs=read-write")
+		requireErrorContains(t, err, "in recovery", "list all hosts")
 	}
 }
 

@@ -36,6 +36,9 @@ type Store struct {
 	started      atomic.Bool
 	behindPooler atomic.Bool // new connections use poolerExecMode
 
+	listener       Listener    // nil unless SetListener was called
+	originMismatch atomic.Bool // the result of the latest comparison with the listener
+
 	// resetMu guards lastReset.
 	resetMu   sync.Mutex
 	lastReset time.Time
@@ -175,7 +178,8 @@ func (s *Store) Close() {
 // Ping implements backlog.Store.
 func (s *Store) Ping(ctx context.Context) error {
 	var recovery, readOnly bool
-	err := s.publishPool.QueryRow(ctx, `select pg_is_in_recovery(), current_setting('transaction_read_only')::boolean`).Scan(&recovery, &readOnly)
+	var origin uint64
+	err := s.publishPool.QueryRow(ctx, s.sql.ping).Scan(&recovery, &readOnly, &origin)
 	if err != nil {
 		return readError(ctx, "ping", err)
 	}
@@ -183,7 +187,7 @@ func (s *Store) Ping(ctx context.Context) error {
 		s.resetPools()
 		return fmt.Errorf("%w: server is read-only or in recovery", backlog.ErrUnavailable)
 	}
-	return nil
+	return s.compareWithListener(origin)
 }
 
 // Key is a secret with which the schema's functions sign announcements.
@@ -229,7 +233,7 @@ func (s *Store) resetPools() {
 		return
 	}
 	s.lastReset = time.Now()
-	s.logger.Warn("connected to an unexpected or read-only server; resetting connection pools", "schema", s.cfg.Schema)
+	s.logger.Warn("database origin changed or server is read-only; resetting connection pools", "schema", s.cfg.Schema)
 	for _, pool := range []*pgxpool.Pool{s.publishPool, s.loadPool, s.pagePool} {
 		pool.Reset()
 	}
@@ -242,7 +246,7 @@ type serverIdentity struct {
 }
 
 // read runs a query and passes its rows to scan. If the server is in recovery or its
-// origin differs from a nonzero wantOrigin, read resets the pools and returns
+// origin differs from a nonzero wantOrigin, read calls reconnectAll and returns
 // backlog.ErrOriginMismatch.
 func (s *Store) read(ctx context.Context, pool *pgxpool.Pool, wantOrigin uint64, label, sql string, args []any, scan func(pgx.Rows) (serverIdentity, error)) error {
 	var identity serverIdentity
@@ -254,7 +258,7 @@ func (s *Store) read(ctx context.Context, pool *pgxpool.Pool, wantOrigin uint64,
 		return readError(ctx, label, err)
 	}
 	if identity.mismatches(wantOrigin) {
-		s.resetPools()
+		s.reconnectAll(wantOrigin)
 		return fmt.Errorf("%w: %s", backlog.ErrOriginMismatch, label)
 	}
 	return nil
@@ -350,7 +354,7 @@ func (s *Store) OriginSQL() string {
 // statements holds the store's schema-qualified SQL, which works under any search_path.
 type statements struct {
 	load, changed, page, listAll, listChannel string
-	announcementKeys                          string
+	ping, announcementKeys                    string
 	policies, setDefaultBacklog               string
 	janitor                                   janitorStatements
 }
@@ -368,6 +372,7 @@ func newStatements(schema string) statements {
 		page:              qualified(pageSQL),
 		listAll:           qualified(listAllSQL),
 		listChannel:       qualified(listChannelSQL),
+		ping:              qualified(`select pg_is_in_recovery(), current_setting('transaction_read_only')::boolean, fanfare._origin()`),
 		announcementKeys:  qualified(`select key_id, key from fanfare.announcement_keys order by key_id`),
 		policies:          qualified(policiesSQL),
 		setDefaultBacklog: qualified(setDefaultBacklogSQL),

@@ -25,7 +25,6 @@ const (
 	closeCall         = "._close($1::text, $2::text, $3::bigint, $4::int)"
 	awaitCall         = "._await_stream($1::text, $2::text, $3::int)"
 	lockedStreamsCall = "._locked_streams($1::text[], $2::text[])"
-	prepareCall       = "._remember_origin()"
 )
 
 // beginSQL pins the isolation level that the functions rely on, whatever the
@@ -147,15 +146,14 @@ func (c *committer) acquire(ctx context.Context) (*pgxpool.Conn, error) {
 const preparedKey = "fanfare.committer.prepared"
 
 // prepare runs once per connection, since the server may have restarted or failed over.
-// It caches the origin in the schema, so that publishes need not compute it, and derives
-// the lock timeout from lockWaitLimitSQL.
+// It derives the lock timeout from lockWaitLimitSQL.
 func (c *committer) prepare(ctx context.Context, conn *pgxpool.Conn) error {
 	data := conn.Conn().PgConn().CustomData()
 	if data[preparedKey] != nil {
 		return nil
 	}
 	var limitMillis int64
-	if err := c.transact(ctx, conn, lockTimeouts{}, []any{&limitMillis}, c.prepareSQL); err != nil {
+	if err := c.transact(ctx, conn, lockTimeouts{}, []any{&limitMillis}, lockWaitLimitSQL); err != nil {
 		return fmt.Errorf("prepare connection: %w", err)
 	}
 	timeout := time.Duration(deadlockTimeoutFraction * float64(time.Duration(limitMillis)*time.Millisecond))

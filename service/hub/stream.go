@@ -90,8 +90,9 @@ func (s *stream) announceLocked(a *backlog.Announcement, frame *entry, at arriva
 		s.holdLocked(a, frame, at)
 	case a.StreamEpoch != t.streamEpoch && s.finishingTailLocked(a.StreamEpoch) != nil:
 		s.announceFormerLocked(s.finishingTailLocked(a.StreamEpoch), a, frame, at, hooks)
-	case a.StreamEpoch != 0 && a.StreamEpoch != t.streamEpoch && s.endedEpochs.has(a.StreamEpoch):
-		// A late announcement for a stream epoch that has ended.
+	case a.StreamEpoch != 0 && a.StreamEpoch != t.streamEpoch && s.endedEpochs.has(a.StreamEpoch) && s.state.Exists:
+		// A late announcement for a stream epoch that has ended. If the stream's row was
+		// missing, a restore may have brought the epoch back, so the next case reads it.
 	case t.streamEpoch == 0 || a.StreamEpoch != t.streamEpoch:
 		s.holdAndRefreshLocked(a, frame, at)
 	case s.origin != at.origin:

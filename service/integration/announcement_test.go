@@ -26,8 +26,7 @@ func (fx *fixture) muteAnnouncements() (restore func()) {
 	return func() {
 		pgtest.Exec(fx.t, conn, `drop function fanfare._announce(text[], bigint);
 			alter function fanfare._announce_muted(text[], bigint) rename to _announce;
-			update fanfare.settings set inline_bytes = inline_bytes; -- a trigger refills announcement_config
-			select fanfare._remember_origin()`)
+			update fanfare.settings set inline_bytes = inline_bytes; -- a trigger refills announcement_config`)
 	}
 }
 

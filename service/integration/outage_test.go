@@ -3,7 +3,6 @@ package integration
 import (
 	"fmt"
 	"math/rand/v2"
-	"net"
 	"testing"
 	"time"
 
@@ -218,36 +217,4 @@ func TestOutage_DatabaseRestart(t *testing.T) {
 		require.Empty(t, sub.gaps())
 	}
 	fx.requireMarkerNext(testStream, fx.subscribe(live(testStream)))
-}
-
-// A standby never delivers notifications, so the replica must not listen there until it
-// is promoted.
-func TestOutage_StandbyPromotion(t *testing.T) {
-	parallel(t)
-	primary := pgtest.Start(t)
-	standby := primary.Standby()
-	host := func(server *pgtest.Server) string {
-		cfg, err := pgx.ParseConfig(server.URL("postgres"))
-		require.NoError(t, err)
-		return net.JoinHostPort(cfg.Host, fmt.Sprint(cfg.Port))
-	}
-	url := fmt.Sprintf("postgres://postgres@%s,%s/postgres?sslmode=disable", host(standby), host(primary))
-	fx := newFixture(t, servicetest.Database{URL: url + "&target_session_attrs=read-write"}, shortListenTimeout,
-		func(c *servicetest.Config) { c.ListenURL = url })
-	fx.awaitReadiness(true)
-	sub := fx.subscribeEphemeral()
-	positions := fx.publishN(testStream, 10, 0)
-	sub.requireSequences(1, 10)
-
-	primary.Stop("fast") // sends all remaining WAL to the standby
-	fx.awaitReadiness(false)
-	requireRetryable(t, fx.subscribeError(live(testStream)))
-	require.Zero(t, fx.replicaB.Bus.Current().ID)
-
-	pgtest.Exec(t, pgtest.Dial(t, standby.URL("postgres")), "select pg_promote()")
-	fx.awaitReadiness(true)
-	fx.publishWithRetry(durable(testStream, "after promotion"))
-	sub.requirePayloads("after promotion")
-	fx.requireRecovered(sub)
-	fx.resume(testStream, positions[4]).requireSequences(6, 12)
 }

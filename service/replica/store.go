@@ -67,6 +67,7 @@ func NewPostgreSQLStore(ctx context.Context, cfg PostgreSQLConfig) (*Store, erro
 	logger := cfg.Store.Logger
 	if cfg.PollInterval > 0 {
 		poll := listener.NewPoll(listener.PollConfig{Origin: originLoader(backend), Interval: cfg.PollInterval, Logger: logger})
+		backend.SetListener(poll)
 		return &Store{Backend: backend, Bus: poll, busKind: service.BusPoll, pollInterval: cfg.PollInterval}, nil
 	}
 	cfg.Listener.URL = cmp.Or(cfg.Listener.URL, cfg.Store.URL)
@@ -77,6 +78,7 @@ func NewPostgreSQLStore(ctx context.Context, cfg PostgreSQLConfig) (*Store, erro
 		backend.Close()
 		return nil, err
 	}
+	backend.SetListener(l)
 	bus := listener.NewBus(l, backend.NotifyChannel(), keyLoader(backend), logger)
 	return &Store{Backend: backend, Bus: bus, Listener: l, busKind: service.BusPostgreSQL}, nil
 }

@@ -132,19 +132,13 @@ end $$;
 
 -- Denormalized data that a publish needs for its announcement, in one row. Triggers on
 -- settings and announcement_keys maintain it.
---
--- The origin is cached because computing it reads the control file, which costs more than
--- a publish. It is valid while the "started" and "timeline" columns match the server.
 create table announcement_config (
   only_row       boolean     primary key default true check (only_row),
   notify_channel text        collate "C" not null,
   inline_bytes   int         not null,
   prefix         text        collate "C" not null, -- envelope version and key ID
   inner_prefix   bytea       not null,             -- the key's inner pad and the prefix
-  outer_pad      bytea       not null,
-  started        timestamptz not null default '-infinity',
-  timeline       text        collate "C" not null default '',
-  origin         bigint      not null default 0
+  outer_pad      bytea       not null
 );
 
 create function _refresh_announcement_config() returns trigger

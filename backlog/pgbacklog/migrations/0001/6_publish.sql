@@ -103,7 +103,7 @@ declare
   c_max     constant bigint := 9223372036854775807;
   v_n       int := cardinality(p_channel);
   v_now     timestamptz;
-  v_origin  bigint := _server_origin();
+  v_origin  bigint;
   rows      streams[];  -- working copies of the locked rows
   tids      tid[];      -- their ctids; see _lock_stream
   v_retired streams[];  -- previous state of reopened streams
@@ -124,6 +124,7 @@ declare
   v_ignored text;
 begin
   v_ignored := _pin_settings(p_lock_timeout_ms); -- assignment is cheaper than PERFORM, which starts an executor
+  v_origin := _lock_origin();
 
   -- A stream's row lock is held until commit, which makes sequence order equal commit
   -- order. Later statements see the previous lock holder's changes, because each takes a
@@ -324,8 +325,8 @@ $$;
 --
 -- One statement locks, numbers, stores and announces the frame, because statement
 -- startup dominates the cost. The update matches nothing if the row changed after the
--- snapshot, the origin cache is stale, or the stream is missing, locked, closed or
--- exhausted. The function then falls back to _publish.
+-- snapshot, or if the stream is missing, locked, closed or exhausted. The function then
+-- falls back to _publish.
 create function _batch_frame(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text, p_id uuid, p_lock_timeout_ms int)
 returns bigint[]
 language plpgsql volatile security definer set search_path from current set random_page_cost = 0 as $$
@@ -338,11 +339,10 @@ begin
   v_ignored := _begin_batch(p_lock_timeout_ms);
   with s as (
     update streams t
-       set head = t.head + 1, head_origin = a.origin, stored_bytes = t.stored_bytes + octet_length(p_payload), updated = clock_timestamp()
+       set head = t.head + 1, head_origin = _server_origin(), stored_bytes = t.stored_bytes + octet_length(p_payload), updated = clock_timestamp()
       from announcement_config a
      where t.ctid = (select l.ctid from streams l where l.channel = p_channel and l.scope = p_scope for no key update skip locked)
        and not t.closed and t.head < 9223372036854775807
-       and a.started = pg_postmaster_start_time() and a.timeline = substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)
     returning t.stream_id, t.epoch, t.head, t.head_origin as origin, t.updated,
               a.notify_channel, a.prefix, a.inner_prefix, a.outer_pad, a.inline_bytes),
   f as (
@@ -383,7 +383,7 @@ create function _batch_frames(p_stream_channel text[], p_stream_scope text[], p_
   out epoch bigint[], out before bigint[], out status smallint[], out fallback_epoch bigint[], out fallback_sequence bigint[])
 language plpgsql volatile security definer set search_path from current set random_page_cost = 0 as $$
 declare
-  v_origin  bigint := _server_origin();
+  v_origin  bigint;
   v_ord     int[];    -- indexes of the updated streams, ascending
   v_stream  bigint[]; -- their stream IDs
   v_epoch   bigint[]; -- their stream epochs
@@ -395,6 +395,7 @@ declare
   v_ignored text;
 begin
   v_ignored := _begin_batch(p_lock_timeout_ms);
+  v_origin := _lock_origin();
   -- Lock and update as in _batch_frame. Later statements use the returned values, so
   -- their newer snapshots do not matter.
   with s as (

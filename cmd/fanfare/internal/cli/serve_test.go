@@ -247,6 +247,18 @@ func TestServe_DoesNotRetryConfigurationErrors(t *testing.T) {
 	}
 }
 
+func TestRotateOrigin(t *testing.T) {
+	t.Parallel()
+	store := pgtest.NewDatabase(t)
+	sh, conn := newShell(t).withEnv("FANFARE_STORE="+store, "FANFARE_SCHEMA=Events"), pgtest.Dial(t, store)
+	sh.run("rotate-origin --store sqlite:a.db").expectError(exitUsage, "postgres://")
+	sh.run("rotate-origin").expectError(exitFailed, "does not exist")
+	sh.mustRun("migrate")
+	before := pgtest.Query[int64](t, conn, `select "Events"._origin()`)
+	sh.mustRun("rotate-origin")
+	require.NotEqual(t, before, pgtest.Query[int64](t, conn, `select "Events"._origin()`))
+}
+
 func TestServe_WaitsForDatabase(t *testing.T) {
 	t.Parallel()
 	database := pgtest.NewDatabase(t)

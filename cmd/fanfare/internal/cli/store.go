@@ -244,3 +244,36 @@ func (o *storeOptions) migrateStore(ctx context.Context, logger *slog.Logger) (s
 	store.Close()
 	return o.path, nil
 }
+
+func (p *program) rotateOriginCommand() *cobra.Command {
+	var o storeOptions
+	cmd := &cobra.Command{
+		Use:   "rotate-origin",
+		Short: "Tell replicas and clients that PostgreSQL was restored",
+		Long: `Change the database's origin, so that clients whose positions were lost in a
+restore get a gap instead of skipping frames. Run it after the restore and before
+publishing resumes. It is required if rows were restored with DELETE and INSERT.
+
+Positions of stored frames remain valid, and servers can keep running. Publishes
+and reads wait while the table of streams is rewritten. A SQLite store does not
+need this command.`,
+		Example: `  fanfare rotate-origin --store postgres://owner@localhost/app`,
+		Args:    requireNoArgs,
+		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
+			if o.embedded() {
+				return usagef("--store or FANFARE_STORE must have the form %s", postgresURLSyntax)
+			}
+			if err := o.check(p.env, cmd.Flags()); err != nil {
+				return err
+			}
+			if err := pgbacklog.RotateOrigin(cmd.Context(), o.store, o.schema); err != nil {
+				return err
+			}
+			_, err := fmt.Fprintf(p.stdout, "schema %q has a new origin\n", o.schema)
+			return err
+		}),
+	}
+	cmd.Flags().StringVar(&o.store, "store", "", "store `URL`: "+postgresURLSyntax+" (required)")
+	cmd.Flags().StringVar(&o.schema, "schema", pgbacklog.DefaultSchema, "schema for Fanfare's tables and functions")
+	return cmd
+}

@@ -1,0 +1,269 @@
+package integration
+
+import (
+	"fmt"
+	"net"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+const (
+	truncateSQL = "truncate fanfare.streams, fanfare.channel_frames"
+	// publish15SQL reuses the sequences 11 to 20 after a restore to sequence 10.
+	publish15SQL = "select fanfare.publish('test', 'main', 'new') from generate_series(1, 15)"
+)
+
+// backup is a dump taken when testStream had 10 frames.
+type backup struct {
+	*fixture
+	// archive holds the whole database. rows is a script that loads streams and frames.
+	archive, rows string
+}
+
+func newBackup(t *testing.T, server *pgtest.Server) *backup {
+	fx := newFixture(t, servicetest.Database{URL: server.NewDatabase(t), Server: server}, noResync, noJanitor)
+	b := &backup{fx, filepath.Join(t.TempDir(), "archive"), filepath.Join(t.TempDir(), "rows")}
+	b.publishN(testStream, 10, 0)
+	b.run("pg_dump", "-Fc", "--no-sync", "-f", b.archive)
+	server.RunClient(t, "pg_restore", "--data-only", "-t", "streams", "-t", "channel_frames", "-f", b.rows, b.archive)
+	return b
+}
+
+func (b *backup) run(program string, args ...string) {
+	b.t.Helper()
+	b.db.Server.RunClient(b.t, program, append([]string{"-d", b.db.URL}, args...)...)
+}
+
+// reload runs sql and loads the dumped rows in one transaction.
+func (b *backup) reload(sql string) {
+	b.run("psql", "-X1", "-v", "ON_ERROR_STOP=1", "-c", sql, "-f", b.rows)
+}
+
+// awaitGap waits for a Gap with any reason.
+func (s *subscription) awaitGap() {
+	s.t.Helper()
+	s.awaitNotice(func(r *fanfarev1.SubscribeResponse) bool { return r.GetGap() != nil })
+}
+
+func TestFailover_RestoreReportsGap(t *testing.T) {
+	parallel(t)
+	server := pgtest.Start(t)
+	for name, restore := range map[string]func(*backup){
+		"recreate database": func(b *backup) {
+			admin, database := pgtest.Dial(b.t, server.URL("postgres")), b.dialSQL().Config().Database
+			pgtest.Exec(b.t, admin, "drop database "+database+" with (force)")
+			pgtest.Exec(b.t, admin, "create database "+database)
+			b.run("pg_restore", b.archive)
+		},
+		"pg_restore --clean": func(b *backup) { b.run("pg_restore", "--clean", b.archive) },
+		"truncate":           func(b *backup) { b.reload(truncateSQL) },
+		"delete": func(b *backup) {
+			b.reload("select fanfare.rotate_origin(); delete from fanfare.streams; delete from fanfare.channel_frames")
+		},
+	} {
+		for _, running := range []bool{true, false} {
+			t.Run(fmt.Sprint(name, "/running=", running), func(t *testing.T) {
+				parallel(t)
+				b := newBackup(t, server)
+				kept := toPosition(b.getStream(testStream).GetHead())
+				sub := b.subscribe(live(testStream))
+				lost := b.publishN(testStream, 10, 0)[9]
+				sub.requireSequences(11, 20)
+				if !running {
+					require.NoError(t, b.replicaA.Stop())
+				}
+				restore(b)
+				pgtest.Exec(t, b.dialSQL(), publish15SQL)
+				if running {
+					sub.awaitGap()
+					sub.requireSequences(1, 25)
+				} else {
+					b.restart()
+				}
+				b.subscribe(after(testStream, lost)).requireGap(gapEpochChanged)
+				b.resume(testStream, kept).requireSequences(11, 25)
+			})
+		}
+	}
+}
+
+// A restore in several transactions makes a stream disappear and return with the same
+// stream epoch.
+func TestFailover_ReplicaSeesPartialRestore(t *testing.T) {
+	parallel(t)
+	b := newBackup(t, pgtest.Start(t))
+	sub, conn := b.subscribe(live(testStream)), b.dialSQL()
+	pgtest.Exec(t, conn, truncateSQL)
+	sub.awaitGap()
+	b.reload("select")
+	pgtest.Exec(t, conn, publish15SQL)
+	sub.requireSequences(1, 25)
+}
+
+func TestFailover_PublishBlockedByRestoreUsesNewOrigin(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), noJanitor)
+	restorer, publisher := fx.dialSQL(), fx.dialSQL()
+	pgtest.Exec(t, publisher, publish15SQL)
+	before := pgtest.Query[int64](t, restorer, "select fanfare._origin()")
+	pgtest.Exec(t, restorer, "begin; "+truncateSQL)
+	published := async(func() error {
+		_, err := publisher.Exec(fx.ctx, publish15SQL)
+		return err
+	})
+	testenv.Eventually(t, "the publisher to block", func() bool {
+		return pgtest.Query[bool](t, restorer, "select pg_blocking_pids($1) <> '{}'", publisher.PgConn().PID())
+	})
+	pgtest.Exec(t, restorer, "commit")
+	require.NoError(t, <-published)
+	require.NotEqual(t, before, pgtest.Query[int64](t, restorer, "select fanfare._origin()"))
+	require.Equal(t, 15, pgtest.Query[int](t, restorer, "select count(*) from fanfare.channel_frames where origin = fanfare._origin()"))
+}
+
+func TestFailover_VacuumFullIsHarmless(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), noResync)
+	first := fx.publish(durable(testStream, "first"))
+	sub, conn := fx.subscribe(live(testStream)), fx.dialSQL()
+	for _, firstCall := range []func(){
+		func() {}, // the marker's publish
+		func() { fx.getStream(testStream) },
+		func() { fx.readFrames(testStream, toProto(first)) },
+		func() { fx.subscribe(live(otherStream)) },
+	} {
+		pgtest.Exec(t, conn, "vacuum full fanfare.streams, fanfare.channel_frames")
+		firstCall()
+		fx.requireMarkerNext(testStream, sub)
+	}
+	require.Empty(t, sub.gaps())
+	fx.resume(testStream, first).requireSequences(2, 5)
+}
+
+func TestFailover_NeedsNoAdministrativeFunctions(t *testing.T) {
+	parallel(t)
+	db := postgres(t)
+	conn := pgtest.Dial(t, db.URL)
+	for _, name := range []string{"pg_current_wal_lsn", "pg_walfile_name", "pg_control_system", "pg_control_checkpoint"} {
+		pgtest.Exec(t, conn, fmt.Sprintf("alter function %s rename to unavailable_%[1]s", name))
+	}
+	fx := newFixture(t, db)
+	sub := fx.subscribeEphemeral()
+	fx.requireMarkerNext(testStream, sub)
+	pgtest.Exec(t, conn, publish15SQL)
+	sub.requireSequences(2, 16)
+	require.NoError(t, fx.closeStream(testStream))
+}
+
+func multiHostURL(t *testing.T, first, second *pgtest.Server) string {
+	host := func(server *pgtest.Server) string {
+		cfg, err := pgx.ParseConfig(server.URL("postgres"))
+		require.NoError(t, err)
+		return net.JoinHostPort(cfg.Host, fmt.Sprint(cfg.Port))
+	}
+	return fmt.Sprintf("postgres://postgres@%s,%s/postgres?sslmode=disable", host(first), host(second))
+}
+
+// switchOver makes primary read-only without closing its sessions, and promotes standby
+// once it has caught up.
+func switchOver(t *testing.T, primary, standby *pgtest.Server) {
+	from, to := pgtest.Dial(t, primary.URL("postgres")), pgtest.Dial(t, standby.URL("postgres"))
+	lsn := pgtest.Query[string](t, from, "select pg_current_wal_flush_lsn()::text")
+	testenv.Eventually(t, "the standby to catch up", func() bool {
+		return pgtest.Query[bool](t, to, "select pg_last_wal_receive_lsn() >= $1::pg_lsn is true", lsn)
+	})
+	pgtest.Exec(t, from, "alter system set default_transaction_read_only = on")
+	pgtest.Exec(t, from, "select pg_reload_conf()")
+	testenv.Eventually(t, "the primary to be read-only", func() bool {
+		return pgtest.Query[string](t, pgtest.Dial(t, primary.URL("postgres")), "show transaction_read_only") == "on"
+	})
+	pgtest.Exec(t, to, "select pg_promote()")
+}
+
+func TestFailover_OldPrimaryKeepsSessions(t *testing.T) {
+	parallel(t)
+	primary := pgtest.Start(t)
+	standby := primary.Standby()
+	address := pgtest.Proxy(t, primary.URL("postgres"))
+	url := address.URL(primary.URL("postgres"))
+	fx := newFixture(t, servicetest.Database{URL: url}, noResync)
+	polling := fx.startReplica(url, func(c *servicetest.Config) { c.PollInterval = 100 * time.Millisecond })
+	var subs []*subscription
+	for _, r := range []*servicetest.Replica{fx.replicaA, polling, fx.startReplica(url), fx.startReplica(multiHostURL(t, primary, standby))} {
+		subs = append(subs, fx.subscribeVia(r.Client, live(testStream)))
+	}
+	fx.requireMarkerNext(testStream, subs...)
+
+	switchOver(t, primary, standby)
+	address.SetTarget(t, standby.URL("postgres"))
+	fx.publishWithRetry(durable(testStream, "first"))
+	published := time.Now()
+	// This publish moves the polling replica's publish pool, but not the pool that polls.
+	fx.replicaA = polling
+	fx.publishWithRetry(durable(testStream, "second"))
+	for _, sub := range subs {
+		sub.requirePayloads("first", "second")
+		require.Empty(t, sub.gaps())
+	}
+	t.Log("delivery resumed after", time.Since(published))
+}
+
+func TestFailover_NotReadyWhileOriginsDiffer(t *testing.T) {
+	parallel(t)
+	fx, other := newFixture(t, postgres(t), noResync), servicetest.NewPostgreSQL(t)
+	// The other server needs a migrated database of the same name.
+	database := fx.dialSQL().Config().Database
+	pgtest.Exec(t, pgtest.Dial(t, other.URL), "create database "+database)
+	require.NoError(t, fx.startReplica(other.Server.URL(database)).Stop())
+	proxy := fx.startWithListenerProxy()
+	sub := fx.subscribe(live(testStream))
+	fx.awaitReadiness(true)
+
+	proxy.SetTarget(t, other.URL)
+	fx.awaitReconnect(proxy.Cut)
+	fx.awaitReadiness(false)
+	fx.publish(durable(testStream, "during mismatch"))
+	session := fx.replicaB.Listener.State().Reconnects
+	testenv.Eventually(t, "two more reconnects", func() bool {
+		require.False(t, fx.isServing(""))
+		return fx.replicaB.Listener.State().Reconnects >= session+2
+	})
+
+	proxy.SetTarget(t, fx.db.URL)
+	fx.awaitReadiness(true)
+	sub.requirePayloads("during mismatch")
+	require.Empty(t, sub.gaps())
+}
+
+// A standby never delivers notifications, so the replica must not listen there until it
+// is promoted.
+func TestFailover_SkipsStandbyUntilPromoted(t *testing.T) {
+	parallel(t)
+	primary := pgtest.Start(t)
+	standby := primary.Standby()
+	fx := newFixture(t, servicetest.Database{URL: multiHostURL(t, standby, primary)}, shortListenTimeout)
+	fx.awaitReadiness(true)
+	sub := fx.subscribeEphemeral()
+	positions := fx.publishN(testStream, 10, 0)
+	sub.requireSequences(1, 10)
+
+	primary.Stop("fast") // sends all remaining WAL to the standby
+	fx.awaitReadiness(false)
+	requireRetryable(t, fx.subscribeError(live(testStream)))
+	require.Zero(t, fx.replicaB.Bus.Current().ID)
+
+	pgtest.Exec(t, pgtest.Dial(t, standby.URL("postgres")), "select pg_promote()")
+	fx.awaitReadiness(true)
+	fx.publishWithRetry(durable(testStream, "after promotion"))
+	sub.requirePayloads("after promotion")
+	fx.requireRecovered(sub)
+	fx.resume(testStream, positions[4]).requireSequences(6, 12)
+}
