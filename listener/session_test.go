@@ -345,7 +345,7 @@ func TestSession_TooManyConnections(t *testing.T) {
 	server := pgtest.Start(t, "max_connections=5", "superuser_reserved_connections=0", "max_wal_senders=0")
 	url := server.URL("postgres")
 	l, logs := startListener(t, Config{URL: url, EnsureTimeout: 300 * time.Millisecond})
-	ensure(t, l, "a")
+	testenv.Eventually(t, "the first session", func() bool { _, err := l.Ensure(t.Context(), "a"); return err == nil })
 	db := pgtest.Dial(t, url)
 	killListeners(t, db)
 	var all []*pgx.Conn
