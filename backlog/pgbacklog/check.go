@@ -189,7 +189,7 @@ const objectsSQL = `
 	with object as (
 	  select c.oid, v.name, string_to_array(v.privileges, ' ') as privileges
 	    from (values ('streams', 'select update delete'), ('channel_frames', 'select delete'), ('retired_streams', 'select update delete'),
-	                 ('idempotency_keys', 'select delete'), ('policies', 'select'), ('settings', 'select'),
+	                 ('idempotency_keys', 'select delete'), ('late_commits', 'select delete'), ('policies', 'select'), ('settings', 'select'),
 	                 ('announcement_keys', 'select'), ('announcement_config', 'select'), ('stream_states', 'select')) v(name, privileges)
 	    left join pg_class c on c.relname = v.name and c.relnamespace = (select oid from pg_namespace where nspname = $1)),
 	func as (
@@ -197,7 +197,7 @@ const objectsSQL = `
 	    from unnest(array['_origin()', '_publish(text[],text[],bytea[],text[],text[],text[],text[],bigint[],bigint[],boolean[],text,int)',
 	                      '_batch_frame(text,text,bytea,text,text,text,uuid,int)',
 	                      '_batch_frames(text[],text[],int[],bigint[],uuid[],int[],int[],uuid[],text[],text[],bytea[],text[],text[],text[],int)',
-	                      '_close(text,text,bigint,int)', '_await_stream(text,text,int)', '_locked_streams(text[],text[])', '_trim(text,text)', '_policy(text)', '_last_used_update_interval()',
+	                      '_close(text,text,bigint,int)', '_await_stream(text,text,int)', '_first_locked_stream(text[],text[])', '_trim(text,text)', '_held_since(text,text,timestamptz)', '_policy(text)', '_last_used_update_interval()',
 	                      '_set_policy(text,boolean,bigint,interval,interval,int)', '_set_default_backlog(bigint,int)']) signature)`
 
 // queryNames runs a single-column query with schema as its parameter.

@@ -82,7 +82,7 @@ type committer struct {
 	// runTx is runPublish, except in tests.
 	runTx txFunc
 	// Schema-qualified statements.
-	publishSQL, batchFrameSQL, batchFramesSQL, closeSQL, awaitSQL, lockedStreamsSQL, setPolicySQL string
+	publishSQL, batchFrameSQL, batchFramesSQL, closeSQL, awaitSQL, firstLockedSQL, setPolicySQL string
 	// fastPathDisabled disables the fast path once the role's default isolation level has
 	// turned out not to be READ COMMITTED.
 	fastPathDisabled atomic.Bool
@@ -135,20 +135,20 @@ func newCommitter(pool *pgxpool.Pool, cfg committerConfig, logger *slog.Logger) 
 	cfg = cfg.withDefaults()
 	schema := pgx.Identifier{cfg.Schema}.Sanitize()
 	c := &committer{
-		cfg:              cfg,
-		pool:             pool,
-		logger:           logger,
-		publishSQL:       "select status, epoch, sequence from " + schema + publishCall,
-		batchFrameSQL:    "select " + schema + batchFrameCall,
-		batchFramesSQL:   "select epoch, before, status, fallback_epoch, fallback_sequence from " + schema + batchFramesCall,
-		closeSQL:         "select outcome, epoch, sequence from " + schema + closeCall,
-		setPolicySQL:     "select " + schema + setPolicyCall,
-		awaitSQL:         "select " + schema + awaitCall,
-		lockedStreamsSQL: "select " + schema + lockedStreamsCall,
-		operationSlots:   make(slots, cfg.BatchConns),
-		policySlot:       make(slots, policyConns),
-		lanes:            make(map[backlog.StreamName]*lane),
-		lockedUntil:      make(map[backlog.StreamName]time.Time),
+		cfg:            cfg,
+		pool:           pool,
+		logger:         logger,
+		publishSQL:     "select status, epoch, sequence from " + schema + publishCall,
+		batchFrameSQL:  "select " + schema + batchFrameCall,
+		batchFramesSQL: "select epoch, before, status, fallback_epoch, fallback_sequence from " + schema + batchFramesCall,
+		closeSQL:       "select outcome, epoch, sequence from " + schema + closeCall,
+		setPolicySQL:   "select " + schema + setPolicyCall,
+		awaitSQL:       "select " + schema + awaitCall,
+		firstLockedSQL: "select " + schema + firstLockedCall,
+		operationSlots: make(slots, cfg.BatchConns),
+		policySlot:     make(slots, policyConns),
+		lanes:          make(map[backlog.StreamName]*lane),
+		lockedUntil:    make(map[backlog.StreamName]time.Time),
 	}
 	c.runTx = c.runPublish
 	c.batchWork.L = &c.mu

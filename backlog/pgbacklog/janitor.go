@@ -17,7 +17,7 @@ import (
 
 // Batch sizes that keep each janitor transaction to a few milliseconds.
 const (
-	sweepKeysBatch    = 2000
+	sweepDeleteBatch  = 2000
 	sweepRetiredBatch = 16
 	sweepPageSize     = 1000 // streams scanned per statement
 	sweepTrimBatch    = 16   // streams trimmed by one transaction
@@ -29,19 +29,26 @@ const (
 const idleRatio = 20
 
 type janitorStatements struct {
-	lock, keys, retired, candidates, trim, removeStreams string
+	lock, keys, lateCommits, retired, candidates, trim, removeStreams string
 }
 
 // janitorLockSQL allows one janitor per schema at a time. The seed 3 distinguishes it
 // from the schema's other advisory locks.
 const janitorLockSQL = `select pg_try_advisory_xact_lock(hashtextextended($1::text, 3))`
 
-// Keys are inserted in time order, so the BRIN index finds the expired ones.
+// sweepKeysSQL deletes up to $1 expired keys. Cutoffs use now() because the volatile
+// clock_timestamp() cannot bound an index scan.
 const sweepKeysSQL = `
 delete from fanfare.idempotency_keys
  where ctid = any (array(
    select k.ctid from fanfare.idempotency_keys k
-    where k.created < clock_timestamp() - (select idempotency_window from fanfare.settings) limit $1::int))`
+    where k.created < now() - (select idempotency_window from fanfare.settings) order by k.created limit $1::int))`
+
+const sweepLateCommitsSQL = `
+delete from fanfare.late_commits
+ where ctid = any (array(
+   select l.ctid from fanfare.late_commits l
+    where l.started <> l.committed and l.committed < now() - (select grace from fanfare.settings) order by l.committed limit $1::int))`
 
 // sweepRetiredSQL processes up to $1 retired epochs whose grace period has ended. It
 // deletes the oldest 1,000 frames of each, removes those left empty, and returns the
@@ -49,8 +56,9 @@ delete from fanfare.idempotency_keys
 const sweepRetiredSQL = `
 with retired as materialized (
   select r.* from fanfare.retired_streams r
-   where r.retired < clock_timestamp() - (select grace from fanfare.settings)
-   limit $1::int for update skip locked),
+   where r.retired < now() - (select grace from fanfare.settings)
+     and r.retired < fanfare._held_since(r.channel, r.scope, now() - (select grace from fanfare.settings))
+   order by r.retired limit $1::int for update skip locked),
 deleted as (
   delete from fanfare.channel_frames f using retired r
    where f.stream_id = r.stream_id and f.sequence > r.floor and f.sequence <= r.floor + 1000),
@@ -69,6 +77,8 @@ select count(*) from retired`
 //     too old or in a closed stream
 //   - 'remove' if it is empty and has been closed or idle for its stream retention
 //   - 'none' otherwise
+//
+// IS TRUE keeps a null closed_at from causing a frame lookup for every open stream.
 const candidatesSQL = `
 with page as materialized (
   select s.* from fanfare.streams s
@@ -76,7 +86,7 @@ with page as materialized (
    order by s.channel, s.scope limit $3::int)
 select s.channel, s.scope,
        case when s.floor < s.head
-             and (s.head - p.backlog > s.floor or s.closed_at < t.now - g.grace or p.retention_age is not null)
+             and (s.head - p.backlog > s.floor or s.closed_at < t.now - g.grace or p.retention_age is not null) is true
              and (select f.created < t.now - g.grace
                          and (s.head - p.backlog > s.floor or s.closed_at < t.now - g.grace or f.created < t.now - p.retention_age)
                     from fanfare.channel_frames f
@@ -89,26 +99,23 @@ select s.channel, s.scope,
  order by s.channel, s.scope`
 
 // trimSQL trims the given streams, skipping locked ones, and returns the number of
-// deleted frames.
+// deleted frames. A lateral lookup, unlike a join, cannot be planned as a full scan.
 const trimSQL = `
-with locked as materialized (
-  select s.channel, s.scope
-    from fanfare.streams s join unnest($1::text[], $2::text[]) c(channel, scope) on s.channel = c.channel and s.scope = c.scope
-   order by s.channel, s.scope
-     for no key update of s skip locked)
-select coalesce(sum(fanfare._trim(l.channel, l.scope)), 0)::bigint from locked l`
+select coalesce(sum(fanfare._trim(c.channel, c.scope)), 0)::bigint
+  from unnest($1::text[], $2::text[]) c(channel, scope)
+ cross join lateral (select from fanfare.streams s where s.channel = c.channel and s.scope = c.scope for no key update skip locked) l`
 
 // removeStreamsSQL deletes the given streams if they are unlocked and still expired.
 const removeStreamsSQL = `
-with locked as materialized (
-  select s.channel, s.scope
-    from fanfare.streams s join unnest($1::text[], $2::text[]) c(channel, scope) on s.channel = c.channel and s.scope = c.scope
-    cross join lateral fanfare._policy(s.channel) p
-   where s.floor = s.head
-     and coalesce(s.closed_at, s.updated) < clock_timestamp() - p.stream_retention - case when s.ephemeral then fanfare._last_used_update_interval() else '0' end
-   order by s.channel, s.scope
-     for update of s skip locked)
-delete from fanfare.streams s using locked l where s.channel = l.channel and s.scope = l.scope`
+delete from fanfare.streams
+ where ctid = any (array(
+   select l.ctid from unnest($1::text[], $2::text[]) c(channel, scope)
+    cross join lateral fanfare._policy(c.channel) p
+    cross join lateral (
+      select s.ctid from fanfare.streams s
+       where s.channel = c.channel and s.scope = c.scope and s.floor = s.head
+         and coalesce(s.closed_at, s.updated) < clock_timestamp() - p.stream_retention - case when s.ephemeral then fanfare._last_used_update_interval() else '0' end
+         for update skip locked) l))`
 
 // A janitor deletes expired idempotency keys, frames, retired epochs and empty streams.
 // It complements the trimming that publishes do on busy streams, and never waits for a
@@ -169,7 +176,8 @@ func (j *janitor) sweep(ctx context.Context) error {
 		label string
 		do    func(context.Context) error
 	}{
-		{"remove idempotency keys", j.sweepKeys},
+		{"remove idempotency keys", func(ctx context.Context) error { return j.deleteInBatches(ctx, j.sql.keys) }},
+		{"remove late commits", func(ctx context.Context) error { return j.deleteInBatches(ctx, j.sql.lateCommits) }},
 		{"remove retired epochs", j.sweepRetired},
 		{"trim and remove streams", j.sweepStreams},
 	} {
@@ -184,10 +192,10 @@ func (j *janitor) sweep(ctx context.Context) error {
 	return nil
 }
 
-func (j *janitor) sweepKeys(ctx context.Context) error {
+func (j *janitor) deleteInBatches(ctx context.Context, sql string) error {
 	return j.repeatInTx(ctx, func(tx pgx.Tx) (bool, error) {
-		tag, err := tx.Exec(ctx, j.sql.keys, sweepKeysBatch)
-		return tag.RowsAffected() == sweepKeysBatch, err
+		tag, err := tx.Exec(ctx, sql, sweepDeleteBatch)
+		return tag.RowsAffected() == sweepDeleteBatch, err
 	})
 }
 
@@ -281,9 +289,8 @@ func nameArrays(names []backlog.StreamName) (channels, scopes []string) {
 // janitor lock.
 func (j *janitor) repeatInTx(ctx context.Context, fn func(pgx.Tx) (more bool, err error)) error {
 	// Under READ COMMITTED a concurrently updated row is rechecked instead of causing a
-	// serialization failure. JIT is off because the planner overestimates candidatesSQL,
-	// and would spend far longer compiling it than running it.
-	options := pgx.TxOptions{BeginQuery: "begin isolation level read committed read write; set local jit = off"}
+	// serialization failure.
+	options := pgx.TxOptions{BeginQuery: "begin isolation level read committed read write; " + plannerSettingsSQL}
 	for more := true; more; {
 		err := pgx.BeginTxFunc(ctx, j.pool, options, func(tx pgx.Tx) error {
 			var acquired bool

@@ -3,10 +3,11 @@ package pgbacklog
 import (
 	"context"
 	"fmt"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
-	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -51,7 +52,7 @@ func TestJanitor_SweepsInBatches(t *testing.T) {
 	const streams = sweepPageSize + 500
 	s.publishTo(t, "many", streams, 2)
 	s.publishTo(t, "long", 1, 5000) // more rows than one trim deletes
-	execute(t, s.url, `insert into fanfare.idempotency_keys select 'c', '', n::text, '', 1, n, now() - interval '2 days' from generate_series(1, $1::int) n`, 2*sweepKeysBatch+5)
+	execute(t, s.url, `insert into fanfare.idempotency_keys select 'c', '', n::text, '', 1, n, now() - interval '2 days' from generate_series(1, $1::int) n`, 2*sweepDeleteBatch+5)
 	execute(t, s.url, `insert into fanfare.idempotency_keys values ('c', '', 'fresh', '', 1, 1, now())`)
 
 	// Reopening retires an epoch.
@@ -175,12 +176,46 @@ func TestJanitor_RechecksBeforeRemoving(t *testing.T) {
 	require.Equal(t, "used", query[string](t, s.url, `select string_agg(scope, ',') from fanfare.streams`))
 }
 
-func TestJanitor_DisablesJIT(t *testing.T) {
+// The grace period starts at commit, however early in the transaction a frame was written.
+func TestTrim_KeepsFramesOfLongTransaction(t *testing.T) {
 	t.Parallel()
-	s := startStore(t, newSchema(t)+"&jit=on")
-	var jit string
-	require.NoError(t, s.janitor.repeatInTx(t.Context(), func(tx pgx.Tx) (bool, error) {
-		return false, tx.QueryRow(t.Context(), "show jit").Scan(&jit)
-	}))
-	require.Equal(t, "off", jit)
+	const (
+		publishSQL = `select fanfare.publish('c', 's', 'x') from generate_series(1, 100);`
+		closeSQL   = `select fanfare.close_stream('c', 's');`
+		backlogSQL = `select fanfare.set_policy('c', backlog => 10);`
+	)
+	for _, tt := range []struct{ name, setup, transaction string }{
+		{"backlog", backlogSQL, publishSQL},
+		{"batch", backlogSQL, `select fanfare.publish_batch(array_fill('c'::text, '{100}'), array_fill('s'::text, '{100}'), '{x` + strings.Repeat(",x", 99) + `}');`},
+		{"immediate constraints", backlogSQL, `set constraints all immediate;` + publishSQL},
+		{"grace limits", backlogSQL + `update fanfare.settings set grace_rows = 5, grace_bytes = 5`, publishSQL},
+		{"retention age", `select fanfare.set_policy('c', retention_age => '1 ms')`, publishSQL},
+		{"close", publishSQL, closeSQL},
+		{"reopen", publishSQL, closeSQL + `select fanfare.publish_ephemeral('c', 's', '');`},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			t.Parallel()
+			s := openStore(t)
+			const frames = "channel_frames where payload = 'x'"
+			s.execute(t, tt.setup)
+			s.execute(t, `update fanfare.settings set grace = '0'`)
+			s.execute(t, tt.transaction+`select pg_sleep(0.11)`)
+			require.Equal(t, 100, s.countRows(t, frames), "after the commit")
+
+			// Make the transaction appear to have started an hour ago.
+			s.execute(t, `update fanfare.settings set grace = '10 minutes';
+				update fanfare.channel_frames set created = created - interval '1 hour';
+				update fanfare.streams set closed_at = closed_at - interval '1 hour';
+				update fanfare.retired_streams set retired = retired - interval '1 hour';
+				update fanfare.late_commits set started = started - interval '1 hour'`)
+			require.NoError(t, s.janitor.sweep(t.Context()))
+			require.Equal(t, 100, s.countRows(t, frames), "after a sweep")
+			require.NoError(t, publishBatch(t.Context(), s.Store, "later", slices.Repeat([]string{"s"}, 64)...))
+			require.Equal(t, 100, s.countRows(t, frames), "after another publisher's trim")
+
+			s.sweep(t)
+			require.Zero(t, s.countRows(t, frames), "after the grace period")
+			require.Zero(t, s.countRows(t, "late_commits"))
+		})
+	}
 }

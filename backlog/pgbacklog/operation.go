@@ -184,12 +184,12 @@ func (c *committer) identifyLockedStream(ctx context.Context, conn *pgxpool.Conn
 	for i, s := range op.streams {
 		channels[i], scopes[i] = s.Channel, s.Scope
 	}
-	var locked []int32
+	var locked int
 	// An error is safe to ignore: the operation is retried and this query runs again.
-	if c.transact(ctx, conn, lockTimeouts{limit: w.limit}, []any{&locked}, c.lockedStreamsSQL, channels, scopes) != nil || len(locked) == 0 {
+	if c.transact(ctx, conn, lockTimeouts{limit: w.limit}, []any{&locked}, c.firstLockedSQL, channels, scopes) != nil || locked == 0 {
 		return nil
 	}
-	return &op.streams[locked[0]-1]
+	return &op.streams[locked-1]
 }
 
 // recordContentionLocked adds stream to lockedUntil and removes expired entries.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -101,8 +102,10 @@ func TestPublish_TrimsByPolicy(t *testing.T) {
 		for i := range batch {
 			batch[i].Stream = backlog.StreamName{Channel: channel, Scope: "batch"}
 		}
-		_, err := s.PublishBatch(t.Context(), batch)
-		require.NoError(t, err)
+		for part := range slices.Chunk(batch, 62) { // a transaction never trims its own frames
+			_, err := s.PublishBatch(t.Context(), part)
+			require.NoError(t, err)
+		}
 	}
 	for channel, want := range map[string]int{"short/1": 64 - 3, "long": 64 - 50, "other": 0} {
 		for _, scope := range []string{"", "batch"} {

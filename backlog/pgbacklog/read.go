@@ -31,6 +31,7 @@ const serverRow = `select 0::bigint, null::bigint, pg_is_in_recovery()::int::big
 //
 // The CTE has one row per stream and is joined only through indexes. The planner does
 // not know the number of requests and would join two lists in quadratic time.
+// OFFSET 0 forces one lookup per request even if the statistics say that streams is empty.
 //
 // $1 to $7 have one element per request: channel, scope, after, maximum frames, maximum
 // bytes, and the first and last 1-based index into $8, which holds the sequences to
@@ -49,7 +50,7 @@ with stream as materialized (
                  from (select ($8::bigint[])[i] as sequence from generate_series(r.verify_first, r.verify_last) i) v) as verified
     from unnest($1::text[], $2::text[], $3::bigint[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[]) with ordinality
            as r(channel, scope, after, max_frames, max_bytes, verify_first, verify_last, ord)
-    join fanfare.stream_states s on s.channel = r.channel and s.scope = r.scope)
+    cross join lateral (select * from fanfare.stream_states s where s.channel = r.channel and s.scope = r.scope offset 0) s)
 ` + serverRow + `, null::bigint[]
 union all
 select 1, s.ord, s.before,
@@ -388,7 +389,7 @@ select 0::bigint, null::bigint, pg_is_in_recovery()::int::bigint, fanfare._origi
 union all
 select 1, k.ord, null, null
   from known k cross join bound b
-  left join fanfare.streams s on s.channel = k.channel and s.scope = k.scope
+  left join lateral (select * from fanfare.streams s where s.channel = k.channel and s.scope = k.scope offset 0) s on true
  where case when s.channel is null then k.epoch <> 0
        else k.epoch <> s.epoch or k.head <> s.head or k.head_epoch <> (s.epoch # s.head_origin)
          or k.flags <> s.closed::int + 2 * s.ever_closed::int + 4 * s.ephemeral::int
@@ -492,14 +493,12 @@ func (s *Store) ListStreams(ctx context.Context, channel string, after backlog.S
 
 func (s *Store) list(ctx context.Context, sql string, args []any) ([]backlog.StreamState, error) {
 	var states []backlog.StreamState
-	err := retryRead(func() error {
+	err := s.read(ctx, s.loadPool, 0, "list streams", sql, args, func(rows pgx.Rows) (serverIdentity, error) {
 		states = nil
-		// eachRow also returns any error from Query.
-		rows, _ := s.loadPool.Query(ctx, sql, args...)
-		return eachRow(rows, func(r *row) { states = append(states, r.state(0)) })
+		return serverIdentity{}, eachRow(rows, func(r *row) { states = append(states, r.state(0)) })
 	})
 	if err != nil {
-		return nil, readError(ctx, "list streams", err)
+		return nil, err
 	}
 	return states, nil
 }

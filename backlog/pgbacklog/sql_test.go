@@ -10,6 +10,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // dialAsApp connects as a role that may call only publish, publish_batch and
@@ -263,6 +264,51 @@ func TestSQLPublish_RejectsInputThatWouldChange(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			_, err := conn.Exec(t.Context(), "select fanfare."+tt.call, tt.value)
 			requireCode(t, err, tt.code)
+		})
+	}
+}
+
+func TestSQL_BulkTransactionHoldsFewLocks(t *testing.T) {
+	t.Parallel()
+	streams := testenv.Scale(2000, 20000)
+	for _, tt := range []struct {
+		name, sql string
+		streams   int
+	}{
+		{"publish", fmt.Sprintf(`select count(fanfare.publish('c', i::text, 'x')) from generate_series(1, %d) i`, streams), streams},
+		{"ephemeral", `select fanfare.publish_ephemeral('c', i::text, 'x') from generate_series(1, 200) i`, 200},
+		{"batch", `select fanfare.publish_batch('{c,c}', array[i, -i]::text[], '{x,x}') from generate_series(1, 100) i`, 200},
+		{"close", `select fanfare.close_stream('c', i::text) from generate_series(1, 200) i`, 100},
+		{"subtransactions", `do $$ begin for i in 1 .. 200 loop
+			begin perform fanfare.publish('c', i::text, 'x'); exception when division_by_zero then null; end;
+			end loop; end $$`, 200},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			t.Parallel()
+			s := openStore(t)
+			mustPublish(t, s.Store, publication("existing", "x"))
+			app := pgtest.Dial(t, s.url)
+			_, err := app.Exec(t.Context(), "begin; "+tt.sql)
+			require.NoError(t, err)
+			require.Less(t, pgtest.Query[int](t, app, `select count(*) from pg_locks where pid = pg_backend_pid()`), 40)
+
+			// The open transaction delays only its own streams.
+			var blocked []*pendingPublish
+			for i := range 100 {
+				blocked = append(blocked, submit(t.Context(), s.Store, publication(fmt.Sprint(i+1), "x")))
+			}
+			mustPublish(t, s.Store, publication("new", "x"))
+			mustPublish(t, s.Store, publication("existing", "x"))
+			require.NoError(t, publishBatch(t.Context(), s.Store, "x", "existing", "new in batch"))
+			require.NoError(t, closeStream(t.Context(), s.Store, "missing"))
+			require.True(t, blocked[0].isPending())
+
+			_, err = app.Exec(t.Context(), "commit")
+			require.NoError(t, err)
+			for _, p := range blocked {
+				p.requireSuccess(t)
+			}
+			require.Equal(t, tt.streams+3, s.countRows(t, "streams"))
 		})
 	}
 }

@@ -268,7 +268,7 @@ func (a serverIdentity) mismatches(wantOrigin uint64) bool {
 	return a.recovery || (wantOrigin != 0 && uint64(a.origin) != wantOrigin)
 }
 
-// plannerSettingsSQL tunes the planner for reads, which are many small primary key
+// plannerSettingsSQL tunes the planner for reads and sweeps, which are many small index
 // lookups. Its row estimates are far too high, so it would choose sequential scans and
 // JIT compilation. A generic plan is forced because planning costs more than reading a
 // stream. The settings are transaction-local and therefore safe behind a pooler.
@@ -379,6 +379,7 @@ func newStatements(schema string) statements {
 		janitor: janitorStatements{
 			lock:          qualified(janitorLockSQL),
 			keys:          qualified(sweepKeysSQL),
+			lateCommits:   qualified(sweepLateCommitsSQL),
 			retired:       qualified(sweepRetiredSQL),
 			candidates:    qualified(candidatesSQL),
 			trim:          qualified(trimSQL),

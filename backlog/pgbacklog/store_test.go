@@ -295,7 +295,7 @@ func TestOpen_MissingSchemaObjects(t *testing.T) {
 			"missing function _close(text,text,bigint,int);"},
 		{"drop view fanfare.fanfare_version; create table fanfare.goose_db_version ()", "pre-release build"},
 		{"drop view fanfare.stream_states", "missing table or view stream_states;"},
-		{"alter function fanfare._locked_streams rename to _old_name", "missing function _locked_streams("},
+		{"alter function fanfare._first_locked_stream rename to _old_name", "missing function _first_locked_stream("},
 	} {
 		u := pgtest.NewDatabase(t)
 		migrate(t, u, "Odd name")

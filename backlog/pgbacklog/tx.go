@@ -21,10 +21,10 @@ const (
 )
 
 const (
-	publishCall       = "._publish($1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::bigint[], $10::boolean[], $11::text, $12::int)"
-	closeCall         = "._close($1::text, $2::text, $3::bigint, $4::int)"
-	awaitCall         = "._await_stream($1::text, $2::text, $3::int)"
-	lockedStreamsCall = "._locked_streams($1::text[], $2::text[])"
+	publishCall     = "._publish($1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::bigint[], $10::boolean[], $11::text, $12::int)"
+	closeCall       = "._close($1::text, $2::text, $3::bigint, $4::int)"
+	awaitCall       = "._await_stream($1::text, $2::text, $3::int)"
+	firstLockedCall = "._first_locked_stream($1::text[], $2::text[])"
 )
 
 // beginSQL pins the isolation level that the functions rely on, whatever the

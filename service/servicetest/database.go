@@ -183,7 +183,9 @@ func (db Database) TryStepClock(ctx context.Context, d time.Duration) error {
 			if _, err := tx.Exec(ctx, "set local search_path = fanfare"); err != nil {
 				return err
 			}
-			for _, shift := range clockShiftStatements("%s - $1::bigint * interval '1 microsecond'") {
+			const step = "$1::bigint * interval '1 microsecond'"
+			const lateCommits = "update late_commits set started = started - " + step + ", committed = committed - " + step
+			for _, shift := range append(clockShiftStatements("%s - "+step), lateCommits) {
 				if _, err := tx.Exec(ctx, shift, d.Microseconds()); err != nil {
 					return err
 				}

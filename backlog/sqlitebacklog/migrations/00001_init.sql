@@ -77,6 +77,7 @@ create table retired_streams (
   retired      integer not null
 ) strict;
 create index retired_streams_name on retired_streams (channel, scope);
+create index retired_streams_retired on retired_streams (retired);
 
 -- Keyed by stream name instead of stream_id, so keys survive a close, reopen or trim.
 create table idempotency_keys (

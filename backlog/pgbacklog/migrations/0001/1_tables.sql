@@ -101,6 +101,20 @@ create table retired_streams (
   retired      timestamptz not null
 );
 create index retired_streams_name on retired_streams (channel, scope);
+create index retired_streams_retired on retired_streams (retired);
+
+-- Slow application transactions, by stream. Their frames and closes carry timestamps from
+-- long before the commit, so _held_since uses these rows to extend the grace period.
+create table late_commits (
+  channel   text collate "C" not null,
+  scope     text collate "C" not null,
+  committed timestamptz not null,
+  started   timestamptz not null,
+  primary key (channel, scope, committed, started)
+);
+-- For the janitor. The predicate is always true; it keeps lookups by stream from choosing
+-- this index when the statistics say that the table is empty.
+create index late_commits_committed on late_commits (committed) where started <> committed;
 
 -- Keyed by stream name rather than stream_id, so that keys survive closing, reopening
 -- and trimming.
@@ -114,7 +128,7 @@ create table idempotency_keys (
   created  timestamptz not null,
   primary key (channel, scope, key)
 );
-create index idempotency_keys_created on idempotency_keys using brin (created) with (pages_per_range = 16, autosummarize = on);
+create index idempotency_keys_created on idempotency_keys (created);
 
 -- Adds a random key, which signs all later announcements.
 create function _add_announcement_key() returns void language plpgsql volatile as $$

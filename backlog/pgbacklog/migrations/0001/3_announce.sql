@@ -21,7 +21,8 @@ declare
 begin
   if p_entries is null then return 0; end if;
   select a.notify_channel, a.prefix, a.inner_prefix, a.outer_pad, (select max(octet_length(e.entry)) + 1 from unnest(p_entries) e(entry))
-    into v_channel, v_prefix, v_inner, v_outer, v_longest from announcement_config a;
+    into v_channel, v_prefix, v_inner, v_outer, v_longest from announcement_config a
+   where a.only_row; -- indexed, so that the cached plan suits callers with and without enable_seqscan
   if not found then perform _raise_needs_repair(); end if;
   v_index := coalesce(nullif(current_setting('fanfare.envelopes', true), ''), '0')::bigint;
   v_head := concat_ws(E'\t', p_origin, pg_backend_pid(), pg_current_xact_id(), '');

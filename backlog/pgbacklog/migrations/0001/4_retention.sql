@@ -26,6 +26,32 @@ language sql stable begin atomic
    join policies p on p.channel = c.channel and p.prefix = c.prefix;
 end;
 
+-- Records the commit of an application transaction that took 100 ms or more. A faster one
+-- uses little of the grace period. Rounding merges the rows of repeated publishes.
+create function _record_late_commit() returns trigger
+language plpgsql security definer set search_path from current as $$
+declare
+  v_committed timestamptz := date_bin('100 ms', clock_timestamp(), now());
+begin
+  if v_committed > now() then
+    insert into late_commits values (new.channel, new.scope, v_committed, now()) on conflict do nothing;
+  end if;
+  return null;
+end $$;
+-- Every durable publish and close that applications can reach assigns streams.closed. The
+-- group commit's fast path does not, and so skips even the WHEN clause.
+create constraint trigger fanfare_late_commit after update of closed on streams initially deferred for each row
+  when (current_setting('fanfare.application', true) = 'on') execute function _record_late_commit();
+alter table streams enable always trigger fanfare_late_commit;
+
+-- Returns the time from which a stream's frames and closes must be kept regardless of
+-- their age: the earliest start of this transaction and of the late commits since p_cutoff.
+create function _held_since(p_channel text, p_scope text, p_cutoff timestamptz) returns timestamptz
+language plpgsql stable set search_path from current as $$
+begin
+  return least(now(), (select min(l.started) from late_commits l where l.channel = p_channel and l.scope = p_scope and l.committed >= p_cutoff));
+end $$;
+
 -- Deletes a stream's frames that are outside both the backlog and the grace period, up
 -- to 4,096 rows or about 128 MiB, and returns their number. The caller holds the row
 -- lock. Scans start at the floor to skip dead index entries of earlier trims.
@@ -36,6 +62,8 @@ declare
   p        record;
   g        settings;
   v_now    timestamptz := clock_timestamp();
+  v_held   timestamptz; -- see _held_since
+  v_grace  timestamptz; -- earlier frames and closes are past the grace period
   v_limit  bigint; -- newest sequence that is outside the backlog
   v_cut    bigint; -- newest sequence to delete
   v_first  bigint;
@@ -47,8 +75,10 @@ begin
   select * into strict p from _policy(p_channel);
   select * into g from settings;
   if not found then perform _raise_needs_repair(); end if;
+  v_held := _held_since(p_channel, p_scope, v_now - g.grace);
+  v_grace := least(v_now - g.grace, v_held);
   v_limit := s.head - p.backlog;
-  if s.closed and s.closed_at < v_now - g.grace then
+  if s.closed and s.closed_at < v_grace then
     v_limit := s.head;
   elsif p.retention_age is not null then
     select f.sequence into v_first from channel_frames f
@@ -58,7 +88,7 @@ begin
   end if;
   if v_limit <= s.floor then return 0; end if;
   select f.sequence into v_first from channel_frames f
-   where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_limit and f.created >= v_now - g.grace
+   where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_limit and f.created >= v_grace
    order by f.sequence limit 1;
   v_cut := greatest(coalesce(v_first - 1, v_limit), v_limit - g.grace_rows);
   if s.stored_bytes > g.grace_bytes and v_cut < v_limit then
@@ -70,6 +100,11 @@ begin
     v_cut := greatest(v_cut, v_first);
   end if;
   v_cut := least(v_cut, s.floor + 4096);
+  -- grace_rows and grace_bytes do not apply to held frames.
+  select f.sequence into v_first from channel_frames f
+   where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_cut and f.created >= v_held
+   order by f.sequence limit 1;
+  v_cut := least(v_cut, v_first - 1);
   if s.stored_bytes > g.grace_bytes then
     -- Limit the TOAST chunks deleted while the row is locked.
     select min(w.sequence) into v_first

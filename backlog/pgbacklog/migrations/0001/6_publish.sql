@@ -60,7 +60,8 @@ begin
     insert into channel_frames (stream_id, sequence, id, payload, size, content_type, event_type, headers, origin, created)
     values (v_stream, _publish_one.sequence, gen_random_uuid(), p_payload, octet_length(p_payload), p_content_type, p_event_type, p_headers::jsonb, p_origin, v_now);
     update streams t
-       set head = _publish_one.sequence, head_origin = p_origin, stored_bytes = v_bytes + octet_length(p_payload), updated = v_now
+       set head = _publish_one.sequence, head_origin = p_origin, stored_bytes = v_bytes + octet_length(p_payload), updated = v_now,
+           closed = false -- fires fanfare_late_commit
      where t.ctid = v_tid;
     if not found then perform _raise_row_not_updated(); end if;
     if v_head >> 6 <> sequence >> 6 then
@@ -92,13 +93,15 @@ end $$;
 --   5 stream busy
 --   6 ephemeral: announced now, or earlier if the batch is a duplicate (the head)
 --
--- random_page_cost = 0 forces index lookups. Otherwise a sequential scan planned while
--- the streams table was small would stay cached until the next ANALYZE.
+-- The planner settings force index lookups. Otherwise a sequential scan planned while a
+-- table was small would stay cached until the next ANALYZE. JIT compilation would take far
+-- longer than any of these statements.
 create function _publish(
   p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[],
   p_key text[], p_expected bigint[], p_expected_epoch bigint[], p_ephemeral boolean[], p_mode text, p_lock_timeout_ms int,
   out status smallint[], out epoch bigint[], out sequence bigint[])
-language plpgsql volatile security definer set search_path from current set random_page_cost = 0 as $$
+language plpgsql volatile security definer set search_path from current
+  set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
 declare
   c_max     constant bigint := 9223372036854775807;
   v_n       int := cardinality(p_channel);
@@ -145,11 +148,8 @@ begin
   end if;
   if p_mode = 'batch' then
     select array_agg(l.r), array_agg(l.row_tid) into rows, tids
-      from (select t as r, t.ctid as row_tid
-              from (select distinct u.channel, u.scope from unnest(p_channel, p_scope) u(channel, scope)) n
-              join streams t on t.channel = n.channel and t.scope = n.scope
-             order by t.channel, t.scope
-               for no key update of t skip locked) l;
+      from (select distinct u.channel, u.scope from unnest(p_channel, p_scope) u(channel, scope)) n
+     cross join lateral (select t as r, t.ctid as row_tid from streams t where t.channel = n.channel and t.scope = n.scope for no key update skip locked) l;
   else
     for v_channel, v_scope in
       select distinct u.channel collate "C", u.scope collate "C" from unnest(p_channel, p_scope) u(channel, scope) order by 1, 2
@@ -239,8 +239,8 @@ begin
     end if;
     -- Undo the creation of streams whose frames were all rejected.
     delete from streams t
-     using unnest(rows) n
-     where n.head = 0 and (not n.ephemeral or v_duplicate) and not t.ephemeral and not t.closed and t.channel = n.channel and t.scope = n.scope;
+     where t.ctid = any (array(select tids[n.ordinality] from unnest(rows) with ordinality n where n.head = 0 and (not n.ephemeral or v_duplicate)))
+       and not t.ephemeral and not t.closed;
     if v_duplicate or not status && '{0,6}' then return; end if;
     if v_retired is not null then
       insert into retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired)
@@ -329,7 +329,8 @@ $$;
 -- falls back to _publish.
 create function _batch_frame(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text, p_id uuid, p_lock_timeout_ms int)
 returns bigint[]
-language plpgsql volatile security definer set search_path from current set random_page_cost = 0 as $$
+language plpgsql volatile security definer set search_path from current
+  set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
 declare
   v_epoch    bigint;
   v_sequence bigint;
@@ -381,14 +382,17 @@ end $$;
 create function _batch_frames(p_stream_channel text[], p_stream_scope text[], p_count int[], p_bytes bigint[], p_seed uuid[],
   p_stream int[], p_nth int[], p_id uuid[], p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[], p_lock_timeout_ms int,
   out epoch bigint[], out before bigint[], out status smallint[], out fallback_epoch bigint[], out fallback_sequence bigint[])
-language plpgsql volatile security definer set search_path from current set random_page_cost = 0 as $$
+language plpgsql volatile security definer set search_path from current
+  set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
 declare
   v_origin  bigint;
   v_ord     int[];    -- indexes of the updated streams, ascending
   v_stream  bigint[]; -- their stream IDs
   v_epoch   bigint[]; -- their stream epochs
   v_to_trim int[];    -- indexes of streams due for trimming
-  v_new     int[];    -- indexes of missing streams whose creation lock we hold
+  v_new     int[];    -- indexes of the created streams
+  v_new_stream bigint[];
+  v_new_epoch  bigint[];
   v_now     timestamptz;
   v_micros  bigint;
   r         record;
@@ -413,25 +417,29 @@ begin
   v_now := clock_timestamp(); -- under the locks, as in _publish
 
   if cardinality(v_ord) is distinct from cardinality(p_stream_channel) then
-    select array_agg(u.ord::int) into v_new
-      from unnest(p_stream_channel, p_stream_scope) with ordinality u(channel, scope, ord)
-     where u.ord <> all (coalesce(v_ord, '{}'))
-       and (select true from streams t where t.channel = u.channel and t.scope = u.scope) is null
-       and pg_try_advisory_xact_lock(_creation_lock(u.channel, u.scope));
-    with n as materialized (
-      select u.ord, uuid_hash_extended(p_seed[u.ord], 1) & 4611686018427387903 as stream_id, uuid_hash_extended(p_seed[u.ord], 2) & 4611686018427387903 | 4611686018427387904 as epoch
-        from unnest(v_new) u(ord)
-       -- A stream committed since the previous statement falls back to _publish.
-       where (select true from streams t where t.channel = p_stream_channel[u.ord] and t.scope = p_stream_scope[u.ord]) is null),
-    i as (
-      insert into streams (channel, scope, stream_id, epoch, head, head_origin, floor_origin, stored_bytes, created, updated)
-      select p_stream_channel[n.ord], p_stream_scope[n.ord], n.stream_id, n.epoch, p_count[n.ord], v_origin, v_origin, p_bytes[n.ord], v_now, v_now from n)
+    -- Create the missing streams. After a conflict they all fall back to _publish; see
+    -- _create_streams.
+    begin
+      v_ignored := set_config('lock_timeout', '1', true);
+      with n as materialized (
+        select u.*, uuid_hash_extended(u.seed, 1) & 4611686018427387903 as stream_id, uuid_hash_extended(u.seed, 2) & 4611686018427387903 | 4611686018427387904 as epoch
+          from unnest(p_stream_channel, p_stream_scope, p_seed) with ordinality u(channel, scope, seed, ord)
+         where u.ord <> all (coalesce(v_ord, '{}'))
+           and (select true from streams t where t.channel = u.channel and t.scope = u.scope) is null),
+      i as (
+        insert into streams (channel, scope, stream_id, epoch, head, head_origin, floor_origin, stored_bytes, created, updated)
+        select n.channel, n.scope, n.stream_id, n.epoch, p_count[n.ord], v_origin, v_origin, p_bytes[n.ord], v_now, v_now from n)
+      select array_agg(n.ord), array_agg(n.stream_id), array_agg(n.epoch) into v_new, v_new_stream, v_new_epoch from n;
+      v_ignored := set_config('lock_timeout', p_lock_timeout_ms::text, true);
+    exception when lock_not_available or unique_violation then
+      v_new := null;
+    end;
     select array_agg(h.stream_id order by u.ord), array_agg(h.epoch order by u.ord), array_agg(h.before order by u.ord)
       into v_stream, v_epoch, before
       from generate_series(1, cardinality(p_stream_channel)) u(ord)
       left join (select a.ord, a.stream_id, a.epoch, a.before from unnest(v_ord, v_stream, v_epoch, before) a(ord, stream_id, epoch, before)
                  union all
-                 select n.ord, n.stream_id, n.epoch, 0 from n) h on h.ord = u.ord;
+                 select n.ord, n.stream_id, n.epoch, 0 from unnest(v_new, v_new_stream, v_new_epoch) n(ord, stream_id, epoch)) h on h.ord = u.ord;
   end if;
 
   insert into channel_frames (stream_id, sequence, id, payload, size, content_type, event_type, headers, origin, created)
@@ -440,8 +448,10 @@ begin
    where v_stream[f.r] is not null;
   if v_to_trim is not null then
     perform _trim(d.channel, d.scope)
-       from unnest(v_to_trim) u(ord), streams d cross join lateral _policy(d.channel) p
-      where d.channel = p_stream_channel[u.ord] and d.scope = p_stream_scope[u.ord] and d.head - p.backlog > d.floor;
+       from unnest(v_to_trim) u(ord)
+      cross join lateral (select * from streams t where t.channel = p_stream_channel[u.ord] and t.scope = p_stream_scope[u.ord] offset 0) d
+      cross join lateral _policy(d.channel) p
+      where d.head - p.backlog > d.floor;
   end if;
   v_micros := (extract(epoch from v_now) * 1000000)::bigint;
   -- Array order preserves each stream's order.

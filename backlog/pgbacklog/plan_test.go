@@ -1,0 +1,90 @@
+package pgbacklog
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// Recurring queries must not be JIT-compiled or read in proportion to a table's size,
+// whatever the planner believes about the tables.
+func TestRecurringQueries_AreCheap(t *testing.T) {
+	t.Parallel()
+	// The low JIT threshold stands in for larger requests and tables.
+	server := pgtest.Start(t, "shared_preload_libraries=pg_stat_statements", "autovacuum=off", "jit=on", "jit_above_cost=1000")
+	const (
+		rows    = 5000
+		fillSQL = `
+			with s as (insert into fanfare.streams (channel, scope, stream_id, epoch, head, head_origin, floor_origin, created, updated)
+			           select 'filler', n, n, n, 1, 0, 0, now(), now() from generate_series(1, $1::int) n),
+			f as (insert into fanfare.channel_frames select n, 1, gen_random_uuid(), '', 0, '', '', null, 0, now() from generate_series(1, $1) n),
+			r as (insert into fanfare.retired_streams select -n, 'filler', n, n, 0, 0, 0, 0, now(), now() + '1 day' from generate_series(1, $1) n),
+			l as (insert into fanfare.late_commits select 'filler', n, now() + '1 day', now() from generate_series(1, $1) n)
+			insert into fanfare.idempotency_keys select 'filler', '', n, '', 1, n, now() from generate_series(1, $1) n`
+		analyzeSQL = `analyze fanfare.streams, fanfare.channel_frames, fanfare.retired_streams, fanfare.late_commits, fanfare.idempotency_keys, fanfare.policies`
+	)
+	for _, tt := range []struct{ name, beforeFill, afterFill string }{
+		{"no statistics", "", ""},
+		{"analyzed while empty", analyzeSQL, ""},
+		{"analyzed while full", "", analyzeSQL},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			t.Parallel()
+			s := openStoreOn(t, Config{URL: migrateDefaultSchema(t, server.NewDatabase(t))})
+			s.execute(t, `create extension pg_stat_statements; update fanfare.settings set grace = '0';
+				select fanfare.set_policy('c', false, 1, '1 hour', '1 microsecond');`+tt.beforeFill)
+			for range 7 { // PostgreSQL caches a plan on its sixth use
+				s.runRecurringQueries(t)
+			}
+			s.execute(t, fillSQL, rows)
+			s.execute(t, tt.afterFill)
+			s.runRecurringQueries(t)
+
+			assert.Empty(t, query[[]string](t, s.url, `select array(select left(query, 100) from pg_stat_statements
+				where jit_functions > 0 and dbid = (select oid from pg_database where datname = current_database()))`), "JIT-compiled")
+			// Backends report their table statistics when they exit.
+			s.stop()
+			testenv.Eventually(t, "the backends to exit", func() bool {
+				return query[int](t, s.url, `select count(*) from pg_stat_activity where datname = current_database()`) == 1
+			})
+			// The janitor pages through the streams once, and looks up the policy of each.
+			assert.Empty(t, query[[]string](t, s.url, `select array(select concat_ws(' ', relname, seq_tup_read, idx_tup_fetch) from pg_stat_user_tables
+				where relname <> 'policies' and seq_tup_read + idx_tup_fetch >= $1 * case relname when 'streams' then 2 else 1 end)`, rows), "scanned")
+		})
+	}
+}
+
+// runRecurringQueries runs each query of a busy replica, and leaves work for each step of
+// the janitor.
+func (s *testStore) runRecurringQueries(t *testing.T) {
+	t.Helper()
+	ctx, p := t.Context(), publication("a", "x")
+	require.NoError(t, publishBatch(ctx, s.Store, "x", "a", "a", "b"))
+	require.NoError(t, closeStream(ctx, s.Store, "a"))
+	require.NoError(t, closeStream(ctx, s.Store, "b"))
+	first := mustPublish(t, s.Store, keyed(p, fmt.Sprint(time.Now().UnixNano())))
+	mustPublish(t, s.Store, p)
+	mustPublish(t, s.Store, ephemeral(p))
+	loaded, err := s.Load(ctx, 0, []backlog.LoadRequest{{Stream: p.Stream, MaxFrames: 10, MaxBytes: 1, Verify: []uint64{1}}})
+	require.NoError(t, err)
+	_, err = s.Changed(ctx, 0, []backlog.StreamState{loaded.Streams[0].State})
+	require.NoError(t, err)
+	_, err = s.ReadPage(ctx, 0, backlog.PageRequest{Stream: p.Stream, After: first.Position, MaxFrames: 10})
+	require.NoError(t, err)
+	for _, channel := range []string{"", "filler"} {
+		_, err = s.ListStreams(ctx, channel, backlog.StreamName{}, 500)
+		require.NoError(t, err)
+	}
+	require.NoError(t, s.Ping(ctx))
+	require.NoError(t, closeStream(ctx, s.Store, "a"))
+	mustPublish(t, s.Store, ephemeral(publication("b", "")))
+	require.NoError(t, closeStream(ctx, s.Store, "b"))
+	require.NoError(t, s.janitor.sweep(ctx))
+}
