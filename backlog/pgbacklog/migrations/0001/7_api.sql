@@ -23,16 +23,17 @@ declare
   v_max   int;
   v_count int;
   v_bytes int;
+  v_ignored text; -- assignment is cheaper than PERFORM, which starts an executor
 begin
-  perform _check_text('channel', p_channel, 1, 255);
-  perform _check_text('scope', p_scope, 0, 255);
-  perform _check_text('content_type', p_content_type, 0, 255);
-  perform _check_text('event_type', p_event_type, 0, 255);
+  v_ignored := _check_text('channel', p_channel, 1, 255);
+  v_ignored := _check_text('scope', p_scope, 0, 255);
+  v_ignored := _check_text('content_type', p_content_type, 0, 255);
+  v_ignored := _check_text('event_type', p_event_type, 0, 255);
   if starts_with(p_event_type, 'fanfare.') then
     raise exception using errcode = '22023', message = 'fanfare: event_type must not begin with "fanfare.", which is reserved';
   end if;
   if p_key is not null then
-    perform _check_text('idempotency_key', p_key, 1, 255);
+    v_ignored := _check_text('idempotency_key', p_key, 1, 255);
   end if;
   if p_expected < 0 then
     raise exception using errcode = '22023', message = 'fanfare: expected_sequence must not be negative';
@@ -79,8 +80,7 @@ declare
   r record;
 begin
   perform _check_frame(channel, scope, payload, content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch);
-  select * into strict r
-    from _publish(array[channel], array[scope], array[payload], array[content_type], array[event_type],
+  r := _publish(array[channel], array[scope], array[payload], array[content_type], array[event_type],
       array[nullif(headers, '{}')::text], array[idempotency_key], array[expected_sequence], array[expected_epoch], null, 'lane', null);
   epoch := r.epoch[1];
   sequence := r.sequence[1];
