@@ -8,8 +8,10 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-// Each confirmation costs the server a read. After one that several requests shared, the
-// next is delayed in proportion to their number, so that a reconnect storm needs few.
+// A confirmation checks that a relay has reached the stream's head, and costs the
+// server a read. If several requests shared a confirmation, the next confirmation is
+// delayed in proportion to the number of those requests, so that a reconnect storm
+// causes few reads.
 const (
 	confirmDelayPerRequest = time.Millisecond
 	maxConfirmDelay        = 250 * time.Millisecond
@@ -43,16 +45,17 @@ func (r *relay) abandonConfirmation(c *cursor) {
 // runConfirmations compares the relay with the stream's head until no cursor is waiting.
 func (r *relay) runConfirmations(ctx context.Context) {
 	for r.continueConfirming() {
-		through, epoch, start := r.handler.requests.Load(), r.epoch(), time.Now()
+		lastRequest, epoch, start := r.handler.requests.Load(), r.epoch(), time.Now()
 		var delay time.Duration
 		switch state, err := r.fetchState(ctx); {
 		case err != nil:
 			r.handler.logError(ctx, slog.LevelWarn, "SSE stream state check failed", err, "stream", r.stream.String())
 			delay = min(relayLagTimeout, r.handler.config.SubscribeTimeout) - time.Since(start)
 		case r.epoch() != epoch && !r.hasReached(state):
-			// The relay may be ahead of the state, so ask again instead of waiting.
+			// The relay's epoch changed during the fetch, so the fetched head may be
+			// stale. Fetch it again instead of waiting.
 		case r.awaitState(ctx, state):
-			delay = min(time.Duration(r.markConfirmed(through)-1)*confirmDelayPerRequest, maxConfirmDelay)
+			delay = min(time.Duration(r.markConfirmed(lastRequest)-1)*confirmDelayPerRequest, maxConfirmDelay)
 		}
 		select {
 		case <-time.After(delay):
@@ -72,14 +75,14 @@ func (r *relay) continueConfirming() bool {
 	return r.unconfirmed != nil
 }
 
-// markConfirmed wakes the cursors of the requests up to the given number and returns
-// their count.
-func (r *relay) markConfirmed(through uint64) (woken int) {
+// markConfirmed wakes the cursors whose requestNumber is at most lastRequest, and
+// returns how many it woke.
+func (r *relay) markConfirmed(lastRequest uint64) (woken int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.confirmedThrough = through
+	r.confirmedThrough = lastRequest
 	for c := range r.unconfirmed {
-		if c.requestNumber <= through {
+		if c.requestNumber <= lastRequest {
 			delete(r.unconfirmed, c)
 			c.wake()
 			woken++

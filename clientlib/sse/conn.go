@@ -491,11 +491,11 @@ func (b *batch) reset() {
 
 // pin charges a large ring entry to the budget, or returns false if the budget is
 // exhausted. The entry fills the batch, so a batch pins at most one.
-func (b *batch) pin(account *budget, e *entry) bool {
-	if !account.acquire(e) {
+func (b *batch) pin(memory *budget, e *entry) bool {
+	if !memory.acquire(e) {
 		return false
 	}
-	b.pinned, b.budget = e, account
+	b.pinned, b.budget = e, memory
 	return true
 }
 

@@ -420,7 +420,9 @@ func (c *cursor) finishRead() bool {
 			c.position = c.start.position
 		}
 	}
-	// A verified EPOCH-0 would match the start of the ring and skip the closed epoch.
+	// After a gap into a closed stream's backlog, leave the position unverified.
+	// Otherwise EPOCH-0 would match the start of the ring, and the cursor would skip
+	// that backlog.
 	c.verified, c.page, c.pageIndex = !read.gapIntoClosed, read, 0
 	return true
 }

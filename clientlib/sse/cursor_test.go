@@ -96,7 +96,8 @@ func TestCursor_WaitsForLaggingRelay(t *testing.T) {
 		u.publish(3)
 		earlier := f.openCaughtUp(streamPath)
 		u.pauseCalls(true)
-		// Publish after the relay is confirmed and before the page is read.
+		// Publish after the handler has checked that the relay is at the stream's head,
+		// and before the page is read.
 		u.holdMatching(isLastRequest)
 		time.AfterFunc(time.Millisecond, func() {
 			u.publish(1)
@@ -161,7 +162,7 @@ func TestCursor_LastWaiterCancelsPageRead(t *testing.T) {
 		for i := range 40 { // two distinct starts
 			conns = append(conns, f.rawGet(fmt.Sprint(streamPath, "?last=", 1+i%2), "HTTP/1.1"))
 		}
-		time.Sleep(time.Second) // confirmations of a burst are delayed
+		time.Sleep(time.Second) // a burst of requests delays the next relay confirmation
 		requireReads(1, 1)
 		for _, conn := range conns[1:] {
 			require.NoError(t, conn.Close())

@@ -57,7 +57,8 @@ type relay struct {
 	// ephemeral is true once the stream is known to carry ephemeral frames.
 	ephemeral bool
 	// resubscribes counts the reconnects before the stream was known to carry ephemeral
-	// frames. They may have missed such frames without clientlib reporting a Gap.
+	// frames. During those reconnects, the relay may have missed ephemeral frames
+	// without clientlib reporting a Gap.
 	resubscribes int
 	// ended is true after the subscription ends.
 	ended bool
@@ -70,8 +71,8 @@ type relay struct {
 	// confirmedThrough is a value of Handler.requests. The relay reflects every commit
 	// that preceded the requests up to that number.
 	confirmedThrough uint64
-	// unconfirmed holds the cursors of later requests. It is nil unless runConfirmations
-	// is running.
+	// unconfirmed holds the waiting cursors whose requestNumber is above
+	// confirmedThrough. It is nil unless runConfirmations is running.
 	unconfirmed map[*cursor]struct{}
 
 	// watchersMu guards watchers. It is separate from mu so that woken cursors can read

@@ -128,7 +128,7 @@ func TestRelay_LagDoesNotAffectNewRequests(t *testing.T) {
 	} {
 		for _, query := range []string{"from=oldest", "from=live", "last=2", "after=1-3", "after=2-0", "after=2-3"} {
 			if name == "ephemeral reopened" && query == "from=live" {
-				continue // a relay that was waiting reports position 2-0 as 0-0
+				continue // a relay that waited for the stream to reopen reports position 2-0 as 0-0
 			}
 			t.Run(name+"/"+query, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
