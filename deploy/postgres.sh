@@ -23,7 +23,8 @@ has_binaries() {
 	[ -x "$1/initdb" ] && [ -x "$1/postgres" ] && [[ $("$1/postgres" --version) == *") $version"* ]]
 }
 
-# find_installed prints the directory of an existing installation.
+# find_installed prints the directory of an existing installation. It resolves symbolic
+# links, because tests also need the programs next to initdb, such as pg_dump.
 find_installed() {
 	local dir
 	if [ -n "${FANFARE_TEST_POSTGRES_BIN:-}" ] && [ -z "$version" ]; then
@@ -31,7 +32,7 @@ find_installed() {
 		echo "$FANFARE_TEST_POSTGRES_BIN"
 		return
 	fi
-	for dir in "$(dirname "$(command -v initdb)")" "$(pg_config --bindir 2>/dev/null)" \
+	for dir in "$(dirname "$(readlink -f "$(command -v initdb)")")" "$(pg_config --bindir 2>/dev/null)" \
 		$(printf '%s\n' /usr/lib/postgresql/*/bin /usr/pgsql-*/bin {/opt/homebrew,/usr/local}/opt/postgresql*/bin | sort -rV); do
 		if has_binaries "$dir"; then
 			echo "$dir"
