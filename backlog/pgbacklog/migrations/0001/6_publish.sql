@@ -341,7 +341,7 @@ begin
   with s as (
     update streams t
        set head = t.head + 1, head_origin = _server_origin(), stored_bytes = t.stored_bytes + octet_length(p_payload), updated = clock_timestamp()
-      from announcement_config a
+      from (select * from announcement_config limit 1) a -- an estimate of many rows would cause replanning on every call
      where t.ctid = (select l.ctid from streams l where l.channel = p_channel and l.scope = p_scope for no key update skip locked)
        and not t.closed and t.head < 9223372036854775807
     returning t.stream_id, t.epoch, t.head, t.head_origin as origin, t.updated,
