@@ -55,7 +55,7 @@ func (r *relay) runConfirmations(ctx context.Context) {
 			// The relay's epoch changed during the fetch, so the fetched head may be
 			// stale. Fetch it again instead of waiting.
 		case r.awaitState(ctx, state):
-			delay = min(time.Duration(r.markConfirmed(lastRequest)-1)*confirmDelayPerRequest, maxConfirmDelay)
+			delay = min(time.Duration(r.markConfirmed(lastRequest, state)-1)*confirmDelayPerRequest, maxConfirmDelay)
 		}
 		select {
 		case <-time.After(delay):
@@ -77,10 +77,10 @@ func (r *relay) continueConfirming() bool {
 
 // markConfirmed wakes the cursors whose requestNumber is at most lastRequest, and
 // returns how many it woke.
-func (r *relay) markConfirmed(lastRequest uint64) (woken int) {
+func (r *relay) markConfirmed(lastRequest uint64, state *clientlib.Subscribed) (woken int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.confirmedThrough = lastRequest
+	r.confirmedThrough, r.confirmedState = lastRequest, state
 	for c := range r.unconfirmed {
 		if c.requestNumber <= lastRequest {
 			delete(r.unconfirmed, c)
@@ -140,6 +140,8 @@ func (r *relay) hasReached(state *clientlib.Subscribed) bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	switch head := state.Head; {
+	case !r.started:
+		return false
 	case head.IsZero(): // the stream does not exist
 		return r.position.IsZero()
 	case state.ResumeAfter.IsZero(): // the stream is closed
@@ -149,4 +151,19 @@ func (r *relay) hasReached(state *clientlib.Subscribed) bool {
 	default:
 		return r.position.Epoch == head.Epoch && r.position.Sequence >= head.Sequence
 	}
+}
+
+// replayStartLocked returns the position after which an oldest or last start begins,
+// according to the confirmed state. The position's epoch is a guess, so it is valid only
+// if the ring contains it.
+func (r *relay) replayStartLocked(from start) clientlib.Position {
+	state := r.confirmedState
+	if state.ResumeAfter.IsZero() {
+		return clientlib.Position{} // delivery begins with the next stream epoch
+	}
+	p := clientlib.Position{Epoch: state.Head.Epoch, Sequence: state.Oldest - 1}
+	if from.kind == fromLast && from.last < state.Head.Sequence {
+		p.Sequence = max(p.Sequence, state.Head.Sequence-from.last)
+	}
+	return p
 }

@@ -119,7 +119,10 @@ func (c *cursor) resolveStartInRing() (found, ready bool) {
 			return false, true
 		}
 	default:
-		return false, true
+		position = r.replayStartLocked(c.start)
+		if index, found = r.ring.find(position, false); !found {
+			return false, true
+		}
 	}
 	c.position, c.started = position, true
 	c.seekLocked(index)

@@ -87,7 +87,7 @@ func TestCursor_FindsPositionInRingAfterGap(t *testing.T) {
 		`fanfare.gap {"stream":{"channel":"orders","scope":"1"},"reason":"EPOCH_CHANGED","requested":"1-3","oldest":"1","head":"2-3","resume_after":"2-0"}`)
 }
 
-func isLastRequest(r *fanfarev1.SubscribeRequest) bool { return r.GetLast() > 0 }
+func isPageRead(r *fanfarev1.SubscribeRequest) bool { return !r.GetLive() }
 
 // Ephemeral frames come only from the relay, so a page must not run ahead of it.
 func TestCursor_WaitsForLaggingRelay(t *testing.T) {
@@ -98,14 +98,14 @@ func TestCursor_WaitsForLaggingRelay(t *testing.T) {
 		u.pauseCalls(true)
 		// Publish after the handler has checked that the relay is at the stream's head,
 		// and before the page is read.
-		u.holdMatching(isLastRequest)
+		u.holdMatching(isPageRead)
 		time.AfterFunc(time.Millisecond, func() {
 			u.publish(1)
 			u.publishEphemeral()
 			u.publish(1)
 			u.holdSubscribes(false)
 		})
-		b := f.open(streamPath + "?last=1")
+		b := f.open(streamPath + "?after=1-4")
 		_, _, err := b.parser.readBlock()
 		require.NoError(t, err)
 		require.Equal(t, "1-4", b.id())
@@ -151,7 +151,7 @@ func TestCursor_LastWaiterCancelsPageRead(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{MaxReplays: 1, RelayBytes: 1})
 		u.publish(3)
 		f.openCaughtUp(streamPath + "?from=live")
-		u.holdMatching(isLastRequest)
+		u.holdMatching(isPageRead)
 		requireReads := func(running, waiting int) {
 			t.Helper()
 			stats := f.idleStats()
@@ -160,7 +160,7 @@ func TestCursor_LastWaiterCancelsPageRead(t *testing.T) {
 		}
 		var conns []net.Conn
 		for i := range 40 { // two distinct starts
-			conns = append(conns, f.rawGet(fmt.Sprint(streamPath, "?last=", 1+i%2), "HTTP/1.1"))
+			conns = append(conns, f.rawGet(fmt.Sprint(streamPath, "?last=", 2+i%2), "HTTP/1.1"))
 		}
 		time.Sleep(time.Second) // a burst of requests delays the next relay confirmation
 		requireReads(1, 1)

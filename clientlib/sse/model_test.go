@@ -218,7 +218,8 @@ func TestHandler_Model(t *testing.T) {
 	t.Parallel()
 	rounds, operations := testenv.Scale(6, 200), testenv.Scale(150, 400)
 	var total sse.Stats
-	for range rounds {
+	// Whether a cursor is overtaken depends on scheduling, so add rounds until one is.
+	for i := 0; i < rounds || total.Overtaken == 0 && i < 20*rounds; i++ {
 		seed := rand.Uint64()
 		if !t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			s := runModel(t, rand.New(rand.NewPCG(seed, 0)), operations)

@@ -71,6 +71,8 @@ type relay struct {
 	// confirmedThrough is a value of Handler.requests. The relay reflects every commit
 	// that preceded the requests up to that number.
 	confirmedThrough uint64
+	// confirmedState is the state of the stream as read after those requests.
+	confirmedState *clientlib.Subscribed
 	// unconfirmed holds the waiting cursors whose requestNumber is above
 	// confirmedThrough. It is nil unless runConfirmations is running.
 	unconfirmed map[*cursor]struct{}
@@ -149,7 +151,7 @@ func (r *relay) handleSubscribedLocked(e *clientlib.Subscribed) {
 	r.ephemeral = r.ephemeral || e.Ephemeral
 	switch {
 	case !r.started:
-		r.started = true
+		r.started, r.confirmedState = true, e
 		r.startSegmentLocked(e.ResumeAfter, e.Head)
 	case !r.ephemeral:
 		r.resubscribes++

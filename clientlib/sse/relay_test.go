@@ -34,6 +34,7 @@ func TestRelay_SharesOneSubscription(t *testing.T) {
 		}
 		stats := f.Stats()
 		require.Equal(t, 1, stats.Streams)
+		require.Zero(t, stats.Pages)
 		require.Equal(t, clients, stats.Connections)
 		require.EqualValues(t, clients, stats.Requests)
 		require.EqualValues(t, 2*clients, stats.Frames)
