@@ -2,11 +2,14 @@ package clientlib
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/resolver"
 	"google.golang.org/grpc/resolver/manual"
@@ -107,6 +110,40 @@ func (c *Client) removeTask(id uint64) {
 	defer c.mu.Unlock()
 	c.cancels[id](nil)
 	delete(c.cancels, id)
+}
+
+// streamWaitTimeout limits how long a streaming RPC waits for a free HTTP/2 stream.
+const streamWaitTimeout = 5 * time.Second
+
+// isConnected reports whether the connection is known to be ready. A call that is not
+// sent on a ready connection is waiting for an HTTP/2 stream, which grpc-go does silently.
+func (c *Client) isConnected() bool {
+	conn, ok := c.conn.(*grpc.ClientConn)
+	return ok && conn.GetState() == connectivity.Ready
+}
+
+// openStream calls open, which starts a streaming RPC under ctx. If the RPC gets no
+// HTTP/2 stream in time, openStream cancels ctx and returns ErrStreamLimit.
+func openStream[T any](ctx context.Context, cancel context.CancelCauseFunc, c *Client, open func() (T, error)) (T, error) {
+	timer := time.AfterFunc(streamWaitTimeout, func() {
+		if c.isConnected() {
+			cancel(ErrStreamLimit)
+		}
+	})
+	defer timer.Stop()
+	call, err := open()
+	switch {
+	case err == nil:
+		return call, nil
+	case errors.Is(context.Cause(ctx), ErrStreamLimit):
+		return call, streamLimitError()
+	default:
+		return call, recvError(ctx, err)
+	}
+}
+
+func streamLimitError() *Error {
+	return &Error{Code: codes.Unavailable, Message: ErrStreamLimit.Error(), cause: ErrStreamLimit, unsent: true}
 }
 
 const (

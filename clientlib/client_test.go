@@ -323,3 +323,39 @@ func verifySequence(ctx context.Context, sub *clientlib.Subscription, interrupti
 		}
 	}
 }
+
+// grpc-go silently queues calls beyond the peer's limit on concurrent HTTP/2 streams.
+func TestClient_ReportsStreamLimit(t *testing.T) {
+	t.Parallel()
+	const limit = 100
+	synctest.Test(t, func(t *testing.T) {
+		server := &fakeServer{serverOptions: []grpc.ServerOption{grpc.MaxConcurrentStreams(limit)}}
+		c := server.client(t, clientlib.WithIdleTimeout(time.Hour))
+		var last *reader
+		for range limit {
+			last = subscribe(t, c, "s", clientlib.Live())
+		}
+		synctest.Wait()
+
+		extra := subscribe(t, c, "s", clientlib.Live())
+		require.ErrorIs(t, await[*clientlib.Interrupted](extra).Err, clientlib.ErrStreamLimit)
+		require.NoError(t, extra.Close())
+
+		short, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		for _, ctx := range []context.Context{short, t.Context()} {
+			_, err := c.Publish(ctx, frame("s", "x"))
+			require.ErrorIs(t, err, clientlib.ErrStreamLimit)
+			require.NotErrorIs(t, err, clientlib.ErrOutcomeUnknown)
+		}
+		pending, err := c.NewPublisher(t.Context()).Publish(t.Context(), frame("s", "x"))
+		require.NoError(t, err)
+		_, err = pending.Wait(t.Context())
+		require.ErrorIs(t, err, clientlib.ErrStreamLimit)
+		require.Empty(t, server.frames())
+
+		require.NoError(t, last.Close())
+		_, err = c.Publish(t.Context(), frame("s", "x"))
+		require.NoError(t, err)
+	})
+}

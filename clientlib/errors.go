@@ -44,6 +44,12 @@ var (
 	ErrOutcomeUnknown = errors.New("publish outcome unknown")
 	// ErrNotContiguous means that the server skipped frames without sending a [Gap].
 	ErrNotContiguous = errors.New("received frames are not contiguous")
+	// ErrStreamLimit means that a call was not sent because the connection has reached
+	// the peer's limit on concurrent HTTP/2 streams, which is often 100 at a proxy. Each
+	// subscription occupies a stream unless the client uses [WithSession]. Subscriptions
+	// report it in an [Interrupted] event after 5 s and retry. [Client.Publish] returns it
+	// when an attempt times out, and a [Publisher] stops with it after one retry.
+	ErrStreamLimit = errors.New("HTTP/2 concurrent stream limit reached on the connection; use clientlib.WithSession, or raise the limit of the proxy or server")
 	// ErrClosed means that the client or publisher has been closed.
 	ErrClosed = errors.New("client or publisher is closed")
 )

@@ -3,6 +3,7 @@ package clientlib
 import (
 	"context"
 	"crypto/rand"
+	"errors"
 	"strconv"
 	"time"
 
@@ -155,6 +156,8 @@ func (c *Client) retry(ctx context.Context, idempotent bool, try func(context.Co
 		delay := time.Duration(0)
 		switch {
 		case ctx.Err() != nil, auth.requestRefresh(e):
+		case errors.Is(e, ErrStreamLimit):
+			return lastErr
 		case e.alwaysRetryable(), idempotent && (e.mayHaveStored() || e.unsent):
 			delay = backoff.next(e.RetryIn)
 		default:
@@ -185,12 +188,21 @@ func (c *Client) attempt(ctx context.Context, idempotent bool, auth *authState, 
 	if ctx, err = auth.authorize(ctx); err != nil {
 		return nil, err
 	}
-	server := &peer.Peer{}
+	server, start := &peer.Peer{}, time.Now()
+	wasConnected := c.isConnected()
 	if err = try(ctx, publishCallOptions(server)...); err == nil {
 		return nil, nil
 	}
-	return c.publishError(err, server), nil
+	e = c.publishError(err, server)
+	if e.unsent && e.Code == codes.DeadlineExceeded && time.Since(start) >= minStreamWait && wasConnected && c.isConnected() {
+		return streamLimitError(), nil
+	}
+	return e, nil
 }
+
+// minStreamWait distinguishes a wait for an HTTP/2 stream from a deadline that left no
+// time to send the call.
+const minStreamWait = 100 * time.Millisecond
 
 // publishCallOptions records the peer and overrides the connection's receive limit.
 // grpc-go reports an oversized response as RESOURCE_EXHAUSTED, which would make a stored

@@ -184,7 +184,8 @@ func (p *Publisher) run(ctx context.Context) {
 			continue
 		}
 		delay, permanent := r.onFailure(e)
-		if permanent {
+		// A publisher has no events, so retrying at the stream limit would hide the cause.
+		if permanent || errors.Is(e, ErrStreamLimit) && r.failures > 1 {
 			p.failAll(e)
 			return
 		}
@@ -223,7 +224,9 @@ func (p *Publisher) runCall(ctx context.Context, r *retryPolicy) *Error {
 		return unsentError(err)
 	}
 	server := &peer.Peer{}
-	call, err := p.client.stub.PublishStream(ctx, publishCallOptions(server)...)
+	call, err := openStream(ctx, cancel, p.client, func() (fanfarev1.FanfareService_PublishStreamClient, error) {
+		return p.client.stub.PublishStream(ctx, publishCallOptions(server)...)
+	})
 	if err != nil {
 		return p.client.publishError(err, server)
 	}

@@ -398,7 +398,9 @@ func (s *session) runCall(ctx context.Context, r *retryPolicy) *Error {
 	}
 	idle := newWatchdog(s.client.idleTimeout, func() { cancel(errIdle) })
 	defer idle.stop()
-	call, err := s.client.stub.Session(ctx, grpc.MaxCallRecvMsgSize(maxMessageBytes))
+	call, err := openStream(ctx, cancel, s.client, func() (fanfarev1.FanfareService_SessionClient, error) {
+		return s.client.stub.Session(ctx, grpc.MaxCallRecvMsgSize(maxMessageBytes))
+	})
 	if err != nil {
 		return toError(err)
 	}

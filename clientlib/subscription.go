@@ -9,6 +9,8 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
 // Subscription delivers the events of one stream. It reconnects automatically and
@@ -184,7 +186,9 @@ func (s *Subscription) runCall(ctx context.Context, r *retryPolicy) error {
 	}
 	idle := newWatchdog(s.client.idleTimeout, func() { cancel(errIdle) })
 	defer idle.stop()
-	call, err := s.client.stub.Subscribe(ctx, s.resume.beginCall(), grpc.MaxCallRecvMsgSize(maxMessageBytes))
+	call, err := openStream(ctx, cancel, s.client, func() (fanfarev1.FanfareService_SubscribeClient, error) {
+		return s.client.stub.Subscribe(ctx, s.resume.beginCall(), grpc.MaxCallRecvMsgSize(maxMessageBytes))
+	})
 	if err != nil {
 		return err
 	}

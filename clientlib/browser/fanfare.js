@@ -59,6 +59,10 @@ const [minBackoffMs, maxBackoffMs] = [100, 5_000];
 // The subscription fails after this many consecutive skipped frames or malformed events.
 const maxProtocolErrors = 5;
 
+// Browsers silently queue requests beyond the limit, and a page cannot detect that.
+const requestLimitHint =
+  'the server is unresponsive, or open subscriptions have reached the limit on concurrent requests (6 over HTTP/1.1, often 100 over HTTP/2)';
+
 /** A subscription; see {@link subscribe}. */
 export class Subscription {
   #env;
@@ -222,7 +226,8 @@ export class Subscription {
     const remaining = this.#idleTimeout(conn) - idleTime;
     if (remaining <= 0 && afterGrace) {
       const problem = conn.close ? 'no data received for' : 'url or token callback timed out after';
-      this.#fail(conn, new FanfareError(`${problem} ${Math.round(idleTime)} ms`));
+      const hint = conn.close && !conn.responded ? `; ${requestLimitHint}` : '';
+      this.#fail(conn, new FanfareError(`${problem} ${Math.round(idleTime)} ms${hint}`));
     } else if (remaining < Infinity) {
       // Timers stop during system sleep, so cap the interval between checks.
       const name = this.#isRenewal(conn) ? 'renewal' : 'idle';
@@ -605,7 +610,8 @@ export async function publish(frame, options = {}, env = browser) {
 // expectation proves that no earlier attempt stored the frame either.
 function finalError(failure, maybePublished, timedOut) {
   if (maybePublished && !['KEY_CONFLICT', 'EXPECTATION_FAILED', 'OUTCOME_UNKNOWN'].includes(failure.reason)) {
-    const message = `${failure.message}; the frame may or may not have been published`;
+    const problem = timedOut && failure.cause?.name === 'AbortError' ? `publish timed out; ${requestLimitHint}` : failure.message;
+    const message = `${problem}; the frame may or may not have been published`;
     return new FanfareError(message, { status: failure.status, code: 'UNKNOWN', reason: 'OUTCOME_UNKNOWN', cause: failure });
   }
   if (failure.cause?.name === 'AbortError') {

@@ -39,6 +39,7 @@ test('reconnects after the idle timeout over fetch', async () => {
   assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '7-1');
   await env.advance(responseTimeout + gracePeriod);
   assert.deepEqual(drainEvents(), ['connecting', 'waiting'], 'the wait for a response must also time out');
+  assert.match(subscription.status.error.message, /limit on concurrent requests/);
   subscription.close();
 });
 

@@ -207,6 +207,7 @@ test('reports the outcome on timeout and abort', async () => {
   await env.advance(1);
   assert.equal(outcome().error.reason, 'OUTCOME_UNKNOWN');
   assert.ok(env.lastRequest(1).aborted);
+  assert.match(outcome().error.message, /limit on concurrent requests/);
   assert.equal(env.pendingTimers, 0);
 
   const controller = new AbortController();

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import threading
 import time
+import weakref
 from collections import deque
 from collections.abc import Sequence
 from typing import Any, Callable, Generic, Optional, TypeVar, Union
@@ -39,6 +40,10 @@ CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.max_send_message_length", -1),
 )
 
+# Proxies often allow only 100 concurrent HTTP/2 streams per connection (the minimum that
+# RFC 9113 recommends), and grpc silently queues further calls. The rest are for publishes.
+MAX_SUBSCRIPTIONS_PER_CONNECTION = 90
+
 Connection = TypeVar("Connection")
 
 
@@ -50,10 +55,11 @@ class ClientClosed(ValueError):
 
 
 class Targets(Generic[Connection]):
-    """A thread-safe set of lazily created connections, one per target.
+    """A thread-safe set of lazily created connections, one per target and group.
 
     All calls use the current target until it fails. The initial target is chosen at
-    random to spread load.
+    random to spread load. A group is a set of subscriptions that share a connection.
+    Unary calls use the connection of group 0.
     """
 
     def __init__(self, targets: Union[str, Sequence[str]], connect: Callable[[str], Connection]) -> None:
@@ -62,19 +68,46 @@ class Targets(Generic[Connection]):
             raise ValueError("a client needs at least one target, as in Client('127.0.0.1:7420')")
         self._connect = connect
         self._lock = threading.Lock()  # guards the fields below
-        self._connections: dict[int, Connection] = {}
+        self._connections: dict[tuple[int, int], Connection] = {}
+        self._groups: list[weakref.WeakSet[object]] = [weakref.WeakSet()]
         self._closed = False
         self._current = random.randrange(len(self._targets))
 
-    def current(self) -> tuple[int, Connection]:
+    def join(self, subscription: object) -> int:
+        """Adds a subscription to the first group that has room, and returns the group."""
+        with self._lock:
+            for group, members in enumerate(self._groups):
+                if len(members) < MAX_SUBSCRIPTIONS_PER_CONNECTION:
+                    members.add(subscription)
+                    return group
+            self._groups.append(weakref.WeakSet([subscription]))
+            return len(self._groups) - 1
+
+    def leave(self, subscription: object, group: int) -> None:
+        with self._lock:
+            self._groups[group].discard(subscription)
+
+    def explain_timeout(self, error: FanfareError, group: int = 0) -> FanfareError:
+        """Adds a possible cause to the error of a call that got no response."""
+        with self._lock:
+            count = len(self._groups[group])
+        if count == 0:
+            return error
+        return FanfareError(
+            error.code,
+            f"{error.message}; the connection may have reached a proxy's limit on concurrent"
+            f" HTTP/2 streams (subscriptions: {count}); allow at least 100",
+        )
+
+    def current(self, group: int = 0) -> tuple[int, Connection]:
         """Returns the current target's index and connection."""
         with self._lock:
             if self._closed:
                 raise ClientClosed
             index = self._current
-            if index not in self._connections:
-                self._connections[index] = self._connect(self._targets[index])
-            return index, self._connections[index]
+            if (index, group) not in self._connections:
+                self._connections[index, group] = self._connect(self._targets[index])
+            return index, self._connections[index, group]
 
     def fail_over(self, index: int) -> None:
         """Moves to the next target, unless another call already did."""
@@ -140,6 +173,7 @@ class SubscriptionBase(Generic[Connection]):
 
     def __init__(self, targets: Targets[Connection], resumption: Resumption, auth: AuthState) -> None:
         self._targets = targets
+        self._group = targets.join(self)
         self._resumption = resumption
         self._auth = auth
         self._position = resumption.position
@@ -178,6 +212,10 @@ class SubscriptionBase(Generic[Connection]):
             self._call.cancel()
             self._handle_end(error)
 
+    def _idle_error(self, timeout: float) -> FanfareError:
+        error = FanfareError(grpc.StatusCode.UNAVAILABLE, f"idle timeout: no frame or heartbeat for {timeout:g} s")
+        return error if self._resumption.subscribed else self._targets.explain_timeout(error, self._group)
+
     def _handle_end(self, error: Optional[FanfareError]) -> None:
         """Handles the end of the current call."""
         self._call = None
@@ -194,6 +232,7 @@ class SubscriptionBase(Generic[Connection]):
             interrupted = None
         if interrupted is None:
             self._finished = True
+            self._targets.leave(self, self._group)
             return
         self._resume_at = time.monotonic() + interrupted.retry_in
         self._buffer.append(Received(interrupted, self._resumption.position))
@@ -202,10 +241,3 @@ class SubscriptionBase(Generic[Connection]):
 def check_seconds(name: str, seconds: float) -> None:
     if not seconds > 0:
         raise ValueError(f"{name} must be positive, got {seconds}")
-
-
-def idle_timeout_error(timeout: float) -> FanfareError:
-    return FanfareError(
-        grpc.StatusCode.UNAVAILABLE,
-        f"idle timeout: no frame or heartbeat for {timeout:g} s",
-    )

@@ -83,6 +83,11 @@ class Resumption:
     def position(self) -> Position:
         return self._position or Position()
 
+    @property
+    def subscribed(self) -> bool:
+        """Whether the current call has received Subscribed."""
+        return self._subscribed
+
     def next_request(self) -> pb.SubscribeRequest:
         """Resets the per-call state and returns the next request."""
         self._begin_call()

@@ -27,7 +27,7 @@ import grpc
 import grpc.aio
 
 from ._auth import AuthState, Metadata, expires_soon, token_error
-from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, SubscriptionBase, idle_timeout_error
+from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, SubscriptionBase
 from ._requests import batch_from_proto, batch_request, close_request, publish_request, published_from_proto
 from ._resumption import Resumption
 from .errors import FanfareError, from_rpc_error, should_fail_over
@@ -160,6 +160,8 @@ class Client(ClientBase[_Connection]):
                 raise retries.final_error(token_failure)
             except grpc.RpcError as rpc_error:
                 error = from_rpc_error(rpc_error)
+                if error.code is grpc.StatusCode.DEADLINE_EXCEEDED:
+                    error = self._targets.explain_timeout(error)
             except (_CallCanceled, ClientClosed) as ended:
                 if isinstance(ended, _CallCanceled):
                     error = FanfareError(grpc.StatusCode.CANCELLED, "the client was closed")
@@ -238,6 +240,7 @@ class Subscription(SubscriptionBase[_Connection]):
 
     def close(self) -> None:
         """Ends the subscription and wakes a waiting iterator."""
+        self._targets.leave(self, self._group)
         self._closing.set()
         if self._call is not None:
             self._call.cancel()
@@ -283,7 +286,7 @@ class Subscription(SubscriptionBase[_Connection]):
 
     def _open_call(self, metadata: Metadata) -> None:
         self._read, self._timed_out = None, False
-        self._target_index, connection = self._targets.current()
+        self._target_index, connection = self._targets.current(self._group)
         self._call = connection.stub.Subscribe(self._resumption.next_request(), metadata=metadata)
 
     async def _receive(self) -> None:
@@ -296,7 +299,7 @@ class Subscription(SubscriptionBase[_Connection]):
         read, self._read = self._read, None
         if read.cancelled():
             if self._timed_out:
-                self._handle_end(idle_timeout_error(self._client._idle_timeout))
+                self._handle_end(self._idle_error(self._client._idle_timeout))
             elif not self._closing.is_set():
                 self._handle_end(FanfareError(grpc.StatusCode.CANCELLED, "the call was canceled"))
             return

@@ -12,7 +12,7 @@ from typing import Any, Callable, NamedTuple, Optional, Union
 import grpc
 
 from ._auth import AuthState, Metadata, expires_soon, token_error
-from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, SubscriptionBase, idle_timeout_error
+from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, SubscriptionBase
 from ._requests import batch_from_proto, batch_request, close_request, publish_request, published_from_proto
 from ._resumption import Resumption
 from .errors import FanfareError, from_rpc_error, should_fail_over
@@ -204,6 +204,8 @@ class Client(ClientBase[_Connection]):
                 raise retries.final_error(token_failure)
             except grpc.RpcError as rpc_error:
                 error = from_rpc_error(rpc_error)
+                if error.code is grpc.StatusCode.DEADLINE_EXCEEDED:
+                    error = self._targets.explain_timeout(error)
             except ValueError:
                 # Either ClientClosed or grpc's error for a closed channel.
                 if not self._closing.is_set():
@@ -257,6 +259,7 @@ class Subscription(SubscriptionBase[_Connection]):
 
     def close(self) -> None:
         """Ends the subscription and wakes a blocked iterator."""
+        self._targets.leave(self, self._group)
         with self._lock:
             self._closing.set()
             call = self._call
@@ -288,7 +291,7 @@ class Subscription(SubscriptionBase[_Connection]):
     def _start_call(self) -> None:
         """Waits out the backoff and starts a call, unless the subscription is closed."""
         if self._resume_at:
-            with contextlib.suppress(ClientClosed), _keep_reconnecting(self._targets.current()[1]):
+            with contextlib.suppress(ClientClosed), _keep_reconnecting(self._targets.current(self._group)[1]):
                 self._closing.wait(self._resume_at - time.monotonic())
         if self._closing.is_set():
             return
@@ -300,7 +303,7 @@ class Subscription(SubscriptionBase[_Connection]):
             return
         with self._lock:
             if not self._closing.is_set():
-                self._target_index, connection = self._targets.current()
+                self._target_index, connection = self._targets.current(self._group)
                 self._call = connection.stub.Subscribe(request, metadata=metadata)
 
     def _receive(self) -> None:
@@ -315,7 +318,7 @@ class Subscription(SubscriptionBase[_Connection]):
             self._handle_end(None)
         except grpc.RpcError as rpc_error:
             if not self._closing.is_set():
-                self._handle_end(idle_timeout_error(watchdog.timeout) if timed_out else from_rpc_error(rpc_error))
+                self._handle_end(self._idle_error(watchdog.timeout) if timed_out else from_rpc_error(rpc_error))
         else:
             self._handle_response(response)
 

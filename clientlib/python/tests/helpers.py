@@ -188,9 +188,9 @@ class Proxy:
             source.close()
 
 
-def serve(test: unittest.TestCase, servicer: rpc.FanfareServiceServicer) -> str:
+def serve(test: unittest.TestCase, servicer: rpc.FanfareServiceServicer, max_streams: int = 100) -> str:
     """Runs a fake service until the test ends, and returns its target."""
-    server = grpc.server(ThreadPoolExecutor(16))
+    server = grpc.server(ThreadPoolExecutor(2 * max_streams), options=[("grpc.max_concurrent_streams", max_streams)])
     rpc.add_FanfareServiceServicer_to_server(servicer, server)
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()

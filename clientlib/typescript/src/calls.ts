@@ -7,6 +7,9 @@ import { onAbort } from './signals.js';
 
 const idleGraceMs = 1_000;
 
+/** A possible cause of a call that got no response. */
+export const streamLimitHint = "the connection may have reached a proxy's limit on concurrent HTTP/2 streams; allow at least 100";
+
 const identity = (bytes: Buffer): Buffer => bytes;
 
 /** Encodes a request, or throws INVALID_ARGUMENT. */
@@ -78,6 +81,7 @@ export async function* callServerStreaming<I extends DescMessage, O extends Desc
   call.on('error', () => {});
   const unregister = onAbort(signal, cancel);
   let idle = false;
+  let hint = `; ${streamLimitHint}`;
   try {
     const responses = call[Symbol.asyncIterator]() as AsyncIterator<MessageShape<O>>;
     for (;;) {
@@ -92,10 +96,11 @@ export async function* callServerStreaming<I extends DescMessage, O extends Desc
       if (result.done) {
         return;
       }
+      hint = '';
       yield result.value;
     }
   } catch (thrown) {
-    throw idle ? new FanfareError('UNAVAILABLE', `idle timeout: no frame or heartbeat for ${idleTimeout} ms`) : toFanfareError(thrown);
+    throw idle ? new FanfareError('UNAVAILABLE', `idle timeout: no frame or heartbeat for ${idleTimeout} ms${hint}`) : toFanfareError(thrown);
   } finally {
     unregister();
     cancel();

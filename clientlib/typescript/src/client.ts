@@ -2,7 +2,7 @@ import { create } from '@bufbuild/protobuf';
 import { credentials as grpcCredentials, type ChannelCredentials, type ChannelOptions } from '@grpc/grpc-js';
 
 import { AuthState, TokenCache, type TokenSource } from './auth.js';
-import { callServerStreaming, callUnary, encode, type CallOptions } from './calls.js';
+import { callServerStreaming, callUnary, encode, streamLimitHint, type CallOptions } from './calls.js';
 import { checkText, toFanfareError, FanfareError } from './errors.js';
 import { positionFromProto } from './events.js';
 import { CloseStreamRequestSchema, FanfareService, PublishBatchRequestSchema, PublishRequestSchema, SubscribeRequestSchema, type SubscribeRequest, type SubscribeResponse } from './gen/fanfare/v1/fanfare_pb.js';
@@ -60,9 +60,13 @@ const channelDefaults: ChannelOptions = {
   'grpc.service_config_disable_resolution': 1,
 };
 
+// Proxies often allow only 100 concurrent HTTP/2 streams per connection (the minimum that
+// RFC 9113 recommends), and Node.js silently queues further calls. The rest are for publishes.
+const maxSubscriptionsPerConnection = 90;
+
 /**
- * Publishes frames and subscribes to streams. All its calls share one connection,
- * to one of the targets, and fail over to the next.
+ * Publishes frames and subscribes to streams. Calls use one of the targets and fail over
+ * to the next. The client opens one connection for every 90 subscriptions.
  *
  * ```ts
  * const client = new Client({ targets: '127.0.0.1:7420' });
@@ -70,7 +74,9 @@ const channelDefaults: ChannelOptions = {
  * ```
  */
 export class Client {
-  readonly #replicas: Replicas;
+  /** Each group has its own connections. Unary calls use the first. */
+  readonly #groups: [Replicas, ...Replicas[]];
+  readonly #newGroup: () => Replicas;
   readonly #backoff: BackoffOptions | undefined;
   readonly #timeout: number;
   readonly #attemptTimeout: number;
@@ -91,12 +97,13 @@ export class Client {
     }
     const { timeout, attemptTimeout, connectTimeout, idleTimeout, backoff } = options;
     checkDurations({ timeout, attemptTimeout, connectTimeout, idleTimeout, 'backoff.min': backoff?.min, 'backoff.max': backoff?.max });
-    this.#replicas = new Replicas(
+    this.#newGroup = () => new Replicas(
       targets,
       options.credentials ?? grpcCredentials.createInsecure(),
       { ...channelDefaults, ...options.channelOptions },
       options.connectTimeout ?? 5_000,
     );
+    this.#groups = [this.#newGroup()];
     this.#backoff = options.backoff;
     this.#timeout = options.timeout ?? 30_000;
     this.#attemptTimeout = options.attemptTimeout ?? 10_000;
@@ -173,7 +180,7 @@ export class Client {
     for (const subscription of [...this.#subscriptions]) {
       void subscription.close();
     }
-    this.#replicas.close();
+    this.#groups.forEach((group) => group.close());
   }
 
   async #callWithRetries<T>(
@@ -184,12 +191,16 @@ export class Client {
     checkDurations({ timeout: options.timeout });
     const auth = new AuthState(this.#tokens);
     const timeout = idempotent ? this.#attemptTimeout : Infinity;
+    const [group] = this.#groups;
     const attempt: Attempt<T> = async (signal, markSent) => {
       const metadata = await auth.metadata(signal);
-      const replica = await this.#replicas.pickReady(signal);
+      const replica = await group.pickReady(signal);
       markSent();
       return call(replica, { metadata, signal }, timeout).catch((thrown: unknown) => {
-        throw this.#recordFailure(replica, thrown);
+        const error = this.#recordFailure(group, replica, thrown);
+        const canceled = options.signal?.aborted || this.#closed.signal.aborted;
+        const timedOut = error.code === 'DEADLINE_EXCEEDED' || (error.code === 'CANCELLED' && signal.aborted && !canceled);
+        throw timedOut && group.subscriptions > 0 ? new FanfareError(error.code, `${error.message}; ${streamLimitHint}`, { cause: error }) : error;
       });
     };
     return withRetries(attempt, {
@@ -207,23 +218,33 @@ export class Client {
     }
     const encoded = encode(SubscribeRequestSchema, request);
     const metadata = await auth.metadata(signal);
-    const replica = await this.#replicas.pickReady(signal);
+    signal.throwIfAborted(); // a group added after close() would stay open
+    let group = this.#groups.find(({ subscriptions }) => subscriptions < maxSubscriptionsPerConnection);
+    if (group === undefined) {
+      group = this.#newGroup();
+      this.#groups.push(group);
+    }
+    group.subscriptions++;
+    let replica: Replica | undefined;
     try {
+      replica = await group.pickReady(signal);
       const responses = callServerStreaming(replica.client, FanfareService.method.subscribe, encoded, { metadata, signal }, this.#idleTimeout);
       for await (const response of responses) {
         auth.markAccepted();
         yield response;
       }
     } catch (thrown) {
-      throw this.#recordFailure(replica, thrown);
+      throw replica ? this.#recordFailure(group, replica, thrown) : thrown;
+    } finally {
+      group.subscriptions--;
     }
   }
 
   /** Converts an error, and fails over if the replica may be at fault. */
-  #recordFailure(replica: Replica, thrown: unknown): FanfareError {
+  #recordFailure(group: Replicas, replica: Replica, thrown: unknown): FanfareError {
     const error = toFanfareError(thrown);
     if (!isPermanent(error) && error.code !== 'CANCELLED' && error.code !== 'ABORTED' && error.reason !== 'SLOW_SUBSCRIBER') {
-      this.#replicas.failOver(replica);
+      group.failOver(replica);
     }
     return error;
   }

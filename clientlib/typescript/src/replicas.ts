@@ -11,6 +11,8 @@ export interface Replica {
 
 /** A client's targets. All calls use the current one until it fails. */
 export class Replicas {
+  /** The number of Subscribe calls that use these connections. */
+  subscriptions = 0;
   readonly #replicas: readonly Replica[];
   readonly #connectTimeout: number;
   #current: number;

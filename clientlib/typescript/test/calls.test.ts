@@ -104,3 +104,23 @@ test('a blocked event loop does not trigger the idle timeout', async (t) => {
   assert.equal(calls.length, 1);
   await subscription.close();
 });
+
+const quietServer = { subscribe: (call: SubscribeCall) => call.write(subscribed('7-0')), publish: ackPublish };
+
+test('works beyond a stream limit of 100', async (t) => {
+  const client = newClient(t, await serve(t, quietServer, 100), { idleTimeout: 15_000 });
+  for (let i = 0; i < 101; i++) {
+    assert.equal((await subscribe(client).next()).value?.type, 'subscribed');
+  }
+  await client.publish({ channel: 'c', payload: 'x' });
+});
+
+test('reports a lower stream limit', async (t) => {
+  const client = newClient(t, await serve(t, quietServer, 1), { idleTimeout: 100 });
+  const first = subscribe(client);
+  while ((await first.next()).value?.type !== 'subscribed');
+  const { value } = await subscribe(client).next();
+  assert.ok(value?.type === 'interrupted');
+  assert.match(value.error.message, /HTTP\/2/);
+  await assert.rejects(client.publish({ channel: 'c', payload: 'x' }, { timeout: 200 }), /HTTP\/2/);
+});

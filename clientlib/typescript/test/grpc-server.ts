@@ -14,8 +14,8 @@ export interface Handlers {
 }
 
 /** Runs a fake gRPC server until the test ends, and returns its address. */
-export async function serve(t: TestContext, handlers: Handlers): Promise<string> {
-  const server = new Server();
+export async function serve(t: TestContext, handlers: Handlers, maxStreams = 100): Promise<string> {
+  const server = new Server({ 'grpc.max_concurrent_streams': maxStreams });
   server.addService(fanfareServiceDefinition, { ...handlers });
   t.after(() => server.forceShutdown());
   return new Promise((resolve, reject) => {

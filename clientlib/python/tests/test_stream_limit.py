@@ -1,0 +1,51 @@
+"""Tests against a server that limits the concurrent HTTP/2 streams of a connection."""
+
+from __future__ import annotations
+
+import threading
+import unittest
+from collections.abc import Iterator
+from typing import Any
+
+from fanfare import Client, FanfareError, Interrupted, Subscribed, aio
+from fanfare.v1 import fanfare_pb2 as pb
+from fanfare.v1 import fanfare_pb2_grpc as rpc
+
+from .helpers import serve
+from .test_client import next_event
+from .test_resumption import subscribed
+
+
+class QuietService(rpc.FanfareServiceServicer):
+    def Subscribe(self, request: pb.SubscribeRequest, context: Any) -> Iterator[pb.SubscribeResponse]:
+        ended = threading.Event()
+        if context.add_callback(ended.set):
+            yield subscribed(0)
+            ended.wait()
+
+    def Publish(self, request: pb.PublishRequest, context: Any) -> pb.PublishResponse:
+        return pb.PublishResponse()
+
+
+class StreamLimitTest(unittest.IsolatedAsyncioTestCase):
+    def test_works_beyond_100_streams(self) -> None:
+        with Client(serve(self, QuietService(), max_streams=100), idle_timeout=15) as client:
+            subscriptions = [client.subscribe("c") for _ in range(101)]
+            for subscription in subscriptions:
+                self.assertIsInstance(next(subscription), Subscribed)
+            client.publish("c")
+
+    async def test_works_beyond_100_streams_with_asyncio(self) -> None:
+        async with aio.Client(serve(self, QuietService(), max_streams=100), idle_timeout=15) as client:
+            subscriptions = [client.subscribe("c") for _ in range(101)]
+            for subscription in subscriptions:
+                self.assertIsInstance(await subscription.__anext__(), Subscribed)
+            await client.publish("c")
+
+    def test_reports_lower_limit(self) -> None:
+        with Client(serve(self, QuietService(), max_streams=1), idle_timeout=0.5) as client:
+            first = client.subscribe("c")
+            next_event(first, Subscribed)
+            self.assertIn("HTTP/2", next_event(client.subscribe("c"), Interrupted).error.message)
+            with self.assertRaisesRegex(FanfareError, "HTTP/2"):
+                client.publish("c", timeout=0.2)
