@@ -19,6 +19,8 @@ var (
 	// ErrNotificationQueueFull means PostgreSQL's NOTIFY queue is full because a
 	// listening session has stopped reading.
 	ErrNotificationQueueFull = errors.New("database notification queue is full; nothing was stored")
+	// ErrReadOnly accompanies ErrUnavailable when Ping finds that the store rejects writes.
+	ErrReadOnly = errors.New("store is read-only")
 	// ErrDiskFull means the store is out of disk space. Reads still work, and publishing
 	// recovers once space is freed.
 	ErrDiskFull = errors.New("store disk is full; nothing was stored")

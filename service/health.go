@@ -3,10 +3,12 @@ package service
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net/http"
 	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -14,6 +16,7 @@ import (
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/hub"
 )
@@ -177,6 +180,9 @@ func (h *healthService) pingStore(ctx context.Context) error {
 	if err != nil && ctx.Err() != nil {
 		return &rpcError{message: fmt.Sprintf("store ping timed out after %s", pingTimeout), cause: err}
 	}
+	if errors.Is(err, backlog.ErrReadOnly) {
+		return &rpcError{message: "store is read-only or a standby, so every publish fails", cause: err}
+	}
 	return err
 }
 
@@ -331,9 +337,11 @@ func (r *Readiness) HTTPStatus() int {
 // healthz is the /healthz response body. Times are in UTC.
 type healthz struct {
 	Readiness
-	Channel healthzChannel `json:"channel"`
-	Store   healthzStore   `json:"store"`
-	Hub     healthzHub     `json:"hub"`
+	// Warnings is empty, not null, if there are none.
+	Warnings []healthzWarning `json:"warnings"`
+	Channel  healthzChannel   `json:"channel"`
+	Store    healthzStore     `json:"store"`
+	Hub      healthzHub       `json:"hub"`
 	// Published counts the durable and ephemeral frames published through this server
 	// since it started.
 	Published uint64    `json:"published"`
@@ -342,6 +350,53 @@ type healthz struct {
 	Started   time.Time `json:"started"`
 	// Now is the server's clock, for computing durations from the other times.
 	Now time.Time `json:"now"`
+}
+
+// healthzWarning is a condition that breaks publishing but does not affect readiness. All
+// replicas share the condition, so failing readiness would only cut off the subscribers.
+type healthzWarning struct {
+	Reason string `json:"reason"`
+	// Message states the impact and the remedy.
+	Message string `json:"message"`
+}
+
+const (
+	// The notification queue is normally almost empty. Its usage is measured in pages, so
+	// a full queue may report slightly less than 1.
+	queueFillingUsage, queueFullUsage = 0.1, 0.999
+	queueRemedy                       = "terminate the PostgreSQL session that runs LISTEN and is idle in a transaction or not reading"
+	// publishFailureTTL is how long a failure is reported if no other publish follows.
+	publishFailureTTL = 5 * time.Minute
+)
+
+// publishFailureAdvice lists the publish errors that indicate a problem with the store.
+var publishFailureAdvice = map[fanfarev1.ErrorReason]string{
+	fanfarev1.ErrorReason_ERROR_REASON_NOTIFICATION_QUEUE_FULL: "the PostgreSQL notification queue is full; " + queueRemedy,
+	fanfarev1.ErrorReason_ERROR_REASON_DISK_FULL:               "the store's disk is full; free some space",
+	fanfarev1.ErrorReason_ERROR_REASON_STORE_UNAVAILABLE:       "the store did not accept the write; see the server log",
+	fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN:         "the store did not confirm the commit; check the network and synchronous replication",
+}
+
+// publishFailure is a failed publish whose reason is in publishFailureAdvice.
+type publishFailure struct {
+	reason fanfarev1.ErrorReason
+	at     time.Time
+}
+
+func (s *Server) healthzWarnings() []healthzWarning {
+	warnings := []healthzWarning{}
+	switch usage := s.cfg.NotificationQueueUsage(); {
+	case usage >= queueFullUsage:
+		return append(warnings, healthzWarning{"NOTIFICATION_QUEUE_FULL", "every publish fails because the PostgreSQL notification queue is full; " + queueRemedy})
+	case usage >= queueFillingUsage:
+		warnings = append(warnings, healthzWarning{"NOTIFICATION_QUEUE_FILLING",
+			fmt.Sprintf("the PostgreSQL notification queue is %.0f%% full, and every publish will fail at 100%%; %s", 100*usage, queueRemedy)})
+	}
+	if f := s.publishFailure.Load(); f != nil && time.Since(f.at) < publishFailureTTL {
+		warnings = append(warnings, healthzWarning{strings.TrimPrefix(f.reason.String(), "ERROR_REASON_"),
+			fmt.Sprintf("the latest publish failed %s ago because %s", time.Since(f.at).Round(time.Second), publishFailureAdvice[f.reason])})
+	}
+	return warnings
 }
 
 type healthzChannel struct {
@@ -406,6 +461,7 @@ func (s *Server) buildHealthz(state *healthState) healthz {
 	}
 	return healthz{
 		Readiness: NewReadiness(state.since, state.draining, reasons),
+		Warnings:  s.healthzWarnings(),
 		Channel:   healthzChannel{Kind: s.cfg.BusKind, Listening: state.bus.healthy(), Since: healthzTime(state.bus.since)},
 		Store:     healthzStore{Reachable: state.store.healthy(), Since: healthzTime(state.store.since)},
 		Hub:       s.healthzHub(),

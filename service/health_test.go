@@ -173,6 +173,7 @@ func TestHealthz_Format(t *testing.T) {
   "since": "2000-01-01T00:00:01Z",
   "reasons": [],
   "draining": false,
+  "warnings": [],
   "channel": {
     "kind": "postgresql",
     "listening": true,

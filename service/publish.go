@@ -2,6 +2,7 @@ package service
 
 import (
 	"context"
+	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -19,7 +20,7 @@ func (s *Server) Publish(ctx context.Context, req *fanfarev1.PublishRequest) (*f
 	}
 	outcome, err := backlog.Publish(ctx, s.store, p)
 	if err != nil {
-		return nil, toPublishError(err, p)
+		return nil, s.recordPublishError(err, p)
 	}
 	return s.recordPublish(outcome), nil
 }
@@ -37,7 +38,7 @@ func (s *Server) PublishBatch(ctx context.Context, req *fanfarev1.PublishBatchRe
 	}
 	outcomes, err := s.store.PublishBatch(ctx, batch)
 	if err != nil {
-		return nil, toPublishError(err, batch...)
+		return nil, s.recordPublishError(err, batch...)
 	}
 	results := make([]*fanfarev1.PublishResponse, len(outcomes))
 	for i, o := range outcomes {
@@ -46,10 +47,14 @@ func (s *Server) PublishBatch(ctx context.Context, req *fanfarev1.PublishBatchRe
 	return &fanfarev1.PublishBatchResponse{Results: results}, nil
 }
 
-// toPublishError is toRPCError for publishes. If any frame lacks an idempotency key, as
+// recordPublishError records a failed publish for /healthz and returns its status.
+// If any frame lacks an idempotency key, as
 // ephemeral frames always do, the OUTCOME_UNKNOWN message warns that a retry is unsafe.
-func toPublishError(err error, publications ...backlog.Publication) *rpcError {
+func (s *Server) recordPublishError(err error, publications ...backlog.Publication) *rpcError {
 	rpcErr := toRPCError(err)
+	if _, ok := publishFailureAdvice[rpcErr.reason]; ok {
+		s.publishFailure.Store(&publishFailure{reason: rpcErr.reason, at: time.Now()})
+	}
 	for _, p := range publications {
 		if p.IdempotencyKey == "" {
 			return rpcErr.withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
@@ -88,6 +93,10 @@ func toCloseError(err error) *rpcError {
 func (s *Server) recordPublish(o backlog.Outcome) *fanfarev1.PublishResponse {
 	if !o.Duplicate {
 		s.publishes.Add(1)
+		// An ephemeral frame can succeed on a full disk.
+		if f := s.publishFailure.Load(); f != nil && (!o.Position.IsZero() || f.reason != fanfarev1.ErrorReason_ERROR_REASON_DISK_FULL) {
+			s.publishFailure.CompareAndSwap(f, nil)
+		}
 	}
 	response := &fanfarev1.PublishResponse{Duplicate: o.Duplicate}
 	if !o.Position.IsZero() {

@@ -168,7 +168,7 @@ func (p *publishPipeline) submit(ctx, publishCtx context.Context, request *fanfa
 	}
 	p.server.store.Submit(publishCtx, publication, func(o backlog.Outcome, err error) {
 		if err != nil {
-			p.acks <- p.reject(id, weight, toPublishError(err, publication))
+			p.acks <- p.reject(id, weight, p.server.recordPublishError(err, publication))
 			return
 		}
 		p.acks <- ack{weight: weight, response: &fanfarev1.PublishStreamResponse{

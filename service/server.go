@@ -77,6 +77,9 @@ type Config struct {
 	// BusKind is BusPostgreSQL, BusPoll or BusInProcess. /healthz reports it as
 	// channel.kind. Default: BusPostgreSQL.
 	BusKind string
+	// NotificationQueueUsage returns the used fraction of PostgreSQL's notification queue,
+	// from 0 to 1, for /healthz. It must not block. Default: always 0.
+	NotificationQueueUsage func() float64
 	// Verifier verifies the bearer token in each call's "authorization" metadata. Nil
 	// disables authentication and permits every call.
 	Verifier *auth.Verifier
@@ -112,6 +115,9 @@ func (c Config) withDefaults() Config {
 	c.DrainDelay = max(0, cmp.Or(c.DrainDelay, 5*time.Second))
 	c.DrainGrace = cmp.Or(c.DrainGrace, 15*time.Second)
 	c.BusKind = cmp.Or(c.BusKind, BusPostgreSQL)
+	if c.NotificationQueueUsage == nil {
+		c.NotificationQueueUsage = func() float64 { return 0 }
+	}
 	if c.Credentials == nil {
 		c.Credentials = insecure.NewCredentials()
 	}
@@ -139,6 +145,8 @@ type Server struct {
 	usedSlots atomic.Int64
 	// publishes counts the frames published through this server.
 	publishes atomic.Uint64
+	// publishFailure is the latest failure of the store, or nil after a successful publish.
+	publishFailure atomic.Pointer[publishFailure]
 	// listSem enforces maxConcurrentListScans.
 	listSem *semaphore.Weighted
 	// goroutines tracks the goroutines started by streaming calls, which can outlive

@@ -5,9 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/fanfare-io/fanfare/backlog"
 )
@@ -131,7 +133,7 @@ func Admit(ctx context.Context, cfg Config, open func(context.Context) error) er
 	if err != nil {
 		return wrapConnectError(err)
 	}
-	defer func() { _ = tx.Rollback(context.WithoutCancel(ctx)) }()
+	defer func() { _ = tx.Rollback(ctx) }()
 	if err := awaitAdmission(ctx, tx, cfg.Schema); err != nil {
 		return classifyStartupError(err)
 	}
@@ -161,4 +163,30 @@ func awaitAdmission(ctx context.Context, tx pgx.Tx, schema string) error {
 			return errors.Join(backlog.ErrUnavailable, ctx.Err())
 		}
 	}
+}
+
+// dialUntil wraps dial so that the end of lifetime interrupts dials and closes all
+// sockets. Canceling a query is not enough: pgx then waits up to 15 s for the server, and
+// closing a pool waits for pgx.
+func dialUntil(lifetime context.Context, dial pgconn.DialFunc) pgconn.DialFunc {
+	return func(ctx context.Context, network, address string) (net.Conn, error) {
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		defer context.AfterFunc(lifetime, cancel)()
+		conn, err := dial(ctx, network, address)
+		if err != nil {
+			return nil, err
+		}
+		return &abortableConn{Conn: conn, unregister: context.AfterFunc(lifetime, func() { _ = conn.Close() })}, nil
+	}
+}
+
+type abortableConn struct {
+	net.Conn
+	unregister func() bool
+}
+
+func (c *abortableConn) Close() error {
+	c.unregister()
+	return c.Conn.Close()
 }

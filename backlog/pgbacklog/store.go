@@ -31,6 +31,9 @@ type Store struct {
 	loadPool    *pgxpool.Pool // for Load and metadata reads
 	pagePool    *pgxpool.Pool // for ReadPage
 
+	// abort closes the sockets of all pools and fails later dials.
+	abort context.CancelFunc
+
 	committer    *committer
 	janitor      *janitor
 	started      atomic.Bool
@@ -70,6 +73,8 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 
 // openPools creates the pools, which connect lazily.
 func (s *Store) openPools(ctx context.Context) error {
+	lifetime, abort := context.WithCancel(context.WithoutCancel(ctx))
+	s.abort = abort
 	for _, p := range []struct {
 		pool    **pgxpool.Pool
 		purpose string
@@ -90,6 +95,7 @@ func (s *Store) openPools(ctx context.Context) error {
 			}
 			return s.cfg.reloadCredentials(ctx, conn)
 		}
+		config.ConnConfig.DialFunc = dialUntil(lifetime, config.ConnConfig.DialFunc)
 		if *p.pool, err = pgxpool.NewWithConfig(ctx, config); err != nil {
 			s.Close()
 			return fmt.Errorf("open connection pool: %w", err)
@@ -155,7 +161,14 @@ func (s *Store) NotifyChannel() string { return s.notifyChannel }
 // MaxFrameBytes returns the payload limit from Config, or else from the schema.
 func (s *Store) MaxFrameBytes() int { return s.maxFrameBytes }
 
-// Run implements backlog.Store. It returns nil after ctx has ended.
+// These timeouts bound shutdown when the database is unresponsive.
+const (
+	stopTimeout  = 2 * time.Second
+	closeTimeout = 500 * time.Millisecond
+)
+
+// Run implements backlog.Store. It returns nil after ctx has ended. Transactions still in
+// flight 2 s later fail with backlog.ErrOutcomeUnknown, and the store is then unusable.
 func (s *Store) Run(ctx context.Context) error {
 	if s.started.Swap(true) {
 		return errors.New("store is already running")
@@ -163,11 +176,15 @@ func (s *Store) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.committer.run(ctx) })
 	g.Go(func() error { return s.janitor.run(ctx) })
+	<-ctx.Done()
+	defer time.AfterFunc(stopTimeout, s.abort).Stop()
 	return g.Wait()
 }
 
-// Close implements backlog.Store.
+// Close implements backlog.Store. It waits at most 500 ms for the database.
 func (s *Store) Close() {
+	defer s.abort()
+	defer time.AfterFunc(closeTimeout, s.abort).Stop()
 	for _, pool := range []*pgxpool.Pool{s.publishPool, s.loadPool, s.pagePool} {
 		if pool != nil {
 			pool.Close()
@@ -180,12 +197,15 @@ func (s *Store) Ping(ctx context.Context) error {
 	var recovery, readOnly bool
 	var origin uint64
 	err := s.publishPool.QueryRow(ctx, s.sql.ping).Scan(&recovery, &readOnly, &origin)
+	if errors.Is(err, pgconn.ErrReadOnlyConnection) || errors.Is(err, pgconn.ErrStandbyConnection) {
+		err = fmt.Errorf("%w: %w", backlog.ErrReadOnly, err)
+	}
 	if err != nil {
 		return readError(ctx, "ping", err)
 	}
 	if recovery || readOnly {
 		s.resetPools()
-		return fmt.Errorf("%w: server is read-only or in recovery", backlog.ErrUnavailable)
+		return unavailable(backlog.ErrReadOnly)
 	}
 	return s.compareWithListener(origin)
 }

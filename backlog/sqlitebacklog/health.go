@@ -38,7 +38,7 @@ func (s *Store) Ping(ctx context.Context) error {
 }
 
 // errReadOnly means the database became read-only after Open.
-var errReadOnly = errors.New("file or file system is read-only")
+var errReadOnly = fmt.Errorf("%w: the file or its file system is not writable", backlog.ErrReadOnly)
 
 // checkWritable must not open the file; see checkFiles.
 func (s *Store) checkWritable() error {

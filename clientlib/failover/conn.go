@@ -108,7 +108,7 @@ func (c *Conn) usesHubLocked() bool { return c.cfg.Mode != LocalOnly && c.route.
 
 // Close cancels all calls, including unary calls that started before a switch, stops the
 // local server and waits for it. Later calls fail with CANCELED. Close is idempotent and
-// always returns nil.
+// always returns nil. It waits about 3 s at most for an unresponsive database.
 func (c *Conn) Close() error {
 	c.mu.Lock()
 	c.closed = true

@@ -463,3 +463,26 @@ func TestConn_SendsNoPingPerMessage(t *testing.T) {
 	require.GreaterOrEqual(t, counts[http2.FrameData], messages)
 	require.LessOrEqual(t, counts[http2.FramePing], 5)
 }
+
+func TestConn_CloseInterruptsStartOnUnresponsiveDatabase(t *testing.T) {
+	fx := newFixture(t)
+	hub, proxy := fx.startHub(), pgtest.Proxy(t, fx.database)
+	w := fx.newWorker(failover.Config{Database: proxy.URL(fx.database)})
+	w.publish("a")
+	opening := proxy.HoldReply("rolconnlimit") // the store's startup check
+	require.NoError(t, hub.crash())
+	testenv.Eventually(t, "the local server to open the store", func() bool {
+		w.publishAsync("b")
+		select {
+		case <-opening:
+			return true
+		default:
+			return false
+		}
+	})
+	proxy.Blackhole(pgtest.BothWays)
+	defer proxy.Cut()
+	closed := make(chan error, 1)
+	go func() { closed <- w.Close() }()
+	testenv.Eventually(t, "Close to return", func() bool { return len(closed) > 0 })
+}

@@ -2,6 +2,7 @@ package integration
 
 import (
 	"context"
+	"errors"
 	"math/rand/v2"
 	"strconv"
 	"sync/atomic"
@@ -11,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
@@ -176,4 +178,52 @@ func TestMaxStreamAge_PublishStreamAcknowledgesAllStoredFrames(t *testing.T) {
 		}
 		require.Equal(t, acked, fx.getStream(testStream).GetHead().GetSequence())
 	})
+}
+
+// The proxy never closes a connection, and the store's own timeouts are longer than the
+// wait below, so only aborting the connections lets the replica stop.
+func TestDrain_DatabaseUnresponsive(t *testing.T) {
+	parallel(t)
+	frame := durable(testStream, "in flight")
+	for name, call := range map[string]func(context.Context, fanfarev1.FanfareServiceClient) error{
+		"Publish": func(ctx context.Context, c fanfarev1.FanfareServiceClient) error {
+			_, err := c.Publish(ctx, &fanfarev1.PublishRequest{Frame: frame})
+			return err
+		},
+		"PublishBatch": func(ctx context.Context, c fanfarev1.FanfareServiceClient) error {
+			_, err := c.PublishBatch(ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{frame, frame}})
+			return err
+		},
+		"PublishStream": func(ctx context.Context, c fanfarev1.FanfareServiceClient) error {
+			stream, err := c.PublishStream(ctx)
+			if err == nil {
+				err = stream.Send(&fanfarev1.PublishStreamRequest{RequestId: 1, Frame: frame})
+			}
+			for err == nil {
+				_, err = stream.Recv()
+			}
+			return err
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			parallel(t)
+			db := postgres(t)
+			proxy := pgtest.Proxy(t, db.URL)
+			r := servicetest.Start(t, proxy.URL(db.URL), func(c *servicetest.Config) {
+				c.Service.DrainDelay, c.Service.DrainGrace = -1, time.Millisecond
+			})
+			sent := proxy.HoldReply("in flight")
+			result := async(func() error { return call(t.Context(), r.Client) })
+			<-sent
+			proxy.Blackhole(pgtest.BothWays)
+			select {
+			case err := <-async(func() error { return errors.Join(r.Drain(t.Context()), r.Stop()) }):
+				require.NoError(t, err)
+			case <-time.After(14 * time.Second): // pgx gives up on a connection after 15 s
+				proxy.Cut()
+				t.Fatal("shutdown is waiting for the database")
+			}
+			require.Error(t, <-result)
+		})
+	}
 }

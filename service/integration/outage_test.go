@@ -3,6 +3,9 @@ package integration
 import (
 	"fmt"
 	"math/rand/v2"
+	"net/http"
+	"net/http/httptest"
+	"strings"
 	"testing"
 	"time"
 
@@ -217,4 +220,54 @@ func TestOutage_DatabaseRestart(t *testing.T) {
 		require.Empty(t, sub.gaps())
 	}
 	fx.requireMarkerNext(testStream, fx.subscribe(live(testStream)))
+}
+
+// awaitHealthz waits until replica B's /healthz has the status code and contains text.
+func (fx *fixture) awaitHealthz(code int, text string) {
+	fx.t.Helper()
+	testenv.Eventually(fx.t, "/healthz to report "+text, func() bool {
+		w := httptest.NewRecorder()
+		fx.replicaB.Server.HTTPHandler().ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/healthz", nil))
+		return w.Code == code && strings.Contains(w.Body.String(), text)
+	})
+}
+
+func TestHealthz_ReportsFailingPublishes(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t))
+	conn := fx.dialSQL()
+	for code, reason := range map[string]string{"54000": "NOTIFICATION_QUEUE_FULL", "53100": "DISK_FULL", "42501": "STORE_UNAVAILABLE"} {
+		pgtest.Exec(t, conn, `
+			create function fail() returns trigger language plpgsql as $$ begin raise sqlstate '`+code+`'; end $$;
+			create constraint trigger fail after insert on fanfare.channel_frames initially deferred for each row execute function fail()`)
+		require.Error(t, fx.tryPublish(durable(testStream, "x")))
+		fx.awaitHealthz(http.StatusOK, reason)
+		pgtest.Exec(t, conn, `drop function fail cascade`)
+		fx.publish(durable(testStream, "x"))
+		fx.awaitHealthz(http.StatusOK, `"warnings": []`)
+	}
+}
+
+// Applications that publish only through SQL never show a replica a failed publish.
+// Before PostgreSQL 17 the queue holds 8 GiB, so the test replaces the usage function.
+func TestHealthz_ReportsNotificationQueueWithoutPublishes(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Listener.PingInterval = 20 * time.Millisecond })
+	conn := fx.dialSQL()
+	pgtest.Exec(t, conn, `alter function pg_notification_queue_usage rename to original_queue_usage;
+		create function pg_catalog.pg_notification_queue_usage() returns float8 return 0`)
+	for _, step := range [][2]string{{"0.6", "NOTIFICATION_QUEUE_FILLING"}, {"1", "NOTIFICATION_QUEUE_FULL"}, {"0", `"warnings": []`}} {
+		pgtest.Exec(t, conn, `create or replace function pg_catalog.pg_notification_queue_usage() returns float8 return `+step[0])
+		fx.awaitHealthz(http.StatusOK, step[1])
+	}
+}
+
+func TestHealthz_ReportsReadOnlyDatabase(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, servicetest.NewPostgreSQL(t))
+	fx.awaitReadiness(true)
+	conn := fx.dialSQL()
+	pgtest.Exec(t, conn, `alter system set default_transaction_read_only = on`)
+	pgtest.Exec(t, conn, `select pg_reload_conf()`)
+	fx.awaitHealthz(http.StatusServiceUnavailable, "read-only")
 }

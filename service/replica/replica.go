@@ -61,6 +61,9 @@ func Start(store *Store, cfg Config) *Replica {
 	cfg.Hub.Logger, cfg.Service.Logger = logger, logger
 	cfg.Hub.StatusNotices = true
 	cfg.Service.MaxFrameBytes, cfg.Service.BusKind = store.MaxFrameBytes(), store.busKind
+	if store.Listener != nil {
+		cfg.Service.NotificationQueueUsage = func() float64 { return store.Listener.State().QueueUsage }
+	}
 	if store.pollInterval > 0 {
 		cfg.Hub.PollOnly, cfg.Hub.ResyncInterval = true, store.pollInterval
 		cfg.Service.RejectEphemeral = true

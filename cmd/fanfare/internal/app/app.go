@@ -5,8 +5,12 @@ package app
 
 import (
 	"cmp"
+	"context"
+	"errors"
+	"fmt"
 	"log/slog"
 	"net"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -37,6 +41,32 @@ func Dial(targets []string, options ...grpc.DialOption) (*grpc.ClientConn, error
 type Addresses struct{ GRPC, HTTP string }
 
 const shuttingDown = "shutting down; send a second signal to exit immediately"
+
+// shutdownTimeout limits shutdown after the drain delay. It covers the service's grace
+// period of 15 s and leaves time to exit within the documented 20 s.
+const shutdownTimeout = 19500 * time.Millisecond
+
+var errShutdownTimeout = errors.New("shutdown timed out")
+
+// runWithShutdownDeadline returns run's result, or an error if run is still going
+// drainDelay plus shutdownTimeout after ctx was canceled. The process must then exit,
+// which is as safe as a crash.
+func runWithShutdownDeadline(ctx context.Context, drainDelay time.Duration, run func() error) error {
+	done := make(chan error, 1)
+	go func() { done <- run() }()
+	select {
+	case err := <-done:
+		return err
+	case <-ctx.Done():
+	}
+	timeout := drainDelay + shutdownTimeout
+	select {
+	case err := <-done:
+		return err
+	case <-time.After(timeout):
+		return fmt.Errorf("%w after %s; exiting without waiting for the remaining components", errShutdownTimeout, timeout)
+	}
+}
 
 // newGateway returns a gateway that uses at most half of the process's file descriptors
 // for streams. The rest are for gRPC clients and the store.

@@ -36,3 +36,17 @@ func TestEdge_FailureInterruptsDrainDelay(t *testing.T) {
 		require.Equal(t, time.Second, time.Since(start))
 	})
 }
+
+func TestRunWithShutdownDeadline(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+		defer cancel()
+		start := time.Now()
+		err := runWithShutdownDeadline(ctx, time.Minute, func() error {
+			<-t.Context().Done()
+			return nil
+		})
+		require.ErrorIs(t, err, errShutdownTimeout)
+		require.Equal(t, time.Hour+time.Minute+shutdownTimeout, time.Since(start))
+	})
+}

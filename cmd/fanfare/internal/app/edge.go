@@ -59,7 +59,12 @@ const (
 
 // Edge relays streams from remote replicas to browsers until ctx is canceled, and then
 // drains. It returns nil after a clean shutdown.
+// It returns within DrainDelay plus 20 s of the cancellation.
 func Edge(ctx context.Context, cfg EdgeConfig) error {
+	return runWithShutdownDeadline(ctx, cfg.DrainDelay, func() error { return runEdge(ctx, cfg) })
+}
+
+func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	lifecycle := replica.NewLifecycle()
 	defer lifecycle.Stop()
 

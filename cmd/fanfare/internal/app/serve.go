@@ -64,7 +64,12 @@ var reasonStoreUnavailable = clientlib.ReasonName(fanfarev1.ErrorReason_ERROR_RE
 
 // Serve runs a replica until ctx is canceled and then drains it. It returns nil after a
 // clean shutdown, including one that interrupts startup.
+// It returns within DrainDelay plus 20 s of the cancellation.
 func Serve(ctx context.Context, cfg ServeConfig) error {
+	return runWithShutdownDeadline(ctx, cfg.DrainDelay, func() error { return runServe(ctx, cfg) })
+}
+
+func runServe(ctx context.Context, cfg ServeConfig) error {
 	cfg.Service.DrainDelay = cmp.Or(cfg.DrainDelay, -1) // the service treats 0 as its default and -1 as no delay
 	s := &server{cfg: cfg, lifecycle: replica.NewLifecycle()}
 	err := s.start(ctx)

@@ -121,7 +121,7 @@ function ReplicaState() {
       : !h
         ? ['warn', 'loading']
         : h.status === 'ready'
-          ? h.channel.listening && h.store.available
+          ? h.channel.listening && h.store.available && h.warnings.length === 0
             ? ['good', 'ready']
             : ['warn', 'degraded']
           : h.draining

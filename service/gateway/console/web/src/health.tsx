@@ -32,11 +32,19 @@ export function healthChecks(h: Health): Check[] {
       advice: 'This replica is shutting down. Subscribers resume on other replicas; no action is needed.',
     });
   }
+  for (const { reason, message } of h.warnings) {
+    const atRisk = reason === 'NOTIFICATION_QUEUE_FILLING';
+    out.push({
+      kind: atRisk ? 'warn' : 'bad',
+      title: atRisk ? 'Publishing: at risk' : 'Publishing: failing',
+      advice: `${message.charAt(0).toUpperCase()}${message.slice(1)}.`,
+    });
+  }
   if (h.store.available) {
     out.push({
       kind: 'good',
       title: `Database: connected for ${since(h.store.since)}`,
-      advice: 'Publishing and replay are available.',
+      advice: h.warnings.length > 0 ? 'Replay is available.' : 'Publishing and replay are available.',
     });
   } else if (justStarted) {
     out.push({

@@ -29,6 +29,7 @@ export interface Health {
   since: string;
   reasons: string[];
   draining: boolean;
+  warnings: { reason: string; message: string }[];
   channel: { kind: string; listening: boolean; since: string };
   store: { available: boolean; since: string };
   hub: {
