@@ -197,7 +197,7 @@ func (s *Store) Ping(ctx context.Context) error {
 	var recovery, readOnly bool
 	var origin uint64
 	err := s.publishPool.QueryRow(ctx, s.sql.ping).Scan(&recovery, &readOnly, &origin)
-	if errors.Is(err, pgconn.ErrReadOnlyConnection) || errors.Is(err, pgconn.ErrStandbyConnection) {
+	if errors.Is(err, errReadOnly) || errors.Is(err, errStandby) || errors.Is(err, pgconn.ErrReadOnlyConnection) {
 		err = fmt.Errorf("%w: %w", backlog.ErrReadOnly, err)
 	}
 	if err != nil {
