@@ -86,15 +86,15 @@ with page as materialized (
    order by s.channel, s.scope limit $3::int)
 select s.channel, s.scope,
        case when s.floor < s.head
-             and (s.head - p.backlog > s.floor or s.closed_at < t.now - g.grace or p.retention_age is not null) is true
-             and (select f.created < t.now - g.grace
-                         and (s.head - p.backlog > s.floor or s.closed_at < t.now - g.grace or f.created < t.now - p.retention_age)
+             and (s.head - p.backlog > s.floor or s.closed_at < t.now - (select grace from fanfare.settings) or p.retention_age is not null) is true
+             and (select f.created < t.now - (select grace from fanfare.settings)
+                         and (s.head - p.backlog > s.floor or s.closed_at < t.now - (select grace from fanfare.settings) or f.created < t.now - p.retention_age)
                     from fanfare.channel_frames f
                    where f.stream_id = s.stream_id and f.sequence > s.floor order by f.sequence limit 1)
             then 'trim'
             when s.floor = s.head and coalesce(s.closed_at, s.updated) < t.now - p.stream_retention - case when s.ephemeral then fanfare._last_used_update_interval() else '0' end then 'remove'
             else 'none' end
-  from page s cross join fanfare.settings g cross join (select clock_timestamp() as now) t
+  from page s cross join (select clock_timestamp() as now) t
   cross join lateral fanfare._policy(s.channel) p
  order by s.channel, s.scope`
 
