@@ -105,6 +105,6 @@ func serveHTTP(ctx context.Context, lis net.Listener, handler http.Handler) erro
 	shutdownCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
 	defer cancel()
 	err := server.Shutdown(shutdownCtx)
-	<-serveErr
+	<-serveErr //nolint:errcheck // always http.ErrServerClosed
 	return err
 }

@@ -182,7 +182,7 @@ func (g *Gateway) Run(ctx context.Context) error {
 	if errors.Is(err, context.DeadlineExceeded) {
 		err = g.server.Close()
 	}
-	<-serveErr
+	<-serveErr //nolint:errcheck // always http.ErrServerClosed
 	return err
 }
 
