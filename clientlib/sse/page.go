@@ -270,7 +270,7 @@ func (p *pageBuilder) handleSubscribed(e *clientlib.Subscribed) (complete bool) 
 	}
 	p.page.resumeAfter = e.ResumeAfter
 	continues := p.from.kind != fromAfter || e.Resumed
-	p.awaitsClosed = p.from.kind == fromAfter && e.Resumed && p.relay.awaitsReopen()
+	p.awaitsClosed = p.from.kind == fromAfter && e.Resumed && p.relay.closedAt(e.Head)
 	return continues && !p.awaitsClosed && p.relay.contains(e.ResumeAfter)
 }
 
@@ -313,12 +313,6 @@ func (r *relay) enabledFormats() [numFormats]bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	return r.formats
-}
-
-func (r *relay) awaitsReopen() bool {
-	r.mu.RLock()
-	defer r.mu.RUnlock()
-	return !r.closedHead.IsZero()
 }
 
 // closedAt reports whether the relay is waiting for a stream that closed at head to reopen.

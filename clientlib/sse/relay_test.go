@@ -160,3 +160,17 @@ func TestRelay_LagDoesNotAffectNewRequests(t *testing.T) {
 		}
 	}
 }
+
+// The relay still considers the stream closed, but the page must not wait for a close.
+func TestRelay_ResumesInStreamReopenedByEphemeralFrame(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, u := newFakeFixture(t, sse.Config{})
+		u.publishEphemeral()
+		u.publish(1)
+		u.closeStream()
+		f.openCaughtUp(streamPath).disconnect()
+		u.pauseCalls(true)
+		u.publishEphemeral()
+		f.open(streamPath + "?after=2-0").await("fanfare.caught_up")
+	})
+}

@@ -53,8 +53,15 @@ const (
 	burstQuietTimeStep = 200 * time.Microsecond
 )
 
+// A round of n subscriptions is delayed by at most burstDelay + n*burstDelayStep, so only
+// about 1,000 subscriptions per second or more can reach Config.MaxLoadDelay.
+const (
+	burstDelay     = 20 * time.Millisecond
+	burstDelayStep = time.Millisecond
+)
+
 // awaitBurst delays the next round until subscriptions stop arriving, the round is full,
-// or Config.MaxLoadDelay has passed. Without the delay, a reconnect storm would keep the
+// or the delay reaches its limit. Without the delay, a reconnect storm would keep the
 // store busy with small queries. served is the number of new subscriptions in the previous
 // round. Subscriptions that arrive one at a time are not delayed.
 func (h *Hub) awaitBurst(ctx context.Context, served int64, roundStreams int) {
@@ -67,7 +74,8 @@ func (h *Hub) awaitBurst(ctx context.Context, served int64, roundStreams int) {
 		if n := h.arrivals.Load(); n != waiting {
 			waiting, lastArrival = n, time.Now()
 		}
-		if time.Since(lastArrival) >= burstQuietTime+time.Duration(max(served, waiting))*burstQuietTimeStep {
+		n := time.Duration(max(served, waiting))
+		if time.Since(lastArrival) >= burstQuietTime+n*burstQuietTimeStep || time.Since(start) >= burstDelay+n*burstDelayStep {
 			return
 		}
 	}
@@ -299,6 +307,15 @@ func (s *stream) finishLoad(p *streamLoad, l backlog.ListenSession, loaded backl
 	if s.removed {
 		return
 	}
+	if len(p.batch) > 0 && s.awaitMissedEpochLocked(loaded.State) {
+		s.pending = append(p.batch, s.pending...)
+		time.AfterFunc(graceCheckInterval, func() {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			s.queueLoadLocked()
+		})
+		return
+	}
 	if l.ID == 0 || s.hub.sessionID.Load() > l.ID || !s.applyLoadLocked(p.snapshot, loaded, newEntries, l.ID, hooks) {
 		s.retryLoadLocked(p)
 		return
@@ -317,6 +334,23 @@ func (s *stream) finishLoad(p *streamLoad, l backlog.ListenSession, loaded backl
 		s.queueLoadLocked()
 	}
 	s.refreshIfStaleLocked(p.snapshot.readID)
+}
+
+// awaitMissedEpochLocked reports whether a load must be retried later because it overtook
+// the announcements of an entire stream epoch. Applying it would give the waiting
+// subscriptions a Gap instead of that epoch's frames. The wait ends with the grace period.
+func (s *stream) awaitMissedEpochLocked(state backlog.StreamState) bool {
+	t := s.current
+	if t == nil || t.streamEpoch != 0 || t.readers == 0 || !s.expectsAnnouncementsLocked() {
+		return false
+	}
+	if !state.Exists || state.StreamEpoch == t.previousEpoch || state.PreviousStreamEpoch == t.previousEpoch {
+		return false
+	}
+	if t.epochMissedAt.IsZero() {
+		t.epochMissedAt = time.Now()
+	}
+	return !isOverdue(t.epochMissedAt, time.Now())
 }
 
 // refreshIfStaleLocked queues a refresh if reads finished out of order, which may have

@@ -214,7 +214,7 @@ func (h *Hub) finishPage(p *page, entries []*entry, err error) {
 	defer s.mu.Unlock()
 	if p.drain {
 		if err != nil {
-			entries = nil
+			entries, p.tail.closesWhenDrained = nil, false
 		}
 		if s.applyDrainPageLocked(p.tail, entries, &hooks) {
 			h.pageQueue.push(&page{stream: s, tail: p.tail, after: p.tail.head, drain: true})

@@ -563,3 +563,59 @@ func TestStart_ReconnectStormSharesLoads(t *testing.T) {
 		})
 	}
 }
+
+// A new subscription's load may overtake the announcements of a close and a reopen.
+func TestStart_DoesNotDisturbExistingSubscriptions(t *testing.T) {
+	for name, tt := range map[string]struct {
+		announced int
+		lag       time.Duration
+	}{
+		"stream is open":        {2, 10 * time.Second},
+		"stream does not exist": {0, announceGracePeriod / 2},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+				fx.publishMany(orders, 0, tt.announced)
+				s := fx.subscribe(orders, Oldest())
+				s.expectCaughtUp()
+				fx.bus.hold()
+				fx.publishMany(orders, tt.announced, 3)
+				last := fx.bus.close(orders)
+				head := fx.bus.publish(orders, "reopened")
+				newSub := fx.subscribeAsync(orders, Live())
+				time.Sleep(tt.lag)
+				fx.bus.release(false)
+				require.Equal(t, head, (<-newSub).subscribed.Head)
+				require.Equal(t, last, s.expectClosed())
+				expectPayloads(t, s.durable, durablePayloads(0, tt.announced+3))
+			})
+		})
+	}
+}
+
+func TestStart_StopsWaitingForLostEpoch(t *testing.T) {
+	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(orders, Oldest())
+		s.expectCaughtUp()
+		fx.bus.hold()
+		fx.bus.publish(orders, "lost")
+		fx.bus.close(orders)
+		head := fx.bus.publish(orders, "reopened")
+		require.Equal(t, head, fx.subscribe(orders, Live()).subscribed.Head)
+		s.expectGap(GapEpochChanged)
+	})
+}
+
+func TestStart_SteadyChurnIsNotABurst(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		fx.store.setBeforeRead(func(string) { time.Sleep(5 * time.Millisecond) })
+		for i := range 1000 {
+			defer time.AfterFunc(time.Duration(i)*3*time.Millisecond, func() { fx.hub.Subscribe(orders, Live()).Close() }).Stop()
+		}
+		for range 10 {
+			start := time.Now()
+			fx.subscribe(orders, Live())
+			require.Less(t, time.Since(start), 50*time.Millisecond)
+		}
+	})
+}

@@ -217,6 +217,12 @@ func (s *stream) expectsEphemeralsLocked(t *tail) bool {
 	return s.hasEphemerals && !s.hub.cfg.PollOnly && s.hasReadersLocked(t)
 }
 
+// expectsAnnouncementsLocked reports whether the commits since the last applied read will
+// be announced in the current listen session.
+func (s *stream) expectsAnnouncementsLocked() bool {
+	return !s.hub.cfg.PollOnly && s.verifiedSession == s.hub.sessionID.Load()
+}
+
 // awaitCloseLocked starts the grace period for the announcement of t's close.
 func (s *stream) awaitCloseLocked(t *tail) {
 	t.closingSince, t.closingSession = time.Now(), s.hub.sessionID.Load()
@@ -575,7 +581,7 @@ func (s *stream) retireTailLocked(t *tail, outageReported bool, hooks *wakeHooks
 		s.endTailLocked(t, endedDiverged, hooks)
 		return
 	}
-	t.draining = true
+	t.draining, t.closesWhenDrained = true, t.next.streamEpoch != 0 && s.expectsAnnouncementsLocked()
 	if !outageReported && s.expectsEphemeralsLocked(t) && s.held.closePosition(t.streamEpoch).IsZero() {
 		s.awaitCloseLocked(t)
 		return
@@ -599,7 +605,7 @@ func (s *stream) applyDrainPageLocked(t *tail, entries []*entry, hooks *wakeHook
 		return true
 	}
 	end := endedDiverged
-	if t.head == t.closePosition && t.streamEpoch != 0 {
+	if t.closesWhenDrained || (t.head == t.closePosition && t.streamEpoch != 0) {
 		end = endedClosed
 	}
 	s.endTailLocked(t, end, hooks)

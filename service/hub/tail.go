@@ -74,6 +74,11 @@ type tail struct {
 	closePosition backlog.Position
 	// draining is true until the remaining rows of a replaced epoch have been read.
 	draining bool
+	// closesWhenDrained is true if the epoch was replaced while the bus was connected. Its
+	// close announcement is then probably in transit, so a complete drain ends with Closed.
+	closesWhenDrained bool
+	// epochMissedAt is when a load first found that a waiting tail missed a stream epoch.
+	epochMissedAt time.Time
 	// closingSince and closingSession record when, and in which listen session, the tail
 	// started waiting for its close announcement; see closeLocked and retireTailLocked.
 	closingSince   time.Time

@@ -393,8 +393,7 @@ func TestWithhold_ReopenedStream(t *testing.T) {
 				fx.bus.queued = nil
 				s.expectGap(GapEphemeralMaybeMissed)
 				expectPayloads(t, s.readFrames(4), durablePayloads(0, 4))
-				s.expectGap(GapEpochChanged)
-				expectPayloads(t, s.readFrames(6)[4:], durablePayloads(100, 2))
+				require.Equal(t, last, s.expectClosed())
 				d := time.Since(startedAt)
 				require.GreaterOrEqual(t, d, announceGracePeriod)
 				require.LessOrEqual(t, d, announceGracePeriod+2*graceCheckInterval)
