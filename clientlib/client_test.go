@@ -348,6 +348,11 @@ func TestClient_ReportsStreamLimit(t *testing.T) {
 			require.ErrorIs(t, err, clientlib.ErrStreamLimit)
 			require.NotErrorIs(t, err, clientlib.ErrOutcomeUnknown)
 		}
+		ephemeral := frame("s", "x")
+		ephemeral.Ephemeral = true
+		_, err := c.Publish(t.Context(), ephemeral)
+		require.ErrorIs(t, err, clientlib.ErrStreamLimit, "publish without a key or a deadline")
+
 		pending, err := c.NewPublisher(t.Context()).Publish(t.Context(), frame("s", "x"))
 		require.NoError(t, err)
 		_, err = pending.Wait(t.Context())

@@ -9,6 +9,8 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/peer"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -190,14 +192,41 @@ func (c *Client) attempt(ctx context.Context, idempotent bool, auth *authState, 
 	}
 	server, start := &peer.Peer{}, time.Now()
 	wasConnected := c.isConnected()
-	if err = try(ctx, publishCallOptions(server)...); err == nil {
+	options := publishCallOptions(server)
+	if !idempotent && wasConnected {
+		// A sent request cannot be retried, so only the wait for a stream may time out.
+		var cancel context.CancelCauseFunc
+		ctx, cancel = context.WithCancelCause(ctx)
+		defer cancel(nil)
+		timer := time.AfterFunc(c.attemptTimeout, func() {
+			if c.isConnected() {
+				cancel(ErrStreamLimit)
+			}
+		})
+		defer timer.Stop()
+		options = append(options, grpc.ForceCodecV2(timerStoppingCodec{encoding.GetCodecV2("proto"), timer}))
+	}
+	if err = try(ctx, options...); err == nil {
 		return nil, nil
 	}
 	e = c.publishError(err, server)
-	if e.unsent && e.Code == codes.DeadlineExceeded && time.Since(start) >= minStreamWait && wasConnected && c.isConnected() {
+	timedOutWaiting := e.Code == codes.DeadlineExceeded && time.Since(start) >= minStreamWait && wasConnected && c.isConnected()
+	if e.unsent && (timedOutWaiting || errors.Is(context.Cause(ctx), ErrStreamLimit)) {
 		return streamLimitError(), nil
 	}
 	return e, nil
+}
+
+// timerStoppingCodec stops a timer when the request is marshaled. grpc-go marshals a unary
+// request only after it has an HTTP/2 stream, and offers no other per-call hook for that.
+type timerStoppingCodec struct {
+	encoding.CodecV2
+	timer *time.Timer
+}
+
+func (c timerStoppingCodec) Marshal(v any) (mem.BufferSlice, error) {
+	c.timer.Stop()
+	return c.CodecV2.Marshal(v)
 }
 
 // minStreamWait distinguishes a wait for an HTTP/2 stream from a deadline that left no

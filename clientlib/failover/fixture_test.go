@@ -43,9 +43,12 @@ type fixture struct {
 // server.
 func newFixture(t *testing.T, settings ...string) *fixture {
 	t.Helper()
-	t.Parallel()
 	newDatabase := pgtest.NewDatabase
-	if len(settings) > 0 {
+	if len(settings) == 0 {
+		t.Parallel()
+	} else {
+		// Tests of connection limits run alone, because workers stop waiting for their
+		// turn in pgbacklog.Admit after 3 s.
 		newDatabase = pgtest.Start(t, settings...).NewDatabase
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 2*testenv.Timeout)
