@@ -124,7 +124,7 @@ func (b *Bus) Run(ctx context.Context, sink backlog.Sink) error {
 		items := b.inbox.drain()
 		b.dispatch(ctx, sink, items)
 		if len(items) == 0 {
-			b.expireParts() // only when idle: after a slow sink, the next part may be queued
+			b.expireParts() // only when idle: the next part may have been queued while the sink was busy
 		}
 		if wait := b.flushSignals(sink); wait > 0 {
 			wake.Reset(wait)

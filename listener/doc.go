@@ -44,5 +44,5 @@
 // An ephemeral frame exists only in its announcement, so its loss must be reported. The
 // Bus calls the sink's OnMissed whenever it drops data that could have been one: after a
 // buffer overflow, an unknown envelope version or entry kind, a key that could not be
-// loaded, or an incomplete split entry. Proven forgeries do not count.
+// loaded, or an incomplete split entry. Proven forgeries do not trigger OnMissed.
 package listener

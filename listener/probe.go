@@ -177,9 +177,9 @@ func (s *session) diagnose(ctx context.Context) error {
 	}
 }
 
-// probeInBackground advances a probe by one step per ping, until one has committed on
-// this connection. It does not delay the session, and short-lived connections are never
-// probed.
+// probeInBackground advances a probe by one step per ping, until a probe has committed
+// for this connection. It does not delay the session, and short-lived connections are
+// never probed.
 func (s *session) probeInBackground(ctx context.Context) error {
 	switch {
 	case s.listener.config.Probe == nil || s.probed:

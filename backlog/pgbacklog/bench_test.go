@@ -56,7 +56,7 @@ func BenchmarkPublishers(b *testing.B) {
 				func() float64 { return baselineBatchSize * measureRate(b, 1, runTime, plain.insertMany) },
 			}
 			rates := make([][]float64, len(runs))
-			var toSingle, toRows []float64
+			var ratiosToSingle, ratiosToBatch []float64
 			for backwards := false; b.Loop(); backwards = !backwards {
 				last := make([]float64, len(runs))
 				for i := range runs {
@@ -66,13 +66,13 @@ func BenchmarkPublishers(b *testing.B) {
 					last[i] = runs[i]()
 					rates[i] = append(rates[i], last[i])
 				}
-				toSingle, toRows = append(toSingle, last[0]/last[1]), append(toRows, last[0]/last[2])
+				ratiosToSingle, ratiosToBatch = append(ratiosToSingle, last[0]/last[1]), append(ratiosToBatch, last[0]/last[2])
 			}
 			b.ReportMetric(median(rates[0]), "publishes/s")
 			b.ReportMetric(median(rates[1]), "row-and-notify/s")
 			b.ReportMetric(median(rates[2]), "rows/s")
-			b.ReportMetric(median(toSingle), "ratio-to-row-and-notify")
-			b.ReportMetric(median(toRows), "ratio-to-rows")
+			b.ReportMetric(median(ratiosToSingle), "ratio-to-row-and-notify")
+			b.ReportMetric(median(ratiosToBatch), "ratio-to-rows")
 			b.ReportMetric(0, "ns/op")
 		})
 	}

@@ -264,7 +264,8 @@ func (c *committer) cancelItem(it *item, cause error) {
 	completed.deliver()
 }
 
-// completeLocked releases an unlinked item's capacity and records its result.
+// completeLocked releases an item's capacity and records its result. The item must not
+// be in a queue.
 func (c *committer) completeLocked(completed *completions, it *item, outcome backlog.Outcome, err error) {
 	c.queued.remove(it)
 	if it.op != nil {

@@ -34,7 +34,7 @@ type Config struct {
 	// URL is a PostgreSQL connection URL or keyword/value string. It may point to a
 	// transaction pooler, because the store keeps no session state. Behind a pooler it
 	// uses no named prepared statements. default_query_exec_mode=cache_statement turns
-	// them on regardless, and any other mode turns them off.
+	// them on even behind a pooler, and any other mode turns them off.
 	URL string
 	// Schema holds the tables and functions; default "fanfare". The name is quoted, so
 	// it is case-sensitive. It may have at most 49 bytes.

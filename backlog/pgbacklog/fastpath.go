@@ -15,7 +15,7 @@ import (
 // The fast path publishes batches of durable frames without keys or expectations. It
 // uses specialized SQL functions and an implicit transaction.
 
-// See publishCall for why the parameters are cast.
+// Calls to the fast path's SQL functions, without the schema name.
 const (
 	batchFrameCall  = "._batch_frame($1::text, $2::text, $3::bytea, $4::text, $5::text, $6::text, $7::uuid, $8::int)"
 	batchFramesCall = "._batch_frames($1::text[], $2::text[], $3::int[], $4::bigint[], $5::uuid[], " +

@@ -66,28 +66,28 @@ func (c *committer) moveItemsToLanesLocked() {
 		prev := it.prev
 		if l := c.lanes[it.publication.Stream]; l != nil {
 			c.shared.waiting.remove(it)
-			c.chargeLaneLocked(it, l)
+			c.assignLaneLocked(it, l)
 			l.waiting.pushFront(it)
 		}
 		it = prev
 	}
 }
 
-// appendToLaneLocked appends an unlinked item to a lane.
+// appendToLaneLocked appends an item to a lane. The item must not be in a queue.
 func (c *committer) appendToLaneLocked(it *item, l *lane) {
-	c.chargeLaneLocked(it, l)
+	c.assignLaneLocked(it, l)
 	l.waiting.pushBack(it)
 }
 
-// chargeLaneLocked assigns an item to a lane and counts it against the lane limits.
-func (c *committer) chargeLaneLocked(it *item, l *lane) {
+// assignLaneLocked assigns an item to a lane and counts it against the lane limits.
+func (c *committer) assignLaneLocked(it *item, l *lane) {
 	it.lane = l
 	c.inLanes.add(it)
 	l.usage.add(it)
 }
 
-// unchargeLaneLocked undoes chargeLaneLocked.
-func (c *committer) unchargeLaneLocked(it *item) {
+// unassignLaneLocked undoes assignLaneLocked.
+func (c *committer) unassignLaneLocked(it *item) {
 	c.inLanes.remove(it)
 	it.lane.usage.remove(it)
 	it.lane = nil
@@ -99,7 +99,7 @@ func (c *committer) closeLaneLocked(l *lane) {
 	delete(c.lanes, l.stream)
 	for it := l.waiting.back; it != nil; it = l.waiting.back {
 		l.waiting.remove(it)
-		c.unchargeLaneLocked(it)
+		c.unassignLaneLocked(it)
 		c.shared.waiting.pushFront(it)
 	}
 	if c.shared.waiting.len > 0 {
@@ -197,8 +197,8 @@ func (c *committer) scheduleLaneAfterLocked(l *lane, d time.Duration) {
 const minLaneTimeout = 10 * time.Millisecond
 
 // laneTimeout returns a lane's row lock timeout, or 0 for the default. It shrinks as
-// more lanes wait, so that a full round takes roughly constant time and an unlocked
-// stream is served promptly.
+// more lanes wait, so that trying every lane once takes roughly constant time and an
+// unlocked stream is served promptly.
 func (c *committer) laneTimeout() time.Duration {
 	c.mu.Lock()
 	waiting := len(c.ready)

@@ -34,8 +34,8 @@ const beginMigrationSQL = `begin isolation level read committed;
 const migrationRetryTimeout = 2 * time.Minute
 
 // Migrate creates the schema or upgrades it to this binary's version, in one transaction.
-// It also restores the rows and revokes the PUBLIC privileges that a partial dump or
-// TRUNCATE leaves wrong. It is safe while other replicas start or serve, because
+// After a partial restore or TRUNCATE, it also recreates the required rows and revokes
+// unintended PUBLIC privileges. It is safe while other replicas start or serve, because
 // migrations are serialized and additive. A newer schema that is compatible with this
 // binary is left unchanged. Migrate refuses to install into a schema that is not empty.
 //

@@ -24,8 +24,8 @@ type operation struct {
 }
 
 const (
-	// initialRowTimeout is the row lock timeout of a first attempt. It outlasts an ordinary
-	// publish commit unless the disk is slow.
+	// initialRowTimeout is the row lock timeout of a first attempt. It is longer than an
+	// ordinary publish takes to commit, unless the disk is slow.
 	initialRowTimeout = 50 * time.Millisecond
 	// minRowTimeout is the lower bound to which nextRowTimeout shrinks initialRowTimeout.
 	minRowTimeout = 5 * time.Millisecond
@@ -252,7 +252,7 @@ func (c *committer) addOperationToLaneLocked(it *item, stream backlog.StreamName
 
 // moveOperationLocked moves an in-flight operation to another stream's lane.
 func (c *committer) moveOperationLocked(completed *completions, it *item, stream backlog.StreamName) {
-	c.unchargeLaneLocked(it)
+	c.unassignLaneLocked(it)
 	if err := c.addOperationToLaneLocked(it, stream); err != nil {
 		c.completeLocked(completed, it, backlog.Outcome{}, it.errOrUnknown(err))
 	}
@@ -265,7 +265,8 @@ type directFunc func(ctx context.Context, conn *pgxpool.Conn, w lockTimeouts) er
 type slots chan struct{}
 
 // acquire waits for a slot. It returns how much time must remain before the caller's
-// deadline for a first attempt to start, which is more if the slot was contended.
+// deadline for a first attempt to start, which is minAttemptTime, or minRetryTime if
+// acquire had to wait.
 func (s slots) acquire(ctx context.Context) (time.Duration, error) {
 	select {
 	case s <- struct{}{}:

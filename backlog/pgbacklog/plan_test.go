@@ -14,7 +14,7 @@ import (
 )
 
 // Recurring queries must not be JIT-compiled or read in proportion to a table's size,
-// whatever the planner believes about the tables.
+// even if the table statistics are missing or stale.
 func TestRecurringQueries_AreCheap(t *testing.T) {
 	t.Parallel()
 	// The low JIT threshold stands in for larger requests and tables.

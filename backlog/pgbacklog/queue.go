@@ -13,7 +13,7 @@ type itemState uint8
 
 const (
 	itemNew      itemState = iota // not yet queued; completed by the submitter
-	itemWaiting                   // queued; completed by the code that unlinks it
+	itemWaiting                   // queued; completed by the code that dequeues it
 	itemInFlight                  // completed by applyResultsLocked, or by cancelItem
 	itemDone                      // the result is final
 )

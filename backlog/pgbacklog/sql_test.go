@@ -242,7 +242,7 @@ func TestSQLPublish_PayloadsArriveUnchanged(t *testing.T) {
 	require.Equal(t, 1, pgtest.Query[int](t, owner, "select count(*) from fanfare.channel_frames where content_type = 'application/json'"))
 }
 
-func TestSQLPublish_RejectsInputThatWouldChange(t *testing.T) {
+func TestSQLPublish_RejectsInvalidInput(t *testing.T) {
 	t.Parallel()
 	conn := pgtest.Dial(t, newSchema(t))
 	for _, tt := range []struct {

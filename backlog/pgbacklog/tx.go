@@ -48,8 +48,9 @@ const (
 	deadlockTimeoutFraction = 0.8
 )
 
-// lockWaitLimitSQL returns deadlock_timeout in milliseconds, capped at half of the role's
-// timeouts. Those would fail a waiting publish, whereas a lock timeout is retried.
+// lockWaitLimitSQL returns deadlock_timeout in milliseconds, capped at half of
+// statement_timeout and transaction_timeout. Those two would fail a waiting publish,
+// whereas a lock timeout is retried.
 const lockWaitLimitSQL = `select min(setting::bigint / case name when 'deadlock_timeout' then 1 else 2 end) from pg_settings
  where name in ('deadlock_timeout', 'statement_timeout', 'transaction_timeout') and setting <> '0'`
 
@@ -127,7 +128,7 @@ func (c *committer) runPublish(ctx context.Context, mode string, dequeue func() 
 	return c.publish(ctx, conn, mode, items, w)
 }
 
-// acquire returns a prepared connection, or a *notSentError.
+// acquire returns a connection on which prepare has run, or a *notSentError.
 func (c *committer) acquire(ctx context.Context) (*pgxpool.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.ConnectTimeout)
 	defer cancel()
@@ -142,7 +143,7 @@ func (c *committer) acquire(ctx context.Context) (*pgxpool.Conn, error) {
 	return conn, nil
 }
 
-// preparedKey marks a prepared connection in its CustomData.
+// preparedKey is set in a connection's CustomData once prepare has run.
 const preparedKey = "fanfare.committer.prepared"
 
 // prepare runs once per connection, since the server may have restarted or failed over.

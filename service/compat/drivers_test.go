@@ -26,7 +26,8 @@ type call struct {
 	mayFail  bool
 }
 
-// driver makes the calls on default settings and returns "ok" or an error for each.
+// driver runs the calls through a SQL driver with its default settings and returns "ok"
+// or an error for each.
 type driver func(t *testing.T, url string, calls []call) []string
 
 func TestDrivers_PayloadsArriveUnchanged(t *testing.T) {

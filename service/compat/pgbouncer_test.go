@@ -35,7 +35,7 @@ func TestPgBouncer_DocumentedSetups(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
 		name, mode, flags string
-		newOnly           bool
+		needsNewVersion   bool
 	}{
 		{"session", "session", "--store POOLER", false},
 		{"transaction", "transaction", "--store POOLER --listen-database-url DIRECT", false},
@@ -43,7 +43,7 @@ func TestPgBouncer_DocumentedSetups(t *testing.T) {
 		{"prepared statements", "transaction", "--store POOLER&default_query_exec_mode=cache_statement --listen-database-url DIRECT", true},
 	} {
 		for _, version := range []string{"OLD", "NEW"} {
-			if tt.newOnly && version == "OLD" {
+			if tt.needsNewVersion && version == "OLD" {
 				continue
 			}
 			for name, defaults := range map[string][]string{"standard": nil, "unusual": unusualDefaults} {

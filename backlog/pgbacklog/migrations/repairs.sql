@@ -1,5 +1,6 @@
--- Lists what schema $1 lacks besides its DDL, with the statements that repair it, in
--- order. A new schema gets its rows and privileges the same way.
+-- Lists the missing or outdated rows, wrong privileges and wrong search paths in schema
+-- $1, each with its repair statement, in execution order. A new schema gets its rows
+-- and privileges the same way.
 with relations as (
   select c.oid, exists (select from aclexplode(c.relacl) a where a.grantee = 0) as public
     from pg_class c, fanfare.fanfare_version v
@@ -27,8 +28,8 @@ select r.problem, r.statement from (
   union all
   select 5, 'PUBLIC can access tables', format('revoke all on %s from public', t.oid::regclass) from relations t where t.public
   union all
-  -- PostgreSQL's default lets PUBLIC execute every function. If that applies only to API
-  -- functions, the owner granted it deliberately.
+  -- PostgreSQL's default lets PUBLIC execute every function. If PUBLIC can execute only
+  -- API functions, the owner granted it deliberately.
   select 6, 'PUBLIC can execute internal functions', format('revoke all on function %s from public', f.oid::regprocedure)
     from functions f where f.public and exists (select from functions i where i.public and starts_with(i.proname, '_'))
 ) r(step, problem, statement) order by r.step

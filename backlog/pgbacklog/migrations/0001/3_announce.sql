@@ -1,9 +1,9 @@
 -- Signed announcements, sent with NOTIFY.
 
 -- Packs entries into signed envelopes, in order, and sends them with NOTIFY. Oversized
--- entries are split. Each envelope has an index within the transaction, which exposes
--- replays and stops PostgreSQL from deduplicating equal payloads. Returns the number of
--- notifications. See listener.Envelope for the format.
+-- entries are split. Each envelope has an index within the transaction, which lets
+-- listeners detect replays and stops PostgreSQL from deduplicating equal payloads.
+-- Returns the number of notifications. See listener.Envelope for the format.
 create function _announce(p_entries text[], p_origin bigint) returns int
 language plpgsql volatile as $$
 declare

@@ -27,7 +27,8 @@ language sql stable begin atomic
 end;
 
 -- Records the commit of an application transaction that took 100 ms or more. A faster one
--- uses little of the grace period. Rounding merges the rows of repeated publishes.
+-- uses little of the grace period. The commit time is rounded so that a transaction's
+-- publishes to one stream can share a row.
 create function _record_late_commit() returns trigger
 language plpgsql security definer set search_path from current as $$
 declare
@@ -38,8 +39,8 @@ begin
   end if;
   return null;
 end $$;
--- Every durable publish and close that applications can reach assigns streams.closed. The
--- group commit's fast path does not, and so skips even the WHEN clause.
+-- The SQL API sets streams.closed on every durable publish and close, which fires this
+-- trigger. The group commit's fast path does not, and so skips even the WHEN clause.
 create constraint trigger fanfare_late_commit after update of closed on streams initially deferred for each row
   when (current_setting('fanfare.application', true) = 'on') execute function _record_late_commit();
 alter table streams enable always trigger fanfare_late_commit;
@@ -100,7 +101,7 @@ begin
     v_cut := greatest(v_cut, v_first);
   end if;
   v_cut := least(v_cut, s.floor + 4096);
-  -- grace_rows and grace_bytes do not apply to held frames.
+  -- grace_rows and grace_bytes do not apply to frames created at or after v_held.
   select f.sequence into v_first from channel_frames f
    where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_cut and f.created >= v_held
    order by f.sequence limit 1;

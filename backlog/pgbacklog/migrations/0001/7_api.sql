@@ -155,9 +155,10 @@ begin
       from unnest(r.epoch, r.sequence, r.status) u(epoch, sequence, status);
 end $$;
 
--- The plain names take text, because a bytea parameter also accepts strings and silently
--- interprets their backslashes. Overloads would make literals and GRANT ambiguous. The
--- wrappers are SECURITY DEFINER so that each can be granted on its own.
+-- publish, publish_ephemeral and publish_batch take text, because a bytea parameter
+-- also accepts strings and silently interprets their backslashes. Overloads would make
+-- literals and GRANT ambiguous. The wrappers are SECURITY DEFINER so that each can be
+-- granted on its own.
 create function publish(channel text, scope text, payload text, content_type text default '', event_type text default '',
   headers jsonb default null, idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
   out epoch bigint, out sequence bigint, out duplicate boolean)
