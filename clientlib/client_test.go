@@ -348,9 +348,7 @@ func TestClient_ReportsStreamLimit(t *testing.T) {
 			require.ErrorIs(t, err, clientlib.ErrStreamLimit)
 			require.NotErrorIs(t, err, clientlib.ErrOutcomeUnknown)
 		}
-		ephemeral := frame("s", "x")
-		ephemeral.Ephemeral = true
-		_, err := c.Publish(t.Context(), ephemeral)
+		_, err := c.Publish(t.Context(), ephemeral("s", "x"))
 		require.ErrorIs(t, err, clientlib.ErrStreamLimit, "publish without a key or a deadline")
 
 		pending, err := c.NewPublisher(t.Context()).Publish(t.Context(), frame("s", "x"))

@@ -194,6 +194,18 @@ func TestPublish_RetriesAfterAttemptTimeout(t *testing.T) {
 	})
 }
 
+func TestPublish_WithoutKeyOutlivesAttemptTimeoutOnceSent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := &fakeServer{onPublish: func(context.Context, int) error {
+			time.Sleep(2 * time.Second)
+			return nil
+		}}
+		c := server.client(t, clientlib.WithAttemptTimeout(time.Second), clientlib.WithoutIdempotencyKeys())
+		publish(t, c, "s", "on a new connection")
+		publish(t, c, "s", "on a ready connection")
+	})
+}
+
 func TestPublish_HonorsServerRetryDelay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		start := time.Now()
