@@ -147,7 +147,7 @@ func (s *stream) announceEphemeralLocked(t *tail, a *backlog.Announcement, frame
 	// Earlier outages must be delivered before this frame.
 	s.syncOutagesLocked(at.outages, hooks)
 	if t == s.current {
-		s.requireSequenceLocked(t, a.Frame.Position.Sequence)
+		s.refreshIfMissingLocked(t, a.Frame.Position.Sequence)
 	}
 	if !s.hasReadersLocked(t) {
 		return
@@ -161,9 +161,9 @@ func (s *stream) announceEphemeralLocked(t *tail, a *backlog.Announcement, frame
 	t.parked.wake(hooks)
 }
 
-// requireSequenceLocked queues a refresh if an ephemeral frame follows a sequence that t
+// refreshIfMissingLocked queues a refresh if an ephemeral frame follows a sequence that t
 // does not have yet.
-func (s *stream) requireSequenceLocked(t *tail, sequence uint64) {
+func (s *stream) refreshIfMissingLocked(t *tail, sequence uint64) {
 	if sequence > t.head.Sequence {
 		t.ephemerals.maxPredecessorSeq = max(t.ephemerals.maxPredecessorSeq, sequence)
 		s.queueRefreshLocked()

@@ -155,8 +155,8 @@ func (e *recentEpochs) add(streamEpoch uint64) {
 
 func (e *recentEpochs) has(streamEpoch uint64) bool { return slices.Contains(e.epochs[:], streamEpoch) }
 
-// outagesBeforeEphemerals returns count, capped at the outage count when the first held
-// ephemeral frame arrived.
+// outagesBeforeEphemerals returns the smaller of count and the value that Hub.outages
+// had when the first held ephemeral frame arrived.
 func (h *heldQueue) outagesBeforeEphemerals(count uint64) uint64 {
 	for i := range h.list {
 		if a := &h.list[i]; a.frame != nil {

@@ -146,7 +146,7 @@ type Hub struct {
 	arrivals atomic.Int64
 	// checks passes one batch at a time from the scheduler to the checker.
 	checks chan []*stream
-	// watched passes streams with withheld reads to the scheduler.
+	// watched passes streams that are waiting for announcements to the scheduler.
 	watched   *streamQueue
 	pageQueue *pageQueue
 	pages     *pageCache

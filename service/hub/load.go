@@ -37,7 +37,7 @@ func (h *Hub) runLoader(ctx context.Context) error {
 		arrivals := h.arrivals.Swap(0)
 		if !h.loadRound(ctx, streams, size) {
 			retry.Reset()
-			h.awaitBurst(ctx, arrivals, size.streams)
+			h.awaitBurstEnd(ctx, arrivals, size.streams)
 			continue
 		}
 		if !sleep(ctx, retry.NextBackOff()) {
@@ -46,25 +46,26 @@ func (h *Hub) runLoader(ctx context.Context) error {
 	}
 }
 
-// A burst of n subscriptions has ended once no other arrives for
+// A burst of n subscriptions has ended once no new subscription arrives for
 // burstQuietTime + n*burstQuietTimeStep.
 const (
 	burstQuietTime     = 4 * time.Millisecond
 	burstQuietTimeStep = 200 * time.Microsecond
 )
 
-// A round of n subscriptions is delayed by at most burstDelay + n*burstDelayStep, so only
-// about 1,000 subscriptions per second or more can reach Config.MaxLoadDelay.
+// A round of n subscriptions is delayed by at most burstDelay + n*burstDelayStep, so
+// the delay reaches Config.MaxLoadDelay only at about 1,000 subscriptions per second or
+// more.
 const (
 	burstDelay     = 20 * time.Millisecond
 	burstDelayStep = time.Millisecond
 )
 
-// awaitBurst delays the next round until subscriptions stop arriving, the round is full,
+// awaitBurstEnd delays the next round until subscriptions stop arriving, the round is full,
 // or the delay reaches its limit. Without the delay, a reconnect storm would keep the
 // store busy with small queries. served is the number of new subscriptions in the previous
 // round. Subscriptions that arrive one at a time are not delayed.
-func (h *Hub) awaitBurst(ctx context.Context, served int64, roundStreams int) {
+func (h *Hub) awaitBurstEnd(ctx context.Context, served int64, roundStreams int) {
 	if served <= 1 {
 		return
 	}

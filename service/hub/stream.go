@@ -48,7 +48,7 @@ type stream struct {
 	// deferred holds the subscriptions that are waiting for the tail to catch up with
 	// their load.
 	deferred []deferredPlacement
-	// abandoned is an upper bound on the closed subscriptions in pending.
+	// abandoned is an upper bound on the number of closed subscriptions in pending.
 	abandoned int
 	// loadQueued and refreshQueued are true while the stream is in that queue.
 	loadQueued, refreshQueued bool
@@ -154,8 +154,8 @@ func (s *stream) appendLocked(t *tail, a *backlog.Announcement, hooks *wakeHooks
 	s.placeDeferredLocked(hooks)
 }
 
-// announceClosedLocked closes the current tail if it has every frame and no outage is
-// unreported. Otherwise it holds the announcement.
+// announceClosedLocked closes the current tail if it has every frame and all outages
+// have been reported. Otherwise it holds the announcement.
 func (s *stream) announceClosedLocked(a *backlog.Announcement, at arrival, hooks *wakeHooks) {
 	t, last := s.current, a.Frame.Position
 	if last == t.head && s.outages >= at.outages {
@@ -485,7 +485,7 @@ func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*ent
 	}
 	s.releaseClosedLocked()
 	t.streamEpoch = l.State.StreamEpoch
-	t.zeroEpoch = positionIn(l, 0).Epoch
+	t.epochAtSeqZero = positionIn(l, 0).Epoch
 	t.base, t.head = l.Before, l.Before
 	t.maxHeldSequence = s.held.maxAnnouncedSequence(t.streamEpoch)
 	t.busSequence = t.maxHeldSequence
@@ -510,8 +510,8 @@ func (s *stream) recoverMissedEpochLocked(t *tail, l backlog.Loaded, outageRepor
 		return false
 	}
 	t.streamEpoch = first.StreamEpoch
-	t.zeroEpoch = first.Frame.Position.Epoch
-	t.head = backlog.Position{Epoch: t.zeroEpoch}
+	t.epochAtSeqZero = first.Frame.Position.Epoch
+	t.head = backlog.Position{Epoch: t.epochAtSeqZero}
 	t.closePosition = s.held.closePosition(t.streamEpoch)
 	s.replaceTailLocked(t, GapEpochChanged, l, hooks)
 	s.retireTailLocked(t, outageReported, hooks)

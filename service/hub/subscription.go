@@ -34,11 +34,11 @@ type Subscription struct {
 	cursor backlog.Position
 	// ephemeralID is the ID of the tail's last ephemeral item delivered or skipped.
 	ephemeralID uint64
-	// replayEnd is the head sequence at the start or at the last durable Gap. CaughtUp
-	// is delivered when the cursor reaches it.
+	// replayEnd is the head sequence at the start or at the last Gap that moved the cursor.
+	// CaughtUp is delivered when the cursor reaches it.
 	replayEnd uint64
 	caughtUp  bool
-	// repositioning is true while a load resolves the cursor after a failed page.
+	// repositioning is true while a load resolves the cursor after a page read failed.
 	repositioning bool
 	closed        bool
 	// finishedPage is true once the subscription has read a page to its end.
@@ -63,7 +63,8 @@ type Subscription struct {
 	// wakeup is created by the first call to Next.
 	wakeup chan struct{}
 	// startSequence is the head when the subscription started, or 0 if it started in an
-	// earlier tail. Ephemeral frames that follow a lower sequence predate it.
+	// earlier tail. An ephemeral frame with a lower predecessorSeq was published before the
+	// subscription started.
 	startSequence uint64
 	// extraMembers is the number of additional members; see Join.
 	extraMembers int

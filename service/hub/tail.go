@@ -39,9 +39,9 @@ type tail struct {
 	streamEpoch uint64
 	// previousEpoch is the closed stream epoch that a waiting tail follows, or 0.
 	previousEpoch uint64
-	// zeroEpoch is the epoch of the position before sequence 1, or 0 if unknown.
+	// epochAtSeqZero is the epoch of the position before sequence 1, or 0 if unknown.
 	// Subscriptions that waited at 0-0 need it to read pages.
-	zeroEpoch uint64
+	epochAtSeqZero uint64
 
 	// base is the position before entries[0]; its epoch is 0 if not known. The
 	// entries are contiguous and end at head.
@@ -92,7 +92,8 @@ type tail struct {
 	readers int
 	// parked holds the subscriptions waiting at the head.
 	parked waitList
-	// paused holds the subscriptions that are out of credit. It is allocated on first use.
+	// paused holds the subscriptions that are out of flow-control credit. It is allocated
+	// on first use.
 	paused *pausedSet
 	// pages indexes the pages in use by the sequence that they follow.
 	pages map[uint64]*page
@@ -267,7 +268,7 @@ func collectFrames(entries []*entry, maxSequence uint64, maxBytes int) ([][]byte
 // 0 of the tail's epoch.
 func (t *tail) pageStart(cursor backlog.Position) backlog.Position {
 	if cursor.IsZero() {
-		return backlog.Position{Epoch: t.zeroEpoch}
+		return backlog.Position{Epoch: t.epochAtSeqZero}
 	}
 	return cursor
 }

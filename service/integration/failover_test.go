@@ -206,7 +206,8 @@ func TestFailover_OldPrimaryKeepsSessions(t *testing.T) {
 	address.SetTarget(t, standby.URL("postgres"))
 	fx.publishWithRetry(durable(testStream, "first"))
 	published := time.Now()
-	// This publish moves the polling replica's publish pool, but not the pool that polls.
+	// This publish reconnects the polling replica's publish pool to the new primary, but
+	// not the pool used for polling.
 	fx.replicaA = polling
 	fx.publishWithRetry(durable(testStream, "second"))
 	for _, sub := range subs {

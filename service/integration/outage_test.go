@@ -248,7 +248,7 @@ func TestHealthz_ReportsFailingPublishes(t *testing.T) {
 	}
 }
 
-// Applications that publish only through SQL never show a replica a failed publish.
+// If applications publish only through SQL, the replica never sees a publish fail.
 // Before PostgreSQL 17 the queue holds 8 GiB, so the test replaces the usage function.
 func TestHealthz_ReportsNotificationQueueWithoutPublishes(t *testing.T) {
 	parallel(t)

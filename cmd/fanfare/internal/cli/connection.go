@@ -115,7 +115,7 @@ type noResponseError struct{ message string }
 
 func (e *noResponseError) Error() string { return e.message }
 
-// withRetryAdvice appends consequence to err if it is a noResponseError.
+// withRetryAdvice appends advice to err if it is a noResponseError.
 func withRetryAdvice(err error, advice string) error {
 	var noResponse *noResponseError
 	if errors.As(err, &noResponse) {

@@ -107,8 +107,8 @@ var synonyms = map[string]string{
 	"live":      "end latest new newest now tail",
 }
 
-// closestMatches returns the words of which the input is a misspelling, prefix or
-// synonym.
+// closestMatches returns the words that the user may have meant. The input can be a
+// misspelling, a prefix or a synonym.
 func closestMatches(input string, words []string) []string {
 	// cobra exposes its matching only for commands.
 	parent := &cobra.Command{SuggestionsMinimumDistance: 2}
