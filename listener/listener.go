@@ -59,7 +59,7 @@ type State struct {
 	Err error
 	// Reconnects counts connections after the first.
 	Reconnects uint64
-	// QueueUsage is how full the server's notification queue was at the last ping, from
+	// QueueUsage is how full the server's notification queue was when last read, from
 	// 0 to 1. When the queue is full, every NOTIFY in the cluster fails.
 	QueueUsage float64
 	// BackendPID is the connection's pg_backend_pid(), or 0 while down.

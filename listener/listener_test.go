@@ -561,6 +561,9 @@ func TestListener_ReportsQueueUsage(t *testing.T) {
 	pgtest.Exec(t, idle, "begin; select 1")
 	pgtest.Exec(t, db, "select pg_notify('a', g || repeat('x', 7900)) from generate_series(1, 1050) g")
 	testenv.Eventually(t, "queue usage to rise", func() bool { return l.State().QueueUsage > 0.0005 })
+	late, _ := startListener(t, Config{URL: url, PingInterval: time.Hour})
+	ensure(t, late, "a")
+	require.Greater(t, late.State().QueueUsage, 0.0005, "usage before the first ping")
 	pgtest.Exec(t, idle, "rollback")
 	testenv.Eventually(t, "queue usage to fall", func() bool { return l.State().QueueUsage < 0.0005 })
 }
@@ -572,6 +575,11 @@ func TestListener_WarnsOnceAboutQueueUsage(t *testing.T) {
 	l.setQueueUsage(0.2)
 	l.setQueueUsage(0.3)
 	require.Equal(t, 1, len(logs.Lines("notification queue is filling up")))
+	for _, usage := range []float64{1, 1, 0, 1} {
+		l.setQueueUsage(usage)
+	}
+	require.Len(t, logs.Lines("notification queue is filling up"), 1)
+	require.Len(t, logs.Lines("notification queue is full"), 2)
 }
 
 func TestReconnectBackoff(t *testing.T) {

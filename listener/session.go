@@ -90,13 +90,13 @@ func (l *Listener) connect(ctx context.Context) (*session, error) {
 // prepare is a pgconn.ValidateConnectFunc. Behind a pooler that is not known to be in
 // session mode it skips sessionSettings, which would leak to other clients.
 func (s *session) prepare(ctx context.Context, conn *pgconn.PgConn) error {
-	sql := fmt.Sprintf("select pg_is_in_recovery(), pg_backend_pid(), pg_snapshot_xmin(pg_current_snapshot()); select %s where pg_backend_pid() = %d or %t",
+	sql := fmt.Sprintf("select pg_is_in_recovery(), pg_backend_pid(), pg_snapshot_xmin(pg_current_snapshot()), pg_notification_queue_usage(); select %s where pg_backend_pid() = %d or %t",
 		sessionSettings, conn.PID(), s.listener.hasSessionPooler())
 	results, err := conn.Exec(ctx, sql).ReadAll()
 	if err != nil {
 		return err
 	}
-	row, err := singleRow(results, 3)
+	row, err := singleRow(results, 4)
 	if err != nil {
 		return err
 	}
@@ -106,6 +106,9 @@ func (s *session) prepare(ctx context.Context, conn *pgconn.PgConn) error {
 	pid, err := strconv.ParseUint(string(row[1]), 10, 32)
 	if err != nil {
 		return fmt.Errorf("parse backend PID: %w", err)
+	}
+	if usage, err := strconv.ParseFloat(string(row[3]), 64); err == nil {
+		s.listener.setQueueUsage(usage)
 	}
 	s.backendPID = uint32(pid)
 	s.pooled = s.backendPID != conn.PID()
@@ -421,18 +424,24 @@ func (s *session) ping(ctx context.Context) error {
 	return nil
 }
 
-// queueWarnThreshold is the notification queue usage that triggers a warning. Usage
+// These levels of notification queue usage each trigger a warning. Usage
 // stays near 0 unless a listening session in the cluster stops reading.
-const queueWarnThreshold = 0.1
+const (
+	queueWarnThreshold = 0.1
+	queueFullThreshold = 0.999
+)
 
 func (l *Listener) setQueueUsage(usage float64) {
 	l.mu.Lock()
 	before := l.state.QueueUsage
 	l.state.QueueUsage = usage
 	l.mu.Unlock()
-	if usage >= queueWarnThreshold && before < queueWarnThreshold {
-		l.logger.Warn("PostgreSQL notification queue is filling up, and publishes will fail when it is full; look for a LISTEN session that is not reading or is idle in a transaction",
-			"usage", usage)
+	const remedy = "look for a LISTEN session that is not reading or is in a long transaction"
+	switch {
+	case usage >= queueFullThreshold && before < queueFullThreshold:
+		l.logger.Warn("PostgreSQL notification queue is full, so every publish fails; "+remedy, "usage", usage)
+	case usage >= queueWarnThreshold && before < queueWarnThreshold:
+		l.logger.Warn("PostgreSQL notification queue is filling up, and publishes will fail when it is full; "+remedy, "usage", usage)
 	}
 }
 

@@ -75,7 +75,7 @@ func (s *Store) reconnectAll(listenOrigin uint64) {
 // differ from those that the restore discarded. Positions of stored frames remain valid.
 //
 // It rewrites the streams table, which blocks publishes and reads meanwhile, and fails if
-// it cannot lock the table within 5 s. An empty schema name means DefaultSchema.
+// it cannot lock the table within 2 s. An empty schema name means DefaultSchema.
 func RotateOrigin(ctx context.Context, url, schema string) error {
 	cfg := Config{URL: url, Schema: schema}.withDefaults()
 	if err := cfg.validate(); err != nil {
@@ -90,11 +90,8 @@ func RotateOrigin(ctx context.Context, url, schema string) error {
 		return wrapConnectError(err)
 	}
 	defer conn.Close(context.WithoutCancel(ctx))
-	_, err = conn.Exec(ctx, qualify(cfg.Schema, "set local lock_timeout = '5s'; set local statement_timeout = 0; select fanfare.rotate_origin()"))
-	switch {
-	case hasCode(err, codeLockNotAvailable):
-		return fmt.Errorf("cannot lock the streams table of schema %q; retry after open transactions and dumps have finished: %w", cfg.Schema, err)
-	case err != nil:
+	_, err = conn.Exec(ctx, qualify(cfg.Schema, "set local statement_timeout = 0; select fanfare.rotate_origin()"))
+	if err != nil {
 		return fmt.Errorf("rotate the origin of schema %q: %w", cfg.Schema, err)
 	}
 	return nil

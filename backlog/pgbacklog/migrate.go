@@ -92,7 +92,7 @@ func migrateOnce(ctx context.Context, tx pgx.Tx, cfg Config) error {
 	if _, err := tx.Exec(ctx, script); err != nil {
 		return err
 	}
-	cfg.Logger.Info("migrated", "schema", cfg.Schema, "version", schemaVersion, "reason", "schema "+needed.reason)
+	cfg.Logger.Info("migrated", "schema", cfg.Schema, "version", schemaVersion, "previous_state", strings.TrimPrefix(needed.reason, "is "))
 	return nil
 }
 

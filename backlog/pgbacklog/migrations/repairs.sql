@@ -19,10 +19,10 @@ select r.problem, r.statement from (
          format('insert into settings (notify_channel) values (%L) on conflict (only_row) do update set notify_channel = excluded.notify_channel', 'fanfare_' || $1)
    where not exists (select from fanfare.settings g where g.notify_channel = 'fanfare_' || $1)
   union all
-  select 3, 'the announcement key is missing', 'select _add_announcement_key()'
+  select 3, 'the notification signing key is missing', 'select _add_announcement_key()'
    where not exists (select from fanfare.announcement_keys)
   union all
-  select 4, 'announcement_config is out of date', 'update settings set notify_channel = notify_channel' -- fires the trigger
+  select 4, 'the cached notification settings are out of date', 'update settings set notify_channel = notify_channel' -- fires the trigger
    where not exists (select from fanfare.announcement_config a join fanfare.settings g using (notify_channel, inline_bytes)
                       where a.outer_pad = (select k.outer_pad from fanfare.announcement_keys k order by k.key_id desc limit 1))
   union all

@@ -33,9 +33,15 @@ end $$;
 
 -- Changes the origin by rewriting the streams table. Unlike a value stored in a row, the
 -- new filenode cannot be overwritten by a restore.
-create function rotate_origin() returns void language plpgsql volatile security definer set search_path from current as $$
+--
+-- Publishes queue behind the lock request, so the timeout is short. It exceeds the
+-- default deadlock_timeout, after which autovacuum yields its lock.
+create function rotate_origin() returns void
+language plpgsql volatile security definer set search_path from current set lock_timeout = '2s' as $$
 begin
   cluster streams using streams_pkey;
   -- Keep the table out of later database-wide CLUSTER commands.
   alter table streams set without cluster;
+exception when lock_not_available then
+  raise lock_not_available using message = 'fanfare: cannot lock the streams table within 2 seconds; retry after open transactions and dumps have finished';
 end $$;

@@ -41,10 +41,13 @@ func markCommandLineOnly(cmd *cobra.Command, flags ...string) {
 const setFromEnvAnnotation = "fanfare_from_variable"
 
 // onCommandLine reports whether a flag was set by an argument, not by the environment.
+// It returns false if the command has no such flag.
 func onCommandLine(flags *pflag.FlagSet, name string) bool {
-	f := flags.Lookup(name)
-	_, variable := f.Annotations[setFromEnvAnnotation]
-	return f.Changed && !variable
+	if !flags.Changed(name) {
+		return false
+	}
+	_, fromEnv := flags.Lookup(name).Annotations[setFromEnvAnnotation]
+	return !fromEnv
 }
 
 // hasEnvVar reports whether the environment can set f.

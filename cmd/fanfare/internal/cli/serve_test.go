@@ -256,7 +256,19 @@ func TestRotateOrigin(t *testing.T) {
 	sh.mustRun("migrate")
 	before := pgtest.Query[int64](t, conn, `select "Events"._origin()`)
 	sh.mustRun("rotate-origin")
+	newShell(t).mustRun("rotate-origin --schema Events --store", store)
 	require.NotEqual(t, before, pgtest.Query[int64](t, conn, `select "Events"._origin()`))
+}
+
+func TestRotateOrigin_TimesOutBehindOpenTransaction(t *testing.T) {
+	t.Parallel()
+	store := pgtest.NewDatabase(t)
+	sh := newShell(t).withEnv("FANFARE_STORE=" + store)
+	sh.mustRun("migrate")
+	pgtest.Exec(t, pgtest.Dial(t, store), "begin; select from fanfare.streams")
+	_, err := pgtest.Dial(t, store).Exec(t.Context(), "set statement_timeout = '20s'; select fanfare.rotate_origin()")
+	require.ErrorContains(t, err, "retry after open transactions and dumps have finished (SQLSTATE 55P03)")
+	sh.run("rotate-origin").expectError(exitFailed, "retry after open transactions")
 }
 
 func TestServe_WaitsForDatabase(t *testing.T) {

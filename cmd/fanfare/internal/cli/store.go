@@ -254,9 +254,13 @@ func (p *program) rotateOriginCommand() *cobra.Command {
 restore get a gap instead of skipping frames. Run it after the restore and before
 publishing resumes. It is required if rows were restored with DELETE and INSERT.
 
+The origin is a number that identifies the database's current history. It is
+encoded in positions, to tell lost frames from new ones with the same sequence
+number.
+
 Positions of stored frames remain valid, and servers can keep running. Publishes
-and reads wait while the table of streams is rewritten. A SQLite store does not
-need this command.`,
+and reads wait while the table of streams is rewritten. The command fails if it
+cannot lock that table within 2 seconds. A SQLite store does not need this command.`,
 		Example: `  fanfare rotate-origin --store postgres://owner@localhost/app`,
 		Args:    requireNoArgs,
 		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
