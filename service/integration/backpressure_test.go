@@ -96,7 +96,7 @@ func TestStalledConnection_IsClosed(t *testing.T) {
 	fx := newFixture(t, postgres(t), shortWriteTimeout, shortUnreadTimeout)
 	const calls, frames = 5, 100
 	stalled, active := dialRaw(t, fx.replicaB.Addr), fx.subscribe(live(testStream))
-	stalled.startCalls(calls, fanfarev1.FanfareService_Subscribe_FullMethodName, live(testStream))
+	stalled.startCalls(calls, fanfarev1.FanfareService_Subscribe_FullMethodName, fromOldest(testStream))
 	fx.awaitSubscribers(calls + 1)
 	fx.publishN(testStream, frames, 4000)
 	active.requireSequences(1, frames)

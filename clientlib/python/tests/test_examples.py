@@ -17,7 +17,7 @@ from typing import Any
 
 from fanfare import Client, Position
 
-from .helpers import TIMEOUT, Server, eventually, get_stream
+from .helpers import TIMEOUT, Server, eventually
 
 PACKAGE_DIR = pathlib.Path(__file__).parent.parent
 
@@ -32,12 +32,12 @@ class ReadmeTest(unittest.TestCase):
         self.server = Server()
         self.addCleanup(self.server.close)
         self.snippets = read_snippets(PACKAGE_DIR / "README.md")
+        self.stdout = io.StringIO()
 
     def run_snippet(self, containing: str) -> str:
-        output = io.StringIO()
-        with contextlib.redirect_stdout(output):
+        with contextlib.redirect_stdout(self.stdout):
             self.execute(containing)
-        return output.getvalue()
+        return self.stdout.getvalue()
 
     def execute(self, containing: str) -> dict[str, Any]:
         """Runs the snippet that contains the text, and returns its globals."""
@@ -55,10 +55,7 @@ class ReadmeTest(unittest.TestCase):
         with Client(self.server.target) as client, ThreadPoolExecutor(1) as pool:
             first = client.publish("chat/messages", "lobby", b"first").position
             output = pool.submit(self.run_snippet, "Start.oldest")
-            eventually(
-                "the snippet has subscribed",
-                lambda: output.done() or get_stream(self.server, "chat/messages", "lobby").subscribers == 1,
-            )
+            eventually("the snippet has printed a frame", lambda: output.done() or self.stdout.tell() > 0)
             last = client.close_stream("chat/messages", "lobby")
             self.assertEqual(output.result(TIMEOUT), f"{first} b'first'\n{last} b'hello'\n")
 
@@ -71,10 +68,7 @@ class ReadmeTest(unittest.TestCase):
         with Client(self.server.target) as client, ThreadPoolExecutor(1) as pool:
             client.publish("orders/events", "42", b"paid")
             output = pool.submit(self.run_snippet, "Start.after")
-            eventually(
-                "the snippet has subscribed",
-                lambda: get_stream(self.server, "orders/events", "42").subscribers == 1,
-            )
+            eventually("the snippet has printed a frame", lambda: output.done() or self.stdout.tell() > 0)
             last = client.close_stream("orders/events", "42")
             self.assertEqual(output.result(TIMEOUT), f"{last} b'paid'\nthe order is done\n")
 
