@@ -9,10 +9,12 @@
 // update the set of notify channels under a mutex and interrupt the read, which keeps
 // the connection usable and loses no data.
 //
-// The listener listens on a notify channel while it has a reference ([Listener.Ensure])
-// or a [Consumer] ([Listener.Attach]). Consumers run on the listener's goroutine and
-// must not block: a session that stops reading fills the server's notification queue,
-// holds back vacuum and eventually fails every NOTIFY in the cluster.
+// The listener listens on a notify channel while a caller holds a reference to the
+// channel ([Listener.Ensure]) or a [Consumer] is attached to it ([Listener.Attach]).
+//
+// Consumers run on the listener's goroutine and must not block: a session that stops
+// reading fills the server's notification queue, holds back vacuum and eventually fails
+// every NOTIFY in the cluster.
 //
 // # Connection lifecycle
 //

@@ -195,7 +195,7 @@ func (s *eventStream) recv() (*fanfarev1.SubscribeResponse, error) {
 					Subscribed: &fanfarev1.Subscribed{ResumeAfter: p, Resumed: s.after != nil},
 				}}, nil
 			}
-			fallthrough // a postponed request
+			fallthrough // the server sent fanfare.reconnect instead of subscribing
 		case dispatched:
 			response, err := s.toResponse(e)
 			if response != nil || err != nil {

@@ -153,9 +153,9 @@ func (r *relay) hasReached(state *clientlib.Subscribed) bool {
 	}
 }
 
-// replayStartLocked returns the position after which an oldest or last start begins,
-// according to the confirmed state. The position's epoch is a guess, so it is valid only
-// if the ring contains it.
+// replayStartLocked returns the position after which replay begins for a from=oldest or
+// last=N request, according to the confirmed state. The epoch is a guess, so the position
+// is valid only if the ring contains it.
 func (r *relay) replayStartLocked(from start) clientlib.Position {
 	state := r.confirmedState
 	if state.ResumeAfter.IsZero() {

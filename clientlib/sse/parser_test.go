@@ -62,7 +62,7 @@ func (p *parser) next() (event, error) {
 	}
 }
 
-// readBlock reads the next block, which dispatches an event or only moves the id.
+// readBlock reads the next block, which dispatches an event or only updates lastEventID.
 func (p *parser) readBlock() (e event, dispatched bool, err error) {
 	for {
 		line, err := p.readLine()

@@ -398,7 +398,7 @@ func (s *stream) snapshotLocked() readSnapshot {
 // tail or its stream epoch changed during the read.
 //
 // Here and in the functions it calls, outageReported means that subscriptions have just
-// been sent an outage, so there is no need to wait for ephemeral frames in transit.
+// been notified of an outage, so there is no need to wait for ephemeral frames in transit.
 func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEntries []*entry, sessionID uint64, hooks *wakeHooks) bool {
 	t := s.current
 	if t != snap.tail || (t != nil && t.streamEpoch != snap.streamEpoch) {

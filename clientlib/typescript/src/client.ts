@@ -61,7 +61,8 @@ const channelDefaults: ChannelOptions = {
 };
 
 // Proxies often allow only 100 concurrent HTTP/2 streams per connection (the minimum that
-// RFC 9113 recommends), and Node.js silently queues further calls. The rest are for publishes.
+// RFC 9113 recommends), and Node.js silently queues further calls. This limit leaves 10
+// HTTP/2 streams for publishes.
 const maxSubscriptionsPerConnection = 90;
 
 /**
