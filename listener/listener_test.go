@@ -612,3 +612,19 @@ func TestReconnectBackoff(t *testing.T) {
 	require.LessOrEqual(t, r.nextDelay(time.Millisecond, time.Second), maxReconnectDelay*3/2+1)
 	require.LessOrEqual(t, r.nextDelay(-1, time.Second), 10*time.Millisecond)
 }
+
+func TestListener_RefreshOriginReconnects(t *testing.T) {
+	t.Parallel()
+	url := pgtest.NewDatabase(t)
+	db := pgtest.Dial(t, url)
+	pgtest.Exec(t, db, "create table origin as select 1::bigint as id")
+	l, _ := startListener(t, Config{URL: url, OriginSQL: "select id from origin", PingInterval: time.Hour})
+	first := ensure(t, l, "a")
+	pgtest.Exec(t, db, "update origin set id = 2")
+
+	l.RefreshOrigin(7)
+	require.Equal(t, first, ensure(t, l, "b"), "a request about another origin is ignored")
+
+	l.RefreshOrigin(first.Origin)
+	testenv.Eventually(t, "a session with the new origin", func() bool { return l.Current().Origin == 2 })
+}
