@@ -83,8 +83,8 @@ func (b *budget) full() <-chan struct{} {
 	return b.freed
 }
 
-// awaitCapacity blocks until the budget has capacity. Waiters evict stalled connections
-// so that these cannot starve healthy ones.
+// awaitCapacity blocks until the budget has capacity. While waiting, it disconnects
+// stalled clients so that they cannot starve healthy clients.
 func (h *Handler) awaitCapacity(ctx context.Context) error {
 	for {
 		freed := h.budget.full()

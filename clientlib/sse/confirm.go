@@ -17,8 +17,9 @@ const (
 	maxConfirmDelay        = 250 * time.Millisecond
 )
 
-// confirm reports whether c may use the relay: the relay reflects every commit that
-// preceded c's request, or has an error for c to report. Otherwise c is woken later.
+// confirm returns true if the relay has received everything committed before c's request
+// arrived, or if the relay has failed and c must report the error. Otherwise it queues c
+// to be woken after a confirmation.
 func (r *relay) confirm(c *cursor) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -91,8 +92,9 @@ func (r *relay) markConfirmed(lastRequest uint64, state *clientlib.Subscribed) (
 	return woken
 }
 
-// fetchState returns the acknowledgment of a temporary live subscription. Unlike
-// GetStream calls, subscriptions share the server's database queries.
+// fetchState opens a temporary live subscription and returns its Subscribed event. It
+// does not call GetStream, because the server shares database queries among subscriptions
+// but not among GetStream calls.
 func (r *relay) fetchState(ctx context.Context) (*clientlib.Subscribed, error) {
 	ctx, cancel := context.WithTimeout(ctx, r.handler.config.SubscribeTimeout)
 	defer cancel()
@@ -107,7 +109,8 @@ func (r *relay) fetchState(ctx context.Context) (*clientlib.Subscribed, error) {
 }
 
 // awaitState reports whether the relay reaches the given state within relayLagTimeout.
-// Epochs are unordered, so a relay that is already in a later epoch may not match.
+// Epochs can be compared only for equality, so the wait may time out if the relay has
+// already moved to a later epoch.
 func (r *relay) awaitState(ctx context.Context, state *clientlib.Subscribed) bool {
 	ctx, cancel := context.WithTimeout(ctx, relayLagTimeout)
 	defer cancel()
@@ -146,7 +149,7 @@ func (r *relay) hasReached(state *clientlib.Subscribed) bool {
 		return r.position.IsZero()
 	case state.ResumeAfter.IsZero(): // the stream is closed
 		return r.closedHead == head
-	case r.position.IsZero(): // ephemeral frames do not reveal their epoch to the relay
+	case r.position.IsZero(): // ephemeral frames have no position, so the epoch is unknown
 		return head.Sequence == 0 && r.ephemeral
 	default:
 		return r.position.Epoch == head.Epoch && r.position.Sequence >= head.Sequence
@@ -154,8 +157,8 @@ func (r *relay) hasReached(state *clientlib.Subscribed) bool {
 }
 
 // replayStartLocked returns the position after which replay begins for a from=oldest or
-// last=N request, according to the confirmed state. The epoch is a guess, so the position
-// is valid only if the ring contains it.
+// last=N request, according to the confirmed state. It assumes that the position has the
+// same epoch as the head, so the result is valid only if the ring contains it.
 func (r *relay) replayStartLocked(from start) clientlib.Position {
 	state := r.confirmedState
 	if state.ResumeAfter.IsZero() {

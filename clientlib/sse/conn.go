@@ -56,8 +56,8 @@ type conn struct {
 	// holdsBudget is true while writing a batch that is charged to the budget.
 	holdsBudget bool
 	// writingSince is the start of the current write in Unix nanoseconds, if the
-	// connection holds or awaits budgeted memory, and zero otherwise. evictStalled reads
-	// it from other goroutines.
+	// connection holds or is waiting for memory charged to the budget. Otherwise it is
+	// zero. evictStalled reads it from other goroutines.
 	writingSince atomic.Int64
 }
 
@@ -96,7 +96,7 @@ func (c *conn) serve(ctx context.Context) {
 // false, the response is complete.
 func (c *conn) begin(ctx context.Context) bool {
 	if err := c.attach(); err != nil {
-		c.postpone(reconnectReason(err))
+		c.respondWithReconnect(reconnectReason(err))
 		return false
 	}
 	deadline := time.Now().Add(c.handler.config.SubscribeTimeout)
@@ -111,15 +111,15 @@ func (c *conn) begin(ctx context.Context) bool {
 			c.handleSubscribeError(ctx, err)
 			return false
 		case c.handler.draining():
-			c.postpone(reasonDraining)
+			c.respondWithReconnect(reasonDraining)
 			return false
 		case c.expired():
-			c.postpone(reasonTokenExpired)
+			c.respondWithReconnect(reasonTokenExpired)
 			return false
 		case ready:
 			return c.open()
 		case !time.Now().Before(deadline):
-			c.postpone(reasonUnavailable)
+			c.respondWithReconnect(reasonUnavailable)
 			return false
 		}
 		<-c.wakeup
@@ -184,7 +184,7 @@ func (c *conn) resolveStarts() (ready bool, err error) {
 func (c *conn) open() bool {
 	done := true
 	for _, cursor := range c.cursors {
-		done = done && cursor.startsClosed()
+		done = done && cursor.onlyCloseRemains()
 		c.positions = append(c.positions, cursor.position)
 	}
 	if done {
@@ -207,17 +207,18 @@ func (c *conn) writeHeader() {
 	h := c.writer.Header()
 	h.Set("Content-Type", "text/event-stream")
 	if !c.http2 {
-		// Prevent reuse: the connection has a write deadline, and reconnects should pass
-		// through the load balancer.
+		// Disable keep-alive: the connection has a write deadline, and reconnects should
+		// pass through the load balancer.
 		h.Set("Connection", "close")
 	}
 	c.writer.WriteHeader(http.StatusOK)
 }
 
-// postpone sends a complete response that tells the client to reconnect later. It echoes
-// Last-Event-ID, because an SSE parser's id buffer starts empty on each connection.
-func (c *conn) postpone(reason string) {
-	c.handler.postponed.Add(1)
+// respondWithReconnect sends a complete response that tells the client to reconnect
+// later. It echoes Last-Event-ID, because an SSE parser's id buffer starts empty on each
+// connection.
+func (c *conn) respondWithReconnect(reason string) {
+	c.handler.toldToReconnect.Add(1)
 	c.writeHeader()
 	var b []byte
 	if c.request.resuming {
@@ -237,7 +238,7 @@ func (c *conn) handleSubscribeError(ctx context.Context, err error) {
 		return
 	}
 	c.handler.logError(ctx, slog.LevelWarn, "SSE subscribe failed", err)
-	c.postpone(reconnectReason(err))
+	c.respondWithReconnect(reconnectReason(err))
 }
 
 // writePending writes all available events. It returns false if the connection must end.
@@ -338,8 +339,8 @@ func (c *conn) sendReconnect(reason string) bool {
 	return false
 }
 
-// writeBatch writes the events and their ids. It releases their memory immediately,
-// because a heartbeat could stall before the next batch.
+// writeBatch writes the events and their ids. It then releases the batch's memory, so
+// that the memory is not held if a later heartbeat write blocks.
 func (c *conn) writeBatch(b *batch) bool {
 	c.holdsBudget = b.pinned != nil || len(b.finishedPages) > 0
 	b.buf = b.buf[:0]

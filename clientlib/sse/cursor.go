@@ -31,7 +31,8 @@ type cursor struct {
 	start  start
 	// requestNumber is the value of Handler.requests after the request arrived.
 	requestNumber uint64
-	// resuming is true if the client was connected before this cursor attached.
+	// resuming is true if the client sent Last-Event-ID, or if the cursor switched relays
+	// after it had started.
 	resuming bool
 
 	// attached is true once the relay is ready, so that all new frames reach this cursor.
@@ -40,22 +41,23 @@ type cursor struct {
 	ephemeralFrom uint64
 	// started is true once the start has been resolved to a position.
 	started bool
-	// verified is true if a server has confirmed the position.
+	// verified is true if a server has accepted position as a valid resume point.
 	verified bool
 	// position is the stream's position after the last emitted event.
 	position clientlib.Position
-	// nextFrame, if not zero, is the ring frame at which the last page stopped.
+	// nextFrame, if not zero, is the position of the first frame after the last replay
+	// page. The cursor joins the ring at that frame.
 	nextFrame clientlib.Position
 
 	// onRing is true while the cursor reads from the ring rather than from replay pages.
 	onRing bool
 	// nextIndex is the next ring index to read.
 	nextIndex uint64
-	// sequencedFrom is the first ring index from which sequenced entries are delivered.
+	// replayableFrom is the first ring index from which replayable entries are delivered.
 	// The client already has the earlier ones.
-	sequencedFrom uint64
-	// caughtUpAt is the ring index at which to send fanfare.caught_up.
-	caughtUpAt uint64
+	replayableFrom uint64
+	// caughtUpIndex is the ring index at which to send fanfare.caught_up.
+	caughtUpIndex uint64
 	// caughtUp is true once fanfare.caught_up has been sent.
 	caughtUp bool
 
@@ -65,13 +67,13 @@ type cursor struct {
 	// awaitingRelay is true when replay has passed the end of the ring. The cursor reads
 	// no further page until the ring grows or the wait times out.
 	awaitingRelay bool
-	awaitEnd      uint64    // ring.end when the wait began
+	ringEndAtWait uint64    // ring.end when the wait began
 	awaitDeadline time.Time // when the wait times out
 
 	// ephemeralGapDue is true if an EPHEMERAL_MAYBE_MISSED gap must be sent next.
 	ephemeralGapDue bool
-	// ephemeralChecked is true once checkEphemeralGapLocked has decided whether a gap is due.
-	ephemeralChecked bool
+	// ephemeralGapChecked is true once checkEphemeralGapLocked has decided whether a gap is due.
+	ephemeralGapChecked bool
 	// resubscribes is the value of relay.resubscribes when the cursor attached.
 	resubscribes int
 	// done is true after the last event.
@@ -140,7 +142,7 @@ func (c *cursor) attachLocked() bool {
 		return false
 	}
 	c.attached, c.ephemeralFrom = true, r.ring.end
-	c.ephemeralChecked, c.resubscribes = false, r.resubscribes
+	c.ephemeralGapChecked, c.resubscribes = false, r.resubscribes
 	c.checkEphemeralGapLocked()
 	return true
 }
@@ -150,10 +152,10 @@ func (c *cursor) attachLocked() bool {
 // the stream carries such frames.
 func (c *cursor) checkEphemeralGapLocked() {
 	r := c.relay
-	if c.ephemeralChecked || !r.ephemeral {
+	if c.ephemeralGapChecked || !r.ephemeral {
 		return
 	}
-	c.ephemeralChecked = true
+	c.ephemeralGapChecked = true
 	c.ephemeralGapDue = c.ephemeralGapDue || c.resuming || c.resubscribes != r.resubscribes
 }
 
@@ -235,8 +237,8 @@ func (c *cursor) ephemeralGapBlockLocked() []byte {
 	})
 }
 
-// emitPage adds the page's entries to b. After the last one, b takes over the page
-// reference.
+// emitPage adds the page's entries to b. After the last entry, b becomes responsible for
+// releasing the page.
 func (c *cursor) emitPage(b *batch) {
 	for ; c.pageIndex < len(c.page.entries); c.pageIndex++ {
 		if !b.hasSpace() {
@@ -297,8 +299,8 @@ func (c *cursor) emitRing(b *batch) bool {
 	for c.nextIndex < r.ring.end && b.hasSpace() {
 		e, index := r.ring.at(c.nextIndex), c.nextIndex
 		from := c.ephemeralFrom
-		if e.kind.sequenced() {
-			from = c.sequencedFrom
+		if e.kind.replayable() {
+			from = c.replayableFrom
 		}
 		if index < from {
 			c.nextIndex++
@@ -311,10 +313,10 @@ func (c *cursor) emitRing(b *batch) bool {
 		c.nextIndex++
 		c.emit(b, e)
 		if e.kind == kindGap {
-			c.caughtUpAt = r.ring.end
+			c.caughtUpIndex = r.ring.end
 		}
 	}
-	if !c.caughtUp && r.caughtUp && c.nextIndex >= c.caughtUpAt && b.hasSpace() {
+	if !c.caughtUp && r.caughtUp && c.nextIndex >= c.caughtUpIndex && b.hasSpace() {
 		c.caughtUp = true
 		b.add(c, outNotice, caughtUpBlock(r.stream, c.position))
 	}
@@ -342,19 +344,20 @@ func (c *cursor) joinRingLocked() bool {
 	return ok
 }
 
-// seekLocked continues sequenced delivery at index. The cursor may start earlier, to
-// deliver the ephemeral entries that arrived during replay.
+// seekLocked moves the cursor onto the ring and delivers replayable entries from index
+// onward. The cursor may start reading at a lower index, to deliver the ephemeral entries
+// that arrived during replay.
 func (c *cursor) seekLocked(index uint64) {
 	ring := &c.relay.ring
 	c.skipLostEphemeralLocked(c.ephemeralFrom)
-	c.onRing, c.sequencedFrom, c.caughtUpAt = true, index, ring.end
+	c.onRing, c.replayableFrom, c.caughtUpIndex = true, index, ring.end
 	c.awaitingRelay = false
 	c.nextIndex = min(index, c.ephemeralFrom)
 }
 
 // fallBackToReplayLocked returns to replay after the ring evicted the cursor's next entry.
 func (c *cursor) fallBackToReplayLocked() {
-	c.relay.handler.overtaken.Add(1)
+	c.relay.handler.fellBehind.Add(1)
 	c.onRing, c.verified = false, true // the position came from a delivered event
 	c.skipLostEphemeralLocked(max(c.nextIndex, c.ephemeralFrom))
 }
@@ -384,9 +387,9 @@ func (c *cursor) catchUp(ended bool, end uint64) bool {
 	switch now := time.Now(); {
 	case !c.awaitingRelay:
 	case c.awaitDeadline.IsZero():
-		c.awaitEnd, c.awaitDeadline = end, now.Add(relayLagTimeout)
+		c.ringEndAtWait, c.awaitDeadline = end, now.Add(relayLagTimeout)
 		return false
-	case c.awaitEnd == end && now.Before(c.awaitDeadline):
+	case c.ringEndAtWait == end && now.Before(c.awaitDeadline):
 		return false
 	}
 	c.awaitingRelay = false
@@ -403,7 +406,8 @@ func (c *cursor) readPage(from start) {
 	c.pendingRead = read
 }
 
-// finishRead adopts the result of the pending read, and reports whether a page is ready.
+// finishRead stores the pending read's page or error in the cursor, and reports whether a
+// page is ready.
 func (c *cursor) finishRead() bool {
 	r := c.relay
 	r.mu.RLock()
@@ -423,17 +427,17 @@ func (c *cursor) finishRead() bool {
 			c.position = c.start.position
 		}
 	}
-	// After a gap into a closed stream's backlog, leave the position unverified.
-	// Otherwise EPOCH-0 would match the start of the ring, and the cursor would skip
-	// that backlog.
-	c.verified, c.page, c.pageIndex = !read.gapIntoClosed, read, 0
+	// If a gap moved the position into a closed stream's backlog, leave the position
+	// unverified. Otherwise EPOCH-0 would match the start of the ring, and the cursor
+	// would skip that backlog.
+	c.verified, c.page, c.pageIndex = !read.resumesInClosedStream, read, 0
 	return true
 }
 
 // replaying reports whether the cursor holds or awaits a page.
 func (c *cursor) replaying() bool { return c.page != nil || c.pendingRead != nil }
 
-// startsClosed reports whether the first page contains only the stream's close.
-func (c *cursor) startsClosed() bool {
+// onlyCloseRemains reports whether the first page contains only the stream's close.
+func (c *cursor) onlyCloseRemains() bool {
 	return c.page != nil && len(c.page.entries) == 1 && c.page.entries[0].kind == kindClosed
 }

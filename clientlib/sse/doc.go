@@ -28,8 +28,8 @@
 // # The event stream
 //
 // The response starts only when all streams are subscribed, so every frame committed
-// after its first byte is delivered. It opens with a retry: field and an id-only block,
-// which sets lastEventId without dispatching an event.
+// after its first byte is delivered. It opens with a retry: field and an id-only block
+// (an id: field and a blank line), which sets lastEventId without dispatching an event.
 //
 // Each frame is one event. A durable frame's id is the position to resume from. An
 // ephemeral frame has no id and leaves lastEventId unchanged.
@@ -71,7 +71,7 @@
 //	fanfare.reconnect  {"reason", "retry_in_ms"}
 //	                   The response ends and EventSource will reconnect. reason is
 //	                   DRAINING, TOKEN_EXPIRED, LIMIT_REACHED or UNAVAILABLE; treat other
-//	                   values alike. An id-only block precedes it.
+//	                   values the same way. An id-only block precedes the event.
 //
 // # Heartbeats
 //
@@ -102,9 +102,9 @@
 //
 // Ephemeral frames published while a client is disconnected are missed. A client that
 // resumes with Last-Event-ID gets one EPHEMERAL_MAYBE_MISSED gap, whether or not it
-// missed any. The gap comes first if the stream is known to carry ephemeral frames, and
-// otherwise just before the first one. Connected clients get the same gap when the
-// handler has to resubscribe upstream.
+// missed any. If the stream is known to carry ephemeral frames, the gap is sent at the
+// start of the response. Otherwise it is sent just before the first ephemeral frame.
+// Connected clients get the same gap when the handler has to resubscribe upstream.
 //
 // A client that reconnects to a lagging handler may receive an ephemeral frame twice. If
 // that matters, put a unique ID in the payload.
@@ -112,12 +112,13 @@
 // # Implementation
 //
 // A relay holds one upstream subscription per stream and caches recent events, encoded
-// once, in a ring. Each client has a cursor into the ring rather than its own queue. A
-// client whose position is not in the ring first reads replay pages, which come from
-// short-lived subscriptions shared by clients at the same position. [Config] bounds the
-// rings, the pages and the time that a stalled client may hold them.
+// once, in a ring buffer. Each client has a cursor into the ring rather than its own
+// queue. A client whose position is not in the ring first reads the backlog in chunks
+// called replay pages. Each page is fetched by a short-lived subscription and shared by
+// clients at the same position. [Config] limits the memory used by rings and pages, and
+// how long a stalled client may hold that memory.
 //
 // A relay can lag behind the stream. Before a request uses an existing relay, the handler
-// asks a server for the stream's head and waits until the relay has reached it.
-// Concurrent requests share that check.
+// asks a server for the stream's head and waits until the relay has reached it. This
+// check is called a confirmation, and concurrent requests share one.
 package sse

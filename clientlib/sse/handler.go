@@ -58,8 +58,8 @@ type Handler struct {
 
 // counters holds the values reported by Stats.
 type counters struct {
-	relayBytes, replaysWaiting                                                 atomic.Int64
-	requests, rejected, postponed, frames, bytes, pages, overtaken, gaps, slow atomic.Uint64
+	relayBytes, replaysWaiting                                                        atomic.Int64
+	requests, rejected, toldToReconnect, frames, bytes, pages, fellBehind, gaps, slow atomic.Uint64
 }
 
 // New returns a handler that subscribes through client, using the client's credentials.
@@ -240,7 +240,7 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if h.client == nil {
-		h.newConn(w, r, req, Grant{}).postpone(reasonUnavailable)
+		h.newConn(w, r, req, Grant{}).respondWithReconnect(reasonUnavailable)
 		return
 	}
 	grant, err := h.authorize(r, req.streams)
@@ -252,7 +252,7 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 	switch {
 	case err != nil:
 		h.logAuthorizeError(r, err)
-		c.postpone(reasonUnavailable)
+		c.respondWithReconnect(reasonUnavailable)
 	case r.Method == http.MethodHead:
 		c.writeHeader()
 	case !h.addConn(c):
@@ -260,12 +260,12 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 		if h.draining() {
 			reason = reasonDraining
 		}
-		c.postpone(reason)
+		c.respondWithReconnect(reason)
 	default:
 		defer h.removeConn(c)
 		end, ok := h.config.Begin(r)
 		if !ok {
-			c.postpone(reasonLimitReached)
+			c.respondWithReconnect(reasonLimitReached)
 			return
 		}
 		defer end()
@@ -321,8 +321,8 @@ func (h *Handler) writeRejection(w http.ResponseWriter, r *http.Request, rejecti
 	if body.Reason == reasonTokenExpired { // expiry is routine
 		level = slog.LevelDebug
 	}
-	// Sample rejections with a cause separately, so that anonymous requests do not hide
-	// problems with real credentials.
+	// Rejections that have a Cause get their own log sampling key, so that a flood of
+	// anonymous requests does not suppress log records about invalid credentials.
 	key, err := body.Reason, error(rejection)
 	if rejection.Cause != nil {
 		key, err = key+" with cause", rejection.Cause
@@ -418,14 +418,14 @@ type Stats struct {
 	Requests uint64
 	// Rejected counts error responses.
 	Rejected uint64
-	// Postponed counts requests that were told to reconnect later.
-	Postponed uint64
+	// ToldToReconnect counts requests that were told to reconnect later.
+	ToldToReconnect uint64
 	// Frames and Bytes count the output to all connections.
 	Frames, Bytes uint64
 	// Pages counts replay page reads.
 	Pages uint64
-	// Overtaken counts the times a client fell behind the cache.
-	Overtaken uint64
+	// FellBehind counts the times a client fell behind the cache.
+	FellBehind uint64
 	// Gaps counts the gap events sent.
 	Gaps uint64
 	// Slow counts clients disconnected by the write timeout or evicted to enforce
@@ -442,9 +442,9 @@ func (h *Handler) Stats() Stats {
 		Connections: connections, Streams: streams,
 		RelayBytes: h.relayBytes.Load(), ReplayBytes: h.budget.used(),
 		Replays: len(h.replaySlots), ReplaysWaiting: int(h.replaysWaiting.Load()),
-		Requests: h.requests.Load(), Rejected: h.rejected.Load(), Postponed: h.postponed.Load(),
+		Requests: h.requests.Load(), Rejected: h.rejected.Load(), ToldToReconnect: h.toldToReconnect.Load(),
 		Frames: h.frames.Load(), Bytes: h.bytes.Load(),
-		Pages: h.pages.Load(), Overtaken: h.overtaken.Load(), Gaps: h.gaps.Load(), Slow: h.slow.Load(),
+		Pages: h.pages.Load(), FellBehind: h.fellBehind.Load(), Gaps: h.gaps.Load(), Slow: h.slow.Load(),
 	}
 }
 

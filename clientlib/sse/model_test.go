@@ -19,7 +19,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// modelBrowser follows one stream across reconnects and validates every event.
+// modelBrowser headAtPublish one stream across reconnects and validates every event.
 type modelBrowser struct {
 	t        *testing.T
 	name     string
@@ -178,12 +178,12 @@ func (b *modelBrowser) checkEphemeral(e event, atConnect int, first *bool) {
 		b.errorf("%q: %v", e.data, err)
 		return
 	}
-	follows, err := clientlib.ParsePosition(after)
+	headAtPublish, err := clientlib.ParsePosition(after)
 	if err != nil {
 		b.errorf("%v", err)
 	}
 	switch {
-	case follows.Epoch == b.position.Epoch && b.position.Sequence < follows.Sequence:
+	case headAtPublish.Epoch == b.position.Epoch && b.position.Sequence < headAtPublish.Sequence:
 		b.errorf("ephemeral frame %q arrived too early, at %s", e.data, b.position)
 	case *first && number > atConnect+1 && !b.sawGap:
 		b.errorf("first ephemeral frame is %d, but only %d were published before connecting", number, atConnect)
@@ -218,12 +218,13 @@ func TestHandler_Model(t *testing.T) {
 	t.Parallel()
 	rounds, operations := testenv.Scale(6, 200), testenv.Scale(150, 400)
 	var total sse.Stats
-	// Whether a cursor is overtaken depends on scheduling, so add rounds until one is.
-	for i := 0; i < rounds || total.Overtaken == 0 && i < 20*rounds; i++ {
+	// Whether a cursor falls behind the ring depends on scheduling, so add rounds until
+	// one does.
+	for i := 0; i < rounds || total.FellBehind == 0 && i < 20*rounds; i++ {
 		seed := rand.Uint64()
 		if !t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			s := runModel(t, rand.New(rand.NewPCG(seed, 0)), operations)
-			total.Overtaken += s.Overtaken
+			total.FellBehind += s.FellBehind
 			total.Pages += s.Pages
 			total.Gaps += s.Gaps
 		}) {
@@ -231,7 +232,7 @@ func TestHandler_Model(t *testing.T) {
 		}
 	}
 	// Guard against a model that no longer reaches the interesting paths.
-	require.Positive(t, total.Overtaken)
+	require.Positive(t, total.FellBehind)
 	require.Positive(t, total.Pages)
 	require.Positive(t, total.Gaps)
 }

@@ -32,9 +32,9 @@ type page struct {
 	caughtUp bool
 	// aheadOfRelay is true if the page stopped at a frame that the relay has not received yet.
 	aheadOfRelay bool
-	// gapIntoClosed is true if a gap moved the position into a closed stream's backlog,
+	// resumesInClosedStream is true if a gap moved the position into a closed stream's backlog,
 	// which the ring does not hold.
-	gapIntoClosed bool
+	resumesInClosedStream bool
 
 	// bytes is the size of entries. It is charged to budget until refs drops to zero.
 	bytes  int
@@ -216,9 +216,9 @@ type pageBuilder struct {
 	relay *relay
 	from  start
 	page  *page
-	// awaitsClosed is true when replaying a closed stream, so a Closed event will
+	// expectsClosedEvent is true when replaying a closed stream, so a Closed event will
 	// follow.
-	awaitsClosed bool
+	expectsClosedEvent bool
 }
 
 // handle processes one event and reports whether the page is complete. It ignores
@@ -235,8 +235,8 @@ func (p *pageBuilder) handle(event clientlib.Event) (complete bool) {
 		return p.handleFrame(e)
 	case *clientlib.Gap:
 		if e.Reason != clientlib.EphemeralMaybeMissed {
-			p.page.gapIntoClosed = !e.ResumeAfter.IsZero() && r.closedAt(e.Head)
-			p.awaitsClosed = p.page.gapIntoClosed
+			p.page.resumesInClosedStream = !e.ResumeAfter.IsZero() && r.closedAt(e.Head)
+			p.expectsClosedEvent = p.page.resumesInClosedStream
 			p.add(newNotice(kindGap, e.ResumeAfter, gapBlock(r.stream, e)))
 		}
 	case *clientlib.Closed:
@@ -244,7 +244,7 @@ func (p *pageBuilder) handle(event clientlib.Event) (complete bool) {
 		return true
 	case *clientlib.CaughtUp:
 		p.page.caughtUp = true
-		return !p.awaitsClosed
+		return !p.expectsClosedEvent
 	}
 	return false
 }
@@ -255,12 +255,12 @@ func (p *pageBuilder) handleFrame(f *clientlib.Frame) (complete bool) {
 	case loc == inRing:
 		p.page.nextFrame = f.Position
 		return true
-	case loc == aheadOfRing && !p.awaitsClosed:
+	case loc == aheadOfRing && !p.expectsClosedEvent:
 		p.page.aheadOfRelay = true
 		return true
 	default:
 		p.add(newEntry(r.stream, f, f.Position, r.enabledFormats()))
-		return p.page.bytes >= pageBytes || loc == beforeRing
+		return p.page.bytes >= pageBytes || loc == justBeforeRing
 	}
 }
 
@@ -270,8 +270,8 @@ func (p *pageBuilder) handleSubscribed(e *clientlib.Subscribed) (complete bool) 
 	}
 	p.page.resumeAfter = e.ResumeAfter
 	continues := p.from.kind != fromAfter || e.Resumed
-	p.awaitsClosed = p.from.kind == fromAfter && e.Resumed && p.relay.closedAt(e.Head)
-	return continues && !p.awaitsClosed && p.relay.contains(e.ResumeAfter)
+	p.expectsClosedEvent = p.from.kind == fromAfter && e.Resumed && p.relay.closedAt(e.Head)
+	return continues && !p.expectsClosedEvent && p.relay.contains(e.ResumeAfter)
 }
 
 func (p *pageBuilder) add(e *entry) {
@@ -285,8 +285,8 @@ type location uint8
 const (
 	// outsideRing means that the frame is older than the ring or in another epoch.
 	outsideRing location = iota
-	// beforeRing means that the frame immediately precedes the ring's oldest entry.
-	beforeRing
+	// justBeforeRing means that the frame immediately precedes the ring's oldest entry.
+	justBeforeRing
 	inRing
 	// aheadOfRing means that the relay has not received the frame yet. The frame must be
 	// delivered from the ring, so that it does not overtake earlier ephemeral frames.
@@ -301,7 +301,7 @@ func (r *relay) locate(p clientlib.Position) location {
 	}
 	switch {
 	case r.ring.isBasePosition(p, true):
-		return beforeRing
+		return justBeforeRing
 	case p.Sequence > r.position.Sequence:
 		return aheadOfRing
 	default:

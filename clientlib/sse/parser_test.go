@@ -41,14 +41,14 @@ type parser struct {
 	// searched is the length of the prefix of rest known to have no line ending.
 	searched int
 
-	data, kind  strings.Builder
-	idBuffer    string
-	lastEventID string
-	retry       time.Duration
-	blocks      int // number of blocks that dispatched no event
-	comments    int // number of comment lines
-	inBlock     bool
-	hasID       bool
+	data, kind     strings.Builder
+	idBuffer       string
+	lastEventID    string
+	retry          time.Duration
+	nonEventBlocks int // number of blocks that dispatched no event
+	comments       int // number of comment lines
+	inBlock        bool
+	hasID          bool
 }
 
 func newParser(source io.Reader) *parser { return &parser{source: source} }
@@ -77,7 +77,7 @@ func (p *parser) readBlock() (e event, dispatched bool, err error) {
 			}
 			p.hasID = false
 			if !dispatched {
-				p.blocks++
+				p.nonEventBlocks++
 			}
 			return e, dispatched, nil
 		}

@@ -68,10 +68,11 @@ type relay struct {
 	err       error
 	reads     map[start]*readQueue
 	updatedAt time.Time
-	// confirmedThrough is a value of Handler.requests. The relay reflects every commit
-	// that preceded the requests up to that number.
+	// confirmedThrough is the highest confirmed cursor.requestNumber: the relay has
+	// received everything committed before that request arrived.
 	confirmedThrough uint64
-	// confirmedState is the state of the stream as read after those requests.
+	// confirmedState is the stream's state as reported by a server after request number
+	// confirmedThrough arrived.
 	confirmedState *clientlib.Subscribed
 	// unconfirmed holds the waiting cursors whose requestNumber is above
 	// confirmedThrough. It is nil unless runConfirmations is running.

@@ -63,7 +63,7 @@ func TestRelay_MaxRelaysEvictsOnlyUnused(t *testing.T) {
 		u.publish(1)
 		first := f.openCaughtUp("/v1/streams?stream=orders/1&stream=orders/2")
 		f.open("/v1/streams/orders/3", "Last-Event-ID", "1-1").expectReconnect("LIMIT_REACHED", "1-1")
-		require.EqualValues(t, 1, f.Stats().Postponed)
+		require.EqualValues(t, 1, f.Stats().ToldToReconnect)
 		shared := f.openCaughtUp(streamPath)
 		first.disconnect()
 		require.Equal(t, 2, u.subscriptions())
@@ -75,7 +75,8 @@ func TestRelay_MaxRelaysEvictsOnlyUnused(t *testing.T) {
 	})
 }
 
-// A second format grows the ring without a new event to trigger trimming.
+// Encoding cached events in a second format grows the ring, so the ring must be trimmed
+// even though no event was added.
 func TestRelay_SecondFormatRespectsLimits(t *testing.T) {
 	const limit = 100 << 10
 	for _, config := range []sse.Config{{RelayBytes: limit}, {MaxRelayBytes: limit}} {
@@ -114,7 +115,7 @@ func TestRelay_EvictsRingOfClosedStream(t *testing.T) {
 	})
 }
 
-// A lagging relay must answer exactly like a new one.
+// A request must get the same response from a lagging relay as from a new relay.
 func TestRelay_LagDoesNotAffectNewRequests(t *testing.T) {
 	publish, closeStream := func(u *upstream) { u.publish(3) }, (*upstream).closeStream
 	type steps []func(*upstream)

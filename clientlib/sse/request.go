@@ -42,8 +42,8 @@ type streamRequest struct {
 	heartbeatEvents bool
 }
 
-// start is an inspectable clientlib.Start. It is also the key by which clients share
-// page reads.
+// start mirrors clientlib.Start, whose fields are unexported. Clients with equal starts
+// share page reads.
 type start struct {
 	kind     startKind
 	position clientlib.Position

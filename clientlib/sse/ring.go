@@ -20,9 +20,10 @@ const (
 	kindClosed
 )
 
-// sequenced reports whether delivery of an entry depends on the cursor's position. Other
-// entries go to every cursor that was attached when they arrived.
-func (k entryKind) sequenced() bool { return k == kindDurable || k == kindGap || k == kindClosed }
+// replayable reports whether entries of this kind can also appear in a replay page. They
+// are delivered according to the cursor's position. Other entries go to every cursor that
+// was attached when they arrived.
+func (k entryKind) replayable() bool { return k == kindDurable || k == kindGap || k == kindClosed }
 
 // entry is an event encoded once for all clients. It is immutable once shared, except
 // that formats may be added under the relay's mutex.
@@ -143,7 +144,7 @@ func (r *ring) evictOldest() {
 func (r *ring) at(index uint64) *entry { return r.entries[index-r.base] }
 
 // find returns the index of the entry after p, if the ring contains p. verified is true
-// if a server has just confirmed p.
+// if a server has just accepted p as a valid resume point.
 func (r *ring) find(p clientlib.Position, verified bool) (index uint64, ok bool) {
 	if r.isBasePosition(p, verified) {
 		return max(r.segmentStart, r.base), true
@@ -152,9 +153,9 @@ func (r *ring) find(p clientlib.Position, verified bool) (index uint64, ok bool)
 	return index + 1, ok
 }
 
-// isBasePosition reports whether p immediately precedes the current segment's oldest entry. A
-// verified 0-0 matches EPOCH-0, because an empty stream gains an epoch with its first
-// ephemeral frame.
+// isBasePosition reports whether p immediately precedes the current segment's oldest
+// entry. If verified is true, the positions 0-0 and EPOCH-0 count as equal, because an
+// empty stream gains an epoch with its first ephemeral frame.
 func (r *ring) isBasePosition(p clientlib.Position, verified bool) bool {
 	if p == r.basePosition {
 		return verified || !r.awaitsReopen
