@@ -11,7 +11,7 @@ const (
 	maxSplitBytes = 8 << 20
 	// partTimeout is how long to wait for the next part. PostgreSQL sends a
 	// transaction's notifications together and the ping detects a stalled connection
-	// sooner, so it expires only if the part was never sent.
+	// sooner, so this timeout expires only if the part was never sent.
 	partTimeout = 10 * time.Second
 )
 

@@ -143,9 +143,9 @@ func (m watermark) newerThan(other watermark) bool {
 }
 
 // evictOldest drops the older half of the watermarks and raises minTransaction so that
-// their envelopes still cannot be replayed. This also rejects an equally old transaction
-// that commits later, which requires it to stay open while thousands of other sessions
-// publish.
+// their envelopes still cannot be replayed. As a side effect, a genuine transaction with
+// an ID below the new minimum is rejected too. That happens only if the transaction
+// stays open while thousands of other sessions publish.
 func (a *Authenticator) evictOldest() {
 	transactions := make([]uint64, 0, len(a.watermarks))
 	for _, m := range a.watermarks {

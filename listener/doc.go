@@ -38,8 +38,9 @@
 // # Authentication
 //
 // Any role that can connect to a database can NOTIFY in it. The [Authenticator] accepts
-// an envelope only once, with a valid signature, and from the backend that it names.
-// Other notifications are counted and trigger at most one resync per second.
+// an envelope (a signed NOTIFY payload) only if the signature is valid, the PID in the
+// envelope matches the sender's, and the envelope is not a replay. Other notifications
+// are counted and trigger at most one resync per second.
 //
 // # Ephemeral frames
 //

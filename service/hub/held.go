@@ -7,9 +7,9 @@ import (
 )
 
 // Per-stream limits on held durable announcements. Holding them is only an optimization:
-// without it every read of a busy stream would finish behind the latest announcement and
-// trigger another. Held ephemeral frames cannot be reread, so they use the larger tail
-// limits.
+// otherwise the frames announced during one read would need another read, and a busy
+// stream would be read continuously. Held ephemeral frames cannot be reread, so they use
+// the larger tail limits.
 const (
 	maxHeldCount = 128
 	maxHeldBytes = 256 << 10
@@ -166,10 +166,10 @@ func (h *heldQueue) outagesBeforeEphemerals(count uint64) uint64 {
 	return count
 }
 
-// reconcileHeldLocked processes the held announcements after a read. The read covers
-// those held before snap was taken, so a frame it did not find does not exist. Later
-// announcements are handled as if they had just arrived. Ephemeral frames go to the tail
-// of their stream epoch, in order with outages.
+// reconcileHeldLocked processes the held announcements after a read. If a frame was
+// announced before snap was taken and the read did not find it, the frame does not
+// exist. Later announcements are handled as if they had just arrived. Ephemeral frames
+// go to the tail of their stream epoch, in order with outages.
 func (s *stream) reconcileHeldLocked(snap readSnapshot, l backlog.Loaded, origin uint64, hooks *wakeHooks) {
 	if s.held.lossUnreported {
 		s.held.lossUnreported, s.hasEphemerals = false, true
@@ -193,9 +193,9 @@ func (s *stream) reconcileHeldLocked(snap readSnapshot, l backlog.Loaded, origin
 	}
 }
 
-// applyHeldLocked applies the announcements that a store read cannot replace: ephemeral
-// frames, and the close that a former tail is waiting for. It reports whether it applied
-// an ephemeral frame.
+// applyHeldLocked applies a held announcement that is still needed after a read: an
+// ephemeral frame, or the close that a former tail is waiting for. It reports whether it
+// applied an ephemeral frame.
 func (s *stream) applyHeldLocked(a *heldAnnouncement, at arrival, hooks *wakeHooks) bool {
 	if t := s.finishingTailLocked(a.StreamEpoch); t != nil {
 		s.announceFormerLocked(t, &a.Announcement, a.frame, at, hooks)

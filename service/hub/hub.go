@@ -142,8 +142,9 @@ type Hub struct {
 	sinkHooks wakeHooks
 
 	loads, refreshes *streamQueue
-	// arrivals counts the new subscriptions since the loader last began a round.
-	arrivals atomic.Int64
+	// newSubscriptions counts the subscriptions queued since the loader last began a
+	// round.
+	newSubscriptions atomic.Int64
 	// checks passes one batch at a time from the scheduler to the checker.
 	checks chan []*stream
 	// watched passes streams that are waiting for announcements to the scheduler.
@@ -221,9 +222,9 @@ func (h *Hub) Run(ctx context.Context) error {
 // Subscribe subscribes to a stream, which need not exist yet. It does not block. The
 // caller must close the subscription.
 //
-// The first delivery is [Subscribed]. It reflects every commit that preceded the call,
-// and every frame committed after it reaches the subscription. If the subscription cannot
-// start, reading it returns [ErrNotListening] or the store's error instead.
+// The first delivery is [Subscribed]. It reflects every commit that preceded the call.
+// The subscription receives every frame committed after that notice. If the subscription
+// cannot start, reading it returns [ErrNotListening] or the store's error instead.
 func (h *Hub) Subscribe(name backlog.StreamName, start Start) *Subscription {
 	sub := &Subscription{hub: h, stream: h.acquire(name)}
 	p := &pendingStart{start: start, sub: sub, isNew: true, deadline: time.Now().Add(h.cfg.ListenTimeout)}
@@ -259,7 +260,7 @@ func (s *stream) queueStart(p *pendingStart) {
 		return // closed while waiting for a listen session
 	}
 	s.lastUsed = time.Now()
-	s.hub.arrivals.Add(1)
+	s.hub.newSubscriptions.Add(1)
 	s.pending = append(s.pending, p)
 	s.queueLoadLocked()
 }

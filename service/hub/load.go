@@ -34,10 +34,10 @@ func (h *Hub) runLoader(ctx context.Context) error {
 		if len(streams) == 0 {
 			return nil
 		}
-		arrivals := h.arrivals.Swap(0)
+		subscriptions := h.newSubscriptions.Swap(0)
 		if !h.loadRound(ctx, streams, size) {
 			retry.Reset()
-			h.awaitBurstEnd(ctx, arrivals, size.streams)
+			h.awaitBurstEnd(ctx, subscriptions, size.streams)
 			continue
 		}
 		if !sleep(ctx, retry.NextBackOff()) {
@@ -61,21 +61,21 @@ const (
 	burstDelayStep = time.Millisecond
 )
 
-// awaitBurstEnd delays the next round until subscriptions stop arriving, the round is full,
-// or the delay reaches its limit. Without the delay, a reconnect storm would keep the
-// store busy with small queries. served is the number of new subscriptions in the previous
-// round. Subscriptions that arrive one at a time are not delayed.
-func (h *Hub) awaitBurstEnd(ctx context.Context, served int64, roundStreams int) {
-	if served <= 1 {
+// awaitBurstEnd delays the next round until subscriptions stop arriving, the round is
+// full, or the delay reaches its limit. Without the delay, a reconnect storm would keep
+// the store busy with small queries. previousCount is the number of new subscriptions in
+// the previous round. Subscriptions that arrive one at a time are not delayed.
+func (h *Hub) awaitBurstEnd(ctx context.Context, previousCount int64, roundStreams int) {
+	if previousCount <= 1 {
 		return
 	}
 	start := time.Now()
-	waiting, lastArrival := h.arrivals.Load(), start
+	waiting, lastArrival := h.newSubscriptions.Load(), start
 	for time.Since(start) < h.cfg.MaxLoadDelay && h.loads.len() < roundStreams && sleep(ctx, burstQuietTime/2) {
-		if n := h.arrivals.Load(); n != waiting {
+		if n := h.newSubscriptions.Load(); n != waiting {
 			waiting, lastArrival = n, time.Now()
 		}
-		n := time.Duration(max(served, waiting))
+		n := time.Duration(max(previousCount, waiting))
 		if time.Since(lastArrival) >= burstQuietTime+n*burstQuietTimeStep || time.Since(start) >= burstDelay+n*burstDelayStep {
 			return
 		}
@@ -308,7 +308,7 @@ func (s *stream) finishLoad(p *streamLoad, l backlog.ListenSession, loaded backl
 	if s.removed {
 		return
 	}
-	if len(p.batch) > 0 && s.awaitMissedEpochLocked(loaded.State) {
+	if len(p.batch) > 0 && s.shouldAwaitMissedEpochLocked(loaded.State) {
 		s.pending = append(p.batch, s.pending...)
 		time.AfterFunc(graceCheckInterval, func() {
 			s.mu.Lock()
@@ -337,10 +337,10 @@ func (s *stream) finishLoad(p *streamLoad, l backlog.ListenSession, loaded backl
 	s.refreshIfStaleLocked(p.snapshot.readID)
 }
 
-// awaitMissedEpochLocked reports whether a load must be retried later because it overtook
+// shouldAwaitMissedEpochLocked reports whether a load must be retried later because it overtook
 // the announcements of an entire stream epoch. Applying it would give the waiting
 // subscriptions a Gap instead of that epoch's frames. The wait ends with the grace period.
-func (s *stream) awaitMissedEpochLocked(state backlog.StreamState) bool {
+func (s *stream) shouldAwaitMissedEpochLocked(state backlog.StreamState) bool {
 	t := s.current
 	if t == nil || t.streamEpoch != 0 || t.readers == 0 || !s.expectsAnnouncementsLocked() {
 		return false
@@ -354,8 +354,9 @@ func (s *stream) awaitMissedEpochLocked(state backlog.StreamState) bool {
 	return !isOverdue(t.epochMissedAt, time.Now())
 }
 
-// refreshIfStaleLocked queues a refresh if reads finished out of order, which may have
-// restored outdated retention limits, or if one was requested during the first load.
+// refreshIfStaleLocked queues a refresh if one was requested during the first load or if
+// reads finished out of order. An older read that finishes last may overwrite newer
+// retention limits.
 func (s *stream) refreshIfStaleLocked(readID uint64) {
 	if readID < s.appliedReadID {
 		s.refreshWanted = true

@@ -39,7 +39,7 @@ func (h *Hub) OnDisconnect(error) {
 }
 
 // IsResident implements [backlog.Sink]. A stream becomes resident before its first load,
-// so that load sees any commit whose announcement the bus skipped.
+// so if the bus skipped an announcement, the first load still sees that commit.
 func (h *Hub) IsResident(stream backlog.StreamName) bool { return h.lookupStream(stream) != nil }
 
 // Announce implements [backlog.Sink].
@@ -136,8 +136,9 @@ func (h *Hub) setStatus(listening bool) {
 	}
 }
 
-// initialStatusVersion returns the latest connected status version. A new subscription
-// starts from it, so it gets a Status if the bus disconnected after its load.
+// initialStatusVersion returns the most recent statusVersion at which the bus was
+// connected. A new subscription starts from it, so it gets a Status if the bus
+// disconnected after its load.
 func (h *Hub) initialStatusVersion() uint32 { return h.statusVersion.Load() &^ 1 }
 
 // wakeAll wakes every waiting subscription to deliver a status change.

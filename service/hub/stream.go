@@ -91,8 +91,9 @@ func (s *stream) announceLocked(a *backlog.Announcement, frame *entry, at arriva
 	case a.StreamEpoch != t.streamEpoch && s.finishingTailLocked(a.StreamEpoch) != nil:
 		s.announceFormerLocked(s.finishingTailLocked(a.StreamEpoch), a, frame, at, hooks)
 	case a.StreamEpoch != 0 && a.StreamEpoch != t.streamEpoch && s.endedEpochs.has(a.StreamEpoch) && s.state.Exists:
-		// A late announcement for a stream epoch that has ended. If the stream's row was
-		// missing, a restore may have brought the epoch back, so the next case reads it.
+		// A late announcement for a stream epoch that has ended. If the last read did
+		// not find the stream, a restore may have brought the epoch back, so the next
+		// case refreshes the stream instead.
 	case t.streamEpoch == 0 || a.StreamEpoch != t.streamEpoch:
 		s.holdAndRefreshLocked(a, frame, at)
 	case s.origin != at.origin:
@@ -168,7 +169,8 @@ func (s *stream) announceClosedLocked(a *backlog.Announcement, at arrival, hooks
 	s.holdAndRefreshLocked(a, nil, at)
 }
 
-// holdAndRefreshLocked holds an announcement and queues the read that will cover it.
+// holdAndRefreshLocked holds an announcement and queues a refresh to check it against
+// the store.
 func (s *stream) holdAndRefreshLocked(a *backlog.Announcement, frame *entry, at arrival) {
 	if t := s.current; t.streamEpoch != 0 && t.streamEpoch == a.StreamEpoch {
 		t.maxHeldSequence = max(t.maxHeldSequence, a.Frame.Position.Sequence)
@@ -313,7 +315,7 @@ func (s *stream) shrinkLocked(hooks *wakeHooks) int {
 		freed += t.bytes
 		t.clearWindow()
 		t.clearEphemerals()
-		t.wakeOverrunLocked(hooks)
+		t.wakeSlowSubscribersLocked(hooks)
 		s.accountTailLocked(t)
 	}
 	return freed
@@ -394,8 +396,8 @@ func (s *stream) snapshotLocked() readSnapshot {
 }
 
 // applyLoadLocked updates the stream from a load. newEntries holds the loaded frames
-// that were not in snap's window. It returns false and changes nothing if the current
-// tail or its stream epoch changed during the read.
+// that the tail did not have when snap was taken. It returns false and changes nothing
+// if the current tail or its stream epoch changed during the read.
 //
 // Here and in the functions it calls, outageReported means that subscriptions have just
 // been notified of an outage, so there is no need to wait for ephemeral frames in transit.
@@ -615,6 +617,6 @@ func (s *stream) applyDrainPageLocked(t *tail, entries []*entry, hooks *wakeHook
 // enforceLimitsLocked trims t to the configured limits.
 func (s *stream) enforceLimitsLocked(t *tail, hooks *wakeHooks) {
 	t.trim(s.hub.cfg.TailFrames, s.hub.cfg.TailBytes)
-	t.wakeOverrunLocked(hooks)
+	t.wakeSlowSubscribersLocked(hooks)
 	s.accountTailLocked(t)
 }

@@ -86,9 +86,9 @@ func (t *tail) wakePausedLocked(hooks *wakeHooks) {
 	}
 }
 
-// wakeOverrunLocked wakes the paused subscriptions that missed an evicted ephemeral
+// wakeSlowSubscribersLocked wakes the paused subscriptions that missed an evicted ephemeral
 // frame, so that they end with ErrSlowSubscriber.
-func (t *tail) wakeOverrunLocked(hooks *wakeHooks) {
+func (t *tail) wakeSlowSubscribersLocked(hooks *wakeHooks) {
 	paused := t.paused
 	if paused == nil || len(paused.list) == 0 || paused.minEphemeralID >= t.ephemerals.evictedID {
 		return

@@ -365,9 +365,9 @@ type pendingGap struct {
 	gap   Gap
 	tail  *tail
 	after backlog.Position
-	// pollOutage is true if a GapEphemeralMaybeMissed must be delivered first, because
-	// poll mode cannot deliver the stream's ephemeral frames.
-	pollOutage bool
+	// needsEphemeralGap is true if a GapEphemeralMaybeMissed must be delivered first,
+	// because poll mode cannot deliver the stream's ephemeral frames.
+	needsEphemeralGap bool
 }
 
 // queueDivergenceGapLocked prepares the move from a diverged tail to its successor.
@@ -386,8 +386,8 @@ func (s *Subscription) queueDivergenceGapLocked() {
 // Gap and moves the cursor in one step.
 func (s *Subscription) deliverGapLocked(maxBytes int) (Delivery, stepResult) {
 	t := s.pendingGap
-	if t.pollOutage {
-		t.pollOutage = false
+	if t.needsEphemeralGap {
+		t.needsEphemeralGap = false
 		return s.outageGapLocked(), stepDelivered
 	}
 	if t.tail != s.tail && s.ephemeralID < s.tail.ephemerals.lastID {
@@ -427,7 +427,7 @@ func (s *Subscription) placeLocked(target placement, isNew bool) {
 		s.enterTailLocked(target.tail, target.after)
 	}
 	if s.pendingGap != nil {
-		s.pendingGap.pollOutage = isNew && s.stream.losesEphemeralsLocked()
+		s.pendingGap.needsEphemeralGap = isNew && s.stream.losesEphemeralsLocked()
 	}
 }
 
@@ -623,8 +623,9 @@ func (c *collector) collected() [][]byte {
 }
 
 // Join merges other into s if both would receive identical deliveries from now on, and
-// reports whether it did. This lets a session serve many subscribers with one cursor.
-// Each member still counts as a subscriber of the stream.
+// reports whether it did. This lets a client session serve many subscribers with one
+// cursor. The merged subscriptions are called members, and each still counts as a
+// subscriber of the stream.
 //
 // On success other is closed without a call to its wake hook. The caller must already
 // have forwarded all earlier deliveries of s.

@@ -67,7 +67,8 @@ type tail struct {
 	// closeReadAt is when a read first found a close after the withheld frames.
 	closeReadAt time.Time
 	// busSequence is the highest sequence announced in this listen session; reads do not
-	// advance it. Ephemeral frames committed before it have arrived or are lost.
+	// advance it. Ephemeral frames committed before that sequence have arrived or are
+	// lost.
 	busSequence uint64
 	// closePosition is the position of a reported close. It takes effect only once the head
 	// reaches it.

@@ -262,8 +262,8 @@ func (s *stream) requeueLocked(p deferredPlacement) {
 	}
 }
 
-// requeueDeferred requeues all deferred placements after a disconnect. Unlike the wait
-// for announcements, a load times out if the bus stays disconnected.
+// requeueDeferred requeues all deferred placements after a disconnect. If the bus stays
+// disconnected, a deferred placement would wait forever, whereas a load times out.
 func (s *stream) requeueDeferred() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
