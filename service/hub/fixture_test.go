@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -60,7 +61,9 @@ func newFixtureOn(t testing.TB, store *fakeStore, cfg Config) *fixture {
 		cancel()
 		assert.NoError(t, <-done)
 	})
-	// Let the initial refresh pass, so that it does not affect query counts.
+	// Let the initial refresh pass, so that it does not affect query counts. The scheduler
+	// takes the signal before it lists the streams; under synctest, sleeping waits for both.
+	time.Sleep(time.Millisecond)
 	testenv.Eventually(t, "the scheduler handles OnListen", func() bool { return len(fx.hub.listenSignal) == 0 })
 	return fx
 }
