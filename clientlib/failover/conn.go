@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -130,13 +131,24 @@ var errClosed = errors.New("connection closed")
 func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	call, err := c.startCall(ctx, cancel, true)
-	if err != nil {
+	for retried := false; ; retried = true {
+		call, err := c.startCall(ctx, cancel, true)
+		if err != nil {
+			return err
+		}
+		var server peer.Peer
+		options := append([]grpc.CallOption{grpc.Peer(&server)}, c.callOptions(call.route, opts)...)
+		err = call.route.conn.Invoke(ctx, method, args, reply, options...)
+		// The hub can go away just after startCall found it connected. A call without a
+		// peer was not sent, so it is safe to start it again.
+		if !retried && server.Addr == nil && c.canFailOver(call.route) && classify(err) == classConnectionLost {
+			call.end()
+			continue
+		}
+		err = c.handleError(ctx, call.route, err)
+		call.end()
 		return err
 	}
-	defer call.end()
-	err = call.route.conn.Invoke(ctx, method, args, reply, c.callOptions(call.route, opts)...)
-	return c.handleError(ctx, call.route, err)
 }
 
 // NewStream implements grpc.ClientConnInterface.

@@ -8,14 +8,17 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/net/http2"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
@@ -289,6 +292,23 @@ func TestConn_WaitsForHubRestart(t *testing.T) {
 			w.requireOnHub()
 		})
 	}
+}
+
+func TestConn_RetriesCallThatWasNotSent(t *testing.T) {
+	fx := newFixture(t)
+	hub := fx.startHub()
+	drain := sync.OnceValue(func() error { return hub.Drain(fx.ctx) })
+	drainBeforeSending := func(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+		assert.NoError(t, drain())
+		if strings.HasSuffix(conn.Target(), fx.socket) {
+			conn.WaitForStateChange(ctx, connectivity.Ready)
+		}
+		return invoke(ctx, method, req, reply, conn, opts...)
+	}
+	w := fx.newWorker(failover.Config{RestartWait: time.Millisecond, DialOptions: []grpc.DialOption{grpc.WithUnaryInterceptor(drainBeforeSending)}})
+	w.publish("a")
+	w.requireFailover(failover.Absent)
+	w.subscribe(nil).requirePayloads("a")
 }
 
 func TestConn_FailsOverAfterRestartWait(t *testing.T) {
