@@ -280,7 +280,10 @@ func TestServe_WaitsForDatabase(t *testing.T) {
 	grpcAddress, httpAddress := socketAddress(t), socketAddress(t)
 	client := &http.Client{Transport: &http.Transport{
 		DisableKeepAlives: true,
-		DialContext:       func(context.Context, string, string) (net.Conn, error) { return net.Dial(networkAddress(httpAddress)) },
+		DialContext: func(context.Context, string, string) (net.Conn, error) {
+			network, address := networkAddress(httpAddress)
+			return net.Dial(network, address)
+		},
 	}}
 	get := func(path string, wantStatus int) (body object) {
 		response, err := client.Get("http://fanfare.example" + path)
