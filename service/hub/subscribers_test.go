@@ -111,8 +111,9 @@ func TestMaxLag_AcrossLostCommits(t *testing.T) {
 		fx.bus.disconnect()
 		fx.store.loseCommits(name, 2)
 		fx.store.restart()
-		fx.bus.listen()
+		// Publish before reconnecting: a refresh that sees a head below 4 reports GapAhead.
 		fx.publishMany(name, 10, 3)
+		fx.bus.listen()
 		gap := other.expectGap(GapEpochChanged)
 		remaining := fx.store.head(name).Sequence - gap.ResumeAfter.Sequence
 		fx.expectLag(name, 4+remaining, "nothing read yet")
