@@ -139,7 +139,8 @@ func (l *listener) next(ctx context.Context) error {
 
 // await blocks until n notifications have arrived in total. It may be called once.
 func (l *listener) await(ctx context.Context, n int) error {
-	// Take over from the goroutine. Canceling its wait loses no notifications.
+	// Stop the background goroutine and receive the remaining notifications here.
+	// Canceling WaitForNotification loses no notifications.
 	l.cancel()
 	<-l.done
 	if !errors.Is(l.err, context.Canceled) {
@@ -267,8 +268,8 @@ func countQueries(ctx context.Context, url string) (c queryCount, err error) {
 		return c, err
 	}
 	defer func() { err = errors.Join(err, conn.Close(context.WithoutCancel(ctx))) }()
-	// Writes go through functions, so their top-level text does not name these
-	// relations.
+	// This query counts only reads. Fanfare writes by calling SQL functions, so its write
+	// statements do not mention channel_frames or stream_states.
 	const sql = `
 select coalesce(sum(q.calls), 0)::bigint
   from pg_stat_statements q join pg_database d on d.oid = q.dbid

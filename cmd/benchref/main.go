@@ -6,12 +6,13 @@
 //
 // # Fan-out
 //
-// "serve --mode bare" is a grpc-go server with one goroutine and channel per
-// subscription that encodes each frame once. "serve --mode naive" encodes each frame per
-// subscriber, as a plain call to Send does. Both implement Publish, PublishBatch and
-// Subscribe from fanfare.v1, preserve order and drop nothing. They have no storage,
-// authentication or memory limits, and a slow subscriber blocks its stream's publishers.
-// Apart from the stream limit they use grpc-go's defaults, which were fastest in trials.
+// "serve --mode bare" is a grpc-go server with one goroutine and channel per subscription
+// that encodes each frame once. "serve --mode naive" encodes each frame per subscriber,
+// as a plain call to Send does. Both implement Publish, PublishBatch and Subscribe from
+// fanfare.v1, preserve order and drop nothing. They have no storage, authentication or
+// memory limits, and a slow subscriber blocks its stream's publishers. Apart from a
+// higher limit on concurrent HTTP/2 streams, they use grpc-go's defaults, which were
+// fastest in trials.
 //
 // # PostgreSQL
 //

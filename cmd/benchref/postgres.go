@@ -15,9 +15,9 @@ import (
 )
 
 // benchSettings enable statement counting and avoid checkpoints, whose rate would differ
-// between variants. Commit durability is unchanged.
+// between the implementations being compared. Commit durability is unchanged.
 var benchSettings = []string{
-	"fsync=on", // commit_delay has no effect without it
+	"fsync=on", // commit_delay has no effect without fsync
 	"max_connections=300",
 	"shared_buffers=512MB",
 	"max_wal_size=8GB",

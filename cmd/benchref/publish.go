@@ -85,14 +85,14 @@ func (o *publishOptions) newKeyGenerator() *keyGenerator {
 func (n *keyGenerator) nextKey() (stream, sequence int64) {
 	i := n.next.Add(1) - 1
 	if n.streams == 0 {
-		return scatter(i), 1
+		return scrambleID(i), 1
 	}
-	return scatter(i % n.streams), i/n.streams + 1
+	return scrambleID(i % n.streams), i/n.streams + 1
 }
 
-// scatter is a bijection on 62-bit integers. It spreads inserts across the index, as
+// scrambleID is a bijection on 62-bit integers. It spreads inserts across the index, as
 // Fanfare's random stream IDs do.
-func scatter(i int64) int64 { return i * 0x1e3779b97f4a7c15 & (1<<62 - 1) }
+func scrambleID(i int64) int64 { return i * 0x1e3779b97f4a7c15 & (1<<62 - 1) }
 
 // publishWithNotify publishes one frame per transaction. It also listens, because NOTIFY is
 // unrealistically cheap without a listener.
@@ -251,10 +251,10 @@ func (o *latencyOptions) run(ctx context.Context) (stats publishStats, err error
 	defer func() { err = errors.Join(err, notifications.close(ctx)) }()
 
 	insert, payload := s.insertAndNotifySQL(), make([]byte, o.bytes)
-	if _, err := conn.Exec(ctx, insert, scatter(1), 0, payload, origin); err != nil { // prepares the statement
+	if _, err := conn.Exec(ctx, insert, scrambleID(1), 0, payload, origin); err != nil { // prepares the statement
 		return stats, err
 	}
-	var called []time.Time // by sequence - 1
+	var sentAt []time.Time // by sequence - 1
 	interval := time.Second / time.Duration(o.rate)
 	startedAt := time.Now()
 	ticker := time.NewTicker(interval)
@@ -265,24 +265,24 @@ func (o *latencyOptions) run(ctx context.Context) (stats publishStats, err error
 		case <-ctx.Done():
 			return stats, context.Cause(ctx)
 		}
-		called = append(called, time.Now())
-		if _, err := conn.Exec(ctx, insert, scatter(1), len(called), payload, origin); err != nil {
+		sentAt = append(sentAt, time.Now())
+		if _, err := conn.Exec(ctx, insert, scrambleID(1), len(sentAt), payload, origin); err != nil {
 			return stats, err
 		}
 	}
 	elapsed := time.Since(startedAt)
-	if err := notifications.await(ctx, len(called)+1); err != nil {
+	if err := notifications.await(ctx, len(sentAt)+1); err != nil {
 		return stats, err
 	}
 	var latencies []time.Duration
-	for i, at := range called {
+	for i, at := range sentAt {
 		arrival, ok := arrived[i+1]
 		if !ok {
 			return stats, fmt.Errorf("no notification for frame %d", i+1)
 		}
 		latencies = append(latencies, arrival.Sub(at))
 	}
-	return newPublishStats(len(called), elapsed, latencies), nil
+	return newPublishStats(len(sentAt), elapsed, latencies), nil
 }
 
 // sequenceOf parses a notification sent by insertAndNotifySQL.

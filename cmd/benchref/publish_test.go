@@ -30,10 +30,10 @@ func TestPublishStats_NearestRankQuantiles(t *testing.T) {
 
 // Sequential IDs would only append to the index, which is cheaper than inserting
 // Fanfare's random IDs.
-func TestScatter_UniqueAndUnordered(t *testing.T) {
+func TestScrambleID_UniqueAndUnordered(t *testing.T) {
 	var ids []int64
 	for i := range int64(100_000) {
-		ids = append(ids, scatter(i))
+		ids = append(ids, scrambleID(i))
 	}
 	ascending := 0
 	for i := 1; i < len(ids); i++ {

@@ -22,7 +22,8 @@ import (
 )
 
 const (
-	// maxStreams lets any scenario fit on one connection.
+	// maxStreams is the limit on HTTP/2 streams per connection. It is high enough for any
+	// benchmark to use a single connection.
 	maxStreams = 100_000
 	// defaultBuffer matches the number of frames by which the benchmark's publisher can
 	// get ahead of a subscriber, so publishers never block. A larger buffer would

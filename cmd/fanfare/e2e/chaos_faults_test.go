@@ -74,7 +74,8 @@ const (
 )
 
 // planChaos returns a schedule that depends only on seed and length. Actual timing
-// varies, because faults wait for resources and windows wait for recovery.
+// varies, because each fault waits until its resources are free, and each isolation
+// window waits until the replicas have recovered.
 func planChaos(seed uint64, length time.Duration) []chaosRound {
 	rng := rand.New(rand.NewPCG(seed, 0))
 	rounds := make([]chaosRound, max(1, int(length/chaosRoundLength)))
@@ -346,7 +347,7 @@ func (c *campaign) stallSubscriber(f chaosFault) error {
 }
 
 // closeStream closes a stream and waits until publishers have reopened it and a follower
-// has seen the new epoch.
+// (a test subscriber that reconnects automatically) has seen the new epoch.
 func (c *campaign) closeStream(f chaosFault) error {
 	s := chaosStream("closing", int(f.random%closingStreams))
 	epochChanged := c.followerOf(s, "steady").Expect("an epoch change", func(e servicetest.Event) bool {
@@ -381,7 +382,8 @@ func (c *campaign) closeAndAwait(s backlog.StreamName, replica int, seen func(co
 	return seen(ctx)
 }
 
-// shrinkBacklog lowers a channel's backlog until the intermittent follower sees a gap.
+// shrinkBacklog lowers a channel's backlog until the follower that periodically
+// disconnects sees a gap.
 func (c *campaign) shrinkBacklog(f chaosFault) error {
 	follower := c.followerOf(chaosStream("shrinking", int(f.random>>8%shrinkingStreams)), "intermittent")
 	trimmed := follower.Expect("a gap", func(e servicetest.Event) bool {

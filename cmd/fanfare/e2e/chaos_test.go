@@ -68,7 +68,8 @@ func chaosSettings(t *testing.T) (seed uint64, length time.Duration) {
 	return seed, length
 }
 
-// campaign is the state of one chaos run.
+// campaign is the state of one chaos test run. Its followers are test subscribers that
+// reconnect automatically and record the events they receive.
 type campaign struct {
 	t        *testing.T
 	ctx      context.Context
@@ -98,7 +99,7 @@ type campaign struct {
 const chaosTimeout = 3 * time.Minute
 
 // memoryBound returns the limit on a replica's resident memory. The campaign's streams
-// are far too small to fill the hub's tails.
+// are far too small to fill the hub's in-memory buffers of recent frames.
 func memoryBound() int64 {
 	if raceEnabled() {
 		return 2 << 30 // the race detector needs extra memory
@@ -162,8 +163,8 @@ func (c *campaign) runRound(i int, r chaosRound) {
 	c.runIsolationWindow(r)
 }
 
-// runIsolationWindow records a window with only the faults that must not affect other
-// streams or subscribers.
+// runIsolationWindow injects only the faults that must not affect other streams or
+// subscribers, and records that period for the check of the Isolated guarantee.
 func (c *campaign) runIsolationWindow(r chaosRound) {
 	w := servicetest.Window{From: c.recorder.Elapsed()}
 	var wg sync.WaitGroup
@@ -214,9 +215,10 @@ func (c *campaign) resource(name string) *sync.Mutex {
 	return c.resources[name]
 }
 
-// awaitRecovery publishes a marker to each stream and waits until all steady subscribers
-// have it. Only then does it count LISTEN connections, because during a network fault
-// PostgreSQL may still hold a dead connection.
+// awaitRecovery publishes a marker to each stream and waits until the marker has reached
+// every subscriber that stays connected and reads promptly. LISTEN connections are
+// counted only after that, because during a network fault PostgreSQL may still hold a
+// dead connection.
 func (c *campaign) awaitRecovery(marker string) error {
 	ctx, cancel := context.WithTimeout(c.ctx, testenv.Timeout)
 	defer cancel()
@@ -339,8 +341,8 @@ func init() {
 // deadAddress refuses all connections.
 const deadAddress = "127.0.0.1:1"
 
-// clientGroups is the number of client connections to each replica.
-const clientGroups = 3
+// connsPerReplica is the number of client connections to each replica.
+const connsPerReplica = 3
 
 // chaosReplica is a replica across restarts of its process. All of its connections pass
 // through fault-injecting proxies.
@@ -349,7 +351,7 @@ type chaosReplica struct {
 	pool, listen, clients *pgtest.ProxyServer
 	// stubs connect through the clients proxy. Those with an odd index multiplex their
 	// subscriptions on a Session.
-	stubs [clientGroups]fanfarev1.FanfareServiceClient
+	stubs [connsPerReplica]fanfarev1.FanfareServiceClient
 	url   string
 
 	mu      sync.Mutex // guards the fields below
@@ -397,7 +399,7 @@ func (r *chaosReplica) start(ctx context.Context, t *testing.T) error {
 		}
 		address, err := p.AwaitReady(ctx)
 		for errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
-			address, err = p.AwaitReady(ctx) // its own timeout is shorter than chaosTimeout
+			address, err = p.AwaitReady(ctx) // AwaitReady's timeout is shorter than chaosTimeout
 		}
 		if err == nil {
 			r.clients.SetTarget(t, address)

@@ -18,14 +18,14 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest"
 )
 
-// Number of streams in each channel of the campaign.
+// Number of streams in each channel of the chaos test.
 const (
 	chatStreams      = 4 // durable frames; even-numbered streams also get ephemeral ones
 	presenceStreams  = 2 // ephemeral frames
 	closingStreams   = 2 // closed and reopened by faults
 	shrinkingStreams = 2 // backlog reduced by faults
-	lockedStreams    = 2 // locked by faults; has dedicated publishers, so that no others block
-	bulkStreams      = 1 // large frames that overflow the tail and force paged reads
+	lockedStreams    = 2 // locked by faults; has dedicated publishers, so that the other publishers never block
+	bulkStreams      = 1 // large frames that overflow the server's in-memory buffer and force paged reads
 )
 
 func chaosStream(channel string, i int) backlog.StreamName {
@@ -55,6 +55,8 @@ func mayHaveGaps(s backlog.StreamName) bool {
 // unaryPayloadPrefix identifies the unary publishers' frames, for dropCommitResponse.
 const unaryPayloadPrefix = "unary "
 
+// chaosFollower is a test subscriber that reconnects automatically and records the events
+// it receives.
 type chaosFollower struct {
 	*servicetest.Follower
 	kind   string
@@ -91,8 +93,8 @@ func (c *campaign) startTraffic() {
 }
 
 func (c *campaign) startFollower(name string, s backlog.StreamName, cfg servicetest.FollowerConfig) *chaosFollower {
-	group := len(c.followers) % clientGroups
-	cfg.Client = func() fanfarev1.FanfareServiceClient { return c.replicas[rand.N(2)].stubs[group] }
+	connIndex := len(c.followers) % connsPerReplica
+	cfg.Client = func() fanfarev1.FanfareServiceClient { return c.replicas[rand.N(2)].stubs[connIndex] }
 	if s.Channel == "closing" {
 		cfg.ResubscribeAfterClose = 200 * time.Millisecond
 	}
@@ -137,7 +139,7 @@ func (c *campaign) newPublisher(name string, i int) *chaosPublisher {
 		rng: rand.New(rand.NewPCG(c.seed, rand.Uint64())),
 		Publisher: servicetest.Publisher{
 			Name: fmt.Sprint(name, " ", i), Recorder: c.recorder, Timeout: 20 * time.Second,
-			Client: func() fanfarev1.FanfareServiceClient { return c.replicas[rand.N(2)].stubs[i%clientGroups] },
+			Client: func() fanfarev1.FanfareServiceClient { return c.replicas[rand.N(2)].stubs[i%connsPerReplica] },
 		},
 	}
 }
@@ -251,8 +253,8 @@ func (p *chaosPublisher) publishSQL(ctx context.Context) error {
 	slices.SortStableFunc(frames, func(a, b *fanfarev1.FrameInput) int {
 		return strings.Compare(a.GetChannel()+a.GetScope(), b.GetChannel()+b.GetScope())
 	})
-	// Broken connections and deadlocks with batches are expected. The recorder has the
-	// outcome.
+	// Broken connections and deadlocks with batches are expected. PublishInTransaction
+	// records the outcome for later validation.
 	_ = p.PublishInTransaction(ctx, p.conn, frames, p.randomDelay(20*time.Millisecond), p.rng.IntN(5) > 0)
 	return nil
 }
@@ -278,7 +280,7 @@ func (p *chaosPublisher) publishBulk(ctx context.Context) error {
 	return err
 }
 
-// readBulk replays more frames than the tail holds, until it has caught up.
+// readBulk replays more frames than the server keeps in memory, until it has caught up.
 func (p *chaosPublisher) readBulk(ctx context.Context) error {
 	p.sent++
 	start := &fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_Last{Last: 50 + p.rng.Uint64N(50)}}

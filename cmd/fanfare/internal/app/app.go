@@ -49,8 +49,8 @@ const shutdownTimeout = 19500 * time.Millisecond
 var errShutdownTimeout = errors.New("shutdown timed out")
 
 // runWithShutdownDeadline returns run's result, or an error if run is still going
-// drainDelay plus shutdownTimeout after ctx was canceled. The process must then exit,
-// which is as safe as a crash.
+// drainDelay plus shutdownTimeout after ctx was canceled. The process must then exit
+// without further cleanup, which is safe because the stores tolerate a crash.
 func runWithShutdownDeadline(ctx context.Context, drainDelay time.Duration, run func() error) error {
 	done := make(chan error, 1)
 	go func() { done <- run() }()
@@ -75,7 +75,7 @@ func newGateway(lis net.Listener, cfg gateway.Config, logger *slog.Logger) *gate
 	if files, known := openFileLimit(); known && cmp.Or(cfg.MaxConnections, gateway.DefaultMaxConnections) > files/2 {
 		log := logger.Warn
 		if cfg.MaxConnections == 0 {
-			log = logger.Debug // only the default is reduced
+			log = logger.Debug // the user did not choose a limit, so no warning is needed
 		}
 		cfg.MaxConnections = max(files/2, 1)
 		log("HTTP connection limit reduced to fit the open file limit; raise it with ulimit -n",

@@ -223,7 +223,7 @@ func (e *edge) checkToken(ctx context.Context) (problem string, err error) {
 		_, err = session.Recv()
 	}
 	switch code := status.Code(err); {
-	case errors.Is(err, io.EOF), code == codes.Unimplemented: // authentication precedes dispatch
+	case errors.Is(err, io.EOF), code == codes.Unimplemented: // the server checks the token before it returns Unimplemented
 		return "", nil
 	case code == codes.Unauthenticated, code == codes.PermissionDenied:
 		return "edge token rejected: " + status.Convert(err).Message(), err

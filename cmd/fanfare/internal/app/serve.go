@@ -166,8 +166,9 @@ func (s *server) startGateway(ctx context.Context) error {
 	return nil
 }
 
-// startupHealth returns health endpoints that report "not ready" in the usual format.
-// They belong to a service that is never run, so its store and bus are never called.
+// startupHealth returns health endpoints that report "not ready" in the usual format. The
+// endpoints come from a placeholder service that is never run, so its store and bus can
+// be stubs.
 func (s *server) startupHealth() http.Handler {
 	cfg := s.cfg.Service
 	cfg.Logger = s.cfg.Logger
@@ -250,7 +251,7 @@ func (s *server) run(ctx context.Context) error {
 	drainCtx := context.WithoutCancel(ctx)
 	if s.gateway != nil {
 		wg.Go(func() {
-			time.Sleep(s.cfg.DrainDelay) // the replica waits equally long before it ends calls
+			time.Sleep(s.cfg.DrainDelay) // replica.Drain applies the same delay to gRPC calls
 			s.gateway.Drain(drainCtx)
 		})
 	}

@@ -79,10 +79,11 @@ type Config struct {
 	PID int
 	// Executable is the fanfare binary used to start servers.
 	Executable string
-	// Database is the PostgreSQL URL for started servers, which use [Schema]. If empty,
-	// they use SQLite in a temporary directory.
+	// Database is the PostgreSQL URL for the servers that the benchmark starts, which use
+	// [Schema]. If it is empty, those servers use SQLite in a temporary directory.
 	Database string
-	// Reference is the path of the benchref binary. If empty, references are skipped.
+	// Reference is the path of the benchref binary. If empty, the reference
+	// implementations are not measured.
 	Reference string
 	// Rounds is the number of measurements per variant. It must be at least 1.
 	Rounds int
@@ -130,8 +131,9 @@ func (s *Scenario) Measure(ctx context.Context, config Config, c *Case) error {
 	defer cancel()
 	cleanupErr := r.runCleanups(cleanupCtx)
 	if ctx.Err() != nil {
-		// Ctrl-C also reaches the started servers, so other errors are just side
-		// effects. A failed cleanup still matters on an external server.
+		// Ctrl-C also stops the child servers, so errors after cancellation are expected
+		// and ignored. A failed cleanup on an external server is still reported, because
+		// it leaves streams behind.
 		if r.External() && cleanupErr != nil {
 			r.Notef("%s %s: %v", s.Name, c.Name, cleanupErr)
 		}
@@ -191,8 +193,9 @@ type Run struct {
 // own.
 func (r *Run) External() bool { return r.Server != "" }
 
-// hasSQLReference reports whether the PostgreSQL references can run, and adds a note if
-// only the database is missing.
+// hasSQLReference reports whether the reference implementations that use PostgreSQL can
+// run. They need both --reference and --database. If --reference is set without
+// --database, it tells the user that they are skipped.
 func (r *Run) hasSQLReference() bool {
 	if r.Reference != "" && r.Database == "" {
 		r.Notef("%s: the reference implementations require PostgreSQL; pass --database to include them", r.Scenario)

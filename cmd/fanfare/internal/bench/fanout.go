@@ -46,7 +46,8 @@ func fanoutScenario() Scenario {
 	}
 }
 
-// naiveReference names "benchref serve --mode naive" in reports.
+// naiveReference names "benchref serve --mode naive" in reports. A reference is a minimal
+// implementation that Fanfare is compared with.
 const naiveReference = "grpc-go, encoding per subscriber"
 
 const (
@@ -60,7 +61,8 @@ const (
 
 // fanoutCase holds the parameters of a fan-out case.
 type fanoutCase struct {
-	// bareTarget is the target for CPU time relative to bareReference.
+	// bareTarget is the target for CPU time relative to "benchref serve --mode bare", a
+	// minimal grpc-go server that encodes each frame once.
 	bareTarget Target
 	// naiveTarget is the target for CPU time relative to naiveReference.
 	naiveTarget Target
@@ -117,8 +119,8 @@ func (f fanoutCase) run(ctx context.Context, r *Run) error {
 	return f.report(r, m)
 }
 
-// defaultBacklog covers the publisher's maximum lead, so unread frames are never
-// trimmed.
+// defaultBacklog is at least the number of frames by which the publisher can get ahead of
+// a subscriber, so unread frames are never trimmed.
 const defaultBacklog = 1000
 
 // maxLeadForRate returns how many frames the publisher may get ahead of the slowest
@@ -151,7 +153,7 @@ func (f fanoutCase) report(r *Run, m *Results[fanoutResult]) error {
 		}
 		for i, reference := range references {
 			if r.Reference == "" && i > 0 {
-				return // without references, one line is enough
+				return // with nothing to compare against, report the metric only once
 			}
 			metric := Metric{Name: metricName, Unit: unit, Values: values, ComparedWith: reference.name, References: m.Values(reference.name, value)}
 			if hasTarget {
@@ -194,7 +196,7 @@ type workloadConfig struct {
 // open connects the subscribers and the publisher. They are closed when the case ends.
 func (o workloadConfig) open(ctx context.Context, r *Run, server *Server) (*workload, error) {
 	r.Progressf("opening %d subscriptions", o.subscribers+o.stalled)
-	pool, err := o.poolConfig.open(ctx, server, newGate(o.maxLead, o.batchSize))
+	pool, err := o.poolConfig.open(ctx, server, newPublishLimiter(o.maxLead, o.batchSize))
 	r.Cleanup(func(context.Context) error { return pool.close() })
 	if err != nil {
 		return nil, err

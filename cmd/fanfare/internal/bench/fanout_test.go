@@ -18,8 +18,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// measureReplica runs a case against an in-process replica and returns its lines by
-// metric.
+// measureReplica runs a case against an in-process replica and returns its results, keyed
+// by metric name.
 func measureReplica(t *testing.T, scenario, name string, sizes Sizes) map[string]Line {
 	t.Helper()
 	replica := servicetest.Start(t, "sqlite::memory:")
@@ -85,7 +85,7 @@ func TestFanout_SubscriptionRejected(t *testing.T) {
 	replica := servicetest.Start(t, "sqlite::memory:", func(c *servicetest.Config) { c.Service.MaxSubscriptions = 5 })
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
-	pool, err := poolConfig{channel: "bench", connections: 2, subscribers: 20}.open(ctx, &Server{Address: replica.Addr}, newGate(1, 1))
+	pool, err := poolConfig{channel: "bench", connections: 2, subscribers: 20}.open(ctx, &Server{Address: replica.Addr}, newPublishLimiter(1, 1))
 	defer pool.close()
 	require.Equal(t, codes.ResourceExhausted, status.Code(err))
 }

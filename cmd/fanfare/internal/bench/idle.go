@@ -33,7 +33,8 @@ func idleScenario() Scenario {
 	}
 }
 
-// bareReference names "benchref serve --mode bare" in reports.
+// bareReference names "benchref serve --mode bare" in reports. It is the minimal grpc-go
+// server that Fanfare is compared with.
 const bareReference = "bare grpc-go"
 
 func idleRunner(metricName string, target Target) func(context.Context, *Run) error {
@@ -84,8 +85,8 @@ func measureIdleMemory(ctx context.Context, r *Run, server *Server) (float64, er
 	return float64(after-before) / float64(r.Sizes.Subscribers), cmp.Or(err, group.close())
 }
 
-// liveRequests returns a generator of live subscriptions, assigned round-robin to
-// streams.
+// liveRequests returns a function that builds the request for subscriber i. Subscribers
+// receive only new frames and are assigned to streams round-robin.
 func liveRequests(channel string, streams int) func(int) *fanfarev1.SubscribeRequest {
 	return func(i int) *fanfarev1.SubscribeRequest {
 		return &fanfarev1.SubscribeRequest{Channel: channel, Scope: strconv.Itoa(i % streams), Start: &fanfarev1.SubscribeRequest_Live{Live: true}}

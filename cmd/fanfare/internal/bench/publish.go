@@ -77,7 +77,7 @@ func publishRateRunner(notifyTarget, batchTarget Target) func(context.Context, *
 		if batchTarget.set {
 			metrics = append(metrics, Metric{Name: "durable publishes", Unit: "/s", ComparedWith: batchReference, References: m.Values(batchReference, perSecond), Target: batchTarget})
 			if m.Values(batchReference, perSecond) == nil {
-				metrics = metrics[:1] // without references, one line is enough
+				metrics = metrics[:1] // with nothing to compare against, report the metric only once
 			}
 		}
 		for _, f := range metrics {
@@ -117,7 +117,8 @@ func reportPublishCPU(r *Run, m *Results[publishResult]) error {
 	return r.ReportMetric(Metric{Name: "server CPU per publish", Unit: "µs", Values: cpu})
 }
 
-// measurePublishRounds measures the server and its references.
+// measurePublishRounds measures the server and the reference implementations that it is
+// compared with. If withBatch is true, these include batchReference.
 func measurePublishRounds(ctx context.Context, r *Run, withBatch bool) (*Results[publishResult], error) {
 	server, err := r.EnsureServer(ctx)
 	if err != nil {
@@ -248,14 +249,14 @@ func (p *publisherPool) usage() (Usage, error) {
 	return p.server.Usage()
 }
 
-// responseGrace is how long a call may continue after cancellation.
-const responseGrace = 5 * time.Second
+// cancelGracePeriod is how long a call may continue after cancellation.
+const cancelGracePeriod = 5 * time.Second
 
 // runCaller publishes to the streams round-robin until the deadline. It publishes at
 // least once.
 func (p *publisherPool) runCaller(ctx context.Context, caller int, deadline time.Time) (latencies []time.Duration, err error) {
 	conn := p.conns[caller%len(p.conns)]
-	callCtx, cancel := withDelayedCancel(ctx, responseGrace)
+	callCtx, cancel := withDelayedCancel(ctx, cancelGracePeriod)
 	defer cancel()
 	for i := caller; ; i += p.callers {
 		var stream int

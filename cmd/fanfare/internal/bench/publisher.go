@@ -15,9 +15,10 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// gate limits the publisher's lead over the slowest subscriber. Each call acquires a
-// token, which is returned when all subscribers have the call's frames.
-type gate struct {
+// publishLimiter limits how far the publisher can get ahead of the slowest subscriber.
+// Each publish call acquires a token, which is returned when all subscribers have the
+// call's frames.
+type publishLimiter struct {
 	tokens chan struct{}
 	// frames is the number of frames per token.
 	frames uint64
@@ -25,28 +26,28 @@ type gate struct {
 	delivered atomic.Uint64
 }
 
-// newGate returns a gate that lets the publisher get maxLead frames ahead, with the
+// newPublishLimiter returns a limiter that lets the publisher get maxLead frames ahead, with the
 // given number of frames per call.
-func newGate(maxLead, frames int) *gate {
-	g := &gate{tokens: make(chan struct{}, max(1, maxLead/frames)), frames: uint64(frames)}
-	for range cap(g.tokens) {
-		g.tokens <- struct{}{}
+func newPublishLimiter(maxLead, frames int) *publishLimiter {
+	l := &publishLimiter{tokens: make(chan struct{}, max(1, maxLead/frames)), frames: uint64(frames)}
+	for range cap(l.tokens) {
+		l.tokens <- struct{}{}
 	}
-	return g
+	return l
 }
 
 // advance records that n more frames were delivered. It never blocks, because it returns
 // only tokens that were acquired.
-func (g *gate) advance(n uint64) {
-	after := g.delivered.Add(n)
-	for due := after/g.frames - (after-n)/g.frames; due > 0; due-- {
-		g.tokens <- struct{}{}
+func (l *publishLimiter) advance(n uint64) {
+	after := l.delivered.Add(n)
+	for due := after/l.frames - (after-n)/l.frames; due > 0; due-- {
+		l.tokens <- struct{}{}
 	}
 }
 
-func (g *gate) acquire(ctx context.Context) error {
+func (l *publishLimiter) acquire(ctx context.Context) error {
 	select {
-	case <-g.tokens:
+	case <-l.tokens:
 		return nil
 	case <-ctx.Done():
 		return context.Cause(ctx)
@@ -56,17 +57,17 @@ func (g *gate) acquire(ctx context.Context) error {
 const deliveryTimeout = 30 * time.Second
 
 // drain waits until every published frame is delivered. No call may be in progress.
-func (g *gate) drain(ctx context.Context) error {
+func (l *publishLimiter) drain(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, deliveryTimeout,
-		fmt.Errorf("delivery timed out after frame %d (waited %s)", g.delivered.Load(), deliveryTimeout))
+		fmt.Errorf("delivery timed out after frame %d (waited %s)", l.delivered.Load(), deliveryTimeout))
 	defer cancel()
-	for range cap(g.tokens) {
-		if err := g.acquire(ctx); err != nil {
+	for range cap(l.tokens) {
+		if err := l.acquire(ctx); err != nil {
 			return err
 		}
 	}
-	for range cap(g.tokens) {
-		g.tokens <- struct{}{}
+	for range cap(l.tokens) {
+		l.tokens <- struct{}{}
 	}
 	return nil
 }
@@ -77,7 +78,7 @@ type publisher struct {
 	pool    *subscriberPool
 	channel string
 	payload []byte
-	// rate is in calls per second. Zero means as fast as the gate allows.
+	// rate is in calls per second. Zero means as fast as the limiter allows.
 	rate int
 
 	mu    sync.Mutex // guards calls
@@ -93,13 +94,13 @@ type publishCall struct {
 // run publishes at least once and for the given duration, waits for delivery, and
 // returns the number of frames.
 func (p *publisher) run(ctx context.Context, duration time.Duration) (int, error) {
-	before := p.pool.gate.delivered.Load()
+	before := p.pool.limiter.delivered.Load()
 	publish := p.publishAtMaxRate
 	if p.rate > 0 {
 		publish = p.publishAtFixedRate
 	}
 	err := p.publishAndDrain(ctx, func(ctx context.Context) error { return publish(ctx, duration) })
-	return int(p.pool.gate.delivered.Load() - before), err
+	return int(p.pool.limiter.delivered.Load() - before), err
 }
 
 // publishAndDrain runs publish and waits for delivery. It stops early if the pool fails.
@@ -119,7 +120,7 @@ func (p *publisher) publishAndDrain(ctx context.Context, publish func(context.Co
 		if err := publish(ctx); err != nil {
 			return err
 		}
-		return p.pool.gate.drain(ctx)
+		return p.pool.limiter.drain(ctx)
 	})
 	if err := calls.Wait(); err != nil {
 		return fmt.Errorf("publish to %d subscriptions: %w", p.pool.size(), err)
@@ -127,14 +128,14 @@ func (p *publisher) publishAndDrain(ctx context.Context, publish func(context.Co
 	return nil
 }
 
-// publishAtMaxRate publishes as fast as the gate allows.
+// publishAtMaxRate publishes as fast as the limiter allows.
 func (p *publisher) publishAtMaxRate(ctx context.Context, duration time.Duration) error {
 	end := time.Now().Add(duration)
 	if err := p.publish(ctx, time.Time{}); err != nil {
 		return err
 	}
 	calls, ctx := errgroup.WithContext(ctx)
-	for range cap(p.pool.gate.tokens) {
+	for range cap(p.pool.limiter.tokens) {
 		calls.Go(func() error {
 			for !time.Now().After(end) {
 				if err := p.publish(ctx, time.Time{}); err != nil {
@@ -165,17 +166,17 @@ func (p *publisher) publishAtFixedRate(ctx context.Context, duration time.Durati
 	return calls.Wait()
 }
 
-// publish makes one call. If calledAt is nonzero, latency is measured from it, which
-// includes any wait at the gate.
+// publish makes one RPC. If calledAt is nonzero, latency is measured from that time and
+// so includes any wait for the limiter.
 func (p *publisher) publish(ctx context.Context, calledAt time.Time) error {
-	if err := p.pool.gate.acquire(ctx); err != nil {
+	if err := p.pool.limiter.acquire(ctx); err != nil {
 		return err
 	}
 	// Wait for the response even after cancellation. A publish that commits after
 	// cleanup would reopen the stream.
-	ctx, stop := withDelayedCancel(ctx, responseGrace)
+	ctx, stop := withDelayedCancel(ctx, cancelGracePeriod)
 	defer stop()
-	if p.pool.gate.frames > 1 {
+	if p.pool.limiter.frames > 1 {
 		return p.publishBatch(ctx)
 	}
 	request, err := proto.Marshal(&fanfarev1.PublishRequest{Frame: p.frame()})
@@ -206,7 +207,7 @@ func withDelayedCancel(ctx context.Context, delay time.Duration) (context.Contex
 }
 
 func (p *publisher) publishBatch(ctx context.Context) error {
-	batch := &fanfarev1.PublishBatchRequest{Frames: make([]*fanfarev1.FrameInput, p.pool.gate.frames)}
+	batch := &fanfarev1.PublishBatchRequest{Frames: make([]*fanfarev1.FrameInput, p.pool.limiter.frames)}
 	for i := range batch.Frames {
 		batch.Frames[i] = p.frame()
 	}

@@ -11,41 +11,41 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestGate_ReturnsOneTokenPerCall(t *testing.T) {
-	g := newGate(512, 64)
-	require.Equal(t, 8, cap(g.tokens))
+func TestPublishLimiter_ReturnsOneTokenPerCall(t *testing.T) {
+	l := newPublishLimiter(512, 64)
+	require.Equal(t, 8, cap(l.tokens))
 	for range 8 {
-		<-g.tokens
+		<-l.tokens
 	}
 	for _, step := range []struct {
 		frames uint64
 		tokens int
 	}{{63, 0}, {1, 1}, {130, 3}, {61, 3}, {1, 4}, {256, 8}} {
-		g.advance(step.frames)
-		require.Len(t, g.tokens, step.tokens)
+		l.advance(step.frames)
+		require.Len(t, l.tokens, step.tokens)
 	}
 }
 
-func TestGate_Drain(t *testing.T) {
+func TestPublishLimiter_Drain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := newGate(4, 1)
-		<-g.tokens
-		<-g.tokens
+		l := newPublishLimiter(4, 1)
+		<-l.tokens
+		<-l.tokens
 		startedAt := time.Now()
-		time.AfterFunc(time.Second, func() { g.advance(1) })
-		time.AfterFunc(2*time.Second, func() { g.advance(1) })
-		require.NoError(t, g.drain(t.Context()))
+		time.AfterFunc(time.Second, func() { l.advance(1) })
+		time.AfterFunc(2*time.Second, func() { l.advance(1) })
+		require.NoError(t, l.drain(t.Context()))
 		require.Equal(t, 2*time.Second, time.Since(startedAt))
-		require.Len(t, g.tokens, 4)
-		<-g.tokens
-		require.ErrorContains(t, g.drain(t.Context()), "timed out after frame 2")
+		require.Len(t, l.tokens, 4)
+		<-l.tokens
+		require.ErrorContains(t, l.drain(t.Context()), "timed out after frame 2")
 	})
 }
 
 func TestPublisher_StopsWhenPoolFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		failed := errors.New("subscriber failed")
-		p := &publisher{pool: fakePool(newGate(1, 1), 1)}
+		p := &publisher{pool: fakePool(newPublishLimiter(1, 1), 1)}
 		time.AfterFunc(time.Second, func() { p.pool.fail(failed) })
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()

@@ -114,8 +114,8 @@ func (s *Server) readAll(ctx context.Context, channel string, scopes int) error 
 	return nil
 }
 
-// oldestRequests returns a generator of subscriptions from the oldest frame, assigned
-// round-robin to scopes.
+// oldestRequests returns a function that builds the request for subscriber i. Subscribers
+// start at the oldest frame and are assigned to scopes round-robin.
 func oldestRequests(channel string, scopes ...string) func(int) *fanfarev1.SubscribeRequest {
 	return func(i int) *fanfarev1.SubscribeRequest {
 		return &fanfarev1.SubscribeRequest{Channel: channel, Scope: scopes[i%len(scopes)], Start: &fanfarev1.SubscribeRequest_Oldest{Oldest: true}}
@@ -141,7 +141,8 @@ func stormScenario() Scenario {
 	}
 }
 
-// maxStormRatio is the target for recovery time relative to the reference.
+// maxStormRatio is the target for the recovery time after a reconnect storm, as a
+// multiple of the reference server's time.
 const maxStormRatio = 1.5
 
 // maxStormQueries is the target for the number of backlog reads in one round.

@@ -8,7 +8,8 @@ import (
 	"time"
 )
 
-// Line is one result of a report. "fanfare bench --json" prints one per line.
+// Line is one row of the benchmark report. "fanfare bench --json" prints each Line as a
+// JSON object.
 type Line struct {
 	Scenario string `json:"scenario"`
 	Case     string `json:"case"`
@@ -18,8 +19,9 @@ type Line struct {
 	Value float64 `json:"value"`
 	// Values summarizes the measurements of all rounds.
 	Values Spread `json:"values"`
-	// ComparedWith names the reference. If it is empty, the next three fields are nil
-	// and Target applies to Value instead of Ratio.
+	// ComparedWith names the reference, the baseline that Value is compared with. If
+	// ComparedWith is empty, the next three fields are nil and Target applies to Value
+	// instead of Ratio.
 	ComparedWith string   `json:"compared_with,omitempty"`
 	Reference    *float64 `json:"reference"`
 	References   *Spread  `json:"references"`
@@ -53,7 +55,8 @@ type Metric struct {
 	Name, Unit string
 	// Values are the measurements, one for each round.
 	Values []float64
-	// ComparedWith names the reference. References is nil if it was not measured.
+	// ComparedWith names the reference. References is nil if the reference was not
+	// measured.
 	ComparedWith string
 	References   []float64
 	// Target applies to the ratio if ComparedWith is set, and otherwise to the value.

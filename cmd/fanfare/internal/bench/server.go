@@ -396,7 +396,7 @@ func (r *Run) prefilledServer(ctx context.Context, scopes int) (*Server, string,
 }
 
 const (
-	// These stay below the server's batch limits.
+	// Limits for each batch that Fill publishes. Both are below the server's limits.
 	batchFrames = 500
 	batchBytes  = 2 << 20
 )

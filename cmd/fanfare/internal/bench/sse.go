@@ -39,8 +39,8 @@ func sseScenario() Scenario {
 // grpcReference names the baseline for SSE in reports.
 const grpcReference = "gRPC Subscribe"
 
-// runSSE compares SSE delivery by "fanfare edge" with gRPC delivery by the server
-// behind it.
+// runSSE compares SSE delivery by "fanfare edge" with gRPC delivery by the edge's
+// upstream server.
 func runSSE(ctx context.Context, r *Run) error {
 	if r.External() {
 		r.Notef("%s %s: skipped on a running server; use --self or --database", r.Scenario, r.Case)
@@ -168,7 +168,7 @@ func openEventStreams(ctx context.Context, r *Run, server, edge *Server) (s *wor
 // openReaders opens n event streams and returns when each has caught up.
 func openReaders(ctx context.Context, address, channel string, n int) (*eventReaders, error) {
 	readers := &eventReaders{
-		pool:    &subscriberPool{conns: make([]*poolConn, n), gate: newGate(fixedRateMaxLead, 1), ready: make(chan struct{}), failed: make(chan error, 1)},
+		pool:    &subscriberPool{conns: make([]*poolConn, n), limiter: newPublishLimiter(fixedRateMaxLead, 1), ready: make(chan struct{}), failed: make(chan error, 1)},
 		sockets: make([]net.Conn, n),
 	}
 	pool := readers.pool

@@ -16,14 +16,15 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// subscriberPool is a set of live subscriptions to one stream. It verifies their order
-// and advances the gate when all of them have received a frame.
+// subscriberPool is a set of live subscriptions to one stream. It verifies the order of
+// their frames. Once all subscriptions have received a frame, it notifies the limiter,
+// which keeps the publisher from getting too far ahead.
 type subscriberPool struct {
-	conns []*poolConn
-	gate  *gate
-	// completeConns counts, per sequence modulo ringFrames, the connections on which
+	conns   []*poolConn
+	limiter *publishLimiter
+	// completeConns counts, per sequence modulo ringSize, the connections on which
 	// every subscriber has the frame.
-	completeConns [ringFrames]atomic.Int32
+	completeConns [ringSize]atomic.Int32
 
 	// remaining counts subscribers that have not caught up. The last one closes ready.
 	remaining atomic.Int64
@@ -31,9 +32,9 @@ type subscriberPool struct {
 	failed    chan error // holds the first error
 }
 
-// ringFrames is the size of the per-frame counter rings. It must exceed the number of
+// ringSize is the size of the per-frame counter rings. It must exceed the number of
 // frames by which the publisher can get ahead.
-const ringFrames = 1 << 13
+const ringSize = 1 << 13
 
 // poolConn holds the subscribers on one connection. While frames are in flight, only the
 // connection's read goroutine may access its counters and subscribers.
@@ -44,9 +45,9 @@ type poolConn struct {
 	stalled     []stalledSubscriber
 	// messages counts the messages that contained frames.
 	messages uint64
-	// received counts, per sequence modulo ringFrames, the subscribers that have the
+	// received counts, per sequence modulo ringSize, the subscribers that have the
 	// frame.
-	received [ringFrames]int32
+	received [ringSize]int32
 	// arrivals is nil unless latency is being recorded.
 	arrivals atomic.Pointer[arrivals]
 }
@@ -84,10 +85,10 @@ const stalledWindow = 16 << 10
 
 // open subscribes and waits until every subscription has caught up. The caller must
 // close the pool, even after an error.
-func (s poolConfig) open(ctx context.Context, server *Server, g *gate) (*subscriberPool, error) {
+func (s poolConfig) open(ctx context.Context, server *Server, limiter *publishLimiter) (*subscriberPool, error) {
 	s.connections = min(s.connections, s.subscribers)
 	pool := &subscriberPool{
-		conns: make([]*poolConn, s.connections), gate: g,
+		conns: make([]*poolConn, s.connections), limiter: limiter,
 		ready: make(chan struct{}), failed: make(chan error, 1),
 	}
 	if s.subscribers+s.stalled > s.connections*maxStreamsPerConnection {
@@ -212,18 +213,18 @@ func (s *subscriber) Frames(n int, first, last uint64, _ int, at time.Time) {
 }
 
 // markReceived counts one subscriber's delivery. Subscribers receive frames in order, so
-// frames also complete in order.
+// a frame cannot reach all subscribers before an earlier frame has.
 func (pc *poolConn) markReceived(first, last uint64) {
 	pool := pc.pool
 	for sequence := first; sequence <= last; sequence++ {
-		i := sequence % ringFrames
+		i := sequence % ringSize
 		if pc.received[i]++; int(pc.received[i]) < len(pc.subscribers) {
 			continue
 		}
 		pc.received[i] = 0
 		if int(pool.completeConns[i].Add(1)) == len(pool.conns) {
 			pool.completeConns[i].Store(0)
-			pool.gate.advance(1)
+			pool.limiter.advance(1)
 		}
 	}
 }
@@ -288,7 +289,7 @@ func (pool *subscriberPool) messages() (n uint64) {
 
 // verifyStalled checks that the stalled subscriptions really fell behind.
 func (pool *subscriberPool) verifyStalled() error {
-	published := pool.gate.delivered.Load()
+	published := pool.limiter.delivered.Load()
 	for _, pc := range pool.conns {
 		for i := range pc.stalled {
 			if pc.stalled[i].frames.Load() >= published {

@@ -13,8 +13,8 @@ import (
 
 // fakePool returns a pool without sockets, given the number of subscribers per
 // connection.
-func fakePool(g *gate, subscribers ...int) *subscriberPool {
-	pool := &subscriberPool{gate: g, ready: make(chan struct{}), failed: make(chan error, 1)}
+func fakePool(limiter *publishLimiter, subscribers ...int) *subscriberPool {
+	pool := &subscriberPool{limiter: limiter, ready: make(chan struct{}), failed: make(chan error, 1)}
 	for _, n := range subscribers {
 		pc := &poolConn{pool: pool, subscribers: make([]subscriber, n)}
 		for i := range pc.subscribers {
@@ -31,9 +31,9 @@ func (s *subscriber) receive(first, last uint64) {
 }
 
 func TestSubscriberPool_WaitsForSlowestSubscriber(t *testing.T) {
-	pool := fakePool(newGate(10, 1), 2, 1)
+	pool := fakePool(newPublishLimiter(10, 1), 2, 1)
 	for range 3 {
-		<-pool.gate.tokens
+		<-pool.limiter.tokens
 	}
 	for _, step := range []struct {
 		conn, subscriber int
@@ -48,9 +48,9 @@ func TestSubscriberPool_WaitsForSlowestSubscriber(t *testing.T) {
 		{1, 0, 3, 3, 3},
 	} {
 		pool.conns[step.conn].subscribers[step.subscriber].receive(step.first, step.last)
-		require.Equal(t, step.delivered, pool.gate.delivered.Load())
+		require.Equal(t, step.delivered, pool.limiter.delivered.Load())
 	}
-	require.Len(t, pool.gate.tokens, 10)
+	require.Len(t, pool.limiter.tokens, 10)
 	require.Equal(t, uint64(5), pool.messages())
 }
 
@@ -68,9 +68,9 @@ func TestSubscriberPool_VerifiesDeliveries(t *testing.T) {
 		{"OK status", func(s *subscriber) { s.End(nil) }, "EOF"},
 		{"closed locally", func(s *subscriber) { s.End(load.ErrClosed) }, ""},
 	} {
-		pool := fakePool(newGate(100, 1), 1)
+		pool := fakePool(newPublishLimiter(100, 1), 1)
 		for range 10 {
-			<-pool.gate.tokens
+			<-pool.limiter.tokens
 		}
 		c.do(&pool.conns[0].subscribers[0])
 		if c.want == "" {
@@ -82,14 +82,14 @@ func TestSubscriberPool_VerifiesDeliveries(t *testing.T) {
 }
 
 func TestSubscriberPool_VerifiesStalledSubscribers(t *testing.T) {
-	pool := fakePool(newGate(100, 1), 1)
+	pool := fakePool(newPublishLimiter(100, 1), 1)
 	pc := pool.conns[0]
 	pc.stalled = make([]stalledSubscriber, 1)
 	stalled := &pc.stalled[0]
 	stalled.conn = pc
 	stalled.Subscribed(0, time.Now())
 	for range 3 {
-		<-pool.gate.tokens
+		<-pool.limiter.tokens
 	}
 	pc.subscribers[0].receive(1, 3)
 	stalled.Frames(2, 1, 2, 200, time.Now())

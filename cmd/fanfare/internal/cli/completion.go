@@ -41,7 +41,8 @@ var flagValues = map[string][]cobra.Completion{
 	"database":         {"postgres://"},
 }
 
-// prefixFlags have suggestions that may be incomplete, so no space is appended.
+// prefixFlags are flags whose suggestions may be only the start of a value, such as
+// "postgres://", so the shell must not append a space.
 var prefixFlags = []string{"grpc", "server", "store", "database"}
 
 // Flags that complete to paths.

@@ -46,7 +46,8 @@ func (c *connection) addFlags(cmd *cobra.Command) {
 	c.token.addFlags(cmd)
 }
 
-// serverFlag is the pflag.Value of --server. It counts repeats, which pflag would ignore.
+// serverFlag is the pflag.Value of --server. It counts how often the flag is given,
+// because pflag would silently keep only the last value.
 type serverFlag struct{ c *connection }
 
 func (f serverFlag) Set(value string) error {

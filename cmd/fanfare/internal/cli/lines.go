@@ -37,8 +37,9 @@ var (
 type linePublisher struct {
 	call     fanfarev1.FanfareService_PublishStreamClient
 	template *fanfarev1.FrameInput
-	// window holds the input size, in bytes, of each line that is sent but not yet
-	// settled (see lineOutcomes).
+	// window limits the lines in flight. It holds the size in bytes of each line that is
+	// sent but not yet settled. A line is settled once it and all earlier lines have an
+	// outcome.
 	window chan int64
 	// failed is closed to stop sending, after a rejected line or an output error.
 	failed   chan struct{}
@@ -68,8 +69,8 @@ func (p *program) publishLines(ctx context.Context, o *publishOptions, template 
 		return o.explainError(ctx, err)
 	}
 	bar := p.progressBar(p.stdin)
-	// The buffer holds the positions of a full window, so flushes fall on line
-	// boundaries.
+	// The buffer has room for maxLinesInFlight positions, so a flush never splits an
+	// output line.
 	out := bufio.NewWriterSize(bar.Wrap(p.stdout), 64<<10)
 	publisher := &linePublisher{
 		call:     call,
@@ -298,8 +299,9 @@ func (r *linePublisher) print(settled []*fanfarev1.PublishStreamResponse) error 
 	return nil
 }
 
-// finish prints the positions that were queued behind missing responses. Unless every
-// line was published, it returns an error that accounts for all lines.
+// finish prints the positions that were held back because an earlier line got no
+// response. Unless every line was published, it returns an error that accounts for all
+// lines.
 func (r *linePublisher) finish(ctx context.Context, callErr error, sent sentLines, o *publishOptions) error {
 	// A draining server responds to every request that it accepted, so the rest were not
 	// stored. An unimplemented RPC stores nothing. After any other failure, the outcome is

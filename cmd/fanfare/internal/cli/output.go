@@ -14,7 +14,8 @@ import (
 func (p *program) display(w io.Writer) term.Display {
 	terminal := term.IsTerminal(w)
 	d := term.Display{Terminal: terminal, Redraw: terminal && p.env["TERM"] != "dumb"}
-	// Usage errors are printed before the environment is applied, so check it here too.
+	// Usage errors are printed before environment variables are copied to flags, so read
+	// FANFARE_COLOR directly.
 	switch cmp.Or(p.color, colorMode(p.env[envVarName("color")])) {
 	case colorAlways:
 		d.Colors = true
@@ -26,8 +27,8 @@ func (p *program) display(w io.Writer) term.Display {
 }
 
 // progressBar returns a bar on standard error. dataStream is the command's input or
-// output. If that is a terminal, the result is nil, because the bar would mix with typed
-// or printed frames.
+// output. If dataStream is a terminal, the result is nil, because the bar would mix with
+// typed or printed frames.
 func (p *program) progressBar(dataStream any) *term.ProgressBar {
 	if term.IsTerminal(dataStream) {
 		return nil

@@ -465,7 +465,8 @@ type sources struct{ backlog, retentionAge, streamRetention source }
 
 // sources finds the policy that supplies each of t's effective limits.
 func (s policySet) sources(t policyTarget) sources {
-	// Reuse the resolution rules by replacing each policy's values with its index.
+	// Replace each policy's limits with the policy's index and resolve them as usual.
+	// Each resolved value is then the index of the policy that supplied it.
 	count := len(s.policies)
 	indexed := policySet{builtIn: backlog.Bounds{Backlog: uint64(count), RetentionAge: time.Duration(count), StreamRetention: time.Duration(count)}}
 	for i, p := range s.policies {

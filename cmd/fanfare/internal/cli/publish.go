@@ -36,7 +36,7 @@ type publishOptions struct {
 	json                   bool
 }
 
-// verb describes a successful publish in messages.
+// verb returns the word that messages use for a successful publish.
 func (o *publishOptions) verb() string {
 	if o.ephemeral {
 		return "published"

@@ -44,7 +44,8 @@ type serveOptions struct {
 const (
 	defaultMaxSubscriptions        = 100_000
 	defaultMaxSessionSubscriptions = 100_000
-	// subscriptionsCeiling is well above the capacity of one machine.
+	// subscriptionsCeiling is the largest value that the subscription limit flags accept.
+	// It is well above the capacity of one machine.
 	subscriptionsCeiling = 10_000_000
 	// minStreamAge prevents clients from spending all their time reconnecting.
 	minStreamAge = time.Second
@@ -226,7 +227,8 @@ func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.
 	cfg := app.ServeConfig{
 		Migrate:     o.migrate == "auto",
 		GRPCAddress: o.grpc,
-		// A second server on a host should need only a different --grpc.
+		// Tolerate a conflict on the default HTTP port, so that a second server on the
+		// same host can start with just a different --grpc address.
 		HTTPOptional: !o.httpSet,
 		DrainDelay:   o.drainDelay,
 		Service: service.Config{

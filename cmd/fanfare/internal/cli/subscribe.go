@@ -111,7 +111,7 @@ func (o *subscribeOptions) parseStart(cmd *cobra.Command) (clientlib.Start, erro
 }
 
 func (p *program) subscribe(ctx context.Context, o *subscribeOptions, stream clientlib.Stream, start clientlib.Start) error {
-	conn, err := o.dialWith() // clientlib adds the token, so that it can renew it
+	conn, err := o.dialWith() // no credentials here: clientlib sends and renews the token
 	if err != nil {
 		return err
 	}
@@ -170,7 +170,7 @@ type eventPrinter struct {
 	subscribed bool   // a Subscribed event has been received
 
 	bar         *term.ProgressBar
-	replayStart uint64 // the sequence number at which the bar is empty
+	replayStart uint64 // the sequence number at which the progress bar shows 0%
 }
 
 // run prints events until the subscription ends. It returns io.EOF when the stream is

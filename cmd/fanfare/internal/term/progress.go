@@ -14,7 +14,8 @@ import (
 const (
 	// ProgressDelay is how long an operation runs before its bar appears.
 	ProgressDelay = 500 * time.Millisecond
-	// redrawInterval applies even without progress, so that the displayed rate decays.
+	// redrawInterval is the time between redraws. The bar is redrawn even without
+	// progress, so that the displayed rate falls during a stall.
 	redrawInterval = 100 * time.Millisecond
 	barWidth       = 30
 	// minBarColumns is the narrowest terminal on which the bar and its labels fit.
@@ -97,8 +98,8 @@ func (p *ProgressBar) Set(done int64) {
 	defer p.mu.Unlock()
 	p.done = max(p.done, done)
 	if p.total > 0 {
-		// Stay below the total, where the library would finish the bar. An input file
-		// can grow while it is read.
+		// The library ends the bar when it reaches the total. Stay below the total,
+		// because an input file can grow while it is read.
 		p.done = min(p.done, p.total-1)
 	}
 }

@@ -33,8 +33,9 @@ const (
 	maxWindow = 1<<31 - 1
 	// initialWindow is the default flow-control window (RFC 9113, section 6.9.2).
 	initialWindow = 1<<16 - 1
-	// windowUpdateThreshold is the number of bytes consumed before a WINDOW_UPDATE.
-	// Updates are rare, yet early enough that the server never blocks.
+	// windowUpdateThreshold is the number of bytes consumed before a WINDOW_UPDATE. At
+	// half the window, updates are infrequent but are sent early enough that the server
+	// never blocks.
 	windowUpdateThreshold = maxWindow / 2
 	// maxReadFrame is the default SETTINGS_MAX_FRAME_SIZE (RFC 9113, section 6.5.2).
 	maxReadFrame = 16 << 10
@@ -52,8 +53,9 @@ var ErrStreamLimit = errors.New("connection stream limit reached")
 
 // Options tune a connection. The zero value is the default.
 type Options struct {
-	// StreamWindow is the number of bytes that a stalled subscription receives. It must
-	// be set to use SubscribeStalled. Other streams always get the maximum window.
+	// StreamWindow is the number of bytes that a stalled subscription receives before
+	// flow control blocks the server. It must be set to use SubscribeStalled. Other
+	// streams always get the maximum window.
 	StreamWindow uint32
 	// Metadata is sent with every call. Keys must be lowercase, and the map must not be
 	// modified after Dial.

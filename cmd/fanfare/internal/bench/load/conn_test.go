@@ -190,15 +190,15 @@ func TestSubscribeStalled_StopsAtWindow(t *testing.T) {
 	const window, frames = 8 << 10, 200
 	c := connect(t, startReplica(t).Addr, Options{StreamWindow: window})
 	stalled, reading := newTestHandler(), newTestHandler()
-	err := c.SubscribeStalled(liveRequest("held"), stalled)
+	err := c.SubscribeStalled(liveRequest("stalled"), stalled)
 	require.NoError(t, err)
-	err = c.Subscribe(liveRequest("held"), reading)
+	err = c.Subscribe(liveRequest("stalled"), reading)
 	require.NoError(t, err)
 	for _, f := range []*testHandler{stalled, reading} {
 		f.await(t, "CaughtUp", func() bool { return len(f.notices) > 0 })
 	}
 	for range frames {
-		publish(t, c, &fanfarev1.FrameInput{Channel: "held", Payload: make([]byte, 200)})
+		publish(t, c, &fanfarev1.FrameInput{Channel: "stalled", Payload: make([]byte, 200)})
 	}
 	reading.awaitFrame(t, frames)
 	stalled.mu.Lock()
@@ -212,7 +212,7 @@ func TestSubscribeStalled_StopsAtWindow(t *testing.T) {
 
 func TestSubscribeStalled_RequiresWindow(t *testing.T) {
 	c := connect(t, startReplica(t).Addr, Options{})
-	require.Error(t, c.SubscribeStalled(liveRequest("held"), newTestHandler()))
+	require.Error(t, c.SubscribeStalled(liveRequest("stalled"), newTestHandler()))
 }
 
 func TestConn_ReturnsServerStatus(t *testing.T) {

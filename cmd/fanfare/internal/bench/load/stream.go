@@ -90,8 +90,9 @@ func (s *stream) deliverMessages(b []byte, at time.Time) ([]byte, error) {
 	return b, nil
 }
 
-// open starts a call and sends as much of the request as flow control allows. A stalled
-// stream keeps its initial receive window.
+// open starts a call and sends as much of the request as flow control allows. If stalled
+// is true, the receive window is never enlarged, which simulates a client that stops
+// reading.
 func (c *Conn) open(method string, request []byte, r receiver, stalled bool) (*stream, error) {
 	unsent := make([]byte, prefixBytes, prefixBytes+len(request))
 	binary.BigEndian.PutUint32(unsent[1:], uint32(len(request)))

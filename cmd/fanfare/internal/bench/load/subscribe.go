@@ -254,7 +254,8 @@ func (o *OrderChecker) Notice(kind NoticeKind) {
 	}
 }
 
-// Last returns the last durable sequence received, or the start if there is none.
+// Last returns the last durable sequence received, or the sequence passed to Begin if no
+// frame has arrived.
 func (o *OrderChecker) Last() uint64 { return o.last }
 
 // Durable returns the number of durable frames received.
