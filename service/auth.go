@@ -37,8 +37,8 @@ func (s *Server) authenticateUnary(ctx context.Context, req any, info *grpc.Unar
 }
 
 func (s *Server) authenticateStream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-	// Verify on a temporary goroutine. Parsing a JWT would double this goroutine's stack
-	// to 16 KiB, and it would keep that memory for as long as the call lasts.
+	// Verify on a temporary goroutine. Parsing a JWT would double this goroutine's stack to
+	// 16 KiB, and the goroutine would keep that memory for as long as the call lasts.
 	ctx := stream.Context()
 	result := make(chan error, 1)
 	go func() {
@@ -71,9 +71,9 @@ func (s *Server) authenticate(ctx context.Context, method string) (context.Conte
 	return auth.NewContext(ctx, caller), nil
 }
 
-// verifyCaller verifies the call's bearer token. Calls over a Unix socket need none,
-// because the socket's file mode controls access, but a token that they do send still
-// applies.
+// verifyCaller verifies the call's bearer token. Calls over a Unix socket need no token,
+// because the socket's file mode controls access. If such a call sends a token anyway,
+// the token's permissions apply.
 func (s *Server) verifyCaller(ctx context.Context) (*auth.Identity, error) {
 	values := metadata.ValueFromIncomingContext(ctx, authorizationKey)
 	switch {

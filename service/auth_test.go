@@ -141,14 +141,16 @@ func (fx *authFixture) callOutcome(t *testing.T, ctx context.Context, method str
 	}
 	switch method {
 	case fanfarev1.FanfareService_PublishStream_FullMethodName:
-		return itemOutcome(t, response, &fanfarev1.PublishStreamResponse{}, (*fanfarev1.PublishStreamResponse).GetError)
+		return inBandOutcome(t, response, &fanfarev1.PublishStreamResponse{}, (*fanfarev1.PublishStreamResponse).GetError)
 	case fanfarev1.FanfareService_Session_FullMethodName:
-		return itemOutcome(t, response, &fanfarev1.SessionResponse{}, func(r *fanfarev1.SessionResponse) *fanfarev1.Error { return r.GetEnded().GetError() })
+		return inBandOutcome(t, response, &fanfarev1.SessionResponse{}, func(r *fanfarev1.SessionResponse) *fanfarev1.Error { return r.GetEnded().GetError() })
 	}
 	return "ok"
 }
 
-func itemOutcome[M proto.Message](t *testing.T, response []byte, m M, getError func(M) *fanfarev1.Error) string {
+// inBandOutcome decodes a streaming response into m. It returns the reason of the error
+// that the response carries, or "ok" if there is no error.
+func inBandOutcome[M proto.Message](t *testing.T, response []byte, m M, getError func(M) *fanfarev1.Error) string {
 	t.Helper()
 	require.NoError(t, proto.Unmarshal(response, m))
 	if e := getError(m); e != nil {
@@ -160,7 +162,7 @@ func itemOutcome[M proto.Message](t *testing.T, response []byte, m M, getError f
 func TestAuth_DeniesUnlistedMethod(t *testing.T) {
 	t.Parallel()
 	fx := newAuthFixture(t)
-	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs("authorization", "Bearer "+fx.verifier.Internal()))
+	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs("authorization", "Bearer "+fx.verifier.InternalToken()))
 	_, err := fx.authenticate(ctx, "/x/Y")
 	requireReason(t, err, "PERMISSION_DENIED")
 }
@@ -307,7 +309,7 @@ func TestAuth_InternalToken(t *testing.T) {
 	t.Parallel()
 	fx := newAuthFixture(t)
 	for m := range methods {
-		assert.Equal(t, "ok", fx.callOutcome(t, withAuthorization(t.Context(), "bearer "+fx.verifier.Internal()), m), m)
+		assert.Equal(t, "ok", fx.callOutcome(t, withAuthorization(t.Context(), "bearer "+fx.verifier.InternalToken()), m), m)
 	}
 }
 
@@ -322,8 +324,8 @@ func TestAuth_TokensDoNotLeak(t *testing.T) {
 	parts := strings.Split(good, ".")
 	tokens := []string{
 		good, foreign, good + "x", good[:len(good)-7], parts[0] + "." + parts[1] + ".", parts[1] + "." + parts[0] + "." + parts[2],
-		"eyJhbGciOiJub25lIn0." + parts[1] + ".", strings.Repeat("long-opaque-token-", 500), "short-opaque-token", fx.verifier.Internal() + "x",
-		fx.verifier.Internal(),
+		"eyJhbGciOiJub25lIn0." + parts[1] + ".", strings.Repeat("long-opaque-token-", 500), "short-opaque-token", fx.verifier.InternalToken() + "x",
+		fx.verifier.InternalToken(),
 	}
 	var clientErrors, loggedErrors strings.Builder
 	for _, token := range tokens {

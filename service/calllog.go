@@ -74,9 +74,9 @@ func (l *callLog) logCall(ctx context.Context, fullMethod string, err error, dur
 	l.write(ctx, level, fullMethod+code.String()+reason.String(), "finished call", fields)
 }
 
-// logItem logs the failure of one frame or subscription within a streaming call.
+// logInBandError logs the failure of one frame or subscription within a streaming call.
 // message must be a constant.
-func (l *callLog) logItem(ctx context.Context, message string, err *rpcError) {
+func (l *callLog) logInBandError(ctx context.Context, message string, err *rpcError) {
 	code, reason := err.code.String(), reasonName(err.reason)
 	fields := append(peerFields(ctx), "grpc.code", code, "reason", reason, "grpc.error", err.Error())
 	l.write(ctx, callLevel(err.code, err.reason), message+code+reason, message, fields)

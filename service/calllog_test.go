@@ -32,9 +32,10 @@ func TestCallLog_Sampling(t *testing.T) {
 		const repeats = 50
 		logs := &testenv.Logs{}
 		l := newCallLog(logs.Logger())
-		// The cases share one log, so each also shows that earlier keys do not suppress it.
+		// The cases share one log, so they also show that each method, code and reason is
+		// sampled separately.
 		for _, tt := range []struct {
-			method string // empty for an item within a streaming call
+			method string // empty for a frame or subscription error within a streaming call
 			err    error
 			level  string
 			want   int
@@ -53,7 +54,7 @@ func TestCallLog_Sampling(t *testing.T) {
 			before := len(logs.Lines("level=" + tt.level))
 			for range repeats {
 				if tt.method == "" {
-					l.logItem(t.Context(), "item failed", toRPCError(tt.err))
+					l.logInBandError(t.Context(), "item failed", toRPCError(tt.err))
 				} else {
 					l.logCall(t.Context(), tt.method, toRPCError(tt.err), 0)
 				}

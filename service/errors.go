@@ -137,7 +137,8 @@ func internalError(err error) *rpcError {
 	}
 }
 
-// toReadError is toRPCError for read-only calls. It omits "nothing was stored".
+// toReadError is toRPCError for read-only calls. It omits "nothing was stored" from the
+// STORE_UNAVAILABLE message.
 func toReadError(err error) *rpcError {
 	return toRPCError(err).withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_STORE_UNAVAILABLE, backlog.ErrUnavailable.Error())
 }
@@ -283,8 +284,8 @@ func storeError(err error) *rpcError {
 	return nil
 }
 
-// trimCause removes the sentinel's text from err if message already starts with it, so
-// that the log does not repeat it. It returns nil if no text remains.
+// trimCause removes the sentinel's text from err if message already starts with that
+// text, to avoid repetition in the log. It returns nil if no text remains.
 func trimCause(err, sentinel error, message string) error {
 	repeated := sentinel.Error()
 	if !strings.HasPrefix(message, repeated) {

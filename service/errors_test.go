@@ -69,9 +69,9 @@ func TestRPCError_Mapping(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			rpcErr := toRPCError(test.err)
-			st, item := status.Convert(rpcErr), rpcErr.toProto()
+			st, inBand := status.Convert(rpcErr), rpcErr.toProto()
 			require.Equal(t, test.code, st.Code())
-			require.NotContains(t, st.String()+item.String(), "10.0.0.7")
+			require.NotContains(t, st.String()+inBand.String(), "10.0.0.7")
 			if strings.Contains(test.err.Error(), driverText) && test.reason != "PUBLISH_QUEUE_FULL" {
 				require.ErrorContains(t, rpcErr, driverText, "the log must include the cause")
 			}
@@ -97,9 +97,9 @@ func TestRPCError_Mapping(t *testing.T) {
 			require.Equal(t, test.field, got.field)
 			require.Equal(t, test.retry, got.retry)
 			require.Equal(t, test.head, got.position)
-			require.EqualValues(t, test.code, item.GetCode())
-			require.Equal(t, test.field, item.GetField())
-			require.Equal(t, test.retry, item.GetRetryIn() != nil)
+			require.EqualValues(t, test.code, inBand.GetCode())
+			require.Equal(t, test.field, inBand.GetField())
+			require.Equal(t, test.retry, inBand.GetRetryIn() != nil)
 		})
 	}
 }

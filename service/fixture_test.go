@@ -450,11 +450,11 @@ type fakeSession struct {
 	requests chan *fanfarev1.SessionRequest
 	received []*fanfarev1.SessionResponse
 	// subs holds the subscriptions that have not ended.
-	subs map[uint32]*fakeMember
+	subs map[uint32]*fakeSubscription
 }
 
-// fakeMember is the client's view of one subscription.
-type fakeMember struct {
+// fakeSubscription is the client's view of one subscription.
+type fakeSubscription struct {
 	// frameCount is the number of frames received.
 	frameCount int
 	// notices holds the field names of the notices received.
@@ -487,7 +487,7 @@ func (fx *fixture) startSession(c *grpcsend.Conn) *fakeSession {
 	s := &fakeSession{
 		fakeCall: &fakeCall{fixture: fx, stream: &quotaStream{t: fx.t, ctx: ctx, quota: grpcsend.WriteQuota}, cancel: cancel, ended: make(chan error, 1)},
 		requests: make(chan *fanfarev1.SessionRequest, 10_000),
-		subs:     make(map[uint32]*fakeMember),
+		subs:     make(map[uint32]*fakeSubscription),
 	}
 	call := &sessionStream{s.stream, s.requests}
 	fx.tasks.Go(func() {
@@ -510,7 +510,7 @@ func (s *fakeSession) subscribe(id uint32, name backlog.StreamName) {
 }
 
 func (s *fakeSession) subscribeWithCredit(id uint32, name backlog.StreamName, credit *uint64) {
-	m := &fakeMember{}
+	m := &fakeSubscription{}
 	if credit != nil {
 		m.credit = new(int64(*credit))
 	}
@@ -579,7 +579,7 @@ func (s *fakeSession) check(r *fanfarev1.SessionResponse) error {
 		if m == nil {
 			return fmt.Errorf("unknown subscription %d", id)
 		}
-		if err := s.checkMember(m, r); err != nil {
+		if err := s.checkSubscription(m, r); err != nil {
 			return fmt.Errorf("subscription %d: %w", id, err)
 		}
 		switch r.GetNotice().(type) {
@@ -590,7 +590,7 @@ func (s *fakeSession) check(r *fanfarev1.SessionResponse) error {
 	return nil
 }
 
-func (s *fakeSession) checkMember(m *fakeMember, r *fanfarev1.SessionResponse) error {
+func (s *fakeSession) checkSubscription(m *fakeSubscription, r *fanfarev1.SessionResponse) error {
 	if m.credit != nil && len(r.GetFrames()) > 0 {
 		if *m.credit <= 0 {
 			return fmt.Errorf("frames sent with %d bytes of credit", *m.credit)
@@ -640,7 +640,7 @@ func countFrameMessages(responses []*fanfarev1.SessionResponse) (n int) {
 }
 
 func (s *fakeSession) sendSubscribe(r *fanfarev1.SessionSubscribe) {
-	s.subs[r.GetSubscriptionId()] = &fakeMember{}
+	s.subs[r.GetSubscriptionId()] = &fakeSubscription{}
 	s.requests <- &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{Subscribe: r}}
 }
 

@@ -251,7 +251,7 @@ func (h *healthService) updateState(change func(s *healthState)) {
 	if ready {
 		h.logger.Info("ready")
 	} else {
-		h.logger.Warn("not ready", "store", s.store.String(), "channel", s.bus.String())
+		h.logger.Warn("not ready", "store", s.store.String(), "bus", s.bus.String())
 	}
 	h.publishReadinessLocked()
 }
@@ -339,7 +339,7 @@ type healthz struct {
 	Readiness
 	// Warnings is empty, not null, if there are none.
 	Warnings []healthzWarning `json:"warnings"`
-	Channel  healthzChannel   `json:"channel"`
+	Bus      healthzBus       `json:"channel"`
 	Store    healthzStore     `json:"store"`
 	Hub      healthzHub       `json:"hub"`
 	// Published counts the durable and ephemeral frames published through this server
@@ -399,7 +399,9 @@ func (s *Server) healthzWarnings() []healthzWarning {
 	return warnings
 }
 
-type healthzChannel struct {
+// healthzBus is the state of the bus, the hub's source of announcements. Its JSON key,
+// "channel", refers to PostgreSQL's notify channel, not to a stream's channel.
+type healthzBus struct {
 	// Kind is BusPostgreSQL, BusPoll or BusInProcess.
 	Kind      string    `json:"kind"`
 	Listening bool      `json:"listening"`
@@ -462,7 +464,7 @@ func (s *Server) buildHealthz(state *healthState) healthz {
 	return healthz{
 		Readiness: NewReadiness(state.since, state.draining, reasons),
 		Warnings:  s.healthzWarnings(),
-		Channel:   healthzChannel{Kind: s.cfg.BusKind, Listening: state.bus.healthy(), Since: healthzTime(state.bus.since)},
+		Bus:       healthzBus{Kind: s.cfg.BusKind, Listening: state.bus.healthy(), Since: healthzTime(state.bus.since)},
 		Store:     healthzStore{Reachable: state.store.healthy(), Since: healthzTime(state.store.since)},
 		Hub:       s.healthzHub(),
 		Published: s.publishes.Load(),

@@ -160,7 +160,8 @@ func readHealthz(t *testing.T, s *Server) (code int, document healthz) {
 	return response.Code, document
 }
 
-// Operators and probes depend on these field names.
+// Operators and probes depend on these field names. The "channel" object describes the
+// bus, which receives announcements on PostgreSQL's notify channel.
 func TestHealthz_Format(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) { // time is 2000-01-01T00:00:00Z
@@ -213,7 +214,8 @@ func TestHealthz_FollowsOutages(t *testing.T) {
 		const noListener = "listener is not connected"
 		noStore := backlog.ErrUnavailable.Error()
 		// check sleeps for d, then verifies both /healthz and the gRPC health service.
-		check := func(d time.Duration, ready bool, since time.Duration, reasons ...string) healthz {
+		// The readiness must have last changed about changedAt after the start of the test.
+		check := func(d time.Duration, ready bool, changedAt time.Duration, reasons ...string) healthz {
 			t.Helper()
 			time.Sleep(d)
 			fx.requireReady(ready)
@@ -225,7 +227,7 @@ func TestHealthz_FollowsOutages(t *testing.T) {
 			require.Equal(t, wantCode, code)
 			require.Equal(t, status, document.Status)
 			require.ElementsMatch(t, reasons, document.Reasons)
-			requireBetween(t, document.Since.Sub(start), since, since+pingInterval+outageTolerance)
+			requireBetween(t, document.Since.Sub(start), changedAt, changedAt+pingInterval+outageTolerance)
 			return document
 		}
 		check(0, false, 0, "store has not responded yet", noListener)
@@ -237,13 +239,13 @@ func TestHealthz_FollowsOutages(t *testing.T) {
 			// A brief disconnect is visible but does not affect readiness.
 			bus.setSessionID(0)
 			document := check(500*time.Millisecond, true, time.Minute)
-			require.False(t, document.Channel.Listening)
-			require.WithinDuration(t, document.Now, document.Channel.Since, time.Second)
+			require.False(t, document.Bus.Listening)
+			require.WithinDuration(t, document.Now, document.Bus.Since, time.Second)
 			bus.setSessionID(2)
 			document = check(time.Minute, true, time.Minute)
 			// Operators detect a flapping listener by its recent timestamp.
-			require.True(t, document.Channel.Listening)
-			require.GreaterOrEqual(t, document.Channel.Since.Sub(start), 2*time.Minute)
+			require.True(t, document.Bus.Listening)
+			require.GreaterOrEqual(t, document.Bus.Since.Sub(start), 2*time.Minute)
 
 			store.setErr(fmt.Errorf("ping: %w: %s", backlog.ErrUnavailable, driverText))
 			document = check(time.Minute, false, 3*time.Minute, noStore)
@@ -292,7 +294,7 @@ func TestHealthz_BusKind(t *testing.T) {
 		_, document := readHealthz(t, s)
 		require.Len(t, document.Reasons, 1)
 		require.Contains(t, document.Reasons[0], want)
-		require.Equal(t, cmp.Or(kind, BusPostgreSQL), document.Channel.Kind)
+		require.Equal(t, cmp.Or(kind, BusPostgreSQL), document.Bus.Kind)
 	}
 }
 
@@ -304,7 +306,7 @@ func TestHealthz_HidesDriverErrors(t *testing.T) {
 		h.store.markUnhealthy(time.Now().Add(-time.Minute), toReadError(withDriverError(backlog.ErrUnavailable)))
 	})
 	require.NotContains(t, serveHTTP(t, s, http.MethodGet, "/healthz").Body.String(), "10.0.0.7")
-	require.Len(t, logs.Lines(driverText, "channel=healthy"), 1)
+	require.Len(t, logs.Lines(driverText, "bus=healthy"), 1)
 }
 
 func TestHealthz_MethodsAndHeaders(t *testing.T) {

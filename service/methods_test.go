@@ -31,10 +31,10 @@ func TestMethods_MatchServiceDescriptors(t *testing.T) {
 			assert.Equal(t, m.Public, m.action == 0, "%s: action", name)
 			assert.Equal(t, m.action == auth.Publish, m.Publishes, "%s: Publishes", name)
 			assert.Equal(t, desc.IsClientStream, m.GRPCOnly, "%s: GRPCOnly", name)
-			own := strings.HasPrefix(service, "fanfare.")
-			assert.Equal(t, own && m.Streaming, m.handlesDrainAndExpiry, "%s: handlesDrainAndExpiry", name)
+			isFanfare := strings.HasPrefix(service, "fanfare.")
+			assert.Equal(t, isFanfare && m.Streaming, m.handlesDrainAndExpiry, "%s: handlesDrainAndExpiry", name)
 			paged := strings.HasPrefix(desc.Name, "List") || strings.HasPrefix(desc.Name, "Read")
-			assert.Equal(t, own && paged, m.largeResponse, "%s: largeResponse", name)
+			assert.Equal(t, isFanfare && paged, m.largeResponse, "%s: largeResponse", name)
 		}
 	}
 	require.Empty(t, unmatched, "the table lists methods that are not registered")

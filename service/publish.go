@@ -47,9 +47,9 @@ func (s *Server) PublishBatch(ctx context.Context, req *fanfarev1.PublishBatchRe
 	return &fanfarev1.PublishBatchResponse{Results: results}, nil
 }
 
-// recordPublishError records a failed publish for /healthz and returns its status.
-// If any frame lacks an idempotency key, as
-// ephemeral frames always do, the OUTCOME_UNKNOWN message warns that a retry is unsafe.
+// recordPublishError records a failed publish for /healthz and returns its status. If any
+// frame lacks an idempotency key, as ephemeral frames always do, the OUTCOME_UNKNOWN
+// message warns that a retry is unsafe.
 func (s *Server) recordPublishError(err error, publications ...backlog.Publication) *rpcError {
 	rpcErr := toRPCError(err)
 	if _, ok := publishFailureAdvice[rpcErr.reason]; ok {
@@ -93,7 +93,8 @@ func toCloseError(err error) *rpcError {
 func (s *Server) recordPublish(o backlog.Outcome) *fanfarev1.PublishResponse {
 	if !o.Duplicate {
 		s.publishes.Add(1)
-		// An ephemeral frame can succeed on a full disk.
+		// Clear the failure that /healthz reports. An ephemeral frame can succeed on a full
+		// disk, so only a durable frame clears DISK_FULL.
 		if f := s.publishFailure.Load(); f != nil && (!o.Position.IsZero() || f.reason != fanfarev1.ErrorReason_ERROR_REASON_DISK_FULL) {
 			s.publishFailure.CompareAndSwap(f, nil)
 		}

@@ -181,7 +181,7 @@ func (p *publishPipeline) submit(ctx, publishCtx context.Context, request *fanfa
 
 func (p *publishPipeline) reject(id uint64, weight int64, err error) ack {
 	rpcErr := toRPCError(err)
-	p.server.callLog.logItem(p.stream.Context(), "PublishStream frame rejected", rpcErr)
+	p.server.callLog.logInBandError(p.stream.Context(), "PublishStream frame rejected", rpcErr)
 	return ack{weight: weight, response: &fanfarev1.PublishStreamResponse{
 		RequestId: id,
 		Outcome:   &fanfarev1.PublishStreamResponse_Error{Error: rpcErr.toProto()},
@@ -274,8 +274,9 @@ func closeCause(closeCtx context.Context) *rpcError {
 	return cause
 }
 
-// runSendLoop admits a streaming call and runs loop on a new goroutine. It returns the
-// loop's result, or unreadAcksError if a send exceeds the write timeout.
+// runSendLoop counts a streaming call against MaxSubscriptions and runs loop on a new
+// goroutine. It returns the loop's result, or unreadAcksError if a send exceeds the write
+// timeout.
 func (s *Server) runSendLoop(stream grpc.ServerStream, loop sendLoop) error {
 	conn, err := s.admitCall(stream.Context())
 	if err != nil {
@@ -317,8 +318,8 @@ func (s *Server) superviseSendLoop(w *ackWriter, done <-chan error, requestClose
 			}
 			stallTimer.Reset(timeout - blocked)
 		case <-maxAge:
-			// Unlike a drain, this is not urgent, so the full write timeout still
-			// applies.
+			// Unlike a drain, reaching MaxStreamAge is not urgent, so the full write timeout
+			// still applies.
 			requestClose(maxAgeError(reconnectDelay()))
 		case <-expired:
 			requestClose(tokenExpiredError())

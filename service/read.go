@@ -78,9 +78,9 @@ func (s *Server) readFrames(ctx context.Context, r readFramesParams) (*fanfarev1
 const originRefreshTimeout = 5 * time.Second
 
 // loadStream reads one stream from the database that the listener is connected to, which
-// prevents reads from the old primary after a switchover. An origin mismatch makes the
-// listener reconnect and may be harmless (VACUUM FULL), so the read is retried once in the
-// next listen session.
+// prevents reads from the old primary after a switchover. If the read reaches a database
+// with a different origin (history ID), the listener reconnects. The cause may be
+// harmless, such as VACUUM FULL, so the read is retried once after the reconnect.
 func (s *Server) loadStream(ctx context.Context, request backlog.LoadRequest) (backlog.LoadResult, error) {
 	session, requests := s.bus.Current(), []backlog.LoadRequest{request}
 	result, err := s.store.Load(ctx, session.Origin, requests)

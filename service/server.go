@@ -58,7 +58,7 @@ type Config struct {
 	// MAX_STREAM_AGE at a random 90-100% of this value, so that clients do not all
 	// reconnect together. A stalled call ends when its client reads again, or after
 	// WriteTimeout. Subscriptions stay open while the listener is disconnected, because
-	// they could not resume. Default: no limit.
+	// their clients could not resubscribe. Default: no limit.
 	MaxStreamAge time.Duration
 	// RejectEphemeral makes ephemeral publishes fail with EPHEMERAL_UNAVAILABLE. Set it
 	// if the bus polls instead of receiving announcements.

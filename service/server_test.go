@@ -225,7 +225,7 @@ func TestDrain_SpreadsDisconnects(t *testing.T) {
 	})
 }
 
-// However a call ends, it must release its slot exactly once.
+// However a call ends, it must release its MaxSubscriptions slot exactly once.
 func TestSlots_ReleasedExactlyOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -326,8 +326,8 @@ func TestSlots_ReleasedByUnreadTimeout(t *testing.T) {
 }
 
 // grpc-go may drop a message without freeing it, so nothing else may keep a finished
-// call's tracker alive. This test cannot use synctest, because cleanups run outside its
-// bubble.
+// call's grpcsend.Tracker alive: the slot is then released by garbage collection. This
+// test cannot use synctest, because cleanups run outside its bubble.
 func TestSlots_ReleasedByGarbageCollector(t *testing.T) {
 	t.Parallel()
 	fx := newFixture(t, func(c *Config) { c.WriteTimeout, c.UnreadTimeout = 10*time.Millisecond, time.Hour })

@@ -30,7 +30,8 @@ const (
 
 // session is the messageSource of a Session call. One goroutine handles requests, doing
 // bounded work for each. The streamWriter sends control responses first, and then one
-// message per subscriptionGroup in round-robin order.
+// message per subscriptionGroup in round-robin order. A member is one subscription, and a
+// group holds the members that are at the same position in the same stream.
 type session struct {
 	streamWriter
 	requests grpc.BidiStreamingServer[fanfarev1.SessionRequest, fanfarev1.SessionResponse]
@@ -204,14 +205,14 @@ func (s *session) setNoticeLocked(notice *fanfarev1.SessionResponse) {
 
 // setDeliveryLocked makes s.current the pending message.
 func (s *session) setDeliveryLocked() {
-	t := &s.current
-	if t.Notice == nil {
-		s.setFramesLocked(t.Frames)
+	delivery := &s.current
+	if delivery.Notice == nil {
+		s.setFramesLocked(delivery.Frames)
 	} else {
-		s.setMessageLocked(noticeProto(t.Notice))
+		s.setMessageLocked(noticeProto(delivery.Notice))
 	}
-	if !t.broadcast {
-		s.pending.Suffix = t.group.encodeIDs()
+	if !delivery.broadcast {
+		s.pending.Suffix = delivery.group.encodeIDs()
 	}
 	s.pendingKind = kindDelivery
 }
@@ -269,7 +270,7 @@ func (s *session) onSentLocked() bool {
 }
 
 // advanceGroupLocked updates the group of s.current after the delivery was sent or
-// skipped, and requeues the group if it may have more.
+// skipped, and requeues the group if it may have more deliveries.
 func (s *session) advanceGroupLocked() {
 	g, d := s.current.group, s.current.Delivery
 	s.current = groupDelivery{}
@@ -442,7 +443,7 @@ func validateSubscriptionID(request string, id uint32) error {
 }
 
 func (s *session) queueEndedLocked(rpcErr *rpcError, ids ...uint32) {
-	s.server.callLog.logItem(s.stream.Context(), "session subscription failed", rpcErr)
+	s.server.callLog.logInBandError(s.stream.Context(), "session subscription failed", rpcErr)
 	s.queueControlLocked(&fanfarev1.SessionResponse{
 		Notice:          &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{Error: rpcErr.toProto()}},
 		SubscriptionIds: ids,

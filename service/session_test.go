@@ -223,8 +223,8 @@ func TestSession_RequestBackpressure(t *testing.T) {
 	})
 }
 
-// Frames need credit but notices do not. Subscriptions split by credit and merge again
-// once they catch up.
+// Frames need credit but notices do not. A subscription that runs out of credit stops
+// sharing messages with the others, and shares them again once it catches up.
 func TestSession_Credit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -369,11 +369,12 @@ func TestSession_PanicIsIsolated(t *testing.T) {
 	})
 }
 
-// A Status broadcast is fetched through one group. It must still be sent if that group
-// unsubscribes while the writer is blocked, because the other groups drop their copies.
+// The session fetches a Status notice through one subscriptionGroup and broadcasts it to
+// all subscriptions. The notice must still be sent if that group unsubscribes while the
+// writer is blocked, because the other groups drop their copies.
 func TestSession_StatusSurvivesUnsubscribe(t *testing.T) {
 	t.Parallel()
-	for survivor := range uint32(3) { // any group may be the one that fetched it
+	for survivor := range uint32(3) { // any group may be the one that fetched the notice
 		synctest.Test(t, func(t *testing.T) {
 			fx := newFixtureWithHub(t, hub.Config{StatusNotices: true}, nil)
 			s := fx.startSession(newConn())
@@ -622,7 +623,7 @@ func TestSession_SharesReplay(t *testing.T) {
 	})
 }
 
-func TestSession_IDsFitInSuffix(t *testing.T) {
+func TestSession_EncodedIDsFitInMaxSuffixBytes(t *testing.T) {
 	t.Parallel()
 	g := &subscriptionGroup{members: slices.Repeat([]*member{{id: math.MaxUint32}}, maxIDsPerMessage)}
 	require.LessOrEqual(t, len(*g.encodeIDs()), grpcsend.MaxSuffixBytes)

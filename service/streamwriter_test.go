@@ -86,7 +86,8 @@ func TestStreamWriter_NoTimerForDistantDeadline(t *testing.T) {
 	require.Nil(t, w.timer)
 }
 
-// Calls start, end and receive frames at random. None may be silent for more than a heartbeat.
+// Calls start, end and receive frames at random. None may be silent for more than a
+// heartbeat interval.
 func TestHeartbeat_NeverLate(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -216,7 +217,7 @@ func TestWriteTimeout_StartedByBlockedHeartbeat(t *testing.T) {
 }
 
 // A flush at the in-flight limit must not start the write timeout if it has nothing to
-// send, because only a later send would stop it.
+// send, because only a later send would stop the timeout.
 func TestWriteTimeout_NotStartedWithoutPendingMessage(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -277,7 +278,8 @@ func TestWriteTimeout_NotExtendedByMaxAge(t *testing.T) {
 	})
 }
 
-// A read and the write timeout are handled in the same flush. The read must win.
+// A read and the write timeout are handled in the same flush. The read must prevent the
+// timeout.
 func TestWriteTimeout_ReadJustBeforeDeadline(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -117,8 +117,8 @@ func (c *subscribeCall) writeTimeoutErrorLocked() *rpcError {
 	return writeTimeoutError(c.server.cfg.WriteTimeout, c.sentPosition)
 }
 
-// exitError also maps errors from the hub subscription. io.EOF, which follows Closed,
-// becomes OK.
+// exitError returns the call's status after a send or the hub subscription fails. io.EOF,
+// which follows Closed, becomes OK.
 func (c *subscribeCall) exitError(err error) error {
 	ctx := c.stream.Context()
 	switch {

@@ -32,8 +32,8 @@ const (
 )
 
 // jwks caches an issuer's JSON Web Key Set, which one goroutine refreshes. If fetching
-// fails the last keys stay valid indefinitely, so that an issuer outage or an attack on
-// it does not lock out every client.
+// fails the last keys stay valid indefinitely, so that an outage of the issuer, or an
+// attack on the issuer, does not lock out every client.
 type jwks struct {
 	url     string
 	client  *http.Client

@@ -38,30 +38,30 @@ type issuerServer struct {
 
 func startIssuer(t *testing.T) *issuerServer {
 	t.Helper()
-	i := &issuerServer{}
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		i.fetched.Add(1)
+	server := &issuerServer{}
+	httpServer := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		server.fetched.Add(1)
 		// Avoid pooled connections: closing any parallel test's server closes them all.
 		w.Header().Set("Connection", "close")
-		i.mu.Lock()
-		respond := i.respond
-		i.mu.Unlock()
+		server.mu.Lock()
+		respond := server.respond
+		server.mu.Unlock()
 		respond(w, r)
 	}))
-	t.Cleanup(server.Close)
-	i.url = server.URL
-	i.serve(jwkSet())
-	return i
+	t.Cleanup(httpServer.Close)
+	server.url = httpServer.URL
+	server.serve(jwkSet())
+	return server
 }
 
-func (i *issuerServer) setHandler(respond http.HandlerFunc) {
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	i.respond = respond
+func (server *issuerServer) setHandler(respond http.HandlerFunc) {
+	server.mu.Lock()
+	defer server.mu.Unlock()
+	server.respond = respond
 }
 
-func (i *issuerServer) serve(set []byte) {
-	i.setHandler(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write(set) })
+func (server *issuerServer) serve(set []byte) {
+	server.setHandler(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write(set) })
 }
 
 // jwk returns the signer's public JWK, with extra fields given as name-value pairs.
@@ -92,15 +92,15 @@ func permitRefetch(v *Verifier) {
 }
 
 func TestJWKS_KeySelection(t *testing.T) {
-	i := startIssuer(t)
+	server := startIssuer(t)
 	other := newEd25519Signer()
 	secretKey := map[string]any{"kty": "oct", "kid": "secret", "k": base64.RawURLEncoding.EncodeToString(secret)}
-	i.serve(jwkSet(
+	server.serve(jwkSet(
 		jwk(rsaSigner(), "rsa", "alg", "RS256"), jwk(p256Signer(), "ec", "use", "sig"), jwk(ed25519Signer(), "ed"),
 		jwk(p384Signer(), "encryption", "use", "enc"), jwk(other, ""), secretKey,
 		map[string]any{"kty": "FUTURE", "kid": "future"},
 	))
-	v := newVerifier(t, Config{JWKSURL: i.url})
+	v := newVerifier(t, Config{JWKSURL: server.url})
 	psSigner := signer{jwt.SigningMethodPS256, rsaSigner().key}
 	for _, c := range []struct {
 		name  string
@@ -125,14 +125,14 @@ func TestJWKS_KeySelection(t *testing.T) {
 
 // Concurrent tokens for a new key share one fetch, which also drops removed keys.
 func TestJWKS_Rotation(t *testing.T) {
-	i := startIssuer(t)
+	server := startIssuer(t)
 	old, next := p256Signer(), ecSigner(jwt.SigningMethodES256, elliptic.P256())
-	i.serve(jwkSet(jwk(old, "old")))
-	v := newVerifier(t, Config{JWKSURL: i.url})
+	server.serve(jwkSet(jwk(old, "old")))
+	v := newVerifier(t, Config{JWKSURL: server.url})
 	_, err := v.Verify(t.Context(), old.sign(t, header("kid", "old")))
 	require.NoError(t, err)
-	before := i.fetched.Load()
-	i.serve(jwkSet(jwk(next, "next")))
+	before := server.fetched.Load()
+	server.serve(jwkSet(jwk(next, "next")))
 	var all sync.WaitGroup
 	for n := range 50 {
 		token := next.sign(t, header("kid", "next"), claim("n", n))
@@ -141,18 +141,18 @@ func TestJWKS_Rotation(t *testing.T) {
 		})
 	}
 	all.Wait()
-	require.EqualValues(t, 1, i.fetched.Load()-before)
+	require.EqualValues(t, 1, server.fetched.Load()-before)
 	assert.ErrorIs(t, verifyError(t, v, old.sign(t, header("kid", "old"), claim("again", true))), ErrInvalid)
 }
 
 // A token with a known kid and the wrong algorithm must not consume the rate limit
 // without fetching, or an attacker could block key rotation.
 func TestJWKS_WrongAlgorithmDoesNotBlockRotation(t *testing.T) {
-	i := startIssuer(t)
+	server := startIssuer(t)
 	next := ecSigner(jwt.SigningMethodES256, elliptic.P256())
-	i.serve(jwkSet(jwk(p256Signer(), "old")))
-	v := newVerifier(t, Config{JWKSURL: i.url})
-	i.serve(jwkSet(jwk(p256Signer(), "old"), jwk(next, "next")))
+	server.serve(jwkSet(jwk(p256Signer(), "old")))
+	v := newVerifier(t, Config{JWKSURL: server.url})
+	server.serve(jwkSet(jwk(p256Signer(), "old"), jwk(next, "next")))
 	assert.ErrorIs(t, verifyError(t, v, rsaSigner().sign(t, header("kid", "old"))), ErrInvalid)
 	assert.NoError(t, verifyError(t, v, next.sign(t, header("kid", "next"))))
 }
@@ -160,12 +160,12 @@ func TestJWKS_WrongAlgorithmDoesNotBlockRotation(t *testing.T) {
 // If fetches ended with their caller, an attacker could block key rotation by canceling
 // calls.
 func TestJWKS_FetchOutlivesCaller(t *testing.T) {
-	i := startIssuer(t)
-	i.serve(jwkSet(jwk(p256Signer(), "old")))
-	v := newVerifier(t, Config{JWKSURL: i.url})
+	server := startIssuer(t)
+	server.serve(jwkSet(jwk(p256Signer(), "old")))
+	v := newVerifier(t, Config{JWKSURL: server.url})
 	ctx, cancel := context.WithCancel(t.Context())
 	next := ecSigner(jwt.SigningMethodES256, elliptic.P256())
-	i.setHandler(func(w http.ResponseWriter, _ *http.Request) {
+	server.setHandler(func(w http.ResponseWriter, _ *http.Request) {
 		cancel()
 		_, _ = w.Write(jwkSet(jwk(next, "next")))
 	})
@@ -176,10 +176,10 @@ func TestJWKS_FetchOutlivesCaller(t *testing.T) {
 
 // An empty key set yields ErrInvalid, not the retryable ErrNoKeys.
 func TestJWKS_EmptySetRevokesKeys(t *testing.T) {
-	i := startIssuer(t)
-	i.serve(jwkSet(jwk(p256Signer(), "ec")))
-	v := newVerifier(t, Config{JWKSURL: i.url})
-	i.serve(jwkSet())
+	server := startIssuer(t)
+	server.serve(jwkSet(jwk(p256Signer(), "ec")))
+	v := newVerifier(t, Config{JWKSURL: server.url})
+	server.serve(jwkSet())
 	assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", "other"))), ErrInvalid)
 	assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", "ec"))), ErrInvalid)
 }
@@ -188,36 +188,36 @@ func TestJWKS_EmptySetRevokesKeys(t *testing.T) {
 // kid could get a valid token rejected permanently.
 func TestJWKS_FollowUpFetch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		i := newSlowIssuer(t, jwkSet(jwk(p256Signer(), "old")))
-		start := i.fetches()
-		forged := i.verify(t, p256Signer().sign(t, header("kid", "forged")))
-		i.set = jwkSet(jwk(ed25519Signer(), "next"))
-		good := i.verify(t, ed25519Signer().sign(t, header("kid", "next")))
-		unknownKey := i.verify(t, p256Signer().sign(t, header("kid", "late")))
-		i.release()
+		server := newSlowIssuer(t, jwkSet(jwk(p256Signer(), "old")))
+		start := server.fetches()
+		forged := server.verify(t, p256Signer().sign(t, header("kid", "forged")))
+		server.set = jwkSet(jwk(ed25519Signer(), "next"))
+		good := server.verify(t, ed25519Signer().sign(t, header("kid", "next")))
+		unknownKey := server.verify(t, p256Signer().sign(t, header("kid", "late")))
+		server.release()
 		if err := <-forged; !errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnknownKey) {
 			t.Errorf("forged token: got %v, want a non-retryable ErrInvalid", err)
 		}
 		synctest.Wait()
-		// There is only one follow-up. A token that arrives during it gets a retryable
-		// error.
-		duringFollowUp := i.verify(t, ed25519Signer().sign(t, header("kid", "newest")))
-		i.release()
+		// There is only one follow-up fetch. A token that arrives during that fetch gets a
+		// retryable error.
+		duringFollowUp := server.verify(t, ed25519Signer().sign(t, header("kid", "newest")))
+		server.release()
 		require.NoError(t, <-good)
 		if err := <-unknownKey; !errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnknownKey) {
 			t.Errorf("unknown key: got %v, want a non-retryable ErrInvalid", err)
 		}
 		require.ErrorIs(t, <-duringFollowUp, ErrUnknownKey)
-		require.EqualValues(t, 2, i.fetches()-start)
+		require.EqualValues(t, 2, server.fetches()-start)
 	})
 }
 
 // An unknown key is retryable until a fetch that started after the token arrived
 // succeeds.
 func TestJWKS_UnknownKeyIsRetryableUntilRefresh(t *testing.T) {
-	i := startIssuer(t)
-	i.serve(jwkSet(jwk(p256Signer(), "ec")))
-	v := newVerifier(t, Config{JWKSURL: i.url})
+	server := startIssuer(t)
+	server.serve(jwkSet(jwk(p256Signer(), "ec")))
+	v := newVerifier(t, Config{JWKSURL: server.url})
 	token := ed25519Signer().sign(t, header("kid", "unknown"))
 	check := func(label string, wantRetryable bool) {
 		t.Helper()
@@ -227,7 +227,7 @@ func TestJWKS_UnknownKeyIsRetryableUntilRefresh(t *testing.T) {
 	}
 	check("after a successful fetch", false)
 	check("while rate-limited", true)
-	i.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
+	server.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
 	permitRefetch(v)
 	check("while the issuer is unavailable", true)
 	token = p256Signer().sign(t, header("kid", "ec"), claim("exp", "soon"))
@@ -245,33 +245,33 @@ type slowIssuer struct {
 
 // newSlowIssuer must be called inside synctest.Test.
 func newSlowIssuer(t *testing.T, set []byte) *slowIssuer {
-	i := &slowIssuer{set: set, released: make(chan struct{})}
+	server := &slowIssuer{set: set, released: make(chan struct{})}
 	transport := http.DefaultTransport
 	http.DefaultTransport = roundTripper(func(*http.Request) (*http.Response, error) {
-		set := i.set
-		if i.fetched.Add(1) > 1 {
-			<-i.released
+		set := server.set
+		if server.fetched.Add(1) > 1 {
+			<-server.released
 		}
 		return &http.Response{StatusCode: http.StatusOK, Body: io.NopCloser(bytes.NewReader(set))}, nil
 	})
 	t.Cleanup(func() { http.DefaultTransport = transport })
-	i.verifier = newVerifier(t, Config{JWKSURL: "http://issuer.example/keys"})
-	return i
+	server.verifier = newVerifier(t, Config{JWKSURL: "http://issuer.example/keys"})
+	return server
 }
 
-func (i *slowIssuer) fetches() int64 { return i.fetched.Load() }
+func (server *slowIssuer) fetches() int64 { return server.fetched.Load() }
 
 // release completes the fetch in flight.
-func (i *slowIssuer) release() {
-	i.released <- struct{}{}
+func (server *slowIssuer) release() {
+	server.released <- struct{}{}
 	synctest.Wait()
 }
 
 // verify starts a verification and returns once it has blocked or finished.
-func (i *slowIssuer) verify(t *testing.T, token string) <-chan error {
+func (server *slowIssuer) verify(t *testing.T, token string) <-chan error {
 	done := make(chan error, 1)
 	go func() {
-		_, err := i.verifier.Verify(t.Context(), token)
+		_, err := server.verifier.Verify(t.Context(), token)
 		done <- err
 	}()
 	synctest.Wait()
@@ -279,21 +279,21 @@ func (i *slowIssuer) verify(t *testing.T, token string) <-chan error {
 }
 
 func TestJWKS_RateLimitsFetches(t *testing.T) {
-	i := startIssuer(t)
-	i.serve(jwkSet(jwk(p256Signer(), "ec")))
-	v := newVerifier(t, Config{JWKSURL: i.url})
+	server := startIssuer(t)
+	server.serve(jwkSet(jwk(p256Signer(), "ec")))
+	v := newVerifier(t, Config{JWKSURL: server.url})
 	start := time.Now()
 	for n := range 200 {
 		assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", fmt.Sprint(n)))), ErrInvalid)
 	}
 	allowed := 2 + int64(time.Since(start)/jwksMinInterval)
-	assert.LessOrEqual(t, i.fetched.Load(), allowed)
+	assert.LessOrEqual(t, server.fetched.Load(), allowed)
 }
 
 // The verifier starts during an issuer outage, recovers afterwards, and keeps its keys
 // through the next outage.
 func TestJWKS_IssuerOutage(t *testing.T) {
-	i := startIssuer(t)
+	server := startIssuer(t)
 	good := p256Signer().sign(t, header("kid", "ec"))
 	for name, unavailable := range map[string]http.HandlerFunc{
 		"HTTP 502":      func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) },
@@ -310,9 +310,9 @@ func TestJWKS_IssuerOutage(t *testing.T) {
 			_, _ = w.Write(jwkSet(jwk(p256Signer(), "ec"), map[string]any{"kty": "FUTURE", "x": strings.Repeat("x", maxJWKSBytes)}))
 		},
 	} {
-		i.setHandler(unavailable)
+		server.setHandler(unavailable)
 		var log bytes.Buffer
-		v, err := NewVerifier(t.Context(), Config{JWKSURL: i.url, Logger: slog.New(slog.NewTextHandler(&log, nil))})
+		v, err := NewVerifier(t.Context(), Config{JWKSURL: server.url, Logger: slog.New(slog.NewTextHandler(&log, nil))})
 		require.NoError(t, err, name)
 		want := ErrNoKeys
 		if name == "empty key set" {
@@ -322,13 +322,13 @@ func TestJWKS_IssuerOutage(t *testing.T) {
 		if logged := strings.Contains(log.String(), "JWKS fetch failed"); logged == (name == "empty key set") {
 			t.Errorf("%s: unexpected log output %q", name, log.String())
 		}
-		i.serve(jwkSet(jwk(p256Signer(), "ec")))
+		server.serve(jwkSet(jwk(p256Signer(), "ec")))
 		permitRefetch(v)
 		assert.NoError(t, verifyError(t, v, good), "%s, after recovery", name)
 		if name == "empty key set" {
 			continue // a second empty set would revoke the keys
 		}
-		i.setHandler(unavailable)
+		server.setHandler(unavailable)
 		permitRefetch(v)
 		for _, token := range []string{p256Signer().sign(t, header("kid", "unknown")), p256Signer().sign(t, header("kid", "ec"), claim("x", 1))} {
 			_, err = v.Verify(t.Context(), token)
@@ -339,30 +339,30 @@ func TestJWKS_IssuerOutage(t *testing.T) {
 
 // net/http redacts only the password from URLs in errors.
 func TestJWKS_RedactsURLInLogs(t *testing.T) {
-	i := startIssuer(t)
-	i.setHandler(func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) })
-	host := strings.TrimPrefix(i.url, "http://")
+	server := startIssuer(t)
+	server.setHandler(func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) })
+	host := strings.TrimPrefix(server.url, "http://")
 	var log bytes.Buffer
 	_, err := NewVerifier(t.Context(), Config{
 		JWKSURL: "http://hunter1:hunter2@" + host + "?api_key=hunter3&x=%68unter4",
 		Logger:  slog.New(slog.NewTextHandler(&log, nil)),
 	})
 	require.NoError(t, err)
-	assert.Contains(t, log.String(), i.url)
+	assert.Contains(t, log.String(), server.url)
 	assert.Contains(t, log.String(), "EOF")
 	assert.NotContains(t, log.String(), "unter") // also matches the percent-encoded secret
 	assert.NotContains(t, log.String(), "api_key")
 }
 
 func TestJWKS_CombinedWithStaticKeys(t *testing.T) {
-	i := startIssuer(t)
-	i.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
-	v := newVerifier(t, Config{JWKSURL: i.url, Keys: append(p256Signer().keys(t, ""), secretSigner().keys(t, "")...)})
+	server := startIssuer(t)
+	server.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
+	v := newVerifier(t, Config{JWKSURL: server.url, Keys: append(p256Signer().keys(t, ""), secretSigner().keys(t, "")...)})
 	for _, s := range []signer{p256Signer(), secretSigner()} {
 		assert.NoError(t, verifyError(t, v, s.sign(t)), s.method.Alg())
 	}
 	second := ecSigner(jwt.SigningMethodES256, elliptic.P256())
-	i.serve(jwkSet(jwk(second, "second")))
+	server.serve(jwkSet(jwk(second, "second")))
 	permitRefetch(v)
 	for _, s := range []signer{second, p256Signer()} {
 		assert.NoError(t, verifyError(t, v, s.sign(t, header("kid", "second"))))
@@ -370,11 +370,11 @@ func TestJWKS_CombinedWithStaticKeys(t *testing.T) {
 }
 
 func TestJWKS_WaitHonorsContext(t *testing.T) {
-	i := startIssuer(t)
-	i.serve(jwkSet(jwk(p256Signer(), "ec")))
-	v := newVerifier(t, Config{JWKSURL: i.url})
+	server := startIssuer(t)
+	server.serve(jwkSet(jwk(p256Signer(), "ec")))
+	v := newVerifier(t, Config{JWKSURL: server.url})
 	requested, release := make(chan struct{}), make(chan struct{})
-	i.setHandler(func(http.ResponseWriter, *http.Request) {
+	server.setHandler(func(http.ResponseWriter, *http.Request) {
 		close(requested)
 		<-release
 	})
@@ -454,12 +454,12 @@ func TestJWKS_InvalidResponseKeepsKeys(t *testing.T) {
 		`{}`, `{"error": "try again"}`, `{"keys": null}`, `{"KEYS": []}`, `{"keys": {}}`, `{"keys": "none"}`, `null`, `[]`, `[` + set + `]`, `"keys"`, "",
 		set[:len(set)-1], set + "<html>", set + set, "\xff" + set,
 	} {
-		i := startIssuer(t)
-		i.serve([]byte(set))
-		v := newVerifier(t, Config{JWKSURL: i.url})
-		i.serve([]byte(response))
+		server := startIssuer(t)
+		server.serve([]byte(set))
+		v := newVerifier(t, Config{JWKSURL: server.url})
+		server.serve([]byte(response))
 		require.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", "unknown"))), ErrInvalid, "response %q", response)
-		require.EqualValues(t, 2, i.fetched.Load(), "response %q", response)
+		require.EqualValues(t, 2, server.fetched.Load(), "response %q", response)
 		assert.NoError(t, verifyError(t, v, p256Signer().sign(t, header("kid", "ec"))), "response %q must not clear the cached key", response)
 	}
 }
@@ -493,9 +493,9 @@ func TestJWKS_SkipsUnsupportedKeys(t *testing.T) {
 		"entry is null":          nil,
 		"entry is an array":      []any{},
 	} {
-		i := startIssuer(t)
-		i.serve(must(json.Marshal(map[string]any{"keys": []any{invalid, jwk(ed25519Signer(), "good")}})))
-		v := newVerifier(t, Config{JWKSURL: i.url})
+		server := startIssuer(t)
+		server.serve(must(json.Marshal(map[string]any{"keys": []any{invalid, jwk(ed25519Signer(), "good")}})))
+		v := newVerifier(t, Config{JWKSURL: server.url})
 		assert.NoError(t, verifyError(t, v, ed25519Signer().sign(t, header("kid", "good"))), "%s: the valid key must still work", name)
 		assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", "invalid"))), ErrInvalid, "%s: the invalid key must be skipped", name)
 	}
@@ -503,9 +503,9 @@ func TestJWKS_SkipsUnsupportedKeys(t *testing.T) {
 
 func TestJWKS_IgnoresCertificates(t *testing.T) {
 	t.Parallel()
-	i := startIssuer(t)
-	i.serve(jwkSet(jwk(p256Signer(), "ec", "x5t", "not-a-thumbprint", "x5t#S256", "neither", "x5u", "http://127.0.0.1:1/")))
-	v := newVerifier(t, Config{JWKSURL: i.url})
+	server := startIssuer(t)
+	server.serve(jwkSet(jwk(p256Signer(), "ec", "x5t", "not-a-thumbprint", "x5t#S256", "neither", "x5u", "http://127.0.0.1:1/")))
+	v := newVerifier(t, Config{JWKSURL: server.url})
 	_, err := v.Verify(t.Context(), p256Signer().sign(t, header("kid", "ec")))
 	assert.NoError(t, err)
 }
@@ -513,10 +513,10 @@ func TestJWKS_IgnoresCertificates(t *testing.T) {
 // An issuer may reuse a kid during rotation, so all keys with that ID are tried.
 func TestJWKS_DuplicateKeyIDs(t *testing.T) {
 	t.Parallel()
-	i := startIssuer(t)
+	server := startIssuer(t)
 	other := newEd25519Signer()
-	i.serve(jwkSet(jwk(ed25519Signer(), "same"), jwk(other, "same"), jwk(p256Signer(), "same")))
-	v := newVerifier(t, Config{JWKSURL: i.url})
+	server.serve(jwkSet(jwk(ed25519Signer(), "same"), jwk(other, "same"), jwk(p256Signer(), "same")))
+	v := newVerifier(t, Config{JWKSURL: server.url})
 	for _, s := range []signer{ed25519Signer(), other, p256Signer()} {
 		assert.NoError(t, verifyError(t, v, s.sign(t, header("kid", "same"))), s.method.Alg())
 	}
@@ -525,42 +525,42 @@ func TestJWKS_DuplicateKeyIDs(t *testing.T) {
 // Keys without an ID must not push the matching key beyond maxTriedKeys.
 func TestJWKS_PrefersMatchingKeyID(t *testing.T) {
 	t.Parallel()
-	i := startIssuer(t)
+	server := startIssuer(t)
 	var keys []map[string]any
 	for range maxTriedKeys {
 		keys = append(keys, jwk(newEd25519Signer(), ""))
 	}
-	i.serve(jwkSet(append(keys, jwk(ed25519Signer(), "last"))...))
+	server.serve(jwkSet(append(keys, jwk(ed25519Signer(), "last"))...))
 	var staticKeys []Key
 	for range maxTriedKeys {
 		staticKeys = append(staticKeys, newEd25519Signer().keys(t, "")...)
 	}
-	v := newVerifier(t, Config{JWKSURL: i.url, Keys: staticKeys})
+	v := newVerifier(t, Config{JWKSURL: server.url, Keys: staticKeys})
 	_, err := v.Verify(t.Context(), ed25519Signer().sign(t, header("kid", "last")))
 	assert.NoError(t, err)
 }
 
 func TestJWKS_StaticKeysNeedNoFetch(t *testing.T) {
 	t.Parallel()
-	i := startIssuer(t)
-	v := newVerifier(t, Config{JWKSURL: i.url, Keys: append(p256Signer().keys(t, "file"), ed25519Signer().keys(t, "")...)})
+	server := startIssuer(t)
+	v := newVerifier(t, Config{JWKSURL: server.url, Keys: append(p256Signer().keys(t, "file"), ed25519Signer().keys(t, "")...)})
 	release := make(chan struct{})
-	i.setHandler(func(http.ResponseWriter, *http.Request) { <-release })
+	server.setHandler(func(http.ResponseWriter, *http.Request) { <-release })
 	defer close(release)
 	for _, token := range []string{p256Signer().sign(t, header("kid", "file")), ed25519Signer().sign(t), ed25519Signer().sign(t, header("kid", "any"))} {
 		_, err := v.Verify(t.Context(), token)
 		assert.NoError(t, err)
 	}
-	require.EqualValues(t, 1, i.fetched.Load())
+	require.EqualValues(t, 1, server.fetched.Load())
 }
 
 // Until the first fetch succeeds, a token that the JWKS issuer might have signed gets a
 // retryable error, even if a static key has the same algorithm.
 func TestJWKS_RetryableBeforeFirstFetch(t *testing.T) {
 	t.Parallel()
-	i := startIssuer(t)
-	i.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
-	v := newVerifier(t, Config{JWKSURL: i.url, Keys: p256Signer().keys(t, "")})
+	server := startIssuer(t)
+	server.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
+	v := newVerifier(t, Config{JWKSURL: server.url, Keys: p256Signer().keys(t, "")})
 	issuer := ecSigner(jwt.SigningMethodES256, p256Curve)
 	for _, token := range []string{issuer.sign(t), issuer.sign(t, header("kid", "issuer")), ed25519Signer().sign(t)} {
 		assert.ErrorIs(t, verifyError(t, v, token), ErrNoKeys)
@@ -571,10 +571,10 @@ func TestJWKS_RetryableBeforeFirstFetch(t *testing.T) {
 }
 
 func TestJWKS_LogsFetchResults(t *testing.T) {
-	i := startIssuer(t)
-	i.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
+	server := startIssuer(t)
+	server.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
 	var log bytes.Buffer
-	v, err := NewVerifier(t.Context(), Config{JWKSURL: i.url, Logger: slog.New(slog.NewTextHandler(&log, nil))})
+	v, err := NewVerifier(t.Context(), Config{JWKSURL: server.url, Logger: slog.New(slog.NewTextHandler(&log, nil))})
 	require.NoError(t, err)
 	check := func(kid string, want string) {
 		t.Helper()
@@ -587,14 +587,14 @@ func TestJWKS_LogsFetchResults(t *testing.T) {
 	}
 	assert.Contains(t, log.String(), "JWKS fetch failed")
 	assert.Contains(t, log.String(), "502")
-	i.serve(jwkSet(jwk(p256Signer(), "ec"), map[string]any{"kty": "FUTURE"}))
+	server.serve(jwkSet(jwk(p256Signer(), "ec"), map[string]any{"kty": "FUTURE"}))
 	check("1", "fetched")
 	check("2", "") // repeated successes are not logged
-	i.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusServiceUnavailable) })
+	server.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusServiceUnavailable) })
 	check("3", "503")
-	i.serve(jwkSet(jwk(p256Signer(), "ec")))
+	server.serve(jwkSet(jwk(p256Signer(), "ec")))
 	check("4", "skipped=0")
-	i.serve(jwkSet(map[string]any{"kty": "FUTURE"}))
+	server.serve(jwkSet(map[string]any{"kty": "FUTURE"}))
 	check("5", "level=WARN")
 }
 

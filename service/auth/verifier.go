@@ -76,8 +76,9 @@ type Verifier struct {
 //
 // With a JWKSURL it blocks for up to 5 seconds on the first fetch, whose failure is not
 // an error. Until ctx ends, a goroutine then refreshes the keys every 5 minutes, or 30
-// seconds after a failure. Tokens with an unknown key trigger at most one extra fetch
-// per 10 seconds, and those that arrive during a fetch trigger one follow-up.
+// seconds after a failure. Tokens with an unknown key trigger at most one extra fetch per
+// 10 seconds, and such tokens that arrive during a fetch trigger one more fetch after it
+// ends.
 func NewVerifier(ctx context.Context, config Config) (*Verifier, error) {
 	config = config.withDefaults()
 	if len(config.Keys) == 0 && config.JWKSURL == "" {
@@ -113,9 +114,9 @@ func newParser(methods []string, config Config) *jwt.Parser {
 	return jwt.NewParser(options...)
 }
 
-// Internal returns a random token with all permissions, for the server's connections to
+// InternalToken returns a random token with all permissions, for the server's connections to
 // itself. It must not leave the process.
-func (v *Verifier) Internal() string { return v.internalToken }
+func (v *Verifier) InternalToken() string { return v.internalToken }
 
 // Verify authenticates a token, given without the "Bearer " prefix. If its key is
 // unknown, Verify may wait up to 10 seconds for the JWKS. Successes are cached for a

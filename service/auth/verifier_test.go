@@ -162,18 +162,18 @@ func TestVerifier_InternalToken(t *testing.T) {
 	t.Parallel()
 	config := Config{Keys: secretSigner().keys(t, "")}
 	v, other := newVerifier(t, config), newVerifier(t, config)
-	identity, err := v.Verify(t.Context(), v.Internal())
+	identity, err := v.Verify(t.Context(), v.InternalToken())
 	require.NoError(t, err)
 	for _, action := range []Action{Subscribe, Publish, Work, Admin} {
 		assert.True(t, identity.AllowsAll(action), "action %v", action)
 	}
 	assert.Zero(t, identity.Deadline())
 	assert.False(t, identity.Expired(time.Now().AddDate(1000, 0, 0)))
-	for _, token := range []string{other.Internal(), v.Internal() + "x", v.Internal()[:len(v.Internal())-1], "internal-", ""} {
+	for _, token := range []string{other.InternalToken(), v.InternalToken() + "x", v.InternalToken()[:len(v.InternalToken())-1], "internal-", ""} {
 		assert.ErrorIs(t, verifyError(t, v, token), ErrInvalid, "%q", token)
 	}
-	assert.NotEqual(t, v.Internal(), other.Internal())
-	assert.GreaterOrEqual(t, len(v.Internal()), 40)
+	assert.NotEqual(t, v.InternalToken(), other.InternalToken())
+	assert.GreaterOrEqual(t, len(v.InternalToken()), 40)
 }
 
 func TestNewVerifier_RequiresKeys(t *testing.T) {

@@ -24,6 +24,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
+// unusualDefaults are non-default PostgreSQL session settings that Fanfare must tolerate.
 var unusualDefaults = []string{
 	"default_transaction_isolation = serializable", "search_path = ''", "synchronous_commit = off",
 	"statement_timeout = '20s'", "lock_timeout = '1ms'", "idle_in_transaction_session_timeout = '10s'",
@@ -55,16 +56,16 @@ func TestPgBouncer_DocumentedSetups(t *testing.T) {
 						pgtest.Exec(t, admin, "alter role current_user in database "+admin.Config().Database+" set "+setting)
 					}
 					urls := strings.NewReplacer("DIRECT", direct, "POOLER", startPgBouncer(t, version, tt.mode, direct))
-					requireServes(t, strings.Fields(urls.Replace(tt.flags+" --backlog 1000000")), tt.name != "poll")
+					requireDeliveryAndReplay(t, strings.Fields(urls.Replace(tt.flags+" --backlog 1000000")), tt.name != "poll")
 				})
 			}
 		}
 	}
 }
 
-// requireServes runs one replica that migrates and delivers live frames, and then another
+// requireDeliveryAndReplay runs one replica that migrates and delivers live frames, and then another
 // that replays them from the table.
-func requireServes(t *testing.T, flags []string, withTraffic bool) {
+func requireDeliveryAndReplay(t *testing.T, flags []string, withTraffic bool) {
 	start := time.Now()
 	frame := clienttest.Frame("é", "\x00\xff\\074")
 	frame.Headers = map[string]string{"ü": `"\`}
@@ -102,6 +103,8 @@ func TestPgBouncer_RejectsListenInTransactionMode(t *testing.T) {
 	}
 }
 
+// Repeated pgbacklog.Admit calls reuse the pooler's server connections, so a prepared
+// statement left by one call would make a later call fail.
 func TestPgBouncer_AdmitLeavesNoPreparedStatements(t *testing.T) {
 	t.Parallel()
 	cfg := pgbacklog.Config{URL: startPgBouncer(t, "OLD", "transaction", pgtest.NewDatabase(t))}
@@ -111,7 +114,8 @@ func TestPgBouncer_AdmitLeavesNoPreparedStatements(t *testing.T) {
 }
 
 // startPgBouncer starts a pooler in front of a database and returns the pooler's URL.
-// Round-robin assignment exposes any reliance on session state.
+// version is "OLD" or "NEW" and selects the PgBouncer release. Round-robin assignment of
+// server connections exposes any reliance on session state.
 func startPgBouncer(t *testing.T, version, mode, databaseURL string) string {
 	t.Helper()
 	binary := os.Getenv("FANFARE_TEST_PGBOUNCER_" + version)

@@ -262,7 +262,7 @@ func (g *Gateway) AttachServer(backend Backend) error {
 	options := []clientlib.Option{clientlib.WithSession()}
 	if verifier := g.config.Verifier; verifier != nil {
 		// The gateway authorizes browsers itself and subscribes with an internal token.
-		options = append(options, clientlib.WithTokenSource(func(context.Context, bool) (string, error) { return verifier.Internal(), nil }))
+		options = append(options, clientlib.WithTokenSource(func(context.Context, bool) (string, error) { return verifier.InternalToken(), nil }))
 	}
 	g.client = clientlib.New(g.conn, options...)
 	backend.Serve(g.inProcess)

@@ -17,8 +17,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// muteAnnouncements makes the database store frames without sending NOTIFY.
-func (fx *fixture) muteAnnouncements() (restore func()) {
+// disableAnnouncements makes the database store frames without sending NOTIFY.
+func (fx *fixture) disableAnnouncements() (restore func()) {
 	conn := fx.dialSQL()
 	pgtest.Exec(fx.t, conn, `alter function fanfare._announce(text[], bigint) rename to _announce_muted;
 		create function fanfare._announce(p_entries text[], p_origin bigint) returns int language sql as 'select 0';
@@ -36,7 +36,7 @@ func TestAnnouncement_LossRepairedByNextAnnouncement(t *testing.T) {
 	sub := fx.subscribe(live(testStream))
 	fx.requireMarkerNext(testStream, sub)
 	envelopes := fx.replicaB.ListenerBus.Stats().Envelopes
-	restore := fx.muteAnnouncements()
+	restore := fx.disableAnnouncements()
 	fx.publish(durable(testStream, "unannounced"))
 	restore()
 	fx.publish(durable(testStream, "announced"))
@@ -50,7 +50,7 @@ func TestAnnouncement_LossRepairedByResync(t *testing.T) {
 	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Hub.ResyncInterval = 100 * time.Millisecond })
 	sub := fx.subscribe(live(testStream))
 	fx.requireMarkerNext(testStream, sub)
-	fx.muteAnnouncements()
+	fx.disableAnnouncements()
 	last := fx.publish(durable(testStream, "unannounced"))
 	sub.requirePayloads("unannounced")
 	require.NoError(t, fx.closeStream(testStream))

@@ -240,7 +240,7 @@ func TestHealthz_ReportsBusAndHub(t *testing.T) {
 	type document struct {
 		Status    string
 		Published int
-		Channel   struct{ Kind string }
+		Bus       struct{ Kind string } `json:"channel"`
 		Hub       struct {
 			Streams, Subscribers, Frames, Ephemeral int
 			TailBytes                               int `json:"tail_bytes"`
@@ -263,7 +263,7 @@ func TestHealthz_ReportsBusAndHub(t *testing.T) {
 		var got document
 		require.NoError(t, json.Unmarshal(response.Body.Bytes(), &got))
 		require.Equal(t, "ready", got.Status)
-		require.Equal(t, busKinds[db.Kind()], got.Channel.Kind)
+		require.Equal(t, busKinds[db.Kind()], got.Bus.Kind)
 		require.Equal(t, 4, got.Published)
 		require.Equal(t, 1, got.Hub.Streams)
 		require.Equal(t, 2, got.Hub.Subscribers)

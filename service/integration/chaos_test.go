@@ -71,6 +71,8 @@ func TestChaos(t *testing.T) {
 	})
 }
 
+// chaos is the state of TestChaos. Its followers are subscribers that record their events
+// and resume after every disconnect.
 type chaos struct {
 	*recording
 	// The current replicas and a session client for each.
@@ -123,7 +125,7 @@ func (c *chaos) sampleMemory() error {
 	for i := range c.replicas {
 		replica := c.replicas[i].Load()
 		stats := replica.Hub.Stats()
-		c.SampleMemory(replica.Instance, stats.TailBytes+stats.PageBytes, hubMemoryLimit)
+		c.RecordMemory(replica.Instance, stats.TailBytes+stats.PageBytes, hubMemoryLimit)
 	}
 	return nil
 }
@@ -139,7 +141,7 @@ func (c *chaos) killListeners() error {
 		var replica string
 		var n int
 		_, err = pgx.ForEachRow(rows, []any{&replica, &n}, func() error {
-			c.Sample(replica, n)
+			c.RecordListenerConnections(replica, n)
 			c.kills.Add(int64(n))
 			return nil
 		})

@@ -46,7 +46,7 @@ func TestKeepalive_RejectsPingFlood(t *testing.T) {
 func TestKeepalive_ReleasesUnreachableClients(t *testing.T) {
 	parallel(t)
 	n := testenv.Scale(50, 1000)
-	fx := newFixture(t, sqlite(t), shortKeepalive, shortLinger, maxSubscriptions(n+1))
+	fx := newFixture(t, sqlite(t), shortKeepalive, evictIdleStreamsQuickly, maxSubscriptions(n+1))
 	reachable := fx.subscribe(live(testStream))
 	proxy := pgtest.Proxy(t, fx.replicaB.Addr)
 	defer proxy.Cut()

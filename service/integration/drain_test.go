@@ -128,7 +128,7 @@ func TestMaxStreamAge_EndsIdleAndStalledSubscriptions(t *testing.T) {
 	require.NoError(t, fx.resume(testStream, stalled.position).skipTo(frames))
 }
 
-func TestMaxStreamAge_FollowersLoseNothing(t *testing.T) {
+func TestMaxStreamAge_ResumingSubscribersLoseNothing(t *testing.T) {
 	parallel(t)
 	fx := newCluster(t, postgres(t), smallTail, maxStreamAge(100*time.Millisecond))
 	rec := fx.startRecording()

@@ -135,7 +135,7 @@ func TestFailover_VacuumFullIsHarmless(t *testing.T) {
 	first := fx.publish(durable(testStream, "first"))
 	sub, conn := fx.subscribe(live(testStream)), fx.dialSQL()
 	for _, firstCall := range []func(){
-		func() {}, // the marker's publish
+		func() {}, // the first call is the publish in requireMarkerNext
 		func() { fx.getStream(testStream) },
 		func() { fx.readFrames(testStream, toProto(first)) },
 		func() { fx.subscribe(live(otherStream)) },
@@ -192,8 +192,8 @@ func TestFailover_OldPrimaryKeepsSessions(t *testing.T) {
 	parallel(t)
 	primary := pgtest.Start(t)
 	standby := primary.Standby()
-	address := pgtest.Proxy(t, primary.URL("postgres"))
-	url := address.URL(primary.URL("postgres"))
+	proxy := pgtest.Proxy(t, primary.URL("postgres"))
+	url := proxy.URL(primary.URL("postgres"))
 	fx := newFixture(t, servicetest.Database{URL: url}, noResync)
 	polling := fx.startReplica(url, func(c *servicetest.Config) { c.PollInterval = 100 * time.Millisecond })
 	var subs []*subscription
@@ -203,7 +203,7 @@ func TestFailover_OldPrimaryKeepsSessions(t *testing.T) {
 	fx.requireMarkerNext(testStream, subs...)
 
 	switchOver(t, primary, standby)
-	address.SetTarget(t, standby.URL("postgres"))
+	proxy.SetTarget(t, standby.URL("postgres"))
 	fx.publishWithRetry(durable(testStream, "first"))
 	published := time.Now()
 	// This publish reconnects the polling replica's publish pool to the new primary, but
@@ -217,6 +217,8 @@ func TestFailover_OldPrimaryKeepsSessions(t *testing.T) {
 	t.Log("delivery resumed after", time.Since(published))
 }
 
+// A replica must not be ready while its listener and its connection pools reach different
+// PostgreSQL servers.
 func TestFailover_NotReadyWhileOriginsDiffer(t *testing.T) {
 	parallel(t)
 	fx, other := newFixture(t, postgres(t), noResync), servicetest.NewPostgreSQL(t)
@@ -232,10 +234,10 @@ func TestFailover_NotReadyWhileOriginsDiffer(t *testing.T) {
 	fx.awaitReconnect(proxy.Cut)
 	fx.awaitReadiness(false)
 	fx.publish(durable(testStream, "during mismatch"))
-	session := fx.replicaB.Listener.State().Reconnects
+	reconnects := fx.replicaB.Listener.State().Reconnects
 	testenv.Eventually(t, "two more reconnects", func() bool {
 		require.False(t, fx.isServing(""))
-		return fx.replicaB.Listener.State().Reconnects >= session+2
+		return fx.replicaB.Listener.State().Reconnects >= reconnects+2
 	})
 
 	proxy.SetTarget(t, fx.db.URL)

@@ -84,16 +84,18 @@ func applyTestDefaults(c *servicetest.Config) {
 	c.Listener.PingTimeout, c.Listener.ProbeTimeout = testenv.Timeout, testenv.Timeout
 }
 
-// shortLinger evicts a stream from the hub soon after its last subscription ends.
-func shortLinger(c *servicetest.Config) { c.Hub.Linger = 10 * time.Millisecond }
+// evictIdleStreamsQuickly evicts a stream from the hub soon after its last subscription ends.
+func evictIdleStreamsQuickly(c *servicetest.Config) { c.Hub.Linger = 10 * time.Millisecond }
 
 // smallTail makes lagging subscribers fall back to the store, a few frames at a time.
 func smallTail(c *servicetest.Config) { c.Hub.TailFrames, c.Hub.PageFrames = 30, 30 }
 
-// noResync disables the periodic resync, which would hide a lost announcement.
+// noResync disables the hub's periodic reread of the store, which would hide a lost
+// announcement.
 func noResync(c *servicetest.Config) { c.Hub.ResyncInterval = 10_000 * time.Hour }
 
-// noJanitor disables the janitor, whose first pass is at a random point in the interval.
+// noJanitor disables the store's background cleanup, whose first pass is at a random
+// point in the interval.
 func noJanitor(c *servicetest.Config) { c.JanitorInterval = 10_000 * time.Hour }
 
 func shortWriteTimeout(c *servicetest.Config) { c.Service.WriteTimeout = 3 * time.Second }
@@ -377,7 +379,8 @@ func repeat(t *testing.T, delay time.Duration, fn func() error) (stop func()) {
 	})
 }
 
-// recording runs followers and publishers whose history goes to the guarantee checker.
+// recording runs publishers and followers (subscribers that resume after every
+// disconnect) whose history goes to the guarantee checker.
 type recording struct {
 	*servicetest.Recorder
 	fx        *fixture
@@ -394,7 +397,7 @@ func (fx *fixture) startRecording() *recording {
 }
 
 func (r *recording) follow(s backlog.StreamName, cfg servicetest.FollowerConfig) *servicetest.Follower {
-	follower := r.Follower(fmt.Sprint("follower ", len(r.followers)), s, cfg)
+	follower := r.NewFollower(fmt.Sprint("follower ", len(r.followers)), s, cfg)
 	r.followers = append(r.followers, follower)
 	r.running.Go(func() error { return follower.Run(r.ctx) })
 	return follower
@@ -422,7 +425,7 @@ func (r *recording) finish() {
 			require.NoError(t, err)
 			final[s] = toPosition(response.GetPosition())
 		}
-		assert.NoError(t, follower.AwaitLast(r.ctx, final[s]))
+		assert.NoError(t, follower.AwaitFinalPosition(r.ctx, final[s]))
 	}
 	r.cancel()
 	assert.NoError(t, r.running.Wait())

@@ -26,7 +26,8 @@ func requireLimitReached(t *testing.T, err error) {
 }
 
 // requireFreeSlots checks that replica B admits exactly n more streaming calls, which
-// shows that no slot was leaked or released twice. It leaves the calls open.
+// shows that no MaxSubscriptions slot was leaked or released twice. It leaves the calls
+// open.
 func (fx *fixture) requireFreeSlots(n int) {
 	fx.t.Helper()
 	for range n {
@@ -49,7 +50,7 @@ func (fx *fixture) requireFreeSlots(n int) {
 func TestMaxSubscriptions_RejectsOnlyNewStreamingCalls(t *testing.T) {
 	parallel(t)
 	limit := testenv.Scale(50, 9000)
-	fx := newFixture(t, sqlite(t), maxSubscriptions(limit), shortLinger)
+	fx := newFixture(t, sqlite(t), maxSubscriptions(limit), evictIdleStreamsQuickly)
 	existing, heavyClient := fx.subscribe(live(testStream)), dial(t, fx.replicaB.Addr)
 	fx.subscribeN(heavyClient, limit-1, liveRequests(limit)...)
 	for i := range 20 {

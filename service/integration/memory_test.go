@@ -74,7 +74,7 @@ func (fx *fixture) churnStreams(from, to int) {
 
 func TestMemory_ShortLivedStreams(t *testing.T) {
 	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
-		fx := newFixture(t, db, shortLinger)
+		fx := newFixture(t, db, evictIdleStreamsQuickly)
 		awaitCleanup := fx.startLeakCheck()
 		streams := testenv.Scale(300, 60_000)
 		fx.churnStreams(0, streams/4)
@@ -150,7 +150,7 @@ func TestMemory_UnreadPages(t *testing.T) {
 }
 
 func TestMemory_SubscribersDisconnectDuringDelivery(t *testing.T) {
-	fx := newFixture(t, postgres(t), shortLinger)
+	fx := newFixture(t, postgres(t), evictIdleStreamsQuickly)
 	awaitCleanup := fx.startLeakCheck()
 	stop := repeat(t, time.Millisecond, func() error { return fx.tryPublish(ephemeral(testStream, "x")) })
 	defer stop()
@@ -178,7 +178,7 @@ func TestMemory_SubscribersDisconnectDuringDelivery(t *testing.T) {
 
 func TestMemory_AbortedSessions(t *testing.T) {
 	const limit = 200
-	fx := newFixture(t, postgres(t), shortLinger, maxSubscriptions(limit), shortWriteTimeout, shortUnreadTimeout)
+	fx := newFixture(t, postgres(t), evictIdleStreamsQuickly, maxSubscriptions(limit), shortWriteTimeout, shortUnreadTimeout)
 	for i := range 4 {
 		fx.publishN(nthStream(i), 20, 20_000)
 	}
@@ -216,7 +216,7 @@ func TestMemory_AbortedSessions(t *testing.T) {
 }
 
 func TestMemory_SessionSubscriptions(t *testing.T) {
-	fx := newFixture(t, postgres(t), shortLinger)
+	fx := newFixture(t, postgres(t), evictIdleStreamsQuickly)
 	n, maxBytesEach := testenv.Scale(2000, 20_000), testenv.Scale(2048, 1024)
 	awaitCleanup := fx.startLeakCheck()
 	// exchange sends one request per subscription and discards responses until n match.

@@ -83,7 +83,8 @@ func NewPostgreSQLStore(ctx context.Context, cfg PostgreSQLConfig) (*Store, erro
 	return &Store{Backend: backend, Bus: bus, Listener: l, busKind: service.BusPostgreSQL}, nil
 }
 
-// originLoader returns a function that reads the primary server's origin.
+// originLoader returns a function that reads the primary server's origin, an ID that
+// changes when the database restarts, fails over or is restored.
 func originLoader(store backlog.Store) func(context.Context) (uint64, error) {
 	// Load reports the origin whether or not the stream exists.
 	request := []backlog.LoadRequest{{Stream: backlog.StreamName{Channel: "fanfare"}}}

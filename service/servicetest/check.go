@@ -12,7 +12,8 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// Guarantee is a named property of a run. Validate returns one message per violation.
+// Guarantee is a named property of a [Run], the recorded history of a test. Validate
+// returns one message per violation.
 type Guarantee struct {
 	Name       string
 	Definition string
@@ -88,13 +89,13 @@ type frameKey struct {
 	content Content
 }
 
-type rowKey struct {
+type positionKey struct {
 	stream   backlog.StreamName
 	position backlog.Position
 }
 
-// eachFrame visits the durable frames.
-func eachFrame(run Run, visit func(s Subscriber, e Event)) {
+// eachDurableFrame visits the durable frames.
+func eachDurableFrame(run Run, visit func(s Subscriber, e Event)) {
 	eachEvent(run, EventFrame, visit)
 }
 
@@ -126,7 +127,7 @@ func checkAtomic(run Run) []string {
 			}
 		}
 	}
-	eachFrame(run, check("durable", maybePublished[false]))
+	eachDurableFrame(run, check("durable", maybePublished[false]))
 	eachEvent(run, EventEphemeral, check("ephemeral", maybePublished[true]))
 	return v
 }
@@ -150,8 +151,8 @@ func checkAcked(run Run) []string {
 	return v
 }
 
-// deliveryStart returns the tick after which s must receive every frame: its last Gap in
-// durable frames, or else its first Subscribed.
+// deliveryStart returns the logical time after which s must receive every frame: its last
+// Gap in durable frames, or else its first Subscribed.
 func deliveryStart(s Subscriber) Tick {
 	var since Tick
 	for _, e := range s.Events {
@@ -220,7 +221,7 @@ func checkOnce(run Run) []string {
 
 func checkFrugal(run Run) []string {
 	var v violations
-	for _, sample := range run.Samples {
+	for _, sample := range run.ListenerSamples {
 		if sample.Connections > 1 {
 			v.add("%s had %d listener connections", sample.Replica, sample.Connections)
 		}
@@ -231,8 +232,8 @@ func checkFrugal(run Run) []string {
 func checkBounded(run Run) []string {
 	var v violations
 	for _, sample := range run.Memory {
-		if sample.Bytes > sample.Bound {
-			v.add("%s used %d bytes; the limit is %d", sample.Replica, sample.Bytes, sample.Bound)
+		if sample.Bytes > sample.Limit {
+			v.add("%s used %d bytes; the limit is %d", sample.Replica, sample.Bytes, sample.Limit)
 		}
 	}
 	return v
@@ -281,9 +282,9 @@ func checkAscending(run Run) []string {
 // checkAgreement verifies that all clients saw the same frame at each position.
 func checkAgreement(run Run) []string {
 	var v violations
-	contentAt := map[rowKey]Content{}
+	contentAt := map[positionKey]Content{}
 	checkContent := func(client string, stream backlog.StreamName, p backlog.Position, c Content) {
-		key := rowKey{stream, p}
+		key := positionKey{stream, p}
 		if other, known := contentAt[key]; known && other != c {
 			v.add("%s saw a different frame at %s on %s than other clients", client, p, stream)
 			return
@@ -295,7 +296,7 @@ func checkAgreement(run Run) []string {
 			checkContent(p.Publisher, p.Stream, p.Position, p.Content)
 		}
 	}
-	eachFrame(run, func(s Subscriber, e Event) { checkContent(s.Name, s.Stream, e.Position, e.Content) })
+	eachDurableFrame(run, func(s Subscriber, e Event) { checkContent(s.Name, s.Stream, e.Position, e.Content) })
 	return v
 }
 
@@ -409,7 +410,7 @@ func checkExplicit(run Run) []string {
 				}
 				last = e.Position
 			case EventEnd:
-				if !e.Explained {
+				if !e.HasKnownCause {
 					v.add("%s on %s: call ended at %s without a reason", s.Name, s.Stream, last)
 				}
 			}
@@ -557,11 +558,12 @@ func (k *keptChecker) checkFrame(e Event) {
 // operations take milliseconds, so it leaves a wide margin for a busy machine.
 const isolationMaxLatency = 5 * time.Second
 
-// checkIsolated verifies publish and delivery latency in each window. It skips
+// checkIsolated verifies publish and delivery latency in each IsolationWindow, a period
+// in which the only faults were locked streams and stalled subscribers. It skips
 // operations whose deadline falls after the window.
 func checkIsolated(run Run) []string {
 	var v violations
-	for _, w := range run.Windows {
+	for _, w := range run.IsolationWindows {
 		stored := map[backlog.StreamName][]Publish{}
 		for _, p := range run.Publishes {
 			if p.StartedAt < w.From || p.StartedAt > w.To-isolationMaxLatency || slices.Contains(w.Locked, p.Stream) {
@@ -598,7 +600,7 @@ func checkLatency(s Subscriber, stored []Publish) []string {
 			receivedAt[e.Content] = e.At
 		}
 	}
-	for _, live := range livePeriods(s) {
+	for _, live := range caughtUpPeriods(s) {
 		for _, p := range stored {
 			deadline := p.EndedAt + isolationMaxLatency
 			if p.StartedAt <= live.From || deadline >= live.To {
@@ -612,14 +614,16 @@ func checkLatency(s Subscriber, stored []Publish) []string {
 	return v
 }
 
-// livePeriods returns the periods in which s was connected and caught up.
-func livePeriods(s Subscriber) (periods []Window) {
+type period struct{ From, To time.Duration }
+
+// caughtUpPeriods returns the periods in which s was connected and caught up.
+func caughtUpPeriods(s Subscriber) (periods []period) {
 	live := false
 	for _, e := range s.Events {
 		switch {
 		case e.Kind == EventCaughtUp:
 			if !live {
-				periods = append(periods, Window{From: e.At, To: math.MaxInt64})
+				periods = append(periods, period{From: e.At, To: math.MaxInt64})
 			}
 			live = true
 		case e.Kind == EventEnd || e.Kind == EventSubscribed || e.isDurableGap():

@@ -14,7 +14,9 @@ import (
 
 var testStream = backlog.StreamName{Channel: "c", Scope: "s"}
 
-func at(sequence uint64) backlog.Position { return backlog.Position{Epoch: 9, Sequence: sequence} }
+func positionAt(sequence uint64) backlog.Position {
+	return backlog.Position{Epoch: 9, Sequence: sequence}
+}
 
 func contentNumber(n uint64) Content { return Content{byte(n)} }
 
@@ -31,7 +33,7 @@ func validRun() Run {
 	for n := uint64(1); n <= 5; n++ {
 		run.Publishes = append(run.Publishes, Publish{
 			Publisher: "p", Stream: testStream, Content: contentNumber(n),
-			Started: Tick(10 * n), Ended: Tick(10*n + 1), Result: Confirmed, Position: at(n),
+			Started: Tick(10 * n), Ended: Tick(10*n + 1), Result: Confirmed, Position: positionAt(n),
 		})
 		if n >= 3 {
 			run.Publishes = append(run.Publishes, Publish{
@@ -47,7 +49,7 @@ func validRun() Run {
 		Publish{Publisher: "q", Stream: testStream, Content: contentNumber(27), Ephemeral: true, Started: 66, Ended: 67, Result: Rejected},
 	)
 	frame := func(tick Tick, n uint64) Event {
-		return Event{Tick: tick, Kind: EventFrame, Position: at(n), Content: contentNumber(n)}
+		return Event{Tick: tick, Kind: EventFrame, Position: positionAt(n), Content: contentNumber(n)}
 	}
 	ephemeral := func(tick Tick, n uint64) Event {
 		return Event{Tick: tick, Kind: EventEphemeral, Content: contentNumber(n)}
@@ -56,18 +58,18 @@ func validRun() Run {
 		{Name: "oldest", Stream: testStream, Complete: true, Events: []Event{
 			{Tick: 5, Kind: EventSubscribed, Start: StartOldest},
 			frame(12, 1), frame(22, 2),
-			{Tick: 23, Kind: EventCaughtUp, Position: at(2)},
+			{Tick: 23, Kind: EventCaughtUp, Position: positionAt(2)},
 			frame(32, 3),
-			{Tick: 33, Kind: EventEnd, Explained: true},
-			{Tick: 34, Kind: EventSubscribed, Start: StartAfter, Requested: at(3), Position: at(3), Resumed: true},
+			{Tick: 33, Kind: EventEnd, HasKnownCause: true},
+			{Tick: 34, Kind: EventSubscribed, Start: StartAfter, Requested: positionAt(3), Position: positionAt(3), Resumed: true},
 			frame(42, 4), ephemeral(44, 24), frame(52, 5), ephemeral(54, 25), frame(61, 6),
 		}},
 		{Name: "live", Stream: testStream, Complete: true, Events: []Event{
-			{Tick: 35, Kind: EventSubscribed, Start: StartLive, Position: at(3)},
+			{Tick: 35, Kind: EventSubscribed, Start: StartLive, Position: positionAt(3)},
 			frame(43, 4), ephemeral(44, 24), frame(53, 5), ephemeral(54, 25), frame(62, 6),
 		}},
 	}
-	run.Samples = []ListenerSample{{"a", 1}, {"b", 0}}
+	run.ListenerSamples = []ListenerSample{{"a", 1}, {"b", 0}}
 	run.Memory = []MemorySample{{"a", 10, 10}, {"b", 9, 10}}
 	return run
 }
@@ -84,13 +86,13 @@ func TestCheck_DetectsViolations(t *testing.T) {
 		violated []string
 	}{
 		"a rolled back frame arrives": {func(r *Run) {
-			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventFrame, Position: at(7), Content: contentNumber(8)})
+			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: contentNumber(8)})
 		}, []string{"Atomic"}},
 		"a rejected frame arrives": {func(r *Run) {
-			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventFrame, Position: at(7), Content: contentNumber(7)})
+			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: contentNumber(7)})
 		}, []string{"Atomic"}},
 		"an unpublished frame arrives": {func(r *Run) {
-			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventFrame, Position: at(7), Content: contentNumber(99)})
+			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: contentNumber(99)})
 		}, []string{"Atomic"}},
 		"a payload was changed": {func(r *Run) {
 			(*live(r))[1].Content = contentNumber(99)
@@ -108,7 +110,7 @@ func TestCheck_DetectsViolations(t *testing.T) {
 		"a frame is lost after a first call that failed": {func(r *Run) {
 			*oldest(r) = slices.Delete(*oldest(r), 1, 3) // frames 1 and 2
 			(*oldest(r))[0].Tick = 25                    // after both were sent
-			*oldest(r) = slices.Insert(*oldest(r), 0, Event{Tick: 4, Kind: EventEnd, Explained: true})
+			*oldest(r) = slices.Insert(*oldest(r), 0, Event{Tick: 4, Kind: EventEnd, HasKnownCause: true})
 		}, []string{"Resumable", "Explicit"}},
 		"two frames are swapped": {func(r *Run) {
 			e := *live(r)
@@ -118,10 +120,10 @@ func TestCheck_DetectsViolations(t *testing.T) {
 			*live(r) = slices.Insert(*live(r), 2, (*live(r))[1])
 		}, []string{"Ordered", "Once"}},
 		"a frame arrives twice across a resume": {func(r *Run) {
-			*oldest(r) = slices.Insert(*oldest(r), 7, Event{Tick: 35, Kind: EventFrame, Position: at(3), Content: contentNumber(3)})
+			*oldest(r) = slices.Insert(*oldest(r), 7, Event{Tick: 35, Kind: EventFrame, Position: positionAt(3), Content: contentNumber(3)})
 		}, []string{"Ordered", "Once"}},
 		"a frame is stored twice": {func(r *Run) {
-			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventFrame, Position: at(7), Content: contentNumber(5)})
+			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: contentNumber(5)})
 			r.Subscribers[0].Complete = false
 		}, []string{"Once"}},
 		"two frames share a position": {func(r *Run) {
@@ -135,16 +137,16 @@ func TestCheck_DetectsViolations(t *testing.T) {
 			p[0], p[1] = p[1], p[0]
 		}, []string{"Ordered"}},
 		"resumed at the wrong position": {func(r *Run) {
-			(*oldest(r))[6].Position = at(2)
+			(*oldest(r))[6].Position = positionAt(2)
 		}, []string{"Resumable", "Explicit"}},
 		"not resumed and no gap": {func(r *Run) {
 			(*oldest(r))[6].Resumed = false
 		}, []string{"Resumable"}},
 		"a call ends without a reason": {func(r *Run) {
-			(*oldest(r))[5].Explained = false
+			(*oldest(r))[5].HasKnownCause = false
 		}, []string{"Explicit"}},
 		"two listener connections": {func(r *Run) {
-			r.Samples[0].Connections = 2
+			r.ListenerSamples[0].Connections = 2
 		}, []string{"Frugal"}},
 		"memory over the limit": {func(r *Run) {
 			r.Memory[1].Bytes = 11
@@ -153,7 +155,7 @@ func TestCheck_DetectsViolations(t *testing.T) {
 			*live(r) = slices.Delete(*live(r), 2, 3)
 		}, []string{"Kept"}},
 		"an ephemeral frame is lost before a subscription ends": {func(r *Run) {
-			*live(r) = append(slices.Delete(*live(r), 2, 3), Event{Tick: 70, Kind: EventEnd, Explained: true})
+			*live(r) = append(slices.Delete(*live(r), 2, 3), Event{Tick: 70, Kind: EventEnd, HasKnownCause: true})
 		}, []string{"Kept"}},
 		"an ephemeral frame published after a gap is lost": {func(r *Run) {
 			*live(r) = slices.Insert(slices.Delete(*live(r), 2, 3), 1, ephemeralGap(36, 3))
@@ -176,7 +178,7 @@ func TestCheck_DetectsViolations(t *testing.T) {
 			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventEphemeral, Content: contentNumber(5)})
 		}, []string{"Atomic", "Kept"}},
 		"a gap in durable frames": {func(r *Run) {
-			*live(r) = slices.Insert(*live(r), 1, Event{Tick: 36, Kind: EventGap, Position: at(3), Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED})
+			*live(r) = slices.Insert(*live(r), 1, Event{Tick: 36, Kind: EventGap, Position: positionAt(3), Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED})
 		}, []string{"Gapless"}},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -195,14 +197,14 @@ func TestCheck_DetectsViolations(t *testing.T) {
 
 // ephemeralGap returns an EPHEMERAL_MAYBE_MISSED gap after frame n.
 func ephemeralGap(tick Tick, n uint64) Event {
-	return Event{Tick: tick, Kind: EventGap, Position: at(n), Reason: fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED}
+	return Event{Tick: tick, Kind: EventGap, Position: positionAt(n), Reason: fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED}
 }
 
 // reconnect ends a subscription and resumes it after frame n.
 func reconnect(tick Tick, n uint64) []Event {
 	return []Event{
-		{Tick: tick, Kind: EventEnd, Explained: true},
-		{Tick: tick + 2, Kind: EventSubscribed, Start: StartAfter, Requested: at(n), Position: at(n), Resumed: true},
+		{Tick: tick, Kind: EventEnd, HasKnownCause: true},
+		{Tick: tick + 2, Kind: EventSubscribed, Start: StartAfter, Requested: positionAt(n), Position: positionAt(n), Resumed: true},
 	}
 }
 
@@ -220,10 +222,10 @@ func TestCheck_AllowedAnomalies(t *testing.T) {
 		},
 		"missed durable frames are reported by a gap": func(r *Run) {
 			r.Subscribers[1].Events = []Event{
-				{Tick: 35, Kind: EventSubscribed, Start: StartLive, Position: at(3)},
+				{Tick: 35, Kind: EventSubscribed, Start: StartLive, Position: positionAt(3)},
 				{Tick: 44, Kind: EventEphemeral, Content: contentNumber(24)},
 				{Tick: 54, Kind: EventEphemeral, Content: contentNumber(25)},
-				{Tick: 66, Kind: EventGap, Position: at(6)},
+				{Tick: 66, Kind: EventGap, Position: positionAt(6)},
 			}
 		},
 		"a missed ephemeral frame is reported by a gap": func(r *Run) {
@@ -245,7 +247,7 @@ func TestCheck_AllowedAnomalies(t *testing.T) {
 		},
 		"a frame stored before a live subscription began": func(r *Run) {
 			r.Publishes[4].Started = 34
-			r.Subscribers[1].Events[0].Position = at(4)
+			r.Subscribers[1].Events[0].Position = positionAt(4)
 			r.Subscribers[1].Events = slices.Delete(r.Subscribers[1].Events, 1, 2)
 		},
 	} {
@@ -277,7 +279,7 @@ func TestCheck_KeptOrder(t *testing.T) {
 		if n > 20 {
 			return Event{Tick: tick, Kind: EventEphemeral, Content: contentNumber(n)}
 		}
-		return Event{Tick: tick, Kind: EventFrame, Position: at(n), Content: contentNumber(n)}
+		return Event{Tick: tick, Kind: EventFrame, Position: positionAt(n), Content: contentNumber(n)}
 	}
 	for name, test := range map[string]struct {
 		events     []Event
@@ -304,20 +306,20 @@ func TestCheck_KeptOrder(t *testing.T) {
 	}
 }
 
-// isolationRun extends validRun with real times (one second per tick) and a window around
-// the publishes at 40 s and 50 s. During the window, one publish blocks on a locked
-// stream and a stalled subscriber receives nothing.
+// isolationRun extends validRun with real times (one second per logical tick) and an
+// IsolationWindow around the publishes at 40 s and 50 s. During the window, one publish
+// blocks on a locked stream and a stalled subscriber receives nothing.
 func isolationRun() Run {
 	run := validRun()
 	locked := backlog.StreamName{Channel: "c", Scope: "locked"}
 	run.Publishes = append(run.Publishes, Publish{
-		Publisher: "h", Stream: locked, Content: contentNumber(40), Started: 41, Ended: 61, Result: Confirmed, Position: at(1),
+		Publisher: "h", Stream: locked, Content: contentNumber(40), Started: 41, Ended: 61, Result: Confirmed, Position: positionAt(1),
 	})
 	live := &run.Subscribers[1]
-	live.Events = slices.Insert(live.Events, 1, Event{Tick: 36, Kind: EventCaughtUp, Position: at(3)})
+	live.Events = slices.Insert(live.Events, 1, Event{Tick: 36, Kind: EventCaughtUp, Position: positionAt(3)})
 	run.Subscribers = append(run.Subscribers, Subscriber{Name: "stalled", Stream: testStream, Events: []Event{
-		{Tick: 36, Kind: EventSubscribed, Start: StartLive, Position: at(3)},
-		{Tick: 37, Kind: EventCaughtUp, Position: at(3)},
+		{Tick: 36, Kind: EventSubscribed, Start: StartLive, Position: positionAt(3)},
+		{Tick: 37, Kind: EventCaughtUp, Position: positionAt(3)},
 	}})
 	for i := range run.Publishes {
 		p := &run.Publishes[i]
@@ -328,7 +330,7 @@ func isolationRun() Run {
 			s.Events[i].At = time.Duration(s.Events[i].Tick) * time.Second
 		}
 	}
-	run.Windows = []Window{{From: 39 * time.Second, To: 59 * time.Second, Locked: []backlog.StreamName{locked}, Stalled: []string{"stalled"}}}
+	run.IsolationWindows = []IsolationWindow{{From: 39 * time.Second, To: 59 * time.Second, Locked: []backlog.StreamName{locked}, Stalled: []string{"stalled"}}}
 	return run
 }
 
@@ -340,7 +342,7 @@ func TestCheck_Isolated(t *testing.T) {
 		violations int
 	}{
 		"unchanged":                              {func(*Run) {}, 0},
-		"no window":                              {func(r *Run) { live(r)[2].At = time.Hour; r.Windows = nil }, 0},
+		"no window":                              {func(r *Run) { live(r)[2].At = time.Hour; r.IsolationWindows = nil }, 0},
 		"a frame arrives late":                   {func(r *Run) { live(r)[2].At = 47 * time.Second }, 1},
 		"a frame is missing":                     {func(r *Run) { r.Subscribers[1].Events = slices.Delete(live(r), 4, 5) }, 1},
 		"a frame arrives just in time":           {func(r *Run) { live(r)[2].At = 46 * time.Second }, 0},
@@ -350,11 +352,11 @@ func TestCheck_Isolated(t *testing.T) {
 		"a publish gets no response":             {func(r *Run) { r.Publishes[frame4].Result, r.Publishes[frame4].EndedAt = Unknown, 0 }, 1},
 		"a publish is rolled back":               {func(r *Run) { r.Publishes[frame5].Result = RolledBack }, 0},
 		"an ephemeral publish is slow":           {func(r *Run) { r.Publishes[frame4+1].EndedAt = 58 * time.Second }, 1},
-		"a publish blocks on an unlocked stream": {func(r *Run) { r.Windows[0].Locked = nil }, 1},
-		"a non-stalled subscriber misses frames": {func(r *Run) { r.Windows[0].Stalled = nil }, 2},
+		"a publish blocks on an unlocked stream": {func(r *Run) { r.IsolationWindows[0].Locked = nil }, 1},
+		"a non-stalled subscriber misses frames": {func(r *Run) { r.IsolationWindows[0].Stalled = nil }, 2},
 		"deadline after the window":              {func(r *Run) { r.Publishes[frame5].StartedAt, r.Publishes[frame5].EndedAt = 55*time.Second, time.Hour }, 0},
 		"a subscription ends": {func(r *Run) {
-			r.Subscribers[1].Events = append(live(r)[:2:2], Event{At: 45 * time.Second, Kind: EventEnd, Explained: true})
+			r.Subscribers[1].Events = append(live(r)[:2:2], Event{At: 45 * time.Second, Kind: EventEnd, HasKnownCause: true})
 		}, 0},
 		"a subscription has not caught up after a gap": {func(r *Run) {
 			r.Subscribers[1].Events = append(live(r)[:2:2], Event{At: 38 * time.Second, Kind: EventGap, Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED})

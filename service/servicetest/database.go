@@ -255,16 +255,16 @@ func (db Database) execSQLite(ctx context.Context, statement string, args []any)
 	return err
 }
 
-// HoldStream locks the row of an existing stream, like an application transaction that
+// LockStream locks the row of an existing stream, like an application transaction that
 // has published but not yet committed. It is safe to call release after the session has
 // been killed.
-func (db Database) HoldStream(ctx context.Context, s backlog.StreamName) (release func(), err error) {
+func (db Database) LockStream(ctx context.Context, s backlog.StreamName) (release func(), err error) {
 	return db.holdTransaction(ctx, "select from fanfare.streams where channel = $1 and scope = $2 for update", s.Channel, s.Scope)
 }
 
-// HoldCreation creates a stream in a transaction that stays open until release rolls it
+// CreateStreamUncommitted creates a stream in a transaction that stays open until release rolls it
 // back.
-func (db Database) HoldCreation(ctx context.Context, s backlog.StreamName) (release func(), err error) {
+func (db Database) CreateStreamUncommitted(ctx context.Context, s backlog.StreamName) (release func(), err error) {
 	return db.holdTransaction(ctx, "select from fanfare.publish($1, $2, 'rolled back')", s.Channel, s.Scope)
 }
 

@@ -36,14 +36,14 @@ func TestDatabase_Faults(t *testing.T) {
 		testenv.Eventually(t, "lock release", succeeds)
 	}
 
-	t.Run("HoldStream", func(t *testing.T) {
+	t.Run("LockStream", func(t *testing.T) {
 		db.PublishSQL(t, testStream, "first")
-		release, err := db.HoldStream(t.Context(), testStream)
+		release, err := db.LockStream(t.Context(), testStream)
 		require.NoError(t, err)
 		requireBlockedUntil(t, release, "select fanfare.publish('c', 's', '')")
 	})
-	t.Run("HoldCreation", func(t *testing.T) {
-		release, err := db.HoldCreation(t.Context(), backlog.StreamName{Channel: "c", Scope: "new"})
+	t.Run("CreateStreamUncommitted", func(t *testing.T) {
+		release, err := db.CreateStreamUncommitted(t.Context(), backlog.StreamName{Channel: "c", Scope: "new"})
 		require.NoError(t, err)
 		requireBlockedUntil(t, release, "select fanfare.publish('c', 'new', '')")
 		require.Equal(t, 1, pgtest.Query[int](t, conn, "select head::int from fanfare.streams where scope = 'new'"))

@@ -57,8 +57,8 @@ type FollowerConfig struct {
 	ResubscribeAfterClose time.Duration
 }
 
-// Follower adds a subscriber to the run.
-func (r *Recorder) Follower(name string, stream backlog.StreamName, cfg FollowerConfig) *Follower {
+// NewFollower returns a Follower whose events r records. Call [Follower.Run] to start it.
+func (r *Recorder) NewFollower(name string, stream backlog.StreamName, cfg FollowerConfig) *Follower {
 	f := &Follower{recorder: r, cfg: cfg, name: name, stream: stream, changed: make(chan struct{})}
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -114,11 +114,11 @@ func (f *Follower) subscribeOnce(ctx context.Context) error {
 	for {
 		response, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
-			f.record(Event{Kind: EventEnd, Explained: true, EndReason: codes.OK.String()}, nil)
+			f.record(Event{Kind: EventEnd, HasKnownCause: true, EndReason: codes.OK.String()}, nil)
 			return nil
 		}
 		if err != nil {
-			f.record(Event{Kind: EventEnd, Explained: hasKnownCause(ctx, err), EndReason: endReason(ctx, err), Error: err.Error()}, nil)
+			f.record(Event{Kind: EventEnd, HasKnownCause: hasKnownCause(ctx, err), EndReason: endReason(ctx, err), Error: err.Error()}, nil)
 			return err
 		}
 		f.countResponse()
@@ -236,7 +236,7 @@ func (f *Follower) addStall(n int) {
 	f.notifyLocked()
 }
 
-// Name returns the follower's name in the run.
+// Name returns the follower's name in the recorded history.
 func (f *Follower) Name() string { return f.name }
 
 // Stream returns the followed stream.
@@ -257,8 +257,9 @@ func (f *Follower) AwaitSubscribed(ctx context.Context) error {
 	return f.await(ctx, "Subscribed", func() bool { return f.position != nil })
 }
 
-// AwaitLast waits for the stream's final frame and marks the follower as complete.
-func (f *Follower) AwaitLast(ctx context.Context, last backlog.Position) error {
+// AwaitFinalPosition waits for the stream's final frame and sets [Subscriber.Complete], so that
+// the checks report any frame that the follower missed.
+func (f *Follower) AwaitFinalPosition(ctx context.Context, last backlog.Position) error {
 	err := f.await(ctx, last.String(), func() bool { return f.position != nil && f.position.Sequence >= last.Sequence })
 	f.markCompleteIf(err == nil)
 	return err
@@ -270,9 +271,9 @@ func (f *Follower) markCompleteIf(done bool) {
 	f.complete = f.complete || done
 }
 
-// AwaitLastFrame is like AwaitLast but matches by content. Use it for streams that get
+// AwaitFinalFrame is like AwaitFinalPosition but matches by content. Use it for streams that get
 // closed, because their sequence numbers restart.
-func (f *Follower) AwaitLastFrame(ctx context.Context, c Content) error {
+func (f *Follower) AwaitFinalFrame(ctx context.Context, c Content) error {
 	err := f.AwaitFrame(ctx, c)
 	f.markCompleteIf(err == nil)
 	return err

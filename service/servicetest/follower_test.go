@@ -39,7 +39,7 @@ func (fx *followerFixture) publish(payload string) Content {
 
 func (fx *followerFixture) follow(name string, cfg FollowerConfig) *Follower {
 	cfg.Client = fx.publisher.Client
-	f := fx.recorder.Follower(name, testStream, cfg)
+	f := fx.recorder.NewFollower(name, testStream, cfg)
 	ctx, stop := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- f.Run(ctx) }()
@@ -73,7 +73,7 @@ func TestFollower_Stall(t *testing.T) {
 	resume() // has no effect the second time
 	require.LessOrEqual(t, responses()-before, 1, "responses read while stalled")
 	resumeSecond()
-	require.NoError(t, stalled.AwaitLastFrame(ctx, last))
+	require.NoError(t, stalled.AwaitFinalFrame(ctx, last))
 	Check(t, fx.recorder.Run(), Gapless)
 }
 
@@ -87,7 +87,7 @@ func TestFollower_ResubscribeAfterClose(t *testing.T) {
 	_, err := fx.replica.Client.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: testStream.Channel, Scope: testStream.Scope})
 	require.NoError(t, err)
 	require.NoError(t, awaitClosed(ctx))
-	require.NoError(t, f.AwaitLastFrame(ctx, fx.publish("second epoch")))
+	require.NoError(t, f.AwaitFinalFrame(ctx, fx.publish("second epoch")))
 	require.NotEmpty(t, Gapless.Validate(fx.recorder.Run()), "the epoch change must cause a gap")
 	Check(t, fx.recorder.Run(), GaplessExcept(func(s backlog.StreamName) bool { return s == testStream }))
 }

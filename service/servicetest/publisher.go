@@ -15,8 +15,8 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// Publisher publishes frames over gRPC or SQL and records each outcome. The checks
-// assume that its methods are not called concurrently.
+// Publisher publishes frames over gRPC or SQL and records each outcome. [Check] assumes
+// that a Publisher's methods are not called concurrently.
 type Publisher struct {
 	Name     string
 	Recorder *Recorder

@@ -34,7 +34,7 @@ const sqlitePrefix = "sqlite:"
 type Config struct {
 	// Backlog, if not nil, sets the store's default backlog size in frames.
 	Backlog *int64
-	// JanitorInterval is the time between janitor passes.
+	// JanitorInterval is the time between the store's background cleanup passes.
 	JanitorInterval time.Duration
 	// Logger receives the logs of all components. By default they are discarded.
 	Logger *slog.Logger

@@ -15,21 +15,21 @@ import (
 
 // Run is the recorded history of a test, the input to [Check].
 type Run struct {
-	Publishes   []Publish
-	Subscribers []Subscriber
-	Samples     []ListenerSample
-	// Windows are the periods in which the Isolated guarantee is checked.
-	Windows []Window
-	Memory  []MemorySample
+	Publishes       []Publish
+	Subscribers     []Subscriber
+	ListenerSamples []ListenerSample
+	// IsolationWindows are the periods in which the Isolated guarantee is checked.
+	IsolationWindows []IsolationWindow
+	Memory           []MemorySample
 }
 
 // Tick is a logical timestamp that orders a run's events. It starts at 1; 0 means never.
 // Fields of type time.Duration hold the real time since the run started.
 type Tick uint64
 
-// Window is a period in which the only faults were locked streams and stalled
+// IsolationWindow is a period in which the only faults were locked streams and stalled
 // subscribers.
-type Window struct {
+type IsolationWindow struct {
 	From, To time.Duration
 	// Locked lists the streams locked by application transactions.
 	Locked []backlog.StreamName
@@ -115,9 +115,9 @@ type Event struct {
 	// Reason is set for EventGap.
 	Reason fanfarev1.GapReason
 	// The remaining fields are set for EventEnd.
-	Explained bool   // false if the server ended the call without an error reason
-	EndReason string // the error reason or status code
-	Error     string // the full error text
+	HasKnownCause bool   // false if the server ended the call without an error reason
+	EndReason     string // the error reason or status code
+	Error         string // the full error text
 }
 
 // isDurableGap reports whether e is a gap in the durable frames.
@@ -145,7 +145,7 @@ type ListenerSample struct {
 // MemorySample is one measurement of a replica's memory use, with its limit in bytes.
 type MemorySample struct {
 	Replica      string
-	Bytes, Bound int64
+	Bytes, Limit int64
 }
 
 // Content is a hash of a frame's payload, content type, event type and headers.
@@ -182,12 +182,12 @@ type Recorder struct {
 	start time.Time
 	tick  atomic.Uint64
 
-	mu        sync.Mutex // guards the fields below
-	publishes []*Publish
-	followers []*Follower
-	samples   []ListenerSample
-	windows   []Window
-	memory    []MemorySample
+	mu              sync.Mutex // guards the fields below
+	publishes       []*Publish
+	followers       []*Follower
+	listenerSamples []ListenerSample
+	windows         []IsolationWindow
+	memory          []MemorySample
 }
 
 // NewRecorder returns an empty recorder.
@@ -238,22 +238,23 @@ func (a *Attempt) end(result Result, p backlog.Position, duplicate bool) {
 	a.publish.Result, a.publish.Position, a.publish.Duplicate = result, p, duplicate
 }
 
-// Sample records how many listener connections a replica has.
-func (r *Recorder) Sample(replica string, connections int) {
+// RecordListenerConnections records how many listener connections a replica has.
+func (r *Recorder) RecordListenerConnections(replica string, connections int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.samples = append(r.samples, ListenerSample{Replica: replica, Connections: connections})
+	r.listenerSamples = append(r.listenerSamples, ListenerSample{Replica: replica, Connections: connections})
 }
 
-// SampleMemory records a replica's memory use and limit in bytes.
-func (r *Recorder) SampleMemory(replica string, bytes, bound int64) {
+// RecordMemory records a replica's memory use and limit in bytes.
+func (r *Recorder) RecordMemory(replica string, bytes, limit int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.memory = append(r.memory, MemorySample{Replica: replica, Bytes: bytes, Bound: bound})
+	r.memory = append(r.memory, MemorySample{Replica: replica, Bytes: bytes, Limit: limit})
 }
 
-// Window records a completed period in which to check the Isolated guarantee.
-func (r *Recorder) Window(w Window) {
+// RecordIsolationWindow records a completed period in which to check the Isolated
+// guarantee.
+func (r *Recorder) RecordIsolationWindow(w IsolationWindow) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.windows = append(r.windows, w)
@@ -263,7 +264,7 @@ func (r *Recorder) Window(w Window) {
 func (r *Recorder) Run() Run {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	run := Run{Samples: r.samples, Windows: r.windows, Memory: r.memory}
+	run := Run{ListenerSamples: r.listenerSamples, IsolationWindows: r.windows, Memory: r.memory}
 	for _, p := range r.publishes {
 		run.Publishes = append(run.Publishes, *p)
 	}

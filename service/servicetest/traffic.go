@@ -27,8 +27,8 @@ const (
 // Traffic generates client load on a few streams while a test injects faults.
 //
 // Half of its publishers retry unary calls with idempotency keys. The others pipeline
-// durable and ephemeral frames without retries. Each stream has one steady follower and
-// one that keeps reconnecting.
+// durable and ephemeral frames without retries. Each stream has two subscribers (see
+// [Follower]): one stays connected and one keeps reconnecting.
 type Traffic struct {
 	t        testing.TB
 	recorder *Recorder
@@ -76,7 +76,7 @@ func trafficStream(i int) backlog.StreamName {
 
 // follow starts a follower of stream i from the oldest frame.
 func (tr *Traffic) follow(ctx context.Context, i int, name string, reconnectEvery time.Duration) {
-	f := tr.recorder.Follower(fmt.Sprint(name, " ", i), trafficStream(i), FollowerConfig{Client: tr.client, ReconnectEvery: reconnectEvery})
+	f := tr.recorder.NewFollower(fmt.Sprint(name, " ", i), trafficStream(i), FollowerConfig{Client: tr.client, ReconnectEvery: reconnectEvery})
 	tr.followers[i] = append(tr.followers[i], f)
 	tr.following.Go(func() error { return f.Run(ctx) })
 }
@@ -120,7 +120,7 @@ func (tr *Traffic) deliverFinalFrame(ctx context.Context, i int) {
 	})
 	require.NoError(tr.t, err)
 	for _, f := range tr.followers[i] {
-		require.NoError(tr.t, f.AwaitLast(ctx, positionOf(response.GetPosition())))
+		require.NoError(tr.t, f.AwaitFinalPosition(ctx, positionOf(response.GetPosition())))
 	}
 }
 

@@ -205,7 +205,7 @@ func toCheckerEvent(event clientlib.Event, position *clientlib.Position) service
 	case *clientlib.CaughtUp:
 		return servicetest.Event{Kind: servicetest.EventCaughtUp, Position: backlog.Position(e.Position)}
 	case *clientlib.Interrupted:
-		return servicetest.Event{Kind: servicetest.EventEnd, Explained: e.Err != nil, EndReason: fmt.Sprint(e.Err)}
+		return servicetest.Event{Kind: servicetest.EventEnd, HasKnownCause: e.Err != nil, EndReason: fmt.Sprint(e.Err)}
 	default:
 		return servicetest.Event{}
 	}

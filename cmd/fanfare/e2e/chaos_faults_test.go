@@ -297,7 +297,7 @@ func (c *campaign) holdNotifyLock(f chaosFault) error {
 }
 
 func (c *campaign) holdStream(f chaosFault) error {
-	return c.withLock(f, func() (func(), error) { return c.db.HoldStream(c.ctx, c.lockedStream(f)) })
+	return c.withLock(f, func() (func(), error) { return c.db.LockStream(c.ctx, c.lockedStream(f)) })
 }
 
 // lockedStream returns the existing stream that f locks.
@@ -310,7 +310,7 @@ func (c *campaign) lockedStream(f chaosFault) backlog.StreamName {
 func (c *campaign) holdCreation(f chaosFault) error {
 	s := createdStream(f)
 	return c.withLock(f, func() (func(), error) {
-		release, err := c.db.HoldCreation(c.ctx, s)
+		release, err := c.db.CreateStreamUncommitted(c.ctx, s)
 		if err == nil {
 			c.traffic.Go(func() error { return c.publishFirstFrame(s) })
 		}

@@ -166,7 +166,7 @@ func (c *campaign) runRound(i int, r chaosRound) {
 // runIsolationWindow injects only the faults that must not affect other streams or
 // subscribers, and records that period for the check of the Isolated guarantee.
 func (c *campaign) runIsolationWindow(r chaosRound) {
-	w := servicetest.Window{From: c.recorder.Elapsed()}
+	w := servicetest.IsolationWindow{From: c.recorder.Elapsed()}
 	var wg sync.WaitGroup
 	for _, f := range r.isolationFaults {
 		switch f.kind.name {
@@ -179,7 +179,7 @@ func (c *campaign) runIsolationWindow(r chaosRound) {
 	}
 	c.sleep(r.window)
 	w.To = c.recorder.Elapsed()
-	c.recorder.Window(w)
+	c.recorder.RecordIsolationWindow(w)
 	wg.Wait()
 }
 
@@ -237,7 +237,7 @@ func (c *campaign) awaitRecovery(marker string) error {
 	}
 	connections, err := c.db.ListenerConnections(ctx)
 	for replica, n := range connections {
-		c.recorder.Sample(replica, n)
+		c.recorder.RecordListenerConnections(replica, n)
 	}
 	return err
 }
@@ -260,7 +260,7 @@ func (c *campaign) finish() {
 		c.startFollower("late", s, servicetest.FollowerConfig{})
 		for _, f := range c.followers {
 			if f.Stream() == s {
-				assert.NoError(c.t, f.AwaitLastFrame(ctx, content))
+				assert.NoError(c.t, f.AwaitFinalFrame(ctx, content))
 			}
 		}
 	}
@@ -275,7 +275,7 @@ func (c *campaign) sampleMemory() error {
 	for c.trafficCtx.Err() == nil {
 		for _, r := range c.replicas {
 			if bytes, err := r.process().Memory(); err == nil { // fails while the replica is down
-				c.recorder.SampleMemory(r.name, bytes, memoryBound())
+				c.recorder.RecordMemory(r.name, bytes, memoryBound())
 			}
 		}
 		sleepContext(c.trafficCtx, 500*time.Millisecond)
@@ -580,7 +580,7 @@ func (c *campaign) replicaTally(run servicetest.Run) (rows tally) {
 	rows.add("peak memory, KiB", int(peak>>10))
 	rows.add("errors logged", errorCount)
 	var windows time.Duration
-	for _, window := range run.Windows {
+	for _, window := range run.IsolationWindows {
 		windows += window.To - window.From
 	}
 	rows.add("seconds of isolation windows", int(windows.Seconds()))
@@ -606,9 +606,9 @@ func (c *campaign) checkCoverage(run servicetest.Run) {
 			c.t.Errorf("no publish with the outcome: %s", name)
 		}
 	}
-	assert.NotEmpty(c.t, run.Windows)
+	assert.NotEmpty(c.t, run.IsolationWindows)
 	assert.NotEmpty(c.t, run.Memory)
-	assert.NotEmpty(c.t, run.Samples)
+	assert.NotEmpty(c.t, run.ListenerSamples)
 	for _, r := range c.replicas {
 		for i, log := range r.logs() {
 			for _, bad := range []string{"DATA RACE", "panic:", "fatal error:"} {

@@ -99,7 +99,7 @@ func (c *campaign) startFollower(name string, s backlog.StreamName, cfg servicet
 		cfg.ResubscribeAfterClose = 200 * time.Millisecond
 	}
 	f := &chaosFollower{
-		Follower: c.recorder.Follower(fmt.Sprint(name, " ", len(c.followers)), s, cfg),
+		Follower: c.recorder.NewFollower(fmt.Sprint(name, " ", len(c.followers)), s, cfg),
 		kind:     name,
 		steady:   name == "steady" || name == "live",
 	}
@@ -293,7 +293,7 @@ func (p *chaosPublisher) readBulk(ctx context.Context) error {
 
 // withFollower runs fn while a temporary follower is subscribed to s.
 func (p *chaosPublisher) withFollower(ctx context.Context, s backlog.StreamName, start *fanfarev1.SubscribeRequest, fn func(f *servicetest.Follower) error) error {
-	f := p.Recorder.Follower(fmt.Sprint("follower of ", p.Name, ", ", p.sent), s, servicetest.FollowerConfig{Client: p.Client, Start: start})
+	f := p.Recorder.NewFollower(fmt.Sprint("follower of ", p.Name, ", ", p.sent), s, servicetest.FollowerConfig{Client: p.Client, Start: start})
 	followCtx, cancel := context.WithCancel(ctx)
 	done := make(chan error, 1)
 	go func() { done <- f.Run(followCtx) }()
@@ -315,7 +315,7 @@ func (p *chaosPublisher) publishNewStream(ctx context.Context) error {
 			frame := p.frame(s, false)
 			frame.IdempotencyKey = fmt.Sprint(p.sent)
 			if _, err = p.PublishWithRetry(ctx, frame); err == nil {
-				err = f.AwaitLastFrame(ctx, servicetest.ContentOf(frame))
+				err = f.AwaitFinalFrame(ctx, servicetest.ContentOf(frame))
 			}
 		}
 		return err
