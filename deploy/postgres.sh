@@ -46,7 +46,8 @@ find_installed() {
 install_from_conda() {
 	local conda prefix=$top/.tools/postgresql$version package='postgresql>=15'
 	[ -z "$version" ] || package=postgresql=$version
-	# Under root the server runs as another user, who may be unable to read the checkout.
+	# If this script runs as root, the server runs as another user, who may be unable to read
+	# the checkout.
 	[ "$(id -u)" != 0 ] || prefix=/var/cache/fanfare/postgresql$version
 	if ! has_binaries "$prefix/bin"; then
 		conda=$(command -v micromamba || command -v mamba || command -v conda) &&

@@ -39,7 +39,7 @@ $(TOOLS)/buf-%/node_modules/.bin/buf:
 $(TOOLS)/protoc-gen-es-%/node_modules/.bin/protoc-gen-es:
 	npm install --silent --no-audit --no-fund --prefix '$(TOOLS)/protoc-gen-es-$*' @bufbuild/protoc-gen-es@$*
 
-# The versions in Debian 12 and 13 and Ubuntu 24.04.
+# The protoc and gRPC plugin versions in Debian 12 and 13 and Ubuntu 24.04.
 PROTOC_VERSION := 3.21.12
 PROTOC_GRPC_VERSION := 1.51.1
 # These wrappers run a command with the unpacked packages on its search paths.

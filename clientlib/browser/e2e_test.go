@@ -638,7 +638,7 @@ func TestEventSource_ThirtyStreamsOverHTTP2(t *testing.T) {
 	page.Wait("one frame per stream", `received.filter(Boolean).length === 30 && received.every((n, i) => n === String(i))`, "received")
 }
 
-// Verifies the limit that README.md warns about, and its workaround: one subscription to
+// Browsers allow six HTTP/1.1 connections per server. The workaround is one subscription to
 // many streams.
 func TestEventSource_SixConnectionLimitOverHTTP1(t *testing.T) {
 	t.Parallel()
@@ -648,7 +648,7 @@ func TestEventSource_SixConnectionLimitOverHTTP1(t *testing.T) {
 	page.Wait("six streams", `sources.filter((source) => source.readyState === EventSource.OPEN).length === 6`)
 	f.awaitConnections(6)
 	page.Run(`fetched = false; fetch("/").then(() => fetched = true); 0`)
-	// These round trips give a seventh connection time to open, if it could.
+	// These round trips give a seventh connection time to open if the browser allows it.
 	for n := range 6 {
 		publishFrame(t, f.client, clientlib.FrameInput{Stream: tabStream(n), Payload: fmt.Append(nil, n)})
 	}

@@ -86,8 +86,8 @@ export interface SubscribeOptions extends ConnectionOptions {
    * heartbeat. Must be positive; `Infinity` disables it. Default: three heartbeat
    * intervals, normally 45,000. The effective minimum is two intervals.
    *
-   * It also limits the wait for response headers, `token` and `url`, with a minimum of
-   * 30,000 ms plus any reconnect delay that the server requested.
+   * This option also limits the wait for response headers, `token` and `url`, with a
+   * minimum of 30,000 ms plus any reconnect delay that the server requested.
    */
   maxSilence?: number;
   /** Forces `fetch` instead of EventSource. */
@@ -105,7 +105,7 @@ export interface SubscriptionStatus {
    */
   readonly state: 'connecting' | 'open' | 'waiting' | 'paused' | 'ended';
   /**
-   * False while the server's database listener is down: durable frames are delayed and
+   * False while the server's LISTEN connection is down: durable frames are delayed and
    * ephemeral frames may be missed.
    */
   readonly listening: boolean;
@@ -115,7 +115,7 @@ export interface SubscriptionStatus {
   readonly retryIn?: number;
 }
 
-/** Subscribes to one or more streams. Callbacks never run before it returns. */
+/** Subscribes to one or more streams. No callback runs before this function returns. */
 export function subscribe(source: Source, options?: SubscribeOptions): Subscription;
 
 /** A subscription, made by {@link subscribe}. */
@@ -146,7 +146,7 @@ export class Frame {
   readonly eventType: string;
   /** The publisher's headers. */
   readonly headers: Readonly<Record<string, string>>;
-  /** When it was published, by the store's clock. */
+  /** When the frame was published, by the store's clock. */
   readonly created: Date;
   /** The payload as text. Invalid UTF-8 becomes U+FFFD. */
   readonly text: string;
@@ -250,7 +250,7 @@ export interface PublishOptions extends ConnectionOptions {
  * the frame has an idempotency key or was definitely not published.
  *
  * @throws FanfareError If the reason is `OUTCOME_UNKNOWN`, the frame may have been
- * published. After any other failure, it was not.
+ * published. After any other failure, the frame was not published.
  */
 export function publish(
   frame: FrameInput,

@@ -4,8 +4,8 @@
 // build step.
 
 /**
- * Subscribes to one or more streams over one connection. Callbacks never run before it
- * returns.
+ * Subscribes to one or more streams over one connection. No callback runs before this
+ * function returns.
  *
  * @param {import('./fanfare.js').Source} source
  * @param {import('./fanfare.js').SubscribeOptions} [options]
@@ -59,7 +59,8 @@ const [minBackoffMs, maxBackoffMs] = [100, 5_000];
 // The subscription fails after this many consecutive skipped frames or malformed events.
 const maxProtocolErrors = 5;
 
-// Browsers silently queue requests beyond the limit, and a page cannot detect that.
+// Browsers silently queue requests beyond their concurrency limit. A page cannot detect
+// this, so timeout errors mention it as a possible cause.
 const requestLimitHint =
   'the server is unresponsive, or open subscriptions have reached the limit on concurrent requests (6 over HTTP/1.1, often 100 over HTTP/2)';
 
@@ -219,8 +220,9 @@ export class Subscription {
     return Math.max(maxSilence, minimum) + (responded ? 0 : retryIn);
   }
 
-  // Detects a silently dropped connection. A large, slow frame can trip this over
-  // EventSource, but the retry uses fetch, which counts every chunk as activity.
+  // Detects a silently dropped connection. A large, slow frame can exceed the idle
+  // timeout, because EventSource reports only complete events. The retry uses fetch,
+  // which counts every chunk as activity.
   #checkIdle(conn, afterGrace = false) {
     const idleTime = this.#idleTime(conn);
     const remaining = this.#idleTimeout(conn) - idleTime;
@@ -486,7 +488,7 @@ export class Subscription {
   }
 
   #setStatus(state, { error, retryIn, listening } = {}) {
-    // The listener status applies only to the current connection.
+    // The server's `listening` status applies only to the current connection.
     listening ??= state === 'open' ? this.#status.listening : true;
     this.#status = { state, listening, ...(error && { error }), ...(retryIn !== undefined && { retryIn }) };
     this.#emit('onstatus', this.#status);
@@ -514,7 +516,7 @@ export class Subscription {
 
 const controlEvents = ['fanfare.gap', 'fanfare.caught_up', 'fanfare.status', 'fanfare.closed', 'fanfare.heartbeat', 'fanfare.reconnect'];
 
-// The two transports report to the same set of handlers, `on`.
+// openEventSource and openFetch report to the same set of handlers, `on`.
 
 function openEventSource(env, url, { credentials }, on) {
   const source = new env.EventSource(url, { withCredentials: credentials === 'include' });
@@ -606,8 +608,8 @@ export async function publish(frame, options = {}, env = browser) {
   }
 }
 
-// Returns the error to throw after the last attempt. A key conflict or a failed
-// expectation proves that no earlier attempt stored the frame either.
+// Returns the error to throw after the last attempt. KEY_CONFLICT or EXPECTATION_FAILED
+// proves that no earlier attempt stored the frame either.
 function finalError(failure, maybePublished, timedOut) {
   if (maybePublished && !['KEY_CONFLICT', 'EXPECTATION_FAILED', 'OUTCOME_UNKNOWN'].includes(failure.reason)) {
     const problem = timedOut && failure.cause?.name === 'AbortError' ? `publish timed out; ${requestLimitHint}` : failure.message;
@@ -754,14 +756,15 @@ class PositionTracker {
       return true;
     }
     const [previous, position] = [stream.position, Position.parse(text)];
-    // A subscription that waits for a closed stream to reopen is at 0-0, so the server
-    // sends a gap on every reconnect. If the head is unchanged, no frame was missed.
+    // A subscription that waits for a closed stream to reopen is at position 0-0, so the
+    // server sends a gap on every reconnect. If the head is unchanged, no frame was
+    // missed.
     const stillClosed = position.text === '0-0' && previous?.text === '0-0' && stream.closedHead === head;
     Object.assign(stream, { position, closedHead: position.text === '0-0' ? head : undefined, closed: false });
     return !stillClosed;
   }
 
-  /** Throws if a notice's position is past the last frame received. */
+  /** Throws if a control event's position is past the last frame received. */
   checkNotAhead(stream, text, notice) {
     const position = Position.parse(text);
     stream.position ??= position;

@@ -46,7 +46,7 @@ type agent struct {
 	changed chan struct{}        // closed and replaced at every change
 }
 
-// startAgent starts an agent and connects it to targets. It gets one token for each
+// startAgent starts an agent and connects it to targets. The agent gets one token for each
 // lifetime in tokens.
 func startAgent(t *testing.T, command []string, targets []string, session bool, tokens []duration) *agent {
 	t.Helper()

@@ -72,7 +72,7 @@ func (c *cluster) addresses() (all []string) {
 	return all
 }
 
-// start starts any stopped replicas. They outlive t.
+// start starts any stopped replicas. They keep running after test t ends.
 func (c *cluster) start(t *testing.T) {
 	t.Helper()
 	for _, r := range c.replicas {
@@ -94,8 +94,8 @@ func (c *cluster) selectReplicas(t *testing.T, step replicaStep, channel string)
 	if step.All {
 		return c.running()
 	}
-	// A replica may briefly still count the temporary subscription that awaitReplicas
-	// opened.
+	// A replica may briefly still count the temporary subscription that the runner opened to
+	// check for lag (see runner.awaitReplicas).
 	var serving []*replica
 	testenv.Eventually(t, "exactly one replica to serve scope "+step.Serving, func() bool {
 		serving = slices.DeleteFunc(c.running(), func(r *replica) bool {

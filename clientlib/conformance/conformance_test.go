@@ -1,7 +1,8 @@
 //go:build e2e
 
-// Package conformance_test checks that clients in any language follow the protocol. See
-// README.md for the agent protocol and the case format.
+// Package conformance_test checks that clients in any language follow the protocol. Each
+// client is driven by an agent, a child process that takes JSON commands. See README.md
+// for the agent protocol and the case format.
 package conformance_test
 
 import (
@@ -36,7 +37,7 @@ var lastChannelID atomic.Int64
 func TestConformance(t *testing.T) {
 	all, err := loadCases()
 	require.NoError(t, err)
-	// Token cases do not stop replicas, so all agents share one cluster for them.
+	// Authentication cases do not stop replicas, so all agents share one cluster for them.
 	authenticated := newCluster(t, authFlags(t)...)
 	for name, command := range agents(t) {
 		t.Run(name, func(t *testing.T) {
@@ -55,8 +56,8 @@ func TestConformance(t *testing.T) {
 	}
 }
 
-// runCases runs cases serially on a new cluster. Token cases mostly wait for expiry, so
-// they run in the background on the authenticated cluster.
+// runCases runs cases serially on a new cluster. Authentication cases mostly wait for a
+// token to expire, so they run in the background on the authenticated cluster.
 func runCases(t *testing.T, authenticated *cluster, command []string, all map[string]testCase, session bool) {
 	dedicated := newCluster(t)
 	var background sync.WaitGroup
@@ -79,7 +80,7 @@ func runCase(t *testing.T, c *cluster, command []string, s testCase, session boo
 	c.start(t)
 	a := startAgent(t, command, c.addresses(), session, s.Tokens)
 	r := &runner{
-		t: t, cluster: c, agent: a, renewsInPlace: session && len(s.Tokens) > 0,
+		t: t, cluster: c, agent: a, renewsWithoutReconnect: session && len(s.Tokens) > 0,
 		channel:      fmt.Sprintf("conformance/%d", lastChannelID.Add(1)),
 		published:    make(map[string][]frameRecord),
 		scopes:       make(map[string]string),
@@ -117,7 +118,7 @@ type testCase struct {
 	Steps  []step     `json:"steps"`
 }
 
-// step has exactly one field set.
+// step is one action of a test case. Exactly one field is set.
 type step struct {
 	Publish      *publishStep   `json:"publish,omitempty"`
 	PublishBatch *batchStep     `json:"publish_batch,omitempty"`
@@ -154,7 +155,7 @@ type batchStep struct {
 	Error  string        `json:"error"`
 }
 
-// loadStep publishes frames from the runner.
+// loadStep publishes frames directly to a replica, bypassing the client under test.
 type loadStep struct {
 	Scope      string   `json:"scope"`
 	Frames     int      `json:"frames"`
@@ -192,7 +193,7 @@ type expectStep struct {
 	Events  []expectation `json:"events"`
 }
 
-// expectation has exactly one field set.
+// expectation describes an expected subscription event. Exactly one field is set.
 type expectation struct {
 	Subscribed map[string]any `json:"subscribed,omitempty"`
 	// Interrupted matches one or more interruptions.

@@ -32,7 +32,8 @@ type frameRecord struct {
 	ephemeral              bool
 }
 
-// runner executes one case.
+// runner executes one conformance case. It sends commands to the agent, the child process
+// that drives the client under test, and checks the agent's events.
 type runner struct {
 	t          *testing.T
 	cluster    *cluster
@@ -40,13 +41,13 @@ type runner struct {
 	channel    string
 	mu         sync.Mutex               // guards published and closed
 	published  map[string][]frameRecord // by scope; frame N is at index N-1
-	publishers sync.WaitGroup           // background loads
-	// renewsInPlace is true if the client renews its token without an interruption.
-	renewsInPlace bool
-	scopes        map[string]string // by subscription ID
-	closed        map[string]bool   // scopes that were closed after their newest frame
-	disconnected  map[string]bool   // subscriptions that may report further interruptions
-	lastCommandID int
+	publishers sync.WaitGroup           // load steps running in the background
+	// renewsWithoutReconnect is true if the client renews its token on the open RPC.
+	renewsWithoutReconnect bool
+	scopes                 map[string]string // by subscription ID
+	closed                 map[string]bool   // scopes that were closed after their newest frame
+	disconnected           map[string]bool   // subscriptions that may report further interruptions
+	lastCommandID          int
 }
 
 func (r *runner) runStep(s step) {
@@ -273,7 +274,7 @@ func (r *runner) subscribe(s subscribeStep) {
 	r.agent.send(message{"op": "subscribe", "id": s.ID, "channel": r.channel, "scope": s.Scope, "start": r.resolveStart(s)})
 }
 
-// resolveStart replaces a frame reference in the step's start with its position.
+// resolveStart replaces "@N" in the step's start point with the position of frame N.
 func (r *runner) resolveStart(s subscribeStep) map[string]any {
 	r.t.Helper()
 	start := make(map[string]any)
@@ -339,7 +340,7 @@ func (r *runner) resolvePosition(scope, text string) string {
 // expect checks a subscription's next events.
 func (r *runner) expect(e expectStep) {
 	r.t.Helper()
-	m := &matcher{runner: r, id: e.ID, scope: r.scopes[e.ID], expectResume: e.Resumed && !r.renewsInPlace}
+	m := &matcher{runner: r, id: e.ID, scope: r.scopes[e.ID], expectResume: e.Resumed && !r.renewsWithoutReconnect}
 	for _, want := range e.Events {
 		m.expect(want)
 	}
@@ -387,7 +388,7 @@ func (m *matcher) expect(want expectation) {
 	}
 }
 
-// next returns the next significant event, which must be of the given kind.
+// next returns the next event that cannot be ignored. The event must be of the given kind.
 func (m *matcher) next(kind string) message {
 	m.runner.t.Helper()
 	for {

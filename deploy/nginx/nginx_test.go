@@ -250,7 +250,7 @@ server {
 }`
 
 // Each frame must arrive before the next is published, so buffering would stall the test.
-// With default settings, only the X-Accel-Buffering header prevents it.
+// With default settings, only the X-Accel-Buffering header prevents buffering.
 func TestSSE_IsNotBuffered(t *testing.T) {
 	t.Parallel()
 	server := newSSEServer(t, newReplica(t), sse.Config{})
@@ -386,7 +386,8 @@ func TestProxy_RoutesByContentType(t *testing.T) {
 }
 
 // Clients disconnect at different stages while the LISTEN connection keeps failing. Each
-// must release its slot exactly once; a double release would raise the connection limit.
+// client must release its connection slot exactly once; a double release would raise the
+// connection limit.
 func TestSSE_ReleasesConnectionSlots(t *testing.T) {
 	t.Parallel()
 	const maxConnections, clients = 10, 200
@@ -512,8 +513,9 @@ func nextFrame(t *testing.T, subscription grpc.ServerStreamingClient[fanfarev1.S
 	}
 }
 
-// The call must survive while a control call, through an nginx with shortened timeouts,
-// is closed. With FANFARE_LONG, the call also outlasts nginx's default timeout of 60 s.
+// An idle PublishStream call must stay open with this directory's configuration. For
+// comparison, an nginx with short timeouts must close a second idle call. With
+// FANFARE_LONG, the first call also outlasts nginx's default timeout of 60 s.
 func TestGRPC_IdlePublishStreamStaysOpen(t *testing.T) {
 	t.Parallel()
 	replica := newReplica(t)

@@ -70,7 +70,7 @@ func (c *cashier) placeOrder(ctx context.Context, receipt string) error {
 	})
 }
 
-// cancelOrder cancels a random open order, unless another cashier settles it first.
+// cancelOrder cancels a random open order, unless another cashier pays or cancels it first.
 func (c *cashier) cancelOrder(ctx context.Context, receipt string) error {
 	return c.settleRandomOrders(ctx, 1, canceled, receipt)
 }

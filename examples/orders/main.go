@@ -4,7 +4,8 @@
 //	orders sell  --database URL    # run concurrent transactions, rolling some back
 //	orders watch --server ADDRESS  # print every committed change
 //
-// See README.md for a walkthrough.
+// A cashier is one concurrent writer, and a receipt is the unique ID of a transaction or
+// savepoint. See README.md for a walkthrough.
 package main
 
 import (

@@ -220,7 +220,7 @@ func TestTransact_RetriesDeadlock(t *testing.T) {
 		})
 	}
 	wg.Wait()
-	// The aborted transaction retries and finds the orders already settled.
+	// The aborted transaction retries and finds the orders already canceled.
 	aborted := slices.IndexFunc(outcomes[:], func(err error) bool { return errors.Is(err, errNotOpen) })
 	require.NotEqual(t, -1, aborted, "outcomes: %v", outcomes)
 	require.NoError(t, outcomes[1-aborted])

@@ -37,7 +37,7 @@ type change struct {
 	Receipt string `json:"receipt"`
 }
 
-// errNotOpen means that another cashier already paid or canceled the order.
+// errNotOpen means that another transaction already paid or canceled the order.
 var errNotOpen = errors.New("order is not open")
 
 //go:embed schema.sql
@@ -79,7 +79,8 @@ const maxAttempts = 10
 // publishes nothing.
 //
 // If the connection is lost during COMMIT, the outcome is unknown, but the rows and frames
-// still commit or roll back together. To learn which, look up the receipt in shop.order_log.
+// still commit or roll back together. To learn the outcome, look up the receipt (the
+// transaction's unique ID) in shop.order_log.
 func transact(ctx context.Context, pool *pgxpool.Pool, fn func(pgx.Tx) error) error {
 	// Back off with jitter. An immediate retry could reacquire its locks before the
 	// other transactions finish and cause the same deadlock.

@@ -55,7 +55,7 @@ paths:
         - $ref: '#/components/parameters/format'
         - $ref: '#/components/parameters/heartbeat'
         - $ref: '#/components/parameters/lastEventID'
-      security: &readers
+      security: &subscriberSecurity
         - {}
         - bearer: []
         - cookie: []
@@ -102,7 +102,7 @@ paths:
         - $ref: '#/components/parameters/format'
         - $ref: '#/components/parameters/heartbeat'
         - $ref: '#/components/parameters/lastEventID'
-      security: *readers
+      security: *subscriberSecurity
       responses: *events
   /v1/signed-url:
     post:
@@ -162,7 +162,7 @@ paths:
       summary: Reports whether the server is ready, with reasons if it is not.
       security: [{}]
       responses:
-        '200': &health
+        '200': &jsonSuccess
           description: Success.
           content:
             application/json:
@@ -179,7 +179,7 @@ paths:
       summary: Reports that the process is running.
       security: [{}]
       responses:
-        '200': *health
+        '200': *jsonSuccess
   /openapi.json:
     get:
       operationId: Description
@@ -187,7 +187,7 @@ paths:
       summary: Returns this OpenAPI document.
       security: [{}]
       responses:
-        '200': *health
+        '200': *jsonSuccess
 components:
   parameters:
     after:

@@ -281,7 +281,8 @@ func (p *Page) SetOffline(offline bool) {
 	}))
 }
 
-// console records a page's console output and fails the test on unexpected problems.
+// console records a page's console output and fails the test on unexpected warnings and
+// errors.
 type console struct {
 	t    testing.TB
 	done chan struct{}
@@ -355,7 +356,7 @@ func (c *console) flush(p *Page) {
 	}
 }
 
-// verify reports unexpected problems. Call it after closing the tab.
+// verify reports unexpected warnings and errors. Call it after closing the tab.
 func (c *console) verify() {
 	<-c.done
 	c.mu.Lock()

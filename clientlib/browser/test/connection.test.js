@@ -1,7 +1,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
-import { subscribe, stream, wire, FakeBrowser } from './fake-browser.js';
+import { subscribe, stream, sseBlock, FakeBrowser } from './fake-browser.js';
 
 const viaFetch = { transport: 'fetch' };
 
@@ -22,7 +22,7 @@ test('backoff doubles with jitter and resets after stream data', async () => {
   await env.lastRequest().end();
   assert.equal(subscription.status.retryIn, 2500, 'a connection without data counts as a failure');
   await env.advance(2500);
-  await env.lastRequest(11).open(wire.id('7-1'));
+  await env.lastRequest(11).open(sseBlock.id('7-1'));
   await env.lastRequest().end();
   assert.equal(subscription.status.retryIn, 50);
   subscription.close();
@@ -30,11 +30,11 @@ test('backoff doubles with jitter and resets after stream data', async () => {
 
 test('honors the retry field, reconnect events and Retry-After', async () => {
   const { env, subscription } = await subscribe(stream, viaFetch);
-  await env.lastRequest(1).open('retry: 4000\n\n' + wire.id('7-1'));
+  await env.lastRequest(1).open('retry: 4000\n\n' + sseBlock.id('7-1'));
   await env.lastRequest().end();
   assert.equal(subscription.status.retryIn, 4100);
   await env.advance(4100);
-  await env.lastRequest(2).open('retry: 4000\nid: 7-1\n\n' + wire.event('fanfare.reconnect', { reason: 'DRAINING', retry_in_ms: 1500 }));
+  await env.lastRequest(2).open('retry: 4000\nid: 7-1\n\n' + sseBlock.event('fanfare.reconnect', { reason: 'DRAINING', retry_in_ms: 1500 }));
   await env.lastRequest().end();
   assert.equal(subscription.status.retryIn, 1600);
   assert.equal(subscription.status.error.reason, 'DRAINING');
@@ -73,7 +73,7 @@ test('retries transient HTTP errors and ends on permanent ones', async () => {
 
 test('rejects a response that is not an event stream', async () => {
   const { env, subscription, events } = await subscribe(stream, viaFetch);
-  await env.lastRequest(1).respond(200, wire.frame('7-1'), { 'Content-Type': 'text/html' });
+  await env.lastRequest(1).respond(200, sseBlock.frame('7-1'), { 'Content-Type': 'text/html' });
   assert.deepEqual(events, ['connecting', 'waiting']);
   assert.match(subscription.status.error.message, /Content-Type "text\/html"/);
   subscription.close();
@@ -81,7 +81,7 @@ test('rejects a response that is not an event stream', async () => {
 
 test('retries immediately when the network returns', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, viaFetch);
-  await env.lastRequest(1).open('retry: 60000\n\n' + wire.id('7-1'));
+  await env.lastRequest(1).open('retry: 60000\n\n' + sseBlock.id('7-1'));
   await env.lastRequest().disconnect();
   drainEvents();
   await env.fire('online');
@@ -95,18 +95,18 @@ test('retries immediately when the network returns', async () => {
 
 test('a hidden page keeps its connection by default', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, viaFetch);
-  await env.lastRequest(1).open(wire.id('7-1'));
+  await env.lastRequest(1).open(sseBlock.id('7-1'));
   drainEvents();
   await env.hide();
   await env.advance(40_000);
-  await env.lastRequest(1).send(wire.frame('7-2'));
+  await env.lastRequest(1).send(sseBlock.frame('7-2'));
   assert.deepEqual(drainEvents(), ['frame 7-2 payload 7-2']);
   subscription.close();
 });
 
 test('pauseWhenHidden disconnects a hidden page and resumes when it is visible', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, pauseWhenHidden: 30_000, maxSilence: Infinity });
-  await env.lastRequest(1).open(wire.id('7-1'));
+  await env.lastRequest(1).open(sseBlock.id('7-1'));
   drainEvents();
   await env.hide();
   await env.advance(29_000);
@@ -122,7 +122,7 @@ test('pauseWhenHidden disconnects a hidden page and resumes when it is visible',
   assert.equal(env.requests.length, 1);
   await env.show();
   assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '7-1');
-  await env.lastRequest().open(wire.frame('7-2'));
+  await env.lastRequest().open(sseBlock.frame('7-2'));
   assert.deepEqual(drainEvents(), ['connecting', 'open', 'frame 7-2 payload 7-2']);
   subscription.close();
 });
@@ -142,7 +142,7 @@ test('a page that starts hidden connects, then pauses', async () => {
   const env = new FakeBrowser();
   env.document.visibilityState = 'hidden';
   const { subscription } = await subscribe(stream, { ...viaFetch, pauseWhenHidden: 1000 }, env);
-  await env.lastRequest(1).open(wire.id('7-1'));
+  await env.lastRequest(1).open(sseBlock.id('7-1'));
   await env.advance(1000);
   assert.equal(subscription.status.state, 'paused');
   subscription.close();
@@ -154,7 +154,7 @@ for (const [suspendEvent, resumeEvent, target] of [
 ]) {
   test(`a page holds no connection from ${suspendEvent} to ${resumeEvent}`, async () => {
     const { env, subscription, drainEvents } = await subscribe(stream, viaFetch);
-    await env.lastRequest(1).open(wire.id('7-1'));
+    await env.lastRequest(1).open(sseBlock.id('7-1'));
     drainEvents();
     await env.fire(suspendEvent, env[target]);
     assert.deepEqual(drainEvents(), ['paused']);
@@ -216,7 +216,7 @@ test('falls back to fetch when EventSource stops reconnecting', async () => {
   assert.equal(env.lastRequest().headers['Last-Event-ID'], '7-2');
   await env.lastRequest().respond(502, 'bad gateway');
   await env.advance(200);
-  await env.lastRequest(3).open(wire.frame('7-3'));
+  await env.lastRequest(3).open(sseBlock.frame('7-3'));
   assert.deepEqual(drainEvents(), ['connecting', 'waiting', 'connecting', 'open', 'frame 7-3 payload 7-3']);
   subscription.close();
 });
@@ -294,11 +294,11 @@ test('a 200 without stream data does not report the "open" state', async () => {
   await other.env.lastRequest().end();
   assert.deepEqual(other.drainEvents(), ['connecting', 'waiting']);
   await other.env.advance(4100);
-  await other.env.lastRequest(2).open('retry: 4000\n' + wire.id('7-1'));
+  await other.env.lastRequest(2).open('retry: 4000\n' + sseBlock.id('7-1'));
   assert.deepEqual(other.drainEvents(), ['connecting', 'open'], 'an event ID counts as stream data');
   await other.env.lastRequest().end();
   await other.env.advance(5_000);
-  await other.env.lastRequest(3).open(wire.id('7-1') + 'retry: 2000\n' + wire.event('fanfare.reconnect', { reason: 'UNAVAILABLE', retry_in_ms: 2000 }));
+  await other.env.lastRequest(3).open(sseBlock.id('7-1') + 'retry: 2000\n' + sseBlock.event('fanfare.reconnect', { reason: 'UNAVAILABLE', retry_in_ms: 2000 }));
   assert.deepEqual(other.drainEvents(), ['waiting', 'connecting'], 'an immediate reconnect event must not report the "open" state');
   other.subscription.close();
 });

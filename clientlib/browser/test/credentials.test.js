@@ -1,7 +1,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
-import { subscribe, stream, wire, FakeBrowser } from './fake-browser.js';
+import { subscribe, stream, sseBlock, FakeBrowser } from './fake-browser.js';
 
 const viaFetch = { transport: 'fetch' };
 
@@ -17,14 +17,14 @@ test('sends the token on each connection and refreshes it once after a 401', asy
   };
   const { env, subscription, events } = await subscribe(stream, { token });
   assert.deepEqual([env.lastRequest(1).kind, env.lastRequest().headers.Authorization], ['fetch', 'Bearer token-0']);
-  await env.lastRequest().open(wire.id('7-1'));
-  await env.lastRequest().send(wire.event('fanfare.reconnect', { reason: 'TOKEN_EXPIRED', retry_in_ms: 0 }));
+  await env.lastRequest().open(sseBlock.id('7-1'));
+  await env.lastRequest().send(sseBlock.event('fanfare.reconnect', { reason: 'TOKEN_EXPIRED', retry_in_ms: 0 }));
   await env.lastRequest().end();
   await env.advance(100);
   await env.lastRequest(2).respond(401);
   assert.equal(env.lastRequest(3).headers.Authorization, 'Bearer token-1', 'must retry without backoff');
   assert.equal(env.lastRequest().headers['Last-Event-ID'], '7-1');
-  await env.lastRequest().open(wire.frame('7-2'));
+  await env.lastRequest().open(sseBlock.frame('7-2'));
   await env.lastRequest().end();
   await env.advance(100);
   await env.lastRequest(4).respond(401);
@@ -118,14 +118,14 @@ test('renews a signed URL before expiry while the old connection stays open', as
   pendingUrl.resolve(sign(100));
   await env.settle();
   assert.equal(env.lastRequest(1).url.searchParams.get('signature'), 's1');
-  await env.lastRequest().open(wire.id('7-1'));
+  await env.lastRequest().open(sseBlock.id('7-1'));
   drainEvents();
 
   await env.advance(49_000);
   assert.equal(refreshes.length, 1);
   await env.advance(1_000);
   assert.equal(refreshes.length, 2);
-  await env.lastRequest(1).send(wire.frame('7-2'));
+  await env.lastRequest(1).send(sseBlock.frame('7-2'));
   assert.deepEqual(drainEvents(), ['frame 7-2 payload 7-2']);
   pendingUrl.reject(new Error('signer unavailable'));
   await env.settle();
@@ -137,7 +137,7 @@ test('renews a signed URL before expiry while the old connection stays open', as
   assert.ok(env.requests[0].aborted);
   assert.equal(env.lastRequest(2).url.searchParams.get('signature'), 's3');
   assert.equal(env.lastRequest().headers['Last-Event-ID'], '7-2');
-  await env.lastRequest().open(wire.frame('7-3'));
+  await env.lastRequest().open(sseBlock.frame('7-3'));
   assert.deepEqual(drainEvents(), ['open', 'frame 7-3 payload 7-3']);
 
   await env.lastRequest().end();
@@ -160,14 +160,14 @@ test('retries a hanging renewal while the old connection stays open', async () =
   const sign = (n) => resolvers[n](`/v1/streams?stream=${encodeURIComponent('chat%2Fmessages/lobby')}&expires=${env.time / 1000 + 100}&signature=s${n}`);
   sign(0);
   await env.settle();
-  await env.lastRequest(1).open(wire.id('7-1') + wire.heartbeat(60_000));
+  await env.lastRequest(1).open(sseBlock.id('7-1') + sseBlock.heartbeat(60_000));
   drainEvents();
   await env.advance(50_000);
   assert.equal(resolvers.length, 2);
-  await env.lastRequest(1).send(wire.heartbeat(60_000));
+  await env.lastRequest(1).send(sseBlock.heartbeat(60_000));
   await env.advance(119_999);
   assert.equal(resolvers.length, 2);
-  await env.lastRequest(1).send(wire.frame('7-2'));
+  await env.lastRequest(1).send(sseBlock.frame('7-2'));
   env.randomValue = 1;
   await env.advance(1 + callbackTimeout - 30_000);
   await env.fire('online');
@@ -181,7 +181,7 @@ test('retries a hanging renewal while the old connection stays open', async () =
   sign(2);
   await env.settle();
   assert.equal(env.lastRequest(2).url.searchParams.get('signature'), 's2');
-  await env.lastRequest().open(wire.frame('7-3'));
+  await env.lastRequest().open(sseBlock.frame('7-3'));
   await env.advance(49_000);
   assert.deepEqual([drainEvents(), resolvers.length], [['open', 'frame 7-3 payload 7-3'], 3]);
   subscription.close();

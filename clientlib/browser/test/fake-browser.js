@@ -241,15 +241,15 @@ export async function subscribe(source, options = {}, env = new FakeBrowser()) {
 export const stream = { channel: 'chat/messages', scope: 'lobby' };
 
 /** Builders for SSE blocks in the server's format. */
-export const wire = {
+export const sseBlock = {
   id: (position) => `id: ${position}\n\n`,
   event: (type, body) => `event: ${type}\ndata: ${JSON.stringify({ stream, ...body })}\n\n`,
   frame: (position, payload = `payload ${position}`, extra = {}) =>
     `id: ${position}\ndata: ${JSON.stringify({ stream, position, payload, ...extra })}\n\n`,
   ephemeral: (payload) => `data: ${JSON.stringify({ stream, payload, ephemeral: true })}\n\n`,
   gap: (reason, requested, resumeAfter, head = resumeAfter) =>
-    wire.event('fanfare.gap', { reason, requested, oldest: '1', head, resume_after: resumeAfter }) +
-    (reason === 'EPHEMERAL_MAYBE_MISSED' ? '' : wire.id(resumeAfter)),
+    sseBlock.event('fanfare.gap', { reason, requested, oldest: '1', head, resume_after: resumeAfter }) +
+    (reason === 'EPHEMERAL_MAYBE_MISSED' ? '' : sseBlock.id(resumeAfter)),
   heartbeat: (milliseconds) => `event: fanfare.heartbeat\ndata: {"interval_ms":${milliseconds}}\n\n`,
-  caughtUp: (position) => wire.event('fanfare.caught_up', { position }),
+  caughtUp: (position) => sseBlock.event('fanfare.caught_up', { position }),
 };

@@ -1,7 +1,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
-import { subscribe, stream, wire } from './fake-browser.js';
+import { subscribe, stream, sseBlock } from './fake-browser.js';
 
 const viaFetch = { transport: 'fetch' };
 
@@ -24,7 +24,7 @@ async function connectEventSource(options, interval = 1000, retryIn = undefined)
 
 test('reconnects after the idle timeout over fetch', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, maxSilence: 3000 });
-  await env.lastRequest(1).open(wire.id('7-1') + wire.heartbeat(1000));
+  await env.lastRequest(1).open(sseBlock.id('7-1') + sseBlock.heartbeat(1000));
   for (let i = 0; i < 5; i++) {
     await env.advance(2900);
     await env.lastRequest(1).send(': heartbeat\n\n');
@@ -62,15 +62,15 @@ test('replaces an idle EventSource with fetch', async () => {
   assert.ok(source.aborted);
   await env.advance(100);
   assert.deepEqual([env.lastRequest(2).kind, env.lastRequest().headers['Last-Event-ID']], ['fetch', '7-2']);
-  await env.lastRequest().open(wire.id('7-2') + wire.frame('7-3'));
+  await env.lastRequest().open(sseBlock.id('7-2') + sseBlock.frame('7-3'));
   assert.deepEqual(drainEvents(), ['connecting', 'open', 'frame 7-3 payload 7-3']);
   subscription.close();
 });
 
 test('a slowly arriving frame counts as activity', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, maxSilence: 3000 });
-  await env.lastRequest(1).open(wire.id('7-1') + wire.heartbeat(1000));
-  const block = wire.frame('7-2', 'x'.repeat(100));
+  await env.lastRequest(1).open(sseBlock.id('7-1') + sseBlock.heartbeat(1000));
+  const block = sseBlock.frame('7-2', 'x'.repeat(100));
   for (let i = 0; i < block.length; i += 20) {
     await env.advance(2900);
     await env.lastRequest(1).send(block.slice(i, i + 20));
@@ -108,7 +108,8 @@ test('keeps an EventSource that is still retrying', async () => {
   subscription.close();
 });
 
-// Otherwise a client on a slow link could never reconnect.
+// If the response timeout shrank with the heartbeat interval, a client on a slow link
+// could never reconnect.
 test('a short heartbeat interval does not shorten the wait for a response', async () => {
   for (const [maxSilence, responseDelay, idleTimeout] of [
     [undefined, responseTimeout - 1, 3000],
@@ -116,7 +117,7 @@ test('a short heartbeat interval does not shorten the wait for a response', asyn
     [10, 100, 2000],
   ]) {
     const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, maxSilence });
-    await env.lastRequest(1).open(wire.id('7-1') + wire.heartbeat(1000));
+    await env.lastRequest(1).open(sseBlock.id('7-1') + sseBlock.heartbeat(1000));
     await env.lastRequest(1).end();
     await env.advance(100);
     drainEvents();
@@ -181,7 +182,7 @@ test('the idle timeout defaults to three heartbeats', async () => {
     [undefined, 45_000],
   ]) {
     const { env, subscription, drainEvents } = await subscribe(stream, viaFetch);
-    await env.lastRequest(1).open(wire.id('7-1') + (interval ? wire.heartbeat(interval) : ''));
+    await env.lastRequest(1).open(sseBlock.id('7-1') + (interval ? sseBlock.heartbeat(interval) : ''));
     drainEvents();
     await env.advance(want + gracePeriod - 1);
     assert.deepEqual(drainEvents(), [], String(interval));
@@ -193,7 +194,7 @@ test('the idle timeout defaults to three heartbeats', async () => {
 
 test('assumes the default heartbeat interval until one is reported', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, maxSilence: 10 });
-  await env.lastRequest(1).open(wire.id('7-1'));
+  await env.lastRequest(1).open(sseBlock.id('7-1'));
   drainEvents();
   await env.advance(responseTimeout - 1 + gracePeriod);
   assert.deepEqual(drainEvents(), []);

@@ -76,7 +76,7 @@ test('retries with the same idempotency key', async () => {
   assert.equal(outcome().value.duplicate, true);
 });
 
-test('without a key, retries only if the frame was not published', async () => {
+test('without an idempotency key, retries only if the frame was not published', async () => {
   for (const unkeyed of [{ ...frame, ephemeral: true }, { ...frame, idempotencyKey: '' }]) {
     const { env, outcome } = await startPublish(unkeyed);
     assert.ok(!sentFrame(env.lastRequest(1)).idempotencyKey);
@@ -104,7 +104,7 @@ test('throws permanent errors with their details', async () => {
   }
 });
 
-test('only a definitive rejection resolves an unknown outcome', async () => {
+test('after a lost response, reports OUTCOME_UNKNOWN unless the retry proves that nothing was stored', async () => {
   for (const [body, reason] of [
     [{ code: 'aborted', message: 'the head is 7-3', reason: 'EXPECTATION_FAILED' }, 'EXPECTATION_FAILED'],
     [{ code: 'permission_denied', message: 'access revoked', reason: 'PERMISSION_DENIED' }, 'OUTCOME_UNKNOWN'],

@@ -3,7 +3,7 @@ import { getEventListeners } from 'node:events';
 import { test } from 'node:test';
 
 import { Subscription } from '../fanfare.js';
-import { subscribe, stream, wire, FakeBrowser } from './fake-browser.js';
+import { subscribe, stream, sseBlock, FakeBrowser } from './fake-browser.js';
 
 const viaFetch = { transport: 'fetch' };
 
@@ -13,9 +13,9 @@ test('delivers each durable frame once, in order', async () => {
   assert.equal(request.url.href, 'https://page.example/v1/streams?stream=chat%252Fmessages%2Flobby&format=json&heartbeat=event&last=2');
   assert.deepEqual(request.headers, {});
   assert.equal(subscription.position, undefined);
-  await request.open(wire.id('7-1') + wire.frame('7-2', 'two') + wire.frame('7-2', 'two') + wire.ephemeral('typing'));
+  await request.open(sseBlock.id('7-1') + sseBlock.frame('7-2', 'two') + sseBlock.frame('7-2', 'two') + sseBlock.ephemeral('typing'));
   assert.equal(subscription.position, '7-2');
-  await request.send(wire.frame('7-3', 'three') + wire.caughtUp('7-3'));
+  await request.send(sseBlock.frame('7-3', 'three') + sseBlock.caughtUp('7-3'));
   assert.deepEqual(events, ['connecting', 'open', 'frame 7-2 two', 'frame ephemeral typing', 'frame 7-3 three', 'caught up 7-3']);
   drainEvents();
   subscription.close();
@@ -26,13 +26,13 @@ test('delivers each durable frame once, in order', async () => {
 
 test('resumes after the last position', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, from: 'live' });
-  await env.lastRequest(1).open(wire.id('7-41'));
+  await env.lastRequest(1).open(sseBlock.id('7-41'));
   await env.lastRequest().end();
   drainEvents();
   await env.advance(100);
   assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '7-41');
   assert.equal(env.lastRequest().url.searchParams.get('from'), null, 'from=live would skip frames published in between');
-  await env.lastRequest().open(wire.id('7-41') + wire.frame('7-42'));
+  await env.lastRequest().open(sseBlock.id('7-41') + sseBlock.frame('7-42'));
   await env.lastRequest().disconnect();
   await env.advance(100);
   assert.equal(env.lastRequest(3).headers['Last-Event-ID'], '7-42');
@@ -48,34 +48,34 @@ test('starts after the given position', async () => {
   await env.advance(100);
   assert.equal(env.lastRequest(2).url.searchParams.get('after'), '7-9223372036854775806');
   assert.equal(env.lastRequest().headers['Last-Event-ID'], undefined, 'a first connection must not look like a reconnect');
-  await env.lastRequest().open(wire.frame('7-9223372036854775807'));
+  await env.lastRequest().open(sseBlock.frame('7-9223372036854775807'));
   assert.equal(subscription.position, '7-9223372036854775807');
   subscription.close();
 });
 
 test('positions beyond 2^53 are exact', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, after: '9007199254740993-9007199254740992' });
-  await env.lastRequest(1).open(wire.frame('9007199254740993-9007199254740993', 'a') + wire.frame('9007199254740993-9007199254740994', 'b'));
+  await env.lastRequest(1).open(sseBlock.frame('9007199254740993-9007199254740993', 'a') + sseBlock.frame('9007199254740993-9007199254740994', 'b'));
   assert.deepEqual(drainEvents().slice(2), ['frame 9007199254740993-9007199254740993 a', 'frame 9007199254740993-9007199254740994 b']);
   subscription.close();
 });
 
 test('resubscribes after a skipped frame', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, viaFetch);
-  await env.lastRequest(1).open(wire.id('7-0') + wire.frame('7-1') + wire.frame('7-3') + wire.frame('7-4'));
+  await env.lastRequest(1).open(sseBlock.id('7-0') + sseBlock.frame('7-1') + sseBlock.frame('7-3') + sseBlock.frame('7-4'));
   assert.deepEqual(drainEvents(), ['connecting', 'open', 'frame 7-1 payload 7-1', 'waiting']);
   assert.match(subscription.status.error.message, /7-3 after 7-1 without a gap/);
   await env.advance(subscription.status.retryIn);
   assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '7-1');
-  await env.lastRequest().open(wire.frame('7-2') + wire.frame('7-3'));
+  await env.lastRequest().open(sseBlock.frame('7-2') + sseBlock.frame('7-3'));
   assert.deepEqual(drainEvents(), ['connecting', 'open', 'frame 7-2 payload 7-2', 'frame 7-3 payload 7-3']);
   subscription.close();
 });
 
-test('resubscribes if a notice is ahead of the last frame', async () => {
-  for (const notice of [wire.caughtUp('7-5'), wire.event('fanfare.closed', { last: '7-5' })]) {
+test('resubscribes if a control event is ahead of the last frame', async () => {
+  for (const notice of [sseBlock.caughtUp('7-5'), sseBlock.event('fanfare.closed', { last: '7-5' })]) {
     const { env, subscription, drainEvents } = await subscribe(stream, viaFetch);
-    await env.lastRequest(1).open(wire.id('7-4') + notice);
+    await env.lastRequest(1).open(sseBlock.id('7-4') + notice);
     assert.deepEqual(drainEvents(), ['connecting', 'open', 'waiting']);
     await env.advance(subscription.status.retryIn);
     assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '7-4');
@@ -86,7 +86,7 @@ test('resubscribes if a notice is ahead of the last frame', async () => {
 test('fails after five consecutive protocol errors', async () => {
   const { env, subscription, events } = await subscribe(stream, { ...viaFetch, after: '7-1' });
   for (let i = 1; i <= 5; i++) {
-    await env.lastRequest(i).open(wire.id('7-1') + wire.frame('7-3'));
+    await env.lastRequest(i).open(sseBlock.id('7-1') + sseBlock.frame('7-3'));
     await env.advance(5_000);
   }
   assert.equal(subscription.status.state, 'ended');
@@ -96,7 +96,7 @@ test('fails after five consecutive protocol errors', async () => {
 test('a valid frame resets the protocol error count', async () => {
   const { env, subscription } = await subscribe(stream, { ...viaFetch, after: '7-0' });
   for (let i = 1; i <= 8; i++) {
-    await env.lastRequest(i).open(wire.frame(`7-${i}`) + wire.frame(`7-${i + 2}`));
+    await env.lastRequest(i).open(sseBlock.frame(`7-${i}`) + sseBlock.frame(`7-${i + 2}`));
     await env.advance(5_000);
   }
   assert.deepEqual([subscription.status.state, subscription.position], ['connecting', '7-8']);
@@ -105,23 +105,23 @@ test('a valid frame resets the protocol error count', async () => {
 
 test('accepts an epoch change with a contiguous sequence', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, after: '7-1' });
-  await env.lastRequest(1).open(wire.frame('8-2') + wire.frame('8-3'));
+  await env.lastRequest(1).open(sseBlock.frame('8-2') + sseBlock.frame('8-3'));
   assert.deepEqual(drainEvents().slice(2), ['frame 8-2 payload 8-2', 'frame 8-3 payload 8-3']);
-  await env.lastRequest().send(wire.frame('9-3'));
+  await env.lastRequest().send(sseBlock.frame('9-3'));
   assert.equal(subscription.status.state, 'waiting', 'the same sequence in a new epoch is an error, not a duplicate');
   subscription.close();
 });
 
 test('adopts the epoch of a stream created after subscribing', async () => {
   const { env, subscription } = await subscribe(stream, viaFetch);
-  await env.lastRequest(1).open(wire.id('0-0') + wire.caughtUp('0-0'));
+  await env.lastRequest(1).open(sseBlock.id('0-0') + sseBlock.caughtUp('0-0'));
   assert.equal(subscription.position, '0-0');
   await env.lastRequest().end();
   await env.advance(100);
   assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '0-0');
-  await env.lastRequest().open(wire.id('7-0') + wire.caughtUp('7-0') + wire.ephemeral('typing'));
+  await env.lastRequest().open(sseBlock.id('7-0') + sseBlock.caughtUp('7-0') + sseBlock.ephemeral('typing'));
   assert.equal(subscription.position, '7-0');
-  await env.lastRequest().send(wire.frame('7-1'));
+  await env.lastRequest().send(sseBlock.frame('7-1'));
   assert.equal(subscription.position, '7-1');
   subscription.close();
 });
@@ -141,10 +141,10 @@ test('a gap advances the position despite the stale EventSource ID', async () =>
 test('reports a gap and advances the position', async () => {
   const gaps = [];
   const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, after: '7-1', ongap: (gap) => gaps.push(gap) });
-  await env.lastRequest(1).open(wire.id('7-1') + wire.gap('TRIMMED', '7-1', '7-50', '7-90') + wire.frame('7-51'));
+  await env.lastRequest(1).open(sseBlock.id('7-1') + sseBlock.gap('TRIMMED', '7-1', '7-50', '7-90') + sseBlock.frame('7-51'));
   assert.deepEqual(drainEvents().slice(2), ['gap TRIMMED 7-50', 'frame 7-51 payload 7-51']);
   assert.deepEqual(gaps, [{ stream, reason: 'TRIMMED', requested: '7-1', oldest: 1n, head: '7-90', resumeAfter: '7-50' }]);
-  await env.lastRequest().send(wire.gap('EPHEMERAL_MAYBE_MISSED', '7-51', '7-51') + wire.frame('7-52'));
+  await env.lastRequest().send(sseBlock.gap('EPHEMERAL_MAYBE_MISSED', '7-51', '7-51') + sseBlock.frame('7-52'));
   assert.deepEqual(drainEvents(), ['gap EPHEMERAL_MAYBE_MISSED 7-51', 'frame 7-52 payload 7-52']);
   assert.equal(subscription.position, '7-52');
   subscription.close();
@@ -153,21 +153,21 @@ test('reports a gap and advances the position', async () => {
 test('reports one gap while a stream stays closed', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, after: '7-1' });
   for (let i = 1; i <= 3; i++) {
-    await env.lastRequest(i).open(wire.id('0-0') + wire.gap('EPOCH_CHANGED', '0-0', '0-0', '7-9'));
+    await env.lastRequest(i).open(sseBlock.id('0-0') + sseBlock.gap('EPOCH_CHANGED', '0-0', '0-0', '7-9'));
     await env.lastRequest().end();
     await env.advance(5_000);
   }
   assert.deepEqual(drainEvents().filter((line) => line.startsWith('gap')), ['gap EPOCH_CHANGED 0-0']);
-  await env.lastRequest(4).open(wire.gap('EPOCH_CHANGED', '0-0', '0-0', '8-3'));
+  await env.lastRequest(4).open(sseBlock.gap('EPOCH_CHANGED', '0-0', '0-0', '8-3'));
   assert.deepEqual(drainEvents().slice(-1), ['gap EPOCH_CHANGED 0-0'], 'the stream was reopened and closed again');
-  await env.lastRequest().send(wire.frame('9-1'));
+  await env.lastRequest().send(sseBlock.frame('9-1'));
   assert.deepEqual(drainEvents(), ['frame 9-1 payload 9-1']);
   subscription.close();
 });
 
 test('ends when the stream is closed', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, after: '7-1' });
-  await env.lastRequest(1).open(wire.frame('7-2') + wire.event('fanfare.closed', { last: '7-2' }));
+  await env.lastRequest(1).open(sseBlock.frame('7-2') + sseBlock.event('fanfare.closed', { last: '7-2' }));
   assert.deepEqual(drainEvents(), ['connecting', 'open', 'frame 7-2 payload 7-2', 'closed 7-2', 'ended']);
   assert.equal(subscription.position, '7-2');
   await env.advance(60_000);
@@ -190,21 +190,21 @@ test('closing from onclosed suppresses further callbacks', async () => {
 
 test('ignores unknown events', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, viaFetch);
-  await env.lastRequest(1).open(wire.id('7-1') + 'event: fanfare.weather\ndata: sunny\n\n' + wire.event('fanfare.news', {}) + wire.frame('7-2'));
+  await env.lastRequest(1).open(sseBlock.id('7-1') + 'event: fanfare.weather\ndata: sunny\n\n' + sseBlock.event('fanfare.news', {}) + sseBlock.frame('7-2'));
   assert.deepEqual(drainEvents(), ['connecting', 'open', 'frame 7-2 payload 7-2']);
   subscription.close();
 });
 
-test('reports the listener status', async () => {
+test('reports whether the server is listening to the database', async () => {
   const { env, subscription } = await subscribe(stream, viaFetch);
-  await env.lastRequest(1).open(wire.id('7-1') + wire.event('fanfare.status', { listening: false }));
+  await env.lastRequest(1).open(sseBlock.id('7-1') + sseBlock.event('fanfare.status', { listening: false }));
   assert.deepEqual(subscription.status, { state: 'open', listening: false });
-  await env.lastRequest().send(wire.event('fanfare.status', { listening: true }));
+  await env.lastRequest().send(sseBlock.event('fanfare.status', { listening: true }));
   assert.deepEqual(subscription.status, { state: 'open', listening: true });
-  await env.lastRequest().send(wire.event('fanfare.status', { listening: false }));
+  await env.lastRequest().send(sseBlock.event('fanfare.status', { listening: false }));
   await env.lastRequest().end();
   await env.advance(5_000);
-  await env.lastRequest(2).open(wire.id('7-1'));
+  await env.lastRequest(2).open(sseBlock.id('7-1'));
   assert.deepEqual(subscription.status, { state: 'open', listening: true }, 'a new connection resets the status');
   subscription.close();
 });
@@ -216,7 +216,7 @@ test('reports callback exceptions and continues', async () => {
       throw new Error(`failed at ${position}`);
     },
   });
-  await env.lastRequest(1).open(wire.id('7-0') + wire.frame('7-1') + wire.frame('7-2'));
+  await env.lastRequest(1).open(sseBlock.id('7-0') + sseBlock.frame('7-1') + sseBlock.frame('7-2'));
   assert.deepEqual(env.reportedErrors.map(({ message }) => message), ['failed at 7-1', 'failed at 7-2']);
   assert.deepEqual(drainEvents(), ['connecting', 'open', 'frame 7-1 payload 7-1', 'frame 7-2 payload 7-2']);
   subscription.close();
@@ -224,7 +224,7 @@ test('reports callback exceptions and continues', async () => {
 
 test('closing from onframe suppresses further callbacks', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, onframe: (_, self) => self.close() });
-  await env.lastRequest(1).open(wire.id('7-0') + wire.frame('7-1') + wire.frame('7-2'));
+  await env.lastRequest(1).open(sseBlock.id('7-0') + sseBlock.frame('7-1') + sseBlock.frame('7-2'));
   assert.deepEqual(drainEvents(), ['connecting', 'open', 'frame 7-1 payload 7-1', 'ended']);
   assert.equal(subscription.position, '7-1');
   subscription.close();
@@ -251,7 +251,7 @@ test('close removes all listeners and timers', async () => {
       [controller.signal, 'abort'],
     ].map(([target, type]) => getEventListeners(target, type).length);
   assert.deepEqual(listeners(), [1, 1, 1, 1, 1, 1, 1]);
-  await env.lastRequest(1).open(wire.id('7-1'));
+  await env.lastRequest(1).open(sseBlock.id('7-1'));
   await env.hide();
   subscription.close();
   assert.deepEqual(listeners(), [0, 0, 0, 0, 0, 0, 0]);
@@ -261,7 +261,7 @@ test('close removes all listeners and timers', async () => {
 test('ends on abort', async () => {
   const controller = new AbortController();
   const { env, drainEvents } = await subscribe(stream, { ...viaFetch, signal: controller.signal });
-  await env.lastRequest(1).open(wire.id('7-0'));
+  await env.lastRequest(1).open(sseBlock.id('7-0'));
   controller.abort();
   assert.deepEqual(drainEvents(), ['connecting', 'open', 'ended']);
   assert.ok(env.lastRequest(1).aborted);
@@ -273,7 +273,7 @@ test('exposes payloads as text, bytes and JSON', async () => {
   const frames = [];
   const { env, subscription } = await subscribe(stream, { ...viaFetch, onframe: (frame) => frames.push(frame) });
   const body = (extra) => `data: ${JSON.stringify({ stream, position: `7-${frames.length + 1}`, ...extra })}\n\n`;
-  await env.lastRequest(1).open(wire.id('7-0'));
+  await env.lastRequest(1).open(sseBlock.id('7-0'));
   await env.lastRequest().send(body({ payload: '{"a":\r"\uFEFFä"}', content_type: 'application/json', event_type: 'placed', headers: { by: 'ann' }, created: '2026-01-02T03:04:05.123456Z' }));
   await env.lastRequest().send(body({ payload_base64: 'AP/+gA==', created: '2026-01-02T03:04:05Z' }));
   await env.lastRequest().send(body({ payload: '', created: '2026-01-02T03:04:05Z' }));
@@ -295,16 +295,16 @@ test('multiplexes and resumes several streams', async () => {
   const { env, subscription, drainEvents } = await subscribe({ streams: [{ channel: 'a/b' }, b] }, viaFetch);
   assert.deepEqual(env.lastRequest(1).url.searchParams.getAll('stream'), ['a%2Fb/', 'c/d%26e']);
   const frame = (source, position, ids) => `id: ${ids}\ndata: ${JSON.stringify({ stream: source, position, payload: source.channel })}\n\n`;
-  await env.lastRequest().open(wire.id('1-4,2-0') + frame(b, '2-1', '1-4,2-1') + frame(a, '1-5', '1-5,2-1'));
+  await env.lastRequest().open(sseBlock.id('1-4,2-0') + frame(b, '2-1', '1-4,2-1') + frame(a, '1-5', '1-5,2-1'));
   assert.equal(subscription.position, '1-5,2-1');
-  await env.lastRequest().send(wire.event('fanfare.closed', { stream: b, last: '2-1' }));
+  await env.lastRequest().send(sseBlock.event('fanfare.closed', { stream: b, last: '2-1' }));
   assert.deepEqual(drainEvents(), ['connecting', 'open', 'frame 2-1 c', 'frame 1-5 a/b', 'closed 2-1']);
   await env.lastRequest().end();
   await env.advance(5_000);
   assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '1-5,2-1');
-  await env.lastRequest().open(wire.id('1-5,2-1') + wire.event('fanfare.closed', { stream: b, last: '2-1' }) + frame(a, '1-6', '1-6,2-1'));
+  await env.lastRequest().open(sseBlock.id('1-5,2-1') + sseBlock.event('fanfare.closed', { stream: b, last: '2-1' }) + frame(a, '1-6', '1-6,2-1'));
   assert.deepEqual(drainEvents(), ['waiting', 'connecting', 'open', 'frame 1-6 a/b'], 'a closed stream must be reported once');
-  await env.lastRequest().send(wire.event('fanfare.closed', { stream: a, last: '1-6' }));
+  await env.lastRequest().send(sseBlock.event('fanfare.closed', { stream: a, last: '1-6' }));
   assert.deepEqual(drainEvents(), ['closed 1-6', 'ended']);
 });
 
@@ -312,7 +312,7 @@ test('preserves the encoding of other query parameters', async () => {
   const env = new FakeBrowser();
   const { subscription } = await subscribe('/prefix/v1/streams/chat%2Fmessages/lobby?a=%41+b&format=plain&last=3#here', { ...viaFetch, after: '7-1' }, env);
   assert.equal(env.lastRequest(1).url.href, 'https://page.example/prefix/v1/streams/chat%2Fmessages/lobby?a=%41+b&format=json&heartbeat=event&after=7-1#here');
-  await env.lastRequest().open(wire.frame('7-2'));
+  await env.lastRequest().open(sseBlock.frame('7-2'));
   assert.equal(subscription.position, '7-2');
   subscription.close();
 });
@@ -322,7 +322,7 @@ test('treats a null or empty position as unset', async () => {
     const { env, subscription } = await subscribe(stream, { ...viaFetch, after });
     assert.equal(env.lastRequest(1).url.searchParams.has('after'), false);
     assert.equal(subscription.position, undefined);
-    await env.lastRequest().open(wire.frame('7-1'));
+    await env.lastRequest().open(sseBlock.frame('7-1'));
     assert.equal(subscription.position, '7-1');
     subscription.close();
   }

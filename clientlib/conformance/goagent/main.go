@@ -184,8 +184,8 @@ func (a *agent) follow(ctx context.Context, id string, s *clientlib.Subscription
 	a.emit(notice{ID: id, Event: "ended"})
 }
 
-// emit writes an event. It ignores write errors: if the runner is gone, stdin closes
-// too.
+// emit writes an event. It ignores write errors: if the test process has exited, stdin
+// closes too.
 func (a *agent) emit(event any) {
 	line, err := json.Marshal(event)
 	if err != nil {
@@ -252,7 +252,7 @@ func (c *command) frameInput() clientlib.FrameInput {
 	return f
 }
 
-// start has exactly one field set.
+// start is the start point of a subscription. Exactly one field is set.
 type start struct {
 	Oldest bool                `json:"oldest"`
 	Live   bool                `json:"live"`

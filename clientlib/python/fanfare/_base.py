@@ -26,7 +26,7 @@ from .v1 import fanfare_pb2 as pb
 CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.keepalive_time_ms", 15_000),
     ("grpc.keepalive_timeout_ms", 5_000),
-    # Recent grpcio versions apply this timeout to keepalive pings instead.
+    # Recent grpcio versions apply this timeout to pings instead of keepalive_timeout_ms.
     ("grpc.http2.ping_timeout_ms", 5_000),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.initial_reconnect_backoff_ms", 100),
@@ -41,7 +41,8 @@ CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
 )
 
 # Proxies often allow only 100 concurrent HTTP/2 streams per connection (the minimum that
-# RFC 9113 recommends), and grpc silently queues further calls. The rest are for publishes.
+# RFC 9113 recommends), and grpc silently queues further calls. This limit leaves 10
+# HTTP/2 streams for publishes.
 MAX_SUBSCRIPTIONS_PER_CONNECTION = 90
 
 Connection = TypeVar("Connection")

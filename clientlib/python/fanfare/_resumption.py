@@ -159,9 +159,9 @@ class Resumption:
             ephemeral=message.ephemeral,
         )
         if self._position is None:
-            # Only the first call adopts the server's position. Later calls keep theirs
-            # until the Gap arrives, so that a disconnect in between cannot lose the
-            # Gap.
+            # Only the first call adopts the server's position. Later calls keep the
+            # current position until the Gap arrives, so that a disconnect in between
+            # cannot lose the Gap.
             self._move_to(event.resume_after, event.head)
         elif not event.resumed:
             self._expects_gap = True
@@ -186,7 +186,7 @@ class Resumption:
     def _handle_gap(self, message: pb.Gap) -> Optional[Gap]:
         """Applies a Gap, and returns None if nothing was lost.
 
-        A subscription that waits for a closed stream to reopen is at 0-0, so the server
+        A subscription that waits for a closed stream to reopen is at position 0-0, so the server
         sends a Gap on every reconnect. If the head is unchanged, no frame was missed.
         """
         gap = Gap(

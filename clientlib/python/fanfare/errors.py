@@ -55,7 +55,7 @@ class KeyConflict(FanfareError):
 
 
 class ExpectationFailed(FanfareError):
-    """The stream's head, ``position``, is not the expected one."""
+    """The stream's head does not match the request. ``position`` is the actual head."""
 
 
 class OutcomeUnknown(FanfareError):

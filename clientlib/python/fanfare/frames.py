@@ -83,7 +83,7 @@ class Frame:
     """A delivered frame.
 
     ``position`` is None for an ephemeral frame, which cannot be replayed. ``created`` is
-    the store's time when the frame was sequenced (or published, if ephemeral); do not use
+    the store's time when the frame was stored (or published, if ephemeral); do not use
     it for ordering.
     """
 

@@ -165,7 +165,8 @@ class TokenTest(unittest.TestCase):
         with self.assertRaisesRegex(FanfareError, "get token: there are no more tokens") as raised:
             self.new_client(TokenSource()).publish("c")
         self.assertIsInstance(raised.exception.__cause__, RuntimeError)
-        # After an ambiguous attempt, the error must be OutcomeUnknown instead.
+        # If an earlier attempt may have succeeded, the error must be OutcomeUnknown
+        # instead.
         self.server.lose_next_response = True
         tokens = ["token 1"]
         client = Client(self.target, backoff=(0.01, 0.01), token=lambda refresh: tokens.pop())

@@ -69,9 +69,9 @@ class RetryStateTest(unittest.TestCase):
         with self.assertRaises(OutcomeUnknown):
             retries.record_failure(NEVER_SENT)
 
-    def test_only_definitive_rejection_resolves_unknown_outcome(self) -> None:
-        # Authorization runs before the key lookup, so it cannot rule out an earlier
-        # success.
+    def test_outcome_stays_unknown_unless_retry_proves_nothing_was_stored(self) -> None:
+        # Authorization runs before the idempotency key lookup, so PERMISSION_DENIED does
+        # not prove that an earlier attempt failed.
         for error, expected in ((CONFLICT, CONFLICT), (FORBIDDEN, None)):
             retries = self.new_retry_state(idempotent=True)
             retries.record_failure(DISCONNECTED)

@@ -199,7 +199,7 @@ class ClientTest(unittest.TestCase):
         for round in range(30):
             first = 10 * round + 1
             publisher.publish_batch(FrameInput("c", self.scope, payload) for payload in numbered_payloads(first, first + 9))
-            # Cut at a different offset within each batch.
+            # Disconnect at a different offset within each batch.
             while len(got) < first + round % 10:
                 event = next(subscription)
                 interruptions += isinstance(event, Interrupted)

@@ -126,8 +126,8 @@ class ResumptionTest(unittest.TestCase):
             resumption.handle(frames(3))
 
     def test_suppresses_gap_while_stream_stays_closed(self) -> None:
-        # The server sends a Gap on every reconnect from 0-0. Only a new head implies
-        # loss.
+        # A subscription waiting for a closed stream to reopen gets a Gap on every
+        # reconnect. Frames were missed only if the stream's head has changed.
         resumption = self.subscribed_resumption(Start.live(), after=0)
         resumption._move_to(Position(), Position(7, 9))  # the head of the closed stream
         for head, reported in ((position(9), False), (position(9), False), (position(1, epoch=8), True)):
@@ -181,7 +181,8 @@ class ResumptionTest(unittest.TestCase):
         self.assertEqual(payloads(resumption.handle(frames(5))), [b"5"])
 
     def test_keeps_position_until_gap_arrives(self) -> None:
-        # Otherwise a disconnect between Subscribed and Gap would lose the Gap.
+        # If Subscribed advanced the position, a disconnect between Subscribed and Gap
+        # would lose the Gap.
         resumption = self.new_resumption(Start.after("7-1"))
         resumption.next_request()
         resumption.handle(subscribed(4, resumed=False))

@@ -16,7 +16,7 @@ from .test_client import next_event
 from .test_resumption import subscribed
 
 
-class QuietService(rpc.FanfareServiceServicer):
+class NoFramesService(rpc.FanfareServiceServicer):
     def Subscribe(self, request: pb.SubscribeRequest, context: Any) -> Iterator[pb.SubscribeResponse]:
         ended = threading.Event()
         if context.add_callback(ended.set):
@@ -29,21 +29,21 @@ class QuietService(rpc.FanfareServiceServicer):
 
 class StreamLimitTest(unittest.IsolatedAsyncioTestCase):
     def test_works_beyond_100_streams(self) -> None:
-        with Client(serve(self, QuietService(), max_streams=100), idle_timeout=15) as client:
+        with Client(serve(self, NoFramesService(), max_streams=100), idle_timeout=15) as client:
             subscriptions = [client.subscribe("c") for _ in range(101)]
             for subscription in subscriptions:
                 self.assertIsInstance(next(subscription), Subscribed)
             client.publish("c")
 
     async def test_works_beyond_100_streams_with_asyncio(self) -> None:
-        async with aio.Client(serve(self, QuietService(), max_streams=100), idle_timeout=15) as client:
+        async with aio.Client(serve(self, NoFramesService(), max_streams=100), idle_timeout=15) as client:
             subscriptions = [client.subscribe("c") for _ in range(101)]
             for subscription in subscriptions:
                 self.assertIsInstance(await subscription.__anext__(), Subscribed)
             await client.publish("c")
 
-    def test_reports_lower_limit(self) -> None:
-        with Client(serve(self, QuietService(), max_streams=1), idle_timeout=0.5) as client:
+    def test_timeout_error_mentions_http2_stream_limit(self) -> None:
+        with Client(serve(self, NoFramesService(), max_streams=1), idle_timeout=0.5) as client:
             first = client.subscribe("c")
             next_event(first, Subscribed)
             self.assertIn("HTTP/2", next_event(client.subscribe("c"), Interrupted).error.message)

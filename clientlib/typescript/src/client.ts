@@ -75,7 +75,7 @@ const maxSubscriptionsPerConnection = 90;
  * ```
  */
 export class Client {
-  /** Each group has its own connections. Unary calls use the first. */
+  /** Each group holds one connection per target. Unary calls use the first group. */
   readonly #groups: [Replicas, ...Replicas[]];
   readonly #newGroup: () => Replicas;
   readonly #backoff: BackoffOptions | undefined;

@@ -16,7 +16,7 @@ export interface FrameContent {
   readonly eventType: string;
   /** The publisher's headers. */
   readonly headers: Readonly<Record<string, string>>;
-  /** The store's time when the frame was sequenced (or published, if ephemeral). */
+  /** The store's time when the frame was stored (or published, if ephemeral). */
   readonly created: Date;
 }
 
@@ -88,15 +88,15 @@ export interface Gap {
 }
 
 /**
- * The server lost or regained its database listener. Frames are delayed while it is
- * down.
+ * The server lost or regained its database listener. Frames are delayed while the
+ * listener is down.
  */
 export interface Status {
   readonly type: 'status';
   readonly listening: boolean;
 }
 
-/** The stream was closed. It is the last event. */
+/** The stream was closed. This is the subscription's last event. */
 export interface Closed {
   readonly type: 'closed';
   /** The stream's final position. */

@@ -293,8 +293,9 @@ export class Subscription implements AsyncIterableIterator<Event> {
     this.#subscribedAt = performance.now();
     this.#everSubscribed = true;
     this.#sawEphemeral ||= subscribed.ephemeral;
-    // Only the first call adopts the server's position. Later calls keep theirs until
-    // the gap arrives, so that a disconnect in between cannot lose the gap.
+    // Only the first call adopts the server's position. Later calls keep the current
+    // position until the gap arrives, so that a disconnect in between cannot lose the
+    // gap.
     if (this.#position === undefined) {
       this.#moveTo(subscribed.resumeAfter, subscribed.head);
     } else if (!subscribed.resumed) {
@@ -313,8 +314,8 @@ export class Subscription implements AsyncIterableIterator<Event> {
   }
 
   /**
-   * A subscription that waits for a closed stream to reopen is at 0-0, so the server
-   * sends a gap on every reconnect. If the head is unchanged, no frame was missed.
+   * A subscription that waits for a closed stream to reopen is at position 0-0, so the
+   * server sends a gap on every reconnect. If the head is unchanged, no frame was missed.
    */
   #isStillClosed(gap: Gap): boolean {
     const zero = Position.zero;

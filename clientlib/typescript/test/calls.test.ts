@@ -11,7 +11,7 @@ function subscribe(client: ReturnType<typeof newClient>) {
   return client.subscribe({ channel: 'c', scope: 's' });
 }
 
-// Otherwise the server would keep sending on an abandoned call.
+// The server keeps sending on an abandoned call until the client cancels it.
 test('cancels the call after a skipped frame', async (t) => {
   const calls: SubscribeCall[] = [];
   const canceled: SubscribeCall[] = [];
@@ -28,7 +28,7 @@ test('cancels the call after a skipped frame', async (t) => {
   await waitUntil('the first call is canceled', () => canceled.includes(calls[0]!));
 });
 
-test('ignores malformed and foreign error details', async (t) => {
+test('ignores error details that are malformed or from another domain', async (t) => {
   const details: Buffer[] = [
     Buffer.from('not a google.rpc.Status'),
     // ErrorInfo{reason: "OTHER", domain: "x"}
@@ -55,7 +55,7 @@ test('fails over after the attempt timeout', async (t) => {
   assert.ok(attempts > 0);
 });
 
-test('does not retry a publish that has no key and gets no response', async (t) => {
+test('does not retry a publish that has no idempotency key and gets no response', async (t) => {
   const controller = new AbortController();
   let attempts = 0;
   const unresponsive = await serve(t, { publish: () => {
@@ -69,7 +69,7 @@ test('does not retry a publish that has no key and gets no response', async (t) 
   assert.equal(attempts, 1);
 });
 
-test('the attempt timeout does not apply without a key', async (t) => {
+test('the attempt timeout does not apply without an idempotency key', async (t) => {
   const server = await serve(t, { publish: (call, done) => setTimeout(ackPublish, 300, call, done) });
   const client = newClient(t, server, { attemptTimeout: 100 });
   assert.equal((await client.publish({ channel: 'c', idempotencyKey: '' })).position!.sequence, 1n);
@@ -105,18 +105,18 @@ test('a blocked event loop does not trigger the idle timeout', async (t) => {
   await subscription.close();
 });
 
-const quietServer = { subscribe: (call: SubscribeCall) => call.write(subscribed('7-0')), publish: ackPublish };
+const serverWithoutFrames = { subscribe: (call: SubscribeCall) => call.write(subscribed('7-0')), publish: ackPublish };
 
-test('works beyond a stream limit of 100', async (t) => {
-  const client = newClient(t, await serve(t, quietServer, 100), { idleTimeout: 15_000 });
+test('supports 101 subscriptions when the server allows 100 HTTP/2 streams per connection', async (t) => {
+  const client = newClient(t, await serve(t, serverWithoutFrames, 100), { idleTimeout: 15_000 });
   for (let i = 0; i < 101; i++) {
     assert.equal((await subscribe(client).next()).value?.type, 'subscribed');
   }
   await client.publish({ channel: 'c', payload: 'x' });
 });
 
-test('reports a lower stream limit', async (t) => {
-  const client = newClient(t, await serve(t, quietServer, 1), { idleTimeout: 100 });
+test('timeout errors mention the HTTP/2 stream limit', async (t) => {
+  const client = newClient(t, await serve(t, serverWithoutFrames, 1), { idleTimeout: 100 });
   const first = subscribe(client);
   while ((await first.next()).value?.type !== 'subscribed');
   const { value } = await subscribe(client).next();

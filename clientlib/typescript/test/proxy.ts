@@ -50,7 +50,7 @@ export class Proxy {
     return this.#pairs.size;
   }
 
-  /** Discards all data from the server until the next cut. */
+  /** Discards all data from the server until cut() is called. */
   dropResponses(): void {
     this.#dropping = true;
   }

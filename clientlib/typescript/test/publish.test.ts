@@ -38,7 +38,7 @@ test('returns batch results in input order', async (t) => {
   assert.deepEqual(results.map(({ position }) => position?.sequence), [1n, 1n, 2n, undefined]);
 });
 
-test('a failed expectation reports the head', async (t) => {
+test('a failed conditional publish reports the head', async (t) => {
   const client = newClient(t, (await Server.start(t)).address);
   const frame = { channel: 'c', scope: 's' };
   const { position } = await client.publish({ ...frame, expected: { sequence: 0n } });
@@ -69,7 +69,7 @@ test('errors carry the code, reason and field', async (t) => {
 // A transport-level UNAVAILABLE does not mean that the server did nothing.
 for (const [name, key, outcome] of [
   ['a lost response does not duplicate the frame', undefined, 'published'],
-  ['a lost response without a key is OUTCOME_UNKNOWN', '', 'unknown'],
+  ['a lost response without an idempotency key is OUTCOME_UNKNOWN', '', 'unknown'],
 ] as const) {
   test(name, async (t) => {
     const server = await Server.start(t);
@@ -94,7 +94,7 @@ for (const [name, key, outcome] of [
   });
 }
 
-test('retries across a server restart, even without a key', async (t) => {
+test('retries across a server restart, even without an idempotency key', async (t) => {
   const server = await Server.start(t);
   const client = newClient(t, server.address);
   await client.publish({ channel: 'c', scope: 's' });

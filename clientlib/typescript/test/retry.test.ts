@@ -26,7 +26,7 @@ test('backoff jitter covers the full range', () => {
   }
 });
 
-test('durable frames get a unique key by default', () => {
+test('durable frames get a unique idempotency key by default', () => {
   const [one, other] = [frameToProto({ channel: 'c' }), frameToProto({ channel: 'c' })];
   assert.match(one.idempotencyKey, /^[0-9a-f-]{36}$/);
   assert.notEqual(one.idempotencyKey, other.idempotencyKey);
@@ -126,7 +126,7 @@ test('does not retry permanent errors', async () => {
   }
 });
 
-test('only a definitive rejection resolves an unknown outcome', async () => {
+test('after a lost response, reports OUTCOME_UNKNOWN unless the retry proves that nothing was stored', async () => {
   const { outcome } = await runWithFailures([disconnected, newError('UNAUTHENTICATED')]);
   assert.equal((outcome as FanfareError).reason, 'OUTCOME_UNKNOWN');
   for (const definitive of [newError('ABORTED', 'EXPECTATION_FAILED'), newError('ALREADY_EXISTS', 'KEY_CONFLICT'), newError('FAILED_PRECONDITION', 'PARTLY_DUPLICATE')]) {

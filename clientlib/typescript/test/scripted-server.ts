@@ -23,11 +23,11 @@ export class ScriptedServer {
   }
 
   /** Returns a subscription with no backoff. */
-  subscribe(options: Partial<SubscribeOptions> = {}, max = 0): Subscription {
+  subscribe(options: Partial<SubscribeOptions> = {}, maxBackoffMs = 0): Subscription {
     return new Subscription({ channel: 'c', scope: 's', ...options }, {
       open: (request, signal) => this.#open(request, signal),
       tryRefresh: (error) => this.tryRefresh(error),
-      backoff: { min: 0, max },
+      backoff: { min: 0, max: maxBackoffMs },
       onStart: () => {},
       onEnd: () => {},
     });

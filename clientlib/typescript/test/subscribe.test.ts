@@ -167,7 +167,7 @@ for (const [description, stopMethod] of [['killed', 'kill'], ['drained', 'drain'
   });
 }
 
-test('reports draining, then an ephemeral gap', async (t) => {
+test('reports draining, then an EPHEMERAL_MAYBE_MISSED gap', async (t) => {
   const server = await Server.start(t);
   const client = newClient(t, server.address);
   const subscription = client.subscribe(stream);
@@ -197,7 +197,7 @@ test('repeated disconnects cause no loss or duplicates', async (t) => {
     if (cuts === 40) {
       clearInterval(cutTimer); // lets a slow machine make progress
     }
-  }, 17); // a few frames apart, so that cuts hit every phase of a call
+  }, 17); // a few frames apart, so that disconnects hit every phase of a call
   t.after(() => clearInterval(cutTimer));
   let last = 0;
   while (cuts < 40) {
@@ -268,8 +268,8 @@ test('a slow reader buffers little and does not block other subscriptions', asyn
   }
   const slow = client.subscribe(stream);
   await nextEvent(slow, 'frame');
-  // These round trips give the server time to overfill the slow subscription, if it
-  // could.
+  // Without backpressure, the server would send the slow subscription's whole backlog
+  // during these round trips.
   const other = client.subscribe({ channel: 'c', scope: 'other' });
   for (let i = 0; i < 100; i++) {
     await publisher.publish({ channel: 'c', scope: 'other', payload: String(i) });

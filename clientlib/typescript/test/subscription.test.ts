@@ -33,7 +33,8 @@ test('a live subscription resumes from its initial position', async () => {
   assert.deepEqual(server.starts, ['live true', 'after 7-4']);
 });
 
-// Otherwise a disconnect between Subscribed and the gap would lose the gap.
+// If Subscribed advanced the position, a disconnect between Subscribed and the gap would
+// lose the gap.
 test('keeps its position until the gap arrives', async () => {
   const server = new ScriptedServer(
     [subscribed('9-4'), disconnected],
@@ -85,7 +86,7 @@ for (const [name, skipping] of [
   ['the sequence restarts without a gap', frames('8-1')],
   ['the replay ends too early', caughtUp('7-2')],
   ['the stream is closed too early', closed('7-2')],
-  ['a heartbeat is ahead', progress('7-2')],
+  ['a heartbeat is ahead of the last frame', progress('7-2')],
   // A database restart changes the epoch but keeps the sequence.
   ['the replay ends too early, in another epoch', caughtUp('8-2')],
   ['the stream is closed too early, in another epoch', closed('8-2')],
@@ -128,7 +129,7 @@ test('rejects a frame before Subscribed', async () => {
   assert.deepEqual(await collect(server.subscribe()), ['interrupted DATA_LOSS', 'subscribed after 7-0', '7-1', 'closed at 7-1']);
 });
 
-test('a trimmed gap advances the position', async () => {
+test('a TRIMMED gap advances the position', async () => {
   const server = new ScriptedServer(
     [subscribed('7-5'), gap('7-2', '7-5', GapReason.TRIMMED), frames('7-6', 'ephemeral'), gap('7-6', '7-6', GapReason.EPHEMERAL_MAYBE_MISSED), frames('7-7'), closed('7-7')],
   );
@@ -137,9 +138,9 @@ test('a trimmed gap advances the position', async () => {
   ]);
 });
 
-// An ephemeral gap carries the current head, and earlier durable frames may still be
-// pending.
-test('an ephemeral gap does not advance the position', async () => {
+// An EPHEMERAL_MAYBE_MISSED gap carries the current head, and earlier durable frames may
+// still be pending.
+test('an EPHEMERAL_MAYBE_MISSED gap does not advance the position', async () => {
   const server = new ScriptedServer(
     [subscribed('7-0', '7-3'), frames('7-1'), gap('7-1', '7-3', GapReason.EPHEMERAL_MAYBE_MISSED), frames('7-2', '7-3'), disconnected],
     [subscribed('7-3', '7-3', true), closed('7-3')],
@@ -156,7 +157,7 @@ test('maps an unknown gap reason to UNSPECIFIED', async () => {
   assert.deepEqual((await collect(server.subscribe({ start: { after: '7-2' } })))[1], 'gap UNSPECIFIED 7-2 7-5');
 });
 
-test('reports an ephemeral gap after each reconnect', async () => {
+test('reports an EPHEMERAL_MAYBE_MISSED gap after each reconnect', async () => {
   const server = new ScriptedServer(
     [subscribed('7-0'), frames('7-1', 'ephemeral'), disconnected],
     [disconnected],

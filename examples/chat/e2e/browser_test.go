@@ -66,7 +66,7 @@ func connectedReplica(page *browsertest.Page) string {
 	return name
 }
 
-// The subtests share a demo. Tests that kill replicas start their own.
+// The subtests share one "chat demo" process. Tests that kill replicas start their own.
 func TestChat_HealthyReplicas(t *testing.T) {
 	d := startDemo(t)
 	t.Parallel()

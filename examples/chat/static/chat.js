@@ -15,7 +15,7 @@ const channel = 'chat/messages';
 const scopes = [...rooms.keys()];
 
 // Start the current room after its last rendered message, and the other rooms after the
-// positions in their links. '0-0' is the start of a stream.
+// positions stored in their navigation links. '0-0' is the start of a stream.
 const after = scopes.map((scope) => (scope === room ? document.body : rooms.get(scope)).dataset.position || '0-0');
 
 subscribe({ streams: scopes.map((scope) => ({ channel, scope })) }, {

@@ -29,7 +29,7 @@ function setStatus(state, text) {
 }
 
 // Report "live" only after catching up. An open connection is not enough: when all
-// replicas are down, nginx still accepts it, sends a retry delay and closes it.
+// replicas are down, nginx still accepts the connection, sends a retry delay and closes it.
 export function showCaughtUp() {
   replica = readReplicaCookie();
   setStatus('live', replica ? `live from replica ${replica}` : 'live');
