@@ -115,8 +115,9 @@ func (c *Client) removeTask(id uint64) {
 // streamWaitTimeout limits how long a streaming RPC waits for a free HTTP/2 stream.
 const streamWaitTimeout = 5 * time.Second
 
-// isConnected reports whether the connection is known to be ready. A call that is not
-// sent on a ready connection is waiting for an HTTP/2 stream, which grpc-go does silently.
+// isConnected reports whether the connection is known to be ready. If the connection is
+// ready and a call has still not been sent, grpc-go has silently queued the call until an
+// HTTP/2 stream is free.
 func (c *Client) isConnected() bool {
 	conn, ok := c.conn.(*grpc.ClientConn)
 	return ok && conn.GetState() == connectivity.Ready

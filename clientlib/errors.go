@@ -47,8 +47,9 @@ var (
 	// ErrStreamLimit means that a call was not sent because the connection has reached
 	// the peer's limit on concurrent HTTP/2 streams, which is often 100 at a proxy. Each
 	// subscription occupies a stream unless the client uses [WithSession]. Subscriptions
-	// report it in an [Interrupted] event after 5 s and retry. [Client.Publish] returns it
-	// when an attempt times out, and a [Publisher] stops with it after one retry.
+	// report this error in an [Interrupted] event after 5 s and retry. [Client.Publish]
+	// returns it when an attempt times out, and a [Publisher] stops with it after one
+	// retry.
 	ErrStreamLimit = errors.New("HTTP/2 concurrent stream limit reached on the connection; use clientlib.WithSession, or raise the limit of the proxy or server")
 	// ErrClosed means that the client or publisher has been closed.
 	ErrClosed = errors.New("client or publisher is closed")
@@ -147,19 +148,20 @@ func errorFromProto(item *fanfarev1.Error) *Error {
 }
 
 // validateUTF8 returns an INVALID_FIELD error for the first field that is not valid
-// UTF-8. path locates the fields' message in the request and is empty at the top level.
+// UTF-8. path is the prefix for field names in the error, such as "frames[1]", or empty
+// for top-level fields.
 //
 // This cannot be left to the server: protobuf fails to marshal such strings, which would
 // abort an RPC shared with other frames or subscriptions.
 func validateUTF8(path string, fields ...stringField) *Error {
-	for _, t := range fields {
-		if utf8.ValidString(t.value) {
+	for _, f := range fields {
+		if utf8.ValidString(f.value) {
 			continue
 		}
 		if path != "" {
-			t.field = path + "." + t.field
+			f.field = path + "." + f.field
 		}
-		return &Error{Code: codes.InvalidArgument, Reason: ReasonInvalidField, Field: t.field, Message: t.field + " is not valid UTF-8"}
+		return &Error{Code: codes.InvalidArgument, Reason: ReasonInvalidField, Field: f.field, Message: f.field + " is not valid UTF-8"}
 	}
 	return nil
 }

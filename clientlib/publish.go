@@ -16,7 +16,8 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// Publish publishes one frame and blocks until it is stored or, if ephemeral, announced.
+// Publish publishes one frame and blocks until it is stored or, if ephemeral, broadcast
+// to the replicas.
 //
 // A durable frame without an idempotency key gets a random 128-bit key. A frame with a
 // key is retried after any transient error. A frame without a key is retried only if it
@@ -109,8 +110,8 @@ func (c *Client) prepare(ctx context.Context, path string, f FrameInput) (prepar
 // head.
 func (p preparedFrame) idempotent() bool { return p.frame.GetIdempotencyKey() != "" }
 
-// batchIdempotent reports whether the batch has durable frames and all of them have
-// keys. The server does not announce the ephemeral frames of a duplicate batch again.
+// batchIdempotent reports whether the batch has durable frames and all of them have keys.
+// The server does not broadcast the ephemeral frames of a duplicate batch again.
 func batchIdempotent(batch []preparedFrame) bool {
 	durable := false
 	for _, p := range batch {
@@ -194,7 +195,8 @@ func (c *Client) attempt(ctx context.Context, idempotent bool, auth *authState, 
 	wasConnected := c.isConnected()
 	options := publishCallOptions(server)
 	if !idempotent && wasConnected {
-		// A sent request cannot be retried, so only the wait for a stream may time out.
+		// Without an idempotency key, a sent request cannot be retried, so only the wait
+		// for an HTTP/2 stream may time out.
 		var cancel context.CancelCauseFunc
 		ctx, cancel = context.WithCancelCause(ctx)
 		defer cancel(nil)
@@ -229,8 +231,9 @@ func (c timerStoppingCodec) Marshal(v any) (mem.BufferSlice, error) {
 	return c.CodecV2.Marshal(v)
 }
 
-// minStreamWait distinguishes a wait for an HTTP/2 stream from a deadline that left no
-// time to send the call.
+// minStreamWait is how long an unsent call must have waited for its timeout to be
+// reported as ErrStreamLimit. A shorter deadline may simply have left no time to send the
+// call.
 const minStreamWait = 100 * time.Millisecond
 
 // publishCallOptions records the peer and overrides the connection's receive limit.
@@ -240,8 +243,8 @@ func publishCallOptions(server *peer.Peer) []grpc.CallOption {
 	return []grpc.CallOption{grpc.Peer(server), grpc.MaxCallRecvMsgSize(maxMessageBytes)}
 }
 
-// publishError converts err and marks it unsent if the RPC never had a peer. Only
-// *grpc.ClientConn is known to report the peer.
+// publishError converts err and marks it unsent if grpc-go recorded no peer address for
+// the RPC. Only *grpc.ClientConn is known to report the peer.
 func (c *Client) publishError(err error, server *peer.Peer) *Error {
 	e := toError(err)
 	if _, reportsPeer := c.conn.(*grpc.ClientConn); reportsPeer && server.Addr == nil && e.Reason == "" {

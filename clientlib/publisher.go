@@ -18,7 +18,7 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// Defaults of a Publisher's window.
+// Defaults of a Publisher's window, the limit on its unacknowledged frames.
 const (
 	defaultWindowFrames = 1024
 	defaultWindowBytes  = 4 << 20
@@ -34,8 +34,8 @@ const (
 //
 // A frame above the server's gRPC message limit fails without affecting other frames.
 // Avoid client-side limits such as grpc.MaxCallSendMsgSize or a rejecting interceptor:
-// they abort the RPC, leaving in-flight frames without an idempotency key with an
-// unknown outcome.
+// they abort the RPC, and the outcome of any in-flight frame that has no idempotency key
+// is then unknown.
 type Publisher struct {
 	client      *Client
 	frameWindow *semaphore.Weighted
@@ -172,8 +172,8 @@ func (p *Pending) Frame() FrameInput {
 	return f
 }
 
-// run keeps a PublishStream RPC open while frames are unresolved, until the publisher
-// stops.
+// run keeps a PublishStream RPC open while frames are unresolved (have no result yet),
+// until the publisher stops.
 func (p *Publisher) run(ctx context.Context) {
 	defer close(p.done)
 	defer p.cancel(nil)
@@ -184,7 +184,8 @@ func (p *Publisher) run(ctx context.Context) {
 			continue
 		}
 		delay, permanent := r.onFailure(e)
-		// A publisher has no events, so retrying at the stream limit would hide the cause.
+		// Unlike a subscription, a publisher cannot report an Interrupted event, so
+		// retrying ErrStreamLimit forever would hide the problem from the caller.
 		if permanent || errors.Is(e, ErrStreamLimit) && r.failures > 1 {
 			p.failAll(e)
 			return
@@ -307,9 +308,10 @@ func (p *Publisher) receive(call grpc.BidiStreamingClient[fanfarev1.PublishStrea
 	}
 }
 
-// maxPoisonAttempts is the number of consecutive RPCs that a frame may abort before it
-// fails. One is not enough, because a proxy that briefly rejects all RPCs returns the
-// same errors. Five attempts take several seconds with the default backoff.
+// maxPoisonAttempts is the number of consecutive RPCs that a frame may abort (for
+// example, by being too large) before the publisher fails it as a poison frame. One
+// attempt is not enough, because a proxy that briefly rejects all RPCs returns the same
+// errors. Five attempts take several seconds with the default backoff.
 const maxPoisonAttempts = 5
 
 // pipeline tracks a Publisher's unresolved frames.

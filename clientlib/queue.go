@@ -5,8 +5,9 @@ import (
 	"sync"
 )
 
-// queue buffers events for Next. It has a single producer; any goroutine may consume
-// from it or end it.
+// queue buffers events for Subscription.Next. It has a single producer; any goroutine may
+// consume from it or end it. In a session it also tracks flow control credit, the number
+// of additional bytes that the server may send.
 type queue struct {
 	mu    sync.Mutex // guards the fields below
 	items []item

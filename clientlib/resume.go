@@ -66,6 +66,7 @@ type resumeState struct {
 	// retryIn is the delay requested by a Closing notice.
 	retryIn time.Duration
 
+	// items is the buffer that handle reuses for its result.
 	items []item
 }
 
@@ -86,8 +87,8 @@ func (s *resumeState) beginCall() *fanfarev1.SubscribeRequest {
 	return start.request(s.stream)
 }
 
-// handle converts a response to events, which are valid until the next call. After an
-// error the returned events are still correct, but the caller must resubscribe.
+// handle converts a response to events, which are valid until handle is called again.
+// After an error the returned events are still correct, but the caller must resubscribe.
 func (s *resumeState) handle(r subscriptionResponse) ([]item, error) {
 	clear(s.items)
 	s.items = s.items[:0]

@@ -9,10 +9,12 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-func at(epoch, sequence uint64) *fanfarev1.Position {
+func pos(epoch, sequence uint64) *fanfarev1.Position {
 	return &fanfarev1.Position{Epoch: epoch, Sequence: sequence}
 }
 
+// framesMsg returns a response with one frame per position. A nil position produces an
+// ephemeral frame.
 func framesMsg(positions ...*fanfarev1.Position) *fanfarev1.SubscribeResponse {
 	r := &fanfarev1.SubscribeResponse{}
 	for _, p := range positions {
@@ -47,8 +49,8 @@ func progressMsg(p *fanfarev1.Position) *fanfarev1.SubscribeResponse {
 
 // summarizeItems formats each item as a short string for comparison.
 func summarizeItems(items []item) (events []string) {
-	for _, i := range items {
-		switch e := i.event.(type) {
+	for _, item := range items {
+		switch e := item.event.(type) {
 		case nil:
 			events = append(events, "dropped")
 		case *Frame:
@@ -78,7 +80,7 @@ func runCall(state *resumeState, responses ...*fanfarev1.SubscribeResponse) (eve
 
 func TestResumeState_VerifiesOrder(t *testing.T) {
 	type responses = []*fanfarev1.SubscribeResponse
-	subscribed := subscribedMsg(at(7, 2), at(7, 9), true)
+	subscribed := subscribedMsg(pos(7, 2), pos(7, 9), true)
 	for name, test := range map[string]struct {
 		start     Start
 		responses responses
@@ -86,84 +88,84 @@ func TestResumeState_VerifiesOrder(t *testing.T) {
 		violation bool
 	}{
 		"frames in order": {
-			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(at(7, 3), at(7, 4)), framesMsg(at(7, 5))},
+			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(pos(7, 3), pos(7, 4)), framesMsg(pos(7, 5))},
 			want: []string{"Subscribed", "7-3", "7-4", "7-5"},
 		},
 		"epoch changes after a database restart": {
-			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(at(7, 3), at(8, 4))},
+			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(pos(7, 3), pos(8, 4))},
 			want: []string{"Subscribed", "7-3", "8-4"},
 		},
 		"interleaved ephemeral frames": {
-			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(nil, at(7, 3), nil, at(7, 4))},
+			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(nil, pos(7, 3), nil, pos(7, 4))},
 			want: []string{"Subscribed", "0-0", "7-3", "0-0", "7-4"},
 		},
 		"skipped frame": {
-			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(at(7, 3), at(7, 5))},
+			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(pos(7, 3), pos(7, 5))},
 			want: []string{"Subscribed", "7-3"}, violation: true,
 		},
 		"skipped first frame": {
-			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(at(7, 4))},
+			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(pos(7, 4))},
 			want: []string{"Subscribed"}, violation: true,
 		},
 		"duplicates": {
-			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(at(7, 3), at(7, 3), at(7, 2), at(7, 4))},
+			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(pos(7, 3), pos(7, 3), pos(7, 2), pos(7, 4))},
 			want: []string{"Subscribed", "7-3", "dropped", "dropped", "7-4"},
 		},
 		"repeated sequence in another epoch": {
-			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(at(7, 3), at(8, 3))},
+			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(pos(7, 3), pos(8, 3))},
 			want: []string{"Subscribed", "7-3"}, violation: true,
 		},
 		"frame before Subscribed": {
-			responses: responses{framesMsg(at(7, 1))}, violation: true,
+			responses: responses{framesMsg(pos(7, 1))}, violation: true,
 		},
 		"Subscribed twice": {
 			start: After(Position{7, 2}), responses: responses{subscribed, subscribed}, want: []string{"Subscribed"}, violation: true,
 		},
 		"resumed from the wrong position": {
-			start: After(Position{7, 2}), responses: responses{subscribedMsg(at(7, 3), at(7, 9), true)}, violation: true,
+			start: After(Position{7, 2}), responses: responses{subscribedMsg(pos(7, 3), pos(7, 9), true)}, violation: true,
 		},
 		"stream created while disconnected": {
-			start: After(Position{}), responses: responses{subscribedMsg(at(7, 0), at(7, 1), true), framesMsg(at(7, 1))},
+			start: After(Position{}), responses: responses{subscribedMsg(pos(7, 0), pos(7, 1), true), framesMsg(pos(7, 1))},
 			want: []string{"Subscribed", "7-1"},
 		},
 		"gap": {
 			start: After(Position{7, 2}),
 			responses: responses{
-				subscribedMsg(at(7, 2), at(7, 9), false), gapMsg(Trimmed, at(7, 2), at(7, 9), at(7, 7)),
-				framesMsg(at(7, 8)),
+				subscribedMsg(pos(7, 2), pos(7, 9), false), gapMsg(Trimmed, pos(7, 2), pos(7, 9), pos(7, 7)),
+				framesMsg(pos(7, 8)),
 			},
 			want: []string{"Subscribed", "gap TRIMMED", "7-8"},
 		},
 		"gap into a new epoch": {
-			start: After(Position{7, 2}), responses: responses{subscribed, gapMsg(EpochChanged, at(7, 2), at(9, 1), at(9, 0)), framesMsg(at(9, 1))},
+			start: After(Position{7, 2}), responses: responses{subscribed, gapMsg(EpochChanged, pos(7, 2), pos(9, 1), pos(9, 0)), framesMsg(pos(9, 1))},
 			want: []string{"Subscribed", "gap EPOCH_CHANGED", "9-1"},
 		},
 		"missing Gap after a failed resume": {
-			start: After(Position{7, 2}), responses: responses{subscribedMsg(at(7, 2), at(7, 9), false), framesMsg(at(7, 3))},
+			start: After(Position{7, 2}), responses: responses{subscribedMsg(pos(7, 2), pos(7, 9), false), framesMsg(pos(7, 3))},
 			want: []string{"Subscribed"}, violation: true,
 		},
 		"ephemeral frames maybe missed": {
-			start: After(Position{7, 2}), responses: responses{subscribed, gapMsg(EphemeralMaybeMissed, at(7, 2), at(7, 9), at(7, 2)), framesMsg(at(7, 3))},
+			start: After(Position{7, 2}), responses: responses{subscribed, gapMsg(EphemeralMaybeMissed, pos(7, 2), pos(7, 9), pos(7, 2)), framesMsg(pos(7, 3))},
 			want: []string{"Subscribed", "gap EPHEMERAL_MAYBE_MISSED", "7-3"},
 		},
 		"CaughtUp ahead of received frames": {
-			start: After(Position{7, 2}), responses: responses{subscribed, caughtUpMsg(at(7, 3))},
+			start: After(Position{7, 2}), responses: responses{subscribed, caughtUpMsg(pos(7, 3))},
 			want: []string{"Subscribed"}, violation: true,
 		},
 		"Closed ahead of received frames": {
-			start: After(Position{7, 2}), responses: responses{subscribed, closedMsg(at(7, 3))},
+			start: After(Position{7, 2}), responses: responses{subscribed, closedMsg(pos(7, 3))},
 			want: []string{"Subscribed"}, violation: true,
 		},
 		"Progress ahead of received frames": {
-			start: After(Position{7, 2}), responses: responses{subscribed, progressMsg(at(7, 3))},
+			start: After(Position{7, 2}), responses: responses{subscribed, progressMsg(pos(7, 3))},
 			want: []string{"Subscribed"}, violation: true,
 		},
 		"unknown notice is ignored": {
-			start: After(Position{7, 2}), responses: responses{subscribed, {}, framesMsg(at(7, 3))},
+			start: After(Position{7, 2}), responses: responses{subscribed, {}, framesMsg(pos(7, 3))},
 			want: []string{"Subscribed", "7-3"},
 		},
 		"first frame of a reopened stream": {
-			responses: responses{subscribedMsg(at(0, 0), at(7, 9), false), framesMsg(at(8, 1))},
+			responses: responses{subscribedMsg(pos(0, 0), pos(7, 9), false), framesMsg(pos(8, 1))},
 			want:      []string{"Subscribed", "8-1"},
 		},
 	} {
@@ -191,17 +193,17 @@ func TestResumeState_NextRequest(t *testing.T) {
 		_, _ = runCall(&state, responses...)
 		require.Equal(t, want, positionFromProto(state.beginCall().GetAfter()))
 	}
-	expectResume(Position{7, 4}, subscribedMsg(at(7, 4), at(7, 4), false))
-	expectResume(Position{7, 6}, subscribedMsg(at(7, 4), at(7, 6), true), framesMsg(at(7, 5), at(7, 6)))
-	expectResume(Position{7, 7}, subscribedMsg(at(7, 6), at(7, 9), true), framesMsg(at(7, 7), at(7, 9)))
-	expectResume(Position{7, 20}, subscribedMsg(at(7, 7), at(7, 30), false), gapMsg(Trimmed, at(7, 7), at(7, 30), at(7, 20)))
+	expectResume(Position{7, 4}, subscribedMsg(pos(7, 4), pos(7, 4), false))
+	expectResume(Position{7, 6}, subscribedMsg(pos(7, 4), pos(7, 6), true), framesMsg(pos(7, 5), pos(7, 6)))
+	expectResume(Position{7, 7}, subscribedMsg(pos(7, 6), pos(7, 9), true), framesMsg(pos(7, 7), pos(7, 9)))
+	expectResume(Position{7, 20}, subscribedMsg(pos(7, 7), pos(7, 30), false), gapMsg(Trimmed, pos(7, 7), pos(7, 30), pos(7, 20)))
 	// The RPC ended before the Gap arrived, so the next one must get the Gap again.
-	expectResume(Position{7, 20}, subscribedMsg(at(7, 20), at(9, 3), false))
+	expectResume(Position{7, 20}, subscribedMsg(pos(7, 20), pos(9, 3), false))
 }
 
 func TestResumeState_SuppressesGapWhileStreamStaysClosed(t *testing.T) {
 	state := newResumeState(Stream{}, Oldest())
-	zero, head := at(0, 0), at(7, 9)
+	zero, head := pos(0, 0), pos(7, 9)
 	got, err := runCall(&state, subscribedMsg(zero, head, false), caughtUpMsg(zero))
 	require.NoError(t, err)
 	require.Equal(t, []string{"Subscribed", "CaughtUp"}, got)
@@ -210,7 +212,7 @@ func TestResumeState_SuppressesGapWhileStreamStaysClosed(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []string{"Subscribed", "CaughtUp"}, got)
 
-	head = at(8, 2) // reopened and closed again while disconnected
+	head = pos(8, 2) // reopened and closed again while disconnected
 	got, err = runCall(&state, subscribedMsg(zero, head, false), gapMsg(EpochChanged, zero, head, zero))
 	require.NoError(t, err)
 	require.Equal(t, []string{"Subscribed", "gap EPOCH_CHANGED"}, got)
@@ -219,7 +221,7 @@ func TestResumeState_SuppressesGapWhileStreamStaysClosed(t *testing.T) {
 // The server sees a reconnect as a new subscription, so the client must add this Gap.
 func TestResumeState_ReportsEphemeralGapOnReconnect(t *testing.T) {
 	state := newResumeState(Stream{}, Live())
-	subscribed := subscribedMsg(at(7, 2), at(7, 2), true)
+	subscribed := subscribedMsg(pos(7, 2), pos(7, 2), true)
 	got, err := runCall(&state, subscribed, framesMsg(nil))
 	require.NoError(t, err)
 	require.Equal(t, []string{"Subscribed", "0-0"}, got)
@@ -233,7 +235,7 @@ func TestResumeState_ReportsEphemeralGapOnReconnect(t *testing.T) {
 func TestResumeState_CountsConsecutiveViolations(t *testing.T) {
 	state := newResumeState(Stream{}, Oldest())
 	receive := func(after, sequence uint64) {
-		_, _ = runCall(&state, subscribedMsg(at(7, after), at(7, 9), true), framesMsg(at(7, sequence)))
+		_, _ = runCall(&state, subscribedMsg(pos(7, after), pos(7, 9), true), framesMsg(pos(7, sequence)))
 	}
 	for range maxViolations - 1 {
 		receive(0, 2)

@@ -30,15 +30,15 @@ func (c *config) newBackoff() retryBackoff {
 }
 
 // next returns the next delay. requested is the server's minimum delay, or zero.
-func (p *retryBackoff) next(requested time.Duration) time.Duration {
-	maxDelay := p.ceiling.NextBackOff()
+func (b *retryBackoff) next(requested time.Duration) time.Duration {
+	maxDelay := b.ceiling.NextBackOff()
 	if requested > 0 {
 		return requested + rand.N(maxDelay+1)
 	}
-	return p.minDelay + rand.N(maxDelay-p.minDelay+1)
+	return b.minDelay + rand.N(maxDelay-b.minDelay+1)
 }
 
-func (p *retryBackoff) reset() { p.ceiling.Reset() }
+func (b *retryBackoff) reset() { b.ceiling.Reset() }
 
 // sleep waits for d. It returns false if ctx is done.
 func sleep(ctx context.Context, d time.Duration) bool {

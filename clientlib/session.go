@@ -19,12 +19,13 @@ const (
 	// maxPendingSubscribes limits unacknowledged subscribe requests, so that a large
 	// session does not flood the server when it reconnects.
 	maxPendingSubscribes = 1000
-	// Credit is sent once 1/creditDivisor of the read-ahead limit has been consumed.
-	// This batches credit requests without stalling the server.
+	// Flow control credit is sent once 1/creditDivisor of the read-ahead limit has been
+	// consumed. This batches credit requests without stalling the server.
 	creditDivisor = 4
 )
 
-// session multiplexes subscriptions over one Session RPC and reconnects when it fails.
+// session multiplexes subscriptions over one Session RPC and reconnects when the RPC
+// fails. The subscriptions are called its members.
 type session struct {
 	client *Client
 	// joined wakes session.run when a member is added.
@@ -42,7 +43,7 @@ type session struct {
 	// The remaining fields describe the current RPC.
 
 	connected bool
-	// byID maps subscription IDs to members. A nil entry reserves the ID of a departed
+	// byID maps subscription IDs to members. A nil entry reserves the ID of a removed
 	// member until the server confirms that its subscription has ended.
 	byID   map[uint32]*member
 	lastID uint32
@@ -501,7 +502,7 @@ func (s *session) deliverLocked(m *member, response *fanfarev1.SessionResponse) 
 	}
 }
 
-// releaseReservedLocked frees the IDs of departed members whose stream closed before the
+// releaseReservedLocked frees the IDs of removed members whose stream closed before the
 // server saw their unsubscribe request.
 func (s *session) releaseReservedLocked(ids []uint32) {
 	for _, id := range ids {
@@ -511,8 +512,8 @@ func (s *session) releaseReservedLocked(ids []uint32) {
 	}
 }
 
-// handleUnsubscribedLocked frees the IDs of departed members. A member that did not ask
-// to unsubscribe is resubscribed.
+// handleUnsubscribedLocked frees the IDs of removed members. A member that did not ask to
+// unsubscribe is resubscribed.
 func (s *session) handleUnsubscribedLocked(ids []uint32) {
 	for _, id := range ids {
 		if m := s.byID[id]; m != nil {
@@ -563,8 +564,8 @@ func (s *session) interruptLocked(m *member, e *Error) {
 }
 
 const (
-	// A session renews its token when 1/renewalDivisor of the remaining lifetime is
-	// left, but no earlier than maxRenewalMargin before expiry.
+	// A session renews its token when 1/renewalDivisor of the token's lifetime is left,
+	// but no earlier than maxRenewalMargin before expiry.
 	renewalDivisor   = 5
 	maxRenewalMargin = time.Minute
 	// renewalRetryDelay is how long to wait after a token source has failed.
@@ -575,9 +576,9 @@ const (
 // expires, and after a subscription is denied if the source has a different token. It
 // runs until ctx is done.
 //
-// The first token's expiry is known only if it is a JWT; the server reports the expiry
-// of later ones. If renewal fails, the server ends the RPC and the next one starts with
-// a new token.
+// The first token's expiry is known only if it is a JWT; the server reports the expiry of
+// later ones. If renewal fails, the server ends the RPC and the next RPC starts with a
+// new token.
 func (s *session) renewTokens(ctx context.Context, a *authState) {
 	expires, expiryKnown := jwtExpiry(a.current)
 	for {

@@ -18,9 +18,9 @@ func TestSession_SkipsReservedIDsOnWraparound(t *testing.T) {
 		s.enqueueLocked(m)
 		return m, s.nextRequest().GetSubscribe().GetSubscriptionId()
 	}
-	departed, first := subscribe()
+	removed, first := subscribe()
 	_, second := subscribe()
-	s.unsubscribeLocked(departed)
+	s.unsubscribeLocked(removed)
 	require.Equal(t, first, s.nextRequest().GetUnsubscribe().GetSubscriptionId())
 
 	s.lastID = math.MaxUint32

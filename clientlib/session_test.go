@@ -106,7 +106,7 @@ func TestSession_FallsBackToSubscribe(t *testing.T) {
 func TestSession_SlowConsumerPausesOnlyItself(t *testing.T) {
 	t.Parallel()
 	const readAhead, maxMessage = 32 << 10, 16 << 10
-	// Byte counts, indexed by subscription ID.
+	// Bytes received and unused flow control credit, indexed by subscription ID.
 	var received, balance [3]atomic.Int64
 	meter := withStreamHooks(func(message any) error {
 		r := message.(*fanfarev1.SessionRequest)
@@ -124,7 +124,7 @@ func TestSession_SlowConsumerPausesOnlyItself(t *testing.T) {
 	f := newFixture(t)
 	c := clienttest.FromConn(t, clienttest.Connect(t, []string{f.replica.Addr}, meter), clientlib.WithSession())
 	slow := subscribe(t, c, "slow", clientlib.Oldest(), clientlib.WithReadAhead(readAhead))
-	await[*clientlib.Subscribed](slow) // ensures that it has ID 1
+	await[*clientlib.Subscribed](slow) // ensures that the slow subscription has ID 1
 	fast := subscribe(t, c, "fast", clientlib.Oldest(), clientlib.WithReadAhead(readAhead))
 
 	payloads := numbers(1, 100)

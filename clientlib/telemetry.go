@@ -116,9 +116,10 @@ func errorType(err error) string {
 	return e.Code.String()
 }
 
-// inject adds the trace context to a copy of f's headers, unless they already have one
-// or it would not fit. It also skips frames with a caller-supplied idempotency key: the
-// key's digest covers the headers, so a retry from another trace would conflict.
+// inject adds the trace context to a copy of f's headers, unless the headers already
+// contain a trace context or would exceed the limits. It also skips frames with a
+// caller-supplied idempotency key: the server requires frames with the same key to have
+// the same headers, so a retry from another trace would conflict.
 func (t *telemetry) inject(ctx context.Context, f *FrameInput) {
 	if t.propagator == nil || f.IdempotencyKey != "" {
 		return

@@ -103,7 +103,8 @@ type authState struct {
 	current string
 	// rejected, if not empty, is a token that must be replaced before the next RPC.
 	rejected string
-	// renewed limits refreshes to one until the server accepts an RPC.
+	// renewed is true if a token refresh was requested since the server last accepted an
+	// RPC. A second rejection is then permanent.
 	renewed bool
 }
 

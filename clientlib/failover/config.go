@@ -16,15 +16,16 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 )
 
-// Mode selects which servers a Conn may use.
+// Mode selects which servers a Conn may use. The hub is the Fanfare server that the
+// processes on a host share. The local server runs inside this process.
 type Mode int
 
 const (
-	// Automatic uses the hub and fails over to an in-process server.
+	// Automatic uses the hub and fails over to the local server.
 	Automatic Mode = iota
 	// HubOnly never fails over. It behaves like an ordinary gRPC connection to the hub.
 	HubOnly
-	// LocalOnly always uses an in-process server, which starts on the first call.
+	// LocalOnly always uses the local server, which starts on the first call.
 	LocalOnly
 )
 
@@ -135,9 +136,10 @@ func (c *Config) validate() error {
 	return errors.Join(c.storeConfig(c.Database).Check(), c.storeConfig(c.ListenDatabase).Check())
 }
 
-// storeConfig returns the local server's store configuration. The pools are small
-// because they serve a single process. Publishing uses up to seven connections: one for
-// group commits, two lanes, one for batches, one for policies and two shared.
+// storeConfig returns the local server's store configuration. The pools are small because
+// they serve a single process. Publishing uses up to seven connections: one for group
+// commits, two for streams that another transaction has locked (Lanes), one for batches,
+// one for retention policies and two in a shared pool.
 func (c *Config) storeConfig(url string) pgbacklog.Config {
 	return pgbacklog.Config{
 		URL:        url,

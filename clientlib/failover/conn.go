@@ -20,8 +20,9 @@ import (
 	"github.com/fanfare-io/fanfare/service"
 )
 
-// Conn is a gRPC client connection that sends calls to the hub or to a local server. It
-// is safe for concurrent use. Create one per process and share it.
+// Conn is a gRPC client connection that sends calls to the hub (the Fanfare server that
+// the processes on a host share) or to a local server inside this process. It is safe for
+// concurrent use. Create one per process and share it.
 type Conn struct {
 	cfg Config
 	// running counts the goroutines that Close waits for.
@@ -30,9 +31,11 @@ type Conn struct {
 	returning chan struct{}
 
 	mu sync.Mutex // guards the fields below; never held while blocking
-	// route receives new calls. In LocalOnly mode it is nil until the first call.
+	// route is the server connection that receives new calls. In LocalOnly mode it is nil
+	// until the first call.
 	route *route
-	// routes holds the current route and the retired routes that still have calls.
+	// routes holds the current route and the retired (replaced) routes that still have
+	// calls in progress.
 	routes map[*route]struct{}
 	// since, reason and cause are reported by State.
 	since  time.Time
@@ -139,8 +142,9 @@ func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, opts 
 		var server peer.Peer
 		options := append([]grpc.CallOption{grpc.Peer(&server)}, c.callOptions(call.route, opts)...)
 		err = call.route.conn.Invoke(ctx, method, args, reply, options...)
-		// The hub can go away just after startCall found it connected. A call without a
-		// peer was not sent, so it is safe to start it again.
+		// The hub can go away just after startCall found it connected. If grpc-go
+		// recorded no peer address, the call was not sent, so it is safe to start it
+		// again.
 		if !retried && server.Addr == nil && c.canFailOver(call.route) && classify(err) == classConnectionLost {
 			call.end()
 			continue
@@ -217,7 +221,7 @@ func (c *Conn) startCall(ctx context.Context, cancel context.CancelCauseFunc, un
 	}
 }
 
-// pick returns the current route and any startup that is about to replace it.
+// pick returns the current route and the local server startup in progress, if any.
 func (c *Conn) pick() (*route, *startup, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

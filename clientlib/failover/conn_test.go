@@ -406,7 +406,8 @@ func TestConn_CloseCancelsCalls(t *testing.T) {
 	}
 }
 
-// Unary calls outlive a switch, so Close must cancel them on retired routes too.
+// Unary calls keep running after a switch of servers, so Close must also cancel calls to
+// the previous server.
 func TestConn_CloseCancelsCallOnPreviousHub(t *testing.T) {
 	fx := newFixture(t)
 	evicted, err := status.New(codes.ResourceExhausted, "slow").WithDetails(&errdetails.ErrorInfo{Domain: service.ErrorDomain, Reason: "SLOW_SUBSCRIBER"})

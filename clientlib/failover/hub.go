@@ -27,9 +27,11 @@ const (
 	reconnectDelay = 50 * time.Millisecond
 )
 
+// errRetired means that the hub connection was closed, by a failover or by Conn.Close.
 var errRetired = errors.New("route retired")
 
-// hubConn is a connection to the hub.
+// hubConn is a connection to the hub, the Fanfare server that the processes on a host
+// share.
 type hubConn struct {
 	conn    *grpc.ClientConn
 	address string

@@ -40,9 +40,9 @@ type localServer struct {
 	conn    *grpc.ClientConn
 }
 
-// startLocal starts a local server and waits until LISTEN is active. All workers of a
-// failed hub do this at once, so each is admitted only if PostgreSQL has connections to
-// spare.
+// startLocal starts a local server and waits until LISTEN is active. When the host's
+// shared server (the hub) fails, all worker processes do this at once, so each is
+// admitted only if PostgreSQL has connections to spare.
 func startLocal(ctx context.Context, cfg *Config) (*localServer, error) {
 	if cfg.Mode == LocalOnly {
 		return openLocal(ctx, cfg)

@@ -7,9 +7,9 @@ import (
 	"google.golang.org/grpc"
 )
 
-// route is a connection to the hub or to a local server, with its active calls. Every
-// switch retires the old route and creates a new one. A retired route closes when its
-// last call ends.
+// route is a connection to the hub (the host's shared server) or to an in-process server,
+// with its active calls. Every switch between servers retires the old route and creates a
+// new one. A retired route closes when its last call ends.
 type route struct {
 	conn *grpc.ClientConn
 	// hub is nil for a local server.

@@ -27,8 +27,8 @@ func cancellationStatus(cause error) error {
 	case errors.Is(cause, errClosed):
 		return status.Error(codes.Canceled, errClosed.Error())
 	case errors.Is(cause, errSwitched), errors.Is(cause, errNotAcknowledged):
-		// The status has no reason, because the outcome of a publish in flight is
-		// unknown.
+		// The status has no ErrorInfo reason, because the outcome of a publish in flight
+		// is unknown.
 		st, err := status.New(codes.Unavailable, cause.Error()).WithDetails(&errdetails.RetryInfo{RetryDelay: durationpb.New(switchRetryDelay)})
 		if err != nil {
 			return status.Error(codes.Unavailable, cause.Error())
@@ -39,7 +39,8 @@ func cancellationStatus(cause error) error {
 	}
 }
 
-// stream is a streaming call. It keeps its route open until it ends.
+// stream is a streaming call. It keeps its server connection (route) open until the call
+// ends.
 type stream struct {
 	grpc.ClientStream
 	// handleError is Conn.handleError bound to the caller's context.
@@ -102,8 +103,8 @@ type ackTimer struct {
 	mu sync.Mutex // guards the fields below
 	// pending holds the IDs of unacknowledged subscriptions. A Subscribe call uses ID 0.
 	pending map[uint32]struct{}
-	// receiving is true while the client waits for a message.
-	receiving bool
+	// waiting is true while the client waits for a message.
+	waiting bool
 	// waited is the time spent waiting since the last ack, excluding the running timer.
 	waited time.Duration
 	// timer is nil unless the client is waiting for an ack.
@@ -148,7 +149,7 @@ func (a *ackTimer) setWaiting(waiting bool) {
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.receiving = waiting
+	a.waiting = waiting
 	a.updateLocked()
 }
 
@@ -186,7 +187,7 @@ func isAck(r *fanfarev1.SessionResponse) bool {
 // updateLocked starts or stops the timer to match the current state.
 func (a *ackTimer) updateLocked() {
 	switch running := a.timer != nil; {
-	case !a.receiving || len(a.pending) == 0:
+	case !a.waiting || len(a.pending) == 0:
 		a.stopLocked()
 	case !running:
 		a.timerStart = time.Now()

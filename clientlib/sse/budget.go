@@ -11,11 +11,12 @@ import (
 const stallTimeout = time.Second
 
 // evictionInterval gives an evicted connection time to release its memory. Another
-// eviction may be needed, because connections share pages and entries.
+// eviction may be needed, because other connections may reference the same memory.
 const evictionInterval = 50 * time.Millisecond
 
-// budget accounts for memory that the ring limits do not cover: replay pages, and large
-// ring entries that are being written and may outlive their ring slot.
+// budget enforces Config.MaxReplayBytes. It accounts for memory outside the per-stream
+// event caches (rings): chunks of the backlog read for replay (pages), and large cached
+// events (entries) that a write may still reference after their eviction.
 type budget struct {
 	limit int
 
@@ -128,7 +129,8 @@ func (h *Handler) evictStalled(now time.Time) (recheck time.Duration) {
 	return evictionInterval
 }
 
-// waitQueue is a FIFO of relays with a large entry that is waiting for budget capacity.
+// waitQueue is a FIFO of relays (shared upstream subscriptions) whose clients are waiting
+// for budget capacity to write a large event.
 type waitQueue struct {
 	mu     sync.Mutex // guards the fields below and relay.queued
 	relays []*relay
@@ -136,7 +138,7 @@ type waitQueue struct {
 	running bool
 }
 
-// wakeOnCapacity wakes r's cursors once the budget has capacity.
+// wakeOnCapacity wakes r's clients once the budget has capacity.
 func (h *Handler) wakeOnCapacity(r *relay) {
 	q := &h.waitQueue
 	q.mu.Lock()

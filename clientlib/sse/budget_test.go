@@ -22,7 +22,9 @@ func heapBytes() int64 {
 	return int64(m.HeapAlloc)
 }
 
-// Not parallel: it measures the heap.
+// Clients behind the stream's event cache (the ring) read the backlog in chunks (pages),
+// whose total size MaxReplayBytes must limit. The test is not parallel because it
+// measures the heap.
 func TestBudget_BoundsPagesOfStalledClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const clients, size, limit, replays = 32, 128 << 10, 512 << 10, 2

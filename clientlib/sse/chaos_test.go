@@ -49,7 +49,7 @@ type edge struct {
 func (e *edge) start(t *testing.T) {
 	listener, err := net.Listen("tcp", e.addr)
 	require.NoError(t, err)
-	// Tiny rings force clients to fall back to replay pages.
+	// Tiny event caches force clients to replay frames from the server.
 	e.handler = sse.New(e.client, sse.Config{Retry: time.Millisecond, Linger: 200 * time.Millisecond, RelayBytes: 4 << 10, MaxRelayBytes: 12 << 10})
 	server := &http.Server{Handler: e.handler, ErrorLog: log.New(&e.errorLog, "", 0), Protocols: protocols(true, true)}
 	e.server = server

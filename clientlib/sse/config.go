@@ -78,8 +78,9 @@ type Config struct {
 	RelayBytes int
 	// MaxRelayBytes limits the total size of all streams' caches. Default: 256 MiB.
 	MaxRelayBytes int
-	// MaxReplays limits concurrent upstream reads of replay pages, which serve clients
-	// that are behind the cache. Further reads wait. Default: 32.
+	// MaxReplays limits concurrent upstream reads of replay pages (chunks of the
+	// backlog), which serve clients that are behind the cache. Further reads wait.
+	// Default: 32.
 	MaxReplays int
 	// MaxReplayBytes limits the memory held by replay pages that have been read but not
 	// yet written, and by cached events above 16 KiB while they are written. Shared data

@@ -8,10 +8,12 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-// A confirmation checks that a relay has reached the stream's head, and costs the
-// server a read. If several requests shared a confirmation, the next confirmation is
-// delayed in proportion to the number of those requests, so that a reconnect storm
-// causes few reads.
+// A relay (a stream's shared upstream subscription) can lag behind the stream. Before a
+// new request uses a relay, the handler asks a server for the stream's head and waits
+// until the relay has reached it. This check is called a confirmation, and each one costs
+// the server a read. If several requests shared a confirmation, the next confirmation is
+// delayed in proportion to the number of those requests, so that a reconnect storm causes
+// few reads.
 const (
 	confirmDelayPerRequest = time.Millisecond
 	maxConfirmDelay        = 250 * time.Millisecond
@@ -158,7 +160,8 @@ func (r *relay) hasReached(state *clientlib.Subscribed) bool {
 
 // replayStartLocked returns the position after which replay begins for a from=oldest or
 // last=N request, according to the confirmed state. It assumes that the position has the
-// same epoch as the head, so the result is valid only if the ring contains it.
+// same epoch as the head, so the result is valid only if the relay's event cache contains
+// that position.
 func (r *relay) replayStartLocked(from start) clientlib.Position {
 	state := r.confirmedState
 	if state.ResumeAfter.IsZero() {

@@ -53,7 +53,8 @@ type conn struct {
 	timer         *time.Timer
 	// rotation selects the cursor that fills the next batch first.
 	rotation int
-	// holdsBudget is true while writing a batch that is charged to the budget.
+	// holdsBudget is true while writing a batch that is charged to the handler's memory
+	// budget (Config.MaxReplayBytes).
 	holdsBudget bool
 	// writingSince is the start of the current write in Unix nanoseconds, if the
 	// connection holds or is waiting for memory charged to the budget. Otherwise it is
@@ -126,7 +127,8 @@ func (c *conn) begin(ctx context.Context) bool {
 	}
 }
 
-// attach creates a cursor on each requested stream's relay.
+// attach creates a cursor on each requested stream's relay (its shared upstream
+// subscription).
 func (c *conn) attach() error {
 	encoding := formatPlain
 	if c.request.json {
@@ -403,8 +405,8 @@ func (c *conn) write(b []byte) bool {
 // applyCloseDeadline shortens the write deadline if the handler is closed. Both write
 // and Close call it, so the short deadline wins whichever runs first.
 func (c *conn) applyCloseDeadline() {
-	if last := c.handler.closeDeadline.Load(); last != nil {
-		_ = c.control.SetWriteDeadline(*last)
+	if deadline := c.handler.closeDeadline.Load(); deadline != nil {
+		_ = c.control.SetWriteDeadline(*deadline)
 	}
 }
 
@@ -466,9 +468,11 @@ type batch struct {
 	events []outEvent
 	bytes  int
 	buf    []byte
-	// finishedPages are released once the batch is written.
+	// finishedPages holds the replay pages (chunks of the backlog) that end in this
+	// batch. They are released once the batch is written.
 	finishedPages []*page
-	// pinned is the batch's large ring entry, if any. It is charged to budget.
+	// pinned is the batch's cached event larger than batchBytes, if any. It is charged to
+	// budget.
 	pinned *entry
 	budget *budget
 }
@@ -490,8 +494,8 @@ func (b *batch) reset() {
 	}
 }
 
-// pin charges a large ring entry to the budget, or returns false if the budget is
-// exhausted. The entry fills the batch, so a batch pins at most one.
+// pin charges a large cached event to the budget, or returns false if the budget is
+// exhausted. The event fills the batch, so a batch pins at most one.
 func (b *batch) pin(memory *budget, e *entry) bool {
 	if !memory.acquire(e) {
 		return false

@@ -7,8 +7,8 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-// relayLagTimeout is how long a cursor waits for a lagging relay before reading another
-// page.
+// relayLagTimeout is how long a cursor waits for a lagging upstream subscription before
+// reading from the backlog again.
 const relayLagTimeout = time.Second
 
 var (
@@ -16,9 +16,11 @@ var (
 	errTooManyRelays = errors.New("upstream subscription limit reached")
 )
 
-// cursor tracks one connection's position in one stream. It reads replay pages until it
-// reaches the relay's ring, and then follows the ring. It is owned by the connection's
-// goroutine and never blocks.
+// cursor tracks one connection's position in one stream. All cursors of a stream share
+// one upstream subscription (the relay), which caches recent events in a ring buffer (the
+// ring). A cursor reads the backlog in chunks (replay pages) until it reaches a cached
+// position, and then reads from the ring. A cursor is owned by the connection's goroutine
+// and never blocks.
 type cursor struct {
 	relay *relay
 	// wake wakes the connection. It is safe for concurrent use.
@@ -53,8 +55,8 @@ type cursor struct {
 	onRing bool
 	// nextIndex is the next ring index to read.
 	nextIndex uint64
-	// replayableFrom is the first ring index from which replayable entries are delivered.
-	// The client already has the earlier ones.
+	// replayableFrom is the first ring index from which replayable entries (durable
+	// frames and gaps) are delivered. The client already has the earlier ones.
 	replayableFrom uint64
 	// caughtUpIndex is the ring index at which to send fanfare.caught_up.
 	caughtUpIndex uint64
@@ -288,9 +290,9 @@ func (c *cursor) emitRing(b *batch) bool {
 		c.fallBackToReplayLocked()
 	}
 	if !c.onRing && !c.joinRingLocked() {
-		ended, end := r.ended, r.ring.end
+		relayEnded, ringEnd := r.ended, r.ring.end
 		r.mu.RUnlock()
-		return c.catchUp(ended, end)
+		return c.catchUp(relayEnded, ringEnd)
 	}
 	defer r.mu.RUnlock()
 	if c.checkEphemeralGapLocked(); c.ephemeralGapDue {
@@ -362,9 +364,9 @@ func (c *cursor) fallBackToReplayLocked() {
 	c.skipLostEphemeralLocked(max(c.nextIndex, c.ephemeralFrom))
 }
 
-// skipLostEphemeralLocked skips ephemeral entries that were evicted or precede the
-// ring's current segment. It schedules a gap if a skipped entry was at or after
-// fromIndex.
+// skipLostEphemeralLocked skips ephemeral entries that were evicted or precede the ring's
+// most recent gap in durable frames. It schedules a gap if a skipped entry was at or
+// after fromIndex.
 func (c *cursor) skipLostEphemeralLocked(fromIndex uint64) {
 	ring := &c.relay.ring
 	first := max(ring.base, ring.segmentStart)
@@ -376,8 +378,8 @@ func (c *cursor) skipLostEphemeralLocked(fromIndex uint64) {
 
 // catchUp requests a page, or waits for a lagging relay, when the cursor's position is
 // not in the ring. It returns true if advance should continue.
-func (c *cursor) catchUp(ended bool, end uint64) bool {
-	if ended {
+func (c *cursor) catchUp(relayEnded bool, ringEnd uint64) bool {
+	if relayEnded {
 		if c.reattach() {
 			return !c.done && c.attached
 		}
@@ -387,9 +389,9 @@ func (c *cursor) catchUp(ended bool, end uint64) bool {
 	switch now := time.Now(); {
 	case !c.awaitingRelay:
 	case c.awaitDeadline.IsZero():
-		c.ringEndAtWait, c.awaitDeadline = end, now.Add(relayLagTimeout)
+		c.ringEndAtWait, c.awaitDeadline = ringEnd, now.Add(relayLagTimeout)
 		return false
-	case c.ringEndAtWait == end && now.Before(c.awaitDeadline):
+	case c.ringEndAtWait == ringEnd && now.Before(c.awaitDeadline):
 		return false
 	}
 	c.awaitingRelay = false

@@ -70,7 +70,7 @@ func TestCursor_GapReplaysClosedStream(t *testing.T) {
 	}
 }
 
-// After a gap, the ring holds the same sequence numbers in two epochs.
+// After a gap, the event cache (ring) holds the same sequence numbers in two epochs.
 func TestCursor_FindsPositionInRingAfterGap(t *testing.T) {
 	f, u := newFakeFixture(t, sse.Config{})
 	u.publish(5)
@@ -89,7 +89,8 @@ func TestCursor_FindsPositionInRingAfterGap(t *testing.T) {
 
 func isPageRead(r *fanfarev1.SubscribeRequest) bool { return !r.GetLive() }
 
-// Ephemeral frames come only from the relay, so a page must not run ahead of it.
+// Ephemeral frames come only from the shared upstream subscription (the relay), so a
+// backlog read (a page) must not deliver frames that the relay has not received yet.
 func TestCursor_WaitsForLaggingRelay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{})
@@ -162,7 +163,7 @@ func TestCursor_LastWaiterCancelsPageRead(t *testing.T) {
 		for i := range 40 { // two distinct starts
 			conns = append(conns, f.rawGet(fmt.Sprint(streamPath, "?last=", 2+i%2), "HTTP/1.1"))
 		}
-		time.Sleep(time.Second) // a burst of requests delays the next relay confirmation
+		time.Sleep(time.Second) // a burst of requests delays the next check of the stream's head
 		requireReads(1, 1)
 		for _, conn := range conns[1:] {
 			require.NoError(t, conn.Close())

@@ -33,7 +33,8 @@ const (
 	controlPrefix = "fanfare."
 )
 
-// frameBlock encodes a frame as an event without an id.
+// frameBlock encodes a frame as an event without an id. A block is the wire form of an
+// event: its field lines followed by a blank line.
 func frameBlock(stream clientlib.Stream, f *clientlib.Frame, encoding format) []byte {
 	switch {
 	case encoding == formatJSON:

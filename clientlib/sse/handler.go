@@ -27,16 +27,18 @@ type Handler struct {
 	config  Config
 	cors    http.Handler
 	sampler logsample.Sampler
-	// replaySlots is a semaphore that limits concurrent page reads.
+	// replaySlots is a semaphore that limits concurrent reads of replay pages (chunks of
+	// the backlog).
 	replaySlots chan struct{}
 	// tasks tracks the background goroutines that Close waits for.
 	tasks sync.WaitGroup
 
-	mu     sync.Mutex // guards the fields below
+	mu sync.Mutex // guards the fields below
+	// relays holds each stream's shared upstream subscription and event cache.
 	relays map[clientlib.Stream]*relay
 	// lingering holds the relays that are still subscribed but have no clients.
 	lingering map[*relay]struct{}
-	// retired holds the relays that have ended but whose rings are still in use.
+	// retired holds the relays that have ended but whose event caches are still in use.
 	retired map[*relay]struct{}
 	conns   map[*conn]struct{}
 	// cancels holds the cancel function of each running task, by task ID.

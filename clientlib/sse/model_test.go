@@ -19,7 +19,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// modelBrowser headAtPublish one stream across reconnects and validates every event.
+// modelBrowser reads one stream across reconnects and validates every event.
 type modelBrowser struct {
 	t        *testing.T
 	name     string
@@ -116,7 +116,7 @@ func (b *modelBrowser) read(p *parser, id string) {
 	// Ephemeral frames published from now on must arrive. Earlier ones are optional.
 	b.lastEphemeral, b.sawGap = b.upstream.ephemeralPublished(), false
 	b.mu.Unlock()
-	atConnect, first := b.lastEphemeral, true
+	ephemeralAtConnect, first := b.lastEphemeral, true
 	for {
 		e, dispatched, err := p.readBlock()
 		if err != nil {
@@ -127,7 +127,7 @@ func (b *modelBrowser) read(p *parser, id string) {
 		}
 		if dispatched {
 			b.logf("%s", e)
-			b.check(e, atConnect, &first)
+			b.check(e, ephemeralAtConnect, &first)
 		} else {
 			b.logf("id %s", p.lastEventID)
 		}
@@ -140,10 +140,10 @@ func (b *modelBrowser) read(p *parser, id string) {
 	}
 }
 
-// check validates an event. atConnect is the number of ephemeral frames published before
+// check validates an event. ephemeralAtConnect is the number of ephemeral frames published before
 // the response started. *first is true until the connection's first ephemeral frame
 // arrives.
-func (b *modelBrowser) check(e event, atConnect int, first *bool) {
+func (b *modelBrowser) check(e event, ephemeralAtConnect int, first *bool) {
 	switch {
 	case e.kind == "fanfare.gap":
 		_, text, _ := strings.Cut(e.data, `"resume_after":"`)
@@ -158,7 +158,7 @@ func (b *modelBrowser) check(e event, atConnect int, first *bool) {
 		b.position, b.sawGap = p, true
 	case e.kind == "fanfare.closed", e.kind == "fanfare.caught_up", e.kind == "fanfare.status", e.kind == "fanfare.reconnect":
 	case strings.Contains(e.data, " after "):
-		b.checkEphemeral(e, atConnect, first)
+		b.checkEphemeral(e, ephemeralAtConnect, first)
 	default:
 		p, err := clientlib.ParsePosition(e.data)
 		if err != nil || e.id != e.data {
@@ -171,7 +171,7 @@ func (b *modelBrowser) check(e event, atConnect int, first *bool) {
 	}
 }
 
-func (b *modelBrowser) checkEphemeral(e event, atConnect int, first *bool) {
+func (b *modelBrowser) checkEphemeral(e event, ephemeralAtConnect int, first *bool) {
 	var number int
 	var after string
 	if _, err := fmt.Sscanf(e.data, "%d after %s", &number, &after); err != nil {
@@ -185,8 +185,8 @@ func (b *modelBrowser) checkEphemeral(e event, atConnect int, first *bool) {
 	switch {
 	case headAtPublish.Epoch == b.position.Epoch && b.position.Sequence < headAtPublish.Sequence:
 		b.errorf("ephemeral frame %q arrived too early, at %s", e.data, b.position)
-	case *first && number > atConnect+1 && !b.sawGap:
-		b.errorf("first ephemeral frame is %d, but only %d were published before connecting", number, atConnect)
+	case *first && number > ephemeralAtConnect+1 && !b.sawGap:
+		b.errorf("first ephemeral frame is %d, but only %d were published before connecting", number, ephemeralAtConnect)
 	case !*first && number <= b.lastEphemeral:
 		b.errorf("ephemeral frame %d came after %d", number, b.lastEphemeral)
 	case !*first && number > b.lastEphemeral+1 && !b.sawGap:
@@ -212,14 +212,14 @@ func (b *modelBrowser) reload() {
 
 // Under random operations, each browser must get every frame once and in order unless a
 // gap reports the loss, and must finally reach the head. An ephemeral frame must not
-// overtake a durable one. The ring is tiny, so cursors often switch between it and
-// replay pages.
+// overtake a durable one. The handler's event cache is tiny, so connections often switch
+// between the cache and replay from the server.
 func TestHandler_Model(t *testing.T) {
 	t.Parallel()
 	rounds, operations := testenv.Scale(6, 200), testenv.Scale(150, 400)
 	var total sse.Stats
-	// Whether a cursor falls behind the ring depends on scheduling, so add rounds until
-	// one does.
+	// Whether a connection falls behind the cache depends on scheduling, so add rounds
+	// until one does.
 	for i := 0; i < rounds || total.FellBehind == 0 && i < 20*rounds; i++ {
 		seed := rand.Uint64()
 		if !t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -231,7 +231,7 @@ func TestHandler_Model(t *testing.T) {
 			return
 		}
 	}
-	// Guard against a model that no longer reaches the interesting paths.
+	// Guard against a model that no longer exercises cache misses, replay and gaps.
 	require.Positive(t, total.FellBehind)
 	require.Positive(t, total.Pages)
 	require.Positive(t, total.Gaps)

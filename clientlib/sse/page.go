@@ -18,8 +18,10 @@ const (
 	pageFillTimeout = 100 * time.Millisecond
 )
 
-// page is a run of events replayed from the server. It is empty if the start resolved to
-// a position in the ring.
+// page is a chunk of the backlog, replayed from the server. Pages serve clients whose
+// position is not in the ring, the event cache of the stream's shared upstream
+// subscription (the relay). A page is empty if the requested start turns out to be in the
+// ring.
 type page struct {
 	// resumeAfter is the start position as resolved by the server.
 	resumeAfter clientlib.Position
@@ -163,7 +165,8 @@ func (r *relay) readNext(ctx context.Context, from start, queue *readQueue) {
 	}
 }
 
-// readWithinLimits reads a page once a replay slot and budget capacity are available.
+// readWithinLimits reads a page once Config.MaxReplays and Config.MaxReplayBytes allow
+// it.
 func (r *relay) readWithinLimits(ctx context.Context, from start, read *pageRead) (*page, error) {
 	h := r.handler
 	h.replaysWaiting.Add(1)

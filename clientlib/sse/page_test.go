@@ -7,8 +7,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A read that is canceled while waiting for a slot stays current until readPages advances
-// the queue. A cursor that arrives in between needs a new read.
+// A backlog read that is canceled while waiting at the MaxReplays limit remains in
+// readQueue.current until readPages advances the queue. A cursor that arrives in between
+// needs a new read.
 func TestReadPage_DoesNotJoinCanceledRead(t *testing.T) {
 	h := New(nil, Config{MaxReplays: 1})
 	h.replaySlots <- struct{}{}

@@ -13,15 +13,16 @@ import (
 )
 
 const (
-	// relayPreloadFrames is the number of frames a new relay preloads, so that reconnecting
-	// clients usually find their position in the ring. Loading the entire backlog would
-	// delay the first client.
+	// relayPreloadFrames is the number of frames a new relay preloads, so that
+	// reconnecting clients usually find their position in its event cache. Loading the
+	// entire backlog would delay the first client.
 	relayPreloadFrames = 256
 	// relayReadAhead can be small because a relay never blocks on its clients.
 	relayReadAhead = 64 << 10
 )
 
-// relay shares one upstream subscription among all clients of a stream.
+// relay shares one upstream subscription among all clients of a stream. It caches recent
+// events in a ring buffer, which each client reads through its own cursor.
 type relay struct {
 	handler *Handler
 	stream  clientlib.Stream
@@ -173,9 +174,9 @@ func (r *relay) handleGapLocked(g *clientlib.Gap) {
 	r.startSegmentLocked(g.ResumeAfter, g.Head)
 }
 
-// startSegmentLocked starts a new ring segment at the given position. If the position is
-// 0-0, delivery continues with the next stream epoch, and head is the last position of
-// the previous epoch.
+// startSegmentLocked starts a new ring segment (a run of entries without a gap) at the
+// given position. If the position is 0-0, delivery continues with the next stream epoch,
+// and head is the last position of the previous epoch.
 func (r *relay) startSegmentLocked(position, head clientlib.Position) {
 	r.position, r.closedHead = position, clientlib.Position{}
 	if position.IsZero() {

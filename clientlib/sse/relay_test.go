@@ -18,6 +18,8 @@ func (u *upstream) subscriptions() int {
 	return len(u.calls)
 }
 
+// All clients of a stream share one relay: an upstream subscription with a cache of
+// recent events (the ring).
 func TestRelay_SharesOneSubscription(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const clients = 100
@@ -162,7 +164,8 @@ func TestRelay_LagDoesNotAffectNewRequests(t *testing.T) {
 	}
 }
 
-// The relay still considers the stream closed, but the page must not wait for a close.
+// The relay still considers the stream closed, but the replay must not wait for a Closed
+// event.
 func TestRelay_ResumesInStreamReopenedByEphemeralFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{})

@@ -43,7 +43,7 @@ type streamRequest struct {
 }
 
 // start mirrors clientlib.Start, whose fields are unexported. Clients with equal starts
-// share page reads.
+// share backlog reads.
 type start struct {
 	kind     startKind
 	position clientlib.Position

@@ -16,13 +16,14 @@ const (
 	// kindEphemeralGap is an EPHEMERAL_MAYBE_MISSED gap.
 	kindEphemeralGap
 	kindStatus
-	// kindClosed occurs only in pages. Cursors on the ring use relay.closedEvent.
+	// kindClosed occurs only in replay pages (chunks of the backlog read from a server).
+	// Cursors on the ring use relay.closedEvent.
 	kindClosed
 )
 
 // replayable reports whether entries of this kind can also appear in a replay page. They
-// are delivered according to the cursor's position. Other entries go to every cursor that
-// was attached when they arrived.
+// are delivered according to the cursor's position. Other entries go to every client that
+// was subscribed when they arrived.
 func (k entryKind) replayable() bool { return k == kindDurable || k == kindGap || k == kindClosed }
 
 // entry is an event encoded once for all clients. It is immutable once shared, except
@@ -38,7 +39,8 @@ type entry struct {
 	size   int
 	// refs counts the connections writing a large ring entry. budget.mu guards it.
 	refs int
-	// charged is the number of bytes charged to the budget. budget.mu guards it.
+	// charged is the number of bytes counted against Config.MaxReplayBytes. budget.mu
+	// guards it.
 	charged int
 }
 

@@ -28,8 +28,8 @@ type upstream struct {
 	// epoch is the epoch of the next frame.
 	epoch  uint64
 	frames []*fanfarev1.Frame
-	// floor is the highest sequence number that counts as trimmed.
-	floor                      uint64
+	// trimmedThrough is the highest sequence number that counts as trimmed.
+	trimmedThrough             uint64
 	closed, everClosed         bool
 	ephemeralCount             int
 	hasEphemeral, listenerDown bool
@@ -169,32 +169,32 @@ func (u *upstream) head() uint64 { return uint64(len(u.frames)) }
 // beginLocked queues a new RPC's Subscribed notice and replay.
 func (u *upstream) beginLocked(c *upstreamCall, r *fanfarev1.SubscribeRequest) {
 	head := u.positionAt(u.head())
-	subscribed := &fanfarev1.Subscribed{Head: head, Oldest: u.floor + 1, Ephemeral: u.hasEphemeral}
+	subscribed := &fanfarev1.Subscribed{Head: head, Oldest: u.trimmedThrough + 1, Ephemeral: u.hasEphemeral}
 	var gap *fanfarev1.Gap
-	from, awaitsReopen := u.floor, u.closed
+	from, awaitsReopen := u.trimmedThrough, u.closed
 	switch start := r.GetStart().(type) {
 	case *fanfarev1.SubscribeRequest_Live:
 		from = u.head()
 	case *fanfarev1.SubscribeRequest_Last:
-		from = max(u.floor, u.head()-min(u.head(), start.Last))
+		from = max(u.trimmedThrough, u.head()-min(u.head(), start.Last))
 	case *fanfarev1.SubscribeRequest_After:
 		var reason fanfarev1.GapReason
 		p := start.After
 		switch {
-		case p.GetEpoch() == 0 && p.GetSequence() == 0 && !u.everClosed && u.floor == 0:
+		case p.GetEpoch() == 0 && p.GetSequence() == 0 && !u.everClosed && u.trimmedThrough == 0:
 			from, awaitsReopen = 0, false
 		case u.firstEpoch != 0 && p.GetSequence() > u.head():
 			reason = fanfarev1.GapReason_GAP_REASON_AHEAD
 		case u.firstEpoch == 0 || u.positionAt(p.GetSequence()).GetEpoch() != p.GetEpoch():
 			reason = fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
-		case p.GetSequence() < u.floor:
+		case p.GetSequence() < u.trimmedThrough:
 			reason = fanfarev1.GapReason_GAP_REASON_TRIMMED
 		default:
 			from, awaitsReopen = p.GetSequence(), false
 		}
 		subscribed.Resumed, subscribed.ResumeAfter = reason == 0, p
 		if reason != 0 {
-			gap = &fanfarev1.Gap{Reason: reason, Requested: p, Oldest: u.floor + 1, Head: head}
+			gap = &fanfarev1.Gap{Reason: reason, Requested: p, Oldest: u.trimmedThrough + 1, Head: head}
 		}
 	}
 	after := u.positionAt(from)
@@ -238,14 +238,15 @@ func (u *upstream) sendAllLocked(r *fanfarev1.SubscribeResponse) {
 func (u *upstream) reopenLocked() {
 	if u.firstEpoch == 0 || u.closed {
 		u.lastEpoch++
-		u.firstEpoch, u.epoch, u.frames, u.floor, u.closed = u.lastEpoch, u.lastEpoch, nil, 0, false
+		u.firstEpoch, u.epoch, u.frames, u.trimmedThrough, u.closed = u.lastEpoch, u.lastEpoch, nil, 0, false
 	}
 }
 
 // publish publishes n durable frames whose payloads are their positions.
 func (u *upstream) publish(n int) { u.publishPadded(n, 0) }
 
-// publishPadded is like publish, but appends padding bytes of "x" to each payload.
+// publishPadded is like publish, but appends the given number of "x" bytes to each
+// payload.
 func (u *upstream) publishPadded(n, padding int) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -292,7 +293,7 @@ func (u *upstream) closeStream() {
 func (u *upstream) trim(n uint64) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	u.floor = max(u.floor, u.head()-min(u.head(), n))
+	u.trimmedThrough = max(u.trimmedThrough, u.head()-min(u.head(), n))
 }
 
 // changeOrigin changes the epoch of later frames, as a database restart does.
@@ -307,7 +308,7 @@ func (u *upstream) changeOrigin() {
 func (u *upstream) loseCommits(n int) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if u.firstEpoch == 0 || u.closed || len(u.frames) < n || u.head()-uint64(n) < u.floor {
+	if u.firstEpoch == 0 || u.closed || len(u.frames) < n || u.head()-uint64(n) < u.trimmedThrough {
 		return
 	}
 	requested := u.positionAt(u.head())
@@ -319,7 +320,7 @@ func (u *upstream) loseCommits(n int) {
 	}
 	after := u.positionAt(u.head())
 	u.sendAllLocked(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: &fanfarev1.Gap{
-		Reason: fanfarev1.GapReason_GAP_REASON_AHEAD, Requested: requested, Oldest: u.floor + 1, Head: after, ResumeAfter: after,
+		Reason: fanfarev1.GapReason_GAP_REASON_AHEAD, Requested: requested, Oldest: u.trimmedThrough + 1, Head: after, ResumeAfter: after,
 	}}})
 	u.sendAllLocked(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_CaughtUp{CaughtUp: &fanfarev1.CaughtUp{Position: after}}})
 }
