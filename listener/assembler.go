@@ -10,15 +10,16 @@ const (
 	// largest frame.
 	maxSplitBytes = 8 << 20
 	// partTimeout is how long to wait for the next part. PostgreSQL sends a
-	// transaction's notifications together and the ping detects a stalled connection
-	// sooner, so this timeout expires only if the part was never sent.
+	// transaction's notifications together and the listener's ping detects a stalled
+	// connection sooner, so this timeout expires only if the part was never sent.
 	partTimeout = 10 * time.Second
 )
 
-// assembler reassembles entries that are split across envelopes. It buffers one entry at
-// a time: PostgreSQL queues a transaction's notifications under one lock, so parts of
-// different entries never interleave. It must see only verified envelopes, so that a
-// forger can neither start nor interrupt an entry. It is not safe for concurrent use.
+// assembler reassembles entries (encoded announcements) that are split across envelopes
+// (signed NOTIFY payloads). It buffers one entry at a time: PostgreSQL queues a
+// transaction's notifications under one lock, so parts of different entries never
+// interleave. It must see only verified envelopes, so that a forger can neither start nor
+// interrupt an entry. It is not safe for concurrent use.
 type assembler struct {
 	timeout time.Duration
 

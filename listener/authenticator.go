@@ -44,8 +44,9 @@ type Key struct {
 // memory at about 1 MiB.
 const maxWatermarks = 16384
 
-// Authenticator rejects forged and replayed envelopes. It is needed because any role
-// that can connect to the database can NOTIFY. It is not safe for concurrent use.
+// Authenticator rejects forged and replayed envelopes (signed NOTIFY payloads). It is
+// needed because any role that can connect to the database can NOTIFY. It is not safe for
+// concurrent use.
 //
 // Transaction IDs are never reused and increase within a backend. Each envelope must
 // therefore be newer than the previous one from its PID, even if the PID was reused.

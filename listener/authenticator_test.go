@@ -11,10 +11,10 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-func newTestAuthenticator(floor uint64) *Authenticator {
+func newTestAuthenticator(oldestTransaction uint64) *Authenticator {
 	a := NewAuthenticator()
 	a.SetKeys([]Key{{ID: 3, Secret: []byte("other")}, testKey})
-	a.Connected(Connected{Session: backlog.ListenSession{ID: 1, Origin: 5}, OldestTransaction: floor})
+	a.Connected(Connected{Session: backlog.ListenSession{ID: 1, Origin: 5}, OldestTransaction: oldestTransaction})
 	return a
 }
 

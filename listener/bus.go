@@ -26,7 +26,8 @@ const (
 
 // BusStats holds the cumulative counters of a Bus.
 type BusStats struct {
-	// Envelopes counts verified envelopes.
+	// Envelopes counts verified NOTIFY payloads. Each holds one or more entries, such as
+	// announcements.
 	Envelopes uint64
 	// Announcements counts the announcements in verified envelopes.
 	Announcements uint64

@@ -64,7 +64,8 @@ type Config struct {
 	HealthyAfter time.Duration
 
 	// Probe commits a NOTIFY of payload on notifyChannel through the URL that
-	// publishers use, and returns after the commit. Nil disables probing.
+	// publishers use, and returns after the commit. The listener uses it to test that
+	// notifications arrive. Nil disables probing.
 	Probe func(ctx context.Context, notifyChannel, payload string) error
 	// ProbeTimeout is how long after its commit a probe may take to arrive.
 	// Default 2 s.

@@ -67,7 +67,7 @@ type State struct {
 	// Pooled reports that BackendPID differs from the PID in the handshake, which
 	// indicates a pooler or proxy.
 	Pooled bool
-	// ProbeErr is the result of the latest probe.
+	// ProbeErr is the result of the latest test notification; see Config.Probe.
 	ProbeErr error
 }
 

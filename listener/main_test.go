@@ -203,11 +203,11 @@ type wireProxy struct {
 	respond func(sql string) []pgproto3.BackendMessage
 	// filter may replace a server message, or drop it by returning nil.
 	filter func(m pgproto3.BackendMessage) pgproto3.BackendMessage
-	links  []*wireLink
+	conns  []*proxiedConn
 }
 
-// wireLink is one proxied connection.
-type wireLink struct {
+// proxiedConn is one proxied connection.
+type proxiedConn struct {
 	client, server net.Conn
 	writeMu        sync.Mutex // guards writes to the client
 	backend        *pgproto3.Backend
@@ -231,7 +231,7 @@ func newWireProxy(t testing.TB, databaseURL string) *wireProxy {
 	})
 	t.Cleanup(func() {
 		_ = l.Close()
-		w.forEachLink(func(k *wireLink) { _, _ = k.client.Close(), k.server.Close() })
+		w.forEachConn(func(k *proxiedConn) { _, _ = k.client.Close(), k.server.Close() })
 		w.tasks.Wait()
 	})
 	return w
@@ -256,28 +256,28 @@ func (w *wireProxy) hooks() (func(string) []pgproto3.BackendMessage, func(pgprot
 	return w.respond, w.filter
 }
 
-// forEachLink calls f for every connection that is open.
-func (w *wireProxy) forEachLink(f func(*wireLink)) {
+// forEachConn calls f for every connection that is open.
+func (w *wireProxy) forEachConn(f func(*proxiedConn)) {
 	w.mu.Lock()
-	links := append([]*wireLink(nil), w.links...)
+	conns := append([]*proxiedConn(nil), w.conns...)
 	w.mu.Unlock()
-	for _, l := range links {
+	for _, l := range conns {
 		f(l)
 	}
 }
 
-func (w *wireProxy) add(l *wireLink) {
+func (w *wireProxy) add(l *proxiedConn) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.links = append(w.links, l)
+	w.conns = append(w.conns, l)
 }
 
-func (w *wireProxy) drop(l *wireLink) {
+func (w *wireProxy) drop(l *proxiedConn) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for i, other := range w.links {
+	for i, other := range w.conns {
 		if other == l {
-			w.links = append(w.links[:i], w.links[i+1:]...)
+			w.conns = append(w.conns[:i], w.conns[i+1:]...)
 			return
 		}
 	}
@@ -290,7 +290,7 @@ func (w *wireProxy) serve(client net.Conn) {
 		return
 	}
 	defer server.Close()
-	l := &wireLink{client: client, server: server, backend: pgproto3.NewBackend(client, client)}
+	l := &proxiedConn{client: client, server: server, backend: pgproto3.NewBackend(client, client)}
 	w.add(l)
 	defer w.drop(l)
 	startup, err := l.backend.ReceiveStartupMessage()
@@ -311,7 +311,7 @@ func (w *wireProxy) serve(client net.Conn) {
 	wg.Wait()
 }
 
-func (w *wireProxy) forwardToServer(l *wireLink, frontend *pgproto3.Frontend) {
+func (w *wireProxy) forwardToServer(l *proxiedConn, frontend *pgproto3.Frontend) {
 	for {
 		m, err := l.backend.Receive()
 		if err != nil {
@@ -332,7 +332,7 @@ func (w *wireProxy) forwardToServer(l *wireLink, frontend *pgproto3.Frontend) {
 	}
 }
 
-func (w *wireProxy) forwardToClient(l *wireLink, frontend *pgproto3.Frontend) {
+func (w *wireProxy) forwardToClient(l *proxiedConn, frontend *pgproto3.Frontend) {
 	for {
 		m, err := frontend.Receive()
 		if err != nil {
@@ -349,7 +349,7 @@ func (w *wireProxy) forwardToClient(l *wireLink, frontend *pgproto3.Frontend) {
 	}
 }
 
-func (l *wireLink) write(messages ...pgproto3.BackendMessage) bool {
+func (l *proxiedConn) write(messages ...pgproto3.BackendMessage) bool {
 	l.writeMu.Lock()
 	defer l.writeMu.Unlock()
 	for _, m := range messages {
@@ -359,7 +359,7 @@ func (l *wireLink) write(messages ...pgproto3.BackendMessage) bool {
 }
 
 // writeRaw sends arbitrary bytes to the client.
-func (l *wireLink) writeRaw(b []byte) {
+func (l *proxiedConn) writeRaw(b []byte) {
 	l.writeMu.Lock()
 	defer l.writeMu.Unlock()
 	_, _ = l.client.Write(b)

@@ -219,7 +219,7 @@ func (s *session) handleListenError(ctx context.Context, err error) error {
 }
 
 // snapshotChannels returns the registered channels with their consumers and clears
-// dirty.
+// l.dirty.
 func (l *Listener) snapshotChannels() map[string][]*attachment {
 	l.mu.Lock()
 	defer l.mu.Unlock()

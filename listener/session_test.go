@@ -119,29 +119,29 @@ func TestSession_ReconnectsOnAnyError(t *testing.T) {
 	l, _ := startListener(t, Config{URL: w.url(url), PingInterval: 100 * time.Millisecond, PingTimeout: 500 * time.Millisecond, HealthyAfter: time.Nanosecond})
 	r := attach(t, l, "a")
 	db := pgtest.Dial(t, url)
-	faults := map[string]func(*wireLink){
-		"end of file":                func(k *wireLink) { _ = k.client.Close() },
-		"reset":                      func(k *wireLink) { _ = k.client.(*net.TCPConn).SetLinger(0); _ = k.client.Close() },
-		"end of file in mid-message": func(k *wireLink) { k.writeRaw([]byte{'A', 0, 0, 1, 0, 'x', 'y'}); _ = k.client.Close() },
-		"stops in mid-message":       func(k *wireLink) { k.writeRaw([]byte{'A', 0, 0, 1, 0, 'x', 'y'}) },
-		"garbage":                    func(k *wireLink) { k.writeRaw([]byte("HTTP/1.1 502 Bad Gateway\r\n\r\n")) },
-		"message of impossible size": func(k *wireLink) { k.writeRaw([]byte{'A', 0xff, 0xff, 0xff, 0xff}) },
-		"TLS alert":                  func(k *wireLink) { k.writeRaw([]byte{21, 3, 3, 0, 2, 2, 40}); _ = k.client.Close() },
-		"admin shutdown":             func(k *wireLink) { k.write(fatalResponse("57P01")); _ = k.client.Close() },
-		"crash shutdown":             func(k *wireLink) { k.write(fatalResponse("57P02")); _ = k.client.Close() },
-		"cannot connect now":         func(k *wireLink) { k.write(fatalResponse("57P03")); _ = k.client.Close() },
-		"idle session timeout":       func(k *wireLink) { k.write(fatalResponse("57P05")); _ = k.client.Close() },
-		"too many connections":       func(k *wireLink) { k.write(fatalResponse("53300")); _ = k.client.Close() },
-		"unsolicited response": func(k *wireLink) {
+	faults := map[string]func(*proxiedConn){
+		"end of file":                func(k *proxiedConn) { _ = k.client.Close() },
+		"reset":                      func(k *proxiedConn) { _ = k.client.(*net.TCPConn).SetLinger(0); _ = k.client.Close() },
+		"end of file in mid-message": func(k *proxiedConn) { k.writeRaw([]byte{'A', 0, 0, 1, 0, 'x', 'y'}); _ = k.client.Close() },
+		"stops in mid-message":       func(k *proxiedConn) { k.writeRaw([]byte{'A', 0, 0, 1, 0, 'x', 'y'}) },
+		"garbage":                    func(k *proxiedConn) { k.writeRaw([]byte("HTTP/1.1 502 Bad Gateway\r\n\r\n")) },
+		"message of impossible size": func(k *proxiedConn) { k.writeRaw([]byte{'A', 0xff, 0xff, 0xff, 0xff}) },
+		"TLS alert":                  func(k *proxiedConn) { k.writeRaw([]byte{21, 3, 3, 0, 2, 2, 40}); _ = k.client.Close() },
+		"admin shutdown":             func(k *proxiedConn) { k.write(fatalResponse("57P01")); _ = k.client.Close() },
+		"crash shutdown":             func(k *proxiedConn) { k.write(fatalResponse("57P02")); _ = k.client.Close() },
+		"cannot connect now":         func(k *proxiedConn) { k.write(fatalResponse("57P03")); _ = k.client.Close() },
+		"idle session timeout":       func(k *proxiedConn) { k.write(fatalResponse("57P05")); _ = k.client.Close() },
+		"too many connections":       func(k *proxiedConn) { k.write(fatalResponse("53300")); _ = k.client.Close() },
+		"unsolicited response": func(k *proxiedConn) {
 			k.write(&pgproto3.CommandComplete{CommandTag: []byte("SELECT 1")})
 			k.write(fatalResponse("XX000"))
 		},
-		"a broken notification queue": func(k *wireLink) { k.write(fatalResponse("58P01")) },
+		"a broken notification queue": func(k *proxiedConn) { k.write(fatalResponse("58P01")) },
 	}
 	for name, inject := range faults {
 		before := ensure(t, l, "a")
 		l.Release("a")
-		w.forEachLink(inject)
+		w.forEachConn(inject)
 		testenv.Eventually(t, "the next session after: "+name, func() bool { return l.Current().ID > before.ID })
 		r.requireDelivery(t, l, db, "a", name)
 	}
@@ -161,7 +161,7 @@ func TestSession_RetriesAnyConnectError(t *testing.T) {
 			}
 			return m
 		})
-		w.forEachLink(func(k *wireLink) { _ = k.client.Close() })
+		w.forEachConn(func(k *proxiedConn) { _ = k.client.Close() })
 		testenv.Eventually(t, "the connect error", func() bool {
 			err := l.State().Err
 			return err != nil && strings.Contains(err.Error(), code)

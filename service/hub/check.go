@@ -11,7 +11,9 @@ import (
 // stream with age-based retention is refreshed.
 const maxClockExtrapolation = 10 * time.Minute
 
-// checkSchedule spreads the checks of all resident streams evenly over an interval.
+// checkSchedule spreads the checks of all resident streams evenly over an interval. A
+// check compares a stream's cached state with the store, to find changes whose
+// announcement was lost. A refresh then reads the changes.
 type checkSchedule struct {
 	interval  time.Duration
 	chunkSize int
@@ -95,8 +97,8 @@ func (h *Hub) staleStreams(ctx context.Context, streams []*stream) []*stream {
 }
 
 // cachedState returns the state to compare with the store. It returns false if the
-// stream needs a refresh regardless: announcements are held or awaited, or the last read
-// is too old or from another listen session.
+// stream needs a refresh regardless: announcements are still unapplied or expected, or
+// the last read is too old or from another listen session.
 func (s *stream) cachedState(sessionID uint64) (known backlog.StreamState, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

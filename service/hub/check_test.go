@@ -13,6 +13,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
+// These tests cover the periodic check, which compares each resident stream with the
+// store and refreshes (rereads) the streams that changed.
+
 // mutateStore edits the orders stream directly.
 func (fx *fixture) mutateStore(change func(s *fakeStream, n *fakeEpoch)) {
 	fx.store.mu.Lock()

@@ -12,8 +12,9 @@ type Delivery struct {
 	Last backlog.Position
 	// Notice is nil if there are Frames.
 	Notice Notice
-	// AtEnd is true if nothing more is available. The wake hook is already armed, so the
-	// caller can skip the next TryNext.
+	// AtEnd is true if nothing more is available. The hook set with
+	// [Subscription.SetWake] will be called when there is more, so the caller can skip
+	// the next TryNext.
 	AtEnd bool
 }
 
@@ -70,7 +71,7 @@ func (r GapReason) String() string {
 
 // Gap reports that the frames between Requested and ResumeAfter are unavailable. For
 // GapEphemeralMaybeMissed the two positions are equal, and the Gap precedes any frame
-// that arrived after the outage.
+// that arrived after the possible loss.
 type Gap struct {
 	Reason GapReason
 	// Requested is the subscriber's position before the gap.

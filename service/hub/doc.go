@@ -51,7 +51,7 @@
 // # Reads
 //
 // The hub reads the store in four ways. All but page reads batch many streams into one
-// query, called a round.
+// query.
 //
 //	load     updates a tail and resolves the starts of new subscriptions
 //	refresh  updates a tail after a held announcement, a resync or a reconnect

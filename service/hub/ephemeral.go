@@ -131,7 +131,8 @@ func (t *tail) countDueEphemerals() int {
 func (t *tail) dropEphemerals(n int) { t.bytes -= t.ephemerals.drop(n) }
 
 // clearEphemerals evicts all ephemeral frames, which ends the subscriptions that still
-// need them. A trailing outage stays, because nothing else would report it.
+// need them. An outage marker at the end of the queue stays, because nothing else would
+// report it.
 func (t *tail) clearEphemerals() {
 	n := len(t.ephemerals.list)
 	for n > 0 && t.ephemerals.list[n-1].entry == nil {
@@ -155,10 +156,10 @@ func (s *stream) announceEphemeralLocked(t *tail, a *backlog.Announcement, frame
 	if frame == nil {
 		frame = s.hub.newEntry(a.Frame)
 	}
-	t.addEphemeral(frame, len(t.parked.list) == t.readers && len(s.formerTails) == 0)
+	t.addEphemeral(frame, len(t.headWaiters.list) == t.readers && len(s.formerTails) == 0)
 	s.enforceLimitsLocked(t, hooks)
 	s.hub.counters.ephemeral.Add(1)
-	t.parked.wake(hooks)
+	t.headWaiters.wake(hooks)
 }
 
 // refreshIfMissingLocked queues a refresh if an ephemeral frame follows a sequence that t
@@ -171,7 +172,7 @@ func (s *stream) refreshIfMissingLocked(t *tail, sequence uint64) {
 }
 
 // hasReadersLocked reports whether an existing subscription may read t, either now or
-// after finishing a former tail.
+// after finishing an earlier tail of the stream.
 func (s *stream) hasReadersLocked(t *tail) bool { return t.readers > 0 || len(s.formerTails) > 0 }
 
 // markEphemeralLocked records that the stream carries ephemeral frames. In poll mode its
@@ -220,6 +221,6 @@ func (s *stream) reportOutageToAllLocked(hooks *wakeHooks) {
 func (s *stream) reportOutageLocked(t *tail, hooks *wakeHooks) {
 	if s.hasReadersLocked(t) {
 		t.ephemerals.addOutage(t.head.Sequence)
-		t.parked.wake(hooks)
+		t.headWaiters.wake(hooks)
 	}
 }

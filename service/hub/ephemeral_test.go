@@ -165,8 +165,8 @@ func TestEphemeral_RacesWithSubscribe(t *testing.T) {
 	}
 }
 
-// A held ephemeral frame is skipped only if it precedes the loaded head, which proves
-// that it predates the subscription.
+// An ephemeral frame that arrives during the stream's first load is skipped only if it
+// precedes the loaded head, which proves that it predates the subscription.
 func TestEphemeral_DuringFirstLoad(t *testing.T) {
 	for _, stored := range []int{0, 5} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
@@ -192,7 +192,7 @@ func TestEphemeral_DuringFirstLoad(t *testing.T) {
 	}
 }
 
-// A frame that arrives after the grace period is still delivered, except to
+// A frame that arrives after later durable frames is still delivered, except to
 // subscriptions that started after it.
 func TestEphemeral_LateArrival(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
@@ -237,7 +237,7 @@ func TestEphemeral_MissingPredecessor(t *testing.T) {
 		fx.publishMany(orders, 0, 3)
 		s := fx.subscribe(orders, Oldest())
 		s.expectCaughtUp()
-		s.allowOrphans = true
+		s.allowMissingPredecessor = true
 		before := fx.store.loadCount()
 		a := fx.store.publishEphemeral(orders, "e0")
 		a.Frame.Position.Sequence = 77
@@ -318,7 +318,7 @@ func TestEphemeral_EvictionSparesLaterSubscribers(t *testing.T) {
 		}
 		_, _, err = earlier.sub.TryNext(messageBytes)
 		require.ErrorIs(t, err, ErrSlowSubscriber)
-		// This subscription had not read the outage, which was evicted with the frames.
+		// This subscription had not read the Gap, which was evicted with the frames.
 		_, _, err = stalled.sub.TryNext(messageBytes)
 		require.ErrorIs(t, err, ErrSlowSubscriber)
 		// Later ephemeral frames are meant for both remaining subscriptions.
@@ -408,12 +408,12 @@ func TestEphemeral_CountsTowardMaxTailBytes(t *testing.T) {
 
 func TestEphemeral_PrecedesClosed(t *testing.T) {
 	for _, name := range []string{"announced", "announced late", "close found by a resync", "close found by a new subscription"} {
-		for _, parked := range []bool{true, false} {
-			t.Run(fmt.Sprintf("%s/parked=%t", name, parked), func(t *testing.T) {
+		for _, atHead := range []bool{true, false} {
+			t.Run(fmt.Sprintf("%s/atHead=%t", name, atHead), func(t *testing.T) {
 				withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 					fx.publishMany(orders, 0, 3)
 					s := fx.subscribe(orders, Oldest())
-					if parked {
+					if atHead {
 						s.expectCaughtUp()
 						s.expectIdle()
 					}
@@ -553,7 +553,7 @@ func TestEphemeral_PrecedesUnreadablePageGap(t *testing.T) {
 		fx.publishMany(orders, 0, 3)
 		s := fx.subscribe(orders, Oldest())
 		s.expectCaughtUp()
-		s.allowOrphans = true
+		s.allowMissingPredecessor = true
 		fx.publishMany(orders, 3, 60)
 		fx.publishEphemerals(orders, 0, 3)
 		fx.hub.evictDurable(orders)
@@ -572,7 +572,7 @@ func TestEphemeral_PrecedesUnreadablePageGap(t *testing.T) {
 	})
 }
 
-// evictDurable empties the window and keeps the ephemeral frames.
+// evictDurable evicts the tail's durable frames and keeps the ephemeral frames.
 func (h *Hub) evictDurable(name backlog.StreamName) {
 	s := h.lookupStream(name)
 	s.mu.Lock()

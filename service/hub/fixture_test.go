@@ -128,8 +128,8 @@ type subscriber struct {
 	// The payloads received so far, by kind and in combined order.
 	durable, ephemeral, all []string
 	notices                 []Notice
-	// allowOrphans accepts ephemeral frames whose predecessor was not delivered.
-	allowOrphans bool
+	// allowMissingPredecessor accepts ephemeral frames whose predecessor was not delivered.
+	allowMissingPredecessor bool
 }
 
 // next reads and records one delivery.
@@ -155,7 +155,7 @@ func (s *subscriber) record(d Delivery) error {
 		}
 		s.all = append(s.all, payload)
 		if ephemeral {
-			if p.Sequence > s.position.Sequence && !s.allowOrphans {
+			if p.Sequence > s.position.Sequence && !s.allowMissingPredecessor {
 				return fmt.Errorf("ephemeral frame %q follows %s but was delivered at %s", payload, p, s.position)
 			}
 			s.ephemeral = append(s.ephemeral, payload)

@@ -6,10 +6,11 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Per-stream limits on held durable announcements. Holding them is only an optimization:
-// otherwise the frames announced during one read would need another read, and a busy
-// stream would be read continuously. Held ephemeral frames cannot be reread, so they use
-// the larger tail limits.
+// An announcement that cannot be applied yet is held (buffered) until the stream is next
+// read from the store. These are the per-stream limits on held durable announcements.
+// Holding them is only an optimization: otherwise the frames announced during one read
+// would need another read, and a busy stream would be read continuously. Held ephemeral
+// frames cannot be reread, so they use the larger tail limits.
 const (
 	maxHeldCount = 128
 	maxHeldBytes = 256 << 10
@@ -169,7 +170,8 @@ func (h *heldQueue) outagesBeforeEphemerals(count uint64) uint64 {
 // reconcileHeldLocked processes the held announcements after a read. If a frame was
 // announced before snap was taken and the read did not find it, the frame does not
 // exist. Later announcements are handled as if they had just arrived. Ephemeral frames
-// go to the tail of their stream epoch, in order with outages.
+// go to the tail of their stream epoch, keeping their order relative to outages (points
+// at which announcements may have been lost).
 func (s *stream) reconcileHeldLocked(snap readSnapshot, l backlog.Loaded, origin uint64, hooks *wakeHooks) {
 	if s.held.lossUnreported {
 		s.held.lossUnreported, s.hasEphemerals = false, true
@@ -194,8 +196,8 @@ func (s *stream) reconcileHeldLocked(snap readSnapshot, l backlog.Loaded, origin
 }
 
 // applyHeldLocked applies a held announcement that is still needed after a read: an
-// ephemeral frame, or the close that a former tail is waiting for. It reports whether it
-// applied an ephemeral frame.
+// ephemeral frame, or the close that the tail of an earlier stream epoch is waiting for.
+// It reports whether it applied an ephemeral frame.
 func (s *stream) applyHeldLocked(a *heldAnnouncement, at arrival, hooks *wakeHooks) bool {
 	if t := s.finishingTailLocked(a.StreamEpoch); t != nil {
 		s.announceFormerLocked(t, &a.Announcement, a.frame, at, hooks)

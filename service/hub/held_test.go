@@ -13,6 +13,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// These tests cover held announcements: those that the hub buffers until it has read
+// their stream from the store.
+
 func TestHeld_LargeFrameIsReadFromStore(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		large := strings.Repeat("x", 200<<10)

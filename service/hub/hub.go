@@ -59,9 +59,10 @@ type Config struct {
 	MaxPageBytes int
 	// Pagers is the number of concurrent page reads. Default: 4.
 	Pagers int
-	// RoundStreams and RoundBytes limit one batched load. Defaults:
-	// [backlog.MaxLoadRequests], which is also the maximum, and 64 MiB.
-	RoundStreams, RoundBytes int
+	// BatchStreams and BatchBytes limit one call to Reader.Load, which reads many streams
+	// at once. Defaults: [backlog.MaxLoadRequests], which is also the maximum, and 64
+	// MiB.
+	BatchStreams, BatchBytes int
 	// MaxLoadDelay limits how long a load is delayed so that a burst of new subscriptions
 	// can share it. A negative value disables the delay. Default: 250ms.
 	MaxLoadDelay time.Duration
@@ -94,8 +95,8 @@ func (c *Config) setDefaults() {
 	setDefault(&c.PageBytes, 1<<20)
 	setDefault(&c.MaxPageBytes, 64<<20)
 	setDefault(&c.Pagers, 4)
-	setDefault(&c.RoundStreams, backlog.MaxLoadRequests)
-	setDefault(&c.RoundBytes, 64<<20)
+	setDefault(&c.BatchStreams, backlog.MaxLoadRequests)
+	setDefault(&c.BatchBytes, 64<<20)
 	setDefault(&c.MaxLoadDelay, 250*time.Millisecond)
 	setDefault(&c.Linger, 10*time.Second)
 	setDefault(&c.ResyncInterval, 30*time.Second)
@@ -104,7 +105,7 @@ func (c *Config) setDefaults() {
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
-	c.RoundStreams = min(c.RoundStreams, backlog.MaxLoadRequests)
+	c.BatchStreams = min(c.BatchStreams, backlog.MaxLoadRequests)
 }
 
 func setDefault[T comparable](field *T, value T) {
@@ -136,22 +137,23 @@ type Hub struct {
 	sessionID, origin atomic.Uint64
 	// disconnected is true once that session has ended.
 	disconnected atomic.Bool
-	// outages counts calls to OnListen and OnMissed.
+	// outages counts the events in which announcements may have been lost: calls to
+	// OnListen and OnMissed.
 	outages atomic.Uint64
 	// sinkHooks is reused by Announce, on the bus's goroutine.
 	sinkHooks wakeHooks
 
 	loads, refreshes *streamQueue
 	// newSubscriptions counts the subscriptions queued since the loader last began a
-	// round.
+	// batch.
 	newSubscriptions atomic.Int64
 	// checks passes one batch at a time from the scheduler to the checker.
 	checks chan []*stream
-	// watched passes streams that are waiting for announcements to the scheduler.
-	watched   *streamQueue
-	pageQueue *pageQueue
-	pages     *pageCache
-	tailBytes atomic.Int64
+	// awaitingAnnouncements passes streams that are waiting for announcements to the scheduler.
+	awaitingAnnouncements *streamQueue
+	pageQueue             *pageQueue
+	pages                 *pageCache
+	tailBytes             atomic.Int64
 
 	// Wake-up channels of capacity 1; see signal.
 	listenSignal, disconnectSignal, resyncSignal, statusSignal, idleSignal, overLimitSignal chan struct{}
@@ -172,26 +174,26 @@ type Hub struct {
 func New(bus Bus, reader Reader, encode func(backlog.Frame) []byte, cfg Config) *Hub {
 	cfg.setDefaults()
 	return &Hub{
-		bus:              bus,
-		reader:           reader,
-		encode:           encode,
-		cfg:              cfg,
-		log:              cfg.Logger,
-		streams:          make(map[backlog.StreamName]*stream),
-		loads:            newStreamQueue(),
-		refreshes:        newStreamQueue(),
-		watched:          newStreamQueue(),
-		checks:           make(chan []*stream, 1),
-		pageQueue:        newPageQueue(),
-		pages:            newPageCache(cfg.MaxPageBytes),
-		listenSignal:     make(chan struct{}, 1),
-		disconnectSignal: make(chan struct{}, 1),
-		resyncSignal:     make(chan struct{}, 1),
-		statusSignal:     make(chan struct{}, 1),
-		idleSignal:       make(chan struct{}, 1),
-		overLimitSignal:  make(chan struct{}, 1),
-		stopped:          make(chan struct{}),
-		sampler:          logsample.Sampler{Interval: logInterval},
+		bus:                   bus,
+		reader:                reader,
+		encode:                encode,
+		cfg:                   cfg,
+		log:                   cfg.Logger,
+		streams:               make(map[backlog.StreamName]*stream),
+		loads:                 newStreamQueue(),
+		refreshes:             newStreamQueue(),
+		awaitingAnnouncements: newStreamQueue(),
+		checks:                make(chan []*stream, 1),
+		pageQueue:             newPageQueue(),
+		pages:                 newPageCache(cfg.MaxPageBytes),
+		listenSignal:          make(chan struct{}, 1),
+		disconnectSignal:      make(chan struct{}, 1),
+		resyncSignal:          make(chan struct{}, 1),
+		statusSignal:          make(chan struct{}, 1),
+		idleSignal:            make(chan struct{}, 1),
+		overLimitSignal:       make(chan struct{}, 1),
+		stopped:               make(chan struct{}),
+		sampler:               logsample.Sampler{Interval: logInterval},
 	}
 }
 
@@ -352,7 +354,7 @@ func (h *Hub) runSweeper(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-h.overLimitSignal:
-			h.shrinkColdest()
+			h.shrinkLRUTails()
 			continue
 		case <-h.idleSignal:
 		case <-timer.C:
@@ -396,9 +398,9 @@ func (h *Hub) addTailBytes(delta int) {
 	}
 }
 
-// shrinkColdest empties the least recently used tails. It frees an eighth of the limit,
+// shrinkLRUTails empties the least recently used tails. It frees an eighth of the limit,
 // so that it does not run again for every frame.
-func (h *Hub) shrinkColdest() {
+func (h *Hub) shrinkLRUTails() {
 	goal := h.cfg.MaxTailBytes - h.cfg.MaxTailBytes/8
 	streams := h.residentStreams()
 	used := make(map[*stream]time.Time, len(streams))

@@ -156,7 +156,7 @@ func TestHub_EnforcesTailBytes(t *testing.T) {
 	})
 }
 
-// Subscriptions whose tail was emptied fall back to pages and miss nothing.
+// Subscriptions whose tail was emptied read from the store instead and miss nothing.
 func TestHub_EnforcesMaxTailBytes(t *testing.T) {
 	const limit = 1 << 20
 	fx := newFixture(t, Config{MaxTailBytes: limit, MaxPageBytes: 128 << 10, PageBytes: 32 << 10})

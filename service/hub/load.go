@@ -16,26 +16,27 @@ import (
 // subscribers resuming slightly earlier can be served from the tail.
 const extraLoadFrames = 64
 
-// streamLoad is one stream's part of a round, which is a single query for many streams.
+// streamLoad is one stream's part of a batch, which reads many streams from the store in
+// one query.
 type streamLoad struct {
 	stream   *stream
 	snapshot readSnapshot
 	request  backlog.LoadRequest
-	// batch holds the subscriptions waiting for the load. It is empty for a refresh.
-	batch []*pendingStart
+	// starts holds the subscriptions waiting for the load. It is empty for a refresh.
+	starts []*pendingStart
 }
 
-// runLoader loads streams for pending subscriptions, one round at a time. Requests that
-// arrive during a round are batched into the next.
+// runLoader loads streams for pending subscriptions, one batch at a time. Requests that
+// arrive during a batch are batched into the next.
 func (h *Hub) runLoader(ctx context.Context) error {
-	retry, size := newBackoff(), h.newRoundSize()
+	retry, size := newBackoff(), h.newBatchSize()
 	for {
 		streams := h.loads.take(ctx, size.streams)
 		if len(streams) == 0 {
 			return nil
 		}
 		subscriptions := h.newSubscriptions.Swap(0)
-		if !h.loadRound(ctx, streams, size) {
+		if !h.loadBatch(ctx, streams, size) {
 			retry.Reset()
 			h.awaitBurstEnd(ctx, subscriptions, size.streams)
 			continue
@@ -53,7 +54,7 @@ const (
 	burstQuietTimeStep = 200 * time.Microsecond
 )
 
-// A round of n subscriptions is delayed by at most burstDelay + n*burstDelayStep, so
+// A batch of n subscriptions is delayed by at most burstDelay + n*burstDelayStep, so
 // the delay reaches Config.MaxLoadDelay only at about 1,000 subscriptions per second or
 // more.
 const (
@@ -61,17 +62,17 @@ const (
 	burstDelayStep = time.Millisecond
 )
 
-// awaitBurstEnd delays the next round until subscriptions stop arriving, the round is
+// awaitBurstEnd delays the next batch until subscriptions stop arriving, the batch is
 // full, or the delay reaches its limit. Without the delay, a reconnect storm would keep
 // the store busy with small queries. previousCount is the number of new subscriptions in
-// the previous round. Subscriptions that arrive one at a time are not delayed.
-func (h *Hub) awaitBurstEnd(ctx context.Context, previousCount int64, roundStreams int) {
+// the previous batch. Subscriptions that arrive one at a time are not delayed.
+func (h *Hub) awaitBurstEnd(ctx context.Context, previousCount int64, batchStreams int) {
 	if previousCount <= 1 {
 		return
 	}
 	start := time.Now()
 	waiting, lastArrival := h.newSubscriptions.Load(), start
-	for time.Since(start) < h.cfg.MaxLoadDelay && h.loads.len() < roundStreams && sleep(ctx, burstQuietTime/2) {
+	for time.Since(start) < h.cfg.MaxLoadDelay && h.loads.len() < batchStreams && sleep(ctx, burstQuietTime/2) {
 		if n := h.newSubscriptions.Load(); n != waiting {
 			waiting, lastArrival = n, time.Now()
 		}
@@ -82,8 +83,8 @@ func (h *Hub) awaitBurstEnd(ctx context.Context, previousCount int64, roundStrea
 	}
 }
 
-// loadRound runs one round. It returns true if the round failed and will be retried.
-func (h *Hub) loadRound(ctx context.Context, streams []*stream, size *roundSize) (failed bool) {
+// loadBatch runs one batch. It returns true if the batch failed and will be retried.
+func (h *Hub) loadBatch(ctx context.Context, streams []*stream, size *batchSize) (failed bool) {
 	l, err := h.ensureSession(ctx)
 	var loads []streamLoad
 	for _, s := range streams {
@@ -109,22 +110,22 @@ func (h *Hub) loadRound(ctx context.Context, streams []*stream, size *roundSize)
 	defer hooks.call()
 	for _, p := range loads {
 		p.stream.mu.Lock()
-		failed = p.stream.failLoadLocked(p.batch, err, &hooks) || failed
+		failed = p.stream.failLoadLocked(p.starts, err, &hooks) || failed
 		p.stream.mu.Unlock()
 	}
 	return failed
 }
 
-// runRefresher rereads streams whose tails may be stale, one round at a time. It blocks
+// runRefresher rereads streams whose tails may be stale, one batch at a time. It blocks
 // while there is no listen session, since the next one refreshes every stream anyway.
 func (h *Hub) runRefresher(ctx context.Context) error {
-	retry, size := newBackoff(), h.newRoundSize()
+	retry, size := newBackoff(), h.newBatchSize()
 	for {
 		streams := h.refreshes.take(ctx, size.streams)
 		if len(streams) == 0 {
 			return nil
 		}
-		err := h.refreshRound(ctx, streams, size)
+		err := h.refreshBatch(ctx, streams, size)
 		if err == nil {
 			retry.Reset()
 			continue
@@ -138,7 +139,7 @@ func (h *Hub) runRefresher(ctx context.Context) error {
 	}
 }
 
-func (h *Hub) refreshRound(ctx context.Context, streams []*stream, size *roundSize) error {
+func (h *Hub) refreshBatch(ctx context.Context, streams []*stream, size *batchSize) error {
 	l, err := h.bus.Ensure(ctx)
 	var loads []streamLoad
 	for _, s := range streams {
@@ -163,8 +164,8 @@ func (h *Hub) refreshRound(ctx context.Context, streams []*stream, size *roundSi
 	return err
 }
 
-// loadAndApply runs a round's query and applies the results.
-func (h *Hub) loadAndApply(ctx context.Context, l backlog.ListenSession, loads []streamLoad, size *roundSize) error {
+// loadAndApply runs a batch's query and applies the results.
+func (h *Hub) loadAndApply(ctx context.Context, l backlog.ListenSession, loads []streamLoad, size *batchSize) error {
 	timeoutCtx, cancel := context.WithTimeout(ctx, h.cfg.ReadTimeout)
 	defer cancel()
 	requests := make([]backlog.LoadRequest, len(loads))
@@ -211,9 +212,9 @@ func (s *stream) beginLoad(maxBytes int) (streamLoad, bool) {
 	if s.current == nil {
 		s.refreshWanted = false // this load covers earlier refresh requests
 	}
-	p := streamLoad{stream: s, snapshot: s.snapshotLocked(), batch: s.pending}
+	p := streamLoad{stream: s, snapshot: s.snapshotLocked(), starts: s.pending}
 	s.pending = nil
-	p.request = s.loadRequestLocked(p.batch, maxBytes)
+	p.request = s.loadRequestLocked(p.starts, maxBytes)
 	return p, true
 }
 
@@ -230,20 +231,20 @@ func (s *stream) beginRefresh(l backlog.ListenSession, maxBytes int) (streamLoad
 }
 
 // loadRequestLocked builds a request for the frames after the tail's head and the
-// positions to verify. It also requests older frames if the subscriptions in batch need
+// positions to verify. It also requests older frames if the subscriptions in starts need
 // them and the tail has capacity.
-func (s *stream) loadRequestLocked(batch []*pendingStart, maxBytes int) backlog.LoadRequest {
+func (s *stream) loadRequestLocked(starts []*pendingStart, maxBytes int) backlog.LoadRequest {
 	r := backlog.LoadRequest{Stream: s.name, MaxBytes: min(maxBytes, s.hub.cfg.TailBytes)}
 	if t := s.current; t == nil {
-		r.After, r.MaxFrames = initialRange(batch, s.hub.cfg.TailFrames)
+		r.After, r.MaxFrames = initialRange(starts, s.hub.cfg.TailFrames)
 	} else {
-		r.After, r.MaxFrames = s.loadAfterLocked(batch), s.hub.cfg.TailFrames
+		r.After, r.MaxFrames = s.loadAfterLocked(starts), s.hub.cfg.TailFrames
 		r.Verify = append(r.Verify, t.head.Sequence)
 		if announced := t.maxAnnouncedSequence(); s.hasEphemerals && announced > t.head.Sequence {
 			r.Verify = append(r.Verify, announced)
 		}
 	}
-	for _, p := range batch {
+	for _, p := range starts {
 		if sequence, ok := p.start.sequenceToVerify(); ok {
 			r.Verify = append(r.Verify, sequence)
 		}
@@ -254,9 +255,9 @@ func (s *stream) loadRequestLocked(batch []*pendingStart, maxBytes int) backlog.
 }
 
 // initialRange returns LoadRequest.After and MaxFrames for a stream's first load.
-func initialRange(batch []*pendingStart, tailFrames int) (after uint64, frames int) {
+func initialRange(starts []*pendingStart, tailFrames int) (after uint64, frames int) {
 	after = backlog.MaxPositionValue
-	for _, p := range batch {
+	for _, p := range starts {
 		n, from := tailFrames, uint64(0)
 		switch p.start.kind {
 		case startLive:
@@ -273,14 +274,14 @@ func initialRange(batch []*pendingStart, tailFrames int) (after uint64, frames i
 }
 
 // loadAfterLocked returns LoadRequest.After for a stream that has a tail. That is the
-// head, or an earlier sequence if batch needs older frames and they fit in the tail.
+// head, or an earlier sequence if starts need older frames and they fit in the tail.
 // Frames that do not fit are read as pages.
-func (s *stream) loadAfterLocked(batch []*pendingStart) uint64 {
+func (s *stream) loadAfterLocked(starts []*pendingStart) uint64 {
 	t := s.current
 	after := t.head.Sequence
 	capacity := uint64(max(0, s.hub.cfg.TailFrames-len(t.entries)))
 	replayBase := t.replayBase(s.state.Backlog, time.Time{})
-	for _, p := range batch {
+	for _, p := range starts {
 		need, floor := replayBase, replayBase
 		switch p.start.kind {
 		case startLive:
@@ -299,8 +300,9 @@ func (s *stream) loadAfterLocked(batch []*pendingStart) uint64 {
 	return after
 }
 
-// finishLoad applies a load and places its subscriptions. It retries the load instead if
-// the listen session ended or the stream epoch changed during the read.
+// finishLoad applies a load and sets the cursors of the subscriptions waiting for it. It
+// retries the load instead if the listen session ended or the stream epoch changed during
+// the read.
 func (s *stream) finishLoad(p *streamLoad, l backlog.ListenSession, loaded backlog.Loaded, hooks *wakeHooks) {
 	newEntries := s.hub.newEntries(p.snapshot.newFrames(loaded))
 	s.mu.Lock()
@@ -308,9 +310,9 @@ func (s *stream) finishLoad(p *streamLoad, l backlog.ListenSession, loaded backl
 	if s.removed {
 		return
 	}
-	if len(p.batch) > 0 && s.shouldAwaitMissedEpochLocked(loaded.State) {
-		s.pending = append(p.batch, s.pending...)
-		time.AfterFunc(graceCheckInterval, func() {
+	if len(p.starts) > 0 && s.shouldAwaitMissedEpochLocked(loaded.State) {
+		s.pending = append(p.starts, s.pending...)
+		time.AfterFunc(overdueCheckInterval, func() {
 			s.mu.Lock()
 			defer s.mu.Unlock()
 			s.queueLoadLocked()
@@ -327,19 +329,20 @@ func (s *stream) finishLoad(p *streamLoad, l backlog.ListenSession, loaded backl
 	}
 	s.verifiedSession, s.origin = l.ID, l.Origin
 	s.lastUsed = time.Now()
-	s.resolveBatchLocked(p.batch, loaded, l.ID, hooks)
+	s.resolveStartsLocked(p.starts, loaded, l.ID, hooks)
 	s.endOverdueLocked(l.ID, hooks)
 	s.reconcileHeldLocked(p.snapshot, loaded, s.hub.origin.Load(), hooks)
-	s.placeDeferredLocked(hooks)
+	s.completeDeferredStartsLocked(hooks)
 	if len(s.pending) > 0 {
 		s.queueLoadLocked()
 	}
 	s.refreshIfStaleLocked(p.snapshot.readID)
 }
 
-// shouldAwaitMissedEpochLocked reports whether a load must be retried later because it overtook
-// the announcements of an entire stream epoch. Applying it would give the waiting
-// subscriptions a Gap instead of that epoch's frames. The wait ends with the grace period.
+// shouldAwaitMissedEpochLocked reports whether a load must be retried later because the
+// stream was opened, closed and reopened, and the announcements have not arrived yet.
+// Applying the load would give the waiting subscriptions a Gap instead of the closed
+// stream epoch's frames. The wait lasts about announceGracePeriod at most.
 func (s *stream) shouldAwaitMissedEpochLocked(state backlog.StreamState) bool {
 	t := s.current
 	if t == nil || t.streamEpoch != 0 || t.readers == 0 || !s.expectsAnnouncementsLocked() {
@@ -368,17 +371,17 @@ func (s *stream) refreshIfStaleLocked(readID uint64) {
 }
 
 func (s *stream) retryLoadLocked(p *streamLoad) {
-	if len(p.batch) == 0 {
+	if len(p.starts) == 0 {
 		s.refreshWanted = true
 		s.queueRefreshLocked()
 		return
 	}
-	s.pending = append(p.batch, s.pending...)
+	s.pending = append(p.starts, s.pending...)
 	s.queueLoadLocked()
 }
 
-// newFrames returns the loaded frames before and after the snapshot's window, so that no
-// frame is encoded twice.
+// newFrames returns the loaded frames before and after those that the tail had when the
+// read started, so that no frame is encoded twice.
 func (snap readSnapshot) newFrames(l backlog.Loaded) []backlog.Frame {
 	if snap.tail == nil || snap.base.Sequence == snap.head.Sequence {
 		return l.Frames
@@ -392,24 +395,24 @@ func (snap readSnapshot) newFrames(l backlog.Loaded) []backlog.Frame {
 	return frames
 }
 
-// roundSize limits the streams and bytes in a round. The store returns at least one
-// frame per stream regardless of size, so large frames require fewer streams per round.
-type roundSize struct {
+// batchSize limits the streams and bytes in a batch. The store returns at least one
+// frame per stream regardless of size, so large frames require fewer streams per batch.
+type batchSize struct {
 	streams              int
 	maxStreams, maxBytes int
 }
 
-const minRoundStreams = 16
+const minBatchStreams = 16
 
-func (h *Hub) newRoundSize() *roundSize {
-	return &roundSize{streams: h.cfg.RoundStreams, maxStreams: h.cfg.RoundStreams, maxBytes: h.cfg.RoundBytes}
+func (h *Hub) newBatchSize() *batchSize {
+	return &batchSize{streams: h.cfg.BatchStreams, maxStreams: h.cfg.BatchStreams, maxBytes: h.cfg.BatchBytes}
 }
 
-func (r *roundSize) bytesFor(streams int) int { return max(1, r.maxBytes/max(1, streams)) }
+func (r *batchSize) bytesFor(streams int) int { return max(1, r.maxBytes/max(1, streams)) }
 
-// adapt halves the stream limit after an oversized round and doubles it after a small
+// adapt halves the stream limit after an oversized batch and doubles it after a small
 // one.
-func (r *roundSize) adapt(loaded []backlog.Loaded) {
+func (r *batchSize) adapt(loaded []backlog.Loaded) {
 	bytes := 0
 	for i := range loaded {
 		for j := range loaded[i].Frames {
@@ -418,7 +421,7 @@ func (r *roundSize) adapt(loaded []backlog.Loaded) {
 	}
 	switch {
 	case bytes > r.maxBytes:
-		r.streams = max(r.streams/2, min(minRoundStreams, r.maxStreams))
+		r.streams = max(r.streams/2, min(minBatchStreams, r.maxStreams))
 	case bytes < r.maxBytes/4:
 		r.streams = min(r.streams*2, r.maxStreams)
 	}

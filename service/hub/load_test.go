@@ -14,7 +14,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Thousands of simultaneous reconnects must cost only a few queries.
+// Thousands of clients that reconnect at once must cost only a few queries.
 func TestLoad_BatchesSimultaneousSubscribers(t *testing.T) {
 	streams, clients := testenv.Scale(40, 200), testenv.Scale(1000, 5000)
 	for _, tt := range []struct {
@@ -218,20 +218,20 @@ func TestRefresh_RetriesUntilStoreRecovers(t *testing.T) {
 	})
 }
 
-func TestRoundSize_AdaptsToFrameSize(t *testing.T) {
-	h := New(nil, nil, nil, Config{RoundBytes: 1000})
-	size := h.newRoundSize()
-	round := func(bytes int) {
+func TestBatchSize_AdaptsToFrameSize(t *testing.T) {
+	h := New(nil, nil, nil, Config{BatchBytes: 1000})
+	size := h.newBatchSize()
+	loadBytes := func(bytes int) {
 		size.adapt([]backlog.Loaded{{Frames: []backlog.Frame{{Payload: make([]byte, bytes)}}}})
 	}
 	for range 20 {
-		round(2000)
+		loadBytes(2000)
 	}
-	require.Equal(t, minRoundStreams, size.streams)
-	round(500)
-	require.Equal(t, minRoundStreams, size.streams)
+	require.Equal(t, minBatchStreams, size.streams)
+	loadBytes(500)
+	require.Equal(t, minBatchStreams, size.streams)
 	for range 20 {
-		round(10)
+		loadBytes(10)
 	}
 	require.Equal(t, backlog.MaxLoadRequests, size.streams)
 }

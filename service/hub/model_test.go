@@ -168,7 +168,7 @@ func (m *modelRun) failover() {
 	m.bus.listen()
 }
 
-// forge announces something that was never committed. Only pointers get plausible
+// forge announces a frame or close that was never committed. Only pointers get plausible
 // sequences, because the hub trusts an inline frame or close that directly follows the
 // head.
 func (m *modelRun) forge() {
@@ -257,7 +257,7 @@ func (c *modelClient) follow(ctx context.Context) error {
 
 // read attempts a random number of reads and stops at the final frame.
 func (c *modelClient) read(ctx context.Context, sub *Subscription, subscribed Subscribed) (final bool, err error) {
-	s := &subscriber{fixture: c.fixture, name: c.stream.name, sub: sub, subscribed: subscribed, position: subscribed.ResumeAfter, allowOrphans: c.shuffled || c.stream != c.streams[0]}
+	s := &subscriber{fixture: c.fixture, name: c.stream.name, sub: sub, subscribed: subscribed, position: subscribed.ResumeAfter, allowMissingPredecessor: c.shuffled || c.stream != c.streams[0]}
 	tracker, order := c.stream.log.newTracker(), &modelOrder{gapAt: -1}
 	if subscribed.Resumed && s.position.Sequence != c.position.Sequence {
 		return false, fmt.Errorf("resumed after %s, asked for %s", s.position, c.position)

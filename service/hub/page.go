@@ -18,8 +18,8 @@ type page struct {
 	tail   *tail
 	// after is the position before the first frame.
 	after backlog.Position
-	// drain is true if the page is appended to a draining tail instead of being read by
-	// subscriptions.
+	// drain is true if the page holds remaining rows of a replaced stream epoch. They are
+	// appended to that epoch's tail instead of being read by subscriptions directly.
 	drain bool
 
 	// The following are guarded by stream.mu.

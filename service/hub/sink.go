@@ -15,9 +15,11 @@ var _ backlog.Sink = (*Hub)(nil)
 // NOTIFY.
 const minResyncDelay = time.Second
 
-// OnListen implements [backlog.Sink]. It schedules a refresh of every resident stream.
+// OnListen implements [backlog.Sink]. It schedules a refresh (a reread from the store) of
+// every resident stream.
 func (h *Hub) OnListen(session backlog.ListenSession) {
-	// Count the outage first, so that every load in this session sees it.
+	// Announcements may have been lost before this session. Count that outage first, so
+	// that every store read in this session sees it.
 	h.outages.Add(1)
 	// Store the ID before scheduling refreshes. A concurrent load then either sees the
 	// new ID and retries, or has already created a tail that gets refreshed.
@@ -32,8 +34,9 @@ func (h *Hub) OnListen(session backlog.ListenSession) {
 // store in the next listen session.
 func (h *Hub) OnDisconnect(error) {
 	h.setStatus(false)
-	// Set the flag first. It prevents new deferred placements, and the scheduler then
-	// requeues the existing ones.
+	// Some subscriptions wait for announcements before they start, and none will arrive
+	// now. Set the flag first, so that no more subscriptions begin waiting. The scheduler
+	// then queues a store read for those that already are.
 	h.disconnected.Store(true)
 	signal(h.disconnectSignal)
 }
@@ -70,14 +73,15 @@ func (h *Hub) OnMissed() {
 }
 
 // runScheduler handles work that spans streams: refreshes after a reconnect or resync,
-// status wake-ups, expired grace periods and periodic checks.
+// wake-ups for Status notices, timeouts of expected announcements, and periodic
+// comparisons with the store.
 func (h *Hub) runScheduler(ctx context.Context) error {
-	schedule := checkSchedule{interval: h.cfg.ResyncInterval, chunkSize: h.cfg.RoundStreams}
+	schedule := checkSchedule{interval: h.cfg.ResyncInterval, chunkSize: h.cfg.BatchStreams}
 	timer := time.NewTimer(schedule.interval)
 	defer timer.Stop()
 	resync := h.resyncSignal
-	var resyncAllowed, graceCheck <-chan time.Time
-	var watched []*stream
+	var resyncAllowed, overdueCheck <-chan time.Time
+	var awaiting []*stream
 	for {
 		select {
 		case <-ctx.Done():
@@ -93,18 +97,18 @@ func (h *Hub) runScheduler(ctx context.Context) error {
 			h.wakeAll()
 		case <-h.disconnectSignal:
 			for _, s := range h.residentStreams() {
-				s.requeueDeferred()
+				s.requeueDeferredStarts()
 			}
-		case <-h.watched.ready:
-			watched = append(watched, h.watched.poll(math.MaxInt)...)
-			if graceCheck == nil {
-				graceCheck = time.After(graceCheckInterval)
+		case <-h.awaitingAnnouncements.ready:
+			awaiting = append(awaiting, h.awaitingAnnouncements.poll(math.MaxInt)...)
+			if overdueCheck == nil {
+				overdueCheck = time.After(overdueCheckInterval)
 			}
-		case <-graceCheck:
+		case <-overdueCheck:
 			var overdue []*stream
-			graceCheck = nil
-			if overdue, watched = partitionWatched(watched); len(watched) > 0 {
-				graceCheck = time.After(graceCheckInterval)
+			overdueCheck = nil
+			if overdue, awaiting = splitOverdue(awaiting); len(awaiting) > 0 {
+				overdueCheck = time.After(overdueCheckInterval)
 			}
 			h.queueRefreshes(overdue)
 		case <-timer.C:
@@ -117,7 +121,8 @@ func (h *Hub) runScheduler(ctx context.Context) error {
 
 func (h *Hub) refreshAll() { h.queueRefreshes(h.residentStreams()) }
 
-// queueRefreshes queues streams in one step, so that they share rounds.
+// queueRefreshes queues streams in one step, so that their refreshes are batched into few
+// queries.
 func (h *Hub) queueRefreshes(streams []*stream) {
 	var queued []*stream
 	for _, s := range streams {
@@ -157,7 +162,7 @@ func (s *stream) wakeAll(hooks *wakeHooks) {
 		if t == nil {
 			continue
 		}
-		t.parked.wake(hooks)
+		t.headWaiters.wake(hooks)
 		t.wakePausedLocked(hooks)
 		for _, p := range t.pages {
 			p.waiters.wake(hooks)
@@ -171,8 +176,9 @@ func (s *stream) wakeAll(hooks *wakeHooks) {
 	}
 }
 
-// wakeIfRepositioning wakes the subscription if it is being repositioned. A new one must
-// receive Subscribed first.
+// wakeIfRepositioning wakes an established subscription whose position is being resolved
+// again after a failed read. A new subscription is not woken, because it must receive
+// Subscribed first.
 func (p *pendingStart) wakeIfRepositioning(hooks *wakeHooks) {
 	if !p.isNew {
 		hooks.add(p.sub)

@@ -151,8 +151,8 @@ func TestStatus_DisabledByDefault(t *testing.T) {
 	})
 }
 
-// An outage yields one Gap, ordered between earlier and later frames. Streams without
-// ephemeral frames and later subscriptions get none.
+// An outage (a possible loss of announcements) yields one Gap, ordered between earlier
+// and later frames. Streams without ephemeral frames and later subscriptions get none.
 func TestOutage_ReportedOnce(t *testing.T) {
 	outages := map[string]func(fx *fixture){
 		"reconnect": func(fx *fixture) {
@@ -296,7 +296,7 @@ func TestOutage_BeforeFirstFrame(t *testing.T) {
 }
 
 // The Gap must appear exactly where frames were lost, even if the frames around it were
-// held.
+// buffered until a store read.
 func TestOutage_BetweenHeldFrames(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(orders, Live())
@@ -348,8 +348,8 @@ func TestOutage_SurvivesEviction(t *testing.T) {
 	})
 }
 
-// A waiting tail has no head of its own, so its outage Gap must report the closed
-// epoch's positions, as Subscribed does.
+// On a closed stream the current tail is empty, so the Gap for an outage must report the
+// closed epoch's positions, as Subscribed does.
 func TestOutage_OnClosedStream(t *testing.T) {
 	check := func(t *testing.T, s *subscriber, g Gap) {
 		t.Helper()
@@ -416,7 +416,7 @@ func TestOutage_OnClosedStream(t *testing.T) {
 	}
 }
 
-// The outage is already reported, so the close does not wait for a grace period.
+// The outage is already reported, so the close does not wait for its announcement.
 func TestOutage_CloseWhileDisconnected(t *testing.T) {
 	for _, hasEphemerals := range []bool{false, true} {
 		withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {

@@ -55,7 +55,8 @@ func afterSequence(sequence uint64) Start {
 	return Start{kind: startAfterSequence, countOrSequence: sequence}
 }
 
-// sequenceToVerify returns the sequence whose position a load must look up, if any.
+// sequenceToVerify returns the sequence whose position a load (a call to Reader.Load)
+// must look up, if any.
 func (s Start) sequenceToVerify() (uint64, bool) {
 	switch s.kind {
 	case startAfter:
@@ -90,7 +91,7 @@ type StartResult struct {
 // A position is valid if the row at its sequence has the same epoch. A position's epoch
 // does not reveal its stream epoch, so without such a row the Gap's reason is a best
 // guess: GapAhead above the head and GapTrimmed below the backlog. If the stream was
-// ever closed and the epoch matches neither the head nor the base, it is
+// ever closed and the epoch matches neither end of the backlog, the reason is
 // GapEpochChanged.
 func ResolveStart(start Start, loaded backlog.Loaded) StartResult {
 	if start.kind == startAfter {
@@ -138,8 +139,8 @@ func resolvePosition(p backlog.Position, loaded backlog.Loaded) StartResult {
 	return StartResult{After: p, Resumed: true}
 }
 
-// resolveZeroPosition resolves 0-0, which is valid only in a stream that was never
-// closed.
+// resolveZeroPosition resolves the zero position, which is valid only in a stream that
+// was never closed.
 func resolveZeroPosition(state backlog.StreamState) StartResult {
 	switch {
 	case !state.Exists:
@@ -255,7 +256,8 @@ type placement struct {
 	subscribed Subscribed
 }
 
-// placementForLocked converts the result for an applied load into a placement.
+// placementForLocked chooses the tail and the initial notices for res. The load that
+// produced res must already have been applied to the stream.
 func (s *stream) placementForLocked(res StartResult, state backlog.StreamState) placement {
 	target := placement{tail: s.current, after: res.After, gap: res.Gap}
 	if state.Closed && !res.WaitsForEpoch && s.closedTail != nil {
@@ -273,13 +275,14 @@ func (s *stream) placementForLocked(res StartResult, state backlog.StreamState) 
 	return target
 }
 
-// resolveBatchLocked places the subscriptions that a load was made for. If part of the
-// load was withheld, placement is deferred until the tail catches up. Without a listen
-// session that cannot happen, so the subscriptions wait for another load.
-func (s *stream) resolveBatchLocked(batch []*pendingStart, l backlog.Loaded, sessionID uint64, hooks *wakeHooks) {
+// resolveStartsLocked sets the cursors of the subscriptions that a load was made for. If
+// some loaded frames are withheld from the tail until their announcements arrive, the
+// subscriptions wait for those announcements too. Without a listen session none will
+// arrive, so the subscriptions wait for another load.
+func (s *stream) resolveStartsLocked(starts []*pendingStart, l backlog.Loaded, sessionID uint64, hooks *wakeHooks) {
 	withheld := s.isBehindLocked(l)
 	canDefer := withheld && !s.hub.disconnected.Load()
-	for _, p := range batch {
+	for _, p := range starts {
 		res := ResolveStart(p.start, l)
 		if res.Unverified != 0 {
 			// The load omits the frames that are already in the tail.
@@ -293,7 +296,7 @@ func (s *stream) resolveBatchLocked(batch []*pendingStart, l backlog.Loaded, ses
 		}
 		switch {
 		case canDefer:
-			s.deferred = append(s.deferred, deferredPlacement{p, res, l.State, s.current, sessionID})
+			s.deferred = append(s.deferred, deferredStart{p, res, l.State, s.current, sessionID})
 		case withheld:
 			s.pending = append(s.pending, p)
 		default:
@@ -327,9 +330,9 @@ func (p *pendingStart) placeLocked(target placement, hooks *wakeHooks) {
 // subscription is left to retry. Established subscriptions always retry. New ones retry
 // ErrOriginMismatch until their deadline, since it clears once the store has
 // reconnected.
-func (s *stream) failLoadLocked(batch []*pendingStart, err error, hooks *wakeHooks) (waiting bool) {
+func (s *stream) failLoadLocked(starts []*pendingStart, err error, hooks *wakeHooks) (waiting bool) {
 	now := time.Now()
-	for _, p := range batch {
+	for _, p := range starts {
 		switch {
 		case p.sub.closed:
 		case !p.isNew, errors.Is(err, backlog.ErrOriginMismatch) && now.Before(p.deadline):

@@ -21,7 +21,9 @@ type stream struct {
 	// mu guards everything below, and the tails, subscriptions and pages of the
 	// stream.
 	mu sync.Mutex
-	// current is the waiting or active tail. It is nil until the first load.
+	// current is the tail that receives new frames. While the stream is closed or does
+	// not exist, it is an empty tail waiting for the next stream epoch. It is nil until
+	// the first load.
 	current *tail
 	// closedTail is the tail of the last stream epoch while the stream is closed.
 	closedTail *tail
@@ -35,7 +37,8 @@ type stream struct {
 	verifiedSession, origin uint64
 	// hasEphemerals is true if the stream has ever carried an ephemeral frame.
 	hasEphemerals bool
-	// outages is the value of Hub.outages up to which outages have been handled.
+	// outages is the value of Hub.outages up to which outages (possible losses of
+	// announcements) have been handled.
 	outages uint64
 	// lastReadID identifies the most recently started read.
 	lastReadID uint64
@@ -47,15 +50,16 @@ type stream struct {
 	pending []*pendingStart
 	// deferred holds the subscriptions that are waiting for the tail to catch up with
 	// their load.
-	deferred []deferredPlacement
+	deferred []deferredStart
 	// abandoned is an upper bound on the number of closed subscriptions in pending.
 	abandoned int
 	// loadQueued and refreshQueued are true while the stream is in that queue.
 	loadQueued, refreshQueued bool
 	// refreshWanted forces a refresh even if no announcement is held.
 	refreshWanted bool
-	// watched is true while the scheduler monitors the stream's grace periods.
-	watched bool
+	// awaitingAnnouncements is true while the scheduler checks the stream for overdue
+	// announcements.
+	awaitingAnnouncements bool
 	// removed is true once the stream is no longer resident.
 	removed bool
 	// lastUsed is the time of the last frame, load or subscription.
@@ -78,8 +82,9 @@ func (s *stream) announce(a *backlog.Announcement, at arrival, hooks *wakeHooks)
 	s.announceLocked(a, nil, at, hooks)
 }
 
-// announceLocked applies, ignores or holds an announcement. frame is the encoded form of
-// a previously held ephemeral frame, and nil otherwise.
+// announceLocked applies an announcement, ignores it, or holds it until the next read
+// from the store. frame is the encoded form of a previously held ephemeral frame, and nil
+// otherwise.
 func (s *stream) announceLocked(a *backlog.Announcement, frame *entry, at arrival, hooks *wakeHooks) {
 	t, p := s.current, a.Frame.Position
 	if t != nil {
@@ -115,7 +120,9 @@ func (s *stream) announceLocked(a *backlog.Announcement, frame *entry, at arriva
 	}
 }
 
-// finishingTailLocked returns the closing or draining tail of a stream epoch, or nil.
+// finishingTailLocked returns the tail of an ended stream epoch if that tail is still
+// closing (waiting for the close announcement) or draining (reading its remaining rows).
+// Otherwise it returns nil.
 func (s *stream) finishingTailLocked(streamEpoch uint64) *tail {
 	for _, t := range s.formerTails {
 		if t.streamEpoch == streamEpoch && t.isFinishing() {
@@ -151,8 +158,8 @@ func (s *stream) appendLocked(t *tail, a *backlog.Announcement, hooks *wakeHooks
 	s.enforceLimitsLocked(t, hooks)
 	s.lastUsed = time.Now()
 	s.hub.counters.appended.Add(1)
-	t.parked.wake(hooks)
-	s.placeDeferredLocked(hooks)
+	t.headWaiters.wake(hooks)
+	s.completeDeferredStartsLocked(hooks)
 }
 
 // announceClosedLocked closes the current tail if it has every frame and all outages
@@ -196,8 +203,8 @@ func (s *stream) holdLocked(a *backlog.Announcement, frame *entry, at arrival) {
 
 // closeLocked replaces the current tail t with a waiting tail. endNow is true if no more
 // ephemeral frames can arrive for t or an outage was just reported. Otherwise the close
-// came from a read, which may have overtaken ephemeral frames, so t ends only when the
-// close is announced.
+// came from a read, and earlier ephemeral frames may still be in transit, so t ends only
+// when the close is announced.
 func (s *stream) closeLocked(t *tail, endNow bool, hooks *wakeHooks) {
 	s.state.Closed, s.state.EverClosed, s.state.Head = true, true, t.head
 	s.releaseClosedLocked()
@@ -205,7 +212,7 @@ func (s *stream) closeLocked(t *tail, endNow bool, hooks *wakeHooks) {
 	s.current = newWaitingTail(t.streamEpoch)
 	awaitAnnouncement := !endNow && s.expectsEphemeralsLocked(t)
 	s.formerTails = append(s.formerTails, t)
-	s.placeDeferredLocked(hooks)
+	s.completeDeferredStartsLocked(hooks)
 	if awaitAnnouncement {
 		s.awaitCloseLocked(t)
 		return
@@ -231,7 +238,7 @@ func (s *stream) awaitCloseLocked(t *tail) {
 	if !t.closeReadAt.IsZero() {
 		t.closingSince = t.closeReadAt
 	}
-	s.watchLocked()
+	s.scheduleOverdueCheckLocked()
 }
 
 // endOverdueLocked stops waiting for close announcements whose grace period or listen
@@ -265,7 +272,7 @@ func (s *stream) endTailLocked(t *tail, end tailEnd, hooks *wakeHooks) {
 	if t.streamEpoch != 0 {
 		s.endedEpochs.add(t.streamEpoch)
 	}
-	t.parked.wake(hooks)
+	t.headWaiters.wake(hooks)
 	s.freeIfUnusedLocked(t)
 }
 
@@ -495,7 +502,7 @@ func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*ent
 	t.add(newEntries)
 	s.hub.counters.read.Add(t.head.Sequence - l.Before.Sequence)
 	s.enforceLimitsLocked(t, hooks)
-	t.parked.wake(hooks)
+	t.headWaiters.wake(hooks)
 	if l.State.Closed {
 		s.closeLocked(t, outageReported, hooks)
 	}
@@ -540,7 +547,7 @@ func (s *stream) advanceTailLocked(t *tail, snap readSnapshot, l backlog.Loaded,
 	s.hub.counters.read.Add(t.head.Sequence - before.Sequence)
 	s.enforceLimitsLocked(t, hooks)
 	if t.ephemerals.clampPredecessors(snap.ephemeralID, t.head.Sequence) || t.head != before {
-		t.parked.wake(hooks)
+		t.headWaiters.wake(hooks)
 	}
 	if state.Closed && t.head == state.Head {
 		s.closeLocked(t, outageReported, hooks)
@@ -603,7 +610,7 @@ func (s *stream) applyDrainPageLocked(t *tail, entries []*entry, hooks *wakeHook
 		t.add(entries)
 		s.hub.counters.read.Add(t.head.Sequence - before.Sequence)
 		s.enforceLimitsLocked(t, hooks)
-		t.parked.wake(hooks)
+		t.headWaiters.wake(hooks)
 		return true
 	}
 	end := endedDiverged

@@ -353,11 +353,11 @@ func TestStream_CloseFollowsUnreadFrames(t *testing.T) {
 
 // The subscription gets the rest of its stream epoch, a Gap, and then the new epoch.
 func TestStream_ReopenedWhileDisconnected(t *testing.T) {
-	for _, parked := range []bool{true, false} {
+	for _, atHead := range []bool{true, false} {
 		withHub(t, Config{TailFrames: 8, PageFrames: 5}, func(t *testing.T, fx *fixture) {
 			fx.publishMany(orders, 0, 20)
 			s := fx.subscribe(orders, Oldest())
-			if parked {
+			if atHead {
 				s.expectCaughtUp()
 			}
 			fx.bus.disconnect()

@@ -37,7 +37,8 @@ func (w *waitList) wake(hooks *wakeHooks) {
 	w.list = w.list[:0]
 }
 
-// wakeHooks collects hooks under stream.mu so that they can be called after unlocking.
+// wakeHooks collects the subscriptions' SetWake callbacks under stream.mu so that they
+// can be called after unlocking.
 type wakeHooks struct {
 	list []func()
 }
@@ -109,7 +110,7 @@ func (t *tail) wakeSlowSubscribersLocked(hooks *wakeHooks) {
 // keeps the delay to deliveries within tens of microseconds.
 const lagScanChunk = 512
 
-// subscriberSet holds a stream's placed, open subscriptions in no particular order. It
+// subscriberSet holds a stream's started, open subscriptions in no particular order. It
 // is guarded by stream.mu and is not used on the delivery path.
 type subscriberSet struct {
 	list []*Subscription
@@ -162,7 +163,7 @@ func (s *stream) scanLag(state *backlog.StreamState, maxLag uint64, end int) (ui
 	defer s.mu.Unlock()
 	n := len(s.subscribers.list)
 	if end < 0 {
-		if t := s.current; t != nil && len(t.parked.list) == n && t.lag(state) == 0 {
+		if t := s.current; t != nil && len(t.headWaiters.list) == n && t.lag(state) == 0 {
 			return 0, 0
 		}
 		end = n

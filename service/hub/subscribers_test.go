@@ -100,7 +100,8 @@ func TestMaxLag_AcrossClose(t *testing.T) {
 	})
 }
 
-// Lag includes the rest of the diverged tail and all of its successor.
+// Lag includes the unread frames from before the failover and all frames replayed after
+// the Gap.
 func TestMaxLag_AcrossLostCommits(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		name := backlog.StreamName{Channel: "c"}
@@ -170,23 +171,23 @@ func TestMaxLag_RandomOperations(t *testing.T) {
 
 func TestWake_OnlyWaitingSubscriptions(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		parked := fx.subscribe(orders, Live())
+		atHead := fx.subscribe(orders, Live())
 		behind := fx.subscribe(orders, Live())
 		wakes := map[string]int{}
-		parked.sub.SetWake(func() { wakes["parked"]++ })
+		atHead.sub.SetWake(func() { wakes["atHead"]++ })
 		behind.sub.SetWake(func() { wakes["behind"]++ })
-		_, ok, _ := parked.sub.TryNext(1)
+		_, ok, _ := atHead.sub.TryNext(1)
 		require.True(t, ok)
-		parked.expectIdle()
+		atHead.expectIdle()
 		fx.bus.hold()
 		fx.publishMany(orders, 0, 10)
 		fx.bus.release(false)
 		synctest.Wait()
-		require.Equal(t, 1, wakes["parked"])
+		require.Equal(t, 1, wakes["atHead"])
 		require.Zero(t, wakes["behind"])
 		fx.publishMany(orders, 10, 10)
 		synctest.Wait()
-		require.Equal(t, 1, wakes["parked"])
+		require.Equal(t, 1, wakes["atHead"])
 	})
 }
 

@@ -26,13 +26,16 @@ type Subscription struct {
 
 	// The rest is guarded by stream.mu.
 
-	// tail is nil until the subscription is placed and after it ends.
+	// tail is nil until the start position is resolved and after the subscription ends.
 	tail *tail
-	// subscribed is set between placement and the first delivery.
+	// subscribed is set from when the start position is resolved until the first
+	// delivery.
 	subscribed *Subscribed
 	// cursor is the last position delivered.
 	cursor backlog.Position
-	// ephemeralID is the ID of the tail's last ephemeral item delivered or skipped.
+	// ephemeralID is the ID of the tail's last ephemeral item delivered or skipped. An
+	// item is an ephemeral frame or marks an outage, in which such frames may have been
+	// lost.
 	ephemeralID uint64
 	// replayEnd is the head sequence at the start or at the last Gap that moved the cursor.
 	// CaughtUp is delivered when the cursor reaches it.
@@ -48,7 +51,8 @@ type Subscription struct {
 
 	// pendingGap, if set, is delivered before any more durable frames.
 	pendingGap *pendingGap
-	// page is set while the subscription replays frames older than the window.
+	// page is set while the subscription replays frames older than the tail's in-memory
+	// window.
 	page *page
 	// err is the terminal error returned by all further reads.
 	err       error
@@ -66,7 +70,7 @@ type Subscription struct {
 	// earlier tail. An ephemeral frame with a lower predecessorSeq was published before the
 	// subscription started.
 	startSequence uint64
-	// extraMembers is the number of additional members; see Join.
+	// extraMembers is the number of subscriptions merged into this one by Join.
 	extraMembers int
 }
 
@@ -330,7 +334,7 @@ func (s *Subscription) handleEndOfTailLocked() (Delivery, stepResult) {
 		s.queueDivergenceGapLocked()
 		return Delivery{}, stepContinue
 	default:
-		s.joinWaitListLocked(&t.parked)
+		s.joinWaitListLocked(&t.headWaiters)
 		return Delivery{}, stepBlocked
 	}
 }
@@ -342,7 +346,7 @@ func (s *Subscription) waitAtEndLocked() bool {
 		s.subscribed != nil || !s.caughtUp || s.pendingGap != nil || s.repositioning || s.page != nil {
 		return false
 	}
-	s.joinWaitListLocked(&t.parked)
+	s.joinWaitListLocked(&t.headWaiters)
 	return true
 }
 
@@ -370,7 +374,8 @@ type pendingGap struct {
 	needsEphemeralGap bool
 }
 
-// queueDivergenceGapLocked prepares the move from a diverged tail to its successor.
+// queueDivergenceGapLocked prepares the move to the next tail when the store no longer
+// continues from this tail's head.
 func (s *Subscription) queueDivergenceGapLocked() {
 	t, next := s.tail, s.tail.next
 	s.pendingGap = &pendingGap{tail: next, after: next.start, gap: Gap{

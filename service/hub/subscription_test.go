@@ -175,7 +175,7 @@ func TestSubscription_ConcurrentClose(t *testing.T) {
 	testenv.Eventually(t, "only the open subscription remains", func() bool {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		return len(s.current.parked.list) <= 1 && s.current.readers == 1 && len(s.current.pages) == 0 && len(s.pending)+len(s.deferred) == 0
+		return len(s.current.headWaiters.list) <= 1 && s.current.readers == 1 && len(s.current.pages) == 0 && len(s.pending)+len(s.deferred) == 0
 	})
 }
 
@@ -296,7 +296,8 @@ func TestJoin_WaitsForLateEphemeralFrames(t *testing.T) {
 			earlier := fx.subscribe(orders, Live())
 			earlier.expectCaughtUp()
 			streamEpoch := fx.store.head(orders).Epoch ^ fx.store.origin
-			// An announcement that the store refutes must not count as progress.
+			// An announcement of a frame that is not in the store must not count as
+			// progress.
 			fx.bus.forge(backlog.Announcement{
 				Kind: backlog.AnnouncePointer, Stream: orders, StreamEpoch: streamEpoch, Origin: fx.store.origin,
 				Frame: backlog.Frame{Position: backlog.Position{Epoch: streamEpoch ^ fx.store.origin, Sequence: 100}},

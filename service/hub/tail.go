@@ -35,12 +35,14 @@ const (
 // tail is the in-memory window of the newest frames of one stream epoch. The package
 // comment lists its states. It is guarded by stream.mu.
 type tail struct {
-	// streamEpoch is 0 while the tail is waiting.
+	// streamEpoch is 0 while the tail is waiting for the stream to be created or
+	// reopened.
 	streamEpoch uint64
 	// previousEpoch is the closed stream epoch that a waiting tail follows, or 0.
 	previousEpoch uint64
 	// epochAtSeqZero is the epoch of the position before sequence 1, or 0 if unknown.
-	// Subscriptions that waited at 0-0 need it to read pages.
+	// Subscriptions that started before the stream epoch began need it to read older
+	// frames from the store.
 	epochAtSeqZero uint64
 
 	// base is the position before entries[0]; its epoch is 0 if not known. The
@@ -60,9 +62,11 @@ type tail struct {
 	// cannot replay frames at or below it.
 	backlogBase uint64
 
-	// maxHeldSequence is the highest sequence of an announcement that was held.
+	// maxHeldSequence is the highest sequence of an announcement that could not be
+	// applied on arrival.
 	maxHeldSequence uint64
-	// unannounced tracks withheld frames.
+	// unannounced tracks frames that were read from the store but are withheld from the
+	// tail until their announcements arrive.
 	unannounced unannouncedRanges
 	// closeReadAt is when a read first found a close after the withheld frames.
 	closeReadAt time.Time
@@ -91,8 +95,8 @@ type tail struct {
 
 	// readers counts the subscriptions whose cursor is in this tail.
 	readers int
-	// parked holds the subscriptions waiting at the head.
-	parked waitList
+	// headWaiters holds the subscriptions waiting at the head.
+	headWaiters waitList
 	// paused holds the subscriptions that are out of flow-control credit. It is allocated
 	// on first use.
 	paused *pausedSet
@@ -113,7 +117,8 @@ func newTail(l backlog.Loaded, newEntries []*entry) *tail {
 	return t
 }
 
-// isFinishing reports whether the tail is closing or draining.
+// isFinishing reports whether the tail's stream epoch has ended but its remaining rows or
+// its close announcement are outstanding.
 func (t *tail) isFinishing() bool { return t.draining || !t.closingSince.IsZero() }
 
 func newWaitingTail(previousEpoch uint64) *tail { return &tail{previousEpoch: previousEpoch} }
@@ -163,8 +168,8 @@ func (t *tail) prepend(loadBase backlog.Position, newEntries []*entry) {
 }
 
 // trim evicts the oldest frames, durable or ephemeral, until the tail is within the
-// limits or has one frame left. An outage is evicted only together with a later
-// ephemeral frame.
+// limits or has one frame left. An outage marker, which records a possible loss of
+// ephemeral frames, is evicted only together with a later ephemeral frame.
 func (t *tail) trim(maxFrames, maxBytes int) {
 	frames, bytes := len(t.entries)+t.ephemerals.frames, t.bytes
 	list := t.ephemerals.list
@@ -207,7 +212,7 @@ func (t *tail) drop(n int) {
 	}
 }
 
-// clearWindow evicts all entries. Lagging subscriptions fall back to pages.
+// clearWindow evicts all entries. Lagging subscriptions then read from the store.
 func (t *tail) clearWindow() { t.drop(len(t.entries)) }
 
 // positionAt returns the position at a sequence; ok is false if it is outside the
@@ -265,8 +270,8 @@ func collectFrames(entries []*entry, maxSequence uint64, maxBytes int) ([][]byte
 	return frames, last
 }
 
-// pageStart converts a cursor to a page request's position, replacing 0-0 with sequence
-// 0 of the tail's epoch.
+// pageStart converts a cursor to a page request's position, replacing the zero position
+// with sequence 0 of the tail's epoch.
 func (t *tail) pageStart(cursor backlog.Position) backlog.Position {
 	if cursor.IsZero() {
 		return backlog.Position{Epoch: t.epochAtSeqZero}

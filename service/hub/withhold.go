@@ -20,15 +20,15 @@ type unannouncedRange struct {
 // unannouncedRanges is in increasing order of both sequence and read time.
 type unannouncedRanges []unannouncedRange
 
-// graceCheckInterval is the interval between checks for overdue announcements. Ranges closer
+// overdueCheckInterval is the interval between checks for overdue announcements. Ranges closer
 // together than this are merged, which bounds their number.
-const graceCheckInterval = announceGracePeriod / 8
+const overdueCheckInterval = announceGracePeriod / 8
 
 func (l *unannouncedRanges) add(upTo uint64, now time.Time) {
 	last := len(*l) - 1
 	switch {
 	case last >= 0 && (*l)[last].upTo >= upTo:
-	case last >= 0 && now.Sub((*l)[last].readAt) < graceCheckInterval:
+	case last >= 0 && now.Sub((*l)[last].readAt) < overdueCheckInterval:
 		(*l)[last].upTo = upTo
 	default:
 		*l = append(*l, unannouncedRange{upTo, now})
@@ -53,7 +53,7 @@ func (l unannouncedRanges) overdue(at time.Time) bool {
 // isOverdue reports whether the grace period that began at readAt has expired. It
 // returns false if readAt is zero.
 func isOverdue(readAt, at time.Time) bool {
-	return !readAt.IsZero() && at.Sub(readAt) >= announceGracePeriod+graceCheckInterval
+	return !readAt.IsZero() && at.Sub(readAt) >= announceGracePeriod+overdueCheckInterval
 }
 
 // maxAnnouncedSequence returns the highest sequence that is in the tail or was named by an
@@ -70,8 +70,8 @@ func (t *tail) recordAnnouncement(a *backlog.Announcement) {
 	}
 }
 
-// maxAnnouncedSequence returns the highest held sequence of a stream epoch that has no
-// tail yet.
+// maxAnnouncedSequence returns the highest sequence among the queued announcements of a
+// stream epoch that has no tail yet.
 func (h *heldQueue) maxAnnouncedSequence(streamEpoch uint64) (upTo uint64) {
 	for i := range h.list {
 		if a := &h.list[i]; a.StreamEpoch == streamEpoch {
@@ -81,17 +81,18 @@ func (h *heldQueue) maxAnnouncedSequence(streamEpoch uint64) (upTo uint64) {
 	return upTo
 }
 
-// withholdLocked truncates a load that overtook announcements, so that its durable
-// frames are not delivered before earlier ephemeral frames still in transit. It returns
-// the load and entries to apply, and whether an outage has been reported.
+// withholdLocked removes the durable frames that have not been announced yet from a load
+// (a store read), so that they are not delivered before earlier ephemeral frames still in
+// transit. It returns the load and entries to apply, and whether an outage (a possible
+// loss of ephemeral frames) has been reported to subscribers.
 //
 // After the grace period, or on the first load of a listen session, the announcements
-// may never arrive. It then reports an outage and returns the complete load.
+// may never arrive. withholdLocked then reports an outage and returns the complete load.
 func (s *stream) withholdLocked(snap readSnapshot, l backlog.Loaded, newEntries []*entry, sessionID uint64, outageReported bool, hooks *wakeHooks) (backlog.Loaded, []*entry, bool) {
 	t := s.current
-	upTo, overtook := s.truncationPointLocked(snap, l)
+	upTo, truncate := s.truncationPointLocked(snap, l)
 	switch {
-	case !overtook:
+	case !truncate:
 		t.unannounced = nil
 		return l, newEntries, outageReported
 	case outageReported, t.streamEpoch != 0 && t.unannounced.overdue(snap.startedAt), s.verifiedSession != sessionID:
@@ -108,7 +109,7 @@ func (s *stream) withholdLocked(snap readSnapshot, l backlog.Loaded, newEntries 
 }
 
 // truncationPointLocked reports whether a load must be truncated, and at which position.
-func (s *stream) truncationPointLocked(snap readSnapshot, l backlog.Loaded) (upTo backlog.Position, overtook bool) {
+func (s *stream) truncationPointLocked(snap readSnapshot, l backlog.Loaded) (upTo backlog.Position, truncate bool) {
 	t := s.current
 	if !l.State.Exists || !s.expectsEphemeralsLocked(t) || (t.streamEpoch == 0 && t.previousEpoch == l.State.StreamEpoch) {
 		return upTo, false
@@ -162,7 +163,7 @@ func (s *stream) awaitWithheldLocked(l backlog.Loaded) {
 	if l.State.Closed && t.closeReadAt.IsZero() {
 		t.closePosition, t.closeReadAt = l.State.Head, now
 	}
-	s.watchLocked()
+	s.scheduleOverdueCheckLocked()
 }
 
 // isBehindLocked reports whether the current tail ends before the load's head.
@@ -179,11 +180,11 @@ func (s *stream) isWithheldLocked(a *heldAnnouncement, l backlog.Loaded) bool {
 		sequence > s.current.head.Sequence && sequence <= l.State.Head.Sequence
 }
 
-// watchLocked asks the scheduler to monitor the stream's grace periods.
-func (s *stream) watchLocked() {
-	if !s.watched {
-		s.watched = true
-		s.hub.watched.push(s)
+// scheduleOverdueCheckLocked asks the scheduler to check the stream for overdue announcements.
+func (s *stream) scheduleOverdueCheckLocked() {
+	if !s.awaitingAnnouncements {
+		s.awaitingAnnouncements = true
+		s.hub.awaitingAnnouncements.push(s)
 	}
 }
 
@@ -201,15 +202,15 @@ func (s *stream) checkGracePeriods(now time.Time) (waiting, overdue bool) {
 			overdue = overdue || isOverdue(f.closingSince, now)
 		}
 	}
-	s.watched = waiting && !overdue
+	s.awaitingAnnouncements = waiting && !overdue
 	return waiting, overdue
 }
 
-// partitionWatched splits streams into those that need a refresh and those still within
+// splitOverdue splits streams into those that need a refresh and those still within
 // their grace period. It omits streams that are no longer waiting.
-func partitionWatched(watched []*stream) (overdue, remaining []*stream) {
+func splitOverdue(streams []*stream) (overdue, remaining []*stream) {
 	now := time.Now()
-	for _, s := range watched {
+	for _, s := range streams {
 		switch waiting, late := s.checkGracePeriods(now); {
 		case late:
 			overdue = append(overdue, s)
@@ -220,10 +221,11 @@ func partitionWatched(watched []*stream) (overdue, remaining []*stream) {
 	return overdue, remaining
 }
 
-// deferredPlacement is a start resolved by a partly withheld load. The subscription is
-// placed when the tail catches up. The result is valid only in the load's listen
-// session, because another server may have lost those commits.
-type deferredPlacement struct {
+// deferredStart is a subscription whose start position was resolved by a load that
+// included unannounced frames. The subscription starts once those frames are in the tail.
+// The result is valid only in the load's listen session, because another server may have
+// lost those commits.
+type deferredStart struct {
 	*pendingStart
 	result    StartResult
 	state     backlog.StreamState
@@ -231,9 +233,9 @@ type deferredPlacement struct {
 	sessionID uint64
 }
 
-// placeDeferredLocked completes the deferred placements that the tail has reached and
-// requeues those that are no longer valid.
-func (s *stream) placeDeferredLocked(hooks *wakeHooks) {
+// completeDeferredStartsLocked completes the deferred starts whose frames are now in the
+// tail and requeues those that are no longer valid.
+func (s *stream) completeDeferredStartsLocked(hooks *wakeHooks) {
 	if len(s.deferred) == 0 {
 		return
 	}
@@ -255,16 +257,16 @@ func (s *stream) placeDeferredLocked(hooks *wakeHooks) {
 }
 
 // requeueLocked makes a deferred subscription wait for a new load.
-func (s *stream) requeueLocked(p deferredPlacement) {
+func (s *stream) requeueLocked(p deferredStart) {
 	if !p.sub.closed {
 		s.pending = append(s.pending, p.pendingStart)
 		s.queueLoadLocked()
 	}
 }
 
-// requeueDeferred requeues all deferred placements after a disconnect. If the bus stays
-// disconnected, a deferred placement would wait forever, whereas a load times out.
-func (s *stream) requeueDeferred() {
+// requeueDeferredStarts requeues all deferred starts after a disconnect. If the bus stays
+// disconnected, a deferred start would wait forever, whereas a load times out.
+func (s *stream) requeueDeferredStarts() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, p := range s.deferred {

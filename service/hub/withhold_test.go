@@ -13,9 +13,9 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// overtakingReads lists ways to trigger a read. Each returns a function to call before
-// the test ends.
-var overtakingReads = map[string]func(fx *fixture, name backlog.StreamName) (cleanup func()){
+// readTriggers lists ways to make the hub read frames from the store before their
+// announcements arrive. Each returns a function to call before the test ends.
+var readTriggers = map[string]func(fx *fixture, name backlog.StreamName) (cleanup func()){
 	"resync": func(fx *fixture, _ backlog.StreamName) func() {
 		fx.bus.resync()
 		return func() {}
@@ -37,7 +37,7 @@ var overtakingReads = map[string]func(fx *fixture, name backlog.StreamName) (cle
 // A durable frame that is read before its announcement must not overtake an earlier
 // ephemeral frame, and is delivered as soon as it is announced.
 func TestWithhold_PreservesCommitOrder(t *testing.T) {
-	for name, read := range overtakingReads {
+	for name, read := range readTriggers {
 		for _, exists := range []bool{true, false} {
 			for _, oneByOne := range []bool{false, true} {
 				for _, closed := range []bool{false, true} {
@@ -117,7 +117,7 @@ func TestWithhold_EndsAfterGracePeriod(t *testing.T) {
 					expectPayloads(t, s.readFrames(5), durablePayloads(from, 5))
 					d := time.Since(startedAt)
 					require.Equal(t, d >= announceGracePeriod, hasEphemerals)
-					require.LessOrEqual(t, d, announceGracePeriod+2*graceCheckInterval)
+					require.LessOrEqual(t, d, announceGracePeriod+2*overdueCheckInterval)
 					fx.publishMixed(orders, 10, 10)
 					s.readUntil("the announced frames", func() bool { return len(s.all) == 15 })
 					time.Sleep(time.Minute)
@@ -179,7 +179,7 @@ func TestWithhold_CloseSharesGracePeriodWithFrames(t *testing.T) {
 		s.expectClosed()
 		d := time.Since(startedAt)
 		require.GreaterOrEqual(t, d, announceGracePeriod)
-		require.LessOrEqual(t, d, announceGracePeriod+2*graceCheckInterval)
+		require.LessOrEqual(t, d, announceGracePeriod+2*overdueCheckInterval)
 	})
 }
 
@@ -396,7 +396,7 @@ func TestWithhold_ReopenedStream(t *testing.T) {
 				require.Equal(t, last, s.expectClosed())
 				d := time.Since(startedAt)
 				require.GreaterOrEqual(t, d, announceGracePeriod)
-				require.LessOrEqual(t, d, announceGracePeriod+2*graceCheckInterval)
+				require.LessOrEqual(t, d, announceGracePeriod+2*overdueCheckInterval)
 				return
 			}
 			fx.bus.release(false)
@@ -409,7 +409,7 @@ func TestWithhold_ReopenedStream(t *testing.T) {
 
 // A client that read further on another replica must not get GapAhead just because this
 // replica's announcements are late.
-func TestDeferredPlacement_WaitsForTail(t *testing.T) {
+func TestDeferredStart_WaitsForTail(t *testing.T) {
 	for name, c := range map[string]struct {
 		start  func(head backlog.Position) Start
 		from   int
@@ -435,7 +435,7 @@ func TestDeferredPlacement_WaitsForTail(t *testing.T) {
 					result := fx.subscribeAsync(orders, c.start(fx.store.head(orders)))
 					synctest.Wait()
 					running.expectIdle()
-					require.Empty(t, result, "placement must wait for the announcements")
+					require.Empty(t, result, "the subscription must wait for the announcements")
 					if lost {
 						fx.bus.queued = nil
 					}
@@ -444,7 +444,7 @@ func TestDeferredPlacement_WaitsForTail(t *testing.T) {
 					require.NotNil(t, s)
 					d := time.Since(startedAt)
 					require.Equal(t, d > 0, lost)
-					require.LessOrEqual(t, d, announceGracePeriod+2*graceCheckInterval)
+					require.LessOrEqual(t, d, announceGracePeriod+2*overdueCheckInterval)
 					if c.reason != 0 {
 						s.expectGap(c.reason)
 					} else {
@@ -463,9 +463,9 @@ func TestDeferredPlacement_WaitsForTail(t *testing.T) {
 	}
 }
 
-// deferredSubscribe starts a subscription whose placement is deferred. It resumes after
-// frame 43 of 45 while only 40 have been announced. Call the returned function only
-// after receiving a nil error from the channel.
+// deferredSubscribe opens a subscription that cannot start until more announcements
+// arrive. It resumes after frame 43 of 45 while only 40 have been announced. Call the
+// returned function only after receiving a nil error from the channel.
 func (fx *fixture) deferredSubscribe(t *testing.T) (running *subscriber, subscribed chan error, sub func() *subscriber) {
 	t.Helper()
 	fx.publishMany(orders, 0, 40)
@@ -486,7 +486,7 @@ func (fx *fixture) deferredSubscribe(t *testing.T) (running *subscriber, subscri
 		subscribed <- err
 	}()
 	synctest.Wait()
-	require.Empty(t, subscribed, "placement must wait for the announcements")
+	require.Empty(t, subscribed, "the subscription must wait for the announcements")
 	return running, subscribed, func() *subscriber {
 		fx.t.Cleanup(got.Close)
 		return &subscriber{fixture: fx, name: orders, sub: got, subscribed: placed, position: placed.ResumeAfter}
@@ -495,7 +495,7 @@ func (fx *fixture) deferredSubscribe(t *testing.T) (running *subscriber, subscri
 
 // A start resolved before a failover must be resolved again, because the new server may
 // have lost its position.
-func TestDeferredPlacement_Failover(t *testing.T) {
+func TestDeferredStart_Failover(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		_, subscribed, sub := fx.deferredSubscribe(t)
 		fx.bus.queued = nil
@@ -512,7 +512,7 @@ func TestDeferredPlacement_Failover(t *testing.T) {
 	})
 }
 
-func TestDeferredPlacement_TimesOutWhileDisconnected(t *testing.T) {
+func TestDeferredStart_TimesOutWhileDisconnected(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		running, subscribed, _ := fx.deferredSubscribe(t)
 		fx.bus.queued = nil
@@ -527,7 +527,7 @@ func TestDeferredPlacement_TimesOutWhileDisconnected(t *testing.T) {
 	})
 }
 
-func TestDeferredPlacement_SurvivesReconnect(t *testing.T) {
+func TestDeferredStart_SurvivesReconnect(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		_, subscribed, sub := fx.deferredSubscribe(t)
 		fx.bus.queued = nil

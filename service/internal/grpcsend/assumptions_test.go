@@ -12,7 +12,7 @@ import (
 	"weak"
 
 	"github.com/stretchr/testify/require"
-	"go.uber.org/goleak" // These tests check the assumptions in the package documentation against real grpc-go.
+	"go.uber.org/goleak"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
@@ -23,6 +23,8 @@ import (
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
+
+// These tests check the assumptions in the package documentation against real grpc-go.
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 

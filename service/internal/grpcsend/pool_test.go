@@ -60,8 +60,8 @@ func TestPool_LimitsWorkers(t *testing.T) {
 	})
 }
 
-// A timer can wake a finished call while a drain is in Wait. With a sync.WaitGroup, that
-// would be a data race.
+// A timer can wake a finished call while server shutdown is blocked in Wait. With a
+// sync.WaitGroup, that would be a data race.
 func TestPool_WakeDuringWait(t *testing.T) {
 	pool := &Pool{IdleInterval: time.Hour}
 	flushed := make(chan struct{}, 1)
