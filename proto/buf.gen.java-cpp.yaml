@@ -1,5 +1,5 @@
 # The Java and C++ output is not committed, because it works only with the protobuf
-# runtime version that generated it. "make checkstubs" verifies that it compiles.
+# runtime version that generated it. "make test-stubs" verifies that it compiles.
 version: v2
 clean: true
 plugins:

@@ -99,6 +99,13 @@ const (
 	ErrorReason_ERROR_REASON_TOKEN_EXPIRED ErrorReason = 20
 	// PERMISSION_DENIED: the credential is valid but lacks the required permission.
 	ErrorReason_ERROR_REASON_PERMISSION_DENIED ErrorReason = 21
+	// FAILED_PRECONDITION: the task has finished, or is not leased to the caller.
+	ErrorReason_ERROR_REASON_TASK_NOT_OPEN ErrorReason = 22
+	// NOT_FOUND: the task never existed or has passed its retention period.
+	ErrorReason_ERROR_REASON_TASK_NOT_FOUND ErrorReason = 23
+	// FAILED_PRECONDITION: the task is neither dead nor canceled, or an unfinished task has
+	// the same unique key.
+	ErrorReason_ERROR_REASON_TASK_NOT_REQUEUEABLE ErrorReason = 24
 )
 
 // Enum value maps for ErrorReason.
@@ -126,6 +133,9 @@ var (
 		19: "ERROR_REASON_UNAUTHENTICATED",
 		20: "ERROR_REASON_TOKEN_EXPIRED",
 		21: "ERROR_REASON_PERMISSION_DENIED",
+		22: "ERROR_REASON_TASK_NOT_OPEN",
+		23: "ERROR_REASON_TASK_NOT_FOUND",
+		24: "ERROR_REASON_TASK_NOT_REQUEUEABLE",
 	}
 	ErrorReason_value = map[string]int32{
 		"ERROR_REASON_UNSPECIFIED":             0,
@@ -150,6 +160,9 @@ var (
 		"ERROR_REASON_UNAUTHENTICATED":         19,
 		"ERROR_REASON_TOKEN_EXPIRED":           20,
 		"ERROR_REASON_PERMISSION_DENIED":       21,
+		"ERROR_REASON_TASK_NOT_OPEN":           22,
+		"ERROR_REASON_TASK_NOT_FOUND":          23,
+		"ERROR_REASON_TASK_NOT_REQUEUEABLE":    24,
 	}
 )
 
@@ -3724,7 +3737,7 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x10SetPolicyRequest\x12*\n" +
 	"\x06policy\x18\x01 \x01(\v2\x12.fanfare.v1.PolicyR\x06policy\"E\n" +
 	"\x11SetPolicyResponse\x120\n" +
-	"\teffective\x18\x01 \x01(\v2\x12.fanfare.v1.BoundsR\teffective*\xf2\x05\n" +
+	"\teffective\x18\x01 \x01(\v2\x12.fanfare.v1.BoundsR\teffective*\xda\x06\n" +
 	"\vErrorReason\x12\x1c\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x12\x1e\n" +
 	"\x1aERROR_REASON_INVALID_FIELD\x10\x01\x12\x1d\n" +
@@ -3748,7 +3761,10 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\"ERROR_REASON_EPHEMERAL_UNAVAILABLE\x10\x12\x12 \n" +
 	"\x1cERROR_REASON_UNAUTHENTICATED\x10\x13\x12\x1e\n" +
 	"\x1aERROR_REASON_TOKEN_EXPIRED\x10\x14\x12\"\n" +
-	"\x1eERROR_REASON_PERMISSION_DENIED\x10\x15*\x9a\x01\n" +
+	"\x1eERROR_REASON_PERMISSION_DENIED\x10\x15\x12\x1e\n" +
+	"\x1aERROR_REASON_TASK_NOT_OPEN\x10\x16\x12\x1f\n" +
+	"\x1bERROR_REASON_TASK_NOT_FOUND\x10\x17\x12%\n" +
+	"!ERROR_REASON_TASK_NOT_REQUEUEABLE\x10\x18*\x9a\x01\n" +
 	"\tGapReason\x12\x1a\n" +
 	"\x16GAP_REASON_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12GAP_REASON_TRIMMED\x10\x01\x12\x1c\n" +
