@@ -49,7 +49,7 @@ func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (sse
 	}
 	identity, err := a.authenticate(r)
 	if errors.Is(err, auth.ErrUnknownKey) {
-		return sse.Grant{}, auth.ErrUnknownKey // retryable, because an EventSource never reconnects after a 401
+		return sse.Grant{}, auth.ErrUnknownKey // not a 401, which would stop an EventSource from retrying once the key is fetched
 	}
 	if err != nil {
 		return sse.Grant{}, err

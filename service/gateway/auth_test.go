@@ -150,11 +150,11 @@ func TestSignedURL_Errors(t *testing.T) {
 	t.Parallel()
 	f := newAuthFixture(t)
 	url, reader := f.url+signPath, withToken(f.readerToken)
-	send(t, url, signBody).requireProblem(t, 401, "unauthenticated", "UNAUTHENTICATED")
+	send(t, url, signBody).requireJSONError(t, 401, "unauthenticated", "UNAUTHENTICATED")
 	f.awaitLog(t, "reason=UNAUTHENTICATED")
-	send(t, url, signBody, withToken(corruptSignature(f.readerToken))).requireProblem(t, 401, "unauthenticated", "UNAUTHENTICATED")
+	send(t, url, signBody, withToken(corruptSignature(f.readerToken))).requireJSONError(t, 401, "unauthenticated", "UNAUTHENTICATED")
 	f.awaitLog(t, jwt.ErrSignatureInvalid.Error())
-	send(t, url, strings.Replace(signBody, "room-1", "room-2", 1), reader).requireProblem(t, 403, "permission_denied", "PERMISSION_DENIED")
+	send(t, url, strings.Replace(signBody, "room-1", "room-2", 1), reader).requireJSONError(t, 403, "permission_denied", "PERMISSION_DENIED")
 	f.awaitLog(t, "reason=PERMISSION_DENIED", "room-2")
 
 	const stream = `{"channel": "c", "scope": "room-1"}`
@@ -164,7 +164,7 @@ func TestSignedURL_Errors(t *testing.T) {
 		{`{"streams": [` + stream + `,` + stream + `]}`, "streams"},
 		{`{"streams": [` + stream + `], "seconds": 3601}`, "seconds"},
 	} {
-		problem := send(t, url, tc.body, reader).requireProblem(t, 400, "invalid_argument", "INVALID_FIELD")
+		problem := send(t, url, tc.body, reader).requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
 		assert.Equal(t, tc.field, problem.Field, tc.body)
 	}
 }
@@ -215,9 +215,9 @@ func TestAuth_StreamsEndWhenTokenExpires(t *testing.T) {
 	}
 
 	// The reason tells the client whether refreshing the token will help.
-	get(t, url, withToken(token)).requireProblem(t, 401, "unauthenticated", "TOKEN_EXPIRED")
-	send(t, f.url+signPath, signBody, withToken(token)).requireProblem(t, 401, "unauthenticated", "TOKEN_EXPIRED")
-	get(t, url, withToken(corruptSignature(f.readerToken))).requireProblem(t, 401, "unauthenticated", "UNAUTHENTICATED")
+	get(t, url, withToken(token)).requireJSONError(t, 401, "unauthenticated", "TOKEN_EXPIRED")
+	send(t, f.url+signPath, signBody, withToken(token)).requireJSONError(t, 401, "unauthenticated", "TOKEN_EXPIRED")
+	get(t, url, withToken(corruptSignature(f.readerToken))).requireJSONError(t, 401, "unauthenticated", "UNAUTHENTICATED")
 
 	f.publishAsWriter(t, "after")
 	resumed := openEventStream(t, http1Client, url, withToken(f.readerToken), withHeader("Last-Event-ID", streams["header"].last.LastEventID))

@@ -13,15 +13,16 @@ const (
 	// long enough for a typical request, and short enough that a health probe queued
 	// behind thousands of connections is accepted within a second.
 	evictionGrace = 10 * time.Millisecond
-	// reservedConns is the number of connections that streams cannot occupy, which
-	// leaves capacity for health probes.
+	// reservedConns is the number of connections that streaming responses cannot occupy,
+	// which leaves capacity for health probes.
 	reservedConns = 64
 )
 
 // connLimiter caps concurrent streams at maxStreams and concurrent HTTP connections at
-// maxStreams+extraConns. At the cap, a new connection evicts the longest-idle connection
-// that has no stream. Waiting instead would let idle clients block health probes and get
-// a healthy server restarted.
+// maxStreams+extraConns. A stream here is a long-lived response: an event stream or a
+// streaming RPC. At the connection cap, a new connection evicts the longest-idle
+// connection that has no stream. Waiting instead would let idle clients block health
+// probes and get a healthy server restarted.
 type connLimiter struct {
 	maxStreams, extraConns int
 

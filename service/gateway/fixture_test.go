@@ -221,7 +221,7 @@ func (r response) field(t *testing.T, keys ...string) (value any) {
 	return value
 }
 
-func (r response) requireProblem(t *testing.T, httpStatus int, code, reason string) (problem transcode.Problem) {
+func (r response) requireJSONError(t *testing.T, httpStatus int, code, reason string) (problem transcode.Problem) {
 	t.Helper()
 	require.NoError(t, json.Unmarshal([]byte(r.body), &problem), r.body)
 	require.Equal(t, []any{httpStatus, code, reason}, []any{r.status, problem.Code, problem.Reason}, r.body)

@@ -129,7 +129,7 @@ func New(lis net.Listener, config Config) *Gateway {
 	protocols.SetHTTP1(true)
 	protocols.SetUnencryptedHTTP2(true)
 	g.server = &http.Server{
-		Handler: harden(http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
+		Handler: withSecurityAndRecovery(http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
 			(*g.handler.Load()).ServeHTTP(response, request)
 		}), logger),
 		Protocols:         &protocols,
@@ -218,8 +218,9 @@ type Backend struct {
 	Serve func(net.Listener)
 	// MaxFrameBytes is the store's payload limit.
 	MaxFrameBytes int
-	// MaxRelays caps the subscriptions that event streams hold on Service. Zero means the
-	// default of [sse.Config].
+	// MaxRelays caps the SSE handler's relays. A relay is one subscription to Service,
+	// shared by all browsers that watch the same stream. Zero means the default of
+	// [sse.Config].
 	MaxRelays int
 }
 

@@ -131,14 +131,14 @@ func TestGateway_RejectsRPCsWhileDraining(t *testing.T) {
 		r = send(t, f.url+"/v1/publish", publishBody("c", "s", "x"))
 		return r.status != http.StatusOK
 	})
-	require.Positive(t, r.requireProblem(t, 503, "unavailable", "DRAINING").RetryIn)
+	require.Positive(t, r.requireJSONError(t, 503, "unavailable", "DRAINING").RetryIn)
 	r = send(t, f.url+publishMethod, publishBody("c", "s", "x"))
 	require.Equal(t, 503, r.status)
 	require.Contains(t, r.body, "DRAINING")
 
 	require.NoError(t, stalled.Close())
 	require.NoError(t, <-drained)
-	send(t, f.url+"/v1/publish", publishBody("c", "s", "x")).requireProblem(t, 503, "unavailable", "DRAINING")
+	send(t, f.url+"/v1/publish", publishBody("c", "s", "x")).requireJSONError(t, 503, "unavailable", "DRAINING")
 }
 
 func TestGateway_SendsJitteredRetryDelay(t *testing.T) {

@@ -17,9 +17,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/gateway/transcode"
 )
 
-// harden adds security headers to every response and recovers from panics. It logs
+// withSecurityAndRecovery adds security headers and recovers from panics. It logs
 // nothing about the request, because the URL and headers may contain credentials.
-func harden(next http.Handler, logger *slog.Logger) http.Handler {
+func withSecurityAndRecovery(next http.Handler, logger *slog.Logger) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		header := w.Header()
 		header.Set("X-Content-Type-Options", "nosniff")

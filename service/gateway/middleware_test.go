@@ -12,10 +12,10 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-func TestHarden_RecoversFromPanics(t *testing.T) {
+func TestWithSecurityAndRecovery_RecoversFromPanics(t *testing.T) {
 	t.Parallel()
 	var logs testenv.Logs
-	server := httptest.NewUnstartedServer(harden(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	server := httptest.NewUnstartedServer(withSecurityAndRecovery(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/partial" {
 			_, _ = io.WriteString(w, "partial")
 			w.(http.Flusher).Flush()
@@ -31,7 +31,7 @@ func TestHarden_RecoversFromPanics(t *testing.T) {
 	for _, client := range []*http.Client{http1Client, newHTTP2Client(t)} {
 		r := roundTrip(t, client, server.URL, "")
 		body, _ := io.ReadAll(r.Body) // the abort may follow the complete body
-		response{status: r.StatusCode, body: string(body)}.requireProblem(t, 500, "internal", "")
+		response{status: r.StatusCode, body: string(body)}.requireJSONError(t, 500, "internal", "")
 
 		body, err := io.ReadAll(roundTrip(t, client, server.URL+"/partial", "").Body)
 		require.Error(t, err, "a partial response must not look complete")
@@ -123,8 +123,8 @@ func TestLoopbackOnly_CoversAllRoutes(t *testing.T) {
 		"/console/":        "",
 		"/v1/streams/c/s":  "",
 	} {
-		send(t, f.url+path, body, withHost("attacker.example:7480")).requireProblem(t, 403, "permission_denied", "")
-		send(t, f.url+path, body, withHeader("Origin", attacker)).requireProblem(t, 403, "permission_denied", "")
+		send(t, f.url+path, body, withHost("attacker.example:7480")).requireJSONError(t, 403, "permission_denied", "")
+		send(t, f.url+path, body, withHeader("Origin", attacker)).requireJSONError(t, 403, "permission_denied", "")
 		assert.Equal(t, 200, roundTrip(t, http1Client, f.url+path, body, withHeader("Origin", allowed)).StatusCode, path)
 	}
 

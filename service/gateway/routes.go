@@ -19,12 +19,13 @@ const (
 	signPath    = "/v1/signed-url"
 )
 
-// router maps URL paths to the handlers of an attached gateway.
+// router maps URL paths to the handlers of a gateway that is connected to its backend.
 type router struct {
 	// health serves /healthz and /livez.
 	health http.Handler
 	events *sse.Handler
-	// transcoder serves REST, Connect, gRPC-Web and gRPC. It is nil on an edge.
+	// transcoder serves REST, Connect, gRPC-Web and gRPC. It is nil in "fanfare edge",
+	// which serves only event streams.
 	transcoder *transcode.Handler
 	access     *authorizer
 	origins    []string

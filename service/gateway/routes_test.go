@@ -29,7 +29,7 @@ func TestREST_ServesUnaryRPCs(t *testing.T) {
 	t.Parallel()
 	api := newFixture(t, Config{}).url + "/v1"
 	const query, closeBody = "?channel=c&scope=s", `{"channel": "c", "scope": "s"}`
-	get(t, api+"/stream"+query).requireProblem(t, 404, "not_found", "STREAM_NOT_FOUND")
+	get(t, api+"/stream"+query).requireJSONError(t, 404, "not_found", "STREAM_NOT_FOUND")
 	require.Empty(t, get(t, api+"/frames"+query).field(t, "frames"))
 	require.Equal(t, true, send(t, api+"/close", closeBody).field(t, "alreadyClosed"))
 
@@ -51,7 +51,7 @@ func TestREST_ServesUnaryRPCs(t *testing.T) {
 	require.Equal(t, "7", get(t, api+"/policy?channel=c").field(t, "effective", "backlog"))
 	require.Len(t, get(t, api+"/policies").field(t, "policies"), 1)
 
-	send(t, api+"/publish", `{"frame": {"channel": "c", "scope": "s", "expectedSequence": "7"}}`).requireProblem(t, 409, "aborted", "EXPECTATION_FAILED")
+	send(t, api+"/publish", `{"frame": {"channel": "c", "scope": "s", "expectedSequence": "7"}}`).requireJSONError(t, 409, "aborted", "EXPECTATION_FAILED")
 	closed := send(t, api+"/close", closeBody)
 	require.Equal(t, false, closed.field(t, "alreadyClosed"))
 	require.Equal(t, "2", closed.field(t, "last", "sequence"))
@@ -81,7 +81,7 @@ func TestREST_InvalidFields(t *testing.T) {
 		{"invalid number", "/v1/frames?channel=c&limit=many", "", "limit", "limit"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			problem := send(t, f.url+tc.path, tc.body).requireProblem(t, 400, "invalid_argument", "INVALID_FIELD")
+			problem := send(t, f.url+tc.path, tc.body).requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
 			require.Equal(t, tc.field, problem.Field)
 			require.Contains(t, problem.Message, tc.inMessage)
 		})
@@ -118,7 +118,7 @@ func TestRouter_ProtocolErrorsAreJSON(t *testing.T) {
 		{"signed URLs disabled", signPath, nil, 404, "unimplemented", "--signed-url-key-file"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			problem := send(t, f.url+tc.path, "{}", tc.option).requireProblem(t, tc.status, tc.code, "")
+			problem := send(t, f.url+tc.path, "{}", tc.option).requireJSONError(t, tc.status, tc.code, "")
 			require.Contains(t, problem.Message, tc.inMessage)
 		})
 	}
@@ -313,7 +313,7 @@ func TestOpenAPI_MatchesRoutes(t *testing.T) {
 	})
 	t.Run("event stream parameters", func(t *testing.T) {
 		// The error for an unknown parameter ends with a list of the valid ones.
-		problem := get(t, f.url+"/v1/streams?channel=c&bogus=1", token).requireProblem(t, 400, "invalid_argument", "INVALID_FIELD")
+		problem := get(t, f.url+"/v1/streams?channel=c&bogus=1", token).requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
 		valid := strings.Split(regexp.MustCompile(`(\w+, )+\w+$`).FindString(problem.Message), ", ")
 		require.ElementsMatch(t, valid, doc.queryParameters("/v1/streams"))
 		require.ElementsMatch(t, valid, append(doc.queryParameters("/v1/streams/{channel}/{scope}"), "channel", "scope", "stream"))
@@ -330,7 +330,7 @@ func TestUnavailableHandler(t *testing.T) {
 
 	t.Run("RPCs get a retryable error", func(t *testing.T) {
 		r := send(t, server.URL+"/v1/publish", "{}")
-		problem := r.requireProblem(t, 503, "unavailable", "STORE_UNAVAILABLE")
+		problem := r.requireJSONError(t, 503, "unavailable", "STORE_UNAVAILABLE")
 		require.Equal(t, "starting", problem.Message)
 		require.Equal(t, 1.0, problem.RetryIn)
 		require.Equal(t, "1", r.header.Get("Retry-After"))

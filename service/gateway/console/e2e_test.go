@@ -71,7 +71,7 @@ func TestConsole_PublishAndWatchFirstStream(t *testing.T) {
 	stop := s.subscribe(lobby, 3)
 	s.publish(textFrame("chat/messages", "lobby", "hello from a client"))
 	page.Wait("the client's frame", hasText(".tail-list > li", "hello from a client"))
-	page.Wait("three subscribers plus the tail", statValue("Subscribers")+" === '4'", statValue("Subscribers"))
+	page.Wait("three subscribers plus the console's own subscription", statValue("Subscribers")+" === '4'", statValue("Subscribers"))
 	page.Wait("the new head", statValue("Head")+".endsWith('-2')")
 	stop()
 	page.Wait("the subscriber count to drop", statValue("Subscribers")+" === '1'", statValue("Subscribers"))
@@ -477,8 +477,8 @@ func TestConsole_FitsPhoneScreen(t *testing.T) {
 			require.Empty(t, small, "undersized touch targets in %s", view.route)
 		}
 	}
-	hostileNames := fmt.Sprintf("#/stream?channel=%s&scope=%s", url.QueryEscape(hostile.channel), url.QueryEscape(hostile.scope))
-	page.Navigate(s.url + "/console/" + hostileNames)
+	hostileRoute := fmt.Sprintf("#/stream?channel=%s&scope=%s", url.QueryEscape(hostile.channel), url.QueryEscape(hostile.scope))
+	page.Navigate(s.url + "/console/" + hostileRoute)
 	page.Wait("the frame", `document.querySelector(".tail-list summary")`)
 	page.Click(".tail-list summary")
 	page.Wait("the frame details", `document.querySelector(".tail-details pre")`)

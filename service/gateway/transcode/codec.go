@@ -71,8 +71,8 @@ func methodTypes(fullMethod string) (request, response protoreflect.MessageType)
 	return request, response
 }
 
-// jsonCodec wraps vanguard's codec to report decoding errors as INVALID_ARGUMENT and to
-// produce deterministic output.
+// jsonCodec wraps the JSON codec of the vanguard transcoding library to report decoding
+// errors as INVALID_ARGUMENT and to produce deterministic output.
 type jsonCodec struct{ vanguard.JSONCodec }
 
 func newJSONCodec(types vanguard.TypeResolver, discardUnknown bool) vanguard.Codec {

@@ -155,8 +155,8 @@ func writeProblem(w http.ResponseWriter, httpStatus int, p Problem) {
 	_, _ = w.Write(append(body, '\n'))
 }
 
-// withRESTErrors rewrites vanguard's REST errors, which are either a JSON
-// google.rpc.Status or plain text, as Problems.
+// withRESTErrors converts the REST errors of the vanguard transcoding library to
+// [Problem] bodies. vanguard writes either a JSON google.rpc.Status or plain text.
 func withRESTErrors(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		e := &errorWriter{ResponseWriter: w}

@@ -24,8 +24,9 @@ import (
 )
 
 // annotateService returns the FanfareService descriptor with the HTTP rules attached as
-// method options. vanguard.WithRules is not usable, because it matches selectors by
-// prefix and would apply the rule for Publish to PublishBatch.
+// method options. The WithRules option of vanguard, the transcoding library, is not
+// usable, because it matches selectors by prefix and would apply the rule for Publish to
+// PublishBatch.
 func annotateService(rulesJSON []byte) (protoreflect.ServiceDescriptor, error) {
 	var rules annotations.Http
 	if err := protojson.Unmarshal(rulesJSON, &rules); err != nil {

@@ -190,7 +190,8 @@ type jsonStreamWriter struct {
 	// remaining is the number of bytes of the current message still to be received.
 	remaining int64
 	// dropping is set when a message exceeds the memory limit. All later messages are
-	// dropped too, so that the client never sees a gap.
+	// dropped too, so that the client can resume from its last position without skipping a
+	// message.
 	dropping bool
 }
 

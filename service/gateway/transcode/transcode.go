@@ -46,7 +46,8 @@ const (
 	// maxUnaryCalls caps concurrent unary calls, and thereby the memory held by
 	// responses (up to several MiB each) that clients read slowly.
 	maxUnaryCalls = 256
-	// defaultAcquireTimeout limits each wait for a call slot or for request memory.
+	// defaultAcquireTimeout limits each wait for one of the maxUnaryCalls call slots or for
+	// request memory.
 	defaultAcquireTimeout = 5 * time.Second
 	// requestMemoryBytes caps the total size of buffered request bodies.
 	requestMemoryBytes = 128 << 20

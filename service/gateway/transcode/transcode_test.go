@@ -154,7 +154,7 @@ func (f *fixture) postJSON(t *testing.T, path, body string, headers ...string) r
 	return f.post(t, path, "application/json", strings.NewReader(body), headers...)
 }
 
-func (r result) requireProblem(t *testing.T, httpStatus int, code, reason string) {
+func (r result) requireJSONError(t *testing.T, httpStatus int, code, reason string) {
 	t.Helper()
 	require.Equal(t, []any{httpStatus, code, reason}, []any{r.status, r.Code, r.Reason}, r.body)
 }
@@ -238,7 +238,7 @@ func TestHandler_AuthorizesBeforeReadingBody(t *testing.T) {
 		return nil
 	}})
 	f.requireRejectedBeforeBodyRead(t, "/v1/publish", "application/json", 401)
-	f.postJSON(t, "/v1/publish", "{}").requireProblem(t, 401, "unauthenticated", "UNAUTHENTICATED")
+	f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 401, "unauthenticated", "UNAUTHENTICATED")
 	require.Equal(t, 200, f.postJSON(t, "/v1/publish", "{}", "Authorization", "Bearer token").status)
 	for _, protocol := range browserProtocols {
 		client := connect.NewClient[fanfarev1.PublishRequest, fanfarev1.PublishResponse](f.client, f.url+publishMethod, protocol)
@@ -251,7 +251,7 @@ func TestHandler_AuthorizesBeforeReadingBody(t *testing.T) {
 
 	// A public method needs no token, so the request reaches the fake server, which does
 	// not implement it. Its request size limit is lower.
-	f.postJSON(t, healthMethod, "{}").requireProblem(t, 501, "unimplemented", "")
+	f.postJSON(t, healthMethod, "{}").requireJSONError(t, 501, "unimplemented", "")
 	require.Equal(t, 413, f.postJSON(t, healthMethod, paddedJSON(maxSmallBodyBytes+1)).status)
 }
 
@@ -261,7 +261,7 @@ func TestHandler_LimitsRequestMemory(t *testing.T) {
 	memory := newMemoryLimiter(64 << 10)
 	f.handler.requestMemory, f.handler.acquireTimeout = memory, 500*time.Millisecond
 	r := f.postJSON(t, "/v1/publish", paddedJSON(64<<10))
-	r.requireProblem(t, 503, "unavailable", "LIMIT_REACHED")
+	r.requireJSONError(t, 503, "unavailable", "LIMIT_REACHED")
 	require.Positive(t, r.RetryIn)
 	requireMemoryReleased(t, memory)
 }
@@ -271,7 +271,7 @@ func TestHandler_LimitsConcurrentUnaryCalls(t *testing.T) {
 	f := newFixture(t, fakeServer{}, Config{})
 	f.handler.acquireTimeout = 500 * time.Millisecond
 	require.True(t, f.handler.unarySlots.TryAcquire(maxUnaryCalls))
-	f.postJSON(t, "/v1/publish", "{}").requireProblem(t, 503, "unavailable", "LIMIT_REACHED")
+	f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 503, "unavailable", "LIMIT_REACHED")
 	f.handler.unarySlots.Release(1)
 	for range 2 {
 		require.Equal(t, 200, f.postJSON(t, "/v1/publish", "{}").status)
@@ -286,8 +286,8 @@ func TestHandler_LimitsDecompressedSize(t *testing.T) {
 	// Concatenated gzip members form a valid stream, and are cheaper to produce.
 	compressed := slices.Concat(compress(t, "{}"), bytes.Repeat(compress(t, strings.Repeat(" ", 64<<10)), len(large)>>16+1))
 	for _, path := range []string{"/v1/publish", publishMethod} {
-		f.postJSON(t, path, large).requireProblem(t, 413, "invalid_argument", "INVALID_FIELD")
-		f.postJSON(t, path, string(compressed), "Content-Encoding", "gzip").requireProblem(t, 413, "invalid_argument", "INVALID_FIELD")
+		f.postJSON(t, path, large).requireJSONError(t, 413, "invalid_argument", "INVALID_FIELD")
+		f.postJSON(t, path, string(compressed), "Content-Encoding", "gzip").requireJSONError(t, 413, "invalid_argument", "INVALID_FIELD")
 	}
 	body := bytes.NewReader(withEnvelope(flagCompressed, compressed))
 	f.post(t, publishMethod, "application/grpc-web+json", body, "Grpc-Encoding", "gzip").requireCode(t, connect.CodeInvalidArgument)
@@ -301,7 +301,7 @@ func TestHandler_RejectsInvalidGzip(t *testing.T) {
 	for _, path := range []string{"/v1/publish", publishMethod} {
 		require.Equal(t, 200, f.postJSON(t, path, valid, "Content-Encoding", "gzip").status)
 		for _, body := range []string{"{}", paddedJSON(100), valid[:len(valid)/2]} {
-			f.postJSON(t, path, body, "Content-Encoding", "gzip").requireProblem(t, 400, "invalid_argument", "INVALID_FIELD")
+			f.postJSON(t, path, body, "Content-Encoding", "gzip").requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
 		}
 	}
 }
@@ -317,7 +317,7 @@ func TestHandler_RejectsMalformedMessages(t *testing.T) {
 	}
 
 	r := f.postJSON(t, "/v1/publish", `{"frame": {"expectedSequence": "`+strings.Repeat("9", 100_000)+`"}}`)
-	r.requireProblem(t, 400, "invalid_argument", "INVALID_FIELD")
+	r.requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
 	require.Less(t, len(r.Message), 1024, "the quoted value must be truncated")
 	for name := range r.header {
 		require.NotContains(t, name, "Grpc-", "REST errors must not carry gRPC headers")
@@ -336,19 +336,19 @@ func TestHandler_UnaryTimeout(t *testing.T) {
 			f := newFixture(t, fakeServer{}, config)
 			stalled, w := io.Pipe()
 			defer w.Close()
-			f.post(t, call.path, call.contentType, stalled).requireProblem(t, 408, "deadline_exceeded", "")
+			f.post(t, call.path, call.contentType, stalled).requireJSONError(t, 408, "deadline_exceeded", "")
 		})
 	}
 	t.Run("waiting for a slot", func(t *testing.T) {
 		t.Parallel()
 		f := newFixture(t, fakeServer{}, config)
 		require.True(t, f.handler.unarySlots.TryAcquire(maxUnaryCalls))
-		f.postJSON(t, "/v1/publish", "{}").requireProblem(t, 504, "deadline_exceeded", "")
+		f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 504, "deadline_exceeded", "")
 	})
 	t.Run("waiting for the server", func(t *testing.T) {
 		t.Parallel()
 		f := newFixture(t, fakeServer{beforeReturn: blockUntilDone}, config)
-		f.postJSON(t, "/v1/publish", "{}").requireProblem(t, 504, "deadline_exceeded", "")
+		f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 504, "deadline_exceeded", "")
 	})
 }
 

@@ -38,7 +38,7 @@ const (
 )
 
 // callState is per-call state shared by Handler and the upstream proxy. It is passed
-// through vanguard in the request context.
+// through vanguard, the transcoding library, in the request context.
 type callState struct {
 	// needsValidation is true for binary requests, which vanguard forwards without decoding.
 	needsValidation bool
@@ -129,8 +129,9 @@ func (u *upstream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 // withDeadline applies the earlier of the client's timeout and the context's deadline to
-// both the context and the Grpc-Timeout header. The server's deadline must not come
-// first: it would reset the stream, which looks like a lost connection.
+// both the context and the Grpc-Timeout header. The server's deadline must not expire
+// before the context's, or the server would reset the stream, which looks like a lost
+// connection.
 func withDeadline(r *http.Request) (*http.Request, context.CancelFunc) {
 	timeout, hasTimeout := parseGRPCTimeout(r.Header.Get("Grpc-Timeout"))
 	deadline, ok := r.Context().Deadline()

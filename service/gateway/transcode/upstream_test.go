@@ -77,7 +77,7 @@ func TestUpstream_DialFailure(t *testing.T) {
 
 	f = failWith(statusWithReason(codes.Unavailable, "DRAINING", "shutting down").Err())
 	r := f.postJSON(t, "/v1/publish", "{}")
-	r.requireProblem(t, 503, "unavailable", "DRAINING")
+	r.requireJSONError(t, 503, "unavailable", "DRAINING")
 	require.Equal(t, "shutting down", r.Message)
 }
 
@@ -91,8 +91,8 @@ func TestUpstream_ConnectionLostDuringUnaryCall(t *testing.T) {
 		}}, Config{})
 		return f.postJSON(t, path, "{}")
 	}
-	call("/v1/publish").requireProblem(t, 500, "unknown", "OUTCOME_UNKNOWN")
-	call(getStreamMethod).requireProblem(t, 503, "unavailable", "")
+	call("/v1/publish").requireJSONError(t, 500, "unknown", "OUTCOME_UNKNOWN")
+	call(getStreamMethod).requireJSONError(t, 503, "unavailable", "")
 }
 
 func TestUpstream_ConnectionLostDuringStream(t *testing.T) {

@@ -63,7 +63,7 @@ export function CloseDialog({ stream, onDone }: { stream: Stream; onDone: (close
       </p>
       <p>
         All subscriptions will end after receiving the remaining frames, and the backlog can no longer be replayed. The
-        next publish reopens the stream with a new epoch. The current head is{' '}
+        next publish reopens the stream at sequence 1. The newest position is{' '}
         <code class="position">{formatPosition(stream.head)}</code>.
       </p>
       {error !== '' && (

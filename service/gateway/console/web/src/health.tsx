@@ -148,8 +148,8 @@ export function HealthView() {
         <h2 id="stats-title">Statistics</h2>
         <dl class="stats replica-stats">
           <Stat name="Subscriptions">{formatCount(h.hub.subscribers)}</Stat>
-          <Stat name="Resident streams">{formatCount(h.hub.streams)}</Stat>
-          <Stat name="Tail cache">{formatBytes(h.hub.tail_bytes)}</Stat>
+          <Stat name="Streams in memory">{formatCount(h.hub.streams)}</Stat>
+          <Stat name="Frame cache">{formatBytes(h.hub.tail_bytes)}</Stat>
           <Stat name="Replay buffers">{formatBytes(h.hub.page_bytes)}</Stat>
           <Stat name="Published frames">{formatCount(h.published)}</Stat>
           <Stat name="Received for fan-out">{formatCount(h.hub.frames)}</Stat>
@@ -161,10 +161,10 @@ export function HealthView() {
         <details class="about">
           <summary>About these numbers</summary>
           <p>
-            Heads and backlogs come from the database; all other numbers cover only this replica since it started. The
-            console refreshes every 2 seconds while visible. Tables show rates averaged over 10 seconds, and charts show
-            one point per refresh. Per-stream rates exclude ephemeral frames. <i>Lag</i> is the number of durable frames
-            not yet sent to a stream’s slowest subscriber.
+            Stream positions and backlog sizes come from the database; all other numbers cover only this replica since
+            it started. The console refreshes every 2 seconds while visible. Tables show rates averaged over 10 seconds,
+            and charts show one point per refresh. Per-stream rates exclude ephemeral frames. <i>Lag</i> is the number
+            of durable frames not yet sent to a stream’s slowest subscriber.
           </p>
         </details>
       </section>

@@ -24,8 +24,8 @@ export function Overview({ compact }: { compact?: boolean }) {
         <Tile label="Published" value={formatRate(published.rate())} unit="/s" hint="through this replica" />
         <Tile label="Live" value={formatRate(liveFrames.rate())} unit="/s" hint="frames received for fan-out" />
         <Tile label="Subscribers" value={h ? abbreviate(h.hub.subscribers) : '–'} hint="on this replica" />
-        <Tile label="Resident streams" value={h ? abbreviate(h.hub.streams) : '–'} hint="in memory" />
-        <Tile label="Tail cache" value={h ? formatBytes(h.hub.tail_bytes) : '–'} hint="newest frames, in memory" />
+        <Tile label="Streams" value={h ? abbreviate(h.hub.streams) : '–'} hint="in memory" />
+        <Tile label="Frame cache" value={h ? formatBytes(h.hub.tail_bytes) : '–'} hint="newest frames, in memory" />
       </dl>
       <div class="charts">
         <Chart

@@ -15,12 +15,14 @@ export interface StreamName {
 export interface Stream {
   channel: string;
   scope?: string;
+  /** The newest position. */
   head?: Position;
   oldest?: string;
   closed?: boolean;
   subscribers?: number;
   created?: string;
   updated?: string;
+  /** The number of durable frames not yet sent to the slowest subscriber. */
   behind?: string;
 }
 
@@ -93,7 +95,7 @@ export function publish(frame: FrameInput): Promise<Published> {
   return post<Published>('v1/publish', { frame });
 }
 
-/** Closes the stream only if it still has the given epoch. */
+/** Closes the stream only if it still has the given epoch, which changes when a stream reopens. */
 export function closeStream(name: StreamName, epoch: string): Promise<{ last?: Position; alreadyClosed?: boolean }> {
   return post('v1/close', { ...name, expectedEpoch: epoch });
 }

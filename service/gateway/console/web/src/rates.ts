@@ -1,4 +1,4 @@
-// Derives rates from polled counters, such as a stream's head sequence.
+// Derives rates from polled counters, such as a stream's newest sequence number.
 
 /** A counter value with its performance.now() timestamp. */
 export interface Reading {

@@ -58,7 +58,7 @@ export class Tail {
   private timer = 0;
   private subscription: Subscription | undefined;
   private attempt = 0;
-  /** The latest subscription's start, reused if it has no position yet. */
+  /** Where the latest subscription started. Used to resubscribe if no position was received. */
   private start: Start = { last: initialFrames };
 
   constructor(private readonly name: StreamName) {}
@@ -131,7 +131,7 @@ export class Tail {
           : this.addNote('gap', `Frames are missing between ${gap.requested} and ${gap.resumeAfter}: ${gap.reason}.`),
       onclosed: ({ last }) => {
         this.addNote('note', `The stream was closed after ${last ?? 'its last frame'}. Waiting for it to reopen.`);
-        // Closing ends the subscription, so start a new one for the next epoch.
+        // Closing ends the subscription, so start a new one that waits for the stream to reopen.
         this.unsubscribe();
         void this.open({ from: 'live' });
       },
