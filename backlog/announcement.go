@@ -25,7 +25,7 @@ const (
 
 // Announcement notifies every replica of a committed change to one stream.
 //
-// For durable frames the table is the source of truth, so receivers must tolerate lost,
+// For durable frames the store is the source of truth, so receivers must tolerate lost,
 // late, duplicate and reordered announcements. An ephemeral frame exists only in its
 // announcement, so its loss must be reported to subscribers.
 //

@@ -47,7 +47,8 @@ type Store interface {
 
 	// SetPolicy replaces the policy for p's channel or prefix, or removes it if p sets
 	// no bounds. The new bounds apply to replay immediately; frames outside them are
-	// deleted after the store's grace period. It may return ErrTooManyPolicies.
+	// deleted after the store's grace period, which lets running subscriptions finish
+	// reading them. It may return ErrTooManyPolicies.
 	SetPolicy(ctx context.Context, p Policy) error
 
 	// Run commits submitted publications and enforces retention until ctx ends. It then

@@ -381,7 +381,8 @@ func testEphemeralBatchExpectations(h *harness) {
 	h.publish(withExpectedHead(durable(fresh, "1"), 0, 0))
 }
 
-// A duplicate batch must not republish its ephemeral frames, although they have no keys.
+// A duplicate batch must not republish its ephemeral frames, although they have no
+// idempotency keys.
 func testEphemeralBatchDuplicates(h *harness) {
 	a, b, durableOnly, closed, fresh := streamName("retry", "a"), streamName("retry", "b"), streamName("retry", "plain"), streamName("retry", "closed"), streamName("retry", "fresh")
 	batch := []backlog.Publication{ephemeral(b, "x"), keyed(a, "1", "x"), ephemeral(a, "y"), keyed(a, "2", "y"), ephemeral(b, "z")}
@@ -395,7 +396,8 @@ func testEphemeralBatchDuplicates(h *harness) {
 		want.Duplicate = !batch[i].Ephemeral
 		equal(h, fmt.Sprintf("outcome %d", i), o, want)
 	}
-	// These ephemeral frames would create, flag or reopen their streams if published.
+	// These ephemeral frames would, if published, create a stream, set its Ephemeral flag
+	// or reopen it.
 	outcomes := h.publishBatch([]backlog.Publication{
 		ephemeral(fresh, "x"), ephemeral(durableOnly, "x"), ephemeral(closed, "x"), batch[1], ephemeral(fresh, "x"), batch[3], ephemeral(closed, "x"),
 	})

@@ -425,7 +425,8 @@ func testDuplicateBeforeExpectation(h *harness) {
 	equal(h, "position", h.expectDuplicate(p), first)
 }
 
-// Concurrent publishes with the same key store one frame and all return its position.
+// Concurrent publishes with the same idempotency key store one frame and all return its
+// position.
 func testKeyRace(h *harness) {
 	const publishers, keys = 8, 10
 	stream := streamName("race")

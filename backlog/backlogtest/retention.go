@@ -21,7 +21,8 @@ var boundTests = []test{
 	{"TrimmingWhilePaging", testTrimWhilePaging},
 }
 
-// The base advances with every publish, regardless of when rows are deleted.
+// The base (the position before the oldest replayable frame) advances with every publish,
+// regardless of when rows are deleted.
 func testBacklog(h *harness) {
 	stream := streamName("backlog")
 	h.setBounds(backlog.Bounds{Backlog: 5})

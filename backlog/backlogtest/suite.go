@@ -206,7 +206,8 @@ func pageAfter(stream backlog.StreamName, after backlog.Position) backlog.PageRe
 	return backlog.PageRequest{Stream: stream, After: after, MaxFrames: 1 << 20, MaxBytes: 1 << 30}
 }
 
-// asEstablished marks r as coming from an established subscription.
+// asEstablished marks r as coming from a subscription that has already started, and so
+// may read stored frames outside the backlog.
 func asEstablished(r backlog.PageRequest, streamEpoch uint64) backlog.PageRequest {
 	r.SubscriptionEstablished, r.StreamEpoch = true, streamEpoch
 	return r

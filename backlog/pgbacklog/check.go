@@ -197,7 +197,7 @@ const objectsSQL = `
 	    from unnest(array['_origin()', '_publish(text[],text[],bytea[],text[],text[],text[],text[],bigint[],bigint[],boolean[],text,int)',
 	                      '_batch_frame(text,text,bytea,text,text,text,uuid,int)',
 	                      '_batch_frames(text[],text[],int[],bigint[],uuid[],int[],int[],uuid[],text[],text[],bytea[],text[],text[],text[],int)',
-	                      '_close(text,text,bigint,int)', '_await_stream(text,text,int)', '_first_locked_stream(text[],text[])', '_trim(text,text)', '_held_since(text,text,timestamptz)', '_policy(text)', '_last_used_update_interval()',
+	                      '_close(text,text,bigint,int)', '_await_stream(text,text,int)', '_first_locked_stream(text[],text[])', '_trim(text,text)', '_earliest_recent_tx_start(text,text,timestamptz)', '_policy(text)', '_last_used_update_interval()',
 	                      '_set_policy(text,boolean,bigint,interval,interval,int)', '_set_default_backlog(bigint,int)']) signature)`
 
 // queryNames runs a single-column query with schema as its parameter.

@@ -24,7 +24,8 @@ type committerConfig struct {
 	// MaxQueuedFrames and MaxQueuedBytes limit all unfinished items, including those in
 	// flight. Defaults: 10,000 frames, 64 MiB. To keep locked streams from starving the
 	// rest, one lane may use a quarter of each limit. All lanes together may use half,
-	// as may all operations together. An operation counts as one frame.
+	// as may all operations together. An item is a queued publication or operation. An
+	// operation (an atomic batch or a close) counts as one frame.
 	MaxQueuedFrames int
 	MaxQueuedBytes  int64
 	// Lanes is the number of lane workers, each using one connection; default 8.
@@ -36,8 +37,8 @@ type committerConfig struct {
 	// TxTimeout limits one transaction, whose outcome is then unknown; default 30 s.
 	TxTimeout time.Duration
 	// RetryTimeout applies to callers without a deadline. It limits the retries of a
-	// keyed publication after an unknown outcome, and the total time of an operation;
-	// default 30 s.
+	// publication with an idempotency key whose commit may or may not have succeeded, and
+	// the total time of an operation; default 30 s.
 	RetryTimeout time.Duration
 }
 
@@ -82,7 +83,7 @@ type committer struct {
 	// runTx is runPublish, except in tests.
 	runTx txFunc
 	// Schema-qualified statements.
-	publishSQL, batchFrameSQL, batchFramesSQL, closeSQL, awaitSQL, firstLockedSQL, setPolicySQL string
+	publishSQL, batchFrameSQL, batchFramesSQL, closeSQL, awaitStreamSQL, firstLockedSQL, setPolicySQL string
 	// fastPathDisabled disables the fast path once the role's default isolation level has
 	// turned out not to be READ COMMITTED.
 	fastPathDisabled atomic.Bool
@@ -140,10 +141,10 @@ func newCommitter(pool *pgxpool.Pool, cfg committerConfig, logger *slog.Logger) 
 		logger:         logger,
 		publishSQL:     "select status, epoch, sequence from " + schema + publishCall,
 		batchFrameSQL:  "select " + schema + batchFrameCall,
-		batchFramesSQL: "select epoch, before, status, fallback_epoch, fallback_sequence from " + schema + batchFramesCall,
+		batchFramesSQL: "select epoch, previous_head, status, fallback_epoch, fallback_sequence from " + schema + batchFramesCall,
 		closeSQL:       "select outcome, epoch, sequence from " + schema + closeCall,
 		setPolicySQL:   "select " + schema + setPolicyCall,
-		awaitSQL:       "select " + schema + awaitCall,
+		awaitStreamSQL: "select " + schema + awaitStreamCall,
 		firstLockedSQL: "select " + schema + firstLockedCall,
 		operationSlots: make(slots, cfg.BatchConns),
 		policySlot:     make(slots, policyConns),

@@ -24,8 +24,7 @@ const sharedPublishConns = 2
 // policyConns is 1 because the schema serializes policy changes anyway.
 const policyConns = 1
 
-// publishConns returns the size of the publish pool. The shared queue uses one
-// connection.
+// publishConns returns the size of the publish pool. Group commit uses one connection.
 func (c Config) publishConns() int {
 	return 1 + c.Lanes + c.BatchConns + policyConns + sharedPublishConns
 }

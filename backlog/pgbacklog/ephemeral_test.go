@@ -65,7 +65,8 @@ func readAnnouncements(t *testing.T, conn *pgx.Conn, n int) []backlog.Announceme
 	return all
 }
 
-// splitEntry reassembles an entry, checking the format more strictly than the listener.
+// splitEntry reassembles an announcement that was split across several notifications,
+// checking the format more strictly than the listener.
 type splitEntry struct {
 	transaction     string // backend PID and transaction ID
 	id, next, parts int
@@ -289,8 +290,8 @@ func (p *sqlPublisher) publish(ctx context.Context, delay time.Duration, frames 
 	return errors.Join(err, p.exec(ctx, `select pg_sleep($1)`, delay.Seconds()), p.exec(ctx, "commit"))
 }
 
-// After a lost response, a batch is retried only if its durable frames have keys. In
-// neither case is an ephemeral frame announced twice.
+// After a lost response, a batch is retried only if its durable frames have idempotency
+// keys. In neither case is an ephemeral frame announced twice.
 func TestEphemeral_ResponseLost(t *testing.T) {
 	t.Parallel()
 	s, proxy, url := startBehindProxy(t)

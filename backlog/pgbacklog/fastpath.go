@@ -12,8 +12,8 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 )
 
-// The fast path publishes batches of durable frames without keys or expectations. It
-// uses specialized SQL functions and an implicit transaction.
+// The fast path publishes batches of durable frames without idempotency keys or expected
+// positions. It uses specialized SQL functions and an implicit transaction.
 
 // Calls to the fast path's SQL functions, without the schema name.
 const (
@@ -136,7 +136,9 @@ func newFastPathParams(items []*item) fastPathParams {
 
 var errResultLength = errors.New("unexpected result from _batch_frames: wrong number of frames or streams")
 
-// results maps the output of _batch_frames back to the order of the items.
+// results maps the output of _batch_frames back to the order of the items. A null
+// previousHead means that the stream fell back to the general _publish function. The last
+// three arguments hold the results for the frames of those streams.
 func (p *fastPathParams) results(epoch, previousHead []pgtype.Int8, status []int16, fallbackEpoch, fallbackSequence []pgtype.Int8) ([]result, error) {
 	if len(epoch) != len(p.count) || len(previousHead) != len(p.count) || len(fallbackEpoch) != len(status) || len(fallbackSequence) != len(status) {
 		return nil, errResultLength

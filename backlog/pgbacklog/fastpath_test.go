@@ -168,8 +168,9 @@ func TestFastPath_Trims(t *testing.T) {
 	}
 }
 
-// Changes to settings and announcement_keys must reach the denormalized copy. Otherwise
-// announcements could be signed with a deleted key, which replicas would reject.
+// Changes to settings and announcement_keys must reach their copy in announcement_config.
+// Otherwise announcements could be signed with a deleted key, which replicas would
+// reject.
 func TestAnnounce_UsesCurrentSettingsAndKeys(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)

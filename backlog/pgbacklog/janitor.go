@@ -36,28 +36,33 @@ type janitorStatements struct {
 // from the schema's other advisory locks.
 const janitorLockSQL = `select pg_try_advisory_xact_lock(hashtextextended($1::text, 3))`
 
-// sweepKeysSQL deletes up to $1 expired keys. Cutoffs use now() because the volatile
-// clock_timestamp() cannot bound an index scan.
+// sweepKeysSQL deletes up to $1 expired idempotency keys. Cutoffs use now() because the
+// volatile clock_timestamp() cannot bound an index scan.
 const sweepKeysSQL = `
 delete from fanfare.idempotency_keys
  where ctid = any (array(
    select k.ctid from fanfare.idempotency_keys k
     where k.created < now() - (select idempotency_window from fanfare.settings) order by k.created limit $1::int))`
 
+// sweepLateCommitsSQL deletes up to $1 expired rows of late_commits. That table records
+// long application transactions, so that the grace period of their frames can start at
+// commit. "started <> committed" is always true and selects a partial index.
 const sweepLateCommitsSQL = `
 delete from fanfare.late_commits
  where ctid = any (array(
    select l.ctid from fanfare.late_commits l
     where l.started <> l.committed and l.committed < now() - (select grace from fanfare.settings) order by l.committed limit $1::int))`
 
-// sweepRetiredSQL processes up to $1 retired epochs whose grace period has ended. It
-// deletes the oldest 1,000 frames of each, removes those left empty, and returns the
-// number processed.
+// sweepRetiredSQL processes up to $1 retired epochs (earlier epochs of reopened streams)
+// whose grace period has ended. It deletes the oldest 1,000 frames of each, removes the
+// epochs left empty, and returns the number processed. The "floor" column is the highest
+// deleted sequence number. The second condition keeps an epoch if the transaction that
+// retired it committed within the grace period.
 const sweepRetiredSQL = `
 with retired as materialized (
   select r.* from fanfare.retired_streams r
    where r.retired < now() - (select grace from fanfare.settings)
-     and r.retired < fanfare._held_since(r.channel, r.scope, now() - (select grace from fanfare.settings))
+     and r.retired < fanfare._earliest_recent_tx_start(r.channel, r.scope, now() - (select grace from fanfare.settings))
    order by r.retired limit $1::int for update skip locked),
 deleted as (
   delete from fanfare.channel_frames f using retired r
@@ -119,7 +124,8 @@ delete from fanfare.streams
 
 // A janitor deletes expired idempotency keys, frames, retired epochs and empty streams.
 // It complements the trimming that publishes do on busy streams, and never waits for a
-// row lock.
+// row lock. Frames are kept for at least the grace period (settings.grace), so that
+// running subscriptions can finish reading them.
 type janitor struct {
 	pool     *pgxpool.Pool
 	sql      janitorStatements
@@ -177,7 +183,7 @@ func (j *janitor) sweep(ctx context.Context) error {
 		do    func(context.Context) error
 	}{
 		{"remove idempotency keys", func(ctx context.Context) error { return j.deleteInBatches(ctx, j.sql.keys) }},
-		{"remove late commits", func(ctx context.Context) error { return j.deleteInBatches(ctx, j.sql.lateCommits) }},
+		{"remove expired records of long transactions", func(ctx context.Context) error { return j.deleteInBatches(ctx, j.sql.lateCommits) }},
 		{"remove retired epochs", j.sweepRetired},
 		{"trim and remove streams", j.sweepStreams},
 	} {

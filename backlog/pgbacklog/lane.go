@@ -8,10 +8,12 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// A lane queues all items of a stream that is locked or has an item with an unknown
-// outcome. It exists until it is empty or the stream returns to the shared queue. At any
-// time it is parked (see parkedLanesLocked), waiting for a worker, running or backing
-// off.
+// A lane queues all items (pending publishes, atomic batches and closes) of one stream,
+// so that they do not delay other streams. A stream gets a lane when another transaction
+// has locked it, or when an item must be retried because its commit was not confirmed.
+// The lane exists until it is empty or the stream returns to the shared queue. At any
+// time it is parked (waiting for the shared queue's current batch), waiting for a worker,
+// running or backing off.
 type lane struct {
 	queue
 	stream backlog.StreamName

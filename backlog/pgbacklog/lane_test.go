@@ -17,6 +17,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
+// In the tests with a fake database, "a1" is frame 1 of stream "a", and the suffix "k"
+// adds an idempotency key. commit("a") commits but reports stream "a" as locked.
 func TestLane_ReceivesBusyStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFakeCommitter(t, committerConfig{})

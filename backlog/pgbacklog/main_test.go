@@ -277,7 +277,7 @@ func (s *testStore) sweep(t *testing.T) {
 	s.execute(t, `update fanfare.settings set grace = default`)
 }
 
-// backdate backdates a stream, its frames and its keys by d.
+// backdate makes a stream, its frames and its idempotency keys older by d.
 func (s *testStore) backdate(t *testing.T, stream backlog.StreamName, d time.Duration) {
 	t.Helper()
 	s.execute(t, `

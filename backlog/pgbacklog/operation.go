@@ -11,9 +11,9 @@ import (
 )
 
 // An operation is an atomic batch, close or policy change, and has its own transaction.
-// It first runs in one of a few shared slots with a short lock timeout. If a stream is
-// locked, the operation moves to that stream's lane, as do later operations on that
-// stream.
+// It first runs outside the queues, with a short lock timeout and a semaphore that limits
+// concurrency. If a stream is locked, the operation moves to that stream's lane, as do
+// later operations on that stream.
 type operation struct {
 	// streams lists the streams to lock, sorted and without duplicates.
 	streams []backlog.StreamName
@@ -73,12 +73,12 @@ func (c *committer) runOperation(ctx context.Context, op *operation) error {
 	if err := c.reserve(it); err != nil {
 		return err
 	}
-	err := c.runDirect(retryCtx, c.operationSlots, it, func(ctx context.Context, conn *pgxpool.Conn, w lockTimeouts) error {
+	err := c.runDirect(retryCtx, c.operationSlots, it, func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) error {
 		if stream, locked := c.knownLockedStream(op); locked {
 			return &streamLockedError{stream, errStatementTimeout}
 		}
-		w.rowLock = c.nextRowTimeout(it)
-		return c.runOnce(ctx, conn, op, w)
+		timeouts.rowLock = c.nextRowTimeout(it)
+		return c.runOnce(ctx, conn, op, timeouts)
 	})
 	var locked *streamLockedError
 	if errors.As(err, &locked) {
@@ -131,9 +131,9 @@ func (c *committer) knownLockedStream(op *operation) (backlog.StreamName, bool) 
 	return backlog.StreamName{}, false
 }
 
-// nextRowTimeout returns the row lock timeout for an operation's next attempt. It
-// shrinks with the number of locked streams, so that discovering them does not
-// monopolize the slots, and doubles with each attempt.
+// nextRowTimeout returns the row lock timeout for an operation's next attempt. The
+// timeout doubles with each attempt. It shrinks as more streams are locked, so that
+// operations waiting for those streams do not occupy every semaphore slot.
 func (c *committer) nextRowTimeout(it *item) time.Duration {
 	c.mu.Lock()
 	contended := len(c.lockedUntil)
@@ -146,21 +146,21 @@ func (c *committer) nextRowTimeout(it *item) time.Duration {
 // runInLane runs an operation from a lane. It locks the lane's stream first, so that it
 // holds no other locks during the long wait.
 func (c *committer) runInLane(ctx context.Context, conn *pgxpool.Conn, it *item, limit time.Duration) error {
-	w := lockTimeouts{limit: limit, rowLock: c.laneTimeout()}
+	timeouts := lockTimeouts{limit: limit, rowLock: c.laneTimeout()}
 	if len(it.op.streams) > 1 {
 		stream := it.lane.stream
-		w.firstStream, w.firstRowLock, w.rowLock = &stream, w.rowLock, c.nextRowTimeout(it)
+		timeouts.firstStream, timeouts.firstRowLock, timeouts.rowLock = &stream, timeouts.rowLock, c.nextRowTimeout(it)
 	}
-	return c.runOnce(ctx, conn, it.op, w)
+	return c.runOnce(ctx, conn, it.op, timeouts)
 }
 
 // runOnce makes one attempt, and returns a *streamLockedError if a stream was locked.
-func (c *committer) runOnce(ctx context.Context, conn *pgxpool.Conn, op *operation, w lockTimeouts) error {
-	err := op.run(ctx, conn, w)
+func (c *committer) runOnce(ctx context.Context, conn *pgxpool.Conn, op *operation, timeouts lockTimeouts) error {
+	err := op.run(ctx, conn, timeouts)
 	if !isStreamLockTimeout(err) {
 		return err
 	}
-	stream := c.identifyLockedStream(ctx, conn, op, w, err)
+	stream := c.identifyLockedStream(ctx, conn, op, timeouts, err)
 	if stream == nil { // the lock has been released since
 		return err
 	}
@@ -172,11 +172,11 @@ func (c *committer) runOnce(ctx context.Context, conn *pgxpool.Conn, op *operati
 
 // identifyLockedStream returns the stream that caused the lock timeout err, or nil if
 // none is locked anymore.
-func (c *committer) identifyLockedStream(ctx context.Context, conn *pgxpool.Conn, op *operation, w lockTimeouts, err error) *backlog.StreamName {
+func (c *committer) identifyLockedStream(ctx context.Context, conn *pgxpool.Conn, op *operation, timeouts lockTimeouts, err error) *backlog.StreamName {
 	var atBegin *beginError
 	switch {
 	case errors.As(err, &atBegin):
-		return w.firstStream
+		return timeouts.firstStream
 	case len(op.streams) == 1:
 		return &op.streams[0]
 	}
@@ -186,7 +186,7 @@ func (c *committer) identifyLockedStream(ctx context.Context, conn *pgxpool.Conn
 	}
 	var locked int
 	// An error is safe to ignore: the operation is retried and this query runs again.
-	if c.transact(ctx, conn, lockTimeouts{limit: w.limit}, []any{&locked}, c.firstLockedSQL, channels, scopes) != nil || locked == 0 {
+	if c.transact(ctx, conn, lockTimeouts{limit: timeouts.limit}, []any{&locked}, c.firstLockedSQL, channels, scopes) != nil || locked == 0 {
 		return nil
 	}
 	return &op.streams[locked-1]
@@ -259,7 +259,7 @@ func (c *committer) moveOperationLocked(completed *completions, it *item, stream
 }
 
 // directFunc runs one transaction on conn.
-type directFunc func(ctx context.Context, conn *pgxpool.Conn, w lockTimeouts) error
+type directFunc func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) error
 
 // slots is a counting semaphore: send to acquire, receive to release.
 type slots chan struct{}
@@ -336,13 +336,13 @@ func (c *committer) attempt(ctx context.Context, minRemaining time.Duration, run
 	if err := ctx.Err(); err != nil {
 		return classifyTxError(&notSentError{err})
 	}
-	var w lockTimeouts
+	var timeouts lockTimeouts
 	if hasDeadline {
-		w.limit = waitBudget(time.Until(deadline))
+		timeouts.limit = waitBudget(time.Until(deadline))
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.TxTimeout)
 	defer cancel()
-	return classifyTxError(run(ctx, conn, w))
+	return classifyTxError(run(ctx, conn, timeouts))
 }
 
 // withDefaultTimeout gives ctx a deadline if it has none.

@@ -31,8 +31,8 @@ func awaitLaneItems(t *testing.T, s *Store, n int) {
 const blockedSessionsSQL = `select count(*) from pg_stat_activity
 	where datname = current_database() and application_name like 'fanfare-publish%' and wait_event_type = 'Lock'`
 
-// Operations that wait for a locked stream must neither occupy all connections nor keep
-// their other streams locked.
+// Operations (atomic batches and closes) that wait for a locked stream must neither
+// occupy all connections nor keep their other streams locked.
 func TestOperation_LockedStreamDoesNotBlockOthers(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
@@ -76,8 +76,8 @@ func TestOperation_LockedStreamDoesNotBlockOthers(t *testing.T) {
 	})
 }
 
-// A lane closes when its callers time out. Without the cache, each new caller would
-// occupy a slot again just to rediscover the lock.
+// A lane closes when its callers time out. Without the cache of locked streams, each new
+// caller would occupy a connection again just to rediscover the lock.
 func TestOperation_CachesLockedStreams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := startFakeCommitter(t, committerConfig{})

@@ -49,10 +49,10 @@ func (c *committer) setPolicy(ctx context.Context, p backlog.Policy) error {
 	}
 	retryCtx, cancel := withDefaultTimeout(ctx, c.cfg.RetryTimeout)
 	defer cancel()
-	err := c.runDirect(retryCtx, c.policySlot, &item{op: &operation{retryable: true}}, func(ctx context.Context, conn *pgxpool.Conn, w lockTimeouts) error {
+	err := c.runDirect(retryCtx, c.policySlot, &item{op: &operation{retryable: true}}, func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) error {
 		var changed bool
-		err := c.transact(ctx, conn, w, []any{&changed}, c.setPolicySQL,
-			p.Channel, p.Prefix, frames, p.RetentionAge, p.StreamRetention, c.rowTimeoutMillis(w))
+		err := c.transact(ctx, conn, timeouts, []any{&changed}, c.setPolicySQL,
+			p.Channel, p.Prefix, frames, p.RetentionAge, p.StreamRetention, c.rowTimeoutMillis(timeouts))
 		if hasCode(err, codeTooManyPolicies) {
 			return &rejectedError{backlog.ErrTooManyPolicies}
 		}

@@ -216,6 +216,7 @@ func TestSQLSetPolicy_Transactional(t *testing.T) {
 			require.Equal(t, "H", entry)
 		}
 	}
+	// H announces a policy change, and D a durable frame.
 	require.Equal(t, "HHD", strings.Join(kinds, ""))
 }
 

@@ -51,8 +51,8 @@ const (
 )
 
 // publishAtomic publishes a batch atomically. After an unknown outcome it retries only if
-// the batch has durable frames and all of them have keys. A retry that finds duplicates
-// announces nothing, not even the batch's ephemeral frames.
+// the batch has durable frames and all of them have idempotency keys. A retry that finds
+// duplicates announces nothing, not even the batch's ephemeral frames.
 func (c *committer) publishAtomic(ctx context.Context, batch []backlog.Publication) ([]backlog.Outcome, error) {
 	items := make([]*item, len(batch))
 	var keys, keyless int
@@ -75,8 +75,8 @@ func (c *committer) publishAtomic(ctx context.Context, batch []backlog.Publicati
 		streams:   slices.Compact(streams),
 		size:      size,
 		retryable: keys > 0 && keyless == 0,
-		run: func(ctx context.Context, conn *pgxpool.Conn, w lockTimeouts) (err error) {
-			results, err = c.publish(ctx, conn, modeAtomic, items, w)
+		run: func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) (err error) {
+			results, err = c.publish(ctx, conn, modeAtomic, items, timeouts)
 			return batchRejection(err)
 		},
 	})
@@ -98,8 +98,8 @@ type rejectedError struct{ err error }
 
 func (e *rejectedError) Error() string { return e.err.Error() }
 
-// batchRejection converts _publish's FN errors to a *rejectedError and returns other
-// errors unchanged.
+// batchRejection converts _publish's custom SQLSTATEs (FN001 to FN004) to a
+// *rejectedError and returns other errors unchanged.
 func batchRejection(err error) error {
 	var pg *pgconn.PgError
 	if !errors.As(err, &pg) {
@@ -147,9 +147,9 @@ func (c *committer) closeStream(ctx context.Context, stream backlog.StreamName, 
 	err := c.runOperation(ctx, &operation{
 		streams: []backlog.StreamName{stream},
 		size:    itemOverheadBytes,
-		run: func(ctx context.Context, conn *pgxpool.Conn, w lockTimeouts) error {
-			return c.transact(ctx, conn, w, []any{&outcome, &headEpoch, &headSequence}, c.closeSQL,
-				stream.Channel, stream.Scope, expected, c.rowTimeoutMillis(w))
+		run: func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) error {
+			return c.transact(ctx, conn, timeouts, []any{&outcome, &headEpoch, &headSequence}, c.closeSQL,
+				stream.Channel, stream.Scope, expected, c.rowTimeoutMillis(timeouts))
 		},
 	})
 	if err != nil {

@@ -45,8 +45,8 @@ func holdResponse(t *testing.T, proxy *pgtest.ProxyServer, admin *pgx.Conn, payl
 	})
 }
 
-// A keyed frame is retried and gets its position. An unkeyed one gets an unknown
-// outcome. Neither is stored twice.
+// A frame with an idempotency key is retried and gets its position. A frame without a key
+// fails with ErrOutcomeUnknown. Neither is stored twice.
 func TestPublish_ConnectionLostAfterCommit(t *testing.T) {
 	t.Parallel()
 	s, proxy, url := startBehindProxy(t)

@@ -259,7 +259,7 @@ func TestPublishBatch_AnnouncesEqualFrames(t *testing.T) {
 	requireAnnounced(t, listener, "same 1", "same 2", "same 3", "last 4")
 }
 
-// After a lost response, a batch is retried only if it has keys.
+// After a lost response, a batch is retried only if it has idempotency keys.
 func TestPublishBatch_ResponseLost(t *testing.T) {
 	t.Parallel()
 	s, proxy, url := startBehindProxy(t)

@@ -21,7 +21,7 @@ const (
 // itemOverheadBytes approximates an item's memory overhead, excluding content.
 const itemOverheadBytes = 512
 
-// An item is a queued publication or operation.
+// An item is a queued publication or operation (an atomic batch, close or policy change).
 type item struct {
 	publication backlog.Publication
 	// op is nil for a publication.
@@ -44,7 +44,7 @@ type item struct {
 
 	state itemState
 	// unresolved is true after a transaction of unknown outcome: the item may be
-	// in the database already, and is retried under its key.
+	// in the database already, and is retried under its idempotency key.
 	unresolved bool
 	// attempts counts an operation's attempts. The goroutine running it owns the field.
 	attempts int
@@ -200,7 +200,7 @@ const (
 )
 
 // An attempt starts only if at least this much time remains: minAttemptTime at first,
-// and minRetryTime after waiting for a lock or a slot.
+// and minRetryTime after waiting for a lock or a concurrency slot.
 const (
 	minAttemptTime = 2 * minDeadlineMargin
 	minRetryTime   = maxDeadlineMargin

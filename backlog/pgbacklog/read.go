@@ -44,7 +44,7 @@ with stream as materialized (
                            from fanfare.channel_frames n
                           where n.stream_id = s.stream_id and n.sequence > greatest(r.after, s.floor, s.head - r.max_frames)
                          window newest as (order by n.sequence desc rows unbounded preceding)) c
-                  where c.bytes <= r.max_bytes or c.count = 1) end) as before,
+                  where c.bytes <= r.max_bytes or c.count = 1) end) as start_after,
          array(select case v.sequence when s.head then s.head_origin when s.floor then s.floor_origin
                  else (select f.origin from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence = v.sequence) end
                  from (select ($8::bigint[])[i] as sequence from generate_series(r.verify_first, r.verify_last) i) v) as verified
@@ -53,15 +53,15 @@ with stream as materialized (
     cross join lateral (select * from fanfare.stream_states s where s.channel = r.channel and s.scope = r.scope offset 0) s)
 ` + serverRow + `, null::bigint[]
 union all
-select 1, s.ord, s.before,
-       case s.before when s.head then s.head_origin when s.floor then s.floor_origin
-         else (select f.origin from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence = s.before) end,
+select 1, s.ord, s.start_after,
+       case s.start_after when s.head then s.head_origin when s.floor then s.floor_origin
+         else (select f.origin from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence = s.start_after) end,
        null, null, ` + stateColumns + `, s.verified
   from stream s
 union all
 select 2, s.ord, f.sequence, s.epoch # f.origin, f.payload, f.headers, f.content_type, f.event_type, f.created, null, null, null
   from stream s cross join lateral (
-    select * from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence > s.before order by f.sequence) f`
+    select * from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence > s.start_after order by f.sequence) f`
 
 // Result columns of the read statements. Their meaning depends on the row kind.
 const (
@@ -286,7 +286,8 @@ func sortFrames(frames []backlog.Frame) {
 // payloads are fetched, cheapest test first: the stream's total, the range's total, and
 // then a running sum.
 //
-// A retired epoch is reported with the state it had when it was closed.
+// A retired epoch (an earlier epoch of a reopened stream) is reported with the state it
+// had when it was closed.
 //
 // Parameters: channel, scope, stream epoch (0 for the current one), exclusive starting
 // sequence, last sequence and maximum bytes.
@@ -326,7 +327,8 @@ select 2, null, f.sequence, s.epoch # f.origin, f.payload, f.headers, f.content_
      where f.stream_id = s.stream_id and f.sequence > $4::bigint and f.sequence <= fit.last and $4::bigint >= s.floor order by f.sequence) f`
 
 // ReadPage implements backlog.Store. For a retired stream epoch, the page's state is
-// closed, with the epoch's last position as Head and its floor as Base.
+// closed, with the epoch's last position as Head and the position before its oldest
+// stored frame as Base.
 func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.PageRequest) (backlog.Page, error) {
 	if err := request.Stream.Validate(); err != nil {
 		return backlog.Page{}, err
@@ -380,7 +382,7 @@ func collectPage(rows pgx.Rows, request backlog.PageRequest) (identity serverIde
 const changedSQL = `
 with known as materialized (
   select * from unnest($2::text[], $3::text[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[], $11::bigint[])
-    with ordinality as k(channel, scope, number, epoch, head, head_epoch, flags, backlog, age, base, ord)),
+    with ordinality as k(channel, scope, channel_index, epoch, head, head_epoch, flags, backlog, age, base, ord)),
 bound as materialized (
   select array_agg(p.backlog order by c.ord) as backlogs,
          array_agg(coalesce((extract(epoch from p.retention_age) * 1000000)::bigint, 0) order by c.ord) as ages
@@ -393,8 +395,8 @@ select 1, k.ord, null, null
  where case when s.channel is null then k.epoch <> 0
        else k.epoch <> s.epoch or k.head <> s.head or k.head_epoch <> (s.epoch # s.head_origin)
          or k.flags <> s.closed::int + 2 * s.ever_closed::int + 4 * s.ephemeral::int
-         or k.backlog <> b.backlogs[k.number] or k.age <> b.ages[k.number]
-         or s.floor > greatest(k.base, s.head - b.backlogs[k.number]) end`
+         or k.backlog <> b.backlogs[k.channel_index] or k.age <> b.ages[k.channel_index]
+         or s.floor > greatest(k.base, s.head - b.backlogs[k.channel_index]) end`
 
 // Changed implements backlog.Store.
 func (s *Store) Changed(ctx context.Context, origin uint64, known []backlog.StreamState) ([]int, error) {

@@ -206,7 +206,8 @@ func TestSQL_SearchPathAttack(t *testing.T) {
 	pgtest.Exec(t, app, "select fanfare.close_stream('attack', '')")
 }
 
-// The setting must outlast the function call to affect COMMIT, but not the transaction.
+// The synchronous_commit override must outlast the function call to affect COMMIT, but
+// not the transaction.
 func TestSQLPublish_ForcesSynchronousCommit(t *testing.T) {
 	t.Parallel()
 	app := pgtest.Dial(t, newSchema(t))

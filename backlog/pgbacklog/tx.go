@@ -13,17 +13,17 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Modes of the schema's _publish; migrations/0001/6_publish.sql describes them.
+// Modes of the SQL function _publish.
 const (
-	modeBatch  = "batch"
-	modeLane   = "lane"
-	modeAtomic = "atomic"
+	modeBatch  = "batch"  // skip locked streams
+	modeLane   = "lane"   // wait for locked streams
+	modeAtomic = "atomic" // wait for locked streams, and store all frames or none
 )
 
 const (
 	publishCall     = "._publish($1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::bigint[], $10::boolean[], $11::text, $12::int)"
 	closeCall       = "._close($1::text, $2::text, $3::bigint, $4::int)"
-	awaitCall       = "._await_stream($1::text, $2::text, $3::int)"
+	awaitStreamCall = "._await_stream($1::text, $2::text, $3::int)"
 	firstLockedCall = "._first_locked_stream($1::text[], $2::text[])"
 )
 
@@ -35,9 +35,9 @@ const (
 	// statementTimeoutSQL limits a statement's total time to $1 milliseconds, since
 	// lock_timeout applies to each wait separately.
 	statementTimeoutSQL = "select set_config('statement_timeout', $1::text, true)"
-	// commitLockSQL limits COMMIT's wait for the cluster-wide NOTIFY lock to $1
+	// commitLockTimeoutSQL limits COMMIT's wait for the cluster-wide NOTIFY lock to $1
 	// milliseconds.
-	commitLockSQL = "select set_config('lock_timeout', $1::text, true)"
+	commitLockTimeoutSQL = "select set_config('lock_timeout', $1::text, true)"
 )
 
 // The lock timeout is the smaller of maxLockTimeout and this fraction of
@@ -63,10 +63,10 @@ type txFunc func(ctx context.Context, mode string, dequeue func() ([]*item, time
 const (
 	statusStored            = 0
 	statusDuplicate         = 1
-	statusConflict          = 2
+	statusConflict          = 2 // idempotency key reused with different content
 	statusExpectationFailed = 3
-	statusExhausted         = 4
-	statusBusy              = 5
+	statusExhausted         = 4 // no sequence numbers left
+	statusBusy              = 5 // another transaction has locked the stream
 	statusEphemeral         = 6
 )
 
@@ -119,13 +119,13 @@ func (c *committer) runPublish(ctx context.Context, mode string, dequeue func() 
 	if items[0].op != nil {
 		return nil, c.runInLane(ctx, conn, items[0], limit)
 	}
-	w := lockTimeouts{limit: limit}
+	timeouts := lockTimeouts{limit: limit}
 	if mode == modeLane {
-		w.rowLock = c.laneTimeout()
+		timeouts.rowLock = c.laneTimeout()
 	} else if limit == 0 {
 		return c.publishFromSharedQueue(ctx, conn, items)
 	}
-	return c.publish(ctx, conn, mode, items, w)
+	return c.publish(ctx, conn, mode, items, timeouts)
 }
 
 // acquire returns a connection on which prepare has run, or a *notSentError.
@@ -186,21 +186,21 @@ func (c *committer) lockTimeoutMillis(limit time.Duration) int32 {
 }
 
 // rowTimeoutMillis returns the lock_timeout setting for stream row locks.
-func (c *committer) rowTimeoutMillis(w lockTimeouts) int32 {
-	if w.rowLock > 0 && (w.limit == 0 || w.rowLock < w.limit) {
-		return c.lockTimeoutMillis(w.rowLock)
+func (c *committer) rowTimeoutMillis(timeouts lockTimeouts) int32 {
+	if timeouts.rowLock > 0 && (timeouts.limit == 0 || timeouts.rowLock < timeouts.limit) {
+		return c.lockTimeoutMillis(timeouts.rowLock)
 	}
-	return c.lockTimeoutMillis(w.limit)
+	return c.lockTimeoutMillis(timeouts.limit)
 }
 
 // publish runs one transaction with items.
-func (c *committer) publish(ctx context.Context, conn *pgxpool.Conn, mode string, items []*item, w lockTimeouts) ([]result, error) {
+func (c *committer) publish(ctx context.Context, conn *pgxpool.Conn, mode string, items []*item, timeouts lockTimeouts) ([]result, error) {
 	p := newPublishParams(items)
 	var status []int16
 	var epoch, sequence []pgtype.Int8 // null for items without a position
-	err := c.transact(ctx, conn, w, []any{&status, &epoch, &sequence}, c.publishSQL,
+	err := c.transact(ctx, conn, timeouts, []any{&status, &epoch, &sequence}, c.publishSQL,
 		p.channel, p.scope, p.payload, p.contentType, p.eventType, p.headers, p.key, p.expected, p.expectedEpoch, p.ephemeral,
-		mode, c.rowTimeoutMillis(w))
+		mode, c.rowTimeoutMillis(timeouts))
 	if err != nil {
 		return nil, err
 	}
@@ -251,11 +251,11 @@ func newPublishParams(items []*item) publishParams {
 }
 
 // transact runs a single-row statement between BEGIN and COMMIT in one round trip. It
-// enforces w.limit, failing with errStatementTimeout, but the caller must pass the row
+// enforces timeouts.limit, failing with errStatementTimeout, but the caller must pass the row
 // timeout to the statement. A nil error means that the transaction committed.
-func (c *committer) transact(ctx context.Context, conn *pgxpool.Conn, w lockTimeouts, row []any, sql string, args ...any) error {
-	err := c.withConnRecovery(ctx, conn, func() error { return c.transactOnce(ctx, conn, w, row, sql, args) })
-	if w.limit > 0 && hasCode(err, codeQueryCanceled) {
+func (c *committer) transact(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts, row []any, sql string, args ...any) error {
+	err := c.withConnRecovery(ctx, conn, func() error { return c.transactOnce(ctx, conn, timeouts, row, sql, args) })
+	if timeouts.limit > 0 && hasCode(err, codeQueryCanceled) {
 		return fmt.Errorf("%w: %w", errStatementTimeout, err)
 	}
 	return err
@@ -277,22 +277,22 @@ func (c *committer) withConnRecovery(ctx context.Context, conn *pgxpool.Conn, ru
 	return err
 }
 
-func (c *committer) transactOnce(ctx context.Context, conn *pgxpool.Conn, w lockTimeouts, row []any, sql string, args []any) error {
-	if w.firstStream != nil {
-		w.limit /= 2 // split between awaitSQL and the main statement
+func (c *committer) transactOnce(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts, row []any, sql string, args []any) error {
+	if timeouts.firstStream != nil {
+		timeouts.limit /= 2 // split between awaitStreamSQL and the main statement
 	}
 	var batch pgx.Batch
 	batch.Queue(beginSQL)
-	if w.limit > 0 {
-		batch.Queue(statementTimeoutSQL, strconv.FormatInt(max(w.limit.Milliseconds(), 1), 10)) // 0 would be no limit
+	if timeouts.limit > 0 {
+		batch.Queue(statementTimeoutSQL, strconv.FormatInt(max(timeouts.limit.Milliseconds(), 1), 10)) // 0 would be no limit
 	}
-	if w.firstStream != nil {
-		batch.Queue(c.awaitSQL, w.firstStream.Channel, w.firstStream.Scope, c.rowTimeoutMillis(lockTimeouts{limit: w.limit, rowLock: w.firstRowLock}))
+	if timeouts.firstStream != nil {
+		batch.Queue(c.awaitStreamSQL, timeouts.firstStream.Channel, timeouts.firstStream.Scope, c.rowTimeoutMillis(lockTimeouts{limit: timeouts.limit, rowLock: timeouts.firstRowLock}))
 	}
 	setupCount := batch.Len()
 	batch.Queue(sql, args...)
-	if w.rowLock > 0 {
-		batch.Queue(commitLockSQL, strconv.Itoa(int(c.lockTimeoutMillis(w.limit))))
+	if timeouts.rowLock > 0 {
+		batch.Queue(commitLockTimeoutSQL, strconv.Itoa(int(c.lockTimeoutMillis(timeouts.limit))))
 	}
 	batch.Queue("commit")
 	results := conn.SendBatch(ctx, &batch)

@@ -62,12 +62,12 @@ func newBus(origin uint64, maxBytes int64) *Bus {
 // Run delivers announcements to sink until ctx ends, then returns nil. Each call starts
 // a new listen session. It returns an error if another call is in progress.
 func (b *Bus) Run(ctx context.Context, sink backlog.Sink) error {
-	l, err := b.begin()
+	session, err := b.begin()
 	if err != nil {
 		return err
 	}
-	sink.OnListen(l)
-	b.setSession(l)
+	sink.OnListen(session)
+	b.setSession(session)
 	defer sink.OnDisconnect(errBusStopped)
 	defer b.end()
 	for {
@@ -123,14 +123,14 @@ func (b *Bus) begin() (backlog.ListenSession, error) {
 	return backlog.ListenSession{ID: b.runs, Origin: b.origin}, nil
 }
 
-func (b *Bus) setSession(l backlog.ListenSession) {
+func (b *Bus) setSession(session backlog.ListenSession) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.setSessionLocked(l)
+	b.setSessionLocked(session)
 }
 
-func (b *Bus) setSessionLocked(l backlog.ListenSession) {
-	b.session = l
+func (b *Bus) setSessionLocked(session backlog.ListenSession) {
+	b.session = session
 	close(b.changed)
 	b.changed = make(chan struct{})
 }

@@ -265,7 +265,7 @@ func TestBus_CoalescesResyncs(t *testing.T) {
 func TestBus_AnnouncementContent(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, Config{Path: MemoryPath})
-	drain := collect(t, s.Store)
+	drain := collectAnnouncements(t, s.Store)
 	require.Equal(t, backlog.ListenSession{ID: 1, Origin: s.origin}, s.bus.Current())
 	stream := backlog.StreamName{Channel: "c", Scope: "s"}
 	p := backlog.Publication{Stream: stream, Payload: make([]byte, 100<<10), ContentType: "t", EventType: "e", Headers: map[string]string{"a": "1"}}

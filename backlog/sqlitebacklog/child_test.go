@@ -23,21 +23,21 @@ import (
 // Tests that need a separate process, user or resource limit re-execute the test binary.
 // These variables make it run one of childRoles instead of the tests.
 const (
-	childRole = "FANFARE_TEST_CHILD"
-	childPath = "FANFARE_TEST_PATH"
-	// childUnprivileged, if set, makes the child drop root privileges.
-	childUnprivileged = "FANFARE_TEST_UNPRIVILEGED"
+	childRoleEnv = "FANFARE_TEST_CHILD"
+	childPathEnv = "FANFARE_TEST_PATH"
+	// childUnprivilegedEnv, if set, makes the child drop root privileges.
+	childUnprivilegedEnv = "FANFARE_TEST_UNPRIVILEGED"
 )
 
 var childRoles = map[string]func(path string) error{
-	"count":   childCounts,
+	"count":   childCountsFrames,
 	"open":    childOpens,
-	"hold":    childHolds,
+	"hold":    childKeepsStoreOpen,
 	"publish": childPublishes,
 }
 
 func TestMain(m *testing.M) {
-	role := os.Getenv(childRole)
+	role := os.Getenv(childRoleEnv)
 	if role == "" {
 		goleak.VerifyTestMain(m)
 		return
@@ -47,11 +47,11 @@ func TestMain(m *testing.M) {
 	var err error
 	if run == nil {
 		err = fmt.Errorf("unknown role %q", role)
-	} else if os.Getenv(childUnprivileged) != "" {
+	} else if os.Getenv(childUnprivilegedEnv) != "" {
 		err = dropPrivileges()
 	}
 	if err == nil {
-		err = run(os.Getenv(childPath))
+		err = run(os.Getenv(childPathEnv))
 	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
@@ -60,8 +60,8 @@ func TestMain(m *testing.M) {
 	syscall.Exit(0)
 }
 
-// addRole registers a child role from a package-level variable initializer.
-func addRole(role string, run func(path string) error) struct{} {
+// registerChildRole registers a child role from a package-level variable initializer.
+func registerChildRole(role string, run func(path string) error) struct{} {
 	childRoles[role] = run
 	return struct{}{}
 }
@@ -76,7 +76,7 @@ func childCommand(t *testing.T, role, path string) *exec.Cmd {
 	binary, err := os.Executable()
 	require.NoError(t, err)
 	c := exec.CommandContext(t.Context(), binary)
-	c.Env = append(os.Environ(), childRole+"="+role, childPath+"="+path)
+	c.Env = append(os.Environ(), childRoleEnv+"="+role, childPathEnv+"="+path)
 	// Children exit without running hooks, so a race must stop them immediately.
 	c.Env = append(c.Env, "GORACE=halt_on_error=1")
 	return c
@@ -95,7 +95,7 @@ func runChild(t *testing.T, c *exec.Cmd) (output string, failed bool) {
 }
 
 // setUnprivileged makes a child drop root privileges so that file modes apply.
-func setUnprivileged(c *exec.Cmd) { c.Env = append(c.Env, childUnprivileged+"=1") }
+func setUnprivileged(c *exec.Cmd) { c.Env = append(c.Env, childUnprivilegedEnv+"=1") }
 
 // startChild starts a child and returns its output lines. The caller must call Wait.
 func startChild(t *testing.T, c *exec.Cmd) *bufio.Scanner {
@@ -117,8 +117,8 @@ func childOpens(path string) error {
 	return nil
 }
 
-// childHolds keeps a store open until its standard input ends.
-func childHolds(path string) error {
+// childKeepsStoreOpen keeps a store open until its standard input ends.
+func childKeepsStoreOpen(path string) error {
 	s, err := Open(context.Background(), Config{Path: path})
 	if err != nil {
 		return err
@@ -166,7 +166,7 @@ func countFramesInChild(t *testing.T, path string) int {
 	return n
 }
 
-func childCounts(path string) error {
+func childCountsFrames(path string) error {
 	db, err := sql.Open("sqlite", path)
 	if err != nil {
 		return err

@@ -58,8 +58,8 @@ func TestClock_Steps(t *testing.T) {
 	const age = time.Hour
 	for name, tt := range map[string]struct {
 		steps []time.Duration
-		// late is the maximum extra retention.
-		late time.Duration
+		// maxExtraRetention is how long a row may outlive the age limit.
+		maxExtraRetention time.Duration
 	}{
 		"none":                  {nil, 0},
 		"slewed":                {[]time.Duration{900 * time.Millisecond, -900 * time.Millisecond}, 2 * time.Second},
@@ -83,7 +83,7 @@ func TestClock_Steps(t *testing.T) {
 					elapsed := c.elapsed - time.Duration(s.elapsed)*time.Microsecond
 					if old := s.wall < cutoff; old && elapsed <= age-time.Second {
 						t.Fatalf("minute %d: row aged %v expired before %v", minute, elapsed, age)
-					} else if !old && elapsed > age+tt.late+time.Second {
+					} else if !old && elapsed > age+tt.maxExtraRetention+time.Second {
 						t.Fatalf("minute %d: row aged %v did not expire after %v", minute, elapsed, age)
 					}
 				}

@@ -12,8 +12,9 @@ import (
 
 // committer implements group commit.
 //
-// Each commit waits for a disk flush, so items that arrive during one transaction are
-// all written by the next. There is no timer, and no delay when idle.
+// Each commit waits for a disk flush, so items (publishes, atomic batches and closes)
+// that arrive during one transaction are all written by the next. There is no timer, and
+// no delay when idle.
 //
 // A single FIFO queue and one transaction at a time preserve submission order. Unlike on
 // PostgreSQL, no other transaction can lock an individual stream.
@@ -99,7 +100,7 @@ func (c *committer) enqueueLocked(it *item) error {
 	return nil
 }
 
-// withdraw is called when a caller's context has ended.
+// withdraw cancels an item whose caller's context has ended.
 func (c *committer) withdraw(it *item, cause error) {
 	finished := false
 	c.mu.Lock()

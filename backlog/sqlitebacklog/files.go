@@ -56,8 +56,8 @@ const (
 // open the database: closing any descriptor for a file releases all of the process's
 // fcntl(2) locks on it, including SQLite's.
 func (s *Store) checkFiles() error {
-	if gone := s.files.replacedErr.Load(); gone != nil {
-		return *gone
+	if replacedErr := s.files.replacedErr.Load(); replacedErr != nil {
+		return *replacedErr
 	}
 	for i := range s.files.opened {
 		f := &s.files.opened[i]
@@ -74,10 +74,10 @@ func (s *Store) checkFiles() error {
 
 // recordMissing records and logs the first missing file.
 func (s *Store) recordMissing(f *openedFile) error {
-	gone := fmt.Errorf("%q: %w; %s", f.path, errFileReplaced, f.advice)
-	if s.files.replacedErr.CompareAndSwap(nil, &gone) {
+	replacedErr := fmt.Errorf("%q: %w; %s", f.path, errFileReplaced, f.advice)
+	if s.files.replacedErr.CompareAndSwap(nil, &replacedErr) {
 		s.logger.Error("database file was removed or replaced; writes and readiness checks will fail",
-			"file", f.path, "error", gone)
+			"file", f.path, "error", replacedErr)
 	}
 	return *s.files.replacedErr.Load()
 }

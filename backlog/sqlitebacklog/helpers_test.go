@@ -156,7 +156,7 @@ func (s *runningStore) sweepAfterGrace(t *testing.T) {
 	s.execute(t, "update settings set grace = ?", grace)
 }
 
-// backdate backdates a stream, its frames and its keys by d.
+// backdate makes a stream, its frames and its idempotency keys older by d.
 func (s *runningStore) backdate(t *testing.T, stream backlog.StreamName, d time.Duration) {
 	t.Helper()
 	by := d.Microseconds()

@@ -30,7 +30,7 @@ const (
 	// index.
 	sweepKeysSQL = `delete from idempotency_keys where (channel, scope, key) in (
 		select k.channel, k.scope, k.key from idempotency_keys k where k.created < ?1 order by k.created limit ?2)`
-	sweepWindowsSQL = `select grace, idempotency_window from settings`
+	sweepSettingsSQL = `select grace, idempotency_window from settings`
 
 	sweepRetiredSQL        = `select stream_id, head, floor from retired_streams where retired < ?1 limit ?2`
 	advanceRetiredFloorSQL = `update retired_streams
@@ -48,9 +48,10 @@ const (
 		where channel = ?1 and scope = ?2 and floor = head and coalesce(closed_at, updated) + ephemeral * ?4 < ?3`
 )
 
-// janitor enforces retention. It deletes expired idempotency keys, frames and retired
-// epochs whose grace period has ended, and expired empty streams. Busy streams are also
-// trimmed on publish.
+// janitor enforces retention. It deletes expired idempotency keys, frames, empty streams
+// and retired epochs (earlier epochs of reopened streams). Frames and epochs are first
+// kept for a grace period, so that running subscriptions can finish reading them. Busy
+// streams are also trimmed on publish.
 type janitor struct {
 	store *Store
 	// sleep is replaced in tests.
@@ -128,7 +129,7 @@ func (j *janitor) runBatches(ctx context.Context, fn func(context.Context, *sql.
 // cutoffs returns the expiry cutoffs for idempotency keys and the grace period.
 func (j *janitor) cutoffs(ctx context.Context, conn *sql.Conn) (keys, grace int64, err error) {
 	var window, graceMicroseconds int64
-	err = conn.QueryRowContext(ctx, sweepWindowsSQL).Scan(&graceMicroseconds, &window)
+	err = conn.QueryRowContext(ctx, sweepSettingsSQL).Scan(&graceMicroseconds, &window)
 	return j.store.clock.cutoff(microseconds(window)), j.store.clock.cutoff(microseconds(graceMicroseconds)), err
 }
 
@@ -240,11 +241,11 @@ type streamPage struct {
 
 // candidate is a row of candidatesSQL.
 type candidate struct {
-	name             backlog.StreamName
-	head, floor      int64
-	closedAt, oldest sql.NullInt64
-	updated          int64
-	ephemeral        bool
+	name                    backlog.StreamName
+	head, floor             int64 // newest sequence, and highest deleted sequence
+	closedAt, oldestCreated sql.NullInt64
+	updated                 int64
+	ephemeral               bool
 }
 
 // scanCandidates scans the next page of streams for ones to trim or remove.
@@ -252,13 +253,13 @@ func (j *janitor) scanCandidates(ctx context.Context, after backlog.StreamName) 
 	var page streamPage
 	err := j.store.read(ctx, j.store.reads.limits.pages, "find expired streams", func(snap *snapshot) error {
 		var grace, window int64
-		err := snap.each(ctx, snap.statements.windows, nil, []any{&grace, &window}, func() error { return nil })
+		err := snap.each(ctx, snap.statements.sweepSettings, nil, []any{&grace, &window}, func() error { return nil })
 		if err != nil {
 			return err
 		}
 		graceCutoff := j.store.clock.cutoff(microseconds(grace))
 		var c candidate
-		dest := []any{&c.name.Channel, &c.name.Scope, &c.head, &c.floor, &c.closedAt, &c.updated, &c.ephemeral, &c.oldest}
+		dest := []any{&c.name.Channel, &c.name.Scope, &c.head, &c.floor, &c.closedAt, &c.updated, &c.ephemeral, &c.oldestCreated}
 		return snap.each(ctx, snap.statements.candidates, []any{after.Channel, after.Scope, scanPageSize}, dest, func() error {
 			page.add(&c, j.store, graceCutoff)
 			return nil
@@ -279,11 +280,11 @@ func (p *streamPage) add(c *candidate, s *Store, graceCutoff int64) {
 		}
 		return
 	}
-	if !c.oldest.Valid || c.oldest.Int64 >= graceCutoff {
+	if !c.oldestCreated.Valid || c.oldestCreated.Int64 >= graceCutoff {
 		return
 	}
 	notReplayable := c.head-bigint(bounds.Backlog) > c.floor || c.closedAt.Valid && c.closedAt.Int64 < graceCutoff
-	if age := bounds.RetentionAge; notReplayable || age > 0 && c.oldest.Int64 < s.clock.cutoff(age) {
+	if age := bounds.RetentionAge; notReplayable || age > 0 && c.oldestCreated.Int64 < s.clock.cutoff(age) {
 		p.trim = append(p.trim, c.name)
 	}
 }

@@ -28,7 +28,7 @@ type modelStream struct {
 	everClosed bool
 	ephemeral  bool
 	previous   uint64 // previous stream epoch
-	touched    time.Duration
+	lastUsed   time.Duration
 }
 
 // modelEpoch is one epoch of a stream.
@@ -57,8 +57,8 @@ type modelKey struct {
 }
 
 const (
-	modelGrace  = 30 * time.Second
-	modelWindow = 24 * time.Hour
+	modelGracePeriod       = 30 * time.Second
+	modelIdempotencyWindow = 24 * time.Hour
 )
 
 func (n *modelEpoch) head() uint64 { return uint64(len(n.frames)) }
@@ -94,10 +94,10 @@ func (m *model) base(n *modelEpoch, now time.Duration) uint64 {
 // maxDeletable is the sequence up to which the store may delete now.
 func (m *model) maxDeletable(n *modelEpoch, now time.Duration) uint64 {
 	limit := m.base(n, now)
-	if n.closed && now-n.closedAt > modelGrace {
+	if n.closed && now-n.closedAt > modelGracePeriod {
 		limit = n.head()
 	}
-	for limit > 0 && now-n.frames[limit-1].at <= modelGrace {
+	for limit > 0 && now-n.frames[limit-1].at <= modelGracePeriod {
 		limit--
 	}
 	return limit
@@ -215,7 +215,7 @@ func (r *modelRun) publish() {
 // recordPublish adds a frame to the model.
 func (r *modelRun) recordPublish(p backlog.Publication, position backlog.Position) {
 	s := r.openStream(p.Stream, position.Epoch^r.store.origin)
-	s.touched = r.clock.elapsed
+	s.lastUsed = r.clock.elapsed
 	s.frames = append(s.frames, modelFrame{position, string(p.Payload), r.clock.elapsed})
 }
 
@@ -227,14 +227,14 @@ func (r *modelRun) openStream(name backlog.StreamName, epoch uint64) *modelStrea
 	s := r.streams[name]
 	switch {
 	case s == nil:
-		s = &modelStream{modelEpoch: next, touched: now}
+		s = &modelStream{modelEpoch: next, lastUsed: now}
 		r.streams[name] = s
 	case s.closed:
 		old := s.modelEpoch
 		old.retired = now
 		r.retired = append(r.retired, old)
 		s.previous = old.streamEpoch
-		s.modelEpoch, s.touched = next, now
+		s.modelEpoch, s.lastUsed = next, now
 	}
 	if s.streamEpoch != epoch {
 		r.Fatalf("stream epoch changed from %d to %d", s.streamEpoch, epoch)
@@ -259,7 +259,7 @@ func (r *modelRun) markEphemeral(name backlog.StreamName) {
 	}
 	s := r.openStream(name, epoch)
 	if !s.ephemeral {
-		s.ephemeral, s.touched = true, r.clock.elapsed
+		s.ephemeral, s.lastUsed = true, r.clock.elapsed
 	}
 }
 
@@ -299,7 +299,7 @@ func (r *modelRun) publishKeyed() {
 		r.Fatalf("unused key reported as a duplicate of %v", o.Position)
 	case known != nil && o.Duplicate && o.Position != known.position:
 		r.Fatalf("the duplicate is at %v, want %v", o.Position, known.position)
-	case known != nil && !o.Duplicate && r.clock.elapsed-known.at <= modelWindow:
+	case known != nil && !o.Duplicate && r.clock.elapsed-known.at <= modelIdempotencyWindow:
 		r.Fatalf("key expired after only %v", r.clock.elapsed-known.at)
 	case !o.Duplicate:
 		r.recordPublish(p, o.Position)
@@ -320,7 +320,7 @@ func (r *modelRun) close() {
 	}
 	require.Equal(r, want, o)
 	if !want.AlreadyClosed {
-		s.closed, s.everClosed, s.closedAt, s.touched = true, true, r.clock.elapsed, r.clock.elapsed
+		s.closed, s.everClosed, s.closedAt, s.lastUsed = true, true, r.clock.elapsed, r.clock.elapsed
 	}
 }
 
@@ -351,7 +351,7 @@ func (r *modelRun) sweep() {
 			r.Fatalf("the floor of %v is %d after a sweep, want %d", name, state.Floor, want)
 		}
 		empty := r.maxDeletable(s.modelEpoch, now) == s.head() || s.floor == s.head()
-		old := now-s.touched > r.bounds(name.Channel).StreamRetention
+		old := now-s.lastUsed > r.bounds(name.Channel).StreamRetention
 		if state.Exists == (empty && old) {
 			r.Fatalf("%v exists: %v; empty: %v, past its retention: %v", name, state.Exists, empty, old)
 		}
@@ -360,12 +360,12 @@ func (r *modelRun) sweep() {
 		}
 	}
 	for id, k := range r.keys {
-		if now-k.at > modelWindow {
+		if now-k.at > modelIdempotencyWindow {
 			delete(r.keys, id)
 		}
 	}
 	r.retired = slices.DeleteFunc(r.retired, func(n *modelEpoch) bool {
-		gone := now-n.retired > modelGrace
+		gone := now-n.retired > modelGracePeriod
 		if _, err := r.page(n, backlog.Position{}); gone && !errors.Is(err, backlog.ErrEpochGone) {
 			r.Fatalf("epoch retired %v ago: got %v, want ErrEpochGone", now-n.retired, err)
 		}

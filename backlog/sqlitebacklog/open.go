@@ -336,7 +336,7 @@ func (s *Store) inspectHotJournal(size int64) error {
 	if size <= defaultPageBytes || len(s.header) < headerBytes || binary.BigEndian.Uint32(s.header[applicationIDOffset:]) == applicationID {
 		return nil
 	}
-	return s.foreignError()
+	return s.otherApplicationError()
 }
 
 // checkDatabase rejects a database that belongs to another application, is corrupt or
@@ -362,12 +362,12 @@ func (s *Store) checkApplicationID(ctx context.Context, db *sql.DB) (isNew bool,
 		return false, err
 	}
 	if id != applicationID && (id != 0 || tables > 0) {
-		return false, s.foreignError()
+		return false, s.otherApplicationError()
 	}
 	return id == 0, nil
 }
 
-func (s *Store) foreignError() error {
+func (s *Store) otherApplicationError() error {
 	return fmt.Errorf("%q belongs to another application; use another path", s.path)
 }
 

@@ -296,9 +296,9 @@ func TestStore_RunTwice(t *testing.T) {
 }
 
 var (
-	_ = addRole("leave a WAL", childLeavesWAL)
-	_ = addRole("leave a newer WAL", childLeavesNewerWAL)
-	_ = addRole("leave a foreign WAL", childLeavesForeignWAL)
+	_ = registerChildRole("leave a WAL", childLeavesWAL)
+	_ = registerChildRole("leave a newer WAL", childLeavesNewerWAL)
+	_ = registerChildRole("leave a foreign WAL", childLeavesForeignWAL)
 )
 
 // killSelf simulates a crash.

@@ -209,8 +209,9 @@ func (r *frameRow) frame(epoch *epochRow) (backlog.Frame, error) {
 	return f, nil
 }
 
-// ReadPage implements backlog.Store. For a retired epoch, Page.State describes that
-// epoch: it is closed, and its Base precedes the oldest frame still stored.
+// ReadPage implements backlog.Store. For a retired epoch (an earlier epoch of a reopened
+// stream), Page.State describes that epoch: it is closed, and its Base precedes the
+// oldest frame still stored.
 func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.PageRequest) (backlog.Page, error) {
 	if err := request.Stream.Validate(); err != nil {
 		return backlog.Page{}, err

@@ -20,9 +20,9 @@ type readState struct {
 
 // readStatements are prepared once per read connection.
 type readStatements struct {
-	streams, retired, unexpired, origins            *sql.Stmt
-	newestSizes, oldestSizes, frames                *sql.Stmt
-	listAll, listChannel, candidates, windows, ping *sql.Stmt
+	streams, retired, unexpired, origins                  *sql.Stmt
+	newestSizes, oldestSizes, frames                      *sql.Stmt
+	listAll, listChannel, candidates, sweepSettings, ping *sql.Stmt
 }
 
 // initReads prepares the read statements and loads policies. The schema must be migrated
@@ -36,7 +36,7 @@ func (s *Store) initReads(ctx context.Context) error {
 		{&r.streams, streamsSQL}, {&r.retired, retiredSQL}, {&r.unexpired, unexpiredSQL}, {&r.origins, originsSQL},
 		{&r.newestSizes, newestSizesSQL}, {&r.oldestSizes, oldestSizesSQL}, {&r.frames, framesSQL},
 		{&r.listAll, listAllSQL}, {&r.listChannel, listChannelSQL}, {&r.candidates, candidatesSQL},
-		{&r.windows, sweepWindowsSQL}, {&r.ping, pingSQL},
+		{&r.sweepSettings, sweepSettingsSQL}, {&r.ping, pingSQL},
 	} {
 		var err error
 		if *p.statement, err = s.reader.PrepareContext(ctx, p.sql); err != nil {
@@ -205,7 +205,9 @@ const (
 		from json_each(?1) j cross join channel_frames f on f.stream_id = j.value->>0 and f.sequence = j.value->>1`
 )
 
-// epochRow describes one epoch of a stream: a row of streams or retired_streams.
+// epochRow describes one epoch of a stream: a row of streams or retired_streams. The
+// latter table holds the earlier epochs of reopened streams. floor is the highest deleted
+// sequence, and base is the position before the oldest replayable frame.
 type epochRow struct {
 	exists                        bool
 	name                          backlog.StreamName

@@ -81,7 +81,7 @@ func (s *Store) Run(ctx context.Context) error {
 func (s *Store) Close() {
 	// Errors are ignored: acknowledged data is already on disk, and the next Open
 	// recovers from an unclean close.
-	gone := s.checkFiles() != nil
+	fileReplaced := s.checkFiles() != nil
 	if s.reader != nil && s.reader != s.writer {
 		_ = s.reader.Close()
 	}
@@ -89,7 +89,7 @@ func (s *Store) Close() {
 	if s.writer != nil {
 		if conn, err := s.writer.Conn(context.Background()); err == nil {
 			s.committer.closeStatements(conn)
-			if gone {
+			if fileReplaced {
 				_ = conn.Raw(keepWAL)
 			}
 			_ = conn.Close()

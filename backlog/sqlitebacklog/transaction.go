@@ -12,9 +12,9 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// transaction applies items in memory, in submission order, and then writes the result.
-// Each stream's row is read once and written once. A rejected atomic batch is undone in
-// memory before anything is written.
+// transaction applies items (publishes, atomic batches and closes) in memory, in
+// submission order, and then writes the result. Each stream's row is read once and
+// written once. A rejected atomic batch is undone in memory before anything is written.
 //
 // The rules mirror pgbacklog's SQL functions _publish and _close.
 type transaction struct {
@@ -151,8 +151,8 @@ func (t *transaction) appendFrame(row *streamRow, p *publication) {
 }
 
 // applyEphemeral announces an ephemeral frame at the stream's current head. It changes
-// the row only to create, reopen or flag the stream, and to record activity once per
-// backlog.LastUsedUpdateInterval.
+// the row only to create or reopen the stream, to set its ephemeral flag, and to record
+// activity once per backlog.LastUsedUpdateInterval.
 func (t *transaction) applyEphemeral(row *streamRow, p *publication) {
 	if !row.exists || row.closed || !row.ephemeral {
 		t.saveUndo(row)
@@ -372,7 +372,7 @@ type streamRow struct {
 
 	streamID, epoch, previousEpoch int64
 	head, headOrigin               int64
-	floor, floorOrigin             int64
+	floor, floorOrigin             int64 // floor is the highest deleted sequence
 	closed, everClosed, ephemeral  bool
 	hasPrevious                    bool
 	storedBytes                    int64

@@ -132,13 +132,13 @@ func TestTransaction_GroupedMatchesSeparate(t *testing.T) {
 		t.Logf("seed %d", seed)
 		ops := randomOperations(rand.New(rand.NewPCG(seed, 0)), 40)
 		separate := openRunning(t, Config{Path: tempPath(t)})
-		drainSeparate := collect(t, separate.Store)
+		drainSeparate := collectAnnouncements(t, separate.Store)
 		var want []string
 		for i := range ops {
 			want = append(want, ops[i].run(t.Context(), separate))
 		}
 		grouped := openPaused(t, Config{})
-		drainGrouped := collect(t, grouped.Store)
+		drainGrouped := collectAnnouncements(t, grouped.Store)
 		got := make([]string, len(ops))
 		done := make(chan struct{})
 		queued := 0
@@ -216,8 +216,8 @@ func (s *collectingSink) drain(ctx context.Context, store backlog.Store) ([]back
 	return list, nil
 }
 
-// collect runs the store's bus with a collectingSink and returns its drain function.
-func collect(t *testing.T, s *Store) (drain func() []backlog.Announcement) {
+// collectAnnouncements runs the store's bus with a collectingSink and returns its drain function.
+func collectAnnouncements(t *testing.T, s *Store) (drain func() []backlog.Announcement) {
 	t.Helper()
 	sink := newCollectingSink()
 	t.Cleanup(runBus(t, s.bus, sink))
@@ -265,7 +265,7 @@ func TestTransaction_AnnouncementOrder(t *testing.T) {
 	}
 	t.Run("separate transactions", func(t *testing.T) {
 		s := openRunning(t, fileConfig(t))
-		drain := collect(t, s.Store)
+		drain := collectAnnouncements(t, s.Store)
 		for _, step := range steps {
 			assert.NoError(t, step(t.Context(), s.Store))
 		}
@@ -273,7 +273,7 @@ func TestTransaction_AnnouncementOrder(t *testing.T) {
 	})
 	t.Run("one transaction", func(t *testing.T) {
 		s := openPaused(t, Config{})
-		drain := collect(t, s.Store)
+		drain := collectAnnouncements(t, s.Store)
 		var wg sync.WaitGroup
 		for i, step := range steps {
 			wg.Go(func() {
@@ -316,7 +316,7 @@ func (s *Store) queuedItems() int {
 func TestTransaction_UndoneBatchAnnouncesNothing(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, fileConfig(t))
-	drain := collect(t, s.Store)
+	drain := collectAnnouncements(t, s.Store)
 	known, wrongHead := frame("a", "known"), frame("a", "late")
 	known.IdempotencyKey = "key"
 	wrongHead.Expected = &backlog.Expectation{Sequence: 7}
@@ -341,7 +341,7 @@ func TestEphemeral_Content(t *testing.T) {
 	_, err := publishText(s.Store, stream, "1")
 	require.NoError(t, err)
 	s = s.reopen(t)
-	drain := collect(t, s.Store)
+	drain := collectAnnouncements(t, s.Store)
 	large := make([]byte, backlog.DefaultMaxFrameBytes)
 	for i := range large {
 		large[i] = byte(i)
@@ -386,7 +386,7 @@ func TestEphemeral_TimestampsAfterClockStep(t *testing.T) {
 	t.Parallel()
 	fake := newFakeClock()
 	s := openRunningWithClock(t, fileConfig(t), &fake.clock)
-	drain := collect(t, s.Store)
+	drain := collectAnnouncements(t, s.Store)
 	publishEphemeral(t, s, "a", "x")
 	fake.advance(time.Minute)
 	publish(t, s, "a", "1")

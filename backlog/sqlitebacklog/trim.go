@@ -42,7 +42,8 @@ const (
 		 where channel = ?1 and scope = ?2`
 )
 
-// trimmer deletes the oldest frames of one stream epoch within a write transaction.
+// trimmer deletes the oldest frames of one stream epoch within a write transaction. The
+// epoch's floor is its highest deleted sequence number.
 type trimmer struct {
 	store                        *Store
 	statements                   *statements

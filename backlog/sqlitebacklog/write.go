@@ -13,10 +13,10 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// withWriteTx runs fn in its own write transaction and commits unless fn fails. Because
-// fn blocks all publishes it must be short, and it may run twice (see transact). ctx
-// limits only the wait for the connection; a started transaction is not canceled. Errors
-// are mapped by writeError.
+// withWriteTx runs fn in its own write transaction and commits unless fn fails. fn must
+// be short, because it blocks all publishes. It may run twice (see transact). ctx limits
+// only the wait for the connection; a started transaction is not canceled. Errors are
+// mapped by writeError.
 func (s *Store) withWriteTx(ctx context.Context, fn func(ctx context.Context, conn *sql.Conn) error) error {
 	conn, err := s.writer.Conn(ctx)
 	if err != nil {
@@ -138,10 +138,10 @@ func (e *commitError) Unwrap() error { return e.err }
 // newDiskError classifies an I/O error from COMMIT.
 //
 // SQLite writes the commit record to the WAL last and then flushes, so a write error
-// means the record is missing or incomplete. (With psow=0 it would write padding after
-// the record; this package never sets that.) Any other error may come from the flush,
-// leaving the outcome unknown until another transaction overwrites the record or a
-// restart recovers it.
+// means the record is missing or incomplete. (With SQLite's powersafe overwrite option
+// turned off, it would write padding after the record; this package leaves the option
+// on.) Any other error may come from the flush, leaving the outcome unknown until another
+// transaction overwrites the record or a restart recovers it.
 func newDiskError(err error) *commitError {
 	return &commitError{err: err, outcomeUnknown: extendedCode(err) != sqlite3.SQLITE_IOERR_WRITE}
 }

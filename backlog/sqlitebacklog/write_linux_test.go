@@ -18,8 +18,8 @@ import (
 )
 
 var (
-	_ = addRole("mount", childMounts)
-	_ = addRole("full disk", childFillsDisk)
+	_ = registerChildRole("mount", childMounts)
+	_ = registerChildRole("full disk", childFillsDisk)
 )
 
 // This test needs permission to mount a tmpfs. Without it, TestStore_FileSizeLimit and

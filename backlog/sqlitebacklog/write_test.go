@@ -214,7 +214,7 @@ func checkAcknowledged(t *testing.T, s *runningStore, round int, acknowledged ac
 	t.Logf("round %d: %d frames", round, total)
 }
 
-var _ = addRole("publish ephemeral", childPublishesEphemeral)
+var _ = registerChildRole("publish ephemeral", childPublishesEphemeral)
 
 // childPublishesEphemeral is like childPublishes, but also publishes ephemeral frames,
 // including to a stream that has no durable ones.

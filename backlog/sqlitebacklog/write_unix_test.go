@@ -21,7 +21,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-var _ = addRole("file size limit", childHitsFileLimit)
+var _ = registerChildRole("file size limit", childHitsFileLimit)
 
 func TestStore_FileSizeLimit(t *testing.T) {
 	output, failed := runChild(t, childCommand(t, "file size limit", tempPath(t)))
@@ -142,9 +142,9 @@ func limitFileSize(bytes int64) error {
 func setLimit[T int64 | uint64](field *T, value int64) { *field = T(value) }
 
 var (
-	_ = addRole("failing commits", childRetriesCommits)
-	_ = addRole("unflushed commit", childLeavesUnflushedCommit)
-	_ = addRole("overwritten commit", childOverwritesCommit)
+	_ = registerChildRole("failing commits", childRetriesCommits)
+	_ = registerChildRole("unflushed commit", childLeavesUnflushedCommit)
+	_ = registerChildRole("overwritten commit", childOverwritesCommit)
 )
 
 // When a COMMIT fails and its retry succeeds, every frame is acknowledged, stored and
@@ -414,7 +414,7 @@ func openWithUnflushedCommit(path string) (*Store, error) {
 	return s, checkFrameCount(s, "a", 1)
 }
 
-var _ = addRole("report outcomes", childReportsOutcomes)
+var _ = registerChildRole("report outcomes", childReportsOutcomes)
 
 // Write errors have a definite outcome: after a crash, exactly the acknowledged frames
 // are stored.

@@ -9,9 +9,9 @@ create table settings (
   schema_version     integer not null,
   oldest_binary      integer not null, -- oldest schemaVersion of a binary that may use this file
   max_frame_bytes    integer not null default 1048576,
-  grace              integer not null default 30000000,
-  grace_rows         integer not null default 16384,    -- per stream, beyond the backlog
-  grace_bytes        integer not null default 67108864, -- per stream, beyond the backlog
+  grace              integer not null default 30000000, -- minimum age of a frame before it is trimmed
+  grace_rows         integer not null default 16384,    -- overrides grace: maximum rows per stream beyond the backlog
+  grace_bytes        integer not null default 67108864, -- overrides grace: maximum bytes per stream beyond the backlog
   idempotency_window integer not null default 86400000000
 ) strict;
 insert into settings (only_row, schema_version, oldest_binary) values (1, 1, 1);

@@ -103,8 +103,9 @@ create table retired_streams (
 create index retired_streams_name on retired_streams (channel, scope);
 create index retired_streams_retired on retired_streams (retired);
 
--- Slow application transactions, by stream. Their frames and closes carry timestamps from
--- long before the commit, so _held_since uses these rows to extend the grace period.
+-- Application transactions that took 100 ms or more, by stream. Their frames and closes
+-- carry timestamps from long before the commit, so _earliest_recent_tx_start uses these
+-- rows to extend the grace period.
 create table late_commits (
   channel   text collate "C" not null,
   scope     text collate "C" not null,

@@ -10,7 +10,7 @@
 --
 -- Neither is included in a dump or needs the WAL and control file functions that hosted
 -- services restrict. Bit 62 is clear in origins and set in stream epochs, so their XOR
--- is never 0. Inlined.
+-- is never 0. The planner inlines this function.
 create function _server_origin() returns bigint language sql stable as $$
   select hashtextextended(pg_relation_filepath('streams'), (date_part('epoch', pg_postmaster_start_time()) * 1000000)::bigint)
          & 4611686018427387903

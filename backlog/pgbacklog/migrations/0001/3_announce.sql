@@ -1,9 +1,10 @@
 -- Signed announcements, sent with NOTIFY.
 
--- Packs entries into signed envelopes, in order, and sends them with NOTIFY. Oversized
--- entries are split. Each envelope has an index within the transaction, which lets
--- listeners detect replays and stops PostgreSQL from deduplicating equal payloads.
--- Returns the number of notifications. See listener.Envelope for the format.
+-- Packs entries (announcements, encoded as one line each) into envelopes (signed NOTIFY
+-- payloads), in order, and sends them with NOTIFY. Oversized entries are split. Each
+-- envelope has an index within the transaction, which lets listeners detect replays and
+-- stops PostgreSQL from deduplicating equal payloads. Returns the number of
+-- notifications. See listener.Envelope for the format.
 create function _announce(p_entries text[], p_origin bigint) returns int
 language plpgsql volatile as $$
 declare
@@ -12,7 +13,7 @@ declare
   v_inner   bytea;
   v_outer   bytea;
   v_index   bigint;
-  v_head    text; -- header fields after the digest
+  v_header  text; -- header fields after the digest
   v_space   int;  -- bytes available for entries and their separators
   v_longest int;
   v_sent    int := 0;
@@ -25,9 +26,9 @@ begin
    where a.only_row; -- indexed, so that the cached plan suits callers with and without enable_seqscan
   if not found then perform _raise_needs_repair(); end if;
   v_index := coalesce(nullif(current_setting('fanfare.envelopes', true), ''), '0')::bigint;
-  v_head := concat_ws(E'\t', p_origin, pg_backend_pid(), pg_current_xact_id(), '');
+  v_header := concat_ws(E'\t', p_origin, pg_backend_pid(), pg_current_xact_id(), '');
   -- The digest and its tab take 65 bytes.
-  v_space := 7999 - 65 - octet_length(v_prefix) - octet_length(v_head) - length((v_index + cardinality(p_entries))::text);
+  v_space := 7999 - 65 - octet_length(v_prefix) - octet_length(v_header) - length((v_index + cardinality(p_entries))::text);
   if v_longest > v_space then
     for i in 1 .. cardinality(p_entries) loop
       if octet_length(p_entries[i]) >= v_space then
@@ -45,7 +46,7 @@ begin
   select count(pg_notify(v_channel,
            v_prefix || encode(sha256(v_outer || sha256(v_inner || convert_to(n.body, 'UTF8'))), 'hex') || E'\t' || n.body))
     into v_sent
-    from (select concat(v_head, v_index + row_number() over (order by e.envelope), E'\n', string_agg(e.entry, E'\n' order by e.ord)) as body
+    from (select concat(v_header, v_index + row_number() over (order by e.envelope), E'\n', string_agg(e.entry, E'\n' order by e.ord)) as body
             from (select u.entry, u.ord, (sum(octet_length(u.entry) + 1) over (order by u.ord rows unbounded preceding) - octet_length(u.entry) - 1) / v_space as envelope
                     from unnest(p_entries) with ordinality u(entry, ord)) e
            group by e.envelope
@@ -85,7 +86,8 @@ begin
 end $$;
 
 -- Returns the entry for a durable frame, or null if the frame is too large and needs
--- _pointer. p_micros is its creation time in Unix microseconds. Inlined.
+-- _pointer. p_micros is its creation time in Unix microseconds. The planner inlines this
+-- function.
 create function _entry(p_channel text, p_scope text, p_epoch bigint, p_sequence bigint, p_micros bigint,
   p_content_type text, p_event_type text, p_headers text, p_payload bytea, p_inline_bytes int) returns text language sql stable as $$
   select case
@@ -106,7 +108,7 @@ end $$;
 
 -- Returns the entry for an ephemeral frame. It always includes the payload, which is
 -- stored nowhere else. p_epoch is the stream epoch; p_sequence and p_head_origin
--- describe the current head. Inlined.
+-- describe the current head. The planner inlines this function.
 create function _ephemeral_entry(p_channel text, p_scope text, p_epoch bigint, p_sequence bigint, p_head_origin bigint, p_micros bigint,
   p_content_type text, p_event_type text, p_headers text, p_payload bytea) returns text language sql stable as $$
   select concat_ws(E'\t', 'E', p_channel, p_scope, p_epoch, p_sequence, p_head_origin, p_micros, p_content_type, p_event_type, coalesce(p_headers, ''),

@@ -45,9 +45,11 @@ create constraint trigger fanfare_late_commit after update of closed on streams 
   when (current_setting('fanfare.application', true) = 'on') execute function _record_late_commit();
 alter table streams enable always trigger fanfare_late_commit;
 
--- Returns the time from which a stream's frames and closes must be kept regardless of
--- their age: the earliest start of this transaction and of the late commits since p_cutoff.
-create function _held_since(p_channel text, p_scope text, p_cutoff timestamptz) returns timestamptz
+-- Returns the earliest start time among the current transaction and the long transactions
+-- that committed to the stream since p_cutoff. Frames written from that time on may have
+-- only just become visible, so they must be kept regardless of their age. Likewise, a
+-- close from that time on is still within the grace period.
+create function _earliest_recent_tx_start(p_channel text, p_scope text, p_cutoff timestamptz) returns timestamptz
 language plpgsql stable set search_path from current as $$
 begin
   return least(now(), (select min(l.started) from late_commits l where l.channel = p_channel and l.scope = p_scope and l.committed >= p_cutoff));
@@ -55,76 +57,77 @@ end $$;
 
 -- Deletes a stream's frames that are outside both the backlog and the grace period, up
 -- to 4,096 rows or about 128 MiB, and returns their number. The caller holds the row
--- lock. Scans start at the floor to skip dead index entries of earlier trims.
+-- lock. Scans start at the floor (the highest deleted sequence) to skip dead index
+-- entries of earlier trims.
 create function _trim(p_channel text, p_scope text) returns bigint
 language plpgsql volatile set search_path from current as $$
 declare
-  s        streams;
-  p        record;
-  g        settings;
-  v_now    timestamptz := clock_timestamp();
-  v_held   timestamptz; -- see _held_since
-  v_grace  timestamptz; -- earlier frames and closes are past the grace period
-  v_limit  bigint; -- newest sequence that is outside the backlog
-  v_cut    bigint; -- newest sequence to delete
-  v_first  bigint;
-  v_origin bigint;
-  v_bytes  bigint;
+  s              streams;
+  p              record;
+  g              settings;
+  v_now          timestamptz := clock_timestamp();
+  v_keep_from    timestamptz; -- see _earliest_recent_tx_start
+  v_grace_cutoff timestamptz; -- earlier frames and closes are past the grace period
+  v_limit        bigint;      -- newest sequence that is outside the backlog
+  v_new_floor    bigint;      -- newest sequence to delete
+  v_sequence     bigint;      -- result of the latest sequence lookup
+  v_origin       bigint;
+  v_bytes        bigint;
 begin
   select * into s from streams where channel = p_channel and scope = p_scope for no key update;
   if not found or s.floor >= s.head then return 0; end if;
   select * into strict p from _policy(p_channel);
   select * into g from settings;
   if not found then perform _raise_needs_repair(); end if;
-  v_held := _held_since(p_channel, p_scope, v_now - g.grace);
-  v_grace := least(v_now - g.grace, v_held);
+  v_keep_from := _earliest_recent_tx_start(p_channel, p_scope, v_now - g.grace);
+  v_grace_cutoff := least(v_now - g.grace, v_keep_from);
   v_limit := s.head - p.backlog;
-  if s.closed and s.closed_at < v_grace then
+  if s.closed and s.closed_at < v_grace_cutoff then
     v_limit := s.head;
   elsif p.retention_age is not null then
-    select f.sequence into v_first from channel_frames f
+    select f.sequence into v_sequence from channel_frames f
      where f.stream_id = s.stream_id and f.sequence > greatest(s.floor, v_limit) and f.created >= v_now - p.retention_age
      order by f.sequence limit 1;
-    v_limit := greatest(v_limit, coalesce(v_first - 1, s.head));
+    v_limit := greatest(v_limit, coalesce(v_sequence - 1, s.head));
   end if;
   if v_limit <= s.floor then return 0; end if;
-  select f.sequence into v_first from channel_frames f
-   where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_limit and f.created >= v_grace
+  select f.sequence into v_sequence from channel_frames f
+   where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_limit and f.created >= v_grace_cutoff
    order by f.sequence limit 1;
-  v_cut := greatest(coalesce(v_first - 1, v_limit), v_limit - g.grace_rows);
-  if s.stored_bytes > g.grace_bytes and v_cut < v_limit then
-    select max(w.sequence) into v_first
+  v_new_floor := greatest(coalesce(v_sequence - 1, v_limit), v_limit - g.grace_rows);
+  if s.stored_bytes > g.grace_bytes and v_new_floor < v_limit then
+    select max(w.sequence) into v_sequence
       from (select f.sequence, sum(f.size) over (order by f.sequence desc) as bytes
               from channel_frames f
-             where f.stream_id = s.stream_id and f.sequence > v_cut and f.sequence <= v_limit) w
+             where f.stream_id = s.stream_id and f.sequence > v_new_floor and f.sequence <= v_limit) w
      where w.bytes > g.grace_bytes;
-    v_cut := greatest(v_cut, v_first);
+    v_new_floor := greatest(v_new_floor, v_sequence);
   end if;
-  v_cut := least(v_cut, s.floor + 4096);
-  -- grace_rows and grace_bytes do not apply to frames created at or after v_held.
-  select f.sequence into v_first from channel_frames f
-   where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_cut and f.created >= v_held
+  v_new_floor := least(v_new_floor, s.floor + 4096);
+  -- grace_rows and grace_bytes do not apply to frames created at or after v_keep_from.
+  select f.sequence into v_sequence from channel_frames f
+   where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_new_floor and f.created >= v_keep_from
    order by f.sequence limit 1;
-  v_cut := least(v_cut, v_first - 1);
+  v_new_floor := least(v_new_floor, v_sequence - 1);
   if s.stored_bytes > g.grace_bytes then
     -- Limit the TOAST chunks deleted while the row is locked.
-    select min(w.sequence) into v_first
+    select min(w.sequence) into v_sequence
       from (select f.sequence, sum(f.size) over (order by f.sequence) as bytes
               from channel_frames f
-             where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_cut) w
+             where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_new_floor) w
      where w.bytes >= 134217728;
-    v_cut := least(v_cut, v_first);
+    v_new_floor := least(v_new_floor, v_sequence);
   end if;
-  if v_cut <= s.floor then return 0; end if;
-  select f.origin into v_origin from channel_frames f where f.stream_id = s.stream_id and f.sequence = v_cut;
+  if v_new_floor <= s.floor then return 0; end if;
+  select f.origin into v_origin from channel_frames f where f.stream_id = s.stream_id and f.sequence = v_new_floor;
   with deleted as (
     delete from channel_frames f
-     where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_cut
+     where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_new_floor
     returning f.size)
   select coalesce(sum(size), 0) into v_bytes from deleted;
-  update streams set floor = v_cut, floor_origin = coalesce(v_origin, s.floor_origin), stored_bytes = stored_bytes - v_bytes
+  update streams set floor = v_new_floor, floor_origin = coalesce(v_origin, s.floor_origin), stored_bytes = stored_bytes - v_bytes
    where channel = p_channel and scope = p_scope;
-  return v_cut - s.floor;
+  return v_new_floor - s.floor;
 end $$;
 
 -- Implements set_policy for validated arguments. Returns whether anything changed.
@@ -132,7 +135,7 @@ create function _set_policy(p_channel text, p_prefix boolean, p_backlog bigint, 
 returns boolean
 language plpgsql volatile security definer set search_path from current as $$
 declare
-  c_max constant int := 1000;
+  c_max_policies constant int := 1000;
 begin
   perform _pin_settings(p_lock_timeout_ms);
   -- Serialize changes, so that concurrent inserts cannot exceed the limit.
@@ -150,9 +153,9 @@ begin
       set backlog = excluded.backlog, retention_age = excluded.retention_age, stream_retention = excluded.stream_retention
       where (p.backlog, p.retention_age, p.stream_retention) is distinct from (excluded.backlog, excluded.retention_age, excluded.stream_retention);
     if not found then return false; end if;
-    if (select count(*) from policies) > c_max then
+    if (select count(*) from policies) > c_max_policies then
       raise exception using errcode = 'FN005',
-        message = format('fanfare: too many policies: the limit is %s; remove one first', c_max);
+        message = format('fanfare: too many policies: the limit is %s; remove one first', c_max_policies);
     end if;
   end if;
   perform _announce(array['H'], _server_origin());

@@ -1,6 +1,6 @@
 -- Locking, creating, reopening and closing streams.
 
--- Returns 62 random bits. Inlined.
+-- Returns 62 random bits. The planner inlines this function.
 create function _random() returns bigint language sql volatile as $$
   select ('x' || substr(replace(gen_random_uuid()::text, '-', ''), 17, 16))::bit(64)::bigint & 4611686018427387903
 $$;

@@ -1,32 +1,32 @@
 -- Numbering and storing frames.
 
--- Fast path of _publish for a single frame without a key or expectation, the usual case
--- for SQL publishers, lanes and ephemeral frames. status is null if the caller must use
--- the general path.
+-- Fast path of _publish for a single frame without an idempotency key or expected
+-- position, the usual case for SQL publishers, lanes and ephemeral frames. status is null
+-- if the caller must use the general path.
 create function _publish_one(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text,
   p_ephemeral boolean, p_mode text, p_origin bigint, out status smallint, out epoch bigint, out sequence bigint)
 language plpgsql volatile as $$
 declare
   -- The stream's row. Scalar variables are cheaper than a record.
-  v_tid         tid; -- see _lock_stream
-  v_stream      bigint;
-  v_epoch       bigint;
-  v_head        bigint;
-  v_head_origin bigint;
-  v_closed      boolean;
-  v_ephemeral   boolean;
-  v_bytes       bigint;
-  v_updated     timestamptz;
+  v_tid          tid; -- see _lock_stream
+  v_stream       bigint;
+  v_epoch        bigint;
+  v_head         bigint;
+  v_head_origin  bigint;
+  v_closed       boolean;
+  v_ephemeral    boolean;
+  v_bytes        bigint;
+  v_updated      timestamptz;
 
-  v_now     timestamptz;
-  v_inline  int;
-  v_entry   text;
-  v_sent    int;
+  v_now          timestamptz;
+  v_inline_bytes int;
+  v_entry        text;
+  v_sent         int;
 begin
   loop
     if p_mode = 'batch' then
       select t.ctid, t.stream_id, t.epoch, t.head, t.head_origin, t.closed, t.ephemeral, t.stored_bytes, t.updated, (select a.inline_bytes from announcement_config a)
-        into v_tid, v_stream, v_epoch, v_head, v_head_origin, v_closed, v_ephemeral, v_bytes, v_updated, v_inline
+        into v_tid, v_stream, v_epoch, v_head, v_head_origin, v_closed, v_ephemeral, v_bytes, v_updated, v_inline_bytes
         from streams t where t.channel = p_channel and t.scope = p_scope for no key update skip locked;
       exit when found;
       if (_create_streams(array[p_channel], array[p_scope], p_origin)).new_rows is null then
@@ -35,7 +35,7 @@ begin
       end if;
     else
       select t.ctid, t.stream_id, t.epoch, t.head, t.head_origin, t.closed, t.ephemeral, t.stored_bytes, t.updated, (select a.inline_bytes from announcement_config a)
-        into v_tid, v_stream, v_epoch, v_head, v_head_origin, v_closed, v_ephemeral, v_bytes, v_updated, v_inline
+        into v_tid, v_stream, v_epoch, v_head, v_head_origin, v_closed, v_ephemeral, v_bytes, v_updated, v_inline_bytes
         from streams t where t.channel = p_channel and t.scope = p_scope for no key update;
       exit when found;
       perform _lock_stream(p_channel, p_scope, p_origin);
@@ -68,7 +68,7 @@ begin
       perform _trim(p_channel, p_scope);
     end if;
     v_entry := coalesce(_entry(p_channel, p_scope, v_epoch, sequence, (extract(epoch from v_now) * 1000000)::bigint,
-        p_content_type, p_event_type, p_headers, p_payload, v_inline),
+        p_content_type, p_event_type, p_headers, p_payload, v_inline_bytes),
       _pointer(p_channel, p_scope, v_epoch, v_stream, sequence));
   end if;
   v_sent := _announce(array[v_entry], p_origin);
@@ -103,28 +103,28 @@ create function _publish(
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
 declare
-  c_max     constant bigint := 9223372036854775807;
-  v_n       int := cardinality(p_channel);
-  v_now     timestamptz;
-  v_origin  bigint;
-  rows      streams[];  -- working copies of the locked rows
-  tids      tid[];      -- their ctids; see _lock_stream
-  v_retired streams[];  -- previous state of reopened streams
-  v_slow_path boolean;  -- a stream is closed or near the maximum sequence
-  v_duplicate boolean := false; -- the atomic batch is a duplicate
-  v_channel text;
-  v_scope   text;
-  i_row     int[];      -- per frame: index into rows, or null if the stream is busy
-  v_key     idempotency_keys;
-  v_digest  bytea;
-  r         int;
-  v_head    bigint;
-  v_epoch   bigint;
-  v_to_trim streams[];  -- streams due for trimming
-  v_updated boolean;    -- all heads were updated
-  v_micros  bigint;
-  v_result  record;
-  v_ignored text;
+  c_max_sequence constant bigint := 9223372036854775807;
+  v_frame_count  int := cardinality(p_channel);
+  v_now          timestamptz;
+  v_origin       bigint;
+  rows           streams[];        -- working copies of the locked rows
+  tids           tid[];            -- their ctids; see _lock_stream
+  v_retired      streams[];        -- previous state of reopened streams
+  v_slow_path    boolean;          -- a stream is closed or near the maximum sequence
+  v_duplicate    boolean := false; -- the atomic batch is a duplicate
+  v_channel      text;
+  v_scope        text;
+  v_row_indexes  int[];            -- per frame: index into rows, or null if the stream is busy
+  v_key          idempotency_keys;
+  v_digest       bytea;
+  r              int;
+  v_head         bigint;
+  v_epoch        bigint;
+  v_to_trim      streams[];        -- streams due for trimming
+  v_updated      boolean;          -- all heads were updated
+  v_micros       bigint;
+  v_result       record;
+  v_ignored      text;
 begin
   v_ignored := _pin_settings(p_lock_timeout_ms); -- assignment is cheaper than PERFORM, which starts an executor
   v_origin := _lock_origin();
@@ -136,7 +136,7 @@ begin
     -- Serialize batches per schema, or replicas would skip each other's streams as busy.
     v_ignored := pg_advisory_xact_lock(hashtextextended(current_schema(), 0));
   end if;
-  if v_n = 1 and (p_key is null or p_key[1] is null) and (p_expected is null or p_expected[1] is null) then
+  if v_frame_count = 1 and (p_key is null or p_key[1] is null) and (p_expected is null or p_expected[1] is null) then
     v_result := _publish_one(p_channel[1], p_scope[1], p_payload[1], p_content_type[1], p_event_type[1], p_headers[1],
       coalesce(p_ephemeral[1], false), p_mode, v_origin);
     if v_result.status is not null then
@@ -160,11 +160,11 @@ begin
     end loop;
   end if;
   for v_attempt in 1 .. 2 loop
-    select array_agg(t.ordinality::int order by u.ord), bool_or(t.closed or t.head > c_max - v_n)
-      into i_row, v_slow_path
+    select array_agg(t.ordinality::int order by u.ord), bool_or(t.closed or t.head > c_max_sequence - v_frame_count)
+      into v_row_indexes, v_slow_path
       from unnest(p_channel, p_scope) with ordinality u(channel, scope, ord)
       left join unnest(rows) with ordinality t on t.channel = u.channel and t.scope = u.scope;
-    exit when p_mode <> 'batch' or v_attempt = 2 or array_position(i_row, null) is null;
+    exit when p_mode <> 'batch' or v_attempt = 2 or array_position(v_row_indexes, null) is null;
     v_result := _create_streams(p_channel, p_scope, v_origin);
     rows := rows || v_result.new_rows;
     tids := tids || v_result.tids;
@@ -173,11 +173,11 @@ begin
 
   if v_slow_path or array_remove(p_key, null) <> '{}' or array_remove(p_expected, null) <> '{}' then
     -- General case: process the frames one at a time, in order.
-    status := array_fill(5::smallint, array[v_n]);
-    epoch := array_fill(null::bigint, array[v_n]);
+    status := array_fill(5::smallint, array[v_frame_count]);
+    epoch := array_fill(null::bigint, array[v_frame_count]);
     sequence := epoch;
-    for i in 1 .. v_n loop
-      r := i_row[i];
+    for i in 1 .. v_frame_count loop
+      r := v_row_indexes[i];
       continue when r is null;
       if p_ephemeral[i] then
         if rows[r].closed then
@@ -216,7 +216,7 @@ begin
         sequence[i] := v_head;
         continue;
       end if;
-      if v_head = c_max then
+      if v_head = c_max_sequence then
         status[i] := 4;
         continue;
       end if;
@@ -254,13 +254,13 @@ begin
       into status, epoch, sequence
       from (select u.ord, u.r, u.ephemeral, t.epoch, t.head, t.head_origin,
                    count(*) filter (where u.ephemeral is not true) over (partition by u.r order by u.ord rows unbounded preceding) as n
-              from unnest(i_row, p_ephemeral) with ordinality u(r, ephemeral, ord)
+              from unnest(v_row_indexes, p_ephemeral) with ordinality u(r, ephemeral, ord)
               left join unnest(rows) with ordinality t on t.ordinality = u.r) q;
     if not status && '{0,6}' then return; end if;
   end if;
   insert into channel_frames (stream_id, sequence, id, payload, size, content_type, event_type, headers, origin, created)
   select t.stream_id, u.sequence, gen_random_uuid(), u.payload, octet_length(u.payload), u.content_type, u.event_type, u.headers::jsonb, v_origin, v_now
-    from unnest(status, i_row, _publish.sequence, p_payload, p_content_type, p_event_type, p_headers)
+    from unnest(status, v_row_indexes, _publish.sequence, p_payload, p_content_type, p_event_type, p_headers)
          u(status, r, sequence, payload, content_type, event_type, headers)
     join unnest(rows) with ordinality t on t.ordinality = u.r
    where u.status = 0;
@@ -270,18 +270,18 @@ begin
        set head = coalesce(g.head, n.head), head_origin = case when g.head is null then n.head_origin else v_origin end,
            stored_bytes = n.stored_bytes + coalesce(g.bytes, 0), updated = v_now, ephemeral = n.ephemeral or g.ephemeral, stream_id = n.stream_id,
            epoch = n.epoch, previous_epoch = n.previous_epoch, floor = n.floor, floor_origin = n.floor_origin, closed = false, closed_at = null
-      from (select u.r, min(u.sequence) filter (where u.status = 0) - 1 as before, max(u.sequence) filter (where u.status = 0) as head,
+      from (select u.r, min(u.sequence) filter (where u.status = 0) - 1 as previous_head, max(u.sequence) filter (where u.status = 0) as head,
                    sum(octet_length(u.payload)) filter (where u.status = 0) as bytes, bool_or(u.status = 6) as ephemeral
-              from unnest(status, i_row, _publish.sequence, p_payload) u(status, r, sequence, payload)
+              from unnest(status, v_row_indexes, _publish.sequence, p_payload) u(status, r, sequence, payload)
              where u.status in (0, 6)
              group by u.r) g
       join unnest(rows) with ordinality n on n.ordinality = g.r
      where t.ctid = tids[g.r] and (g.head is not null or t.closed or not t.ephemeral or t.updated < v_now - _last_used_update_interval())
-    returning t as r, g.before)
+    returning t as r, g.previous_head)
   -- Trim once per 64 frames. Trimming on every publish would keep rescanning recently
   -- deleted index entries.
-  select array_agg(c.r) filter (where c.before >> 6 <> (c.r).head >> 6),
-         count(c.before) = (select count(distinct u.r) from unnest(status, i_row) u(status, r) where u.status = 0)
+  select array_agg(c.r) filter (where c.previous_head >> 6 <> (c.r).head >> 6),
+         count(c.previous_head) = (select count(distinct u.r) from unnest(status, v_row_indexes) u(status, r) where u.status = 0)
     into v_to_trim, v_updated
     from changed c;
   if not v_updated then perform _raise_row_not_updated(); end if;
@@ -298,7 +298,7 @@ begin
                                              _pointer(e.channel, e.scope, e.epoch # v_origin, (rows[e.r]).stream_id, e.sequence))
                         else _ephemeral_entry(e.channel, e.scope, (rows[e.r]).epoch, e.sequence, (rows[e.r]).epoch # e.epoch, v_micros,
                                               e.content_type, e.event_type, e.headers, e.payload) end order by e.ord), v_origin)
-     from unnest(status, i_row, _publish.epoch, _publish.sequence, p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers)
+     from unnest(status, v_row_indexes, _publish.epoch, _publish.sequence, p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers)
           with ordinality e(status, r, epoch, sequence, channel, scope, payload, content_type, event_type, headers, ord)
     where e.status in (0, 6);
 end $$;
@@ -373,30 +373,30 @@ end $$;
 --
 -- The first five arrays have one element per stream: channel, scope, frame count,
 -- payload bytes, and a random seed used if the stream is new. The others have one per
--- frame: p_stream indexes the stream arrays and p_nth numbers the frame within its
--- stream, both from 1.
+-- frame: p_stream indexes the stream arrays and p_ordinal_in_stream numbers the frame
+-- within its stream, both from 1.
 --
--- Per stream, "epoch" is the new frames' position epoch and "before" is the previous head.
--- Both are null if the stream fell back to _publish. status, fallback_epoch and
+-- Per stream, "epoch" is the new frames' position epoch and previous_head is the old
+-- head. Both are null if the stream fell back to _publish. status, fallback_epoch and
 -- fallback_sequence are _publish's results for those streams' frames, if any.
-create function _batch_frames(p_stream_channel text[], p_stream_scope text[], p_count int[], p_bytes bigint[], p_seed uuid[],
-  p_stream int[], p_nth int[], p_id uuid[], p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[], p_lock_timeout_ms int,
-  out epoch bigint[], out before bigint[], out status smallint[], out fallback_epoch bigint[], out fallback_sequence bigint[])
+create function _batch_frames(p_stream_channel text[], p_stream_scope text[], p_count int[], p_bytes bigint[], p_new_stream_seed uuid[],
+  p_stream int[], p_ordinal_in_stream int[], p_id uuid[], p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[], p_lock_timeout_ms int,
+  out epoch bigint[], out previous_head bigint[], out status smallint[], out fallback_epoch bigint[], out fallback_sequence bigint[])
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
 declare
-  v_origin  bigint;
-  v_ord     int[];    -- indexes of the updated streams, ascending
-  v_stream  bigint[]; -- their stream IDs
-  v_epoch   bigint[]; -- their stream epochs
-  v_to_trim int[];    -- indexes of streams due for trimming
-  v_new     int[];    -- indexes of the created streams
-  v_new_stream bigint[];
-  v_new_epoch  bigint[];
-  v_now     timestamptz;
-  v_micros  bigint;
-  r         record;
-  v_ignored text;
+  v_origin          bigint;
+  v_updated_indexes int[];    -- indexes of the updated streams, ascending
+  v_stream          bigint[]; -- their stream IDs
+  v_epoch           bigint[]; -- their stream epochs
+  v_to_trim         int[];    -- indexes of streams due for trimming
+  v_new_indexes     int[];    -- indexes of the created streams
+  v_new_stream      bigint[];
+  v_new_epoch       bigint[];
+  v_now             timestamptz;
+  v_micros          bigint;
+  r                 record;
+  v_ignored         text;
 begin
   v_ignored := _begin_batch(p_lock_timeout_ms);
   v_origin := _lock_origin();
@@ -410,41 +410,41 @@ begin
              cross join lateral (select t.ctid from streams t where t.channel = u.channel and t.scope = u.scope for no key update skip locked) l
             offset 0) g
      where t.ctid = g.row_tid and not t.closed and t.head <= 9223372036854775807 - g.count
-    returning g.ord::int, t.stream_id, t.epoch, t.head - g.count as before, t.head)
-  select array_agg(n.ord), array_agg(n.stream_id), array_agg(n.epoch), array_agg(n.before), array_agg(n.ord) filter (where n.before >> 6 <> n.head >> 6)
-    into v_ord, v_stream, v_epoch, before, v_to_trim
+    returning g.ord::int, t.stream_id, t.epoch, t.head - g.count as previous_head, t.head)
+  select array_agg(n.ord), array_agg(n.stream_id), array_agg(n.epoch), array_agg(n.previous_head), array_agg(n.ord) filter (where n.previous_head >> 6 <> n.head >> 6)
+    into v_updated_indexes, v_stream, v_epoch, previous_head, v_to_trim
     from (select * from s order by s.ord) n;
   v_now := clock_timestamp(); -- under the locks, as in _publish
 
-  if cardinality(v_ord) is distinct from cardinality(p_stream_channel) then
+  if cardinality(v_updated_indexes) is distinct from cardinality(p_stream_channel) then
     -- Create the missing streams. After a conflict they all fall back to _publish; see
     -- _create_streams.
     begin
       v_ignored := set_config('lock_timeout', '1', true);
       with n as materialized (
         select u.*, uuid_hash_extended(u.seed, 1) & 4611686018427387903 as stream_id, uuid_hash_extended(u.seed, 2) & 4611686018427387903 | 4611686018427387904 as epoch
-          from unnest(p_stream_channel, p_stream_scope, p_seed) with ordinality u(channel, scope, seed, ord)
-         where u.ord <> all (coalesce(v_ord, '{}'))
+          from unnest(p_stream_channel, p_stream_scope, p_new_stream_seed) with ordinality u(channel, scope, seed, ord)
+         where u.ord <> all (coalesce(v_updated_indexes, '{}'))
            and (select true from streams t where t.channel = u.channel and t.scope = u.scope) is null),
       i as (
         insert into streams (channel, scope, stream_id, epoch, head, head_origin, floor_origin, stored_bytes, created, updated)
         select n.channel, n.scope, n.stream_id, n.epoch, p_count[n.ord], v_origin, v_origin, p_bytes[n.ord], v_now, v_now from n)
-      select array_agg(n.ord), array_agg(n.stream_id), array_agg(n.epoch) into v_new, v_new_stream, v_new_epoch from n;
+      select array_agg(n.ord), array_agg(n.stream_id), array_agg(n.epoch) into v_new_indexes, v_new_stream, v_new_epoch from n;
       v_ignored := set_config('lock_timeout', p_lock_timeout_ms::text, true);
     exception when lock_not_available or unique_violation then
-      v_new := null;
+      v_new_indexes := null;
     end;
-    select array_agg(h.stream_id order by u.ord), array_agg(h.epoch order by u.ord), array_agg(h.before order by u.ord)
-      into v_stream, v_epoch, before
+    select array_agg(h.stream_id order by u.ord), array_agg(h.epoch order by u.ord), array_agg(h.previous_head order by u.ord)
+      into v_stream, v_epoch, previous_head
       from generate_series(1, cardinality(p_stream_channel)) u(ord)
-      left join (select a.ord, a.stream_id, a.epoch, a.before from unnest(v_ord, v_stream, v_epoch, before) a(ord, stream_id, epoch, before)
+      left join (select a.ord, a.stream_id, a.epoch, a.previous_head from unnest(v_updated_indexes, v_stream, v_epoch, previous_head) a(ord, stream_id, epoch, previous_head)
                  union all
-                 select n.ord, n.stream_id, n.epoch, 0 from unnest(v_new, v_new_stream, v_new_epoch) n(ord, stream_id, epoch)) h on h.ord = u.ord;
+                 select n.ord, n.stream_id, n.epoch, 0 from unnest(v_new_indexes, v_new_stream, v_new_epoch) n(ord, stream_id, epoch)) h on h.ord = u.ord;
   end if;
 
   insert into channel_frames (stream_id, sequence, id, payload, size, content_type, event_type, headers, origin, created)
-  select v_stream[f.r], before[f.r] + f.nth, f.id, f.payload, octet_length(f.payload), f.content_type, f.event_type, f.headers::jsonb, v_origin, v_now
-    from unnest(p_stream, p_nth, p_id, p_payload, p_content_type, p_event_type, p_headers) f(r, nth, id, payload, content_type, event_type, headers)
+  select v_stream[f.r], previous_head[f.r] + f.ordinal_in_stream, f.id, f.payload, octet_length(f.payload), f.content_type, f.event_type, f.headers::jsonb, v_origin, v_now
+    from unnest(p_stream, p_ordinal_in_stream, p_id, p_payload, p_content_type, p_event_type, p_headers) f(r, ordinal_in_stream, id, payload, content_type, event_type, headers)
    where v_stream[f.r] is not null;
   if v_to_trim is not null then
     perform _trim(d.channel, d.scope)
@@ -456,10 +456,10 @@ begin
   v_micros := (extract(epoch from v_now) * 1000000)::bigint;
   -- Array order preserves each stream's order.
   perform _announce(array_agg(coalesce(
-              _entry(f.channel, f.scope, v_epoch[f.r], before[f.r] + f.nth, v_micros, f.content_type, f.event_type, f.headers, f.payload, (select a.inline_bytes from announcement_config a)),
-              _pointer(f.channel, f.scope, v_epoch[f.r], v_stream[f.r], before[f.r] + f.nth))), v_origin)
-     from unnest(p_stream, p_nth, p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers)
-          f(r, nth, channel, scope, payload, content_type, event_type, headers)
+              _entry(f.channel, f.scope, v_epoch[f.r], previous_head[f.r] + f.ordinal_in_stream, v_micros, f.content_type, f.event_type, f.headers, f.payload, (select a.inline_bytes from announcement_config a)),
+              _pointer(f.channel, f.scope, v_epoch[f.r], v_stream[f.r], previous_head[f.r] + f.ordinal_in_stream))), v_origin)
+     from unnest(p_stream, p_ordinal_in_stream, p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers)
+          f(r, ordinal_in_stream, channel, scope, payload, content_type, event_type, headers)
     where v_stream[f.r] is not null;
 
   if array_position(v_stream, null) is not null then

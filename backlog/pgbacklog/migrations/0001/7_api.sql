@@ -20,9 +20,9 @@ create function _check_frame(p_channel text, p_scope text, p_payload bytea, p_co
   p_key text, p_expected bigint, p_expected_epoch bigint) returns void
 language plpgsql stable as $$
 declare
-  v_max   int;
-  v_count int;
-  v_bytes int;
+  v_max     int;
+  v_count   int;
+  v_bytes   int;
   v_ignored text; -- assignment is cheaper than PERFORM, which starts an executor
 begin
   v_ignored := _check_text('channel', p_channel, 1, 255);
@@ -110,31 +110,31 @@ create function publish_batch_bytes(channels text[], scopes text[], payloads byt
 returns table (epoch bigint, sequence bigint, duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 declare
-  v_n int := coalesce(cardinality(channels), 0);
-  v_bytes bigint := 0;
-  v_headers text[];
-  r record;
+  v_frame_count int := coalesce(cardinality(channels), 0);
+  v_bytes       bigint := 0;
+  v_headers     text[];
+  r             record;
 begin
-  if v_n = 0 or v_n > 1000 then
-    raise exception using errcode = '22023', message = format('fanfare: channels has %s entries, the limit is 1 to 1000', v_n);
+  if v_frame_count = 0 or v_frame_count > 1000 then
+    raise exception using errcode = '22023', message = format('fanfare: channels has %s entries, the limit is 1 to 1000', v_frame_count);
   end if;
-  if cardinality(scopes) is distinct from v_n or cardinality(payloads) is distinct from v_n
-     or cardinality(content_types) <> v_n or cardinality(event_types) <> v_n or cardinality(headers) <> v_n
-     or cardinality(idempotency_keys) <> v_n or cardinality(expected_sequences) <> v_n or cardinality(expected_epochs) <> v_n then
+  if cardinality(scopes) is distinct from v_frame_count or cardinality(payloads) is distinct from v_frame_count
+     or cardinality(content_types) <> v_frame_count or cardinality(event_types) <> v_frame_count or cardinality(headers) <> v_frame_count
+     or cardinality(idempotency_keys) <> v_frame_count or cardinality(expected_sequences) <> v_frame_count or cardinality(expected_epochs) <> v_frame_count then
     raise exception using errcode = '22023', message = 'fanfare: the arrays of a batch must have the same length';
   end if;
   -- Other subscripts would pair a key or an expectation with the wrong frame, or drop it.
-  if format('[1:%s]', v_n) <> any (array[array_dims(channels), array_dims(scopes), array_dims(payloads), array_dims(content_types), array_dims(event_types),
+  if format('[1:%s]', v_frame_count) <> any (array[array_dims(channels), array_dims(scopes), array_dims(payloads), array_dims(content_types), array_dims(event_types),
        array_dims(headers), array_dims(idempotency_keys), array_dims(expected_sequences), array_dims(expected_epochs)]) then
     raise exception using errcode = '22023', message = 'fanfare: the arrays of a batch must be one-dimensional and start at subscript 1';
   end if;
-  content_types := coalesce(content_types, array_fill(''::text, array[v_n]));
-  event_types := coalesce(event_types, array_fill(''::text, array[v_n]));
-  headers := coalesce(headers, array_fill(null::jsonb, array[v_n]));
-  idempotency_keys := coalesce(idempotency_keys, array_fill(null::text, array[v_n]));
-  expected_sequences := coalesce(expected_sequences, array_fill(null::bigint, array[v_n]));
-  expected_epochs := coalesce(expected_epochs, array_fill(null::bigint, array[v_n]));
-  for i in 1 .. v_n loop
+  content_types := coalesce(content_types, array_fill(''::text, array[v_frame_count]));
+  event_types := coalesce(event_types, array_fill(''::text, array[v_frame_count]));
+  headers := coalesce(headers, array_fill(null::jsonb, array[v_frame_count]));
+  idempotency_keys := coalesce(idempotency_keys, array_fill(null::text, array[v_frame_count]));
+  expected_sequences := coalesce(expected_sequences, array_fill(null::bigint, array[v_frame_count]));
+  expected_epochs := coalesce(expected_epochs, array_fill(null::bigint, array[v_frame_count]));
+  for i in 1 .. v_frame_count loop
     begin
       perform _check_frame(channels[i], scopes[i], payloads[i], content_types[i], event_types[i], headers[i],
         idempotency_keys[i], expected_sequences[i], expected_epochs[i]);
