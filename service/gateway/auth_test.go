@@ -4,11 +4,13 @@ import (
 	"crypto/ed25519"
 	"io"
 	"log/slog"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"connectrpc.com/connect"
@@ -17,11 +19,11 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
+	"github.com/fanfare-io/fanfare/backlog/sqlitebacklog"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
-	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 const signBody = `{"streams": [{"channel": "c", "scope": "room-1"}]}`
@@ -42,13 +44,19 @@ type authFixture struct {
 
 func newAuthFixture(t *testing.T) *authFixture {
 	t.Helper()
+	return newAuthFixtureOn(t, listen(t))
+}
+
+func newAuthFixtureOn(t *testing.T, lis net.Listener) *authFixture {
+	t.Helper()
 	key, err := auth.ParseSecret("", []byte(strings.Repeat("0123456789abcdef", 4)))
 	require.NoError(t, err)
 	verifier, err := auth.NewVerifier(t.Context(), auth.Config{Keys: []auth.Key{key}, Leeway: -1})
 	require.NoError(t, err)
 	signer, err := sse.NewSigner([]byte(strings.Repeat("k", 40)))
 	require.NoError(t, err)
-	f := &authFixture{fixture: newFixture(t, Config{Verifier: verifier, Signer: signer, Cookie: "session"}), key: key}
+	config := Config{Verifier: verifier, Signer: signer, Cookie: "session"}
+	f := &authFixture{fixture: newFixtureOn(t, lis, sqlitebacklog.MemoryPath, config), key: key}
 	f.readerToken, f.writerToken = f.newToken(t, time.Hour, canSubscribe), f.newToken(t, time.Hour, canPublish)
 	return f
 }
@@ -171,11 +179,14 @@ func TestSignedURL_Errors(t *testing.T) {
 
 func TestAuth_StreamsEndWhenTokenExpires(t *testing.T) {
 	t.Parallel()
-	testenv.Integration(t)
-	f := newAuthFixture(t)
+	// In virtual time, the token cannot expire while the streams are still opening.
+	synctest.Test(t, testStreamsEndWhenTokenExpires)
+}
+
+func testStreamsEndWhenTokenExpires(t *testing.T) {
+	f := newAuthFixtureOn(t, listenInMemory(t))
 	f.publishAsWriter(t, "before")
 	url := f.url + "/v1/streams/c/room-1"
-	// Long enough to open every stream on a busy machine.
 	const lifetime = 5 * time.Second
 	token := f.newToken(t, lifetime, canSubscribe)
 	signed := send(t, f.url+signPath, signBody, withToken(token))

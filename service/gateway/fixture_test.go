@@ -3,6 +3,7 @@ package gateway
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"encoding/base64"
 	"encoding/binary"
 	"encoding/json"
@@ -24,6 +25,7 @@ import (
 	"go.uber.org/goleak"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/fanfare-io/fanfare/backlog/sqlitebacklog"
 	"github.com/fanfare-io/fanfare/clientlib"
@@ -54,12 +56,16 @@ func newFixture(t *testing.T, config Config) *fixture {
 
 func newFixtureWithDB(t *testing.T, path string, config Config) *fixture {
 	t.Helper()
+	return newFixtureOn(t, listen(t), path, config)
+}
+
+func newFixtureOn(t *testing.T, lis net.Listener, path string, config Config) *fixture {
+	t.Helper()
 	lifecycle := replica.NewLifecycle()
 	t.Cleanup(lifecycle.Stop)
 	f := &fixture{stop: lifecycle.Stop}
 	logger := f.logs.Logger()
 	config.Logger = logger
-	lis := listen(t)
 	f.url = "http://" + lis.Addr().String()
 	gateway := New(lis, config)
 	lifecycle.Start("http", gateway.Run)
@@ -106,6 +112,33 @@ func listen(t *testing.T) net.Listener {
 	return lis
 }
 
+// memoryListener replaces TCP under synctest, where a goroutine that waits on a socket
+// stops the clock.
+type memoryListener struct {
+	*bufconn.Listener
+	addr string
+}
+
+func (l memoryListener) Addr() net.Addr { return &net.UnixAddr{Net: "memory", Name: l.addr} }
+
+// memoryListeners maps addresses to memoryListener values.
+var memoryListeners sync.Map
+
+func listenInMemory(t *testing.T) net.Listener {
+	lis := memoryListener{bufconn.Listen(64 << 10), rand.Text() + ".invalid:80"}
+	memoryListeners.Store(lis.addr, lis)
+	t.Cleanup(func() { memoryListeners.Delete(lis.addr) })
+	return lis
+}
+
+// dialListener connects to a listener returned by listen or listenInMemory.
+func dialListener(ctx context.Context, network, addr string) (net.Conn, error) {
+	if lis, ok := memoryListeners.Load(addr); ok {
+		return lis.(memoryListener).DialContext(ctx)
+	}
+	return new(net.Dialer).DialContext(ctx, network, addr)
+}
+
 func (f *fixture) publish(t *testing.T, channel, scope, payload string) {
 	t.Helper()
 	frame := &fanfarev1.FrameInput{Channel: channel, Scope: scope, Payload: []byte(payload)}
@@ -139,10 +172,10 @@ const (
 	subscribeMethod = fanfarev1.FanfareService_Subscribe_FullMethodName
 )
 
-var http1Client = &http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: testenv.Timeout}
+var http1Client = &http.Client{Transport: &http.Transport{DialContext: dialListener, DisableKeepAlives: true}, Timeout: testenv.Timeout}
 
 func newHTTP2Client(t *testing.T) *http.Client {
-	transport := &http.Transport{Protocols: new(http.Protocols)}
+	transport := &http.Transport{DialContext: dialListener, Protocols: new(http.Protocols)}
 	transport.Protocols.SetUnencryptedHTTP2(true)
 	t.Cleanup(transport.CloseIdleConnections)
 	return &http.Client{Transport: transport, Timeout: testenv.Timeout}
