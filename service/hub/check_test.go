@@ -54,7 +54,9 @@ func TestCheck_FindsUnannouncedChanges(t *testing.T) {
 			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 				fx.publishMany(orders, 0, 5)
 				fx.subscribe(orders, Oldest()).expectCaughtUp()
-				fx.withoutAnnouncements(func() { change(fx) })
+				fx.bus.setDropAll(true) // without OnMissed, which would refresh before the check does
+				change(fx)
+				fx.bus.setDropAll(false)
 				before := fx.store.loadCount()
 				time.Sleep(31 * time.Second)
 				require.NotEqual(t, before, fx.store.loadCount(), "the change must trigger a refresh")
