@@ -76,7 +76,7 @@ func (r *retryPolicy) onAccepted() {
 }
 
 // onProgress resets the backoff after an RPC delivers data. Acceptance alone does not
-// reset it, because the same frame could abort every RPC.
+// reset it, because every retry could be accepted and then fail on the same frame.
 func (r *retryPolicy) onProgress() {
 	r.failures = 0
 	r.backoff.reset()

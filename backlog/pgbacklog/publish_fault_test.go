@@ -245,7 +245,7 @@ func TestPublish_StaleStatements(t *testing.T) {
 	}
 	publish("first use")
 	publish("cached statements")
-	migrateStatus := func(from, to string) {
+	changeResultType := func(from, to string) {
 		t.Helper()
 		execute(t, s.url, `do $do$
 			declare v_definition text := pg_get_functiondef((select p.oid from pg_proc p where p.proname = '_publish'));
@@ -254,9 +254,9 @@ func TestPublish_StaleStatements(t *testing.T) {
 			  execute replace(replace(v_definition, 'OUT status `+from+`[]', 'OUT status `+to+`[]'), '_raise_if_rejected(status,', '_raise_if_rejected(status::smallint[],');
 			end $do$`)
 	}
-	migrateStatus("smallint", "integer")
+	changeResultType("smallint", "integer")
 	publish("after a migration")
-	migrateStatus("integer", "smallint")
+	changeResultType("integer", "smallint")
 	publish("after a second migration")
 	for _, conn := range s.publishPool.AcquireAllIdle(t.Context()) {
 		_, err := conn.Conn().PgConn().Exec(t.Context(), "deallocate all").ReadAll()

@@ -19,10 +19,10 @@ const (
 	maxConfirmDelay        = 250 * time.Millisecond
 )
 
-// confirm returns true if the relay has received everything committed before c's request
-// arrived, or if the relay has failed and c must report the error. Otherwise it queues c
-// to be woken after a confirmation.
-func (r *relay) confirm(c *cursor) bool {
+// confirmUpToDate returns true if the relay has received everything committed before c's
+// request arrived, or if the relay has failed and c must report the error. Otherwise it
+// queues c to be woken after a confirmation.
+func (r *relay) confirmUpToDate(c *cursor) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if c.requestNumber <= r.confirmedThrough || r.err != nil {

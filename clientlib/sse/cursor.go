@@ -31,7 +31,8 @@ type cursor struct {
 	index  int
 	format format
 	start  start
-	// requestNumber is the value of Handler.requests after the request arrived.
+	// requestNumber is the handler's HTTP request count, read after this request arrived.
+	// confirmUpToDate uses it to tell whether the relay was checked since then.
 	requestNumber uint64
 	// resuming is true if the client sent Last-Event-ID, or if the cursor switched relays
 	// after it had started.
@@ -103,7 +104,7 @@ func (c *cursor) resolveStart() (bool, error) {
 
 func (c *cursor) resolveStartInRing() (found, ready bool) {
 	r := c.relay
-	if c.reattach() || !r.confirm(c) {
+	if c.reattach() || !r.confirmUpToDate(c) {
 		return false, false
 	}
 	r.mu.RLock()

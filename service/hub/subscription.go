@@ -41,7 +41,8 @@ type Subscription struct {
 	// CaughtUp is delivered when the cursor reaches it.
 	replayEnd uint64
 	caughtUp  bool
-	// repositioning is true while a load resolves the cursor after a page read failed.
+	// repositioning is true after a page read failed, while the hub reloads the stream
+	// from the store to find where delivery can continue.
 	repositioning bool
 	closed        bool
 	// finishedPage is true once the subscription has read a page to its end.
@@ -351,7 +352,7 @@ func (s *Subscription) waitAtEndLocked() bool {
 }
 
 // repositionLocked is called when the frames after the cursor can no longer be read. It
-// queues a load that resolves the cursor again, as for a new subscription.
+// queues a store read to find where delivery can continue, as for a new subscription.
 func (s *Subscription) repositionLocked() {
 	s.repositioning = true
 	s.stream.pending = append(s.stream.pending, &pendingStart{start: After(s.cursor), sub: s})
