@@ -56,6 +56,8 @@ type TaskStore interface {
 // Task limits and defaults.
 const (
 	MaxGroupBytes      = 255
+	MaxUniqueKeyBytes  = 255
+	MaxLeaseTokenBytes = 255
 	DefaultMaxAttempts = 10
 	MaxAttempts        = 1000
 	MaxTaskDelay       = 365 * 24 * time.Hour

@@ -1,0 +1,175 @@
+package commitqueue
+
+import (
+	"context"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// Item is a pointer to a struct that embeds [Entry].
+type Item[T any] interface {
+	comparable
+	entry() *Entry[T]
+	// Done reports the item's result. It is called once, without the queue's lock, and must
+	// not block. If err is not nil, a transaction may still be using the item.
+	Done(err error)
+}
+
+type state uint8
+
+const (
+	stateNew      state = iota // not queued yet
+	stateWaiting               // in a List
+	stateInFlight              // taken by a transaction
+	stateFinished              // the result is final
+)
+
+// Entry holds an item's queue state. Set Count, Bytes and Alone before submitting.
+type Entry[T any] struct {
+	// Count and Bytes are the item's weight against limits. A Count of 0 means 1.
+	Count int
+	Bytes int64
+	// Alone gives the item a batch of its own.
+	Alone bool
+	// Err is the error that Finish reports. The goroutine that took the item owns it.
+	Err error
+
+	// ctx and unwatch are nil if the caller's context cannot be canceled.
+	ctx     context.Context
+	unwatch func() bool
+
+	// The queue's lock guards the remaining fields.
+
+	// Unresolved means that an earlier attempt may have committed.
+	Unresolved bool
+	state      state
+	result     error
+	list       *listHead[T]
+	prev, next T
+}
+
+func (e *Entry[T]) entry() *Entry[T] { return e }
+
+// Waiting reports whether the item is in a List.
+func (e *Entry[T]) Waiting() bool { return e.state == stateWaiting }
+
+// Finished reports whether the result is final, as it is after a cancellation in flight.
+func (e *Entry[T]) Finished() bool { return e.state == stateFinished }
+
+// Next returns the following item in the list, or nil.
+func (e *Entry[T]) Next() T { return e.next }
+
+// Prev returns the preceding item in the list, or nil.
+func (e *Entry[T]) Prev() T { return e.prev }
+
+// Size returns the capacity that the item occupies.
+func (e *Entry[T]) Size() Size { return Size{max(e.Count, 1), e.Bytes} }
+
+// ErrOrUnknown returns err, which implies that nothing was stored, or
+// backlog.ErrOutcomeUnknown if the item is unresolved.
+func (e *Entry[T]) ErrOrUnknown(err error) error {
+	if e.Unresolved {
+		return backlog.ErrOutcomeUnknown
+	}
+	return err
+}
+
+// Size is an amount of queue capacity.
+type Size struct {
+	Count int
+	Bytes int64
+}
+
+// Add increases s by other.
+func (s *Size) Add(other Size) { s.Count += other.Count; s.Bytes += other.Bytes }
+
+// Sub decreases s by other.
+func (s *Size) Sub(other Size) { s.Count -= other.Count; s.Bytes -= other.Bytes }
+
+// Fits reports whether s plus item stays within limit. The first item always fits.
+func (s Size) Fits(item, limit Size) bool {
+	return s.Count == 0 || s.Count+item.Count <= limit.Count && s.Bytes+item.Bytes <= limit.Bytes
+}
+
+// List is an intrusive list of waiting items, so that cancellation takes constant time.
+// The queue's lock guards it. The zero value is an empty list.
+type List[T Item[T]] listHead[T]
+
+// listHead has no constraint, because Entry cannot refer to Item without a type cycle.
+type listHead[T any] struct {
+	front, back T
+	len         int
+}
+
+// Len returns the number of items.
+func (l *List[T]) Len() int { return l.len }
+
+// Front returns the first item, or nil.
+func (l *List[T]) Front() T { return l.front }
+
+// Back returns the last item, or nil.
+func (l *List[T]) Back() T { return l.back }
+
+// PushBack moves an unfinished item from its current list, if any, to the back of l.
+func (l *List[T]) PushBack(it T) {
+	var none T
+	unlink(it)
+	l.insert(l.back, it, none)
+}
+
+// PushFront moves unfinished items from their current lists, if any, to the front of l,
+// keeping their order.
+func (l *List[T]) PushFront(items ...T) {
+	var none T
+	for i := len(items) - 1; i >= 0; i-- {
+		unlink(items[i])
+		l.insert(none, items[i], l.front)
+	}
+}
+
+func (l *List[T]) insert(prev, it, next T) {
+	e := it.entry()
+	e.state, e.list = stateWaiting, (*listHead[T])(l)
+	l.link(prev, it)
+	l.link(it, next)
+	l.len++
+}
+
+// link makes two items adjacent. A nil item stands for an end of the list.
+func (l *List[T]) link(prev, next T) {
+	var none T
+	if prev == none {
+		l.front = next
+	} else {
+		prev.entry().next = next
+	}
+	if next == none {
+		l.back = prev
+	} else {
+		next.entry().prev = prev
+	}
+}
+
+// unlink removes an item from its list, if any.
+func unlink[T Item[T]](it T) {
+	if e := it.entry(); e.list != nil {
+		var none T
+		(*List[T])(e.list).link(e.prev, e.next)
+		e.list.len--
+		e.list, e.prev, e.next = nil, none, none
+	}
+}
+
+// Completions collects finished items, so that their callbacks can run outside the lock.
+type Completions[T Item[T]] []T
+
+// Deliver calls each item's Done method, in order.
+func (c Completions[T]) Deliver() {
+	for _, it := range c {
+		e := it.entry()
+		if e.unwatch != nil {
+			e.unwatch()
+		}
+		it.Done(e.result)
+	}
+}

@@ -1,0 +1,227 @@
+// Package commitqueue provides the bounded, cancelable queue behind group commit.
+//
+// Callers Submit items. One goroutine commits the items that arrived during its previous
+// transaction, so there is no batching timer and no delay when idle:
+//
+//	q.Run(ctx, func() {
+//		batch := q.Take(limit)
+//		// Run a transaction, and set each item's result or Err.
+//		q.Finish(batch)
+//	})
+//
+// Each item is reported exactly once. If its context ends, a waiting item fails with the
+// context's error, and an item in flight with backlog.ErrOutcomeUnknown.
+//
+// A committer that retries items or sets them aside keeps them in Lists, and uses the
+// methods whose names end in Locked while holding the queue's lock.
+package commitqueue
+
+import (
+	"context"
+	"sync"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// Queue is a FIFO queue of items to commit. Create one with [New].
+type Queue[T Item[T]] struct {
+	// Route, if set, may reject a submitted item or push it to a list other than Waiting.
+	// OnRelease, if set, is called when an item's capacity is released. Both run with the
+	// lock held.
+	Route     func(T) error
+	OnRelease func(T)
+
+	// Mutex guards the fields below. It is never held while blocking or calling Done.
+	sync.Mutex
+	// Waiting holds the items for Take. Call Wake after adding to it directly.
+	Waiting List[T]
+	// Used is the capacity that waiting and in-flight items occupy.
+	Used    Size
+	limit   Size
+	stopped bool
+	ready   sync.Cond
+}
+
+// New returns a queue whose waiting and in-flight items may occupy up to limit.
+func New[T Item[T]](limit Size) *Queue[T] {
+	q := &Queue[T]{limit: limit}
+	q.ready.L = &q.Mutex
+	return q
+}
+
+// Submit queues an item without blocking. A rejected item is reported before Submit
+// returns, with ctx's error or an error of AdmitLocked.
+func (q *Queue[T]) Submit(ctx context.Context, it T) {
+	q.Watch(ctx, it)
+	q.Lock()
+	err := q.enqueueLocked(ctx, it)
+	q.Unlock()
+	if err != nil {
+		it.entry().result = err
+		Completions[T]{it}.Deliver()
+	}
+}
+
+func (q *Queue[T]) enqueueLocked(ctx context.Context, it T) error {
+	err := ctx.Err()
+	if err == nil {
+		err = q.AdmitLocked(it)
+	}
+	if err == nil && q.Route != nil {
+		err = q.Route(it)
+	}
+	if err != nil {
+		return err
+	}
+	e := it.entry()
+	q.Used.Add(e.Size())
+	if !e.Waiting() {
+		q.Waiting.PushBack(it)
+		q.Wake()
+	}
+	return nil
+}
+
+// AdmitLocked returns backlog.ErrUnavailable if the queue has stopped, and
+// backlog.ErrPublishQueueFull if the item does not fit.
+func (q *Queue[T]) AdmitLocked(it T) error {
+	switch {
+	case q.stopped:
+		return backlog.ErrUnavailable
+	case !q.Used.Fits(it.entry().Size(), q.limit):
+		return backlog.ErrPublishQueueFull
+	}
+	return nil
+}
+
+// Watch cancels an item when ctx ends. Cancellation ignores an item that is not queued
+// yet, so the caller must check ctx under the lock before pushing the item to a list.
+func (q *Queue[T]) Watch(ctx context.Context, it T) {
+	if ctx.Done() != nil {
+		e := it.entry()
+		e.ctx = ctx
+		e.unwatch = context.AfterFunc(ctx, func() { q.cancel(it) })
+	}
+}
+
+func (q *Queue[T]) cancel(it T) {
+	var completed Completions[T]
+	q.Lock()
+	switch e := it.entry(); e.state {
+	case stateWaiting:
+		q.FinishLocked(&completed, it, e.ErrOrUnknown(e.ctx.Err()))
+	case stateInFlight: // The item keeps its capacity until the transaction ends.
+		e.state, e.result = stateFinished, backlog.ErrOutcomeUnknown
+		completed = append(completed, it)
+	}
+	q.Unlock()
+	completed.Deliver()
+}
+
+// Run calls commit whenever items are waiting. When ctx ends, it stops the queue and
+// returns once the current call has returned.
+func (q *Queue[T]) Run(ctx context.Context, commit func()) {
+	var stopper sync.WaitGroup
+	stopper.Go(func() {
+		<-ctx.Done()
+		q.Stop()
+	})
+	for q.wait() {
+		commit()
+	}
+	stopper.Wait()
+	q.Stop() // The last call may have put items back.
+}
+
+func (q *Queue[T]) wait() bool {
+	q.Lock()
+	defer q.Unlock()
+	for q.Waiting.len == 0 && !q.stopped {
+		q.ready.Wait()
+	}
+	return !q.stopped
+}
+
+// Wake makes Run check Waiting again.
+func (q *Queue[T]) Wake() { q.ready.Signal() }
+
+// Stop fails the items in Waiting, and later submissions, with backlog.ErrUnavailable.
+func (q *Queue[T]) Stop() {
+	var completed Completions[T]
+	q.Lock()
+	q.stopped = true
+	for q.Waiting.len > 0 {
+		it := q.Waiting.front
+		q.FinishLocked(&completed, it, it.entry().ErrOrUnknown(backlog.ErrUnavailable))
+	}
+	q.Wake()
+	q.Unlock()
+	completed.Deliver()
+}
+
+// StoppedLocked reports whether Stop has been called.
+func (q *Queue[T]) StoppedLocked() bool { return q.stopped }
+
+// Take removes the next batch from Waiting. The batch is empty if no item is waiting, and
+// exceeds limit only if it is a single item.
+func (q *Queue[T]) Take(limit Size) []T {
+	var completed Completions[T]
+	q.Lock()
+	batch := q.TakeLocked(&completed, &q.Waiting, limit)
+	q.Unlock()
+	completed.Deliver()
+	return batch
+}
+
+// TakeLocked is Take for any list. It finishes canceled items itself, because
+// cancellation callbacks run in no particular order, and an item must not be stored after
+// an earlier one with the same context was dropped.
+func (q *Queue[T]) TakeLocked(completed *Completions[T], l *List[T], limit Size) []T {
+	batch := make([]T, 0, min(limit.Count, l.len))
+	var size Size
+	for l.len > 0 {
+		it := l.front
+		e := it.entry()
+		if e.ctx != nil && e.ctx.Err() != nil {
+			q.FinishLocked(completed, it, e.ErrOrUnknown(e.ctx.Err()))
+			continue
+		}
+		if !size.Fits(e.Size(), limit) || e.Alone && len(batch) > 0 {
+			break
+		}
+		unlink(it)
+		e.state = stateInFlight
+		size.Add(e.Size())
+		batch = append(batch, it)
+		if e.Alone {
+			break
+		}
+	}
+	return batch
+}
+
+// Finish reports taken items in order, each with its Err field.
+func (q *Queue[T]) Finish(batch []T) {
+	completed := make(Completions[T], 0, len(batch))
+	q.Lock()
+	for _, it := range batch {
+		q.FinishLocked(&completed, it, it.entry().Err)
+	}
+	q.Unlock()
+	completed.Deliver()
+}
+
+// FinishLocked removes an item from its list, if any, and releases its capacity. Unless
+// the item was canceled in flight, it is added to completed with the result err.
+func (q *Queue[T]) FinishLocked(completed *Completions[T], it T, err error) {
+	e := it.entry()
+	unlink(it)
+	q.Used.Sub(e.Size())
+	if q.OnRelease != nil {
+		q.OnRelease(it)
+	}
+	if !e.Finished() {
+		e.state, e.result = stateFinished, err
+		*completed = append(*completed, it)
+	}
+}

@@ -1,0 +1,122 @@
+package backlog
+
+import (
+	"cmp"
+	"fmt"
+	"strings"
+	"time"
+	"unicode/utf8"
+)
+
+// Validate checks a group's name. The error is a *LimitError.
+func (n GroupName) Validate() error {
+	return cmp.Or(checkRequired("channel", n.Channel, MaxChannelBytes), checkRequired("group", n.Group, MaxGroupBytes))
+}
+
+// Validate checks a task against every limit, with maxFrameBytes for the payload (0 means
+// DefaultMaxFrameBytes). The error is a *LimitError.
+func (t *NewTask) Validate(maxFrameBytes int) error {
+	content := t.publication()
+	return cmp.Or(
+		t.Group.Validate(),
+		content.Validate(maxFrameBytes),
+		checkRange("delay", t.Delay, 0, MaxTaskDelay),
+		checkRange("max_attempts", cmp.Or(t.MaxAttempts, DefaultMaxAttempts), 1, MaxAttempts),
+		checkName("unique_key", t.UniqueKey, MaxUniqueKeyBytes),
+	)
+}
+
+// publication returns the fields that have the same limits as a frame's.
+func (t *NewTask) publication() Publication {
+	return Publication{Stream: StreamName{Channel: t.Group.Channel}, Payload: t.Payload, ContentType: t.ContentType, Headers: t.Headers}
+}
+
+// Size returns the bytes that t counts toward batch and queue limits.
+func (t *NewTask) Size() int {
+	content := t.publication()
+	return content.Size() + len(t.Group.Group) + len(t.UniqueKey)
+}
+
+// Validate checks an update. The error is a *LimitError.
+func (u *ClaimUpdate) Validate() error {
+	var err error
+	switch u.Action {
+	case ActionComplete, ActionFail, ActionFailPermanently, ActionRelease:
+	case ActionExtend:
+		err = ValidateLease(u.Duration)
+	case ActionRetryAfter:
+		err = checkRange("retry_after", u.Duration, 0, MaxTaskDelay)
+	default:
+		err = &LimitError{"action", fmt.Sprintf("has the unknown value %q", u.Action)}
+	}
+	return cmp.Or(ValidateTaskID(u.ID), u.Group.Validate(), checkRequired("lease_token", u.LeaseToken, MaxLeaseTokenBytes), err)
+}
+
+// StoredError returns a copy of u.Error as stores keep it: valid UTF-8 without NUL, cut
+// at a character boundary to at most MaxTaskErrorBytes.
+func (u *ClaimUpdate) StoredError() string {
+	var text strings.Builder
+	for _, r := range u.Error { // Invalid bytes decode as U+FFFD.
+		r = cmp.Or(r, utf8.RuneError)
+		if text.Len()+utf8.RuneLen(r) > MaxTaskErrorBytes {
+			break
+		}
+		text.WriteRune(r)
+	}
+	return text.String()
+}
+
+// Validate checks a filter. The error is a *LimitError.
+func (f TaskFilter) Validate() error {
+	switch f.State {
+	case "", TaskWaiting, TaskRunning, TaskCompleted, TaskDead, TaskCanceled:
+	default:
+		return &LimitError{"state", fmt.Sprintf("is %q, it must be waiting, running, completed, dead or canceled", f.State)}
+	}
+	return cmp.Or(
+		checkName("channel", f.Channel, MaxChannelBytes),
+		checkName("group", f.Group, MaxGroupBytes),
+		checkRange("page_size", f.Limit, 1, MaxListedTasks),
+	)
+}
+
+// ValidateTaskID checks that a task ID is positive. The error is a *LimitError.
+func ValidateTaskID(id int64) error {
+	if id < 1 {
+		return &LimitError{"task_id", fmt.Sprintf("is %d, it must be positive", id)}
+	}
+	return nil
+}
+
+// ValidateLease checks that a lease is MinLease to MaxLease. The error is a *LimitError.
+func ValidateLease(lease time.Duration) error {
+	return checkRange("lease", lease, MinLease, MaxLease)
+}
+
+// ValidateClaimTasks checks the arguments of ClaimTasks. The error is a *LimitError.
+func ValidateClaimTasks(group GroupName, limit int, lease time.Duration) error {
+	return cmp.Or(group.Validate(), checkRange("limit", limit, 1, MaxClaimTasks), ValidateLease(lease))
+}
+
+// ValidateListGroups checks the arguments of ListGroups. The error is a *LimitError.
+func ValidateListGroups(channel string, after GroupName, limit int) error {
+	return cmp.Or(
+		TaskFilter{Channel: channel, Limit: limit}.Validate(),
+		checkName("page_token", after.Channel, MaxChannelBytes),
+		checkName("page_token", after.Group, MaxGroupBytes),
+	)
+}
+
+func checkRequired(field, s string, maxBytes int) error {
+	if s == "" {
+		return &LimitError{field, "must not be empty"}
+	}
+	return checkName(field, s, maxBytes)
+}
+
+func checkRange[T int | time.Duration](field string, value, low, high T) error {
+	if value < low || value > high {
+		return &LimitError{field, fmt.Sprintf("is %v, it must be %v to %v", value, low, high)}
+	}
+	return nil
+}
