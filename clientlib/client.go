@@ -23,19 +23,20 @@ type Client struct {
 	config
 	conn       grpc.ClientConnInterface
 	stub       fanfarev1.FanfareServiceClient
+	workStub   fanfarev1.WorkServiceClient
 	tokenCache tokenCache
 	telemetry  telemetry
 	session    *session // nil without WithSession
 
-	// tasks are the goroutines that Close waits for.
-	tasks sync.WaitGroup
+	// goroutines tracks the goroutines that Close waits for.
+	goroutines sync.WaitGroup
 	// closing is closed by Close, with mu held.
 	closing chan struct{}
 
 	mu sync.Mutex // guards the fields below
-	// cancels holds the cancel function of each running task, by task ID.
-	cancels    map[uint64]context.CancelCauseFunc
-	lastTaskID uint64
+	// cancels holds the cancel function of each of those goroutines.
+	cancels      map[uint64]context.CancelCauseFunc
+	lastCancelID uint64
 }
 
 // New returns a client that uses conn, usually a *grpc.ClientConn from [Connect] or one
@@ -43,7 +44,8 @@ type Client struct {
 func New(conn grpc.ClientConnInterface, options ...Option) *Client {
 	c := &Client{
 		config: newConfig(options), conn: conn, stub: fanfarev1.NewFanfareServiceClient(conn),
-		closing: make(chan struct{}), cancels: map[uint64]context.CancelCauseFunc{},
+		workStub: fanfarev1.NewWorkServiceClient(conn),
+		closing:  make(chan struct{}), cancels: map[uint64]context.CancelCauseFunc{},
 	}
 	c.tokenCache, c.telemetry = newTokenCache(c.tokenSource), c.newTelemetry()
 	if c.multiplexed {
@@ -52,7 +54,7 @@ func New(conn grpc.ClientConnInterface, options ...Option) *Client {
 	return c
 }
 
-// Close stops the client's subscriptions, publishers and session, and waits for their
+// Close stops the client's subscriptions, publishers, workers and session, and waits for their
 // goroutines. Close publishers first, or their unacknowledged frames have an unknown
 // outcome.
 //
@@ -60,12 +62,12 @@ func New(conn grpc.ClientConnInterface, options ...Option) *Client {
 // progress stop retrying, but Close does not wait for them. The connection stays open.
 // Close is idempotent and always returns nil.
 func (c *Client) Close() error {
-	c.cancelTasks()
-	c.tasks.Wait()
+	c.cancelAll()
+	c.goroutines.Wait()
 	return nil
 }
 
-func (c *Client) cancelTasks() {
+func (c *Client) cancelAll() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.isClosed() {
@@ -86,26 +88,26 @@ func (c *Client) isClosed() bool {
 	}
 }
 
-// startTask runs task in a goroutine, or returns false if the client is closed. Close
-// cancels the task's context with ErrClosed and waits for it to return.
-func (c *Client) startTask(ctx context.Context, task func(ctx context.Context)) bool {
+// spawn runs fn in a goroutine, or returns false if the client is closed. Close
+// cancels the goroutine's context with ErrClosed and waits for it to return.
+func (c *Client) spawn(ctx context.Context, fn func(ctx context.Context)) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.isClosed() {
 		return false
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
-	c.lastTaskID++
-	id := c.lastTaskID
+	c.lastCancelID++
+	id := c.lastCancelID
 	c.cancels[id] = cancel
-	c.tasks.Go(func() {
-		defer c.removeTask(id)
-		task(ctx)
+	c.goroutines.Go(func() {
+		defer c.removeCancel(id)
+		fn(ctx)
 	})
 	return true
 }
 
-func (c *Client) removeTask(id uint64) {
+func (c *Client) removeCancel(id uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.cancels[id](nil)

@@ -25,6 +25,12 @@
 // This gives at-least-once processing, or exactly-once processing if the position is
 // saved in the same transaction as the frame's effects.
 //
+// # Tasks
+//
+// [Client.Enqueue] stores a task for one worker of a group, and [Client.Work] runs a
+// worker. A task may run more than once, but only one completion is accepted. To list,
+// requeue or cancel tasks, use the generated WorkServiceClient.
+//
 // # Goroutines and memory
 //
 // Each subscription uses one goroutine and one RPC. With [WithSession], all

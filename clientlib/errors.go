@@ -29,6 +29,8 @@ var (
 	ReasonDraining          = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_DRAINING)
 	ReasonLimitReached      = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED)
 	ReasonMaxStreamAge      = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_MAX_STREAM_AGE)
+	ReasonTaskNotOpen       = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN)
+	ReasonTaskNotFound      = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_FOUND)
 )
 
 // ReasonName returns reason as it appears in [Error.Reason] and google.rpc.ErrorInfo:
@@ -39,9 +41,9 @@ func ReasonName(reason fanfarev1.ErrorReason) string {
 
 // Sentinel errors, for use with errors.Is.
 var (
-	// ErrOutcomeUnknown means that a frame may or may not have been published. Either it
+	// ErrOutcomeUnknown means that a request may or may not have taken effect. Either it
 	// had no idempotency key, or retries stopped before the outcome was known.
-	ErrOutcomeUnknown = errors.New("publish outcome unknown")
+	ErrOutcomeUnknown = errors.New("outcome unknown")
 	// ErrNotContiguous means that the server skipped frames without sending a [Gap].
 	ErrNotContiguous = errors.New("received frames are not contiguous")
 	// ErrStreamLimit means that a call was not sent because the connection has reached
@@ -53,6 +55,13 @@ var (
 	ErrStreamLimit = errors.New("HTTP/2 concurrent stream limit reached on the connection; use clientlib.WithSession, or raise the limit of the proxy or server")
 	// ErrClosed means that the client or publisher has been closed.
 	ErrClosed = errors.New("client or publisher is closed")
+	// ErrTaskNotOpen means that a task has finished or is not leased to the caller.
+	ErrTaskNotOpen = errors.New("task not open")
+	// ErrLeaseLost is the cause of a handler's cancellation when its lease could not be
+	// extended. Another worker may be running the task.
+	ErrLeaseLost = errors.New("task lease lost")
+	// ErrWorkerStopped is the cause of a handler's cancellation when its worker stops.
+	ErrWorkerStopped = errors.New("worker stopped")
 )
 
 // Error is an error from the server or the transport.
@@ -86,9 +95,10 @@ func (e *Error) Error() string {
 	return fmt.Sprintf("%s (%s): %s", e.Code, e.Reason, e.Message)
 }
 
-// Is supports errors.Is(err, ErrOutcomeUnknown).
+// Is supports errors.Is with [ErrOutcomeUnknown] and [ErrTaskNotOpen].
 func (e *Error) Is(target error) bool {
-	return target == ErrOutcomeUnknown && e.Reason == ReasonOutcomeUnknown
+	return target == ErrOutcomeUnknown && e.Reason == ReasonOutcomeUnknown ||
+		target == ErrTaskNotOpen && e.Reason == ReasonTaskNotOpen
 }
 
 // Unwrap returns the underlying error, if any.
@@ -235,7 +245,7 @@ func (e *Error) outcomeUnknown() *Error {
 	}
 	return &Error{
 		Code: codes.Unknown, Reason: ReasonOutcomeUnknown,
-		Message: "the frame may or may not have been published: " + e.Error(),
+		Message: "the request may or may not have taken effect: " + e.Error(),
 		cause:   e,
 	}
 }

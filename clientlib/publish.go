@@ -135,7 +135,7 @@ func (p preparedFrame) toPublished(response *fanfarev1.PublishResponse) Publishe
 	}
 }
 
-// retry repeats a publish until it succeeds or fails permanently, ctx is done, or the
+// retry repeats a unary RPC until it succeeds or fails permanently, ctx is done, or the
 // client is closed.
 func (c *Client) retry(ctx context.Context, idempotent bool, try func(context.Context, ...grpc.CallOption) error) error {
 	if c.isClosed() {

@@ -65,7 +65,7 @@ func (c *Client) NewPublisher(ctx context.Context, options ...PublisherOption) *
 		pipeline:    newPipeline(c),
 	}
 	ctx, p.cancel = context.WithCancelCause(ctx)
-	if !c.startTask(ctx, p.run) {
+	if !c.spawn(ctx, p.run) {
 		p.failAll(ErrClosed)
 		close(p.done)
 	}

@@ -105,12 +105,12 @@ func (s *session) join(ctx context.Context, sub *Subscription) bool {
 		return false
 	}
 	if !s.running {
-		if s.running = s.client.startTask(context.Background(), s.run); !s.running {
+		if s.running = s.client.spawn(context.Background(), s.run); !s.running {
 			return false
 		}
 	}
 	m := &member{Subscription: sub, retry: s.client.newRetryPolicy()}
-	m.runStandalone = func() bool { return s.client.startTask(ctx, m.run) }
+	m.runStandalone = func() bool { return s.client.spawn(ctx, m.run) }
 	sub.sendCredit = func() { s.queueCredit(m) }
 	s.members[m] = struct{}{}
 	m.stopAfterFunc = context.AfterFunc(ctx, func() { s.leave(m, context.Cause(ctx)) })

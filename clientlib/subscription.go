@@ -63,7 +63,7 @@ func (c *Client) Subscribe(ctx context.Context, stream Stream, start Start, opti
 	if c.session != nil && c.session.join(ctx, s) {
 		return s
 	}
-	if !c.startTask(ctx, s.run) {
+	if !c.spawn(ctx, s.run) {
 		s.abort(ErrClosed)
 	}
 	return s

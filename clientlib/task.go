@@ -1,0 +1,179 @@
+package clientlib
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+// Limits of a FailRequest.
+const (
+	maxTaskErrorBytes = 4 << 10
+	maxRetryDelay     = 365 * 24 * time.Hour
+)
+
+// EnqueueOptions holds the optional fields of a new task.
+type EnqueueOptions struct {
+	// ContentType and Headers have the same limits as in a [FrameInput].
+	ContentType string
+	Headers     map[string]string
+	// Delay postpones the first attempt by up to 365 days.
+	Delay time.Duration
+	// MaxAttempts is 1 to 1,000; 0 means 10.
+	MaxAttempts uint32
+	// UniqueKey, if not empty, prevents the task from being stored while the group has a
+	// waiting or running task with the same key. It is at most 255 bytes.
+	UniqueKey string
+}
+
+// Enqueued is the result of [Client.Enqueue].
+type Enqueued struct {
+	// ID identifies the new task or, for a duplicate, the existing task.
+	ID int64
+	// Duplicate is true if the unique key is in use and nothing was stored.
+	Duplicate bool
+}
+
+// Task is a claimed task.
+type Task struct {
+	// ID is unique across channels and groups.
+	ID             int64
+	Channel, Group string
+	// Payload, ContentType, Headers and UniqueKey are exactly as enqueued.
+	Payload     []byte
+	ContentType string
+	Headers     map[string]string
+	UniqueKey   string
+	// Attempt counts from 1 to MaxAttempts.
+	Attempt, MaxAttempts int
+	// LastError is the error of the most recent failed attempt, if any.
+	LastError string
+	// Created is when the task was enqueued, by the store's clock.
+	Created time.Time
+	// LeaseToken identifies this claim, for example to the SQL function complete_task.
+	LeaseToken string
+}
+
+func taskFromProto(claim *fanfarev1.TaskClaim) *Task {
+	t := claim.GetTask()
+	return &Task{
+		ID: t.GetId(), Channel: t.GetChannel(), Group: t.GetGroup(),
+		Payload: t.GetPayload(), ContentType: t.GetContentType(), Headers: t.GetHeaders(), UniqueKey: t.GetUniqueKey(),
+		Attempt: int(t.GetAttempt()), MaxAttempts: int(t.GetMaxAttempts()), LastError: t.GetLastError(),
+		Created: t.GetCreated().AsTime(), LeaseToken: claim.GetLeaseToken(),
+	}
+}
+
+// Enqueue stores a task and blocks until it is committed. channel and group are 1 to 255
+// bytes each, and payload is at most the server's frame limit (1 MiB by default).
+//
+// Transient errors are retried until ctx is done, but only if the task was definitely not
+// stored. Otherwise the error matches [ErrOutcomeUnknown]. This also applies with a unique
+// key, because the first task could finish and free the key before the retry.
+func (c *Client) Enqueue(ctx context.Context, channel, group string, payload []byte, options EnqueueOptions) (Enqueued, error) {
+	fields := []stringField{{"channel", channel}, {"group", group}, {"content_type", options.ContentType}, {"unique_key", options.UniqueKey}}
+	for name, value := range options.Headers {
+		fields = append(fields, stringField{"headers", name}, stringField{"headers", value})
+	}
+	if e := validateUTF8("", fields...); e != nil {
+		return Enqueued{}, e
+	}
+	response, err := callUnary(ctx, c, c.workStub.Enqueue, &fanfarev1.EnqueueRequest{
+		Channel: channel, Group: group, Payload: payload, ContentType: options.ContentType, Headers: options.Headers,
+		Delay: durationpb.New(options.Delay), MaxAttempts: options.MaxAttempts, UniqueKey: options.UniqueKey,
+	})
+	return Enqueued{ID: response.GetTaskId(), Duplicate: response.GetDuplicate()}, err
+}
+
+// Claim leases one task by ID, even if it is delayed. lease is 100 ms to 24 hours; 0 means
+// 30 s. The lease is not extended automatically. The error matches [ErrTaskNotOpen] if the
+// task has finished or has an unexpired lease. Retries work as in [Client.Enqueue].
+func (c *Client) Claim(ctx context.Context, id int64, lease time.Duration) (*Task, error) {
+	response, err := callUnary(ctx, c, c.workStub.Claim, &fanfarev1.ClaimRequest{TaskId: id, Lease: durationpb.New(lease)})
+	if err != nil {
+		return nil, err
+	}
+	return taskFromProto(response.GetClaim()), nil
+}
+
+// Complete marks a claimed task as completed. The error matches [ErrTaskNotOpen] if the
+// lease token is stale. Retries work as in [Client.Enqueue].
+func (c *Client) Complete(ctx context.Context, id int64, leaseToken string) error {
+	_, err := callUnary(ctx, c, c.workStub.Complete, &fanfarev1.CompleteRequest{TaskId: id, LeaseToken: leaseToken})
+	return err
+}
+
+// Fail ends an attempt and records cause as the task's last error. The task is retried
+// with backoff unless cause comes from [Permanent] or [RetryAfter]. Errors and retries
+// work as in [Client.Complete].
+func (c *Client) Fail(ctx context.Context, id int64, leaseToken string, cause error) error {
+	_, err := callUnary(ctx, c, c.workStub.Fail, newFailRequest(id, leaseToken, cause))
+	return err
+}
+
+// Extend renews a lease from now and returns its expiry time by the store's clock. lease
+// is 100 ms to 24 hours; 0 means 30 s. Errors and retries work as in [Client.Complete].
+func (c *Client) Extend(ctx context.Context, id int64, leaseToken string, lease time.Duration) (time.Time, error) {
+	response, err := callUnary(ctx, c, c.workStub.Extend, &fanfarev1.ExtendRequest{TaskId: id, LeaseToken: leaseToken, Lease: durationpb.New(lease)})
+	if err != nil {
+		return time.Time{}, err
+	}
+	return response.GetExpires().AsTime(), nil
+}
+
+// callUnary calls an RPC, and retries it only if it definitely had no effect.
+func callUnary[Request, Response any](ctx context.Context, c *Client, rpc func(context.Context, Request, ...grpc.CallOption) (Response, error), request Request) (response Response, err error) {
+	err = c.retry(ctx, false, func(ctx context.Context, options ...grpc.CallOption) (err error) {
+		response, err = rpc(ctx, request, options...)
+		return err
+	})
+	return response, err
+}
+
+// Permanent wraps err so that the task becomes dead even if it has attempts left. It
+// returns nil if err is nil.
+func Permanent(err error) error {
+	if err == nil {
+		return nil
+	}
+	return &retryError{error: err, permanent: true}
+}
+
+// RetryAfter wraps err so that the task's next attempt, if it has one left, is due after
+// delay. The delay is clamped to between 0 and 365 days. It returns nil if err is nil.
+func RetryAfter(err error, delay time.Duration) error {
+	if err == nil {
+		return nil
+	}
+	return &retryError{error: err, delay: min(max(delay, 0), maxRetryDelay)}
+}
+
+// retryError overrides the default backoff of a failed task.
+type retryError struct {
+	error
+	permanent bool
+	delay     time.Duration
+}
+
+func (e *retryError) Unwrap() error { return e.error }
+
+func newFailRequest(id int64, leaseToken string, cause error) *fanfarev1.FailRequest {
+	// An oversized message or invalid UTF-8 would abort the Work call. Sprint tolerates a
+	// nil cause and an Error method that panics.
+	text := fmt.Sprint(cause)
+	text = strings.ToValidUTF8(text[:min(len(text), maxTaskErrorBytes)], "\uFFFD")
+	request := &fanfarev1.FailRequest{TaskId: id, LeaseToken: leaseToken, Error: text}
+	if retry, ok := errors.AsType[*retryError](cause); ok && retry.permanent {
+		request.Retry = &fanfarev1.FailRequest_Permanent{Permanent: true}
+	} else if ok {
+		request.Retry = &fanfarev1.FailRequest_RetryAfter{RetryAfter: durationpb.New(retry.delay)}
+	}
+	return request
+}

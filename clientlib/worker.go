@@ -1,0 +1,474 @@
+package clientlib
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"maps"
+	"math"
+	"runtime/debug"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+const (
+	// MaxConcurrency is the limit on [WorkOptions.Concurrency].
+	MaxConcurrency = 10000
+	// DefaultStopTimeout is the default of [WorkOptions.StopTimeout].
+	DefaultStopTimeout = 30 * time.Second
+
+	// flushTimeout limits how long a stopping worker tries to report its last results.
+	flushTimeout = 10 * time.Second
+)
+
+// Handler runs one attempt of a task. Returning nil completes the task. An error or a panic
+// fails the attempt; see also [Permanent] and [RetryAfter].
+//
+// A handler must return soon after ctx is canceled. context.Cause then matches
+// [ErrLeaseLost] or [ErrWorkerStopped].
+//
+// A handler may call the SQL function complete_task and return nil. That commit ends the
+// lease, so it should be the handler's last step.
+type Handler func(ctx context.Context, task *Task) error
+
+// WorkOptions configures [Client.Work].
+type WorkOptions struct {
+	// Concurrency is the number of handlers that may run at once: 1 to 10,000; 0 means 1.
+	Concurrency int
+	// Lease is how long a task stays claimed after its worker dies: 100 ms to 24 hours; 0
+	// means 30 s. It does not limit how long a handler may run.
+	Lease time.Duration
+	// PollInterval is how often the server looks for tasks without a wake-up: 50 ms to 1
+	// hour; 0 means the server's default, normally 1 s.
+	PollInterval time.Duration
+	// StopTimeout is how long a stopping worker waits before it cancels its handlers. Zero
+	// means 30 s, and a negative value cancels them at once.
+	StopTimeout time.Duration
+}
+
+// Work runs handler for the tasks of a group, each in its own goroutine, until ctx is done.
+// It extends leases while handlers run, and reconnects after transient errors without
+// interrupting them. Use [WithLogger] to see those errors and failed attempts.
+//
+// When ctx is done, Work stops taking tasks and waits for the handlers, whose contexts have
+// ctx's values but not its cancellation. After StopTimeout it cancels them. If a canceled
+// handler returns an error, its task is released without counting the attempt.
+//
+// Work returns after all handlers have returned. The result is nil after a graceful stop,
+// unless the last results could not be reported within 10 s. A permanent *[Error], such as
+// PERMISSION_DENIED, cancels the handlers at once and is returned. [Client.Close] does the
+// same with [ErrClosed], and must not be called from a handler.
+func (c *Client) Work(ctx context.Context, channel, group string, handler Handler, options WorkOptions) error {
+	if e := validateUTF8("", stringField{"channel", channel}, stringField{"group", group}); e != nil {
+		return e
+	}
+	if n := options.Concurrency; n < 0 || n > MaxConcurrency {
+		return &Error{
+			Code: codes.InvalidArgument, Reason: ReasonInvalidField, Field: "concurrency",
+			Message: fmt.Sprintf("concurrency must be 1 to %d, got %d", MaxConcurrency, n),
+		}
+	}
+	if handler == nil {
+		return errors.New("handler must not be nil")
+	}
+	w := &worker{
+		client: c, handler: handler, baseContext: context.WithoutCancel(ctx),
+		logger: c.logger.With("channel", channel, "group", group),
+		start:  &fanfarev1.WorkStart{Channel: channel, Group: group, Lease: durationpb.New(options.Lease), PollInterval: durationpb.New(options.PollInterval)},
+		wake:   make(chan struct{}, 1), claims: map[uint64]*claim{}, freeSlots: max(options.Concurrency, 1),
+	}
+	result := make(chan error, 1)
+	if !c.spawn(ctx, func(ctx context.Context) { result <- w.run(ctx, cmp.Or(options.StopTimeout, DefaultStopTimeout)) }) {
+		return ErrClosed
+	}
+	return <-result
+}
+
+// worker is the state of one Client.Work call. It outlives each Work RPC.
+type worker struct {
+	client      *Client
+	handler     Handler
+	baseContext context.Context // never canceled
+	logger      *slog.Logger
+	start       *fanfarev1.WorkStart
+	handlers    sync.WaitGroup
+	wake        chan struct{} // signals the sending goroutine
+
+	mu sync.Mutex // guards the fields below and the mutable fields of each claim
+	// claims holds the tasks whose result the server has not confirmed, by requestID.
+	claims        map[uint64]*claim
+	lastRequestID uint64
+	outbox        []*fanfarev1.WorkRequest
+	lease         time.Duration
+	freeSlots     int
+	credits       int // granted on the current RPC and not yet used
+	connected     bool
+	stopping      bool
+}
+
+// claim tracks a task from its arrival until the server confirms its result.
+type claim struct {
+	taskID     int64
+	leaseToken string
+	cancel     context.CancelCauseFunc
+	// timer fires when an extension or a retry is due, or the lease expires.
+	timer   *time.Timer
+	expires time.Time
+	// requestID changes with each request, so that responses to earlier ones are ignored.
+	requestID uint64
+	// sentAt is when the unanswered request was queued, or zero if there is none.
+	sentAt time.Time
+	// finished is true once the result is known. failure is then nil for a completion.
+	finished bool
+	failure  *fanfarev1.FailRequest
+}
+
+func (w *worker) run(ctx context.Context, stopTimeout time.Duration) error {
+	callContext, disconnect := context.WithCancel(w.baseContext)
+	defer disconnect()
+	var err error
+	disconnected := make(chan struct{})
+	go func() {
+		defer close(disconnected)
+		err = w.reconnectLoop(callContext)
+	}()
+	select {
+	case <-ctx.Done():
+	case <-disconnected:
+	}
+	w.stopHandlers(stopTimeout, disconnected)
+	if w.stopped() {
+		disconnect()
+	}
+	defer time.AfterFunc(flushTimeout, disconnect).Stop()
+	<-disconnected
+	if w.client.isClosed() {
+		err = ErrClosed
+	}
+	return cmp.Or(err, w.abandonClaims())
+}
+
+// stopHandlers stops taking tasks and waits for the handlers. It cancels them after the
+// timeout, or earlier if the worker has failed or the client is closed.
+func (w *worker) stopHandlers(timeout time.Duration, failed <-chan struct{}) {
+	w.mu.Lock()
+	w.stopping = true
+	w.mu.Unlock()
+	signal(w.wake)
+	returned := make(chan struct{})
+	go func() {
+		defer close(returned)
+		w.handlers.Wait()
+	}()
+	select {
+	case <-returned:
+	case <-time.After(timeout):
+	case <-failed:
+	case <-w.client.closing:
+	}
+	w.mu.Lock()
+	for _, c := range w.claims {
+		c.cancel(ErrWorkerStopped)
+	}
+	w.mu.Unlock()
+	<-returned
+}
+
+// stopped reports whether a stopping worker has nothing left to send or receive.
+func (w *worker) stopped() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.stopping && !w.connected && len(w.claims) == 0
+}
+
+// abandonClaims returns an error if any results are still unconfirmed.
+func (w *worker) abandonClaims() error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if len(w.claims) == 0 {
+		return nil
+	}
+	for _, c := range w.claims {
+		c.timer.Stop()
+	}
+	return fmt.Errorf("%w: worker stopped with unconfirmed task results (%d); those tasks may run again", ErrOutcomeUnknown, len(w.claims))
+}
+
+// reconnectLoop repeats the Work RPC until the worker has stopped or fails permanently.
+func (w *worker) reconnectLoop(ctx context.Context) error {
+	r := w.client.newRetryPolicy()
+	for {
+		err := w.runCall(ctx, &r)
+		maxDelay := w.endCall()
+		if ctx.Err() != nil || w.stopped() {
+			return nil
+		}
+		if err == nil {
+			continue // claims arrived after CloseSend and must be released
+		}
+		e := toError(err)
+		delay, permanent := r.onFailure(e)
+		if permanent {
+			return e
+		}
+		delay = min(delay, maxDelay)
+		w.client.telemetry.recordInterruption(e)
+		r.logFailure("worker interrupted", e, delay, "channel", w.start.Channel, "group", w.start.Group)
+		if !sleep(ctx, delay) {
+			return nil
+		}
+	}
+}
+
+// runCall runs one Work RPC. It returns nil if the worker ended the RPC.
+func (w *worker) runCall(ctx context.Context, r *retryPolicy) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	ctx, err := r.auth.authorize(ctx)
+	if err != nil {
+		return err
+	}
+	call, err := openStream(ctx, cancel, w.client, func() (fanfarev1.WorkService_WorkClient, error) {
+		return w.client.workStub.Work(ctx, grpc.MaxCallRecvMsgSize(maxMessageBytes))
+	})
+	if err != nil {
+		return err
+	}
+	w.beginCall()
+	closed := make(chan bool)
+	go func() { closed <- w.send(ctx, call) }()
+	err = w.receive(call, r)
+	cancel(nil)
+	if <-closed && errors.Is(err, io.EOF) {
+		return nil
+	}
+	return recvError(ctx, err)
+}
+
+// beginCall queues the start request and all unanswered requests.
+func (w *worker) beginCall() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.connected, w.credits = true, 0
+	w.outbox = []*fanfarev1.WorkRequest{{Action: &fanfarev1.WorkRequest_Start{Start: w.start}}}
+	for _, c := range slices.Collect(maps.Values(w.claims)) {
+		if !c.sentAt.IsZero() {
+			w.queueRequestLocked(c)
+		}
+	}
+}
+
+// endCall returns the longest reconnect delay that does not put current leases at risk.
+func (w *worker) endCall() time.Duration {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.connected = false
+	for _, c := range w.claims {
+		if time.Now().Before(c.expires) {
+			return w.lease / 6
+		}
+	}
+	return math.MaxInt64
+}
+
+// send sends queued requests until the RPC ends. It reports whether it closed the stream.
+func (w *worker) send(ctx context.Context, call fanfarev1.WorkService_WorkClient) (closed bool) {
+	for {
+		requests, last := w.takeRequests()
+		for _, request := range requests {
+			if call.Send(request) != nil {
+				return false // Recv returns the cause
+			}
+		}
+		if last {
+			return call.CloseSend() == nil
+		}
+		select {
+		case <-w.wake:
+		case <-ctx.Done():
+			return false
+		}
+	}
+}
+
+// takeRequests empties the outbox. The first request carries the credits for all free
+// slots, so that the server can claim their tasks in one query.
+func (w *worker) takeRequests() (requests []*fanfarev1.WorkRequest, last bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	requests, w.outbox = w.outbox, nil
+	if len(requests) > 0 && !w.stopping {
+		requests[0].Credits, w.credits = uint32(w.freeSlots-w.credits), w.freeSlots
+	}
+	return requests, w.stopping && len(w.claims) == 0
+}
+
+func (w *worker) receive(call fanfarev1.WorkService_WorkClient, r *retryPolicy) error {
+	for {
+		response, err := call.Recv()
+		if err != nil {
+			return err
+		}
+		switch item := response.GetItem().(type) {
+		case *fanfarev1.WorkResponse_Started:
+			r.onAccepted()
+			w.mu.Lock()
+			w.lease = item.Started.GetLease().AsDuration()
+			w.mu.Unlock()
+			w.logger.Info("worker connected")
+		case *fanfarev1.WorkResponse_Claim:
+			w.handleClaim(taskFromProto(item.Claim))
+		case *fanfarev1.WorkResponse_Result:
+			r.onProgress()
+			// TASK_NOT_OPEN is expected after complete_task and for a resent result.
+			if e := w.handleResult(item.Result); e != nil && e.Reason != ReasonTaskNotOpen {
+				w.logger.Warn("task update failed", "task", item.Result.GetTaskId(), "error", e)
+			}
+		case *fanfarev1.WorkResponse_Error:
+			w.logger.Warn("claim failed; the server will retry", "error", errorFromProto(item.Error))
+		}
+	}
+}
+
+// handleClaim starts a handler, or releases the task if the worker is stopping.
+func (w *worker) handleClaim(task *Task) {
+	ctx, cancel := context.WithCancelCause(w.baseContext)
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	c := &claim{taskID: task.ID, leaseToken: task.LeaseToken, cancel: cancel, expires: time.Now().Add(w.lease)}
+	c.timer = time.AfterFunc(w.lease/3, func() { w.handleTimer(c) })
+	w.assignRequestIDLocked(c)
+	w.credits--
+	w.freeSlots--
+	if w.stopping {
+		w.finishLocked(c, c.releaseRequest())
+		return
+	}
+	w.handlers.Go(func() { w.runHandler(ctx, c, task) })
+}
+
+func (c *claim) releaseRequest() *fanfarev1.FailRequest {
+	return &fanfarev1.FailRequest{TaskId: c.taskID, LeaseToken: c.leaseToken, Retry: &fanfarev1.FailRequest_Release{Release: true}}
+}
+
+var errHandlerExited = errors.New("handler called runtime.Goexit")
+
+func (w *worker) runHandler(ctx context.Context, c *claim, task *Task) {
+	err := errHandlerExited
+	defer func() {
+		if value := recover(); value != nil {
+			err = fmt.Errorf("panic: %v\n\n%s", value, debug.Stack())
+		}
+		var failure *fanfarev1.FailRequest
+		switch cause := context.Cause(ctx); {
+		case err == nil:
+		case errors.Is(cause, ErrWorkerStopped):
+			failure = c.releaseRequest()
+		default:
+			if cause != nil {
+				err = fmt.Errorf("%w; handler returned: %w", cause, err)
+			}
+			w.logger.Warn("task attempt failed", "task", c.taskID, "attempt", task.Attempt, "error", err)
+			failure = newFailRequest(c.taskID, c.leaseToken, err)
+		}
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.finishLocked(c, failure)
+	}()
+	err = w.handler(ctx, task)
+}
+
+// finishLocked frees the claim's slot and queues its result. It does so even after the
+// lease has expired, because the token stays valid until the task is claimed again.
+func (w *worker) finishLocked(c *claim, failure *fanfarev1.FailRequest) {
+	c.cancel(nil)
+	c.timer.Stop()
+	c.finished, c.failure = true, failure
+	w.freeSlots++
+	w.queueRequestLocked(c)
+}
+
+func (w *worker) assignRequestIDLocked(c *claim) {
+	delete(w.claims, c.requestID)
+	w.lastRequestID++
+	c.requestID = w.lastRequestID
+	w.claims[c.requestID] = c
+}
+
+// queueRequestLocked queues the claim's result or, while its handler runs, an extension.
+func (w *worker) queueRequestLocked(c *claim) {
+	w.assignRequestIDLocked(c)
+	c.sentAt = time.Now()
+	request := &fanfarev1.WorkRequest{RequestId: c.requestID}
+	switch {
+	case !c.finished:
+		request.Action = &fanfarev1.WorkRequest_Extend{Extend: &fanfarev1.ExtendRequest{TaskId: c.taskID, LeaseToken: c.leaseToken}}
+	case c.failure != nil:
+		request.Action = &fanfarev1.WorkRequest_Fail{Fail: c.failure}
+	default:
+		request.Action = &fanfarev1.WorkRequest_Complete{Complete: &fanfarev1.CompleteRequest{TaskId: c.taskID, LeaseToken: c.leaseToken}}
+	}
+	w.outbox = append(w.outbox, request)
+	signal(w.wake)
+}
+
+func (w *worker) handleTimer(c *claim) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if !c.finished {
+		remaining := time.Until(c.expires)
+		if remaining <= 0 {
+			c.cancel(fmt.Errorf("%w: no extension was confirmed within %s", ErrLeaseLost, w.lease))
+			return
+		}
+		c.timer.Reset(remaining)
+	}
+	if c.sentAt.IsZero() && w.claims[c.requestID] == c {
+		w.queueRequestLocked(c)
+	}
+}
+
+// handleResult applies the response to a claim's latest request and returns its error.
+func (w *worker) handleResult(result *fanfarev1.WorkResult) (e *Error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	c := w.claims[result.GetRequestId()]
+	if c == nil {
+		return nil
+	}
+	if result.GetError() != nil {
+		e = errorFromProto(result.GetError())
+	}
+	switch {
+	case e != nil && !e.isPermanent():
+		delay := time.Second
+		if remaining := time.Until(c.expires); remaining > 0 {
+			delay = min(delay, w.lease/6, remaining)
+		}
+		c.timer.Reset(delay)
+	case c.finished:
+		delete(w.claims, c.requestID)
+		if w.stopping {
+			signal(w.wake)
+		}
+	case e != nil:
+		c.timer.Stop()
+		c.cancel(fmt.Errorf("%w: %w", ErrLeaseLost, e))
+	default:
+		// The server renewed the lease no earlier than sentAt.
+		c.expires = c.sentAt.Add(w.lease)
+		c.timer.Reset(w.lease/3 - time.Since(c.sentAt))
+	}
+	c.sentAt = time.Time{}
+	return e
+}
