@@ -45,9 +45,9 @@ func (s *pausedStore) pause(t *testing.T) {
 func (s *pausedStore) release() { _ = s.conn.Close() }
 
 func (s *Store) queuedFrames() int {
-	s.committer.mu.Lock()
-	defer s.committer.mu.Unlock()
-	return s.committer.unfinished.frames
+	s.committer.queue.Lock()
+	defer s.committer.queue.Unlock()
+	return s.committer.queue.Used.Count
 }
 
 type result struct {

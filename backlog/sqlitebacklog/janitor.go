@@ -14,6 +14,7 @@ import (
 // milliseconds.
 const (
 	keyBatchSize    = 500
+	taskBatchSize   = 500
 	trimBatchSize   = 16 // streams or retired epochs
 	removeBatchSize = 128
 	scanPageSize    = 1000 // streams scanned per read, which does not block publishers
@@ -32,6 +33,15 @@ const (
 		select k.channel, k.scope, k.key from idempotency_keys k where k.created < ?1 order by k.created limit ?2)`
 	sweepSettingsSQL = `select grace, idempotency_window from settings`
 
+	// sweepTasksSQL deletes up to ?3 expired tasks, using the tasks_finished index. It stops
+	// once their payloads total ?4 bytes.
+	sweepTasksSQL = `delete from tasks where id in (select id from (
+		select id, sum(size) over (rows unbounded preceding) - size as earlier_bytes from (
+			select id, length(payload) as size from task_contents where id in (
+				select id from tasks where state in ('completed', 'canceled') and finished < ?1
+				union all select id from tasks where state = 'dead' and finished < ?2 limit ?3)))
+		where earlier_bytes < ?4)`
+
 	sweepRetiredSQL        = `select stream_id, head, floor from retired_streams where retired < ?1 limit ?2`
 	advanceRetiredFloorSQL = `update retired_streams
 		   set floor = ?2, floor_origin = coalesce((select f.origin from channel_frames f where f.stream_id = ?1 and f.sequence = ?2), floor_origin)
@@ -48,8 +58,8 @@ const (
 		where channel = ?1 and scope = ?2 and floor = head and coalesce(closed_at, updated) + ephemeral * ?4 < ?3`
 )
 
-// janitor enforces retention. It deletes expired idempotency keys, frames, empty streams
-// and retired epochs (earlier epochs of reopened streams). Frames and epochs are first
+// janitor enforces retention. It deletes expired idempotency keys, tasks, frames, empty
+// streams and retired epochs (earlier epochs of reopened streams). Frames and epochs are first
 // kept for a grace period, so that running subscriptions can finish reading them. Busy
 // streams are also trimmed on publish.
 type janitor struct {
@@ -97,6 +107,7 @@ func (j *janitor) sweep(ctx context.Context) error {
 		{"remove idempotency keys", j.sweepKeys},
 		{"remove retired epochs", j.sweepRetired},
 		{"trim and remove streams", j.sweepStreams},
+		{"remove finished tasks", j.sweepTasks},
 	} {
 		if err := part.do(ctx); err != nil {
 			return fmt.Errorf("%s: %w", part.name, err)
@@ -145,6 +156,20 @@ func (j *janitor) sweepKeys(ctx context.Context) error {
 		}
 		deleted, err := result.RowsAffected()
 		return deleted == keyBatchSize, err
+	})
+}
+
+// sweepTasks computes its cutoffs once, so that it ends even while tasks keep expiring.
+func (j *janitor) sweepTasks(ctx context.Context) error {
+	s := j.store
+	cutoff, deadCutoff := s.clock.cutoff(s.cfg.TaskRetention), s.clock.cutoff(s.cfg.DeadTaskRetention)
+	return j.runBatches(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
+		result, err := conn.ExecContext(ctx, sweepTasksSQL, cutoff, deadCutoff, taskBatchSize, sweepBudget.bytes)
+		if err != nil {
+			return false, err
+		}
+		deleted, err := result.RowsAffected()
+		return deleted > 0, err
 	})
 }
 

@@ -1,13 +1,13 @@
 package sqlitebacklog
 
 import (
-	"container/list"
 	"context"
 	"crypto/sha256"
 	"encoding/json"
 	"maps"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
 )
 
 // Submit implements backlog.Store. It copies p, so the caller may reuse its buffers.
@@ -16,12 +16,12 @@ func (s *Store) Submit(ctx context.Context, p backlog.Publication, done func(bac
 		done(backlog.Outcome{}, err)
 		return
 	}
-	s.committer.submit(ctx, &item{
+	s.committer.queue.Submit(ctx, &item{
 		publications: []publication{newPublication(p)},
-		size:         int64(p.Size()),
-		done: func(it *item) {
-			if it.err != nil {
-				done(backlog.Outcome{}, it.err)
+		Entry:        commitqueue.Entry[*item]{Bytes: int64(p.Size())},
+		done: func(it *item, err error) {
+			if err != nil {
+				done(backlog.Outcome{}, err)
 				return
 			}
 			done(it.publications[0].outcome, nil)
@@ -33,8 +33,8 @@ func (s *Store) Submit(ctx context.Context, p backlog.Publication, done func(bac
 func (s *Store) submitAndWait(ctx context.Context, it *item) error {
 	// Buffered, so that done never blocks.
 	done := make(chan error, 1)
-	it.done = func(it *item) { done <- it.err }
-	s.committer.submit(ctx, it)
+	it.done = func(_ *item, err error) { done <- err }
+	s.committer.queue.Submit(ctx, it)
 	return <-done
 }
 
@@ -45,9 +45,10 @@ func (s *Store) PublishBatch(ctx context.Context, batch []backlog.Publication) (
 		return nil, err
 	}
 	it := &item{publications: make([]publication, len(batch)), atomic: true}
+	it.Count = len(batch)
 	for i := range batch {
 		it.publications[i] = newPublication(batch[i])
-		it.size += int64(batch[i].Size())
+		it.Bytes += int64(batch[i].Size())
 	}
 	if err := s.submitAndWait(ctx, it); err != nil {
 		return nil, err
@@ -65,48 +66,27 @@ func (s *Store) CloseStream(ctx context.Context, stream backlog.StreamName, epoc
 		return backlog.CloseOutcome{}, err
 	}
 	c := &closeRequest{stream: stream, epoch: clonePointer(epoch)}
-	it := &item{close: c, size: int64(len(stream.Channel) + len(stream.Scope))}
+	it := &item{close: c}
+	it.Bytes = int64(len(stream.Channel) + len(stream.Scope))
 	if err := s.submitAndWait(ctx, it); err != nil {
 		return backlog.CloseOutcome{}, err
 	}
 	return c.outcome, nil
 }
 
-// itemState determines which function may finish an item.
-type itemState uint8
-
-const (
-	itemNew      itemState = iota // not queued yet; finished by submit
-	itemWaiting                   // queued; finished by the function that dequeues it
-	itemInFlight                  // in a transaction; finished by finishBatch or withdraw
-	itemFinished                  // result decided
-)
-
-// item is a queued request: a publication, an atomic batch or a stream close.
+// item is a queued request: a publication, an atomic batch, a stream close or a task change.
 type item struct {
-	// publications is empty for a close.
+	commitqueue.Entry[*item]
 	publications []publication
 	atomic       bool
 	close        *closeRequest
-	size         int64
-	// rejection is the item's error from the transaction. The commit goroutine owns this
-	// field and the outcomes until it calls finishBatch.
-	rejection error
-	// done is called once, without locks. It must not block.
-	done func(*item)
-	// ctxErr returns the caller's context error, and stop unregisters the cancellation
-	// callback. Both are nil if the context cannot be canceled.
-	ctxErr func() error
-	stop   func() bool
-
-	// committer.mu guards the remaining fields until the item is finished.
-
-	state itemState
-	// element is the item's entry in committer.queue.
-	element *list.Element
-	// err is the error reported to the caller. If it is nil, the outcomes are valid.
-	err error
+	task         taskFunc
+	// done may read the item's outcomes only if the error is nil.
+	done func(*item, error)
 }
+
+// Done implements commitqueue.Item.
+func (it *item) Done(err error) { it.done(it, err) }
 
 // publication is one frame of an item.
 type publication struct {
@@ -134,9 +114,7 @@ func newPublication(p backlog.Publication) publication {
 	clone.Payload = append(make([]byte, 0, len(p.Payload)), p.Payload...) // nil would be stored as NULL
 	if len(p.Headers) > 0 {
 		clone.Headers = maps.Clone(p.Headers)
-		// Maps of strings always marshal, and their keys are sorted.
-		headers, _ := json.Marshal(p.Headers)
-		clone.headers = string(headers)
+		clone.headers = encodeHeaders(p.Headers)
 	} else {
 		clone.Headers = nil
 	}
@@ -159,13 +137,11 @@ func (p *publication) newDigest() []byte {
 	return digest[:]
 }
 
-// frames returns the item's weight against frame limits. A close counts as one.
-func (it *item) frames() int { return max(1, len(it.publications)) }
-
-// finish runs the item's callback. It must be called once, without committer.mu.
-func (it *item) finish() {
-	if it.stop != nil {
-		it.stop()
+// encodeHeaders returns a JSON object with sorted keys, or "" if there are no headers.
+func encodeHeaders(headers map[string]string) string {
+	if len(headers) == 0 {
+		return ""
 	}
-	it.done(it)
+	encoded, _ := json.Marshal(headers) // Maps of strings always marshal.
+	return string(encoded)
 }

@@ -23,6 +23,7 @@ type readStatements struct {
 	streams, retired, unexpired, origins                  *sql.Stmt
 	newestSizes, oldestSizes, frames                      *sql.Stmt
 	listAll, listChannel, candidates, sweepSettings, ping *sql.Stmt
+	taskGroup, listTasks, listGroupTasks, listGroups      *sql.Stmt
 }
 
 // initReads prepares the read statements and loads policies. The schema must be migrated
@@ -37,6 +38,7 @@ func (s *Store) initReads(ctx context.Context) error {
 		{&r.newestSizes, newestSizesSQL}, {&r.oldestSizes, oldestSizesSQL}, {&r.frames, framesSQL},
 		{&r.listAll, listAllSQL}, {&r.listChannel, listChannelSQL}, {&r.candidates, candidatesSQL},
 		{&r.sweepSettings, sweepSettingsSQL}, {&r.ping, pingSQL},
+		{&r.taskGroup, taskGroupSQL}, {&r.listTasks, listTasksSQL}, {&r.listGroupTasks, listGroupTasksSQL}, {&r.listGroups, listGroupsSQL},
 	} {
 		var err error
 		if *p.statement, err = s.reader.PrepareContext(ctx, p.sql); err != nil {
@@ -147,8 +149,8 @@ func (s *Store) checkOrigin(origin uint64) error {
 // An in-memory database has one connection, which database/sql hands to waiters in
 // random order. Each limit is then 1, so a write competes with at most three reads.
 type readLimits struct {
-	pages semaphore // ReadPage and the janitor's scan
-	loads semaphore // Load, Changed and ListStreams
+	pages semaphore // ReadPage, task lists and the janitor's scan
+	loads semaphore // Load, Changed, ListStreams and TaskGroup
 	pings semaphore
 }
 

@@ -36,7 +36,7 @@ type statements struct {
 	cache map[string]driver.Stmt
 
 	args [16]driver.NamedValue // reused by every call
-	row  [14]driver.Value
+	row  [16]driver.Value
 }
 
 type statementDef struct {
@@ -98,6 +98,24 @@ func (s *statements) cached(ctx context.Context, sql string) (driver.Stmt, error
 		s.cache[sql] = statement
 	}
 	return statement, err
+}
+
+// execSQL runs a cached statement.
+func (s *statements) execSQL(ctx context.Context, sql string, values ...driver.Value) (driver.Result, error) {
+	statement, err := s.cached(ctx, sql)
+	if err != nil {
+		return nil, err
+	}
+	return statement.(driver.StmtExecContext).ExecContext(ctx, s.bind(values))
+}
+
+// querySQL is like query for a cached statement.
+func (s *statements) querySQL(ctx context.Context, sql string, columns int, values ...driver.Value) ([]driver.Value, error) {
+	statement, err := s.cached(ctx, sql)
+	if err != nil {
+		return nil, err
+	}
+	return s.query(ctx, statement, columns, values...)
 }
 
 // bind converts arguments. The result is valid until the next call.

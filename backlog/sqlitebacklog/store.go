@@ -17,7 +17,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Store implements backlog.Store on SQLite. Create one with [Open].
+// Store implements backlog.Store and backlog.TaskStore on SQLite. Create one with [Open].
 type Store struct {
 	cfg    Config
 	logger *slog.Logger
@@ -132,6 +132,10 @@ type Config struct {
 	ReadConns int
 	// JanitorInterval is the delay between retention sweeps. Default 30 s.
 	JanitorInterval time.Duration
+	// TaskRetention is how long completed and canceled tasks are kept. Default 24 hours.
+	TaskRetention time.Duration
+	// DeadTaskRetention is how long dead tasks are kept. Default 14 days.
+	DeadTaskRetention time.Duration
 	// Logger receives operational events. Nil disables logging.
 	Logger *slog.Logger
 }
@@ -144,6 +148,8 @@ func (c Config) withDefaults() Config {
 	setDefault(&c.MaxAnnouncedBytes, 16<<20)
 	setDefault(&c.ReadConns, 4)
 	setDefault(&c.JanitorInterval, 30*time.Second)
+	setDefault(&c.TaskRetention, backlog.DefaultTaskRetention)
+	setDefault(&c.DeadTaskRetention, backlog.DefaultDeadTaskRetention)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -172,6 +178,7 @@ func (c Config) validate() error {
 		{"MaxFrameBytes", int64(c.MaxFrameBytes)}, {"MaxBatchFrames", int64(c.MaxBatchFrames)}, {"MaxBatchBytes", c.MaxBatchBytes},
 		{"MaxQueuedFrames", int64(c.MaxQueuedFrames)}, {"MaxQueuedBytes", c.MaxQueuedBytes}, {"MaxAnnouncedBytes", c.MaxAnnouncedBytes},
 		{"ReadConns", int64(c.ReadConns)}, {"JanitorInterval", int64(c.JanitorInterval)},
+		{"TaskRetention", int64(c.TaskRetention)}, {"DeadTaskRetention", int64(c.DeadTaskRetention)},
 	} {
 		if f.value < 0 {
 			return fmt.Errorf("%s must not be negative", f.name)

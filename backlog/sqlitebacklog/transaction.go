@@ -31,6 +31,7 @@ type transaction struct {
 	newKeys       []keyName
 	retired       []streamRow // rows just before they were reopened
 	announcements []backlog.Announcement
+	changedTasks  bool
 
 	// atomic is true while applying an atomic batch. undo then holds a copy of each row
 	// before each change.
@@ -71,6 +72,7 @@ func (t *transaction) begin(s *Store, statements *statements) {
 	clear(t.frames)
 	clear(t.newKeys)
 	t.order, t.frames, t.newKeys, t.retired, t.undo = t.order[:0], t.frames[:0], t.newKeys[:0], t.retired[:0], t.undo[:0]
+	t.changedTasks = false
 	t.announcements = nil // now owned by the bus
 }
 
@@ -86,12 +88,15 @@ func (t *transaction) run(ctx context.Context, items []*item) error {
 
 func (t *transaction) apply(ctx context.Context, it *item) (err error) {
 	switch {
+	case it.task != nil:
+		it.Err, err = it.task(ctx, taskTx{t.statements, timeOf(t.now)})
+		t.changedTasks = t.changedTasks || it.Err == nil
 	case it.close != nil:
-		it.rejection, err = t.applyClose(ctx, it.close)
+		it.Err, err = t.applyClose(ctx, it.close)
 	case it.atomic:
-		it.rejection, err = t.applyBatch(ctx, it.publications)
+		it.Err, err = t.applyBatch(ctx, it.publications)
 	default:
-		it.rejection, err = t.applyPublication(ctx, &it.publications[0])
+		it.Err, err = t.applyPublication(ctx, &it.publications[0])
 	}
 	return err
 }
@@ -308,7 +313,7 @@ func (t *transaction) lookupKey(ctx context.Context, name keyName) (keyRow, erro
 
 // hasWrites reports whether the transaction changes any stored data.
 func (t *transaction) hasWrites() bool {
-	return slices.ContainsFunc(t.order, func(row *streamRow) bool { return row.changed })
+	return t.changedTasks || slices.ContainsFunc(t.order, func(row *streamRow) bool { return row.changed })
 }
 
 // write executes the pending changes.

@@ -308,9 +308,9 @@ func closeStep(channel string) func(ctx context.Context, s *Store) error {
 }
 
 func (s *Store) queuedItems() int {
-	s.committer.mu.Lock()
-	defer s.committer.mu.Unlock()
-	return s.committer.queue.Len()
+	s.committer.queue.Lock()
+	defer s.committer.queue.Unlock()
+	return s.committer.queue.Waiting.Len()
 }
 
 func TestTransaction_UndoneBatchAnnouncesNothing(t *testing.T) {

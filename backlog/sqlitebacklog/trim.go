@@ -103,7 +103,7 @@ func (t *trimmer) trim(ctx context.Context, channel, scope string) (deleted int6
 
 // read loads the stream's row and the grace settings.
 func (t *trimmer) read(ctx context.Context, channel, scope string) (found bool, err error) {
-	row, err := t.query(ctx, trimStreamSQL, 8, channel, scope)
+	row, err := t.statements.querySQL(ctx, trimStreamSQL, 8, channel, scope)
 	if err != nil || row == nil {
 		return false, err
 	}
@@ -175,7 +175,7 @@ func (t *trimmer) lastExpired(ctx context.Context, afterSeq, lastSeq, cutoff int
 
 // find runs a query that selects one sequence in (afterSeq, lastSeq].
 func (t *trimmer) find(ctx context.Context, query string, afterSeq, lastSeq, value int64) (found sql.NullInt64, err error) {
-	row, err := t.query(ctx, query, 1, t.id, afterSeq, lastSeq, value)
+	row, err := t.statements.querySQL(ctx, query, 1, t.id, afterSeq, lastSeq, value)
 	if err != nil || row == nil {
 		return found, err
 	}
@@ -196,7 +196,7 @@ func (t *trimmer) delete(ctx context.Context, channel, scope string, newFloor in
 
 // charge deducts the frames up to newFloor from the budget and returns their size.
 func (t *trimmer) charge(ctx context.Context, newFloor int64) (bytes int64, err error) {
-	row, err := t.query(ctx, trimmedBytesSQL, 1, t.id, t.floor, newFloor)
+	row, err := t.statements.querySQL(ctx, trimmedBytesSQL, 1, t.id, t.floor, newFloor)
 	if err != nil || row == nil {
 		return 0, err
 	}
@@ -206,21 +206,9 @@ func (t *trimmer) charge(ctx context.Context, newFloor int64) (bytes int64, err 
 	return bytes, nil
 }
 
-// query returns the first row, or nil if there is none.
-func (t *trimmer) query(ctx context.Context, query string, columns int, values ...driver.Value) ([]driver.Value, error) {
-	statement, err := t.statements.cached(ctx, query)
-	if err != nil {
-		return nil, err
-	}
-	return t.statements.query(ctx, statement, columns, values...)
-}
-
 func (t *trimmer) exec(ctx context.Context, query string, values ...driver.Value) error {
-	statement, err := t.statements.cached(ctx, query)
-	if err != nil {
-		return err
-	}
-	return t.statements.exec(ctx, statement, values...)
+	_, err := t.statements.execSQL(ctx, query, values...)
+	return err
 }
 
 // integer converts a column that, in a STRICT table, is either an integer or NULL.

@@ -291,13 +291,13 @@ func submitRound(s *Store, round int) <-chan []string {
 			})
 		}
 	}
-	batch := &item{atomic: true, size: 1, done: func(it *item) {
+	batch := &item{atomic: true, done: func(it *item, err error) {
 		var lines []string
 		for i := range it.publications {
-			if it.err == nil && it.publications[i].Ephemeral {
+			if err == nil && it.publications[i].Ephemeral {
 				continue
 			}
-			lines = append(lines, line(&it.publications[i].Publication, it.publications[i].outcome, it.err))
+			lines = append(lines, line(&it.publications[i].Publication, it.publications[i].outcome, err))
 		}
 		results <- lines
 	}}
@@ -305,7 +305,7 @@ func submitRound(s *Store, round int) <-chan []string {
 		batch.publications = append(batch.publications, newPublication(frame(fmt.Sprint("stream ", i%2), fmt.Sprintf("%d of batch %d", i, round))))
 	}
 	batch.publications = append([]publication{newPublication(next(0))}, append(batch.publications, newPublication(next(1)))...)
-	s.committer.submit(context.Background(), batch)
+	s.committer.queue.Submit(context.Background(), batch)
 	return results
 }
 

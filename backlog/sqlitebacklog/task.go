@@ -1,0 +1,222 @@
+package sqlitebacklog
+
+import (
+	"cmp"
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"errors"
+	"time"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+var _ backlog.TaskStore = (*Store)(nil)
+
+// Enqueue implements backlog.TaskStore. Tasks share a queue and transactions with
+// publications.
+func (s *Store) Enqueue(ctx context.Context, task backlog.NewTask) (backlog.Enqueued, error) {
+	if err := task.Validate(s.maxFrameBytes); err != nil {
+		return backlog.Enqueued{}, err
+	}
+	// A canceled caller may reuse its buffers while the task is being written.
+	task.Payload = append([]byte{}, task.Payload...)
+	headers := encodeHeaders(task.Headers)
+	var result backlog.Enqueued
+	it := &item{task: func(ctx context.Context, tx taskTx) (_, err error) {
+		result, err = tx.enqueue(ctx, &task, headers)
+		return nil, err
+	}}
+	it.Bytes = int64(task.Size())
+	if err := s.submitAndWait(ctx, it); err != nil {
+		return backlog.Enqueued{}, err
+	}
+	return result, nil
+}
+
+// UpdateClaim implements backlog.TaskStore.
+func (s *Store) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate, done func(backlog.ClaimResult, error)) {
+	if err := update.Validate(); err != nil {
+		done(backlog.ClaimResult{}, err)
+		return
+	}
+	update.Error = update.StoredError()
+	var row taskRow
+	it := &item{
+		task: func(ctx context.Context, tx taskTx) (rejection, err error) {
+			return tx.updateClaim(ctx, &row, &update)
+		},
+		done: func(_ *item, err error) {
+			if err != nil {
+				done(backlog.ClaimResult{}, err)
+				return
+			}
+			done(backlog.ClaimResult{State: row.State, Due: row.Due}, nil)
+		},
+	}
+	it.Bytes = int64(len(update.Error))
+	s.committer.claimUpdates.Submit(ctx, it)
+}
+
+// withTaskTx runs fn in its own transaction, which commits even after a rejection. Unlike
+// a queued item, it reports its result when ctx ends midway, so no lease is lost.
+func (s *Store) withTaskTx(ctx context.Context, fn taskFunc) error {
+	var rejection error
+	err := s.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) error {
+		return s.withStatements(ctx, conn, func(prepared *statements) (err error) {
+			rejection, err = fn(ctx, taskTx{prepared, s.clock.now()})
+			return err
+		})
+	})
+	return cmp.Or(err, rejection)
+}
+
+// ClaimTasks implements backlog.TaskStore.
+func (s *Store) ClaimTasks(ctx context.Context, group backlog.GroupName, limit int, lease time.Duration) (claims []backlog.Claim, more bool, err error) {
+	if err := backlog.ValidateClaimTasks(group, limit, lease); err != nil {
+		return nil, false, err
+	}
+	err = s.withTaskTx(ctx, func(ctx context.Context, tx taskTx) (_, err error) {
+		claims, more, err = tx.claimDue(ctx, group, limit, lease)
+		return nil, err
+	})
+	if err != nil {
+		return nil, false, err
+	}
+	return claims, more, nil
+}
+
+// changeTask loads a task with its content and passes it to change.
+func (s *Store) changeTask(ctx context.Context, id int64, change func(taskTx, context.Context, *taskRow) (rejection, err error)) (backlog.Claim, error) {
+	if err := backlog.ValidateTaskID(id); err != nil {
+		return backlog.Claim{}, err
+	}
+	var row taskRow
+	err := s.withTaskTx(ctx, func(ctx context.Context, tx taskTx) (rejection, err error) {
+		if found, err := tx.load(ctx, &row, taskSQL, id); err != nil || !found {
+			return backlog.ErrTaskNotFound, err
+		}
+		return change(tx, ctx, &row)
+	})
+	if err != nil {
+		return backlog.Claim{}, err
+	}
+	return backlog.Claim(row), nil
+}
+
+// ClaimTask implements backlog.TaskStore.
+func (s *Store) ClaimTask(ctx context.Context, id int64, lease time.Duration) (backlog.Claim, error) {
+	if err := backlog.ValidateLease(lease); err != nil {
+		return backlog.Claim{}, err
+	}
+	return s.changeTask(ctx, id, func(tx taskTx, ctx context.Context, row *taskRow) (rejection, err error) {
+		return tx.claim(ctx, row, lease)
+	})
+}
+
+// RequeueTask implements backlog.TaskStore.
+func (s *Store) RequeueTask(ctx context.Context, id int64) (backlog.Task, error) {
+	changed, err := s.changeTask(ctx, id, taskTx.requeue)
+	return changed.Task, err
+}
+
+// CancelTask implements backlog.TaskStore.
+func (s *Store) CancelTask(ctx context.Context, id int64) (backlog.Task, error) {
+	changed, err := s.changeTask(ctx, id, taskTx.cancel)
+	return changed.Task, err
+}
+
+const (
+	taskGroupSQL = `select channel, group_name from tasks where id = ?1`
+
+	// The two task lists take the same parameters. listTasksSQL scans in ID order, whereas
+	// listGroupTasksSQL needs all three filters and uses the tasks_state index.
+	listTasksSQL = selectTasksSQL + `where ?1 in ('', channel) and ?2 in ('', group_name) and ?3 in ('', state)
+		and tasks.id > ?4 order by tasks.id`
+	listGroupTasksSQL = selectTasksSQL + `where channel = ?1 and group_name = ?2 and state = ?3 and tasks.id > ?4 order by tasks.id`
+
+	// listGroupsSQL counts along the tasks_state index, up to and including channel ?3.
+	listGroupsSQL = `select g.*, coalesce(oldest.id, 0), coalesce(?5 - oldest.due, 0)
+		from (select channel, group_name, sum(state = 'waiting'), sum(state = 'running'), sum(state = 'completed'),
+				sum(state = 'dead'), sum(state = 'canceled')
+			from tasks where (channel, group_name) > (?1, ?2) and channel <= ?3 group by 1, 2 order by 1, 2 limit ?4) g
+		left join tasks oldest on oldest.id = (select id from tasks indexed by tasks_due
+			where channel = g.channel and group_name = g.group_name and finished is null and due <= ?5 and state = 'waiting'
+			order by due, id limit 1)
+		order by 1, 2`
+	// afterAllChannels sorts after every valid UTF-8 string.
+	afterAllChannels = "\xff"
+)
+
+// TaskGroup implements backlog.TaskStore.
+func (s *Store) TaskGroup(ctx context.Context, id int64) (group backlog.GroupName, err error) {
+	if err := backlog.ValidateTaskID(id); err != nil {
+		return group, err
+	}
+	err = s.read(ctx, s.reads.limits.loads, "find task", func(snap *snapshot) error {
+		return snap.each(ctx, snap.statements.taskGroup, []any{id}, []any{&group.Channel, &group.Group}, func() error { return nil })
+	})
+	if err == nil && group.Channel == "" {
+		err = backlog.ErrTaskNotFound
+	}
+	return group, err
+}
+
+var errPageFull = errors.New("page is full")
+
+// ListTasks implements backlog.TaskStore.
+func (s *Store) ListTasks(ctx context.Context, filter backlog.TaskFilter) (tasks []backlog.Task, more bool, err error) {
+	if err := filter.Validate(); err != nil {
+		return nil, false, err
+	}
+	statement := s.reads.statements.listTasks
+	if filter.Channel != "" && filter.Group != "" && filter.State != "" {
+		statement = s.reads.statements.listGroupTasks
+	}
+	values, dest := make([]driver.Value, taskColumnCount), make([]any, taskColumnCount)
+	for i := range values {
+		dest[i] = &values[i]
+	}
+	bytes := 0
+	err = s.read(ctx, s.reads.limits.pages, "list tasks", func(snap *snapshot) error {
+		return snap.each(ctx, statement, []any{filter.Channel, filter.Group, filter.State, filter.AfterID}, dest, func() error {
+			if more = len(tasks) == filter.Limit || bytes >= backlog.MaxClaimBytes; more {
+				return errPageFull
+			}
+			var row taskRow
+			err := row.decode(values)
+			tasks, bytes = append(tasks, row.Task), bytes+row.size()
+			return err
+		})
+	})
+	if err != nil && !more {
+		return nil, false, err
+	}
+	return tasks, more, nil
+}
+
+// ListGroups implements backlog.TaskStore.
+func (s *Store) ListGroups(ctx context.Context, channel string, after backlog.GroupName, limit int) ([]backlog.GroupStats, error) {
+	if err := backlog.ValidateListGroups(channel, after, limit); err != nil {
+		return nil, err
+	}
+	if after.Channel < channel {
+		after = backlog.GroupName{Channel: channel}
+	}
+	var groups []backlog.GroupStats
+	err := s.read(ctx, s.reads.limits.pages, "list groups", func(snap *snapshot) error {
+		var g backlog.GroupStats
+		var age int64
+		args := []any{after.Channel, after.Group, cmp.Or(channel, afterAllChannels), limit, s.clock.now().UnixMicro()}
+		dest := []any{&g.Group.Channel, &g.Group.Group, &g.Waiting, &g.Running, &g.Completed, &g.Dead, &g.Canceled, &g.OldestWaitingID, &age}
+		return snap.each(ctx, snap.statements.listGroups, args, dest, func() error {
+			g.OldestWaitingAge = microseconds(age)
+			groups = append(groups, g)
+			return nil
+		})
+	})
+	if err != nil {
+		return nil, err
+	}
+	return groups, nil
+}

@@ -1,0 +1,230 @@
+package sqlitebacklog
+
+import (
+	"cmp"
+	"context"
+	cryptorand "crypto/rand"
+	"database/sql/driver"
+	"encoding/json"
+	"fmt"
+	"math/rand/v2"
+	"time"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+const (
+	// taskColumns and the three content columns match taskRow.decode.
+	taskColumns     = `tasks.id, channel, group_name, unique_key, state, attempt, max_attempts, created, due, finished, lease_token, last_error`
+	taskColumnCount = 15
+	selectTasksSQL  = `select ` + taskColumns + `, content_type, headers, payload from tasks cross join task_contents using (id) `
+
+	taskSQL               = selectTasksSQL + `where tasks.id = ?`
+	taskWithoutContentSQL = `select ` + taskColumns + `, null, null, null from tasks where id = ?`
+	// nextDueTaskSQL reads one entry of the tasks_due index.
+	nextDueTaskSQL = selectTasksSQL + `where channel = ? and group_name = ? and finished is null and due <= ? order by due, tasks.id limit 1`
+	taskByKeySQL   = `select id from tasks where channel = ? and group_name = ? and unique_key = ? and finished is null and unique_key <> ''`
+
+	insertTaskSQL    = `insert into tasks (channel, group_name, unique_key, max_attempts, created, due) values (?, ?, ?, ?, ?, ?)`
+	insertContentSQL = `insert into task_contents (id, content_type, headers, payload) values (?, ?, ?, ?)`
+	updateTaskSQL    = `update tasks set state = ?, attempt = ?, due = ?, finished = ?, lease_token = ?, last_error = ? where id = ?`
+)
+
+// taskRow is a stored task. Its lease token is empty unless the task is running.
+type taskRow backlog.Claim
+
+func (r *taskRow) decode(values []driver.Value) error {
+	text := func(i int) string { s, _ := values[i].(string); return s }
+	number := func(i int) int64 { return integer(values[i]).Int64 }
+	r.Task = backlog.Task{
+		ID: number(0), Group: backlog.GroupName{Channel: text(1), Group: text(2)}, UniqueKey: text(3),
+		State: backlog.TaskState(text(4)), Attempt: int(number(5)), MaxAttempts: int(number(6)),
+		Created: timeOf(number(7)), Due: timeOf(number(8)),
+	}
+	if values[9] != nil {
+		r.Finished = timeOf(number(9))
+	}
+	r.LeaseToken, r.LastError, r.ContentType = text(10), text(11), text(12)
+	r.Payload, _ = values[14].([]byte)
+	if headers := text(13); headers != "" {
+		return json.Unmarshal([]byte(headers), &r.Headers)
+	}
+	return nil
+}
+
+// size returns the bytes that the task counts toward backlog.MaxClaimBytes.
+func (r *taskRow) size() int {
+	n := len(r.Payload) + len(r.LastError)
+	for name, value := range r.Headers {
+		n += len(name) + len(value)
+	}
+	return n
+}
+
+func (r *taskRow) notOpen() error { return &backlog.TaskNotOpenError{ID: r.ID, State: r.State} }
+
+func (r *taskRow) schedule(due time.Time) {
+	r.State, r.Due, r.Finished, r.LeaseToken = backlog.TaskWaiting, due, time.Time{}, ""
+}
+
+func (r *taskRow) finish(state backlog.TaskState, now time.Time) {
+	r.State, r.Finished, r.LeaseToken = state, now, ""
+}
+
+// taskTx changes tasks inside a write transaction. There is only one writer, so a row
+// cannot change between load and save.
+type taskTx struct {
+	statements *statements
+	now        time.Time
+}
+
+// taskFunc applies one request, and runs again if the transaction is retried. A non-nil
+// rejection fails only that request, whereas err fails the transaction.
+type taskFunc func(context.Context, taskTx) (rejection, err error)
+
+func (tx taskTx) enqueue(ctx context.Context, task *backlog.NewTask, headers string) (backlog.Enqueued, error) {
+	if id, err := tx.findByKey(ctx, task.Group, task.UniqueKey); err != nil || id != 0 {
+		return backlog.Enqueued{ID: id, Duplicate: true}, err
+	}
+	result, err := tx.statements.execSQL(ctx, insertTaskSQL, task.Group.Channel, task.Group.Group, task.UniqueKey,
+		int64(cmp.Or(task.MaxAttempts, backlog.DefaultMaxAttempts)), tx.now.UnixMicro(), tx.now.Add(task.Delay).UnixMicro())
+	if err != nil {
+		return backlog.Enqueued{}, err
+	}
+	id, err := result.LastInsertId()
+	if err == nil {
+		_, err = tx.statements.execSQL(ctx, insertContentSQL, id, task.ContentType, headers, task.Payload)
+	}
+	return backlog.Enqueued{ID: id}, err
+}
+
+// findByKey returns the ID of the unfinished task that has a unique key, or 0.
+func (tx taskTx) findByKey(ctx context.Context, group backlog.GroupName, key string) (int64, error) {
+	if key == "" {
+		return 0, nil
+	}
+	values, err := tx.statements.querySQL(ctx, taskByKeySQL, 1, group.Channel, group.Group, key)
+	if values == nil {
+		return 0, err
+	}
+	return integer(values[0]).Int64, nil
+}
+
+// claimDue examines at most MaxClaimTasks tasks, including those that become dead, so
+// that the transaction stays short.
+func (tx taskTx) claimDue(ctx context.Context, group backlog.GroupName, limit int, lease time.Duration) (claims []backlog.Claim, more bool, err error) {
+	bytes := 0
+	for n := 0; n < backlog.MaxClaimTasks && len(claims) < limit && bytes < backlog.MaxClaimBytes; n++ {
+		var row taskRow
+		if found, err := tx.load(ctx, &row, nextDueTaskSQL, group.Channel, group.Group, tx.now.UnixMicro()); err != nil || !found {
+			return claims, false, err
+		}
+		rejection, err := tx.claim(ctx, &row, lease)
+		if err != nil {
+			return nil, false, err
+		}
+		if rejection == nil {
+			claims, bytes = append(claims, backlog.Claim(row)), bytes+row.size()
+		}
+	}
+	return claims, true, nil
+}
+
+func (tx taskTx) claim(ctx context.Context, row *taskRow, lease time.Duration) (rejection, err error) {
+	if row.State == backlog.TaskRunning && !row.Due.After(tx.now) {
+		tx.fail(row, "lease expired", 0)
+		if row.State == backlog.TaskDead {
+			return row.notOpen(), tx.save(ctx, row)
+		}
+	}
+	if row.State != backlog.TaskWaiting {
+		return row.notOpen(), nil
+	}
+	row.Attempt++
+	row.State, row.Due, row.LeaseToken = backlog.TaskRunning, tx.now.Add(lease), cryptorand.Text()
+	return nil, tx.save(ctx, row)
+}
+
+// updateClaim applies an update and leaves the changed task in row.
+func (tx taskTx) updateClaim(ctx context.Context, row *taskRow, u *backlog.ClaimUpdate) (rejection, err error) {
+	if found, err := tx.load(ctx, row, taskWithoutContentSQL, u.ID); err != nil || !found || row.Group != u.Group {
+		return backlog.ErrTaskNotFound, err
+	}
+	if row.LeaseToken != u.LeaseToken {
+		return row.notOpen(), nil
+	}
+	switch u.Action {
+	case backlog.ActionComplete:
+		row.finish(backlog.TaskCompleted, tx.now)
+	case backlog.ActionExtend:
+		row.Due = tx.now.Add(u.Duration)
+	case backlog.ActionFail:
+		tx.fail(row, u.Error, retryDelay(row.Attempt))
+	case backlog.ActionRetryAfter:
+		tx.fail(row, u.Error, u.Duration)
+	case backlog.ActionFailPermanently:
+		row.LastError = u.Error
+		row.finish(backlog.TaskDead, tx.now)
+	case backlog.ActionRelease:
+		row.Attempt--
+		row.schedule(tx.now)
+	}
+	return nil, tx.save(ctx, row)
+}
+
+// fail schedules a retry, or makes the task dead if it has no attempts left.
+func (tx taskTx) fail(row *taskRow, reason string, delay time.Duration) {
+	row.LastError = reason
+	if row.Attempt < row.MaxAttempts {
+		row.schedule(tx.now.Add(delay))
+	} else {
+		row.finish(backlog.TaskDead, tx.now)
+	}
+}
+
+// retryDelay returns the backoff that backlog.ActionFail specifies.
+func retryDelay(attempt int) time.Duration {
+	delay := min(time.Second<<min(attempt-1, 12), time.Hour)
+	return delay + rand.N(delay/4)
+}
+
+func (tx taskTx) requeue(ctx context.Context, row *taskRow) (rejection, err error) {
+	if row.State != backlog.TaskDead && row.State != backlog.TaskCanceled {
+		return fmt.Errorf("%w: task %d is %s, not dead or canceled", backlog.ErrTaskNotRequeueable, row.ID, row.State), nil
+	}
+	if other, err := tx.findByKey(ctx, row.Group, row.UniqueKey); err != nil || other != 0 {
+		return fmt.Errorf("%w: unfinished task %d has the same unique key", backlog.ErrTaskNotRequeueable, other), err
+	}
+	row.Attempt = 0
+	row.schedule(tx.now)
+	return nil, tx.save(ctx, row)
+}
+
+func (tx taskTx) cancel(ctx context.Context, row *taskRow) (rejection, err error) {
+	switch row.State {
+	case backlog.TaskCompleted:
+		return row.notOpen(), nil
+	case backlog.TaskCanceled:
+		return nil, nil
+	}
+	row.finish(backlog.TaskCanceled, tx.now)
+	return nil, tx.save(ctx, row)
+}
+
+func (tx taskTx) load(ctx context.Context, row *taskRow, query string, args ...driver.Value) (found bool, err error) {
+	values, err := tx.statements.querySQL(ctx, query, taskColumnCount, args...)
+	if values == nil {
+		return false, err
+	}
+	return true, row.decode(values)
+}
+
+func (tx taskTx) save(ctx context.Context, row *taskRow) error {
+	row.Due = row.Due.Truncate(time.Microsecond) // Callers see the stored value.
+	var finished driver.Value
+	if !row.Finished.IsZero() {
+		finished = row.Finished.UnixMicro()
+	}
+	_, err := tx.statements.execSQL(ctx, updateTaskSQL, string(row.State), int64(row.Attempt), row.Due.UnixMicro(), finished, row.LeaseToken, row.LastError, row.ID)
+	return err
+}
