@@ -120,7 +120,7 @@ func toRPCError(err error) *rpcError {
 	if errors.As(err, &batch) {
 		return batchError(batch)
 	}
-	for _, convert := range []func(error) *rpcError{requestError, storeError, transportError} {
+	for _, convert := range []func(error) *rpcError{requestError, taskStateError, storeError, transportError} {
 		if rpcErr := convert(err); rpcErr != nil {
 			return rpcErr
 		}
@@ -203,6 +203,17 @@ func requestError(err error) *rpcError {
 	return nil
 }
 
+// taskStateError converts errors caused by a task's state. It returns nil for other errors.
+func taskStateError(err error) *rpcError {
+	if notOpen, ok := errors.AsType[*backlog.TaskNotOpenError](err); ok {
+		return &rpcError{code: codes.FailedPrecondition, reason: fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN, message: notOpen.Error()}
+	}
+	if errors.Is(err, backlog.ErrTaskNotRequeueable) {
+		return &rpcError{code: codes.FailedPrecondition, reason: fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_REQUEUEABLE, message: err.Error()}
+	}
+	return nil
+}
+
 // storeErrors maps the sentinel errors of stores and buses to statuses. The first match
 // wins.
 var storeErrors = []struct {
@@ -220,6 +231,10 @@ var storeErrors = []struct {
 		// which could store the frame twice.
 		sentinel: backlog.ErrOutcomeUnknown, code: codes.Unknown,
 		reason: fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN, retryIn: storeRetryDelay,
+	},
+	{
+		sentinel: backlog.ErrTaskNotFound, code: codes.NotFound,
+		reason: fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_FOUND, omitCause: true,
 	},
 	{
 		sentinel: backlog.ErrPartlyDuplicate, code: codes.FailedPrecondition,

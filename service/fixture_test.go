@@ -118,7 +118,7 @@ func newFixtureWithHub(t *testing.T, hubConfig hub.Config, configure func(*Confi
 	hubConfig.ListenTimeout, hubConfig.ReadTimeout, hubConfig.PageFrames = time.Hour, time.Hour, 8
 	hubConfig.MaxLoadDelay = -1 // synctest.Wait does not advance the clock
 	fx.hub = hub.New(fx.bus, fx.store, EncodeFrame, hubConfig)
-	fx.server = New(fx.store, fx.hub, fx.bus, cfg)
+	fx.server = New(fx.store, fx.hub, fx.bus, nil, cfg)
 	fx.server.sendPool.Spawn = func(worker func()) {
 		gate := fx.sendGate.Load()
 		go func() {

@@ -19,6 +19,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/hub"
+	"github.com/fanfare-io/fanfare/service/work"
 )
 
 // LivenessService is the gRPC health service name that reports SERVING for as long as
@@ -51,7 +52,7 @@ const (
 )
 
 // healthService computes readiness for both grpc.health.v1 and /healthz. Over gRPC, it
-// reports readiness under "" and the FanfareService name, and liveness under
+// reports readiness under "" and both service names, and liveness under
 // LivenessService.
 type healthService struct {
 	*health.Server
@@ -271,6 +272,7 @@ func (h *healthService) publishReadinessLocked() {
 	}
 	h.SetServingStatus("", status)
 	h.SetServingStatus(fanfarev1.FanfareService_ServiceDesc.ServiceName, status)
+	h.SetServingStatus(fanfarev1.WorkService_ServiceDesc.ServiceName, status)
 }
 
 // reasons describes the unhealthy dependencies, without driver messages.
@@ -342,6 +344,7 @@ type healthz struct {
 	Bus      healthzBus       `json:"channel"`
 	Store    healthzStore     `json:"store"`
 	Hub      healthzHub       `json:"hub"`
+	Work     work.Stats       `json:"work"`
 	// Published counts the durable and ephemeral frames published through this server
 	// since it started.
 	Published uint64    `json:"published"`
@@ -467,6 +470,7 @@ func (s *Server) buildHealthz(state *healthState) healthz {
 		Bus:       healthzBus{Kind: s.cfg.BusKind, Listening: state.bus.healthy(), Since: healthzTime(state.bus.since)},
 		Store:     healthzStore{Reachable: state.store.healthy(), Since: healthzTime(state.store.since)},
 		Hub:       s.healthzHub(),
+		Work:      s.tasks.Stats(),
 		Published: s.publishes.Load(),
 		Version:   s.cfg.Version,
 		Instance:  s.cfg.Instance,

@@ -52,7 +52,7 @@ func (fx *healthFixture) whileRunning(f func()) {
 
 func (fx *healthFixture) requireReady(ready bool) {
 	fx.t.Helper()
-	for _, name := range []string{"", fanfarev1.FanfareService_ServiceDesc.ServiceName} {
+	for _, name := range []string{"", fanfarev1.FanfareService_ServiceDesc.ServiceName, fanfarev1.WorkService_ServiceDesc.ServiceName} {
 		require.Equal(fx.t, ready, fx.isServing(name), "readiness of %q", name)
 	}
 	require.True(fx.t, fx.isServing(LivenessService))
@@ -193,6 +193,11 @@ func TestHealthz_Format(t *testing.T) {
     "ephemeral": 0,
     "slow_subscribers": 0
   },
+  "work": {
+    "subscriptions": 0,
+    "claim_queries": 0,
+    "claimed": 0
+  },
   "published": 0,
   "version": "v1.2.3",
   "instance": "db1-17",
@@ -208,7 +213,7 @@ func TestHealthz_FollowsOutages(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		store, bus := &fakeStore{}, &fakeBus{}
-		s := New(store, hub.New(bus, store, EncodeFrame, hub.Config{}), bus, Config{Logger: slog.New(slog.DiscardHandler)})
+		s := New(store, hub.New(bus, store, EncodeFrame, hub.Config{}), bus, nil, Config{Logger: slog.New(slog.DiscardHandler)})
 		fx := &healthFixture{t: t, healthService: s.health, store: store, bus: bus}
 		start := time.Now().UTC()
 		const noListener = "listener is not connected"
@@ -270,7 +275,7 @@ func TestHealthz_PingTimeout(t *testing.T) {
 		store := &hangingStore{}
 		bus := &fakeBus{}
 		bus.setSessionID(1)
-		s := New(store, hub.New(bus, store, EncodeFrame, hub.Config{}), bus, Config{Logger: slog.New(slog.DiscardHandler)})
+		s := New(store, hub.New(bus, store, EncodeFrame, hub.Config{}), bus, nil, Config{Logger: slog.New(slog.DiscardHandler)})
 		fx := &healthFixture{t: t, healthService: s.health, bus: bus}
 		fx.whileRunning(func() {
 			time.Sleep(10 * time.Second)

@@ -300,7 +300,7 @@ func configuredServer(store backlog.Store, cfg Config) *Server {
 	}
 	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
 	bus := &fakeBus{}
-	return New(store, hub.New(bus, store, EncodeFrame, hub.Config{}), bus, cfg)
+	return New(store, hub.New(bus, store, EncodeFrame, hub.Config{}), bus, nil, cfg)
 }
 
 func loggedServer(store backlog.Store) (*Server, *testenv.Logs) {

@@ -17,7 +17,7 @@ type Method struct {
 	Public bool
 	// Streaming is true if the client, the server or both send a stream of messages.
 	Streaming bool
-	// Publishes is true if the RPC stores frames. A proxy that loses the connection during
+	// Publishes is true if the RPC stores frames or tasks. A proxy that loses the connection during
 	// such a call must report OUTCOME_UNKNOWN, because a retry could store them twice.
 	Publishes bool
 	// GRPCOnly is true for client-streaming RPCs, which the HTTP gateway rejects.
@@ -49,6 +49,17 @@ var methods = map[string]Method{
 	fanfarev1.FanfareService_GetPolicy_FullMethodName:     {action: auth.Admin},
 	fanfarev1.FanfareService_ListPolicies_FullMethodName:  {action: auth.Admin, largeResponse: true},
 	fanfarev1.FanfareService_SetPolicy_FullMethodName:     {action: auth.Admin},
+
+	fanfarev1.WorkService_Enqueue_FullMethodName:    {action: auth.Publish, Publishes: true},
+	fanfarev1.WorkService_Work_FullMethodName:       {action: auth.Work, Streaming: true, GRPCOnly: true, handlesDrainAndExpiry: true},
+	fanfarev1.WorkService_Claim_FullMethodName:      {action: auth.Work, largeResponse: true},
+	fanfarev1.WorkService_Complete_FullMethodName:   {action: auth.Work},
+	fanfarev1.WorkService_Fail_FullMethodName:       {action: auth.Work},
+	fanfarev1.WorkService_Extend_FullMethodName:     {action: auth.Work},
+	fanfarev1.WorkService_ListTasks_FullMethodName:  {action: auth.Admin, largeResponse: true},
+	fanfarev1.WorkService_ListGroups_FullMethodName: {action: auth.Admin, largeResponse: true},
+	fanfarev1.WorkService_Requeue_FullMethodName:    {action: auth.Admin, largeResponse: true},
+	fanfarev1.WorkService_Cancel_FullMethodName:     {action: auth.Admin, largeResponse: true},
 
 	grpc_health_v1.Health_Check_FullMethodName: {Public: true},
 	grpc_health_v1.Health_List_FullMethodName:  {Public: true},

@@ -34,7 +34,8 @@ func TestMethods_MatchServiceDescriptors(t *testing.T) {
 			isFanfare := strings.HasPrefix(service, "fanfare.")
 			assert.Equal(t, isFanfare && m.Streaming, m.handlesDrainAndExpiry, "%s: handlesDrainAndExpiry", name)
 			paged := strings.HasPrefix(desc.Name, "List") || strings.HasPrefix(desc.Name, "Read")
-			assert.Equal(t, isFanfare && paged, m.largeResponse, "%s: largeResponse", name)
+			returnsTask := desc.Name == "Claim" || desc.Name == "Requeue" || desc.Name == "Cancel"
+			assert.Equal(t, isFanfare && paged || returnsTask, m.largeResponse, "%s: largeResponse", name)
 		}
 	}
 	require.Empty(t, unmatched, "the table lists methods that are not registered")

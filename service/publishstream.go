@@ -34,7 +34,7 @@ func (s *Server) PublishStream(stream fanfarev1.FanfareService_PublishStreamServ
 		byteBudget: semaphore.NewWeighted(maxPipelinedBytes),
 		acks:       make(chan ack, maxPipelinedFrames),
 	}
-	return s.runSendLoop(stream, p.sendAcks)
+	return s.runSendLoop(stream, p.sendAcks, unreadAcksError())
 }
 
 // unreadAcksError returns the status for a publisher that has stopped reading responses.
@@ -211,8 +211,8 @@ func (p *publishPipeline) stop() int {
 // errCallEnded is returned by ackWriter.send after the handler has returned.
 var errCallEnded = errors.New("the call has ended")
 
-// ackWriter sends the responses of one PublishStream. The send loop may block in send,
-// while the handler monitors it and may end the call at any time.
+// ackWriter sends the responses of one PublishStream or Work call. The send loop may block
+// in send, while the handler monitors it and may end the call at any time.
 type ackWriter struct {
 	stream  grpc.ServerStream
 	tracker *grpcsend.Tracker
@@ -275,9 +275,9 @@ func closeCause(closeCtx context.Context) *rpcError {
 }
 
 // runSendLoop counts a streaming call against MaxSubscriptions and runs loop on a new
-// goroutine. It returns the loop's result, or unreadAcksError if a send exceeds the write
+// goroutine. It returns the loop's result, or timeoutErr if a send exceeds the write
 // timeout.
-func (s *Server) runSendLoop(stream grpc.ServerStream, loop sendLoop) error {
+func (s *Server) runSendLoop(stream grpc.ServerStream, loop sendLoop, timeoutErr error) error {
 	conn, err := s.admitCall(stream.Context())
 	if err != nil {
 		return err
@@ -294,12 +294,12 @@ func (s *Server) runSendLoop(stream grpc.ServerStream, loop sendLoop) error {
 	s.goroutines.Go(func() {
 		done <- catchPanic(func() error { return loop(ctx, w, closeCtx) })
 	})
-	return s.superviseSendLoop(w, done, requestClose)
+	return s.superviseSendLoop(w, done, requestClose, timeoutErr)
 }
 
 // superviseSendLoop waits for the loop's result and enforces the write timeout. It calls
 // requestClose at the maximum age, on token expiry and on drain.
-func (s *Server) superviseSendLoop(w *ackWriter, done <-chan error, requestClose context.CancelCauseFunc) error {
+func (s *Server) superviseSendLoop(w *ackWriter, done <-chan error, requestClose context.CancelCauseFunc, timeoutErr error) error {
 	timeout := s.cfg.WriteTimeout
 	stallTimer := time.NewTimer(timeout)
 	defer stallTimer.Stop()
@@ -314,7 +314,7 @@ func (s *Server) superviseSendLoop(w *ackWriter, done <-chan error, requestClose
 		case <-stallTimer.C:
 			blocked := w.blockedFor()
 			if blocked >= timeout {
-				return unreadAcksError()
+				return timeoutErr
 			}
 			stallTimer.Reset(timeout - blocked)
 		case <-maxAge:

@@ -309,7 +309,7 @@ func (s *stalledStream) SendMsg(any) error {
 func runStalled(ctx context.Context, s *Server, loop sendLoop) error {
 	ctx, cancel := context.WithCancel(grpcsend.NewContext(ctx, newConn()))
 	defer cancel()
-	return s.runSendLoop(&stalledStream{ctx: ctx}, loop)
+	return s.runSendLoop(&stalledStream{ctx: ctx}, loop, unreadAcksError())
 }
 
 func sendOnce(_ context.Context, w *ackWriter, _ context.Context) error {

@@ -22,6 +22,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/hub"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
+	"github.com/fanfare-io/fanfare/service/work"
 )
 
 // Config configures a Server. Zero values select the defaults.
@@ -47,8 +48,8 @@ type Config struct {
 	// MaxConcurrentStreams limits the concurrent calls per connection. gRPC clients
 	// silently queue additional calls. Default: 10,000.
 	MaxConcurrentStreams uint32
-	// MaxSubscriptions limits the server's total of Subscribe, PublishStream and Session
-	// calls plus session subscriptions. Additional ones fail with LIMIT_REACHED. Health
+	// MaxSubscriptions limits the server's total of Subscribe, PublishStream, Work and
+	// Session calls plus session subscriptions. Additional ones fail with LIMIT_REACHED. Health
 	// checks do not count. Default: 100,000.
 	MaxSubscriptions int
 	// MaxSessionSubscriptions limits the subscriptions per session. Additional ones fail
@@ -124,14 +125,15 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Server implements FanfareService on top of a store and a hub. It is safe for
-// concurrent use.
+// Server implements FanfareService and WorkService. It is safe for concurrent use.
 type Server struct {
 	fanfarev1.UnimplementedFanfareServiceServer
+	fanfarev1.UnimplementedWorkServiceServer
 
 	store   backlog.Store
 	hub     *hub.Hub
 	bus     hub.Bus
+	tasks   *work.Dispatcher
 	cfg     Config
 	logger  *slog.Logger
 	callLog *callLog
@@ -158,12 +160,13 @@ type Server struct {
 
 // New returns a Server. The store and the hub must be running while it serves calls, and
 // bus must be the hub's bus.
-func New(store backlog.Store, h *hub.Hub, bus hub.Bus, cfg Config) *Server {
+func New(store backlog.Store, h *hub.Hub, bus hub.Bus, tasks *work.Dispatcher, cfg Config) *Server {
 	cfg = cfg.withDefaults()
 	s := &Server{
 		store:    store,
 		hub:      h,
 		bus:      bus,
+		tasks:    tasks,
 		cfg:      cfg,
 		logger:   cfg.Logger,
 		callLog:  newCallLog(cfg.Logger),
@@ -175,10 +178,11 @@ func New(store backlog.Store, h *hub.Hub, bus hub.Bus, cfg Config) *Server {
 	return s
 }
 
-// Register registers FanfareService, health checking and reflection with g, which must
+// Register registers both services, health checking and reflection with g, which must
 // have been created with [Server.ServerOptions].
 func (s *Server) Register(g reflection.GRPCServer) {
 	fanfarev1.RegisterFanfareServiceServer(g, s)
+	fanfarev1.RegisterWorkServiceServer(g, s)
 	grpc_health_v1.RegisterHealthServer(g, s.health)
 	reflection.Register(g)
 }

@@ -101,7 +101,7 @@ type ackTimer struct {
 	session   bool
 
 	mu sync.Mutex // guards the fields below
-	// pending holds the IDs of unacknowledged subscriptions. A Subscribe call uses ID 0.
+	// pending holds the IDs of unacknowledged subscriptions. Subscribe and Work use ID 0.
 	pending map[uint32]struct{}
 	// waiting is true while the client waits for a message.
 	waiting bool
@@ -112,11 +112,11 @@ type ackTimer struct {
 	timerStart time.Time
 }
 
-// newAckTimer returns nil for methods other than Subscribe and Session.
+// newAckTimer returns nil for methods other than Subscribe, Work and Session.
 func newAckTimer(method string, timeout time.Duration, onTimeout func()) *ackTimer {
 	a := &ackTimer{timeout: timeout, onTimeout: onTimeout, pending: map[uint32]struct{}{}}
 	switch method {
-	case fanfarev1.FanfareService_Subscribe_FullMethodName:
+	case fanfarev1.FanfareService_Subscribe_FullMethodName, fanfarev1.WorkService_Work_FullMethodName:
 		a.pending[0] = struct{}{}
 	case fanfarev1.FanfareService_Session_FullMethodName:
 		a.session = true

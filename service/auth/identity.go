@@ -14,9 +14,9 @@ const (
 	Subscribe Action = iota + 1
 	// Publish permits publishing frames and enqueuing tasks.
 	Publish
-	// Work permits claiming tasks.
+	// Work permits claiming, completing, failing and extending tasks.
 	Work
-	// Admin permits closing streams, reading and setting policies, and gRPC reflection.
+	// Admin permits closing streams, managing policies and tasks, and gRPC reflection.
 	Admin
 )
 

@@ -37,8 +37,8 @@ var importBans = []struct {
 		forbidden: "./... google.golang.org/... github.com/...",
 	},
 	{
-		reason:    "the hub is independent of gRPC and SQL",
-		packages:  "./service/hub",
+		reason:    "the hub and the task dispatcher are independent of gRPC and SQL",
+		packages:  "./service/hub ./service/work",
 		forbidden: grpcAndProto + drivers + stores + "./listener",
 	},
 	{

@@ -22,6 +22,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/hub"
+	"github.com/fanfare-io/fanfare/service/work"
 )
 
 const (
@@ -40,13 +41,16 @@ type Config struct {
 	// Service configures the gRPC service. Start takes the frame size limit and the bus
 	// kind from the store, and disables ephemeral frames in poll mode.
 	Service service.Config
-	// Logger overrides the loggers in Hub and Service. The default is slog.Default().
+	// Work configures work subscriptions. Start takes Listen from the store.
+	Work work.Config
+	// Logger overrides the loggers in Hub, Service and Work. The default is slog.Default().
 	Logger *slog.Logger
 }
 
 // Replica is a running server.
 type Replica struct {
 	Hub    *hub.Hub
+	Tasks  *work.Dispatcher
 	Server *service.Server
 	GRPC   *grpc.Server
 
@@ -59,6 +63,7 @@ type Replica struct {
 func Start(store *Store, cfg Config) *Replica {
 	logger := cmp.Or(cfg.Logger, slog.Default())
 	cfg.Hub.Logger, cfg.Service.Logger = logger, logger
+	cfg.Work.Logger, cfg.Work.Listen = logger, store.listenForTasks
 	cfg.Hub.StatusNotices = true
 	cfg.Service.MaxFrameBytes, cfg.Service.BusKind = store.MaxFrameBytes(), store.busKind
 	if store.Listener != nil {
@@ -75,7 +80,8 @@ func Start(store *Store, cfg Config) *Replica {
 
 	r := &Replica{lifecycle: NewLifecycle()}
 	r.Hub = hub.New(store.Bus, store.Backend, service.EncodeFrame, cfg.Hub)
-	r.Server = service.New(store.Backend, r.Hub, store.Bus, cfg.Service)
+	r.Tasks = work.New(store.Backend, cfg.Work)
+	r.Server = service.New(store.Backend, r.Hub, store.Bus, r.Tasks, cfg.Service)
 	r.GRPC = grpc.NewServer(r.Server.ServerOptions()...)
 	r.Server.Register(r.GRPC)
 
@@ -86,6 +92,7 @@ func Start(store *Store, cfg Config) *Replica {
 	}
 	r.lifecycle.Start("hub", r.Hub.Run)
 	r.lifecycle.Start("bus", func(ctx context.Context) error { return store.Bus.Run(ctx, r.Hub) })
+	r.lifecycle.OnStop(r.Tasks.Close)
 	r.lifecycle.Start("health", r.Server.Run)
 	return r
 }

@@ -15,6 +15,7 @@ import (
 // Backend is a storage engine, such as *pgbacklog.Store or *sqlitebacklog.Store.
 type Backend interface {
 	backlog.Store
+	backlog.TaskStore
 	// Run does the backend's background work until ctx is canceled.
 	Run(ctx context.Context) error
 	// MaxFrameBytes returns the maximum payload size.
@@ -38,6 +39,8 @@ type Store struct {
 
 	busKind      string
 	pollInterval time.Duration
+	// listenForTasks is nil unless the store uses task notifications.
+	listenForTasks func(wake func(group string)) (stop func(), err error)
 }
 
 // NewEmbeddedStore returns the Store for a backend with an in-process bus, such as SQLite.
@@ -80,8 +83,22 @@ func NewPostgreSQLStore(ctx context.Context, cfg PostgreSQLConfig) (*Store, erro
 	}
 	backend.SetListener(l)
 	bus := listener.NewBus(l, backend.NotifyChannel(), keyLoader(backend), logger)
-	return &Store{Backend: backend, Bus: bus, Listener: l, busKind: service.BusPostgreSQL}, nil
+	store := &Store{Backend: backend, Bus: bus, Listener: l, busKind: service.BusPostgreSQL}
+	if !cfg.Store.DisableTaskNotify {
+		store.listenForTasks = func(wake func(string)) (func(), error) {
+			return l.Attach(backend.TaskNotifyChannel(), taskConsumer(wake))
+		}
+	}
+	return store, nil
 }
+
+// taskConsumer turns task notifications into wake-ups. They need no signature, because a
+// forged one only causes an extra claim query.
+type taskConsumer func(group string)
+
+func (wake taskConsumer) OnListen(listener.Connected)      { wake("") }
+func (wake taskConsumer) OnNotify(n listener.Notification) { wake(n.Payload) }
+func (taskConsumer) OnDisconnect(error)                    {}
 
 // originLoader returns a function that reads the primary server's origin, an ID that
 // changes when the database restarts, fails over or is restored.

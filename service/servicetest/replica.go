@@ -26,6 +26,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/hub"
 	"github.com/fanfare-io/fanfare/service/replica"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+	"github.com/fanfare-io/fanfare/service/work"
 )
 
 const sqlitePrefix = "sqlite:"
@@ -47,6 +48,7 @@ type Config struct {
 
 	Hub        hub.Config
 	Service    service.Config
+	Work       work.Config
 	PostgreSQL pgbacklog.Config
 	Listener   listener.Config
 	SQLite     sqlitebacklog.Config
@@ -65,9 +67,10 @@ type Replica struct {
 	// Listener and ListenerBus are nil unless the replica uses LISTEN.
 	Listener    *listener.Listener
 	ListenerBus *listener.Bus
-	// Conn is the connection that Client uses.
-	Conn   *grpc.ClientConn
-	Client fanfarev1.FanfareServiceClient
+	// Conn is the connection that Client and WorkClient use.
+	Conn       *grpc.ClientConn
+	Client     fanfarev1.FanfareServiceClient
+	WorkClient fanfarev1.WorkServiceClient
 
 	stopOnce sync.Once
 }
@@ -90,12 +93,13 @@ func Start(t testing.TB, storeURL string, options ...func(*Config)) *Replica {
 	r.Conn, err = r.Connect()
 	require.NoError(t, err)
 	r.Client = fanfarev1.NewFanfareServiceClient(r.Conn)
+	r.WorkClient = fanfarev1.NewWorkServiceClient(r.Conn)
 
 	store, err := openStore(ctx, storeURL, r.Instance, cfg)
 	require.NoError(t, err, "open store")
 	r.Store, r.Bus, r.Listener = store.Backend, store.Bus, store.Listener
 	r.ListenerBus, _ = store.Bus.(*listener.Bus)
-	r.Replica = replica.Start(store, replica.Config{Hub: cfg.Hub, Service: cfg.Service, Logger: cfg.Logger})
+	r.Replica = replica.Start(store, replica.Config{Hub: cfg.Hub, Service: cfg.Service, Work: cfg.Work, Logger: cfg.Logger})
 	r.Serve(lis)
 	t.Cleanup(func() { assert.NoError(t, r.Stop(), "replica %s", r.Instance) })
 	_, err = r.Bus.Ensure(ctx)

@@ -25,6 +25,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/gateway"
 	"github.com/fanfare-io/fanfare/service/hub"
 	"github.com/fanfare-io/fanfare/service/replica"
+	"github.com/fanfare-io/fanfare/service/work"
 )
 
 // ServeConfig configures [Serve].
@@ -47,6 +48,7 @@ type ServeConfig struct {
 	// Service must set MaxSubscriptions and MaxSessionSubscriptions, which also limit the
 	// gateway.
 	Service service.Config
+	Work    work.Config
 	Gateway gateway.Config
 
 	// Logger is required.
@@ -126,7 +128,7 @@ func (s *server) start(ctx context.Context) error {
 		}
 	}
 
-	s.replica = replica.Start(store, replica.Config{Service: s.cfg.Service, Logger: s.cfg.Logger})
+	s.replica = replica.Start(store, replica.Config{Service: s.cfg.Service, Work: s.cfg.Work, Logger: s.cfg.Logger})
 	s.lifecycle.OnStop(s.replica.Stop)
 	if s.gateway != nil {
 		err := s.gateway.AttachServer(gateway.Backend{
@@ -180,7 +182,7 @@ func (s *server) startupHealth() http.Handler {
 	default:
 		cfg.BusKind = service.BusPostgreSQL
 	}
-	return service.New(struct{ backlog.Store }{}, nil, struct{ hub.Bus }{}, cfg).HTTPHandler()
+	return service.New(struct{ backlog.Store }{}, nil, struct{ hub.Bus }{}, nil, cfg).HTTPHandler()
 }
 
 // awaitPostgreSQL opens the store, retrying for as long as the database is unreachable.

@@ -30,6 +30,7 @@ func serveStartup(s socket) *startupServer {
 	states := health.NewServer()
 	states.SetServingStatus("", healthgrpc.HealthCheckResponse_NOT_SERVING)
 	states.SetServingStatus(fanfarev1.FanfareService_ServiceDesc.ServiceName, healthgrpc.HealthCheckResponse_NOT_SERVING)
+	states.SetServingStatus(fanfarev1.WorkService_ServiceDesc.ServiceName, healthgrpc.HealthCheckResponse_NOT_SERVING)
 	states.SetServingStatus(service.LivenessService, healthgrpc.HealthCheckResponse_SERVING)
 	w := &startupServer{
 		grpc: grpc.NewServer(grpc.UnknownServiceHandler(rejectDuringStartup)),

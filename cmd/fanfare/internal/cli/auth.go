@@ -281,6 +281,7 @@ permissions given by the flags until it expires. In production, issue tokens wit
 the same claims from your own identity service.
 
 --subscribe and --publish accept CHANNEL=SCOPE, or CHANNEL for all of its scopes.
+For tasks, --publish and --work accept CHANNEL=GROUP in the same way.
 A trailing "*" matches any suffix. Names that contain "=" are not supported here.`,
 		Example: `  head -c 32 /dev/urandom | base64 > secret
   fanfare serve --jwt-secret-file secret
@@ -301,9 +302,9 @@ A trailing "*" matches any suffix. Names that contain "=" are not supported here
 	f := cmd.Flags()
 	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "sign with the HMAC secret in the file `[KID=]PATH`; if repeated, only the first file is used")
 	f.StringArrayVar(&o.subscribe, "subscribe", nil, "allow subscribing to `CHANNEL[=SCOPE]` (repeatable)")
-	f.StringArrayVar(&o.publish, "publish", nil, "allow publishing to `CHANNEL[=SCOPE]` (repeatable)")
-	f.StringArrayVar(&o.work, "work", nil, "allow claiming tasks from `CHANNEL[=GROUP]` (repeatable; reserved for future use)")
-	f.BoolVar(&o.admin, "admin", false, "allow closing streams and managing policies")
+	f.StringArrayVar(&o.publish, "publish", nil, "allow publishing and enqueuing to `CHANNEL[=SCOPE]` (repeatable)")
+	f.StringArrayVar(&o.work, "work", nil, "allow claiming and completing the tasks of `CHANNEL[=GROUP]` (repeatable)")
+	f.BoolVar(&o.admin, "admin", false, "allow closing streams and managing policies and tasks")
 	f.StringVar(&o.subject, "subject", "", "value of the \"sub\" claim")
 	f.StringVar(&o.issuer, "jwt-issuer", "", "value of the \"iss\" claim")
 	f.StringVar(&o.audience, "jwt-audience", "", "value of the \"aud\" claim")

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -21,6 +22,7 @@ import (
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/replica"
+	"github.com/fanfare-io/fanfare/service/work"
 )
 
 // serveOptions are the flags of fanfare serve.
@@ -39,6 +41,10 @@ type serveOptions struct {
 	maxFrameBytes           int
 	backlog                 int64
 	backlogSet              bool // only an explicit --backlog changes the stored default
+	taskPollInterval        time.Duration
+	taskNotify              bool
+	taskRetention           time.Duration
+	deadTaskRetention       time.Duration
 }
 
 const (
@@ -118,6 +124,10 @@ func (o *serveOptions) addFlags(cmd *cobra.Command) {
 	f.DurationVar(&o.maxStreamAge, "max-stream-age", 0, "maximum lifetime of a streaming RPC (unrelated to frame retention); each RPC ends after 90-100% of this time, and its client can reconnect and resume (default: no limit)")
 	f.IntVar(&o.maxSubscriptions, "max-subscriptions", defaultMaxSubscriptions, "maximum total of open streaming RPCs and subscriptions within Session RPCs")
 	f.IntVar(&o.maxSessionSubscriptions, "max-session-subscriptions", defaultMaxSessionSubscriptions, "maximum subscriptions within one Session RPC")
+	f.DurationVar(&o.taskPollInterval, "task-poll-interval", work.DefaultPollInterval, "how often to look for tasks without a wake-up, unless the worker sets its own interval")
+	f.BoolVar(&o.taskNotify, "task-notify", true, "use LISTEN and NOTIFY to wake workers; with --task-notify=false, tasks from other servers and SQL are found by polling (PostgreSQL only)")
+	f.DurationVar(&o.taskRetention, "task-retention", backlog.DefaultTaskRetention, "how long to keep completed and canceled tasks")
+	f.DurationVar(&o.deadTaskRetention, "dead-task-retention", backlog.DefaultDeadTaskRetention, "how long to keep dead tasks")
 	f.StringVar(&o.instance, "instance", "", "server name in logs and pg_stat_activity (default: HOSTNAME-PID)")
 }
 
@@ -154,13 +164,25 @@ func (o *serveOptions) check(ctx context.Context, env map[string]string, flags *
 	if o.embedded() {
 		checkStore = o.checkEmbedded
 	}
-	if err := checkStore(); err != nil {
+	if err := cmp.Or(checkStore(), o.checkTasks()); err != nil {
 		return err
 	}
 	if o.instance == "" {
 		o.instance = defaultInstance()
 	}
 	return o.checkAddresses(ctx)
+}
+
+func (o *serveOptions) checkTasks() error {
+	switch {
+	case o.taskPollInterval < work.MinPollInterval || o.taskPollInterval > work.MaxPollInterval:
+		return usagef("--task-poll-interval must be between %s and %s", work.MinPollInterval, formatDuration(work.MaxPollInterval))
+	case o.taskRetention < time.Second:
+		return usagef("--task-retention must be at least 1s")
+	case o.deadTaskRetention < time.Second:
+		return usagef("--dead-task-retention must be at least 1s")
+	}
+	return nil
 }
 
 func (o *serveOptions) checkPostgreSQL() error {
@@ -187,6 +209,8 @@ func (o *serveOptions) checkEmbedded() error {
 		return o.requiresPostgreSQLError("--migrate off")
 	case o.pollInterval != 0:
 		return o.requiresPostgreSQLError("--poll-interval")
+	case !o.taskNotify:
+		return o.requiresPostgreSQLError("--task-notify=false")
 	}
 	return nil
 }
@@ -238,6 +262,7 @@ func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.
 			MaxSessionSubscriptions: o.maxSessionSubscriptions,
 			Instance:                o.instance,
 		},
+		Work:    work.Config{PollInterval: o.taskPollInterval},
 		Gateway: o.gatewayConfig(verifier),
 		Logger:  logger,
 	}
@@ -249,18 +274,24 @@ func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.
 		defaultBacklog = &o.backlog
 	}
 	if o.embedded() {
-		cfg.SQLite = &sqlitebacklog.Config{Path: o.path, Backlog: defaultBacklog, MaxFrameBytes: o.maxFrameBytes, Logger: logger}
+		cfg.SQLite = &sqlitebacklog.Config{
+			Path: o.path, Backlog: defaultBacklog, MaxFrameBytes: o.maxFrameBytes, Logger: logger,
+			TaskRetention: o.taskRetention, DeadTaskRetention: o.deadTaskRetention,
+		}
 		return cfg
 	}
 	cfg.PostgreSQL = replica.PostgreSQLConfig{
 		Store: pgbacklog.Config{
-			URL:           o.store,
-			Schema:        o.schema,
-			Instance:      o.instance,
-			Backlog:       defaultBacklog,
-			MaxFrameBytes: o.maxFrameBytes,
-			Replicas:      o.replicas,
-			Logger:        logger,
+			URL:               o.store,
+			Schema:            o.schema,
+			Instance:          o.instance,
+			Backlog:           defaultBacklog,
+			MaxFrameBytes:     o.maxFrameBytes,
+			Replicas:          o.replicas,
+			DisableTaskNotify: !o.taskNotify,
+			TaskRetention:     o.taskRetention,
+			DeadTaskRetention: o.deadTaskRetention,
+			Logger:            logger,
 		},
 		Listener:     listener.Config{URL: o.listenURL},
 		PollInterval: o.pollInterval,

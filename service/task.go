@@ -1,0 +1,347 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strconv"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
+)
+
+// Enqueue implements WorkService.
+func (s *Server) Enqueue(ctx context.Context, req *fanfarev1.EnqueueRequest) (*fanfarev1.EnqueueResponse, error) {
+	task, err := parseEnqueue(req)
+	if err != nil {
+		return nil, toRPCError(err)
+	}
+	if err := s.authorizeGroup(ctx, auth.Publish, task.Group); err != nil {
+		return nil, err
+	}
+	result, err := s.tasks.Enqueue(ctx, task)
+	if err != nil {
+		return nil, toTaskError(err).withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
+			"outcome unknown: the task may or may not have been stored; retrying may enqueue a duplicate")
+	}
+	return &fanfarev1.EnqueueResponse{TaskId: result.ID, Duplicate: result.Duplicate}, nil
+}
+
+// Claim implements WorkService.
+func (s *Server) Claim(ctx context.Context, req *fanfarev1.ClaimRequest) (*fanfarev1.ClaimResponse, error) {
+	lease, err := parseLease(req.GetLease(), backlog.DefaultLease)
+	if err != nil {
+		return nil, toRPCError(err)
+	}
+	if _, err := s.authorizeTask(ctx, req.GetTaskId()); err != nil {
+		return nil, err
+	}
+	claim, err := s.tasks.ClaimTask(ctx, req.GetTaskId(), lease)
+	if err != nil {
+		return nil, toTaskError(err)
+	}
+	return &fanfarev1.ClaimResponse{Claim: claimProto(&claim)}, nil
+}
+
+// Complete implements WorkService.
+func (s *Server) Complete(ctx context.Context, req *fanfarev1.CompleteRequest) (*fanfarev1.CompleteResponse, error) {
+	update, err := parseUpdate(req, backlog.ActionComplete)
+	if err != nil {
+		return nil, toRPCError(err)
+	}
+	if _, err := s.updateClaim(ctx, update); err != nil {
+		return nil, toTaskError(err)
+	}
+	return &fanfarev1.CompleteResponse{}, nil
+}
+
+// Fail implements WorkService.
+func (s *Server) Fail(ctx context.Context, req *fanfarev1.FailRequest) (*fanfarev1.FailResponse, error) {
+	update, err := parseFail(req)
+	if err != nil {
+		return nil, toRPCError(err)
+	}
+	result, err := s.updateClaim(ctx, update)
+	if err != nil {
+		return nil, toTaskError(err)
+	}
+	response := &fanfarev1.FailResponse{State: taskStates[result.State]}
+	if result.State == backlog.TaskWaiting {
+		response.Due = timestampProto(result.Due)
+	}
+	return response, nil
+}
+
+// Extend implements WorkService.
+func (s *Server) Extend(ctx context.Context, req *fanfarev1.ExtendRequest) (*fanfarev1.ExtendResponse, error) {
+	update, err := parseExtend(req, backlog.DefaultLease)
+	if err != nil {
+		return nil, toRPCError(err)
+	}
+	result, err := s.updateClaim(ctx, update)
+	if err != nil {
+		return nil, toTaskError(err)
+	}
+	return &fanfarev1.ExtendResponse{Expires: timestampProto(result.Due)}, nil
+}
+
+// updateClaim authorizes an update and waits for its result.
+func (s *Server) updateClaim(ctx context.Context, update backlog.ClaimUpdate) (backlog.ClaimResult, error) {
+	group, err := s.authorizeTask(ctx, update.ID)
+	if err != nil {
+		return backlog.ClaimResult{}, err
+	}
+	update.Group = group
+	var result backlog.ClaimResult
+	done := make(chan error, 1)
+	s.tasks.UpdateClaim(ctx, update, func(r backlog.ClaimResult, err error) {
+		result = r
+		done <- err
+	})
+	select {
+	case err := <-done:
+		return result, err
+	case <-ctx.Done():
+		return backlog.ClaimResult{}, ctx.Err()
+	}
+}
+
+// Requeue implements WorkService.
+func (s *Server) Requeue(ctx context.Context, req *fanfarev1.RequeueRequest) (*fanfarev1.RequeueResponse, error) {
+	task, err := s.tasks.RequeueTask(ctx, req.GetTaskId())
+	if err != nil {
+		return nil, toTaskError(err)
+	}
+	return &fanfarev1.RequeueResponse{Task: taskProto(&task)}, nil
+}
+
+// Cancel implements WorkService.
+func (s *Server) Cancel(ctx context.Context, req *fanfarev1.CancelRequest) (*fanfarev1.CancelResponse, error) {
+	task, err := s.tasks.CancelTask(ctx, req.GetTaskId())
+	if err != nil {
+		return nil, toTaskError(err)
+	}
+	return &fanfarev1.CancelResponse{Task: taskProto(&task)}, nil
+}
+
+// ListTasks implements WorkService.
+func (s *Server) ListTasks(ctx context.Context, req *fanfarev1.ListTasksRequest) (*fanfarev1.ListTasksResponse, error) {
+	filter, err := parseTaskFilter(req)
+	if err != nil {
+		return nil, toRPCError(err)
+	}
+	tasks, more, err := s.tasks.ListTasks(ctx, filter)
+	if err != nil {
+		return nil, toReadError(err)
+	}
+	response := &fanfarev1.ListTasksResponse{}
+	for i := range tasks {
+		response.Tasks = append(response.Tasks, taskProto(&tasks[i]))
+	}
+	if more {
+		response.NextPageToken = strconv.FormatInt(tasks[len(tasks)-1].ID, 10)
+	}
+	return response, nil
+}
+
+// ListGroups implements WorkService. It pages like ListStreams, with groups as scopes.
+func (s *Server) ListGroups(ctx context.Context, req *fanfarev1.ListGroupsRequest) (*fanfarev1.ListGroupsResponse, error) {
+	channel := req.GetChannel()
+	after, size, err := parseListRequest(&fanfarev1.ListStreamsRequest{Channel: channel, PageSize: req.GetPageSize(), PageToken: req.GetPageToken()})
+	if err != nil {
+		return nil, toRPCError(err)
+	}
+	groups, err := s.tasks.ListGroups(ctx, channel, backlog.GroupName{Channel: after.Channel, Group: after.Scope}, size)
+	if err != nil {
+		return nil, toReadError(err)
+	}
+	response := &fanfarev1.ListGroupsResponse{}
+	for _, g := range groups {
+		response.Groups = append(response.Groups, groupStatsProto(g))
+	}
+	if len(groups) < size {
+		return response, nil
+	}
+	last := groups[size-1].Group
+	next, err := s.tasks.ListGroups(ctx, channel, last, 1)
+	if err != nil {
+		return nil, toReadError(err)
+	}
+	if len(next) > 0 {
+		response.NextPageToken = encodePageToken(channel, backlog.StreamName{Channel: last.Channel, Scope: last.Group})
+	}
+	return response, nil
+}
+
+func (s *Server) authorizeGroup(ctx context.Context, a auth.Action, group backlog.GroupName) error {
+	if !s.caller(ctx).Allows(a, group.Channel, group.Group) {
+		return permissionDeniedError(a, fmt.Sprintf("on channel %q, group %q", group.Channel, group.Group))
+	}
+	return nil
+}
+
+// authorizeTask returns a task's group if the caller has the work permission for it.
+func (s *Server) authorizeTask(ctx context.Context, id int64) (backlog.GroupName, error) {
+	group, err := s.tasks.TaskGroup(ctx, id)
+	if err != nil {
+		return group, toTaskError(err)
+	}
+	if s.authorizeGroup(ctx, auth.Work, group) != nil {
+		// Task IDs can be guessed, so the error must not name the channel or group.
+		return group, permissionDeniedError(auth.Work, fmt.Sprintf("for task %d", id))
+	}
+	return group, nil
+}
+
+// toTaskError is toRPCError with messages that describe tasks instead of publishes.
+func toTaskError(err error) *rpcError {
+	return toRPCError(err).
+		withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN, "outcome unknown: the task may or may not have been updated").
+		withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_PUBLISH_QUEUE_FULL, "too many task writes are waiting to commit; nothing was stored")
+}
+
+func parseGroupName(channel, group string) (backlog.GroupName, error) {
+	name := backlog.GroupName{Channel: channel, Group: group}
+	return name, cmp.Or(checkUTF8(textField{"channel", channel}, textField{"group", group}), name.Validate())
+}
+
+// parseOptionalDuration accepts nil, zero, and durations from shortest to longest.
+func parseOptionalDuration(field string, value *durationpb.Duration, shortest, longest time.Duration) (time.Duration, error) {
+	d := value.AsDuration()
+	if value != nil && !value.IsValid() || d != 0 && (d < shortest || d > longest) {
+		return 0, &backlog.LimitError{Field: field, Message: fmt.Sprintf("must be a duration from %s to %.0fh", shortest, longest.Hours())}
+	}
+	return d, nil
+}
+
+func parseLease(value *durationpb.Duration, defaultLease time.Duration) (time.Duration, error) {
+	lease, err := parseOptionalDuration("lease", value, backlog.MinLease, backlog.MaxLease)
+	return cmp.Or(lease, defaultLease), err
+}
+
+// parseEnqueue converts a request. The store checks the remaining limits.
+func parseEnqueue(req *fanfarev1.EnqueueRequest) (backlog.NewTask, error) {
+	group, groupErr := parseGroupName(req.GetChannel(), req.GetGroup())
+	delay, delayErr := parseOptionalDuration("delay", req.GetDelay(), 0, backlog.MaxTaskDelay)
+	textErr := checkUTF8(textField{"content_type", req.GetContentType()}, textField{"unique_key", req.GetUniqueKey()})
+	for name, value := range req.GetHeaders() {
+		textErr = cmp.Or(textErr, checkUTF8(textField{"headers", name}, textField{"headers", value}))
+	}
+	return backlog.NewTask{
+		Group:       group,
+		Payload:     req.GetPayload(),
+		ContentType: req.GetContentType(),
+		Headers:     req.GetHeaders(),
+		Delay:       delay,
+		MaxAttempts: int(req.GetMaxAttempts()),
+		UniqueKey:   req.GetUniqueKey(),
+	}, cmp.Or(groupErr, delayErr, textErr)
+}
+
+// updateRequest is a CompleteRequest, FailRequest or ExtendRequest.
+type updateRequest interface {
+	GetTaskId() int64
+	GetLeaseToken() string
+}
+
+func parseUpdate(req updateRequest, action backlog.ClaimAction) (backlog.ClaimUpdate, error) {
+	update := backlog.ClaimUpdate{ID: req.GetTaskId(), LeaseToken: req.GetLeaseToken(), Action: action}
+	return update, checkUTF8(textField{"lease_token", update.LeaseToken})
+}
+
+func parseExtend(req *fanfarev1.ExtendRequest, defaultLease time.Duration) (backlog.ClaimUpdate, error) {
+	update, err := parseUpdate(req, backlog.ActionExtend)
+	if err == nil {
+		update.Duration, err = parseLease(req.GetLease(), defaultLease)
+	}
+	return update, err
+}
+
+func parseFail(req *fanfarev1.FailRequest) (backlog.ClaimUpdate, error) {
+	update, err := parseUpdate(req, backlog.ActionFail)
+	update.Error = req.GetError()
+	update.Error = update.StoredError() // a queued update must not retain a huge string
+	switch {
+	case err != nil:
+	case req.GetPermanent():
+		update.Action = backlog.ActionFailPermanently
+	case req.GetRelease():
+		update.Action = backlog.ActionRelease
+	case req.GetRetryAfter() != nil:
+		update.Action = backlog.ActionRetryAfter
+		update.Duration, err = parseOptionalDuration("retry_after", req.GetRetryAfter(), 0, backlog.MaxTaskDelay)
+	}
+	return update, err
+}
+
+func parseTaskFilter(req *fanfarev1.ListTasksRequest) (backlog.TaskFilter, error) {
+	filter := backlog.TaskFilter{Channel: req.GetChannel(), Group: req.GetGroup(), Limit: cmp.Or(int(req.GetPageSize()), defaultListPageSize)}
+	for state, value := range taskStates {
+		if value == req.GetState() {
+			filter.State = state
+		}
+	}
+	after, err := strconv.ParseUint(cmp.Or(req.GetPageToken(), "0"), 10, 63)
+	filter.AfterID = int64(after)
+	switch {
+	case err != nil:
+		return filter, &backlog.LimitError{Field: "page_token", Message: "is invalid"}
+	case req.GetPageSize() > backlog.MaxListedTasks:
+		return filter, &backlog.LimitError{Field: "page_size", Message: fmt.Sprintf("must be 0 to %d", backlog.MaxListedTasks)}
+	case filter.State == "" && req.GetState() != fanfarev1.TaskState_TASK_STATE_UNSPECIFIED:
+		return filter, &backlog.LimitError{Field: "state", Message: fmt.Sprintf("has unknown value %d", req.GetState())}
+	}
+	return filter, checkUTF8(textField{"channel", filter.Channel}, textField{"group", filter.Group})
+}
+
+var taskStates = map[backlog.TaskState]fanfarev1.TaskState{
+	backlog.TaskWaiting:   fanfarev1.TaskState_TASK_STATE_WAITING,
+	backlog.TaskRunning:   fanfarev1.TaskState_TASK_STATE_RUNNING,
+	backlog.TaskCompleted: fanfarev1.TaskState_TASK_STATE_COMPLETED,
+	backlog.TaskDead:      fanfarev1.TaskState_TASK_STATE_DEAD,
+	backlog.TaskCanceled:  fanfarev1.TaskState_TASK_STATE_CANCELED,
+}
+
+func taskProto(t *backlog.Task) *fanfarev1.Task {
+	return &fanfarev1.Task{
+		Id:          t.ID,
+		Channel:     t.Group.Channel,
+		Group:       t.Group.Group,
+		Payload:     t.Payload,
+		ContentType: t.ContentType,
+		Headers:     t.Headers,
+		UniqueKey:   t.UniqueKey,
+		State:       taskStates[t.State],
+		Attempt:     uint32(t.Attempt),
+		MaxAttempts: uint32(t.MaxAttempts),
+		LastError:   t.LastError,
+		Created:     timestampProto(t.Created),
+		Due:         timestampProto(t.Due),
+		Finished:    timestampProto(t.Finished),
+	}
+}
+
+func claimProto(c *backlog.Claim) *fanfarev1.TaskClaim {
+	return &fanfarev1.TaskClaim{Task: taskProto(&c.Task), LeaseToken: c.LeaseToken}
+}
+
+func groupStatsProto(g backlog.GroupStats) *fanfarev1.GroupStats {
+	stats := &fanfarev1.GroupStats{
+		Channel:         g.Group.Channel,
+		Group:           g.Group.Group,
+		Waiting:         g.Waiting,
+		Running:         g.Running,
+		Completed:       g.Completed,
+		Dead:            g.Dead,
+		Canceled:        g.Canceled,
+		OldestWaitingId: g.OldestWaitingID,
+	}
+	if g.OldestWaitingID != 0 {
+		stats.OldestWaitingAge = durationpb.New(g.OldestWaitingAge)
+	}
+	return stats
+}

@@ -1,0 +1,194 @@
+package work
+
+import (
+	"container/list"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+const (
+	// claimRetryDelay follows a failed claim. Wake-ups do not shorten it.
+	claimRetryDelay = time.Second
+	// A task that is due within maxTimerDelay gets a timer; polling finds later ones.
+	// Rounding up to timerResolution limits a group to about 2,400 timers.
+	maxTimerDelay   = time.Minute
+	timerResolution = 25 * time.Millisecond
+)
+
+// group claims tasks for the subscriptions of one channel and group.
+type group struct {
+	dispatcher *Dispatcher
+	name       backlog.GroupName
+	listening  <-chan struct{}
+	wake       chan struct{} // signals that tasks may be due
+	demand     chan struct{} // signals that a subscription has joined waiting
+	done       chan struct{} // closed when the last subscription closes
+
+	mu sync.Mutex // guards the fields below and the state of the subscriptions
+	// waiting lists the subscriptions that can take claims, longest waiting first.
+	waiting list.List
+	// pollIntervals counts the subscriptions by poll interval.
+	pollIntervals map[time.Duration]int
+	timers        map[time.Time]*time.Timer
+}
+
+func newGroup(d *Dispatcher, name backlog.GroupName, listening <-chan struct{}) *group {
+	return &group{
+		dispatcher:    d,
+		name:          name,
+		listening:     listening,
+		wake:          make(chan struct{}, 1),
+		demand:        make(chan struct{}, 1),
+		done:          make(chan struct{}),
+		pollIntervals: map[time.Duration]int{},
+		timers:        map[time.Time]*time.Timer{},
+	}
+}
+
+func (g *group) add(lease, pollInterval time.Duration) *Subscription {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.pollIntervals[pollInterval]++
+	signal(g.wake)
+	return &Subscription{group: g, lease: lease, pollInterval: pollInterval, ready: make(chan struct{}, 1)}
+}
+
+// remove releases a subscription's unsent claims, and stops the group if it is now empty.
+func (g *group) remove(s *Subscription) (empty bool) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	s.releaseQueueLocked()
+	s.credits = 0
+	s.updateWaitingLocked()
+	if g.pollIntervals[s.pollInterval]--; g.pollIntervals[s.pollInterval] == 0 {
+		delete(g.pollIntervals, s.pollInterval)
+	}
+	if len(g.pollIntervals) > 0 {
+		return false
+	}
+	for _, timer := range g.timers {
+		timer.Stop()
+	}
+	close(g.done)
+	return true
+}
+
+func (g *group) run() {
+	for open := g.wait(g.listening, nil); open; {
+		limit, lease := g.nextClaim()
+		if limit == 0 {
+			open = g.wait(g.demand, nil)
+			continue
+		}
+		more, err := g.claim(limit, lease)
+		switch {
+		case err != nil:
+			g.reportError(err)
+			open = g.wait(nil, time.After(claimRetryDelay))
+		case !more:
+			open = g.wait(g.wake, time.After(g.pollInterval()))
+		}
+	}
+}
+
+// wait blocks until either channel is ready. It returns false if the group has stopped.
+func (g *group) wait(event <-chan struct{}, timeout <-chan time.Time) bool {
+	select {
+	case <-event:
+	case <-timeout:
+	case <-g.done:
+		return false
+	}
+	return true
+}
+
+// nextClaim returns the lease duration of the longest waiting subscription, and the total
+// credits of the subscriptions that use that duration.
+func (g *group) nextClaim() (limit int, lease time.Duration) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for e := g.waiting.Front(); e != nil && limit < backlog.MaxClaimTasks; e = e.Next() {
+		if s := e.Value.(*Subscription); limit == 0 || s.lease == lease {
+			limit, lease = limit+s.credits, s.lease
+		}
+	}
+	return min(limit, backlog.MaxClaimTasks), lease
+}
+
+func (g *group) claim(limit int, lease time.Duration) (more bool, err error) {
+	// This claim covers earlier wake-ups. A later one stays pending and ends the next wait.
+	select {
+	case <-g.wake:
+	default:
+	}
+	d := g.dispatcher
+	claims, more, err := d.ClaimTasks(d.ctx, g.name, limit, lease)
+	d.claimQueries.Add(1)
+	d.claimed.Add(uint64(len(claims)))
+	d.release(g.distribute(claims, lease))
+	return more, err
+}
+
+// distribute assigns claims round-robin. It returns any that are left over because
+// subscriptions closed during the query.
+func (g *group) distribute(claims []backlog.Claim, lease time.Duration) []backlog.Claim {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	var recipients []*Subscription
+	for e := g.waiting.Front(); e != nil && len(recipients) < len(claims); e = e.Next() {
+		if s := e.Value.(*Subscription); s.lease == lease {
+			recipients = append(recipients, s)
+		}
+	}
+	for len(claims) > 0 && len(recipients) > 0 {
+		n := min(len(claims), len(recipients))
+		for i, s := range recipients[:n] {
+			s.pushLocked(claims[i])
+		}
+		claims = claims[n:]
+		recipients = slices.DeleteFunc(recipients, func(s *Subscription) bool { return len(s.queue) == s.credits })
+	}
+	return claims
+}
+
+func (g *group) reportError(err error) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for e := g.waiting.Front(); e != nil; e = e.Next() {
+		s := e.Value.(*Subscription)
+		s.err = err
+		signal(s.ready)
+	}
+}
+
+func (g *group) pollInterval() time.Duration {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	shortest := MaxPollInterval
+	for interval := range g.pollIntervals {
+		shortest = min(shortest, interval)
+	}
+	return shortest
+}
+
+func (g *group) wakeAfter(delay time.Duration) {
+	if delay <= 0 {
+		signal(g.wake)
+		return
+	}
+	at := time.Now().Add(delay + timerResolution).Truncate(timerResolution)
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if delay > maxTimerDelay || g.timers[at] != nil {
+		return
+	}
+	g.timers[at] = time.AfterFunc(time.Until(at), func() {
+		g.mu.Lock()
+		defer g.mu.Unlock()
+		delete(g.timers, at)
+		signal(g.wake)
+	})
+}

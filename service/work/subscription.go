@@ -1,0 +1,115 @@
+package work
+
+import (
+	"container/list"
+	"fmt"
+	"time"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// sendTimeout is how long claims wait for a slow worker before they are released to others.
+const sendTimeout = time.Second
+
+// Subscription receives one claim per credit. It buffers at most one batch of claims, and
+// gets no further batch until Next has returned nothing. It is not safe for concurrent use.
+type Subscription struct {
+	group               *group
+	lease, pollInterval time.Duration
+	ready               chan struct{}
+	closed              bool
+
+	// group.mu guards the fields below.
+	credits int // includes the credits of queued claims
+	queue   []backlog.Claim
+	err     error
+	// sending is true from the arrival of a batch until Next finds the queue empty.
+	sending   bool
+	sendTimer *time.Timer
+	element   *list.Element // in group.waiting, or nil
+}
+
+// PollInterval returns the poll interval, with the default applied.
+func (s *Subscription) PollInterval() time.Duration { return s.pollInterval }
+
+// Ready signals that the caller should call Next until it returns nothing.
+func (s *Subscription) Ready() <-chan struct{} { return s.ready }
+
+// AddCredits allows n more claims. It returns a *backlog.LimitError if the unused credits
+// would exceed MaxCredits. It must not be called after Close.
+func (s *Subscription) AddCredits(n uint32) error {
+	s.group.mu.Lock()
+	defer s.group.mu.Unlock()
+	if total := int64(s.credits) + int64(n); total > MaxCredits {
+		return &backlog.LimitError{Field: "credits", Message: fmt.Sprintf("would total %d unused; the limit is %d", total, MaxCredits)}
+	}
+	s.credits += int(n)
+	s.updateWaitingLocked()
+	return nil
+}
+
+// Next returns the next claim or the error of a failed claim query, without blocking. Both
+// are nil if there is nothing to send. An error does not end the subscription.
+func (s *Subscription) Next() (claim *backlog.Claim, err error) {
+	s.group.mu.Lock()
+	defer s.group.mu.Unlock()
+	switch {
+	case s.err != nil:
+		err, s.err = s.err, nil
+	case len(s.queue) > 0:
+		claim, s.queue = &s.queue[0], s.queue[1:]
+		s.credits--
+	case s.sending:
+		s.queue, s.sending = nil, false
+		s.sendTimer.Stop()
+		s.updateWaitingLocked()
+	}
+	return claim, err
+}
+
+// Release gives back a claim from Next that could not be sent. It must not be called after
+// Close.
+func (s *Subscription) Release(claim *backlog.Claim) {
+	s.group.dispatcher.release([]backlog.Claim{*claim})
+}
+
+// Close ends the subscription and releases the claims that Next has not returned. It does
+// not block, and may be called more than once.
+func (s *Subscription) Close() {
+	if !s.closed {
+		s.closed = true
+		s.group.dispatcher.unsubscribe(s)
+	}
+}
+
+func (s *Subscription) pushLocked(claim backlog.Claim) {
+	s.queue = append(s.queue, claim)
+	if s.sending {
+		return
+	}
+	s.sending = true
+	s.updateWaitingLocked()
+	s.sendTimer = time.AfterFunc(min(sendTimeout, s.lease/2), func() {
+		s.group.mu.Lock()
+		defer s.group.mu.Unlock()
+		s.releaseQueueLocked()
+	})
+	signal(s.ready)
+}
+
+func (s *Subscription) releaseQueueLocked() {
+	s.group.dispatcher.release(s.queue)
+	s.queue = nil
+}
+
+// updateWaitingLocked keeps the subscription in group.waiting while it can take claims.
+func (s *Subscription) updateWaitingLocked() {
+	switch waiting := s.credits > 0 && !s.sending; {
+	case waiting && s.element == nil:
+		s.element = s.group.waiting.PushBack(s)
+		signal(s.group.demand)
+	case !waiting && s.element != nil:
+		s.group.waiting.Remove(s.element)
+		s.element = nil
+	}
+}

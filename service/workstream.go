@@ -1,0 +1,216 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/work"
+)
+
+// maxPendingUpdates limits the unanswered requests of one Work call. At the limit, the
+// server stops reading requests.
+const maxPendingUpdates = 2048
+
+// Work implements WorkService.
+func (s *Server) Work(stream fanfarev1.WorkService_WorkServer) error {
+	c := &workCall{
+		server:   s,
+		stream:   stream,
+		requests: make(chan *fanfarev1.WorkRequest),
+		results:  make(chan *fanfarev1.WorkResult, maxPendingUpdates),
+	}
+	return s.runSendLoop(stream, c.run, &rpcError{
+		code:    codes.ResourceExhausted,
+		reason:  fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER,
+		message: "write timeout: worker stopped reading responses; reconnect and resend unanswered requests",
+		retryIn: slowSubscriberRetryDelay,
+	})
+}
+
+// workCall is the state of one Work call. One goroutine reads requests, and the send loop
+// does everything else.
+type workCall struct {
+	server *Server
+	stream fanfarev1.WorkService_WorkServer
+	writer *ackWriter
+
+	// requests is closed after receiveErr is set. The error is io.EOF after a half-close.
+	requests   chan *fanfarev1.WorkRequest
+	receiveErr error
+	// pending counts unanswered requests. It never exceeds the capacity of results, so the
+	// store's callback never blocks.
+	pending int
+	results chan *fanfarev1.WorkResult
+
+	// The first request sets the fields below.
+	group backlog.GroupName
+	lease time.Duration
+	sub   *work.Subscription
+	ready <-chan struct{}
+}
+
+// run is the call's sendLoop. It answers every accepted request before it ends the call.
+func (c *workCall) run(ctx context.Context, w *ackWriter, closeCtx context.Context) error {
+	c.writer = w
+	c.server.goroutines.Go(func() {
+		defer close(c.requests)
+		c.receiveErr = catchPanic(func() error { return c.receive(closeCtx) })
+	})
+	err := c.serve(closeCtx)
+	for c.pending > 0 {
+		select {
+		case result := <-c.results:
+			if err := c.sendResult(result); err != nil {
+				return toRPCError(err)
+			}
+		case <-ctx.Done():
+			return toRPCError(ctx.Err())
+		}
+	}
+	if errors.Is(err, io.EOF) {
+		return nil
+	}
+	return toRPCError(err)
+}
+
+func (c *workCall) receive(ctx context.Context) error {
+	for {
+		request, err := c.stream.Recv()
+		if err != nil {
+			return err
+		}
+		select {
+		case c.requests <- request:
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+}
+
+// serve accepts requests and sends claims. It returns the reason why the call must end.
+func (c *workCall) serve(ctx context.Context) (err error) {
+	defer func() {
+		if c.sub != nil {
+			c.sub.Close()
+		}
+	}()
+	for err == nil && ctx.Err() == nil {
+		requests := c.requests
+		if c.pending == maxPendingUpdates {
+			requests = nil
+		}
+		select {
+		case request, ok := <-requests:
+			if !ok {
+				return c.receiveErr
+			}
+			err = c.handle(ctx, request)
+		case result := <-c.results:
+			err = c.sendResult(result)
+		case <-c.ready:
+			err = c.sendClaims(ctx)
+		case <-ctx.Done():
+		}
+	}
+	return cmp.Or(err, context.Cause(ctx))
+}
+
+// handle processes one request. An error ends the call.
+func (c *workCall) handle(ctx context.Context, request *fanfarev1.WorkRequest) error {
+	if (request.GetStart() != nil) != (c.sub == nil) {
+		return &backlog.LimitError{Field: "start", Message: "must be set in the first request and in no other"}
+	}
+	switch action := request.GetAction().(type) {
+	case *fanfarev1.WorkRequest_Start:
+		if err := c.start(ctx, action.Start); err != nil {
+			return prefixField("start", err)
+		}
+	case *fanfarev1.WorkRequest_Complete:
+		update, err := parseUpdate(action.Complete, backlog.ActionComplete)
+		c.submit(ctx, request.GetRequestId(), update, err)
+	case *fanfarev1.WorkRequest_Fail:
+		update, err := parseFail(action.Fail)
+		c.submit(ctx, request.GetRequestId(), update, err)
+	case *fanfarev1.WorkRequest_Extend:
+		update, err := parseExtend(action.Extend, c.lease)
+		c.submit(ctx, request.GetRequestId(), update, err)
+	}
+	return c.sub.AddCredits(request.GetCredits())
+}
+
+func (c *workCall) start(ctx context.Context, start *fanfarev1.WorkStart) error {
+	group, groupErr := parseGroupName(start.GetChannel(), start.GetGroup())
+	lease, leaseErr := parseLease(start.GetLease(), backlog.DefaultLease)
+	interval, intervalErr := parseOptionalDuration("poll_interval", start.GetPollInterval(), work.MinPollInterval, work.MaxPollInterval)
+	if err := cmp.Or(groupErr, leaseErr, intervalErr, c.server.authorizeGroup(ctx, auth.Work, group)); err != nil {
+		return err
+	}
+	sub, err := c.server.tasks.Subscribe(group, lease, interval)
+	if err != nil {
+		return err
+	}
+	c.group, c.lease, c.sub, c.ready = group, lease, sub, sub.Ready()
+	return c.writer.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Started{Started: &fanfarev1.WorkStarted{
+		Lease:        durationpb.New(lease),
+		PollInterval: durationpb.New(sub.PollInterval()),
+	}}})
+}
+
+// submit passes an update to the store, or rejects it if parseErr is not nil.
+func (c *workCall) submit(ctx context.Context, requestID uint64, update backlog.ClaimUpdate, parseErr error) {
+	c.pending++
+	result := &fanfarev1.WorkResult{RequestId: requestID, TaskId: update.ID}
+	done := func(_ backlog.ClaimResult, err error) {
+		if err != nil {
+			rpcErr := toTaskError(err)
+			c.server.callLog.logInBandError(ctx, "Work request rejected", rpcErr)
+			result.Error = rpcErr.toProto()
+		}
+		c.results <- result
+	}
+	if parseErr != nil {
+		done(backlog.ClaimResult{}, parseErr)
+		return
+	}
+	update.Group = c.group
+	// Store the update even if the worker disconnects, so that the task does not run again.
+	c.server.tasks.UpdateClaim(context.WithoutCancel(ctx), update, done)
+}
+
+func (c *workCall) sendResult(result *fanfarev1.WorkResult) error {
+	c.pending--
+	return c.writer.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Result{Result: result}})
+}
+
+func (c *workCall) sendClaims(ctx context.Context) error {
+	for ctx.Err() == nil {
+		response := &fanfarev1.WorkResponse{}
+		claim, err := c.sub.Next()
+		switch {
+		case err != nil:
+			rpcErr := toTaskError(err)
+			c.server.callLog.logInBandError(ctx, "failed to claim tasks", rpcErr)
+			response.Item = &fanfarev1.WorkResponse_Error{Error: rpcErr.toProto()}
+		case claim != nil:
+			response.Item = &fanfarev1.WorkResponse_Claim{Claim: claimProto(claim)}
+		default:
+			return nil
+		}
+		if err := c.writer.send(response); err != nil {
+			if claim != nil {
+				c.sub.Release(claim)
+			}
+			return err
+		}
+	}
+	return nil
+}
