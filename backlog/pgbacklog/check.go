@@ -15,7 +15,11 @@ import (
 
 // schemaVersion is the number of the newest embedded migration. This binary can use a
 // newer schema if fanfare_version.oldest_binary does not exceed schemaVersion.
-const schemaVersion = 1
+const schemaVersion = 2
+
+// oldestCompatibleBinary is the lowest schemaVersion of a binary that can use the newest
+// schema. Additive migrations leave it unchanged.
+const oldestCompatibleBinary = 1
 
 // minServerVersion is in the form of server_version_num.
 const minServerVersion = 150000
@@ -190,7 +194,8 @@ const objectsSQL = `
 	  select c.oid, v.name, string_to_array(v.privileges, ' ') as privileges
 	    from (values ('streams', 'select update delete'), ('channel_frames', 'select delete'), ('retired_streams', 'select update delete'),
 	                 ('idempotency_keys', 'select delete'), ('late_commits', 'select delete'), ('policies', 'select'), ('settings', 'select'),
-	                 ('announcement_keys', 'select'), ('announcement_config', 'select'), ('stream_states', 'select')) v(name, privileges)
+	                 ('announcement_keys', 'select'), ('announcement_config', 'select'), ('stream_states', 'select'),
+	                 ('tasks', 'select update delete')) v(name, privileges)
 	    left join pg_class c on c.relname = v.name and c.relnamespace = (select oid from pg_namespace where nspname = $1)),
 	func as (
 	  select to_regprocedure(quote_ident($1) || '.' || signature)::oid as oid, signature
@@ -198,7 +203,9 @@ const objectsSQL = `
 	                      '_batch_frame(text,text,bytea,text,text,text,uuid,int)',
 	                      '_batch_frames(text[],text[],int[],bigint[],uuid[],int[],int[],uuid[],text[],text[],bytea[],text[],text[],text[],int)',
 	                      '_close(text,text,bigint,int)', '_await_stream(text,text,int)', '_first_locked_stream(text[],text[])', '_trim(text,text)', '_earliest_recent_tx_start(text,text,timestamptz)', '_policy(text)', '_last_used_update_interval()',
-	                      '_set_policy(text,boolean,bigint,interval,interval,int)', '_set_default_backlog(bigint,int)']) signature)`
+	                      '_set_policy(text,boolean,bigint,interval,interval,int)', '_set_default_backlog(bigint,int)',
+	                      '_enqueue_tasks(text[],text[],bytea[],text[],text[],interval[],int[],text[])', '_claim_tasks(text,text,int,int,interval)',
+	                      '_update_claims(bigint[],text[],text[],text[],text[],interval[],text[])', '_change_task(bigint,text,interval)', '_task_group(bigint)', '_header_bytes(jsonb)']) signature)`
 
 // queryNames runs a single-column query with schema as its parameter.
 func queryNames(ctx context.Context, q querier, sql, schema string) ([]string, error) {

@@ -18,8 +18,8 @@ import (
 // DefaultSchema is the schema used when none is configured.
 const DefaultSchema = "fanfare"
 
-// The notify channel is notifyChannelPrefix plus the schema name. Space for the suffix
-// is reserved now, so that adding a task channel will not require renaming schemas.
+// The notify channel is notifyChannelPrefix plus the schema name. The notify channel for
+// tasks adds the suffix.
 const (
 	notifyChannelPrefix      = "fanfare_"
 	notifyChannelTasksSuffix = "_tasks"
@@ -79,6 +79,15 @@ type Config struct {
 	ConnectTimeout time.Duration
 	// JanitorInterval is the minimum time between cleanup sweeps; default 5 s.
 	JanitorInterval time.Duration
+
+	// TaskRetention is how long completed and canceled tasks are kept; default 24 hours.
+	// If replicas disagree, the shortest retention applies.
+	TaskRetention time.Duration
+	// DeadTaskRetention is how long dead tasks are kept; default 14 days.
+	DeadTaskRetention time.Duration
+	// DisableTaskNotify turns off the store's notifications on TaskNotifyChannel, so that
+	// other replicas find tasks by polling. It does not affect the SQL function enqueue.
+	DisableTaskNotify bool
 }
 
 // withDefaults returns c with every zero value replaced by its default.
@@ -93,6 +102,8 @@ func (c Config) withDefaults() Config {
 	setDefault(&c.PageConns, 4)
 	setDefault(&c.ConnectTimeout, 5*time.Second)
 	setDefault(&c.JanitorInterval, 5*time.Second)
+	setDefault(&c.TaskRetention, backlog.DefaultTaskRetention)
+	setDefault(&c.DeadTaskRetention, backlog.DefaultDeadTaskRetention)
 	if c.Logger == nil {
 		c.Logger = slog.Default()
 	}
@@ -122,6 +133,7 @@ func (c Config) validate() error {
 		{"MaxQueuedBytes", c.MaxQueuedBytes}, {"Lanes", int64(c.Lanes)}, {"BatchConns", int64(c.BatchConns)},
 		{"LoadConns", int64(c.LoadConns)}, {"PageConns", int64(c.PageConns)},
 		{"ConnectTimeout", int64(c.ConnectTimeout)}, {"JanitorInterval", int64(c.JanitorInterval)},
+		{"TaskRetention", int64(c.TaskRetention)}, {"DeadTaskRetention", int64(c.DeadTaskRetention)},
 	} {
 		if f.value < 0 {
 			return fmt.Errorf("%s must not be negative", f.name)

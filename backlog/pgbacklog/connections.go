@@ -24,9 +24,16 @@ const sharedPublishConns = 2
 // policyConns is 1 because the schema serializes policy changes anyway.
 const policyConns = 1
 
+// Each task queue has one connection. Claims, notifications and calls for a single task
+// share taskCallConns.
+const (
+	taskQueueConns = 3
+	taskCallConns  = 4
+)
+
 // publishConns returns the size of the publish pool. Group commit uses one connection.
 func (c Config) publishConns() int {
-	return 1 + c.Lanes + c.BatchConns + policyConns + sharedPublishConns
+	return 1 + c.Lanes + c.BatchConns + policyConns + sharedPublishConns + taskQueueConns + taskCallConns
 }
 
 // maxConnections returns the maximum number of connections per replica.

@@ -19,14 +19,14 @@ func TestConfig_ConnectionsMatchesPools(t *testing.T) {
 	pools := s.publishPool.Config().MaxConns + s.loadPool.Config().MaxConns + s.pagePool.Config().MaxConns
 	n := s.cfg.maxConnections()
 	require.Equal(t, int(pools)+listenerConns, n)
-	require.Equal(t, 23, n)
+	require.Equal(t, 30, n)
 }
 
 func TestOpen_WarnsAboutConnectionLimits(t *testing.T) {
 	t.Parallel()
-	// 57 usable connections are enough for two replicas with 23 connections each, but
+	// 67 usable connections are enough for two replicas with 30 connections each, but
 	// not for three.
-	server := pgtest.Start(t, "max_connections=60", "superuser_reserved_connections=3")
+	server := pgtest.Start(t, "max_connections=70", "superuser_reserved_connections=3")
 	u := server.URL("postgres")
 	migrate(t, u, "")
 	execute(t, u, "create role replica login password 'x'; grant usage on schema fanfare to replica;"+
@@ -40,10 +40,10 @@ func TestOpen_WarnsAboutConnectionLimits(t *testing.T) {
 	}{
 		{"", u, 0, nil},
 		{"", u, 2, nil},
-		{"", u, 3, []string{"replicas=3", "connections_per_replica=23", "needed=69", "allowed=57", "max_connections (60, of which 3 are reserved)", "fewer replicas"}},
+		{"", u, 3, []string{"replicas=3", "connections_per_replica=30", "needed=90", "allowed=67", "max_connections (70, of which 3 are reserved)", "fewer replicas"}},
 		{"", asReplica, 2, nil},
 		{"alter role replica connection limit 40", asReplica, 1, nil},
-		{"", asReplica, 2, []string{"needed=46", "allowed=40", "the role's CONNECTION LIMIT (40)"}},
+		{"", asReplica, 2, []string{"needed=60", "allowed=40", "the role's CONNECTION LIMIT (40)"}},
 		{"alter database postgres connection limit 30", asReplica, 2, []string{"allowed=30", "the database's CONNECTION LIMIT (30)"}},
 		{"", u, 2, nil}, // superusers are exempt
 	} {

@@ -64,6 +64,7 @@ var errStatementTimeout = errors.New("statement timed out before the caller's de
 const (
 	codeProtocolViolation     = "08P01"
 	codeFeatureNotSupported   = "0A000"
+	codeUniqueViolation       = "23505"
 	codeReadOnly              = "25006"
 	codeInvalidStatementName  = "26000"
 	codeInvalidAuthorization  = "28000"
@@ -130,7 +131,7 @@ func classifyRollback(pg *pgconn.PgError, err error) (txOutcome, error) {
 	case "21", "22", "23", "40", "44", "54", "P0", "XX", "FN":
 		// Class XX is included so that one stream's corrupt page does not fail the
 		// others.
-		return txDataError, fmt.Errorf("database rejected the frame: %w", err)
+		return txDataError, fmt.Errorf("database rejected the write: %w", err)
 	}
 	return txFailed, unavailable(err)
 }

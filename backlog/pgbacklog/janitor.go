@@ -29,7 +29,7 @@ const (
 const idleRatio = 20
 
 type janitorStatements struct {
-	lock, keys, lateCommits, retired, candidates, trim, removeStreams string
+	lock, keys, lateCommits, retired, candidates, trim, removeStreams, tasks string
 }
 
 // janitorLockSQL allows one janitor per schema at a time. The seed 3 distinguishes it
@@ -122,7 +122,16 @@ delete from fanfare.streams
          and coalesce(s.closed_at, s.updated) < clock_timestamp() - p.stream_retention - case when s.ephemeral then fanfare._last_used_update_interval() else '0' end
          for update skip locked) l))`
 
-// A janitor deletes expired idempotency keys, frames, retired epochs and empty streams.
+// sweepTasksSQL deletes up to $1 tasks that have been in state $2 for longer than $3. The
+// list of states selects a partial index.
+const sweepTasksSQL = `
+delete from fanfare.tasks
+ where ctid = any (array(
+   select t.ctid from fanfare.tasks t
+    where t.state in ('completed', 'dead', 'canceled') and t.state = $2::text and t.finished < now() - $3::interval
+    order by t.finished limit $1::int for update skip locked))`
+
+// A janitor deletes expired idempotency keys, frames, epochs, tasks and empty streams.
 // It complements the trimming that publishes do on busy streams, and never waits for a
 // row lock. Frames are kept for at least the grace period (settings.grace), so that
 // running subscriptions can finish reading them.
@@ -132,10 +141,17 @@ type janitor struct {
 	schema   string
 	interval time.Duration
 	logger   *slog.Logger
+
+	taskRetention map[backlog.TaskState]time.Duration
 }
 
-func newJanitor(pool *pgxpool.Pool, sql statements, schema string, interval time.Duration, logger *slog.Logger) *janitor {
-	return &janitor{pool: pool, sql: sql.janitor, schema: schema, interval: interval, logger: logger}
+func newJanitor(pool *pgxpool.Pool, sql statements, cfg Config) *janitor {
+	return &janitor{
+		pool: pool, sql: sql.janitor, schema: cfg.Schema, interval: cfg.JanitorInterval, logger: cfg.Logger,
+		taskRetention: map[backlog.TaskState]time.Duration{
+			backlog.TaskCompleted: cfg.TaskRetention, backlog.TaskCanceled: cfg.TaskRetention, backlog.TaskDead: cfg.DeadTaskRetention,
+		},
+	}
 }
 
 // run sweeps until ctx ends and then returns nil. A failed sweep is logged and retried.
@@ -186,6 +202,7 @@ func (j *janitor) sweep(ctx context.Context) error {
 		{"remove expired records of long transactions", func(ctx context.Context) error { return j.deleteInBatches(ctx, j.sql.lateCommits) }},
 		{"remove retired epochs", j.sweepRetired},
 		{"trim and remove streams", j.sweepStreams},
+		{"remove finished tasks", j.sweepTasks},
 	} {
 		err := step.do(ctx)
 		if errors.Is(err, errOtherJanitor) {
@@ -198,11 +215,20 @@ func (j *janitor) sweep(ctx context.Context) error {
 	return nil
 }
 
-func (j *janitor) deleteInBatches(ctx context.Context, sql string) error {
+func (j *janitor) deleteInBatches(ctx context.Context, sql string, args ...any) error {
 	return j.repeatInTx(ctx, func(tx pgx.Tx) (bool, error) {
-		tag, err := tx.Exec(ctx, sql, sweepDeleteBatch)
+		tag, err := tx.Exec(ctx, sql, append([]any{sweepDeleteBatch}, args...)...)
 		return tag.RowsAffected() == sweepDeleteBatch, err
 	})
+}
+
+func (j *janitor) sweepTasks(ctx context.Context) error {
+	for state, retention := range j.taskRetention {
+		if err := j.deleteInBatches(ctx, j.sql.tasks, state, retention); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (j *janitor) sweepRetired(ctx context.Context) error {

@@ -123,7 +123,7 @@ func TestJanitor_RunsPeriodically(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	execute(t, s.url, `insert into fanfare.idempotency_keys values ('c', '', 'old', '', 1, 1, now() - interval '2 days')`)
-	j := newJanitor(s.publishPool, s.sql, DefaultSchema, 10*time.Millisecond, discardLogger)
+	j := newJanitor(s.publishPool, s.sql, Config{JanitorInterval: 10 * time.Millisecond, Logger: discardLogger}.withDefaults())
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	done := make(chan error, 1)

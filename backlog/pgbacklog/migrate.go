@@ -100,11 +100,15 @@ func migrateOnce(ctx context.Context, tx pgx.Tx, cfg Config) error {
 // is one idempotent statement that works inside or outside a transaction and leaves the
 // session's settings unchanged. An invalid or empty schema name is an error.
 func MigrationSQL(schema string) (string, error) {
+	return migrationSQL(schema, schemaVersion)
+}
+
+func migrationSQL(schema string, target int) (string, error) {
 	if err := validateSchema(schema); err != nil {
 		return "", err
 	}
 	migrations := map[int]string{}
-	for version := 1; version <= schemaVersion; version++ {
+	for version := 1; version <= target; version++ {
 		names, err := fs.Glob(migrationFiles, fmt.Sprintf("migrations/%04d/*.sql", version))
 		if err != nil {
 			return "", err
@@ -123,10 +127,11 @@ func MigrationSQL(schema string) (string, error) {
 	}
 	var out strings.Builder
 	err = script.Execute(&out, map[string]any{
-		"Schema":     quoteLiteral(schema),
-		"Version":    schemaVersion,
-		"Migrations": migrations,
-		"Repairs":    strings.ReplaceAll(repairsSQL, "fanfare.", ""), // the script sets search_path
+		"Schema":       quoteLiteral(schema),
+		"Version":      target,
+		"OldestBinary": oldestCompatibleBinary,
+		"Migrations":   migrations,
+		"Repairs":      strings.ReplaceAll(repairsSQL, "fanfare.", ""), // the script sets search_path
 	})
 	return out.String(), err
 }

@@ -30,6 +30,29 @@ func TestMigrate_RecordsSchemaVersion(t *testing.T) {
 	require.Equal(t, schemaVersion, query[int](t, u, "select version from fanfare.fanfare_version"))
 }
 
+func TestMigrate_UpgradesVersion1(t *testing.T) {
+	t.Parallel()
+	u := pgtest.NewDatabase(t)
+	script, err := migrationSQL(DefaultSchema, 1)
+	require.NoError(t, err)
+	execute(t, u, script+`alter default privileges grant all on tables to public;
+		create table fanfare.extra (); create function fanfare.custom() returns int return 1;
+		grant execute on function fanfare.publish to public`)
+	requireErrorContains(t, openError(t, Config{URL: u}), "has version 1", "run fanfare migrate")
+
+	app := pgtest.Dial(t, u)
+	lockStreams(t, app, "s") // The upgrade must not wait for publishers.
+	migrate(t, u, "")
+	pgtest.Exec(t, app, "commit")
+
+	require.Equal(t, []string{"custom", "extra", "publish"}, publicObjects(t, u))
+	require.Equal(t, []string{"external"}, storedPayloads(t, app, "s"))
+	require.Equal(t, 1, query[int](t, u, "select oldest_binary from fanfare.fanfare_version"))
+	const listedSQL = "select relations || functions from fanfare.fanfare_version"
+	require.ElementsMatch(t, query[[]string](t, newSchema(t), listedSQL), query[[]string](t, u, listedSQL))
+	openStoreOn(t, Config{URL: u}).runTaskQueries(t)
+}
+
 func TestMigrate_Concurrent(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
@@ -90,6 +113,7 @@ func exerciseStore(t *testing.T, cfg Config) *testStore {
 	assert.Len(t, keys, 1)
 	_, err = s.CloseStream(t.Context(), stream, nil)
 	assert.NoError(t, err)
+	s.runTaskQueries(t)
 	assert.NoError(t, s.janitor.sweep(t.Context()))
 	return s
 }

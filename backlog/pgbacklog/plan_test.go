@@ -26,9 +26,11 @@ func TestRecurringQueries_AreCheap(t *testing.T) {
 			           select 'filler', n, n, n, 1, 0, 0, now(), now() from generate_series(1, $1::int) n),
 			f as (insert into fanfare.channel_frames select n, 1, gen_random_uuid(), '', 0, '', '', null, 0, now() from generate_series(1, $1) n),
 			r as (insert into fanfare.retired_streams select -n, 'filler', n, n, 0, 0, 0, 0, now(), now() + '1 day' from generate_series(1, $1) n),
+			w as (insert into fanfare.tasks (channel, group_name, unique_key) select 'c', 'g', n from generate_series(1, $1) n),
+			c as (insert into fanfare.tasks (channel, group_name, state, finished) select 'c', 'g', 'completed', now() from generate_series(1, $1) n),
 			l as (insert into fanfare.late_commits select 'filler', n, now() + '1 day', now() from generate_series(1, $1) n)
 			insert into fanfare.idempotency_keys select 'filler', '', n, '', 1, n, now() from generate_series(1, $1) n`
-		analyzeSQL = `analyze fanfare.streams, fanfare.channel_frames, fanfare.retired_streams, fanfare.late_commits, fanfare.idempotency_keys, fanfare.policies`
+		analyzeSQL = `analyze fanfare.streams, fanfare.channel_frames, fanfare.retired_streams, fanfare.late_commits, fanfare.idempotency_keys, fanfare.policies, fanfare.tasks`
 	)
 	for _, tt := range []struct{ name, beforeFill, afterFill string }{
 		{"no statistics", "", ""},
@@ -82,6 +84,7 @@ func (s *testStore) runRecurringQueries(t *testing.T) {
 		_, err = s.ListStreams(ctx, channel, backlog.StreamName{}, 500)
 		require.NoError(t, err)
 	}
+	s.runTaskQueries(t)
 	require.NoError(t, s.Ping(ctx))
 	require.NoError(t, closeStream(ctx, s.Store, "a"))
 	mustPublish(t, s.Store, ephemeral(publication("b", "")))

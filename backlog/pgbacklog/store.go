@@ -18,8 +18,8 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Store is a backlog.Store on PostgreSQL. Create one with [Open]. It is safe for
-// concurrent use.
+// Store is a backlog.Store and backlog.TaskStore on PostgreSQL. Create one with [Open].
+// It is safe for concurrent use.
 type Store struct {
 	cfg           Config
 	logger        *slog.Logger
@@ -27,15 +27,16 @@ type Store struct {
 	maxFrameBytes int
 	sql           statements
 
-	publishPool *pgxpool.Pool // for the committer, the janitor, Ping and Notify
+	publishPool *pgxpool.Pool // for the committer, tasks, the janitor, Ping and Notify
 	loadPool    *pgxpool.Pool // for Load and metadata reads
-	pagePool    *pgxpool.Pool // for ReadPage
+	pagePool    *pgxpool.Pool // for ReadPage and task listings
 
 	// abort closes the sockets of all pools and fails later dials.
 	abort context.CancelFunc
 
 	committer    *committer
 	janitor      *janitor
+	tasks        *taskQueues
 	started      atomic.Bool
 	behindPooler atomic.Bool // new connections use poolerExecMode
 
@@ -67,7 +68,8 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 		return nil, classifyStartupError(err)
 	}
 	s.committer = newCommitter(s.publishPool, cfg.committerConfig(), s.logger)
-	s.janitor = newJanitor(s.publishPool, s.sql, cfg.Schema, cfg.JanitorInterval, s.logger)
+	s.janitor = newJanitor(s.publishPool, s.sql, cfg)
+	s.tasks = newTaskQueues(s)
 	return s, nil
 }
 
@@ -176,6 +178,10 @@ func (s *Store) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.committer.run(ctx) })
 	g.Go(func() error { return s.janitor.run(ctx) })
+	g.Go(func() error {
+		s.runTaskQueues(ctx)
+		return nil
+	})
 	<-ctx.Done()
 	defer time.AfterFunc(stopTimeout, s.abort).Stop()
 	return g.Wait()
@@ -404,6 +410,7 @@ func newStatements(schema string) statements {
 			candidates:    qualified(candidatesSQL),
 			trim:          qualified(trimSQL),
 			removeStreams: qualified(removeStreamsSQL),
+			tasks:         qualified(sweepTasksSQL),
 		},
 	}
 }

@@ -245,6 +245,7 @@ func TestOpen_MissingPrivileges(t *testing.T) {
 	execute(t, u, "grant select, insert, update, delete on all tables in schema fanfare to "+role+"; grant execute on all functions in schema fanfare to "+role)
 
 	s := openStoreOn(t, limited)
+	s.runTaskQueries(t)
 	stream := backlog.StreamName{Channel: "privileges"}
 	_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream})
 	require.NoError(t, err)
@@ -275,7 +276,7 @@ func TestOpen_SchemaVersions(t *testing.T) {
 	}
 	set(schemaVersion+7, schemaVersion+1)
 	for _, err := range []error{openError(t, Config{URL: u}), Migrate(t.Context(), u, "", discardLogger)} {
-		requireErrorContains(t, err, "has version 8", "this binary was built for version 1")
+		requireErrorContains(t, err, fmt.Sprint("has version ", schemaVersion+7), fmt.Sprint("this binary was built for version ", schemaVersion))
 	}
 	set(schemaVersion+7, schemaVersion) // an additive change: replicas can be upgraded one by one
 	openStoreOn(t, Config{URL: u})

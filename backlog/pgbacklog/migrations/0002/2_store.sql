@@ -1,0 +1,194 @@
+-- The task functions that replicas call, at READ COMMITTED. None waits for a locked task,
+-- so they cannot deadlock, and a replica retries without holding a connection. The planner
+-- settings keep cached plans on the indexes as the table grows; see _publish.
+
+create function _header_bytes(p_headers jsonb) returns bigint
+language plpgsql immutable strict as $$
+begin
+  return (select sum(octet_length(h.key) + octet_length(h.value)) from jsonb_each_text(p_headers) h);
+end $$;
+
+-- Stores validated tasks and returns one row for each, in order. task_id is null if another
+-- transaction is using the task's unique key, and the caller must retry.
+create function _enqueue_tasks(p_channel text[], p_group text[], p_payload bytea[], p_content_type text[], p_headers text[],
+  p_delay interval[], p_max_attempts int[], p_key text[]) returns table (task_id bigint, duplicate boolean)
+language plpgsql volatile security definer set search_path from current
+  set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
+declare
+  v_ignored text := _pin_settings(1); -- INSERT has no SKIP LOCKED, so use the shortest lock timeout
+  v_now     timestamptz := clock_timestamp();
+  v_ids     bigint[];
+  h         int := cardinality(p_channel) / 2;
+begin
+  for i in 1 .. cardinality(p_channel) loop
+    v_ids[i] := nextval('task_ids');
+  end loop;
+  begin
+    insert into tasks (id, channel, group_name, payload, content_type, headers, created, due, max_attempts, unique_key) overriding system value
+    select u.id, u.channel, u.group_name, coalesce(u.payload, ''), u.content_type, nullif(u.headers, '')::jsonb,
+           v_now, v_now + u.delay, u.max_attempts, nullif(u.key, '')
+      from unnest(v_ids, p_channel, p_group, p_payload, p_content_type, p_headers, p_delay, p_max_attempts, p_key)
+           u(id, channel, group_name, payload, content_type, headers, delay, max_attempts, key)
+    on conflict (channel, group_name, unique_key) where unique_key is not null and finished is null do nothing;
+  exception when lock_not_available then
+    if h = 0 then
+      return query select null::bigint, false;
+    else
+      -- Halving finds the blocked tasks with far fewer subtransactions than one per task.
+      return query select * from _enqueue_tasks(p_channel[:h], p_group[:h], p_payload[:h], p_content_type[:h],
+        p_headers[:h], p_delay[:h], p_max_attempts[:h], p_key[:h]);
+      return query select * from _enqueue_tasks(p_channel[h + 1:], p_group[h + 1:], p_payload[h + 1:], p_content_type[h + 1:],
+        p_headers[h + 1:], p_delay[h + 1:], p_max_attempts[h + 1:], p_key[h + 1:]);
+    end if;
+    return;
+  end;
+  for i in 1 .. cardinality(v_ids) loop
+    task_id := case p_key[i] when '' then v_ids[i] else _task_by_key(p_channel[i], p_group[i], p_key[i]) end;
+    duplicate := task_id is distinct from v_ids[i];
+    return next;
+  end loop;
+end $$;
+
+-- Returns the unfinished task that has a unique key, or null.
+create function _task_by_key(p_channel text, p_group text, p_key text) returns bigint
+language plpgsql volatile set enable_seqscan = off set enable_bitmapscan = off as $$
+begin
+  return (select t.id from tasks t where t.channel = p_channel and t.group_name = p_group and t.unique_key = p_key and t.finished is null);
+end $$;
+
+-- Leases tasks that the caller has locked, and returns them in the given order. A task
+-- without attempts left becomes dead instead.
+create function _lease_tasks(p_ids bigint[], p_lease interval) returns setof tasks
+language plpgsql volatile set enable_sort = on as $$
+declare
+  v_now timestamptz := clock_timestamp();
+begin
+  return query
+  with leased as (
+    update tasks t
+       set state       = case when t.attempt < t.max_attempts then 'running' else 'dead' end,
+           attempt     = case when t.attempt < t.max_attempts then t.attempt + 1 else t.attempt end,
+           due         = case when t.attempt < t.max_attempts then v_now + p_lease else t.due end,
+           lease_token = case when t.attempt < t.max_attempts then gen_random_uuid() end,
+           finished    = case when t.attempt >= t.max_attempts then v_now end,
+           last_error  = case when t.state = 'running' then 'lease expired' else t.last_error end
+     where t.id = any (p_ids) returning t.*)
+  select * from leased l order by array_position(p_ids, l.id);
+end $$;
+
+-- Passes a group's due tasks to _lease_tasks. "more" is true if a limit was reached. The
+-- tasks are selected by a separate statement, because a subquery with LIMIT and SKIP
+-- LOCKED can be rescanned and so exceed its limit.
+create function _claim_tasks(p_channel text, p_group text, p_limit int, p_max_bytes int, p_lease interval)
+returns table (task tasks, more boolean)
+language plpgsql volatile security definer set search_path from current
+  set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+declare
+  v_ignored text := _pin_settings(500);
+  v_now     timestamptz := clock_timestamp();
+  v_ids     bigint[];
+  v_id      bigint;
+  v_size    bigint;
+  v_bytes   bigint := 0;
+begin
+  for v_id, v_size in
+    select t.id, octet_length(t.payload) + octet_length(t.last_error) + coalesce(_header_bytes(t.headers), 0) from tasks t
+     where t.channel = p_channel and t.group_name = p_group and t.state in ('waiting', 'running') and t.due <= v_now
+     order by t.due, t.id limit p_limit for no key update skip locked
+  loop
+    v_ids := array_append(v_ids, v_id);
+    v_bytes := v_bytes + v_size;
+    exit when v_bytes >= p_max_bytes;
+  end loop;
+  if found then
+    return query select t, cardinality(v_ids) = p_limit or v_bytes >= p_max_bytes from _lease_tasks(v_ids, p_lease) t;
+  end if;
+end $$;
+
+-- Applies workers' actions to distinct tasks and returns one row for each, in order. status
+-- is 'updated', 'not_found', 'not_open', or 'locked' if the caller must retry.
+create function _update_claims(p_id bigint[], p_channel text[], p_group text[], p_token text[], p_action text[], p_duration interval[], p_error text[])
+returns table (status text, state text, due timestamptz)
+language plpgsql volatile security definer set search_path from current
+  set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
+declare
+  v_ignored text := _pin_settings(500);
+  v_now     timestamptz := clock_timestamp();
+  v_ids     bigint[];
+  v_states  text[];
+  v_dues    timestamptz[];
+  n         int;
+begin
+  v_ids := array(
+    select l.id from unnest(p_id, p_channel, p_group, p_token) u(id, channel, group_name, token)
+     cross join lateral (
+       select t.id from tasks t
+        where t.id = u.id and t.channel = u.channel and t.group_name = u.group_name and t.lease_token::text = u.token
+          for no key update skip locked) l);
+
+  -- With stale statistics, a join to the arguments could scan the whole table.
+  with updated as (
+    update tasks t set (state, due, finished, attempt, lease_token, last_error) = (
+      select s.state,
+             case when s.state in ('completed', 'dead') then t.due
+                  when u.action = 'release' then v_now
+                  when u.action = 'fail' then v_now + make_interval(secs => least(2 ^ (t.attempt - 1), 3600) * (1 + random() / 4))
+                  else v_now + p_duration[u.i] end,
+             case when s.state in ('completed', 'dead') then v_now end,
+             case when u.action = 'release' then greatest(t.attempt - 1, 0) else t.attempt end,
+             case when u.action = 'extend' then t.lease_token end,
+             case when u.action in ('complete', 'extend', 'release') then t.last_error else p_error[u.i] end
+        from (select a.i, p_action[a.i] as action from (select array_position(p_id, t.id) as i offset 0) a offset 0) u,
+             lateral (select case when u.action = 'complete' then 'completed'
+                                  when u.action = 'extend' then 'running'
+                                  when u.action = 'release' then 'waiting'
+                                  when u.action = 'fail_permanently' or t.attempt >= t.max_attempts then 'dead'
+                                  else 'waiting' end as state) s)
+     where t.id = any (v_ids) returning t.id, t.state, t.due)
+  select array_agg(u.id), array_agg(u.state), array_agg(u.due) into v_ids, v_states, v_dues from updated u;
+
+  for i in 1 .. cardinality(p_id) loop
+    n := array_position(v_ids, p_id[i]);
+    if n is not null then
+      status := 'updated';
+      state := v_states[n];
+      due := v_dues[n];
+    else
+      select case when t.lease_token::text = p_token[i] then 'locked' else 'not_open' end, t.state, t.due into status, state, due
+        from tasks t where t.id = p_id[i] and t.channel = p_channel[i] and t.group_name = p_group[i];
+      status := coalesce(status, 'not_found');
+    end if;
+    return next;
+  end loop;
+end $$;
+
+-- Claims, requeues or cancels one task. It returns no row for an unknown task, and
+-- "changed" is false if the task's state rules out the action. Errors: 55P03 the task or
+-- its unique key is locked, 23505 an unfinished task has the same unique key.
+create function _change_task(p_id bigint, p_action text, p_lease interval) returns table (task tasks, changed boolean)
+language plpgsql volatile security definer set search_path from current
+  set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
+declare
+  v_ignored text := _pin_settings(1);
+  v_now     timestamptz := clock_timestamp();
+begin
+  select * into task from tasks t where t.id = p_id for no key update nowait;
+  if not found then return; end if;
+  changed := true;
+  if p_action = 'claim' and (task.state = 'waiting' or task.state = 'running' and task.due <= v_now) then
+    select * into task from _lease_tasks(array[p_id], p_lease);
+  elsif p_action = 'requeue' and task.state in ('dead', 'canceled') then
+    update tasks t set state = 'waiting', attempt = 0, due = v_now, finished = null where t.id = p_id returning * into task;
+  elsif p_action = 'cancel' and task.state in ('waiting', 'running', 'dead') then
+    update tasks t set state = 'canceled', lease_token = null, finished = v_now where t.id = p_id returning * into task;
+  else
+    changed := false;
+  end if;
+  return next;
+end $$;
+
+create function _task_group(p_id bigint) returns table (channel text, group_name text)
+language plpgsql stable security definer set search_path from current set enable_seqscan = off as $$
+begin
+  return query select t.channel, t.group_name from tasks t where t.id = p_id;
+end $$;

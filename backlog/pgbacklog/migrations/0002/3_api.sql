@@ -1,0 +1,68 @@
+-- The task functions that applications call.
+
+-- Enqueues a task in the caller's transaction. Returns its ID, or the ID of the group's
+-- unfinished task with the same unique key. Error: 22023 invalid argument.
+create function enqueue_bytes(channel text, group_name text, payload bytea, content_type text default '', headers jsonb default null,
+  delay interval default '0', max_attempts int default 10, unique_key text default null, notify boolean default true) returns bigint
+language plpgsql volatile security definer set search_path from current as $$
+#variable_conflict use_column
+declare
+  v_now     timestamptz := clock_timestamp();
+  v_seconds numeric := coalesce(extract(epoch from delay), 0);
+  v_id      bigint;
+begin
+  perform _check_frame(channel, '', payload, content_type, '', headers, null, null, null),
+          _check_text('group_name', group_name, 1, 255), _check_text('unique_key', coalesce(unique_key, ''), 0, 255);
+  if v_seconds not between 0 and 365 * 86400 then
+    raise exception using errcode = '22023', message = format('fanfare: delay is %s, it must be 0 to 365 days', delay);
+  end if;
+  if max_attempts not between 1 and 1000 then
+    raise exception using errcode = '22023', message = format('fanfare: max_attempts is %s, it must be 1 to 1000', max_attempts);
+  end if;
+  -- Repeat if the conflicting task finishes before it is looked up.
+  loop
+    insert into tasks (channel, group_name, payload, content_type, headers, created, due, max_attempts, unique_key)
+    values (channel, group_name, payload, content_type, nullif(headers, '{}'), v_now, v_now + make_interval(secs => v_seconds),
+            coalesce(max_attempts, 10), nullif(unique_key, ''))
+    on conflict (channel, group_name, unique_key) where unique_key is not null and finished is null do nothing
+    returning id into v_id;
+    exit when found;
+    v_id := _task_by_key(channel, group_name, unique_key);
+    if v_id is not null then return v_id; end if;
+  end loop;
+  if notify is not false and v_seconds = 0 then
+    perform pg_notify(g.notify_channel || '_tasks', group_name) from settings g;
+  end if;
+  return v_id;
+end $$;
+
+create function enqueue(channel text, group_name text, payload text, content_type text default '', headers jsonb default null,
+  delay interval default '0', max_attempts int default 10, unique_key text default null, notify boolean default true) returns bigint
+language plpgsql volatile security definer set search_path from current as $$
+begin
+  return enqueue_bytes(channel, group_name, convert_to(payload, 'UTF8'), content_type, headers, delay, max_attempts, unique_key, notify);
+end $$;
+
+create function enqueue_json(channel text, group_name text, payload jsonb, content_type text default 'application/json', headers jsonb default null,
+  delay interval default '0', max_attempts int default 10, unique_key text default null, notify boolean default true) returns bigint
+language plpgsql volatile security definer set search_path from current as $$
+begin
+  return enqueue_bytes(channel, group_name, convert_to(payload::text, 'UTF8'), content_type, headers, delay, max_attempts, unique_key, notify);
+end $$;
+
+-- Completes a task in the caller's transaction. Error: FN006 if the token is stale or the
+-- task does not exist, so that the transaction's other effects roll back.
+create function complete_task(task_id bigint, lease_token text) returns void
+language plpgsql volatile security definer set search_path from current set enable_seqscan = off as $$
+begin
+  if task_id is null or lease_token is null then
+    raise exception using errcode = '22023', message = 'fanfare: task_id and lease_token must not be null';
+  end if;
+  update tasks t set state = 'completed', lease_token = null, finished = clock_timestamp()
+   where t.id = task_id and t.lease_token::text = complete_task.lease_token;
+  if not found then
+    raise exception using errcode = 'FN006', message = format('fanfare: TASK_NOT_OPEN: task %s %s', task_id, coalesce(
+      (select case t.state when 'running' then 'is leased to another worker' else 'is ' || t.state end from tasks t where t.id = task_id),
+      'does not exist'));
+  end if;
+end $$;

@@ -1,0 +1,191 @@
+package pgbacklog
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgtype/zeronull"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+var _ backlog.TaskStore = (*Store)(nil)
+
+// taskColumns are the columns that scanTask reads.
+const taskColumns = `t.id, t.channel, t.group_name, t.payload, t.content_type, t.headers, t.unique_key, t.state,
+	t.attempt, t.max_attempts, t.last_error, t.created, t.due, t.finished, t.lease_token::text`
+
+const (
+	claimTasksSQL = `select ` + taskColumns + `, c.more
+	from fanfare._claim_tasks($1::text, $2::text, $3::int, $4::int, $5::interval) c, lateral (select (c.task).*) t`
+	changeTaskSQL = `select ` + taskColumns + `, c.changed
+	from fanfare._change_task($1::bigint, $2::text, $3::interval) c, lateral (select (c.task).*) t`
+	taskGroupSQL = `select channel, group_name from fanfare._task_group($1::bigint)`
+)
+
+// listTasksSQL returns up to $5 tasks and $6 bytes. The last column reports that another
+// task follows.
+const listTasksSQL = `
+select ` + taskColumns + `, t.more from (
+  select p.*, lead(p.id) over w is not null as more, sum(p.size) over w - p.size as preceding_bytes
+    from (select *, octet_length(payload) + octet_length(last_error) + coalesce(fanfare._header_bytes(headers), 0) as size
+            from fanfare.tasks
+           where ($1::text = '' or channel = $1) and ($2::text = '' or group_name = $2) and ($3::text = '' or state = $3) and id > $4::bigint
+           order by id limit $5::int + 1) p
+  window w as (order by p.id)) t
+ where t.preceding_bytes < $6::int order by t.id limit $5`
+
+// listGroupsSQL scans the table, because counters or another index would slow every write.
+const listGroupsSQL = `
+select g.*, coalesce(oldest.id, 0), coalesce(now() - oldest.due, '0')
+  from (select channel, group_name, count(*) filter (where state = 'waiting'), count(*) filter (where state = 'running'),
+               count(*) filter (where state = 'completed'), count(*) filter (where state = 'dead'), count(*) filter (where state = 'canceled')
+          from fanfare.tasks where ($1::text = '' or channel = $1) and (channel, group_name) > ($2::text, $3::text)
+         group by 1, 2 order by 1, 2 limit $4::int) g
+  left join lateral (
+    select t.id, t.due from fanfare.tasks t
+     where t.channel = g.channel and t.group_name = g.group_name and t.state = 'waiting' and t.due <= now()
+     order by t.due, t.id limit 1) oldest on true
+ order by 1, 2`
+
+// listSettingsSQL makes PostgreSQL plan a listing for the filters that it actually has.
+const listSettingsSQL = `select set_config('jit', 'off', true), set_config('plan_cache_mode', 'force_custom_plan', true)`
+
+// scanTask reads taskColumns into c, and the boolean column that follows them into flag.
+func scanTask(row pgx.Row, c *backlog.Claim, flag *bool) error {
+	return row.Scan(&c.ID, &c.Group.Channel, &c.Group.Group, &c.Payload, &c.ContentType, &c.Headers, (*zeronull.Text)(&c.UniqueKey), (*string)(&c.State),
+		&c.Attempt, &c.MaxAttempts, &c.LastError, &c.Created, &c.Due, (*zeronull.Timestamptz)(&c.Finished), (*zeronull.Text)(&c.LeaseToken), flag)
+}
+
+// ClaimTasks implements backlog.TaskStore. Tasks that become dead count toward the limits.
+func (s *Store) ClaimTasks(ctx context.Context, group backlog.GroupName, limit int, lease time.Duration) (claims []backlog.Claim, more bool, err error) {
+	if err := backlog.ValidateClaimTasks(group, limit, lease); err != nil {
+		return nil, false, err
+	}
+	err = s.taskCall(ctx, claimTasksSQL, []any{group.Channel, group.Group, limit, backlog.MaxClaimBytes, lease}, func(rows pgx.Rows) (err error) {
+		claims, err = pgx.CollectRows(rows, func(row pgx.CollectableRow) (claim backlog.Claim, err error) {
+			err = scanTask(row, &claim, &more)
+			return claim, err
+		})
+		return err
+	})
+	if err != nil {
+		return nil, false, asRetryable(ctx, "claim tasks", err)
+	}
+	return slices.DeleteFunc(claims, func(c backlog.Claim) bool { return c.State == backlog.TaskDead }), more, nil
+}
+
+// asRetryable replaces backlog.ErrOutcomeUnknown for a call that is always safe to repeat.
+func asRetryable(ctx context.Context, label string, err error) error {
+	if errors.Is(err, backlog.ErrOutcomeUnknown) {
+		return readError(ctx, label, errors.New(err.Error()))
+	}
+	return err
+}
+
+// ClaimTask implements backlog.TaskStore.
+func (s *Store) ClaimTask(ctx context.Context, id int64, lease time.Duration) (backlog.Claim, error) {
+	if err := backlog.ValidateLease(lease); err != nil {
+		return backlog.Claim{}, err
+	}
+	claim, changed, err := s.changeTask(ctx, id, "claim", lease)
+	if err == nil && (!changed || claim.State == backlog.TaskDead) {
+		return backlog.Claim{}, &backlog.TaskNotOpenError{ID: id, State: claim.State}
+	}
+	return claim, err
+}
+
+// RequeueTask implements backlog.TaskStore.
+func (s *Store) RequeueTask(ctx context.Context, id int64) (backlog.Task, error) {
+	claim, changed, err := s.changeTask(ctx, id, "requeue", 0)
+	switch {
+	case hasCode(err, codeUniqueViolation):
+		return backlog.Task{}, fmt.Errorf("%w: an unfinished task has the same unique key as task %d", backlog.ErrTaskNotRequeueable, id)
+	case err != nil:
+		return backlog.Task{}, err
+	case !changed:
+		return backlog.Task{}, fmt.Errorf("%w: task %d is %s, not dead or canceled", backlog.ErrTaskNotRequeueable, id, claim.State)
+	}
+	s.notifyGroup(claim.Group)
+	return claim.Task, nil
+}
+
+// CancelTask implements backlog.TaskStore.
+func (s *Store) CancelTask(ctx context.Context, id int64) (backlog.Task, error) {
+	claim, _, err := s.changeTask(ctx, id, "cancel", 0)
+	if err == nil && claim.State != backlog.TaskCanceled {
+		return backlog.Task{}, &backlog.TaskNotOpenError{ID: id, State: claim.State}
+	}
+	return claim.Task, err
+}
+
+// changeTask calls the SQL function _change_task.
+func (s *Store) changeTask(ctx context.Context, id int64, action string, lease time.Duration) (claim backlog.Claim, changed bool, err error) {
+	if err := backlog.ValidateTaskID(id); err != nil {
+		return claim, false, err
+	}
+	err = s.taskCall(ctx, changeTaskSQL, []any{id, action, lease}, scanEach(func(_ int, row pgx.Row) error { return scanTask(row, &claim, &changed) }))
+	if err != nil || claim.ID == 0 {
+		return backlog.Claim{}, false, cmp.Or(err, backlog.ErrTaskNotFound)
+	}
+	return claim, changed, nil
+}
+
+// TaskGroup implements backlog.TaskStore.
+func (s *Store) TaskGroup(ctx context.Context, id int64) (group backlog.GroupName, err error) {
+	if err := backlog.ValidateTaskID(id); err != nil {
+		return group, err
+	}
+	err = s.taskCall(ctx, taskGroupSQL, []any{id}, scanEach(func(_ int, row pgx.Row) error { return row.Scan(&group.Channel, &group.Group) }))
+	if err == nil && group.Channel == "" {
+		return group, backlog.ErrTaskNotFound
+	}
+	return group, asRetryable(ctx, "look up task", err)
+}
+
+// ListTasks implements backlog.TaskStore.
+func (s *Store) ListTasks(ctx context.Context, filter backlog.TaskFilter) (tasks []backlog.Task, more bool, err error) {
+	if err := filter.Validate(); err != nil {
+		return nil, false, err
+	}
+	args := []any{filter.Channel, filter.Group, filter.State, filter.AfterID, filter.Limit, backlog.MaxClaimBytes}
+	tasks, err = queryListing(ctx, s, listTasksSQL, args, func(row pgx.CollectableRow) (backlog.Task, error) {
+		var claim backlog.Claim
+		err := scanTask(row, &claim, &more)
+		return claim.Task, err
+	})
+	return tasks, more, err
+}
+
+// ListGroups implements backlog.TaskStore. Its cost grows with the number of stored tasks.
+func (s *Store) ListGroups(ctx context.Context, channel string, after backlog.GroupName, limit int) ([]backlog.GroupStats, error) {
+	if err := backlog.ValidateListGroups(channel, after, limit); err != nil {
+		return nil, err
+	}
+	return queryListing(ctx, s, listGroupsSQL, []any{channel, after.Channel, after.Group, limit}, func(row pgx.CollectableRow) (g backlog.GroupStats, err error) {
+		err = row.Scan(&g.Group.Channel, &g.Group.Group, &g.Waiting, &g.Running, &g.Completed, &g.Dead, &g.Canceled, &g.OldestWaitingID, &g.OldestWaitingAge)
+		return g, err
+	})
+}
+
+// queryListing uses the page pool, so that a slow listing delays neither claims nor live delivery.
+func queryListing[T any](ctx context.Context, s *Store, sql string, args []any, scan pgx.RowToFunc[T]) (list []T, err error) {
+	err = retryRead(func() error {
+		var batch pgx.Batch
+		batch.Queue(listSettingsSQL)
+		batch.Queue(qualify(s.cfg.Schema, sql), args...).Query(func(rows pgx.Rows) (err error) {
+			list, err = pgx.CollectRows(rows, scan)
+			return err
+		})
+		return s.pagePool.SendBatch(ctx, &batch).Close()
+	})
+	if err != nil {
+		return nil, readError(ctx, "list tasks", err)
+	}
+	return list, nil
+}

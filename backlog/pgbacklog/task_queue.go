@@ -1,0 +1,405 @@
+package pgbacklog
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgtype/zeronull"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
+)
+
+const (
+	enqueueTasksSQL = `select task_id, duplicate from fanfare._enqueue_tasks(
+	$1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::interval[], $7::int[], $8::text[])`
+	updateClaimsSQL = `select status, state, due from fanfare._update_claims(
+	$1::bigint[], $2::text[], $3::text[], $4::text[], $5::text[], $6::interval[], $7::text[])`
+	notifyGroupsSQL = `select pg_notify($1::text, g) from unnest($2::text[]) g`
+)
+
+const (
+	maxTaskBatch = 500
+	// maxLockedDelay caps the backoff between attempts on a locked task.
+	maxLockedDelay = 250 * time.Millisecond
+	// minNotifyInterval limits the use of PostgreSQL's cluster-wide NOTIFY lock under load.
+	minNotifyInterval = 2 * time.Millisecond
+	// cancelGrace is how long a statement may outlive its caller's context. Interrupting it
+	// closes the connection and loses any tasks that it claimed until their leases expire.
+	cancelGrace = time.Second
+)
+
+// errTaskLocked means that an attempt changed nothing and should be repeated.
+var errTaskLocked = unavailable(errors.New("task or unique key is locked by another transaction"))
+
+type (
+	enqueueRequest = taskRequest[backlog.NewTask, backlog.Enqueued]
+	updateRequest  = taskRequest[backlog.ClaimUpdate, backlog.ClaimResult]
+)
+
+// taskQueues holds a store's pending task writes and notifications.
+type taskQueues struct {
+	// Detecting a locked unique key takes a lock timeout, so retries have their own queue.
+	enqueues, enqueueRetries *taskBatcher[backlog.NewTask, backlog.Enqueued]
+	updates                  *taskBatcher[backlog.ClaimUpdate, backlog.ClaimResult]
+	callSlots                slots
+	notifyReady              chan struct{}
+
+	mu sync.Mutex
+	// lastUpdate holds, by task ID, a channel that closes when the newest update finishes.
+	lastUpdate     map[int64]chan struct{}
+	groupsToNotify map[string]bool
+}
+
+func newTaskQueues(s *Store) *taskQueues {
+	return &taskQueues{
+		enqueues:       newTaskBatcher(s, s.commitEnqueues),
+		enqueueRetries: newTaskBatcher(s, s.commitEnqueues),
+		updates:        newTaskBatcher(s, s.commitUpdates),
+		callSlots:      make(slots, taskCallConns),
+		notifyReady:    make(chan struct{}, 1),
+		lastUpdate:     map[int64]chan struct{}{},
+		groupsToNotify: map[string]bool{},
+	}
+}
+
+// runTaskQueues commits task writes and sends their notifications until ctx ends.
+func (s *Store) runTaskQueues(ctx context.Context) {
+	var wg sync.WaitGroup
+	wg.Go(func() { s.tasks.enqueues.run(ctx) })
+	wg.Go(func() { s.tasks.enqueueRetries.run(ctx) })
+	wg.Go(func() { s.tasks.updates.run(ctx) })
+	s.runTaskNotifier(ctx)
+	wg.Wait()
+}
+
+// Enqueue implements backlog.TaskStore. If an open transaction has enqueued or completed a
+// task with the same unique key, Enqueue waits up to 30 s for that transaction and then
+// fails with backlog.ErrUnavailable.
+func (s *Store) Enqueue(ctx context.Context, task backlog.NewTask) (result backlog.Enqueued, err error) {
+	if err := task.Validate(s.maxFrameBytes); err != nil {
+		return result, err
+	}
+	batcher := s.tasks.enqueues
+	err = s.retryWhileLocked(ctx, time.Now(), func() (err error) {
+		result, err = batcher.do(ctx, task, task.Size())
+		batcher = s.tasks.enqueueRetries
+		return err
+	})
+	return result, err
+}
+
+func (s *Store) commitEnqueues(ctx context.Context, conn *pgxpool.Conn, batch []*enqueueRequest) error {
+	n := len(batch)
+	channels, groups, contentTypes, headers, keys := make([]string, n), make([]string, n), make([]string, n), make([]string, n), make([]string, n)
+	payloads, delays, attempts := make([][]byte, n), make([]time.Duration, n), make([]int32, n)
+	for i, r := range batch {
+		t := &r.input
+		channels[i], groups[i], contentTypes[i], keys[i] = t.Group.Channel, t.Group.Group, t.ContentType, t.UniqueKey
+		payloads[i], delays[i], attempts[i] = t.Payload, t.Delay, int32(cmp.Or(t.MaxAttempts, backlog.DefaultMaxAttempts))
+		if len(t.Headers) > 0 {
+			text, _ := json.Marshal(t.Headers) // Maps of strings always marshal.
+			headers[i] = string(text)
+		}
+	}
+	args := []any{channels, groups, payloads, contentTypes, headers, delays, attempts, keys}
+	err := s.taskTransaction(ctx, conn, enqueueTasksSQL, args, scanEach(func(i int, row pgx.Row) error {
+		r := batch[i]
+		err := row.Scan((*zeronull.Int8)(&r.output.ID), &r.output.Duplicate)
+		if r.output.ID == 0 {
+			r.Err = errTaskLocked
+		}
+		return err
+	}))
+	if err != nil {
+		return err
+	}
+	for _, r := range batch {
+		if r.Err == nil && !r.output.Duplicate && r.input.Delay == 0 {
+			s.notifyGroup(r.input.Group)
+		}
+	}
+	return nil
+}
+
+// UpdateClaim implements backlog.TaskStore. Updates of one task apply in the order of the
+// calls. An update waits up to 30 s for a transaction that has locked its task, and then
+// fails with backlog.ErrUnavailable.
+func (s *Store) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate, done func(backlog.ClaimResult, error)) {
+	if err := update.Validate(); err != nil {
+		done(backlog.ClaimResult{}, err)
+		return
+	}
+	update.Error = update.StoredError()
+	start := time.Now()
+	previous, finish := s.tasks.orderUpdate(update.ID)
+	go func() {
+		defer finish()
+		if previous != nil {
+			select {
+			case <-previous:
+			case <-ctx.Done(): // The queue rejects the update.
+			}
+		}
+		var result backlog.ClaimResult
+		err := s.retryWhileLocked(ctx, start, func() (err error) {
+			result, err = s.tasks.updates.do(ctx, update, len(update.Error))
+			return err
+		})
+		done(result, err)
+	}()
+}
+
+// orderUpdate serializes a task's updates, which keeps their order across retries and
+// puts them in separate batches. The caller waits for previous, unless it is nil, and
+// calls finish after its own update.
+func (q *taskQueues) orderUpdate(id int64) (previous <-chan struct{}, finish func()) {
+	finished := make(chan struct{})
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	previous, q.lastUpdate[id] = q.lastUpdate[id], finished
+	return previous, func() {
+		if previous != nil {
+			<-previous // A canceled update must not let its successor start early.
+		}
+		q.mu.Lock()
+		defer q.mu.Unlock()
+		if q.lastUpdate[id] == finished {
+			delete(q.lastUpdate, id)
+		}
+		close(finished)
+	}
+}
+
+func (s *Store) commitUpdates(ctx context.Context, conn *pgxpool.Conn, batch []*updateRequest) error {
+	n := len(batch)
+	channels, groups, tokens, actions, messages := make([]string, n), make([]string, n), make([]string, n), make([]string, n), make([]string, n)
+	ids, durations := make([]int64, n), make([]time.Duration, n)
+	for i, r := range batch {
+		u := &r.input
+		channels[i], groups[i], tokens[i], actions[i], messages[i] = u.Group.Channel, u.Group.Group, u.LeaseToken, string(u.Action), u.Error
+		ids[i], durations[i] = u.ID, u.Duration
+	}
+	args := []any{ids, channels, groups, tokens, actions, durations, messages}
+	err := s.taskTransaction(ctx, conn, updateClaimsSQL, args, scanEach(func(i int, row pgx.Row) error { return scanUpdate(row, batch[i]) }))
+	if err != nil {
+		return err
+	}
+	for _, r := range batch {
+		u := &r.input
+		if r.Err == nil && (u.Action == backlog.ActionRelease || u.Action == backlog.ActionRetryAfter && u.Duration == 0) {
+			s.notifyGroup(u.Group)
+		}
+	}
+	return nil
+}
+
+func scanUpdate(row pgx.Row, r *updateRequest) error {
+	var status string
+	err := row.Scan(&status, (*zeronull.Text)(&r.output.State), (*zeronull.Timestamptz)(&r.output.Due))
+	switch status {
+	case "locked":
+		r.Err = errTaskLocked
+	case "not_found":
+		r.Err = backlog.ErrTaskNotFound
+	case "not_open":
+		r.Err = &backlog.TaskNotOpenError{ID: r.input.ID, State: r.output.State}
+	}
+	return err
+}
+
+// TaskNotifyChannel is the notify channel that announces due tasks. The payload is the
+// group's name without its channel, or empty for all groups.
+func (s *Store) TaskNotifyChannel() string { return s.notifyChannel + notifyChannelTasksSuffix }
+
+// notifyGroup schedules a notification for a committed task. Notifying in the task's own
+// transaction would hold the cluster-wide NOTIFY lock during the WAL flush.
+func (s *Store) notifyGroup(group backlog.GroupName) {
+	if s.cfg.DisableTaskNotify {
+		return
+	}
+	s.tasks.mu.Lock()
+	defer s.tasks.mu.Unlock()
+	s.tasks.groupsToNotify[group.Group] = true
+	select {
+	case s.tasks.notifyReady <- struct{}{}:
+	default:
+	}
+}
+
+func (s *Store) runTaskNotifier(ctx context.Context) {
+	failed := false
+	for sleep(ctx, minNotifyInterval) {
+		select {
+		case <-ctx.Done():
+			return
+		case <-s.tasks.notifyReady:
+		}
+		s.tasks.mu.Lock()
+		groups := slices.Collect(maps.Keys(s.tasks.groupsToNotify))
+		clear(s.tasks.groupsToNotify)
+		s.tasks.mu.Unlock()
+		if len(groups) == 0 {
+			continue
+		}
+		err := s.taskCall(ctx, notifyGroupsSQL, []any{s.TaskNotifyChannel(), groups}, pgx.Rows.Err)
+		// Log only the first failure of an outage.
+		if err != nil && !failed && ctx.Err() == nil {
+			s.logger.Warn("failed to send task notification; other replicas will find the tasks by polling", "error", err)
+		}
+		failed = err != nil
+	}
+}
+
+// taskRequest is a write in a taskBatcher's queue.
+type taskRequest[In, Out any] struct {
+	commitqueue.Entry[*taskRequest[In, Out]]
+	input  In
+	output Out
+	done   chan error
+}
+
+// Done implements commitqueue.Item.
+func (r *taskRequest[In, Out]) Done(err error) { r.done <- err }
+
+// commitFunc runs one transaction and sets each request's output or Err.
+type commitFunc[In, Out any] func(context.Context, *pgxpool.Conn, []*taskRequest[In, Out]) error
+
+// taskBatcher commits concurrent writes of one kind together, on one connection.
+type taskBatcher[In, Out any] struct {
+	queue   *commitqueue.Queue[*taskRequest[In, Out]]
+	acquire func(context.Context) (*pgxpool.Conn, error)
+	commit  commitFunc[In, Out]
+}
+
+func newTaskBatcher[In, Out any](s *Store, commit commitFunc[In, Out]) *taskBatcher[In, Out] {
+	limit := commitqueue.Size{Count: s.cfg.MaxQueuedFrames, Bytes: s.cfg.MaxQueuedBytes}
+	return &taskBatcher[In, Out]{commitqueue.New[*taskRequest[In, Out]](limit), s.committer.acquire, commit}
+}
+
+// do queues a write and waits for its result.
+func (b *taskBatcher[In, Out]) do(ctx context.Context, input In, bytes int) (output Out, err error) {
+	r := &taskRequest[In, Out]{input: input, done: make(chan error, 1)}
+	r.Bytes = int64(bytes)
+	b.queue.Submit(ctx, r)
+	if err := <-r.done; err != nil {
+		return output, err
+	}
+	return r.output, nil
+}
+
+func (b *taskBatcher[In, Out]) run(ctx context.Context) {
+	b.queue.Run(ctx, func() {
+		// Connect first, so that a write canceled meanwhile has a known outcome.
+		conn, err := b.acquire(ctx)
+		batch := b.queue.Take(commitqueue.Size{Count: maxTaskBatch, Bytes: backlog.MaxBatchBytes})
+		defer b.queue.Finish(batch)
+		if err != nil {
+			b.setError(batch, taskError(err))
+			return
+		}
+		defer conn.Release()
+		if len(batch) > 0 {
+			b.commitOrSplit(context.WithoutCancel(ctx), conn, batch)
+		}
+	})
+}
+
+// commitOrSplit halves a batch that the database rejects, so that only the write at fault fails.
+func (b *taskBatcher[In, Out]) commitOrSplit(ctx context.Context, conn *pgxpool.Conn, batch []*taskRequest[In, Out]) {
+	err := b.commit(ctx, conn, batch)
+	if outcome, _ := classifyTxError(err); outcome == txDataError && len(batch) > 1 {
+		b.setError(batch, nil)
+		b.commitOrSplit(ctx, conn, batch[:len(batch)/2])
+		b.commitOrSplit(ctx, conn, batch[len(batch)/2:])
+	} else if err != nil {
+		b.setError(batch, taskError(err))
+	}
+}
+
+func (*taskBatcher[In, Out]) setError(batch []*taskRequest[In, Out], err error) {
+	for _, r := range batch {
+		r.Err = err
+	}
+}
+
+// retryWhileLocked repeats attempt while it returns errTaskLocked, until RetryTimeout
+// after start. It holds no connection between attempts.
+func (s *Store) retryWhileLocked(ctx context.Context, start time.Time, attempt func() error) error {
+	for delay := 2 * time.Millisecond; ; delay = min(2*delay, maxLockedDelay) {
+		err := attempt()
+		if !errors.Is(err, errTaskLocked) || time.Since(start) > s.committer.cfg.RetryTimeout {
+			return err
+		}
+		if !sleep(ctx, delay-rand.N(delay/2)) {
+			return ctx.Err()
+		}
+	}
+}
+
+// taskCall runs taskTransaction outside the queues, and returns backlog.Store errors.
+func (s *Store) taskCall(ctx context.Context, sql string, args []any, scan func(pgx.Rows) error) error {
+	return s.retryWhileLocked(ctx, time.Now(), func() error {
+		if _, err := s.tasks.callSlots.acquire(ctx); err != nil {
+			return err
+		}
+		defer func() { <-s.tasks.callSlots }()
+		conn, err := s.committer.acquire(ctx)
+		if err != nil {
+			return readError(ctx, "connect", err)
+		}
+		defer conn.Release()
+		txCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+		defer cancel()
+		defer context.AfterFunc(ctx, func() { time.AfterFunc(cancelGrace, cancel) })()
+		return taskError(s.taskTransaction(txCtx, conn, sql, args, scan))
+	})
+}
+
+// taskTransaction runs and commits one statement in one round trip. The explicit BEGIN
+// overrides the role's isolation level.
+func (s *Store) taskTransaction(ctx context.Context, conn *pgxpool.Conn, sql string, args []any, scan func(pgx.Rows) error) error {
+	ctx, cancel := context.WithTimeout(ctx, s.committer.cfg.TxTimeout)
+	defer cancel()
+	return s.committer.withConnRecovery(ctx, conn, func() error {
+		defer rollback(ctx, conn)
+		var batch pgx.Batch
+		batch.Queue(beginSQL)
+		batch.Queue(qualify(s.cfg.Schema, sql), args...).Query(scan)
+		batch.Queue("commit")
+		return conn.SendBatch(ctx, &batch).Close()
+	})
+}
+
+// scanEach returns a function that calls scan with each row and its index.
+func scanEach(scan func(int, pgx.Row) error) func(pgx.Rows) error {
+	return func(rows pgx.Rows) error {
+		for i := 0; rows.Next(); i++ {
+			if err := scan(i, rows); err != nil {
+				return err
+			}
+		}
+		return rows.Err()
+	}
+}
+
+// taskError converts a transaction's error for the store's callers.
+func taskError(err error) error {
+	outcome, classified := classifyTxError(err)
+	// PostgreSQL can report a lock timeout as a cancellation if the lock is granted just as
+	// the timeout expires.
+	if outcome == txLocked || hasCode(err, codeQueryCanceled) {
+		return fmt.Errorf("%w: %w", errTaskLocked, err)
+	}
+	return classified
+}

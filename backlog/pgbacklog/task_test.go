@@ -1,0 +1,275 @@
+package pgbacklog
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+var testGroup = backlog.GroupName{Channel: "c", Group: "g"}
+
+func (s *testStore) mustEnqueue(t testing.TB, task backlog.NewTask) int64 {
+	t.Helper()
+	result, err := s.Enqueue(t.Context(), task)
+	require.NoError(t, err)
+	return result.ID
+}
+
+func (s *testStore) claimOne(t testing.TB) backlog.Claim {
+	t.Helper()
+	claims, _, err := s.ClaimTasks(t.Context(), testGroup, 1, time.Hour)
+	require.NoError(t, err)
+	require.Len(t, claims, 1)
+	return claims[0]
+}
+
+func (s *testStore) startUpdate(ctx context.Context, c backlog.Claim, action backlog.ClaimAction) <-chan error {
+	done := make(chan error, 1)
+	update := backlog.ClaimUpdate{ID: c.ID, Group: c.Group, LeaseToken: c.LeaseToken, Action: action, Duration: time.Hour}
+	s.UpdateClaim(ctx, update, func(_ backlog.ClaimResult, err error) { done <- err })
+	return done
+}
+
+// runTaskQueries runs each task query whose cost must not depend on the table's size.
+func (s *testStore) runTaskQueries(t *testing.T) {
+	t.Helper()
+	ctx := t.Context()
+	id := s.mustEnqueue(t, backlog.NewTask{Group: testGroup, UniqueKey: rand.Text(), Headers: map[string]string{"é": "ü"}})
+	_, err := s.TaskGroup(ctx, id)
+	require.NoError(t, err)
+	_, err = s.ClaimTask(ctx, id, time.Hour)
+	require.NoError(t, err)
+	_, err = s.CancelTask(ctx, id)
+	require.NoError(t, err)
+	_, err = s.RequeueTask(ctx, id)
+	require.NoError(t, err)
+	claim := s.claimOne(t)
+	require.NoError(t, <-s.startUpdate(ctx, claim, backlog.ActionComplete))
+	require.Equal(t, &backlog.TaskNotOpenError{ID: claim.ID, State: backlog.TaskCompleted}, <-s.startUpdate(ctx, claim, backlog.ActionComplete))
+}
+
+func TestTaskSQL_EnqueueAndComplete(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	app := dialAsApp(t, s)
+	s.execute(t, fmt.Sprintf(`grant execute on function fanfare.enqueue, fanfare.enqueue_json, fanfare.enqueue_bytes, fanfare.complete_task to %[1]s;
+		grant insert on fanfare.tasks to %[1]s`, app.Config().User))
+	pgtest.Exec(t, app, `begin; select fanfare.enqueue('c', 'g', 'rolled back'); rollback`)
+	for _, tt := range []struct{ sql, payload, contentType string }{
+		{`select fanfare.enqueue('c', 'g', '\x41é')`, `\x41é`, ""},
+		{`select fanfare.enqueue_json('c', 'g', '{"a":1}')`, `{"a": 1}`, "application/json"},
+		{`select fanfare.enqueue_bytes('c', 'g', '\x00ff', 'image/png')`, "\x00\xff", "image/png"},
+		{`insert into fanfare.tasks (channel, group_name, payload) values ('c', 'g', 'plain')`, "plain", ""},
+	} {
+		pgtest.Exec(t, app, tt.sql)
+		claim := s.claimOne(t)
+		assert.Equal(t, tt.payload, string(claim.Payload))
+		assert.Equal(t, tt.contentType, claim.ContentType)
+		assert.Equal(t, backlog.DefaultMaxAttempts, claim.MaxAttempts)
+		complete := func(id int64, token string) error {
+			_, err := app.Exec(t.Context(), `select fanfare.complete_task($1, $2)`, id, token)
+			return err
+		}
+		requireCode(t, complete(claim.ID, "stale"), "FN006")
+		requireCode(t, complete(claim.ID+1, claim.LeaseToken), "FN006")
+		require.NoError(t, complete(claim.ID, claim.LeaseToken))
+		require.ErrorContains(t, complete(claim.ID, claim.LeaseToken), "TASK_NOT_OPEN")
+	}
+
+	const withOptions = `select fanfare.enqueue('c', 'g', '', headers => '{"a":"b"}', delay => '1 day', max_attempts => 3, unique_key => 'k')`
+	id := pgtest.Query[int64](t, app, withOptions)
+	require.Equal(t, id, pgtest.Query[int64](t, app, withOptions))
+	tasks, _, err := s.ListTasks(t.Context(), backlog.TaskFilter{State: backlog.TaskWaiting, Limit: 10})
+	require.NoError(t, err)
+	require.Len(t, tasks, 1)
+	assert.Equal(t, map[string]string{"a": "b"}, tasks[0].Headers)
+	assert.Equal(t, 24*time.Hour, tasks[0].Due.Sub(tasks[0].Created))
+	assert.Equal(t, 3, tasks[0].MaxAttempts)
+}
+
+func TestTaskSQL_RejectsInvalidTasks(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newSchema(t))
+	for _, tt := range []struct{ field, args string }{
+		{"channel", `'', 'g', ''`}, {"group_name", `'c', null, ''`}, {"payload", `'c', 'g', repeat('x', 1048577)`},
+		{"headers", `'c', 'g', '', headers => '[]'`}, {"delay", `'c', 'g', '', delay => '-1s'`}, {"delay", `'c', 'g', '', delay => '366 days'`},
+		{"max_attempts", `'c', 'g', '', max_attempts => 1001`}, {"unique_key", `'c', 'g', '', unique_key => chr(10)`},
+	} {
+		_, err := conn.Exec(t.Context(), "select fanfare.enqueue("+tt.args+")")
+		requireErrorContains(t, err, "22023", tt.field)
+	}
+	pgtest.Exec(t, conn, `insert into fanfare.tasks (channel, group_name) values ('é', '😀')`)
+	for column, values := range map[string][]string{
+		"channel":      {`''`, `repeat('é', 128)`},
+		"group_name":   {`''`, `E'g\n'`},
+		"unique_key":   {`''`},
+		"content_type": {`chr(133)`},
+		"payload":      {`repeat('x', 4194305)::bytea`},
+		"headers":      {`'null'`, `'[]'`, `'{"a":1}'`, `'{"a":null}'`, `'{"a":["b"]}'`, `jsonb_build_object('a', repeat('x', 65536))`},
+		"due":          {`'infinity'`, `'-infinity'`, `'10000-01-02'`},
+		"created":      {`'infinity'`},
+		"state":        {`'other'`, `'dead'`},
+		"attempt":      {`-1`},
+		"max_attempts": {`0`, `1001`},
+	} {
+		for _, value := range values {
+			_, err := conn.Exec(t.Context(), "update fanfare.tasks set "+column+" = "+value)
+			assert.ErrorContains(t, err, "tasks_"+column+"_check", value)
+		}
+	}
+}
+
+func TestTasks_OpenTransactionDelaysOnlyItsTasks(t *testing.T) {
+	t.Parallel()
+	for _, end := range []string{"commit", "rollback"} {
+		t.Run(end, func(t *testing.T) {
+			t.Parallel()
+			s, ctx := openStore(t), t.Context()
+			s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
+			claim := s.claimOne(t)
+			s.execute(t, `update fanfare.tasks set due = created`) // Claims must skip the locked task.
+			app := pgtest.Dial(t, s.url)
+			pgtest.Exec(t, app, "begin")
+			pgtest.Exec(t, app, `select fanfare.complete_task($1, $2), fanfare.enqueue('c', 'g', '', unique_key => 'k')`, claim.ID, claim.LeaseToken)
+
+			extended, completed := s.startUpdate(ctx, claim, backlog.ActionExtend), s.startUpdate(ctx, claim, backlog.ActionComplete)
+			callers := s.cfg.publishConns() + 1
+			enqueued := runConcurrently(callers, func(int) error {
+				_, err := s.Enqueue(ctx, backlog.NewTask{Group: testGroup, UniqueKey: "k"})
+				return err
+			})
+			requeued := runConcurrently(callers, func(int) error {
+				_, err := s.RequeueTask(ctx, claim.ID)
+				return err
+			})
+			s.runTaskQueries(t)
+			require.Zero(t, len(extended)+len(completed)+len(enqueued))
+
+			pgtest.Exec(t, app, end)
+			var want error
+			if end == "commit" {
+				want = &backlog.TaskNotOpenError{ID: claim.ID, State: backlog.TaskCompleted}
+			}
+			require.Equal(t, want, <-extended)
+			require.Equal(t, want, <-completed)
+			for range callers {
+				require.NoError(t, <-enqueued)
+				require.ErrorIs(t, <-requeued, backlog.ErrTaskNotRequeueable)
+			}
+			require.Equal(t, 1, pgtest.Query[int](t, app, `select count(*) from fanfare.tasks where unique_key = 'k'`))
+		})
+	}
+}
+
+func TestEnqueue_BatchIsolatesFailures(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	s.execute(t, `alter table fanfare.tasks add check (unique_key <> 'rejected')`)
+	pgtest.Exec(t, pgtest.Dial(t, s.url), `begin; select fanfare.enqueue('c', 'g', '', unique_key => 'locked')`)
+	var batch []*enqueueRequest
+	for _, key := range []string{"a", "locked", "a", "", "rejected", "b"} {
+		batch = append(batch, &enqueueRequest{input: backlog.NewTask{Group: testGroup, UniqueKey: key}})
+	}
+	conn, err := s.committer.acquire(t.Context())
+	require.NoError(t, err)
+	defer conn.Release()
+	s.tasks.enqueues.commitOrSplit(t.Context(), conn, batch)
+	require.ErrorIs(t, batch[1].Err, errTaskLocked)
+	requireCode(t, batch[4].Err, "23514")
+	require.Equal(t, backlog.Enqueued{ID: batch[0].output.ID, Duplicate: true}, batch[2].output)
+	require.Equal(t, []int64{batch[0].output.ID, batch[3].output.ID, batch[5].output.ID},
+		query[[]int64](t, s.url, `select array(select id from fanfare.tasks order by id)`))
+}
+
+func TestEnqueue_ReplicasShareKeysInOppositeOrder(t *testing.T) {
+	t.Parallel()
+	const keys = 100
+	first := openStore(t)
+	replicas := []*testStore{first, openStoreOn(t, first.cfg)}
+	var results [2][keys]backlog.Enqueued
+	require.NoError(t, publishConcurrently(t.Context(), 2*keys, 1, func(ctx context.Context, caller, _ int) (err error) {
+		replica, key := caller%2, caller/2
+		if replica == 1 {
+			key = keys - 1 - key
+		}
+		results[replica][key], err = replicas[replica].Enqueue(ctx, backlog.NewTask{Group: testGroup, UniqueKey: fmt.Sprint(key)})
+		return err
+	}))
+	for key, result := range results[0] {
+		require.Equal(t, backlog.Enqueued{ID: result.ID, Duplicate: !result.Duplicate}, results[1][key])
+	}
+}
+
+func TestTaskNotifications(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	conn := pgtest.Dial(t, s.url)
+	pgtest.Exec(t, conn, "listen fanfare_fanfare_tasks")
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	defer cancel()
+	expect := func(group string) {
+		t.Helper()
+		notification, err := conn.WaitForNotification(ctx)
+		require.NoError(t, err)
+		require.Equal(t, group, notification.Payload)
+	}
+
+	// None of these tasks is announced.
+	silent := backlog.GroupName{Channel: "c", Group: "silent"}
+	openStoreOn(t, Config{URL: s.url, DisableTaskNotify: true}).mustEnqueue(t, backlog.NewTask{Group: silent, UniqueKey: "k"})
+	s.mustEnqueue(t, backlog.NewTask{Group: silent, UniqueKey: "k"})
+	s.mustEnqueue(t, backlog.NewTask{Group: silent, Delay: time.Hour})
+	s.execute(t, `select fanfare.enqueue('c', 'silent', '', notify => false)`)
+	s.execute(t, `begin; select fanfare.enqueue('c', 'silent', ''); rollback`)
+
+	id := s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
+	expect("g")
+	require.NoError(t, <-s.startUpdate(ctx, s.claimOne(t), backlog.ActionRelease))
+	expect("g")
+	_, err := s.CancelTask(ctx, id)
+	require.NoError(t, err)
+	_, err = s.RequeueTask(ctx, id)
+	require.NoError(t, err)
+	expect("g")
+	s.execute(t, `select fanfare.enqueue('c', 'sql', '')`)
+	expect("sql")
+
+	// Enqueue does not wait for a stalled notification, and later ones are coalesced.
+	for range taskCallConns {
+		s.tasks.callSlots <- struct{}{}
+	}
+	s.mustEnqueue(t, backlog.NewTask{Group: backlog.GroupName{Channel: "c", Group: "stalled"}})
+	testenv.Eventually(t, "the notifier to take the group", func() bool {
+		s.tasks.mu.Lock()
+		defer s.tasks.mu.Unlock()
+		return len(s.tasks.groupsToNotify) == 0
+	})
+	for range 3 {
+		s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
+	}
+	<-s.tasks.callSlots
+	expect("stalled")
+	expect("g")
+	s.mustEnqueue(t, backlog.NewTask{Group: backlog.GroupName{Channel: "c", Group: "marker"}})
+	expect("marker")
+}
+
+func TestEnqueue_SurvivesFailedNotification(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	var logs testenv.Logs
+	s.logger, s.notifyChannel = logs.Logger(), strings.Repeat("x", maxIdentifierBytes) // pg_notify rejects the name.
+	id := s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
+	testenv.Eventually(t, "the warning", func() bool { return strings.Contains(logs.String(), "task notification") })
+	require.Equal(t, id, s.claimOne(t).ID)
+}
