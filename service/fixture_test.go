@@ -27,6 +27,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/hub"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
+	"github.com/fanfare-io/fanfare/service/work"
 )
 
 const maxTestPayload = 1 << 20
@@ -86,11 +87,12 @@ func (s *payloadStore) ReadPage(ctx context.Context, origin uint64, r backlog.Pa
 // fixture is a Server with a real hub, a fake store and a fake bus. Tests call its
 // streaming handlers directly with fake streams, usually under synctest.
 type fixture struct {
-	t      *testing.T
-	server *Server
-	hub    *hub.Hub
-	bus    *fakeBus
-	store  *payloadStore
+	t         *testing.T
+	server    *Server
+	hub       *hub.Hub
+	bus       *fakeBus
+	store     *payloadStore
+	taskStore fakeTasks
 	// caller is the identity used for new calls.
 	caller *auth.Identity
 	// sendGate, if set, delays new send workers until it is closed.
@@ -118,7 +120,7 @@ func newFixtureWithHub(t *testing.T, hubConfig hub.Config, configure func(*Confi
 	hubConfig.ListenTimeout, hubConfig.ReadTimeout, hubConfig.PageFrames = time.Hour, time.Hour, 8
 	hubConfig.MaxLoadDelay = -1 // synctest.Wait does not advance the clock
 	fx.hub = hub.New(fx.bus, fx.store, EncodeFrame, hubConfig)
-	fx.server = New(fx.store, fx.hub, fx.bus, nil, cfg)
+	fx.server = New(fx.store, fx.hub, fx.bus, work.New(&fx.taskStore, work.Config{}), cfg)
 	fx.server.sendPool.Spawn = func(worker func()) {
 		gate := fx.sendGate.Load()
 		go func() {
@@ -135,6 +137,7 @@ func newFixtureWithHub(t *testing.T, hubConfig hub.Config, configure func(*Confi
 		cancel()
 		fx.tasks.Wait()
 		fx.server.goroutines.Wait()
+		fx.server.tasks.Close()
 	})
 	return fx
 }

@@ -1,0 +1,171 @@
+package integration
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+	"github.com/fanfare-io/fanfare/service/work"
+)
+
+const insertTaskSQL = `insert into fanfare.tasks (channel, group_name, payload) values ('jobs', 'emails', 'x') returning id`
+
+// idleWorker opens a Work call on replica B and waits for its first claim query.
+func (fx *fixture) idleWorker(pollInterval time.Duration) fanfarev1.WorkService_WorkClient {
+	fx.t.Helper()
+	queries := fx.replicaB.Tasks.Stats().ClaimQueries
+	stream, err := fx.replicaB.WorkClient.Work(fx.ctx)
+	require.NoError(fx.t, err)
+	require.NoError(fx.t, stream.Send(&fanfarev1.WorkRequest{Credits: 100, Action: &fanfarev1.WorkRequest_Start{Start: &fanfarev1.WorkStart{
+		Channel: "jobs", Group: "emails", Lease: durationpb.New(time.Hour), PollInterval: durationpb.New(pollInterval),
+	}}}))
+	response, err := stream.Recv()
+	require.NoError(fx.t, err)
+	require.Equal(fx.t, pollInterval, response.GetStarted().GetPollInterval().AsDuration())
+	testenv.Eventually(fx.t, "the first claim query", func() bool { return fx.replicaB.Tasks.Stats().ClaimQueries > queries })
+	return stream
+}
+
+func (fx *fixture) enqueueIn(group string) int64 {
+	fx.t.Helper()
+	response, err := fx.replicaA.WorkClient.Enqueue(fx.ctx, &fanfarev1.EnqueueRequest{Channel: "jobs", Group: group})
+	require.NoError(fx.t, err)
+	return response.GetTaskId()
+}
+
+// receiveClaim requires a claim for the task and returns its lease token.
+func receiveClaim(t *testing.T, stream fanfarev1.WorkService_WorkClient, id int64) string {
+	t.Helper()
+	response, err := stream.Recv()
+	require.NoError(t, err)
+	require.Equal(t, id, response.GetClaim().GetTask().GetId(), "%v", response)
+	return response.GetClaim().GetLeaseToken()
+}
+
+// The worker does not poll, so every claim needs a wake-up. On PostgreSQL, the wake-ups
+// come from the other replica.
+func TestWorkService_TaskLifecycle(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newCluster(t, db)
+		client, stream := fx.replicaA.WorkClient, fx.idleWorker(time.Hour)
+		id := fx.enqueueIn("emails")
+		stale := receiveClaim(t, stream, id)
+		_, err := client.Requeue(fx.ctx, &fanfarev1.RequeueRequest{TaskId: id})
+		requireStatus(t, err, codes.FailedPrecondition, "TASK_NOT_REQUEUEABLE")
+		_, err = client.Fail(fx.ctx, &fanfarev1.FailRequest{TaskId: id, LeaseToken: stale, Retry: &fanfarev1.FailRequest_Release{Release: true}})
+		require.NoError(t, err)
+		failed, err := client.Fail(fx.ctx, &fanfarev1.FailRequest{TaskId: id, LeaseToken: receiveClaim(t, stream, id), Retry: &fanfarev1.FailRequest_Permanent{Permanent: true}})
+		require.NoError(t, err)
+		require.Equal(t, fanfarev1.TaskState_TASK_STATE_DEAD, failed.GetState())
+		_, err = client.Requeue(fx.ctx, &fanfarev1.RequeueRequest{TaskId: id})
+		require.NoError(t, err)
+		token := receiveClaim(t, stream, id)
+
+		complete := func(id int64, token string) *fanfarev1.Error {
+			require.NoError(t, stream.Send(&fanfarev1.WorkRequest{Action: &fanfarev1.WorkRequest_Complete{Complete: &fanfarev1.CompleteRequest{TaskId: id, LeaseToken: token}}}))
+			response, err := stream.Recv()
+			require.NoError(t, err)
+			require.Equal(t, id, response.GetResult().GetTaskId())
+			return response.GetResult().GetError()
+		}
+		otherID := fx.enqueueIn("reports")
+		other, err := client.Claim(fx.ctx, &fanfarev1.ClaimRequest{TaskId: otherID})
+		require.NoError(t, err)
+		require.Equal(t, fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_FOUND, complete(otherID, other.GetClaim().GetLeaseToken()).GetReason())
+		require.Equal(t, fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN, complete(id, stale).GetReason())
+		require.Equal(t, "lease_token", complete(id, "").GetField())
+		require.Nil(t, complete(id, token))
+		_, err = client.Cancel(fx.ctx, &fanfarev1.CancelRequest{TaskId: id})
+		requireStatus(t, err, codes.FailedPrecondition, "TASK_NOT_OPEN")
+	})
+}
+
+func TestWorkService_WakeUpsUseTheOneListener(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t))
+	conn, stream := fx.dialSQL(), fx.idleWorker(time.Hour)
+	receiveClaim(t, stream, pgtest.Query[int64](t, conn, `select fanfare.enqueue('jobs', 'emails', 'x')`))
+	connections, err := fx.db.ListenerConnections(fx.ctx)
+	require.NoError(t, err)
+	require.Equal(t, map[string]int{"fanfare-listen/" + fx.replicaB.Instance: 1}, connections)
+	for _, wake := range []func(){
+		func() { pgtest.Exec(t, conn, `notify fanfare_fanfare_tasks, 'emails'`) },
+		func() { fx.killListener(conn) },
+		func() { pgtest.Exec(t, conn, `notify fanfare_fanfare_tasks`) },
+	} {
+		id := pgtest.Query[int64](t, conn, insertTaskSQL)
+		wake()
+		receiveClaim(t, stream, id)
+	}
+}
+
+func TestWorkService_PollsWithoutNotifications(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.PostgreSQL.DisableTaskNotify = true })
+	conn := fx.dialSQL()
+	requirePolling := func() {
+		stream := fx.idleWorker(work.MinPollInterval)
+		receiveClaim(t, stream, pgtest.Query[int64](t, conn, insertTaskSQL))
+		require.NoError(t, fx.replicaB.Stop())
+	}
+	requirePolling()
+
+	proxy := fx.startWithListenerProxy(func(c *servicetest.Config) { c.PostgreSQL.DisableTaskNotify = false })
+	proxy.Refuse()
+	proxy.Cut()
+	fx.awaitListening(false)
+	requirePolling()
+}
+
+func TestWorkService_Pagination(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, sqlite(t))
+	fx.enqueueIn("a")
+	fx.enqueueIn("b")
+	var taskToken, groupToken string
+	for _, want := range []string{"a", "b"} {
+		tasks, err := fx.replicaA.WorkClient.ListTasks(fx.ctx, &fanfarev1.ListTasksRequest{PageSize: 1, PageToken: taskToken})
+		require.NoError(t, err)
+		require.Equal(t, want, tasks.GetTasks()[0].GetGroup())
+		groups, err := fx.replicaA.WorkClient.ListGroups(fx.ctx, &fanfarev1.ListGroupsRequest{PageSize: 1, PageToken: groupToken})
+		require.NoError(t, err)
+		require.Equal(t, want, groups.GetGroups()[0].GetGroup())
+		taskToken, groupToken = tasks.GetNextPageToken(), groups.GetNextPageToken()
+	}
+	require.Empty(t, taskToken+groupToken)
+}
+
+func TestWorkService_InvalidFields(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, sqlite(t))
+	short, negative := durationpb.New(time.Millisecond), durationpb.New(-1)
+	for _, c := range []struct {
+		method, field string
+		request       proto.Message
+	}{
+		{"Enqueue", "group", &fanfarev1.EnqueueRequest{Channel: "a"}},
+		{"Enqueue", "delay", &fanfarev1.EnqueueRequest{Channel: "a", Group: "b", Delay: &durationpb.Duration{Seconds: 1, Nanos: -1}}},
+		{"Enqueue", "max_attempts", &fanfarev1.EnqueueRequest{Channel: "a", Group: "b", MaxAttempts: 1001}},
+		{"Work", "start.poll_interval", &fanfarev1.WorkRequest{Action: &fanfarev1.WorkRequest_Start{Start: &fanfarev1.WorkStart{Channel: "a", Group: "b", PollInterval: short}}}},
+		{"Claim", "lease", &fanfarev1.ClaimRequest{TaskId: 1, Lease: short}},
+		{"Complete", "task_id", &fanfarev1.CompleteRequest{}},
+		{"Extend", "lease", &fanfarev1.ExtendRequest{TaskId: 1, Lease: negative}},
+		{"Fail", "retry_after", &fanfarev1.FailRequest{TaskId: 1, Retry: &fanfarev1.FailRequest_RetryAfter{RetryAfter: negative}}},
+		{"ListTasks", "state", &fanfarev1.ListTasksRequest{State: 99}},
+		{"ListTasks", "page_token", &fanfarev1.ListTasksRequest{PageToken: "-1"}},
+		{"ListGroups", "page_size", &fanfarev1.ListGroupsRequest{PageSize: 1001}},
+	} {
+		err := fx.replicaA.Conn.Invoke(fx.ctx, "/fanfare.v1.WorkService/"+c.method, c.request, &emptypb.Empty{})
+		requireStatus(t, err, codes.InvalidArgument, "INVALID_FIELD")
+		require.ErrorContains(t, err, c.field)
+	}
+}

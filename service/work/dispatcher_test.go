@@ -1,0 +1,314 @@
+package work
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+var emails = backlog.GroupName{Channel: "jobs", Group: "emails"}
+
+// fakeStore counts due tasks. It reports a claim's lease duration as its token.
+type fakeStore struct {
+	backlog.TaskStore
+	due     atomic.Int64
+	failing atomic.Bool
+	// latency delays the result of a claim, after the tasks have been selected.
+	latency time.Duration
+}
+
+func (s *fakeStore) ClaimTasks(ctx context.Context, group backlog.GroupName, limit int, lease time.Duration) (claims []backlog.Claim, more bool, err error) {
+	if s.failing.Load() {
+		return nil, false, backlog.ErrUnavailable
+	}
+	for len(claims) < limit && s.due.Load() > 0 {
+		s.due.Add(-1)
+		claims = append(claims, backlog.Claim{Task: backlog.Task{Group: group}, LeaseToken: lease.String()})
+	}
+	select {
+	case <-time.After(s.latency):
+		return claims, len(claims) == limit, nil
+	case <-ctx.Done():
+		return nil, false, ctx.Err()
+	}
+}
+
+func (s *fakeStore) addAfter(delay time.Duration) {
+	if delay == 0 {
+		s.due.Add(1)
+		return
+	}
+	time.AfterFunc(delay, func() { s.due.Add(1) })
+}
+
+func (s *fakeStore) Enqueue(_ context.Context, task backlog.NewTask) (backlog.Enqueued, error) {
+	s.addAfter(task.Delay)
+	return backlog.Enqueued{}, nil
+}
+
+func (s *fakeStore) RequeueTask(context.Context, int64) (backlog.Task, error) {
+	s.addAfter(0)
+	return backlog.Task{Group: emails}, nil
+}
+
+func (s *fakeStore) UpdateClaim(_ context.Context, u backlog.ClaimUpdate, done func(backlog.ClaimResult, error)) {
+	if u.Action == backlog.ActionFail {
+		u.Duration = time.Second
+	}
+	s.addAfter(u.Duration)
+	done(backlog.ClaimResult{State: backlog.TaskWaiting, Due: time.Now().Add(u.Duration)}, nil)
+}
+
+type fixture struct {
+	*Dispatcher
+	t     *testing.T
+	store *fakeStore
+}
+
+func run(t *testing.T, test func(t *testing.T, fx *fixture)) {
+	synctest.Test(t, func(t *testing.T) {
+		store := &fakeStore{}
+		d := New(store, Config{Logger: slog.New(slog.DiscardHandler)})
+		t.Cleanup(d.Close)
+		test(t, &fixture{d, t, store})
+	})
+}
+
+func (fx *fixture) subscribeTo(name backlog.GroupName, credits uint32, lease, interval time.Duration) *Subscription {
+	s, err := fx.Subscribe(name, lease, interval)
+	require.NoError(fx.t, err)
+	fx.t.Cleanup(s.Close)
+	require.NoError(fx.t, s.AddCredits(credits))
+	synctest.Wait()
+	return s
+}
+
+// subscribe opens a subscription that in effect never polls.
+func (fx *fixture) subscribe(credits uint32) *Subscription {
+	return fx.subscribeTo(emails, credits, time.Minute, time.Hour)
+}
+
+func (fx *fixture) enqueue(delay time.Duration) {
+	_, err := fx.Enqueue(fx.t.Context(), backlog.NewTask{Group: emails, Delay: delay})
+	require.NoError(fx.t, err)
+}
+
+// notify adds n tasks as another process would.
+func (fx *fixture) notify(n int64) {
+	fx.store.due.Add(n)
+	fx.onNotify(emails.Group)
+}
+
+// requireClaims takes one batch from s and checks its size.
+func (fx *fixture) requireClaims(s *Subscription, want int) {
+	fx.t.Helper()
+	synctest.Wait()
+	for got := 0; ; got++ {
+		claim, err := s.Next()
+		require.NoError(fx.t, err)
+		if claim == nil {
+			require.Equal(fx.t, want, got)
+			return
+		}
+		require.Equal(fx.t, s.lease.String(), claim.LeaseToken)
+	}
+}
+
+// queries returns the number of claim queries since the previous call.
+func (fx *fixture) queries() int {
+	synctest.Wait()
+	return int(fx.claimQueries.Swap(0))
+}
+
+func TestClaim_RepeatsOnlyAfterFullClaim(t *testing.T) {
+	run(t, func(t *testing.T, fx *fixture) {
+		fx.store.due.Store(1500)
+		s := fx.subscribe(1200)
+		fx.requireClaims(s, backlog.MaxClaimTasks)
+		fx.requireClaims(s, 200)
+		require.NoError(t, s.AddCredits(400))
+		fx.requireClaims(s, 300)
+		require.NoError(t, s.AddCredits(1))
+		require.Equal(t, 3, fx.queries())
+	})
+}
+
+func TestPoll_OncePerShortestInterval(t *testing.T) {
+	run(t, func(t *testing.T, fx *fixture) {
+		s := fx.subscribeTo(emails, 1, time.Minute, 0)
+		fast := fx.subscribeTo(emails, 1, time.Minute, 100*time.Millisecond)
+		fx.queries()
+		time.Sleep(time.Second)
+		require.Equal(t, 10, fx.queries())
+		fast.Close()
+		time.Sleep(10 * time.Second)
+		require.Equal(t, 10, fx.queries())
+
+		fx.store.due.Add(1)
+		time.Sleep(DefaultPollInterval)
+		fx.requireClaims(s, 1)
+		fx.queries()
+		time.Sleep(time.Minute)
+		require.Zero(t, fx.queries(), "the subscription has no credits")
+	})
+}
+
+func TestWake_LocalWrites(t *testing.T) {
+	run(t, func(t *testing.T, fx *fixture) {
+		s := fx.subscribe(100)
+		update := func(action backlog.ClaimAction, d time.Duration) {
+			fx.UpdateClaim(t.Context(), backlog.ClaimUpdate{Group: emails, Action: action, Duration: d}, func(backlog.ClaimResult, error) {})
+		}
+		fx.enqueue(0)
+		update(backlog.ActionFail, 0)
+		update(backlog.ActionRetryAfter, 2*time.Second)
+		fx.enqueue(3 * time.Second)
+		fx.requireClaims(s, 1)
+		update(backlog.ActionRelease, 0)
+		fx.requireClaims(s, 1)
+		_, err := fx.RequeueTask(t.Context(), 1)
+		require.NoError(t, err)
+		fx.requireClaims(s, 1)
+		time.Sleep(timerResolution)
+		for range 3 {
+			time.Sleep(time.Second)
+			fx.requireClaims(s, 1)
+		}
+	})
+}
+
+func TestWake_NotificationSelectsGroups(t *testing.T) {
+	run(t, func(t *testing.T, fx *fixture) {
+		for _, name := range []backlog.GroupName{emails, {Channel: "other", Group: "emails"}, {Channel: "jobs", Group: "reports"}} {
+			fx.subscribeTo(name, 1, time.Minute, 0)
+		}
+		fx.queries()
+		for payload, want := range map[string]int{"unknown": 0, "reports": 1, "emails": 2, "": 3} {
+			fx.onNotify(payload)
+			require.Equal(t, want, fx.queries(), "payload %q", payload)
+		}
+	})
+}
+
+func TestWake_DuringClaimIsNotLost(t *testing.T) {
+	run(t, func(_ *testing.T, fx *fixture) {
+		fx.store.latency = time.Millisecond
+		s := fx.subscribe(1)
+		fx.enqueue(0)
+		time.Sleep(2 * time.Millisecond)
+		fx.requireClaims(s, 1)
+	})
+}
+
+func TestClaim_FailureIsReportedAndDelaysRetry(t *testing.T) {
+	run(t, func(t *testing.T, fx *fixture) {
+		fx.store.failing.Store(true)
+		s := fx.subscribe(1)
+		<-s.Ready()
+		_, err := s.Next()
+		require.ErrorIs(t, err, backlog.ErrUnavailable)
+		fx.store.failing.Store(false)
+		fx.enqueue(0)
+		time.Sleep(time.Second - 1)
+		fx.requireClaims(s, 0)
+		time.Sleep(1)
+		fx.requireClaims(s, 1)
+	})
+}
+
+func TestListen_PrecedesFirstClaimAndEndsWithLastSubscription(t *testing.T) {
+	run(t, func(t *testing.T, fx *fixture) {
+		var wake func(string)
+		listeners := 0
+		fx.cfg.Listen = func(w func(string)) (func(), error) {
+			wake = w
+			listeners++
+			return func() { listeners-- }, nil
+		}
+		a, b := fx.subscribe(1), fx.subscribeTo(backlog.GroupName{Channel: "a", Group: "b"}, 1, time.Minute, 0)
+		require.Zero(t, fx.queries())
+		wake("")
+		require.Equal(t, 2, fx.queries())
+		a.Close()
+		require.Equal(t, 1, listeners)
+		b.Close()
+		require.Zero(t, listeners)
+		wake("") // a notification may arrive after stop
+
+		a = fx.subscribe(1)
+		time.Sleep(listenTimeout)
+		require.Equal(t, 1, fx.queries(), "claims start even if LISTEN never becomes active")
+		a.Close()
+
+		fx.cfg.Listen = func(func(string)) (func(), error) { return nil, errors.New("invalid channel") }
+		fx.subscribe(1)
+		require.Equal(t, 1, fx.queries())
+	})
+}
+
+func TestDistribute_IdleSubscriptionsShareOneQueryAndTakeTurns(t *testing.T) {
+	run(t, func(t *testing.T, fx *fixture) {
+		subs := make([]*Subscription, 200)
+		for i := range subs {
+			subs[i] = fx.subscribeTo(emails, 5, time.Duration(1+i%3)*time.Minute, 0)
+		}
+		fx.queries()
+		for _, s := range subs {
+			fx.enqueue(0)
+			fx.requireClaims(s, 1)
+			require.Equal(t, 1, fx.queries())
+		}
+	})
+}
+
+func TestDistribute_SplitsBatchWithinCredits(t *testing.T) {
+	run(t, func(_ *testing.T, fx *fixture) {
+		a, b, c := fx.subscribe(100), fx.subscribe(2), fx.subscribe(100)
+		fx.notify(12)
+		fx.requireClaims(a, 5)
+		fx.requireClaims(b, 2)
+		fx.requireClaims(c, 5)
+	})
+}
+
+func TestRelease_StalledOrClosedSubscription(t *testing.T) {
+	run(t, func(_ *testing.T, fx *fixture) {
+		stalled, closed, healthy := fx.subscribe(100), fx.subscribe(100), fx.subscribe(100)
+		fx.notify(3)
+		fx.requireClaims(healthy, 1)
+		fx.notify(10)
+		fx.requireClaims(healthy, 10)
+		closed.Close()
+		fx.requireClaims(healthy, 1)
+		time.Sleep(sendTimeout)
+		fx.requireClaims(healthy, 1)
+
+		healthy.Close()
+		fx.requireClaims(stalled, 0)
+		fx.notify(200)
+		fx.requireClaims(stalled, 100) // the released claim used no credit
+	})
+}
+
+func TestClose_WithClaimInProgress(t *testing.T) {
+	for latency, released := range map[time.Duration]int64{time.Second: 3, time.Hour: 0} {
+		run(t, func(t *testing.T, fx *fixture) {
+			fx.store.latency = latency
+			fx.store.due.Store(3)
+			fx.subscribe(10).Close()
+			fx.Close()
+			require.Equal(t, released, fx.store.due.Load())
+			require.Empty(t, fx.groups)
+			_, err := fx.Subscribe(emails, time.Minute, 0)
+			require.ErrorIs(t, err, backlog.ErrUnavailable)
+		})
+	}
+}

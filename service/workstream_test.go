@@ -1,0 +1,186 @@
+package service
+
+import (
+	"context"
+	"io"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
+)
+
+// fakeTasks has an endless supply of tasks in channel "chat", group "lobby".
+type fakeTasks struct {
+	claimErr error
+	// latency delays the results of updates.
+	latency          time.Duration
+	claimed, updated atomic.Int64
+}
+
+func (f *fakeTasks) ClaimTasks(context.Context, backlog.GroupName, int, time.Duration) ([]backlog.Claim, bool, error) {
+	if f.claimErr != nil {
+		return nil, false, f.claimErr
+	}
+	return []backlog.Claim{{Task: backlog.Task{ID: f.claimed.Add(1), Payload: payloadOf(0, 256<<10)}}}, true, nil
+}
+
+func (f *fakeTasks) UpdateClaim(_ context.Context, _ backlog.ClaimUpdate, done func(backlog.ClaimResult, error)) {
+	f.updated.Add(1)
+	time.AfterFunc(f.latency, func() { done(backlog.ClaimResult{}, nil) })
+}
+
+func (*fakeTasks) TaskGroup(context.Context, int64) (backlog.GroupName, error) {
+	return backlog.GroupName{Channel: "chat", Group: "lobby"}, nil
+}
+
+func (*fakeTasks) Enqueue(context.Context, backlog.NewTask) (backlog.Enqueued, error) {
+	return backlog.Enqueued{}, nil
+}
+
+func (*fakeTasks) ClaimTask(context.Context, int64, time.Duration) (backlog.Claim, error) {
+	return backlog.Claim{}, nil
+}
+
+func (*fakeTasks) ListTasks(context.Context, backlog.TaskFilter) ([]backlog.Task, bool, error) {
+	return nil, false, nil
+}
+
+func (*fakeTasks) ListGroups(context.Context, string, backlog.GroupName, int) ([]backlog.GroupStats, error) {
+	return nil, nil
+}
+
+func (*fakeTasks) RequeueTask(context.Context, int64) (backlog.Task, error) {
+	return backlog.Task{}, nil
+}
+
+func (*fakeTasks) CancelTask(context.Context, int64) (backlog.Task, error) {
+	return backlog.Task{}, nil
+}
+
+func workStart(credits uint32) *fanfarev1.WorkRequest {
+	return &fanfarev1.WorkRequest{Credits: credits, Action: &fanfarev1.WorkRequest_Start{Start: &fanfarev1.WorkStart{Channel: "chat", Group: "lobby"}}}
+}
+
+var workComplete = &fanfarev1.WorkRequest{RequestId: 7, Action: &fanfarev1.WorkRequest_Complete{Complete: &fanfarev1.CompleteRequest{TaskId: 1, LeaseToken: "token"}}}
+
+// work opens a Work call and sends requests. It requires synctest.
+func (fx *fixture) work(requests ...*fanfarev1.WorkRequest) fanfarev1.WorkService_WorkClient {
+	token := signToken(fx.t, auth.Grant{Lifetime: testLifetime, Permissions: auth.Permissions{Work: []auth.Permission{{Channel: "chat", Scope: "*"}}}})
+	client := fanfarev1.NewWorkServiceClient(serveInMemory(fx.t, fx.server, insecure.NewCredentials()))
+	stream, err := client.Work(withAuthorization(fx.t.Context(), "Bearer "+token))
+	require.NoError(fx.t, err)
+	for _, request := range requests {
+		require.NoError(fx.t, stream.Send(request))
+	}
+	synctest.Wait()
+	return stream
+}
+
+// readWork returns a call's responses and final status.
+func readWork(stream fanfarev1.WorkService_WorkClient) (responses []*fanfarev1.WorkResponse, err error) {
+	for {
+		response, err := stream.Recv()
+		if err != nil {
+			return responses, err
+		}
+		responses = append(responses, response)
+	}
+}
+
+func TestWork_SendsPendingResultsBeforeClosing(t *testing.T) {
+	t.Parallel()
+	for reason, configure := range map[string]func(*Config){
+		"DRAINING":       nil,
+		"MAX_STREAM_AGE": func(c *Config) { c.MaxStreamAge = time.Second },
+		"TOKEN_EXPIRED":  func(c *Config) { c.Verifier = testVerifier(t) },
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			fx := newFixture(t, configure)
+			fx.taskStore.latency = 2 * testLifetime
+			stream := fx.work(workStart(0), workComplete)
+			if reason == "DRAINING" {
+				close(fx.server.closing)
+			}
+			responses, err := readWork(stream)
+			require.Equal(t, reason, reasonOf(err))
+			require.Len(t, responses, 2)
+			requireProtoEqual(t, &fanfarev1.WorkResult{RequestId: 7, TaskId: 1}, responses[1].GetResult())
+		})
+	}
+}
+
+func TestWork_ProtocolErrorsEndCall(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		for _, requests := range [][]*fanfarev1.WorkRequest{{workComplete}, {{}}, {workStart(0), workStart(0)}, {workStart(10_001)}} {
+			_, err := readWork(fx.work(requests...))
+			require.Equal(t, "INVALID_FIELD", reasonOf(err))
+		}
+		fx.requireUsedSlots(0)
+	})
+}
+
+func TestWork_CountsTowardServerLimit(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, func(c *Config) { c.MaxSubscriptions = 1 })
+		fx.work(workStart(0))
+		require.EqualValues(t, 1, fx.server.buildHealthz(&healthState{ready: true}).Work.Subscriptions)
+		_, err := readWork(fx.work())
+		require.Equal(t, "LIMIT_REACHED", reasonOf(err))
+	})
+}
+
+func TestWork_FailedClaimIsAnErrorItem(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		fx.taskStore.claimErr = backlog.ErrUnavailable
+		stream := fx.work(workStart(1))
+		require.NoError(t, stream.CloseSend())
+		responses, err := readWork(stream)
+		require.ErrorIs(t, err, io.EOF)
+		require.Len(t, responses, 2)
+		require.Equal(t, "STORE_UNAVAILABLE", reasonName(responses[1].GetError().GetReason()))
+	})
+}
+
+func TestWork_StalledWorkerIsDisconnected(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		stream := fx.work(workStart(10_000))
+		time.Sleep(fx.server.cfg.WriteTimeout + time.Second)
+		responses, err := readWork(stream)
+		require.Equal(t, "SLOW_SUBSCRIBER", reasonOf(err))
+		claimed, released := fx.taskStore.claimed.Load(), fx.taskStore.updated.Load()
+		require.Less(t, claimed, int64(100), "flow control limits the claims")
+		require.EqualValues(t, claimed-released, len(responses)-1, "each claim is sent or released")
+	})
+}
+
+func TestWork_LimitsPendingRequests(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, nil)
+		fx.taskStore.latency = time.Second
+		stream := fx.work(workStart(0))
+		for range maxPendingUpdates + 10 {
+			require.NoError(t, stream.Send(workComplete))
+		}
+		require.NoError(t, stream.CloseSend())
+		synctest.Wait()
+		require.EqualValues(t, maxPendingUpdates, fx.taskStore.updated.Load())
+		responses, err := readWork(stream)
+		require.ErrorIs(t, err, io.EOF)
+		require.Len(t, responses, 1+maxPendingUpdates+10)
+	})
+}
