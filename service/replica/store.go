@@ -71,7 +71,7 @@ func NewPostgreSQLStore(ctx context.Context, cfg PostgreSQLConfig) (*Store, erro
 	if cfg.PollInterval > 0 {
 		poll := listener.NewPoll(listener.PollConfig{Origin: originLoader(backend), Interval: cfg.PollInterval, Logger: logger})
 		backend.SetListener(poll)
-		return &Store{Backend: withTasks{Store: backend}, Bus: poll, busKind: service.BusPoll, pollInterval: cfg.PollInterval}, nil
+		return &Store{Backend: backend, Bus: poll, busKind: service.BusPoll, pollInterval: cfg.PollInterval}, nil
 	}
 	cfg.Listener.URL = cmp.Or(cfg.Listener.URL, cfg.Store.URL)
 	cfg.Listener.Instance, cfg.Listener.Logger = cfg.Store.Instance, logger
@@ -83,8 +83,8 @@ func NewPostgreSQLStore(ctx context.Context, cfg PostgreSQLConfig) (*Store, erro
 	}
 	backend.SetListener(l)
 	bus := listener.NewBus(l, backend.NotifyChannel(), keyLoader(backend), logger)
-	store := &Store{Backend: withTasks{Store: backend}, Bus: bus, Listener: l, busKind: service.BusPostgreSQL}
-	if backend, ok := any(backend).(interface{ TaskNotifyChannel() string }); ok {
+	store := &Store{Backend: backend, Bus: bus, Listener: l, busKind: service.BusPostgreSQL}
+	if !cfg.Store.DisableTaskNotify {
 		store.listenForTasks = func(wake func(string)) (func(), error) {
 			return l.Attach(backend.TaskNotifyChannel(), taskConsumer(wake))
 		}
@@ -125,12 +125,3 @@ func keyLoader(store *pgbacklog.Store) func(context.Context) ([]listener.Key, er
 		return keys, nil
 	}
 }
-
-// withTasks is temporary: it lets this package build until pgbacklog has the task methods,
-// which then take precedence.
-type withTasks struct {
-	*pgbacklog.Store
-	missingTasks
-}
-
-type missingTasks struct{ backlog.TaskStore }
