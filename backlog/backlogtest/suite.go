@@ -1,5 +1,5 @@
-// Package backlogtest is the conformance suite for implementations of backlog.Store. A
-// store's tests call [Run] and [RunEphemeral].
+// Package backlogtest is the conformance suite for implementations of backlog.Store and
+// backlog.TaskStore. A store's tests call [Run], [RunEphemeral] and [RunTasks].
 package backlogtest
 
 import (
@@ -25,6 +25,8 @@ type Hooks struct {
 	Sweep func(t *testing.T, s backlog.Store)
 	// Age makes a stream, its frames and its idempotency keys older by d.
 	Age func(t *testing.T, s backlog.Store, stream backlog.StreamName, d time.Duration)
+	// AgeTasks moves the timestamps of all tasks back by d.
+	AgeTasks func(t *testing.T, s backlog.Store, d time.Duration)
 	// SetHead moves an existing stream's head to sequence, as if all frames up to it had
 	// been published and trimmed.
 	SetHead func(t *testing.T, s backlog.Store, stream backlog.StreamName, sequence uint64)

@@ -24,12 +24,16 @@ func runSuite(t *testing.T, config func(t *testing.T) Config) {
 	open := func(t *testing.T) backlog.Store { return openRunning(t, config(t)) }
 	backlogtest.Run(t, open, suiteHooks)
 	backlogtest.RunEphemeral(t, open, suiteHooks)
+	backlogtest.RunTasks(t, open, suiteHooks)
 }
 
 var suiteHooks = backlogtest.Hooks{
 	Sweep: func(t *testing.T, s backlog.Store) { s.(*runningStore).sweepAfterGrace(t) },
 	Age: func(t *testing.T, s backlog.Store, stream backlog.StreamName, d time.Duration) {
 		s.(*runningStore).backdate(t, stream, d)
+	},
+	AgeTasks: func(t *testing.T, s backlog.Store, d time.Duration) {
+		s.(*runningStore).execute(t, `update tasks set created = created - ?1, due = due - ?1, finished = finished - ?1`, d.Microseconds())
 	},
 	SetHead: func(t *testing.T, s backlog.Store, stream backlog.StreamName, sequence uint64) {
 		s.(*runningStore).setHead(t, stream, sequence)

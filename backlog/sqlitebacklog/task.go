@@ -175,7 +175,7 @@ func (s *Store) ListTasks(ctx context.Context, filter backlog.TaskFilter) (tasks
 	}
 	values, dest := make([]driver.Value, taskColumnCount), make([]any, taskColumnCount)
 	for i := range values {
-		dest[i] = &values[i]
+		dest[i] = (*any)(&values[i])
 	}
 	bytes := 0
 	err = s.read(ctx, s.reads.limits.pages, "list tasks", func(snap *snapshot) error {

@@ -1,0 +1,447 @@
+package backlogtest
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// RunTasks is like Run for a store that also implements backlog.TaskStore. The store must
+// use the default retention periods.
+func RunTasks(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) {
+	runGroup(t, "Tasks", []test{
+		{"content and lease survive a restart", testTaskContent},
+		{"claim order and limits", testClaimOrder},
+		{"lease expiry and fencing", testLeases},
+		{"claim updates", testClaimUpdates},
+		{"backoff", testBackoff},
+		{"calls by ID in each state", testTaskStates},
+		{"unique keys", testUniqueKeys},
+		{"concurrent workers", testConcurrentWorkers},
+		{"lists", testTaskLists},
+		{"retention", testTaskRetention},
+		{"rejected calls", testRejectedTaskCalls},
+	}, open, hooks)
+}
+
+// lease is so long that only Hooks.AgeTasks expires it.
+const lease = time.Hour
+
+var (
+	emails     = backlog.GroupName{Channel: "jobs", Group: "emails"}
+	reports    = backlog.GroupName{Channel: "jobs", Group: "reports"}
+	newsEmails = backlog.GroupName{Channel: "news", Group: "emails"}
+	taskStates = []backlog.TaskState{backlog.TaskWaiting, backlog.TaskRunning, backlog.TaskCompleted, backlog.TaskDead, backlog.TaskCanceled}
+)
+
+func testTaskContent(h *harness) {
+	task := backlog.NewTask{
+		Group: backlog.GroupName{Channel: `c'"\`, Group: "größe %"}, Payload: []byte{0, 0xff, '\n'}, ContentType: "a/b",
+		Headers: map[string]string{"trace": "<é>\n"}, MaxAttempts: 3, UniqueKey: "key",
+	}
+	id := h.enqueue(task)
+	claim := h.claimTask(id)
+	h.Store = h.hooks.Reopen(h.T, h.Store)
+	want := backlog.Task{
+		ID: id, Group: task.Group, Payload: task.Payload, ContentType: "a/b", Headers: task.Headers, UniqueKey: "key",
+		State: backlog.TaskRunning, Attempt: 1, MaxAttempts: 3, Created: claim.Created, Due: claim.Due,
+	}
+	assert.Equal(h, want, claim.Task)
+	assert.Equal(h, want, h.task(id))
+	group, err := h.tasks().TaskGroup(h.context(), id)
+	require.NoError(h, err)
+	assert.Equal(h, task.Group, group)
+	h.update(claim, backlog.ActionComplete, 0)
+
+	empty := h.task(h.enqueue(backlog.NewTask{Group: emails, Headers: map[string]string{}}))
+	assert.Empty(h, empty.Payload)
+	assert.Nil(h, empty.Headers)
+	assert.Equal(h, backlog.DefaultMaxAttempts, empty.MaxAttempts)
+}
+
+func testClaimOrder(h *harness) {
+	late := h.enqueue(backlog.NewTask{Group: emails, Delay: lease / 2})
+	early := h.enqueue(backlog.NewTask{Group: emails, Delay: lease / 4})
+	h.enqueue(backlog.NewTask{Group: newsEmails})
+	var small, large []int64
+	for range 3 {
+		small = append(small, h.enqueue(backlog.NewTask{Group: emails}))
+		large = append(large, h.enqueue(backlog.NewTask{Group: reports, Payload: make([]byte, backlog.MaxClaimBytes/2)}))
+	}
+	h.expectClaims(emails, 2, true, small[:2]...)
+	h.expectClaims(emails, 2, false, small[2])
+	h.ageTasks(lease / 2)
+	h.expectClaims(emails, 10, false, early, late)
+	h.expectClaims(reports, 10, true, large[:2]...)
+	h.expectTasks(backlog.TaskFilter{Group: reports.Group, Limit: 10}, true, large[:2]...)
+}
+
+func testLeases(h *harness) {
+	id := h.enqueue(backlog.NewTask{Group: emails, MaxAttempts: 2})
+	h.ageTasks(2 * lease) // A lease must count from the claim, not from the old due time.
+	first := h.expectClaims(emails, 10, false, id)[0]
+	h.expectClaims(emails, 10, false)
+	h.ageTasks(lease)
+	h.update(first, backlog.ActionExtend, lease) // The token outlives the lease.
+	h.expectClaims(emails, 10, false)
+
+	h.ageTasks(lease)
+	second := h.expectClaims(emails, 10, false, id)[0]
+	assert.Equal(h, 2, second.Attempt)
+	for _, action := range []backlog.ClaimAction{backlog.ActionComplete, backlog.ActionExtend, backlog.ActionFail, backlog.ActionRelease} {
+		h.expectNotOpen(errorOf(h.tryUpdate(first, action, lease)), backlog.TaskRunning)
+	}
+	h.ageTasks(lease)
+	next := h.enqueue(backlog.NewTask{Group: emails, MaxAttempts: 2})
+	h.expectClaims(emails, 10, false, next)
+	h.expectNotOpen(errorOf(h.tryUpdate(second, backlog.ActionComplete, 0)), backlog.TaskDead)
+	assert.NotEmpty(h, h.task(id).LastError)
+
+	// Claims by ID treat expired leases in the same way.
+	h.ageTasks(lease)
+	h.claimTask(next)
+	h.ageTasks(lease)
+	h.expectNotOpen(errorOf(h.tasks().ClaimTask(h.context(), next, lease)), backlog.TaskDead)
+	assert.Equal(h, backlog.TaskDead, h.task(next).State)
+}
+
+func testClaimUpdates(h *harness) {
+	const duration, stored = 3 * time.Hour, "failed \uFFFD \uFFFD"
+	for _, tt := range []struct {
+		action               backlog.ClaimAction
+		maxAttempts, attempt int
+		state                backlog.TaskState
+		delay                time.Duration
+		lastError            string
+	}{
+		{backlog.ActionComplete, 1, 1, backlog.TaskCompleted, 0, ""},
+		{backlog.ActionExtend, 1, 1, backlog.TaskRunning, duration, ""},
+		{backlog.ActionFail, 1, 1, backlog.TaskDead, 0, stored},
+		{backlog.ActionRetryAfter, 1, 1, backlog.TaskDead, 0, stored},
+		{backlog.ActionRetryAfter, 2, 1, backlog.TaskWaiting, duration, stored},
+		{backlog.ActionFailPermanently, 2, 1, backlog.TaskDead, 0, stored},
+		{backlog.ActionRelease, 1, 0, backlog.TaskWaiting, 0, ""},
+	} {
+		claim := h.claimTask(h.enqueue(backlog.NewTask{Group: emails, MaxAttempts: tt.maxAttempts}))
+		result := h.update(claim, tt.action, duration)
+		task := h.task(claim.ID)
+		assert.Equal(h, backlog.ClaimResult{State: tt.state, Due: task.Due}, result, tt.action)
+		assert.Equal(h, []any{tt.state, tt.attempt, tt.lastError}, []any{task.State, task.Attempt, task.LastError}, tt.action)
+		changed := task.Finished
+		if tt.state == backlog.TaskWaiting || tt.state == backlog.TaskRunning {
+			assert.Zero(h, task.Finished, tt.action)
+			changed = task.Due.Add(-tt.delay)
+		}
+		assert.WithinRange(h, changed, task.Created, h.storeTime(), tt.action)
+		if tt.state != backlog.TaskRunning {
+			h.expectNotOpen(errorOf(h.tryUpdate(claim, backlog.ActionComplete, 0)), tt.state)
+		}
+	}
+}
+
+func testBackoff(h *harness) {
+	id := h.enqueue(backlog.NewTask{Group: emails, MaxAttempts: backlog.MaxAttempts})
+	for i := range 14 {
+		delay := min(time.Second<<i, time.Hour)
+		claim := h.claimTask(id)
+		result := h.update(claim, backlog.ActionFail, 0)
+		assert.WithinRange(h, result.Due, claim.Due.Add(delay-lease), h.storeTime().Add(delay+delay/4), "attempt %d", i+1)
+	}
+}
+
+func testTaskStates(h *harness) {
+	for _, state := range taskStates {
+		id := h.taskInState(backlog.NewTask{Group: emails, Delay: lease}, state)
+		if state != backlog.TaskWaiting {
+			h.expectNotOpen(errorOf(h.tasks().ClaimTask(h.context(), id, lease)), state)
+		}
+		task, err := h.tasks().RequeueTask(h.context(), id)
+		if state == backlog.TaskDead || state == backlog.TaskCanceled {
+			require.NoError(h, err)
+			assert.Equal(h, h.task(id), task)
+			assert.Zero(h, task.Finished)
+			assert.Equal(h, 1, h.expectClaims(emails, 10, false, id)[0].Attempt)
+		} else {
+			assert.ErrorIs(h, err, backlog.ErrTaskNotRequeueable, state)
+		}
+
+		task, err = h.tasks().CancelTask(h.context(), h.taskInState(backlog.NewTask{Group: emails}, state))
+		if state == backlog.TaskCompleted {
+			h.expectNotOpen(err, state)
+			continue
+		}
+		require.NoError(h, err)
+		assert.Equal(h, backlog.TaskCanceled, task.State)
+		h.expectClaims(emails, 10, false)
+	}
+	claim := h.claimTask(h.enqueue(backlog.NewTask{Group: emails}))
+	require.NoError(h, errorOf(h.tasks().CancelTask(h.context(), claim.ID)))
+	h.expectNotOpen(errorOf(h.tryUpdate(claim, backlog.ActionExtend, lease)), backlog.TaskCanceled)
+}
+
+func testUniqueKeys(h *harness) {
+	for _, state := range taskStates {
+		task := backlog.NewTask{Group: emails, UniqueKey: string(state)}
+		id := h.taskInState(task, state)
+		again, err := h.tasks().Enqueue(h.context(), task)
+		require.NoError(h, err)
+		assert.Equal(h, h.task(id).Finished.IsZero(), again.Duplicate, state)
+		assert.Equal(h, again.Duplicate, again.ID == id, state)
+		assert.ErrorIs(h, errorOf(h.tasks().RequeueTask(h.context(), id)), backlog.ErrTaskNotRequeueable, state)
+	}
+	h.enqueue(backlog.NewTask{Group: newsEmails, UniqueKey: "waiting"})
+
+	results := inParallel(20, func(int) backlog.Enqueued {
+		result, err := h.tasks().Enqueue(h.context(), backlog.NewTask{Group: reports, UniqueKey: "waiting"})
+		assert.NoError(h, err)
+		return result
+	})
+	counts := map[backlog.Enqueued]int{}
+	for _, result := range results {
+		counts[result]++
+	}
+	assert.Equal(h, map[backlog.Enqueued]int{{ID: results[0].ID}: 1, {ID: results[0].ID, Duplicate: true}: 19}, counts)
+}
+
+func testConcurrentWorkers(h *harness) {
+	ids := inParallel(40, func(i int) int64 {
+		result, err := h.tasks().Enqueue(h.context(), backlog.NewTask{Group: emails, Payload: []byte{byte(i)}})
+		assert.NoError(h, err)
+		return result.ID
+	})
+	claims := slices.Concat(inParallel(4, func(int) (all []backlog.Claim) {
+		for {
+			claims, more, err := h.tasks().ClaimTasks(h.context(), emails, 3, lease)
+			assert.NoError(h, err)
+			assert.LessOrEqual(h, len(claims), 3)
+			if all = append(all, claims...); !more {
+				return all
+			}
+		}
+	})...)
+	require.Len(h, claims, len(ids))
+	// Two completions race for each task, often within one transaction.
+	errs := inParallel(2*len(claims), func(i int) error { return errorOf(h.tryUpdate(claims[i/2], backlog.ActionComplete, 0)) })
+	for i, claim := range claims {
+		assert.Equal(h, ids[claim.Payload[0]], claim.ID)
+		assert.Contains(h, errs[2*i:2*i+2], nil)
+		h.expectNotOpen(cmp.Or(errs[2*i], errs[2*i+1]), backlog.TaskCompleted)
+	}
+}
+
+func testTaskLists(h *harness) {
+	var ids []int64
+	for _, state := range taskStates {
+		ids = append(ids, h.taskInState(backlog.NewTask{Group: emails, Delay: lease}, state))
+	}
+	oldest := h.enqueue(backlog.NewTask{Group: emails})
+	h.ageTasks(2 * lease)
+	upper := backlog.GroupName{Channel: "jobs", Group: "Z"} // Bytewise, it precedes "emails".
+	delayed := h.enqueue(backlog.NewTask{Group: upper, Delay: lease})
+	news := h.taskInState(backlog.NewTask{Group: newsEmails}, backlog.TaskDead)
+
+	h.expectTasks(backlog.TaskFilter{Limit: 5}, true, ids...)
+	h.expectTasks(backlog.TaskFilter{AfterID: ids[4], Limit: 3}, false, oldest, delayed, news)
+	h.expectTasks(backlog.TaskFilter{Channel: "news", Limit: 9}, false, news)
+	h.expectTasks(backlog.TaskFilter{Group: "Z", Limit: 9}, false, delayed)
+	h.expectTasks(backlog.TaskFilter{State: backlog.TaskDead, Limit: 9}, false, ids[3], news)
+	h.expectTasks(backlog.TaskFilter{Channel: "jobs", Group: "emails", State: backlog.TaskWaiting, Limit: 9}, false, ids[0], oldest)
+
+	list := func(channel string, after backlog.GroupName, limit int) []backlog.GroupStats {
+		groups, err := h.tasks().ListGroups(h.context(), channel, after, limit)
+		require.NoError(h, err)
+		for i := range groups {
+			groups[i].OldestWaitingAge = groups[i].OldestWaitingAge.Round(lease)
+		}
+		return groups
+	}
+	want := []backlog.GroupStats{
+		{Group: upper, Waiting: 1},
+		{Group: emails, Waiting: 2, Running: 1, Completed: 1, Dead: 1, Canceled: 1, OldestWaitingID: oldest, OldestWaitingAge: 2 * lease},
+		{Group: newsEmails, Dead: 1},
+	}
+	assert.Equal(h, want, list("", backlog.GroupName{}, 9))
+	assert.Equal(h, want[1:2], list("", upper, 1))
+	assert.Equal(h, want[:2], list("jobs", backlog.GroupName{}, 9))
+	assert.Equal(h, want[2:], list("news", upper, 9))
+	assert.Empty(h, list("jobs", emails, 9))
+}
+
+func testTaskRetention(h *harness) {
+	var ids []int64
+	for _, state := range taskStates {
+		ids = append(ids, h.taskInState(backlog.NewTask{Group: emails}, state))
+	}
+	expectAfter := func(d time.Duration, want ...int64) {
+		h.ageTasks(d)
+		h.hooks.Sweep(h.T, h.Store)
+		h.expectTasks(backlog.TaskFilter{Limit: 9}, false, want...)
+	}
+	expectAfter(backlog.DefaultTaskRetention-time.Hour, ids...)
+	expectAfter(2*time.Hour, ids[0], ids[1], ids[3])
+	expectAfter(backlog.DefaultDeadTaskRetention-backlog.DefaultTaskRetention, ids[0], ids[1])
+	assert.Greater(h, h.enqueue(backlog.NewTask{Group: emails}), ids[4], "IDs must not be reused")
+}
+
+func testRejectedTaskCalls(h *harness) {
+	s, ctx := h.tasks(), h.context()
+	claim := h.claimTask(h.enqueue(backlog.NewTask{Group: emails}))
+	complete := func(id int64, group backlog.GroupName, token string) error {
+		return errorOf(h.tryUpdate(backlog.Claim{Task: backlog.Task{ID: id, Group: group}, LeaseToken: token}, backlog.ActionComplete, 0))
+	}
+	callsByID := func(id int64) []error {
+		return []error{errorOf(s.ClaimTask(ctx, id, lease)), errorOf(s.TaskGroup(ctx, id)), errorOf(s.RequeueTask(ctx, id)),
+			errorOf(s.CancelTask(ctx, id)), complete(id, emails, claim.LeaseToken)}
+	}
+	for i, err := range append(callsByID(claim.ID+1), complete(claim.ID, reports, claim.LeaseToken), complete(claim.ID, newsEmails, claim.LeaseToken)) {
+		assert.ErrorIs(h, err, backlog.ErrTaskNotFound, "call %d", i)
+	}
+	h.expectNotOpen(complete(claim.ID, emails, "malformed"), backlog.TaskRunning)
+
+	enqueue := func(task backlog.NewTask) error {
+		task.Group = cmp.Or(task.Group, emails)
+		return errorOf(s.Enqueue(ctx, task))
+	}
+	_, _, limitErr := s.ClaimTasks(ctx, emails, backlog.MaxClaimTasks+1, lease)
+	_, _, stateErr := s.ListTasks(ctx, backlog.TaskFilter{State: "done", Limit: 1})
+	for field, errs := range map[string][]error{
+		"task_id":      callsByID(0),
+		"channel":      {enqueue(backlog.NewTask{Group: backlog.GroupName{Group: "g"}})},
+		"group":        {enqueue(backlog.NewTask{Group: backlog.GroupName{Channel: "c"}})},
+		"payload":      {enqueue(backlog.NewTask{Payload: make([]byte, backlog.DefaultMaxFrameBytes+1)})},
+		"content_type": {enqueue(backlog.NewTask{ContentType: "\n"})},
+		"headers":      {enqueue(backlog.NewTask{Headers: map[string]string{"a": "\x00"}})},
+		"delay":        {enqueue(backlog.NewTask{Delay: -1}), enqueue(backlog.NewTask{Delay: backlog.MaxTaskDelay + 1})},
+		"max_attempts": {enqueue(backlog.NewTask{MaxAttempts: backlog.MaxAttempts + 1})},
+		"unique_key":   {enqueue(backlog.NewTask{UniqueKey: strings.Repeat("k", backlog.MaxUniqueKeyBytes+1)})},
+		"lease":        {errorOf(s.ClaimTask(ctx, claim.ID, backlog.MinLease-1)), errorOf(h.tryUpdate(claim, backlog.ActionExtend, backlog.MaxLease+1))},
+		"lease_token":  {complete(claim.ID, emails, ""), complete(claim.ID, emails, "\x00")},
+		"retry_after":  {errorOf(h.tryUpdate(claim, backlog.ActionRetryAfter, -1))},
+		"action":       {errorOf(h.tryUpdate(claim, "", 0))},
+		"limit":        {limitErr},
+		"state":        {stateErr},
+		"page_size":    {errorOf(s.ListGroups(ctx, "", backlog.GroupName{}, 0))},
+		"page_token":   {errorOf(s.ListGroups(ctx, "", backlog.GroupName{Channel: "\xff"}, 1))},
+	} {
+		for _, err := range errs {
+			assert.Equal(h, field, asError[*backlog.LimitError](h, field, err).Field)
+		}
+	}
+	canceled, cancel := context.WithCancel(ctx)
+	cancel()
+	assert.ErrorIs(h, errorOf(s.Enqueue(canceled, backlog.NewTask{Group: emails})), context.Canceled)
+	h.expectTasks(backlog.TaskFilter{Limit: 9}, false, claim.ID)
+	assert.Equal(h, claim.Task, h.task(claim.ID))
+}
+
+func (h *harness) tasks() backlog.TaskStore { return h.Store.(backlog.TaskStore) }
+
+func (h *harness) ageTasks(d time.Duration) { h.hooks.AgeTasks(h.T, h.Store, d) }
+
+// storeTime reads the store's clock by enqueuing a task.
+func (h *harness) storeTime() time.Time {
+	return h.task(h.enqueue(backlog.NewTask{Group: reports})).Created
+}
+
+func (h *harness) enqueue(task backlog.NewTask) int64 {
+	result, err := h.tasks().Enqueue(h.context(), task)
+	require.NoError(h, err)
+	require.False(h, result.Duplicate)
+	return result.ID
+}
+
+func (h *harness) taskInState(task backlog.NewTask, state backlog.TaskState) int64 {
+	id := h.enqueue(task)
+	switch state {
+	case backlog.TaskRunning:
+		h.claimTask(id)
+	case backlog.TaskCompleted:
+		h.update(h.claimTask(id), backlog.ActionComplete, 0)
+	case backlog.TaskDead:
+		h.update(h.claimTask(id), backlog.ActionFailPermanently, 0)
+	case backlog.TaskCanceled:
+		require.NoError(h, errorOf(h.tasks().CancelTask(h.context(), id)))
+	}
+	return id
+}
+
+func (h *harness) task(id int64) backlog.Task {
+	tasks, _, err := h.tasks().ListTasks(h.context(), backlog.TaskFilter{AfterID: id - 1, Limit: 1})
+	require.NoError(h, err)
+	require.Len(h, tasks, 1)
+	require.Equal(h, id, tasks[0].ID)
+	return tasks[0]
+}
+
+func (h *harness) claimTask(id int64) backlog.Claim {
+	claim, err := h.tasks().ClaimTask(h.context(), id, lease)
+	require.NoError(h, err)
+	return claim
+}
+
+// tryUpdate waits for an update. Its error text contains bytes that stores must replace.
+func (h *harness) tryUpdate(claim backlog.Claim, action backlog.ClaimAction, d time.Duration) (result backlog.ClaimResult, err error) {
+	update := backlog.ClaimUpdate{ID: claim.ID, Group: claim.Group, LeaseToken: claim.LeaseToken, Action: action, Duration: d, Error: "failed \x00 \xff"}
+	done := make(chan struct{})
+	h.tasks().UpdateClaim(h.context(), update, func(r backlog.ClaimResult, e error) {
+		result, err = r, e
+		close(done)
+	})
+	<-done
+	return result, err
+}
+
+func (h *harness) update(claim backlog.Claim, action backlog.ClaimAction, d time.Duration) backlog.ClaimResult {
+	result, err := h.tryUpdate(claim, action, d)
+	require.NoError(h, err, action)
+	return result
+}
+
+func (h *harness) expectClaims(group backlog.GroupName, limit int, wantMore bool, want ...int64) []backlog.Claim {
+	claims, more, err := h.tasks().ClaimTasks(h.context(), group, limit, lease)
+	require.NoError(h, err)
+	var ids []int64
+	for _, claim := range claims {
+		ids = append(ids, claim.ID)
+	}
+	require.Equal(h, want, ids)
+	assert.Equal(h, wantMore, more)
+	return claims
+}
+
+func (h *harness) expectTasks(filter backlog.TaskFilter, wantMore bool, want ...int64) {
+	tasks, more, err := h.tasks().ListTasks(h.context(), filter)
+	require.NoError(h, err)
+	var ids []int64
+	for _, task := range tasks {
+		ids = append(ids, task.ID)
+	}
+	assert.Equal(h, want, ids)
+	assert.Equal(h, wantMore, more)
+}
+
+func (h *harness) expectNotOpen(err error, state backlog.TaskState) {
+	assert.Equal(h, state, asError[*backlog.TaskNotOpenError](h, string(state), err).State)
+}
+
+func errorOf[T any](_ T, err error) error { return err }
+
+// inParallel calls fn concurrently for 0 to n-1 and returns the results in that order.
+func inParallel[T any](n int, fn func(i int) T) []T {
+	results := make([]T, n)
+	var calls sync.WaitGroup
+	for i := range n {
+		calls.Go(func() { results[i] = fn(i) })
+	}
+	calls.Wait()
+	return results
+}

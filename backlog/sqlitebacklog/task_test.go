@@ -1,0 +1,70 @@
+package sqlitebacklog
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+var testTask = backlog.NewTask{Group: backlog.GroupName{Channel: "c", Group: "g"}}
+
+func TestTasks_UpgradeAndConfiguredRetention(t *testing.T) {
+	t.Parallel()
+	cfg := fileConfig(t)
+	cfg.TaskRetention = time.Microsecond
+	s := openRunning(t, cfg)
+	publish(t, s, "c", "from version 1")
+	s.execute(t, `drop table tasks; drop table task_contents; delete from goose_db_version where version_id = 2; update settings set schema_version = 1`)
+	s = s.reopen(t)
+	require.Equal(t, []string{"from version 1"}, payloads(t, s, "c"))
+
+	task, err := s.Enqueue(t.Context(), testTask)
+	require.NoError(t, err)
+	_, err = s.CancelTask(t.Context(), task.ID)
+	require.NoError(t, err)
+	s.sweep(t)
+	require.Zero(t, s.count(t, "task_contents"))
+}
+
+// The cost of these queries must not grow with the number of stored tasks.
+func TestTasks_QueryPlans(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, Config{Path: MemoryPath})
+	for statement, index := range map[string]string{
+		nextDueTaskSQL: "tasks_due", taskByKeySQL: "tasks_unique_key", listGroupTasksSQL: "tasks_state", sweepTasksSQL: "tasks_finished",
+	} {
+		rows, err := s.reader.QueryContext(t.Context(), "explain query plan "+statement, 1, 1, 1, 1)
+		require.NoError(t, err)
+		var plan, step string
+		for rows.Next() {
+			require.NoError(t, rows.Scan(new(int), new(int), new(int), &step))
+			plan += step + "\n"
+		}
+		require.NoError(t, rows.Err())
+		require.Contains(t, plan, index)
+		require.NotRegexp(t, "SCAN task|TEMP B-TREE", plan)
+	}
+}
+
+func TestTasks_FullQueueAcceptsClaimUpdates(t *testing.T) {
+	t.Parallel()
+	s := openRunning(t, Config{Path: MemoryPath, MaxQueuedFrames: 1})
+	task, err := s.Enqueue(t.Context(), testTask)
+	require.NoError(t, err)
+	claim, err := s.ClaimTask(t.Context(), task.ID, time.Hour)
+	require.NoError(t, err)
+
+	conn, err := s.writer.Conn(t.Context()) // Holding the connection blocks commits.
+	require.NoError(t, err)
+	s.Submit(t.Context(), frame("c", "fills the queue"), func(backlog.Outcome, error) {})
+	_, err = s.Enqueue(t.Context(), testTask)
+	done := make(chan error, 1)
+	update := backlog.ClaimUpdate{ID: claim.ID, Group: claim.Group, LeaseToken: claim.LeaseToken, Action: backlog.ActionComplete}
+	s.UpdateClaim(t.Context(), update, func(_ backlog.ClaimResult, err error) { done <- err })
+	require.NoError(t, conn.Close())
+	require.ErrorIs(t, err, backlog.ErrPublishQueueFull)
+	require.NoError(t, <-done)
+}
