@@ -181,7 +181,8 @@ func (r *reader) drain() error {
 // acceptSubscribe or acceptSession.
 type fakeServer struct {
 	fanfarev1.UnimplementedFanfareServiceServer
-	// onPublish, if set, decides whether a Publish or PublishBatch attempt fails.
+	fanfarev1.UnimplementedWorkServiceServer
+	// onPublish, if set, decides whether a Publish, PublishBatch or Enqueue attempt fails.
 	// Attempts are numbered from 1.
 	onPublish     func(ctx context.Context, attempt int) error
 	noSession     bool
@@ -201,6 +202,7 @@ func (s *fakeServer) client(t *testing.T, options ...clientlib.Option) *clientli
 	listener := bufconn.Listen(64 << 10)
 	server := grpc.NewServer(s.serverOptions...)
 	fanfarev1.RegisterFanfareServiceServer(server, s)
+	fanfarev1.RegisterWorkServiceServer(server, s)
 	go func() { _ = server.Serve(listener) }()
 	t.Cleanup(server.Stop)
 	conn := clienttest.Connect(t, []string{"fake"}, append(clienttest.InMemory(listener), s.dialOptions...)...)

@@ -82,7 +82,7 @@ func (c *Client) Work(ctx context.Context, channel, group string, handler Handle
 		return errors.New("handler must not be nil")
 	}
 	w := &worker{
-		client: c, handler: handler, baseContext: context.WithoutCancel(ctx),
+		client: c, handler: handler, callerContext: ctx, baseContext: context.WithoutCancel(ctx),
 		logger: c.logger.With("channel", channel, "group", group),
 		start:  &fanfarev1.WorkStart{Channel: channel, Group: group, Lease: durationpb.New(options.Lease), PollInterval: durationpb.New(options.PollInterval)},
 		wake:   make(chan struct{}, 1), claims: map[uint64]*claim{}, freeSlots: max(options.Concurrency, 1),
@@ -96,13 +96,14 @@ func (c *Client) Work(ctx context.Context, channel, group string, handler Handle
 
 // worker is the state of one Client.Work call. It outlives each Work RPC.
 type worker struct {
-	client      *Client
-	handler     Handler
-	baseContext context.Context // never canceled
-	logger      *slog.Logger
-	start       *fanfarev1.WorkStart
-	handlers    sync.WaitGroup
-	wake        chan struct{} // signals the sending goroutine
+	client        *Client
+	handler       Handler
+	callerContext context.Context
+	baseContext   context.Context // callerContext without cancellation
+	logger        *slog.Logger
+	start         *fanfarev1.WorkStart
+	handlers      sync.WaitGroup
+	wake          chan struct{} // signals the sending goroutine
 
 	mu sync.Mutex // guards the fields below and the mutable fields of each claim
 	// claims holds the tasks whose result the server has not confirmed, by requestID.
@@ -183,6 +184,10 @@ func (w *worker) stopHandlers(timeout time.Duration, failed <-chan struct{}) {
 	w.mu.Unlock()
 	<-returned
 }
+
+// acceptingLocked reports whether the worker takes new tasks. It checks the context so that
+// no task starts before run has noticed a cancellation.
+func (w *worker) acceptingLocked() bool { return !w.stopping && w.callerContext.Err() == nil }
 
 // stopped reports whether a stopping worker has nothing left to send or receive.
 func (w *worker) stopped() bool {
@@ -307,7 +312,7 @@ func (w *worker) takeRequests() (requests []*fanfarev1.WorkRequest, last bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	requests, w.outbox = w.outbox, nil
-	if len(requests) > 0 && !w.stopping {
+	if len(requests) > 0 && w.acceptingLocked() {
 		requests[0].Credits, w.credits = uint32(w.freeSlots-w.credits), w.freeSlots
 	}
 	return requests, w.stopping && len(w.claims) == 0
@@ -350,7 +355,7 @@ func (w *worker) handleClaim(task *Task) {
 	w.assignRequestIDLocked(c)
 	w.credits--
 	w.freeSlots--
-	if w.stopping {
+	if !w.acceptingLocked() {
 		w.finishLocked(c, c.releaseRequest())
 		return
 	}

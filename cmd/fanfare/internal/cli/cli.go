@@ -91,6 +91,7 @@ func newProgram(env []string, stdin io.Reader, stdout, stderr io.Writer) *progra
 const (
 	serverGroup  = "server"
 	streamGroup  = "streams"
+	taskGroup    = "tasks"
 	settingGroup = "settings"
 	otherGroup   = "other"
 )
@@ -156,6 +157,7 @@ func (p *program) addCommands(root *cobra.Command) {
 		commands  []*cobra.Command
 	}{
 		{streamGroup, "Publish and subscribe:", []*cobra.Command{p.publishCommand(), p.subscribeCommand(), p.streamsCommand(), p.closeCommand()}},
+		{taskGroup, "Run tasks:", []*cobra.Command{p.workCommand()}},
 		{settingGroup, "Manage retention:", []*cobra.Command{p.policyCommand()}},
 		{serverGroup, "Run a server:", []*cobra.Command{p.serveCommand(), p.edgeCommand(), p.healthCommand(), p.migrateCommand(), p.rotateOriginCommand(), p.benchCommand()}},
 		{otherGroup, "Other commands:", []*cobra.Command{p.tokenCommand(), p.versionCommand()}},

@@ -150,6 +150,9 @@ func TestOutputError_ReportsOutcome(t *testing.T) {
 		{"subscribe c s --count 1 --json", ""},
 		{"streams", ""},
 		{"health", ""},
+		{"work enqueue c g", "; the task was stored with ID 1"},
+		{"work cancel 1", "; task 1 is now canceled"},
+		{"work list", ""},
 		{"close c s", "; the stream was closed"},
 		{"policy set c --backlog 5", "; the policy was changed"},
 	} {

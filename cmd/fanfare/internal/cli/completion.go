@@ -29,6 +29,7 @@ var flagValues = map[string][]cobra.Completion{
 	"color":            {"auto", "always", "never"},
 	"from":             {"oldest", "live"},
 	"content-type":     {"application/json", "text/plain", "application/octet-stream"},
+	"state":            {"waiting", "running", "completed", "dead", "canceled"},
 	"migrate":          {"auto", "off"},
 	"log-level":        {"debug", "info", "warn", "error"},
 	"log-format":       {"text", "json"},

@@ -13,8 +13,9 @@ import (
 const environmentPrefix = "FANFARE_"
 
 // ignoredPrefixes are exempt from the unknown variable warning. Kubernetes sets the
-// first two for a Service named "fanfare", and the tests use the third.
-var ignoredPrefixes = []string{environmentPrefix + "SERVICE_", environmentPrefix + "PORT", environmentPrefix + "TEST_"}
+// first two for a Service named "fanfare", the tests use the third, and fanfare work run
+// sets the fourth for its commands.
+var ignoredPrefixes = []string{environmentPrefix + "SERVICE_", environmentPrefix + "PORT", environmentPrefix + "TEST_", taskEnvPrefix}
 
 // exclusiveFlags lists pairs of mutually exclusive flags.
 var exclusiveFlags = [][2]string{

@@ -99,6 +99,8 @@ var synonyms = map[string]string{
 	"serve":     "daemon run server start",
 	"streams":   "channels list ls topics",
 	"policy":    "policies retention",
+	"work":      "enqueue job jobs queue task tasks",
+	"requeue":   "retry",
 	"health":    "ping ready status",
 	"get":       "show",
 	"set":       "put",

@@ -118,13 +118,18 @@ func (o *publishOptions) buildFrame(cmd *cobra.Command, args []string) (*fanfare
 	return frame, checkFrame(frame)
 }
 
-// fieldFlags maps FrameInput fields to their flags.
+// fieldFlags maps request fields to their flags.
 var fieldFlags = map[string]string{
 	"content_type":      "content-type",
 	"event_type":        "event-type",
 	"headers":           "header",
 	"idempotency_key":   "key",
 	"expected_sequence": "expected",
+	"delay":             "delay",
+	"max_attempts":      "max-attempts",
+	"unique_key":        "unique-key",
+	"lease":             "lease",
+	"state":             "state",
 }
 
 // checkFrame validates the protocol's fixed limits. The payload limit is left to the
@@ -164,7 +169,7 @@ func parseHeaders(entries []string) (map[string]string, error) {
 
 func (p *program) publishOne(ctx context.Context, o *publishOptions, cmd *cobra.Command, frame *fanfarev1.FrameInput) error {
 	var err error
-	if frame.Payload, err = p.loadPayload(ctx, o, cmd); err != nil {
+	if frame.Payload, err = p.loadPayload(ctx, cmd, o.data, o.file); err != nil {
 		return err
 	}
 	err = o.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
@@ -216,12 +221,12 @@ func withPublishOutcome(err error, response *fanfarev1.PublishResponse) error {
 	return fmt.Errorf("%w; the frame was stored at %s", err, position)
 }
 
-func (p *program) loadPayload(ctx context.Context, o *publishOptions, cmd *cobra.Command) ([]byte, error) {
+func (p *program) loadPayload(ctx context.Context, cmd *cobra.Command, data, path string) ([]byte, error) {
 	switch {
 	case cmd.Flags().Changed("data"):
-		return []byte(o.data), nil
+		return []byte(data), nil
 	case cmd.Flags().Changed("file"):
-		file, err := os.Open(o.file)
+		file, err := os.Open(path)
 		if err != nil {
 			return nil, err
 		}
@@ -259,7 +264,7 @@ func interruptible[T any](ctx context.Context, read func() (T, error)) (T, error
 		return r.message, r.err
 	case <-ctx.Done():
 		var zero T
-		return zero, errors.New("interrupted while reading standard input; nothing was published")
+		return zero, errors.New("interrupted while reading standard input; nothing was sent")
 	}
 }
 

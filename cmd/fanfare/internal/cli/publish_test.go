@@ -74,5 +74,5 @@ func TestPublish_InterruptedWhileReading(t *testing.T) {
 	t.Parallel()
 	stdin, writer := io.Pipe()
 	defer writer.Close()
-	newShell(t).withStdin(stdin).start("publish c s").stop().expectError(exitFailed, "nothing was published")
+	newShell(t).withStdin(stdin).start("publish c s").stop().expectError(exitFailed, "nothing was sent")
 }

@@ -1,0 +1,57 @@
+package clientlib_test
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+func TestTask_UnaryCalls(t *testing.T) {
+	t.Parallel()
+	c, ctx := newFixture(t).direct, t.Context()
+	options := clientlib.EnqueueOptions{ContentType: "text/plain", Headers: map[string]string{"a": "b"}, MaxAttempts: 3, UniqueKey: "k"}
+	enqueued, err := c.Enqueue(ctx, "c", "g", []byte("x"), options)
+	require.NoError(t, err)
+	again, err := c.Enqueue(ctx, "c", "g", nil, options)
+	require.NoError(t, err)
+	require.Equal(t, clientlib.Enqueued{ID: enqueued.ID, Duplicate: true}, again)
+
+	first, err := c.Claim(ctx, enqueued.ID, 0)
+	require.NoError(t, err)
+	expires, err := c.Extend(ctx, first.ID, first.LeaseToken, 2*time.Hour)
+	require.NoError(t, err)
+	require.Greater(t, expires.Sub(first.Created), time.Hour)
+	require.NoError(t, c.Fail(ctx, first.ID, first.LeaseToken, errors.New("broken")))
+
+	second, err := c.Claim(ctx, enqueued.ID, 0)
+	require.NoError(t, err)
+	require.Equal(t, &clientlib.Task{
+		ID: enqueued.ID, Channel: "c", Group: "g", Payload: []byte("x"), ContentType: "text/plain", Headers: options.Headers,
+		UniqueKey: "k", Attempt: 2, MaxAttempts: 3, LastError: "broken", Created: first.Created, LeaseToken: second.LeaseToken,
+	}, second)
+	require.ErrorIs(t, c.Complete(ctx, first.ID, first.LeaseToken), clientlib.ErrTaskNotOpen)
+	require.NoError(t, c.Complete(ctx, second.ID, second.LeaseToken))
+}
+
+func (s *fakeServer) Enqueue(ctx context.Context, _ *fanfarev1.EnqueueRequest) (*fanfarev1.EnqueueResponse, error) {
+	_, err := s.Publish(ctx, nil)
+	return &fanfarev1.EnqueueResponse{}, err
+}
+
+func TestEnqueue_RetriesOnlyIfNotStored(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		results := []error{serverError(codes.Unavailable, clientlib.ReasonDraining, 0), plainError(codes.Unavailable), nil}
+		s := &fakeServer{onPublish: func(_ context.Context, attempt int) error { return results[attempt-1] }}
+		_, err := s.client(t).Enqueue(t.Context(), "c", "g", nil, clientlib.EnqueueOptions{UniqueKey: "k"})
+		require.ErrorIs(t, err, clientlib.ErrOutcomeUnknown)
+		require.Len(t, s.frames(), 2)
+	})
+}

@@ -1,0 +1,204 @@
+package clientlib_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"runtime"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+const fakeLease = 30 * time.Second
+
+var (
+	taskNotOpen      = &fanfarev1.Error{Code: int32(codes.FailedPrecondition), Reason: fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN}
+	storeUnavailable = &fanfarev1.Error{Code: int32(codes.Unavailable)}
+)
+
+type workCall struct {
+	fakeCall
+	stream fanfarev1.WorkService_WorkServer
+}
+
+func (s *fakeServer) Work(stream fanfarev1.WorkService_WorkServer) error {
+	call := workCall{s.newCall(stream), stream}
+	s.calls <- call
+	return call.wait()
+}
+
+// workerFixture is a worker with two slots, and the server side of its current RPC.
+type workerFixture struct {
+	workCall
+	server   fakeServer
+	client   *clientlib.Client
+	stop     context.CancelFunc
+	actions  chan func() error // a running handler returns the result of the next action
+	causes   chan error        // why handlers were canceled
+	returned chan error        // the result of Work
+}
+
+// runWorkerTest runs test in virtual time, with a worker that has just started task 1.
+func runWorkerTest(t *testing.T, name string, test func(*testing.T, *workerFixture)) {
+	runSynctest(t, name, func(t *testing.T) {
+		ctx, stop := context.WithCancel(t.Context())
+		f := &workerFixture{stop: stop, actions: make(chan func() error), causes: make(chan error, 2), returned: make(chan error, 1)}
+		f.client = f.server.client(t)
+		go func() {
+			f.returned <- f.client.Work(ctx, "c", "g", f.handle, clientlib.WorkOptions{Concurrency: 2, StopTimeout: fakeLease / 2})
+		}()
+		f.accept(2)
+		f.claim(1)
+		test(t, f)
+	})
+}
+
+func (f *workerFixture) handle(ctx context.Context, _ *clientlib.Task) error {
+	select {
+	case action := <-f.actions:
+		return action()
+	case <-ctx.Done():
+		f.causes <- context.Cause(ctx)
+		return ctx.Err()
+	}
+}
+
+func (f *workerFixture) finish(err error) { f.actions <- func() error { return err } }
+
+func (f *workerFixture) send(response *fanfarev1.WorkResponse) {
+	require.NoError(f.t, f.stream.Send(response))
+	synctest.Wait()
+}
+
+func (f *workerFixture) accept(credits uint32) {
+	f.workCall = accept[workCall](&f.server)
+	f.expect("start", credits)
+	f.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Started{Started: &fanfarev1.WorkStarted{Lease: durationpb.New(fakeLease)}}})
+}
+
+func (f *workerFixture) claim(id int64) {
+	f.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Claim{Claim: &fanfarev1.TaskClaim{Task: &fanfarev1.Task{Id: id}}}})
+}
+
+func (f *workerFixture) answer(request *fanfarev1.WorkRequest, e *fanfarev1.Error) {
+	f.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Result{Result: &fanfarev1.WorkResult{RequestId: request.GetRequestId(), Error: e}}})
+}
+
+// expect asserts the action and credits of the next request.
+func (f *workerFixture) expect(action string, credits uint32) *fanfarev1.WorkRequest {
+	f.t.Helper()
+	request, err := f.stream.Recv()
+	require.NoError(f.t, err)
+	got := strings.ToLower(strings.TrimPrefix(fmt.Sprintf("%T", request.GetAction()), "*fanfarev1.WorkRequest_"))
+	if request.GetFail().GetRelease() {
+		got = "release"
+	}
+	require.Equal(f.t, action, got)
+	require.Equal(f.t, credits, request.GetCredits())
+	return request
+}
+
+func (f *workerFixture) expectEOF() {
+	f.t.Helper()
+	_, err := f.stream.Recv()
+	require.ErrorIs(f.t, err, io.EOF)
+}
+
+func TestWork_Results(t *testing.T) {
+	runWorkerTest(t, "failures", func(t *testing.T, f *workerFixture) {
+		fail := func(action func() error) *fanfarev1.FailRequest {
+			f.actions <- action
+			defer f.claim(1)
+			return f.expect("fail", 1).GetFail()
+		}
+		require.True(t, fail(func() error { return fmt.Errorf("wrapped: %w", clientlib.Permanent(io.EOF)) }).GetPermanent())
+		require.Equal(t, time.Hour, fail(func() error { return clientlib.RetryAfter(io.EOF, time.Hour) }).GetRetryAfter().AsDuration())
+		require.Contains(t, fail(func() error { panic("broken") }).GetError(), "panic: broken")
+		require.Contains(t, fail(func() error { runtime.Goexit(); return nil }).GetError(), "Goexit")
+		require.Less(t, len(fail(func() error { return errors.New("\xff" + strings.Repeat("x", 9000)) }).GetError()), 5000)
+	})
+	runWorkerTest(t, "resent until answered", func(t *testing.T, f *workerFixture) {
+		f.finish(nil)
+		f.answer(f.expect("complete", 1), storeUnavailable)
+		f.expect("complete", 0)
+		f.end(plainError(codes.Unavailable))
+		f.accept(2)
+		f.answer(f.expect("complete", 0), taskNotOpen)
+		f.stop()
+		f.expectEOF()
+		f.end(nil)
+		require.NoError(t, <-f.returned)
+	})
+}
+
+func TestWork_Lease(t *testing.T) {
+	runWorkerTest(t, "survives errors and reconnects", func(t *testing.T, f *workerFixture) {
+		for range 5 {
+			f.answer(f.expect("extend", 0), storeUnavailable)
+			f.expect("extend", 0)
+			f.end(serverError(codes.Unavailable, clientlib.ReasonDraining, fakeLease))
+			f.accept(1)
+			f.answer(f.expect("extend", 0), nil)
+		}
+		require.Empty(t, f.causes)
+	})
+	runWorkerTest(t, "extension rejected", func(t *testing.T, f *workerFixture) {
+		f.answer(f.expect("extend", 0), taskNotOpen)
+		require.Len(t, f.causes, 1)
+		require.ErrorIs(t, <-f.causes, clientlib.ErrLeaseLost)
+		f.expect("fail", 1)
+	})
+	runWorkerTest(t, "expires a lease after the last confirmed request", func(t *testing.T, f *workerFixture) {
+		start := time.Now()
+		request := f.expect("extend", 0)
+		time.Sleep(time.Second)
+		f.answer(request, nil)
+		require.ErrorIs(t, <-f.causes, clientlib.ErrLeaseLost)
+		require.Equal(t, fakeLease/3+fakeLease, time.Since(start))
+	})
+}
+
+func TestWork_Stop(t *testing.T) {
+	runWorkerTest(t, "releases late claims and canceled tasks", func(t *testing.T, f *workerFixture) {
+		f.stop()
+		f.claim(2)
+		f.answer(f.expect("release", 0), nil)
+		f.answer(f.expect("extend", 0), nil)
+		f.expect("release", 0)
+		require.ErrorIs(t, <-f.causes, clientlib.ErrWorkerStopped)
+		require.ErrorIs(t, <-f.returned, clientlib.ErrOutcomeUnknown, "the last release was not answered")
+	})
+	runWorkerTest(t, "releases a claim that arrives after CloseSend", func(t *testing.T, f *workerFixture) {
+		f.stop()
+		f.finish(nil)
+		f.answer(f.expect("complete", 0), nil)
+		f.expectEOF()
+		f.claim(2)
+		f.end(nil)
+		f.accept(0)
+		f.answer(f.expect("release", 0), nil)
+		f.expectEOF()
+		f.end(nil)
+		require.NoError(t, <-f.returned)
+	})
+	runWorkerTest(t, "permanent error", func(t *testing.T, f *workerFixture) {
+		f.end(plainError(codes.PermissionDenied))
+		requireCode(t, <-f.returned, codes.PermissionDenied)
+		require.Len(t, f.causes, 1)
+	})
+	runWorkerTest(t, "client closed", func(t *testing.T, f *workerFixture) {
+		go f.client.Close()
+		f.expect("release", 0)
+		require.ErrorIs(t, <-f.returned, clientlib.ErrClosed)
+	})
+}

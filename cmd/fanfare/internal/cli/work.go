@@ -1,0 +1,335 @@
+package cli
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"math"
+	"os/signal"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+const taskStatePrefix = "TASK_STATE_"
+
+func (p *program) workCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "work",
+		Short: "Enqueue, run and manage tasks",
+		Long: `A task belongs to a channel and a group, and is leased to one worker of that
+group at a time. A failed task is retried with backoff until it runs out of
+attempts and becomes dead. A task may run more than once if its worker dies.`,
+		Example: `  fanfare work enqueue mail senders --data ann@example.com
+  fanfare work run mail senders -- cat
+  fanfare work list mail senders`,
+		// Unknown flags probably belong to a misspelled subcommand, so report that instead.
+		FParseErrWhitelist: cobra.FParseErrWhitelist{UnknownFlags: true},
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if len(args) > 0 {
+				return unknownSubcommand(cmd, args[0])
+			}
+			return usagef("expected a subcommand (%s)", strings.Join(commandNames(cmd), ", "))
+		},
+	}
+	cmd.AddCommand(p.workEnqueueCommand(), p.workRunCommand(), p.workListCommand(), p.workRequeueCommand(), p.workCancelCommand())
+	return cmd
+}
+
+func validateGroupArgs(_ *cobra.Command, args []string) error {
+	if len(args) != 2 {
+		return usagef("expected CHANNEL and GROUP, got %s", pluralize(len(args), "argument"))
+	}
+	return limitToUsageError(backlog.GroupName{Channel: args[0], Group: args[1]}.Validate(), nil)
+}
+
+// enqueueOptions are the flags of fanfare work enqueue.
+type enqueueOptions struct {
+	connection
+	task              backlog.NewTask
+	data, file, delay string
+	headers           []string
+	json              bool
+}
+
+func (p *program) workEnqueueCommand() *cobra.Command {
+	var o enqueueOptions
+	cmd := &cobra.Command{
+		Use:   "enqueue CHANNEL GROUP",
+		Short: "Enqueue a task",
+		Long: `Enqueue a task and print its ID once it is committed. The payload comes from
+--data, --file or standard input.`,
+		Example: `  fanfare work enqueue mail senders --data ann@example.com
+  fanfare work enqueue mail reminders --data ann@example.com --delay 2d --unique-key ann`,
+		Args: validateGroupArgs,
+		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
+			request, err := o.buildRequest(args[0], args[1])
+			if err != nil {
+				return err
+			}
+			if request.Payload, err = p.loadPayload(cmd.Context(), cmd, o.data, o.file); err != nil {
+				return err
+			}
+			return p.enqueue(cmd.Context(), &o, request)
+		}),
+	}
+	o.addFlags(cmd)
+	o.addTimeoutFlag(cmd, defaultTimeout, "request timeout")
+	f := cmd.Flags()
+	f.StringVar(&o.data, "data", "", "use this text as the payload")
+	f.StringVar(&o.file, "file", "", "read the payload from `PATH`")
+	f.StringVar(&o.task.ContentType, "content-type", "", "media type of the payload, such as application/json")
+	f.StringArrayVar(&o.headers, "header", nil, "add the header `NAME=VALUE` (repeatable)")
+	f.StringVar(&o.delay, "delay", "", "postpone the first attempt by `DURATION`, up to 365d")
+	f.IntVar(&o.task.MaxAttempts, "max-attempts", backlog.DefaultMaxAttempts, "number of attempts before the task becomes dead, up to 1000")
+	f.StringVar(&o.task.UniqueKey, "unique-key", "", "if a waiting or running task of the group has this `KEY`, store nothing and print its ID")
+	f.BoolVar(&o.json, "json", false, "print the result as a JSON object")
+	return cmd
+}
+
+// buildRequest builds the request from the flags, without its payload.
+func (o *enqueueOptions) buildRequest(channel, group string) (_ *fanfarev1.EnqueueRequest, err error) {
+	t := o.task
+	t.Group = backlog.GroupName{Channel: channel, Group: group}
+	if t.Headers, err = parseHeaders(o.headers); err != nil {
+		return nil, err
+	}
+	if t.Delay, err = parseDuration(cmp.Or(o.delay, "0s")); err != nil {
+		return nil, usagef("--delay must be a duration from 0s to 365d, such as 30s, 5m or 7d, got %q", o.delay)
+	}
+	if t.MaxAttempts == 0 {
+		return nil, usagef("--max-attempts must be 1 to %d, got 0", backlog.MaxAttempts)
+	}
+	return &fanfarev1.EnqueueRequest{
+		Channel: channel, Group: group, ContentType: t.ContentType, Headers: t.Headers,
+		Delay: durationpb.New(t.Delay), MaxAttempts: uint32(t.MaxAttempts), UniqueKey: t.UniqueKey,
+	}, limitToUsageError(t.Validate(math.MaxInt), fieldFlags)
+}
+
+func (p *program) enqueue(ctx context.Context, o *enqueueOptions, request *fanfarev1.EnqueueRequest) error {
+	var response *fanfarev1.EnqueueResponse
+	err := o.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
+		response, err = fanfarev1.NewWorkServiceClient(conn).Enqueue(ctx, request)
+		return err
+	})
+	if err != nil {
+		return withRetryAdvice(err, "the task may have been stored; check fanfare work list before retrying")
+	}
+	signal.Ignore(syscall.SIGPIPE) // survive a closed output pipe to report the ID
+	if o.json {
+		err = p.display(p.stdout).JSONEncoder(p.stdout).Encode(map[string]any{"id": response.GetTaskId(), "duplicate": response.GetDuplicate()})
+	} else {
+		_, err = fmt.Fprintln(p.stdout, response.GetTaskId())
+	}
+	if err != nil {
+		return fmt.Errorf("%w; the task was stored with ID %d", &outputError{err}, response.GetTaskId())
+	}
+	if response.GetDuplicate() && !o.json {
+		fmt.Fprintln(p.stderr, "duplicate key: nothing was stored; the ID is that of the existing task")
+	}
+	return nil
+}
+
+func (p *program) workListCommand() *cobra.Command {
+	var c connection
+	var state string
+	var asJSON bool
+	cmd := &cobra.Command{
+		Use:   "list [CHANNEL [GROUP]]",
+		Short: "List tasks",
+		Long: `List tasks in ID order. DUE is when a waiting task can run or a running task's
+lease expires. The table truncates long names and errors; --json prints them in
+full, with the payload.`,
+		Example: `  fanfare work list
+  fanfare work list mail senders --state dead --json`,
+		Args: cobra.MaximumNArgs(2),
+		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
+			args = append(args, "", "")
+			filter := backlog.TaskFilter{Channel: args[0], Group: args[1], State: backlog.TaskState(state), Limit: backlog.MaxListedTasks}
+			if err := limitToUsageError(filter.Validate(), fieldFlags); err != nil {
+				return err
+			}
+			out := bufio.NewWriter(p.stdout)
+			return cmp.Or(c.listTasks(cmd.Context(), filter, newTaskLister(out, p.display(p.stdout), asJSON)), flush(out))
+		}),
+	}
+	c.addFlags(cmd)
+	c.addTimeoutFlag(cmd, defaultTimeout, "timeout for each page of results")
+	cmd.Flags().StringVar(&state, "state", "", "list only tasks in this `STATE`: waiting, running, completed, dead or canceled")
+	cmd.Flags().BoolVar(&asJSON, "json", false, "print one JSON object per task")
+	return cmd
+}
+
+// listTasks calls list with each page of tasks.
+func (c *connection) listTasks(ctx context.Context, filter backlog.TaskFilter, list func([]*fanfarev1.Task) error) error {
+	request := &fanfarev1.ListTasksRequest{
+		Channel: filter.Channel, Group: filter.Group, PageSize: uint32(filter.Limit),
+		State: fanfarev1.TaskState(fanfarev1.TaskState_value[taskStatePrefix+strings.ToUpper(string(filter.State))]),
+	}
+	for {
+		var page *fanfarev1.ListTasksResponse
+		err := c.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
+			page, err = fanfarev1.NewWorkServiceClient(conn).ListTasks(ctx, request)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		if err := list(page.GetTasks()); err != nil {
+			return &outputError{err}
+		}
+		if request.PageToken = page.GetNextPageToken(); request.PageToken == "" {
+			return nil
+		}
+	}
+}
+
+// newTaskLister returns a function that prints one page as JSON lines or table rows.
+func newTaskLister(out io.Writer, d term.Display, asJSON bool) func([]*fanfarev1.Task) error {
+	if asJSON {
+		lines := d.JSONEncoder(out)
+		return func(page []*fanfarev1.Task) error {
+			for _, task := range page {
+				if err := lines.Encode(newTaskJSON(task)); err != nil {
+					return err
+				}
+			}
+			return nil
+		}
+	}
+	t := term.NewTable(out, d, term.Column{Title: "ID", Numeric: true}, term.Column{Title: "CHANNEL"}, term.Column{Title: "GROUP"},
+		term.Column{Title: "STATE"}, term.Column{Title: "ATTEMPTS", Numeric: true}, term.Column{Title: "DUE"}, term.Column{Title: "ERROR"})
+	return func(page []*fanfarev1.Task) error {
+		for _, task := range page {
+			t.Row(taskCells(task, d)...)
+		}
+		return t.Flush()
+	}
+}
+
+var taskStateStyles = map[string]term.Style{"running": term.Success, "completed": term.Dim, "dead": term.Error, "canceled": term.Dim}
+
+func taskState(t *fanfarev1.Task) string {
+	return strings.ToLower(strings.TrimPrefix(t.GetState().String(), taskStatePrefix))
+}
+
+func taskCells(t *fanfarev1.Task, d term.Display) []term.Cell {
+	due := "-"
+	if t.GetFinished() == nil {
+		due = t.GetDue().AsTime().Format(time.RFC3339)
+	}
+	return []term.Cell{
+		{Text: fmt.Sprint(t.GetId())},
+		{Text: truncate(d.Escape(t.GetChannel()))},
+		{Text: truncate(d.Escape(t.GetGroup()))},
+		{Text: taskState(t), Style: taskStateStyles[taskState(t)]},
+		{Text: fmt.Sprintf("%d/%d", t.GetAttempt(), t.GetMaxAttempts())},
+		{Text: due, Style: term.Dim},
+		{Text: cmp.Or(truncate(d.Escape(oneLine(t.GetLastError()))), "-")},
+	}
+}
+
+// taskJSON is one line of work list --json.
+type taskJSON struct {
+	ID          int64             `json:"id"`
+	Channel     string            `json:"channel"`
+	Group       string            `json:"group"`
+	State       string            `json:"state"`
+	Attempt     uint32            `json:"attempt"`
+	MaxAttempts uint32            `json:"max_attempts"`
+	LastError   string            `json:"last_error,omitempty"`
+	Data        *string           `json:"data,omitempty"`
+	DataBase64  []byte            `json:"data_base64,omitempty"`
+	ContentType string            `json:"content_type,omitempty"`
+	Headers     map[string]string `json:"headers,omitempty"`
+	UniqueKey   string            `json:"unique_key,omitempty"`
+	Created     time.Time         `json:"created"`
+	Due         time.Time         `json:"due,omitzero"`
+	Finished    time.Time         `json:"finished,omitzero"`
+}
+
+func newTaskJSON(t *fanfarev1.Task) taskJSON {
+	object := taskJSON{
+		ID: t.GetId(), Channel: t.GetChannel(), Group: t.GetGroup(), State: taskState(t),
+		Attempt: t.GetAttempt(), MaxAttempts: t.GetMaxAttempts(), LastError: t.GetLastError(),
+		ContentType: t.GetContentType(), Headers: t.GetHeaders(), UniqueKey: t.GetUniqueKey(), Created: t.GetCreated().AsTime(),
+	}
+	if utf8.Valid(t.GetPayload()) {
+		object.Data = new(string(t.GetPayload()))
+	} else {
+		object.DataBase64 = t.GetPayload()
+	}
+	if t.GetFinished() == nil {
+		object.Due = t.GetDue().AsTime()
+	} else {
+		object.Finished = t.GetFinished().AsTime()
+	}
+	return object
+}
+
+func (p *program) workRequeueCommand() *cobra.Command {
+	return p.taskUpdateCommand(&cobra.Command{
+		Use:     "requeue ID",
+		Short:   "Run a dead or canceled task again",
+		Long:    "Make a dead or canceled task due now, reset its attempt count and print it.",
+		Example: "  fanfare work requeue 17",
+	}, func(ctx context.Context, client fanfarev1.WorkServiceClient, id int64) (*fanfarev1.Task, error) {
+		response, err := client.Requeue(ctx, &fanfarev1.RequeueRequest{TaskId: id})
+		return response.GetTask(), err
+	})
+}
+
+func (p *program) workCancelCommand() *cobra.Command {
+	return p.taskUpdateCommand(&cobra.Command{
+		Use:   "cancel ID",
+		Short: "Cancel a task",
+		Long: `Cancel a waiting, running or dead task and print it. A running task is stopped
+when its worker next extends the lease. Canceling twice is not an error.`,
+		Example: "  fanfare work cancel 17",
+	}, func(ctx context.Context, client fanfarev1.WorkServiceClient, id int64) (*fanfarev1.Task, error) {
+		response, err := client.Cancel(ctx, &fanfarev1.CancelRequest{TaskId: id})
+		return response.GetTask(), err
+	})
+}
+
+// taskUpdateCommand sets up cmd to call update with its ID argument and print the task.
+func (p *program) taskUpdateCommand(cmd *cobra.Command, update func(context.Context, fanfarev1.WorkServiceClient, int64) (*fanfarev1.Task, error)) *cobra.Command {
+	var c connection
+	c.addFlags(cmd)
+	c.addTimeoutFlag(cmd, defaultTimeout, "request timeout")
+	asJSON := cmd.Flags().Bool("json", false, "print the task as a JSON object")
+	cmd.RunE = markRunErrors(func(cmd *cobra.Command, args []string) error {
+		if len(args) != 1 {
+			return usagef("expected one task ID, got %s", pluralize(len(args), "argument"))
+		}
+		id, err := strconv.ParseInt(args[0], 10, 64)
+		if err != nil || id < 1 {
+			return usagef("task ID must be a positive 64-bit integer, got %q", args[0])
+		}
+		var task *fanfarev1.Task
+		err = c.call(cmd.Context(), func(ctx context.Context, conn *grpc.ClientConn) (err error) {
+			task, err = update(ctx, fanfarev1.NewWorkServiceClient(conn), id)
+			return err
+		})
+		if err != nil {
+			return withRetryAdvice(err, "the task may have been changed; check fanfare work list")
+		}
+		if err := newTaskLister(p.stdout, p.display(p.stdout), *asJSON)([]*fanfarev1.Task{task}); err != nil {
+			return fmt.Errorf("%w; task %d is now %s", &outputError{err}, id, taskState(task))
+		}
+		return nil
+	})
+	return cmd
+}

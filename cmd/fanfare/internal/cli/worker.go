@@ -1,0 +1,197 @@
+package cli
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"os/exec"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	healthgrpc "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/clientlib"
+)
+
+const (
+	taskEnvPrefix = environmentPrefix + "TASK_"
+	// killDelay is how long a canceled command has between SIGTERM and SIGKILL.
+	killDelay = 5 * time.Second
+	// stderrTailBytes is how much of a failed command's standard error is stored.
+	stderrTailBytes = 1 << 10
+)
+
+var errCommandStart = errors.New("cannot start the command")
+
+// workerOptions are the flags of fanfare work run.
+type workerOptions struct {
+	connection
+	clientlib.WorkOptions
+	json bool
+}
+
+func (p *program) workRunCommand() *cobra.Command {
+	var o workerOptions
+	cmd := &cobra.Command{
+		Use:   "run CHANNEL GROUP [flags] -- COMMAND [ARG...]",
+		Short: "Run a command for each task",
+		Long: `Run COMMAND once per task, with the payload on standard input. Its output is
+passed through. Exit status 0 completes the task. Any other status fails the
+attempt and stores the last 1 KiB of standard error as the task's error.
+
+The command inherits the environment, with these additions:
+
+  FANFARE_TASK_ID            FANFARE_TASK_ATTEMPT (starts at 1)
+  FANFARE_TASK_CHANNEL       FANFARE_TASK_MAX_ATTEMPTS
+  FANFARE_TASK_GROUP         FANFARE_TASK_CONTENT_TYPE
+  FANFARE_TASK_UNIQUE_KEY    FANFARE_TASK_HEADERS (a JSON object)
+  FANFARE_TASK_LEASE_TOKEN
+
+The worker extends leases and reconnects automatically. If a lease is lost or the
+task is canceled, the command's process group gets SIGTERM, then SIGKILL within
+5s. Background processes in the group are killed when the task ends. On Windows,
+only the command itself is killed.
+
+On Ctrl-C or SIGTERM, the worker takes no new tasks and waits for running
+commands. After --stop-timeout it stops them and releases their tasks. A second
+signal exits at once, and the tasks run again when their leases expire.`,
+		Example: `  fanfare work run mail senders -- cat
+  fanfare work run mail senders --concurrency 4 -- sh -c 'echo "task $FANFARE_TASK_ID: $(cat)"'`,
+		Args: func(cmd *cobra.Command, args []string) error {
+			dash := cmd.ArgsLenAtDash()
+			if dash < 0 || dash == len(args) {
+				return usagef("expected CHANNEL GROUP -- COMMAND [ARG...]")
+			}
+			return validateGroupArgs(cmd, args[:dash])
+		},
+		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
+			if err := o.validate(); err != nil {
+				return err
+			}
+			if _, err := exec.LookPath(args[2]); err != nil {
+				return fmt.Errorf("%w: %w", errCommandStart, err)
+			}
+			if err := o.checkReachable(cmd.Context()); err != nil {
+				return err
+			}
+			return p.runWorker(cmd.Context(), &o, args[0], args[1], args[2:])
+		}),
+	}
+	o.addFlags(cmd)
+	o.addTimeoutFlag(cmd, defaultTimeout, "timeout for the first connection")
+	f := cmd.Flags()
+	f.IntVar(&o.Concurrency, "concurrency", 1, "run up to `N` commands at once")
+	f.DurationVar(&o.Lease, "lease", backlog.DefaultLease, "how long a task stays claimed after its worker dies, from 100ms to 24h")
+	f.DurationVar(&o.StopTimeout, "stop-timeout", clientlib.DefaultStopTimeout, "how long to wait for running commands after a signal; 0 stops them at once")
+	f.BoolVar(&o.json, "json", false, "write the worker's log to standard error as JSON lines")
+	return cmd
+}
+
+func (o *workerOptions) validate() error {
+	if o.Concurrency < 1 || o.Concurrency > clientlib.MaxConcurrency {
+		return usagef("--concurrency must be 1 to %d, got %d", clientlib.MaxConcurrency, o.Concurrency)
+	}
+	if o.StopTimeout < 0 {
+		return usagef("--stop-timeout must not be negative")
+	}
+	return limitToUsageError(backlog.ValidateLease(o.Lease), fieldFlags)
+}
+
+// checkReachable reports a wrong --server, which a worker would otherwise retry forever.
+func (c *connection) checkReachable(ctx context.Context) error {
+	return c.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
+		_, err := healthgrpc.NewHealthClient(conn).Check(ctx, &healthgrpc.HealthCheckRequest{})
+		if code := status.Code(err); code == codes.Unavailable || code == codes.DeadlineExceeded {
+			return err
+		}
+		return nil // a proxy need not forward health checks
+	})
+}
+
+func (p *program) runWorker(ctx context.Context, o *workerOptions, channel, group string, command []string) error {
+	conn, err := o.dialWith() // no credentials here: clientlib sends and renews the token
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	logger := slog.New(slog.NewTextHandler(p.stderr, nil))
+	if o.json {
+		logger = slog.New(slog.NewJSONHandler(p.stderr, nil))
+	}
+	client := clientlib.New(conn, clientlib.WithTokenSource(o.token.source()), clientlib.WithLogger(logger))
+	defer client.Close()
+	ctx, stop := context.WithCancelCause(ctx)
+	defer stop(nil)
+	defer context.AfterFunc(ctx, func() {
+		logger.Info("stopping after running commands finish; press Ctrl-C again to exit now", "timeout", o.StopTimeout.String())
+	})()
+
+	options := o.WorkOptions
+	options.StopTimeout = cmp.Or(o.StopTimeout, -1) // to clientlib, zero means the default
+	err = client.Work(ctx, channel, group, func(ctx context.Context, task *clientlib.Task) error {
+		err := p.runTask(ctx, command, task)
+		if errors.Is(err, errCommandStart) {
+			stop(err) // continuing would use up the attempts of every task
+		}
+		return err
+	}, options)
+	if cause := context.Cause(ctx); errors.Is(cause, errCommandStart) {
+		return cause
+	}
+	return o.explainError(ctx, err)
+}
+
+func (p *program) runTask(ctx context.Context, command []string, task *clientlib.Task) error {
+	var tail tailWriter
+	cmd := exec.CommandContext(ctx, command[0], command[1:]...)
+	cmd.Stdin, cmd.Stdout, cmd.Stderr = bytes.NewReader(task.Payload), p.stdout, io.MultiWriter(&tail, p.stderr)
+	cmd.Env, cmd.WaitDelay = p.taskEnvironment(task), killDelay
+	defer useProcessGroup(cmd)()
+	if err := cmd.Start(); err != nil {
+		return cmp.Or(ctx.Err(), fmt.Errorf("%w: %w", errCommandStart, err))
+	}
+	err := cmd.Wait()
+	if cmd.ProcessState != nil && cmd.ProcessState.Success() && !errors.Is(err, context.Canceled) {
+		return nil // even if a background process kept a pipe open
+	}
+	if text := bytes.TrimSpace(tail); len(text) > 0 {
+		return fmt.Errorf("%w: %s", err, text)
+	}
+	return err
+}
+
+func (p *program) taskEnvironment(task *clientlib.Task) (env []string) {
+	for name, value := range p.env {
+		env = append(env, name+"="+value)
+	}
+	headers := []byte("{}")
+	if len(task.Headers) > 0 {
+		headers, _ = json.Marshal(task.Headers) // cannot fail for strings
+	}
+	for name, value := range map[string]any{
+		"ID": task.ID, "CHANNEL": task.Channel, "GROUP": task.Group, "LEASE_TOKEN": task.LeaseToken,
+		"ATTEMPT": task.Attempt, "MAX_ATTEMPTS": task.MaxAttempts,
+		"CONTENT_TYPE": task.ContentType, "HEADERS": string(headers), "UNIQUE_KEY": task.UniqueKey,
+	} {
+		env = append(env, fmt.Sprintf("%s%s=%v", taskEnvPrefix, name, value))
+	}
+	return env
+}
+
+// tailWriter keeps the last stderrTailBytes written to it.
+type tailWriter []byte
+
+func (w *tailWriter) Write(p []byte) (int, error) {
+	*w = append(*w, p...)
+	*w = (*w)[max(0, len(*w)-stderrTailBytes):]
+	return len(p), nil
+}

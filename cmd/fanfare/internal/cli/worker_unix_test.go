@@ -1,0 +1,71 @@
+//go:build unix
+
+package cli
+
+import (
+	"bufio"
+	"io"
+	"os"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestWorkRun_ReportsResultsAndStopsGracefully(t *testing.T) {
+	t.Parallel()
+	s := startServer(t)
+	s.mustRun("work enqueue c g --max-attempts 1 --data", "echo broken >&2; exit 3")
+	s.mustRun("work enqueue c g --header a=b --data",
+		`echo $FANFARE_TASK_ID $FANFARE_TASK_ATTEMPT $FANFARE_TASK_HEADERS; while [ -e "$GATE" ]; do sleep 0.02; done`)
+	s.mustRun("work enqueue c g")
+	gate := tempFile(t, "")
+	worker := s.withEnv("GATE=" + gate).start("work run c g -- sh")
+	worker.await(`^2 1 {"a":"b"}\n`)
+	worker.interrupt()
+	worker.await("stopping")
+	require.NoError(t, os.Remove(gate))
+	worker.wait().expect(exitOK, "broken\n")
+
+	tasks := decodeLines(t, s.mustRun("work list --json"))
+	require.Equal(t, []any{"dead", "completed", "waiting"}, fieldValues(tasks, "state"))
+	require.Equal(t, "exit status 3: broken", tasks[0]["last_error"])
+}
+
+func TestWorkRun_CancellationKillsProcessGroup(t *testing.T) {
+	t.Parallel()
+	sh := startServer(t).shell
+	sh.mustRun("work enqueue c g")
+	r, w, err := os.Pipe()
+	require.NoError(t, err)
+	defer r.Close()
+	require.NoError(t, r.SetReadDeadline(time.Now().Add(testenv.Timeout)))
+	piped := sh
+	piped.stdout = w
+	worker := piped.start("work run c g --stop-timeout 0 -- sh -c", `trap 'exit 0' TERM; (trap '' TERM; echo; exec sleep 600) 2>&- & wait`)
+	_, err = bufio.NewReader(r).ReadByte()
+	require.NoError(t, err)
+	worker.stop().expect(exitOK)
+
+	require.NoError(t, w.Close())
+	_, err = io.ReadAll(r)
+	require.NoError(t, err, "a descendant still holds the pipe")
+	require.Subset(t, decodeLines(t, sh.mustRun("work list --json"))[0], object{"state": "waiting", "attempt": 0.0})
+}
+
+func TestWorkRun_StartupErrors(t *testing.T) {
+	t.Parallel()
+	s := startServer(t)
+	s.mustRun("work enqueue c g")
+	s.mustRun("work enqueue c g")
+	s.withServer(deadAddress).run("work run c g -- cat").expectError(exitFailed, "cannot connect")
+	s.run("work run c g -- no-such-command").expectError(exitFailed, "no-such-command")
+
+	// A missing interpreter is detected only by starting the script, which uses one attempt.
+	script := tempFile(t, "#!/no/such/interpreter\n")
+	require.NoError(t, os.Chmod(script, 0o700))
+	s.run("work run c g --", script).expect(exitFailed, "cannot start")
+	require.Equal(t, []any{1.0, 0.0}, fieldValues(decodeLines(t, s.mustRun("work list --json")), "attempt"))
+}
