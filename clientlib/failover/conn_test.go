@@ -193,6 +193,25 @@ func TestConn_AckTimeoutCancelsUnaryCalls(t *testing.T) {
 	w.subscribe(nil).requirePayloads("b")
 }
 
+func TestConn_AckTimeoutMovesTaskWorker(t *testing.T) {
+	fx := newFixture(t)
+	fx.startHungHub(nil)
+	w := fx.newWorker(failover.Config{AckTimeout: 100 * time.Millisecond})
+	start := func() error {
+		stream, err := fanfarev1.NewWorkServiceClient(w).Work(t.Context())
+		if err != nil {
+			return err
+		}
+		// Recv reports the error of a failed Send.
+		_ = stream.Send(&fanfarev1.WorkRequest{Action: &fanfarev1.WorkRequest_Start{Start: &fanfarev1.WorkStart{Channel: "jobs", Group: "emails"}}})
+		_, err = stream.Recv()
+		return err
+	}
+	requireCode(t, start(), codes.Unavailable)
+	w.requireFailover(failover.NotAcknowledged)
+	require.NoError(t, start())
+}
+
 func TestConn_AckTimeoutInSession(t *testing.T) {
 	fx := newFixture(t)
 	fx.startHungHub(nil)
