@@ -274,9 +274,13 @@ func freePort() (int, error) {
 		if _, used := usedPorts.LoadOrStore(port, true); used {
 			continue
 		}
-		if l, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", port)); err == nil {
-			return port, l.Close()
+		// Probe by connecting. A listener could outlive its Close, because a child process
+		// that another test is starting holds a copy of the socket until it calls exec.
+		conn, err := net.Dial("tcp", fmt.Sprint("127.0.0.1:", port))
+		if err != nil {
+			return port, nil
 		}
+		_ = conn.Close()
 	}
 	return 0, errors.New("no free loopback port")
 }
