@@ -18,7 +18,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
-// call is one call of a SQL function on the stream ("c", "s").
+// call is one call of a SQL function on the stream or group ("c", "s").
 type call struct {
 	function string // a batch function receives arrays of one element
 	kind     string // the payload's type in the driver's language: text, json or bytes
@@ -29,6 +29,8 @@ type call struct {
 // driver runs the calls through a SQL driver with its default settings and returns "ok"
 // or an error for each.
 type driver func(t *testing.T, url string, calls []call) []string
+
+const takeTaskSQL = `delete from fanfare.tasks where id = (select min(id) from fanfare.tasks) returning payload, content_type`
 
 func TestDrivers_PayloadsArriveUnchanged(t *testing.T) {
 	t.Parallel()
@@ -46,13 +48,19 @@ func TestDrivers_PayloadsArriveUnchanged(t *testing.T) {
 			sub := subscribe(t, client, clientlib.Stream{Channel: "c", Scope: "s"})
 			results := run(t, url, calls)
 			require.Len(t, results, len(calls))
+			conn := pgtest.Dial(t, url)
 			for i, c := range calls {
 				label := fmt.Sprintf("%s(%s %.40q)", c.function, c.kind, c.payload)
 				if results[i] != "ok" {
 					assert.True(t, c.mayFail, "%s: %s", label, results[i])
 					continue
 				}
-				frame := next[*clientlib.Frame](t, sub)
+				frame := &clientlib.Frame{}
+				if strings.HasPrefix(c.function, "enqueue") {
+					require.NoError(t, conn.QueryRow(t.Context(), takeTaskSQL).Scan(&frame.Payload, &frame.ContentType), label)
+				} else {
+					frame = next[*clientlib.Frame](t, sub)
+				}
 				if c.kind == "json" {
 					assert.JSONEq(t, c.payload, string(frame.Payload), label)
 					assert.Equal(t, "application/json", frame.ContentType, label)
@@ -78,12 +86,13 @@ func payloadCalls() []call {
 		}
 	}
 	add("publish", "bytes", true, `\074`, "a\x00b", "\xff")
-	for _, function := range []string{"publish", "publish_ephemeral", "publish_batch"} {
+	for _, function := range []string{"publish", "publish_ephemeral", "publish_batch", "enqueue"} {
 		add(function, "text", true, "a\x00b")
 		add(function, "text", false, texts...)
 		add(function+"_bytes", "bytes", false, append(texts, string(everyByte))...)
 	}
 	add("publish_json", "json", false, documents...)
+	add("enqueue_json", "json", false, documents...)
 	return calls
 }
 

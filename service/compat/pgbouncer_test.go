@@ -15,7 +15,9 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
@@ -57,6 +59,7 @@ func TestPgBouncer_DocumentedSetups(t *testing.T) {
 					}
 					urls := strings.NewReplacer("DIRECT", direct, "POOLER", startPgBouncer(t, version, tt.mode, direct))
 					requireDeliveryAndReplay(t, strings.Fields(urls.Replace(tt.flags+" --backlog 1000000")), tt.name != "poll")
+					requireTaskRoundTrip(t, urls.Replace(strings.Fields(tt.flags)[1]))
 				})
 			}
 		}
@@ -87,6 +90,31 @@ func requireDeliveryAndReplay(t *testing.T, flags []string, withTraffic bool) {
 			traffic.Finish()
 		}
 		require.NotContains(t, server.Log(), "SQLSTATE")
+	}
+}
+
+func requireTaskRoundTrip(t *testing.T, url string) {
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	store, err := pgbacklog.Open(ctx, pgbacklog.Config{URL: url})
+	require.NoError(t, err)
+	t.Cleanup(store.Close)
+	var running errgroup.Group
+	running.Go(func() error { return store.Run(ctx) })
+	t.Cleanup(func() { require.NoError(t, running.Wait()) })
+
+	task := backlog.NewTask{Group: backlog.GroupName{Channel: "é", Group: "NULL"}, Payload: []byte("\x00\xff"), UniqueKey: "k"}
+	for range 3 {
+		_, err := store.Enqueue(ctx, task)
+		require.NoError(t, err)
+		claims, _, err := store.ClaimTasks(ctx, task.Group, 10, time.Hour)
+		require.NoError(t, err)
+		require.Len(t, claims, 1)
+		require.Equal(t, task.Payload, claims[0].Payload)
+		done := make(chan error, 1)
+		update := backlog.ClaimUpdate{ID: claims[0].ID, Group: task.Group, LeaseToken: claims[0].LeaseToken, Action: backlog.ActionComplete}
+		store.UpdateClaim(ctx, update, func(_ backlog.ClaimResult, err error) { done <- err })
+		require.NoError(t, <-done)
 	}
 }
 
