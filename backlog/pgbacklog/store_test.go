@@ -494,6 +494,9 @@ func TestStore_Conformance(t *testing.T) {
 		Age: func(t *testing.T, s backlog.Store, stream backlog.StreamName, d time.Duration) {
 			s.(*testStore).backdate(t, stream, d)
 		},
+		AgeTasks: func(t *testing.T, s backlog.Store, d time.Duration) {
+			s.(*testStore).execute(t, `update fanfare.tasks set created = created - $1::interval, due = due - $1, finished = finished - $1`, d)
+		},
 		SetHead: func(t *testing.T, s backlog.Store, stream backlog.StreamName, sequence uint64) {
 			s.(*testStore).execute(t, `
 				with s as (update fanfare.streams set head = $3, floor = $3, floor_origin = head_origin, stored_bytes = 0
@@ -506,5 +509,6 @@ func TestStore_Conformance(t *testing.T) {
 		},
 	}
 	backlogtest.Run(t, open, hooks)
+	backlogtest.RunTasks(t, open, hooks)
 	backlogtest.RunEphemeral(t, open, hooks)
 }
