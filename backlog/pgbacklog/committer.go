@@ -11,6 +11,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
 )
 
 // committerConfig holds a committer's limits. Zero values select the defaults.
@@ -56,6 +57,11 @@ func (c committerConfig) withDefaults() committerConfig {
 	return c
 }
 
+// queueShare returns 1/n of the queue's capacity.
+func (c *committerConfig) queueShare(n int) commitqueue.Size {
+	return commitqueue.Size{Count: c.MaxQueuedFrames / n, Bytes: c.MaxQueuedBytes / int64(n)}
+}
+
 // A committer implements group commit: it publishes many frames per transaction.
 //
 // PostgreSQL serializes commits that NOTIFY, including their WAL flush, so one
@@ -98,16 +104,15 @@ type committer struct {
 	// because one open set_policy transaction blocks all policy changes.
 	policySlot slots
 
-	// mu guards the fields below and the queue state of all items. Code that holds it
-	// must neither block nor run callbacks.
-	mu         sync.Mutex
-	batchWork  sync.Cond // signaled when the shared queue has items, and on stop
-	laneWork   sync.Cond // signaled when a lane is ready, and on stop
-	stopped    bool
-	queued     usage // capacity used by all unfinished items
-	inLanes    usage // capacity used by items in lanes
-	operations usage // capacity used by operations
-	shared     queue // items of streams that have no lane
+	// items bounds and cancels all unfinished items. Its Waiting list is the shared queue.
+	items *commitqueue.Queue[*item]
+	// mu is the lock of items, and also guards the fields below. Code that holds it must
+	// neither block nor run callbacks.
+	mu         *sync.Mutex
+	laneWork   sync.Cond        // signaled when a lane is ready, and on stop
+	inLanes    commitqueue.Size // capacity used by items in lanes
+	operations commitqueue.Size // capacity used by operations
+	shared     queue            // items of streams that have no lane
 	// inFlight holds the shared queue's current batch until its retries are requeued.
 	inFlight []*item
 	lanes    map[backlog.StreamName]*lane
@@ -115,21 +120,6 @@ type committer struct {
 	ready []*lane
 	// lockedUntil caches streams recently found locked, with the entry's expiry time.
 	lockedUntil map[backlog.StreamName]time.Time
-}
-
-// usage is the queue capacity that a set of items occupies.
-type usage struct {
-	frames int
-	bytes  int64
-}
-
-func (l *usage) add(it *item)    { l.frames++; l.bytes += it.size }
-func (l *usage) remove(it *item) { l.frames--; l.bytes -= it.size }
-
-// fits reports whether the item can be added within the limits. The first item always
-// fits.
-func (l usage) fits(it *item, frames int, bytes int64) bool {
-	return l.frames == 0 || l.frames < frames && l.bytes+it.size <= bytes
 }
 
 func newCommitter(pool *pgxpool.Pool, cfg committerConfig, logger *slog.Logger) *committer {
@@ -148,12 +138,14 @@ func newCommitter(pool *pgxpool.Pool, cfg committerConfig, logger *slog.Logger) 
 		firstLockedSQL: "select " + schema + firstLockedCall,
 		operationSlots: make(slots, cfg.BatchConns),
 		policySlot:     make(slots, policyConns),
+		items:          commitqueue.New[*item](cfg.queueShare(1)),
 		lanes:          make(map[backlog.StreamName]*lane),
 		lockedUntil:    make(map[backlog.StreamName]time.Time),
 	}
 	c.runTx = c.runPublish
-	c.batchWork.L = &c.mu
-	c.laneWork.L = &c.mu
+	c.items.Route, c.items.OnRelease = c.routeLocked, c.releaseSharesLocked
+	c.mu, c.shared.waiting = &c.items.Mutex, &c.items.Waiting
+	c.laneWork.L = c.mu
 	return c
 }
 
@@ -176,151 +168,61 @@ func (c *committer) run(ctx context.Context) error {
 
 // stop rejects new items and fails the queued ones.
 func (c *committer) stop() {
+	c.items.Stop()
 	var completed completions
 	c.mu.Lock()
-	c.stopped = true
-	c.failWaitingLocked(&completed, &c.shared, backlog.ErrUnavailable, true)
 	for _, l := range c.lanes {
 		c.failWaitingLocked(&completed, &l.queue, backlog.ErrUnavailable, true)
 	}
-	c.batchWork.Broadcast()
 	c.laneWork.Broadcast()
 	c.mu.Unlock()
-	completed.deliver()
+	completed.Deliver()
 }
 
 // submit queues one publication; see backlog.Store.
 func (c *committer) submit(ctx context.Context, p backlog.Publication, done func(backlog.Outcome, error)) {
-	if err := ctx.Err(); err != nil {
-		done(backlog.Outcome{}, err)
-		return
-	}
 	it := newItem(p, done)
 	it.deadline, _ = ctx.Deadline()
-	if ctx.Done() != nil {
-		// cancelItem may run before the item is queued; see itemNew.
-		it.ctxErr, it.stopAfterFunc = ctx.Err, context.AfterFunc(ctx, func() { c.cancelItem(it, ctx.Err()) })
-	}
-	c.mu.Lock()
-	err := c.enqueueLocked(it)
-	c.mu.Unlock()
-	if err != nil {
-		it.err = err
-		completions{it}.deliver()
-	}
+	c.items.Submit(ctx, it)
 }
 
-// enqueueLocked appends a new item to its stream's lane, or else to the shared queue.
-func (c *committer) enqueueLocked(it *item) error {
-	l := c.lanes[it.publication.Stream]
-	switch {
-	case it.state == itemDone:
-		return it.err // canceled before it was queued
-	case c.stopped:
-		it.state = itemDone
-		return backlog.ErrUnavailable
-	case !c.hasCapacityLocked(it, l):
-		it.state = itemDone
-		return backlog.ErrPublishQueueFull
+// routeLocked appends a new item to its stream's lane, if there is one.
+func (c *committer) routeLocked(it *item) error {
+	if l := c.lanes[it.publication.Stream]; l != nil {
+		return c.appendToLaneLocked(it, l)
 	}
-	it.state = itemWaiting
-	c.queued.add(it)
-	if l != nil {
-		c.appendToLaneLocked(it, l)
-		return nil
-	}
-	c.shared.waiting.pushBack(it)
-	c.batchWork.Signal()
 	return nil
 }
 
-func (c *committer) hasCapacityLocked(it *item, l *lane) bool {
-	frames, bytes := c.cfg.MaxQueuedFrames, c.cfg.MaxQueuedBytes
-	if !c.queued.fits(it, frames, bytes) {
-		return false
-	}
-	return l == nil || c.hasLaneCapacityLocked(it, l)
-}
-
-func (c *committer) hasLaneCapacityLocked(it *item, l *lane) bool {
-	frames, bytes := c.cfg.MaxQueuedFrames, c.cfg.MaxQueuedBytes
-	return l.usage.fits(it, frames/4, bytes/4) && c.inLanes.fits(it, frames/2, bytes/2)
-}
-
-// cancelItem completes an item whose caller's context has ended.
-func (c *committer) cancelItem(it *item, cause error) {
-	var completed completions
-	c.mu.Lock()
-	switch it.state {
-	case itemNew: // submit reports the error
-		it.state, it.err = itemDone, cause
-	case itemWaiting:
-		it.list.remove(it)
-		c.completeLocked(&completed, it, backlog.Outcome{}, it.errOrUnknown(cause))
-	case itemInFlight: // its capacity is released when the transaction ends
-		it.state, it.err = itemDone, backlog.ErrOutcomeUnknown
-		completed = append(completed, it)
-	}
-	c.mu.Unlock()
-	completed.deliver()
-}
-
-// completeLocked releases an item's capacity and records its result. The item must not
-// be in a queue.
-func (c *committer) completeLocked(completed *completions, it *item, outcome backlog.Outcome, err error) {
-	c.queued.remove(it)
+// releaseSharesLocked stops counting an item against the limits of operations and lanes.
+func (c *committer) releaseSharesLocked(it *item) {
 	if it.op != nil {
-		c.operations.remove(it)
+		c.operations.Sub(it.Size())
 	}
 	if it.lane != nil {
-		c.inLanes.remove(it)
-		it.lane.usage.remove(it)
+		c.unassignLaneLocked(it)
 	}
-	if it.state == itemDone {
-		return // canceled while in flight
-	}
-	it.state, it.outcome, it.err = itemDone, outcome, err
-	*completed = append(*completed, it)
 }
 
 // failWaitingLocked fails the items in q with err. Items with an unknown outcome stay
 // queued unless includeUnresolved is true.
 func (c *committer) failWaitingLocked(completed *completions, q *queue, err error, includeUnresolved bool) {
-	for it := q.waiting.front; it != nil; {
-		next := it.next
-		if includeUnresolved || !it.unresolved {
-			q.waiting.remove(it)
-			c.completeLocked(completed, it, backlog.Outcome{}, it.errOrUnknown(err))
+	for it := q.waiting.Front(); it != nil; {
+		next := it.Next()
+		if includeUnresolved || !it.Unresolved {
+			c.items.FinishLocked(completed, it, it.ErrOrUnknown(err))
 		}
 		it = next
 	}
 }
 
-// requeueLocked returns in-flight items to the front of q, in order.
-func (c *committer) requeueLocked(q *queue, items []*item) {
-	for i := len(items) - 1; i >= 0; i-- {
-		items[i].state = itemWaiting
-		q.waiting.pushFront(items[i])
-	}
-}
-
 // runBatches commits the shared queue, one transaction at a time, until stop.
 func (c *committer) runBatches(ctx context.Context) {
-	for c.awaitBatch() {
+	c.items.Run(ctx, func() {
 		if wait := c.commitBatch(ctx); wait > 0 {
 			sleep(ctx, wait)
 		}
-	}
-}
-
-// awaitBatch waits for items in the shared queue. It returns false after stop.
-func (c *committer) awaitBatch() bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for c.shared.waiting.len == 0 && !c.stopped {
-		c.batchWork.Wait()
-	}
-	return !c.stopped
+	})
 }
 
 // commitBatch runs one transaction and returns the delay before the next.
@@ -337,12 +239,12 @@ func (c *committer) commitBatch(ctx context.Context) time.Duration {
 	var completed completions
 	c.mu.Lock()
 	retry := c.applyResultsLocked(&completed, &c.shared, batch, results, outcome, err)
-	c.requeueLocked(&c.shared, retry)
+	c.shared.waiting.PushFront(retry...)
 	wait := c.shared.backoff(time.Since(start))
 	c.mu.Unlock()
 	// Deliver results before a lane can commit later items, so that each stream's
 	// callbacks run in order.
-	completed.deliver()
+	completed.Deliver()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if outcome != txCommitted && outcome != txUnknown {
@@ -364,7 +266,7 @@ func (c *committer) dequeueBatch() ([]*item, time.Duration) {
 	var completed completions
 	batch := c.dequeueLocked(&completed, &c.shared)
 	c.mu.Unlock()
-	completed.deliver()
+	completed.Deliver()
 	return batch, 0
 }
 

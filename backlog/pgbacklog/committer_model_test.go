@@ -136,14 +136,7 @@ func submitOperation(ctx context.Context, c *committer, p backlog.Publication, d
 		done(backlog.Outcome{}, err)
 		return
 	}
-	it.stopAfterFunc = context.AfterFunc(ctx, func() { c.cancelItem(it, ctx.Err()) })
-	c.mu.Lock()
-	err := c.enqueueOperationLocked(it, p.Stream)
-	c.mu.Unlock()
-	if err != nil {
-		it.stopAfterFunc()
-		done(backlog.Outcome{}, err)
-	}
+	c.enqueueOperation(ctx, it, p.Stream)
 }
 
 func runModel(t *testing.T, seed uint64) {

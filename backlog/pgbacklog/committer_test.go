@@ -114,7 +114,7 @@ func TestCommitter_CancelInFlight(t *testing.T) {
 		p.publish(t.Context(), "b1")
 		time.Sleep(time.Second)
 		p.expect(backlog.ErrOutcomeUnknown, "a1")
-		require.Equal(t, 2, c.queued.frames, "the canceled item still counts while in flight")
+		require.Equal(t, 2, c.items.Used.Count, "the canceled item still counts while in flight")
 		tx.fail(errLockTimeout) // not retried, because its caller has canceled
 		f.next().expect(t, "batch: b1").commit()
 		p.expect(nil, "b1")
@@ -282,10 +282,10 @@ func startFakeCommitter(t *testing.T, cfg committerConfig) (*committer, *fakeTra
 		close(f.done)
 		cancel()
 		<-done
-		assert.Equal(t, usage{}, c.queued)
-		assert.Equal(t, usage{}, c.inLanes)
-		assert.Equal(t, usage{}, c.operations)
-		assert.Zero(t, c.shared.waiting.len)
+		assert.Zero(t, c.items.Used)
+		assert.Zero(t, c.inLanes)
+		assert.Zero(t, c.operations)
+		assert.Zero(t, c.shared.waiting.Len())
 	})
 	return c, f
 }

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
 )
 
 // A lane queues all items (pending publishes, atomic batches and closes) of one stream,
@@ -17,7 +18,7 @@ import (
 type lane struct {
 	queue
 	stream backlog.StreamName
-	usage  usage
+	usage  commitqueue.Size
 	// unlocked is true if the lane's latest transaction acquired the stream's lock.
 	unlocked bool
 }
@@ -28,7 +29,7 @@ func (c *committer) finishBatchLocked(items []*item) {
 	parked := c.parkedLanesLocked()
 	c.inFlight = nil
 	for _, it := range items {
-		if name := it.publication.Stream; it.state == itemWaiting && c.lanes[name] == nil {
+		if name := it.publication.Stream; it.Waiting() && c.lanes[name] == nil {
 			c.openLaneLocked(name)
 		}
 	}
@@ -53,7 +54,7 @@ func (c *committer) parkedLanesLocked() (parked []*lane) {
 
 // openLaneLocked creates a lane and schedules it, unless it must be parked.
 func (c *committer) openLaneLocked(stream backlog.StreamName) *lane {
-	l := &lane{stream: stream}
+	l := &lane{queue: queue{waiting: new(itemList)}, stream: stream}
 	c.lanes[stream] = l
 	if !slices.ContainsFunc(c.inFlight, func(it *item) bool { return it.publication.Stream == stream }) {
 		c.scheduleLaneLocked(l)
@@ -64,34 +65,37 @@ func (c *committer) openLaneLocked(stream backlog.StreamName) *lane {
 // moveItemsToLanesLocked moves items from the shared queue to their streams' lanes. They
 // go to the front, because anything already in a lane was submitted later.
 func (c *committer) moveItemsToLanesLocked() {
-	for it := c.shared.waiting.back; it != nil; {
-		prev := it.prev
+	for it := c.shared.waiting.Back(); it != nil; {
+		prev := it.Prev()
 		if l := c.lanes[it.publication.Stream]; l != nil {
-			c.shared.waiting.remove(it)
 			c.assignLaneLocked(it, l)
-			l.waiting.pushFront(it)
+			l.waiting.PushFront(it)
 		}
 		it = prev
 	}
 }
 
-// appendToLaneLocked appends an item to a lane. The item must not be in a queue.
-func (c *committer) appendToLaneLocked(it *item, l *lane) {
+// appendToLaneLocked appends an item to a lane if the lane limits allow it.
+func (c *committer) appendToLaneLocked(it *item, l *lane) error {
+	if !l.usage.Fits(it.Size(), c.cfg.queueShare(4)) || !c.inLanes.Fits(it.Size(), c.cfg.queueShare(2)) {
+		return backlog.ErrPublishQueueFull
+	}
 	c.assignLaneLocked(it, l)
-	l.waiting.pushBack(it)
+	l.waiting.PushBack(it)
+	return nil
 }
 
 // assignLaneLocked assigns an item to a lane and counts it against the lane limits.
 func (c *committer) assignLaneLocked(it *item, l *lane) {
 	it.lane = l
-	c.inLanes.add(it)
-	l.usage.add(it)
+	c.inLanes.Add(it.Size())
+	l.usage.Add(it.Size())
 }
 
 // unassignLaneLocked undoes assignLaneLocked.
 func (c *committer) unassignLaneLocked(it *item) {
-	c.inLanes.remove(it)
-	it.lane.usage.remove(it)
+	c.inLanes.Sub(it.Size())
+	it.lane.usage.Sub(it.Size())
 	it.lane = nil
 }
 
@@ -99,14 +103,11 @@ func (c *committer) unassignLaneLocked(it *item) {
 // waited longest, and the shared queue has no other items of their stream.
 func (c *committer) closeLaneLocked(l *lane) {
 	delete(c.lanes, l.stream)
-	for it := l.waiting.back; it != nil; it = l.waiting.back {
-		l.waiting.remove(it)
+	for it := l.waiting.Back(); it != nil; it = l.waiting.Back() {
 		c.unassignLaneLocked(it)
-		c.shared.waiting.pushFront(it)
+		c.shared.waiting.PushFront(it)
 	}
-	if c.shared.waiting.len > 0 {
-		c.batchWork.Signal()
-	}
+	c.items.Wake()
 }
 
 // scheduleLaneLocked schedules a lane, round-robin.
@@ -126,10 +127,10 @@ func (c *committer) runLanes(ctx context.Context) {
 func (c *committer) nextLane() *lane {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for len(c.ready) == 0 && !c.stopped {
+	for len(c.ready) == 0 && !c.items.StoppedLocked() {
 		c.laneWork.Wait()
 	}
-	if c.stopped {
+	if c.items.StoppedLocked() {
 		return nil
 	}
 	l := c.ready[0]
@@ -165,18 +166,18 @@ func (c *committer) commitLane(ctx context.Context, l *lane) {
 		l.unlocked = false
 		c.recordContentionLocked(l.stream, time.Now())
 	}
-	c.requeueLocked(&l.queue, retry)
+	l.waiting.PushFront(retry...)
 	c.expireLocked(&completed, &l.queue, time.Now()) // dequeue is not reached while there is no connection
 	c.mu.Unlock()
 	// Deliver results before the shared queue can commit later items, so that the
 	// stream's callbacks run in order.
-	completed.deliver()
+	completed.Deliver()
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	first := l.waiting.front
+	first := l.waiting.Front()
 	switch {
-	case first == nil, len(retry) == 0 && outcome == txCommitted && !first.unresolved && l.limit == 0 && !l.waiting.hasOperation():
+	case first == nil, len(retry) == 0 && outcome == txCommitted && !first.Unresolved && l.limit == 0 && !l.hasOperation():
 		c.closeLaneLocked(l)
 	default:
 		c.scheduleLaneAfterLocked(l, l.backoff(time.Since(start)))

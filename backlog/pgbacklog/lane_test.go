@@ -157,7 +157,7 @@ func TestLane_QueueLimits(t *testing.T) {
 		for _, tx := range lanes {
 			tx.commit()
 		}
-		for len(c.lanes) > 0 || c.queued.frames > 0 {
+		for len(c.lanes) > 0 || c.items.Used.Count > 0 {
 			f.next().commit()
 		}
 		p.expect(nil, append(append(numberedNames("a", 1, 10), numberedNames("b", 1, 9)...), "c1", "d1")...)
@@ -201,7 +201,7 @@ func TestLane_CancelWhileQueued(t *testing.T) {
 		p.expect(context.Canceled, "a2")
 		lane.commit()
 		f.next().expect(t, "batch: a3").commit()
-		require.Equal(t, usage{}, c.inLanes)
+		require.Zero(t, c.inLanes)
 	})
 }
 

@@ -213,6 +213,7 @@ func openStoreOn(t testing.TB, cfg Config, tune ...func(*committerConfig)) *test
 	require.NoError(t, err)
 	for _, f := range tune {
 		f(&store.committer.cfg)
+		store.committer = newCommitter(store.publishPool, store.committer.cfg, store.logger)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)

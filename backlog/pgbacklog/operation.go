@@ -68,7 +68,8 @@ func isStreamLockTimeout(err error) bool {
 func (c *committer) runOperation(ctx context.Context, op *operation) error {
 	retryCtx, cancel := withDefaultTimeout(ctx, c.cfg.RetryTimeout)
 	defer cancel()
-	it := &item{op: op, size: op.size}
+	it := &item{op: op}
+	it.Bytes = op.size
 	it.deadline, _ = retryCtx.Deadline()
 	if err := c.reserve(it); err != nil {
 		return err
@@ -91,17 +92,16 @@ func (c *committer) runOperation(ctx context.Context, op *operation) error {
 
 // reserve claims queue capacity for an operation. Operations may use half of the queue.
 func (c *committer) reserve(it *item) error {
-	frames, bytes := c.cfg.MaxQueuedFrames, c.cfg.MaxQueuedBytes
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	switch {
-	case c.stopped:
-		return backlog.ErrUnavailable
-	case !c.queued.fits(it, frames, bytes), !c.operations.fits(it, frames/2, bytes/2):
+	if err := c.items.AdmitLocked(it); err != nil {
+		return err
+	}
+	if !c.operations.Fits(it.Size(), c.cfg.queueShare(2)) {
 		return backlog.ErrPublishQueueFull
 	}
-	c.queued.add(it)
-	c.operations.add(it)
+	c.items.Used.Add(it.Size())
+	c.operations.Add(it.Size())
 	return nil
 }
 
@@ -109,13 +109,8 @@ func (c *committer) reserve(it *item) error {
 func (c *committer) release(it *item) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.releaseLocked(it)
-}
-
-func (c *committer) releaseLocked(it *item) {
-	it.state = itemDone
-	c.queued.remove(it)
-	c.operations.remove(it)
+	c.items.Used.Sub(it.Size())
+	c.operations.Sub(it.Size())
 }
 
 // knownLockedStream returns one of op's streams that was recently found locked.
@@ -208,53 +203,45 @@ func (c *committer) recordContentionLocked(stream backlog.StreamName, now time.T
 func (c *committer) waitInLane(ctx context.Context, it *item, stream backlog.StreamName) error {
 	done := make(chan error, 1)
 	it.done = func(_ backlog.Outcome, err error) { done <- err }
-	// cancelItem may run before the item is queued; see itemNew.
-	it.ctxErr, it.stopAfterFunc = ctx.Err, context.AfterFunc(ctx, func() { c.cancelItem(it, ctx.Err()) })
-	c.mu.Lock()
-	err := c.enqueueOperationLocked(it, stream)
-	c.mu.Unlock()
-	if err != nil {
-		it.stopAfterFunc()
-		return it.errOrUnknown(err)
-	}
+	c.enqueueOperation(ctx, it, stream)
 	return <-done
 }
 
-// enqueueOperationLocked appends an operation to a stream's lane. On error it releases
-// the operation's capacity.
-func (c *committer) enqueueOperationLocked(it *item, stream backlog.StreamName) error {
-	err := it.err // set if the item was already canceled
-	if it.state == itemNew {
+// enqueueOperation appends an operation with reserved capacity to a stream's lane, or
+// fails it.
+func (c *committer) enqueueOperation(ctx context.Context, it *item, stream backlog.StreamName) {
+	it.Alone = true
+	c.items.Watch(ctx, it)
+	var completed completions
+	c.mu.Lock()
+	err := ctx.Err()
+	if err == nil {
 		err = c.addOperationToLaneLocked(it, stream)
 	}
 	if err != nil {
-		c.releaseLocked(it)
+		c.items.FinishLocked(&completed, it, it.ErrOrUnknown(err))
 	}
-	return err
+	c.mu.Unlock()
+	completed.Deliver()
 }
 
 func (c *committer) addOperationToLaneLocked(it *item, stream backlog.StreamName) error {
 	l := c.lanes[stream]
 	switch {
-	case c.stopped:
+	case c.items.StoppedLocked():
 		return backlog.ErrUnavailable
 	case l == nil:
 		l = c.openLaneLocked(stream)
 		c.moveItemsToLanesLocked()
 	}
-	if !c.hasLaneCapacityLocked(it, l) {
-		return backlog.ErrPublishQueueFull
-	}
-	it.state = itemWaiting
-	c.appendToLaneLocked(it, l)
-	return nil
+	return c.appendToLaneLocked(it, l)
 }
 
 // moveOperationLocked moves an in-flight operation to another stream's lane.
 func (c *committer) moveOperationLocked(completed *completions, it *item, stream backlog.StreamName) {
 	c.unassignLaneLocked(it)
 	if err := c.addOperationToLaneLocked(it, stream); err != nil {
-		c.completeLocked(completed, it, backlog.Outcome{}, it.errOrUnknown(err))
+		c.items.FinishLocked(completed, it, it.ErrOrUnknown(err))
 	}
 }
 
@@ -289,7 +276,7 @@ func (c *committer) runDirect(ctx context.Context, slots slots, it *item, run di
 	for first := true; ; first = false {
 		minRemaining, err := slots.acquire(ctx)
 		if err != nil {
-			return it.errOrUnknown(err)
+			return it.ErrOrUnknown(err)
 		}
 		if !first {
 			minRemaining = minRetryTime
@@ -305,17 +292,17 @@ func (c *committer) runDirect(ctx context.Context, slots slots, it *item, run di
 		case outcome == txUnknown && !it.retryable():
 			return backlog.ErrOutcomeUnknown
 		case outcome == txUnknown:
-			it.unresolved = true
+			it.Unresolved = true
 		case errors.Is(err, errDeadlineTooClose):
-			return it.errOrUnknown(context.DeadlineExceeded)
-		case outcome == txLocked, it.unresolved && outcome != txDataError: // retry
+			return it.ErrOrUnknown(context.DeadlineExceeded)
+		case outcome == txLocked, it.Unresolved && outcome != txDataError: // retry
 		case ctx.Err() != nil:
-			return it.errOrUnknown(ctx.Err())
+			return it.ErrOrUnknown(ctx.Err())
 		default:
-			return it.errOrUnknown(err)
+			return it.ErrOrUnknown(err)
 		}
 		if !sleep(ctx, q.backoff(time.Since(start))) {
-			return it.errOrUnknown(ctx.Err())
+			return it.ErrOrUnknown(ctx.Err())
 		}
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -23,7 +24,7 @@ func awaitLaneItems(t *testing.T, s *Store, n int) {
 	testenv.Eventually(t, fmt.Sprint(n, " items in lanes"), func() bool {
 		s.committer.mu.Lock()
 		defer s.committer.mu.Unlock()
-		return s.committer.inLanes.frames == n
+		return s.committer.inLanes.Count == n
 	})
 }
 
@@ -50,7 +51,7 @@ func TestOperation_LockedStreamDoesNotBlockOthers(t *testing.T) {
 	testenv.Eventually(t, "all operations to wait in the two locked streams' lanes", func() bool {
 		s.committer.mu.Lock()
 		defer s.committer.mu.Unlock()
-		return s.committer.inLanes.frames == 2*callers && len(s.committer.lanes) == 2
+		return s.committer.inLanes.Count == 2*callers && len(s.committer.lanes) == 2
 	})
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
@@ -72,7 +73,7 @@ func TestOperation_LockedStreamDoesNotBlockOthers(t *testing.T) {
 	testenv.Eventually(t, "all queue capacity to be released", func() bool {
 		s.committer.mu.Lock()
 		defer s.committer.mu.Unlock()
-		return s.committer.queued == usage{} && s.committer.inLanes == usage{} && s.committer.operations == usage{} && len(s.committer.lanes) == 0
+		return s.committer.items.Used == commitqueue.Size{} && s.committer.inLanes == commitqueue.Size{} && s.committer.operations == commitqueue.Size{} && len(s.committer.lanes) == 0
 	})
 }
 
@@ -219,7 +220,7 @@ func TestOperation_MovesBetweenLanes(t *testing.T) {
 			s.committer.mu.Lock()
 			defer s.committer.mu.Unlock()
 			l := s.committer.lanes[publication(scope, "").Stream]
-			return l != nil && l.usage.frames == 1
+			return l != nil && l.usage.Count == 1
 		}
 	}
 	testenv.Eventually(t, "the batch to enter a lane", func() bool { return inLaneOf("b")() || inLaneOf("c")() })

@@ -66,7 +66,7 @@ func (c *committer) publishAtomic(ctx context.Context, batch []backlog.Publicati
 		case !p.Ephemeral:
 			keyless++
 		}
-		size += items[i].size + itemOverheadBytes
+		size += items[i].Bytes + itemOverheadBytes
 		streams = append(streams, p.Stream)
 	}
 	slices.SortFunc(streams, compareStreams)

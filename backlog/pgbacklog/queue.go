@@ -1,21 +1,13 @@
 package pgbacklog
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
-)
-
-// itemState determines which code path may complete an item.
-type itemState uint8
-
-const (
-	itemNew      itemState = iota // not yet queued; completed by the submitter
-	itemWaiting                   // queued; completed by the code that dequeues it
-	itemInFlight                  // completed by applyResultsLocked, or by cancelItem
-	itemDone                      // the result is final
+	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
 )
 
 // itemOverheadBytes approximates an item's memory overhead, excluding content.
@@ -23,6 +15,7 @@ const itemOverheadBytes = 512
 
 // An item is a queued publication or operation (an atomic batch, close or policy change).
 type item struct {
+	commitqueue.Entry[*item]
 	publication backlog.Publication
 	// op is nil for a publication.
 	op *operation
@@ -30,35 +23,26 @@ type item struct {
 	headers *string
 	// expected and expectedEpoch are publication.Expected as nullable SQL parameters.
 	expected, expectedEpoch *int64
-	size                    int64
 	// deadline is the caller's deadline, or zero. markUnresolvedLocked sets a default.
 	deadline time.Time
 	done     func(backlog.Outcome, error)
-	// ctxErr is the Err method of the caller's context, or nil if the context cannot be
-	// canceled.
-	ctxErr func() error
-	// stopAfterFunc unregisters the context's cancellation callback. It may be nil.
-	stopAfterFunc func() bool
 
 	// committer.mu guards the remaining fields until the item is done.
 
-	state itemState
-	// unresolved is true after a transaction of unknown outcome: the item may be
-	// in the database already, and is retried under its idempotency key.
-	unresolved bool
 	// attempts counts an operation's attempts. The goroutine running it owns the field.
 	attempts int
 	// lockTimedOut is true if the last attempt failed on lock contention.
 	lockTimedOut bool
 	lane         *lane // nil in the shared queue
-	list         *itemList
-	prev, next   *item
 	outcome      backlog.Outcome
-	err          error
 }
 
+// Done implements commitqueue.Item.
+func (it *item) Done(err error) { it.done(it.outcome, err) }
+
 func newItem(p backlog.Publication, done func(backlog.Outcome, error)) *item {
-	it := &item{publication: p, done: done, size: int64(p.Size())}
+	it := &item{publication: p, done: done}
+	it.Bytes = int64(p.Size())
 	if len(p.Headers) > 0 {
 		// Maps of strings always marshal.
 		b, _ := json.Marshal(p.Headers)
@@ -100,15 +84,6 @@ func (it *item) retryable() bool {
 	return it.publication.IdempotencyKey != ""
 }
 
-// errOrUnknown returns err, which implies that nothing was stored, or ErrOutcomeUnknown
-// if an earlier attempt may have committed.
-func (it *item) errOrUnknown(err error) error {
-	if it.unresolved {
-		return backlog.ErrOutcomeUnknown
-	}
-	return err
-}
-
 // deadlineTooClose reports whether too little time remains for another attempt.
 func (it *item) deadlineTooClose(now time.Time) bool {
 	if it.deadline.IsZero() {
@@ -121,69 +96,10 @@ func (it *item) deadlineTooClose(now time.Time) bool {
 	return it.deadline.Sub(now) < needed
 }
 
-// completions collects finished items, so that their callbacks can run outside the lock.
-type completions []*item
-
-func (a completions) deliver() {
-	for _, it := range a {
-		if it.stopAfterFunc != nil {
-			it.stopAfterFunc()
-		}
-		it.done(it.outcome, it.err)
-	}
-}
-
-// itemList is an intrusive doubly linked list, so that cancellation is O(1).
-type itemList struct {
-	front, back *item
-	len         int
-}
-
-func (l *itemList) pushBack(it *item) {
-	it.list, it.prev, it.next = l, l.back, nil
-	if l.back == nil {
-		l.front = it
-	} else {
-		l.back.next = it
-	}
-	l.back = it
-	l.len++
-}
-
-func (l *itemList) pushFront(it *item) {
-	it.list, it.prev, it.next = l, nil, l.front
-	if l.front == nil {
-		l.back = it
-	} else {
-		l.front.prev = it
-	}
-	l.front = it
-	l.len++
-}
-
-func (l *itemList) hasOperation() bool {
-	for it := l.front; it != nil; it = it.next {
-		if it.op != nil {
-			return true
-		}
-	}
-	return false
-}
-
-func (l *itemList) remove(it *item) {
-	if it.prev == nil {
-		l.front = it.next
-	} else {
-		it.prev.next = it.next
-	}
-	if it.next == nil {
-		l.back = it.prev
-	} else {
-		it.next.prev = it.prev
-	}
-	it.list, it.prev, it.next = nil, nil, nil
-	l.len--
-}
+type (
+	completions = commitqueue.Completions[*item]
+	itemList    = commitqueue.List[*item]
+)
 
 // Bounds of the exponential backoff between failed attempts.
 const (
@@ -214,7 +130,7 @@ func waitBudget(remaining time.Duration) time.Duration {
 // A queue holds items in arrival order, with their retry state. The committer has one
 // shared queue and one per lane.
 type queue struct {
-	waiting itemList
+	waiting *itemList
 	// limit, if not 0, caps the items per transaction. It halves after a data error,
 	// until the offending item fails alone, and doubles after a success.
 	limit int
@@ -222,35 +138,13 @@ type queue struct {
 	failures int
 }
 
-// dequeue removes the next batch and marks it in flight. Canceled items are returned
-// separately: their cancelItem callbacks run in no particular order, and a frame must not
-// be stored after an earlier frame with the same context was dropped.
-func (q *queue) dequeue(maxFrames int, maxBytes int64) (batch, canceled []*item) {
-	if q.limit >= maxFrames {
-		q.limit = 0
-	}
-	if q.limit > 0 {
-		maxFrames = q.limit
-	}
-	batch = make([]*item, 0, min(maxFrames, q.waiting.len))
-	var bytes int64
-	for it := q.waiting.front; it != nil && len(batch) < maxFrames; it = q.waiting.front {
-		if it.ctxErr != nil && it.ctxErr() != nil {
-			q.waiting.remove(it)
-			canceled = append(canceled, it)
-			continue
-		}
-		if bytes += it.size; len(batch) > 0 && (bytes > maxBytes || it.op != nil) {
-			break
-		}
-		q.waiting.remove(it)
-		it.state = itemInFlight
-		batch = append(batch, it)
+func (q *queue) hasOperation() bool {
+	for it := q.waiting.Front(); it != nil; it = it.Next() {
 		if it.op != nil {
-			break // an operation runs alone
+			return true
 		}
 	}
-	return batch, canceled
+	return false
 }
 
 // lockTimeout returns the longest lock wait that the items' deadlines allow, or 0 for no
@@ -297,13 +191,14 @@ func (c *committer) applyResultsLocked(completed *completions, q *queue, batch [
 	q.recordOutcome(outcome, len(batch))
 	for i, it := range batch {
 		switch {
-		case it.state == itemDone:
-			c.completeLocked(completed, it, backlog.Outcome{}, nil)
+		case it.Finished():
+			c.items.FinishLocked(completed, it, nil)
 		case outcome == txCommitted && it.op != nil:
-			c.completeLocked(completed, it, backlog.Outcome{}, err)
+			c.items.FinishLocked(completed, it, err)
 		case outcome == txCommitted && results[i].status != statusBusy:
 			published, err := results[i].outcome()
-			c.completeLocked(completed, it, published, err)
+			it.outcome = published
+			c.items.FinishLocked(completed, it, err)
 		case outcome == txCommitted, outcome == txLocked, outcome == txDataError && len(batch) > 1:
 			it.lockTimedOut = outcome == txLocked
 			retry = append(retry, it)
@@ -311,11 +206,11 @@ func (c *committer) applyResultsLocked(completed *completions, q *queue, batch [
 			c.markUnresolvedLocked(it)
 			retry = append(retry, it)
 		case outcome == txUnknown:
-			c.completeLocked(completed, it, backlog.Outcome{}, backlog.ErrOutcomeUnknown)
-		case it.unresolved && outcome != txDataError:
+			c.items.FinishLocked(completed, it, backlog.ErrOutcomeUnknown)
+		case it.Unresolved && outcome != txDataError:
 			retry = append(retry, it)
 		default:
-			c.completeLocked(completed, it, backlog.Outcome{}, it.errOrUnknown(err))
+			c.items.FinishLocked(completed, it, it.ErrOrUnknown(err))
 		}
 	}
 	if outcome == txNotSent {
@@ -326,7 +221,7 @@ func (c *committer) applyResultsLocked(completed *completions, q *queue, batch [
 
 // markUnresolvedLocked marks an item that may have been stored.
 func (c *committer) markUnresolvedLocked(it *item) {
-	it.unresolved = true
+	it.Unresolved = true
 	if it.deadline.IsZero() {
 		it.deadline = time.Now().Add(c.cfg.RetryTimeout)
 	}
@@ -341,16 +236,16 @@ func (c *committer) dequeueWithDeadlines(q *queue) ([]*item, time.Duration) {
 	c.expireLocked(&completed, q, now)
 	batch := c.dequeueLocked(&completed, q)
 	c.mu.Unlock()
-	completed.deliver()
+	completed.Deliver()
 	return batch, lockTimeout(batch, now)
 }
 
 // dequeueLocked returns the next batch and completes the canceled items it skips.
 func (c *committer) dequeueLocked(completed *completions, q *queue) []*item {
-	batch, canceled := q.dequeue(c.cfg.MaxBatchFrames, c.cfg.MaxBatchBytes)
-	for _, it := range canceled {
-		c.completeLocked(completed, it, backlog.Outcome{}, it.errOrUnknown(it.ctxErr()))
+	if q.limit >= c.cfg.MaxBatchFrames {
+		q.limit = 0
 	}
+	batch := c.items.TakeLocked(completed, q.waiting, commitqueue.Size{Count: cmp.Or(q.limit, c.cfg.MaxBatchFrames), Bytes: c.cfg.MaxBatchBytes})
 	if q == &c.shared {
 		c.inFlight = batch
 	}
@@ -359,11 +254,10 @@ func (c *committer) dequeueLocked(completed *completions, q *queue) []*item {
 
 // expireLocked fails the items whose deadline is too close for another attempt.
 func (c *committer) expireLocked(completed *completions, q *queue, now time.Time) {
-	for it := q.waiting.front; it != nil; {
-		next := it.next
+	for it := q.waiting.Front(); it != nil; {
+		next := it.Next()
 		if it.deadlineTooClose(now) {
-			q.waiting.remove(it)
-			c.completeLocked(completed, it, backlog.Outcome{}, it.errOrUnknown(context.DeadlineExceeded))
+			c.items.FinishLocked(completed, it, it.ErrOrUnknown(context.DeadlineExceeded))
 		}
 		it = next
 	}

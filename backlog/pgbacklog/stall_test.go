@@ -143,7 +143,7 @@ func testStall(t *testing.T, stall stall) {
 func queuedBytes(s *Store) int64 {
 	s.committer.mu.Lock()
 	defer s.committer.mu.Unlock()
-	return s.committer.queued.bytes
+	return s.committer.items.Used.Bytes
 }
 
 // requireStoredMatchesResults compares stream "s" with the publish results. Each payload
@@ -283,7 +283,7 @@ func awaitOperations(t *testing.T, s *Store, n int) {
 	testenv.Eventually(t, "the operations to start", func() bool {
 		s.committer.mu.Lock()
 		defer s.committer.mu.Unlock()
-		return s.committer.operations.frames == n
+		return s.committer.operations.Count == n
 	})
 }
 

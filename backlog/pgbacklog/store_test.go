@@ -511,4 +511,5 @@ func TestStore_Conformance(t *testing.T) {
 	backlogtest.Run(t, open, hooks)
 	backlogtest.RunTasks(t, open, hooks)
 	backlogtest.RunEphemeral(t, open, hooks)
+	backlogtest.RunTasks(t, open, hooks)
 }

@@ -1,5 +1,5 @@
-// Package sqlitebacklog implements [backlog.Store] on an embedded SQLite database, for
-// single-process deployments.
+// Package sqlitebacklog implements [backlog.Store] and [backlog.TaskStore] on an embedded
+// SQLite database, for single-process deployments.
 //
 // # Durability
 //
