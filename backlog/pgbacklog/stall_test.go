@@ -93,21 +93,34 @@ func testStall(t *testing.T, stall stall) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), deadline)
 	defer cancel()
+	// Only the first publishes have the deadline. The rest must fill the queue, however
+	// long it takes to submit them.
+	const withDeadline = 20
+	fillCtx, cancelFill := context.WithCancel(t.Context())
+	defer cancelFill()
 	var all []*pendingPublish
 	rejected := 0
 	for i := range 200 {
 		p := publication("s", fmt.Sprintf("%d ", i))
 		p.Payload = append(p.Payload, bytes.Repeat([]byte("x"), 16<<10)...)
 		p.Ephemeral = i%10 == 9 && stall.wantErr == nil // simulateFullQueue affects only durable frames
-		all = append(all, submit(ctx, s, p))
+		if i < withDeadline {
+			all = append(all, submit(ctx, s, p))
+		} else {
+			all = append(all, submit(fillCtx, s, p))
+		}
 		require.LessOrEqual(t, queuedBytes(s), int64(stallQueueBytes))
 	}
 	requireReadsWork(t, s, head)
 	for i, p := range all {
+		if i == withDeadline && stall.wantErr == nil {
+			cancelFill()
+		}
 		_, err := p.wait(t)
 		switch {
 		case errors.Is(err, backlog.ErrPublishQueueFull):
 			rejected++
+		case fillCtx.Err() != nil && errors.Is(err, context.Canceled):
 		case !stall.allows(err):
 			t.Errorf("publish %d ended with %v", i, err)
 		}
