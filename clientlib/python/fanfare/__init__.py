@@ -1,4 +1,4 @@
-"""Publish and subscribe to Fanfare streams.
+"""Publish and subscribe to Fanfare streams, and enqueue and run tasks.
 
     from fanfare import Client, Frame, Gap
 
@@ -15,13 +15,14 @@ A stream is identified by a channel and a scope. Subscriptions reconnect automat
 yield each durable frame once, in order. `fanfare.aio` provides the same API for asyncio.
 """
 
-from .client import Client, Subscription
+from .client import Client, Subscription, Worker
 from .errors import (
     ExpectationFailed,
     FanfareError,
     InvalidField,
     KeyConflict,
     OutcomeUnknown,
+    TaskNotOpen,
 )
 from .events import (
     CaughtUp,
@@ -34,6 +35,7 @@ from .events import (
     Subscribed,
 )
 from .frames import Frame, FrameInput, Position, Published, Start
+from .tasks import Enqueued, PermanentFailure, RetryAfter, Task
 
 __version__ = "0.1.0"
 
@@ -41,6 +43,7 @@ __all__ = [
     "CaughtUp",
     "Client",
     "Closed",
+    "Enqueued",
     "Event",
     "ExpectationFailed",
     "FanfareError",
@@ -52,11 +55,16 @@ __all__ = [
     "InvalidField",
     "KeyConflict",
     "OutcomeUnknown",
+    "PermanentFailure",
     "Position",
     "Published",
+    "RetryAfter",
     "Start",
     "Status",
     "Subscribed",
     "Subscription",
+    "Task",
+    "TaskNotOpen",
+    "Worker",
     "__version__",
 ]

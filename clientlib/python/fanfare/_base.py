@@ -20,6 +20,8 @@ from .errors import FanfareError, should_fail_over
 from .events import Event
 from .frames import Position, Start
 from .v1 import fanfare_pb2 as pb
+from .v1.fanfare_pb2_grpc import FanfareServiceStub
+from .v1.work_pb2_grpc import WorkServiceStub
 
 # Keepalives detect a dead connection within 20 s, inside the default publish timeout.
 # The server allows one ping per 10 s. Connection attempts time out after 5 s.
@@ -46,6 +48,14 @@ CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
 MAX_SUBSCRIPTIONS_PER_CONNECTION = 90
 
 Connection = TypeVar("Connection")
+
+
+class Stub(FanfareServiceStub, WorkServiceStub):
+    """The RPCs of both services."""
+
+    def __init__(self, channel: Any) -> None:
+        FanfareServiceStub.__init__(self, channel)
+        WorkServiceStub.__init__(self, channel)
 
 
 class ClientClosed(ValueError):

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import datetime
 import secrets
 from collections.abc import Iterable, Mapping
 from typing import Any, Optional
 
 import grpc
+from google.protobuf.duration_pb2 import Duration
 
 from .errors import InvalidField
 from .frames import FrameInput, Position, Published, Start, position_from_proto
+from .tasks import MAX_DELAY_SECONDS, Task
 from .v1 import fanfare_pb2 as pb
+from .v1 import work_pb2 as work
+
+# The server stores no more of a task's error than this.
+_MAX_ERROR_BYTES = 4096
 
 
 def publish_request(frame: FrameInput) -> tuple[pb.PublishRequest, bool]:
@@ -53,19 +60,23 @@ def _check_frame(path: str, frame: FrameInput) -> None:
     """Rejects values that protobuf would coerce, or reject without naming the field."""
     for name in ("channel", "scope", "content_type", "event_type"):
         _check_text(f"{path}.{name}", getattr(frame, name))
-    if not isinstance(frame.payload, (bytes, bytearray, memoryview)):
-        raise TypeError(f"{path}.payload must be bytes, not {type(frame.payload).__name__}")
-    if not isinstance(frame.headers, Mapping):
-        raise TypeError(f"{path}.headers must be a mapping, not {type(frame.headers).__name__}")
-    for name, value in frame.headers.items():
-        _check_text(f"{path}.headers", name)
-        _check_text(f"{path}.headers[{name!r}]", value)
+    _check_content(f"{path}.", frame.payload, frame.headers)
     if frame.idempotency_key is not None:
         _check_text(f"{path}.idempotency_key", frame.idempotency_key)
     for name in ("expected_sequence", "expected_epoch"):
         number = getattr(frame, name)
         if number is not None:
             _check_number(f"{path}.{name}", number)
+
+
+def _check_content(prefix: str, payload: object, headers: object) -> None:
+    if not isinstance(payload, (bytes, bytearray, memoryview)):
+        raise TypeError(f"{prefix}payload must be bytes, not {type(payload).__name__}")
+    if not isinstance(headers, Mapping):
+        raise TypeError(f"{prefix}headers must be a mapping, not {type(headers).__name__}")
+    for name, value in headers.items():
+        _check_text(f"{prefix}headers", name)
+        _check_text(f"{prefix}headers[{name!r}]", value)
 
 
 def check_stream(channel: str, scope: str) -> None:
@@ -120,3 +131,103 @@ def published_from_proto(response: pb.PublishResponse) -> Published:
 
 def batch_from_proto(response: pb.PublishBatchResponse) -> list[Published]:
     return [published_from_proto(result) for result in response.results]
+
+
+def enqueue_request(
+    payload: bytes, headers: Optional[Mapping[str, str]], delay: float, max_attempts: int, **text_fields: str
+) -> work.EnqueueRequest:
+    for name, value in text_fields.items():
+        _check_text(name, value)
+    _check_content("", payload, headers or {})
+    if not isinstance(max_attempts, int) or not 1 <= max_attempts <= 1000:
+        raise _invalid_field("max_attempts", f"must be an int from 1 to 1000, got {max_attempts!r}")
+    return work.EnqueueRequest(
+        payload=bytes(payload),
+        headers=headers,
+        delay=_duration("delay", delay),
+        max_attempts=max_attempts,
+        **text_fields,
+    )
+
+
+def work_start(channel: str, group: str, lease: float, poll_interval: Optional[float]) -> work.WorkStart:
+    _check_text("channel", channel)
+    _check_text("group", group)
+    return work.WorkStart(
+        channel=channel,
+        group=group,
+        lease=_duration("lease", lease),
+        poll_interval=_duration("poll_interval", poll_interval),
+    )
+
+
+def claim_request(task_id: int, lease: float) -> work.ClaimRequest:
+    _check_number("task_id", task_id)
+    return work.ClaimRequest(task_id=task_id, lease=_duration("lease", lease))
+
+
+def complete_request(task_id: int, lease_token: str) -> work.CompleteRequest:
+    _check_claim(task_id, lease_token)
+    return work.CompleteRequest(task_id=task_id, lease_token=lease_token)
+
+
+def extend_request(task_id: int, lease_token: str, lease: Optional[float]) -> work.ExtendRequest:
+    _check_claim(task_id, lease_token)
+    return work.ExtendRequest(task_id=task_id, lease_token=lease_token, lease=_duration("lease", lease))
+
+
+def fail_request(
+    task_id: int,
+    lease_token: str,
+    error: str = "",
+    retry_after: Optional[float] = None,
+    permanent: bool = False,
+    release: bool = False,
+) -> work.FailRequest:
+    _check_claim(task_id, lease_token)
+    if (retry_after is not None) + permanent + release > 1:
+        raise _invalid_field("retry", "allows only one of retry_after, permanent and release")
+    # An oversized or malformed message must not prevent the failure from being recorded.
+    text = str(error).encode(errors="replace")[:_MAX_ERROR_BYTES].decode(errors="ignore")
+    delay = _duration("retry_after", retry_after)
+    request = work.FailRequest(task_id=task_id, lease_token=lease_token, error=text, retry_after=delay)
+    if permanent:
+        request.permanent = True
+    if release:
+        request.release = True
+    return request
+
+
+def _check_claim(task_id: int, lease_token: str) -> None:
+    _check_number("task_id", task_id)
+    _check_text("lease_token", lease_token)
+
+
+def _duration(path: str, seconds: Optional[float]) -> Optional[Duration]:
+    if seconds is None:
+        return None
+    if not isinstance(seconds, (int, float)):
+        raise TypeError(f"{path} must be a number of seconds, not {type(seconds).__name__}")
+    if not 0 <= seconds <= MAX_DELAY_SECONDS:
+        raise _invalid_field(path, f"must not be negative or exceed 365 days, got {seconds} s")
+    duration = Duration()
+    duration.FromNanoseconds(round(seconds * 1e9))
+    return duration
+
+
+def task_from_proto(claim: work.TaskClaim) -> Task:
+    task = claim.task
+    return Task(
+        id=task.id,
+        channel=task.channel,
+        group=task.group,
+        payload=task.payload,
+        content_type=task.content_type,
+        headers=dict(task.headers),
+        unique_key=task.unique_key,
+        attempt=task.attempt,
+        max_attempts=task.max_attempts,
+        last_error=task.last_error,
+        created=task.created.ToDatetime(datetime.timezone.utc),
+        lease_token=claim.lease_token,
+    )

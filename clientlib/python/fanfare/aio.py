@@ -10,6 +10,7 @@ async with fanfare.aio.Client("127.0.0.1:7420") as client:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import time
 import weakref
@@ -27,18 +28,33 @@ import grpc
 import grpc.aio
 
 from ._auth import AuthState, Metadata, expires_soon, token_error
-from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, SubscriptionBase
-from ._requests import batch_from_proto, batch_request, close_request, publish_request, published_from_proto
+from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase
+from ._requests import (
+    batch_from_proto,
+    batch_request,
+    claim_request,
+    close_request,
+    complete_request,
+    enqueue_request,
+    extend_request,
+    fail_request,
+    publish_request,
+    published_from_proto,
+    task_from_proto,
+    work_start,
+)
 from ._resumption import Resumption
+from ._worker import Lease, WorkerBase
 from .errors import FanfareError, from_rpc_error, should_fail_over
 from .events import Event
 from .frames import FrameInput, Position, Published, Start, position_from_proto
-from .v1 import fanfare_pb2_grpc as rpc
+from .tasks import Enqueued, Task
+from .v1.work_pb2 import WorkRequest, WorkStart
 
 
 class _Connection(NamedTuple):
     channel: grpc.aio.Channel
-    stub: rpc.FanfareServiceStub
+    stub: Stub
 
 
 class Client(ClientBase[_Connection]):
@@ -67,7 +83,7 @@ class Client(ClientBase[_Connection]):
                 channel = grpc.aio.insecure_channel(target, all_options)
             else:
                 channel = grpc.aio.secure_channel(target, credentials, all_options)
-            return _Connection(channel, rpc.FanfareServiceStub(channel))
+            return _Connection(channel, Stub(channel))
 
         super().__init__(targets, connect, timeout, attempt_timeout, idle_timeout, backoff, token is not None)
         self._token = token
@@ -75,7 +91,7 @@ class Client(ClientBase[_Connection]):
         # loop.
         self._token_lock: Optional[asyncio.Lock] = None
         self._closed = False
-        self._subscriptions: weakref.WeakSet[Subscription] = weakref.WeakSet()
+        self._subscriptions: weakref.WeakSet[Union[Subscription, Worker]] = weakref.WeakSet()
 
     async def publish(
         self,
@@ -133,8 +149,91 @@ class Client(ClientBase[_Connection]):
         self._subscriptions.add(subscription)
         return subscription
 
+    async def enqueue(
+        self,
+        channel: str,
+        group: str,
+        payload: bytes = b"",
+        *,
+        content_type: str = "",
+        headers: Optional[Mapping[str, str]] = None,
+        delay: float = 0.0,
+        max_attempts: int = 10,
+        unique_key: str = "",
+        timeout: Optional[float] = None,
+    ) -> Enqueued:
+        """Stores a task for one worker of a group. See `fanfare.Client.enqueue`."""
+        request = enqueue_request(
+            payload,
+            headers,
+            delay,
+            max_attempts,
+            channel=channel,
+            group=group,
+            content_type=content_type,
+            unique_key=unique_key,
+        )
+        response = await self._call("Enqueue", request, False, timeout)
+        return Enqueued(response.task_id, response.duplicate)
+
+    async def claim(self, task_id: int, *, lease: float = 30.0, timeout: Optional[float] = None) -> Task:
+        """Leases one task by ID, even if it is not yet due. See `fanfare.Client.claim`."""
+        response = await self._call("Claim", claim_request(task_id, lease), False, timeout)
+        return task_from_proto(response.claim)
+
+    async def complete(self, task_id: int, lease_token: str, *, timeout: Optional[float] = None) -> None:
+        """Completes a claimed task. See `fanfare.Client.complete`."""
+        await self._call("Complete", complete_request(task_id, lease_token), False, timeout)
+
+    async def fail(
+        self,
+        task_id: int,
+        lease_token: str,
+        error: str = "",
+        *,
+        retry_after: Optional[float] = None,
+        permanent: bool = False,
+        release: bool = False,
+        timeout: Optional[float] = None,
+    ) -> None:
+        """Ends an attempt. See `fanfare.Client.fail`."""
+        request = fail_request(task_id, lease_token, error, retry_after, permanent, release)
+        await self._call("Fail", request, False, timeout)
+
+    async def extend(
+        self,
+        task_id: int,
+        lease_token: str,
+        *,
+        lease: float = 30.0,
+        timeout: Optional[float] = None,
+    ) -> None:
+        """Renews a lease for ``lease`` seconds. See `fanfare.Client.extend`."""
+        await self._call("Extend", extend_request(task_id, lease_token, lease), True, timeout)
+
+    def work(
+        self,
+        channel: str,
+        group: str,
+        handler: Callable[[Task], Awaitable[object]],
+        *,
+        concurrency: int = 1,
+        lease: float = 30.0,
+        poll_interval: Optional[float] = None,
+        stop_timeout: float = 30.0,
+    ) -> Worker:
+        """Starts a background worker that runs a group's tasks. See `fanfare.Client.work`."""
+        start = work_start(channel, group, lease, poll_interval)
+        if not callable(handler):
+            raise TypeError("handler must be a coroutine function")
+        if self._closed:
+            raise ClientClosed
+        worker = Worker(self, start, handler, concurrency, stop_timeout)
+        self._subscriptions.add(worker)
+        return worker
+
     async def close(self) -> None:
-        """Closes all subscriptions and connections. See `fanfare.Client.close`."""
+        """Closes all subscriptions, workers and connections. See `fanfare.Client.close`."""
         self._closed = True
         for subscription in list(self._subscriptions):
             subscription.close()
@@ -333,3 +432,127 @@ class Subscription(SubscriptionBase[_Connection]):
 
         timer = loop.call_later(timeout, on_timeout)
         read.add_done_callback(done)
+
+
+class Worker(WorkerBase):
+    """A running worker. See `fanfare.Worker`.
+
+    Each handler runs in an asyncio task, which is canceled when `Task.canceled` is set. A
+    handler that blocks the event loop also blocks lease extensions.
+    """
+
+    def __init__(
+        self, client: Client, start: WorkStart, handler: Callable[[Task], object], concurrency: int, stop_timeout: float
+    ) -> None:
+        super().__init__(client, start, concurrency, stop_timeout)
+        self._client = client
+        self._handler = handler
+        self._handlers: dict[Lease, asyncio.Task[None]] = {}
+        self._changed = asyncio.Event()
+        self._main = asyncio.create_task(self._run())
+
+    def stop(self) -> None:
+        """Starts a graceful stop. See `fanfare.Worker.stop`."""
+        self._handle_stop()
+        self._changed.set()
+
+    def close(self) -> None:
+        """Cancels the handlers and exits. See `fanfare.Worker.close`."""
+        self._handle_close()
+        self._changed.set()
+
+    async def wait(self) -> None:
+        """Waits until the worker exits. Raises `FanfareError` after a permanent error."""
+        await asyncio.shield(self._main)
+        if self._failure is not None:
+            raise self._failure
+
+    async def __aenter__(self) -> Worker:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.stop()
+        await self.wait()
+
+    async def _run(self) -> None:
+        calls = asyncio.create_task(self._reconnect_loop())
+        try:
+            while (seconds := self._step()) is not None:
+                timer = asyncio.get_running_loop().call_later(seconds, self._changed.set)
+                await self._changed.wait()
+                self._changed.clear()
+                timer.cancel()
+        finally:
+            self._handle_close()
+            self._clean_up()
+            calls.cancel()
+            await asyncio.wait((calls,))
+
+    def _start_handler(self, lease: Lease) -> None:
+        async def run() -> None:
+            result = self._handler(lease.task)
+            if inspect.isawaitable(result):
+                await result
+
+        def done(handler: asyncio.Task[None]) -> None:
+            del self._handlers[lease]
+            self._handle_return(lease, asyncio.CancelledError() if handler.cancelled() else handler.exception())
+            self._changed.set()
+
+        self._handlers[lease] = asyncio.create_task(run())
+        self._handlers[lease].add_done_callback(done)
+
+    def _cancel_handler(self, lease: Lease) -> None:
+        super()._cancel_handler(lease)
+        self._handlers[lease].cancel()
+
+    async def _reconnect_loop(self) -> None:
+        try:
+            while True:
+                started_at, error = time.monotonic(), None
+                try:
+                    await self._run_call()
+                except FanfareError as call_error:
+                    error = call_error
+                if self._closed:  # grpc swallows a cancellation if the call has already ended
+                    return
+                self._handle_disconnect()
+                self._changed.set()
+                await asyncio.sleep(self._retry_delay(error, time.monotonic() - started_at))
+        except Exception as failure:
+            self._handle_close(failure)
+            self._changed.set()
+
+    async def _run_call(self) -> None:
+        """Runs one Work call. Raises `FanfareError` unless it ends with OK."""
+        metadata = await self._client._auth_metadata(self._auth)
+        self._target_index, connection = self._targets.current(self._connection_group)
+        call = connection.stub.Work(metadata=metadata)
+        requests: asyncio.Queue[Optional[WorkRequest]] = asyncio.Queue()
+        requests.put_nowait(self._start_request)
+        writer = asyncio.create_task(_write_requests(call, requests))
+        read = asyncio.create_task(call.read())
+        try:
+            # Work has no heartbeats, so the idle timeout applies only to the first response.
+            await asyncio.wait((read,), timeout=self._client._idle_timeout)
+            if not read.done():
+                raise self._start_timeout_error()
+            response = read.result()
+            while response is not grpc.aio.EOF:
+                self._auth.mark_accepted()
+                self._handle_response(response, requests.put_nowait)
+                self._changed.set()
+                response = await call.read()
+        except grpc.RpcError as rpc_error:
+            raise from_rpc_error(rpc_error) from rpc_error
+        finally:
+            for pending in (call, read, writer):
+                pending.cancel()
+
+
+async def _write_requests(call: Any, requests: asyncio.Queue[Optional[WorkRequest]]) -> None:
+    # A write fails only if the call has ended, and the reader reports the call's status.
+    with contextlib.suppress(grpc.RpcError, grpc.aio.InternalError, asyncio.InvalidStateError):
+        while (request := await requests.get()) is not None:
+            await call.write(request)
+        await call.done_writing()

@@ -3,27 +3,45 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
+import queue
 import threading
 import time
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Callable, NamedTuple, Optional, Union
 
 import grpc
 
 from ._auth import AuthState, Metadata, expires_soon, token_error
-from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, SubscriptionBase
-from ._requests import batch_from_proto, batch_request, close_request, publish_request, published_from_proto
+from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase
+from ._requests import (
+    batch_from_proto,
+    batch_request,
+    claim_request,
+    close_request,
+    complete_request,
+    enqueue_request,
+    extend_request,
+    fail_request,
+    publish_request,
+    published_from_proto,
+    task_from_proto,
+    work_start,
+)
 from ._resumption import Resumption
+from ._worker import Lease, WorkerBase
 from .errors import FanfareError, from_rpc_error, should_fail_over
 from .events import Event
 from .frames import FrameInput, Position, Published, Start, position_from_proto
-from .v1 import fanfare_pb2_grpc as rpc
+from .tasks import Enqueued, Task
+from .v1.work_pb2 import WorkRequest, WorkStart
 
 
 class _Connection(NamedTuple):
     channel: grpc.Channel
-    stub: rpc.FanfareServiceStub
+    stub: Stub
 
 
 @contextlib.contextmanager
@@ -85,7 +103,7 @@ class Client(ClientBase[_Connection]):
                 channel = grpc.insecure_channel(target, all_options)
             else:
                 channel = grpc.secure_channel(target, credentials, all_options)
-            return _Connection(channel, rpc.FanfareServiceStub(channel))
+            return _Connection(channel, Stub(channel))
 
         super().__init__(targets, connect, timeout, attempt_timeout, idle_timeout, backoff, token is not None)
         self._token = token
@@ -93,7 +111,7 @@ class Client(ClientBase[_Connection]):
         self._watchdog = _IdleWatchdog(idle_timeout)
         self._closing = threading.Event()
         self._lock = threading.Lock()  # guards _subscriptions against a concurrent close
-        self._subscriptions: weakref.WeakSet[Subscription] = weakref.WeakSet()
+        self._subscriptions: weakref.WeakSet[Union[Subscription, Worker]] = weakref.WeakSet()
 
     def publish(
         self,
@@ -172,8 +190,122 @@ class Client(ClientBase[_Connection]):
         subscription._start_call()
         return subscription
 
+    def enqueue(
+        self,
+        channel: str,
+        group: str,
+        payload: bytes = b"",
+        *,
+        content_type: str = "",
+        headers: Optional[Mapping[str, str]] = None,
+        delay: float = 0.0,
+        max_attempts: int = 10,
+        unique_key: str = "",
+        timeout: Optional[float] = None,
+    ) -> Enqueued:
+        """Stores a task for one worker of a group.
+
+        The task is due after ``delay`` seconds (up to 365 days), and becomes dead after
+        ``max_attempts`` failures (1 to 1,000). Nothing is stored if the group has a waiting
+        or running task with the same ``unique_key``.
+
+        The call is retried only if it definitely had no effect. Otherwise it raises
+        `OutcomeUnknown`, as do `claim`, `complete` and `fail`.
+        """
+        request = enqueue_request(
+            payload,
+            headers,
+            delay,
+            max_attempts,
+            channel=channel,
+            group=group,
+            content_type=content_type,
+            unique_key=unique_key,
+        )
+        response = self._call("Enqueue", request, False, timeout)
+        return Enqueued(response.task_id, response.duplicate)
+
+    def claim(self, task_id: int, *, lease: float = 30.0, timeout: Optional[float] = None) -> Task:
+        """Leases one task by ID, even if it is not yet due.
+
+        The lease lasts ``lease`` seconds (0.1 to 86,400) and is not extended automatically.
+        Raises `TaskNotOpen` if the task has finished or is already leased.
+        """
+        response = self._call("Claim", claim_request(task_id, lease), False, timeout)
+        return task_from_proto(response.claim)
+
+    def complete(self, task_id: int, lease_token: str, *, timeout: Optional[float] = None) -> None:
+        """Completes a claimed task. Raises `TaskNotOpen` if the token is stale."""
+        self._call("Complete", complete_request(task_id, lease_token), False, timeout)
+
+    def fail(
+        self,
+        task_id: int,
+        lease_token: str,
+        error: str = "",
+        *,
+        retry_after: Optional[float] = None,
+        permanent: bool = False,
+        release: bool = False,
+        timeout: Optional[float] = None,
+    ) -> None:
+        """Ends an attempt. Raises `TaskNotOpen` if the token is stale.
+
+        At most one argument may override the default backoff: ``retry_after`` sets the
+        delay in seconds, ``permanent`` makes the task dead, and ``release`` makes it due
+        at once without counting the attempt.
+        """
+        request = fail_request(task_id, lease_token, error, retry_after, permanent, release)
+        self._call("Fail", request, False, timeout)
+
+    def extend(
+        self,
+        task_id: int,
+        lease_token: str,
+        *,
+        lease: float = 30.0,
+        timeout: Optional[float] = None,
+    ) -> None:
+        """Renews a lease for ``lease`` seconds. Raises `TaskNotOpen` if the token is stale."""
+        self._call("Extend", extend_request(task_id, lease_token, lease), True, timeout)
+
+    def work(
+        self,
+        channel: str,
+        group: str,
+        handler: Callable[[Task], object],
+        *,
+        concurrency: int = 1,
+        lease: float = 30.0,
+        poll_interval: Optional[float] = None,
+        stop_timeout: float = 30.0,
+    ) -> Worker:
+        """Starts a background worker that runs a group's tasks.
+
+        Args:
+            handler: Returning completes the task, and raising fails the attempt; see
+                `PermanentFailure` and `RetryAfter`. A task may run more than once. A long
+                handler should watch `Task.canceled`.
+            concurrency: The maximum number of handlers running at once, 1 to 10,000.
+            lease: Seconds until a crashed worker's task can run again, 0.1 to 86,400. The
+                worker extends the lease while the handler runs.
+            poll_interval: Seconds between checks for tasks that caused no wake-up, 0.05 to
+                3,600. None selects the server's default.
+            stop_timeout: Seconds that handlers may keep running after `Worker.stop`.
+        """
+        start = work_start(channel, group, lease, poll_interval)
+        if not callable(handler) or inspect.iscoroutinefunction(handler):
+            raise TypeError("handler must be a regular function; use fanfare.aio for coroutine functions")
+        worker = Worker(self, start, handler, concurrency, stop_timeout)
+        with self._lock:
+            if self._closing.is_set():
+                raise ClientClosed
+            self._subscriptions.add(worker)
+        _start_thread("fanfare-worker", worker._run)
+        return worker
+
     def close(self) -> None:
-        """Closes all subscriptions and connections.
+        """Closes all subscriptions, workers and connections.
 
         A publish in flight raises `OutcomeUnknown` if its frame may have been published.
         """
@@ -321,6 +453,138 @@ class Subscription(SubscriptionBase[_Connection]):
                 self._handle_end(self._idle_error(watchdog.timeout) if timed_out else from_rpc_error(rpc_error))
         else:
             self._handle_response(response)
+
+
+class Worker(WorkerBase):
+    """A running worker, returned by `Client.work`. It is thread-safe.
+
+    Handlers run on daemon threads and keep running while the worker reconnects. Leaving a
+    ``with`` block calls `stop` and `wait`.
+    """
+
+    def __init__(
+        self, client: Client, start: WorkStart, handler: Callable[[Task], object], concurrency: int, stop_timeout: float
+    ) -> None:
+        super().__init__(client, start, concurrency, stop_timeout)
+        self._client = client
+        self._handler = handler
+        # Other threads change the worker's state only through this queue.
+        self._events: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        # ThreadPoolExecutor would let a stuck handler prevent the process from exiting.
+        self._claims: queue.SimpleQueue[Optional[Lease]] = queue.SimpleQueue()
+        self._handler_threads = 0
+        self._exited = threading.Event()
+        self._lock = threading.Lock()  # prevents starting a call after exit
+        self._call: Any = None
+
+    def stop(self) -> None:
+        """Starts a graceful stop. It does not block, and is safe in a signal handler.
+
+        The worker takes no new tasks. After ``stop_timeout`` it cancels the remaining
+        handlers and releases their tasks, allowing the client's ``attempt_timeout`` for that.
+        """
+        self._events.put(self._handle_stop)
+
+    def close(self) -> None:
+        """Cancels the handlers and exits. Their tasks run again when the leases expire."""
+        self._events.put(self._handle_close)
+
+    def wait(self) -> None:
+        """Blocks until the worker exits. Raises `FanfareError` after a permanent error."""
+        # On Windows, Ctrl-C does not interrupt a wait that has no timeout.
+        while not self._exited.wait(1.0):
+            pass
+        if self._failure is not None:
+            raise self._failure
+
+    def __enter__(self) -> Worker:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+        self.wait()
+
+    def _run(self) -> None:
+        try:
+            _start_thread("fanfare-worker-call", self._reconnect_loop)
+            while (seconds := self._step()) is not None:
+                with contextlib.suppress(queue.Empty):
+                    self._events.get(timeout=seconds)()
+                for _ in range(self._events.qsize()):
+                    self._events.get()()
+        except Exception as error:
+            self._handle_close(error)
+        self._clean_up()
+        for _ in range(self._handler_threads):
+            self._claims.put(None)
+        with self._lock:
+            self._exited.set()
+            if self._call is not None:
+                self._call.cancel()
+
+    def _start_handler(self, lease: Lease) -> None:
+        if self._handler_threads < len(self._running):
+            _start_thread("fanfare-handler", self._handler_loop)
+            self._handler_threads += 1
+        self._claims.put(lease)
+
+    def _handler_loop(self) -> None:
+        while (lease := self._claims.get()) is not None:
+            try:
+                if inspect.isawaitable(self._handler(lease.task)):
+                    raise TypeError("the handler returned an awaitable; use fanfare.aio")
+            except BaseException as error:
+                self._events.put(partial(self._handle_return, lease, error))
+            else:
+                self._events.put(partial(self._handle_return, lease, None))
+
+    def _reconnect_loop(self) -> None:
+        try:
+            while not self._exited.is_set():
+                started_at = time.monotonic()
+                error = self._run_call()
+                if self._exited.is_set() or self._client._closing.is_set():
+                    return
+                delay = self._retry_delay(error, time.monotonic() - started_at)
+                with _keep_reconnecting(self._targets.current(self._connection_group)[1]):
+                    self._exited.wait(delay)
+        except Exception as failure:
+            self._events.put(partial(self._handle_close, failure))
+
+    def _run_call(self) -> Optional[FanfareError]:
+        """Runs one Work call and returns its error."""
+        requests: queue.SimpleQueue[Optional[WorkRequest]] = queue.SimpleQueue()
+        requests.put(self._start_request)
+        watchdog, timed_out = self._client._watchdog, False
+        try:
+            metadata = self._client._auth_metadata(self._auth)
+            with self._lock:
+                if self._exited.is_set():
+                    return None
+                self._target_index, connection = self._targets.current(self._connection_group)
+                self._call = connection.stub.Work(iter(requests.get, None), metadata=metadata)
+            # Work has no heartbeats, so the idle timeout applies only to the first response.
+            watchdog.begin(self._call)
+            try:
+                response = next(self._call, None)
+            finally:
+                timed_out = watchdog.end(self._call)
+            while response is not None:
+                self._auth.mark_accepted()
+                self._events.put(partial(self._handle_response, response, requests.put))
+                response = next(self._call, None)
+            return None
+        except FanfareError as token_failure:
+            return token_failure
+        except grpc.RpcError as rpc_error:
+            return self._start_timeout_error() if timed_out else from_rpc_error(rpc_error)
+        finally:
+            requests.put(None)
+            self._events.put(self._handle_disconnect)
+
+
+def _start_thread(name: str, target: Callable[[], None]) -> None:
+    threading.Thread(target=target, name=name, daemon=True).start()
 
 
 class _IdleWatchdog:

@@ -58,10 +58,14 @@ class ExpectationFailed(FanfareError):
     """The stream's head does not match the request. ``position`` is the actual head."""
 
 
+class TaskNotOpen(FanfareError):
+    """The task has finished, or the caller does not hold its lease."""
+
+
 class OutcomeUnknown(FanfareError):
     """The call may or may not have taken effect.
 
-    Retry with the same idempotency key, or read the stream to find out.
+    After a publish, retry with the same idempotency key, or read the stream to find out.
     """
 
 
@@ -69,6 +73,7 @@ _CLASS_BY_REASON: dict[str, type[FanfareError]] = {
     "INVALID_FIELD": InvalidField,
     "KEY_CONFLICT": KeyConflict,
     "EXPECTATION_FAILED": ExpectationFailed,
+    "TASK_NOT_OPEN": TaskNotOpen,
     OUTCOME_UNKNOWN: OutcomeUnknown,
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import socket
 import subprocess
 import tempfile
@@ -84,6 +85,11 @@ class Server:
         assert self._process is not None
         self._process.kill()
         self.wait()
+
+    def suspend(self) -> None:
+        """Makes the server unresponsive until it is killed."""
+        assert self._process is not None
+        self._process.send_signal(signal.SIGSTOP)
 
     def terminate(self) -> None:
         """Starts a graceful shutdown."""

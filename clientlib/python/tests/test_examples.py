@@ -48,7 +48,7 @@ class ReadmeTest(unittest.TestCase):
         return names
 
     def test_every_snippet_has_a_test(self) -> None:
-        self.assertEqual(len(self.snippets), 5)
+        self.assertEqual(len(self.snippets), 6)
 
     def test_top_level_readme(self) -> None:
         self.snippets = read_snippets(PACKAGE_DIR.parent.parent / "README.md")
@@ -74,6 +74,15 @@ class ReadmeTest(unittest.TestCase):
 
     def test_asyncio(self) -> None:
         self.assertEqual(self.run_snippet("asyncio.run"), "b'created'\n")
+
+    def test_tasks(self) -> None:
+        (snippet,) = [snippet for snippet in self.snippets if "client.work" in snippet]
+        code = snippet.replace("127.0.0.1:7420", self.server.target)
+        with subprocess.Popen([sys.executable, "-uc", code], stdout=subprocess.PIPE, text=True) as process:
+            assert process.stdout is not None
+            line = process.stdout.readline()
+            process.terminate()
+        self.assertEqual((line, process.returncode), ("sending to ann@example.com\n", 0))
 
     def test_tokens(self) -> None:
         names = self.execute("refresh")

@@ -1,5 +1,7 @@
-import { fromBinary, toBinary, type DescMessage, type DescMethodServerStreaming, type DescMethodUnary, type MessageShape } from '@bufbuild/protobuf';
-import type { Client, Metadata, ServiceError } from '@grpc/grpc-js';
+import type { Readable, Writable } from 'node:stream';
+
+import { fromBinary, toBinary, type DescMessage, type DescMethodBiDiStreaming, type DescMethodServerStreaming, type DescMethodUnary, type MessageShape } from '@bufbuild/protobuf';
+import type { Client, ClientReadableStream, Metadata, ServiceError } from '@grpc/grpc-js';
 
 import { toFanfareError, FanfareError } from './errors.js';
 import { maxTimerMs } from './retry.js';
@@ -75,6 +77,27 @@ export async function* callServerStreaming<I extends DescMessage, O extends Desc
 ): AsyncGenerator<MessageShape<O>, void, undefined> {
   const call = client.makeServerStreamRequest<Buffer, MessageShape<O>>(
     methodPath(method), identity, (bytes) => decode(method.output, bytes), request, metadata);
+  yield* readResponses(call, signal, idleTimeout, true);
+}
+
+/**
+ * Makes a bidirectional call from a stream of encoded requests. Throws a FanfareError if
+ * the call fails or if the first response takes more than idleTimeout milliseconds.
+ */
+export async function* callBidiStreaming<I extends DescMessage, O extends DescMessage>(
+  client: Client,
+  method: DescMethodBiDiStreaming<I, O>,
+  requests: Readable,
+  { metadata, signal }: CallOptions,
+  idleTimeout: number,
+): AsyncGenerator<MessageShape<O>, void, undefined> {
+  const call = client.makeBidiStreamRequest<Buffer, MessageShape<O>>(
+    methodPath(method), identity, (bytes) => decode(method.output, bytes), metadata);
+  requests.pipe<Writable>(call);
+  yield* readResponses<MessageShape<O>>(call, signal, idleTimeout, false);
+}
+
+async function* readResponses<T>(call: ClientReadableStream<T>, signal: AbortSignal, idleTimeout: number, hasHeartbeats: boolean): AsyncGenerator<T, void, undefined> {
   const cancel = () => call.cancel();
   // The iterator reports errors only while it is being read. Without this listener, a
   // later cancellation error would crash the process.
@@ -83,9 +106,9 @@ export async function* callServerStreaming<I extends DescMessage, O extends Desc
   let idle = false;
   let hint = `; ${streamLimitHint}`;
   try {
-    const responses = call[Symbol.asyncIterator]() as AsyncIterator<MessageShape<O>>;
-    for (;;) {
-      let timer = setTimeout(() => {
+    const responses = call[Symbol.asyncIterator]() as AsyncIterator<T>;
+    for (let first = true; ; first = false) {
+      let timer = !first && !hasHeartbeats ? undefined : setTimeout(() => {
         // Allow a grace period: a busy or suspended process may have unread messages.
         timer = setTimeout(() => {
           idle = true;

@@ -1,16 +1,19 @@
-import { create } from '@bufbuild/protobuf';
+import { create, type DescMessage, type DescMethodUnary, type MessageInitShape, type MessageShape } from '@bufbuild/protobuf';
 import { credentials as grpcCredentials, type ChannelCredentials, type ChannelOptions } from '@grpc/grpc-js';
 
 import { AuthState, TokenCache, type TokenSource } from './auth.js';
-import { callServerStreaming, callUnary, encode, streamLimitHint, type CallOptions } from './calls.js';
+import { callBidiStreaming, callServerStreaming, callUnary, encode, streamLimitHint, type CallOptions } from './calls.js';
 import { checkText, toFanfareError, FanfareError } from './errors.js';
 import { positionFromProto } from './events.js';
-import { CloseStreamRequestSchema, FanfareService, PublishBatchRequestSchema, PublishRequestSchema, SubscribeRequestSchema, type SubscribeRequest, type SubscribeResponse } from './gen/fanfare/v1/fanfare_pb.js';
+import { CloseStreamRequestSchema, FanfareService, SubscribeRequestSchema } from './gen/fanfare/v1/fanfare_pb.js';
+import { WorkService } from './gen/fanfare/v1/work_pb.js';
 import type { Position } from './position.js';
 import { isIdempotent, frameToProto, publishedFromProto, type FrameInput, type Published, type PublishOptions } from './publish.js';
 import { Replicas, type Replica } from './replicas.js';
 import { Backoff, isPermanent, withRetries, type Attempt, type BackoffOptions } from './retry.js';
 import { Subscription, type SubscribeOptions } from './subscription.js';
+import { enqueueRequest, failRequest, leaseToProto, taskFromProto, toDuration, type Enqueued, type EnqueueOptions, type FailOptions, type LeaseOptions, type Task, type TaskLease } from './tasks.js';
+import { Worker, type TaskHandler, type WorkOptions } from './worker.js';
 
 /** Options of a {@link Client}. */
 export interface ClientOptions {
@@ -123,9 +126,7 @@ export class Client {
    */
   async publish(frame: FrameInput, options: PublishOptions = {}): Promise<Published> {
     const wire = frameToProto(frame);
-    const request = encode(PublishRequestSchema, create(PublishRequestSchema, { frame: wire }));
-    const response = await this.#callWithRetries(isIdempotent([wire]), options, ({ client }, call, timeout) =>
-      callUnary(client, FanfareService.method.publish, request, call, timeout));
+    const response = await this.#callWithRetries(FanfareService.method.publish, { frame: wire }, isIdempotent([wire]), options);
     return publishedFromProto(response);
   }
 
@@ -136,9 +137,7 @@ export class Client {
    */
   async publishBatch(frames: readonly FrameInput[], options: PublishOptions = {}): Promise<Published[]> {
     const wire = frames.map((frame, i) => frameToProto(frame, `frames[${i}]`));
-    const request = encode(PublishBatchRequestSchema, create(PublishBatchRequestSchema, { frames: wire }));
-    const response = await this.#callWithRetries(isIdempotent(wire), options, ({ client }, call, timeout) =>
-      callUnary(client, FanfareService.method.publishBatch, request, call, timeout));
+    const response = await this.#callWithRetries(FanfareService.method.publishBatch, { frames: wire }, isIdempotent(wire), options);
     return response.results.map(publishedFromProto);
   }
 
@@ -152,9 +151,7 @@ export class Client {
     checkText('channel', channel);
     checkText('scope', scope);
     const wire = create(CloseStreamRequestSchema, { channel, scope, ...(expectedEpoch !== undefined && { expectedEpoch }) });
-    const request = encode(CloseStreamRequestSchema, wire);
-    const response = await this.#callWithRetries(expectedEpoch !== undefined, options, ({ client }, call, timeout) =>
-      callUnary(client, FanfareService.method.closeStream, request, call, timeout));
+    const response = await this.#callWithRetries(FanfareService.method.closeStream, wire, expectedEpoch !== undefined, options);
     return positionFromProto(response.last);
   }
 
@@ -167,7 +164,11 @@ export class Client {
   subscribe(options: SubscribeOptions): Subscription {
     const auth = new AuthState(this.#tokens);
     return new Subscription(options, {
-      open: (request, signal) => this.#open(request, signal, auth),
+      open: (request, signal) => {
+        const encoded = encode(SubscribeRequestSchema, request);
+        return this.#open(signal, auth, ({ client }, call) =>
+          callServerStreaming(client, FanfareService.method.subscribe, encoded, call, this.#idleTimeout));
+      },
       tryRefresh: (error) => auth.tryRefresh(error),
       backoff: this.#backoff,
       onStart: (subscription) => this.#subscriptions.add(subscription),
@@ -175,7 +176,67 @@ export class Client {
     });
   }
 
-  /** Ends all subscriptions and calls, and closes the connections. */
+  /**
+   * Stores a task for one worker of a group. Text is stored as UTF-8.
+   *
+   * The call is retried only if it definitely had no effect. Otherwise it rejects with
+   * `OUTCOME_UNKNOWN`, as do {@link claim}, {@link complete} and {@link fail}.
+   */
+  async enqueue(channel: string, group: string, payload: Uint8Array | string = '', options: EnqueueOptions = {}): Promise<Enqueued> {
+    const request = enqueueRequest(channel, group, payload, options);
+    const { taskId, duplicate } = await this.#callWithRetries(WorkService.method.enqueue, request, false, options);
+    return { taskId, duplicate };
+  }
+
+  /**
+   * Leases one task by ID, even if it is not yet due. The lease is not extended
+   * automatically. Rejects with `TASK_NOT_OPEN` if the task has finished or is leased.
+   */
+  async claim(taskId: bigint, options: LeaseOptions = {}): Promise<Task> {
+    const request = { taskId, lease: toDuration('lease', options.lease) };
+    const { claim } = await this.#callWithRetries(WorkService.method.claim, request, false, options);
+    return taskFromProto(claim!);
+  }
+
+  /** Completes a claimed task. Rejects with `TASK_NOT_OPEN` if the token is stale. */
+  async complete(task: TaskLease, options: PublishOptions = {}): Promise<void> {
+    await this.#callWithRetries(WorkService.method.complete, leaseToProto(task), false, options);
+  }
+
+  /** Ends an attempt. Rejects with `TASK_NOT_OPEN` if the token is stale. */
+  async fail(task: TaskLease, error = '', options: FailOptions = {}): Promise<void> {
+    await this.#callWithRetries(WorkService.method.fail, failRequest(task, error, options.retry), false, options);
+  }
+
+  /** Renews a lease, counted from now. Rejects with `TASK_NOT_OPEN` if the token is stale. */
+  async extend(task: TaskLease, options: LeaseOptions = {}): Promise<void> {
+    const request = { ...leaseToProto(task), lease: toDuration('lease', options.lease) };
+    await this.#callWithRetries(WorkService.method.extend, request, true, options);
+  }
+
+  /**
+   * Runs a group's tasks. A task may run more than once. Handlers keep running while the
+   * worker reconnects.
+   *
+   * Resolves after the graceful stop that `options.signal` starts, or after {@link close},
+   * which aborts the handlers and lets their leases expire. Rejects on invalid options or
+   * a permanent error, such as `PERMISSION_DENIED`.
+   */
+  async work(channel: string, group: string, handler: TaskHandler, options: WorkOptions = {}): Promise<void> {
+    this.#checkOpen();
+    const auth = new AuthState(this.#tokens);
+    const worker = new Worker(channel, group, handler, options, {
+      open: (requests, signal) => this.#open(signal, auth, ({ client }, call) =>
+        callBidiStreaming(client, WorkService.method.work, requests, call, this.#idleTimeout)),
+      tryRefresh: (error) => auth.tryRefresh(error),
+      backoff: new Backoff(this.#backoff),
+      releaseTimeout: this.#attemptTimeout,
+      clientClosed: this.#closed.signal,
+    });
+    await worker.run(options.signal);
+  }
+
+  /** Ends all subscriptions, workers and calls, and closes the connections. */
   close(): void {
     this.#closed.abort();
     for (const subscription of [...this.#subscriptions]) {
@@ -184,20 +245,22 @@ export class Client {
     this.#groups.forEach((group) => group.close());
   }
 
-  async #callWithRetries<T>(
+  async #callWithRetries<I extends DescMessage, O extends DescMessage>(
+    method: DescMethodUnary<I, O>,
+    request: MessageInitShape<I>,
     idempotent: boolean,
     options: PublishOptions,
-    call: (replica: Replica, options: CallOptions, timeout: number) => Promise<T>,
-  ): Promise<T> {
+  ): Promise<MessageShape<O>> {
+    const encoded = encode(method.input, create(method.input, request));
     checkDurations({ timeout: options.timeout });
     const auth = new AuthState(this.#tokens);
     const timeout = idempotent ? this.#attemptTimeout : Infinity;
     const [group] = this.#groups;
-    const attempt: Attempt<T> = async (signal, markSent) => {
+    const attempt: Attempt<MessageShape<O>> = async (signal, markSent) => {
       const metadata = await auth.metadata(signal);
       const replica = await group.pickReady(signal);
       markSent();
-      return call(replica, { metadata, signal }, timeout).catch((thrown: unknown) => {
+      return callUnary(replica.client, method, encoded, { metadata, signal }, timeout).catch((thrown: unknown) => {
         const error = this.#recordFailure(group, replica, thrown);
         const canceled = options.signal?.aborted || this.#closed.signal.aborted;
         const timedOut = error.code === 'DEADLINE_EXCEEDED' || (error.code === 'CANCELLED' && signal.aborted && !canceled);
@@ -213,11 +276,8 @@ export class Client {
     });
   }
 
-  async *#open(request: SubscribeRequest, signal: AbortSignal, auth: AuthState): AsyncGenerator<SubscribeResponse, void, undefined> {
-    if (this.#closed.signal.aborted) {
-      throw new FanfareError('FAILED_PRECONDITION', 'the client is closed');
-    }
-    const encoded = encode(SubscribeRequestSchema, request);
+  async *#open<T>(signal: AbortSignal, auth: AuthState, call: (replica: Replica, options: CallOptions) => AsyncIterable<T>): AsyncGenerator<T, void, undefined> {
+    this.#checkOpen();
     const metadata = await auth.metadata(signal);
     signal.throwIfAborted(); // a group added after close() would stay open
     let group = this.#groups.find(({ subscriptions }) => subscriptions < maxSubscriptionsPerConnection);
@@ -229,8 +289,7 @@ export class Client {
     let replica: Replica | undefined;
     try {
       replica = await group.pickReady(signal);
-      const responses = callServerStreaming(replica.client, FanfareService.method.subscribe, encoded, { metadata, signal }, this.#idleTimeout);
-      for await (const response of responses) {
+      for await (const response of call(replica, { metadata, signal })) {
         auth.markAccepted();
         yield response;
       }
@@ -238,6 +297,12 @@ export class Client {
       throw replica ? this.#recordFailure(group, replica, thrown) : thrown;
     } finally {
       group.subscriptions--;
+    }
+  }
+
+  #checkOpen(): void {
+    if (this.#closed.signal.aborted) {
+      throw new FanfareError('FAILED_PRECONDITION', 'the client is closed');
     }
   }
 

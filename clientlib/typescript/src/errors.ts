@@ -1,8 +1,9 @@
 import { BinaryReader } from '@bufbuild/protobuf/wire';
+import { durationMs } from '@bufbuild/protobuf/wkt';
 import { status, type ServiceError } from '@grpc/grpc-js';
 
 import { Position } from './position.js';
-import type { ErrorReason } from './gen/fanfare/v1/fanfare_pb.js';
+import { ErrorReason, type Error as WireError } from './gen/fanfare/v1/fanfare_pb.js';
 
 /** The name of a canonical gRPC status code. */
 export type Code = Exclude<keyof typeof status, 'OK'>;
@@ -90,6 +91,12 @@ export function toFanfareError(thrown: unknown): FanfareError {
   }
   const code = (status[thrown.code] ?? 'UNKNOWN') as Code;
   return new FanfareError(code, thrown.details, { ...parseDetails(thrown), cause: thrown });
+}
+
+/** Converts an error that the server sent as a message. */
+export function errorFromProto({ code, message, reason, field, retryIn }: WireError): FanfareError {
+  const details = { reason: reason ? ErrorReason[reason] : '', field: field || undefined, retryIn: retryIn && durationMs(retryIn) };
+  return new FanfareError((status[code] ?? 'UNKNOWN') as Code, message, details);
 }
 
 function isServiceError(thrown: unknown): thrown is ServiceError {

@@ -1,5 +1,5 @@
 /**
- * Publish to and subscribe to Fanfare streams.
+ * Publish to and subscribe to Fanfare streams, and enqueue and run tasks.
  *
  * @packageDocumentation
  */
@@ -11,3 +11,5 @@ export { Position } from './position.js';
 export type { FrameInput, Published, PublishOptions } from './publish.js';
 export type { BackoffOptions } from './retry.js';
 export { Subscription, type Start, type SubscribeOptions } from './subscription.js';
+export { PermanentFailure, RetryAfter, type Enqueued, type EnqueueOptions, type FailOptions, type LeaseOptions, type Task, type TaskLease } from './tasks.js';
+export type { TaskHandler, WorkOptions } from './worker.js';

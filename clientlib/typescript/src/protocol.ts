@@ -1,5 +1,5 @@
 /**
- * The generated messages and service definition, for RPCs that {@link Client} does not wrap.
+ * The generated messages and service definitions, for RPCs that {@link Client} does not wrap.
  *
  * ```ts
  * const Stub = makeGenericClientConstructor(fanfareServiceDefinition, 'FanfareService');
@@ -7,19 +7,26 @@
  *
  * @packageDocumentation
  */
-import { fromBinary, toBinary, type DescMessage } from '@bufbuild/protobuf';
+import { fromBinary, toBinary, type DescMessage, type DescService } from '@bufbuild/protobuf';
 import type { MethodDefinition, ServiceDefinition } from '@grpc/grpc-js';
 
 import { FanfareService } from './gen/fanfare/v1/fanfare_pb.js';
+import { WorkService } from './gen/fanfare/v1/work_pb.js';
 
 export * from './gen/fanfare/v1/fanfare_pb.js';
+export * from './gen/fanfare/v1/work_pb.js';
 
 /** The `@grpc/grpc-js` definition of FanfareService. */
-export const fanfareServiceDefinition: ServiceDefinition = Object.fromEntries(
-  FanfareService.methods.map((method): [string, MethodDefinition<any, any>] => [
+export const fanfareServiceDefinition: ServiceDefinition = definition(FanfareService);
+
+/** The `@grpc/grpc-js` definition of WorkService. */
+export const workServiceDefinition: ServiceDefinition = definition(WorkService);
+
+function definition(service: DescService): ServiceDefinition {
+  return Object.fromEntries(service.methods.map((method): [string, MethodDefinition<any, any>] => [
     method.localName,
     {
-      path: `/${FanfareService.typeName}/${method.name}`,
+      path: `/${service.typeName}/${method.name}`,
       requestStream: method.methodKind === 'client_streaming' || method.methodKind === 'bidi_streaming',
       responseStream: method.methodKind === 'server_streaming' || method.methodKind === 'bidi_streaming',
       requestSerialize: serializer(method.input),
@@ -27,8 +34,8 @@ export const fanfareServiceDefinition: ServiceDefinition = Object.fromEntries(
       responseSerialize: serializer(method.output),
       responseDeserialize: deserializer(method.output),
     },
-  ]),
-);
+  ]));
+}
 
 function serializer(schema: DescMessage) {
   return (message: any): Buffer => Buffer.from(toBinary(schema, message));

@@ -47,9 +47,9 @@ export interface Published {
   readonly duplicate: boolean;
 }
 
-/** Options of a publish. */
+/** Options of a publish or another unary call. */
 export interface PublishOptions {
-  /** Cancels the call. The frame may still have been published. */
+  /** Cancels the call. It may still take effect. */
   signal?: AbortSignal | undefined;
   /** Overrides the client's timeout, in milliseconds. */
   timeout?: number | undefined;
@@ -62,10 +62,7 @@ export function frameToProto(frame: FrameInput, path = 'frame'): WireFrameInput 
   checkText(`${path}.content_type`, frame.contentType);
   checkText(`${path}.event_type`, frame.eventType);
   checkText(`${path}.idempotency_key`, frame.idempotencyKey);
-  for (const [name, value] of Object.entries(frame.headers ?? {})) {
-    checkText(`${path}.headers`, name);
-    checkText(`${path}.headers[${JSON.stringify(name)}]`, value);
-  }
+  checkHeaders(`${path}.headers`, frame.headers);
   const wire: MessageInitShape<typeof FrameInputSchema> = {
     channel: frame.channel,
     scope: frame.scope ?? '',
@@ -85,7 +82,14 @@ export function frameToProto(frame: FrameInput, path = 'frame'): WireFrameInput 
   return create(FrameInputSchema, wire);
 }
 
-function toBytes(payload: Uint8Array | string, field: string): Uint8Array {
+export function checkHeaders(field: string, headers: FrameInput['headers']): void {
+  for (const [name, value] of Object.entries(headers ?? {})) {
+    checkText(field, name);
+    checkText(`${field}[${JSON.stringify(name)}]`, value);
+  }
+}
+
+export function toBytes(payload: Uint8Array | string, field: string): Uint8Array {
   if (typeof payload === 'string') {
     checkText(field, payload);
     return new TextEncoder().encode(payload);

@@ -11,7 +11,7 @@ export interface Replica {
 
 /** A client's targets. All calls use the current one until it fails. */
 export class Replicas {
-  /** The number of Subscribe calls that use these connections. */
+  /** The number of Subscribe and Work calls that use these connections. */
   subscriptions = 0;
   readonly #replicas: readonly Replica[];
   readonly #connectTimeout: number;

@@ -35,6 +35,9 @@ function isRetryableWithoutEffect(error: FanfareError, sent: boolean): boolean {
   return error.code === 'UNAVAILABLE' && (error.reason !== '' || !sent);
 }
 
+/** A call that stays up this long resets the backoff. */
+export const backoffResetMs = 5000;
+
 /** Configures exponential backoff. */
 export interface BackoffOptions {
   /** Upper bound of the first delay, in milliseconds. Default 100. */

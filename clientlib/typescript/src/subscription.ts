@@ -5,7 +5,7 @@ import { checkText, toFanfareError, FanfareError } from './errors.js';
 import { frameFromProto, gapFromProto, positionFromProto, subscribedFromProto, type Event, type Frame, type Gap, type Subscribed } from './events.js';
 import { SubscribeRequestSchema, type Frame as WireFrame, type SubscribeRequest, type SubscribeResponse } from './gen/fanfare/v1/fanfare_pb.js';
 import { Position } from './position.js';
-import { Backoff, isPermanent, sleep, type BackoffOptions } from './retry.js';
+import { Backoff, backoffResetMs, isPermanent, sleep, type BackoffOptions } from './retry.js';
 import { onAbort } from './signals.js';
 
 /**
@@ -41,9 +41,6 @@ export interface SubscriptionDeps {
 
 // The subscription fails after this many consecutive calls skip frames without a gap.
 const maxSequenceErrors = 5;
-
-// A call that stays up this long resets the backoff.
-const backoffResetMs = 5000;
 
 /**
  * An async iterator of a stream's events. It reconnects automatically and yields each

@@ -78,6 +78,11 @@ export class Server {
     return this.#signal('SIGKILL');
   }
 
+  /** Makes the server unresponsive until it is killed. */
+  suspend(): void {
+    this.#child?.kill('SIGSTOP');
+  }
+
   /** Shuts the server down gracefully. */
   drain(): Promise<void> {
     return this.#signal('SIGTERM');

@@ -1,0 +1,247 @@
+"""I/O-free worker logic, shared by the threaded and asyncio clients."""
+
+from __future__ import annotations
+
+import abc
+import itertools
+import math
+import time
+import traceback
+from dataclasses import dataclass
+from typing import Any, Callable, Optional
+
+import grpc
+
+from ._base import ClientBase
+from ._requests import complete_request, extend_request, fail_request, task_from_proto
+from ._resumption import BACKOFF_RESET_SECONDS, logger
+from ._retry import Backoff
+from .errors import FanfareError, is_permanent, should_fail_over
+from .tasks import PermanentFailure, RetryAfter, Task
+from .v1 import fanfare_pb2 as pb
+from .v1 import work_pb2 as work
+
+# The server's limit on unused credits.
+MAX_CONCURRENCY = 10_000
+
+# Queues a request on a Work call. None closes the worker's side of the call.
+Send = Callable[[Optional[work.WorkRequest]], None]
+
+
+@dataclass(eq=False)
+class Lease:
+    """A claim whose result the server has not yet answered. Times are monotonic."""
+
+    task: Task
+    expires_at: float
+    # When to send the next request: the result if there is one, otherwise an extension.
+    send_at: float
+    result: Optional[work.WorkRequest] = None
+    # The unanswered request on the current call, or 0.
+    request_id: int = 0
+    sent_at: float = 0.0
+
+
+class WorkerBase(abc.ABC):
+    """Tracks a worker's leases, handlers and credits across reconnects.
+
+    A subclass reports events through the ``_handle`` methods and then calls `_step`, all
+    from one thread. Its reconnect loop calls `_retry_delay`, possibly from another.
+    """
+
+    def __init__(self, client: ClientBase[Any], start: work.WorkStart, concurrency: int, stop_timeout: float) -> None:
+        if not isinstance(concurrency, int) or not 1 <= concurrency <= MAX_CONCURRENCY:
+            raise ValueError(f"concurrency must be an int from 1 to {MAX_CONCURRENCY}, got {concurrency!r}")
+        if not stop_timeout >= 0:
+            raise ValueError(f"stop_timeout must not be negative, got {stop_timeout}")
+        self._start_request = work.WorkRequest(start=start)
+        self._name = f"worker for channel {start.channel!r}, group {start.group!r}"
+        self._concurrency = concurrency
+        self._stop_timeout = stop_timeout
+        self._release_timeout = client._attempt_timeout
+        self._targets = client._targets
+        self._connection_group = client._targets.join(self)
+        self._target_index = 0
+        self._auth = client._new_auth_state()
+        self._backoff = Backoff(*client._backoff)
+        self._leases: set[Lease] = set()
+        # A canceled handler has no lease, but occupies its slot until it exits.
+        self._running: set[Lease] = set()
+        self._lease_seconds = 0.0
+        self._stopping = False
+        self._closed = False
+        self._cancel_at = math.inf
+        self._exit_at = math.inf
+        self._failure: Optional[Exception] = None
+        self._request_ids = itertools.count(1)
+        # The state of the current call.
+        self._send: Optional[Send] = None
+        self._credits = 0
+        self._unanswered: dict[int, Lease] = {}
+
+    @abc.abstractmethod
+    def _start_handler(self, lease: Lease) -> None:
+        """Runs the handler in the background, followed by `_handle_return`."""
+
+    def _cancel_handler(self, lease: Lease) -> None:
+        lease.task.canceled.set()
+
+    def _handle_stop(self) -> None:
+        if not self._stopping:
+            self._stopping = True
+            self._cancel_at = time.monotonic() + self._stop_timeout
+            self._exit_at = self._cancel_at + self._release_timeout
+
+    def _handle_close(self, failure: Optional[Exception] = None) -> None:
+        if not self._closed:
+            self._closed, self._failure = True, failure
+
+    def _handle_disconnect(self) -> None:
+        self._send, self._credits = None, 0
+        self._unanswered.clear()
+        for lease in self._leases:
+            lease.request_id = 0
+
+    def _handle_response(self, response: work.WorkResponse, send: Send) -> None:
+        kind = response.WhichOneof("item")
+        if kind == "started":
+            self._send, self._lease_seconds = send, response.started.lease.ToNanoseconds() / 1e9
+        elif kind == "claim":
+            self._handle_claim(task_from_proto(response.claim))
+        elif kind == "result":
+            self._handle_result(response.result)
+        elif kind == "error":
+            logger.warning("%s: claim failed: %s", self._name, response.error.message)
+
+    def _handle_claim(self, task: Task) -> None:
+        now = time.monotonic()
+        lease = Lease(task, expires_at=now + self._lease_seconds, send_at=now + self._lease_seconds / 3)
+        self._credits -= 1
+        self._leases.add(lease)
+        if self._stopping or self._closed:
+            _release(lease)
+        else:
+            self._running.add(lease)
+            self._start_handler(lease)
+
+    def _handle_result(self, result: work.WorkResult) -> None:
+        lease = self._unanswered.pop(result.request_id, None)
+        if lease is None or lease.request_id != result.request_id:
+            return  # the handler returned during an extension
+        lease.request_id = 0
+        if result.error.reason in (pb.ERROR_REASON_TASK_NOT_OPEN, pb.ERROR_REASON_TASK_NOT_FOUND):
+            # This is expected after a resent result or the SQL function complete_task.
+            self._drop(lease)
+        elif result.HasField("error"):
+            logger.warning("%s: update of task %d failed: %s", self._name, lease.task.id, result.error.message)
+            now = time.monotonic()
+            lease.send_at = now + min(1.0, self._lease_seconds / 10)
+            if now >= lease.expires_at:
+                self._drop(lease)
+        elif lease.result is not None:
+            self._drop(lease)
+        else:
+            lease.expires_at = lease.sent_at + self._lease_seconds
+            lease.send_at = lease.sent_at + self._lease_seconds / 3
+
+    def _handle_return(self, lease: Lease, error: Optional[BaseException]) -> None:
+        self._running.remove(lease)
+        task = lease.task
+        if task.canceled.is_set():
+            return  # the handler may have returned without finishing its work
+        if error is None:
+            _set_result(lease, work.WorkRequest(complete=complete_request(task.id, task.lease_token)))
+            return
+        retry_after = error.seconds if isinstance(error, RetryAfter) else None
+        if retry_after is None:
+            logger.warning("%s: task %d failed (attempt %d)", self._name, task.id, task.attempt, exc_info=error)
+        text = "".join(traceback.format_exception_only(type(error), error)).strip()
+        request = fail_request(task.id, task.lease_token, text, retry_after, isinstance(error, PermanentFailure))
+        _set_result(lease, work.WorkRequest(fail=request))
+
+    def _drop(self, lease: Lease) -> None:
+        self._leases.discard(lease)
+        if lease.result is None and not lease.task.canceled.is_set():
+            self._cancel_handler(lease)
+
+    def _step(self) -> Optional[float]:
+        """Does whatever is due. Returns the seconds until the next step, or None to exit."""
+        now = time.monotonic()
+        self._cancel_overdue(now)
+        drained = self._stopping and not (self._leases or self._running or self._credits)
+        if drained or self._closed or now >= self._exit_at:
+            return None
+        if self._send is not None and self._stopping and self._credits:
+            # Only ending the call withdraws credits. The next call, which gets none,
+            # carries the remaining requests.
+            self._send(None)
+            self._send = None
+        if self._send is not None:
+            self._send_due(self._send, now)
+        wake_at = min(self._exit_at, now + 3600)
+        for lease in self._leases:
+            if lease.result is None:
+                wake_at = min(wake_at, lease.expires_at, self._cancel_at)
+            if self._send is not None and not lease.request_id:
+                wake_at = min(wake_at, lease.send_at)
+        return wake_at - now
+
+    def _cancel_overdue(self, now: float) -> None:
+        for lease in [lease for lease in self._leases if lease.result is None]:
+            if now >= self._cancel_at:
+                self._cancel_handler(lease)
+                _release(lease)
+            elif now >= lease.expires_at:
+                logger.warning("%s: lease of task %d expired; canceling its handler", self._name, lease.task.id)
+                self._drop(lease)
+
+    def _send_due(self, send: Send, now: float) -> None:
+        credits = 0 if self._stopping else self._concurrency - len(self._running) - self._credits
+        self._credits += credits
+        for lease in self._leases:
+            if lease.request_id or now < lease.send_at:
+                continue
+            lease.request_id, lease.sent_at = next(self._request_ids), now
+            self._unanswered[lease.request_id] = lease
+            request = work.WorkRequest(request_id=lease.request_id, credits=credits)
+            if lease.result is None:
+                request.extend.CopyFrom(extend_request(lease.task.id, lease.task.lease_token, None))
+            else:
+                request.MergeFrom(lease.result)
+            send(request)
+            credits = 0
+        if credits:
+            send(work.WorkRequest(credits=credits))
+
+    def _clean_up(self) -> None:
+        self._targets.leave(self, self._connection_group)
+        if self._leases:
+            logger.warning("%s: exited with %d unfinished tasks, which may run again", self._name, len(self._leases))
+        for lease in list(self._leases):
+            self._drop(lease)
+
+    def _start_timeout_error(self) -> FanfareError:
+        error = FanfareError(grpc.StatusCode.UNAVAILABLE, "idle timeout: the server did not answer the Work call")
+        return self._targets.explain_timeout(error, self._connection_group)
+
+    def _retry_delay(self, error: Optional[FanfareError], call_seconds: float) -> float:
+        """Returns the seconds to wait before the next call, or raises a permanent error."""
+        if error is None:
+            return 0.0 if self._stopping else self._backoff.next()
+        if is_permanent(error) and not self._auth.try_refresh(error):
+            raise error
+        if should_fail_over(error):
+            self._targets.fail_over(self._target_index)
+        if call_seconds >= BACKOFF_RESET_SECONDS:
+            self._backoff.reset()
+        delay = self._backoff.next(error.retry_in)
+        logger.warning("%s: %s; reconnecting in %.1f s", self._name, error, delay)
+        return delay
+
+
+def _set_result(lease: Lease, result: work.WorkRequest) -> None:
+    lease.result, lease.request_id, lease.send_at = result, 0, -math.inf
+
+
+def _release(lease: Lease) -> None:
+    _set_result(lease, work.WorkRequest(fail=fail_request(lease.task.id, lease.task.lease_token, release=True)))

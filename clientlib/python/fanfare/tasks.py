@@ -1,0 +1,65 @@
+"""Tasks, and the exceptions with which a handler controls retries."""
+
+from __future__ import annotations
+
+import datetime
+import threading
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+MAX_DELAY_SECONDS = 365 * 24 * 3600
+
+
+@dataclass(frozen=True)
+class Enqueued:
+    """The result of an enqueue.
+
+    If ``duplicate`` is true, nothing was stored, and ``task_id`` identifies the unfinished
+    task that has the same unique key.
+    """
+
+    task_id: int
+    duplicate: bool
+
+
+@dataclass(frozen=True)
+class Task:
+    """A claimed task.
+
+    Attributes:
+        attempt: The number of this attempt, starting at 1.
+        last_error: The error of the most recent failed attempt, or empty.
+        created: When the task was enqueued, in UTC.
+        lease_token: The fencing token for `complete`, `fail`, `extend` and the SQL
+            function ``complete_task``.
+        canceled: Set when a worker loses the lease or stops waiting for the handler. The
+            handler should then exit; its result is ignored.
+    """
+
+    id: int
+    channel: str
+    group: str
+    payload: bytes
+    content_type: str
+    headers: Mapping[str, str]
+    unique_key: str
+    attempt: int
+    max_attempts: int
+    last_error: str
+    created: datetime.datetime
+    lease_token: str = field(repr=False)
+    canceled: threading.Event = field(default_factory=threading.Event, repr=False, compare=False)
+
+
+class PermanentFailure(Exception):
+    """Raise this in a handler to make the task dead even if it has attempts left."""
+
+
+class RetryAfter(Exception):
+    """Raise this in a handler to fail the attempt and retry in ``seconds`` (up to 365 days)."""
+
+    def __init__(self, seconds: float, message: str = "") -> None:
+        if not 0 <= seconds <= MAX_DELAY_SECONDS:
+            raise ValueError(f"seconds must be from 0 to {MAX_DELAY_SECONDS}, got {seconds}")
+        super().__init__(message or f"retry in {seconds:g} s")
+        self.seconds = seconds

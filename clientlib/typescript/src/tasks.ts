@@ -1,0 +1,133 @@
+import { create } from '@bufbuild/protobuf';
+import { durationFromMs, timestampDate, type Duration } from '@bufbuild/protobuf/wkt';
+
+import { checkText, invalidField } from './errors.js';
+import { EnqueueRequestSchema, FailRequestSchema, type EnqueueRequest, type FailRequest, type TaskClaim } from './gen/fanfare/v1/work_pb.js';
+import { checkHeaders, toBytes, type PublishOptions } from './publish.js';
+
+const maxDelayMs = 365 * 24 * 3_600_000;
+// The server stores at most 4 KiB of an error, and an oversized request would end the call.
+const maxErrorLength = 4096;
+
+/** Identifies one claim of a task. */
+export interface TaskLease {
+  /** The task's ID, unique across channels and groups. */
+  readonly id: bigint;
+  /** The fencing token, which the SQL function `complete_task` also takes. */
+  readonly leaseToken: string;
+}
+
+/** A claimed task, with the content and settings given to `enqueue`. */
+export interface Task extends TaskLease {
+  readonly channel: string;
+  readonly group: string;
+  readonly payload: Uint8Array;
+  readonly contentType: string;
+  readonly headers: Readonly<Record<string, string>>;
+  readonly uniqueKey: string;
+  readonly maxAttempts: number;
+  /** The number of this attempt, starting at 1. */
+  readonly attempt: number;
+  /** The error of the most recent failed attempt, or empty. */
+  readonly lastError: string;
+  /** When the task was enqueued. */
+  readonly created: Date;
+}
+
+/** Options of `Client.enqueue`. */
+export interface EnqueueOptions extends PublishOptions {
+  /** By convention a media type. Default: empty. */
+  contentType?: string | undefined;
+  /** At most 32 entries and 8 KiB. */
+  headers?: Readonly<Record<string, string>> | undefined;
+  /** Milliseconds before the first attempt, up to 365 days. Default 0. */
+  delay?: number | undefined;
+  /** The number of failures after which the task becomes dead, 1 to 1,000. Default 10. */
+  maxAttempts?: number | undefined;
+  /** Nothing is stored if the group has a waiting or running task with this key. */
+  uniqueKey?: string | undefined;
+}
+
+/** The result of `Client.enqueue`. */
+export interface Enqueued {
+  /** The ID of the new task or, for a duplicate, of the existing task. */
+  readonly taskId: bigint;
+  /** True if an unfinished task has the same unique key and nothing was stored. */
+  readonly duplicate: boolean;
+}
+
+/** Options of `Client.claim` and `Client.extend`. */
+export interface LeaseOptions extends PublishOptions {
+  /** The lease's duration in milliseconds, from 100 ms to 24 hours. Default 30,000. */
+  lease?: number | undefined;
+}
+
+/** Options of `Client.fail`. */
+export interface FailOptions extends PublishOptions {
+  /**
+   * Overrides the default backoff. A number is the delay in milliseconds, up to 365 days.
+   * `'permanent'` makes the task dead. `'release'` makes it due at once without counting
+   * the attempt.
+   */
+  retry?: number | 'permanent' | 'release' | undefined;
+}
+
+/** Throw this in a handler to make the task dead even if it has attempts left. */
+export class PermanentFailure extends Error {
+  override name = 'PermanentFailure';
+}
+
+/** Throw this in a handler to fail the attempt and choose the retry delay. */
+export class RetryAfter extends Error {
+  override name = 'RetryAfter';
+  /** Milliseconds before the next attempt, up to 365 days. */
+  readonly delay: number;
+
+  constructor(delay: number, message = `retry in ${delay} ms`, options?: { cause?: unknown }) {
+    super(message, options);
+    toDuration('delay', delay); // validates the range
+    this.delay = delay;
+  }
+}
+
+/** Converts milliseconds. The server treats zero as the field's default. */
+export function toDuration(field: string, milliseconds = 0): Duration {
+  if (typeof milliseconds !== 'number' || !(milliseconds >= 0 && milliseconds <= maxDelayMs)) {
+    throw invalidField(field, `must be a number of milliseconds, neither negative nor above 365 days, got ${milliseconds}`);
+  }
+  return durationFromMs(Math.ceil(milliseconds));
+}
+
+export function enqueueRequest(channel: string, group: string, payload: Uint8Array | string, options: EnqueueOptions): EnqueueRequest {
+  const { contentType = '', headers, uniqueKey = '', maxAttempts = 0 } = options;
+  checkText('channel', channel);
+  checkText('group', group);
+  checkText('content_type', contentType);
+  checkText('unique_key', uniqueKey);
+  checkHeaders('headers', headers);
+  return create(EnqueueRequestSchema, {
+    channel, group, contentType, uniqueKey, maxAttempts,
+    payload: toBytes(payload, 'payload'),
+    headers: { ...headers },
+    delay: toDuration('delay', options.delay),
+  });
+}
+
+export function leaseToProto({ id, leaseToken }: TaskLease): { taskId: bigint; leaseToken: string } {
+  return { taskId: id, leaseToken };
+}
+
+export function failRequest(task: TaskLease, error: string, retry: FailOptions['retry']): FailRequest {
+  const request = create(FailRequestSchema, { ...leaseToProto(task), error: String(error).slice(0, maxErrorLength) });
+  if (retry === 'permanent' || retry === 'release') {
+    request.retry = { case: retry, value: true };
+  } else if (retry !== undefined) {
+    request.retry = { case: 'retryAfter', value: toDuration('retry', retry) };
+  }
+  return request;
+}
+
+export function taskFromProto({ task, leaseToken }: TaskClaim): Task {
+  const { id, channel, group, payload, contentType, headers, uniqueKey, attempt, maxAttempts, lastError, created } = task!;
+  return { id, leaseToken, channel, group, payload, contentType, headers, uniqueKey, attempt, maxAttempts, lastError, created: timestampDate(created!) };
+}

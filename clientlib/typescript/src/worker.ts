@@ -1,0 +1,357 @@
+import { PassThrough, type Readable, type Writable } from 'node:stream';
+import { inspect } from 'node:util';
+
+import { create, type MessageInitShape } from '@bufbuild/protobuf';
+import { durationMs } from '@bufbuild/protobuf/wkt';
+
+import { encode } from './calls.js';
+import { checkText, errorFromProto, toFanfareError, FanfareError } from './errors.js';
+import { WorkRequestSchema, type WorkResponse, type WorkResult } from './gen/fanfare/v1/work_pb.js';
+import { backoffResetMs, isPermanent, maxTimerMs, sleep, type Backoff } from './retry.js';
+import { onAbort } from './signals.js';
+import { failRequest, leaseToProto, PermanentFailure, RetryAfter, taskFromProto, toDuration, type Task } from './tasks.js';
+
+/**
+ * Runs one task. Returning or resolving completes the task, and throwing fails the
+ * attempt; see {@link PermanentFailure} and {@link RetryAfter}.
+ *
+ * `signal` is aborted when the worker loses the lease or stops waiting for the handler.
+ * The handler should then exit; its result is ignored. A handler that blocks the event
+ * loop also blocks lease extensions.
+ */
+export type TaskHandler = (task: Task, signal: AbortSignal) => unknown;
+
+/** Options of `Client.work`. */
+export interface WorkOptions {
+  /** The maximum number of handlers running at once, 1 to 10,000. Default 1. */
+  concurrency?: number | undefined;
+  /**
+   * Milliseconds until a crashed worker's task can run again, from 100 ms to 24 hours.
+   * The worker extends the lease while the handler runs. Default 30,000.
+   */
+  lease?: number | undefined;
+  /**
+   * Milliseconds between checks for tasks that caused no wake-up, from 50 ms to 1 hour.
+   * Default: the server's setting.
+   */
+  pollInterval?: number | undefined;
+  /** Starts a graceful stop: the worker takes no new tasks and waits for its handlers. */
+  signal?: AbortSignal | undefined;
+  /**
+   * Milliseconds that a graceful stop waits before it aborts the handlers and releases
+   * their tasks, which may take up to the client's `attemptTimeout`. Default 30,000.
+   */
+  stopTimeout?: number | undefined;
+  /**
+   * Receives handler errors, expired leases and failures that the worker retries. It must
+   * not throw. Default: logs with `console.warn`.
+   */
+  onError?: ((error: unknown, task?: Task) => void) | undefined;
+}
+
+interface WorkerDeps {
+  /** Opens a Work call that sends the encoded requests. */
+  open(requests: Readable, signal: AbortSignal): AsyncIterable<WorkResponse>;
+  tryRefresh(error: FanfareError): boolean;
+  backoff: Backoff;
+  releaseTimeout: number;
+  clientClosed: AbortSignal;
+}
+
+type Request = MessageInitShape<typeof WorkRequestSchema>;
+type Action = NonNullable<Request['action']>;
+
+/** A claim whose result the server has not yet answered. Times are monotonic. */
+interface Lease {
+  readonly task: Task;
+  readonly controller: AbortController;
+  expiresAt: number;
+  /** When to send the next request: the result if there is one, otherwise an extension. */
+  sendAt: number;
+  result?: Action;
+  /** The unanswered request on the current call. */
+  request?: { id: bigint; sentAt: number } | undefined;
+}
+
+// The server's limit on unused credits.
+const maxConcurrency = 10_000;
+
+/**
+ * Tracks leases, handlers and credits across reconnects. Events update the state and
+ * schedule a step, which sends the requests that are due.
+ */
+export class Worker {
+  readonly #startRequest: Buffer;
+  readonly #handler: TaskHandler;
+  readonly #concurrency: number;
+  readonly #stopTimeout: number;
+  readonly #onError: NonNullable<WorkOptions['onError']>;
+  readonly #deps: WorkerDeps;
+  readonly #exit = new AbortController();
+  readonly #leases = new Set<Lease>();
+  /** An aborted handler has no lease, but occupies its slot until it exits. */
+  #running = 0;
+  #leaseMs = 0;
+  #stopping = false;
+  #abortAt = Infinity;
+  #lastRequestId = 0n;
+  #timer: NodeJS.Timeout | undefined;
+  #stepScheduled = false;
+  // The state of the current call.
+  #requests: Writable | undefined;
+  #credits = 0;
+  readonly #unanswered = new Map<bigint, Lease>();
+
+  constructor(channel: string, group: string, handler: TaskHandler, options: WorkOptions, deps: WorkerDeps) {
+    const { concurrency = 1, stopTimeout = 30_000 } = options;
+    if (typeof handler !== 'function') {
+      throw new TypeError('handler must be a function');
+    }
+    if (!Number.isInteger(concurrency) || concurrency < 1 || concurrency > maxConcurrency) {
+      throw new RangeError(`concurrency must be an integer from 1 to ${maxConcurrency}, got ${concurrency}`);
+    }
+    if (!(stopTimeout >= 0)) {
+      throw new RangeError(`stopTimeout must not be negative, got ${stopTimeout}`);
+    }
+    checkText('channel', channel);
+    checkText('group', group);
+    const start = { channel, group, lease: toDuration('lease', options.lease), pollInterval: toDuration('poll_interval', options.pollInterval) };
+    this.#startRequest = encodeRequest({ action: { case: 'start', value: start } });
+    this.#handler = handler;
+    this.#concurrency = concurrency;
+    this.#stopTimeout = stopTimeout;
+    this.#deps = deps;
+    this.#onError = options.onError ?? ((error, task) => {
+      console.warn('fanfare: worker for channel %j, group %j%s:', channel, group, task ? `, task ${task.id}` : '', task ? error : String(error));
+    });
+  }
+
+  /** Runs until the worker has stopped, the client is closed or an error is permanent. */
+  async run(stop: AbortSignal | undefined): Promise<void> {
+    const cleanups = [onAbort(stop, () => this.#stop()), onAbort(this.#deps.clientClosed, () => this.#exit.abort())];
+    try {
+      await this.#reconnectLoop(this.#exit.signal);
+    } finally {
+      this.#exit.abort();
+      clearTimeout(this.#timer);
+      cleanups.forEach((unregister) => unregister());
+      for (const lease of this.#leases) {
+        const error = new FanfareError('CANCELLED', 'the worker exited with an unfinished task, which may run again');
+        this.#drop(lease, error);
+        this.#onError(error, lease.task);
+      }
+    }
+  }
+
+  #stop(): void {
+    this.#stopping = true;
+    this.#abortAt = performance.now() + this.#stopTimeout;
+    this.#scheduleStep();
+  }
+
+  async #reconnectLoop(signal: AbortSignal): Promise<void> {
+    const { backoff, tryRefresh } = this.#deps;
+    while (!signal.aborted) {
+      const startedAt = performance.now();
+      const error = await this.#runCall(signal).then(() => undefined, toFanfareError);
+      if (signal.aborted || (this.#stopping && !error)) {
+        continue;
+      }
+      if (error && isPermanent(error) && !tryRefresh(error)) {
+        throw error;
+      }
+      if (performance.now() - startedAt > backoffResetMs) {
+        backoff.reset();
+      }
+      this.#onError(error ?? new FanfareError('UNAVAILABLE', 'the server ended the call unexpectedly'));
+      await sleep(backoff.next(error?.retryIn), signal);
+    }
+  }
+
+  async #runCall(signal: AbortSignal): Promise<void> {
+    const requests = new PassThrough({ objectMode: true });
+    requests.write(this.#startRequest);
+    try {
+      for await (const { item } of this.#deps.open(requests, signal)) {
+        if (item.case === 'started') {
+          this.#requests = requests;
+          this.#leaseMs = durationMs(item.value.lease!);
+        } else if (item.case === 'claim') {
+          this.#handleClaim(taskFromProto(item.value));
+        } else if (item.case === 'result') {
+          this.#handleResult(item.value);
+        } else if (item.case === 'error') {
+          this.#onError(errorFromProto(item.value));
+        }
+        this.#scheduleStep();
+      }
+    } finally {
+      this.#requests = undefined;
+      this.#credits = 0;
+      this.#unanswered.clear();
+      this.#leases.forEach((lease) => (lease.request = undefined));
+      this.#scheduleStep();
+    }
+  }
+
+  #handleClaim(task: Task): void {
+    const now = performance.now();
+    const lease = { task, controller: new AbortController(), expiresAt: now + this.#leaseMs, sendAt: now + this.#leaseMs / 3 };
+    this.#credits--;
+    this.#leases.add(lease);
+    if (this.#stopping || this.#exit.signal.aborted) {
+      release(lease);
+    } else {
+      void this.#runHandler(lease);
+    }
+  }
+
+  async #runHandler(lease: Lease): Promise<void> {
+    const { task, controller: { signal } } = lease;
+    this.#running++;
+    try {
+      await this.#handler(task, signal);
+      signal.throwIfAborted(); // the handler may have returned without finishing its work
+      setResult(lease, { case: 'complete', value: leaseToProto(task) });
+    } catch (thrown) {
+      if (signal.aborted) {
+        return;
+      }
+      setResult(lease, failAction(task, thrown));
+      if (!(thrown instanceof RetryAfter)) {
+        this.#onError(thrown, task);
+      }
+    } finally {
+      this.#running--;
+      this.#scheduleStep();
+    }
+  }
+
+  #handleResult(result: WorkResult): void {
+    const lease = this.#unanswered.get(result.requestId);
+    this.#unanswered.delete(result.requestId);
+    if (lease?.request?.id !== result.requestId) {
+      return; // the handler returned during an extension
+    }
+    const { sentAt } = lease.request;
+    lease.request = undefined;
+    const error = result.error && errorFromProto(result.error);
+    if (error?.reason === 'TASK_NOT_OPEN' || error?.reason === 'TASK_NOT_FOUND') {
+      // This is expected after a resent result or the SQL function complete_task.
+      this.#drop(lease, error);
+    } else if (error) {
+      this.#onError(error, lease.task);
+      const now = performance.now();
+      lease.sendAt = now + Math.min(1_000, this.#leaseMs / 10);
+      if (now >= lease.expiresAt) {
+        this.#drop(lease, error);
+      }
+    } else if (lease.result) {
+      this.#leases.delete(lease);
+    } else {
+      lease.expiresAt = sentAt + this.#leaseMs;
+      lease.sendAt = sentAt + this.#leaseMs / 3;
+    }
+  }
+
+  #drop(lease: Lease, reason: FanfareError): void {
+    this.#leases.delete(lease);
+    if (!lease.result) {
+      lease.controller.abort(reason);
+    }
+  }
+
+  /** Runs one step for all events of this event loop iteration. */
+  #scheduleStep(): void {
+    if (!this.#stepScheduled) {
+      this.#stepScheduled = true;
+      setImmediate(() => this.#step());
+    }
+  }
+
+  #step(): void {
+    this.#stepScheduled = false;
+    clearTimeout(this.#timer);
+    const now = performance.now();
+    this.#abortOverdue(now);
+    const exitAt = this.#abortAt + this.#deps.releaseTimeout;
+    const drained = this.#stopping && this.#leases.size + this.#running + this.#credits === 0;
+    if (drained || now >= exitAt || this.#exit.signal.aborted) {
+      this.#exit.abort();
+      return;
+    }
+    if (this.#stopping && this.#credits > 0) {
+      // Only ending the call withdraws credits. The next call, which gets none, carries
+      // the remaining requests.
+      this.#requests?.end();
+      this.#requests = undefined;
+    }
+    if (this.#requests) {
+      this.#sendDue(this.#requests, now);
+    }
+    let wakeAt = exitAt;
+    for (const lease of this.#leases) {
+      if (!lease.result) {
+        wakeAt = Math.min(wakeAt, lease.expiresAt, this.#abortAt);
+      }
+      if (this.#requests && !lease.request) {
+        wakeAt = Math.min(wakeAt, lease.sendAt);
+      }
+    }
+    this.#timer = setTimeout(() => this.#scheduleStep(), Math.min(wakeAt - now, maxTimerMs));
+  }
+
+  #abortOverdue(now: number): void {
+    for (const lease of this.#leases) {
+      if (lease.result) {
+        continue;
+      }
+      if (now >= this.#abortAt) {
+        lease.controller.abort(new FanfareError('CANCELLED', 'the worker is stopping'));
+        release(lease);
+      } else if (now >= lease.expiresAt) {
+        const error = new FanfareError('DEADLINE_EXCEEDED', 'the lease expired before it could be extended');
+        this.#drop(lease, error);
+        this.#onError(error, lease.task);
+      }
+    }
+  }
+
+  #sendDue(requests: Writable, now: number): void {
+    let credits = this.#stopping ? 0 : this.#concurrency - this.#running - this.#credits;
+    this.#credits += credits;
+    for (const lease of this.#leases) {
+      if (lease.request || now < lease.sendAt) {
+        continue;
+      }
+      const requestId = ++this.#lastRequestId;
+      lease.request = { id: requestId, sentAt: now };
+      this.#unanswered.set(requestId, lease);
+      requests.write(encodeRequest({ requestId, credits, action: lease.result ?? { case: 'extend', value: leaseToProto(lease.task) } }));
+      credits = 0;
+    }
+    if (credits > 0) {
+      requests.write(encodeRequest({ credits }));
+    }
+  }
+}
+
+function encodeRequest(request: Request): Buffer {
+  return encode(WorkRequestSchema, create(WorkRequestSchema, request));
+}
+
+function setResult(lease: Lease, result: Action): void {
+  lease.result = result;
+  lease.request = undefined;
+  lease.sendAt = 0;
+}
+
+function release(lease: Lease): void {
+  setResult(lease, { case: 'fail', value: failRequest(lease.task, '', 'release') });
+}
+
+function failAction(task: Task, thrown: unknown): Action {
+  const text = thrown instanceof Error ? String(thrown) : inspect(thrown);
+  const delay = thrown instanceof RetryAfter ? thrown.delay : undefined;
+  return { case: 'fail', value: failRequest(task, text, thrown instanceof PermanentFailure ? 'permanent' : delay) };
+}
