@@ -509,7 +509,6 @@ func TestStore_Conformance(t *testing.T) {
 		},
 	}
 	backlogtest.Run(t, open, hooks)
-	backlogtest.RunTasks(t, open, hooks)
 	backlogtest.RunEphemeral(t, open, hooks)
 	backlogtest.RunTasks(t, open, hooks)
 }
