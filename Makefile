@@ -14,7 +14,7 @@ help: ## List the targets
 
 include deploy/tools.mk
 
-.PHONY: build run chat clean
+.PHONY: build run chat approvals clean
 
 build: ## Build the static binary bin/fanfare
 	$(BUILD) -o '$(BIN)/fanfare' ./cmd/fanfare
@@ -25,6 +25,10 @@ run: build ## Serve on the embedded store; pass server flags in FLAGS
 chat: build $(filter $(TOOLS)/%,$(FANFARE_TEST_NGINX)) ## Run examples/chat on three replicas behind nginx; pass flags in CHAT
 	$(BUILD) -o '$(BIN)/chat' ./examples/chat
 	@deploy/postgres.sh run '$(BIN)/chat' demo --fanfare '$(BIN)/fanfare' $(CHAT)
+
+approvals: build ## Run examples/approvals on three replicas
+	$(BUILD) -o '$(BIN)/approvals' ./examples/approvals
+	@deploy/postgres.sh run '$(BIN)/approvals' --fanfare '$(BIN)/fanfare'
 
 clean: ## Remove binaries and downloaded tools
 	rm -rf bin .tools

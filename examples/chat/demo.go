@@ -1,14 +1,12 @@
 package main
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	_ "embed"
 	"errors"
 	"fmt"
 	"io"
-	"math/rand/v2"
 	"net"
 	"net/http"
 	"os"
@@ -18,13 +16,13 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"syscall"
 	"text/template"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/errgroup"
+
+	"github.com/fanfare-io/fanfare/examples/internal/launch"
 )
 
 // demo runs three Fanfare replicas, two application servers and nginx on loopback. It is
@@ -37,8 +35,8 @@ type demo struct {
 	restartDelay time.Duration
 	out          io.Writer
 
-	replicas, servers []*childProcess
-	proxy             *childProcess
+	replicas, servers []*launch.Process
+	proxy             *launch.Process
 }
 
 func demoCommand() *cobra.Command {
@@ -86,7 +84,7 @@ func (d *demo) configure(dir string, log io.Writer) error {
 	if _, err := os.Stat(locations); err != nil {
 		return err
 	}
-	free, err := freeAddresses(10)
+	free, err := launch.FreeAddresses(10)
 	if err != nil {
 		return err
 	}
@@ -103,24 +101,21 @@ func (d *demo) configure(dir string, log io.Writer) error {
 		return fmt.Errorf("--site: %w", err)
 	}
 	config := proxyConfig{Dir: dir, Site: d.siteAddr, Host: host, Locations: locations, Control: nextAddress()}
-	env := append(withoutFanfareVars(os.Environ()), "FANFARE_STORE="+d.database)
+	env := launch.Environment(d.database)
 	for _, name := range []string{"A", "B", "C"} {
 		replica := proxyReplica{Name: name, HTTP: nextAddress()}
 		config.Replicas = append(config.Replicas, replica)
-		d.replicas = append(d.replicas, &childProcess{
-			name: name, binary: d.fanfareBinary, env: env, log: log, readyURL: "http://" + replica.HTTP + "/healthz",
-			args: []string{
-				"serve", "--instance", "replica-" + name, "--http", replica.HTTP, "--grpc", nextAddress(),
-				"--replicas", "3", "--drain-delay", "0", "--log-level", "warn",
-			},
+		d.replicas = append(d.replicas, &launch.Process{
+			Name: name, Binary: d.fanfareBinary, Env: env, Log: log, ReadyURL: "http://" + replica.HTTP + "/healthz",
+			Args: launch.ReplicaArgs(name, replica.HTTP, nextAddress()),
 		})
 	}
 	for _, name := range []string{"chat-1", "chat-2"} {
 		address := nextAddress()
 		config.Servers = append(config.Servers, address)
-		d.servers = append(d.servers, &childProcess{
-			name: name, binary: chatBinary, env: env, log: log, readyURL: "http://" + address + "/rooms/lobby",
-			args: []string{"serve", "--listen", address, "--name", name, "--demo"},
+		d.servers = append(d.servers, &launch.Process{
+			Name: name, Binary: chatBinary, Env: env, Log: log, ReadyURL: "http://" + address + "/rooms/lobby",
+			Args: []string{"serve", "--listen", address, "--name", name, "--demo"},
 		})
 	}
 	path, err := config.write()
@@ -128,10 +123,10 @@ func (d *demo) configure(dir string, log io.Writer) error {
 		return err
 	}
 	d.controlAddr = config.Control
-	d.proxy = &childProcess{
-		name: "nginx", binary: d.nginxBinary, log: log, readyURL: "http://" + d.siteAddr + "/rooms/lobby",
+	d.proxy = &launch.Process{
+		Name: "nginx", Binary: d.nginxBinary, Log: log, ReadyURL: "http://" + d.siteAddr + "/rooms/lobby",
 		// -e redirects the errors that nginx logs before it reads its configuration.
-		args: []string{"-e", "stderr", "-p", dir, "-c", path},
+		Args: []string{"-e", "stderr", "-p", dir, "-c", path},
 	}
 	return nil
 }
@@ -140,12 +135,12 @@ func (d *demo) configure(dir string, log io.Writer) error {
 // exits.
 func (d *demo) run(ctx context.Context) error {
 	group, ctx := errgroup.WithContext(ctx)
-	start := func(processes ...*childProcess) error {
+	start := func(processes ...*launch.Process) error {
 		for _, p := range processes {
 			group.Go(func() error { return d.supervise(ctx, p) })
 		}
 		for _, p := range processes {
-			if err := p.awaitReady(ctx); err != nil {
+			if err := p.AwaitReady(ctx); err != nil {
 				return err
 			}
 		}
@@ -154,7 +149,7 @@ func (d *demo) run(ctx context.Context) error {
 	group.Go(func() error { return d.serveControl(ctx) })
 	group.Go(func() error {
 		// Start in dependency order.
-		for _, processes := range [][]*childProcess{d.replicas, d.servers, {d.proxy}} {
+		for _, processes := range [][]*launch.Process{d.replicas, d.servers, {d.proxy}} {
 			if err := start(processes...); err != nil {
 				return err
 			}
@@ -173,8 +168,8 @@ func (d *demo) run(ctx context.Context) error {
 }
 
 // supervise runs p and, if it is a replica, restarts it whenever it exits.
-func (d *demo) supervise(ctx context.Context, p *childProcess) error {
-	for run := p.run; ; run = d.runAndPrintPID(p) {
+func (d *demo) supervise(ctx context.Context, p *launch.Process) error {
+	for run := p.Run; ; run = d.runAndPrintPID(p) {
 		err := run(ctx)
 		if err == nil || !d.isReplica(p) {
 			return err
@@ -189,53 +184,26 @@ func (d *demo) supervise(ctx context.Context, p *childProcess) error {
 }
 
 // runAndPrintPID returns a function that runs p and prints its PID once it is ready.
-func (d *demo) runAndPrintPID(p *childProcess) func(context.Context) error {
+func (d *demo) runAndPrintPID(p *launch.Process) func(context.Context) error {
 	return func(ctx context.Context) error {
 		readyCtx, cancel := context.WithCancel(ctx)
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			if p.awaitReady(readyCtx) == nil {
+			if p.AwaitReady(readyCtx) == nil {
 				d.printPID(p)
 			}
 		})
-		err := p.run(ctx)
+		err := p.Run(ctx)
 		cancel()
 		wg.Wait()
 		return err
 	}
 }
 
-func (d *demo) printPID(p *childProcess) {
-	if pid := p.pid(); pid != 0 {
-		fmt.Fprintf(d.out, "replica %s ready (pid %d)\n", p.name, pid)
+func (d *demo) printPID(p *launch.Process) {
+	if pid := p.PID(); pid != 0 {
+		fmt.Fprintf(d.out, "replica %s ready (pid %d)\n", p.Name, pid)
 	}
-}
-
-// freeAddresses returns n unused loopback addresses. The ports are below the ephemeral
-// range, so the kernel cannot reassign one while its replica restarts.
-func freeAddresses(n int) (addresses []string, err error) {
-	for tries := 0; len(addresses) < n; tries++ {
-		lis, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", 10_000+rand.IntN(22_000)))
-		if err != nil && tries < 1000 {
-			continue
-		}
-		if err != nil {
-			return nil, err
-		}
-		defer lis.Close() // held until return so that the ports are distinct
-		addresses = append(addresses, lis.Addr().String())
-	}
-	return addresses, nil
-}
-
-// withoutFanfareVars removes environment variables that would reconfigure the replicas.
-func withoutFanfareVars(environ []string) (kept []string) {
-	for _, variable := range environ {
-		if !strings.HasPrefix(variable, "FANFARE_") {
-			kept = append(kept, variable)
-		}
-	}
-	return kept
 }
 
 // syncWriter makes a writer safe for concurrent use.
@@ -267,28 +235,28 @@ func (d *demo) serveControl(ctx context.Context) error {
 	mux.HandleFunc("GET /demo/replicas", func(w http.ResponseWriter, _ *http.Request) {
 		states := []replicaState{}
 		for _, p := range d.replicas {
-			states = append(states, replicaState{Name: p.name, PID: p.pid()})
+			states = append(states, replicaState{Name: p.Name, PID: p.PID()})
 		}
 		w.Header().Set("Cache-Control", "no-store")
 		writeJSON(w, http.StatusOK, states)
 	})
 	mux.HandleFunc("POST /demo/replicas/{name}/kill", func(w http.ResponseWriter, r *http.Request) {
 		name := r.PathValue("name")
-		i := slices.IndexFunc(d.replicas, func(p *childProcess) bool { return p.name == name })
+		i := slices.IndexFunc(d.replicas, func(p *launch.Process) bool { return p.Name == name })
 		if i < 0 {
 			writeError(w, http.StatusNotFound, fmt.Errorf("replica %q not found", name))
 			return
 		}
-		if !d.replicas[i].kill() {
+		if !d.replicas[i].Kill() {
 			writeError(w, http.StatusConflict, fmt.Errorf("replica %s is not running", name))
 			return
 		}
 		w.WriteHeader(http.StatusNoContent)
 	})
-	return serveHTTP(ctx, lis, http.NewCrossOriginProtection().Handler(mux))
+	return launch.ServeHTTP(ctx, lis, http.NewCrossOriginProtection().Handler(mux))
 }
 
-func (d *demo) isReplica(p *childProcess) bool { return slices.Contains(d.replicas, p) }
+func (d *demo) isReplica(p *launch.Process) bool { return slices.Contains(d.replicas, p) }
 
 //go:embed nginx.conf
 var nginxConf string
@@ -326,121 +294,4 @@ func (c proxyConfig) write() (string, error) {
 		return "", err
 	}
 	return path, file.Close()
-}
-
-const (
-	readyTimeout = time.Minute
-	// stopTimeout is the grace period between SIGTERM and SIGKILL.
-	stopTimeout = 10 * time.Second
-)
-
-// childProcess is a restartable process managed by the demo.
-type childProcess struct {
-	name   string
-	binary string
-	args   []string
-	env    []string
-	// readyURL returns 200 once the process is ready.
-	readyURL string
-	log      io.Writer
-
-	mu      sync.Mutex  // guards process
-	process *os.Process // nil when not running
-}
-
-// run starts the process and waits for it. Canceling ctx stops the process and returns
-// nil; any other exit is an error.
-func (p *childProcess) run(ctx context.Context) error {
-	command := exec.CommandContext(ctx, p.binary, p.args...)
-	command.Env = p.env
-	command.Cancel = func() error { return command.Process.Signal(syscall.SIGTERM) }
-	command.WaitDelay = stopTimeout
-	log := &prefixWriter{dst: p.log, prefix: fmt.Sprintf("[%s] ", p.name)}
-	command.Stdout, command.Stderr = log, log // os/exec serializes writes to a shared writer
-	if err := command.Start(); err != nil {
-		return err
-	}
-	p.setProcess(command.Process)
-	defer p.setProcess(nil)
-	err := command.Wait()
-	if ctx.Err() != nil {
-		return nil
-	}
-	if err == nil {
-		return fmt.Errorf("%s exited", p.name)
-	}
-	return fmt.Errorf("%s exited: %w", p.name, err)
-}
-
-func (p *childProcess) setProcess(process *os.Process) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.process = process
-}
-
-// pid returns 0 if the process is not running.
-func (p *childProcess) pid() int {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.process == nil {
-		return 0
-	}
-	return p.process.Pid
-}
-
-// kill simulates a crash with SIGKILL. It reports whether the process was running.
-func (p *childProcess) kill() bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.process != nil && p.process.Kill() == nil
-}
-
-func (p *childProcess) awaitReady(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
-	defer cancel()
-	_, err := backoff.Retry(ctx, func() (struct{}, error) {
-		return struct{}{}, checkReady(ctx, p.readyURL)
-	}, backoff.WithBackOff(backoff.NewConstantBackOff(50*time.Millisecond)), backoff.WithMaxElapsedTime(0))
-	if err != nil {
-		return fmt.Errorf("%s is not ready: %w", p.name, err)
-	}
-	return nil
-}
-
-func checkReady(ctx context.Context, url string) error {
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
-	if err != nil {
-		return err
-	}
-	response, err := http.DefaultClient.Do(request)
-	if err != nil {
-		return err
-	}
-	defer response.Body.Close()
-	if response.StatusCode != http.StatusOK {
-		return fmt.Errorf("GET %s: %s", url, response.Status)
-	}
-	return nil
-}
-
-// prefixWriter adds a prefix to each line and forwards it in a single Write. It is not
-// safe for concurrent use.
-type prefixWriter struct {
-	dst     io.Writer
-	prefix  string
-	pending []byte // incomplete last line
-}
-
-func (w *prefixWriter) Write(p []byte) (int, error) {
-	w.pending = append(w.pending, p...)
-	for {
-		end := bytes.IndexByte(w.pending, '\n')
-		if end < 0 {
-			return len(p), nil
-		}
-		if _, err := w.dst.Write(append([]byte(w.prefix), w.pending[:end+1]...)); err != nil {
-			return 0, err
-		}
-		w.pending = w.pending[end+1:]
-	}
 }

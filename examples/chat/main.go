@@ -13,13 +13,13 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
-	"net/http"
 	"os"
 	"os/signal"
 	"syscall"
-	"time"
 
 	"github.com/spf13/cobra"
+
+	"github.com/fanfare-io/fanfare/examples/internal/launch"
 )
 
 func main() {
@@ -82,29 +82,5 @@ func serve(command *cobra.Command, database, listen string, app *appServer) erro
 	}
 	fmt.Fprintf(command.OutOrStdout(), "listening on %s\n", lis.Addr())
 	app.pool, app.logger = pool, slog.New(slog.NewTextHandler(command.ErrOrStderr(), nil))
-	return serveHTTP(ctx, lis, app.handler())
-}
-
-// serveHTTP serves until ctx is canceled, then shuts down gracefully.
-func serveHTTP(ctx context.Context, lis net.Listener, handler http.Handler) error {
-	server := &http.Server{
-		Handler:           handler,
-		ReadHeaderTimeout: 5 * time.Second,
-		ReadTimeout:       30 * time.Second,
-		WriteTimeout:      30 * time.Second,
-		// Must exceed nginx's upstream keepalive_timeout.
-		IdleTimeout: 2 * time.Minute,
-	}
-	serveErr := make(chan error, 1)
-	go func() { serveErr <- server.Serve(lis) }()
-	select {
-	case err := <-serveErr:
-		return err
-	case <-ctx.Done():
-	}
-	shutdownCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
-	defer cancel()
-	err := server.Shutdown(shutdownCtx)
-	<-serveErr //nolint:errcheck // always http.ErrServerClosed
-	return err
+	return launch.ServeHTTP(ctx, lis, app.handler())
 }
