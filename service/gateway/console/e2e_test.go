@@ -47,7 +47,7 @@ func statValue(name string) string {
 	return fmt.Sprintf("[...document.querySelectorAll('.stat')].find((f) => f.querySelector('dt').innerText === %s)?.querySelector('dd').innerText", quoteJS(name))
 }
 
-// cellText returns a JavaScript expression for a cell of the streams table.
+// cellText returns a JavaScript expression for a cell of the streams or task groups table.
 func cellText(scope, column string) string {
 	return fmt.Sprintf("[...document.querySelectorAll('.streams tbody tr')].find((r) => r.querySelector('.scope').innerText === %s)?.querySelector('[data-label=%s]').innerText.trim()", quoteJS(scope), quoteJS(column))
 }
@@ -206,6 +206,27 @@ func TestConsole_CloseStreamNeedsConfirmation(t *testing.T) {
 	page.Wait("the closed notice to disappear", "!"+hasText(".stream-head", "The stream is closed."))
 	require.True(t, browsertest.Eval[bool](page, `!document.querySelector("dialog")`), "the close button must do nothing on a closed stream")
 	require.Contains(t, page.Text(".tail-list"), "before")
+}
+
+func TestTasks_ListsAndRequeuesDeadTasks(t *testing.T) {
+	t.Parallel()
+	s := serve(t, memoryStore)
+	page := s.openConsole(browsertest.Start(t), "#/tasks")
+	page.Wait("the empty state", hasText("main", "fanfare work enqueue"))
+
+	id := s.addDeadTask("email", "receipts", "order 4711", "<b>mailbox full</b>")
+	s.addDeadTask("images", "resize", "\xff\xd8", "unsupported format")
+	page.Reload()
+	page.Wait("the dead count", cellText("receipts", "Dead")+" === '1'")
+	for _, text := range []string{"order 4711", "<b>mailbox full</b>", "ff d8"} {
+		page.Wait(text, hasText(".dead-tasks", text))
+	}
+	page.Click(".groups tbody a")
+	page.Wait("only the first group's task", `document.querySelectorAll(".dead-tasks li").length === 1`)
+	page.Click(".dead-tasks button")
+	page.Wait("an empty list", hasText("main", "No dead tasks"))
+	page.Wait("the waiting count", cellText("receipts", "Waiting")+" === '1'")
+	page.Wait("the oldest waiting task", fmt.Sprintf("%s.includes('task %d')", cellText("receipts", "Oldest waiting"), id))
 }
 
 func TestTail_BuffersWhilePaused(t *testing.T) {
@@ -427,6 +448,7 @@ var views = []struct{ route, selector string }{
 	{"#/streams", ".streams"},
 	{"#/streams?q=no+match", ".filter-summary"},
 	{"#/stream?channel=chat/messages&scope=lobby", ".tail-list"},
+	{"#/tasks", "main:has(.groups) .dead-tasks"},
 	{"#/publish", "form.publish"},
 	{"#/health", ".checks"},
 }
@@ -439,7 +461,7 @@ var hostile = struct{ channel, scope, eventType, payload string }{
 	payload:   "<script>window.injected=4</script>\x00\x1b[31m\r\n\u202egpj\u2069 <a href='javascript:window.injected=5'>x</a>",
 }
 
-// serveSamples starts a server with ordinary, long, hostile and binary frames.
+// serveSamples starts a server with ordinary, long, hostile and binary frames, and a dead task.
 func serveSamples(t *testing.T) *server {
 	t.Helper()
 	s := serve(t, memoryStore)
@@ -456,6 +478,7 @@ func serveSamples(t *testing.T) *server {
 		Stream:  clientlib.Stream{Channel: "binary", Scope: "b"},
 		Payload: []byte{0xff, 0xfe, 0x00, 0x01},
 	})
+	s.addDeadTask(hostile.channel, hostile.scope, hostile.payload, hostile.payload)
 	return s
 }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/browser/browsertest"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -41,6 +42,7 @@ type server struct {
 	// url is the HTTP origin, without a trailing slash.
 	url    string
 	client *clientlib.Client
+	work   fanfarev1.WorkServiceClient
 }
 
 func serve(t testing.TB, store string, flags ...string) *server {
@@ -50,7 +52,7 @@ func serve(t testing.TB, store string, flags ...string) *server {
 	require.NoError(t, err)
 	conn, err := clientlib.Connect([]string{address}, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	require.NoError(t, err)
-	s := &server{t: t, process: process, url: banner[1], client: clientlib.New(conn, clientlib.WithSession())}
+	s := &server{t: t, process: process, url: banner[1], client: clientlib.New(conn, clientlib.WithSession()), work: fanfarev1.NewWorkServiceClient(conn)}
 	t.Cleanup(func() {
 		_ = s.client.Close()
 		_ = conn.Close()
@@ -62,6 +64,20 @@ func (s *server) publish(frame clientlib.FrameInput) {
 	s.t.Helper()
 	_, err := s.client.Publish(s.t.Context(), frame)
 	require.NoError(s.t, err)
+}
+
+// addDeadTask enqueues a task, fails its only attempt and returns its ID.
+func (s *server) addDeadTask(channel, group, payload, message string) int64 {
+	s.t.Helper()
+	ctx := s.t.Context()
+	enqueued, err := s.work.Enqueue(ctx, &fanfarev1.EnqueueRequest{Channel: channel, Group: group, Payload: []byte(payload), MaxAttempts: 1})
+	require.NoError(s.t, err)
+	id := enqueued.GetTaskId()
+	claimed, err := s.work.Claim(ctx, &fanfarev1.ClaimRequest{TaskId: id})
+	require.NoError(s.t, err)
+	_, err = s.work.Fail(ctx, &fanfarev1.FailRequest{TaskId: id, LeaseToken: claimed.GetClaim().GetLeaseToken(), Error: message})
+	require.NoError(s.t, err)
+	return id
 }
 
 func textFrame(channel, scope, payload string) clientlib.FrameInput {

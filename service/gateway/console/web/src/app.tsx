@@ -9,12 +9,14 @@ import { health, connectionError, watchReplica } from './replica';
 import { link, route, type Route } from './route';
 import { StreamView } from './stream';
 import { StreamsView } from './streams';
+import { TasksView } from './tasks';
 import { setTheme, theme, type Theme } from './theme';
 import { escapeText } from './text';
 
 const titles: Record<Route['view'], string> = {
   streams: 'Streams',
   stream: 'Stream',
+  tasks: 'Tasks',
   publish: 'Publish',
   health: 'Health',
 };
@@ -62,6 +64,7 @@ export function App() {
         {warning !== '' && <Notice kind="warn">{warning}</Notice>}
         {view === 'streams' && <StreamsView />}
         {view === 'stream' && <StreamView key={viewKey} name={{ channel, scope }} />}
+        {view === 'tasks' && <TasksView />}
         {view === 'publish' && (
           <section class="panel narrow" aria-labelledby="publish-title">
             <h2 id="publish-title">Publish a frame</h2>
@@ -97,6 +100,7 @@ function Header({ view }: { view: Route['view'] }) {
       </h1>
       <nav aria-label="Views">
         {item('streams', 'Streams')}
+        {item('tasks', 'Tasks')}
         {item('publish', 'Publish')}
         {item('health', 'Health')}
       </nav>

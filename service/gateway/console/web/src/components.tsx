@@ -74,3 +74,22 @@ export function Stat({ name, wide, children }: { name: string; wide?: boolean; c
     </div>
   );
 }
+
+/** Previous and Next buttons. `tokens` holds the page tokens that led to the current page. */
+export function Pagination(props: { tokens: string[]; next: string; onChange: (tokens: string[]) => void }) {
+  const { tokens, next, onChange } = props;
+  if (tokens.length === 0 && next === '') {
+    return null;
+  }
+  return (
+    <nav class="pages" aria-label="Pagination">
+      <button type="button" disabled={tokens.length === 0} onClick={() => onChange(tokens.slice(0, -1))}>
+        ← Previous
+      </button>
+      <span>Page {tokens.length + 1}</span>
+      <button type="button" disabled={next === ''} onClick={() => onChange([...tokens, next])}>
+        Next →
+      </button>
+    </nav>
+  );
+}

@@ -4,7 +4,7 @@ import { signal } from '@preact/signals';
 import type { StreamName } from './protocol';
 
 export interface Route {
-  view: 'streams' | 'stream' | 'publish' | 'health';
+  view: 'streams' | 'stream' | 'tasks' | 'publish' | 'health';
   query: URLSearchParams;
   /** Explains a fallback to the stream list; empty for a valid route. */
   warning: string;
@@ -23,6 +23,7 @@ export function parseRoute(hash: string): Route {
     case '':
     case 'streams':
       return { view: 'streams', query: params, warning: '' };
+    case 'tasks':
     case 'publish':
     case 'health':
       break;

@@ -3,7 +3,7 @@ import { useState, useEffect, useMemo } from 'preact/hooks';
 import { tokenPrompt } from './api';
 import { abbreviate, formatAgo, formatCount, formatRate, pluralize } from './format';
 import { listing, listingError, searchLoader, pageLoader, type Row } from './listing';
-import { Notice } from './components';
+import { Notice, Pagination } from './components';
 import { usePoll } from './poll';
 import { backlogSize, sequenceOf, streamKey, streamName } from './protocol';
 import { serverNow, connectionError } from './replica';
@@ -54,21 +54,7 @@ export function StreamsView() {
         {!list && listingError.value === '' && (
           <p class="empty">{tokenPrompt.value === '' ? 'Loading streams…' : 'Sign in to see the streams.'}</p>
         )}
-        {list && (pageTokens.length > 0 || list.next !== '') && (
-          <nav class="pages" aria-label="Pagination">
-            <button
-              type="button"
-              disabled={pageTokens.length === 0}
-              onClick={() => setPageTokens(pageTokens.slice(0, -1))}
-            >
-              ← Previous
-            </button>
-            <span>Page {pageTokens.length + 1}</span>
-            <button type="button" disabled={list.next === ''} onClick={() => setPageTokens([...pageTokens, list.next])}>
-              Next →
-            </button>
-          </nav>
-        )}
+        {list && <Pagination tokens={pageTokens} next={list.next} onChange={setPageTokens} />}
       </section>
     </>
   );

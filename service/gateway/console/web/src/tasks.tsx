@@ -1,0 +1,231 @@
+// The view of task groups and dead tasks.
+import type { ComponentChildren } from 'preact';
+import { useState } from 'preact/hooks';
+import { errorMessage, get, post, token, tokenPrompt } from './api';
+import { Command, Notice, Pagination } from './components';
+import { formatAgo, formatCount, formatDuration, pluralize } from './format';
+import { formatPreview } from './payload';
+import { usePoll } from './poll';
+import { connectionError, serverNow } from './replica';
+import { link, route } from './route';
+import { StreamText, Text } from './text';
+
+const states = [
+  ['waiting', 'Waiting'],
+  ['running', 'Running'],
+  ['completed', 'Completed'],
+  ['dead', 'Dead'],
+  ['canceled', 'Canceled'],
+] as const;
+
+interface GroupStats extends Record<(typeof states)[number][0], string> {
+  channel: string;
+  group: string;
+  oldestWaitingId: string;
+  /** Seconds, such as "1.5s". */
+  oldestWaitingAge?: string;
+}
+
+interface Task {
+  id: string;
+  channel: string;
+  group: string;
+  /** Base64. */
+  payload: string;
+  attempt: number;
+  lastError: string;
+  finished: string;
+}
+
+/** Longer than in other views, because the server counts the stored tasks for each request. */
+const refreshInterval = 5000;
+const pageSize = 25;
+
+export function TasksView() {
+  const channel = route.value.query.get('channel') ?? '';
+  const group = route.value.query.get('group') ?? '';
+  const [outcome, setOutcome] = useState<{ kind: 'good' | 'bad'; message: string }>();
+  const requeue = async (taskId: string) => {
+    try {
+      await post('v1/tasks/requeue', { taskId });
+      setOutcome({ kind: 'good', message: `Task ${taskId} was requeued.` });
+    } catch (err) {
+      setOutcome({ kind: 'bad', message: `Could not requeue task ${taskId}: ${errorMessage(err)}` });
+    }
+  };
+  return (
+    <>
+      <section class="panel" aria-labelledby="groups-title">
+        <h2 id="groups-title">Task groups</h2>
+        <PagedList<{ groups: GroupStats[] }> key={token.value} path="v1/task-groups" refreshKey={outcome}>
+          {({ groups }) =>
+            groups.length > 0 ? (
+              <GroupTable groups={groups} />
+            ) : (
+              <Command label="No tasks found. Enqueue one:" text="fanfare work enqueue email receipts --data hello" />
+            )
+          }
+        </PagedList>
+      </section>
+      <section class="panel" aria-labelledby="dead-title">
+        <div class="panel-head">
+          <h2 id="dead-title">
+            Dead tasks{' '}
+            {group !== '' && (
+              <small>
+                in <StreamText channel={channel} scope={group} />
+              </small>
+            )}
+          </h2>
+          {(channel !== '' || group !== '') && (
+            <a class="button small" href={link('tasks')}>
+              Show all groups
+            </a>
+          )}
+        </div>
+        {outcome && (
+          <Notice kind={outcome.kind}>
+            <Text value={outcome.message} />
+          </Notice>
+        )}
+        <PagedList<{ tasks: Task[] }>
+          key={`${token.value}\0${channel}\0${group}`}
+          path="v1/tasks"
+          query={{ channel, group, state: 'TASK_STATE_DEAD' }}
+          refreshKey={outcome}
+        >
+          {({ tasks }) =>
+            tasks.length > 0 ? (
+              <ul class="dead-tasks">
+                {tasks.map((task) => (
+                  <DeadTask key={task.id} task={task} onRequeue={requeue} />
+                ))}
+              </ul>
+            ) : (
+              <p class="empty">No dead tasks.</p>
+            )
+          }
+        </PagedList>
+      </section>
+    </>
+  );
+}
+
+/** Polls one page of a list RPC. Change the component's key when the query changes. */
+function PagedList<T>(props: {
+  path: string;
+  query?: Record<string, string>;
+  /** The page reloads when this value changes. */
+  refreshKey: unknown;
+  children: (page: T) => ComponentChildren;
+}) {
+  type Page = T & { nextPageToken: string };
+  const [pageTokens, setPageTokens] = useState<string[]>([]);
+  const [page, setPage] = useState<Page>();
+  const [error, setError] = useState('');
+  const pageToken = pageTokens.at(-1);
+  const load = async (signal: AbortSignal) => {
+    try {
+      setPage(await get<Page>(props.path, { ...props.query, pageSize, pageToken }, signal));
+      setError('');
+    } catch (err) {
+      if (!signal.aborted) {
+        setError(errorMessage(err));
+      }
+    }
+  };
+  usePoll(load, [pageToken, props.refreshKey], refreshInterval);
+  const changePage = (tokens: string[]) => {
+    setPage(undefined);
+    setPageTokens(tokens);
+  };
+
+  if (tokenPrompt.value !== '') {
+    return <p class="empty">Sign in to see the tasks.</p>;
+  }
+  return (
+    <>
+      {error !== '' && connectionError.value === '' && (
+        <Notice kind="bad">
+          Could not list tasks: <Text value={error} />
+        </Notice>
+      )}
+      {page ? props.children(page) : error === '' && <p class="empty">Loading tasks…</p>}
+      <Pagination tokens={pageTokens} next={page?.nextPageToken ?? ''} onChange={changePage} />
+    </>
+  );
+}
+
+function GroupTable({ groups }: { groups: GroupStats[] }) {
+  return (
+    <table class="streams groups">
+      <thead>
+        <tr>
+          <th scope="col">Group</th>
+          {states.map(([, label]) => (
+            <th scope="col" class="number">
+              {label}
+            </th>
+          ))}
+          <th scope="col" class="number">
+            Oldest waiting
+          </th>
+        </tr>
+      </thead>
+      <tbody>
+        {groups.map(({ channel, group, oldestWaitingId, oldestWaitingAge = '0s', ...counts }) => (
+          <tr key={`${channel}\0${group}`}>
+            <th scope="row">
+              <a href={link('tasks', { channel, group })} title="Show this group's dead tasks">
+                <StreamText channel={channel} scope={group} />
+              </a>
+            </th>
+            {states.map(([state, label]) => (
+              <td class={`number ${state === 'dead' && counts.dead !== '0' ? 'task-error' : ''}`} data-label={label}>
+                {formatCount(BigInt(counts[state]))}
+              </td>
+            ))}
+            <td class="number" data-label="Oldest waiting">
+              {oldestWaitingId === '0'
+                ? '–'
+                : `${formatDuration(parseFloat(oldestWaitingAge) * 1000)} (task ${oldestWaitingId})`}
+            </td>
+          </tr>
+        ))}
+      </tbody>
+    </table>
+  );
+}
+
+function DeadTask({ task, onRequeue }: { task: Task; onRequeue: (id: string) => Promise<void> }) {
+  const [busy, setBusy] = useState(false);
+  const requeue = async () => {
+    setBusy(true);
+    await onRequeue(task.id);
+    setBusy(false);
+  };
+  // The preview needs only the start of the payload.
+  const preview = formatPreview(Uint8Array.from(atob(task.payload.slice(0, 1024)), (c) => c.charCodeAt(0)));
+  return (
+    <li>
+      <div class="panel-head">
+        <div>
+          <b>Task {task.id}</b> in <StreamText channel={task.channel} scope={task.group} />
+          <small>
+            Failed {formatAgo(task.finished, serverNow())} after {pluralize(task.attempt, 'attempt')}
+          </small>
+        </div>
+        <button type="button" class="small" aria-label={`Requeue task ${task.id}`} disabled={busy} onClick={requeue}>
+          Requeue
+        </button>
+      </div>
+      <pre class="task-error">
+        <Text value={task.lastError || 'No error message'} keep={'\n\t'} />
+      </pre>
+      <code>
+        <Text value={preview.text} />
+        {preview.truncated && '…'}
+      </code>
+    </li>
+  );
+}
