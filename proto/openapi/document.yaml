@@ -4,17 +4,17 @@ info:
   title: Fanfare over HTTP
   version: v1
   description: |
-    REST endpoints for fanfare.v1.FanfareService, and Server-Sent Events for subscribers.
+    REST endpoints for FanfareService and WorkService, and Server-Sent Events for subscribers.
 
     Bodies use the protobuf JSON mapping: field names are lowerCamelCase, bytes (such as a
-    frame's payload) are Base64, and 64-bit integers (epochs and sequence numbers) are
+    frame's payload) are Base64, and 64-bit integers (epochs, sequence numbers and task IDs) are
     strings. Requests may also use the snake_case proto names. Unknown fields are rejected.
     Requests with a body need Content-Type: application/json. In a query string, write
     positions as EPOCH-SEQUENCE and pass each RPC parameter at most once.
 
     The same port serves the Connect protocol and gRPC-Web at
-    /fanfare.v1.FanfareService/METHOD, and gRPC over cleartext HTTP/2.
-    The client-streaming RPCs, PublishStream and Session, need the gRPC port.
+    /fanfare.v1.SERVICE/METHOD, and gRPC over cleartext HTTP/2.
+    The client-streaming RPCs, PublishStream, Session and Work, need the gRPC port.
   license:
     name: Apache 2.0
     url: https://www.apache.org/licenses/LICENSE-2.0
@@ -245,7 +245,7 @@ components:
           description: A human-readable description.
         reason:
           type: string
-          description: An ErrorReason name without its prefix. Absent if the error did not come from FanfareService.
+          description: An ErrorReason name without its prefix. Absent if the error did not come from FanfareService or WorkService.
           example: INVALID_FIELD
         field:
           type: string

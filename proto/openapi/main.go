@@ -132,7 +132,7 @@ func mergeOperations(doc, rpcs *openapi3.T) error {
 			operation.Responses.Set("default", &openapi3.ResponseRef{Ref: "#/components/responses/Problem"})
 			operation.Responses.Value("200").Value.Description = openapi3.Ptr("Success.")
 			mergePositionParams(operation)
-			if path != "/v1/list-streams" && path != "/v1/policy" {
+			if path == "/v1/stream" || path == "/v1/frames" {
 				markChannelRequired(operation)
 			}
 		}

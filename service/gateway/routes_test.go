@@ -57,6 +57,29 @@ func TestREST_ServesUnaryRPCs(t *testing.T) {
 	require.Equal(t, "2", closed.field(t, "last", "sequence"))
 }
 
+func TestREST_ServesTasks(t *testing.T) {
+	t.Parallel()
+	api := newFixture(t, Config{}).url + "/v1"
+	id := send(t, api+"/tasks/enqueue", `{"channel": "c", "group": "g", "payload": "b25l"}`).field(t, "taskId")
+	call := func(action, fields string) response {
+		return send(t, api+"/tasks/"+action, fmt.Sprintf(`{"taskId": %q%s}`, id, fields))
+	}
+	claim := func() string {
+		return fmt.Sprintf(`, "leaseToken": %q`, call("claim", `, "lease": "3600s"`).field(t, "claim", "leaseToken"))
+	}
+	token := claim()
+	require.NotEmpty(t, call("extend", token).field(t, "expires"))
+	require.Equal(t, "TASK_STATE_DEAD", call("fail", token+`, "permanent": true`).field(t, "state"))
+	require.Contains(t, get(t, api+"/tasks?state=TASK_STATE_DEAD").body, `"payload":"b25l"`)
+	require.Empty(t, get(t, api+"/tasks?state=1").field(t, "tasks"))
+	require.Contains(t, get(t, api+"/task-groups").body, `"dead":"1"`)
+	require.Equal(t, "TASK_STATE_CANCELED", call("cancel", "").field(t, "task", "state"))
+	require.Equal(t, "TASK_STATE_WAITING", call("requeue", "").field(t, "task", "state"))
+	token = claim()
+	require.JSONEq(t, "{}", call("complete", token).body)
+	call("complete", token).requireJSONError(t, 400, "failed_precondition", "TASK_NOT_OPEN")
+}
+
 func TestREST_InvalidFields(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, Config{})
@@ -78,6 +101,7 @@ func TestREST_InvalidFields(t *testing.T) {
 		{"duplicate parameter", "/v1/frames?channel=c&limit=1&limit=2", "", "limit", ""},
 		{"parameter in both spellings", "/v1/list-streams?page_size=1&pageSize=2", "", "page_size", ""},
 		{"invalid escape", "/v1/stream?channel=c%zz", "", "", "%zz"},
+		{"invalid enum", "/v1/tasks?state=dead", "", "state", "TASK_STATE_DEAD"},
 		{"invalid number", "/v1/frames?channel=c&limit=many", "", "limit", "limit"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
@@ -157,6 +181,17 @@ func TestRPC_PublishAndSubscribe(t *testing.T) {
 	}
 }
 
+func TestRPC_ServesTasks(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, Config{})
+	for name, protocol := range rpcProtocols {
+		client := newRPCClient[fanfarev1.EnqueueRequest, fanfarev1.EnqueueResponse](t, protocol, f.url+fanfarev1.WorkService_Enqueue_FullMethodName)
+		enqueued, err := client.CallUnary(t.Context(), connect.NewRequest(&fanfarev1.EnqueueRequest{Channel: "c", Group: "g"}))
+		require.NoError(t, err, name)
+		require.Positive(t, enqueued.Msg.GetTaskId(), name)
+	}
+}
+
 func TestRPC_PreservesErrorDetails(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, Config{})
@@ -181,6 +216,7 @@ func TestRPC_ClientStreamingNeedsGRPCPort(t *testing.T) {
 	for _, method := range []string{
 		fanfarev1.FanfareService_PublishStream_FullMethodName,
 		fanfarev1.FanfareService_Session_FullMethodName,
+		fanfarev1.WorkService_Work_FullMethodName,
 		"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
 	} {
 		// The error arrives while the request stream is still open.

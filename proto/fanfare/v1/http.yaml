@@ -1,5 +1,5 @@
-# REST routes for FanfareService, as a google.api.Service configuration. They are kept
-# out of the .proto file so that generated clients do not depend on the google.api
+# REST routes for the unary RPCs, as a google.api.Service configuration. They are kept
+# out of the .proto files so that generated clients do not depend on the google.api
 # annotations. Both the HTTP gateway and the OpenAPI generator use them.
 type: google.api.Service
 config_version: 3
@@ -27,3 +27,28 @@ http:
     - selector: fanfare.v1.FanfareService.SetPolicy
       put: /v1/policy
       body: "*"
+    - selector: fanfare.v1.WorkService.Enqueue
+      post: /v1/tasks/enqueue
+      body: "*"
+    - selector: fanfare.v1.WorkService.Claim
+      post: /v1/tasks/claim
+      body: "*"
+    - selector: fanfare.v1.WorkService.Complete
+      post: /v1/tasks/complete
+      body: "*"
+    - selector: fanfare.v1.WorkService.Fail
+      post: /v1/tasks/fail
+      body: "*"
+    - selector: fanfare.v1.WorkService.Extend
+      post: /v1/tasks/extend
+      body: "*"
+    - selector: fanfare.v1.WorkService.Requeue
+      post: /v1/tasks/requeue
+      body: "*"
+    - selector: fanfare.v1.WorkService.Cancel
+      post: /v1/tasks/cancel
+      body: "*"
+    - selector: fanfare.v1.WorkService.ListTasks
+      get: /v1/tasks
+    - selector: fanfare.v1.WorkService.ListGroups
+      get: /v1/task-groups

@@ -23,18 +23,23 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// annotateService returns the FanfareService descriptor with the HTTP rules attached as
+// annotateServices returns the service descriptors with the HTTP rules attached as
 // method options. The WithRules option of vanguard, the transcoding library, is not
 // usable, because it matches selectors by prefix and would apply the rule for Publish to
 // PublishBatch.
-func annotateService(rulesJSON []byte) (protoreflect.ServiceDescriptor, error) {
+func annotateServices(rulesJSON []byte) ([]protoreflect.ServiceDescriptor, error) {
 	var rules annotations.Http
 	if err := protojson.Unmarshal(rulesJSON, &rules); err != nil {
 		return nil, fmt.Errorf("parse HTTP rules: %w", err)
 	}
-	file := protodesc.ToFileDescriptorProto(fanfarev1.File_fanfare_v1_fanfare_proto)
+	// Each file defines one service.
+	files := []*descriptorpb.FileDescriptorProto{
+		protodesc.ToFileDescriptorProto(fanfarev1.File_fanfare_v1_fanfare_proto),
+		protodesc.ToFileDescriptorProto(fanfarev1.File_fanfare_v1_work_proto),
+	}
 	methods := map[string]*descriptorpb.MethodDescriptorProto{}
-	for _, service := range file.GetService() {
+	for _, file := range files {
+		service := file.GetService()[0]
 		for _, method := range service.GetMethod() {
 			methods[fmt.Sprintf("%s.%s.%s", file.GetPackage(), service.GetName(), method.GetName())] = method
 		}
@@ -49,11 +54,15 @@ func annotateService(rulesJSON []byte) (protoreflect.ServiceDescriptor, error) {
 		}
 		proto.SetExtension(method.Options, annotations.E_Http, rule)
 	}
-	desc, err := protodesc.NewFile(file, protoregistry.GlobalFiles)
-	if err != nil {
-		return nil, fmt.Errorf("build service descriptor: %w", err)
+	var services []protoreflect.ServiceDescriptor
+	for _, file := range files {
+		desc, err := protodesc.NewFile(file, protoregistry.GlobalFiles)
+		if err != nil {
+			return nil, fmt.Errorf("build service descriptor: %w", err)
+		}
+		services = append(services, desc.Services().Get(0))
 	}
-	return desc.Services().ByName("FanfareService"), nil
+	return services, nil
 }
 
 // queryMessages returns the request message of each GET path.
@@ -78,7 +87,7 @@ func positionFields(request protoreflect.MessageDescriptor) (names []string) {
 	return names
 }
 
-// checkParameter rejects an unknown query parameter or a malformed number or boolean.
+// checkParameter rejects an unknown query parameter or a malformed number, boolean or enum.
 // vanguard does too, but its errors do not identify the field.
 func checkParameter(message protoreflect.MessageDescriptor, name, value string) error {
 	var field protoreflect.FieldDescriptor
@@ -97,12 +106,26 @@ func checkParameter(message protoreflect.MessageDescriptor, name, value string) 
 		if _, err := strconv.ParseUint(value, 10, bits); err != nil {
 			return fmt.Errorf("%s must be an integer from 0 to 2^%d-1, got %.64q", name, bits, value)
 		}
+	case protoreflect.EnumNumber:
+		return checkEnum(field.Enum().Values(), name, value)
 	case bool:
 		if value != "true" && value != "false" {
 			return fmt.Errorf("%s must be true or false, got %.64q", name, value)
 		}
 	}
 	return nil
+}
+
+// checkEnum accepts the name or the number of an enum value.
+func checkEnum(values protoreflect.EnumValueDescriptors, name, value string) error {
+	names := make([]string, values.Len())
+	for i := range names {
+		names[i] = string(values.Get(i).Name())
+		if value == names[i] || value == strconv.Itoa(int(values.Get(i).Number())) {
+			return nil
+		}
+	}
+	return fmt.Errorf("%s must be one of %s, got %.64q", name, strings.Join(names, ", "), value)
 }
 
 // normalizeQuery validates the query and expands each EPOCH-SEQUENCE position into the

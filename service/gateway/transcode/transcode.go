@@ -21,6 +21,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"mime"
 	"net"
 	"net/http"
@@ -71,7 +72,7 @@ type Method struct {
 	Public bool
 	// Streaming is true unless the RPC is unary.
 	Streaming bool
-	// Publishes is true if the RPC stores frames. A lost server connection is then
+	// Publishes is true if the RPC stores frames or tasks. A lost server connection is then
 	// reported as OUTCOME_UNKNOWN instead of UNAVAILABLE.
 	Publishes bool
 	// GRPCOnly rejects the RPC with UNIMPLEMENTED. It must be set for client-streaming RPCs.
@@ -150,6 +151,7 @@ func New(config Config) (*Handler, error) {
 		config:         config,
 		rpcErrors:      connect.NewErrorWriter(),
 		upstream:       newUpstream(config),
+		queryMessages:  map[string]protoreflect.MessageDescriptor{},
 		unarySlots:     semaphore.NewWeighted(maxUnaryCalls),
 		acquireTimeout: defaultAcquireTimeout,
 		requestMemory:  newMemoryLimiter(requestMemoryBytes),
@@ -157,14 +159,19 @@ func New(config Config) (*Handler, error) {
 		json:           newJSONCodec(protoregistry.GlobalTypes, true),
 		maxBodyBytes:   maxBodyBytes(config.MaxFrameBytes),
 	}
-	desc, err := annotateService(config.Rules)
+	annotated, err := annotateServices(config.Rules)
 	if err != nil {
 		return nil, err
+	}
+	var restServices []*vanguard.Service
+	for _, desc := range annotated {
+		restServices = append(restServices, vanguard.NewServiceWithSchema(desc, h.upstream))
+		maps.Copy(h.queryMessages, queryMessages(desc))
 	}
 	// REST requests are often written by hand, so an unknown field is probably a typo
 	// and is rejected. From a generated RPC client it indicates a newer schema and is
 	// ignored.
-	rest, err := h.newTranscoder(false, vanguard.NewServiceWithSchema(desc, h.upstream))
+	rest, err := h.newTranscoder(false, restServices...)
 	if err != nil {
 		return nil, err
 	}
@@ -177,7 +184,6 @@ func New(config Config) (*Handler, error) {
 		return nil, err
 	}
 	h.rest, h.rpc = withRESTErrors(rest), withProtocolErrors(rpc)
-	h.queryMessages = queryMessages(desc)
 	return h, nil
 }
 

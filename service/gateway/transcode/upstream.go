@@ -241,7 +241,7 @@ func (u *upstream) transportErrorStatus(r *http.Request, err error) *status.Stat
 		}
 	} else if u.methods[r.URL.Path].Publishes {
 		// UNAVAILABLE would promise that nothing was stored.
-		return statusWithReason(codes.Unknown, clientlib.ReasonOutcomeUnknown, "connection to the server lost; the frames may or may not have been stored")
+		return statusWithReason(codes.Unknown, clientlib.ReasonOutcomeUnknown, "connection to the server lost; the request may or may not have been committed")
 	}
 	return status.New(codes.Unavailable, "server unreachable or connection lost")
 }
