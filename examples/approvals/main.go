@@ -23,7 +23,6 @@ import (
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/examples/internal/launch"
-	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
 func main() {
@@ -101,6 +100,7 @@ func serve(ctx context.Context, lis net.Listener, replicaAddr string, s *server)
 		return err
 	}
 	defer conn.Close()
-	s.work = fanfarev1.NewWorkServiceClient(conn)
+	s.client = clientlib.New(conn)
+	defer s.client.Close()
 	return launch.ServeHTTP(ctx, lis, s.handler())
 }

@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"strconv"
 	"strings"
+	"time"
 	"unicode"
 	"unicode/utf8"
 
@@ -17,7 +18,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/clientlib"
 )
 
 const schema = `
@@ -36,9 +37,9 @@ type expense struct {
 
 // server is an application server. It keeps no state between requests.
 type server struct {
-	name string
-	pool *pgxpool.Pool
-	work fanfarev1.WorkServiceClient
+	name   string
+	pool   *pgxpool.Pool
+	client *clientlib.Client
 }
 
 // advance runs the process until it has to wait or is finished. It returns the progress
@@ -79,13 +80,13 @@ func (s *server) approve(ctx context.Context, taskID int64, approver string) (pr
 	e.ApprovedBy = append(e.ApprovedBy, approver)
 
 	// Only one concurrent claim succeeds. If the transaction below does not commit, the
-	// task can be claimed again when the 30-second lease expires.
-	claimed, err := s.work.Claim(ctx, &fanfarev1.ClaimRequest{TaskId: taskID})
+	// task can be claimed again when the lease expires.
+	task, err := s.client.Claim(ctx, taskID, 30*time.Second)
 	if err != nil {
 		return "", err
 	}
 	err = pgx.BeginFunc(ctx, s.pool, func(tx pgx.Tx) error {
-		if _, err := tx.Exec(ctx, `select fanfare.complete_task($1, $2)`, taskID, claimed.GetClaim().GetLeaseToken()); err != nil {
+		if _, err := tx.Exec(ctx, `select fanfare.complete_task($1, $2)`, taskID, task.LeaseToken); err != nil {
 			return err
 		}
 		progress, err = s.advance(ctx, tx, e)
@@ -135,5 +136,5 @@ func formHandler(field string, action func(*http.Request, string) (string, error
 // isTaskNotOpen recognizes TASK_NOT_OPEN from both Claim and complete_task.
 func isTaskNotOpen(err error) bool {
 	var pgErr *pgconn.PgError
-	return status.Code(err) == codes.FailedPrecondition || errors.As(err, &pgErr) && strings.Contains(pgErr.Message, "TASK_NOT_OPEN")
+	return errors.Is(err, clientlib.ErrTaskNotOpen) || errors.As(err, &pgErr) && strings.Contains(pgErr.Message, "TASK_NOT_OPEN")
 }
