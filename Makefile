@@ -39,7 +39,7 @@ WITH_POSTGRES := deploy/postgres.sh env
 E2E_PACKAGES = $(sort $(dir $(shell grep -rlE --include='*_test.go' --exclude-dir=.tools --exclude-dir=node_modules '^//go:build.*e2e' .)))
 TIME ?= 10m
 
-.PHONY: test-unit test test-e2e test-clients test-stubs test-compat test-long test-caddy chaos bench bench-go
+.PHONY: test-unit test test-e2e test-clients test-stubs test-compat test-long test-caddy chaos chaos-tasks bench bench-tasks bench-go
 
 test-unit: ## Run the unit tests (needs only Go)
 	$(GO_TEST) -short ./...
@@ -78,9 +78,15 @@ chaos: ## Inject faults for TIME (default 10m) and check the guarantees; SEED re
 	FANFARE_CHAOS_TIME='$(TIME)' FANFARE_CHAOS_SEED='$(SEED)' $(WITH_POSTGRES) \
 		$(GO_TEST) -tags e2e -count 1 -v -run '^TestChaosCampaign$$' -timeout 0 ./cmd/fanfare/e2e
 
+chaos-tasks: ## Run 100,000 tasks while killing workers, replicas and PostgreSQL
+	FANFARE_LONG=1 $(WITH_POSTGRES) $(GO_TEST) -tags e2e -count 1 -v -run '^TestTaskChaos$$' -timeout 30m ./cmd/fanfare/e2e
+
 bench: build ## Run the system benchmarks described in docs/benchmarks
 	$(BUILD) -o '$(BIN)/benchref' ./cmd/benchref
 	$(WITH_POSTGRES) docs/benchmarks/run.sh
+
+bench-tasks: ## Compare the task queue with River; see docs/benchmarks/tasks.md
+	$(WITH_POSTGRES) go test -C cmd/benchtasks -v -bench . -benchtime 1x $(TESTFLAGS)
 
 bench-go: ## Run the Go benchmarks
 	$(WITH_POSTGRES) go test -p 1 -run '^$$' -bench . -benchmem -timeout 60m ./...

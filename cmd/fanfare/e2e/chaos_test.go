@@ -125,14 +125,18 @@ func newCampaign(t *testing.T, seed uint64, length time.Duration) *campaign {
 	}
 	c.trafficCtx, c.stopTraffic = context.WithCancel(ctx)
 	c.followCtx, c.stopFollowing = context.WithCancel(ctx)
-	for i, name := range []string{"a", "b"} {
-		c.replicas[i] = newChaosReplica(t, name, c.db)
-		require.NoError(t, c.replicas[i].start(ctx, t))
-	}
+	c.startReplicas()
 	t.Cleanup(c.stop)
 	c.startTraffic()
 	c.traffic.Go(c.sampleMemory)
 	return c
+}
+
+func (c *campaign) startReplicas() {
+	for i, name := range []string{"a", "b"} {
+		c.replicas[i] = newChaosReplica(c.t, name, c.db)
+		require.NoError(c.t, c.replicas[i].start(c.ctx, c.t))
+	}
 }
 
 // stop ends all publishers and followers. It also runs after a failure.
@@ -322,20 +326,46 @@ func (c *campaign) callWithRetry(description string, replica int, call func(ctx 
 	return nil
 }
 
-// runMainEnv makes the test binary act as fanfare, so that under go test -race the
-// replicas also run with the race detector. Such a process exits when its standard input
-// closes, so it cannot outlive a killed test.
-const runMainEnv = "TEST_BINARY_IS_FANFARE"
+// roleEnv makes the test binary act as fanfare or as a worker, so that under go test -race
+// those processes also run with the race detector. Such a process exits when its standard
+// input closes, so it cannot outlive a killed test.
+const (
+	roleEnv     = "TEST_BINARY_ROLE"
+	roleFanfare = "fanfare"
+	roleWorker  = "worker"
+)
 
 func init() {
-	if os.Getenv(runMainEnv) == "" {
+	role := os.Getenv(roleEnv)
+	if role == "" {
 		return
 	}
 	go func() {
 		_, _ = io.Copy(io.Discard, os.Stdin)
 		os.Exit(1)
 	}()
+	if role == roleWorker {
+		fmt.Println("worker exited:", runChaosWorker(context.Background(), os.Args[1], os.Args[2:]))
+		os.Exit(1)
+	}
 	os.Exit(cli.Main(""))
+}
+
+// selfCommand returns a command that runs the test binary in the given role.
+func selfCommand(t *testing.T, role string, args ...string) (*exec.Cmd, error) {
+	executable, err := os.Executable()
+	if err != nil {
+		return nil, err
+	}
+	command := exec.Command(executable, args...)
+	isFanfareVariable := func(variable string) bool { return strings.HasPrefix(variable, "FANFARE_") }
+	command.Env = append(slices.DeleteFunc(os.Environ(), isFanfareVariable), roleEnv+"="+role)
+	stdin, err := command.StdinPipe()
+	if err != nil {
+		return nil, err
+	}
+	t.Cleanup(func() { stdin.Close() })
+	return command, nil
 }
 
 // deadAddress refuses all connections.
@@ -414,20 +444,12 @@ func (r *chaosReplica) start(ctx context.Context, t *testing.T) error {
 }
 
 func (r *chaosReplica) launch(t *testing.T) (*servicetest.Process, error) {
-	executable, err := os.Executable()
-	if err != nil {
-		return nil, err
-	}
-	command := exec.Command(executable, "serve", "--store", r.pool.URL(r.url), "--listen-database-url", r.listen.URL(r.url),
+	command, err := selfCommand(t, roleFanfare, "serve", "--store", r.pool.URL(r.url), "--listen-database-url", r.listen.URL(r.url),
 		"--grpc", "127.0.0.1:0", "--http", "off", "--drain-delay", "200ms", "--replicas", "2",
 		"--backlog", "1000000000", "--instance", r.nextInstance())
-	isFanfareVariable := func(variable string) bool { return strings.HasPrefix(variable, "FANFARE_") }
-	command.Env = append(slices.DeleteFunc(os.Environ(), isFanfareVariable), runMainEnv+"=1")
-	stdin, err := command.StdinPipe()
 	if err != nil {
 		return nil, err
 	}
-	t.Cleanup(func() { stdin.Close() })
 	p, err := servicetest.StartProcess(command)
 	if err != nil {
 		return nil, err
@@ -609,6 +631,11 @@ func (c *campaign) checkCoverage(run servicetest.Run) {
 	assert.NotEmpty(c.t, run.IsolationWindows)
 	assert.NotEmpty(c.t, run.Memory)
 	assert.NotEmpty(c.t, run.ListenerSamples)
+	c.checkReplicaLogs()
+}
+
+// checkReplicaLogs fails the test if a replica crashed or reported a data race.
+func (c *campaign) checkReplicaLogs() {
 	for _, r := range c.replicas {
 		for i, log := range r.logs() {
 			for _, bad := range []string{"DATA RACE", "panic:", "fatal error:"} {

@@ -1,0 +1,252 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/clientlib"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// TestTaskChaos runs tasks on eight worker processes and two replicas while injecting
+// faults. Half of the tasks commit an effect with complete_task, and the others complete
+// on the Work stream. "make chaos-tasks" runs it at full size.
+func TestTaskChaos(t *testing.T) {
+	c := newTaskCampaign(t)
+	faults := []func(chaosFault) error{
+		c.killWorker, c.killReplica, c.killListener, c.suspendWorker,
+		func(f chaosFault) error { return restartServer("immediate")(c.campaign, f) },
+	}
+	tasks, rounds := testenv.Scale(2_000, 100_000), testenv.Scale(1, 4)*len(faults)
+	perRound := tasks / rounds
+	for i := range rounds {
+		producers := c.startProducers(perRound)
+		c.awaitSQL("select count(*) >= $1 from completions", i*perRound+perRound/4)
+		require.NoError(t, faults[i%len(faults)](chaosFault{replica: i % 2}), "round %d", i)
+		require.NoError(t, producers.Wait())
+	}
+	c.awaitFinished()
+	c.checkTasks()
+}
+
+// taskAuditSQL has no unique constraints, so that duplicates are recorded.
+const taskAuditSQL = `
+	create table effects (task_id bigint, attempt int);
+	create table completions (task_id bigint);
+	create function record_completion() returns trigger language plpgsql as
+		'begin insert into public.completions values (new.id); return null; end';
+	create trigger record_completion after update on fanfare.tasks
+		for each row when (new.state = 'completed') execute function record_completion()`
+
+// Content types that select how a worker completes a task.
+const (
+	completeInSQL    = "sql"
+	completeOnStream = "stream"
+)
+
+// taskCampaign uses a campaign's replicas and faults without its stream traffic.
+type taskCampaign struct {
+	*campaign
+	addresses   []string
+	client      fanfarev1.WorkServiceClient
+	pool        *pgxpool.Pool
+	workers     map[int]*servicetest.Process // by process ID
+	lastPayload atomic.Int64
+
+	confirmedMu sync.Mutex
+	confirmed   [][]byte // payloads of acknowledged tasks
+}
+
+func newTaskCampaign(t *testing.T) *taskCampaign {
+	c := &taskCampaign{
+		campaign: &campaign{t: t, ctx: t.Context(), db: servicetest.NewPostgreSQL(t)},
+		workers:  map[int]*servicetest.Process{},
+	}
+	c.startReplicas()
+	c.addresses = []string{c.replicas[0].clients.Addr(), c.replicas[1].clients.Addr()}
+	c.client = fanfarev1.NewWorkServiceClient(clienttest.Connect(t, c.addresses))
+	pgtest.Exec(t, pgtest.Dial(t, c.db.URL), taskAuditSQL)
+	var err error
+	c.pool, err = pgxpool.New(c.ctx, c.db.URL)
+	require.NoError(t, err)
+	t.Cleanup(c.pool.Close)
+	for range 8 {
+		c.startWorker()
+	}
+	return c
+}
+
+func (c *taskCampaign) startWorker() {
+	cmd, err := selfCommand(c.t, roleWorker, append([]string{c.db.URL}, c.addresses...)...)
+	require.NoError(c.t, err)
+	p := servicetest.Launch(c.t, cmd)
+	c.workers[p.PID()] = p
+}
+
+// startProducers enqueues n tasks in the background.
+func (c *taskCampaign) startProducers(n int) *errgroup.Group {
+	const producers = 16
+	var group errgroup.Group
+	for first := range producers {
+		group.Go(func() (err error) {
+			for i := first; i < n && err == nil; i += producers {
+				err = c.enqueue([]string{completeInSQL, completeOnStream}[i%2])
+			}
+			return err
+		})
+	}
+	return &group
+}
+
+// enqueue sends new tasks until one is acknowledged.
+func (c *taskCampaign) enqueue(contentType string) error {
+	return c.await("a successful Enqueue", func() bool {
+		payload := strconv.AppendInt(nil, c.lastPayload.Add(1), 10)
+		_, err := c.client.Enqueue(c.ctx, &fanfarev1.EnqueueRequest{
+			Channel: "chaos", Group: "workers", Payload: payload, ContentType: contentType, MaxAttempts: backlog.MaxAttempts,
+		})
+		if err != nil {
+			return false
+		}
+		c.confirmedMu.Lock()
+		defer c.confirmedMu.Unlock()
+		c.confirmed = append(c.confirmed, payload)
+		return true
+	})
+}
+
+// awaitSQL waits until a query returns true. It retries errors, which restarts cause.
+func (c *taskCampaign) awaitSQL(query string, args ...any) {
+	var lastErr error
+	err := c.await(query, func() (ok bool) {
+		lastErr = c.pool.QueryRow(c.ctx, query, args...).Scan(&ok)
+		return ok
+	})
+	require.NoError(c.t, err, "last query error: %v", lastErr)
+}
+
+func (c *taskCampaign) awaitFinished() {
+	c.awaitSQL("select not exists (select from fanfare.tasks where state in ('waiting', 'running'))")
+}
+
+// signalBusyWorker signals a worker that is between starting a transaction and calling
+// complete_task. A table lock holds the worker at that point.
+func (c *taskCampaign) signalBusyWorker(signal syscall.Signal) *servicetest.Process {
+	conn := pgtest.Dial(c.t, c.db.URL)
+	pgtest.Exec(c.t, conn, "begin; lock table effects")
+	defer pgtest.Exec(c.t, conn, "rollback")
+	require.NoError(c.t, c.enqueue(completeInSQL))
+	var pid int
+	require.NoError(c.t, c.await("a blocked worker", func() bool {
+		return c.pool.QueryRow(c.ctx, `select application_name::int from pg_stat_activity
+			where wait_event = 'relation' and query like 'insert into effects%'`).Scan(&pid) == nil
+	}))
+	require.NoError(c.t, c.workers[pid].Signal(signal))
+	if signal == syscall.SIGSTOP {
+		// Signals are asynchronous. A worker that stopped after complete_task would keep its
+		// task locked.
+		require.NoError(c.t, c.await("the worker to stop", func() bool {
+			stopped, _ := syscall.Wait4(pid, nil, syscall.WUNTRACED|syscall.WNOHANG, nil)
+			return stopped == pid
+		}))
+	}
+	return c.workers[pid]
+}
+
+func (c *taskCampaign) killWorker(chaosFault) error {
+	c.signalBusyWorker(syscall.SIGKILL)
+	c.startWorker()
+	return nil
+}
+
+// suspendWorker stops a worker until others have finished its tasks. The worker then
+// tries to commit with a stale lease token.
+func (c *taskCampaign) suspendWorker(chaosFault) error {
+	p := c.signalBusyWorker(syscall.SIGSTOP)
+	c.awaitFinished()
+	require.NoError(c.t, p.Signal(syscall.SIGCONT))
+	_, err := p.AwaitOutput(c.ctx, "commit effect: .*TASK_NOT_OPEN")
+	return err
+}
+
+func (c *taskCampaign) checkTasks() {
+	t, conn := c.t, pgtest.Dial(c.t, c.db.URL)
+	count := func(query string, args ...any) int {
+		return pgtest.Query[int](t, conn, "select count(*) from ("+query+") found", args...)
+	}
+	const (
+		completed   = "select id from fanfare.tasks where state = 'completed'"
+		wantEffects = "select id, attempt from fanfare.tasks where state = 'completed' and content_type = $1"
+	)
+	assert.Zero(t, count("select unnest($1::bytea[]) except select payload from fanfare.tasks where state = 'completed'", c.confirmed), "lost tasks")
+	assert.Zero(t, count("select from fanfare.tasks group by payload having count(*) > 1"), "tasks stored twice")
+	assert.Zero(t, count("table completions except all "+completed), "extra completions")
+	assert.Zero(t, count(wantEffects+" except all table effects", completeInSQL), "missing effects")
+	assert.Zero(t, count("table effects except all "+wantEffects, completeInSQL), "extra effects")
+	retried := count(completed + " and attempt > 1")
+	assert.Positive(t, retried, "no fault interrupted a task")
+	t.Logf("%d tasks acknowledged, %d completed, %d retried, %d effects", len(c.confirmed), count(completed), retried, count("table effects"))
+	c.checkReplicaLogs()
+	for pid, p := range c.workers {
+		assert.NotRegexp(t, "DATA RACE|panic:|fatal error:|worker exited", p.Log(), "worker %d", pid)
+	}
+}
+
+// runChaosWorker is the main function of a worker process.
+func runChaosWorker(ctx context.Context, databaseURL string, addresses []string) error {
+	config, err := pgxpool.ParseConfig(databaseURL)
+	if err != nil {
+		return err
+	}
+	config.MaxConns = 2
+	config.ConnConfig.RuntimeParams["application_name"] = strconv.Itoa(os.Getpid())
+	pool, err := pgxpool.NewWithConfig(ctx, config)
+	if err != nil {
+		return err
+	}
+	conn, err := clientlib.Connect(addresses, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		return err
+	}
+	// The handler ignores cancellation, so only the lease token can prevent a second effect.
+	handler := func(_ context.Context, task *clientlib.Task) error {
+		if task.ContentType == completeOnStream {
+			return nil
+		}
+		err := pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error {
+			if _, err := tx.Exec(ctx, "insert into effects values ($1, $2)", task.ID, task.Attempt); err != nil {
+				return err
+			}
+			_, err := tx.Exec(ctx, "select fanfare.complete_task($1, $2)", task.ID, task.LeaseToken)
+			return err
+		})
+		if err != nil {
+			fmt.Println("commit effect:", err)
+			return clientlib.RetryAfter(err, 100*time.Millisecond)
+		}
+		return nil
+	}
+	return clientlib.New(conn).Work(ctx, "chaos", "workers", handler, clientlib.WorkOptions{Concurrency: 8, Lease: time.Second})
+}
