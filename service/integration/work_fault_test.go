@@ -1,0 +1,130 @@
+package integration
+
+import (
+	"cmp"
+	"context"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+	"github.com/fanfare-io/fanfare/service/work"
+)
+
+func TestComplete_RaceAcrossReplicasHasOneWinner(t *testing.T) {
+	parallel(t)
+	fx := newCluster(t, postgres(t))
+	clients := []fanfarev1.WorkServiceClient{fx.replicaA.WorkClient, fx.replicaB.WorkClient}
+	// Several races run at once, so that the replicas' batches also overlap.
+	const races, concurrency = 1000, 10
+	var results [races][2]error
+	concurrently(t, concurrency, func(first int) error {
+		for i := first; i < races; i += concurrency {
+			enqueued, err := clients[0].Enqueue(fx.ctx, &fanfarev1.EnqueueRequest{Channel: "test", Group: "race"})
+			if err != nil {
+				return err
+			}
+			claimed, err := clients[1].Claim(fx.ctx, &fanfarev1.ClaimRequest{TaskId: enqueued.GetTaskId()})
+			if err != nil {
+				return err
+			}
+			pending := generate(2, func(replica int) <-chan error {
+				return async(func() error {
+					_, err := clients[replica].Complete(fx.ctx, &fanfarev1.CompleteRequest{TaskId: enqueued.GetTaskId(), LeaseToken: claimed.GetClaim().GetLeaseToken()})
+					return err
+				})
+			})
+			results[i] = [2]error{<-pending[0], <-pending[1]}
+		}
+		return nil
+	})
+	for i, errs := range results {
+		require.NotEqual(t, errs[0] == nil, errs[1] == nil, "race %d must have one winner: %v", i, errs)
+		requireStatus(t, cmp.Or(errs[0], errs[1]), codes.FailedPrecondition, "TASK_NOT_OPEN")
+	}
+}
+
+// openShortLeaseWorker opens a Work call on replica B with the shortest lease and poll interval.
+func (fx *fixture) openShortLeaseWorker(ctx context.Context, credits uint32) (fanfarev1.WorkService_WorkClient, error) {
+	stream, err := fx.replicaB.WorkClient.Work(ctx)
+	if err != nil {
+		return nil, err
+	}
+	_ = stream.Send(&fanfarev1.WorkRequest{Credits: credits, Action: &fanfarev1.WorkRequest_Start{Start: &fanfarev1.WorkStart{
+		Channel: "jobs", Group: "emails", Lease: durationpb.New(backlog.MinLease), PollInterval: durationpb.New(work.MinPollInterval),
+	}}})
+	_, err = stream.Recv() // also returns the cause of a failed Send
+	return stream, err
+}
+
+// awaitTask skips error items and returns the next claimed task.
+func awaitTask(t *testing.T, stream fanfarev1.WorkService_WorkClient) *fanfarev1.Task {
+	t.Helper()
+	for {
+		response, err := stream.Recv()
+		require.NoError(t, err)
+		if claim := response.GetClaim(); claim != nil {
+			return claim.GetTask()
+		}
+	}
+}
+
+func TestWork_RecoversFromLostClaimResponseAndOutage(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t))
+	proxy, conn := fx.startWithPoolProxy(), fx.dialSQL()
+	id := fx.enqueueIn("emails")
+	proxy.HoldReply("emails")
+	ctx, cancel := context.WithCancel(fx.ctx)
+	defer cancel()
+	_, err := fx.openShortLeaseWorker(ctx, 1)
+	require.NoError(t, err)
+	testenv.Eventually(t, "the claim to commit", func() bool {
+		return pgtest.Query[bool](t, conn, `select attempt > 0 from fanfare.tasks`)
+	})
+	cancel()
+	proxy.Refuse()
+	proxy.Cut()
+
+	stream, err := fx.openShortLeaseWorker(fx.ctx, 1)
+	require.NoError(t, err)
+	response, err := stream.Recv()
+	require.NoError(t, err)
+	require.EqualValues(t, codes.Unavailable, response.GetError().GetCode())
+	proxy.Restore()
+	task := awaitTask(t, stream)
+	require.Equal(t, id, task.GetId())
+	require.Greater(t, task.GetAttempt(), uint32(1))
+}
+
+func TestWork_CanceledCallsLeaveNoTasksOrSubscriptions(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		fx := newCluster(t, db)
+		const callers = 5
+		rounds := testenv.Scale(20, 100)
+		concurrently(t, callers, func(int) (err error) {
+			for i := 0; i < rounds && err == nil; i++ {
+				ctx, cancel := context.WithCancel(fx.ctx)
+				if _, err = fx.openShortLeaseWorker(ctx, 1); err == nil {
+					_, err = fx.replicaA.WorkClient.Enqueue(ctx, &fanfarev1.EnqueueRequest{Channel: "jobs", Group: "emails", MaxAttempts: backlog.MaxAttempts})
+				}
+				cancel() // races with the wake-up and the claim
+			}
+			return err
+		})
+		testenv.Eventually(t, "all subscriptions to close", func() bool { return fx.replicaB.Tasks.Stats().Subscriptions == 0 })
+		stream := fx.idleWorker(work.MinPollInterval)
+		require.NoError(t, stream.Send(&fanfarev1.WorkRequest{Credits: uint32(callers * rounds)}))
+		claimed := map[int64]bool{}
+		for range callers * rounds {
+			claimed[awaitTask(t, stream).GetId()] = true
+		}
+		require.Len(t, claimed, callers*rounds)
+	})
+}
