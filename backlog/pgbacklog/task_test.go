@@ -124,7 +124,7 @@ func TestTaskSQL_RejectsInvalidTasks(t *testing.T) {
 	} {
 		for _, value := range values {
 			_, err := conn.Exec(t.Context(), "update fanfare.tasks set "+column+" = "+value)
-			assert.ErrorContains(t, err, "tasks_"+column+"_check", value)
+			assert.ErrorContains(t, err, "fanfare: "+column+" must", value)
 		}
 	}
 }
