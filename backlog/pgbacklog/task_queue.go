@@ -34,6 +34,9 @@ const (
 	maxLockedDelay = 250 * time.Millisecond
 	// minNotifyInterval limits the use of PostgreSQL's cluster-wide NOTIFY lock under load.
 	minNotifyInterval = 2 * time.Millisecond
+	// updateInterval spaces out small batches of concurrent updates, which would otherwise
+	// compete with claims for WAL flushes. Workers take new tasks without waiting for them.
+	updateInterval = 5 * time.Millisecond
 	// cancelGrace is how long a statement may outlive its caller's context. Interrupting it
 	// closes the connection and loses any tasks that it claimed until their leases expire.
 	cancelGrace = time.Second
@@ -76,9 +79,9 @@ func newTaskQueues(s *Store) *taskQueues {
 // runTaskQueues commits task writes and sends their notifications until ctx ends.
 func (s *Store) runTaskQueues(ctx context.Context) {
 	var wg sync.WaitGroup
-	wg.Go(func() { s.tasks.enqueues.run(ctx) })
-	wg.Go(func() { s.tasks.enqueueRetries.run(ctx) })
-	wg.Go(func() { s.tasks.updates.run(ctx) })
+	wg.Go(func() { s.tasks.enqueues.run(ctx, 0) })
+	wg.Go(func() { s.tasks.enqueueRetries.run(ctx, 0) })
+	wg.Go(func() { s.tasks.updates.run(ctx, updateInterval) })
 	s.runTaskNotifier(ctx)
 	wg.Wait()
 }
@@ -298,12 +301,19 @@ func (b *taskBatcher[In, Out]) do(ctx context.Context, input In, bytes int) (out
 	return r.output, nil
 }
 
-func (b *taskBatcher[In, Out]) run(ctx context.Context) {
+// run commits batches until ctx ends. After a partial batch of several writes, the next one
+// starts at least interval later. A lone caller is never delayed.
+func (b *taskBatcher[In, Out]) run(ctx context.Context, interval time.Duration) {
+	var next time.Time
 	b.queue.Run(ctx, func() {
+		time.Sleep(time.Until(next))
 		// Connect first, so that a write canceled meanwhile has a known outcome.
 		conn, err := b.acquire(ctx)
 		batch := b.queue.Take(commitqueue.Size{Count: maxTaskBatch, Bytes: backlog.MaxBatchBytes})
 		defer b.queue.Finish(batch)
+		if len(batch) > 1 && len(batch) < maxTaskBatch {
+			next = time.Now().Add(interval)
+		}
 		if err != nil {
 			b.setError(batch, taskError(err))
 			return
