@@ -86,7 +86,7 @@ bench: build ## Run the system benchmarks described in docs/benchmarks
 	$(WITH_POSTGRES) docs/benchmarks/run.sh
 
 bench-tasks: ## Compare the task queue with River; see docs/benchmarks/tasks.md
-	$(WITH_POSTGRES) go test -C cmd/benchtasks -v -bench . -benchtime 1x $(TESTFLAGS)
+	$(WITH_POSTGRES) go test -C cmd/benchtasks -mod=mod -v -bench . -benchtime 1x $(TESTFLAGS)
 
 bench-go: ## Run the Go benchmarks
 	$(WITH_POSTGRES) go test -p 1 -run '^$$' -bench . -benchmem -timeout 60m ./...
