@@ -405,7 +405,7 @@ func (db Database) CrashBackend(ctx context.Context) error {
 // ListenerConnections returns the number of LISTEN connections by application_name.
 func (db Database) ListenerConnections(ctx context.Context) (connections map[string]int, err error) {
 	err = db.Retry(ctx, "count the listeners", func(ctx context.Context, conn *pgx.Conn) error {
-		rows, err := conn.Query(ctx, "select application_name, count(*)::int from pg_stat_activity where application_name like 'fanfare-listen/%' group by 1")
+		rows, err := conn.Query(ctx, "select application_name, count(*)::int from pg_stat_activity where datname = current_database() and application_name like 'fanfare-listen/%' group by 1")
 		if err != nil {
 			return err
 		}
