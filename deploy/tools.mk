@@ -101,3 +101,17 @@ $(TOOLS)/pgbouncer-%/pgbouncer:
 	DEBIAN_SUITE=$* deploy/debian.sh '$(@D)' pgbouncer
 	printf '#!/bin/sh\nexec "$(@D)/run" "%s" "$(@D)/usr/sbin/pgbouncer" "$$@"\n' "$$(find '$(@D)' -type f -name 'ld-linux*')" >'$@'
 	chmod +x '$@'
+
+# Large programs come prebuilt. $(call prebuilt,PACKAGE,PROGRAM) is the path of PROGRAM:
+# the one on PATH, or else a target that installs PACKAGE from conda-forge.
+prebuilt = $(or $(shell command -v $(2)),$(TOOLS)/conda/$(1)/bin/$(2))
+
+$(TOOLS)/conda/%: package = $(firstword $(subst /, ,$*))
+$(TOOLS)/conda/%:
+	@conda=$$(command -v micromamba || command -v mamba || command -v conda) || \
+		{ echo '$(@F) not found; put it on PATH, for example with: conda install -c conda-forge $(package)' >&2; exit 1; }; \
+	[ -x '$@' ] || "$$conda" create --yes --quiet --prefix '$(TOOLS)/conda/$(package)' --override-channels --channel conda-forge '$(package)'
+
+HELM := $(call prebuilt,kubernetes-helm,helm)
+COMPOSE := $(call prebuilt,docker-compose,docker-compose)
+GORELEASER := $(call prebuilt,goreleaser,goreleaser)
