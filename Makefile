@@ -60,7 +60,11 @@ test-stubs: $(BUF) $(WITH_JAVA_CPP) ## Check that generated Java and C++ stubs c
 	cd '$(BIN)/stubs/java' && $(WITH_JAVA_CPP) javac -nowarn -proc:none -d ../classes io/fanfare/v1/*.java
 	cd '$(BIN)/stubs/cpp' && $(WITH_JAVA_CPP) g++ -fsyntax-only -I. fanfare/v1/*.cc
 
-test-compat: $(COMPAT_TOOLS) ## Test SQL drivers, PgBouncer, failover, and PostgreSQL 15 and 18
+.PHONY: test-metrics
+test-metrics: $(WITH_PROMETHEUS) ## Test the metrics, alert rules and dashboard with Prometheus
+	$(WITH_PROMETHEUS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 ./deploy/monitoring
+
+test-compat: $(COMPAT_TOOLS) test-metrics ## Test Prometheus, SQL drivers, PgBouncer, failover, and PostgreSQL 15 and 18
 	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat ./service/compat
 	unset FANFARE_TEST_DATABASE_URL; for version in 15 18; do \
 		echo "PostgreSQL $$version"; export POSTGRES_VERSION=$$version; \

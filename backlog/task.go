@@ -44,6 +44,10 @@ type TaskStore interface {
 	// "after", ordered bytewise. A non-empty channel restricts the result to that channel.
 	ListGroups(ctx context.Context, channel string, after GroupName, limit int) ([]GroupStats, error)
 
+	// TaskSummary reads one index entry for each group with unfinished tasks, so its cost
+	// does not grow with the number of tasks. It covers the first MaxSummaryGroups of them.
+	TaskSummary(ctx context.Context) (TaskSummary, error)
+
 	// RequeueTask makes a dead or canceled task due now and resets its attempt count. It
 	// may return ErrTaskNotRequeueable.
 	RequeueTask(ctx context.Context, id int64) (Task, error)
@@ -68,6 +72,7 @@ const (
 	MaxClaimTasks      = 1000
 	MaxClaimBytes      = 1 << 20 // payloads, headers and errors in one ClaimTasks result
 	MaxListedTasks     = 1000
+	MaxSummaryGroups   = 10_000
 
 	DefaultTaskRetention     = 24 * time.Hour // completed and canceled tasks
 	DefaultDeadTaskRetention = 14 * 24 * time.Hour
@@ -209,6 +214,15 @@ type TaskFilter struct {
 	AfterID int64
 	// Limit is 1 to MaxListedTasks.
 	Limit int
+}
+
+// TaskSummary describes the tasks of all groups, for monitoring.
+type TaskSummary struct {
+	// OldestDueAge is the longest time that a task has been due without being claimed. It
+	// is 0 if no task is due.
+	OldestDueAge time.Duration
+	// LastDead is when the newest dead task finished, or zero if no task is dead.
+	LastDead time.Time
 }
 
 // GroupStats counts a group's stored tasks by state.

@@ -74,6 +74,12 @@ $(TOOLS)/nginx/nginx:
 	printf '#!/bin/sh\nexec "$(@D)/run" "$(@D)/usr/sbin/nginx" "$$@"\n' >'$@'
 	chmod +x '$@'
 
+# Prometheus comes from Debian, because conda-forge's package lacks promtool.
+WITH_PROMETHEUS := $(TOOLS)/prometheus/run
+
+$(WITH_PROMETHEUS):
+	deploy/debian.sh '$(@D)' prometheus
+
 # Drivers and poolers for test-compat. Debian 12 has PgBouncer 1.18, which lacks support
 # for prepared statements, and Debian 13 has 1.24.
 NODE_POSTGRES := $(TOOLS)/node-postgres-8.23.1/node_modules

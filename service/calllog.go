@@ -29,10 +29,11 @@ const errorLogBurst = 10
 type callLog struct {
 	logger           *slog.Logger
 	warnings, errors logsample.Sampler
+	onError          func(fanfarev1.ErrorReason) // may be nil
 }
 
-func newCallLog(logger *slog.Logger) *callLog {
-	return &callLog{logger: logger, errors: logsample.Sampler{Burst: errorLogBurst}}
+func newCallLog(logger *slog.Logger, onError func(fanfarev1.ErrorReason)) *callLog {
+	return &callLog{logger: logger, onError: onError, errors: logsample.Sampler{Burst: errorLogBurst}}
 }
 
 func (l *callLog) interceptUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
@@ -56,6 +57,7 @@ func (l *callLog) logCall(ctx context.Context, fullMethod string, err error, dur
 	var reason fanfarev1.ErrorReason
 	if rpcErr, ok := errors.AsType[*rpcError](err); ok {
 		reason = rpcErr.reason
+		l.report(reason)
 	}
 	level := callLevel(code, reason)
 	if !l.logger.Enabled(ctx, level) {
@@ -77,9 +79,16 @@ func (l *callLog) logCall(ctx context.Context, fullMethod string, err error, dur
 // logInBandError logs the failure of one frame or subscription within a streaming call.
 // message must be a constant.
 func (l *callLog) logInBandError(ctx context.Context, message string, err *rpcError) {
+	l.report(err.reason)
 	code, reason := err.code.String(), reasonName(err.reason)
 	fields := append(peerFields(ctx), "grpc.code", code, "reason", reason, "grpc.error", err.Error())
 	l.write(ctx, callLevel(err.code, err.reason), message+code+reason, message, fields)
+}
+
+func (l *callLog) report(reason fanfarev1.ErrorReason) {
+	if l.onError != nil && reason != fanfarev1.ErrorReason_ERROR_REASON_UNSPECIFIED {
+		l.onError(reason)
+	}
 }
 
 func (l *callLog) write(ctx context.Context, level slog.Level, key, message string, fields []any) {

@@ -31,7 +31,7 @@ func TestCallLog_Sampling(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const repeats = 50
 		logs := &testenv.Logs{}
-		l := newCallLog(logs.Logger())
+		l := newCallLog(logs.Logger(), nil)
 		// The cases share one log, so they also show that each method, code and reason is
 		// sampled separately.
 		for _, tt := range []struct {

@@ -286,6 +286,25 @@ func (s *healthState) reasons() []string {
 	return reasons
 }
 
+// Stats is a snapshot of a Server's state.
+type Stats struct {
+	// Ready, StoreAvailable and Listening agree with /healthz.
+	Ready, StoreAvailable, Listening bool
+	// Published counts the frames published through this server, without duplicates.
+	Published uint64
+	// UsedSlots is the current usage of MaxSlots, which is [Config.MaxSubscriptions].
+	UsedSlots, MaxSlots int
+}
+
+// Stats returns the current state without querying the store.
+func (s *Server) Stats() Stats {
+	state := s.health.current()
+	return Stats{
+		Ready: state.ready, StoreAvailable: state.store.healthy(), Listening: state.bus.healthy(),
+		Published: s.publishes.Load(), UsedSlots: int(s.usedSlots.Load()), MaxSlots: s.cfg.MaxSubscriptions,
+	}
+}
+
 // HTTPHandler returns a handler for the health endpoints:
 //
 //   - GET /healthz reports readiness as JSON, with status 200 if ready and 503

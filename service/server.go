@@ -97,6 +97,10 @@ type Config struct {
 	// It must not block or retain the message.
 	UnaryInterceptors  []grpc.UnaryServerInterceptor
 	StreamInterceptors []grpc.StreamServerInterceptor
+	// OnError, if not nil, receives the reason of each error that has one. This includes
+	// errors for a single frame, subscription or task within a streaming call, which
+	// interceptors do not see. It must not block.
+	OnError func(fanfarev1.ErrorReason)
 	// Version and Instance identify the build and the replica in /healthz. Empty values
 	// are omitted.
 	Version, Instance string
@@ -169,7 +173,7 @@ func New(store backlog.Store, h *hub.Hub, bus hub.Bus, tasks *work.Dispatcher, c
 		tasks:    tasks,
 		cfg:      cfg,
 		logger:   cfg.Logger,
-		callLog:  newCallLog(cfg.Logger),
+		callLog:  newCallLog(cfg.Logger, cfg.OnError),
 		closing:  make(chan struct{}),
 		listSem:  semaphore.NewWeighted(maxConcurrentListScans),
 		sendPool: grpcsend.Pool{IdleInterval: cfg.Heartbeat},

@@ -28,6 +28,7 @@ func RunTasks(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) 
 		{"unique keys", testUniqueKeys},
 		{"concurrent workers", testConcurrentWorkers},
 		{"lists", testTaskLists},
+		{"summary", testTaskSummary},
 		{"retention", testTaskRetention},
 		{"rejected calls", testRejectedTaskCalls},
 	}, open, hooks)
@@ -274,6 +275,27 @@ func testTaskLists(h *harness) {
 	assert.Equal(h, want[:2], list("jobs", backlog.GroupName{}, 9))
 	assert.Equal(h, want[2:], list("news", upper, 9))
 	assert.Empty(h, list("jobs", emails, 9))
+}
+
+func testTaskSummary(h *harness) {
+	summarize := func() backlog.TaskSummary {
+		summary, err := h.tasks().TaskSummary(h.context())
+		require.NoError(h, err)
+		return summary
+	}
+	assert.Zero(h, summarize())
+	h.enqueue(backlog.NewTask{Group: emails, Delay: 9 * lease})
+	h.taskInState(backlog.NewTask{Group: emails}, backlog.TaskCompleted)
+	h.taskInState(backlog.NewTask{Group: reports}, backlog.TaskRunning)
+	assert.Zero(h, summarize(), "no task is due")
+
+	h.taskInState(backlog.NewTask{Group: emails}, backlog.TaskDead)
+	waiting := h.enqueue(backlog.NewTask{Group: newsEmails})
+	h.ageTasks(3 * lease)
+	assert.Equal(h, 3*lease, summarize().OldestDueAge.Round(lease))
+	h.update(h.claimTask(waiting), backlog.ActionFailPermanently, 0)
+	assert.Equal(h, 2*lease, summarize().OldestDueAge.Round(lease), "an expired lease is due")
+	assert.WithinDuration(h, h.task(waiting).Finished, summarize().LastDead, 0)
 }
 
 func testTaskRetention(h *harness) {

@@ -41,6 +41,8 @@ type committerConfig struct {
 	// publication with an idempotency key whose commit may or may not have succeeded, and
 	// the total time of an operation; default 30 s.
 	RetryTimeout time.Duration
+	// OnGroupCommit is Config.OnGroupCommit.
+	OnGroupCommit func(frames int)
 }
 
 func (c committerConfig) withDefaults() committerConfig {
@@ -235,6 +237,9 @@ func (c *committer) commitBatch(ctx context.Context) time.Duration {
 	})
 	outcome, err := classifyTxError(err)
 	c.logOutcome(outcome, len(batch), err)
+	if outcome == txCommitted && len(batch) > 0 && c.cfg.OnGroupCommit != nil {
+		c.cfg.OnGroupCommit(len(batch))
+	}
 
 	var completed completions
 	c.mu.Lock()

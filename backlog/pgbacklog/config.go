@@ -47,6 +47,9 @@ type Config struct {
 	Replicas int
 	// Logger receives startup warnings and background failures; default slog.Default().
 	Logger *slog.Logger
+	// OnGroupCommit, if not nil, receives the number of frames in each group commit. It
+	// must not block.
+	OnGroupCommit func(frames int)
 
 	// Backlog, if not nil, sets the number of replayable frames in the schema's default
 	// policy. The value is stored in the database and affects all replicas and SQL
@@ -224,6 +227,7 @@ func (c Config) committerConfig() committerConfig {
 		Lanes:           c.Lanes,
 		BatchConns:      c.BatchConns,
 		ConnectTimeout:  c.ConnectTimeout,
+		OnGroupCommit:   c.OnGroupCommit,
 	}
 }
 

@@ -85,6 +85,8 @@ func (s *testStore) runRecurringQueries(t *testing.T) {
 		require.NoError(t, err)
 	}
 	s.runTaskQueries(t)
+	_, err = s.TaskSummary(ctx)
+	require.NoError(t, err)
 	require.NoError(t, s.Ping(ctx))
 	require.NoError(t, closeStream(ctx, s.Store, "a"))
 	mustPublish(t, s.Store, ephemeral(publication("b", "")))

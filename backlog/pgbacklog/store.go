@@ -163,6 +163,11 @@ func (s *Store) NotifyChannel() string { return s.notifyChannel }
 // MaxFrameBytes returns the payload limit from Config, or else from the schema.
 func (s *Store) MaxFrameBytes() int { return s.maxFrameBytes }
 
+// PoolStats returns the statistics of the connection pools "publish", "load" and "page".
+func (s *Store) PoolStats() map[string]*pgxpool.Stat {
+	return map[string]*pgxpool.Stat{"publish": s.publishPool.Stat(), "load": s.loadPool.Stat(), "page": s.pagePool.Stat()}
+}
+
 // These timeouts bound shutdown when the database is unresponsive.
 const (
 	stopTimeout  = 2 * time.Second

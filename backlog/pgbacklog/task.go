@@ -53,6 +53,17 @@ select g.*, coalesce(oldest.id, 0), coalesce(now() - oldest.due, '0')
      order by t.due, t.id limit 1) oldest on true
  order by 1, 2`
 
+// taskSummarySQL skips from group to group along the tasks_due index.
+const taskSummarySQL = `
+with recursive oldest as (
+  (select channel, group_name, due from fanfare.tasks where state in ('waiting', 'running') order by 1, 2, 3 limit 1)
+  union all
+  select t.* from oldest o, lateral (
+    select channel, group_name, due from fanfare.tasks
+     where state in ('waiting', 'running') and (channel, group_name) > (o.channel, o.group_name) order by 1, 2, 3 limit 1) t)
+select greatest(now() - min(due), '0'), (select finished from fanfare.tasks where state = 'dead' order by finished desc limit 1)
+  from (select due from oldest limit $1::int) g`
+
 // listSettingsSQL makes PostgreSQL plan a listing for the filters that it actually has.
 const listSettingsSQL = `select set_config('jit', 'off', true), set_config('plan_cache_mode', 'force_custom_plan', true)`
 
@@ -171,6 +182,15 @@ func (s *Store) ListGroups(ctx context.Context, channel string, after backlog.Gr
 		err = row.Scan(&g.Group.Channel, &g.Group.Group, &g.Waiting, &g.Running, &g.Completed, &g.Dead, &g.Canceled, &g.OldestWaitingID, &g.OldestWaitingAge)
 		return g, err
 	})
+}
+
+// TaskSummary implements backlog.TaskStore.
+func (s *Store) TaskSummary(ctx context.Context) (summary backlog.TaskSummary, err error) {
+	err = s.read(ctx, s.pagePool, 0, "summarize tasks", qualify(s.cfg.Schema, taskSummarySQL), []any{backlog.MaxSummaryGroups}, func(rows pgx.Rows) (serverIdentity, error) {
+		_, err := pgx.ForEachRow(rows, []any{&summary.OldestDueAge, (*zeronull.Timestamptz)(&summary.LastDead)}, func() error { return nil })
+		return serverIdentity{}, err
+	})
+	return summary, err
 }
 
 // queryListing uses the page pool, so that a slow listing delays neither claims nor live delivery.

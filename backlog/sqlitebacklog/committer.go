@@ -91,7 +91,18 @@ func (c *committer) commit(ctx context.Context, conn *sql.Conn, q *commitqueue.Q
 	// Announce before acknowledging, so that a client that subscribes after its ack
 	// finds its frame already announced.
 	c.store.bus.announce(ctx, c.tx.announcements)
+	c.reportCommit(items)
 	q.Finish(items)
+}
+
+func (c *committer) reportCommit(items []*item) {
+	frames := 0
+	for _, it := range items {
+		frames += len(it.publications)
+	}
+	if report := c.store.cfg.OnGroupCommit; report != nil && frames > 0 {
+		report(frames)
+	}
 }
 
 func (c *committer) fail(q *commitqueue.Queue[*item], items []*item, err error) {

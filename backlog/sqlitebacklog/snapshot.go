@@ -24,6 +24,7 @@ type readStatements struct {
 	newestSizes, oldestSizes, frames                      *sql.Stmt
 	listAll, listChannel, candidates, sweepSettings, ping *sql.Stmt
 	taskGroup, listTasks, listGroupTasks, listGroups      *sql.Stmt
+	nextGroupDue, lastDead                                *sql.Stmt
 }
 
 // initReads prepares the read statements and loads policies. The schema must be migrated
@@ -39,6 +40,7 @@ func (s *Store) initReads(ctx context.Context) error {
 		{&r.listAll, listAllSQL}, {&r.listChannel, listChannelSQL}, {&r.candidates, candidatesSQL},
 		{&r.sweepSettings, sweepSettingsSQL}, {&r.ping, pingSQL},
 		{&r.taskGroup, taskGroupSQL}, {&r.listTasks, listTasksSQL}, {&r.listGroupTasks, listGroupTasksSQL}, {&r.listGroups, listGroupsSQL},
+		{&r.nextGroupDue, nextGroupDueSQL}, {&r.lastDead, lastDeadSQL},
 	} {
 		var err error
 		if *p.statement, err = s.reader.PrepareContext(ctx, p.sql); err != nil {

@@ -138,6 +138,9 @@ type Config struct {
 	DeadTaskRetention time.Duration
 	// Logger receives operational events. Nil disables logging.
 	Logger *slog.Logger
+	// OnGroupCommit, if not nil, receives the number of frames in each group commit. It
+	// must not block.
+	OnGroupCommit func(frames int)
 }
 
 func (c Config) withDefaults() Config {

@@ -135,6 +135,12 @@ const (
 		and tasks.id > ?4 order by tasks.id`
 	listGroupTasksSQL = selectTasksSQL + `where channel = ?1 and group_name = ?2 and state = ?3 and tasks.id > ?4 order by tasks.id`
 
+	// nextGroupDueSQL finds the first unfinished task of the next group. Without the largest
+	// due time in the comparison, SQLite would step through the current group's tasks.
+	nextGroupDueSQL = `select channel, group_name, due from tasks indexed by tasks_due
+		where finished is null and (channel, group_name, due) > (?1, ?2, 9223372036854775807) order by 1, 2, 3 limit 1`
+	lastDeadSQL = `select finished from tasks indexed by tasks_finished where state = 'dead' and finished is not null order by 1 desc limit 1`
+
 	// listGroupsSQL counts along the tasks_state index, up to and including channel ?3.
 	listGroupsSQL = `select g.*, coalesce(oldest.id, 0), coalesce(?5 - oldest.due, 0)
 		from (select channel, group_name, sum(state = 'waiting'), sum(state = 'running'), sum(state = 'completed'),
@@ -193,6 +199,30 @@ func (s *Store) ListTasks(ctx context.Context, filter backlog.TaskFilter) (tasks
 		return nil, false, err
 	}
 	return tasks, more, nil
+}
+
+// TaskSummary implements backlog.TaskStore.
+func (s *Store) TaskSummary(ctx context.Context) (summary backlog.TaskSummary, err error) {
+	err = s.read(ctx, s.reads.limits.pages, "summarize tasks", func(snap *snapshot) error {
+		var channel, group string
+		var due, finished int64
+		now := s.clock.now().UnixMicro()
+		for n, found := 0, true; found && n < backlog.MaxSummaryGroups; n++ {
+			found = false
+			err := snap.each(ctx, snap.statements.nextGroupDue, []any{channel, group}, []any{&channel, &group, &due}, func() error {
+				found, summary.OldestDueAge = true, max(summary.OldestDueAge, microseconds(now-due))
+				return nil
+			})
+			if err != nil {
+				return err
+			}
+		}
+		return snap.each(ctx, snap.statements.lastDead, nil, []any{&finished}, func() error {
+			summary.LastDead = time.UnixMicro(finished)
+			return nil
+		})
+	})
+	return summary, err
 }
 
 // ListGroups implements backlog.TaskStore.

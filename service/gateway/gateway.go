@@ -76,6 +76,9 @@ type Config struct {
 	// Retry is the minimum reconnection delay sent to browsers. Zero means the default
 	// of [sse.Config].
 	Retry time.Duration
+	// Metrics, if not nil, serves /metrics without authentication, even while the gateway
+	// is unavailable.
+	Metrics http.Handler
 	// Logger defaults to slog.Default().
 	Logger *slog.Logger
 
@@ -130,6 +133,10 @@ func New(lis net.Listener, config Config) *Gateway {
 	protocols.SetUnencryptedHTTP2(true)
 	g.server = &http.Server{
 		Handler: withSecurityAndRecovery(http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
+			if config.Metrics != nil && request.URL.Path == "/metrics" {
+				config.Metrics.ServeHTTP(response, request)
+				return
+			}
 			(*g.handler.Load()).ServeHTTP(response, request)
 		}), logger),
 		Protocols:         &protocols,

@@ -423,6 +423,9 @@ func (h *Hub) shrinkLRUTails() {
 // counters backs the cumulative fields of Stats.
 type counters struct {
 	loads, refreshes, checks, pages, appended, read, ephemeral, missed, dropped, resyncs, shrunk, slow atomic.Uint64
+
+	delivered atomic.Uint64
+	gaps      [GapEphemeralMaybeMissed + 1]atomic.Uint64
 }
 
 // Stats holds the hub's gauges and its counters since [New].
@@ -453,6 +456,10 @@ type Stats struct {
 	Resyncs uint64
 	// Shrunk counts streams whose tails were emptied to enforce MaxTailBytes.
 	Shrunk uint64
+	// Delivered counts the frames that subscriptions have read, once for each subscription.
+	Delivered uint64
+	// Gaps counts the gaps that subscriptions have read. It is indexed by GapReason.
+	Gaps [GapEphemeralMaybeMissed + 1]uint64
 }
 
 // Stats returns current statistics. The fields are not read as one atomic snapshot.
@@ -460,7 +467,7 @@ func (h *Hub) Stats() Stats {
 	h.mu.RLock()
 	streams, subscribers := len(h.streams), h.subscribers
 	h.mu.RUnlock()
-	return Stats{
+	stats := Stats{
 		Streams:     streams,
 		Subscribers: subscribers,
 		TailBytes:   h.tailBytes.Load(),
@@ -477,7 +484,12 @@ func (h *Hub) Stats() Stats {
 		Dropped:     h.counters.dropped.Load(),
 		Resyncs:     h.counters.resyncs.Load(),
 		Shrunk:      h.counters.shrunk.Load(),
+		Delivered:   h.counters.delivered.Load(),
 	}
+	for reason := range stats.Gaps {
+		stats.Gaps[reason] = h.counters.gaps[reason].Load()
+	}
+	return stats
 }
 
 // Subscribers returns the number of open subscriptions to a stream in this hub.

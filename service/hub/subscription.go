@@ -124,6 +124,7 @@ func (s *Subscription) tryRead(maxBytes int) (Delivery, bool, error) {
 		switch d, result := s.stepLocked(maxBytes); result {
 		case stepDelivered:
 			d.AtEnd = s.waitAtEndLocked()
+			s.countLocked(&d)
 			return d, true, nil
 		case stepBlocked:
 			return Delivery{}, false, nil
@@ -211,6 +212,16 @@ func (s *Subscription) fail(err error) {
 	}
 	s.err = err
 	hooks.add(s)
+}
+
+// countLocked adds a delivery to the hub's statistics.
+func (s *Subscription) countLocked(d *Delivery) {
+	members := uint64(1 + s.extraMembers)
+	if d.Notice == nil {
+		s.hub.counters.delivered.Add(members * uint64(len(d.Frames)))
+	} else if gap, ok := d.Notice.(Gap); ok {
+		s.hub.counters.gaps[gap.Reason].Add(members)
+	}
 }
 
 // stepResult is the outcome of stepLocked.

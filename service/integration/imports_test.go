@@ -82,6 +82,12 @@ var importBans = []struct {
 		forbidden: "modernc.org/... ./backlog/sqlitebacklog/...",
 	},
 	{
+		reason:    "libraries expose statistics, and only service/metrics exports them to Prometheus",
+		packages:  "./backlog/... ./listener ./service/... ./clientlib/...",
+		except:    "./service/metrics",
+		forbidden: "github.com/prometheus/...",
+	},
+	{
 		reason:    "only the CLI parses flags",
 		packages:  "./service/... ./clientlib/... ./cmd/fanfare/internal/app/...",
 		forbidden: cobra,

@@ -23,6 +23,7 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/gateway"
+	"github.com/fanfare-io/fanfare/service/metrics"
 	"github.com/fanfare-io/fanfare/service/replica"
 )
 
@@ -35,6 +36,7 @@ type EdgeConfig struct {
 	// HTTPAddress is HOST:PORT or unix:///PATH.
 	HTTPAddress string
 	Gateway     gateway.Config
+	Monitoring  MonitoringConfig
 	// DrainDelay is how long to keep serving after shutdown begins. Zero means no delay.
 	DrainDelay time.Duration
 	// Version is reported by /healthz.
@@ -80,13 +82,20 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 		return err
 	}
 
+	registry := metrics.NewRegistry("edge", cfg.Version)
+	cfg.Gateway.Metrics = cfg.Monitoring.publicHandler(registry)
 	now := time.Now()
 	e := &edge{cfg: cfg, conn: conn, gateway: newGateway(lis, cfg.Gateway, cfg.Logger), started: now, changed: now}
 	client := clientlib.New(conn, clientlib.WithTokenSource(cfg.Token), clientlib.WithSession(), clientlib.WithLogger(cfg.Logger))
 	lifecycle.OnStop(func() { _ = client.Close() })
 	e.gateway.AttachEdge(client, e.healthHandler())
+	registry.AddReadiness(func() bool { return len(e.readiness().Reasons) == 0 })
+	registry.AddEventStreams(e.gateway.Stats)
 	lifecycle.Start("http", e.gateway.Run)
 	lifecycle.OnStop(e.gateway.Detach)
+	if err := cfg.Monitoring.start(ctx, lifecycle, registry, e.healthHandler(), cfg.Logger); err != nil {
+		return err
+	}
 	connected := make(chan struct{})
 	lifecycle.Start("servers", func(ctx context.Context) error {
 		e.watchConnection(ctx, sync.OnceFunc(func() { close(connected) }))

@@ -35,7 +35,7 @@ const (
 
 // ListenError reports that a server could not open one of its addresses.
 type ListenError struct {
-	// Protocol is "grpc" or "http".
+	// Protocol is "grpc", "http" or "metrics-addr".
 	Protocol string
 	Address  string
 	Err      error

@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -24,6 +25,7 @@ import (
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/gateway"
 	"github.com/fanfare-io/fanfare/service/hub"
+	"github.com/fanfare-io/fanfare/service/metrics"
 	"github.com/fanfare-io/fanfare/service/replica"
 	"github.com/fanfare-io/fanfare/service/work"
 )
@@ -47,9 +49,10 @@ type ServeConfig struct {
 
 	// Service must set MaxSubscriptions and MaxSessionSubscriptions, which also limit the
 	// gateway.
-	Service service.Config
-	Work    work.Config
-	Gateway gateway.Config
+	Service    service.Config
+	Work       work.Config
+	Gateway    gateway.Config
+	Monitoring MonitoringConfig
 
 	// Logger is required.
 	Logger *slog.Logger
@@ -74,6 +77,8 @@ func Serve(ctx context.Context, cfg ServeConfig) error {
 func runServe(ctx context.Context, cfg ServeConfig) error {
 	cfg.Service.DrainDelay = cmp.Or(cfg.DrainDelay, -1) // the service treats 0 as its default and -1 as no delay
 	s := &server{cfg: cfg, lifecycle: replica.NewLifecycle()}
+	s.service.Store(s.placeholderService())
+	s.instrument()
 	err := s.start(ctx)
 	if err == nil {
 		err = s.run(ctx)
@@ -93,6 +98,9 @@ type server struct {
 	addresses Addresses
 	replica   *replica.Replica
 	gateway   *gateway.Gateway // nil if HTTP is disabled
+	metrics   *metrics.Server
+	// service is a placeholder until the replica has started.
+	service atomic.Pointer[service.Server]
 }
 
 func (s *server) start(ctx context.Context) error {
@@ -119,6 +127,10 @@ func (s *server) start(ctx context.Context) error {
 	s.lifecycle.OnStop(func() { _ = lis.Close() })
 	s.addresses.GRPC = dialAddress(lis)
 	warnIfExposed(lis.Addr(), s.cfg.Service.Verifier != nil, s.cfg.Logger)
+	health := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.service.Load().HTTPHandler().ServeHTTP(w, r) })
+	if err := s.cfg.Monitoring.start(ctx, s.lifecycle, s.metrics, health, s.cfg.Logger); err != nil {
+		return err
+	}
 	if err := s.startGateway(ctx); err != nil {
 		return err
 	}
@@ -128,8 +140,12 @@ func (s *server) start(ctx context.Context) error {
 		}
 	}
 
+	s.metrics.InstrumentStore(store)
 	s.replica = replica.Start(store, replica.Config{Service: s.cfg.Service, Work: s.cfg.Work, Logger: s.cfg.Logger})
 	s.lifecycle.OnStop(s.replica.Stop)
+	s.service.Store(s.replica.Server)
+	s.metrics.AddReplica(s.replica)
+	s.lifecycle.Start("task metrics", s.metrics.AddTaskSummary(store, s.cfg.Logger).Run)
 	if s.gateway != nil {
 		err := s.gateway.AttachServer(gateway.Backend{
 			Service:       s.replica.Server,
@@ -142,6 +158,7 @@ func (s *server) start(ctx context.Context) error {
 			return err
 		}
 		s.lifecycle.OnStop(s.gateway.Detach)
+		s.metrics.AddEventStreams(s.gateway.Stats)
 	}
 	s.replica.Serve(lis)
 	return nil
@@ -163,15 +180,25 @@ func (s *server) startGateway(ctx context.Context) error {
 	}
 	s.addresses.HTTP = dialAddress(lis)
 	s.gateway = newGateway(lis, s.cfg.Gateway, s.cfg.Logger)
-	s.gateway.SetUnavailable(s.startupHealth(), reasonStoreUnavailable, waitingForDatabase)
+	s.gateway.SetUnavailable(s.service.Load().HTTPHandler(), reasonStoreUnavailable, waitingForDatabase)
 	s.lifecycle.Start("http", s.gateway.Run)
 	return nil
 }
 
-// startupHealth returns health endpoints that report "not ready" in the usual format. The
-// endpoints come from a placeholder service that is never run, so its store and bus can
-// be stubs.
-func (s *server) startupHealth() http.Handler {
+// instrument creates the metrics and adds their hooks to the configuration.
+func (s *server) instrument() {
+	s.metrics = metrics.NewServer(&s.cfg.Service, func() service.Stats { return s.service.Load().Stats() })
+	s.cfg.Gateway.Metrics = s.cfg.Monitoring.publicHandler(s.metrics)
+	s.cfg.PostgreSQL.Store.OnGroupCommit = s.metrics.ObserveGroupCommit
+	if s.cfg.SQLite != nil {
+		s.cfg.SQLite = new(*s.cfg.SQLite)
+		s.cfg.SQLite.OnGroupCommit = s.metrics.ObserveGroupCommit
+	}
+}
+
+// placeholderService returns a service that reports "not ready" in the usual format. It
+// is never run, so its store and bus can be stubs.
+func (s *server) placeholderService() *service.Server {
 	cfg := s.cfg.Service
 	cfg.Logger = s.cfg.Logger
 	switch {
@@ -182,7 +209,7 @@ func (s *server) startupHealth() http.Handler {
 	default:
 		cfg.BusKind = service.BusPostgreSQL
 	}
-	return service.New(struct{ backlog.Store }{}, nil, struct{ hub.Bus }{}, nil, cfg).HTTPHandler()
+	return service.New(struct{ backlog.Store }{}, nil, struct{ hub.Bus }{}, nil, cfg)
 }
 
 // awaitPostgreSQL opens the store, retrying for as long as the database is unreachable.

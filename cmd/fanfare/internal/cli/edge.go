@@ -31,9 +31,9 @@ An edge holds one subscription per stream, however many browsers watch it, and
 fails over between servers. It stores nothing, and browsers can resume on any
 edge, so you can run as many as you need. Use a reverse proxy for TLS.
 
-An edge is read-only. It serves /v1/streams, /v1/signed-url, /fanfare.js, /healthz
-and /livez. To publish over HTTP, use the HTTP port of "fanfare serve". /healthz
-returns 200 while a ready server is connected and accepts the edge's token.
+An edge is read-only. It serves /v1/streams, /v1/signed-url, /fanfare.js, /metrics,
+/healthz and /livez. To publish over HTTP, use the HTTP port of "fanfare serve".
+/healthz returns 200 while a ready server is connected and accepts the edge's token.
 
 The edge's own token (--token-file or FANFARE_TOKEN) must allow subscribing to
 every stream that it relays. The edge authorizes each browser by one of:
@@ -80,7 +80,7 @@ func (o *edgeOptions) check(ctx context.Context, flags *pflag.FlagSet) error {
 			return &usageError{fmt.Sprintf("invalid --server %q", server), hint}
 		}
 	}
-	if err := o.serverOptions.check(flags); err != nil {
+	if err := o.serverOptions.check(ctx, flags); err != nil {
 		return err
 	}
 	if o.http == httpOff {
@@ -97,6 +97,7 @@ func (p *program) runEdge(ctx context.Context, o *edgeOptions) error {
 			HTTPAddress: o.http,
 			Gateway:     o.gatewayConfig(verifier),
 			DrainDelay:  o.drainDelay,
+			Monitoring:  o.monitoring,
 			Version:     p.version,
 			Logger:      logger,
 			OnReady: func(addresses app.Addresses) {

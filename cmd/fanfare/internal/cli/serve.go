@@ -134,7 +134,7 @@ func (o *serveOptions) addFlags(cmd *cobra.Command) {
 // check validates the flags and fills in derived values.
 func (o *serveOptions) check(ctx context.Context, env map[string]string, flags *pflag.FlagSet) error {
 	o.backlogSet = flags.Changed("backlog")
-	if err := o.serverOptions.check(flags); err != nil {
+	if err := o.serverOptions.check(ctx, flags); err != nil {
 		return err
 	}
 	if o.signer != nil && !o.auth.configured() {
@@ -255,6 +255,7 @@ func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.
 		// same host can start with just a different --grpc address.
 		HTTPOptional: !o.httpSet,
 		DrainDelay:   o.drainDelay,
+		Monitoring:   o.monitoring,
 		Service: service.Config{
 			Verifier:                verifier,
 			MaxStreamAge:            o.maxStreamAge,

@@ -48,6 +48,7 @@ type serverOptions struct {
 	drainDelay     time.Duration
 	logLevel       string
 	logFormat      string
+	monitoring     app.MonitoringConfig
 
 	// The check method sets the fields below.
 	signer                     *sse.Signer // nil without signingKeys
@@ -65,12 +66,14 @@ func (o *serverOptions) addFlags(cmd *cobra.Command) {
 	f.StringArrayVar(&o.signingKeys, "signed-url-key-file", nil, "enable signed event stream URLs with the key at `PATH` (32 bytes or more); if repeated, the first key signs new URLs, and URLs signed with any of the keys are accepted")
 	f.BoolVar(&o.allowRemote, "insecure-allow-remote", false, "allow non-loopback addresses without authentication, exposing all streams to the network")
 	f.DurationVar(&o.drainDelay, "drain-delay", 5*time.Second, "time to keep serving after a shutdown signal, so that load balancers can react")
+	f.StringVar(&o.monitoring.Address, "metrics-addr", "", "move /metrics to this private `ADDRESS` (HOST:PORT or unix:///PATH), which also serves /healthz and /livez, without TLS or authentication (default: /metrics is on the HTTP port)")
+	f.BoolVar(&o.monitoring.Pprof, "pprof", false, "serve Go profiles under /debug/pprof/ on --metrics-addr")
 	f.StringVar(&o.logLevel, "log-level", "info", "minimum log level: debug, info, warn or error")
 	f.StringVar(&o.logFormat, "log-format", "text", "log format: text or json")
 }
 
 // check validates the flags and loads the key files.
-func (o *serverOptions) check(flags *pflag.FlagSet) error {
+func (o *serverOptions) check(ctx context.Context, flags *pflag.FlagSet) error {
 	o.httpSet, o.maxConnectionsSet = flags.Changed("http"), flags.Changed("http-max-connections")
 	switch {
 	case o.maxConnections < 1 || o.maxConnections > maxHTTPConnections:
@@ -81,8 +84,15 @@ func (o *serverOptions) check(flags *pflag.FlagSet) error {
 		return usagef("--http-cookie %q is not a valid cookie name", o.cookie)
 	case o.cookie != "" && !o.auth.configured():
 		return usagef("--http-cookie requires %s", jwtKeyFlags)
+	case o.monitoring.Pprof && o.monitoring.Address == "":
+		return usagef("--pprof requires --metrics-addr")
 	case o.drainDelay < 0:
 		return usagef("--drain-delay must not be negative")
+	}
+	if address := o.monitoring.Address; address != "" {
+		if err := checkAddress(ctx, "metrics-addr", address, true); err != nil {
+			return err
+		}
 	}
 	for _, origin := range o.allowedOrigins {
 		if err := checkOrigin(origin); err != nil {

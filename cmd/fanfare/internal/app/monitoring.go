@@ -1,0 +1,71 @@
+package app
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net/http"
+	"net/http/pprof"
+	"time"
+
+	"github.com/fanfare-io/fanfare/service/replica"
+)
+
+// MonitoringConfig configures the private address for metrics, probes and profiles.
+type MonitoringConfig struct {
+	// Address is HOST:PORT or unix:///PATH. It has neither TLS nor authentication. If it
+	// is empty, the gateway serves /metrics.
+	Address string
+	// Pprof serves /debug/pprof/ on Address.
+	Pprof bool
+}
+
+// publicHandler returns the gateway's handler for /metrics, or nil if metrics are private.
+func (c MonitoringConfig) publicHandler(metrics http.Handler) http.Handler {
+	if c.Address != "" {
+		return nil
+	}
+	return metrics
+}
+
+// start serves the private address, if there is one, until lifecycle stops.
+func (c MonitoringConfig) start(ctx context.Context, lifecycle *replica.Lifecycle, metrics, health http.Handler, logger *slog.Logger) error {
+	if c.Address == "" {
+		return nil
+	}
+	lis, err := listen(ctx, "metrics-addr", c.Address, logger)
+	if err != nil {
+		return err
+	}
+	logger.Info("serving metrics", "address", dialAddress(lis), "pprof", c.Pprof)
+	server := &http.Server{
+		Handler:      c.routes(metrics, health),
+		ReadTimeout:  10 * time.Second,
+		WriteTimeout: 30 * time.Second, // pprof adds the duration of a profile
+		IdleTimeout:  90 * time.Second,
+		ErrorLog:     slog.NewLogLogger(logger.Handler(), slog.LevelDebug),
+	}
+	lifecycle.Start("metrics", func(ctx context.Context) error {
+		context.AfterFunc(ctx, func() { _ = server.Close() })
+		if err := server.Serve(lis); !errors.Is(err, http.ErrServerClosed) {
+			return err
+		}
+		return nil
+	})
+	return nil
+}
+
+func (c MonitoringConfig) routes(metrics, health http.Handler) http.Handler {
+	mux := http.NewServeMux()
+	mux.Handle("/metrics", metrics)
+	mux.Handle("/healthz", health)
+	mux.Handle("/livez", health)
+	if c.Pprof {
+		// pprof.Cmdline is omitted, because the arguments may contain a database password.
+		mux.HandleFunc("/debug/pprof/", pprof.Index)
+		mux.HandleFunc("/debug/pprof/profile", pprof.Profile)
+		mux.HandleFunc("/debug/pprof/symbol", pprof.Symbol)
+		mux.HandleFunc("/debug/pprof/trace", pprof.Trace)
+	}
+	return mux
+}

@@ -1,0 +1,94 @@
+package cli
+
+import (
+	"io"
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// awaitMetrics waits for each sample to appear, and returns the last scrape.
+func awaitMetrics(t *testing.T, url string, samples ...string) (body string) {
+	t.Helper()
+	for _, sample := range samples {
+		testenv.Eventually(t, "/metrics reports "+sample, func() bool {
+			data, err := io.ReadAll(httpDo(t, http.MethodGet, url+"/metrics").Body)
+			require.NoError(t, err)
+			body = string(data)
+			return strings.Contains(body, "\n"+sample+"\n")
+		})
+	}
+	return body
+}
+
+func (j *job) metricsURL() string { return "http://" + j.await(`"serving metrics" address=(\S+) `)[1] }
+
+func TestMetrics_CountActivity(t *testing.T) {
+	t.Parallel()
+	for name, store := range map[string]func(testing.TB) string{
+		"SQLite":     func(testing.TB) string { return "sqlite::memory:" },
+		"PostgreSQL": func(t testing.TB) string { return pgtest.NewDatabase(t) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := startServer(t, "--store", store(t), "--max-frame-bytes", "10")
+			s.withInput("1\n2\n").mustRun("publish hunter2 s --lines")
+			s.mustRun("publish hunter2 s --data 3")
+			s.withInput("more than 10 bytes\n").run("publish hunter2 s --lines").expect(exitFailed)
+			s.run("work cancel 99").expect(exitFailed)
+			s.mustRun("subscribe hunter2 s --from 1-1 --count 3")
+			s.mustRun("work enqueue hunter2 g")
+			body := awaitMetrics(t, s.url(),
+				"fanfare_ready 1", "fanfare_published_frames_total 3", "fanfare_publish_duration_seconds_count 3", "fanfare_commit_batch_frames_sum 3",
+				"fanfare_delivered_frames_total 3", `fanfare_gaps_total{reason="EPOCH_CHANGED"} 1`,
+				`fanfare_errors_total{reason="INVALID_FIELD"} 1`, `fanfare_errors_total{reason="TASK_NOT_FOUND"} 1`,
+				`grpc_server_handled_total{grpc_code="NotFound",grpc_method="Cancel",grpc_service="fanfare.v1.WorkService",grpc_type="unary"} 1`,
+				`grpc_server_started_total{grpc_method="Subscribe",grpc_service="fanfare.v1.FanfareService",grpc_type="server_stream"} 1`,
+				`fanfare_task_events_total{event="enqueued"} 1`, "fanfare_task_last_dead_timestamp_seconds 0")
+			require.NotContains(t, body, "hunter2")
+
+			edge := s.start(edgeOnFreePort)
+			awaitMetrics(t, edge.url(), "fanfare_ready 1", "fanfare_sse_connections 0")
+		})
+	}
+}
+
+func TestMetrics_PrivateAddress(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "--metrics-addr", "127.0.0.1:0", "--pprof")
+	edge := s.start(edgeOnFreePort, "--metrics-addr", "127.0.0.1:0")
+	for j, pprofStatus := range map[*job]int{s.job: 200, edge: 404} {
+		for url, want := range map[string]int{
+			j.url() + "/metrics": 404, j.url() + "/debug/pprof/heap": 404, j.url() + "/livez": 200,
+			j.metricsURL() + "/metrics": 200, j.metricsURL() + "/livez": 200, j.metricsURL() + "/v1/streams": 404,
+			j.metricsURL() + "/debug/pprof/heap": pprofStatus, j.metricsURL() + "/debug/pprof/cmdline": 404,
+		} {
+			require.Equal(t, want, httpStatus(t, url), url)
+		}
+		awaitHealth(t, j.metricsURL(), http.StatusOK, "ready")
+	}
+	s.run(edgeOnFreePort, "--pprof").expect(exitUsage, "--pprof requires --metrics-addr")
+	s.run(edgeOnFreePort, "--metrics-addr", "9090").expect(exitUsage, "invalid --metrics-addr")
+	s.run(edgeOnFreePort, "--metrics-addr", listenTCP(t).Addr().String()).expect(exitFailed, "use --metrics-addr")
+}
+
+func TestMetrics_DatabaseOutage(t *testing.T) {
+	t.Parallel()
+	database := pgtest.NewDatabase(t)
+	proxy := pgtest.Proxy(t, database)
+	proxy.Refuse()
+	url := newShell(t).start(serveOnFreePorts, "--store", proxy.URL(database), "--http", "off", "--metrics-addr", "127.0.0.1:0").metricsURL()
+	down := []string{"fanfare_ready 0", "fanfare_store_up 0", "fanfare_listener_up 0"}
+	awaitMetrics(t, url, down...)
+	require.Equal(t, http.StatusServiceUnavailable, httpStatus(t, url+"/healthz"))
+	proxy.Restore()
+	awaitMetrics(t, url, "fanfare_ready 1", "fanfare_store_up 1", "fanfare_listener_up 1", `fanfare_pool_connections_max{pool="load"} 2`)
+	proxy.Refuse()
+	proxy.Cut()
+	awaitMetrics(t, url, down...)
+}

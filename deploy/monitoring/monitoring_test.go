@@ -1,0 +1,133 @@
+//go:build compat
+
+// Package monitoring tests the alert rules and the dashboard with Prometheus.
+// "make test-metrics" installs it and runs the tests.
+package monitoring
+
+import (
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"net/url"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
+
+func TestAlerts(t *testing.T) {
+	run(t, exec.Command("promtool", "check", "rules", "alerts.yml"))
+	run(t, exec.Command("promtool", "test", "rules", "alerts_test.yml"))
+	alerts := findAll(t, "alerts.yml", `alert: (\w+)`)
+	require.Equal(t, alerts, findAll(t, "alerts_test.yml", `alertname="(\w+)"`))
+	require.Equal(t, alerts, findAll(t, "../../docs/operations/runbook.md", `## (\w+)`))
+}
+
+func TestQueriesReturnData(t *testing.T) {
+	server, address := servicetest.Serve(t, "--store", pgtest.NewDatabase(t))
+	command := func(line string) *exec.Cmd {
+		cmd := servicetest.Command(t, strings.Fields(line)...)
+		cmd.Env = append(cmd.Env, "FANFARE_SERVER="+address)
+		return cmd
+	}
+	edge := servicetest.Launch(t, command("edge --http 127.0.0.1:0"))
+	const banner = `health on http://(\S+)/healthz`
+	serverHTTP, edgeHTTP := await(t, server, banner), await(t, edge, banner)
+	prometheus := startPrometheus(t, serverHTTP, edgeHTTP)
+
+	servicetest.Launch(t, command("bench fanout 1000-fixed-rate --subscribers 100 --rate 20 --time 1m"))
+	servicetest.Launch(t, command("work run c g -- sh"))
+	run(t, command("work enqueue c g --data true"))
+	run(t, command("work enqueue c g --data false --max-attempts 1"))
+	get(t, "http://"+edgeHTTP+"/v1/streams?channel=c&scope=s")
+
+	queries := append(findAll(t, "alerts.yml", `(fanfare_\w+(?:\{.*?\})?)`),
+		"sum(fanfare_ready) == 2", "fanfare_delivered_frames_total > 1000", "fanfare_sse_delivered_frames_total > 0",
+		`fanfare_task_events_total{event="claimed"} == 2`, `fanfare_task_events_total{event="completed"} == 1`,
+		`fanfare_task_events_total{event="failed"} == 1`, "fanfare_task_last_dead_timestamp_seconds > 0")
+	variables := strings.NewReplacer("$job", "fanfare", "$instance", ".+", "$__rate_interval", "1m")
+	for _, quoted := range findAll(t, "dashboard.json", `"expr": ("(?:\\.|[^"\\])*")`) {
+		query, err := strconv.Unquote(variables.Replace(quoted))
+		require.NoError(t, err)
+		queries = append(queries, query)
+	}
+	for _, query := range queries {
+		testenv.Eventually(t, "data for "+query, func() bool {
+			if hasData(t, prometheus, query) {
+				return true
+			}
+			_ = command("publish c s --data x").Run()
+			_ = command("work cancel 99").Run() // fails, which gives the error panel data
+			return false
+		})
+	}
+	for _, target := range []string{serverHTTP, edgeHTTP} {
+		lint := exec.Command("promtool", "check", "metrics")
+		lint.Stdin = get(t, "http://"+target+"/metrics").Body
+		run(t, lint)
+	}
+}
+
+// startPrometheus scrapes the targets until the test ends, and returns its address.
+func startPrometheus(t *testing.T, targets ...string) string {
+	config := filepath.Join(t.TempDir(), "prometheus.yml")
+	const format = "scrape_configs: [{job_name: fanfare, scrape_interval: 1s, static_configs: [{targets: ['%s']}]}]"
+	require.NoError(t, os.WriteFile(config, fmt.Appendf(nil, format, strings.Join(targets, "', '")), 0o600))
+	p := servicetest.Launch(t, exec.Command("prometheus", "--config.file", config, "--storage.tsdb.path", t.TempDir(), "--web.listen-address", "127.0.0.1:0"))
+	await(t, p, "(Server is ready)")
+	return await(t, p, `"Listening on".* address=(\S+)\s`)
+}
+
+// hasData reports whether a query returns a number other than NaN.
+func hasData(t *testing.T, prometheus, query string) bool {
+	response := get(t, "http://"+prometheus+"/api/v1/query?query="+url.QueryEscape("("+query+") >= 0"))
+	require.Equal(t, http.StatusOK, response.StatusCode, query)
+	var body struct{ Data struct{ Result []any } }
+	require.NoError(t, json.NewDecoder(response.Body).Decode(&body))
+	return len(body.Data.Result) > 0
+}
+
+func get(t *testing.T, target string) *http.Response {
+	t.Helper()
+	response, err := http.Get(target)
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = response.Body.Close() })
+	return response
+}
+
+func run(t *testing.T, cmd *exec.Cmd) {
+	t.Helper()
+	output, err := cmd.CombinedOutput()
+	require.NoError(t, err, "%s: %s", cmd, output)
+}
+
+// await returns the first group of pattern once the process has printed it.
+func await(t *testing.T, p *servicetest.Process, pattern string) string {
+	t.Helper()
+	match, err := p.AwaitOutput(t.Context(), pattern)
+	require.NoError(t, err)
+	return match[1]
+}
+
+// findAll returns the first group of each match in a file.
+func findAll(t *testing.T, path, pattern string) (groups []string) {
+	t.Helper()
+	content, err := os.ReadFile(path)
+	require.NoError(t, err)
+	for _, match := range regexp.MustCompile(pattern).FindAllStringSubmatch(string(content), -1) {
+		groups = append(groups, match[1])
+	}
+	require.NotEmpty(t, groups)
+	return groups
+}

@@ -1,0 +1,95 @@
+// Package metrics exports the statistics of servers and edges to Prometheus.
+//
+// Components keep their own counters, which a scrape reads from memory. Delivery therefore
+// runs no Prometheus code, and a scrape never waits for the database. Label values come
+// from fixed sets and never contain the name of a stream, group or client.
+package metrics
+
+import (
+	"net/http"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/collectors"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+
+	"github.com/fanfare-io/fanfare/clientlib/sse"
+)
+
+// maxScrapes limits concurrent scrapes, which need no token. Further ones get status 503.
+const maxScrapes = 16
+
+// Registry holds the metrics of one process and serves them over HTTP. It is safe for
+// concurrent use. Call each Add method at most once.
+type Registry struct {
+	http.Handler
+	registry *prometheus.Registry
+}
+
+// NewRegistry returns a Registry with Go runtime and process metrics. role is "server" or
+// "edge".
+func NewRegistry(role, version string) *Registry {
+	registry := prometheus.NewRegistry()
+	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	r := &Registry{Handler: promhttp.HandlerFor(registry, promhttp.HandlerOpts{MaxRequestsInFlight: maxScrapes}), registry: registry}
+	r.add(func(s scrape) {
+		s.gauge("fanfare_build_info", "Always 1. The labels identify the build.", 1, "role", role, "version", version)
+	})
+	return r
+}
+
+// AddReadiness exports the result of ready, which must not block.
+func (r *Registry) AddReadiness(ready func() bool) {
+	r.add(func(s scrape) { s.boolean("fanfare_ready", "1 if /healthz reports ready.", ready()) })
+}
+
+// AddEventStreams exports the statistics of an SSE handler.
+func (r *Registry) AddEventStreams(read func() sse.Stats) {
+	r.add(func(s scrape) {
+		stats := read()
+		s.gauge("fanfare_sse_connections", "Open event streams.", float64(stats.Connections))
+		s.gauge("fanfare_sse_streams", "Streams with an upstream subscription.", float64(stats.Streams))
+		s.gauge("fanfare_sse_cache_bytes", "Memory used by cached and replayed events.", float64(stats.RelayBytes+stats.ReplayBytes))
+		s.counter("fanfare_sse_requests_total", "Event stream requests.", stats.Requests)
+		s.counter("fanfare_sse_rejected_requests_total", "Event stream requests that got an error response.", stats.Rejected)
+		s.counter("fanfare_sse_deferred_requests_total", "Event stream requests that were told to reconnect later.", stats.ToldToReconnect)
+		s.counter("fanfare_sse_delivered_frames_total", "Frames sent on event streams.", stats.Frames)
+		s.counter("fanfare_sse_sent_bytes_total", "Bytes sent on event streams.", stats.Bytes)
+		s.counter("fanfare_sse_gaps_total", "Gaps sent on event streams.", stats.Gaps)
+		s.counter("fanfare_sse_evictions_total", "Event streams closed because the client read too slowly.", stats.Slow)
+	})
+}
+
+func (r *Registry) add(c collector) { r.registry.MustRegister(c) }
+
+// collector is an unchecked prometheus.Collector, so its metrics may vary between scrapes.
+type collector func(scrape)
+
+func (c collector) Describe(chan<- *prometheus.Desc)     {}
+func (c collector) Collect(out chan<- prometheus.Metric) { c(out) }
+
+// scrape receives the samples of one scrape. Labels are alternating names and values.
+type scrape chan<- prometheus.Metric
+
+func (s scrape) sample(kind prometheus.ValueType, name, help string, value float64, labels ...string) {
+	pairs := prometheus.Labels{}
+	for i := 0; i < len(labels); i += 2 {
+		pairs[labels[i]] = labels[i+1]
+	}
+	s <- prometheus.MustNewConstMetric(prometheus.NewDesc(name, help, nil, pairs), kind, value)
+}
+
+func (s scrape) counter(name, help string, value uint64, labels ...string) {
+	s.sample(prometheus.CounterValue, name, help, float64(value), labels...)
+}
+
+func (s scrape) gauge(name, help string, value float64, labels ...string) {
+	s.sample(prometheus.GaugeValue, name, help, value, labels...)
+}
+
+func (s scrape) boolean(name, help string, value bool) {
+	var number float64
+	if value {
+		number = 1
+	}
+	s.gauge(name, help, number)
+}
