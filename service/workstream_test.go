@@ -52,6 +52,10 @@ func (*fakeTasks) ListTasks(context.Context, backlog.TaskFilter) ([]backlog.Task
 	return nil, false, nil
 }
 
+func (*fakeTasks) TaskSummary(context.Context) (backlog.TaskSummary, error) {
+	return backlog.TaskSummary{}, nil
+}
+
 func (*fakeTasks) ListGroups(context.Context, string, backlog.GroupName, int) ([]backlog.GroupStats, error) {
 	return nil, nil
 }
