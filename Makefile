@@ -65,6 +65,7 @@ test-metrics: $(WITH_PROMETHEUS) ## Test the metrics, alert rules and dashboard 
 	$(WITH_PROMETHEUS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 ./deploy/monitoring
 
 test-compat: $(COMPAT_TOOLS) test-metrics ## Test Prometheus, SQL drivers, PgBouncer, failover, and PostgreSQL 15 and 18
+	clientlib/typescript/setup.sh
 	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat ./service/compat
 	unset FANFARE_TEST_DATABASE_URL; for version in 15 18; do \
 		echo "PostgreSQL $$version"; export POSTGRES_VERSION=$$version; \

@@ -118,6 +118,9 @@ $(TOOLS)/conda/%:
 		{ echo '$(@F) not found; put it on PATH, for example with: conda install -c conda-forge $(package)' >&2; exit 1; }; \
 	[ -x '$@' ] || "$$conda" create --yes --quiet --prefix '$(TOOLS)/conda/$(package)' --override-channels --channel conda-forge '$(package)'
 
+export FANFARE_TEST_GRPCURL ?= $(call prebuilt,grpcurl,grpcurl)
+COMPAT_TOOLS += $(filter $(TOOLS)/%,$(FANFARE_TEST_GRPCURL) $(FANFARE_TEST_HEALTH_PROBE))
+
 HELM := $(call prebuilt,kubernetes-helm,helm)
 COMPOSE := $(call prebuilt,docker-compose,docker-compose)
 GORELEASER := $(call prebuilt,goreleaser,goreleaser)

@@ -65,7 +65,7 @@ func (s *Server) authenticate(ctx context.Context, method string) (context.Conte
 	if err != nil {
 		return ctx, toAuthError(err)
 	}
-	if !caller.AllowsAny(m.action) {
+	if !m.anyToken && !caller.AllowsAny(m.action) {
 		return ctx, permissionDeniedError(m.action, "for "+method)
 	}
 	return auth.NewContext(ctx, caller), nil

@@ -207,7 +207,7 @@ func TestAuth_RejectsBadCredentials(t *testing.T) {
 			for m := range methods {
 				want := c.want
 				switch {
-				case methods[m].Public:
+				case methods[m].Public, methods[m].anyToken && want == "PERMISSION_DENIED":
 					want = "ok"
 				case m == fanfarev1.FanfareService_ListStreams_FullMethodName && name == "other streams only":
 					want = "ok" // lists the permitted streams
@@ -230,7 +230,7 @@ func TestAuth_PermissionMatrix(t *testing.T) {
 	fx := newAuthFixture(t)
 	// Written out independently of the method table, so that a wrong entry there fails.
 	kinds := map[string]string{
-		"Check": "public", "List": "public", "Watch": "public",
+		"Check": "public", "List": "public", "Watch": "public", "ServerReflectionInfo": "any token",
 		"Publish": "publish", "PublishBatch": "publish", "PublishStream": "publish",
 		"Subscribe": "read", "Session": "read", "ReadFrames": "read", "GetStream": "read",
 		"ListStreams": "list",
@@ -271,7 +271,7 @@ func TestAuth_PermissionMatrix(t *testing.T) {
 			ctx := withAuthorization(t.Context(), "Bearer "+signToken(t, auth.Grant{Lifetime: testLifetime, Permissions: c.permissions}))
 			for m := range methods {
 				want := "PERMISSION_DENIED"
-				if kind := cmp.Or(kinds[path.Base(m)], "admin"); kind == "public" || strings.Contains(c.allowed, kind) {
+				if kind := cmp.Or(kinds[path.Base(m)], "admin"); kind == "public" || kind == "any token" || strings.Contains(c.allowed, kind) {
 					want = "ok"
 				}
 				assert.Equal(t, want, fx.callOutcome(t, ctx, m), m)
@@ -311,7 +311,7 @@ func TestAuth_UnixSocketNeedsNoToken(t *testing.T) {
 		for header, want := range map[string]string{
 			"": "UNAUTHENTICATED", "Bearer garbage": "UNAUTHENTICATED", "Bearer " + signToken(t, subscribeGrant("alice")): "PERMISSION_DENIED",
 		} {
-			if methods[m].Public {
+			if methods[m].Public || methods[m].anyToken && want == "PERMISSION_DENIED" {
 				want = "ok"
 			}
 			assert.Equal(t, want, fx.callOutcome(t, withAuthorization(t.Context(), header), m), "%s with %.14q", m, header)

@@ -26,6 +26,8 @@ type Method struct {
 	// action is the permission that the token must grant on at least one stream. The
 	// handler checks the specific streams.
 	action auth.Action
+	// anyToken marks an RPC that needs a valid token but no permission.
+	anyToken bool
 	// largeResponse marks a unary RPC whose small request can produce a large response.
 	// Each connection may have only a limited number of these responses unread.
 	largeResponse bool
@@ -65,8 +67,8 @@ var methods = map[string]Method{
 	grpc_health_v1.Health_List_FullMethodName:  {Public: true},
 	grpc_health_v1.Health_Watch_FullMethodName: {Public: true, Streaming: true},
 
-	reflectionv1.ServerReflection_ServerReflectionInfo_FullMethodName:      {action: auth.Admin, Streaming: true, GRPCOnly: true},
-	reflectionv1alpha.ServerReflection_ServerReflectionInfo_FullMethodName: {action: auth.Admin, Streaming: true, GRPCOnly: true},
+	reflectionv1.ServerReflection_ServerReflectionInfo_FullMethodName:      {anyToken: true, Streaming: true, GRPCOnly: true},
+	reflectionv1alpha.ServerReflection_ServerReflectionInfo_FullMethodName: {anyToken: true, Streaming: true, GRPCOnly: true},
 }
 
 // Methods returns every RPC that [Server.Register] registers, keyed by full method name

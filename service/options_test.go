@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
+	"net"
 	"net/http/httptest"
 	"path"
 	"sync"
@@ -189,11 +190,17 @@ func TestServerOptions_TLS(t *testing.T) {
 		UnaryInterceptors: []grpc.UnaryServerInterceptor{func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 			p, _ := peer.FromContext(ctx)
 			peers <- p
+			if _, err := grpcsend.FromContext(ctx); err != nil {
+				return nil, err // the per-connection limits would not apply
+			}
 			return handler(ctx, req)
 		}},
 	})
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	serveOn(t, s, listener)
 	list := func(creds credentials.TransportCredentials) error {
-		_, err := fanfarev1.NewFanfareServiceClient(serveInMemory(t, s, creds)).ListStreams(t.Context(), &fanfarev1.ListStreamsRequest{})
+		_, err := fanfarev1.NewFanfareServiceClient(dial(t, listener.Addr().String(), grpc.WithTransportCredentials(creds))).ListStreams(t.Context(), &fanfarev1.ListStreamsRequest{})
 		return err
 	}
 	require.NoError(t, list(credentials.NewTLS(&tls.Config{RootCAs: roots, Certificates: source.TLS.Certificates})))

@@ -84,8 +84,8 @@ type Config struct {
 	// Verifier verifies the bearer token in each call's "authorization" metadata. Nil
 	// disables authentication and permits every call.
 	Verifier *auth.Verifier
-	// Credentials secures the connections of every listener of the gRPC server, including
-	// Unix sockets and in-memory listeners. Interceptors get the handshake's AuthInfo, such
+	// Credentials secures network connections. Unix sockets and in-process (bufconn)
+	// listeners stay in plaintext. Interceptors get the handshake's AuthInfo, such
 	// as credentials.TLSInfo, from peer.FromContext. Default: plaintext.
 	Credentials credentials.TransportCredentials
 	// UnaryInterceptors and StreamInterceptors run in order outside the built-in ones, for

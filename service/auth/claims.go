@@ -18,13 +18,41 @@ type claims struct {
 
 // UnmarshalJSON implements json.Unmarshaler. It ignores unknown claims, since issuers
 // add their own.
-func (c *claims) UnmarshalJSON(text []byte) error {
+func (c *claims) UnmarshalJSON(text []byte) error { return c.decode(text, defaultPermissionsClaim) }
+
+const defaultPermissionsClaim = "fanfare"
+
+func (c *claims) decode(text []byte, permissionsClaim string) error {
 	*c = claims{}
 	_, err := decodeObject(text, map[string]any{
-		"iss": &c.Issuer, "sub": &c.Subject, "aud": &c.Audience, "fanfare": &c.Fanfare,
+		"iss": &c.Issuer, "sub": &c.Subject, "aud": &c.Audience,
 		"exp": &dateDecoder{&c.ExpiresAt}, "nbf": &dateDecoder{&c.NotBefore}, "iat": &dateDecoder{&c.IssuedAt},
 	})
-	return err
+	if err != nil {
+		return err
+	}
+	permissions, err := findClaim(text, permissionsClaim)
+	if err == nil && permissions != nil {
+		err = c.Fanfare.UnmarshalJSON(permissions)
+	}
+	if err != nil {
+		return fmt.Errorf("%q: %w", permissionsClaim, err)
+	}
+	return nil
+}
+
+// claimsDecoder decodes claims with the permissions at a configured location. It keeps
+// the payload, so that rules can be applied once the signature is verified.
+type claimsDecoder struct {
+	claims
+	permissionsClaim string
+	payload          []byte
+}
+
+// UnmarshalJSON implements json.Unmarshaler.
+func (d *claimsDecoder) UnmarshalJSON(text []byte) error {
+	d.payload = bytes.Clone(text)
+	return d.decode(text, d.permissionsClaim)
 }
 
 // UnmarshalJSON implements json.Unmarshaler. It rejects unknown fields, which could be
@@ -34,7 +62,11 @@ func (p *Permissions) UnmarshalJSON(text []byte) error {
 	if string(text) == "null" {
 		return nil
 	}
-	return decodeObjectStrict(text, map[string]any{"subscribe": &p.Subscribe, "publish": &p.Publish, "work": &p.Work, "admin": &p.Admin})
+	return decodeObjectStrict(text, p.fields())
+}
+
+func (p *Permissions) fields() map[string]any {
+	return map[string]any{"subscribe": &p.Subscribe, "publish": &p.Publish, "work": &p.Work, "admin": &p.Admin}
 }
 
 // UnmarshalJSON implements json.Unmarshaler. It rejects unknown fields.

@@ -8,7 +8,7 @@
 //
 // A pattern is an exact name or a prefix followed by "*"; "*" alone matches every name.
 // An empty or missing list grants nothing, and "admin" does not imply the other
-// permissions.
+// permissions. [Config] can select another claim and add server-side rules.
 //
 // The configured keys alone determine the accepted algorithms: HS256, HS384 and HS512
 // for a secret, RS* and PS* for RSA, ES256, ES384 or ES512 according to an EC key's

@@ -16,7 +16,7 @@ const (
 	Publish
 	// Work permits claiming, completing, failing and extending tasks.
 	Work
-	// Admin permits closing streams, managing policies and tasks, and gRPC reflection.
+	// Admin permits closing streams and managing policies and tasks.
 	Admin
 )
 
@@ -25,6 +25,10 @@ const (
 type Permission struct {
 	Channel string `json:"channel"`
 	Scope   string `json:"scope,omitempty"`
+
+	// exactChannel and exactScope make a trailing "*" literal, for names that a rule built
+	// from claims.
+	exactChannel, exactScope bool
 }
 
 // Permissions is the value of a token's "fanfare" claim.
@@ -78,7 +82,7 @@ func (i *Identity) Allows(a Action, channel, scope string) bool {
 		return i != nil && i.permissions.Admin
 	}
 	for _, p := range i.patternsFor(a) {
-		if matches(p.Channel, channel) && matches(p.Scope, scope) {
+		if matches(p.Channel, channel, p.exactChannel) && matches(p.Scope, scope, p.exactScope) {
 			return true
 		}
 	}
@@ -99,7 +103,7 @@ func (i *Identity) AllowsAll(a Action) bool {
 		return i.Allows(a, "", "")
 	}
 	for _, p := range i.patternsFor(a) {
-		if p.Channel == "*" && p.Scope == "*" {
+		if p == (Permission{Channel: "*", Scope: "*"}) {
 			return true
 		}
 	}
@@ -123,8 +127,8 @@ func (i *Identity) patternsFor(a Action) []Permission {
 	}
 }
 
-func matches(pattern, name string) bool {
-	if prefix, ok := strings.CutSuffix(pattern, "*"); ok {
+func matches(pattern, name string, exact bool) bool {
+	if prefix, ok := strings.CutSuffix(pattern, "*"); ok && !exact {
 		return strings.HasPrefix(name, prefix)
 	}
 	return pattern == name

@@ -3,7 +3,6 @@ package auth
 import (
 	"context"
 	"encoding/json"
-	"fmt"
 	"testing"
 	"time"
 
@@ -66,17 +65,17 @@ func TestIdentity_DeniesByDefault(t *testing.T) {
 
 func TestPermissions_UnmarshalJSON(t *testing.T) {
 	t.Parallel()
-	for text, want := range map[string]string{
-		`{}`:                                     "{[] [] [] false}",
-		`{"subscribe":[]}`:                       "{[] [] [] false}",
-		`{"subscribe":[{"channel":"chat"}]}`:     "{[{chat }] [] [] false}",
-		`{"subscribe":[{"scope":"lobby"}]}`:      "{[{ lobby}] [] [] false}",
-		`{"publish":null,"admin":true}`:          "{[] [] [] true}",
-		`{"work":[{"channel":"a","scope":"*"}]}`: "{[] [] [{a *}] false}",
+	for text, want := range map[string]Permissions{
+		`{}`:                                     {},
+		`{"subscribe":[]}`:                       {Subscribe: []Permission{}},
+		`{"subscribe":[{"channel":"chat"}]}`:     {Subscribe: []Permission{{Channel: "chat"}}},
+		`{"subscribe":[{"scope":"lobby"}]}`:      {Subscribe: []Permission{{Scope: "lobby"}}},
+		`{"publish":null,"admin":true}`:          {Admin: true},
+		`{"work":[{"channel":"a","scope":"*"}]}`: {Work: []Permission{{Channel: "a", Scope: "*"}}},
 	} {
 		var p Permissions
 		require.NoError(t, json.Unmarshal([]byte(text), &p), text)
-		require.Equal(t, want, fmt.Sprint(p), text)
+		require.Equal(t, want, p, text)
 	}
 }
 

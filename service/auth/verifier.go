@@ -49,6 +49,11 @@ type Config struct {
 	Issuer string
 	// Audience, if not empty, must appear in the "aud" claim.
 	Audience string
+	// PermissionsClaim locates a token's [Permissions]: a top-level claim name or, if it
+	// starts with "/", a JSON Pointer (RFC 6901) through nested objects. Empty means "fanfare".
+	PermissionsClaim string
+	// Rules grant permissions in addition to those in the token.
+	Rules []Rule
 	// Leeway is the allowed clock skew. Zero means 30 seconds; negative means none.
 	Leeway time.Duration
 	// Logger receives JWKS fetch results. Nil means slog.Default().
@@ -57,19 +62,22 @@ type Config struct {
 
 func (c Config) withDefaults() Config {
 	c.Leeway = max(0, cmp.Or(c.Leeway, defaultLeeway))
+	c.PermissionsClaim = cmp.Or(c.PermissionsClaim, defaultPermissionsClaim)
 	c.Logger = cmp.Or(c.Logger, slog.Default())
 	return c
 }
 
 // Verifier verifies tokens.
 type Verifier struct {
-	leeway        time.Duration
-	keys          []Key
-	jwks          *jwks // nil without a URL
-	parser        *jwt.Parser
-	internalToken string
-	trusted       *Identity
-	cache         cache
+	leeway           time.Duration
+	keys             []Key
+	jwks             *jwks // nil without a URL
+	parser           *jwt.Parser
+	permissionsClaim string
+	rules            []Rule
+	internalToken    string
+	trusted          *Identity
+	cache            cache
 }
 
 // NewVerifier returns a Verifier.
@@ -84,7 +92,7 @@ func NewVerifier(ctx context.Context, config Config) (*Verifier, error) {
 	if len(config.Keys) == 0 && config.JWKSURL == "" {
 		return nil, errors.New("token verification requires a key or a JWKS URL")
 	}
-	v := &Verifier{leeway: config.Leeway, keys: config.Keys, trusted: Trusted()}
+	v := &Verifier{leeway: config.Leeway, keys: config.Keys, permissionsClaim: config.PermissionsClaim, rules: config.Rules, trusted: Trusted()}
 	methods := algorithms(config.Keys)
 	if config.JWKSURL != "" {
 		var err error
@@ -174,13 +182,18 @@ func (v *Verifier) verify(ctx context.Context, token string) (*Identity, error) 
 // verifyWithoutFetch verifies a token against the static and cached keys. keyMissing
 // means verification failed and the JWKS has no matching key, so a refresh might help.
 func (v *Verifier) verifyWithoutFetch(token string) (identity *Identity, keyMissing bool, err error) {
-	var c claims
+	c := claimsDecoder{permissionsClaim: v.permissionsClaim}
 	_, err = v.parser.ParseWithClaims(token, &c, func(t *jwt.Token) (keys any, err error) {
 		keys, keyMissing, err = v.candidateKeys(t)
 		return keys, err
 	})
 	switch {
 	case err == nil:
+		for _, rule := range v.rules {
+			if err := rule.apply(c.payload, &c.Fanfare); err != nil {
+				return nil, false, err
+			}
+		}
 		return &Identity{Subject: c.Subject, Expires: c.ExpiresAt.Time, leeway: v.leeway, permissions: c.Fanfare}, false, nil
 	case errors.Is(err, errNoMatchingKey), errors.Is(err, jwt.ErrTokenSignatureInvalid):
 		return nil, keyMissing, err

@@ -2,6 +2,7 @@ package gateway
 
 import (
 	"container/list"
+	"crypto/tls"
 	"net"
 	"net/http"
 	"sync"
@@ -89,7 +90,11 @@ func (l *connLimiter) evictIfFull() time.Duration {
 		return wait
 	}
 	l.removeLocked(oldest)
-	_ = oldest.conn.Close()
+	conn := oldest.conn
+	if secured, ok := conn.(*tls.Conn); ok {
+		conn = secured.NetConn() // a TLS close writes an alert, which can block for seconds
+	}
+	_ = conn.Close()
 	return 0
 }
 

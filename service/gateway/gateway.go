@@ -5,6 +5,7 @@ package gateway
 import (
 	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"log/slog"
 	"net"
@@ -67,6 +68,8 @@ type Config struct {
 	// protects an unauthenticated server from DNS rebinding. It has no effect unless
 	// the listener is bound to a loopback address.
 	LoopbackOnly bool
+	// TLS enables HTTPS. Its NextProtos must include "h2" for HTTP/2. Nil means plaintext.
+	TLS *tls.Config
 	// Verifier verifies bearer tokens. Nil disables token authentication.
 	Verifier *auth.Verifier
 	// Cookie names a cookie that may carry the token for event streams.
@@ -93,7 +96,7 @@ var defaultTimeouts = serverTimeouts{
 	header: 5 * time.Second, read: 30 * time.Second, write: 30 * time.Second, idle: 90 * time.Second, shutdown: time.Second,
 }
 
-// Gateway serves HTTP/1.1 and cleartext HTTP/2. It runs from before the store is open
+// Gateway serves HTTP/1.1 and HTTP/2. It runs from before the store is open
 // until everything else has stopped, so that health probes always get a response.
 //
 // Call SetUnavailable, start Run, then call AttachServer or AttachEdge once. To shut down,
@@ -128,8 +131,12 @@ func New(lis net.Listener, config Config) *Gateway {
 		limiter: newConnLimiter(connections, reservedConns),
 		config:  config,
 	}
+	if config.TLS != nil {
+		g.lis = tls.NewListener(g.lis, config.TLS)
+	}
 	var protocols http.Protocols
 	protocols.SetHTTP1(true)
+	protocols.SetHTTP2(true)
 	protocols.SetUnencryptedHTTP2(true)
 	g.server = &http.Server{
 		Handler: withSecurityAndRecovery(http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {

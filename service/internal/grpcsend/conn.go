@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/tap"
@@ -29,8 +30,8 @@ var ErrNoConn = status.Error(codes.Internal,
 	"server misconfigured: connection tracking is disabled; build the gRPC server with ServerOptions, and set Config.Credentials instead of grpc.Creds")
 
 // ServerOptions returns the options that this package needs on a grpc.Server. Connections
-// are secured with creds. If a later grpc.Creds option replaces them, every call fails
-// with [ErrNoConn].
+// are secured with creds, except on Unix sockets and in-process listeners. If a later
+// grpc.Creds option replaces them, every call fails with [ErrNoConn].
 func ServerOptions(creds credentials.TransportCredentials) []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.Creds(trackingCredentials{creds}),
@@ -113,7 +114,11 @@ type trackingCredentials struct {
 }
 
 func (c trackingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	secured, info, err := c.TransportCredentials.ServerHandshake(raw)
+	creds := c.TransportCredentials
+	if network := raw.LocalAddr().Network(); network == "unix" || network == "bufconn" {
+		creds = insecure.NewCredentials()
+	}
+	secured, info, err := creds.ServerHandshake(raw)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/fanfare-io/fanfare/clientlib"
@@ -24,10 +25,14 @@ import (
 const MaxMessageBytes = 16 << 20
 
 // Dial returns a lazy connection to one gRPC target, or to several HOST:PORT addresses.
-// The client commands, the edge and the benchmarks all connect through it.
-func Dial(targets []string, options ...grpc.DialOption) (*grpc.ClientConn, error) {
+// The client commands, the edge and the benchmarks all connect through it. Nil creds
+// means plaintext.
+func Dial(targets []string, creds credentials.TransportCredentials, options ...grpc.DialOption) (*grpc.ClientConn, error) {
+	if creds == nil {
+		creds = insecure.NewCredentials()
+	}
 	options = append([]grpc.DialOption{
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithTransportCredentials(creds),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxMessageBytes)),
 	}, options...)
 	if len(targets) == 1 {
@@ -72,6 +77,9 @@ func runWithShutdownDeadline(ctx context.Context, drainDelay time.Duration, run 
 // for streams. The rest are for gRPC clients and the store.
 func newGateway(lis net.Listener, cfg gateway.Config, logger *slog.Logger) *gateway.Gateway {
 	cfg.Logger = logger
+	if lis.Addr().Network() == "unix" {
+		cfg.TLS = nil
+	}
 	if files, known := openFileLimit(); known && cmp.Or(cfg.MaxConnections, gateway.DefaultMaxConnections) > files/2 {
 		log := logger.Warn
 		if cfg.MaxConnections == 0 {
@@ -81,6 +89,6 @@ func newGateway(lis net.Listener, cfg gateway.Config, logger *slog.Logger) *gate
 		log("HTTP connection limit reduced to fit the open file limit; raise it with ulimit -n",
 			"connections", cfg.MaxConnections, "open_files", files)
 	}
-	warnIfExposed(lis.Addr(), cfg.Verifier != nil || cfg.Signer != nil, logger)
+	warnIfExposed(lis.Addr(), cfg.Verifier != nil || cfg.Signer != nil, cfg.TLS != nil, logger)
 	return gateway.New(lis, cfg)
 }

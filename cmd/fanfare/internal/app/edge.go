@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/credentials"
 	_ "google.golang.org/grpc/health" // enables client-side health checking
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -31,6 +32,8 @@ import (
 type EdgeConfig struct {
 	// Servers are the replicas to subscribe to; see [Dial].
 	Servers []string
+	// Credentials secures the connections to Servers. Nil means plaintext.
+	Credentials credentials.TransportCredentials
 	// Token supplies the edge's own bearer token. Nil sends none.
 	Token clientlib.TokenSource
 	// HTTPAddress is HOST:PORT or unix:///PATH.
@@ -71,7 +74,7 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	defer lifecycle.Stop()
 
 	// The connection must never go idle, because /healthz reports its state.
-	conn, err := Dial(cfg.Servers, grpc.WithDefaultServiceConfig(healthCheckedRoundRobin), grpc.WithIdleTimeout(0))
+	conn, err := Dial(cfg.Servers, cfg.Credentials, grpc.WithDefaultServiceConfig(healthCheckedRoundRobin), grpc.WithIdleTimeout(0))
 	if err != nil {
 		return fmt.Errorf("connect to %s: %w", strings.Join(cfg.Servers, ", "), err)
 	}
@@ -193,9 +196,15 @@ func (e *edge) watchConnection(ctx context.Context, onConnect func()) {
 func (e *edge) watchToken(ctx context.Context) error {
 	ticker := time.NewTicker(tokenCheckInterval)
 	defer ticker.Stop()
+	reachable := true
 	for {
 		problem, err := e.checkToken(ctx)
 		conclusive := err == nil || problem != ""
+		if reachable && !conclusive && ctx.Err() == nil {
+			// Only an RPC reveals why connections fail, such as an untrusted certificate.
+			e.cfg.Logger.Warn("cannot reach a server", "error", err)
+		}
+		reachable = conclusive
 		if conclusive && ctx.Err() == nil && e.update(func(s *edgeState) { s.tokenProblem = problem }) {
 			if err != nil {
 				e.cfg.Logger.Warn("edge token is unusable; cannot serve streams", "reason", problem, "error", err)

@@ -76,13 +76,14 @@ func dialAddress(lis net.Listener) string {
 	return lis.Addr().String()
 }
 
-// warnIfExposed logs a warning if other hosts can reach address.
-func warnIfExposed(address net.Addr, authenticated bool, logger *slog.Logger) {
+// warnIfExposed logs a warning if other hosts can reach address without both
+// authentication and TLS.
+func warnIfExposed(address net.Addr, authenticated, encrypted bool, logger *slog.Logger) {
 	tcp, ok := address.(*net.TCPAddr)
 	switch {
-	case !ok || tcp.IP.IsLoopback():
+	case !ok || tcp.IP.IsLoopback(), authenticated && encrypted:
 	case authenticated:
-		logger.Warn("serving without TLS: tokens and frames are unencrypted; use a TLS proxy or service mesh", "address", address)
+		logger.Warn("serving without TLS: tokens and frames are unencrypted; set --tls-cert-file, or use a TLS proxy or service mesh", "address", address)
 	default:
 		logger.Warn("serving without authentication: any client that can reach this address has access to all streams", "address", address)
 	}

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"strings"
 	"sync"
 	"syscall"
 	"testing"
@@ -113,7 +114,10 @@ func TestWarnIfExposed(t *testing.T) {
 		{&net.TCPAddr{IP: net.IPv4(10, 0, 0, 1)}, true, "without TLS"},
 	} {
 		var logs testenv.Logs
-		warnIfExposed(tc.address, tc.authenticated, logs.Logger())
+		warnIfExposed(tc.address, tc.authenticated, false, logs.Logger())
 		require.Regexp(t, tc.want, logs.String(), "%+v", tc)
+		var encrypted testenv.Logs
+		warnIfExposed(tc.address, tc.authenticated, true, encrypted.Logger())
+		require.Regexp(t, strings.Replace(tc.want, "without TLS", "^$", 1), encrypted.String(), "%+v", tc)
 	}
 }

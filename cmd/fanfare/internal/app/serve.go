@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"net/http"
 	"strings"
 	"sync"
@@ -16,6 +17,7 @@ import (
 	"github.com/cenkalti/backoff/v5"
 	"google.golang.org/grpc"
 	healthgrpc "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
@@ -126,7 +128,7 @@ func (s *server) start(ctx context.Context) error {
 	}
 	s.lifecycle.OnStop(func() { _ = lis.Close() })
 	s.addresses.GRPC = dialAddress(lis)
-	warnIfExposed(lis.Addr(), s.cfg.Service.Verifier != nil, s.cfg.Logger)
+	warnIfExposed(lis.Addr(), s.cfg.Service.Verifier != nil, s.cfg.Service.Credentials != nil, s.cfg.Logger)
 	health := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.service.Load().HTTPHandler().ServeHTTP(w, r) })
 	if err := s.cfg.Monitoring.start(ctx, s.lifecycle, s.metrics, health, s.cfg.Logger); err != nil {
 		return err
@@ -215,7 +217,7 @@ func (s *server) placeholderService() *service.Server {
 // awaitPostgreSQL opens the store, retrying for as long as the database is unreachable.
 // Meanwhile a startupServer serves lis. Other errors are not retried.
 func (s *server) awaitPostgreSQL(ctx context.Context, lis socket) (*replica.Store, error) {
-	startup := serveStartup(lis)
+	startup := serveStartup(lis, s.cfg.Service.Credentials)
 	store, err := backoff.Retry(ctx,
 		func() (*replica.Store, error) {
 			store, err := s.openPostgreSQL(ctx)
@@ -263,8 +265,10 @@ func (s *server) run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer cancel()
+	probe := bufconn.Listen(16 << 10)
+	s.replica.Serve(probe)
 	wg.Go(func() {
-		if awaitReady(ctx, s.addresses.GRPC) == nil {
+		if awaitReady(ctx, probe) == nil {
 			s.cfg.OnReady(s.addresses)
 		}
 	})
@@ -287,10 +291,12 @@ func (s *server) run(ctx context.Context) error {
 	return s.replica.Drain(drainCtx)
 }
 
-// awaitReady waits until the server reports SERVING. It connects like an external probe,
-// so that OnReady agrees with the result that probes get.
-func awaitReady(ctx context.Context, address string) error {
-	conn, err := Dial([]string{address})
+// awaitReady waits until the server reports SERVING. It uses the health service, so that
+// OnReady agrees with external probes, and connects in process, so that it needs no client
+// certificate.
+func awaitReady(ctx context.Context, lis *bufconn.Listener) error {
+	conn, err := Dial([]string{"passthrough:///in-process"}, nil,
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return lis.DialContext(ctx) }))
 	if err != nil {
 		return err
 	}

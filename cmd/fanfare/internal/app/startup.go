@@ -8,6 +8,7 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/health"
 	healthgrpc "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
@@ -26,14 +27,17 @@ type startupServer struct {
 }
 
 // serveStartup starts a startupServer on s. Stopping it leaves s open.
-func serveStartup(s socket) *startupServer {
+func serveStartup(s socket, creds credentials.TransportCredentials) *startupServer {
+	if s.Addr().Network() == "unix" {
+		creds = nil // plaintext, like the real server
+	}
 	states := health.NewServer()
 	states.SetServingStatus("", healthgrpc.HealthCheckResponse_NOT_SERVING)
 	states.SetServingStatus(fanfarev1.FanfareService_ServiceDesc.ServiceName, healthgrpc.HealthCheckResponse_NOT_SERVING)
 	states.SetServingStatus(fanfarev1.WorkService_ServiceDesc.ServiceName, healthgrpc.HealthCheckResponse_NOT_SERVING)
 	states.SetServingStatus(service.LivenessService, healthgrpc.HealthCheckResponse_SERVING)
 	w := &startupServer{
-		grpc: grpc.NewServer(grpc.UnknownServiceHandler(rejectDuringStartup)),
+		grpc: grpc.NewServer(grpc.Creds(creds), grpc.UnknownServiceHandler(rejectDuringStartup)),
 		done: make(chan struct{}),
 	}
 	healthgrpc.RegisterHealthServer(w.grpc, states)

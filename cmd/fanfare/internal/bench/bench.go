@@ -75,6 +75,8 @@ type Config struct {
 	Server string
 	// Credentials, if set, authenticate calls to the external server.
 	Credentials credentials.PerRPCCredentials
+	// TLS, if set, secures connections to the external server.
+	TLS credentials.TransportCredentials
 	// PID is the external server's process ID, or 0 if it is unknown or remote.
 	PID int
 	// Executable is the fanfare binary used to start servers.

@@ -36,6 +36,7 @@ type Server struct {
 	PID int
 
 	credentials credentials.PerRPCCredentials
+	tls         credentials.TransportCredentials
 	// process and start are nil for an external server.
 	process *process
 	start   func(context.Context) (*process, error)
@@ -45,7 +46,7 @@ type Server struct {
 // started server is stopped when the case ends.
 func (r *Run) EnsureServer(ctx context.Context) (*Server, error) {
 	if r.External() {
-		return &Server{Address: r.Server, PID: r.PID, credentials: r.Credentials}, nil
+		return &Server{Address: r.Server, PID: r.PID, credentials: r.Credentials, tls: r.TLS}, nil
 	}
 	env, err := r.serverEnv(ctx)
 	if err != nil {
@@ -325,7 +326,7 @@ func (s *Server) client() (fanfarev1.FanfareServiceClient, func(), error) {
 	if s.credentials != nil {
 		options = append(options, grpc.WithPerRPCCredentials(s.credentials))
 	}
-	conn, err := app.Dial([]string{s.Address}, options...)
+	conn, err := app.Dial([]string{s.Address}, s.tls, options...)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -341,6 +342,7 @@ func (s *Server) dial(ctx context.Context, o load.Options) (*load.Conn, error) {
 			return nil, err
 		}
 	}
+	o.TLS = s.tls
 	return load.Dial(ctx, s.Address, o)
 }
 

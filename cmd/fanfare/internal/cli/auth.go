@@ -29,15 +29,18 @@ const maxKeyFileBytes = 1 << 20
 
 // authOptions are the JWT verification flags of serve and edge.
 type authOptions struct {
-	secretFiles    []string
-	publicKeyFiles []string
-	jwksURL        string
-	issuer         string
-	audience       string
-	leeway         time.Duration
+	secretFiles      []string
+	publicKeyFiles   []string
+	jwksURL          string
+	issuer           string
+	audience         string
+	leeway           time.Duration
+	permissionsClaim string
+	rulesFile        string
 
-	// keys holds the parsed key files. The check method sets it.
-	keys []auth.Key
+	// The check method sets the fields below from the files.
+	rules []auth.Rule
+	keys  []auth.Key
 }
 
 func (o *authOptions) addFlags(cmd *cobra.Command) {
@@ -47,6 +50,8 @@ func (o *authOptions) addFlags(cmd *cobra.Command) {
 	f.StringVar(&o.jwksURL, "jwt-jwks-url", "", "require JWTs verified by the JWKS at this `URL` (https, or http on loopback)")
 	f.StringVar(&o.issuer, "jwt-issuer", "", "accept only JWTs with this \"iss\" claim (default: not checked)")
 	f.StringVar(&o.audience, "jwt-audience", "", "accept only JWTs with this \"aud\" claim (default: not checked)")
+	f.StringVar(&o.permissionsClaim, "jwt-permissions-claim", "", "read permissions from `CLAIM`: a name, or a JSON Pointer such as /app_metadata/fanfare (default: fanfare)")
+	f.StringVar(&o.rulesFile, "jwt-rules-file", "", "grant additional permissions to valid JWTs by the JSON rules at `PATH`")
 	f.DurationVar(&o.leeway, "jwt-leeway", 30*time.Second, "allowed clock skew when validating JWTs")
 }
 
@@ -62,6 +67,8 @@ func (o *authOptions) check() error {
 		return usagef("--jwt-leeway must be between 0 and %s", formatDuration(maxLeeway))
 	case !o.configured() && (o.issuer != "" || o.audience != ""):
 		return usagef("--jwt-issuer and --jwt-audience require %s", jwtKeyFlags)
+	case !o.configured() && (o.permissionsClaim != "" || o.rulesFile != ""):
+		return usagef("--jwt-permissions-claim and --jwt-rules-file require %s", jwtKeyFlags)
 	case o.jwksURL != "":
 		// An attacker who can modify the keys in transit can forge tokens.
 		if u, err := url.Parse(o.jwksURL); err != nil || u.Host == "" || u.Scheme != "https" && (u.Scheme != "http" || !isLoopbackName(u.Hostname())) {
@@ -89,6 +96,20 @@ func (o *authOptions) check() error {
 		if err != nil {
 			return err
 		}
+	}
+	return o.loadRules()
+}
+
+func (o *authOptions) loadRules() error {
+	if o.rulesFile == "" {
+		return nil
+	}
+	text, err := readSmallFile(o.rulesFile)
+	if err == nil {
+		o.rules, err = auth.ParseRules(text)
+	}
+	if err != nil {
+		return usagef("--jwt-rules-file %s: %v", o.rulesFile, err)
 	}
 	return nil
 }
@@ -145,6 +166,7 @@ func (o *authOptions) newVerifier(ctx context.Context, logger *slog.Logger) (*au
 	}
 	config := auth.Config{
 		Keys: o.keys, JWKSURL: o.jwksURL, Issuer: o.issuer, Audience: o.audience, Leeway: o.leeway, Logger: logger,
+		PermissionsClaim: o.permissionsClaim, Rules: o.rules,
 	}
 	if o.leeway == 0 {
 		config.Leeway = -1 // the verifier treats 0 as its default and -1 as no leeway

@@ -74,3 +74,14 @@ func TestToken_GrantsPermissions(t *testing.T) {
 		require.NotContains(t, r.stdout+r.stderr, secret[:16])
 	}
 }
+
+func TestAuthOptions_ClaimAndRules(t *testing.T) {
+	t.Parallel()
+	secret, rules := tempFile(t, testSecret), tempFile(t, `[{"publish": [{"channel": "inbox", "scope": "{sub}"}]}]`)
+	s := startServer(t, "--jwt-secret-file", secret, "--jwt-rules-file", rules, "--jwt-permissions-claim", "elsewhere")
+	alice := s.withToken(signToken(t, "--subject alice --publish *"))
+	alice.mustRun("publish inbox alice --data x")
+	alice.run("publish inbox bob --data x").expectError(exitFailed, "PERMISSION_DENIED")
+	s.run("edge --jwt-rules-file", rules).expectError(exitUsage, "require --jwt-secret-file")
+	s.run("edge --jwt-secret-file", secret, "--jwt-rules-file", tempFile(t, "[1]")).expectError(exitUsage, "--jwt-rules-file", "rule 1")
+}

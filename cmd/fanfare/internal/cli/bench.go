@@ -225,6 +225,7 @@ func (o *benchOptions) config(ctx context.Context, report func(bench.Line)) (ben
 		return withPermissionHint(err)
 	})
 	config.Server, config.PID, config.Credentials = o.server, o.pid, o.token.credentials()
+	config.TLS = o.transport
 	if err == nil && o.pid != 0 {
 		_, err = bench.ReadUsage(o.pid)
 	}

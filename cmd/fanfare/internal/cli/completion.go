@@ -48,7 +48,10 @@ var prefixFlags = []string{"grpc", "server", "store", "database"}
 
 // Flags that complete to paths.
 var (
-	fileFlags      = []string{"file", "reference", tokenFileFlag, "jwt-secret-file", "jwt-public-key-file", "signed-url-key-file"}
+	fileFlags = []string{
+		"file", "reference", tokenFileFlag, "jwt-secret-file", "jwt-public-key-file", "jwt-rules-file", "signed-url-key-file",
+		"tls-cert-file", "tls-key-file", "tls-client-ca-file", "tls-ca-file", "tls-client-cert-file", "tls-client-key-file",
+	}
 	directoryFlags = []string{"data-dir"}
 )
 
@@ -203,6 +206,17 @@ func (p *program) completionConnection(cmd *cobra.Command) *connection {
 	if f := cmd.Flags().Lookup(tokenFileFlag); f != nil && f.Changed {
 		c.token.file = f.Value.String()
 	}
+	var tlsFlags pflag.FlagSet
+	c.tls.addFlags(&tlsFlags)
+	tlsFlags.VisitAll(func(f *pflag.Flag) {
+		value := p.env[envVarName(f.Name)]
+		if cmd.Flags().Changed(f.Name) {
+			value = cmd.Flags().Lookup(f.Name).Value.String()
+		}
+		if value != "" && f.Value.Set(value) != nil {
+			c.tls.enabled = true // a typo must not send the token in plaintext
+		}
+	})
 	return c
 }
 

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"net"
 	"strings"
 	"sync/atomic"
@@ -16,6 +17,7 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
 
@@ -38,12 +40,16 @@ type connection struct {
 	token       clientToken
 	timeout     time.Duration
 	progress    callProgress
+	tls         clientTLS
+	// transport is set by dialWith. It is nil for plaintext.
+	transport credentials.TransportCredentials
 }
 
 func (c *connection) addFlags(cmd *cobra.Command) {
 	c.server = defaultAddress
 	cmd.Flags().Var(serverFlag{c}, "server", "server `ADDRESS`: HOST:PORT or unix:///PATH")
 	c.token.addFlags(cmd)
+	c.tls.addFlags(cmd.Flags())
 }
 
 // serverFlag is the pflag.Value of --server. It counts how often the flag is given,
@@ -85,7 +91,11 @@ func (c *connection) dialWith(options ...grpc.DialOption) (*grpc.ClientConn, err
 	if err := c.token.check(); err != nil {
 		return nil, err
 	}
-	conn, err := app.Dial([]string{c.server}, append(options, grpc.WithStatsHandler(&c.progress))...)
+	var err error
+	if c.transport, err = c.tls.credentials(slog.New(slog.DiscardHandler), c.server); err != nil {
+		return nil, err
+	}
+	conn, err := app.Dial([]string{c.server}, c.transport, append(options, grpc.WithStatsHandler(&c.progress))...)
 	if err != nil {
 		return nil, usagef("invalid --server %q: %v", c.server, err)
 	}
@@ -164,8 +174,11 @@ func (c *connection) explainError(ctx context.Context, err error) error {
 }
 
 func (c *connection) connectError(ctx context.Context, cause string) error {
+	if c.transport != nil {
+		return fmt.Errorf("cannot connect to %s with TLS: %s; check --server, --tls-ca-file and, if the server requires a client certificate, --tls-client-cert-file", c.server, cause)
+	}
 	if mismatch := diagnoseProtocol(ctx, c.server); mismatch != "" {
-		return fmt.Errorf("server at %s %s; set --server to the address that fanfare serve prints (default %s)", c.server, mismatch, defaultAddress)
+		return fmt.Errorf("server at %s %s", c.server, mismatch)
 	}
 	err := fmt.Errorf("cannot connect to %s: %s; start a server with fanfare serve, or check --server", c.server, cause)
 	if hint := portHint(c.server); hint != "" {
@@ -308,7 +321,7 @@ func checkServer(server string) error {
 }
 
 // diagnoseProtocol probes an address after a failed gRPC connection. It describes the
-// protocol mismatch, or returns "" if it finds none.
+// protocol mismatch and its remedy, or returns "" if it finds none.
 func diagnoseProtocol(ctx context.Context, server string) string {
 	network, address := networkAddress(server)
 	// The RPC's deadline may already have passed.
@@ -316,9 +329,9 @@ func diagnoseProtocol(ctx context.Context, server string) string {
 	response := probeHTTP2(ctx, network, address)
 	switch {
 	case strings.HasPrefix(response, "HTTP/"):
-		return "speaks HTTP/1, not gRPC"
+		return "speaks HTTP/1, not gRPC; set --server to the address that fanfare serve prints (default " + defaultAddress + ")"
 	case speaksTLS(ctx, network, address):
-		return "requires TLS, which this command does not support"
+		return "requires TLS; use --tls, or --tls-ca-file for a private CA"
 	}
 	return ""
 }

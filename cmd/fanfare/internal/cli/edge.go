@@ -16,8 +16,9 @@ import (
 // edgeOptions are the flags of fanfare edge.
 type edgeOptions struct {
 	serverOptions
-	servers []string
-	token   clientToken
+	servers     []string
+	token       clientToken
+	upstreamTLS clientTLS
 }
 
 func (p *program) edgeCommand() *cobra.Command {
@@ -29,7 +30,10 @@ func (p *program) edgeCommand() *cobra.Command {
 
 An edge holds one subscription per stream, however many browsers watch it, and
 fails over between servers. It stores nothing, and browsers can resume on any
-edge, so you can run as many as you need. Use a reverse proxy for TLS.
+edge, so you can run as many as you need.
+
+--tls-cert-file and --tls-key-file enable HTTPS for browsers. --tls or
+--tls-ca-file enables TLS on the connections to the servers.
 
 An edge is read-only. It serves /v1/streams, /v1/signed-url, /fanfare.js, /metrics,
 /healthz and /livez. To publish over HTTP, use the HTTP port of "fanfare serve".
@@ -63,6 +67,7 @@ immediately.`,
 	o.addFlags(cmd)
 	o.token.addFlags(cmd)
 	f := cmd.Flags()
+	o.upstreamTLS.addFlags(f)
 	f.StringArrayVar(&o.servers, "server", []string{defaultAddress}, "server `ADDRESS`: HOST:PORT (repeatable), unix:///PATH, or dns:///NAME:PORT for every address that NAME resolves to")
 	f.StringVar(&o.http, "http", defaultHTTPAddress, "HTTP listen `ADDRESS`: HOST:PORT or unix:///PATH (mode 0600)")
 	return cmd
@@ -91,8 +96,13 @@ func (o *edgeOptions) check(ctx context.Context, flags *pflag.FlagSet) error {
 
 func (p *program) runEdge(ctx context.Context, o *edgeOptions) error {
 	return p.runServer(ctx, &o.serverOptions, func(logger *slog.Logger, verifier *auth.Verifier) error {
+		creds, err := o.upstreamTLS.credentials(logger, o.servers...)
+		if err != nil {
+			return err
+		}
 		return app.Edge(ctx, app.EdgeConfig{
 			Servers:     o.servers,
+			Credentials: creds,
 			Token:       o.token.source(),
 			HTTPAddress: o.http,
 			Gateway:     o.gatewayConfig(verifier),
@@ -102,7 +112,7 @@ func (p *program) runEdge(ctx context.Context, o *edgeOptions) error {
 			Logger:      logger,
 			OnReady: func(addresses app.Addresses) {
 				fmt.Fprintf(p.stdout, "relaying streams from %s\nhealth on %s\nserving on %s\n",
-					strings.Join(o.servers, ", "), httpURL(addresses.HTTP, "/healthz"), httpURL(addresses.HTTP, "/v1/streams"))
+					strings.Join(o.servers, ", "), httpURL(addresses.HTTP, "/healthz", o.tls.config != nil), httpURL(addresses.HTTP, "/v1/streams", o.tls.config != nil))
 			},
 		})
 	})

@@ -149,7 +149,7 @@ func (j *job) await(pattern string) (match []string) {
 }
 
 // url returns the HTTP base URL from the banner of a server or edge.
-func (j *job) url() string { return j.await(`health on (http://\S+)/healthz\n`)[1] }
+func (j *job) url() string { return j.await(`health on (https?://\S+)/healthz\n`)[1] }
 
 // result is a finished command.
 type result struct {

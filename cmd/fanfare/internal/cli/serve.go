@@ -13,6 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+	"google.golang.org/grpc/credentials"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
@@ -74,7 +75,10 @@ published through any server or through SQL.
 
 The HTTP port serves the web console, Server-Sent Events, a JSON API, Connect and
 gRPC-Web; see /openapi.json. If --http is not set and the default port is in use,
-HTTP is disabled. Use a reverse proxy for TLS.
+HTTP is disabled.
+
+--tls-cert-file and --tls-key-file enable TLS on the gRPC and HTTP ports. Unix
+sockets stay in plaintext.
 
 Without authentication, the server listens only on loopback addresses and Unix
 sockets. Set --jwt-secret-file, --jwt-public-key-file or --jwt-jwks-url to require
@@ -270,6 +274,9 @@ func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.
 	if o.http != httpOff {
 		cfg.HTTPAddress = o.http
 	}
+	if o.tls.config != nil {
+		cfg.Service.Credentials = credentials.NewTLS(o.tls.config)
+	}
 	var defaultBacklog *int64
 	if o.backlogSet {
 		defaultBacklog = &o.backlog
@@ -306,13 +313,16 @@ func (o *serveOptions) banner(addresses app.Addresses) string {
 	fmt.Fprintf(&b, "data in %s\n", o.location())
 	switch {
 	case addresses.HTTP != "":
-		fmt.Fprintf(&b, "health on %s\nconsole on %s\n", httpURL(addresses.HTTP, "/healthz"), httpURL(addresses.HTTP, "/"))
+		fmt.Fprintf(&b, "health on %s\nconsole on %s\n", httpURL(addresses.HTTP, "/healthz", o.tls.config != nil), httpURL(addresses.HTTP, "/", o.tls.config != nil))
 	case o.http != httpOff:
 		fmt.Fprintf(&b, "HTTP disabled: %s is in use; use --http to choose another address\n", o.http)
 	}
 	serverFlag := ""
 	if addresses.GRPC != defaultAddress {
 		serverFlag = " --server " + addresses.GRPC
+	}
+	if o.tls.config != nil {
+		serverFlag += " --tls"
 	}
 	fmt.Fprintf(&b, "serving on %s; try: fanfare subscribe chat/messages lobby%s\n", addresses.GRPC, serverFlag)
 	return b.String()

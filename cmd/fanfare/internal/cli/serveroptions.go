@@ -38,6 +38,7 @@ const (
 // serverOptions are the flags that serve and edge share.
 type serverOptions struct {
 	auth           authOptions
+	tls            serverTLS
 	http           string
 	maxConnections int
 	allowedOrigins []string
@@ -59,6 +60,7 @@ type serverOptions struct {
 func (o *serverOptions) addFlags(cmd *cobra.Command) {
 	o.auth.addFlags(cmd)
 	f := cmd.Flags()
+	o.tls.addFlags(f)
 	f.IntVar(&o.maxConnections, "http-max-connections", gateway.DefaultMaxConnections, "maximum concurrent event streams and streaming RPCs over HTTP; capped at half the open file limit")
 	f.StringArrayVar(&o.allowedOrigins, "http-allowed-origin", nil, "allow CORS requests from `ORIGIN`: https://app.example.com, https://*.example.com, or \"*\" to allow any origin but no cookies (repeatable)")
 	f.DurationVar(&o.retry, "http-retry", defaultHTTPRetry, "base delay before a browser reconnects to an event stream; each browser waits a random 1 to 3 times this value")
@@ -116,6 +118,7 @@ func (o *serverOptions) gatewayConfig(verifier *auth.Verifier) gateway.Config {
 		// --insecure-allow-remote applies only to an explicit --http address. Opening the gRPC
 		// port must not expose the default HTTP port to DNS rebinding.
 		LoopbackOnly: !o.authenticated() && (!o.allowRemote || !o.httpSet),
+		TLS:          o.tls.config,
 		Verifier:     verifier,
 		Cookie:       o.cookie,
 		Signer:       o.signer,
@@ -127,10 +130,13 @@ func (o *serverOptions) gatewayConfig(verifier *auth.Verifier) gateway.Config {
 	return cfg
 }
 
-// runServer sets up logging, authentication and GC tuning, and then calls run.
+// runServer sets up logging, TLS, authentication and GC tuning, and then calls run.
 func (p *program) runServer(ctx context.Context, o *serverOptions, run func(*slog.Logger, *auth.Verifier) error) error {
 	logger, err := newLogger(p.stderr, o.logLevel, o.logFormat)
 	if err != nil {
+		return err
+	}
+	if err := o.tls.load(logger); err != nil {
 		return err
 	}
 	verifier, err := o.auth.newVerifier(ctx, logger)
@@ -258,9 +264,12 @@ func withListenHint(err error) error {
 }
 
 // httpURL formats the location of an HTTP path for the startup banner.
-func httpURL(address, path string) string {
+func httpURL(address, path string, secure bool) string {
 	if strings.HasPrefix(address, app.UnixPrefix) {
 		return address + ", " + path
+	}
+	if secure {
+		return "https://" + address + path
 	}
 	return "http://" + address + path
 }

@@ -1,7 +1,7 @@
 // Package load is a minimal gRPC client for benchmarks. A grpc-go client would use more
 // CPU than the server being measured.
 //
-// It speaks plaintext HTTP/2 using the framer from golang.org/x/net/http2. Each [Conn]
+// It speaks HTTP/2 using the framer from golang.org/x/net/http2. Each [Conn]
 // has one read and one write goroutine. Responses are parsed in place, decoding only
 // each frame's sequence, and concurrent requests share socket writes.
 //
@@ -25,6 +25,7 @@ import (
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/status"
 )
 
@@ -60,6 +61,8 @@ type Options struct {
 	// Metadata is sent with every call. Keys must be lowercase, and the map must not be
 	// modified after Dial.
 	Metadata map[string]string
+	// TLS secures the connection. Nil means plaintext.
+	TLS credentials.TransportCredentials
 }
 
 // Conn is a connection to a server. Its methods are safe for concurrent use.
@@ -105,7 +108,7 @@ type Conn struct {
 	blocked []*stream
 }
 
-// Dial connects to a server without TLS, at host:port or unix:///PATH, and waits for
+// Dial connects to a server at host:port or unix:///PATH, and waits for
 // its SETTINGS.
 func Dial(ctx context.Context, address string, o Options) (*Conn, error) {
 	network, target := "tcp", address
@@ -114,6 +117,9 @@ func Dial(ctx context.Context, address string, o Options) (*Conn, error) {
 	}
 	var d net.Dialer
 	socket, err := d.DialContext(ctx, network, target)
+	if err == nil && o.TLS != nil {
+		socket, _, err = o.TLS.ClientHandshake(ctx, target, socket) // closes the socket on failure
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -128,9 +128,13 @@ func (c *Conn) open(method string, request []byte, r receiver, stalled bool) (*s
 // header to one byte, unless it is too large for the 4 KiB table.
 func (c *Conn) encodeHeadersLocked(method string) []byte {
 	c.block.Reset()
+	scheme := "http"
+	if c.options.TLS != nil {
+		scheme = "https"
+	}
 	for _, field := range [...]hpack.HeaderField{
 		{Name: ":method", Value: "POST"},
-		{Name: ":scheme", Value: "http"},
+		{Name: ":scheme", Value: scheme},
 		{Name: ":path", Value: method},
 		{Name: ":authority", Value: "fanfare"},
 		{Name: "content-type", Value: "application/grpc"},

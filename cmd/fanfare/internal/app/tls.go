@@ -1,0 +1,142 @@
+package app
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"net"
+	"os"
+	"slices"
+	"sync"
+
+	"google.golang.org/grpc/credentials"
+)
+
+// TLSFiles names the PEM files of one side of a TLS connection. Empty names are skipped.
+type TLSFiles struct {
+	// Cert and Key hold this side's certificate chain and private key.
+	Cert, Key string
+	// CA holds the certificates that verify the peer.
+	CA string
+}
+
+// Certificates supplies TLS settings from files, and checks the files for changes at each
+// handshake. Open connections are unaffected. It is safe for concurrent use.
+type Certificates struct {
+	files  TLSFiles
+	logger *slog.Logger
+
+	mu        sync.Mutex // guards the fields below
+	loaded    tlsMaterial
+	lastError string // keeps a persistent failure from being logged at each handshake
+}
+
+type tlsMaterial struct {
+	versions     []fs.FileInfo
+	certificates []tls.Certificate
+	authorities  *x509.CertPool
+}
+
+// LoadCertificates reads the files. If a later reload fails, the error is logged and the
+// previous contents remain in use.
+func LoadCertificates(files TLSFiles, logger *slog.Logger) (*Certificates, error) {
+	loaded, err := files.load()
+	if err != nil {
+		return nil, err
+	}
+	return &Certificates{files: files, logger: logger, loaded: loaded}, nil
+}
+
+func (f TLSFiles) stat() (versions []fs.FileInfo) {
+	for _, path := range []string{f.Cert, f.Key, f.CA} {
+		if info, err := os.Stat(path); err == nil {
+			versions = append(versions, info)
+		}
+	}
+	return versions
+}
+
+func sameVersion(a, b fs.FileInfo) bool {
+	return os.SameFile(a, b) && a.ModTime().Equal(b.ModTime()) && a.Size() == b.Size()
+}
+
+func (f TLSFiles) load() (tlsMaterial, error) {
+	// Stat first, so that a write during the reads causes another reload.
+	m := tlsMaterial{versions: f.stat()}
+	if f.Cert != "" {
+		pair, err := tls.LoadX509KeyPair(f.Cert, f.Key)
+		if err != nil {
+			return m, fmt.Errorf("cannot load TLS certificate %s with key %s: %w", f.Cert, f.Key, err)
+		}
+		m.certificates = []tls.Certificate{pair}
+	}
+	if f.CA != "" {
+		text, err := os.ReadFile(f.CA)
+		if err != nil {
+			return m, fmt.Errorf("cannot load TLS CA file: %w", err)
+		}
+		if m.authorities = x509.NewCertPool(); !m.authorities.AppendCertsFromPEM(text) {
+			return m, fmt.Errorf("TLS CA file %s contains no PEM certificate", f.CA)
+		}
+	}
+	return m, nil
+}
+
+func (c *Certificates) current() tlsMaterial {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if slices.EqualFunc(c.loaded.versions, c.files.stat(), sameVersion) {
+		return c.loaded
+	}
+	switch loaded, err := c.files.load(); {
+	case err == nil:
+		c.loaded, c.lastError = loaded, ""
+		c.logger.Info("TLS files reloaded", "certificate", c.files.Cert, "ca", c.files.CA)
+	case err.Error() != c.lastError:
+		c.lastError = err.Error()
+		c.logger.Warn("TLS reload failed; using the previous certificates", "error", err)
+	}
+	return c.loaded
+}
+
+// ServerConfig returns settings that offer HTTP/2 and HTTP/1.1. With a CA file, they
+// require a client certificate.
+func (c *Certificates) ServerConfig() *tls.Config {
+	return &tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
+		m := c.current()
+		config := &tls.Config{MinVersion: tls.VersionTLS12, Certificates: m.certificates, NextProtos: []string{"h2", "http/1.1"}}
+		if m.authorities != nil {
+			config.ClientAuth, config.ClientCAs = tls.RequireAndVerifyClientCert, m.authorities
+			config.SessionTicketsDisabled = true // a session must not outlive the removal of its CA
+		}
+		return config, nil
+	}}
+}
+
+// ClientCredentials returns gRPC credentials that verify the server against the CA file,
+// or else the system's roots. An empty serverName means the host that is dialed.
+func (c *Certificates) ClientCredentials(serverName string) credentials.TransportCredentials {
+	return clientCredentials{credentials.NewTLS(nil), c, serverName}
+}
+
+// clientCredentials builds a tls.Config for each connection, because crypto/tls has no
+// callback for a client's root certificates.
+type clientCredentials struct {
+	credentials.TransportCredentials
+	source     *Certificates
+	serverName string
+}
+
+func (c clientCredentials) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	m := c.source.current()
+	config := &tls.Config{Certificates: m.certificates, RootCAs: m.authorities}
+	return credentials.NewTLS(config).ClientHandshake(ctx, cmp.Or(c.serverName, authority), raw)
+}
+
+func (c clientCredentials) Clone() credentials.TransportCredentials {
+	return c.source.ClientCredentials(c.serverName)
+}

@@ -1,0 +1,77 @@
+package cli
+
+import (
+	"crypto/tls"
+	"log/slog"
+	"slices"
+
+	"github.com/spf13/pflag"
+	"google.golang.org/grpc/credentials"
+
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
+)
+
+// serverTLS holds the flags that secure the ports of serve and edge.
+type serverTLS struct {
+	files app.TLSFiles
+	// config is set by load. It is nil if TLS is disabled.
+	config *tls.Config
+}
+
+func (o *serverTLS) addFlags(f *pflag.FlagSet) {
+	f.StringVar(&o.files.Cert, "tls-cert-file", "", "serve TLS with the PEM certificate chain at `PATH`; TLS files are reloaded on change")
+	f.StringVar(&o.files.Key, "tls-key-file", "", "`PATH` of the PEM private key for --tls-cert-file")
+	f.StringVar(&o.files.CA, "tls-client-ca-file", "", "require client certificates issued by a CA in the PEM file at `PATH`")
+}
+
+func (o *serverTLS) load(logger *slog.Logger) error {
+	switch {
+	case o.files == app.TLSFiles{}:
+		return nil
+	case o.files.Cert == "" || o.files.Key == "":
+		return usagef("serving TLS requires both --tls-cert-file and --tls-key-file")
+	}
+	certificates, err := app.LoadCertificates(o.files, logger)
+	if err != nil {
+		return usagef("%v", err)
+	}
+	o.config = certificates.ServerConfig()
+	return nil
+}
+
+// clientTLS holds the flags that secure connections to --server. Their names differ from
+// those of serverTLS, because an edge has both sets.
+type clientTLS struct {
+	enabled    bool
+	files      app.TLSFiles
+	serverName string
+}
+
+func (o *clientTLS) addFlags(f *pflag.FlagSet) {
+	f.BoolVar(&o.enabled, "tls", false, "connect to --server with TLS, unless it is a Unix socket")
+	f.StringVar(&o.files.CA, "tls-ca-file", "", "verify --server with the PEM CA file at `PATH` instead of the system's roots; implies --tls")
+	f.StringVar(&o.files.Cert, "tls-client-cert-file", "", "present the PEM certificate at `PATH` to --server; implies --tls")
+	f.StringVar(&o.files.Key, "tls-client-key-file", "", "`PATH` of the PEM private key for --tls-client-cert-file")
+	f.StringVar(&o.serverName, "tls-server-name", "", "expect `NAME` instead of the host in the certificate of --server; implies --tls")
+}
+
+// appliesTo reports whether connections to server use TLS.
+func (o *clientTLS) appliesTo(server string) bool {
+	network, _ := networkAddress(server)
+	return *o != clientTLS{} && network != "unix"
+}
+
+// credentials returns nil if none of the servers is reached over TLS.
+func (o *clientTLS) credentials(logger *slog.Logger, servers ...string) (credentials.TransportCredentials, error) {
+	if (o.files.Cert == "") != (o.files.Key == "") {
+		return nil, usagef("--tls-client-cert-file and --tls-client-key-file must be set together")
+	}
+	if !slices.ContainsFunc(servers, o.appliesTo) {
+		return nil, nil
+	}
+	certificates, err := app.LoadCertificates(o.files, logger)
+	if err != nil {
+		return nil, usagef("%v", err)
+	}
+	return certificates.ClientCredentials(o.serverName), nil
+}

@@ -1,0 +1,220 @@
+package auth
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// maxExpansions limits the permissions that array claims can produce from one entry of a
+// rule.
+const maxExpansions = 256
+
+// Rule grants permissions to valid tokens according to their claims. See [ParseRules].
+type Rule struct {
+	when  map[string]string
+	grant Permissions
+}
+
+// ParseRules parses a JSON array of rules. A rule has the fields of [Permissions] and an
+// optional "when" object, which lists values that claims must equal or, if they are
+// arrays, contain:
+//
+//	[{"when": {"role": "member"}, "subscribe": [{"channel": "inbox", "scope": "{sub}"}]}]
+//
+// Claims are named as in [Config.PermissionsClaim]. In a channel or scope, {CLAIM} stands
+// for the claim's value, or for each element of an array. The value is a literal even if
+// it ends in "*". It grants nothing if it is missing, is empty or contains the character
+// that follows the placeholder, so that with "{tenant}/*" the tenant "a/b" cannot reach
+// the streams of the tenant "a".
+func ParseRules(text []byte) ([]Rule, error) {
+	var elements []json.RawMessage
+	if err := json.Unmarshal(text, &elements); err != nil {
+		return nil, fmt.Errorf("expected a JSON array of rules: %w", err)
+	}
+	rules := make([]Rule, len(elements))
+	for i, element := range elements {
+		if err := rules[i].parse(element); err != nil {
+			return nil, fmt.Errorf("rule %d: %w", i+1, err)
+		}
+	}
+	return rules, nil
+}
+
+var (
+	// placeholderPattern captures a placeholder's claim and the separator after it, if any.
+	placeholderPattern = regexp.MustCompile(`\{([^{}]+)\}([^{}*]|$)`)
+	pointerUnescaper   = strings.NewReplacer("~1", "/", "~0", "~")
+)
+
+func (r *Rule) parse(text []byte) error {
+	when := json.RawMessage("{}")
+	fields := r.grant.fields()
+	fields["when"] = &when
+	if err := decodeObjectStrict(text, fields); err != nil {
+		return err
+	}
+	for _, p := range slices.Concat(r.grant.Subscribe, r.grant.Publish, r.grant.Work) {
+		if p.Channel == "" {
+			return errors.New(`"channel" is required`)
+		}
+		for _, template := range []string{p.Channel, p.Scope} {
+			if strings.ContainsAny(placeholderPattern.ReplaceAllString(template, ""), "{}") {
+				return fmt.Errorf(`invalid placeholder in %q: {CLAIM} must come last or be followed by a separator such as "/"`, template)
+			}
+		}
+	}
+	return r.parseConditions(when)
+}
+
+func (r *Rule) parseConditions(text []byte) error {
+	names, err := decodeObject(text, nil)
+	if err != nil {
+		return fmt.Errorf(`"when": %w`, err)
+	}
+	r.when = make(map[string]string)
+	for _, name := range names {
+		value, _ := objectField(text, name) // the object was validated above
+		if r.when[name] = scalarText(value); r.when[name] == "" {
+			return fmt.Errorf(`"when": %q must be a nonempty string, a number or a boolean`, name)
+		}
+	}
+	return nil
+}
+
+// apply adds the permissions that the rule grants for a token's payload.
+func (r *Rule) apply(payload []byte, to *Permissions) error {
+	for name, want := range r.when {
+		if !slices.Contains(claimValues(payload, name), want) {
+			return nil
+		}
+	}
+	to.Admin = to.Admin || r.grant.Admin
+	for dest, templates := range map[*[]Permission][]Permission{&to.Subscribe: r.grant.Subscribe, &to.Publish: r.grant.Publish, &to.Work: r.grant.Work} {
+		for _, template := range templates {
+			granted, err := expand(template, payload)
+			if err != nil {
+				return err
+			}
+			*dest = append(*dest, granted...)
+		}
+	}
+	return nil
+}
+
+// expand returns one permission for each combination of the values of template's claims.
+func expand(template Permission, payload []byte) ([]Permission, error) {
+	combinations := []map[string]string{{}}
+	for name, separators := range placeholders(template) {
+		values := slices.DeleteFunc(claimValues(payload, name), func(v string) bool { return v == "" || strings.ContainsAny(v, separators) })
+		if len(values) == 0 {
+			return nil, nil
+		}
+		combinations = combine(combinations, name, values)
+	}
+	if len(combinations) > maxExpansions {
+		return nil, fmt.Errorf("rule for channel %q expands to more than %d permissions", template.Channel, maxExpansions)
+	}
+	var granted []Permission
+	for _, values := range combinations {
+		granted = append(granted, Permission{
+			Channel: substitute(template.Channel, values), exactChannel: !strings.HasSuffix(template.Channel, "*"),
+			Scope: substitute(template.Scope, values), exactScope: !strings.HasSuffix(template.Scope, "*"),
+		})
+	}
+	return granted, nil
+}
+
+// placeholders maps each claim in template to the separators that follow it.
+func placeholders(template Permission) map[string]string {
+	separators := make(map[string]string)
+	for _, text := range []string{template.Channel, template.Scope} {
+		for _, match := range placeholderPattern.FindAllStringSubmatch(text, -1) {
+			separators[match[1]] += match[2]
+		}
+	}
+	return separators
+}
+
+// combine extends each combination with each value. It stops once the result exceeds
+// maxExpansions.
+func combine(combinations []map[string]string, name string, values []string) (result []map[string]string) {
+	for _, combination := range combinations {
+		for _, value := range values {
+			combination[name] = value
+			if result = append(result, maps.Clone(combination)); len(result) > maxExpansions {
+				return result
+			}
+		}
+	}
+	return result
+}
+
+func substitute(template string, values map[string]string) string {
+	return placeholderPattern.ReplaceAllStringFunc(template, func(match string) string {
+		name, separator, _ := strings.Cut(match[1:], "}")
+		return values[name] + separator
+	})
+}
+
+// findClaim returns the claim with a top-level name or at a JSON Pointer, or nil if it is
+// absent. It fails if a parent is neither an object nor null, or has duplicate fields.
+func findClaim(payload []byte, name string) (value json.RawMessage, err error) {
+	pointer, ok := strings.CutPrefix(name, "/")
+	if !ok {
+		return objectField(payload, name)
+	}
+	value = payload
+	for field := range strings.SplitSeq(pointer, "/") {
+		value, err = objectField(value, pointerUnescaper.Replace(field))
+		if err != nil || value == nil || string(value) == "null" {
+			return nil, err
+		}
+	}
+	return value, nil
+}
+
+func objectField(object []byte, name string) (value json.RawMessage, err error) {
+	_, err = decodeObject(object, map[string]any{name: &value})
+	return value, err
+}
+
+// claimValues returns the text of a claim, or of each element if it is an array. The
+// "scope" claim is a space-separated list (RFC 8693, section 4.2).
+func claimValues(payload []byte, name string) (values []string) {
+	claim, err := findClaim(payload, name)
+	if err != nil {
+		return nil
+	}
+	var elements []json.RawMessage
+	switch {
+	case json.Unmarshal(claim, &elements) == nil:
+		for _, element := range elements {
+			values = append(values, scalarText(element))
+		}
+		return values
+	case name == "scope" || name == "/scope":
+		return strings.Split(scalarText(claim), " ")
+	default:
+		return []string{scalarText(claim)}
+	}
+}
+
+// scalarText returns a string's value, or a number or boolean as written, which keeps
+// large IDs exact. It returns "" for anything else.
+func scalarText(text json.RawMessage) string {
+	var value any
+	_ = json.Unmarshal(text, &value) // an absent claim leaves value nil
+	switch value := value.(type) {
+	case string:
+		return value
+	case float64, bool:
+		return string(text)
+	default:
+		return ""
+	}
+}

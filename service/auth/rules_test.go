@@ -1,0 +1,122 @@
+package auth
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+// verifyFields verifies a token that has the given JSON fields and an expiry.
+func verifyFields(t *testing.T, config Config, fields string) (*Identity, error) {
+	config.Keys = secretSigner().keys(t, "")
+	payload := fmt.Sprintf(`{"exp": %d, %s}`, time.Now().Add(time.Hour).Unix(), fields)
+	return newVerifier(t, config).Verify(t.Context(), secretSigner().signText(t, nil, payload))
+}
+
+func TestPermissionsClaim(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		location, fields string
+		admin            bool
+		err              error
+	}{
+		{"https://example.com/fanfare", `"https://example.com/fanfare": {"admin": true}`, true, nil},
+		{"/app_metadata/fanfare", `"app_metadata": {"fanfare": {"admin": true}}, "fanfare": 1`, true, nil},
+		{"/a~1b/~01", `"a/b": {"~1": {"admin": true}}`, true, nil},
+		{"/a/b", `"fanfare": {"admin": true}`, false, nil},
+		{"/a/b", `"/a/b": {"admin": true}, "a": {"B": {"admin": true}}`, false, nil},
+		{"/a/b", `"a": null`, false, nil},
+		{"/a/b", `"a": {"b": {}, "b": {"admin": true}}`, false, ErrInvalid},
+		{"/a/b", `"a": {"b": ["admin"]}`, false, ErrInvalid},
+	} {
+		identity, err := verifyFields(t, Config{PermissionsClaim: c.location}, c.fields)
+		assert.ErrorIs(t, err, c.err, c.fields)
+		assert.Equal(t, c.admin, identity.AllowsAny(Admin), c.fields)
+	}
+}
+
+func TestRules_Substitution(t *testing.T) {
+	t.Parallel()
+	// allowed and denied list streams as CHANNEL=SCOPE.
+	for _, c := range []struct{ channel, scope, fields, allowed, denied string }{
+		{"inbox", "{sub}", `"sub": "auth0|7"`, "inbox=auth0|7", "inbox=auth0|77 inbox={sub} other=auth0|7"},
+		{"{sub}", "{sub}", `"sub": "*"`, "*=*", "a=* *=a"},
+		{"inbox", "{sub}", `"sub": "a*"`, "inbox=a*", "inbox=a inbox=ab"},
+		{"{a}", "{b}", `"a": "{b}", "b": "{a}"`, "{b}={a}", "{a}={a} {b}={b}"},
+		{"inbox", "{a}", `"b": "x"`, "", "inbox="},
+		{"inbox", "{a}", `"a": ["", null, {}, ["x"]]`, "", "inbox="},
+		{"inbox", "{a}", `"a": 9007199254740993`, "inbox=9007199254740993", "inbox=9007199254740992"},
+		{"{/app/tenant}/*", "*", `"app": {"tenant": "a"}`, "a/b=c", "ab/c=d"},
+		{"{tenant}/*", "*", `"tenant": "a/b"`, "", "a/b/c=d"},
+		{"{a}", "{a}:{b}", `"a": ["x", "y"], "b": [1, 2]`, "x=x:1 x=x:2 y=y:1 y=y:2", "x=y:1"},
+	} {
+		for name, action := range map[string]Action{"subscribe": Subscribe, "publish": Publish, "work": Work} {
+			rules := must(ParseRules(fmt.Appendf(nil, `[{%q: [{"channel": %q, "scope": %q}]}]`, name, c.channel, c.scope)))
+			identity := must(verifyFields(t, Config{Rules: rules}, c.fields))
+			for want, streams := range map[bool]string{true: c.allowed, false: c.denied} {
+				for stream := range strings.FieldsSeq(streams) {
+					channel, scope, _ := strings.Cut(stream, "=")
+					assert.Equal(t, want, identity.Allows(action, channel, scope), "%s: %+v", stream, c)
+				}
+			}
+			for a := Subscribe; a <= Admin; a++ {
+				assert.Equal(t, a == action && c.allowed != "", identity.AllowsAny(a), "%+v", c)
+				assert.False(t, identity.AllowsAll(a), "%+v", c)
+			}
+		}
+	}
+}
+
+func TestRules_Conditions(t *testing.T) {
+	t.Parallel()
+	rules := must(ParseRules([]byte(`[
+		{"when": {"/realm_access/roles": "ops"}, "admin": true},
+		{"when": {"scope": "manage"}, "admin": true},
+		{"when": {"role": "authenticated", "is_anonymous": false}, "admin": true},
+		{"admin": false}]`)))
+	for fields, want := range map[string]bool{
+		`"realm_access": {"roles": ["user", "ops"]}`:     true,
+		`"realm_access": {"roles": ["dev ops"]}`:         false,
+		`"realm_access": "ops"`:                          false,
+		`"scope": "openid manage"`:                       true,
+		`"scope": "manager"`:                             false,
+		`"role": "authenticated", "is_anonymous": false`: true,
+		`"role": "authenticated", "is_anonymous": true`:  false,
+		`"role": "authenticated"`:                        false,
+		`"fanfare": {"admin": true}`:                     true,
+	} {
+		assert.Equal(t, want, must(verifyFields(t, Config{Rules: rules}, fields)).AllowsAny(Admin), fields)
+	}
+}
+
+func TestRules_ExpansionLimit(t *testing.T) {
+	t.Parallel()
+	config := Config{Rules: must(ParseRules([]byte(`[{"work": [{"channel": "{a}", "scope": "{b}"}]}]`)))}
+	for n, want := range map[int]error{maxExpansions / 2: nil, maxExpansions/2 + 1: ErrInvalid} {
+		_, err := verifyFields(t, config, `"a": [1, 2], "b": [`+strings.Repeat("1,", n-1)+`1]`)
+		require.ErrorIs(t, err, want)
+	}
+}
+
+func TestParseRules_Invalid(t *testing.T) {
+	t.Parallel()
+	for text, want := range map[string]string{
+		`{}`:                                  "JSON array",
+		`[{}, {"wehn": {}}]`:                  `rule 2: unknown field "wehn"`,
+		`[{"when": null}]`:                    "JSON object",
+		`[{"when": {"a": 1, "a": 2}}]`:        "duplicate",
+		`[{"when": {"a": ["x"]}}]`:            `"a" must be`,
+		`[{"work": [{"scope": "x"}]}]`:        `"channel" is required`,
+		`[{"work": [{"channel": "{sub"}]}]`:   "placeholder",
+		`[{"work": [{"channel": "{}"}]}]`:     "placeholder",
+		`[{"work": [{"channel": "{a}{b}"}]}]`: "placeholder",
+		`[{"work": [{"channel": "{sub}*"}]}]`: "placeholder",
+	} {
+		_, err := ParseRules([]byte(text))
+		assert.ErrorContains(t, err, want, text)
+	}
+}

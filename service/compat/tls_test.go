@@ -1,0 +1,62 @@
+//go:build compat
+
+package compat
+
+import (
+	"cmp"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+	"github.com/fanfare-io/fanfare/service/servicetest/tlstest"
+)
+
+func TestTLS_Tools(t *testing.T) {
+	t.Parallel()
+	f := tlstest.New(t)
+	secret := filepath.Join(t.TempDir(), "secret")
+	require.NoError(t, os.WriteFile(secret, []byte("0123456789abcdefghijklmnopqrstuvwxyz"), 0o600))
+	_, address := servicetest.Serve(t, append(f.ServerFlags(), "--store", "sqlite::memory:", "--jwt-secret-file", secret, "--max-subscriptions", "1")...)
+	probe := cmp.Or(os.Getenv("FANFARE_TEST_HEALTH_PROBE"), "grpc-health-probe")
+	requireSuccess(t, exec.Command(probe, "-addr", address, "-connect-timeout", "1m", "-rpc-timeout", "1m",
+		"-tls", "-tls-ca-cert", f.CA, "-tls-client-cert", f.Cert, "-tls-client-key", f.Key))
+
+	token := requireSuccess(t, servicetest.Command(t, "token", "--jwt-secret-file", secret, "--subscribe", "c"))
+	for _, want := range []string{`"subscribed"`, "ResourceExhausted"} {
+		grpcurl := servicetest.Launch(t, exec.Command(cmp.Or(os.Getenv("FANFARE_TEST_GRPCURL"), "grpcurl"),
+			"-cacert", f.CA, "-cert", f.Cert, "-key", f.Key, "-H", "authorization: Bearer "+token,
+			"-d", `{"channel": "c"}`, address, "fanfare.v1.FanfareService/Subscribe"))
+		_, err := grpcurl.AwaitOutput(t.Context(), want)
+		require.NoError(t, err)
+	}
+}
+
+func TestTLS_GuideExamples(t *testing.T) {
+	t.Parallel()
+	f, root := tlstest.New(t), testenv.Root(t)
+	_, address := servicetest.Serve(t, append(f.ServerFlags(), "--store", "sqlite::memory:")...)
+	guide, err := os.ReadFile(filepath.Join(root, "docs/guides/tls.md"))
+	require.NoError(t, err)
+	rewrite := strings.NewReplacer("7420", strings.TrimPrefix(address, "127.0.0.1:"), "ca.crt", f.CA, "client.crt", f.Cert, "client.key", f.Key)
+	for language, script := range map[string]string{"python": "./python.sh -", "typescript": "./setup.sh </dev/null && node --input-type=module"} {
+		example := regexp.MustCompile("(?s)```" + language + "\n(.*?)```").FindStringSubmatch(string(guide))
+		require.NotNil(t, example, language)
+		cmd := exec.Command("sh", "-c", script)
+		cmd.Dir, cmd.Stdin = filepath.Join(root, "clientlib", language), strings.NewReader(rewrite.Replace(example[1]))
+		requireSuccess(t, cmd)
+	}
+}
+
+func requireSuccess(t *testing.T, cmd *exec.Cmd) string {
+	t.Helper()
+	out, err := cmd.CombinedOutput()
+	require.NoError(t, err, "%s: %s", cmd, out)
+	return strings.TrimSpace(string(out))
+}

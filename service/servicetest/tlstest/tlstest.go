@@ -1,0 +1,78 @@
+// Package tlstest creates certificates for tests.
+package tlstest
+
+import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/pem"
+	"net"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+// Files holds the paths of three PEM files: a CA, a certificate that it issued and that
+// certificate's key. The certificate is valid for clients, and for servers at localhost
+// and 127.0.0.1.
+type Files struct{ CA, Cert, Key string }
+
+// New creates files with a new CA in a temporary directory.
+func New(t testing.TB) Files {
+	dir := t.TempDir()
+	f := Files{filepath.Join(dir, "ca.crt"), filepath.Join(dir, "tls.crt"), filepath.Join(dir, "tls.key")}
+	f.Rotate(t)
+	return f
+}
+
+// Rotate replaces the CA, the certificate and the key.
+func (f Files) Rotate(t testing.TB) {
+	ca := &x509.Certificate{IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign}
+	leaf := &x509.Certificate{DNSNames: []string{"localhost"}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}
+	caKey, key := newKey(t), newKey(t)
+	issue := func(path string, template *x509.Certificate, key *ecdsa.PrivateKey) {
+		template.Subject = pkix.Name{CommonName: filepath.Base(path)}
+		template.NotBefore, template.NotAfter = time.Now().Add(-time.Hour), time.Now().Add(24*time.Hour)
+		der, err := x509.CreateCertificate(rand.Reader, template, ca, key.Public(), caKey)
+		require.NoError(t, err)
+		writePEM(t, path, "CERTIFICATE", der)
+	}
+	issue(f.CA, ca, caKey)
+	issue(f.Cert, leaf, key)
+	der, err := x509.MarshalPKCS8PrivateKey(key)
+	require.NoError(t, err)
+	writePEM(t, f.Key, "PRIVATE KEY", der)
+}
+
+// ServerFlags returns the flags that make a server or an edge require mutual TLS.
+func (f Files) ServerFlags() []string {
+	return []string{"--tls-cert-file", f.Cert, "--tls-key-file", f.Key, "--tls-client-ca-file", f.CA}
+}
+
+// ClientConfig returns settings for mutual TLS with the current contents of the files.
+func (f Files) ClientConfig(t testing.TB) *tls.Config {
+	pair, err := tls.LoadX509KeyPair(f.Cert, f.Key)
+	require.NoError(t, err)
+	ca, err := os.ReadFile(f.CA)
+	require.NoError(t, err)
+	roots := x509.NewCertPool()
+	require.True(t, roots.AppendCertsFromPEM(ca))
+	return &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: roots}
+}
+
+func newKey(t testing.TB) *ecdsa.PrivateKey {
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	require.NoError(t, err)
+	return key
+}
+
+func writePEM(t testing.TB, path, kind string, der []byte) {
+	require.NoError(t, os.WriteFile(path+".new", pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600))
+	require.NoError(t, os.Rename(path+".new", path))
+}
