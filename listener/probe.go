@@ -24,6 +24,28 @@ func (e *ProbeError) Error() string {
 	return "LISTEN does not work: a test notification was committed but not received. " + e.Cause + ". " + e.Remedy
 }
 
+// Verify connects once and runs the startup test of [Listener.Run]: a notification sent
+// by config.Probe, which must be set, has to arrive. It returns a *ProbeError if the
+// notification was committed but not received. Unlike Run, it does not retry.
+func Verify(ctx context.Context, config Config) error {
+	l, err := New(config)
+	if err != nil {
+		return err
+	}
+	s, err := l.connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer s.close()
+	if err := s.initialListen(ctx); err != nil {
+		return err
+	}
+	if err := s.runInitialProbe(ctx); err != nil {
+		return err
+	}
+	return l.State().ProbeErr
+}
+
 const (
 	probePrefix = "fanfare_probe_"
 	// probeCommitTimeout bounds the commit of a probe.

@@ -1,6 +1,7 @@
 package pgbacklog
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -43,32 +44,57 @@ type serverInfo struct {
 
 // checkServer rejects unsupported servers and warns about releases with known bugs.
 func checkServer(ctx context.Context, q querier, logger *slog.Logger) error {
-	var s serverInfo
-	err := q.QueryRow(ctx, `select current_setting('server_version_num')::int, current_setting('server_version'),
-		current_setting('server_encoding'), pg_is_in_recovery(), current_setting('transaction_read_only')::boolean`).
-		Scan(&s.version, &s.release, &s.encoding, &s.recovery, &s.readOnly)
+	s, err := readServerInfo(ctx, q)
 	if err != nil {
 		return wrapConnectError(err)
 	}
 	return s.validate(logger)
 }
 
+func readServerInfo(ctx context.Context, q querier) (serverInfo, error) {
+	var s serverInfo
+	err := q.QueryRow(ctx, `select current_setting('server_version_num')::int, current_setting('server_version'),
+		current_setting('server_encoding'), pg_is_in_recovery(), current_setting('transaction_read_only')::boolean`).
+		Scan(&s.version, &s.release, &s.encoding, &s.recovery, &s.readOnly)
+	return s, err
+}
+
 func (s serverInfo) validate(logger *slog.Logger) error {
+	if err := cmp.Or(s.checkSupported(), s.checkWritable()); err != nil {
+		return err
+	}
+	if fixed := s.listenBugFixedIn(); fixed != "" {
+		logger.Warn("this PostgreSQL release has a bug that can make LISTEN fail; update the server", "release", s.release, "fixed_in", fixed)
+	}
+	return nil
+}
+
+func (s serverInfo) checkSupported() error {
 	switch {
 	case s.version < minServerVersion:
 		return fmt.Errorf("unsupported PostgreSQL version %s; Fanfare needs 15 or newer", s.release)
 	case s.encoding != "UTF8":
 		return fmt.Errorf("unsupported database encoding %s; create the database with ENCODING 'UTF8'", s.encoding)
+	}
+	return nil
+}
+
+func (s serverInfo) checkWritable() error {
+	switch {
 	case s.recovery:
 		return errStandby
 	case s.readOnly:
 		return errReadOnly
 	}
-	if fixed := fixedServerVersions[s.version/10000]; s.version < fixed {
-		logger.Warn("this PostgreSQL release has a bug that can make LISTEN fail; update the server",
-			"release", s.release, "fixed_in", fmt.Sprintf("%d.%d", fixed/10000, fixed%10000))
-	}
 	return nil
+}
+
+// listenBugFixedIn returns the release to update to, or "" if the server has the fix.
+func (s serverInfo) listenBugFixedIn() string {
+	if fixed := fixedServerVersions[s.version/10000]; s.version < fixed {
+		return fmt.Sprintf("%d.%d", fixed/10000, fixed%10000)
+	}
+	return ""
 }
 
 // migrationNeededError reports a problem that Migrate can fix.
@@ -218,14 +244,16 @@ func queryNames(ctx context.Context, q querier, sql, schema string) ([]string, e
 	return names, nil
 }
 
+var errPermissionDenied = errors.New("permission denied")
+
 func privilegeError(ctx context.Context, q querier, schema string, missing []string) error {
 	role := "the role"
 	// On error the placeholder is good enough.
 	_ = q.QueryRow(ctx, `select current_user`).Scan(&role)
 	s, r := pgx.Identifier{schema}.Sanitize(), pgx.Identifier{role}.Sanitize()
-	return fmt.Errorf("permission denied: role %q lacks %s in schema %q; as the schema's owner run: "+
+	return fmt.Errorf("%w: role %q lacks %s in schema %q; as the schema's owner run: "+
 		"GRANT USAGE ON SCHEMA %s TO %s; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA %s TO %s; GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA %s TO %s",
-		role, strings.Join(missing, ", "), schema, s, r, s, r, s, r)
+		errPermissionDenied, role, strings.Join(missing, ", "), schema, s, r, s, r, s, r)
 }
 
 // wrapConnectError adds a remedy to a connection error. Wrapping is safe, because neither

@@ -179,6 +179,9 @@ func notifyChannelOf(schema string) string { return notifyChannelPrefix + schema
 // modes it requests binary results, which DateStyle and bytea_output do not affect.
 const poolerExecMode = pgx.QueryExecModeCacheDescribe
 
+// setsExecMode reports whether the URL chooses how pgx executes queries.
+func (c Config) setsExecMode() bool { return strings.Contains(c.URL, "default_query_exec_mode") }
+
 // poolConfig configures one pool. purpose becomes part of application_name.
 func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 	p, err := pgxpool.ParseConfig(c.URL)

@@ -66,17 +66,22 @@ select current_setting('max_connections')::int,
 // checkConnectionLimits warns at startup about a connection shortage that would
 // otherwise appear only under load.
 func checkConnectionLimits(ctx context.Context, q querier, cfg Config, logger *slog.Logger) error {
-	var l connectionLimits
-	if err := q.QueryRow(ctx, connectionLimitsSQL).Scan(&l.max, &l.reserved, &l.role, &l.database, &l.superuser); err != nil {
+	limit, err := readConnectionLimit(ctx, q)
+	if err != nil {
 		return wrapConnectError(err)
 	}
-	limit := l.lowest()
 	perReplica := cfg.maxConnections()
 	if needed := cfg.Replicas * perReplica; needed > limit.allowed {
 		logger.Warn("replicas may need more connections than the server allows; raise "+limit.setting+", or run fewer replicas",
 			"replicas", cfg.Replicas, "connections_per_replica", perReplica, "needed", needed, "allowed", limit.allowed, "limit", limit.setting)
 	}
 	return nil
+}
+
+func readConnectionLimit(ctx context.Context, q querier) (connectionLimit, error) {
+	var l connectionLimits
+	err := q.QueryRow(ctx, connectionLimitsSQL).Scan(&l.max, &l.reserved, &l.role, &l.database, &l.superuser)
+	return l.lowest(), err
 }
 
 func (l connectionLimits) lowest() connectionLimit {
@@ -147,12 +152,15 @@ func Admit(ctx context.Context, cfg Config, open func(context.Context) error) er
 	if err := tx.QueryRow(ctx, freeConnectionsSQL).Scan(&allowed, &free); err != nil {
 		return classifyStartupError(fmt.Errorf("count connections: %w", err))
 	}
-	if reserved := max(5, allowed/10); free < reserved+admissionConns {
+	if reserved := connectionHeadroom(allowed); free < reserved+admissionConns {
 		return fmt.Errorf("%w: too few free PostgreSQL connections: %d of %d left, %d reserved for other clients; raise max_connections",
 			backlog.ErrUnavailable, free, allowed, reserved)
 	}
 	return open(ctx)
 }
+
+// connectionHeadroom returns how many connections should stay free for other clients.
+func connectionHeadroom(allowed int) int { return max(5, allowed/10) }
 
 // awaitAdmission polls for the admission lock. After admissionTimeout it proceeds
 // without it.

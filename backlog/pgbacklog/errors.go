@@ -76,6 +76,7 @@ const (
 	codeInsufficientPrivilege = "42501"
 	codeDuplicateStatement    = "42P05"
 	codeDiskFull              = "53100"
+	codeTooManyConnections    = "53300"
 	codeProgramLimit          = "54000"
 	codeLockNotAvailable      = "55P03"
 	codeQueryCanceled         = "57014"

@@ -349,11 +349,14 @@ func TestPublish_NotificationQueueFull(t *testing.T) {
 }
 
 // fillNotificationQueue fills the queue behind a listener that is idle in a transaction.
-// resume terminates that listener.
+// It checks that Diagnose reports the rising usage. resume terminates the listener.
 func fillNotificationQueue(t *testing.T, url string) (resume func()) {
 	blocker, flood := pgtest.Dial(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, blocker, `listen flood`)
 	pgtest.Exec(t, blocker, `begin; select 1`)
+	doctor := DiagnoseConfig{Store: Config{URL: url}}
+	pgtest.Exec(t, flood, `select pg_notify('flood', g || repeat('x', 7900)) from generate_series(1, 20) g`)
+	requireFinding(t, doctor, "notification-queue", VerdictWarn, "% full")
 	var pg *pgconn.PgError
 	// Fill with large payloads first, then top up the last page.
 	for _, bytes := range []int{7900, 1} {
@@ -364,6 +367,7 @@ func fillNotificationQueue(t *testing.T, url string) (resume func()) {
 		require.ErrorAs(t, err, &pg)
 		require.Equal(t, codeProgramLimit, pg.Code)
 	}
+	requireFinding(t, doctor, "notification-queue", VerdictFail, "100.0% full")
 	return func() {
 		pgtest.Exec(t, flood, `select pg_terminate_backend($1)`, blocker.PgConn().PID())
 		// Querying the usage triggers cleanup, as the listener's ping does.

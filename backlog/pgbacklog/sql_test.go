@@ -2,6 +2,9 @@ package pgbacklog
 
 import (
 	"fmt"
+	"os"
+	"regexp"
+	"strings"
 	"testing"
 
 	"github.com/jackc/pgx/v5"
@@ -312,4 +315,39 @@ func TestSQL_BulkTransactionHoldsFewLocks(t *testing.T) {
 			require.Equal(t, tt.streams+3, s.countRows(t, "streams"))
 		})
 	}
+}
+
+// This test runs the recipe from the SQL reference.
+func TestSQL_RestrictRoleToChannels(t *testing.T) {
+	t.Parallel()
+	url := newSchema(t)
+	doc, err := os.ReadFile("../../docs/reference/sql.md")
+	require.NoError(t, err)
+	recipe := regexp.MustCompile("(?s)### Restrict a role to certain channels.*?```sql(.*?)```").FindStringSubmatch(string(doc))
+	require.NotNil(t, recipe)
+	role := query[string](t, url, "select current_database() || '_billing'")
+	execute(t, url, fmt.Sprintf("create role %[1]s login password 'x'; create schema own authorization %[1]s", role))
+	t.Cleanup(func() { execute(t, url, "drop owned by "+role+"; drop role "+role) })
+	execute(t, url, strings.ReplaceAll(recipe[1], "to billing;", "to "+role+";"))
+
+	app := pgtest.Dial(t, withUser(t, url, role, "x"))
+	pgtest.Exec(t, app, `select billing_api.publish('invoices', '1', 'x'), billing_api.publish('billing/eu', '', 'x'), billing_api.enqueue('emails', 'x')`)
+	for _, sql := range []string{
+		`select billing_api.publish('orders', '', 'x')`,
+		`select billing_api.publish('invoices2', '', 'x')`,
+		`select billing_api.publish('billing', '', 'x')`,
+		`select billing_api.publish(null, '', 'x')`,
+		`create function own.starts_with(text, text) returns boolean return true;
+		 set search_path = own, pg_catalog; select billing_api.publish('orders', '', 'x')`,
+		`create collation own.nocase (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
+		 select billing_api.publish('INVOICES' collate own.nocase, '', 'x')`,
+		`select fanfare.publish('orders', '', 'x')`,
+		`select fanfare.enqueue('orders', 'emails', 'x')`,
+		`select from fanfare.channel_frames`,
+	} {
+		_, err := app.Exec(t.Context(), sql)
+		requireCode(t, err, codeInsufficientPrivilege)
+	}
+	require.Equal(t, []string{"billing/eu", "invoices"}, query[[]string](t, url, `select array_agg(channel order by channel) from fanfare.streams`))
+	require.Equal(t, []string{"invoices"}, query[[]string](t, url, `select array_agg(channel) from fanfare.tasks`))
 }

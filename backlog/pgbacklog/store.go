@@ -109,14 +109,10 @@ func (s *Store) openPools(ctx context.Context) error {
 // adaptToPooler turns off named prepared statements if the URL points to a
 // pooler and does not choose a mode. Whether a pooler supports them cannot be queried.
 func (s *Store) adaptToPooler(ctx context.Context) error {
-	if strings.Contains(s.cfg.URL, "default_query_exec_mode") {
+	if s.cfg.setsExecMode() {
 		return nil
 	}
-	var behindPooler bool
-	err := s.publishPool.AcquireFunc(ctx, func(conn *pgxpool.Conn) error {
-		// A pooler makes up the process ID that it reports in the handshake.
-		return conn.QueryRow(ctx, "select pg_backend_pid() <> $1::bigint", poolerExecMode, conn.Conn().PgConn().PID()).Scan(&behindPooler)
-	})
+	behindPooler, err := detectPooler(ctx, s.publishPool)
 	if err != nil {
 		return wrapConnectError(err)
 	}
@@ -127,6 +123,15 @@ func (s *Store) adaptToPooler(ctx context.Context) error {
 	s.behindPooler.Store(true)
 	s.publishPool.Reset()
 	return nil
+}
+
+func detectPooler(ctx context.Context, pool *pgxpool.Pool) (bool, error) {
+	var behindPooler bool
+	err := pool.AcquireFunc(ctx, func(conn *pgxpool.Conn) error {
+		// A pooler makes up the process ID that it reports in the handshake.
+		return conn.QueryRow(ctx, "select pg_backend_pid() <> $1::bigint", poolerExecMode, conn.Conn().PgConn().PID()).Scan(&behindPooler)
+	})
+	return behindPooler, err
 }
 
 // prepare validates the server and schema and applies Config.Backlog.

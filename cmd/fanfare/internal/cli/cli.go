@@ -159,7 +159,7 @@ func (p *program) addCommands(root *cobra.Command) {
 		{streamGroup, "Publish and subscribe:", []*cobra.Command{p.publishCommand(), p.subscribeCommand(), p.streamsCommand(), p.closeCommand()}},
 		{taskGroup, "Run tasks:", []*cobra.Command{p.workCommand()}},
 		{settingGroup, "Manage retention:", []*cobra.Command{p.policyCommand()}},
-		{serverGroup, "Run a server:", []*cobra.Command{p.serveCommand(), p.edgeCommand(), p.healthCommand(), p.migrateCommand(), p.rotateOriginCommand(), p.benchCommand()}},
+		{serverGroup, "Run a server:", []*cobra.Command{p.serveCommand(), p.edgeCommand(), p.healthCommand(), p.doctorCommand(), p.migrateCommand(), p.rotateOriginCommand(), p.benchCommand()}},
 		{otherGroup, "Other commands:", []*cobra.Command{p.tokenCommand(), p.versionCommand()}},
 	} {
 		root.AddGroup(&cobra.Group{ID: group.id, Title: group.title})

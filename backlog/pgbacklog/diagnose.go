@@ -1,0 +1,444 @@
+package pgbacklog
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// Verdict is the outcome of a check.
+type Verdict string
+
+// The verdicts of [Diagnose].
+const (
+	VerdictOK   Verdict = "ok"
+	VerdictWarn Verdict = "warn" // Fanfare can run, but the problem needs attention
+	VerdictFail Verdict = "fail" // Fanfare cannot run, or the check could not finish
+	VerdictSkip Verdict = "skip" // the check does not apply, or depends on a failed one
+)
+
+// Finding is the result of one check.
+type Finding struct {
+	// Check is a stable name, such as "schema".
+	Check    string  `json:"check"`
+	Verdict  Verdict `json:"verdict"`
+	Evidence string  `json:"evidence"`
+	// Remedy is set for warnings and failures.
+	Remedy string `json:"remedy"`
+}
+
+// Defaults of DiagnoseConfig.
+const (
+	DefaultCheckTimeout   = 15 * time.Second
+	DefaultMaxSnapshotAge = 5 * time.Minute
+)
+
+// NotifyFunc commits a NOTIFY.
+type NotifyFunc = func(ctx context.Context, notifyChannel, payload string) error
+
+// DiagnoseConfig configures [Diagnose].
+type DiagnoseConfig struct {
+	// Store is the configuration that the replicas use.
+	Store Config
+	// Workers is how many processes with an in-process server the connection budget must
+	// allow for. As with Store.Replicas, the number connected now applies if it is higher.
+	Workers int
+	// Timeout bounds each check; default 15 s.
+	Timeout time.Duration
+	// MaxSnapshotAge is the age at which an open transaction is reported; default 5 minutes.
+	MaxSnapshotAge time.Duration
+	// CheckListen tests that a notification sent with notify reaches a listener, whose
+	// instance name should be DiagnoseInstance. originSQL is as in [Store.OriginSQL], or
+	// empty if the schema is unusable. Nil skips the check, for replicas that poll.
+	CheckListen func(ctx context.Context, originSQL string, notify NotifyFunc) Finding
+}
+
+// DiagnoseInstance is the instance name of listeners that Diagnose does not count.
+const DiagnoseInstance = "fanfare-doctor"
+
+// Diagnose runs the startup checks of [Open], looks for operational problems, and returns
+// one finding per check. It changes no data and needs only a replica's privileges. It
+// returns an error only if cfg is invalid or ctx ends.
+func Diagnose(ctx context.Context, cfg DiagnoseConfig) ([]Finding, error) {
+	cfg.Store = cfg.Store.withDefaults()
+	setDefault(&cfg.Timeout, DefaultCheckTimeout)
+	setDefault(&cfg.MaxSnapshotAge, DefaultMaxSnapshotAge)
+	if err := cfg.Store.validate(); err != nil {
+		return nil, err
+	}
+	config, err := cfg.Store.poolConfig("doctor", 1)
+	if err != nil {
+		return nil, err
+	}
+	d := &diagnosis{cfg: cfg}
+	d.forcesPrepared = cfg.Store.setsExecMode() && config.ConnConfig.DefaultQueryExecMode != poolerExecMode
+	lifetime, abort := context.WithCancel(ctx)
+	defer abort()
+	config.ConnConfig.DefaultQueryExecMode = poolerExecMode
+	config.ConnConfig.DialFunc = dialUntil(lifetime, config.ConnConfig.DialFunc)
+	if d.pool, err = pgxpool.NewWithConfig(ctx, config); err != nil {
+		return nil, fmt.Errorf("open connection pool: %w", err)
+	}
+	findings := d.run(ctx)
+	defer time.AfterFunc(closeTimeout, abort).Stop()
+	d.pool.Close()
+	return findings, ctx.Err()
+}
+
+// diagnosis holds the state of one Diagnose call. Its checks return an error if they
+// cannot reach a verdict.
+type diagnosis struct {
+	cfg            DiagnoseConfig
+	pool           *pgxpool.Pool // replaces the connection after a check times out
+	forcesPrepared bool
+
+	// Earlier checks set these fields for later ones.
+	server            serverInfo
+	schemaErr         error
+	replicas, workers int
+}
+
+func (d *diagnosis) run(ctx context.Context) []Finding {
+	var findings []Finding
+	blockedBy := map[string]string{} // maps a check to the failed check that is responsible
+	for _, check := range []struct {
+		name, requires string
+		run            func(context.Context) (Finding, error)
+	}{
+		{"connectivity", "", d.connectivity},
+		{"version", "connectivity", d.version},
+		{"primary", "connectivity", d.primary},
+		{"schema", "connectivity", d.schema},
+		{"privileges", "schema", d.privileges},
+		{"pooler", "connectivity", d.pooler},
+		{"notify", "primary", d.notify},
+		{"listeners", "primary", d.listeners},
+		{"connections", "primary", d.connections},
+		{"notification-queue", "primary", d.notificationQueue},
+		{"snapshots", "primary", d.snapshots},
+		{"bloat", "primary", d.bloat},
+		{"payload-visibility", "privileges", d.payloadVisibility},
+	} {
+		var f Finding
+		if cause := blockedBy[check.requires]; cause != "" {
+			f, blockedBy[check.name] = skipped("the "+cause+" check failed"), cause
+		} else if f = d.runCheck(ctx, check.run); f.Verdict == VerdictFail {
+			blockedBy[check.name] = check.name
+		}
+		f.Check = check.name
+		findings = append(findings, f)
+	}
+	return findings
+}
+
+func (d *diagnosis) runCheck(ctx context.Context, check func(context.Context) (Finding, error)) Finding {
+	ctx, cancel := context.WithTimeout(ctx, d.cfg.Timeout)
+	defer cancel()
+	f, err := check(ctx)
+	if err != nil {
+		return observed("the check could not finish: %v", err).fail("look for errors and lock waits in the PostgreSQL log, or raise --timeout")
+	}
+	return f
+}
+
+// observed returns a passing finding with the given evidence.
+func observed(format string, args ...any) Finding {
+	return Finding{Verdict: VerdictOK, Evidence: fmt.Sprintf(format, args...)}
+}
+
+func skipped(reason string) Finding { return Finding{Verdict: VerdictSkip, Evidence: reason} }
+
+func (f Finding) warn(remedy string) Finding {
+	f.Verdict, f.Remedy = VerdictWarn, remedy
+	return f
+}
+
+func (f Finding) fail(remedy string) Finding {
+	f.Verdict, f.Remedy = VerdictFail, remedy
+	return f
+}
+
+// startupFailure converts the error of a startup check, which reads "problem; remedy".
+func startupFailure(err error) (Finding, error) {
+	problem, remedy, ok := strings.Cut(err.Error(), "; ")
+	if !ok || errors.Is(err, backlog.ErrUnavailable) {
+		return Finding{}, err
+	}
+	return observed("%s", problem).fail(remedy), nil
+}
+
+// list runs a query that returns one text column, and joins the first ten rows.
+func (d *diagnosis) list(ctx context.Context, sql string, args ...any) (string, error) {
+	// CollectRows also returns any error from Query.
+	rows, _ := d.pool.Query(ctx, sql, args...)
+	items, err := pgx.CollectRows(rows, pgx.RowTo[string])
+	const maxItems = 10
+	if len(items) > maxItems {
+		items = append(items[:maxItems], fmt.Sprintf("and %d more", len(items)-maxItems))
+	}
+	return strings.Join(items, ", "), err
+}
+
+func (d *diagnosis) connectivity(ctx context.Context) (Finding, error) {
+	config := d.pool.Config()
+	err := d.pool.Ping(ctx)
+	if errors.Is(err, errStandby) || errors.Is(err, errReadOnly) || errors.Is(err, pgconn.ErrReadOnlyConnection) || errors.Is(err, pgconn.ErrStandbyConnection) {
+		// No host is writable. Accept any host, so that the primary check can give the reason.
+		config.ConnConfig.ValidateConnect = nil
+		pool, err := pgxpool.NewWithConfig(ctx, config)
+		if err != nil {
+			return Finding{}, err
+		}
+		d.pool.Close()
+		d.pool = pool
+	} else if err != nil {
+		return observed("%v", err).fail(connectRemedy(err)), nil
+	}
+	d.server, err = readServerInfo(ctx, d.pool)
+	return observed("connected as role %q", config.ConnConfig.User), err
+}
+
+func connectRemedy(err error) string {
+	if hasCode(err, codeTooManyConnections) {
+		return "close other sessions, or raise max_connections or the CONNECTION LIMIT of the role or database"
+	}
+	_, remedy, _ := strings.Cut(wrapConnectError(err).Error(), "; ")
+	return strings.TrimSuffix(remedy, ": "+err.Error())
+}
+
+func (d *diagnosis) version(context.Context) (Finding, error) {
+	if err := d.server.checkSupported(); err != nil {
+		return startupFailure(err)
+	}
+	if fixed := d.server.listenBugFixedIn(); fixed != "" {
+		return observed("PostgreSQL %s has a bug that can make LISTEN fail", d.server.release).warn("update the server to " + fixed + " or newer"), nil
+	}
+	return observed("PostgreSQL %s, encoding %s", d.server.release, d.server.encoding), nil
+}
+
+func (d *diagnosis) primary(ctx context.Context) (Finding, error) {
+	if err := d.server.checkWritable(); err != nil {
+		return startupFailure(err)
+	}
+	var standbys int
+	var names string
+	err := d.pool.QueryRow(ctx, `select count(*), current_setting('synchronous_standby_names') from pg_stat_replication`).Scan(&standbys, &names)
+	if names != "" && standbys == 0 {
+		return observed("synchronous_standby_names is %q, but no standby is connected, so publishes will block", names).
+			warn("start the standby, or clear synchronous_standby_names"), err
+	}
+	return observed("the server is a writable primary; replication connections: %d", standbys), err
+}
+
+func (d *diagnosis) schema(ctx context.Context) (Finding, error) {
+	schema := d.cfg.Store.Schema
+	switch d.schemaErr = checkSchema(ctx, d.pool, schema); {
+	case errors.Is(d.schemaErr, errPermissionDenied):
+		return skipped("the privileges check failed"), nil
+	case d.schemaErr != nil:
+		return startupFailure(d.schemaErr)
+	}
+	version, _, err := readVersion(ctx, d.pool, schema)
+	return observed("schema %q has version %d, this binary needs version %d", schema, version, schemaVersion), err
+}
+
+func (d *diagnosis) privileges(context.Context) (Finding, error) {
+	if d.schemaErr != nil {
+		return startupFailure(d.schemaErr)
+	}
+	return observed("the role can use the tables and functions for streams and tasks"), nil
+}
+
+func (d *diagnosis) pooler(ctx context.Context) (Finding, error) {
+	switch pooled, err := detectPooler(ctx, d.pool); {
+	case err != nil:
+		return Finding{}, err
+	case !pooled:
+		return observed("no pooler detected at the store URL"), nil
+	case d.forcesPrepared:
+		return observed("the store URL points to a pooler and turns on prepared statements").
+			warn("remove default_query_exec_mode from the URL, unless the pooler is in session mode or has max_prepared_statements set"), nil
+	}
+	return observed("the store URL points to a pooler, so prepared statements are off"), nil
+}
+
+func (d *diagnosis) notify(ctx context.Context) (Finding, error) {
+	if d.cfg.CheckListen == nil {
+		return skipped("polling mode does not use LISTEN"), nil
+	}
+	// These two methods need no other part of a store.
+	store := &Store{cfg: d.cfg.Store, publishPool: d.pool}
+	originSQL := ""
+	if d.schemaErr == nil {
+		originSQL = store.OriginSQL()
+	}
+	return d.cfg.CheckListen(ctx, originSQL, store.Notify), nil
+}
+
+// listenersSQL relies on the default instance names: HOST-PID for a replica and
+// local:HOST-PID for a worker. Unlike client_addr, they are visible to every role.
+const listenersSQL = `
+with listener as (
+  select regexp_replace(application_name, '^fanfare-listen/(local:)?|-[0-9]+$', '', 'g') as host,
+         starts_with(application_name, 'fanfare-listen/local:') as worker
+    from pg_stat_activity
+   where datname = current_database() and starts_with(application_name, 'fanfare-listen/')
+     and application_name <> 'fanfare-listen/` + DiagnoseInstance + `') `
+
+func (d *diagnosis) listeners(ctx context.Context) (Finding, error) {
+	var hosts int
+	err := d.pool.QueryRow(ctx, listenersSQL+`select count(*) filter (where not worker), count(*) filter (where worker), count(distinct host) from listener`).
+		Scan(&d.replicas, &d.workers, &hosts)
+	if err != nil {
+		return Finding{}, err
+	}
+	f := observed("LISTEN connections: %d from replicas and host hubs, %d from workers without a hub; hosts: %d", d.replicas, d.workers, hosts)
+	redundant, err := d.list(ctx, listenersSQL+`
+		select format('%s has %s', host, count(*)) from listener group by host having count(*) > 1 and bool_or(worker) order by count(*) desc, host`)
+	if redundant != "" {
+		f.Evidence += "; a host with a hub needs only one, but " + redundant
+		f = f.warn("run a host hub on these hosts, then restart their workers or have them call ReturnToHub; every listener slows down NOTIFY")
+	}
+	return f, err
+}
+
+func (d *diagnosis) connections(ctx context.Context) (Finding, error) {
+	limit, err := readConnectionLimit(ctx, d.pool)
+	if err != nil {
+		return Finding{}, err
+	}
+	var allowed, free int
+	if err := d.pool.QueryRow(ctx, freeConnectionsSQL).Scan(&allowed, &free); err != nil {
+		return Finding{}, err
+	}
+	replicas, workers := max(d.replicas, d.cfg.Store.Replicas), max(d.workers, d.cfg.Workers)
+	perReplica := d.cfg.Store.maxConnections()
+	needed := replicas*perReplica + workers*admissionConns
+	f := observed("%d needed (replicas: %d, up to %d each; workers: %d, about %d each); %s allows %d; the server has %d free",
+		needed, replicas, perReplica, workers, admissionConns, limit.setting, limit.allowed, max(free, 0))
+	switch {
+	case needed > limit.allowed:
+		f = f.warn("raise " + limit.setting + ", run fewer replicas, or make sure that a transaction pooler caps the connections")
+	case free < connectionHeadroom(allowed):
+		f = f.warn("close idle sessions, or raise max_connections")
+	}
+	return f, nil
+}
+
+func (d *diagnosis) notificationQueue(ctx context.Context) (Finding, error) {
+	var usage float64
+	if err := d.pool.QueryRow(ctx, `select pg_notification_queue_usage()`).Scan(&usage); err != nil {
+		return Finding{}, err
+	}
+	const remedy = "every publish fails while the queue is full; terminate the session, in any database, that ran LISTEN and is in a long transaction or not reading"
+	f := observed("the notification queue is %.1f%% full", 100*usage)
+	// The thresholds match the warnings of /healthz.
+	switch {
+	case usage >= 0.999:
+		f = f.fail(remedy)
+	case usage >= 0.1:
+		f = f.warn(remedy)
+	}
+	return f, nil
+}
+
+// maxSnapshotTransactions catches snapshots whose start time is unknown: those of
+// standbys, replication slots and, without pg_read_all_stats, other roles.
+const maxSnapshotTransactions = 100_000
+
+// oldSnapshotsSQL lists the holders of snapshots older than $1 seconds or $2 transactions.
+// A snapshot matters only in this database or on a standby (null datname), but a
+// transaction ID holds back new snapshots in every database. VACUUM ignores other VACUUMs.
+const oldSnapshotsSQL = `
+select format('%s (%s%s transactions old)', name, round(extract(epoch from now() - since)) || ' s and ', transactions)
+  from (select format('session %s of role %s', pid, usename), xact_start, greatest(age(backend_xmin), age(backend_xid))
+          from pg_stat_activity
+         where pid <> pg_backend_pid() and pid not in (select pid from pg_stat_progress_vacuum)
+           and (backend_xid is not null or datname is null or datname = current_database())
+        union all
+        select format('prepared transaction %L', gid), prepared, age(transaction) from pg_prepared_xacts
+        union all
+        select format('replication slot %s', slot_name), null, age(xmin) from pg_replication_slots) h(name, since, transactions)
+ where transactions is not null and (extract(epoch from now() - since) >= $1::float8 or transactions >= $2::int)
+ order by transactions desc`
+
+func (d *diagnosis) snapshots(ctx context.Context) (Finding, error) {
+	holders, err := d.list(ctx, oldSnapshotsSQL, d.cfg.MaxSnapshotAge.Seconds(), maxSnapshotTransactions)
+	if err != nil {
+		return Finding{}, err
+	}
+	if holders != "" {
+		return observed("VACUUM is held back by %s", holders).
+			warn("old snapshots slow down publishes and task claims; if they are not needed, end them with pg_terminate_backend, ROLLBACK PREPARED or pg_drop_replication_slot"), nil
+	}
+	var seesAll bool
+	err = d.pool.QueryRow(ctx, `select pg_has_role('pg_read_all_stats', 'usage')`).Scan(&seesAll)
+	if !seesAll {
+		return observed("no snapshot is older than %d transactions; checking the duration of other roles' transactions needs pg_read_all_stats", maxSnapshotTransactions), err
+	}
+	return observed("no snapshot is older than %s or %d transactions", d.cfg.MaxSnapshotAge, maxSnapshotTransactions), err
+}
+
+// bloatSQL uses the statistics views, which need no extension and do not scan the tables.
+const bloatSQL = `
+select format('%s is off', name) from unnest(array['autovacuum', 'track_counts']) name where not current_setting(name)::boolean
+union all
+select format('autovacuum is off for %s', s.relname)
+  from pg_stat_user_tables s join pg_class c on c.oid = s.relid, pg_options_to_table(c.reloptions) o
+ where s.schemaname = $1 and case o.option_name when 'autovacuum_enabled' then not o.option_value::boolean end
+union all
+select format('%s has %s dead and %s live rows in %s', relname, n_dead_tup, n_live_tup, pg_size_pretty(pg_total_relation_size(relid)))
+  from pg_stat_user_tables where schemaname = $1 and n_dead_tup >= 100000 and n_dead_tup > n_live_tup`
+
+func (d *diagnosis) bloat(ctx context.Context) (Finding, error) {
+	problems, err := d.list(ctx, bloatSQL, d.cfg.Store.Schema)
+	if err != nil {
+		return Finding{}, err
+	}
+	if problems != "" {
+		return observed("%s", problems).
+			warn("keep autovacuum on, end old snapshots and run VACUUM; if dead rows build up again, lower autovacuum_naptime and raise autovacuum_vacuum_cost_limit"), nil
+	}
+	var dead, live int64
+	err = d.pool.QueryRow(ctx, `select coalesce(sum(n_dead_tup), 0)::bigint, coalesce(sum(n_live_tup), 0)::bigint from pg_stat_user_tables where schemaname = $1`,
+		d.cfg.Store.Schema).Scan(&dead, &live)
+	return observed("autovacuum is on; the tables have about %d dead and %d live rows", dead, live), err
+}
+
+// listenOnlyRolesSQL lists the roles that can connect, and therefore LISTEN, but cannot
+// read stored frames. pg_hba.conf may still reject them, but only superusers can read it.
+const listenOnlyRolesSQL = `
+select quote_ident(rolname) from pg_roles
+ where rolcanlogin and has_database_privilege(oid, current_database(), 'connect')
+   and not (has_schema_privilege(oid, $1::text, 'usage') and has_table_privilege(oid, format('%I.channel_frames', $1::text), 'select'))
+ order by 1`
+
+func (d *diagnosis) payloadVisibility(ctx context.Context) (Finding, error) {
+	schema := d.cfg.Store.Schema
+	roles, err := d.list(ctx, listenOnlyRolesSQL, schema)
+	if err != nil || roles == "" {
+		return observed("only roles that can read stored frames can connect to the database"), err
+	}
+	var database string
+	var inlineBytes int
+	var ephemeral bool
+	err = d.pool.QueryRow(ctx, qualify(schema, `select quote_ident(current_database()), inline_bytes, exists (select from fanfare.streams where ephemeral) from fanfare.settings`)).
+		Scan(&database, &inlineBytes, &ephemeral)
+	revoke := "run REVOKE CONNECT ON DATABASE " + database + " FROM PUBLIC and grant CONNECT only to trusted roles"
+	switch {
+	case inlineBytes > 0:
+		return observed("these roles can read ephemeral payloads, and durable ones of up to %d bytes, through LISTEN: %s", inlineBytes, roles).
+			warn(revoke + qualify(schema, ", or hide durable payloads with UPDATE fanfare.settings SET inline_bytes = 0")), err
+	case ephemeral:
+		return observed("these roles can read ephemeral payloads through LISTEN: %s", roles).warn(revoke + ", or publish only durable frames"), err
+	}
+	return observed("inline_bytes is 0 and no stream has ephemeral frames, so these roles see stream names but no payloads: %s", roles), err
+}

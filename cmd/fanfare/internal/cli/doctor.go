@@ -1,0 +1,138 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
+	"github.com/fanfare-io/fanfare/listener"
+)
+
+type doctorOptions struct {
+	serve        serveOptions // only the database flags are set
+	config       pgbacklog.DiagnoseConfig
+	json, strict bool
+}
+
+func (p *program) doctorCommand() *cobra.Command {
+	var o doctorOptions
+	cmd := &cobra.Command{
+		Use:   "doctor",
+		Short: "Check a PostgreSQL database for problems",
+		Long: `Check connectivity, versions, standbys, the schema, privileges, poolers, NOTIFY
+delivery, LISTEN connections, the connection budget, the notification queue, old
+snapshots, bloat, and which roles can read payloads through LISTEN.
+
+Use the same role and database flags as for "fanfare serve". The command changes
+no data and needs no running server.
+
+Each check prints a verdict (ok, warn, fail or skip), its evidence, and a remedy
+if there is a problem. The exit code is 1 if any check fails.`,
+		Example: `  fanfare doctor --store postgres://localhost/app
+  fanfare doctor --store postgres://localhost/app --replicas 3 --strict --json`,
+		Args: requireNoArgs,
+		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
+			if err := o.check(p.env, cmd.Flags()); err != nil {
+				return err
+			}
+			return p.runDoctor(cmd.Context(), &o)
+		}),
+	}
+	f := cmd.Flags()
+	f.StringVar(&o.serve.store, "store", "", "store `URL`: "+postgresURLSyntax+" (required)")
+	f.StringVar(&o.serve.schema, "schema", pgbacklog.DefaultSchema, "schema for Fanfare's tables and functions")
+	f.StringVar(&o.serve.listenURL, "listen-database-url", "", "direct database `URL` for LISTEN, if --store points to a pooler")
+	f.DurationVar(&o.serve.pollInterval, "poll-interval", 0, "the servers' poll interval; if set, NOTIFY delivery is not checked")
+	f.IntVar(&o.serve.replicas, "replicas", 1, "number of servers and host hubs to budget connections for, if more than are connected")
+	f.IntVar(&o.config.Workers, "failover-workers", 0, "number of worker processes without a host hub to budget connections for, if more than are connected")
+	f.DurationVar(&o.config.MaxSnapshotAge, "max-snapshot-age", pgbacklog.DefaultMaxSnapshotAge, "warn about transactions that hold back VACUUM for this long")
+	f.DurationVar(&o.config.Timeout, "timeout", pgbacklog.DefaultCheckTimeout, "time limit for each check")
+	f.BoolVar(&o.json, "json", false, "print one JSON object per check, with the fields check, verdict, evidence and remedy")
+	f.BoolVar(&o.strict, "strict", false, "exit with code 1 on warnings too")
+	return cmd
+}
+
+func (o *doctorOptions) check(env map[string]string, flags *pflag.FlagSet) error {
+	switch {
+	case o.serve.embedded():
+		return usagef("--store or FANFARE_STORE must have the form %s; for SQLite, use \"fanfare health\"", postgresURLSyntax)
+	case o.serve.replicas < 1:
+		return usagef("--replicas must be at least 1")
+	case o.config.Workers < 0:
+		return usagef("--failover-workers must not be negative")
+	case o.config.MaxSnapshotAge <= 0:
+		return usagef("--max-snapshot-age must be positive")
+	case o.config.Timeout <= 0:
+		return usagef("--timeout must be positive")
+	}
+	if err := o.serve.storeOptions.check(env, flags); err != nil {
+		return err
+	}
+	return o.serve.checkPostgreSQL()
+}
+
+func (p *program) runDoctor(ctx context.Context, o *doctorOptions) error {
+	o.config.Store = pgbacklog.Config{URL: o.serve.store, Schema: o.serve.schema, Replicas: o.serve.replicas}
+	if o.serve.pollInterval == 0 {
+		o.config.CheckListen = o.checkListen
+	}
+	findings, err := pgbacklog.Diagnose(ctx, o.config)
+	if err != nil {
+		return err
+	}
+	var problems []string
+	for _, f := range findings {
+		if err := o.printFinding(p.stdout, p.display(p.stdout), f); err != nil {
+			return &outputError{err}
+		}
+		if f.Verdict == pgbacklog.VerdictFail || o.strict && f.Verdict == pgbacklog.VerdictWarn {
+			problems = append(problems, f.Check)
+		}
+	}
+	if len(problems) > 0 {
+		return fmt.Errorf("checks did not pass: %s", strings.Join(problems, ", "))
+	}
+	return nil
+}
+
+func (o *doctorOptions) checkListen(ctx context.Context, originSQL string, notify pgbacklog.NotifyFunc) pgbacklog.Finding {
+	err := listener.Verify(ctx, listener.Config{URL: o.serve.listenURL, Instance: pgbacklog.DiagnoseInstance, OriginSQL: originSQL, Probe: notify})
+	if err == nil {
+		return pgbacklog.Finding{Verdict: pgbacklog.VerdictOK, Evidence: "a test notification sent through the store URL reached the LISTEN connection"}
+	}
+	if probe, ok := errors.AsType[*listener.ProbeError](err); ok {
+		return pgbacklog.Finding{Verdict: pgbacklog.VerdictFail, Evidence: "a test notification was committed but not received. " + probe.Cause, Remedy: probe.Remedy}
+	}
+	return pgbacklog.Finding{
+		Verdict:  pgbacklog.VerdictFail,
+		Evidence: err.Error(),
+		Remedy:   "fix any other failed checks, and make sure that --listen-database-url points directly to the store's database on the primary",
+	}
+}
+
+var verdictStyles = map[pgbacklog.Verdict]term.Style{
+	pgbacklog.VerdictOK:   term.Success,
+	pgbacklog.VerdictWarn: term.Warning,
+	pgbacklog.VerdictFail: term.Error,
+	pgbacklog.VerdictSkip: term.Dim,
+}
+
+func (o *doctorOptions) printFinding(out io.Writer, d term.Display, f pgbacklog.Finding) error {
+	if o.json {
+		return d.JSONEncoder(out).Encode(f)
+	}
+	verdict := d.Paint(verdictStyles[f.Verdict], fmt.Sprintf("%-4s", f.Verdict))
+	text := fmt.Sprintf("%s  %-18s  %s\n", verdict, f.Check, d.Escape(oneLine(f.Evidence)))
+	if f.Remedy != "" {
+		text += fmt.Sprintf("%26s%s %s\n", "", d.Paint(term.Bold, "remedy:"), d.Escape(oneLine(f.Remedy)))
+	}
+	_, err := io.WriteString(out, text)
+	return err
+}

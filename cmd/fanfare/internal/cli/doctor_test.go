@@ -1,0 +1,28 @@
+package cli
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+)
+
+func TestDoctor_OutputAndExitCodes(t *testing.T) {
+	t.Parallel()
+	sh := newShell(t).withEnv("FANFARE_STORE=" + pgtest.NewDatabase(t))
+	require.Regexp(t, `\nfail +schema +.*not migrated\n +remedy: run fanfare migrate\n`, sh.run("doctor").expect(exitFailed, "schema").stdout)
+
+	sh.mustRun("migrate")
+	require.Regexp(t, `(?s)\nok +notify .*\nwarn +connections `, sh.mustRun("doctor --replicas 10000"))
+	r := sh.run("doctor --replicas 10000 --poll-interval 1s --strict --json").expect(exitFailed, "connections")
+	require.Contains(t, decodeLines(t, r.stdout), object{"check": "notify", "verdict": "skip", "evidence": "polling mode does not use LISTEN", "remedy": ""})
+
+	for flag, check := range map[string]string{"--store": "connectivity", "--listen-database-url": "notify"} {
+		r := sh.run("doctor", flag, "postgres://app:hunter2@"+deadAddress+"/app").expect(exitFailed, "did not pass: "+check+"\n")
+		require.NotContains(t, r.stdout, "hunter2")
+	}
+	for _, bad := range [][]string{{"--store", "sqlite:"}, {"--replicas", "0"}, {"--failover-workers", "-1"}, {"--timeout", "0"}, {"--max-snapshot-age", "0"}} {
+		sh.run("doctor", bad...).expectError(exitUsage, bad[0])
+	}
+}

@@ -1,0 +1,137 @@
+//go:build compat
+
+package compat
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/clientlib/failover"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// doctor runs "fanfare doctor", verifies its exit code, and returns "verdict: evidence" by check.
+func doctor(t *testing.T, url string, flags ...string) map[string]string {
+	t.Helper()
+	cmd := servicetest.Command(t, append([]string{"doctor", "--json", "--store", url}, flags...)...)
+	out, err := cmd.Output()
+	results, exitCode := map[string]string{}, 0
+	for line := range bytes.Lines(out) {
+		var f pgbacklog.Finding
+		require.NoError(t, json.Unmarshal(line, &f))
+		results[f.Check] = fmt.Sprintf("%s: %s", f.Verdict, f.Evidence)
+		if f.Verdict == pgbacklog.VerdictFail {
+			exitCode = 1
+		}
+	}
+	require.Equal(t, exitCode, cmd.ProcessState.ExitCode(), "%v", err)
+	return results
+}
+
+func migrated(t *testing.T, url string) string {
+	t.Helper()
+	require.NoError(t, pgbacklog.Migrate(t.Context(), url, "", nil))
+	return url
+}
+
+func TestDoctor_Poolers(t *testing.T) {
+	t.Parallel()
+	for _, version := range []string{"OLD", "NEW"} {
+		t.Run(version, func(t *testing.T) {
+			t.Parallel()
+			direct := migrated(t, pgtest.NewDatabase(t))
+			admin := pgtest.Dial(t, direct)
+			for _, setting := range unusualDefaults {
+				pgtest.Exec(t, admin, "alter role current_user in database "+admin.Config().Database+" set "+setting)
+			}
+			require.Regexp(t, "^ok", doctor(t, startPgBouncer(t, version, "session", direct))["notify"])
+			pooler := startPgBouncer(t, version, "transaction", direct)
+			results := doctor(t, pooler)
+			require.Regexp(t, "^ok.*points to a pooler", results["pooler"])
+			require.Regexp(t, "^fail.*transaction mode", results["notify"])
+			results = doctor(t, pooler+"&default_query_exec_mode=cache_statement", "--listen-database-url", direct)
+			require.Regexp(t, "^warn", results["pooler"])
+			require.NotContains(t, fmt.Sprint(results), "fail:")
+		})
+	}
+}
+
+func TestDoctor_WrongServerOrDatabase(t *testing.T) {
+	t.Parallel()
+	server := pgtest.Start(t)
+	url := migrated(t, server.URL("postgres"))
+	standby := server.Standby().URL("postgres")
+	require.Regexp(t, "^fail.*standby", doctor(t, standby)["primary"])
+	require.Regexp(t, "^fail.*recovery", doctor(t, url, "--listen-database-url", standby)["notify"])
+	require.Regexp(t, "^fail.*different databases", doctor(t, url, "--listen-database-url", migrated(t, server.NewDatabase(t)))["notify"])
+	require.Regexp(t, "^fail.*does not exist", doctor(t, server.URL("latin"))["connectivity"])
+	pgtest.Exec(t, pgtest.Dial(t, url), "create database latin template template0 encoding 'LATIN1' locale 'C'")
+	require.Regexp(t, "^fail.*LATIN1", doctor(t, server.URL("latin"))["version"])
+}
+
+func TestDoctor_ServerSettings(t *testing.T) {
+	t.Parallel()
+	url := pgtest.Start(t, "autovacuum=off", "synchronous_standby_names=absent", "max_connections=35").URL("postgres")
+	for range 28 {
+		pgtest.Dial(t, url)
+	}
+	results := doctor(t, url)
+	require.Regexp(t, "^warn.*absent", results["primary"])
+	require.Regexp(t, "^warn: autovacuum is off", results["bloat"])
+	require.Regexp(t, "^warn: 30 needed.*allows 32", results["connections"])
+}
+
+func TestDoctor_WorkersWithoutHub(t *testing.T) {
+	t.Parallel()
+	url := pgtest.Start(t).URL("postgres")
+	servicetest.Serve(t, "--store", url)
+	for check, result := range doctor(t, url) {
+		if check != "version" { // depends on the installed release
+			require.Regexp(t, "^ok", result, check)
+		}
+	}
+	for range 2 {
+		conn, err := failover.New(failover.Config{Mode: failover.LocalOnly, Database: url})
+		require.NoError(t, err)
+		t.Cleanup(func() { _ = conn.Close() })
+		clienttest.PublishFrame(t, clientlib.New(conn), clienttest.Frame("s", "x"))
+	}
+	results := doctor(t, url)
+	require.Regexp(t, "^warn.*1 from replicas.*2 from workers", results["listeners"])
+	require.Regexp(t, "^ok: 38 needed", results["connections"])
+	require.Regexp(t, "^warn: 230 needed", doctor(t, url, "--failover-workers", "50")["connections"])
+}
+
+// The unprivileged role cannot see when other roles' transactions started.
+func TestDoctor_OldSnapshotsAndBloat(t *testing.T) {
+	t.Parallel()
+	server := pgtest.Start(t)
+	url := migrated(t, server.URL("postgres"))
+	admin, reader := pgtest.Dial(t, url), pgtest.Dial(t, url)
+	pgtest.Exec(t, admin, "select pg_create_physical_replication_slot('abandoned', true)")
+	standby := server.Standby("primary_slot_name=abandoned", "hot_standby_feedback=on", "wal_receiver_status_interval=1")
+	testenv.Eventually(t, "the slot to hold a snapshot", func() bool {
+		return pgtest.Query[bool](t, admin, "select xmin is not null from pg_replication_slots")
+	})
+	standby.Stop("fast")
+	pgtest.Exec(t, reader, "begin isolation level repeatable read; select")
+	pgtest.Exec(t, admin, "do $$ begin for i in 1 .. 100000 loop perform pg_current_xact_id(); commit; end loop; end $$")
+	pgtest.Exec(t, admin, `create role limited login;
+		insert into fanfare.tasks (channel, group_name, payload) select 'c', 'g', '' from generate_series(1, 110000);
+		delete from fanfare.tasks; select pg_stat_force_next_flush()`)
+
+	results := doctor(t, strings.Replace(url, "postgres@", "limited@", 1))
+	require.Regexp(t, fmt.Sprintf("^warn.*session %d ", reader.PgConn().PID()), results["snapshots"])
+	require.Contains(t, results["snapshots"], "replication slot abandoned")
+	require.Regexp(t, `^warn: tasks has \d+ dead`, results["bloat"])
+}
