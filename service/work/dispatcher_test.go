@@ -219,7 +219,7 @@ func TestClaim_FailureIsReportedAndDelaysRetry(t *testing.T) {
 		fx.enqueue(0)
 		time.Sleep(time.Second - 1)
 		fx.requireClaims(s, 0)
-		time.Sleep(1)
+		time.Sleep(time.Nanosecond)
 		fx.requireClaims(s, 1)
 	})
 }

@@ -48,7 +48,7 @@ type Entry[T any] struct {
 	prev, next T
 }
 
-func (e *Entry[T]) entry() *Entry[T] { return e }
+func (e *Entry[T]) entry() *Entry[T] { return e } //nolint:unused // Called through the generic Item constraint.
 
 // Waiting reports whether the item is in a List.
 func (e *Entry[T]) Waiting() bool { return e.state == stateWaiting }
