@@ -13,7 +13,7 @@ var (
 	ErrUnavailable = errors.New("store unavailable")
 	// ErrOutcomeUnknown means the connection was lost or the caller canceled after the
 	// transaction was sent, so it may have committed.
-	ErrOutcomeUnknown = errors.New("publish outcome unknown; retry with the same idempotency key")
+	ErrOutcomeUnknown = errors.New("outcome unknown")
 	// ErrPublishQueueFull means the replica has too many pending publishes.
 	ErrPublishQueueFull = errors.New("publish queue is full; nothing was stored")
 	// ErrNotificationQueueFull means PostgreSQL's NOTIFY queue is full because a

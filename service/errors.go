@@ -231,6 +231,7 @@ var storeErrors = []struct {
 		// which could store the frame twice.
 		sentinel: backlog.ErrOutcomeUnknown, code: codes.Unknown,
 		reason: fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN, retryIn: storeRetryDelay,
+		message: "outcome unknown; retry the publish with the same idempotency key",
 	},
 	{
 		sentinel: backlog.ErrTaskNotFound, code: codes.NotFound,

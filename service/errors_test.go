@@ -106,6 +106,8 @@ func TestRPCError_Mapping(t *testing.T) {
 
 func TestRPCError_DoesNotRepeatSentinelText(t *testing.T) {
 	t.Parallel()
+	const unknown = "outcome unknown; retry the publish with the same idempotency key"
+	const taskUnknown = "outcome unknown: the task may or may not have been updated"
 	err := fmt.Errorf("%w: load: %w", backlog.ErrUnavailable, fmt.Errorf("%w: %s", backlog.ErrUnavailable, driverText))
 	unavailable := backlog.ErrUnavailable.Error()
 	for _, c := range []struct {
@@ -116,7 +118,8 @@ func TestRPCError_DoesNotRepeatSentinelText(t *testing.T) {
 		{toReadError(err), unavailable, unavailable + ": load: " + driverText},
 		{toRPCError(backlog.ErrUnavailable), storeUnavailableMessage, storeUnavailableMessage},
 		{toReadError(backlog.ErrOriginMismatch), unavailable, unavailable + ": " + backlog.ErrOriginMismatch.Error()},
-		{toRPCError(withDriverError(backlog.ErrOutcomeUnknown)), backlog.ErrOutcomeUnknown.Error(), backlog.ErrOutcomeUnknown.Error() + ": publish: " + driverText},
+		{toRPCError(withDriverError(backlog.ErrOutcomeUnknown)), unknown, unknown + ": publish: " + driverText},
+		{toTaskError(withDriverError(backlog.ErrOutcomeUnknown)), taskUnknown, taskUnknown + ": publish: " + driverText},
 	} {
 		assert.Equal(t, c.message, status.Convert(c.err).Message())
 		assert.EqualError(t, c.err, c.log)

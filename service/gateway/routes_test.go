@@ -91,6 +91,7 @@ func TestREST_InvalidFields(t *testing.T) {
 		{"truncated JSON", "/v1/publish", `{"frame":`, "", ""},
 		{"trailing data", "/v1/publish", publishBody("c", "s", "x") + " extra", "", "extra"},
 		{"invalid Base64", "/v1/publish", `{"frame": {"channel": "c", "payload": "?"}}`, "", "Base64"},
+		{"duration in minutes", "/v1/tasks/enqueue", `{"delay": "5m"}`, "", "in seconds"},
 		{"unknown parameter", "/v1/stream?bogus=c", "", "bogus", "bogus"},
 		{"malformed position", "/v1/frames?channel=c&after=7", "", "after", ""},
 		{"empty position", "/v1/frames?channel=c&after=", "", "after", ""},

@@ -71,6 +71,9 @@ func malformedRequest(err error) *status.Status {
 	if strings.Contains(text, "bytes field") {
 		text += " (bytes must be Base64-encoded)"
 	}
+	if strings.Contains(text, "google.protobuf.Duration") {
+		text += ` (durations must be in seconds, such as "300s")`
+	}
 	return statusWithReason(codes.InvalidArgument, clientlib.ReasonInvalidField, "malformed request: "+text)
 }
 

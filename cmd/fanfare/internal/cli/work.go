@@ -106,7 +106,7 @@ func (o *enqueueOptions) buildRequest(channel, group string) (_ *fanfarev1.Enque
 	if t.Headers, err = parseHeaders(o.headers); err != nil {
 		return nil, err
 	}
-	if t.Delay, err = parseDuration(cmp.Or(o.delay, "0s")); err != nil {
+	if t.Delay, err = parseDuration(cmp.Or(o.delay, "0s")); err != nil || t.Delay < 0 || t.Delay > backlog.MaxTaskDelay {
 		return nil, usagef("--delay must be a duration from 0s to 365d, such as 30s, 5m or 7d, got %q", o.delay)
 	}
 	if t.MaxAttempts == 0 {

@@ -86,6 +86,12 @@ signal exits at once, and the tasks run again when their leases expire.`,
 			return p.runWorker(cmd.Context(), &o, args[0], args[1], args[2:])
 		}),
 	}
+	cmd.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
+		if cmd.Flags().NArg() > 2 { // the flag probably belongs to COMMAND
+			return usagef("expected -- before the command %q", cmd.Flags().Arg(2))
+		}
+		return err
+	})
 	o.addFlags(cmd)
 	o.addTimeoutFlag(cmd, defaultTimeout, "timeout for the first connection")
 	f := cmd.Flags()
