@@ -48,7 +48,7 @@ type WorkOptions struct {
 	// Lease is how long a task stays claimed after its worker dies: 100 ms to 24 hours; 0
 	// means 30 s. It does not limit how long a handler may run.
 	Lease time.Duration
-	// PollInterval is how often the server looks for tasks without a wake-up: 50 ms to 1
+	// PollInterval is how often the server polls the store for due tasks: 50 ms to 1
 	// hour; 0 means the server's default, normally 1 s.
 	PollInterval time.Duration
 	// StopTimeout is how long a stopping worker waits before it cancels its handlers. Zero

@@ -403,7 +403,7 @@ func TestLane_Deadline(t *testing.T) {
 	pgtest.Exec(t, external, "begin")
 	pgtest.Exec(t, external, `select fanfare.publish('c', 'locked', 'external')`)
 	var late []*pendingPublish
-	err := retryIfUnknown(time.Second, func(timeout time.Duration) error {
+	err := retryIfOutcomeUnknown(time.Second, func(timeout time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
 		early := submit(ctx, s, publication("locked", "early"))

@@ -75,9 +75,9 @@ func requireCode(t *testing.T, err error, code string) {
 	require.True(t, hasCode(err, code), "got %v, want SQLSTATE %s", err, code)
 }
 
-// retryIfUnknown repeats fn while it returns ErrOutcomeUnknown. That is a legitimate
+// retryIfOutcomeUnknown repeats fn while it returns ErrOutcomeUnknown. That is a legitimate
 // result when a busy machine delays the server's response by more than maxDeadlineMargin.
-func retryIfUnknown(timeout time.Duration, fn func(timeout time.Duration) error) error {
+func retryIfOutcomeUnknown(timeout time.Duration, fn func(timeout time.Duration) error) error {
 	start := time.Now()
 	for {
 		err := fn(timeout)

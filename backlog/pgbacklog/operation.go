@@ -24,11 +24,11 @@ type operation struct {
 }
 
 const (
-	// initialRowTimeout is the row lock timeout of a first attempt. It is longer than an
+	// initialRowLockTimeout is the row lock timeout of a first attempt. It is longer than an
 	// ordinary publish takes to commit, unless the disk is slow.
-	initialRowTimeout = 50 * time.Millisecond
-	// minRowTimeout is the lower bound to which nextRowTimeout shrinks initialRowTimeout.
-	minRowTimeout = 5 * time.Millisecond
+	initialRowLockTimeout = 50 * time.Millisecond
+	// minRowLockTimeout is the lower bound to which nextRowLockTimeout shrinks initialRowLockTimeout.
+	minRowLockTimeout = 5 * time.Millisecond
 	// lockedTTL is how long a stream is assumed to stay locked after a lock timeout.
 	lockedTTL = time.Second
 	// maxLockedStreams limits the size of committer.lockedUntil.
@@ -78,7 +78,7 @@ func (c *committer) runOperation(ctx context.Context, op *operation) error {
 		if stream, locked := c.knownLockedStream(op); locked {
 			return &streamLockedError{stream, errStatementTimeout}
 		}
-		timeouts.rowLock = c.nextRowTimeout(it)
+		timeouts.rowLock = c.nextRowLockTimeout(it)
 		return c.runOnce(ctx, conn, op, timeouts)
 	})
 	var locked *streamLockedError
@@ -126,14 +126,14 @@ func (c *committer) knownLockedStream(op *operation) (backlog.StreamName, bool) 
 	return backlog.StreamName{}, false
 }
 
-// nextRowTimeout returns the row lock timeout for an operation's next attempt. The
+// nextRowLockTimeout returns the row lock timeout for an operation's next attempt. The
 // timeout doubles with each attempt. It shrinks as more streams are locked, so that
 // operations waiting for those streams do not occupy every semaphore slot.
-func (c *committer) nextRowTimeout(it *item) time.Duration {
+func (c *committer) nextRowLockTimeout(it *item) time.Duration {
 	c.mu.Lock()
 	contended := len(c.lockedUntil)
 	c.mu.Unlock()
-	wait := max(initialRowTimeout/time.Duration(1+contended), minRowTimeout) << min(it.attempts, 8)
+	wait := max(initialRowLockTimeout/time.Duration(1+contended), minRowLockTimeout) << min(it.attempts, 8)
 	it.attempts++
 	return wait
 }
@@ -144,7 +144,7 @@ func (c *committer) runInLane(ctx context.Context, conn *pgxpool.Conn, it *item,
 	timeouts := lockTimeouts{limit: limit, rowLock: c.laneTimeout()}
 	if len(it.op.streams) > 1 {
 		stream := it.lane.stream
-		timeouts.firstStream, timeouts.firstRowLock, timeouts.rowLock = &stream, timeouts.rowLock, c.nextRowTimeout(it)
+		timeouts.firstStream, timeouts.firstRowLock, timeouts.rowLock = &stream, timeouts.rowLock, c.nextRowLockTimeout(it)
 	}
 	return c.runOnce(ctx, conn, it.op, timeouts)
 }

@@ -89,7 +89,7 @@ func TestOperation_CachesLockedStreams(t *testing.T) {
 		require.ErrorAs(t, c.runOnce(t.Context(), nil, op, lockTimeouts{}), new(*streamLockedError))
 		_, known := c.knownLockedStream(op)
 		require.True(t, known)
-		require.Less(t, c.nextRowTimeout(&item{}), initialRowTimeout)
+		require.Less(t, c.nextRowLockTimeout(&item{}), initialRowLockTimeout)
 
 		time.Sleep(lockedTTL + time.Millisecond)
 		_, known = c.knownLockedStream(op)
@@ -106,7 +106,7 @@ func TestOperation_RetryTimeout(t *testing.T) {
 	s, external := startStore(t, url), pgtest.Dial(t, url)
 	mustPublish(t, s, publication("locked", "0"))
 	lockStreams(t, external, "locked")
-	err := retryIfUnknown(time.Second, func(timeout time.Duration) error {
+	err := retryIfOutcomeUnknown(time.Second, func(timeout time.Duration) error {
 		store := openStoreOn(t, Config{URL: url}, func(c *committerConfig) { c.RetryTimeout = timeout })
 		defer store.stop()
 		s := store.Store
@@ -132,14 +132,15 @@ func TestOperation_RetryTimeout(t *testing.T) {
 	require.Empty(t, storedPayloads(t, external, "free"))
 }
 
-// Deadlines and cancellation apply whether an operation waits for a lock or a slot.
+// Deadlines and cancellation apply whether an operation waits for a lock or for the
+// operationSlots semaphore.
 func TestOperation_DeadlineAndCancel(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	s, external := startStore(t, url), pgtest.Dial(t, url)
 	mustPublish(t, s, publication("locked", "0"))
 	lockStreams(t, external, "locked")
-	err := retryIfUnknown(time.Second, func(timeout time.Duration) error {
+	err := retryIfOutcomeUnknown(time.Second, func(timeout time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
 		return expectDeadlineExceeded(runConcurrently(12, func(i int) error {

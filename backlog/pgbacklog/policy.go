@@ -52,7 +52,7 @@ func (c *committer) setPolicy(ctx context.Context, p backlog.Policy) error {
 	err := c.runDirect(retryCtx, c.policySlot, &item{op: &operation{retryable: true}}, func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) error {
 		var changed bool
 		err := c.transact(ctx, conn, timeouts, []any{&changed}, c.setPolicySQL,
-			p.Channel, p.Prefix, frames, p.RetentionAge, p.StreamRetention, c.rowTimeoutMillis(timeouts))
+			p.Channel, p.Prefix, frames, p.RetentionAge, p.StreamRetention, c.rowLockTimeoutMillis(timeouts))
 		if hasCode(err, codeTooManyPolicies) {
 			return &rejectedError{backlog.ErrTooManyPolicies}
 		}

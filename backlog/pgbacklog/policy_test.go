@@ -276,7 +276,7 @@ func TestSetPolicy_WaitsForOpenTransaction(t *testing.T) {
 	pgtest.Exec(t, app, "begin")
 	pgtest.Exec(t, app, "select fanfare.set_policy('app', false, 1)")
 
-	err := retryIfUnknown(300*time.Millisecond, func(timeout time.Duration) error {
+	err := retryIfOutcomeUnknown(300*time.Millisecond, func(timeout time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
 		return s.SetPolicy(ctx, backlog.Policy{Channel: "late", Backlog: new(uint64(1))})
@@ -339,7 +339,7 @@ func TestSetPolicy_RetryTimeout(t *testing.T) {
 	app := pgtest.Dial(t, s.url)
 	pgtest.Exec(t, app, "begin")
 	pgtest.Exec(t, app, "select fanfare.set_policy('app', false, 1)")
-	err := retryIfUnknown(500*time.Millisecond, func(timeout time.Duration) error {
+	err := retryIfOutcomeUnknown(500*time.Millisecond, func(timeout time.Duration) error {
 		s := openStoreOn(t, Config{URL: s.url}, func(c *committerConfig) { c.RetryTimeout = timeout })
 		defer s.stop()
 		done := runConcurrently(3, func(int) error {

@@ -149,7 +149,7 @@ func (c *committer) closeStream(ctx context.Context, stream backlog.StreamName, 
 		size:    itemOverheadBytes,
 		run: func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) error {
 			return c.transact(ctx, conn, timeouts, []any{&outcome, &headEpoch, &headSequence}, c.closeSQL,
-				stream.Channel, stream.Scope, expected, c.rowTimeoutMillis(timeouts))
+				stream.Channel, stream.Scope, expected, c.rowLockTimeoutMillis(timeouts))
 		},
 	})
 	if err != nil {

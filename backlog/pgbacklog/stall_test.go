@@ -245,7 +245,7 @@ func TestPublish_NotifyLockHeld(t *testing.T) {
 	})
 	noDeadlineBatch := runConcurrently(1, func(int) error { return publishBatch(context.Background(), s, "waiting", "t", "u") })
 	awaitOperations(t, s, 1)
-	require.NoError(t, retryIfUnknown(2*time.Second, func(timeout time.Duration) error {
+	require.NoError(t, retryIfOutcomeUnknown(2*time.Second, func(timeout time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
 		return expectDeadlineExceeded(runConcurrently(9, func(i int) (err error) {
@@ -342,7 +342,7 @@ func TestPublish_CommitHangs(t *testing.T) {
 		return pgtest.Query[bool](t, admin, `select exists (select from pg_stat_activity where wait_event = 'SyncRep')`)
 	})
 	behind := submit(ctx, s, keyed(publication("s", "behind"), "behind"))
-	require.ErrorIs(t, retryIfUnknown(time.Second, func(timeout time.Duration) error {
+	require.ErrorIs(t, retryIfOutcomeUnknown(time.Second, func(timeout time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
 		return publishBatch(ctx, s, "behind", "t", "u")

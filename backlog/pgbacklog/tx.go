@@ -185,8 +185,8 @@ func (c *committer) lockTimeoutMillis(limit time.Duration) int32 {
 	return int32(max(d.Milliseconds(), 1)) // 0 would disable the timeout
 }
 
-// rowTimeoutMillis returns the lock_timeout setting for stream row locks.
-func (c *committer) rowTimeoutMillis(timeouts lockTimeouts) int32 {
+// rowLockTimeoutMillis returns the lock_timeout setting for stream row locks.
+func (c *committer) rowLockTimeoutMillis(timeouts lockTimeouts) int32 {
 	if timeouts.rowLock > 0 && (timeouts.limit == 0 || timeouts.rowLock < timeouts.limit) {
 		return c.lockTimeoutMillis(timeouts.rowLock)
 	}
@@ -200,7 +200,7 @@ func (c *committer) publish(ctx context.Context, conn *pgxpool.Conn, mode string
 	var epoch, sequence []pgtype.Int8 // null for items without a position
 	err := c.transact(ctx, conn, timeouts, []any{&status, &epoch, &sequence}, c.publishSQL,
 		p.channel, p.scope, p.payload, p.contentType, p.eventType, p.headers, p.key, p.expected, p.expectedEpoch, p.ephemeral,
-		mode, c.rowTimeoutMillis(timeouts))
+		mode, c.rowLockTimeoutMillis(timeouts))
 	if err != nil {
 		return nil, err
 	}
@@ -287,7 +287,7 @@ func (c *committer) transactOnce(ctx context.Context, conn *pgxpool.Conn, timeou
 		batch.Queue(statementTimeoutSQL, strconv.FormatInt(max(timeouts.limit.Milliseconds(), 1), 10)) // 0 would be no limit
 	}
 	if timeouts.firstStream != nil {
-		batch.Queue(c.awaitStreamSQL, timeouts.firstStream.Channel, timeouts.firstStream.Scope, c.rowTimeoutMillis(lockTimeouts{limit: timeouts.limit, rowLock: timeouts.firstRowLock}))
+		batch.Queue(c.awaitStreamSQL, timeouts.firstStream.Channel, timeouts.firstStream.Scope, c.rowLockTimeoutMillis(lockTimeouts{limit: timeouts.limit, rowLock: timeouts.firstRowLock}))
 	}
 	setupCount := batch.Len()
 	batch.Queue(sql, args...)

@@ -235,7 +235,7 @@ class Client(ClientBase[_Connection]):
         return task_from_proto(response.claim)
 
     def complete(self, task_id: int, lease_token: str, *, timeout: Optional[float] = None) -> None:
-        """Completes a claimed task. Raises `TaskNotOpen` if the token is stale."""
+        """Completes a claimed task. Raises `TaskNotOpen` if the lease token is stale."""
         self._call("Complete", complete_request(task_id, lease_token), False, timeout)
 
     def fail(
@@ -249,7 +249,7 @@ class Client(ClientBase[_Connection]):
         release: bool = False,
         timeout: Optional[float] = None,
     ) -> None:
-        """Ends an attempt. Raises `TaskNotOpen` if the token is stale.
+        """Ends an attempt. Raises `TaskNotOpen` if the lease token is stale.
 
         At most one argument may override the default backoff: ``retry_after`` sets the
         delay in seconds, ``permanent`` makes the task dead, and ``release`` makes it due
@@ -266,7 +266,7 @@ class Client(ClientBase[_Connection]):
         lease: float = 30.0,
         timeout: Optional[float] = None,
     ) -> None:
-        """Renews a lease for ``lease`` seconds. Raises `TaskNotOpen` if the token is stale."""
+        """Renews a lease for ``lease`` seconds. Raises `TaskNotOpen` if the lease token is stale."""
         self._call("Extend", extend_request(task_id, lease_token, lease), True, timeout)
 
     def work(
@@ -289,7 +289,7 @@ class Client(ClientBase[_Connection]):
             concurrency: The maximum number of handlers running at once, 1 to 10,000.
             lease: Seconds until a crashed worker's task can run again, 0.1 to 86,400. The
                 worker extends the lease while the handler runs.
-            poll_interval: Seconds between checks for tasks that caused no wake-up, 0.05 to
+            poll_interval: Seconds between the server's polls for due tasks, 0.05 to
                 3,600. None selects the server's default.
             stop_timeout: Seconds that handlers may keep running after `Worker.stop`.
         """
@@ -481,7 +481,8 @@ class Worker(WorkerBase):
         """Starts a graceful stop. It does not block, and is safe in a signal handler.
 
         The worker takes no new tasks. After ``stop_timeout`` it cancels the remaining
-        handlers and releases their tasks, allowing the client's ``attempt_timeout`` for that.
+        handlers and releases their tasks. Releasing may take up to the client's
+        ``attempt_timeout``.
         """
         self._events.put(self._handle_stop)
 

@@ -198,17 +198,17 @@ export class Client {
     return taskFromProto(claim!);
   }
 
-  /** Completes a claimed task. Rejects with `TASK_NOT_OPEN` if the token is stale. */
+  /** Completes a claimed task. Rejects with `TASK_NOT_OPEN` if the lease token is stale. */
   async complete(task: TaskLease, options: PublishOptions = {}): Promise<void> {
     await this.#callWithRetries(WorkService.method.complete, leaseToProto(task), false, options);
   }
 
-  /** Ends an attempt. Rejects with `TASK_NOT_OPEN` if the token is stale. */
+  /** Ends an attempt. Rejects with `TASK_NOT_OPEN` if the lease token is stale. */
   async fail(task: TaskLease, error = '', options: FailOptions = {}): Promise<void> {
     await this.#callWithRetries(WorkService.method.fail, failRequest(task, error, options.retry), false, options);
   }
 
-  /** Renews a lease, counted from now. Rejects with `TASK_NOT_OPEN` if the token is stale. */
+  /** Renews a lease, counted from now. Rejects with `TASK_NOT_OPEN` if the lease token is stale. */
   async extend(task: TaskLease, options: LeaseOptions = {}): Promise<void> {
     const request = { ...leaseToProto(task), lease: toDuration('lease', options.lease) };
     await this.#callWithRetries(WorkService.method.extend, request, true, options);

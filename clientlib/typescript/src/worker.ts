@@ -31,7 +31,7 @@ export interface WorkOptions {
    */
   lease?: number | undefined;
   /**
-   * Milliseconds between checks for tasks that caused no wake-up, from 50 ms to 1 hour.
+   * Milliseconds between the server's polls for due tasks, from 50 ms to 1 hour.
    * Default: the server's setting.
    */
   pollInterval?: number | undefined;

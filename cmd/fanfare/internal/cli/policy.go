@@ -128,13 +128,13 @@ func policyRow(kind, channel string, p backlog.Policy, b backlog.Bounds) []term.
 	return []term.Cell{
 		{Text: kind},
 		{Text: channel},
-		boundCell(p.Backlog != nil, formatBacklog(b.Backlog)),
-		boundCell(p.RetentionAge != nil, formatRetentionAge(b.RetentionAge)),
-		boundCell(p.StreamRetention != nil, formatDuration(b.StreamRetention)),
+		limitCell(p.Backlog != nil, formatBacklog(b.Backlog)),
+		limitCell(p.RetentionAge != nil, formatRetentionAge(b.RetentionAge)),
+		limitCell(p.StreamRetention != nil, formatDuration(b.StreamRetention)),
 	}
 }
 
-func boundCell(set bool, text string) term.Cell {
+func limitCell(set bool, text string) term.Cell {
 	if set {
 		return term.Cell{Text: text}
 	}
@@ -252,14 +252,14 @@ func (p *program) printPolicy(o *policyOptions, set policySet, t policyTarget, b
 			return d.JSONEncoder(out).Encode(object)
 		}
 		rows := term.NewTable(out, d, term.Column{Title: "LIMIT"}, term.Column{Title: "SET", Numeric: true}, term.Column{Title: "EFFECTIVE", Numeric: true}, term.Column{Title: "SOURCE"})
-		rows.Row(boundRow("backlog", formatBound(policy.Backlog, formatBacklog), formatBacklog(b.Backlog), from.backlog)...)
-		rows.Row(boundRow("retention-age", formatBound(policy.RetentionAge, formatRetentionAge), formatRetentionAge(b.RetentionAge), from.retentionAge)...)
-		rows.Row(boundRow("stream-retention", formatBound(policy.StreamRetention, formatDuration), formatDuration(b.StreamRetention), from.streamRetention)...)
+		rows.Row(limitRow("backlog", formatBound(policy.Backlog, formatBacklog), formatBacklog(b.Backlog), from.backlog)...)
+		rows.Row(limitRow("retention-age", formatBound(policy.RetentionAge, formatRetentionAge), formatRetentionAge(b.RetentionAge), from.retentionAge)...)
+		rows.Row(limitRow("stream-retention", formatBound(policy.StreamRetention, formatDuration), formatDuration(b.StreamRetention), from.streamRetention)...)
 		return rows.Flush()
 	})
 }
 
-func boundRow(name, set, effective string, from source) []term.Cell {
+func limitRow(name, set, effective string, from source) []term.Cell {
 	style := term.Dim
 	if set != keywordInherit {
 		style = nil
@@ -275,10 +275,10 @@ func formatBound[T uint64 | time.Duration](bound *T, text func(T) string) string
 	return text(*bound)
 }
 
-// boundFlags are the limit flags of "policy set".
-type boundFlags struct{ backlog, retentionAge, streamRetention string }
+// limitFlags are the limit flags of "policy set".
+type limitFlags struct{ backlog, retentionAge, streamRetention string }
 
-func (b *boundFlags) addFlags(cmd *cobra.Command) {
+func (b *limitFlags) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
 	f.StringVar(&b.backlog, "backlog", "", "keep the newest `N` frames of each stream for replay; 0 keeps none, and \"inherit\" uses the inherited limit")
 	f.StringVar(&b.retentionAge, "retention-age", "", "delete frames older than `DURATION`, such as 90m or 7d; \"any\" means no age limit, and \"inherit\" uses the inherited limit")
@@ -287,13 +287,13 @@ func (b *boundFlags) addFlags(cmd *cobra.Command) {
 	markCommandLineOnly(cmd, "backlog", "retention-age", "stream-retention")
 }
 
-func (b *boundFlags) anySet(cmd *cobra.Command) bool {
+func (b *limitFlags) anySet(cmd *cobra.Command) bool {
 	f := cmd.Flags()
 	return f.Changed("backlog") || f.Changed("retention-age") || f.Changed("stream-retention")
 }
 
 // apply updates policy with the flags that were set, and validates it.
-func (b *boundFlags) apply(cmd *cobra.Command, policy *backlog.Policy) error {
+func (b *limitFlags) apply(cmd *cobra.Command, policy *backlog.Policy) error {
 	var err error
 	f := cmd.Flags()
 	if f.Changed("backlog") {
@@ -320,7 +320,7 @@ func (b *boundFlags) apply(cmd *cobra.Command, policy *backlog.Policy) error {
 
 func (p *program) policySetCommand() *cobra.Command {
 	var o policyOptions
-	var bounds boundFlags
+	var bounds limitFlags
 	cmd := &cobra.Command{
 		Use:   "set CHANNEL",
 		Short: "Change the limits of a policy",

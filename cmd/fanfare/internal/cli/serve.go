@@ -128,7 +128,7 @@ func (o *serveOptions) addFlags(cmd *cobra.Command) {
 	f.DurationVar(&o.maxStreamAge, "max-stream-age", 0, "maximum lifetime of a streaming RPC (unrelated to frame retention); each RPC ends after 90-100% of this time, and its client can reconnect and resume (default: no limit)")
 	f.IntVar(&o.maxSubscriptions, "max-subscriptions", defaultMaxSubscriptions, "maximum total of open streaming RPCs and subscriptions within Session RPCs")
 	f.IntVar(&o.maxSessionSubscriptions, "max-session-subscriptions", defaultMaxSessionSubscriptions, "maximum subscriptions within one Session RPC")
-	f.DurationVar(&o.taskPollInterval, "task-poll-interval", work.DefaultPollInterval, "how often to look for tasks without a wake-up, unless the worker sets its own interval")
+	f.DurationVar(&o.taskPollInterval, "task-poll-interval", work.DefaultPollInterval, "how often to poll the store for due tasks, unless the worker sets its own interval")
 	f.BoolVar(&o.taskNotify, "task-notify", true, "use LISTEN and NOTIFY to wake workers; with --task-notify=false, tasks from other servers and SQL are found by polling (PostgreSQL only)")
 	f.DurationVar(&o.taskRetention, "task-retention", backlog.DefaultTaskRetention, "how long to keep completed and canceled tasks")
 	f.DurationVar(&o.deadTaskRetention, "dead-task-retention", backlog.DefaultDeadTaskRetention, "how long to keep dead tasks")

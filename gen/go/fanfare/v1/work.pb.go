@@ -620,7 +620,7 @@ type WorkStart struct {
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// The duration of each lease: 100 ms to 24 hours. Unset or zero means 30 seconds.
 	Lease *durationpb.Duration `protobuf:"bytes,3,opt,name=lease,proto3" json:"lease,omitempty"`
-	// How often to look for tasks without a wake-up: 50 ms to 1 hour. Unset or zero means
+	// How often to poll the store for due tasks: 50 ms to 1 hour. Unset or zero means
 	// the server's default, normally 1 second.
 	PollInterval  *durationpb.Duration `protobuf:"bytes,4,opt,name=poll_interval,json=pollInterval,proto3" json:"poll_interval,omitempty"`
 	unknownFields protoimpl.UnknownFields

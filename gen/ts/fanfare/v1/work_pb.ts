@@ -351,7 +351,7 @@ export type WorkStart = Message<"fanfare.v1.WorkStart"> & {
   lease?: Duration | undefined;
 
   /**
-   * How often to look for tasks without a wake-up: 50 ms to 1 hour. Unset or zero means
+   * How often to poll the store for due tasks: 50 ms to 1 hour. Unset or zero means
    * the server's default, normally 1 second.
    *
    * @generated from field: google.protobuf.Duration poll_interval = 4;
