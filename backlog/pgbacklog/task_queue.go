@@ -59,9 +59,18 @@ type taskQueues struct {
 	notifyReady              chan struct{}
 
 	mu sync.Mutex
-	// lastUpdate holds, by task ID, a channel that closes when the newest update finishes.
-	lastUpdate     map[int64]chan struct{}
+	// lastUpdate holds a channel that closes when a claim's newest update finishes.
+	lastUpdate     map[claimKey]chan struct{}
+	pendingUpdates int
 	groupsToNotify map[string]bool
+}
+
+// claimKey identifies a claim. Task IDs can be guessed, so ordering updates by ID alone would
+// let any worker delay the updates of another group's task.
+type claimKey struct {
+	id    int64
+	group backlog.GroupName
+	token string
 }
 
 func newTaskQueues(s *Store) *taskQueues {
@@ -71,7 +80,7 @@ func newTaskQueues(s *Store) *taskQueues {
 		updates:        newTaskBatcher(s, s.commitUpdates),
 		callSlots:      make(slots, taskCallConns),
 		notifyReady:    make(chan struct{}, 1),
-		lastUpdate:     map[int64]chan struct{}{},
+		lastUpdate:     map[claimKey]chan struct{}{},
 		groupsToNotify: map[string]bool{},
 	}
 }
@@ -135,7 +144,7 @@ func (s *Store) commitEnqueues(ctx context.Context, conn *pgxpool.Conn, batch []
 	return nil
 }
 
-// UpdateClaim implements backlog.TaskStore. Updates of one task apply in the order of the
+// UpdateClaim implements backlog.TaskStore. Updates of one claim apply in the order of the
 // calls. An update waits up to 30 s for a transaction that has locked its task, and then
 // fails with backlog.ErrUnavailable.
 func (s *Store) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate, done func(backlog.ClaimResult, error)) {
@@ -145,7 +154,11 @@ func (s *Store) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate, don
 	}
 	update.Error = update.StoredError()
 	start := time.Now()
-	previous, finish := s.tasks.orderUpdate(update.ID)
+	previous, finish, err := s.tasks.orderUpdate(claimKey{update.ID, update.Group, update.LeaseToken}, s.cfg.MaxQueuedFrames)
+	if err != nil {
+		done(backlog.ClaimResult{}, err)
+		return
+	}
 	go func() {
 		defer finish()
 		if previous != nil {
@@ -163,25 +176,32 @@ func (s *Store) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate, don
 	}()
 }
 
-// orderUpdate serializes a task's updates, which keeps their order across retries and
+// orderUpdate serializes a claim's updates, which keeps their order across retries and
 // puts them in separate batches. The caller waits for previous, unless it is nil, and
-// calls finish after its own update.
-func (q *taskQueues) orderUpdate(id int64) (previous <-chan struct{}, finish func()) {
+// calls finish after its own update. A waiting update is outside the commit queue, so it is
+// rejected here if limit updates are pending.
+func (q *taskQueues) orderUpdate(key claimKey, limit int) (previous <-chan struct{}, finish func(), err error) {
 	finished := make(chan struct{})
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	previous, q.lastUpdate[id] = q.lastUpdate[id], finished
+	previous = q.lastUpdate[key]
+	if previous != nil && q.pendingUpdates >= limit {
+		return nil, nil, backlog.ErrPublishQueueFull
+	}
+	q.lastUpdate[key] = finished
+	q.pendingUpdates++
 	return previous, func() {
 		if previous != nil {
 			<-previous // A canceled update must not let its successor start early.
 		}
 		q.mu.Lock()
 		defer q.mu.Unlock()
-		if q.lastUpdate[id] == finished {
-			delete(q.lastUpdate, id)
+		if q.lastUpdate[key] == finished {
+			delete(q.lastUpdate, key)
 		}
+		q.pendingUpdates--
 		close(finished)
-	}
+	}, nil
 }
 
 func (s *Store) commitUpdates(ctx context.Context, conn *pgxpool.Conn, batch []*updateRequest) error {

@@ -171,6 +171,35 @@ func TestTasks_OpenTransactionDelaysOnlyItsTasks(t *testing.T) {
 	}
 }
 
+func TestUpdateClaim_WaitsOnlyForSameClaimWithinLimit(t *testing.T) {
+	t.Parallel()
+	s, ctx := openStoreOn(t, Config{URL: newSchema(t), MaxQueuedFrames: 2}), t.Context()
+	s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
+	claim, app := s.claimOne(t), pgtest.Dial(t, s.url)
+	pgtest.Exec(t, app, `begin; select from fanfare.tasks for update`)
+	extended, completed := s.startUpdate(ctx, claim, backlog.ActionExtend), s.startUpdate(ctx, claim, backlog.ActionComplete)
+	require.ErrorIs(t, <-s.startUpdate(ctx, claim, backlog.ActionExtend), backlog.ErrPublishQueueFull)
+	claim.Group.Group = "other"
+	require.ErrorIs(t, <-s.startUpdate(ctx, claim, backlog.ActionExtend), backlog.ErrTaskNotFound)
+	pgtest.Exec(t, app, "rollback")
+	require.NoError(t, <-extended)
+	require.NoError(t, <-completed)
+}
+
+func TestUpdateClaim_BatchAppliesOnlyCurrentToken(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	id := s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
+	stale := &updateRequest{input: backlog.ClaimUpdate{ID: id, Group: testGroup, LeaseToken: "stale", Action: backlog.ActionFailPermanently}}
+	current := &updateRequest{input: backlog.ClaimUpdate{ID: id, Group: testGroup, LeaseToken: s.claimOne(t).LeaseToken, Action: backlog.ActionComplete}}
+	conn, err := s.committer.acquire(t.Context())
+	require.NoError(t, err)
+	defer conn.Release()
+	require.NoError(t, s.commitUpdates(t.Context(), conn, []*updateRequest{stale, current}))
+	require.Equal(t, &backlog.TaskNotOpenError{ID: id, State: backlog.TaskCompleted}, stale.Err)
+	require.NoError(t, current.Err)
+}
+
 func TestEnqueue_BatchIsolatesFailures(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)

@@ -105,7 +105,7 @@ begin
   end if;
 end $$;
 
--- Applies workers' actions to distinct tasks and returns one row for each, in order. status
+-- Applies workers' actions to distinct claims and returns one row for each, in order. status
 -- is 'updated', 'not_found', 'not_open', or 'locked' if the caller must retry.
 create function _update_claims(p_id bigint[], p_channel text[], p_group text[], p_token text[], p_action text[], p_duration interval[], p_error text[])
 returns table (status text, state text, due timestamptz)
@@ -114,17 +114,19 @@ language plpgsql volatile security definer set search_path from current
 declare
   v_ignored text := _pin_settings(500);
   v_now     timestamptz := clock_timestamp();
+  v_locked  bigint[];
   v_ids     bigint[];
   v_states  text[];
   v_dues    timestamptz[];
   n         int;
 begin
-  v_ids := array(
-    select l.id from unnest(p_id, p_channel, p_group, p_token) u(id, channel, group_name, token)
-     cross join lateral (
-       select t.id from tasks t
-        where t.id = u.id and t.channel = u.channel and t.group_name = u.group_name and t.lease_token::text = u.token
-          for no key update skip locked) l);
+  -- v_locked is p_id with null for each action that does not apply. A task can occur several
+  -- times in p_id, but only once with its current group and token.
+  v_locked := array(
+    select (select t.id from tasks t
+             where t.id = u.id and t.channel = u.channel and t.group_name = u.group_name and t.lease_token::text = u.token
+               for no key update skip locked)
+      from unnest(p_id, p_channel, p_group, p_token) u(id, channel, group_name, token));
 
   -- With stale statistics, a join to the arguments could scan the whole table.
   with updated as (
@@ -138,17 +140,17 @@ begin
              case when u.action = 'release' then greatest(t.attempt - 1, 0) else t.attempt end,
              case when u.action = 'extend' then t.lease_token end,
              case when u.action in ('complete', 'extend', 'release') then t.last_error else p_error[u.i] end
-        from (select a.i, p_action[a.i] as action from (select array_position(p_id, t.id) as i offset 0) a offset 0) u,
+        from (select a.i, p_action[a.i] as action from (select array_position(v_locked, t.id) as i offset 0) a offset 0) u,
              lateral (select case when u.action = 'complete' then 'completed'
                                   when u.action = 'extend' then 'running'
                                   when u.action = 'release' then 'waiting'
                                   when u.action = 'fail_permanently' or t.attempt >= t.max_attempts then 'dead'
                                   else 'waiting' end as state) s)
-     where t.id = any (v_ids) returning t.id, t.state, t.due)
+     where t.id = any (v_locked) returning t.id, t.state, t.due)
   select array_agg(u.id), array_agg(u.state), array_agg(u.due) into v_ids, v_states, v_dues from updated u;
 
   for i in 1 .. cardinality(p_id) loop
-    n := array_position(v_ids, p_id[i]);
+    n := array_position(v_ids, v_locked[i]);
     if n is not null then
       status := 'updated';
       state := v_states[n];
