@@ -235,7 +235,10 @@ class WorkerBase(abc.ABC):
         if call_seconds >= BACKOFF_RESET_SECONDS:
             self._backoff.reset()
         delay = self._backoff.next(error.retry_in)
-        logger.warning("%s: %s; reconnecting in %.1f s", self._name, error, delay)
+        if any(lease.expires_at > time.monotonic() for lease in self._leases.copy()):
+            delay = min(delay, self._lease_seconds / 6)  # reconnect in time to extend the leases
+        log = logger.info if error.reason in ("DRAINING", "MAX_STREAM_AGE") else logger.warning
+        log("%s: %s; reconnecting in %.1f s", self._name, error, delay)
         return delay
 
 

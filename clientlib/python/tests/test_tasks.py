@@ -14,6 +14,7 @@ from unittest import mock
 import grpc
 
 from fanfare import Client, Enqueued, InvalidField, OutcomeUnknown, PermanentFailure, RetryAfter, Task, TaskNotOpen, aio
+from fanfare.errors import FanfareError
 from fanfare.v1 import work_pb2 as pb
 from fanfare.v1.work_pb2_grpc import WorkServiceStub
 
@@ -109,7 +110,7 @@ class ThreadedTest(unittest.TestCase):
             self.enqueue()
         self.work(self.block, concurrency=3)
         eventually("three handlers run", lambda: self.started.qsize() == 3)
-        self.assertEqual(self.states(), ["RUNNING 1"] * 3 + ["WAITING 0"] * 5)
+        self.assertCountEqual(self.states(), ["RUNNING 1"] * 3 + ["WAITING 0"] * 5)
         self.finish.set()
         self.wait_for(*["COMPLETED 1"] * 8)
 
@@ -160,7 +161,8 @@ class ThreadedTest(unittest.TestCase):
         self.enqueue()
         self.finish.set()
         worker.wait()
-        self.assertEqual(self.states(), ["COMPLETED 1", "WAITING 0"])
+        self.assertEqual(self.states()[0], "COMPLETED 1")
+        self.wait_for("COMPLETED 1", "WAITING 0")  # the server releases unsent claims in the background
 
     def test_stop_timeout_releases_tasks(self) -> None:
         self.enqueue()
@@ -169,7 +171,7 @@ class ThreadedTest(unittest.TestCase):
         worker.stop()
         worker.wait()
         self.assertTrue(task.canceled.is_set())
-        self.assertEqual(self.states(), ["WAITING 0"])
+        self.wait_for("WAITING 0")
 
     def test_closing_client_ends_worker(self) -> None:
         self.enqueue()
@@ -178,6 +180,15 @@ class ThreadedTest(unittest.TestCase):
         self.client.close()
         worker.wait()
         self.assertTrue(task.canceled.is_set())
+
+    def test_routine_reconnect_is_quiet_and_precedes_lease_expiry(self) -> None:
+        self.enqueue()
+        worker = self.work(self.block)
+        self.started.get(timeout=TIMEOUT)
+        error = FanfareError(grpc.StatusCode.UNAVAILABLE, "draining", reason="DRAINING", retry_in=7200)
+        with self.assertLogs("fanfare", "INFO") as logs:
+            self.assertEqual(worker._retry_delay(error, 0), 600)
+        self.assertEqual([record.levelname for record in logs.records], ["INFO"])
 
     def test_reconnect_keeps_handlers_and_resends_results(self) -> None:
         self.enqueue()
@@ -246,4 +257,4 @@ class AsyncioTest(ThreadedTest):
         worker.stop()
         worker.wait()
         self.assertTrue(self.finish.is_set())
-        self.assertEqual(self.states(), ["WAITING 0"])
+        self.wait_for("WAITING 0")

@@ -163,8 +163,12 @@ export class Worker {
       if (performance.now() - startedAt > backoffResetMs) {
         backoff.reset();
       }
-      this.#onError(error ?? new FanfareError('UNAVAILABLE', 'the server ended the call unexpectedly'));
-      await sleep(backoff.next(error?.retryIn), signal);
+      if (error?.reason !== 'DRAINING' && error?.reason !== 'MAX_STREAM_AGE') {
+        this.#onError(error ?? new FanfareError('UNAVAILABLE', 'the server ended the call unexpectedly'));
+      }
+      // Reconnect in time to extend the leases.
+      const maxDelay = [...this.#leases].some((lease) => lease.expiresAt > performance.now()) ? this.#leaseMs / 6 : Infinity;
+      await sleep(Math.min(backoff.next(error?.retryIn), maxDelay), signal);
     }
   }
 

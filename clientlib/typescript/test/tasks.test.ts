@@ -7,7 +7,7 @@ import { fileURLToPath } from 'node:url';
 import { isDeepStrictEqual, promisify } from 'node:util';
 
 import { create } from '@bufbuild/protobuf';
-import { PermanentFailure, RetryAfter, type EnqueueOptions, type Task, type TaskHandler, type WorkOptions } from '@fanfare/client';
+import { PermanentFailure, RetryAfter, type EnqueueOptions, type FanfareError, type Task, type TaskHandler, type WorkOptions } from '@fanfare/client';
 import { ListTasksRequestSchema, TaskState, workServiceDefinition, type ListTasksResponse } from '@fanfare/client/protocol';
 import { credentials, makeGenericClientConstructor } from '@grpc/grpc-js';
 
@@ -144,17 +144,20 @@ test('a graceful stop finishes running tasks and releases late claims', async (t
     stop.abort();
     return sleep(50);
   });
-  assert.deepEqual(await states(), ['COMPLETED 1', 'WAITING 0']);
+  assert.ok((await states()).includes('COMPLETED 1'));
+  // The server releases unsent claims in the background.
+  await waitUntil('the other task is released', async () => (await states()).includes('WAITING 0'));
 });
 
 test('the stop timeout aborts handlers and releases their tasks', async (t) => {
-  const { enqueue, work, started, stop, states, errors } = await setUp(t);
+  const { enqueue, work, started, stop, waitFor, errors } = await setUp(t);
   await enqueue();
   const done = work({ concurrency: 2, stopTimeout: 10 });
   const { signal } = await started();
   stop.abort();
   await done;
-  assert.deepEqual([signal.aborted, await states(), errors], [true, ['WAITING 0'], []]);
+  assert.deepEqual([signal.aborted, errors], [true, []]);
+  await waitFor('WAITING 0');
 });
 
 test('closing the client ends the worker', async (t) => {
@@ -168,7 +171,7 @@ test('closing the client ends the worker', async (t) => {
 });
 
 test('a handler survives reconnects, and its unanswered result is resent', async (t) => {
-  const { server, enqueue, work, started, finish, waitFor } = await setUp(t);
+  const { server, enqueue, work, started, finish, waitFor, errors } = await setUp(t);
   await enqueue();
   void work({ concurrency: 2 });
   await started();
@@ -176,6 +179,7 @@ test('a handler survives reconnects, and its unanswered result is resent', async
   await server.start();
   await newClient(t, server.address).enqueue('c', 'g');
   await started(2);
+  assert.ok(!errors.some((error) => (error as FanfareError).reason === 'DRAINING'), 'a drain is not an error');
   server.suspend();
   finish();
   await sleep(50); // lets the results reach the suspended server

@@ -18,12 +18,13 @@ func TestWorkRun_ReportsResultsAndStopsGracefully(t *testing.T) {
 	t.Parallel()
 	s := startServer(t)
 	s.mustRun("work enqueue c g --max-attempts 1 --data", "echo broken >&2; exit 3")
-	s.mustRun("work enqueue c g --header a=b --data",
-		`echo $FANFARE_TASK_ID $FANFARE_TASK_ATTEMPT $FANFARE_TASK_HEADERS; while [ -e "$GATE" ]; do sleep 0.02; done`)
-	s.mustRun("work enqueue c g")
 	gate := tempFile(t, "")
 	worker := s.withEnv("GATE=" + gate).start("work run c g -- sh")
+	worker.await("broken")
+	s.mustRun("work enqueue c g --header a=b --data",
+		`echo $FANFARE_TASK_ID $FANFARE_TASK_ATTEMPT $FANFARE_TASK_HEADERS; while [ -e "$GATE" ]; do sleep 0.02; done`)
 	worker.await(`^2 1 {"a":"b"}\n`)
+	s.mustRun("work enqueue c g")
 	worker.interrupt()
 	worker.await("stopping")
 	require.NoError(t, os.Remove(gate))
@@ -67,5 +68,5 @@ func TestWorkRun_StartupErrors(t *testing.T) {
 	script := tempFile(t, "#!/no/such/interpreter\n")
 	require.NoError(t, os.Chmod(script, 0o700))
 	s.run("work run c g --", script).expect(exitFailed, "cannot start")
-	require.Equal(t, []any{1.0, 0.0}, fieldValues(decodeLines(t, s.mustRun("work list --json")), "attempt"))
+	require.ElementsMatch(t, []any{1.0, 0.0}, fieldValues(decodeLines(t, s.mustRun("work list --json")), "attempt"))
 }
