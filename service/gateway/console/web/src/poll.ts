@@ -7,10 +7,11 @@ export const pollInterval = 2000;
 
 /**
  * Calls `load` repeatedly and returns a function that stops it. Polling pauses while the
- * page is hidden and, unless the endpoint is public, while a token is needed.
+ * page is hidden and, unless the endpoint is public, while a token is needed. `load` may
+ * return a longer interval to use once.
  */
 export function poll(
-  load: (signal: AbortSignal) => Promise<void>,
+  load: (signal: AbortSignal) => Promise<number | void>,
   interval = pollInterval,
   isPublic = false,
 ): () => void {
@@ -20,13 +21,14 @@ export function poll(
   const tick = async () => {
     const controller = new AbortController();
     running = controller;
+    let delay = interval;
     try {
-      await load(controller.signal);
+      delay = Math.max(interval, (await load(controller.signal)) ?? 0);
     } catch {
       // The callback reports its own errors.
     }
     if (!controller.signal.aborted) {
-      timer = window.setTimeout(tick, interval);
+      timer = window.setTimeout(tick, delay);
     }
   };
   const stop = () => {
@@ -56,7 +58,7 @@ export function poll(
 
 /** Polls while the component is mounted, restarting when deps change. */
 export function usePoll(
-  load: (signal: AbortSignal) => Promise<void>,
+  load: (signal: AbortSignal) => Promise<number | void>,
   deps: readonly unknown[],
   interval = pollInterval,
 ) {

@@ -39,6 +39,9 @@ interface Task {
 
 /** Longer than in other views, because the server counts the stored tasks for each request. */
 const refreshInterval = 5000;
+/** A slow list waits this many times its duration, which limits the load on a large table. */
+const idleRatio = 50;
+const maxRefreshInterval = 120_000;
 const pageSize = 25;
 
 export function TasksView() {
@@ -125,6 +128,7 @@ function PagedList<T>(props: {
   const [error, setError] = useState('');
   const pageToken = pageTokens.at(-1);
   const load = async (signal: AbortSignal) => {
+    const start = performance.now();
     try {
       setPage(await get<Page>(props.path, { ...props.query, pageSize, pageToken }, signal));
       setError('');
@@ -133,6 +137,7 @@ function PagedList<T>(props: {
         setError(errorMessage(err));
       }
     }
+    return Math.min(idleRatio * (performance.now() - start), maxRefreshInterval);
   };
   usePoll(load, [pageToken, props.refreshKey], refreshInterval);
   const changePage = (tokens: string[]) => {
