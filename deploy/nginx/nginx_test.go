@@ -513,6 +513,23 @@ func nextFrame(t *testing.T, subscription grpc.ServerStreamingClient[fanfarev1.S
 	}
 }
 
+func TestGRPC_WorkerCompletesTask(t *testing.T) {
+	t.Parallel()
+	client := clientlib.New(dial(t, startNginx(t, upstreams{grpc: []string{newReplica(t).Addr}}).grpc))
+	defer client.Close()
+	ctx, stop := context.WithCancel(testContext(t))
+	defer stop()
+	task, err := client.Enqueue(ctx, "jobs", "emails", nil, clientlib.EnqueueOptions{})
+	require.NoError(t, err)
+	handler := func(context.Context, *clientlib.Task) error {
+		stop()
+		return nil
+	}
+	require.NoError(t, client.Work(ctx, "jobs", "emails", handler, clientlib.WorkOptions{}))
+	_, err = client.Claim(testContext(t), task.ID, 0)
+	require.ErrorContains(t, err, "completed")
+}
+
 // An idle PublishStream call must stay open with this directory's configuration. For
 // comparison, an nginx with short timeouts must close a second idle call. With
 // FANFARE_LONG, the first call also outlasts nginx's default timeout of 60 s.
