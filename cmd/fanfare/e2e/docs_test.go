@@ -31,15 +31,20 @@ func TestDocs_CurlExamples(t *testing.T) {
 	server, _ := serveInMemory(t)
 	rewriteURL := strings.NewReplacer("http://127.0.0.1:7480", httpURL(t, server), "http://localhost:7480", httpURL(t, server))
 	examples := 0
+	assignment := "" // a shell variable that the next command uses
 	for _, block := range regexp.MustCompile("(?s)```console(\n.*?)```").FindAllStringSubmatch(string(doc), -1) {
 		for _, example := range strings.Split(strings.ReplaceAll(block[1], "\\\n", ""), "\n$ ") {
 			line, want, _ := strings.Cut(example, "\n")
+			if strings.Contains(line, "=$(curl ") {
+				assignment = line + "\n"
+			}
 			if !strings.HasPrefix(line, "curl ") {
 				continue
 			}
 			examples++
 			// An event stream never ends, so wait for the output and then kill curl.
-			curl := servicetest.Launch(t, exec.Command("sh", "-c", "exec "+rewriteURL.Replace(line)))
+			curl := servicetest.Launch(t, exec.Command("sh", "-c", rewriteURL.Replace(assignment+"exec "+line)))
+			assignment = ""
 			testenv.Eventually(t, line+" prints:\n"+want, func() bool { return normalize(curl.Stdout.String()) == normalize(want) })
 			curl.Kill()
 		}

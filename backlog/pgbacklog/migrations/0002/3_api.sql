@@ -50,7 +50,7 @@ begin
   return enqueue_bytes(channel, group_name, convert_to(payload::text, 'UTF8'), content_type, headers, delay, max_attempts, unique_key, notify);
 end $$;
 
--- Completes a task in the caller's transaction. Error: FN006 if the token is stale or the
+-- Completes a task in the caller's transaction. Error: FN006 if the lease token is stale or the
 -- task does not exist, so that the transaction's other effects roll back.
 create function complete_task(task_id bigint, lease_token text) returns void
 language plpgsql volatile security definer set search_path from current set enable_seqscan = off as $$
