@@ -39,7 +39,7 @@ WITH_POSTGRES := deploy/postgres.sh env
 E2E_PACKAGES = $(sort $(dir $(shell grep -rlE --include='*_test.go' --exclude-dir=.tools --exclude-dir=node_modules '^//go:build.*e2e' .)))
 TIME ?= 10m
 
-.PHONY: test-unit test test-e2e test-clients test-stubs test-compat test-long test-caddy chaos chaos-tasks bench bench-tasks bench-go
+.PHONY: test-unit test test-e2e test-clients test-stubs test-compat test-long test-caddy test-deploy chaos chaos-tasks bench bench-tasks bench-go
 
 test-unit: ## Run the unit tests (needs only Go)
 	$(GO_TEST) -short ./...
@@ -78,6 +78,9 @@ test-long: $(E2E_TOOLS) ## Run all Go tests with full-size load and chaos (up to
 
 test-caddy: $(CADDY) ## Build Caddy and test deploy/caddy with it
 	FANFARE_TEST_CADDY='$(CADDY)' $(WITH_POSTGRES) $(GO_TEST) -tags caddy ./deploy/caddy
+
+test-deploy: $(DEPLOY_TOOLS) ## Check the Docker, Compose, Helm, systemd and GoReleaser files (needs systemd-analyze)
+	PATH="$$PATH":'$(subst $() ,:,$(^D))' $(WITH_POSTGRES) $(GO_TEST) -tags deploy -count 1 ./deploy
 
 chaos: ## Inject faults for TIME (default 10m) and check the guarantees; SEED repeats a run
 	FANFARE_CHAOS_TIME='$(TIME)' FANFARE_CHAOS_SEED='$(SEED)' $(WITH_POSTGRES) \

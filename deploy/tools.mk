@@ -121,6 +121,7 @@ $(TOOLS)/conda/%:
 export FANFARE_TEST_GRPCURL ?= $(call prebuilt,grpcurl,grpcurl)
 COMPAT_TOOLS += $(filter $(TOOLS)/%,$(FANFARE_TEST_GRPCURL) $(FANFARE_TEST_HEALTH_PROBE))
 
+DEPLOY_TOOLS = $(HELM) $(COMPOSE) $(GORELEASER) $(call prebuilt,caddy,caddy) $(call prebuilt,openssl,openssl)
 HELM := $(call prebuilt,kubernetes-helm,helm)
 COMPOSE := $(call prebuilt,docker-compose,docker-compose)
 GORELEASER := $(call prebuilt,goreleaser,goreleaser)

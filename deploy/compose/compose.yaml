@@ -1,0 +1,56 @@
+# PostgreSQL, three replicas and a proxy. Set POSTGRES_PASSWORD and JWT_SECRET in .env,
+# as docs/operations/installation.md describes.
+name: fanfare
+
+services:
+  postgres:
+    image: postgres:18
+    restart: unless-stopped
+    environment:
+      POSTGRES_USER: fanfare
+      POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:?set it in .env}
+    volumes: ["postgres:/var/lib/postgresql"]
+    healthcheck:
+      # Use TCP, because the image's temporary setup server answers on the Unix socket.
+      test: [CMD, pg_isready, --host, 127.0.0.1, --username, fanfare]
+      interval: 2s
+      retries: 30
+
+  fanfare:
+    build:
+      context: ../..
+      dockerfile: deploy/Dockerfile
+    restart: unless-stopped
+    deploy:
+      replicas: 3
+    depends_on:
+      postgres: { condition: service_healthy }
+    environment:
+      FANFARE_STORE: postgres://fanfare@postgres/fanfare
+      PGPASSWORD: ${POSTGRES_PASSWORD}
+      FANFARE_REPLICAS: 3
+      FANFARE_JWT_SECRET_FILE: /run/secrets/jwt
+    secrets: [jwt]
+    cap_drop: [ALL]
+    healthcheck:
+      test: [CMD, fanfare, health]
+      interval: 5s
+      start_period: 30s
+    # Draining takes up to 25 seconds, and the default is 10.
+    stop_grace_period: 30s
+
+  proxy:
+    image: caddy:2.11
+    restart: unless-stopped
+    depends_on:
+      fanfare: { condition: service_healthy }
+    volumes: ["./Caddyfile:/etc/caddy/Caddyfile:ro"]
+    # The ports are on loopback because they carry tokens without TLS.
+    ports: ["127.0.0.1:7420:7420", "127.0.0.1:7480:7480"]
+
+secrets:
+  jwt:
+    environment: JWT_SECRET
+
+volumes:
+  postgres:

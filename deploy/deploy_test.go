@@ -1,0 +1,169 @@
+//go:build deploy
+
+// Package deploy_test checks the deployment files with their own tools, and runs the
+// commands in them against the real binary. It needs Linux, but no container engine.
+package deploy_test
+
+import (
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+const jwtSecret = "0123456789abcdef0123456789abcdef"
+
+func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
+
+// run returns the standard output of a command that must succeed.
+func run(t *testing.T, cmd *exec.Cmd) string {
+	t.Helper()
+	var stderr strings.Builder
+	cmd.Stderr = &stderr
+	out, err := cmd.Output()
+	require.NoError(t, err, "%s\n%s%s", cmd, out, &stderr)
+	return strings.TrimSpace(string(out))
+}
+
+func readFile(t *testing.T, name string) string {
+	t.Helper()
+	text, err := os.ReadFile(name)
+	require.NoError(t, err)
+	return string(text)
+}
+
+func writeFile(t *testing.T, name, text string) string {
+	t.Helper()
+	require.NoError(t, os.MkdirAll(filepath.Dir(name), 0o700))
+	require.NoError(t, os.WriteFile(name, []byte(text), 0o600))
+	return name
+}
+
+// directive returns the rest of the last line that starts with prefix.
+func directive(t *testing.T, text, prefix string) string {
+	t.Helper()
+	matches := regexp.MustCompile(`(?m)^`+prefix+`(.*)$`).FindAllStringSubmatch(text, -1)
+	require.NotEmpty(t, matches, prefix)
+	return matches[len(matches)-1][1]
+}
+
+// get returns the body of a response, and whether its status is 200.
+func get(url string) (string, bool) {
+	response, err := (&http.Client{Timeout: testenv.Timeout}).Get(url)
+	if err != nil {
+		return "", false
+	}
+	defer response.Body.Close()
+	body, err := io.ReadAll(response.Body)
+	return string(body), err == nil && response.StatusCode == http.StatusOK
+}
+
+// stop drains a server and checks that it recognized its whole environment.
+func stop(t *testing.T, server *servicetest.Process) {
+	t.Helper()
+	require.NoError(t, server.Signal(syscall.SIGTERM))
+	require.NoError(t, server.AwaitExit(t.Context()))
+	require.NotContains(t, server.Log(), "unknown environment variables")
+}
+
+// container runs fanfare with the image's environment. A loopback address replaces the
+// container's network, and a temporary directory replaces its file system.
+type container struct {
+	t        *testing.T
+	ip, root string
+	env      []string
+}
+
+func newContainer(t *testing.T) *container {
+	ip := fmt.Sprintf("127.%d.%d.%d", 1+rand.N(254), rand.N(256), rand.N(256))
+	env := strings.Fields(directive(t, readFile(t, "Dockerfile"), "ENV "))
+	return &container{t: t, ip: ip, root: t.TempDir(), env: append(env, "FANFARE_SERVER="+ip+":7420")}
+}
+
+func (c *container) command(args ...string) *exec.Cmd {
+	local := strings.NewReplacer("0.0.0.0", c.ip, "/var/lib", c.root+"/var/lib", "/etc/", c.root+"/etc/", "/run/secrets", c.root+"/run/secrets")
+	cmd := servicetest.Command(c.t)
+	for _, arg := range args {
+		cmd.Args = append(cmd.Args, local.Replace(arg))
+	}
+	for _, variable := range c.env {
+		cmd.Env = append(cmd.Env, local.Replace(variable))
+	}
+	return cmd
+}
+
+// await repeats a command until it succeeds.
+func (c *container) await(args ...string) {
+	c.t.Helper()
+	testenv.Eventually(c.t, strings.Join(args, " "), func() bool { return c.command(args...).Run() == nil })
+}
+
+func TestDockerfile(t *testing.T) {
+	t.Parallel()
+	dockerfile, sources, c := readFile(t, "Dockerfile"), t.TempDir(), newContainer(t)
+	for _, line := range strings.Split(readFile(t, "../.dockerignore"), "\n") {
+		if name, ok := strings.CutPrefix(line, "!"); ok {
+			require.NoError(t, os.Symlink(filepath.Join(testenv.Root(t), name), filepath.Join(sources, name)))
+		}
+	}
+	build := exec.Command("sh", "-c", strings.ReplaceAll(directive(t, dockerfile, "RUN "), "/out", c.root))
+	build.Dir, build.Env = sources, append(os.Environ(), "VERSION=v1.2.3")
+	run(t, build)
+	require.Contains(t, run(t, exec.Command(c.root+"/fanfare", "version")), "v1.2.3")
+
+	serve := c.command(strings.Trim(directive(t, dockerfile, "CMD "), `["]`))
+	serve.Path = c.root + "/fanfare"
+	server := servicetest.Launch(t, serve)
+	c.await("health")
+	require.FileExists(t, c.root+"/var/lib/fanfare/fanfare.db")
+	stop(t, server)
+}
+
+func TestGoReleaser(t *testing.T) {
+	t.Chdir("..")
+	binary := filepath.Join(t.TempDir(), "fanfare")
+	run(t, exec.Command("goreleaser", "check"))
+	run(t, exec.Command("goreleaser", "build", "--snapshot", "--clean", "--single-target", "--output", binary))
+	require.Contains(t, run(t, exec.Command(binary, "version")), "SNAPSHOT")
+}
+
+func TestSystemd(t *testing.T) {
+	t.Parallel()
+	socket, database := servicetest.SocketPath(t), pgtest.NewDatabase(t)
+	unit := strings.NewReplacer("/usr/local/bin/fanfare", testenv.Build(t, "cmd/fanfare"), "/run/fanfare/fanfare.sock", socket).
+		Replace(readFile(t, "systemd/fanfare-hub.service"))
+	out, err := exec.Command("systemd-analyze", "verify", writeFile(t, t.TempDir()+"/fanfare-hub.service", unit)).CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	require.NotContains(t, string(out), "fanfare-hub", "systemd reported a warning")
+
+	launch := func(key, variable string) *servicetest.Process {
+		cmd := exec.Command("sh", "-c", "exec "+directive(t, unit, key))
+		cmd.Env = []string{variable}
+		return servicetest.Launch(t, cmd)
+	}
+	start := func() (*servicetest.Process, error) {
+		hub := launch("ExecStart=", "FANFARE_STORE="+database)
+		return hub, launch("ExecStartPost=", fmt.Sprint("MAINPID=", hub.PID())).AwaitExit(t.Context())
+	}
+	_, err = start()
+	require.ErrorAs(t, err, new(*exec.ExitError), "the unit must fail without a schema")
+
+	run(t, servicetest.Command(t, "migrate", "--store", database))
+	hub, err := start()
+	require.NoError(t, err)
+	run(t, servicetest.Command(t, "publish", "news", "sport", "--data", "hello", "--server", "unix://"+socket))
+	stop(t, hub)
+}

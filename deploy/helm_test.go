@@ -1,0 +1,150 @@
+//go:build deploy
+
+package deploy_test
+
+import (
+	"os/exec"
+	"path/filepath"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"go.yaml.in/yaml/v3"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func helm(verb, values string, args ...string) *exec.Cmd {
+	return exec.Command("helm", append([]string{verb, "helm/fanfare", "--kube-version", "1.27.0",
+		"--set", "image.repository=fanfare,image.tag=dev,postgres.secretName=db,auth.secretName=auth", "--set", values}, args...)...)
+}
+
+// pod holds the fields of a pod's container that the tests use.
+type pod struct {
+	Args []string
+	Env  []struct {
+		Name, Value string
+		From        struct {
+			Secret struct{ Key string } `yaml:"secretKeyRef"`
+		} `yaml:"valueFrom"`
+	}
+	Mounts []struct {
+		Name string
+		Path string `yaml:"mountPath"`
+	} `yaml:"volumeMounts"`
+	Liveness  probe `yaml:"livenessProbe"`
+	Readiness probe `yaml:"readinessProbe"`
+}
+
+type probe struct {
+	GRPC *struct{ Port, Service string }
+	HTTP struct{ Port, Path string } `yaml:"httpGet"`
+}
+
+// passes runs the probe as the kubelet does, without TLS or a token.
+func (p probe) passes(c *container) bool {
+	if p.GRPC != nil {
+		return c.command("health", p.GRPC.Service, "--server", c.ip+":"+p.GRPC.Port).Run() == nil
+	}
+	_, ok := get("http://" + c.ip + ":" + p.HTTP.Port + p.HTTP.Path)
+	return ok
+}
+
+// renderPod lints and renders the chart, and prepares the pod's environment and volumes.
+func renderPod(t *testing.T, values, database string) (pod, *container) {
+	var deployment struct {
+		Spec struct {
+			Template struct{ Spec struct{ Containers []pod } }
+		}
+	}
+	run(t, helm("lint", values, "--strict"))
+	manifest := run(t, helm("template", values, "--show-only", "templates/deployment.yaml",
+		"--set-json", `flags.max-subscriptions=2000000,flags.http-allowed-origin=["https://a.example","https://b.example"]`))
+	require.NoError(t, yaml.Unmarshal([]byte(manifest), &deployment))
+	p, c := deployment.Spec.Template.Spec.Containers[0], newContainer(t)
+	for _, variable := range p.Env {
+		if variable.From.Secret.Key == "url" {
+			variable.Value = database
+		}
+		c.env = append(c.env, variable.Name+"="+variable.Value)
+	}
+	cert := run(t, exec.Command("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=fanfare", "-keyout", c.root+"/key"))
+	volumes := map[string]map[string]string{
+		"data":      {"lost+found": ""},
+		"auth":      {"jwt-secret": jwtSecret},
+		"tls":       {"tls.crt": cert, "tls.key": readFile(t, c.root+"/key")},
+		"client-ca": {"ca.crt": cert},
+	}
+	for _, mount := range p.Mounts {
+		for name, content := range volumes[mount.Name] {
+			writeFile(t, filepath.Join(c.root, mount.Path, name), content)
+		}
+	}
+	return p, c
+}
+
+func TestHelm_ProbesFollowTheDatabase(t *testing.T) {
+	t.Parallel()
+	for name, values := range map[string]string{
+		"plaintext": "",
+		"TLS":       "tls.secretName=tls",
+		"mTLS":      "tls.secretName=tls,tls.clientCASecretName=ca",
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			database := pgtest.NewDatabase(t)
+			network := pgtest.Proxy(t, database)
+			network.Refuse()
+			p, c := renderPod(t, values, network.URL(database))
+			server := servicetest.Launch(t, c.command(p.Args...))
+			testenv.Eventually(t, "the pod is live without a database", func() bool { return p.Liveness.passes(c) })
+			require.False(t, p.Readiness.passes(c))
+			network.Restore()
+			testenv.Eventually(t, "the pod is ready", func() bool { return p.Readiness.passes(c) })
+			require.Equal(t, name == "plaintext", c.command("health").Run() == nil, "plaintext gRPC works")
+			_, ok := get("http://" + c.ip + ":7490/metrics")
+			require.True(t, ok)
+			stop(t, server)
+		})
+	}
+}
+
+func TestHelm_SQLite(t *testing.T) {
+	t.Parallel()
+	const values = "store=sqlite,replicaCount=1"
+	require.Contains(t, run(t, helm("template", values)), "type: Recreate")
+	p, c := renderPod(t, values, "")
+	server := servicetest.Launch(t, c.command(p.Args...))
+	testenv.Eventually(t, "the pod is ready", func() bool { return p.Readiness.passes(c) })
+	require.FileExists(t, filepath.Join(c.root, p.Mounts[0].Path, "fanfare.db"))
+	stop(t, server)
+}
+
+func TestHelm_DrainSettings(t *testing.T) {
+	t.Parallel()
+	manifests := run(t, helm("template", "drainDelaySeconds=40"))
+	for _, want := range []string{"--drain-delay=40s", "terminationGracePeriodSeconds: 65", "kind: PodDisruptionBudget"} {
+		require.Contains(t, manifests, want)
+	}
+}
+
+func TestHelm_RejectsInvalidValues(t *testing.T) {
+	t.Parallel()
+	for values, want := range map[string]string{
+		"store=sqlite,replicaCount=2": "SQLite allows only one replica",
+		"store=mysql":                 "store must be",
+		"flags.store=sqlite:":         "flags.store",
+		"flags.tls-cert-file=a":       "flags.tls-cert-file",
+		"flags.migrate=false":         "flags.migrate",
+		"drainDelaySeconds=5s":        "drainDelaySeconds",
+		"auth.secretName=":            "authentication is required",
+		"postgres.secretName=":        "postgres.secretName",
+		"image.repository=":           "image.repository",
+		"tls.clientCASecretName=ca":   "requires tls.secretName",
+	} {
+		out, err := helm("template", values).CombinedOutput()
+		require.Error(t, err, values)
+		require.Contains(t, string(out), want)
+	}
+}
