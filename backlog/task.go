@@ -19,9 +19,9 @@ type TaskStore interface {
 
 	// ClaimTasks leases up to limit (1 to MaxClaimTasks) due tasks of a group, in order of
 	// due time and ID. A running task is due once its lease has expired; if it has no
-	// attempts left, it becomes dead instead. The result ends with the task that brings
-	// its size to MaxClaimBytes. more reports that a limit was reached, so further tasks
-	// may be due.
+	// attempts left, it becomes dead instead. No more tasks are added once their total size
+	// reaches MaxClaimBytes. more reports that a limit was reached, so further tasks may be
+	// due.
 	ClaimTasks(ctx context.Context, group GroupName, limit int, lease time.Duration) (claims []Claim, more bool, err error)
 
 	// ClaimTask leases one task, even if it is delayed. It returns a *TaskNotOpenError if
@@ -36,8 +36,8 @@ type TaskStore interface {
 	// TaskGroup returns the group to which a task belongs.
 	TaskGroup(ctx context.Context, id int64) (GroupName, error)
 
-	// ListTasks returns matching tasks in ID order. The result ends with the task that
-	// brings its size to 1 MiB. more reports that further tasks match.
+	// ListTasks returns matching tasks in ID order. No more tasks are added once their total
+	// size reaches 1 MiB. more reports that further tasks match.
 	ListTasks(ctx context.Context, filter TaskFilter) (tasks []Task, more bool, err error)
 
 	// ListGroups returns up to limit (1 to MaxListedTasks) groups that follow the cursor
@@ -45,7 +45,7 @@ type TaskStore interface {
 	ListGroups(ctx context.Context, channel string, after GroupName, limit int) ([]GroupStats, error)
 
 	// TaskSummary reads one index entry for each group with unfinished tasks, so its cost
-	// does not grow with the number of tasks. It covers the first MaxSummaryGroups of them.
+	// does not grow with the number of tasks. It covers the first MaxSummaryGroups such groups.
 	TaskSummary(ctx context.Context) (TaskSummary, error)
 
 	// RequeueTask makes a dead or canceled task due now and resets its attempt count. It
@@ -108,7 +108,8 @@ type GroupName struct {
 // TaskState is a stage in a task's lifecycle, spelled as it is in the database.
 type TaskState string
 
-// The task states. Completed, dead and canceled tasks are finished.
+// The task states. A dead task has failed permanently or run out of attempts. Completed,
+// dead and canceled tasks are finished.
 const (
 	TaskWaiting   TaskState = "waiting"
 	TaskRunning   TaskState = "running"

@@ -58,11 +58,11 @@ type WorkOptions struct {
 
 // Work runs handler for the tasks of a group, each in its own goroutine, until ctx is done.
 // It extends leases while handlers run, and reconnects after transient errors without
-// interrupting them. Use [WithLogger] to see those errors and failed attempts.
+// interrupting the handlers. Use [WithLogger] to see those errors and failed attempts.
 //
 // When ctx is done, Work stops taking tasks and waits for the handlers, whose contexts have
-// ctx's values but not its cancellation. After StopTimeout it cancels them. If a canceled
-// handler returns an error, its task is released without counting the attempt.
+// ctx's values but not its cancellation. After StopTimeout Work cancels the handlers. If a
+// canceled handler returns an error, its task is released without counting the attempt.
 //
 // Work returns after all handlers have returned. The result is nil after a graceful stop,
 // unless the last results could not be reported within 10 s. A permanent *[Error], such as
@@ -112,7 +112,7 @@ type worker struct {
 	outbox        []*fanfarev1.WorkRequest
 	lease         time.Duration
 	freeSlots     int
-	credits       int // granted on the current RPC and not yet used
+	credits       int // how many more tasks the server may send on the current RPC
 	connected     bool
 	stopping      bool
 }
@@ -273,7 +273,8 @@ func (w *worker) beginCall() {
 	}
 }
 
-// endCall returns the longest reconnect delay that does not put current leases at risk.
+// endCall marks the worker as disconnected. It returns the longest reconnect delay that
+// does not put current leases at risk.
 func (w *worker) endCall() time.Duration {
 	w.mu.Lock()
 	defer w.mu.Unlock()

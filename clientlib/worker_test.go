@@ -37,7 +37,7 @@ func (s *fakeServer) Work(stream fanfarev1.WorkService_WorkServer) error {
 	return call.wait()
 }
 
-// workerFixture is a worker with two slots, and the server side of its current RPC.
+// workerFixture is a worker with a concurrency of 2, and the server side of its current RPC.
 type workerFixture struct {
 	workCall
 	server   fakeServer

@@ -15,7 +15,8 @@ COPY --from=build --chown=65532:65532 /out/lib/ /var/lib/
 COPY LICENSE /usr/share/doc/fanfare/
 # Kubernetes can verify runAsNonRoot only for a numeric user.
 USER 65532:65532
-# The default SQLite store is in /var/lib/fanfare. These addresses require authentication.
+# The default SQLite store is in /var/lib/fanfare. Listening on all interfaces requires
+# authentication.
 ENV XDG_DATA_HOME=/var/lib FANFARE_GRPC=0.0.0.0:7420 FANFARE_HTTP=0.0.0.0:7480
 EXPOSE 7420 7480
 ENTRYPOINT ["fanfare"]

@@ -71,7 +71,7 @@ func get(url string) (string, bool) {
 	return string(body), err == nil && response.StatusCode == http.StatusOK
 }
 
-// stop drains a server and checks that it recognized its whole environment.
+// stop drains a server and checks that it recognized every FANFARE_ environment variable.
 func stop(t *testing.T, server *servicetest.Process) {
 	t.Helper()
 	require.NoError(t, server.Signal(syscall.SIGTERM))

@@ -410,7 +410,8 @@ func (h *harness) claimTask(id int64) backlog.Claim {
 	return claim
 }
 
-// tryUpdate waits for an update. Its error text contains bytes that stores must replace.
+// tryUpdate waits for an update. The update's Error field contains bytes that stores must
+// replace.
 func (h *harness) tryUpdate(claim backlog.Claim, action backlog.ClaimAction, d time.Duration) (result backlog.ClaimResult, err error) {
 	update := backlog.ClaimUpdate{ID: claim.ID, Group: claim.Group, LeaseToken: claim.LeaseToken, Action: action, Duration: d, Error: "failed \x00 \xff"}
 	done := make(chan struct{})

@@ -48,8 +48,9 @@ type NotifyFunc = func(ctx context.Context, notifyChannel, payload string) error
 type DiagnoseConfig struct {
 	// Store is the configuration that the replicas use.
 	Store Config
-	// Workers is how many processes with an in-process server the connection budget must
-	// allow for. As with Store.Replicas, the number connected now applies if it is higher.
+	// Workers is the expected number of application processes that run an in-process server
+	// and so need their own database connections. If more workers or replicas are connected
+	// than configured, the connection check uses the actual number.
 	Workers int
 	// Timeout bounds each check; default 15 s.
 	Timeout time.Duration
@@ -175,8 +176,8 @@ func startupFailure(err error) (Finding, error) {
 	return observed("%s", problem).fail(remedy), nil
 }
 
-// list runs a query that returns one text column, and joins the first ten rows.
-func (d *diagnosis) list(ctx context.Context, sql string, args ...any) (string, error) {
+// queryList runs a query that returns one text column, and joins the first ten rows.
+func (d *diagnosis) queryList(ctx context.Context, sql string, args ...any) (string, error) {
 	// CollectRows also returns any error from Query.
 	rows, _ := d.pool.Query(ctx, sql, args...)
 	items, err := pgx.CollectRows(rows, pgx.RowTo[string])
@@ -274,7 +275,7 @@ func (d *diagnosis) notify(ctx context.Context) (Finding, error) {
 	if d.cfg.CheckListen == nil {
 		return skipped("polling mode does not use LISTEN"), nil
 	}
-	// These two methods need no other part of a store.
+	// OriginSQL and Notify need only these two fields.
 	store := &Store{cfg: d.cfg.Store, publishPool: d.pool}
 	originSQL := ""
 	if d.schemaErr == nil {
@@ -301,7 +302,7 @@ func (d *diagnosis) listeners(ctx context.Context) (Finding, error) {
 		return Finding{}, err
 	}
 	f := observed("LISTEN connections: %d from replicas and host hubs, %d from workers without a hub; hosts: %d", d.replicas, d.workers, hosts)
-	redundant, err := d.list(ctx, listenersSQL+`
+	redundant, err := d.queryList(ctx, listenersSQL+`
 		select format('%s has %s', host, count(*)) from listener group by host having count(*) > 1 and bool_or(worker) order by count(*) desc, host`)
 	if redundant != "" {
 		f.Evidence += "; a host with a hub needs only one, but " + redundant
@@ -350,8 +351,9 @@ func (d *diagnosis) notificationQueue(ctx context.Context) (Finding, error) {
 	return f, nil
 }
 
-// maxSnapshotTransactions catches snapshots whose start time is unknown: those of
-// standbys, replication slots and, without pg_read_all_stats, other roles.
+// maxSnapshotTransactions is the age, in transactions, at which a snapshot is reported. It
+// detects old snapshots whose start time is unknown: those of standbys, replication slots
+// and, without pg_read_all_stats, other roles.
 const maxSnapshotTransactions = 100_000
 
 // oldSnapshotsSQL lists the holders of snapshots older than $1 seconds or $2 transactions.
@@ -371,7 +373,7 @@ select format('%s (%s%s transactions old)', name, round(extract(epoch from now()
  order by transactions desc`
 
 func (d *diagnosis) snapshots(ctx context.Context) (Finding, error) {
-	holders, err := d.list(ctx, oldSnapshotsSQL, d.cfg.MaxSnapshotAge.Seconds(), maxSnapshotTransactions)
+	holders, err := d.queryList(ctx, oldSnapshotsSQL, d.cfg.MaxSnapshotAge.Seconds(), maxSnapshotTransactions)
 	if err != nil {
 		return Finding{}, err
 	}
@@ -379,9 +381,9 @@ func (d *diagnosis) snapshots(ctx context.Context) (Finding, error) {
 		return observed("VACUUM is held back by %s", holders).
 			warn("old snapshots slow down publishes and task claims; if they are not needed, end them with pg_terminate_backend, ROLLBACK PREPARED or pg_drop_replication_slot"), nil
 	}
-	var seesAll bool
-	err = d.pool.QueryRow(ctx, `select pg_has_role('pg_read_all_stats', 'usage')`).Scan(&seesAll)
-	if !seesAll {
+	var canReadAllStats bool
+	err = d.pool.QueryRow(ctx, `select pg_has_role('pg_read_all_stats', 'usage')`).Scan(&canReadAllStats)
+	if !canReadAllStats {
 		return observed("no snapshot is older than %d transactions; checking the duration of other roles' transactions needs pg_read_all_stats", maxSnapshotTransactions), err
 	}
 	return observed("no snapshot is older than %s or %d transactions", d.cfg.MaxSnapshotAge, maxSnapshotTransactions), err
@@ -399,7 +401,7 @@ select format('%s has %s dead and %s live rows in %s', relname, n_dead_tup, n_li
   from pg_stat_user_tables where schemaname = $1 and n_dead_tup >= 100000 and n_dead_tup > n_live_tup`
 
 func (d *diagnosis) bloat(ctx context.Context) (Finding, error) {
-	problems, err := d.list(ctx, bloatSQL, d.cfg.Store.Schema)
+	problems, err := d.queryList(ctx, bloatSQL, d.cfg.Store.Schema)
 	if err != nil {
 		return Finding{}, err
 	}
@@ -414,7 +416,8 @@ func (d *diagnosis) bloat(ctx context.Context) (Finding, error) {
 }
 
 // listenOnlyRolesSQL lists the roles that can connect, and therefore LISTEN, but cannot
-// read stored frames. pg_hba.conf may still reject them, but only superusers can read it.
+// read stored frames. pg_hba.conf may still reject them, but only superusers can read that
+// file.
 const listenOnlyRolesSQL = `
 select quote_ident(rolname) from pg_roles
  where rolcanlogin and has_database_privilege(oid, current_database(), 'connect')
@@ -423,7 +426,7 @@ select quote_ident(rolname) from pg_roles
 
 func (d *diagnosis) payloadVisibility(ctx context.Context) (Finding, error) {
 	schema := d.cfg.Store.Schema
-	roles, err := d.list(ctx, listenOnlyRolesSQL, schema)
+	roles, err := d.queryList(ctx, listenOnlyRolesSQL, schema)
 	if err != nil || roles == "" {
 		return observed("only roles that can read stored frames can connect to the database"), err
 	}

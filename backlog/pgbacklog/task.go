@@ -53,7 +53,7 @@ select g.*, coalesce(oldest.id, 0), coalesce(now() - oldest.due, '0')
      order by t.due, t.id limit 1) oldest on true
  order by 1, 2`
 
-// taskSummarySQL skips from group to group along the tasks_due index.
+// taskSummarySQL reads only each group's first entry in the tasks_due index.
 const taskSummarySQL = `
 with recursive oldest as (
   (select channel, group_name, due from fanfare.tasks where state in ('waiting', 'running') order by 1, 2, 3 limit 1)
@@ -91,7 +91,8 @@ func (s *Store) ClaimTasks(ctx context.Context, group backlog.GroupName, limit i
 	return slices.DeleteFunc(claims, func(c backlog.Claim) bool { return c.State == backlog.TaskDead }), more, nil
 }
 
-// asRetryable replaces backlog.ErrOutcomeUnknown for a call that is always safe to repeat.
+// asRetryable converts backlog.ErrOutcomeUnknown to an ordinary read error. Use it only for
+// calls that are always safe to repeat.
 func asRetryable(ctx context.Context, label string, err error) error {
 	if errors.Is(err, backlog.ErrOutcomeUnknown) {
 		return readError(ctx, label, errors.New(err.Error()))
@@ -193,7 +194,8 @@ func (s *Store) TaskSummary(ctx context.Context) (summary backlog.TaskSummary, e
 	return summary, err
 }
 
-// queryListing uses the page pool, so that a slow listing delays neither claims nor live delivery.
+// queryListing runs on pagePool, the connection pool for replays, so that a slow listing
+// delays neither claims nor live delivery.
 func queryListing[T any](ctx context.Context, s *Store, sql string, args []any, scan pgx.RowToFunc[T]) (list []T, err error) {
 	err = retryRead(func() error {
 		var batch pgx.Batch

@@ -35,10 +35,12 @@ const (
 	// minNotifyInterval limits the use of PostgreSQL's cluster-wide NOTIFY lock under load.
 	minNotifyInterval = 2 * time.Millisecond
 	// updateInterval spaces out small batches of concurrent updates, which would otherwise
-	// compete with claims for WAL flushes. Workers take new tasks without waiting for them.
+	// compete with claims for WAL flushes. Workers take new tasks without waiting for their
+	// updates to commit.
 	updateInterval = 5 * time.Millisecond
-	// cancelGrace is how long a statement may outlive its caller's context. Interrupting it
-	// closes the connection and loses any tasks that it claimed until their leases expire.
+	// cancelGrace is how long a statement may outlive its caller's context. Interrupting a
+	// statement closes the connection and loses any tasks that it claimed until their leases
+	// expire.
 	cancelGrace = time.Second
 )
 
@@ -52,7 +54,8 @@ type (
 
 // taskQueues holds a store's pending task writes and notifications.
 type taskQueues struct {
-	// Detecting a locked unique key takes a lock timeout, so retries have their own queue.
+	// A locked unique key stalls its batch until the lock timeout. Retries therefore have
+	// their own queue, where they cannot delay first attempts.
 	enqueues, enqueueRetries *taskBatcher[backlog.NewTask, backlog.Enqueued]
 	updates                  *taskBatcher[backlog.ClaimUpdate, backlog.ClaimResult]
 	callSlots                slots
@@ -178,8 +181,8 @@ func (s *Store) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate, don
 
 // orderUpdate serializes a claim's updates, which keeps their order across retries and
 // puts them in separate batches. The caller waits for previous, unless it is nil, and
-// calls finish after its own update. A waiting update is outside the commit queue, so it is
-// rejected here if limit updates are pending.
+// calls finish after its own update. The commit queue's limit does not cover updates that
+// wait for previous, so orderUpdate rejects them once pendingUpdates reaches limit.
 func (q *taskQueues) orderUpdate(key claimKey, limit int) (previous <-chan struct{}, finish func(), err error) {
 	finished := make(chan struct{})
 	q.mu.Lock()
@@ -321,8 +324,8 @@ func (b *taskBatcher[In, Out]) do(ctx context.Context, input In, bytes int) (out
 	return r.output, nil
 }
 
-// run commits batches until ctx ends. After a partial batch of several writes, the next one
-// starts at least interval later. A lone caller is never delayed.
+// run commits batches until ctx ends. After a partial batch of several writes, the next
+// batch starts at least interval later. A lone caller is never delayed.
 func (b *taskBatcher[In, Out]) run(ctx context.Context, interval time.Duration) {
 	var next time.Time
 	b.queue.Run(ctx, func() {
@@ -377,7 +380,8 @@ func (s *Store) retryWhileLocked(ctx context.Context, start time.Time, attempt f
 	}
 }
 
-// taskCall runs taskTransaction outside the queues, and returns backlog.Store errors.
+// taskCall runs one statement in its own transaction, without batching. It retries while
+// the task is locked, and converts failures to the errors of package backlog.
 func (s *Store) taskCall(ctx context.Context, sql string, args []any, scan func(pgx.Rows) error) error {
 	return s.retryWhileLocked(ctx, time.Now(), func() error {
 		if _, err := s.tasks.callSlots.acquire(ctx); err != nil {

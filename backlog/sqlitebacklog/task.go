@@ -58,8 +58,9 @@ func (s *Store) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate, don
 	s.committer.claimUpdates.Submit(ctx, it)
 }
 
-// withTaskTx runs fn in its own transaction, which commits even after a rejection. Unlike
-// a queued item, it reports its result when ctx ends midway, so no lease is lost.
+// withTaskTx runs fn in its own transaction, which commits even if fn rejects the request.
+// Unlike the commit queue, withTaskTx returns the result even if ctx ends during the
+// transaction, so the caller learns of every task that it has leased.
 func (s *Store) withTaskTx(ctx context.Context, fn taskFunc) error {
 	var rejection error
 	err := s.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) error {
@@ -141,7 +142,8 @@ const (
 		where finished is null and (channel, group_name, due) > (?1, ?2, 9223372036854775807) order by 1, 2, 3 limit 1`
 	lastDeadSQL = `select finished from tasks indexed by tasks_finished where state = 'dead' and finished is not null order by 1 desc limit 1`
 
-	// listGroupsSQL counts along the tasks_state index, up to and including channel ?3.
+	// listGroupsSQL counts each group's tasks by scanning the tasks_state index, up to and
+	// including channel ?3.
 	listGroupsSQL = `select g.*, coalesce(oldest.id, 0), coalesce(?5 - oldest.due, 0)
 		from (select channel, group_name, sum(state = 'waiting'), sum(state = 'running'), sum(state = 'completed'),
 				sum(state = 'dead'), sum(state = 'canceled')

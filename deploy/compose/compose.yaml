@@ -36,7 +36,7 @@ services:
       test: [CMD, fanfare, health]
       interval: 5s
       start_period: 30s
-    # Draining takes up to 25 seconds, and the default is 10.
+    # Draining takes up to 25 seconds, and Docker waits only 10 by default.
     stop_grace_period: 30s
 
   proxy:

@@ -1,7 +1,7 @@
 //go:build compat
 
 // Package monitoring tests the alert rules and the dashboard with Prometheus.
-// "make test-metrics" installs it and runs the tests.
+// "make test-metrics" installs Prometheus and runs the tests.
 package monitoring
 
 import (
@@ -79,7 +79,8 @@ func TestQueriesReturnData(t *testing.T) {
 	}
 }
 
-// startPrometheus scrapes the targets until the test ends, and returns its address.
+// startPrometheus scrapes the targets until the test ends, and returns the address of
+// Prometheus.
 func startPrometheus(t *testing.T, targets ...string) string {
 	config := filepath.Join(t.TempDir(), "prometheus.yml")
 	const format = "scrape_configs: [{job_name: fanfare, scrape_interval: 1s, static_configs: [{targets: ['%s']}]}]"

@@ -1,7 +1,7 @@
-// Command approvals runs an expense process that waits for two human approvals. It starts
+// Command approvals runs an expense workflow that waits for two human approvals. It starts
 // three Fanfare replicas, each with its own application server.
 //
-// The process is in server.go. See README.md for a walkthrough.
+// The workflow is in server.go. See README.md for a walkthrough.
 package main
 
 import (

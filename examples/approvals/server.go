@@ -29,7 +29,8 @@ create table if not exists approvals.payments (description text not null, approv
 // approverGroups lists the task groups that must approve an expense, in order.
 var approverGroups = []string{"manager", "finance"}
 
-// expense is the entire state of a process. It is saved as a checkpoint before each wait.
+// expense is the entire state of one approval workflow. It is saved as a checkpoint before
+// each wait.
 type expense struct {
 	Description string   `json:"description"`
 	ApprovedBy  []string `json:"approved_by"`
@@ -42,7 +43,7 @@ type server struct {
 	client *clientlib.Client
 }
 
-// advance runs the process until it has to wait or is finished. It returns the progress
+// advance runs the workflow until it needs an approval or is finished. It returns the progress
 // message that it published.
 func (s *server) advance(ctx context.Context, tx pgx.Tx, e expense) (progress string, err error) {
 	if step := len(e.ApprovedBy); step < len(approverGroups) {
@@ -62,7 +63,7 @@ func (s *server) advance(ctx context.Context, tx pgx.Tx, e expense) (progress st
 	return progress, err
 }
 
-// submit starts a process.
+// submit starts the workflow for a new expense.
 func (s *server) submit(ctx context.Context, description string) (progress string, err error) {
 	err = pgx.BeginFunc(ctx, s.pool, func(tx pgx.Tx) error {
 		progress, err = s.advance(ctx, tx, expense{Description: description})
@@ -71,7 +72,7 @@ func (s *server) submit(ctx context.Context, description string) (progress strin
 	return progress, err
 }
 
-// approve completes a task and resumes the process that was waiting for it.
+// approve completes a task and resumes the workflow that was waiting for it.
 func (s *server) approve(ctx context.Context, taskID int64, approver string) (progress string, err error) {
 	var e expense
 	if err := s.pool.QueryRow(ctx, `select state from approvals.checkpoints where task_id = $1`, taskID).Scan(&e); err != nil {

@@ -28,9 +28,9 @@ type Rule struct {
 //
 // Claims are named as in [Config.PermissionsClaim]. In a channel or scope, {CLAIM} stands
 // for the claim's value, or for each element of an array. The value is a literal even if
-// it ends in "*". It grants nothing if it is missing, is empty or contains the character
-// that follows the placeholder, so that with "{tenant}/*" the tenant "a/b" cannot reach
-// the streams of the tenant "a".
+// it ends in "*". The entry grants nothing if the value is missing, is empty or contains
+// the character that follows the placeholder, so that with "{tenant}/*" the tenant "a/b"
+// cannot reach the streams of the tenant "a".
 func ParseRules(text []byte) ([]Rule, error) {
 	var elements []json.RawMessage
 	if err := json.Unmarshal(text, &elements); err != nil {

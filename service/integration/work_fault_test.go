@@ -79,7 +79,7 @@ func TestWork_RecoversFromLostClaimResponseAndOutage(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
 	proxy, conn := fx.startWithPoolProxy(), fx.dialSQL()
-	id := fx.enqueueIn("emails")
+	id := fx.enqueueInGroup("emails")
 	proxy.HoldReply("emails")
 	ctx, cancel := context.WithCancel(fx.ctx)
 	defer cancel()
@@ -119,7 +119,7 @@ func TestWork_CanceledCallsLeaveNoTasksOrSubscriptions(t *testing.T) {
 			return err
 		})
 		testenv.Eventually(t, "all subscriptions to close", func() bool { return fx.replicaB.Tasks.Stats().Subscriptions == 0 })
-		stream := fx.idleWorker(work.MinPollInterval)
+		stream := fx.openIdleWorker(work.MinPollInterval)
 		require.NoError(t, stream.Send(&fanfarev1.WorkRequest{Credits: uint32(callers * rounds)}))
 		claimed := map[int64]bool{}
 		for range callers * rounds {

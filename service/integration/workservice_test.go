@@ -19,8 +19,8 @@ import (
 
 const insertTaskSQL = `insert into fanfare.tasks (channel, group_name, payload) values ('jobs', 'emails', 'x') returning id`
 
-// idleWorker opens a Work call on replica B and waits for its first claim query.
-func (fx *fixture) idleWorker(pollInterval time.Duration) fanfarev1.WorkService_WorkClient {
+// openIdleWorker opens a Work call on replica B and waits for its first claim query.
+func (fx *fixture) openIdleWorker(pollInterval time.Duration) fanfarev1.WorkService_WorkClient {
 	fx.t.Helper()
 	queries := fx.replicaB.Tasks.Stats().ClaimQueries
 	stream, err := fx.replicaB.WorkClient.Work(fx.ctx)
@@ -35,7 +35,7 @@ func (fx *fixture) idleWorker(pollInterval time.Duration) fanfarev1.WorkService_
 	return stream
 }
 
-func (fx *fixture) enqueueIn(group string) int64 {
+func (fx *fixture) enqueueInGroup(group string) int64 {
 	fx.t.Helper()
 	response, err := fx.replicaA.WorkClient.Enqueue(fx.ctx, &fanfarev1.EnqueueRequest{Channel: "jobs", Group: group})
 	require.NoError(fx.t, err)
@@ -56,8 +56,8 @@ func receiveClaim(t *testing.T, stream fanfarev1.WorkService_WorkClient, id int6
 func TestWorkService_TaskLifecycle(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
-		client, stream := fx.replicaA.WorkClient, fx.idleWorker(time.Hour)
-		id := fx.enqueueIn("emails")
+		client, stream := fx.replicaA.WorkClient, fx.openIdleWorker(time.Hour)
+		id := fx.enqueueInGroup("emails")
 		stale := receiveClaim(t, stream, id)
 		_, err := client.Requeue(fx.ctx, &fanfarev1.RequeueRequest{TaskId: id})
 		requireStatus(t, err, codes.FailedPrecondition, "TASK_NOT_REQUEUEABLE")
@@ -77,7 +77,7 @@ func TestWorkService_TaskLifecycle(t *testing.T) {
 			require.Equal(t, id, response.GetResult().GetTaskId())
 			return response.GetResult().GetError()
 		}
-		otherID := fx.enqueueIn("reports")
+		otherID := fx.enqueueInGroup("reports")
 		other, err := client.Claim(fx.ctx, &fanfarev1.ClaimRequest{TaskId: otherID})
 		require.NoError(t, err)
 		require.Equal(t, fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_FOUND, complete(otherID, other.GetClaim().GetLeaseToken()).GetReason())
@@ -92,7 +92,7 @@ func TestWorkService_TaskLifecycle(t *testing.T) {
 func TestWorkService_WakeUpsUseTheOneListener(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
-	conn, stream := fx.dialSQL(), fx.idleWorker(time.Hour)
+	conn, stream := fx.dialSQL(), fx.openIdleWorker(time.Hour)
 	receiveClaim(t, stream, pgtest.Query[int64](t, conn, `select fanfare.enqueue('jobs', 'emails', 'x')`))
 	connections, err := fx.db.ListenerConnections(fx.ctx)
 	require.NoError(t, err)
@@ -113,7 +113,7 @@ func TestWorkService_PollsWithoutNotifications(t *testing.T) {
 	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.PostgreSQL.DisableTaskNotify = true })
 	conn := fx.dialSQL()
 	requirePolling := func() {
-		stream := fx.idleWorker(work.MinPollInterval)
+		stream := fx.openIdleWorker(work.MinPollInterval)
 		receiveClaim(t, stream, pgtest.Query[int64](t, conn, insertTaskSQL))
 		require.NoError(t, fx.replicaB.Stop())
 	}
@@ -129,8 +129,8 @@ func TestWorkService_PollsWithoutNotifications(t *testing.T) {
 func TestWorkService_Pagination(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, sqlite(t))
-	fx.enqueueIn("a")
-	fx.enqueueIn("b")
+	fx.enqueueInGroup("a")
+	fx.enqueueInGroup("b")
 	var taskToken, groupToken string
 	for _, want := range []string{"a", "b"} {
 		tasks, err := fx.replicaA.WorkClient.ListTasks(fx.ctx, &fanfarev1.ListTasksRequest{PageSize: 1, PageToken: taskToken})

@@ -51,7 +51,8 @@ func (s scrape) listener(state listener.State, bus listener.BusStats) {
 	s.counter("fanfare_notification_overflows_total", "Overflows of this server's notification buffer.", bus.Overflows)
 }
 
-// measuredBackend measures writes at the store, where unary and streaming RPCs meet.
+// measuredBackend measures writes at the store, so that both unary and streaming RPCs are
+// covered.
 type measuredBackend struct {
 	replica.Backend
 	publishDuration                                prometheus.Histogram

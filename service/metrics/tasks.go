@@ -27,7 +27,7 @@ type TaskSummary struct {
 	latest  atomic.Pointer[backlog.TaskSummary] // nil unless the latest query succeeded
 }
 
-// AddTaskSummary exports the store's task summary. The caller must run the result.
+// AddTaskSummary exports the store's task summary. The caller must call Run on the result.
 func (r *Registry) AddTaskSummary(store backlog.TaskStore, logger *slog.Logger) *TaskSummary {
 	t := &TaskSummary{store: store, logger: logger, scraped: make(chan struct{}, 1)}
 	r.add(t.collect)

@@ -1,14 +1,15 @@
 // Package work claims tasks for the workers that are connected to one replica.
 //
 // A [Dispatcher] runs one goroutine for each group that has subscriptions. The goroutine
-// claims tasks for all of them in one statement and distributes the result round-robin, so
-// idle workers add no database load. Credits that arrive during a claim go into the next
-// one, so batches grow with the load.
+// claims tasks for all of the group's subscriptions in one statement and distributes the
+// result round-robin, so idle workers add no database load. A worker grants one credit for
+// each task that it can accept. Credits that arrive during a claim query are used by the
+// next query, so batches grow with the load.
 //
-// After a full claim, the goroutine claims again as soon as a worker has credits. After a
-// short claim, it waits for the poll interval or a wake-up. Wake-ups come from writes
-// through the Dispatcher and from [Config.Listen]. They only reduce latency: polling finds
-// every task without them.
+// If a query reaches its count or size limit, the goroutine claims again as soon as a
+// worker has credits. Otherwise, it waits for the poll interval or a wake-up.
+// Wake-ups come from writes through the Dispatcher and from [Config.Listen]. They only
+// reduce latency: polling finds every task without them.
 package work
 
 import (
@@ -236,8 +237,8 @@ func (d *Dispatcher) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate
 	})
 }
 
-// release returns claims that no worker has received, in the background. The group's
-// goroutine must still be running, so that Close waits for the release.
+// release makes claimed tasks that no worker has received due again, in the background. The
+// group's goroutine must still be running, so that Close waits for the release.
 func (d *Dispatcher) release(claims []backlog.Claim) {
 	if len(claims) == 0 {
 		return

@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	// claimRetryDelay follows a failed claim. Wake-ups do not shorten it.
+	// claimRetryDelay is the wait after a failed claim query. Wake-ups do not shorten it.
 	claimRetryDelay = time.Second
 	// A task that is due within maxTimerDelay gets a timer; polling finds later ones.
 	// Rounding up to timerResolution limits a group to about 2,400 timers.
@@ -24,7 +24,7 @@ type group struct {
 	name       backlog.GroupName
 	listening  <-chan struct{}
 	wake       chan struct{} // signals that tasks may be due
-	demand     chan struct{} // signals that a subscription has joined waiting
+	demand     chan struct{} // signals that a subscription was added to the waiting list
 	done       chan struct{} // closed when the last subscription closes
 
 	mu sync.Mutex // guards the fields below and the state of the subscriptions
@@ -105,8 +105,8 @@ func (g *group) wait(event <-chan struct{}, timeout <-chan time.Time) bool {
 	return true
 }
 
-// nextClaim returns the lease duration of the longest waiting subscription, and the total
-// credits of the subscriptions that use that duration.
+// nextClaim returns the lease duration of the longest waiting subscription, and how many
+// tasks the subscriptions with that duration can accept (their credits).
 func (g *group) nextClaim() (limit int, lease time.Duration) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -119,7 +119,8 @@ func (g *group) nextClaim() (limit int, lease time.Duration) {
 }
 
 func (g *group) claim(limit int, lease time.Duration) (more bool, err error) {
-	// This claim covers earlier wake-ups. A later one stays pending and ends the next wait.
+	// Discard any pending wake-up, because this query will find its tasks. A wake-up that
+	// arrives during the query stays pending and triggers another query.
 	select {
 	case <-g.wake:
 	default:

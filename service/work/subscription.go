@@ -11,8 +11,9 @@ import (
 // sendTimeout is how long claims wait for a slow worker before they are released to others.
 const sendTimeout = time.Second
 
-// Subscription receives one claim per credit. It buffers at most one batch of claims, and
-// gets no further batch until Next has returned nothing. It is not safe for concurrent use.
+// Subscription delivers claimed tasks to one worker, which grants one credit for each task
+// that it can accept. A Subscription buffers at most one batch of claims, and gets no
+// further batch until Next has returned nothing. It is not safe for concurrent use.
 type Subscription struct {
 	group               *group
 	lease, pollInterval time.Duration

@@ -26,7 +26,7 @@ const (
 
 // Entry holds an item's queue state. Set Count, Bytes and Alone before submitting.
 type Entry[T any] struct {
-	// Count and Bytes are the item's weight against limits. A Count of 0 means 1.
+	// Count and Bytes are the item's size for the queue and batch limits. A Count of 0 means 1.
 	Count int
 	Bytes int64
 	// Alone gives the item a batch of its own.
@@ -53,7 +53,8 @@ func (e *Entry[T]) entry() *Entry[T] { return e } //nolint:unused // Called thro
 // Waiting reports whether the item is in a List.
 func (e *Entry[T]) Waiting() bool { return e.state == stateWaiting }
 
-// Finished reports whether the result is final, as it is after a cancellation in flight.
+// Finished reports whether the result is final, for example because the item was canceled
+// during its transaction.
 func (e *Entry[T]) Finished() bool { return e.state == stateFinished }
 
 // Next returns the following item in the list, or nil.
@@ -65,8 +66,8 @@ func (e *Entry[T]) Prev() T { return e.prev }
 // Size returns the capacity that the item occupies.
 func (e *Entry[T]) Size() Size { return Size{max(e.Count, 1), e.Bytes} }
 
-// ErrOrUnknown returns err, which implies that nothing was stored, or
-// backlog.ErrOutcomeUnknown if the item is unresolved.
+// ErrOrUnknown returns backlog.ErrOutcomeUnknown if an earlier attempt may have committed.
+// Otherwise it returns err, which tells the caller that nothing was stored.
 func (e *Entry[T]) ErrOrUnknown(err error) error {
 	if e.Unresolved {
 		return backlog.ErrOutcomeUnknown

@@ -9,8 +9,9 @@
 //		q.Finish(batch)
 //	})
 //
-// Each item is reported exactly once. If its context ends, a waiting item fails with the
-// context's error, and an item in flight with backlog.ErrOutcomeUnknown.
+// Each item's Done method is called exactly once. When an item's context ends, a waiting
+// item fails with the context's error, and an item in flight with
+// backlog.ErrOutcomeUnknown.
 //
 // A committer that retries items or sets them aside keeps them in Lists, and uses the
 // methods whose names end in Locked while holding the queue's lock.
@@ -49,8 +50,8 @@ func New[T Item[T]](limit Size) *Queue[T] {
 	return q
 }
 
-// Submit queues an item without blocking. A rejected item is reported before Submit
-// returns, with ctx's error or an error of AdmitLocked.
+// Submit queues an item without blocking. A rejected item's Done method is called before
+// Submit returns, with ctx's error or an error of AdmitLocked.
 func (q *Queue[T]) Submit(ctx context.Context, it T) {
 	q.Watch(ctx, it)
 	q.Lock()
@@ -130,7 +131,7 @@ func (q *Queue[T]) Run(ctx context.Context, commit func()) {
 		commit()
 	}
 	stopper.Wait()
-	q.Stop() // The last call may have put items back.
+	q.Stop() // The last commit call may have requeued items.
 }
 
 func (q *Queue[T]) wait() bool {
@@ -200,7 +201,7 @@ func (q *Queue[T]) TakeLocked(completed *Completions[T], l *List[T], limit Size)
 	return batch
 }
 
-// Finish reports taken items in order, each with its Err field.
+// Finish completes a batch from Take, in order, passing each item's Err to its Done method.
 func (q *Queue[T]) Finish(batch []T) {
 	completed := make(Completions[T], 0, len(batch))
 	q.Lock()

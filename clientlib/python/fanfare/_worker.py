@@ -21,7 +21,7 @@ from .tasks import PermanentFailure, RetryAfter, Task
 from .v1 import fanfare_pb2 as pb
 from .v1 import work_pb2 as work
 
-# The server's limit on unused credits.
+# The server's limit on unused credits. Each credit lets the server send one task.
 MAX_CONCURRENCY = 10_000
 
 # Queues a request on a Work call. None closes the worker's side of the call.
@@ -30,7 +30,7 @@ Send = Callable[[Optional[work.WorkRequest]], None]
 
 @dataclass(eq=False)
 class Lease:
-    """A claim whose result the server has not yet answered. Times are monotonic."""
+    """A claimed task, tracked until the server confirms its result. Times are monotonic."""
 
     task: Task
     expires_at: float
@@ -165,15 +165,15 @@ class WorkerBase(abc.ABC):
             self._cancel_handler(lease)
 
     def _step(self) -> Optional[float]:
-        """Does whatever is due. Returns the seconds until the next step, or None to exit."""
+        """Handles timeouts and sends due requests. Returns the seconds to wait, or None to exit."""
         now = time.monotonic()
         self._cancel_overdue(now)
         drained = self._stopping and not (self._leases or self._running or self._credits)
         if drained or self._closed or now >= self._exit_at:
             return None
         if self._send is not None and self._stopping and self._credits:
-            # Only ending the call withdraws credits. The next call, which gets none,
-            # carries the remaining requests.
+            # Unused credits can be withdrawn only by ending the call. The worker then sends
+            # its remaining requests on a new call, without granting credits.
             self._send(None)
             self._send = None
         if self._send is not None:

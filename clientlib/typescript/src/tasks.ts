@@ -90,7 +90,7 @@ export class RetryAfter extends Error {
   }
 }
 
-/** Converts milliseconds. The server treats zero as the field's default. */
+/** Converts milliseconds to a Duration. The server treats zero as the field's default. */
 export function toDuration(field: string, milliseconds = 0): Duration {
   if (typeof milliseconds !== 'number' || !(milliseconds >= 0 && milliseconds <= maxDelayMs)) {
     throw invalidField(field, `must be a number of milliseconds, neither negative nor above 365 days, got ${milliseconds}`);

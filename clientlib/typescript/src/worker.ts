@@ -39,7 +39,7 @@ export interface WorkOptions {
   signal?: AbortSignal | undefined;
   /**
    * Milliseconds that a graceful stop waits before it aborts the handlers and releases
-   * their tasks, which may take up to the client's `attemptTimeout`. Default 30,000.
+   * their tasks. Releasing may take up to the client's `attemptTimeout`. Default 30,000.
    */
   stopTimeout?: number | undefined;
   /**
@@ -61,7 +61,7 @@ interface WorkerDeps {
 type Request = MessageInitShape<typeof WorkRequestSchema>;
 type Action = NonNullable<Request['action']>;
 
-/** A claim whose result the server has not yet answered. Times are monotonic. */
+/** A claimed task, tracked until the server confirms its result. Times are monotonic. */
 interface Lease {
   readonly task: Task;
   readonly controller: AbortController;
@@ -73,7 +73,7 @@ interface Lease {
   request?: { id: bigint; sentAt: number } | undefined;
 }
 
-// The server's limit on unused credits.
+// The server's limit on unused credits. Each credit lets the server send one task.
 const maxConcurrency = 10_000;
 
 /**
@@ -285,8 +285,8 @@ export class Worker {
       return;
     }
     if (this.#stopping && this.#credits > 0) {
-      // Only ending the call withdraws credits. The next call, which gets none, carries
-      // the remaining requests.
+      // Unused credits can be withdrawn only by ending the call. The worker then sends its
+      // remaining requests on a new call, without granting credits.
       this.#requests?.end();
       this.#requests = undefined;
     }

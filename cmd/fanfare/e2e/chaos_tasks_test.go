@@ -31,8 +31,9 @@ import (
 )
 
 // TestTaskChaos runs tasks on eight worker processes and two replicas while injecting
-// faults. Half of the tasks commit an effect with complete_task, and the others complete
-// on the Work stream. "make chaos-tasks" runs it at full size.
+// faults. Half of the tasks insert a row into the effects table and call complete_task in
+// the same transaction, and the others complete on the Work stream. "make chaos-tasks" runs
+// it at full size.
 func TestTaskChaos(t *testing.T) {
 	c := newTaskCampaign(t)
 	faults := []func(chaosFault) error{
@@ -66,7 +67,8 @@ const (
 	completeOnStream = "stream"
 )
 
-// taskCampaign uses a campaign's replicas and faults without its stream traffic.
+// taskCampaign is the state of one TestTaskChaos run. It reuses the replicas and fault
+// injection of the stream chaos test (campaign), but publishes no frames.
 type taskCampaign struct {
 	*campaign
 	addresses   []string
@@ -137,7 +139,8 @@ func (c *taskCampaign) enqueue(contentType string) error {
 	})
 }
 
-// awaitSQL waits until a query returns true. It retries errors, which restarts cause.
+// awaitSQL waits until a query returns true. It retries after errors, because the database
+// may be restarting.
 func (c *taskCampaign) awaitSQL(query string, args ...any) {
 	var lastErr error
 	err := c.await(query, func() (ok bool) {

@@ -97,7 +97,8 @@ func TestTLS_UnixSocketsStayPlaintext(t *testing.T) {
 	s.withTLS(f).mustRun("health")
 }
 
-// The subscriptions use the generated client, which cannot hide a drop by reconnecting.
+// The subscriptions use the generated client, which cannot hide a dropped stream by
+// reconnecting.
 func TestTLS_RotationKeepsStreamsAndLimits(t *testing.T) {
 	t.Parallel()
 	f := tlstest.New(t)

@@ -39,7 +39,7 @@ interface Task {
 
 /** Longer than in other views, because the server counts the stored tasks for each request. */
 const refreshInterval = 5000;
-/** A slow list waits this many times its duration, which limits the load on a large table. */
+/** The delay before a refresh, as a multiple of the last request's duration. Limits the load on a large table. */
 const idleRatio = 50;
 const maxRefreshInterval = 120_000;
 const pageSize = 25;
