@@ -7,9 +7,11 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"log"
 	"log/slog"
 	"net"
 	"net/http"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -28,6 +30,7 @@ import (
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/gateway/transcode"
+	"github.com/fanfare-io/fanfare/service/logsample"
 )
 
 // serverTimeouts protects the server from slow clients. Event streams and streaming RPCs
@@ -157,7 +160,7 @@ func New(lis net.Listener, config Config) *Gateway {
 		ConnContext: func(ctx context.Context, conn net.Conn) context.Context {
 			return setTCPUserTimeout(context.WithValue(ctx, connKey{}, conn), conn)
 		},
-		ErrorLog: slog.NewLogLogger(logger.Handler(), slog.LevelDebug),
+		ErrorLog: log.New(&errorLog{logger: logger}, "", 0),
 	}
 	if tcp, ok := lis.Addr().(*net.TCPAddr); config.LoopbackOnly && ok && tcp.IP.IsLoopback() {
 		g.server.Handler = loopbackOnly(g.server.Handler, originMatcher(config.AllowedOrigins))
@@ -356,4 +359,23 @@ func (g *Gateway) closeConnections() {
 		g.transcoder.Close()
 	}
 	_ = g.inProcess.Close()
+}
+
+// errorLog receives the messages of http.Server, which has no other hook for failed TLS
+// handshakes. It logs those as sampled warnings, and the rest at debug level.
+type errorLog struct {
+	logger  *slog.Logger
+	sampler logsample.Sampler
+}
+
+func (l *errorLog) Write(line []byte) (int, error) {
+	text := strings.TrimSpace(string(line))
+	details, handshake := strings.CutPrefix(text, "http: TLS handshake error from ")
+	if handshake && strings.Contains(details, "tls: ") { // TCP probes cause only network errors
+		address, cause, _ := strings.Cut(details, ": ")
+		l.sampler.Log(context.Background(), l.logger, slog.LevelWarn, "TLS handshake failed", "peer.address", address, "error", cause)
+	} else {
+		l.logger.Debug("HTTP server error", "error", text)
+	}
+	return len(line), nil
 }

@@ -11,9 +11,12 @@ import (
 	"net"
 	"os"
 	"slices"
+	"strings"
 	"sync"
 
 	"google.golang.org/grpc/credentials"
+
+	"github.com/fanfare-io/fanfare/service/logsample"
 )
 
 // TLSFiles names the PEM files of one side of a TLS connection. Empty names are skipped.
@@ -117,6 +120,30 @@ func (c *Certificates) ServerConfig() *tls.Config {
 	}}
 }
 
+// ServerCredentials returns gRPC credentials that log a sample of failed handshakes. A
+// rejected client often sees only a broken connection.
+func ServerCredentials(config *tls.Config, logger *slog.Logger) credentials.TransportCredentials {
+	return serverCredentials{credentials.NewTLS(config), logger, new(logsample.Sampler)}
+}
+
+type serverCredentials struct {
+	credentials.TransportCredentials
+	logger  *slog.Logger
+	sampler *logsample.Sampler
+}
+
+func (c serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	conn, info, err := c.TransportCredentials.ServerHandshake(raw)
+	if err != nil && strings.Contains(err.Error(), "tls: ") { // TCP probes cause only network errors
+		c.sampler.Log(context.Background(), c.logger, slog.LevelWarn, "TLS handshake failed", "peer.address", raw.RemoteAddr().String(), "error", err)
+	}
+	return conn, info, err
+}
+
+func (c serverCredentials) Clone() credentials.TransportCredentials {
+	return serverCredentials{c.TransportCredentials.Clone(), c.logger, c.sampler}
+}
+
 // ClientCredentials returns gRPC credentials that verify the server against the CA file,
 // or else the system's roots. An empty serverName means the host that is dialed.
 func (c *Certificates) ClientCredentials(serverName string) credentials.TransportCredentials {
@@ -133,7 +160,12 @@ type clientCredentials struct {
 
 func (c clientCredentials) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	m := c.source.current()
-	config := &tls.Config{Certificates: m.certificates, RootCAs: m.authorities}
+	config := &tls.Config{RootCAs: m.authorities}
+	if len(m.certificates) > 0 {
+		// Config.Certificates would withhold a certificate from an untrusted CA, and both
+		// sides would report it as missing.
+		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &m.certificates[0], nil }
+	}
 	return credentials.NewTLS(config).ClientHandshake(ctx, cmp.Or(c.serverName, authority), raw)
 }
 

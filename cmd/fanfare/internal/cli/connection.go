@@ -175,7 +175,7 @@ func (c *connection) explainError(ctx context.Context, err error) error {
 
 func (c *connection) connectError(ctx context.Context, cause string) error {
 	if c.transport != nil {
-		return fmt.Errorf("cannot connect to %s with TLS: %s; check --server, --tls-ca-file and, if the server requires a client certificate, --tls-client-cert-file", c.server, cause)
+		return fmt.Errorf("cannot connect to %s with TLS: %s; %s", c.server, strings.TrimPrefix(cause, "transport: authentication handshake failed: "), tlsRemedy(cause))
 	}
 	if mismatch := diagnoseProtocol(ctx, c.server); mismatch != "" {
 		return fmt.Errorf("server at %s %s", c.server, mismatch)

@@ -13,7 +13,6 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
-	"google.golang.org/grpc/credentials"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
@@ -275,7 +274,7 @@ func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.
 		cfg.HTTPAddress = o.http
 	}
 	if o.tls.config != nil {
-		cfg.Service.Credentials = credentials.NewTLS(o.tls.config)
+		cfg.Service.Credentials = app.ServerCredentials(o.tls.config, logger)
 	}
 	var defaultBacklog *int64
 	if o.backlogSet {

@@ -4,6 +4,7 @@ import (
 	"crypto/tls"
 	"log/slog"
 	"slices"
+	"strings"
 
 	"github.com/spf13/pflag"
 	"google.golang.org/grpc/credentials"
@@ -74,4 +75,16 @@ func (o *clientTLS) credentials(logger *slog.Logger, servers ...string) (credent
 		return nil, usagef("%v", err)
 	}
 	return certificates.ClientCredentials(o.serverName), nil
+}
+
+// tlsRemedy suggests a fix for a failed connection. grpc-go reports the cause only as text.
+func tlsRemedy(cause string) string {
+	switch {
+	case strings.Contains(cause, "does not look like a TLS handshake"):
+		return "the server does not use TLS, so check --server or remove the TLS options"
+	case strings.Contains(cause, "certificate is valid for"), strings.Contains(cause, "IP SANs"):
+		return "set --tls-server-name to a name in the server's certificate"
+	default:
+		return "check --server, --tls-ca-file and, if the server requires a client certificate, --tls-client-cert-file"
+	}
 }

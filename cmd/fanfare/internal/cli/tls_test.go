@@ -59,7 +59,8 @@ func TestTLS_VerifiesServer(t *testing.T) {
 	f := tlstest.New(t)
 	s := startServer(t, "--tls-cert-file", f.Cert, "--tls-key-file", f.Key)
 	s.mustRun("health --tls-server-name localhost --tls-ca-file", f.CA)
-	s.run("health --tls-server-name other.example --tls-ca-file", f.CA).expectError(exitFailed, "not other.example")
+	s.run("health --tls-server-name other.example --tls-ca-file", f.CA).expectError(exitFailed, "not other.example", "--tls-server-name")
+	startServer(t).run("health --tls").expectError(exitFailed, "does not use TLS")
 	s.run("health --tls").expectError(exitFailed, "x509", "--tls-ca-file")
 	s.run("health").expectError(exitFailed)
 	s.start(edgeOnFreePort, "--tls").await("cannot reach a server")
@@ -87,6 +88,19 @@ func TestTLS_VerifiesClients(t *testing.T) {
 	testenv.Eventually(t, "completion lists the channel", func() bool { return strings.Contains(sh.mustRun("__complete subscribe c"), "chat\n") })
 	sh.start("bench publish one-caller --time 1h")
 	testenv.Eventually(t, "the benchmark publishes", func() bool { return strings.Contains(sh.mustRun("streams --json"), "bench") })
+}
+
+func TestTLS_LogsFailedHandshakes(t *testing.T) {
+	t.Parallel()
+	f, other := tlstest.New(t), tlstest.New(t)
+	other.CA = f.CA
+	// The leaf serves as a CA whose name differs from the issuer of the client's certificate.
+	s := startServer(t, "--tls-cert-file", f.Cert, "--tls-key-file", f.Key, "--tls-client-ca-file", f.Cert)
+	s.withTLS(other).run("health").expectError(exitFailed)
+	s.await(`"TLS handshake failed" peer.address=127.* unknown authority`)
+	_, err := httpsGet(t, &tls.Config{RootCAs: f.ClientConfig(t).RootCAs}, 1, s.url()+"/healthz")
+	require.Error(t, err)
+	s.await(`"TLS handshake failed" peer.address=127.* provide a certificate`)
 }
 
 func TestTLS_UnixSocketsStayPlaintext(t *testing.T) {
