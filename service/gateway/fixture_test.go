@@ -7,7 +7,6 @@ import (
 	"encoding/base64"
 	"encoding/binary"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -356,10 +355,10 @@ func rawPostHeader(path, contentType string, length int) string {
 	return fmt.Sprintf("POST %s HTTP/1.1\r\nHost: localhost\r\nContent-Type: %s\r\nContent-Length: %d\r\n\r\n", path, contentType, length)
 }
 
-// dialRaw opens a TCP connection to a gateway and writes data.
+// dialRaw opens a connection to a gateway and writes data.
 func dialRaw(t *testing.T, url, data string) net.Conn {
 	t.Helper()
-	conn, err := net.Dial("tcp", strings.TrimPrefix(url, "http://"))
+	conn, err := dialListener(t.Context(), "tcp", strings.TrimPrefix(url, "http://"))
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = conn.Close() })
 	require.NoError(t, conn.SetDeadline(time.Now().Add(testenv.Timeout)))
@@ -405,7 +404,7 @@ func trickle(conn net.Conn, data string) error {
 // closedByServer discards input and reports whether conn was closed before its deadline.
 func closedByServer(conn net.Conn) bool {
 	_, err := io.Copy(io.Discard, conn)
-	return !errors.Is(err, os.ErrDeadlineExceeded)
+	return !os.IsTimeout(err)
 }
 
 // rpcProtocol is a combination of RPC protocol, encoding and HTTP version.

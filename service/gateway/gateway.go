@@ -130,7 +130,7 @@ func New(lis net.Listener, config Config) *Gateway {
 	g := &Gateway{
 		// Accept one connection beyond the limiter's capacity, so that it can trigger an
 		// eviction.
-		lis:     netutil.LimitListener(lis, connections+reservedConns+1),
+		lis:     netutil.LimitListener(userTimeoutListener{lis}, connections+reservedConns+1),
 		limiter: newConnLimiter(connections, reservedConns),
 		config:  config,
 	}
@@ -158,7 +158,7 @@ func New(lis net.Listener, config Config) *Gateway {
 		MaxHeaderBytes:    maxHeaderBytes,
 		ConnState:         g.limiter.onConnState,
 		ConnContext: func(ctx context.Context, conn net.Conn) context.Context {
-			return setTCPUserTimeout(context.WithValue(ctx, connKey{}, conn), conn)
+			return context.WithValue(ctx, connKey{}, conn)
 		},
 		ErrorLog: log.New(&errorLog{logger: logger}, "", 0),
 	}
@@ -169,8 +169,18 @@ func New(lis net.Listener, config Config) *Gateway {
 	return g
 }
 
-// setTCPUserTimeout detects clients that vanish without closing their connection.
-var setTCPUserTimeout = sse.ConnContext(deadPeerTimeout)
+// userTimeoutListener sets the TCP user timeout, which detects clients that vanish without
+// closing their connection. It must be the innermost wrapper, because the others hide the
+// *net.TCPConn.
+type userTimeoutListener struct{ net.Listener }
+
+func (l userTimeoutListener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err == nil {
+		sse.ConnContext(deadPeerTimeout)(context.Background(), conn)
+	}
+	return conn, err
+}
 
 // connKey is the context key for a request's net.Conn.
 type connKey struct{}

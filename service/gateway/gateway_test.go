@@ -4,17 +4,19 @@ import (
 	"bufio"
 	"encoding/base64"
 	"fmt"
+	"io"
 	"net/http"
-	"os"
 	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/fanfare-io/fanfare/backlog/sqlitebacklog"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -38,11 +40,15 @@ func TestGateway_StopsDespiteIncompleteRequest(t *testing.T) {
 	require.True(t, closedByServer(conn))
 }
 
-// Not parallel: the load of other tests could trigger the short timeouts.
 func TestGateway_TimeoutsCloseSlowClientsButNotStreams(t *testing.T) {
-	testenv.Integration(t)
+	t.Parallel()
+	synctest.Test(t, testTimeoutsCloseSlowClientsButNotStreams)
+}
+
+func testTimeoutsCloseSlowClientsButNotStreams(t *testing.T) {
 	const timeout = 1500 * time.Millisecond
-	f := newFixture(t, Config{timeouts: serverTimeouts{header: timeout, read: timeout, write: timeout, idle: timeout, shutdown: timeout}})
+	timeouts := serverTimeouts{header: timeout, read: timeout, write: timeout, idle: timeout, shutdown: timeout}
+	f := newFixtureOn(t, listenInMemory(t), sqlitebacklog.MemoryPath, Config{timeouts: timeouts})
 	f.publish(t, "large", "", strings.Repeat("x", 256<<10))
 	events := openEventStream(t, http1Client, f.url+"/v1/streams/c/s")
 	http1Call := subscribeRaw(t, f.url, "c")
@@ -68,13 +74,16 @@ func TestGateway_TimeoutsCloseSlowClientsButNotStreams(t *testing.T) {
 		"unread responses": {strings.Repeat(largeRead, 30), largeRead},
 	} {
 		conn := dialRaw(t, f.url, client.initial)
-		wg.Go(func() { assert.NotErrorIs(t, trickle(conn, client.repeated), os.ErrDeadlineExceeded, name) })
+		wg.Go(func() { assert.ErrorIs(t, trickle(conn, client.repeated), io.ErrClosedPipe, name) })
 	}
 	wg.Wait()
 
-	// The streams are older than all the connections that have timed out.
-	f.publish(t, "c", "s", "marker")
-	require.Equal(t, "marker", events.nextFrame())
+	// The streams are older than all the connections that have timed out. The payload is
+	// large, because an in-memory connection checks its write deadline only when it is full.
+	payload := strings.Repeat("x", 60_000) + "marker"
+	f.publish(t, "c", "s", payload)
+	synctest.Wait()
+	require.Equal(t, payload, events.nextFrame())
 	require.NoError(t, readUntil(http1Call, base64.StdEncoding.EncodeToString([]byte("marker"))))
 	for len(http2Call.Msg().GetFrames()) == 0 {
 		require.True(t, http2Call.Receive(), "the HTTP/2 call ended")
