@@ -44,13 +44,15 @@ func TestMetrics_CountActivity(t *testing.T) {
 			s.mustRun("subscribe hunter2 s --from 1-1 --count 3")
 			s.mustRun("work enqueue hunter2 g")
 			body := awaitMetrics(t, s.url(),
-				"fanfare_ready 1", "fanfare_published_frames_total 3", "fanfare_publish_duration_seconds_count 3", "fanfare_commit_batch_frames_sum 3",
+				"fanfare_ready 1", "fanfare_published_frames_total 3", "fanfare_publish_duration_seconds_count 3",
 				"fanfare_delivered_frames_total 3", `fanfare_gaps_total{reason="EPOCH_CHANGED"} 1`,
 				`fanfare_errors_total{reason="INVALID_FIELD"} 1`, `fanfare_errors_total{reason="TASK_NOT_FOUND"} 1`,
 				`grpc_server_handled_total{grpc_code="NotFound",grpc_method="Cancel",grpc_service="fanfare.v1.WorkService",grpc_type="unary"} 1`,
 				`grpc_server_started_total{grpc_method="Subscribe",grpc_service="fanfare.v1.FanfareService",grpc_type="server_stream"} 1`,
 				`fanfare_task_events_total{event="enqueued"} 1`, "fanfare_task_last_dead_timestamp_seconds 0")
 			require.NotContains(t, body, "hunter2")
+			// Frames for a locked stream bypass the group commit, so the sum can vary.
+			require.Regexp(t, `\nfanfare_commit_batch_frames_sum [1-9]`, body)
 
 			edge := s.start(edgeOnFreePort)
 			awaitMetrics(t, edge.url(), "fanfare_ready 1", "fanfare_sse_connections 0")

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"net/http"
 	"strings"
 	"testing"
@@ -58,11 +59,12 @@ func TestTLS_VerifiesServer(t *testing.T) {
 	t.Parallel()
 	f := tlstest.New(t)
 	s := startServer(t, "--tls-cert-file", f.Cert, "--tls-key-file", f.Key)
-	s.mustRun("health --tls-server-name localhost --tls-ca-file", f.CA)
-	s.run("health --tls-server-name other.example --tls-ca-file", f.CA).expectError(exitFailed, "not other.example", "--tls-server-name")
-	startServer(t).run("health --tls").expectError(exitFailed, "does not use TLS")
-	s.run("health --tls").expectError(exitFailed, "x509", "--tls-ca-file")
-	s.run("health").expectError(exitFailed)
+	s.mustRun("health --timeout 0 --tls-server-name localhost --tls-ca-file", f.CA)
+	s.run("health --timeout 0 --tls-server-name other.example --tls-ca-file", f.CA).expectError(exitFailed, "not other.example", "--tls-server-name")
+	startServer(t).run("health --timeout 0 --tls").expectError(exitFailed, "does not use TLS")
+	_, _ = x509.SystemCertPool() // loading the roots must not count against the connect timeout
+	s.run("health --timeout 0 --tls").expectError(exitFailed, "x509", "--tls-ca-file")
+	s.run("health --timeout 0").expectError(exitFailed)
 	s.start(edgeOnFreePort, "--tls").await("cannot reach a server")
 }
 
@@ -71,8 +73,8 @@ func TestTLS_VerifiesClients(t *testing.T) {
 	f, other := tlstest.New(t), tlstest.New(t)
 	other.CA = f.CA
 	s := startServer(t, f.ServerFlags()...)
-	s.run("health --tls-ca-file", f.CA).expectError(exitFailed, "--tls-client-cert-file")
-	s.withTLS(other).run("health").expectError(exitFailed, "--tls-client-cert-file")
+	s.run("health --timeout 0 --tls-ca-file", f.CA).expectError(exitFailed, "--tls-client-cert-file")
+	s.withTLS(other).run("health --timeout 0").expectError(exitFailed, "--tls-client-cert-file")
 	for _, config := range []*tls.Config{other.ClientConfig(t), {RootCAs: f.ClientConfig(t).RootCAs}} {
 		_, err := httpsGet(t, config, 1, s.url()+"/healthz")
 		require.Error(t, err)
@@ -96,7 +98,7 @@ func TestTLS_LogsFailedHandshakes(t *testing.T) {
 	other.CA = f.CA
 	// The leaf serves as a CA whose name differs from the issuer of the client's certificate.
 	s := startServer(t, "--tls-cert-file", f.Cert, "--tls-key-file", f.Key, "--tls-client-ca-file", f.Cert)
-	s.withTLS(other).run("health").expectError(exitFailed)
+	s.withTLS(other).run("health --timeout 0").expectError(exitFailed)
 	s.await(`"TLS handshake failed" peer.address=127.* unknown authority`)
 	_, err := httpsGet(t, &tls.Config{RootCAs: f.ClientConfig(t).RootCAs}, 1, s.url()+"/healthz")
 	require.Error(t, err)
@@ -107,8 +109,8 @@ func TestTLS_UnixSocketsStayPlaintext(t *testing.T) {
 	t.Parallel()
 	f := tlstest.New(t)
 	s := startServer(t, append(f.ServerFlags(), "--grpc", socketAddress(t))...)
-	s.mustRun("health")
-	s.withTLS(f).mustRun("health")
+	s.mustRun("health --timeout 0")
+	s.withTLS(f).mustRun("health --timeout 0")
 }
 
 // The subscriptions use the generated client, which cannot hide a dropped stream by
