@@ -163,7 +163,7 @@ func New(lis net.Listener, config Config) *Gateway {
 		ErrorLog: log.New(&errorLog{logger: logger}, "", 0),
 	}
 	if tcp, ok := lis.Addr().(*net.TCPAddr); config.LoopbackOnly && ok && tcp.IP.IsLoopback() {
-		g.server.Handler = loopbackOnly(g.server.Handler, originMatcher(config.AllowedOrigins))
+		g.server.Handler = LoopbackOnly(g.server.Handler, originMatcher(config.AllowedOrigins))
 	}
 	g.setHandler(http.NotFoundHandler())
 	return g

@@ -119,14 +119,14 @@ func corsMiddleware(allowed []string, allowCookies bool) func(http.Handler) http
 	}).Handler
 }
 
-// loopbackOnly protects an unauthenticated loopback server from remote web pages by
+// LoopbackOnly protects an unauthenticated loopback server from remote web pages by
 // rejecting their requests with 403. With DNS rebinding, a page's host name resolves to
 // 127.0.0.1 and its requests are same-origin, so only the Host header reveals them.
 //
 // Host must be localhost or a loopback address, with an optional port. It may also be
 // absent, as in HTTP/1.0, which browsers do not use. Origin, if present, must name such
 // a host or satisfy isAllowedOrigin, which may be nil.
-func loopbackOnly(next http.Handler, isAllowedOrigin func(origin string) bool) http.Handler {
+func LoopbackOnly(next http.Handler, isAllowedOrigin func(origin string) bool) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Host != "" && !isLoopback(r.Host) {
 			transcode.Reject(w, http.StatusForbidden, "forbidden Host header: this server accepts only localhost or a loopback address")

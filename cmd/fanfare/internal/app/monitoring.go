@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"net"
 	"net/http"
 	"net/http/pprof"
 	"time"
 
+	"github.com/fanfare-io/fanfare/service/gateway"
 	"github.com/fanfare-io/fanfare/service/replica"
 )
 
@@ -44,6 +46,9 @@ func (c MonitoringConfig) start(ctx context.Context, lifecycle *replica.Lifecycl
 		WriteTimeout: 30 * time.Second, // pprof adds the duration of a profile
 		IdleTimeout:  90 * time.Second,
 		ErrorLog:     slog.NewLogLogger(logger.Handler(), slog.LevelDebug),
+	}
+	if tcp, ok := lis.Addr().(*net.TCPAddr); ok && tcp.IP.IsLoopback() {
+		server.Handler = gateway.LoopbackOnly(server.Handler, nil)
 	}
 	lifecycle.Start("metrics", func(ctx context.Context) error {
 		context.AfterFunc(ctx, func() { _ = server.Close() })

@@ -74,6 +74,15 @@ func TestMetrics_PrivateAddress(t *testing.T) {
 		}
 		awaitHealth(t, j.metricsURL(), http.StatusOK, "ready")
 	}
+	// A web page must not reach a loopback address through DNS rebinding.
+	request, err := http.NewRequestWithContext(t.Context(), http.MethodGet, s.metricsURL()+"/debug/pprof/heap", nil)
+	require.NoError(t, err)
+	request.Host, request.Close = "attacker.example", true
+	response, err := http.DefaultClient.Do(request)
+	require.NoError(t, err)
+	require.NoError(t, response.Body.Close())
+	require.Equal(t, http.StatusForbidden, response.StatusCode)
+
 	s.run(edgeOnFreePort, "--pprof").expect(exitUsage, "--pprof requires --metrics-addr")
 	s.run(edgeOnFreePort, "--metrics-addr", "9090").expect(exitUsage, "invalid --metrics-addr")
 	s.run(edgeOnFreePort, "--metrics-addr", listenTCP(t).Addr().String()).expect(exitFailed, "use --metrics-addr")
