@@ -167,7 +167,7 @@ func (s *Store) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate, don
 		if previous != nil {
 			select {
 			case <-previous:
-			case <-ctx.Done(): // The queue rejects the update.
+			case <-ctx.Done(): // updates.do below fails because ctx is done.
 			}
 		}
 		var result backlog.ClaimResult

@@ -37,8 +37,8 @@ type stream struct {
 	verifiedSession, origin uint64
 	// hasEphemerals is true if the stream has ever carried an ephemeral frame.
 	hasEphemerals bool
-	// outages is the value of Hub.outages up to which outages (possible losses of
-	// announcements) have been handled.
+	// outages counts the outages (possible losses of announcements) that this stream has
+	// handled. It is less than Hub.outages while any are unhandled.
 	outages uint64
 	// lastReadID identifies the most recently started read.
 	lastReadID uint64
@@ -378,8 +378,8 @@ func (s *stream) refreshDueLocked() bool {
 }
 
 // readSnapshot is a stream's state at the start of a read. The result must be compared
-// with the snapshot, because the stream may advance during the read. The read sees every
-// commit that the snapshot reflects.
+// with the snapshot, because the stream may advance during the read. The result is never
+// older than the snapshot.
 type readSnapshot struct {
 	tail        *tail
 	streamEpoch uint64
