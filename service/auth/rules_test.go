@@ -106,7 +106,7 @@ func TestParseRules_Invalid(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]string{
 		`{}`:                                  "JSON array",
-		`[{}, {"unless": {}}]`:                  `rule 2: unknown field "unless"`,
+		`[{}, {"unless": {}}]`:                `rule 2: unknown field "unless"`,
 		`[{"when": null}]`:                    "JSON object",
 		`[{"when": {"a": 1, "a": 2}}]`:        "duplicate",
 		`[{"when": {"a": ["x"]}}]`:            `"a" must be`,
