@@ -31,7 +31,7 @@ type Permission struct {
 	exactChannel, exactScope bool
 }
 
-// Permissions is the value of a token's "fanfare" claim.
+// Permissions is the value of a token's permissions claim; see [Config.PermissionsClaim].
 type Permissions struct {
 	Subscribe []Permission `json:"subscribe,omitempty"`
 	Publish   []Permission `json:"publish,omitempty"`
