@@ -136,8 +136,8 @@ const (
 		and tasks.id > ?4 order by tasks.id`
 	listGroupTasksSQL = selectTasksSQL + `where channel = ?1 and group_name = ?2 and state = ?3 and tasks.id > ?4 order by tasks.id`
 
-	// nextGroupDueSQL finds the first unfinished task of the next group. Without the largest
-	// due time in the comparison, SQLite would step through the current group's tasks.
+	// nextGroupDueSQL finds the first unfinished task of the next group. Comparing due with
+	// the maximum int64 makes SQLite seek past the current group instead of scanning it.
 	nextGroupDueSQL = `select channel, group_name, due from tasks indexed by tasks_due
 		where finished is null and (channel, group_name, due) > (?1, ?2, 9223372036854775807) order by 1, 2, 3 limit 1`
 	lastDeadSQL = `select finished from tasks indexed by tasks_finished where state = 'dead' and finished is not null order by 1 desc limit 1`

@@ -65,7 +65,7 @@ func openLocal(ctx context.Context, cfg *Config) (*localServer, error) {
 	}
 	local := &localServer{replica: replica.Start(store, replica.Config{
 		Logger: cfg.Logger,
-		Hub:    hub.Config{MaxTailBytes: localTailBytes, Pagers: 2},
+		Hub:    hub.Config{MaxTailBytes: localTailBytes, PageReaders: 2},
 		Service: service.Config{
 			Instance:   cfg.Instance,
 			DrainDelay: -1,

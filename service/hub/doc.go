@@ -96,7 +96,7 @@
 //
 // # Concurrency
 //
-// [Hub.Run] owns the loader, refresher, checker, scheduler, sweeper and pager
+// [Hub.Run] owns the loader, refresher, checker, scheduler, sweeper and page reader
 // goroutines. Subscribe starts a goroutine only while there is no listen session; it
 // exits after [Config.ListenTimeout] or [Subscription.Close] at the latest. The bus
 // calls the Sink methods from its own goroutine.

@@ -57,8 +57,8 @@ type Config struct {
 	PageFrames, PageBytes int
 	// MaxPageBytes limits all cached pages together. Default: 64 MiB.
 	MaxPageBytes int
-	// Pagers is the number of concurrent page reads. Default: 4.
-	Pagers int
+	// PageReaders is the number of concurrent page reads. Default: 4.
+	PageReaders int
 	// BatchStreams and BatchBytes limit one call to Reader.Load, which reads many streams
 	// at once. Defaults: [backlog.MaxLoadRequests], which is also the maximum, and 64
 	// MiB.
@@ -94,7 +94,7 @@ func (c *Config) setDefaults() {
 	setDefault(&c.PageFrames, 2048)
 	setDefault(&c.PageBytes, 1<<20)
 	setDefault(&c.MaxPageBytes, 64<<20)
-	setDefault(&c.Pagers, 4)
+	setDefault(&c.PageReaders, 4)
 	setDefault(&c.BatchStreams, backlog.MaxLoadRequests)
 	setDefault(&c.BatchBytes, 64<<20)
 	setDefault(&c.MaxLoadDelay, 250*time.Millisecond)
@@ -215,8 +215,8 @@ func (h *Hub) Run(ctx context.Context) error {
 	group.Go(func() error { return h.runChecker(ctx) })
 	group.Go(func() error { return h.runScheduler(ctx) })
 	group.Go(func() error { return h.runSweeper(ctx) })
-	for range h.cfg.Pagers {
-		group.Go(func() error { return h.runPager(ctx) })
+	for range h.cfg.PageReaders {
+		group.Go(func() error { return h.runPageReader(ctx) })
 	}
 	return group.Wait()
 }

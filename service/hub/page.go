@@ -103,8 +103,8 @@ func (p *page) unlinkLocked() {
 	}
 }
 
-// runPager reads queued pages. Config.Pagers instances run concurrently.
-func (h *Hub) runPager(ctx context.Context) error {
+// runPageReader reads queued pages. Config.PageReaders instances run concurrently.
+func (h *Hub) runPageReader(ctx context.Context) error {
 	retry := newBackoff()
 	for {
 		p := h.pageQueue.take(ctx)
@@ -290,7 +290,7 @@ func (q *pageQueue) poll() *page {
 		q.order = append(q.order, s)
 	}
 	if len(q.order)+len(q.prefetches) > 0 {
-		// Wake another pager.
+		// Wake another page reader.
 		signal(q.ready)
 	}
 	return p

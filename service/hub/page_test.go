@@ -29,7 +29,7 @@ func (fx *fixture) expectPageReads(n int) {
 }
 
 func TestPage_SharedBetweenSubscriptions(t *testing.T) {
-	withHub(t, Config{TailFrames: 10, PageFrames: 50, Pagers: 2}, func(t *testing.T, fx *fixture) {
+	withHub(t, Config{TailFrames: 10, PageFrames: 50, PageReaders: 2}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 1000)
 		var mu sync.Mutex
 		concurrent, maxConcurrent := 0, 0
@@ -69,7 +69,7 @@ func TestPage_SharedBetweenSubscriptions(t *testing.T) {
 }
 
 func TestPage_FreedOnClose(t *testing.T) {
-	withHub(t, Config{TailFrames: 10, PageFrames: 50, Pagers: 1}, func(t *testing.T, fx *fixture) {
+	withHub(t, Config{TailFrames: 10, PageFrames: 50, PageReaders: 1}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 1000)
 		a, b := fx.subscribe(orders, Oldest()), fx.subscribe(orders, Last(500))
 		gate := make(chan struct{})

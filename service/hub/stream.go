@@ -8,7 +8,8 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// stream is the in-memory state of a resident stream.
+// stream is the in-memory state of a resident stream. Two kinds of store read update it:
+// a load starts new subscriptions, and a refresh brings an existing tail up to date.
 type stream struct {
 	hub  *Hub
 	name backlog.StreamName
@@ -53,7 +54,8 @@ type stream struct {
 	deferred []deferredStart
 	// abandoned is an upper bound on the number of closed subscriptions in pending.
 	abandoned int
-	// loadQueued and refreshQueued are true while the stream is in that queue.
+	// loadQueued and refreshQueued are true while the stream is in Hub.loads and
+	// Hub.refreshes, respectively.
 	loadQueued, refreshQueued bool
 	// refreshWanted forces a refresh even if no announcement is held.
 	refreshWanted bool

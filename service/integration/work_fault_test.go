@@ -63,7 +63,7 @@ func (fx *fixture) openShortLeaseWorker(ctx context.Context, credits uint32) (fa
 	return stream, err
 }
 
-// awaitTask skips error items and returns the next claimed task.
+// awaitTask skips error responses and returns the next claimed task.
 func awaitTask(t *testing.T, stream fanfarev1.WorkService_WorkClient) *fanfarev1.Task {
 	t.Helper()
 	for {

@@ -96,7 +96,8 @@ func TestTLS_LogsFailedHandshakes(t *testing.T) {
 	t.Parallel()
 	f, other := tlstest.New(t), tlstest.New(t)
 	other.CA = f.CA
-	// The leaf serves as a CA whose name differs from the issuer of the client's certificate.
+	// All test CAs have the same name. Use the server's own certificate as the client CA,
+	// so that the server asks for an issuer that the client's certificate does not have.
 	s := startServer(t, "--tls-cert-file", f.Cert, "--tls-key-file", f.Key, "--tls-client-ca-file", f.Cert)
 	s.withTLS(other).run("health --timeout 0").expectError(exitFailed)
 	s.await(`"TLS handshake failed" peer.address=127.* unknown authority`)
