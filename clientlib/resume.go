@@ -226,4 +226,4 @@ func (s *resumeState) violation(format string, args ...any) error {
 	return &Error{Code: codes.DataLoss, Message: fmt.Sprintf(format, args...), cause: ErrNotContiguous}
 }
 
-func (s *resumeState) tooManyViolations() bool { return s.violations >= maxViolations }
+func (s *resumeState) tooManyOrderingViolations() bool { return s.violations >= maxViolations }

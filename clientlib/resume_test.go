@@ -240,12 +240,12 @@ func TestResumeState_CountsConsecutiveViolations(t *testing.T) {
 	for range maxViolations - 1 {
 		receive(0, 2)
 	}
-	require.False(t, state.tooManyViolations())
+	require.False(t, state.tooManyOrderingViolations())
 	receive(0, 1) // a contiguous frame resets the count
 	for range maxViolations - 1 {
 		receive(1, 3)
 	}
-	require.False(t, state.tooManyViolations())
+	require.False(t, state.tooManyOrderingViolations())
 	receive(1, 3)
-	require.True(t, state.tooManyViolations())
+	require.True(t, state.tooManyOrderingViolations())
 }

@@ -550,7 +550,7 @@ func (s *session) handleEndedLocked(response *fanfarev1.SessionResponse, r *retr
 
 // interruptLocked schedules a resubscribe, or ends m if the error is permanent.
 func (s *session) interruptLocked(m *member, e *Error) {
-	if m.resume.tooManyViolations() {
+	if m.resume.tooManyOrderingViolations() {
 		s.finishLocked(m, e)
 		return
 	}

@@ -118,7 +118,7 @@ func (s *Subscription) All(ctx context.Context) iter.Seq2[Event, error] {
 // or a crash could skip that event.
 //
 // Before the first [Subscribed] event it is the position given to After, or zero for
-// other starts.
+// any other [Start].
 func (s *Subscription) Position() Position { return s.queue.consumedPosition() }
 
 // Close stops the subscription and waits for it to finish. Buffered events are discarded
@@ -147,7 +147,7 @@ func (s *Subscription) reconnectLoop(ctx context.Context) error {
 			return io.EOF
 		}
 		e := toError(err)
-		if s.resume.tooManyViolations() {
+		if s.resume.tooManyOrderingViolations() {
 			return e
 		}
 		if e.RetryIn == 0 {

@@ -194,7 +194,7 @@ func (c *committer) autocommit(ctx context.Context, conn *pgxpool.Conn, row []an
 			return err
 		}
 		rows.Close()
-		// The commit follows the row, so an error at this point comes from the commit.
+		// PostgreSQL commits after it returns the row, so this error comes from the commit.
 		if err := rows.Err(); err != nil {
 			return &commitError{err}
 		}

@@ -77,14 +77,14 @@ removed as (
   delete from fanfare.retired_streams t using retired r where t.stream_id = r.stream_id and r.floor + 1000 >= r.head)
 select count(*) from retired`
 
-// candidatesSQL scans a page of streams in primary key order and labels each:
+// sweepCandidatesSQL scans a page of streams in primary key order and labels each:
 //   - 'trim' if its oldest frame is past the grace period and is outside the backlog,
 //     too old or in a closed stream
 //   - 'remove' if it is empty and has been closed or idle for its stream retention
 //   - 'none' otherwise
 //
 // IS TRUE keeps a null closed_at from causing a frame lookup for every open stream.
-const candidatesSQL = `
+const sweepCandidatesSQL = `
 with page as materialized (
   select s.* from fanfare.streams s
    where (s.channel, s.scope) > ($1::text, $2::text)
@@ -256,7 +256,7 @@ func (j *janitor) sweepStreams(ctx context.Context) error {
 	return nil
 }
 
-// streamPage is one page of candidatesSQL results.
+// streamPage is one page of sweepCandidatesSQL results.
 type streamPage struct {
 	count        int
 	last         backlog.StreamName

@@ -297,7 +297,8 @@ func TestSetPolicy_WaitsForOpenTransaction(t *testing.T) {
 	require.Equal(t, "app waiting", query[string](t, s.url, "select string_agg(channel, ' ' order by channel) from fanfare.policies"))
 }
 
-// Blocked SetPolicy calls must not use the connections of closes and batches.
+// Blocked SetPolicy calls must not hold the connections that CloseStream and PublishBatch
+// need.
 func TestSetPolicy_DoesNotBlockPublishing(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)

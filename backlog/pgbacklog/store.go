@@ -417,7 +417,7 @@ func newStatements(schema string) statements {
 			keys:          qualified(sweepKeysSQL),
 			lateCommits:   qualified(sweepLateCommitsSQL),
 			retired:       qualified(sweepRetiredSQL),
-			candidates:    qualified(candidatesSQL),
+			candidates:    qualified(sweepCandidatesSQL),
 			trim:          qualified(trimSQL),
 			removeStreams: qualified(removeStreamsSQL),
 			tasks:         qualified(sweepTasksSQL),

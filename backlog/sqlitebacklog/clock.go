@@ -21,7 +21,7 @@ const (
 //
 //   - After a step forward, nothing expires early, whether or not the clock is corrected
 //     later.
-//   - After a step back by d, earlier rows are kept up to d longer, as are later rows of
+//   - If the clock is set back by d, earlier rows are kept up to d longer, as are later rows of
 //     the same stream until the clock catches up.
 //
 // Steps that happen while the process is not running cannot be detected. The zero value

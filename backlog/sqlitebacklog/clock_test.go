@@ -52,7 +52,8 @@ func (c *fakeClock) timestamp() timestamp {
 	return timestamp{c.now().UnixMicro(), c.elapsed.Microseconds()}
 }
 
-// Rows never expire early. They expire late only after a step back, by at most its size.
+// Rows never expire early. They expire late only if the wall clock is set back, and by at
+// most the amount it was set back.
 func TestClock_Steps(t *testing.T) {
 	t.Parallel()
 	const age = time.Hour

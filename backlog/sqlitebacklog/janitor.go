@@ -48,8 +48,8 @@ const (
 		 where stream_id = ?1`
 	removeRetiredSQL = `delete from retired_streams where stream_id = ?1`
 
-	// candidatesSQL scans a page of streams in primary key order.
-	candidatesSQL = `select s.channel, s.scope, s.head, s.floor, s.closed_at, s.updated, s.ephemeral,
+	// sweepCandidatesSQL scans a page of streams in primary key order.
+	sweepCandidatesSQL = `select s.channel, s.scope, s.head, s.floor, s.closed_at, s.updated, s.ephemeral,
 		case when s.floor < s.head then (select f.created from channel_frames f
 			where f.stream_id = s.stream_id and f.sequence > s.floor order by f.sequence limit 1) end
 		from streams s where (s.channel, s.scope) > (?1, ?2) order by s.channel, s.scope limit ?3`
@@ -257,14 +257,14 @@ func (j *janitor) sweepStreams(ctx context.Context) error {
 	return nil
 }
 
-// streamPage is the work found in one page of candidatesSQL.
+// streamPage is the work found in one page of sweepCandidatesSQL.
 type streamPage struct {
 	count        int
 	last         backlog.StreamName
 	trim, remove []backlog.StreamName
 }
 
-// candidate is a row of candidatesSQL.
+// candidate is a row of sweepCandidatesSQL.
 type candidate struct {
 	name                    backlog.StreamName
 	head, floor             int64 // newest sequence, and highest deleted sequence
@@ -285,7 +285,7 @@ func (j *janitor) scanCandidates(ctx context.Context, after backlog.StreamName) 
 		graceCutoff := j.store.clock.cutoff(microseconds(grace))
 		var c candidate
 		dest := []any{&c.name.Channel, &c.name.Scope, &c.head, &c.floor, &c.closedAt, &c.updated, &c.ephemeral, &c.oldestCreated}
-		return snap.each(ctx, snap.statements.candidates, []any{after.Channel, after.Scope, scanPageSize}, dest, func() error {
+		return snap.each(ctx, snap.statements.sweepCandidates, []any{after.Channel, after.Scope, scanPageSize}, dest, func() error {
 			page.add(&c, j.store, graceCutoff)
 			return nil
 		})

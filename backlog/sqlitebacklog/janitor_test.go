@@ -249,7 +249,7 @@ func TestJanitor_ClockSteps(t *testing.T) {
 			require.Zero(t, query[int](t, s, "select count(*) from channel_frames f join channel_frames g using (stream_id) where f.sequence < g.sequence and f.created > g.created"))
 			fake.advance(4 * time.Second)
 			expect("within the grace period", [2]int{3, 3})
-			late := max(-jump, 0) // a step back extends retention
+			late := max(-jump, 0) // setting the clock back extends retention
 			fake.advance(2*time.Second + late)
 			expect("after the first frame's grace period", [2]int{3, 2})
 			fake.advance(grace)

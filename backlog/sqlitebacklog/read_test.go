@@ -83,7 +83,7 @@ func TestQueries_AvoidScansAndSorts(t *testing.T) {
 	for name, statement := range map[string]string{
 		"streams": streamsSQL, "retired": retiredSQL, "unexpired": unexpiredSQL, "origins": originsSQL, "newest sizes": newestSizesSQL,
 		"oldest sizes": oldestSizesSQL, "frames": framesSQL, "list": listAllSQL, "list of a channel": listChannelSQL,
-		"candidates": candidatesSQL, "keys": sweepKeysSQL, "trim": firstUnexpiredSQL, "delete": deleteFramesSQL,
+		"candidates": sweepCandidatesSQL, "keys": sweepKeysSQL, "trim": firstUnexpiredSQL, "delete": deleteFramesSQL,
 		"expired epochs": sweepRetiredSQL, "advance epoch": advanceRetiredFloorSQL, "remove epoch": removeRetiredSQL, "remove stream": removeStreamSQL,
 	} {
 		rows, err := s.writer.QueryContext(t.Context(), "explain query plan "+statement, "[]", 0, 0, 0)

@@ -20,11 +20,11 @@ type readState struct {
 
 // readStatements are prepared once per read connection.
 type readStatements struct {
-	streams, retired, unexpired, origins                  *sql.Stmt
-	newestSizes, oldestSizes, frames                      *sql.Stmt
-	listAll, listChannel, candidates, sweepSettings, ping *sql.Stmt
-	taskGroup, listTasks, listGroupTasks, listGroups      *sql.Stmt
-	nextGroupDue, lastDead                                *sql.Stmt
+	streams, retired, unexpired, origins                       *sql.Stmt
+	newestSizes, oldestSizes, frames                           *sql.Stmt
+	listAll, listChannel, sweepCandidates, sweepSettings, ping *sql.Stmt
+	taskGroup, listTasks, listGroupTasks, listGroups           *sql.Stmt
+	nextGroupDue, lastDeadTaskTime                             *sql.Stmt
 }
 
 // initReads prepares the read statements and loads policies. The schema must be migrated
@@ -37,10 +37,10 @@ func (s *Store) initReads(ctx context.Context) error {
 	}{
 		{&r.streams, streamsSQL}, {&r.retired, retiredSQL}, {&r.unexpired, unexpiredSQL}, {&r.origins, originsSQL},
 		{&r.newestSizes, newestSizesSQL}, {&r.oldestSizes, oldestSizesSQL}, {&r.frames, framesSQL},
-		{&r.listAll, listAllSQL}, {&r.listChannel, listChannelSQL}, {&r.candidates, candidatesSQL},
+		{&r.listAll, listAllSQL}, {&r.listChannel, listChannelSQL}, {&r.sweepCandidates, sweepCandidatesSQL},
 		{&r.sweepSettings, sweepSettingsSQL}, {&r.ping, pingSQL},
 		{&r.taskGroup, taskGroupSQL}, {&r.listTasks, listTasksSQL}, {&r.listGroupTasks, listGroupTasksSQL}, {&r.listGroups, listGroupsSQL},
-		{&r.nextGroupDue, nextGroupDueSQL}, {&r.lastDead, lastDeadSQL},
+		{&r.nextGroupDue, nextGroupDueSQL}, {&r.lastDeadTaskTime, lastDeadTaskTimeSQL},
 	} {
 		var err error
 		if *p.statement, err = s.reader.PrepareContext(ctx, p.sql); err != nil {

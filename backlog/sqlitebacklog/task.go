@@ -140,7 +140,7 @@ const (
 	// the maximum int64 makes SQLite seek past the current group instead of scanning it.
 	nextGroupDueSQL = `select channel, group_name, due from tasks indexed by tasks_due
 		where finished is null and (channel, group_name, due) > (?1, ?2, 9223372036854775807) order by 1, 2, 3 limit 1`
-	lastDeadSQL = `select finished from tasks indexed by tasks_finished where state = 'dead' and finished is not null order by 1 desc limit 1`
+	lastDeadTaskTimeSQL = `select finished from tasks indexed by tasks_finished where state = 'dead' and finished is not null order by 1 desc limit 1`
 
 	// listGroupsSQL counts each group's tasks by scanning the tasks_state index, up to and
 	// including channel ?3.
@@ -219,7 +219,7 @@ func (s *Store) TaskSummary(ctx context.Context) (summary backlog.TaskSummary, e
 				return err
 			}
 		}
-		return snap.each(ctx, snap.statements.lastDead, nil, []any{&finished}, func() error {
+		return snap.each(ctx, snap.statements.lastDeadTaskTime, nil, []any{&finished}, func() error {
 			summary.LastDead = time.UnixMicro(finished)
 			return nil
 		})
