@@ -22,6 +22,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/hub"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
+	"github.com/fanfare-io/fanfare/service/limits"
 	"github.com/fanfare-io/fanfare/service/work"
 )
 
@@ -84,6 +85,12 @@ type Config struct {
 	// Verifier verifies the bearer token in each call's "authorization" metadata. Nil
 	// disables authentication and permits every call.
 	Verifier *auth.Verifier
+	// Quotas limits the usage of each identity that Verifier authenticates. Default: the
+	// defaults of package limits.
+	Quotas *limits.Quotas
+	// Rejections records the requests that exceed a limit. Default: a Recorder that writes to
+	// Logger.
+	Rejections *limits.Recorder
 	// Credentials secures network connections. Unix sockets and in-process (bufconn)
 	// listeners stay in plaintext. Interceptors get the handshake's AuthInfo, such
 	// as credentials.TLSInfo, from peer.FromContext. Default: plaintext.
@@ -108,6 +115,8 @@ type Config struct {
 
 func (c Config) withDefaults() Config {
 	c.Logger = cmp.Or(c.Logger, slog.Default())
+	c.Quotas = cmp.Or(c.Quotas, limits.NewQuotas(limits.Quota{}))
+	c.Rejections = cmp.Or(c.Rejections, limits.NewRecorder(c.Logger))
 	c.MaxFrameBytes = cmp.Or(c.MaxFrameBytes, backlog.DefaultMaxFrameBytes)
 	c.Heartbeat = cmp.Or(c.Heartbeat, 15*time.Second)
 	c.WriteTimeout = cmp.Or(c.WriteTimeout, 30*time.Second)

@@ -2,12 +2,19 @@ package auth
 
 import (
 	"bytes"
+	"cmp"
+	"crypto/sha256"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net/url"
+	"reflect"
+	"slices"
 	"time"
 
 	"github.com/golang-jwt/jwt/v5"
+
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 // claims holds the JWT claims that Fanfare uses.
@@ -41,6 +48,26 @@ func (c *claims) decode(text []byte, permissionsClaim string) error {
 	return nil
 }
 
+// callerID names the token's identity for quotas. Without a subject, the permissions
+// identify the caller: a renewed token then gains no quota, and tenants stay separate.
+func (c *claims) callerID() string {
+	id := "sub:" + url.PathEscape(c.Subject)
+	if c.Subject == "" {
+		var grants []string
+		for action, list := range [][]Permission{c.Fanfare.Subscribe, c.Fanfare.Publish, c.Fanfare.Work} {
+			for _, p := range list {
+				grants = append(grants, fmt.Sprintf("%d%q%q", action, p.Channel, p.Scope))
+			}
+		}
+		slices.Sort(grants) // rules expand in no fixed order
+		id = fmt.Sprintf("permissions:%.16x", sha256.Sum256(fmt.Append(nil, grants, c.Fanfare.Admin)))
+	}
+	if c.Issuer != "" {
+		id += ",iss:" + c.Issuer
+	}
+	return id
+}
+
 // claimsDecoder decodes claims with the permissions at a configured location. It keeps
 // the payload, so that rules can be applied once the signature is verified.
 type claimsDecoder struct {
@@ -66,7 +93,21 @@ func (p *Permissions) UnmarshalJSON(text []byte) error {
 }
 
 func (p *Permissions) fields() map[string]any {
-	return map[string]any{"subscribe": &p.Subscribe, "publish": &p.Publish, "work": &p.Work, "admin": &p.Admin}
+	return map[string]any{"subscribe": &p.Subscribe, "publish": &p.Publish, "work": &p.Work, "admin": &p.Admin, "quota": (*quotaDecoder)(&p.Quota)}
+}
+
+type quotaDecoder limits.Quota
+
+// UnmarshalJSON implements json.Unmarshaler. It rejects unknown fields and negative values.
+func (q *quotaDecoder) UnmarshalJSON(text []byte) error {
+	if string(text) == "null" {
+		return nil
+	}
+	err := decodeObjectStrict(text, map[string]any{"subscriptions": &q.Subscriptions, "calls": &q.Calls, "publish_rate": &q.PublishRate})
+	if err == nil && min(q.Subscriptions, q.Calls, q.PublishRate) < 0 {
+		return errors.New("values must not be negative")
+	}
+	return err
 }
 
 // UnmarshalJSON implements json.Unmarshaler. It rejects unknown fields.
@@ -113,10 +154,23 @@ func decodeObject(text []byte, fields map[string]any) (unknown []string, err err
 			value = new(json.RawMessage)
 		}
 		if err := d.Decode(value); err != nil {
-			return nil, fmt.Errorf("%.*q: %w", maxLoggedName, name, err)
+			return nil, fmt.Errorf("%.*q: %w", maxLoggedName, name, describeTypeError(err))
 		}
 	}
 	return unknown, nil
+}
+
+var jsonTypeNames = map[reflect.Kind]string{
+	reflect.Slice: "an array", reflect.String: "a string", reflect.Bool: "true or false", reflect.Int: "an integer", reflect.Float64: "a number",
+}
+
+// describeTypeError replaces the Go types in an error from encoding/json with JSON types.
+func describeTypeError(err error) error {
+	mismatch, ok := errors.AsType[*json.UnmarshalTypeError](err)
+	if !ok {
+		return err
+	}
+	return fmt.Errorf("got a JSON %.*s instead of %s", maxLoggedName, mismatch.Value, cmp.Or(jsonTypeNames[mismatch.Type.Kind()], "an object"))
 }
 
 // maxTimestamp is the start of the year 10000 in Unix seconds, the limit of a protobuf

@@ -4,6 +4,8 @@ import (
 	"context"
 	"strings"
 	"time"
+
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 // Action is an operation that a token can permit. The zero value is never permitted.
@@ -37,6 +39,8 @@ type Permissions struct {
 	Publish   []Permission `json:"publish,omitempty"`
 	Work      []Permission `json:"work,omitempty"`
 	Admin     bool         `json:"admin,omitempty"`
+	// Quota raises the server's default quotas.
+	Quota limits.Quota `json:"quota,omitzero"`
 }
 
 func allPermissions() Permissions {
@@ -54,6 +58,15 @@ type Identity struct {
 
 	leeway      time.Duration
 	permissions Permissions
+	callerID    string // empty for trusted callers
+}
+
+// Caller returns the owner of the identity's quotas. Nil and trusted identities are exempt.
+func (i *Identity) Caller() limits.Caller {
+	if i == nil {
+		return limits.Caller{}
+	}
+	return limits.Caller{ID: i.callerID, Quota: i.permissions.Quota}
 }
 
 // Trusted returns an identity that has all permissions and never expires, for callers

@@ -34,7 +34,7 @@ type Rule struct {
 func ParseRules(text []byte) ([]Rule, error) {
 	var elements []json.RawMessage
 	if err := json.Unmarshal(text, &elements); err != nil {
-		return nil, fmt.Errorf("expected a JSON array of rules: %w", err)
+		return nil, fmt.Errorf("expected a JSON array of rules: %w", describeTypeError(err))
 	}
 	rules := make([]Rule, len(elements))
 	for i, element := range elements {
@@ -94,6 +94,7 @@ func (r *Rule) apply(payload []byte, to *Permissions) error {
 		}
 	}
 	to.Admin = to.Admin || r.grant.Admin
+	to.Quota = to.Quota.Max(r.grant.Quota)
 	for dest, templates := range map[*[]Permission][]Permission{&to.Subscribe: r.grant.Subscribe, &to.Publish: r.grant.Publish, &to.Work: r.grant.Work} {
 		for _, template := range templates {
 			granted, err := expand(template, payload)

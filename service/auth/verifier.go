@@ -194,7 +194,7 @@ func (v *Verifier) verifyWithoutFetch(token string) (identity *Identity, keyMiss
 				return nil, false, err
 			}
 		}
-		return &Identity{Subject: c.Subject, Expires: c.ExpiresAt.Time, leeway: v.leeway, permissions: c.Fanfare}, false, nil
+		return &Identity{Subject: c.Subject, Expires: c.ExpiresAt.Time, leeway: v.leeway, permissions: c.Fanfare, callerID: c.callerID()}, false, nil
 	case errors.Is(err, errNoMatchingKey), errors.Is(err, jwt.ErrTokenSignatureInvalid):
 		return nil, keyMissing, err
 	default:

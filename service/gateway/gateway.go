@@ -30,6 +30,7 @@ import (
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/gateway/transcode"
+	"github.com/fanfare-io/fanfare/service/limits"
 	"github.com/fanfare-io/fanfare/service/logsample"
 )
 
@@ -75,6 +76,11 @@ type Config struct {
 	TLS *tls.Config
 	// Verifier verifies bearer tokens. Nil disables token authentication.
 	Verifier *auth.Verifier
+	// Quotas limits the usage of each identity. A server shares it with its gRPC service. Nil
+	// disables quotas.
+	Quotas *limits.Quotas
+	// Rejections, if not nil, records the requests that exceed a limit.
+	Rejections *limits.Recorder
 	// Cookie names a cookie that may carry the token for event streams.
 	Cookie string
 	// Signer signs and verifies event stream URLs. Nil disables signed URLs.

@@ -57,8 +57,8 @@ var importBans = []struct {
 		forbidden: drivers + stores + "./service/... ./listener",
 	},
 	{
-		reason:    "token verification is independent of the transport and the store",
-		packages:  "./service/auth",
+		reason:    "token verification and limits are independent of the transport and the store",
+		packages:  "./service/auth ./service/limits",
 		forbidden: grpcAndProto + drivers + "./backlog/... ./clientlib/...",
 	},
 	{

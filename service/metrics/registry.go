@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/fanfare-io/fanfare/clientlib/sse"
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 // maxScrapes limits concurrent scrapes, which need no token. Further ones get status 503.
@@ -40,6 +41,15 @@ func NewRegistry(role, version string) *Registry {
 // AddReadiness exports the result of ready, which must not block.
 func (r *Registry) AddReadiness(ready func() bool) {
 	r.add(func(s scrape) { s.boolean("fanfare_ready", "1 if /healthz reports ready.", ready()) })
+}
+
+// AddRejections exports the counts of recorder.
+func (r *Registry) AddRejections(recorder *limits.Recorder) {
+	r.add(func(s scrape) {
+		for limit, n := range recorder.Counts() {
+			s.counter("fanfare_rejections_total", "Requests and connections rejected because of a limit.", n, "limit", string(limit))
+		}
+	})
 }
 
 // AddEventStreams exports the statistics of an SSE handler.

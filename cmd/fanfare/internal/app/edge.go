@@ -24,6 +24,7 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/gateway"
+	"github.com/fanfare-io/fanfare/service/limits"
 	"github.com/fanfare-io/fanfare/service/metrics"
 	"github.com/fanfare-io/fanfare/service/replica"
 )
@@ -40,6 +41,8 @@ type EdgeConfig struct {
 	HTTPAddress string
 	Gateway     gateway.Config
 	Monitoring  MonitoringConfig
+	// Quota is the default quota of each identity.
+	Quota limits.Quota
 	// DrainDelay is how long to keep serving after shutdown begins. Zero means no delay.
 	DrainDelay time.Duration
 	// Version is reported by /healthz.
@@ -86,6 +89,8 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	}
 
 	registry := metrics.NewRegistry("edge", cfg.Version)
+	cfg.Gateway.Quotas, cfg.Gateway.Rejections = limits.NewQuotas(cfg.Quota), limits.NewRecorder(cfg.Logger)
+	registry.AddRejections(cfg.Gateway.Rejections)
 	cfg.Gateway.Metrics = cfg.Monitoring.publicHandler(registry)
 	now := time.Now()
 	e := &edge{cfg: cfg, conn: conn, gateway: newGateway(lis, cfg.Gateway, cfg.Logger), started: now, changed: now}

@@ -27,6 +27,7 @@ import (
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/gateway"
 	"github.com/fanfare-io/fanfare/service/hub"
+	"github.com/fanfare-io/fanfare/service/limits"
 	"github.com/fanfare-io/fanfare/service/metrics"
 	"github.com/fanfare-io/fanfare/service/replica"
 	"github.com/fanfare-io/fanfare/service/work"
@@ -55,6 +56,8 @@ type ServeConfig struct {
 	Work       work.Config
 	Gateway    gateway.Config
 	Monitoring MonitoringConfig
+	// Quota is the default quota of each identity.
+	Quota limits.Quota
 
 	// Logger is required.
 	Logger *slog.Logger
@@ -78,6 +81,8 @@ func Serve(ctx context.Context, cfg ServeConfig) error {
 
 func runServe(ctx context.Context, cfg ServeConfig) error {
 	cfg.Service.DrainDelay = cmp.Or(cfg.DrainDelay, -1) // the service treats 0 as its default and -1 as no delay
+	cfg.Service.Quotas, cfg.Service.Rejections = limits.NewQuotas(cfg.Quota), limits.NewRecorder(cfg.Logger)
+	cfg.Gateway.Quotas, cfg.Gateway.Rejections = cfg.Service.Quotas, cfg.Service.Rejections
 	s := &server{cfg: cfg, lifecycle: replica.NewLifecycle()}
 	s.service.Store(s.placeholderService())
 	s.instrument()
@@ -190,6 +195,7 @@ func (s *server) startGateway(ctx context.Context) error {
 // instrument creates the metrics and adds their hooks to the configuration.
 func (s *server) instrument() {
 	s.metrics = metrics.NewServer(&s.cfg.Service, func() service.Stats { return s.service.Load().Stats() })
+	s.metrics.AddRejections(s.cfg.Service.Rejections)
 	s.cfg.Gateway.Metrics = s.cfg.Monitoring.publicHandler(s.metrics)
 	s.cfg.PostgreSQL.Store.OnGroupCommit = s.metrics.ObserveGroupCommit
 	if s.cfg.SQLite != nil {

@@ -1,0 +1,225 @@
+package limits
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"golang.org/x/sync/semaphore"
+	"golang.org/x/time/rate"
+)
+
+// Defaults for the fields of [Quota].
+const (
+	DefaultSubscriptions = 1000
+	DefaultCalls         = 256
+	DefaultPublishRate   = 8 << 20
+)
+
+const (
+	// callsPerRead and callsPerUpload derive the concurrency of expensive work from
+	// Quota.Calls. minConcurrency is the lower bound for both.
+	callsPerRead   = 128
+	callsPerUpload = 64
+	minConcurrency = 2
+	// minPublishBytes is the minimum charge for a request, because small frames cost the
+	// store more than their size suggests.
+	minPublishBytes = 256
+	// minWaitingBytes is the lower bound on the received requests that may wait in
+	// Account.Publish.
+	minWaitingBytes = 64 << 20
+	// minSweepSize is the number of accounts below which idle ones are kept.
+	minSweepSize = 1024
+)
+
+// Quota is what one identity may use in one process.
+type Quota struct {
+	// Subscriptions limits the total of Subscribe and Session calls, session subscriptions
+	// and event streams.
+	Subscriptions int `json:"subscriptions,omitempty"`
+	// Calls limits all other concurrent calls, whether unary or streaming.
+	Calls int `json:"calls,omitempty"`
+	// PublishRate limits published frames and enqueued tasks, in bytes per second. It is
+	// also the burst size and the limit on uncommitted bytes.
+	PublishRate int `json:"publish_rate,omitempty"`
+}
+
+// Max returns the larger value of each field.
+func (q Quota) Max(other Quota) Quota {
+	return Quota{max(q.Subscriptions, other.Subscriptions), max(q.Calls, other.Calls), max(q.PublishRate, other.PublishRate)}
+}
+
+// Caller identifies the owner of a quota. The zero value is exempt from quotas.
+type Caller struct {
+	// ID names the identity. It appears in logs, so it must not be a secret.
+	ID string
+	// Quota raises the defaults. Callers share an account if their ID and their
+	// resulting quota are equal.
+	Quota Quota
+}
+
+// Error reports an exhausted quota. Its text is meant for the client. The code that sends
+// it must also call [Recorder.Record].
+type Error struct {
+	Limit Limit
+	// Value is the size of the quota.
+	Value int
+	// Identity is the caller's ID.
+	Identity string
+}
+
+var quotaUnits = map[Limit]string{QuotaSubscriptions: "subscriptions", QuotaCalls: "concurrent calls", QuotaPublishRate: "published bytes per second"}
+
+func (e *Error) Error() string {
+	name := string(e.Limit)
+	return fmt.Sprintf("quota of %d %s per identity reached; retry later, or raise %s in the token or --%s on the server",
+		e.Value, quotaUnits[e.Limit], strings.Replace(name, "_", ".", 1), strings.ReplaceAll(name, "_", "-"))
+}
+
+// Quotas tracks the usage of all identities. It is safe for concurrent use. A nil Quotas
+// exempts every caller.
+type Quotas struct {
+	defaults Quota
+
+	mu        sync.Mutex
+	accounts  map[Caller]*Account
+	sweepSize int
+}
+
+// NewQuotas returns Quotas with the given defaults. Zero fields select the package's
+// defaults.
+func NewQuotas(defaults Quota) *Quotas {
+	return &Quotas{accounts: make(map[Caller]*Account), defaults: Quota{
+		Subscriptions: cmp.Or(defaults.Subscriptions, DefaultSubscriptions),
+		Calls:         cmp.Or(defaults.Calls, DefaultCalls),
+		PublishRate:   cmp.Or(defaults.PublishRate, DefaultPublishRate),
+	}}
+}
+
+// Acquire reserves one unit of QuotaSubscriptions or QuotaCalls without blocking. It
+// returns the caller's account, which is nil for an exempt caller, or an [*Error]. The
+// account is valid until the matching [Account.Release].
+func (q *Quotas) Acquire(caller Caller, limit Limit) (*Account, error) {
+	if q == nil || caller.ID == "" {
+		return nil, nil
+	}
+	caller.Quota = caller.Quota.Max(q.defaults)
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	a := q.accounts[caller]
+	if a == nil {
+		q.sweepLocked()
+		a = newAccount(caller)
+		q.accounts[caller] = a
+	}
+	used, size := a.usage(limit)
+	if used.Load() >= int64(size) {
+		return nil, &Error{Limit: limit, Value: size, Identity: caller.ID}
+	}
+	used.Add(1)
+	return a, nil
+}
+
+// sweepLocked removes idle accounts whenever the map has doubled. An account stays until
+// its token bucket is full, so that reconnecting does not reset the rate.
+func (q *Quotas) sweepLocked() {
+	if len(q.accounts) < q.sweepSize {
+		return
+	}
+	maps.DeleteFunc(q.accounts, func(_ Caller, a *Account) bool {
+		return a.subscriptions.Load() == 0 && a.calls.Load() == 0 && a.rate.Tokens() >= float64(a.rate.Burst())
+	})
+	q.sweepSize = max(minSweepSize, 2*len(q.accounts))
+}
+
+// Account is the usage of one identity. It is safe for concurrent use. A nil Account has
+// no limits.
+//
+// Methods that wait return ctx's error if ctx ends first. Otherwise the caller must call
+// the returned function exactly once.
+type Account struct {
+	caller                             Caller
+	subscriptions, calls, waitingBytes atomic.Int64
+	reads, uploads, uncommittedBytes   *semaphore.Weighted
+	rate                               *rate.Limiter
+}
+
+func newAccount(caller Caller) *Account {
+	quota := caller.Quota
+	return &Account{
+		caller:           caller,
+		reads:            semaphore.NewWeighted(int64(max(minConcurrency, quota.Calls/callsPerRead))),
+		uploads:          semaphore.NewWeighted(int64(max(minConcurrency, quota.Calls/callsPerUpload))),
+		uncommittedBytes: semaphore.NewWeighted(int64(quota.PublishRate)),
+		rate:             rate.NewLimiter(rate.Limit(quota.PublishRate), quota.PublishRate),
+	}
+}
+
+func (a *Account) usage(limit Limit) (used *atomic.Int64, size int) {
+	if limit == QuotaSubscriptions {
+		return &a.subscriptions, a.caller.Quota.Subscriptions
+	}
+	return &a.calls, a.caller.Quota.Calls
+}
+
+// Release returns one unit reserved by [Quotas.Acquire].
+func (a *Account) Release(limit Limit) {
+	if a != nil {
+		used, _ := a.usage(limit)
+		used.Add(-1)
+	}
+}
+
+// Read waits until the identity may run another large query, so that it cannot occupy all
+// of the store's connections.
+func (a *Account) Read(ctx context.Context) (done func(), err error) {
+	if a == nil {
+		return func() {}, nil
+	}
+	return acquire(ctx, a.reads, 1)
+}
+
+// Upload waits until the server may read another publish request from the identity. Call
+// done after Publish has returned, so that requests beyond the rate stay with the client.
+func (a *Account) Upload(ctx context.Context) (done func(), err error) {
+	if a == nil {
+		return func() {}, nil
+	}
+	return acquire(ctx, a.uploads, 1)
+}
+
+// Publish waits until the identity may store size more bytes. Call done when the store has
+// finished. Publish returns an [*Error] if too many bytes are already waiting.
+func (a *Account) Publish(ctx context.Context, size int) (done func(), err error) {
+	if a == nil {
+		return func() {}, nil
+	}
+	size = max(size, minPublishBytes)
+	perSecond := a.caller.Quota.PublishRate
+	ahead := a.waitingBytes.Add(int64(size)) - int64(size)
+	defer a.waitingBytes.Add(-int64(size))
+	if ahead >= int64(max(minWaitingBytes, perSecond)) {
+		return nil, &Error{Limit: QuotaPublishRate, Value: perSecond, Identity: a.caller.ID}
+	}
+	// A request may exceed the burst size.
+	for rest := size; rest > 0; rest -= perSecond {
+		if a.rate.WaitN(ctx, min(rest, perSecond)) != nil {
+			// WaitN fails early if the deadline is too close. Returning now would let a
+			// client with short deadlines upload at full speed.
+			<-ctx.Done()
+			return nil, ctx.Err()
+		}
+	}
+	return acquire(ctx, a.uncommittedBytes, int64(min(size, perSecond)))
+}
+
+func acquire(ctx context.Context, s *semaphore.Weighted, n int64) (release func(), err error) {
+	if err := s.Acquire(ctx, n); err != nil {
+		return nil, err
+	}
+	return func() { s.Release(n) }, nil
+}

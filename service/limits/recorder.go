@@ -1,0 +1,76 @@
+// Package limits protects a server or an edge from clients that use too many resources.
+// [Quotas] bounds the usage of each identity, and a [Recorder] counts and logs the
+// rejections of every limit. The package is independent of gRPC and Prometheus.
+package limits
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"maps"
+	"sync"
+
+	"github.com/fanfare-io/fanfare/service/logsample"
+)
+
+// Limit names a limit in logs and metrics. It must not come from client input.
+type Limit string
+
+// Limits that apply to each identity.
+const (
+	QuotaSubscriptions Limit = "quota_subscriptions"
+	QuotaCalls         Limit = "quota_calls"
+	QuotaPublishRate   Limit = "quota_publish_rate"
+)
+
+// Recorder counts and logs rejections. It is safe for concurrent use. A nil Recorder
+// records nothing.
+type Recorder struct {
+	logger  *slog.Logger
+	sampler logsample.Sampler
+
+	mu     sync.Mutex
+	counts map[Limit]uint64
+}
+
+// NewRecorder returns a Recorder. A nil logger means slog.Default().
+func NewRecorder(logger *slog.Logger) *Recorder {
+	r := &Recorder{logger: cmp.Or(logger, slog.Default()), counts: make(map[Limit]uint64)}
+	r.Declare(QuotaSubscriptions, QuotaCalls, QuotaPublishRate)
+	return r
+}
+
+// Declare makes Counts report limits before their first rejection, which a monitoring
+// system could otherwise not see as an increase. Components call it when they are created.
+func (r *Recorder) Declare(limits ...Limit) {
+	if r == nil {
+		return
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, limit := range limits {
+		r.counts[limit] += 0
+	}
+}
+
+// Record counts one rejection and logs a warning, sampled per limit. args are slog
+// attributes, which should identify the client and give the limit's value.
+func (r *Recorder) Record(ctx context.Context, limit Limit, args ...any) {
+	if r == nil {
+		return
+	}
+	r.mu.Lock()
+	r.counts[limit]++
+	r.mu.Unlock()
+	r.sampler.LogKey(ctx, r.logger, slog.LevelWarn, string(limit), "limit reached", append([]any{"limit", string(limit)}, args...)...)
+}
+
+// Counts returns the number of rejections for each limit.
+func (r *Recorder) Counts() map[Limit]uint64 {
+	if r == nil {
+		return nil
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return maps.Clone(r.counts)
+}
