@@ -74,7 +74,9 @@ func maxRequestBytes(maxFrameBytes int) int {
 //  5. Authentication, if enabled.
 //  6. Streaming only: closing on drain or token expiry, which needs the caller's
 //     identity.
-//  7. Disabling response compression.
+//  7. Unary only: reading the request. Earlier interceptors see an empty message, and
+//     can delay or reject a call while most of a large request is still with the client.
+//  8. Disabling response compression.
 func (s *Server) unaryInterceptors() []grpc.UnaryServerInterceptor {
 	interceptors := append(slices.Clone(s.cfg.UnaryInterceptors),
 		limitUnreadResponses,
@@ -84,7 +86,7 @@ func (s *Server) unaryInterceptors() []grpc.UnaryServerInterceptor {
 	if s.cfg.Verifier != nil {
 		interceptors = append(interceptors, s.authenticateUnary)
 	}
-	return append(interceptors, disableCompressionUnary)
+	return append(interceptors, grpcsend.ReadRequest, disableCompressionUnary)
 }
 
 func (s *Server) streamInterceptors() []grpc.StreamServerInterceptor {

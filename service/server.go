@@ -97,7 +97,8 @@ type Config struct {
 	Credentials credentials.TransportCredentials
 	// UnaryInterceptors and StreamInterceptors run in order outside the built-in ones, for
 	// metrics and tracing. They see every call's full duration and final status, including
-	// authentication failures. They must recover their own panics.
+	// authentication failures. They must recover their own panics. A unary request is read
+	// after authentication, so it is empty until the handler returns.
 	//
 	// Responses implement proto.Message but may not be the generated type, and must be
 	// passed on unchanged. A wrapper's SendMsg runs on a goroutine shared with other calls.
@@ -194,9 +195,10 @@ func New(store backlog.Store, h *hub.Hub, bus hub.Bus, tasks *work.Dispatcher, c
 // Register registers both services, health checking and reflection with g, which must
 // have been created with [Server.ServerOptions].
 func (s *Server) Register(g reflection.GRPCServer) {
-	fanfarev1.RegisterFanfareServiceServer(g, s)
-	fanfarev1.RegisterWorkServiceServer(g, s)
-	grpc_health_v1.RegisterHealthServer(g, s.health)
+	registrar := grpcsend.DeferReads(g)
+	fanfarev1.RegisterFanfareServiceServer(registrar, s)
+	fanfarev1.RegisterWorkServiceServer(registrar, s)
+	grpc_health_v1.RegisterHealthServer(registrar, s.health)
 	reflection.Register(g)
 }
 

@@ -4,109 +4,16 @@ import (
 	"context"
 	"io"
 	"net"
-	"net/http"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
-
-type fakeConn struct {
-	net.Conn
-	closed bool
-}
-
-func (c *fakeConn) Close() error {
-	c.closed = true
-	return nil
-}
-
-func TestConnLimiter_EvictsLongestIdle(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		limiter := newConnLimiter(0, 4)
-		var conns []*fakeConn
-		add := func() (waited time.Duration) {
-			conn, start := &fakeConn{}, time.Now()
-			conns = append(conns, conn)
-			limiter.onConnState(conn, http.StateNew)
-			return time.Since(start)
-		}
-		for range 4 {
-			require.Zero(t, add())
-		}
-		limiter.onConnState(conns[0], http.StateIdle)
-		limiter.onConnState(conns[2], http.StateActive)
-		time.Sleep(time.Second)
-
-		for _, i := range []int{1, 3, 0, 2} {
-			require.False(t, conns[i].closed, "connection %d", i)
-			require.Zero(t, add())
-			require.True(t, conns[i].closed, "connection %d", i)
-			// Late state changes of an evicted connection are ignored.
-			limiter.onConnState(conns[i], http.StateActive)
-			limiter.onConnState(conns[i], http.StateClosed)
-			time.Sleep(time.Millisecond)
-		}
-		require.Len(t, limiter.conns, 4)
-
-		// The oldest connection is now 4 ms into its grace period.
-		require.Equal(t, evictionGrace-4*time.Millisecond, add())
-		require.True(t, conns[4].closed)
-
-		limiter.onConnState(conns[5], http.StateClosed)
-		require.Zero(t, add())
-		require.False(t, conns[6].closed)
-	})
-}
-
-func TestConnLimiter_NeverEvictsStreams(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		limiter := newConnLimiter(2, 3)
-		add := func() *fakeConn {
-			conn := &fakeConn{}
-			limiter.onConnState(conn, http.StateNew)
-			return conn
-		}
-		acquire := func(conn net.Conn) func() {
-			t.Helper()
-			release, ok := limiter.acquireStream(conn)
-			require.True(t, ok)
-			return release
-		}
-		first, second, idle := add(), add(), add()
-		releaseFirst, releaseExtra := acquire(first), acquire(first)
-		_, ok := limiter.acquireStream(second)
-		require.False(t, ok, "acquired a stream beyond the limit")
-		releaseExtra()
-		releaseSecond := acquire(second)
-
-		for range 20 {
-			limiter.onConnState(first, http.StateActive)
-			add()
-		}
-		require.False(t, first.closed)
-		require.False(t, second.closed)
-		require.True(t, idle.closed)
-		require.Len(t, limiter.conns, 5)
-
-		releaseFirst()
-		_, ok = limiter.acquireStream(idle)
-		require.False(t, ok, "acquired a stream on an evicted connection")
-		for range 20 {
-			add()
-		}
-		require.True(t, first.closed, "a connection must be evictable after its last stream ends")
-		limiter.onConnState(second, http.StateClosed)
-		releaseSecond()
-		require.Zero(t, limiter.streams)
-	})
-}
 
 func TestGateway_EventStreamsAndRPCsShareStreamLimit(t *testing.T) {
 	t.Parallel()

@@ -114,7 +114,7 @@ type Gateway struct {
 	config  Config
 	server  *http.Server
 	lis     net.Listener
-	limiter *connLimiter
+	limiter *limits.ConnLimiter
 	handler atomic.Pointer[http.Handler]
 
 	// Set by AttachServer and AttachEdge.
@@ -137,7 +137,7 @@ func New(lis net.Listener, config Config) *Gateway {
 		// Accept one connection beyond the limiter's capacity, so that it can trigger an
 		// eviction.
 		lis:     netutil.LimitListener(userTimeoutListener{lis}, connections+reservedConns+1),
-		limiter: newConnLimiter(connections, reservedConns),
+		limiter: limits.NewConnLimiter(limits.ConnConfig{MaxConns: connections + reservedConns, MaxPins: connections, Grace: evictionGrace}),
 		config:  config,
 	}
 	if config.TLS != nil {
@@ -162,7 +162,7 @@ func New(lis net.Listener, config Config) *Gateway {
 		WriteTimeout:      timeouts.write,
 		IdleTimeout:       timeouts.idle,
 		MaxHeaderBytes:    maxHeaderBytes,
-		ConnState:         g.limiter.onConnState,
+		ConnState:         g.onConnState,
 		ConnContext: func(ctx context.Context, conn net.Conn) context.Context {
 			return context.WithValue(ctx, connKey{}, conn)
 		},
@@ -188,13 +188,35 @@ func (l userTimeoutListener) Accept() (net.Conn, error) {
 	return conn, err
 }
 
+const (
+	// evictionGrace protects a connection from eviction after its last activity. It is
+	// long enough for a typical request, and short enough that a health probe queued
+	// behind thousands of connections is accepted within a second.
+	evictionGrace = 10 * time.Millisecond
+	// reservedConns is the number of connections that streaming responses cannot occupy,
+	// which leaves capacity for health probes.
+	reservedConns = 64
+)
+
+// onConnState implements [http.Server.ConnState].
+func (g *Gateway) onConnState(conn net.Conn, state http.ConnState) {
+	switch state {
+	case http.StateNew:
+		g.limiter.Add(conn)
+	case http.StateActive, http.StateIdle:
+		g.limiter.Touch(conn)
+	case http.StateClosed, http.StateHijacked:
+		g.limiter.Remove(conn)
+	}
+}
+
 // connKey is the context key for a request's net.Conn.
 type connKey struct{}
 
 // acquireStream takes a stream slot and protects the request's connection from eviction.
 func (g *Gateway) acquireStream(r *http.Request) (release func(), ok bool) {
 	conn, _ := r.Context().Value(connKey{}).(net.Conn)
-	return g.limiter.acquireStream(conn)
+	return g.limiter.Pin(conn)
 }
 
 func (g *Gateway) setHandler(h http.Handler) { g.handler.Store(&h) }
@@ -322,7 +344,7 @@ func (g *Gateway) AttachEdge(client *clientlib.Client, health http.Handler) {
 func (g *Gateway) attach(client *clientlib.Client, maxRelays int, health http.Handler) {
 	access := &authorizer{verifier: g.config.Verifier, cookieName: g.config.Cookie, signer: g.config.Signer}
 	config := g.sseConfig()
-	config.Authorize, config.Begin, config.MaxConnections, config.MaxRelays = access.authorize, g.acquireStream, g.limiter.maxStreams, maxRelays
+	config.Authorize, config.Begin, config.MaxConnections, config.MaxRelays = access.authorize, g.acquireStream, g.config.MaxConnections, maxRelays
 	g.events, g.health = sse.New(client, config), health
 	routes := &router{health: health, events: g.events, transcoder: g.transcoder, access: access, origins: g.config.AllowedOrigins}
 	g.setHandler(routes.handler())

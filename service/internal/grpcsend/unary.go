@@ -1,0 +1,44 @@
+package grpcsend
+
+import (
+	"context"
+	"slices"
+
+	"google.golang.org/grpc"
+)
+
+type decodeKey struct{}
+
+// DeferReads returns a registrar whose unary methods run their interceptors before the
+// request is read. grpc-go would otherwise buffer and decode it for any caller. The
+// request is an empty message until the [ReadRequest] interceptor has run.
+func DeferReads(registrar grpc.ServiceRegistrar) grpc.ServiceRegistrar {
+	return deferringRegistrar{registrar}
+}
+
+type deferringRegistrar struct{ grpc.ServiceRegistrar }
+
+func (r deferringRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
+	deferred := *desc
+	deferred.Methods = slices.Clone(desc.Methods)
+	for i, method := range desc.Methods {
+		deferred.Methods[i].Handler = func(srv any, ctx context.Context, decode func(any) error, chain grpc.UnaryServerInterceptor) (any, error) {
+			if _, err := FromContext(ctx); err != nil {
+				return nil, err // without the server's options, nothing would read the request
+			}
+			return method.Handler(srv, context.WithValue(ctx, decodeKey{}, decode), func(any) error { return nil }, chain)
+		}
+	}
+	r.ServiceRegistrar.RegisterService(&deferred, impl)
+}
+
+// ReadRequest is the interceptor that reads the request of a method registered through
+// [DeferReads]. It has no effect on other methods.
+func ReadRequest(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	if decode, ok := ctx.Value(decodeKey{}).(func(any) error); ok {
+		if err := decode(req); err != nil {
+			return nil, err
+		}
+	}
+	return handler(ctx, req)
+}

@@ -1,0 +1,203 @@
+package limits
+
+import (
+	"container/list"
+	"crypto/tls"
+	"net"
+	"net/netip"
+	"sync"
+	"time"
+)
+
+const (
+	// evictionPoll is how often a waiting Add checks for room.
+	evictionPoll = 2 * time.Millisecond
+	// evictionCandidates bounds the search for a connection to evict.
+	evictionCandidates = 256
+	// graceSteps is the number of evictions that reduce the grace period to its minimum.
+	graceSteps = 256
+	// graceReset is the time without evictions that restores the full grace period.
+	graceReset = time.Minute
+)
+
+// ConnConfig configures a [ConnLimiter].
+type ConnConfig struct {
+	// MaxConns limits the connections. It must be greater than MaxPins.
+	MaxConns int
+	// MaxPins limits the pins on all connections together.
+	MaxPins int
+	// Grace protects a connection from eviction after its last activity. During a flood,
+	// the limiter admits MaxConns connections per Grace, less the pinned ones.
+	Grace time.Duration
+	// ExtraGrace extends Grace, so that a burst of legitimate clients waits instead of
+	// evicting each other. Each eviction reduces it and each Promote restores some of it,
+	// so a flood quickly brings it to zero.
+	ExtraGrace time.Duration
+	// OnEvict, if not nil, is called after an evicted connection has been closed.
+	OnEvict func(net.Conn)
+}
+
+// ConnLimiter caps concurrent connections. At the cap, a new connection evicts an unpinned
+// one: the longest-idle connection of the address that has the most. Waiting instead would
+// let idle clients block health probes and get a healthy server restarted.
+//
+// It is safe for concurrent use. Methods ignore connections that have been evicted.
+type ConnLimiter struct {
+	config ConnConfig
+
+	mu    sync.Mutex // guards the fields below
+	conns map[net.Conn]*trackedConn
+	// evictable lists the unpinned connections, least recently active first. bySource
+	// counts them.
+	evictable list.List
+	bySource  map[netip.Prefix]int
+	pins      int
+	// recentEvictions is between 0 and graceSteps.
+	recentEvictions int
+	lastEviction    time.Time
+}
+
+type trackedConn struct {
+	conn       net.Conn
+	source     netip.Prefix
+	lastActive time.Time
+	pins       int
+	// element is the entry in ConnLimiter.evictable. It is valid only while pins is 0.
+	element *list.Element
+}
+
+// NewConnLimiter returns a limiter without connections.
+func NewConnLimiter(config ConnConfig) *ConnLimiter {
+	return &ConnLimiter{config: config, conns: make(map[net.Conn]*trackedConn), bySource: make(map[netip.Prefix]int)}
+}
+
+// Add registers a new connection. At the cap, it blocks until another connection is
+// removed or can be evicted. Call it on the accept loop, so that further clients wait in
+// the kernel's queue.
+func (l *ConnLimiter) Add(conn net.Conn) {
+	c := &trackedConn{conn: conn, source: sourceOf(conn)}
+	evicted, added := l.tryAdd(c)
+	for ; !added; evicted, added = l.tryAdd(c) {
+		time.Sleep(evictionPoll)
+	}
+	if evicted == nil {
+		return
+	}
+	raw := evicted
+	if secured, ok := raw.(*tls.Conn); ok {
+		raw = secured.NetConn() // a TLS close writes an alert, which can block for seconds
+	}
+	_ = raw.Close()
+	if l.config.OnEvict != nil {
+		l.config.OnEvict(evicted)
+	}
+}
+
+// sourceOf returns the client's IPv4 address or IPv6 /64 network, if it has one.
+func sourceOf(conn net.Conn) netip.Prefix {
+	tcp, _ := conn.RemoteAddr().(*net.TCPAddr)
+	address := tcp.AddrPort().Addr().Unmap()
+	return netip.PrefixFrom(address, min(address.BitLen(), 64)).Masked()
+}
+
+func (l *ConnLimiter) tryAdd(c *trackedConn) (evicted net.Conn, added bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if len(l.conns) >= l.config.MaxConns {
+		if time.Since(l.lastEviction) > graceReset {
+			l.recentEvictions = 0
+		}
+		grace := l.config.Grace + l.config.ExtraGrace*time.Duration(graceSteps-l.recentEvictions)/graceSteps
+		victim := l.victimLocked()
+		if time.Since(victim.lastActive) < grace {
+			return nil, false
+		}
+		l.recentEvictions, l.lastEviction = min(l.recentEvictions+1, graceSteps), time.Now()
+		evicted = victim.conn
+		l.removeLocked(evicted)
+	}
+	l.conns[c.conn] = c
+	l.listLocked(c)
+	return evicted, true
+}
+
+// victimLocked always finds a connection in a full limiter, because MaxPins < MaxConns.
+func (l *ConnLimiter) victimLocked() (victim *trackedConn) {
+	most := 0
+	for i, e := 0, l.evictable.Front(); i < evictionCandidates && e != nil; i, e = i+1, e.Next() {
+		c := e.Value.(*trackedConn)
+		if n := l.bySource[c.source]; n > most {
+			victim, most = c, n
+		}
+	}
+	return victim
+}
+
+func (l *ConnLimiter) listLocked(c *trackedConn) {
+	c.lastActive, c.element = time.Now(), l.evictable.PushBack(c)
+	l.bySource[c.source]++
+}
+
+func (l *ConnLimiter) unlistLocked(c *trackedConn) {
+	l.evictable.Remove(c.element)
+	if l.bySource[c.source]--; l.bySource[c.source] == 0 {
+		delete(l.bySource, c.source)
+	}
+}
+
+// Touch records activity on a connection.
+func (l *ConnLimiter) Touch(conn net.Conn) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if c := l.conns[conn]; c != nil && c.pins == 0 {
+		c.lastActive = time.Now()
+		l.evictable.MoveToBack(c.element)
+	}
+}
+
+// Remove unregisters a closed connection. Its pins must still be released.
+func (l *ConnLimiter) Remove(conn net.Conn) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.removeLocked(conn)
+}
+
+// Promote unregisters a connection that has proved legitimate; see [ConnConfig.ExtraGrace].
+func (l *ConnLimiter) Promote(conn net.Conn) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.removeLocked(conn)
+	l.recentEvictions = max(l.recentEvictions-1, 0)
+}
+
+func (l *ConnLimiter) removeLocked(conn net.Conn) {
+	if c := l.conns[conn]; c != nil && c.pins == 0 {
+		l.unlistLocked(c)
+	}
+	delete(l.conns, conn)
+}
+
+// Pin protects conn from eviction until release is called, which must happen exactly
+// once. It fails if MaxPins is reached or conn was evicted.
+func (l *ConnLimiter) Pin(conn net.Conn) (release func(), ok bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	c := l.conns[conn]
+	if c == nil || l.pins >= l.config.MaxPins {
+		return nil, false
+	}
+	l.pins++
+	if c.pins++; c.pins == 1 {
+		l.unlistLocked(c)
+	}
+	return func() { l.unpin(c) }, true
+}
+
+func (l *ConnLimiter) unpin(c *trackedConn) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.pins--
+	if c.pins--; c.pins == 0 && l.conns[c.conn] == c {
+		l.listLocked(c)
+	}
+}
