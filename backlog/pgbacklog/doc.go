@@ -1,6 +1,6 @@
 // Package pgbacklog implements [backlog.Store] on PostgreSQL 15 and later.
 //
-// Publishing is implemented by SQL functions (see the migrations directory), which
+// Publishing is implemented by SQL functions (see the functions directory), which
 // applications can also call in their own transactions. A frame's row, sequence number
 // and NOTIFY commit together. Package listener receives the notifications.
 //

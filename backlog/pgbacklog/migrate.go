@@ -7,6 +7,10 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"maps"
+	"path"
+	"slices"
+	"strconv"
 	"strings"
 	"text/template"
 	"time"
@@ -15,7 +19,7 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-//go:embed migrations
+//go:embed migrations functions
 var migrationFiles embed.FS
 
 //go:embed migrations/repairs.sql
@@ -100,40 +104,58 @@ func migrateOnce(ctx context.Context, tx pgx.Tx, cfg Config) error {
 // is one idempotent statement that works inside or outside a transaction and leaves the
 // session's settings unchanged. An invalid or empty schema name is an error.
 func MigrationSQL(schema string) (string, error) {
-	return migrationSQL(schema, schemaVersion)
+	return migrationSQL(migrationFiles, schema)
 }
 
-func migrationSQL(schema string, target int) (string, error) {
+func migrationSQL(files fs.FS, schema string) (string, error) {
 	if err := validateSchema(schema); err != nil {
 		return "", err
 	}
-	migrations := map[int]string{}
-	for version := 1; version <= target; version++ {
-		names, err := fs.Glob(migrationFiles, fmt.Sprintf("migrations/%04d/*.sql", version))
-		if err != nil {
-			return "", err
-		}
-		for _, name := range names {
-			text, err := migrationFiles.ReadFile(name)
-			if err != nil {
-				return "", err
-			}
-			migrations[version] += string(text) + "\n"
-		}
+	migrations, err := readNumberedFiles(files, "migrations")
+	if err != nil {
+		return "", err
 	}
-	script, err := template.ParseFS(migrationFiles, "migrations/migrate.sql.tmpl")
+	functions, err := readNumberedFiles(files, "functions")
+	if err != nil {
+		return "", err
+	}
+	script, err := template.ParseFS(files, "migrations/migrate.sql.tmpl")
 	if err != nil {
 		return "", err
 	}
 	var out strings.Builder
 	err = script.Execute(&out, map[string]any{
 		"Schema":       quoteLiteral(schema),
-		"Version":      target,
+		"Version":      slices.Max(slices.Collect(maps.Keys(migrations))),
 		"OldestBinary": oldestCompatibleBinary,
 		"Migrations":   migrations,
+		"Functions":    functions,
 		"Repairs":      strings.ReplaceAll(repairsSQL, "fanfare.", ""), // the script sets search_path
 	})
 	return out.String(), err
+}
+
+// readNumberedFiles returns the contents of the files named dir/NUMBER_topic.sql, by number.
+// Files that share a number are concatenated in name order.
+func readNumberedFiles(files fs.FS, dir string) (map[int]string, error) {
+	names, err := fs.Glob(files, dir+"/[0-9]*")
+	if err != nil {
+		return nil, err
+	}
+	contents := map[int]string{}
+	for _, name := range names {
+		prefix, _, _ := strings.Cut(path.Base(name), "_")
+		number, err := strconv.Atoi(prefix)
+		if err != nil {
+			return nil, fmt.Errorf("invalid file name %s: %w", name, err)
+		}
+		text, err := fs.ReadFile(files, name)
+		if err != nil {
+			return nil, err
+		}
+		contents[number] += string(text)
+	}
+	return contents, nil
 }
 
 // quoteLiteral returns an SQL string literal that is safe inside dollar quotes and does

@@ -6,9 +6,11 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"sync"
 	"testing"
+	"testing/fstest"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/assert"
@@ -21,36 +23,100 @@ import (
 
 func TestMigrate_RecordsSchemaVersion(t *testing.T) {
 	t.Parallel()
-	files, err := fs.Glob(migrationFiles, "migrations/0*")
-	require.NoError(t, err)
-	require.NotEmpty(t, files)
-	require.True(t, strings.HasPrefix(files[len(files)-1], fmt.Sprintf("migrations/%04d", schemaVersion)))
 	u := pgtest.NewDatabase(t)
 	migrate(t, u, "")
 	require.Equal(t, schemaVersion, query[int](t, u, "select version from fanfare.fanfare_version"))
 }
 
-func TestMigrate_UpgradesVersion1(t *testing.T) {
+// futureScript returns the script of a future release that has additional migrations, and in
+// which publish has another parameter.
+func futureScript(t *testing.T, migrations ...string) string {
+	t.Helper()
+	names, err := fs.Glob(migrationFiles, "*/*")
+	require.NoError(t, err)
+	parameters := regexp.MustCompile(`function publish\([^)]*`)
+	files := fstest.MapFS{}
+	for _, name := range names {
+		text, err := migrationFiles.ReadFile(name)
+		require.NoError(t, err)
+		files[name] = &fstest.MapFile{Data: parameters.ReplaceAll(text, []byte("$0, future int default 0"))}
+	}
+	for i, sql := range migrations {
+		files[fmt.Sprintf("migrations/%04d_future.sql", schemaVersion+1+i)] = &fstest.MapFile{Data: []byte(sql)}
+	}
+	script, err := migrationSQL(files, DefaultSchema)
+	require.NoError(t, err)
+	return script
+}
+
+func TestMigrate_UpgradePreservesPrivileges(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
-	script, err := migrationSQL(DefaultSchema, 1)
+	script, err := MigrationSQL(DefaultSchema)
 	require.NoError(t, err)
-	execute(t, u, script+`alter default privileges grant all on tables to public;
+	// Predefined roles need no cleanup. The upgrade runs as a superuser instead of the owner.
+	execute(t, u, "create schema fanfare authorization pg_database_owner; set role pg_database_owner;"+script+`
 		create table fanfare.extra (); create function fanfare.custom() returns int return 1;
-		grant execute on function fanfare.publish to public`)
-	requireErrorContains(t, openError(t, Config{URL: u}), "has version 1", "run fanfare migrate")
+		grant execute on function fanfare.publish to public;
+		grant execute on function fanfare.publish to pg_monitor with grant option;
+		grant select on fanfare.stream_states to pg_monitor;
+		alter default privileges grant all on tables to public;
+		alter default privileges grant all on functions to pg_signal_backend`)
+	const privilegesSQL = `select (proacl || relacl)::text[] from pg_proc p, pg_class c
+		where p.oid = 'fanfare.publish'::regproc and c.oid = 'fanfare.stream_states'::regclass`
+	before := query[[]string](t, u, privilegesSQL)
 
+	execute(t, u, futureScript(t, "create table future (); drop function if exists _policy cascade"))
+
+	require.ElementsMatch(t, before, query[[]string](t, u, privilegesSQL))
+	require.Equal(t, []string{"custom", "publish", "publish_obsolete"}, publicObjects(t, u))
+	exerciseStore(t, Config{URL: u})
+	execute(t, u, "select fanfare.publish('c', 's', 'x'), fanfare.publish('c', 's', 'x', future => 1)")
+}
+
+func TestMigrate_UpgradeRemovesObsoleteObjects(t *testing.T) {
+	t.Parallel()
+	upgraded, fresh := newSchema(t), pgtest.NewDatabase(t)
+	execute(t, upgraded, "create table fanfare.extra (); create view dependent as select * from fanfare.publish('c', 's', 'x')")
+	next := futureScript(t, "create table future ()")
+	_, err := pgtest.Dial(t, upgraded).Exec(t.Context(), next)
+	require.True(t, hasCode(err, "2BP01"), "want dependent_objects_still_exist, got %v", err)
+
+	last := futureScript(t, "create table future ()", "drop table future")
+	execute(t, upgraded, "drop view dependent;"+next+last)
+	execute(t, fresh, last)
+	const versionSQL = "select v::text from fanfare.fanfare_version v"
+	require.Equal(t, query[string](t, fresh, versionSQL), query[string](t, upgraded, versionSQL))
+}
+
+func TestMigrate_ReplacingFunctionsDoesNotWaitForApplications(t *testing.T) {
+	t.Parallel()
+	u := newSchema(t)
 	app := pgtest.Dial(t, u)
-	lockStreams(t, app, "s") // The upgrade must not wait for publishers.
-	migrate(t, u, "")
+	lockStreams(t, app, "s")
+	pgtest.Exec(t, app, "select fanfare.enqueue('c', 'g', 'x')")
+	execute(t, u, "set lock_timeout = '30s';"+futureScript(t, ""))
 	pgtest.Exec(t, app, "commit")
-
-	require.Equal(t, []string{"custom", "extra", "publish"}, publicObjects(t, u))
 	require.Equal(t, []string{"external"}, storedPayloads(t, app, "s"))
-	require.Equal(t, 1, query[int](t, u, "select oldest_binary from fanfare.fanfare_version"))
-	const listedSQL = "select relations || functions from fanfare.fanfare_version"
-	require.ElementsMatch(t, query[[]string](t, newSchema(t), listedSQL), query[[]string](t, u, listedSQL))
-	openStoreOn(t, Config{URL: u}).runTaskQueries(t)
+}
+
+func TestMigrate_RunningPublishSurvivesUpgrade(t *testing.T) {
+	t.Parallel()
+	u := newSchema(t)
+	app, migrator := pgtest.Dial(t, u), pgtest.Dial(t, u)
+	publish := func(int) error {
+		_, err := app.Exec(t.Context(), "select * from fanfare.publish('c', 's', $1)", "x")
+		return err
+	}
+	require.NoError(t, publish(0))
+	pgtest.Exec(t, migrator, "begin;"+futureScript(t, "alter table streams add future int"))
+	done := runConcurrently(1, publish)
+	testenv.Eventually(t, "the publish to wait for the migration", func() bool {
+		return pgtest.Query[bool](t, migrator, "select pg_blocking_pids($1) <> '{}'", app.PgConn().PID())
+	})
+	pgtest.Exec(t, migrator, "commit")
+	require.NoError(t, <-done)
+	require.NoError(t, publish(0))
 }
 
 func TestMigrate_Concurrent(t *testing.T) {

@@ -3,7 +3,7 @@
 -- Fast path of _publish for a single frame without an idempotency key or expected
 -- position, the usual case for SQL publishers, lanes and ephemeral frames. status is null
 -- if the caller must use the general path.
-create function _publish_one(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text,
+create or replace function _publish_one(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text,
   p_ephemeral boolean, p_mode text, p_origin bigint, out status smallint, out epoch bigint, out sequence bigint)
 language plpgsql volatile as $$
 declare
@@ -96,7 +96,7 @@ end $$;
 -- The planner settings force index lookups. Otherwise a sequential scan planned while a
 -- table was small would stay cached until the next ANALYZE. JIT compilation would take far
 -- longer than any of these statements.
-create function _publish(
+create or replace function _publish(
   p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[],
   p_key text[], p_expected bigint[], p_expected_epoch bigint[], p_ephemeral boolean[], p_mode text, p_lock_timeout_ms int,
   out status smallint[], out epoch bigint[], out sequence bigint[])
@@ -304,7 +304,7 @@ begin
 end $$;
 
 -- Raises 40001, for _begin_batch.
-create function _raise_isolation() returns text language plpgsql volatile as $$
+create or replace function _raise_isolation() returns text language plpgsql volatile as $$
 begin
   raise exception using errcode = '40001', message = 'fanfare: a batch needs an isolation level of READ COMMITTED';
 end $$;
@@ -312,7 +312,7 @@ end $$;
 -- Applies the settings of _pin_settings and takes the per-schema batch lock of _publish.
 -- It is a single expression to avoid per-statement overhead. Raises 40001 unless the
 -- isolation level is READ COMMITTED.
-create function _begin_batch(p_lock_timeout_ms int) returns text language sql volatile as $$
+create or replace function _begin_batch(p_lock_timeout_ms int) returns text language sql volatile as $$
   select case when current_setting('transaction_isolation') = 'read committed' then '' else _raise_isolation() end
       || case when current_setting('synchronous_commit') in ('on', 'remote_apply') then '' else set_config('synchronous_commit', 'on', true) end
       || set_config('lock_timeout', p_lock_timeout_ms::text, true)
@@ -327,7 +327,7 @@ $$;
 -- startup dominates the cost. The update matches nothing if the row changed after the
 -- snapshot, or if the stream is missing, locked, closed or exhausted. The function then
 -- falls back to _publish.
-create function _batch_frame(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text, p_id uuid, p_lock_timeout_ms int)
+create or replace function _batch_frame(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text, p_id uuid, p_lock_timeout_ms int)
 returns bigint[]
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
@@ -379,7 +379,7 @@ end $$;
 -- Per stream, "epoch" is the new frames' position epoch and previous_head is the old
 -- head. Both are null if the stream fell back to _publish. status, fallback_epoch and
 -- fallback_sequence are _publish's results for those streams' frames, if any.
-create function _batch_frames(p_stream_channel text[], p_stream_scope text[], p_count int[], p_bytes bigint[], p_new_stream_seed uuid[],
+create or replace function _batch_frames(p_stream_channel text[], p_stream_scope text[], p_count int[], p_bytes bigint[], p_new_stream_seed uuid[],
   p_stream int[], p_ordinal_in_stream int[], p_id uuid[], p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[], p_lock_timeout_ms int,
   out epoch bigint[], out previous_head bigint[], out status smallint[], out fallback_epoch bigint[], out fallback_sequence bigint[])
 language plpgsql volatile security definer set search_path from current
@@ -476,7 +476,7 @@ end $$;
 
 -- Raises FN001, FN002 or FN004 for a rejected frame's status. DETAIL is a JSON object
 -- with the frame's 0-based index, the status and the position.
-create function _raise_status(p_index int, p_status smallint, p_epoch bigint, p_sequence bigint) returns void
+create or replace function _raise_status(p_index int, p_status smallint, p_epoch bigint, p_sequence bigint) returns void
 language plpgsql immutable as $$
 declare
   v_detail text := json_build_object('index', p_index, 'status', p_status, 'epoch', p_epoch, 'sequence', p_sequence);
@@ -493,7 +493,7 @@ end $$;
 
 -- Raises an error if a frame of an atomic batch was rejected, or if only some of its
 -- durable frames are duplicates.
-create function _raise_if_rejected(p_status smallint[], p_epoch bigint[], p_sequence bigint[]) returns void
+create or replace function _raise_if_rejected(p_status smallint[], p_epoch bigint[], p_sequence bigint[]) returns void
 language plpgsql immutable as $$
 begin
   for i in 1 .. cardinality(p_status) loop

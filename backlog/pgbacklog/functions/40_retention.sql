@@ -2,7 +2,7 @@
 
 -- Ephemeral publishes refresh streams.updated at most once per this interval, to avoid
 -- writes. Such streams are retained this much longer to compensate.
-create function _last_used_update_interval() returns interval language sql immutable as $$ select interval '1 minute' $$;
+create or replace function _last_used_update_interval() returns interval language sql immutable as $$ select interval '1 minute' $$;
 
 -- Returns a channel's effective policy. Each field comes from the most specific policy
 -- that sets it: the exact channel, the longest prefix, then the built-in default. A null
@@ -13,7 +13,7 @@ create function _last_used_update_interval() returns interval language sql immut
 --
 -- BEGIN ATOMIC resolves table names at creation, so the function works under any
 -- search_path without a SET clause and can be inlined.
-create function _policy(p_channel text) returns table (backlog bigint, retention_age interval, stream_retention interval)
+create or replace function _policy(p_channel text) returns table (backlog bigint, retention_age interval, stream_retention interval)
 language sql stable begin atomic
   select coalesce((array_agg(p.backlog order by p.prefix, octet_length(p.channel) desc) filter (where p.backlog is not null))[1], 1000),
          nullif((array_agg(p.retention_age order by p.prefix, octet_length(p.channel) desc) filter (where p.retention_age is not null))[1], '0'),
@@ -29,7 +29,7 @@ end;
 -- Records the commit of an application transaction that took 100 ms or more. A faster one
 -- uses little of the grace period. The commit time is rounded so that a transaction's
 -- publishes to one stream can share a row.
-create function _record_late_commit() returns trigger
+create or replace function _record_late_commit() returns trigger
 language plpgsql security definer set search_path from current as $$
 declare
   v_committed timestamptz := date_bin('100 ms', clock_timestamp(), now());
@@ -41,15 +41,19 @@ begin
 end $$;
 -- The SQL API sets streams.closed on every durable publish and close, which fires this
 -- trigger. The group commit's fast path does not, and so skips even the WHEN clause.
-create constraint trigger fanfare_late_commit after update of closed on streams initially deferred for each row
-  when (current_setting('fanfare.application', true) = 'on') execute function _record_late_commit();
-alter table streams enable always trigger fanfare_late_commit;
+do $$ begin
+  if not exists (select from pg_trigger where tgrelid = 'streams'::regclass and tgname = 'fanfare_late_commit') then
+    create constraint trigger fanfare_late_commit after update of closed on streams initially deferred for each row
+      when (current_setting('fanfare.application', true) = 'on') execute function _record_late_commit();
+    alter table streams enable always trigger fanfare_late_commit;
+  end if;
+end $$;
 
 -- Returns the earliest start time among the current transaction and the long transactions
 -- that committed to the stream since p_cutoff. Frames written from that time on may have
 -- only just become visible, so they must be kept regardless of their age. Likewise, a
 -- close from that time on is still within the grace period.
-create function _earliest_recent_tx_start(p_channel text, p_scope text, p_cutoff timestamptz) returns timestamptz
+create or replace function _earliest_recent_tx_start(p_channel text, p_scope text, p_cutoff timestamptz) returns timestamptz
 language plpgsql stable set search_path from current as $$
 begin
   return least(now(), (select min(l.started) from late_commits l where l.channel = p_channel and l.scope = p_scope and l.committed >= p_cutoff));
@@ -59,7 +63,7 @@ end $$;
 -- to 4,096 rows or about 128 MiB, and returns their number. The caller holds the row
 -- lock. Scans start at the floor (the highest deleted sequence) to skip dead index
 -- entries of earlier trims.
-create function _trim(p_channel text, p_scope text) returns bigint
+create or replace function _trim(p_channel text, p_scope text) returns bigint
 language plpgsql volatile set search_path from current as $$
 declare
   s              streams;
@@ -131,7 +135,7 @@ begin
 end $$;
 
 -- Implements set_policy for validated arguments. Returns whether anything changed.
-create function _set_policy(p_channel text, p_prefix boolean, p_backlog bigint, p_retention_age interval, p_stream_retention interval, p_lock_timeout_ms int)
+create or replace function _set_policy(p_channel text, p_prefix boolean, p_backlog bigint, p_retention_age interval, p_stream_retention interval, p_lock_timeout_ms int)
 returns boolean
 language plpgsql volatile security definer set search_path from current as $$
 declare
@@ -163,7 +167,7 @@ begin
 end $$;
 
 -- Sets only the backlog of the default policy. Returns whether it changed.
-create function _set_default_backlog(p_backlog bigint, p_lock_timeout_ms int) returns boolean
+create or replace function _set_default_backlog(p_backlog bigint, p_lock_timeout_ms int) returns boolean
 language plpgsql volatile security definer set search_path from current as $$
 declare
   p policies;
@@ -177,7 +181,7 @@ end $$;
 
 -- Streams with their effective policy. base is the sequence just before the oldest
 -- replayable frame.
-create view stream_states as
+create or replace view stream_states as
 select s.channel, s.scope, s.stream_id, s.epoch, s.head, s.head_origin, s.floor, s.floor_origin, s.closed, s.ever_closed, s.previous_epoch, s.ephemeral,
        s.stored_bytes, s.created, s.updated, p.backlog, p.retention_age, b.base,
        case when b.base = s.head then s.head_origin

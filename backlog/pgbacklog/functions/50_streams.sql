@@ -1,7 +1,7 @@
 -- Locking, creating, reopening and closing streams.
 
 -- Returns 62 random bits. The planner inlines this function.
-create function _random() returns bigint language sql volatile as $$
+create or replace function _random() returns bigint language sql volatile as $$
   select ('x' || substr(replace(gen_random_uuid()::text, '-', ''), 17, 16))::bit(64)::bigint & 4611686018427387903
 $$;
 
@@ -11,7 +11,7 @@ $$;
 -- waits for the NOTIFY lock.
 --
 -- A null timeout identifies an application's transaction, which may commit much later.
-create function _pin_settings(p_lock_timeout_ms int) returns void
+create or replace function _pin_settings(p_lock_timeout_ms int) returns void
 language plpgsql volatile as $$
 declare
   v_ignored text;
@@ -33,7 +33,7 @@ end $$;
 --
 -- The uncommitted primary key entry locks a new stream. Unlike an advisory lock it needs
 -- no slot in the cluster's lock table, so a transaction can create any number of streams.
-create function _lock_stream(p_channel text, p_scope text, p_origin bigint, out r streams, out row_tid tid)
+create or replace function _lock_stream(p_channel text, p_scope text, p_origin bigint, out r streams, out row_tid tid)
 language plpgsql volatile as $$
 declare
   v record;
@@ -54,7 +54,7 @@ end $$;
 
 -- Raises XX000 when an update by ctid matched no row. Continuing would store a frame
 -- above the stream's head, where no subscriber would see it.
-create function _raise_row_not_updated() returns void
+create or replace function _raise_row_not_updated() returns void
 language plpgsql volatile as $$
 begin
   raise exception using errcode = 'XX000', message = 'fanfare: internal error: locked stream row was not updated';
@@ -62,7 +62,7 @@ end $$;
 
 -- Locks a stream for a following _publish, which removes the row if it is new and stays
 -- unused. Call it before taking any other lock.
-create function _await_stream(p_channel text, p_scope text, p_lock_timeout_ms int) returns void
+create or replace function _await_stream(p_channel text, p_scope text, p_lock_timeout_ms int) returns void
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
 begin
@@ -72,7 +72,7 @@ end $$;
 
 -- Returns the 1-based index of the first stream that another transaction has locked or is
 -- creating, or 0. Shared locks keep concurrent calls from reporting each other.
-create function _first_locked_stream(p_channel text[], p_scope text[]) returns int
+create or replace function _first_locked_stream(p_channel text[], p_scope text[]) returns int
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
 begin
@@ -94,7 +94,7 @@ end $$;
 -- INSERT has no SKIP LOCKED, so this uses the shortest lock timeout and bisects after a
 -- conflict. To limit the delay of a group commit, it skips all remaining streams after 32
 -- conflicts. Their lanes then create them.
-create function _create_streams(p_channel text[], p_scope text[], p_origin bigint, out new_rows streams[], out tids tid[])
+create or replace function _create_streams(p_channel text[], p_scope text[], p_origin bigint, out new_rows streams[], out tids tid[])
 language plpgsql volatile set lock_timeout = '1ms' as $$
 declare
   v_now       timestamptz := clock_timestamp();
@@ -132,7 +132,7 @@ begin
 end $$;
 
 -- Returns a closed stream's row, reset to a new epoch.
-create function _reopened(p_row streams, p_origin bigint) returns streams
+create or replace function _reopened(p_row streams, p_origin bigint) returns streams
 language plpgsql volatile as $$
 begin
   p_row.stream_id := _random();
@@ -150,7 +150,7 @@ end $$;
 
 -- Closes a stream. outcome is 0 (closed), 1 (already closed or nonexistent) or 3 (epoch
 -- mismatch). epoch and sequence are the head position, or 0 for a nonexistent stream.
-create function _close(p_channel text, p_scope text, p_expected_epoch bigint, p_lock_timeout_ms int,
+create or replace function _close(p_channel text, p_scope text, p_expected_epoch bigint, p_lock_timeout_ms int,
   out outcome smallint, out epoch bigint, out sequence bigint)
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off as $$

@@ -5,7 +5,7 @@
 -- envelope has an index within the transaction, which lets listeners detect replays and
 -- stops PostgreSQL from deduplicating equal payloads. Returns the number of
 -- notifications. See listener.Envelope for the format.
-create function _announce(p_entries text[], p_origin bigint) returns int
+create or replace function _announce(p_entries text[], p_origin bigint) returns int
 language plpgsql volatile as $$
 declare
   v_channel text;
@@ -59,7 +59,7 @@ end $$;
 -- Sends an oversized entry in parts, one per envelope, starting at envelope p_index.
 -- Parts have at most 7,500 bytes and end on a character boundary, because a NOTIFY
 -- payload must be valid text. Returns the number of parts.
-create function _announce_parts(p_entry text, p_origin bigint, p_index bigint) returns int
+create or replace function _announce_parts(p_entry text, p_origin bigint, p_index bigint) returns int
 language plpgsql volatile as $$
 declare
   -- bytea can be sliced in constant time, unlike UTF-8 text.
@@ -88,7 +88,7 @@ end $$;
 -- Returns the entry for a durable frame, or null if the frame is too large and needs
 -- _pointer. p_micros is its creation time in Unix microseconds. The planner inlines this
 -- function.
-create function _entry(p_channel text, p_scope text, p_epoch bigint, p_sequence bigint, p_micros bigint,
+create or replace function _entry(p_channel text, p_scope text, p_epoch bigint, p_sequence bigint, p_micros bigint,
   p_content_type text, p_event_type text, p_headers text, p_payload bytea, p_inline_bytes int) returns text language sql stable as $$
   select case
     when octet_length(p_payload) <= p_inline_bytes
@@ -99,7 +99,7 @@ create function _entry(p_channel text, p_scope text, p_epoch bigint, p_sequence 
 $$;
 
 -- Returns the pointer entry for a stored frame, or null if the row does not exist.
-create function _pointer(p_channel text, p_scope text, p_epoch bigint, p_stream bigint, p_sequence bigint) returns text
+create or replace function _pointer(p_channel text, p_scope text, p_epoch bigint, p_stream bigint, p_sequence bigint) returns text
 language plpgsql stable as $$
 begin
   return (select concat_ws(E'\t', 'P', p_channel, p_scope, p_epoch, p_sequence, f.id)
@@ -109,7 +109,7 @@ end $$;
 -- Returns the entry for an ephemeral frame. It always includes the payload, which is
 -- stored nowhere else. p_epoch is the stream epoch; p_sequence and p_head_origin
 -- describe the current head. The planner inlines this function.
-create function _ephemeral_entry(p_channel text, p_scope text, p_epoch bigint, p_sequence bigint, p_head_origin bigint, p_micros bigint,
+create or replace function _ephemeral_entry(p_channel text, p_scope text, p_epoch bigint, p_sequence bigint, p_head_origin bigint, p_micros bigint,
   p_content_type text, p_event_type text, p_headers text, p_payload bytea) returns text language sql stable as $$
   select concat_ws(E'\t', 'E', p_channel, p_scope, p_epoch, p_sequence, p_head_origin, p_micros, p_content_type, p_event_type, coalesce(p_headers, ''),
            replace(encode(p_payload, 'base64'), E'\n', ''))

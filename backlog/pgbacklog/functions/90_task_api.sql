@@ -2,7 +2,7 @@
 
 -- Enqueues a task in the caller's transaction. Returns its ID, or the ID of the group's
 -- unfinished task with the same unique key. Error: 22023 invalid argument.
-create function enqueue_bytes(channel text, group_name text, payload bytea, content_type text default '', headers jsonb default null,
+create or replace function enqueue_bytes(channel text, group_name text, payload bytea, content_type text default '', headers jsonb default null,
   delay interval default '0', max_attempts int default 10, unique_key text default null, notify boolean default true) returns bigint
 language plpgsql volatile security definer set search_path from current as $$
 #variable_conflict use_column
@@ -36,14 +36,14 @@ begin
   return v_id;
 end $$;
 
-create function enqueue(channel text, group_name text, payload text, content_type text default '', headers jsonb default null,
+create or replace function enqueue(channel text, group_name text, payload text, content_type text default '', headers jsonb default null,
   delay interval default '0', max_attempts int default 10, unique_key text default null, notify boolean default true) returns bigint
 language plpgsql volatile security definer set search_path from current as $$
 begin
   return enqueue_bytes(channel, group_name, convert_to(payload, 'UTF8'), content_type, headers, delay, max_attempts, unique_key, notify);
 end $$;
 
-create function enqueue_json(channel text, group_name text, payload jsonb, content_type text default 'application/json', headers jsonb default null,
+create or replace function enqueue_json(channel text, group_name text, payload jsonb, content_type text default 'application/json', headers jsonb default null,
   delay interval default '0', max_attempts int default 10, unique_key text default null, notify boolean default true) returns bigint
 language plpgsql volatile security definer set search_path from current as $$
 begin
@@ -52,7 +52,7 @@ end $$;
 
 -- Completes a task in the caller's transaction. Error: FN006 if the lease token is stale or the
 -- task does not exist, so that the transaction's other effects roll back.
-create function complete_task(task_id bigint, lease_token text) returns void
+create or replace function complete_task(task_id bigint, lease_token text) returns void
 language plpgsql volatile security definer set search_path from current set enable_seqscan = off as $$
 begin
   if task_id is null or lease_token is null then

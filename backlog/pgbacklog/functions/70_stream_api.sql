@@ -1,7 +1,7 @@
 -- The functions that applications call, and the validation of their arguments.
 
 -- Raises 22023 (invalid_parameter_value) for text that the gRPC API would reject.
-create function _check_text(p_field text, p_value text, p_min int, p_max int) returns void
+create or replace function _check_text(p_field text, p_value text, p_min int, p_max int) returns void
 language plpgsql immutable as $$
 begin
   if p_value is null then
@@ -16,7 +16,7 @@ begin
   end if;
 end $$;
 
-create function _check_frame(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers jsonb,
+create or replace function _check_frame(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers jsonb,
   p_key text, p_expected bigint, p_expected_epoch bigint) returns void
 language plpgsql stable as $$
 declare
@@ -72,7 +72,7 @@ end $$;
 --
 -- Errors: 22023 invalid argument, FN001 idempotency key conflict, FN002 expected
 -- position mismatch, FN004 sequence numbers exhausted.
-create function publish_bytes(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
+create or replace function publish_bytes(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
   headers jsonb default null, idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
   out epoch bigint, out sequence bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
@@ -92,7 +92,7 @@ end $$;
 
 -- Like publish_bytes, for an ephemeral frame. The frame is announced at commit, in stream
 -- order, but is neither numbered nor stored. Error: 22023 invalid argument.
-create function publish_ephemeral_bytes(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
+create or replace function publish_ephemeral_bytes(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
   headers jsonb default null) returns void
 language plpgsql volatile security definer set search_path from current as $$
 begin
@@ -105,7 +105,7 @@ end $$;
 -- locked in sorted order, so batches cannot deadlock each other. Each array has one
 -- element per frame; optional arrays may be null. Errors are those of publish, with the
 -- 0-based frame index in DETAIL, and FN003 if only some frames are duplicates.
-create function publish_batch_bytes(channels text[], scopes text[], payloads bytea[], content_types text[] default null, event_types text[] default null,
+create or replace function publish_batch_bytes(channels text[], scopes text[], payloads bytea[], content_types text[] default null, event_types text[] default null,
   headers jsonb[] default null, idempotency_keys text[] default null, expected_sequences bigint[] default null, expected_epochs bigint[] default null)
 returns table (epoch bigint, sequence bigint, duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
@@ -159,7 +159,7 @@ end $$;
 -- also accepts strings and silently interprets their backslashes. Overloads would make
 -- literals and GRANT ambiguous. The wrappers are SECURITY DEFINER so that each can be
 -- granted on its own.
-create function publish(channel text, scope text, payload text, content_type text default '', event_type text default '',
+create or replace function publish(channel text, scope text, payload text, content_type text default '', event_type text default '',
   headers jsonb default null, idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
   out epoch bigint, out sequence bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
@@ -168,7 +168,7 @@ begin
     from publish_bytes(channel, scope, convert_to(payload, 'UTF8'), content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch);
 end $$;
 
-create function publish_json(channel text, scope text, payload jsonb, content_type text default 'application/json', event_type text default '',
+create or replace function publish_json(channel text, scope text, payload jsonb, content_type text default 'application/json', event_type text default '',
   headers jsonb default null, idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
   out epoch bigint, out sequence bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
@@ -177,14 +177,14 @@ begin
     from publish_bytes(channel, scope, convert_to(payload::text, 'UTF8'), content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch);
 end $$;
 
-create function publish_ephemeral(channel text, scope text, payload text, content_type text default '', event_type text default '',
+create or replace function publish_ephemeral(channel text, scope text, payload text, content_type text default '', event_type text default '',
   headers jsonb default null) returns void
 language plpgsql volatile security definer set search_path from current as $$
 begin
   perform publish_ephemeral_bytes(channel, scope, convert_to(payload, 'UTF8'), content_type, event_type, headers);
 end $$;
 
-create function publish_batch(channels text[], scopes text[], payloads text[], content_types text[] default null, event_types text[] default null,
+create or replace function publish_batch(channels text[], scopes text[], payloads text[], content_types text[] default null, event_types text[] default null,
   headers jsonb[] default null, idempotency_keys text[] default null, expected_sequences bigint[] default null, expected_epochs bigint[] default null)
 returns table (epoch bigint, sequence bigint, duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
@@ -197,7 +197,7 @@ end $$;
 -- Closes a stream in the caller's transaction. Subscribers receive the remaining frames
 -- and then the close. Returns the last position, or (0, 0) if the stream does not exist.
 -- Error: FN002 if the head's epoch differs from expected_epoch.
-create function close_stream(channel text, scope text, expected_epoch bigint default null,
+create or replace function close_stream(channel text, scope text, expected_epoch bigint default null,
   out epoch bigint, out sequence bigint, out already_closed boolean)
 language plpgsql volatile security definer set search_path from current as $$
 declare
@@ -215,7 +215,7 @@ begin
 end $$;
 
 -- Raises 22023 for an interval outside the range that policies allow.
-create function _check_age(p_field text, p_age interval) returns void
+create or replace function _check_age(p_field text, p_age interval) returns void
 language plpgsql immutable as $$
 begin
   if extract(epoch from p_age) < 0 then
@@ -229,7 +229,7 @@ end $$;
 -- backlog and retention_age limit replay; stream_retention is how long an empty, idle
 -- stream is kept. Null fields are inherited. If all three are null, the policy is
 -- removed. Errors: 22023 invalid argument, FN005 too many policies.
-create function set_policy(channel text, prefix boolean default false, backlog bigint default null,
+create or replace function set_policy(channel text, prefix boolean default false, backlog bigint default null,
   retention_age interval default null, stream_retention interval default null) returns void
 language plpgsql volatile security definer set search_path from current as $$
 begin

@@ -1,9 +1,4 @@
--- Fanfare schema, version 1.
---
--- The migration runs with search_path set to the target schema, so names are
--- unqualified. Entry points capture that path with SET search_path FROM CURRENT. Helper
--- functions inherit it from them, because a SET clause costs more than most helpers and
--- prevents inlining. Functions with a leading underscore are internal.
+-- Version 1 stores streams and their frames.
 --
 -- A position's epoch is the stream epoch XOR (#) the origin of its frame.
 
@@ -131,20 +126,6 @@ create table idempotency_keys (
 );
 create index idempotency_keys_created on idempotency_keys (created);
 
--- Adds a random key, which signs all later announcements.
-create function _add_announcement_key() returns void language plpgsql volatile as $$
-declare
-  v_key bytea := sha256(convert_to(gen_random_uuid()::text || gen_random_uuid()::text, 'UTF8'));
-  v_inner bytea := v_key || decode(repeat('00', 32), 'hex');
-  v_outer bytea := v_inner;
-begin
-  for i in 0 .. 63 loop
-    v_outer := set_byte(v_outer, i, get_byte(v_inner, i) # 92);
-    v_inner := set_byte(v_inner, i, get_byte(v_inner, i) # 54);
-  end loop;
-  insert into announcement_keys (key, inner_pad, outer_pad) values (v_key, v_inner, v_outer);
-end $$;
-
 -- Denormalized data that a publish needs for its announcement, in one row. Triggers on
 -- settings and announcement_keys maintain it.
 create table announcement_config (
@@ -155,27 +136,3 @@ create table announcement_config (
   inner_prefix   bytea       not null,             -- the key's inner pad and the prefix
   outer_pad      bytea       not null
 );
-
-create function _refresh_announcement_config() returns trigger
-language plpgsql security definer set search_path from current as $$
-begin
-  insert into announcement_config as a (notify_channel, inline_bytes, prefix, inner_prefix, outer_pad)
-  select g.notify_channel, g.inline_bytes, p.prefix, k.inner_pad || convert_to(p.prefix, 'UTF8'), k.outer_pad
-    from settings g, announcement_keys k, concat(E'F1\t', k.key_id, E'\t') p(prefix)
-   order by k.key_id desc limit 1
-  on conflict (only_row) do update
-    set notify_channel = excluded.notify_channel, inline_bytes = excluded.inline_bytes, prefix = excluded.prefix,
-        inner_prefix = excluded.inner_prefix, outer_pad = excluded.outer_pad;
-  -- Without a key nothing can be announced, and publishing fails.
-  delete from announcement_config where not exists (select from settings) or not exists (select from announcement_keys);
-  return null;
-end $$;
-create trigger announcement_config after insert or update or delete or truncate on settings for each statement execute function _refresh_announcement_config();
-create trigger announcement_config after insert or update or delete or truncate on announcement_keys for each statement execute function _refresh_announcement_config();
-
--- Raises 55000 when settings or announcement_config has no row.
-create function _raise_needs_repair() returns void language plpgsql stable as $$
-begin
-  raise exception using errcode = '55000', message = format(
-    'fanfare: settings or announcement key missing, as after a schema-only dump or TRUNCATE; run fanfare migrate --schema %I', current_schema());
-end $$;

@@ -11,14 +11,14 @@
 -- Neither is included in a dump or needs the WAL and control file functions that hosted
 -- services restrict. Bit 62 is clear in origins and set in stream epochs, so their XOR
 -- is never 0. The planner inlines this function.
-create function _server_origin() returns bigint language sql stable as $$
+create or replace function _server_origin() returns bigint language sql stable as $$
   select hashtextextended(pg_relation_filepath('streams'), (date_part('epoch', pg_postmaster_start_time()) * 1000000)::bigint)
          & 4611686018427387903
 $$;
 
 -- Returns the origin and keeps it from changing until the transaction ends. Without the
 -- lock, a publisher could read the origin, wait for a restore, and store the old value.
-create function _lock_origin() returns bigint language plpgsql volatile as $$
+create or replace function _lock_origin() returns bigint language plpgsql volatile as $$
 begin
   lock table streams in row exclusive mode;
   return _server_origin();
@@ -26,7 +26,7 @@ end $$;
 
 -- Entry point for _server_origin. It takes no lock, so health checks do not wait for
 -- VACUUM FULL.
-create function _origin() returns bigint language plpgsql stable security definer set search_path from current as $$
+create or replace function _origin() returns bigint language plpgsql stable security definer set search_path from current as $$
 begin
   return _server_origin();
 end $$;
@@ -36,7 +36,7 @@ end $$;
 --
 -- Publishes queue behind the lock request, so the timeout is short. It exceeds the
 -- default deadlock_timeout, after which autovacuum yields its lock.
-create function rotate_origin() returns void
+create or replace function rotate_origin() returns void
 language plpgsql volatile security definer set search_path from current set lock_timeout = '2s' as $$
 begin
   cluster streams using streams_pkey;

@@ -2,7 +2,7 @@
 -- so they cannot deadlock, and a replica retries without holding a connection. The planner
 -- settings keep cached plans on the indexes as the table grows; see _publish.
 
-create function _header_bytes(p_headers jsonb) returns bigint
+create or replace function _header_bytes(p_headers jsonb) returns bigint
 language plpgsql immutable strict as $$
 begin
   return (select sum(octet_length(h.key) + octet_length(h.value)) from jsonb_each_text(p_headers) h);
@@ -10,7 +10,7 @@ end $$;
 
 -- Stores validated tasks and returns one row for each, in order. task_id is null if another
 -- transaction is using the task's unique key, and the caller must retry.
-create function _enqueue_tasks(p_channel text[], p_group text[], p_payload bytea[], p_content_type text[], p_headers text[],
+create or replace function _enqueue_tasks(p_channel text[], p_group text[], p_payload bytea[], p_content_type text[], p_headers text[],
   p_delay interval[], p_max_attempts int[], p_key text[]) returns table (task_id bigint, duplicate boolean)
 language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
@@ -50,7 +50,7 @@ begin
 end $$;
 
 -- Returns the unfinished task that has a unique key, or null.
-create function _task_by_key(p_channel text, p_group text, p_key text) returns bigint
+create or replace function _task_by_key(p_channel text, p_group text, p_key text) returns bigint
 language plpgsql volatile set enable_seqscan = off set enable_bitmapscan = off as $$
 begin
   return (select t.id from tasks t where t.channel = p_channel and t.group_name = p_group and t.unique_key = p_key and t.finished is null);
@@ -58,7 +58,7 @@ end $$;
 
 -- Leases tasks that the caller has locked, and returns them in the given order. A task
 -- without attempts left becomes dead instead.
-create function _lease_tasks(p_ids bigint[], p_lease interval) returns setof tasks
+create or replace function _lease_tasks(p_ids bigint[], p_lease interval) returns setof tasks
 language plpgsql volatile set enable_sort = on as $$
 declare
   v_now timestamptz := clock_timestamp();
@@ -79,7 +79,7 @@ end $$;
 -- Passes a group's due tasks to _lease_tasks. "more" is true if a limit was reached. The
 -- tasks are selected by a separate statement, because a subquery with LIMIT and SKIP
 -- LOCKED can be rescanned and so exceed its limit.
-create function _claim_tasks(p_channel text, p_group text, p_limit int, p_max_bytes int, p_lease interval)
+create or replace function _claim_tasks(p_channel text, p_group text, p_limit int, p_max_bytes int, p_lease interval)
 returns table (task tasks, more boolean)
 language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
@@ -107,7 +107,7 @@ end $$;
 
 -- Applies workers' actions to distinct claims and returns one row for each, in order. status
 -- is 'updated', 'not_found', 'not_open', or 'locked' if the caller must retry.
-create function _update_claims(p_id bigint[], p_channel text[], p_group text[], p_token text[], p_action text[], p_duration interval[], p_error text[])
+create or replace function _update_claims(p_id bigint[], p_channel text[], p_group text[], p_token text[], p_action text[], p_duration interval[], p_error text[])
 returns table (status text, state text, due timestamptz)
 language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
@@ -167,7 +167,7 @@ end $$;
 -- Claims, requeues or cancels one task. It returns no row for an unknown task, and
 -- "changed" is false if the task's state rules out the action. Errors: 55P03 the task or
 -- its unique key is locked, 23505 an unfinished task has the same unique key.
-create function _change_task(p_id bigint, p_action text, p_lease interval) returns table (task tasks, changed boolean)
+create or replace function _change_task(p_id bigint, p_action text, p_lease interval) returns table (task tasks, changed boolean)
 language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 declare
@@ -189,8 +189,50 @@ begin
   return next;
 end $$;
 
-create function _task_group(p_id bigint) returns table (channel text, group_name text)
+create or replace function _task_group(p_id bigint) returns table (channel text, group_name text)
 language plpgsql stable security definer set search_path from current set enable_seqscan = off as $$
 begin
   return query select t.channel, t.group_name from tasks t where t.id = p_id;
+end $$;
+
+-- Applications may write rows directly, so this rejects every row that a replica could not
+-- claim or deliver. CHECK constraints would be parsed again for each statement and evaluated
+-- on each claim and completion.
+create or replace function _check_task() returns trigger
+language plpgsql volatile as $$
+declare
+  v_problem text := case
+    when octet_length(new.channel) > 255 or new.channel ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]' then 'channel must be 1 to 255 bytes without control characters'
+    when octet_length(new.group_name) > 255 or new.group_name ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]' then 'group_name must be 1 to 255 bytes without control characters'
+    when octet_length(new.unique_key) > 255 or new.unique_key ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]' then 'unique_key must be 1 to 255 bytes without control characters'
+    when octet_length(new.content_type) > 255 or new.content_type ~ E'[\\x01-\\x1f\\x7f-\\x9f]' then 'content_type must be 0 to 255 bytes without control characters'
+    when octet_length(new.payload) > 4194304 then 'payload must be at most 4 MiB'
+    when octet_length(new.last_error) > 4096 then 'last_error must be at most 4 KiB'
+    -- 8 KiB of headers can take six times as much space as JSON text.
+    when jsonb_typeof(new.headers) <> 'object' or new.headers @? 'strict $.* ? (@.type() != "string")' or octet_length(new.headers::text) > 65536
+      then 'headers must be an object of strings, at most 64 KiB as text'
+    when new.created not between '1970-01-01Z' and '9999-01-01Z' then 'created must be in the years 1970 to 9998'
+    when new.due not between '1970-01-01Z' and '9999-01-01Z' then 'due must be in the years 1970 to 9998'
+    when new.finished not between '1970-01-01Z' and '9999-01-01Z' then 'finished must be in the years 1970 to 9998'
+    when new.attempt < 0 then 'attempt must not be negative'
+    when new.max_attempts not between 1 and 1000 then 'max_attempts must be 1 to 1000'
+    when new.state <> all (case when new.finished is null then '{waiting,running}'::text[] else '{completed,dead,canceled}' end)
+      then 'state must be waiting or running or, if finished is set, completed, dead or canceled'
+  end;
+begin
+  if v_problem is not null then
+    raise exception using errcode = '23514', message = 'fanfare: ' || v_problem;
+  end if;
+  return new;
+end $$;
+
+-- Claims and completions change the lease token, and need no check.
+do $$ begin
+  if not exists (select from pg_trigger where tgrelid = 'tasks'::regclass and tgname = 'fanfare_check_insert') then
+    create trigger fanfare_check_insert before insert on tasks for each row execute function _check_task();
+  end if;
+  if not exists (select from pg_trigger where tgrelid = 'tasks'::regclass and tgname = 'fanfare_check_update') then
+    create trigger fanfare_check_update after update on tasks for each row
+      when (new.lease_token is not distinct from old.lease_token) execute function _check_task();
+  end if;
 end $$;
