@@ -81,6 +81,14 @@ groups:
           summary: Over 80% of the subscription limit is in use.
           runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfaresubscriptionsnearlimit
 
+      - alert: FanfareLimitReached
+        expr: rate(fanfare_rejections_total[5m]) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Clients keep being rejected by the {{ $labels.limit }} limit.
+          runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfarelimitreached
+
       - alert: FanfareSlowSubscribers
         expr: rate(fanfare_errors_total{reason="SLOW_SUBSCRIBER"}[5m]) > 0.1 or rate(fanfare_sse_evictions_total[5m]) > 0.1
         for: 10m

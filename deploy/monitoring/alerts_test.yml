@@ -37,6 +37,8 @@ tests:
       - {series: 'fanfare_task_oldest_due_age_seconds{job="fanfare-good",instance="12"}', values: 5+0x30}
       - {series: 'fanfare_task_last_dead_timestamp_seconds{job="fanfare-bad",instance="13"}', values: 1+0x30}
       - {series: 'fanfare_task_last_dead_timestamp_seconds{job="fanfare-good",instance="13"}', values: 0+0x30}
+      - {series: 'fanfare_rejections_total{job="fanfare-bad",instance="14",limit="quota_calls"}', values: 0+60x30}
+      - {series: 'fanfare_rejections_total{job="fanfare-good",instance="14",limit="quota_calls"}', values: 0+1x30}
     promql_expr_test:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 25m
@@ -51,6 +53,7 @@ tests:
           - {labels: '{alertname="FanfarePublishSlow",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfarePoolSaturated",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareSubscriptionsNearLimit",job="fanfare-bad"}', value: 1}
+          - {labels: '{alertname="FanfareLimitReached",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareSlowSubscribers",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareGaps",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareTasksDelayed",job="fanfare-bad"}', value: 1}

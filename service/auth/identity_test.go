@@ -92,3 +92,19 @@ func TestIdentity_Deadline(t *testing.T) {
 		t.Error("a nil identity must not expire")
 	}
 }
+
+func TestIdentity_Caller(t *testing.T) {
+	t.Parallel()
+	id := func(fields string) string { return must(verifyFields(t, Config{}, fields)).Caller().ID }
+	require.Zero(t, Trusted().Caller())
+	require.Equal(t, id(`"sub": "a"`), id(`"sub": "a", "fanfare": {"admin": true}`))
+	seen := []string{""}
+	for _, fields := range []string{
+		`"sub": "a"`, `"sub": "a", "iss": "b"`, `"sub": "a,iss:b"`, `"sub": ""`,
+		`"fanfare": {"publish": [{"channel": "a"}]}`, `"fanfare": {"publish": [{"channel": "b"}]}`,
+	} {
+		require.NotContains(t, seen, id(fields))
+		require.Equal(t, id(fields), id(fields+`, "iat": 1`), "a renewed token")
+		seen = append(seen, id(fields))
+	}
+}

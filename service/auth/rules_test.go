@@ -8,6 +8,8 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 // verifyFields verifies a token that has the given JSON fields and an expiry.
@@ -93,6 +95,13 @@ func TestRules_Conditions(t *testing.T) {
 	}
 }
 
+func TestRules_RaiseQuota(t *testing.T) {
+	t.Parallel()
+	config := Config{Rules: must(ParseRules([]byte(`[{"quota": {"calls": 5, "subscriptions": 5}}, {"when": {"a": 1}, "quota": {"calls": 99}}]`)))}
+	identity := must(verifyFields(t, config, `"fanfare": {"quota": {"calls": 1, "subscriptions": 7, "publish_rate": 9}}`))
+	require.Equal(t, limits.Quota{Subscriptions: 7, Calls: 5, PublishRate: 9}, identity.Caller().Quota)
+}
+
 func TestRules_ExpansionLimit(t *testing.T) {
 	t.Parallel()
 	config := Config{Rules: must(ParseRules([]byte(`[{"work": [{"channel": "{a}", "scope": "{b}"}]}]`)))}
@@ -105,7 +114,11 @@ func TestRules_ExpansionLimit(t *testing.T) {
 func TestParseRules_Invalid(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]string{
-		`{}`:                                  "JSON array",
+		`{}`:                                  "rules: got a JSON object instead of an array",
+		`[{"work": "x"}]`:                     `"work": got a JSON string instead of an array`,
+		`[{"quota": {"calls": 1.5}}]`:         "instead of an integer",
+		`[{"quota": {"calls": -1}}]`:          "negative",
+		`[{"quota": {"call": 1}}]`:            "unknown field",
 		`[{}, {"unless": {}}]`:                `rule 2: unknown field "unless"`,
 		`[{"when": null}]`:                    "JSON object",
 		`[{"when": {"a": 1, "a": 2}}]`:        "duplicate",

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/semaphore"
 	"golang.org/x/time/rate"
@@ -83,7 +84,8 @@ func (e *Error) Error() string {
 // Quotas tracks the usage of all identities. It is safe for concurrent use. A nil Quotas
 // exempts every caller.
 type Quotas struct {
-	defaults Quota
+	defaults  Quota
+	throttled atomic.Uint64
 
 	mu        sync.Mutex
 	accounts  map[Caller]*Account
@@ -113,7 +115,7 @@ func (q *Quotas) Acquire(caller Caller, limit Limit) (*Account, error) {
 	a := q.accounts[caller]
 	if a == nil {
 		q.sweepLocked()
-		a = newAccount(caller)
+		a = q.newAccount(caller)
 		q.accounts[caller] = a
 	}
 	used, size := a.usage(limit)
@@ -122,6 +124,14 @@ func (q *Quotas) Acquire(caller Caller, limit Limit) (*Account, error) {
 	}
 	used.Add(1)
 	return a, nil
+}
+
+// Throttled returns the number of requests that had to wait for Quota.PublishRate.
+func (q *Quotas) Throttled() uint64 {
+	if q == nil {
+		return 0
+	}
+	return q.throttled.Load()
 }
 
 // sweepLocked removes idle accounts whenever the map has doubled. An account stays until
@@ -146,11 +156,13 @@ type Account struct {
 	subscriptions, calls, waitingBytes atomic.Int64
 	reads, uploads, uncommittedBytes   *semaphore.Weighted
 	rate                               *rate.Limiter
+	throttled                          *atomic.Uint64 // shared by all accounts
 }
 
-func newAccount(caller Caller) *Account {
+func (q *Quotas) newAccount(caller Caller) *Account {
 	quota := caller.Quota
 	return &Account{
+		throttled:        &q.throttled,
 		caller:           caller,
 		reads:            semaphore.NewWeighted(int64(max(minConcurrency, quota.Calls/callsPerRead))),
 		uploads:          semaphore.NewWeighted(int64(max(minConcurrency, quota.Calls/callsPerUpload))),
@@ -164,6 +176,15 @@ func (a *Account) usage(limit Limit) (used *atomic.Int64, size int) {
 		return &a.subscriptions, a.caller.Quota.Subscriptions
 	}
 	return &a.calls, a.caller.Quota.Calls
+}
+
+// Retain reserves another unit, even beyond the quota, for memory that outlives a call.
+// It needs a Release of its own.
+func (a *Account) Retain(limit Limit) {
+	if a != nil {
+		used, _ := a.usage(limit)
+		used.Add(1)
+	}
 }
 
 // Release returns one unit reserved by [Quotas.Acquire].
@@ -189,7 +210,14 @@ func (a *Account) Upload(ctx context.Context) (done func(), err error) {
 	if a == nil {
 		return func() {}, nil
 	}
-	return acquire(ctx, a.uploads, 1)
+	if done, err = acquire(ctx, a.uploads, 1); err != nil {
+		return nil, err
+	}
+	if err := a.Ready(ctx); err != nil {
+		done()
+		return nil, err
+	}
+	return done, nil
 }
 
 // Publish waits until the identity may store size more bytes. Call done when the store has
@@ -205,16 +233,46 @@ func (a *Account) Publish(ctx context.Context, size int) (done func(), err error
 	if ahead >= int64(max(minWaitingBytes, perSecond)) {
 		return nil, &Error{Limit: QuotaPublishRate, Value: perSecond, Identity: a.caller.ID}
 	}
-	// A request may exceed the burst size.
-	for rest := size; rest > 0; rest -= perSecond {
-		if a.rate.WaitN(ctx, min(rest, perSecond)) != nil {
-			// WaitN fails early if the deadline is too close. Returning now would let a
-			// client with short deadlines upload at full speed.
-			<-ctx.Done()
-			return nil, ctx.Err()
-		}
+	if err := a.waitForRate(ctx, size); err != nil {
+		return nil, err
 	}
 	return acquire(ctx, a.uncommittedBytes, int64(min(size, perSecond)))
+}
+
+// waitForRate charges size bytes and waits until the rate covers them. The server has
+// already received the bytes, so canceling ctx does not refund them.
+func (a *Account) waitForRate(ctx context.Context, size int) error {
+	now, burst := time.Now(), a.caller.Quota.PublishRate
+	var delay time.Duration
+	for ; size > 0; size -= burst { // one reservation cannot exceed the burst size
+		delay = a.rate.ReserveN(now, min(size, burst)).DelayFrom(now)
+	}
+	if delay == 0 {
+		return nil
+	}
+	a.throttled.Add(1)
+	return sleep(ctx, delay)
+}
+
+// Ready waits until the rate covers all earlier requests, including canceled ones. Call it
+// before reading the first request of a streaming call.
+func (a *Account) Ready(ctx context.Context) error {
+	if a == nil {
+		return nil
+	}
+	return sleep(ctx, a.rate.ReserveN(time.Now(), 0).Delay())
+}
+
+func sleep(ctx context.Context, d time.Duration) error {
+	if d == 0 {
+		return nil
+	}
+	select {
+	case <-time.After(d):
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
 }
 
 func acquire(ctx context.Context, s *semaphore.Weighted, n int64) (release func(), err error) {

@@ -32,7 +32,11 @@ func NewServer(cfg *service.Config, read func() service.Stats) *Server {
 	cfg.StreamInterceptors = append(slices.Clip(cfg.StreamInterceptors), rpcs.interceptStream)
 	cfg.OnError = newErrorCounter(factory)
 	r.AddReadiness(func() bool { return read().Ready })
-	r.add(func(s scrape) { s.service(read()) })
+	quotas := cfg.Quotas
+	r.add(func(s scrape) {
+		s.service(read())
+		s.counter("fanfare_throttled_publishes_total", "Publishes and enqueues that waited for their identity's rate quota.", quotas.Throttled())
+	})
 	return &Server{Registry: r, batchFrames: factory.NewHistogram(prometheus.HistogramOpts{
 		Name: "fanfare_commit_batch_frames", Help: "Frames per group commit.", Buckets: prometheus.ExponentialBuckets(1, 2, 10),
 	})}

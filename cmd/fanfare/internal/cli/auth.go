@@ -22,6 +22,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 // maxKeyFileBytes guards against reading a large file named by mistake.
@@ -291,6 +292,7 @@ type tokenOptions struct {
 	subject                  string
 	issuer, audience         string
 	expiresIn                time.Duration
+	quota                    limits.Quota
 }
 
 func (p *program) tokenCommand() *cobra.Command {
@@ -308,7 +310,10 @@ A trailing "*" matches any suffix. Names that contain "=" are not supported here
 		Example: `  head -c 32 /dev/urandom | base64 > secret
   fanfare serve --jwt-secret-file secret
   fanfare token --jwt-secret-file secret --subscribe 'chat/*' --publish chat/messages=lobby > token
-  fanfare publish chat/messages lobby --data hello --token-file token`,
+  fanfare publish chat/messages lobby --data hello --token-file token
+
+  # An edge acts for many users, so it needs more than the default quotas:
+  fanfare token --jwt-secret-file secret --subject edge --subscribe '*' --quota-subscriptions 50000 --quota-calls 20000`,
 		Args: requireNoArgs,
 		RunE: markRunErrors(func(*cobra.Command, []string) error {
 			token, err := o.sign()
@@ -331,7 +336,10 @@ A trailing "*" matches any suffix. Names that contain "=" are not supported here
 	f.StringVar(&o.issuer, "jwt-issuer", "", "value of the \"iss\" claim")
 	f.StringVar(&o.audience, "jwt-audience", "", "value of the \"aud\" claim")
 	f.DurationVar(&o.expiresIn, "expires-in", time.Hour, "token lifetime")
-	markCommandLineOnly(cmd, "subscribe", "publish", "work", "admin", "subject", "expires-in")
+	f.IntVar(&o.quota.Subscriptions, "quota-subscriptions", 0, "raise the quota of subscriptions and event streams to `N`")
+	f.IntVar(&o.quota.Calls, "quota-calls", 0, "raise the quota of other concurrent calls to `N`")
+	f.IntVar(&o.quota.PublishRate, "quota-publish-rate", 0, "raise the quota for publishing and enqueuing to `BYTES` per second")
+	markCommandLineOnly(cmd, "subscribe", "publish", "work", "admin", "subject", "expires-in", "quota-subscriptions", "quota-calls", "quota-publish-rate")
 	return cmd
 }
 
@@ -342,7 +350,10 @@ func (o *tokenOptions) sign() (string, error) {
 	if o.expiresIn < time.Second {
 		return "", usagef("--expires-in must be at least 1s")
 	}
-	granted := auth.Permissions{Admin: o.admin}
+	if min(o.quota.Subscriptions, o.quota.Calls, o.quota.PublishRate) < 0 {
+		return "", usagef("--quota-subscriptions, --quota-calls and --quota-publish-rate must not be negative")
+	}
+	granted := auth.Permissions{Admin: o.admin, Quota: o.quota}
 	for _, grant := range []struct {
 		flag     string
 		patterns []string

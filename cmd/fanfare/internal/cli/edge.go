@@ -40,7 +40,8 @@ An edge is read-only. It serves /v1/streams, /v1/signed-url, /fanfare.js, /metri
 /healthz returns 200 while a ready server is connected and accepts the edge's token.
 
 The edge's own token (--token-file or FANFARE_TOKEN) must allow subscribing to
-every stream that it relays. The edge authorizes each browser by one of:
+every stream that it relays, and needs raised quotas; see "fanfare token --help".
+The edge authorizes each browser by one of:
 
   - a JWT in the Authorization header or in a cookie (--jwt-*, --http-cookie)
   - a signed URL (--signed-url-key-file)
@@ -108,6 +109,7 @@ func (p *program) runEdge(ctx context.Context, o *edgeOptions) error {
 			Gateway:     o.gatewayConfig(verifier),
 			DrainDelay:  o.drainDelay,
 			Monitoring:  o.monitoring,
+			Quota:       o.quota,
 			Version:     p.version,
 			Logger:      logger,
 			OnReady: func(addresses app.Addresses) {

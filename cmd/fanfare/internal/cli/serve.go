@@ -21,6 +21,7 @@ import (
 	"github.com/fanfare-io/fanfare/listener"
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/limits"
 	"github.com/fanfare-io/fanfare/service/replica"
 	"github.com/fanfare-io/fanfare/service/work"
 )
@@ -127,6 +128,8 @@ func (o *serveOptions) addFlags(cmd *cobra.Command) {
 	f.DurationVar(&o.maxStreamAge, "max-stream-age", 0, "maximum lifetime of a streaming RPC (unrelated to frame retention); each RPC ends after 90-100% of this time, and its client can reconnect and resume (default: no limit)")
 	f.IntVar(&o.maxSubscriptions, "max-subscriptions", defaultMaxSubscriptions, "maximum total of open streaming RPCs and subscriptions within Session RPCs")
 	f.IntVar(&o.maxSessionSubscriptions, "max-session-subscriptions", defaultMaxSessionSubscriptions, "maximum subscriptions within one Session RPC")
+	f.IntVar(&o.quota.Calls, "quota-calls", limits.DefaultCalls, "maximum concurrent calls, other than subscriptions, per authenticated identity, unless its token allows more")
+	f.IntVar(&o.quota.PublishRate, "quota-publish-rate", limits.DefaultPublishRate, "`BYTES` per second that an authenticated identity may publish and enqueue, unless its token allows more")
 	f.DurationVar(&o.taskPollInterval, "task-poll-interval", work.DefaultPollInterval, "how often to poll the store for due tasks, unless the worker sets its own interval")
 	f.BoolVar(&o.taskNotify, "task-notify", true, "use LISTEN and NOTIFY to wake workers; with --task-notify=false, tasks from other servers and SQL are found by polling (PostgreSQL only)")
 	f.DurationVar(&o.taskRetention, "task-retention", backlog.DefaultTaskRetention, "how long to keep completed and canceled tasks")
@@ -152,6 +155,10 @@ func (o *serveOptions) check(ctx context.Context, env map[string]string, flags *
 		return usagef("--migrate must be \"auto\" or \"off\", got %q", o.migrate)
 	case o.replicas < 1:
 		return usagef("--replicas must be at least 1")
+	case o.quota.Calls < 1:
+		return usagef("--quota-calls must be at least 1")
+	case o.quota.PublishRate < 1:
+		return usagef("--quota-publish-rate must be at least 1")
 	case o.backlog < 0:
 		return usagef("--backlog must not be negative")
 	case o.maxFrameBytes < 0 || o.maxFrameBytes > backlog.MaxBatchBytes:
@@ -259,6 +266,7 @@ func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.
 		HTTPOptional: !o.httpSet,
 		DrainDelay:   o.drainDelay,
 		Monitoring:   o.monitoring,
+		Quota:        o.quota,
 		Service: service.Config{
 			Verifier:                verifier,
 			MaxStreamAge:            o.maxStreamAge,

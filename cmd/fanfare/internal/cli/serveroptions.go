@@ -21,6 +21,7 @@ import (
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/gateway"
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 const (
@@ -50,6 +51,7 @@ type serverOptions struct {
 	logLevel       string
 	logFormat      string
 	monitoring     app.MonitoringConfig
+	quota          limits.Quota
 
 	// The check method sets the fields below.
 	signer                     *sse.Signer // nil without signingKeys
@@ -66,6 +68,7 @@ func (o *serverOptions) addFlags(cmd *cobra.Command) {
 	f.DurationVar(&o.retry, "http-retry", defaultHTTPRetry, "base delay before a browser reconnects to an event stream; each browser waits a random 1 to 3 times this value")
 	f.StringVar(&o.cookie, "http-cookie", "", "`NAME` of a cookie that can carry the token for event streams")
 	f.StringArrayVar(&o.signingKeys, "signed-url-key-file", nil, "enable signed event stream URLs with the key at `PATH` (32 bytes or more); if repeated, the first key signs new URLs, and URLs signed with any of the keys are accepted")
+	f.IntVar(&o.quota.Subscriptions, "quota-subscriptions", limits.DefaultSubscriptions, "maximum subscriptions and event streams per authenticated identity, unless its token allows more")
 	f.BoolVar(&o.allowRemote, "insecure-allow-remote", false, "allow non-loopback addresses without authentication, exposing all streams to the network")
 	f.DurationVar(&o.drainDelay, "drain-delay", 5*time.Second, "time to keep serving after a shutdown signal, so that load balancers can react")
 	f.StringVar(&o.monitoring.Address, "metrics-addr", "", "move /metrics to this private `ADDRESS` (HOST:PORT or unix:///PATH), which also serves /healthz and /livez, without TLS or authentication (default: /metrics is on the HTTP port)")
@@ -88,6 +91,8 @@ func (o *serverOptions) check(ctx context.Context, flags *pflag.FlagSet) error {
 		return usagef("--http-cookie requires %s", jwtKeyFlags)
 	case o.monitoring.Pprof && o.monitoring.Address == "":
 		return usagef("--pprof requires --metrics-addr")
+	case o.quota.Subscriptions < 1:
+		return usagef("--quota-subscriptions must be at least 1")
 	case o.drainDelay < 0:
 		return usagef("--drain-delay must not be negative")
 	}
