@@ -33,6 +33,7 @@ func (s *Server) authenticateUnary(ctx context.Context, req any, info *grpc.Unar
 	if err != nil {
 		return nil, err
 	}
+	defer releaseQuota(ctx)
 	return handler(ctx, req)
 }
 
@@ -50,12 +51,13 @@ func (s *Server) authenticateStream(srv any, stream grpc.ServerStream, info *grp
 	if err := <-result; err != nil {
 		return err
 	}
+	defer releaseQuota(ctx)
 	return handler(srv, &middleware.WrappedServerStream{ServerStream: stream, WrappedContext: ctx})
 }
 
 // authenticate verifies the caller's token, checks that it permits the method, and
 // returns ctx with the caller's identity. A method that is missing from the methods
-// table is denied.
+// table is denied. On success, the call holds part of a quota until releaseQuota.
 func (s *Server) authenticate(ctx context.Context, method string) (context.Context, error) {
 	m := methods[method]
 	if m.Public {
@@ -68,7 +70,7 @@ func (s *Server) authenticate(ctx context.Context, method string) (context.Conte
 	if !m.anyToken && !caller.AllowsAny(m.action) {
 		return ctx, permissionDeniedError(m.action, "for "+method)
 	}
-	return auth.NewContext(ctx, caller), nil
+	return s.acquireQuota(auth.NewContext(ctx, caller), method)
 }
 
 // verifyCaller verifies the call's bearer token. Calls over a Unix socket need no token,

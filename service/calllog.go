@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/limits"
 	"github.com/fanfare-io/fanfare/service/logsample"
 )
 
@@ -30,10 +31,12 @@ type callLog struct {
 	logger           *slog.Logger
 	warnings, errors logsample.Sampler
 	onError          func(fanfarev1.ErrorReason) // may be nil
+	rejections       *limits.Recorder
 }
 
-func newCallLog(logger *slog.Logger, onError func(fanfarev1.ErrorReason)) *callLog {
-	return &callLog{logger: logger, onError: onError, errors: logsample.Sampler{Burst: errorLogBurst}}
+func newCallLog(logger *slog.Logger, onError func(fanfarev1.ErrorReason), rejections *limits.Recorder) *callLog {
+	rejections.Declare(limitSubscriptions, limitSessionSubscriptions, limitPublishQueue, limitPolicies, limitListScan)
+	return &callLog{logger: logger, onError: onError, rejections: rejections, errors: logsample.Sampler{Burst: errorLogBurst}}
 }
 
 func (l *callLog) interceptUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
@@ -58,6 +61,10 @@ func (l *callLog) logCall(ctx context.Context, fullMethod string, err error, dur
 	if rpcErr, ok := errors.AsType[*rpcError](err); ok {
 		reason = rpcErr.reason
 		l.report(reason)
+		if rpcErr.limit != "" {
+			l.recordRejection(ctx, rpcErr)
+			return
+		}
 	}
 	level := callLevel(code, reason)
 	if !l.logger.Enabled(ctx, level) {
@@ -80,9 +87,23 @@ func (l *callLog) logCall(ctx context.Context, fullMethod string, err error, dur
 // message must be a constant.
 func (l *callLog) logInBandError(ctx context.Context, message string, err *rpcError) {
 	l.report(err.reason)
+	if err.limit != "" {
+		l.recordRejection(ctx, err)
+		return
+	}
 	code, reason := err.code.String(), reasonName(err.reason)
 	fields := append(peerFields(ctx), "grpc.code", code, "reason", reason, "grpc.error", err.Error())
 	l.write(ctx, callLevel(err.code, err.reason), message+code+reason, message, fields)
+}
+
+// recordRejection counts and logs an error that a limit caused.
+func (l *callLog) recordRejection(ctx context.Context, err *rpcError) {
+	method, _ := grpc.Method(ctx)
+	fields := append(peerFields(ctx), "grpc.method", method[strings.LastIndex(method, "/")+1:], "reason", reasonName(err.reason), "grpc.error", err.Error())
+	if err.identity != "" {
+		fields = append(fields, "identity", err.identity)
+	}
+	l.rejections.Record(ctx, err.limit, fields...)
 }
 
 func (l *callLog) report(reason fanfarev1.ErrorReason) {

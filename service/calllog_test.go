@@ -18,6 +18,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/limits"
 	"github.com/fanfare-io/fanfare/service/logsample"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -31,7 +32,7 @@ func TestCallLog_Sampling(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const repeats = 50
 		logs := &testenv.Logs{}
-		l := newCallLog(logs.Logger(), nil)
+		l := newCallLog(logs.Logger(), nil, limits.NewRecorder(logs.Logger()))
 		// The cases share one log, so they also show that each method, code and reason is
 		// sampled separately.
 		for _, tt := range []struct {

@@ -20,6 +20,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/hub"
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 // ErrorDomain is the domain of the google.rpc.ErrorInfo in the server's error statuses.
@@ -33,6 +34,20 @@ const (
 	operatorRetryDelay       = 10 * time.Second       // an operator must intervene
 	slowSubscriberRetryDelay = time.Second
 	limitRetryDelay          = time.Second // jittered up to five times this value
+)
+
+// quotaRetryDelays reflects how soon each quota is likely to have room. Clients add jitter.
+var quotaRetryDelays = map[limits.Limit]time.Duration{
+	limits.QuotaSubscriptions: 2 * time.Second, limits.QuotaCalls: 250 * time.Millisecond, limits.QuotaPublishRate: time.Second,
+}
+
+// Names of the server-wide limits in logs and metrics.
+const (
+	limitSubscriptions        limits.Limit = "subscriptions"
+	limitSessionSubscriptions limits.Limit = "session_subscriptions"
+	limitPublishQueue         limits.Limit = "publish_queue"
+	limitPolicies             limits.Limit = "policies"
+	limitListScan             limits.Limit = "list_scan"
 )
 
 var errEphemeralUnavailable = errors.New("ephemeral frames are unavailable because this server polls its database; publish a durable frame")
@@ -55,6 +70,9 @@ type rpcError struct {
 	// retryIn is 0 if retrying would not help.
 	retryIn time.Duration
 	cause   error
+	// limit names the limit that rejected the request, if any. For a quota, identity is its owner.
+	limit    limits.Limit
+	identity string
 }
 
 func (e *rpcError) Error() string {
@@ -120,7 +138,7 @@ func toRPCError(err error) *rpcError {
 	if errors.As(err, &batch) {
 		return batchError(batch)
 	}
-	for _, convert := range []func(error) *rpcError{requestError, taskStateError, storeError, transportError} {
+	for _, convert := range []func(error) *rpcError{requestError, quotaError, taskStateError, storeError, transportError} {
 		if rpcErr := convert(err); rpcErr != nil {
 			return rpcErr
 		}
@@ -221,6 +239,7 @@ var storeErrors = []struct {
 	code     codes.Code
 	reason   fanfarev1.ErrorReason
 	retryIn  time.Duration
+	limit    limits.Limit
 	// message defaults to the sentinel's text.
 	message string
 	// omitCause is true if the wrapping error adds nothing worth logging.
@@ -246,11 +265,11 @@ var storeErrors = []struct {
 		reason: fanfarev1.ErrorReason_ERROR_REASON_SEQUENCE_EXHAUSTED, omitCause: true,
 	},
 	{
-		sentinel: backlog.ErrTooManyPolicies, code: codes.ResourceExhausted,
+		sentinel: backlog.ErrTooManyPolicies, code: codes.ResourceExhausted, limit: limitPolicies,
 		reason: fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED, omitCause: true,
 	},
 	{
-		sentinel: backlog.ErrPublishQueueFull, code: codes.ResourceExhausted,
+		sentinel: backlog.ErrPublishQueueFull, code: codes.ResourceExhausted, limit: limitPublishQueue,
 		reason: fanfarev1.ErrorReason_ERROR_REASON_PUBLISH_QUEUE_FULL, retryIn: queueFullRetryDelay, omitCause: true,
 	},
 	{
@@ -291,6 +310,7 @@ func storeError(err error) *rpcError {
 			reason:  known.reason,
 			message: cmp.Or(known.message, known.sentinel.Error()),
 			retryIn: known.retryIn,
+			limit:   known.limit,
 		}
 		if !known.omitCause {
 			e.cause = trimCause(err, known.sentinel, e.message)
@@ -352,7 +372,8 @@ func serverLimitError(limit int) *rpcError {
 	return &rpcError{
 		code:    codes.ResourceExhausted,
 		reason:  fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED,
-		message: fmt.Sprintf("server limit of %d streaming calls and session subscriptions reached; retry later or on another replica", limit),
+		message: fmt.Sprintf("server limit of %d streaming calls and session subscriptions reached (--max-subscriptions); retry later or on another replica", limit),
+		limit:   limitSubscriptions,
 		retryIn: limitRetryDelay + rand.N(4*limitRetryDelay).Truncate(time.Millisecond),
 	}
 }
@@ -409,7 +430,8 @@ func sessionLimitError(limit int) *rpcError {
 	return &rpcError{
 		code:    codes.ResourceExhausted,
 		reason:  fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED,
-		message: fmt.Sprintf("session limit of %d subscriptions reached; unsubscribe or open another session", limit),
+		message: fmt.Sprintf("session limit of %d subscriptions reached (--max-session-subscriptions); unsubscribe or open another session", limit),
+		limit:   limitSessionSubscriptions,
 	}
 }
 

@@ -67,26 +67,25 @@ func maxRequestBytes(maxFrameBytes int) int {
 // first:
 //
 //  1. Interceptors from Config, which see every call, including rejected ones.
-//  2. Unary only: the limit on unread responses. It wraps the response, so it runs
-//     outside the other built-in interceptors.
-//  3. Logging, which sees recovered panics and authentication failures.
-//  4. Panic recovery.
-//  5. Authentication, if enabled.
-//  6. Streaming only: closing on drain or token expiry, which needs the caller's
+//  2. Logging, which sees recovered panics and authentication failures.
+//  3. Panic recovery.
+//  4. Authentication and quotas, if enabled.
+//  5. Streaming only: closing on drain or token expiry, which needs the caller's
 //     identity.
-//  7. Unary only: reading the request. Earlier interceptors see an empty message, and
+//  6. Unary only: reading the request. Earlier interceptors see an empty message, and
 //     can delay or reject a call while most of a large request is still with the client.
+//  7. Unary only: the publish rate and the limit on unread responses. The latter follows
+//     the quotas, because identities can share a connection.
 //  8. Disabling response compression.
 func (s *Server) unaryInterceptors() []grpc.UnaryServerInterceptor {
 	interceptors := append(slices.Clone(s.cfg.UnaryInterceptors),
-		limitUnreadResponses,
 		s.callLog.interceptUnary,
 		recovery.UnaryServerInterceptor(recovery.WithRecoveryHandler(handlePanic)),
 	)
 	if s.cfg.Verifier != nil {
 		interceptors = append(interceptors, s.authenticateUnary)
 	}
-	return append(interceptors, grpcsend.ReadRequest, disableCompressionUnary)
+	return append(interceptors, grpcsend.ReadRequest, throttlePublishes, limitUnreadResponses, disableCompressionUnary)
 }
 
 func (s *Server) streamInterceptors() []grpc.StreamServerInterceptor {
@@ -112,7 +111,7 @@ func limitUnreadResponses(ctx context.Context, req any, info *grpc.UnaryServerIn
 	if err != nil {
 		return nil, err
 	}
-	return conn.LimitUnread(ctx, req, handler)
+	return conn.LimitUnread(ctx, req, handler, retainQuota(ctx))
 }
 
 func disableCompressionUnary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {

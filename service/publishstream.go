@@ -30,6 +30,7 @@ func (s *Server) PublishStream(stream fanfarev1.FanfareService_PublishStreamServ
 	p := &publishPipeline{
 		server:     s,
 		stream:     stream,
+		quota:      quotaFromContext(stream.Context()),
 		slots:      make(chan struct{}, maxPipelinedFrames),
 		byteBudget: semaphore.NewWeighted(maxPipelinedBytes),
 		acks:       make(chan ack, maxPipelinedFrames),
@@ -54,6 +55,7 @@ func unreadAcksError() *rpcError {
 type publishPipeline struct {
 	server     *Server
 	stream     fanfarev1.FanfareService_PublishStreamServer
+	quota      *callQuota
 	slots      chan struct{}
 	byteBudget *semaphore.Weighted
 	acks       chan ack
@@ -124,6 +126,9 @@ func (p *publishPipeline) receive(ctx context.Context) error {
 	// either, because the store could then drop an earlier frame and commit a later one.
 	publishCtx, cancel := context.WithCancel(context.WithoutCancel(p.stream.Context()))
 	context.AfterFunc(p.stream.Context(), cancel)
+	if err := p.quota.account.Ready(ctx); err != nil {
+		return toRPCError(err)
+	}
 	for {
 		request, err := p.stream.Recv()
 		if errors.Is(err, io.EOF) {
@@ -159,14 +164,22 @@ func (p *publishPipeline) submit(ctx, publishCtx context.Context, request *fanfa
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+	// A quota error ends the call. Rejecting only this frame would let later ones overtake it.
+	done, err := p.quota.waitToPublish(ctx, request)
+	if err != nil {
+		return err
+	}
 	if !p.admit() {
+		done()
 		return context.Canceled
 	}
 	if rejectErr != nil {
+		done()
 		p.acks <- p.reject(id, weight, rejectErr)
 		return nil
 	}
 	p.server.store.Submit(publishCtx, publication, func(o backlog.Outcome, err error) {
+		done()
 		if err != nil {
 			p.acks <- p.reject(id, weight, p.server.recordPublishError(err, publication))
 			return

@@ -183,7 +183,7 @@ func New(store backlog.Store, h *hub.Hub, bus hub.Bus, tasks *work.Dispatcher, c
 		tasks:    tasks,
 		cfg:      cfg,
 		logger:   cfg.Logger,
-		callLog:  newCallLog(cfg.Logger, cfg.OnError),
+		callLog:  newCallLog(cfg.Logger, cfg.OnError, cfg.Rejections),
 		closing:  make(chan struct{}),
 		listSem:  semaphore.NewWeighted(maxConcurrentListScans),
 		sendPool: grpcsend.Pool{IdleInterval: cfg.Heartbeat},
@@ -241,7 +241,9 @@ func (s *Server) releaseCall(ctx context.Context, tracker *grpcsend.Tracker) {
 		s.usedSlots.Add(-1)
 		return
 	}
+	release := retainQuota(ctx)
 	s.goroutines.Go(func() {
+		defer release()
 		defer s.usedSlots.Add(-1)
 		awaitFlush()
 	})

@@ -16,6 +16,7 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/hub"
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 const (
@@ -104,6 +105,7 @@ func (s *session) closeAll() {
 	s.server.usedSlots.Add(-int64(len(s.members.entries)))
 	for _, m := range s.members.entries {
 		m.group.sub.Close()
+		m.account.Release(limits.QuotaSubscriptions)
 	}
 	s.members, s.joinable, s.control, s.current = shrinkingMap[uint32, *member]{}, shrinkingMap[backlog.StreamName, *subscriptionGroup]{}, nil, groupDelivery{}
 }
@@ -386,10 +388,15 @@ func (s *session) addMemberLocked(r *fanfarev1.SessionSubscribe) error {
 	if limit := s.server.cfg.MaxSessionSubscriptions; len(s.members.entries) >= limit {
 		return sessionLimitError(limit)
 	}
+	account, err := s.server.cfg.Quotas.Acquire(s.caller.Caller(), limits.QuotaSubscriptions)
+	if err != nil {
+		return err
+	}
 	if !s.server.tryAcquireSlot() {
+		account.Release(limits.QuotaSubscriptions)
 		return serverLimitError(s.server.cfg.MaxSubscriptions)
 	}
-	m := &member{id: r.GetSubscriptionId(), limited: r.Credit != nil, credit: int64(r.GetCredit())}
+	m := &member{id: r.GetSubscriptionId(), account: account, limited: r.Credit != nil, credit: int64(r.GetCredit())}
 	s.members.set(m.id, m)
 	g := s.newGroupLocked(s.server.hub.Subscribe(name, start), m)
 	g.paused = !m.hasCredit()

@@ -20,6 +20,7 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/hub"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
+	"github.com/fanfare-io/fanfare/service/limits"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -130,13 +131,20 @@ func TestSession_ReusesIDs(t *testing.T) {
 func TestSession_SubscriptionLimits(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
-		server, session int
-		message         string
-		retry           bool
-	}{{10, 100, "server limit of 10 ", true}, {100, 9, "session limit of 9 ", false}} {
+		server, session, quota int
+		name                   limits.Limit
+		message                string
+		retry                  bool
+	}{
+		{10, 100, 10, limitSubscriptions, "server limit of 10 ", true},
+		{100, 9, 100, limitSessionSubscriptions, "session limit of 9 ", false},
+		{100, 100, 9, limits.QuotaSubscriptions, "quota of 9 ", true},
+	} {
 		synctest.Test(t, func(t *testing.T) {
 			const limit = 9 // the session itself uses one server slot
-			fx := newFixture(t, func(c *Config) { c.MaxSubscriptions, c.MaxSessionSubscriptions = tt.server, tt.session })
+			fx := newTokenFixture(t, "c")
+			c := &fx.server.cfg
+			c.MaxSubscriptions, c.MaxSessionSubscriptions, c.Quotas = tt.server, tt.session, limits.NewQuotas(limits.Quota{Subscriptions: tt.quota})
 			name := backlog.StreamName{Channel: "c"}
 			s := fx.startSession(newConn())
 			for id := range uint32(limit) {
@@ -158,6 +166,7 @@ func TestSession_SubscriptionLimits(t *testing.T) {
 			for id := range uint32(limit) {
 				s.requireFrames(id+1, 0)
 			}
+			require.EqualValues(t, 3, c.Rejections.Counts()[tt.name])
 			close(s.requests)
 			require.NoError(t, s.wait())
 			fx.requireUsedSlots(0)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/service/hub"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 // member is one subscription in a session.
@@ -16,6 +17,8 @@ type member struct {
 	// index is the member's position in group.members.
 	index int32
 	group *subscriptionGroup
+	// account is the quota that the member counts against, even if the token is replaced.
+	account *limits.Account
 	// If limited is true, the member receives frames only while credit, in bytes, is
 	// positive. The last message may overdraw it.
 	limited bool
@@ -209,6 +212,7 @@ func (s *session) removeGroupLocked(g *subscriptionGroup) {
 func (s *session) releaseMemberLocked(m *member) {
 	s.members.remove(m.id)
 	s.server.usedSlots.Add(-1)
+	m.account.Release(limits.QuotaSubscriptions)
 }
 
 // failGroupLocked removes all of g's subscriptions and queues an Ended notice for them.

@@ -73,14 +73,23 @@ func (c *Conn) Done() <-chan struct{} { return c.closed }
 // LimitUnread waits for one of the connection's [MaxUnreadResponses] slots, then runs a
 // unary handler. It returns the response as a *[Message] that holds the slot until grpc-go
 // has written or dropped it. The error is the handler's, or ctx's if it ends first.
-func (c *Conn) LimitUnread(ctx context.Context, req any, handler grpc.UnaryHandler) (any, error) {
+// In every case, onRelease is called once, when the call no longer holds or awaits a slot.
+func (c *Conn) LimitUnread(ctx context.Context, req any, handler grpc.UnaryHandler, onRelease func()) (message any, err error) {
 	if err := c.responseSlots.Acquire(ctx, 1); err != nil {
+		onRelease()
 		return nil, status.FromContextError(err).Err()
 	}
-	release := sync.OnceFunc(func() { c.responseSlots.Release(1) })
+	release := sync.OnceFunc(func() {
+		c.responseSlots.Release(1)
+		onRelease()
+	})
+	defer func() {
+		if message == nil { // the handler failed or panicked
+			release()
+		}
+	}()
 	response, err := handler(ctx, req)
 	if err != nil {
-		release()
 		return nil, err
 	}
 	tracker := NewTracker(c)

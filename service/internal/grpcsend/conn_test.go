@@ -32,7 +32,7 @@ func isClosed(c *Conn) bool {
 
 // respond runs a unary call through LimitUnread and encodes its response.
 func respond(ctx context.Context, c *Conn, text string) (mem.BufferSlice, error) {
-	response, err := c.LimitUnread(ctx, nil, func(context.Context, any) (any, error) { return wrapperspb.String(text), nil })
+	response, err := c.LimitUnread(ctx, nil, func(context.Context, any) (any, error) { return wrapperspb.String(text), nil }, func() {})
 	if err != nil {
 		return nil, err
 	}
@@ -69,7 +69,7 @@ func TestConn_LimitUnreadReleasesSlot(t *testing.T) {
 	}
 	_, err := respond(t.Context(), c, "\xff")
 	require.Error(t, err, "invalid UTF-8 cannot be encoded")
-	_, err = c.LimitUnread(t.Context(), nil, func(context.Context, any) (any, error) { return nil, assert.AnError })
+	_, err = c.LimitUnread(t.Context(), nil, func(context.Context, any) (any, error) { return nil, assert.AnError }, func() {})
 	require.ErrorIs(t, err, assert.AnError)
 	require.True(t, c.responseSlots.TryAcquire(MaxUnreadResponses))
 }
@@ -80,7 +80,7 @@ func TestConn_LimitUnreadReleasesDroppedResponses(t *testing.T) {
 	_, err := respond(t.Context(), c, "x")
 	require.NoError(t, err)
 	// An outer interceptor inspects this response and discards it.
-	response, err := c.LimitUnread(t.Context(), nil, func(context.Context, any) (any, error) { return wrapperspb.String("x"), nil })
+	response, err := c.LimitUnread(t.Context(), nil, func(context.Context, any) (any, error) { return wrapperspb.String("x"), nil }, func() {})
 	require.NoError(t, err)
 	require.True(t, proto.Equal(wrapperspb.String("x"), response.(proto.Message)))
 
