@@ -200,18 +200,18 @@ var proxiedMethod = "/" + fanfarev1.FanfareService_ServiceDesc.ServiceName + "/*
 // Authenticate verifies the values of a request's Authorization header, so that a proxy
 // can reject the request before reading its body. It does not check permissions.
 //
-// It returns nil if the token is valid or authentication is disabled. Otherwise it logs
+// It returns the identity, which is nil if authentication is disabled. On failure it logs
 // and returns the gRPC status that the call would fail with. It may block for up to 5
 // seconds while keys are fetched, and is safe for concurrent use.
-func (s *Server) Authenticate(ctx context.Context, authorization ...string) error {
+func (s *Server) Authenticate(ctx context.Context, authorization ...string) (*auth.Identity, error) {
 	if s.cfg.Verifier == nil {
-		return nil
+		return nil, nil
 	}
-	_, err := s.verifyCaller(metadata.NewIncomingContext(ctx, metadata.MD{authorizationKey: authorization}))
+	identity, err := s.verifyCaller(metadata.NewIncomingContext(ctx, metadata.MD{authorizationKey: authorization}))
 	if err == nil {
-		return nil
+		return identity, nil
 	}
 	rpcErr := toAuthError(err)
 	s.callLog.logCall(ctx, proxiedMethod, rpcErr, 0)
-	return rpcErr
+	return nil, rpcErr
 }

@@ -376,13 +376,17 @@ func TestServer_Authenticate(t *testing.T) {
 	t.Parallel()
 	fx := newAuthFixture(t)
 	good := "Bearer " + signToken(t, subscribeGrant("alice", "chat"))
-	require.NoError(t, fx.Authenticate(t.Context(), good))
-	requireReason(t, fx.Authenticate(t.Context()), "UNAUTHENTICATED")
-	requireReason(t, fx.Authenticate(t.Context(), "Bearer garbage"), "UNAUTHENTICATED")
-	requireReason(t, fx.Authenticate(t.Context(), good, good), "UNAUTHENTICATED")
-	requireReason(t, fx.Authenticate(t.Context(), "Bearer "+expiredToken(t)), "TOKEN_EXPIRED")
+	authenticate := func(s *Server, authorization ...string) error {
+		_, err := s.Authenticate(t.Context(), authorization...)
+		return err
+	}
+	require.NoError(t, authenticate(fx.Server, good))
+	requireReason(t, authenticate(fx.Server), "UNAUTHENTICATED")
+	requireReason(t, authenticate(fx.Server, "Bearer garbage"), "UNAUTHENTICATED")
+	requireReason(t, authenticate(fx.Server, good, good), "UNAUTHENTICATED")
+	requireReason(t, authenticate(fx.Server, "Bearer "+expiredToken(t)), "TOKEN_EXPIRED")
 	require.NotEmpty(t, fx.log.Lines("reason=UNAUTHENTICATED"))
-	require.NoError(t, testServer(nil).Authenticate(t.Context()), "authentication disabled")
+	require.NoError(t, authenticate(testServer(nil)), "authentication disabled")
 }
 
 func TestAuth_PublishBatchChecksEveryFrame(t *testing.T) {

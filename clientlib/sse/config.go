@@ -1,6 +1,7 @@
 package sse
 
 import (
+	"context"
 	"log/slog"
 	"net/http"
 	"time"
@@ -33,11 +34,6 @@ type Config struct {
 	// Authorize is called concurrently, should honor the request's context, and must not
 	// retain the slice. If Authorize is nil, all requests are allowed.
 	Authorize func(r *http.Request, streams []clientlib.Stream) (Grant, error)
-	// Begin is an optional admission hook, called after Authorize, for limits shared
-	// with other handlers. If ok is false, the client is told to reconnect later
-	// (LIMIT_REACHED). Otherwise end is called when the event stream ends. Begin is
-	// called concurrently and must not block.
-	Begin func(r *http.Request) (end func(), ok bool)
 	// Parameters lists extra query parameters that Authorize reads. The parameters that
 	// a [Signer] adds are always allowed. Unknown parameters are rejected with 400.
 	Parameters []string
@@ -73,6 +69,9 @@ type Config struct {
 	// subscription. At the limit, a client that requests a new stream is told to
 	// reconnect later. Keep it below the server's subscription limit. Default: 50,000.
 	MaxRelays int
+	// OnMaxRelays, if not nil, is called with the value of MaxRelays for each request that
+	// exceeds it. It is called concurrently and must not block.
+	OnMaxRelays func(ctx context.Context, limit int)
 	// RelayBytes limits each stream's cache of recent events. The newest event is cached
 	// regardless of size. Default: 1 MiB.
 	RelayBytes int
@@ -101,6 +100,11 @@ type Config struct {
 type Grant struct {
 	// Expires is when the connection is closed. Zero means never.
 	Expires time.Time
+	// Begin is an optional admission hook for quotas and for limits shared with other
+	// handlers. If it fails, the client receives the error's text and is told to reconnect
+	// later (LIMIT_REACHED). Otherwise end is called when the event stream ends. Begin must
+	// not block.
+	Begin func() (end func(), err error)
 }
 
 // Rejection is a [Config.Authorize] error that denies a request permanently.
@@ -139,9 +143,6 @@ func (c Config) withDefaults() Config {
 	setDefault(&c.MaxRelayBytes, defaultMaxRelayBytes)
 	setDefault(&c.MaxReplays, defaultMaxReplays)
 	setDefault(&c.MaxReplayBytes, defaultMaxReplayBytes)
-	if c.Begin == nil {
-		c.Begin = func(*http.Request) (func(), bool) { return func() {}, true }
-	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}

@@ -97,6 +97,9 @@ func (c *conn) serve(ctx context.Context) {
 // false, the response is complete.
 func (c *conn) begin(ctx context.Context) bool {
 	if err := c.attach(); err != nil {
+		if config := &c.handler.config; config.OnMaxRelays != nil && errors.Is(err, errTooManyRelays) {
+			config.OnMaxRelays(ctx, config.MaxRelays)
+		}
 		c.respondWithReconnect(reconnectReason(err))
 		return false
 	}
@@ -219,7 +222,9 @@ func (c *conn) writeHeader() {
 // respondWithReconnect sends a complete response that tells the client to reconnect
 // later. It echoes Last-Event-ID, because an SSE parser's id buffer starts empty on each
 // connection.
-func (c *conn) respondWithReconnect(reason string) {
+func (c *conn) respondWithReconnect(reason string) { c.respondWithReconnectMessage(reason, "") }
+
+func (c *conn) respondWithReconnectMessage(reason, message string) {
 	c.handler.toldToReconnect.Add(1)
 	c.writeHeader()
 	var b []byte
@@ -230,7 +235,7 @@ func (c *conn) respondWithReconnect(reason string) {
 		}
 		b = append(appendID(b, positions), '\n')
 	}
-	_ = c.write(appendReconnect(b, reason, c.handler.retryDelay())) && c.flush()
+	_ = c.write(appendReconnect(b, reason, message, c.handler.retryDelay())) && c.flush()
 }
 
 func (c *conn) handleSubscribeError(ctx context.Context, err error) {
@@ -337,7 +342,7 @@ func (c *conn) expired() bool {
 // sendReconnect writes a final fanfare.reconnect event. It always returns false.
 func (c *conn) sendReconnect(reason string) bool {
 	b := append(appendID(nil, c.positions), '\n')
-	_ = c.write(appendReconnect(b, reason, c.handler.retryDelay())) && c.flush()
+	_ = c.write(appendReconnect(b, reason, "", c.handler.retryDelay())) && c.flush()
 	return false
 }
 

@@ -164,12 +164,13 @@ func heartbeatBlock(interval, retry time.Duration) []byte {
 	}{interval.Milliseconds(), retry.Milliseconds()}))
 }
 
-func appendReconnect(b []byte, reason string, retry time.Duration) []byte {
+func appendReconnect(b []byte, reason, message string, retry time.Duration) []byte {
 	b = appendRetry(b, retry)
 	return append(b, encodeEvent(eventReconnect, jsonLine(struct {
-		Reason string `json:"reason"`
-		Millis int64  `json:"retry_in_ms"`
-	}{reason, retry.Milliseconds()}))...)
+		Reason  string `json:"reason"`
+		Millis  int64  `json:"retry_in_ms"`
+		Message string `json:"message,omitempty"`
+	}{reason, retry.Milliseconds(), message}))...)
 }
 
 func appendRetry(b []byte, retry time.Duration) []byte {

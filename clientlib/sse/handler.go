@@ -265,12 +265,14 @@ func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 		c.respondWithReconnect(reason)
 	default:
 		defer h.removeConn(c)
-		end, ok := h.config.Begin(r)
-		if !ok {
-			c.respondWithReconnect(reasonLimitReached)
-			return
+		if grant.Begin != nil {
+			end, err := grant.Begin()
+			if err != nil {
+				c.respondWithReconnectMessage(reasonLimitReached, err.Error())
+				return
+			}
+			defer end()
 		}
-		defer end()
 		c.serve(r.Context())
 	}
 }

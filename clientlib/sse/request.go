@@ -105,7 +105,7 @@ var parameters = []string{"channel", "scope", "stream", "after", "last", "from",
 // select the wrong stream.
 func checkParameters(query url.Values, extra []string) error {
 	for _, name := range slices.Sorted(maps.Keys(query)) {
-		if name != expiresField && name != signatureField && !slices.Contains(parameters, name) && !slices.Contains(extra, name) {
+		if !slices.Contains(signedURLFields, name) && !slices.Contains(parameters, name) && !slices.Contains(extra, name) {
 			known := strings.Join(append(slices.Clone(parameters), extra...), ", ")
 			return &fieldError{name, fmt.Sprintf("unknown query parameter %.64q; valid parameters are %s", name, known)}
 		}

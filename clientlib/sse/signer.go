@@ -28,7 +28,11 @@ const (
 
 	expiresField   = "expires"
 	signatureField = "signature"
+	identityField  = "identity"
+	quotaField     = "quota"
 )
+
+var signedURLFields = []string{expiresField, signatureField, identityField, quotaField}
 
 // Signer creates and verifies short-lived signed URLs. EventSource cannot send headers,
 // and a long-lived token in a URL would leak into logs and browser history. A Signer is
@@ -36,6 +40,10 @@ const (
 //
 // The signature covers the method (GET, also valid for HEAD), base path, streams and expiry
 // time. Clients may change the start, format and heartbeat parameters.
+//
+// It also covers the optional parameters "identity" and "quota". A Fanfare server or edge
+// counts all URLs with the same identity against one subscription quota, so set it to the
+// user's ID before signing. "quota" is reserved for the URLs that a server signs.
 type Signer struct {
 	// MaxStreams limits the streams in a URL and should match [Config.MaxStreams]. Zero
 	// or less means 50. Set it before calling Sign.
@@ -81,7 +89,7 @@ func (s *Signer) Sign(u *url.URL, expires time.Time) (*url.URL, error) {
 	}
 	expiry := strconv.FormatInt(expires.Unix(), 10)
 	query.Set(expiresField, expiry)
-	query.Set(signatureField, signature(s.keys[0], streams, expiry))
+	query.Set(signatureField, signature(s.keys[0], streams, query))
 	signed := *u
 	signed.RawQuery = query.Encode()
 	return &signed, nil
@@ -113,7 +121,7 @@ func (s *Signer) findStreams(path string, query url.Values) (streams []clientlib
 // status 401, whose reason is TOKEN_EXPIRED if the URL has expired.
 func (s *Signer) Verify(r *http.Request, streams []clientlib.Stream) (Grant, error) {
 	query := r.URL.Query()
-	for _, field := range []string{expiresField, signatureField} {
+	for _, field := range signedURLFields {
 		if _, err := singleValue(query, field); err != nil {
 			return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: err.Error()}
 		}
@@ -121,7 +129,7 @@ func (s *Signer) Verify(r *http.Request, streams []clientlib.Stream) (Grant, err
 	expiry, given := query.Get(expiresField), []byte(query.Get(signatureField))
 	valid := false
 	for _, k := range s.keys { // try all keys, so that timing does not reveal which matched
-		valid = hmac.Equal([]byte(signature(k, streams, expiry)), given) || valid
+		valid = hmac.Equal([]byte(signature(k, streams, query)), given) || valid
 	}
 	unix, err := strconv.ParseInt(expiry, 10, 64)
 	if !valid || err != nil {
@@ -140,7 +148,7 @@ func (s *Signer) Verify(r *http.Request, streams []clientlib.Stream) (Grant, err
 // signature returns a base64url HMAC. Callers compare it in encoded form, because
 // several base64 strings decode to the same bytes. Fields are length-prefixed so that
 // different stream lists cannot collide.
-func signature(key []byte, streams []clientlib.Stream, expires string) string {
+func signature(key []byte, streams []clientlib.Stream, query url.Values) string {
 	sorted := slices.SortedFunc(slices.Values(streams), func(a, b clientlib.Stream) int {
 		return strings.Compare(a.Channel, b.Channel)*2 + strings.Compare(a.Scope, b.Scope)
 	})
@@ -149,10 +157,12 @@ func signature(key []byte, streams []clientlib.Stream, expires string) string {
 		_ = binary.Write(h, binary.BigEndian, uint32(len(s)))
 		h.Write([]byte(s))
 	}
-	field("fanfare signed URL 1")
+	field("fanfare signed URL 2")
 	field(http.MethodGet)
 	field(basePath)
-	field(expires)
+	field(query.Get(expiresField))
+	field(query.Get(identityField))
+	field(query.Get(quotaField))
 	for _, stream := range sorted {
 		field(stream.Channel)
 		field(stream.Scope)

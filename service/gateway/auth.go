@@ -2,6 +2,7 @@ package gateway
 
 import (
 	"context"
+	"crypto/sha256"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -16,6 +17,7 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/gateway/transcode"
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 const (
@@ -25,6 +27,8 @@ const (
 	maxSignedURLStreams      = 50
 	// maxSignRequestBytes fits 50 streams with fully escaped 255-byte names.
 	maxSignRequestBytes = 256 << 10
+	// quotaFormat encodes the fields of a limits.Quota in a signed URL.
+	quotaFormat = "%d-%d-%d"
 )
 
 var reasonTokenExpired = clientlib.ReasonName(fanfarev1.ErrorReason_ERROR_REASON_TOKEN_EXPIRED)
@@ -39,25 +43,39 @@ type authorizer struct {
 	signer *sse.Signer
 }
 
-// authorize implements [sse.Config.Authorize].
-func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
+// authorize is like [sse.Config.Authorize], but also returns the owner of the quota.
+func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (grant sse.Grant, caller limits.Caller, err error) {
 	switch {
 	case a.verifier == nil && a.signer == nil:
-		return sse.Grant{}, nil
+		return grant, caller, nil
 	case a.signer != nil && (a.verifier == nil || r.URL.Query().Has("signature")):
-		return a.signer.Verify(r, streams)
+		if grant, err = a.signer.Verify(r, streams); err != nil {
+			return grant, caller, err
+		}
+		markAuthenticated(r)
+		return grant, signedURLCaller(r.URL.Query()), nil
 	}
 	identity, err := a.authenticate(r)
 	if errors.Is(err, auth.ErrUnknownKey) {
-		return sse.Grant{}, auth.ErrUnknownKey // not a 401, which would stop an EventSource from retrying once the key is fetched
+		return grant, caller, auth.ErrUnknownKey // not a 401, which would stop an EventSource from retrying once the key is fetched
 	}
 	if err != nil {
-		return sse.Grant{}, err
+		return grant, caller, err
 	}
-	if err := checkSubscribe(identity, streams); err != nil {
-		return sse.Grant{}, err
+	return sse.Grant{Expires: identity.Deadline()}, identity.Caller(), checkSubscribe(identity, streams)
+}
+
+// signedURLCaller returns the owner of a verified URL's quota. A URL that names no identity
+// has a quota of its own.
+func signedURLCaller(query url.Values) limits.Caller {
+	caller := limits.Caller{ID: query.Get("identity")}
+	if caller.ID == "" {
+		// The ID appears in logs, and the signature is a secret.
+		caller.ID = fmt.Sprintf("url:%.16x", sha256.Sum256([]byte(query.Get("signature"))))
 	}
-	return sse.Grant{Expires: identity.Deadline()}, nil
+	quota := &caller.Quota
+	_, _ = fmt.Sscanf(query.Get("quota"), quotaFormat, &quota.Subscriptions, &quota.Calls, &quota.PublishRate) // missing values select the defaults
+	return caller
 }
 
 // authenticate verifies the request's token. It requires a verifier. Permanent failures
@@ -71,6 +89,7 @@ func (a *authorizer) authenticate(r *http.Request) (*auth.Identity, error) {
 	for _, token := range tokens {
 		identity, err := a.verify(r.Context(), token)
 		if err == nil {
+			markAuthenticated(r)
 			return identity, nil
 		}
 		// Prefer a transient or expiry error to "invalid token": the client can recover
@@ -163,6 +182,17 @@ func (routes *router) serveSignedURL(w http.ResponseWriter, r *http.Request) {
 		routes.events.Reject(w, r, err)
 		return
 	}
+	caller := identity.Caller()
+	account, err := routes.quotas.Acquire(caller, limits.QuotaCalls)
+	if err != nil {
+		transcode.RejectLimit(w, transcode.RecordLimit(routes.rejections, r, caller, err), err)
+		return
+	}
+	defer account.Release(limits.QuotaCalls)
+	routes.signURL(w, r, identity)
+}
+
+func (routes *router) signURL(w http.ResponseWriter, r *http.Request, identity *auth.Identity) {
 	request, field, message := readSignRequest(w, r)
 	if request == nil {
 		transcode.RejectField(w, field, message)
@@ -176,7 +206,7 @@ func (routes *router) serveSignedURL(w http.ResponseWriter, r *http.Request) {
 	if deadline := identity.Deadline(); !deadline.IsZero() && deadline.Before(expires) {
 		expires = deadline
 	}
-	signed, err := access.signer.Sign(request.url(), expires)
+	signed, err := routes.access.signer.Sign(request.url(identity.Caller()), expires)
 	if err != nil {
 		transcode.RejectField(w, "streams", strings.TrimPrefix(err.Error(), "sse: "))
 		return
@@ -226,9 +256,13 @@ func (r *signRequest) lifetime() time.Duration {
 	return time.Duration(r.Seconds) * time.Second
 }
 
-// url returns the unsigned event stream URL.
-func (r *signRequest) url() *url.URL {
-	query := url.Values{}
+// url returns the unsigned event stream URL. It names the caller, so that requesting more
+// URLs gains no quota.
+func (r *signRequest) url(caller limits.Caller) *url.URL {
+	query := url.Values{"identity": {caller.ID}}
+	if quota := caller.Quota; quota != (limits.Quota{}) {
+		query.Set("quota", fmt.Sprintf(quotaFormat, quota.Subscriptions, quota.Calls, quota.PublishRate))
+	}
 	if len(r.Streams) == 1 {
 		query.Set("channel", r.Streams[0].Channel)
 		query.Set("scope", r.Streams[0].Scope)

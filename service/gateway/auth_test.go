@@ -2,11 +2,13 @@ package gateway
 
 import (
 	"crypto/ed25519"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"net/url"
 	"strings"
 	"sync"
 	"testing"
@@ -24,6 +26,8 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/limits"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 const signBody = `{"streams": [{"channel": "c", "scope": "room-1"}]}`
@@ -55,7 +59,7 @@ func newAuthFixtureOn(t *testing.T, lis net.Listener) *authFixture {
 	require.NoError(t, err)
 	signer, err := sse.NewSigner([]byte(strings.Repeat("k", 40)))
 	require.NoError(t, err)
-	config := Config{Verifier: verifier, Signer: signer, Cookie: "session"}
+	config := Config{Verifier: verifier, Signer: signer, Cookie: "session", Quotas: limits.NewQuotas(limits.Quota{Subscriptions: 20, Calls: 20})}
 	f := &authFixture{fixture: newFixtureOn(t, lis, sqlitebacklog.MemoryPath, config), key: key}
 	f.readerToken, f.writerToken = f.newToken(t, time.Hour, canSubscribe), f.newToken(t, time.Hour, canPublish)
 	return f
@@ -253,9 +257,64 @@ func TestAuthorizer_UnknownKeyIsRetryableUntilJWKSRefresh(t *testing.T) {
 	a, streams := &authorizer{verifier: verifier}, []clientlib.Stream{{Channel: "c"}}
 
 	var rejection *sse.Rejection
-	_, err = a.authorize(r, streams)
+	_, _, err = a.authorize(r, streams)
 	require.ErrorAs(t, err, &rejection, "the first request refreshes the JWKS, so its failure is final")
-	_, err = a.authorize(r, streams)
+	_, _, err = a.authorize(r, streams)
 	require.ErrorIs(t, err, auth.ErrUnknownKey)
 	require.NotErrorAs(t, err, &rejection)
+}
+
+func TestGateway_CredentialsOfOneIdentityShareQuota(t *testing.T) {
+	t.Parallel()
+	f := newAuthFixture(t)
+	token := f.newToken(t, time.Hour, auth.Permissions{Subscribe: []auth.Permission{{Channel: "c", Scope: "*"}}, Quota: limits.Quota{Subscriptions: 30}})
+	open := func(streams int, option requestOption) *eventStream {
+		target := f.url + "/v1/streams?from=live"
+		for i := range streams {
+			target += fmt.Sprint("&stream=c/", i)
+		}
+		return openEventStream(t, http1Client, target, option)
+	}
+	openSigned := func() *eventStream {
+		return openEventStream(t, http1Client, f.url+send(t, f.url+signPath, signBody, withToken(token)).field(t, "url").(string))
+	}
+	cookie := withHeader("Cookie", "session="+token)
+	first := open(27, withToken(token))
+	first.skipTo("fanfare.caught_up")
+	open(4, cookie).skipTo("fanfare.reconnect") // must give back the three units that it took
+	open(1, cookie).skipTo("fanfare.caught_up")
+	openSigned().skipTo("fanfare.caught_up")
+	open(1, withToken(token)).skipTo("fanfare.caught_up")
+
+	for _, rejected := range []*eventStream{open(1, withToken(token)), open(1, cookie), openSigned()} {
+		require.Regexp(t, "LIMIT_REACHED.*quota of 30", rejected.next().Data)
+	}
+	call := f.subscribe(t, rpcProtocols["gRPC"], "c", "s", token)
+	require.False(t, call.Receive())
+	requireRPCError(t, call.Err(), connect.CodeResourceExhausted, "LIMIT_REACHED")
+	f.awaitLog(t, "limit=quota_subscriptions", "sub:ann")
+	first.close()
+	testenv.Eventually(t, "the quota is released", func() bool { return open(27, cookie).next().Type != "fanfare.reconnect" })
+}
+
+func TestSignedURLCaller_DefaultsToOneIdentityPerURL(t *testing.T) {
+	t.Parallel()
+	caller := signedURLCaller(url.Values{"signature": {"secret"}})
+	require.NotContains(t, caller.ID, "secret")
+	require.NotEqual(t, caller, signedURLCaller(url.Values{"signature": {"other"}}))
+}
+
+func TestGateway_IncompleteRequestsCountAgainstQuota(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newAuthFixtureOn(t, listenInMemory(t))
+		for _, path := range []string{"/v1/publish", signPath} {
+			for range 20 {
+				dialRaw(t, f.url, rawPostHeader(path, "application/json\r\nAuthorization: Bearer "+f.writerToken, 100))
+			}
+			synctest.Wait()
+			problem := send(t, f.url+path, "{}", withToken(f.writerToken)).requireJSONError(t, 429, "resource_exhausted", "LIMIT_REACHED")
+			require.Equal(t, "quota_calls", problem.Metadata["limit"])
+		}
+	})
 }

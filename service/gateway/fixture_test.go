@@ -31,6 +31,7 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/gateway/transcode"
+	"github.com/fanfare-io/fanfare/service/limits"
 	"github.com/fanfare-io/fanfare/service/replica"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
@@ -64,7 +65,7 @@ func newFixtureOn(t *testing.T, lis net.Listener, path string, config Config) *f
 	t.Cleanup(lifecycle.Stop)
 	f := &fixture{stop: lifecycle.Stop}
 	logger := f.logs.Logger()
-	config.Logger = logger
+	config.Logger, config.Rejections = logger, limits.NewRecorder(logger)
 	f.url = "http://" + lis.Addr().String()
 	gateway := New(lis, config)
 	lifecycle.Start("http", gateway.Run)
@@ -72,7 +73,7 @@ func newFixtureOn(t *testing.T, lis net.Listener, path string, config Config) *f
 	store, err := sqlitebacklog.Open(t.Context(), sqlitebacklog.Config{Path: path, Logger: logger})
 	require.NoError(t, err)
 	server := replica.Start(replica.NewEmbeddedStore(store, store.Bus()), replica.Config{
-		Logger: logger, Service: service.Config{DrainDelay: -1, Verifier: config.Verifier},
+		Logger: logger, Service: service.Config{DrainDelay: -1, Verifier: config.Verifier, Quotas: config.Quotas},
 	})
 	lifecycle.OnStop(server.Stop)
 	require.NoError(t, gateway.AttachServer(Backend{Service: server.Server, Serve: server.Serve, MaxFrameBytes: store.MaxFrameBytes()}))

@@ -7,8 +7,10 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"log"
 	"log/slog"
+	"math"
 	"net"
 	"net/http"
 	"strings"
@@ -55,6 +57,11 @@ const (
 	maxHeaderBytes = 16 << 10
 	// maxHTTP2Streams caps concurrent requests on one HTTP/2 connection.
 	maxHTTP2Streams = 250
+	// http2WindowBytes limits the unread body of an HTTP/2 request.
+	http2WindowBytes = 64 << 10
+	// maxHTTP2FrameBytes is the protocol's minimum. net/http allocates a frame's declared
+	// size before the frame arrives.
+	maxHTTP2FrameBytes = 16 << 10
 	// deadPeerTimeout is how long an HTTP/2 connection may be silent before it is
 	// pinged, and how long sent TCP data may remain unacknowledged.
 	deadPeerTimeout = 30 * time.Second
@@ -136,9 +143,16 @@ func New(lis net.Listener, config Config) *Gateway {
 	g := &Gateway{
 		// Accept one connection beyond the limiter's capacity, so that it can trigger an
 		// eviction.
-		lis:     netutil.LimitListener(userTimeoutListener{lis}, connections+reservedConns+1),
-		limiter: limits.NewConnLimiter(limits.ConnConfig{MaxConns: connections + reservedConns, MaxPins: connections, Grace: evictionGrace}),
-		config:  config,
+		lis: netutil.LimitListener(userTimeoutListener{lis}, connections+reservedConns+1),
+		limiter: limits.NewConnLimiter(limits.ConnConfig{
+			MaxConns: connections + reservedConns, MaxPins: connections, Grace: evictionGrace,
+			OnEvict: func(conn net.Conn) { recordEviction(config.Rejections, limitConns, connections+reservedConns, conn) },
+		}),
+		config: config,
+	}
+	config.Rejections.Declare(limitConns, limitStreams, limitRelays)
+	if config.Verifier != nil || config.Signer != nil {
+		g.lis = newAnonymousListener(g.lis, config.Rejections)
 	}
 	if config.TLS != nil {
 		g.lis = tls.NewListener(g.lis, config.TLS)
@@ -149,14 +163,23 @@ func New(lis net.Listener, config Config) *Gateway {
 	protocols.SetUnencryptedHTTP2(true)
 	g.server = &http.Server{
 		Handler: withSecurityAndRecovery(http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
+			if c := anonymousConn(requestConn(request)); c != nil {
+				c.onRequest()
+			}
 			if config.Metrics != nil && request.URL.Path == "/metrics" {
 				config.Metrics.ServeHTTP(response, request)
 				return
 			}
 			(*g.handler.Load()).ServeHTTP(response, request)
 		}), logger),
-		Protocols:         &protocols,
-		HTTP2:             &http.HTTP2Config{MaxConcurrentStreams: maxHTTP2Streams, SendPingTimeout: deadPeerTimeout, WriteByteTimeout: timeouts.write},
+		Protocols: &protocols,
+		HTTP2: &http.HTTP2Config{
+			MaxConcurrentStreams: maxHTTP2Streams, SendPingTimeout: deadPeerTimeout, WriteByteTimeout: timeouts.write,
+			MaxReadFrameSize: maxHTTP2FrameBytes, MaxReceiveBufferPerStream: http2WindowBytes,
+			// With a smaller window, requests that wait for memory would block the bodies of the
+			// requests that they are waiting for.
+			MaxReceiveBufferPerConnection: maxHTTP2Streams * http2WindowBytes,
+		},
 		ReadHeaderTimeout: timeouts.header,
 		ReadTimeout:       timeouts.read,
 		WriteTimeout:      timeouts.write,
@@ -196,6 +219,10 @@ const (
 	// reservedConns is the number of connections that streaming responses cannot occupy,
 	// which leaves capacity for health probes.
 	reservedConns = 64
+
+	limitConns   limits.Limit = "http_connections"
+	limitStreams limits.Limit = "http_streams"
+	limitRelays  limits.Limit = "sse_upstream_subscriptions"
 )
 
 // onConnState implements [http.Server.ConnState].
@@ -205,6 +232,9 @@ func (g *Gateway) onConnState(conn net.Conn, state http.ConnState) {
 		g.limiter.Add(conn)
 	case http.StateActive, http.StateIdle:
 		g.limiter.Touch(conn)
+		if c := anonymousConn(conn); c != nil && state == http.StateIdle {
+			c.onIdle()
+		}
 	case http.StateClosed, http.StateHijacked:
 		g.limiter.Remove(conn)
 	}
@@ -213,10 +243,58 @@ func (g *Gateway) onConnState(conn net.Conn, state http.ConnState) {
 // connKey is the context key for a request's net.Conn.
 type connKey struct{}
 
-// acquireStream takes a stream slot and protects the request's connection from eviction.
-func (g *Gateway) acquireStream(r *http.Request) (release func(), ok bool) {
+func requestConn(r *http.Request) net.Conn {
 	conn, _ := r.Context().Value(connKey{}).(net.Conn)
-	return g.limiter.Pin(conn)
+	return conn
+}
+
+// acquireStream takes a stream slot and protects the request's connection from eviction.
+func (g *Gateway) acquireStream(r *http.Request) (release func(), err error) {
+	if release, ok := g.limiter.Pin(requestConn(r)); ok {
+		return release, nil
+	}
+	return nil, &transcode.LimitError{Limit: limitStreams, Message: fmt.Sprintf(
+		"HTTP stream limit reached (%d); retry later, or raise --http-max-connections on the server", g.config.MaxConnections)}
+}
+
+// acquireRPCStream is like acquireStream, but gives no slot to an anonymous health watch.
+func (g *Gateway) acquireRPCStream(r *http.Request, method transcode.Method) (release func(), err error) {
+	if method.Public && g.config.Verifier != nil {
+		return func() {}, nil
+	}
+	return g.acquireStream(r)
+}
+
+// beginEventStream takes a stream slot and one unit of the caller's subscription quota
+// for each stream that the request follows.
+func (g *Gateway) beginEventStream(r *http.Request, caller limits.Caller, streams int) (end func(), err error) {
+	var accounts []*limits.Account
+	releaseQuota := func() {
+		for _, account := range accounts {
+			account.Release(limits.QuotaSubscriptions)
+		}
+	}
+	defer func() {
+		if err != nil {
+			releaseQuota()
+			transcode.RecordLimit(g.config.Rejections, r, caller, err)
+		}
+	}()
+	for range streams {
+		account, err := g.config.Quotas.Acquire(caller, limits.QuotaSubscriptions)
+		if err != nil {
+			return nil, err
+		}
+		accounts = append(accounts, account)
+	}
+	releaseSlot, err := g.acquireStream(r)
+	if err != nil {
+		return nil, err
+	}
+	return func() {
+		releaseSlot()
+		releaseQuota()
+	}, nil
 }
 
 func (g *Gateway) setHandler(h http.Handler) { g.handler.Store(&h) }
@@ -297,12 +375,17 @@ func (g *Gateway) AttachServer(backend Backend) error {
 	}()
 	var err error
 	g.transcoder, err = transcode.New(transcode.Config{
-		Dial: dial, Rules: openapi.Rules, Methods: transcodeMethods(), MaxFrameBytes: backend.MaxFrameBytes, AcquireStream: g.acquireStream, Logger: g.config.Logger,
+		Dial: dial, Rules: openapi.Rules, Methods: transcodeMethods(), MaxFrameBytes: backend.MaxFrameBytes,
+		AcquireStream: g.acquireRPCStream, Quotas: g.config.Quotas, Rejections: g.config.Rejections, Logger: g.config.Logger,
 		// Expire before the HTTP server's write timeout, which would truncate the
 		// response.
 		UnaryTimeout: g.config.timeouts.write * 2 / 3, WriteTimeout: g.config.timeouts.write * 2 / 3,
-		Authorize: func(r *http.Request) error {
-			return backend.Service.Authenticate(r.Context(), r.Header.Values("Authorization")...)
+		Authorize: func(r *http.Request) (limits.Caller, error) {
+			identity, err := backend.Service.Authenticate(r.Context(), r.Header.Values("Authorization")...)
+			if err == nil {
+				markAuthenticated(r)
+			}
+			return identity.Caller(), err
 		},
 	})
 	if err != nil {
@@ -344,9 +427,20 @@ func (g *Gateway) AttachEdge(client *clientlib.Client, health http.Handler) {
 func (g *Gateway) attach(client *clientlib.Client, maxRelays int, health http.Handler) {
 	access := &authorizer{verifier: g.config.Verifier, cookieName: g.config.Cookie, signer: g.config.Signer}
 	config := g.sseConfig()
-	config.Authorize, config.Begin, config.MaxConnections, config.MaxRelays = access.authorize, g.acquireStream, g.config.MaxConnections, maxRelays
+	config.Authorize = func(r *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
+		grant, caller, err := access.authorize(r, streams)
+		count := len(streams)
+		grant.Begin = func() (func(), error) { return g.beginEventStream(r, caller, count) }
+		return grant, err
+	}
+	config.MaxConnections = math.MaxInt // beginEventStream enforces the limit
+	config.MaxRelays = maxRelays
+	config.OnMaxRelays = func(ctx context.Context, limit int) { g.config.Rejections.Record(ctx, limitRelays, "value", limit) }
 	g.events, g.health = sse.New(client, config), health
-	routes := &router{health: health, events: g.events, transcoder: g.transcoder, access: access, origins: g.config.AllowedOrigins}
+	routes := &router{
+		health: health, events: g.events, transcoder: g.transcoder, access: access, origins: g.config.AllowedOrigins,
+		quotas: g.config.Quotas, rejections: g.config.Rejections,
+	}
 	g.setHandler(routes.handler())
 }
 

@@ -12,6 +12,7 @@ import (
 	"github.com/fanfare-io/fanfare/gen/openapi"
 	webconsole "github.com/fanfare-io/fanfare/service/gateway/console"
 	"github.com/fanfare-io/fanfare/service/gateway/transcode"
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 const (
@@ -29,6 +30,8 @@ type router struct {
 	transcoder *transcode.Handler
 	access     *authorizer
 	origins    []string
+	quotas     *limits.Quotas
+	rejections *limits.Recorder
 }
 
 func (routes *router) handler() http.Handler {

@@ -138,8 +138,9 @@ func TestImportBans(t *testing.T) {
 				continue
 			}
 			for _, dependency := range dependencies {
-				// Any package may use logsample.
-				if dependency != "./service/logsample" && matches(ban.forbidden, dependency) {
+				// Any package may use logsample, and the transcoder may use limits.
+				allowed := dependency == "./service/logsample" || pkg == "./service/gateway/transcode" && dependency == "./service/limits"
+				if !allowed && matches(ban.forbidden, dependency) {
 					t.Errorf("%s depends on %s: %s", pkg, dependency, ban.reason)
 				}
 			}

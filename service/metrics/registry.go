@@ -6,24 +6,26 @@
 package metrics
 
 import (
+	"bytes"
+	"compress/gzip"
 	"net/http"
+	"slices"
+	"strings"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
-	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"github.com/prometheus/common/expfmt"
+	"golang.org/x/sync/singleflight"
 
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/service/limits"
 )
 
-// maxScrapes limits concurrent scrapes, which need no token. Further ones get status 503.
-const maxScrapes = 16
-
 // Registry holds the metrics of one process and serves them over HTTP. It is safe for
 // concurrent use. Call each Add method at most once.
 type Registry struct {
-	http.Handler
 	registry *prometheus.Registry
+	scrapes  singleflight.Group
 }
 
 // NewRegistry returns a Registry with Go runtime and process metrics. role is "server" or
@@ -31,11 +33,50 @@ type Registry struct {
 func NewRegistry(role, version string) *Registry {
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
-	r := &Registry{Handler: promhttp.HandlerFor(registry, promhttp.HandlerOpts{MaxRequestsInFlight: maxScrapes}), registry: registry}
+	r := &Registry{registry: registry}
 	r.add(func(s scrape) {
 		s.gauge("fanfare_build_info", "Always 1. The labels identify the build.", 1, "role", role, "version", version)
 	})
 	return r
+}
+
+// ServeHTTP serves the Prometheus text format. Scrapes need no token, so concurrent ones
+// share one rendering, and a client that reads slowly holds nothing that others wait for.
+func (r *Registry) ServeHTTP(w http.ResponseWriter, request *http.Request) {
+	encoding := "identity"
+	if slices.Contains(strings.Split(strings.ReplaceAll(request.Header.Get("Accept-Encoding"), " ", ""), ","), "gzip") {
+		encoding = "gzip"
+	}
+	body, err, _ := r.scrapes.Do(encoding, func() (any, error) { return r.render(encoding == "gzip") })
+	if err != nil {
+		http.Error(w, "cannot gather metrics: "+err.Error(), http.StatusInternalServerError)
+		return
+	}
+	if encoding == "gzip" {
+		w.Header().Set("Content-Encoding", encoding)
+	}
+	w.Header().Set("Content-Type", string(expfmt.NewFormat(expfmt.TypeTextPlain)))
+	_, _ = w.Write(body.([]byte))
+}
+
+func (r *Registry) render(compress bool) ([]byte, error) {
+	families, err := r.registry.Gather()
+	if err != nil {
+		return nil, err
+	}
+	var text, compressed bytes.Buffer
+	for _, family := range families {
+		if _, err := expfmt.MetricFamilyToText(&text, family); err != nil {
+			return nil, err
+		}
+	}
+	if !compress {
+		return text.Bytes(), nil
+	}
+	w := gzip.NewWriter(&compressed)
+	_, _ = text.WriteTo(w) // Close reports any error
+	err = w.Close()
+	return compressed.Bytes(), err
 }
 
 // AddReadiness exports the result of ready, which must not block.

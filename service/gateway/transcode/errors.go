@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"strconv"
 	"strings"
+	"time"
 
 	"connectrpc.com/connect"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -17,8 +18,10 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/protoadapt"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 // Problem is the JSON body of an HTTP error. It has the code and message of a Connect
@@ -134,11 +137,59 @@ func tooLargeMessage(limit int64) string {
 	return fmt.Sprintf("request too large: the limit is %d bytes after decompression", limit)
 }
 
-// rejectOverloaded writes a retryable 503 with reason LIMIT_REACHED.
-func rejectOverloaded(w http.ResponseWriter, message string) {
-	writeProblem(w, http.StatusServiceUnavailable, Problem{
-		Code: connect.CodeUnavailable.String(), Message: message, Reason: clientlib.ReasonLimitReached, RetryIn: 1,
-	})
+// LimitError reports a limit of the HTTP port.
+type LimitError struct {
+	Limit limits.Limit
+	// Message gives the client the limit's value and the remedy.
+	Message string
+}
+
+func (e *LimitError) Error() string { return e.Message }
+
+var (
+	errMemoryLimit = &LimitError{"http_buffer_memory", fmt.Sprintf("HTTP buffer limit reached (%d MiB, half of it per client); retry later or use the gRPC port", bufferMemoryBytes>>20)}
+	errCallLimit   = &LimitError{"http_calls", fmt.Sprintf("concurrent HTTP call limit reached (%d, half of it per identity); retry later or use the gRPC port", maxUnaryCalls)}
+	errUploadLimit = &LimitError{"http_uploads", fmt.Sprintf("large request waited %s for earlier ones of the same identity; retry later, or raise quota.publish_rate and quota.calls in the token", defaultAcquireTimeout)}
+)
+
+const limitBodyTimeout limits.Limit = "http_body_timeout"
+
+// RecordLimit records that r failed with err, which must be a [*LimitError] or a
+// [*limits.Error]. It returns the name of the limit.
+func RecordLimit(rejections *limits.Recorder, r *http.Request, caller limits.Caller, err error) (limit limits.Limit) {
+	if quotaErr, ok := errors.AsType[*limits.Error](err); ok {
+		limit = quotaErr.Limit
+	} else if limitErr, ok := errors.AsType[*LimitError](err); ok {
+		limit = limitErr.Limit
+	}
+	rejections.Record(r.Context(), limit, "identity", caller.ID, "peer.address", r.RemoteAddr, "error", err)
+	return limit
+}
+
+// RejectLimit writes a retryable 429 [Problem] with reason LIMIT_REACHED.
+func RejectLimit(w http.ResponseWriter, limit limits.Limit, err error) {
+	writeProblem(w, http.StatusTooManyRequests, problemFromStatus(limitStatus(limit, err).Proto()))
+}
+
+func limitStatus(limit limits.Limit, cause error) *status.Status {
+	st := status.New(codes.ResourceExhausted, cause.Error())
+	detailed, err := st.WithDetails(
+		&errdetails.ErrorInfo{Reason: clientlib.ReasonLimitReached, Domain: clientlib.ErrorDomain, Metadata: map[string]string{"limit": string(limit)}},
+		&errdetails.RetryInfo{RetryDelay: durationpb.New(time.Second)})
+	if err != nil {
+		return st
+	}
+	return detailed
+}
+
+// rejectLimit records err with [RecordLimit] and reports it in the request's protocol.
+func (h *Handler) rejectLimit(w http.ResponseWriter, r *http.Request, err error) {
+	limit := RecordLimit(h.config.Rejections, r, callerFrom(r), err)
+	if strings.HasPrefix(r.URL.Path, "/v1/") {
+		RejectLimit(w, limit, err)
+		return
+	}
+	_ = h.rpcErrors.Write(w, r, connectError(limitStatus(limit, err)))
 }
 
 func writeProblem(w http.ResponseWriter, httpStatus int, p Problem) {

@@ -11,40 +11,49 @@ import (
 	"time"
 
 	"golang.org/x/sync/semaphore"
+
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
-var errMemoryLimit = errors.New("HTTP buffer memory limit reached")
+// largeReservationBytes is the reservation for a 32 KiB body. A request that needs more
+// waits for one of its identity's upload slots.
+const largeReservationBytes = 3 * 32 << 10
 
 // memoryLimiter caps the buffer memory of all requests. One client may use at most half,
-// so that it cannot starve the others. A client is an IPv4 address or an IPv6 /64
-// network. All users behind one proxy count as one client, as do all peers without an IP
-// address.
+// so that it cannot starve the others. A client is an identity or, for requests without
+// one, an IPv4 address or an IPv6 /64 network. All such requests from one proxy count as
+// one client, as do all peers without an IP address.
 type memoryLimiter struct {
 	limit  int64
 	total  *semaphore.Weighted
 	mu     sync.Mutex // guards shares
-	shares map[netip.Prefix]*clientShare
+	shares map[string]*clientShare
 }
 
 // clientShare is one client's quota. It is deleted when its last reservation closes.
 type clientShare struct {
 	*semaphore.Weighted
+	// unarySlots keeps an identity from taking all call slots.
+	unarySlots   *semaphore.Weighted
 	reservations int
 }
 
 func newMemoryLimiter(bytes int64) *memoryLimiter {
-	return &memoryLimiter{limit: bytes, total: semaphore.NewWeighted(bytes), shares: map[netip.Prefix]*clientShare{}}
+	return &memoryLimiter{limit: bytes, total: semaphore.NewWeighted(bytes), shares: map[string]*clientShare{}}
 }
 
 // newReservation returns an empty reservation for r, which the caller must close.
 // timeout limits each wait for memory.
 func (m *memoryLimiter) newReservation(r *http.Request, timeout time.Duration) *reservation {
-	client := clientPrefix(r.RemoteAddr)
+	client, unaryCalls := callerFrom(r).ID, int64(maxUnaryCalls/2)
+	if client == "" {
+		client, unaryCalls = clientPrefix(r.RemoteAddr).String(), maxUnaryCalls
+	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	share := m.shares[client]
 	if share == nil {
-		share = &clientShare{Weighted: semaphore.NewWeighted(m.limit / 2)}
+		share = &clientShare{Weighted: semaphore.NewWeighted(m.limit / 2), unarySlots: semaphore.NewWeighted(unaryCalls)}
 		m.shares[client] = share
 	}
 	share.reservations++
@@ -68,11 +77,13 @@ func clientPrefix(address string) netip.Prefix {
 // reservation is the memory that one request holds from a memoryLimiter. It is not safe
 // for concurrent use.
 type reservation struct {
-	limiter *memoryLimiter
-	client  netip.Prefix
-	share   *clientShare
-	timeout time.Duration
-	size    int64
+	limiter   *memoryLimiter
+	client    string
+	account   *limits.Account // nil unless uploads are limited
+	endUpload func()          // nil unless an upload slot is held
+	share     *clientShare
+	timeout   time.Duration
+	size      int64
 }
 
 // readAll is like io.ReadAll, but grows the reservation as data arrives.
@@ -97,7 +108,7 @@ func (r *reservation) readAll(ctx context.Context, in io.Reader) ([]byte, error)
 }
 
 // grow raises the reservation to at least size bytes, waiting for memory if necessary. It
-// returns errMemoryLimit on timeout.
+// returns errMemoryLimit or errUploadLimit on timeout.
 func (r *reservation) grow(ctx context.Context, size int64) error {
 	delta := size - r.size
 	if delta <= 0 {
@@ -105,6 +116,12 @@ func (r *reservation) grow(ctx context.Context, size int64) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, r.timeout)
 	defer cancel()
+	if size > largeReservationBytes && r.endUpload == nil {
+		var err error
+		if r.endUpload, err = r.account.Upload(ctx); err != nil {
+			return errUploadLimit
+		}
+	}
 	if r.share.Acquire(ctx, delta) != nil {
 		return errMemoryLimit
 	}
@@ -128,6 +145,9 @@ func (r *reservation) shrink(size int64) {
 // close releases the reservation. It must be called exactly once.
 func (r *reservation) close() {
 	r.shrink(0)
+	if r.endUpload != nil {
+		r.endUpload()
+	}
 	r.limiter.mu.Lock()
 	defer r.limiter.mu.Unlock()
 	if r.share.reservations--; r.share.reservations == 0 {

@@ -1,6 +1,7 @@
 package transcode
 
 import (
+	"context"
 	"net/http"
 	"testing"
 	"testing/synctest"
@@ -8,6 +9,8 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 func reserveFor(m *memoryLimiter, address string) *reservation {
@@ -32,6 +35,29 @@ func TestMemoryLimiter_EnforcesClientAndTotalLimits(t *testing.T) {
 		}
 		require.True(t, m.total.TryAcquire(1000), "memory leaked")
 		require.Empty(t, m.shares)
+	})
+}
+
+func TestMemoryLimiter_SeparatesIdentitiesBehindOneAddress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, m, quotas := t.Context(), newMemoryLimiter(8<<20), limits.NewQuotas(limits.Quota{Calls: 10})
+		reserve := func(id string) *reservation {
+			caller := limits.Caller{ID: id}
+			r := m.newReservation(new(http.Request).WithContext(context.WithValue(ctx, callerKey{}, caller)), time.Second)
+			var err error
+			r.account, err = quotas.Acquire(caller, limits.QuotaCalls)
+			require.NoError(t, err)
+			return r
+		}
+		first := reserve("ann")
+		require.NoError(t, first.grow(ctx, 2<<20))
+		require.NoError(t, reserve("ann").grow(ctx, 2<<20))
+		require.ErrorIs(t, reserve("ann").grow(ctx, 1), errMemoryLimit)
+		require.ErrorIs(t, reserve("ann").grow(ctx, 1<<20), errUploadLimit)
+		require.False(t, first.share.unarySlots.TryAcquire(maxUnaryCalls))
+		require.NoError(t, reserve("bob").grow(ctx, 4<<20))
+		first.close()
+		require.NoError(t, reserve("ann").grow(ctx, 1<<20))
 	})
 }
 

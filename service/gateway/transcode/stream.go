@@ -11,24 +11,21 @@ import (
 	"time"
 
 	"connectrpc.com/vanguard"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
-
-	"github.com/fanfare-io/fanfare/clientlib"
 )
 
 // serveStream serves a server-streaming RPC. Reading the request and each write have a
 // deadline; the call as a whole does not.
-func (h *Handler) serveStream(w http.ResponseWriter, r *http.Request) {
+func (h *Handler) serveStream(w http.ResponseWriter, r *http.Request, method Method) {
 	if !isEnveloped(r) {
 		Reject(w, http.StatusUnsupportedMediaType, "unsupported Content-Type for a streaming RPC; use application/connect+json, application/connect+proto, gRPC-Web or gRPC")
 		return
 	}
 	if h.config.AcquireStream != nil {
-		release, ok := h.config.AcquireStream(r)
-		if !ok {
-			rejectOverloaded(w, "HTTP stream limit reached; retry later or use another replica")
+		release, err := h.config.AcquireStream(r, method)
+		if err != nil {
+			h.rejectLimit(w, r, err)
 			return
 		}
 		defer release()
@@ -52,7 +49,14 @@ func (h *Handler) serveStream(w http.ResponseWriter, r *http.Request) {
 		mediaType := r.Header.Get("Content-Type")
 		w = &jsonStreamWriter{
 			ResponseWriter: stream, mediaType: mediaType, messageType: responseType, json: h.json, reservation: reserved,
-			growReservation: func(bytes int64) error { return reserved.grow(ctx, bytes) }, cancel: cancel, call: call,
+			growReservation: func(bytes int64) error {
+				err := reserved.grow(ctx, bytes)
+				if err != nil && ctx.Err() == nil {
+					RecordLimit(h.config.Rejections, r, callerFrom(r), err)
+				}
+				return err
+			},
+			cancel: cancel, call: call,
 		}
 		r.Header.Set("Content-Type", strings.TrimSuffix(mediaType, "+json")+"+proto")
 	}
@@ -70,7 +74,7 @@ func (h *Handler) readStreamRequest(w http.ResponseWriter, r *http.Request) (mes
 	defer reserved.close()
 	body, err := h.readBody(ctx, reserved, w, r)
 	if err != nil {
-		rejectBody(w, err)
+		h.rejectBody(w, r, err)
 		return nil, false
 	}
 	if message, err = h.decodeStreamRequest(r, body); err != nil {
@@ -251,7 +255,7 @@ func (w *jsonStreamWriter) startMessage() {
 	// Allow for the binary, decoded and JSON forms of the message.
 	if w.growReservation(4*w.remaining) != nil {
 		w.dropping = true
-		w.call.abortStatus.Store(statusWithReason(codes.Unavailable, clientlib.ReasonLimitReached, "HTTP buffer memory limit reached; resume from the last position"))
+		w.call.abortStatus.Store(limitStatus(errMemoryLimit.Limit, errMemoryLimit))
 	}
 }
 

@@ -34,8 +34,11 @@ func frameResponse(payloadBytes int) *fanfarev1.SubscribeResponse {
 func TestServeStream_AcquiresAndReleasesSlot(t *testing.T) {
 	t.Parallel()
 	var full, released atomic.Bool
-	f := newFixture(t, fakeServer{}, Config{AcquireStream: func(*http.Request) (func(), bool) {
-		return func() { released.Store(true) }, !full.Load()
+	f := newFixture(t, fakeServer{}, Config{AcquireStream: func(*http.Request, Method) (func(), error) {
+		if full.Load() {
+			return nil, errCallLimit
+		}
+		return func() { released.Store(true) }, nil
 	}})
 	stream := f.subscribe(t)
 	require.False(t, stream.Receive())
@@ -45,8 +48,8 @@ func TestServeStream_AcquiresAndReleasesSlot(t *testing.T) {
 	full.Store(true)
 	stream = f.subscribe(t)
 	require.False(t, stream.Receive())
-	require.Equal(t, connect.CodeUnavailable, connect.CodeOf(stream.Err()))
-	f.requireRejectedBeforeBodyRead(t, subscribeMethod, "application/connect+json", 503)
+	require.Equal(t, connect.CodeResourceExhausted, connect.CodeOf(stream.Err()))
+	f.requireRejectedBeforeBodyRead(t, subscribeMethod, "application/connect+json", 200)
 }
 
 func TestServeStream_RejectsMalformedRequest(t *testing.T) {
@@ -133,7 +136,7 @@ func TestServeStream_LimitsResponseMemory(t *testing.T) {
 	f := newFixture(t, server, Config{WriteTimeout: time.Second})
 	exhaustMemory(t, f.handler.responseMemory)
 	count, err = receiveAll(f)
-	requireRPCError(t, err, connect.CodeUnavailable, "LIMIT_REACHED")
+	requireRPCError(t, err, connect.CodeResourceExhausted, "LIMIT_REACHED")
 	require.Equal(t, 1, count, "only the message before the large one is delivered")
 }
 

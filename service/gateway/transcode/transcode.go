@@ -41,6 +41,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 const (
@@ -50,12 +51,13 @@ const (
 	// defaultAcquireTimeout limits each wait for one of the maxUnaryCalls call slots or for
 	// request memory.
 	defaultAcquireTimeout = 5 * time.Second
-	// requestMemoryBytes caps the total size of buffered request bodies.
-	requestMemoryBytes = 128 << 20
-	// responseMemoryBytes caps the total size of large messages buffered for JSON streams.
-	responseMemoryBytes = 128 << 20
-	// maxSmallBodyBytes limits requests to public and streaming RPCs, which contain only
-	// names and a position.
+	// bufferMemoryBytes caps the total size of buffered request bodies and, separately, of
+	// large messages buffered for JSON streams.
+	bufferMemoryBytes = 128 << 20
+	// maxPublicBodyBytes limits requests to public RPCs, which contain a service name.
+	maxPublicBodyBytes = 1 << 10
+	// maxSmallBodyBytes limits requests to streaming RPCs, which contain only names and a
+	// position.
 	maxSmallBodyBytes = 64 << 10
 	// batchOverheadBytes covers the names, types and headers in the largest batch.
 	batchOverheadBytes = 2 << 20
@@ -68,7 +70,7 @@ const (
 
 // Method holds the properties of an RPC that affect how it is served over HTTP.
 type Method struct {
-	// Public exempts the RPC from [Config.Authorize] and limits its requests to 64 KiB.
+	// Public exempts the RPC from [Config.Authorize] and limits its requests to 1 KiB.
 	Public bool
 	// Streaming is true unless the RPC is unary.
 	Streaming bool
@@ -105,11 +107,16 @@ type Config struct {
 	// the client's address as a gRPC peer. Authorize must not read the body and must be
 	// safe for concurrent use. If it is nil, only the server checks credentials, so
 	// unauthenticated clients can exhaust the request memory.
-	Authorize func(*http.Request) error
+	Authorize func(*http.Request) (limits.Caller, error)
+	// Quotas limits the requests in progress for each caller that Authorize returns. Nil
+	// means no limit.
+	Quotas *limits.Quotas
+	// Rejections, if not nil, records the requests that exceed a limit.
+	Rejections *limits.Recorder
 	// AcquireStream is called before a streaming call's request is read. The returned
-	// release function is called when the call ends. If ok is false, the call fails with
-	// LIMIT_REACHED. Nil means no limit.
-	AcquireStream func(*http.Request) (release func(), ok bool)
+	// release function is called when the call ends. An error must be a [*LimitError].
+	// Nil means no limit.
+	AcquireStream func(r *http.Request, method Method) (release func(), err error)
 	// Logger receives error details that are hidden from clients. Nil means
 	// slog.Default().
 	Logger *slog.Logger
@@ -147,6 +154,7 @@ func New(config Config) (*Handler, error) {
 	}
 	config.UnaryTimeout = orDefault(config.UnaryTimeout, defaultUnaryTimeout)
 	config.WriteTimeout = orDefault(config.WriteTimeout, defaultWriteTimeout)
+	config.Rejections.Declare(errMemoryLimit.Limit, errCallLimit.Limit, errUploadLimit.Limit, limitBodyTimeout)
 	h := &Handler{
 		config:         config,
 		rpcErrors:      connect.NewErrorWriter(),
@@ -154,8 +162,8 @@ func New(config Config) (*Handler, error) {
 		queryMessages:  map[string]protoreflect.MessageDescriptor{},
 		unarySlots:     semaphore.NewWeighted(maxUnaryCalls),
 		acquireTimeout: defaultAcquireTimeout,
-		requestMemory:  newMemoryLimiter(requestMemoryBytes),
-		responseMemory: newMemoryLimiter(responseMemoryBytes),
+		requestMemory:  newMemoryLimiter(bufferMemoryBytes),
+		responseMemory: newMemoryLimiter(bufferMemoryBytes),
 		json:           newJSONCodec(protoregistry.GlobalTypes, true),
 		maxBodyBytes:   maxBodyBytes(config.MaxFrameBytes),
 	}
@@ -261,12 +269,45 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		_ = h.rpcErrors.Write(w, r, connect.NewError(connect.CodeUnimplemented, err))
 	case !ok || !isRPCType(mediaType):
 		Reject(w, http.StatusUnsupportedMediaType, "unsupported Content-Type; use application/json (UTF-8), application/proto, Connect, gRPC or binary gRPC-Web")
-	case !method.Public && !h.authorize(w, r):
-	// authorize has written the error.
-	case method.Streaming:
-		h.serveStream(w, r)
 	default:
-		h.serveUnary(w, r, h.rpc)
+		h.serveCall(w, r, method, h.rpc)
+	}
+}
+
+// callerKey is the context key for a request's limits.Caller.
+type callerKey struct{}
+
+func callerFrom(r *http.Request) limits.Caller {
+	caller, _ := r.Context().Value(callerKey{}).(limits.Caller)
+	return caller
+}
+
+// serveCall authorizes a request, applies the caller's quota and serves the call.
+func (h *Handler) serveCall(w http.ResponseWriter, r *http.Request, method Method, next http.Handler) {
+	caller, ok := h.authorize(w, r, method)
+	if !ok {
+		return
+	}
+	if caller.ID != "" {
+		r = r.WithContext(context.WithValue(r.Context(), callerKey{}, caller))
+		// The server counts the call only from when its request is complete. A separate
+		// account covers slow senders and readers without counting any call twice.
+		caller.ID = "http:" + caller.ID
+	}
+	limit := limits.QuotaCalls
+	if method.Streaming {
+		limit = limits.QuotaSubscriptions
+	}
+	account, err := h.config.Quotas.Acquire(caller, limit)
+	if err != nil {
+		h.rejectLimit(w, r, err)
+		return
+	}
+	defer account.Release(limit)
+	if method.Streaming {
+		h.serveStream(w, r, method)
+	} else {
+		h.serveUnary(w, r, account, next)
 	}
 }
 
@@ -284,9 +325,7 @@ func (h *Handler) serveREST(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 	}
-	if h.authorize(w, r) {
-		h.serveUnary(w, r, h.rest)
-	}
+	h.serveCall(w, r, Method{}, h.rest)
 }
 
 // normalizeContentType returns the request's media type and strips its parameters from
@@ -329,26 +368,26 @@ func (a clientAddr) String() string { return string(a) }
 
 // authorize runs Config.Authorize. On failure it writes the error response and returns
 // false.
-func (h *Handler) authorize(w http.ResponseWriter, r *http.Request) bool {
-	if h.config.Authorize == nil {
-		return true
+func (h *Handler) authorize(w http.ResponseWriter, r *http.Request, method Method) (limits.Caller, bool) {
+	if h.config.Authorize == nil || method.Public {
+		return limits.Caller{}, true
 	}
-	caller := &peer.Peer{Addr: clientAddr(r.RemoteAddr)}
-	err := h.config.Authorize(r.WithContext(peer.NewContext(r.Context(), caller)))
+	client := &peer.Peer{Addr: clientAddr(r.RemoteAddr)}
+	caller, err := h.config.Authorize(r.WithContext(peer.NewContext(r.Context(), client)))
 	if err == nil {
-		return true
+		return caller, true
 	}
 	st := status.Convert(err)
 	if !strings.HasPrefix(r.URL.Path, "/v1/") {
 		_ = h.rpcErrors.Write(w, r, connectError(st))
-		return false
+		return caller, false
 	}
 	httpStatus, ok := authErrorStatuses[st.Code()]
 	if !ok {
 		httpStatus = http.StatusInternalServerError
 	}
 	writeProblem(w, httpStatus, problemFromStatus(st.Proto()))
-	return false
+	return caller, false
 }
 
 // authErrorStatuses maps the codes that Config.Authorize returns to HTTP statuses.
@@ -364,34 +403,45 @@ var authErrorStatuses = map[codes.Code]int{
 // occupy one. A single deadline covers reading the request, waiting for a slot and the
 // call itself, because all three count against http.Server.WriteTimeout. A publish must
 // not commit when its response can no longer be written.
-func (h *Handler) serveUnary(w http.ResponseWriter, r *http.Request, next http.Handler) {
+func (h *Handler) serveUnary(w http.ResponseWriter, r *http.Request, account *limits.Account, next http.Handler) {
 	ctx, cancel := context.WithTimeout(r.Context(), h.config.UnaryTimeout)
 	defer cancel()
 	reserved := h.requestMemory.newReservation(r, h.acquireTimeout)
+	reserved.account = account
 	defer reserved.close()
 	body, err := h.readBody(ctx, reserved, w, r)
 	if err != nil {
-		rejectBody(w, err)
+		h.rejectBody(w, r, err)
 		return
 	}
-	acquireCtx, cancelAcquire := context.WithTimeout(ctx, h.acquireTimeout)
-	err = h.unarySlots.Acquire(acquireCtx, 1)
-	cancelAcquire()
-	switch {
-	case ctx.Err() != nil:
-		if err == nil {
-			h.unarySlots.Release(1)
+	// Public RPCs have small responses, and anonymous clients must not occupy the slots.
+	if !h.config.Methods[r.URL.Path].Public {
+		for _, slots := range []*semaphore.Weighted{reserved.share.unarySlots, h.unarySlots} {
+			if !h.acquireSlot(ctx, slots, w, r) {
+				return
+			}
+			defer slots.Release(1)
 		}
-		Reject(w, http.StatusGatewayTimeout, "timed out waiting for a call slot; the request was not processed")
-		return
-	case err != nil:
-		rejectOverloaded(w, "concurrent HTTP call limit reached; retry later")
-		return
 	}
-	defer h.unarySlots.Release(1)
 	r = r.WithContext(withCallState(ctx, &callState{needsValidation: !isJSON(r)}))
 	r.Body, r.ContentLength = io.NopCloser(bytes.NewReader(body)), int64(len(body))
 	next.ServeHTTP(w, r)
+}
+
+// acquireSlot waits for a call slot. On failure it writes the error response and returns
+// false.
+func (h *Handler) acquireSlot(ctx context.Context, slots *semaphore.Weighted, w http.ResponseWriter, r *http.Request) bool {
+	acquireCtx, cancel := context.WithTimeout(ctx, h.acquireTimeout)
+	defer cancel()
+	switch {
+	case slots.Acquire(acquireCtx, 1) == nil:
+		return true
+	case ctx.Err() != nil:
+		Reject(w, http.StatusGatewayTimeout, "timed out waiting for a call slot; the request was not processed")
+	default:
+		h.rejectLimit(w, r, errCallLimit)
+	}
+	return false
 }
 
 // readBody reads the request body before ctx's deadline and decompresses it if
@@ -403,7 +453,9 @@ func (h *Handler) readBody(ctx context.Context, reserved *reservation, w http.Re
 		_ = control.SetReadDeadline(deadline)
 	}
 	limit := h.maxBodyBytes
-	if method := h.config.Methods[r.URL.Path]; method.Public || method.Streaming {
+	if method := h.config.Methods[r.URL.Path]; method.Public {
+		limit = maxPublicBodyBytes
+	} else if method.Streaming {
 		limit = maxSmallBodyBytes
 	}
 	in := http.MaxBytesReader(w, r.Body, limit)
@@ -427,14 +479,15 @@ func (h *Handler) readBody(ctx context.Context, reserved *reservation, w http.Re
 }
 
 // rejectBody writes the response for an error from readBody.
-func rejectBody(w http.ResponseWriter, err error) {
+func (h *Handler) rejectBody(w http.ResponseWriter, r *http.Request, err error) {
 	var tooLarge *http.MaxBytesError
 	switch {
 	case errors.As(err, &tooLarge):
 		rejectTooLarge(w, tooLarge.Limit)
-	case errors.Is(err, errMemoryLimit):
-		rejectOverloaded(w, "HTTP buffer memory limit reached; retry later")
+	case r.Context().Err() == nil && (errors.Is(err, errMemoryLimit) || errors.Is(err, errUploadLimit)):
+		h.rejectLimit(w, r, err)
 	case errors.Is(err, os.ErrDeadlineExceeded):
+		h.config.Rejections.Record(r.Context(), limitBodyTimeout, "value", h.config.UnaryTimeout, "identity", callerFrom(r).ID, "peer.address", r.RemoteAddr)
 		Reject(w, http.StatusRequestTimeout, "timed out reading the request body; the request was not processed")
 	case errors.Is(err, errNotGzip):
 		RejectField(w, "", err.Error())

@@ -28,6 +28,7 @@ import (
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/gen/openapi"
+	"github.com/fanfare-io/fanfare/service/limits"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -100,6 +101,7 @@ func newFixture(t *testing.T, server fakeServer, config Config) *fixture {
 			return conn, err
 		}
 	}
+	config.Rejections = limits.NewRecorder(slog.New(slog.DiscardHandler))
 	config.Rules, config.Logger = openapi.Rules, slog.New(slog.DiscardHandler)
 	config.Methods = map[string]Method{
 		publishMethod: {Publishes: true}, getStreamMethod: {}, subscribeMethod: {Streaming: true}, healthMethod: {Public: true},
@@ -180,7 +182,7 @@ func requireRPCError(t *testing.T, err error, code connect.Code, reason string) 
 	var rpcErr *connect.Error
 	require.ErrorAs(t, err, &rpcErr)
 	require.Equal(t, code, rpcErr.Code(), rpcErr.Message())
-	require.Len(t, rpcErr.Details(), 1)
+	require.NotEmpty(t, rpcErr.Details())
 	detail, err := rpcErr.Details()[0].Value()
 	require.NoError(t, err)
 	require.Equal(t, reason, detail.(*errdetails.ErrorInfo).GetReason())
@@ -231,11 +233,11 @@ func paddedJSON(size int) string { return "{" + strings.Repeat(" ", size-2) + "}
 // memory.
 func TestHandler_AuthorizesBeforeReadingBody(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, fakeServer{}, Config{Authorize: func(r *http.Request) error {
+	f := newFixture(t, fakeServer{}, Config{Authorize: func(r *http.Request) (limits.Caller, error) {
 		if r.Header.Get("Authorization") == "" {
-			return statusWithReason(codes.Unauthenticated, "UNAUTHENTICATED", "missing token").Err()
+			return limits.Caller{}, statusWithReason(codes.Unauthenticated, "UNAUTHENTICATED", "missing token").Err()
 		}
-		return nil
+		return limits.Caller{}, nil
 	}})
 	f.requireRejectedBeforeBodyRead(t, "/v1/publish", "application/json", 401)
 	f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 401, "unauthenticated", "UNAUTHENTICATED")
@@ -252,7 +254,7 @@ func TestHandler_AuthorizesBeforeReadingBody(t *testing.T) {
 	// A public method needs no token, so the request reaches the fake server, which does
 	// not implement it. Its request size limit is lower.
 	f.postJSON(t, healthMethod, "{}").requireJSONError(t, 501, "unimplemented", "")
-	require.Equal(t, 413, f.postJSON(t, healthMethod, paddedJSON(maxSmallBodyBytes+1)).status)
+	require.Equal(t, 413, f.postJSON(t, healthMethod, paddedJSON(maxPublicBodyBytes+1)).status)
 }
 
 func TestHandler_LimitsRequestMemory(t *testing.T) {
@@ -261,8 +263,9 @@ func TestHandler_LimitsRequestMemory(t *testing.T) {
 	memory := newMemoryLimiter(64 << 10)
 	f.handler.requestMemory, f.handler.acquireTimeout = memory, 500*time.Millisecond
 	r := f.postJSON(t, "/v1/publish", paddedJSON(64<<10))
-	r.requireJSONError(t, 503, "unavailable", "LIMIT_REACHED")
+	r.requireJSONError(t, 429, "resource_exhausted", "LIMIT_REACHED")
 	require.Positive(t, r.RetryIn)
+	require.EqualValues(t, 1, f.handler.config.Rejections.Counts()[errMemoryLimit.Limit])
 	requireMemoryReleased(t, memory)
 }
 
@@ -271,7 +274,9 @@ func TestHandler_LimitsConcurrentUnaryCalls(t *testing.T) {
 	f := newFixture(t, fakeServer{}, Config{})
 	f.handler.acquireTimeout = 500 * time.Millisecond
 	require.True(t, f.handler.unarySlots.TryAcquire(maxUnaryCalls))
-	f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 503, "unavailable", "LIMIT_REACHED")
+	f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 429, "resource_exhausted", "LIMIT_REACHED")
+	require.EqualValues(t, 1, f.handler.config.Rejections.Counts()[errCallLimit.Limit])
+	require.Equal(t, 501, f.postJSON(t, healthMethod, "{}").status, "a public method needs no slot")
 	f.handler.unarySlots.Release(1)
 	for range 2 {
 		require.Equal(t, 200, f.postJSON(t, "/v1/publish", "{}").status)

@@ -1,0 +1,192 @@
+package gateway
+
+import (
+	"context"
+	"crypto/tls"
+	"net"
+	"net/http"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/fanfare-io/fanfare/service/limits"
+)
+
+const (
+	limitAnonymousConns  limits.Limit = "http_anonymous_connections"
+	limitAnonymousMemory limits.Limit = "http_anonymous_memory"
+
+	maxAnonymousConns  = 512
+	maxAnonymousMemory = 24 << 20
+
+	// The remaining constants estimate the memory that net/http holds for a client, which
+	// a handler can neither measure nor free.
+
+	// requestCost covers a request's goroutines, its decompressed HTTP/2 header and a
+	// response that the client does not read.
+	requestCost = 128 << 10
+	// freeInputBytes fits a TLS handshake or a probe. maxAnonymousConns bounds the total.
+	freeInputBytes = 2 << 10
+	// headerExpansion is the memory per byte of an HTTP/1.1 header with many tiny fields.
+	headerExpansion = 24
+)
+
+// anonymousListener limits the number and the memory of connections that have not yet
+// presented a valid credential. At either limit it closes such a connection instead of
+// rejecting new work, because health probes and new clients are also anonymous.
+type anonymousListener struct {
+	net.Listener
+	limiter    *limits.ConnLimiter
+	rejections *limits.Recorder
+
+	mu sync.Mutex // guards the fields below
+	// conns holds the connections that are open and anonymous.
+	conns  map[*clientConn]*anonymousUsage
+	memory int
+}
+
+// anonymousUsage is a connection's activity since it last had no request in progress.
+type anonymousUsage struct {
+	since                               time.Time
+	requests, inputBytes, lastReadBytes int
+}
+
+func (u *anonymousUsage) memory() int {
+	input := max(0, u.inputBytes-freeInputBytes)
+	return u.requests*requestCost + input + min(input, maxHeaderBytes)*headerExpansion
+}
+
+func newAnonymousListener(lis net.Listener, rejections *limits.Recorder) *anonymousListener {
+	rejections.Declare(limitAnonymousConns, limitAnonymousMemory)
+	return &anonymousListener{
+		Listener: lis, rejections: rejections, conns: make(map[*clientConn]*anonymousUsage),
+		limiter: limits.NewConnLimiter(limits.ConnConfig{
+			MaxConns: maxAnonymousConns, Grace: 100 * time.Millisecond, ExtraGrace: 2 * time.Second,
+			OnEvict: func(conn net.Conn) { recordEviction(rejections, limitAnonymousConns, maxAnonymousConns, conn) },
+		}),
+	}
+}
+
+func recordEviction(rejections *limits.Recorder, limit limits.Limit, value int, conn net.Conn) {
+	rejections.Record(context.Background(), limit, "value", value, "peer.address", conn.RemoteAddr().String())
+}
+
+func (l *anonymousListener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	c := &clientConn{Conn: conn, listener: l}
+	l.limiter.Add(c)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.conns[c] = new(anonymousUsage)
+	return c, nil
+}
+
+// update changes c's usage and returns the connections that must be closed to make room.
+func (l *anonymousListener) update(c *clientConn, change func(*anonymousUsage)) (evicted []*clientConn) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	usage := l.conns[c]
+	if usage == nil {
+		return nil
+	}
+	before := usage.memory()
+	if before == 0 {
+		usage.since = time.Now()
+	}
+	change(usage)
+	l.memory += usage.memory() - before
+	for l.memory > maxAnonymousMemory {
+		victim := l.costliestLocked()
+		l.removeLocked(victim)
+		evicted = append(evicted, victim)
+	}
+	return evicted
+}
+
+// costliestLocked returns the connection with the largest product of memory and age.
+// Attackers could stay below a legitimate request in either one, but hardly in both.
+func (l *anonymousListener) costliestLocked() (costliest *clientConn) {
+	now, highest := time.Now(), 0.0
+	for c, usage := range l.conns {
+		if cost := float64(usage.memory()) * (now.Sub(usage.since).Seconds() + 0.1); cost > highest {
+			costliest, highest = c, cost
+		}
+	}
+	return costliest
+}
+
+func (l *anonymousListener) remove(c *clientConn) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.removeLocked(c)
+}
+
+func (l *anonymousListener) removeLocked(c *clientConn) {
+	if usage := l.conns[c]; usage != nil {
+		l.memory -= usage.memory()
+		delete(l.conns, c)
+	}
+}
+
+// clientConn is a connection accepted by an anonymousListener, below TLS.
+type clientConn struct {
+	net.Conn
+	listener      *anonymousListener
+	authenticated atomic.Bool
+}
+
+// anonymousConn returns the clientConn under conn. It returns nil if conn has presented a
+// valid credential or needs none.
+func anonymousConn(conn net.Conn) *clientConn {
+	if secured, ok := conn.(*tls.Conn); ok {
+		conn = secured.NetConn()
+	}
+	if c, ok := conn.(*clientConn); ok && !c.authenticated.Load() {
+		return c
+	}
+	return nil
+}
+
+func (c *clientConn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	if n > 0 && !c.authenticated.Load() {
+		c.update(func(u *anonymousUsage) { u.inputBytes, u.lastReadBytes = u.inputBytes+n, n })
+	}
+	return n, err
+}
+
+func (c *clientConn) Close() error {
+	c.listener.limiter.Remove(c)
+	c.listener.remove(c)
+	return c.Conn.Close()
+}
+
+func (c *clientConn) update(change func(*anonymousUsage)) {
+	for _, evicted := range c.listener.update(c, change) {
+		recordEviction(c.listener.rejections, limitAnonymousMemory, maxAnonymousMemory, evicted)
+		_ = evicted.Close()
+	}
+}
+
+// onRequest charges for a request until the connection is idle. Returning from the handler
+// is not enough, because net/http then still waits for the client to read the response.
+func (c *clientConn) onRequest() {
+	c.update(func(u *anonymousUsage) { u.requests++ })
+}
+
+// onIdle releases all charges except the last read, which may hold the next request.
+func (c *clientConn) onIdle() {
+	c.update(func(u *anonymousUsage) { u.requests, u.inputBytes, u.since = 0, u.lastReadBytes, time.Now() })
+}
+
+// markAuthenticated exempts r's connection from the anonymous limits for good. A proxy
+// shares a connection among many users, and one of them must not get it closed.
+func markAuthenticated(r *http.Request) {
+	if c := anonymousConn(requestConn(r)); c != nil && !c.authenticated.Swap(true) {
+		c.listener.limiter.Promote(c)
+		c.listener.remove(c)
+	}
+}
