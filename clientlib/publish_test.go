@@ -56,6 +56,7 @@ func TestPublish_RetriesOnlyWhenSafe(t *testing.T) {
 		"outcome unknown":    {serverError(codes.Unknown, "OUTCOME_UNKNOWN", time.Second), retried, unknown},
 		"connection lost":    {plainError(codes.Unavailable), retried, unknown},
 		"internal error":     {serverError(codes.Internal, "INTERNAL", 0), retried, unknown},
+		"quota":              {serverError(codes.ResourceExhausted, "LIMIT_REACHED", time.Second), retried, retried},
 		"permanent limit":    {serverError(codes.ResourceExhausted, "LIMIT_REACHED", 0), failed, failed},
 		"invalid field":      {serverError(codes.InvalidArgument, "INVALID_FIELD", 0), failed, failed},
 		"expectation failed": {serverError(codes.Aborted, "EXPECTATION_FAILED", 0), failed, failed},

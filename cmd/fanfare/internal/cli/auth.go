@@ -313,7 +313,7 @@ A trailing "*" matches any suffix. Names that contain "=" are not supported here
   fanfare publish chat/messages lobby --data hello --token-file token
 
   # An edge acts for many users, so it needs more than the default quotas:
-  fanfare token --jwt-secret-file secret --subject edge --subscribe '*' --quota-subscriptions 50000 --quota-calls 20000`,
+  fanfare token --jwt-secret-file secret --subject edge --subscribe '*' --quota-subscriptions 50000`,
 		Args: requireNoArgs,
 		RunE: markRunErrors(func(*cobra.Command, []string) error {
 			token, err := o.sign()

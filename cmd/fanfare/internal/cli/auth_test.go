@@ -85,3 +85,10 @@ func TestAuthOptions_ClaimAndRules(t *testing.T) {
 	s.run("edge --jwt-rules-file", rules).expectError(exitUsage, "require --jwt-secret-file")
 	s.run("edge --jwt-secret-file", secret, "--jwt-rules-file", tempFile(t, "[1]")).expectError(exitUsage, "--jwt-rules-file", "rule 1")
 }
+
+func TestToken_RaisesQuota(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "--jwt-secret-file", tempFile(t, testSecret), "--quota-publish-rate", "1")
+	s.withToken(signToken(t, "--publish *")).run("publish c s --data x --timeout 200ms").expectError(exitFailed)
+	s.withToken(signToken(t, "--publish * --quota-publish-rate 1000")).mustRun("publish c s --data x")
+}

@@ -63,8 +63,8 @@ Choose the server with one of these flags:
 With --server, the benchmark uses only channels whose names start with
 "` + bench.ChannelPrefix + `", and closes their streams afterward. If the server requires a
 token, the token needs the "admin" permission, plus "publish" and "subscribe" on
-those channels. Pass --pid to measure that server's CPU time and memory. CPU time
-and memory can be measured only on Linux.
+those channels, and quotas above the load (see "fanfare token --help"). Pass --pid
+to measure that server's CPU time and memory, which works only on Linux.
 
 Each case runs several times (see --rounds), and the median is reported. With
 --reference, each round also measures a minimal reference implementation, and the
