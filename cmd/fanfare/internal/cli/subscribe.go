@@ -214,7 +214,8 @@ func (p *eventPrinter) printNext(ctx context.Context) error {
 	case *clientlib.CaughtUp:
 		p.bar.Stop()
 	case *clientlib.Interrupted:
-		if !p.subscribed {
+		cause, ok := errors.AsType[*clientlib.Error](e.Err)
+		if limited := ok && cause.Reason == clientlib.ReasonLimitReached; !p.subscribed && !limited {
 			return e.Err // probably a wrong address or token, so do not retry
 		}
 	}
