@@ -46,6 +46,9 @@ type Publication struct {
 	// IdempotencyKey (optional, up to 255 bytes) makes retries safe: publishing to the
 	// same stream with the same key returns the original frame's position.
 	IdempotencyKey string
+	// GeneratedKey marks an IdempotencyKey that a client generated only for its own retries.
+	// Such a key is kept for 15 minutes. It is ignored without a key.
+	GeneratedKey bool
 	// Expected, if not nil, makes the publish conditional on the stream's head.
 	Expected *Expectation
 }

@@ -80,6 +80,7 @@ func (s *Server) parseFrame(path string, f *fanfarev1.FrameInput) (backlog.Publi
 		EventType:      f.GetEventType(),
 		Headers:        f.GetHeaders(),
 		IdempotencyKey: f.GetIdempotencyKey(),
+		GeneratedKey:   f.GetGeneratedKey(),
 	}
 	if f.ExpectedSequence != nil {
 		p.Expected = &backlog.Expectation{Sequence: f.GetExpectedSequence(), Epoch: f.ExpectedEpoch}

@@ -16,7 +16,7 @@ import (
 
 // schemaVersion is the number of the newest embedded migration. This binary can use a
 // newer schema if fanfare_version.oldest_binary does not exceed schemaVersion.
-const schemaVersion = 2
+const schemaVersion = 3
 
 // oldestCompatibleBinary is the lowest schemaVersion of a binary that can use the newest
 // schema. Additive migrations leave it unchanged.

@@ -459,7 +459,11 @@ type FrameInput struct {
 	//
 	// Cannot be combined with idempotency_key, expected_sequence or expected_epoch, so a
 	// retry may deliver the frame twice.
-	Ephemeral     bool `protobuf:"varint,10,opt,name=ephemeral,proto3" json:"ephemeral,omitempty"`
+	Ephemeral bool `protobuf:"varint,10,opt,name=ephemeral,proto3" json:"ephemeral,omitempty"`
+	// True if the client generated idempotency_key only for its own retries. The server then
+	// keeps the key for 15 minutes, so the client must stop resending the frame 10 minutes
+	// after its first attempt. Ignored if idempotency_key is empty.
+	GeneratedKey  bool `protobuf:"varint,11,opt,name=generated_key,json=generatedKey,proto3" json:"generated_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -560,6 +564,13 @@ func (x *FrameInput) GetExpectedEpoch() uint64 {
 func (x *FrameInput) GetEphemeral() bool {
 	if x != nil {
 		return x.Ephemeral
+	}
+	return false
+}
+
+func (x *FrameInput) GetGeneratedKey() bool {
+	if x != nil {
+		return x.GeneratedKey
 	}
 	return false
 }
@@ -3540,7 +3551,7 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\tephemeral\x18\a \x01(\bR\tephemeral\x1a:\n" +
 	"\fHeadersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xe1\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x86\x04\n" +
 	"\n" +
 	"FrameInput\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
@@ -3554,7 +3565,8 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x11expected_sequence\x18\b \x01(\x04H\x00R\x10expectedSequence\x88\x01\x01\x12*\n" +
 	"\x0eexpected_epoch\x18\t \x01(\x06H\x01R\rexpectedEpoch\x88\x01\x01\x12\x1c\n" +
 	"\tephemeral\x18\n" +
-	" \x01(\bR\tephemeral\x1a:\n" +
+	" \x01(\bR\tephemeral\x12#\n" +
+	"\rgenerated_key\x18\v \x01(\bR\fgeneratedKey\x1a:\n" +
 	"\fHeadersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x14\n" +

@@ -140,7 +140,7 @@ class Frame(_message.Message):
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., event_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., created: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., ephemeral: bool = ...) -> None: ...
 
 class FrameInput(_message.Message):
-    __slots__ = ["channel", "content_type", "ephemeral", "event_type", "expected_epoch", "expected_sequence", "headers", "idempotency_key", "payload", "scope"]
+    __slots__ = ["channel", "content_type", "ephemeral", "event_type", "expected_epoch", "expected_sequence", "generated_key", "headers", "idempotency_key", "payload", "scope"]
     class HeadersEntry(_message.Message):
         __slots__ = ["key", "value"]
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -154,6 +154,7 @@ class FrameInput(_message.Message):
     EVENT_TYPE_FIELD_NUMBER: _ClassVar[int]
     EXPECTED_EPOCH_FIELD_NUMBER: _ClassVar[int]
     EXPECTED_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    GENERATED_KEY_FIELD_NUMBER: _ClassVar[int]
     HEADERS_FIELD_NUMBER: _ClassVar[int]
     IDEMPOTENCY_KEY_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
@@ -164,11 +165,12 @@ class FrameInput(_message.Message):
     event_type: str
     expected_epoch: int
     expected_sequence: int
+    generated_key: bool
     headers: _containers.ScalarMap[str, str]
     idempotency_key: str
     payload: bytes
     scope: str
-    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., event_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., idempotency_key: _Optional[str] = ..., expected_sequence: _Optional[int] = ..., expected_epoch: _Optional[int] = ..., ephemeral: bool = ...) -> None: ...
+    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., event_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., idempotency_key: _Optional[str] = ..., expected_sequence: _Optional[int] = ..., expected_epoch: _Optional[int] = ..., ephemeral: bool = ..., generated_key: bool = ...) -> None: ...
 
 class Gap(_message.Message):
     __slots__ = ["head", "oldest", "reason", "requested", "resume_after"]

@@ -1,0 +1,1 @@
+-- Version 3 keeps the idempotency keys that clients generate for a shorter time.
